@@ -11,8 +11,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/meshd/meshd/agent/join"
-	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
@@ -73,58 +71,6 @@ type Config struct {
 	AwaitToken bool `json:"-"`
 	// Version is the program's, for the servers and for status.
 	Version string `json:"-"`
-}
-
-// Join is the block join of agent.hcl.
-type Join struct {
-	// TokenFile is read once, and deleted when the host has joined.
-	TokenFile string `json:"token_file,omitempty"`
-	// Rule is the join rule that admits this host if there is no token. It needs Roots, the
-	// servers, and JWTFile or a certificate with its key.
-	Rule string `json:"rule,omitempty"`
-	// Roots is the hash of the mesh's roots: meshd server fingerprint prints it.
-	Roots string `json:"roots,omitempty"`
-	// JWTFile is what the platform says of this host.
-	JWTFile string `json:"jwt_file,omitempty"`
-	// CertificateFile and KeyFile are those of another CA, in PEM.
-	CertificateFile string `json:"certificate_file,omitempty"`
-	KeyFile         string `json:"key_file,omitempty"`
-}
-
-// proof returns what the host shows in place of a token; nil: nothing.
-func (j Join) proof() *join.Proof {
-	if j.Rule == "" {
-		return nil
-	}
-	roots, _ := ca.ParseHash(j.Roots) // Validate has read it
-	return &join.Proof{Rule: j.Rule, Roots: roots, JWTFile: j.JWTFile, CertificateFile: j.CertificateFile, KeyFile: j.KeyFile}
-}
-
-// validate reports the problems of the block; servers says whether any are configured.
-func (j Join) validate(p *catalog.Problems, servers bool) {
-	if j.Rule == "" {
-		if j.Roots+j.JWTFile+j.CertificateFile+j.KeyFile != "" {
-			p.Add("join.rule", "missing: write the name of the join rule that admits this host")
-		}
-		return
-	}
-	if err := catalog.CheckLabel(j.Rule); err != nil {
-		p.Add("join.rule", "%v", err)
-	}
-	if _, err := ca.ParseHash(j.Roots); err != nil {
-		p.Add("join.roots", "%v: write what `meshd server fingerprint` prints on a server", err)
-	}
-	if !servers {
-		p.Add("servers", "missing: a join rule doesn't tell where the servers are")
-	}
-	if (j.JWTFile == "") == (j.CertificateFile == "") || (j.CertificateFile == "") != (j.KeyFile == "") {
-		p.Add("join", "write jwt_file, or certificate_file and key_file: what the join rule asks for")
-	}
-	for _, f := range [][2]string{{"jwt_file", j.JWTFile}, {"certificate_file", j.CertificateFile}, {"key_file", j.KeyFile}} {
-		if f[1] != "" && !filepath.IsAbs(f[1]) {
-			p.Add("join."+f[0], "%q is relative: write an absolute path", f[1])
-		}
-	}
 }
 
 // Metrics is the block metrics of agent.hcl.

@@ -1,0 +1,68 @@
+package proxy
+
+import (
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+)
+
+// Cluster is one port of one destination service.
+type Cluster struct {
+	// Name is "NAMESPACE/SERVICE:PORT" of the destination. If sources have
+	// different access, the source is before it: "NS/SOURCE>NS/SERVICE:PORT".
+	Name string `json:"name"`
+	// Service is the identity that an endpoint must prove.
+	Service  spiffe.ID        `json:"service"`
+	Port     string           `json:"port"`
+	Protocol catalog.Protocol `json:"protocol"`
+	// Upgrade makes the proxies carry HTTP/1 over HTTP/2.
+	Upgrade bool `json:"upgrade,omitempty"`
+	// Denied, if not empty, is why the source may not call the destination at
+	// all. Such a cluster has no endpoints, and its callers get "denied".
+	Denied string `json:"denied,omitempty"`
+	// ZoneWeight is the weight of all instances in the proxy's zone, including
+	// those that can't be used now. 0 stands for the weight of the endpoints in
+	// the list.
+	ZoneWeight int `json:"zone_weight,omitempty"`
+	// Limits bound what this proxy sends there at a time. 0 is its default.
+	Limits    catalog.Limits `json:"limits,omitzero"`
+	Endpoints []Endpoint     `json:"endpoints,omitempty"`
+}
+
+// Endpoint is one port of one instance that other proxies can reach. Node and
+// Instance together are unique in a cluster; they are the key of the run-time
+// state.
+type Endpoint struct {
+	Instance string `json:"instance"`
+	Node     string `json:"node"`
+	// Address is host:port of the instance's proxy.
+	Address string `json:"address"`
+	// ServerName is the SNI that picks the instance there, see ServerName.
+	ServerName string `json:"server_name"`
+	// Tier orders use: the proxy uses endpoints of a higher tier only if none of
+	// a lower tier is usable. 0 is healthy, 1 is stale: its node's lease is lost.
+	Tier int `json:"tier,omitempty"`
+	// Zone is empty if it is not known.
+	Zone string `json:"zone,omitempty"`
+	// Weight is its share of the traffic in proportion to others, from 1 to
+	// catalog.MaxWeight; 0 means 1.
+	Weight int `json:"weight,omitempty"`
+}
+
+// Policy is who may call one local service, as users wrote it.
+type Policy struct {
+	Service    catalog.Name           `json:"service"`
+	Intentions []intentions.Intention `json:"intentions"`
+	// Unreadable, if not empty, is what Assemble did not understand in it. Such a
+	// policy denies everything. The field is never written.
+	Unreadable string `json:"-"`
+}
+
+// Compile returns the decision function of the policy for a proxy of
+// trustDomain. An unreadable policy gives a nil one, which denies.
+func (p Policy) Compile(trustDomain string) (*intentions.Policy, error) {
+	if p.Unreadable != "" {
+		return nil, nil
+	}
+	return intentions.Compile(trustDomain, p.Service, p.Intentions)
+}

@@ -1,0 +1,47 @@
+package proxy
+
+import (
+	"github.com/meshd/meshd/catalog"
+)
+
+// maxTier is the highest Endpoint.Tier. There are two now, healthy and stale.
+const maxTier = 15
+
+func (v *validator) clusters() {
+	v.clusterNames = make(map[string]bool, len(v.c.Clusters))
+	for i, cl := range v.c.Clusters {
+		at := index("clusters", i)
+		v.unique(at+".name", cl.Name, v.clusterNames)
+		v.service(at+".service", cl.Service, "")
+		v.protocol(at+".protocol", cl.Protocol)
+		if cl.Denied != "" && len(cl.Endpoints) > 0 {
+			v.Add(at+".endpoints", "a denied cluster has none")
+		}
+		v.Under(at+".limits", cl.Limits.Validate())
+		if cl.ZoneWeight < 0 {
+			v.Add(at+".zone_weight", "%d is negative", cl.ZoneWeight)
+		}
+		seen := map[[2]string]bool{}
+		for j, ep := range cl.Endpoints {
+			at := index(at+".endpoints", j)
+			if ep.Instance == "" {
+				v.Add(at+".instance", "is empty")
+			}
+			if key := [2]string{ep.Node, ep.Instance}; seen[key] {
+				v.Add(at, "instance %q on node %q is listed twice", ep.Instance, ep.Node)
+			} else {
+				seen[key] = true
+			}
+			v.dialAddress(at+".address", ep.Address)
+			if err := CheckServerName(ep.ServerName); err != nil {
+				v.Add(at+".server_name", "%v", err)
+			}
+			if ep.Tier < 0 || ep.Tier > maxTier {
+				v.Add(at+".tier", "%d is outside of 0 to %d", ep.Tier, maxTier)
+			}
+			if ep.Weight < 0 || ep.Weight > catalog.MaxWeight {
+				v.Add(at+".weight", "%d is outside of 0 to %d", ep.Weight, catalog.MaxWeight)
+			}
+		}
+	}
+}
