@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
@@ -199,7 +200,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	}})
 	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
-	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy})
+	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}

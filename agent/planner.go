@@ -80,8 +80,8 @@ func (p *planner) passPlan(ctx context.Context) {
 		TrustDomain: h.trustDomain(), Bundle: h.roots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
 		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: h.registry.Definitions(), View: h.view.Snapshot(),
 	}
-	in.Users = usersOf(in.Definitions)
-	if p.made && maps.Equal(in.Users, p.inputs.Users) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
+	in.Places = placesOf(in.Definitions)
+	if p.made && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
 	p.inputs = in
@@ -176,9 +176,9 @@ func (h *host) reportApplied(context.Context) {
 	}
 }
 
-// usersOf returns the numbers of the users that workloads name, of those that exist.
-func usersOf(definitions []catalog.Definition) map[string]uint32 {
-	users := map[string]uint32{}
+// placesOf returns the users that workloads name.
+func placesOf(definitions []catalog.Definition) map[string]plan.Place {
+	users := map[string]plan.Place{}
 	for _, d := range definitions {
 		name := d.Workload.User
 		if name == "" {
@@ -188,9 +188,11 @@ func usersOf(definitions []catalog.Definition) map[string]uint32 {
 		if found, err := user.Lookup(name); err == nil {
 			number = found.Uid
 		}
+		place := plan.Place{Problem: "its workload is of user " + name + ", whom this host does not have"}
 		if uid, err := strconv.ParseUint(number, 10, 32); err == nil {
-			users[name] = uint32(uid)
+			place = plan.Place{Workload: &proxy.Workload{User: new(uint32(uid))}}
 		}
+		users[d.Ref().String()+"/"+d.InstanceID()] = place
 	}
 	return users
 }

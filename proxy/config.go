@@ -5,6 +5,7 @@
 package proxy
 
 import (
+	"net/netip"
 	"strings"
 
 	"github.com/meshd/meshd/ca"
@@ -49,9 +50,13 @@ const (
 	// ListenUpstream accepts plain connections of one local service to one
 	// destination.
 	ListenUpstream ListenerKind = "upstream"
-	// ListenGuarded is ListenUpstream for the processes of Listener.Callers alone. A
+	// ListenGuarded is ListenUpstream for the processes of Listener.Workloads alone. A
 	// proxy that can't tell them refuses the plan, as it does with every unknown kind.
 	ListenGuarded ListenerKind = "guarded"
+	// ListenSeed accepts nothing. It is one of the two idle sockets from which a proxy makes
+	// connections in another network, see Inbound.Seeds. A proxy that doesn't know the kind
+	// refuses the plan, rather than connect to the same address of its own network.
+	ListenSeed ListenerKind = "seed"
 )
 
 // Upstream reports whether local applications connect to such a listener.
@@ -75,8 +80,11 @@ type Listener struct {
 	Source spiffe.ID `json:"source,omitzero"`
 	// Cluster is the name of an upstream listener's destination.
 	Cluster string `json:"cluster,omitempty"`
-	// Callers are the users whose processes a guarded listener serves; none: nobody's.
-	Callers []uint32 `json:"callers,omitempty"`
+	// Workloads are those whose processes a guarded listener serves. Without any, it serves none.
+	Workloads []Workload `json:"workloads,omitempty"`
+	// Network names the network namespace of a container, in which only the agent can open
+	// the socket. It is empty for the proxy's own.
+	Network string `json:"network,omitempty"`
 }
 
 // UnixAddress returns the Address of a listener on a unix socket.
@@ -99,6 +107,8 @@ type Inbound struct {
 	Protocol catalog.Protocol `json:"protocol"`
 	// Local is the application's own host:port.
 	Local string `json:"local"`
+	// Network is the one that Local is in, as for Listener.
+	Network string `json:"network,omitempty"`
 	// Delivery is how requests and connections are passed to the application. A
 	// proxy that does not know it upgrades to websocket only, and does not tell
 	// who called.
@@ -106,6 +116,22 @@ type Inbound struct {
 	// Outside is not nil if Local is a destination outside the mesh, rather than
 	// an application of this host.
 	Outside *Outside `json:"outside,omitempty"`
+}
+
+// Seeds returns the two listeners that a plan needs for an inbound in another network, and
+// none for others. Their address only says the family.
+func (in Inbound) Seeds() []Listener {
+	if in.Network == "" {
+		return nil
+	}
+	family, address := "ipv4", "127.0.0.1:0"
+	if local, _ := netip.ParseAddrPort(in.Local); local.Addr().Unmap().Is6() {
+		family, address = "ipv6", "[::1]:0"
+	}
+	seed := func(name string) Listener {
+		return Listener{Name: "seed/" + family + "-" + name + "@" + in.Network, Kind: ListenSeed, Address: address, Network: in.Network}
+	}
+	return []Listener{seed("a"), seed("b")}
 }
 
 // Outside is how to speak to a destination outside the mesh.

@@ -50,9 +50,9 @@ func (v *validator) listeners() {
 		v.unique(at+".name", l.Name, names)
 		v.listenAddress(at+".address", l, addresses)
 		switch l.Kind {
-		case ListenMesh:
+		case ListenMesh, ListenSeed:
 			if !l.Source.IsZero() || l.Cluster != "" {
-				v.Add(at, "a mesh listener has neither source nor cluster")
+				v.Add(at, "a %s listener has neither source nor cluster", l.Kind)
 			}
 		case ListenUpstream, ListenGuarded:
 			v.service(at+".source", l.Source, v.c.TrustDomain)
@@ -81,16 +81,17 @@ func (v *validator) listenAddress(at string, l Listener, addresses map[string]st
 		return
 	}
 	ip, port, err := splitAddress(l.Address)
+	where := l.Address + "@" + l.Network
 	switch {
 	case err != nil:
 		v.Add(at, "%v", err)
 	case ip != "" && !isIP(ip):
 		v.Add(at, "%q: the host must be an IP address or empty", l.Address)
 	case port == 0: // the kernel chooses: for tests
-	case addresses[l.Address] != "":
-		v.Add(at, "%q is listener %q's address too", l.Address, addresses[l.Address])
+	case addresses[where] != "":
+		v.Add(at, "%q is listener %q's address too", l.Address, addresses[where])
 	default:
-		addresses[l.Address] = l.Name
+		addresses[where] = l.Name
 	}
 }
 
@@ -105,6 +106,9 @@ func (v *validator) inbounds() {
 		}
 		v.protocol(at+".protocol", in.Protocol)
 		v.dialAddress(at+".local", in.Local)
+		if _, err := netip.ParseAddrPort(in.Local); in.Network != "" && (err != nil || in.Outside != nil) {
+			v.Add(at+".local", "%q: in another network, it is the IP address and port of an application", in.Local)
+		}
 		if o := in.Outside; o != nil && o.Authority == "" {
 			v.Add(at+".outside.authority", "is missing")
 		} else if o != nil && o.TLS != nil && o.TLS.ServerName == "" {

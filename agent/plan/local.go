@@ -3,12 +3,30 @@ package plan
 import (
 	"cmp"
 	"net"
-	"slices"
 	"strconv"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
+
+// Place is where an instance runs. The zero Place is the host's network, open to all its
+// processes unless the definition has a workload.
+type Place struct {
+	// Network is that of a container, see proxy.Listener.
+	Network string `json:"network,omitempty"`
+	// Workload, if not nil, are the only processes that may use the upstreams.
+	Workload *proxy.Workload `json:"workload,omitempty"`
+	// Problem says why Workload admits no process, if that is a mistake.
+	Problem string `json:"problem,omitempty"`
+}
+
+func (b *builder) place(d catalog.Definition) Place {
+	place := b.in.Places[d.Ref().String()+"/"+d.ID]
+	if place.Workload == nil && d.Workload != (catalog.Workload{}) {
+		place.Workload = &proxy.Workload{}
+	}
+	return place
+}
 
 // inbound adds the ports of one local instance and the policy of its service.
 func (b *builder) inbound(d catalog.Definition) {
@@ -17,7 +35,10 @@ func (b *builder) inbound(d catalog.Definition) {
 		name := proxy.ServerName(p.Name, d.ID, ref.Name, ref.Namespace)
 		b.inbounds[name] = proxy.Inbound{
 			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
-			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery,
+			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network,
+		}
+		for _, seed := range b.inbounds[name].Seeds() {
+			b.listeners[seed.Name] = seed
 		}
 	}
 	if _, done := b.policies[ref]; len(d.Ports) > 0 && !done {
@@ -38,56 +59,51 @@ func outside(d catalog.Definition, port uint16) *proxy.Outside {
 	return o
 }
 
-// upstream adds one listener of a local service and the cluster behind it.
-func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
-	source, destination := d.Ref(), u.Ref()
-	address := join(u.LocalAddress, u.LocalPort)
-	at := address
+// ListenerName returns the name of the listener of an upstream with defaults.
+func ListenerName(source catalog.Name, u catalog.Upstream, network string) string {
+	at := listenAddress(u)
 	if u.LocalAddress == catalog.DefaultAddress {
 		at = strconv.Itoa(int(u.LocalPort))
 	}
-	if u.LocalSocket != "" {
-		address = proxy.UnixAddress(u.LocalSocket)
-		at = address
+	if network != "" {
+		at += "@" + network
 	}
-	listener := proxy.Listener{
-		Name: "upstream/" + source.String() + "/" + destination.String() + "/" + at, Kind: proxy.ListenUpstream,
-		Address: address, SocketMode: u.LocalSocketMode, Source: b.identity(source),
-	}
-	b.guard(&listener, d.Workload)
-	if other, taken := b.bound[address]; taken {
-		// Two instances of one service may share a listener, because the proxy can't
-		// tell their connections apart.
-		same := b.listeners[other].Name == listener.Name && b.listeners[other].Cluster == b.cluster(source, destination, u)
-		if same && (b.listeners[other].Kind != listener.Kind || !slices.Equal(b.listeners[other].Callers, listener.Callers)) {
-			b.problem(listener.Name, "two instances of %s share it, and name different workloads: write the same one in both", source.Short())
-			guarded := b.listeners[other]
-			guarded.Kind, guarded.Callers = proxy.ListenGuarded, nil // nobody's, rather than the wrong one's
-			b.listeners[other] = guarded
-			return
-		}
-		if !same {
-			b.problem(listener.Name, "%s is taken by %s: choose another local_port or local_socket for %s in the definition of %s/%s",
-				address, other, destination.Short(), source.Short(), d.ID)
-		}
-		return
-	}
-	b.bound[address] = listener.Name
-	listener.Cluster = b.cluster(source, destination, u)
-	b.listeners[listener.Name] = listener
+	return "upstream/" + source.String() + "/" + u.Ref().String() + "/" + at
 }
 
-// guard lets only the processes of a workload use a listener.
-func (b *builder) guard(l *proxy.Listener, w catalog.Workload) {
-	if w.User == "" {
-		return
+func listenAddress(u catalog.Upstream) string {
+	if u.LocalSocket != "" {
+		return proxy.UnixAddress(u.LocalSocket)
 	}
-	l.Kind = proxy.ListenGuarded
-	if uid, ok := b.in.Users[w.User]; ok {
-		l.Callers = []uint32{uid}
-		return
+	return join(u.LocalAddress, u.LocalPort)
+}
+
+// upstream adds one listener of a local service and the cluster behind it.
+func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
+	source, destination, place := d.Ref(), u.Ref(), b.place(d)
+	listener := proxy.Listener{
+		Name: ListenerName(source, u, place.Network), Kind: proxy.ListenUpstream,
+		Address: listenAddress(u), SocketMode: u.LocalSocketMode, Source: b.identity(source), Network: place.Network,
 	}
-	b.problem(l.Name, "its workload is of user %s, whom this host does not have: nobody can use it", w.User)
+	where := listener.Address + "@" + place.Network
+	if other, taken := b.bound[where]; !taken {
+		b.bound[where] = listener.Name
+		listener.Cluster = b.cluster(source, destination, u)
+	} else if other != listener.Name || b.listeners[other].Cluster != b.cluster(source, destination, u) {
+		b.problem(listener.Name, "%s is taken by %s: choose another local_port or local_socket for %s in the definition of %s/%s",
+			listener.Address, other, destination.Short(), source.Short(), d.ID)
+		return
+	} else if listener = b.listeners[other]; (listener.Kind == proxy.ListenGuarded) != (place.Workload != nil) {
+		// Instances of one service may share a listener: their calls have the same identity.
+		b.problem(listener.Name, "instances of %s share it, and only those with a workload can use it: give each one a workload", source.Short())
+	}
+	if place.Workload != nil {
+		listener.Kind, listener.Workloads = proxy.ListenGuarded, append(listener.Workloads, *place.Workload)
+	}
+	if place.Problem != "" {
+		b.problem(listener.Name, "%s", place.Problem)
+	}
+	b.listeners[listener.Name] = listener
 }
 
 func join(host string, port uint16) string {

@@ -42,8 +42,8 @@ type Inputs struct {
 	// Definitions are valid and have no instance twice.
 	Definitions []catalog.Definition
 	View        *view.Snapshot
-	// Users are the numbers of the users that workloads name, as far as they exist.
-	Users map[string]uint32
+	// Places say where the instances run, by "namespace/service/id".
+	Places map[string]Place
 }
 
 // Problem is something that the plan lacks, and the reason.

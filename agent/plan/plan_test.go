@@ -24,11 +24,11 @@ var update = flag.Bool("update", false, "write the golden files") //nolint:goche
 
 // input is the JSON form of plan.Inputs.
 type input struct {
-	About       string            `json:"about"`
-	Zone        string            `json:"zone"`
-	MeshListen  string            `json:"mesh_listen"`
-	Definitions json.RawMessage   `json:"definitions"`
-	Users       map[string]uint32 `json:"users"`
+	About       string                `json:"about"`
+	Zone        string                `json:"zone"`
+	MeshListen  string                `json:"mesh_listen"`
+	Definitions json.RawMessage       `json:"definitions"`
+	Places      map[string]plan.Place `json:"places"`
 	View        struct {
 		Position catalog.Position `json:"position"`
 		Topics   []struct {
@@ -84,7 +84,7 @@ func read(t *testing.T, file string) plan.Inputs {
 	}
 	return plan.Inputs{
 		TrustDomain: "mesh.example.com", Bundle: bundle(t), Zone: in.Zone, MeshListen: in.MeshListen, Definitions: definitions,
-		View: view.NewSnapshot(in.View.Position, content), Users: in.Users,
+		View: view.NewSnapshot(in.View.Position, content), Places: in.Places,
 	}
 }
 

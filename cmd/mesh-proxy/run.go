@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -58,7 +59,12 @@ func run(cfg config) (code int, err error) {
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {
 		return 0, err
 	}
-	p.plane = dataplane.New(dataplane.Config{Log: p.log, Registerer: registry})
+	p.plane = dataplane.New(dataplane.Config{
+		Log: p.log, Registerer: registry,
+		Identify: func(ctx context.Context, caller proxy.Process, patient bool) (proxy.Process, error) {
+			return feed.Identify(ctx, cfg.feed, caller, patient)
+		},
+	})
 	cache := feed.NewDiskCache(cfg.state)
 	if err := cache.CheckMode(); err != nil {
 		return 0, err

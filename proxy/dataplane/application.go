@@ -14,6 +14,7 @@ import (
 // appKey names all that a connection to an application depends on. Where a new plan changes nothing of it, connections stay.
 type appKey struct {
 	local     string
+	network   string
 	protocol  catalog.Protocol
 	authority string           // of a destination outside the mesh
 	tls       proxy.OutsideTLS // zero for a plain connection
@@ -23,11 +24,13 @@ type appKey struct {
 // application is what an inbound stands for, with the connections to it.
 type application struct {
 	pools
-	outside *outside // nil for an application of this host
+	local   string
+	seeds   [2]string // of its network; zero for the proxy's own
+	outside *outside  // nil for an application of this host
 }
 
 func keyOfApp(in proxy.Inbound, limits proxy.Limits) appKey {
-	key := appKey{local: in.Local, protocol: in.Protocol.OrAuto(), limits: limits}
+	key := appKey{local: in.Local, network: in.Network, protocol: in.Protocol.OrAuto(), limits: limits}
 	if in.Outside != nil {
 		key.authority = in.Outside.Authority
 		if in.Outside.TLS != nil {
@@ -49,9 +52,10 @@ func (p *Plane) compileInbound(s, before *snapshot, in proxy.Inbound) *inboundRo
 		if _, _, named := dial.SplitHost(address); named || o != nil && o.tls != nil {
 			timeout = max(timeout, dial.HostTimeout)
 		}
-		app = &application{outside: o, pools: p.newPools(s.limits.application(), in.Protocol, false, timeout, func(ctx context.Context, v httpVersion) (net.Conn, error) {
-			return p.dialApp(ctx, address, o, v, nil)
-		})}
+		app = &application{local: address, seeds: seedNames(in), outside: o}
+		app.pools = p.newPools(s.limits.application(), in.Protocol, false, timeout, func(ctx context.Context, v httpVersion) (net.Conn, error) {
+			return p.dialApp(ctx, app, v, nil)
+		})
 	}
 	s.apps[key] = app
 	name := flow.Service(in.Service)

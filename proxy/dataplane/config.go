@@ -2,12 +2,14 @@ package dataplane
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"runtime"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 )
@@ -19,6 +21,8 @@ type Config struct {
 	// Registerer gets the metrics; required.
 	Registerer prometheus.Registerer
 	Limits     Limits
+	// Identify completes what the kernel says of a process, as feed.Identify does. If it is nil, that has to be enough.
+	Identify func(ctx context.Context, p proxy.Process, patient bool) (proxy.Process, error)
 }
 
 // Limits bound what peers and applications can make the proxy hold. Zero fields take the defaults.

@@ -32,8 +32,8 @@ type connection struct {
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
 
-	// owner is the user of that, see connection.user.
-	owner atomic.Int64
+	// owner is the process at the other end of that.
+	owner owner
 
 	// active is when the last byte of a TCP session passed, in unix nanoseconds.
 	active atomic.Int64

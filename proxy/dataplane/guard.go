@@ -1,52 +1,85 @@
 package dataplane
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
 
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
-// noUser is what is kept of a connection whose owner can't be told, and 0 that nobody has
-// asked yet.
-const noUser = -1
+// identifyTimeout is how long a connection waits for the agent to identify its process. It is enough for a restart of the agent.
+const identifyTimeout = 3 * time.Second
 
-// guard makes a route one for the processes of some users. Others get the answer of a
-// denied destination, which says why.
-func (r *upstreamRoute) guard(callers []uint32) {
-	others := *r
-	others.cluster.Endpoints, others.endpoints = nil, nil
-	others.cluster.Denied = fmt.Sprintf("may not call as %s: its service file names another user in workload", r.source.Name)
-	others.strangers = true
-	r.callers, r.others = callers, &others
+// guard admits the processes of some workloads to a listener.
+type guard struct {
+	workloads []proxy.Workload
+	cgroups   *sock.Cgroups
+	identify  func(ctx context.Context, p proxy.Process, patient bool) (proxy.Process, error)
 }
 
-// routeOf returns where an outbound connection goes under a snapshot, nil if its listener
-// is gone.
+// owner is the process that opened an outbound connection. Kernel and agent are asked once each, and only behind a guard.
+type owner struct {
+	admitted atomic.Pointer[guard] // the last one that did: a request costs one comparison
+
+	mu      sync.Mutex
+	process *proxy.Process // nil until the kernel has answered
+	asked   bool           // the agent, too
+	err     error          // of the last question
+}
+
+// guard makes a route one for the processes of some workloads. Others get the answer of a denied destination, which says why.
+func (p *Plane) guard(r *upstreamRoute, workloads []proxy.Workload) {
+	others := *r
+	others.cluster.Endpoints, others.endpoints = nil, nil
+	others.cluster.Denied = fmt.Sprintf("may not call as %s: it is not the workload of this service", r.source.Name)
+	others.strangers = true
+	r.guard, r.others = &guard{workloads: workloads, cgroups: &p.cgroups, identify: p.identify}, &others
+}
+
+// routeOf returns where an outbound connection goes under a snapshot, nil if its listener is gone.
 func (c *connection) routeOf(s *snapshot) *upstreamRoute {
 	route := s.upstreams[c.listener]
-	if route == nil || route.others == nil {
+	if route == nil || route.guard == nil || c.owner.admitted.Load() == route.guard {
 		return route
 	}
-	if uid, known := c.user(); known && slices.Contains(route.callers, uid) {
+	if route.guard.admits(&c.owner, c.app) {
+		c.owner.admitted.Store(route.guard)
 		return route
 	}
 	return route.others
 }
 
-// user returns whose process opened an outbound connection. The kernel is asked once for
-// each connection, and only where a listener is not for everybody.
-func (c *connection) user() (uid uint32, known bool) {
-	is := c.owner.Load()
-	if is == 0 {
-		is = noUser
-		if uid, err := c.app.PeerUser(); err == nil {
-			is = int64(uid) + 1
+// admits decides by what the kernel says if that is enough, so that users, units and containers need no agent.
+func (g *guard) admits(c *owner, conn *sock.Conn) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.process == nil {
+		var peer sock.Peer
+		if peer, c.err = conn.Peer(); c.err != nil {
+			return false
 		}
-		c.owner.Store(is)
+		c.process = &proxy.Process{User: peer.User, Socket: peer.Inode, PID: peer.PID}
+		if path := g.cgroups.Path(peer.Cgroup); path != "" {
+			c.process.Cgroups = []string{":" + path}
+		}
 	}
-	return uint32(max(is-1, 0)), is != noUser
+	admits := func(w proxy.Workload) bool { return w.Admits(*c.process) }
+	if !slices.ContainsFunc(g.workloads, admits) && !c.asked && g.identify != nil {
+		// Of another user, only the name is missing: that is not worth waiting for.
+		hope := slices.ContainsFunc(g.workloads, func(w proxy.Workload) bool { return w.User == nil || *w.User == c.process.User })
+		ctx, cancel := context.WithTimeout(context.Background(), identifyTimeout)
+		defer cancel()
+		*c.process, c.err = g.identify(ctx, *c.process, hope)
+		c.asked = true
+	}
+	return slices.ContainsFunc(g.workloads, admits)
 }
 
 // denial says why a route leads nowhere.
@@ -54,10 +87,16 @@ func (c *connection) denial(route *upstreamRoute) string {
 	if !route.strangers {
 		return route.cluster.Denied
 	}
-	if uid, known := c.user(); known {
-		return fmt.Sprintf("user %d %s", uid, route.cluster.Denied)
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
+	switch {
+	case c.owner.process == nil:
+		return fmt.Sprintf("an unknown process may not call as %s: %v", route.source.Name, c.owner.err)
+	case c.owner.err != nil:
+		return fmt.Sprintf("%s %s, as far as can be told without the agent", c.owner.process, route.cluster.Denied)
+	default:
+		return fmt.Sprintf("%s %s", c.owner.process, route.cluster.Denied)
 	}
-	return "an unknown process " + route.cluster.Denied
 }
 
 // denied returns the answer to a request on a route that leads nowhere.

@@ -46,24 +46,26 @@ type listener struct {
 	open   atomic.Int64
 }
 
-// Listeners returns duplicates of the sockets that connections are accepted from, by listener name. The caller owns them.
+// Listeners returns duplicates of the sockets of the plan, by listener name. The caller owns them.
 func (p *Plane) Listeners() (map[string]*os.File, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out := make(map[string]*os.File, len(p.listeners))
+	failed := p.networks.export(out)
 	for name, l := range p.listeners {
-		socket, ok := l.ln.(interface{ File() (*os.File, error) })
 		err := errors.ErrUnsupported
-		if ok {
+		if socket, ok := l.ln.(interface{ File() (*os.File, error) }); ok {
 			out[name], err = socket.File()
 		}
 		if err != nil {
-			delete(out, name)
-			for _, f := range out {
-				_ = f.Close()
-			}
-			return nil, fmt.Errorf("duplicate the socket of listener %s: %w", name, err)
+			failed = fmt.Errorf("duplicate the socket of listener %s: %w", name, err)
 		}
+	}
+	if failed != nil {
+		for _, f := range out {
+			_ = f.Close()
+		}
+		return nil, failed
 	}
 	return out, nil
 }
@@ -75,6 +77,9 @@ func (p *Plane) listen(ctx context.Context, wanted []proxy.Listener, sockets map
 	}
 	keep := make(map[string]bool, len(wanted))
 	for _, want := range wanted {
+		if want.Kind == proxy.ListenSeed {
+			continue // see networks
+		}
 		keep[want.Name] = true
 		file := sockets[want.Name]
 		have := p.listeners[want.Name]

@@ -62,7 +62,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	if in.ProxyProtocol {
 		greeting = appendProxyHeader(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
 	}
-	app, err := p.dialApp(ctx, in.Local, in.app.outside, 0, greeting)
+	app, err := p.dialApp(ctx, in.app, 0, greeting)
 	if err != nil {
 		p.log.LogAttrs(ctx, slog.LevelDebug, "application did not accept", slog.String("address", in.Local), slog.Any("error", err))
 		p.refuse(ctx, c, ReasonConnect)

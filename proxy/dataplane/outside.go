@@ -63,8 +63,9 @@ func (o *outside) prepare(r *l7.Head) {
 
 // dialApp connects to what an inbound stands for, to speak a version of HTTP, or TCP if v is 0. Then the connection is a stream. greeting
 // is sent first, before TLS.
-func (p *Plane) dialApp(ctx context.Context, local string, o *outside, v httpVersion, greeting []byte) (net.Conn, error) {
-	tc, err := p.dialer.TCP(ctx, local)
+func (p *Plane) dialApp(ctx context.Context, app *application, v httpVersion, greeting []byte) (net.Conn, error) {
+	o := app.outside
+	tc, err := p.connectApp(ctx, app)
 	if err != nil {
 		return nil, err // not a nil *net.TCPConn
 	}

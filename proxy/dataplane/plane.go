@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/sock"
 )
 
 const (
@@ -45,6 +46,9 @@ type Plane struct {
 	recorder *flow.Recorder
 	session  string // names this process in samples
 	dialer   *dial.Dialer
+	networks networks
+	cgroups  sock.Cgroups
+	identify func(context.Context, proxy.Process, bool) (proxy.Process, error)
 
 	snapshot    atomic.Pointer[snapshot]
 	appliedAt   atomic.Int64 // unix nanoseconds, 0 before the first plan
@@ -84,7 +88,7 @@ type Applied struct {
 func New(cfg Config) *Plane {
 	p := &Plane{
 		log: cfg.Log, limits: cfg.Limits.withDefaults(), access: accesslog.New(cfg.Log, cfg.Registerer), recorder: flow.NewRecorder(),
-		session: rand.Text(), listeners: map[string]*listener{},
+		session: rand.Text(), listeners: map[string]*listener{}, identify: cfg.Identify,
 	}
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
@@ -148,6 +152,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 	p.appliedAt.Store(now.UnixNano())
 	p.access.SetTarget(plan.AccessLog)
 	p.metrics.PlanApplied(plan.Position.Revision, now, next.leaves)
+	p.networks.update(plan.Inbounds, sockets)
 	closed := p.replace(ctx, now, before, next)
 	p.listen(ctx, plan.Listeners, sockets)
 	open := p.connections.len()
@@ -201,6 +206,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.serving.Wait()
 	p.tasks.Wait()
 	p.dialer.Wait()
+	p.networks.update(nil, nil)
 	p.current().retire(&snapshot{})
 	p.closeDialed()
 	return nil

@@ -90,7 +90,7 @@ type upstreamRoute struct {
 	picker      balance.Picker
 	breaker     circuitBreaker
 	endpoints   []*endpoint
-	callers     []uint32       // the users that may call, if others is not nil
+	guard       *guard         // nil admits every process
 	others      *upstreamRoute // for everybody else
 	strangers   bool           // it is such a one
 }
@@ -186,7 +186,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot) {
 		}
 		route := p.compileUpstream(s, before, l, clusters[l.Cluster])
 		if l.Kind == proxy.ListenGuarded {
-			route.guard(l.Callers)
+			p.guard(route, l.Workloads)
 		}
 		s.upstreams[l.Name] = route
 	}

@@ -38,6 +38,8 @@ type ServerConfig struct {
 	Log *slog.Logger
 	// AllowUID says which users may connect, besides root and our own. nil allows no others.
 	AllowUID func(uid uint32) bool
+	// Identify completes what a proxy knows of a process; nil answers no such question. It is called from many goroutines.
+	Identify func(proxy.Process) proxy.Process
 }
 
 // Server is the agent's side. Its methods are safe for concurrent use. Run, Restart and Ask wait for proxies; no other method does.

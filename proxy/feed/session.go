@@ -55,6 +55,9 @@ func (s *Server) serve(ctx context.Context, uc *net.UnixConn) {
 	c := newConn(uc)
 	defer c.close()
 	sess, err := s.admit(c)
+	if errors.Is(err, errIdentified) {
+		return
+	}
 	if err != nil {
 		s.cfg.Log.LogAttrs(ctx, slog.LevelWarn, "proxy was not admitted to the feed", slog.Any("error", err))
 		return
@@ -96,6 +99,10 @@ func (s *Server) admit(c *conn) (*session, error) {
 		return nil, fmt.Errorf("wait for a proxy's hello: %w", err)
 	}
 	closeFiles(files)
+	if f.Process != nil && s.cfg.Identify != nil {
+		_ = c.write(Frame{Process: new(s.cfg.Identify(*f.Process))}, nil) // it fails if the proxy has given up
+		return nil, errIdentified
+	}
 	h := f.Hello
 	if h == nil || h.Proxy == "" || h.Session == "" {
 		return nil, fmt.Errorf("%w: a session starts with a hello that names proxy and session", ErrFrame)

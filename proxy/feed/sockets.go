@@ -45,7 +45,7 @@ func (c *Client) takeSockets(s *Sockets, files []*os.File) {
 func (c *Client) openMissing(ctx context.Context) bool {
 	opened := false
 	for _, l := range c.config.Listeners {
-		if _, ok := c.sockets[l.Name]; ok {
+		if _, ok := c.sockets[l.Name]; ok || l.Network != "" { // only an agent can enter another network
 			continue
 		}
 		file, err := listen.Open(ctx, l)

@@ -21,8 +21,11 @@ import (
 )
 
 // Open opens the socket of a listener. It replaces the file of a unix socket on which no process listens any more; anything else at
-// that path is an error.
+// that path is an error. The socket is in the network of the calling thread.
 func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
+	if l.Kind == proxy.ListenSeed {
+		return seed(l.Address)
+	}
 	path, ok := l.UnixPath()
 	if !ok {
 		return open(ctx, net.ListenConfig{}, "tcp", l.Address)
@@ -50,6 +53,19 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 		return nil, err
 	}
 	return file, nil
+}
+
+// seed returns an idle TCP socket of the family of an address.
+func seed(address string) (*os.File, error) {
+	family := unix.AF_INET
+	if strings.HasPrefix(address, "[") {
+		family = unix.AF_INET6
+	}
+	fd, err := unix.Socket(family, unix.SOCK_STREAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return nil, fmt.Errorf("make a socket for %s: %w", address, err)
+	}
+	return os.NewFile(uintptr(fd), "seed"), nil
 }
 
 func open(ctx context.Context, config net.ListenConfig, network, address string) (*os.File, error) {
@@ -137,7 +153,7 @@ func BoundTo(f *os.File, address string) bool {
 
 // boundTo returns the path or the address of a listening socket. Both are zero if f is anything else.
 func boundTo(f *os.File) (path string, at netip.AddrPort) {
-	_ = control(f, func(fd int) error { // a closed file is bound to nothing
+	_ = Control(f, func(fd int) error { // a closed file is bound to nothing
 		if on, err := unix.GetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_ACCEPTCONN); err != nil || on == 0 {
 			return err
 		}
@@ -160,7 +176,7 @@ func boundTo(f *os.File) (path string, at netip.AddrPort) {
 // Cookie returns a number that all duplicates of a socket share, and no other socket until the host restarts (SO_COOKIE, since
 // Linux 4.12).
 func Cookie(f *os.File) (cookie uint64, err error) {
-	err = control(f, func(fd int) (err error) {
+	err = Control(f, func(fd int) (err error) {
 		cookie, err = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_COOKIE)
 		return err
 	})
@@ -173,7 +189,7 @@ func Cookie(f *os.File) (cookie uint64, err error) {
 // Duplicate returns a second descriptor of a socket, which the caller owns.
 func Duplicate(f *os.File) (*os.File, error) {
 	var dup int
-	err := control(f, func(fd int) (err error) {
+	err := Control(f, func(fd int) (err error) {
 		dup, err = unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 		return err
 	})
@@ -183,8 +199,8 @@ func Duplicate(f *os.File) (*os.File, error) {
 	return os.NewFile(uintptr(dup), f.Name()), nil
 }
 
-// control calls use with the descriptor of f. File.Fd would make the socket block, in every process that has it.
-func control(f *os.File, use func(fd int) error) error {
+// Control calls use with the descriptor of f. File.Fd would make the socket block, in every process that has it.
+func Control(f *os.File, use func(fd int) error) error {
 	raw, err := f.SyscallConn()
 	if err != nil {
 		return err

@@ -14,10 +14,20 @@ import (
 // or its process has closed it.
 var ErrNoOwner = errors.New("no process of this host has the other end")
 
-// PeerUser returns the user whose process has the other end of a local connection. For TCP
+// Peer is what the kernel tells any process of the other end of a local connection.
+type Peer struct {
+	User uint32
+	// PID is known of unix sockets.
+	PID int
+	// Inode is known of TCP sockets, and since Linux 5.8 the ID of their control group.
+	Inode  uint32
+	Cgroup uint64
+}
+
+// Peer returns who has the other end of a local connection. For TCP
 // it asks the kernel for that one socket, which takes some microseconds: SO_PEERCRED knows
 // only unix sockets.
-func (c *Conn) PeerUser() (uid uint32, err error) {
+func (c *Conn) Peer() (peer Peer, err error) {
 	remote, tcp := c.RemoteAddr().(*net.TCPAddr)
 	local, _ := c.LocalAddr().(*net.TCPAddr)
 	if tcp && local != nil {
@@ -26,13 +36,13 @@ func (c *Conn) PeerUser() (uid uint32, err error) {
 	failed := c.raw.Control(func(fd uintptr) {
 		var cred *unix.Ucred
 		if cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED); err == nil {
-			uid = cred.Uid
+			peer = Peer{User: cred.Uid, PID: int(cred.Pid)}
 		}
 	})
 	if err = errors.Join(failed, err); err != nil {
-		return 0, fmt.Errorf("ask for the peer of a unix socket: %w", err)
+		return Peer{}, fmt.Errorf("ask for the peer of a unix socket: %w", err)
 	}
-	return uid, nil
+	return peer, nil
 }
 
 // The messages of sock_diag(7), from linux/inet_diag.h.
@@ -47,24 +57,25 @@ const (
 	diagTarget   = diagFamily + 28
 	diagCookie   = diagFamily + 48
 	anyCookie    = ^uint64(0)
-	tcpTimeWait  = 6
+	diagInode    = 68 // idiag_inode in the answer
+	diagCgroup   = 21 // the attribute INET_DIAG_CGROUP_ID
 	answerBuffer = 512
 )
 
 // ownerOf returns the owner of the socket that is at from and connected to to.
-func ownerOf(from, to netip.AddrPort) (uint32, error) {
+func ownerOf(from, to netip.AddrPort) (Peer, error) {
 	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, unix.NETLINK_SOCK_DIAG)
 	if err != nil {
-		return 0, fmt.Errorf("open a socket to the kernel: %w", err)
+		return Peer{}, fmt.Errorf("open a socket to the kernel: %w", err)
 	}
 	defer unix.Close(fd) //nolint:errcheck // nothing to do about it
 	if err := unix.Sendto(fd, question(from, to), 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
-		return 0, fmt.Errorf("ask the kernel for the owner of a connection: %w", err)
+		return Peer{}, fmt.Errorf("ask the kernel for the owner of a connection: %w", err)
 	}
 	var buffer [answerBuffer]byte
 	n, _, err := unix.Recvfrom(fd, buffer[:], 0)
 	if err != nil {
-		return 0, fmt.Errorf("ask the kernel for the owner of a connection: %w", err)
+		return Peer{}, fmt.Errorf("ask the kernel for the owner of a connection: %w", err)
 	}
 	return answered(buffer[:n])
 }
@@ -89,14 +100,26 @@ func question(from, to netip.AddrPort) []byte {
 	return q
 }
 
-func answered(answer []byte) (uint32, error) {
+func answered(answer []byte) (Peer, error) {
 	if len(answer) < unix.SizeofNlMsghdr {
-		return 0, ErrNoOwner
+		return Peer{}, ErrNoOwner
 	}
 	kind, message := binary.NativeEndian.Uint16(answer[4:]), answer[unix.SizeofNlMsghdr:]
-	// What remains of a closed connection belongs to nobody, and says 0, like root.
-	if kind != unix.SOCK_DIAG_BY_FAMILY || len(message) < diagAnswer || message[1] == tcpTimeWait {
-		return 0, ErrNoOwner
+	if kind != unix.SOCK_DIAG_BY_FAMILY || len(message) < diagAnswer {
+		return Peer{}, ErrNoOwner
 	}
-	return binary.NativeEndian.Uint32(message[diagUser:]), nil
+	host := binary.NativeEndian
+	peer := Peer{User: host.Uint32(message[diagUser:]), Inode: host.Uint32(message[diagInode:])}
+	// What remains of a closed connection has no inode, and says that its user is 0, like
+	// root. If nothing remains, the kernel answers with whatever listens on that port.
+	if peer.Inode == 0 || message[1] == unix.BPF_TCP_LISTEN {
+		return Peer{}, ErrNoOwner
+	}
+	for rest := message[diagAnswer:]; len(rest) >= unix.SizeofRtAttr+8; {
+		if host.Uint16(rest[2:]) == diagCgroup {
+			peer.Cgroup = host.Uint64(rest[unix.SizeofRtAttr:])
+		}
+		rest = rest[min(max(int(host.Uint16(rest))+3, unix.SizeofRtAttr)&^3, len(rest)):]
+	}
+	return peer, nil
 }

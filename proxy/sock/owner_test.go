@@ -39,21 +39,18 @@ func TestPeerUser(t *testing.T) {
 				t.Fatalf("%T is no stream", server)
 			}
 			conn := sock.New(stream)
-			if uid, err := conn.PeerUser(); err != nil || int(uid) != os.Getuid() {
-				t.Errorf("user %d, %v, want %d", uid, err, os.Getuid())
+			if peer, err := conn.Peer(); err != nil || int(peer.User) != os.Getuid() {
+				t.Errorf("user %d, %v, want %d", peer.User, err, os.Getuid())
 			}
-			tcp, ok := client.(*net.TCPConn)
-			if !ok {
+			if address[0] == "unix" {
 				return // who connected to a unix socket is known for ever
 			}
-			if err := tcp.SetLinger(0); err != nil {
-				t.Fatal(err)
-			}
+			// The kernel keeps what is left of the socket until our side closes, too, as root's.
 			if err := client.Close(); err != nil {
 				t.Fatal(err)
 			}
-			if uid, err := conn.PeerUser(); !errors.Is(err, sock.ErrNoOwner) {
-				t.Errorf("after the end: user %d, %v", uid, err)
+			if peer, err := conn.Peer(); !errors.Is(err, sock.ErrNoOwner) {
+				t.Errorf("after the end: user %d, %v", peer.User, err)
 			}
 		})
 	}

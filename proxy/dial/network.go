@@ -1,0 +1,192 @@
+package dial
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"sync"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/proxy/listen"
+)
+
+const (
+	// seedTries bounds the attempts to make one socket. An attempt fails if another process
+	// uses the seeds at that moment, as during a restart of the proxy.
+	seedTries = 8
+	// seedWait is how many milliseconds a handshake on loopback may take. Unless the kernel
+	// is very busy, it is over when connect returns.
+	seedWait = 50
+)
+
+// Network connects to addresses in another network namespace, without the privilege to
+// enter it. A socket stays in the namespace that it was made in, and so do those that it
+// accepts. So two idle sockets from there, the seeds, make any number of others: one
+// connects to the other, and connect(2) with AF_UNSPEC turns all three into idle sockets
+// again. See docs/adr/0008-network-namespaces.md.
+//
+// It is safe for concurrent use, also by several processes that have the same seeds.
+type Network struct {
+	mu    sync.Mutex
+	seeds [2]*os.File
+}
+
+// NewNetwork takes over two TCP sockets that don't block and are not bound. They have the
+// family of the addresses to connect to.
+func NewNetwork(a, b *os.File) *Network { return &Network{seeds: [2]*os.File{a, b}} }
+
+// Close closes the seeds. Connections go on.
+func (n *Network) Close() {
+	for _, seed := range n.seeds {
+		_ = seed.Close()
+	}
+}
+
+// TCP connects to an address of the namespace, until ctx ends.
+func (n *Network) TCP(ctx context.Context, to netip.AddrPort) (*net.TCPConn, error) {
+	conn, err := n.dial(ctx, to)
+	if err != nil {
+		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: net.TCPAddrFromAddrPort(to), Err: err}
+	}
+	return conn, nil
+}
+
+func (n *Network) dial(ctx context.Context, to netip.AddrPort) (*net.TCPConn, error) {
+	fd, err := n.socket(ctx, loopbackOf(to.Addr()))
+	if err != nil {
+		// Not %w: it must not look like the application's refusal.
+		return nil, errors.New("make a socket in the application's network: " + err.Error())
+	}
+	err = unix.Connect(fd, sockaddr(to))
+	file := os.NewFile(uintptr(fd), "socket")
+	defer file.Close() //nolint:errcheck // the connection has a duplicate
+	if errors.Is(err, unix.EINPROGRESS) {
+		err = connected(ctx, file)
+	}
+	if err != nil {
+		return nil, os.NewSyscallError("connect", err)
+	}
+	nc, err := net.FileConn(file)
+	if err != nil {
+		return nil, err
+	}
+	conn, ok := nc.(*net.TCPConn)
+	// If nothing listens on a port that the kernel also gives to clients, a socket can meet itself.
+	if !ok || fmt.Sprint(nc.LocalAddr()) == fmt.Sprint(nc.RemoteAddr()) {
+		_ = nc.Close()
+		return nil, os.NewSyscallError("connect", unix.ECONNREFUSED)
+	}
+	_ = conn.SetKeepAliveConfig(KeepAlive()) // it fails if the connection is gone already
+	return conn, nil
+}
+
+// connected waits for the end of a handshake.
+func connected(ctx context.Context, file *os.File) error {
+	raw, err := file.SyscallConn()
+	if err != nil {
+		return err
+	}
+	defer context.AfterFunc(ctx, func() { _ = file.SetWriteDeadline(time.Now()) })()
+	var failed error
+	err = raw.Write(func(fd uintptr) bool {
+		if code, _ := unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_ERROR); code > 0 {
+			failed = unix.Errno(code)
+			return true
+		}
+		_, err := unix.Getpeername(int(fd))
+		return err == nil
+	})
+	if err != nil {
+		return err
+	}
+	return failed
+}
+
+// socket returns an idle socket of the namespace.
+func (n *Network) socket(ctx context.Context, loopback netip.Addr) (fd int, err error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	err = listen.Control(n.seeds[0], func(server int) error {
+		return listen.Control(n.seeds[1], func(client int) (err error) {
+			// The lock keeps other processes out. It only saves attempts, so one that is
+			// stopped while it has the lock is not waited for.
+			lock := unix.Flock_t{Type: unix.F_WRLCK}
+			for range seedWait {
+				if !errors.Is(unix.FcntlFlock(uintptr(server), unix.F_SETLK, &lock), unix.EAGAIN) {
+					break
+				}
+				_, _ = unix.Poll(nil, 1)
+			}
+			defer unix.FcntlFlock(uintptr(server), unix.F_SETLK, &unix.Flock_t{Type: unix.F_UNLCK}) //nolint:errcheck // likewise
+			for range seedTries {
+				if fd, err = breed(server, client, loopback); err == nil || ctx.Err() != nil {
+					break
+				}
+			}
+			return err
+		})
+	})
+	return fd, err
+}
+
+// breed makes a third idle socket of two. It doesn't matter whose connection is accepted:
+// all that is kept of it is its namespace.
+func breed(server, client int, loopback netip.Addr) (int, error) {
+	defer disconnect(server) //nolint:errcheck // the next attempt would fail
+	defer disconnect(client) //nolint:errcheck // likewise
+	if err := unix.Bind(server, sockaddr(netip.AddrPortFrom(loopback, 0))); err != nil && !errors.Is(err, unix.EINVAL) {
+		return -1, os.NewSyscallError("bind", err) // EINVAL: a process ended between this and listen
+	}
+	if err := unix.Listen(server, seedTries); err != nil {
+		return -1, os.NewSyscallError("listen", err)
+	}
+	at, err := unix.Getsockname(server)
+	if err != nil {
+		return -1, os.NewSyscallError("getsockname", err)
+	}
+	if err := unix.Connect(client, at); err != nil && !errors.Is(err, unix.EINPROGRESS) {
+		return -1, os.NewSyscallError("connect", err)
+	}
+	_, _ = unix.Poll([]unix.PollFd{{Fd: int32(server), Events: unix.POLLIN}}, seedWait) //nolint:gosec // a descriptor
+	fd, _, err := unix.Accept4(server, unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC)
+	if err != nil {
+		return -1, os.NewSyscallError("accept", err)
+	}
+	if err := disconnect(fd); err != nil {
+		_ = unix.Close(fd)
+		return -1, os.NewSyscallError("disconnect", err)
+	}
+	return fd, nil
+}
+
+// disconnect makes a socket idle that listens or is connected.
+func disconnect(fd int) error {
+	nowhere := unix.RawSockaddr{Family: unix.AF_UNSPEC}
+	_, _, errno := unix.Syscall(unix.SYS_CONNECT, uintptr(fd), uintptr(unsafe.Pointer(&nowhere)), unsafe.Sizeof(nowhere)) //nolint:gosec // x/sys has no such address
+	if errno != 0 {
+		return errno
+	}
+	_, err := unix.GetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_ERROR) // forgets the reset
+	return err
+}
+
+// loopbackOf returns the loopback address of an address's family.
+func loopbackOf(like netip.Addr) netip.Addr {
+	if like.Unmap().Is4() {
+		return netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	}
+	return netip.IPv6Loopback()
+}
+
+func sockaddr(a netip.AddrPort) unix.Sockaddr {
+	if ip := a.Addr().Unmap(); ip.Is4() {
+		return &unix.SockaddrInet4{Addr: ip.As4(), Port: int(a.Port())}
+	}
+	return &unix.SockaddrInet6{Addr: a.Addr().As16(), Port: int(a.Port())}
+}

@@ -1,0 +1,57 @@
+package feed
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/meshd/meshd/proxy"
+)
+
+// errIdentified ends a connection that was a question, and no session.
+var errIdentified = errors.New("a process was identified")
+
+// Identify asks the agent at socket for the rest of what there is to know of a process. Each question has a connection of its own, so that
+// it waits for no plan. With patient, Identify waits for an agent that restarts, until ctx ends.
+func Identify(ctx context.Context, socket string, p proxy.Process, patient bool) (proxy.Process, error) {
+	for {
+		found, err := identify(ctx, socket, p)
+		if err == nil {
+			return found, nil
+		}
+		if patient {
+			select {
+			case <-time.After(minRetry):
+				continue
+			case <-ctx.Done():
+			}
+		}
+		return p, fmt.Errorf("ask the agent for a process: %w", err)
+	}
+}
+
+func identify(ctx context.Context, socket string, p proxy.Process) (proxy.Process, error) {
+	question, err := AppendFrame(nil, Frame{Process: &p})
+	if err != nil {
+		return p, err
+	}
+	nc, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	if err != nil {
+		return p, err
+	}
+	defer nc.Close() //nolint:errcheck // the answer is read
+	defer context.AfterFunc(ctx, func() { _ = nc.SetDeadline(time.Now()) })()
+	if _, err := nc.Write(question); err != nil {
+		return p, err
+	}
+	answer, err := ReadFrame(nc)
+	if err != nil {
+		return p, err
+	}
+	if answer.Process == nil {
+		return p, fmt.Errorf("%w: the answer is no process", ErrFrame)
+	}
+	return *answer.Process, nil
+}
