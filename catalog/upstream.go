@@ -1,6 +1,6 @@
 package catalog
 
-import ()
+import "time"
 
 // An Upstream is a service that the application calls: mesh-proxy listens on
 // the local address and port, and carries what arrives there to the service.
@@ -18,6 +18,76 @@ type Upstream struct {
 	// LocalSocketMode is its mode, see ParseSocketMode.
 	LocalSocketMode string `json:"local_socket_mode,omitempty"`
 	Limits          Limits `json:"limits,omitzero"`
+	// Timeouts and Retry tighten what the service's policy and route say: the lower value counts.
+	Timeouts Timeouts `json:"timeouts,omitzero"`
+	Retry    Retry    `json:"retry,omitzero"`
+}
+
+// Timeouts bound how long a caller waits. 0 is no bound.
+type Timeouts struct {
+	// Request covers all tries, until the response ends or begins to stream.
+	Request Duration `json:"request,omitzero"`
+	// PerTry covers one try, until its response begins.
+	PerTry Duration `json:"per_try,omitzero"`
+	// Idle is how long a request may go without a byte in either direction.
+	Idle Duration `json:"idle,omitzero"`
+	// MaxStream covers a request to its very end, even if it streams.
+	MaxStream Duration `json:"max_stream,omitzero"`
+	// Connect covers making one connection.
+	Connect Duration `json:"connect,omitzero"`
+}
+
+// Validate reports every problem of the timeouts; see FieldErrors.
+func (t Timeouts) Validate() error {
+	var p Problems
+	p.Timeout("request", t.Request)
+	p.Timeout("per_try", t.PerTry)
+	p.Timeout("idle", t.Idle)
+	p.Timeout("max_stream", t.MaxStream)
+	p.Timeout("connect", t.Connect)
+	return p.Err()
+}
+
+// Timeout records a problem of the duration d at path, which may be 0.
+func (p *Problems) Timeout(path string, d Duration) {
+	if d != 0 && (d.Std() < time.Millisecond || d.Std() > 365*24*time.Hour) {
+		p.Add(path, "%s: write 1ms to 365d, or \"0s\" for none", d)
+	}
+}
+
+// Lower returns the lower one of each timeout that t and o set.
+func (t Timeouts) Lower(o Timeouts) Timeouts {
+	return Timeouts{
+		lower(t.Request, o.Request), lower(t.PerTry, o.PerTry), lower(t.Idle, o.Idle), lower(t.MaxStream, o.MaxStream), lower(t.Connect, o.Connect),
+	}
+}
+
+// Retry bounds how often a caller's request reaches an application.
+type Retry struct {
+	// Attempts counts the first try too. 0 is no bound.
+	Attempts int `json:"attempts,omitzero"`
+}
+
+const maxAttempts = 10
+
+// Validate reports the problem of the bound; see FieldErrors.
+func (r Retry) Validate() error {
+	var p Problems
+	if r.Attempts < 0 || r.Attempts > maxAttempts {
+		p.Add("attempts", "%d: write 1 (no retry) to %d", r.Attempts, maxAttempts)
+	}
+	return p.Err()
+}
+
+// Lower returns the lower bound that r and o set.
+func (r Retry) Lower(o Retry) Retry { return Retry{lower(r.Attempts, o.Attempts)} }
+
+// lower returns the lower of two bounds, of which 0 is none.
+func lower[T int | Duration](a, b T) T {
+	if a == 0 || b == 0 {
+		return max(a, b)
+	}
+	return min(a, b)
 }
 
 // Limits bound what one host sends to one port of a service at a time. 0 is the
@@ -50,12 +120,6 @@ func (l Limits) Validate() error {
 
 // Lower returns the lower one of each limit that l and o set.
 func (l Limits) Lower(o Limits) Limits {
-	lower := func(a, b int) int {
-		if a == 0 || b == 0 {
-			return max(a, b)
-		}
-		return min(a, b)
-	}
 	return Limits{lower(l.Connections, o.Connections), lower(l.Pending, o.Pending), lower(l.Requests, o.Requests)}
 }
 
@@ -89,5 +153,7 @@ func (u Upstream) Validate() error {
 	}
 	p.address("local_address", u.LocalAddress)
 	p.Under("limits", u.Limits.Validate())
+	p.Under("timeouts", u.Timeouts.Validate())
+	p.Under("retry", u.Retry.Validate())
 	return p.Err()
 }

@@ -41,6 +41,16 @@ func newPattern(parsed *syntax.Regexp, re *regexp.Regexp) *pattern {
 	return p
 }
 
+// CompileRegex returns a function that reports whether a whole text matches an RE2
+// expression, which has the limits of Rule.PathRegex. The function keeps nothing of the text.
+func CompileRegex(expression string) (func(string) bool, error) {
+	p, err := compileRegex(expression)
+	if err != nil {
+		return nil, err
+	}
+	return p.match, nil
+}
+
 // match reports whether text matches as a whole.
 func (p *pattern) match(text string) bool {
 	if !p.runs {

@@ -1,8 +1,12 @@
 package proxy
 
 import (
+	"slices"
+	"strings"
+
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 )
 
@@ -27,6 +31,38 @@ type Cluster struct {
 	// Limits bound what this proxy sends there at a time. 0 is its default.
 	Limits    catalog.Limits `json:"limits,omitzero"`
 	Endpoints []Endpoint     `json:"endpoints,omitempty"`
+	// Traffic is the destination's policy and route. Each of its Others is a cluster too,
+	// see ClusterOf. A proxy that does not know it uses all Endpoints alike.
+	Traffic traffic.Plan `json:"traffic,omitzero"`
+	// SubsetZoneWeights has the ZoneWeight of each subset.
+	SubsetZoneWeights map[string]int `json:"subset_zone_weights,omitempty"`
+	// Callers is how many proxies call the service, rounded up; 0 if that is not known.
+	Callers int `json:"callers,omitempty"`
+	// ZoneCallers is the part of them that is in this proxy's zone, up to 1. It is 0 if that
+	// is not known, or if zones are not traffic.ZonesProportional.
+	ZoneCallers float64 `json:"zone_callers,omitempty"`
+}
+
+// ClusterName returns the name of the cluster by which a source reaches a port.
+func ClusterName(source, destination catalog.Name, port string) string {
+	return source.String() + ">" + destination.String() + ":" + port
+}
+
+func (c Cluster) destination() catalog.Name {
+	return catalog.Name{Namespace: c.Service.Namespace, Name: c.Service.Name}
+}
+
+// Router compiles Traffic. It does not fail in a valid plan.
+func (c Cluster) Router() (*traffic.Router, error) {
+	return traffic.Compile(c.destination(), c.Port, c.Traffic)
+}
+
+// ClusterOf returns the name of the cluster that has the endpoints of a target of Router.
+func (c Cluster) ClusterOf(t traffic.Target) string {
+	if t.Service == c.destination() && t.Port == c.Port {
+		return c.Name
+	}
+	return ClusterName(c.Traffic.Source, t.Service, t.Port)
 }
 
 // Endpoint is one port of one instance that other proxies can reach. Node and
@@ -47,12 +83,22 @@ type Endpoint struct {
 	// Weight is its share of the traffic in proportion to others, from 1 to
 	// catalog.MaxWeight; 0 means 1.
 	Weight int `json:"weight,omitempty"`
+	// Subsets are the names of those that it is in, with commas between them: an Endpoint
+	// is comparable.
+	Subsets string `json:"subsets,omitempty"`
+}
+
+// In reports whether the endpoint is in a subset. All are in the one without a name.
+func (e Endpoint) In(subset string) bool {
+	return subset == "" || slices.Contains(strings.Split(e.Subsets, ","), subset)
 }
 
 // Policy is who may call one local service, as users wrote it.
 type Policy struct {
 	Service    catalog.Name           `json:"service"`
 	Intentions []intentions.Intention `json:"intentions"`
+	// Traffic is what the service's policy and route ask of its own proxy, by port.
+	Traffic map[string]traffic.Callee `json:"traffic,omitempty"`
 	// Unreadable, if not empty, is what Assemble did not understand in it. Such a
 	// policy denies everything. The field is never written.
 	Unreadable string `json:"-"`

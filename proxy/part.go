@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 )
 
 // ErrPart is wrapped by every error about parts that are no plan.
@@ -62,6 +63,8 @@ type planPart struct {
 	Zone        string           `json:"zone,omitempty"`
 	AccessLog   string           `json:"access_log,omitempty"`
 	Limits      Limits           `json:"limits,omitzero"`
+	// Callees are the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
+	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
 }
 
 // Split cuts a plan into parts, sorted by key. The same plan gives the same bytes and hashes in every process, whatever the order of its
@@ -78,7 +81,10 @@ func Split(c Config) ([]Part, error) {
 		}
 		parts = append(parts, Part{Kind: kind, Name: name, Hash: HashPart(kind, name, data), JSON: data})
 	}
-	add(PartPlan, "", planPart{Position: c.Position, TrustDomain: c.TrustDomain, Zone: c.Zone, AccessLog: c.AccessLog, Limits: c.Limits})
+	head := planPart{
+		Position: c.Position, TrustDomain: c.TrustDomain, Zone: c.Zone, AccessLog: c.AccessLog, Limits: c.Limits,
+		Callees: map[catalog.Name]map[string]traffic.Callee{},
+	}
 	add(PartBundle, "", c.Bundle)
 	for _, l := range c.Listeners {
 		add(PartListener, l.Name, l)
@@ -93,8 +99,12 @@ func Split(c Config) ([]Part, error) {
 		add(PartCluster, cl.Name, cl)
 	}
 	for _, p := range c.Policies {
+		if len(p.Traffic) > 0 {
+			head.Callees[p.Service], p.Traffic = p.Traffic, nil
+		}
 		add(PartPolicy, p.Service.String(), p)
 	}
+	add(PartPlan, "", head)
 	SortParts(parts)
 	for i := 1; i < len(parts); i++ {
 		if parts[i].Key() == parts[i-1].Key() {
@@ -117,6 +127,7 @@ func SortParts(parts []Part) {
 // Policy.Unreadable). Errors wrap ErrPart. Call Validate on the result.
 func Assemble(parts []Part) (Config, error) {
 	var c Config
+	var head planPart
 	parts = slices.Clone(parts)
 	SortParts(parts)
 	var errs []error
@@ -131,7 +142,7 @@ func Assemble(parts []Part) (Config, error) {
 			errs = append(errs, fmt.Errorf("%w: part %q has hash %q, its bytes have %q", ErrPart, p.Key(), p.Hash, want))
 			continue
 		}
-		if err := c.add(p); err != nil {
+		if err := c.add(p, &head); err != nil {
 			errs = append(errs, err)
 		}
 	}
@@ -143,15 +154,17 @@ func Assemble(parts []Part) (Config, error) {
 	if err := errors.Join(errs...); err != nil {
 		return Config{}, err
 	}
+	for i, p := range c.Policies {
+		c.Policies[i].Traffic = head.Callees[p.Service]
+	}
 	return c, nil
 }
 
 // add reads one part into the plan.
-func (c *Config) add(p Part) (err error) {
+func (c *Config) add(p Part, head *planPart) (err error) {
 	switch p.Kind {
 	case PartPlan:
-		var head planPart
-		head, err = decode(p, func(planPart) string { return "" })
+		*head, err = decode(p, func(planPart) string { return "" })
 		c.Position, c.TrustDomain, c.Zone, c.AccessLog, c.Limits = head.Position, head.TrustDomain, head.Zone, head.AccessLog, head.Limits
 	case PartBundle:
 		c.Bundle, err = decode(p, func(ca.Bundle) string { return "" })

@@ -44,4 +44,23 @@ func (v *validator) clusters() {
 			}
 		}
 	}
+	for i, cl := range v.c.Clusters {
+		v.traffic(index("clusters", i), cl)
+	}
+}
+
+func (v *validator) traffic(at string, cl Cluster) {
+	if cl.Callers < 0 || cl.ZoneCallers < 0 || cl.ZoneCallers > 1 {
+		v.Add(at+".callers", "%d, with a part of %v in this zone, is impossible", cl.Callers, cl.ZoneCallers)
+	}
+	router, err := cl.Router()
+	if err != nil {
+		v.Under(at+".traffic", err)
+		return
+	}
+	for _, t := range router.Targets {
+		if name := cl.ClusterOf(t); !v.clusterNames[name] {
+			v.Add(at+".traffic.others", "%q is no cluster of this plan", name)
+		}
+	}
 }

@@ -1,0 +1,181 @@
+package traffic
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A Router decides where the requests of one caller to one port go. It is immutable, with
+// all that it points to, and safe for concurrent use.
+type Router struct {
+	// Targets are all groups of instances that can get traffic.
+	Targets []Target
+	// Actions are the rules for this caller and port, and last one for all other requests.
+	Actions []*Action
+	// Choices are all that Decide can return, and the mirrors.
+	Choices []*Choice
+
+	service catalog.Name
+	source  uint64 // the hash of Key.Source
+}
+
+// A Target is the instances of a subset, or all if Subset is empty, at one port.
+type Target struct {
+	Service catalog.Name `json:"service"`
+	Port    string       `json:"port"`
+	Subset  string       `json:"subset,omitempty"`
+}
+
+// An Action is a rule that is ready for use.
+type Action struct {
+	*Rule
+	// ID is its index in Router.Actions, Index that of the rule in the route: -1 for none.
+	ID, Index int
+	// Split are the destinations whose weight is above 0; at least one.
+	Split []*Choice
+	// MirrorTo is nil without a Mirror.
+	MirrorTo *Choice
+	FaultEnd time.Time
+
+	match     matcher
+	sticky    Key
+	failover  []*Choice
+	overrides map[string]*Choice // by subset
+}
+
+// A Choice is one way that a request can go, with every setting worked out.
+type Choice struct {
+	Action *Action
+	// ID is its index in Router.Choices, Target one in Router.Targets.
+	ID, Target int
+	Weight     uint64
+	// Timeouts that are 0 are off.
+	Timeouts catalog.Timeouts
+	Retries  Retries
+	// Balance is empty for the default of the protocol.
+	Balance Algorithm
+
+	hashOn Key
+	seed   uint64 // of the draw for sticky requests
+}
+
+// Compile returns the router of a plan for a port of a service. The plan must not be changed
+// afterwards. Errors are catalog.FieldErrors; what NewPlan makes of valid specs has none.
+func Compile(service catalog.Name, port string, plan Plan) (*Router, error) {
+	c := compiler{plan: plan, port: port, router: &Router{service: service, source: hash(plan.Source.String() + "@" + plan.Node)}}
+	for i, rule := range plan.rulesFor(port) {
+		c.action(i, rule)
+	}
+	c.action(-1, &Rule{})
+	if err := c.Err(); err != nil {
+		return nil, err
+	}
+	return c.router, nil
+}
+
+type compiler struct {
+	catalog.Problems
+	plan   Plan
+	port   string
+	router *Router
+}
+
+func (c *compiler) action(i int, rule *Rule) {
+	a := &Action{Rule: rule, ID: len(c.router.Actions), Index: i, FaultEnd: c.plan.FaultEnds[i], sticky: rule.Sticky.folded()}
+	c.router.Actions = append(c.router.Actions, a)
+	var err error
+	a.match, err = compileMatch(rule)
+	c.Under(index("rules", i)+".match", err)
+	own := false
+	for _, d := range rule.destinations() {
+		if weight := d.weight(); weight > 0 {
+			choice := c.choice(a, d.Backend)
+			choice.Weight = uint64(min(weight, MaxWeight))
+			a.Split = append(a.Split, choice)
+			t := c.router.Targets[choice.Target]
+			own = own || t.Service == c.router.service && t.Port == c.port
+		}
+	}
+	if len(a.Split) == 0 {
+		c.Add(index("rules", i)+".to", "no weight is above 0")
+	}
+	if rule.Mirror != nil {
+		a.MirrorTo = c.choice(a, rule.Mirror.Backend)
+	}
+	if !own {
+		return // its requests are not for this service's subsets, nor for what stands in for them
+	}
+	for _, b := range c.plan.Settings.Failover {
+		a.failover = append(a.failover, c.choice(a, b))
+	}
+	if c.plan.Override {
+		a.overrides = map[string]*Choice{}
+		for _, subset := range slices.Sorted(maps.Keys(c.plan.Settings.Subsets)) {
+			a.overrides[subset] = c.choice(a, Backend{Subset: subset})
+		}
+	}
+}
+
+func (c *compiler) choice(a *Action, b Backend) *Choice {
+	r := c.router
+	target, settings, ok := c.plan.find(r.service, c.port, b)
+	if !ok {
+		c.Add("others", "port %q of %s is missing", b.Port, b.service(r.service))
+	}
+	if !slices.Contains(r.Targets, target) {
+		r.Targets = append(r.Targets, target)
+	}
+	s := a.settings().over(settings).WithDefaults()
+	s.Retry.Attempts = c.plan.Retry.Lower(catalog.Retry{Attempts: s.Retry.Attempts}).Attempts
+	// The port that was called is not in the seed: a user gets the same version on all ports.
+	seed := target.Service.String() + "/" + target.Subset
+	if target.Service != r.service || target.Port != c.port {
+		seed += ":" + target.Port
+	}
+	choice := &Choice{
+		Action: a, ID: len(r.Choices), Target: slices.Index(r.Targets, target),
+		Timeouts: s.Timeouts.values().Lower(c.plan.Timeouts), Retries: compileRetry(s.Retry),
+		Balance: s.Balance, hashOn: s.HashOn.folded(), seed: hash(seed),
+	}
+	r.Choices = append(r.Choices, choice)
+	return choice
+}
+
+// values returns the timeouts with 0 for those that are not set.
+func (t Timeouts) values() catalog.Timeouts {
+	v := func(d *catalog.Duration) catalog.Duration { return *cmp.Or(d, new(catalog.Duration)) }
+	return catalog.Timeouts{Request: v(t.Request), PerTry: v(t.PerTry), Idle: v(t.Idle), MaxStream: v(t.MaxStream), Connect: v(t.Connect)}
+}
+
+// Injects reports whether a try at that time meets the Fault. random is uniform.
+func (a *Action) Injects(now time.Time, random uint64) bool {
+	return a.Fault != nil && now.Before(a.FaultEnd) && hits(a.Fault.Percent, random)
+}
+
+// AppendPath appends the path of a request that the rule matched, as w changes it. raw is
+// the path as it came, normal is Request.Path.
+func (a *Action) AppendPath(dst []byte, w *Rewrite, raw, normal string) []byte {
+	switch {
+	case w.Path != "":
+		return append(dst, w.Path...)
+	case w.PathPrefix == "":
+		return append(dst, raw...)
+	}
+	// The rest keeps its spelling, unless that could climb out of the new prefix.
+	rest, ok := strings.CutPrefix(raw, a.Match.PathPrefix)
+	if !ok || strings.Contains(rest, "..") || strings.Contains(rest, "%2e") || strings.Contains(rest, "%2E") {
+		rest = strings.TrimPrefix(normal, a.Match.PathPrefix)
+	}
+	dst = append(dst, w.PathPrefix...)
+	if strings.HasSuffix(w.PathPrefix, "/") {
+		rest = strings.TrimLeft(rest, "/")
+	} else if strings.HasSuffix(a.Match.PathPrefix, "/") {
+		dst = append(dst, '/')
+	}
+	return append(dst, rest...)
+}

@@ -1,0 +1,162 @@
+package traffic
+
+import (
+	"math"
+	"strings"
+	"unsafe"
+
+	"github.com/meshd/meshd/intentions"
+)
+
+// OverrideHeader picks subsets for one request: "api=v2, shop/billing=canary".
+const OverrideHeader = "mesh-route"
+
+// MaxWeight is the highest weight of a destination.
+const MaxWeight = 1_000_000
+
+// A Request is what a Router looks at. Nothing of it is kept.
+type Request struct {
+	// Method is empty for a connection, which has only Random.
+	Method string
+	// Host is in lower case, and may have a port.
+	Host string
+	// Path is the first result of intentions.ReadPath; Query is as it came, without "?".
+	Path, Query string
+	// Headers may be nil.
+	Headers intentions.HeaderLookup
+	// Override is the value of OverrideHeader, the request's own or an inherited one. It
+	// counts only with Plan.Override.
+	Override string
+	// Random is uniform. It draws the destination of a request that is not sticky.
+	Random uint64
+}
+
+func (r *Request) header(name string, i int) (string, bool) {
+	if r.Headers == nil {
+		return "", false
+	}
+	value, ok := r.Headers.HeaderValue(name, i)
+	return view(value), ok
+}
+
+// view returns bytes that don't change while it is used as a string.
+func view(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) } //nolint:gosec // nothing keeps it
+
+// Health tells which of Router.Targets have an instance that can be used now.
+type Health interface{ Usable(target int) bool }
+
+// A Reason is why a request goes where it goes.
+type Reason string
+
+// The reasons.
+const (
+	ByWeight   Reason = "weight"
+	BySticky   Reason = "sticky"
+	ByOverride Reason = "override"
+	BySpill    Reason = "spill" // the destination that was drawn has no instance
+	ByFailover Reason = "failover"
+	ByRedirect Reason = "redirect" // it goes nowhere: only Choice.Action counts
+)
+
+// Decide returns the way of a request, never nil. If no target can serve, it is the one
+// that should have, whose state says why not. Decide does not allocate, except to decode
+// escapes in a query that a rule asks about.
+func (r *Router) Decide(req *Request, health Health) (*Choice, Reason) {
+	a := r.match(req)
+	if a.Redirect != nil {
+		return a.Split[0], ByRedirect
+	}
+	if req.Override != "" {
+		if c := a.overrides[r.overridden(req.Override)]; c != nil {
+			return c, ByOverride // even if it is empty: a test of v2 must not pass on v1
+		}
+	}
+	if len(a.Split) == 1 && len(a.failover) == 0 {
+		return a.Split[0], ByWeight
+	}
+	draw, point, why := drawRandom, req.Random, ByWeight
+	if key, ok := a.sticky.hash(req, r.source); ok && len(a.Split) > 1 {
+		draw, point, why = drawSticky, key, BySticky
+	}
+	first := draw(a.Split, point, 0)
+	if a.Strict || health.Usable(first.Target) {
+		return first, why
+	}
+	var empty uint64
+	for i, c := range a.Split {
+		if !health.Usable(c.Target) {
+			empty |= 1 << i
+		}
+	}
+	if why == ByWeight {
+		point = mix(point) // the points that hit an empty destination are not uniform
+	}
+	if c := draw(a.Split, point, empty); c != nil {
+		return c, BySpill
+	}
+	for _, c := range a.failover {
+		if health.Usable(c.Target) {
+			return c, ByFailover
+		}
+	}
+	return first, why
+}
+
+// Hash returns the key by which RingHash and Maglev pick an instance, and false if the
+// choice or the request has none.
+func (r *Router) Hash(c *Choice, req *Request) (uint64, bool) { return c.hashOn.hash(req, r.source) }
+
+func (r *Router) match(req *Request) *Action {
+	last := len(r.Actions) - 1
+	for _, a := range r.Actions[:last] {
+		if a.match.mismatch(req) == "" {
+			return a
+		}
+	}
+	return r.Actions[last]
+}
+
+// overridden returns the subset that an OverrideHeader names for the service.
+func (r *Router) overridden(header string) string {
+	for entry := range strings.SplitSeq(header, ",") {
+		if service, subset, ok := strings.Cut(entry, "="); ok && splitName(strings.TrimSpace(service)) == r.service {
+			return strings.TrimSpace(subset)
+		}
+	}
+	return ""
+}
+
+// drawRandom picks by weight among those whose bit in skip is 0; nil if there are none.
+func drawRandom(split []*Choice, point, skip uint64) *Choice {
+	var total uint64
+	for i, c := range split {
+		if skip>>i&1 == 0 {
+			total += c.Weight
+		}
+	}
+	point %= max(total, 1)
+	for i, c := range split {
+		if skip>>i&1 == 1 {
+			continue
+		}
+		if point < c.Weight {
+			return c
+		}
+		point -= c.Weight
+	}
+	return nil
+}
+
+// drawSticky is drawRandom by weighted rendezvous hashing: the key gives each destination
+// an exponentially distributed time, which its weight divides, and the shortest wins. So a
+// destination whose weight grows against all others loses no key, wherever it stands in the list.
+func drawSticky(split []*Choice, key, skip uint64) (best *Choice) {
+	shortest := math.Inf(1)
+	for i, c := range split {
+		uniform := float64(mix(key^c.seed)>>11+1) / (1 << 53)
+		if t := -math.Log(uniform) / float64(c.Weight); skip>>i&1 == 0 && t < shortest {
+			best, shortest = c, t
+		}
+	}
+	return best
+}

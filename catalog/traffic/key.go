@@ -1,0 +1,131 @@
+package traffic
+
+import (
+	"encoding/base64"
+	"strings"
+	"unsafe"
+)
+
+// A Key is the part of a request that tells users apart. At most one field is set.
+type Key struct {
+	Header string `json:"header,omitempty"`
+	Cookie string `json:"cookie,omitempty"`
+	// JWTClaim is a string or number at the top of the bearer token, which is not verified.
+	JWTClaim string `json:"jwt_claim,omitempty"`
+	// Source is the calling service on its host.
+	Source bool `json:"source,omitzero"`
+}
+
+// folded returns the key in the form that hash needs.
+func (k Key) folded() Key {
+	k.Header = strings.ToLower(k.Header)
+	return k
+}
+
+// hash returns the hash of a request's key, and false if that is missing or empty.
+func (k *Key) hash(req *Request, source uint64) (uint64, bool) {
+	var value string
+	switch {
+	case k.Header != "":
+		value, _ = req.header(k.Header, 0)
+	case k.Cookie != "":
+		value = cookie(req, k.Cookie)
+	case k.JWTClaim != "":
+		return hashClaim(req, k.JWTClaim)
+	default:
+		return source, k.Source
+	}
+	return hash(value), value != ""
+}
+
+// hash is FNV-1a, mixed. Proxies of all versions must agree on it: it can never change.
+func hash(s string) uint64 {
+	h := uint64(14695981039346656037)
+	for i := range len(s) {
+		h = (h ^ uint64(s[i])) * 1099511628211
+	}
+	return mix(h)
+}
+
+// mix is the finalizer of SplitMix64.
+func mix(x uint64) uint64 {
+	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
+	x = (x ^ x>>27) * 0x94d049bb133111eb
+	return x ^ x>>31
+}
+
+func cookie(req *Request, name string) string {
+	for i := 0; ; i++ {
+		line, ok := req.header("cookie", i)
+		if !ok {
+			return ""
+		}
+		for pair := range strings.SplitSeq(line, ";") {
+			if key, value, _ := strings.Cut(strings.TrimSpace(pair), "="); key == name {
+				return value
+			}
+		}
+	}
+}
+
+// maxClaims is how many bytes of a token's claims are searched.
+const maxClaims = 6 << 10
+
+// hashClaim is not inlined, so that its buffer does not grow the stack of every request.
+//
+//go:noinline
+func hashClaim(req *Request, name string) (uint64, bool) {
+	field, _ := req.header("authorization", 0)
+	scheme, token, _ := strings.Cut(field, " ")
+	_, rest, _ := strings.Cut(token, ".")
+	payload, _, ok := strings.Cut(rest, ".")
+	if !ok || !strings.EqualFold(scheme, "bearer") {
+		return 0, false
+	}
+	var claims [maxClaims]byte
+	n, err := base64.RawURLEncoding.Decode(claims[:], unsafe.Slice(unsafe.StringData(payload), min(len(payload), maxClaims/3*4))) //nolint:gosec // only read
+	if err != nil {
+		return 0, false
+	}
+	value := member(view(claims[:n]), name)
+	return hash(value), value != ""
+}
+
+// member returns a string or number at the top of a JSON object, as it is spelled there.
+func member(object, name string) string {
+	depth, last, wanted := 0, "", false
+	for i := 0; i < len(object); i++ {
+		switch c := object[i]; {
+		case c == '"':
+			from := i + 1
+			if i = closingQuote(object, from); i < 0 {
+				return ""
+			}
+			if last = object[from:i]; wanted {
+				return last
+			}
+		case c <= ' ':
+		case wanted:
+			return object[i : len(object)-len(strings.TrimLeft(object[i:], "+-.0123456789eE"))]
+		case c == ':':
+			wanted = depth == 1 && last == name
+		case c == '{' || c == '[':
+			depth++
+		case c == '}' || c == ']':
+			depth--
+		}
+	}
+	return ""
+}
+
+func closingQuote(s string, from int) int {
+	for i := from; i < len(s); i++ {
+		switch s[i] {
+		case '\\':
+			i++
+		case '"':
+			return i
+		}
+	}
+	return -1
+}

@@ -1,0 +1,151 @@
+package traffic
+
+import (
+	"cmp"
+	"fmt"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Specs is what the mesh holds about one service. What does not exist is zero.
+type Specs struct {
+	Service catalog.Service
+	Policy  ServicePolicy
+	Route   Route
+	Status  RouteStatus
+}
+
+// RouteStatus is what the servers note when a route is written.
+type RouteStatus struct {
+	// FaultEnds has the end of each fault, by the index of its rule. A fault without one is over.
+	FaultEnds map[int]time.Time `json:"fault_ends,omitempty"`
+}
+
+// A Plan is all that decides about the traffic of one caller to one port of a service.
+// The zero Plan sends everything to all instances, with the defaults.
+type Plan struct {
+	Source catalog.Name `json:"source,omitzero"`
+	// Node is the caller's host. With Source it is the key of Key.Source.
+	Node string `json:"node,omitempty"`
+	// Settings are those of the port, without defaults.
+	Settings Settings `json:"settings,omitzero"`
+	// Rules are all of the route, also those for other ports and callers.
+	Rules []Rule `json:"rules,omitempty"`
+	RouteStatus
+	// Override says that the route names Source in OverrideFrom.
+	Override bool `json:"override,omitzero"`
+	// Others are the other services and ports that Rules and Settings name.
+	Others []Other `json:"others,omitempty"`
+	// Timeouts and Retry are the caller's own bounds.
+	Timeouts catalog.Timeouts `json:"timeouts,omitzero"`
+	Retry    catalog.Retry    `json:"retry,omitzero"`
+}
+
+// An Other is a port that gets traffic in place of the one that was called.
+type Other struct {
+	Service catalog.Name `json:"service"`
+	Port    string       `json:"port"`
+	// Default says that it is the service's default port.
+	Default  bool     `json:"default,omitzero"`
+	Settings Settings `json:"settings,omitzero"`
+}
+
+// NewPlan returns the plan of a source for a port of a service.
+func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name) Specs) Plan {
+	own := lookup(service)
+	if own.Policy.Name == "" && own.Route.Name == "" {
+		return Plan{}
+	}
+	p := Plan{
+		Source: source, Settings: own.Policy.For(port), Rules: own.Route.Rules, RouteStatus: own.Status,
+		Override: own.Route.OverrideFrom.Has(source),
+	}
+	add := func(b Backend) {
+		if _, _, known := p.find(service, port, b); known {
+			return
+		}
+		o := Other{Service: b.service(service)}
+		specs := lookup(o.Service)
+		o.Port = specs.PortName(b.Port)
+		o.Default, o.Settings = o.Port == specs.PortName(""), specs.Policy.For(o.Port)
+		p.Others = append(p.Others, o)
+	}
+	for _, rule := range p.rulesFor(port) {
+		for _, b := range rule.backends() {
+			add(b)
+		}
+	}
+	for _, b := range p.Settings.Failover {
+		add(b)
+	}
+	return p
+}
+
+// PortName returns port, or the name of the default port if that is empty.
+func (s Specs) PortName(port string) string {
+	p, _ := s.Service.Port("")
+	return cmp.Or(port, p.Name, catalog.DefaultPort)
+}
+
+// rulesFor yields the rules that the source's requests to a port can match.
+func (p *Plan) rulesFor(port string) iter.Seq2[int, *Rule] {
+	return func(yield func(int, *Rule) bool) {
+		for i := range p.Rules {
+			r := &p.Rules[i]
+			if r.isFor(port) && (len(r.Match.Sources) == 0 || r.Match.Sources.Has(p.Source)) && !yield(i, r) {
+				return
+			}
+		}
+	}
+}
+
+// find returns the instances that a backend means in the plan for a service's port, and
+// their settings.
+func (p *Plan) find(service catalog.Name, port string, b Backend) (Target, Settings, bool) {
+	name := b.service(service)
+	if name == service && cmp.Or(b.Port, port) == port {
+		return Target{service, port, cmp.Or(b.Subset, p.Settings.DefaultSubset)}, p.Settings, true
+	}
+	i := slices.IndexFunc(p.Others, func(o Other) bool { return o.Service == name && (o.Port == b.Port || b.Port == "" && o.Default) })
+	if i < 0 {
+		return Target{}, Settings{}, false
+	}
+	o := p.Others[i]
+	return Target{name, o.Port, cmp.Or(b.Subset, o.Settings.DefaultSubset)}, o.Settings, true
+}
+
+// backends yields all that a rule names, with their fields.
+func (r *Rule) backends() iter.Seq2[string, Backend] {
+	return func(yield func(string, Backend) bool) {
+		for i, d := range r.To {
+			if !yield(index("to", i), d.Backend) {
+				return
+			}
+		}
+		if r.Mirror != nil {
+			yield("mirror", r.Mirror.Backend)
+		}
+	}
+}
+
+func index(field string, i int) string { return fmt.Sprintf("%s[%d]", field, i) }
+
+// A Callee is what the proxy in front of an instance needs to know of one port.
+type Callee struct {
+	// Follow stands for DeadlineFollow.
+	Follow bool `json:"follow,omitzero"`
+	// OverrideFrom are the callers whose mesh-route travels on.
+	OverrideFrom Sources `json:"override_from,omitempty"`
+	// MaxConnectionAge is nil for the default.
+	MaxConnectionAge *catalog.Duration `json:"max_connection_age,omitempty"`
+}
+
+// Callee returns the callee's side of a port, and false if that is the zero one.
+func (s Specs) Callee(port string) (Callee, bool) {
+	settings := s.Policy.For(port)
+	c := Callee{Follow: settings.Deadline == DeadlineFollow, OverrideFrom: s.Route.OverrideFrom, MaxConnectionAge: settings.MaxConnectionAge}
+	return c, c.Follow || len(c.OverrideFrom) > 0 || c.MaxConnectionAge != nil
+}

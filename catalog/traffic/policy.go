@@ -1,0 +1,261 @@
+// Package traffic says where the requests for a service go, and what happens when they
+// are slow or fail.
+//
+// Users write two kinds, ServicePolicy and Route. NewPlan takes from them what concerns
+// one caller and one port, Compile makes a Router of that, and Router.Decide answers one
+// request. The proxy and meshctl explain both go this way.
+//
+// The package is pure: no I/O, no clock, no random numbers. DESIGN.md has the reasons, and
+// docs/reference/traffic-mapping.md the same fields in other meshes.
+package traffic
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A ServicePolicy says how callers treat a service.
+type ServicePolicy struct {
+	// Namespace is catalog.DefaultNamespace when empty.
+	Namespace string `json:"namespace,omitempty"`
+	// Name is that of the service.
+	Name string `json:"name"`
+	Settings
+	// Ports have what is different for one port, field by field.
+	Ports []PortSettings `json:"ports,omitempty"`
+}
+
+// PortSettings are the settings of one port.
+type PortSettings struct {
+	Name string `json:"name"`
+	Settings
+}
+
+// Settings are the content of a ServicePolicy. What is zero or nil is inherited, in the
+// end from Defaults. A duration that is written as 0 is off.
+type Settings struct {
+	// Subsets name groups of instances, each by the meta values that they all have.
+	Subsets map[string]map[string]string `json:"subsets,omitempty"`
+	// DefaultSubset serves where no subset is named; empty: all instances do.
+	DefaultSubset string `json:"default_subset,omitempty"`
+	// Failover is tried in order when no destination of a request has an instance.
+	Failover    []Backend   `json:"failover,omitempty"`
+	Timeouts    Timeouts    `json:"timeouts,omitzero"`
+	Retry       Retry       `json:"retry,omitzero"`
+	RetryBudget RetryBudget `json:"retry_budget,omitzero"`
+	Limits      Limits      `json:"limits,omitzero"`
+	Ejection    Ejection    `json:"ejection,omitzero"`
+	// Balance is empty for the default of the protocol.
+	Balance Algorithm `json:"balance,omitempty"`
+	// HashOn is the key of RingHash and Maglev. It is inherited together with Balance.
+	HashOn Key   `json:"hash_on,omitzero"`
+	Zones  Zones `json:"zones,omitempty"`
+	// SlowStart is how long a new instance takes to get its full share.
+	SlowStart *catalog.Duration `json:"slow_start,omitempty"`
+	// MaxConnectionAge is when a connection is closed as soon as that loses nothing.
+	MaxConnectionAge *catalog.Duration `json:"max_connection_age,omitempty"`
+	Deadline         Deadline          `json:"deadline,omitempty"`
+}
+
+// Timeouts are enforced by the caller's proxy; catalog.Timeouts describes them.
+type Timeouts struct {
+	Request   *catalog.Duration `json:"request,omitempty"`
+	PerTry    *catalog.Duration `json:"per_try,omitempty"`
+	Idle      *catalog.Duration `json:"idle,omitempty"`
+	MaxStream *catalog.Duration `json:"max_stream,omitempty"`
+	Connect   *catalog.Duration `json:"connect,omitempty"`
+}
+
+// RetryBudget bounds the retries of all callers.
+type RetryBudget struct {
+	// Percent is how many retries 100 original requests pay for.
+	Percent int `json:"percent,omitzero"`
+	// MinPerSecond are allowed however few requests there are, to all callers together.
+	MinPerSecond int `json:"min_per_second,omitzero"`
+}
+
+// Limits bound what one host sends at a time. 0 is the proxy's default.
+type Limits struct {
+	catalog.Limits
+	// RequestsPerInstance is half of Requests when 0, if there are several instances.
+	RequestsPerInstance int `json:"requests_per_instance,omitzero"`
+}
+
+// Ejection says when its answers take an instance out of use. One that can't be
+// connected to is always ejected.
+type Ejection struct {
+	Enabled *bool `json:"enabled,omitempty"`
+	// Failures in a row make an instance suspect, and so does a success rate below
+	// SuccessPercent, of at least MinRequests in 10 s.
+	Failures       int `json:"failures,omitzero"`
+	SuccessPercent int `json:"success_percent,omitzero"`
+	MinRequests    int `json:"min_requests,omitzero"`
+	// Margin is how many percentage points a suspect must be below the rest of its subset.
+	Margin int `json:"margin,omitzero"`
+	// MaxPercent of a subset may be ejected at a time, but never its last instance.
+	MaxPercent int `json:"max_percent,omitzero"`
+	// Backoff is how long the first ejection lasts, and the longest.
+	Backoff Range `json:"backoff,omitzero"`
+}
+
+// An Algorithm picks an instance.
+type Algorithm string
+
+// The algorithms.
+const (
+	PeakEWMA     Algorithm = "peak_ewma"
+	LeastRequest Algorithm = "least_request"
+	RoundRobin   Algorithm = "round_robin"
+	Random       Algorithm = "random"
+	RingHash     Algorithm = "ring_hash"
+	Maglev       Algorithm = "maglev"
+)
+
+// Hashes reports whether the algorithm needs a Key.
+func (a Algorithm) Hashes() bool { return a == RingHash || a == Maglev }
+
+// Zones says how much traffic stays in the caller's zone.
+type Zones string
+
+// The ways to treat zones.
+const (
+	ZonesProportional Zones = "proportional" // as much as the zone's instances can take
+	ZonesPrefer       Zones = "prefer"       // all, while enough of them are healthy
+	ZonesOff          Zones = "off"
+)
+
+// Deadline says what a service does with the deadlines of its callers.
+type Deadline string
+
+// The ways to treat a deadline. Both refuse a request that arrives after it.
+const (
+	DeadlineCheck  Deadline = "check"
+	DeadlineFollow Deadline = "follow" // cut the request off at it, and hand it to the calls that it causes
+)
+
+// A Range is a span of durations, written "25ms..250ms".
+type Range struct{ Min, Max time.Duration }
+
+func (r Range) String() string {
+	return catalog.Duration(r.Min).String() + ".." + catalog.Duration(r.Max).String()
+}
+
+// MarshalText implements encoding.TextMarshaler; it never fails.
+func (r Range) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (r *Range) UnmarshalText(text []byte) error {
+	from, to, _ := strings.Cut(string(text), "..")
+	low, errLow := catalog.ParseDuration(from)
+	high, errHigh := catalog.ParseDuration(to)
+	if errLow != nil || errHigh != nil || low <= 0 || high < low {
+		return fmt.Errorf("%q is no range: write two durations above 0, the shorter first, such as \"25ms..250ms\"", text)
+	}
+	*r = Range{low, high}
+	return nil
+}
+
+// Defaults returns the settings of a service without a policy. No pointer in them is nil.
+func Defaults() Settings {
+	d := func(v time.Duration) *catalog.Duration { return new(catalog.Duration(v)) }
+	return Settings{
+		Timeouts:    Timeouts{Request: d(0), PerTry: d(0), Idle: d(time.Hour), MaxStream: d(0), Connect: d(time.Second)},
+		Retry:       Retry{Attempts: 3, Backoff: Range{25 * time.Millisecond, 250 * time.Millisecond}},
+		RetryBudget: RetryBudget{Percent: 20, MinPerSecond: 10},
+		Ejection: Ejection{
+			Enabled: new(true), Failures: 5, SuccessPercent: 80, MinRequests: 5, Margin: 20, MaxPercent: 50,
+			Backoff: Range{time.Second, 5 * time.Minute},
+		},
+		Zones: ZonesProportional, SlowStart: d(10 * time.Second), MaxConnectionAge: d(time.Hour), Deadline: DeadlineCheck,
+	}
+}
+
+// Ref returns the name of the service.
+func (p ServicePolicy) Ref() catalog.Name {
+	return catalog.Name{Namespace: cmp.Or(p.Namespace, catalog.DefaultNamespace), Name: p.Name}
+}
+
+// For returns the settings of one port, without defaults.
+func (p ServicePolicy) For(port string) Settings {
+	for _, own := range p.Ports {
+		if own.Name == port {
+			return own.over(p.Settings)
+		}
+	}
+	return p.Settings
+}
+
+// WithDefaults returns the settings with Defaults for what they leave open.
+func (s Settings) WithDefaults() Settings { return s.over(Defaults()) }
+
+// SubsetsOf returns the subsets of an instance with that meta, sorted.
+func (s Settings) SubsetsOf(meta map[string]string) []string {
+	var names []string
+	for name, wanted := range s.Subsets {
+		member := true
+		for key, value := range wanted {
+			got, ok := meta[key]
+			member = member && ok && got == value
+		}
+		if member {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// over returns s with the values of base for what it leaves open.
+func (s Settings) over(base Settings) Settings {
+	if len(base.Subsets) > 0 {
+		all := maps.Clone(base.Subsets)
+		maps.Copy(all, s.Subsets)
+		s.Subsets = all
+	}
+	inherit(&s.DefaultSubset, base.DefaultSubset)
+	inheritList(&s.Failover, base.Failover)
+	inherit(&s.Timeouts.Request, base.Timeouts.Request)
+	inherit(&s.Timeouts.PerTry, base.Timeouts.PerTry)
+	inherit(&s.Timeouts.Idle, base.Timeouts.Idle)
+	inherit(&s.Timeouts.MaxStream, base.Timeouts.MaxStream)
+	inherit(&s.Timeouts.Connect, base.Timeouts.Connect)
+	inherit(&s.Retry.Attempts, base.Retry.Attempts)
+	inheritList(&s.Retry.On, base.Retry.On)
+	inheritList(&s.Retry.Methods, base.Retry.Methods)
+	inherit(&s.Retry.Backoff, base.Retry.Backoff)
+	inherit(&s.RetryBudget.Percent, base.RetryBudget.Percent)
+	inherit(&s.RetryBudget.MinPerSecond, base.RetryBudget.MinPerSecond)
+	inherit(&s.Limits.Connections, base.Limits.Connections)
+	inherit(&s.Limits.Pending, base.Limits.Pending)
+	inherit(&s.Limits.Requests, base.Limits.Requests)
+	inherit(&s.Limits.RequestsPerInstance, base.Limits.RequestsPerInstance)
+	inherit(&s.Ejection.Enabled, base.Ejection.Enabled)
+	inherit(&s.Ejection.Failures, base.Ejection.Failures)
+	inherit(&s.Ejection.SuccessPercent, base.Ejection.SuccessPercent)
+	inherit(&s.Ejection.MinRequests, base.Ejection.MinRequests)
+	inherit(&s.Ejection.Margin, base.Ejection.Margin)
+	inherit(&s.Ejection.MaxPercent, base.Ejection.MaxPercent)
+	inherit(&s.Ejection.Backoff, base.Ejection.Backoff)
+	if s.Balance == "" {
+		s.Balance, s.HashOn = base.Balance, base.HashOn
+	}
+	inherit(&s.Zones, base.Zones)
+	inherit(&s.SlowStart, base.SlowStart)
+	inherit(&s.MaxConnectionAge, base.MaxConnectionAge)
+	inherit(&s.Deadline, base.Deadline)
+	return s
+}
+
+func inherit[T comparable](v *T, base T) { *v = cmp.Or(*v, base) }
+
+func inheritList[T any](v *[]T, base []T) {
+	if len(*v) == 0 {
+		*v = base
+	}
+}

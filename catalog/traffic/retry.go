@@ -1,0 +1,117 @@
+package traffic
+
+import (
+	"slices"
+	"strconv"
+)
+
+// Retry says which requests are repeated although an application got them. What no
+// application got a byte of is repeated without it.
+type Retry struct {
+	// Attempts counts the first try too: 1 repeats nothing.
+	Attempts int `json:"attempts,omitzero"`
+	// On lists failures: "5xx", "gateway_error" (502 to 504), a status such as "429", "reset",
+	// "timeout" (of one try), or a gRPC status such as "unavailable".
+	On []string `json:"on,omitempty"`
+	// Methods may be repeated; none: the idempotent ones (RFC 9110, section 9.2.2). A
+	// request with an Idempotency-Key may be, whatever its method. gRPC calls are POST.
+	Methods []string `json:"methods,omitempty"`
+	Backoff Range    `json:"backoff,omitzero"`
+}
+
+// The failures that are no single status.
+const (
+	on5xx     = "5xx"
+	onGateway = "gateway_error"
+	onReset   = "reset"
+	onTimeout = "timeout"
+)
+
+// grpcCodes are the names of gRPC's status codes, by number.
+var grpcCodes = [...]string{
+	"ok", "cancelled", "unknown", "invalid_argument", "deadline_exceeded", "not_found", "already_exists", "permission_denied", //nolint:misspell // gRPC's spelling
+	"resource_exhausted", "failed_precondition", "aborted", "out_of_range", "unimplemented", "internal", "unavailable", "data_loss",
+	"unauthenticated",
+}
+
+// Retries is a Retry that is ready for use. It must not be changed.
+type Retries struct {
+	// Retry has its defaults. Attempts is 1 if On is empty.
+	Retry
+	// Reset: the connection or stream ended without a response. Timeout: one try took too long.
+	Reset, Timeout bool
+
+	statuses [4]uint64 // bit n is status 400+n
+	codes    uint32
+}
+
+func compileRetry(r Retry) Retries {
+	c := Retries{Retry: r}
+	if len(r.On) == 0 {
+		c.Attempts = 1
+	}
+	for _, on := range r.On {
+		c.add(on) // one of a newer version repeats nothing
+	}
+	return c
+}
+
+// add notes a failure, and reports whether it is known.
+func (r *Retries) add(on string) bool {
+	statuses := func(from, to int) {
+		for n := from - 400; n <= to-400; n++ {
+			r.statuses[n/64] |= 1 << (n % 64)
+		}
+	}
+	status, _ := strconv.Atoi(on)
+	switch code := slices.Index(grpcCodes[:], on); {
+	case on == on5xx:
+		statuses(500, 599)
+	case on == onGateway:
+		statuses(502, 504)
+	case on == onReset:
+		r.Reset = true
+	case on == onTimeout:
+		r.Timeout = true
+	case code > 0:
+		r.codes |= 1 << code
+	case status >= 400 && status <= 599:
+		statuses(status, status)
+	default:
+		return false
+	}
+	return true
+}
+
+// OnStatus reports whether an HTTP status is a reason to repeat.
+func (r *Retries) OnStatus(status int) bool {
+	n := status - 400
+	return n >= 0 && n < 200 && r.statuses[n/64]>>(n%64)&1 == 1
+}
+
+// OnGRPC reports whether a gRPC status is a reason to repeat.
+func (r *Retries) OnGRPC(code int) bool { return code > 0 && r.codes>>code&1 == 1 }
+
+// AnyGRPC reports whether some gRPC status is.
+func (r *Retries) AnyGRPC() bool { return r.codes != 0 }
+
+// Covers reports whether the request may reach an application more than once.
+func (r *Retries) Covers(req *Request) bool {
+	if r.Attempts < 2 {
+		return false
+	}
+	if slices.Contains(r.Methods, req.Method) || len(r.Methods) == 0 && idempotent(req.Method) {
+		return true
+	}
+	key, _ := req.header("idempotency-key", 0)
+	return key != ""
+}
+
+func idempotent(method string) bool {
+	switch method {
+	case "GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE":
+		return true
+	default:
+		return false
+	}
+}

@@ -1,0 +1,206 @@
+package traffic
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+)
+
+// A Route says where the requests for a service go. The first rule that matches decides;
+// what none matches goes to the service as if it had no route.
+type Route struct {
+	// Namespace is catalog.DefaultNamespace when empty.
+	Namespace string `json:"namespace,omitempty"`
+	// Name is that of the service.
+	Name  string `json:"name"`
+	Rules []Rule `json:"rules,omitempty"`
+	// OverrideFrom are the callers whose header mesh-route picks a subset.
+	OverrideFrom Sources `json:"override_from,omitempty"`
+}
+
+// Ref returns the name of the service.
+func (r Route) Ref() catalog.Name {
+	return catalog.Name{Namespace: cmp.Or(r.Namespace, catalog.DefaultNamespace), Name: r.Name}
+}
+
+// A Rule says what happens to the requests that it matches.
+type Rule struct {
+	// Name is for people.
+	Name string `json:"name,omitempty"`
+	// Ports are those that the rule is for; none: all.
+	Ports []string `json:"ports,omitempty"`
+	Match Match    `json:"match,omitzero"`
+	// To shares the requests by weight; none: the service itself gets them.
+	To []Destination `json:"to,omitempty"`
+	// Sticky keeps the requests with one key at one destination.
+	Sticky Key `json:"sticky,omitzero"`
+	// Strict fails the share of a destination without instances, which otherwise goes to
+	// the others, or to the failover.
+	Strict          bool          `json:"strict,omitzero"`
+	Rewrite         *Rewrite      `json:"rewrite,omitempty"`
+	Redirect        *Redirect     `json:"redirect,omitempty"`
+	RequestHeaders  *HeaderChange `json:"request_headers,omitempty"`
+	ResponseHeaders *HeaderChange `json:"response_headers,omitempty"`
+	// Timeouts, Retry, Balance and HashOn stand over those of the destination's policy.
+	Timeouts Timeouts  `json:"timeouts,omitzero"`
+	Retry    Retry     `json:"retry,omitzero"`
+	Balance  Algorithm `json:"balance,omitempty"`
+	HashOn   Key       `json:"hash_on,omitzero"`
+	Mirror   *Mirror   `json:"mirror,omitempty"`
+	Fault    *Fault    `json:"fault,omitempty"`
+}
+
+// settings returns what the rule has in common with a policy.
+func (r *Rule) settings() Settings {
+	return Settings{Timeouts: r.Timeouts, Retry: r.Retry, Balance: r.Balance, HashOn: r.HashOn}
+}
+
+func (r *Rule) isFor(port string) bool { return len(r.Ports) == 0 || slices.Contains(r.Ports, port) }
+
+// destinations returns To, or what stands for an empty one.
+func (r *Rule) destinations() []Destination {
+	if len(r.To) == 0 {
+		return []Destination{{}}
+	}
+	return r.To
+}
+
+// A Match is conditions that must all hold. A connection can meet only Sources.
+type Match struct {
+	// Hosts are names without a port; "*.example.com" is every name below that one.
+	Hosts []string `json:"hosts,omitempty"`
+	// Path, PathPrefix and PathRegex are as in an intentions.Rule.
+	Path       string   `json:"path,omitempty"`
+	PathPrefix string   `json:"path_prefix,omitempty"`
+	PathRegex  string   `json:"path_regex,omitempty"`
+	Methods    []string `json:"methods,omitempty"`
+	// Headers and Query hold if any value of that name meets the condition; with Invert, if
+	// none does. Parameters of the query are decoded first, and their case counts.
+	Headers []intentions.HeaderMatch `json:"headers,omitempty"`
+	Query   []intentions.HeaderMatch `json:"query,omitempty"`
+	Sources Sources                  `json:"sources,omitempty"`
+}
+
+func (m *Match) needsHTTP() bool {
+	return len(m.Hosts)+len(m.Path)+len(m.PathPrefix)+len(m.PathRegex)+len(m.Methods)+len(m.Headers)+len(m.Query) > 0
+}
+
+// Sources are services of this mesh: "web", "shop/web", "shop/*" or "*".
+type Sources []string
+
+// Has reports whether the service is among them. It does not allocate.
+func (s Sources) Has(service catalog.Name) bool {
+	for _, pattern := range s {
+		if n := splitName(pattern); pattern == "*" || n.Namespace == service.Namespace && (n.Name == "*" || n.Name == service.Name) {
+			return true
+		}
+	}
+	return false
+}
+
+// splitName is catalog.ParseName without its checks.
+func splitName(s string) catalog.Name {
+	if namespace, name, ok := strings.Cut(s, "/"); ok {
+		return catalog.Name{Namespace: namespace, Name: name}
+	}
+	return catalog.Name{Namespace: catalog.DefaultNamespace, Name: s}
+}
+
+// A Backend names instances. The zero value is what was called.
+type Backend struct {
+	// Service is "service" (in catalog.DefaultNamespace) or "namespace/service". The route
+	// and the failover of another service are not followed, so there are no loops.
+	Service string `json:"service,omitempty"`
+	// Port, when empty, is the one that was called, or the default port of another service.
+	Port string `json:"port,omitempty"`
+	// Subset, when empty, is the default subset.
+	Subset string `json:"subset,omitempty"`
+}
+
+// service returns the service of a backend that stands in the route or policy of own.
+func (b Backend) service(own catalog.Name) catalog.Name {
+	if b.Service == "" {
+		return own
+	}
+	return splitName(b.Service)
+}
+
+// A Destination is a backend with its share.
+type Destination struct {
+	Backend
+	// Weight is in proportion to the others; one that is alone needs none. 0 gets nothing.
+	Weight *int `json:"weight,omitempty"`
+}
+
+func (d Destination) weight() int {
+	if d.Weight == nil {
+		return 1
+	}
+	return *d.Weight
+}
+
+// A Rewrite changes where a request points.
+type Rewrite struct {
+	Host string `json:"host,omitempty"`
+	// Path replaces the whole path, PathPrefix the Match.PathPrefix in it.
+	Path       string `json:"path,omitempty"`
+	PathPrefix string `json:"path_prefix,omitempty"`
+}
+
+// A Redirect is answered by the caller's proxy. The query is kept.
+type Redirect struct {
+	Rewrite
+	Scheme string `json:"scheme,omitempty"`
+	// Status is 302 when 0.
+	Status int `json:"status,omitzero"`
+}
+
+// Code returns the status of the answer.
+func (r *Redirect) Code() int { return cmp.Or(r.Status, 302) }
+
+// A HeaderChange removes, then sets, then adds. The case of names does not count.
+type HeaderChange struct {
+	Set    map[string]string `json:"set,omitempty"`
+	Add    map[string]string `json:"add,omitempty"`
+	Remove []string          `json:"remove,omitempty"`
+}
+
+// A Mirror gets copies of requests. Its answers are dropped.
+type Mirror struct {
+	Backend
+	// Percent is 100 when nil.
+	Percent *float64 `json:"percent,omitempty"`
+	// Methods are GET and HEAD when empty.
+	Methods []string `json:"methods,omitempty"`
+	// RequestHeaders changes the copy alone.
+	RequestHeaders *HeaderChange `json:"request_headers,omitempty"`
+}
+
+// Takes reports whether a request is copied. random is uniform.
+func (m *Mirror) Takes(method string, random uint64) bool {
+	named := slices.Contains(m.Methods, method) || len(m.Methods) == 0 && (method == "GET" || method == "HEAD")
+	return named && hits(m.Percent, random)
+}
+
+// A Fault makes tries slow or fail on purpose: first Delay, then one of Status, GRPCStatus
+// and Reset.
+type Fault struct {
+	// Percent is 100 when nil.
+	Percent    *float64         `json:"percent,omitempty"`
+	Delay      catalog.Duration `json:"delay,omitzero"`
+	Status     int              `json:"status,omitzero"`
+	GRPCStatus string           `json:"grpc_status,omitempty"`
+	Reset      bool             `json:"reset,omitzero"`
+	// For is how long it lasts from when it was written, at most a day.
+	For catalog.Duration `json:"for"`
+}
+
+// GRPCCode returns the number of GRPCStatus, 0 for none.
+func (f *Fault) GRPCCode() int { return max(0, slices.Index(grpcCodes[:], f.GRPCStatus)) }
+
+func hits(percent *float64, random uint64) bool {
+	return percent == nil || float64(random>>11) < *percent/100*(1<<53)
+}
