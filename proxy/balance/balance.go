@@ -1,7 +1,9 @@
-// Package balance picks the endpoint for the next request or connection. A balancing algorithm is a Picker.
+// Package balance picks the endpoint for the next request or connection, ejects endpoints that fail, and bounds retries.
 //
-// The run-time state of an endpoint (State) is apart from the choice among endpoints (Picker). Every plan gets new pickers, which
+// The run-time state of an endpoint (State) is apart from the choice among endpoints (Pool). Every plan gets new pools, which
 // share the states of the endpoints that the plan before had too, so a change of plan forgets nothing. Registry keeps the states.
+//
+// Picks and reports allocate nothing, and take a lock only if an endpoint is ejected or about to be. Nothing here reads the clock.
 package balance
 
 import (
@@ -13,10 +15,10 @@ import (
 // used.
 type State struct {
 	outstanding atomic.Int64
-	ejection
 	slowStart
-	// Every request writes the counter: keep other endpoints off its cache line.
-	_ [40]byte
+	latency latency
+	answers answers
+	ejection
 }
 
 // Begin notes that the endpoint was given a request or connection. Call End exactly once afterwards.
@@ -28,19 +30,11 @@ func (s *State) End() { s.outstanding.Add(-1) }
 // Outstanding returns how many have begun and not ended.
 func (s *State) Outstanding() int64 { return s.outstanding.Load() }
 
-// Succeed notes that the endpoint accepted a connection or answered. It reports whether that ended an ejection; then the endpoint gets
-// its share back gradually.
-func (s *State) Succeed(now time.Time) (returned bool) {
-	if !s.succeed(now) {
-		return false
-	}
-	s.start(now)
-	return true
-}
-
 // Candidate is one endpoint to choose from.
 type Candidate struct {
 	State *State
+	// Name places it in the tables of RingHash and Maglev. It is unique in a pool, and the same for all callers.
+	Name string
 	// Tier orders use: a candidate is picked only if no candidate of a lower tier is left.
 	Tier int
 	// Weight is its share of the traffic in proportion to others; 0 means 1.
@@ -51,11 +45,69 @@ type Candidate struct {
 
 func (c *Candidate) weight() int { return max(c.Weight, 1) }
 
-// Picker chooses among the candidates that it was made from. It is safe for concurrent use, takes no lock that requests share,
-// and does not allocate.
-type Picker interface {
-	// Pick returns the index of a candidate that is not in tried, or -1 if none is left. tried holds the indexes that Pick returned
-	// before for the same request; the picker doesn't keep the slice. Pick returns an ejected candidate in two cases only: to probe one
-	// whose back-off has ended, or because all that are left are ejected. Call State.Fail or State.Succeed with the outcome.
-	Pick(tried []int) int
+// Algorithm is a way to choose among the usable candidates.
+type Algorithm string
+
+// The algorithms. Any other value is PeakEWMA.
+const (
+	PeakEWMA     Algorithm = "peak_ewma"
+	LeastRequest Algorithm = "least_request"
+	RoundRobin   Algorithm = "round_robin"
+	Random       Algorithm = "random"
+	RingHash     Algorithm = "ring_hash"
+	Maglev       Algorithm = "maglev"
+)
+
+// Config configures a Pool. Zero fields take the defaults.
+type Config struct {
+	Algorithm Algorithm
+	// SlowStart is how long an endpoint that appears or comes back takes to get its whole share; 10 s. Less than 0 is at once.
+	SlowStart time.Duration
+	Zone      Zone
+	Ejection  Ejection
+	// Cap is how many requests one endpoint may have outstanding; no limit.
+	Cap int
+	// SoftCap lifts Cap from an endpoint that is the only usable one: there is no other to keep room for.
+	SoftCap bool
 }
+
+// Request is what a Pool needs to know to pick.
+type Request struct {
+	Now time.Time
+	// Tried holds the indexes that were picked before for the same request. The pool doesn't keep the slice.
+	Tried []int
+	// Hash is that of the request's key, for RingHash and Maglev. With 0 there is no key, and they pick as LeastRequest does.
+	Hash uint64
+	// Session says that it is a TCP connection, to which neither latency nor Config.Cap applies.
+	Session bool
+}
+
+// What a Pool returns in place of an index.
+const (
+	None = -1 // no candidate is left
+	Full = -2 // all usable candidates are at Config.Cap
+)
+
+// Result is how an attempt ended. Don't report what says nothing about the endpoint: a denial, a limit of a proxy, an injected
+// fault, a client that left.
+type Result uint8
+
+// The results.
+const (
+	Success  Result = iota // the application answered, and not with a failure of its own
+	Failure                // the application answered with a failure: 5xx, 429, or their like in gRPC
+	NoAnswer               // a time-out, or a connection that broke
+	Refused                // the endpoint's proxy can't connect to the application
+)
+
+// Outcome is the end of one attempt.
+type Outcome struct {
+	Result Result
+	Now    time.Time
+	// Latency is the time from the pick to the head of the response, or to the failure.
+	Latency time.Duration
+	// RetryAfter is how long a Failure asks callers to stay away; 0 if it doesn't say.
+	RetryAfter time.Duration
+}
+
+func (o *Outcome) began() int64 { return o.Now.UnixNano() - int64(o.Latency) }

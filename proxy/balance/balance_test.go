@@ -7,7 +7,33 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 )
 
-func picker(candidates ...balance.Candidate) balance.Picker { return balance.New(candidates, 0) }
+// pool is a Pool with its candidates.
+type pool struct {
+	*balance.Pool
+	candidates []balance.Candidate
+}
+
+func newPool(candidates []balance.Candidate, cfg balance.Config) pool {
+	return pool{balance.NewPool(candidates, cfg), candidates}
+}
+
+func picker(candidates ...balance.Candidate) pool { return newPool(candidates, balance.Config{}) }
+
+// pick picks for a request that ends at once.
+func (p pool) pick(r balance.Request) int {
+	i := p.Pick(r)
+	if i >= 0 {
+		p.candidates[i].State.End()
+	}
+	return i
+}
+
+func (p pool) peek(tried []int) int { return p.pick(balance.Request{Now: time.Now(), Tried: tried}) }
+
+func refuse(s *balance.State, now time.Time) (backoff time.Duration, ejected bool) {
+	backoff = s.ConnectFailed(now, 0, "down", balance.Ejection{}).Backoff
+	return backoff, backoff > 0
+}
 
 func loaded(tier int, n int) balance.Candidate {
 	s := new(balance.State)
@@ -41,7 +67,7 @@ func TestPick(t *testing.T) {
 			p := picker(tt.candidates...)
 			got := map[int]bool{}
 			for range 300 {
-				got[p.Pick(tt.tried)] = true
+				got[p.peek(tt.tried)] = true
 			}
 			for i := range got {
 				if !tt.want[i] {
@@ -59,7 +85,7 @@ func TestTheMostLoadedGetsNothing(t *testing.T) {
 	// With two different choices out of three, the one with the most outstanding always meets a better one.
 	p := picker(loaded(0, 0), loaded(0, 100), loaded(0, 0))
 	for range 1000 {
-		if got := p.Pick(nil); got == 1 {
+		if got := p.peek(nil); got == 1 {
 			t.Fatal("Pick gave the most loaded endpoint")
 		}
 	}
@@ -90,7 +116,7 @@ func TestRegistryKeepsStatesOverPlans(t *testing.T) {
 func TestPickDoesNotAllocate(t *testing.T) {
 	p := picker(loaded(0, 1), loaded(0, 2), loaded(0, 3), loaded(1, 0))
 	tried := []int{0}
-	if n := testing.AllocsPerRun(1000, func() { p.Pick(nil); p.Pick(tried) }); n != 0 {
+	if n := testing.AllocsPerRun(1000, func() { p.peek(nil); p.peek(tried) }); n != 0 {
 		t.Errorf("Pick allocates %v times", n)
 	}
 }
@@ -106,7 +132,7 @@ func BenchmarkPick(b *testing.B) {
 			b.ReportAllocs()
 			b.RunParallel(func(pb *testing.PB) {
 				for pb.Next() {
-					i := p.Pick(nil)
+					i := p.peek(nil)
 					candidates[i].State.Begin()
 					candidates[i].State.End()
 				}

@@ -24,7 +24,7 @@ func ejectForLong(t *testing.T, s *balance.State) {
 func ejectAt(t *testing.T, s *balance.State, now time.Time) time.Duration {
 	t.Helper()
 	for n := 1; n <= 5; n++ {
-		backoff, ejected := s.Fail(now, "down")
+		backoff, ejected := refuse(s, now)
 		if ejected != (n == 5) {
 			t.Fatalf("failure %d: ejected is %v", n, ejected)
 		}
@@ -39,16 +39,16 @@ func TestFailuresMustBeInARow(t *testing.T) {
 	s := new(balance.State)
 	for range 20 {
 		for range 4 {
-			if _, ejected := s.Fail(time.Now(), "down"); ejected {
+			if _, ejected := refuse(s, time.Now()); ejected {
 				t.Fatal("ejected after 4 failures in a row")
 			}
 		}
-		if s.Succeed(time.Now()) {
+		if s.Connected(time.Now(), true).Returned {
 			t.Fatal("an endpoint that was never ejected returned")
 		}
 	}
 	eject(t, s)
-	if _, again := s.Fail(time.Now(), "down"); again || !s.Ejected() {
+	if _, again := refuse(s, time.Now()); again || !s.Ejected() {
 		t.Errorf("a failure that was under way counted once more: %v, ejected %v", again, s.Ejected())
 	}
 }
@@ -65,7 +65,7 @@ func TestOneProbeDecides(t *testing.T) {
 			<-time.After(backoff - time.Millisecond)
 			probes := func() (n int) {
 				for range 1000 {
-					n += p.Pick(nil)
+					n += p.peek(nil)
 				}
 				return n
 			}
@@ -81,22 +81,22 @@ func TestOneProbeDecides(t *testing.T) {
 			}
 			want = min(2*want, 5*time.Minute)
 			ejected := false
-			if backoff, ejected = bad.Fail(time.Now(), "down"); !ejected {
+			if backoff, ejected = refuse(bad, time.Now()); !ejected {
 				t.Fatal("a failed probe did not eject again")
 			}
 		}
 		<-time.After(11 * time.Second)
-		if n := p.Pick(nil) + p.Pick(nil) + p.Pick(nil) + p.Pick(nil) + p.Pick(nil) + p.Pick(nil); n != 1 {
+		if n := p.peek(nil) + p.peek(nil) + p.peek(nil) + p.peek(nil) + p.peek(nil) + p.peek(nil); n != 1 {
 			t.Errorf("%d picks after a probe that was never decided, want another 1", n)
 		}
-		if !bad.Succeed(time.Now()) || bad.Ejected() {
+		if !bad.Connected(time.Now(), true).Returned || bad.Ejected() {
 			t.Error("a successful probe did not bring the endpoint back")
 		}
 		if backoff := eject(t, bad); backoff < 3*time.Minute {
 			t.Errorf("it failed right after its return and is ejected for %v only", backoff)
 		}
 		<-time.After(5 * time.Minute)
-		bad.Succeed(time.Now())
+		bad.Connected(time.Now(), true)
 		<-time.After(6 * time.Minute)
 		if backoff := eject(t, bad); backoff > time.Second {
 			t.Errorf("it did well for 6 minutes and is ejected for %v", backoff)
@@ -111,14 +111,14 @@ func TestAllAreUsedWhenAllAreEjected(t *testing.T) {
 		for i, want := range []int{1, 2, 0} {
 			eject(t, candidates[i].State)
 			for range 100 {
-				if got := p.Pick(nil); got != want {
+				if got := p.peek(nil); got != want {
 					t.Fatalf("%d ejected: picked %d, want %d", i+1, got, want)
 				}
 			}
 		}
 		var tried []int
 		for _, want := range []int{0, 1, 2, -1} {
-			got := p.Pick(tried)
+			got := p.peek(tried)
 			if got != want {
 				t.Fatalf("all ejected, tried %v: picked %d, want %d", tried, got, want)
 			}
@@ -149,7 +149,7 @@ func TestAnEjectedZoneSendsAwayWhatItLacks(t *testing.T) {
 		for i := range tt.ejected {
 			ejectForLong(t, candidates[len(candidates)-1-i].State)
 		}
-		p := balance.New(candidates, tt.zoneWeight)
+		p := newPool(candidates, balance.Config{Zone: balance.Zone{Weight: tt.zoneWeight}})
 		got := shares(t, p, candidates, 20_000, 0)
 		if stay := 1 - got[0] - got[1]; math.Abs(stay-tt.want) > .03 {
 			t.Errorf("%s: %.3f stay, want %.3f (%.3f)", name, stay, tt.want, got)
@@ -182,7 +182,7 @@ func TestPickAroundEjectedDoesNotAllocate(t *testing.T) {
 	}
 	p := picker(candidates...)
 	tried := []int{3}
-	if n := testing.AllocsPerRun(1000, func() { p.Pick(nil); p.Pick(tried) }); n != 0 {
+	if n := testing.AllocsPerRun(1000, func() { p.peek(nil); p.peek(tried) }); n != 0 {
 		t.Errorf("Pick allocates %v times", n)
 	}
 }
@@ -196,14 +196,14 @@ func BenchmarkPickEjected(b *testing.B) {
 				candidates[i] = weighed(0, 1, false)
 				for range 5 {
 					if i < ejected {
-						candidates[i].State.Fail(time.Now().Add(4*time.Minute), "down")
+						refuse(candidates[i].State, time.Now().Add(4*time.Minute))
 					}
 				}
 			}
 			p := picker(candidates...)
 			b.ReportAllocs()
 			for b.Loop() {
-				p.Pick(nil)
+				p.peek(nil)
 			}
 		})
 	}

@@ -6,10 +6,9 @@ import (
 )
 
 const (
-	// slowStartTime is how long an endpoint that appears or comes back takes to get its whole share: long enough to fill caches and
-	// connection pools, short enough not to delay a rolling deployment.
-	slowStartTime = 10 * time.Second
-	// whole is the weight factor of an endpoint after slowStartTime. It begins with a tenth, as in Envoy: with no traffic at all an
+	// defaultSlowStart is long enough to fill caches and connection pools, and short enough not to delay a rolling deployment.
+	defaultSlowStart = 10 * time.Second
+	// whole is the weight factor of an endpoint after its slow start. It begins with a tenth, as in Envoy: with no traffic at all an
 	// endpoint can't warm up.
 	whole = 1024
 	least = whole / 10
@@ -23,15 +22,15 @@ type slowStart struct {
 func (s *slowStart) start(now time.Time) { s.since.Store(now.UnixNano()) }
 
 // part returns how much of its share the endpoint gets now, from least to whole.
-func (s *slowStart) part() int {
+func (s *slowStart) part(now int64, length time.Duration) int {
 	since := s.since.Load()
 	if since == 0 {
 		return whole
 	}
-	age := time.Duration(time.Now().UnixNano() - since)
-	if age >= slowStartTime || age < 0 { // below 0 the clock was set back
+	age := time.Duration(now - since)
+	if length < 0 || age.Abs() >= length { // far below 0 the clock was set back
 		s.since.CompareAndSwap(since, 0)
 		return whole
 	}
-	return max(least, int(whole*age/slowStartTime))
+	return max(least, int(whole*age/length))
 }

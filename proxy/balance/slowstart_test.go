@@ -64,7 +64,7 @@ func TestAnEndpointThatIsBackStartsSlowly(t *testing.T) {
 		candidates := []balance.Candidate{weighed(0, 1, false), weighed(0, 1, false)}
 		p := picker(candidates...)
 		<-time.After(eject(t, candidates[1].State))
-		candidates[1].State.Succeed(time.Now())
+		candidates[1].State.Connected(time.Now(), true)
 		if got := shares(t, p, candidates, 40_000, 0); math.Abs(got[1]-.1/1.1) > .02 {
 			t.Errorf("right after its return it gets %.3f, want a tenth of its share", got[1])
 		}
@@ -81,7 +81,7 @@ func TestPickAmongColdDoesNotAllocate(t *testing.T) {
 	r := before.Next(keys, time.Now())
 	p := picker(balance.Candidate{State: r.State(keys[0])}, balance.Candidate{State: r.State(keys[1])}, balance.Candidate{State: r.State(keys[2])})
 	tried := []int{1}
-	if n := testing.AllocsPerRun(1000, func() { p.Pick(nil); p.Pick(tried) }); n != 0 {
+	if n := testing.AllocsPerRun(1000, func() { p.peek(nil); p.peek(tried) }); n != 0 {
 		t.Errorf("Pick allocates %v times", n)
 	}
 }

@@ -9,12 +9,12 @@ import (
 
 // shares tells how many of n picks each candidate gets while at most busy requests are open at a time, the oldest of which
 // ends for each new one.
-func shares(t *testing.T, p balance.Picker, candidates []balance.Candidate, n, busy int) []float64 {
+func shares(t *testing.T, p pool, candidates []balance.Candidate, n, busy int) []float64 {
 	t.Helper()
 	out := make([]float64, len(candidates))
 	open := make([]*balance.State, 0, busy+1)
 	for range n {
-		i := p.Pick(nil)
+		i := p.peek(nil)
 		if i < 0 {
 			t.Fatal("nothing was picked")
 		}
@@ -51,7 +51,7 @@ func TestSharesFollowWeightsAndZones(t *testing.T) {
 	}
 	for name, tt := range tests {
 		for _, busy := range []int{0, 200} {
-			p := balance.New(tt.candidates, tt.zoneWeight)
+			p := newPool(tt.candidates, balance.Config{Zone: balance.Zone{Weight: tt.zoneWeight}})
 			got := shares(t, p, tt.candidates, 40_000, busy)
 			for i := range got {
 				// With 40,000 picks, 0.02 is eight standard deviations of the widest.
@@ -70,9 +70,9 @@ func TestSharesFollowWeightsAndZones(t *testing.T) {
 }
 
 func TestWeightedPickDoesNotAllocate(t *testing.T) {
-	p := balance.New([]balance.Candidate{weighed(0, 1, false), weighed(0, 2, false), weighed(0, 3, true), weighed(0, 4, true)}, 6)
+	p := newPool([]balance.Candidate{weighed(0, 1, false), weighed(0, 2, false), weighed(0, 3, true), weighed(0, 4, true)}, balance.Config{Zone: balance.Zone{Weight: 6}})
 	tried := []int{1}
-	if n := testing.AllocsPerRun(1000, func() { p.Pick(nil); p.Pick(tried) }); n != 0 {
+	if n := testing.AllocsPerRun(1000, func() { p.peek(nil); p.peek(tried) }); n != 0 {
 		t.Errorf("Pick allocates %v times", n)
 	}
 }

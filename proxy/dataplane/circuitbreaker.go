@@ -3,11 +3,12 @@ package dataplane
 import (
 	"cmp"
 	"errors"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/balance"
-	"github.com/meshd/meshd/proxy/metrics"
 )
 
 // defaultLimit is how many connections, requests, and connections being made a cluster may have unless the plan says otherwise. Envoy
@@ -17,17 +18,28 @@ const defaultLimit = 1024
 // errOverflow means that a connection is not made because too many are being made already.
 var errOverflow = errors.New("too many connections are being made to the service")
 
+// The names of the limits, in metrics and errors.
+const (
+	capConnections = "connections"
+	capPending     = "pending"
+	capRequests    = "requests"
+	capPerInstance = "requests_per_instance"
+)
+
 // load counts what a cluster has in progress. It survives changes of plan.
 type load struct {
 	sessions, pending, requests atomic.Int64
-	// Every request writes here: keep other clusters off the cache line.
-	_ [40]byte
+	budget                      balance.Budget
+	// nearly has the limits of which 80 % were reached, and whether that is in the log yet.
+	nearly sync.Map
 }
 
 // circuitBreaker is a cluster's load and its limits under one plan.
 type circuitBreaker struct {
 	*load
-	limits catalog.Limits
+	limits    catalog.Limits
+	allowance balance.Allowance
+	ejection  balance.Ejection
 }
 
 // compileBreakers makes the circuit breakers of the plan's clusters.
@@ -39,33 +51,50 @@ func (s *snapshot) compileBreakers(before *snapshot) {
 			Connections: cmp.Or(cl.Limits.Connections, defaultLimit),
 			Pending:     cmp.Or(cl.Limits.Pending, defaultLimit),
 			Requests:    cmp.Or(cl.Limits.Requests, defaultLimit),
-		}}
+		}, allowance: balance.NewAllowance(20, 10, 1)}
 	}
 }
 
 // take adds one to n, unless that is more than limit. Give it back with n.Add(-1).
-func take(n *atomic.Int64, limit int) bool {
-	if n.Add(1) > int64(limit) {
+func (l *load) take(n *atomic.Int64, limit int, name string) bool {
+	used := n.Add(1)
+	if used > int64(limit) {
 		n.Add(-1)
 		return false
 	}
+	l.note(used, limit, name)
 	return true
 }
 
-// takeRequest is take for an HTTP request. A request that doesn't share a connection also counts as a connection. over names the limit
-// that is reached, if one is.
-func (b circuitBreaker) takeRequest(shares bool) (over string) {
-	limit, over := b.limits.Requests, "requests"
-	if !shares && b.limits.Connections < limit {
-		limit, over = b.limits.Connections, "connections"
+// note remembers if 80 % of a limit are used.
+func (l *load) note(used int64, limit int, name string) {
+	if used*5 < int64(limit)*4 {
+		return
 	}
-	if take(&b.requests, limit) {
+	if _, known := l.nearly.Load(name); !known {
+		l.nearly.LoadOrStore(name, false)
+	}
+}
+
+// takeSession is take for a TCP session. over names the limit that is reached, if one is.
+func (b *circuitBreaker) takeSession() (over string) {
+	if b.take(&b.sessions, b.limits.Connections, capConnections) {
+		return ""
+	}
+	return capConnections
+}
+
+// takeRequest is takeSession for an HTTP request. A request that doesn't share a connection also counts as a connection.
+func (b *circuitBreaker) takeRequest(shares bool) (over string) {
+	limit, over := b.limits.Requests, capRequests
+	if !shares && b.limits.Connections < limit {
+		limit, over = b.limits.Connections, capConnections
+	}
+	if b.take(&b.requests, limit, over) {
 		return ""
 	}
 	return over
 }
 
-// overflow counts a request or connection that a limit refused.
-func (p *Plane) overflow(route *upstreamRoute, limit string) {
-	p.metrics.Overflows.WithLabelValues(metrics.ServiceLabel(route.source), route.destination.String(), route.cluster.Port, limit).Inc()
-}
+// mayRetry takes a retry from the budget, and reports false if none is left.
+func (b *circuitBreaker) mayRetry(now time.Time) bool { return b.budget.Withdraw(now, b.allowance) }

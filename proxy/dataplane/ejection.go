@@ -32,8 +32,9 @@ const (
 // dialEndpoint connects to an endpoint to speak the protocol alpn, and notes whether that worked.
 func (p *Plane) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
 	// A cluster that the plan lost has no limit any more: its last requests end.
-	if b := p.current().breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]; b.load != nil {
-		if !take(&b.pending, b.limits.Pending) {
+	b := p.current().breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
+	if b.load != nil {
+		if !b.take(&b.pending, b.limits.Pending, capPending) {
 			return nil, errOverflow
 		}
 		defer b.pending.Add(-1)
@@ -45,14 +46,15 @@ func (p *Plane) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tl
 	case <-ctx.Done():
 		return nil, fmt.Errorf("%w: %d connections to %s are being made: %w", errOverflow, cap(e.dials), e.key.address, ctx.Err())
 	}
+	began := time.Now()
 	conn, err := p.dialMesh(ctx, e, alpn)
 	if err != nil {
 		if !isOurFault(err) {
-			p.failed(ctx, e, err)
+			p.changed(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), causeOf(err), b.ejection))
 		}
 		return nil, err
 	}
-	p.succeeded(ctx, e)
+	p.changed(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP))
 	return conn, nil
 }
 
@@ -64,53 +66,42 @@ func isOurFault(err error) bool {
 	}, func(ours error) bool { return errors.Is(err, ours) })
 }
 
-// failed notes that an endpoint failed, and logs if that ejects it.
-func (p *Plane) failed(ctx context.Context, e *endpoint, err error) {
-	cause := err.Error()
+// causeOf returns the text of an error without ports, which differ each time.
+func causeOf(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
-		cause = op.Err.Error() // without ports, which differ each time
+		return op.Err.Error()
 	}
-	backoff, ejected := e.state.Fail(time.Now(), cause)
-	if !ejected {
+	return err.Error()
+}
+
+// changed logs and counts that an endpoint was ejected or is back, if it was.
+func (p *Plane) changed(ctx context.Context, e *endpoint, change balance.Change) {
+	if change == (balance.Change{}) {
 		return
 	}
+	log := p.log.With(slog.String("cluster", e.key.Cluster), slog.String("node", e.key.Node), slog.String("instance", e.key.Instance))
+	if change.Returned {
+		log.LogAttrs(ctx, slog.LevelInfo, "endpoint is back")
+		return
+	}
+	reason, cause := e.state.Cause()
 	p.metrics.Ejections.WithLabelValues(e.labels()...).Inc()
-	p.log.LogAttrs(ctx, slog.LevelWarn, "endpoint ejected", slog.String("cluster", e.key.Cluster), slog.String("node", e.key.Node),
-		slog.String("instance", e.key.Instance), slog.Duration("backoff", backoff), slog.Any("error", err))
-	for _, route := range p.current().upstreams {
-		if route.cluster.Name == e.key.Cluster && route.allEjected() {
-			p.log.LogAttrs(ctx, slog.LevelWarn, "every endpoint is ejected: all are used again, in hope",
-				slog.String("cluster", e.key.Cluster), slog.Int("endpoints", len(route.endpoints)))
-			return
+	log.LogAttrs(ctx, slog.LevelWarn, "endpoint ejected", slog.Duration("backoff", change.Backoff), slog.String("reason", string(reason)),
+		slog.String("error", cause))
+	var all []*endpoint
+	for _, other := range p.current().endpoints {
+		if other.key.Cluster == e.key.Cluster && other.key.source == e.key.source {
+			all = append(all, other)
 		}
 	}
-}
-
-// succeeded notes that an endpoint works, and logs if that ends its ejection.
-func (p *Plane) succeeded(ctx context.Context, e *endpoint) {
-	if e.state.Succeed(time.Now()) {
-		p.log.LogAttrs(ctx, slog.LevelInfo, "endpoint is back", slog.String("cluster", e.key.Cluster),
-			slog.String("node", e.key.Node), slog.String("instance", e.key.Instance))
+	if allEjected(all) {
+		p.log.LogAttrs(ctx, slog.LevelWarn, "every endpoint is ejected: all are used again, in hope",
+			slog.String("cluster", e.key.Cluster), slog.Int("endpoints", len(all)))
 	}
 }
 
-func (r *upstreamRoute) allEjected() bool {
-	return !slices.ContainsFunc(r.endpoints, func(e *endpoint) bool { return !e.state.Ejected() })
-}
-
-// pick returns the next endpoint for a request or session, and nil if none is left. tried are the indexes that it returned before.
-// The caller calls End on the endpoint's state.
-func (p *Plane) pick(r *upstreamRoute, tried []int) (*endpoint, int) {
-	i := r.picker.Pick(tried)
-	if i < 0 {
-		return nil, i
-	}
-	e := r.endpoints[i]
-	e.state.Begin()
-	if e.state.Ejected() && r.allEjected() {
-		p.metrics.Panics.WithLabelValues(r.endpoints[0].labels()...).Inc()
-	}
-	return e, i
+func allEjected(endpoints []*endpoint) bool {
+	return len(endpoints) > 0 && !slices.ContainsFunc(endpoints, func(e *endpoint) bool { return !e.state.Ejected() })
 }
 
 // labels are the values of source, destination and port.
@@ -162,7 +153,8 @@ func (p *Plane) unreachable(now time.Time) []flow.Endpoint {
 		if !e.state.Out(now) || len(out) == maxEjected {
 			continue
 		}
-		one := flow.Endpoint{Service: flow.Service(e.key.service), Node: e.key.Node, Address: e.key.address, Cause: e.state.Cause()}
+		_, cause := e.state.Cause()
+		one := flow.Endpoint{Service: flow.Service(e.key.service), Node: e.key.Node, Address: e.key.address, Cause: cause}
 		if !slices.ContainsFunc(out, func(o flow.Endpoint) bool {
 			return o.Service == one.Service && o.Node == one.Node && o.Address == one.Address
 		}) {

@@ -34,6 +34,7 @@ type Metrics struct {
 	duration        *prometheus.HistogramVec
 	Failures        *prometheus.CounterVec
 	tcpConns        *prometheus.CounterVec
+	zoneBytes       *prometheus.CounterVec
 	tcpBytes        *prometheus.CounterVec
 	denials         *prometheus.CounterVec
 	Open            map[flow.Direction]prometheus.Gauge
@@ -82,6 +83,8 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 		tcpConns: vec("mesh_tcp_connections_total", "TCP sessions that were allowed and connected.", "source", "destination", "direction"),
 		tcpBytes: vec("mesh_tcp_bytes_total", "Bytes of TCP sessions; sent is from source to destination.",
 			"source", "destination", "direction", "way"),
+		zoneBytes: vec("mesh_zone_bytes_total", "Bytes of bodies and TCP sessions that local services exchanged with each zone.",
+			"source_zone", "destination_zone", "way"),
 		denials: vec("mesh_denials_total", "Requests and connections that policy denied, those of callers without an intention included.",
 			"source", "destination", "direction"),
 		HandshakeErrors: vec("mesh_handshake_errors_total", "TLS handshakes on the mesh port that failed.", "reason"),

@@ -49,7 +49,7 @@ func (f *field) meshHop(name, program string) error {
 type hop struct {
 	policy  *intentions.Policy
 	to      catalog.Name
-	picker  balance.Picker
+	picker  *balance.Pool
 	states  []*balance.State
 	pools   []l7.Upstream
 	allowed prometheus.Counter
@@ -87,7 +87,7 @@ func newHop(registry *prometheus.Registry, upstream func() l7.Upstream) (*hop, e
 		h.states = append(h.states, state)
 		h.pools = append(h.pools, upstream())
 	}
-	h.picker = balance.New(candidates, 0)
+	h.picker = balance.NewPool(candidates, balance.Config{})
 	requests := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "mesh_requests_total", Help: "As mesh-proxy's."},
 		[]string{"source", "destination", "direction", "class"})
 	seconds := prometheus.NewHistogramVec(prometheus.HistogramOpts{
@@ -127,9 +127,8 @@ func (h *hop) Handle(ex *l7.Exchange) l7.Response {
 		return p
 	}
 	h.allowed.Inc()
-	i := h.picker.Pick(nil)
+	i := h.picker.Pick(balance.Request{Now: ex.Record.Start})
 	p.state = h.states[i]
-	p.state.Begin()
 	p.inner = h.pools[i].Forward(ex)
 	return p
 }

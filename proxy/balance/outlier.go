@@ -1,0 +1,189 @@
+package balance
+
+import (
+	"math"
+	"math/bits"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// recentAnswers is how many answers of an endpoint tell how it does at this moment.
+	recentAnswers = 16
+	// recovery is how long an endpoint that failed repeatedly is no measure for others. After an outage that they shared, they don't
+	// all recover at the same moment.
+	recovery = time.Second
+	// significance is how unlikely a suspect's failures must be for an endpoint that is as good as the others: e^-20, or 2 in a billion.
+	// If all fail half of their requests, each has five failures in a row all the time.
+	significance = 20
+)
+
+// answers is the part of a State that remembers how requests ended. Times are in unix nanoseconds.
+type answers struct {
+	succeeded atomic.Int64  // when the last successful request began
+	inARow    atomic.Int32  // failures
+	recent    atomic.Uint32 // a 1, and after it a bit for each recent answer, which is set for a failure
+	runBegan  atomic.Int64  // the first of the failures in a row
+	failed    atomic.Int64  // the last failure
+	repeated  atomic.Int64  // the last failure that followed another
+	window    window
+}
+
+func (a *answers) failing() bool { return a.inARow.Load() > 1 }
+
+func (a *answers) remember(now time.Time, failures uint32) {
+	a.window.bucket(now.Unix()).Add(oneRequest + oneMark*uint64(failures))
+	old := a.recent.Load()
+	next := max(old, 1)<<1 | failures
+	if next >= 2<<recentAnswers {
+		next = next&(1<<recentAnswers-1) | 1<<recentAnswers
+	}
+	if next != old {
+		a.recent.Store(next)
+	}
+}
+
+func (a *answers) succeed(o *Outcome) {
+	a.remember(o.Now, 0)
+	a.succeeded.Store(o.began())
+	if a.inARow.Load() != 0 {
+		a.inARow.Store(0)
+	}
+}
+
+// fail returns the number of failures in a row, and the time of an earlier failure: the first of them, or else the one before.
+func (a *answers) fail(now time.Time) (inARow int, since int64) {
+	a.remember(now, 1)
+	before := a.failed.Swap(now.UnixNano())
+	if inARow = int(a.inARow.Add(1)); inARow == 1 {
+		a.runBegan.Store(now.UnixNano())
+		return inARow, before
+	}
+	a.repeated.Store(now.UnixNano())
+	return inARow, a.runBegan.Load()
+}
+
+func (a *answers) forget() {
+	a.inARow.Store(0)
+	a.recent.Store(0)
+	a.window.clear()
+}
+
+// Report notes the outcome of an attempt at the candidate that Pick returned. Call it at most once for an attempt.
+func (p *Pool) Report(index int, o Outcome) Change {
+	i := p.sorted[index]
+	s := p.state(i)
+	switch {
+	case o.Result == Refused:
+		s.refused.Store(true)
+		return s.unreachable(o.Now, "its application accepts no connection", p.cfg.Ejection)
+	case s.Ejected():
+		return p.probed(s, &o)
+	case o.Result != NoAnswer && s.failures.Load() != 0:
+		s.failures.Store(0)
+	}
+	s.latency.observe(&o)
+	if o.Result == Success {
+		s.answers.succeed(&o)
+		return Change{}
+	}
+	return p.judge(i, &o)
+}
+
+// probed decides about an ejected endpoint. Requests that were in progress at the ejection don't count.
+func (p *Pool) probed(s *State, o *Outcome) Change {
+	if o.began() < s.changed.Load() {
+		return Change{}
+	}
+	reason, cause := s.Cause()
+	if o.Result == Success || o.Result == Failure && (reason == ConnectFailed || p.cfg.Ejection.Disabled) {
+		return s.restore(o.Now)
+	}
+	return s.eject(o.Now, reason, cause, p.cfg.Ejection)
+}
+
+// judge notes a failure, and ejects the endpoint if it is clearly worse than the others of its tier.
+func (p *Pool) judge(i int, o *Outcome) Change {
+	s, cfg, t := p.state(i), p.cfg.Ejection, p.tierOf(i)
+	inARow, since := s.answers.fail(o.Now)
+	requests, failures := s.answers.window.sum(o.Now.Unix())
+	byRun := inARow*o.gravity() >= cfg.Failures
+	byRate := requests >= cfg.MinRequests && (requests-failures)*100 < requests*cfg.SuccessPercent
+	if cfg.Disabled || !byRun && !byRate || !p.mayEject(t) {
+		return Change{}
+	}
+	reason, cause := ConsecutiveFailures, "it fails one request after the other, and other instances don't"
+	switch rate, known := p.failureRate(t, i, since, o); {
+	case byRun && known >= min(cfg.Failures-1, recentAnswers) && cfg.worse(inARow, inARow, rate):
+	case byRate && cfg.worse(failures, requests, max(rate, .5/float64(known+1))): // few answers without a failure prove little
+		reason, cause = SuccessRate, "it fails far more requests than other instances"
+	default:
+		return Change{}
+	}
+	if o.Result == NoAnswer {
+		cause = "its requests time out or break off, and those of other instances don't"
+	}
+	p.ejecting.Lock()
+	defer p.ejecting.Unlock()
+	if !p.mayEject(t) {
+		return Change{}
+	}
+	return s.eject(o.Now, reason, cause, cfg)
+}
+
+// gravity returns for how many failures in a row one counts. Requests avoid an endpoint that keeps one waiting, so time-outs come one
+// after the other, and five long ones would take too long.
+func (o *Outcome) gravity() int {
+	if o.Result != NoAnswer {
+		return 1
+	}
+	return min(1+int(o.Latency/(200*time.Millisecond)), 3)
+}
+
+func (p *Pool) mayEject(t *tier) bool {
+	all, inUse := t.far.end-t.near.start, p.inUse(t)
+	return inUse > 1 && all-inUse < max(1, all*p.cfg.Ejection.MaxPercent/100)
+}
+
+// failureRate returns which part of their requests the others in a suspect's tier fail, and of how many answers that is known. It is
+// the worst of three views, because a failure that all share takes seconds to show in the first: the last ten seconds, the last few
+// answers, and the present. Unless another has served a request that began after since, it is 1.
+func (p *Pool) failureRate(t *tier, suspect int, since int64, o *Outcome) (rate float64, known int) {
+	var window, recent, present struct{ all, failed int }
+	for i := t.near.start; i < t.far.end; i++ {
+		if i == suspect || p.state(i).Ejected() {
+			continue
+		}
+		a := &p.state(i).answers
+		requests, failures := a.window.sum(o.Now.Unix())
+		window.all, window.failed = window.all+requests, window.failed+failures
+		last := max(a.recent.Load(), 1)
+		recent.all, recent.failed = recent.all+bits.Len32(last)-1, recent.failed+bits.OnesCount32(last)-1
+		if a.inARow.Load() > 0 || requests > 0 && a.repeated.Load() > o.began()-int64(recovery) {
+			present.all, present.failed = present.all+1, present.failed+1
+		} else if a.succeeded.Load() >= since {
+			present.all++
+		}
+	}
+	if present.all == 0 {
+		return 1, 0
+	}
+	for _, view := range [...]struct{ all, failed int }{window, recent, present} {
+		rate = max(rate, float64(view.failed)/float64(max(view.all, 1)))
+	}
+	return rate, max(window.all, recent.all)
+}
+
+// worse reports whether so many failures are above the others' rate by the margin, and not by chance. The Chernoff bound of that chance
+// is e^-(requests × the relative entropy of the two rates).
+func (e Ejection) worse(failures, requests int, others float64) bool {
+	own := float64(failures) / float64(requests)
+	if own-others < float64(e.Margin)/100 {
+		return false
+	}
+	surprise := float64(failures) * math.Log(own/others)
+	if failures < requests {
+		surprise += float64(requests-failures) * math.Log((1-own)/(1-others))
+	}
+	return surprise >= significance
+}

@@ -1,0 +1,153 @@
+package balance
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// decayTime is how long an estimate takes to fade to 1/e, and unknownLatency stands for that of an endpoint that has not answered
+	// yet. Both are Linkerd's.
+	decayTime      = 10 * time.Second
+	unknownLatency = 30 * time.Millisecond
+	// keptOfPeak is the most that is left of a peak after one faster answer.
+	keptOfPeak = .75
+	// failurePenalty is the least latency that a failure counts as. Failures are fast, and would attract requests otherwise.
+	failurePenalty = 5 * time.Second
+	maxRetryAfter  = 300 * time.Second
+	// An endpoint is slower than another from slowerFactor times its latency plus slowerSlack on. Less is noise, and would override
+	// the weights.
+	slowerFactor = 2
+	slowerSlack  = 2 * time.Millisecond
+	// A failure, or a recheck that is slow again, adds doubtStep to an endpoint's doubt, and any other answer takes 1 away. Each step
+	// doubles the turns that it has to pass before the next recheck, up to maxPasses.
+	doubtStep = 16
+	maxDoubt  = 10 * doubtStep
+	maxPasses = 1 << (maxDoubt / doubtStep) / 4
+)
+
+// latency is the part of a State that estimates how long the next answer takes: it rises to a peak at once, and falls as an
+// exponentially weighted moving average. Of two updates at the same moment one may be lost, which an estimate can bear.
+type latency struct {
+	estimate atomic.Int64 // nanoseconds; 0 if there is none
+	measured atomic.Int64 // unix nanoseconds
+	spared   atomic.Int64 // unix nanoseconds: the end of Retry-After
+	bar      atomic.Int64 // during a recheck, the latency from which on it is slow again; else 0
+	doubt    atomic.Int32
+	passes   atomic.Int32 // turns that it lost since the last recheck
+}
+
+func (l *latency) observe(o *Outcome) {
+	now, sample, failed := o.Now.UnixNano(), int64(max(o.Latency, 1)), o.Result != Success
+	if failed {
+		pause := min(o.RetryAfter, maxRetryAfter)
+		sample = max(sample, int64(failurePenalty), int64(pause))
+		l.spared.Store(now + int64(pause))
+	}
+	age, bar := now-l.measured.Swap(now), l.bar.Load()
+	if doubt := l.doubt.Load(); failed || bar != 0 && sample > bar {
+		l.doubt.Store(min(doubt+doubtStep, maxDoubt))
+	} else if doubt > 0 {
+		l.doubt.Store(doubt - 1)
+	}
+	if bar != 0 { // a recheck replaces the estimate
+		l.bar.Store(0)
+	} else if above := l.estimate.Load() - sample; above > 0 {
+		sample += int64(float64(above) * min(keptOfPeak, decay(age)))
+	}
+	l.estimate.Store(sample)
+}
+
+// forget is for an endpoint that is back from ejection.
+func (l *latency) forget() {
+	l.estimate.Store(0)
+	l.doubt.Store(0)
+}
+
+// decay returns how much of an estimate is left at an age.
+func decay(age int64) float64 {
+	if age < int64(decayTime/100) {
+		return 1
+	}
+	return math.Exp(-float64(age) / float64(decayTime))
+}
+
+// against returns how many times slower the endpoint is than another, or 1 if it is not clearly slower. bar is the latency from which on
+// it is.
+func (l *latency) against(other *latency, now int64) (ratio float64, bar int64) {
+	own, base := l.estimate.Load(), cmp.Or(other.estimate.Load(), int64(unknownLatency))
+	bar = slowerFactor*base + int64(slowerSlack)
+	if own > bar {
+		if faded := float64(own) * decay(now-max(l.measured.Load(), l.sparedUntil(now))); faded > float64(bar) {
+			return faded / float64(base), bar
+		}
+	}
+	return 1, bar
+}
+
+func (l *latency) sparedUntil(now int64) int64 {
+	if until := l.spared.Load(); until-now <= int64(maxRetryAfter+time.Minute) {
+		return until
+	}
+	return 0 // the clock was set back
+}
+
+// recheck notes that the endpoint loses its turn because it is slow, and reports whether it gets the request all the same. By decay
+// alone, one failure would cost an endpoint that answers in 1 ms all its traffic for over a minute, and a broken one would never fail
+// often enough to be ejected.
+func (l *latency) recheck(bar, now int64) bool {
+	if l.sparedUntil(now) > now {
+		return false
+	}
+	wait := int32(1) << (l.doubt.Load() / doubtStep) / 4
+	if l.bar.Load() != 0 { // the last one has no outcome yet, and may never get one
+		wait = maxPasses
+	}
+	if l.passes.Add(1) <= wait {
+		return false
+	}
+	l.passes.Store(0)
+	l.bar.Store(bar)
+	return true
+}
+
+// cheaper returns the one of two random candidates with the lower cost: latency² × (outstanding requests + 1) ÷ weight. Without the
+// square, one of two endpoints that is ten times slower would get 1 % of a heavy load, and so set the 99th percentile.
+func (p *Pool) cheaper(a, b int, now int64) int {
+	la, lb := &p.state(a).latency, &p.state(b).latency
+	ratioA, bar := la.against(lb, now)
+	ratioB, _ := lb.against(la, now)
+	if ratioA == ratioB {
+		return p.lessLoaded(a, b, now)
+	}
+	cost := func(i int, ratio float64) float64 {
+		return ratio * ratio * float64(p.state(i).Outstanding()+1) / float64(p.current(i, now))
+	}
+	if cost(a, ratioA) <= cost(b, ratioB) || ratioA > 1 && la.recheck(bar, now) {
+		return a
+	}
+	return b
+}
+
+// startAtMedian gives endpoints that have not answered yet the median of the others' estimates.
+func startAtMedian(candidates []Candidate) {
+	var known []int64
+	var measured int64
+	for _, c := range candidates {
+		if estimate := c.State.latency.estimate.Load(); estimate != 0 {
+			known, measured = append(known, estimate), max(measured, c.State.latency.measured.Load())
+		}
+	}
+	if len(known) == 0 {
+		return
+	}
+	slices.Sort(known)
+	for _, c := range candidates {
+		if c.State.latency.estimate.CompareAndSwap(0, known[(len(known)-1)/2]) {
+			c.State.latency.measured.Store(measured)
+		}
+	}
+}

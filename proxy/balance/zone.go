@@ -1,0 +1,67 @@
+package balance
+
+// Zone says how much of the traffic stays in the caller's zone.
+type Zone struct {
+	// Callers is the part of the service's callers that is in the zone, up to 1. The zone keeps as much of their traffic as its part
+	// of the capacity can carry. With 0, it keeps all as long as enough of Weight is usable.
+	Callers float64
+	// Weight is that of everything in the zone, usable or not. 0 stands for the weight of the candidates in the zone.
+	Weight int
+}
+
+const (
+	// overprovision is how much more than its share a zone can carry. Without Zone.Callers, traffic leaves a zone only if less than
+	// 1/1.4 = 71 % of its capacity is usable, and then only as much as is missing. Envoy has the same factor between priorities.
+	overprovision = 1.4
+	// minNear is how many endpoints a zone needs to be preferred by Zone.Callers. With one, there is nothing to balance.
+	minNear = 2
+)
+
+// tier is a run of candidates of one tier.
+type tier struct {
+	near, far group
+	zone      Zone
+	planned   float64 // the share that stays in the zone while no candidate is ejected
+}
+
+func newTier(near, far group, zone Zone) tier {
+	zone.Weight = max(zone.Weight, near.total)
+	t := tier{near: near, far: far, zone: zone}
+	t.planned = t.share(near.total)
+	return t
+}
+
+// share returns how much of a tier's traffic stays in the zone if usable is the weight that is usable there, from 0 to 1.
+func (t *tier) share(usable int) float64 {
+	capacity := float64(usable) / float64(usable+t.far.total)
+	switch {
+	case usable == 0 || t.far.total == 0:
+		return capacity
+	case t.zone.Callers <= 0:
+		return min(1, overprovision*float64(usable)/float64(t.zone.Weight))
+	case t.near.size() < minNear:
+		return capacity
+	}
+	return min(1, capacity/t.zone.Callers)
+}
+
+// leaves decides whether a request leaves the zone after it drew an ejected candidate there. Only a part of the requests do that, so
+// more of them have to leave than the tier's share says.
+func (t *tier) leaves(usable int) bool {
+	return usable < t.near.total && chance((1-t.share(usable)/t.planned)/(1-float64(usable)/float64(t.near.total)))
+}
+
+// inTier picks from one tier.
+func (s *search) inTier(t *tier) int {
+	if chance(t.planned) {
+		// An endpoint is judged by the answers of others. If it is alone in its zone, they have to be asked for that.
+		at := s.inGroup(&t.near, t)
+		if at >= 0 && (t.far.total == 0 || !s.state(at).answers.failing() || s.state(at).Ejected() || chance(.5)) {
+			return at
+		}
+	}
+	if at := s.inGroup(&t.far, nil); at >= 0 {
+		return at
+	}
+	return s.inGroup(&t.near, nil)
+}

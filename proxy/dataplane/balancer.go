@@ -1,0 +1,70 @@
+package dataplane
+
+import (
+	"context"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// balancer chooses among the endpoints of one cluster, or of one subset of it, for one local service.
+type balancer struct {
+	plane     *Plane
+	pool      *balance.Pool
+	endpoints []*endpoint
+	zones     []*metrics.ZoneBytes // of each endpoint
+	breaker   circuitBreaker       // of the whole cluster
+	labels    [3]string            // source, destination, port
+}
+
+// newBalancer returns the balancer of some endpoints of a cluster. specs and endpoints are parallel. algorithm replaces that of the
+// cluster unless it is empty. The snapshot has its breakers already.
+func (p *Plane) newBalancer(
+	s *snapshot, source spiffe.ID, cl *proxy.Cluster, specs []proxy.Endpoint, endpoints []*endpoint, algorithm balance.Algorithm,
+) *balancer {
+	b := &balancer{
+		plane: p, endpoints: endpoints,
+		breaker: s.breakers[balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name}],
+		labels:  [...]string{metrics.ServiceLabel(source), metrics.ServiceLabel(cl.Service), cl.Port},
+	}
+	candidates := make([]balance.Candidate, len(specs))
+	for i, ep := range specs {
+		candidates[i] = balance.Candidate{
+			State: endpoints[i].state, Name: ep.Node + "/" + ep.Instance, Tier: ep.Tier, Weight: ep.Weight,
+			Far: s.config.Zone != "" && ep.Zone != s.config.Zone,
+		}
+		b.zones = append(b.zones, p.metrics.ZoneBytes(s.config.Zone, ep.Zone))
+	}
+	cfg := balance.Config{Algorithm: algorithm, Ejection: b.breaker.ejection, Cap: (b.breaker.limits.Requests + 1) / 2, SoftCap: true}
+	if len(specs) == len(cl.Endpoints) { // it is the weight of all subsets
+		cfg.Zone.Weight = cl.ZoneWeight
+	}
+	b.pool = balance.NewPool(candidates, cfg)
+	return b
+}
+
+// pick returns the next endpoint for a request or session and its index, or nil and balance.None or balance.Full. The caller calls End on
+// the endpoint's state.
+func (b *balancer) pick(r balance.Request) (*endpoint, int) {
+	i := b.pool.Pick(r)
+	if i < 0 {
+		return nil, i
+	}
+	e := b.endpoints[i]
+	if e.state.Ejected() && allEjected(b.endpoints) {
+		b.plane.metrics.Panics.WithLabelValues(b.labels[:]...).Inc()
+	}
+	return e, i
+}
+
+// report notes the outcome of an attempt. Connections that fail are noted by dialEndpoint.
+func (b *balancer) report(index int, o balance.Outcome) {
+	b.plane.changed(context.Background(), b.endpoints[index], b.pool.Report(index, o))
+}
+
+// overflow counts a request or connection that a limit refused.
+func (b *balancer) overflow(limit string) {
+	b.plane.metrics.Overflows.WithLabelValues(b.labels[0], b.labels[1], b.labels[2], limit).Inc()
+}
