@@ -32,6 +32,7 @@ import (
 	"github.com/meshd/meshd/agent/leaf"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
@@ -103,7 +104,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	close(a.bound)
 
 	g, ctx := errgroup.WithContext(ctx)
-	h.updateChecks(ctx) // before the verdicts are saved, or those of the last process would be lost
+	h.updateChecks(ctx, h.services.Snapshot()) // before the verdicts are saved, or those of the last process would be lost
 	start := func(parts []part) {
 		for _, run := range parts {
 			g.Go(func() error { return run(ctx) })
@@ -160,6 +161,8 @@ type host struct {
 
 	view     *view.View
 	registry *registry.Registry
+	commands commands
+	services *source.Set
 	checks   *check.Group
 	leaves   *leaf.Manager
 	syncer   *registry.Syncer
@@ -204,5 +207,5 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}
-	return h, errors.Join(h.registry.Load(), h.view.Load(), h.leaves.Load())
+	return h, errors.Join(h.loadServices(), h.view.Load(), h.leaves.Load())
 }

@@ -1,20 +1,23 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"strings"
 	"time"
 
 	strict "github.com/go-json-experiment/json"
+	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/registry"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -56,9 +59,14 @@ type apiError struct {
 	Error string `json:"error"`
 }
 
-// ownerKey is the context key of a request under which its connection stores whether the
-// caller is root or the agent's own user.
-type ownerKey struct{}
+// callerKey is the context key of a request under which its connection stores who calls.
+type callerKey struct{}
+
+// callerOf returns the process that made a request. If that is unknown, it is no user's.
+func callerOf(r *http.Request) *unix.Ucred {
+	peer, _ := r.Context().Value(callerKey{}).(*unix.Ucred)
+	return cmp.Or(peer, &unix.Ucred{Uid: math.MaxUint32})
+}
 
 // serveAPI answers on the local API's socket until ctx ends.
 func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
@@ -69,6 +77,7 @@ func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
 	mux.HandleFunc("PUT /v1/agent/checks/{instance}/{check}", h.reportCheck)
 	mux.HandleFunc("POST /v1/agent/leave", ownerOnly("make the node leave", h.leaveMesh))
 	mux.HandleFunc("POST /v1/agent/proxies/{id}/restart", ownerOnly("restart a proxy", h.restartProxy))
+	mux.HandleFunc("POST /v1/agent/commands", h.runCommand)
 	h.debugRoutes(mux)
 	h.watchRoutes(ctx, mux)
 	srv := &http.Server{
@@ -76,7 +85,10 @@ func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
 		IdleTimeout: time.Minute, MaxHeaderBytes: 16 << 10,
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
 			peer, err := peerOf(c)
-			return context.WithValue(ctx, ownerKey{}, err == nil && isOwner(peer))
+			if err != nil {
+				return ctx
+			}
+			return context.WithValue(ctx, callerKey{}, peer)
 		},
 	}
 	closed := make(chan struct{})
@@ -113,7 +125,7 @@ func reply(w http.ResponseWriter, code int, body any) {
 // the group may look and report.
 func ownerOnly(action string, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if owner, _ := r.Context().Value(ownerKey{}).(bool); !owner {
+		if !isOwner(callerOf(r)) {
 			reply(w, http.StatusForbidden, apiError{Error: "only root and the agent's own user may " + action})
 			return
 		}
@@ -123,7 +135,7 @@ func ownerOnly(action string, handle http.HandlerFunc) http.HandlerFunc {
 
 // leaveMesh takes the node out of the mesh and ends the agent.
 func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
-	left := Left{Node: h.cfg.NodeName, Instances: len(h.registry.Definitions())}
+	left := Left{Node: h.cfg.NodeName, Instances: len(h.services.Definitions())}
 	switch err := h.leave(r.Context()); {
 	case errors.Is(err, ErrNotConnected):
 		reply(w, http.StatusServiceUnavailable, apiError{
@@ -184,6 +196,9 @@ func errorStatus(err error, otherwise int) int {
 		code int
 	}{
 		{errInstance, http.StatusNotFound},
+		{errCommandUser, http.StatusForbidden},
+		{errCommandTaken, http.StatusConflict},
+		{errCommandLate, http.StatusServiceUnavailable},
 		{check.ErrNoCheck, http.StatusNotFound},
 		{check.ErrNotTTL, http.StatusConflict},
 		{feed.ErrNoProxy, http.StatusNotFound},
@@ -199,9 +214,9 @@ func errorStatus(err error, otherwise int) int {
 // instance returns the key of the instance that a name picks.
 func (h *host) instance(name string) (string, error) {
 	var found []string
-	for _, d := range h.registry.Definitions() {
+	for _, d := range h.services.Definitions() {
 		short := d.Ref().Short() + "/" + d.InstanceID()
-		if key := registry.Key(d); name == key || name == short || name == d.InstanceID() {
+		if key := source.Key(d); name == key || name == short || name == d.InstanceID() {
 			found = append(found, key)
 		}
 	}

@@ -116,7 +116,7 @@ type topicContent struct {
 func (h *host) viewContent() []topicContent {
 	snapshot := h.view.Snapshot()
 	all := []topicContent{}
-	for _, topic := range plan.Topics(h.registry.Definitions()) {
+	for _, topic := range plan.Topics(h.services.Definitions()) {
 		one := topicContent{Topic: topic, Items: map[string]json.RawMessage{}}
 		for key, value := range snapshot.Items(topic) {
 			if !json.Valid(value) {

@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/meshd/meshd/agent/containers"
+	"github.com/meshd/meshd/agent/nomad"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
@@ -60,6 +62,9 @@ type Config struct {
 	Group string `json:"group,omitempty"`
 	Join  Join   `json:"join,omitzero"`
 	Proxy Proxy  `json:"proxy,omitzero"`
+	// Containers and Nomad, if not nil, are sources of services beside ServicesDir.
+	Containers *containers.Config `json:"containers,omitzero"`
+	Nomad      *nomad.Config      `json:"nomad,omitzero"`
 	// Metrics is the host's one endpoint for Prometheus.
 	Metrics Metrics `json:"metrics,omitzero"`
 
@@ -170,6 +175,12 @@ func (c Config) Validate() error {
 	}
 	if strings.ContainsAny(c.Advertise, " ,") {
 		p.Add("advertise", "%q: write one IP address, interface or CIDR", c.Advertise)
+	}
+	if c.Containers != nil {
+		p.Under("containers", c.Containers.Validate())
+	}
+	if c.Nomad != nil {
+		p.Under("nomad", c.Nomad.Validate())
 	}
 	p.Zone("zone", c.Zone)
 	if ip, err := netip.ParseAddr(c.Advertise); err == nil && (ip.IsUnspecified() || ip.IsMulticast()) {

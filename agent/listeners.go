@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
@@ -48,6 +49,8 @@ type sockets struct {
 	log    *slog.Logger
 	open   map[string]*os.File
 	status map[string]ListenerStatus // also of those that can't be opened
+	// networks are those of the plan by name.
+	networks map[string]netns.Namespace
 }
 
 func newSockets(log *slog.Logger) sockets {
@@ -75,11 +78,11 @@ func (s *sockets) update(ctx context.Context, listeners []proxy.Listener, offere
 	for _, l := range listeners {
 		if s.open[l.Name] == nil {
 			f := offered[l.Name]
-			if f != nil && listen.BoundTo(f, l.Address) {
+			if f != nil && (l.Kind == proxy.ListenSeed || listen.BoundTo(f, l.Address)) {
 				delete(offered, l.Name)
 			} else {
 				var err error
-				if f, err = listen.Open(ctx, l); err != nil {
+				if f, err = s.listen(ctx, l); err != nil {
 					s.fail(l, err, proxies)
 					failed = true
 					continue
@@ -101,11 +104,19 @@ func (s *sockets) update(ctx context.Context, listeners []proxy.Listener, offere
 	return failed
 }
 
+func (s *sockets) listen(ctx context.Context, l proxy.Listener) (*os.File, error) {
+	network := s.networks[l.Network]
+	if network.Name() != l.Network {
+		return nil, netns.ErrGone
+	}
+	return netns.In(network, func() (*os.File, error) { return listen.Open(ctx, l) })
+}
+
 // fail records why a socket can't be opened. findHolders finds the process that has a
 // taken port, because that takes long.
 func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 	st := ListenerStatus{Name: l.Name, Address: l.Address, Since: time.Now(), Waiting: err.Error()}
-	if address, perr := parseListen(l.Address); perr == nil && errors.Is(err, syscall.EADDRINUSE) {
+	if address, perr := parseListen(l.Address); perr == nil && l.Network == "" && errors.Is(err, syscall.EADDRINUSE) {
 		st.inUse = len(proxies) == 0 || procnet.HolderOf(address, proxies).PID == 0
 		if st.Held = !st.inUse; st.Held {
 			st.Waiting = ""

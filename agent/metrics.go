@@ -22,7 +22,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -280,11 +279,10 @@ func (c hostCollector) Collect(out chan<- prometheus.Metric) {
 		}
 	}
 	gauge("definition_errors", "Files of services.d whose newest version does not run.", float64(broken)+truth(folder != ""))
-	for _, d := range h.registry.Definitions() {
-		d = d.WithDefaults()
-		key := registry.Key(d)
-		gauge("instance_health", "1 for the health that an instance has.", 1, "service", d.Ref().String(), "instance", d.ID, "health", string(h.health(key).Health))
-		for _, s := range h.checks.States(key) {
+	for _, service := range h.services.Snapshot().Services {
+		d := service.Definition.WithDefaults()
+		gauge("instance_health", "1 for the health that an instance has.", 1, "service", d.Ref().String(), "instance", d.ID, "health", string(h.health(service).Health))
+		for _, s := range h.checkStates(service) {
 			gauge("check_passing", "1 while a check passes.", truth(s.Health == catalog.HealthPassing),
 				"service", d.Ref().String(), "instance", d.ID, "check", s.Name)
 		}

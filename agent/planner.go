@@ -1,18 +1,19 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"maps"
 	"os"
-	"os/user"
 	"reflect"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
@@ -26,6 +27,9 @@ const (
 	planGap = 20 * time.Millisecond
 	// socketRetry is the wait before a socket that could not be opened is tried again.
 	socketRetry = time.Second
+	// startPatience is how long the first connections of a new workload wait for its
+	// certificate and its endpoints. After that, they get the reason as an answer.
+	startPatience = 5 * time.Second
 )
 
 // planned is the result of the last plan, for status.
@@ -44,12 +48,14 @@ type planner struct {
 	sockets sockets
 
 	// The last inputs and results, to notice changes.
-	inputs plan.Inputs
-	config proxy.Config // the newest valid plan
-	made   bool         // there is one
-	logged []plan.Problem
-	leaves []*ca.Leaf
-	passed map[string]*os.File
+	inputs   plan.Inputs
+	config   proxy.Config         // the newest valid plan
+	made     bool                 // there is one
+	fed      *proxy.Config        // what the proxy got of it
+	starting map[string]time.Time // by listener: until when it is held back
+	logged   []plan.Problem
+	leaves   []*ca.Leaf
+	passed   map[string]*os.File
 }
 
 // planProxy keeps the plan, the certificates and the sockets of the host's proxy up to
@@ -61,26 +67,32 @@ func (h *host) planProxy(ctx context.Context) error {
 	timer := time.AfterFunc(socketRetry, retry.Announce)
 	defer timer.Stop()
 	return changes.Follow(func(ctx context.Context) {
-		p.passPlan(ctx)
+		services := h.services.Snapshot()
+		p.makePlan(ctx, services)
+		held := p.holdBack(services)
 		p.passKeys(ctx)
-		if p.passSockets(ctx) {
+		failed := p.passSockets(ctx, services)
+		p.passPlan(ctx, held)
+		// Users and links to programs change without a word.
+		named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
+		if failed || len(held) > 0 || named {
 			timer.Reset(socketRetry)
 		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(planGap):
 		}
-	}, h.registry.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, retry.Next)(ctx)
+	}, h.services.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, retry.Next)(ctx)
 }
 
-// passPlan makes a new plan if an input changed, and passes it on if it differs.
-func (p *planner) passPlan(ctx context.Context) {
+// makePlan makes a new plan if an input changed.
+func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	h := p.h
 	in := plan.Inputs{
 		TrustDomain: h.trustDomain(), Bundle: h.roots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
-		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: h.registry.Definitions(), View: h.view.Snapshot(),
+		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
 	}
-	in.Places = placesOf(in.Definitions)
+	in.Places = h.places(services)
 	if p.made && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
@@ -89,17 +101,12 @@ func (p *planner) passPlan(ctx context.Context) {
 	refused := ""
 	if err := config.Validate(); err != nil {
 		refused = err.Error()
-	} else if !p.made || !reflect.DeepEqual(config, p.config) {
+	} else {
 		p.config, p.made = config, true
-		if err := h.feed.SetPlan(h.cfg.Proxy.ID, config); err != nil {
-			refused = err.Error()
-		}
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if refused != "" && refused != h.planned.refused {
-		h.log.ErrorContext(ctx, "the newest plan is unusable; the one before stays in force", slog.String("cause", refused))
-	}
+	p.refuse(ctx, refused)
 	if _, connected := h.view.Age(); connected { // before the first connection everything is missing
 		for _, one := range problems {
 			if !slices.Contains(p.logged, one) {
@@ -112,7 +119,56 @@ func (p *planner) passPlan(ctx context.Context) {
 		}
 		p.logged = problems
 	}
-	h.planned.config, h.planned.position, h.planned.problems, h.planned.refused = p.config, config.Position, problems, refused
+	h.planned.position, h.planned.problems = config.Position, problems
+}
+
+// refuse records why the newest plan is not in force, or that it is. h.mu is held.
+func (p *planner) refuse(ctx context.Context, cause string) {
+	if cause != "" && cause != p.h.planned.refused {
+		p.h.log.ErrorContext(ctx, "the newest plan is unusable; the one before stays in force", slog.String("cause", cause))
+	}
+	p.h.planned.refused = cause
+}
+
+// holdBack returns the listeners of workloads that have just started, and can't call yet.
+// Their sockets are open, but the proxy doesn't accept: an application that is quicker than
+// the servers waits, and doesn't fail.
+func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
+	held, before, now := map[string]bool{}, p.starting, time.Now()
+	p.starting = map[string]time.Time{}
+	for _, s := range services.Services {
+		d := s.Definition.WithDefaults()
+		ready := s.Lasting || p.h.canCall(d, p.inputs.View)
+		for _, u := range d.Upstreams {
+			name := plan.ListenerName(d.Ref(), u, s.Network.Name())
+			if p.starting[name] = cmp.Or(p.starting[name], before[name], now.Add(startPatience)); ready {
+				p.starting[name] = now
+			}
+		}
+	}
+	for name, until := range p.starting {
+		if until.After(now) {
+			held[name] = true
+		}
+	}
+	return held
+}
+
+// passPlan passes the plan on, without some listeners, if that differs from the last one.
+func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
+	h, config := p.h, p.config
+	config.Listeners = slices.DeleteFunc(slices.Clone(config.Listeners), func(l proxy.Listener) bool { return without[l.Name] })
+	if !p.made || reflect.DeepEqual(&config, p.fed) {
+		return
+	}
+	err := h.feed.SetPlan(h.cfg.Proxy.ID, config)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if err != nil {
+		p.refuse(ctx, err.Error())
+		return
+	}
+	p.fed, h.planned.config = &config, config
 }
 
 // passKeys passes the certificates on if they changed.
@@ -129,8 +185,15 @@ func (p *planner) passKeys(ctx context.Context) {
 
 // passSockets opens the listening sockets of the plan and passes them on if they
 // changed. It reports whether one can't be opened.
-func (p *planner) passSockets(ctx context.Context) (failed bool) {
+func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (failed bool) {
 	h := p.h
+	p.sockets.networks = map[string]netns.Namespace{}
+	for _, s := range services.Services {
+		// Of containers that share a network, one that is ending may not lead there any more.
+		if _, known := p.sockets.networks[s.Network.Name()]; !known || !s.Drain {
+			p.sockets.networks[s.Network.Name()] = s.Network
+		}
+	}
 	pids := []int{}
 	for _, s := range h.feed.Status() {
 		pids = append(pids, s.PID)
@@ -174,25 +237,4 @@ func (h *host) reportApplied(context.Context) {
 	for _, a := range reports {
 		h.view.ReportApplied(a)
 	}
-}
-
-// placesOf returns the users that workloads name.
-func placesOf(definitions []catalog.Definition) map[string]plan.Place {
-	users := map[string]plan.Place{}
-	for _, d := range definitions {
-		name := d.Workload.User
-		if name == "" {
-			continue
-		}
-		number := name
-		if found, err := user.Lookup(name); err == nil {
-			number = found.Uid
-		}
-		place := plan.Place{Problem: "its workload is of user " + name + ", whom this host does not have"}
-		if uid, err := strconv.ParseUint(number, 10, 32); err == nil {
-			place = plan.Place{Workload: &proxy.Workload{User: new(uint32(uid))}}
-		}
-		users[d.Ref().String()+"/"+d.InstanceID()] = place
-	}
-	return users
 }

@@ -128,7 +128,7 @@ func (h *host) findProblems() []catalog.Problem {
 		all.add(catalog.ProblemDisk, catalog.SeverityError, "", "%s", diskError)
 	}
 	serves := slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active })
-	if !serves && len(h.registry.Definitions()) > 0 {
+	if !serves && len(h.services.Definitions()) > 0 {
 		all.add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "no mesh-proxy is attached to the agent → systemctl status mesh-proxy")
 	}
 	if planned.refused != "" {
@@ -153,6 +153,7 @@ func (h *host) findProblems() []catalog.Problem {
 	h.addUnreachable(&all)
 	h.addRefused(&all)
 	h.addDefinitions(&all)
+	h.addSources(&all)
 	return all
 }
 
@@ -190,7 +191,7 @@ func (h *host) addUnreachable(all *problemList) {
 // servers have ended.
 func (h *host) lostNodes() map[string]bool {
 	lost, snapshot := map[string]bool{}, h.view.Snapshot()
-	for _, d := range h.registry.Definitions() {
+	for _, d := range h.services.Definitions() {
 		for _, u := range d.Upstreams {
 			for key, data := range snapshot.Items(view.Upstream(d.Ref(), u.Ref())) {
 				node, isLease := strings.CutPrefix(key, "lease/")

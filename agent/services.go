@@ -10,12 +10,15 @@ import (
 	"net/netip"
 	"os"
 	"os/signal"
+	"slices"
 	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/registry"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -27,25 +30,25 @@ const verdictsFile = "checks.json"
 // updateServices runs the checks, and asks the servers for the registrations, certificates
 // and topics, of the definitions in force.
 func (h *host) updateServices(ctx context.Context) {
-	h.updateChecks(ctx)
-	definitions := h.registry.Definitions()
-	registrations, err := registry.Registrations(definitions, h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.health)
+	services := h.services.Snapshot()
+	h.updateChecks(ctx, services)
+	registrations, err := registry.Registrations(services.Services, h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.health)
 	if err != nil {
 		h.log.ErrorContext(ctx, "the services can't be registered", slog.Any("error", err))
 	} else {
 		h.syncer.Set(registrations)
 	}
 	h.updateLeaves()
-	h.view.Subscribe(plan.Topics(definitions))
+	h.view.Subscribe(plan.Topics(services.Definitions))
 }
 
 // updateChecks runs the checks of the definitions in force and watches their ports.
-func (h *host) updateChecks(ctx context.Context) {
+func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 	checks, ports := map[string][]catalog.Check{}, map[string][]netip.AddrPort{}
-	for _, d := range h.registry.Definitions() {
-		key := registry.Key(d)
-		d = d.WithDefaults()
-		checks[key] = d.Checks
+	networks := map[string]netns.Namespace{}
+	for _, s := range services.Services {
+		key, d := source.Key(s.Definition), s.Definition.WithDefaults()
+		checks[key], networks[key] = d.Checks, s.Network
 		address, err := netip.ParseAddr(d.Address)
 		if err != nil {
 			continue // outside the mesh: it listens elsewhere
@@ -54,6 +57,7 @@ func (h *host) updateChecks(ctx context.Context) {
 			ports[key] = append(ports[key], netip.AddrPortFrom(address, p.Port))
 		}
 	}
+	h.checks.Place(networks)
 	h.checks.Set(checks)
 	h.checks.Watch(ctx, ports)
 }
@@ -61,20 +65,35 @@ func (h *host) updateChecks(ctx context.Context) {
 // updateLeaves asks for the certificates of the node and of the definitions in force.
 func (h *host) updateLeaves() {
 	ids := []spiffe.ID{h.nodeID()}
-	for _, d := range h.registry.Definitions() {
+	for _, d := range h.services.Definitions() {
 		ids = append(ids, spiffe.Service(h.trustDomain(), d.Ref().Namespace, d.Name))
 	}
 	h.leaves.Want(ids)
 }
 
 // health returns the status of an instance, which follows from its checks.
-func (h *host) health(key string) catalog.InstanceStatus {
-	var s catalog.InstanceStatus
-	for _, state := range h.checks.States(key) {
+func (h *host) health(service source.Service) catalog.InstanceStatus {
+	s := catalog.InstanceStatus{Drain: service.Drain}
+	for _, state := range h.checkStates(service) {
 		s.Checks = append(s.Checks, state.CheckState())
 	}
 	s.Health = catalog.WorstHealth(s.Checks)
 	return s
+}
+
+// checkStates returns the agent's checks of an instance, and those of its platform.
+func (h *host) checkStates(s source.Service) []check.State {
+	all := h.checks.States(source.Key(s.Definition))
+	for _, c := range s.Checks {
+		all = append(all, check.State{Name: c.Name, Kind: "platform", Health: c.Health, Since: c.Since, Reason: c.Output, Output: c.Output})
+	}
+	return all
+}
+
+// canCall reports whether the servers have sent all that a service needs for its upstreams.
+func (h *host) canCall(d catalog.Definition, seen *view.Snapshot) bool {
+	return h.leaves.Leaf(spiffe.Service(h.trustDomain(), d.Ref().Namespace, d.Name)) != nil &&
+		!slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return !seen.Has(view.Upstream(d.Ref(), u.Ref())) })
 }
 
 // retryRefused returns a function that repeats refused requests once their cause may be

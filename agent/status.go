@@ -8,9 +8,11 @@ import (
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -49,6 +51,8 @@ type Status struct {
 	Files  []registry.File  `json:"files"`
 	// FolderError is why the folder of definitions can't be read.
 	FolderError string `json:"folder_error,omitempty"`
+	// Sources are where the instances come from.
+	Sources []source.Status `json:"sources,omitempty"`
 	// Broken are the problems that are reported to the servers.
 	Broken []catalog.Problem `json:"broken,omitempty"`
 	// Findings are what an operator should change on this host.
@@ -64,6 +68,9 @@ type Instance struct {
 	Ports    []catalog.DefinitionPort `json:"ports,omitempty"`
 	Health   catalog.Health           `json:"health"`
 	Checks   []check.State            `json:"checks,omitempty"`
+	// Origin is its file, container, allocation or process.
+	Origin string `json:"origin,omitempty"`
+	Drain  bool   `json:"drain,omitzero"`
 }
 
 // DeniedUpstream is an upstream that may not be called.
@@ -88,21 +95,20 @@ func (h *host) status() Status {
 		s.PolicyAge = &seconds
 	}
 	s.Files, s.FolderError = h.registry.Files()
-	definitions := h.registry.Definitions()
-	s.Instances = make([]Instance, 0, len(definitions))
-	for _, d := range definitions {
-		d = d.WithDefaults()
+	services := h.services.Snapshot()
+	s.Sources, s.Instances = services.Sources, make([]Instance, 0, len(services.Services))
+	for _, service := range services.Services {
+		d := service.Definition.WithDefaults()
 		i := Instance{
 			Service: d.Ref().String(), ID: d.ID, Address: d.Host(), Ports: d.Ports,
-			Health: h.health(registry.Key(d)).Health, Checks: h.checks.States(registry.Key(d)),
+			Health: h.health(service).Health, Checks: h.checkStates(service), Origin: service.Origin, Drain: service.Drain,
 		}
 		if s.TrustDomain != "" {
 			i.Identity = spiffe.Service(s.TrustDomain, d.Namespace, d.Name)
 		}
 		s.Instances = append(s.Instances, i)
 	}
-	sockets, _ := procnet.Scan() // without a list there are no findings
-	s.Findings = exposed(definitions, sockets)
+	s.Findings = exposed(services.Services)
 	return s
 }
 
@@ -125,16 +131,20 @@ func deniedIn(config proxy.Config) []DeniedUpstream {
 
 // exposed lists the applications that are reachable without the mesh, because they
 // don't listen only on the loopback address in their definition.
-func exposed(definitions []catalog.Definition, sockets []procnet.Socket) []string {
+func exposed(services []source.Service) []string {
 	var found []string
-	for _, d := range definitions {
-		d = d.WithDefaults()
+	sockets := map[netns.Namespace][]procnet.Socket{}
+	for _, s := range services {
+		d := s.Definition.WithDefaults()
 		local, err := netip.ParseAddr(d.Address)
 		if err != nil || !local.IsLoopback() {
 			continue
 		}
+		if _, listed := sockets[s.Network]; !listed {
+			sockets[s.Network], _ = netns.In(s.Network, procnet.Scan) // without a list there are no findings
+		}
 		for _, p := range d.Ports {
-			for _, l := range sockets {
+			for _, l := range sockets[s.Network] {
 				if l.Address.Port() != p.Port || l.Address.Addr().Unmap().IsLoopback() {
 					continue
 				}

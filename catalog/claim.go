@@ -94,6 +94,11 @@ func (c Claim) Same(o Claim) bool {
 // IsInstance reports whether the claim is to the name of an instance.
 func (c Claim) IsInstance() bool { return c.kind == claimInstance }
 
+// SharesListener reports whether both claims are of upstreams at the same address.
+func (c Claim) SharesListener(o Claim) bool {
+	return c.kind == claimUpstream && o.kind == claimUpstream && c.at == o.at && c.address == o.address
+}
+
 // Clash says why c can't be had beside o, which is there already and is defined in the
 // file that where names; nil: it can. Instances of one service may share the listener
 // of an upstream, and services an application, which may be a program of the host.

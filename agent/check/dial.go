@@ -7,6 +7,8 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+
+	"github.com/meshd/meshd/agent/netns"
 )
 
 // ErrForbiddenAddress is wrapped when a check's target is, or resolves to, an
@@ -35,6 +37,13 @@ func metadataAddresses() []netip.Addr {
 type dialer struct {
 	resolver Resolver
 	dial     func(ctx context.Context, network, address string) (net.Conn, error)
+}
+
+// in returns a dialer for a network.
+func (d *dialer) in(network netns.Namespace) *dialer {
+	return &dialer{resolver: d.resolver, dial: func(ctx context.Context, kind, address string) (net.Conn, error) {
+		return netns.In(network, func() (net.Conn, error) { return d.dial(ctx, kind, address) })
+	}}
 }
 
 // connect resolves the host once, refuses if any of its addresses is forbidden, and

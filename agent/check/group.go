@@ -8,8 +8,8 @@
 //
 // An instance also needs no check to be critical: it is until its application listens
 // on its ports or accepts a connection, and again when it no longer listens. The
-// kernel doesn't list applications in another network namespace, for instance. Only
-// checks notice the end of those.
+// kernel doesn't list applications behind a translated port, for instance. Only checks
+// notice the end of those.
 //
 // A check can't be used to read what only this host may reach. It doesn't follow
 // redirects, it refuses addresses of cloud metadata after it has resolved the name,
@@ -31,6 +31,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
 )
@@ -68,11 +69,12 @@ type Group struct {
 	checksChange changes.Signal // Run starts the new checks
 	portsChange  changes.Signal // Run watches the new ports
 
-	mu      sync.Mutex
-	earlier map[string][]State
-	entries map[entryKey]*entry
-	order   map[string][]string // check names per instance, as defined
-	ports   map[string]*ports   // per instance
+	mu       sync.Mutex
+	earlier  map[string][]State
+	entries  map[entryKey]*entry
+	order    map[string][]string        // check names per instance, as defined
+	ports    map[string]*ports          // per instance
+	networks map[string]netns.Namespace // per instance
 }
 
 type entryKey struct{ instance, check string }
@@ -80,6 +82,7 @@ type entryKey struct{ instance, check string }
 // entry is one check. All but the signal belongs to Group.mu.
 type entry struct {
 	check    catalog.Check
+	network  netns.Namespace
 	tracker  *tracker
 	cancel   context.CancelFunc // nil: it doesn't run yet
 	reported time.Time          // ttl: when the TTL began, zero if it doesn't run
@@ -102,6 +105,29 @@ func New(cfg Config) *Group {
 		g.sockets = procnet.Scan
 	}
 	return g
+}
+
+// Place says in which network the instances are; by default in the agent's. Call it before
+// Set and Watch. An instance that has moved is a new process, and loses its verdicts.
+func (g *Group) Place(networks map[string]netns.Namespace) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for instance, before := range g.networks {
+		if networks[instance] == before {
+			continue
+		}
+		for _, name := range g.order[instance] {
+			key := entryKey{instance: instance, check: name}
+			if cancel := g.entries[key].cancel; cancel != nil {
+				cancel()
+			}
+			delete(g.entries, key)
+		}
+		delete(g.order, instance)
+		delete(g.ports, instance)
+		delete(g.earlier, instance)
+	}
+	g.networks = networks
 }
 
 // Set replaces all checks of all instances. A check whose definition is the
@@ -146,7 +172,7 @@ func (g *Group) newEntry(instance string, c catalog.Check, old *entry) *entry {
 		earlier = &g.earlier[instance][i]
 	}
 	now := time.Now()
-	e := &entry{check: c, tracker: newTracker(c, earlier, now)}
+	e := &entry{check: c, network: g.networks[instance], tracker: newTracker(c, earlier, now)}
 	if earlier != nil && c.Kind() == catalog.CheckTTL && e.tracker.state.Health.Usable() {
 		e.reported = now
 	}
@@ -276,7 +302,7 @@ func (g *Group) repeat(ctx context.Context, instance string, e *entry, run probe
 		case <-time.After(pause):
 		}
 		limited, cancel := context.WithTimeout(ctx, c.Timeout.Std())
-		r := run(limited, &g.dialer, c)
+		r := run(limited, g.dialer.in(e.network), c)
 		cancel()
 		if ctx.Err() != nil {
 			return // the check was cancelled, so the result says nothing about the application

@@ -1,7 +1,9 @@
 package check
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"net/netip"
 	"slices"
@@ -9,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
 )
@@ -33,6 +36,7 @@ const (
 // ports are those of one instance. Group.mu guards them.
 type ports struct {
 	addresses []netip.AddrPort
+	network   netns.Namespace
 	// The outputs that state can have: the application listens, takes connections
 	// although the kernel doesn't list it, has ended, or was never seen.
 	listens, answers, ended, never string
@@ -98,7 +102,7 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort) *ports {
 	}
 	text := strings.Join(texts, ", ")
 	p := &ports{
-		addresses: slices.Clone(addresses), listens: "listens at " + text, answers: "takes connections at " + text,
+		addresses: slices.Clone(addresses), network: g.networks[instance], listens: "listens at " + text, answers: "takes connections at " + text,
 		ended: "nobody listens at " + text + " any more", never: "nobody has listened at " + text + " yet",
 	}
 	p.state = State{Name: listenName, Kind: KindListen, Health: catalog.HealthCritical, Since: time.Now(), Reason: p.never, Output: p.never}
@@ -144,31 +148,49 @@ func (g *Group) watchPorts(ctx context.Context) {
 	}
 }
 
-// scan updates the state of all ports from the kernel's list of listening sockets. With
-// connect, it also connects to applications that were never seen: the kernel lists
-// only this network namespace, and no translated ports.
-func (g *Group) scan(ctx context.Context, connect bool) error {
-	sockets, err := g.sockets()
-	// The kernel builds the list in steps, and may leave out a socket when another one is
-	// closed meanwhile. So an application has ended only if a second list says the same.
-	if err == nil && g.compare(sockets, false) {
-		if sockets, err = g.sockets(); err == nil {
-			g.compare(sockets, true)
+// scan updates the state of ports from the kernel's lists of listening sockets. With
+// thorough, it also connects to applications that were never seen, because the kernel lists
+// no translated ports, and looks at containers that listen already: their platform tells
+// of their end, and a host may have hundreds.
+func (g *Group) scan(ctx context.Context, thorough bool) (failed error) {
+	networks := map[netns.Namespace]bool{}
+	g.mu.Lock()
+	for _, p := range g.ports {
+		if thorough || p.network.Name() == "" || p.state.Health != catalog.HealthPassing {
+			networks[p.network] = true
 		}
 	}
-	if connect {
+	g.mu.Unlock()
+	for network := range networks {
+		// The kernel builds the list in steps, and may leave out a socket when another one is
+		// closed meanwhile. So an application has ended only if a second list says the same.
+		for _, confirmed := range []bool{false, true} {
+			sockets, err := netns.In(network, g.sockets)
+			if err != nil && !errors.Is(err, netns.ErrGone) {
+				failed = cmp.Or(failed, err)
+				break
+			}
+			if !g.compare(network, sockets, confirmed) {
+				break
+			}
+		}
+	}
+	if thorough {
 		g.connectUnseen(ctx)
 	}
-	return err
+	return failed
 }
 
-// compare updates the state of all ports from a list of listening sockets. It reports
+// compare updates the state of the ports in a network from its list of listening sockets. It reports
 // whether an application is missing that listened before; only with confirmed is that
 // its end.
-func (g *Group) compare(sockets []procnet.Socket, confirmed bool) (missing bool) {
+func (g *Group) compare(network netns.Namespace, sockets []procnet.Socket, confirmed bool) (missing bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for instance, p := range g.ports {
+		if p.network != network {
+			continue
+		}
 		listens := slices.ContainsFunc(p.addresses, func(a netip.AddrPort) bool {
 			return slices.ContainsFunc(sockets, func(s procnet.Socket) bool { return s.Covers(a) })
 		})
@@ -204,7 +226,7 @@ func (g *Group) connectUnseen(ctx context.Context) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, p := range g.ports {
-		if p.seen() {
+		if p.seen() || p.network.Name() != "" {
 			continue
 		}
 		for _, address := range p.addresses {

@@ -151,7 +151,7 @@ func TestRemovalSettles(t *testing.T) {
 			f := newFolder(t)
 			f.write("web.yaml", whole)
 			r := f.open(0)
-			before := r.Definitions()
+			before := definitions(r)
 			cut := func() {
 				f.remove("web.yaml")
 				if row.part != "" {
@@ -162,8 +162,8 @@ func TestRemovalSettles(t *testing.T) {
 			at := func(after time.Duration, stays bool) {
 				t.Helper()
 				r.Scan(now.Add(after))
-				if cmp.Equal(before, r.Definitions()) != stays {
-					t.Errorf("after %s: %+v", after, r.Definitions())
+				if cmp.Equal(before, definitions(r)) != stays {
+					t.Errorf("after %s: %+v", after, definitions(r))
 				}
 			}
 			cut()

@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
@@ -70,16 +71,16 @@ type File struct {
 	Problems []string `json:"problems,omitempty"`
 }
 
-// Registry holds the definitions of this host. It is safe for concurrent use.
+// Registry is the source of the services in the folder. It is safe for concurrent use.
 type Registry struct {
 	cfg     Config
 	reload  changes.Signal
 	changed changes.Signal
 
-	mu          sync.Mutex
-	files       map[string]*file
-	readErr     string // why the folder can't be read
-	definitions []catalog.Definition
+	mu       sync.Mutex
+	files    map[string]*file
+	readErr  string // why the folder can't be read
+	services []source.Service
 }
 
 // file is the state of one file.
@@ -142,16 +143,18 @@ func (r *Registry) Load() error {
 	return nil
 }
 
-// Definitions returns the valid definitions in force, no instance twice, sorted
-// by service and ID. They must not be changed.
-func (r *Registry) Definitions() []catalog.Definition {
+// Name implements source.Source.
+func (*Registry) Name() string { return "files" }
+
+// State implements source.Source. Its services are sorted by source.Key. What is wrong
+// with a file is in Files.
+func (r *Registry) State() source.State {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.definitions
+	return source.State{Known: true, Services: r.services}
 }
 
-// Changed returns a channel that is closed when Definitions or Files change.
-// Get it before them.
+// Changed returns a channel that is closed when State or Files change. Get it before them.
 func (r *Registry) Changed() <-chan struct{} { return r.changed.Next() }
 
 // Files returns the state of every file, sorted by name, and why the folder
@@ -164,15 +167,12 @@ func (r *Registry) Files() ([]File, string) {
 		f := r.files[name]
 		out := File{Name: name, Services: []string{}, Problems: slices.Clone(f.problems)}
 		for _, d := range f.running.definitions {
-			out.Services = append(out.Services, Key(d))
+			out.Services = append(out.Services, source.Key(d))
 		}
 		all = append(all, out)
 	}
 	return all, r.readErr
 }
-
-// Key names an instance on its node: "namespace/service/id".
-func Key(d catalog.Definition) string { return d.Ref().String() + "/" + d.InstanceID() }
 
 // Reload makes Run read the folder now.
 func (r *Registry) Reload() { r.reload.Announce() }
@@ -285,12 +285,12 @@ func parts(v version) map[string]bool {
 	all := map[string]bool{}
 	for _, d := range v.definitions {
 		d = d.WithDefaults()
-		all[Key(d)] = true
+		all[source.Key(d)] = true
 		for _, p := range d.Ports {
-			all[Key(d)+" port "+p.Name] = true
+			all[source.Key(d)+" port "+p.Name] = true
 		}
 		for _, u := range d.Upstreams {
-			all[Key(d)+" upstream "+u.Service] = true
+			all[source.Key(d)+" upstream "+u.Service] = true
 		}
 	}
 	return all
@@ -358,12 +358,16 @@ func (r *Registry) describe() string {
 
 // publish collects the definitions in force.
 func (r *Registry) publish() {
-	var all []catalog.Definition
-	for _, f := range r.files {
-		all = append(all, f.running.definitions...)
+	var all []source.Service
+	for name, f := range r.files {
+		for _, d := range f.running.definitions {
+			all = append(all, source.Service{Definition: d, Origin: name, Lasting: true})
+		}
 	}
-	slices.SortFunc(all, func(a, b catalog.Definition) int { return strings.Compare(Key(a), Key(b)) })
-	r.definitions = all
+	slices.SortFunc(all, func(a, b source.Service) int {
+		return strings.Compare(source.Key(a.Definition), source.Key(b.Definition))
+	})
+	r.services = all
 }
 
 // save writes what is in force to disk, for the next process.

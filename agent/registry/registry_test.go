@@ -15,6 +15,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/meshd/meshd/agent/registry"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 )
@@ -86,8 +87,8 @@ type state struct {
 
 func show(r *registry.Registry) state {
 	var s state
-	for _, d := range r.Definitions() {
-		s.running = append(s.running, registry.Key(d))
+	for _, d := range definitions(r) {
+		s.running = append(s.running, source.Key(d))
 	}
 	files, folder := r.Files()
 	for _, file := range files {
@@ -164,7 +165,7 @@ func TestChangesAreFollowed(t *testing.T) {
 			f.remove("web.hcl")
 			until(t, r, runs("default/redis/redis"))
 			f.write("redis.hcl", strings.Replace(redis, "6379", "6380", 1))
-			until(t, r, func(state) bool { d := r.Definitions(); return len(d) == 1 && d[0].Port == 6380 })
+			until(t, r, func(state) bool { d := definitions(r); return len(d) == 1 && d[0].Port == 6380 })
 		})
 	}
 }
@@ -183,7 +184,7 @@ func TestBadEditLeavesTheLastGoodVersion(t *testing.T) {
 	if diff := cmp.Diff(state{running: []string{"default/redis/redis", "default/web/web"}, problems: []string{want}}, s, cmp.AllowUnexported(state{})); diff != "" {
 		t.Error(diff)
 	}
-	for _, d := range r.Definitions() {
+	for _, d := range definitions(r) {
 		if d.Name == "redis" && d.Port != 6380 {
 			t.Error("another file's change was not followed")
 		}
@@ -316,9 +317,9 @@ func TestFolderThatGoesAway(t *testing.T) {
 func TestRegistrations(t *testing.T) {
 	t.Parallel()
 	definitions := []catalog.Definition{{Name: "web", ID: "web-2", Port: 9002, Protocol: "http", Weight: 5, Tags: []string{"blue"}}, {Name: "cron", Namespace: "batch"}}
-	regs, err := registry.Registrations(definitions, "vm-a", "rack-7", "10.0.0.1:7443",
-		func(key string) catalog.InstanceStatus {
-			return catalog.InstanceStatus{Health: catalog.HealthWarning, Checks: []catalog.CheckState{{Name: key}}}
+	regs, err := registry.Registrations([]source.Service{{Definition: definitions[0]}, {Definition: definitions[1]}}, "vm-a", "rack-7", "10.0.0.1:7443",
+		func(s source.Service) catalog.InstanceStatus {
+			return catalog.InstanceStatus{Health: catalog.HealthWarning, Checks: []catalog.CheckState{{Name: source.Key(s.Definition)}}}
 		})
 	if err != nil {
 		t.Fatal(err)
@@ -347,4 +348,11 @@ func TestRegistrations(t *testing.T) {
 	if len(regs) != 2 || strings.Contains(string(regs[1].GetInstance()), "mesh_address") {
 		t.Errorf("the pure client: %s", regs[1].GetInstance())
 	}
+}
+
+func definitions(r *registry.Registry) (all []catalog.Definition) {
+	for _, s := range r.State().Services {
+		all = append(all, s.Definition)
+	}
+	return all
 }

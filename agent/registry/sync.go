@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/meshpb"
@@ -27,11 +28,12 @@ const (
 	repeat = 5 * time.Minute
 )
 
-// Registrations turns definitions into registrations for the servers. zone is the
-// node's, "" if it has none. health returns the status of an instance by its Key.
-func Registrations(definitions []catalog.Definition, node, zone, meshAddress string, health func(key string) catalog.InstanceStatus) ([]*meshpb.Registration, error) {
-	all := make([]*meshpb.Registration, 0, len(definitions))
-	for _, d := range definitions {
+// Registrations turns services into registrations for the servers. zone is the
+// node's, "" if it has none. health returns the status of an instance.
+func Registrations(services []source.Service, node, zone, meshAddress string, health func(source.Service) catalog.InstanceStatus) ([]*meshpb.Registration, error) {
+	all := make([]*meshpb.Registration, 0, len(services))
+	for _, s := range services {
+		d := s.Definition
 		instance := d.Instance(node, meshAddress)
 		instance.Zone = zone
 		ref := instance.Ref()
@@ -42,12 +44,15 @@ func Registrations(definitions []catalog.Definition, node, zone, meshAddress str
 		for _, part := range []struct {
 			to    *[]byte
 			value any
-		}{{&r.Service, d.Service()}, {&r.Instance, instance}, {&r.Status, health(Key(d))}} {
+		}{{&r.Service, d.Service()}, {&r.Instance, instance}, {&r.Status, health(s)}} {
 			data, err := json.Marshal(part.value)
 			if err != nil {
-				return nil, fmt.Errorf("register %s: %w", Key(d), err)
+				return nil, fmt.Errorf("register %s: %w", source.Key(d), err)
 			}
 			*part.to = data
+		}
+		if s.Guest {
+			r.Service = nil
 		}
 		all = append(all, r)
 	}

@@ -88,6 +88,8 @@ type ProxyStatus struct {
 	Since        time.Time        `json:"since"`
 	Wanted       catalog.Position `json:"wanted"`  // of the plan that it should have
 	Applied      catalog.Position `json:"applied"` // of the plan in force
+	// Current says that it runs the newest plan. A change on this host alone leaves the position as it is.
+	Current bool `json:"-"`
 	// Refused, if not empty, is why it did not accept the plan of RefusedPosition. The next plan that it accepts clears it.
 	Refused         string           `json:"refused,omitempty"`
 	RefusedPosition catalog.Position `json:"refused_position,omitzero"`
@@ -288,7 +290,7 @@ func (s *Server) Status() []ProxyStatus {
 	for sess := range s.sessions {
 		st := sess.status
 		w := s.want(st.Proxy)
-		st.Wanted = w.position
+		st.Wanted, st.Current = w.position, sess.answered == w.planSeq && st.Refused == ""
 		names := slices.Concat(slices.Collect(maps.Keys(w.passed)), slices.Collect(maps.Keys(w.offered)))
 		slices.Sort(names)
 		st.Sockets = slices.Compact(names)

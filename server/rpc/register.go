@@ -121,7 +121,9 @@ func parseRegistration(node string, raw *meshpb.Registration) (registration, err
 		return r, fmt.Errorf("instance: %w", err)
 	}
 	r.key = r.instance.Key()
-	if err := unambiguous(raw.GetService(), &r.service); err != nil {
+	if r.guest() {
+		r.service = catalog.Service{Namespace: r.instance.Namespace, Name: r.instance.Service}
+	} else if err := unambiguous(raw.GetService(), &r.service); err != nil {
 		return r, fmt.Errorf("service: %w", err)
 	}
 	var health catalog.InstanceStatus
@@ -145,6 +147,10 @@ func parseRegistration(node string, raw *meshpb.Registration) (registration, err
 	}
 	return r, nil
 }
+
+// guest reports whether the instance only borrows the identity of its service, as a
+// command does. It has no ports, and says nothing of those that the service has or will have.
+func (r registration) guest() bool { return len(r.raw.GetService()) == 0 && len(r.instance.Ports) == 0 }
 
 var errAmbiguous = errors.New("a field is there twice, or in another spelling than lower case")
 
@@ -254,18 +260,18 @@ func agree(tx *state.Tx, chunk []registration) []error {
 		return slices.Repeat([]error{err}, len(chunk))
 	}
 	central, exists := state.Services.Get(tx, name)
-	if !exists {
-		if err := state.Services.PutRaw(tx, name, chunk[0].raw.GetService()); err != nil {
+	if first := slices.IndexFunc(chunk, func(r registration) bool { return !r.guest() }); !exists && first >= 0 {
+		if err := state.Services.PutRaw(tx, name, chunk[first].raw.GetService()); err != nil {
 			return slices.Repeat([]error{fmt.Errorf("create the service: %w", err)}, len(chunk))
 		}
-		central.Value = chunk[0].service
+		central.Value = chunk[first].service
 	}
 	if central.Err != nil {
 		return slices.Repeat([]error{fmt.Errorf("service %s can't be read by this server: %w", name.Short(), central.Err)}, len(chunk))
 	}
 	out := make([]error, len(chunk))
 	for i, r := range chunk {
-		if err := central.Value.Agrees(r.service); err != nil {
+		if err := central.Value.Agrees(r.service); err != nil && !r.guest() {
 			out[i] = fmt.Errorf("service %s: %w", name.Short(), err)
 		}
 	}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -38,7 +39,12 @@ func (a *Agent) Status(ctx context.Context) (agent.Status, error) {
 
 // Call asks for a JSON answer.
 func (a *Agent) Call(ctx context.Context, method, path string, answer any) error {
-	data, err := a.Raw(ctx, method, path)
+	return a.Send(ctx, method, path, nil, answer)
+}
+
+// Send is Call with a body.
+func (a *Agent) Send(ctx context.Context, method, path string, body []byte, answer any) error {
+	data, err := a.raw(ctx, method, path, body)
 	if err != nil {
 		return err
 	}
@@ -52,18 +58,22 @@ const maxAnswer = 64 << 20
 
 // Raw returns an answer as it came.
 func (a *Agent) Raw(ctx context.Context, method, path string) ([]byte, error) {
+	return a.raw(ctx, method, path, nil)
+}
+
+func (a *Agent) raw(ctx context.Context, method, path string, body []byte) ([]byte, error) {
 	var d net.Dialer
 	c := &http.Client{Timeout: cmp.Or(a.Timeout, 10*time.Second), Transport: &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return d.DialContext(ctx, "unix", a.Socket) },
 	}}
 	defer c.CloseIdleConnections()
-	req, err := http.NewRequestWithContext(ctx, method, "http://agent"+path, nil)
+	req, err := http.NewRequestWithContext(ctx, method, "http://agent"+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 	resp, err := c.Do(req)
 	if err != nil {
-		if os.IsPermission(err) {
+		if errors.Is(err, os.ErrPermission) {
 			return nil, Fail(ExitPermission, "the agent's socket %s: run this as root or as a member of its group", a.Socket)
 		}
 		if op, ok := errors.AsType[*net.OpError](err); ok {

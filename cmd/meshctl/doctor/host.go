@@ -137,10 +137,21 @@ func (r *report) services(st agent.Status) {
 			mark = client.FactWarn
 		}
 		text := fmt.Sprintf("instance %s/%s is %s", i.Service, i.ID, i.Health)
+		if i.Drain {
+			mark, text, failing = client.FactOK, fmt.Sprintf("instance %s/%s drains", i.Service, i.ID), nil
+		}
 		if len(failing) > 0 {
 			text += ": " + strings.Join(failing, "; ")
 		}
 		r.add(mark, "%s", text)
+	}
+	for _, s := range st.Sources {
+		if s.Error != "" {
+			r.add(client.FactFail, "source %s does not answer, its %d instances stay: %s", s.Name, s.Instances, s.Error)
+		}
+		for _, p := range s.Problems {
+			r.add(client.FactFail, "%s", p)
+		}
 	}
 	if st.FolderError != "" {
 		r.add(client.FactFail, "the folder of definitions: %s", st.FolderError)

@@ -1,0 +1,233 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	strict "github.com/go-json-experiment/json"
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+const (
+	// commandInterval is how often the agent looks whether commands have ended.
+	commandInterval = 200 * time.Millisecond
+	// commandTimeout is how long a command waits for its upstreams: less than the local API
+	// gives a request.
+	commandTimeout = 8 * time.Second
+	// maxCommands bounds those that run at a time.
+	maxCommands = 256
+	// firstUserPort is the lowest port that a user could listen on without the agent.
+	firstUserPort = 1024
+)
+
+// Command is body and answer of POST /v1/agent/commands. It makes the calling process,
+// with its descendants, an instance of a service until it ends.
+type Command struct {
+	// Service is "service" or "namespace/service".
+	Service string `json:"service"`
+	// Upstreams are by default those of the service's file. One without a local port gets
+	// a free one. They listen on 127.0.0.1.
+	Upstreams []catalog.Upstream `json:"upstreams,omitempty"`
+}
+
+// Why a command is refused.
+var (
+	errCommandUser  = errors.New("not allowed")
+	errCommandTaken = errors.New("conflict")
+	errCommandLate  = errors.New("not ready")
+)
+
+// commands is the source of the services of "meshctl run".
+type commands struct {
+	source.Latest
+	mu sync.Mutex // for changes of the state
+}
+
+// Name implements source.Source.
+func (*commands) Name() string { return "commands" }
+
+// Run implements source.Source.
+func (c *commands) Run(ctx context.Context) error {
+	var again changes.Signal
+	timer := time.AfterFunc(commandInterval, again.Announce)
+	defer timer.Stop()
+	return changes.Follow(func(context.Context) {
+		if c.update(); len(c.State().Services) > 0 {
+			timer.Reset(commandInterval)
+		}
+	}, c.Changed, again.Next)(ctx)
+}
+
+// commandID is another one for a later process with the same number.
+func commandID(pid int) string { return fmt.Sprintf("run-%d-%d", pid, procnet.Began(pid)) }
+
+// update adds commands, and forgets those that have ended.
+func (c *commands) update(add ...source.Service) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var all []source.Service
+	for _, s := range slices.Concat(c.State().Services, add) {
+		if s.Workload != nil && s.Definition.ID == commandID(s.Workload.Ancestor) {
+			all = append(slices.DeleteFunc(all, func(o source.Service) bool { return source.Key(o.Definition) == source.Key(s.Definition) }), s)
+		}
+	}
+	c.Publish(source.State{Services: all})
+}
+
+// runCommand answers when the upstreams of a command work.
+func (h *host) runCommand(w http.ResponseWriter, r *http.Request) {
+	var command Command
+	var s source.Service
+	peer := callerOf(r)
+	err := strict.UnmarshalRead(http.MaxBytesReader(w, r.Body, maxReport), &command, strict.RejectUnknownMembers(true))
+	if err == nil {
+		s, err = h.defineCommand(r.Context(), command, peer)
+	}
+	if err == nil {
+		h.commands.update(s)
+		err = h.awaitCommand(r.Context(), s)
+	}
+	if err != nil {
+		h.log.WarnContext(r.Context(), "a command is refused", slog.String("service", command.Service), slog.Any("user", peer.Uid), slog.Any("error", err))
+		reply(w, errorStatus(err, http.StatusBadRequest), apiError{Error: err.Error()})
+		return
+	}
+	reply(w, http.StatusOK, Command{Service: s.Definition.Ref().String(), Upstreams: s.Definition.Upstreams})
+}
+
+// defineCommand lets root be every service of the node, and others the one whose workload
+// they are.
+func (h *host) defineCommand(ctx context.Context, command Command, peer *unix.Ucred) (s source.Service, err error) {
+	name, err := catalog.ParseName(command.Service)
+	pid := int(peer.Pid)
+	switch {
+	case err != nil:
+		return s, err
+	case procnet.Began(pid) == 0:
+		return s, errors.New("the agent does not see this process: run both in the same PID namespace")
+	case len(h.commands.State().Services) >= maxCommands:
+		return s, fmt.Errorf("%w: %d commands run on this host already", errCommandTaken, maxCommands)
+	}
+	allowed, services, upstreams := isOwner(peer), h.services.Snapshot(), command.Upstreams
+	caller := new(procnet.Callers).Identify(proxy.Process{User: peer.Uid, PID: pid})
+	for _, file := range services.Services {
+		if d := file.Definition; file.Lasting && d.Ref() == name {
+			workload, _ := h.resolve(d.Workload, services)
+			if allowed = allowed || workload.Admits(caller); len(upstreams) == 0 {
+				upstreams = slices.Clone(d.Upstreams)
+				for i := range upstreams {
+					u := &upstreams[i]
+					u.LocalPort, u.LocalAddress, u.LocalSocket, u.LocalSocketMode = 0, "", "", ""
+				}
+			}
+		}
+	}
+	if !allowed {
+		return s, fmt.Errorf("%w: user %d may run as %s only if a service file of this host names the user in its workload", errCommandUser, peer.Uid, name.Short())
+	}
+	if len(upstreams) == 0 {
+		return s, fmt.Errorf("no service file of this host has upstreams of %s: name them with --upstream", name.Short())
+	}
+	if err := choosePorts(ctx, upstreams, isOwner(peer)); err != nil {
+		return s, err
+	}
+	s = source.Service{
+		Definition: catalog.Definition{
+			Namespace: name.Namespace, Name: name.Name, ID: commandID(pid), Upstreams: upstreams, Meta: map[string]string{"user": strconv.Itoa(int(peer.Uid))},
+		},
+		Origin: fmt.Sprintf("process %d of user %d", pid, peer.Uid), Workload: &proxy.Workload{Ancestor: pid},
+		Guest: true, Drain: true, // it must not count as an instance that serves
+	}
+	return s, s.Definition.Validate()
+}
+
+// choosePorts gives upstreams without a port a free one.
+func choosePorts(ctx context.Context, upstreams []catalog.Upstream, root bool) error {
+	for i, u := range upstreams {
+		switch {
+		case u.LocalAddress+u.LocalSocket != "":
+			return fmt.Errorf("upstream %s: a command's upstreams listen on a port of %s", u.Service, catalog.DefaultAddress)
+		case u.LocalPort == 0:
+			l, err := new(net.ListenConfig).Listen(ctx, "tcp", catalog.DefaultAddress+":0")
+			if err != nil {
+				return fmt.Errorf("find a port for upstream %s: %w", u.Service, err)
+			}
+			defer l.Close() //nolint:errcheck // open until all are chosen, so that they differ
+			upstreams[i].LocalPort = netip.MustParseAddrPort(l.Addr().String()).Port()
+		case u.LocalPort < firstUserPort && !root:
+			return fmt.Errorf("%w: upstream %s: ports below %d are for root", errCommandUser, u.Service, firstUserPort)
+		}
+	}
+	return nil
+}
+
+func (h *host) awaitCommand(ctx context.Context, s source.Service) error {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	defer cancel()
+	began := time.Now()
+	for {
+		// A port may still be that of the command before, whose end is about to be noticed.
+		err := h.commandState(s)
+		if !errors.Is(err, errCommandLate) && (!errors.Is(err, errCommandTaken) || time.Since(began) > 2*socketRetry) {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return err
+		case <-time.After(planGap):
+		}
+	}
+}
+
+// commandState returns why the upstreams of a command don't work, or nil.
+func (h *host) commandState(s source.Service) error {
+	d, services := s.Definition.WithDefaults(), h.services.Snapshot()
+	if problem := services.Problem(s.Origin); problem != "" {
+		return fmt.Errorf("%w: %s", errCommandTaken, problem)
+	}
+	for _, r := range h.syncer.Status().Refusals {
+		if r.Instance == d.ID && r.Service == d.Ref().String() {
+			return fmt.Errorf("%w: %s", errCommandUser, r.Reason)
+		}
+	}
+	if !h.canCall(d, h.view.Snapshot()) {
+		return fmt.Errorf("%w: no server has sent the certificate and the upstreams of %s (%s) → meshctl check --local",
+			errCommandLate, d.Ref().Short(), cmp.Or(h.view.Status().Error, "no answer yet"))
+	}
+	h.mu.Lock()
+	planned := h.planned
+	h.mu.Unlock()
+	for _, u := range d.Upstreams {
+		name := plan.ListenerName(d.Ref(), u, "")
+		if i := slices.IndexFunc(planned.listeners, func(l ListenerStatus) bool { return l.Name == name && l.Waiting != "" }); i >= 0 {
+			return fmt.Errorf("%w: upstream %s: %s", errCommandTaken, u.Ref().Short(), planned.listeners[i].Waiting)
+		}
+		if !slices.ContainsFunc(planned.config.Listeners, func(l proxy.Listener) bool {
+			return l.Name == name && slices.ContainsFunc(l.Workloads, func(w proxy.Workload) bool { return w.Ancestor == s.Workload.Ancestor })
+		}) {
+			return fmt.Errorf("%w: upstream %s is not in the proxy's plan → meshctl check --local", errCommandLate, u.Ref().Short())
+		}
+	}
+	if !slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active && p.Current }) {
+		return fmt.Errorf("%w: no mesh-proxy runs the newest plan → meshctl check --local", errCommandLate)
+	}
+	return nil
+}

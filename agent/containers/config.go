@@ -1,0 +1,85 @@
+// Package containers is the source of services for a container engine with Docker's API:
+// Docker or podman, as root or rootless, or behind a proxy that only lets it read.
+package containers
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// The usual sockets.
+const (
+	dockerSocket = "/var/run/docker.sock"
+	podmanSocket = "/run/podman/podman.sock"
+)
+
+// Config is the block containers of agent.hcl.
+type Config struct {
+	// Engines are by default the one of DOCKER_HOST, or else that of this host.
+	Engines []Engine `json:"engines,omitempty"`
+	// Registrator and Traefik make the labels of these programs count, too.
+	Registrator bool `json:"registrator,omitzero"`
+	Traefik     bool `json:"traefik,omitzero"`
+}
+
+// Engine is one container engine of this host.
+type Engine struct {
+	// Host is written like DOCKER_HOST: unix:///PATH or tcp://HOST:PORT.
+	Host string `json:"host"`
+	// Services, if not nil, are the patterns of the only services that its containers may
+	// be. It is for an engine of a user who is not trusted with the whole host.
+	Services []string `json:"services,omitempty"`
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	for i, e := range c.Engines {
+		at := fmt.Sprintf("engines[%d]", i)
+		if _, _, err := e.address(); err != nil {
+			p.Add(at+".host", "%v", err)
+		}
+		if slices.ContainsFunc(c.Engines[:i], func(o Engine) bool { return o.Host == e.Host }) {
+			p.Add(at+".host", "%q is listed twice: remove one", e.Host)
+		}
+		for j, pattern := range e.Services {
+			p.Under(fmt.Sprintf("%s.services[%d]", at, j), catalog.CheckPattern(pattern))
+		}
+	}
+	return p.Err()
+}
+
+// address returns where the engine is now: after a boot, its socket may come late.
+func (e Engine) address() (network, address string, err error) {
+	host := e.Host
+	if host == "" {
+		host = defaultHost()
+	}
+	network, address, _ = strings.Cut(host, "://")
+	if _, _, err := net.SplitHostPort(address); network == "unix" && filepath.IsAbs(address) || network == "tcp" && err == nil {
+		return network, address, nil
+	}
+	return "", "", fmt.Errorf("%q is no engine of this host: write unix:///PATH or tcp://HOST:PORT", host)
+}
+
+func defaultHost() string {
+	if host := os.Getenv("DOCKER_HOST"); host != "" {
+		return host
+	}
+	for _, socket := range []string{dockerSocket, podmanSocket} {
+		if _, err := os.Stat(socket); err == nil {
+			return "unix://" + socket
+		}
+	}
+	return "unix://" + dockerSocket
+}
+
+func (e Engine) allows(service catalog.Name) bool {
+	return e.Services == nil || slices.ContainsFunc(e.Services, func(pattern string) bool { return catalog.Covers(pattern, service) })
+}

@@ -1,0 +1,147 @@
+package containers
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// Labels that other programs set.
+const (
+	composeService  = "com.docker.compose.service"
+	composeOneOff   = "com.docker.compose.oneoff"
+	nomadAllocation = "com.hashicorp.nomad.alloc_id"
+)
+
+// inspection is the part of GET /containers/ID/json that all engines agree on.
+type inspection struct {
+	ID    string
+	Name  string
+	State struct {
+		Status    string
+		Pid       int
+		StartedAt time.Time
+		Health    struct{ Status string }
+	}
+	Config struct {
+		Labels       map[string]string
+		Env          []string
+		ExposedPorts map[string]struct{}
+		StopSignal   string
+		StopTimeout  int
+	}
+}
+
+// container is one that runs.
+type container struct {
+	inspection
+	group    source.Group
+	lost     error // why its process can't be found
+	services []source.Service
+	problems []string
+}
+
+// locate finds the container's network and control groups, and reports whether it runs.
+func (c *container) locate() (runs bool) {
+	pid := c.State.Pid
+	if pid <= 0 || c.ID == "" || !slices.Contains([]string{"running", "paused", "stopping"}, c.State.Status) {
+		return false
+	}
+	c.group = source.Group{Container: strings.TrimPrefix(c.Name, "/"), Labels: c.Config.Labels}
+	c.group.Network, c.lost = netns.At(procnet.Path(pid, "ns/net"))
+	for _, group := range procnet.Cgroups(pid) {
+		if before, after, ok := strings.Cut(group, c.ID); ok {
+			rest, _, _ := strings.Cut(after, "/") // its first process may have moved further down
+			c.group.Cgroups = append(c.group.Cgroups, before+c.ID+rest)
+		}
+	}
+	// The engine counts processes in its own PID namespace. If ours is another, the number
+	// is a stranger's, whose network must not get the container's identity.
+	if errors.Is(c.lost, netns.ErrGone) || c.lost == nil && len(c.group.Cgroups) == 0 && !c.mounted() {
+		c.lost = fmt.Errorf("its process %d has ended, or the agent does not see it: run the agent on the engine's host, in its PID namespace (--pid=host)", pid)
+	}
+	return true
+}
+
+// mounted reports whether the process has a file of the container. Rootless containers may
+// have no control group that would tell.
+func (c *container) mounted() bool {
+	mounts, _ := os.ReadFile(procnet.Path(c.State.Pid, "mountinfo"))
+	for line := range strings.Lines(string(mounts)) {
+		if f := strings.Fields(line); len(f) > 4 && strings.Contains(f[3], c.ID) && (f[4] == "/etc/hostname" || f[4] == "/run/.containerenv") {
+			return true
+		}
+	}
+	return false
+}
+
+// define reads the container's labels.
+func (c *container) define(cfg Config, engine Engine) {
+	base := source.Service{
+		Definition: catalog.Definition{Name: c.defaultName(), ID: c.group.Container},
+		Origin:     "container " + c.group.Container, Network: c.group.Network, Checks: c.health(),
+		// "docker compose run" starts another command with the labels of a service.
+		Drain: c.State.Status != "running" || strings.EqualFold(c.Config.Labels[composeOneOff], "true"),
+	}
+	if c.group.Network.Name() == "" {
+		base.Workload = &proxy.Workload{Cgroups: c.group.Cgroups}
+	}
+	for _, labels := range c.labels(cfg) {
+		switch s, err := labels.Apply(base, nil); {
+		case err != nil:
+			c.problems = append(c.problems, err.Error())
+		case c.lost != nil:
+			c.problems = append(c.problems, base.Origin+": "+c.lost.Error())
+		case !engine.allows(s.Definition.Ref()):
+			c.problems = append(c.problems, fmt.Sprintf("%s: its engine may not run %s: see containers.engines in agent.hcl", base.Origin, s.Definition.Ref().Short()))
+		default:
+			c.services = append(c.services, s)
+		}
+	}
+	c.Config.Env = nil // it has secrets
+}
+
+func (c *container) defaultName() string {
+	return serviceName(cmp.Or(c.Config.Labels[composeService], c.group.Container))
+}
+
+// serviceName turns a name that was not chosen for the mesh into one that it allows.
+func serviceName(name string) string {
+	return strings.NewReplacer("_", "-", ".", "-").Replace(strings.ToLower(name))
+}
+
+// health returns the verdict of the container's HEALTHCHECK, if it has one.
+func (c *container) health() []catalog.CheckState {
+	status := c.State.Health.Status
+	if status == "" || status == "none" {
+		return nil
+	}
+	state := catalog.CheckState{Name: "engine", Health: catalog.HealthCritical, Output: fmt.Sprintf("the container's health is %q", status)}
+	if status == "healthy" {
+		state.Health = catalog.HealthPassing
+	}
+	return []catalog.CheckState{state}
+}
+
+// endedBy reports whether a signal ends this run of the container. Others, such as SIGHUP,
+// don't.
+func (c *container) endedBy(s signal) bool {
+	stop := strings.ToUpper(cmp.Or(c.Config.StopSignal, "TERM"))
+	if number := unix.SignalNum("SIG" + strings.TrimPrefix(stop, "SIG")); number != 0 {
+		stop = strconv.Itoa(int(number))
+	}
+	return s.at.After(c.State.StartedAt) && (s.number == "" || s.number == stop || s.number == "9")
+}

@@ -1,0 +1,110 @@
+// Package nomad is the source of services for the allocations of one Nomad client. It reads
+// Nomad's HTTP API, and writes nothing.
+package nomad
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+)
+
+const defaultAddress = "http://127.0.0.1:4646"
+
+// Config is the block nomad of agent.hcl.
+type Config struct {
+	// Address is the API of the client on this host: a URL, or unix:///PATH for the socket
+	// that each task has.
+	Address string `json:"address,omitempty"`
+	// NodeID is that of the client. By default, the client is asked.
+	NodeID string `json:"node_id,omitempty"`
+	// TokenFile has an ACL token or a workload identity. It is read for each call.
+	TokenFile string `json:"token_file,omitempty"`
+	// The files and the name for https.
+	CAFile          string `json:"ca_file,omitempty"`
+	CertificateFile string `json:"certificate_file,omitempty"`
+	KeyFile         string `json:"key_file,omitempty"`
+	ServerName      string `json:"server_name,omitempty"`
+	// Namespaces are those of the mesh by those of Nomad, where their names differ.
+	Namespaces map[string]string `json:"namespaces,omitempty"`
+	// CgroupParent is the client's cgroup_parent, if it sets one.
+	CgroupParent string `json:"cgroup_parent,omitempty"`
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	u, err := url.Parse(cmp.Or(c.Address, defaultAddress))
+	switch {
+	case err != nil || !(u.Scheme == "unix" && u.Host == "" && u.Path != "" || u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")):
+		p.Add("address", "%q: write a URL such as %s, or unix:///PATH", c.Address, defaultAddress)
+	case u.Scheme != "https" && c.CAFile+c.CertificateFile+c.ServerName != "":
+		p.Add("address", "is not https, so the certificates would not be used: write https://127.0.0.1:4646")
+	}
+	for _, file := range [][2]string{{"token_file", c.TokenFile}, {"ca_file", c.CAFile}, {"certificate_file", c.CertificateFile}, {"key_file", c.KeyFile}} {
+		if file[1] != "" && !filepath.IsAbs(file[1]) {
+			p.Add(file[0], "write the absolute path of a file") // not what it is: that may be the token
+		}
+	}
+	if (c.CertificateFile == "") != (c.KeyFile == "") {
+		p.Add("key_file", "and certificate_file go together: write both or none")
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.Namespaces)) {
+		p.Under("namespaces."+name, catalog.CheckLabel(c.Namespaces[name]))
+	}
+	return p.Err()
+}
+
+// api reads the files anew, as they are renewed in place.
+func (c Config) api() (source.API, error) {
+	dialer, secure := &net.Dialer{Timeout: callTimeout}, &tls.Config{MinVersion: tls.VersionTLS12, ServerName: c.ServerName}
+	api := source.API{
+		URL: strings.TrimRight(cmp.Or(c.Address, defaultAddress), "/"), Header: http.Header{},
+		Transport: &http.Transport{DialContext: dialer.DialContext, TLSClientConfig: secure},
+	}
+	if socket, ok := strings.CutPrefix(c.Address, "unix://"); ok {
+		api.URL = "http://nomad"
+		api.Transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return dialer.DialContext(ctx, "unix", socket)
+		}
+	}
+	if c.TokenFile != "" {
+		token, err := os.ReadFile(c.TokenFile)
+		if err != nil {
+			return api, fmt.Errorf("nomad.token_file: %w", err)
+		}
+		// Without a token, Nomad might leave out the allocations that only the token sees.
+		if api.Header.Set("X-Nomad-Token", strings.Trim(string(token), " \t\r\n\ufeff")); api.Header.Get("X-Nomad-Token") == "" {
+			return api, fmt.Errorf("nomad.token_file: %s is empty", c.TokenFile)
+		}
+	}
+	if c.CAFile != "" {
+		roots, err := os.ReadFile(c.CAFile)
+		if err != nil {
+			return api, fmt.Errorf("nomad.ca_file: %w", err)
+		}
+		if secure.RootCAs = x509.NewCertPool(); !secure.RootCAs.AppendCertsFromPEM(roots) {
+			return api, fmt.Errorf("nomad.ca_file: %s has no certificate in PEM", c.CAFile)
+		}
+	}
+	if c.CertificateFile != "" {
+		pair, err := tls.LoadX509KeyPair(c.CertificateFile, c.KeyFile)
+		if err != nil {
+			return api, fmt.Errorf("nomad.certificate_file: %w", err)
+		}
+		secure.Certificates = []tls.Certificate{pair}
+	}
+	return api, nil
+}

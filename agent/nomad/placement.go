@@ -1,0 +1,189 @@
+package nomad
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// netnsDir is where Nomad mounts the networks that it makes itself.
+const netnsDir = "/var/run/netns"
+
+// placement is an allocation together with what this host has of it.
+type placement struct {
+	allocation
+	cfg        Config
+	containers map[string]source.Group // by name
+	results    map[string]checkResult
+}
+
+// addTo adds the tasks and services, and reports whether one waits for its network.
+func (p placement) addTo(state *source.State) (waits bool) {
+	for _, t := range p.group().Tasks {
+		g := p.container(t)
+		g.NomadTask, g.Cgroups = p.Namespace+"/"+p.job()+"/"+t.Name, p.cgroups(t)
+		state.Groups = append(state.Groups, g)
+	}
+	for _, m := range p.members() {
+		origin := fmt.Sprintf("allocation %s of job %s", p.short(), p.job())
+		network, err := p.network(m)
+		if errors.Is(err, netns.ErrGone) {
+			if waits = p.ClientStatus == "pending"; !p.runs(m) {
+				continue
+			}
+			err = errors.New("its network can't be found; for tasks in containers, agent.hcl needs a block containers with their engine")
+		}
+		if err != nil {
+			state.Problems = append(state.Problems, origin+": "+err.Error())
+		} else if s, err := p.service(m, source.Service{Origin: origin, Network: network}); err != nil {
+			state.Problems = append(state.Problems, err.Error())
+		} else {
+			state.Services = append(state.Services, s)
+		}
+	}
+	return waits
+}
+
+// tasks returns those that serve a service: its own, or else the main ones of the group.
+func (p placement) tasks(m member) []task {
+	return slices.DeleteFunc(slices.Clone(p.group().Tasks), func(t task) bool {
+		return t.Name != m.TaskName && (m.TaskName != "" || t.Lifecycle.Hook != "")
+	})
+}
+
+// stopping reports whether the service's tasks were told to end. With several, the port
+// shows whether the one that matters is still there.
+func (p placement) stopping(m member) bool {
+	return p.DesiredStatus != "run" || !slices.ContainsFunc(p.tasks(m), func(t task) bool { return !p.TaskStates[t.Name].stopping() })
+}
+
+func (p placement) runs(m member) bool {
+	return !p.stopping(m) && slices.ContainsFunc(p.tasks(m), func(t task) bool { return p.TaskStates[t.Name].State == "running" })
+}
+
+func (t task) inContainer() bool { return t.Driver == "docker" || t.Driver == "podman" }
+
+func (p placement) container(t task) source.Group {
+	return p.containers[strings.ReplaceAll(t.Name, "/", "_")+"-"+p.ID]
+}
+
+// cgroups returns where the processes of a task can be, in both versions of control groups.
+func (p placement) cgroups(t task) []string {
+	if t.inContainer() {
+		return p.container(t).Cgroups
+	}
+	name, parent := p.ID+"."+t.Name, strings.Trim(p.cfg.CgroupParent, "/")
+	v1, v2 := "freezer:/"+cmp.Or(parent, "nomad"), ":/"+cmp.Or(parent, "nomad.slice")
+	return []string{v1 + "/" + name, v2 + "/share.slice/" + name + ".scope", v2 + "/reserve.slice/" + name + ".scope"}
+}
+
+// network returns the one that a service listens in. The API doesn't say where it is.
+func (p placement) network(m member) (netns.Namespace, error) {
+	if networks := p.group().Networks; len(networks) > 0 && cmp.Or(networks[0].Mode, "host") != "host" {
+		if pause, ok := p.containers["nomad_init_"+p.ID]; ok && pause.Network.Name() != "" {
+			return pause.Network, nil
+		}
+		return netns.At(filepath.Join(netnsDir, filepath.Base(p.ID)))
+	}
+	// In the mode "host", a container still gets a network from its engine.
+	found := map[string]netns.Namespace{}
+	var last netns.Namespace
+	for _, t := range p.tasks(m) {
+		c := p.container(t)
+		if t.inContainer() && c.Container == "" {
+			return last, netns.ErrGone
+		}
+		found[c.Network.Name()], last = c.Network, c.Network
+	}
+	if len(found) > 1 {
+		return last, fmt.Errorf("the tasks of service %s have several networks: write its task, or give the group the network mode \"bridge\"", m.Name)
+	}
+	return last, nil
+}
+
+// service completes s.
+func (p placement) service(m member, s source.Service) (source.Service, error) {
+	labels, ports, inHost := maps.Clone(m.labels), map[string]uint16{}, s.Network.Name() == ""
+	if m.PortLabel != "" && !slices.ContainsFunc(slices.Collect(maps.Keys(labels)), func(key string) bool { return strings.HasPrefix(key, "port") }) {
+		labels["port"] = m.PortLabel
+	}
+	d := &s.Definition
+	for _, port := range p.AllocatedResources.Shared.Ports {
+		if ports[port.Label] = uint16(port.Value); !inHost && port.To > 0 { //nolint:gosec // a port
+			ports[port.Label] = uint16(port.To) //nolint:gosec // likewise
+		}
+		for key, value := range labels {
+			if label, _, _ := strings.Cut(value, "/"); inHost && strings.HasPrefix(key, "port") && label == port.Label {
+				d.Address = port.HostIP // where Nomad tells the task to listen
+			}
+		}
+	}
+	expand := p.expander(m.TaskName, ports)
+	for key, value := range labels {
+		labels[key] = expand(value)
+	}
+	d.Name, d.ID, d.Namespace = expand(m.Name), p.short(), cmp.Or(p.cfg.Namespaces[p.Namespace], p.Namespace)
+	// Nomad's ACLs say who may run jobs in a namespace. A label would get around them.
+	if cmp.Or(labels["namespace"], d.Namespace) != d.Namespace {
+		return s, fmt.Errorf("%s: %snamespace: jobs of Nomad's namespace %s are in %s: remove the label, or change nomad.namespaces in agent.hcl",
+			s.Origin, source.Prefix, p.Namespace, d.Namespace)
+	}
+	labels["namespace"] = d.Namespace
+	p.describe(d, m, expand)
+	if inHost {
+		s.Workload = &proxy.Workload{}
+		for _, t := range p.group().Tasks {
+			s.Workload.Cgroups = append(s.Workload.Cgroups, p.cgroups(t)...)
+		}
+	}
+	s.Drain, s.Checks = p.stopping(m), p.checks(m, expand)
+	return labels.Apply(s, ports)
+}
+
+// describe gives an instance the tags and metadata that subsets can pick it by. It leaves
+// out those that the catalog can't hold: they were written for other programs.
+func (p placement) describe(d *catalog.Definition, m member, expand func(string) string) {
+	d.Meta = map[string]string{"nomad_job_version": strconv.Itoa(p.Job.Version), "canary": strconv.FormatBool(p.DeploymentStatus.Canary)}
+	fits := func(tags []string) bool {
+		return catalog.Definition{Name: "any", Tags: tags, Meta: d.Meta}.Validate() == nil
+	}
+	for _, key := range slices.Sorted(maps.Keys(m.Meta)) {
+		if d.Meta[key] = expand(m.Meta[key]); strings.HasPrefix(key, source.Prefix) || !fits(nil) {
+			delete(d.Meta, key)
+		}
+	}
+	for _, tag := range m.Tags {
+		if tags := append(slices.Clone(d.Tags), expand(tag)); !strings.HasPrefix(tag, source.Prefix) && fits(tags) {
+			d.Tags = tags
+		}
+	}
+}
+
+// checks returns one verdict for all of Nomad's checks of a service.
+func (p placement) checks(m member, expand func(string) string) []catalog.CheckState {
+	if len(m.Checks) == 0 {
+		return nil
+	}
+	state := catalog.CheckState{Name: "nomad", Health: catalog.HealthCritical, Output: "Nomad has not checked it yet"}
+	for _, id := range slices.Sorted(maps.Keys(p.results)) {
+		switch r := p.results[id]; {
+		case expand(r.Service) != expand(m.Name):
+		case r.Status == "success":
+			state.Health, state.Output = catalog.HealthPassing, "Nomad's checks pass"
+		default:
+			state.Health, state.Output = catalog.HealthCritical, fmt.Sprintf("%q: %s → nomad alloc checks %s", r.Check, r.Status, p.short())
+			return []catalog.CheckState{state}
+		}
+	}
+	return []catalog.CheckState{state}
+}

@@ -1,0 +1,73 @@
+package source
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+)
+
+// maxAnswer bounds one answer of a platform. Nomad sends each allocation with its job.
+const maxAnswer = 256 << 20
+
+// Errors of API that a source may act on.
+var (
+	ErrNotFound  = errors.New("404 Not Found")
+	ErrForbidden = errors.New("403 Forbidden")
+)
+
+// API reads the HTTP API of a platform. It sends nothing but GET, and follows no redirect.
+// Its errors are the same for the same cause, so that each is logged once.
+type API struct {
+	Transport *http.Transport
+	// URL is put before each path.
+	URL    string
+	Header http.Header
+}
+
+// Open returns an answer with status 200, whose body the caller closes.
+func (a API) Open(ctx context.Context, path string, query url.Values) (*http.Response, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, a.URL+path, http.NoBody)
+	if err != nil {
+		return nil, err
+	}
+	if req.URL.RawQuery = query.Encode(); a.Header != nil {
+		req.Header = a.Header
+	}
+	resp, err := a.Transport.RoundTrip(req)
+	if err != nil || resp.StatusCode == http.StatusOK {
+		return resp, err
+	}
+	defer resp.Body.Close() //nolint:errcheck // only read
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 200))
+	switch resp.StatusCode {
+	case http.StatusNotFound:
+		err = ErrNotFound
+	case http.StatusForbidden:
+		err = ErrForbidden
+	default:
+		err = errors.New(resp.Status)
+	}
+	return nil, fmt.Errorf("GET %s: %w: %q", path, err, strings.TrimSpace(string(text)))
+}
+
+// Get reads JSON into answer, unless that is nil.
+func (a API) Get(ctx context.Context, path string, query url.Values, answer any) (http.Header, error) {
+	resp, err := a.Open(ctx, path, query)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close() //nolint:errcheck // only read
+	data, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
+	if err == nil && answer != nil {
+		err = json.Unmarshal(data, answer)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("GET %s: read the answer: %w", path, err)
+	}
+	return resp.Header, nil
+}

@@ -1,0 +1,225 @@
+package source
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Prefix begins the labels, tags and metadata that are meant for the mesh.
+const Prefix = "mesh."
+
+// checkInterval is short, because a new instance waits for its first check.
+const checkInterval = catalog.Duration(2 * time.Second)
+
+// Labels are what a workload says of itself, without Prefix. Their author may have no
+// rights on the host. So unlike a service file, they can't name a file or another host.
+type Labels map[string]string
+
+// LabelsOf picks the labels of the mesh. Later maps win.
+func LabelsOf(all ...map[string]string) Labels {
+	l := Labels{}
+	for _, one := range all {
+		for key, value := range one {
+			if key, ok := strings.CutPrefix(strings.TrimSpace(key), Prefix); ok {
+				l[key] = strings.TrimSpace(value)
+			}
+		}
+	}
+	return l
+}
+
+// Off reports whether a switch is there, and false.
+func (l Labels) Off(key string) bool {
+	on, err := strconv.ParseBool(l[key])
+	return err == nil && !on
+}
+
+// Wanted reports whether the workload asks to be in the mesh.
+func (l Labels) Wanted() bool { return len(l) > 0 && !l.Off("enable") }
+
+// Apply completes what the platform knows of a service, and validates it. ports are the
+// names that the platform has for numbers. The error has all problems in one line, each
+// with its label.
+func (l Labels) Apply(s Service, ports map[string]uint16) (Service, error) {
+	r := &reader{Service: s, ports: ports, labels: map[string]string{"name": "service"}}
+	d := &r.Definition
+	d.Meta = maps.Collect(maps.All(d.Meta))
+	for _, key := range slices.Sorted(maps.Keys(l)) {
+		r.key = key
+		r.read(l[key])
+	}
+	r.defaultPort(l["default_port"])
+	r.finishCheck(l)
+	if l.Off("check.platform") {
+		r.Checks = nil
+	}
+	if len(r.problems) == 0 {
+		for _, e := range catalog.FieldErrors(d.Validate()) {
+			field, _, _ := strings.Cut(e.Field, ".")
+			r.key = cmp.Or(r.labels[field], strings.Replace(e.Field, "checks[0]", "check", 1))
+			r.fail("%s", e.Problem)
+		}
+	}
+	if len(r.problems) > 0 {
+		return Service{}, errors.New(s.Origin + ": " + strings.Join(r.problems, "; "))
+	}
+	return r.Service, nil
+}
+
+type reader struct {
+	Service
+	ports    map[string]uint16
+	check    catalog.Check
+	labels   map[string]string // by the field that they set
+	key      string            // the label that is being read
+	problems []string
+}
+
+func (r *reader) fail(format string, args ...any) {
+	r.problems = append(r.problems, Prefix+r.key+": "+fmt.Sprintf(format, args...))
+}
+
+func (r *reader) read(value string) {
+	d := &r.Definition
+	later := func() {} // when all ports are known
+	table := map[string]func(){
+		"enable":         func() { r.flag(value) },
+		"service":        func() { d.Name = value },
+		"namespace":      func() { d.Namespace = value },
+		"port":           func() { d.Port = r.port(value) },
+		"protocol":       func() { d.Protocol = catalog.Protocol(value) },
+		"default_port":   later,
+		"address":        func() { d.Address = r.loopback(value) },
+		"weight":         func() { d.Weight = r.number(value) },
+		"drain":          func() { r.Drain = r.flag(value) || r.Drain },
+		"tags":           func() { d.Tags = strings.Fields(strings.ReplaceAll(value, ",", " ")) },
+		"check.http":     later,
+		"check.https":    later,
+		"check.tcp":      func() { r.flag(value) },
+		"check.port":     later,
+		"check.interval": func() { r.check.Interval = r.duration(value) },
+		"check.timeout":  func() { r.check.Timeout = r.duration(value) },
+		"check.failures": func() { r.check.FailuresBeforeCritical = r.number(value) },
+		"check.platform": func() { r.flag(value) },
+	}
+	switch group, name, _ := strings.Cut(r.key, "."); {
+	case table[r.key] != nil:
+		table[r.key]()
+	case group == "meta":
+		d.Meta[name] = value
+	case group == "port":
+		number, protocol, _ := strings.Cut(value, "/")
+		r.labels[fmt.Sprintf("ports[%d]", len(d.Ports))] = r.key
+		d.Ports = append(d.Ports, catalog.DefinitionPort{Name: name, Port: r.port(number), Protocol: catalog.Protocol(protocol)})
+	case group == "upstream" && name != "":
+		service, port, _ := strings.Cut(name, ".")
+		r.labels[fmt.Sprintf("upstreams[%d]", len(d.Upstreams))] = r.key
+		d.Upstreams = append(d.Upstreams, catalog.Upstream{Service: service, Port: port, LocalPort: r.port(value)})
+	case strings.HasPrefix(group, "upstream"):
+		r.fail("no such label: write one for each upstream, such as %supstream.api=9191", Prefix)
+	default:
+		known := append(slices.Sorted(maps.Keys(table)), "meta."+name, "port."+name, "upstream."+name)
+		if near := catalog.Closest(r.key, known); near != "" {
+			r.fail("no such label; did you mean %s%s?", Prefix, near)
+		} else {
+			r.fail("no such label: see docs/reference/labels.md")
+		}
+	}
+}
+
+func (r *reader) defaultPort(name string) {
+	r.key = "default_port"
+	ports := r.Definition.Ports
+	if i := slices.IndexFunc(ports, func(p catalog.DefinitionPort) bool { return p.Name == name }); i >= 0 {
+		ports[i].Default = true
+	} else if name != "" {
+		r.fail("there is no label %sport.%s", Prefix, name)
+	} else if len(ports) > 1 {
+		r.fail("missing: write the name of the port for callers that name none, such as %q", ports[0].Name)
+	}
+}
+
+// finishCheck aims the check at the application.
+func (r *reader) finishCheck(l Labels) {
+	kinds := slices.DeleteFunc([]string{"http", "https", "tcp"}, func(kind string) bool { return l["check."+kind] == "" || l.Off("check."+kind) })
+	if len(kinds) == 0 {
+		return
+	}
+	d, port := r.Definition.WithDefaults(), uint16(0)
+	for _, p := range d.Ports {
+		if p.Default {
+			port = p.Port
+		}
+	}
+	if r.key = "check.port"; l[r.key] != "" {
+		port = r.port(l[r.key])
+	}
+	c, target := r.check, net.JoinHostPort(d.Address, strconv.Itoa(int(port)))
+	c.Name, c.Interval = kinds[0], cmp.Or(c.Interval, checkInterval)
+	switch r.key = "check." + c.Name; {
+	case len(kinds) > 1:
+		r.fail("excludes %scheck.%s: keep one of them", Prefix, kinds[1])
+	case port == 0:
+		r.fail("there is no port to check: add %sport or %scheck.port", Prefix, Prefix)
+	case c.Name == "tcp":
+		c.TCP = target
+	case !strings.HasPrefix(l[r.key], "/"):
+		r.fail("%q: write only the path, such as /healthz", l[r.key])
+	default:
+		// No certificate is made for a loopback address, and the request stays on the host.
+		c.HTTP, c.TLSSkipVerify = c.Name+"://"+target+l[r.key], c.Name == "https"
+	}
+	r.Definition.Checks = []catalog.Check{c}
+}
+
+func (r *reader) port(value string) uint16 {
+	if port := r.ports[value]; port != 0 {
+		return port
+	}
+	port, err := strconv.ParseUint(value, 10, 16)
+	if err != nil || port == 0 {
+		r.fail("%q is no port: write %s", value, strings.Join(append([]string{"a number from 1 to 65535"}, slices.Sorted(maps.Keys(r.ports))...), " or "))
+	}
+	return uint16(port)
+}
+
+func (r *reader) loopback(value string) string {
+	if ip, err := netip.ParseAddr(value); err != nil || !ip.IsLoopback() {
+		r.fail("%q: write a loopback address, such as 127.0.0.1 or ::1", value)
+	}
+	return value
+}
+
+func (r *reader) flag(value string) bool {
+	on, err := strconv.ParseBool(value)
+	if err != nil {
+		r.fail("%q: write true or false", value)
+	}
+	return on
+}
+
+func (r *reader) number(value string) int {
+	n, err := strconv.Atoi(value)
+	if err != nil || n < 1 {
+		r.fail("%q: write a whole number, 1 or more", value)
+	}
+	return n
+}
+
+func (r *reader) duration(value string) catalog.Duration {
+	d, err := catalog.ParseDuration(value)
+	if err != nil {
+		r.fail("%v", err)
+	}
+	return catalog.Duration(d)
+}

@@ -1,0 +1,353 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// keptFile has what the sources said last.
+	keptFile = "sources.json"
+	// linger is how long the instance of a container drains after its end, so that what it
+	// has written still reaches its peers.
+	linger = 2 * time.Second
+)
+
+// Config is what a Set needs.
+type Config struct {
+	Log *slog.Logger
+	Dir statedir.Dir
+	// Sources are in the order of their rank, which decides between two new services that
+	// collide. A service in force never loses against a new one.
+	Sources []Source
+	// HostClaims are the ports and sockets of the host's own programs.
+	HostClaims []catalog.Claim
+}
+
+// Status is how one source is.
+type Status struct {
+	Name      string `json:"name"`
+	Instances int    `json:"instances"`
+	// Error says why it doesn't answer; its instances stay meanwhile.
+	Error string `json:"error,omitempty"`
+	// Problems say which of its workloads are not in the mesh, and why.
+	Problems []string `json:"problems,omitempty"`
+}
+
+// Snapshot is what is in force at one moment. It is never changed.
+type Snapshot struct {
+	// Services have no instance twice, and are sorted by Key. Definitions are theirs.
+	Services    []Service
+	Definitions []catalog.Definition
+	Groups      []Group
+	Sources     []Status
+}
+
+// Service returns the instance with a Key.
+func (s *Snapshot) Service(key string) (Service, bool) {
+	i, ok := slices.BinarySearchFunc(s.Definitions, key, func(d catalog.Definition, key string) int { return strings.Compare(Key(d), key) })
+	if !ok {
+		return Service{}, false
+	}
+	return s.Services[i], true
+}
+
+// Problem returns why the workload of an origin is not in the mesh, or "".
+func (s *Snapshot) Problem(origin string) string {
+	for _, status := range s.Sources {
+		for _, problem := range status.Problems {
+			if text, ok := strings.CutPrefix(problem, origin+": "); ok {
+				return text
+			}
+		}
+	}
+	return ""
+}
+
+// Cgroups returns the control groups of the containers or tasks that a workload names.
+func (s *Snapshot) Cgroups(w catalog.Workload) (all []string) {
+	key, want, _ := strings.Cut(w.ContainerLabel, "=")
+	for _, g := range s.Groups {
+		value, has := g.Labels[key]
+		if (w.Container == "" || w.Container == g.Container) && (w.NomadTask == "" || w.NomadTask == g.NomadTask) && (key == "" || has && value == want) {
+			all = append(all, g.Cgroups...)
+		}
+	}
+	return all
+}
+
+// Set merges the sources of a host. It is safe for concurrent use.
+type Set struct {
+	cfg      Config
+	changed  changes.Signal
+	snapshot atomic.Pointer[Snapshot]
+	earlier  kept                 // of the last process
+	leaving  map[string]time.Time // until when instances linger; only merge uses it
+}
+
+// kept is the content of keptFile.
+type kept struct {
+	// Boot tells whether the host has restarted: then no process or namespace is left.
+	Boot   string           `json:"boot"`
+	States map[string]State `json:"states"`
+	// Origins say who had each instance, so that a restart decides no collision anew.
+	Origins map[string]string `json:"origins"`
+}
+
+// NewSet returns a Set without services.
+func NewSet(cfg Config) *Set {
+	s := &Set{cfg: cfg}
+	s.snapshot.Store(&Snapshot{})
+	return s
+}
+
+// Load puts in force what the sources know already, and else what they told the last
+// process. Call it before Run.
+func (s *Set) Load() {
+	data, err := s.cfg.Dir.Read(keptFile)
+	if err == nil {
+		err = json.Unmarshal(data, &s.earlier)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		s.cfg.Log.Error("the kept services of containers and jobs are ignored", slog.Any("error", err))
+	}
+	if boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id"); err != nil || s.earlier.Boot != string(boot) {
+		s.earlier = kept{Boot: string(boot)}
+	}
+	s.merge(s.earlier.Origins)
+}
+
+// Earlier returns what a source told the last process. Call it after Load.
+func (s *Set) Earlier(name string) State { return s.earlier.States[name] }
+
+// Snapshot returns what is in force.
+func (s *Set) Snapshot() *Snapshot { return s.snapshot.Load() }
+
+// Definitions returns those of the Snapshot.
+func (s *Set) Definitions() []catalog.Definition { return s.Snapshot().Definitions }
+
+// Changed returns a channel that is closed when Snapshot changes. Get it before Snapshot.
+func (s *Set) Changed() <-chan struct{} { return s.changed.Next() }
+
+// Run runs the sources until ctx ends. Call it once.
+func (s *Set) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	var again changes.Signal
+	timer := time.AfterFunc(linger, again.Announce)
+	defer timer.Stop()
+	signals := []changes.Source{again.Next}
+	for _, one := range s.cfg.Sources {
+		signals = append(signals, one.Changed)
+		g.Go(func() error { return one.Run(ctx) })
+	}
+	g.Go(func() error {
+		return changes.Follow(func(context.Context) {
+			if s.merge(s.origins()); len(s.leaving) > 0 {
+				timer.Reset(linger / 4)
+			}
+		}, signals...)(ctx)
+	})
+	g.Go(func() error { return changes.Follow(s.save(), s.Changed)(ctx) }) // apart: a drain waits for no disk
+	return g.Wait()
+}
+
+func (s *Set) origins() map[string]string {
+	all := map[string]string{}
+	for _, one := range s.Snapshot().Services {
+		all[Key(one.Definition)] = one.Origin
+	}
+	return all
+}
+
+func (s *Set) stateOf(one Source) State {
+	state := one.State()
+	if !state.Known {
+		earlier := s.Earlier(one.Name())
+		state.Services, state.Groups = earlier.Services, earlier.Groups
+	}
+	return state
+}
+
+// merge makes the next snapshot. origins are those of the instances in force.
+func (s *Set) merge(origins map[string]string) {
+	type candidate struct {
+		Service
+		source int
+	}
+	before, next := s.Snapshot(), &Snapshot{}
+	var held, others []candidate
+	for i, one := range s.cfg.Sources {
+		state := s.stateOf(one)
+		next.Groups = append(next.Groups, state.Groups...)
+		next.Sources = append(next.Sources, Status{Name: one.Name(), Error: state.Error, Problems: slices.Clone(state.Problems)})
+		for _, service := range state.Services {
+			if origins[Key(service.Definition)] == service.Origin {
+				held = append(held, candidate{service, i})
+			} else {
+				others = append(others, candidate{service, i})
+			}
+		}
+	}
+	taken := newClaims(s.cfg.HostClaims)
+	for _, c := range slices.Concat(held, others) {
+		status := &next.Sources[c.source]
+		if problem := taken.add(c.Service); problem != "" {
+			status.Problems = append(status.Problems, c.Origin+": "+problem)
+			continue
+		}
+		status.Instances++
+		was, _ := before.Service(Key(c.Definition))
+		c.Checks = dated(c.Checks, was.Checks)
+		next.Services = append(next.Services, c.Service)
+	}
+	next.Services = append(next.Services, s.lingering(before, taken)...)
+	slices.SortFunc(next.Services, func(a, b Service) int { return cmp.Compare(Key(a.Definition), Key(b.Definition)) })
+	for _, one := range next.Services {
+		next.Definitions = append(next.Definitions, one.Definition)
+	}
+	if !reflect.DeepEqual(before, next) {
+		s.snapshot.Store(next)
+		s.changed.Announce()
+		s.log(before, next)
+	}
+}
+
+// dated returns verdicts with the time at which they were first seen.
+func dated(checks, before []catalog.CheckState) []catalog.CheckState {
+	checks = slices.Clone(checks)
+	for i := range checks {
+		if checks[i].Since = time.Now(); i < len(before) && before[i].Health == checks[i].Health {
+			checks[i].Since = before[i].Since
+		}
+	}
+	return checks
+}
+
+// lingering returns the instances that have just ended, unless another has taken their
+// place. In the host's network, a stranger could have their port by now.
+func (s *Set) lingering(before *Snapshot, taken claims) (all []Service) {
+	now, leaving := time.Now(), map[string]time.Time{}
+	for _, one := range before.Services {
+		key := Key(one.Definition)
+		if until := cmp.Or(s.leaving[key], now.Add(linger)); one.Network.Name() != "" && now.Before(until) && taken.add(one) == "" {
+			one.Drain, leaving[key] = true, until
+			all = append(all, one)
+		}
+	}
+	s.leaving = leaving
+	return all
+}
+
+func (s *Set) log(before, next *Snapshot) {
+	for i, now := range next.Sources {
+		var was Status
+		if i < len(before.Sources) {
+			was = before.Sources[i]
+		}
+		log := s.cfg.Log.With(slog.String("source", now.Name))
+		if now.Error != was.Error && now.Error != "" {
+			log.Warn("a source of services does not answer; its services stay", slog.String("cause", now.Error))
+		} else if now.Error != was.Error {
+			log.Info("a source of services answers again")
+		}
+		for _, problem := range now.Problems {
+			if !slices.Contains(was.Problems, problem) {
+				log.Error("a workload is not in the mesh", slog.String("problem", problem))
+			}
+		}
+	}
+	for _, one := range next.Services {
+		if was, ok := before.Service(Key(one.Definition)); !one.Lasting && (!ok || was.Drain != one.Drain) {
+			s.cfg.Log.Info("instance changed", slog.String("instance", Key(one.Definition)), slog.String("origin", one.Origin), slog.Bool("drains", one.Drain))
+		}
+	}
+}
+
+// save returns a function that keeps the states for the next process.
+func (s *Set) save() func(context.Context) {
+	var saved []byte
+	return func(ctx context.Context) {
+		keep := kept{Boot: s.earlier.Boot, States: map[string]State{}}
+		for _, one := range s.cfg.Sources {
+			state := s.stateOf(one)
+			state.Services = slices.DeleteFunc(slices.Clone(state.Services), func(s Service) bool { return s.Lasting })
+			if len(state.Services)+len(state.Groups) > 0 {
+				keep.States[one.Name()], keep.Origins = state, s.origins()
+			}
+		}
+		data, err := json.Marshal(keep)
+		if slices.Equal(data, saved) || saved == nil && len(keep.States)+len(s.earlier.States) == 0 {
+			return
+		}
+		if saved = data; err == nil {
+			err = s.cfg.Dir.Write(keptFile, data)
+		}
+		if err != nil {
+			s.cfg.Log.ErrorContext(ctx, "the services of containers and jobs can't be kept for a restart", slog.Any("error", err))
+		}
+	}
+}
+
+// claims are the names and ports that are taken, by network and by what they claim.
+type claims map[[2]string][]claim
+
+type claim struct {
+	catalog.Claim
+	origin  string
+	lasting bool
+	open    bool // to all processes of the host
+}
+
+func newClaims(host []catalog.Claim) claims {
+	all := claims{}
+	for _, c := range host {
+		at := [2]string{"", c.At()}
+		all[at] = append(all[at], claim{Claim: c, lasting: true})
+	}
+	return all
+}
+
+// add takes all that a service claims, or else nothing, and says why.
+func (all claims) add(s Service) (problem string) {
+	at := func(c catalog.Claim) [2]string {
+		if c.IsInstance() {
+			return [2]string{"", c.At()}
+		}
+		return [2]string{s.Network.Name(), c.At()}
+	}
+	own, open := s.Definition.Claims(), s.Workload == nil && s.Definition.Workload == catalog.Workload{}
+	for _, c := range own {
+		for _, other := range all[at(c)] {
+			if s.Lasting && other.lasting {
+				continue // their source has decided, which knows their earlier versions
+			}
+			if clash := c.Clash(other.Claim, other.origin); clash != nil {
+				return clash.Problem
+			}
+			// On one listener, the workload of one would lock out the processes of the other.
+			if c.SharesListener(other.Claim) && open != other.open {
+				return "port " + c.At() + " is taken by an upstream in " + other.origin + ": choose another, or give the service's file a workload"
+			}
+		}
+	}
+	for _, c := range own {
+		all[at(c)] = append(all[at(c)], claim{c, s.Origin, s.Lasting, open})
+	}
+	return ""
+}

@@ -1,0 +1,114 @@
+// Package source is the contract between the agent and whatever says which services run on
+// its host: files, a container engine, Nomad. A Set merges several sources, names their
+// collisions, and remembers what a source said while it is away.
+//
+// A source says what is there now, never what has changed. So one that was away needs no
+// history to be right again.
+package source
+
+import (
+	"context"
+	"reflect"
+	"sync"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// Source finds services. Its methods are safe for concurrent use.
+type Source interface {
+	// Name is unique on the host, and the same after a restart.
+	Name() string
+	// Run follows the services until ctx ends. It tries again after every failure, and
+	// returns nil.
+	Run(ctx context.Context) error
+	// State returns what the source knows now. It must not be changed.
+	State() State
+	// Changed returns a channel that is closed when State changes. Get it before State.
+	Changed() <-chan struct{}
+}
+
+// State is all that a source knows.
+type State struct {
+	// Known is false until the source has answered. So long, what it said before the
+	// agent's restart is in force.
+	Known    bool      `json:"-"`
+	Services []Service `json:"services"`
+	Groups   []Group   `json:"groups,omitempty"`
+	// Problems say which workloads ask for something that they can't have.
+	Problems []string `json:"-"`
+	// Error says why the source doesn't answer. The rest is what it said last.
+	Error string `json:"-"`
+}
+
+// Service is one instance, and where it runs.
+type Service struct {
+	// Definition is valid.
+	Definition catalog.Definition `json:"definition"`
+	// Origin names the workload for people, such as "container api-1".
+	Origin string `json:"origin"`
+	// Lasting says that the source keeps the service itself, whether it runs or not.
+	Lasting bool `json:"-"`
+	// Guest says that it only borrows the identity: it doesn't define the service.
+	Guest bool `json:"guest,omitzero"`
+	// Network has the application's ports, and gets the listeners of its upstreams.
+	Network netns.Namespace `json:"network,omitzero"`
+	// Workload, if not nil, tells its processes from the others in the host's network.
+	Workload *proxy.Workload `json:"workload,omitempty"`
+	// Checks are the verdicts of the platform's own checks. The Set fills in Since.
+	Checks []catalog.CheckState `json:"checks,omitempty"`
+	// Drain says that it gets no new work. It can still call others.
+	Drain bool `json:"drain,omitzero"`
+}
+
+// Key names an instance on its node: "namespace/service/id".
+func Key(d catalog.Definition) string { return d.Ref().String() + "/" + d.InstanceID() }
+
+// Group are the processes of a container or a task, whether it has a service or not. The
+// workload of a service file can name it.
+type Group struct {
+	Container string            `json:"container,omitempty"`
+	Labels    map[string]string `json:"labels,omitempty"`
+	NomadTask string            `json:"nomad_task,omitempty"`
+	Network   netns.Namespace   `json:"network,omitzero"`
+	// Cgroups are as in proxy.Workload.
+	Cgroups []string `json:"cgroups"`
+}
+
+// Latest holds the state of a source, and is the half of Source that all have in common.
+// The zero value is ready.
+type Latest struct {
+	changed changes.Signal
+	mu      sync.Mutex
+	state   State
+}
+
+// State implements Source.
+func (l *Latest) State() State {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.state
+}
+
+// Changed implements Source.
+func (l *Latest) Changed() <-chan struct{} { return l.changed.Next() }
+
+// Publish replaces the state with an answer of the source.
+func (l *Latest) Publish(s State) {
+	s.Known = true
+	l.update(func(state *State) { *state = s })
+}
+
+// Fail keeps the state, and says why it may be out of date.
+func (l *Latest) Fail(err error) { l.update(func(state *State) { state.Error = err.Error() }) }
+
+func (l *Latest) update(change func(*State)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	before := l.state
+	if change(&l.state); !reflect.DeepEqual(before, l.state) {
+		l.changed.Announce()
+	}
+}

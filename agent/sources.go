@@ -1,0 +1,42 @@
+package agent
+
+import (
+	"github.com/meshd/meshd/agent/containers"
+	"github.com/meshd/meshd/agent/nomad"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+)
+
+// sources returns where the services of this host come from. If two new ones collide, the
+// earlier source wins: the one that takes more rights on the host to write to.
+func (h *host) sources() []source.Source {
+	all := []source.Source{h.registry}
+	if h.cfg.Containers != nil {
+		all = append(all, containers.New(*h.cfg.Containers)...)
+	}
+	if h.cfg.Nomad != nil {
+		all = append(all, nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }))
+	}
+	return append(all, &h.commands)
+}
+
+// loadServices puts in force what the last process had.
+func (h *host) loadServices() error {
+	err := h.registry.Load()
+	h.services = source.NewSet(source.Config{Log: h.log, Dir: h.dir, Sources: h.sources(), HostClaims: h.cfg.claims()})
+	h.services.Load()
+	h.commands.update(h.services.Earlier(h.commands.Name()).Services...) // nothing else remembers them
+	return err
+}
+
+// addSources adds the sources that are away, and the workloads that are not in the mesh.
+func (h *host) addSources(all *problemList) {
+	for _, s := range h.services.Snapshot().Sources {
+		if s.Error != "" {
+			all.add(catalog.ProblemDefinition, catalog.SeverityError, "", "source %s does not answer, its instances stay: %s", s.Name, s.Error)
+		}
+		for _, problem := range s.Problems {
+			all.add(catalog.ProblemDefinition, catalog.SeverityError, "", "%s", problem)
+		}
+	}
+}

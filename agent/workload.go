@@ -1,0 +1,64 @@
+package agent
+
+import (
+	"fmt"
+	"os/user"
+	"path/filepath"
+	"strconv"
+
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// places returns where the instances run, and which processes are theirs now.
+func (h *host) places(services *source.Snapshot) map[string]plan.Place {
+	all := make(map[string]plan.Place, len(services.Services))
+	for _, s := range services.Services {
+		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload}
+		if named := s.Definition.Workload; named != (catalog.Workload{}) {
+			workload, problem := h.resolve(named, services)
+			place.Workload, place.Problem = &workload, problem
+		}
+		all[source.Key(s.Definition)] = place
+	}
+	return all
+}
+
+// resolve turns the names of a workload into what the kernel knows of processes. If a name
+// means nothing now, the result admits no process.
+func (h *host) resolve(named catalog.Workload, services *source.Snapshot) (w proxy.Workload, problem string) {
+	nobody := func(format string, args ...any) (proxy.Workload, string) {
+		return proxy.Workload{}, "its workload is " + fmt.Sprintf(format, args...) + ": no process can use it"
+	}
+	w.Unit = named.Unit
+	if number := named.User; number != "" {
+		if found, err := user.Lookup(named.User); err == nil {
+			number = found.Uid
+		}
+		uid, err := strconv.ParseUint(number, 10, 32)
+		if err != nil {
+			return nobody("of user %s, whom this host does not have", named.User)
+		}
+		w.User = new(uint32(uid))
+	}
+	if named.Path != "" {
+		var err error
+		if w.Path, err = filepath.EvalSymlinks(named.Path); err != nil {
+			return nobody("a program that the agent can't find (%v)", err)
+		}
+	}
+	container := named.Container+named.ContainerLabel != ""
+	switch {
+	case container && h.cfg.Containers == nil:
+		return nobody("a container, and agent.hcl has no block containers")
+	case named.NomadTask != "" && h.cfg.Nomad == nil:
+		return nobody("a task of Nomad, and agent.hcl has no block nomad")
+	case container || named.NomadTask != "":
+		if w.Cgroups = services.Cgroups(named); len(w.Cgroups) == 0 {
+			return proxy.Workload{}, "" // it doesn't run now
+		}
+	}
+	return w, ""
+}
