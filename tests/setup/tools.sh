@@ -41,6 +41,7 @@ test  h2load   nghttp2-client
 test  javac    default-jdk-headless
 test  node     nodejs
 test  python3:docker     python3-docker
+test  etcd     etcd-server
 fleet dockerd  docker.io
 fleet sshd     openssh-server
 fleet ssh      openssh-client
