@@ -18,6 +18,10 @@ type Problem struct {
 	Service string `json:"service,omitempty"`
 	// Node is the other host that it is about, if it is about one.
 	Node string `json:"node,omitempty"`
+	// Instance is the one of Service on Node that this host has ejected, if it is about
+	// that. Reason is why: "connect-failed", "consecutive-failures" or "success-rate".
+	Instance string `json:"instance,omitempty"`
+	Reason   string `json:"reason,omitempty"`
 	// Text says what is wrong, and what to do, in a sentence. It stays the same while
 	// the problem does.
 	Text string `json:"text"`
@@ -37,6 +41,7 @@ const (
 	ProblemCertificate  ProblemCode = "certificate"   // one is missing, or is not renewed
 	ProblemDisk         ProblemCode = "disk"          // the agent can't keep its state
 	ProblemUnreachable  ProblemCode = "unreachable"   // instances elsewhere can't be connected to from here
+	ProblemEjected      ProblemCode = "ejected"       // an instance fails far more requests from here than others do
 	ProblemClone        ProblemCode = "clone"         // another host has the same identity; found by the servers
 )
 
@@ -59,6 +64,13 @@ func (p Problem) Concerns(service Name) bool {
 	return p.Service == service.String() || p.Service == "" && p.Severity == SeverityDown
 }
 
+// Ejects reports whether the problem says that its host has ejected an instance. Older
+// agents name only the instance's node.
+func (p Problem) Ejects(service Name, node, instance string) bool {
+	return (p.Code == ProblemEjected || p.Code == ProblemUnreachable) &&
+		p.Service == service.String() && p.Node == node && (p.Instance == "" || p.Instance == instance)
+}
+
 // Down returns the problem that keeps all instances of the service on the node from
 // serving, even if their checks pass.
 func (s NodeStatus) Down(service Name) (Problem, bool) {
@@ -73,6 +85,7 @@ func (s NodeStatus) Down(service Name) (Problem, bool) {
 const (
 	maxProblems    = 16
 	maxProblemText = 400
+	maxProblemName = 63
 )
 
 // TrimProblems returns what is kept of the problems that an agent reported: the worst
@@ -96,6 +109,7 @@ func TrimProblems(all []Problem) []Problem {
 		if p.Severity != SeverityDown && p.Severity != SeverityWarning {
 			p.Severity = SeverityError
 		}
+		p.Instance, p.Reason = oneLine(p.Instance, maxProblemName), oneLine(p.Reason, maxProblemName)
 		p.Text = oneLine(p.Text, maxProblemText)
 		if !slices.Contains(out, p) {
 			out = append(out, p)

@@ -18,8 +18,10 @@ type Answer struct {
 	Sample *Sample `json:"sample,omitempty"`
 	// Stacks answers Stacks, with the next part of a text.
 	Stacks string `json:"stacks,omitempty"`
-	// Unreachable answers Unreachable.
+	// Unreachable and Failing answer Unreachable: instances that are ejected because
+	// they can't be connected to, and because of their answers.
 	Unreachable []Endpoint `json:"unreachable,omitempty"`
+	Failing     []Endpoint `json:"failing,omitempty"`
 	// Dropped is how many records were dropped since the last piece, because the
 	// reader is too slow.
 	Dropped uint64 `json:"dropped,omitempty"`
@@ -36,11 +38,14 @@ type Answer struct {
 	Error string `json:"error,omitempty"`
 }
 
-// Endpoint is an instance that can't be connected to.
+// Endpoint is an instance that is ejected.
 type Endpoint struct {
 	Service catalog.Name `json:"service"`
 	Node    string       `json:"node"`
 	Address string       `json:"address"`
+	// Instance and Reason, a balance.Reason, are empty if the proxy is older.
+	Instance string `json:"instance,omitempty"`
+	Reason   string `json:"reason,omitempty"`
 	// Cause is why the last attempt failed that counted.
 	Cause string `json:"cause,omitempty"`
 }

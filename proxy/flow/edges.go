@@ -44,4 +44,6 @@ type Edge struct {
 	Open     int64  `json:"open,omitempty"`
 	Sent     uint64 `json:"bytes_sent,omitempty"`
 	Received uint64 `json:"bytes_received,omitempty"`
+	// Ejected are the instances that the caller's proxy does not use now.
+	Ejected []Endpoint `json:"ejected,omitempty"`
 }
