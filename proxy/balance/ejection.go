@@ -84,11 +84,13 @@ func (s *State) ConnectFailed(now time.Time, took time.Duration, cause string, c
 	return s.unreachable(now, cause, cfg.withDefaults())
 }
 
-func (e *ejection) unreachable(now time.Time, cause string, cfg Ejection) Change {
-	if !e.Ejected() && e.failures.Add(1) < failuresToEject {
+func (s *State) unreachable(now time.Time, cause string, cfg Ejection) Change {
+	// The requests that died with it must not keep away those that eject it. These can safely go to another endpoint.
+	s.latency.forget()
+	if !s.Ejected() && s.failures.Add(1) < failuresToEject {
 		return Change{}
 	}
-	return e.eject(now, ConnectFailed, cause, cfg)
+	return s.eject(now, ConnectFailed, cause, cfg)
 }
 
 // Connected notes that the endpoint's proxy accepted a connection. For a TCP session that is all there is to know. A connection for

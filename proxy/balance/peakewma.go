@@ -34,7 +34,7 @@ const (
 type latency struct {
 	estimate atomic.Int64 // nanoseconds; 0 if there is none
 	measured atomic.Int64 // unix nanoseconds
-	spared   atomic.Int64 // unix nanoseconds: the end of Retry-After
+	spared   atomic.Int64 // unix nanoseconds: the last failure, plus its Retry-After
 	bar      atomic.Int64 // during a recheck, the latency from which on it is slow again; else 0
 	doubt    atomic.Int32
 	passes   atomic.Int32 // turns that it lost since the last recheck
@@ -42,15 +42,16 @@ type latency struct {
 
 func (l *latency) observe(o *Outcome) {
 	now, sample, failed := o.Now.UnixNano(), int64(max(o.Latency, 1)), o.Result != Success
+	anew := failed && o.began() >= min(l.spared.Load(), now) // requests that fail together are one failure
 	if failed {
 		pause := min(o.RetryAfter, maxRetryAfter)
 		sample = max(sample, int64(failurePenalty), int64(pause))
 		l.spared.Store(now + int64(pause))
 	}
 	age, bar := now-l.measured.Swap(now), l.bar.Load()
-	if doubt := l.doubt.Load(); failed || bar != 0 && sample > bar {
+	if doubt := l.doubt.Load(); anew || bar != 0 && sample > bar {
 		l.doubt.Store(min(doubt+doubtStep, maxDoubt))
-	} else if doubt > 0 {
+	} else if doubt > 0 && !failed {
 		l.doubt.Store(doubt - 1)
 	}
 	if bar != 0 { // a recheck replaces the estimate
@@ -61,10 +62,10 @@ func (l *latency) observe(o *Outcome) {
 	l.estimate.Store(sample)
 }
 
-// forget is for an endpoint that is back from ejection.
 func (l *latency) forget() {
 	l.estimate.Store(0)
 	l.doubt.Store(0)
+	l.bar.Store(0)
 }
 
 // decay returns how much of an estimate is left at an age.
