@@ -5,6 +5,7 @@ import (
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/sha256"
+	"encoding/binary"
 	"encoding/hex"
 	"fmt"
 	"strings"
@@ -42,4 +43,27 @@ func (p HostProof) Sign(key crypto.Signer) ([]byte, error) {
 		return nil, fmt.Errorf("sign with the host's key: %w", err)
 	}
 	return signature, nil
+}
+
+// A Challenge is what a host has its cloud sign, so that the document is good for one key in
+// one mesh, and one that was made for any other party is not.
+type Challenge [sha256.Size]byte
+
+// NewChallenge returns the challenge for the key of a certificate request.
+func NewChallenge(roots Hash, csr []byte) (Challenge, error) {
+	public, err := PublicKeyFromCSR(csr)
+	if err != nil {
+		return Challenge{}, err
+	}
+	key, err := PublicKeyHash(public)
+	return sha256.Sum256([]byte("meshd join\n" + roots.String() + "\n" + key.String())), err
+}
+
+// Audience is the challenge as the audience of a JWT.
+func (c Challenge) Audience() string { return "urn:meshd:join:" + hex.EncodeToString(c[:]) }
+
+// Nonce is the challenge in the ten digits that Azure takes. They are too few to rule out a
+// second key with the same nonce.
+func (c Challenge) Nonce() string {
+	return fmt.Sprintf("%010d", binary.BigEndian.Uint64(c[:])%1e10)
 }

@@ -16,14 +16,21 @@ import (
 // platform gives them: nobody makes a join token for them.
 type JoinRule struct {
 	Name string `json:"name"`
-	// JWT or X509, one of both, says what a host has to show.
-	JWT  *JWTProof  `json:"jwt,omitempty"`
-	X509 *X509Proof `json:"x509,omitempty"`
+	// Exactly one of these says what a host has to show.
+	JWT   *JWTProof   `json:"jwt,omitempty"`
+	X509  *X509Proof  `json:"x509,omitempty"`
+	Nomad *NomadProof `json:"nomad,omitempty"`
+	AWS   *AWSProof   `json:"aws,omitempty"`
+	GCP   *GCPProof   `json:"gcp,omitempty"`
+	Azure *AzureProof `json:"azure,omitempty"`
 	// Match are claims and the values that they must have, in which one "*" stands for
 	// anything. All must hold.
 	Match map[string]string `json:"match,omitempty"`
 	// Node is the name that the host gets. "{claim}" stands for the value of a claim.
 	Node string `json:"node"`
+	// Namespace, also with claims, confines the host: its Services are in this namespace,
+	// and "*" means all of these.
+	Namespace string `json:"namespace,omitempty"`
 	// Services are the patterns of what the host may run, as in a Node, also with claims.
 	Services []string `json:"services,omitempty"`
 	// Replace lets a host have a name that another one joined under.
@@ -61,17 +68,7 @@ const (
 func (r JoinRule) Validate() error {
 	var p Problems
 	p.label("name", r.Name)
-	switch {
-	case (r.JWT == nil) == (r.X509 == nil):
-		p.Add("", "write either jwt or x509: what a host has to show")
-	case r.JWT != nil:
-		p.Under("jwt", r.JWT.validate())
-		if len(r.Match) == 0 {
-			p.Add("match", "missing: without it, whoever gets a token of this issuer joins; write the claims that tell your hosts apart")
-		}
-	default:
-		p.Under("x509.ca_pem", checkPEM(r.X509.CAPEM))
-	}
+	r.validateProof(&p)
 	p.atMost(maxMatches, "match", len(r.Match), "claims")
 	for _, claim := range slices.Sorted(maps.Keys(r.Match)) {
 		switch value := r.Match[claim]; {
@@ -83,12 +80,19 @@ func (r JoinRule) Validate() error {
 			p.Add("match."+claim, "%q: one \"*\" is allowed", value)
 		}
 	}
-	if _, err := expand(r.Node, func(string) (string, error) { return "x", nil }, CheckLabel); err != nil {
+	anyValue := func(string) (string, error) { return "x", nil }
+	if _, err := expand(r.Node, anyValue, CheckLabel); err != nil {
 		p.Add("node", "%v", err)
 	}
+	if _, err := expand(r.Namespace, anyValue, CheckLabel); err != nil && r.Namespace != "" {
+		p.Add("namespace", "%v", err)
+	}
 	for i, s := range r.Services {
-		if _, err := expand(s, func(string) (string, error) { return "x", nil }, CheckPattern); err != nil {
-			p.Add(fmt.Sprintf("services[%d]", i), "%v", err)
+		at := fmt.Sprintf("services[%d]", i)
+		if pattern, err := expand(s, anyValue, CheckPattern); err != nil {
+			p.Add(at, "%v", err)
+		} else if r.Namespace != "" && strings.Contains(pattern, "/") {
+			p.Add(at, "%q has a namespace, and so has the rule: remove one of them", s)
 		}
 	}
 	return p.Err()
@@ -221,14 +225,27 @@ func (r JoinRule) record(claims Claims) (Node, error) {
 	if n.Name, err = expand(r.Node, value, CheckLabel); err != nil {
 		return Node{}, fmt.Errorf("node: %w", err)
 	}
-	for _, s := range r.Services {
+	for _, s := range r.services() {
 		one, err := expand(s, value, CheckPattern)
 		if err != nil {
 			return Node{}, fmt.Errorf("services: %w", err)
 		}
-		n.Services = append(n.Services, one)
+		if !slices.Contains(n.Services, one) {
+			n.Services = append(n.Services, one)
+		}
 	}
 	return n, nil
+}
+
+// services returns the templates of the services, each with the rule's namespace.
+func (r JoinRule) services() []string {
+	all := slices.Clone(r.Services)
+	if r.Namespace != "" {
+		for i, s := range all {
+			all[i] = r.Namespace + "/" + s
+		}
+	}
+	return all
 }
 
 const labelBytes = "abcdefghijklmnopqrstuvwxyz0123456789-"
@@ -282,7 +299,7 @@ func expand(template string, value func(claim string) (string, error), check fun
 // Patterns returns what hosts that the rule admits may run at most. A claim may have any
 // value.
 func (r JoinRule) Patterns() []string {
-	all := slices.Clone(r.Services)
+	all := r.services()
 	for i, s := range all {
 		ns, _, has := strings.Cut(s, "/")
 		switch {

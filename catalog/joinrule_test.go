@@ -51,3 +51,46 @@ func TestJoinRuleSecrets(t *testing.T) {
 		t.Errorf("a private key in ca_pem: %v", err)
 	}
 }
+
+// TestJoinRuleNamespace: a claim confines a host to a namespace, and whoever writes such a
+// rule needs the rights of every namespace that it can lead to.
+func TestJoinRuleNamespace(t *testing.T) {
+	t.Parallel()
+	rule := catalog.JoinRule{Node: "vm", Namespace: "{team}", Services: []string{"*", "web", "{job}"}}
+	got, err := rule.Admit(catalog.Claims{"team": {"shop"}, "job": {"web"}}, "vm")
+	if diff := cmp.Diff([]string{"shop/*", "shop/web"}, got.Services); diff != "" || err != nil {
+		t.Errorf("%v\n%s", err, diff)
+	}
+	for _, team := range []string{"", "*", "a/b"} {
+		if got, err := rule.Admit(catalog.Claims{"team": {team}, "job": {"web"}}, "vm"); err == nil {
+			t.Errorf("team %q: %v", team, got)
+		}
+	}
+	for namespace, want := range map[string][]string{"{team}": {"*", "*", "*"}, "shop": {"shop/*", "shop/web", "shop/*"}} {
+		rule.Namespace = namespace
+		if diff := cmp.Diff(want, rule.Patterns()); diff != "" {
+			t.Error(diff)
+		}
+	}
+}
+
+func TestJoinRulePlatforms(t *testing.T) {
+	t.Parallel()
+	for says, rule := range map[string]catalog.JoinRule{
+		"write one of":           {AWS: &catalog.AWSProof{}, GCP: &catalog.GCPProof{}},
+		"aws.accounts: missing":  {AWS: &catalog.AWSProof{}},
+		"the 12 digits":          {AWS: &catalog.AWSProof{Accounts: []string{"*"}}},
+		"aws.max_age":            {AWS: &catalog.AWSProof{MaxAge: -1}},
+		"not its name or number": {GCP: &catalog.GCPProof{Projects: []string{"1234"}}},
+		"gcp.jwks_url":           {GCP: &catalog.GCPProof{JWKSURL: "http://keys.example.com"}},
+		"azure.subscriptions[0]": {Azure: &catalog.AzureProof{Subscriptions: []string{""}}},
+		"azure.ca_pem":           {Azure: &catalog.AzureProof{}},
+		"match: missing":         {Nomad: &catalog.NomadProof{}},
+		"or set nomad.keep_node": {Nomad: &catalog.NomadProof{}, Node: "vm-a"},
+		"and so has the rule":    {Namespace: "shop", Services: []string{"batch/*"}},
+	} {
+		if err := rule.Validate(); err == nil || !strings.Contains(err.Error(), says) {
+			t.Errorf("%v, want %q", err, says)
+		}
+	}
+}

@@ -47,6 +47,9 @@ func (a agentCalls) unary(ctx context.Context, req any, info *grpc.UnaryServerIn
 		what.Outcome = client.AuditFailed
 		reason, _ := meshpb.ReasonOf(err)
 		what.Code, what.Changes = client.Code(reason), nil
+		if reason == meshpb.ReasonProof { // one code has many causes
+			what.Detail = status.Convert(err).Message()
+		}
 		switch status.Code(err) { //nolint:exhaustive // every other one is a failure
 		case codes.PermissionDenied, codes.Unauthenticated, codes.AlreadyExists:
 			what.Outcome = client.AuditDenied
@@ -54,6 +57,18 @@ func (a agentCalls) unary(ctx context.Context, req any, info *grpc.UnaryServerIn
 	}
 	keep(what)
 	return answer, err
+}
+
+// retired records that a node was drained or deleted with its Nomad allocation.
+func (a agentCalls) retired(cluster, node, change string, revision uint64) {
+	keep, err := a.audit.Reserve()
+	if err != nil {
+		keep = a.audit.Note // counts it
+	}
+	keep(client.AuditRecord{
+		Time: time.Now().UTC(), Who: "nomad:" + cluster, Verb: string(acl.Write), Resource: string(client.KindNode), Name: node, Outcome: client.AuditAllowed,
+		Revision: revision, Changes: []client.AuditChange{{Kind: client.KindNode, Name: node, Change: change}},
+	})
 }
 
 // describe tells what a call asks for, and false of calls that are not recorded.

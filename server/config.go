@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/proof"
 )
 
 // Defaults of Config.
@@ -79,6 +80,8 @@ type Config struct {
 	Autopilot Autopilot `json:"autopilot,omitzero"`
 	Snapshots Snapshots `json:"snapshots,omitzero"`
 	Audit     Audit     `json:"audit,omitzero"`
+	// Nomad lists the clusters that join rules can name.
+	Nomad proof.Nomads `json:"nomad,omitempty"`
 
 	// LogLevel is debug, info, warn or error; info by default.
 	LogLevel string `json:"log_level,omitempty"`
@@ -210,6 +213,7 @@ func (c Config) Validate() error {
 			p.Add(ttl.field, "%s is out of range: write %s to %s", v, ca.MinTTL, ca.MaxTTL)
 		}
 	}
+	c.Nomad.Validate(&p)
 	if c.LogLevel != "" && new(slog.Level).UnmarshalText([]byte(c.LogLevel)) != nil {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)
 	}

@@ -221,6 +221,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		return err
 	}
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.engine.Leading, Peers: m.peers}
+	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	var servers api.Cluster = noCluster{}
 	var age func() time.Duration
 	if m.cluster != nil {

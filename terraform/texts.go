@@ -1,5 +1,7 @@
 package terraform
 
+import "maps"
+
 // texts describes each kind, and each attribute by its path. What is missing here fails a
 // test, so a new field of a kind needs a line.
 func texts() map[string]string {
@@ -7,7 +9,7 @@ func texts() map[string]string {
 		name        = "The name: 1 to 63 of `a-z`, `0-9` and `-`, without `-` at the beginning or end."
 		description = "What it is for, for people."
 	)
-	return map[string]string{
+	all := map[string]string{
 		"namespace":      "A group of services. The namespace `default` always exists.",
 		"namespace.name": name,
 
@@ -59,25 +61,11 @@ func texts() map[string]string {
 		"policy.rules.name":      "`api`, `api-*` (names that begin with `api-`) or `*`. Not for the kinds `operator`, `snapshot` and `audit`.",
 		"policy.rules.verbs":     "`read`, `write` (includes `read`) or, for services, `tap`.",
 
-		"join_rule": "Admits hosts by what they have already, such as the identity that their platform gives them. " +
-			"They need no join token.",
-		"join_rule.name":         name + " Hosts set it as `rule` in `agent.hcl`.",
-		"join_rule.jwt":          "A JSON Web Token is needed. Exactly one of `jwt` and `x509` must be set.",
-		"join_rule.jwt.issuer":   "The claim `iss`. By default, it isn't checked.",
-		"join_rule.jwt.audience": "What must be in the claim `aud`, such as `mesh`.",
-		"join_rule.jwt.jwks_url": "The HTTPS URL of the issuer's keys.",
-		"join_rule.jwt.ca_pem":   "The CA of this URL as PEM. By default, the CAs of the server's system.",
-		"join_rule.jwt.jwks":     "The issuer's keys as a JSON Web Key Set, instead of `jwks_url`.",
-		"join_rule.x509":         "A certificate of another CA is needed, with its key.",
-		"join_rule.x509.ca_pem":  "The roots of this CA as PEM.",
-		"join_rule.match":        "Claims and the values that they must have. One `*` stands for any text. Required with `jwt`.",
-		"join_rule.node":         "The name that the host gets. `{claim}` stands for the value of a claim.",
-		"join_rule.services":     "The services that the host may run, as in `mesh_node`, also with `{claim}`. By default, none.",
-		"join_rule.replace":      "Lets a host take over the name of an existing node.",
-
 		"role":             "A list of policies.",
 		"role.name":        name,
 		"role.description": description,
 		"role.policies":    "The names of the policies.",
 	}
+	maps.Copy(all, joinRuleTexts())
+	return all
 }

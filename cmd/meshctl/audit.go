@@ -220,6 +220,8 @@ func auditWhat(r *client.AuditRecord) string {
 	}
 	text := r.Verb + " " + r.Resource
 	switch {
+	case r.Detail != "":
+		return text + " " + r.Name + " (" + r.Detail + ")"
 	case r.Name != "" && r.Namespace != "":
 		return text + " " + r.Namespace + "/" + r.Name
 	case r.Name != "":

@@ -184,6 +184,9 @@ type JoinToken struct {
 	// until the token expires.
 	Used   *time.Time `json:"used,omitempty"`
 	UsedBy string     `json:"used_by,omitempty"`
+	// Machine is the cloud instance or the allocation whose proof this record stands for.
+	// Created is then when its platform made that proof.
+	Machine string `json:"machine,omitempty"`
 }
 
 // NewJoinToken returns a record that expires after ttl (0: DefaultJoinTTL), and

@@ -49,7 +49,8 @@ type AuditRecord struct {
 	Time   time.Time  `json:"time"`
 	Server string     `json:"server"`
 	Event  AuditEvent `json:"event"`
-	// Detail and Count belong to events that are no requests.
+	// Detail and Count belong to events that are no requests. Detail also says why the
+	// proof of a host was refused.
 	Detail string `json:"detail,omitempty"`
 	Count  uint64 `json:"count,omitempty"`
 

@@ -86,9 +86,10 @@ type JoinRequest struct {
 	Version      string                 `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
 	FeatureLevel int32                  `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// In place of a join token, a host may name a join rule and prove what that asks for.
-	Rule          string           `protobuf:"bytes,6,opt,name=rule,proto3" json:"rule,omitempty"`
-	Jwt           string           `protobuf:"bytes,7,opt,name=jwt,proto3" json:"jwt,omitempty"`
-	Certificate   *HostCertificate `protobuf:"bytes,8,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	Rule          string            `protobuf:"bytes,6,opt,name=rule,proto3" json:"rule,omitempty"`
+	Jwt           string            `protobuf:"bytes,7,opt,name=jwt,proto3" json:"jwt,omitempty"`
+	Certificate   *HostCertificate  `protobuf:"bytes,8,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	Instance      *InstanceDocument `protobuf:"bytes,9,opt,name=instance,proto3" json:"instance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -179,6 +180,66 @@ func (x *JoinRequest) GetCertificate() *HostCertificate {
 	return nil
 }
 
+func (x *JoinRequest) GetInstance() *InstanceDocument {
+	if x != nil {
+		return x.Instance
+	}
+	return nil
+}
+
+// InstanceDocument is what the metadata service of a cloud says of the host.
+type InstanceDocument struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cloud         string                 `protobuf:"bytes,1,opt,name=cloud,proto3" json:"cloud,omitempty"`       // aws, gcp or azure
+	Document      []byte                 `protobuf:"bytes,2,opt,name=document,proto3" json:"document,omitempty"` // signed, as the service gave it: a JWT, or PKCS #7 in base64
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InstanceDocument) Reset() {
+	*x = InstanceDocument{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InstanceDocument) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InstanceDocument) ProtoMessage() {}
+
+func (x *InstanceDocument) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InstanceDocument.ProtoReflect.Descriptor instead.
+func (*InstanceDocument) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *InstanceDocument) GetCloud() string {
+	if x != nil {
+		return x.Cloud
+	}
+	return ""
+}
+
+func (x *InstanceDocument) GetDocument() []byte {
+	if x != nil {
+		return x.Document
+	}
+	return nil
+}
+
 // HostCertificate proves that a host has the key of a certificate.
 type HostCertificate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -191,7 +252,7 @@ type HostCertificate struct {
 
 func (x *HostCertificate) Reset() {
 	*x = HostCertificate{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[2]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -203,7 +264,7 @@ func (x *HostCertificate) String() string {
 func (*HostCertificate) ProtoMessage() {}
 
 func (x *HostCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[2]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -216,7 +277,7 @@ func (x *HostCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HostCertificate.ProtoReflect.Descriptor instead.
 func (*HostCertificate) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{2}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *HostCertificate) GetChain() [][]byte {
@@ -252,7 +313,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[3]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -264,7 +325,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[3]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -277,7 +338,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{3}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *JoinResponse) GetChain() [][]byte {
@@ -318,7 +379,7 @@ type SignRequest struct {
 
 func (x *SignRequest) Reset() {
 	*x = SignRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[4]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -330,7 +391,7 @@ func (x *SignRequest) String() string {
 func (*SignRequest) ProtoMessage() {}
 
 func (x *SignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[4]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -343,7 +404,7 @@ func (x *SignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignRequest.ProtoReflect.Descriptor instead.
 func (*SignRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{4}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SignRequest) GetId() string {
@@ -369,7 +430,7 @@ type SignResponse struct {
 
 func (x *SignResponse) Reset() {
 	*x = SignResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[5]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -381,7 +442,7 @@ func (x *SignResponse) String() string {
 func (*SignResponse) ProtoMessage() {}
 
 func (x *SignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[5]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -394,7 +455,7 @@ func (x *SignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignResponse.ProtoReflect.Descriptor instead.
 func (*SignResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{5}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SignResponse) GetChain() [][]byte {
@@ -416,7 +477,7 @@ type Registration struct {
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[6]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -428,7 +489,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[6]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -441,7 +502,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{6}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Registration) GetService() []byte {
@@ -478,7 +539,7 @@ type RegisterRequest struct {
 
 func (x *RegisterRequest) Reset() {
 	*x = RegisterRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -490,7 +551,7 @@ func (x *RegisterRequest) String() string {
 func (*RegisterRequest) ProtoMessage() {}
 
 func (x *RegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -503,7 +564,7 @@ func (x *RegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{7}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RegisterRequest) GetRegistrations() []*Registration {
@@ -530,7 +591,7 @@ type RegisterResponse struct {
 
 func (x *RegisterResponse) Reset() {
 	*x = RegisterResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -542,7 +603,7 @@ func (x *RegisterResponse) String() string {
 func (*RegisterResponse) ProtoMessage() {}
 
 func (x *RegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -555,7 +616,7 @@ func (x *RegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterResponse.ProtoReflect.Descriptor instead.
 func (*RegisterResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{8}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RegisterResponse) GetPosition() *Position {
@@ -584,7 +645,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +657,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +670,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{9}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Refusal) GetService() string {
@@ -641,7 +702,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -653,7 +714,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -666,7 +727,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{10}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 type LeaveResponse struct {
@@ -678,7 +739,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +751,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -703,7 +764,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LeaveResponse) GetPosition() *Position {
@@ -729,7 +790,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -741,7 +802,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -754,7 +815,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SyncRequest) GetMessage() isSyncRequest_Message {
@@ -856,7 +917,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -868,7 +929,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -881,7 +942,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Hello) GetSession() string {
@@ -927,7 +988,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -939,7 +1000,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -952,7 +1013,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
 }
 
 // Subscribe replaces the set of topics.
@@ -965,7 +1026,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -977,7 +1038,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -990,7 +1051,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Subscribe) GetTopics() []*Topic {
@@ -1026,7 +1087,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1099,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1112,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Topic) GetKind() string {
@@ -1089,7 +1150,7 @@ type Applied struct {
 
 func (x *Applied) Reset() {
 	*x = Applied{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1101,7 +1162,7 @@ func (x *Applied) String() string {
 func (*Applied) ProtoMessage() {}
 
 func (x *Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,7 +1175,7 @@ func (x *Applied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Applied.ProtoReflect.Descriptor instead.
 func (*Applied) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Applied) GetProxy() string {
@@ -1162,7 +1223,7 @@ type Problems struct {
 
 func (x *Problems) Reset() {
 	*x = Problems{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1235,7 @@ func (x *Problems) String() string {
 func (*Problems) ProtoMessage() {}
 
 func (x *Problems) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1248,7 @@ func (x *Problems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problems.ProtoReflect.Descriptor instead.
 func (*Problems) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Problems) GetList() []byte {
@@ -1211,7 +1272,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1223,7 +1284,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,7 +1297,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -1306,7 +1367,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1318,7 +1379,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1331,7 +1392,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Welcome) GetServer() string {
@@ -1367,7 +1428,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1379,7 +1440,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1392,7 +1453,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -1428,7 +1489,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1501,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1514,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -1495,7 +1556,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1507,7 +1568,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1520,7 +1581,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Alive) GetPosition() *Position {
@@ -1541,7 +1602,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1614,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1627,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -1594,7 +1655,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1606,7 +1667,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1619,7 +1680,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -1645,7 +1706,7 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x01 \x01(\tR\n" +
 	"generation\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\xed\x01\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\xa5\x02\n" +
 	"\vJoinRequest\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x10\n" +
 	"\x03csr\x18\x02 \x01(\fR\x03csr\x12\x12\n" +
@@ -1654,7 +1715,11 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\rfeature_level\x18\x05 \x01(\x05R\ffeatureLevel\x12\x12\n" +
 	"\x04rule\x18\x06 \x01(\tR\x04rule\x12\x10\n" +
 	"\x03jwt\x18\a \x01(\tR\x03jwt\x12;\n" +
-	"\vcertificate\x18\b \x01(\v2\x19.meshd.v1.HostCertificateR\vcertificate\"Y\n" +
+	"\vcertificate\x18\b \x01(\v2\x19.meshd.v1.HostCertificateR\vcertificate\x126\n" +
+	"\binstance\x18\t \x01(\v2\x1a.meshd.v1.InstanceDocumentR\binstance\"D\n" +
+	"\x10InstanceDocument\x12\x14\n" +
+	"\x05cloud\x18\x01 \x01(\tR\x05cloud\x12\x1a\n" +
+	"\bdocument\x18\x02 \x01(\fR\bdocument\"Y\n" +
 	"\x0fHostCertificate\x12\x14\n" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x1c\n" +
@@ -1761,74 +1826,76 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*Position)(nil),         // 0: meshd.v1.Position
 	(*JoinRequest)(nil),      // 1: meshd.v1.JoinRequest
-	(*HostCertificate)(nil),  // 2: meshd.v1.HostCertificate
-	(*JoinResponse)(nil),     // 3: meshd.v1.JoinResponse
-	(*SignRequest)(nil),      // 4: meshd.v1.SignRequest
-	(*SignResponse)(nil),     // 5: meshd.v1.SignResponse
-	(*Registration)(nil),     // 6: meshd.v1.Registration
-	(*RegisterRequest)(nil),  // 7: meshd.v1.RegisterRequest
-	(*RegisterResponse)(nil), // 8: meshd.v1.RegisterResponse
-	(*Refusal)(nil),          // 9: meshd.v1.Refusal
-	(*LeaveRequest)(nil),     // 10: meshd.v1.LeaveRequest
-	(*LeaveResponse)(nil),    // 11: meshd.v1.LeaveResponse
-	(*SyncRequest)(nil),      // 12: meshd.v1.SyncRequest
-	(*Hello)(nil),            // 13: meshd.v1.Hello
-	(*Heartbeat)(nil),        // 14: meshd.v1.Heartbeat
-	(*Subscribe)(nil),        // 15: meshd.v1.Subscribe
-	(*Topic)(nil),            // 16: meshd.v1.Topic
-	(*Applied)(nil),          // 17: meshd.v1.Applied
-	(*Problems)(nil),         // 18: meshd.v1.Problems
-	(*SyncResponse)(nil),     // 19: meshd.v1.SyncResponse
-	(*Welcome)(nil),          // 20: meshd.v1.Welcome
-	(*Batch)(nil),            // 21: meshd.v1.Batch
-	(*Item)(nil),             // 22: meshd.v1.Item
-	(*Alive)(nil),            // 23: meshd.v1.Alive
-	(*WatchQuery)(nil),       // 24: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),      // 25: meshd.v1.WatchAnswer
+	(*InstanceDocument)(nil), // 2: meshd.v1.InstanceDocument
+	(*HostCertificate)(nil),  // 3: meshd.v1.HostCertificate
+	(*JoinResponse)(nil),     // 4: meshd.v1.JoinResponse
+	(*SignRequest)(nil),      // 5: meshd.v1.SignRequest
+	(*SignResponse)(nil),     // 6: meshd.v1.SignResponse
+	(*Registration)(nil),     // 7: meshd.v1.Registration
+	(*RegisterRequest)(nil),  // 8: meshd.v1.RegisterRequest
+	(*RegisterResponse)(nil), // 9: meshd.v1.RegisterResponse
+	(*Refusal)(nil),          // 10: meshd.v1.Refusal
+	(*LeaveRequest)(nil),     // 11: meshd.v1.LeaveRequest
+	(*LeaveResponse)(nil),    // 12: meshd.v1.LeaveResponse
+	(*SyncRequest)(nil),      // 13: meshd.v1.SyncRequest
+	(*Hello)(nil),            // 14: meshd.v1.Hello
+	(*Heartbeat)(nil),        // 15: meshd.v1.Heartbeat
+	(*Subscribe)(nil),        // 16: meshd.v1.Subscribe
+	(*Topic)(nil),            // 17: meshd.v1.Topic
+	(*Applied)(nil),          // 18: meshd.v1.Applied
+	(*Problems)(nil),         // 19: meshd.v1.Problems
+	(*SyncResponse)(nil),     // 20: meshd.v1.SyncResponse
+	(*Welcome)(nil),          // 21: meshd.v1.Welcome
+	(*Batch)(nil),            // 22: meshd.v1.Batch
+	(*Item)(nil),             // 23: meshd.v1.Item
+	(*Alive)(nil),            // 24: meshd.v1.Alive
+	(*WatchQuery)(nil),       // 25: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),      // 26: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
-	2,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
-	6,  // 1: meshd.v1.RegisterRequest.registrations:type_name -> meshd.v1.Registration
-	0,  // 2: meshd.v1.RegisterResponse.position:type_name -> meshd.v1.Position
-	9,  // 3: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
-	0,  // 4: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
-	13, // 5: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
-	14, // 6: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
-	15, // 7: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
-	17, // 8: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
-	18, // 9: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
-	16, // 10: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
-	0,  // 11: meshd.v1.Applied.position:type_name -> meshd.v1.Position
-	0,  // 12: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	20, // 13: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	21, // 14: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	23, // 15: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
-	0,  // 16: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	16, // 17: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	22, // 18: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	16, // 19: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
-	0,  // 20: meshd.v1.Alive.position:type_name -> meshd.v1.Position
-	1,  // 21: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	12, // 22: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
-	4,  // 23: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
-	7,  // 24: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	10, // 25: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	25, // 26: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	3,  // 27: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	19, // 28: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	5,  // 29: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	8,  // 30: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	11, // 31: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	24, // 32: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	27, // [27:33] is the sub-list for method output_type
-	21, // [21:27] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
+	2,  // 1: meshd.v1.JoinRequest.instance:type_name -> meshd.v1.InstanceDocument
+	7,  // 2: meshd.v1.RegisterRequest.registrations:type_name -> meshd.v1.Registration
+	0,  // 3: meshd.v1.RegisterResponse.position:type_name -> meshd.v1.Position
+	10, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
+	0,  // 5: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
+	14, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
+	15, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
+	16, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
+	18, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
+	19, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
+	17, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
+	0,  // 12: meshd.v1.Applied.position:type_name -> meshd.v1.Position
+	0,  // 13: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
+	21, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	22, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	24, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	0,  // 17: meshd.v1.Batch.position:type_name -> meshd.v1.Position
+	17, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	23, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	17, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	0,  // 21: meshd.v1.Alive.position:type_name -> meshd.v1.Position
+	1,  // 22: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
+	13, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	5,  // 24: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
+	8,  // 25: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	11, // 26: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	26, // 27: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 28: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	20, // 29: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 30: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	9,  // 31: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	12, // 32: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	25, // 33: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	28, // [28:34] is the sub-list for method output_type
+	22, // [22:28] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_server_meshpb_mesh_proto_init() }
@@ -1836,14 +1903,14 @@ func file_server_meshpb_mesh_proto_init() {
 	if File_server_meshpb_mesh_proto != nil {
 		return
 	}
-	file_server_meshpb_mesh_proto_msgTypes[12].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[13].OneofWrappers = []any{
 		(*SyncRequest_Hello)(nil),
 		(*SyncRequest_Heartbeat)(nil),
 		(*SyncRequest_Subscribe)(nil),
 		(*SyncRequest_Applied)(nil),
 		(*SyncRequest_Problems)(nil),
 	}
-	file_server_meshpb_mesh_proto_msgTypes[19].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[20].OneofWrappers = []any{
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
@@ -1854,7 +1921,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   26,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,15 +1,15 @@
 package proof
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"slices"
 	"strconv"
@@ -26,10 +26,9 @@ const (
 	// keepKeys is how long an issuer's keys are good without asking again.
 	keepKeys = 10 * time.Minute
 	// askAgain is how often they are asked for because a token names another key.
-	askAgain   = 10 * time.Second
-	keyTimeout = 5 * time.Second
-	maxKeys    = 1 << 20
-	maxDepth   = 4
+	askAgain = 10 * time.Second
+	maxKeys  = 1 << 20
+	maxDepth = 4
 )
 
 // algorithms are those of public keys: whoever can check such a token can't make one.
@@ -38,13 +37,16 @@ var algorithms = []jose.SignatureAlgorithm{ //nolint:gochecknoglobals // never c
 }
 
 // payload returns the claims of a token that was signed with a key of the issuer.
-func (c *Checker) payload(ctx context.Context, rule catalog.JWTProof, token string) ([]byte, error) {
+func (c *Checker) payload(ctx context.Context, from source, token string) ([]byte, error) {
+	if len(token) > maxDocument {
+		return nil, fmt.Errorf("it has %d bytes, at most %d are read", len(token), maxDocument)
+	}
 	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
 	if err != nil {
 		return nil, fmt.Errorf("it is no signed JWT of a public key: %w", err)
 	}
 	kid := signed.Signatures[0].Header.KeyID
-	keys, err := c.keysFor(ctx, rule, kid)
+	keys, err := c.keysFor(ctx, from, kid)
 	if err != nil {
 		return nil, err
 	}
@@ -88,17 +90,26 @@ func (c *Checker) read(rule catalog.JWTProof, token string, payload []byte) (Ver
 		registered.IssuedAt != nil && now.Add(leeway).Before(registered.IssuedAt.Time()):
 		return Verified{}, fmt.Errorf("it is not valid yet at %s, the time of this server: set the clocks", now.UTC().Format(time.RFC3339))
 	}
-	d := json.NewDecoder(strings.NewReader(string(payload)))
+	claims, err := parseClaims(payload)
+	if err != nil {
+		return Verified{}, err
+	}
+	// What is signed can't be written in another way, unlike the signature.
+	id := sha256.Sum256([]byte(strings.TrimSpace(token)[:strings.LastIndexByte(strings.TrimSpace(token), '.')]))
+	return Verified{Claims: claims, ID: hex.EncodeToString(id[:]), Issued: registered.IssuedAt.Time(), Expires: registered.Expiry.Time().Add(leeway)}, nil
+}
+
+// parseClaims reads a JSON object.
+func parseClaims(payload []byte) (catalog.Claims, error) {
+	d := json.NewDecoder(bytes.NewReader(payload))
 	d.UseNumber()
 	var all map[string]any
 	if err := d.Decode(&all); err != nil {
-		return Verified{}, fmt.Errorf("its claims: %w", err)
+		return nil, fmt.Errorf("its claims: %w", err)
 	}
 	claims := catalog.Claims{}
 	flatten(claims, "", all, 0)
-	// What is signed can't be written in another way, unlike the signature.
-	id := sha256.Sum256([]byte(strings.TrimSpace(token)[:strings.LastIndexByte(strings.TrimSpace(token), '.')]))
-	return Verified{Claims: claims, ID: hex.EncodeToString(id[:]), Expires: registered.Expiry.Time().Add(leeway)}, nil
+	return claims, nil
 }
 
 // flatten adds claims inside claims as "outer.inner".
@@ -130,8 +141,12 @@ func flatten(claims catalog.Claims, at string, value any, depth int) {
 	}
 }
 
-// source is where keys come from.
-type source struct{ url, roots string }
+// source is where keys come from: the rule itself, a URL, or Nomad.
+type source struct {
+	inline     string
+	url, roots string
+	nomad      Nomad
+}
 
 type keySet struct {
 	keys  jose.JSONWebKeySet
@@ -139,15 +154,14 @@ type keySet struct {
 }
 
 // keysFor returns the issuer's keys, newly asked for if they are old or lack the given one.
-func (c *Checker) keysFor(ctx context.Context, rule catalog.JWTProof, kid string) (*jose.JSONWebKeySet, error) {
-	if rule.JWKS != "" {
-		keys, err := parseKeys([]byte(rule.JWKS))
+func (c *Checker) keysFor(ctx context.Context, from source, kid string) (*jose.JSONWebKeySet, error) {
+	if from.inline != "" {
+		keys, err := parseKeys([]byte(from.inline))
 		if err != nil {
 			return nil, fmt.Errorf("the keys in the rule: %w", err)
 		}
 		return &keys, nil
 	}
-	from := source{url: rule.JWKSURL, roots: rule.CAPEM}
 	c.mu.Lock()
 	have := c.keys[from]
 	c.mu.Unlock()
@@ -157,12 +171,12 @@ func (c *Checker) keysFor(ctx context.Context, rule catalog.JWTProof, kid string
 			return &have.keys, nil
 		}
 	}
-	keys, err := c.fetch(ctx, from)
+	keys, err := from.fetch(ctx)
 	if err != nil {
 		if have != nil && len(have.keys.Key(kid)) > 0 {
 			return &have.keys, nil // an issuer that is away for a while keeps nobody out
 		}
-		return nil, fmt.Errorf("%w: %s: %w", ErrKeys, from.url, err)
+		return nil, fmt.Errorf("%w: keys of %s: %w", ErrAway, cmp.Or(from.url, from.nomad.Address), err)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -170,33 +184,19 @@ func (c *Checker) keysFor(ctx context.Context, rule catalog.JWTProof, kid string
 	return &keys, nil
 }
 
-func (c *Checker) fetch(ctx context.Context, from source) (keys jose.JSONWebKeySet, err error) {
-	var roots *x509.CertPool
-	if from.roots != "" {
-		roots = x509.NewCertPool()
-		if !roots.AppendCertsFromPEM([]byte(from.roots)) {
-			return keys, errors.New("ca_pem has no certificate")
+func (s source) fetch(ctx context.Context) (keys jose.JSONWebKeySet, err error) {
+	var data []byte
+	if s.url == "" {
+		data, _, err = s.nomad.get(ctx, "/.well-known/jwks.json", maxKeys)
+	} else {
+		config := &tls.Config{MinVersion: tls.VersionTLS12}
+		if s.roots != "" {
+			config.RootCAs = poolOf(certificatesOf(s.roots))
 		}
+		data, _, err = get(ctx, s.url, config, http.Header{}, maxKeys)
 	}
-	ctx, cancel := context.WithTimeout(ctx, keyTimeout)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, from.url, nil)
 	if err != nil {
-		return keys, err //nolint:wrapcheck // the caller says what it is
-	}
-	client := c.http(roots)
-	defer client.CloseIdleConnections()
-	resp, err := client.Do(req)
-	if err != nil {
-		return keys, err //nolint:wrapcheck // likewise
-	}
-	defer resp.Body.Close() //nolint:errcheck // it is read as far as it is needed
-	if resp.StatusCode != http.StatusOK {
-		return keys, fmt.Errorf("HTTP status %s", resp.Status)
-	}
-	data, err := io.ReadAll(io.LimitReader(resp.Body, maxKeys))
-	if err != nil {
-		return keys, err //nolint:wrapcheck // likewise
+		return keys, err
 	}
 	return parseKeys(data)
 }
@@ -224,12 +224,4 @@ func parseKeys(data []byte) (keys jose.JSONWebKeySet, err error) {
 		return keys, fmt.Errorf("it has no key that can be read: %w", err)
 	}
 	return keys, nil
-}
-
-// newHTTP returns a client that follows no redirect: the keys are where the rule says.
-func newHTTP(roots *x509.CertPool) *http.Client {
-	return &http.Client{
-		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
 }

@@ -1,5 +1,6 @@
 // Package proof checks what a host shows in place of a join token: a token of an issuer
-// that a join rule trusts, or the key of a certificate.
+// that a join rule trusts, the key of a certificate, the identity of a Nomad allocation, or a
+// cloud's document of an instance.
 package proof
 
 import (
@@ -12,7 +13,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"net/http"
 	"strings"
 	"sync"
 	"time"
@@ -30,16 +30,21 @@ const (
 	maxLife = 24 * time.Hour
 )
 
-// ErrKeys is wrapped when the issuer's keys could not be had: the host may try again.
-var ErrKeys = errors.New("the issuer's keys can't be read")
+// ErrAway is wrapped when the issuer's keys, or Nomad's word on an allocation, could not be
+// had: the host may try again.
+var ErrAway = errors.New("the issuer can't be asked")
 
 // Verified is what a proof has shown.
 type Verified struct {
 	Claims catalog.Claims
 	// ID is the proof's own: nobody can make another one of it.
 	ID string
-	// Expires is when the proof ends.
-	Expires time.Time
+	// Machine says that ID names an instance or an allocation, and is the same in all its proofs.
+	Machine bool
+	// Issued is when the issuer made the proof, if it says so, and Expires when it ends.
+	Issued, Expires time.Time
+	// Namespace and Allocation are Nomad's, of a workload identity.
+	Namespace, Allocation string
 }
 
 // Checker checks proofs. It keeps the keys of issuers. It is safe for concurrent use.
@@ -47,12 +52,11 @@ type Checker struct {
 	mu   sync.Mutex
 	keys map[source]*keySet
 	now  func() time.Time
-	http func(roots *x509.CertPool) *http.Client
 }
 
 // New returns a Checker.
 func New() *Checker {
-	return &Checker{keys: map[source]*keySet{}, now: time.Now, http: newHTTP}
+	return &Checker{keys: map[source]*keySet{}, now: time.Now}
 }
 
 // Certificate checks that the bearer of a chain, DER and leaf first, signed the binding.
@@ -154,7 +158,7 @@ func claimsOf(leaf *x509.Certificate) catalog.Claims {
 
 // JWT checks a token of an issuer.
 func (c *Checker) JWT(ctx context.Context, rule catalog.JWTProof, token string) (Verified, error) {
-	payload, err := c.payload(ctx, rule, token)
+	payload, err := c.payload(ctx, source{inline: rule.JWKS, url: rule.JWKSURL, roots: rule.CAPEM}, token)
 	if err != nil {
 		return Verified{}, err
 	}

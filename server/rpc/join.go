@@ -99,21 +99,8 @@ func (s *Server) parseJoin(req *meshpb.JoinRequest) (joinRequest, error) {
 // consume uses up the token and makes the node: one winner per token and, by the
 // records it reads, one per name.
 func (s *Server) consume(tx *state.Tx, n joinRequest) error {
-	record, ok := state.JoinTokens.Get(tx, n.token)
-	if n.proved != nil {
-		if rule, _ := state.JoinRules.Get(tx, n.req.GetRule()); rule.Revision != n.proved.rule {
-			return s.refuse(codes.Unavailable, meshpb.ReasonStore, "join rule %s has changed just now: try again", n.req.GetRule())
-		}
-		if !ok {
-			record.Value, ok = n.proved.token, true
-		}
-	}
-	if !ok || record.Err != nil {
-		return s.refuse(codes.Unauthenticated, meshpb.ReasonTokenUnknown,
-			"the join token is not known here: it was deleted, or made by another cluster; make a new one with meshctl token join")
-	}
-	token := record.Value
-	if err := s.usable(token, n); err != nil {
+	token, err := s.tokenOf(tx, n)
+	if err != nil {
 		return err
 	}
 	if token.UsedBy == n.key {
@@ -140,7 +127,11 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 			return fmt.Errorf("create node %s: %w", n.node, err)
 		}
 	}
-	if err := state.NodeIdentities.Put(tx, n.node, state.NodeIdentity{Keys: []string{n.key}, Since: n.now}); err != nil {
+	identity := state.NodeIdentity{Keys: []string{n.key}, Since: n.now}
+	if n.proved != nil {
+		identity.Allocation = n.proved.allocation
+	}
+	if err := state.NodeIdentities.Put(tx, n.node, identity); err != nil {
 		return fmt.Errorf("record the key of node %s: %w", n.node, err)
 	}
 	// A host that was kept out may be the one that takes the name over.
@@ -155,6 +146,19 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 	})
 }
 
+// tokenOf returns the token that admits the host.
+func (s *Server) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
+	if n.proved != nil {
+		return s.provedToken(tx, n)
+	}
+	record, ok := state.JoinTokens.Get(tx, n.token)
+	if !ok || record.Err != nil || record.Value.Machine != "" { // the name of a machine is no secret
+		return acl.JoinToken{}, s.refuse(codes.Unauthenticated, meshpb.ReasonTokenUnknown,
+			"the join token is not known here: it was deleted, or made by another cluster; make a new one with meshctl token join")
+	}
+	return record.Value, s.usable(record.Value, n)
+}
+
 // usable refuses a token for one reason, the most telling first.
 func (s *Server) usable(token acl.JoinToken, n joinRequest) error {
 	switch {
@@ -165,10 +169,6 @@ func (s *Server) usable(token acl.JoinToken, n joinRequest) error {
 		return s.refuse(codes.FailedPrecondition, meshpb.ReasonClock,
 			"the server's clock (%s) is before the time at which the join token was made (%s): set the clocks of the servers",
 			n.now.Format(time.RFC3339), token.Created.Format(time.RFC3339))
-	case token.Used != nil && token.UsedBy != n.key && n.proved != nil:
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenUsed,
-			"the proof was used at %s by another host: each host needs its own; if nobody should have used it, delete node %s",
-			token.Used.Format(time.RFC3339), n.node)
 	case token.Used != nil && token.UsedBy != n.key:
 		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenUsed,
 			"the join token was used at %s by another host: make a new one; if nobody should have used it, delete node %s",
@@ -185,18 +185,29 @@ func (s *Server) usable(token acl.JoinToken, n joinRequest) error {
 // it can still be told from one that never was.
 const keepTokens = 24 * time.Hour
 
-// sweepTokens removes join tokens that ended long ago.
+// sweepTokens removes join tokens that ended long ago. That of a machine stays as long as its
+// node, for the machine gets new proofs.
 func sweepTokens(ctx context.Context, st *state.State, now time.Time) error {
+	over := func(r state.Reader, token acl.JoinToken) bool {
+		if token.Machine != "" {
+			if _, exists := state.Nodes.Get(r, token.Node); exists {
+				return false
+			}
+		}
+		return now.Sub(token.Expires) > keepTokens
+	}
 	var old []string
 	for hash, rec := range state.JoinTokens.All(st.Snapshot()) {
-		if rec.Err == nil && now.Sub(rec.Value.Expires) > keepTokens {
+		if rec.Err == nil && over(st.Snapshot(), rec.Value) {
 			old = append(old, hash)
 		}
 	}
-	for chunk := range slices.Chunk(old, store.MaxKeys/2) {
+	for chunk := range slices.Chunk(old, store.MaxKeys/4) {
 		_, err := st.Update(ctx, func(tx *state.Tx) error {
 			for _, hash := range chunk {
-				state.JoinTokens.Delete(tx, hash)
+				if rec, _ := state.JoinTokens.Get(tx, hash); over(tx, rec.Value) { // the machine may have joined again
+					state.JoinTokens.Delete(tx, hash)
+				}
 			}
 			return nil
 		})

@@ -3,11 +3,14 @@ package rpc
 import (
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/proof"
@@ -20,6 +23,8 @@ type proved struct {
 	id    string // the key of the token
 	token acl.JoinToken
 	rule  uint64 // revision of the rule
+	// allocation, unless zero, is what the node ends with.
+	allocation state.Allocation
 }
 
 // prove checks what the host shows against the join rule that it names.
@@ -35,44 +40,119 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	}
 	rule := record.Value
 	if !ok || record.Err != nil {
-		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "there is no join rule %q: see meshctl get join_rules", name)
+		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "there is no join rule %.63q: see meshctl get join_rules", name)
 	}
-	var shown proof.Verified
-	var err error
-	switch {
-	case rule.JWT != nil && n.req.GetJwt() != "":
-		shown, err = s.proofs.JWT(ctx, *rule.JWT, n.req.GetJwt())
-	case rule.X509 != nil && n.req.GetCertificate() != nil:
-		signed := ca.HostProof{
-			Rule: name, Node: n.node, Roots: s.authority.Bundle().Hash(s.config.TrustDomain), CSR: n.req.GetCsr(),
-			Time: time.Unix(n.req.GetCertificate().GetTime(), 0),
-		}
-		shown, err = s.proofs.Certificate(*rule.X509, n.req.GetCertificate().GetChain(), signed, n.req.GetCertificate().GetSignature())
-	default:
-		want := "a JWT: set join.jwt_file"
-		if rule.X509 != nil {
-			want = "a certificate: set join.certificate_file and join.key_file"
-		}
-		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "join rule %s asks for %s", name, want)
-	}
-	switch {
-	case errors.Is(err, proof.ErrKeys):
+	shown, err := s.verify(ctx, rule, n)
+	if errors.Is(err, proof.ErrAway) {
 		return nil, s.refuse(codes.Unavailable, meshpb.ReasonIssuer, "join rule %s: %v", name, err)
-	case err != nil:
-		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "join rule %s refuses this host: %v", name, err)
+	}
+	if err != nil {
+		return nil, s.refuseProof(n, "%v", err)
 	}
 	node, err := rule.Admit(shown.Claims, n.node)
 	if err != nil {
-		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "join rule %s refuses this host: %v", name, err)
+		return nil, s.refuseProof(n, "%v", err)
 	}
 	if node.Name != n.node {
-		return nil, s.refuse(codes.PermissionDenied, meshpb.ReasonProof, "join rule %s admits node %s, not %s: set node_name in the agent's configuration, or change node in the rule",
-			name, node.Name, n.node)
+		return nil, s.refuseProof(n, "its proof admits node %s, not %s: set node_name in the agent's configuration, or change node in the rule", node.Name, n.node)
 	}
-	return &proved{
+	p := &proved{
 		id: acl.Hash([]byte("proof " + shown.ID)), rule: record.Revision,
 		token: acl.JoinToken{
-			Accessor: acl.Hash([]byte(shown.ID))[:16], Node: node.Name, Services: node.Services, Replace: rule.Replace, Created: n.now, Expires: shown.Expires,
+			Accessor: acl.Hash([]byte(shown.ID))[:16], Node: node.Name, Services: node.Services, Replace: rule.Replace, Created: n.now, Expires: shown.Expires.UTC(),
 		},
-	}, nil
+	}
+	if shown.Machine {
+		p.token.Machine, p.token.Created = shown.ID, shown.Issued.UTC()
+	}
+	if rule.Nomad != nil && !rule.Nomad.KeepNode {
+		p.allocation = state.Allocation{Cluster: rule.Nomad.Cluster, Namespace: shown.Namespace, ID: shown.Allocation}
+	}
+	return p, nil
+}
+
+// verify checks the sort of proof that the rule asks for.
+//
+//nolint:wrapcheck // prove says which rule refuses
+func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest) (proof.Verified, error) {
+	roots := s.authority.Bundle().Hash(s.config.TrustDomain)
+	challenge, err := ca.NewChallenge(roots, n.req.GetCsr())
+	if err != nil {
+		return proof.Verified{}, err
+	}
+	jwt, cert := n.req.GetJwt(), n.req.GetCertificate()
+	cloud, document := n.req.GetInstance().GetCloud(), string(n.req.GetInstance().GetDocument())
+	switch {
+	case rule.JWT != nil && jwt != "":
+		return s.proofs.JWT(ctx, *rule.JWT, jwt)
+	case rule.Nomad != nil && jwt != "":
+		return s.proofs.Nomad(ctx, *rule.Nomad, s.config.Nomad, jwt)
+	case rule.X509 != nil && cert != nil:
+		signed := ca.HostProof{Rule: rule.Name, Node: n.node, Roots: roots, CSR: n.req.GetCsr(), Time: time.Unix(cert.GetTime(), 0)}
+		return s.proofs.Certificate(*rule.X509, cert.GetChain(), signed, cert.GetSignature())
+	case rule.AWS != nil && cloud == "aws":
+		return s.proofs.AWS(*rule.AWS, document)
+	case rule.GCP != nil && cloud == "gcp":
+		return s.proofs.GCP(ctx, *rule.GCP, document, challenge)
+	case rule.Azure != nil && cloud == "azure":
+		return s.proofs.Azure(*rule.Azure, document, challenge)
+	default:
+		return proof.Verified{}, fmt.Errorf("the rule asks for another proof: set %s", settingFor(rule))
+	}
+}
+
+// settingFor returns what makes an agent show the proof of a rule.
+func settingFor(rule catalog.JoinRule) string {
+	switch {
+	case rule.X509 != nil:
+		return "join.certificate_file and join.key_file"
+	case rule.AWS != nil:
+		return `join.cloud = "aws"`
+	case rule.GCP != nil:
+		return `join.cloud = "gcp"`
+	case rule.Azure != nil:
+		return `join.cloud = "azure"`
+	default:
+		return "join.jwt_file"
+	}
+}
+
+// provedToken returns the join token of a proof: an unused one, or the one that this key has
+// used. A proof belongs to the first key that shows it, and so do all proofs of an instance
+// or an allocation. Only a newer proof moves these to another key, and only if the first
+// host's node is gone or may be replaced.
+func (s *Server) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
+	shown := n.proved.token
+	if rule, _ := state.JoinRules.Get(tx, n.req.GetRule()); rule.Revision != n.proved.rule {
+		return shown, s.refuse(codes.Unavailable, meshpb.ReasonStore, "join rule %s has changed just now: try again", n.req.GetRule())
+	}
+	record, used := state.JoinTokens.Get(tx, n.token)
+	if !used {
+		return shown, nil
+	}
+	first := record.Value
+	if record.Err != nil || first.Used == nil {
+		return shown, s.refuseProof(n, "the record of the proof's first use can't be read: give the host a join token")
+	}
+	_, exists := state.Nodes.Get(tx, first.Node)
+	switch {
+	case first.UsedBy == n.key && first.Node == n.node && exists:
+		return first, nil
+	case first.Machine == "" || !shown.Created.After(first.Created):
+		return shown, s.refuseProof(n, "the proof was used at %s, or is no newer than the one used then: the host needs a new proof or a join token; if nobody should have used it, delete node %s",
+			first.Used.Format(time.RFC3339), first.Node)
+	case exists && first.Node != n.node:
+		return shown, s.refuseProof(n, "%s has joined as node %s: delete that node first", first.Machine, first.Node)
+	case exists && !shown.Replace:
+		return shown, s.refuseProof(n, "%s has joined with another key: if it has lost its data_dir, delete node %s, or set replace in the rule", first.Machine, first.Node)
+	default:
+		return shown, nil
+	}
+}
+
+// refuseProof is the one answer to all proofs that admit nobody. The cause may quote what a
+// stranger sent, so it is bounded.
+func (s *Server) refuseProof(n joinRequest, format string, args ...any) error {
+	cause := strings.ToValidUTF8(fmt.Sprintf(format, args...), "?")
+	return s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "join rule %s refuses this host: %.400s", n.req.GetRule(), cause)
 }

@@ -171,8 +171,8 @@ func TestJoinByJWT(t *testing.T) {
 		code            codes.Code
 		says            string
 	}{
-		{"reused", first, "vm-7", codes.PermissionDenied, "the proof was used"},
-		{"another host's", i.good(host("vm-9")), "vm-8", codes.PermissionDenied, "admits node vm-9, not vm-8"},
+		{"reused", first, "vm-7", codes.Unauthenticated, "the proof was used"},
+		{"another host's", i.good(host("vm-9")), "vm-8", codes.Unauthenticated, "admits node vm-9, not vm-8"},
 		{"name in use", i.good(map[string]any{"jti": "again"}), "vm-7", codes.AlreadyExists, "set replace in join rule nomad"},
 		{"no algorithm", strings.Join(unsigned, "."), "vm-8", codes.Unauthenticated, "no signed JWT of a public key"},
 		{"the public key as a secret", i.token(jose.HS256, public, i.kid, host("vm-8")), "vm-8", codes.Unauthenticated, "no signed JWT of a public key"},
@@ -315,7 +315,7 @@ func TestJoinByCertificate(t *testing.T) {
 		{"a common name that the rule doesn't match", issue("CN=vm-d.example.com", rs), rs, "vm-d", old, "claim common_name is"},
 	} {
 		err := show(row.cert, row.key, row.node, row.change)
-		if (err != nil) != (row.says != "") || !strings.Contains(status.Convert(err).Message(), row.says) {
+		if (err != nil) != (row.says != "") || err != nil && status.Code(err) != codes.Unauthenticated || !strings.Contains(status.Convert(err).Message(), row.says) {
 			t.Errorf("%s: %v, want %q", row.name, err, row.says)
 		}
 	}

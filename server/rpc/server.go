@@ -94,6 +94,10 @@ type Config struct {
 	// JoinRate and SignRate bound the calls per second: of Join in all, of Sign by each
 	// node.
 	JoinRate, SignRate float64
+	// Nomad lists the clusters that join rules can name. Retired, unless nil, is told of
+	// each node that was "drained" or "deleted" with its allocation; it must not block.
+	Nomad   proof.Nomads
+	Retired func(cluster, node, change string, revision uint64)
 }
 
 func (c Config) withDefaults() Config {
@@ -193,6 +197,7 @@ func (s *Server) Run(ctx context.Context) error {
 	group.Go(func() error { return s.followLeases(ctx) })
 	group.Go(func() error { return s.prune(ctx) })
 	group.Go(func() error { return s.followProblems(ctx) })
+	group.Go(func() error { return s.followAllocations(ctx) })
 	return group.Wait() //nolint:wrapcheck // the parts wrap their own
 }
 

@@ -48,6 +48,15 @@ type NodeIdentity struct {
 	// was asked for by this host, even if Keys does not know of it because the
 	// state was restored.
 	Since time.Time `json:"since"`
+	// Allocation, unless zero, is what the node ends with.
+	Allocation Allocation `json:"allocation,omitzero"`
+}
+
+// Allocation names an allocation of Nomad.
+type Allocation struct {
+	Cluster   string `json:"cluster"`
+	Namespace string `json:"namespace"`
+	ID        string `json:"id"`
 }
 
 // The tables. What users declare and agents register is stored as it was

@@ -1,0 +1,120 @@
+package catalog
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"strings"
+)
+
+// A NomadProof asks for the workload identity of an allocation that Nomad runs now.
+type NomadProof struct {
+	// Cluster is the name of an entry of nomad in the servers' configuration. Address and
+	// token are there, where those who may read or write rules don't reach them.
+	Cluster string `json:"cluster"`
+	// Audience is what must be in the claim aud.
+	Audience string `json:"audience"`
+	// Issuer is the claim iss that the identity must have; empty: any, or none.
+	Issuer string `json:"issuer,omitempty"`
+	// KeepNode lets the node outlive the allocation, for an agent that stands for a whole
+	// Nomad client. Otherwise it is drained and deleted with the allocation.
+	KeepNode bool `json:"keep_node,omitzero"`
+}
+
+// An AWSProof asks for the instance identity document of EC2.
+type AWSProof struct {
+	// Accounts are the IDs of the accounts whose instances may join.
+	Accounts []string `json:"accounts"`
+	// CAPEM are the RSA-2048 certificates that AWS publishes, of each region in use.
+	CAPEM string `json:"ca_pem"`
+	// MaxAge is for how long after its start an instance may join; zero: always.
+	MaxAge Duration `json:"max_age,omitzero"`
+}
+
+// A GCPProof asks for the instance identity token of Compute Engine.
+type GCPProof struct {
+	// Projects are the IDs of the projects whose instances may join.
+	Projects []string `json:"projects"`
+	// JWKSURL, CAPEM and JWKS are as in a JWTProof. By default, Google is asked for its keys.
+	JWKSURL string `json:"jwks_url,omitempty"`
+	CAPEM   string `json:"ca_pem,omitempty"`
+	JWKS    string `json:"jwks,omitempty"`
+}
+
+// JWT returns what Google's token for an audience must be.
+func (g GCPProof) JWT(audience string) JWTProof {
+	j := JWTProof{Issuer: "https://accounts.google.com", Audience: audience, JWKSURL: g.JWKSURL, CAPEM: g.CAPEM, JWKS: g.JWKS}
+	if j.JWKS == "" {
+		j.JWKSURL = cmp.Or(j.JWKSURL, "https://www.googleapis.com/oauth2/v3/certs")
+	}
+	return j
+}
+
+// An AzureProof asks for the attested document of an Azure virtual machine.
+type AzureProof struct {
+	// Subscriptions are the IDs of the subscriptions whose machines may join.
+	Subscriptions []string `json:"subscriptions"`
+	// CAPEM are the CAs that issue the certificates of Azure's metadata service. Their
+	// roots are not enough: documents come without intermediate certificates.
+	CAPEM string `json:"ca_pem"`
+}
+
+// maxOwners bounds the accounts, projects or subscriptions of a rule.
+const maxOwners = 256
+
+// validateProof reports the problems of what the rule asks a host to show.
+func (r JoinRule) validateProof(p *Problems) {
+	proofs := 0
+	for _, set := range []bool{r.JWT != nil, r.X509 != nil, r.Nomad != nil, r.AWS != nil, r.GCP != nil, r.Azure != nil} {
+		if set {
+			proofs++
+		}
+	}
+	switch {
+	case proofs != 1:
+		p.Add("", "write one of jwt, x509, nomad, aws, gcp and azure: what a host has to show")
+		return
+	case r.JWT != nil:
+		p.Under("jwt", r.JWT.validate())
+	case r.X509 != nil:
+		p.Under("x509.ca_pem", checkPEM(r.X509.CAPEM))
+	case r.Nomad != nil:
+		p.label("nomad.cluster", r.Nomad.Cluster)
+		if r.Nomad.Audience == "" {
+			p.Add("nomad.audience", "missing: write the aud of the task's identity block, such as \"mesh\"")
+		}
+		if !r.Nomad.KeepNode && !strings.Contains(r.Node, "{nomad_allocation_id}") {
+			p.Add("node", "%q is deleted when the allocation ends: put {nomad_allocation_id} into the name, or set nomad.keep_node", r.Node)
+		}
+	case r.AWS != nil:
+		p.owners("aws.accounts", r.AWS.Accounts, `[0-9]{12}`, "the 12 digits of an account")
+		p.Under("aws.ca_pem", checkPEM(r.AWS.CAPEM))
+		if r.AWS.MaxAge < 0 {
+			p.Add("aws.max_age", "%s is negative", r.AWS.MaxAge)
+		}
+	case r.GCP != nil:
+		p.owners("gcp.projects", r.GCP.Projects, `[a-z][a-z0-9.:-]*`, "the ID of a project, not its name or number")
+		p.Under("gcp", r.GCP.JWT("any").validate())
+	default:
+		p.owners("azure.subscriptions", r.Azure.Subscriptions, `[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}`, "the ID of a subscription, in lower case")
+		p.Under("azure.ca_pem", checkPEM(r.Azure.CAPEM))
+	}
+	if (r.JWT != nil || r.Nomad != nil) && len(r.Match) == 0 {
+		p.Add("match", "missing: without it, whoever gets a token of this issuer joins; write the claims that tell your hosts apart")
+	}
+}
+
+// owners records the problems of the list that tells one's own machines from those of a
+// cloud's other customers, whose documents have the same signer.
+func (p *Problems) owners(path string, list []string, form, what string) {
+	if len(list) == 0 {
+		p.Add(path, "missing: write %s", what)
+	}
+	p.atMost(maxOwners, path, len(list), "IDs")
+	valid := regexp.MustCompile("^" + form + "$")
+	for i, id := range list {
+		if !valid.MatchString(id) {
+			p.Add(fmt.Sprintf("%s[%d]", path, i), "%q: write %s", id, what)
+		}
+	}
+}

@@ -1,0 +1,141 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/server/proof"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// allocationInterval is how often Nomad is asked. A job's shutdown_delay must be longer.
+	allocationInterval = time.Second
+	// noAllocation is an ID that none has: asking for it costs Nomad nothing, and tells
+	// whether any has changed.
+	noAllocation = "00000000-0000-0000-0000-000000000000"
+)
+
+// followAllocations drains the node of an allocation that is told to stop, and deletes it
+// when the allocation has ended, until ctx ends. It is the leader's work, because an agent
+// that was killed, or whose identity was copied, would not leave by itself.
+func (s *Server) followAllocations(ctx context.Context) error {
+	var group errgroup.Group
+	for _, cluster := range s.config.Nomad { // one that is away doesn't hold up the others
+		group.Go(func() error {
+			f := allocationFollower{s: s, cluster: cluster}
+			for {
+				select {
+				case <-ctx.Done():
+					return nil
+				case <-time.After(allocationInterval):
+				}
+				if s.config.leads() {
+					f.round(ctx)
+				}
+			}
+		})
+	}
+	return group.Wait() //nolint:wrapcheck // always nil
+}
+
+// allocationFollower follows one Nomad cluster.
+type allocationFollower struct {
+	s       *Server
+	cluster proof.Nomad
+	last    map[string]comparison // by Nomad's namespace
+}
+
+// comparison is one look at a namespace of Nomad.
+type comparison struct {
+	nodes  map[string]state.Allocation
+	index  string
+	failed bool
+}
+
+// round compares all nodes with their allocations. The nodes are read first, so an
+// allocation that Nomad doesn't list afterwards is gone, and not too new.
+func (f *allocationFollower) round(ctx context.Context) {
+	next := map[string]comparison{}
+	for node, identity := range state.NodeIdentities.All(f.s.state.Snapshot()) {
+		if a := identity.Value.Allocation; identity.Err == nil && a.Cluster == f.cluster.Name {
+			if _, ok := next[a.Namespace]; !ok {
+				next[a.Namespace] = comparison{nodes: map[string]state.Allocation{}}
+			}
+			next[a.Namespace].nodes[node] = a
+		}
+	}
+	for namespace, c := range next {
+		var err error
+		c.index, err = f.compare(ctx, namespace, c.nodes)
+		c.failed = err != nil
+		next[namespace] = c
+		switch {
+		case ctx.Err() != nil, c.failed == f.last[namespace].failed:
+		case c.failed:
+			f.s.log.ErrorContext(ctx, "allocations can't be followed: their nodes stay as they are", slog.Any("error", err))
+		default:
+			f.s.log.InfoContext(ctx, "allocations are followed again", slog.String("nomad", f.cluster.Name), slog.String("namespace", namespace))
+		}
+	}
+	f.last = next
+}
+
+// compare brings the nodes of a namespace up to date, and returns Nomad's index of that.
+func (f *allocationFollower) compare(ctx context.Context, namespace string, nodes map[string]state.Allocation) (string, error) {
+	if last := f.last[namespace]; maps.Equal(nodes, last.nodes) {
+		if _, index, err := f.cluster.Allocations(ctx, namespace, noAllocation); err != nil || index == last.index {
+			return index, err //nolint:wrapcheck // says what was asked
+		}
+	}
+	all, index, err := f.cluster.Allocations(ctx, namespace, "")
+	if err != nil {
+		return "", err //nolint:wrapcheck // likewise
+	}
+	var group errgroup.Group
+	group.SetLimit(maxRewrites)
+	for node, of := range nodes {
+		a, listed := all[of.ID]
+		if ended := !listed || a.Ended(); ended || a.Stopping() {
+			group.Go(func() error { return f.s.retire(ctx, node, of, ended) })
+		}
+	}
+	if err := group.Wait(); err != nil {
+		return "", err //nolint:wrapcheck // says which node
+	}
+	return index, nil
+}
+
+// retire drains or deletes a node, if it still is that of the allocation. prune removes what
+// a deleted node had.
+func (s *Server) retire(ctx context.Context, node string, of state.Allocation, ended bool) error {
+	var change string
+	at, err := s.state.Update(ctx, func(tx *state.Tx) error {
+		change = ""
+		identity, _ := state.NodeIdentities.Get(tx, node)
+		_, exists := state.Nodes.Get(tx, node)
+		_, drained := state.NodeDrains.Get(tx, node)
+		switch {
+		case !exists || identity.Value.Allocation != of:
+		case ended:
+			change = "deleted"
+			state.Nodes.Delete(tx, node)
+		case !drained:
+			change = "drained"
+			return state.NodeDrains.Put(tx, node, state.Drain{By: "nomad:" + of.Cluster, Since: time.Now().UTC(), Reason: "its allocation stops"})
+		}
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("retire node %s: %w", node, err)
+	}
+	if change != "" && s.config.Retired != nil {
+		s.config.Retired(of.Cluster, node, change, at.Revision)
+	}
+	return nil
+}
