@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -186,7 +187,7 @@ func awaitAddress(ctx context.Context, log *slog.Logger, setting string, read fu
 // setAddress sets the address of the mesh port for other hosts. It reports whether that is
 // a new one.
 func (h *host) setAddress(ip netip.Addr) (changed bool) {
-	address := net.JoinHostPort(ip.String(), strconv.Itoa(int(h.cfg.Proxy.MeshPort)))
+	address := net.JoinHostPort(ip.String(), strconv.Itoa(int(cmp.Or(h.cfg.AdvertisePort, h.cfg.Proxy.MeshPort))))
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	changed = h.address != address

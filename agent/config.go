@@ -47,6 +47,10 @@ type Config struct {
 	// name of an interface, or a CIDR that contains one of the addresses. The default is
 	// the address from which this host reaches the servers.
 	Advertise string `json:"advertise,omitempty"`
+	// AdvertisePort is the port at which other hosts reach the mesh port, if that is mapped.
+	AdvertisePort uint16 `json:"advertise_port,omitempty"`
+	// ReadyAddress, IP:PORT, serves GET /ready for a scheduler's health check.
+	ReadyAddress string `json:"ready_address,omitempty"`
 	// Zone is the location of the host: a data center, a room, a rack. Traffic stays in a
 	// zone while enough of a service's instances there are usable. Hosts without a zone
 	// have no preference.
@@ -160,6 +164,7 @@ func (c Config) Validate() error {
 	var p catalog.Problems
 	d := c.WithDefaults()
 	c.Join.validate(&p, len(c.Servers) > 0)
+	c.validateReady(&p)
 	for i, s := range d.Servers {
 		host, port, err := net.SplitHostPort(s)
 		n, perr := strconv.ParseUint(port, 10, 16)
@@ -251,6 +256,9 @@ func (c Config) claims() []catalog.Claim {
 	all := []catalog.Claim{
 		catalog.HostClaim(c.meshListen(), "the mesh port"), catalog.HostClaim(c.Proxy.Metrics, "the metrics of mesh-proxy"),
 		catalog.HostClaim(c.Socket, "the agent's local API"), catalog.HostClaim(c.Proxy.Socket, "the proxy's feed"),
+	}
+	if c.ReadyAddress != "" {
+		all = append(all, catalog.HostClaim(c.ReadyAddress, "the agent's ready_address"))
 	}
 	if c.Metrics.Address != metricsOff {
 		all = append(all, catalog.HostClaim(c.Metrics.Address, "the host's metrics"))

@@ -1,7 +1,9 @@
 package agent
 
 import (
+	"net/url"
 	"path/filepath"
+	"slices"
 
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/ca"
@@ -13,7 +15,7 @@ type Join struct {
 	// TokenFile is read once, and deleted when the host has joined.
 	TokenFile string `json:"token_file,omitempty"`
 	// Rule is the join rule that admits this host if there is no token. It needs Roots, the
-	// servers, and JWTFile or a certificate with its key.
+	// servers, and JWTFile, Cloud or a certificate with its key.
 	Rule string `json:"rule,omitempty"`
 	// Roots is the hash of the mesh's roots: meshd server fingerprint prints it.
 	Roots string `json:"roots,omitempty"`
@@ -22,6 +24,13 @@ type Join struct {
 	// CertificateFile and KeyFile are those of another CA, in PEM.
 	CertificateFile string `json:"certificate_file,omitempty"`
 	KeyFile         string `json:"key_file,omitempty"`
+	// Cloud is aws, gcp or azure: the host shows the document of this cloud's metadata
+	// service, which is at MetadataURL if not at the usual address.
+	Cloud       string `json:"cloud,omitempty"`
+	MetadataURL string `json:"metadata_url,omitempty"`
+	// Rejoin makes a host whose node was deleted show its proof again, for hosts to which
+	// nobody can bring a join token.
+	Rejoin bool `json:"rejoin,omitzero"`
 }
 
 // proof returns what the host shows in place of a token; nil: nothing.
@@ -30,13 +39,13 @@ func (j Join) proof() *join.Proof {
 		return nil
 	}
 	roots, _ := ca.ParseHash(j.Roots) // Validate has read it
-	return &join.Proof{Rule: j.Rule, Roots: roots, JWTFile: j.JWTFile, CertificateFile: j.CertificateFile, KeyFile: j.KeyFile}
+	return &join.Proof{Rule: j.Rule, Roots: roots, JWTFile: j.JWTFile, CertificateFile: j.CertificateFile, KeyFile: j.KeyFile, Cloud: j.Cloud, MetadataURL: j.MetadataURL}
 }
 
 // validate reports the problems of the block; servers says whether any are configured.
 func (j Join) validate(p *catalog.Problems, servers bool) {
 	if j.Rule == "" {
-		if j.Roots+j.JWTFile+j.CertificateFile+j.KeyFile != "" {
+		if j != (Join{TokenFile: j.TokenFile}) {
 			p.Add("join.rule", "missing: write the name of the join rule that admits this host")
 		}
 		return
@@ -50,8 +59,19 @@ func (j Join) validate(p *catalog.Problems, servers bool) {
 	if !servers {
 		p.Add("servers", "missing: a join rule doesn't tell where the servers are")
 	}
-	if (j.JWTFile == "") == (j.CertificateFile == "") || (j.CertificateFile == "") != (j.KeyFile == "") {
-		p.Add("join", "write jwt_file, or certificate_file and key_file: what the join rule asks for")
+	proofs := slices.DeleteFunc([]string{j.JWTFile, j.CertificateFile, j.Cloud}, func(s string) bool { return s == "" })
+	if len(proofs) != 1 || (j.CertificateFile == "") != (j.KeyFile == "") {
+		p.Add("join", "write cloud, or jwt_file, or certificate_file and key_file: what the join rule asks for")
+	}
+	if !slices.Contains([]string{"", join.AWS, join.GCP, join.Azure}, j.Cloud) {
+		p.Add("join.cloud", "%q is not known: write aws, gcp or azure", j.Cloud)
+	}
+	switch u, err := url.Parse(j.MetadataURL); {
+	case j.MetadataURL == "":
+	case j.Cloud == "":
+		p.Add("join.metadata_url", "is only used with join.cloud: set that, or remove this")
+	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "":
+		p.Add("join.metadata_url", "%q: write http://HOST or http://HOST:PORT", j.MetadataURL)
 	}
 	for _, f := range [][2]string{{"jwt_file", j.JWTFile}, {"certificate_file", j.CertificateFile}, {"key_file", j.KeyFile}} {
 		if f[1] != "" && !filepath.IsAbs(f[1]) {

@@ -29,6 +29,9 @@ const (
 	// rejoinInterval is how often the agent looks whether the servers refuse this node
 	// and there is a new join token.
 	rejoinInterval = time.Second
+	// reproveInterval is the time that a new identity has to connect, and so to end the
+	// refusal of the old one.
+	reproveInterval = time.Minute
 	// tcpTimeout is how long a server's host may take to accept a connection: its kernel
 	// does that, however busy the server is.
 	tcpTimeout = 3 * time.Second
@@ -64,7 +67,7 @@ func (h *host) loadIdentity() (*join.Identity, error) {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, nil //nolint:nilnil // none, and no error
 	case errors.Is(err, statedir.ErrCorrupt):
-		h.log.Error("the kept identity is damaged: a new join token is needed", slog.Any("error", err))
+		h.log.Error("the kept identity is damaged: a new join token is needed, or a join rule with replace", slog.Any("error", err))
 		return nil, nil //nolint:nilnil // none, and no error
 	case err != nil:
 		return nil, err
@@ -77,7 +80,7 @@ func (h *host) loadIdentity() (*join.Identity, error) {
 		newest = l
 	}
 	if time.Now().After(newest.NotAfter()) {
-		h.log.Error("the node's certificate is over: a new join token is needed, of meshctl token join --replace",
+		h.log.Error("the node's certificate is over: a new join token is needed, of meshctl token join --replace, or a join rule with replace",
 			slog.String("node", h.cfg.NodeName), slog.Time("not_after", newest.NotAfter()))
 		return nil, nil //nolint:nilnil // none, and no error
 	}
@@ -88,15 +91,20 @@ func (h *host) loadIdentity() (*join.Identity, error) {
 func (h *host) join(ctx context.Context) (*join.Identity, error) {
 	identity, err := join.Join(ctx, join.Config{
 		Log: h.log, Dir: h.dir, TokenFile: h.cfg.Join.TokenFile, AwaitToken: h.cfg.AwaitToken, Proof: h.cfg.Join.proof(), Node: h.cfg.NodeName, Servers: h.cfg.Servers,
-		Version: h.cfg.Version, FeatureLevel: catalog.FeatureLevel,
+		Version: h.cfg.Version, FeatureLevel: catalog.FeatureLevel, Failed: h.setJoinError,
 	})
+	h.setJoinError(err)
+	return identity, err
+}
+
+// setJoinError puts into the status why the host has not joined.
+func (h *host) setJoinError(err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.joinError = ""
 	if err != nil {
 		h.joinError = err.Error()
 	}
-	return identity, err
 }
 
 // adopt makes an identity the host's.
@@ -113,20 +121,33 @@ func (h *host) adopt(ctx context.Context, identity *join.Identity) error {
 // or know another machine by its name or identity, and an operator has provided a new
 // token. Until then the agent keeps working with what it has: like any agent without a
 // server, a deleted node uses its leaves until they expire.
+//
+// With join.rejoin, a deleted node shows its proof again. A replaced one never does: two
+// hosts would take the name from each other for ever.
 func (h *host) rejoin() func(context.Context) {
-	var tried time.Time // the modification time of the last token that failed
+	var tried time.Time  // the modification time of the last token that failed
+	var proved time.Time // when the host last showed its proof
 	return func(ctx context.Context) {
-		switch h.view.Status().Refused {
+		status := h.view.Status()
+		switch status.Refused {
 		case meshpb.ReasonNodeUnknown, meshpb.ReasonNodeReplaced, meshpb.ReasonNodeCloned:
 		default:
 			return
 		}
 		info, err := os.Stat(h.cfg.Join.TokenFile)
-		if errors.Is(err, fs.ErrNotExist) || err == nil && info.ModTime().Equal(tried) {
+		switch {
+		case err == nil && info.ModTime().Equal(tried):
+			return
+		case err == nil:
+			tried = info.ModTime()
+		case !errors.Is(err, fs.ErrNotExist):
+		case h.cfg.Join.Rejoin && status.Refused == meshpb.ReasonNodeUnknown && time.Since(proved) > reproveInterval:
+			defer func() { proved = time.Now() }()
+			err = nil
+		default:
 			return
 		}
 		if err == nil {
-			tried = info.ModTime()
 			var identity *join.Identity
 			if identity, err = h.join(ctx); err == nil {
 				err = h.adopt(ctx, identity)

@@ -21,6 +21,7 @@ func (h *host) parts(feed, api net.Listener) []part {
 		func(ctx context.Context) error { return h.feed.Run(ctx, feed) },
 		func(ctx context.Context) error { return h.serveAPI(ctx, api) },
 		h.serveMetrics,
+		h.serveReady,
 		h.services.Run,
 		h.reloadOnHangup,
 		h.checks.Run,

@@ -61,6 +61,9 @@ var (
 	ErrNameInUse    = errors.New("the node name is in use by another machine")
 	ErrClock        = errors.New("a clock is wrong")
 	ErrImpostor     = errors.New("the server is not one that the join token names")
+	ErrOtherMesh    = errors.New("the server is not of the mesh that join.roots names")
+	ErrNoProof      = errors.New("this host has no proof yet")
+	ErrIssuer       = errors.New("the server can't check the proof now")
 	ErrUnreachable  = errors.New("no server can be reached")
 	ErrRefused      = errors.New("the server refuses to admit this host")
 	ErrState        = errors.New("the identity can't be kept")
@@ -69,8 +72,14 @@ var (
 // NeedsToken reports whether Join failed for good: the servers will never accept
 // the token that the host has.
 func NeedsToken(err error) bool {
-	return slices.ContainsFunc([]error{ErrBadToken, ErrTokenUsed, ErrTokenExpired, ErrOtherNode, ErrNameInUse, ErrRefused},
-		func(final error) bool { return errors.Is(err, final) })
+	return isAny(err, ErrBadToken, ErrTokenUsed, ErrTokenExpired, ErrOtherNode, ErrNameInUse, ErrRefused)
+}
+
+// passing reports whether a failure may end by itself.
+func passing(err error) bool { return isAny(err, ErrUnreachable, ErrNoProof, ErrIssuer) }
+
+func isAny(err error, kinds ...error) bool {
+	return slices.ContainsFunc(kinds, func(kind error) bool { return errors.Is(err, kind) })
 }
 
 // Identity is what a host gets by joining. The leaf is the first one; package leaf
@@ -90,7 +99,7 @@ type identityJSON struct {
 }
 
 // A shower puts into a request what admits the host: the secret of a token, or a proof.
-type shower func(*meshpb.JoinRequest) error
+type shower func(context.Context, *meshpb.JoinRequest) error
 
 // Load reads the identity that Save wrote. It wraps fs.ErrNotExist if this
 // host never joined, statedir.ErrCorrupt if the file is damaged.
@@ -143,6 +152,16 @@ type Config struct {
 	Servers      []string
 	Version      string
 	FeatureLevel int
+	// Failed, unless nil, is told of each failed attempt.
+	Failed func(error)
+}
+
+// impostor returns the error for a server with other roots than the host expects.
+func (c Config) impostor() error {
+	if c.Proof != nil {
+		return ErrOtherMesh
+	}
+	return ErrImpostor
 }
 
 // Join trades the token for an identity, and keeps it. While no server can be
@@ -151,13 +170,16 @@ type Config struct {
 // token would fail again.
 func Join(ctx context.Context, cfg Config) (*Identity, error) {
 	if cfg.Proof != nil && errors.Is(CheckToken(cfg.TokenFile), ErrNoToken) {
-		return joinByProof(ctx, cfg)
+		if identity, err := joinByProof(ctx, cfg); !errors.Is(err, errHasToken) {
+			return identity, err
+		}
 	}
+	cfg.Proof = nil
 	token, err := awaitToken(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
-	return try(ctx, cfg, token, func(req *meshpb.JoinRequest) error {
+	return try(ctx, cfg, token, func(_ context.Context, req *meshpb.JoinRequest) error {
 		req.Secret = token.Secret.Reveal()
 		return nil
 	})
@@ -176,7 +198,10 @@ func try(ctx context.Context, cfg Config, token ca.JoinToken, show shower) (*Ide
 		if err == nil {
 			return identity, finish(cfg, identity)
 		}
-		if ctx.Err() != nil || !errors.Is(err, ErrUnreachable) {
+		if cfg.Failed != nil {
+			cfg.Failed(err)
+		}
+		if ctx.Err() != nil || !passing(err) {
 			return nil, fmt.Errorf("join as node %s: %w", cfg.Node, err)
 		}
 		if err.Error() != last {
@@ -273,7 +298,7 @@ func finish(cfg Config, identity *Identity) error {
 	if err := cfg.Dir.Remove(keyFile); err != nil {
 		return fmt.Errorf("%w: %w", ErrState, err)
 	}
-	if err := os.Remove(cfg.TokenFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := os.Remove(cfg.TokenFile); err != nil && !errors.Is(err, fs.ErrNotExist) && cfg.Proof == nil {
 		cfg.Log.Warn("the used join token can't be deleted; it is worth nothing any more", slog.String("file", cfg.TokenFile), slog.Any("error", err))
 	}
 	cfg.Log.Info("joined", slog.String("node", identity.Node), slog.String("trust_domain", identity.TrustDomain),
@@ -299,12 +324,15 @@ func attempt(ctx context.Context, cfg Config, token ca.JoinToken, key *ecdsa.Pri
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
+		if errors.Is(err, ErrNoProof) {
+			return nil, err
+		}
 		err = fmt.Errorf("server %s: %w", server, err)
-		if !errors.Is(err, ErrUnreachable) && !errors.Is(err, ErrImpostor) {
+		if !passing(err) && !errors.Is(err, cfg.impostor()) {
 			return nil, err
 		}
 		// An impostor matters more than a server that can't be reached.
-		if first == nil || errors.Is(err, ErrImpostor) && !errors.Is(first, ErrImpostor) {
+		if first == nil || errors.Is(err, cfg.impostor()) && !errors.Is(first, cfg.impostor()) {
 			first = err
 		}
 	}
@@ -318,7 +346,7 @@ func ask(ctx context.Context, cfg Config, token ca.JoinToken, key *ecdsa.Private
 		return nil, fmt.Errorf("%w: %w", ErrState, err)
 	}
 	request := &meshpb.JoinRequest{Csr: csr, Node: cfg.Node, Version: cfg.Version, FeatureLevel: int32(cfg.FeatureLevel)} //nolint:gosec // a small constant
-	if err := show(request); err != nil {
+	if err := show(ctx, request); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
@@ -340,19 +368,19 @@ func ask(ctx context.Context, cfg Config, token ca.JoinToken, key *ecdsa.Private
 	defer func() { _ = conn.Close() }()
 	resp, err := meshpb.NewMeshClient(conn).Join(ctx, request)
 	if err != nil {
-		return nil, cause(*handshake.Load(), err)
+		return nil, cause(cfg, *handshake.Load(), err)
 	}
 	return accept(cfg, token, key, resp)
 }
 
 // cause turns a failure into one of the package's errors.
-func cause(handshake, err error) error {
+func cause(cfg Config, handshake, err error) error {
 	switch {
 	case handshake == nil:
 	case errors.Is(handshake, ca.ErrNotYetValid), errors.Is(handshake, ca.ErrExpired):
 		return fmt.Errorf("%w: this host's, or the server's: %w", ErrClock, handshake)
 	default:
-		return fmt.Errorf("%w: %w", ErrImpostor, handshake)
+		return fmt.Errorf("%w: %w", cfg.impostor(), handshake)
 	}
 	reason, at := meshpb.ReasonOf(err)
 	message := status.Convert(err).Message() + skew(at)
@@ -363,11 +391,14 @@ func cause(handshake, err error) error {
 		meshpb.ReasonTokenUnknown: ErrBadToken,
 		meshpb.ReasonNameInUse:    ErrNameInUse,
 		meshpb.ReasonClock:        ErrClock,
+		meshpb.ReasonIssuer:       ErrIssuer,
 	}[reason]
 	switch {
+	case cfg.Proof != nil && reason == meshpb.ReasonTokenUnknown:
+		return fmt.Errorf("%w: it is too old to know join rules: upgrade it", ErrRefused)
 	case known:
 		return fmt.Errorf("%w: %s", kind, message)
-	case reason == "", reason == meshpb.ReasonTooMany, reason == meshpb.ReasonStore, reason == meshpb.ReasonStopping, reason == meshpb.ReasonIssuer:
+	case reason == "", reason == meshpb.ReasonTooMany, reason == meshpb.ReasonStore, reason == meshpb.ReasonStopping:
 		return fmt.Errorf("%w: %s: %s", ErrUnreachable, status.Code(err), message)
 	default:
 		return fmt.Errorf("%w: %s", ErrRefused, message)
@@ -392,10 +423,10 @@ func skew(server time.Time) string {
 func accept(cfg Config, token ca.JoinToken, key *ecdsa.PrivateKey, resp *meshpb.JoinResponse) (*Identity, error) {
 	var bundle ca.Bundle
 	if err := json.Unmarshal(resp.GetBundle(), &bundle); err != nil {
-		return nil, fmt.Errorf("%w: its roots: %w", ErrImpostor, err)
+		return nil, fmt.Errorf("%w: its roots: %w", cfg.impostor(), err)
 	}
 	if got := bundle.Hash(resp.GetTrustDomain()); got != token.Roots {
-		return nil, fmt.Errorf("%w: it sent roots with hash %s, the token pins %s", ErrImpostor, got, token.Roots)
+		return nil, fmt.Errorf("%w: it sent roots with hash %s, want %s", cfg.impostor(), got, token.Roots)
 	}
 	leaf, err := ca.ParseIssued(bundle, resp.GetChain(), key, spiffe.Node(resp.GetTrustDomain(), cfg.Node))
 	clocks := ""
@@ -404,7 +435,7 @@ func accept(cfg Config, token ca.JoinToken, key *ecdsa.PrivateKey, resp *meshpb.
 	}
 	switch {
 	case errors.Is(err, ca.ErrNotYetValid), errors.Is(err, ca.ErrExpired):
-		return nil, fmt.Errorf("%w: the certificate that was just issued is not valid now%s; set the clock and start again, the token stays good until it expires",
+		return nil, fmt.Errorf("%w: the certificate that was just issued is not valid now%s; set the clock and start again, what admitted the host stays good until it expires",
 			ErrClock, clocks)
 	case err != nil:
 		return nil, fmt.Errorf("%w: its certificate: %w", ErrRefused, err)

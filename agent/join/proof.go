@@ -26,7 +26,13 @@ type Proof struct {
 	Roots ca.Hash
 	// JWTFile has a JSON Web Token; or CertificateFile a chain and KeyFile its key, in PEM.
 	JWTFile, CertificateFile, KeyFile string
+	// Cloud, in place of files, is AWS, GCP or Azure. MetadataURL is its metadata service;
+	// empty: the usual address.
+	Cloud, MetadataURL string
 }
+
+// errHasToken ends the attempts with a proof: somebody has given the host a join token.
+var errHasToken = errors.New("there is a join token now")
 
 // A refused host asks again after a while, at most this long.
 const (
@@ -41,8 +47,14 @@ func joinByProof(ctx context.Context, cfg Config) (*Identity, error) {
 	if len(cfg.Servers) == 0 {
 		return nil, fmt.Errorf("%w: join rule %s: set servers, for no join token names them", ErrRefused, cfg.Proof.Rule)
 	}
+	show := func(ctx context.Context, req *meshpb.JoinRequest) error {
+		if CheckToken(cfg.TokenFile) == nil {
+			return errHasToken
+		}
+		return cfg.Proof.show(ctx, req)
+	}
 	for wait := minRefused; ; wait = min(2*wait, maxRefused) {
-		identity, err := try(ctx, cfg, ca.JoinToken{Servers: cfg.Servers, Roots: cfg.Proof.Roots}, cfg.Proof.show)
+		identity, err := try(ctx, cfg, ca.JoinToken{Servers: cfg.Servers, Roots: cfg.Proof.Roots}, show)
 		if !NeedsToken(err) {
 			return identity, err
 		}
@@ -56,8 +68,20 @@ func joinByProof(ctx context.Context, cfg Config) (*Identity, error) {
 	}
 }
 
-func (p *Proof) show(req *meshpb.JoinRequest) error {
+func (p *Proof) show(ctx context.Context, req *meshpb.JoinRequest) error {
 	req.Rule = p.Rule
+	if p.Cloud != "" {
+		challenge, err := ca.NewChallenge(p.Roots, req.GetCsr())
+		if err != nil {
+			return fmt.Errorf("%w: %w", ErrState, err)
+		}
+		document, err := p.document(ctx, challenge)
+		if err != nil {
+			return fmt.Errorf("%w: metadata service of %s: %w", ErrNoProof, p.Cloud, err)
+		}
+		req.Instance = &meshpb.InstanceDocument{Cloud: p.Cloud, Document: []byte(document)}
+		return nil
+	}
 	if p.JWTFile != "" {
 		data, err := os.ReadFile(p.JWTFile)
 		if err != nil {
@@ -65,7 +89,7 @@ func (p *Proof) show(req *meshpb.JoinRequest) error {
 		}
 		req.Jwt = strings.TrimSpace(string(data))
 		if strings.Count(req.Jwt, ".") != 2 { // platforms write it in place
-			return fmt.Errorf("%w: %s holds no whole JWT yet", ErrUnreachable, p.JWTFile)
+			return fmt.Errorf("%w: %s holds no whole JWT yet", ErrNoProof, p.JWTFile)
 		}
 		return nil
 	}
@@ -96,7 +120,7 @@ func (p *Proof) pair() (tls.Certificate, error) {
 		}
 		switch text := string(data); {
 		case strings.TrimSpace(text) == "":
-			return tls.Certificate{}, fmt.Errorf("%w: %s is empty yet", ErrUnreachable, file)
+			return tls.Certificate{}, fmt.Errorf("%w: %s is empty yet", ErrNoProof, file)
 		case !strings.Contains(text, "-----BEGIN "):
 			return tls.Certificate{}, fmt.Errorf("%w: %s is no PEM file: convert it, for example with openssl", ErrRefused, file)
 		case strings.Contains(text, "ENCRYPTED"):
@@ -114,7 +138,7 @@ func (p *Proof) pair() (tls.Certificate, error) {
 // unreadable says to wait for what is not there yet: machines often start before all of it.
 func unreadable(err error) error {
 	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%w: %w", ErrUnreachable, err)
+		return fmt.Errorf("%w: %w", ErrNoProof, err)
 	}
 	return fmt.Errorf("%w: the host's own proof: %w", ErrRefused, err)
 }

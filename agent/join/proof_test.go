@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -13,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/ca"
 )
 
 // TestRefusedProof: a host that can't show its proof says why, and goes on trying: the
@@ -39,6 +42,59 @@ func TestRefusedProof(t *testing.T) {
 			})
 			if err == nil || !strings.Contains(err.Error(), says) || strings.Count(log.String(), "trying again") < 2 {
 				t.Errorf("%v, want %q; logged:\n%s", err, says, log.String())
+			}
+		})
+	}
+}
+
+// inCloud makes the host ask a stand-in for the metadata service.
+func (b *bench) inCloud(cloud string, status int, body string) {
+	standIn := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Location", "/elsewhere")
+		w.WriteHeader(status)
+		_, _ = w.Write([]byte(body))
+	}))
+	b.t.Cleanup(standIn.Close)
+	b.cfg.Servers, b.cfg.Proof = []string{b.server.Address}, &join.Proof{Rule: "fleet", Roots: b.roots, Cloud: cloud, MetadataURL: standIn.URL}
+}
+
+// TestProofMeetsOtherMesh: a host that has no join token is told of none.
+func TestProofMeetsOtherMesh(t *testing.T) {
+	t.Parallel()
+	b := newBench(t)
+	b.inCloud(join.GCP, http.StatusOK, "a.b.c")
+	b.cfg.Proof.Roots = ca.Hash{1}
+	if _, err := join.Join(t.Context(), b.cfg); !errors.Is(err, join.ErrOtherMesh) || strings.Contains(err.Error(), "token") {
+		t.Error(err)
+	}
+}
+
+// TestNoDocument: a host says what is wrong with its metadata service, and takes a join token
+// that it is given meanwhile.
+func TestNoDocument(t *testing.T) {
+	t.Parallel()
+	for _, row := range []struct {
+		cloud      string
+		status     int
+		body, says string
+	}{
+		{join.AWS, 403, "", "/latest/api/token: HTTP status 403"},
+		{join.AWS, 200, strings.Repeat("A", 1<<20), "more than 32768 bytes"},
+		{join.GCP, 404, "", "needs a service account"},
+		{join.GCP, 302, "", "HTTP status 302"},
+		{join.Azure, 200, "<html>", "no attested document"},
+	} {
+		t.Run(row.cloud, func(t *testing.T) {
+			t.Parallel()
+			b := newBench(t)
+			b.inCloud(row.cloud, row.status, row.body)
+			var failures error
+			b.cfg.Failed = func(err error) {
+				failures = errors.Join(failures, err)
+				b.token(b.roots, b.server.Address)
+			}
+			if _, err := join.Join(t.Context(), b.cfg); err != nil || !errors.Is(failures, join.ErrNoProof) || !strings.Contains(failures.Error(), row.says) {
+				t.Errorf("%v after %v, want %q", err, failures, row.says)
 			}
 		})
 	}

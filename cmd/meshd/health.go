@@ -21,27 +21,40 @@ import (
 	"github.com/meshd/meshd/server"
 )
 
-// healthTimeout bounds each question of meshd health.
-const healthTimeout = 5 * time.Second
+const (
+	// healthTimeout bounds each question of meshd health.
+	healthTimeout = 5 * time.Second
+	awaitInterval = 200 * time.Millisecond
+	agentReady    = "the agent and mesh-proxy are ready"
+)
 
 // health asks the programs of this machine how they are, where they listen by default.
 type health struct {
 	servers []string // sockets on which a server may listen
 	agent   string
+	wait    time.Duration
 }
 
 func healthCommand() *cobra.Command {
-	h := health{servers: serverSockets(), agent: agent.DefaultSocket}
-	return &cobra.Command{
+	h := health{servers: serverSockets()}
+	c := &cobra.Command{
 		Use: "health", Short: "tell whether the server or the agent of this machine works", Args: noArgs,
 		Long: `health is the health check of the container image. It succeeds if a server answers,
 and if an agent has joined the mesh and its mesh-proxy has what it needs: then the
 application may start. It asks at the default sockets, and needs neither a token nor
-other machines.`,
+other machines.
+
+With --wait, it waits until the agent's services have their certificates and can call
+their upstreams. Run it before an application that starts together with its agent.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			ctx, cancel := context.WithTimeout(c.Context(), healthTimeout)
-			defer cancel()
-			said, err := h.check(ctx)
+			if c.Flags().Changed("socket") {
+				h.servers = nil
+			}
+			check := h.check
+			if h.wait != 0 {
+				check = h.await
+			}
+			said, err := check(c.Context())
 			if err != nil {
 				return err
 			}
@@ -49,6 +62,9 @@ other machines.`,
 			return err
 		},
 	}
+	c.Flags().StringVar(&h.agent, "socket", agent.DefaultSocket, "ask only the agent with this socket")
+	c.Flags().DurationVar(&h.wait, "wait", 0, "wait this long until the agent's services can call their upstreams")
+	return c
 }
 
 // serverSockets are the admin sockets of a server with defaults, and of one that shares
@@ -59,6 +75,8 @@ func serverSockets() []string {
 
 // check returns what works, or the first thing that doesn't.
 func (h health) check(ctx context.Context) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
+	defer cancel()
 	var works []string
 	for _, socket := range h.servers {
 		_, err := get(ctx, socket, "/v1/healthz")
@@ -70,38 +88,55 @@ func (h health) check(ctx context.Context) (string, error) {
 		}
 		works = append(works, "the server answers")
 	}
-	answer, err := get(ctx, h.agent, "/v1/agent/status")
-	switch {
+	switch status, err := h.status(ctx); {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:
-		return "", fmt.Errorf("the agent: %w", err)
+		return "", err
+	case status.NotStarted() != "":
+		return "", errors.New(status.NotStarted())
 	default:
-		var status agent.Status
-		if err := json.Unmarshal(answer, &status); err != nil {
-			return "", fmt.Errorf("the agent's status: %w", err)
-		}
-		if problem := notReady(status); problem != "" {
-			return "", errors.New(problem)
-		}
-		works = append(works, "the agent and mesh-proxy are ready")
+		works = append(works, agentReady)
 	}
 	if len(works) == 0 {
-		return "", fmt.Errorf("neither a server nor an agent runs here: there is no %s and no %s", strings.Join(h.servers, ", no "), h.agent)
+		return "", fmt.Errorf("neither a server nor an agent runs here: there is no %s", strings.Join(append(h.servers, h.agent), ", no "))
 	}
 	return strings.Join(works, "; "), nil
 }
 
-// notReady says what an agent still lacks to carry traffic, or "".
-func notReady(s agent.Status) string {
-	if s.TrustDomain == "" {
-		return "the agent has not joined the mesh: " + cmp.Or(s.JoinError, "it waits for a join token, or for a server; see its log")
-	}
-	for _, p := range s.Proxies {
-		if !p.Applied.IsZero() {
-			return ""
+// await asks the agent until applications can call their upstreams. That must hold twice in
+// a row: the agent has a plan or a key a moment before mesh-proxy does.
+func (h health) await(ctx context.Context) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, h.wait)
+	defer cancel()
+	last, ready := "the agent doesn't answer", false
+	for {
+		status, err := h.status(ctx)
+		problem := status.NotCalling()
+		switch {
+		case ctx.Err() != nil:
+			return "", fmt.Errorf("not ready after %s: %s", h.wait, last)
+		case err != nil:
+			problem = err.Error()
+		case problem == "" && ready:
+			return agentReady, nil
+		}
+		last, ready = cmp.Or(problem, "the agent waits for mesh-proxy"), problem == ""
+		select {
+		case <-ctx.Done():
+		case <-time.After(awaitInterval):
 		}
 	}
-	return "the agent waits for mesh-proxy"
+}
+
+func (h health) status(ctx context.Context) (status agent.Status, err error) {
+	answer, err := get(ctx, h.agent, "/v1/agent/status")
+	if err == nil {
+		err = json.Unmarshal(answer, &status)
+	}
+	if err != nil {
+		return status, fmt.Errorf("the agent: %w", err)
+	}
+	return status, nil
 }
 
 // get returns the answer of a unix socket to a request that succeeds. The error is

@@ -1,0 +1,115 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+// NotStarted says why the host has no proxy at work, or "".
+func (s Status) NotStarted() string {
+	switch {
+	case s.TrustDomain == "":
+		return "the agent has not joined the mesh: " + cmp.Or(s.JoinError, "it waits for a join token, or for a server; see its log")
+	case !slices.ContainsFunc(s.Proxies, func(p feed.ProxyStatus) bool { return !p.Applied.IsZero() }):
+		return "the agent waits for mesh-proxy"
+	default:
+		return ""
+	}
+}
+
+// NotCalling says why an application that started now could not call its upstreams, or "".
+// Whether those run, and allow the call, is not this host's matter.
+func (s Status) NotCalling() string {
+	if problem := cmp.Or(s.NotStarted(), s.FolderError, s.PlanRefused); problem != "" {
+		return problem
+	}
+	for _, f := range s.Files {
+		if len(f.Problems) > 0 {
+			return "a service file has an error: " + f.Problems[0]
+		}
+	}
+	if r := s.Registration.Refusals; len(r) > 0 {
+		return fmt.Sprintf("the servers refuse %s: %s", r[0].Service, r[0].Reason)
+	}
+	for _, l := range s.Leaves {
+		if !l.NotAfter.After(s.Now) {
+			return fmt.Sprintf("%s has no certificate: %s", l.ID, cmp.Or(l.Error, "it is being signed"))
+		}
+	}
+	for _, p := range s.Problems {
+		if p.Waiting {
+			return p.Where + ": " + p.What
+		}
+	}
+	for _, l := range s.Listeners {
+		if !l.Open && !l.Held {
+			return fmt.Sprintf("%s can't be opened: %s", l.Address, l.Waiting)
+		}
+	}
+	return ""
+}
+
+// notServing says why other hosts can't call all instances of this one, or "". It names
+// nothing, for anybody may ask.
+func (s Status) notServing() string {
+	switch {
+	case s.NotCalling() != "":
+		return "the agent or mesh-proxy is not ready"
+	case slices.ContainsFunc(s.Instances, func(i Instance) bool { return i.Health == catalog.HealthCritical }):
+		return "an instance is critical"
+	case !s.Registration.Current:
+		return "the servers don't have the newest state of the instances"
+	default:
+		return ""
+	}
+}
+
+// serveReady answers a scheduler's health check until ctx ends. A scheduler can't reach an
+// application that listens only on loopback, and must not stop the old version before the
+// mesh uses the new one.
+func (h *host) serveReady(ctx context.Context) error {
+	if h.cfg.ReadyAddress == "" {
+		return nil
+	}
+	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", h.cfg.ReadyAddress)
+	if err != nil {
+		return fmt.Errorf("ready_address: %w", err)
+	}
+	turn := make(chan struct{}, 1) // a status reads /proc: strangers get one processor at most
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /ready", func(w http.ResponseWriter, r *http.Request) {
+		select {
+		case turn <- struct{}{}:
+		case <-r.Context().Done():
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		problem := h.status().notServing()
+		<-turn
+		if problem != "" {
+			http.Error(w, problem, http.StatusServiceUnavailable)
+		}
+	})
+	srv := &http.Server{Handler: mux, ReadTimeout: 5 * time.Second, WriteTimeout: 10 * time.Second, MaxHeaderBytes: 8 << 10}
+	defer context.AfterFunc(ctx, func() { _ = srv.Close() })()
+	if err := srv.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("ready_address: %w", err)
+	}
+	return nil
+}
+
+func (c Config) validateReady(p *catalog.Problems) {
+	if at, err := netip.ParseAddrPort(c.ReadyAddress); c.ReadyAddress != "" && (err != nil || at.Port() == 0) {
+		p.Add("ready_address", "%q: write IP:PORT, such as 0.0.0.0:7492", c.ReadyAddress)
+	}
+}
