@@ -47,6 +47,9 @@ type clientStream struct {
 	detaching  bool
 	retry      bool // the request is to be sent again
 	attempts   int
+	opened     bool // the peer may have processed the request on this stream
+	repeated   bool // or on an earlier one
+	dialed     l7.Dialing
 	deadline   int64
 
 	interim      []*responseHead
@@ -75,12 +78,34 @@ func (x *clientStream) start(ex *l7.Exchange) {
 	x.started, x.inUse, x.closed, x.released, x.isSent, x.detaching, x.retry = false, false, false, false, false, false, false
 	x.hasHead, x.headReturned, x.cancelled, x.isBlocked, x.checkClient = false, false, false, false, false
 	x.failed, x.headWaker = nil, nil
+	x.opened, x.repeated, x.dialed = false, false, l7.Dialing{}
 	x.trailerHead.Fields = x.trailerHead.Fields[:0]
 	x.mu.Unlock()
 }
 
 // Blocking implements [l7.Body].
 func (*clientStream) Blocking() bool { return false }
+
+// Sent implements [l7.Call].
+func (x *clientStream) Sent() bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.opened || x.repeated
+}
+
+// SetDeadline implements [l7.Call].
+func (x *clientStream) SetDeadline(t time.Time) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.startTimer(t)
+}
+
+// Dialed implements [l7.Call].
+func (x *clientStream) Dialed() l7.Dialing {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.dialed
+}
 
 // blockedConsumer is the Waker of a consumer that is blocked.
 type blockedConsumer clientStream
@@ -115,7 +140,7 @@ func (x *clientStream) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		x.started = true
 		if x.failed == nil {
 			x.inUse = true
-			x.startTimer()
+			x.startTimer(x.ex.Deadline)
 			x.mu.Unlock()
 			x.pool.assign(x)
 			x.mu.Lock()
@@ -217,11 +242,12 @@ func (x *clientStream) failUnassigned(e *l7.Error) {
 }
 
 // startTimer starts the timer for the deadline. x.mu must be held.
-func (x *clientStream) startTimer() {
-	if x.ex.Deadline.IsZero() {
+func (x *clientStream) startTimer(deadline time.Time) {
+	if deadline.IsZero() {
+		x.deadline = 0 // a timer that runs finds nothing to do
 		return
 	}
-	left := time.Until(x.ex.Deadline)
+	left := time.Until(deadline)
 	x.deadline = sock.Nanotime() + int64(left)
 	if x.timer == nil {
 		x.timer = time.AfterFunc(left, x.onDeadline)
@@ -243,7 +269,7 @@ func (x *clientStream) tick(uc *clientConn, id uint32, received int64) {
 		x.lastReceived = received
 		x.ex.MarkProgress()
 	}
-	timedOut := x.ex.TimedOut(x.pool.cfg.AnswerTimeout, x.pool.cfg.StreamIdle)
+	timedOut := x.ex.TimedOut(x.ex.IdleLimits(&x.pool.cfg.PoolConfig))
 	if x.isBlocked {
 		x.checkClient = true
 		(*blockedConsumer)(x).Wake()
@@ -313,7 +339,7 @@ func (x *clientStream) writeHead() (bool, error) {
 	x.mu.Lock()
 	failed := x.failed
 	if failed == nil {
-		x.onID = id
+		x.onID, x.opened, x.repeated = id, true, x.repeated || x.opened
 	}
 	x.mu.Unlock()
 	if failed != nil {
@@ -391,6 +417,9 @@ func (x *clientStream) onReset(err *l7.Error) {
 func (x *clientStream) streamEnded(err *l7.Error, complete bool) {
 	x.sendMu.Lock()
 	x.mu.Lock()
+	if unprocessed(err) && x.onID != 0 && !x.hasHead && x.interimCount == 0 {
+		x.opened = false
+	}
 	switch {
 	case complete || x.failed != nil:
 	case x.mayRetry(err):

@@ -53,6 +53,7 @@ type Pool struct {
 	cfg       PoolConfig
 	streams   sync.Pool // of *clientStream
 	usesNagle atomic.Bool
+	trace     l7.DialTrace
 
 	mu      sync.Mutex
 	conns   []*clientConn // that accept exchanges; the first one with room is taken
@@ -234,8 +235,9 @@ func (p *Pool) dial() {
 	if p.cfg.ConnectTimeout > 0 {
 		ctx, cancel = context.WithTimeout(ctx, p.cfg.ConnectTimeout)
 	}
-	nc, err := p.cfg.Dial(ctx)
+	nc, err := p.cfg.Dial(p.trace.Context(ctx))
 	cancel()
+	p.noteDialed()
 	if err != nil {
 		p.mu.Lock()
 		p.dialing = false
@@ -256,6 +258,17 @@ func (p *Pool) dial() {
 	uc.serve()
 }
 
+// noteDialed tells the exchanges in the queue what they have waited for.
+func (p *Pool) noteDialed() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, x := range p.queue {
+		x.mu.Lock()
+		x.dialed = p.trace.Since(x.queuedAt)
+		x.mu.Unlock()
+	}
+}
+
 // unqueue removes x from the queue, if it is there for the exchange of this generation.
 func (p *Pool) unqueue(x *clientStream, generation uint64) {
 	p.mu.Lock()
@@ -268,6 +281,9 @@ func (p *Pool) unqueue(x *clientStream, generation uint64) {
 	if i := slices.Index(p.queue, x); i >= 0 {
 		p.queue = slices.Delete(p.queue, i, i+1)
 		x.inUse = false
+		if p.dialing {
+			x.dialed = p.trace.Since(x.queuedAt)
+		}
 	}
 }
 

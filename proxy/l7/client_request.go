@@ -26,10 +26,12 @@ type clientRequest struct {
 	pool   *Pool
 	ex     *Exchange
 	conn   *sock.DeadlineConn
-	reused bool   // conn was idle in the pool
-	begun  bool   // Head was called
-	unsent bool   // not a byte of the request was sent
-	sent   bool   // the request was sent to its end, by send
+	reused bool // conn was idle in the pool
+	begun  bool // Head was called
+	unsent bool // not a byte of the request was sent
+	sent   bool // the request was sent to its end, by send
+	wrote  bool // a byte of it was, on any connection
+	dialed Dialing
 	early  error  // of reading the response, during the call that sent the request
 	failed *Error // final
 
@@ -59,15 +61,16 @@ func newClientRequest(p *Pool) *clientRequest {
 	b, cfg := &r.body, &p.cfg
 	b.check = r.check
 	b.chunks.Lenient = true
-	b.limits, b.responseIdle, b.streamIdle = &cfg.Limits, cfg.AnswerTimeout, cfg.StreamIdle
+	b.limits = &cfg.Limits
 	b.onLost, b.onTimeout = UpstreamReset, Timeout
 	return r
 }
 
 func (r *clientRequest) start(ex *Exchange) {
 	r.ex, r.body.ex = ex, ex
+	r.body.responseIdle, r.body.streamIdle = ex.IdleLimits(&r.pool.cfg)
 	r.reused, r.begun, r.unsent, r.sent, r.early, r.failed = false, false, false, false, nil, nil
-	r.final, r.keep, r.sending = false, false, false
+	r.final, r.keep, r.sending, r.wrote, r.dialed = false, false, false, false, Dialing{}
 	r.lastPart.Store(false)
 	r.sentLast.Store(false)
 	r.parser.Reset()
@@ -79,6 +82,20 @@ func (r *clientRequest) start(ex *Exchange) {
 // Blocking implements [Body].
 func (*clientRequest) Blocking() bool { return true }
 
+// Sent implements [Call].
+func (r *clientRequest) Sent() bool { return r.wrote }
+
+// Dialed implements [Call].
+func (r *clientRequest) Dialed() Dialing { return r.dialed }
+
+// SetDeadline implements [Call].
+func (r *clientRequest) SetDeadline(t time.Time) {
+	r.body.deadline = 0
+	if !t.IsZero() {
+		r.body.deadline = max(1, 1+int64(t.Sub(sock.TimeOf(1))))
+	}
+}
+
 // Head connects and sends the request in its first call, then reads a head.
 func (r *clientRequest) Head(w Waker) (*ResponseHead, error) {
 	if w != nil {
@@ -89,10 +106,7 @@ func (r *clientRequest) Head(w Waker) (*ResponseHead, error) {
 	}
 	if !r.begun {
 		r.begun = true
-		r.body.deadline = 0
-		if !r.ex.Deadline.IsZero() {
-			r.body.deadline = sock.Nanotime() + int64(time.Until(r.ex.Deadline))
-		}
+		r.SetDeadline(r.ex.Deadline)
 		if err := r.connect(true); err != nil {
 			return nil, r.fail(err)
 		}
@@ -161,6 +175,8 @@ func (r *clientRequest) sendOnIdle(conn *sock.DeadlineConn) (sent bool, err erro
 			return false, nil
 		case !r.unsent:
 			r.early = err
+		case errors.Is(err, os.ErrDeadlineExceeded): // the other idle connections would fare no better
+			return false, err
 		}
 	}
 	if r.unsent {
@@ -206,7 +222,10 @@ func (r *clientRequest) dial() (*sock.DeadlineConn, error) {
 	if cancelled != None {
 		return nil, errCanceled
 	}
-	conn, err := r.pool.dial(ctx)
+	var trace DialTrace
+	began := sock.Nanotime()
+	conn, err := r.pool.dial(trace.Context(ctx))
+	r.dialed = trace.Since(began)
 	r.mu.Lock()
 	r.cancelDial = nil
 	r.mu.Unlock()
@@ -216,7 +235,7 @@ func (r *clientRequest) dial() (*sock.DeadlineConn, error) {
 // use makes conn the connection of this exchange. It reports false if that was cancelled.
 func (r *clientRequest) use(conn *sock.DeadlineConn, reused bool) bool {
 	r.conn, r.body.conn, r.reused = conn, conn, reused
-	r.writer = bodyWriter{conn: conn, idle: r.pool.cfg.AnswerTimeout, ex: r.ex}
+	r.writer = bodyWriter{conn: conn, idle: r.body.responseIdle, ex: r.ex}
 	r.mu.Lock()
 	r.current = conn
 	cancelled := r.cancelled
@@ -238,6 +257,7 @@ func (r *clientRequest) send() {
 		err := w.writeHead(head)
 		r.sent = err == nil
 		r.unsent = err != nil && w.sent == 0
+		r.wrote = r.wrote || !r.unsent
 		return
 	}
 	r.unsent = false
@@ -245,6 +265,7 @@ func (r *clientRequest) send() {
 	switch {
 	case isEOF(err):
 		r.sent = w.writePart(head, view, true, ex.Body.Trailers()) == nil
+		r.noteWrite()
 		return
 	case errors.Is(err, ErrPending):
 		err = w.writeHead(head)
@@ -255,11 +276,16 @@ func (r *clientRequest) send() {
 	default:
 		err = w.writePart(head, view, false, nil)
 	}
+	r.noteWrite()
 	if err == nil {
 		r.sending = true
 		go r.sendBody()
 	}
 }
+
+// noteWrite follows the first write of a request with a body. A write of TLS that failed
+// doesn't tell how many of its records have left.
+func (r *clientRequest) noteWrite() { r.wrote = r.writer.sent > 0 || r.conn.TLS() }
 
 func (r *clientRequest) appendHead(out []byte) []byte {
 	ex := r.ex

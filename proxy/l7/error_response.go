@@ -1,23 +1,18 @@
 package l7
 
 import (
+	"cmp"
 	"io"
 	"math/rand/v2"
 
 	"github.com/meshd/meshd/proxy/http1"
 )
 
-// The names of the fields of this proxy's own error responses.
-const (
-	FieldError   = "mesh-error"
-	FieldErrorID = "mesh-error-id"
-)
-
 // errorResponse is a response of this proxy's own, in the form that the client
 // understands. It is part of its exchange.
 type errorResponse struct {
 	head   ResponseHead
-	fields [5]http1.Field
+	fields [6]http1.Field
 	id     [6]byte
 	code   [2]byte
 	text   []byte
@@ -29,6 +24,8 @@ var (
 	nameContentType = []byte("Content-Type")
 	nameError       = []byte(FieldError)
 	nameErrorID     = []byte(FieldErrorID)
+	nameDelivered   = []byte(FieldDelivered)
+	zero            = []byte("0")
 	nameStatus      = []byte("grpc-status")
 	nameMessage     = []byte("grpc-message")
 	contentGRPC     = []byte("application/grpc")
@@ -59,7 +56,8 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 		text = append(text, ')')
 	}
 	if ex.grpc {
-		r.setGRPC(err.Reason, text)
+		r.setGRPC(cmp.Or(err.GRPC, err.Reason.GRPC()), err.Reason, text)
+		r.markUndelivered(ex)
 		return r
 	}
 	r.text = append(text, '\n')
@@ -67,6 +65,7 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 		{Name: nameContentType, Value: plainText, ID: http1.ContentType},
 		{Name: nameError, Value: []byte(err.Reason.String()), ID: http1.MeshHeader},
 		{Name: nameErrorID, Value: r.id[:], ID: http1.MeshHeader},
+		{},
 		{},
 		{},
 	}
@@ -82,11 +81,18 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 	if r.body = r.text; r.head.NoBody {
 		r.body = nil
 	}
+	r.markUndelivered(ex)
 	return r
 }
 
+func (r *errorResponse) markUndelivered(ex *Exchange) {
+	if ex.Undelivered {
+		r.head.Fields.Add(nameDelivered, zero)
+	}
+}
+
 // setGRPC makes it what gRPC calls trailers-only: a head with the status, and no body.
-func (r *errorResponse) setGRPC(reason Reason, text []byte) {
+func (r *errorResponse) setGRPC(code int, reason Reason, text []byte) {
 	from := len(text)
 	for _, c := range text[:from] {
 		if c < ' ' || c > '~' || c == '%' {
@@ -97,7 +103,6 @@ func (r *errorResponse) setGRPC(reason Reason, text []byte) {
 		}
 	}
 	r.text = text
-	code := reason.GRPC()
 	r.code = [2]byte{'0' + byte(code/10), '0' + byte(code%10)} //nolint:gosec // two digits
 	value := r.code[:]
 	if code < 10 {
@@ -109,8 +114,9 @@ func (r *errorResponse) setGRPC(reason Reason, text []byte) {
 		{Name: nameMessage, Value: text[from:]},
 		{Name: nameError, Value: []byte(reason.String()), ID: http1.MeshHeader},
 		{Name: nameErrorID, Value: r.id[:], ID: http1.MeshHeader},
+		{},
 	}
-	r.head = ResponseHead{Status: 200, Fields: r.fields[:], NoBody: true}
+	r.head = ResponseHead{Status: 200, Fields: r.fields[:5], NoBody: true}
 	r.body = nil
 }
 
@@ -121,7 +127,7 @@ func (ex *Exchange) ErrorTrailers(err *Error) (trailers http1.Fields, ok bool) {
 		return nil, false
 	}
 	ex.errorResponse.set(ex, err)
-	return ex.errorResponse.fields[1:], true // all but the content type
+	return ex.errorResponse.fields[1:5], true // all but the content type
 }
 
 // Head returns the only head.

@@ -109,6 +109,17 @@ type Upstream interface {
 	Forward(ex *Exchange) Response
 }
 
+// Call is what the response of a pool can do besides. Only its consumer may use it.
+type Call interface {
+	Response
+	// Sent reports, after Head has failed, whether the upstream may have got any of the request.
+	Sent() bool
+	// SetDeadline replaces [Exchange.Deadline], after the final head. The zero time is none.
+	SetDeadline(t time.Time)
+	// Dialed tells how long the exchange has waited for a new connection.
+	Dialed() Dialing
+}
+
 // Exchange is one request and its response. The server side makes and owns it. It is
 // valid until the response's Close returned.
 type Exchange struct {
@@ -126,6 +137,14 @@ type Exchange struct {
 	ExpectContinue bool
 	// Deadline, if not zero, ends the exchange with [Timeout]. The handler may set it.
 	Deadline time.Time
+	// Idle, if not 0, replaces the pool's limits of silence; less than 0 is no limit. The
+	// handler may set it.
+	Idle time.Duration
+	// Mesh has the fields of the mesh that came with the request.
+	Mesh MeshFields
+	// Undelivered makes a response of Fail say that the application has not got the request.
+	// The handler may set it.
+	Undelivered bool
 	// Conn describes the client's connection.
 	Conn *ConnInfo
 	// Client, if not nil, reports without blocking whether the client has gone. An

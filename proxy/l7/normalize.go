@@ -21,7 +21,10 @@ func (ex *Exchange) Normalize(host, xfcc []byte) *Error {
 	var refused *Error
 	for i := range fields {
 		switch fields[i].ID {
-		case http1.ForwardedClientCert, http1.MeshHeader:
+		case http1.MeshHeader:
+			ex.Mesh.take(&fields[i])
+			continue
+		case http1.ForwardedClientCert:
 			continue
 		case http1.ContentType:
 			ex.grpc = ex.grpc || bytes.HasPrefix(fields[i].Value, contentGRPC)

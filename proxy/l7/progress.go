@@ -69,6 +69,14 @@ func (ex *Exchange) TimedOut(response, stream time.Duration) bool {
 	return limit > 0 && ex.SilentFor() > limit
 }
 
+// IdleLimits returns the arguments of TimedOut for the upstream side.
+func (ex *Exchange) IdleLimits(cfg *PoolConfig) (response, stream time.Duration) {
+	if ex.Idle == 0 {
+		return cfg.AnswerTimeout, cfg.StreamIdle
+	}
+	return max(ex.Idle, 0), max(ex.Idle, 0)
+}
+
 // TooSlow reports whether a body of declared length comes too slowly: we waited for it
 // for longer than grace, and since then it had less than 1 KiB/s. waited is in
 // nanoseconds; a grace of 0 is no limit. Bodies of unknown length may be streams.

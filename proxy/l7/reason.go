@@ -32,6 +32,7 @@ const (
 	Superseded               // another attempt replaced this one
 	PolicyChanged            // the connection was cut because policy denies it now
 	NoLeaf                   // 503: this proxy has no certificate of the calling service
+	Injected                 // a fault of a route, which also has the status
 	numReasons
 )
 
@@ -63,6 +64,7 @@ var reasons = [numReasons + 1]reasonInfo{
 	Superseded:        {"superseded", 0, 1, ""},
 	PolicyChanged:     {"policy-changed", 0, 7, ""},
 	NoLeaf:            {"no-leaf", 503, 14, "this host has no certificate of the calling service, which takes a second or two after its first registration; run: meshctl check"},
+	Injected:          {"injected", 503, 14, "a route makes this request fail on purpose; run: meshctl get route"},
 	numReasons:        {"unknown", 0, 2, ""},
 }
 
@@ -71,6 +73,16 @@ func (r Reason) info() *reasonInfo { return &reasons[min(r, numReasons)] }
 // String returns the reason's text, for example no-healthy-instance; empty for
 // [None].
 func (r Reason) String() string { return r.info().text }
+
+// ParseReason returns the reason with a text. One of a newer version is [Internal].
+func ParseReason(text string) Reason {
+	for r := BadRequest; r < numReasons; r++ {
+		if reasons[r].text == text {
+			return r
+		}
+	}
+	return Internal
+}
 
 // Status returns the response status for the reason, for use while no head was sent. It
 // is 0 if no response is possible.
@@ -91,6 +103,8 @@ type Error struct {
 	Reason Reason
 	// Status, if not 0, is a more exact status than that of the reason.
 	Status int
+	// GRPC is the same for a client of gRPC.
+	GRPC int
 	// Detail, if not empty, follows the advice in the body of the response. It must not have
 	// secrets or data of other clients.
 	Detail string

@@ -337,10 +337,7 @@ func (r *serverRequest) leavesBody(head *ResponseHead) bool {
 // connection can be used again.
 func (r *serverRequest) finishBody() bool {
 	b := &r.body
-	r.conn.conn.Resume()
-	if b.err != nil && errors.Is(b.err, sock.ErrInterrupted) {
-		b.err = nil // Cancel ended the read, and lost nothing
-	}
+	r.Resume()
 	if r.ex.Upgrade != "" || b.eof.Load() {
 		return true
 	}
@@ -398,6 +395,15 @@ func (r *serverRequest) Trailers() http1.Fields { return r.body.trailers() }
 func (r *serverRequest) Cancel(reason Reason) {
 	if reason != None && !r.body.eof.Load() && r.bodyCancel.CompareAndSwap(0, uint32(reason)) {
 		r.conn.conn.Interrupt()
+	}
+}
+
+// Resume undoes Cancel, which ends a read and loses nothing.
+func (r *serverRequest) Resume() {
+	r.conn.conn.Resume()
+	r.bodyCancel.Store(0)
+	if b := &r.body; b.err != nil && errors.Is(b.err, sock.ErrInterrupted) {
+		b.err = nil
 	}
 }
 

@@ -1,0 +1,223 @@
+package l7
+
+import (
+	"errors"
+	"sync"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// MaxReplay is up to how many bytes a [Replay] can always return again.
+const MaxReplay = largeSize
+
+// Replay is the body of a request that several upstreams can read, one after the other. It
+// copies a part only when it asks for the next one, so a body that comes in one piece is
+// never copied. The zero value is ready for Begin, and so is one after End.
+type Replay struct {
+	src    Body
+	copied *sock.Buffer // the parts before last
+	last   []byte       // a view of src
+	err    error        // that came with last
+	at     int          // how much of copied and last this reader has got
+
+	lost     atomic.Bool // the beginning is not needed or not there any more
+	complete atomic.Bool
+
+	mu       sync.Mutex
+	canceled Reason
+	held     bool
+	waker    Waker
+	woken    chan struct{} // one token
+}
+
+// Resumable is a source that blocks, and that has lost nothing by a Cancel.
+type Resumable interface{ Resume() }
+
+// Begin makes b the body of src.
+func (b *Replay) Begin(src Body) {
+	b.src = src
+	b.complete.Store(false)
+	_, resumes := src.(Resumable)
+	b.lost.Store(src.Blocking() && !resumes)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.canceled = None
+	if b.woken == nil {
+		b.woken = make(chan struct{}, 1)
+	}
+}
+
+// Complete reports whether the source was read to its end. Any goroutine may call it.
+func (b *Replay) Complete() bool { return b.complete.Load() }
+
+// Hold reports whether the body can be read again. If so, its reader gets no further than
+// what can be kept, until Rewind or Forget. Any goroutine may call it.
+func (b *Replay) Hold() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.held = !b.lost.Load()
+	return b.held
+}
+
+// Forget says that this reader is the last. Any goroutine may call it.
+func (b *Replay) Forget() {
+	b.mu.Lock()
+	b.lost.Store(true)
+	held, canceled := b.held, b.canceled
+	b.held = false
+	b.mu.Unlock()
+	if canceled != None {
+		b.src.Cancel(canceled)
+	}
+	if held {
+		b.Wake()
+	}
+}
+
+// Rewind prepares for the next reader, after Hold has reported true and the last reader's
+// response was closed.
+func (b *Replay) Rewind() {
+	b.at = 0
+	if src, ok := b.src.(Resumable); ok {
+		src.Resume()
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.canceled, b.waker, b.held = None, nil, false
+}
+
+// End releases the memory, after the last reader's response was closed.
+func (b *Replay) End() {
+	b.Forget()
+	b.copied.Release()
+	b.src, b.copied, b.last, b.err, b.at = nil, nil, nil, nil, 0
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.waker = nil
+}
+
+// Next implements [Body].
+func (b *Replay) Next(limit int, w Waker) ([]byte, error) {
+	for {
+		if view, end := b.unread(limit); end && b.err != nil {
+			return view, b.err
+		} else if len(view) > 0 {
+			return view, nil
+		}
+		switch err := b.pull(limit, w); {
+		case err == nil:
+		case w == nil && errors.Is(err, ErrPending):
+			<-b.woken
+		default:
+			return nil, err
+		}
+	}
+}
+
+func (b *Replay) copiedBytes() int {
+	if b.copied == nil {
+		return 0
+	}
+	return b.copied.W
+}
+
+// unread returns bytes that are kept, and whether they are the last of those.
+func (b *Replay) unread(limit int) (view []byte, end bool) {
+	n := b.copiedBytes()
+	if b.at < n {
+		view = b.copied.B[b.at:n]
+	} else {
+		view = b.last[b.at-n:]
+	}
+	view = view[:min(len(view), limit)]
+	b.at += len(view)
+	return view, b.at == n+len(b.last)
+}
+
+// pull makes the next part of the source the last.
+func (b *Replay) pull(limit int, w Waker) error {
+	b.mu.Lock()
+	full := b.at > MaxReplay
+	canceled, held := b.canceled, full && b.held
+	if full && !held {
+		b.lost.Store(true)
+	}
+	b.waker = w
+	b.mu.Unlock()
+	switch {
+	case canceled != None:
+		return &Error{Reason: canceled}
+	case held:
+		return ErrPending
+	}
+	b.keepLast()
+	if !b.src.Blocking() {
+		w = b // so that Cancel can end the wait without a word to the source
+	}
+	view, err := b.src.Next(limit, w)
+	if err != nil && !isEOF(err) {
+		return err
+	}
+	b.last, b.err = view, err
+	b.complete.Store(err != nil)
+	return nil
+}
+
+func (b *Replay) keepLast() {
+	switch {
+	case b.lost.Load():
+		b.copied.Release()
+		b.copied, b.at = nil, 0
+	case len(b.last) == 0:
+	default:
+		if before := b.copied; before == nil || b.at > len(before.B) {
+			pool := &buffers
+			if b.at > bufferSize {
+				pool = &largeBuffers
+			}
+			if b.copied = pool.Get(); before != nil {
+				b.copied.W = copy(b.copied.B, before.Unread())
+				before.Release()
+			}
+		}
+		b.copied.W += copy(b.copied.B[b.copied.W:], b.last)
+	}
+	b.last = nil
+}
+
+// Wake implements [Waker], for the source.
+func (b *Replay) Wake() {
+	b.mu.Lock()
+	w := b.waker
+	b.waker = nil
+	b.mu.Unlock()
+	if w != nil {
+		w.Wake()
+	}
+	select {
+	case b.woken <- struct{}{}:
+	default:
+	}
+}
+
+// Cancel implements [Body]. While another reader may follow, it ends only this one.
+func (b *Replay) Cancel(reason Reason) {
+	if reason == None {
+		return
+	}
+	b.mu.Lock()
+	b.canceled = reason
+	b.mu.Unlock()
+	if b.src.Blocking() || b.lost.Load() {
+		b.src.Cancel(reason)
+	}
+	b.Wake()
+}
+
+// Trailers implements [Body].
+func (b *Replay) Trailers() http1.Fields { return b.src.Trailers() }
+
+// Blocking implements [Body].
+func (b *Replay) Blocking() bool { return b.src.Blocking() }
