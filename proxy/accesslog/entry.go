@@ -28,6 +28,15 @@ type Entry struct {
 	Reason              string
 	Protocol            string // of a connection whose protocol was detected
 	ServerName          string // that a TLS client asked for
+
+	RouteRule        int // counted from 1
+	RoutedBy, Subset string
+	Attempts         int
+	Why              string // a failure was not retried
+	Injected, Mirror bool
+	// The phases of the last attempt.
+	l7.Dialing
+	Wait, Body time.Duration
 }
 
 // append appends the line.
@@ -71,7 +80,37 @@ func (e *Entry) append(b []byte, now time.Time) []byte {
 	if e.Request != nil {
 		b = appendMember(b, "error_id", e.Request.ErrorID)
 	}
-	return append(b, "}\n"...)
+	return append(e.appendWay(b), "}\n"...)
+}
+
+func (e *Entry) appendWay(b []byte) []byte {
+	if e.RouteRule > 0 {
+		b = strconv.AppendInt(append(b, `,"route_rule":`...), int64(e.RouteRule-1), 10)
+	}
+	b = appendMember(b, "routed_by", e.RoutedBy)
+	b = appendMember(b, "subset", e.Subset)
+	if e.Attempts > 1 {
+		b = strconv.AppendInt(append(b, `,"attempts":`...), int64(e.Attempts), 10)
+	}
+	b = appendMember(b, "why", e.Why)
+	if e.Injected {
+		b = append(b, `,"injected":true`...)
+	}
+	if e.Mirror {
+		b = append(b, `,"mirror":true`...)
+	}
+	b = appendPhase(b, `,"resolve_ms":`, e.Resolve)
+	b = appendPhase(b, `,"connect_ms":`, e.Connect)
+	b = appendPhase(b, `,"tls_ms":`, e.TLS)
+	b = appendPhase(b, `,"wait_ms":`, e.Wait)
+	return appendPhase(b, `,"body_ms":`, e.Body)
+}
+
+func appendPhase(b []byte, name string, d time.Duration) []byte {
+	if d < time.Microsecond {
+		return b
+	}
+	return strconv.AppendFloat(append(b, name...), float64(d.Microseconds())/1000, 'f', -1, 64)
 }
 
 // appendID is appendMember for an identity. It doesn't allocate for a service.

@@ -40,6 +40,18 @@ type accessLine struct {
 	Intention     string    `json:"intention"`
 	Rule          *int      `json:"rule"`
 	ErrorID       string    `json:"error_id"`
+	RouteRule     *int      `json:"route_rule"`
+	RoutedBy      string    `json:"routed_by"`
+	Subset        string    `json:"subset"`
+	Attempts      int       `json:"attempts"`
+	Why           string    `json:"why"`
+	Injected      bool      `json:"injected"`
+	Mirror        bool      `json:"mirror"`
+	ResolveMS     float64   `json:"resolve_ms"`
+	ConnectMS     float64   `json:"connect_ms"`
+	TLSMS         float64   `json:"tls_ms"`
+	WaitMS        float64   `json:"wait_ms"`
+	BodyMS        float64   `json:"body_ms"`
 }
 
 // accessLines reads a log. It fails the test for a line that is not JSON, or that has an unknown member.
@@ -73,7 +85,7 @@ func wantLines(t *testing.T, path string, want ...accessLine) []accessLine {
 		got = accessLines(t, path)
 		return len(got) >= len(want)
 	})
-	if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(accessLine{}, "Time", "DurationMS", "ErrorID", "Peer")); diff != "" {
+	if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(accessLine{}, "Time", "DurationMS", "ErrorID", "Peer", "ResolveMS", "ConnectMS", "TLSMS", "WaitMS", "BodyMS")); diff != "" {
 		t.Errorf("log (-want +got):\n%s", diff)
 	}
 	for i, line := range got {
@@ -137,7 +149,7 @@ func TestAccessLogOfHTTP(t *testing.T) {
 		outside = accessLines(t, path+".a")
 		return len(outside) == 3
 	})
-	if diff := cmp.Diff(allowed, outside[0], cmpopts.IgnoreFields(accessLine{}, "Time", "DurationMS", "Peer")); diff != "" {
+	if diff := cmp.Diff(allowed, outside[0], cmpopts.IgnoreFields(accessLine{}, "ConnectMS", "TLSMS", "WaitMS", "BodyMS", "Time", "DurationMS", "Peer")); diff != "" {
 		t.Errorf("outbound (-want +got):\n%s", diff)
 	}
 	for _, h := range []*host{m.a, m.b} {

@@ -59,5 +59,8 @@ func (p *Plane) compileInbound(s, before *snapshot, in proxy.Inbound) *inboundRo
 	}
 	s.apps[key] = app
 	name := flow.Service(in.Service)
-	return &inboundRoute{Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service]}
+	return &inboundRoute{
+		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
+		traffic: s.policies[name].spec.Traffic[in.Port],
+	}
 }

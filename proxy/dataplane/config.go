@@ -44,7 +44,7 @@ type Limits struct {
 	// PingAfter is how long an HTTP/2 connection to another proxy may be silent before the proxy pings it; 15 s. The proxy never
 	// pings applications.
 	PingAfter time.Duration
-	// Attempts is how many endpoints are tried for one request or connection, as long as that is safe; 3.
+	// Attempts is how many endpoints one request or connection may fail to connect to; 3.
 	Attempts int
 	// Head bounds HTTP heads.
 	Head http1.Limits
@@ -59,9 +59,6 @@ func (l Limits) withDefaults() Limits {
 	l.ConnectTimeout = cmp.Or(l.ConnectTimeout, time.Second)
 	l.IdleTimeout = cmp.Or(l.IdleTimeout, 5*time.Minute)
 	l.ResponseTimeout = cmp.Or(l.ResponseTimeout, time.Hour)
-	l.Attempts = min(cmp.Or(l.Attempts, 3), maxAttempts)
+	l.Attempts = cmp.Or(l.Attempts, 3)
 	return l
 }
-
-// maxAttempts bounds Limits.Attempts: each request keeps its attempts in an array.
-const maxAttempts = 4

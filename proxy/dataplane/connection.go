@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net"
@@ -20,6 +21,12 @@ import (
 // expiryGrace is how long a TCP session may outlive its certificates while it is never idle.
 const expiryGrace = time.Hour
 
+// agedSilence is how long a TCP session that is too old must be silent to count as idle.
+const agedSilence = 10 * time.Second
+
+// leaveGrace is how long requests may outlive the registration of their instance.
+const leaveGrace = 10 * time.Second
+
 // connection is one live connection with an application or another proxy: a TCP session with both its sides, or the client's side of
 // HTTP. It is in Plane.connections from before its policy is asked until after its last byte. What does not change is set before that.
 type connection struct {
@@ -37,12 +44,16 @@ type connection struct {
 
 	// active is when the last byte of a TCP session passed, in unix nanoseconds.
 	active atomic.Int64
+	// asking says that it was one of the client, which may wait for an answer.
+	asking atomic.Bool
 	// Only the goroutine that serves the connection touches these fields. They are set before the first byte. For HTTP, each request has
 	// a subject of its own.
 	subject
 	destination catalog.Name
 	caller      callerAddress // of HTTP from the mesh; made for the first request
 	endpoint    string        // of a TCP session
+	subset      string
+	zone        *metrics.ZoneBytes
 	// protocol is what was detected, and serverName the name that a TLS client asks for; empty if nothing was detected.
 	protocol, serverName string
 
@@ -50,15 +61,19 @@ type connection struct {
 	cut      bool
 	reason   Reason // why it was cut
 	drained  bool
-	cluster  string // outbound: of the route that was last taken; empty if that was refused
+	idle     time.Duration // of a TCP session, as in destination
+	maxAge   time.Duration // 0 is none
+	cluster  string        // outbound: of the route that was last taken; empty if that was refused
 	sides    [2]net.Conn
 	spliced  bool // it is a TCP session
 	http     httpConn
-	sniffed  *sniffedConn // while its protocol is not known
-	requests *request     // the requests in progress; their heads may be read while mu is held
-	admitted bool         // inbound: the policy was asked
-	isHTTP   bool         // inbound: the policy is asked for each request
-	shared   bool         // HTTP/2: many requests run at a time, and each can be cut alone
+	sniffed  *sniffedConn  // while its protocol is not known
+	requests *request      // the requests in progress; their heads may be read while mu is held
+	inbound  *inboundRoute // inbound: of the last plan that had the instance
+	left     time.Time     // inbound: when the plan lost it
+	admitted bool          // inbound: the policy was asked
+	isHTTP   bool          // inbound: the policy is asked for each request
+	shared   bool          // HTTP/2: many requests run at a time, and each can be cut alone
 }
 
 // httpConn is a connection of any version of HTTP.
@@ -240,18 +255,22 @@ func (c *connection) review(now time.Time, s *snapshot) (reason Reason, streams 
 	case c.http != nil:
 		return c.reviewHTTP(now), streams
 	default:
-		return c.reviewTCP(now, s.limits.StreamIdle), 0
+		return c.reviewTCP(now, cmp.Or(c.idle, s.limits.StreamIdle)), 0
 	}
 }
 
 // reviewInbound asks the policy of the snapshot.
 func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, streams int) {
 	in := s.inbounds[c.name]
-	if in == nil {
-		return ReasonRemoved, 0
-	}
-	if !c.admitted { // it is about to ask, and asks again if the plan changes meanwhile
+	switch {
+	case !c.admitted: // it is about to ask, and asks again if the plan changes meanwhile
 		return "", 0
+	case in != nil:
+		c.inbound, c.left = in, time.Time{}
+	case !c.outlive(now, s):
+		return ReasonRemoved, 0
+	default:
+		in = c.inbound
 	}
 	if !c.isHTTP {
 		d := in.policy.Decide(intentions.Request{Source: c.source, Destination: in.destination, Port: in.Port, Now: now})
@@ -278,6 +297,24 @@ func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, s
 	return "", streams
 }
 
+// outlive reports whether a connection stays although the plan has lost its instance. Requests in progress may end then, and one that is
+// on its way gets the answer that sends it to another instance. The last policy of the service that this host knew goes on deciding.
+func (c *connection) outlive(now time.Time, s *snapshot) bool {
+	if !c.isHTTP {
+		return false
+	}
+	if c.left.IsZero() {
+		c.left = now
+		retire(c.http)
+	}
+	if known, ok := s.policies[c.inbound.destination]; ok && known.compiled != c.inbound.policy {
+		in := *c.inbound
+		in.policy = known.compiled
+		c.inbound = &in
+	}
+	return now.Sub(c.left) < leaveGrace
+}
+
 func (c *connection) reviewOutbound(s *snapshot) Reason {
 	cluster := c.cluster
 	route := c.routeOf(s)
@@ -299,8 +336,14 @@ func (c *connection) reviewHTTP(now time.Time) Reason {
 	if c.peer.expired(now.Add(drainMargin)) {
 		c.drainLocked()
 	}
+	if c.aged(now) {
+		c.maxAge = 0
+		retire(c.http)
+	}
 	return ""
 }
+
+func (c *connection) aged(now time.Time) bool { return c.maxAge > 0 && now.Sub(c.started) > c.maxAge }
 
 // reviewTCP ends a session that is idle for longer than limit, unless that is 0, and one that is idle at all once one of its
 // certificates has ended.
@@ -311,6 +354,8 @@ func (c *connection) reviewTCP(now time.Time, limit time.Duration) Reason {
 		return ReasonExpired
 	case c.spliced && limit > 0 && idle > limit:
 		return ReasonIdle
+	case c.aged(now) && idle >= min(c.maxAge, agedSilence) && !c.asking.Load():
+		return ReasonAged
 	default:
 		return ""
 	}

@@ -56,7 +56,6 @@ func (r *request) addCaller(in *inboundRoute) {
 	if c.caller.plain == nil {
 		c.caller = newCallerAddress(c.client())
 	}
-	r.scratch = r.scratch[:0]
 	if fields != catalog.ForwardedStandard {
 		r.appendTo(nameForwardedFor, c.caller.plain)
 	}

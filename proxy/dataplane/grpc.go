@@ -1,8 +1,7 @@
 package dataplane
 
 import (
-	"context"
-	"errors"
+	"cmp"
 	"strconv"
 	"time"
 
@@ -15,46 +14,25 @@ import (
 // The fields of gRPC over HTTP/2 that a proxy looks at (gRPC's PROTOCOL-HTTP2 document). A request may have a time-out of at most 8 digits
 // and a unit. A response has its status in the trailers, or in the head if nothing follows.
 const (
-	fieldTimeout = "grpc-timeout"
-	fieldStatus  = "grpc-status"
-	maxTimeout   = 9
+	fieldTimeout  = "grpc-timeout"
+	fieldStatus   = "grpc-status"
+	fieldPushback = "grpc-retry-pushback-ms"
+	maxTimeout    = 9
 )
 
 const (
-	noStatus    = -1
-	unknown     = 2
-	unavailable = 14
-)
-
-//nolint:gochecknoglobals // constants
-var (
-	nameTimeout = []byte(fieldTimeout)
-)
-
-var (
-	errTooLate     = errors.New("the caller's time is over")
-	errUnavailable = errors.New("it says that it is unavailable")
+	noStatus          = -1
+	unknown           = 2
+	resourceExhausted = 8
+	unavailable       = 14
 )
 
 // setDeadline takes over the caller's time-out.
 func (r *request) setDeadline() {
 	value, _ := r.ex.Request.Fields.Value(fieldTimeout, 0)
 	if d, ok := parseTimeout(value); ok {
-		r.ex.Deadline = r.ex.Record.Start.Add(d)
+		r.times.own = r.ex.Record.Start.Add(d)
 	}
-}
-
-// updateTimeout sets the request's time-out to what is left of it, and reports false if nothing is left.
-func (r *request) updateTimeout() bool {
-	if !r.grpc || r.ex.Deadline.IsZero() {
-		return true
-	}
-	left := time.Until(r.ex.Deadline)
-	if left <= 0 {
-		return false
-	}
-	r.ex.Request.Fields.Set(nameTimeout, appendTimeout(r.timeout[:0], left))
-	return true
 }
 
 // units of time-outs, from the finest.
@@ -93,23 +71,36 @@ func appendTimeout(b []byte, d time.Duration) []byte {
 	return append(b, "99999999H"...)
 }
 
-// noteStatus takes the status from the fields of a response. UNAVAILABLE counts against the endpoint, any other status for it.
-func (r *request) noteStatus(fields http1.Fields) {
-	value, ok := fields.Value(fieldStatus, 0)
-	if !ok || r.status != noStatus {
-		return
+// firstMessage finds the end of the first message of a body: a byte of flags, four of length, and so many more.
+type firstMessage struct{ seen, length int64 }
+
+// exceededBy takes the next part of the body, and reports whether a second message has begun.
+func (m *firstMessage) exceededBy(part []byte) bool {
+	const prefix = 5
+	for ; m.seen < prefix && len(part) > 0; m.seen, part = m.seen+1, part[1:] {
+		if m.seen > 0 {
+			m.length = m.length<<8 | int64(part[0])
+		}
 	}
-	r.status = parseStatus(value)
-	if r.endpoint == nil {
-		return
+	m.seen += int64(len(part))
+	return m.seen > prefix+m.length
+}
+
+// statusOf returns the status in a head or in trailers, or noStatus.
+func statusOf(fields http1.Fields) int {
+	if value, ok := fields.Value(fieldStatus, 0); ok {
+		return parseStatus(value)
 	}
-	if _, ours := fields.Value(l7.FieldError, 0); ours {
-		return // its proxy answered, see turnedAway
-	}
-	if r.status == unavailable {
-		r.conn.plane.failed(context.Background(), r.endpoint, errUnavailable)
-	} else {
-		r.conn.plane.succeeded(context.Background(), r.endpoint)
+	return noStatus
+}
+
+// serverFault reports the statuses that correspond to 5xx.
+func serverFault(status int) bool {
+	switch status {
+	case unknown, 4, 12, 13, unavailable, 15: // DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, DATA_LOSS
+		return true
+	default:
+		return false
 	}
 }
 
@@ -125,7 +116,7 @@ func parseStatus(b []byte) int {
 // completeStatus gives a request that this proxy ended the status of the reason.
 func (r *request) completeStatus(rec *l7.Record) {
 	if r.grpc && rec.Reason != l7.None && r.status == noStatus {
-		r.status = rec.Reason.GRPC()
+		r.status = cmp.Or(l7.AsError(rec.Err).GRPC, rec.Reason.GRPC())
 	}
 }
 
@@ -133,10 +124,10 @@ func (r *request) completeStatus(rec *l7.Record) {
 // status.
 func (r *request) class(status int) int {
 	if r.grpc && r.status != noStatus {
-		switch r.status {
-		case 0:
+		switch {
+		case r.status == 0:
 			return 2
-		case unknown, 4, 12, 13, unavailable, 15: // DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, DATA_LOSS: faults of the server
+		case serverFault(r.status):
 			return 5
 		default:
 			return 4

@@ -37,7 +37,7 @@ type owner struct {
 // guard makes a route one for the processes of some workloads. Others get the answer of a denied destination, which says why.
 func (p *Plane) guard(r *upstreamRoute, workloads []proxy.Workload) {
 	others := *r
-	others.cluster.Endpoints, others.endpoints = nil, nil
+	others.cluster.Endpoints, others.router, others.choices, others.targets = nil, nil, nil, nil
 	others.cluster.Denied = fmt.Sprintf("may not call as %s: it is not the workload of this service", r.source.Name)
 	others.strangers = true
 	r.guard, r.others = &guard{workloads: workloads, cgroups: &p.cgroups, identify: p.identify}, &others

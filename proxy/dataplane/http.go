@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
 )
 
 // httpVersion is the version of HTTP on a connection.
@@ -33,7 +34,8 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	r := h.p.begin(c, ex, h.v)
 	in := r.ask(h.p)
 	if in == nil {
-		return r.refuse(&l7.Error{Reason: l7.NoRoute, Err: errUnknownName})
+		// With this reason, older proxies try another instance, too.
+		return r.refuse(&l7.Error{Reason: l7.ConnectFailed, Detail: "the instance has left", Err: errUnknownName})
 	}
 	r.edge, r.target = c.edge, in.Service
 	ex.Record.Destination, ex.Record.Endpoint = in.destination, in.Instance
@@ -87,10 +89,9 @@ func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	if c.cluster != route.cluster.Name { // it was refused until now
 		c.follow(route)
 	}
-	if plainUpgrade(ex.Upgrade) && route.shares(h.v) && !route.cluster.Upgrade {
-		return r.refuse(&l7.Error{Reason: l7.UpgradeRefused, Detail: "the destination speaks HTTP/2, which has no such upgrades"})
-	}
-	return r.toMesh(route)
+	r.way.route = route
+	r.response = r.outbound.forward()
+	return r
 }
 
 // requestEnded counts and records a request that is over.
@@ -105,6 +106,10 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 	if ok {
 		r.completeStatus(rec)
 		defer p.free(r)
+		if r.way.to != nil {
+			r.way.credit(&r.subject)
+			r.try.zone.Add(rec.RequestBytes, rec.ResponseBytes)
+		}
 	}
 	if p.access.Enabled() {
 		p.logRequest(direction, rec, r)
@@ -113,6 +118,10 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 		p.recordRequest(direction, rec, r)
 	}
 	if !ok || r.edge == nil { // refused before the handler was called, or without a destination
+		return
+	}
+	if r.mirrored {
+		p.traffic.Copies.WithLabelValues(metrics.ServiceLabel(rec.Source), rec.Destination.String(), metrics.Class(r.class(rec.Status))).Inc()
 		return
 	}
 	r.edge.Requests[r.class(rec.Status)].Inc()

@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -10,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/handshake"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
@@ -49,7 +51,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	in, v, reason := p.admit(ctx, c, begun, cs.NegotiatedProtocol)
 	if reason != "" {
 		p.refuse(ctx, c, reason)
-		reset(conn)
+		turnAway(conn, cs.NegotiatedProtocol, reason)
 		return
 	}
 	if v != 0 {
@@ -66,11 +68,14 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	if err != nil {
 		p.log.LogAttrs(ctx, slog.LevelDebug, "application did not accept", slog.String("address", in.Local), slog.Any("error", err))
 		p.refuse(ctx, c, ReasonConnect)
-		reset(conn)
+		turnAway(conn, cs.NegotiatedProtocol, ReasonConnect)
 		return
 	}
 	server, _ := app.(stream) // as it speaks no HTTP
 	c.hold(1, server)
+	if cs.NegotiatedProtocol == alpnReceipt {
+		_, _ = conn.Write([]byte{receiptAccepted}) // the session finds out if the connection is broken
+	}
 	p.splice(c, conn, server)
 }
 
@@ -111,6 +116,9 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 	for {
 		s := p.current()
 		in = s.inbounds[c.name]
+		if in == nil && (alpn == alpnHTTP1 || alpn == alpnHTTP2) {
+			in = begun.inbounds[c.name] // a request is on its way, and needs an answer; see connection.outlive
+		}
 		if in == nil {
 			return nil, 0, ReasonUnknownName
 		}
@@ -142,7 +150,10 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 			}
 		}
 		c.mu.Lock()
-		c.admitted, c.isHTTP = true, v != 0
+		c.admitted, c.isHTTP, c.inbound = true, v != 0, in
+		if c.isHTTP {
+			c.maxAge = jitter(cmp.Or(in.traffic.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
+		}
 		c.mu.Unlock()
 		if s == p.current() {
 			c.edge = p.metrics.Edge(metrics.EdgeKey{Direction: flow.Inbound, Source: c.source, Destination: in.destination})

@@ -65,6 +65,9 @@ func (o *outside) prepare(r *l7.Head) {
 // is sent first, before TLS.
 func (p *Plane) dialApp(ctx context.Context, app *application, v httpVersion, greeting []byte) (net.Conn, error) {
 	o := app.outside
+	if err := p.resolve(ctx, app); err != nil {
+		return nil, err
+	}
 	tc, err := p.connectApp(ctx, app)
 	if err != nil {
 		return nil, err // not a nil *net.TCPConn
@@ -83,6 +86,7 @@ func (p *Plane) dialApp(ctx context.Context, app *application, v httpVersion, gr
 	if o.tls == nil {
 		return nc, nil
 	}
+	l7.BeginTLS(ctx)
 	conn, err := o.handshake(ctx, nc, v)
 	o.logChange(p.log, err)
 	if err != nil {
@@ -93,6 +97,19 @@ func (p *Plane) dialApp(ctx context.Context, app *application, v httpVersion, gr
 		return tlsStream{conn}, nil
 	}
 	return conn, nil
+}
+
+// resolve looks up the host of an application, if it has a name. The dialer would do that itself, but not tell how long it takes.
+func (p *Plane) resolve(ctx context.Context, app *application) error {
+	host, _, named := dial.SplitHost(app.local)
+	if !named {
+		return nil
+	}
+	defer l7.Resolved(ctx)
+	limited, cancel := context.WithTimeout(ctx, dial.HostTimeout)
+	defer cancel()
+	_, err := p.dialer.Addresses(limited, host)
+	return err
 }
 
 // errCut means that TLS ended without close_notify.

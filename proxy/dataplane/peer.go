@@ -6,9 +6,11 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -91,22 +93,30 @@ func (p *Plane) reviewDialed(now time.Time, s *snapshot, bundleChanged bool, ver
 // dialMesh connects to an endpoint with TLS. The peer proves that it is the endpoint's service, and agrees to speak the protocol alpn.
 func (p *Plane) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
 	before := p.current()
-	tc, err := p.dialer.TCP(ctx, e.key.address)
+	tc, err := e.dialer.TCP(ctx, e.key.address)
 	if err != nil {
 		return nil, err
 	}
 	d := &dialedConn{Conn: sock.New(tc), set: &p.dialed}
-	ctx, cancel := context.WithTimeout(ctx, p.limits.HandshakeTimeout)
+	offered := []string{alpn}
+	if alpn == alpnReceipt {
+		offered = append(offered, alpnTCP) // an older proxy gives none
+	}
+	l7.BeginTLS(ctx)
+	limited, cancel := context.WithTimeout(ctx, p.limits.HandshakeTimeout)
 	defer cancel()
-	conn, cs, err := tlsrecord.Client(ctx, d, ca.ClientConfig(ca.ClientOptions{
+	conn, cs, err := tlsrecord.Client(limited, d, ca.ClientConfig(ca.ClientOptions{
 		Leaf:       func() (*tls.Certificate, error) { return p.current().certificate(e.key.source) },
 		Bundle:     p.bundle,
 		Accept:     ca.Expect(e.key.service),
 		ServerName: e.key.serverName,
-		ALPN:       []string{alpn},
+		ALPN:       offered,
 	}))
-	if err == nil && cs.NegotiatedProtocol != alpn {
+	if err == nil && !slices.Contains(offered, cs.NegotiatedProtocol) {
 		err = fmt.Errorf("the proxy there speaks %q, want %q", cs.NegotiatedProtocol, alpn)
+	}
+	if err == nil && cs.NegotiatedProtocol == alpnReceipt {
+		err = awaitReceipt(ctx, conn)
 	}
 	if err == nil {
 		d.proof = newPeerProof(cs, nil, x509.ExtKeyUsageServerAuth)

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -42,6 +43,7 @@ type Plane struct {
 	log      *slog.Logger
 	limits   Limits
 	metrics  *metrics.Metrics
+	traffic  *metrics.Traffic
 	access   *accesslog.Log
 	recorder *flow.Recorder
 	session  string // names this process in samples
@@ -59,6 +61,8 @@ type Plane struct {
 	handshakes  *handshake.Limiter
 	sweeps      int
 	requests    sync.Pool
+	parents     parents
+	mirrors     set[*request]
 	http2       http2.Counters
 
 	// mu is held by Apply, Drain, and the start and end of Run; never on the path of a connection.
@@ -93,6 +97,7 @@ func New(cfg Config) *Plane {
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
+	p.traffic = metrics.NewTraffic(cfg.Registerer)
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	cfg.Registerer.MustRegister(newEjectedCollector(p.current))
 	p.snapshot.Store(p.newSnapshot(proxy.Config{}, nil))
@@ -101,7 +106,7 @@ func New(cfg Config) *Plane {
 		Bundle: p.bundle,
 		// The intentions decide who may call what, after the connection is in the table.
 		Accept: ca.AcceptAny,
-		ALPN:   []string{alpnHTTP2, alpnHTTP1, alpnTCP}, // in the order of our preference
+		ALPN:   []string{alpnHTTP2, alpnHTTP1, alpnReceipt, alpnTCP}, // in the order of our preference
 	})
 	// Short records at first would cost a system call for each 1,208 bytes.
 	p.serverTLS.DynamicRecordSizingDisabled = true
@@ -204,6 +209,9 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.closeDialed()
 	p.accepting.Wait()
 	p.serving.Wait()
+	for _, r := range p.mirrors.all() {
+		r.Cancel(l7.Draining)
+	}
 	p.tasks.Wait()
 	p.dialer.Wait()
 	p.networks.update(nil, nil)

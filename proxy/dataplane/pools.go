@@ -57,10 +57,10 @@ func (e *endpoint) upstream(v httpVersion, upgrade string) l7.Upstream {
 }
 
 // shares reports whether requests that come by version v travel on connections that carry many requests at a time.
-func (r *upstreamRoute) shares(v httpVersion) bool {
-	switch r.cluster.Protocol.OrAuto() {
+func (d *destination) shares(v httpVersion) bool {
+	switch d.cluster.Protocol.OrAuto() {
 	case catalog.ProtocolHTTP:
-		return r.cluster.Upgrade
+		return d.cluster.Upgrade
 	case catalog.ProtocolAuto:
 		return v == v2
 	default:

@@ -27,6 +27,7 @@ const (
 	ReasonOverload         Reason = "overload"            // a limit was reached
 	ReasonDraining         Reason = "draining"            // the process is stopping
 	ReasonIdle             Reason = "idle"                // no data for too long
+	ReasonAged             Reason = "max-connection-age"  // it is idle, and older than the service allows
 	ReasonExpired          Reason = "certificate-expired" // a certificate of the connection has ended
 	ReasonUntrusted        Reason = "untrusted"           // the peer's roots were removed from the bundle
 	ReasonNoInstance       Reason = "no-healthy-instance" // there is no instance to connect to

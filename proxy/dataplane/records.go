@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/accesslog"
 	"github.com/meshd/meshd/proxy/flow"
@@ -122,8 +123,24 @@ func (p *Plane) logRequest(direction flow.Direction, rec *l7.Record, r *request)
 		if r.grpc {
 			e.GRPCStatus = metrics.GRPCStatus(r.status)
 		}
+		r.describe(&e, rec.Start.Add(rec.Duration))
 	}
 	p.access.Add(&e)
+}
+
+// describe adds the way of a request to its line, and the phases of its last attempt.
+func (r *request) describe(e *accesslog.Entry, end time.Time) {
+	e.Attempts, e.Why, e.Injected, e.Mirror = r.attempts, r.why, r.injected, r.mirrored
+	if to := r.way.to; to != nil {
+		e.Subset, e.RouteRule = to.subset, to.Action.Index+1
+		if to.Action.Index >= 0 || r.way.why != traffic.ByWeight {
+			e.RoutedBy = string(r.way.why)
+		}
+	}
+	if try := &r.try; !try.answered.IsZero() {
+		e.Dialing, e.Body = try.dialed, end.Sub(try.answered)
+		e.Wait = try.answered.Sub(try.began) - try.dialed.Resolve - try.dialed.Connect - try.dialed.TLS
+	}
 }
 
 // logConnection writes a TCP connection to the access log.
@@ -132,7 +149,7 @@ func (p *Plane) logConnection(c *connection, sent, received int64, reason Reason
 		p.access.Add(&accesslog.Entry{
 			Kind: "tcp", Direction: string(c.direction), Source: c.source, Destination: c.target, Endpoint: c.endpoint, Peer: c.clientText(),
 			Sent: sent, Received: received, Duration: time.Since(c.started), Decision: c.decision, Reason: string(reason),
-			Protocol: c.protocol, ServerName: c.serverName,
+			Protocol: c.protocol, ServerName: c.serverName, Subset: c.subset,
 		})
 	}
 }
@@ -184,13 +201,7 @@ type farAnswer struct{ reason string }
 func (e *farAnswer) Error() string { return "answered by the destination's proxy: " + e.reason }
 
 // noteFar notes an answer of the destination's proxy, so that the caller's host knows the error id that its client gets.
-func noteFar(r *l7.Record, head *l7.ResponseHead, grpc bool) {
-	if r.ErrorID != "" { // of an answer that another attempt has replaced
-		r.ErrorID, r.Err = "", nil
-	}
-	if head.Status < 400 && !grpc {
-		return
-	}
+func noteFar(r *l7.Record, head *l7.ResponseHead) {
 	if id, ok := head.Fields.Value(l7.FieldErrorID, 0); ok && flow.ValidID(string(id)) {
 		reason, _ := head.Fields.Value(l7.FieldError, 0)
 		r.ErrorID, r.Err = string(id), &farAnswer{reason: cut(reason, flow.MaxMethod)}

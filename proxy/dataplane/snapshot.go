@@ -1,7 +1,6 @@
 package dataplane
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -13,18 +12,21 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
 // The application protocols between proxies (ALPN). The far side detects nothing.
 const (
-	alpnTCP   = "mesh-tcp"
-	alpnHTTP1 = "http/1.1"
-	alpnHTTP2 = "h2"
+	alpnTCP     = "mesh-tcp"
+	alpnReceipt = "mesh-tcp-receipt" // TCP that begins with a receipt, see awaitReceipt
+	alpnHTTP1   = "http/1.1"
+	alpnHTTP2   = "h2"
 )
 
 // snapshot is a plan made ready to run. It is immutable. What it points to may change, such as pools and states, and is shared with the
@@ -57,6 +59,7 @@ type inboundRoute struct {
 	destination catalog.Name
 	policy      *intentions.Policy
 	app         *application
+	traffic     traffic.Callee
 	leaf        *ca.Leaf // nil if there is none
 }
 
@@ -75,7 +78,7 @@ func (in *inboundRoute) http(alpn string) (v httpVersion, ok bool) {
 	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
 		return v, v == v2
 	default:
-		return v, v != 0 || alpn == alpnTCP
+		return v, v != 0 || alpn == alpnTCP || alpn == alpnReceipt
 	}
 }
 
@@ -87,9 +90,11 @@ type upstreamRoute struct {
 	http        bool        // it is declared to be HTTP, of any version
 	auto        bool        // no protocol is declared
 	memory      *portMemory // of auto
-	picker      balance.Picker
-	breaker     circuitBreaker
-	endpoints   []*endpoint
+	router      *traffic.Router
+	choices     []*destination // by Choice.ID
+	targets     []*balancer    // by Choice.Target
+	edits       []edits        // by Action.ID
+	blocks      [v2 + 1]bool   // by the client's version: some destination is reached over HTTP/1
 	guard       *guard         // nil admits every process
 	others      *upstreamRoute // for everybody else
 	strangers   bool           // it is such a one
@@ -103,6 +108,7 @@ type endpointKey struct {
 	upgrade             bool
 	service, source     spiffe.ID
 	limits              proxy.Limits
+	connect             time.Duration
 	serial              string  // of our certificate: a renewed one gets connections of its own
 	roots               ca.Hash // of the peer's trust domain
 }
@@ -110,11 +116,12 @@ type endpointKey struct {
 // endpoint is one instance of a destination, as one local service sees it.
 type endpoint struct {
 	pools
-	key   endpointKey
-	port  string
-	state *balance.State
-	dials chan struct{} // has an element for each connection that is being made
-	made  time.Time
+	key    endpointKey
+	port   string
+	dialer *dial.Dialer
+	state  *balance.State
+	dials  chan struct{} // has an element for each connection that is being made
+	made   time.Time
 	// expires is the earliest end of a peer's certificate in the pools, in unix seconds; 0 while there was none.
 	expires atomic.Int64
 }
@@ -164,78 +171,18 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot) (
 	for _, in := range cfg.Inbounds {
 		s.inbounds[in.ServerName] = p.compileInbound(s, before, in)
 	}
-	p.compileUpstreams(s, before)
+	if err := p.compileUpstreams(s, before); err != nil {
+		return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
+	}
 	return s, nil
-}
-
-func (p *Plane) compileUpstreams(s, before *snapshot) {
-	clusters := make(map[string]proxy.Cluster, len(s.config.Clusters))
-	var keys []balance.Key
-	for _, cl := range s.config.Clusters {
-		clusters[cl.Name] = cl
-		s.denied[cl.Name] = cl.Denied != ""
-		for _, ep := range cl.Endpoints {
-			keys = append(keys, s.stateKey(cl, ep))
-		}
-	}
-	s.states = before.states.Next(keys, time.Now())
-	s.compileBreakers(before)
-	for _, l := range s.config.Listeners {
-		if !l.Kind.Upstream() {
-			continue
-		}
-		route := p.compileUpstream(s, before, l, clusters[l.Cluster])
-		if l.Kind == proxy.ListenGuarded {
-			p.guard(route, l.Workloads)
-		}
-		s.upstreams[l.Name] = route
-	}
-}
-
-func (s *snapshot) stateKey(cl proxy.Cluster, ep proxy.Endpoint) balance.Key {
-	return balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name, Node: ep.Node, Instance: ep.Instance}
-}
-
-func (p *Plane) compileUpstream(s, before *snapshot, l proxy.Listener, cl proxy.Cluster) *upstreamRoute {
-	route := &upstreamRoute{
-		source: l.Source, cluster: cl,
-		destination: flow.Service(cl.Service),
-		http:        cl.Protocol.HTTP(),
-		auto:        cl.Protocol.OrAuto() == catalog.ProtocolAuto,
-		breaker:     s.breakers[balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name}],
-	}
-	if route.auto {
-		key := portKey{cl.Service, cl.Port}
-		route.memory = cmp.Or(s.ports[key], before.ports[key], &portMemory{})
-		s.ports[key] = route.memory
-	}
-	serial := ""
-	if leaf := s.leaves[l.Source]; leaf != nil {
-		serial = leaf.Chain()[0].SerialNumber.String()
-	}
-	candidates := make([]balance.Candidate, 0, len(cl.Endpoints))
-	for _, ep := range cl.Endpoints {
-		key := endpointKey{
-			Key: s.stateKey(cl, ep), address: ep.Address, serverName: ep.ServerName, protocol: cl.Protocol.OrAuto(), upgrade: cl.Upgrade,
-			service: cl.Service, source: l.Source, serial: serial, roots: s.config.Bundle.Hash(cl.Service.TrustDomain), limits: s.config.Limits,
-		}
-		e := cmp.Or(s.endpoints[key], before.endpoints[key])
-		if e == nil || e.stale(time.Now()) {
-			e = p.newEndpoint(s, key, cl.Port)
-		}
-		s.endpoints[key] = e
-		route.endpoints = append(route.endpoints, e)
-		candidates = append(candidates, balance.Candidate{
-			State: e.state, Tier: ep.Tier, Weight: ep.Weight, Far: s.config.Zone != "" && ep.Zone != s.config.Zone,
-		})
-	}
-	route.picker = balance.New(candidates, cl.ZoneWeight)
-	return route
 }
 
 func (p *Plane) newEndpoint(s *snapshot, key endpointKey, port string) *endpoint {
 	e := &endpoint{key: key, port: port, state: s.states.State(key.Key), made: time.Now(), dials: make(chan struct{}, maxDials)}
-	e.pools = p.newPools(s.limits, key.protocol, key.upgrade, p.limits.ConnectTimeout+p.limits.HandshakeTimeout,
+	if e.dialer = p.dialer; key.connect != p.dialer.Timeout {
+		e.dialer = &dial.Dialer{Log: p.log, Timeout: key.connect}
+	}
+	e.pools = p.newPools(s.limits, key.protocol, key.upgrade, key.connect+p.limits.HandshakeTimeout,
 		func(ctx context.Context, v httpVersion) (net.Conn, error) {
 			alpn := alpnHTTP1
 			if v == v2 {

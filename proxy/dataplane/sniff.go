@@ -326,9 +326,10 @@ func (s *sniffedConn) closeServer() {
 	}
 	s.conn.hold(1, nil)
 	s.conn.mu.Lock()
-	s.conn.peer = peerProof{}
+	s.conn.peer, s.conn.maxAge = peerProof{}, 0
 	s.conn.mu.Unlock()
 	s.conn.endpoint = ""
+	s.conn.follow(s.route) // the session may have been for another service
 }
 
 // openServer opens the far side, and carries what comes from there unless the client speaks HTTP first.

@@ -30,6 +30,7 @@ type pump struct {
 	conn     *connection
 	src, dst stream
 	bytes    prometheus.Counter
+	up       bool  // from the client
 	moved    int64 // bytes that were read
 	buf      *[pumpBuffer]byte
 	// first, if not nil, gets the result of the first read, and reports whether to carry it.
@@ -68,9 +69,7 @@ func (p *pump) run() error {
 			}
 		}
 		if n > 0 {
-			p.conn.touch(time.Now())
-			p.bytes.Add(float64(n))
-			p.moved += int64(n)
+			p.count(int64(n))
 			_, failed := p.dst.Write(p.buf[:n])
 			p.PutBuffer()
 			if failed != nil {
@@ -84,6 +83,17 @@ func (p *pump) run() error {
 		default:
 			return err
 		}
+	}
+}
+
+func (p *pump) count(n int64) {
+	p.conn.touch(time.Now())
+	p.conn.asking.Store(p.up)
+	p.bytes.Add(float64(n))
+	if p.moved += n; p.up {
+		p.conn.zone.Add(n, 0)
+	} else {
+		p.conn.zone.Add(0, n)
 	}
 }
 
@@ -104,7 +114,7 @@ func (p *Plane) newSession(c *connection, client stream) *session {
 // open sets the far side.
 func (s *session) open(server stream) {
 	s.server = server
-	s.up = pump{conn: s.conn, src: s.client, dst: server, bytes: s.conn.edge.BytesSent}
+	s.up = pump{conn: s.conn, src: s.client, dst: server, bytes: s.conn.edge.BytesSent, up: true}
 	s.down = pump{conn: s.conn, src: server, dst: s.client, bytes: s.conn.edge.BytesReceived}
 }
 

@@ -2,19 +2,14 @@ package dataplane
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"net"
 	"time"
 
-	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
-
-// errNoEndpoint means that no endpoint is left to connect to.
-var errNoEndpoint = errors.New("no instance is left to try")
 
 // serveUpstream serves one connection of a local application.
 func (p *Plane) serveUpstream(ctx context.Context, nc *sock.Conn, listener string) {
@@ -81,52 +76,6 @@ func (p *Plane) route(c *connection) (*upstreamRoute, Reason) {
 		}
 		return route, ""
 	}
-}
-
-// connect opens the far side of a TCP session. It tries further endpoints as long as none accepts, which is safe because nothing was
-// sent yet. Call done when the session is over.
-func (p *Plane) connect(ctx context.Context, c *connection, route *upstreamRoute) (server stream, done func(), reason Reason) {
-	breaker := route.breaker
-	if !take(&breaker.sessions, breaker.limits.Connections) {
-		p.overflow(route, "connections")
-		return nil, nil, ReasonOverload
-	}
-	defer func() {
-		if reason != "" {
-			breaker.sessions.Add(-1)
-		}
-	}()
-	var tried [maxAttempts]int
-	reason = ReasonNoInstance
-	for n := range p.limits.Attempts {
-		e, i := p.pick(route, tried[:n])
-		if e == nil {
-			break
-		}
-		tried[n] = i
-		c.endpoint = e.key.Instance
-		conn, err := p.dialEndpoint(ctx, e, alpnTCP)
-		if err == nil {
-			if d, ok := conn.NetConn().(*dialedConn); ok {
-				c.mu.Lock()
-				c.peer = d.proof
-				c.mu.Unlock()
-			}
-			return conn, func() { e.state.End(); breaker.sessions.Add(-1) }, ""
-		}
-		e.state.End()
-		if errors.Is(err, errOverflow) {
-			p.overflow(route, "pending")
-			return nil, nil, ReasonOverload
-		}
-		if errors.Is(err, ca.ErrNoLeaf) {
-			return nil, nil, ReasonNoLeaf // it is our certificate, so another endpoint would not help
-		}
-		reason = ReasonConnect
-		p.log.LogAttrs(ctx, slog.LevelDebug, "endpoint could not be used", slog.String("cluster", route.cluster.Name),
-			slog.String("instance", e.key.Instance), slog.Any("error", err))
-	}
-	return nil, nil, reason
 }
 
 // serveHTTP serves a connection's requests until it ends.

@@ -1,0 +1,140 @@
+package dataplane
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// attempt is what is known about the latest try of a request. The stages below retry write it, and those above judge by it.
+type attempt struct {
+	endpoint *endpoint // nil if none was picked
+	zone     *metrics.ZoneBytes
+	call     l7.Call   // while there is one
+	began    time.Time // the call
+	answered time.Time // when the final head came, or the failure
+	dialed   l7.Dialing
+
+	status, code int       // of HTTP and of gRPC, as the client would get them; 0 if there is none
+	reason       l7.Reason // if a proxy has ended it
+	far          bool      // and that is the destination's
+	undelivered  bool      // the application has got no byte of it
+	local        bool      // it failed because of this host
+	injected     bool
+	retried      bool // the failure has had its retries further down
+	pushedBack   bool
+	pushback     time.Duration // less than 0: never
+}
+
+func (a *attempt) failed() bool { return a.reason != l7.None || a.status >= 400 || a.code > 0 }
+
+func (a *attempt) noteError(e *l7.Error, grpc bool) {
+	a.reason, a.status = e.Reason, e.StatusCode()
+	if grpc {
+		a.code = cmp.Or(e.GRPC, e.Reason.GRPC())
+	}
+}
+
+// noteHead reads the final head from the destination's proxy, and removes what that says to this one only.
+func (a *attempt) noteHead(head *l7.ResponseHead, grpc bool) {
+	a.status = head.Status
+	if _, marked := head.Fields.Known(http1.MeshHeader); marked {
+		head.Fields = slices.DeleteFunc(head.Fields, a.noteMark)
+	}
+	if grpc {
+		a.noteStatus(head.Fields)
+	}
+	if head.Status >= 400 {
+		if value, ok := head.Fields.Value("retry-after", 0); ok {
+			a.pushback, a.pushedBack = parseRetryAfter(view(value), a.answered)
+		}
+	}
+}
+
+func (a *attempt) noteMark(f http1.Field) (remove bool) {
+	switch {
+	case http1.EqualFold(f.Name, l7.FieldError):
+		a.far, a.reason = true, l7.ParseReason(view(f.Value))
+		a.status = max(a.status, a.reason.Status())
+		// A proxy that doesn't know the mark has these two reasons only for a request that is safe to repeat.
+		a.undelivered = a.undelivered || a.reason == l7.ConnectFailed || a.reason == l7.NoRoute
+	case http1.EqualFold(f.Name, l7.FieldDelivered):
+		a.undelivered = a.undelivered || string(f.Value) == "0"
+		return true
+	case http1.EqualFold(f.Name, l7.FieldRetried):
+		a.retried = true
+		return true
+	}
+	return false
+}
+
+// noteStatus reads the head or the trailers of gRPC. A pushback that is negative or no number means never (gRPC's proposal A6).
+func (a *attempt) noteStatus(fields http1.Fields) {
+	if a.code = max(a.code, statusOf(fields)); a.code == 0 {
+		return
+	}
+	if value, ok := fields.Value(fieldPushback, 0); ok {
+		a.pushback, a.pushedBack = -1, true
+		if ms, err := strconv.ParseUint(string(value), 10, 32); err == nil {
+			a.pushback = time.Duration(ms) * time.Millisecond
+		}
+	}
+}
+
+// parseRetryAfter reads seconds or a date (RFC 9110, section 10.2.3).
+func parseRetryAfter(value string, now time.Time) (time.Duration, bool) {
+	if seconds, err := strconv.ParseUint(value, 10, 32); err == nil || errors.Is(err, strconv.ErrRange) {
+		return time.Duration(seconds) * time.Second, true
+	}
+	date, err := time.Parse(time.RFC1123, value)
+	return max(date.Sub(now), 0), err == nil
+}
+
+// elsewhere reports whether no application got the request, for a reason that another instance need not have.
+func (a *attempt) elsewhere() bool {
+	switch a.reason {
+	case l7.ConnectFailed, l7.NoRoute, l7.UpstreamReset, l7.Timeout, l7.Overload, l7.Draining:
+		return a.undelivered && !a.local
+	default:
+		return false
+	}
+}
+
+// matches reports whether a rule names the failure. What a proxy refuses on purpose it would refuse again.
+func (a *attempt) matches(rule *traffic.Retries) bool {
+	byStatus := rule.OnStatus(a.status) || rule.OnGRPC(a.code)
+	switch a.reason {
+	case l7.None, l7.Injected, l7.UpstreamProtocol:
+		return byStatus
+	case l7.UpstreamReset:
+		return byStatus || rule.Reset
+	case l7.Timeout:
+		return byStatus || rule.Timeout
+	default:
+		return false
+	}
+}
+
+// result returns what the attempt says about its instance, and false if that is nothing.
+func (a *attempt) result() (balance.Result, bool) {
+	switch {
+	case a.injected || a.local:
+		return 0, false
+	case a.undelivered: // dialEndpoint knows about connections to the proxy
+		return balance.Refused, a.far && a.elsewhere() && a.reason != l7.Overload
+	case a.reason != l7.None:
+		return balance.NoAnswer, a.reason == l7.Timeout || a.reason == l7.UpstreamReset || a.reason == l7.UpstreamProtocol
+	case a.status >= 500 || a.status == 429 || serverFault(a.code) || a.code == resourceExhausted:
+		return balance.Failure, true
+	default:
+		return balance.Success, true
+	}
+}

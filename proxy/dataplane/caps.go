@@ -1,0 +1,34 @@
+package dataplane
+
+import (
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// capsStage counts a request against the caps of its destination.
+type capsStage struct {
+	link
+	load *load
+}
+
+func (s *capsStage) forward() l7.Response {
+	to := s.r.way.to
+	if over := to.breaker.takeRequest(to.shares(s.r.version)); over != "" {
+		return s.r.fail(to.overflowed(over))
+	}
+	s.load = to.breaker.load
+	s.Response = s.next.forward()
+	return s
+}
+
+// Close implements l7.Response.
+func (s *capsStage) Close() {
+	s.link.Close()
+	s.load.requests.Add(-1)
+	s.load = nil
+}
+
+// overflowed counts a request that a cap refuses, and returns its answer.
+func (d *destination) overflowed(limit string) *l7.Error {
+	d.overflow(limit)
+	return &l7.Error{Reason: l7.Overload, Detail: "the upstream's limit of " + limit}
+}

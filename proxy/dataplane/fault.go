@@ -1,0 +1,66 @@
+package dataplane
+
+import (
+	"time"
+
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// faultStage delays or fails an attempt on purpose.
+type faultStage struct {
+	link
+	pause *pause
+}
+
+func (s *faultStage) forward() l7.Response {
+	r := s.r
+	action := r.way.to.Action
+	if action.Fault == nil || r.mirrored || !action.Injects(r.way.now, random()) {
+		return s.next.forward()
+	}
+	r.try.injected, r.injected = true, true
+	if action.Fault.Delay == 0 {
+		return s.strike()
+	}
+	r.way.count(r.plane.traffic.Injected, "delay")
+	s.pause = r.pause(time.Until(earlier(r.ex.Deadline, after(r.way.now, action.Fault.Delay))))
+	return s
+}
+
+// strike is what follows the delay.
+func (s *faultStage) strike() l7.Response {
+	r := s.r
+	fault := r.way.to.Action.Fault
+	err := &l7.Error{Reason: l7.Injected, Status: fault.Status, GRPC: fault.GRPCCode()}
+	switch r.way.now = time.Now(); {
+	case passed(r.ex.Deadline, r.way.now):
+		err = &l7.Error{Reason: l7.Timeout, Detail: "a route has injected a delay"}
+	case fault.Reset:
+		err = &l7.Error{Reason: l7.UpstreamReset, Detail: "a route has injected this"}
+		r.way.count(r.plane.traffic.Injected, "reset")
+	case err.Status == 0 && err.GRPC == 0:
+		return s.next.forward()
+	default:
+		r.way.count(r.plane.traffic.Injected, "status")
+	}
+	r.try.noteError(err, r.grpc)
+	return r.fail(err)
+}
+
+// Head implements l7.Response.
+func (s *faultStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	if s.Response == nil {
+		if err := s.pause.wait(w); err != nil {
+			return nil, err
+		}
+		s.Response = s.strike()
+	}
+	return s.Response.Head(w)
+}
+
+// Close implements l7.Response.
+func (s *faultStage) Close() {
+	s.pause.stop()
+	s.pause = nil
+	s.link.Close()
+}

@@ -1,0 +1,147 @@
+package dataplane
+
+import (
+	"cmp"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// maxRefusals bounds the instances that may turn one request or session away. A refusal is quick, unlike a connection that fails, for
+// which there is Limits.Attempts.
+const maxRefusals = 8
+
+// way is where a request or a TCP session goes, and where it has been.
+type way struct {
+	route *upstreamRoute
+	asked traffic.Request
+	now   time.Time // when the attempt began
+	to    *destination
+	why   traffic.Reason
+	hash  uint64
+
+	tried     []int // instances of to
+	refused   []int // those of them that did not get it
+	unreached int   // how many of those could not be connected to
+	spent     []int // targets whose instances have all refused
+}
+
+// reset drops every reference, but keeps the memory.
+func (w *way) reset() { *w = way{tried: w.tried[:0], refused: w.refused[:0], spent: w.spent[:0]} }
+
+// Usable implements traffic.Health. An instance whose ejection is over counts, or nothing would ever probe it.
+func (w *way) Usable(target int) bool {
+	return !slices.Contains(w.spent, target) &&
+		slices.ContainsFunc(w.route.targets[target].endpoints, func(e *endpoint) bool { return !e.state.Out(w.now) })
+}
+
+// decide draws the destination. It reports false if only spent ones are left.
+func (w *way) decide() bool {
+	choice, why := w.route.router.Decide(&w.asked, w)
+	if slices.Contains(w.spent, choice.Target) {
+		return false
+	}
+	w.to, w.why, w.hash = w.route.choices[choice.ID], why, 0
+	w.tried, w.refused, w.unreached = w.tried[:0], w.refused[:0], 0
+	if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
+		w.hash = max(hash, 1)
+	}
+	if why == traffic.BySpill || why == traffic.ByFailover {
+		w.diverted()
+	}
+	return true
+}
+
+// diverted counts traffic that goes elsewhere than its route wants, and logs the first of it under each plan.
+func (w *way) diverted() {
+	p := w.to.plane
+	w.count(p.traffic.Diverted, string(w.why))
+	if !w.to.told.Swap(true) {
+		p.log.Warn("a destination of a route has no instance: another gets its traffic", slog.String("cluster", w.route.cluster.Name),
+			slog.String("to", w.to.cluster.Name), slog.String("subset", w.to.subset), slog.String("reason", string(w.why)))
+	}
+}
+
+// count counts an event of the destination.
+func (w *way) count(events *prometheus.CounterVec, what string) {
+	events.WithLabelValues(w.to.labels[0], w.to.labels[1], w.to.labels[2], what).Inc()
+}
+
+// pick is balancer.pick. It returns to an instance only after all others, and never to one that has refused.
+func (w *way) pick(session bool) (*endpoint, int) {
+	if all := len(w.to.endpoints); all > 0 && len(w.tried) == all {
+		last := w.tried[all-1]
+		if w.tried = append(w.tried[:0], w.refused...); len(w.tried) < all-1 && !slices.Contains(w.tried, last) {
+			w.tried = append(w.tried, last)
+		}
+	}
+	e, i := w.to.pick(balance.Request{Now: w.now, Tried: w.tried, Hash: w.hash, Session: session})
+	if e != nil {
+		w.tried = append(w.tried, i)
+	}
+	return e, i
+}
+
+// moveOn notes that the last instance did not get the request, and reports whether another can be picked. A destination whose instances
+// all refuse is as good as empty, so with mayLeave the route decides again without it.
+func (w *way) moveOn(reached, mayLeave bool) bool {
+	w.refused = append(w.refused, w.tried[len(w.tried)-1])
+	if !reached {
+		w.unreached++
+	}
+	if len(w.refused) < min(len(w.to.endpoints), maxRefusals) && w.unreached < w.to.plane.limits.Attempts {
+		return true
+	}
+	w.spent = append(w.spent, w.to.Target)
+	return mayLeave && w.decide()
+}
+
+// credit makes the service that gets the traffic the one in metrics and records.
+func (w *way) credit(s *subject) {
+	to := w.to
+	if to.cluster.Service == s.target {
+		return
+	}
+	if to.edge.Load() == nil {
+		key := metrics.EdgeKey{Direction: flow.Outbound, Source: w.route.source, Destination: flow.Service(to.cluster.Service)}
+		to.edge.Store(to.plane.metrics.Edge(key))
+	}
+	s.edge, s.target = to.edge.Load(), to.cluster.Service
+}
+
+// routeStage decides the way of a request.
+type routeStage struct{ link }
+
+func (s *routeStage) forward() l7.Response {
+	r := s.r
+	head, w := &r.ex.Request, &r.way
+	r.inherit()
+	r.headers.set(r.ex)
+	w.now = time.Now()
+	w.asked = traffic.Request{
+		Method: view(head.Method), Host: view(head.Authority), Path: head.PolicyPath, Query: view(head.RawQuery), Headers: &r.headers,
+		Random: random(),
+	}
+	stripped := r.ex.Mesh.Count
+	if w.route.cluster.Traffic.Override {
+		w.asked.Override = cmp.Or(view(r.ex.Mesh.Route), r.parent.override)
+		stripped -= min(len(r.ex.Mesh.Route), 1)
+	}
+	if stripped > 0 {
+		r.plane.traffic.Stripped.WithLabelValues("request").Add(float64(stripped))
+	}
+	w.decide()
+	r.blocking = w.route.blocks[r.version]
+	return s.next.forward()
+}
+
+func random() uint64 { return rand.Uint64() } //nolint:gosec // ChaCha8, seeded by the kernel

@@ -1,0 +1,35 @@
+package metrics
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// Traffic counts what routes and service policies do. The labels are source, destination, port and one more.
+type Traffic struct {
+	Retries, NotRetried, Diverted, Mirrored, Injected *prometheus.CounterVec
+	// Stripped and Copies have labels of their own.
+	Stripped, Copies *prometheus.CounterVec
+}
+
+// NewTraffic registers the metrics.
+func NewTraffic(r prometheus.Registerer) *Traffic {
+	vec := func(name, help string, labels ...string) *prometheus.CounterVec {
+		return promauto.With(r).NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
+	}
+	events := func(name, label, help string) *prometheus.CounterVec {
+		return vec(name, help, "source", "destination", "port", label)
+	}
+	return &Traffic{
+		Retries:    events("mesh_retries_total", "reason", "Attempts after the first, of requests and TCP sessions."),
+		NotRetried: events("mesh_retries_refused_total", "why", "Failures that called for a retry and got none."),
+		Diverted:   events("mesh_diverted_total", "reason", "Requests and sessions that went here because their own destination had no instance."),
+		Mirrored:   events("mesh_mirror_requests_total", "class", "Copies of requests, by class of status; dropped ones were not sent."),
+		Injected:   events("mesh_faults_total", "injected", "Faults that routes injected into attempts."),
+		Stripped:   vec("mesh_headers_stripped_total", "Headers of the mesh that applications sent, and that were removed without effect.", "from"),
+		Copies:     vec("mesh_mirror_received_total", "Copies of requests that local instances got.", "source", "destination", "class"),
+	}
+}
+
+// Class returns the value of the label "class" for status / 100.
+func Class(class int) string { return classes[class] }
