@@ -201,6 +201,7 @@ main() {
 		case $package in
 		nginx-light) services+=(nginx) ;;
 		haproxy) services+=(haproxy) ;;
+		etcd-server) services+=(etcd) ;;
 		nats-server) services+=(nats-server) ;;
 		nghttp2-proxy) services+=(nghttpx) ;;
 		prometheus) services+=(prometheus prometheus-node-exporter) ;;
