@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -31,7 +32,7 @@ const (
 	diskInterval = 30 * time.Second
 	diskFile     = "disk.test"
 	diskBytes    = 4 << 10
-	// reachInterval is how often the agent asks the proxies what they can't connect to.
+	// reachInterval is how often the agent asks the proxies which instances they have ejected.
 	reachInterval = 10 * time.Second
 )
 
@@ -95,7 +96,7 @@ func (h *host) testDisk(ctx context.Context) {
 	h.diskError = text
 }
 
-// findUnreachable asks the proxies what they can't connect to. A proxy that is too old for
+// findUnreachable asks the proxies which instances they have ejected. A proxy that is too old for
 // the question doesn't answer.
 func (h *host) findUnreachable(ctx context.Context) {
 	answers, err := h.askProxies(ctx, flow.Query{Want: flow.Unreachable})
@@ -104,7 +105,7 @@ func (h *host) findUnreachable(ctx context.Context) {
 	}
 	var all []flow.Endpoint
 	for _, a := range answers {
-		all = append(all, a.Unreachable...)
+		all = slices.Concat(all, a.Unreachable, a.Failing)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -167,8 +168,8 @@ func sourceOf(listener string) string {
 	return parts[1] + "/" + parts[2]
 }
 
-// addUnreachable adds the hosts that the servers take for healthy, but that this host
-// can't reach.
+// addUnreachable adds the instances that the servers take for healthy, but that this host
+// has ejected.
 func (h *host) addUnreachable(all *problemList) {
 	h.mu.Lock()
 	unreachable := h.unreachable
@@ -179,12 +180,24 @@ func (h *host) addUnreachable(all *problemList) {
 	lost := h.lostNodes()
 	for _, e := range unreachable {
 		if !lost[e.Node] {
-			*all = append(*all, catalog.Problem{
-				Code: catalog.ProblemUnreachable, Severity: catalog.SeverityError, Service: e.Service.String(), Node: e.Node,
-				Text: fmt.Sprintf("%s on node %s can't be reached at %s: %s", e.Service.Short(), e.Node, e.Address, cmp.Or(e.Cause, "no connection")),
-			})
+			*all = append(*all, ejectionProblem(e))
 		}
 	}
+}
+
+func ejectionProblem(e flow.Endpoint) catalog.Problem {
+	p := catalog.Problem{Service: e.Service.String(), Node: e.Node, Instance: e.Instance, Reason: e.Reason}
+	if e.Reason == "" || e.Reason == string(balance.ConnectFailed) {
+		p.Code, p.Severity = catalog.ProblemUnreachable, catalog.SeverityError
+		p.Text = fmt.Sprintf("%s on node %s can't be reached at %s: %s", e.Service.Short(), e.Node, e.Address, cmp.Or(e.Cause, "no connection"))
+	} else {
+		p.Code, p.Severity = catalog.ProblemEjected, catalog.SeverityWarning
+		p.Text = fmt.Sprintf("%s on node %s is ejected: %s", e.Service.Short(), e.Node, e.Cause)
+	}
+	if e.Instance != "" && e.Instance != e.Service.Name {
+		p.Text += " (instance " + e.Instance + ")"
+	}
+	return p
 }
 
 // lostNodes returns the nodes, among those with upstreams of this host, whose lease the

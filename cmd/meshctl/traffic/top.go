@@ -36,7 +36,7 @@ func TopCommand(a *cli.App) *cobra.Command {
 per second, the share that succeeded, latency, denials, and TCP sessions. It counts
 each request once, as the destination's proxy saw it, and from the caller's side
 what never got there: denied by the caller's own proxy, or without a healthy
-instance.
+instance. Lines below the table say which instances are ejected, by whom, and why.
 
 SUCCESS leaves out what was denied, answered with 5xx, or got no response. Latency
 is from the first byte of a request to the last of its response, interpolated in the
@@ -116,16 +116,18 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 		return showBoard(a, board, opt)
 	}
 	shown := boardRows(board, opt)
-	more := ""
-	if room := rows - 3; room > 0 && len(shown) > room {
-		more = fmt.Sprintf(", %d more lines than fit", len(shown)-room)
-		shown = shown[:room]
+	more, ejections := "", ejectionLines(shown)
+	if room := rows - 3; room > 0 && len(shown)+len(ejections) > room {
+		more = fmt.Sprintf(", %d more lines than fit", len(shown)+len(ejections)-room)
+		ejections = ejections[:min(len(ejections), max(room/2, room-len(shown)))]
+		shown = shown[:room-len(ejections)]
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "meshctl top, every %s, %s%s; Ctrl-C ends\n\n", opt.interval, time.Now().Format("15:04:05"), more)
 	if err := a.WriteTable(&b, boardTable(shown, opt)); err != nil {
 		return err
 	}
+	b.WriteString(strings.Join(ejections, ""))
 	// Home; each line and what was below is cleared as it is written, so that nothing flickers (ECMA-48, 8.3.21, 8.3.41, 8.3.39).
 	var screen strings.Builder
 	screen.WriteString("\x1b[H")
@@ -139,18 +141,58 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 
 func showBoard(a *cli.App, board *flow.RateTable, opt topOptions) error {
 	rows := boardRows(board, opt)
-	return a.Show(boardTable(rows, opt), rows)
+	if err := a.Show(boardTable(rows, opt), rows); err != nil || !a.Human() {
+		return err
+	}
+	_, err := io.WriteString(a.Out, strings.Join(ejectionLines(rows), ""))
+	return err
 }
 
-func boardRows(board *flow.RateTable, opt topOptions) []flow.Row {
-	rows := board.Rows(opt.edges)
+// boardRow is a row with the instances that its callers have ejected.
+type boardRow struct {
+	flow.Row
+	Ejected []flow.Ejection `json:"ejected,omitempty"`
+}
+
+func boardRows(board *flow.RateTable, opt topOptions) []boardRow {
+	rows, ejections := board.Rows(opt.edges), board.Ejections()
 	if opt.limit > 0 && len(rows) > opt.limit {
 		rows = rows[:opt.limit]
 	}
-	return rows
+	out := make([]boardRow, len(rows))
+	for i, r := range rows {
+		out[i].Row = r
+		for _, e := range ejections {
+			if e.Destination == r.Destination && (!opt.edges || e.Source == r.Source) {
+				out[i].Ejected = append(out[i].Ejected, e)
+			}
+		}
+	}
+	return out
 }
 
-func boardTable(rows []flow.Row, opt topOptions) cli.Table {
+// namedHosts is how many hosts a line about an ejection names.
+const namedHosts = 3
+
+// ejectionLines returns the lines below the table, which say who has ejected whom.
+func ejectionLines(rows []boardRow) (lines []string) {
+	for _, r := range rows {
+		for _, e := range r.Ejected {
+			if lines == nil {
+				lines = []string{"\n"}
+			}
+			hosts := strings.Join(e.By[:min(len(e.By), namedHosts)], ", ")
+			if len(e.By) > namedHosts {
+				hosts += ", …"
+			}
+			lines = append(lines, cli.Printable(fmt.Sprintf("%s: %s on %s is ejected (%s) by %d of %d hosts of %s: %s",
+				flow.Short(e.Destination, ""), e.Instance, e.Node, e.Reason, len(e.By), e.Callers, flow.Short(e.Source, ""), hosts))+"\n")
+		}
+	}
+	return lines
+}
+
+func boardTable(rows []boardRow, opt topOptions) cli.Table {
 	t := cli.Table{Columns: []string{"DESTINATION", "RPS", "SUCCESS", "P50", "P95", "P99", "DENIED/S", "TCP OPEN", "TCP/S", "BYTES/S OUT", "BYTES/S IN"}, Wide: 8}
 	if opt.edges {
 		t.Columns, t.Wide = append([]string{"SOURCE"}, t.Columns...), t.Wide+1
