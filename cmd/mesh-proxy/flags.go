@@ -17,6 +17,7 @@ type config struct {
 	feed, id, state, metrics string
 	drain, handover          time.Duration
 	successor, restart       bool
+	memory                   memoryLimit
 	level                    slog.Level
 	version                  bool
 }
@@ -34,6 +35,7 @@ func parse(args []string, out io.Writer) (config, error) {
 	fs.DurationVar(&cfg.handover, "restart-drain-timeout", 10*time.Minute, "how long open connections may go on after another process took over; 0 is as long as they want")
 	fs.BoolVar(&cfg.restart, "restart", false, "have the process that runs with --state start its program anew, hand over to it, and drain; return when that serves")
 	fs.BoolVar(&cfg.successor, "heir", false, "take over from the process that starts this one; only mesh-proxy itself sets it")
+	fs.Func("memory-limit", "`size` such as 256MiB, near which new work is refused; off, or auto for that of the cgroup (default auto)", cfg.memory.parse)
 	fs.TextVar(&cfg.level, "log-level", slog.LevelInfo, "`level`: debug, info, warn or error; debug tells every decision")
 	fs.BoolVar(&cfg.version, "version", false, "print the version and exit")
 	err := fs.Parse(args)

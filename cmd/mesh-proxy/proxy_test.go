@@ -64,6 +64,8 @@ func TestWrongFlags(t *testing.T) {
 		"--metrics \"0.0.0.0:7490\"":          {"--metrics", "0.0.0.0:7490"},
 		"--metrics \"7490\"":                  {"--metrics", "7490"},
 		"invalid value \"loud\"":              {"--log-level", "loud"},
+		"at least 16MiB":                      {"--memory-limit", "1MiB"},
+		"such as 256MiB":                      {"--memory-limit", "256"},
 		"--drain-timeout -1s":                 {"--drain-timeout", "-1s"},
 		"--feed: a path is needed":            {"--feed", ""},
 		"--state: a directory is needed":      {"--state", ""},

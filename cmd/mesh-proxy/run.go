@@ -179,6 +179,10 @@ func (p *process) live(ctx context.Context, g *errgroup.Group) error {
 		freeMemory(ctx)
 		return nil
 	})
+	g.Go(func() error {
+		p.watchMemory(ctx)
+		return nil
+	})
 	var successor *feed.TakeoverConn
 	select {
 	case <-ctx.Done(): // something failed

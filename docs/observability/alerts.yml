@@ -63,6 +63,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: requests fail because no instance accepts them ({{ $labels.reason }})"
 
+      - alert: MeshProxyOverloaded
+        expr: max_over_time(mesh_overload_level[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: mesh-proxy refuses new connections, because it is near its memory limit"
+
+      - alert: MeshLimitNear
+        expr: mesh_upstream_limit_used / mesh_upstream_limit > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.source }} uses over 80 % of its limit of {{ $labels.limit }} to {{ $labels.destination }}"
+
       - alert: MeshErrorsHigh
         expr: |
           sum by (source, destination) (rate(mesh_requests_total{direction="outbound", class=~"5xx|none"}[5m]))

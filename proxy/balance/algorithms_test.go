@@ -183,7 +183,7 @@ func TestBudget(t *testing.T) {
 	for _, step := range []struct {
 		at   time.Duration
 		want int64
-	}{{0, 80 + 25}, {9 * time.Second, 0}, {10 * time.Second, 25}, {-time.Hour, 25}} {
+	}{{0, 80 + 25}, {9 * time.Second, 0}, {10 * time.Second, 25}, {0, 0}, {-time.Hour, 25}} {
 		if got := concurrently(func() bool { return budget.Withdraw(clock(step.at), balance.NewAllowance(20, 10, 4)) }); got != step.want {
 			t.Errorf("at %v: %d retries, want %d", step.at, got, step.want)
 		}

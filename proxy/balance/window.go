@@ -18,20 +18,25 @@ const (
 // both counts, so it needs neither a lock nor a timer.
 type window [windowSeconds]atomic.Uint64
 
-// bucket returns the bucket of a second, emptied if it was that of another.
+// current reports whether a bucket counts at a second. It may be of a later one: a request brings the time of its first byte.
+func current(bucket, second uint64) bool {
+	const ahead = 60
+	return (second+ahead-bucket>>secondShift)&secondMask < ahead+windowSeconds
+}
+
+// bucket returns the bucket of a second, emptied if it counts no more.
 func (w *window) bucket(second int64) *atomic.Uint64 {
 	s := uint64(second) //nolint:gosec // only the low bits matter
 	b := &w[s%windowSeconds]
-	if old := b.Load(); old>>secondShift != s&secondMask {
+	if old := b.Load(); old == 0 || !current(old, s) {
 		b.CompareAndSwap(old, s<<secondShift)
 	}
 	return b
 }
 
-// sum includes the next second, which another goroutine may have reached already.
 func (w *window) sum(second int64) (requests, marks int) {
 	for i := range w {
-		if b := w[i].Load(); (uint64(second+1)-b>>secondShift)&secondMask <= windowSeconds { //nolint:gosec // as above
+		if b := w[i].Load(); current(b, uint64(second)) { //nolint:gosec // as above
 			requests += int(b & countMask)
 			marks += int(b >> countBits & countMask)
 		}

@@ -1,9 +1,11 @@
 package dataplane
 
 import (
+	"cmp"
 	"context"
+	"time"
 
-	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -19,29 +21,33 @@ type balancer struct {
 	labels    [3]string            // source, destination, port
 }
 
-// newBalancer returns the balancer of some endpoints of a cluster. specs and endpoints are parallel. algorithm replaces that of the
-// cluster unless it is empty. The snapshot has its breakers already.
-func (p *Plane) newBalancer(
-	s *snapshot, source spiffe.ID, cl *proxy.Cluster, specs []proxy.Endpoint, endpoints []*endpoint, algorithm balance.Algorithm,
-) *balancer {
+// newBalancer returns the balancer of some endpoints of a cluster. specs and endpoints are parallel. The snapshot has its breakers already.
+func (p *Plane) newBalancer(s *snapshot, of balancerKey, cl *proxy.Cluster, specs []proxy.Endpoint, endpoints []*endpoint) *balancer {
 	b := &balancer{
 		plane: p, endpoints: endpoints,
 		breaker: s.breakers[balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name}],
-		labels:  [...]string{metrics.ServiceLabel(source), metrics.ServiceLabel(cl.Service), cl.Port},
+		labels:  [...]string{metrics.ServiceLabel(of.source), metrics.ServiceLabel(cl.Service), cl.Port},
 	}
+	settings := cl.Traffic.Settings.WithDefaults()
 	candidates := make([]balance.Candidate, len(specs))
 	for i, ep := range specs {
 		candidates[i] = balance.Candidate{
 			State: endpoints[i].state, Name: ep.Node + "/" + ep.Instance, Tier: ep.Tier, Weight: ep.Weight,
-			Far: s.config.Zone != "" && ep.Zone != s.config.Zone,
+			Far: settings.Zones != traffic.ZonesOff && s.config.Zone != "" && ep.Zone != s.config.Zone,
 		}
 		b.zones = append(b.zones, p.metrics.ZoneBytes(s.config.Zone, ep.Zone))
 	}
-	cfg := balance.Config{Algorithm: algorithm, Ejection: b.breaker.ejection, Cap: (b.breaker.limits.Requests + 1) / 2, SoftCap: true}
-	if len(specs) == len(cl.Endpoints) { // it is the weight of all subsets
-		cfg.Zone.Weight = cl.ZoneWeight
+	zone := balance.Zone{Callers: cl.ZoneCallers, Weight: cl.ZoneWeight}
+	if of.subset != "" {
+		zone.Weight = cl.SubsetZoneWeights[of.subset]
 	}
-	b.pool = balance.NewPool(candidates, cfg)
+	b.pool = balance.NewPool(candidates, balance.Config{
+		Algorithm: balance.Algorithm(of.algorithm),
+		SlowStart: cmp.Or(time.Duration(*settings.SlowStart), -1),
+		Zone:      zone,
+		Ejection:  b.breaker.ejection,
+		Cap:       b.breaker.perInstance, SoftCap: settings.Limits.RequestsPerInstance == 0,
+	})
 	return b
 }
 
@@ -53,6 +59,9 @@ func (b *balancer) pick(r balance.Request) (*endpoint, int) {
 		return nil, i
 	}
 	e := b.endpoints[i]
+	if !r.Session && len(b.endpoints) > 1 {
+		b.breaker.note(e.state.Outstanding(), b.breaker.perInstance, capPerInstance)
+	}
 	if e.state.Ejected() && allEjected(b.endpoints) {
 		b.plane.metrics.Panics.WithLabelValues(b.labels[:]...).Inc()
 	}

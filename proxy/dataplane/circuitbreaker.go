@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/balance"
 )
 
@@ -24,22 +25,26 @@ const (
 	capPending     = "pending"
 	capRequests    = "requests"
 	capPerInstance = "requests_per_instance"
+	capRetries     = "retries"
 )
 
 // load counts what a cluster has in progress. It survives changes of plan.
 type load struct {
 	sessions, pending, requests atomic.Int64
 	budget                      balance.Budget
-	// nearly has the limits of which 80 % were reached, and whether that is in the log yet.
+	// unshared says that requests have counted as connections.
+	unshared atomic.Bool
+	// nearly has the limits of which 80 % were reached, and when that was logged; nil until it is.
 	nearly sync.Map
 }
 
 // circuitBreaker is a cluster's load and its limits under one plan.
 type circuitBreaker struct {
 	*load
-	limits    catalog.Limits
-	allowance balance.Allowance
-	ejection  balance.Ejection
+	limits      catalog.Limits
+	perInstance int // requests
+	allowance   balance.Allowance
+	ejection    balance.Ejection
 }
 
 // compileBreakers makes the circuit breakers of the plan's clusters.
@@ -47,12 +52,32 @@ func (s *snapshot) compileBreakers(before *snapshot) {
 	s.breakers = make(map[balance.Key]circuitBreaker, len(s.config.Clusters))
 	for _, cl := range s.config.Clusters {
 		key := balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name}
-		s.breakers[key] = circuitBreaker{load: cmp.Or(before.breakers[key].load, &load{}), limits: catalog.Limits{
+		s.breakers[key] = newBreaker(&cl, cmp.Or(before.breakers[key].load, &load{}))
+	}
+}
+
+func newBreaker(cl *proxy.Cluster, l *load) circuitBreaker {
+	settings := cl.Traffic.Settings.WithDefaults()
+	e, budget := settings.Ejection, settings.RetryBudget
+	b := circuitBreaker{
+		load: l,
+		limits: catalog.Limits{
 			Connections: cmp.Or(cl.Limits.Connections, defaultLimit),
 			Pending:     cmp.Or(cl.Limits.Pending, defaultLimit),
 			Requests:    cmp.Or(cl.Limits.Requests, defaultLimit),
-		}, allowance: balance.NewAllowance(20, 10, 1)}
+		},
+		allowance: balance.NewAllowance(float64(budget.Percent), float64(budget.MinPerSecond), cl.Callers),
+		ejection: balance.Ejection{
+			Disabled: !*e.Enabled, Failures: e.Failures, SuccessPercent: e.SuccessPercent, MinRequests: e.MinRequests,
+			Margin: e.Margin, MaxPercent: e.MaxPercent, MinBackoff: e.Backoff.Min, MaxBackoff: e.Backoff.Max,
+		},
 	}
+	share := b.limits.Requests
+	if len(cl.Endpoints) > 1 { // one that hangs must leave room for the others
+		share = (share + 1) / 2
+	}
+	b.perInstance = cmp.Or(settings.Limits.RequestsPerInstance, share)
+	return b
 }
 
 // take adds one to n, unless that is more than limit. Give it back with n.Add(-1).
@@ -72,7 +97,7 @@ func (l *load) note(used int64, limit int, name string) {
 		return
 	}
 	if _, known := l.nearly.Load(name); !known {
-		l.nearly.LoadOrStore(name, false)
+		l.nearly.LoadOrStore(name, nil)
 	}
 }
 
@@ -86,6 +111,9 @@ func (b *circuitBreaker) takeSession() (over string) {
 
 // takeRequest is takeSession for an HTTP request. A request that doesn't share a connection also counts as a connection.
 func (b *circuitBreaker) takeRequest(shares bool) (over string) {
+	if !shares && !b.unshared.Load() {
+		b.unshared.Store(true)
+	}
 	limit, over := b.limits.Requests, capRequests
 	if !shares && b.limits.Connections < limit {
 		limit, over = b.limits.Connections, capConnections

@@ -147,5 +147,5 @@ func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 		s.endpoints[key] = e
 		specs, endpoints = append(specs, ep), append(endpoints, e)
 	}
-	return c.plane.newBalancer(s, of.source, cl, specs, endpoints, balance.Algorithm(of.algorithm))
+	return c.plane.newBalancer(s, of, cl, specs, endpoints)
 }

@@ -1,33 +1,24 @@
 package dataplane
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"slices"
-	"strings"
 	"syscall"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/balance"
-	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
-const (
-	// maxEjected bounds the ejected endpoints that get series of their own. Further ones are counted in a series "other".
-	maxEjected = 100
-	// maxDials bounds the connections to one endpoint that are being made. More of them at a time would need as much CPU time on both
-	// hosts, and with a round trip of 100 ms it still allows 600 a second.
-	maxDials = 128
-)
+// maxDials bounds the connections to one endpoint that are being made. More of them at a time would need as much CPU time on both
+// hosts, and with a round trip of 100 ms it still allows 600 a second.
+const maxDials = 128
 
 // dialEndpoint connects to an endpoint to speak the protocol alpn, and notes whether that worked.
 func (p *Plane) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
@@ -54,7 +45,7 @@ func (p *Plane) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tl
 		}
 		return nil, err
 	}
-	p.changed(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP))
+	p.changed(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP || alpn == alpnReceipt))
 	return conn, nil
 }
 
@@ -107,60 +98,4 @@ func allEjected(endpoints []*endpoint) bool {
 // labels are the values of source, destination and port.
 func (e *endpoint) labels() []string {
 	return []string{metrics.ServiceLabel(e.key.source), metrics.ServiceLabel(e.key.service), e.port}
-}
-
-// ejectedCollector makes the series of the endpoints that are ejected now.
-type ejectedCollector struct {
-	desc    *prometheus.Desc
-	current func() *snapshot
-}
-
-func newEjectedCollector(current func() *snapshot) *ejectedCollector {
-	return &ejectedCollector{current: current, desc: prometheus.NewDesc("mesh_endpoint_ejected", "1 for each endpoint that is out of use now.",
-		[]string{"source", "destination", "port", "node", "instance"}, nil)}
-}
-
-// Describe implements prometheus.Collector.
-func (c *ejectedCollector) Describe(out chan<- *prometheus.Desc) { out <- c.desc }
-
-// Collect implements prometheus.Collector.
-func (c *ejectedCollector) Collect(out chan<- prometheus.Metric) {
-	seen, more := map[string]bool{}, 0
-	for _, e := range c.current().endpoints {
-		if !e.state.Ejected() {
-			continue
-		}
-		labels := append(e.labels(), e.key.Node, e.key.Instance)
-		name := strings.Join(labels, "\x00")
-		switch {
-		case seen[name]: // the same instance in another cluster of the plan
-		case len(seen) == maxEjected:
-			more++
-		default:
-			seen[name] = true
-			out <- prometheus.MustNewConstMetric(c.desc, prometheus.GaugeValue, 1, labels...)
-		}
-	}
-	if more > 0 {
-		out <- prometheus.MustNewConstMetric(c.desc, prometheus.GaugeValue, float64(more), "other", "other", "other", "other", "other")
-	}
-}
-
-// unreachable lists the instances that can't be connected to now. Several services of this host may call one instance; it is listed once.
-func (p *Plane) unreachable(now time.Time) []flow.Endpoint {
-	var out []flow.Endpoint
-	for _, e := range p.current().endpoints {
-		if !e.state.Out(now) || len(out) == maxEjected {
-			continue
-		}
-		_, cause := e.state.Cause()
-		one := flow.Endpoint{Service: flow.Service(e.key.service), Node: e.key.Node, Address: e.key.address, Cause: cause}
-		if !slices.ContainsFunc(out, func(o flow.Endpoint) bool {
-			return o.Service == one.Service && o.Node == one.Node && o.Address == one.Address
-		}) {
-			out = append(out, one)
-		}
-	}
-	slices.SortFunc(out, func(a, b flow.Endpoint) int { return cmp.Or(a.Service.Compare(b.Service), cmp.Compare(a.Node, b.Node)) })
-	return out
 }

@@ -54,6 +54,9 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	if err := r.cutSlashes(); err != nil {
 		return r.refuse(err)
 	}
+	if err := h.p.shed(); err != nil {
+		return r.refuse(err)
+	}
 	return r.toApp(in)
 }
 
@@ -88,6 +91,9 @@ func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	}
 	if c.cluster != route.cluster.Name { // it was refused until now
 		c.follow(route)
+	}
+	if err := h.p.shed(); err != nil {
+		return r.refuse(err)
 	}
 	r.way.route = route
 	r.response = r.outbound.forward()

@@ -153,7 +153,7 @@ func (p *Plane) accept(ctx context.Context, l *listener) {
 			}
 		}
 		s, ok := nc.(sock.Stream)
-		if l.open.Add(1) > int64(p.current().limits.Connections) || !ok { // TCP and unix sockets are streams
+		if l.open.Add(1) > int64(p.current().limits.Connections) || p.pressure.level.Load() >= shedConnections || !ok { // TCP and unix sockets are streams
 			l.open.Add(-1)
 			overload.Inc()
 			reset(nc)

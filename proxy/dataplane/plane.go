@@ -59,6 +59,7 @@ type Plane struct {
 	external    set[*dialedConn] // to hosts outside the mesh
 	serverTLS   *tls.Config
 	handshakes  *handshake.Limiter
+	pressure    pressure
 	sweeps      int
 	requests    sync.Pool
 	parents     parents
@@ -99,7 +100,7 @@ func New(cfg Config) *Plane {
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
 	newLimitMetrics(cfg.Registerer, &p.http2)
-	cfg.Registerer.MustRegister(newEjectedCollector(p.current))
+	cfg.Registerer.MustRegister(newEjectedCollector(p.current), newLimitCollector(p.current))
 	p.snapshot.Store(p.newSnapshot(proxy.Config{}, nil))
 	p.serverTLS = ca.ServerConfig(ca.ServerOptions{
 		Leaf:   p.inboundCertificate,
@@ -243,6 +244,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	defer p.mu.Unlock()
 	s := p.current()
 	p.review(ctx, now, s, false)
+	p.warnOfLimits(ctx, now)
 	crowded := false
 	for _, l := range p.listeners {
 		crowded = crowded || l.open.Load()*5 >= int64(s.limits.Connections)*4

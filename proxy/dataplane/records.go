@@ -39,7 +39,7 @@ func (p *Plane) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 	case flow.Stacks:
 		return emitStacks(emit)
 	case flow.Unreachable:
-		return emit(flow.Answer{Unreachable: p.unreachable(time.Now())})
+		return emit(p.ejections(time.Now()))
 	default:
 		return p.recorder.Watch(ctx, q, filter, emit)
 	}
@@ -75,6 +75,7 @@ func (p *Plane) sample(filter *flow.Filter) *flow.Sample {
 			out.Edges = append(out.Edges, one)
 		}
 	}
+	p.addEjected(out, filter)
 	return out
 }
 

@@ -42,6 +42,7 @@ type Metrics struct {
 	Refused         *prometheus.CounterVec
 	Cut             *prometheus.CounterVec
 	Detected        *prometheus.CounterVec
+	Memory          Memory
 	Drained         prometheus.Counter
 	revision        prometheus.Gauge
 	applied         prometheus.Gauge
@@ -96,6 +97,7 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 			Name: "mesh_connections_drained_total",
 			Help: "Connections that were open when a process stopped or was replaced, and ended in good order; others are cut.",
 		}),
+		Memory:   newMemory(f),
 		Open:     map[flow.Direction]prometheus.Gauge{},
 		revision: f.NewGauge(prometheus.GaugeOpts{Name: "mesh_plan_revision", Help: "Revision of the plan in force."}),
 		applied: f.NewGauge(prometheus.GaugeOpts{

@@ -1,0 +1,126 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"runtime/debug"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/proxy/dataplane"
+)
+
+const (
+	// The process looks at its memory every nearInterval, or every farInterval if more than farBytes are left.
+	nearInterval = 100 * time.Millisecond
+	farInterval  = time.Second
+	farBytes     = 1 << 30
+	// limitInterval is how often it looks for a new limit, as that of systemctl set-property.
+	limitInterval = 30 * time.Second
+	// collectInterval is how often it collects garbage near the limit.
+	collectInterval = time.Second
+	// leastLimit leaves room for a plan and a few hundred connections.
+	leastLimit = 16 << 20
+)
+
+// memoryLimit is the value of --memory-limit: bytes, or one of the constants.
+type memoryLimit int64
+
+const (
+	limitOfCgroup memoryLimit = 0
+	limitOff      memoryLimit = -1
+)
+
+func (l *memoryLimit) parse(text string) error {
+	if named, ok := map[string]memoryLimit{"auto": limitOfCgroup, "off": limitOff}[text]; ok {
+		*l = named
+		return nil
+	}
+	for unit, shift := range map[string]int{"MiB": 20, "GiB": 30} {
+		digits, ok := strings.CutSuffix(text, unit)
+		if n := number([]byte(digits)); ok && n > 0 && n < noLimit>>shift && n<<shift >= leastLimit {
+			*l = memoryLimit(n << shift)
+			return nil
+		}
+	}
+	return errors.New("write auto, off, or a size of at least 16MiB, such as 256MiB or 2GiB")
+}
+
+// memoryMeter measures without allocating: the garbage of ten readings a second would be most of an idle proxy's memory.
+type memoryMeter struct {
+	fixed       memoryLimit
+	group       cgroup
+	found       time.Time
+	statm, stat *os.File // stat is nil without a group
+	buf         [8 << 10]byte
+}
+
+func (m *memoryMeter) read(f *os.File) []byte {
+	n, _ := f.ReadAt(m.buf[:], 0) // it ends with EOF; what can't be read counts as no memory
+	return m.buf[:n]
+}
+
+// measure returns the bytes that the proxy uses, and its limit; 0 if it has none.
+func (m *memoryMeter) measure() (used, limit int64) {
+	if m.fixed == limitOfCgroup && time.Since(m.found) >= limitInterval {
+		_ = m.stat.Close()
+		m.group, m.found, m.stat = findCgroup(os.DirFS("/")), time.Now(), nil
+		if m.group.limit > 0 {
+			m.stat, _ = os.Open("/" + m.group.stat) // without it, the process counts as alone in its group
+		}
+	}
+	var pages [3]int64 // all, resident, resident of files: proc_pid_statm(5)
+	text := m.read(m.statm)
+	for i := range pages {
+		var field []byte
+		field, text, _ = bytes.Cut(text, []byte(" "))
+		pages[i] = number(field)
+	}
+	own := (pages[1] - pages[2]) * int64(os.Getpagesize())
+	if m.group.limit == 0 {
+		return own, int64(max(m.fixed, 0))
+	}
+	return m.group.room(own, m.read(m.stat))
+}
+
+// watchMemory tells the data plane how near the process is to its memory limit, until ctx ends.
+func (p *process) watchMemory(ctx context.Context) {
+	statm, err := os.Open("/proc/self/statm")
+	if err != nil {
+		p.log.WarnContext(ctx, "memory can't be measured, so no work is refused at its limit", slog.Any("error", err))
+		return
+	}
+	m := &memoryMeter{fixed: p.cfg.memory, statm: statm}
+	defer func() { _, _ = m.statm.Close(), m.stat.Close() }()
+	configured := debug.SetMemoryLimit(-1) // GOMEMLIMIT
+	goal, shedding, collected := configured, false, time.Time{}
+	for timer := time.NewTimer(0); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-timer.C:
+		}
+		used, limit := m.measure()
+		// Garbage is no reason to refuse work. The collector runs only after allocations, and a proxy that sheds makes few.
+		if limit > 0 && (shedding || used >= dataplane.ShedsAt(limit)) && time.Since(collected) >= collectInterval {
+			debug.FreeOSMemory()
+			collected = time.Now()
+			used, limit = m.measure()
+		}
+		shedding = p.plane.SetMemory(ctx, used, limit)
+		wanted := configured
+		if limit > 0 {
+			wanted = min(configured, dataplane.ShedsAt(limit))
+		}
+		if max(wanted-goal, goal-wanted) > wanted/32 { // a change stops the world
+			goal = wanted
+			debug.SetMemoryLimit(goal)
+		}
+		if timer.Reset(farInterval); limit > 0 && limit-used < farBytes {
+			timer.Reset(nearInterval)
+		}
+	}
+}

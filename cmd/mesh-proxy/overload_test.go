@@ -1,0 +1,35 @@
+package main_test
+
+import (
+	"net"
+	"testing"
+
+	"github.com/meshd/meshd/tests/bench/load"
+)
+
+func TestSessionsFillTheMemory(t *testing.T) {
+	w := newWorld(t, echoApp(t))
+	w.agent()
+	w.proxy("--memory-limit", "32MiB", "--log-level", "info")
+	var open []net.Conn
+	for len(open) < 3000 {
+		c, err := w.talk()
+		if err != nil {
+			break
+		}
+		open = append(open, c)
+	}
+	used, err := load.Scrape(t.Context(), "http://"+w.metrics+"/metrics", "mesh_memory_used_bytes")
+	must(t, err)
+	if t.Logf("%d sessions, %.1f MiB", len(open), used/(1<<20)); len(open) == 3000 || used < 16<<20 {
+		t.Fatal("want a refusal near the limit")
+	}
+	for _, c := range open {
+		must(t, echo(c))
+		must(t, c.Close())
+	}
+	eventually(t, "it accepts again", func() bool {
+		_, err := w.talk()
+		return err == nil
+	})
+}
