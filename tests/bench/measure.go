@@ -162,7 +162,7 @@ func (f *field) rounds(ctx context.Context, r *report) error {
 				switch {
 				case ctx.Err() != nil:
 					return ctx.Err()
-				case err != nil && t.Slow && l.name != meshName && l.name != versusName: // that is its figure
+				case err != nil && t.Slow && !isMesh(l.name): // that is its figure
 					r.stall(t, l.name)
 				case err != nil: // the others go on
 					r.fail(fmt.Sprintf("round %d, %s, %s: %v", round+1, t.title(), l.name, err))
@@ -232,6 +232,9 @@ func (f *field) check(ctx context.Context, l lane) error {
 	}
 	if status, body, err := get(ctx, url+"/admin/users"); err != nil || status != http.StatusForbidden {
 		return fmt.Errorf("/admin/ should be refused by 403: status %d, %s, error %w", status, body, err)
+	}
+	if l.name == routedName {
+		return checkRoutes(ctx, get, url)
 	}
 	return nil
 }

@@ -28,8 +28,8 @@ const (
 )
 
 // meshPair starts two mesh-proxy processes with identities, policy and
-// metrics, fed as an agent would feed them.
-func (f *field) meshPair(ctx context.Context, name, program string) error {
+// metrics, fed as an agent would feed them. change may change the plan of each.
+func (f *field) meshPair(ctx context.Context, name, program string, change func(*proxy.Config)) error {
 	if program == "" {
 		return nil // only one of the two kinds of versus
 	}
@@ -50,11 +50,11 @@ func (f *field) meshPair(ctx context.Context, name, program string) error {
 		stop()
 		return errors.Join(<-stopped, server.Close())
 	})
-	meshes, err := f.calleePlan(server)
+	meshes, err := f.calleePlan(server, change)
 	if err != nil {
 		return err
 	}
-	upstreams, err := f.callerPlan(server, meshes)
+	upstreams, err := f.callerPlan(server, meshes, change)
 	if err != nil {
 		return err
 	}
@@ -80,6 +80,11 @@ func (f *field) meshPair(ctx context.Context, name, program string) error {
 		lane{scenario: mutual2, name: name, address: upstreams[http2Cluster], parts: parts})
 	return inForce(ctx, server, processes)
 }
+
+func unchanged(*proxy.Config) {}
+
+// isMesh tells whether a contender is a mesh-proxy.
+func isMesh(name string) bool { return name == meshName || name == routedName || name == versusName }
 
 // inForce waits until the processes run their plans.
 func inForce(ctx context.Context, server *feed.Server, processes []*rig.Process) error {
@@ -132,7 +137,7 @@ func protocol(cluster int) catalog.Protocol {
 }
 
 // calleePlan has a mesh port per instance, and returns their addresses.
-func (f *field) calleePlan(server *feed.Server) ([]string, error) {
+func (f *field) calleePlan(server *feed.Server, change func(*proxy.Config)) ([]string, error) {
 	addresses, files, err := f.listen(endpoints)
 	if err != nil {
 		return nil, err
@@ -162,6 +167,7 @@ func (f *field) calleePlan(server *feed.Server) ([]string, error) {
 		}
 		leaves = append(leaves, leaf)
 	}
+	change(&plan)
 	return addresses, errors.Join(
 		server.SetKeys(calleeID, leaves), server.SetSockets(calleeID, sockets), server.SetPlan(calleeID, plan),
 	)
@@ -185,7 +191,7 @@ func meshIntentions(cluster int) []intentions.Intention {
 }
 
 // callerPlan has a listener per cluster, and returns their addresses.
-func (f *field) callerPlan(server *feed.Server, meshes []string) ([]string, error) {
+func (f *field) callerPlan(server *feed.Server, meshes []string, change func(*proxy.Config)) ([]string, error) {
 	addresses, files, err := f.listen(clusters)
 	if err != nil {
 		return nil, err
@@ -215,6 +221,7 @@ func (f *field) callerPlan(server *feed.Server, meshes []string) ([]string, erro
 	if err != nil {
 		return nil, err
 	}
+	change(&plan)
 	return addresses, errors.Join(
 		server.SetKeys(callerID, []*ca.Leaf{leaf}), server.SetSockets(callerID, sockets), server.SetPlan(callerID, plan),
 	)

@@ -19,8 +19,9 @@ import (
 
 // What -only can name besides the scenarios.
 const (
-	idle    = "idle"
-	mallocs = "mallocs"
+	idle     = "idle"
+	mallocs  = "mallocs"
+	outliers = "outliers"
 )
 
 // options are what the flags say.
@@ -35,6 +36,7 @@ type options struct {
 	rate, idleConns     int
 	window, paired      time.Duration
 	warmup, idleFor     time.Duration
+	troubledFor         time.Duration
 	files               harness.Files
 	verbose, quick      bool
 	absent              []string // peers that can't be had, with the reason
@@ -55,8 +57,8 @@ func parse(ctx context.Context, args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.versus, "versus", "", "`path` of another build of mesh-proxy, to compare with: it takes part as \"versus\"")
 	fs.StringVar(&o.versusHop, "versus-hop", "", "`path` of another build of this benchmark: its plain hop takes part as \"versus\"")
 	fs.StringVar(&o.envoy, "envoy", "", "`path` of Envoy (default the one in PATH, or that of make bench)")
-	harness.Choice(fs, &o.only, "only", "what to measure", string(plain), string(mutual), string(stream), string(plain2), string(mutual2), idle, mallocs)
-	harness.Choice(fs, &o.peers, "peers", "who takes part", meshName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName)
+	harness.Choice(fs, &o.only, "only", "what to measure", string(plain), string(mutual), string(stream), string(plain2), string(mutual2), idle, mallocs, outliers)
+	harness.Choice(fs, &o.peers, "peers", "who takes part", meshName, routedName, roundRobinName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName)
 	harness.Choice(fs, &o.calls, "call", "what is called over HTTP/2", load.CallGet, load.CallUnary, load.CallStreaming)
 	harness.Choice(fs, &o.loads, "load", "which loads", saturation, steady)
 	harness.Choice(fs, &o.bodies, "body", "which responses", "100", "10k")
@@ -69,6 +71,7 @@ func parse(ctx context.Context, args []string, out io.Writer) (options, error) {
 	fs.DurationVar(&o.paired, "rate-window", 2500*time.Millisecond, "length of one measurement at the constant rate; that of two hops and 100 B is twice as long")
 	fs.DurationVar(&o.warmup, "warmup", 300*time.Millisecond, "before each measurement")
 	fs.DurationVar(&o.idleFor, "idle-for", time.Minute, "how long idle connections are idle before their memory is measured")
+	fs.DurationVar(&o.troubledFor, "outlier-window", 4*time.Second, "length of one measurement with slow or failing instances")
 	o.files.AddFlags(fs, "bin/bench.json", "docs/benchmarks.md")
 	fs.BoolVar(&o.quick, "quick", false, "about five minutes: fewer and shorter rounds of what matters most; other flags win")
 	fs.BoolVar(&o.verbose, "v", false, "print the configurations too")
@@ -79,7 +82,7 @@ func parse(ctx context.Context, args []string, out io.Writer) (options, error) {
 	if err != nil {
 		return o, err
 	}
-	if fs.NArg() > 0 || o.rounds < 1 || o.connections < 1 || o.rate < 1 || o.idleConns < 1 || min(o.window, o.paired, o.warmup+1, o.idleFor) <= 0 {
+	if fs.NArg() > 0 || o.rounds < 1 || o.connections < 1 || o.rate < 1 || o.idleConns < 1 || min(o.window, o.paired, o.warmup+1, o.idleFor, o.troubledFor) <= 0 {
 		return o, errors.New("there are no arguments, and counts and lengths are positive; see -help")
 	}
 	return o, o.find(ctx)

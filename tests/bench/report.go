@@ -20,21 +20,22 @@ type report struct {
 	options options
 	trials  []trial // in the order of their first sample
 
-	Date     string         `json:"date"`
-	Took     time.Duration  `json:"took"`
-	Machine  string         `json:"machine"`
-	Versions []string       `json:"versions"`
-	Absent   []string       `json:"absent,omitempty"`
-	Setup    string         `json:"setup"`
-	Others   []others       `json:"others,omitempty"`
-	Failed   []string       `json:"failed,omitempty"`
-	Stalled  map[string]int `json:"stalled,omitempty"`
-	Samples  []sample       `json:"samples"`
-	Plans    []memory       `json:"private_with_plan,omitempty"`
-	Idle     []memory       `json:"per_idle_connection,omitempty"`
-	Mallocs  []allocations  `json:"mallocs,omitempty"`
-	Configs  []config       `json:"configs"`
-	roles    map[key]string // "near + far"
+	Date     string          `json:"date"`
+	Took     time.Duration   `json:"took"`
+	Machine  string          `json:"machine"`
+	Versions []string        `json:"versions"`
+	Absent   []string        `json:"absent,omitempty"`
+	Setup    string          `json:"setup"`
+	Others   []others        `json:"others,omitempty"`
+	Failed   []string        `json:"failed,omitempty"`
+	Stalled  map[string]int  `json:"stalled,omitempty"`
+	Samples  []sample        `json:"samples"`
+	Plans    []memory        `json:"private_with_plan,omitempty"`
+	Idle     []memory        `json:"per_idle_connection,omitempty"`
+	Mallocs  []allocations   `json:"mallocs,omitempty"`
+	Outliers []outlierResult `json:"outliers,omitempty"`
+	Configs  []config        `json:"configs"`
+	roles    map[key]string  // "near + far"
 }
 
 // others is what was taken of the machine's CPUs by what does not belong to
@@ -184,7 +185,7 @@ func (r *report) names(t trial) []string {
 }
 
 func (r *report) order() []string {
-	return []string{meshName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName}
+	return []string{meshName, routedName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName}
 }
 
 // Figures of one measurement.
@@ -227,7 +228,7 @@ func (r *report) sections() []harness.Table {
 	out := []harness.Table{
 		r.compared("Side by side", []string{haproxyName, envoyName}, func(t trial) bool { return !t.Scenario.http2() }),
 		r.compared("Side by side, HTTP/2 and gRPC", []string{nghttpxName, haproxyName, envoyName, goName}, func(t trial) bool { return t.Scenario.http2() }),
-		r.slowed(),
+		r.routedTable(), r.outlierTable(), r.slowed(),
 	}
 	for _, s := range []setting{unpinned, pinned} {
 		for _, sc := range []scenario{plain, mutual, stream, plain2, mutual2} {

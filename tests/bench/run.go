@@ -28,7 +28,7 @@ func run(ctx context.Context, o options) (err error) {
 			return err
 		}
 	}
-	if len(r.Samples)+len(r.Plans) == 0 {
+	if len(r.Samples)+len(r.Plans)+len(r.Outliers) == 0 {
 		return err
 	}
 	// What was measured is worth telling, even if something failed.
@@ -64,6 +64,11 @@ func oneSetting(ctx context.Context, r *report, s setting, dir string, once bool
 				return err
 			}
 		}
+		if slices.Contains(r.options.only, outliers) {
+			if err := f.outliers(ctx, r); err != nil {
+				return err
+			}
+		}
 	}
 	return f.rounds(ctx, r)
 }
@@ -75,6 +80,9 @@ const settle = 20 * time.Second
 // private notes the memory of every process with its plan, after one scrape
 // and before any load.
 func (f *field) private(ctx context.Context, r *report) error {
+	if len(f.lanes) == 0 {
+		return nil
+	}
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
@@ -106,7 +114,7 @@ const mallocRequests = 100_000
 // connections are there.
 func (f *field) mallocs(ctx context.Context, r *report) error {
 	for _, l := range f.lanes {
-		if l.scenario != mutual && !l.scenario.http2() || l.name != meshName && l.name != versusName {
+		if l.scenario != mutual && !l.scenario.http2() || !isMesh(l.name) {
 			continue
 		}
 		t := trial{Setting: f.setting, Scenario: l.scenario, Load: saturation, Body: "100"}

@@ -1,0 +1,233 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/bench/figure"
+	"github.com/meshd/meshd/tests/bench/harness"
+)
+
+const (
+	// An instance answers after serviceTime, a slow one after slowdown times as long.
+	serviceTime = 20 * time.Millisecond
+	slowdown    = 10
+	// All instances work for healthyFor. Then the trouble begins, and after reaction the measurement does.
+	healthyFor = time.Second
+	reaction   = 2 * time.Second
+
+	roundRobinName = "round-robin"
+)
+
+// A trouble is what goes wrong with a service. Its text takes the number of instances.
+type trouble string
+
+const (
+	oneSlow  trouble = "1 of %d is 10 × slower"
+	oneFails trouble = "1 of %d fails at once"
+	allFail  trouble = "all %d fail at once"
+)
+
+// outlierResult is how one proxy did in one trouble.
+type outlierResult struct {
+	Trouble string `json:"trouble"`
+	Name    string `json:"name"`
+	// Requests is how many were measured, First how many of them the first instance got, which is the bad one.
+	Requests int `json:"requests"`
+	Failed   int `json:"failed"`
+	First    int `json:"first"`
+	// HealthyP99 is that of the requests that the other instances served.
+	P99        time.Duration `json:"p99"`
+	HealthyP99 time.Duration `json:"healthy_p99"`
+	Ejections  int           `json:"ejections"`
+}
+
+// outliers measures what bad instances do to callers.
+func (f *field) outliers(ctx context.Context, r *report) error {
+	for _, c := range []struct {
+		trouble   trouble
+		instances int
+	}{{oneSlow, 3}, {oneSlow, 2}, {oneFails, 3}, {oneFails, 2}, {allFail, 3}} {
+		for _, name := range []string{meshName, roundRobinName, envoyName} {
+			if !f.options.takes(name) {
+				continue
+			}
+			// Each measurement has new proxies, which remember nothing.
+			own := &field{
+				options: f.options, setting: f.setting, authority: f.authority, dir: f.path(strconv.Itoa(len(r.Outliers))),
+				backend: f.backend, stream: f.stream, backend2: f.backend2,
+			}
+			out, err := own.outlier(ctx, name, c.trouble, c.instances)
+			out.Name, out.Trouble = name, fmt.Sprintf(string(c.trouble), c.instances)
+			if err = errors.Join(err, own.close()); err != nil {
+				return fmt.Errorf("%s, %s: %w", out.Trouble, name, err)
+			}
+			r.Outliers = append(r.Outliers, out)
+		}
+	}
+	return nil
+}
+
+func (f *field) outlier(ctx context.Context, name string, t trouble, instances int) (out outlierResult, err error) {
+	if err := os.Mkdir(f.dir, 0o700); err != nil {
+		return out, err
+	}
+	var troubled atomic.Bool
+	apps := make([]string, instances)
+	for i := range apps {
+		app := httptest.NewServer(t.application(i, &troubled))
+		defer app.Close()
+		apps[i] = app.Listener.Addr().String()
+	}
+	counter := "mesh_ejections_total{"
+	if name == envoyName {
+		counter, err = "envoy_cluster_outlier_detection_ejections_enforced_total{", f.envoyDefaults(apps)
+	} else {
+		err = f.meshPair(ctx, name, f.options.mesh, func(plan *proxy.Config) { serveBy(plan, apps, name == roundRobinName) })
+	}
+	if err != nil {
+		return out, err
+	}
+	url := "http://" + f.lanes[0].address
+	starting, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	if err := harness.Retry(starting, f.alive, func() error { _, _, err := get(starting, url); return err }); err != nil {
+		return out, err
+	}
+	out = summarize(f.call(ctx, url, &troubled))
+	_, page, err := get(ctx, f.lanes[0].parts[0].metrics)
+	for line := range strings.Lines(page) {
+		if _, value, _ := strings.Cut(line, "} "); strings.HasPrefix(line, counter) {
+			out.Ejections, err = strconv.Atoi(strings.TrimSpace(value))
+		}
+	}
+	return out, err
+}
+
+// application is one instance. It waits instead of working, so that the machine's CPUs are no limit.
+func (t trouble) application(i int, troubled *atomic.Bool) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Instance", instance(i))
+		switch {
+		case !troubled.Load() || i > 0 && t != allFail:
+			<-time.After(serviceTime)
+		case t == oneSlow:
+			<-time.After(slowdown * serviceTime)
+		default:
+			w.WriteHeader(http.StatusInternalServerError)
+		}
+	}
+}
+
+// serveBy makes the applications the instances of the HTTP service, in the plan of either side.
+func serveBy(plan *proxy.Config, apps []string, roundRobin bool) {
+	for i, app := range apps {
+		if at := slices.IndexFunc(plan.Inbounds, func(in proxy.Inbound) bool { return in.Service == api() && in.Instance == instance(i) }); at >= 0 {
+			plan.Inbounds[at].Local = app
+		}
+	}
+	if len(plan.Clusters) == 0 {
+		return
+	}
+	cl := &plan.Clusters[httpCluster]
+	if cl.Endpoints = cl.Endpoints[:len(apps)]; roundRobin {
+		cl.Traffic.Settings.Balance = traffic.RoundRobin
+	}
+}
+
+// envoyDefaults is one hop with Envoy's default balancer, and outlier detection with its defaults.
+func (f *field) envoyDefaults(apps []string) error {
+	addresses, err := f.reserve(1)
+	if err != nil {
+		return err
+	}
+	cluster := envoyCluster("api", apps, nil)
+	delete(cluster, "lb_policy")
+	cluster["outlier_detection"] = node{}
+	p, err := f.envoy("defaults", "proxy", []node{envoyListener("api", addresses, node{"filters": []node{envoyManager("api", nil)}})}, []node{cluster})
+	f.lanes = append(f.lanes, lane{address: addresses[0], parts: []part{p}})
+	return err
+}
+
+// answer is what came of one request.
+type answer struct {
+	latency   time.Duration // from when it was due
+	ok, first bool
+}
+
+// call sends requests at the constant rate, begins the trouble, and returns the answers to those that count.
+func (f *field) call(ctx context.Context, url string, troubled *atomic.Bool) []answer {
+	const inFlight = 500 // below the proxies' limits, which the backlog of a stalled machine would reach
+	client := &http.Client{Transport: &http.Transport{MaxConnsPerHost: inFlight, MaxIdleConnsPerHost: inFlight}, Timeout: startTimeout}
+	defer client.CloseIdleConnections()
+	gap, began := time.Second/time.Duration(f.options.rate), time.Now()
+	answers := make([]answer, (healthyFor+reaction+f.options.troubledFor)/gap)
+	var calls sync.WaitGroup
+	for i := 0; i < len(answers) && ctx.Err() == nil; i++ {
+		due := began.Add(time.Duration(i) * gap)
+		<-time.After(time.Until(due))
+		troubled.Store(due.Sub(began) >= healthyFor)
+		calls.Go(func() {
+			if resp, err := client.Get(url); err == nil {
+				answers[i].ok, answers[i].first = resp.Body.Close() == nil && resp.StatusCode == http.StatusOK, resp.Header.Get("Instance") == instance(0)
+			}
+			answers[i].latency = time.Since(due)
+		})
+	}
+	calls.Wait()
+	return answers[(healthyFor+reaction)/gap:]
+}
+
+func summarize(answers []answer) outlierResult {
+	out := outlierResult{Requests: len(answers)}
+	var all, healthy []time.Duration
+	for _, a := range answers {
+		if a.first {
+			out.First++
+		}
+		if !a.ok {
+			out.Failed++
+			continue
+		}
+		if all = append(all, a.latency); !a.first {
+			healthy = append(healthy, a.latency)
+		}
+	}
+	if len(healthy) > 0 {
+		slices.Sort(all)
+		slices.Sort(healthy)
+		out.P99, out.HealthyP99 = all[len(all)*99/100], healthy[len(healthy)*99/100]
+	}
+	return out
+}
+
+func (r *report) outlierTable() harness.Table {
+	out := harness.Table{
+		Title: "Slow and failing instances",
+		Intro: fmt.Sprintf("%d requests/s without retries, to instances that answer in %s. The figures are of %s, from the third second of the trouble on. "+
+			"mesh-proxy has no policy, and %s is mesh-proxy with that balancer. Envoy is one hop with its default balancer and an empty `outlier_detection`. "+
+			"Latencies are those of successful requests. Ejections include failed probes.", r.options.rate, serviceTime, r.options.troubledFor, roundRobinName),
+		Columns: []string{"trouble", "proxy", "success", "share of the bad instance", "p99, ms", "÷ p99 of the healthy ones", "ejections"},
+	}
+	for _, o := range r.Outliers {
+		percent := func(n int) string { return fmt.Sprintf("%.2f %%", 100*float64(n)/float64(max(o.Requests, 1))) }
+		tail, ratio := figure.Missing, figure.Missing
+		if o.HealthyP99 > 0 {
+			tail, ratio = fmt.Sprintf("%.1f", o.P99.Seconds()*1000), fmt.Sprintf("%.2f", float64(o.P99)/float64(o.HealthyP99))
+		}
+		out.Rows = append(out.Rows, []string{o.Trouble, o.Name, percent(o.Requests - o.Failed), percent(o.First), tail, ratio, strconv.Itoa(o.Ejections)})
+	}
+	return out
+}

@@ -1,0 +1,85 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/bench/figure"
+	"github.com/meshd/meshd/tests/bench/harness"
+	"github.com/meshd/meshd/tests/bench/load"
+)
+
+// routedName is mesh-proxy with a policy and a route for every service.
+const routedName = "routed"
+
+// rewrittenPath exists only by a rule.
+const rewrittenPath = "/old"
+
+const routedNote = "**routed** is mesh-proxy with a service policy and a route for each of the services. The policy has two subsets, timeouts " +
+	"for the request and for each try, and three attempts on 5xx. The route has five rules. A measured request fails the first four " +
+	"(exact path, header, query, regular expression), and the fifth splits 80 to 20."
+
+// addRoutes gives each cluster of a plan what routedNote says.
+func addRoutes(plan *proxy.Config) {
+	to := func(subset string, weight int) traffic.Destination {
+		return traffic.Destination{Backend: traffic.Backend{Subset: subset}, Weight: &weight}
+	}
+	canary := []traffic.Destination{to("v2", 1)}
+	for i := range plan.Clusters {
+		cl := &plan.Clusters[i]
+		for j := range cl.Endpoints {
+			cl.Endpoints[j].Subsets = "v1"
+		}
+		cl.Endpoints[0].Subsets = "v2"
+		cl.Traffic = traffic.Plan{
+			Source: catalog.Name{Namespace: web().Namespace, Name: web().Name},
+			Settings: traffic.Settings{
+				Subsets:  map[string]map[string]string{"v1": {"version": "1"}, "v2": {"version": "2"}},
+				Timeouts: traffic.Timeouts{Request: new(catalog.Duration(30 * time.Second)), PerTry: new(catalog.Duration(10 * time.Second))},
+				Retry:    traffic.Retry{Attempts: 3, On: []string{"5xx"}},
+			},
+			Rules: []traffic.Rule{
+				{Match: traffic.Match{Path: rewrittenPath}, Rewrite: &traffic.Rewrite{Path: load.EchoPath}},
+				{Match: traffic.Match{Headers: []intentions.HeaderMatch{{Name: "x-canary", Exact: "1"}}}, To: canary},
+				{Match: traffic.Match{Query: []intentions.HeaderMatch{{Name: "version", Exact: "2"}}}, To: canary},
+				{Match: traffic.Match{PathRegex: "/" + cl.Service.Name + "/[0-9]+/orders"}, To: canary},
+				{To: []traffic.Destination{to("v1", 80), to("v2", 20)}},
+			},
+		}
+	}
+}
+
+// checkRoutes proves that the rules are in force.
+func checkRoutes(ctx context.Context, get func(context.Context, string) (int, string, error), url string) error {
+	if status, body, err := get(ctx, url+rewrittenPath); err != nil || status != http.StatusOK || !carriesCaller(body) {
+		return fmt.Errorf("%s should be rewritten: status %d, %s, error %w", rewrittenPath, status, body, err)
+	}
+	return nil
+}
+
+// routedTable is what policies and routes cost.
+func (r *report) routedTable() harness.Table {
+	out := harness.Table{
+		Title:   "CPU time with policies and routes",
+		Intro:   "The CPU time of routed, divided by that of another proxy without routes: the median and a 95 % confidence interval.",
+		Columns: []string{"traffic", "÷ " + meshName, "÷ " + haproxyName},
+	}
+	for _, t := range r.trials {
+		if !slices.Contains(r.names(t), routedName) {
+			continue
+		}
+		row := []string{t.traffic() + ", " + string(t.Setting)}
+		for _, name := range []string{meshName, haproxyName} {
+			row = append(row, figure.Of(figure.Ratios(r.pairs(t, routedName, name, cpuPerUnit(t)))).Text("%.3f"))
+		}
+		out.Rows = append(out.Rows, row)
+	}
+	return out
+}
