@@ -27,6 +27,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -322,4 +323,28 @@ func TestJoinByCertificate(t *testing.T) {
 	if names := state.Nodes.Keys(c.state.Snapshot()); !slices.Equal(names, []string{"vm-a", "vm-c", "vm-d", "vm-ec", "vm-ed", "vm-rsa"}) {
 		t.Errorf("nodes %v", names)
 	}
+}
+
+// TestFirstUseIsKept: that a machine has joined is known as long as it has its node, or its
+// proof is valid.
+func TestFirstUseIsKept(t *testing.T) {
+	t.Parallel()
+	bubble(t, func(t *testing.T, c *cluster) {
+		c.join("vm-a")
+		past := time.Now().AddDate(0, 0, -2)
+		tokens := map[string]acl.JoinToken{
+			"joined": {Machine: "a", Node: "vm-a", Expires: past},
+			"valid":  {Machine: "b", Node: "vm-b", Expires: past.AddDate(100, 0, 0)},
+			"over":   {Machine: "c", Node: "vm-c", Expires: past},
+		}
+		for key, token := range tokens {
+			c.update(func(tx *state.Tx) error { return state.JoinTokens.Put(tx, key, token) })
+		}
+		wait(2 * time.Minute)
+		for key := range tokens {
+			if _, kept := state.JoinTokens.Get(c.state.Snapshot(), key); kept == (key == "over") {
+				t.Errorf("%s: kept is %t", key, kept)
+			}
+		}
+	})
 }

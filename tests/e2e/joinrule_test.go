@@ -30,7 +30,7 @@ func TestJoinRule(t *testing.T) {
 	rule := fmt.Sprintf(`{"kind":"join_rule","name":"fleet","x509":{"ca_pem":%q},"match":{"dns":"*.fleet.example.com"},"node":"{host}","services":["web"]}`,
 		readFile(t, file("fleet.pem")))
 	c.meshctl(0, "apply", "-f", c.server.Write(rule, 0o644, "rule.json"))
-	roots := strings.TrimSpace(c.server.Run("meshd", "server", "fingerprint", "--config", c.config).Stdout)
+	roots := c.fingerprint()
 
 	prepare := func(name, certified string) *member {
 		m := c.prepare(name)
