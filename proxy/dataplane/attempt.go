@@ -27,6 +27,7 @@ type attempt struct {
 	reason       l7.Reason // if a proxy has ended it
 	far          bool      // and that is the destination's
 	undelivered  bool      // the application has got no byte of it
+	vouched      bool      // its proxy says so
 	local        bool      // it failed because of this host
 	injected     bool
 	retried      bool // the failure has had its retries further down
@@ -64,10 +65,11 @@ func (a *attempt) noteMark(f http1.Field) (remove bool) {
 	case http1.EqualFold(f.Name, l7.FieldError):
 		a.far, a.reason = true, l7.ParseReason(view(f.Value))
 		a.status = max(a.status, a.reason.Status())
-		// A proxy that doesn't know the mark has these two reasons only for a request that is safe to repeat.
+		// Without the mark these are safe, too: the proxy is older, or the request is idempotent and met a kept connection that was closing.
 		a.undelivered = a.undelivered || a.reason == l7.ConnectFailed || a.reason == l7.NoRoute
 	case http1.EqualFold(f.Name, l7.FieldDelivered):
-		a.undelivered = a.undelivered || string(f.Value) == "0"
+		a.vouched = string(f.Value) == "0"
+		a.undelivered = a.undelivered || a.vouched
 		return true
 	case http1.EqualFold(f.Name, l7.FieldRetried):
 		a.retried = true
@@ -126,7 +128,7 @@ func (a *attempt) matches(rule *traffic.Retries) bool {
 // result returns what the attempt says about its instance, and false if that is nothing.
 func (a *attempt) result() (balance.Result, bool) {
 	switch {
-	case a.injected || a.local:
+	case a.injected && !a.undelivered || a.local:
 		return 0, false
 	case a.undelivered: // dialEndpoint knows about connections to the proxy
 		return balance.Refused, a.far && a.elsewhere() && a.reason != l7.Overload

@@ -17,18 +17,29 @@ type sender struct{ link }
 
 func (s *sender) send(up l7.Upstream) {
 	r := s.r
-	if !r.times.own.IsZero() { // the time-outs of the mesh stay out of it: they end when a stream begins, and this one would not
-		r.setTimeout(fieldTimeout, r.times.own)
-	}
+	r.announce(r.way.now)
+	r.ex.Sender = s
 	s.Response, r.try.began = up.Forward(r.ex), r.way.now
 	r.try.call, _ = s.Response.(l7.Call) // as that of every pool is
 	r.waitFor(s.Response)
 }
 
-// setTimeout writes what is left until a deadline into a field.
-func (r *request) setTimeout(name string, deadline time.Time) {
+// Connected is for l7.Exchange.Sender: the time that a connection took is gone, too.
+func (s *sender) Connected() { s.r.announce(time.Now()) }
+
+// announce writes what is left of the deadlines into the head.
+func (r *request) announce(now time.Time) {
+	if !r.times.own.IsZero() { // the time-outs of the mesh stay out of it: they end when a stream begins, and this one would not
+		r.setTimeout(fieldTimeout, r.times.own.Sub(now))
+	}
+	if r.in == nil && !r.ex.Deadline.IsZero() {
+		r.setTimeout(l7.FieldTimeout, r.ex.Deadline.Sub(now))
+	}
+}
+
+func (r *request) setTimeout(name string, left time.Duration) {
 	from := len(r.scratch)
-	r.scratch = appendTimeout(r.scratch, max(deadline.Sub(r.way.now), 0))
+	r.scratch = appendTimeout(r.scratch, max(left, 0))
 	r.ex.Request.Fields.Set(bytesOf(name), r.scratch[from:])
 }
 
@@ -49,9 +60,7 @@ type callStage struct{ sender }
 func (s *callStage) forward() l7.Response {
 	r := s.r
 	fields := &r.ex.Request.Fields
-	if !r.ex.Deadline.IsZero() {
-		r.setTimeout(l7.FieldTimeout, r.ex.Deadline)
-	} else if r.attempts > 1 { // the destination before may have had one
+	if r.attempts > 1 { // this attempt may have another destination, without a time-out
 		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldTimeout) })
 	}
 	if r.covered || r.parent.retries {

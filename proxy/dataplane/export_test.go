@@ -40,3 +40,11 @@ func ForApplications(l Limits) Limits { return l.application() }
 
 // Crowded reports whether connections run short.
 func Crowded(p *Plane) bool { return p.crowded.Load() }
+
+// CutID removes the mesh's member from a line of baggage.
+func CutID(line string) ([]byte, uint64) { return cutID(nil, line, 0) }
+
+// ParseRetryAfter reads the field Retry-After.
+func ParseRetryAfter(value string, now time.Time) (time.Duration, bool) {
+	return parseRetryAfter(value, now)
+}

@@ -48,9 +48,9 @@ func (p *pause) wait(w l7.Waker) error {
 		case <-p.done:
 			blocked = false
 		case <-time.After(time.Second):
-		}
-		if client := p.r.ex.Client; client != nil && client.Gone() {
-			return &l7.Error{Reason: l7.ClientGone}
+			if client := p.r.ex.Client; client != nil && client.Gone() {
+				return &l7.Error{Reason: l7.ClientGone}
+			}
 		}
 	}
 	p.mu.Lock()

@@ -185,7 +185,7 @@ func (s *retryStage) moveOn() (why string) {
 		return why
 	case try.reason == l7.Overload && !w.to.breaker.mayRetry(w.now):
 		return whyBudget
-	case !w.moveOn(try.far, s.delivered == 0 && try.reason != l7.Overload):
+	case !w.moveOn(try.vouched, s.delivered == 0 && try.reason != l7.Overload):
 		return whyInstances
 	default:
 		s.r.covered = w.to.Retries.Covers(&w.asked)

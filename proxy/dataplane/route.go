@@ -16,8 +16,8 @@ import (
 	"github.com/meshd/meshd/proxy/metrics"
 )
 
-// maxRefusals bounds the instances that may turn one request or session away. A refusal is quick, unlike a connection that fails, for
-// which there is Limits.Attempts.
+// maxRefusals bounds the instances that may turn one request or session away. Limits.Attempts is for the costly ones among them:
+// a connection that fails takes time, and an application that went away under a request may have died of it.
 const maxRefusals = 8
 
 // way is where a request or a TCP session goes, and where it has been.
@@ -29,10 +29,10 @@ type way struct {
 	why   traffic.Reason
 	hash  uint64
 
-	tried     []int // instances of to
-	refused   []int // those of them that did not get it
-	unreached int   // how many of those could not be connected to
-	spent     []int // targets whose instances have all refused
+	tried   []int // instances of to
+	refused []int // those of them that did not get it
+	costly  int   // see maxRefusals
+	spent   []int // targets whose instances have all refused
 }
 
 // reset drops every reference, but keeps the memory.
@@ -51,7 +51,7 @@ func (w *way) decide() bool {
 		return false
 	}
 	w.to, w.why, w.hash = w.route.choices[choice.ID], why, 0
-	w.tried, w.refused, w.unreached = w.tried[:0], w.refused[:0], 0
+	w.tried, w.refused, w.costly = w.tried[:0], w.refused[:0], 0
 	if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
 		w.hash = max(hash, 1)
 	}
@@ -76,12 +76,12 @@ func (w *way) count(events *prometheus.CounterVec, what string) {
 	events.WithLabelValues(w.to.labels[0], w.to.labels[1], w.to.labels[2], what).Inc()
 }
 
-// pick is balancer.pick. It returns to an instance only after all others, and never to one that has refused.
+// pick is balancer.pick. It returns to an instance only after all others in use, and never to one that has refused.
 func (w *way) pick(session bool) (*endpoint, int) {
-	if all := len(w.to.endpoints); all > 0 && len(w.tried) == all {
-		last := w.tried[all-1]
-		if w.tried = append(w.tried[:0], w.refused...); len(w.tried) < all-1 && !slices.Contains(w.tried, last) {
-			w.tried = append(w.tried, last)
+	if len(w.tried) > len(w.refused) && !w.untried() {
+		last := w.tried[len(w.tried)-1]
+		if w.tried = append(append(w.tried[:0], w.refused...), last); !w.untried() {
+			w.tried = w.tried[:len(w.refused)]
 		}
 	}
 	e, i := w.to.pick(balance.Request{Now: w.now, Tried: w.tried, Hash: w.hash, Session: session})
@@ -91,14 +91,24 @@ func (w *way) pick(session bool) (*endpoint, int) {
 	return e, i
 }
 
+// untried reports whether an instance is left that is not ejected.
+func (w *way) untried() bool {
+	for i, e := range w.to.endpoints {
+		if !slices.Contains(w.tried, i) && !e.state.Out(w.now) {
+			return true
+		}
+	}
+	return false
+}
+
 // moveOn notes that the last instance did not get the request, and reports whether another can be picked. A destination whose instances
 // all refuse is as good as empty, so with mayLeave the route decides again without it.
-func (w *way) moveOn(reached, mayLeave bool) bool {
+func (w *way) moveOn(cheap, mayLeave bool) bool {
 	w.refused = append(w.refused, w.tried[len(w.tried)-1])
-	if !reached {
-		w.unreached++
+	if !cheap {
+		w.costly++
 	}
-	if len(w.refused) < min(len(w.to.endpoints), maxRefusals) && w.unreached < w.to.plane.limits.Attempts {
+	if len(w.refused) < min(len(w.to.endpoints), maxRefusals) && w.costly < w.to.plane.limits.Attempts {
 		return true
 	}
 	w.spent = append(w.spent, w.to.Target)

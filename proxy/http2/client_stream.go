@@ -33,7 +33,7 @@ type clientStream struct {
 	scratch  []byte
 	switched bool // to another protocol: the body may be read
 
-	queuedAt int64 // under the pool's lock
+	queuedAt int64 // under the pool's lock while it is in the queue; 0 if it never was
 
 	mu         sync.Mutex
 	generation uint64 // counts the exchanges that used x
@@ -74,6 +74,7 @@ func (x *clientStream) start(ex *l7.Exchange) {
 	x.sendMu.Unlock()
 	x.mu.Lock()
 	x.generation++
+	x.queuedAt = 0
 	x.on, x.onID, x.attempts, x.deadline, x.interimCount, x.lastReceived = nil, 0, 0, 0, 0, 0
 	x.started, x.inUse, x.closed, x.released, x.isSent, x.detaching, x.retry = false, false, false, false, false, false, false
 	x.hasHead, x.headReturned, x.cancelled, x.isBlocked, x.checkClient = false, false, false, false, false
@@ -337,7 +338,7 @@ func (x *clientStream) writeHead() (bool, error) {
 		return false, err
 	}
 	x.mu.Lock()
-	failed := x.failed
+	failed, waited := x.failed, x.queuedAt != 0
 	if failed == nil {
 		x.onID, x.opened, x.repeated = id, true, x.repeated || x.opened
 	}
@@ -350,6 +351,9 @@ func (x *clientStream) writeHead() (bool, error) {
 	}
 	uc.nextID += 2
 	x.body.at = 0
+	if waited && x.ex.Sender != nil {
+		x.ex.Sender.Connected()
+	}
 	end := x.ex.Body == nil
 	mark := uc.beginHead()
 	uc.out = appendRequest(uc.enc, uc.out, x.ex, &x.scratch, x.pool.cfg.HTTP1)

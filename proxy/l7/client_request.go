@@ -147,6 +147,9 @@ func (r *clientRequest) connect(reuse bool) error {
 	if !r.use(conn, false) {
 		return errCanceled
 	}
+	if r.ex.Sender != nil {
+		r.ex.Sender.Connected()
+	}
 	r.send()
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 
 // Head is the head of a request, the same for every version of HTTP. Its slices are
 // views that are valid until the exchange is over; copy them to keep them longer. Only
-// the handler may change a head, before it returns.
+// the handler may change a head, and not while an upstream has the exchange.
 type Head struct {
 	Method    []byte
 	Scheme    []byte // http or https, as the client sees it; never from an untrusted peer
@@ -150,6 +150,9 @@ type Exchange struct {
 	// Client, if not nil, reports without blocking whether the client has gone. An
 	// upstream that takes long is a reason to call it about once a second.
 	Client interface{ Gone() bool }
+	// Sender, if not nil, is told before the head is sent on a connection that the exchange
+	// had to wait for. It may change the fields then, and must not block. The handler may set it.
+	Sender interface{ Connected() }
 	// Record is what the sink will get. The handler fills some of it.
 	Record Record
 
