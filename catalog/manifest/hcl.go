@@ -58,8 +58,28 @@ func readHCLObject(p *problems, data []byte) *node {
 		return nil
 	}
 	n := &node{kind: nodeObject, line: 1}
+	body.Blocks = nestLabels(body.Blocks)
 	r.fill(n, body, nil)
 	return n
+}
+
+// nestLabels reads the blocks of a configuration whose label chooses a product: store "etcd" {} is
+// store { etcd {} }.
+func nestLabels(blocks hclsyntax.Blocks) hclsyntax.Blocks {
+	var out hclsyntax.Blocks
+	outer := map[string]*hclsyntax.Body{}
+	for _, b := range blocks {
+		if len(b.Labels) != 1 || b.Type != "store" && b.Type != "catalog" {
+			out = append(out, b)
+			continue
+		}
+		if outer[b.Type] == nil {
+			outer[b.Type] = &hclsyntax.Body{}
+			out = append(out, &hclsyntax.Block{Type: b.Type, TypeRange: b.TypeRange, Body: outer[b.Type]})
+		}
+		outer[b.Type].Blocks = append(outer[b.Type].Blocks, &hclsyntax.Block{Type: b.Labels[0], TypeRange: b.TypeRange, Body: b.Body})
+	}
+	return out
 }
 
 func (r *hclReader) parse() *hclsyntax.Body {
