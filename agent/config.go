@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/containers"
 	"github.com/meshd/meshd/agent/nomad"
 	"github.com/meshd/meshd/catalog"
@@ -69,6 +70,9 @@ type Config struct {
 	// Containers and Nomad, if not nil, are sources of services beside ServicesDir.
 	Containers *containers.Config `json:"containers,omitzero"`
 	Nomad      *nomad.Config      `json:"nomad,omitzero"`
+	// ConsulAPI, if not nil, serves Consul's clients.
+	ConsulAPI *consulapi.Config `json:"consul_api,omitzero"`
+	Catalog   Catalog           `json:"catalog,omitzero"`
 	// Metrics is the host's one endpoint for Prometheus.
 	Metrics Metrics `json:"metrics,omitzero"`
 
@@ -187,6 +191,7 @@ func (c Config) Validate() error {
 	if c.Nomad != nil {
 		p.Under("nomad", c.Nomad.Validate())
 	}
+	c.validateConsul(&p)
 	p.Zone("zone", c.Zone)
 	if ip, err := netip.ParseAddr(c.Advertise); err == nil && (ip.IsUnspecified() || ip.IsMulticast()) {
 		p.Add("advertise", "%q cannot be connected to: write the address that other hosts use", c.Advertise)
@@ -259,6 +264,9 @@ func (c Config) claims() []catalog.Claim {
 	}
 	if c.ReadyAddress != "" {
 		all = append(all, catalog.HostClaim(c.ReadyAddress, "the agent's ready_address"))
+	}
+	if c.ConsulAPI != nil {
+		all = append(all, catalog.HostClaim(c.ConsulAPI.WithDefaults().Address, "the Consul API"))
 	}
 	if c.Metrics.Address != metricsOff {
 		all = append(all, catalog.HostClaim(c.Metrics.Address, "the host's metrics"))

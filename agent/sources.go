@@ -17,7 +17,7 @@ func (h *host) sources() []source.Source {
 	if h.cfg.Nomad != nil {
 		all = append(all, nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }))
 	}
-	return append(all, &h.commands)
+	return append(append(all, &h.commands), h.consulSources()...)
 }
 
 // loadServices puts in force what the last process had.

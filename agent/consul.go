@@ -1,0 +1,81 @@
+package agent
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/meshd/meshd/agent/consulapi"
+	"github.com/meshd/meshd/agent/consulsync"
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// Catalog is the block catalog of agent.hcl: other catalogs that this host is the bridge to.
+type Catalog struct {
+	Consul *consulsync.Config `json:"consul,omitzero"`
+}
+
+func (c Config) validateConsul(p *catalog.Problems) {
+	if c.ConsulAPI != nil {
+		p.Under("consul_api", c.ConsulAPI.Validate())
+	}
+	if bridge := c.Catalog.Consul; bridge != nil {
+		p.Under("catalog.consul", bridge.Validate())
+		if c.ConsulAPI != nil && bridge.URL().Host == c.ConsulAPI.WithDefaults().Address {
+			p.Add("catalog.consul.address", "is that of consul_api: give one of them another")
+		}
+	}
+}
+
+// consulSources returns those that are turned on. Other hosts write to Consul, so it is last.
+func (h *host) consulSources() (all []source.Source) {
+	if h.cfg.ConsulAPI != nil {
+		api := consulapi.New(*h.cfg.ConsulAPI, consulapi.Host{
+			Log: h.log, Dir: h.dir, Node: h.cfg.NodeName, Version: h.cfg.Version, View: h.view, Checks: h.checks, Leaves: h.leaves,
+			Services: func() *source.Set { return h.services }, States: h.checkStates,
+			TrustDomain: h.trustDomain, Roots: h.roots, MeshAddress: h.meshAddress, Plan: h.newestPlan,
+		})
+		api.Load()
+		all = append(all, api)
+	}
+	if bridge := h.cfg.Catalog.Consul; bridge != nil {
+		all = append(all, consulsync.NewExporter(*bridge, h.cfg.NodeName, bridgeProxy{h}), consulsync.NewImporter(*bridge, h.meshAddress))
+	}
+	return all
+}
+
+func (h *host) newestPlan() proxy.Config {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.planned.config
+}
+
+// bridgeProxy implements consulsync.Proxy.
+type bridgeProxy struct{ h *host }
+
+func (b bridgeProxy) Changed() <-chan struct{} { return b.h.feed.Changed() }
+
+func (b bridgeProxy) Behind(from catalog.Name, u catalog.Upstream) ([]proxy.Cluster, error) {
+	name, config := plan.ListenerName(from, u, ""), b.h.newestPlan()
+	at := slices.IndexFunc(config.Listeners, func(l proxy.Listener) bool { return l.Name == name })
+	switch {
+	case len(b.h.feed.Status()) == 0:
+		return nil, errors.New("mesh-proxy does not run on the bridge")
+	case at < 0 || !slices.ContainsFunc(b.h.listeners(), func(l ListenerStatus) bool { return l.Name == name && (l.Open || l.Held) }):
+		return nil, errors.New("the port is not open on the bridge: see meshctl check")
+	}
+	names := []string{config.Listeners[at].Cluster}
+	for _, c := range config.Clusters {
+		if c.Name != names[0] {
+			continue
+		}
+		if router, err := c.Router(); err == nil {
+			for _, target := range router.Targets {
+				names = append(names, c.ClusterOf(target))
+			}
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(config.Clusters), func(c proxy.Cluster) bool { return !slices.Contains(names, c.Name) }), nil
+}

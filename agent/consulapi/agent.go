@@ -1,0 +1,222 @@
+package consulapi
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"net/http"
+	"slices"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/server/client"
+)
+
+// apiVersion is the version of Consul that clients are told. They choose their calls by it.
+const apiVersion = "1.22.0"
+
+func (s *Server) self(*call) (any, error) {
+	address, _ := splitAddress(s.host.MeshAddress())
+	return map[string]any{
+		"Config": map[string]any{
+			"Datacenter": s.cfg.Datacenter, "PrimaryDatacenter": s.cfg.Datacenter, "NodeName": s.host.Node, "NodeID": nodeID(s.host.Node),
+			"Server": false, "Version": apiVersion, "Revision": "meshd " + s.host.Version,
+		},
+		// There is no xDS, so Nomad must not place jobs with Envoy here.
+		"DebugConfig": map[string]any{"ConnectEnabled": false, "GRPCPort": -1, "GRPCTLSPort": -1},
+		"Member":      s.member(node{name: s.host.Node, address: address}), "Meta": map[string]string{}, "Stats": map[string]any{},
+	}, nil
+}
+
+// leader is the agent's server: it has one only while the servers have a leader.
+func (s *Server) leader(*call) (any, error) { return s.host.View.Status().Server, nil }
+
+func (s *Server) peers(*call) (any, error) {
+	if server := s.host.View.Status().Server; server != "" {
+		return []string{server}, nil
+	}
+	return nil, errNoServer
+}
+
+// A local is an instance of this host, of any source.
+type local struct {
+	service *api.AgentService
+	ref     catalog.Name
+	key     string
+	checks  []*api.HealthCheck
+	names   map[string]string // of its checks in the mesh, by ID
+}
+
+// locals returns those that the caller may read.
+func (s *Server) locals(c *call) (all []local) {
+	registered := s.registered()
+	for _, one := range s.host.Services().Snapshot().Services {
+		d := one.Definition.WithDefaults()
+		if d.Namespace != c.namespace() || !c.who.may(catalog.VerbRead, client.KindInstance, d.Ref()) {
+			continue
+		}
+		i := &instance{Instance: d.Instance(s.host.Node, "")}
+		if at := slices.IndexFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Default }); at >= 0 {
+			i.port = i.Ports[at]
+		}
+		l := local{service: direct(i), ref: d.Ref(), key: source.Key(d), names: map[string]string{}}
+		r := registered[registrationKey(d.Namespace, l.service.ID)]
+		if one.Origin == r.origin() {
+			l.service = &r.Echo
+		} else {
+			r = registration{}
+		}
+		l.service.Datacenter, l.service.Proxy = s.cfg.Datacenter, nil
+		add := func(h api.HealthCheck) {
+			h.Node, h.ServiceID, h.ServiceName, h.ServiceTags = s.host.Node, l.service.ID, l.service.Service, l.service.Tags
+			l.checks = append(l.checks, &h)
+		}
+		for _, state := range s.host.States(one) {
+			h := api.HealthCheck{CheckID: i.checkID(state.Name), Name: state.Name, Status: statusOf(state.Health), Output: state.Output, Type: string(state.Kind)}
+			if own, ok := r.check(state); ok {
+				h.CheckID, h.Name, h.Notes = own.ID, cmp.Or(own.Name, "Service '"+r.Name+"' check"), own.Notes
+			} else if r.ID != "" {
+				continue // Nomad removes the checks that it has not registered, again and again
+			}
+			l.names[h.CheckID] = state.Name
+			add(h)
+		}
+		if one.Drain {
+			add(api.HealthCheck{CheckID: api.ServiceMaintPrefix + l.service.ID, Name: maintenanceTitle, Status: api.HealthCritical, Notes: r.Maintenance, Type: "maintenance"})
+		}
+		all = append(all, l)
+	}
+	return all
+}
+
+func (s *Server) agentServices(c *call) (any, error) {
+	match, err := filterOf[*api.AgentService](c)
+	if err != nil {
+		return nil, err
+	}
+	all := map[string]*api.AgentService{}
+	for _, l := range s.locals(c) {
+		if match(l.service) {
+			all[l.service.ID] = l.service
+		}
+	}
+	return all, nil
+}
+
+func (s *Server) agentChecks(c *call) (any, error) {
+	match, err := filterOf[*api.HealthCheck](c)
+	if err != nil {
+		return nil, err
+	}
+	all := map[string]*api.HealthCheck{}
+	for _, l := range s.locals(c) {
+		for _, one := range l.checks {
+			if match(one) {
+				all[one.CheckID] = one
+			}
+		}
+	}
+	return all, nil
+}
+
+func unknownService(id string) error { return fail(http.StatusNotFound, "Unknown service ID %q", id) }
+
+func unknownCheck(id string) error { return fail(http.StatusNotFound, "Unknown check ID %q", id) }
+
+// agentService blocks on a hash of the content, not on an index.
+func (s *Server) agentService(c *call) (any, error) {
+	_, wait, cancel, err := c.blocking()
+	if err != nil {
+		return nil, err
+	}
+	defer cancel()
+	for {
+		changed := s.host.Services().Changed()
+		all := s.locals(c)
+		at := slices.IndexFunc(all, func(l local) bool { return l.service.ID == c.PathValue("id") })
+		if at < 0 {
+			return nil, unknownService(c.PathValue("id"))
+		}
+		service := all[at].service
+		data, err := json.Marshal(service)
+		sum := sha256.Sum256(data)
+		if service.ContentHash = hex.EncodeToString(sum[:8]); service.ContentHash != c.query.Get("hash") || wait.Err() != nil {
+			c.out.Header().Set("X-Consul-ContentHash", service.ContentHash)
+			return service, err
+		}
+		select {
+		case <-changed:
+		case <-wait.Done():
+		}
+		if err := c.who.recall(c.Context()); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// agentHealth tells load balancers by its status how one instance is, or all of a service.
+func (s *Server) agentHealth(c *call) (any, error) {
+	var rows []api.AgentServiceChecksInfo
+	var all api.HealthChecks
+	for _, l := range s.locals(c) {
+		if l.service.ID == c.PathValue("id") || l.ref == c.service() {
+			checks := append(api.HealthChecks{}, l.checks...)
+			rows, all = append(rows, api.AgentServiceChecksInfo{AggregatedStatus: checks.AggregatedStatus(), Service: l.service, Checks: checks}), append(all, checks...)
+		}
+	}
+	status := all.AggregatedStatus()
+	c.status = cmp.Or(map[string]int{api.HealthPassing: http.StatusOK, api.HealthWarning: http.StatusTooManyRequests}[status], http.StatusServiceUnavailable)
+	switch {
+	case len(rows) == 0:
+		return nil, unknownService(c.PathValue("id") + c.PathValue("name"))
+	case c.query.Get("format") == "text" || c.Header.Get("Accept") == "text/plain":
+		return plain(status), nil
+	case c.service().IsZero():
+		return rows[0], nil
+	}
+	return rows, nil
+}
+
+func (s *Server) reporter(health catalog.Health) handler {
+	return func(c *call) (any, error) { return nil, s.report(c, health, c.query.Get("note")) }
+}
+
+func (s *Server) updateCheck(c *call) (any, error) {
+	o, err := c.body()
+	if err != nil {
+		return nil, err
+	}
+	return nil, s.report(c, catalog.Health(o.Text("Status")), o.Text("Output"))
+}
+
+// report gives a ttl check its result. An application whose Consul file was imported still
+// calls the check by the ID that is now its name.
+func (s *Server) report(c *call, health catalog.Health, output string) error {
+	id := c.PathValue("id")
+	var found []local
+	for _, l := range s.locals(c) {
+		if l.names[id] != "" {
+			found = []local{l}
+			break
+		}
+		if slices.ContainsFunc(s.host.Checks.States(l.key), func(state check.State) bool { return state.Name == consul.CheckName(id) }) {
+			found = append(found, l)
+		}
+	}
+	if len(found) != 1 {
+		return unknownCheck(id)
+	}
+	l := found[0]
+	if err := c.who.owns(l.ref); err != nil {
+		return err
+	}
+	if err := s.host.Checks.Report(l.key, cmp.Or(l.names[id], consul.CheckName(id)), health, output); err != nil {
+		return fail(http.StatusBadRequest, "%v", err)
+	}
+	return nil
+}

@@ -1,0 +1,154 @@
+package consulapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"math/rand/v2"
+	"net/http"
+	"strconv"
+	"sync"
+	"time"
+)
+
+// Consul's bounds of a blocking query.
+const defaultWait, maxWait = 5 * time.Minute, 10 * time.Minute
+
+// clock gives out indexes: milliseconds since 1970, each higher than the one before. So they
+// go on rising over a restart of the agent and a restore of the servers.
+type clock struct {
+	mu   sync.Mutex
+	last uint64
+}
+
+func (c *clock) next() uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.last = max(c.last+1, uint64(time.Now().UnixMilli())) //nolint:gosec // after 1970
+	return c.last
+}
+
+// blocking returns the index that the client has, and a context that ends with its wait.
+func (c *call) blocking() (after uint64, wait context.Context, cancel context.CancelFunc, err error) {
+	if after, err = strconv.ParseUint(cmp.Or(c.query.Get("index"), "0"), 10, 64); err != nil {
+		return 0, nil, nil, fail(http.StatusBadRequest, "Invalid index")
+	}
+	d, err := time.ParseDuration(cmp.Or(c.query.Get("wait"), "0"))
+	if err != nil {
+		return 0, nil, nil, fail(http.StatusBadRequest, "Invalid wait time")
+	}
+	if d = min(d, maxWait); d <= 0 {
+		d = defaultWait
+	}
+	// Up to a sixteenth more, so that clients that began together drift apart.
+	wait, cancel = context.WithTimeout(c.Context(), d+rand.N(d/16+1)) //nolint:gosec // spreads load
+	return after, wait, cancel, nil
+}
+
+// stamp sets the headers of a read. lost is since when the answer may be out of date.
+func (c *call) stamp(index uint64, lost time.Time) {
+	h, age := c.out.Header(), time.Duration(0)
+	if !lost.IsZero() {
+		age = time.Since(lost)
+	}
+	h.Set("X-Consul-Index", strconv.FormatUint(index, 10))
+	h.Set("X-Consul-KnownLeader", strconv.FormatBool(lost.IsZero()))
+	h.Set("X-Consul-LastContact", strconv.FormatInt(age.Milliseconds(), 10))
+	if c.query.Has("cached") {
+		h.Set("X-Cache", "HIT")
+		h.Set("Age", strconv.Itoa(int(age.Seconds())))
+	}
+}
+
+// tolerance returns how old an answer the client takes while no server answers.
+func (c *call) tolerance() (time.Duration, error) {
+	text := "0"
+	if c.query.Has("stale") || c.query.Has("cached") {
+		text = "87600h"
+	}
+	d, err := time.ParseDuration(cmp.Or(c.query.Get("max_stale"), text))
+	if err != nil {
+		return 0, fail(http.StatusBadRequest, "Invalid max_stale value %q", c.query.Get("max_stale"))
+	}
+	return d, nil
+}
+
+// A reading is an answer from a mirror.
+type reading struct {
+	index uint64
+	body  json.RawMessage
+	lost  time.Time
+}
+
+// read answers from the caller's mirror: at once if its index is above the client's, and
+// otherwise when the answer is another, or the wait is over.
+func (s *Server) read(c *call, render func(listing) any) (any, error) {
+	after, wait, cancel, err := c.blocking()
+	if err != nil {
+		return nil, err
+	}
+	defer cancel()
+	tolerance, err := c.tolerance()
+	if err != nil {
+		return nil, err
+	}
+	m, err := s.mirrorOf(c)
+	if err == nil && c.query.Has("consistent") {
+		err = m.catchUp(c.Context(), c.service())
+	}
+	if err != nil {
+		return nil, err
+	}
+	var last reading
+	var giveUp <-chan time.Time
+	for {
+		changed, over := m.signal(c.service()).Next(), wait.Done()
+		now, err := s.look(c, m, last, tolerance, render)
+		switch {
+		case err != nil: // the agent may just be moving to another server
+			if over = nil; giveUp == nil {
+				giveUp = time.After(patience)
+			}
+		case wait.Err() != nil, last.body == nil && now.index > after, last.body != nil && !bytes.Equal(now.body, last.body):
+			c.stamp(now.index, now.lost)
+			return now.body, m.cause()
+		default:
+			last, giveUp = now, nil
+		}
+		select {
+		case <-changed:
+		case <-over:
+		case <-giveUp:
+			return nil, err
+		case <-m.ended:
+			return nil, m.cause()
+		case <-c.Context().Done():
+			return nil, c.Context().Err()
+		}
+	}
+}
+
+// look returns the present answer. It renders only if the index is not that of last.
+func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration, render func(listing) any) (reading, error) {
+	m.mu.RLock()
+	now := reading{index: m.indexOf(c.service()), body: last.body}
+	var err error
+	for _, w := range m.watches {
+		if w.err == nil {
+			continue
+		}
+		if now.lost = w.lost; !w.loaded || time.Since(w.lost) >= tolerance {
+			err = w.err
+		}
+	}
+	if err != nil || now.index == last.index {
+		m.mu.RUnlock()
+		return now, err
+	}
+	l := m.list(c, s.cfg.Datacenter)
+	m.mu.RUnlock()
+	l.sort(c.query.Get("near"), s.host.Node)
+	now.body, err = json.Marshal(render(l))
+	return now, err
+}

@@ -1,0 +1,265 @@
+package consulapi
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	// rightsAge is how long the servers' word on a token is used before they are asked again.
+	rightsAge = time.Second
+	// rightsPatience is how long a request waits for a newer word if it has an old one.
+	rightsPatience = time.Second
+	// callerIdle is how long a token is remembered after its last request.
+	callerIdle = 10 * time.Minute
+	// maxCallers bounds the tokens in use at a time, maxMirrors those that read the catalog.
+	maxCallers, maxMirrors = 1024, 32
+)
+
+// A caller is all requests with one token. Whatever is asked of the servers for it is asked
+// with that token.
+type caller struct {
+	host   *Host
+	token  ca.Secret
+	rights atomic.Pointer[rights]
+	asking sync.Mutex
+	failed time.Time // when the servers last did not answer; guarded by asking
+
+	dialing sync.Mutex
+	api     *client.Client
+	over    <-chan struct{} // closed when api is no longer that of the agent's server
+
+	// Guarded by Server.mu.
+	active int
+	used   time.Time
+	mirror *mirror
+}
+
+type rights struct {
+	client.Whoami
+	asked time.Time
+}
+
+func (s *Server) authenticated(h handler) handler {
+	return func(c *call) (any, error) {
+		token, err := s.tokenOf(c)
+		if err != nil {
+			return nil, err
+		}
+		key := sha256.Sum256([]byte(token))
+		if c.who = s.enter(key, token); c.who == nil {
+			return nil, fail(http.StatusTooManyRequests, "%d tokens are in use on this agent, which is the limit", maxCallers)
+		}
+		defer s.leave(key, c.who)
+		if err := c.who.recall(c.Context()); err != nil {
+			return nil, err
+		}
+		return h(c)
+	}
+}
+
+func (s *Server) tokenOf(c *call) (string, error) {
+	scheme, bearer, _ := strings.Cut(c.Header.Get("Authorization"), " ")
+	if !strings.EqualFold(scheme, "Bearer") {
+		bearer = ""
+	}
+	token := strings.TrimSpace(cmp.Or(c.query.Get("token"), c.Header.Get(consul.TokenHeader), bearer))
+	host := (&url.URL{Host: c.Host}).Hostname()
+	switch _, notIP := netip.ParseAddr(host); {
+	case strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }):
+		return "", errToken
+	case token != "":
+		return token, nil
+	case s.cfg.DefaultTokenFile == "":
+		return "", denied("send a token of the mesh, or set consul_api.default_token_file in agent.hcl")
+	case c.TLS == nil && !s.cfg.PlainText && notIP != nil && host != "localhost":
+		// A web page could point its own name at this host.
+		return "", denied("the default token is for requests to localhost or to an IP address, not to %q", host)
+	}
+	return consul.ReadToken(s.cfg.DefaultTokenFile)
+}
+
+func (s *Server) enter(key [32]byte, token string) *caller {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.callers[key]
+	if c == nil {
+		if len(s.callers) >= maxCallers {
+			return nil
+		}
+		c = &caller{host: &s.host, token: ca.NewSecret([]byte(token))}
+		s.callers[key] = c
+	}
+	c.active++
+	return c
+}
+
+// leave forgets a token that is not valid, so that wrong ones take no room.
+func (s *Server) leave(key [32]byte, c *caller) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if c.active, c.used = c.active-1, time.Now(); c.active == 0 && c.rights.Load() == nil {
+		c.end(errToken)
+		delete(s.callers, key)
+	}
+}
+
+func (s *Server) forgetIdle(idle time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for key, c := range s.callers {
+		if c.active == 0 && time.Since(c.used) >= idle {
+			c.end(errNoServer)
+			delete(s.callers, key)
+		}
+	}
+}
+
+// end stops what runs for the caller. Call it under Server.mu.
+func (c *caller) end(cause error) {
+	if c.mirror != nil {
+		c.mirror.stop(cause)
+		c.mirror = nil
+	}
+	c.dialing.Lock()
+	defer c.dialing.Unlock()
+	if c.api != nil {
+		c.api.CloseIdleConnections()
+	}
+}
+
+// client returns one for the server that the agent is connected to, and a channel that is
+// closed when that changes. A server without a quorum sends its agents away, but would
+// leave a watch open and silent.
+func (c *caller) client() (api *client.Client, over <-chan struct{}, err error) {
+	c.dialing.Lock()
+	defer c.dialing.Unlock()
+	connection, over := c.host.View.Connection()
+	if connection == nil {
+		return nil, over, errNoServer
+	}
+	if c.api == nil || c.over != over {
+		c.over = over
+		c.api, err = client.New(client.Config{Address: connection.Server, Token: c.token, Roots: c.host.Roots(), Timeout: patience})
+	}
+	return c.api, over, err
+}
+
+// confirm makes sure that the rights are what the servers said after since.
+func (c *caller) confirm(ctx context.Context, since time.Time, wait time.Duration) error {
+	c.asking.Lock()
+	defer c.asking.Unlock()
+	if r := c.rights.Load(); r != nil && r.asked.After(since) {
+		return nil
+	}
+	servers, _, err := c.client()
+	if err != nil || c.failed.After(since) { // those who queued don't each wait anew
+		return errNoServer
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), wait) // others wait for this answer
+	defer cancel()
+	r := &rights{asked: time.Now()}
+	switch r.Whoami, err = servers.Whoami(ctx); {
+	case err == nil && r.Token != nil:
+		c.rights.Store(r)
+		return nil
+	case err == nil || client.CodeOf(err) == client.CodeUnauthorized:
+		c.rights.Store(nil)
+		return errToken
+	default:
+		c.failed = time.Now()
+		return err
+	}
+}
+
+// recall is confirm that does with the last word while no server answers: applications
+// must be able to report to their checks then.
+func (c *caller) recall(ctx context.Context) error {
+	wait := patience
+	if c.rights.Load() != nil {
+		wait = rightsPatience
+	}
+	err := c.confirm(ctx, time.Now().Add(-rightsAge), wait)
+	switch r := c.rights.Load(); {
+	case r == nil:
+		return cmp.Or[error](err, errToken)
+	case r.Token.Expires != nil && time.Now().After(*r.Token.Expires):
+		return errToken
+	}
+	return nil
+}
+
+// may reports whether a rule of the token allows a verb on a service or its instances.
+func (c *caller) may(verb string, kind client.Kind, service catalog.Name) bool {
+	r := c.rights.Load()
+	return r != nil && slices.ContainsFunc(r.Rules, func(rule catalog.PolicyRule) bool {
+		prefix, wide := strings.CutSuffix(rule.Name, "*")
+		return (rule.Name == service.Name || wide && strings.HasPrefix(service.Name, prefix)) &&
+			(rule.Namespace == "*" || rule.Namespace == service.Namespace) &&
+			(slices.Contains(rule.Kinds, "*") || slices.Contains(rule.Kinds, string(kind))) &&
+			(slices.Contains(rule.Verbs, verb) || slices.Contains(rule.Verbs, catalog.VerbWrite)) && rule.Validate() == nil
+	})
+}
+
+// owns is Consul's service:write. Either right alone is less: to drain, or to edit the spec.
+func (c *caller) owns(service catalog.Name) error {
+	if c.may(catalog.VerbWrite, client.KindService, service) && c.may(catalog.VerbWrite, client.KindInstance, service) {
+		return nil
+	}
+	return denied("the token needs write on the kinds service and instance for %s", service)
+}
+
+// mayBe refuses the identity of a service unless the token, as it is at this moment, the
+// node's record and the host's other sources all allow it.
+func (s *Server) mayBe(c *call, service catalog.Name) error {
+	if err := cmp.Or(c.who.confirm(c.Context(), time.Now(), patience), c.who.owns(service)); err != nil {
+		return err
+	}
+	var node catalog.Node
+	record, known := s.host.View.Snapshot().Get(view.Node(), "spec")
+	if !known {
+		return errNoServer
+	}
+	if json.Unmarshal(record, &node) != nil || !node.MayRun(service) {
+		return denied("node %s may not run %s: add it to the services of the node", s.host.Node, service.Short())
+	}
+	for _, one := range s.host.Services().Snapshot().Services {
+		if d := one.Definition; d.Ref() == service && d.Workload != (catalog.Workload{}) {
+			return denied("%s keeps %s for the processes of its workload", one.Origin, service.Short())
+		}
+	}
+	return nil
+}
+
+func (*Server) tokenSelf(c *call) (any, error) {
+	r := c.who.rights.Load()
+	if r == nil {
+		return nil, errToken
+	}
+	token := api.ACLToken{AccessorID: r.Token.Accessor, Description: r.Token.Description, CreateTime: r.Token.Created, ExpirationTime: r.Token.Expires}
+	for _, name := range r.Token.Policies {
+		token.Policies = append(token.Policies, &api.ACLLink{Name: name})
+	}
+	for _, name := range r.Token.Roles {
+		token.Roles = append(token.Roles, &api.ACLLink{Name: name})
+	}
+	return token, nil
+}

@@ -1,0 +1,214 @@
+package consulapi
+
+import (
+	"cmp"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/consul"
+)
+
+// filterOf compiles the request's filter for rows of type T.
+func filterOf[T any](c *call) (func(T) bool, error) {
+	match, err := consul.Filter[T](c.query.Get("filter"))
+	if err != nil {
+		return nil, fail(http.StatusBadRequest, "Failed to create boolean expression evaluator: %v", err)
+	}
+	return match, nil
+}
+
+// query is a read of rows that the request's filter applies to. shape makes the answer of
+// those that match; nil: they are the answer.
+func query[T any](s *Server, c *call, rows func(listing) []T, shape func(listing, []T) any) (any, error) {
+	match, err := filterOf[T](c)
+	if err != nil {
+		return nil, err
+	}
+	return s.read(c, func(l listing) any {
+		kept := []T{}
+		for _, row := range rows(l) {
+			if match(row) {
+				kept = append(kept, row)
+			}
+		}
+		if shape != nil {
+			return shape(l, kept)
+		}
+		return kept
+	})
+}
+
+// tagged reports whether a service is there, with every tag that the request names.
+func (c *call) tagged(s *api.AgentService) bool {
+	return s != nil && !slices.ContainsFunc(c.query["tag"], func(want string) bool {
+		return !slices.ContainsFunc(s.Tags, func(tag string) bool { return strings.EqualFold(tag, want) })
+	})
+}
+
+// A catalogRow is api.CatalogService with the fields that Consul sends and its SDK lacks.
+type catalogRow struct {
+	ID, Node, Address, Datacenter          string
+	TaggedAddresses, NodeMeta              map[string]string
+	ServiceKind                            api.ServiceKind
+	ServiceID, ServiceName, ServiceAddress string
+	ServiceTags                            []string
+	ServiceTaggedAddresses                 map[string]api.ServiceAddress `json:",omitempty"`
+	ServiceWeights                         api.AgentWeights
+	ServiceMeta                            map[string]string
+	ServicePort                            int
+	ServiceSocketPath                      string
+	ServiceEnableTagOverride               bool
+	ServiceProxy                           *api.AgentServiceConnectProxyConfig
+	ServiceConnect                         *api.AgentServiceConnect
+	Namespace                              string `json:",omitempty"`
+	CreateIndex, ModifyIndex               uint64
+}
+
+func catalogRows(c *call, show face) func(listing) []*catalogRow {
+	return func(l listing) (rows []*catalogRow) {
+		for _, i := range l.instances {
+			if s, n := show(i), l.node(i.Node); c.tagged(s) {
+				rows = append(rows, &catalogRow{
+					ID: n.ID, Node: n.Node, Address: n.Address, Datacenter: n.Datacenter, TaggedAddresses: n.TaggedAddresses, NodeMeta: n.Meta,
+					ServiceKind: s.Kind, ServiceID: s.ID, ServiceName: s.Service, ServiceAddress: s.Address, ServiceTags: s.Tags,
+					ServiceWeights: s.Weights, ServiceMeta: s.Meta, ServicePort: s.Port, ServiceProxy: s.Proxy, ServiceConnect: s.Connect,
+					Namespace: s.Namespace, CreateIndex: s.CreateIndex, ModifyIndex: s.ModifyIndex,
+				})
+			}
+		}
+		return rows
+	}
+}
+
+func (s *Server) catalogService(show face) handler {
+	return func(c *call) (any, error) { return query(s, c, catalogRows(c, show), nil) }
+}
+
+func (s *Server) catalogServices(c *call) (any, error) {
+	rows := catalogRows(c, direct)
+	if c.query.Get("filter") == "" { // every client holds this query open, and each change renders it
+		rows = func(l listing) (rows []*catalogRow) {
+			for _, i := range l.instances {
+				rows = append(rows, &catalogRow{ServiceName: i.name(), ServiceTags: i.Tags})
+			}
+			return rows
+		}
+	}
+	return query(s, c, rows, func(_ listing, rows []*catalogRow) any {
+		tags := map[string][]string{}
+		for _, row := range rows {
+			tags[row.ServiceName] = append(tags[row.ServiceName], row.ServiceTags...)
+		}
+		for name, all := range tags {
+			slices.Sort(all)
+			tags[name] = append([]string{}, slices.Compact(all)...)
+		}
+		return tags
+	})
+}
+
+func (s *Server) catalogNodes(c *call) (any, error) {
+	return query(s, c, func(l listing) (rows []*api.Node) {
+		for _, name := range l.nodeNames() {
+			rows = append(rows, l.node(name))
+		}
+		return rows
+	}, nil)
+}
+
+func serviceRows(l listing) (rows []*api.AgentService) {
+	for _, i := range l.instances {
+		rows = append(rows, direct(i))
+	}
+	return rows
+}
+
+func (s *Server) catalogNode(c *call) (any, error) {
+	return query(s, c, serviceRows, func(l listing, rows []*api.AgentService) any {
+		if len(l.nodes) == 0 {
+			return nil
+		}
+		out := api.CatalogNode{Node: l.node(l.nodeNames()[0]), Services: map[string]*api.AgentService{}}
+		for _, row := range rows {
+			out.Services[row.ID] = row
+		}
+		return out
+	})
+}
+
+func (s *Server) catalogNodeServices(c *call) (any, error) {
+	return query(s, c, serviceRows, func(l listing, rows []*api.AgentService) any {
+		if len(l.nodes) == 0 {
+			return api.CatalogNodeServiceList{}
+		}
+		return api.CatalogNodeServiceList{Node: l.node(l.nodeNames()[0]), Services: rows}
+	})
+}
+
+func (s *Server) healthService(show face) handler {
+	return func(c *call) (any, error) {
+		passing, err := c.flag("passing")
+		if err != nil {
+			return nil, err
+		}
+		return query(s, c, func(l listing) (rows []*api.ServiceEntry) {
+			for _, i := range l.instances {
+				checks := append(api.HealthChecks{nodeCheck(i.Node, i.status.Stale)}, i.checks()...)
+				if service := show(i); c.tagged(service) && (!passing || checks.AggregatedStatus() == api.HealthPassing) {
+					rows = append(rows, &api.ServiceEntry{Node: l.node(i.Node), Service: service, Checks: checks})
+				}
+			}
+			return rows
+		}, nil)
+	}
+}
+
+// flag reads a parameter that is true if it has no value.
+func (c *call) flag(name string) (bool, error) {
+	on, err := strconv.ParseBool(cmp.Or(c.query.Get(name), "true"))
+	if err != nil {
+		return false, fail(http.StatusBadRequest, "Invalid value for ?%s", name)
+	}
+	return on && c.query.Has(name), nil
+}
+
+// healthChecks lists those of a service, of a node or in a state.
+func (s *Server) healthChecks(c *call) (any, error) {
+	state := cmp.Or(c.PathValue("state"), api.HealthAny)
+	return query(s, c, func(l listing) (rows []*api.HealthCheck) {
+		if c.service().IsZero() {
+			for _, name := range l.nodeNames() {
+				rows = append(rows, nodeCheck(name, l.nodes[name].stale))
+			}
+		}
+		for _, i := range l.instances {
+			rows = append(rows, i.checks()...)
+		}
+		return slices.DeleteFunc(rows, func(row *api.HealthCheck) bool { return state != api.HealthAny && row.Status != state })
+	}, nil)
+}
+
+// The states of a member, as Consul's gossip numbers them.
+const memberAlive, memberFailed = 1, 4
+
+func (s *Server) members(c *call) (any, error) {
+	return s.read(c, func(l listing) any {
+		rows := []api.AgentMember{}
+		for _, name := range l.nodeNames() {
+			rows = append(rows, s.member(l.nodes[name]))
+		}
+		return rows
+	})
+}
+
+func (s *Server) member(n node) api.AgentMember {
+	m := api.AgentMember{Name: n.name, Addr: n.address, Status: memberAlive, Tags: map[string]string{"dc": s.cfg.Datacenter, "role": "node", "id": nodeID(n.name)}}
+	if n.stale {
+		m.Status = memberFailed
+	}
+	return m
+}

@@ -1,0 +1,56 @@
+package consulapi
+
+import (
+	"cmp"
+	"net/netip"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+)
+
+// Config is the block consul_api of agent.hcl.
+type Config struct {
+	// Address is IP:PORT; consul.DefaultAddress when empty.
+	Address string `json:"address,omitempty"`
+	// Datacenter is the name that clients see; "dc1" when empty.
+	Datacenter string `json:"datacenter,omitempty"`
+	// DefaultTokenFile has the token of requests that carry none. It is read for each.
+	DefaultTokenFile string `json:"default_token_file,omitempty"`
+	// CertificateFile and KeyFile make it HTTPS. They are read for each connection.
+	CertificateFile string `json:"certificate_file,omitempty"`
+	KeyFile         string `json:"key_file,omitempty"`
+	// PlainText allows HTTP on an address that is not loopback.
+	PlainText bool `json:"plain_text,omitzero"`
+	// KV, if not nil, is the Consul that gets the requests for keys and sessions.
+	KV *consul.Connection `json:"kv,omitzero"`
+}
+
+// WithDefaults returns a copy with all defaults.
+func (c Config) WithDefaults() Config {
+	c.Address, c.Datacenter = cmp.Or(c.Address, consul.DefaultAddress), cmp.Or(c.Datacenter, "dc1")
+	return c
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	c = c.WithDefaults()
+	if at, err := netip.ParseAddrPort(c.Address); err != nil || at.Port() == 0 {
+		p.Add("address", "%q: write IP:PORT, such as %q", c.Address, consul.DefaultAddress)
+	} else if !at.Addr().IsLoopback() && c.CertificateFile == "" && !c.PlainText {
+		p.Add("address", "%q is not loopback, so tokens and keys would cross the network unencrypted: set certificate_file and key_file, or plain_text = true", c.Address)
+	}
+	p.Zone("datacenter", c.Datacenter)
+	consul.CheckFile(&p, "default_token_file", c.DefaultTokenFile)
+	consul.CheckKeyPair(&p, c.CertificateFile, c.KeyFile)
+	if c.KV != nil {
+		p.Under("kv", c.KV.Validate())
+		if c.KV.TokenFile != "" {
+			p.Add("kv.token_file", "would lend its rights to every caller: remove it, each request is passed on with its own token")
+		}
+		if c.KV.URL().Host == c.Address {
+			p.Add("kv.address", "is this API itself: write the address of a Consul")
+		}
+	}
+	return p.Err()
+}

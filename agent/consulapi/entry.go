@@ -1,0 +1,225 @@
+package consulapi
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+)
+
+// A listing is the part of a mirror that a request is about, for use without its lock.
+type listing struct {
+	datacenter string
+	instances  []*instance
+	nodes      map[string]node
+	order      func(node, other string) int
+}
+
+// list applies the service or node of the path, the namespace and node-meta.
+func (m *mirror) list(c *call, datacenter string) listing {
+	l := listing{datacenter: datacenter, nodes: map[string]node{}}
+	only, namespace := strings.ToLower(c.PathValue("node")), c.namespace()
+	admit := func(n node) bool {
+		for _, pair := range c.query["node-meta"] {
+			key, want, _ := strings.Cut(pair, ":")
+			if value, has := n.labels[key]; !has || value != want {
+				return false
+			}
+		}
+		if only != "" && n.name != only {
+			return false
+		}
+		if l.nodes[n.name].address == "" {
+			l.nodes[n.name] = n
+		}
+		return true
+	}
+	services := m.services
+	if name := c.service(); name.IsZero() {
+		for _, n := range m.nodes {
+			admit(n)
+		}
+	} else {
+		services = map[catalog.Name]*service{name: cmp.Or(m.services[name], &service{})}
+	}
+	for name, s := range services {
+		for _, i := range s.instances {
+			n, known := m.nodes[i.Node]
+			if !known { // the token may not read it, but the instance tells this much
+				n.name, n.stale = i.Node, i.status.Stale
+				n.address, _ = splitAddress(i.MeshAddress)
+			}
+			if name.Namespace == namespace && admit(n) {
+				l.instances = append(l.instances, i)
+			}
+		}
+	}
+	return l
+}
+
+// sort orders by node, service and ID, the node near first. Traefik 2 pairs the rows of
+// catalog and health by their position.
+func (l *listing) sort(near, self string) {
+	if near == "_agent" {
+		near = self
+	}
+	rank := func(node string) string {
+		if node == near {
+			return ""
+		}
+		return node
+	}
+	l.order = func(a, b string) int { return cmp.Compare(rank(a), rank(b)) }
+	slices.SortFunc(l.instances, func(a, b *instance) int {
+		return cmp.Or(l.order(a.Node, b.Node), cmp.Compare(a.Service, b.Service), cmp.Compare(a.ID, b.ID))
+	})
+}
+
+func (l *listing) nodeNames() []string { return slices.SortedFunc(maps.Keys(l.nodes), l.order) }
+
+func (l *listing) node(name string) *api.Node {
+	n := l.nodes[name]
+	return &api.Node{
+		ID: nodeID(name), Node: name, Address: n.address, Datacenter: l.datacenter, Meta: maps.Collect(maps.All(n.labels)),
+		TaggedAddresses: map[string]string{"lan": n.address, "wan": n.address}, CreateIndex: n.created, ModifyIndex: n.modified,
+	}
+}
+
+// nodeID has the shape of a UUID, which some clients parse.
+func nodeID(name string) string {
+	h := sha256.Sum256([]byte(name))
+	return fmt.Sprintf("%x-%x-%x-%x-%x", h[:4], h[4:6], h[6:8], h[8:10], h[10:16])
+}
+
+func splitAddress(address string) (host string, port int) {
+	host, number, err := net.SplitHostPort(address)
+	if err != nil {
+		return address, 0
+	}
+	port, _ = strconv.Atoi(number)
+	return host, port
+}
+
+// nodeCheck is the lease of a node, under the ID that Consul has for its gossip.
+func nodeCheck(name string, stale bool) *api.HealthCheck {
+	c := &api.HealthCheck{Node: name, CheckID: "serfHealth", Name: "Serf Health Status", Status: api.HealthPassing, Output: "the agent is connected", ServiceTags: []string{}}
+	if stale {
+		c.Status, c.Output = api.HealthCritical, "the agent is out of touch"
+	}
+	return c
+}
+
+// name is that of the service as it was registered, unless that is another service's.
+func (i *instance) name() string {
+	if name := i.Meta[consul.MetaName]; name != "" && consul.Label(name) == i.Service {
+		return name
+	}
+	return i.Service
+}
+
+// serviceID is unique on the node. The mesh's ID is so only within one service.
+func (i *instance) serviceID() string {
+	if id := i.Meta[consul.MetaID]; id != "" {
+		return id
+	}
+	if strings.HasPrefix(i.ID, i.Service) {
+		return i.ID
+	}
+	return i.Service + ":" + i.ID
+}
+
+// A face says at which address clients find an instance; nil: at none.
+type face func(*instance) *api.AgentService
+
+// direct is the application's own port.
+func direct(i *instance) *api.AgentService {
+	s := &api.AgentService{
+		ID: i.serviceID(), Service: i.name(), Tags: append([]string{}, i.Tags...), Meta: map[string]string{},
+		Address: cmp.Or(i.Meta[consul.MetaAddress], i.External), Port: int(i.port.Port),
+		Weights: api.AgentWeights{Passing: max(1, i.Weight), Warning: max(1, i.Weight)}, CreateIndex: i.created, ModifyIndex: i.modified,
+		Proxy: &api.AgentServiceConnectProxyConfig{}, Connect: &api.AgentServiceConnect{Native: i.Meta[consul.MetaNative] != ""},
+	}
+	for key, value := range i.Meta {
+		if !strings.HasPrefix(key, consul.MetaPrefix) {
+			s.Meta[key] = value
+		}
+	}
+	if i.Namespace != catalog.DefaultNamespace {
+		s.Namespace = i.Namespace
+	}
+	for _, p := range i.Ports {
+		if len(i.Ports) > 1 {
+			s.Ports = append(s.Ports, api.ServicePort{Name: p.Name, Port: int(p.Port), Default: p.Name == i.port.Name})
+		}
+	}
+	return s
+}
+
+// throughMesh is the port that speaks mutual TLS.
+func throughMesh(i *instance) *api.AgentService {
+	s := direct(i)
+	switch {
+	case s.Port == 0:
+		return nil
+	case s.Connect.Native:
+		return s
+	}
+	s.Proxy.DestinationServiceName, s.Proxy.DestinationServiceID, s.Proxy.LocalServicePort = s.Service, s.ID, s.Port
+	s.Kind, s.ID, s.Service, s.Ports = api.ServiceKindConnectProxy, s.ID+"-sidecar-proxy", s.Service+"-sidecar-proxy", nil
+	s.Address, s.Port = splitAddress(i.MeshAddress)
+	s.Meta["mesh-server-name"] = i.port.ServerName
+	return s
+}
+
+// checks has a critical one for each reason why the mesh would not use the instance. It is
+// never empty: Traefik and Fabio notice new instances by their checks.
+func (i *instance) checks() (all api.HealthChecks) {
+	id, name, tags := i.serviceID(), i.name(), append([]string{}, i.Tags...)
+	add := func(checkID, title string, health catalog.Health, output string) {
+		all = append(all, &api.HealthCheck{
+			Node: i.Node, CheckID: checkID, Name: title, Status: statusOf(health), Output: output,
+			ServiceID: id, ServiceName: name, ServiceTags: tags, CreateIndex: i.created, ModifyIndex: i.modified,
+		})
+	}
+	for _, c := range i.status.Checks {
+		add(i.checkID(c.Name), c.Name, c.Health, c.Output)
+	}
+	if i.status.Drain {
+		add(api.ServiceMaintPrefix+id, maintenanceTitle, catalog.HealthCritical, "")
+	}
+	if i.status.Down != "" {
+		add("mesh:"+id, "mesh", catalog.HealthCritical, i.status.Down)
+	} else if len(i.status.Checks) == 0 {
+		add("mesh:"+id, "mesh", i.status.Health, "")
+	}
+	return all
+}
+
+const maintenanceTitle = "Service Maintenance Mode"
+
+// checkID is unique on the node. The checks of a registration are named by theirs.
+func (i *instance) checkID(name string) string {
+	if i.Meta[consul.MetaID] != "" && name != listenCheck && name != reachCheck {
+		return name
+	}
+	return "service:" + i.serviceID() + ":" + name
+}
+
+// The checks that the agent adds by itself.
+const listenCheck, reachCheck = "listening", "reachable"
+
+func statusOf(h catalog.Health) string {
+	if h.Usable() {
+		return string(h)
+	}
+	return api.HealthCritical
+}

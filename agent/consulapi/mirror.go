@@ -1,0 +1,407 @@
+package consulapi
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"hash/crc32"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+)
+
+// A mirror is the catalog as one token may see it, kept by two watches.
+type mirror struct {
+	who   *caller
+	clock *clock
+	stop  context.CancelCauseFunc
+	ended <-chan struct{}
+	cause func() error
+
+	// A query about one service sleeps on a shard, so that few wake for another service.
+	shards [256]changes.Signal
+	any    changes.Signal
+
+	mu       sync.RWMutex
+	services map[catalog.Name]*service
+	nodes    map[string]node
+	// index is that of the last change, gone that of services without instances.
+	index, gone uint64
+	position    catalog.Position // of the instances
+	watches     map[client.Kind]watch
+}
+
+// watch is how one of the watches is.
+type watch struct {
+	loaded bool
+	err    error // why it is not up to date
+	lost   time.Time
+}
+
+type service struct {
+	index     uint64
+	instances map[string]*instance // by the name of their item
+}
+
+// An instance is not changed once the mirror has it.
+type instance struct {
+	catalog.Instance
+	item              client.Item
+	status            client.InstanceStatus
+	port              catalog.InstancePort // the default one
+	created, modified uint64
+}
+
+func (i *instance) is(item client.Item) bool {
+	return i != nil && bytes.Equal(i.item.Spec, item.Spec) && bytes.Equal(i.item.Status, item.Status)
+}
+
+type node struct {
+	name, address     string
+	labels            map[string]string
+	stale             bool
+	created, modified uint64
+}
+
+// mirrorOf returns that of the caller, which it starts if need be.
+func (s *Server) mirrorOf(c *call) (*mirror, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if m := c.who.mirror; m != nil && m.cause() == nil {
+		return m, nil
+	}
+	if s.stopped {
+		return nil, errNoServer
+	}
+	readers := slices.DeleteFunc(slices.Collect(maps.Values(s.callers)), func(c *caller) bool { return c.mirror == nil })
+	if len(readers) >= maxMirrors {
+		idle := slices.DeleteFunc(readers, func(c *caller) bool { return c.active > 0 })
+		if len(idle) == 0 {
+			return nil, fail(http.StatusTooManyRequests, "%d tokens read the catalog through this agent, which is the limit: let clients share a token", maxMirrors)
+		}
+		slices.MinFunc(idle, func(a, b *caller) int { return a.used.Compare(b.used) }).end(errNoServer)
+	}
+	ctx, stop := context.WithCancelCause(context.WithoutCancel(c.Context()))
+	m := &mirror{
+		who: c.who, clock: &s.clock, stop: stop, ended: ctx.Done(), cause: func() error { return context.Cause(ctx) },
+		services: map[catalog.Name]*service{}, nodes: map[string]node{}, index: s.clock.next(),
+		watches: map[client.Kind]watch{client.KindInstance: {err: errNoServer}, client.KindNode: {err: errNoServer}},
+	}
+	m.gone, c.who.mirror = m.index, m
+	s.tasks.Go(func() { m.follow(ctx, client.KindInstance, m.applyInstances) })
+	s.tasks.Go(func() { m.follow(ctx, client.KindNode, m.applyNodes) })
+	return m, nil
+}
+
+// A batch is what a watch sent up to a position.
+type batch struct {
+	reset    bool
+	items    map[string]client.Item // without a spec: deleted
+	position catalog.Position
+}
+
+type applier func(context.Context, *client.Client, batch) error
+
+func (m *mirror) follow(ctx context.Context, kind client.Kind, apply applier) {
+	for backoff := 100 * time.Millisecond; ctx.Err() == nil; backoff = min(2*backoff, 4*time.Second) {
+		began := time.Now()
+		servers, over, err := m.who.client()
+		if err == nil {
+			err = m.stream(ctx, servers, over, kind, apply)
+		}
+		switch client.CodeOf(err) {
+		case client.CodeUnauthorized:
+			m.who.rights.Store(nil)
+			m.stop(errToken)
+		case client.CodePermission: // as in Consul, what may not be read is not there
+			m.mark(kind, apply(ctx, servers, batch{reset: true}))
+			m.awaitRight(ctx, kind)
+		default:
+			m.mark(kind, err)
+		}
+		if time.Since(began) > time.Minute {
+			backoff = 100 * time.Millisecond
+		}
+		select {
+		case <-ctx.Done():
+		case <-over:
+		case <-time.After(backoff/2 + rand.N(backoff)): //nolint:gosec // spreads load
+		}
+	}
+}
+
+// awaitRight returns when the token has a rule about a kind. To try the watch again and
+// again would fill the audit log with refusals.
+func (m *mirror) awaitRight(ctx context.Context, kind client.Kind) {
+	for pause(ctx, 5*time.Second) && m.who.recall(ctx) == nil {
+		if r := m.who.rights.Load(); r == nil || slices.ContainsFunc(r.Rules, func(rule catalog.PolicyRule) bool {
+			return slices.Contains(rule.Kinds, string(kind)) || slices.Contains(rule.Kinds, "*")
+		}) {
+			return
+		}
+	}
+}
+
+func (m *mirror) stream(ctx context.Context, servers *client.Client, over <-chan struct{}, kind client.Kind, apply applier) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		select {
+		case <-over:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	b := batch{items: map[string]client.Item{}}
+	for event, err := range servers.Watch(ctx, kind, client.Selection{}) {
+		if err != nil {
+			return err
+		}
+		switch event.Type {
+		case client.EventReset:
+			b = batch{reset: true, items: map[string]client.Item{}}
+		case client.EventPut, client.EventDelete:
+			b.items[event.Item.Name] = event.Item
+		case client.EventPosition:
+			b.position = event.Position
+			if err := apply(ctx, servers, b); err != nil {
+				return err
+			}
+			m.mark(kind, nil)
+			b = batch{items: map[string]client.Item{}}
+		}
+	}
+	return errNoServer
+}
+
+// mark notes whether a watch is up to date, and wakes all queries if that is news.
+func (m *mirror) mark(kind client.Kind, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	w := m.watches[kind]
+	if (w.err == nil) != (err == nil) {
+		w.loaded, w.lost = true, time.Now()
+		for i := range m.shards {
+			m.shards[i].Announce()
+		}
+		m.any.Announce()
+	}
+	w.err = err
+	m.watches[kind] = w
+}
+
+// signal returns that of a service, or of the whole catalog for the zero Name.
+func (m *mirror) signal(name catalog.Name) *changes.Signal {
+	if name.IsZero() {
+		return &m.any
+	}
+	return &m.shards[crc32.ChecksumIEEE([]byte(name.Name))%uint32(len(m.shards))]
+}
+
+func (m *mirror) indexOf(name catalog.Name) uint64 {
+	if name.IsZero() {
+		return m.index
+	}
+	if s := m.services[name]; s != nil {
+		return s.index
+	}
+	return m.gone
+}
+
+func (m *mirror) touch(name catalog.Name, index uint64) {
+	s := m.services[name]
+	if m.index, s.index = index, index; len(s.instances) == 0 {
+		m.gone = index
+		delete(m.services, name)
+	}
+	m.signal(name).Announce()
+}
+
+func (m *mirror) applyInstances(ctx context.Context, servers *client.Client, b batch) error {
+	fresh := map[string]*instance{}
+	for key, item := range b.items {
+		if i := (&instance{item: item}); json.Unmarshal(item.Spec, &i.Instance) == nil && json.Unmarshal(item.Status, &i.status) == nil {
+			fresh[key] = i
+		}
+	}
+	if err := findDefaultPorts(ctx, servers, fresh); err != nil {
+		return err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	defer m.any.Announce()
+	index := m.clock.next()
+	for key, i := range fresh {
+		s := m.services[i.Ref()]
+		if s == nil {
+			s = &service{instances: map[string]*instance{}}
+			m.services[i.Ref()] = s
+		}
+		if old := s.instances[key]; !old.is(i.item) || old.port != i.port {
+			if i.created, i.modified = index, index; old != nil {
+				i.created = old.created
+			}
+			s.instances[key] = i
+			m.touch(i.Ref(), index)
+		}
+	}
+	remove := func(name catalog.Name, key string) {
+		if s := m.services[name]; fresh[key] == nil && s != nil && s.instances[key] != nil {
+			delete(s.instances, key)
+			m.touch(name, index)
+		}
+	}
+	for key, item := range b.items {
+		remove(serviceOf(item), key)
+	}
+	if m.position = b.position; b.reset {
+		for name, s := range m.services {
+			for key := range s.instances {
+				remove(name, key)
+			}
+		}
+	}
+	return nil
+}
+
+func serviceOf(item client.Item) catalog.Name {
+	if parts := item.Ref.Parts; len(parts) > 1 {
+		return catalog.Name{Namespace: parts[0], Name: parts[1]}
+	}
+	return catalog.Name{}
+}
+
+// findDefaultPorts picks the one port that Consul's clients get. Only the service says which
+// of several that is; for a token that may not read it, it is the first.
+func findDefaultPorts(ctx context.Context, servers *client.Client, all map[string]*instance) error {
+	several := map[catalog.Name][]*instance{}
+	var sel client.Selection
+	for _, i := range all {
+		if len(i.Ports) > 0 {
+			i.port = i.Ports[0]
+		}
+		if len(i.Ports) > 1 {
+			several[i.Ref()], sel.Prefix = append(several[i.Ref()], i), i.Service
+		}
+	}
+	if len(several) == 0 {
+		return nil
+	} else if len(several) > 1 {
+		sel.Prefix = ""
+	}
+	list, err := servers.List(ctx, client.KindService, sel)
+	if err != nil && client.CodeOf(err) != client.CodePermission {
+		return err
+	}
+	for _, item := range list.Items {
+		var spec catalog.Service
+		_ = json.Unmarshal(item.Spec, &spec) // then it has no default
+		port, _ := spec.Port("")
+		for _, i := range several[spec.Ref()] {
+			i.port = i.Ports[max(0, slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Name == port.Name }))]
+		}
+	}
+	return nil
+}
+
+func (m *mirror) applyNodes(_ context.Context, _ *client.Client, b batch) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	index, changed := m.clock.next(), map[string]bool{}
+	names := slices.Collect(maps.Keys(b.items))
+	if b.reset {
+		names = slices.AppendSeq(names, maps.Keys(m.nodes))
+	}
+	for _, name := range names {
+		now, is := readNode(b.items[name])
+		old, was := m.nodes[name]
+		if is == was && now.address == old.address && now.stale == old.stale && maps.Equal(now.labels, old.labels) {
+			continue
+		}
+		if now.created, now.modified, changed[name] = index, index, true; was {
+			now.created = old.created
+		}
+		if m.nodes[name] = now; !is {
+			delete(m.nodes, name)
+		}
+	}
+	if len(changed) == 0 {
+		return nil
+	}
+	m.index = index
+	for name, s := range m.services {
+		for _, i := range s.instances {
+			if changed[i.Node] {
+				m.touch(name, index)
+			}
+		}
+	}
+	m.any.Announce()
+	return nil
+}
+
+// readNode reports false for a record without a host: none has joined, or it has left.
+func readNode(item client.Item) (node, bool) {
+	var spec catalog.Node
+	var status client.NodeStatus
+	if json.Unmarshal(item.Spec, &spec) != nil || json.Unmarshal(item.Status, &status) != nil || status.State != "connected" && status.State != "stale" {
+		return node{}, false
+	}
+	address, _ := splitAddress(status.Address)
+	return node{name: spec.Name, address: address, labels: spec.Labels, stale: status.State == "stale"}, true
+}
+
+// catchUp returns when the mirror has every change of a service's instances that was made
+// before the call; for the zero Name, of all instances. A watch says nothing while nothing
+// changes, so its position alone can't tell.
+func (m *mirror) catchUp(ctx context.Context, name catalog.Name) error {
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	for {
+		servers, _, err := m.who.client()
+		if err != nil {
+			return err
+		}
+		list, err := servers.List(ctx, client.KindInstance, client.Selection{Prefix: name.Name})
+		if err != nil && client.CodeOf(err) != client.CodePermission {
+			return err
+		}
+		for again := time.After(time.Second); again != nil; {
+			changed := m.any.Next()
+			if m.has(list, name.Name) {
+				return nil
+			}
+			select {
+			case <-changed:
+			case <-again: // it may have changed back, which no watch tells
+				again = nil
+			}
+		}
+	}
+}
+
+func (m *mirror) has(list client.List, prefix string) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if m.position.Generation == list.Position.Generation && m.position.Revision >= list.Position.Revision {
+		return true
+	}
+	count := 0
+	for name, s := range m.services {
+		if strings.HasPrefix(name.Name, prefix) {
+			count += len(s.instances)
+		}
+	}
+	return count == len(list.Items) && !slices.ContainsFunc(list.Items, func(item client.Item) bool {
+		s := m.services[serviceOf(item)]
+		return s == nil || !s.instances[item.Name].is(item)
+	})
+}

@@ -1,0 +1,243 @@
+package consulapi
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"log/slog"
+	"maps"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/server/client"
+)
+
+// settleTimeout is how long the answer to a change waits for the catalog to show it.
+const settleTimeout = 2 * time.Second
+
+func (s *Server) register(c *call) (any, error) {
+	o, err := c.body()
+	if err != nil {
+		return nil, err
+	}
+	replace, err := c.flag("replace-existing-checks")
+	if err != nil {
+		return nil, err
+	}
+	r := readRegistration(o, c.namespace())
+	if err := o.Err(); err != nil {
+		return nil, fail(http.StatusBadRequest, "Invalid service: %v", err)
+	}
+	if err := s.mayBe(c, r.Definition.Ref()); err != nil {
+		return nil, err
+	}
+	if err := adoptPorts(c, &r.Definition); err != nil {
+		return nil, err
+	}
+	if err := s.edit(c.Context(), r.key(), func(old *registration) error {
+		if err := c.who.owns(old.Definition.Ref()); old.ID != "" && err != nil {
+			return err
+		}
+		for _, earlier := range old.Checks {
+			if !replace && !r.hasCheck(earlier.ID) {
+				r.Checks = append(r.Checks, earlier)
+			}
+		}
+		r.Maintenance = old.Maintenance
+		*old = r
+		return nil
+	}); err != nil {
+		return nil, err
+	}
+	s.logChanges(c, o, r.ID)
+	s.settle(c, r, true)
+	return nil, nil
+}
+
+func (s *Server) logChanges(c *call, o consul.Object, id string) {
+	all := o.Unread()
+	for _, n := range o.Notes() {
+		all = append(all, n.Field+": "+n.Text)
+	}
+	if len(all) > 0 {
+		s.host.Log.WarnContext(c.Context(), "fields of a Consul registration have no effect, or another", slog.String("id", id), slog.Any("fields", all[:min(len(all), 16)]))
+	}
+}
+
+func readRegistration(o consul.Object, namespace string) registration {
+	r := registration{Service: consul.ReadService(o, func(own, name string) catalog.Name { return consul.Name(cmp.Or(own, namespace), name) })}
+	d, weights, tagged := &r.Definition, o.Object("Weights"), o.Object("TaggedAddresses")
+	r.Echo = api.AgentService{
+		ID: r.ID, Service: r.Name, Namespace: d.Namespace, Address: r.Address, Port: int(o.Port("Port")), Tags: append([]string{}, o.Texts("Tags")...),
+		Meta: maps.Collect(maps.All(d.Meta)), EnableTagOverride: o.Bool("EnableTagOverride"), Weights: api.AgentWeights{Passing: 1, Warning: 1},
+		TaggedAddresses: map[string]api.ServiceAddress{},
+	}
+	if weights.Exists() {
+		r.Echo.Weights = api.AgentWeights{Passing: weights.Int("Passing"), Warning: weights.Int("Warning")}
+	}
+	for _, name := range tagged.Keys() {
+		r.Echo.TaggedAddresses[name] = api.ServiceAddress{Address: tagged.Object(name).Text("Address"), Port: tagged.Object(name).Int("Port")}
+	}
+	for _, p := range d.Ports {
+		r.Echo.Ports = append(r.Echo.Ports, api.ServicePort{Name: p.Name, Port: int(p.Port), Default: p.Default})
+	}
+	d.Meta = maps.Collect(maps.All(d.Meta))
+	maps.DeleteFunc(d.Meta, func(key, _ string) bool { return strings.HasPrefix(key, consul.MetaPrefix) })
+	if d.Meta[consul.MetaID] = r.ID; r.Name != d.Name {
+		d.Meta[consul.MetaName] = r.Name
+	}
+	if r.Address != "" {
+		d.Meta[consul.MetaAddress] = r.Address
+	}
+	if r.Native {
+		d.Meta[consul.MetaNative], r.Echo.Connect = "true", &api.AgentServiceConnect{Native: true}
+	}
+	if o.Has("Kind") {
+		o.Fail("Kind", "proxies and gateways can't be registered: the host's proxy takes the upstreams of Connect.SidecarService")
+	}
+	if ip, _ := netip.ParseAddr(d.Address); ip.Unmap().IsLinkLocalUnicast() {
+		o.Fail("Address", "is link-local: write the application's own address")
+	}
+	for _, u := range d.Upstreams {
+		// A token gives no rights on the host's files and network.
+		if ip, _ := netip.ParseAddr(cmp.Or(u.LocalAddress, catalog.DefaultAddress)); u.LocalSocket != "" || !ip.IsLoopback() || u.LocalPort < 1024 {
+			o.Fail("Connect", "upstream %s: write a LocalBindPort from 1024 on, on loopback; others need a file in services.d", u.Service)
+		}
+	}
+	return r
+}
+
+// adoptPorts takes the protocols from the central service, as Consul does from
+// service-defaults, and refuses now what the servers would refuse later.
+func adoptPorts(c *call, d *catalog.Definition) error {
+	servers, _, err := c.who.client()
+	if err != nil {
+		return err
+	}
+	// Unlike Get, a list tells a missing namespace from a missing service.
+	list, err := servers.List(c.Context(), client.KindService, client.Selection{Namespace: d.Ref().Namespace, Prefix: d.Name})
+	consul.SetProtocol(d, cmp.Or(d.Protocol, catalog.ProtocolTCP))
+	at := slices.IndexFunc(list.Items, func(item client.Item) bool { return serviceOf(item) == d.Ref() })
+	if err != nil || at < 0 {
+		return err
+	}
+	var central catalog.Service
+	if err := json.Unmarshal(list.Items[at].Spec, &central); err != nil {
+		return err
+	}
+	if p, _ := central.Port(""); d.Port != 0 && len(central.Ports) == 1 {
+		d.Ports, d.Port, d.Protocol = []catalog.DefinitionPort{{Name: p.Name, Port: d.Port}}, 0, ""
+	}
+	for i := range d.Ports {
+		p, _ := central.Port(d.Ports[i].Name)
+		d.Ports[i].Protocol = p.Protocol
+	}
+	if err := central.Agrees(d.Service()); err != nil {
+		return fail(http.StatusBadRequest, "Invalid service: %v", err)
+	}
+	return nil
+}
+
+// settle waits a little until the catalog has a registration, or has it no more, so that a
+// client reads what it has written. The change stands either way.
+func (s *Server) settle(c *call, r registration, present bool) {
+	ctx, cancel := context.WithTimeout(c.Context(), settleTimeout)
+	defer cancel()
+	servers, _, err := c.who.client()
+	if err != nil {
+		return
+	}
+	want := r.Definition.Instance(s.host.Node, "")
+	ref := client.Ref{Kind: client.KindInstance, Parts: []string{want.Ref().Namespace, want.Service, want.Node, want.ID}}
+	for wait := 2 * time.Millisecond; pause(ctx, wait); wait = min(2*wait, 100*time.Millisecond) {
+		item, err := servers.Get(ctx, ref)
+		var got catalog.Instance
+		if !present && err != nil || present && json.Unmarshal(item.Spec, &got) == nil && slices.Equal(got.Tags, want.Tags) && maps.Equal(got.Meta, want.Meta) &&
+			slices.EqualFunc(got.Ports, want.Ports, func(a, b catalog.InstancePort) bool { return a.Port == b.Port }) {
+			break
+		}
+	}
+	s.mu.Lock()
+	m := c.who.mirror
+	s.mu.Unlock()
+	if m != nil {
+		_ = m.catchUp(ctx, want.Ref())
+	}
+}
+
+// editOwn changes a registration that exists, and that the caller owns.
+func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
+	return s.edit(c.Context(), registrationKey(c.namespace(), id), func(r *registration) error {
+		if r.ID == "" && slices.ContainsFunc(s.locals(c), func(l local) bool { return l.service.ID == id }) {
+			return fail(http.StatusBadRequest, "%q was not registered through this API: change its file, container or job, or use meshctl drain", id)
+		}
+		if r.ID == "" || !c.who.may(catalog.VerbRead, client.KindInstance, r.Definition.Ref()) {
+			return unknownService(id)
+		}
+		if err := c.who.owns(r.Definition.Ref()); err != nil {
+			return err
+		}
+		change(r)
+		return nil
+	})
+}
+
+func (s *Server) deregister(c *call) (any, error) {
+	var gone registration
+	err := s.editOwn(c, c.PathValue("id"), func(r *registration) { gone, *r = *r, registration{} })
+	if err == nil {
+		s.settle(c, gone, false)
+	}
+	return nil, err
+}
+
+func (s *Server) maintenance(c *call) (any, error) {
+	on, err := c.flag("enable")
+	if err != nil || c.query.Get("enable") == "" {
+		return nil, fail(http.StatusBadRequest, "write ?enable=true or ?enable=false")
+	}
+	return nil, s.editOwn(c, c.PathValue("id"), func(r *registration) {
+		if r.Maintenance = ""; on {
+			r.Maintenance = cmp.Or(c.query.Get("reason"), "no reason was given")
+		}
+	})
+}
+
+func (s *Server) registerCheck(c *call) (any, error) {
+	o, err := c.body()
+	if err != nil {
+		return nil, err
+	}
+	check, service := consul.ReadCheck(o, o.Text("Name")), o.Text("ServiceID")
+	if check.Name == "" {
+		o.Fail("Name", "missing: write the name of the check")
+	}
+	if service == "" {
+		o.Fail("ServiceID", "missing: the mesh has checks of services, not of nodes")
+	}
+	if c.query.Set("ns", cmp.Or(o.Text("Namespace"), c.namespace())); o.Err() != nil {
+		return nil, fail(http.StatusBadRequest, "Invalid check: %v", o.Err())
+	}
+	return nil, s.editOwn(c, service, func(r *registration) {
+		r.removeCheck(check.ID)
+		r.Checks = append(r.Checks, check)
+		s.logChanges(c, o, check.ID)
+	})
+}
+
+func (s *Server) deregisterCheck(c *call) (any, error) {
+	id := c.PathValue("id")
+	for _, l := range s.locals(c) {
+		if l.names[id] != "" {
+			return nil, s.editOwn(c, l.service.ID, func(r *registration) { r.removeCheck(id) })
+		}
+	}
+	return nil, unknownCheck(id)
+}

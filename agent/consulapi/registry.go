@@ -1,0 +1,259 @@
+package consulapi
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"net/http"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+)
+
+const (
+	// registrationsFile outlives a restart of the host, as Consul's registrations do.
+	registrationsFile = "consul-api.json"
+	maxRegistrations  = 1024
+	// minDeregisterAfter is Consul's figure.
+	minDeregisterAfter = time.Minute
+)
+
+// A registration is a service that came through the API.
+type registration struct {
+	consul.Service
+	// Echo is what its owner reads back. Nomad registers anew for ever if that differs.
+	Echo api.AgentService
+	// Maintenance, unless empty, is why it drains.
+	Maintenance string `json:",omitempty"`
+}
+
+func registrationKey(namespace, id string) string { return namespace + "/" + id }
+
+func (r *registration) key() string { return registrationKey(r.Definition.Ref().Namespace, r.ID) }
+
+func (r *registration) origin() string { return fmt.Sprintf("Consul registration %q", r.key()) }
+
+func (r *registration) source() source.Service {
+	s := source.Service{Definition: r.Definition, Origin: r.origin(), Drain: r.Maintenance != ""}
+	for _, c := range r.Checks {
+		s.Definition.Checks = append(s.Definition.Checks, c.Check)
+	}
+	return s
+}
+
+func (r *registration) check(state check.State) (consul.Check, bool) {
+	for _, c := range r.Checks {
+		if c.Check.Name == state.Name && c.Check.Kind() == state.Kind {
+			return c, true
+		}
+	}
+	return consul.Check{}, false
+}
+
+func (r *registration) hasCheck(id string) bool {
+	return slices.ContainsFunc(r.Checks, func(c consul.Check) bool { return c.ID == id })
+}
+
+func (r *registration) removeCheck(id string) {
+	r.Checks = slices.DeleteFunc(slices.Clone(r.Checks), func(c consul.Check) bool { return c.ID == id })
+}
+
+// Load puts the registrations of the last process in force. Call it before Run.
+func (s *Server) Load() {
+	var kept map[string]registration
+	data, err := s.host.Dir.Read(registrationsFile)
+	if err == nil {
+		err = json.Unmarshal(data, &kept)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		kept = nil
+		s.host.Log.Error("the kept registrations of the Consul API are ignored: applications must register again", slog.Any("error", err))
+	}
+	s.set(kept)
+}
+
+func (s *Server) registered() map[string]registration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.registrations
+}
+
+func (s *Server) set(all map[string]registration) {
+	s.mu.Lock()
+	s.registrations = all
+	s.mu.Unlock()
+	s.publish()
+}
+
+func (s *Server) publish() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var state source.State
+	for _, key := range slices.Sorted(maps.Keys(s.registrations)) {
+		r := s.registrations[key]
+		state.Services = append(state.Services, r.source())
+	}
+	s.Publish(state)
+}
+
+// edit changes one registration, and returns when that is on disk and in force on this host.
+// change gets the zero value if there is none, and leaves it to remove one. After an error
+// all is as before.
+func (s *Server) edit(ctx context.Context, key string, change func(*registration) error) error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	before := s.registered()
+	old, r := before[key], before[key]
+	if err := change(&r); err != nil || reflect.DeepEqual(old, r) && s.inForce(r) {
+		return err
+	}
+	after := maps.Collect(maps.All(before))
+	if delete(after, key); r.ID != "" {
+		if err := s.admit(r, after); err != nil {
+			return err
+		}
+		after[key] = r
+	}
+	if err := s.store(after); err != nil {
+		return err
+	}
+	if err := s.await(ctx, old, r); err != nil {
+		return errors.Join(err, s.store(before))
+	}
+	for _, c := range r.Checks {
+		if c.Status.Usable() && !old.hasCheck(c.ID) {
+			_ = s.host.Checks.Report(source.Key(r.Definition), c.Check.Name, c.Status, "") // only a ttl check takes it
+		}
+	}
+	return nil
+}
+
+func (s *Server) store(all map[string]registration) error {
+	data, err := json.Marshal(all)
+	if err == nil {
+		err = s.host.Dir.Write(registrationsFile, data)
+	}
+	if err == nil {
+		s.set(all)
+	}
+	return err
+}
+
+// admit refuses a registration that is not valid, or that would displace a service in force.
+func (s *Server) admit(r registration, others map[string]registration) error {
+	if len(others) >= maxRegistrations {
+		return fail(http.StatusTooManyRequests, "%d services are registered on this agent, which is the limit", maxRegistrations)
+	}
+	for _, c := range r.Checks {
+		if c.Check.Kind() == "" {
+			return fail(http.StatusBadRequest, "Invalid check %q: set one of HTTP, TCP, GRPC and TTL; the mesh runs no scripts", c.ID)
+		}
+		for _, other := range others {
+			if other.hasCheck(c.ID) && other.Definition.Namespace == r.Definition.Namespace {
+				return fail(http.StatusBadRequest, "Invalid check %q: another service has a check with this ID", c.ID)
+			}
+		}
+	}
+	if err := r.source().Definition.Validate(); err != nil {
+		return fail(http.StatusBadRequest, "Invalid service: %v", err)
+	}
+	own := r.Definition.Claims()
+	for _, other := range s.host.Services().Snapshot().Services {
+		if other.Origin == r.origin() || other.Network.Name() != "" {
+			continue
+		}
+		for _, theirs := range other.Definition.Claims() {
+			for _, c := range own {
+				if c.At() == theirs.At() && c.Clash(theirs, other.Origin) != nil {
+					return fail(http.StatusBadRequest, "Invalid service: %s", c.Clash(theirs, other.Origin).Problem)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (s *Server) inForce(r registration) bool {
+	key, want := source.Key(r.Definition), r.source()
+	got, _ := s.host.Services().Snapshot().Service(key)
+	running := slices.DeleteFunc(s.host.Checks.States(key), func(state check.State) bool {
+		_, own := r.check(state)
+		return !own
+	})
+	return got.Origin == want.Origin && got.Drain == want.Drain && reflect.DeepEqual(got.Definition, want.Definition) && len(running) == len(r.Checks)
+}
+
+// await waits for the rest of the agent: a client reports to a check right after it has
+// registered it.
+func (s *Server) await(ctx context.Context, old, r registration) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+	defer cancel()
+	services := s.host.Services()
+	var refused <-chan time.Time
+	for {
+		merged, checked := services.Changed(), s.host.Checks.Changed()
+		now := services.Snapshot()
+		if left, _ := now.Service(source.Key(old.Definition)); r.ID == "" && left.Origin != old.origin() || r.ID != "" && s.inForce(r) {
+			return nil
+		}
+		problem := now.Problem(r.origin())
+		if refused = nil; problem != "" { // it may be that of the attempt before
+			refused = time.After(time.Second)
+		}
+		select {
+		case <-merged:
+		case <-checked:
+		case <-refused:
+			return fail(http.StatusBadRequest, "Invalid service: %s", problem)
+		case <-ctx.Done():
+			return fail(http.StatusInternalServerError, "the agent is too busy to take the change: try again")
+		}
+	}
+}
+
+// reap removes the services whose check has been critical for as long as it says.
+func (s *Server) reap(ctx context.Context) {
+	var due changes.Signal
+	timer := time.AfterFunc(time.Hour, due.Announce)
+	defer timer.Stop()
+	_ = changes.Follow(func(ctx context.Context) {
+		next := time.Hour
+		for key, r := range s.registered() {
+			if left := s.timeLeft(r); left > 0 {
+				next = min(next, left)
+				continue
+			}
+			next = min(next, minDeregisterAfter) // in case it fails
+			err := s.edit(ctx, key, func(r *registration) error {
+				if s.timeLeft(*r) <= 0 {
+					*r = registration{}
+				}
+				return nil
+			})
+			s.host.Log.InfoContext(ctx, "removing a service that has been critical for too long", slog.String("id", key), slog.Any("error", err))
+		}
+		timer.Reset(next)
+	}, due.Next, s.Changed, s.host.Checks.Changed)(ctx)
+}
+
+func (s *Server) timeLeft(r registration) time.Duration {
+	left := time.Hour
+	for _, state := range s.host.Checks.States(source.Key(r.Definition)) {
+		if c, _ := r.check(state); c.DeregisterAfter > 0 && state.Health == catalog.HealthCritical {
+			left = min(left, max(c.DeregisterAfter.Std(), minDeregisterAfter)-time.Since(state.Since))
+		}
+	}
+	return left
+}

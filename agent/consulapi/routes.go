@@ -1,0 +1,241 @@
+package consulapi
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httputil"
+	"net/url"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/server/client"
+)
+
+// maxBody is Consul's limit for a registration.
+const maxBody = 512 << 10
+
+// A handler returns what is sent as JSON; nil for no body.
+type handler func(*call) (any, error)
+
+func (s *Server) handler() http.Handler {
+	mux := http.NewServeMux()
+	// Consul asks no token for these, and clients probe them before they send one.
+	for pattern, h := range map[string]handler{
+		"GET /v1/status/leader":          s.leader,
+		"GET /v1/status/peers":           s.peers,
+		"GET /v1/catalog/datacenters":    func(*call) (any, error) { return []string{s.cfg.Datacenter}, nil },
+		"GET /v1/agent/connect/ca/roots": s.roots,
+	} {
+		mux.Handle(pattern, s.answer(h))
+	}
+	for pattern, h := range map[string]handler{
+		"GET /v1/acl/token/self":                    s.tokenSelf,
+		"GET /v1/agent/self":                        s.self,
+		"GET /v1/agent/members":                     s.members,
+		"GET /v1/agent/services":                    s.agentServices,
+		"GET /v1/agent/service/{id...}":             s.agentService,
+		"GET /v1/agent/checks":                      s.agentChecks,
+		"GET /v1/agent/health/service/id/{id...}":   s.agentHealth,
+		"GET /v1/agent/health/service/name/{name}":  s.agentHealth,
+		"PUT /v1/agent/service/register":            s.register,
+		"PUT /v1/agent/service/deregister/{id...}":  s.deregister,
+		"PUT /v1/agent/service/maintenance/{id...}": s.maintenance,
+		"PUT /v1/agent/check/register":              s.registerCheck,
+		"PUT /v1/agent/check/deregister/{id...}":    s.deregisterCheck,
+		"PUT /v1/agent/check/update/{id...}":        s.updateCheck,
+		"PUT /v1/agent/check/pass/{id...}":          s.reporter(catalog.HealthPassing),
+		"PUT /v1/agent/check/warn/{id...}":          s.reporter(catalog.HealthWarning),
+		"PUT /v1/agent/check/fail/{id...}":          s.reporter(catalog.HealthCritical),
+		"GET /v1/agent/connect/ca/leaf/{name}":      s.leaf,
+		"POST /v1/agent/connect/authorize":          s.authorize,
+		"GET /v1/connect/ca/roots":                  s.roots,
+		"GET /v1/catalog/nodes":                     s.catalogNodes,
+		"GET /v1/catalog/node/{node}":               s.catalogNode,
+		"GET /v1/catalog/node-services/{node}":      s.catalogNodeServices,
+		"GET /v1/catalog/services":                  s.catalogServices,
+		"GET /v1/catalog/service/{name}":            s.catalogService(direct),
+		"GET /v1/catalog/connect/{name}":            s.catalogService(throughMesh),
+		"GET /v1/health/service/{name}":             s.healthService(direct),
+		"GET /v1/health/connect/{name}":             s.healthService(throughMesh),
+		"GET /v1/health/checks/{name}":              s.healthChecks,
+		"GET /v1/health/node/{node}":                s.healthChecks,
+		"GET /v1/health/state/{state}":              s.healthChecks,
+	} {
+		mux.Handle(pattern, s.answer(s.authenticated(h)))
+	}
+	// Not 404, which clients take for an answer: "there is no such key".
+	absent := s.answer(func(c *call) (any, error) {
+		return nil, fail(http.StatusNotImplemented, "this is a meshd agent, which does not serve %q: see docs/guide/consul.md", c.URL.Path)
+	})
+	for _, path := range []string{"config", "config/", "connect/intentions", "connect/intentions/", "acl/", "query", "query/", "event/", "operator/", "catalog/register", "catalog/deregister", "agent/maintenance"} {
+		mux.Handle("/v1/"+path, absent)
+	}
+	kv := s.kv()
+	for _, path := range []string{"kv/", "session/", "txn"} {
+		mux.Handle("/v1/"+path, kv)
+	}
+	return mux
+}
+
+// kv passes requests on as they came. The default token is the mesh's, and stays here.
+func (s *Server) kv() http.Handler {
+	if s.cfg.KV == nil {
+		return s.answer(func(*call) (any, error) {
+			return nil, fail(http.StatusNotImplemented, "the mesh stores no keys or sessions: set consul_api.kv in agent.hcl to pass them on to a Consul")
+		})
+	}
+	const via = "1.1 meshd"
+	forward := &httputil.ReverseProxy{
+		Transport: s.cfg.KV.Transport(), Rewrite: func(r *httputil.ProxyRequest) { r.Out.Header.Set("Via", via) },
+		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			http.Error(w, "the Consul of consul_api.kv does not answer: "+err.Error(), http.StatusBadGateway)
+		},
+	}
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		if req.Header.Get("Via") == via {
+			http.Error(w, "consul_api.kv.address leads to a meshd agent: write the address of a Consul", http.StatusLoopDetected)
+			return
+		}
+		forward.ServeHTTP(w, req)
+	})
+}
+
+// A call is one request.
+type call struct {
+	*http.Request
+	out    http.ResponseWriter
+	query  url.Values
+	status int
+	who    *caller
+}
+
+// plain is an answer that is no JSON.
+type plain string
+
+func (s *Server) answer(h handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		c := &call{Request: req, out: w, status: http.StatusOK}
+		w.Header().Set("X-Consul-Default-ACL-Policy", "deny")
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		var body any
+		err := s.parse(c)
+		if err == nil {
+			body, err = h(c)
+		}
+		if err != nil {
+			f := failureOf(err)
+			c.status, body = f.status, plain(f.text)
+		}
+		flow := http.NewResponseController(w)
+		_ = flow.SetWriteDeadline(time.Now().Add(ioTimeout))
+		c.send(body)
+	})
+}
+
+// send ignores errors: they mean that the client is gone.
+func (c *call) send(body any) {
+	var data []byte
+	switch text, isText := body.(plain); {
+	case isText:
+		c.out.Header().Set("Content-Type", "text/plain; charset=utf-8")
+		data = []byte(text)
+	case body != nil:
+		c.out.Header().Set("Content-Type", "application/json")
+		if data, _ = json.Marshal(body); c.query.Has("pretty") {
+			data, _ = json.MarshalIndent(json.RawMessage(data), "", "    ")
+			data = append(data, '\n')
+		}
+	}
+	c.out.WriteHeader(c.status)
+	_, _ = c.out.Write(data)
+}
+
+// parse refuses what asks about another place than this mesh.
+func (s *Server) parse(c *call) (err error) {
+	c.query, err = url.ParseQuery(c.URL.RawQuery)
+	switch q := c.query; {
+	case err != nil: // a filter that got lost would show everything
+		return fail(http.StatusBadRequest, "Invalid query: %v", err)
+	case cmp.Or(q.Get("dc"), q.Get("datacenter"), s.cfg.Datacenter) != s.cfg.Datacenter:
+		return fail(http.StatusInternalServerError, "No path to datacenter")
+	case cmp.Or(q.Get("partition"), "default") != "default" || q.Get("peer")+q.Get("sameness-group") != "":
+		return fail(http.StatusBadRequest, "the mesh has no partitions, peers or sameness groups")
+	case catalog.CheckLabel(c.namespace()) != nil:
+		return fail(http.StatusBadRequest, "Invalid namespace %q: name one namespace", c.namespace())
+	case q.Has("consistent") && (q.Has("stale") || q.Has("cached")):
+		return fail(http.StatusBadRequest, "?consistent excludes ?stale and ?cached")
+	}
+	return nil
+}
+
+func (c *call) namespace() string {
+	return cmp.Or(c.query.Get("ns"), c.Header.Get("X-Consul-Namespace"), catalog.DefaultNamespace)
+}
+
+// service returns the one that the path names; the zero Name if it names none.
+func (c *call) service() catalog.Name {
+	if name := c.PathValue("name"); name != "" {
+		return consul.Name(c.namespace(), name)
+	}
+	return catalog.Name{}
+}
+
+func (c *call) body() (consul.Object, error) {
+	flow := http.NewResponseController(c.out)
+	_ = flow.SetReadDeadline(time.Now().Add(ioTimeout))
+	data, err := io.ReadAll(http.MaxBytesReader(c.out, c.Body, maxBody))
+	var fields map[string]any
+	if err == nil {
+		_ = flow.SetReadDeadline(time.Time{})
+		err = json.Unmarshal(data, &fields)
+	}
+	if err != nil {
+		return consul.Object{}, fail(http.StatusBadRequest, "Request decode failed: %v", err)
+	}
+	return consul.NewObject(fields), nil
+}
+
+// A failure is an error as clients get it. They know some by their first words.
+type failure struct {
+	status int
+	text   string
+}
+
+func (f *failure) Error() string { return f.text }
+
+func fail(status int, format string, args ...any) error {
+	return &failure{status, fmt.Sprintf(format, args...)}
+}
+
+func denied(format string, args ...any) error {
+	return fail(http.StatusForbidden, "Permission denied: "+format, args...)
+}
+
+var (
+	errNoServer = &failure{http.StatusInternalServerError, "No cluster leader: no server of the mesh answers this agent"}
+	errToken    = &failure{http.StatusForbidden, "ACL not found"}
+)
+
+// failureOf is the one mapping from errors to statuses.
+func failureOf(err error) *failure {
+	if f, ok := errors.AsType[*failure](err); ok {
+		return f
+	}
+	switch client.CodeOf(err) {
+	case client.CodeUnauthorized:
+		return errToken
+	case client.CodePermission:
+		return &failure{http.StatusForbidden, "Permission denied: " + err.Error()}
+	case client.CodeNotFound, client.CodeInvalid:
+		return &failure{http.StatusBadRequest, err.Error()}
+	case client.CodeUnreachable:
+		return errNoServer
+	default:
+		return &failure{http.StatusInternalServerError, err.Error()}
+	}
+}

@@ -1,0 +1,137 @@
+// Package consulapi serves the part of Consul's HTTP API that clients use to register and
+// to find services. Its tokens are those of the mesh. DESIGN.md has the reasons.
+package consulapi
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"sync"
+	"time"
+
+	"golang.org/x/net/netutil"
+
+	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy"
+)
+
+const (
+	// maxConnections leaves room for Prometheus, which holds one for each service.
+	maxConnections = 8192
+	// patience is how long a request waits for the servers.
+	patience = 7 * time.Second
+	// ioTimeout is how long a client may take to send a request or to read an answer.
+	ioTimeout = 30 * time.Second
+)
+
+// Host is what the API needs of its agent.
+type Host struct {
+	Log           *slog.Logger
+	Dir           statedir.Dir
+	Node, Version string
+	View          *view.View
+	Checks        *check.Group
+	Leaves        *leaf.Manager
+	// Services is first called in Run.
+	Services func() *source.Set
+	// States returns the verdicts of all checks of an instance.
+	States func(source.Service) []check.State
+	// TrustDomain, Roots and MeshAddress are zero until the host has joined.
+	TrustDomain func() string
+	Roots       func() ca.Bundle
+	MeshAddress func() string
+	// Plan returns the newest plan of the proxy.
+	Plan func() proxy.Config
+}
+
+// Server is the API, and the source of the services that are registered through it.
+type Server struct {
+	source.Latest
+	cfg   Config
+	host  Host
+	clock clock
+	tasks sync.WaitGroup
+
+	writing sync.Mutex // one change of the registrations at a time
+
+	mu            sync.Mutex
+	stopped       bool
+	callers       map[[32]byte]*caller    // by the hash of their token
+	registrations map[string]registration // by Consul's ID; replaced, never changed
+	certificates  map[string]version      // of the roots and of each leaf
+}
+
+// New returns a Server for a valid Config.
+func New(cfg Config, host Host) *Server {
+	return &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, certificates: map[string]version{}}
+}
+
+// Name implements source.Source.
+func (*Server) Name() string { return "consul_api" }
+
+// Run implements source.Source. It waits for its port: a Consul agent may still have it.
+func (s *Server) Run(ctx context.Context) error {
+	s.tasks.Go(func() { s.reap(ctx) })
+	s.tasks.Go(func() {
+		for pause(ctx, callerIdle/2) {
+			s.forgetIdle(callerIdle)
+		}
+	})
+	for again := true; again; again = pause(ctx, time.Second) {
+		if err := s.serve(ctx); ctx.Err() == nil {
+			s.Fail(fmt.Errorf("%w; stop Consul's agent on this host, or set consul_api.address", err))
+		}
+	}
+	s.mu.Lock()
+	s.stopped = true
+	for _, c := range s.callers {
+		c.end(errNoServer)
+	}
+	s.mu.Unlock()
+	s.tasks.Wait()
+	return nil
+}
+
+func (s *Server) serve(ctx context.Context) error {
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", s.cfg.Address)
+	if err != nil {
+		return err
+	}
+	s.publish()
+	if l = netutil.LimitListener(l, maxConnections); s.cfg.CertificateFile != "" {
+		if _, err := s.certificate(nil); err != nil {
+			s.host.Log.ErrorContext(ctx, "the Consul API has no certificate", slog.Any("error", err))
+		}
+		l = tls.NewListener(l, &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: s.certificate})
+	}
+	server := &http.Server{
+		Handler: s.handler(), ReadHeaderTimeout: ioTimeout, IdleTimeout: 5 * time.Minute, MaxHeaderBytes: 64 << 10,
+		ErrorLog: slog.NewLogLogger(s.host.Log.Handler(), slog.LevelDebug),
+	}
+	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
+	defer server.Close() //nolint:errcheck // its listener is closed already
+	return server.Serve(l)
+}
+
+func (s *Server) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+	pair, err := tls.LoadX509KeyPair(s.cfg.CertificateFile, s.cfg.KeyFile)
+	return &pair, err
+}
+
+// pause reports whether d has passed before ctx ended.
+func pause(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}

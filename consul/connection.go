@@ -1,0 +1,163 @@
+// Package consul is what the import, the sync and the Consul API of the agent have in
+// common: the way to a Consul, its files, its names, and its service definitions.
+package consul
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// DefaultAddress is where a Consul agent serves its API.
+	DefaultAddress = "127.0.0.1:8500"
+	// TokenHeader carries the token of a request.
+	TokenHeader = "X-Consul-Token" //nolint:gosec // the name of a header
+	// MaxConnections is below the 200 that a Consul agent accepts from one address.
+	MaxConnections = 150
+
+	dialTimeout = 5 * time.Second
+)
+
+// Connection is the way to the API of a Consul.
+type Connection struct {
+	// Address is HOST:PORT, a URL, or unix:///PATH; DefaultAddress when empty.
+	Address string `json:"address,omitempty"`
+	// Datacenter is that of the agent at Address when empty.
+	Datacenter string `json:"datacenter,omitempty"`
+	// TokenFile has an ACL token. It is read for each call, and stands over Token.
+	TokenFile string    `json:"token_file,omitempty"`
+	Token     ca.Secret `json:"-"`
+	// The files and the name for https. The files are read for each connection.
+	CAFile          string `json:"ca_file,omitempty"`
+	CertificateFile string `json:"certificate_file,omitempty"`
+	KeyFile         string `json:"key_file,omitempty"`
+	ServerName      string `json:"server_name,omitempty"`
+}
+
+// URL returns the address; an empty URL if it is malformed.
+func (c Connection) URL() *url.URL {
+	address := strings.TrimRight(cmp.Or(c.Address, DefaultAddress), "/")
+	if !strings.Contains(address, "://") {
+		address = "http://" + address
+	}
+	u, _ := url.Parse(address)
+	return cmp.Or(u, &url.URL{})
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Connection) Validate() error {
+	var p catalog.Problems
+	u := c.URL()
+	socket, web := u.Scheme == "unix" && u.Host == "" && u.Path != "", u.Hostname() != "" && (u.Scheme == "http" || u.Scheme == "https")
+	switch {
+	case !socket && !web || u.User != nil || u.RawQuery != "":
+		p.Add("address", "write HOST:PORT, a URL such as https://consul.example.com:8501, or unix:///PATH")
+	case u.Scheme != "https" && c.CAFile+c.CertificateFile+c.ServerName != "":
+		p.Add("address", "is not https, so the certificates would not be used: write https://HOST:8501")
+	}
+	CheckFile(&p, "token_file", c.TokenFile)
+	CheckFile(&p, "ca_file", c.CAFile)
+	CheckKeyPair(&p, c.CertificateFile, c.KeyFile)
+	return p.Err()
+}
+
+// CheckFile records a problem of an optional path, without the value: that may be a token.
+func CheckFile(p *catalog.Problems, field, path string) {
+	if path != "" && !filepath.IsAbs(path) {
+		p.Add(field, "write the absolute path of a file")
+	}
+}
+
+// CheckKeyPair records the problems of the optional certificate_file and key_file.
+func CheckKeyPair(p *catalog.Problems, certificate, key string) {
+	CheckFile(p, "certificate_file", certificate)
+	CheckFile(p, "key_file", key)
+	if (certificate == "") != (key == "") {
+		p.Add("key_file", "and certificate_file go together: write both or none")
+	}
+}
+
+// ReadToken returns the token in a file. An empty file is an error: without a token, Consul
+// would answer that there are no services.
+func ReadToken(path string) (string, error) {
+	data, err := os.ReadFile(path) //nolint:gosec // the operator names it
+	if err != nil {
+		return "", fmt.Errorf("read the token: %w", err)
+	}
+	token := strings.Trim(string(data), " \t\r\n\ufeff")
+	if token == "" {
+		return "", fmt.Errorf("read the token: %s is empty", path)
+	}
+	return token, nil
+}
+
+// Transport sends every request to one Consul, whatever host its URL names.
+type Transport struct {
+	*http.Transport
+	to Connection
+}
+
+// Transport returns one for a valid Connection. It sets the Connection's token, if it has one.
+func (c Connection) Transport() Transport {
+	u, dialer := c.URL(), &net.Dialer{Timeout: dialTimeout}
+	return Transport{to: c, Transport: &http.Transport{
+		MaxConnsPerHost: MaxConnections, MaxIdleConnsPerHost: MaxConnections, IdleConnTimeout: time.Minute,
+		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+			if u.Scheme == "unix" {
+				network, address = u.Scheme, u.Path
+			}
+			return dialer.DialContext(ctx, network, address)
+		},
+		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+			config, err := api.SetupTLSConfig(&api.TLSConfig{Address: c.ServerName, CAFile: c.CAFile, CertFile: c.CertificateFile, KeyFile: c.KeyFile})
+			if err != nil {
+				return nil, err
+			}
+			return (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, network, address)
+		},
+	}}
+}
+
+// RoundTrip implements http.RoundTripper.
+func (t Transport) RoundTrip(req *http.Request) (*http.Response, error) {
+	req, u := req.Clone(req.Context()), t.to.URL()
+	if u.Scheme == "unix" {
+		u = &url.URL{Scheme: "http", Host: "localhost"}
+	}
+	req.URL.Scheme, req.URL.Host, req.Host, req.URL.Path = u.Scheme, u.Host, u.Host, u.Path+req.URL.Path
+	token := string(t.to.Token.Reveal())
+	if t.to.TokenFile != "" {
+		var err error
+		if token, err = ReadToken(t.to.TokenFile); err != nil {
+			return nil, err
+		}
+	}
+	if token != "" {
+		req.Header.Set(TokenHeader, token)
+	}
+	if q := req.URL.Query(); t.to.Datacenter != "" && !q.Has("dc") {
+		q.Set("dc", t.to.Datacenter)
+		req.URL.RawQuery = q.Encode()
+	}
+	return t.Transport.RoundTrip(req)
+}
+
+// Client returns a client of Consul's SDK. If the Connection has no token, the SDK takes
+// that of CONSUL_HTTP_TOKEN.
+func (t Transport) Client() (*api.Client, error) {
+	return api.NewClient(&api.Config{Address: cmp.Or(t.to.URL().Host, "localhost"), HttpClient: &http.Client{Transport: t}})
+}

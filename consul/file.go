@@ -1,0 +1,114 @@
+package consul
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"unicode/utf8"
+
+	"github.com/hashicorp/hcl/hcl/ast"
+	"github.com/hashicorp/hcl/hcl/parser"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
+)
+
+// maxBrackets bounds how deep the parser of HCL can recurse.
+const maxBrackets = 100_000
+
+// Parse reads HCL 1, or JSON: an object, a list of objects, or several of these in a row.
+func Parse(data []byte) ([]Object, error) {
+	data, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), data) // PowerShell writes UTF-16
+	if err != nil || !utf8.Valid(data) || bytes.IndexByte(data, 0) >= 0 {
+		return nil, errors.New("the text is not UTF-8: save it as UTF-8")
+	}
+	data = bytes.ReplaceAll(bytes.ReplaceAll(data, []byte("\r\n"), []byte("\n")), []byte("\r"), []byte("\n"))
+	if text := bytes.TrimSpace(data); len(text) == 0 || text[0] != '{' && text[0] != '[' {
+		return parseHCL(data)
+	}
+	var all []Object
+	for d := json.NewDecoder(bytes.NewReader(data)); ; {
+		var value any
+		if err := d.Decode(&value); errors.Is(err, io.EOF) {
+			return all, nil
+		} else if err != nil {
+			at := int64(len(data))
+			if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
+				at = min(at, syntax.Offset)
+			}
+			return nil, fmt.Errorf("line %d: %w", 1+bytes.Count(data[:at], []byte("\n")), err)
+		}
+		for _, one := range list(value) {
+			fields, ok := one.(map[string]any)
+			if !ok {
+				return nil, errors.New("the JSON is neither an object nor a list of objects")
+			}
+			all = append(all, NewObject(fields))
+		}
+	}
+}
+
+func parseHCL(data []byte) (all []Object, err error) {
+	if bytes.Count(data, []byte("{"))+bytes.Count(data, []byte("[")) > maxBrackets {
+		return nil, fmt.Errorf("more than %d blocks and lists: split the file", maxBrackets)
+	}
+	defer func() { // the library panics on numbers and escapes that are out of range
+		if cause := recover(); cause != nil {
+			all, err = nil, errors.New("a number or an escape in a string is out of range")
+		}
+	}()
+	file, err := parser.Parse(data)
+	if err != nil {
+		return nil, err
+	}
+	fields, _ := fromHCL(file.Node).(map[string]any)
+	return []Object{NewObject(fields)}, nil
+}
+
+// fromHCL returns what JSON would: labels nest, and a name that is repeated makes a list.
+func fromHCL(node ast.Node) any {
+	switch n := node.(type) {
+	case *ast.ObjectType:
+		return fromHCL(n.List)
+	case *ast.ObjectList:
+		fields := map[string]any{}
+		for _, item := range n.Items {
+			value := fromHCL(item.Val)
+			for i := len(item.Keys) - 1; i > 0; i-- {
+				value = map[string]any{fmt.Sprint(item.Keys[i].Token.Value()): value}
+			}
+			gather(fields, fmt.Sprint(item.Keys[0].Token.Value()), value)
+		}
+		return fields
+	case *ast.ListType:
+		values := []any{}
+		for _, one := range n.List {
+			values = append(values, fromHCL(one))
+		}
+		return values
+	case *ast.LiteralType:
+		if whole, ok := n.Token.Value().(int64); ok {
+			return float64(whole)
+		}
+		return n.Token.Value()
+	default:
+		return nil
+	}
+}
+
+// gather sets a field, or adds to it.
+func gather(fields map[string]any, name string, value any) {
+	if earlier := list(fields[name]); earlier != nil {
+		value = append(earlier[:len(earlier):len(earlier)], list(value)...)
+	}
+	fields[name] = value
+}
+
+// list takes a single value for a list of one.
+func list(value any) []any {
+	if values, ok := value.([]any); ok || value == nil {
+		return values
+	}
+	return []any{value}
+}

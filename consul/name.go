@@ -1,0 +1,68 @@
+package consul
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"regexp"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Keys of an instance's meta for what only Consul's clients ask about. Consul's own keys
+// have no dot, so none collides.
+const (
+	MetaPrefix  = "consul."
+	MetaName    = MetaPrefix + "name"
+	MetaID      = MetaPrefix + "id"
+	MetaAddress = MetaPrefix + "address"
+	MetaNative  = MetaPrefix + "native"
+)
+
+// The meta pair of the services that the mesh has put into Consul. Consul's UI shows it.
+const (
+	MetaSource = "external-source"
+	Source     = "meshd"
+)
+
+const maxName, maxID = 63, 128
+
+var (
+	notInLabel = regexp.MustCompile(`[^a-z0-9-]`)
+	notInID    = regexp.MustCompile(`[^A-Za-z0-9_.:-]`)
+)
+
+// Label returns the mesh's form of a name: "Billing_API" becomes "billing-api". Several
+// names can have one label.
+func Label(name string) string {
+	label := strings.Trim(notInLabel.ReplaceAllString(strings.ToLower(name), "-"), "-")
+	if label == "" || len(label) > maxName {
+		return Distinct(cmp.Or(label, "x"), name)
+	}
+	return label
+}
+
+// Distinct returns at most 63 bytes that begin like text and stand for original alone.
+func Distinct(text, original string) string {
+	sum := sha256.Sum256([]byte(original))
+	return text[:min(len(text), maxName-9)] + "-" + hex.EncodeToString(sum[:4])
+}
+
+// Name returns the mesh's name of a service.
+func Name(namespace, service string) catalog.Name {
+	return catalog.Name{Namespace: Label(cmp.Or(namespace, catalog.DefaultNamespace)), Name: Label(service)}
+}
+
+// InstanceID returns the mesh's form of a service ID. Different IDs stay different.
+func InstanceID(id string) string { return fit(id, maxID) }
+
+// CheckName returns the mesh's form of a check ID. Different IDs stay different.
+func CheckName(id string) string { return fit(id, maxName) }
+
+func fit(id string, limit int) string {
+	if clean := notInID.ReplaceAllString(id, "-"); clean != id || len(id) > limit {
+		return Distinct(clean, id)
+	}
+	return id
+}

@@ -1,0 +1,257 @@
+package consul
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// An Object is a part of a document, read as loosely as Consul does: LocalBindPort is
+// local_bind_port, "80" is 80, one block is a list of one. What is absent reads as zero.
+//
+// The document remembers what was asked for, so Unread finds every setting that a
+// translation has passed over, also those of versions of Consul to come. It is not safe for
+// concurrent use.
+type Object struct {
+	fields map[string]any
+	path   string
+	doc    *document
+}
+
+type document struct {
+	read     map[string][]Object // by path: the objects in that field, if any
+	problems catalog.Problems
+	notes    []Note
+}
+
+// A Note says what became of a setting.
+type Note struct {
+	// Field is its path in the document; empty: the whole document.
+	Field string
+	// Dropped says that it has no effect in the mesh. Otherwise it has another.
+	Dropped bool
+	Text    string
+}
+
+// NewObject returns the top of a document, of the values that encoding/json makes.
+func NewObject(fields map[string]any) Object {
+	return Object{fields: fields, doc: &document{read: map[string][]Object{}}}
+}
+
+// Err returns the problems of the whole document as catalog.FieldErrors.
+func (o Object) Err() error { return o.doc.problems.Err() }
+
+// Notes returns those of the whole document.
+func (o Object) Notes() []Note { return o.doc.notes }
+
+// Fail records that Consul would not accept a field, or the object if name is empty.
+func (o Object) Fail(name, format string, args ...any) {
+	o.doc.problems.Add(o.at(o.spelling(name)), format, args...)
+}
+
+// Change notes that a field, or the object if name is empty, has another effect in the mesh.
+func (o Object) Change(name, format string, args ...any) {
+	o.note(Note{Field: o.at(o.spelling(name)), Text: fmt.Sprintf(format, args...)})
+}
+
+// Drop notes that a field, or the object if name is empty, has no effect in the mesh.
+func (o Object) Drop(name, format string, args ...any) {
+	if o.Skip(name); name == "" {
+		o.Skip(o.Keys()...)
+	}
+	o.note(Note{Field: o.at(o.spelling(name)), Dropped: true, Text: fmt.Sprintf(format, args...)})
+}
+
+func (o Object) note(n Note) {
+	if !slices.Contains(o.doc.notes, n) {
+		o.doc.notes = append(o.doc.notes, n)
+	}
+}
+
+// Skip counts fields as read, with all that is in them.
+func (o Object) Skip(names ...string) {
+	for _, name := range names {
+		o.doc.read[o.at(o.spelling(name))] = nil
+	}
+}
+
+// Unread returns the paths of the fields in and below o that are set and were not asked for.
+func (o Object) Unread() (paths []string) {
+	for _, key := range o.Keys() {
+		inner, read := o.doc.read[o.at(key)]
+		if !read && isSet(o.fields[key]) {
+			paths = append(paths, o.at(key))
+		}
+		for _, one := range inner {
+			paths = append(paths, one.Unread()...)
+		}
+	}
+	return paths
+}
+
+func isSet(value any) bool {
+	switch v := value.(type) {
+	case map[string]any:
+		return slices.ContainsFunc(slices.Collect(maps.Values(v)), isSet)
+	case []any:
+		return slices.ContainsFunc(v, isSet)
+	default:
+		return v != nil && v != "" && v != "0s" && v != false && v != 0.0
+	}
+}
+
+// Keys returns the names of the fields as they are written, sorted.
+func (o Object) Keys() []string { return slices.Sorted(maps.Keys(o.fields)) }
+
+// Has reports whether one of the fields has a value other than zero. That is no reading.
+func (o Object) Has(names ...string) bool {
+	return slices.ContainsFunc(names, func(name string) bool { return isSet(o.fields[o.spelling(name)]) })
+}
+
+// Exists reports whether the object is in the document, even if it is empty.
+func (o Object) Exists() bool { return o.fields != nil }
+
+func (o Object) at(key string) string {
+	if o.path == "" || key == "" {
+		return o.path + key
+	}
+	return o.path + "." + key
+}
+
+// spelling returns how the document writes a name. A second spelling stays unread.
+func (o Object) spelling(name string) string {
+	if _, exact := o.fields[name]; exact {
+		return name
+	}
+	found, bare := "", strings.ReplaceAll(name, "_", "")
+	for key := range o.fields {
+		if key > found && strings.EqualFold(strings.ReplaceAll(key, "_", ""), bare) {
+			found = key
+		}
+	}
+	return cmp.Or(found, name)
+}
+
+func (o Object) get(name string) any {
+	key := o.spelling(name)
+	value, ok := o.fields[key]
+	if ok {
+		o.doc.read[o.at(key)] = nil
+	}
+	return value
+}
+
+// Objects reads a list of objects.
+func (o Object) Objects(name string) []Object {
+	var all []Object
+	path := o.at(o.spelling(name))
+	for i, value := range list(o.get(name)) {
+		if fields, ok := value.(map[string]any); ok {
+			all = append(all, Object{fields, fmt.Sprintf("%s[%d]", path, i), o.doc})
+		} else if value != nil {
+			o.Fail(name, "write a block or an object")
+		}
+	}
+	o.doc.read[path] = all
+	return all
+}
+
+// Object reads one object. Several blocks of that name are one.
+func (o Object) Object(name string) Object {
+	inner := Object{path: o.path + "." + cmp.Or(o.spelling(name), `""`), doc: o.doc}
+	inner.path = strings.TrimPrefix(inner.path, ".")
+	for _, part := range o.Objects(name) {
+		if inner.fields == nil {
+			inner.fields = map[string]any{}
+		}
+		for key, value := range part.fields {
+			gather(inner.fields, key, value)
+		}
+	}
+	o.doc.read[o.at(o.spelling(name))] = []Object{inner}
+	return inner
+}
+
+// Texts reads a list of strings.
+func (o Object) Texts(name string) (all []string) {
+	for _, value := range list(o.get(name)) {
+		switch v := value.(type) {
+		case string:
+			all = append(all, v)
+		case float64:
+			all = append(all, strconv.FormatFloat(v, 'f', -1, 64))
+		case bool:
+			all = append(all, strconv.FormatBool(v))
+		default:
+			o.Fail(name, "write a plain value")
+		}
+	}
+	return all
+}
+
+// Text reads a string.
+func (o Object) Text(name string) string {
+	all := o.Texts(name)
+	if len(all) > 1 {
+		o.Fail(name, "has %d values: write one", len(all))
+	}
+	return cmp.Or(all...)
+}
+
+// Map reads an object of strings; nil if it is empty.
+func (o Object) Map(name string) (all map[string]string) {
+	inner := o.Object(name)
+	for _, key := range inner.Keys() {
+		if all == nil {
+			all = map[string]string{}
+		}
+		all[key] = inner.Text(key)
+	}
+	return all
+}
+
+// Bool reads true or false.
+func (o Object) Bool(name string) bool {
+	on, err := strconv.ParseBool(cmp.Or(o.Text(name), "false"))
+	if err != nil {
+		o.Fail(name, "write true or false")
+	}
+	return on
+}
+
+// Number reads one from 0 to limit.
+func (o Object) Number(name string, limit float64) float64 {
+	text := cmp.Or(o.Text(name), "0")
+	n, err := strconv.ParseFloat(text, 64)
+	if err != nil || math.IsNaN(n) || n < 0 || n > limit {
+		o.Fail(name, "%q: write a number from 0 to %.0f", text, limit)
+		return 0
+	}
+	return n
+}
+
+// Int reads a count.
+func (o Object) Int(name string) int { return int(o.Number(name, math.MaxInt32)) }
+
+// Port reads the number of a port.
+func (o Object) Port(name string) uint16 { return uint16(o.Number(name, math.MaxUint16)) }
+
+// Duration reads "10s", or a number of nanoseconds.
+func (o Object) Duration(name string) catalog.Duration {
+	text := cmp.Or(o.Text(name), "0")
+	if _, err := strconv.Atoi(text); err == nil {
+		text += "ns"
+	}
+	d, err := time.ParseDuration(text)
+	if err != nil {
+		o.Fail(name, "%q: write a duration, such as \"10s\"", text)
+	}
+	return catalog.Duration(d)
+}

@@ -1,0 +1,250 @@
+package consul
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A Namer gives the mesh's name of a service, as Name does.
+type Namer func(namespace, service string) catalog.Name
+
+// A Service is a service definition of Consul, translated.
+type Service struct {
+	// ID, Name and Address are as Consul has them.
+	ID, Name, Address string
+	// Definition has no checks, and a protocol only if the sidecar names one. It is not
+	// validated.
+	Definition catalog.Definition
+	Checks     []Check
+	// Sidecar and Native say how it takes part in Consul's mesh.
+	Sidecar, Native bool
+}
+
+// A Check is a check definition of Consul, translated.
+type Check struct {
+	ID, Name, Notes string
+	// Status is the verdict before the first result, if one is asked for.
+	Status catalog.Health
+	// DeregisterAfter is how long it may be critical before its service is removed; 0: for ever.
+	DeregisterAfter catalog.Duration
+	// Check has no Kind if the mesh can't run it.
+	Check catalog.Check
+}
+
+// ReadService translates a service of an agent's file, of a registration or of the catalog.
+func ReadService(o Object, name Namer) Service {
+	s := Service{Name: cmp.Or(o.Text("Name"), o.Text("Service")), Address: o.Text("Address")}
+	if s.ID = cmp.Or(o.Text("ID"), s.Name); s.Name == "" {
+		o.Fail("Name", "missing: write the name of the service")
+	}
+	ref, d := name(o.Text("Namespace"), s.Name), &s.Definition
+	*d = catalog.Definition{Name: ref.Name, Port: o.Port("Port"), Meta: o.Map("Meta")}
+	if ref.Namespace != catalog.DefaultNamespace {
+		d.Namespace = ref.Namespace
+	}
+	if s.ID != d.Name {
+		d.ID = InstanceID(s.ID)
+	}
+	for _, tag := range o.Texts("Tags") {
+		if tag != "" && !slices.Contains(d.Tags, tag) {
+			d.Tags = append(d.Tags, tag)
+		}
+	}
+	for _, p := range o.Objects("Ports") {
+		d.Port, d.Ports = 0, append(d.Ports, catalog.DefinitionPort{Name: Label(p.Text("Name")), Port: p.Port("Port"), Default: p.Bool("Default")})
+	}
+	d.Weight = readWeight(o.Object("Weights"))
+	s.listenAt(s.Address)
+	checks := slices.DeleteFunc(slices.Concat(o.Objects("Check"), o.Objects("Checks")), func(c Object) bool { return !c.Has(c.Keys()...) })
+	for i, c := range checks {
+		id := "service:" + s.ID
+		if len(checks) > 1 {
+			id += ":" + strconv.Itoa(i+1)
+		}
+		s.Checks = append(s.Checks, ReadCheck(c, id))
+	}
+	connect := o.Object("Connect")
+	if sidecar := connect.Object("SidecarService"); sidecar.Exists() {
+		sidecar.Skip("Port", "Address", "Check", "Checks") // about Envoy, whose place the host's proxy takes
+		s.ReadProxy(sidecar.Object("Proxy"), name)
+	}
+	s.Native = connect.Bool("Native")
+	return s
+}
+
+func readWeight(o Object) int {
+	weight := o.Int("Passing")
+	if o.Int("Warning") != weight {
+		o.Change("Warning", "an instance keeps its weight while a check warns")
+	}
+	if weight > catalog.MaxWeight {
+		o.Change("Passing", "%d became %d, the highest weight", weight, catalog.MaxWeight)
+	}
+	if weight == 1 {
+		return 0
+	}
+	return min(weight, catalog.MaxWeight)
+}
+
+// listenAt says where the application is. Only an external destination can have a name.
+func (s *Service) listenAt(address string) {
+	d := &s.Definition
+	d.Address, d.External = "", ""
+	switch ip, err := netip.ParseAddr(address); {
+	case address == "" || address == "localhost" || address == catalog.DefaultAddress || ip.IsUnspecified() || d.Port == 0 && len(d.Ports) == 0:
+	case err == nil:
+		d.Address = address
+	default:
+		d.External = strings.TrimSuffix(address, ".")
+	}
+}
+
+// ReadProxy adds what the block proxy of the service's sidecar says.
+func (s *Service) ReadProxy(o Object, name Namer) {
+	d := &s.Definition
+	s.Sidecar = true
+	o.Skip("DestinationServiceName", "DestinationServiceID")
+	if len(d.Ports) == 0 {
+		d.Port = cmp.Or(o.Port("LocalServicePort"), d.Port)
+	}
+	s.listenAt(o.Text("LocalServiceAddress"))
+	d.Protocol = ReadProtocol(o.Object("Config"))
+	for _, one := range o.Objects("Upstreams") {
+		if one.Text("DestinationType") == "prepared_query" || one.Has("DestinationPeer") || one.Elsewhere("DestinationPartition") {
+			one.Drop("", "the mesh has no prepared queries, peers or partitions: nothing listens for %s", one.Text("DestinationName"))
+			continue
+		}
+		if !one.Has("DestinationName") {
+			one.Fail("DestinationName", "missing: write the service to call")
+		}
+		u := catalog.Upstream{
+			Service:   name(cmp.Or(one.Text("DestinationNamespace"), d.Namespace), one.Text("DestinationName")).Short(),
+			LocalPort: one.Port("LocalBindPort"), LocalAddress: one.Text("LocalBindAddress"), Port: one.Text("DestinationPort"),
+			LocalSocket: one.Text("LocalBindSocketPath"), LocalSocketMode: one.Text("LocalBindSocketMode"),
+		}
+		if ip, _ := netip.ParseAddr(u.LocalAddress); ip.IsUnspecified() {
+			u.LocalAddress = ""
+			one.Change("LocalBindAddress", "became 127.0.0.1: write one address of the host if others must reach it")
+		}
+		if dc := one.Text("Datacenter"); dc != "" {
+			one.Change("Datacenter", "calls go to the instances of this mesh, in %s or not", dc)
+		}
+		ReadUpstreamConfig(one.Object("Config"), &u)
+		d.Upstreams = append(d.Upstreams, u)
+	}
+}
+
+// Elsewhere reads the name of a partition, and reports whether it is not the default one.
+func (o Object) Elsewhere(name string) bool { return cmp.Or(o.Text(name), "default") != "default" }
+
+// ReadProtocol reads the field protocol; "" if it is absent.
+func ReadProtocol(o Object) catalog.Protocol {
+	p := catalog.Protocol(strings.ToLower(o.Text("Protocol")))
+	if p != "" && p != catalog.ProtocolTCP && !p.HTTP() {
+		o.Fail("Protocol", "%q: write tcp, http, http2 or grpc", p)
+	}
+	return p
+}
+
+// SetProtocol gives all ports of a definition one protocol.
+func SetProtocol(d *catalog.Definition, p catalog.Protocol) {
+	if d.Protocol = ""; d.Port != 0 {
+		d.Protocol = p
+	}
+	for i := range d.Ports {
+		d.Ports[i].Protocol = p
+	}
+}
+
+// ReadUpstreamConfig fills the limits that an upstream does not have yet.
+func ReadUpstreamConfig(o Object, u *catalog.Upstream) {
+	limits := o.Object("Limits")
+	u.Limits.Connections = cmp.Or(u.Limits.Connections, limits.Int("MaxConnections"))
+	u.Limits.Pending = cmp.Or(u.Limits.Pending, limits.Int("MaxPendingRequests"))
+	u.Limits.Requests = cmp.Or(u.Limits.Requests, limits.Int("MaxConcurrentRequests"))
+	connect := time.Duration(o.Int("ConnectTimeoutMs")) * time.Millisecond
+	if u.Timeouts.Connect = cmp.Or(u.Timeouts.Connect, catalog.Duration(connect)); connect > time.Second {
+		o.Change("ConnectTimeoutMs", "a caller can only shorten timeouts.connect of the destination's service_policy, which is 1s by default")
+	}
+	if o.Has("PassiveHealthCheck") {
+		o.Drop("PassiveHealthCheck", "ejection is on by default; the destination's service_policy tunes it for all callers")
+	}
+}
+
+// ReadCheck translates a check. id is its ID unless it has one.
+func ReadCheck(o Object, id string) Check {
+	c := Check{
+		ID: cmp.Or(o.Text("CheckID"), o.Text("ID"), id), Name: o.Text("Name"), Notes: o.Text("Notes"),
+		Status: catalog.Health(o.Text("Status")), DeregisterAfter: o.Duration("DeregisterCriticalServiceAfter"),
+	}
+	k := &c.Check
+	*k = catalog.Check{Name: CheckName(c.ID), HTTP: o.Text("HTTP"), TCP: o.Text("TCP"), TTL: o.Duration("TTL")}
+	for _, kind := range []string{"GRPC", "H2PING"} {
+		if target := o.Text(kind); target != "" {
+			k.TCP, _, _ = strings.Cut(target, "/")
+			o.Change(kind, "became a tcp check: it passes if the port accepts a connection")
+		}
+	}
+	if strings.HasPrefix(k.TCP, ":") {
+		k.TCP = "localhost" + k.TCP
+	}
+	switch k.Kind() {
+	case catalog.CheckTTL:
+		k.TTL = atLeastASecond(o, "TTL")
+		return c
+	case catalog.CheckHTTP:
+		readRequest(o, k)
+	case catalog.CheckTCP:
+	default:
+		o.Drop("", "check %q: the mesh runs http, tcp and ttl checks; a script can report to a ttl check", cmp.Or(c.Name, c.ID))
+		return c
+	}
+	k.Interval, k.Timeout, k.SuccessBeforePassing = atLeastASecond(o, "Interval"), o.Duration("Timeout"), o.Int("SuccessBeforePassing")
+	k.FailuresBeforeWarning, k.FailuresBeforeCritical = o.Int("FailuresBeforeWarning"), o.Int("FailuresBeforeCritical")
+	return c
+}
+
+func atLeastASecond(o Object, name string) catalog.Duration {
+	d := o.Duration(name)
+	if d > 0 && d < catalog.MinCheckInterval {
+		d = catalog.MinCheckInterval
+		o.Change(name, "became %s, the shortest", d)
+	}
+	return d
+}
+
+func readRequest(o Object, k *catalog.Check) {
+	k.Method = strings.ToUpper(o.Text("Method"))
+	o.Skip("DisableRedirects", "TLSServerName", "TLSSkipVerify")
+	if strings.HasPrefix(k.HTTP, "https:") {
+		k.TLSServerName, k.TLSSkipVerify = o.Text("TLSServerName"), o.Bool("TLSSkipVerify")
+	}
+	header := o.Object("Header")
+	for _, name := range header.Keys() {
+		if k.Header == nil {
+			k.Header = map[string][]string{}
+		}
+		k.Header[name] = header.Texts(name)
+	}
+}
+
+// FitTags returns the tags that an instance of the mesh can have.
+func FitTags(tags []string) []string {
+	d := catalog.Definition{Name: "x", Tags: tags}
+	if d.Validate() == nil {
+		return tags
+	}
+	d.Tags = nil
+	for _, tag := range tags {
+		if d.Tags = append(d.Tags, tag); d.Validate() != nil {
+			d.Tags = d.Tags[:len(d.Tags)-1]
+		}
+	}
+	return d.Tags
+}
