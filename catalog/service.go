@@ -226,3 +226,13 @@ func (p *Problems) ports(path string, ports []ServicePort) {
 		p.Add(path, "several ports and no default: set default = true on the one that callers get when they name none")
 	}
 }
+
+// CheckMeta reports why no instance can have that meta; see FieldErrors.
+func CheckMeta(meta map[string]string) error {
+	var p Problems
+	p.meta("", meta)
+	for _, f := range FieldErrors(p.Err()) {
+		f.Field = strings.TrimPrefix(f.Field, ".")
+	}
+	return p.Err()
+}

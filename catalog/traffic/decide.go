@@ -2,6 +2,7 @@ package traffic
 
 import (
 	"math"
+	"slices"
 	"strings"
 	"unsafe"
 
@@ -100,6 +101,21 @@ func (r *Router) Decide(req *Request, health Health) (*Choice, Reason) {
 		}
 	}
 	return first, why
+}
+
+// Outcomes returns all that Decide may return for a request, whatever Request.Random and
+// Plan.Node are. Several share the requests by their weights.
+func (r *Router) Outcomes(req *Request, health Health) ([]*Choice, Reason) {
+	c, why := r.Decide(req, health)
+	a := c.Action
+	if _, keyed := a.sticky.hash(req, 0); keyed && !a.sticky.Source || why == ByOverride || why == ByRedirect || why == ByFailover {
+		return []*Choice{c}, why
+	}
+	usable := slices.DeleteFunc(slices.Clone(a.Split), func(c *Choice) bool { return !health.Usable(c.Target) })
+	if a.Strict || len(usable) == 0 {
+		return a.Split, ByWeight
+	}
+	return usable, ByWeight
 }
 
 // Hash returns the key by which RingHash and Maglev pick an instance, and false if the

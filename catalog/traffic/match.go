@@ -32,7 +32,7 @@ func compileMatch(r *Rule) (matcher, error) {
 		p.Under(at, err)
 		return matches
 	}
-	m := matcher{Match: &r.Match, http: r.Match.needsHTTP() || r.Redirect != nil, pathRegex: regex("path_regex", r.Match.PathRegex)}
+	m := matcher{Match: &r.Match, http: r.matchesOnlyHTTP(), pathRegex: regex("path_regex", r.Match.PathRegex)}
 	for _, h := range m.Headers {
 		h.Name = strings.ToLower(h.Name)
 		m.headers = append(m.headers, condition{h, regex("headers", h.Regex)})

@@ -1,0 +1,250 @@
+package traffic
+
+import (
+	"cmp"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+)
+
+// Findings are what is wrong with a valid spec among the others, and what is probably not meant.
+type Findings struct{ Errors, Warnings []*catalog.FieldError }
+
+type reviewer struct {
+	errors, warnings checker
+	own              catalog.Name
+	lookup           func(catalog.Name) Specs
+}
+
+// Others returns the other services that the route sends or mirrors to, sorted.
+func (r Route) Others() []catalog.Name {
+	var all []Backend
+	for i := range r.Rules {
+		for _, b := range r.Rules[i].backends() {
+			all = append(all, b)
+		}
+	}
+	return others(r.Ref(), all)
+}
+
+// Others returns the other services that the policy fails over to, sorted.
+func (p ServicePolicy) Others() []catalog.Name {
+	all := slices.Clone(p.Failover)
+	for _, port := range p.Ports {
+		all = append(all, port.Failover...)
+	}
+	return others(p.Ref(), all)
+}
+
+func others(own catalog.Name, backends []Backend) (names []catalog.Name) {
+	for _, b := range backends {
+		if name := b.service(own); name != own {
+			names = append(names, name)
+		}
+	}
+	slices.SortFunc(names, catalog.Name.Compare)
+	return slices.Compact(names)
+}
+
+// Review compares the policy with the services and policies that it names.
+func (p ServicePolicy) Review(lookup func(catalog.Name) Specs) Findings {
+	v := reviewer{own: p.Ref(), lookup: lookup}
+	for _, s := range p.scopes() {
+		ports := []string{s.port}
+		if s.port == "" {
+			ports = slices.DeleteFunc(v.ports(), func(port string) bool { return !slices.Equal(p.For(port).Failover, p.Failover) })
+		} else {
+			v.port(s.at+"name", v.own, s.port)
+		}
+		for i, b := range s.written.Failover {
+			for _, port := range ports {
+				v.backend(index(s.at+"failover", i), port, b)
+			}
+		}
+		v.tries(s.at, s.written, s.all)
+	}
+	return v.findings()
+}
+
+// Review compares the route with the services and policies that it names, and its rules
+// with each other.
+func (r Route) Review(lookup func(catalog.Name) Specs) Findings {
+	v := reviewer{own: r.Ref(), lookup: lookup}
+	for i := range r.Rules {
+		at, rule := index("rules", i), &r.Rules[i]
+		if first := slices.IndexFunc(r.Rules[:i], func(o Rule) bool { return o.shadows(rule) }); first >= 0 {
+			v.warnings.Add(at, "is never reached: rules[%d] takes all that it matches; move it before that one, or remove it", first)
+		}
+		sum := 0
+		for _, d := range rule.To {
+			sum += d.weight()
+		}
+		if len(rule.To) > 1 && sum != 100 && sum > 50 && sum < 200 {
+			v.warnings.Add(at+".to", "the weights add up to %d, so they are no percentages: the first one gets %.1f%%", sum, 100*float64(rule.To[0].weight())/float64(sum))
+		}
+		for _, port := range v.portsOf(at, rule) {
+			v.rule(at+".", port, rule)
+		}
+	}
+	return v.findings()
+}
+
+func (v *reviewer) rule(at, port string, r *Rule) {
+	for i, d := range r.destinations() {
+		all := r.settings().over(v.backend(index(at+"to", i), port, d.Backend))
+		v.errors.perTry(at, r.settings(), all)
+		v.tries(at, r.settings(), all)
+	}
+	if r.Mirror != nil {
+		v.backend(at+"mirror", port, r.Mirror.Backend)
+	}
+}
+
+// ports returns those of the own service; one without a name if it is not known yet.
+func (v *reviewer) ports() []string {
+	if names := portNames(v.lookup(v.own).Service); len(names) > 0 {
+		return names
+	}
+	return []string{""}
+}
+
+func portNames(s catalog.Service) (names []string) {
+	for _, p := range s.WithDefaults().Ports {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// portsOf checks and returns the ports at which a rule can match.
+func (v *reviewer) portsOf(at string, r *Rule) []string {
+	ports := slices.Clone(r.Ports)
+	if len(ports) == 0 {
+		ports = v.ports()
+	}
+	var tcp []string
+	for i, port := range ports {
+		if v.port(index(at+".ports", i), v.own, port).Protocol == catalog.ProtocolTCP {
+			tcp = append(tcp, port)
+		}
+	}
+	if r.usesHTTP() && len(tcp) > 0 && (len(r.Ports) > 0 || len(tcp) == len(ports)) {
+		v.errors.Add(at, "port %s of %s is declared tcp, where a rule has only sources, destinations and weights: remove what is about HTTP", tcp[0], v.own.Short())
+	}
+	return slices.DeleteFunc(ports, func(port string) bool { return r.matchesOnlyHTTP() && slices.Contains(tcp, port) })
+}
+
+// port demands that a service, if it is known, has a port.
+func (v *reviewer) port(at string, service catalog.Name, name string) catalog.ServicePort {
+	spec := v.lookup(service).Service
+	port, ok := spec.Port(name)
+	if !ok && spec.Name != "" && (name != "" || service != v.own) {
+		v.errors.Add(at, "%s has no port %q%s", service.Short(), cmp.Or(name, catalog.DefaultPort), has(portNames(spec)))
+	}
+	return port
+}
+
+// backend demands that a backend can take what was sent to a port, and returns its settings.
+func (v *reviewer) backend(at, called string, b Backend) Settings {
+	service := b.service(v.own)
+	specs := v.lookup(service)
+	if service != v.own && specs.Service.Name == "" {
+		v.errors.Add(at+".service", "there is no service %s: a destination must be registered, or declared in a manifest", service.Short())
+		return Settings{}
+	}
+	port := called
+	if service != v.own || b.Port != "" {
+		from, _ := v.lookup(v.own).Service.Port(called)
+		to := v.port(at+".port", service, b.Port)
+		if port = specs.PortName(b.Port); from.Name != "" && to.Name != "" && (from.Protocol == catalog.ProtocolTCP) != (to.Protocol == catalog.ProtocolTCP) {
+			v.errors.Add(at, "port %s of %s is %s, and port %s of %s is %s: tcp goes only with tcp; name the ports that you mean",
+				from.Name, v.own.Short(), from.Protocol, to.Name, service.Short(), to.Protocol)
+		}
+	}
+	settings := specs.Policy.For(port)
+	v.errors.subset(at+".subset", service, b.Subset, settings)
+	return settings
+}
+
+// tries warns of retries that will not happen, at the place that has a part in it.
+func (v *reviewer) tries(at string, written, all Settings) {
+	if written.Retry.Attempts > 1 && len(all.Retry.On) == 0 {
+		v.warnings.Add(at+"retry.attempts", "has no effect without retry.on: name the failures, such as [\"5xx\"]")
+	}
+	if written.Timeouts == (Timeouts{}) && written.Retry.Attempts == 0 && len(written.Retry.On) == 0 {
+		return
+	}
+	t, attempts := all.Timeouts.values(), compileRetry(all.WithDefaults().Retry).Attempts
+	if sum := t.PerTry * catalog.Duration(attempts); t.Request > 0 && sum > t.Request {
+		v.warnings.Add(at+"timeouts", "per_try %s × %d attempts = %s is more than request %s, which cuts them short", t.PerTry, attempts, sum, t.Request)
+	}
+}
+
+func (v *reviewer) findings() Findings {
+	once := func(c checker) []*catalog.FieldError { // each port finds the same
+		seen := map[catalog.FieldError]int{}
+		return slices.DeleteFunc(catalog.FieldErrors(c.Err()), func(f *catalog.FieldError) bool { seen[*f]++; return seen[*f] > 1 })
+	}
+	return Findings{once(v.errors), once(v.warnings)}
+}
+
+func (r *Rule) matchesOnlyHTTP() bool { return r.Match.needsHTTP() || r.Redirect != nil }
+
+// usesHTTP reports whether some of the rule means nothing for a connection.
+func (r *Rule) usesHTTP() bool {
+	inRequest := func(k Key) bool { return k != Key{} && !k.Source }
+	return r.matchesOnlyHTTP() || r.Rewrite != nil || r.RequestHeaders != nil || r.ResponseHeaders != nil || r.Mirror != nil || r.Fault != nil ||
+		inRequest(r.Sticky) || inRequest(r.HashOn) || len(r.Retry.On) > 0 || r.Timeouts != Timeouts{}
+}
+
+// shadows reports whether r is sure to match all that a later rule does.
+func (r *Rule) shadows(later *Rule) bool {
+	a, b := &r.Match, &later.Match
+	equal := func(list []string, one string) bool { return slices.Contains(list, one) }
+	source := func(list []string, one string) bool {
+		return slices.Contains(list, "*") || one != "*" && Sources(list).Has(splitName(one))
+	}
+	within := func(few, many []intentions.HeaderMatch) bool {
+		return !slices.ContainsFunc(few, func(h intentions.HeaderMatch) bool { return !slices.Contains(many, h) })
+	}
+	return (!r.matchesOnlyHTTP() || later.matchesOnlyHTTP()) && a.coversPaths(b) &&
+		covers(r.Ports, later.Ports, equal) && covers(a.Methods, b.Methods, equal) && covers(a.Hosts, b.Hosts, hasHost) &&
+		covers(a.Sources, b.Sources, source) && within(a.Headers, b.Headers) && within(a.Query, b.Query)
+}
+
+// covers reports whether wide has all of narrow. An empty list stands for everything.
+func covers(wide, narrow []string, has func([]string, string) bool) bool {
+	return len(wide) == 0 || len(narrow) > 0 && !slices.ContainsFunc(narrow, func(one string) bool { return !has(wide, one) })
+}
+
+func (m *Match) coversPaths(o *Match) bool {
+	switch {
+	case m.Path != "":
+		return m.Path == o.Path
+	case m.PathRegex != "":
+		return m.PathRegex == o.PathRegex
+	default:
+		return strings.HasPrefix(cmp.Or(o.Path, o.PathPrefix, "/"), m.PathPrefix)
+	}
+}
+
+// StatusAfter returns the status of a route that replaces the one in s. A fault that was
+// there keeps its end, so that a change of weights does not start a drill again.
+func (s Specs) StatusAfter(r Route, now time.Time) RouteStatus {
+	status := RouteStatus{FaultEnds: map[int]time.Time{}}
+	for i, rule := range r.Rules {
+		if rule.Fault == nil {
+			continue
+		}
+		status.FaultEnds[i] = now.Add(rule.Fault.For.Std()).UTC()
+		for j, old := range s.Route.Rules {
+			if reflect.DeepEqual(old.Fault, rule.Fault) && old.shadows(&rule) && rule.shadows(&old) {
+				status.FaultEnds[i] = s.Status.FaultEnds[j]
+			}
+		}
+	}
+	return status
+}

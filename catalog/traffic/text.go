@@ -1,0 +1,67 @@
+package traffic
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+)
+
+// Skipped tells, for each rule before the one that takes a request, what does not match.
+func (r *Router) Skipped(req *Request) (reasons []string) {
+	for _, a := range r.Actions[:r.match(req).ID] {
+		reasons = append(reasons, fmt.Sprintf("rule %d (%s)", a.Index+1, a.match.mismatch(req)))
+	}
+	return reasons
+}
+
+// String returns the rule in a line, for people: "GET /v2/* → v1 95, v2 5".
+func (r *Rule) String() string {
+	m := &r.Match
+	conditions := words(
+		with("port ", strings.Join(r.Ports, ","), ""), with("from ", strings.Join(m.Sources, ","), ""), strings.Join(m.Methods, ","),
+		strings.Join(m.Hosts, ","), m.Path, with("", m.PathPrefix, "*"), with("~", m.PathRegex, ""))
+	for _, h := range m.Headers {
+		conditions = words(conditions, "["+h.String()+"]")
+	}
+	for _, q := range m.Query {
+		conditions = words(conditions, "[?"+q.String()+"]")
+	}
+	var to []string
+	for _, d := range r.destinations() {
+		text := d.String()
+		if len(r.To) > 1 {
+			text += fmt.Sprintf(" %d", d.weight())
+		}
+		to = append(to, text)
+	}
+	if r.Redirect != nil {
+		to = []string{"redirect"}
+	}
+	if r.Mirror != nil {
+		to = append(to, "mirror "+r.Mirror.String())
+	}
+	if r.Fault != nil {
+		to = append(to, "fault")
+	}
+	return with("", r.Name, ": ") + cmp.Or(conditions, "*") + " → " + strings.Join(to, ", ")
+}
+
+func (b Backend) String() string {
+	return cmp.Or(words(with("service ", b.Service, ""), with("port ", b.Port, ""), b.Subset), "default")
+}
+
+// with puts text between two others, unless it is empty.
+func with(before, text, after string) string {
+	if text == "" {
+		return ""
+	}
+	return before + text + after
+}
+
+// words joins those that are not empty.
+func words(all ...string) (text string) {
+	for _, w := range all {
+		text += with(" ", w, "")
+	}
+	return strings.TrimPrefix(text, " ")
+}

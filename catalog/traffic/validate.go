@@ -1,0 +1,212 @@
+package traffic
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+)
+
+// Limits of one route or policy. Every caller's proxy holds it, and goes through its rules
+// for every request.
+const (
+	maxRules = 128
+	maxList  = 32
+	maxBytes = 48 << 10
+	maxCount = 1_000_000
+)
+
+// A checker collects problems. Its methods take the path of a field, or, where they check
+// several, a prefix that is empty or ends in ".".
+type checker struct{ catalog.Problems }
+
+// Validate reports every problem of the spec by itself; see catalog.FieldErrors, and Review
+// for what it names.
+func (p ServicePolicy) Validate() error {
+	var c checker
+	c.spec(p.Namespace, p.Name, p)
+	c.settings("", p.Settings)
+	c.atMost("ports", len(p.Ports), maxList)
+	for i, port := range p.Ports {
+		at := index("ports", i) + "."
+		c.Under(at+"name", catalog.CheckLabel(port.Name))
+		if slices.ContainsFunc(p.Ports[:i], func(o PortSettings) bool { return o.Name == port.Name }) {
+			c.Add(at+"name", "%q is given twice: remove one", port.Name)
+		}
+		c.settings(at, port.Settings)
+	}
+	for _, s := range p.scopes() {
+		c.subset(s.at+"default_subset", p.Ref(), s.written.DefaultSubset, s.all)
+		c.perTry(s.at, s.written, s.all)
+	}
+	return c.Err()
+}
+
+// A scope is the part of a policy for all ports, or that for one.
+type scope struct {
+	at, port     string
+	written, all Settings
+}
+
+func (p ServicePolicy) scopes() []scope {
+	all := []scope{{written: p.Settings, all: p.Settings}}
+	for i, port := range p.Ports {
+		all = append(all, scope{index("ports", i) + ".", port.Name, port.Settings, port.over(p.Settings)})
+	}
+	return all
+}
+
+func (c *checker) spec(namespace, name string, whole any) {
+	for _, f := range catalog.FieldErrors(catalog.Service{Namespace: namespace, Name: name}.Validate()) {
+		c.Add(f.Field, "%s", f.Problem)
+	}
+	if raw, _ := json.Marshal(whole); len(raw) > maxBytes { //nolint:errchkjson // what can't be written has a problem of its own
+		c.Add("", "%d bytes as JSON, at most %d are allowed", len(raw), maxBytes)
+	}
+}
+
+func (c *checker) settings(at string, s Settings) {
+	c.atMost(at+"subsets", len(s.Subsets), maxList)
+	for _, name := range slices.Sorted(maps.Keys(s.Subsets)) {
+		c.Under(at+"subsets."+name, catalog.CheckLabel(name))
+		c.Under(at+"subsets."+name, catalog.CheckMeta(s.Subsets[name]))
+	}
+	c.atMost(at+"failover", len(s.Failover), maxList)
+	for i, b := range s.Failover {
+		c.backend(index(at+"failover", i), b, true)
+	}
+	c.Under(at+"timeouts", s.Timeouts.values().Validate())
+	c.retry(at+"retry", s.Retry)
+	c.between(at+"retry_budget.percent", s.RetryBudget.Percent, 1, 100)
+	c.between(at+"retry_budget.min_per_second", s.RetryBudget.MinPerSecond, 1, maxCount)
+	c.Under(at+"limits", s.Limits.Validate())
+	c.between(at+"limits.requests_per_instance", s.Limits.RequestsPerInstance, 1, maxCount)
+	c.between(at+"ejection.failures", s.Ejection.Failures, 1, maxCount)
+	c.between(at+"ejection.success_percent", s.Ejection.SuccessPercent, 1, 100)
+	c.between(at+"ejection.min_requests", s.Ejection.MinRequests, 1, maxCount)
+	c.between(at+"ejection.margin", s.Ejection.Margin, 1, 100)
+	c.between(at+"ejection.max_percent", s.Ejection.MaxPercent, 1, 100)
+	c.Timeout(at+"ejection.backoff", catalog.Duration(s.Ejection.Backoff.Max))
+	oneOf(c, at+"balance", s.Balance, PeakEWMA, LeastRequest, RoundRobin, Random, RingHash, Maglev)
+	oneOf(c, at+"zones", s.Zones, ZonesProportional, ZonesPrefer, ZonesOff)
+	oneOf(c, at+"deadline", s.Deadline, DeadlineCheck, DeadlineFollow)
+	c.key(at+"hash_on", s.HashOn)
+	switch keyed := s.HashOn != (Key{}); {
+	case s.Balance.Hashes() && !keyed:
+		c.Add(at+"balance", "%s needs a key: write one beside it, such as hash_on = { header = \"x-user\" }", s.Balance)
+	case keyed && !s.Balance.Hashes():
+		c.Add(at+"hash_on", "has no effect: write balance = \"ring_hash\" or \"maglev\" beside it")
+	}
+	s = s.WithDefaults()
+	c.Timeout(at+"slow_start", *s.SlowStart)
+	c.Timeout(at+"max_connection_age", *s.MaxConnectionAge)
+}
+
+func (c *checker) retry(at string, r Retry) {
+	c.Under(at, catalog.Retry{Attempts: r.Attempts}.Validate())
+	c.Under(at, intentions.Rule{Action: intentions.Allow, Methods: r.Methods}.Validate())
+	c.Timeout(at+".backoff", catalog.Duration(r.Backoff.Max))
+	for i, on := range r.On {
+		if !new(Retries).add(on) {
+			c.Add(index(at+".on", i), "%q is no failure%s: write 5xx, gateway_error, reset, timeout, a status from 400 to 599, or a gRPC status "+
+				"such as unavailable; what reached no application is always repeated",
+				on, didYouMean(on, append([]string{on5xx, onGateway, onReset, onTimeout}, grpcCodes[1:]...)))
+		}
+	}
+}
+
+// perTry refuses a retry that can never happen, at the place that has a part in it.
+func (c *checker) perTry(at string, written, all Settings) {
+	concerned := len(written.Retry.On) > 0 || written.Timeouts.PerTry != nil
+	if concerned && slices.Contains(all.Retry.On, onTimeout) && all.Timeouts.values().PerTry == 0 {
+		c.Add(at+"retry.on", "\"timeout\" needs timeouts.per_try: without it the first try uses up all the time")
+	}
+}
+
+// subset demands that a service with these settings has the subset.
+func (c *checker) subset(at string, service catalog.Name, name string, s Settings) {
+	if _, ok := s.Subsets[name]; !ok && name != "" {
+		c.Add(at, "%s has no subset %q%s: it must be among the subsets of its service_policy", service.Short(), name, has(slices.Sorted(maps.Keys(s.Subsets))))
+	}
+}
+
+// backend checks the names in a backend, which has to have one if it must be another.
+func (c *checker) backend(at string, b Backend, another bool) {
+	if another && b == (Backend{}) {
+		c.Add(at, "names nothing: write a subset, a service or a port")
+	}
+	if b.Service != "" {
+		_, err := catalog.ParseName(b.Service)
+		c.Under(at+".service", err)
+	}
+	c.optionalLabel(at+".port", b.Port)
+	c.optionalLabel(at+".subset", b.Subset)
+}
+
+func (c *checker) key(at string, k Key) {
+	if count(k.Header != "", k.Cookie != "", k.JWTClaim != "", k.Source) > 1 {
+		c.Add(at, "header, cookie, jwt_claim and source exclude each other: keep one")
+	}
+	if name := k.Header + k.Cookie; name != "" && !isToken(name) {
+		c.Add(at, "%q is no name of a header or cookie: write one such as \"x-user\"", name)
+	}
+}
+
+func (c *checker) optionalLabel(at, v string) {
+	if v != "" {
+		c.Under(at, catalog.CheckLabel(v))
+	}
+}
+
+// between checks a number that may be left out.
+func (c *checker) between(at string, v, low, high int) {
+	if v != 0 && (v < low || v > high) {
+		c.Add(at, "%d: write %d to %d", v, low, high)
+	}
+}
+
+func (c *checker) atMost(at string, n, limit int) {
+	if n > limit {
+		c.Add(at, "has %d entries, at most %d are allowed", n, limit)
+	}
+}
+
+// oneOf checks a word that may be left out.
+func oneOf[T ~string](c *checker, at string, v T, known ...T) {
+	if v == "" || slices.Contains(known, v) {
+		return
+	}
+	var words []string
+	for _, k := range known {
+		words = append(words, string(k))
+	}
+	c.Add(at, "%q is unknown%s: write one of %s", v, didYouMean(string(v), words), strings.Join(words, ", "))
+}
+
+func didYouMean(word string, known []string) string {
+	if near := catalog.Closest(word, known); near != "" {
+		return " (did you mean \"" + near + "\"?)"
+	}
+	return ""
+}
+
+func has(names []string) string {
+	if len(names) == 0 {
+		return ""
+	}
+	return " (it has " + strings.Join(names, ", ") + ")"
+}
+
+func isToken(s string) bool { return intentions.HeaderMatch{Name: s, Present: true}.Validate() == nil }
+
+func count(conditions ...bool) (n int) {
+	for _, holds := range conditions {
+		if holds {
+			n++
+		}
+	}
+	return n
+}
