@@ -21,4 +21,6 @@ package catalog
 // level that includes it (NodeStatus.FeatureLevel); until then the write is
 // refused. Stored bytes are read leniently, so an older member survives a newer
 // field; the level is what keeps it from ignoring one that matters.
-const FeatureLevel = 1
+//
+// Level 2 has routes and service policies.
+const FeatureLevel = 2

@@ -69,7 +69,7 @@ func bootstrap(ctx context.Context, config Config, st *state.State, key ca.Clust
 		if exists {
 			return checkCluster(config, cluster)
 		}
-		fresh := state.Cluster{TrustDomain: config.TrustDomain, FeatureLevel: catalog.FeatureLevel, Created: now}
+		fresh := state.Cluster{TrustDomain: config.TrustDomain, FeatureLevel: 1, Created: now}
 		if err := state.Clusters.Put(tx, state.Singleton{}, fresh); err != nil {
 			return fmt.Errorf("create the cluster: %w", err)
 		}

@@ -242,11 +242,11 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	}
 	handlers = api.New(api.Config{
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
-		Snapshots: m.snapshots(),
-		Cluster:   servers,
-		Metrics:   metrics,
-		Observe:   requests.observe,
-		Audit:     m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
+		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
+		Cluster: servers,
+		Metrics: metrics,
+		Observe: requests.observe,
+		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
 		Settings:  m.config.settings(),
 		Log:       m.log,
 		Info:      client.Status{Server: m.name, Version: m.config.Version, TrustDomain: m.config.TrustDomain, Started: m.begun},
@@ -290,7 +290,6 @@ func (m *member) lead(ctx context.Context) error {
 	err := m.engine.Lead(ctx, func(ctx context.Context) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.Go(func() error { return m.authority.renew(ctx) })
-		group.Go(func() error { return cluster.RaiseFeatureLevel(ctx, m.state, m.log) })
 		if m.cluster != nil {
 			group.Go(func() error { return m.cluster.Lead(ctx) })
 		}

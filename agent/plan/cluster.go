@@ -8,59 +8,89 @@ import (
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 )
 
-// cluster adds one port of a destination as a source sees it, and returns its
-// name.
+// cluster adds one port of a destination as a source sees it, with those that its route
+// sends to, and returns its name.
 func (b *builder) cluster(source, destination catalog.Name, u catalog.Upstream) string {
-	topic := view.Upstream(source, destination)
-	service, known := b.service(topic)
-	port := u.Port
-	if p, ok := service.Port(port); ok {
-		port = p.Name
-	} else if port == "" {
-		port = catalog.DefaultPort
+	r := records{view: b.in.View, topic: view.Upstream(source, destination)}
+	port := b.specs(r).PortName(u.Port)
+	c := b.port(r, source, destination, port)
+	if !b.called[c.Name] {
+		b.called[c.Name] = true
+		c.Traffic = traffic.NewPlan(source, destination, port, func(n catalog.Name) traffic.Specs { return b.specs(r.about(n)) })
+		if !c.Traffic.Source.IsZero() {
+			c.Traffic.Node = b.node()
+		}
+		for _, o := range c.Traffic.Others {
+			if name := proxy.ClusterName(source, o.Service, o.Port); b.called[name] && !b.in.View.Has(view.Upstream(source, o.Service)) {
+				delete(b.clusters, name) // a new upstream that still waits for its topic must not empty it
+			}
+			other := b.port(r.about(o.Service), source, o.Service, o.Port)
+			b.clusters[other.Name] = other
+		}
 	}
-	name := source.String() + ">" + destination.String() + ":" + port
+	c.Limits, c.Traffic.Timeouts, c.Traffic.Retry = c.Limits.Lower(u.Limits), c.Traffic.Timeouts.Lower(u.Timeouts), c.Traffic.Retry.Lower(u.Retry)
+	b.clusters[c.Name] = c
+	return c.Name
+}
+
+// node returns the name of this host.
+func (b *builder) node() string {
+	var n catalog.Node
+	if data, _ := b.in.View.Get(view.Node(), "spec"); json.Unmarshal(data, &n) != nil {
+		return ""
+	}
+	return n.Name
+}
+
+// port returns the cluster of a port: the one that the plan has, or a new one that sends
+// nowhere else.
+func (b *builder) port(r records, source, destination catalog.Name, port string) proxy.Cluster {
+	name := proxy.ClusterName(source, destination, port)
 	if c, done := b.clusters[name]; done {
-		c.Limits = c.Limits.Lower(u.Limits)
-		b.clusters[name] = c
-		return name
+		return c
 	}
-	c := proxy.Cluster{Name: name, Service: b.identity(destination), Port: port, Protocol: catalog.ProtocolAuto, Limits: u.Limits}
-	p, ok := service.Port(port)
+	specs := b.specs(r)
+	settings := specs.Policy.For(port)
+	settings.Failover = nil
+	c := proxy.Cluster{
+		Name: name, Service: b.identity(destination), Port: port, Protocol: catalog.ProtocolAuto,
+		Limits: settings.Limits.Limits, Traffic: traffic.Plan{Settings: settings},
+	}
+	p, ok := specs.Service.Port(port)
 	if ok {
 		c.Protocol, c.Upgrade = p.Protocol, p.Upgrade
 	}
-	denied, isDenied := b.in.View.Get(topic, "denied")
+	denied, isDenied := r.get("denied")
 	switch {
 	case isDenied:
 		c.Denied = reason(denied)
-	case !b.in.View.Has(topic):
+	case !b.in.View.Has(r.topic):
 		b.waiting(name, "no server has told about %s yet", destination)
-	case !known:
+	case specs.Service.Name == "":
 		b.problem(name, "there is no service %s: nobody has registered it", destination)
 	case !ok:
-		b.problem(name, "service %s has no port %q; it has %s", destination, port, portNames(service))
+		b.problem(name, "service %s has no port %q; it has %s", destination, port, portNames(specs.Service))
 	default:
-		c.Endpoints, c.ZoneWeight = b.endpoints(name, topic, port)
+		b.endpoints(&c, b.instances(name, r))
+		b.callers(&c, r)
 	}
-	b.clusters[name] = c
-	return name
+	return c
 }
 
-// service returns the central spec of a topic's destination.
-func (b *builder) service(topic view.Topic) (catalog.Service, bool) {
-	data, ok := b.in.View.Get(topic, "service")
-	if !ok {
-		return catalog.Service{}, false
+// callers adds what the servers have counted of the cluster's callers.
+func (b *builder) callers(c *proxy.Cluster, r records) {
+	var callers traffic.Callers
+	if data, _ := r.get("callers"); json.Unmarshal(data, &callers) != nil {
+		return
 	}
-	var s catalog.Service
-	if err := json.Unmarshal(data, &s); err != nil || s.Validate() != nil {
-		return catalog.Service{}, false
+	c.Callers = max(0, callers.Count)
+	if c.Traffic.Settings.WithDefaults().Zones == traffic.ZonesProportional {
+		c.ZoneCallers = min(max(0, callers.Zones[b.in.Zone]), 1)
 	}
-	return s, true
 }
 
 // reason returns why a source may not send at all; it is never empty.
@@ -85,14 +115,10 @@ func portNames(s catalog.Service) string {
 	return strings.Join(names, ", ")
 }
 
-// endpoints returns the usable instances: healthy ones in tier 0, and in tier 1 those
-// whose node has lost its lease, which are used while there is no better one. It leaves
-// out critical and draining instances, and those without a status. zoneWeight is the
-// weight of all instances in this host's zone, usable or not.
-func (b *builder) endpoints(cluster string, topic view.Topic, port string) (out []proxy.Endpoint, zoneWeight int) {
-	var all []catalog.Endpoint
-	for key, data := range b.in.View.Items(topic) {
-		id, ok := strings.CutPrefix(key, "instance/")
+// instances returns all instances of a service that can be read.
+func (b *builder) instances(cluster string, r records) (all []catalog.Endpoint) {
+	for key, data := range r.view.Items(r.topic) {
+		id, ok := strings.CutPrefix(key, r.prefix+"instance/")
 		if !ok {
 			continue
 		}
@@ -106,37 +132,54 @@ func (b *builder) endpoints(cluster string, topic view.Topic, port string) (out 
 			continue
 		}
 		e.Status.Health = catalog.HealthUnknown
-		if status, ok := b.in.View.Get(topic, "status/"+id); ok {
+		if status, ok := r.get("status/" + id); ok {
 			if err := json.Unmarshal(status, &e.Status); err != nil {
 				e.Status = catalog.InstanceStatus{}
 				b.problem(cluster, "the status of instance %s can't be read, it is not used: %v", id, err)
 			}
 		}
-		e.Stale = b.lost(topic, e.Instance.Node)
+		e.Stale = r.lost(e.Instance.Node)
 		all = append(all, e)
 	}
+	return all
+}
+
+// endpoints adds the usable instances: healthy ones in tier 0, and in tier 1 those whose
+// node has lost its lease, which are used while there is no better one. It leaves out
+// critical and draining instances, and those without a status; the weights of this host's
+// zone count them too.
+func (b *builder) endpoints(c *proxy.Cluster, all []catalog.Endpoint) {
+	subsetsOf := c.Traffic.Settings.SubsetsOf
 	for _, e := range all {
-		if _, ok := endpoint(e, port); ok && b.in.Zone != "" && e.Instance.Zone == b.in.Zone {
-			zoneWeight += max(e.Instance.Weight, 1)
+		if _, ok := endpoint(e, c.Port); !ok || b.in.Zone == "" || e.Instance.Zone != b.in.Zone {
+			continue
+		}
+		weight := max(e.Instance.Weight, 1)
+		c.ZoneWeight += weight
+		for _, subset := range subsetsOf(e.Instance.Meta) {
+			if c.SubsetZoneWeights == nil {
+				c.SubsetZoneWeights = map[string]int{}
+			}
+			c.SubsetZoneWeights[subset] += weight
 		}
 	}
 	use, spare := catalog.SelectEndpoints(all)
 	for _, e := range slices.Concat(use, spare) {
-		if ep, ok := endpoint(e, port); ok {
-			out = append(out, ep)
+		if ep, ok := endpoint(e, c.Port); ok {
+			ep.Subsets = strings.Join(subsetsOf(e.Instance.Meta), ",")
+			c.Endpoints = append(c.Endpoints, ep)
 		}
 	}
-	slices.SortFunc(out, func(a, b proxy.Endpoint) int {
+	slices.SortFunc(c.Endpoints, func(a, b proxy.Endpoint) int {
 		return cmp.Or(cmp.Compare(a.Tier, b.Tier), cmp.Compare(a.Node, b.Node), cmp.Compare(a.Instance, b.Instance))
 	})
-	return out, zoneWeight
 }
 
 // lost reports whether a node has lost its lease. A node without a lease record counts as
 // connected: the record is written when it connects.
-func (b *builder) lost(topic view.Topic, node string) bool {
+func (r records) lost(node string) bool {
 	var l catalog.Lease
-	data, ok := b.in.View.Get(topic, "lease/"+node)
+	data, ok := r.get("lease/" + node)
 	return ok && json.Unmarshal(data, &l) == nil && l.Lost
 }
 

@@ -8,7 +8,6 @@
 package plan
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"fmt"
@@ -19,6 +18,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 )
@@ -61,7 +61,7 @@ func Topics(definitions []catalog.Definition) []view.Topic {
 	topics := map[view.Topic]bool{view.Roots(): true, view.Node(): true, view.Servers(): true}
 	for _, d := range definitions {
 		if len(d.WithDefaults().Ports) > 0 {
-			topics[view.Intentions(d.Ref())] = true
+			topics[view.Intentions(d.Ref())], topics[view.Traffic(d.Ref())] = true, true
 		}
 		for _, u := range d.Upstreams {
 			topics[view.Upstream(d.Ref(), u.Ref())] = true
@@ -77,7 +77,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	b := &builder{
 		in: in, listeners: map[string]proxy.Listener{}, inbounds: map[string]proxy.Inbound{},
 		clusters: map[string]proxy.Cluster{}, policies: map[catalog.Name]proxy.Policy{},
-		bound: map[string]string{},
+		bound: map[string]string{}, read: map[records]traffic.Specs{}, called: map[string]bool{},
 	}
 	definitions := slices.Clone(in.Definitions)
 	for i := range definitions {
@@ -88,6 +88,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	})
 	for _, d := range definitions {
 		b.inbound(d)
+		b.callee(d)
 	}
 	for _, d := range definitions {
 		for _, u := range d.Upstreams {
@@ -125,6 +126,8 @@ type builder struct {
 	clusters  map[string]proxy.Cluster
 	policies  map[catalog.Name]proxy.Policy
 	bound     map[string]string // address → listener
+	read      map[records]traffic.Specs
+	called    map[string]bool // the clusters that an upstream names
 	problems  []Problem
 }
 
@@ -175,9 +178,7 @@ func (b *builder) policy(ref catalog.Name) proxy.Policy {
 // the one that denies.
 func (b *builder) intention(ref catalog.Name, data []byte) (intentions.Intention, error) {
 	var one intentions.Intention
-	d := json.NewDecoder(bytes.NewReader(data))
-	d.DisallowUnknownFields()
-	if err := d.Decode(&one); err != nil {
+	if err := decodeStrictly(data, &one); err != nil {
 		return one, err
 	}
 	return one, compiles(b.in.TrustDomain, ref, one)

@@ -42,6 +42,9 @@ func Intentions(destination catalog.Name) Topic {
 	return Topic{Kind: "intentions", Name: destination.String()}
 }
 
+// Traffic is the topic of the policy and the route of a local service.
+func Traffic(service catalog.Name) Topic { return Topic{Kind: "traffic", Name: service.String()} }
+
 // Upstream is the topic of a service that a local one calls.
 func Upstream(source, destination catalog.Name) Topic {
 	return Topic{Kind: "upstream", Name: destination.String(), Source: source.String()}

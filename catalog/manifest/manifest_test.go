@@ -45,7 +45,7 @@ intention "web" "api" { rules = [{ action = "allow", methods = ["GET"], path_pre
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(manifest.Resource{}, "JSON")); diff != "" {
+		if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(manifest.Resource{}, "JSON"), cmpopts.IgnoreUnexported(manifest.Resource{})); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)
 		}
 	}
@@ -208,7 +208,7 @@ func fuzz(f *testing.F, name string) {
 		if err != nil {
 			t.Fatalf("reading back: %v\n%s", err, text)
 		}
-		if diff := cmp.Diff(rs, again, cmpopts.IgnoreFields(manifest.Resource{}, "JSON"), cmpopts.EquateEmpty()); diff != "" {
+		if diff := cmp.Diff(rs, again, cmpopts.IgnoreFields(manifest.Resource{}, "JSON"), cmpopts.IgnoreUnexported(manifest.Resource{}), cmpopts.EquateEmpty()); diff != "" {
 			t.Fatalf("read back (-want +got):\n%s\n%s", diff, text)
 		}
 	})

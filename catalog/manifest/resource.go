@@ -3,6 +3,7 @@ package manifest
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"reflect"
 	"slices"
 
@@ -36,6 +37,14 @@ type Resource struct {
 	Value any
 	// JSON is what the file says, without the kind.
 	JSON []byte
+
+	file string
+	doc  *document
+}
+
+// Place returns "file:line" of a field such as "rules[0].to", or of what would hold it.
+func (r Resource) Place(field string) string {
+	return fmt.Sprintf("%s:%d", r.file, r.doc.lineOf(field))
 }
 
 // Load reads, decodes and validates a file of resources of the given kinds, in the
@@ -66,7 +75,7 @@ func Load(filename string, data []byte, kinds []Kind) ([]Resource, error) {
 			continue
 		}
 		first[id] = d.line
-		all = append(all, Resource{Kind: d.kind, Name: name, Value: value, JSON: d.json})
+		all = append(all, Resource{Kind: d.kind, Name: name, Value: value, JSON: d.json, file: filename, doc: d})
 	}
 	if err := p.err(); err != nil {
 		return nil, err

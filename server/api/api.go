@@ -60,8 +60,10 @@ type Config struct {
 	State     *state.State
 	Authority ca.Authority
 	Fleet     Fleet
-	Snapshots Snapshots
-	Cluster   Cluster
+	// CountCallers returns how many nodes call a service; nil: that is not known.
+	CountCallers func(catalog.Name) int
+	Snapshots    Snapshots
+	Cluster      Cluster
 	// Ask puts a question to the hosts that it concerns, and hands emit their
 	// answers: one, if the question has an end.
 	Ask func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error
@@ -131,7 +133,7 @@ func New(cfg Config) *API {
 	}
 	cfg.Heartbeat = cmp.Or(cfg.Heartbeat, defaultHeartbeat)
 	return &API{
-		cfg: cfg, kinds: collections(cfg.Info.TrustDomain),
+		cfg: cfg, kinds: collections(cfg.Info.TrustDomain, cfg.CountCallers),
 		watches: make(chan struct{}, maxWatches), ending: make(chan struct{}),
 	}
 }

@@ -59,7 +59,7 @@ func (c *call) may(verb acl.Verb, resource acl.Resource, what acl.Request) bool 
 
 // reads returns whether the caller may read a resource of a kind.
 func (c *call) reads(k collection) func(acl.Request) bool {
-	return func(what acl.Request) bool { return c.may(acl.Read, acl.Resource(k.kind()), what) }
+	return func(what acl.Request) bool { return c.may(acl.Read, resourceOf(k.kind()), what) }
 }
 
 // authorize is may with a reason.

@@ -98,6 +98,18 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/snapshot":            nobody,
 	"GET /v1/audit":               nobody,
 
+	"GET /v1/routes":                       readers + " shop:SAO api:SAO",
+	"GET /v1/routes/{namespace}/{name}":    readers + " shop:S",
+	"PUT /v1/routes/{namespace}/{name}":    "shop:S",
+	"DELETE /v1/routes/{namespace}/{name}": "shop:S",
+	"GET /v1/routes/history":               readers + " shop:SAO api:SAO",
+	"POST /v1/routes/undo":                 self, // see TestRouteNeedsItsDestinations
+
+	"GET /v1/service_policies":                       readers + " shop:SAO api:SAO",
+	"GET /v1/service_policies/{namespace}/{name}":    readers + " shop:S",
+	"PUT /v1/service_policies/{namespace}/{name}":    "shop:S",
+	"DELETE /v1/service_policies/{namespace}/{name}": "shop:S",
+
 	"GET /v1/members":                         readers,
 	"POST /v1/operator/raft/transfer":         nobody,
 	"DELETE /v1/operator/raft/servers/{name}": nobody,

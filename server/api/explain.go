@@ -33,7 +33,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	case (req.Method == "") != (req.Path == ""):
 		p.Add("path", "give both a method and a path, or neither")
 	case req.Path != "":
-		q.Path, _, _ = strings.Cut(req.Path, "?")
+		q.Path, q.Query, _ = strings.Cut(req.Path, "?")
 		first, readings, err := intentions.ReadPath(q.Path)
 		if err != nil {
 			p.Add("path", "a proxy refuses it with status 400: %v", err)

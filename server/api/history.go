@@ -20,6 +20,46 @@ const (
 	maxHistory     = 1000
 )
 
+// A journal is a history, as the API shows and undoes it.
+type journal struct {
+	*API
+	table *state.History
+	// kind names it in messages and in commands.
+	kind client.Kind
+	// refOf reads the key of an edit.
+	refOf func(key string) (client.Ref, error)
+}
+
+func (a *API) intentionJournal() journal {
+	return journal{a, state.IntentionEdits, client.KindIntention, func(text string) (client.Ref, error) {
+		key, err := state.ParseIntentionKey(text)
+		return client.IntentionRef(key), err
+	}}
+}
+
+func (a *API) routeJournal() journal {
+	return journal{a, state.TrafficEdits, client.KindRoute, func(text string) (client.Ref, error) {
+		stored, name, err := state.ParseTrafficKey(text)
+		if stored == state.Routes.Kind() {
+			return client.Ref{Kind: client.KindRoute, Parts: serviceParts(name)}, err
+		}
+		return client.Ref{Kind: client.KindServicePolicy, Parts: serviceParts(name)}, err
+	}}
+}
+
+// about returns the resource of an edit, and what authorization sees of it.
+func (j journal) about(e state.Edit) (client.Ref, acl.Request, error) {
+	ref, err := j.refOf(e.Key)
+	if err != nil {
+		return ref, acl.Request{}, err
+	}
+	what, err := j.collection(ref.Kind).scopeOf(ref)
+	return ref, what, err
+}
+
+// command returns a command of meshctl on the journal.
+func (j journal) command(verb string) string { return "meshctl " + string(j.kind) + " " + verb }
+
 // historyQuery is what a history is limited to; empty keys mean all.
 type historyQuery struct {
 	namespace           string // of the destination
@@ -71,26 +111,29 @@ func (a *API) parseHistoryQuery(q url.Values) (historyQuery, error) {
 	return out, nil
 }
 
-func (q historyQuery) selects(key intentions.Key) bool {
+func (q historyQuery) selects(ref client.Ref) bool {
+	var p [5]string // the parts of a service are the first of an intention's
+	copy(p[:], ref.Parts)
+	key := intentions.Key{DestinationNamespace: p[0], Destination: p[1], SourceNamespace: p[2], Source: p[3], SourceTrustDomain: p[4]}
 	return (q.namespace == "" || q.namespace == key.DestinationNamespace) && (q.source == "" || q.source == key.SourceString()) && (q.destination == "" || q.destination == key.DestinationString())
 }
 
-func (a *API) history(c *call) (any, error) {
-	q, err := a.parseHistoryQuery(c.URL.Query())
+func (j journal) history(c *call) (any, error) {
+	q, err := j.parseHistoryQuery(c.URL.Query())
 	if err != nil {
 		return nil, err
 	}
-	s, err := a.fresh(c)
+	s, err := j.fresh(c)
 	if err != nil {
 		return nil, err
 	}
 	out := client.History{Position: s.Position(), Transactions: []client.Transaction{}}
 	last := uint64(0)
-	for key, rec := range s.NewestEdits() {
+	for key, rec := range s.NewestEdits(j.table) {
 		if rec.Err != nil || q.before != 0 && key.Number >= q.before || rec.Value.At.Before(q.since) {
 			continue
 		}
-		changes := editChanges(c, rec.Value.Intentions, q)
+		changes := j.changes(c, rec.Value.Changes, q)
 		if len(changes) == 0 {
 			continue
 		}
@@ -115,14 +158,14 @@ func (a *API) history(c *call) (any, error) {
 	return out, nil
 }
 
-func editChanges(c *call, edits []state.Edit, q historyQuery) []client.Change {
+func (j journal) changes(c *call, edits []state.Edit, q historyQuery) []client.Change {
 	var out []client.Change
 	for _, e := range edits {
-		key, err := state.ParseIntentionKey(e.Key)
-		if err != nil || !q.selects(key) || !c.may(acl.Read, acl.Intention, scopeOfIntention(key)) {
+		ref, what, err := j.about(e)
+		if err != nil || !q.selects(ref) || !c.may(acl.Read, resourceOf(ref.Kind), what) {
 			continue
 		}
-		change := client.Change{Kind: client.KindIntention, Name: key.String(), Change: client.ChangeUpdated, Before: e.Before, After: e.After}
+		change := client.Change{Kind: ref.Kind, Name: ref.Name(), Change: client.ChangeUpdated, Before: e.Before, After: e.After}
 		switch {
 		case e.Before == nil:
 			change.Change = client.ChangeCreated
@@ -135,31 +178,31 @@ func editChanges(c *call, edits []state.Edit, q historyQuery) []client.Change {
 }
 
 // undo restores what was before the changes of one transaction, all or none.
-func (a *API) undo(c *call) (any, error) {
+func (j journal) undo(c *call) (any, error) {
 	req, err := body[client.UndoRequest](c, "undo request")
 	if err != nil {
 		return nil, err
 	}
 	if req.Revision == 0 {
-		return nil, badField("revision", "which change? GET /v1/intentions/history lists them")
+		return nil, badField("revision", "which change? GET /v1/%s/history lists them", j.kind.Collection())
 	}
-	if _, err := a.cfg.State.Fresh(c.Context()); err != nil {
+	if _, err := j.cfg.State.Fresh(c.Context()); err != nil {
 		return nil, err
 	}
-	return a.transact(c, fmt.Sprintf("undo %d", req.Revision), req.DryRun, func(t *transaction) error {
-		edits, err := editsAt(t.tx.Snapshot(), req.Revision)
+	return j.transact(c, fmt.Sprintf("undo %d", req.Revision), req.DryRun, func(t *transaction) error {
+		edits, err := j.editsAt(t.tx.Snapshot(), req.Revision)
 		if err != nil {
 			return err
 		}
-		return t.undo(edits, req)
+		return t.undo(j, edits, req)
 	})
 }
 
 // editsAt returns the edits of the newest transaction of a revision. The parts of a
 // large one may have revisions of their own, each of which means all.
-func editsAt(s *state.Snapshot, revision uint64) ([]state.Edit, error) {
+func (j journal) editsAt(s *state.Snapshot, revision uint64) ([]state.Edit, error) {
 	number, near := uint64(0), uint64(0) // near is the newest one before
-	for key, rec := range s.NewestEdits() {
+	for key, rec := range s.NewestEdits(j.table) {
 		at := state.RevisionOf(rec)
 		if at == revision {
 			number = key.Number
@@ -171,62 +214,63 @@ func editsAt(s *state.Snapshot, revision uint64) ([]state.Edit, error) {
 	}
 	var edits []state.Edit
 	first := 0
-	for key, rec := range s.NewestEdits() {
+	for key, rec := range s.NewestEdits(j.table) {
 		if key.Number == number && number > 0 {
 			if rec.Err != nil {
 				return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("what revision %d changed can't be read: %v", revision, rec.Err)}
 			}
 			first = key.Part
-			edits = append(slices.Clone(rec.Value.Intentions), edits...)
+			edits = append(slices.Clone(rec.Value.Changes), edits...)
 		}
 	}
 	switch {
 	case edits == nil && near > 0:
 		return nil, &client.Error{
-			Code: client.CodeNotFound, Message: fmt.Sprintf("revision %d changed no intention, or it is forgotten", revision),
-			Next: fmt.Sprintf("the newest change before it is %d: meshctl intention history", near),
+			Code: client.CodeNotFound, Message: fmt.Sprintf("revision %d changed no %s, or it is forgotten", revision, j.kind),
+			Next: fmt.Sprintf("the newest change before it is %d: %s", near, j.command("history")),
 		}
 	case edits == nil:
 		return nil, &client.Error{
-			Code: client.CodeNotFound, Message: fmt.Sprintf("revision %d changed no intention, or it is forgotten", revision),
-			Next: "meshctl intention history",
+			Code: client.CodeNotFound, Message: fmt.Sprintf("revision %d changed no %s, or it is forgotten", revision, j.kind),
+			Next: j.command("history"),
 		}
 	case first != 0:
 		return nil, &client.Error{
 			Code: client.CodeNotFound, Message: fmt.Sprintf("a part of what revision %d changed is forgotten: it can't be undone as a whole", revision),
-			Next: "meshctl intention history shows the rest of it",
+			Next: j.command("history") + " shows the rest of it",
 		}
 	}
 	return edits, nil
 }
 
 // undo restores what was before edits, unless that was changed again since.
-func (t *transaction) undo(edits []state.Edit, req client.UndoRequest) error {
+func (t *transaction) undo(j journal, edits []state.Edit, req client.UndoRequest) error {
 	var since catalog.Problems
 	for _, e := range edits {
-		key, err := state.ParseIntentionKey(e.Key)
+		ref, what, err := j.about(e)
 		if err != nil {
 			return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("the history of revision %d can't be read: %v", req.Revision, err)}
 		}
-		if err := t.call.authorize(acl.Write, acl.Intention, acl.Request{Namespace: key.DestinationNamespace, Name: key.Destination}); err != nil {
+		if err := t.call.authorize(acl.Write, resourceOf(ref.Kind), acl.Request{Namespace: what.Namespace, Name: what.Name}); err != nil {
 			return err
 		}
-		var now []byte
-		if rec, ok := state.Intentions.Get(t.tx, key); ok {
-			now = rec.Raw
-		}
+		now := j.collection(ref.Kind).stored(t.tx, ref)
 		if !req.Force && !sameOrAbsent(now, e.After) && !sameOrAbsent(now, e.Before) {
-			since.Add(key.String(), "after revision %d: %s; now: %s; before: %s", req.Revision, explain.Summary(e.After), explain.Summary(now), explain.Summary(e.Before))
+			if ref.Kind != client.KindIntention {
+				since.Add(string(ref.Kind)+" "+ref.Name(), "is no longer as revision %d left it", req.Revision)
+				continue
+			}
+			since.Add(ref.Name(), "after revision %d: %s; now: %s; before: %s", req.Revision, explain.Summary(e.After), explain.Summary(now), explain.Summary(e.Before))
 			continue
 		}
-		if err := t.restore(client.IntentionRef(key), e.Before, now); err != nil {
+		if err := t.restore(ref, e.Before, now); err != nil {
 			return err
 		}
 	}
 	if err := since.Err(); err != nil {
 		refusal := invalid("undo", err)
 		refusal.Code, refusal.Message = client.CodeConflict, fmt.Sprintf("what revision %d changed was changed again since; nothing is undone", req.Revision)
-		refusal.Next = fmt.Sprintf("undo the later changes first (meshctl intention history), or overwrite them: meshctl intention undo %d --force", req.Revision)
+		refusal.Next = fmt.Sprintf("undo the later changes first (%s), or overwrite them: %s %d --force", j.command("history"), j.command("undo"), req.Revision)
 		return refusal
 	}
 	return nil
@@ -239,28 +283,35 @@ func sameOrAbsent(a, b []byte) bool {
 	return sameJSON(a, b)
 }
 
-// restore writes an intention as it was before, or deletes it if there was none.
+// restore writes a resource as it was before, or deletes it if there was none.
 func (t *transaction) restore(ref client.Ref, before, now []byte) error {
-	k := intentionsOf(t.api.cfg.Info.TrustDomain)
+	k := t.api.collection(ref.Kind)
 	switch {
 	case before == nil && now == nil:
 		return nil
 	case before == nil:
 		return t.remove(k, ref, client.AnyRevision)
 	}
-	var r resource
-	var stored storedIntention
-	err := decodeBody(string(k.name), before, &stored)
-	if err == nil {
-		r, err = k.resource(intentions.Intention(stored), before)
+	decode := k.decode
+	if ref.Kind == client.KindIntention {
+		decode = t.api.decodeStoredIntention
 	}
+	r, err := decode(before)
 	if err != nil {
 		return &client.Error{
 			Code: client.CodeConflict, Message: "what was before is not valid any more: " + toError(err).Message, Fields: toError(err).Fields,
-			Next: "write it anew with meshctl intention",
+			Next: "write it anew",
 		}
 	}
 	return t.put(r, precondition{})
+}
+
+func (a *API) decodeStoredIntention(raw []byte) (resource, error) {
+	var stored storedIntention
+	if err := decodeBody(string(client.KindIntention), raw, &stored); err != nil {
+		return nil, err
+	}
+	return intentionsOf(a.cfg.Info.TrustDomain).resource(intentions.Intention(stored), raw)
 }
 
 // storedIntention is checked as one that was valid when it was written.

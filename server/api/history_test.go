@@ -161,7 +161,7 @@ func TestUndoOfParts(t *testing.T) {
 	part := func(number uint64, part int, revision uint64, source string) {
 		w.update(t, func(tx *state.Tx) error {
 			return state.IntentionEdits.Put(tx, state.EditsKey{Number: number, Part: part}, state.Edits{
-				Revision: revision, Total: number, Intentions: []state.Edit{{
+				Revision: revision, Total: number, Changes: []state.Edit{{
 					Key: "default/api/_/default/" + source, After: json.RawMessage(`{"source":"default/` + source + `","destination":"api","action":"allow"}`),
 				}},
 			})

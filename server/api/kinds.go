@@ -14,8 +14,11 @@ import (
 
 // collections lists every kind, in the order of client.Kinds. A new kind has a row there, a
 // table in server/state, and its rules here.
-func collections(trustDomain string) []collection {
-	return []collection{namespaces(), nodes(), services(), instances(), intentionsOf(trustDomain), sets(), policies(), roles(), joinRules()}
+func collections(trustDomain string, callers func(catalog.Name) int) []collection {
+	return []collection{
+		namespaces(), nodes(), services(), instances(callers), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(),
+		sets(), policies(), roles(), joinRules(),
+	}
 }
 
 func nodes() collection {
@@ -42,14 +45,20 @@ func nodes() collection {
 	return t
 }
 
+func serviceKey(parts []string) (catalog.Name, error) {
+	return catalog.ParseName(parts[0] + "/" + parts[1])
+}
+
+func serviceParts(k catalog.Name) []string { return []string{k.Namespace, k.Name} }
+
+func serviceScope(k catalog.Name) acl.Request {
+	return acl.Request{Namespace: k.Namespace, Name: k.Name}
+}
+
 func services() collection {
 	return &table[catalog.Name, catalog.Service]{
-		name: client.KindService, table: state.Services,
-		key:    func(parts []string) (catalog.Name, error) { return catalog.ParseName(parts[0] + "/" + parts[1]) },
-		parts:  func(k catalog.Name) []string { return []string{k.Namespace, k.Name} },
+		name: client.KindService, table: state.Services, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
 		keyOf:  func(s catalog.Service) (catalog.Name, error) { return s.Ref(), nil },
-		show:   catalog.Name.Short,
-		scope:  func(k catalog.Name) acl.Request { return acl.Request{Namespace: k.Namespace, Name: k.Name} },
 		status: func(s *state.Snapshot, k catalog.Name) any { return explain.ServiceStatus(s, k) },
 		touched: func(s *state.Snapshot, c state.Change) []catalog.Name {
 			var names []catalog.Name
@@ -69,7 +78,7 @@ func services() collection {
 			}
 			return names
 		},
-		unsettled:   func(c state.Change) bool { _, is := state.NodeStatuses.Key(c); return is },
+		unsettled:   changesReports,
 		beforeWrite: agreesWithInstances,
 		beforeRemove: func(tx *state.Tx, k catalog.Name) error {
 			for i := range tx.Snapshot().InstancesOf(k) {
@@ -110,7 +119,7 @@ func agreesWithInstances(tx *state.Tx, _ acl.Identity, k catalog.Name, s catalog
 	return nil, nil
 }
 
-func instances() collection {
+func instances(callers func(catalog.Name) int) collection {
 	return &table[catalog.InstanceKey, catalog.Instance]{
 		name: client.KindInstance, table: state.Instances,
 		key: func(parts []string) (catalog.InstanceKey, error) {
@@ -125,11 +134,21 @@ func instances() collection {
 		scope: func(k catalog.InstanceKey) acl.Request {
 			return acl.Request{Namespace: k.Service.Namespace, Name: k.Service.Name}
 		},
-		status:   func(s *state.Snapshot, k catalog.InstanceKey) any { return explain.InstanceStatus(s, k) },
-		touched:  touchedInstances,
-		readOnly: "agents register them from services.d",
+		status: func(s *state.Snapshot, k catalog.InstanceKey) any {
+			st := explain.InstanceStatus(s, k)
+			if st.Ejected = explain.Ejected(s, k); st.Ejected != nil && callers != nil {
+				st.Ejected.Callers = max(st.Ejected.Callers, callers(k.Service))
+			}
+			return st
+		},
+		unsettled: changesReports,
+		touched:   touchedInstances,
+		readOnly:  "agents register them from services.d",
 	}
 }
+
+// changesReports reports whether a change may have removed what a node said of others.
+func changesReports(c state.Change) bool { return c.Kind == state.NodeStatuses.Kind() }
 
 func instanceName(k catalog.InstanceKey) string { return k.Service.Short() + "/" + k.Node + "/" + k.ID }
 

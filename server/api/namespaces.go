@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -12,13 +13,11 @@ import (
 func namespaces() collection {
 	t := byName(client.KindNamespace, state.Namespaces, func(n catalog.Namespace) string { return n.Name })
 	t.beforeRemove = func(tx *state.Tx, k string) error {
-		for n := range state.Services.All(tx) {
-			if n.Namespace != k {
-				continue
-			}
-			if _, still := state.Services.Get(tx, n); still { // not deleted in this very transaction
-				return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("namespace %s still has service %s", k, n), Next: "delete its services first"}
-			}
+		if err := cmp.Or(
+			noneIn(tx, k, client.KindService, state.Services), noneIn(tx, k, client.KindRoute, state.Routes),
+			noneIn(tx, k, client.KindServicePolicy, state.ServicePolicies),
+		); err != nil {
+			return err
 		}
 		for key := range state.Intentions.All(tx) {
 			if key.DestinationNamespace != k {
@@ -31,6 +30,21 @@ func namespaces() collection {
 		return nil
 	}
 	return t
+}
+
+// noneIn refuses a namespace that still has a resource of a kind.
+func noneIn[V any](tx *state.Tx, namespace string, kind client.Kind, stored *state.Table[catalog.Name, V]) error {
+	for n := range stored.All(tx) {
+		if n.Namespace != namespace {
+			continue
+		}
+		if _, still := stored.Get(tx, n); still { // not deleted in this very transaction
+			return &client.Error{
+				Code: client.CodeConflict, Message: fmt.Sprintf("namespace %s still has %s %s", namespace, kind, n), Next: "delete its " + kind.Collection() + " first",
+			}
+		}
+	}
+	return nil
 }
 
 // namespaceExists refuses a namespace that does not exist; "" means all. A mistyped one

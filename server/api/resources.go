@@ -176,7 +176,7 @@ func (a *API) apply(c *call) (any, error) {
 			problems.Add(at, "names the same %s as an earlier one: remove one", one.Kind)
 		}
 		seen[r.ref().Path()] = true
-		if err := c.authorize(acl.Write, acl.Resource(one.Kind), r.scope()); err != nil {
+		if err := c.authorize(acl.Write, resourceOf(one.Kind), r.scope()); err != nil {
 			return nil, err
 		}
 		resources = append(resources, r)
@@ -258,7 +258,7 @@ func (a *API) mayDelete(c *call, req client.DeleteRequest) error {
 			problems.Add(at, "names the same %s as an earlier one: remove one", ref.Kind)
 		}
 		seen[ref.Path()] = true
-		if err := c.authorize(acl.Write, acl.Resource(ref.Kind), what); err != nil {
+		if err := c.authorize(acl.Write, resourceOf(ref.Kind), what); err != nil {
 			return err
 		}
 	}

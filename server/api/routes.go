@@ -155,20 +155,19 @@ func (a *API) routes() []route {
 			summary: "Take back an instance's drain", answer: client.Result{}, errors: absent, kind: instance,
 		}},
 
-		{http.MethodGet, "/v1/intentions/history", acl.Read, acl.Intention, some, a.history, operation{
-			summary: "What became of intentions, the newest first", answer: client.History{}, query: []parameter{
-				{"namespace", "only of intentions whose destination is in it", text},
-				{"source", "only of intentions with this source", text},
-				{"destination", "only of intentions with this destination", text},
-				{"since", "only after this time", dateTime},
-				{"limit", "at most so many transactions; 100 if not given", integer(1, maxHistory)},
-				{"continue", "the page after the one that said so", text},
-				stale, maxStale,
-			},
+		{http.MethodGet, "/v1/intentions/history", acl.Read, acl.Intention, some, a.intentionJournal().history, operation{
+			summary: "What became of intentions, the newest first", answer: client.History{},
+			query: append(historyOf("intentions"), parameter{"source", "only of intentions with this source", text}),
 		}},
 		// Each intention is authorized by itself.
-		{http.MethodPost, "/v1/intentions/undo", acl.Write, acl.Each, nil, a.undo, operation{
+		{http.MethodPost, "/v1/intentions/undo", acl.Write, acl.Each, nil, a.intentionJournal().undo, operation{
 			summary: "Restore what was before a change of intentions", body: client.UndoRequest{}, answer: client.Result{}, errors: conflicts,
+		}},
+		{http.MethodGet, "/v1/routes/history", acl.Read, acl.Service, some, a.routeJournal().history, operation{
+			summary: "What became of routes and service policies, the newest first", answer: client.History{}, query: historyOf("routes and policies"),
+		}},
+		{http.MethodPost, "/v1/routes/undo", acl.Write, acl.Each, nil, a.routeJournal().undo, operation{
+			summary: "Restore what was before a change of routes and service policies", body: client.UndoRequest{}, answer: client.Result{}, errors: conflicts,
 		}},
 
 		// Who sees single requests needs the verb tap for the destination. A caller that names
@@ -238,7 +237,7 @@ func pattern(kind client.Kind) string {
 
 // kindRoutes are those that every kind has.
 func (a *API) kindRoutes(k collection) []route {
-	name, resource, query := string(k.kind()), acl.Resource(k.kind()), []parameter{}
+	name, resource, query := string(k.kind()), resourceOf(k.kind()), []parameter{}
 	if k.kind() == client.KindIntention {
 		query = append(query, foreign)
 	}
@@ -260,6 +259,18 @@ func (a *API) kindRoutes(k collection) []route {
 		{http.MethodDelete, pattern(k.kind()), acl.Write, resource, one(k), remove, operation{
 			summary: "Delete one " + name, answer: client.Result{}, query: deletion, errors: conflicts, conditional: conditional, kind: k,
 		}},
+	}
+}
+
+// historyOf describes the parameters that all histories have.
+func historyOf(what string) []parameter {
+	return []parameter{
+		{"namespace", "only of " + what + " whose destination is in it", text},
+		{"destination", "only of " + what + " with this destination", text},
+		{"since", "only after this time", dateTime},
+		{"limit", "at most so many transactions; 100 if not given", integer(1, maxHistory)},
+		{"continue", "the page after the one that said so", text},
+		stale, maxStale,
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -254,6 +255,14 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 		}
 		return state.Intentions.Put(tx, key, i)
 	}, "web → a"},
+	client.KindRoute: {func(tx *state.Tx, name string) error {
+		v := traffic.Route{Name: name}
+		return state.Routes.Put(tx, v.Ref(), v)
+	}, "a"},
+	client.KindServicePolicy: {func(tx *state.Tx, name string) error {
+		v := traffic.ServicePolicy{Name: name}
+		return state.ServicePolicies.Put(tx, v.Ref(), v)
+	}, "a"},
 	client.KindSet: {func(tx *state.Tx, name string) error {
 		return state.Sets.Put(tx, name, state.Set{Name: name})
 	}, "a"},
@@ -282,6 +291,10 @@ func TestEveryWatchIsScoped(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t)
 			one := rule(string(kind), "", "a", "read")
+			if kind == client.KindRoute || kind == client.KindServicePolicy {
+				one.Kinds = []string{"service"}
+				w.found(t)
+			}
 			if namespaced, _ := catalog.ScopeOfKind(string(kind)); namespaced {
 				one.Namespace = "default"
 			}

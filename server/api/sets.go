@@ -110,7 +110,7 @@ func (t *transaction) removeMembers(members []client.Ref) error {
 		if err != nil {
 			return err
 		}
-		if err := t.call.authorize(acl.Write, acl.Resource(r.Kind), what); err != nil {
+		if err := t.call.authorize(acl.Write, resourceOf(r.Kind), what); err != nil {
 			return err
 		}
 		if err := t.remove(k, r, client.AnyRevision); err != nil && client.CodeOf(err) != client.CodeNotFound {

@@ -30,6 +30,8 @@ type collection interface {
 	follow(selection) follower
 	// get returns nil if there is none.
 	get(*state.Snapshot, client.Ref) (*client.Item, error)
+	// stored returns the bytes of a spec, nil if there is none.
+	stored(state.Reader, client.Ref) []byte
 	// decode reads and validates a spec.
 	decode(raw []byte) (resource, error)
 	// scopeOf returns what authorization sees of a resource.
@@ -171,6 +173,15 @@ func (t *table[K, V]) get(s *state.Snapshot, ref client.Ref) (*client.Item, erro
 		}
 	}
 	return nil, nil //nolint:nilnil // the contract of get: nil is none
+}
+
+func (t *table[K, V]) stored(r state.Reader, ref client.Ref) []byte {
+	k, err := t.parseRef(ref)
+	if err != nil {
+		return nil
+	}
+	rec, _ := t.table.Get(r, k)
+	return rec.Raw
 }
 
 // builtins are the built-in resources that are selected. They come before what is stored,

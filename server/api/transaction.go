@@ -30,7 +30,10 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*transaction) err
 	pos, err := a.cfg.State.UpdateAtAnySize(c.Context(), func(tx *state.Tx) error {
 		tx.Sign(author, now, note)
 		t = &transaction{api: a, call: c, tx: tx, result: client.Result{DryRun: dry, Changes: []client.Change{}, Position: tx.Snapshot().Position()}}
-		if err := fn(t); err != nil || !dry {
+		if err := fn(t); err != nil {
+			return err
+		}
+		if err := t.reviewTraffic(); err != nil || !dry {
 			return err
 		}
 		return errDryRun

@@ -230,6 +230,10 @@ func (c *Client) DeleteSet(ctx context.Context, name string, prune bool) (Result
 // History returns what became of the selected intentions, the newest first. The
 // servers forget what is very old.
 func (c *Client) History(ctx context.Context, sel HistorySelection) (History, error) {
+	return c.history(ctx, KindIntention, sel)
+}
+
+func (c *Client) history(ctx context.Context, kind Kind, sel HistorySelection) (History, error) {
 	var all History
 	q := parameters("namespace", sel.Namespace, "source", sel.Source, "destination", sel.Destination)
 	if !sel.Since.IsZero() {
@@ -244,7 +248,7 @@ func (c *Client) History(ctx context.Context, sel HistorySelection) (History, er
 			break
 		}
 		q.Set("limit", strconv.Itoa(left))
-		page, err := do[History](ctx, c, http.MethodGet, "/v1/intentions/history?"+q.Encode(), nil)
+		page, err := do[History](ctx, c, http.MethodGet, "/v1/"+kind.Collection()+"/history?"+q.Encode(), nil)
 		if err != nil {
 			return all, err
 		}

@@ -7,6 +7,7 @@ import (
 	"reflect"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 )
 
@@ -114,5 +115,23 @@ func intentionForm() *Form {
 			i.Expires = &utc
 		}
 		return i, IntentionRef(key).Parts
+	})
+}
+
+// servicePolicyForm writes out no setting: one that is left open is inherited, which is not
+// the same as its default.
+func servicePolicyForm() *Form {
+	f := formOf([]string{"name"}, func(p traffic.ServicePolicy) (traffic.ServicePolicy, []string) {
+		p.Namespace = p.Ref().Namespace
+		return p, []string{p.Namespace, p.Name}
+	})
+	f.Elements = map[string]string{"port": "ports"}
+	return f
+}
+
+func routeForm() *Form {
+	return formOf([]string{"name"}, func(r traffic.Route) (traffic.Route, []string) {
+		r.Namespace = r.Ref().Namespace
+		return r, []string{r.Namespace, r.Name}
 	})
 }

@@ -24,6 +24,9 @@ const (
 	KindPolicy    Kind = "policy"
 	KindRole      Kind = "role"
 	KindJoinRule  Kind = "join_rule"
+
+	KindServicePolicy Kind = "service_policy"
+	KindRoute         Kind = "route"
 )
 
 // kinds lists all kinds, in the order in which apply writes them: what others refer to
@@ -40,6 +43,8 @@ var kinds = []struct {
 	{KindService, []string{"namespace", "name"}, serviceForm()},
 	{KindInstance, []string{"namespace", "service", "node", "id"}, nil},
 	{KindIntention, []string{"namespace", "destination", "source_namespace", "source"}, intentionForm()},
+	{KindServicePolicy, []string{"namespace", "name"}, servicePolicyForm()},
+	{KindRoute, []string{"namespace", "name"}, routeForm()},
 	{KindSet, []string{"name"}, nil},
 	{KindPolicy, []string{"name"}, named(func(p catalog.Policy) string { return p.Name })},
 	{KindRole, []string{"name"}, named(func(r catalog.Role) string { return r.Name })},
@@ -69,8 +74,8 @@ func (k Kind) Parts() []string {
 
 // Collection is the kind's name in URLs and in short commands: its plural.
 func (k Kind) Collection() string {
-	if k == KindPolicy {
-		return "policies"
+	if stem, ok := strings.CutSuffix(string(k), "policy"); ok {
+		return stem + "policies"
 	}
 	return string(k) + "s"
 }

@@ -108,6 +108,8 @@ type InstanceStatus struct {
 	Stale bool `json:"stale,omitempty"`
 	// Down, unless empty, is why the instance can't be reached, whatever its checks say.
 	Down string `json:"down,omitempty"`
+	// Ejected is nil unless some callers keep away from it.
+	Ejected *Ejected `json:"ejected,omitempty"`
 }
 
 // SetStatus is the status of a set's Item.
@@ -253,7 +255,7 @@ type Fact struct {
 // Explanation says what would become of a request, and why.
 type Explanation struct {
 	Position catalog.Position `json:"position"`
-	// Verdict is "ALLOWED", "DENIED by policy", "DEPENDS on the request" or
+	// Verdict is "ALLOWED", "DENIED by policy", "DEPENDS on the request", "REDIRECTED" or
 	// "ALLOWED, but it cannot be served now". Of an id it is what became of that
 	// request: "DENIED by policy", "REFUSED on the mesh port: …", "FAILED: …" or, on
 	// the caller's host alone, "ANSWERED by the destination's proxy: …".
@@ -262,6 +264,9 @@ type Explanation struct {
 	Works   bool     `json:"works"`
 	Facts   []Fact   `json:"facts"`
 	Next    []string `json:"next,omitempty"`
+	// Routing is nil for a destination without a route or a service policy. Access is about
+	// the request as they forward it.
+	Routing *Routing `json:"routing,omitempty"`
 	// Records are those of the id that was asked about, the newest first: of both
 	// sides, if both know of it.
 	Records []flow.Record `json:"records,omitempty"`

@@ -6,16 +6,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/state"
 )
 
-const (
-	// announceRetry is the pause after a failed write of this server's record.
-	announceRetry = time.Second
-	// levelInterval is how often the leader checks whether the feature level can be raised.
-	levelInterval = 10 * time.Second
-)
+// announceRetry is the pause after a failed write of this server's record.
+const announceRetry = time.Second
 
 // Announce keeps the record of this server, called name, in the state as it should be until ctx
 // ends: a restored snapshot, or an earlier process of that name, may have written another.
@@ -59,51 +54,4 @@ func Announce(ctx context.Context, st *state.State, name string, record state.Se
 func sameServer(a, b state.Server) bool {
 	return a.ID == b.ID && a.Address == b.Address && a.PeerAddress == b.PeerAddress && a.Version == b.Version &&
 		a.FeatureLevel == b.FeatureLevel && a.NonVoter == b.NonVoter && a.Started.Equal(b.Started)
-}
-
-// RaiseFeatureLevel raises the feature level of the cluster to the newest that every server and
-// every node knows, until ctx ends. Only the server that leads may run it.
-func RaiseFeatureLevel(ctx context.Context, st *state.State, log *slog.Logger) error {
-	for {
-		if known := knownLevel(st.Snapshot()); known > st.Snapshot().FeatureLevel() {
-			_, err := st.Update(ctx, func(tx *state.Tx) error {
-				cluster, ok := state.Clusters.Get(tx, state.Singleton{})
-				if !ok || cluster.Err != nil || cluster.Value.FeatureLevel >= known {
-					return cluster.Err
-				}
-				cluster.Value.FeatureLevel = known
-				return state.Clusters.Put(tx, state.Singleton{}, cluster.Value)
-			})
-			if err == nil {
-				log.InfoContext(ctx, "every member knows more: the feature level of the cluster was raised", slog.Int("feature_level", known))
-			} else if ctx.Err() == nil {
-				log.WarnContext(ctx, "the feature level of the cluster could not be raised; trying again", slog.Any("error", err))
-			}
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(levelInterval):
-		}
-	}
-}
-
-// knownLevel returns the newest feature level that all servers and nodes know.
-func knownLevel(s *state.Snapshot) int {
-	level := catalog.FeatureLevel
-	for _, server := range state.Servers.All(s) {
-		if server.Err != nil {
-			return 0
-		}
-		if server.Value.ID != "" {
-			level = min(level, server.Value.FeatureLevel)
-		}
-	}
-	for _, node := range state.NodeStatuses.All(s) {
-		if node.Err != nil {
-			return 0
-		}
-		level = min(level, max(1, node.Value.FeatureLevel))
-	}
-	return level
 }

@@ -2,7 +2,7 @@
 // Raft. It looks after the members of the cluster and lets operators change them.
 //
 // A server whose store is not replicated by the servers themselves does without a Cluster. It
-// still needs Announce and RaiseFeatureLevel.
+// still needs Announce.
 package cluster
 
 import (

@@ -175,8 +175,8 @@ func (q *Question) changeOf(key intentions.Key, access client.Access) change {
 // lastEdit finds the newest change of an intention.
 func lastEdit(s *state.Snapshot, key intentions.Key) (state.Edit, state.Record[state.Edits], bool) {
 	text := state.FormatIntentionKey(key)
-	for _, rec := range s.NewestEdits() {
-		for _, e := range rec.Value.Intentions {
+	for _, rec := range s.NewestEdits(state.IntentionEdits) {
+		for _, e := range rec.Value.Changes {
 			if e.Key == text {
 				return e, rec, true
 			}
@@ -190,7 +190,7 @@ func lastEdit(s *state.Snapshot, key intentions.Key) (state.Edit, state.Record[s
 func (q *Question) undoAllows(key intentions.Key, edit state.Edit, transaction state.Edits) bool {
 	pair, err := q.pair()
 	var before intentions.Intention
-	if err != nil || key != pair || q.HTTP != nil || len(transaction.Intentions) > 1 ||
+	if err != nil || key != pair || q.HTTP != nil || len(transaction.Changes) > 1 ||
 		edit.Before == nil || json.Unmarshal(edit.Before, &before) != nil {
 		return false
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
@@ -22,8 +23,8 @@ import (
 type Question struct {
 	intentions.Request
 
-	// Path is that of an HTTP request as it was sent.
-	Path string
+	// Path and Query are those of an HTTP request as it was sent.
+	Path, Query string
 	// State is what the question is answered from, TrustDomain that of the mesh.
 	State       *state.Snapshot
 	TrustDomain string
@@ -122,9 +123,16 @@ func (e *explanation) fact(mark, format string, args ...any) {
 func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	e := &explanation{q, client.Explanation{Position: q.State.Position(), Works: true}}
 	e.addSource()
-	e.addDestination()
+	routed := q.routing()
+	e.addDestination(routed != nil)
 	e.addHosts()
 	e.addPlans(rollout)
+	if routed != nil {
+		if q = e.addRouting(routed); q == nil {
+			e.Verdict, e.Access = "REDIRECTED", client.Access{Allowed: true, Rule: -1, Reason: string(traffic.ByRedirect), Text: "the request does not leave the caller's host"}
+			return e.Explanation
+		}
+	}
 	e.Access = q.Decide()
 	changed := q.lastChange(e.Access)
 	for _, text := range deciderWarnings(e.Access) {
@@ -138,7 +146,7 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 		mark, e.Verdict = client.FactOK, "ALLOWED, but it cannot be served now"
 	case e.Access.Reason == client.ReasonDepends:
 		mark, e.Verdict = client.FactWarn, "DEPENDS on the request"
-		e.Next = append(e.Next, "meshctl explain "+q.source()+" "+q.Destination.Short()+" METHOD PATH")
+		e.Next = append(e.Next, "meshctl explain "+q.source()+" "+e.Destination.Short()+" METHOD PATH")
 	default:
 		e.Verdict = "DENIED by policy"
 		e.Next = append(e.Next, q.advice(e.Access, changed)...)
@@ -160,7 +168,7 @@ func (e *explanation) addSource() {
 	}
 }
 
-func (e *explanation) addDestination() {
+func (e *explanation) addDestination(routed bool) {
 	name := e.Destination.Short()
 	svc, ok := state.Services.Get(e.State, e.Destination)
 	if !ok {
@@ -178,6 +186,7 @@ func (e *explanation) addDestination() {
 	}
 	st := ServiceStatus(e.State, e.Destination)
 	switch {
+	case routed && st.Healthy+st.Stale == 0: // others may serve: addRouting tells
 	case st.Instances == 0:
 		e.fact(client.FactFail, "service %s has no instance", name)
 		e.Next = append(e.Next, "define service "+name+" in services.d of a host")

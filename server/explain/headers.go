@@ -4,6 +4,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/meshd/meshd/catalog/traffic"
 )
 
 // Headers are the header fields of a request in question. They implement
@@ -35,4 +37,25 @@ func (h Headers) value(i int, meant func(field string) bool) ([]byte, bool) {
 		i -= len(h[field])
 	}
 	return nil, false
+}
+
+// changed returns the fields after the change of a route, which may be nil.
+func (h Headers) changed(c *traffic.HeaderChange) Headers {
+	if c == nil {
+		return h
+	}
+	out := Headers{}
+	for _, name := range slices.Sorted(maps.Keys(h)) {
+		out[strings.ToLower(name)] = append(out[strings.ToLower(name)], h[name]...)
+	}
+	for _, name := range c.Remove {
+		delete(out, strings.ToLower(name))
+	}
+	for name, value := range c.Set {
+		out[strings.ToLower(name)] = []string{value}
+	}
+	for name, value := range c.Add {
+		out[strings.ToLower(name)] = append(out[strings.ToLower(name)], value)
+	}
+	return out
 }

@@ -88,6 +88,23 @@ func InstanceStatus(s *state.Snapshot, k catalog.InstanceKey) client.InstanceSta
 	return st
 }
 
+// Ejected adds up the nodes that keep away from an instance; nil if none does. The state
+// knows no other Callers than these.
+func Ejected(s *state.Snapshot, k catalog.InstanceKey) *client.Ejected {
+	by := map[string]string{}
+	for node := range s.TroubledBy(k.Service) {
+		for _, p := range reported(s, node).Problems {
+			if p.Ejects(k.Service, k.Node, k.ID) {
+				by[node] = cmp.Or(p.Reason, "connect-failed")
+			}
+		}
+	}
+	if len(by) == 0 {
+		return nil
+	}
+	return &client.Ejected{By: by, Callers: len(by)}
+}
+
 // connected reports whether a node holds its lease.
 func connected(s *state.Snapshot, node string) bool {
 	lease, ok := state.Leases.Get(s, node)

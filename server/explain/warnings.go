@@ -79,3 +79,39 @@ func didYouMean(s *state.Snapshot, n catalog.Name) string {
 	}
 	return ""
 }
+
+// TrafficWarnings tells what stands in the way of a route or policy of a service that sends
+// to others: the service is unknown, or its callers have no intention to them.
+func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) []*catalog.FieldError {
+	var p catalog.Problems
+	if _, ok := state.Services.Get(tx, service); !ok {
+		p.Add("name", "service %s is not registered%s", service.Short(), didYouMean(tx.Snapshot(), service))
+	}
+	for _, other := range others {
+		var lacking []string
+		for key, rec := range tx.Snapshot().IntentionsFor(service) {
+			if key.SourceTrustDomain == "" && rec.Value.Action != intentions.Deny && !admits(tx, key, other) {
+				lacking = append(lacking, key.SourceString())
+			}
+		}
+		if len(lacking) > 0 {
+			p.Add("", "no intention allows %s to call %s, so it gets none of those requests: meshctl intention allow %q %s",
+				strings.Join(lacking, ", "), other.Short(), lacking[0], other.Short())
+		}
+	}
+	return catalog.FieldErrors(p.Err())
+}
+
+// admits reports whether the most specific intention from the source of a key to a
+// destination may allow something, once the transaction is committed.
+func admits(tx *state.Tx, from intentions.Key, to catalog.Name) bool {
+	for _, d := range [][2]string{{to.Namespace, to.Name}, {to.Namespace, "*"}, {"*", "*"}} {
+		for _, s := range [][2]string{{from.SourceNamespace, from.Source}, {from.SourceNamespace, "*"}, {"*", "*"}} {
+			key := intentions.Key{DestinationNamespace: d[0], Destination: d[1], SourceNamespace: s[0], Source: s[1]}
+			if rec, ok := state.Intentions.Get(tx.Peek(), key); ok {
+				return rec.Value.Action != intentions.Deny
+			}
+		}
+	}
+	return false
+}

@@ -212,14 +212,18 @@ func (s *Server) Proxies() []Proxy {
 // rollout looks at the nodes of services, of which this server knows something.
 func (s *Server) rollout(req RolloutRequest) map[string]NodeRollout {
 	snapshot := s.state.Snapshot()
-	through := s.topics.position()
+	through, waiting := s.topics.position(), s.topics.waitingNodes(req.Position)
 	s.fleet.mu.Lock()
 	defer s.fleet.mu.Unlock()
 	out := map[string]NodeRollout{}
 	for _, service := range req.Services {
 		for node := range nodesOf(snapshot, service) {
 			if m, known := s.fleet.nodes[node]; known {
-				out[node] = m.count(req.Position, through)
+				n := m.count(req.Position, through)
+				if waiting[node] && !req.Inbound {
+					n.Applied = 0
+				}
+				out[node] = n
 			}
 		}
 	}

@@ -41,6 +41,8 @@ type FleetRequest struct {
 	// Release lets the held nodes be declared lost. What Held asks for is told as it
 	// was before.
 	Release bool `json:"release,omitempty"`
+	// Census asks for the number of callers of all services.
+	Census bool `json:"census,omitempty"`
 	// Liveness asks for a sign of life of one agent.
 	Liveness *LivenessRequest `json:"sign,omitempty"`
 }
@@ -49,6 +51,8 @@ type FleetRequest struct {
 type RolloutRequest struct {
 	Position catalog.Position `json:"position"`
 	Services []catalog.Name   `json:"services"`
+	// Inbound asks only about what the proxies accept, so routes that are held back don't count.
+	Inbound bool `json:"inbound,omitempty"`
 }
 
 // FleetReply is what one server knows, of what it was asked for.
@@ -61,6 +65,7 @@ type FleetReply struct {
 	Proxies  []Proxy                `json:"proxies,omitempty"`
 	Held     []string               `json:"held,omitempty"`
 	Silent   []string               `json:"silent,omitempty"`
+	Census   Census                 `json:"census,omitempty"`
 	Liveness liveness               `json:"sign,omitempty"`
 }
 
@@ -102,6 +107,9 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 	}
 	for _, destination := range req.Callers {
 		out.Callers = append(out.Callers, s.Callers(destination)...)
+	}
+	if req.Census {
+		out.Census = s.topics.count()
 	}
 	if req.Proxies {
 		out.Proxies = s.Proxies()
@@ -285,7 +293,11 @@ func compareProxies(a, b Proxy) int {
 // and the proxy runs the newest of that: most changes do not concern most nodes, and such
 // nodes are sent nothing.
 func (s *Server) Rollout(ctx context.Context, at catalog.Position, services []catalog.Name) (all []Rollout, unasked []string) {
-	f := s.AskFleet(ctx, FleetRequest{Rollout: &RolloutRequest{Position: at, Services: services}})
+	return s.askRollout(ctx, RolloutRequest{Position: at, Services: services})
+}
+
+func (s *Server) askRollout(ctx context.Context, req RolloutRequest) (all []Rollout, unasked []string) {
+	f := s.AskFleet(ctx, FleetRequest{Rollout: &req})
 	snapshot := s.state.Snapshot()
-	return f.Rollout(services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) }), f.Unasked
+	return f.Rollout(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) }), f.Unasked
 }

@@ -27,7 +27,7 @@ const (
 	// maxReport bounds the JSON that is looked at.
 	maxReport = 64 << 10
 	// reportBytes is more than the status of a node can have.
-	reportBytes = 12 << 10
+	reportBytes = 15 << 10
 )
 
 // problemReports are what agents said is broken on their hosts, until it is written. Of each

@@ -191,6 +191,8 @@ func (s *Server) Run(ctx context.Context) error {
 		return nil
 	}
 	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return s.endHoldbacks(ctx) })
+	group.Go(func() error { return s.takeCensus(ctx) })
 	group.Go(func() error { return s.topics.run(ctx, s.fleet.moved) })
 	group.Go(func() error { return s.watchQuorum(ctx) })
 	group.Go(func() error { return s.leases.run(ctx) })

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -21,6 +22,7 @@ const (
 	topicIntentions = "intentions"
 	topicUpstream   = "upstream"
 	topicServers    = "servers"
+	topicTraffic    = "traffic"
 )
 
 // stream is one agent's Sync.
@@ -82,7 +84,7 @@ func newStream(c caller, hello *meshpb.Hello) *stream {
 func (st *stream) mark(sub *subscription) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	st.dirty[sub] = struct{}{}
+	st.dirty[cmp.Or(sub.parent, sub)] = struct{}{}
 	st.stamp()
 	st.wake()
 }
@@ -212,6 +214,14 @@ type subscription struct {
 	visibility visibility
 	denial     string // why, of visibilityDenied
 	cursor     uint64
+	// open tells readers other than the sender whether visibility is visibilityOpen.
+	open atomic.Bool
+
+	// others bring the services that the destination sends to into an upstream topic; see
+	// topics.follow. Each has a parent, and a prefix for its keys.
+	others []*subscription
+	parent *subscription
+	prefix string
 }
 
 func (sub *subscription) key() topicKey {
@@ -222,7 +232,7 @@ func newSubscription(st *stream, topic *meshpb.Topic) (*subscription, error) {
 	sub := &subscription{stream: st, topic: topic}
 	var err error
 	switch topic.GetKind() {
-	case topicIntentions, topicUpstream:
+	case topicIntentions, topicUpstream, topicTraffic:
 		if sub.destination, err = catalog.ParseName(topic.GetName()); err != nil {
 			return nil, fmt.Errorf("name: %w", err)
 		}
@@ -265,7 +275,7 @@ func (t *topics) collect(st *stream) (batch *meshpb.Batch, at catalog.Position, 
 		if known && node.Err == nil {
 			want = t.visibility(sub, node.Value)
 		}
-		t.add(out, sub, want)
+		t.add(out, sub, want, node.Value)
 	}
 	if len(out.GetReset_()) == 0 && len(out.GetItems()) == 0 {
 		return nil, at, alive, nil
@@ -274,23 +284,39 @@ func (t *topics) collect(st *stream) (batch *meshpb.Batch, at catalog.Position, 
 }
 
 // add puts what is new of one topic into a batch.
-func (t *topics) add(out *meshpb.Batch, sub *subscription, want visibility) {
+func (t *topics) add(out *meshpb.Batch, sub *subscription, want visibility, node catalog.Node) {
+	reset := t.show(sub, want)
+	for _, other := range sub.others {
+		own := visibilityClosed
+		if want == visibilityOpen {
+			own = t.visibility(other, node)
+		}
+		reset = t.show(other, own) || reset
+	}
+	items := t.addChanges
+	if reset {
+		out.Reset_, items = append(out.Reset_, sub.topic), t.addAll
+	}
+	for _, one := range append([]*subscription{sub}, sub.others...) {
+		items(out, one)
+		one.cursor = one.set.seq
+	}
+}
+
+// show sets what a subscriber sees, and reports whether it needs the whole topic anew.
+func (t *topics) show(sub *subscription, want visibility) (reset bool) {
 	denial := ""
 	if want == visibilityDenied {
 		denial = t.denial(sub)
 	}
-	if want != sub.visibility || sub.cursor < sub.set.floor || denial != sub.denial {
-		sub.denial = denial
-		out.Reset_ = append(out.Reset_, sub.topic)
-		t.addAll(out, sub, want)
-	} else {
-		t.addChanges(out, sub)
-	}
-	sub.visibility, sub.cursor = want, sub.set.seq
+	reset = want != sub.visibility || sub.cursor < sub.set.floor || denial != sub.denial
+	sub.visibility, sub.denial = want, denial
+	sub.open.Store(want == visibilityOpen)
+	return reset
 }
 
-func (t *topics) addAll(out *meshpb.Batch, sub *subscription, g visibility) {
-	switch g {
+func (t *topics) addAll(out *meshpb.Batch, sub *subscription) {
+	switch sub.visibility {
 	case visibilityOpen:
 		for it := range sub.set.all {
 			out.Items = append(out.Items, wireItem(sub, it))
@@ -300,7 +326,7 @@ func (t *topics) addAll(out *meshpb.Batch, sub *subscription, g visibility) {
 			out.Items = append(out.Items, wireItem(sub, it))
 		}
 		out.Items = append(out.Items, &meshpb.Item{
-			Topic: sub.topic, Key: itemDenied, Json: deniedJSON(sub.denial), Revision: t.revision(),
+			Topic: sub.topic, Key: sub.prefix + itemDenied, Json: deniedJSON(sub.denial), Revision: t.revision(),
 		})
 	case visibilityUnset, visibilityClosed:
 	}
@@ -320,7 +346,7 @@ func (t *topics) addChanges(out *meshpb.Batch, sub *subscription) {
 }
 
 func wireItem(sub *subscription, it *item) *meshpb.Item {
-	return &meshpb.Item{Topic: sub.topic, Key: it.key, Json: it.json, Revision: it.revision}
+	return &meshpb.Item{Topic: sub.topic, Key: sub.prefix + it.key, Json: it.json, Revision: it.revision}
 }
 
 func deniedJSON(reason string) []byte {
@@ -349,7 +375,7 @@ func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 	switch sub.topic.GetKind() {
 	case topicRoots, topicNode, topicServers:
 		return visibilityOpen
-	case topicIntentions:
+	case topicIntentions, topicTraffic:
 		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) {
 			return visibilityOpen
 		}

@@ -41,6 +41,10 @@ type topics struct {
 	specs      map[string]*itemset       // topic node, by node
 	intentions map[catalog.Name]*itemset // by destination
 	endpoints  map[catalog.Name]*itemset // topic upstream, by destination
+	traffic    map[catalog.Name]*itemset
+	holdbacks  map[catalog.Name]*holdback
+	heldBack   chan struct{} // has a token after each new holdback
+	census     Census
 	streams    map[string]map[*stream]struct{}
 
 	policyMu sync.Mutex
@@ -57,6 +61,9 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		specs:      make(map[string]*itemset),
 		intentions: make(map[catalog.Name]*itemset),
 		endpoints:  make(map[catalog.Name]*itemset),
+		traffic:    make(map[catalog.Name]*itemset),
+		holdbacks:  make(map[catalog.Name]*holdback),
+		heldBack:   make(chan struct{}, 1),
 		streams:    make(map[string]map[*stream]struct{}),
 		policies:   make(map[catalog.Name]*intentions.Policy),
 	}
@@ -103,6 +110,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	}
 	for _, c := range changes {
 		t.touch(c)
+		t.touchTraffic(from, c)
 	}
 	return newest
 }
@@ -111,12 +119,17 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 // every subscriber starts anew. mu is held.
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
+	clear(t.holdbacks)
 	t.fillServers()
 	for destination := range t.intentions {
 		t.fillIntentions(destination)
 	}
 	for destination := range t.endpoints {
 		t.fillEndpoints(destination)
+		t.syncTraffic(destination)
+	}
+	for service := range t.traffic {
+		t.fillTraffic(service)
 	}
 	for node := range t.specs {
 		t.fillSpec(node)
@@ -253,6 +266,10 @@ func (t *topics) fillEndpoints(destination catalog.Name) {
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		if rec, ok := state.Services.Get(t.snapshot, destination); ok {
 			put(itemService, rec.Raw, rec.Revision)
+		}
+		t.putTraffic(destination, put)
+		if raw := t.callersItem(destination); raw != nil {
+			put(itemCallers, raw, t.revision())
 		}
 		for key, rec := range t.snapshot.InstancesOf(destination) {
 			put(instanceItem(key), rec.Raw, rec.Revision)
@@ -454,6 +471,9 @@ func (t *topics) acquire(sub *subscription) {
 		sub.set = obtain(t.intentions, sub.destination, t.fillIntentions)
 	case topicUpstream:
 		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
+		t.follow(sub, othersOf(t.routed(sub.destination), sub.destination))
+	case topicTraffic:
+		sub.set = obtain(t.traffic, sub.destination, t.fillTraffic)
 	default:
 		sub.set = newItemset() // of a newer agent: stays empty
 	}
@@ -472,6 +492,7 @@ func obtain[K comparable](sets map[K]*itemset, key K, fill func(K)) *itemset {
 
 // release detaches the subscription, and drops a set without subscribers.
 func (t *topics) release(sub *subscription) {
+	t.follow(sub, nil)
 	delete(sub.set.subs, sub)
 	if len(sub.set.subs) > 0 {
 		return
@@ -481,6 +502,8 @@ func (t *topics) release(sub *subscription) {
 		delete(t.specs, sub.stream.caller.node)
 	case topicIntentions:
 		delete(t.intentions, sub.destination)
+	case topicTraffic:
+		delete(t.traffic, sub.destination)
 	case topicUpstream:
 		delete(t.endpoints, sub.destination)
 		delete(t.policies, sub.destination)

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// KeptEdits is how many changes of intentions are remembered at least. Older
+	// KeptEdits is how many changes each History remembers at least. Older
 	// ones go, a few records with each change; the parts of a large transaction one
 	// after the other, the first one first.
 	KeptEdits = 2_000
@@ -37,14 +37,14 @@ type Author struct {
 // String is the author's name for people.
 func (a Author) String() string { return cmp.Or(a.Name, a.ID) }
 
-// EditsKey numbers the transactions that changed intentions, in their order, and
+// EditsKey numbers the transactions that changed what a History is about, in their order, and
 // the parts of a large one.
 type EditsKey struct {
 	Number uint64
 	Part   int
 }
 
-// Edits are changes of intentions that were made in one transaction, in which
+// Edits are changes that were made in one transaction, in which
 // they are written.
 type Edits struct {
 	// Revision is that of the transaction when the record was carried into another
@@ -53,16 +53,17 @@ type Edits struct {
 	At       time.Time `json:"at"`
 	By       Author    `json:"by"`
 	// Note is what the author's command was, where that is not plain.
-	Note       string `json:"note,omitempty"`
-	Intentions []Edit `json:"intentions"`
+	Note string `json:"note,omitempty"`
+	// Changes is stored under the name of the first kind that had a history.
+	Changes []Edit `json:"intentions"`
 	// Total counts all edits since the first, these included.
 	Total uint64 `json:"total"`
 }
 
-// Edit is one change of one intention. Before is absent if there was none, After
+// Edit is one change of one resource. Before is absent if there was none, After
 // if it was deleted; what was no JSON is a string of it.
 type Edit struct {
-	Key    string          `json:"key"` // see FormatIntentionKey
+	Key    string          `json:"key"` // see FormatIntentionKey and ParseTrafficKey
 	Before json.RawMessage `json:"before,omitempty"`
 	After  json.RawMessage `json:"after,omitempty"`
 }
@@ -71,11 +72,20 @@ type Edit struct {
 // whatever became of the generation since. It is what people name the change by.
 func RevisionOf(rec Record[Edits]) uint64 { return cmp.Or(rec.Value.Revision, rec.Revision) }
 
+// A History is a table of changes: IntentionEdits or TrafficEdits. They are apart, so that
+// weights that change all day don't push out who allowed what.
+type History = Table[EditsKey, Edits]
+
+// isHistory reports whether a key of the store belongs to a History.
+func isHistory(key string) bool {
+	return strings.HasPrefix(key, IntentionEdits.prefix()) || strings.HasPrefix(key, TrafficEdits.prefix())
+}
+
 // NewestEdits yields the records of changes, the newest first.
-func (s *Snapshot) NewestEdits() iter.Seq2[EditsKey, Record[Edits]] {
+func (s *Snapshot) NewestEdits(h *History) iter.Seq2[EditsKey, Record[Edits]] {
 	return func(yield func(EditsKey, Record[Edits]) bool) {
 		it := s.tree.Root().ReverseIterator()
-		it.SeekPrefix([]byte(IntentionEdits.prefix()))
+		it.SeekPrefix([]byte(h.prefix()))
 		for _, value, ok := it.Previous(); ok; _, value, ok = it.Previous() {
 			if e, is := value.(*entry[EditsKey, Edits]); is && !yield(e.key, e.Record) {
 				return
@@ -84,18 +94,28 @@ func (s *Snapshot) NewestEdits() iter.Seq2[EditsKey, Record[Edits]] {
 	}
 }
 
-// Sign says who makes the changes of the transaction and when, for the history of
-// intentions. An unsigned transaction is the server's own.
+// Sign says who makes the changes of the transaction and when, for the
+// histories. An unsigned transaction is the server's own.
 func (tx *Tx) Sign(by Author, at time.Time, note string) {
 	tx.by, tx.at, tx.note = by, at.UTC(), note
 }
 
-// recordEdits adds the history of the intentions that the transaction changes. At
-// most forget old records are removed.
+// recordEdits adds the history of what the transaction changes. At
+// most forget old records of each History are removed.
 func (tx *Tx) recordEdits(forget int) error {
+	return cmp.Or(
+		tx.record(IntentionEdits, forget, func(key string) (string, bool) { return strings.CutPrefix(key, Intentions.prefix()) }),
+		tx.record(TrafficEdits, forget, func(key string) (string, bool) {
+			return key, strings.HasPrefix(key, Routes.prefix()) || strings.HasPrefix(key, ServicePolicies.prefix())
+		}),
+	)
+}
+
+// record adds the changes to a history for whose keys editKey has a name.
+func (tx *Tx) record(h *History, forget int, editKey func(string) (string, bool)) error {
 	var edits []Edit
 	for _, key := range tx.order {
-		text, is := strings.CutPrefix(key, Intentions.prefix())
+		text, is := editKey(key)
 		if w := tx.writes[key]; is && !tx.holdsAlready(key, w) {
 			edit := Edit{Key: text}
 			if before, _, exists := tx.base.stored(key); exists {
@@ -111,7 +131,7 @@ func (tx *Tx) recordEdits(forget int) error {
 		return nil
 	}
 	number, total := uint64(1), uint64(0)
-	for key, rec := range tx.base.NewestEdits() {
+	for key, rec := range tx.base.NewestEdits(h) {
 		if number = max(number, key.Number+1); rec.Err == nil {
 			total = rec.Value.Total
 			break
@@ -123,18 +143,18 @@ func (tx *Tx) recordEdits(forget int) error {
 	for part := 0; len(edits) > 0; part++ {
 		n := inPart(edits)
 		total += uint64(n) //nolint:gosec // a length
-		e := Edits{At: tx.at, By: tx.by, Note: tx.note, Intentions: edits[:n], Total: total}
-		if err := IntentionEdits.Put(tx, EditsKey{Number: number, Part: part}, e); err != nil {
+		e := Edits{At: tx.at, By: tx.by, Note: tx.note, Changes: edits[:n], Total: total}
+		if err := h.Put(tx, EditsKey{Number: number, Part: part}, e); err != nil {
 			return err
 		}
 		edits = edits[n:]
 	}
-	for key, rec := range IntentionEdits.All(tx.base) {
+	for key, rec := range h.All(tx.base) {
 		if forget == 0 || total < rec.Value.Total+KeptEdits {
 			break
 		}
 		if forget--; tx.Size() < store.MaxKeys || forget > maxForget {
-			IntentionEdits.Delete(tx, key)
+			h.Delete(tx, key)
 		}
 	}
 	return nil
@@ -176,7 +196,7 @@ func Carry(pairs iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error] {
 // read stays as it is.
 func carry(pair store.Pair) store.Pair {
 	var fields map[string]json.RawMessage // those of newer versions too
-	if !strings.HasPrefix(pair.Key, IntentionEdits.prefix()) || json.Unmarshal(pair.Value, &fields) != nil || fields == nil || fields["revision"] != nil {
+	if !isHistory(pair.Key) || json.Unmarshal(pair.Value, &fields) != nil || fields == nil || fields["revision"] != nil {
 		return pair
 	}
 	fields["revision"] = json.RawMessage(strconv.FormatUint(pair.ModRevision, 10))

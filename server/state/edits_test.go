@@ -35,8 +35,8 @@ func write(t *testing.T, tx *state.Tx, all ...intentions.Intention) error {
 // told is the history as lines: who, note, and what became of which intention.
 func told(s *state.Snapshot) []string {
 	var lines []string
-	for key, rec := range s.NewestEdits() {
-		for _, e := range rec.Value.Intentions {
+	for key, rec := range s.NewestEdits(state.IntentionEdits) {
+		for _, e := range rec.Value.Changes {
 			lines = append(lines, fmt.Sprintf("%d.%d %s %q %s: %t → %t", key.Number, key.Part, rec.Value.By, rec.Value.Note, e.Key, e.Before != nil, e.After != nil))
 		}
 	}
@@ -108,9 +108,9 @@ func TestEditsOutliveGenerations(t *testing.T) {
 		t.Fatalf("%v: %v", after, err)
 	}
 	var parts, edits int
-	for key, rec := range s.Snapshot().NewestEdits() {
+	for key, rec := range s.Snapshot().NewestEdits(state.IntentionEdits) {
 		if key.Number == 2 {
-			parts, edits = parts+1, edits+len(rec.Value.Intentions)
+			parts, edits = parts+1, edits+len(rec.Value.Changes)
 			continue
 		}
 		if rec.Revision == first.Revision || state.RevisionOf(rec) != first.Revision {
@@ -145,12 +145,12 @@ func TestOldEditsAreForgotten(t *testing.T) {
 	s, engine := start(t)
 	// Three old records, of which the last KeptEdits edits cover one.
 	for n, total := range []uint64{5, 10, 15} {
-		raw, err := json.Marshal(state.Edits{Total: total, Intentions: []state.Edit{{Key: "default/api/_/default/web"}}})
+		raw, err := json.Marshal(state.Edits{Total: total, Changes: []state.Edit{{Key: "default/api/_/default/web"}}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if n == 2 {
-			raw, err = json.Marshal(state.Edits{Total: state.KeptEdits + 10, Intentions: []state.Edit{{Key: "default/api/_/default/web"}}})
+			raw, err = json.Marshal(state.Edits{Total: state.KeptEdits + 10, Changes: []state.Edit{{Key: "default/api/_/default/web"}}})
 		}
 		if _, cerr := engine.Commit(t.Context(), store.Txn{Ops: []store.Op{{Key: state.IntentionEdits.Path(state.EditsKey{Number: uint64(n + 1)}), Value: raw}}}); err != nil || cerr != nil {
 			t.Fatal(err, cerr)
@@ -194,7 +194,7 @@ func TestEditsOfManyWriters(t *testing.T) {
 		}
 	}
 	numbers := map[uint64]bool{}
-	for key := range s.Snapshot().NewestEdits() {
+	for key := range s.Snapshot().NewestEdits(state.IntentionEdits) {
 		numbers[key.Number] = true
 	}
 	if len(numbers) != writers*each || !numbers[1] || !numbers[writers*each] {

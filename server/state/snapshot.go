@@ -76,7 +76,7 @@ func (s *Snapshot) Runs(node string, service catalog.Name) bool {
 	return false
 }
 
-// FeatureLevel is the newest level that every member of the cluster knows; a
+// FeatureLevel is the newest level that the cluster has used; a
 // cluster without a record of it is at level 1.
 func (s *Snapshot) FeatureLevel() int {
 	if c, ok := Clusters.Get(s, Singleton{}); ok && c.Err == nil {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -200,14 +199,14 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 			return catalog.Position{}, err
 		}
 		fresh = true
-		if !queued && strings.HasPrefix(conflict.Key, IntentionEdits.prefix()) {
-			// All writers of intentions meet in their history. Here they queue, rather
+		if !queued && isHistory(conflict.Key) {
+			// All writers of intentions, and those of routes, meet in their history. Here they queue, rather
 			// than find out again and again who is first.
 			select {
 			case s.editing <- struct{}{}:
 				defer func() { <-s.editing }()
 			case <-ctx.Done():
-				return catalog.Position{}, fmt.Errorf("wait for others who change intentions: %w", ctx.Err())
+				return catalog.Position{}, fmt.Errorf("wait for others who change intentions or routes: %w", ctx.Err())
 			}
 			queued = true
 			continue

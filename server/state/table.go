@@ -179,15 +179,10 @@ func (t *Table[K, V]) under(r Reader, prefix string) iter.Seq2[K, Record[V]] {
 }
 
 func (t *Table[K, V]) allowLevel(tx *Tx, key K, value V) error {
-	need := 1
-	if t.level != nil {
-		need = t.level(value)
+	if t.level == nil {
+		return nil
 	}
-	if have := tx.base.FeatureLevel(); need > have {
-		return fmt.Errorf("%w: %s %s needs feature level %d, the cluster is at %d: upgrade all servers and proxies first",
-			ErrFeatureLevel, t.kind, t.name(key), need, have)
-	}
-	return nil
+	return tx.needLevel(t.level(value), string(t.kind)+" "+t.name(key))
 }
 
 // anyTable is a Table without its types: what loading needs.

@@ -23,7 +23,7 @@ type Singleton struct{}
 type Cluster struct {
 	// TrustDomain is the cluster's for ever: every certificate names it.
 	TrustDomain string `json:"trust_domain"`
-	// FeatureLevel is the newest catalog.FeatureLevel that every member knows.
+	// FeatureLevel is the newest catalog.FeatureLevel that was used. Every server must know it.
 	FeatureLevel int       `json:"feature_level"`
 	Created      time.Time `json:"created"`
 }
@@ -170,7 +170,7 @@ var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
-	Policies, Roles, JoinRules,
+	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits,
 }
 
 func tableOf(kind Kind) (anyTable, int) {

@@ -40,6 +40,19 @@ func newTx(base *Snapshot) *Tx {
 // not come to depend on what is read from it directly.
 func (tx *Tx) Snapshot() *Snapshot { return tx.base }
 
+// Peek returns a Reader that sees the transaction's writes, without making it depend on
+// what is read.
+func (tx *Tx) Peek() Reader { return peek{tx} }
+
+type peek struct{ *Tx }
+
+func (p peek) lookup(key string) any {
+	if w, ok := p.writes[key]; ok {
+		return w.entry
+	}
+	return p.base.lookup(key)
+}
+
 // Size returns how many keys the transaction reads or writes so far; at most
 // store.MaxKeys can be committed.
 func (tx *Tx) Size() int { return len(tx.checks) } // every write is checked too

@@ -618,7 +618,7 @@ func Test_bcc4826(t *testing.T) {
 		"catalog.DefaultNamespace":     catalog.DefaultNamespace == "default",
 		"catalog.DefaultPort":          catalog.DefaultPort == "default",
 		"catalog.DefaultSocketMode":    catalog.DefaultSocketMode == "0660",
-		"catalog.FeatureLevel":         catalog.FeatureLevel == 1,
+		"catalog.FeatureLevel":         catalog.FeatureLevel >= 1,
 		"catalog.HealthCritical":       catalog.HealthCritical == "critical",
 		"catalog.HealthPassing":        catalog.HealthPassing == "passing",
 		"catalog.HealthUnknown":        catalog.HealthUnknown == "unknown",

@@ -96,7 +96,11 @@ func (s *surface) object(o types.Object) {
 		if o.Val().Kind() == constant.Float {
 			value = o.Val().String()
 		}
-		fmt.Fprintf(&s.constants, "%q: %s == %s,\n", name, name, value)
+		relation := "=="
+		if name == "catalog.FeatureLevel" {
+			relation = ">=" // it counts versions of the data model
+		}
+		fmt.Fprintf(&s.constants, "%q: %s %s %s,\n", name, name, relation, value)
 	case *types.Var:
 		fmt.Fprintf(&s.uses, "var _ *%s = &%s\n", s.text(o.Type()), name)
 	case *types.Func:

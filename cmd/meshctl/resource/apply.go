@@ -33,7 +33,7 @@ func ApplyCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return w.change(cmd.Context(), a, api, services, func() (client.Result, error) { return api.Apply(cmd.Context(), req) })
+			return w.change(cmd.Context(), a, api, services, func() (client.Result, error) { return applyFiles(cmd.Context(), api, req, resources) })
 		},
 	}
 	fileFlag(c, &paths)
@@ -69,7 +69,7 @@ func affectedServices(ctx context.Context, api *client.Client, resources []manif
 		return names, nil
 	}
 	req.DryRun = true
-	would, err := api.Apply(ctx, req)
+	would, err := applyFiles(ctx, api, req, resources)
 	if err != nil {
 		return nil, err
 	}

@@ -60,7 +60,17 @@ func (w *waiter) change(ctx context.Context, a *cli.App, api *client.Client, ser
 	if err := showResult(a, result); err != nil || result.DryRun {
 		return err
 	}
-	return w.wait(ctx, a, api, result.Position, before)
+	return w.after(ctx, a, api, result, before)
+}
+
+// after waits for the proxies that a result concerns: for a route or a policy, those of its
+// service and of the callers.
+func (w *waiter) after(ctx context.Context, a *cli.App, api *client.Client, result client.Result, before baseline) error {
+	routed := routedServices(result.Changes)
+	if err := w.wait(ctx, a, api, result.Position, before); err != nil || len(routed) == 0 {
+		return err
+	}
+	return w.wait(ctx, a, api, result.Position, baseline{services: routed, callers: true, time: before.time})
 }
 
 func (w *waiter) wait(ctx context.Context, a *cli.App, api *client.Client, pos catalog.Position, s baseline) error {
@@ -93,7 +103,7 @@ func (w *waiter) wait(ctx context.Context, a *cli.App, api *client.Client, pos c
 		who = "callers " + who
 	}
 	line := fmt.Sprintf("revision %d: %s, %.1f s", pos.Revision, who, time.Since(s.time).Seconds())
-	if r.Closed > s.closed {
+	if r.Closed > s.closed && !s.callers {
 		line += fmt.Sprintf(", %d connections closed", r.Closed-s.closed)
 	}
 	a.Note("%s", line)
@@ -132,7 +142,7 @@ func servicesOf(v any) []catalog.Name {
 		if key, err := r.Key(); err == nil {
 			return keyServices(key)
 		}
-	case catalog.Service:
+	case interface{ Ref() catalog.Name }:
 		return []catalog.Name{r.Ref()}
 	}
 	return nil
@@ -150,9 +160,9 @@ func keyServices(k intentions.Key) []catalog.Name {
 	return names
 }
 
-// changedServices are the services that changes of intentions concern.
+// changedServices are the services that changes of intentions, routes and policies concern.
 func changedServices(changes []client.Change) []catalog.Name {
-	var names []catalog.Name
+	names := routedServices(changes)
 	for _, c := range changes {
 		var i intentions.Intention
 		spec := c.After

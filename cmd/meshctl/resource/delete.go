@@ -2,14 +2,12 @@ package resource
 
 import (
 	"context"
-	"strings"
+	"slices"
 
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
-	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -95,21 +93,11 @@ func refsOf(a *cli.App, paths []string) ([]client.Ref, error) {
 	if err != nil {
 		return nil, err
 	}
-	refs := make([]client.Ref, len(resources))
+	refs, forms := make([]client.Ref, len(resources)), client.Forms()
 	for i, r := range resources {
-		if refs[i], err = refOf(r); err != nil {
-			return nil, err
-		}
+		refs[i] = forms[slices.IndexFunc(forms, func(f client.Form) bool { return string(f.Kind) == r.Kind })].Ref(r.Value)
 	}
 	return refs, nil
-}
-
-func refOf(r manifest.Resource) (client.Ref, error) {
-	if i, ok := r.Value.(intentions.Intention); ok {
-		key, err := i.Key()
-		return client.IntentionRef(key), err
-	}
-	return client.Ref{Kind: client.Kind(r.Kind), Parts: strings.Split(r.Name, "/")}, nil // a service has its namespace
 }
 
 // remove deletes one resource of a kind that has commands of its own.

@@ -38,7 +38,7 @@ nothing. With --detailed-exitcode it ends with 3 when something would change.`,
 				return err
 			}
 			req.Resources = specs(resources)
-			result, err := api.Apply(cmd.Context(), req)
+			result, err := applyFiles(cmd.Context(), api, req, resources)
 			if err != nil {
 				return err
 			}

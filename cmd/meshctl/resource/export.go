@@ -75,6 +75,9 @@ func (x *exporter) kind(ctx context.Context, a *cli.App, api *client.Client, for
 		sel.Namespace = a.Namespace
 	}
 	found, err := api.List(ctx, form.Kind, sel)
+	if form.Kind.IsTraffic() && client.CodeOf(err) == client.CodeNotFound {
+		return nil // older servers have none
+	}
 	if err != nil {
 		return err
 	}
@@ -123,7 +126,7 @@ func (x *exporter) kind(ctx context.Context, a *cli.App, api *client.Client, for
 func (x *exporter) needs(kind client.Kind, tree map[string]any) []hclwrite.Tokens {
 	names := map[string]client.Kind{}
 	switch kind {
-	case client.KindService:
+	case client.KindService, client.KindServicePolicy, client.KindRoute:
 		namespace, _ := tree["namespace"].(string)
 		names[namespace] = client.KindNamespace
 	case client.KindIntention:
@@ -197,7 +200,7 @@ func tokensOf(tree any) hclwrite.Tokens {
 		var fields []hclwrite.ObjectAttrTokens
 		for _, name := range slices.Sorted(maps.Keys(v)) {
 			key := hclwrite.TokensForIdentifier(name)
-			if !hclsyntax.ValidIdentifier(name) {
+			if !hclsyntax.ValidIdentifier(name) || name == "for" { // which would begin a loop
 				key = hclwrite.TokensForValue(cty.StringVal(name))
 			}
 			fields = append(fields, hclwrite.ObjectAttrTokens{Name: key, Value: tokensOf(v[name])})

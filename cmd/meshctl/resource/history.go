@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"slices"
 	"strconv"
 	"time"
 
@@ -15,8 +16,7 @@ import (
 )
 
 func historyCommand(a *cli.App) *cobra.Command {
-	var sel client.HistorySelection
-	var since string
+	var sel historyFlags
 	c := &cobra.Command{
 		Use: "history [SRC DST]", Short: "show who changed what, the newest first",
 		Args: func(c *cobra.Command, args []string) error {
@@ -30,31 +30,13 @@ func historyCommand(a *cli.App) *cobra.Command {
 one revision, by which "meshctl intention undo" knows it.`,
 		Example: "  meshctl intention history web api\n  meshctl intention history --dst api --since 24h",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.CheckFormat(); err != nil {
-				return err
-			}
 			if len(args) == 2 {
 				if sel.Source != "" || sel.Destination != "" {
 					return cli.Usage("give SRC DST or --src and --dst, not both")
 				}
 				sel.Source, sel.Destination = args[0], args[1]
 			}
-			var err error
-			if sel.Since, err = cli.ParseSince(since, time.Now()); err != nil {
-				return err
-			}
-			if sel.Limit < 0 {
-				return cli.Usage("--limit %d: write how many, or 0 for all", sel.Limit)
-			}
-			sel.Source, sel.Destination = a.Qualify(sel.Source), a.Qualify(sel.Destination)
-			if sel.Destination == "" {
-				sel.Namespace = a.CurrentNamespace()
-			}
-			api, err := a.Client()
-			if err != nil {
-				return err
-			}
-			history, err := api.History(cmd.Context(), sel)
+			history, err := sel.read(cmd.Context(), a, (*client.Client).History)
 			if err != nil {
 				return err
 			}
@@ -64,22 +46,64 @@ one revision, by which "meshctl intention undo" knows it.`,
 	f := c.Flags()
 	f.StringVar(&sel.Source, "src", "", "only intentions with this source")
 	f.StringVar(&sel.Destination, "dst", "", "only intentions with this destination")
-	f.StringVar(&since, "since", "", `only what is newer: "24h", "7d", or a time such as 2026-11-22T02:47:00Z`)
-	f.IntVar(&sel.Limit, "limit", 100, "at most so many commands' changes; 0: all")
+	sel.define(c)
 	return c
+}
+
+// historyFlags select a part of a history.
+type historyFlags struct {
+	client.HistorySelection
+	since string
+}
+
+func (f *historyFlags) define(c *cobra.Command) {
+	c.Flags().StringVar(&f.since, "since", "", `only what is newer: "24h", "7d", or a time such as 2026-11-22T02:47:00Z`)
+	c.Flags().IntVar(&f.Limit, "limit", 100, "at most so many commands' changes; 0: all")
+}
+
+// The methods of a client that read a history, and that undo a change in it.
+type (
+	historyMethod func(*client.Client, context.Context, client.HistorySelection) (client.History, error)
+	undoMethod    func(*client.Client, context.Context, client.UndoRequest) (client.Result, error)
+)
+
+func (f *historyFlags) read(ctx context.Context, a *cli.App, history historyMethod) (h client.History, err error) {
+	if err := a.CheckFormat(); err != nil {
+		return h, err
+	}
+	sel := f.HistorySelection
+	if sel.Since, err = cli.ParseSince(f.since, time.Now()); err != nil {
+		return h, err
+	}
+	if sel.Limit < 0 {
+		return h, cli.Usage("--limit %d: write how many, or 0 for all", sel.Limit)
+	}
+	sel.Source, sel.Destination = a.Qualify(sel.Source), a.Qualify(sel.Destination)
+	if sel.Destination == "" {
+		sel.Namespace = a.CurrentNamespace()
+	}
+	api, err := a.Client()
+	if err != nil {
+		return h, err
+	}
+	return history(api, ctx, sel)
 }
 
 func showHistory(a *cli.App, h client.History) error {
 	t := cli.Table{Columns: []string{"REVISION", "TIME", "BY", "INTENTION", "CHANGE", "BEFORE", "AFTER", "REASON", "WHO", "NOTE"}, Wide: 8}
+	return showTransactions(a, h, t, func(c client.Change) []string {
+		before, after := specText(c.Before), specText(c.After)
+		return []string{c.Name, c.Change, before.text, after.text, cmp.Or(after.reason, before.reason)}
+	})
+}
+
+// showTransactions prints a row for each change, with its cells between those of its transaction.
+func showTransactions(a *cli.App, h client.History, t cli.Table, cells func(client.Change) []string) error {
 	for _, tr := range h.Transactions {
 		revision := strconv.FormatUint(tr.Revision, 10)
 		t.Names = append(t.Names, revision)
 		for _, c := range tr.Changes {
-			before, after := specText(c.Before), specText(c.After)
-			t.Rows = append(t.Rows, []string{
-				revision, a.Time(tr.At), cmp.Or(tr.ByName, tr.By), c.Name, c.Change, before.text, after.text, cmp.Or(after.reason, before.reason),
-				tr.By, tr.Note,
-			})
+			t.Rows = append(t.Rows, slices.Concat([]string{revision, a.Time(tr.At), cmp.Or(tr.ByName, tr.By)}, cells(c), []string{tr.By, tr.Note}))
 		}
 	}
 	return a.Show(t, h)
@@ -103,24 +127,24 @@ func specText(spec json.RawMessage) specLine {
 	return specLine{text: text, reason: i.Reason}
 }
 
-func undoCommand(a *cli.App) *cobra.Command {
+func undoCommand(a *cli.App, kind client.Kind, of string, method undoMethod) *cobra.Command {
 	var req client.UndoRequest
 	var w waiter
 	c := &cobra.Command{
-		Use: "undo REVISION", Short: "restore what was before a change of intentions", Args: cli.Exactly(1, "the revision of a change, as history shows it"),
+		Use: "undo REVISION", Short: "restore what was before a change of " + of, Args: cli.Exactly(1, "the revision of a change, as history shows it"),
 		Long: `undo writes what was before a change, as a new change, which can be undone too.
 What one command has changed is restored as a whole or not at all. What was
 changed again since is refused, with what it is now: exit 7; --force overwrites.`,
-		Example: "  meshctl intention undo 8841 --wait",
+		Example: "  meshctl " + string(kind) + " undo 8841 --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := a.CheckFormat(); err != nil {
 				return err
 			}
 			var err error
 			if req.Revision, err = strconv.ParseUint(args[0], 10, 64); err != nil || req.Revision == 0 {
-				return cli.Usage("%q is no revision; see meshctl intention history", args[0])
+				return cli.Usage("%q is no revision; see meshctl %s history", args[0], kind)
 			}
-			return undo(cmd.Context(), a, req, w)
+			return undo(cmd.Context(), a, method, req, w)
 		},
 	}
 	c.Flags().BoolVar(&req.Force, "force", false, "overwrite what was changed again since")
@@ -129,7 +153,7 @@ changed again since is refused, with what it is now: exit 7; --force overwrites.
 	return c
 }
 
-func undo(ctx context.Context, a *cli.App, req client.UndoRequest, w waiter) error {
+func undo(ctx context.Context, a *cli.App, method undoMethod, req client.UndoRequest, w waiter) error {
 	api, err := a.Client()
 	if err != nil {
 		return err
@@ -138,13 +162,13 @@ func undo(ctx context.Context, a *cli.App, req client.UndoRequest, w waiter) err
 	if w.on && !req.DryRun {
 		plan := req
 		plan.DryRun = true
-		would, err := api.Undo(ctx, plan)
+		would, err := method(api, ctx, plan)
 		if err != nil {
 			return err
 		}
 		before = w.before(ctx, api, changedServices(would.Changes))
 	}
-	result, err := api.Undo(ctx, req)
+	result, err := method(api, ctx, req)
 	if err != nil {
 		return err
 	}
@@ -161,5 +185,5 @@ func undo(ctx context.Context, a *cli.App, req client.UndoRequest, w waiter) err
 	if err := showResult(a, result); err != nil || req.DryRun {
 		return err
 	}
-	return w.wait(ctx, a, api, result.Position, before)
+	return w.after(ctx, a, api, result, before)
 }

@@ -30,7 +30,7 @@ func IntentionCommand(a *cli.App) *cobra.Command {
 				return getFlags{}.get(cmd.Context(), a, client.KindIntention, args)
 			},
 		},
-		listIntentions(a), deleteIntention(a), traffic.CheckCommand(a), historyCommand(a), undoCommand(a),
+		listIntentions(a), deleteIntention(a), traffic.CheckCommand(a), historyCommand(a), undoCommand(a, client.KindIntention, "intentions", (*client.Client).Undo),
 	)
 }
 

@@ -28,6 +28,10 @@ var views = map[client.Kind]view{
 	client.KindSet:       {[]string{"NAME", "RESOURCES", "UPDATED", "BY", "MEMBERS"}, 4, rowOf(setRow)},
 	client.KindPolicy:    {[]string{"NAME", "RULES", "DESCRIPTION"}, 0, rowOf(policyRow)},
 	client.KindRole:      {[]string{"NAME", "POLICIES", "DESCRIPTION"}, 0, rowOf(roleRow)},
+	client.KindJoinRule:  {[]string{"NAME", "NODE", "MAY RUN"}, 0, rowOf(joinRuleRow)},
+	client.KindRoute:     {[]string{"NAME", "RULES", "FAULT ENDS", "OVERRIDE FROM", "REVISION"}, 3, rowOf(routeRow)},
+
+	client.KindServicePolicy: {[]string{"NAME", "SUBSETS", "DEFAULT", "TIMEOUT", "RETRY ON", "BALANCE", "PORTS", "REVISION"}, 7, rowOf(servicePolicyRow)},
 }
 
 // rowOf makes a row of what was written of a resource, and what the mesh knows of it.
@@ -74,6 +78,7 @@ func instanceRow(a *cli.App, i client.Item, spec catalog.Instance, st client.Ins
 	case st.Down != "":
 		health += ", serves nobody"
 	}
+	health += ejectedText(st.Ejected)
 	var checks, ports []string
 	for _, c := range st.Checks {
 		text := c.Name + ":" + string(c.Health)
@@ -157,6 +162,10 @@ func RuleText(r catalog.PolicyRule) string {
 
 func roleRow(_ *cli.App, i client.Item, spec catalog.Role, _ noStatus) []string {
 	return []string{i.Name, strings.Join(spec.Policies, ","), spec.Description}
+}
+
+func joinRuleRow(_ *cli.App, i client.Item, spec catalog.JoinRule, _ noStatus) []string {
+	return []string{i.Name, spec.Node, strings.Join(spec.Services, ",")}
 }
 
 // maxProblems is how many problems follow a table.

@@ -1,0 +1,85 @@
+package plan
+
+import (
+	"bytes"
+	"encoding/json"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
+// records are the items of a topic that are about one service.
+type records struct {
+	view   *view.Snapshot
+	topic  view.Topic
+	prefix string
+}
+
+func (r records) get(key string) ([]byte, bool) { return r.view.Get(r.topic, r.prefix+key) }
+
+// about returns the records of the topic's own service, or of one that it sends to.
+func (r records) about(service catalog.Name) records {
+	if r.prefix = ""; service.String() != r.topic.Name {
+		r.prefix = "other/" + service.String() + "/"
+	}
+	return r
+}
+
+// specs reads the service, its policy and its route, once for each plan.
+func (b *builder) specs(r records) traffic.Specs {
+	s, done := b.read[r]
+	if done {
+		return s
+	}
+	if data, _ := r.get("service"); json.Unmarshal(data, &s.Service) != nil || s.Service.Validate() != nil {
+		s.Service = catalog.Service{}
+	}
+	s.Policy, s.Route = spec[traffic.ServicePolicy](b, r, "policy"), spec[traffic.Route](b, r, "route")
+	if data, _ := r.get("route-status"); json.Unmarshal(data, &s.Status) != nil {
+		s.Status = traffic.RouteStatus{}
+	}
+	b.read[r] = s
+	return s
+}
+
+// spec reads strictly: without a condition that this build does not know, a rule would
+// match more than it should.
+func spec[T interface{ Validate() error }](b *builder, r records, key string) T {
+	var v, none T
+	data, ok := r.get(key)
+	if !ok {
+		return none
+	}
+	err := decodeStrictly(data, &v)
+	if err == nil {
+		err = v.Validate()
+	}
+	if err != nil {
+		b.problem("traffic "+r.topic.Name, "%s can't be read and is not used; is this agent older than the servers? %v", r.prefix+key, err)
+		return none
+	}
+	return v
+}
+
+func decodeStrictly(data []byte, into any) error {
+	d := json.NewDecoder(bytes.NewReader(data))
+	d.DisallowUnknownFields()
+	return d.Decode(into)
+}
+
+// callee adds what the policy and route of a local service ask of its own proxy.
+func (b *builder) callee(d catalog.Definition) {
+	for _, port := range d.Ports {
+		c, ok := b.specs(records{view: b.in.View, topic: view.Traffic(d.Ref())}).Callee(port.Name)
+		p, served := b.policies[d.Ref()]
+		if !ok || !served {
+			continue
+		}
+		if p.Traffic == nil {
+			p.Traffic = map[string]traffic.Callee{}
+		}
+		p.Traffic[port.Name] = c
+		b.policies[d.Ref()] = p
+	}
+}

@@ -1,0 +1,145 @@
+package resource
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/server/client"
+)
+
+// RouteCommand returns the command route.
+func RouteCommand(a *cli.App) *cobra.Command {
+	return cli.Group(&cobra.Command{
+		Use: "route", Short: "the history of routes and service policies",
+		Long: `Routes and service policies are resources: write them in manifests and apply them,
+and see them with "meshctl get routes" and "meshctl get service_policies".
+
+    service_policy "api" { subsets = { v1 = { version = "v1" }, v2 = { version = "v2" } } }
+    route "api" { rules = [{ to = [{ subset = "v1", weight = 95 }, { subset = "v2", weight = 5 }] }] }`,
+	}, routeHistoryCommand(a), undoCommand(a, client.KindRoute, "routes and service policies", (*client.Client).UndoRoute))
+}
+
+func routeHistoryCommand(a *cli.App) *cobra.Command {
+	var f historyFlags
+	c := &cobra.Command{
+		Use: "history [SERVICE]", Short: "show who changed routes and service policies, the newest first",
+		Example: "  meshctl route history api --since 24h",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 1 {
+				return cli.Usage("route history takes one service, or nothing for all")
+			}
+			f.Destination = strings.Join(args, "")
+			h, err := f.read(cmd.Context(), a, (*client.Client).RouteHistory)
+			if err != nil {
+				return err
+			}
+			t := cli.Table{Columns: []string{"REVISION", "TIME", "BY", "KIND", "NAME", "CHANGE", "FIELDS", "WHO", "NOTE"}, Wide: 7}
+			return showTransactions(a, h, t, func(c client.Change) []string {
+				return []string{string(c.Kind), c.Name, c.Change, excerpt(a, changedFields(c))}
+			})
+		},
+	}
+	f.define(c)
+	return c
+}
+
+// changedFields is an update in a line.
+func changedFields(c client.Change) string {
+	fields, err := fieldChanges(c.Before, c.After)
+	if err != nil || c.Change != client.ChangeUpdated {
+		return ""
+	}
+	texts := make([]string, len(fields))
+	for i, f := range fields {
+		texts[i] = strings.TrimSpace(f.String())
+	}
+	return strings.Join(texts, "; ")
+}
+
+func routeRow(a *cli.App, i client.Item, spec traffic.Route, st traffic.RouteStatus) []string {
+	var rules []string
+	var end *time.Time
+	for n := range spec.Rules {
+		rules = append(rules, spec.Rules[n].String())
+		if at, ok := st.FaultEnds[n]; ok && (end == nil || at.After(*end)) {
+			end = &at
+		}
+	}
+	ends := ""
+	if end != nil {
+		ends = a.Expiry(end, time.Now().After(*end))
+	}
+	return []string{i.Name, excerpt(a, strings.Join(rules, "; ")), ends, strings.Join(spec.OverrideFrom, ","), strconv.FormatUint(i.Revision, 10)}
+}
+
+func servicePolicyRow(_ *cli.App, i client.Item, spec traffic.ServicePolicy, _ noStatus) []string {
+	var ports []string
+	for _, p := range spec.Ports {
+		ports = append(ports, p.Name)
+	}
+	timeout := ""
+	if spec.Timeouts.Request != nil {
+		timeout = spec.Timeouts.Request.String()
+	}
+	return []string{
+		i.Name, strings.Join(slices.Sorted(maps.Keys(spec.Subsets)), ","), spec.DefaultSubset, timeout, strings.Join(spec.Retry.On, ","),
+		string(spec.Balance), strings.Join(ports, ","), strconv.FormatUint(i.Revision, 10),
+	}
+}
+
+// ejectedText is what the health of an instance adds about its callers.
+func ejectedText(e *client.Ejected) string {
+	if e == nil {
+		return ""
+	}
+	reasons := slices.Compact(slices.Sorted(maps.Values(e.By)))
+	return fmt.Sprintf(", ejected by %d of %d callers (%s)", len(e.By), e.Callers, strings.Join(reasons, ", "))
+}
+
+// routedServices returns the services whose route or policy is among the changes.
+func routedServices(changes []client.Change) (names []catalog.Name) {
+	for _, c := range changes {
+		if name, err := catalog.ParseName(c.Name); err == nil && c.Kind.IsTraffic() {
+			names = addNames(names, []catalog.Name{name})
+		}
+	}
+	return names
+}
+
+// applyFiles is Apply for the resources of files. What the servers say of one of them, as
+// "KIND NAME: FIELD", gets its file and line.
+func applyFiles(ctx context.Context, api *client.Client, req client.ApplyRequest, resources []manifest.Resource) (client.Result, error) {
+	locate := func(text *string) {
+		about, rest, _ := strings.Cut(*text, ": ")
+		field, _, _ := strings.Cut(rest, ": ")
+		kind, name, _ := strings.Cut(about, " ")
+		if !client.Kind(kind).IsTraffic() {
+			return
+		}
+		if i := slices.IndexFunc(resources, func(r manifest.Resource) bool { return r.Kind == kind && r.Name == name }); i >= 0 {
+			*text = resources[i].Place(field) + ": " + *text
+		}
+	}
+	result, err := api.Apply(ctx, req)
+	for i := range result.Warnings {
+		locate(&result.Warnings[i])
+	}
+	if e, ok := errors.AsType[*client.Error](err); ok {
+		for i := range e.Fields {
+			locate(&e.Fields[i].Field)
+		}
+	}
+	return result, err
+}

@@ -1,0 +1,136 @@
+package api
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+// A trafficSpec is a route or a service policy.
+type trafficSpec interface {
+	Validate() error
+	Ref() catalog.Name
+	Others() []catalog.Name
+	Review(func(catalog.Name) traffic.Specs) traffic.Findings
+}
+
+// resourceOf returns what permissions on a kind are about. A route and a service policy
+// belong to their service.
+func resourceOf(kind client.Kind) acl.Resource {
+	if kind.IsTraffic() {
+		return acl.Service
+	}
+	return acl.Resource(kind)
+}
+
+func servicePolicies() collection {
+	return trafficKind(client.KindServicePolicy, state.ServicePolicies)
+}
+
+func serviceRoutes() collection {
+	t := trafficKind(client.KindRoute, state.Routes)
+	t.status = func(s *state.Snapshot, k catalog.Name) any { return state.Specs(s)(k).Status }
+	return t
+}
+
+func trafficKind[V trafficSpec](kind client.Kind, stored *state.Table[catalog.Name, V]) *table[catalog.Name, V] {
+	return &table[catalog.Name, V]{
+		name: kind, table: stored, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
+		keyOf: func(v V) (catalog.Name, error) { return v.Ref(), nil },
+		beforeWrite: func(tx *state.Tx, who acl.Identity, k catalog.Name, v V) ([]string, error) {
+			for _, to := range v.Others() {
+				if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: acl.Service, Namespace: to.Namespace, Name: to.Name}); err != nil {
+					return nil, fmt.Errorf("%s %s sends requests to %s under the identity of its callers: %w", kind, k.Short(), to.Short(), err)
+				}
+			}
+			return nil, exists(tx, "namespace", k.Namespace)
+		},
+	}
+}
+
+// reviewTraffic refuses a transaction after which a route or policy names what does not
+// exist, and notes when faults end. It runs last, so that one apply can change both sides.
+// Two such transactions can't miss each other: both write the next record of the history.
+func (t *transaction) reviewTraffic() error {
+	concerned, before := map[catalog.Name]bool{}, t.tx.Snapshot()
+	for _, c := range t.result.Changes {
+		name, err := catalog.ParseName(c.Name)
+		if err != nil || resourceOf(c.Kind) != acl.Service || c.Change == client.ChangeUnchanged {
+			continue
+		}
+		if had := state.Specs(before)(name); c.Kind != client.KindService || had.Route.Name+had.Policy.Name != "" {
+			concerned[name] = true
+		}
+		for _, sender := range before.SendersTo(name) {
+			concerned[sender] = true
+		}
+		if c.Kind == client.KindRoute {
+			if err := t.noteFaults(name); err != nil {
+				return err
+			}
+		}
+	}
+	refusal := &client.Error{
+		Code: client.CodeConflict, Message: "a route or service policy needs what this change removes; nothing is written",
+		Next: "change that one first, or in the same apply",
+	}
+	for _, name := range slices.SortedFunc(maps.Keys(concerned), catalog.Name.Compare) {
+		review(t, refusal, client.KindServicePolicy, state.ServicePolicies, name)
+		review(t, refusal, client.KindRoute, state.Routes, name)
+	}
+	if len(refusal.Fields) == 0 {
+		return nil
+	}
+	return refusal
+}
+
+// review adds the errors of a spec to the refusal, and its warnings to the result. Of a spec that
+// the transaction does not write, only what it breaks counts. All begin with "KIND NAME: ",
+// by which meshctl finds the file.
+func review[V trafficSpec](t *transaction, refusal *client.Error, kind client.Kind, stored *state.Table[catalog.Name, V], name catalog.Name) {
+	rec, ok := stored.Get(t.tx.Peek(), name)
+	if !ok || rec.Err != nil {
+		return
+	}
+	var old traffic.Findings
+	found, prefix := rec.Value.Review(state.Specs(t.tx.Peek())), fmt.Sprintf("%s %s: ", kind, name.Short())
+	if written := rec.Revision == 0; written {
+		if len(found.Errors) > 0 {
+			refusal.Code, refusal.Message, refusal.Next = client.CodeInvalid, "invalid "+string(kind)+"; nothing is written", ""
+		}
+		found.Warnings = append(found.Warnings, explain.TrafficWarnings(t.tx, name, rec.Value.Others())...)
+	} else {
+		old = rec.Value.Review(state.Specs(t.tx.Snapshot()))
+	}
+	for _, f := range newIn(found.Warnings, old.Warnings) {
+		t.result.Warnings = append(t.result.Warnings, prefix+f.Error())
+	}
+	for _, f := range newIn(found.Errors, old.Errors) {
+		refusal.Fields = append(refusal.Fields, client.Field{Field: prefix + f.Field, Problem: f.Problem})
+	}
+}
+
+func newIn(found, old []*catalog.FieldError) []*catalog.FieldError {
+	return slices.DeleteFunc(found, func(f *catalog.FieldError) bool {
+		return slices.ContainsFunc(old, func(o *catalog.FieldError) bool { return o.Field == f.Field })
+	})
+}
+
+func (t *transaction) noteFaults(name catalog.Name) error {
+	route, _ := state.Routes.Get(t.tx, name)
+	status := state.Specs(t.tx.Snapshot())(name).StatusAfter(route.Value, t.api.cfg.Now())
+	if len(status.FaultEnds) == 0 {
+		if _, had := state.RouteStatuses.Get(t.tx.Peek(), name); had {
+			state.RouteStatuses.Delete(t.tx, name)
+		}
+		return nil
+	}
+	return state.RouteStatuses.Put(t.tx, name, status)
+}

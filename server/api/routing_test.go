@@ -1,0 +1,131 @@
+package api_test
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// found writes the record that a cluster has from its first start.
+func (w *world) found(t *testing.T) *world {
+	t.Helper()
+	w.update(t, func(tx *state.Tx) error {
+		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: 1})
+	})
+	return w
+}
+
+const (
+	apiRoute  = "/v1/routes/default/api"
+	apiPolicy = "/v1/service_policies/default/api"
+)
+
+func TestRouteNeedsItsDestinations(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t).found(t)
+	w.do(t, "PUT", "/v1/services/default/pay", `{"name":"pay","ports":[{"name":"http"}]}`, http.StatusOK, nil)
+	w.policy(t, "api", rule("service", "default", "api", "write"), rule("service", "default", "pay", "read"))
+	w.policy(t, "pay", rule("service", "default", "pay", "write"))
+	own, other, both := w.grant(t, "own", "api"), w.grant(t, "other", "pay"), w.grant(t, "both", "api", "pay")
+	for spec, path := range map[string]string{
+		`"rules":[{"to":[{"service":"pay"}]}]`:                         apiRoute,
+		`"rules":[{"to":[{"weight":1},{"service":"pay","weight":0}]}]`: apiRoute,
+		`"rules":[{"mirror":{"service":"pay"}}]`:                       apiRoute,
+		`"failover":[{"service":"pay"}]`:                               apiPolicy,
+		`"ports":[{"name":"x","failover":[{"service":"pay"}]}]`:        apiPolicy,
+	} {
+		spec = `{"name":"api",` + spec + `}`
+		w.as(t, own, "PUT", path, spec, http.StatusForbidden, nil)
+		w.as(t, other, "PUT", path, spec, http.StatusForbidden, nil)
+		w.as(t, both, "PUT", path, spec, http.StatusOK, nil)
+		w.do(t, "DELETE", "/v1/services/default/pay", "", http.StatusConflict, nil)
+		var deleted client.Result
+		w.as(t, own, "DELETE", path, "", http.StatusOK, &deleted)
+		undo := fmt.Sprintf(`{"revision":%d,"dry_run":true}`, deleted.Position.Revision)
+		w.as(t, own, "POST", "/v1/routes/undo", undo, http.StatusForbidden, nil)
+		w.as(t, other, "POST", "/v1/routes/undo", undo, http.StatusForbidden, nil)
+		w.as(t, both, "POST", "/v1/routes/undo", undo, http.StatusOK, nil)
+	}
+	for token, want := range map[string]int{own: 10, other: 0} {
+		var h client.History
+		if w.as(t, token, "GET", "/v1/routes/history", "", http.StatusOK, &h); len(h.Transactions) != want {
+			t.Errorf("the history has %d changes, want %d", len(h.Transactions), want)
+		}
+	}
+}
+
+// Of a new route and the removal of its subset, at the same time, only one is written.
+func TestRouteRacesWithItsSubset(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t).found(t)
+	for range 50 {
+		w.do(t, "PUT", apiPolicy, `{"name":"api","subsets":{"v1":{}}}`, http.StatusOK, nil)
+		var group sync.WaitGroup
+		var added, removed int
+		group.Go(func() {
+			added, _ = call(t, "PUT", w.url+apiRoute, w.token, `{"name":"api","rules":[{"to":[{"subset":"v1"}]}]}`)
+		})
+		group.Go(func() { removed, _ = call(t, "DELETE", w.url+apiPolicy, w.token, "") })
+		if group.Wait(); (added == http.StatusOK) == (removed == http.StatusOK) {
+			t.Fatalf("the route got %d, the removal %d", added, removed)
+		}
+		call(t, "DELETE", w.url+apiRoute, w.token, "")
+	}
+}
+
+func TestFirstPolicyRaisesTheLevel(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t).found(t)
+	members := func(level int) {
+		w.update(t, func(tx *state.Tx) error {
+			return errors.Join(
+				state.Servers.Put(tx, "s2", state.Server{ID: "s2.x", FeatureLevel: level}), state.Leases.Put(tx, "vm-a", catalog.Lease{Lost: true}),
+				state.NodeStatuses.Put(tx, "vm-a", catalog.NodeStatus{FeatureLevel: level}), state.NodeStatuses.Put(tx, "left", catalog.NodeStatus{FeatureLevel: 1}))
+		})
+	}
+	members(1)
+	if body := w.as(t, w.token, "PUT", apiPolicy, `{"name":"api"}`, http.StatusConflict, nil); !strings.Contains(body, "server s2, node vm-a") {
+		t.Errorf("the refusal does not say whom to upgrade: %s", body)
+	}
+	members(2)
+	w.do(t, "POST", "/v1/apply", `{"dry_run":true,"resources":[{"kind":"service_policy","spec":{"name":"api"}}]}`, http.StatusOK, nil)
+	before := w.state.Snapshot().FeatureLevel()
+	w.do(t, "PUT", apiPolicy, `{"name":"api"}`, http.StatusOK, nil)
+	if after := w.state.Snapshot().FeatureLevel(); before != 1 || after != 2 {
+		t.Errorf("the level went from %d to %d, want 1 to 2", before, after)
+	}
+}
+
+func TestEjectionsAreAddedUp(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	sick := catalog.Instance{Service: "api", Node: "vm-b", ID: "sick"}
+	w.update(t, func(tx *state.Tx) error {
+		err := state.Instances.Put(tx, sick.Key(), sick)
+		for node, instance := range map[string]string{"vm-1": "sick", "vm-2": "sick", "vm-3": "other", "lost": "sick"} {
+			p := catalog.Problem{Code: catalog.ProblemEjected, Service: "default/api", Node: "vm-b", Instance: instance, Reason: "failures"}
+			err = errors.Join(err, state.Leases.Put(tx, node, catalog.Lease{Lost: node == "lost"}),
+				state.NodeStatuses.Put(tx, node, catalog.NodeStatus{Problems: []catalog.Problem{p}}))
+		}
+		return err
+	})
+	var item client.Item
+	var got client.InstanceStatus
+	w.do(t, "GET", "/v1/instances/default/api/vm-b/sick", "", http.StatusOK, &item)
+	if err := json.Unmarshal(item.Status, &got); err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(&client.Ejected{By: map[string]string{"vm-1": "failures", "vm-2": "failures"}, Callers: 2}, got.Ejected); diff != "" {
+		t.Error(diff)
+	}
+}

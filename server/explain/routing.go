@@ -1,0 +1,262 @@
+package explain
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// maxNamed is how many instances a fact names.
+const maxNamed = 5
+
+// A routing is the router of the caller's proxy, with the request in question.
+type routing struct {
+	*traffic.Router
+	plan    traffic.Plan
+	request traffic.Request
+	// instances are those that can serve, by target.
+	instances [][]string
+}
+
+// Usable implements traffic.Health.
+func (r *routing) Usable(target int) bool { return len(r.instances[target]) > 0 }
+
+// routing returns nil if the destination has neither route nor policy, or if the caller's
+// proxy is not told of them.
+func (q *Question) routing() *routing {
+	source, ours := q.caller()
+	lookup := state.Specs(q.State)
+	port, exists := lookup(q.Destination).Service.Port(q.Port)
+	plan := traffic.NewPlan(source, q.Destination, port.Name, lookup)
+	if !ours || !exists || plan.Source.IsZero() || !q.mayCall(q.Destination) {
+		return nil
+	}
+	router, err := traffic.Compile(q.Destination, port.Name, plan)
+	if err != nil {
+		return nil // agents don't use it either, and report that
+	}
+	r := &routing{Router: router, plan: plan}
+	if h := q.HTTP; h != nil && carriesRequests(port.Protocol) {
+		host, _ := h.Headers.HeaderValue("host", 0)
+		override, _ := h.Headers.HeaderValue(traffic.OverrideHeader, 0)
+		r.request = traffic.Request{Method: h.Method, Path: h.Path, Query: q.Query, Headers: h.Headers, Override: string(override)}
+		r.request.Host, _ = intentions.NormalizeHost(string(host)) // one that is none matches no rule
+	}
+	for _, t := range router.Targets {
+		r.instances = append(r.instances, q.instancesOf(t))
+	}
+	return r
+}
+
+func (q *Question) mayCall(service catalog.Name) bool {
+	policy, err := q.State.Policy(q.TrustDomain, service)
+	return err == nil && policy.MayAllow(q.Source)
+}
+
+// instancesOf returns the instances of a target that the caller's proxy uses.
+func (q *Question) instancesOf(t traffic.Target) []string {
+	if !q.mayCall(t.Service) {
+		return nil
+	}
+	settings := state.Specs(q.State)(t.Service).Policy.For(t.Port)
+	var members []catalog.Endpoint
+	for key, rec := range q.State.InstancesOf(t.Service) {
+		st := InstanceStatus(q.State, key)
+		serves := st.Down == "" && slices.ContainsFunc(rec.Value.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
+		if serves && (t.Subset == "" || slices.Contains(settings.SubsetsOf(rec.Value.Meta), t.Subset)) {
+			members = append(members, catalog.Endpoint{Instance: rec.Value, Status: st.InstanceStatus, Stale: st.Stale})
+		}
+	}
+	var names []string
+	use, _ := catalog.SelectEndpoints(members)
+	for _, e := range use {
+		names = append(names, e.Instance.Node+"/"+e.Instance.ID)
+	}
+	return names
+}
+
+// addRouting tells which rule takes the request and where it goes. It returns the question
+// as the destination's proxy is asked it: of several ways one that is denied, if any is.
+func (e *explanation) addRouting(r *routing) *Question {
+	choices, why := r.Outcomes(&r.request, r)
+	a := choices[0].Action
+	e.Routing = &client.Routing{Rule: a.Index}
+	e.addRule(r, a)
+	if a.Redirect != nil {
+		e.Routing.Redirect = e.location(a, r)
+		e.fact(client.FactOK, "the caller's proxy answers %d, location %s", a.Redirect.Code(), e.Routing.Redirect)
+		return nil
+	}
+	var total uint64
+	for _, c := range choices {
+		total += max(c.Weight, 1)
+	}
+	var decisive *Question
+	for _, c := range choices {
+		w := client.Way{
+			Target: r.Targets[c.Target], Percent: 100 * float64(max(c.Weight, 1)) / float64(total), Why: why,
+			Instances: r.instances[c.Target], Timeouts: c.Timeouts, Retry: c.Retries.Retry, Balance: c.Balance,
+		}
+		if r.request.Method == "" || !c.Retries.Covers(&r.request) {
+			w.Retry.Attempts = 1
+		}
+		e.Routing.Ways = append(e.Routing.Ways, w)
+		if there := e.forwarded(a, w.Target); decisive == nil || !there.Decide().Allowed {
+			decisive = there
+		}
+	}
+	e.addWays(r)
+	for _, c := range a.Split {
+		if !r.Usable(c.Target) && !a.Strict && why != traffic.ByOverride && !slices.Contains(choices, c) {
+			e.fact(client.FactWarn, "%s is passed over: %s", targetText(r.Targets[c.Target]), e.whyEmpty(r.Targets[c.Target]))
+		}
+	}
+	if r.request.Method != "" {
+		e.addFilters(r, a, decisive.Path)
+	}
+	return decisive
+}
+
+func (e *explanation) addRule(r *routing, a *traffic.Action) {
+	name, skipped := e.Destination.Short(), ""
+	if reasons := r.Skipped(&r.request); len(reasons) > 0 {
+		skipped = "; not " + strings.Join(reasons, ", ")
+		if e.HTTP == nil && e.servesHTTP() {
+			e.fact(client.FactWarn, "route %s decides by request: give a method and a path", name)
+		}
+	}
+	if a.Index >= 0 {
+		e.fact(client.FactOK, "route %s, rule %d of %d: %s%s", name, a.Index+1, len(r.plan.Rules), a.Rule, skipped)
+	} else if len(r.plan.Rules) > 0 {
+		e.fact(client.FactOK, "route %s: no rule matches%s", name, skipped)
+	}
+	if r.request.Override != "" && !r.plan.Override {
+		e.fact(client.FactWarn, "%s is ignored: override_from of route %s does not name %s", traffic.OverrideHeader, name, e.source())
+	}
+	for key := range e.State.InstancesOf(r.plan.Source) {
+		if node, ok := state.NodeStatuses.Get(e.State, key.Node); ok && node.Value.FeatureLevel < state.TrafficLevel {
+			e.fact(client.FactWarn, "node %s runs version %s, which ignores routes and service policies: upgrade it", key.Node, node.Value.Version)
+			break
+		}
+	}
+}
+
+func (e *explanation) addWays(r *routing) {
+	ways := e.Routing.Ways
+	for i, w := range ways {
+		head := fmt.Sprintf("%.4g%% to %s", w.Percent, targetText(w.Target))
+		if w.Why != traffic.ByWeight {
+			head += " (" + string(w.Why) + ")"
+		}
+		switch n := len(w.Instances); {
+		case n == 0:
+			e.fact(client.FactFail, "%s: %s", head, e.whyEmpty(w.Target))
+		case n > maxNamed:
+			e.fact(client.FactOK, "%s: %s and %d more", head, strings.Join(w.Instances[:maxNamed], ", "), n-maxNamed)
+		default:
+			e.fact(client.FactOK, "%s: %s", head, strings.Join(w.Instances, ", "))
+		}
+		if text := settingsText(w, r.request.Method); i == len(ways)-1 || text != settingsText(ways[i+1], r.request.Method) {
+			e.fact(client.FactOK, "%s", text)
+		}
+	}
+}
+
+func (e *explanation) whyEmpty(t traffic.Target) string {
+	if !e.mayCall(t.Service) {
+		return fmt.Sprintf("no intention allows %s to call %s", e.source(), t.Service.Short())
+	}
+	return "it has no healthy instance"
+}
+
+func (e *explanation) addFilters(r *routing, a *traffic.Action, path string) {
+	if path != e.Path {
+		e.fact(client.FactOK, "the path becomes %s", path)
+	}
+	if a.Mirror != nil && a.Mirror.Takes(r.request.Method, 0) {
+		if t := r.Targets[a.MirrorTo.Target]; r.Usable(a.MirrorTo.Target) {
+			e.fact(client.FactOK, "%s mirrored to %s", share(a.Mirror.Percent), targetText(t))
+		} else {
+			e.fact(client.FactWarn, "not mirrored to %s: %s", targetText(t), e.whyEmpty(t))
+		}
+	}
+	if a.Injects(e.Now, 0) {
+		e.fact(client.FactWarn, "a fault is injected into %s of the tries until %s", share(a.Fault.Percent), a.FaultEnd.Format(time.RFC3339))
+	}
+}
+
+func share(percent *float64) string { return fmt.Sprintf("%v%%", *cmp.Or(percent, new(100.0))) }
+
+func (e *explanation) location(a *traffic.Action, r *routing) string {
+	to := string(a.AppendPath(nil, &a.Redirect.Rewrite, e.Path, r.request.Path))
+	if e.Query != "" {
+		to += "?" + e.Query
+	}
+	if a.Redirect.Scheme == "" && a.Redirect.Host == "" {
+		return to
+	}
+	return cmp.Or(a.Redirect.Scheme, "http") + "://" + cmp.Or(a.Redirect.Host, r.request.Host, "HOST") + to
+}
+
+// forwarded returns the question about the request as it arrives at a target.
+func (q *Question) forwarded(a *traffic.Action, t traffic.Target) *Question {
+	there := *q
+	there.Destination, there.Port = t.Service, t.Port
+	if q.HTTP == nil {
+		return &there
+	}
+	h := *q.HTTP
+	there.HTTP = &h
+	headers, _ := h.Headers.(Headers)
+	if a.Rewrite != nil {
+		there.Path = string(a.AppendPath(nil, a.Rewrite, q.Path, h.Path))
+		h.Path, h.Readings, _ = intentions.ReadPath(there.Path) // one that can't be read is denied
+		if a.Rewrite.Host != "" {
+			headers = headers.changed(&traffic.HeaderChange{Set: map[string]string{"host": a.Rewrite.Host}})
+		}
+	}
+	h.Headers = headers.changed(a.RequestHeaders)
+	return &there
+}
+
+func targetText(t traffic.Target) string {
+	text := t.Service.Short()
+	if t.Port != catalog.DefaultPort {
+		text += " port " + t.Port
+	}
+	if t.Subset != "" {
+		text += " subset " + t.Subset
+	}
+	return text
+}
+
+func settingsText(w client.Way, method string) string {
+	limit := func(d catalog.Duration) string {
+		if d == 0 {
+			return "off"
+		}
+		return d.String()
+	}
+	t := w.Timeouts
+	text := "timeouts: connect " + limit(t.Connect)
+	if method != "" {
+		text += fmt.Sprintf(", request %s, per_try %s, idle %s, max_stream %s; ", limit(t.Request), limit(t.PerTry), limit(t.Idle), limit(t.MaxStream))
+		if w.Retry.Attempts > 1 {
+			text += fmt.Sprintf("%d attempts on %s", w.Retry.Attempts, strings.Join(w.Retry.On, ", "))
+		} else {
+			text += "this " + method + " is repeated only if it was not delivered"
+		}
+	}
+	if w.Balance != "" {
+		text += "; balance " + string(w.Balance)
+	}
+	return text
+}

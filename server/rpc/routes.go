@@ -1,0 +1,86 @@
+package rpc
+
+import (
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Keys of the items about a service's traffic, in the topics upstream and traffic.
+const (
+	itemPolicy      = "policy"
+	itemRoute       = "route"
+	itemRouteStatus = "route-status"
+)
+
+// trafficItems passes each such item of a service to sync, with nil for one that is absent.
+func (t *topics) trafficItems(name catalog.Name, sync func(key string, json []byte, revision uint64)) {
+	s := t.routed(name)
+	policy, _ := state.ServicePolicies.Get(s, name)
+	route, _ := state.Routes.Get(s, name)
+	status, _ := state.RouteStatuses.Get(s, name)
+	sync(itemPolicy, policy.Raw, policy.Revision)
+	sync(itemRoute, route.Raw, route.Revision)
+	sync(itemRouteStatus, status.Raw, status.Revision)
+}
+
+// putTraffic is the part of a refill that is about a service's traffic.
+func (t *topics) putTraffic(name catalog.Name, put func(string, []byte, uint64)) {
+	t.trafficItems(name, func(key string, json []byte, revision uint64) {
+		if json != nil {
+			put(key, json, revision)
+		}
+	})
+}
+
+func (t *topics) fillTraffic(name catalog.Name) {
+	t.traffic[name].refill(t.revision(), func(put func(string, []byte, uint64)) { t.putTraffic(name, put) })
+}
+
+// syncTraffic applies a change of a service's route or policy. mu is held.
+func (t *topics) syncTraffic(name catalog.Name) {
+	if t.traffic[name] != nil {
+		t.fillTraffic(name)
+	}
+	set := t.endpoints[name]
+	if set == nil {
+		return
+	}
+	t.trafficItems(name, func(key string, json []byte, revision uint64) {
+		if set.sync(key, json, revision, json != nil, t.revision()) {
+			set.mark()
+		}
+	})
+	others := othersOf(t.routed(name), name)
+	for sub := range set.subs {
+		t.follow(sub, others)
+	}
+}
+
+// othersOf returns the services that get requests in place of this one, sorted.
+func othersOf(s *state.Snapshot, name catalog.Name) []catalog.Name {
+	specs := state.Specs(s)(name)
+	all := append(specs.Route.Others(), specs.Policy.Others()...)
+	slices.SortFunc(all, catalog.Name.Compare)
+	return slices.Compact(all)
+}
+
+// follow makes an upstream topic carry the items of other services too. A route and the
+// instances that it names then arrive in one batch: no caller has one without the other.
+// mu is held.
+func (t *topics) follow(sub *subscription, others []catalog.Name) {
+	if sub.parent != nil || slices.EqualFunc(sub.others, others, func(o *subscription, n catalog.Name) bool { return o.destination == n }) {
+		return
+	}
+	old := sub.others
+	sub.others, sub.visibility = nil, visibilityUnset
+	for _, name := range others {
+		other := &subscription{stream: sub.stream, topic: sub.topic, source: sub.source, destination: name, parent: sub, prefix: "other/" + name.String() + "/"}
+		t.acquire(other)
+		sub.others = append(sub.others, other)
+	}
+	for _, other := range old {
+		t.release(other)
+	}
+}

@@ -1,0 +1,72 @@
+package state
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
+// TrafficLevel is the feature level of routes and service policies.
+const TrafficLevel = 2
+
+const indexSenders = "\x00to-"
+
+// The tables about a service's traffic, by its name.
+var (
+	ServicePolicies = trafficTable[traffic.ServicePolicy]("service-policy")
+	Routes          = trafficTable[traffic.Route]("route")
+	// RouteStatuses has a record for each route with a fault.
+	RouteStatuses = &Table[catalog.Name, traffic.RouteStatus]{
+		kind: "route-status", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, traffic.RouteStatus],
+	}
+)
+
+// TrafficEdits is the history of routes and service policies. Update writes it.
+var TrafficEdits = &History{kind: "traffic-edits", encode: encodeEdits, decode: decodeEdits, read: lenient[EditsKey, Edits]}
+
+// ParseTrafficKey reads the Key of an Edit in TrafficEdits.
+func ParseTrafficKey(key string) (Kind, catalog.Name, error) {
+	kind, service, _ := strings.Cut(key, "/")
+	name, err := catalog.ParseName(service)
+	return Kind(kind), name, err
+}
+
+func trafficTable[V interface{ Others() []catalog.Name }](kind Kind) *Table[catalog.Name, V] {
+	return &Table[catalog.Name, V]{
+		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
+		level: func(V) int { return TrafficLevel },
+		also: func(own catalog.Name, v V) (keys []string) {
+			for _, to := range v.Others() {
+				keys = append(keys, joinPath(indexSenders+string(kind), to.Namespace, to.Name, own.Namespace, own.Name))
+			}
+			return keys
+		},
+	}
+}
+
+// Specs returns a function that looks up what r holds about a service's traffic.
+func Specs(r Reader) func(catalog.Name) traffic.Specs {
+	return func(name catalog.Name) traffic.Specs {
+		service, _ := Services.Get(r, name)
+		policy, _ := ServicePolicies.Get(r, name)
+		route, _ := Routes.Get(r, name)
+		status, _ := RouteStatuses.Get(r, name)
+		return traffic.Specs{Service: service.Value, Policy: policy.Value, Route: route.Value, Status: status.Value}
+	}
+}
+
+// SendersTo returns the other services whose route or policy names this one, sorted.
+func (s *Snapshot) SendersTo(service catalog.Name) []catalog.Name {
+	names := append(senders(s, Routes, service), senders(s, ServicePolicies, service)...)
+	slices.SortFunc(names, catalog.Name.Compare)
+	return slices.Compact(names)
+}
+
+func senders[V any](s *Snapshot, t *Table[catalog.Name, V], to catalog.Name) (names []catalog.Name) {
+	for name := range t.under(s, joinPath(indexSenders+string(t.kind), to.Namespace, to.Name)+"/") {
+		names = append(names, name)
+	}
+	return names
+}
