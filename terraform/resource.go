@@ -258,8 +258,15 @@ func contains(tree, other any) bool {
 
 // put writes a spec. What it refers to may be created by the same run a moment later.
 func (r *kindResource) put(ctx context.Context, ref client.Ref, spec json.RawMessage, revision uint64) (client.Result, error) {
-	return patiently(ctx, r.mesh, client.CodeNotFound, dependencePatience, func() (client.Result, error) {
+	write := func() (client.Result, error) {
 		return ask(ctx, r.mesh, func(api *client.Client) (client.Result, error) { return api.Put(ctx, ref, spec, revision) })
+	}
+	return patiently(ctx, r.mesh, client.CodeNotFound, dependencePatience, func() (client.Result, error) {
+		if !ref.Kind.IsTraffic() {
+			return write()
+		}
+		// The spec is valid by itself, so it names a subset or a service that is not there yet.
+		return patiently(ctx, r.mesh, client.CodeInvalid, dependencePatience, write)
 	})
 }
 
@@ -335,9 +342,13 @@ func (r *kindResource) Update(ctx context.Context, req resource.UpdateRequest, r
 	spec, err := shape.Write(r.attributes, tree)
 	var result client.Result
 	if err == nil {
-		held := r.mesh.ledger.hold(ref)
-		result, err = r.put(ctx, ref, spec, client.AnyRevision)
-		held.release(err)
+		// A route that needs what this removes may be changed by the same run.
+		result, err = patiently(ctx, r.mesh, client.CodeConflict, conflictPatience, func() (client.Result, error) {
+			held := r.mesh.ledger.hold(ref)
+			result, err := r.put(ctx, ref, spec, client.AnyRevision)
+			held.release(err)
+			return result, err
+		})
 	}
 	if err != nil {
 		resp.Diagnostics.Append(failure(fmt.Sprintf("Could not update %s %s", r.form.Kind, ref.Name()), hinted(err, client.CodeNotFound, createFirst))...)

@@ -58,6 +58,8 @@ func scalar(t shape.Type) attr.Type {
 		return types.Int64Type
 	case shape.Float:
 		return types.Float64Type
+	case shape.StringMap:
+		return types.MapType{ElemType: types.StringType}
 	case shape.String, shape.Object:
 	}
 	return types.StringType

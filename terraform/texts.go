@@ -67,5 +67,6 @@ func texts() map[string]string {
 		"role.policies":    "The names of the policies.",
 	}
 	maps.Copy(all, joinRuleTexts())
+	maps.Copy(all, trafficTexts(all))
 	return all
 }

@@ -26,6 +26,7 @@ const (
 	Int
 	Float
 	Object
+	StringMap // as the element of a Map
 )
 
 // Many says how many values an attribute has, and what tells them apart.
@@ -125,7 +126,9 @@ func (a *Attribute) is(t reflect.Type) {
 	case reflect.Struct:
 		a.Type, a.Fields = Object, Struct(t)
 	case reflect.Map:
-		a.is(t.Elem())
+		if a.is(t.Elem()); a.Many == Map {
+			a.Type = StringMap
+		}
 		a.Many = Map
 	case reflect.Slice:
 		a.is(t.Elem())

@@ -121,7 +121,7 @@ def path_of(ref: dict[str, Any]) -> str:
     parts, query = ref["parts"], ""
     if ref["kind"] == "intention" and len(parts) == 5:
         query = "?trust_domain=" + quote(parts[4], safe="")
-    collection = "policies" if ref["kind"] == "policy" else ref["kind"] + "s"
+    collection = ref["kind"][:-1] + "ies" if ref["kind"].endswith("policy") else ref["kind"] + "s"
     return "/v1/" + "/".join([quote(part, safe="") for part in [collection, *parts[:4]]]) + query
 
 
@@ -129,7 +129,7 @@ def ref_of(kind: str, spec: dict[str, Any]) -> dict[str, Any]:
     """Return what names a resource in the API."""
     if kind == "intention":
         parts = split_name(wanted(kind, spec, "destination")) + split_source(wanted(kind, spec, "source"))
-    elif kind == "service":
+    elif kind in ("service", "service_policy", "route"):
         parts = [spec.get("namespace") or "default", wanted(kind, spec, "name")]
     else:
         parts = [wanted(kind, spec, "name")]

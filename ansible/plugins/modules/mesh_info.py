@@ -31,6 +31,8 @@ options:
       - services
       - instances
       - intentions
+      - service_policies
+      - routes
       - sets
       - policies
       - roles
@@ -40,7 +42,7 @@ options:
       - status
       - whoami
   namespace:
-    description: Only services and instances in this namespace, and intentions for its services.
+    description: Only services, instances, service policies and routes in this namespace, and intentions for its services.
     type: str
   prefix:
     description:
@@ -82,7 +84,19 @@ from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.meshd.mesh.plugins.module_utils.api import Client
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import CONNECTION_OPTIONS, run
 
-RESOURCES = ("namespaces", "nodes", "services", "instances", "intentions", "sets", "policies", "roles", "join_rules")
+RESOURCES = (
+    "namespaces",
+    "nodes",
+    "services",
+    "instances",
+    "intentions",
+    "service_policies",
+    "routes",
+    "sets",
+    "policies",
+    "roles",
+    "join_rules",
+)
 
 
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:

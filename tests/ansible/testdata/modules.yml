@@ -13,6 +13,8 @@
     shop:
       - {kind: namespace, name: shop}
       - {kind: service, namespace: shop, name: cart, owner: team-shop, ports: [{name: http, protocol: http}]}
+      - {kind: route, namespace: shop, name: cart, rules: [{to: [{subset: v1}]}]}
+      - {kind: service_policy, namespace: shop, name: cart, subsets: {v1: {version: v1}}}
       - {kind: policy, name: shop, rules: [{kinds: [intention], namespace: shop, name: "*", verbs: [read, write]}]}
       - {kind: role, name: shop-team, policies: [shop]}
       - {kind: intention, source: shop/cart, destination: api, rules: [{action: allow, methods: [GET], path_prefix: /v1/}]}
@@ -49,7 +51,7 @@
           - again.changes | map(attribute='revision', default=0) | max <= made.changes | map(attribute='revision') | max
 
     - name: Leave one out, which deletes it
-      meshd.mesh.mesh_resource: {resources: "{{ shop[:4] }}", set: shop, prune: true}
+      meshd.mesh.mesh_resource: {resources: "{{ shop[:-1] }}", set: shop, prune: true}
       register: pruned
 
     - name: Change only the owner of a service
@@ -227,6 +229,8 @@
         state: absent
         resources:
           - {kind: service, namespace: shop, name: cart}
+          - {kind: service_policy, namespace: shop, name: cart}
+          - {kind: route, namespace: shop, name: cart}
           - {kind: namespace, name: shop}
           - {kind: role, name: shop-team}
           - {kind: policy, name: shop}

@@ -129,3 +129,44 @@ resource "mesh_token" "full" {
   secret_wo         = "second-secret-0123456789-0123456789"
   secret_wo_version = 1
 }
+
+resource "mesh_service_policy" "bare" { name = "db" }
+resource "mesh_service_policy" "full" {
+  namespace          = "shop"
+  name               = "cart"
+  subsets            = { v1 = { version = "v1" }, v2 = { version = "v2", tier = "gold" }, all = {} }
+  default_subset     = "v1"
+  failover           = [{ subset = "all" }, { service = "batch/cron", port = "http" }]
+  timeouts           = { request = "90s", per_try = "1000ms", idle = "0s" }
+  retry              = { attempts = 2, on = ["timeout", "5xx"], methods = ["POST", "GET"], backoff = "10ms..1000ms" }
+  retry_budget       = { percent = 10, min_per_second = 5 }
+  limits             = { requests = 100, requests_per_instance = 60 }
+  ejection           = { enabled = false }
+  balance            = "maglev"
+  hash_on            = { cookie = "session" }
+  zones              = "off"
+  slow_start         = "0s"
+  max_connection_age = "10m"
+  deadline           = "follow"
+  ports              = { grpc = { subsets = { v3 = { version = "v3" } }, timeouts = { request = "0s" } } }
+}
+
+resource "mesh_route" "bare" {
+  name          = "db"
+  override_from = ["web"]
+}
+resource "mesh_route" "full" {
+  namespace = "shop"
+  name      = "cart"
+  rules = [
+    { match = { path = "/old", query = [{ name = "a", present = true }] }, redirect = { path = "/new", status = 308 } },
+    { match = { path_prefix = "/jobs/" }, to = [{ service = "batch/cron" }], rewrite = { path_prefix = "/" } },
+    {
+      to              = [{ subset = "v1", weight = 100 }, { subset = "v2", weight = 0 }]
+      sticky          = { header = "x-user" }
+      request_headers = { set = { x-a = "b" }, remove = ["x-c"] }
+      mirror          = { subset = "v2", percent = 0.1 }
+      fault           = { status = 503, for = "10m" }
+    },
+  ]
+}

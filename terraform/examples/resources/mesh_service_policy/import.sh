@@ -1,0 +1,1 @@
+terraform import mesh_service_policy.api api
