@@ -50,13 +50,13 @@ PKGS ?= ./...
 
 # Test packages that run real programs, one package at a time, in network
 # namespaces: they need root.
-ROOT_TESTS := tests/e2e tests/fault
+ROOT_TESTS := tests/e2e tests/hybrid tests/fault
 # What `make test` and `make test-fleet` run, in this order.
-SUITES := setup build test-arch test-unit test-conformance test-e2e test-docs
-FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-fault
+SUITES := setup build test-arch test-unit test-conformance test-e2e test-hybrid test-docs
+FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-fault
 # Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
 # their own: they build programs, which go test's cache knows nothing of.
-UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible)(/|$$)'
+UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible)(/|$$)'
 
 .PHONY: help
 help: ## list the targets
@@ -121,10 +121,20 @@ conformance: ## h2spec, gRPC's interoperability suite, and what no client should
 test-conformance:
 	go test -count=1 ./tests/conformance/... ./tests/bench/...
 
-.PHONY: test-e2e test-fault
-test-e2e test-fault: test-%:
+.PHONY: test-e2e test-hybrid test-fault
+test-hybrid: SELECT := -skip '^Test(Fleet|JobFiles)'
+test-e2e test-hybrid test-fault: test-%:
 	@if [[ $$(id -u) != 0 ]]; then echo "test: left out, as network namespaces need root: tests/$*"; exit; fi; \
-	set -x; go test -count=1 -p 1 -timeout 20m ./tests/$*/...
+	set -x; go test -count=1 -p 1 -timeout 20m $(SELECT) ./tests/$*/...
+
+.PHONY: test-churn
+test-churn: ## containers and allocations come and go under load; CHURN=5m, AWAY=1m (root)
+	go test -count=1 -v -timeout 30m -run '^TestFleet' ./tests/hybrid
+
+.PHONY: test-nomad
+test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
+	nomad version
+	go test -count=1 -v -timeout 30m -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
 
 .PHONY: fault
 fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)

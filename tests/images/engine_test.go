@@ -38,7 +38,7 @@ func startEngine(t *testing.T) *engine {
 	e := &engine{t: t, dir: dir, cgroup: filepath.Base(dir)}
 	t.Cleanup(func() {
 		e.kill()
-		e.removeCgroups()
+		machines.RemoveCgroups(t, e.cgroup)
 		if err := os.RemoveAll(dir); err != nil {
 			t.Error(err)
 		}
@@ -74,13 +74,6 @@ func (e *engine) kill() {
 	}
 	_ = syscall.Kill(-e.cmd.Process.Pid, syscall.SIGKILL) // unshare takes its child, the namespace's first process, along
 	<-e.ended
-}
-
-func (e *engine) removeCgroups() {
-	machines.Eventually(e.t, 10*time.Second, "the control groups are empty", func() string {
-		out, _ := exec.Command("sh", "-c", `find /sys/fs/cgroup -depth -type d -path "*/$1*" -exec rmdir {} + && ! find /sys/fs/cgroup -maxdepth 2 -name "$1" | grep .`, "sh", e.cgroup).CombinedOutput()
-		return string(out)
-	})
 }
 
 // run runs a script of the shell in the engine's folder. "docker compose" is what this

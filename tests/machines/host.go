@@ -27,6 +27,9 @@ type Host struct {
 	Port string
 	// Env is added to the environment of what Command, Run and Start prepare.
 	Env []string
+	// Cgroups leaves its programs the machine's /sys, with the control groups. Otherwise
+	// they get one that shows the host's interfaces.
+	Cgroups bool
 
 	network *Network
 }
@@ -63,6 +66,9 @@ func (h *Host) Command(ctx context.Context, name string, args ...string) *exec.C
 		}
 	}
 	cmd := exec.CommandContext(ctx, "ip", append([]string{"netns", "exec", h.Namespace, name}, args...)...)
+	if h.Cgroups {
+		cmd = exec.CommandContext(ctx, "nsenter", append([]string{"--net=/run/netns/" + h.Namespace, name}, args...)...)
+	}
 	cmd.Dir = h.Dir
 	cmd.Env = append(append(os.Environ(), "HOME="+h.Dir, "NO_COLOR=1"), h.Env...)
 	return cmd

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"syscall"
 )
 
@@ -16,6 +17,16 @@ const isolated = "MESHD_TEST_ISOLATED"
 // mounts or makes is gone with it, even if it is killed. It returns nil once
 // inside.
 func Isolate() error {
+	return isolate(`mount -t tmpfs -o mode=0755 tmpfs /run/netns && ip link set lo up && exec "$0" "$@"`)
+}
+
+// IsolateProcesses is Isolate with a PID namespace and an empty /run, too: container
+// engines meet none of the machine, and what they start ends with the test.
+func IsolateProcesses() error {
+	return isolate(`mount -t tmpfs -o mode=0755 tmpfs /run && ip link set lo up && exec tini -- "$0" "$@"`, "--pid", "--fork", "--kill-child", "--mount-proc")
+}
+
+func isolate(enter string, flags ...string) error {
 	if os.Getenv(isolated) != "" {
 		return nil
 	}
@@ -30,8 +41,7 @@ func Isolate() error {
 	if err != nil {
 		return fmt.Errorf("look for this program: %w", err)
 	}
-	const enter = `mount -t tmpfs -o mode=0755 tmpfs /run/netns && ip link set lo up && exec "$0" "$@"`
-	args := append([]string{"unshare", "--net", "--mount", "sh", "-c", enter, self}, os.Args[1:]...)
+	args := slices.Concat([]string{"unshare", "--net", "--mount"}, flags, []string{"sh", "-c", enter, self}, os.Args[1:])
 	if err := syscall.Exec(unshare, args, append(os.Environ(), isolated+"=1")); err != nil {
 		return fmt.Errorf("run this program in namespaces of its own: %w", err)
 	}

@@ -151,3 +151,13 @@ func Eventually(t *testing.T, limit time.Duration, what string, f func() string)
 		<-tick.C
 	}
 }
+
+// RemoveCgroups waits until the control groups of a name are empty, and removes them.
+func RemoveCgroups(t *testing.T, name string) {
+	t.Helper()
+	const remove = `find /sys/fs/cgroup -depth -type d -path "*/$1*" -exec rmdir {} + && ! find /sys/fs/cgroup -maxdepth 2 -name "$1" | grep .`
+	Eventually(t, 30*time.Second, "the control groups are empty", func() string {
+		out, _ := exec.Command("sh", "-c", remove, "sh", name).CombinedOutput()
+		return string(out)
+	})
+}

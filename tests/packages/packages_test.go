@@ -113,6 +113,8 @@ meshctl intention allow web api`)
 		return ""
 	})
 
+	workloads(t, d)
+
 	// The upgrade, with a request on its way all the time.
 	stop, lost, sent := make(chan struct{}), 0, 0
 	var load sync.WaitGroup

@@ -42,12 +42,14 @@ test  javac    default-jdk-headless
 test  node     nodejs
 test  python3:docker     python3-docker
 test  etcd     etcd-server
-fleet dockerd  docker.io
+test  dockerd  docker.io
+test  tini     tini
+test  docker-compose     docker-compose
+fleet podman   podman
 fleet sshd     openssh-server
 fleet ssh      openssh-client
 fleet ansible-playbook   ansible-core
 fleet rpm      rpm
-fleet docker-compose     docker-compose
 fleet busybox  busybox-static
 fleet zip      zip
 package zip    zip
@@ -208,6 +210,7 @@ main() {
 		postgresql) services+=(postgresql) ;;
 		redis-server) services+=(redis-server) ;;
 		docker.io) services+=(docker docker.socket containerd) ;;
+		podman) services+=(podman podman.socket podman-restart podman-auto-update.timer) ;;
 		openssh-server) services+=(ssh ssh.socket) ;;
 		esac
 	done

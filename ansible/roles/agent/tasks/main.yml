@@ -63,11 +63,21 @@
         secrets: "{{ {mesh__token: mesh_join_token | default(mesh__join.token, true) | default('')} if mesh__joins else {} }}"
       register: mesh__config
 
+    - name: Let the agent enter the networks of containers
+      ansible.builtin.copy:
+        dest: /etc/systemd/system/meshd-agent.service.d/
+        src: containers.conf
+        mode: "0644"
+        directory_mode: "0755"
+      when: mesh_agent_settings.containers is defined or mesh_agent_settings.nomad is defined
+      register: mesh__privilege
+
     - name: Start mesh-proxy and the agent
       ansible.builtin.systemd:
         name: "{{ item }}"
         state: started
         enabled: true
+        daemon_reload: "{{ mesh__privilege is changed }}"
       loop: [mesh-proxy, meshd-agent]
       when: mesh__config.installed
 
@@ -76,7 +86,7 @@
       ansible.builtin.systemd:
         name: "{{ item }}"
         state: "{{ 'reloaded' if item == 'mesh-proxy' else 'restarted' }}"
-      loop: "{{ mesh__config.outdated }}"
+      loop: "{{ (mesh__config.outdated + (['meshd-agent'] if mesh__privilege is changed and mesh__config.installed else [])) | unique }}"
 
     - name: Wait until the host has no problem
       ansible.builtin.command:
