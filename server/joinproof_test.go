@@ -234,7 +234,7 @@ func TestProofsOfPlatforms(t *testing.T) {
 	replayed := map[string]string{"aws": "the proof was used", "nomad": "the proof was used", "gcp": "its audience is", "azure": "its nonce is"}
 	for _, p := range all {
 		name, node, first := p.rule.Name, p.rule.Name+"-a", ""
-		at := func(second time.Duration) document { return p.of("a", now.Add(second*time.Second)) }
+		at := func(second int) document { return p.of("a", now.Add(time.Duration(second)*time.Second)) }
 		a.admits(name, node, func(c ca.Challenge) string { first = at(0)(c); return first })
 		a.refuses(name, node, at(1), "has joined with another key")
 		p.rule.Replace = true

@@ -330,6 +330,7 @@ func TestJoinByCertificate(t *testing.T) {
 func TestFirstUseIsKept(t *testing.T) {
 	t.Parallel()
 	bubble(t, func(t *testing.T, c *cluster) {
+		t.Helper()
 		c.join("vm-a")
 		past := time.Now().AddDate(0, 0, -2)
 		tokens := map[string]acl.JoinToken{
