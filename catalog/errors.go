@@ -82,3 +82,16 @@ func FieldErrors(err error) []*FieldError {
 		return []*FieldError{{Problem: err.Error()}}
 	}
 }
+
+// Validate returns what a value that was decoded from raw finds wrong with itself: by its
+// method Validate, and by ValidateJSON, for what decoding has lost. It need have neither.
+func Validate(value any, raw []byte) error {
+	var decoded, written error
+	if v, ok := value.(interface{ Validate() error }); ok {
+		decoded = v.Validate()
+	}
+	if v, ok := value.(interface{ ValidateJSON([]byte) error }); ok {
+		written = v.ValidateJSON(raw)
+	}
+	return errors.Join(decoded, written)
+}

@@ -171,7 +171,7 @@ func decodeAtOnce(data []byte, into any) bool {
 	if strict(data, fresh.Interface()) != nil {
 		return false
 	}
-	if v, ok := reflect.TypeAssert[validator](fresh); ok && v.Validate() != nil {
+	if catalog.Validate(fresh.Interface(), data) != nil {
 		return false
 	}
 	reflect.ValueOf(into).Elem().Set(fresh.Elem())
@@ -185,9 +185,6 @@ func decodeAs[T any](p *problems, d *document) T {
 	return v
 }
 
-// A validator is a value that checks itself, see catalog.FieldErrors.
-type validator interface{ Validate() error }
-
 // decode decodes and validates the document into a pointer, recording all
 // problems.
 func (d *document) decode(p *problems, into any) {
@@ -195,12 +192,8 @@ func (d *document) decode(p *problems, into any) {
 		d.explain(p, into, err)
 		return
 	}
-	v, ok := into.(validator)
-	if !ok {
-		return
-	}
 	// Only what an own Validate found has a place; anything else is kept too.
-	if err := v.Validate(); err != nil {
+	if err := catalog.Validate(into, d.json); err != nil {
 		if _, ok := errors.AsType[*catalog.FieldError](err); !ok {
 			p.add(d.line, "", "%v", err)
 			return

@@ -3,6 +3,7 @@ package traffic
 import (
 	"cmp"
 	"maps"
+	"path"
 	"slices"
 	"strings"
 	"time"
@@ -170,11 +171,14 @@ func (a *Action) AppendPath(dst []byte, w *Rewrite, raw, normal string) []byte {
 	rest, ok := strings.CutPrefix(raw, a.Match.PathPrefix)
 	if !ok || strings.Contains(rest, "..") || strings.Contains(rest, "%2e") || strings.Contains(rest, "%2E") {
 		rest = strings.TrimPrefix(normal, a.Match.PathPrefix)
+		if slashed := "/" + strings.ReplaceAll(rest, "%2F", "/"); strings.Contains(slashed+"/", "/../") {
+			rest = path.Clean(slashed)
+		}
 	}
 	dst = append(dst, w.PathPrefix...)
 	if strings.HasSuffix(w.PathPrefix, "/") {
 		rest = strings.TrimLeft(rest, "/")
-	} else if strings.HasSuffix(a.Match.PathPrefix, "/") {
+	} else if strings.HasSuffix(a.Match.PathPrefix, "/") && !strings.HasPrefix(rest, "/") {
 		dst = append(dst, '/')
 	}
 	return append(dst, rest...)

@@ -45,10 +45,7 @@ func (f Form) Validate(spec json.RawMessage) error {
 	if err != nil {
 		return err
 	}
-	if checked, ok := reflect.TypeAssert[interface{ Validate() error }](v); ok {
-		return checked.Validate() //nolint:wrapcheck // its field errors are the answer
-	}
-	return nil
+	return catalog.Validate(v.Interface(), spec)
 }
 
 // decode returns a pointer to a struct of Type.

@@ -33,10 +33,16 @@ func (r *routing) Usable(target int) bool { return len(r.instances[target]) > 0 
 // proxy is not told of them.
 func (q *Question) routing() *routing {
 	source, ours := q.caller()
-	lookup := state.Specs(q.State)
+	lookup := func(service catalog.Name) traffic.Specs {
+		specs := state.Specs(q.State)(service)
+		if !q.mayCall(service) {
+			return traffic.Specs{Service: specs.Service} // all that the caller's agent is told
+		}
+		return specs
+	}
 	port, exists := lookup(q.Destination).Service.Port(q.Port)
 	plan := traffic.NewPlan(source, q.Destination, port.Name, lookup)
-	if !ours || !exists || plan.Source.IsZero() || !q.mayCall(q.Destination) {
+	if !ours || !exists || plan.Source.IsZero() {
 		return nil
 	}
 	router, err := traffic.Compile(q.Destination, port.Name, plan)

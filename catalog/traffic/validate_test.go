@@ -1,0 +1,114 @@
+package traffic_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
+func TestInvalidPolicies(t *testing.T) {
+	t.Parallel()
+	for body, want := range map[string]string{
+		`default_subset = "v1"`:                    `default_subset: api has no subset "v1"`,
+		`subsets = { V1 = {} }`:                    "subsets.V1: invalid name",
+		`subsets = { v1 = { a = "\n" } }`:          "subsets.v1.a: control characters",
+		`failover = [{}]`:                          "failover[0]: names nothing",
+		`timeouts = { request = "-1s" }`:           "timeouts.request: -1s: write 1ms",
+		`retry = { attempts = 11 }`:                "retry.attempts: 11: write 1",
+		`retry = { attempts = 0 }`:                 "retry.attempts: 0: write 1",
+		`retry = { on = ["gateway-error"] }`:       `did you mean "gateway_error"`,
+		`retry = { on = ["timeout"] }`:             "needs timeouts.per_try",
+		`retry = { methods = ["post"] }`:           `write "POST"`,
+		`retry = { backoff = "2s..1s" }`:           "retry.backoff: \"2s..1s\" is no range",
+		`limits = { requests = -1 }`:               "limits.requests: -1",
+		`ejection = { max_percent = 101 }`:         "write 1 to 100",
+		`ejection = { max_percent = 0 }`:           "ejection.max_percent: 0: write 1",
+		`balance = "maglev"`:                       "needs a key",
+		`hash_on = { source = true }`:              "has no effect",
+		`deadline = "folow"`:                       `did you mean "follow"`,
+		`ports = [{ name = "a" }, { name = "a" }]`: "ports[1].name",
+	} {
+		if _, err := parse[traffic.ServicePolicy](body); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %s", body, err, want)
+		}
+	}
+}
+
+func TestInvalidRules(t *testing.T) {
+	t.Parallel()
+	for rule, want := range map[string]string{
+		`to = [{ weight = 0 }]`:                                  "every weight is 0",
+		`to = [{ weight = -1 }]`:                                 "to[0].weight: -1",
+		`to = [{ weight = 1 }, { subset = "a" }]`:                "to[1].weight: missing",
+		`to = [{ weight = 1 }, { service = "api", weight = 1 }]`: "listed twice",
+		`match = { path_regex = "(" }`:                           "match.path_regex",
+		`match = { hosts = ["a:80"] }`:                           "without a port",
+		`match = { sources = ["web*"] }`:                         "match.sources[0]",
+		`match = { query = [{ name = "a" }] }`:                   "exactly one of",
+		`sticky = { header = "a", source = true }`:               "exclude each other",
+		`rewrite = { path_prefix = "/" }`:                        "match.path_prefix, which is missing",
+		`rewrite = { path = "/a b" }`:                            "is no path",
+		`rewrite = { host = "a\nb" }`:                            "is no host",
+		`redirect = { status = 301 }`:                            "changes nothing",
+		`redirect = { path = "/" }, to = [{}]`:                   "sends the request nowhere",
+		`request_headers = { set = { Mesh_Route = "a" } }`:       "belongs to the proxies",
+		`response_headers = { remove = ["content-length"] }`:     "belongs to the proxies",
+		`request_headers = { add = { a = "b\r\nc" } }`:           "write one line",
+		`mirror = { subset = "a", percent = 101 }`:               "write 0 to 100",
+		`fault = { status = 503 }`:                               "every fault has an end",
+		`fault = { status = 503, for = "25h" }`:                  "every fault has an end",
+		`fault = { percent = 1, for = "1h" }`:                    "write a delay",
+		`timeouts = { connect = "1s" }`:                          "write it in the service_policy",
+		strings.Repeat("}, {", 128):                              "at most 128",
+	} {
+		if _, err := parse[traffic.Route]("rules = [{" + rule + "}]"); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %s", rule, err, want)
+		}
+	}
+}
+
+func TestReview(t *testing.T) {
+	t.Parallel()
+	service, err := parse[catalog.Service](`ports = [{ name = "http", protocol = "http", default = true }, { name = "raw", protocol = "tcp" }]`)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const onlyHTTP = `ports = [{ name = "http", subsets = { v4 = {} } }]`
+	for _, row := range []struct{ policy, rules, errors, warnings string }{
+		{"", `{ to = [{ service = "gone" }] }`, "rules[0].to[0].service", ""},
+		{"", `{ mirror = { subset = "v4" } }`, "rules[0].mirror.subset", ""},
+		{onlyHTTP, `{ to = [{ subset = "v4" }] }`, "rules[0].to[0].subset", ""},
+		{onlyHTTP, `{ match = { path = "/" }, to = [{ subset = "v4" }] }`, "", ""},
+		{"", `{ ports = ["htp"] }`, "rules[0].ports[0]", ""},
+		{"", `{ ports = ["raw"], sticky = { cookie = "a" } }`, "rules[0]", ""},
+		{"", `{ ports = ["raw"], sticky = { source = true }, to = [{ subset = "v1" }] }`, "", ""},
+		{"", `{ ports = ["http"], to = [{ port = "raw" }] }`, "rules[0].to[0]", ""},
+		{"", `{ retry = { on = ["timeout"] } }`, "rules[0].retry.on", ""},
+		{`timeouts = { per_try = "1s", request = "2s" }`, `{ retry = { on = ["timeout"] } }`, "", "rules[0].timeouts"},
+		{`retry = { attempts = 2 }`, `{}`, "", "retry.attempts"},
+		{`failover = [{ subset = "v4" }]`, `{}`, "failover[0].subset", ""},
+		{"", `{ to = [{ subset = "v1", weight = 95 }, { subset = "v2", weight = 10 }] }`, "", "rules[0].to"},
+		{"", `{ match = { path_prefix = "/a" } }, { match = { path = "/a/b", methods = ["GET"] } }`, "", "rules[1]"},
+		{"", `{ match = { path_prefix = "/a/b" } }, { match = { path_prefix = "/a" } }, {}`, "", ""},
+		{"", `{ match = { sources = ["shop/*"] } }, { match = { sources = ["shop/a"] } }, { match = { sources = ["*"] } }`, "", "rules[1]"},
+	} {
+		s := specs(t, row.policy, row.rules)
+		s.Service = service
+		lookup := func(n catalog.Name) traffic.Specs { return map[catalog.Name]traffic.Specs{name("api"): s}[n] }
+		policy, route := s.Policy.Review(lookup), s.Route.Review(lookup)
+		if fields(policy.Errors)+fields(route.Errors) != row.errors || fields(policy.Warnings)+fields(route.Warnings) != row.warnings {
+			t.Errorf("%+v: got %v and %v", row, policy, route)
+		}
+	}
+}
+
+func fields(all []*catalog.FieldError) string {
+	var names []string
+	for _, f := range all {
+		names = append(names, f.Field)
+	}
+	return strings.Join(names, " ")
+}

@@ -1,0 +1,47 @@
+package traffic
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// ValidateJSON reports what Validate can't see: see checkWritten.
+func (ServicePolicy) ValidateJSON(raw []byte) error { return checkWritten(raw) }
+
+// ValidateJSON reports what Validate can't see: see checkWritten.
+func (Route) ValidateJSON(raw []byte) error { return checkWritten(raw) }
+
+// checkWritten refuses values that look like "none" and decode like "inherit". Who writes
+// attempts = 0 must not get three.
+func checkWritten(raw []byte) error {
+	var c checker
+	var tree any
+	c.Under("", json.Unmarshal(raw, &tree))
+	c.written("", "", "", tree)
+	return c.Err()
+}
+
+// written checks the value of the field name in the object parent.
+func (c *checker) written(at, parent, name string, value any) {
+	switch v := value.(type) {
+	case map[string]any:
+		for _, key := range slices.Sorted(maps.Keys(v)) {
+			c.written(strings.TrimPrefix(at+"."+key, "."), name, key, v[key])
+		}
+	case []any:
+		if len(v) == 0 && parent == "retry" {
+			c.Add(at, "is empty: leave it out, or write attempts = 1 for no retry")
+		}
+		for i, one := range v {
+			c.written(index(at, i), parent, name, one)
+		}
+	case float64:
+		if v == 0 && parent == "retry" {
+			c.Add(at, "0: write 1 for no retry; the first try counts")
+		} else if v == 0 && slices.Contains([]string{"retry_budget", "limits", "ejection"}, parent) {
+			c.Add(at, "0: write 1 or more, or leave it out for the default")
+		}
+	}
+}

@@ -1,0 +1,108 @@
+package rpc_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	webToOld    = "upstream default/old default/web"
+	apiInstance = "other/default/api/instance/vm-b/one"
+)
+
+// routeOld sends the requests for the service old to another one.
+func (c *cluster) routeOld(to string) catalog.Position {
+	return c.update(func(tx *state.Tx) error {
+		if err := state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: state.TrafficLevel}); err != nil {
+			return err
+		}
+		return state.Routes.PutRaw(tx, name("old"), []byte(`{"name":"old","rules":[{"to":[{"service":"`+to+`"}]}]}`))
+	})
+}
+
+// await reads until an item of a topic contains a text.
+func (a *agent) await(t *testing.T, topic, key, text string) {
+	t.Helper()
+	for !strings.Contains(a.held[topic][key], text) {
+		if err := a.next(); err != nil {
+			t.Fatalf("%s is %q, want %q: %v", key, a.held[topic][key], text, err)
+		}
+	}
+}
+
+func (a *agent) applied(at catalog.Position) {
+	position := &meshpb.Position{Generation: at.Generation, Revision: at.Revision}
+	a.send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{Proxy: "main", Position: position}}})
+}
+
+// startRouted returns the agents of web, which calls old, and of api.
+func startRouted(t *testing.T) (c *cluster, caller, callee *agent) {
+	t.Helper()
+	c = start(t, rpc.Config{Lease: time.Minute})
+	c.listen()
+	leafA, leafB := c.join("vm-a", "web"), c.join("vm-b", "api")
+	register(t, c.dial(leafA), definition(t, "vm-a", web("one"), catalog.HealthPassing))
+	register(t, c.dial(leafB), definition(t, "vm-b", api("one"), catalog.HealthPassing))
+	c.intention("web", "old", intentions.Allow)
+	c.intention("web", "api", intentions.Allow)
+	caller, callee = c.connect(leafA, "s1", topicUpstream("web", "old")), c.connect(leafB, "s2", topicIntentions("api"))
+	caller.reach(c.routeOld("old"))
+	return c, caller, callee
+}
+
+func TestRouteComesWithItsDestination(t *testing.T) {
+	t.Parallel()
+	c, caller, callee := startRouted(t)
+	at := c.routeOld("api")
+	caller.applied(at)
+	caller.reach(at)
+	if all, _ := c.rpc.Rollout(t.Context(), at, []catalog.Name{name("web")}); all[0].Done() || strings.Contains(caller.held[webToOld]["route"], "api") {
+		t.Fatalf("the route did not wait for the proxy of api: %+v, %v", all, caller.held)
+	}
+	callee.applied(at)
+	caller.await(t, webToOld, "route", "api")
+	shown := func(when string, want bool) {
+		t.Helper()
+		if _, got := caller.held[webToOld][apiInstance]; got != want {
+			t.Errorf("%s the topic has %v", when, caller.keys(webToOld))
+		}
+	}
+	shown("in the batch of the route", true)
+	for _, service := range []string{"api", "old"} {
+		caller.reach(c.intention("web", service, intentions.Deny))
+		shown("without an intention to "+service, false)
+		caller.reach(c.intention("web", service, intentions.Allow))
+		shown("with it again", true)
+	}
+	caller.reach(c.routeOld("old"))
+	shown("after the route", false)
+	if left := c.rpc.Callers(name("api")); len(left) > 0 {
+		t.Errorf("api is still called by %v", left)
+	}
+}
+
+func TestRouteDoesNotWaitForEver(t *testing.T) {
+	t.Parallel()
+	c, caller, _ := startRouted(t)
+	c.routeOld("api")
+	caller.await(t, webToOld, "route", "api")
+}
+
+func TestCallersAreCounted(t *testing.T) {
+	t.Parallel()
+	c, caller, _ := startRouted(t)
+	c.intention("cron", "old", intentions.Allow)
+	c.connect(c.join("vm-c", "web", "cron"), "s3", topicUpstream("web", "old"), topicUpstream("cron", "old"))
+	c.connect(c.join("vm-d", "denied"), "s4", topicUpstream("denied", "old"))
+	caller.await(t, webToOld, "callers", `"count":4`) // 3, rounded up
+	if nodes := c.rpc.CountCallers(name("old")); nodes != 2 {
+		t.Errorf("%d nodes call it, want 2", nodes)
+	}
+}
