@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -255,3 +256,9 @@ func (o Object) Duration(name string) catalog.Duration {
 	}
 	return catalog.Duration(d)
 }
+
+// Anew returns the object as the top of a document of which nothing was read.
+func (o Object) Anew() Object { return NewObject(o.fields) }
+
+// Equal reports whether both are written alike.
+func (o Object) Equal(other Object) bool { return reflect.DeepEqual(o.fields, other.fields) }

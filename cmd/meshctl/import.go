@@ -1,0 +1,195 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/cmd/meshctl/resource"
+	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/consul/importer"
+	"github.com/meshd/meshd/intentions"
+)
+
+type consulImport struct {
+	*cli.App
+	address, datacenter, files, out, verify, defaultPolicy string
+}
+
+func importCommand(a *cli.App) *cobra.Command {
+	i := consulImport{App: a}
+	c := &cobra.Command{
+		Use: "consul", Short: "translate Consul's services, intentions, routes and ACL policies", Args: cli.NoArgs,
+		Long: `consul reads a running Consul, or the files written for one. It changes neither
+Consul nor the mesh. --out writes manifests, service definitions for each host,
+and a report of all that was changed or dropped. --verify decides every pair of
+services by Consul's intentions and by those of the manifests, and lists the
+pairs that differ: then the exit code is 3.
+
+It finds Consul as the consul command does: by CONSUL_HTTP_ADDR, CONSUL_HTTP_SSL,
+CONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN_FILE, CONSUL_CACERT, CONSUL_CLIENT_CERT,
+CONSUL_CLIENT_KEY and CONSUL_TLS_SERVER_NAME.`,
+		Example: "  meshctl import consul --http-addr 127.0.0.1:8500 --out imported\n  meshctl import consul --files /etc/consul.d --verify imported",
+		RunE:    func(cmd *cobra.Command, _ []string) error { return i.run(cmd.Context()) },
+	}
+	f := c.Flags()
+	f.StringVar(&i.address, "http-addr", "", "address of Consul's API")
+	f.StringVar(&i.datacenter, "datacenter", "", "datacenter to read, if not that of the agent")
+	f.StringVar(&i.files, "files", "", "folder with config entries, agents' files and ACL policies")
+	f.StringVar(&i.out, "out", "", "new or empty folder for the result")
+	f.StringVar(&i.verify, "verify", "", "folder of an earlier --out, or of manifests, to compare with Consul")
+	f.StringVar(&i.defaultPolicy, "default-policy", "", "allow or deny: what Consul does where no intention matches, if its files don't say")
+	return cli.Group(&cobra.Command{Use: "import", Short: "translate the configuration of another mesh"}, c)
+}
+
+func (i *consulImport) run(ctx context.Context) error {
+	switch {
+	case (i.out == "") == (i.verify == ""):
+		return cli.Usage("use either --out FOLDER to translate, or --verify FOLDER to compare")
+	case i.files != "" && i.address+i.datacenter != "":
+		return cli.Usage("--files excludes --http-addr and --datacenter")
+	case i.defaultPolicy != "" && i.defaultPolicy != importer.Allow && i.defaultPolicy != importer.Deny:
+		return cli.Usage("--default-policy %q: write allow or deny", i.defaultPolicy)
+	}
+	if err := i.CheckFormat(); err != nil {
+		return err
+	}
+	in, err := i.read(ctx)
+	if err != nil {
+		return err
+	}
+	in.DefaultPolicy = intentions.Action(i.defaultPolicy)
+	result, err := importer.Translate(in)
+	if err != nil {
+		return cli.Usage("%v", err)
+	}
+	if i.verify != "" {
+		return i.compare(result)
+	}
+	return i.write(result)
+}
+
+func (i *consulImport) read(ctx context.Context) (*importer.Input, error) {
+	if i.files != "" {
+		in, err := importer.ReadFiles(i.files)
+		if err != nil {
+			return nil, cli.Usage("%v", err)
+		}
+		return in, nil
+	}
+	from := consul.Connection{Address: cmp.Or(i.address, i.Env(api.HTTPAddrEnvName)), Datacenter: i.datacenter}
+	if from.Address == "" {
+		return nil, cli.Usage("which Consul? use --http-addr %s, CONSUL_HTTP_ADDR, or --files FOLDER", consul.DefaultAddress)
+	}
+	if secure, _ := strconv.ParseBool(i.Env(api.HTTPSSLEnvName)); secure && !strings.Contains(from.Address, "://") {
+		from.Address = "https://" + from.Address
+	}
+	if err := from.Validate(); err != nil {
+		return nil, cli.Usage("Consul's %v", err)
+	}
+	from.Token, from.TokenFile = ca.NewSecret([]byte(i.Env(api.HTTPTokenEnvName))), i.Env(api.HTTPTokenFileEnvName)
+	from.CAFile, from.ServerName = i.Env(api.HTTPCAFile), i.Env(api.HTTPTLSServerName)
+	from.CertificateFile, from.KeyFile = i.Env(api.HTTPClientCert), i.Env(api.HTTPClientKey)
+	in, err := importer.Fetch(ctx, from)
+	switch refusal, _ := errors.AsType[api.StatusError](err); {
+	case err == nil || ctx.Err() != nil:
+		return in, err
+	case refusal.Code == http.StatusForbidden || errors.Is(err, importer.ErrPartial):
+		return nil, cli.Fail(cli.ExitPermission, "%v\n  → set CONSUL_HTTP_TOKEN to a token that may read everything", err)
+	default:
+		return nil, cli.Fail(cli.ExitUnreachable, "%v\n  → check --http-addr, and CONSUL_CACERT for https", err)
+	}
+}
+
+func (i *consulImport) write(result *importer.Result) error {
+	if present, err := os.ReadDir(i.out); len(present) > 0 || err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return cli.Fail(cli.ExitConflict, "%s is no empty folder, and may have your edits: remove it, or choose another --out", i.out)
+	}
+	verdict, err := result.Verify(importer.Specs(result.Resources))
+	if err != nil {
+		return err
+	}
+	files, err := result.Files(verdict)
+	if err != nil {
+		return err
+	}
+	if err := writeFolder(i.out, files); err != nil {
+		return err
+	}
+	table, count := cli.Table{Columns: []string{"EFFECT", "WHERE", "FIELD", "TEXT"}}, map[string]int{}
+	for _, n := range result.Notes {
+		table.Add(n.Where, n.Effect, n.Where, n.Field, n.Text)
+		count[n.Effect]++
+	}
+	text := fmt.Sprintf("resources: %d in %s\nhosts:     %d in %s\nreport:    %d dropped, %d changed in %s\n%s\n",
+		len(result.Resources), filepath.Join(i.out, importer.ManifestsFolder), len(result.Definitions), filepath.Join(i.out, importer.HostsFolder),
+		count[importer.Dropped], count[importer.Changed], filepath.Join(i.out, importer.ReportFile), verdictLine(verdict))
+	return i.ShowText(text, table, map[string]any{"notes": append([]importer.Note{}, result.Notes...), "verdict": verdict})
+}
+
+// writeFolder fills an empty folder, or leaves it empty: half of the intentions could allow more
+// than all of them.
+func writeFolder(folder string, files map[string][]byte) error {
+	if err := os.MkdirAll(folder, 0o750); err != nil { // headers of checks may hold secrets
+		return err
+	}
+	staged, err := os.MkdirTemp(folder, ".import-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(staged) //nolint:errcheck // empty, or left after an error that is returned
+	for name, data := range files {
+		path := filepath.Join(staged, name)
+		if err := cmp.Or(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, data, 0o644)); err != nil { //nolint:gosec // an agent reads their copies
+			return err
+		}
+	}
+	parts, err := os.ReadDir(staged)
+	for _, part := range parts {
+		err = cmp.Or(err, os.Rename(filepath.Join(staged, part.Name()), filepath.Join(folder, part.Name())))
+	}
+	return err
+}
+
+func verdictLine(v importer.Verdict) string {
+	if v.Different == 0 {
+		return fmt.Sprintf("all %d pairs of services decide the same", v.Pairs)
+	}
+	return fmt.Sprintf("%d of %d pairs of services decide differently", v.Different, v.Pairs)
+}
+
+func (i *consulImport) compare(result *importer.Result) error {
+	folder := filepath.Join(i.verify, importer.ManifestsFolder)
+	if _, err := os.Stat(folder); err != nil {
+		folder = i.verify
+	}
+	resources, err := resource.Load(i.App, folder)
+	if err != nil {
+		return err
+	}
+	verdict, err := result.Verify(importer.Specs(resources))
+	if err != nil {
+		return err
+	}
+	table := cli.Table{Columns: []string{"SOURCE", "DESTINATION", "REQUEST", "CONSUL", "MESH"}}
+	for _, d := range verdict.Differences {
+		table.Add(d.Source.Short()+" "+d.Destination.Short(), d.Source.Short(), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh)
+	}
+	var text strings.Builder
+	if verdict.Different > 0 {
+		err = i.WriteTable(&text, table)
+	}
+	return cli.Verdict(verdict.Different == 0, cmp.Or(err, i.ShowText(text.String()+verdictLine(verdict)+"\n", table, verdict)))
+}
