@@ -12,6 +12,7 @@ import (
 const (
 	receiptRefused  = 0
 	receiptAccepted = 1
+	receiptDenied   = 2 // as every other instance would do
 )
 
 // receiptTimeout is longer than that proxy may take to connect, also to a host outside the mesh and with TLS.
@@ -21,17 +22,19 @@ const receiptTimeout = 3 * dial.HostTimeout
 var errTurnedAway = errors.New("its application accepts no connection")
 
 // awaitReceipt returns an error if another instance should get the session. That is safe, as nothing is read from the client before.
-// A connection that breaks is no such error: that is how a denial looks, which is no fault of the instance. The session finds it broken.
+// A denial is no fault of the instance: the session finds its connection broken, as it does without a receipt.
 func awaitReceipt(ctx context.Context, conn net.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	var receipt [1]byte
-	n, _ := conn.Read(receipt[:])
+	n, err := conn.Read(receipt[:])
 	switch {
 	case !stop():
 		return ctx.Err()
-	case n == 1 && receipt[0] != receiptAccepted:
+	case n == 0:
+		return err
+	case receipt[0] == receiptRefused:
 		return errTurnedAway
 	default:
 		return nil
@@ -40,10 +43,14 @@ func awaitReceipt(ctx context.Context, conn net.Conn) error {
 
 // turnAway ends a connection from the mesh that carried nothing.
 func turnAway(conn net.Conn, alpn string, reason Reason) {
-	if alpn != alpnReceipt || reason != ReasonConnect && reason != ReasonUnknownName && reason != ReasonDraining {
+	if alpn != alpnReceipt {
 		reset(conn)
 		return
 	}
-	_, _ = conn.Write([]byte{receiptRefused}) // a caller that has gone needs none
-	_ = conn.Close()
+	receipt := byte(receiptDenied)
+	if reason == ReasonConnect || reason == ReasonUnknownName || reason == ReasonDraining {
+		receipt = receiptRefused
+	}
+	_, _ = conn.Write([]byte{receipt}) // a caller that has gone needs none
+	_ = under(conn).Close()            // no reset, which could lose the receipt, and no close_notify, which would be an orderly end
 }
