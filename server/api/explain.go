@@ -45,9 +45,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	if err := p.Err(); err != nil {
 		return nil, invalid("request", err)
 	}
-	source := a.serviceOf(q.Source)
-	what := acl.Request{Namespace: q.Destination.Namespace, Name: q.Destination.Name, SourceNamespace: source.Namespace, Source: source.Name}
-	if err := c.authorize(acl.Read, acl.Intention, what); err != nil {
+	if err := a.mayAsk(c, q.Source, q.Destination); err != nil {
 		return nil, err
 	}
 	if q.State, err = a.fresh(c); err != nil {
@@ -60,6 +58,12 @@ func (a *API) question(c *call) (*explain.Question, error) {
 		return q, nil
 	}
 	return q, namespaceExists(q.State, q.Source.Namespace)
+}
+
+// mayAsk demands that the caller may read the intentions of one side.
+func (a *API) mayAsk(c *call, from spiffe.ID, to catalog.Name) error {
+	source := a.serviceOf(from)
+	return c.authorize(acl.Read, acl.Intention, acl.Request{Namespace: to.Namespace, Name: to.Name, SourceNamespace: source.Namespace, Source: source.Name})
 }
 
 // sourceID returns the identity of a local service, or the SPIFFE ID that source
@@ -93,7 +97,15 @@ func (a *API) explain(c *call) (any, error) {
 		return nil, err
 	}
 	rollout, _ := a.cfg.Fleet.Rollout(q.State.Position(), q.Services())
-	return q.Explain(rollout), nil
+	e := q.Explain(rollout)
+	if e.Routing != nil {
+		for _, way := range e.Routing.Ways { // it shows their intentions
+			if err := a.mayAsk(c, q.Source, way.Service); err != nil {
+				return nil, fmt.Errorf("the request goes to %s: %w", way.Service.Short(), err)
+			}
+		}
+	}
+	return e, nil
 }
 
 // known refuses a question about services that do not exist, and suggests the nearest names

@@ -129,3 +129,17 @@ func TestEjectionsAreAddedUp(t *testing.T) {
 		t.Error(diff)
 	}
 }
+
+func TestExplainKeepsOthersIntentions(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t).found(t)
+	for _, name := range []string{"web", "api", "pay"} {
+		w.do(t, "PUT", "/v1/services/default/"+name, `{"name":"`+name+`","ports":[{"name":"http"}]}`, http.StatusOK, nil)
+		w.policy(t, name, rule("intention", "default", name, "read"))
+	}
+	w.do(t, "PUT", "/v1/intentions/default/api/default/web", `{"source":"web","destination":"api","action":"allow"}`, http.StatusOK, nil)
+	w.do(t, "PUT", apiRoute, `{"name":"api","rules":[{"to":[{"service":"pay"}]}]}`, http.StatusOK, nil)
+	for policy, want := range map[string]int{"web": http.StatusOK, "api": http.StatusForbidden} {
+		w.as(t, w.grant(t, policy, policy), "POST", "/v1/explain", `{"source":"web","destination":"api"}`, want, nil)
+	}
+}

@@ -202,14 +202,12 @@ func (e *explanation) addFilters(r *routing, a *traffic.Action, path string) {
 func share(percent *float64) string { return fmt.Sprintf("%v%%", *cmp.Or(percent, new(100.0))) }
 
 func (e *explanation) location(a *traffic.Action, r *routing) string {
+	host, _ := r.request.Headers.HeaderValue("host", 0)
 	to := string(a.AppendPath(nil, &a.Redirect.Rewrite, e.Path, r.request.Path))
 	if e.Query != "" {
 		to += "?" + e.Query
 	}
-	if a.Redirect.Scheme == "" && a.Redirect.Host == "" {
-		return to
-	}
-	return cmp.Or(a.Redirect.Scheme, "http") + "://" + cmp.Or(a.Redirect.Host, r.request.Host, "HOST") + to
+	return cmp.Or(a.Redirect.Scheme, "http") + "://" + cmp.Or(a.Redirect.Host, string(host), "HOST") + to
 }
 
 // forwarded returns the question about the request as it arrives at a target.

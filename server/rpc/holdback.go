@@ -17,49 +17,69 @@ const (
 	holdbackPoll = 50 * time.Millisecond
 )
 
-// A holdback keeps the callers of a service on its old route and policy, until the proxies
-// of the services that the new ones add have caught up. The intention that admits the
-// callers there may be as new as the route.
+// A holdback keeps callers on the old routes and policies, until the proxies of the services
+// that the new ones add have caught up: the intention that admits the callers there may be
+// as new as the route. It holds all of them, for one may name the subsets of another. It is
+// immutable.
 type holdback struct {
-	old   *state.Snapshot
-	added []catalog.Name
+	old     *state.Snapshot
+	changed map[catalog.Name]bool
+	added   []catalog.Name
 	// at is the position of the newest change that is held back.
 	at    catalog.Position
 	until time.Time
 }
 
-// routed returns the snapshot whose route and policy of a service are in force. mu is held.
-func (t *topics) routed(name catalog.Name) *state.Snapshot {
-	if h := t.holdbacks[name]; h != nil {
-		return h.old
+// routed returns the snapshot whose routes and policies are in force. mu is held.
+func (t *topics) routed() *state.Snapshot {
+	if t.holdback != nil {
+		return t.holdback.old
 	}
 	return t.snapshot
 }
 
-// touchTraffic applies a change since from, if it is about a service's traffic, or holds
-// it back. mu is held.
-func (t *topics) touchTraffic(from *state.Snapshot, c state.Change) {
-	for _, keyOf := range []func(state.Change) (catalog.Name, bool){state.Routes.Key, state.ServicePolicies.Key, state.RouteStatuses.Key} {
-		name, ok := keyOf(c)
-		if !ok {
-			continue
+// touchTraffic applies the changes of routes and policies since from, or holds them back.
+// mu is held.
+func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
+	changed := map[catalog.Name]bool{}
+	for _, c := range changes {
+		for _, keyOf := range []func(state.Change) (catalog.Name, bool){state.Routes.Key, state.ServicePolicies.Key, state.RouteStatuses.Key} {
+			if name, ok := keyOf(c); ok {
+				changed[name] = true
+			}
 		}
-		h := holdback{old: from, until: time.Now().Add(maxHoldback)}
-		if earlier := t.holdbacks[name]; earlier != nil {
-			h = *earlier
+	}
+	if len(changed) == 0 {
+		return
+	}
+	h := &holdback{old: from, changed: changed, at: t.snapshot.Position(), until: time.Now().Add(maxHoldback)}
+	if earlier := t.holdback; earlier != nil {
+		h.old, h.until = earlier.old, earlier.until
+		maps.Copy(changed, earlier.changed)
+	}
+	for name := range changed {
+		if known := othersOf(h.old, name); t.endpoints[name] != nil {
+			h.added = append(h.added, slices.DeleteFunc(othersOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })...)
 		}
-		known := othersOf(h.old, name)
-		h.added = slices.DeleteFunc(othersOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })
-		if h.at = t.snapshot.Position(); len(h.added) == 0 || t.endpoints[name] == nil {
-			delete(t.holdbacks, name)
-			t.syncTraffic(name)
-			return
-		}
-		t.holdbacks[name] = &h
-		select {
-		case t.heldBack <- struct{}{}:
-		default:
-		}
+	}
+	if t.holdback = h; len(h.added) == 0 {
+		t.letGo(h)
+		return
+	}
+	select {
+	case t.heldBack <- struct{}{}:
+	default:
+	}
+}
+
+// letGo applies what h holds back, unless a newer one has replaced it. mu is held.
+func (t *topics) letGo(h *holdback) {
+	if t.holdback != h {
+		return
+	}
+	t.holdback = nil
+	for name := range h.changed {
+		t.syncTraffic(name)
 	}
 }
 
@@ -67,9 +87,12 @@ func (t *topics) touchTraffic(from *state.Snapshot, c state.Change) {
 func (t *topics) waitingNodes(at catalog.Position) map[string]bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
+	if t.holdback == nil || !at.After(t.holdback.old.Position()) {
+		return nil
+	}
 	nodes := map[string]bool{}
-	for name, h := range t.holdbacks {
-		if set := t.endpoints[name]; set != nil && at.After(h.old.Position()) {
+	for name := range t.holdback.changed {
+		if set := t.endpoints[name]; set != nil {
 			for sub := range set.subs {
 				nodes[sub.stream.caller.node] = true
 			}
@@ -90,18 +113,15 @@ func (s *Server) endHoldbacks(ctx context.Context) error {
 		case <-again:
 		}
 		t.mu.RLock()
-		all := maps.Clone(t.holdbacks)
+		h := t.holdback
 		t.mu.RUnlock()
-		for name, h := range all {
-			if time.Now().Before(h.until) && !s.caughtUp(ctx, h) {
-				again = time.After(holdbackPoll)
-				continue
-			}
+		switch {
+		case h == nil:
+		case time.Now().Before(h.until) && !s.caughtUp(ctx, h):
+			again = time.After(holdbackPoll)
+		default:
 			t.mu.Lock()
-			if t.holdbacks[name] == h {
-				delete(t.holdbacks, name)
-				t.syncTraffic(name)
-			}
+			t.letGo(h)
 			t.mu.Unlock()
 			s.fleet.moved()
 		}

@@ -16,7 +16,7 @@ const (
 
 // trafficItems passes each such item of a service to sync, with nil for one that is absent.
 func (t *topics) trafficItems(name catalog.Name, sync func(key string, json []byte, revision uint64)) {
-	s := t.routed(name)
+	s := t.routed()
 	policy, _ := state.ServicePolicies.Get(s, name)
 	route, _ := state.Routes.Get(s, name)
 	status, _ := state.RouteStatuses.Get(s, name)
@@ -52,7 +52,7 @@ func (t *topics) syncTraffic(name catalog.Name) {
 			set.mark()
 		}
 	})
-	others := othersOf(t.routed(name), name)
+	others := othersOf(t.routed(), name)
 	for sub := range set.subs {
 		t.follow(sub, others)
 	}

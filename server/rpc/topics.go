@@ -42,7 +42,7 @@ type topics struct {
 	intentions map[catalog.Name]*itemset // by destination
 	endpoints  map[catalog.Name]*itemset // topic upstream, by destination
 	traffic    map[catalog.Name]*itemset
-	holdbacks  map[catalog.Name]*holdback
+	holdback   *holdback
 	heldBack   chan struct{} // has a token after each new holdback
 	census     Census
 	streams    map[string]map[*stream]struct{}
@@ -62,7 +62,6 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		intentions: make(map[catalog.Name]*itemset),
 		endpoints:  make(map[catalog.Name]*itemset),
 		traffic:    make(map[catalog.Name]*itemset),
-		holdbacks:  make(map[catalog.Name]*holdback),
 		heldBack:   make(chan struct{}, 1),
 		streams:    make(map[string]map[*stream]struct{}),
 		policies:   make(map[catalog.Name]*intentions.Policy),
@@ -110,8 +109,8 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	}
 	for _, c := range changes {
 		t.touch(c)
-		t.touchTraffic(from, c)
 	}
+	t.touchTraffic(from, changes)
 	return newest
 }
 
@@ -119,7 +118,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 // every subscriber starts anew. mu is held.
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
-	clear(t.holdbacks)
+	t.holdback = nil
 	t.fillServers()
 	for destination := range t.intentions {
 		t.fillIntentions(destination)
@@ -471,7 +470,7 @@ func (t *topics) acquire(sub *subscription) {
 		sub.set = obtain(t.intentions, sub.destination, t.fillIntentions)
 	case topicUpstream:
 		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
-		t.follow(sub, othersOf(t.routed(sub.destination), sub.destination))
+		t.follow(sub, othersOf(t.routed(), sub.destination))
 	case topicTraffic:
 		sub.set = obtain(t.traffic, sub.destination, t.fillTraffic)
 	default:
