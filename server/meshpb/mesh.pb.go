@@ -1073,6 +1073,10 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	                                        instance/NODE/ID: catalog.Instance; status/NODE/ID:
 //	                                        catalog.InstanceStatus; lease/NODE: catalog.Lease.
 //	                                        With denied there are no instances.
+//	                                        Also callers, the items of traffic, and under
+//	                                        other/NS/SERVICE/ the same items of each service that
+//	                                        its route or failover names.
+//	traffic       ns/service   -            policy, route, route-status: of a service of the node
 //
 // An instance's ID is unique per service and node only. A topic that the caller
 // may not have stays without items, or becomes so by a reset.
