@@ -130,7 +130,7 @@ func (a *attempt) result() (balance.Result, bool) {
 	switch {
 	case a.injected && !a.undelivered || a.local:
 		return 0, false
-	case a.undelivered: // dialEndpoint knows about connections to the proxy
+	case a.undelivered && (!a.far || a.reason != l7.Timeout): // dialEndpoint knows about connections to the proxy
 		return balance.Refused, a.far && a.elsewhere() && a.reason != l7.Overload
 	case a.reason != l7.None:
 		return balance.NoAnswer, a.reason == l7.Timeout || a.reason == l7.UpstreamReset || a.reason == l7.UpstreamProtocol

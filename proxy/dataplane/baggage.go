@@ -84,8 +84,8 @@ func (s *baggageStage) forward() l7.Response {
 			h.override = string(r.ex.Mesh.Route)
 		}
 	}
-	if h == (heritage{}) || in.app.outside != nil {
-		return s.next.forward()
+	if !h.retries && h.deadline.IsZero() && h.override == "" || in.app.outside != nil {
+		return s.pass()
 	}
 	h.id = max(random(), 1)
 	r.addID(h.id)
@@ -93,7 +93,7 @@ func (s *baggageStage) forward() l7.Response {
 	s.parent, s.answered = parent{heritage: h, service: &in.Service, next: l.first}, false
 	l.first = &s.parent
 	l.mu.Unlock()
-	s.Response = s.next.forward()
+	s.Response = s.pass()
 	return s
 }
 

@@ -19,6 +19,7 @@ type balanceStage struct {
 	index    int
 	latency  time.Duration
 	reported bool
+	waited   bool // for the body: the time of the head is not the present any more
 }
 
 func (s *balanceStage) forward() l7.Response {
@@ -31,7 +32,7 @@ func (s *balanceStage) forward() l7.Response {
 	r.attempts++
 	r.ex.Record.Endpoint = r.try.endpoint.key.Instance
 	r.ex.Deadline = earlier(r.times.first(), after(r.way.now, r.way.to.Timeouts.PerTry))
-	s.Response = s.next.forward()
+	s.Response = s.pass()
 	return s
 }
 
@@ -55,7 +56,7 @@ func (s *balanceStage) pick() *l7.Error {
 	case s.index == balance.None:
 		return &l7.Error{Reason: l7.NoHealthyInstance, Err: errNoEndpoint}
 	}
-	s.from, s.reported, r.try.zone = to.balancer, false, to.zones[s.index]
+	s.from, s.reported, s.waited, r.try.zone = to.balancer, false, false, to.zones[s.index]
 	return nil
 }
 
@@ -78,8 +79,13 @@ func (s *balanceStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 func (s *balanceStage) Next(limit int, w l7.Waker) ([]byte, error) {
 	part, err := s.Response.Next(limit, w)
 	if broken(err) && s.r.try.reason != l7.Timeout || !s.reported && (complete(err) || err == nil && s.r.grpc) {
-		s.report(time.Now())
+		now := s.r.try.answered
+		if s.waited || w == nil {
+			now = time.Now()
+		}
+		s.report(now)
 	}
+	s.waited = true
 	return part, err
 }
 

@@ -17,11 +17,13 @@ type sender struct{ link }
 
 func (s *sender) send(up l7.Upstream) {
 	r := s.r
-	r.announce(r.way.now)
-	r.ex.Sender = s
-	s.Response, r.try.began = up.Forward(r.ex), r.way.now
-	r.try.call, _ = s.Response.(l7.Call) // as that of every pool is
-	r.waitFor(s.Response)
+	if !r.ex.Deadline.IsZero() {
+		r.announce(r.way.now)
+		r.ex.Sender = s
+	}
+	r.try.call, r.try.began = up.Forward(r.ex), r.way.now
+	s.Response = r.try.call
+	r.waitFor(r.try.call)
 }
 
 // Connected is for l7.Exchange.Sender: the time that a connection took is gone, too.

@@ -4,27 +4,16 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 )
 
-// capsStage counts a request against the caps of its destination.
-type capsStage struct {
-	link
-	load *load
-}
+// capsStage counts a request against the caps of its destination, until the request is closed.
+type capsStage struct{ link }
 
 func (s *capsStage) forward() l7.Response {
 	to := s.r.way.to
 	if over := to.breaker.takeRequest(to.shares(s.r.version)); over != "" {
 		return s.r.fail(to.overflowed(over))
 	}
-	s.load = to.breaker.load
-	s.Response = s.next.forward()
-	return s
-}
-
-// Close implements l7.Response.
-func (s *capsStage) Close() {
-	s.link.Close()
-	s.load.requests.Add(-1)
-	s.load = nil
+	s.r.load = to.breaker.load
+	return s.pass()
 }
 
 // overflowed counts a request that a cap refuses, and returns its answer.

@@ -29,19 +29,19 @@ type chain struct {
 func newRequest(p *Plane) *request {
 	r := &request{plane: p}
 	r.outbound = r.compose(
-		&r.routing,   // first: rules match the request as it came, and all later stages get their settings from the rule
-		&r.filter,    // above retry: a header is added once
-		&r.mirror,    // below filter: the copy looks like the original; above retry: it is sent once
-		&r.deadline,  // above retry: it covers all attempts and the pauses between them
-		&r.caps,      // above retry: a request keeps its place under the cap while it backs off
-		&r.retry,     // what follows runs once per attempt
-		&r.balancing, // below retry: each attempt gets another instance, and is held against that one
-		&r.fault,     // below deadline, caps and retry: a drill tests them
-		&r.call,      // last: it sends what is left of the time
+		step{&r.routing, always},        // first: rules match the request as it came, and all later stages get their settings from the rule
+		step{&r.filter, withRules},      // above retry: a header is added once
+		step{&r.mirror, withRules},      // below filter: the copy looks like the original; above retry: it is sent once
+		step{&r.deadline, withTimeouts}, // above retry: it covers all attempts and the pauses between them
+		step{&r.caps, always},           // above retry: a request keeps its place under the cap while it backs off
+		step{&r.retry, always},          // what follows runs once per attempt
+		step{&r.balancing, always},      // below retry: each attempt gets another instance, and is held against that one
+		step{&r.fault, withRules},       // below deadline, caps and retry: a drill tests them
+		step{&r.call, always},           // last: it sends what is left of the time
 	)
 	r.inbound = r.compose(
-		&r.baggage, // first: it marks the response after the application's own marks are gone
-		&r.deliver, // last: only it knows whether the application got a byte
+		step{&r.baggage, always}, // first: it marks the response after the application's own marks are gone
+		step{&r.deliver, always}, // last: only it knows whether the application got a byte
 	)
 	return r
 }
@@ -51,18 +51,44 @@ type stage interface {
 	// forward passes the request on without blocking. It returns the stage itself, wrapped around the response of the next one, or that
 	// response if the stage has no interest in it.
 	forward() l7.Response
-	join(r *request, next stage)
+	base() *link
 }
 
-// link is what every stage embeds. A stage overrides the methods of the response that it cares about, but never Cancel and Blocking: those
+// needs says what a request has. It passes by the stages that it doesn't need: between system calls their code is cold, and even a stage
+// that does nothing would cost a thousandth of the request.
+type needs uint8
+
+const (
+	always       needs = 0
+	withRules    needs = 1
+	withTimeouts needs = 2
+)
+
+// step is a stage, and when it runs.
+type step struct {
+	stage stage
+	when  needs
+}
+
+// link is what every stage embeds. A stage overrides the methods of the response that it cares about, but never Cancel, Blocking and Trailers: those
 // of the request answer for the whole chain, so only the consumer's goroutine touches a stage.
 type link struct {
 	l7.Response
 	r    *request
-	next stage
+	step step
+	next *link
 }
 
-func (l *link) join(r *request, next stage) { l.r, l.next = r, next }
+func (l *link) base() *link { return l }
+
+// pass forwards to the next stage that the request needs.
+func (l *link) pass() l7.Response {
+	next := l.next
+	for next.step.when&^l.r.needs != 0 {
+		next = next.next
+	}
+	return next.step.stage.forward()
+}
 
 // Close implements l7.Response.
 func (l *link) Close() {
@@ -72,12 +98,13 @@ func (l *link) Close() {
 	}
 }
 
-func (r *request) compose(stages ...stage) (first stage) {
-	for _, s := range slices.Backward(stages) {
-		s.join(r, first)
-		first = s
+func (r *request) compose(steps ...step) (first stage) {
+	var next *link
+	for _, s := range slices.Backward(steps) {
+		l := s.stage.base()
+		*l, next = link{r: r, step: s, next: next}, l
 	}
-	return first
+	return next.step.stage
 }
 
 // final reports whether a head is the last one of its response.

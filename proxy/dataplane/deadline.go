@@ -49,7 +49,7 @@ func (s *deadlineStage) forward() l7.Response {
 	r.times.end = earlier(r.times.own, after(now, limits.MaxStream))
 	r.times.answer = earlier(r.parent.deadline, after(now, limits.Request))
 	r.ex.Idle = r.way.to.idle
-	s.Response, s.counting = s.next.forward(), false
+	s.Response, s.counting = s.pass(), false
 	return s
 }
 

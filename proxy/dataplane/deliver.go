@@ -13,6 +13,8 @@ func (r *request) toApp(in *inboundRoute) l7.Response {
 	r.times.end = r.times.own
 	if left, ok := parseTimeout(r.ex.Mesh.Timeout); ok {
 		r.times.answer = r.ex.Record.Start.Add(left)
+		// Once the caller has given up, it can't learn any more that the request is safe to repeat.
+		r.ex.ConnectBy = earlier(r.times.own, r.times.answer.Add(-left/4))
 	}
 	if passed(r.times.first(), r.way.now) {
 		return r.refuse(&l7.Error{Reason: l7.Timeout, Err: errTooLate})

@@ -94,12 +94,18 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		route.memory = cmp.Or(c.s.ports[key], c.before.ports[key], &portMemory{})
 		c.s.ports[key] = route.memory
 	}
+	if len(router.Actions) > 1 {
+		route.needs |= withRules
+	}
 	for _, action := range router.Actions {
 		route.edits = append(route.edits, compileEdits(action.Rule))
 	}
 	for _, choice := range router.Choices {
 		d := c.destination(route, choice)
 		route.choices, route.targets[choice.Target] = append(route.choices, d), d.balancer
+		if t := choice.Timeouts; cmp.Or(t.Request, t.PerTry, t.MaxStream) != 0 || d.idle != 0 {
+			route.needs |= withTimeouts
+		}
 		for _, v := range []httpVersion{v1, v2} {
 			route.blocks[v] = route.blocks[v] || choice != choice.Action.MirrorTo && (!d.shares(v) || d.cluster.Upgrade)
 		}

@@ -15,8 +15,8 @@ type faultStage struct {
 func (s *faultStage) forward() l7.Response {
 	r := s.r
 	action := r.way.to.Action
-	if action.Fault == nil || r.mirrored || !action.Injects(r.way.now, random()) {
-		return s.next.forward()
+	if action.Fault == nil || !action.Injects(r.way.now, random()) {
+		return s.pass()
 	}
 	r.try.injected, r.injected = true, true
 	if action.Fault.Delay == 0 {
@@ -39,7 +39,7 @@ func (s *faultStage) strike() l7.Response {
 		err = &l7.Error{Reason: l7.UpstreamReset, Detail: "a route has injected this"}
 		r.way.count(r.plane.traffic.Injected, "reset")
 	case err.Status == 0 && err.GRPC == 0:
-		return s.next.forward()
+		return s.pass()
 	default:
 		r.way.count(r.plane.traffic.Injected, "status")
 	}

@@ -75,7 +75,7 @@ func (s *filterStage) forward() (response l7.Response) {
 			s.rewrite(action)
 		}
 		head.Fields = edits.request.apply(head.Fields[:0], head.Fields)
-		response = s.next.forward()
+		response = s.pass()
 	}
 	if edits.response == nil {
 		return response

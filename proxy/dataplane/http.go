@@ -113,7 +113,9 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 		r.completeStatus(rec)
 		defer p.free(r)
 		if r.way.to != nil {
-			r.way.credit(&r.subject)
+			if len(r.way.route.targets) > 1 {
+				r.way.credit(&r.subject)
+			}
 			r.try.zone.Add(rec.RequestBytes, rec.ResponseBytes)
 		}
 	}

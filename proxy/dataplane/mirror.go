@@ -33,7 +33,7 @@ func (s *mirrorStage) forward() l7.Response {
 			r.ex.Body = &teeBody{Body: r.ex.Body, to: c}
 		}
 	}
-	return s.next.forward()
+	return s.pass()
 }
 
 // clone returns a request to the mirror that shares no memory with r.

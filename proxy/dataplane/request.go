@@ -46,6 +46,8 @@ type progress struct {
 	status   int // of gRPC; noStatus until it is known
 
 	in       *inboundRoute // nil towards the mesh
+	needs    needs
+	load     *load // in which it counts
 	parent   heritage
 	times    times
 	try      attempt
@@ -211,7 +213,10 @@ func (r *request) Next(limit int, w l7.Waker) ([]byte, error) { return r.respons
 
 // Trailers implements l7.Body.
 func (r *request) Trailers() http1.Fields {
-	trailers := r.response.Trailers()
+	if r.try.call == nil {
+		return nil
+	}
+	trailers := r.try.call.Trailers()
 	if r.grpc && r.status == noStatus {
 		r.status = statusOf(trailers)
 	}
@@ -234,6 +239,9 @@ func (r *request) Cancel(reason l7.Reason) {
 // Close implements l7.Response.
 func (r *request) Close() {
 	r.response.Close()
+	if r.load != nil {
+		r.load.requests.Add(-1)
+	}
 	r.end()
 	r.ex = nil
 }

@@ -48,12 +48,12 @@ type retryState struct {
 func (s *retryStage) forward() l7.Response {
 	r := s.r
 	r.way.to.breaker.budget.Deposit(r.way.now)
-	r.covered = r.way.to.Retries.Covers(&r.way.asked)
+	r.covered = r.way.to.Retries.Attempts > 1 && r.way.to.Retries.Covers(&r.way.asked)
 	if r.ex.Body != nil && r.ex.Upgrade == "" { // that of an upgrade is not read before the response
 		s.body.Begin(r.ex.Body)
 		r.ex.Body, s.replaying = &s.body, true
 	}
-	s.Response = s.next.forward()
+	s.Response = s.pass()
 	return s
 }
 
@@ -96,7 +96,7 @@ func (s *retryStage) resume(w l7.Waker) error {
 	}
 	if s.Response == nil {
 		s.r.way.now = time.Now()
-		s.Response = s.next.forward()
+		s.Response = s.pass()
 	}
 	return nil
 }
@@ -105,7 +105,7 @@ func (s *retryStage) resume(w l7.Waker) error {
 func (s *retryStage) outcome(w l7.Waker) (*l7.ResponseHead, error) {
 	if s.held == nil {
 		head, err := s.Response.Head(w)
-		if err != nil || !s.holds(head) {
+		if err != nil || !s.r.covered || !s.holds(head) {
 			return head, err
 		}
 		s.held = head
@@ -122,7 +122,7 @@ func (s *retryStage) outcome(w l7.Waker) (*l7.ResponseHead, error) {
 func (s *retryStage) holds(head *l7.ResponseHead) bool {
 	r := s.r
 	switch rule := &r.way.to.Retries; {
-	case !r.covered || head.Status < 200 || head.NoBody || r.try.failed() || s.replaying && !s.body.Complete():
+	case head.Status < 200 || head.NoBody || r.try.failed() || s.replaying && !s.body.Complete():
 		return false
 	case r.grpc:
 		return rule.AnyGRPC()

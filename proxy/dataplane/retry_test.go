@@ -3,6 +3,7 @@ package dataplane_test
 import (
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"path/filepath"
 	"slices"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -268,4 +270,18 @@ func FuzzRetryAfter(f *testing.F) {
 			t.Errorf("%q is %s", value, d)
 		}
 	})
+}
+
+// TestSlowConnectionIsToldInTime: the destination's proxy would go on connecting for longer than the caller waits.
+func TestSlowConnectionIsToldInTime(t *testing.T) {
+	var all sync.WaitGroup
+	defer all.Wait()
+	for _, p := range []pairing{{}, {true, true}} {
+		m := p.mesh(t, `"settings": {"default_subset": "a", "failover": [{"subset": "b"}], "timeouts": {"per_try": "2800ms"}}`, nil, repeats)
+		silent := &m.b.plan.Inbounds[0]
+		silent.Local = serveTCP(t, func(c *net.TCPConn) { _, _ = io.Copy(io.Discard, c) })
+		silent.Outside = &proxy.Outside{Authority: "example.com", TLS: &proxy.OutsideTLS{ServerName: "example.com"}}
+		m.b.apply()
+		all.Go(func() { same(t, "answer", m.do("POST /", strings.NewReader("pay")).body, "pay") })
+	}
 }

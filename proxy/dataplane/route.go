@@ -52,8 +52,10 @@ func (w *way) decide() bool {
 	}
 	w.to, w.why, w.hash = w.route.choices[choice.ID], why, 0
 	w.tried, w.refused, w.costly = w.tried[:0], w.refused[:0], 0
-	if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
-		w.hash = max(hash, 1)
+	if choice.Balance.Hashes() {
+		if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
+			w.hash = max(hash, 1)
+		}
 	}
 	if why == traffic.BySpill || why == traffic.ByFailover {
 		w.diverted()
@@ -139,7 +141,9 @@ func (s *routeStage) forward() l7.Response {
 	w.now = time.Now()
 	w.asked = traffic.Request{
 		Method: view(head.Method), Host: view(head.Authority), Path: head.PolicyPath, Query: view(head.RawQuery), Headers: &r.headers,
-		Random: random(),
+	}
+	if w.route.needs&withRules != 0 {
+		w.asked.Random = random()
 	}
 	stripped := r.ex.Mesh.Count
 	if w.route.cluster.Traffic.Override {
@@ -150,8 +154,11 @@ func (s *routeStage) forward() l7.Response {
 		r.plane.traffic.Stripped.WithLabelValues("request").Add(float64(stripped))
 	}
 	w.decide()
-	r.blocking = w.route.blocks[r.version]
-	return s.next.forward()
+	r.blocking, r.needs = w.route.blocks[r.version], w.route.needs
+	if r.grpc || r.parent.id != 0 {
+		r.needs |= withTimeouts
+	}
+	return s.pass()
 }
 
 func random() uint64 { return rand.Uint64() } //nolint:gosec // ChaCha8, seeded by the kernel

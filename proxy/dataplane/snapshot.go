@@ -90,6 +90,7 @@ type upstreamRoute struct {
 	http        bool        // it is declared to be HTTP, of any version
 	auto        bool        // no protocol is declared
 	memory      *portMemory // of auto
+	needs       needs
 	router      *traffic.Router
 	choices     []*destination // by Choice.ID
 	targets     []*balancer    // by Choice.Target

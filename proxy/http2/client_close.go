@@ -87,7 +87,10 @@ func (x *clientStream) Close() {
 	if x.timer != nil {
 		x.timer.Stop()
 	}
-	x.deadline, x.headWaker = 0, nil
+	if x.giveUp != nil {
+		x.giveUp.Stop()
+	}
+	x.deadline, x.headWaker, x.giveUp = 0, nil, nil
 	queued, generation := x.inUse && x.on == nil, x.generation
 	reason := l7.EarlyResponse
 	if x.failed != nil {

@@ -22,7 +22,7 @@ func oneHop(tb testing.TB, body int) (run func(n, streams int)) {
 		return &answer{head: l7.ResponseHead{Status: 200, Fields: plain, Length: int64(body)}, text: text}
 	}), noRecords)
 	inner := newPool(tb, app.Addr, nil)
-	proxy := serve(tb, l7test.Handler(inner.Forward), noRecords)
+	proxy := serve(tb, l7test.Forward(inner), noRecords)
 	outer := newPool(tb, proxy.Addr, nil)
 	return func(n, streams int) {
 		var wg sync.WaitGroup

@@ -51,6 +51,7 @@ type clientStream struct {
 	repeated   bool // or on an earlier one
 	dialed     l7.Dialing
 	deadline   int64
+	giveUp     *time.Timer // for ConnectBy, if it had to wait
 
 	interim      []*responseHead
 	interimCount int
@@ -145,6 +146,10 @@ func (x *clientStream) Head(w l7.Waker) (*l7.ResponseHead, error) {
 			x.mu.Unlock()
 			x.pool.assign(x)
 			x.mu.Lock()
+			if by := x.ex.ConnectBy; x.on == nil && !by.IsZero() {
+				generation := x.generation
+				x.giveUp = time.AfterFunc(time.Until(by), func() { x.pool.giveUp(x, generation) })
+			}
 		}
 	}
 	for {

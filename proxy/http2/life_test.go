@@ -34,7 +34,7 @@ func TestDrains(t *testing.T) {
 		<-gate
 		_, _ = io.WriteString(w, "late")
 	})
-	s := serve(t, l7test.Handler(p.Forward), nil)
+	s := serve(t, l7test.Forward(p), nil)
 	r := dialRaw(t, s.Addr)
 	r.request(1, true, "GET", "/")
 	wait(t, asked)
@@ -246,7 +246,7 @@ func TestWebsocketOverHTTP1(t *testing.T) {
 		}
 		_, _ = io.WriteString(nc, "back "+string(b))
 	})
-	s := serve(t, l7test.Handler(p.Forward), nil)
+	s := serve(t, l7test.Forward(p), nil)
 	r := dialRaw(t, s.Addr)
 	r.head(1, false, ":method: CONNECT", ":protocol: websocket", ":scheme: http", ":authority: a", ":path: /chat", "sec-websocket-version: 13")
 	f, ok := r.next().(*xhttp2.MetaHeadersFrame)

@@ -31,9 +31,9 @@ func hop(tb testing.TB, serves, forwards int, to string) string {
 		up = p
 	}
 	if serves == 2 {
-		return serve(tb, l7test.Handler(up.Forward), nil).Addr
+		return serve(tb, l7test.Forward(up), nil).Addr
 	}
-	srv := l7.NewServer(l7.ServerConfig{Handler: l7test.Handler(up.Forward)})
+	srv := l7.NewServer(l7.ServerConfig{Handler: l7test.Forward(up)})
 	s := l7test.NewServer[*l7.ServerConn]()
 	s.Start(tb, func(nc net.Conn) (*l7.ServerConn, error) { return srv.NewConn(nc, l7.ConnInfo{}), nil })
 	return s.Addr
@@ -254,7 +254,7 @@ func TestStreamsNeedNoGoroutines(t *testing.T) { //nolint:paralleltest // it cou
 		arrived <- struct{}{}
 		return &hanging{}
 	}), nil)
-	proxy := serve(t, l7test.Handler(newPool(t, app.Addr, nil).Forward), nil)
+	proxy := serve(t, l7test.Forward(newPool(t, app.Addr, nil)), nil)
 	pool := newPool(t, proxy.Addr, nil)
 	before := runtime.NumGoroutine()
 	var open []l7.Response

@@ -83,7 +83,7 @@ func NewPool(cfg PoolConfig) *Pool { //nolint:gocritic // made once per endpoint
 }
 
 // Forward returns the endpoint's response, which is still to come; see [l7.Response].
-func (p *Pool) Forward(ex *l7.Exchange) l7.Response {
+func (p *Pool) Forward(ex *l7.Exchange) l7.Call {
 	x, ok := p.streams.Get().(*clientStream)
 	if !ok {
 		x = &clientStream{pool: p, woken: make(chan struct{}, 1)}
@@ -266,6 +266,23 @@ func (p *Pool) noteDialed() {
 		x.mu.Lock()
 		x.dialed = p.trace.Since(x.queuedAt)
 		x.mu.Unlock()
+	}
+}
+
+// giveUp fails the exchange of this generation, if it still waits.
+func (p *Pool) giveUp(x *clientStream, generation uint64) {
+	p.mu.Lock()
+	x.mu.Lock()
+	i := slices.Index(p.queue, x)
+	waits := i >= 0 && x.generation == generation
+	if waits {
+		p.queue = slices.Delete(p.queue, i, i+1)
+		x.dialed = p.trace.Since(x.queuedAt)
+	}
+	x.mu.Unlock()
+	p.mu.Unlock()
+	if waits {
+		x.failUnassigned(errDeadline)
 	}
 }
 

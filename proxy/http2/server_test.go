@@ -168,7 +168,7 @@ func TestServesOverHTTP1(t *testing.T) {
 		_, _ = w.Write(b)
 		w.Header().Set("X-Sum", "42")
 	})
-	s := serve(t, l7test.Handler(p.Forward), nil)
+	s := serve(t, l7test.Forward(p), nil)
 	c := l7test.Client(t, 2)
 	for _, size := range []int{0, 1, 1000, 20 << 10, 300 << 10} {
 		payload := strings.Repeat("x", size)

@@ -81,7 +81,7 @@ func TestManyAtOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			near := serve(t, l7test.Handler(up.Forward), func(c *http2.ServerConfig) { c.Bounds.Resets = 1 << 20 })
+			near := serve(t, l7test.Forward(up), func(c *http2.ServerConfig) { c.Bounds.Resets = 1 << 20 })
 			c := l7test.Client(t, 2)
 			var wg sync.WaitGroup
 			const workers, each = 24, 60

@@ -1,6 +1,7 @@
 package l7
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -210,11 +211,13 @@ func (t *roundTrip) PutBuffer() {
 	t.body.buf = nil
 }
 
+func (r *clientRequest) connectBy() time.Time { return cmp.Or(r.ex.ConnectBy, r.ex.Deadline) }
+
 func (r *clientRequest) dial() (*sock.DeadlineConn, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	if !r.ex.Deadline.IsZero() {
-		limited, stop := context.WithDeadline(ctx, r.ex.Deadline)
+	if by := r.connectBy(); !by.IsZero() {
+		limited, stop := context.WithDeadline(ctx, by)
 		defer stop()
 		ctx = limited
 	}
@@ -419,7 +422,7 @@ func (r *clientRequest) fail(err error) *Error {
 	} else if !ok {
 		e = r.body.fail(err)
 	}
-	if e.Reason == ConnectFailed && r.body.deadline != 0 && sock.Nanotime() >= r.body.deadline {
+	if by := r.connectBy(); e.Reason == ConnectFailed && !by.IsZero() && time.Until(by) <= 0 {
 		e = &Error{Reason: Timeout, Err: err}
 	}
 	r.failed = e

@@ -106,10 +106,10 @@ type Handler interface {
 // Upstream carries exchanges to one endpoint. Forward does not block; see
 // [Response.Head].
 type Upstream interface {
-	Forward(ex *Exchange) Response
+	Forward(ex *Exchange) Call
 }
 
-// Call is what the response of a pool can do besides. Only its consumer may use it.
+// Call is the response of an [Upstream]. Only its consumer may use the further methods.
 type Call interface {
 	Response
 	// Sent reports, after Head has failed, whether the upstream may have got any of the request.
@@ -137,6 +137,8 @@ type Exchange struct {
 	ExpectContinue bool
 	// Deadline, if not zero, ends the exchange with [Timeout]. The handler may set it.
 	Deadline time.Time
+	// ConnectBy, if not zero, is an earlier Deadline for the wait for a connection.
+	ConnectBy time.Time
 	// Idle, if not 0, replaces the pool's limits of silence; less than 0 is no limit. The
 	// handler may set it.
 	Idle time.Duration

@@ -29,13 +29,13 @@ func chain(tb testing.TB, upstream string, n int) *proxy {
 	for range n {
 		next = overHTTP2(tb, next)
 	}
-	return start(tb, options{upstream: upstream, handler: func(*proxy) l7.Handler { return l7test.Handler(next.Forward) }})
+	return start(tb, options{upstream: upstream, handler: func(*proxy) l7.Handler { return l7test.Forward(next) }})
 }
 
 // overHTTP2 returns an upstream that forwards to next through a proxy of HTTP/2.
 func overHTTP2(tb testing.TB, next l7.Upstream) l7.Upstream {
 	tb.Helper()
-	srv := http2.NewServer(http2.ServerConfig{ServerConfig: l7.ServerConfig{Handler: l7test.Handler(next.Forward)}})
+	srv := http2.NewServer(http2.ServerConfig{ServerConfig: l7.ServerConfig{Handler: l7test.Forward(next)}})
 	s := l7test.NewServer[*http2.ServerConn]()
 	s.Start(tb, func(nc net.Conn) (*http2.ServerConn, error) { return srv.NewConn(nc, l7.ConnInfo{}), nil })
 	pool := http2.NewPool(http2.PoolConfig{PoolConfig: l7.PoolConfig{Dial: l7test.Dial(s.Addr)}})

@@ -42,7 +42,7 @@ func start(tb testing.TB, o options) *proxy {
 	}
 	p := &proxy{l7test.NewServer[*l7.ServerConn](), l7.NewPool(pool)}
 	tb.Cleanup(p.pool.CloseIdle)
-	cfg := l7.ServerConfig{Sink: p.Sink, Log: slog.New(slog.DiscardHandler), Handler: l7test.Handler(p.pool.Forward)}
+	cfg := l7.ServerConfig{Sink: p.Sink, Log: slog.New(slog.DiscardHandler), Handler: l7test.Forward(p.pool)}
 	if o.handler != nil {
 		cfg.Handler = o.handler(p)
 	}

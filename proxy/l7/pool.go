@@ -36,7 +36,7 @@ func NewPool(cfg PoolConfig) *Pool {
 }
 
 // Forward returns the endpoint's response, which is still to come; see [Response.Head].
-func (p *Pool) Forward(ex *Exchange) Response {
+func (p *Pool) Forward(ex *Exchange) Call {
 	r, ok := p.requests.Get().(*clientRequest)
 	if !ok {
 		r = newClientRequest(p)

@@ -24,6 +24,11 @@ type Handler func(ex *l7.Exchange) l7.Response
 // Handle implements [l7.Handler].
 func (h Handler) Handle(ex *l7.Exchange) l7.Response { return h(ex) }
 
+// Forward returns a handler that sends every request to one upstream.
+func Forward(up l7.Upstream) Handler {
+	return func(ex *l7.Exchange) l7.Response { return up.Forward(ex) }
+}
+
 // Dial returns a Dial for the configuration of a pool.
 func Dial(addr string) func(context.Context) (net.Conn, error) {
 	return func(ctx context.Context) (net.Conn, error) {
