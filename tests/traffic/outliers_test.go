@@ -19,7 +19,7 @@ func TestOutliers(t *testing.T) {
 	}
 	file := filepath.Join(dir, "bench.json")
 	out, err := exec.Command(filepath.Join(dir, "bench"), "-mesh-proxy", filepath.Join(dir, "mesh-proxy"), "-json", file,
-		"-only", "outliers", "-peers", "mesh-proxy", "-cpus", "unpinned", "-outlier-window", "3s").CombinedOutput()
+		"-only", "outliers", "-peers", "mesh-proxy", "-cpus", "unpinned", "-outlier-window", "2s", "-rps", "250").CombinedOutput()
 	if t.Logf("%s", out); err != nil {
 		t.Fatal(err)
 	}
@@ -45,7 +45,7 @@ func TestOutliers(t *testing.T) {
 		case strings.HasPrefix(o.Trouble, "all"):
 			good, want = o.Failed == o.Requests && o.Ejections == 0, "no ejection"
 		default:
-			good, want = o.Failed*1000 <= o.Requests && o.Ejections > 0, "99.9 % success, and an ejection"
+			good, want = o.Failed <= 3 && o.Ejections > 0, "an ejection, and no failures but those of probes"
 		}
 		if !good || o.Requests == 0 {
 			t.Errorf("%+v, want %s", o, want)

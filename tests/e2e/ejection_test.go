@@ -1,0 +1,44 @@
+package e2e_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestEjectionIsSeen has one of two instances pass its check and fail its requests. An
+// operator learns who has ejected it, and why.
+func TestEjectionIsSeen(t *testing.T) {
+	t.Parallel()
+	s := newSpine(t)
+	s.allowed()
+	broken := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusInternalServerError)
+	})}
+	l := s.api.Listen("127.0.0.1:8081")
+	go func() { _ = broken.Serve(l) }()
+	t.Cleanup(func() { _ = broken.Close() })
+	s.api.define("more.hcl", "service \"api\" {\n  id       = \"api-2\"\n  port     = 8081\n  protocol = \"http\"\n}\n")
+	shows := func(want string, look func() string) {
+		t.Helper()
+		eventually(t, time.Minute, want, func() string {
+			s.web.Run("curl", "-s", "http://127.0.0.1:9191/hello?[1-20]")
+			got := look()
+			if !strings.Contains(got, want) {
+				return "so far: " + got
+			}
+			return ""
+		})
+	}
+	meshctl := func(args ...string) func() string { return func() string { return s.meshctl(0, args...).Stdout } }
+	shows(`mesh_endpoint_ejected{destination="default/api",instance="api-2",node="vm-b",port="default",reason="`, func() string {
+		return s.web.Run("curl", "-s", "http://127.0.0.1:7490/metrics").Stdout
+	})
+	shows("api: api-2 on vm-b is ejected (", meshctl("top", "--once", "--interval", "500ms"))
+	shows(") by 1 of 1 hosts of web: vm-a", meshctl("top", "--once", "--edges", "--interval", "500ms"))
+	shows(`"api-2"`, meshctl("top", "--once", "--interval", "500ms", "-o", "json"))
+	shows("node vm-a: api on node vm-b is ejected: it fails", meshctl("explain", "web", "api", "GET", "/hello"))
+	shows("by 1 of 1", meshctl("instances", "api", "-o", "wide"))
+	t.Log("\n" + meshctl("top", "--once", "--interval", "500ms")() + meshctl("instances", "api")())
+}
