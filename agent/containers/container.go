@@ -139,9 +139,11 @@ func (c *container) health() []catalog.CheckState {
 // endedBy reports whether a signal ends this run of the container. Others, such as SIGHUP,
 // don't.
 func (c *container) endedBy(s signal) bool {
-	stop := strings.ToUpper(cmp.Or(c.Config.StopSignal, "TERM"))
-	if number := unix.SignalNum("SIG" + strings.TrimPrefix(stop, "SIG")); number != 0 {
+	stop := strings.TrimPrefix(strings.ToUpper(cmp.Or(c.Config.StopSignal, "TERM")), "SIG")
+	if number := unix.SignalNum("SIG" + stop); number != 0 {
 		stop = strconv.Itoa(int(number))
+	} else if stop == "RTMIN+3" { // of images with systemd
+		stop = "37"
 	}
 	return s.at.After(c.State.StartedAt) && (s.number == "" || s.number == stop || s.number == "9")
 }

@@ -67,6 +67,9 @@ func (l Labels) Apply(s Service, ports map[string]uint16) (Service, error) {
 		for _, e := range catalog.FieldErrors(d.Validate()) {
 			field, _, _ := strings.Cut(e.Field, ".")
 			r.key = cmp.Or(r.labels[field], strings.Replace(e.Field, "checks[0]", "check", 1))
+			for field, label := range r.labels {
+				e.Problem = strings.ReplaceAll(e.Problem, "by "+field, "by "+Prefix+label)
+			}
 			r.fail("%s", e.Problem)
 		}
 	}
@@ -194,7 +197,7 @@ func (r *reader) port(value string) uint16 {
 }
 
 func (r *reader) loopback(value string) string {
-	if ip, err := netip.ParseAddr(value); err != nil || !ip.IsLoopback() {
+	if ip, err := netip.ParseAddr(value); err != nil || !ip.IsLoopback() || ip.Zone() != "" {
 		r.fail("%q: write a loopback address, such as 127.0.0.1 or ::1", value)
 	}
 	return value

@@ -38,7 +38,7 @@ func TestJobFiles(t *testing.T) {
 	says(t, "ready", n.output("nomad node status"))
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Log(n.output("meshctl check --local; tail /run/n.*/alloc/*/alloc/logs/*stderr.0")())
+			t.Log(n.output("meshctl check --local; grep ERROR nomad.log; tail -n 5 /run/n.*/alloc/*/alloc/logs/*stderr.0")())
 		}
 	})
 	n.must(`nomad job run -detach -var 'servers=["%s"]' -var roots=%s -var programs=%s -var data_dir=$PWD/agent -var services_dir=$PWD/services.d \

@@ -101,7 +101,7 @@ client {
 plugin "raw_exec" {
   config { enabled = true }
 }
-%[3]s`, h.must("mktemp -d /run/n.XXX"), h.Address, settings), 0o600, "nomad.hcl")
+%[3]s`, h.must("d=$(mktemp -d /run/n.XXX); chmod 711 $d; echo $d"), h.Address, settings), 0o600, "nomad.hcl")
 	n := &nomad{host: h}
 	n.start()
 	return n

@@ -1,0 +1,75 @@
+package source_test
+
+import (
+	"encoding/json"
+	"net/netip"
+	"net/url"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+)
+
+func apply(text string) (source.Service, error) {
+	labels := source.Labels{}
+	for pair := range strings.FieldsSeq(text) {
+		key, value, _ := strings.Cut(pair, "=")
+		labels[key] = value
+	}
+	return labels.Apply(source.Service{Origin: "container c", Definition: catalog.Definition{Name: "c"}}, map[string]uint16{"web": 81})
+}
+
+func TestLabels(t *testing.T) {
+	for labels, want := range map[string]string{
+		"enable=True": `{"name":"c"}`,
+		"service=api port=web tags=a,b, meta.v=1":  `{"name":"api","port":81,"tags":["a","b"],"meta":{"v":"1"}}`,
+		"upstream.batch/db.admin=5432":             `[{"service":"batch/db","port":"admin","local_port":5432}]`,
+		"port.a=1/grpc port.b=2 default_port=b":    `[{"name":"a","port":1,"protocol":"grpc"},{"name":"b","port":2,"default":true}]`,
+		"port=80 address=::1 check.http=/up?a=b":   `"http":"http://[::1]:80/up?a=b","interval":"2s"`,
+		"check.tcp=true check.port=9":              `"tcp":"127.0.0.1:9"`,
+		"service=My_App":                           `container c: mesh.service: `,
+		"port=8080:80":                             `mesh.port: "8080:80" is no port: write a number from 1 to 65535 or web`,
+		"port=":                                    `mesh.port: "" is no port`,
+		"port=80 protocol=HTTPS":                   `mesh.protocol: `,
+		"port.a=1 port.b=2":                        `mesh.default_port: missing`,
+		"port=80 upstream.db=80":                   `mesh.upstream.db: 80 is the application's own port`,
+		"upstream.a=1 upstream.b=1":                `mesh.upstream.b: 1 is taken by mesh.upstream.a`,
+		"upstreams=db:5432":                        `such as mesh.upstream.api=9191`,
+		"upsteam.db=1":                             `did you mean mesh.upstream.db?`,
+		"enable=yes":                               `write true or false`,
+		"port=80 address=10.0.0.1":                 `write a loopback address`,
+		"port=80 check.http=@example.com/":         `write only the path`,
+		"check.http=/":                             `there is no port to check`,
+		"port=80 check.http=/ check.interval=10":   `mesh.check.interval: `,
+		"port=80 check.http=/ check.interval=10ms": `mesh.check.interval: `,
+	} {
+		s, err := apply(labels)
+		got, _ := json.Marshal(s.Definition) //nolint:errchkjson // compared below
+		if err != nil {
+			got = []byte(err.Error())
+		}
+		if !strings.Contains(string(got), want) {
+			t.Errorf("%s: %s, want %s", labels, got, want)
+		}
+	}
+}
+
+// FuzzLabels: labels make a valid definition or an error, and never reach beyond loopback.
+func FuzzLabels(f *testing.F) {
+	f.Add("port.a=1/grpc port.b=web default_port=b upstream.a/b.c=3 check.https=/x address=::1 meta.a=b")
+	f.Fuzz(func(t *testing.T, labels string) {
+		s, err := apply(labels)
+		if err != nil {
+			return
+		}
+		if err := s.Definition.Validate(); err != nil {
+			t.Error(err)
+		}
+		for _, c := range s.Definition.Checks {
+			if u, err := url.Parse(c.HTTP); err != nil || !netip.MustParseAddrPort(u.Host+c.TCP).Addr().IsLoopback() {
+				t.Errorf("%+v", c)
+			}
+		}
+	})
+}
