@@ -127,6 +127,14 @@ func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 	}
 }
 
+// early reports whether a socket has only just failed. In a new network, the loopback
+// address comes a moment before the application starts.
+func (s *sockets) early() bool {
+	return slices.ContainsFunc(s.list(), func(l ListenerStatus) bool {
+		return l.Waiting != "" && !l.inUse && time.Since(l.Since) < socketRetry
+	})
+}
+
 // list returns the state of every socket, sorted by name.
 func (s *sockets) list() (all []ListenerStatus) {
 	for _, name := range slices.Sorted(maps.Keys(s.status)) {

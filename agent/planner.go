@@ -75,7 +75,9 @@ func (h *host) planProxy(ctx context.Context) error {
 		p.passPlan(ctx, held)
 		// Users and links to programs change without a word.
 		named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
-		if failed || len(held) > 0 || named {
+		if failed && p.sockets.early() {
+			timer.Reset(planGap)
+		} else if failed || len(held) > 0 || named {
 			timer.Reset(socketRetry)
 		}
 		select {

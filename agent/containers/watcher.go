@@ -32,6 +32,8 @@ const (
 	// stopPatience is how long a container may outlive its own time to stop. Then it has
 	// ignored the signal, and gets work again.
 	stopPatience = time.Minute
+	// maxInspections is how many containers are read at a time.
+	maxInspections = 8
 )
 
 // Watcher follows the containers of one engine. It implements source.Source.
@@ -39,7 +41,7 @@ type Watcher struct {
 	source.Latest
 	cfg    Config
 	engine Engine
-	wake   changes.Signal // unread has grown
+	wake   changes.Signal // a container has changed, or was read
 
 	mu      sync.Mutex
 	running map[string]*container // by ID
@@ -118,7 +120,7 @@ func (w *Watcher) follow(ctx context.Context) error {
 	}
 	defer events.Body.Close() //nolint:errcheck // only read
 	g.Go(func() error { return w.readEvents(json.NewDecoder(events.Body)) })
-	g.Go(func() error { return w.readContainers(ctx, api) })
+	g.Go(func() error { return w.readContainers(ctx, api, g) })
 	return g.Wait()
 }
 
@@ -161,78 +163,80 @@ func (w *Watcher) readEvents(stream *json.Decoder) error {
 	}
 }
 
-// readContainers reads all containers, and then those that events name.
-func (w *Watcher) readContainers(ctx context.Context, api source.API) error {
+// readContainers reads all containers, and then those that events name, each in a goroutine
+// of g: one that the engine hangs on delays no other.
+func (w *Watcher) readContainers(ctx context.Context, api source.API, g *errgroup.Group) error {
 	ticker := time.NewTicker(listInterval)
 	defer ticker.Stop()
-	for all := true; ; {
-		wake := w.wake.Next()
-		var listed []struct{ ID string }
-		if all {
-			if _, err := get(ctx, api, "/containers/json", &listed); err != nil {
-				return err
-			}
-		}
-		w.mu.Lock()
-		ids := w.unread
-		w.unread = map[string]bool{}
-		for _, c := range listed {
-			ids[c.ID] = true
-		}
-		for id := range w.running {
-			if all {
-				ids[id] = true
-			}
-		}
-		w.mu.Unlock()
-		if err := w.inspect(ctx, api, ids); err != nil {
+	busy := map[string]bool{} // being read; w.mu guards it
+	for err := w.list(ctx, api); ; {
+		if err != nil {
 			return err
 		}
+		wake := w.wake.Next()
+		w.mu.Lock()
+		for id := range w.unread {
+			if !busy[id] && len(busy) < maxInspections {
+				delete(w.unread, id)
+				busy[id] = true
+				g.Go(func() error { return w.inspect(ctx, api, id, busy) })
+			}
+		}
+		w.listed = w.listed || len(busy) == 0
+		w.publish()
+		w.mu.Unlock()
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-wake:
-			all = false
 		case <-ticker.C:
-			all = true
+			err = w.list(ctx, api)
 		}
 	}
 }
 
-// maxInspections is how many containers are read at a time.
-const maxInspections = 8
-
-// inspect reads containers. One that the engine hangs on stays as it was, and keeps no
-// other from being right.
-func (w *Watcher) inspect(ctx context.Context, api source.API, ids map[string]bool) error {
-	var g errgroup.Group
-	g.SetLimit(maxInspections)
-	for id := range ids {
-		g.Go(func() error {
-			c := &container{}
-			if _, err := get(ctx, api, "/containers/"+url.PathEscape(id)+"/json", &c.inspection); err != nil && !errors.Is(err, source.ErrNotFound) {
-				return err
-			}
-			runs := c.locate()
-			if runs {
-				c.define(w.cfg, w.engine)
-			}
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			if delete(w.running, id); runs {
-				w.running[id] = c
-			}
-			w.publish()
-			return nil
-		})
+// list marks all containers as unread: those that run, and those that did.
+func (w *Watcher) list(ctx context.Context, api source.API) error {
+	var listed []struct{ ID string }
+	_, err := get(ctx, api, "/containers/json", &listed)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, c := range listed {
+		w.unread[c.ID] = true
 	}
-	if err := g.Wait(); err != nil {
-		return err
+	for id := range w.running {
+		w.unread[id] = true
+	}
+	return err
+}
+
+// inspect reads one container, and takes it out of busy. If the engine answers, but not
+// about this container, it stays as it was until the next list.
+func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy map[string]bool) error {
+	c := &container{}
+	_, failed := get(ctx, api, "/containers/"+url.PathEscape(id)+"/json", &c.inspection)
+	known := failed == nil || errors.Is(failed, source.ErrNotFound)
+	if !known {
+		if _, err := get(ctx, api, "/_ping", nil); err != nil {
+			return failed
+		}
+	}
+	runs := known && c.locate()
+	if runs {
+		c.define(w.cfg, w.engine)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.listed = true
-	w.publish()
+	switch {
+	case runs:
+		w.running[id] = c
+	case known:
+		delete(w.running, id)
+	case w.running[id] == nil:
+		w.running[id] = &container{lost: failed, problems: []string{fmt.Sprintf("container %.12s: the engine does not say what it is: %v", id, failed)}}
+	}
+	delete(busy, id)
+	w.wake.Announce()
 	return nil
 }
 

@@ -56,13 +56,10 @@ func TestJobFiles(t *testing.T) {
 	becomes(t, "host > 404", vm.output("app call http 9191")) // api has no such file, but it was asked
 	becomes(t, "mapped > 404", vm.output("app call http 9192"))
 	task := n.must(`nomad job allocs -t '{{range .}}{{if eq .TaskGroup "host"}}{{.ID}}{{end}}{{end}}' modes`)
-	inTask := func(command string) func() string {
-		return n.output("nomad alloc exec -i=false %s sh -c '%s'", task, command)
-	}
-	becomes(t, "403 denied", n.output("app call http %s", inTask("echo $NOMAD_PORT_api")()))
-	n.define("service \"tool\" {\n upstream \"api\" { local_port = 9300 }\n workload { nomad_task = \"default/modes/app\" }\n}\n")
+	becomes(t, "403 denied", n.output("app call http $(nomad alloc exec -i=false -task app %s printenv NOMAD_PORT_api)", task))
+	n.define("service \"tool\" {\n upstream \"api\" { local_port = 9300 }\n workload { nomad_task = \"default/modes/tool\" }\n}\n")
 	becomes(t, "403 denied", n.output("app call http 9300"))
-	becomes(t, "404", inTask(bin+"/app call http 9300"))
+	says(t, "404", n.output("nomad alloc logs %s tool", task))
 
 	// A restart of Nomad changes nothing. One of a task takes it out until it is back.
 	before := vm.endpoints()

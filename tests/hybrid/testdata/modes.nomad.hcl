@@ -19,6 +19,17 @@ job "modes" {
         timeout  = "5s"
       }
     }
+    task "tool" {
+      driver = "raw_exec"
+      lifecycle {
+        hook    = "poststart"
+        sidecar = true
+      }
+      config {
+        command = "/bin/sh"
+        args    = ["-c", "while sleep 1; do /run/bin/app call http 9300; echo; done"]
+      }
+    }
     task "app" {
       driver         = "raw_exec"
       shutdown_delay = "3s"
