@@ -126,10 +126,17 @@ func TestCallersOnlyTighten(t *testing.T) {
 func TestAppendPath(t *testing.T) {
 	t.Parallel()
 	for _, row := range [][4]string{
-		{"/v2/", "/", "/v2/x", "/x"}, {"/v2", "/", "/v2/x", "/x"}, {"/v2", "/", "/v2", "/"}, {"/v2/", "/new", "/v2/x", "/new/x"},
-		{"/", "/new/", "/x", "/new/x"}, {"/v2/", "/new/", "/v2/a%2Fb", "/new/a%2Fb"}, {"/v2/", "/new/", "/%762/x", "/new/x"},
-		{"/v2/", "/new/", "/v2/a/%2e./../x", "/new/x"}, {"/v2/", "/", "/v2//example.test", "/example.test"},
-		{"/v2", "/new/", "/v2../x", "/new/x"}, {"/v2", "/new/", "/v2..", "/new/"},
+		{"/v2/", "/", "/v2/x", "/x"},
+		{"/v2", "/", "/v2/x", "/x"},
+		{"/v2", "/", "/v2", "/"},
+		{"/v2/", "/new", "/v2/x", "/new/x"},
+		{"/", "/new/", "/x", "/new/x"},
+		{"/v2/", "/new/", "/v2/a%2Fb", "/new/a%2Fb"},
+		{"/v2/", "/new/", "/%762/x", "/new/x"},
+		{"/v2/", "/new/", "/v2/a/%2e./../x", "/new/x"},
+		{"/v2/", "/", "/v2//example.test", "/example.test"},
+		{"/v2", "/new/", "/v2../x", "/new/x"},
+		{"/v2", "/new/", "/v2..", "/new/"},
 	} {
 		a := compile(t, specs(t, "", fmt.Sprintf(`{ match = { path_prefix = %q }, rewrite = { path_prefix = %q } }`, row[0], row[1]))).Actions[0]
 		normal, _, err := intentions.ReadPath(row[2])
@@ -144,7 +151,7 @@ func TestFaultEnds(t *testing.T) {
 	start, s := time.Unix(1e9, 0), traffic.Specs{}
 	for minute, step := range []struct {
 		rules string
-		end   time.Duration
+		end   int
 	}{
 		{`{ fault = { status = 503, for = "10m" } }`, 10},
 		{`{ match = { path = "/" } }, { fault = { status = 503, for = "10m" }, to = [{ subset = "v1" }] }`, 10},
@@ -152,7 +159,7 @@ func TestFaultEnds(t *testing.T) {
 	} {
 		route := specs(t, "", step.rules).Route
 		s = traffic.Specs{Route: route, Status: s.StatusAfter(route, start.Add(time.Duration(minute)*time.Minute))}
-		a, end := compile(t, s).Actions[len(route.Rules)-1], start.Add(step.end*time.Minute)
+		a, end := compile(t, s).Actions[len(route.Rules)-1], start.Add(time.Duration(step.end)*time.Minute)
 		if !a.Injects(end.Add(-1), 0) || a.Injects(end, 0) {
 			t.Errorf("%s ends at %v, want %v", step.rules, a.FaultEnd, end)
 		}

@@ -29,7 +29,7 @@ const (
 
 // grpcCodes are the names of gRPC's status codes, by number.
 var grpcCodes = [...]string{
-	"ok", "cancelled", "unknown", "invalid_argument", "deadline_exceeded", "not_found", "already_exists", "permission_denied", //nolint:misspell // gRPC's spelling
+	"ok", "cancelled", "unknown", "invalid_argument", "deadline_exceeded", "not_found", "already_exists", "permission_denied",
 	"resource_exhausted", "failed_precondition", "aborted", "out_of_range", "unimplemented", "internal", "unavailable", "data_loss",
 	"unauthenticated",
 }

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -100,13 +101,13 @@ func (m *routedMesh) send(r reference.Request) (rule, answer string) {
 // load sends 1,000 requests a second until stop, which returns how often each answer came.
 func (m *routedMesh) load() (stop func() map[string]int) {
 	const workers = 50
-	ctx, cancel := context.WithCancel(m.t.Context())
+	var stopped atomic.Bool
 	var group sync.WaitGroup
 	var mu sync.Mutex
 	answers, begun := map[string]int{}, time.Now()
 	for worker := range workers {
 		group.Go(func() {
-			for n := worker; ctx.Err() == nil; n += workers {
+			for n := worker; !stopped.Load(); n += workers {
 				<-time.After(time.Until(begun.Add(time.Duration(n) * time.Millisecond)))
 				_, answer := m.send(reference.Request{Port: "main", Method: []string{"GET", "POST"}[n%2], Path: "/"})
 				mu.Lock()
@@ -115,7 +116,7 @@ func (m *routedMesh) load() (stop func() map[string]int) {
 			}
 		})
 	}
-	return func() map[string]int { cancel(); group.Wait(); return answers }
+	return func() map[string]int { stopped.Store(true); group.Wait(); return answers }
 }
 
 func countFromEnv(t *testing.T, variable, otherwise string) int {

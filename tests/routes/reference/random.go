@@ -13,7 +13,7 @@ import (
 type Dice struct{ *rand.Rand }
 
 // NewDice returns dice that always roll the same for one seed.
-func NewDice(seed uint64) Dice { return Dice{rand.New(rand.NewPCG(seed, 1))} } //nolint:gosec // for tests
+func NewDice(seed uint64) Dice { return Dice{rand.New(rand.NewPCG(seed, 1))} }
 
 func (d Dice) one(words ...string) string { return words[d.IntN(len(words))] }
 
@@ -82,8 +82,14 @@ func (d Dice) policy(name string, subsets ...string) Object {
 // backends returns one to three different ones.
 func (d Dice) backends() []Object {
 	all := []Object{
-		{"subset": "v1"}, {"subset": "v2"}, {"service": "default/api", "subset": "v3"}, {"port": "admin"}, {"service": "api"},
-		{"service": "pay"}, {"service": "pay", "subset": "v3"}, {"service": "default/pay", "port": "admin", "subset": "v2"},
+		{"subset": "v1"},
+		{"subset": "v2"},
+		{"service": "default/api", "subset": "v3"},
+		{"port": "admin"},
+		{"service": "api"},
+		{"service": "pay"},
+		{"service": "pay", "subset": "v3"},
+		{"service": "default/pay", "port": "admin", "subset": "v2"},
 	}
 	d.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all[:1+d.IntN(3)]
@@ -135,8 +141,13 @@ func (d Dice) Request() Request {
 	user := strconv.Itoa(d.IntN(10_000))
 	claims := fmt.Sprintf(d.one(`{"sub":"u%s"}`, `{"a":"sub","x":{"sub":1},"b":"\"{", "sub" : %s }`, `{"x":[{"sub":%s}]}`), user)
 	for _, field := range [][2]string{
-		{"X-A", d.one("a", "ab", "a b", "c")}, {"X-A", d.one("b", "cb", "")}, {"X-B", d.one("ab", "ba")}, {"X-User", user},
-		{"Cookie", "xid=1"}, {"Cookie", "a=id; id=" + user}, {"Idempotency-Key", d.one("k", "")},
+		{"X-A", d.one("a", "ab", "a b", "c")},
+		{"X-A", d.one("b", "cb", "")},
+		{"X-B", d.one("ab", "ba")},
+		{"X-User", user},
+		{"Cookie", "xid=1"},
+		{"Cookie", "a=id; id=" + user},
+		{"Idempotency-Key", d.one("k", "")},
 		{"Authorization", "Bearer e30." + base64.RawURLEncoding.EncodeToString([]byte(claims)) + ".x"},
 		{"Mesh-Route", d.one("api=v2", "pay=v1, default/api = v3", "api=v9", "shop/api=v1", "api")},
 	} {
