@@ -84,7 +84,7 @@ func (s *baggageStage) forward() l7.Response {
 			h.override = string(r.ex.Mesh.Route)
 		}
 	}
-	if !h.retries && h.deadline.IsZero() && h.override == "" || in.app.outside != nil {
+	if !h.retries && h.deadline.IsZero() && h.override == "" || !in.calls {
 		return s.pass()
 	}
 	h.id = max(random(), 1)

@@ -82,7 +82,7 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		return head, err
 	}
 	r := s.r
-	r.try.answered = time.Now()
+	r.try.answered = r.way.now.Add(time.Since(r.way.now)) // one clock, where time.Now reads two
 	if err == nil {
 		r.try.noteHead(head, r.grpc)
 		return head, nil

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -166,6 +167,10 @@ func TestAllocationsOfTheChain(t *testing.T) {
 			m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{benchApp(t), benchApp(t)}, intention: allow()})
 			m.a.plan.Clusters[0].Upgrade = upgrade
 			m.route(plan)
+			m.b.plan.Clusters = m.a.plan.Clusters // with an upstream, api gets baggage
+			m.b.plan.Listeners = append(m.b.plan.Listeners, proxy.Listener{
+				Name: "up", Kind: proxy.ListenUpstream, Address: m.b.socket("up"), Source: service("api"), Cluster: m.b.plan.Clusters[0].Name,
+			})
 			m.callee(traffic.Callee{Follow: true})
 			c := newBenchClient(t, m.upstream)
 			const pairs = 500

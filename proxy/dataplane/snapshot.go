@@ -59,6 +59,7 @@ type inboundRoute struct {
 	destination catalog.Name
 	policy      *intentions.Policy
 	app         *application
+	calls       bool // the application has upstreams here, and so a use for baggage
 	traffic     traffic.Callee
 	leaf        *ca.Leaf // nil if there is none
 }
@@ -169,8 +170,14 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot) (
 		}
 		s.policies[spec.Service] = policy{spec: spec, compiled: compiled}
 	}
+	callers := map[spiffe.ID]bool{}
+	for _, l := range cfg.Listeners {
+		callers[l.Source] = true
+	}
 	for _, in := range cfg.Inbounds {
-		s.inbounds[in.ServerName] = p.compileInbound(s, before, in)
+		route := p.compileInbound(s, before, in)
+		route.calls = callers[in.Service] && in.Outside == nil
+		s.inbounds[in.ServerName] = route
 	}
 	if err := p.compileUpstreams(s, before); err != nil {
 		return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)

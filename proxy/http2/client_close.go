@@ -70,10 +70,14 @@ func (x *clientStream) beginStreamReset(e *l7.Error) (uc *clientConn, w l7.Waker
 	return x.on, w
 }
 
-// onDeadline is called by the timer. It may be late, when the deadline is that of another exchange.
+// onDeadline is called by the timer. It may be early, and the deadline that of another exchange.
 func (x *clientStream) onDeadline() {
 	x.mu.Lock()
-	over, generation := x.deadline != 0 && sock.Nanotime() >= x.deadline, x.generation
+	now := sock.Nanotime()
+	over, generation := x.deadline != 0 && now >= x.deadline, x.generation
+	if x.fires = 0; x.deadline != 0 && !over {
+		x.armTimer(now)
+	}
 	x.mu.Unlock()
 	if over {
 		x.abortGeneration(generation, errDeadline)
@@ -84,9 +88,6 @@ func (x *clientStream) onDeadline() {
 func (x *clientStream) Close() {
 	x.mu.Lock()
 	x.closed = true
-	if x.timer != nil {
-		x.timer.Stop()
-	}
 	if x.giveUp != nil {
 		x.giveUp.Stop()
 	}

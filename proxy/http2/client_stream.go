@@ -51,6 +51,7 @@ type clientStream struct {
 	repeated   bool // or on an earlier one
 	dialed     l7.Dialing
 	deadline   int64
+	fires      int64       // the timer; 0 if it is not set
 	giveUp     *time.Timer // for ConnectBy, if it had to wait
 
 	interim      []*responseHead
@@ -253,8 +254,17 @@ func (x *clientStream) startTimer(deadline time.Time) {
 		x.deadline = 0 // a timer that runs finds nothing to do
 		return
 	}
-	left := time.Until(deadline)
-	x.deadline = sock.Nanotime() + int64(left)
+	x.deadline = max(1, 1+int64(deadline.Sub(sock.TimeOf(1))))
+	if x.fires == 0 || x.fires > x.deadline {
+		x.armTimer(sock.Nanotime())
+	}
+}
+
+// armTimer sets the timer, which stays set from one exchange to the next: setting it for each costs a
+// fortieth of a request. It fires within a second, as it keeps x in memory. x.mu must be held.
+func (x *clientStream) armTimer(now int64) {
+	left := min(time.Duration(x.deadline-now), time.Second)
+	x.fires = now + int64(left)
 	if x.timer == nil {
 		x.timer = time.AfterFunc(left, x.onDeadline)
 	} else {
