@@ -68,6 +68,10 @@ func (s *Server) handler() http.Handler {
 	} {
 		mux.Handle(pattern, s.answer(s.authenticated(h)))
 	}
+	mux.HandleFunc("GET /v1/agent/service/register", func(w http.ResponseWriter, _ *http.Request) { // not the service "register"
+		w.Header().Set("Allow", http.MethodPut)
+		http.Error(w, "method GET not allowed", http.StatusMethodNotAllowed)
+	})
 	// Not 404, which clients take for an answer: "there is no such key".
 	absent := s.answer(func(c *call) (any, error) {
 		return nil, fail(http.StatusNotImplemented, "this is a meshd agent, which does not serve %q: see docs/guide/consul.md", c.URL.Path)

@@ -11,6 +11,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/hashicorp/consul/api"
 
@@ -37,6 +38,15 @@ type Import struct {
 	Namespace string `json:"namespace,omitempty"`
 	// Protocols stand over what Consul's config entries say, by Consul's name.
 	Protocols map[string]catalog.Protocol `json:"protocols,omitempty"`
+	// CheckInterval is how often this host connects to each instance; 2 s when zero. A new
+	// instance waits for that.
+	CheckInterval catalog.Duration `json:"check_interval,omitzero"`
+}
+
+// reachable is this host's own check: Consul's run on the instance's host, and pass also for an
+// application that listens only on loopback.
+func (i Import) reachable(address string) catalog.Check {
+	return catalog.Check{Name: "reachable", TCP: address, Interval: cmp.Or(i.CheckInterval, catalog.Duration(2*time.Second)), FailuresBeforeCritical: 2}
 }
 
 func (i Import) wants(name string) bool {
@@ -95,6 +105,9 @@ func (c Config) Validate() error {
 		if !slices.Contains(catalog.Protocols(), c.Import.Protocols[name]) {
 			p.Add("import.protocols."+name, "write one of %v", catalog.Protocols())
 		}
+	}
+	for _, e := range catalog.FieldErrors(c.Import.reachable(consul.DefaultAddress).Validate()) {
+		p.Add("import.check_interval", "%s", e.Problem)
 	}
 	if len(c.Export.Services) > 0 && c.Export.Address == "" {
 		p.Add("export.address", "missing: write the IP address of this host that Consul's side can reach")

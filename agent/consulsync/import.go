@@ -244,6 +244,11 @@ func (i *Importer) add(state *source.State, name string, entries []*api.ServiceE
 		}
 		s := translate(e, consul.Name(i.cfg.Import.Namespace, name))
 		consul.SetProtocol(&s.Definition, protocol)
+		for _, p := range s.Definition.WithDefaults().Ports {
+			if p.Default {
+				s.Definition.Checks = []catalog.Check{i.cfg.Import.reachable(net.JoinHostPort(s.Definition.External, fmt.Sprint(p.Port)))}
+			}
+		}
 		err := s.Definition.Validate()
 		if isLoopback(s.Definition.External) && !isLoopback(own) {
 			err = errors.New("its address is loopback, which here is the bridge's own: register it with an address that other hosts reach")

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/consul/api"
+	"github.com/hashicorp/hcl/hcl/parser"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/consul"
@@ -81,7 +82,7 @@ func ReadFiles(root string) (*Input, error) {
 		return nil
 	})
 	if err == nil && len(in.documents)+len(problems) == 0 {
-		err = fmt.Errorf("%s has no .hcl or .json file", root)
+		err = fmt.Errorf("%s has no .hcl or .json file with settings", root)
 	}
 	return in, errors.Join(append(problems, err)...)
 }
@@ -95,6 +96,13 @@ func (in *Input) readFile(path, where string) error {
 		return err
 	}
 	objects, err := consul.Parse(data)
+	if _, asHCL := errors.AsType[*parser.PosError](err); asHCL && strings.EqualFold(filepath.Ext(path), ".json") {
+		return errors.New("does not begin with { or [: remove what is before the JSON, comments too")
+	}
+	if err == nil && !slices.ContainsFunc(objects, func(o consul.Object) bool { return len(o.Keys()) > 0 }) {
+		in.notes = append(in.notes, Note{Where: where, Effect: Dropped, Text: "has no settings: did the command that wrote it fail?"})
+		return nil
+	}
 	for i, o := range objects {
 		d := document{Object: o, where: where, folder: filepath.Dir(path), name: strings.TrimSuffix(filepath.Base(path), filepath.Ext(path))}
 		if len(objects) > 1 {
@@ -110,7 +118,8 @@ type object = map[string]any
 // A fetcher only reads.
 type fetcher struct {
 	*Input
-	client *api.Client
+	client    *api.Client
+	anonymous bool
 }
 
 // Fetch reads one datacenter of a running Consul. Errors of Consul wrap an api.StatusError.
@@ -121,7 +130,7 @@ func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := fetcher{&Input{}, client}
+	f := fetcher{&Input{}, client, len(from.Token.Reveal()) == 0 && from.TokenFile == ""}
 	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls} {
 		if err := step(ctx); err != nil {
 			return nil, err
@@ -156,6 +165,9 @@ func (f fetcher) agent(ctx context.Context) error {
 	config := consul.NewObject(self).Object("DebugConfig")
 	if slices.Contains(config.Keys(), "ACLsEnabled") {
 		policy := cmp.Or(config.Object("ACLResolverSettings").Text("ACLDefaultPolicy"), config.Text("ACLDefaultPolicy"), "unknown")
+		if f.anonymous && config.Bool("ACLsEnabled") && policy != Allow {
+			return ErrPartial
+		}
 		f.add("agent", object{
 			"default_intention_policy": config.Text("DefaultIntentionPolicy"), "acl": object{"enabled": config.Bool("ACLsEnabled"), "default_policy": policy},
 		})

@@ -21,8 +21,8 @@ func (t *translator) pattern(o consul.Object, field, namespace string) catalog.N
 	return t.name(namespace, name)
 }
 
-func (t *translator) intentionsEntry(o consul.Object) {
-	destination, sources := t.pattern(o, "Name", o.Text("Namespace")), o.Objects("Sources")
+func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) {
+	sources := o.Objects("Sources")
 	if o.Skip("JWT"); len(sources) == 0 {
 		o.Fail("Sources", "missing: write at least one")
 	}
@@ -192,13 +192,15 @@ func (t *translator) intentions() {
 		}
 		t.emit("intention", key.destination, out)
 	}
-	if everything := (catalog.Name{Namespace: "*", Name: "*"}); t.rules.allowByDefault && t.rules.intentions[pair{everything, everything}] == nil {
-		// Where Consul's own "*" → "*" leaves the default nothing to decide, it would only open later namespaces.
-		wide := catalog.Name{Namespace: catalog.DefaultNamespace, Name: "*"}
-		if t.rules.intentions[pair{wide, wide}] == nil || len(t.namespaces()) > 0 {
-			t.emit("intention", everything, intentions.Intention{Source: "*", Destination: "*", Action: intentions.Allow, Reason: "Consul's default policy"})
-			t.Notes = append(t.Notes, Note{Where: "default policy", Effect: Changed, Text: "allow became the intention * → *, which also covers the services that the mesh has already"})
-		}
+	// Without namespaces, Consul's "*" is "default/*". A wider default would let other
+	// namespaces of the mesh pass a deny of "*".
+	all := catalog.Name{Namespace: catalog.DefaultNamespace, Name: "*"}
+	if len(t.namespaces()) > 0 {
+		all.Namespace = "*"
+	}
+	if t.rules.allowByDefault && t.rules.find(pair{all, all}) == nil {
+		t.emit("intention", all, intentions.Intention{Source: written(all), Destination: written(all), Action: intentions.Allow, Reason: "Consul's default policy"})
+		t.Notes = append(t.Notes, Note{Where: "default policy", Effect: Changed, Text: "allow became an intention between wildcards, which also covers the services that the mesh has already"})
 	}
 }
 

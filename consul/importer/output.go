@@ -52,11 +52,14 @@ func (t *translator) reportNames() {
 	}
 }
 
+func printable(text string) string {
+	return strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }), " ")
+}
+
 // oneLine fits a text into a description.
 func oneLine(text string) string {
 	const limit = 256
-	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }), " ")
-	if len(text) > limit {
+	if text = printable(text); len(text) > limit {
 		return strings.ToValidUTF8(text[:limit-len("…")], "") + "…"
 	}
 	return text
@@ -113,10 +116,10 @@ func (r *Result) reportText(v Verdict) []byte {
 			return
 		}
 		out = fmt.Appendf(out, "\n## %s\n\n", title)
-		escape := strings.NewReplacer("|", `\|`, "\n", " ", "*", `\*`, "<", `\<`)
+		escape := strings.NewReplacer("|", `\|`, "*", `\*`, "<", `\<`)
 		for _, row := range slices.Concat([][]string{header, slices.Repeat([]string{"---"}, len(header))}, rows) {
 			for _, cell := range row {
-				out = fmt.Appendf(out, "| %s ", escape.Replace(cell))
+				out = fmt.Appendf(out, "| %s ", escape.Replace(printable(cell)))
 			}
 			out = append(out, "|\n"...)
 		}

@@ -44,14 +44,25 @@ func (r Request) http() *intentions.HTTPRequest {
 	return &intentions.HTTPRequest{Method: r.Method, Path: path, Readings: readings, Headers: r}
 }
 
-// probes returns a connection, and every combination of a method, a path and a set of headers
-// that a rule of either side meets or just misses.
+// maxCombined is how many rules are crossed with each other: the combinations grow with its cube.
+const maxCombined = 16
+
+// probes returns a connection, and requests that the rules of either side meet or just miss.
 func probes(theirs *intention, ours []intentions.Rule) []Request {
 	if theirs != nil {
 		for _, p := range theirs.permissions {
 			ours = append(ours, p.rule())
 		}
 	}
+	all := []Request{{}}
+	for rules := range slices.Chunk(ours, maxCombined) {
+		all = append(all, combinations(rules)...)
+	}
+	return all
+}
+
+// combinations crosses the methods, paths and headers around those of the rules.
+func combinations(rules []intentions.Rule) (all []Request) {
 	methods, paths, headers := []string{"GET", "POST", "PROPFIND"}, []string{"/", "/any-other-path"}, []map[string]string{nil}
 	try := func(set map[string]string) {
 		if !slices.ContainsFunc(headers, func(o map[string]string) bool { return maps.Equal(o, set) }) {
@@ -59,7 +70,7 @@ func probes(theirs *intention, ours []intentions.Rule) []Request {
 		}
 	}
 	together := map[string]string{}
-	for _, r := range ours {
+	for _, r := range rules {
 		methods, paths = append(methods, r.Methods...), append(paths, around(r.Path+r.PathPrefix, r.PathRegex)...)
 		met := meeting(r.Headers)
 		maps.Copy(together, met)
@@ -75,10 +86,10 @@ func probes(theirs *intention, ours []intentions.Rule) []Request {
 		}
 	}
 	try(together)
-	paths = slices.DeleteFunc(paths, func(p string) bool { return !strings.HasPrefix(p, "/") })
+	paths = slices.DeleteFunc(paths, func(p string) bool { return !strings.HasPrefix(p, "/") || strings.Contains(p, "?") })
 	slices.Sort(methods)
 	slices.Sort(paths)
-	all, methods, paths := []Request{{}}, slices.Compact(methods), slices.Compact(paths)
+	methods, paths = slices.Compact(methods), slices.Compact(paths)
 	for _, set := range headers {
 		for _, path := range paths {
 			for _, method := range methods {

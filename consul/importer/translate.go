@@ -63,8 +63,8 @@ type Result struct {
 type translator struct {
 	Result
 	documents []document
-	// spellings are the names of Consul that have one label; contested are the labels that an
-	// earlier pass has found several for.
+	// spellings are the names of Consul that have one label; contested are those of the
+	// first pass, and nil during it.
 	spellings, contested map[string]map[string]bool
 	named                map[catalog.Name]string // every service that is mentioned, with Consul's name
 	entries              map[string]map[catalog.Name]consul.Object
@@ -78,10 +78,7 @@ type translator struct {
 // Translate is deterministic. Its error has all that Consul would refuse too, each with its file.
 func Translate(in *Input) (*Result, error) {
 	// Names can only be given out when all are known.
-	first, err := translate(in, nil)
-	if err != nil {
-		return nil, err
-	}
+	first, _ := translate(in, nil)
 	t, err := translate(in, first.spellings)
 	return &t.Result, err
 }
@@ -134,7 +131,7 @@ func put[K, L comparable, V any](m map[K]map[L]V, outer K, inner L, value V) {
 func (t *translator) label(kind, name string) string {
 	label := consul.Label(name)
 	put(t.spellings, kind+" "+label, name, true)
-	if name != label && len(t.contested[kind+" "+label]) > 1 {
+	if name != label && (t.contested == nil || len(t.contested[kind+" "+label]) > 1) {
 		return consul.Distinct(label, name)
 	}
 	return label
@@ -209,22 +206,28 @@ func (t *translator) entry(o consul.Object) {
 	case !o.Has("Name"):
 		o.Fail("Name", "missing: write what the %s is about", kind)
 	case kind == api.ServiceIntentions:
-		t.intentionsEntry(o)
-	case o.Text("Name") == "*":
+		if destination := t.pattern(o, "Name", o.Text("Namespace")); t.keep(kind, destination, o) {
+			t.intentionsEntry(o, destination)
+		}
+	case strings.Contains(o.Text("Name")+o.Text("Namespace"), "*"):
 		o.Fail("Name", "only intentions can have a wildcard")
+	case kind == api.ProxyDefaults:
+		t.keep(kind, catalog.Name{}, o)
 	default:
-		var name catalog.Name
-		if o.Skip("Namespace"); kind != api.ProxyDefaults {
-			name = t.name(o.Text("Namespace"), o.Text("Name"))
-		}
-		if earlier, twice := t.entries[kind][name]; twice && !earlier.Equal(o) {
-			o.Fail("Name", "there is another %s for %q, and Consul keeps only one: remove the other", kind, o.Text("Name"))
-		} else if twice { // every server has the same bootstrap entries
-			o.Skip(o.Keys()...)
-			return
-		}
-		put(t.entries, kind, name, o)
+		t.keep(kind, t.name(o.Text("Namespace"), o.Text("Name")), o)
 	}
+}
+
+// keep reports whether an entry is the first of its kind and name. Copies are fine: every
+// server has the same bootstrap entries.
+func (t *translator) keep(kind string, name catalog.Name, o consul.Object) bool {
+	earlier, twice := t.entries[kind][name]
+	if !twice {
+		put(t.entries, kind, name, o)
+	} else if o.Skip(o.Keys()...); !earlier.Equal(o) {
+		o.Fail("Name", "there is another %s for %q, and Consul keeps only one: remove the other", kind, o.Text("Name"))
+	}
+	return !twice
 }
 
 // lookup returns a config entry; one that does not exist reads as empty.
