@@ -197,7 +197,7 @@ func intentionsOf(trustDomain string) *table[intentions.Key, intentions.Intentio
 					return nil, err
 				}
 			}
-			warnings, err := explain.IntentionWarnings(tx.Snapshot(), k, i)
+			warnings, err := explain.IntentionWarnings(tx, k, i)
 			if err != nil {
 				return nil, invalid("intention", err)
 			}

@@ -14,11 +14,12 @@ import (
 // IntentionWarnings returns what an intention can't do, given its source and destination
 // as they are. The error is a *catalog.FieldError: HTTP rules for a port that is declared
 // tcp can't be meant.
-func IntentionWarnings(s *state.Snapshot, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
+func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
+	s := tx.Snapshot()
 	warnings = i.Warnings()
 	unregistered := func(side, namespace, name string) {
 		n := catalog.Name{Namespace: namespace, Name: name}
-		if _, ok := state.Services.Get(s, n); !ok && name != "*" {
+		if _, ok := state.Services.Get(tx.Peek(), n); !ok && name != "*" {
 			warnings = append(warnings, fmt.Sprintf("%s %s is not registered yet%s", side, n.Short(), didYouMean(s, n)))
 		}
 	}

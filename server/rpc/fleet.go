@@ -212,7 +212,11 @@ func (s *Server) Proxies() []Proxy {
 // rollout looks at the nodes of services, of which this server knows something.
 func (s *Server) rollout(req RolloutRequest) map[string]NodeRollout {
 	snapshot := s.state.Snapshot()
-	through, waiting := s.topics.position(), s.topics.waitingNodes(req.Position)
+	through := s.topics.position()
+	var waiting map[string]bool
+	if !req.Inbound {
+		waiting, req.Position = s.topics.waitingNodes(req.Position)
+	}
 	s.fleet.mu.Lock()
 	defer s.fleet.mu.Unlock()
 	out := map[string]NodeRollout{}
@@ -220,7 +224,7 @@ func (s *Server) rollout(req RolloutRequest) map[string]NodeRollout {
 		for node := range nodesOf(snapshot, service) {
 			if m, known := s.fleet.nodes[node]; known {
 				n := m.count(req.Position, through)
-				if waiting[node] && !req.Inbound {
+				if waiting[node] {
 					n.Applied = 0
 				}
 				out[node] = n

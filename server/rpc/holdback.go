@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -19,8 +20,8 @@ const (
 
 // A holdback keeps callers on the old routes and policies, until the proxies of the services
 // that the new ones add have caught up: the intention that admits the callers there may be
-// as new as the route. It holds all of them, for one may name the subsets of another. It is
-// immutable.
+// as new as the route. It holds all of them, for one may name the subsets of another. Only due
+// changes.
 type holdback struct {
 	old     *state.Snapshot
 	changed map[catalog.Name]bool
@@ -28,6 +29,8 @@ type holdback struct {
 	// at is the position of the newest change that is held back.
 	at    catalog.Position
 	until time.Time
+	// due says that it ends with the next revision.
+	due atomic.Bool
 }
 
 // routed returns the snapshot whose routes and policies are in force. mu is held.
@@ -41,6 +44,9 @@ func (t *topics) routed() *state.Snapshot {
 // touchTraffic applies the changes of routes and policies since from, or holds them back.
 // mu is held.
 func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
+	if h := t.holdback; h != nil && h.due.Load() && len(changes) > 0 {
+		defer t.letGo(h)
+	}
 	changed := map[catalog.Name]bool{}
 	for _, c := range changes {
 		for _, keyOf := range []func(state.Change) (catalog.Name, bool){state.Routes.Key, state.ServicePolicies.Key, state.RouteStatuses.Key} {
@@ -78,17 +84,24 @@ func (t *topics) letGo(h *holdback) {
 		return
 	}
 	t.holdback = nil
+	if len(h.added) > 0 {
+		t.heldAfter, t.heldUntil = h.old.Position(), t.snapshot.Position()
+	}
 	for name := range h.changed {
 		t.syncTraffic(name)
 	}
 }
 
-// waitingNodes returns the nodes from which a change up to a position is held back.
-func (t *topics) waitingNodes(at catalog.Position) map[string]bool {
+// waitingNodes returns the nodes from which a change up to a position is held back, and the
+// position with which the others have all of it.
+func (t *topics) waitingNodes(at catalog.Position) (map[string]bool, catalog.Position) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
+	if at.After(t.heldAfter) && t.heldUntil.After(at) {
+		at = t.heldUntil
+	}
 	if t.holdback == nil || !at.After(t.holdback.old.Position()) {
-		return nil
+		return nil, at
 	}
 	nodes := map[string]bool{}
 	for name := range t.holdback.changed {
@@ -98,7 +111,7 @@ func (t *topics) waitingNodes(at catalog.Position) map[string]bool {
 			}
 		}
 	}
-	return nodes
+	return nodes, at
 }
 
 // endHoldbacks lets routes go when their time has come, until ctx ends.
@@ -120,12 +133,27 @@ func (s *Server) endHoldbacks(ctx context.Context) error {
 		case time.Now().Before(h.until) && !s.caughtUp(ctx, h):
 			again = time.After(holdbackPoll)
 		default:
-			t.mu.Lock()
-			t.letGo(h)
-			t.mu.Unlock()
-			s.fleet.moved()
+			s.endHoldback(ctx, h)
 		}
 	}
+}
+
+// endHoldback lets go with a revision of its own. Callers may have acknowledged the route's
+// revision without it, and a rollout could not tell when they have it.
+func (s *Server) endHoldback(ctx context.Context, h *holdback) {
+	if h.due.Swap(true) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, fleetPatience)
+	defer cancel()
+	_, err := s.state.Update(ctx, func(tx *state.Tx) error { return state.HoldbackEnds.Put(tx, s.config.Server, h.at) })
+	if err == nil {
+		return
+	}
+	s.topics.mu.Lock() // the route must not depend on the store
+	s.topics.letGo(h)
+	s.topics.mu.Unlock()
+	s.fleet.moved()
 }
 
 // caughtUp reports whether all connected proxies of the added services run the change.

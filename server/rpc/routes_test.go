@@ -68,6 +68,9 @@ func TestRouteComesWithItsDestination(t *testing.T) {
 	}
 	callee.applied(at)
 	caller.await(t, webToOld, "route", "api")
+	if all, _ := c.rpc.Rollout(t.Context(), at, []catalog.Name{name("web")}); all[0].Done() {
+		t.Error("what the caller acknowledged before it had the route counts for the route")
+	}
 	shown := func(when string, want bool) {
 		t.Helper()
 		if _, got := caller.held[webToOld][apiInstance]; got != want {

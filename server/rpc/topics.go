@@ -46,6 +46,8 @@ type topics struct {
 	heldBack   chan struct{} // has a token after each new holdback
 	census     Census
 	streams    map[string]map[*stream]struct{}
+	// The changes after heldAfter were last held back, and sent at heldUntil.
+	heldAfter, heldUntil catalog.Position
 
 	policyMu sync.Mutex
 	policies map[catalog.Name]*intentions.Policy // of snapshot; nil denies

@@ -170,7 +170,7 @@ var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
-	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits,
+	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits, HoldbackEnds,
 }
 
 func tableOf(kind Kind) (anyTable, int) {

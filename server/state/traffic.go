@@ -23,6 +23,10 @@ var (
 	}
 )
 
+// HoldbackEnds has the position of the routes that each server held back last. Writing it
+// makes the revision with which they are sent.
+var HoldbackEnds = byName[catalog.Position]("holdback-end")
+
 // TrafficEdits is the history of routes and service policies. Update writes it.
 var TrafficEdits = &History{kind: "traffic-edits", encode: encodeEdits, decode: decodeEdits, read: lenient[EditsKey, Edits]}
 
