@@ -114,7 +114,7 @@ func (s *Server) roots(c *call) (any, error) {
 }
 
 // openInstance returns an instance of the service that every process of the host may act as.
-// The identity of a container or a task is not handed out.
+// That of a container or a task does not count.
 func (s *Server) openInstance(service catalog.Name) (source.Service, error) {
 	for _, one := range s.host.Services().Snapshot().Services {
 		if one.Definition.Ref() == service && one.Workload == nil && one.Network.Name() == "" {

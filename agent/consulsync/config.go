@@ -92,7 +92,9 @@ func (e Export) definition() catalog.Definition {
 // Validate reports every problem as catalog.FieldErrors.
 func (c Config) Validate() error {
 	var p catalog.Problems
-	p.Under("", c.Connection.Validate())
+	for _, e := range catalog.FieldErrors(c.Connection.Validate()) {
+		p.Add(e.Field, "%s", e.Problem)
+	}
 	for _, pattern := range slices.Concat(c.Import.Services, c.Import.Exclude) {
 		if _, err := path.Match(pattern, ""); err != nil || pattern == "" {
 			p.Add("import", "%q is no pattern: write a name, in which * stands for any text", pattern)

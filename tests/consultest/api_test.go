@@ -94,10 +94,8 @@ func TestOutages(t *testing.T) {
 	holder, err := net.Listen("tcp", h.API) // as a Consul agent that still runs
 	ct.Check(t, err)
 	h.Process = ct.Start(t, "meshd", "agent", "--config", h.Config)
-	ct.Eventually(t, "true", func() string {
-		log, _ := os.ReadFile(h.Log)
-		return fmt.Sprint(strings.Contains(string(log), "stop Consul's agent"))
-	})
+	h.Await(t, "stop Consul's agent")
+	h.Await(t, "proxy attached")
 	ct.Check(t, holder.Close())
 	ct.Eventually(t, "<nil>", func() string { return fmt.Sprint(c.Agent().UpdateTTL("service:web/1", "", api.HealthPassing)) })
 	ct.Eventually(t, "web/1=passing", healthOf(c, "Web_UI", nil))

@@ -131,6 +131,7 @@ func (m *Mesh) Join(t testing.TB, name, inAPI, rest string, services ...string) 
 		services_dir = "%[3]s/services.d"
 		socket = "%[3]s/socket"
 		join { token_file = %q }
+		log_level = "debug"
 		metrics { address = "off" }
 		proxy {
 			socket = "%[3]s/feed"
@@ -146,6 +147,7 @@ func (m *Mesh) Join(t testing.TB, name, inAPI, rest string, services ...string) 
 	`, name, IP(), h.Dir, File(t, "token", token.Token), Port(), metrics, h.API, inAPI, rest))
 	h.Start(t)
 	Start(t, "mesh-proxy", "--feed", h.Dir+"/feed", "--state", h.Dir+"/proxy", "--metrics", metrics)
+	h.Await(t, "proxy attached")
 	return h
 }
 

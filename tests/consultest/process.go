@@ -12,6 +12,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -103,6 +105,17 @@ type Process struct {
 	Kill func()
 }
 
+// Await waits until the process has printed a text.
+func (p Process) Await(t testing.TB, text string) {
+	t.Helper()
+	Eventually(t, text, func() string {
+		if said, _ := os.ReadFile(p.Log); strings.Contains(string(said), text) {
+			return text
+		}
+		return ""
+	})
+}
+
 // Start runs a program.
 func Start(t testing.TB, program string, args ...string) Process {
 	t.Helper()
@@ -116,8 +129,11 @@ func Start(t testing.TB, program string, args ...string) Process {
 		_, _ = cmd.Wait(), log.Close()
 	})}
 	t.Cleanup(func() {
-		if p.Kill(); t.Failed() {
-			said, _ := os.ReadFile(p.Log)
+		p.Kill()
+		said, _ := os.ReadFile(p.Log)
+		if at := regexp.MustCompile(`DATA RACE|panic[: ]`).FindIndex(said); at != nil {
+			t.Errorf("%s: %.4000s", program, said[at[0]:])
+		} else if t.Failed() {
 			t.Logf("%s %s:\n%s", filepath.Base(program), args[0], said[max(0, len(said)-1500):])
 		}
 	})
