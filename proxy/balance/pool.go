@@ -228,7 +228,7 @@ func (s *search) accept(i int) drawn {
 		return drawnProbe
 	case state.Ejected():
 		return drawnEjected
-	case state.since.Load() != 0 && !chance(float64(state.part(s.now, s.cfg.SlowStart)) / whole):
+	case state.since.Load() != 0 && !chance(float64(state.part(s.now, s.cfg.SlowStart))/whole):
 		return drawnCold
 	}
 	return drawnUsable

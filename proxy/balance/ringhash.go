@@ -16,7 +16,7 @@ type ring []uint64
 func newRing(members []Candidate) ring {
 	var total uint
 	for i := range members {
-		total += uint(members[i].weight()) //nolint:gosec // at least 1
+		total += uint(members[i].weight())
 	}
 	// The average is rounded to a power of two, so that a member keeps its points when others come and go.
 	unit := 1 << (bits.Len(total/uint(len(members))) - 1)

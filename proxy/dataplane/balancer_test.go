@@ -35,7 +35,7 @@ func TestLimitOfAnInstance(t *testing.T) {
 	m.a.plan.Clusters[0].Traffic.Settings.Limits.RequestsPerInstance = 2
 	m.a.apply()
 	for range 4 {
-		if resp, _, _ := rawly(t, m.upstream, "GET /hold HTTP/1.1\r\nHost: api\r\n\r\n"); resp.StatusCode != http.StatusOK {
+		if resp, _, _ := rawly(t, m.upstream, "GET /hold HTTP/1.1\r\nHost: api\r\n\r\n"); resp.StatusCode != http.StatusOK { //nolint:bodyclose // it has no end
 			t.Fatalf("got %d within the limit", resp.StatusCode)
 		}
 	}

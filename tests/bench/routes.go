@@ -24,7 +24,8 @@ const rewrittenPath = "/old"
 
 const routedNote = "**routed** is mesh-proxy with a service policy and a route for each of the services. The policy has two subsets, timeouts " +
 	"for the request and for each try, and three attempts on 5xx. The route has five rules. A measured request fails the first four " +
-	"(exact path, header, query, regular expression), and the fifth splits 80 to 20."
+	"(exact path, header, query, regular expression), and the fifth splits 80 to 20. The destination calls no other service, so its requests " +
+	"get no `baggage`."
 
 // addRoutes gives each cluster of a plan what routedNote says.
 func addRoutes(plan *proxy.Config) {
