@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -38,7 +39,7 @@ type owner struct {
 func (p *Plane) guard(r *upstreamRoute, workloads []proxy.Workload) {
 	others := *r
 	others.cluster.Endpoints, others.router, others.choices, others.targets = nil, nil, nil, nil
-	others.cluster.Denied = fmt.Sprintf("may not call as %s: it is not the workload of this service", r.source.Name)
+	others.cluster.Denied = flow.MayNotCall + r.source.Name + ": it is not the workload of this service"
 	others.strangers = true
 	r.guard, r.others = &guard{workloads: workloads, cgroups: &p.cgroups, identify: p.identify}, &others
 }
@@ -91,11 +92,11 @@ func (c *connection) denial(route *upstreamRoute) string {
 	defer c.owner.mu.Unlock()
 	switch {
 	case c.owner.process == nil:
-		return fmt.Sprintf("an unknown process may not call as %s: %v", route.source.Name, c.owner.err)
+		return fmt.Sprintf("an unknown process%s%s: %v", flow.MayNotCall, route.source.Name, c.owner.err)
 	case c.owner.err != nil:
-		return fmt.Sprintf("%s %s, as far as can be told without the agent", c.owner.process, route.cluster.Denied)
+		return fmt.Sprintf("%s%s, as far as can be told without the agent", c.owner.process, route.cluster.Denied)
 	default:
-		return fmt.Sprintf("%s %s", c.owner.process, route.cluster.Denied)
+		return c.owner.process.String() + route.cluster.Denied
 	}
 }
 

@@ -184,3 +184,12 @@ func Short(id spiffe.ID, trustDomain string) string {
 func ValidID(s string) bool {
 	return len(s) == 6 && strings.Trim(s, "0123456789abcdef") == ""
 }
+
+// MayNotCall stands in a Cause between a local process, and the service whose workload it is not.
+const MayNotCall = " may not call as "
+
+// Stranger returns such a process, or "" if the record has another cause.
+func (r *Record) Stranger() string {
+	// The last one: a process chooses its own name.
+	return r.Cause[:max(strings.LastIndex(r.Cause, MayNotCall), 0)]
+}

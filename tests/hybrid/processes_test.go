@@ -38,7 +38,7 @@ func TestSecondUser(t *testing.T) {
 			t.Errorf("%s: %s", stranger, got)
 		}
 	}
-	denials := h.fleet.server.must("meshctl denials -o wide")
+	denials := h.fleet.server.must("meshctl denials")
 	if !regexp.MustCompile(`(?s)other \(pid \d+\) of user 1001.*web \(pid \d+\) of user 1002`).MatchString(denials) {
 		t.Error("denials don't name user and process")
 	}
