@@ -154,6 +154,8 @@ func (t *translator) policyRules(o consul.Object, namespace string) []catalog.Po
 	return rules
 }
 
+const onlySomewhere = "it is valid in some datacenters only, and a policy of the mesh is valid everywhere"
+
 // builtinPolicies are the mesh's by Consul's.
 var builtinPolicies = map[string]string{"global-management": catalog.PolicyAdmin, "builtin/global-read-only": catalog.PolicyReadOnly}
 
@@ -176,7 +178,7 @@ func (t *translator) acls() {
 		}
 		written[name], written[cmp.Or(d.Text("ID"), name)] = rules, rules
 		if d.Has("Datacenters") {
-			d.Drop("", "it is valid in some datacenters only, and a policy of the mesh is valid everywhere")
+			d.Drop("", onlySomewhere)
 			rules.Skip(rules.Keys()...)
 			continue
 		}
@@ -257,6 +259,10 @@ func (t *translator) role(d document, imported map[string]string, written map[st
 	var rules []catalog.PolicyRule
 	kinds := []string{"service", "instance"}
 	for _, identity := range d.Objects("ServiceIdentities") {
+		if identity.Has("Datacenters") {
+			identity.Drop("", onlySomewhere)
+			continue
+		}
 		rules = append(rules, catalog.PolicyRule{Kinds: kinds, Namespace: catalog.DefaultNamespace, Name: t.label("service", identity.Text("ServiceName")), Verbs: levelWrite.verbs()})
 		merged = append(merged, asRules("read", identity.Text("ServiceName")))
 	}

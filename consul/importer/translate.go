@@ -50,7 +50,7 @@ func entryKinds() []entryKind {
 
 // Result is a translation.
 type Result struct {
-	// Resources are valid, and can be applied together.
+	// Resources are each valid.
 	Resources []manifest.Resource
 	// Definitions are valid; by node.
 	Definitions map[string][]catalog.Definition
