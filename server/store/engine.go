@@ -1,6 +1,9 @@
 package store
 
-import "context"
+import (
+	"context"
+	"iter"
+)
 
 // Engine is a transactional key space with one current generation.
 //
@@ -150,6 +153,17 @@ type Pair struct {
 type Snapshot struct {
 	Position Position
 	Pairs    []Pair // in byte order of the keys
+}
+
+// All yields the pairs as Replace takes them.
+func (s Snapshot) All() iter.Seq2[Pair, error] {
+	return func(yield func(Pair, error) bool) {
+		for _, p := range s.Pairs {
+			if !yield(p, nil) {
+				return
+			}
+		}
+	}
 }
 
 // Batch holds the changes under a prefix after From, up to and including To. It never

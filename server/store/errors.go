@@ -33,6 +33,11 @@ var (
 	// ErrDiskFull says that the leader's disk has no room for a write, which was not
 	// applied. Reads still work, and so do writes once there is room.
 	ErrDiskFull = errors.New("disk full")
+	// ErrExternal goes with ErrNoLeader if a store that others run is at fault, not the servers.
+	ErrExternal = errors.New("the external store is not available")
+	// ErrUnusable says that an external store answers, but can't be used until an operator changes
+	// something: it refuses the credentials, its limits are too low, or it has lost the state.
+	ErrUnusable = errors.New("unusable")
 	// ErrCorrupt says that stored or dumped bytes are damaged.
 	ErrCorrupt = errors.New("corrupt data")
 )

@@ -1,0 +1,162 @@
+// Package consulstore connects an external.Engine to the key-value store of Consul 1.14 or newer.
+package consulstore
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/external"
+)
+
+const (
+	// sessionTTL is the shortest that Consul allows. It waits up to twice as long.
+	sessionTTL = 10 * time.Second
+	// lockDelay gives a leader whose session was destroyed the time to notice. Its writes fail at once.
+	lockDelay      = time.Second
+	connectTimeout = 3 * time.Second
+	// maxBody is Consul's default for a transaction. It may cut the connection of a larger one
+	// without an answer.
+	maxBody = 512 << 10
+
+	tokenHeader = "X-Consul-Token" //nolint:gosec // its name
+)
+
+// Config says how to reach one agent or server of Consul.
+type Config struct {
+	// URL is http://host:port or https://host:port, TLS the configuration for the latter.
+	URL string
+	TLS *tls.Config
+	// Prefix is put before every key.
+	Prefix string
+	// Token is called for each request; nil if Consul has no ACLs.
+	Token func() string
+}
+
+// Endpoint is one agent or server of Consul.
+type Endpoint struct {
+	config    Config
+	client    *api.Client
+	transport *http.Transport
+	segment   atomic.Uint64 // the newest of the journal, when it was read last
+}
+
+var _ external.Endpoint = (*Endpoint)(nil)
+
+// New returns an endpoint. It connects at its first use.
+func New(config Config) (*Endpoint, error) {
+	e := &Endpoint{config: config, transport: &http.Transport{
+		DialContext: (&net.Dialer{Timeout: connectTimeout}).DialContext, TLSClientConfig: config.TLS, TLSHandshakeTimeout: connectTimeout,
+		MaxIdleConnsPerHost: 64, IdleConnTimeout: 30 * time.Second, DisableCompression: true,
+	}}
+	scheme, address, _ := strings.Cut(config.URL, "://")
+	var err error
+	e.client, err = api.NewClient(&api.Config{Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: explainer{e.transport, config.Token}}})
+	if err != nil {
+		return nil, fmt.Errorf("make a client of Consul at %s: %w", config.URL, err)
+	}
+	return e, nil
+}
+
+// Address implements external.Endpoint.
+func (e *Endpoint) Address() string { return e.config.URL }
+
+// Close implements external.Endpoint.
+func (e *Endpoint) Close() error {
+	e.transport.CloseIdleConnections()
+	return nil
+}
+
+// explainer turns failures into the errors of external.Endpoint. Consul's client tells neither the
+// status of a transaction nor whether it was sent.
+type explainer struct {
+	next  http.RoundTripper
+	token func() string
+}
+
+// RoundTrip implements http.RoundTripper.
+func (x explainer) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.ContentLength > maxBody {
+		return nil, fmt.Errorf("%w: %d bytes for Consul, at most %d", store.ErrTooLarge, r.ContentLength, maxBody)
+	}
+	var connected atomic.Bool
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
+	r = r.Clone(httptrace.WithClientTrace(r.Context(), trace))
+	r.Header.Del(tokenHeader) // from the environment
+	if x.token != nil {
+		r.Header.Set(tokenHeader, x.token())
+	}
+	answer, err := x.next.RoundTrip(r)
+	switch {
+	case err != nil && !connected.Load():
+		return nil, external.Unsent(err)
+	case err != nil:
+		return nil, err
+	case answer.StatusCode == http.StatusOK, answer.StatusCode == http.StatusNotFound, answer.StatusCode == http.StatusConflict:
+		return answer, nil
+	}
+	body, _ := io.ReadAll(io.LimitReader(answer.Body, 512)) // the status says enough
+	_ = answer.Body.Close()                                 // only read
+	text := strings.TrimSpace(string(body))
+	err = fmt.Errorf("%s: %s", answer.Status, text)
+	switch {
+	case answer.StatusCode == http.StatusForbidden:
+		return nil, denied(text)
+	case answer.StatusCode == http.StatusRequestEntityTooLarge:
+		return nil, fmt.Errorf("%w: %s; use Consul 1.14 or newer, with limits.txn_max_req_len and kv_max_value_size at their defaults or above", store.ErrTooLarge, text)
+	case answer.StatusCode == http.StatusTooManyRequests, strings.HasSuffix(text, "No cluster leader"):
+		return nil, external.Unsent(err)
+	default:
+		return nil, err
+	}
+}
+
+func denied(text string) error {
+	return fmt.Errorf("%w: %s; the token in token_file needs write on the key_prefix and on sessions", store.ErrUnusable, text)
+}
+
+// plain takes the URL out of an error: the engine names the endpoint.
+func plain(err error) error {
+	if wrapped, ok := errors.AsType[*url.Error](err); ok {
+		return wrapped.Err
+	}
+	return err
+}
+
+func writing(ctx context.Context) *api.WriteOptions { return new(api.WriteOptions).WithContext(ctx) }
+
+// Grant implements external.Endpoint. The session has no health check: the agent that is asked may
+// fail while this server goes on with another.
+func (e *Endpoint) Grant(ctx context.Context) (string, time.Duration, error) {
+	id, _, err := e.client.Session().CreateNoChecks(&api.SessionEntry{
+		Name: "meshd server", TTL: sessionTTL.String(), LockDelay: lockDelay, Behavior: api.SessionBehaviorDelete,
+	}, writing(ctx))
+	return id, sessionTTL, plain(err)
+}
+
+// Renew implements external.Endpoint.
+func (e *Endpoint) Renew(ctx context.Context, lease string) error {
+	session, _, err := e.client.Session().Renew(lease, writing(ctx))
+	if err == nil && session == nil {
+		return external.ErrLeaseLost
+	}
+	return plain(err)
+}
+
+// Revoke implements external.Endpoint.
+func (e *Endpoint) Revoke(ctx context.Context, lease string) error {
+	_, err := e.client.Session().Destroy(lease, writing(ctx))
+	return plain(err)
+}

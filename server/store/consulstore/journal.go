@@ -1,0 +1,243 @@
+package consulstore
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/external"
+)
+
+// Consul keeps no history, and a query of a prefix returns all of it. So each commit adds an entry
+// to a journal, where its index puts it in order. The journal is cut into numbered segments, so that
+// a reader can ask for the end alone. The newest two are open: a writer that has not heard of the
+// last one yet succeeds, too.
+const (
+	journalPrefix = "journal/"
+	openPrefix    = "open/"
+	// begunKey makes sure that the first segment is opened once.
+	begunKey = "begun"
+
+	// segmentEntries is the size at which a reader opens the next segment.
+	segmentEntries = 16
+	// keptSegments bounds the journal. A reader that is further behind reads the whole state.
+	keptSegments = 128
+	// readSegments is how many a reader asks for first.
+	readSegments = 6
+	// inlineBytes bounds the values in an entry. Readers get further ones from their keys.
+	inlineBytes = 8 << 10
+	// blockFor is the length of a blocking query.
+	blockFor = time.Minute
+)
+
+func openKey(segment uint64) string       { return fmt.Sprintf("%s%016x", openPrefix, segment) }
+func segmentPrefix(segment uint64) string { return fmt.Sprintf("%s%016x/", journalPrefix, segment) }
+func entryKey(segment uint64) string      { return segmentPrefix(segment) + rand.Text() }
+
+// segmentOf returns the number in an openKey or an entryKey.
+func segmentOf(key string) uint64 {
+	_, rest, _ := strings.Cut(key, "/")
+	number, _, _ := strings.Cut(rest, "/")
+	segment, _ := strconv.ParseUint(number, 16, 64) // 0 is no segment
+	return segment
+}
+
+// change is one operation in an entry.
+type change struct {
+	Key     string `json:"key"`
+	Value   []byte `json:"value,omitempty"`
+	Delete  bool   `json:"delete,omitempty"`
+	Omitted bool   `json:"omitted,omitempty"` // the value is only under the key
+}
+
+func encodeEntry(ops []store.Op) []byte {
+	changes, room := make([]change, 0, len(ops)), inlineBytes
+	for _, op := range ops {
+		c := change{Key: op.Key, Delete: op.Delete, Omitted: !op.Delete && len(op.Value) > room && op.Key != external.HeadKey}
+		if !c.Omitted {
+			c.Value, room = op.Value, room-len(op.Value)
+		}
+		changes = append(changes, c)
+	}
+	entry, _ := json.Marshal(changes) // strings and bytes always can be
+	return entry
+}
+
+// findSegment learns which segment is the newest. It opens the first one of a new journal.
+func (e *Endpoint) findSegment(ctx context.Context) error {
+	_, newest, err := e.readJournal(ctx)
+	if err != nil || newest > 0 {
+		return err
+	}
+	e.segment.Store(1)
+	return e.unlessDone(ctx, api.KVTxnOp{Verb: api.KVCAS, Key: begunKey}, api.KVTxnOp{Verb: api.KVSet, Key: openKey(1)},
+		api.KVTxnOp{Verb: api.KVSet, Key: deletedKey})
+}
+
+// rotate opens the segment after newest.
+func (e *Endpoint) rotate(ctx context.Context, newest uint64) error {
+	err := e.unlessDone(ctx,
+		api.KVTxnOp{Verb: api.KVGet, Key: openKey(newest)},
+		api.KVTxnOp{Verb: api.KVCAS, Key: openKey(newest + 1)},
+		api.KVTxnOp{Verb: api.KVDelete, Key: openKey(newest - 1)},
+		api.KVTxnOp{Verb: api.KVDeleteTree, Key: segmentPrefix(max(newest, keptSegments) - keptSegments)},
+	)
+	if err == nil {
+		e.segment.Store(newest + 1)
+	}
+	return err
+}
+
+// unlessDone runs a transaction that fails if another server was first.
+func (e *Endpoint) unlessDone(ctx context.Context, ops ...api.KVTxnOp) error {
+	if _, err := e.txn(ctx, ops...); !errors.Is(err, store.ErrConflict) {
+		return err
+	}
+	return nil
+}
+
+// readJournal returns the entries under prefixes in order, and the newest segment.
+func (e *Endpoint) readJournal(ctx context.Context, prefixes ...string) (entries []store.Pair, newest uint64, err error) {
+	pairs, err := e.Read(ctx, append(prefixes, openPrefix)...)
+	if err != nil {
+		return nil, 0, err
+	}
+	for _, p := range pairs {
+		if strings.HasPrefix(p.Key, openPrefix) {
+			newest = max(newest, segmentOf(p.Key))
+		} else {
+			entries = append(entries, p)
+		}
+	}
+	e.segment.Store(newest)
+	slices.SortFunc(entries, func(a, b store.Pair) int { return cmp.Compare(a.ModRevision, b.ModRevision) })
+	return entries, newest, nil
+}
+
+// tail is the end of the journal.
+type tail struct {
+	entries []store.Pair // from the reader's last one on
+	newest  uint64
+	full    bool // the newest segment
+}
+
+// readTail reads the journal from the entry of a revision on, which is expected in segment near.
+func (e *Endpoint) readTail(ctx context.Context, revision, near uint64) (tail, error) {
+	first := max(near, 1) - 1
+	var window []string
+	for i := range uint64(readSegments) {
+		window = append(window, segmentPrefix(first+i))
+	}
+	for attempt, prefixes := range [][]string{window, {journalPrefix}} {
+		entries, newest, err := e.readJournal(ctx, prefixes...)
+		if err != nil {
+			return tail{}, err
+		}
+		i := slices.IndexFunc(entries, func(p store.Pair) bool { return p.ModRevision == revision })
+		if i < 0 {
+			continue
+		}
+		// Later entries may be in the segment before, which was open, too, but in no older one.
+		oldest := segmentOf(entries[i].Key) - 1
+		if oldest+keptSegments < newest || attempt == 0 && (oldest < first || newest >= first+readSegments) {
+			continue
+		}
+		size := 0
+		for _, p := range entries {
+			if segmentOf(p.Key) == newest {
+				size++
+			}
+		}
+		return tail{entries: entries[i:], newest: newest, full: size >= segmentEntries}, nil
+	}
+	return tail{}, external.ErrCompacted
+}
+
+// Watch implements external.Endpoint. It blocks on the head alone. That answer may be stale, so it
+// only says when to read the journal.
+func (e *Endpoint) Watch(ctx context.Context, after uint64, apply func([]store.Commit) error) error {
+	near := max(e.segment.Load(), 1) - 1
+	for overtaken := 0; overtaken < maxAttempts; {
+		t, err := e.readTail(ctx, after, near)
+		if err != nil {
+			return err
+		}
+		commits, err := e.commits(ctx, t.entries[1:])
+		if errors.Is(err, store.ErrConflict) {
+			overtaken++
+			continue
+		}
+		if err == nil {
+			err = apply(commits)
+		}
+		if err == nil && t.full {
+			err = e.rotate(ctx, t.newest)
+		}
+		if err != nil {
+			return err
+		}
+		last := t.entries[len(t.entries)-1]
+		after, near, overtaken = last.ModRevision, segmentOf(last.Key), 0
+		wait := &api.QueryOptions{WaitIndex: after, WaitTime: blockFor}
+		head, _, err := e.client.KV().Get(e.config.Prefix+external.HeadKey, wait.WithContext(ctx))
+		if err != nil {
+			return plain(err)
+		}
+		if head == nil {
+			break
+		}
+	}
+	return external.ErrCompacted
+}
+
+// commits decodes entries, and gets the values that they omit. It fails with store.ErrConflict if
+// one of those has changed since: then the journal has more.
+func (e *Endpoint) commits(ctx context.Context, entries []store.Pair) ([]store.Commit, error) {
+	type place struct{ commit, op int }
+	omitted := map[string]place{}
+	commits := make([]store.Commit, len(entries))
+	for i, entry := range entries {
+		var changes []change
+		if err := json.Unmarshal(entry.Value, &changes); err != nil {
+			return nil, fmt.Errorf("%w: read %s: %w", external.ErrCompacted, entry.Key, err)
+		}
+		commits[i].Revision = entry.ModRevision
+		for j, c := range changes {
+			commits[i].Ops = append(commits[i].Ops, store.Op{Key: c.Key, Value: c.Value, Delete: c.Delete})
+			if delete(omitted, c.Key); c.Omitted {
+				omitted[c.Key] = place{i, j}
+			}
+		}
+	}
+	for keys := range slices.Chunk(slices.Collect(maps.Keys(omitted)), maxOps) {
+		var gets []api.KVTxnOp
+		for _, key := range keys {
+			gets = append(gets, api.KVTxnOp{Verb: api.KVGet, Key: key})
+		}
+		pairs, err := e.txn(ctx, gets...)
+		if err != nil {
+			return nil, err
+		}
+		for _, p := range pairs {
+			if at, ok := omitted[p.Key]; ok && commits[at.commit].Revision == p.ModRevision {
+				commits[at.commit].Ops[at.op].Value = p.Value
+				delete(omitted, p.Key)
+			}
+		}
+	}
+	if len(omitted) > 0 {
+		return nil, store.ErrConflict
+	}
+	return commits, nil
+}

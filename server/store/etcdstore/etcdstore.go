@@ -1,0 +1,312 @@
+// Package etcdstore connects an external.Engine to etcd 3.4 or newer.
+package etcdstore
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/external"
+)
+
+const (
+	// leaseSeconds outlasts an election of etcd with its default timers.
+	leaseSeconds = 6
+	// keepAlive is the shortest interval of pings that gRPC allows.
+	keepAlive      = 10 * time.Second
+	connectTimeout = 3 * time.Second
+)
+
+// Config says how to reach one member of etcd.
+type Config struct {
+	// URL is http://host:port or https://host:port, TLS the configuration for the latter.
+	URL string
+	TLS *tls.Config
+	// Prefix is put before every key.
+	Prefix string
+	// User is empty if etcd asks for none. Password is called for each login.
+	User     string
+	Password func() string
+}
+
+// Endpoint is one member of etcd.
+type Endpoint struct {
+	config Config
+	client func() (*clientv3.Client, error)
+	token  chan string // holds the token of the last login, except during a login
+}
+
+var _ external.Endpoint = (*Endpoint)(nil)
+
+// New returns an endpoint. It connects at its first use.
+func New(config Config) *Endpoint {
+	e := &Endpoint{config: config, client: sync.OnceValues(config.dial), token: make(chan string, 1)}
+	e.token <- noLogin
+	return e
+}
+
+func (c Config) dial() (*clientv3.Client, error) {
+	retry := backoff.DefaultConfig
+	retry.BaseDelay, retry.MaxDelay = 100*time.Millisecond, time.Second
+	return clientv3.New(clientv3.Config{
+		Endpoints: []string{c.URL}, TLS: c.TLS, DialKeepAliveTime: keepAlive, DialKeepAliveTimeout: keepAlive, Logger: zap.NewNop(),
+		MaxUnaryRetries: 1, // attempts: with more, the client sends a write again that etcd says was cancelled
+		DialOptions: []grpc.DialOption{
+			grpc.WithChainUnaryInterceptor(failFast), grpc.WithNoProxy(),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: connectTimeout}),
+		},
+	})
+}
+
+// Address implements external.Endpoint.
+func (e *Endpoint) Address() string { return e.config.URL }
+
+// Close implements external.Endpoint.
+func (e *Endpoint) Close() error {
+	client, err := e.client()
+	if err != nil {
+		return err
+	}
+	return client.Close()
+}
+
+// noLogin stands for the token before the first login.
+const noLogin = "-"
+
+// login returns a token other than the one that was refused; "" if none is needed. The client's own
+// login sends the expired token along, so etcd 3.4 refuses that, too, for ever.
+func (e *Endpoint) login(ctx context.Context, client *clientv3.Client, refused string) (token string, err error) {
+	if e.config.User == "" {
+		return "", nil
+	}
+	select {
+	case token = <-e.token:
+		defer func() { e.token <- token }()
+	case <-ctx.Done():
+		return "", ctx.Err()
+	}
+	if token != refused {
+		return token, nil
+	}
+	answer, err := client.Authenticate(ctx, e.config.User, e.config.Password())
+	switch {
+	case errors.Is(err, rpctypes.ErrAuthNotEnabled):
+		return "", nil
+	case err != nil:
+		return token, err
+	default:
+		return answer.Token, nil
+	}
+}
+
+// failFast keeps a call from waiting for a connection. So its error tells why there is none, and
+// that nothing was sent.
+func failFast(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	var to peer.Peer
+	err := invoke(ctx, method, request, reply, conn, append(options[:len(options):len(options)], grpc.WaitForReady(false), grpc.Peer(&to))...)
+	if status.Code(err) == codes.Unavailable && to.Addr == nil {
+		text := strings.TrimPrefix(status.Convert(err).Message(), `connection error: desc = "transport: `)
+		return external.Unsent(errors.New(strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")))
+	}
+	return err
+}
+
+// do runs a request. A member without a leader refuses it, instead of keeping it.
+func (e *Endpoint) do(ctx context.Context, request func(context.Context, *clientv3.Client) error) error {
+	client, err := e.client()
+	if err != nil {
+		return external.Unsent(err)
+	}
+	ctx, token := clientv3.WithRequireLeader(ctx), noLogin
+	for range 2 {
+		if token, err = e.login(ctx, client, token); err != nil {
+			break
+		}
+		as := ctx
+		if token != "" {
+			as = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
+		}
+		err = request(as, client)
+		if !errors.Is(err, rpctypes.ErrInvalidAuthToken) && !errors.Is(err, rpctypes.ErrAuthOldRevision) && !errors.Is(err, rpctypes.ErrUserEmpty) {
+			return explain(err)
+		}
+	}
+	return external.Unsent(explain(err))
+}
+
+// explain turns etcd's errors into those of external.Endpoint.
+func explain(err error) error {
+	switch {
+	case errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTooManyRequests):
+		return external.Unsent(err)
+	case errors.Is(err, rpctypes.ErrAuthFailed), errors.Is(err, rpctypes.ErrUserEmpty):
+		return fmt.Errorf("%w: %w; see user and password_file", store.ErrUnusable, err)
+	case errors.Is(err, rpctypes.ErrPermissionDenied):
+		return fmt.Errorf("%w: %w; the user needs readwrite on the prefix", store.ErrUnusable, err)
+	case errors.Is(err, rpctypes.ErrTooManyOps):
+		return fmt.Errorf("%w: %w; run etcd with --max-txn-ops=128, its default, or more", store.ErrTooLarge, err)
+	case errors.Is(err, rpctypes.ErrRequestTooLarge):
+		return fmt.Errorf("%w: %w; run etcd with --max-request-bytes=1572864, its default, or more", store.ErrTooLarge, err)
+	case errors.Is(err, rpctypes.ErrNoSpace): // the write that crosses the quota gets this, too, and is applied
+		return fmt.Errorf("%w: %w; compact and defragment etcd, and disarm its alarm", store.ErrDiskFull, err)
+	case errors.Is(err, rpctypes.ErrCompacted):
+		return external.ErrCompacted
+	case errors.Is(err, rpctypes.ErrLeaseNotFound):
+		return external.ErrLeaseLost
+	default:
+		return err
+	}
+}
+
+// Read implements external.Endpoint.
+func (e *Endpoint) Read(ctx context.Context, prefixes ...string) (pairs []store.Pair, err error) {
+	var gets []clientv3.Op
+	for _, prefix := range prefixes {
+		gets = append(gets, clientv3.OpGet(e.config.Prefix+prefix, clientv3.WithPrefix()))
+	}
+	err = e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		answer, err := client.Txn(ctx).Then(gets...).Commit()
+		if err != nil {
+			return err
+		}
+		for _, r := range answer.Responses {
+			for _, kv := range r.GetResponseRange().GetKvs() {
+				pairs = append(pairs, store.Pair{Key: e.relative(kv.GetKey()), Value: kv.GetValue(), ModRevision: unsigned(kv.GetModRevision())})
+			}
+		}
+		return nil
+	})
+	return pairs, err
+}
+
+func (e *Endpoint) relative(key []byte) string {
+	return strings.TrimPrefix(string(key), e.config.Prefix)
+}
+
+func unsigned(revision int64) uint64 { return uint64(revision) } //nolint:gosec // never negative
+func signed(revision uint64) int64   { return int64(revision) }  //nolint:gosec // one that wraps matches no key
+
+// Write implements external.Endpoint.
+func (e *Endpoint) Write(ctx context.Context, w external.Write) (revision uint64, err error) {
+	var checks []clientv3.Cmp
+	for _, c := range w.Checks {
+		checks = append(checks, clientv3.Compare(clientv3.ModRevision(e.config.Prefix+c.Key), "=", signed(c.ModRevision)))
+	}
+	var ops []clientv3.Op
+	for _, op := range w.Ops {
+		if op.Delete {
+			ops = append(ops, clientv3.OpDelete(e.config.Prefix+op.Key))
+		} else {
+			ops = append(ops, clientv3.OpPut(e.config.Prefix+op.Key, string(op.Value), clientv3.WithLease(leaseID(w.Lease))))
+		}
+	}
+	if w.Drop != "" {
+		ops = append(ops, clientv3.OpDelete(e.config.Prefix+w.Drop, clientv3.WithPrefix()))
+	}
+	err = e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		answer, err := client.Txn(ctx).If(checks...).Then(ops...).Commit()
+		if err != nil {
+			return err
+		}
+		if !answer.Succeeded {
+			return store.ErrConflict
+		}
+		revision = unsigned(answer.Header.GetRevision())
+		return nil
+	})
+	return revision, err
+}
+
+// Watch implements external.Endpoint. etcd never splits the events of a revision. The watch begins
+// with the revision that is known already: a compaction at exactly the next one may have dropped its
+// deletions, and would not be reported.
+func (e *Endpoint) Watch(ctx context.Context, after uint64, apply func([]store.Commit) error) error {
+	return e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		head, err := client.Get(ctx, e.config.Prefix+external.HeadKey)
+		if err != nil {
+			return err
+		}
+		if len(head.Kvs) > 0 && unsigned(head.Kvs[0].GetModRevision()) == after {
+			after = unsigned(head.Header.GetRevision()) // the last commit may be older than all history
+		}
+		watcher := clientv3.NewWatcher(client) // a stream of its own, with this token
+		defer watcher.Close()                  //nolint:errcheck // it has failed or was ended
+		for answer := range watcher.Watch(ctx, e.config.Prefix, clientv3.WithPrefix(), clientv3.WithRev(signed(after))) {
+			if err := answer.Err(); err != nil {
+				return err
+			}
+			var commits []store.Commit
+			for _, event := range answer.Events {
+				revision := unsigned(event.Kv.GetModRevision())
+				if revision <= after {
+					continue
+				}
+				if len(commits) == 0 || commits[len(commits)-1].Revision != revision {
+					commits = append(commits, store.Commit{Revision: revision})
+				}
+				c := &commits[len(commits)-1]
+				c.Ops = append(c.Ops, store.Op{Key: e.relative(event.Kv.GetKey()), Value: event.Kv.GetValue(), Delete: event.Type == clientv3.EventTypeDelete})
+			}
+			if len(commits) == 0 {
+				continue
+			}
+			if err := apply(commits); err != nil {
+				return err
+			}
+			after = commits[len(commits)-1].Revision // in case do calls this again
+		}
+		return errors.New("the watch has ended")
+	})
+}
+
+// leaseID reads what Grant has returned. Anything else is no lease.
+func leaseID(lease string) clientv3.LeaseID {
+	id, _ := strconv.ParseInt(lease, 16, 64)
+	return clientv3.LeaseID(id)
+}
+
+// Grant implements external.Endpoint.
+func (e *Endpoint) Grant(ctx context.Context) (lease string, ttl time.Duration, err error) {
+	err = e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		answer, err := client.Grant(ctx, leaseSeconds)
+		if err == nil {
+			lease, ttl = strconv.FormatInt(int64(answer.ID), 16), time.Duration(answer.TTL)*time.Second
+		}
+		return err
+	})
+	return lease, ttl, err
+}
+
+// Renew implements external.Endpoint.
+func (e *Endpoint) Renew(ctx context.Context, lease string) error {
+	return e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		_, err := client.KeepAliveOnce(ctx, leaseID(lease))
+		return err
+	})
+}
+
+// Revoke implements external.Endpoint.
+func (e *Endpoint) Revoke(ctx context.Context, lease string) error {
+	return e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		if _, err := client.Revoke(ctx, leaseID(lease)); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+			return err
+		}
+		return nil
+	})
+}

@@ -1,0 +1,224 @@
+package external
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// maxAttempts bounds how often a write is sent whose checks fail in the store, and hold right after.
+const maxAttempts = 16
+
+// Commit implements store.Engine. The store only tells that a check has failed. Which one, the
+// replica tells once it has caught up.
+func (e *Engine) Commit(ctx context.Context, txn store.Txn) (store.Position, error) {
+	if err := txn.Validate(); err != nil {
+		return store.Position{}, err
+	}
+	if err := e.ended(ctx); err != nil {
+		return store.Position{}, err
+	}
+	claim := e.claim.Load()
+	if txn.Leader && claim == 0 {
+		return store.Position{}, store.ErrNotLeader
+	}
+	m := e.view.Load().meta
+	for range maxAttempts {
+		at, err := e.send(ctx, txn, m, claim)
+		if !errors.Is(err, store.ErrConflict) {
+			return at, err
+		}
+		if m, err = e.sync(ctx); err != nil {
+			return store.Position{}, err
+		}
+		if txn.Leader && m.pairs[leaderKey].ModRevision != claim {
+			return store.Position{}, store.ErrNotLeader
+		}
+		at, err = e.replica.Commit(store.Txn{Generation: txn.Generation, Checks: txn.Checks}, 0)
+		if err != nil || len(txn.Ops) == 0 {
+			return at, err
+		}
+	}
+	return store.Position{}, unavailable("%s refuses a write whose checks hold: if another program has changed keys there, save a snapshot and restore it", e.config.Kind)
+}
+
+// send makes one attempt. After store.ErrConflict, a newer replica has to decide.
+func (e *Engine) send(ctx context.Context, txn store.Txn, m *meta, claim uint64) (store.Position, error) {
+	before := e.replica.Position()
+	current, known := m.pairs[currentKey(before.Generation)]
+	if !known || len(txn.Ops) == 0 || txn.Generation != "" && txn.Generation != before.Generation {
+		return store.Position{}, store.ErrConflict
+	}
+	if e.wentBack(before, before) {
+		return store.Position{}, unavailable("%s: %w", e.config.Kind, errWentBack)
+	}
+	revision, err := e.write(ctx, translate(txn, before.Generation, current.ModRevision, claim))
+	if err != nil {
+		return store.Position{}, err
+	}
+	at := store.Position{Generation: before.Generation, Revision: revision}
+	before.Revision++ // a write that is no later shows that the store went back
+	if err := e.reach(ctx, before, at); err != nil && !errors.Is(err, errReplaced) {
+		return store.Position{}, unseen(err)
+	}
+	return at, nil
+}
+
+// unseen is the error of a write that List does not show yet.
+func unseen(cause error) error {
+	return fmt.Errorf("%w: it is stored, but not seen here yet: %w", store.ErrUnknownOutcome, cause)
+}
+
+// translate returns the write for txn. Current and claim are the revisions of currentKey and leaderKey.
+func translate(txn store.Txn, generation string, current, claim uint64) Write {
+	w := Write{
+		Checks: []store.Check{{Key: currentKey(generation), ModRevision: current}},
+		Ops:    append(under(generation, txn.Ops), put(HeadKey, generation)),
+	}
+	if txn.Leader {
+		w.Checks = append(w.Checks, store.Check{Key: leaderKey, ModRevision: claim})
+	}
+	for _, c := range txn.Checks {
+		w.Checks = append(w.Checks, store.Check{Key: pairsPrefix(generation) + c.Key, ModRevision: c.ModRevision})
+	}
+	return w
+}
+
+func under(generation string, ops []store.Op) []store.Op {
+	out := make([]store.Op, 0, len(ops)+1)
+	for _, op := range ops {
+		if op.Key = pairsPrefix(generation) + op.Key; op.Delete {
+			op.Value = nil
+		}
+		out = append(out, op)
+	}
+	return out
+}
+
+// change sends the write that plan makes of the meta keys, again if they change in between.
+func (e *Engine) change(ctx context.Context, plan func(*meta) (Write, error)) (uint64, error) {
+	for range maxAttempts {
+		m, err := e.readMeta(ctx)
+		if err != nil {
+			return 0, err
+		}
+		w, err := plan(m)
+		if err != nil {
+			return 0, err
+		}
+		if revision, err := e.write(ctx, w); !errors.Is(err, store.ErrConflict) {
+			return revision, err
+		}
+	}
+	return 0, unavailable("other servers replace the state in %s at the same time", e.config.Kind)
+}
+
+// Stage implements store.Engine.
+func (e *Engine) Stage(ctx context.Context) (store.Stage, error) {
+	s, err := detached{e}.Stage(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return followedStage{s, e}, nil
+}
+
+// followedStage is a stage whose activation returns once the replica has it.
+type followedStage struct {
+	store.Stage
+
+	engine *Engine
+}
+
+// Activate implements store.Stage.
+func (s followedStage) Activate(ctx context.Context, from store.Position) (store.Position, error) {
+	at, err := s.Stage.Activate(ctx, from)
+	if err != nil {
+		return at, err
+	}
+	if _, err := s.engine.sync(ctx); err != nil {
+		return store.Position{}, unseen(err)
+	}
+	return at, nil
+}
+
+// detached is an Engine whose stages work without the replica.
+type detached struct{ *Engine }
+
+// Stage implements store.Engine.
+func (d detached) Stage(ctx context.Context) (store.Stage, error) {
+	generation := store.NewGeneration()
+	revision, err := d.change(ctx, func(m *meta) (Write, error) {
+		w := Write{Checks: []store.Check{m.unchanged(stageKey)}, Ops: []store.Op{put(stageKey, generation)}}
+		if left := m.text(stageKey); left != "" {
+			w.Drop = pairsPrefix(left)
+		}
+		return w, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &stage{engine: d.Engine, generation: generation, open: store.Check{Key: stageKey, ModRevision: revision}}, nil
+}
+
+type stage struct {
+	engine     *Engine
+	generation string
+	open       store.Check
+}
+
+// Generation implements store.Stage.
+func (s *stage) Generation() string { return s.generation }
+
+// Write implements store.Stage.
+func (s *stage) Write(ctx context.Context, ops []store.Op) error {
+	if err := (store.Txn{Ops: ops}).Validate(); err != nil {
+		return err
+	}
+	_, err := s.engine.write(ctx, Write{Checks: []store.Check{s.open}, Ops: under(s.generation, ops)})
+	if errors.Is(err, store.ErrConflict) {
+		return store.ErrStageLost
+	}
+	return err
+}
+
+// Activate implements store.Stage.
+func (s *stage) Activate(ctx context.Context, from store.Position) (store.Position, error) {
+	revision, err := s.engine.change(ctx, func(m *meta) (Write, error) {
+		at := m.position()
+		switch {
+		case m.text(stageKey) != s.generation:
+			return Write{}, store.ErrStageLost
+		case from.Generation != "" && from.Generation != at.Generation, from.Revision != 0 && from.Revision != at.Revision:
+			return Write{}, &store.ConflictError{Want: from.Revision, Have: at.Revision, Position: at}
+		}
+		w := Write{
+			Checks: []store.Check{s.open, m.unchanged(currentKey(at.Generation))},
+			Drop:   pairsPrefix(at.Generation),
+			Ops: []store.Op{
+				{Key: stageKey, Delete: true},
+				{Key: currentKey(at.Generation), Delete: true},
+				put(currentKey(s.generation), ""),
+				put(HeadKey, s.generation),
+			},
+		}
+		if from.Revision != 0 {
+			w.Checks = append(w.Checks, m.unchanged(HeadKey))
+		}
+		return w, nil
+	})
+	if err != nil {
+		return store.Position{}, err
+	}
+	return store.Position{Generation: s.generation, Revision: revision}, nil
+}
+
+// Discard implements store.Stage.
+func (s *stage) Discard(ctx context.Context) error {
+	_, err := s.engine.write(ctx, Write{Checks: []store.Check{s.open}, Ops: []store.Op{{Key: stageKey, Delete: true}}, Drop: pairsPrefix(s.generation)})
+	if errors.Is(err, store.ErrConflict) {
+		return nil
+	}
+	return err
+}

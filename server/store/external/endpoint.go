@@ -1,0 +1,95 @@
+// Package external is the store.Engine on a key-value store that others run, such as etcd or
+// Consul. It keeps a replica of the state in memory, which serves lists and watches, and sends
+// writes and barriers to one Endpoint of the store. ../DESIGN.md has the reasons.
+package external
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// Errors of endpoints.
+var (
+	// ErrCompacted says that the store can't tell what has happened since a revision.
+	ErrCompacted = errors.New("the history is gone")
+	// ErrLeaseLost says that a lease has expired or was revoked.
+	ErrLeaseLost = errors.New("the lease has ended")
+)
+
+// Endpoint is one address of a store. Keys are relative to the cluster's prefix there. Methods are
+// safe for concurrent use, and connect if necessary. Errors wrap store.ErrUnusable if the store
+// refuses this client.
+type Endpoint interface {
+	// Address names the endpoint for people.
+	Address() string
+	// Read returns the pairs under some prefixes, all at one revision that a majority has
+	// confirmed to be the newest.
+	Read(ctx context.Context, prefixes ...string) ([]store.Pair, error)
+	// Write applies all of w or nothing, and returns the ModRevision of the keys that it has
+	// put. Nothing was applied after store.ErrConflict, store.ErrTooLarge, store.ErrUnusable and
+	// store.ErrNoLeader. After every other error the outcome is unknown.
+	Write(ctx context.Context, w Write) (revision uint64, err error)
+	// Watch passes the writes after a revision of HeadKey to apply, in order, until it or
+	// the connection fails. It may leave out those that don't put HeadKey, and values that a
+	// later commit of the same call replaces. It may fail with ErrCompacted.
+	Watch(ctx context.Context, after uint64, apply func([]store.Commit) error) error
+
+	// Grant begins a lease, which lasts for at least ttl after each call of Grant or Renew.
+	Grant(ctx context.Context) (lease string, ttl time.Duration, err error)
+	// Renew extends a lease, or fails with ErrLeaseLost.
+	Renew(ctx context.Context, lease string) error
+	// Revoke ends a lease, if it exists, and deletes its keys.
+	Revoke(ctx context.Context, lease string) error
+
+	// Close releases the connections.
+	Close() error
+}
+
+// Write is a transaction of an Endpoint.
+type Write struct {
+	Checks []store.Check
+	Ops    []store.Op
+	// Drop, if set, is a prefix whose keys are deleted.
+	Drop string
+	// Lease, if set, owns the keys that are put.
+	Lease string
+}
+
+// Keys of the engine. One read of metaPrefix tells all but the pairs.
+const (
+	metaPrefix = "meta/"
+	// HeadKey holds the name of the current generation. Every commit puts it last, so its revision
+	// is the position.
+	HeadKey       = metaPrefix + "head"
+	identityKey   = metaPrefix + "identity" // random, written once
+	stageKey      = metaPrefix + "stage"
+	leaderKey     = metaPrefix + "leader"
+	serversPrefix = metaPrefix + "servers/"
+)
+
+// currentKey exists, unchanged, while a generation is the current one.
+func currentKey(generation string) string { return metaPrefix + "current/" + generation }
+
+func pairsPrefix(generation string) string { return "g/" + generation + "/" }
+
+func put(key, value string) store.Op { return store.Op{Key: key, Value: []byte(value)} }
+
+// meta is what one read has found under metaPrefix.
+type meta struct {
+	asked time.Time
+	pairs map[string]store.Pair
+}
+
+func (m *meta) text(key string) string { return string(m.pairs[key].Value) }
+
+// unchanged returns the check that a key is still as it was read.
+func (m *meta) unchanged(key string) store.Check {
+	return store.Check{Key: key, ModRevision: m.pairs[key].ModRevision}
+}
+
+func (m *meta) position() store.Position {
+	return store.Position{Generation: m.text(HeadKey), Revision: m.pairs[HeadKey].ModRevision}
+}

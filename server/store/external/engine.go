@@ -1,0 +1,218 @@
+package external
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	// callTimeout bounds one request to the store, and the wait for the replica after it.
+	callTimeout = 10 * time.Second
+	// outageWait is how long an outage lasts before calls fail instead of waiting for its end.
+	// Most elections are shorter.
+	outageWait = 3 * time.Second
+	// retryPause is the time between two attempts of the engine's own work.
+	retryPause = 100 * time.Millisecond
+	// maxCalls bounds the requests of callers under way. Consul accepts 200 connections of a client.
+	maxCalls = 48
+)
+
+// Config describes a store, and this server in it.
+type Config struct {
+	// Kind names the store for people, such as "etcd".
+	Kind string
+	// Endpoints are at least one. The engine closes them.
+	Endpoints []Endpoint
+	// Self is registered in the store while the engine runs.
+	Self Server
+}
+
+// Engine is a store.Engine on an external store. It serves while Run runs.
+type Engine struct {
+	config  Config
+	log     *slog.Logger
+	replica *store.Keyspace
+	calls   chan struct{}          // a place for each request of a caller
+	suspect chan struct{}          // holds a token when a request has failed
+	rewatch chan struct{}          // holds a token when the watch is to begin anew
+	reload  atomic.Bool            // the replica can't be trusted to continue
+	undone  atomic.Pointer[string] // a generation in which the store went back
+
+	life    context.Context //nolint:containedctx // ends with Close
+	end     context.CancelFunc
+	running sync.Mutex // held by Run
+
+	campaigning atomic.Bool
+	claim       atomic.Uint64 // the revision of leaderKey while Lead's function runs
+
+	mu   sync.Mutex // held while view is replaced
+	view atomic.Pointer[view]
+}
+
+// view is what the engine knows about the store at one time. It is immutable.
+type view struct {
+	link     *link
+	meta     *meta
+	identity string    // of the store, once the replica is loaded
+	lease    *lease    // nil while this server is not registered
+	problem  error     // why the store can't be used; nil while it answers
+	answered time.Time // when it could be used last
+	fresh    time.Time // the replica has all that was acknowledged before
+	next     chan struct{}
+
+	unregistered error // why lease is nil
+}
+
+var _ store.Engine = (*Engine)(nil)
+
+// New returns an engine. It does nothing until Run.
+func New(config Config, log *slog.Logger) *Engine {
+	e := &Engine{
+		config: config, log: log.With(slog.String("store", config.Kind)), replica: store.NewKeyspace(),
+		calls: make(chan struct{}, maxCalls), suspect: make(chan struct{}, 1), rewatch: make(chan struct{}, 1),
+	}
+	e.life, e.end = context.WithCancel(context.Background())
+	now := time.Now()
+	e.view.Store(&view{link: e.newLink(config.Endpoints[0]), meta: &meta{}, answered: now, fresh: now, next: make(chan struct{})})
+	return e
+}
+
+// Run serves until ctx ends or Close. It outlasts every failure of the store: calls report those.
+func (e *Engine) Run(ctx context.Context) error {
+	e.running.Lock()
+	defer e.running.Unlock()
+	defer context.AfterFunc(ctx, e.end)()
+	var parts sync.WaitGroup
+	if e.open(e.life) { //nolint:contextcheck // it ends with ctx
+		for _, part := range []func(context.Context){e.probe, e.follow, e.register} {
+			parts.Go(func() { part(e.life) })
+		}
+	}
+	parts.Wait()
+	for _, endpoint := range e.config.Endpoints {
+		_ = endpoint.Close() // nothing is under way that could still succeed
+	}
+	return nil
+}
+
+// Close implements store.Engine: it ends Run and waits for it.
+func (e *Engine) Close() error {
+	e.end()
+	e.running.Lock()
+	defer e.running.Unlock()
+	return nil
+}
+
+func (e *Engine) update(change func(*view)) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	old := e.view.Load()
+	v := *old
+	change(&v)
+	v.next = make(chan struct{})
+	e.view.Store(&v)
+	close(old.next)
+}
+
+// ended returns why a call must return now, or nil.
+func (e *Engine) ended(ctx context.Context) error {
+	if e.life.Err() != nil {
+		return store.ErrClosed
+	}
+	return ctx.Err()
+}
+
+// await returns the first view that will do. It gives up when an outage has lasted for outageWait.
+func (e *Engine) await(ctx context.Context, enough func(*view) bool) (*view, error) {
+	for {
+		v := e.view.Load()
+		if err := e.ended(ctx); err != nil {
+			return nil, err
+		}
+		if enough(v) {
+			return v, nil
+		}
+		if v.problem != nil && (time.Since(v.answered) > outageWait || errors.Is(v.problem, store.ErrUnusable)) {
+			return nil, e.outage(v)
+		}
+		select {
+		case <-v.next: // every probe makes one
+		case <-ctx.Done():
+		case <-e.life.Done():
+		}
+	}
+}
+
+func (v *view) loaded() bool { return v.identity != "" }
+func (v *view) usable() bool { return v.loaded() && v.problem == nil }
+
+func (e *Engine) outage(v *view) error {
+	verb := "has not answered"
+	if errors.Is(v.problem, store.ErrUnusable) || errors.Is(v.problem, errNameTaken) {
+		verb = "has been out of use"
+	}
+	return unavailable("%s %s since %s: %w", e.config.Kind, verb, v.answered.UTC().Format(time.RFC3339), v.problem)
+}
+
+// unavailableError is a store.ErrNoLeader that doesn't speak of leaders: the servers' is not at fault.
+type unavailableError struct{ error }
+
+// Unwrap returns the cause, and what it means to callers.
+func (u unavailableError) Unwrap() []error {
+	return []error{u.error, store.ErrNoLeader, store.ErrExternal}
+}
+
+func unavailable(format string, args ...any) error { return Unsent(fmt.Errorf(format, args...)) }
+
+// Unsent marks the error of a request that the store has certainly not applied.
+func Unsent(err error) error { return unavailableError{err} }
+
+// Problem says since when and why the store can't be used; nil while it answers.
+func (e *Engine) Problem() error {
+	if v := e.view.Load(); v.problem != nil {
+		return e.outage(v)
+	}
+	return nil
+}
+
+// Age returns how old the replica is at most.
+func (e *Engine) Age() time.Duration { return time.Since(e.view.Load().fresh) }
+
+// Contact returns for how long the confirmation that the replica is up to date has been overdue.
+func (e *Engine) Contact() time.Duration { return max(0, e.Age()-2*probeInterval) }
+
+// List implements store.Engine.
+func (e *Engine) List(ctx context.Context, prefix string) (store.Snapshot, error) {
+	if _, err := e.await(ctx, (*view).loaded); err != nil {
+		return store.Snapshot{}, err
+	}
+	return e.replica.List(prefix)
+}
+
+// Watch implements store.Engine.
+func (e *Engine) Watch(ctx context.Context, prefix string, after store.Position) store.Watcher {
+	return e.replica.Watch(ctx, e.life.Done(), prefix, after)
+}
+
+// pause waits, and reports whether ctx has not ended.
+func pause(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+func signal(token chan<- struct{}) {
+	select {
+	case token <- struct{}{}:
+	default:
+	}
+}

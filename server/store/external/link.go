@@ -1,0 +1,271 @@
+package external
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	// probeInterval is how often the store is asked for its position.
+	probeInterval = 500 * time.Millisecond
+	// hedgeAfter is how long the endpoint in use may be silent before the others are asked, too.
+	hedgeAfter = 500 * time.Millisecond
+	// probeTimeout is how long all of them may be.
+	probeTimeout = 3 * time.Second
+	// writeGrace is how long a write may take after its endpoint was given up. It may only be slow.
+	writeGrace = 2 * time.Second
+	// reloadAfter is the length of an outage in which the store may have been restored from a backup.
+	reloadAfter = 10 * time.Second
+)
+
+// ErrGone is wrapped by Problem if the store has lost the state. List still has it.
+var ErrGone = errors.New("the keys of this cluster are gone, or hidden from this client")
+
+var (
+	errNameTaken = errors.New("another server has this one's name")
+	errWentBack  = errors.New("it is at an older revision than before")
+)
+
+// link is the time in which one endpoint is used. Requests are not spread over all: then a member
+// that hangs would hold up a part of everything.
+type link struct {
+	Endpoint
+
+	reads, writes context.Context //nolint:containedctx // they end the requests when the link does
+	end           func()
+}
+
+func (e *Engine) newLink(to Endpoint) *link {
+	writes, endWrites := context.WithCancel(e.life)
+	reads, endReads := context.WithCancel(writes)
+	return &link{Endpoint: to, reads: reads, writes: writes, end: func() {
+		endReads()
+		time.AfterFunc(writeGrace, endWrites)
+	}}
+}
+
+// within returns a context that ends with ctx, with other, or after a time.
+func within(ctx, other context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	stop := context.AfterFunc(other, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+// read returns the meta keys, and the pairs under further prefixes.
+func (e *Engine) read(ctx context.Context, from Endpoint, more ...string) (*meta, []store.Pair, error) {
+	identity := e.view.Load().identity
+	m := &meta{asked: time.Now(), pairs: map[string]store.Pair{}}
+	pairs, err := from.Read(ctx, append(more, metaPrefix)...)
+	if err != nil && ctx.Err() != nil {
+		err = errors.New("no answer in time")
+	}
+	if err != nil {
+		return nil, nil, fmt.Errorf("%s: %w", from.Address(), err)
+	}
+	pairs = slices.DeleteFunc(pairs, func(p store.Pair) bool {
+		is := strings.HasPrefix(p.Key, metaPrefix)
+		if is {
+			m.pairs[p.Key] = p
+		}
+		return is
+	})
+	// An empty state would tell all agents that their services are gone.
+	if identity != "" && (m.text(identityKey) != identity || m.position().IsZero()) {
+		return nil, nil, fmt.Errorf("%s: %w: %w", from.Address(), store.ErrUnusable, ErrGone)
+	}
+	if other, ok := m.holder(e.ownKey()); ok && other.Server != e.config.Self {
+		return nil, nil, fmt.Errorf("%w: %s is registered at %s", errNameTaken, other.Name, other.Address)
+	}
+	e.update(func(v *view) {
+		if m.asked.After(v.meta.asked) {
+			v.meta = m
+		}
+	})
+	return m, pairs, nil
+}
+
+// connect reads the meta keys from the endpoint in use. If another one answers first, that is
+// used from now on.
+func (e *Engine) connect(ctx context.Context) (*meta, error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	used := e.view.Load().link
+	patience, hedge := context.WithTimeout(ctx, hedgeAfter)
+	defer hedge()
+	type answer struct {
+		from Endpoint
+		meta *meta
+		err  error
+	}
+	answers := make(chan answer, len(e.config.Endpoints))
+	for _, endpoint := range e.config.Endpoints {
+		go func() {
+			if endpoint != used.Endpoint {
+				<-patience.Done()
+			}
+			a := answer{from: endpoint, err: ctx.Err()}
+			if a.err == nil {
+				a.meta, _, a.err = e.read(ctx, endpoint)
+			}
+			answers <- a
+		}()
+	}
+	var problem error
+	for range e.config.Endpoints {
+		a := <-answers
+		switch {
+		case a.err == nil:
+			cancel() // before hedge, so that the others are not asked
+			if a.from != used.Endpoint {
+				e.log.InfoContext(ctx, "another endpoint of the store is used", slog.String("from", used.Address()), slog.String("to", a.from.Address()))
+				e.update(func(v *view) { v.link = e.newLink(a.from) }) //nolint:contextcheck // it outlives the call
+				used.end()
+			}
+			return a.meta, nil
+		case problem == nil:
+			problem = a.err
+		case problem.Error() != a.err.Error():
+			problem = fmt.Errorf("%w; %w", problem, a.err)
+		}
+		hedge()
+	}
+	return nil, problem
+}
+
+// report notes whether the store can be used.
+func (e *Engine) report(ctx context.Context, problem error) {
+	if ctx.Err() != nil {
+		return
+	}
+	switch before := e.view.Load(); {
+	case problem != nil && before.problem == nil:
+		e.log.ErrorContext(ctx, "the store can't be used; trying again", slog.Any("error", problem))
+	case problem == nil && before.problem != nil:
+		e.log.InfoContext(ctx, "the store answers again")
+		if before.loaded() && time.Since(before.answered) > reloadAfter {
+			e.distrust()
+		}
+	}
+	e.update(func(v *view) {
+		if v.problem = problem; problem == nil {
+			v.answered = time.Now()
+		}
+	})
+}
+
+// probe keeps the link at an endpoint that answers, and the watch alive.
+func (e *Engine) probe(ctx context.Context) {
+	behind, patience := 0, 2
+	var awaited *meta // the oldest answer that the replica has not reached
+	for ctx.Err() == nil {
+		before := e.replica.Position()
+		if awaited != nil && before.Covers(awaited.position()) {
+			e.confirm(awaited) // a replica that always lags is only as old as its lag
+			awaited = nil
+		}
+		m, err := e.connect(ctx)
+		round, stop := context.WithTimeout(ctx, probeInterval)
+		e.report(ctx, err)
+		switch {
+		case err != nil:
+		case e.catchUp(round, before, m) == nil:
+			behind, patience, awaited = 0, 2, nil
+		case e.replica.Position() != before:
+			behind, patience = 0, 2
+			if awaited == nil || awaited.position().Generation != m.position().Generation {
+				awaited = m
+			}
+		default:
+			// A watch can fall silent without an error. It may also just have much to read.
+			if behind++; behind >= patience {
+				patience *= 3
+				signal(e.rewatch)
+			}
+		}
+		if pause(ctx, retryPause) && err == nil {
+			select {
+			case <-round.Done():
+			case <-e.suspect:
+			}
+		}
+		stop()
+	}
+}
+
+// call makes a request of a caller, once the store answers and it has its turn.
+func (e *Engine) call(ctx context.Context, request func(*link) error) error {
+	select {
+	case e.calls <- struct{}{}:
+		defer func() { <-e.calls }()
+	case <-ctx.Done():
+	}
+	v, err := e.await(ctx, (*view).usable)
+	if err != nil {
+		return err
+	}
+	return request(v.link)
+}
+
+// persist repeats a request while the store is unavailable, for as long as an election may take.
+func (e *Engine) persist(ctx context.Context, request func(*link) error) error {
+	for began := time.Now(); ; {
+		asked := false
+		err := e.call(ctx, func(l *link) error {
+			asked = true
+			return request(l)
+		})
+		if !asked || !errors.Is(err, store.ErrNoLeader) {
+			return err
+		}
+		signal(e.suspect)
+		if time.Since(began) > outageWait && e.ended(ctx) == nil {
+			return err
+		}
+		pause(ctx, retryPause)
+	}
+}
+
+// readMeta reads the meta keys for a caller.
+func (e *Engine) readMeta(ctx context.Context) (m *meta, err error) {
+	err = e.persist(ctx, func(l *link) error {
+		ctx, stop := within(ctx, l.reads, probeTimeout+hedgeAfter+probeInterval)
+		defer stop()
+		if m, _, err = e.read(ctx, l); err != nil {
+			return unavailable("read from %s: %w", e.config.Kind, err)
+		}
+		return nil
+	})
+	return m, err
+}
+
+// write sends a transaction for a caller. Its errors are those of store.Engine.Commit, but a
+// conflict is just store.ErrConflict.
+func (e *Engine) write(ctx context.Context, w Write) (revision uint64, err error) {
+	err = e.persist(ctx, func(l *link) error {
+		bounded, stop := within(ctx, l.writes, callTimeout)
+		defer stop()
+		revision, err = l.Write(bounded, w)
+		switch {
+		case err == nil, errors.Is(err, store.ErrConflict), errors.Is(err, store.ErrTooLarge):
+			return err
+		case errors.Is(err, store.ErrNoLeader), errors.Is(err, store.ErrUnusable):
+			return unavailable("write to %s at %s: %w", e.config.Kind, l.Address(), err)
+		}
+		signal(e.suspect)
+		if end := e.ended(ctx); end != nil {
+			err = end
+		}
+		return fmt.Errorf("%w: write to %s at %s: %w", store.ErrUnknownOutcome, e.config.Kind, l.Address(), err)
+	})
+	return revision, err
+}

@@ -1,0 +1,281 @@
+package external
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// loadTimeout bounds a read of the whole state.
+const loadTimeout = 2 * time.Minute
+
+var errReplaced = errors.New("the generation was replaced")
+
+// open waits until the store is fit for use and has a generation. It is false if ctx ends first.
+func (e *Engine) open(ctx context.Context) bool {
+	for {
+		m, err := e.connect(ctx)
+		if err == nil {
+			err = prepare(ctx, e.view.Load().link, m)
+		}
+		if e.report(ctx, err); err == nil {
+			return true
+		}
+		wait := probeInterval
+		if errors.Is(err, store.ErrUnusable) {
+			wait = callTimeout
+		}
+		if !pause(ctx, wait) {
+			return false
+		}
+	}
+}
+
+// prepare tries the limits of the store, and begins the first generation in an empty one.
+func prepare(ctx context.Context, at Endpoint, m *meta) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	first := store.NewGeneration()
+	// The largest commit there can be. Its checks fail, as the generation doesn't exist.
+	largest := store.Txn{Leader: true}
+	for i := range store.MaxKeys {
+		key := strconv.Itoa(i)
+		largest.Checks = append(largest.Checks, store.Check{Key: key})
+		largest.Ops = append(largest.Ops, store.Op{Key: key, Value: make([]byte, store.MaxBytes/store.MaxKeys)})
+	}
+	_, err := at.Write(ctx, translate(largest, first, 1, 1))
+	if errors.Is(err, store.ErrConflict) && m.text(identityKey) == "" {
+		_, err = at.Write(ctx, Write{
+			Checks: []store.Check{{Key: identityKey}, {Key: HeadKey}},
+			Ops:    []store.Op{put(identityKey, first), put(currentKey(first), ""), put(HeadKey, first)},
+		})
+	}
+	switch {
+	case err == nil, errors.Is(err, store.ErrConflict): // another server was first
+		return nil
+	case errors.Is(err, store.ErrDiskFull) && m.text(identityKey) != "": // reads work
+		return nil
+	case errors.Is(err, store.ErrTooLarge):
+		return fmt.Errorf("%s: %w: its limits are too low: %w", at.Address(), store.ErrUnusable, err)
+	default:
+		return fmt.Errorf("%s: %w", at.Address(), err)
+	}
+}
+
+// distrust has the replica loaded anew.
+func (e *Engine) distrust() {
+	e.reload.Store(true)
+	signal(e.rewatch)
+}
+
+// follow keeps the replica up to date.
+func (e *Engine) follow(ctx context.Context) {
+	e.reload.Store(true)
+	for logged := ""; ctx.Err() == nil; {
+		v := e.view.Load()
+		var err error
+		if !e.reload.Swap(false) {
+			err = e.watch(v.link) //nolint:contextcheck // the link ends with ctx
+		} else if err = e.load(ctx, v.link); err != nil {
+			e.reload.Store(true)
+		}
+		switch {
+		case err == nil:
+			logged = ""
+		case errors.Is(err, errReplaced):
+			e.reload.Store(true)
+		case errors.Is(err, ErrCompacted):
+			e.log.WarnContext(ctx, "the store no longer has the changes that this server has missed: the whole state is read again")
+			e.reload.Store(true)
+			pause(ctx, retryPause)
+		default:
+			if v.problem == nil && ctx.Err() == nil && logged != err.Error() {
+				logged = err.Error()
+				e.log.WarnContext(ctx, "the store could not be followed; trying again", slog.Any("error", err))
+			}
+			signal(e.suspect)
+			pause(ctx, retryPause)
+		}
+	}
+}
+
+// load reads the current generation into the replica.
+func (e *Engine) load(ctx context.Context, l *link) error {
+	ctx, stop := within(ctx, l.reads, loadTimeout)
+	defer stop()
+	m, _, err := e.read(ctx, l)
+	if err != nil {
+		return err
+	}
+	generation := m.position().Generation
+	if store.ValidateGeneration(generation) != nil || m.text(identityKey) == "" {
+		return fmt.Errorf("%w: another program has changed %s or %s", store.ErrCorrupt, HeadKey, identityKey)
+	}
+	m, pairs, err := e.read(ctx, l, pairsPrefix(generation))
+	if err != nil {
+		return err
+	}
+	all := store.Snapshot{Position: m.position(), Pairs: pairs}
+	if all.Position.Generation != generation {
+		return errReplaced
+	}
+	for i := range pairs {
+		pairs[i].Key = strings.TrimPrefix(pairs[i].Key, pairsPrefix(generation))
+	}
+	if e.wentBack(e.replica.Position(), all.Position) {
+		return e.regenerate(ctx, all, m.text(stageKey))
+	}
+	e.replica.Reset(all)
+	e.update(func(v *view) { v.identity, v.fresh = m.text(identityKey), m.asked })
+	return nil
+}
+
+// wentBack reports whether the store has lost commits of the generation that it is in, now or
+// earlier: further commits don't make up for that.
+func (e *Engine) wentBack(from, to store.Position) bool {
+	if from.Generation == to.Generation && to.Revision < from.Revision {
+		e.undone.Store(&to.Generation)
+	}
+	undone := e.undone.Load()
+	return undone != nil && *undone == to.Generation
+}
+
+// regenerate copies a state that was restored from the store's own backup into a new generation.
+// Agents would ignore it in the old one, whose revisions they have seen.
+func (e *Engine) regenerate(ctx context.Context, all store.Snapshot, staged string) error {
+	if staged != "" { // probably by another server, which a second stage would displace
+		pause(ctx, rand.N(callTimeout)) //nolint:gosec // jitter
+		if e.view.Load().meta.position() != all.Position {
+			return errReplaced
+		}
+	}
+	e.log.WarnContext(ctx, "the store went back in time, as after a restore: its state becomes a new generation",
+		slog.Uint64("from", e.replica.Position().Revision), slog.Uint64("to", all.Position.Revision))
+	if _, err := store.Replace(ctx, detached{e}, all.Position, all.All()); err != nil {
+		return err //nolint:wrapcheck // says what was done
+	}
+	return errReplaced
+}
+
+// watch applies commits to the replica. It returns nil when it is to begin anew.
+func (e *Engine) watch(l *link) error {
+	ctx, cancel := context.WithCancel(l.reads)
+	defer cancel()
+	go func() {
+		select {
+		case <-e.rewatch:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	at := e.replica.Position()
+	prefix := pairsPrefix(at.Generation)
+	var ops []store.Op
+	err := l.Watch(ctx, at.Revision, func(writes []store.Commit) error {
+		var commits []store.Commit
+		for _, w := range writes {
+			for _, op := range w.Ops {
+				key, ours := strings.CutPrefix(op.Key, prefix)
+				switch {
+				case ours:
+					ops = append(ops, store.Op{Key: key, Value: op.Value, Delete: op.Delete})
+				case key != HeadKey:
+				case string(op.Value) != at.Generation:
+					return errReplaced
+				default:
+					commits, ops = append(commits, store.Commit{Revision: w.Revision, Ops: ops}), nil
+				}
+			}
+			if len(ops) > 0 { // without the head
+				e.log.ErrorContext(ctx, "another program has changed keys of this cluster in the store: save a snapshot now, and restore it",
+					slog.String("first", ops[0].Key), slog.Int("keys", len(ops)))
+				ops = nil
+			}
+		}
+		e.replica.Replay(commits)
+		return nil
+	})
+	if ctx.Err() != nil {
+		return nil //nolint:nilerr // it was ended
+	}
+	return err //nolint:wrapcheck // the log names the store
+}
+
+// reach waits until the replica covers a position that the store has told after the replica was at
+// before. It fails with errReplaced if the replica comes to another generation instead.
+func (e *Engine) reach(ctx context.Context, before, to store.Position) error {
+	if e.wentBack(before, to) {
+		e.distrust()
+		return unavailable("%s: %w", e.config.Kind, errWentBack)
+	}
+	if before.Generation != to.Generation && to.Revision <= before.Revision {
+		e.distrust() // the watch waits for later revisions
+	}
+	limit := time.After(callTimeout)
+	for {
+		changed := e.replica.Changed()
+		switch at := e.replica.Position(); {
+		case at.Covers(to):
+			return nil
+		case at.Generation != before.Generation && at.Generation != to.Generation:
+			return errReplaced
+		}
+		select {
+		case <-changed:
+		case <-limit:
+			return unavailable("%s has not sent revision %d within %s", e.config.Kind, to.Revision, callTimeout)
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-e.life.Done():
+			return store.ErrClosed
+		}
+	}
+}
+
+// catchUp is reach for the position of m. It notes how fresh the replica is then.
+func (e *Engine) catchUp(ctx context.Context, before store.Position, m *meta) error {
+	if err := e.reach(ctx, before, m.position()); err != nil {
+		return err
+	}
+	e.confirm(m)
+	return nil
+}
+
+// confirm notes that the replica covers the position of m.
+func (e *Engine) confirm(m *meta) {
+	e.update(func(v *view) {
+		if m.asked.After(v.fresh) {
+			v.fresh = m.asked
+		}
+	})
+}
+
+// sync reads the meta keys, and waits until the replica is as new.
+func (e *Engine) sync(ctx context.Context) (*meta, error) {
+	for {
+		before := e.replica.Position()
+		m, err := e.readMeta(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if err := e.catchUp(ctx, before, m); !errors.Is(err, errReplaced) {
+			return m, err
+		}
+	}
+}
+
+// Barrier implements store.Engine.
+func (e *Engine) Barrier(ctx context.Context) (store.Position, error) {
+	m, err := e.sync(ctx)
+	if err != nil {
+		return store.Position{}, err
+	}
+	return m.position(), nil
+}

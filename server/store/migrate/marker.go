@@ -1,0 +1,95 @@
+// Package migrate moves the state of a cluster from one store to another while it serves. A Switch
+// is the store.Engine of whichever store has the state; Switch.Move moves it. ../DESIGN.md has the
+// argument that no write is lost.
+package migrate
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// markerKey tells what a store has to do with a migration. It is no part of the state.
+const markerKey = "migration"
+
+// phase is the part that a store plays. Without a marker it has the state, or is blank.
+type phase string
+
+const (
+	copying  phase = "copying"  // it has the state, which is being copied
+	holding  phase = "holding"  // the same, and writers are asked to wait
+	moved    phase = "moved"    // it had the state
+	incoming phase = "incoming" // it has a copy, which is the state once the source says moved
+)
+
+// marker is the value of markerKey.
+type marker struct {
+	Phase phase `json:"phase"`
+	// ID is that of one attempt.
+	ID string `json:"id"`
+	// Cluster is the identity of the cluster.
+	Cluster string `json:"cluster"`
+	// From and To are names of stores.
+	From string `json:"from"`
+	To   string `json:"to"`
+
+	revision uint64         // 0 if there is none
+	at       store.Position // where it was read
+}
+
+// live reports whether the store's content may be served. It stays so for the whole generation.
+func (m marker) live() bool { return m.Phase == "" || m.Phase == copying || m.Phase == holding }
+
+// in returns the pair of the marker in a phase.
+func (m marker) in(p phase) store.Pair {
+	m.Phase = p
+	value, _ := json.Marshal(m) // strings always can be
+	return store.Pair{Key: markerKey, Value: value}
+}
+
+// guard returns a transaction that fails if the marker has changed.
+func (m marker) guard(ops ...store.Op) store.Txn {
+	return store.Txn{Generation: m.at.Generation, Checks: []store.Check{{Key: markerKey, ModRevision: m.revision}}, Ops: ops}
+}
+
+// remove deletes the marker, unless it has changed.
+func (m marker) remove(ctx context.Context, e store.Engine) error {
+	_, err := e.Commit(ctx, m.guard(store.Op{Key: markerKey, Delete: true}))
+	return err
+}
+
+// read returns the marker of a store, and its other pairs under a prefix that includes markerKey.
+func read(ctx context.Context, e store.Engine, prefix string) (marker, []store.Pair, error) {
+	all, err := e.List(ctx, prefix)
+	if err != nil {
+		return marker{}, nil, err
+	}
+	m := marker{at: all.Position}
+	pair, rest := cutMarker(all.Pairs)
+	if m.revision = pair.ModRevision; m.revision != 0 {
+		if err := json.Unmarshal(pair.Value, &m); err != nil {
+			return marker{}, nil, fmt.Errorf("%w: the key %s can't be read: %w", store.ErrUnusable, markerKey, err)
+		}
+	}
+	return m, rest, nil
+}
+
+// readFresh is a linearizable read of everything.
+func readFresh(ctx context.Context, e store.Engine) (marker, []store.Pair, error) {
+	if _, err := e.Barrier(ctx); err != nil {
+		return marker{}, nil, err
+	}
+	return read(ctx, e, "")
+}
+
+// cutMarker takes the marker out of pairs, which it leaves alone.
+func cutMarker(pairs []store.Pair) (store.Pair, []store.Pair) {
+	for i, p := range pairs {
+		if p.Key == markerKey {
+			return p, append(pairs[:i:i], pairs[i+1:]...)
+		}
+	}
+	return store.Pair{}, pairs
+}

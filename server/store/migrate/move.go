@@ -1,0 +1,279 @@
+package migrate
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// undoTimeout bounds the clean-up after a failure.
+const undoTimeout = 5 * time.Second
+
+var (
+	// ErrOccupied is wrapped if the target holds something that isn't this cluster's to replace.
+	ErrOccupied = errors.New("it holds the state of a cluster already")
+	// ErrCalledOff is wrapped if a migration had to give way.
+	ErrCalledOff = errors.New("the migration was called off")
+	// ErrDifferent is wrapped if the target returns something else than was written to it.
+	ErrDifferent = errors.New("the copy differs from the state")
+)
+
+// Plan describes a migration. All fields are required.
+type Plan struct {
+	// To names the target.
+	To string
+	// Cluster is the identity of the cluster.
+	Cluster string
+	// Carry passes the pairs on as they are to be in another generation.
+	Carry func(iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error]
+	// Confirm returns nil if every server finds a generation in the target. It is called before the
+	// copy and after it.
+	Confirm func(ctx context.Context, generation string) error
+	// Save keeps the state outside of both stores. The flip removes it from the source.
+	Save func(context.Context) error
+	// Leave is what the source holds afterwards, for programs that know nothing of migrations.
+	Leave store.Pair
+}
+
+// Result tells what a migration has done.
+type Result struct {
+	From string
+	// Before is the last position in the source, After one with the same state in the target.
+	Before, After store.Position
+	Keys          int
+	// Hash is the SHA-256 of keys and values at Before, Copy that at After. They are equal.
+	Hash, Copy string
+	// Held is for how long writes waited.
+	Held time.Duration
+}
+
+// move is one attempt.
+type move struct {
+	Plan
+
+	source, target store.Engine
+	marker         marker // in the source, as this attempt has written it
+	result         Result
+}
+
+// Move moves the state to another store. It does nothing if the state is there. After an error it is
+// where it was, except after store.ErrUnknownOutcome: then it is in one of the two, whole.
+func (s *Switch) Move(ctx context.Context, plan Plan) (Result, error) {
+	if !s.moving.TryLock() {
+		return Result{}, fmt.Errorf("%w: another one is under way", ErrCalledOff)
+	}
+	defer s.moving.Unlock()
+	target, err := s.Store(plan.To)
+	if err != nil {
+		return Result{}, err
+	}
+	at, err := s.Barrier(ctx)
+	r := s.route.Load()
+	if err != nil || r.Name == plan.To {
+		return Result{From: r.Name, Before: at, After: at}, err
+	}
+	m := &move{
+		Plan: plan, source: r.Engine, target: target.Engine, result: Result{From: r.Name},
+		marker: marker{ID: store.NewGeneration(), Cluster: plan.Cluster, From: r.Name, To: plan.To, at: store.Position{Generation: r.generation}},
+	}
+	if err := m.copy(ctx); err != nil {
+		return Result{}, m.undo(ctx, err, false)
+	}
+	held := time.Now()
+	if sent, err := m.flip(ctx); err != nil {
+		return Result{}, m.undo(ctx, err, sent)
+	}
+	if _, err := s.next(ctx, r.generation, true); err != nil {
+		return Result{}, fmt.Errorf("%w: the state has moved to %s, and this server has not followed yet: %w", store.ErrUnknownOutcome, plan.To, err)
+	}
+	m.result.Held = time.Since(held)
+	return m.result, nil
+}
+
+// copy fills the target while writes go on.
+func (m *move) copy(ctx context.Context) error {
+	// The target is read before the source is claimed. So whichever attempt has put a copy there
+	// can't flip any more, and a later one makes Replace fail.
+	found, pairs, err := readFresh(ctx, m.target)
+	if err != nil {
+		return err
+	}
+	if blank := found.revision == 0 && len(pairs) == 0; !blank && (found.live() || found.Cluster != m.Cluster) {
+		return fmt.Errorf("%s: %w", m.To, ErrOccupied)
+	}
+	if err := m.Confirm(ctx, found.at.Generation); err != nil {
+		return err
+	}
+	if err := m.mark(ctx, copying); err != nil {
+		return err
+	}
+	_, state, err := m.state(ctx)
+	if err != nil {
+		return err
+	}
+	at, err := store.Replace(ctx, m.target, found.at, sorted(append(state, m.marker.in(incoming))...))
+	if err != nil {
+		return fmt.Errorf("copy the state to %s: %w", m.To, err)
+	}
+	if err := m.Save(ctx); err != nil {
+		return err
+	}
+	if err := m.Confirm(ctx, at.Generation); err != nil {
+		return err
+	}
+	return m.catchUp(ctx) // so that little is left for the time in which writes wait
+}
+
+func sorted(pairs ...store.Pair) iter.Seq2[store.Pair, error] {
+	slices.SortFunc(pairs, func(a, b store.Pair) int { return strings.Compare(a.Key, b.Key) })
+	return store.Snapshot{Pairs: pairs}.All()
+}
+
+// mark writes the source's marker. The first one takes the place of any other attempt's.
+func (m *move) mark(ctx context.Context, p phase) error {
+	txn := m.marker.guard(store.Op{Key: markerKey, Value: m.marker.in(p).Value})
+	if m.marker.revision == 0 {
+		txn.Checks = nil
+	}
+	at, err := m.source.Commit(ctx, txn)
+	if err == nil {
+		m.marker.revision = at.Revision
+	}
+	return err
+}
+
+// read is readFresh of a store that must still have this attempt's marker.
+func (m *move) read(ctx context.Context, e store.Engine) (marker, []store.Pair, error) {
+	found, pairs, err := readFresh(ctx, e)
+	if err == nil && found.ID != m.marker.ID {
+		err = store.ErrConflict
+	}
+	return found, pairs, err
+}
+
+// state returns the source's position, and its pairs as the target is to have them.
+func (m *move) state(ctx context.Context) (store.Position, []store.Pair, error) {
+	found, pairs, err := m.read(ctx, m.source)
+	if err != nil {
+		return found.at, nil, err
+	}
+	carried := make([]store.Pair, 0, len(pairs)+1)
+	for p, err := range m.Carry(store.Snapshot{Pairs: pairs}.All()) {
+		if err != nil {
+			return found.at, nil, err
+		}
+		carried = append(carried, p)
+	}
+	return found.at, carried, nil
+}
+
+// catchUp brings the copy to the source's newest position, reads it back, and compares the hashes.
+func (m *move) catchUp(ctx context.Context) error {
+	at, want, err := m.state(ctx)
+	if err != nil {
+		return err
+	}
+	found, have, err := m.read(ctx, m.target)
+	if err != nil {
+		return err
+	}
+	for ops := difference(have, want); len(ops) > 0; {
+		n := min(len(ops), store.MaxKeys-1)
+		for n > 1 && found.guard(ops[:n]...).Validate() != nil {
+			n /= 2
+		}
+		if _, err := m.target.Commit(ctx, found.guard(ops[:n]...)); err != nil {
+			return fmt.Errorf("copy the newest changes to %s: %w", m.To, err)
+		}
+		ops = ops[n:]
+	}
+	if found, have, err = m.read(ctx, m.target); err != nil {
+		return err
+	}
+	r := &m.result
+	r.Before, r.After, r.Keys, r.Hash, r.Copy = at, found.at, len(want), hash(want), hash(have)
+	if r.Hash != r.Copy {
+		return fmt.Errorf("%w: its hash is %.16s in %s, and %.16s in %s", ErrDifferent, r.Hash, r.From, r.Copy, m.To)
+	}
+	return nil
+}
+
+// flip replaces the source's content by a pointer to the target, if nothing was written since the
+// comparison. That one step moves the state. Sent says that the error is this step's.
+func (m *move) flip(ctx context.Context) (sent bool, err error) {
+	stage, err := m.source.Stage(ctx)
+	if err != nil {
+		return false, err
+	}
+	if err := stage.Write(ctx, []store.Op{{Key: markerKey, Value: m.marker.in(moved).Value}, {Key: m.Leave.Key, Value: m.Leave.Value}}); err != nil {
+		return false, err
+	}
+	if err := m.mark(ctx, holding); err != nil {
+		return false, err
+	}
+	for { // until the writes that were under way are through, or maxHold calls it off
+		if err := m.catchUp(ctx); err != nil {
+			return false, err
+		}
+		if _, err := stage.Activate(ctx, m.result.Before); !errors.Is(err, store.ErrConflict) {
+			return true, err
+		}
+	}
+}
+
+// undo lets writes go on, and returns the error of a failed attempt. The copy stays: the next
+// attempt replaces it.
+func (m *move) undo(ctx context.Context, cause error, flipSent bool) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
+	defer cancel()
+	// Once the marker is removed, a flip that is still under way fails.
+	stayed := m.marker.revision == 0 || m.marker.remove(ctx, m.source) == nil || !flipSent
+	switch {
+	case errors.Is(cause, store.ErrUnknownOutcome) && stayed:
+		return fmt.Errorf("%w: %s", ErrCalledOff, cause.Error())
+	case errors.Is(cause, store.ErrConflict), errors.Is(cause, store.ErrStageLost):
+		return fmt.Errorf("%w by another one, by a restore or a very large change, or because writes had waited for %s", ErrCalledOff, maxHold)
+	default:
+		return cause
+	}
+}
+
+// difference returns what turns have into want. Both are in the order of their keys.
+func difference(have, want []store.Pair) (ops []store.Op) {
+	for len(have)+len(want) > 0 {
+		if len(want) == 0 || len(have) > 0 && have[0].Key < want[0].Key {
+			ops, have = append(ops, store.Op{Key: have[0].Key, Delete: true}), have[1:]
+			continue
+		}
+		both := len(have) > 0 && have[0].Key == want[0].Key
+		if !both || !bytes.Equal(have[0].Value, want[0].Value) {
+			ops = append(ops, store.Op{Key: want[0].Key, Value: want[0].Value})
+		}
+		if want = want[1:]; both {
+			have = have[1:]
+		}
+	}
+	return ops
+}
+
+// hash covers keys and values. Revisions are each store's own.
+func hash(pairs []store.Pair) string {
+	sum := sha256.New()
+	var head []byte
+	for _, p := range pairs {
+		head = binary.AppendUvarint(append(append(head[:0], p.Key...), 0), uint64(len(p.Value))) // no key has a zero byte
+		sum.Write(head)
+		sum.Write(p.Value)
+	}
+	return hex.EncodeToString(sum.Sum(nil))
+}

@@ -1,0 +1,254 @@
+package migrate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	// maxHold is how long writes wait for a migration. After that it is called off, as its server
+	// may be dead.
+	maxHold = 8 * time.Second
+	// retryPause is the time between two attempts to find the state.
+	retryPause = 250 * time.Millisecond
+	// searchWait is how long a call waits while the state has left one store and isn't found in the next.
+	searchWait = 5 * time.Second
+)
+
+var (
+	// ErrUnknownStore is wrapped if a store is needed that this server's configuration lacks.
+	ErrUnknownStore = errors.New("not in the configuration")
+	// ErrBlank is wrapped if a store that must have the state is empty.
+	ErrBlank = errors.New("it is empty")
+)
+
+// Store is an engine with the name that all servers know it by.
+type Store struct {
+	Name   string
+	Engine store.Engine
+}
+
+// Config lists the stores of a server.
+type Config struct {
+	// Stores are at least one. If all are blank, the first is used.
+	Stores []Store
+	// Start names the one in which the search begins. Known says that it has had the state.
+	Start string
+	Known bool
+}
+
+// Switch is the store.Engine of the store that has the state. When that moves, its users see a new
+// generation. It serves while Run runs.
+type Switch struct {
+	config  Config
+	log     *slog.Logger
+	route   atomic.Pointer[route]
+	lost    atomic.Pointer[search]
+	leading atomic.Bool
+	moving  sync.Mutex
+
+	life context.Context //nolint:containedctx // ends with Close
+	end  context.CancelFunc
+}
+
+// route says where calls go. Only what comes from its generation is passed on: the store's next one
+// may be no state.
+type route struct {
+	Store
+
+	generation string // "" before the state is found
+	hold       bool
+	valid      context.Context //nolint:containedctx // ends when there is a newer route
+	supersede  context.CancelFunc
+}
+
+// search is one that has not succeeded yet.
+type search struct {
+	since time.Time
+	err   error
+}
+
+var _ store.Engine = (*Switch)(nil)
+
+// New returns a switch. The caller runs the engines.
+func New(config Config, log *slog.Logger) *Switch {
+	s := &Switch{config: config, log: log}
+	s.life, s.end = context.WithCancel(context.Background())
+	s.publish(route{Store: Store{Name: config.Start}})
+	return s
+}
+
+func (s *Switch) publish(r route) {
+	r.valid, r.supersede = context.WithCancel(s.life)
+	if old := s.route.Swap(&r); old != nil {
+		old.supersede()
+	}
+}
+
+// Current names the store that has the state. The channel is closed when that may have changed.
+func (s *Switch) Current() (name string, changed <-chan struct{}) {
+	r := s.route.Load()
+	return r.Name, r.valid.Done()
+}
+
+// Lost tells for how long and why this server has not been able to follow the state to another
+// store; 0 and nil normally.
+func (s *Switch) Lost() (time.Duration, error) {
+	if l := s.lost.Load(); l != nil {
+		return time.Since(l.since), l.err
+	}
+	return 0, nil
+}
+
+// Store returns the store of a name, or ErrUnknownStore.
+func (s *Switch) Store(name string) (Store, error) {
+	i := slices.IndexFunc(s.config.Stores, func(s Store) bool { return s.Name == name })
+	if i < 0 {
+		return Store{}, fmt.Errorf("store %q is %w", name, ErrUnknownStore)
+	}
+	return s.config.Stores[i], nil
+}
+
+// Close implements store.Engine. It closes all engines.
+func (s *Switch) Close() error {
+	s.end()
+	var errs []error
+	for _, one := range s.config.Stores {
+		errs = append(errs, one.Engine.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// Run follows the state until ctx ends or an engine is closed. An error says that it is where this
+// server can't get it without an operator.
+func (s *Switch) Run(ctx context.Context) error {
+	defer s.end()
+	defer context.AfterFunc(ctx, s.end)()
+	err := s.run(s.life) //nolint:contextcheck // it ends with ctx
+	if s.life.Err() != nil || errors.Is(err, store.ErrClosed) {
+		return nil
+	}
+	return fmt.Errorf("find the state: %w", err)
+}
+
+func (s *Switch) run(ctx context.Context) error {
+	since, logged := time.Now(), ""
+	for ctx.Err() == nil {
+		r := s.route.Load()
+		found, err := s.locate(ctx, r.Name, s.config.Known || r.generation != "")
+		if err == nil {
+			if found.Name != r.Name {
+				s.log.InfoContext(ctx, "the state is in another store", slog.String("from", r.Name), slog.String("to", found.Name))
+			}
+			s.lost.Store(nil)
+			if err := s.serve(ctx, found); err != nil {
+				return err
+			}
+			since = time.Now()
+			s.lost.Store(&search{since: since})
+			continue
+		}
+		if errors.Is(err, store.ErrClosed) || errors.Is(err, ErrUnknownStore) || errors.Is(err, ErrBlank) || errors.Is(err, store.ErrUnusable) && r.generation == "" {
+			return err
+		}
+		s.lost.Store(&search{since: since, err: err})
+		if ctx.Err() == nil && logged != err.Error() {
+			logged = err.Error()
+			s.log.WarnContext(ctx, "the state was not found yet; trying again", slog.Any("error", err))
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(retryPause):
+		}
+	}
+	return nil
+}
+
+// locate follows the markers from one store to the one with the state. It completes a migration
+// whose source has flipped.
+func (s *Switch) locate(ctx context.Context, name string, known bool) (Store, error) {
+	var before marker
+	for hop := range 4 * len(s.config.Stores) {
+		at, err := s.Store(name)
+		if err == nil && hop > 0 {
+			_, err = at.Engine.Barrier(ctx)
+		}
+		if err != nil {
+			return at, err
+		}
+		m, pairs, err := read(ctx, at.Engine, "")
+		switch {
+		case err != nil:
+			return at, err
+		case m.Phase == moved:
+			name = m.To
+		case m.Phase == incoming && before.Phase == moved && before.ID == m.ID:
+			if err := m.remove(ctx, at.Engine); err != nil && !errors.Is(err, store.ErrConflict) {
+				return at, err
+			}
+		case !m.live():
+			name = m.From
+		case len(pairs) > 0:
+			return at, nil
+		case known || hop > 0:
+			return at, fmt.Errorf("the state of this cluster should be in %s, but %w", name, ErrBlank)
+		default:
+			if name, err = s.firstUsed(ctx, name); err != nil || name == "" {
+				return s.config.Stores[0], err
+			}
+		}
+		before = m
+	}
+	return Store{}, fmt.Errorf("%s and %s each say that the other has it; was one restored from a backup?", before.From, before.To)
+}
+
+// firstUsed names a store that isn't blank; "" if all are.
+func (s *Switch) firstUsed(ctx context.Context, except string) (string, error) {
+	for _, other := range s.config.Stores {
+		if other.Name == except {
+			continue
+		}
+		if m, pairs, err := readFresh(ctx, other.Engine); err != nil || len(pairs) > 0 || m.revision != 0 {
+			return other.Name, err
+		}
+	}
+	return "", nil
+}
+
+// serve routes calls to a store. It returns nil when the state has left it.
+func (s *Switch) serve(ctx context.Context, at Store) error {
+	changes := at.Engine.Watch(ctx, markerKey, store.Position{})
+	for overdue := uint64(0); ; {
+		m, _, err := read(ctx, at.Engine, markerKey)
+		if err != nil || !m.live() {
+			return err
+		}
+		hold := m.Phase == holding && m.revision != overdue
+		if r := s.route.Load(); r.generation != m.at.Generation || r.hold != hold {
+			s.publish(route{Store: at, generation: m.at.Generation, hold: hold}) //nolint:contextcheck // it ends with the switch
+		}
+		waiting, stop := ctx, func() {}
+		if m.Phase == holding {
+			waiting, stop = context.WithTimeout(ctx, maxHold)
+			if !hold {
+				s.log.WarnContext(ctx, "a migration has held up writes for too long, and is called off", slog.String("to", m.To))
+				_ = m.remove(waiting, at.Engine) // else in the next round
+			}
+		}
+		_, err = changes.Next(waiting)
+		stop()
+		if errors.Is(err, context.DeadlineExceeded) {
+			overdue = m.revision
+		} else if err != nil {
+			return err
+		}
+	}
+}

@@ -1,0 +1,46 @@
+package stores_test
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/stores"
+)
+
+func TestEtcdLimits(t *testing.T) {
+	t.Parallel()
+	for flag, value := range map[string]string{"--max-txn-ops": "65", "--max-request-bytes": "200000"} {
+		e := runAs(t, external.Server{Name: "s"}, start(t, stores.Etcd, flag, value).endpoints(t, newPrefix())...)
+		expectProblem(t, e, "run etcd with "+flag)
+	}
+}
+
+// TestEtcdGoesBack puts an older copy of etcd's data back while an engine runs. Its revisions are not
+// served again in the same generation.
+func TestEtcdGoesBack(t *testing.T) {
+	t.Parallel()
+	host, dir := loopback(), t.TempDir()
+	on := func(data string) func() {
+		return launch(t, stores.Command(stores.Etcd, filepath.Join(dir, data), host, []string{host})...)
+	}
+	kill := on("data")
+	e := serve(t, running{stores.Etcd, []string{stores.URL(stores.Etcd, host)}}.endpoints(t, newPrefix())...)
+	at := commit(t, e, store.Op{Key: "early"})
+	kill()
+	check(t, os.Mkdir(filepath.Join(dir, "backup"), 0o700))
+	check(t, os.CopyFS(filepath.Join(dir, "backup"), os.DirFS(filepath.Join(dir, "data"))))
+	kill = on("data")
+	fresh(t, e)
+	for range 20 {
+		commit(t, e, store.Op{Key: "late"})
+	}
+	kill()
+	on("backup")
+	if all := fresh(t, e); all.Position.Generation == at.Generation || len(all.Pairs) != 1 {
+		t.Errorf("after %v: %v", at, all)
+	}
+	commit(t, e, store.Op{Key: "next"})
+}
