@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca/builtin"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/durable"
 	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/server/state"
@@ -38,7 +39,8 @@ const leadInterval = 100 * time.Millisecond
 func (m *member) awaitCluster(ctx context.Context) error {
 	for {
 		snapshot := m.state.Snapshot()
-		if m.engine.Leading() {
+		where, _ := m.engine.Current()
+		if m.leading() || where != client.StoreRaft && unfounded(snapshot) {
 			err := bootstrap(ctx, m.config, m.state, m.authority.key, m.log)
 			if !errors.Is(err, store.ErrNoLeader) && !errors.Is(err, store.ErrUnknownOutcome) {
 				return err
@@ -53,6 +55,12 @@ func (m *member) awaitCluster(ctx context.Context) error {
 		case <-time.After(leadInterval):
 		}
 	}
+}
+
+// unfounded reports whether there is something to create in an external store. No server leads there
+// before it serves, so all try, and the first one succeeds.
+func unfounded(s *state.Snapshot) bool {
+	return state.Clusters.Len(s) == 0 || state.Tokens.Len(s) == 0
 }
 
 // bootstrap creates the cluster in an empty store, or checks that the stored one is that of the
@@ -111,6 +119,9 @@ func checkCluster(config Config, cluster state.Record[state.Cluster]) error {
 	switch {
 	case cluster.Err != nil:
 		return fmt.Errorf("read the cluster's record: %w", cluster.Err)
+	case cluster.Value.TrustDomain != config.TrustDomain && config.Store != (Stores{}):
+		return fmt.Errorf("%w: the store holds the state of %q, and trust_domain is %q; set it back, or use another prefix",
+			ErrTrustDomain, cluster.Value.TrustDomain, config.TrustDomain)
 	case cluster.Value.TrustDomain != config.TrustDomain:
 		return fmt.Errorf("%w: %s holds the state of %q, and trust_domain is %q; set it back, or use another data_dir",
 			ErrTrustDomain, config.DataDir, cluster.Value.TrustDomain, config.TrustDomain)

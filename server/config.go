@@ -64,6 +64,10 @@ type Config struct {
 	AdminSocket string `json:"admin_socket,omitempty"`
 	CA          CA     `json:"ca,omitzero"`
 
+	// Store has the external stores. With one, Raft runs only while it has the state, or if
+	// BootstrapExpect or RetryJoin is set.
+	Store Stores `json:"store,omitzero"`
+
 	// BootstrapExpect is how many servers begin the cluster together: 1, 3, 5 or 7.
 	// 0 is 1 without RetryJoin, and with it: join a cluster, never begin one.
 	BootstrapExpect int `json:"bootstrap_expect,omitempty"`
@@ -93,9 +97,6 @@ type Config struct {
 	// PeerListener, if set, is used in place of Bind and PeerPort, and closed by Run. A server
 	// with a Listener and no PeerListener does not listen for others, so none can join it.
 	PeerListener net.Listener `json:"-"`
-	// Engine, if set, holds the state. Then this server neither keeps it in DataDir nor connects
-	// to others.
-	Engine Engine `json:"-"`
 }
 
 func (c Config) alone() bool { return c.Listener != nil && c.PeerListener == nil }
@@ -134,6 +135,7 @@ type settings struct {
 	Snapshots       Snapshots `json:"snapshots"`
 	LogLevel        string    `json:"log_level,omitempty"`
 	Audit           Audit     `json:"audit"`
+	Store           Stores    `json:"store,omitzero"`
 }
 
 func (c Config) settings() settings {
@@ -142,7 +144,7 @@ func (c Config) settings() settings {
 		BootstrapTokenFile: c.BootstrapTokenFile, Bind: c.Bind, Port: c.Port, Advertise: c.Advertise, Names: c.Names, AdminSocket: c.AdminSocket,
 		Provider: c.CA.Provider, LeafTTL: c.CA.LeafTTL.Std().String(), NodeTTL: c.CA.NodeTTL.Std().String(),
 		BootstrapExpect: c.BootstrapExpect, RetryJoin: c.RetryJoin, PeerPort: c.PeerPort, NonVoter: c.NonVoter,
-		RemoveDeadAfter: c.Autopilot.RemoveDeadAfter.Std().String(), Snapshots: c.Snapshots, Audit: c.Audit, LogLevel: c.LogLevel,
+		RemoveDeadAfter: c.Autopilot.RemoveDeadAfter.Std().String(), Snapshots: c.Snapshots, Audit: c.Audit, LogLevel: c.LogLevel, Store: c.Store,
 	}
 }
 
@@ -218,6 +220,7 @@ func (c Config) Validate() error {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)
 	}
 	c.validateCluster(&p)
+	c.validateStores(&p)
 	c.Snapshots.validate(&p)
 	c.Audit.validate(&p)
 	return p.Err() //nolint:wrapcheck // field errors are the result
@@ -269,7 +272,7 @@ func (c Config) withDefaults() Config {
 	if c.PeerPort == 0 {
 		c.PeerPort = DefaultPeerPort
 	}
-	if c.BootstrapExpect == 0 && len(c.RetryJoin) == 0 {
+	if c.BootstrapExpect == 0 && len(c.RetryJoin) == 0 && c.Store == (Stores{}) {
 		c.BootstrapExpect = 1
 	}
 	c.Snapshots, c.Audit = c.Snapshots.withDefaults(c.DataDir), c.Audit.withDefaults()

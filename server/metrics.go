@@ -78,6 +78,9 @@ func (c memberCollector) Collect(out chan<- prometheus.Metric) {
 	}
 	gauge("info", "This server; always 1.", 1, prometheus.Labels{"server": c.name, "version": cmp.Or(c.config.Version, "devel")})
 
+	where, _ := c.engine.Current()
+	gauge("store_contact_seconds", "For how long the store with the state has been overdue; about 0 while it answers.", c.contact().Seconds(), prometheus.Labels{"store": where})
+
 	s := c.state.Snapshot()
 	gauge("state_revision", "Revision of the newest state.", float64(s.Position().Revision), nil)
 	for kind, n := range map[string]int{

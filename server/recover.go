@@ -37,6 +37,9 @@ func inspect(ctx context.Context, config Config) (Recovery, error) {
 	}
 	config = config.withDefaults()
 	r := Recovery{dir: storeDir(config)}
+	if home, known, _ := findHome(config); known {
+		return r, fmt.Errorf("%w in %s: it is in %s, where servers need no majority", ErrNoState, config.DataDir, home)
+	}
 	_, err := os.Stat(r.dir)
 	if errors.Is(err, fs.ErrNotExist) {
 		return r, fmt.Errorf("%w in %s: %w", ErrNoState, config.DataDir, err)

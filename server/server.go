@@ -24,6 +24,8 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/server/store/migrate"
 	"github.com/meshd/meshd/server/tlsmux"
 )
 
@@ -120,11 +122,11 @@ func (s *Server) run(ctx context.Context) error {
 	}
 	s.warnOfReaders(ctx)
 	m := &member{Server: s, name: name, begun: time.Now().UTC()}
-	if err := m.openStore(ctx, key, inner.Addr()); err != nil {
+	if err := m.openStores(ctx, key, inner.Addr()); err != nil {
 		return err
 	}
 	m.authority = newAuthority(s.config, m.state, key, s.log)
-	m.keeper = m.newKeeper()
+	m.keeper = m.newKeeper(m.engine)
 	if m.audit, err = newAuditLog(s.config, name, key, s.log); err != nil {
 		return err
 	}
@@ -134,9 +136,8 @@ func (s *Server) run(ctx context.Context) error {
 	defer stopBack()
 	back, backCtx := errgroup.WithContext(backCtx)
 	failed := make(chan error, 1)
-	back.Go(func() error { return vital(failed, m.engine.Run(backCtx)) })
-	if m.cluster != nil {
-		back.Go(func() error { return m.cluster.Run(backCtx) })
+	for _, run := range m.runs {
+		back.Go(func() error { return vital(failed, run(backCtx)) })
 	}
 	back.Go(func() error { return m.state.Run(backCtx) })
 	back.Go(func() error { return vital(failed, m.audit.Run(backCtx)) })
@@ -193,13 +194,19 @@ type member struct {
 	*Server
 	name      string
 	begun     time.Time
-	engine    Engine
-	cluster   *cluster.Cluster // nil if the servers do not replicate the state themselves
+	engine    *migrate.Switch
 	state     *state.State
 	authority *authority
 	keeper    *backup.Keeper
 	audit     auditLog
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
+
+	cluster     *cluster.Cluster      // nil if Raft doesn't run here
+	rosters     []*cluster.Roster     // one for each external store
+	memberships map[string]membership // both, by the name of their store
+	external    map[string]*external.Engine
+	peerAddress string
+	runs        []func(context.Context) error // of the stores, and of the port for other servers
 }
 
 // serve starts the parts that need the state, and runs them until ctx ends.
@@ -220,14 +227,9 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	if err := own.issue(ctx); err != nil {
 		return err
 	}
-	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.engine.Leading, Peers: m.peers}
+	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
-	var servers api.Cluster = noCluster{}
-	var age func() time.Duration
-	if m.cluster != nil {
-		agentConfig.Alive, agentConfig.Quorum = m.cluster.Alive, m.cluster.Engine.Contact
-		servers, age = m.cluster, m.cluster.Age
-	}
+	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)
 	m.agents.Store(agents)
 	admin, err := listenAdmin(m.config.AdminSocket, m.log)
@@ -243,7 +245,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	handlers = api.New(api.Config{
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
-		Cluster: servers,
+		Cluster: m, Migrate: m.migrate,
 		Metrics: metrics,
 		Observe: requests.observe,
 		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
@@ -251,7 +253,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Log:       m.log,
 		Info:      client.Status{Server: m.name, Version: m.config.Version, TrustDomain: m.config.TrustDomain, Started: m.begun},
 		Addresses: func() []string { return m.addresses(address) },
-		Age:       age,
+		Age:       m.age,
 	})
 	front := newSplitter(inner, own, m.authority.Bundle, m.log)
 	group, ctx := errgroup.WithContext(ctx)
@@ -259,6 +261,8 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return own.run(ctx) })
 	group.Go(func() error { return cluster.Announce(ctx, m.state, m.name, m.record(address), m.log) })
 	group.Go(func() error { return m.lead(ctx) })
+	group.Go(func() error { return m.noteHome(ctx) })
+	group.Go(func() error { return m.rescue(ctx) })
 	if m.cluster != nil {
 		group.Go(func() error { return m.cluster.Compare(ctx) })
 	}
@@ -268,8 +272,9 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return m.serveHTTP(ctx, admin, handlers.Handler(true), handlers.EndWatches) })
 	group.Go(func() error { return front.run(ctx) })
 	m.address.Store(&address)
+	where, _ := m.engine.Current()
 	m.log.InfoContext(ctx, "server is up", slog.String("name", m.name), slog.String("address", address),
-		slog.String("trust_domain", m.config.TrustDomain), slog.String("admin_socket", m.config.AdminSocket))
+		slog.String("trust_domain", m.config.TrustDomain), slog.String("admin_socket", m.config.AdminSocket), slog.String("store", where))
 	close(m.started)
 	return group.Wait() //nolint:wrapcheck // the parts wrap their own
 }
@@ -290,9 +295,7 @@ func (m *member) lead(ctx context.Context) error {
 	err := m.engine.Lead(ctx, func(ctx context.Context) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.Go(func() error { return m.authority.renew(ctx) })
-		if m.cluster != nil {
-			group.Go(func() error { return m.cluster.Lead(ctx) })
-		}
+		group.Go(func() error { return m.servers().Lead(ctx) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		return group.Wait()
 	})

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"path/filepath"
 	"strings"
 	"time"
@@ -17,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/external"
 )
 
 // Snapshots is the block snapshots of server.hcl: the snapshots that the leader takes by itself.
@@ -69,10 +71,41 @@ func (c Snapshots) schedule() backup.Schedule {
 	return s
 }
 
-func (m *member) newKeeper() *backup.Keeper {
+func (m *member) newKeeper(from store.Engine) *backup.Keeper {
 	schedule := func() backup.Schedule { return m.live.now().Snapshots.schedule() }
-	return backup.NewKeeper(m.config.Snapshots.Dir, schedule, m.live.next, m.engine, m.backupCluster(), m.log)
+	return backup.NewKeeper(m.config.Snapshots.Dir, schedule, m.live.next, from, m.backupCluster(), m.log)
 }
+
+// rescue takes a snapshot when an external store has lost the state. The only copies are in the
+// memory of the servers then.
+func (m *member) rescue(ctx context.Context) error {
+	for saved := (catalog.Position{}); len(m.external) > 0; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(time.Second):
+		}
+		where, _ := m.engine.Current()
+		at := m.state.Snapshot().Position()
+		if e := m.external[where]; e == nil || at == saved || !errors.Is(e.Problem(), external.ErrGone) {
+			continue
+		}
+		path, err := m.newKeeper(unconfirmed{m.engine}).Take(ctx, time.Now())
+		if path == "" {
+			m.log.ErrorContext(ctx, "the store has lost the state, and this server's copy could not be saved; trying again", slog.Any("error", err))
+			continue
+		}
+		saved = at
+		m.log.ErrorContext(ctx, "the store has lost the state; this server has saved its copy as a snapshot", slog.String("path", path))
+	}
+	return nil
+}
+
+// unconfirmed is an engine that is read without asking its store.
+type unconfirmed struct{ store.Engine }
+
+// Barrier implements store.Engine.
+func (unconfirmed) Barrier(context.Context) (store.Position, error) { return store.Position{}, nil }
 
 // snapshots saves and replaces the whole store.
 type snapshots struct {

@@ -11,52 +11,84 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
-	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/peer"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/server/store/migrate"
 )
 
 var errStarting = errors.New("the server is starting")
 
-// Engine is a store that this server runs.
-type Engine interface {
-	store.Engine
-	// Run serves until ctx ends, when it returns nil. After an error the process must end.
-	Run(ctx context.Context) error
-	// Leading reports whether this server leads the cluster.
-	Leading() bool
-}
-
-// openStore makes the parts that hold the state, and starts none. The cluster is nil if the
-// configuration brings an engine of its own.
-func (m *member) openStore(ctx context.Context, key ca.ClusterKey, api net.Addr) error {
-	if m.config.Engine != nil {
-		m.engine, m.state = m.config.Engine, state.New(m.config.Engine, m.log)
-		return nil
+// openStores makes the parts that hold the state and connect the servers, and starts none.
+func (m *member) openStores(ctx context.Context, key ca.ClusterKey, api net.Addr) (err error) {
+	var stores migrate.Config
+	if stores.Start, stores.Known, err = findHome(m.config); err != nil {
+		return err
 	}
 	config := cluster.Config{
 		Dir: storeDir(m.config), Name: m.name, Version: m.config.Version, Started: m.begun,
 		RemoveDeadAfter: func() time.Duration { return m.live.now().Autopilot.RemoveDeadAfter.Std() },
 		Agents:          m.countAgents, Broken: m.broken, Ask: m.answerAsk, Fleet: m.answerFleet,
 	}
-	var err error
 	if !m.config.alone() {
 		if config.Network, err = m.openNetwork(ctx, key, api); err != nil {
 			return err
 		}
 	}
-	m.cluster, err = cluster.New(config, m.log)
-	if err != nil {
-		if config.Network != nil {
-			_ = config.Network.Listener.Close() // never used
-		}
-		return err //nolint:wrapcheck // says what failed
+	if err = m.compose(config, stores); err != nil && config.Network != nil {
+		_ = config.Network.Listener.Close() // never used
 	}
-	m.engine, m.state = m.cluster.Engine, m.cluster.State
+	return err
+}
+
+// compose makes an engine and a membership for each store, and one state over all of them.
+func (m *member) compose(config cluster.Config, stores migrate.Config) error {
+	m.peerAddress, m.memberships = config.Address(), map[string]membership{}
+	m.external = map[string]*external.Engine{}
+	for kind, s := range m.config.Store.all {
+		endpoints, err := s.open(kind)
+		if err != nil {
+			return err
+		}
+		e := external.New(external.Config{Kind: kind, Endpoints: endpoints, Self: external.Server{Name: m.name, Address: m.peerAddress}}, m.log)
+		m.external[kind], m.runs = e, append(m.runs, e.Run)
+		stores.Stores = append(stores.Stores, migrate.Store{Name: kind, Engine: e})
+	}
+	newState := func(more ...migrate.Store) *state.State {
+		stores.Stores = append(stores.Stores, more...)
+		m.engine = migrate.New(stores, m.log)
+		m.state = state.New(m.engine, m.log)
+		m.runs = append(m.runs, func(ctx context.Context) error { return storeAdvice(m.config, m.engine.Run(ctx)) })
+		return m.state
+	}
+	var others *peer.Peer
+	if stores.Start == client.StoreRaft || m.config.BootstrapExpect > 0 || len(m.config.RetryJoin) > 0 {
+		c, err := cluster.New(config, func(e store.Engine) *state.State { return newState(migrate.Store{Name: client.StoreRaft, Engine: e}) }, m.log)
+		if err != nil {
+			return err //nolint:wrapcheck // says what failed
+		}
+		m.cluster, m.memberships[client.StoreRaft], m.runs, others = c, c, append(m.runs, c.Engine.Run, c.Run), c.Peer()
+	} else {
+		newState()
+		var err error
+		if others, err = config.Connect(m.name, m.log); err != nil {
+			return err //nolint:wrapcheck // says what failed
+		}
+		if others != nil {
+			m.runs = append(m.runs, func(ctx context.Context) error {
+				return others.Serve(ctx, peer.Local{Ask: config.Ask, Fleet: config.Fleet}, m.alive) //nolint:wrapcheck // says what failed
+			})
+		}
+	}
+	for kind := range m.config.Store.all {
+		r := cluster.NewRoster(kind, m.external[kind], m.state, others, config, m.log)
+		m.memberships[kind], m.rosters = r, append(m.rosters, r)
+	}
 	return nil
 }
 
-// openNetwork listens for other servers. The cluster's Run closes the listener.
+// openNetwork listens for other servers. The peer closes the listener.
 func (m *member) openNetwork(ctx context.Context, key ca.ClusterKey, api net.Addr) (*cluster.Network, error) {
 	admission, err := ca.NewAdmission(key, m.config.TrustDomain, m.name)
 	if err != nil {
@@ -87,20 +119,13 @@ func (m *member) openNetwork(ctx context.Context, key ca.ClusterKey, api net.Add
 // record is what this server announces about itself.
 func (m *member) record(address string) state.Server {
 	r := state.Server{
-		ID: m.name, Address: address, Version: m.config.Version, FeatureLevel: catalog.FeatureLevel, NonVoter: m.config.NonVoter, Started: m.begun,
+		ID: m.name, Address: address, PeerAddress: m.peerAddress,
+		Version: m.config.Version, FeatureLevel: catalog.FeatureLevel, NonVoter: m.config.NonVoter, Started: m.begun,
 	}
 	if m.cluster != nil {
-		r.ID, r.PeerAddress = m.cluster.ID, m.cluster.Address()
+		r.ID = m.cluster.ID
 	}
 	return r
-}
-
-// peers returns the other servers of the cluster.
-func (m *member) peers() []rpc.Peer {
-	if m.cluster == nil {
-		return nil
-	}
-	return m.cluster.Peers()
 }
 
 func (m *member) countAgents() int {
@@ -114,7 +139,13 @@ func (m *member) countAgents() int {
 // the metrics have it, too, but operators may not look there in time.
 func (m *member) broken() []string {
 	var out []string
-	takes := m.engine.Leading() && m.live.now().Snapshots.schedule().Interval > 0
+	for _, r := range m.rosters {
+		out = append(out, r.Broken()...)
+	}
+	if _, err := m.engine.Lost(); err != nil && len(out) == 0 {
+		out = append(out, fmt.Sprintf("it can't follow the state to another store: %v → see its log", err))
+	}
+	takes := m.leading() && m.live.now().Snapshots.schedule().Interval > 0
 	if err := m.keeper.Stats().Broken; err != nil && takes {
 		out = append(out, fmt.Sprintf("no snapshot can be taken: %v → see snapshots.dir in its server.hcl", err))
 	}
@@ -135,29 +166,18 @@ func (m *member) answerAsk(ctx context.Context, query []byte, emit func([]byte) 
 
 // answerFleet is cluster.Config.Fleet.
 func (m *member) answerFleet(ctx context.Context, request []byte) ([]byte, error) {
-	if answer, asked, err := m.serveAudit(ctx, request); asked {
-		return answer, err
+	parts := []func(context.Context, []byte) ([]byte, bool, error){m.serveAudit, m.serveTarget}
+	for _, r := range m.rosters {
+		parts = append(parts, r.Answer)
+	}
+	for _, serve := range parts {
+		if answer, asked, err := serve(ctx, request); asked {
+			return answer, err
+		}
 	}
 	agents := m.agents.Load()
 	if agents == nil {
 		return nil, errStarting
 	}
 	return agents.ServeFleet(ctx, request) //nolint:wrapcheck // says what was asked
-}
-
-// noCluster is the api.Cluster of a server whose store is replicated elsewhere.
-type noCluster struct{}
-
-// Members implements api.Cluster.
-func (noCluster) Members(context.Context, bool) []client.Member { return []client.Member{} }
-
-// Transfer implements api.Cluster.
-func (noCluster) Transfer(context.Context, string) (string, error) {
-	return "", &client.Error{Code: client.CodeConflict, Message: "the servers do not replicate the state themselves"}
-}
-
-// Remove implements api.Cluster.
-func (c noCluster) Remove(ctx context.Context, name string) (client.Member, error) {
-	_, err := c.Transfer(ctx, name)
-	return client.Member{}, err
 }

@@ -24,7 +24,26 @@ func operatorCommand(a *cli.App) *cobra.Command {
 				a.Note("wrote %s: copy it to every server (mode 0600), and keep a copy where backups do not go", args[0])
 				return nil
 			},
-		}, restartCommand(a), raftCommand(a))
+		}, restartCommand(a), raftCommand(a), migrateCommand(a))
+}
+
+// withoutRaft reports whether the state is in an external store, and says so.
+func withoutRaft(a *cli.App, members []client.Member) bool {
+	if len(members) == 0 || members[0].Store == "" {
+		return false
+	}
+	a.Note("the state is in %s, so the servers don't use Raft: start and stop any of them as you like", members[0].Store)
+	return true
+}
+
+// raftError returns the error of a change of Raft, unless there is no Raft to change.
+func raftError(ctx context.Context, a *cli.App, api *client.Client, err error) error {
+	if client.CodeOf(err) == client.CodeConflict {
+		if st, failed := api.Status(ctx); failed == nil && withoutRaft(a, st.Members) {
+			return nil
+		}
+	}
+	return err
 }
 
 func raftCommand(a *cli.App) *cobra.Command {
@@ -36,6 +55,7 @@ func raftCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				withoutRaft(a, found.Members)
 				t := cli.Table{Columns: []string{"NAME", "ID", "ADDRESS", "ROLE", "ENTRY", "PROBLEM"}}
 				for _, m := range found.Members {
 					entry := ""
@@ -65,7 +85,7 @@ so by itself.`,
 				done, err := api.Transfer(cmd.Context(), strings.Join(args, ""))
 				switch {
 				case err != nil:
-					return err
+					return raftError(cmd.Context(), a, api, err)
 				case done.Leader == "":
 					a.Note("the leadership was handed over; the next leader is not known yet: see meshctl members")
 				default:
@@ -86,7 +106,7 @@ let in again when they are back. What would leave no majority is refused.`,
 				}
 				gone, err := api.RemoveServer(cmd.Context(), args[0])
 				if err != nil {
-					return err
+					return raftError(cmd.Context(), a, api, err)
 				}
 				a.Note("removed %s: it may not come back with the state that it has", gone.ID)
 				return nil

@@ -151,7 +151,7 @@ func (r *restarter) makeWay(ctx context.Context, self string) error {
 			r.app.Note("%s is the only server with a vote: changes wait until it is back", self)
 			return "", nil
 		}
-		if leads(found.Members, self) {
+		if r.voter && leads(found.Members, self) { // with an external store, writes need no leader
 			if _, err := r.api.Transfer(ctx, ""); err != nil {
 				return "", err
 			}
@@ -221,6 +221,12 @@ func (r *restarter) until(ctx context.Context, look func() (awaited string, err 
 // obstacle says why the cluster can't do without a server now, and what to do about it;
 // "" if it can.
 func obstacle(members []client.Member, self string) string {
+	if i := slices.IndexFunc(members, func(m client.Member) bool { return m.Name == self && m.Store != "" }); i >= 0 {
+		if members[i].Contact > 0 {
+			return members[i].Store + " does not answer, and a server can't start without it\n  → meshctl check"
+		}
+		return ""
+	}
 	if !slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader }) {
 		return "no server leads, so changes wait already\n  → start enough servers for a majority: meshctl members"
 	}

@@ -144,6 +144,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: there is no leader. Changes are refused, but traffic continues. Start the missing servers, or see docs/operations/disaster-recovery.md"
 
+      - alert: MeshStoreDown
+        expr: mesh_server_store_contact_seconds{store!="raft"} > 5
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.store }} doesn't answer. Changes are refused, but traffic continues. Run meshctl check"
+
       - alert: MeshServersApart
         expr: mesh_server_raft_servers_apart > 0
         labels: {severity: critical}

@@ -64,6 +64,8 @@ type Config struct {
 	CountCallers func(catalog.Name) int
 	Snapshots    Snapshots
 	Cluster      Cluster
+	// Migrate moves the state to one of client.Stores.
+	Migrate func(ctx context.Context, to string) (client.Migrated, error)
 	// Ask puts a question to the hosts that it concerns, and hands emit their
 	// answers: one, if the question has an end.
 	Ask func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error

@@ -111,6 +111,7 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"DELETE /v1/service_policies/{namespace}/{name}": "shop:S",
 
 	"GET /v1/members":                         readers,
+	"POST /v1/operator/migrate":               nobody,
 	"POST /v1/operator/raft/transfer":         nobody,
 	"DELETE /v1/operator/raft/servers/{name}": nobody,
 

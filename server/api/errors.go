@@ -51,6 +51,7 @@ var rules = []rule{
 	{state.ErrFeatureLevel, client.CodeConflict, ""},
 	{store.ErrTooLarge, client.CodeTooLarge, "split the change: one transaction holds 64 keys, 256 KiB"},
 	{store.ErrDiskFull, client.CodeDiskFull, "make room on that server's disk: writes are taken again by themselves, and reads go on"},
+	{store.ErrExternal, client.CodeUnavailable, "proxies go on with what they have; try again when the store is back: meshctl check"},
 	{store.ErrNoLeader, client.CodeUnavailable, "try again in a few seconds; if it stays, most servers are down: meshctl members tells which, start those"},
 	{store.ErrClosed, client.CodeUnavailable, "the server is shutting down; try another one"},
 	{acl.ErrToken, client.CodeInvalid, ""},

@@ -217,6 +217,9 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/members", acl.Read, acl.Operator, nil, a.members, operation{
 			summary: "The servers, each asked for what it knows of itself", answer: client.Members{},
 		}},
+		{http.MethodPost, "/v1/operator/migrate", acl.Write, acl.Operator, nil, a.migrate, operation{
+			summary: "Move the state to another store", body: client.MigrateRequest{}, answer: client.Migrated{}, errors: []client.Code{client.CodeConflict},
+		}},
 		{http.MethodPost, "/v1/operator/raft/transfer", acl.Write, acl.Operator, nil, a.transfer, operation{
 			summary: "Hand the leadership to another server", body: client.TransferRequest{}, answer: client.Transferred{}, errors: conflicts,
 		}},

@@ -28,6 +28,8 @@ type Member struct {
 	// Voter counts for majorities; a new server has no vote before it has caught up.
 	Voter  bool `json:"voter"`
 	Leader bool `json:"leader"`
+	// Store names the external store that has the state. Then no server has a vote. It is empty with Raft.
+	Store string `json:"store,omitempty"`
 
 	Version      string    `json:"version"`
 	FeatureLevel int       `json:"feature_level"`

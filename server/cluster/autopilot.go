@@ -151,8 +151,16 @@ func (c *Cluster) do(ctx context.Context, a action) error {
 // removeServer removes a member, on the leader. With forGood, an operator did it: the server is
 // not let in again.
 func (c *Cluster) removeServer(ctx context.Context, id string, forGood bool) error {
+	if err := retract(ctx, c.State, id, forGood); err != nil {
+		return err
+	}
+	return c.Engine.Remove(ctx, id) //nolint:wrapcheck // says what was done
+}
+
+// retract removes what a server has announced.
+func retract(ctx context.Context, st *state.State, id string, forGood bool) error {
 	name := raftstore.Name(id)
-	_, err := c.State.Update(ctx, func(tx *state.Tx) error {
+	_, err := st.Update(ctx, func(tx *state.Tx) error {
 		record, ok := state.Servers.Get(tx, name)
 		if !ok || record.Err != nil {
 			return record.Err
@@ -170,10 +178,7 @@ func (c *Cluster) removeServer(ctx context.Context, id string, forGood bool) err
 		}
 		return state.Servers.Put(tx, name, server)
 	})
-	if err != nil {
-		return err //nolint:wrapcheck // says what was written
-	}
-	return c.Engine.Remove(ctx, id) //nolint:wrapcheck // says what was done
+	return err //nolint:wrapcheck // says what was written
 }
 
 // members is what nextAction decides from.

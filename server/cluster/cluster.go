@@ -1,8 +1,7 @@
 // Package cluster joins servers to a cluster that holds the state together, replicated with
 // Raft. It looks after the members of the cluster and lets operators change them.
 //
-// A server whose store is not replicated by the servers themselves does without a Cluster. It
-// still needs Announce.
+// If the state is in an external store, a Roster takes the place of the Cluster.
 package cluster
 
 import (
@@ -21,10 +20,10 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/peer"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
 
@@ -84,29 +83,49 @@ type Cluster struct {
 	caughtUp  atomic.Int64 // when all entries were applied, in unix nanoseconds
 }
 
-// New returns a member of the cluster whose state is in config.Dir. It starts nothing.
-func New(config Config, log *slog.Logger) (*Cluster, error) {
+// New returns a member of the cluster whose state is in config.Dir. It starts nothing. It calls
+// newState once, with its engine.
+func New(config Config, newState func(store.Engine) *state.State, log *slog.Logger) (*Cluster, error) {
 	id, err := raftstore.Identify(config.Dir, config.Name)
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w", err)
 	}
 	c := &Cluster{ID: id, config: config, log: log, syncs: newSyncHistogram()}
-	store := raftstore.Config{Dir: config.Dir, ID: id, ObserveSync: func(took time.Duration) { c.syncs.Observe(took.Seconds()) }}
-	if n := config.Network; n != nil {
-		c.peer, err = peer.New(peer.Config{
-			Admission: n.Admission, ID: id, Listener: n.Listener, Advertise: n.Advertise, Dir: config.Dir, Expect: n.Expect, Join: n.Join,
-		}, log)
-		if err != nil {
-			return nil, fmt.Errorf("connect to other servers: %w", err)
-		}
-		store.Transport, store.Forward = c.peer.Transport(), c.peer.Forward
+	engine := raftstore.Config{Dir: config.Dir, ID: id, ObserveSync: func(took time.Duration) { c.syncs.Observe(took.Seconds()) }}
+	if c.peer, err = config.Connect(id, log); err != nil {
+		return nil, err
 	}
-	if c.Engine, err = raftstore.New(store, log); err != nil {
+	if c.peer != nil {
+		engine.Transport, engine.Forward = c.peer.Transport(), c.peer.Forward
+	}
+	if c.Engine, err = raftstore.New(engine, log); err != nil {
 		return nil, fmt.Errorf("open the store: %w", err)
 	}
-	c.State = state.New(c.Engine, log)
+	c.State = newState(c.Engine)
 	return c, nil
 }
+
+// Connect returns this server's way to the others; nil without a Network.
+func (c Config) Connect(id string, log *slog.Logger) (*peer.Peer, error) {
+	n := c.Network
+	if n == nil {
+		return nil, nil //nolint:nilnil // it is alone
+	}
+	p, err := peer.New(peer.Config{Admission: n.Admission, ID: id, Listener: n.Listener, Advertise: n.Advertise, Dir: c.Dir, Expect: n.Expect, Join: n.Join}, log)
+	if err != nil {
+		return nil, fmt.Errorf("connect to other servers: %w", err)
+	}
+	return p, nil
+}
+
+// Peer returns the way to the other servers, which Run serves; nil without a Network.
+func (c *Cluster) Peer() *peer.Peer { return c.peer }
+
+// Leading reports whether this server leads.
+func (c *Cluster) Leading() bool { return c.Engine.Leading() }
+
+// Contact returns for how long this server has not known a leader with a majority.
+func (c *Cluster) Contact() time.Duration { return c.Engine.Contact() }
 
 // Run serves the other servers until ctx ends. The Engine must run as long.
 func (c *Cluster) Run(ctx context.Context) error {
@@ -166,11 +185,11 @@ func (c *Cluster) Alive(name string) bool {
 }
 
 // Address returns host:port for the other servers; "" if none can join.
-func (c *Cluster) Address() string {
-	if c.config.Network == nil {
+func (c Config) Address() string {
+	if c.Network == nil {
 		return ""
 	}
-	return c.config.Network.Advertise
+	return c.Network.Advertise
 }
 
 // Age returns the maximal age of this server's state.
@@ -186,30 +205,29 @@ func (c *Cluster) Age() time.Duration {
 func (c *Cluster) Peers() []rpc.Peer {
 	var out []rpc.Peer
 	for _, other := range c.Engine.Servers() {
-		if other.Self {
-			continue
+		if !other.Self {
+			out = append(out, reach(c.peer, other))
 		}
-		out = append(out, rpc.Peer{
-			Name: raftstore.Name(other.ID),
-			Fleet: func(ctx context.Context, request []byte) ([]byte, error) {
-				return c.peer.Fleet(ctx, other, request) //nolint:wrapcheck // says what was asked
-			},
-			Ask: func(ctx context.Context, query []byte, emit func([]byte) error) error {
-				return c.peer.Ask(ctx, other, query, emit) //nolint:wrapcheck // says what was asked
-			},
-		})
 	}
 	return out
 }
 
+func reach(by *peer.Peer, other peer.Server) rpc.Peer {
+	return rpc.Peer{
+		Name: raftstore.Name(other.ID),
+		Fleet: func(ctx context.Context, request []byte) ([]byte, error) {
+			return by.Fleet(ctx, other, request) //nolint:wrapcheck // says what was asked
+		},
+		Ask: func(ctx context.Context, query []byte, emit func([]byte) error) error {
+			return by.Ask(ctx, other, query, emit) //nolint:wrapcheck // says what was asked
+		},
+	}
+}
+
 // status is what this server tells the others about itself.
 func (c *Cluster) status() peer.Status {
-	at, stats := c.State.Snapshot().Position(), c.Engine.Stats()
-	out := peer.Status{
-		Version: c.config.Version, FeatureLevel: catalog.FeatureLevel, Started: c.config.Started, Agents: c.config.Agents(),
-		Generation: at.Generation, Revision: at.Revision, Applied: stats.Applied, ContactMS: c.Engine.Contact().Milliseconds(),
-		Broken: c.config.Broken(),
-	}
+	out, stats := c.config.status(c.State.Snapshot().Position(), c.Contact()), c.Engine.Stats()
+	out.Applied = stats.Applied
 	if stats.DiskFull {
 		out.Broken = append(out.Broken, fmt.Sprintf("changes are refused, as its disk is full: %s has %d MiB left → make room there", c.config.Dir, stats.RoomBytes>>20))
 	}

@@ -31,7 +31,7 @@ func (n *Node) Boot() {
 		cfg: Config{ID: n.ID, Advertise: n.Address, Expect: n.Expect}, log: slog.New(slog.DiscardHandler),
 		known: newKnownPeers(), strangers: newStrangers(),
 	}
-	n.service = &service{peer: self, cluster: n.Cluster, local: Local{Cluster: func() string { return "" }}, promises: p}
+	n.service = &service{peer: self, cluster: n.Cluster, questions: questions{local: Local{Cluster: func() string { return "" }}}, promises: p}
 	n.joiner = &joiner{
 		id: n.ID, address: n.Address, expect: n.Expect, cluster: n.Cluster, promises: p, known: self.known,
 		strangers: self.strangers, remote: n,

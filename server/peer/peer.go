@@ -175,7 +175,6 @@ func (p *Peer) Transport() raft.Transport { return p.transport() }
 // until ctx ends. Then it closes all connections and returns nil. An error says that the port
 // failed, or that a promise can't be kept on disk. It runs once, beside the engine.
 func (p *Peer) Run(ctx context.Context, cluster Cluster, local Local) error {
-	group, ctx := errgroup.WithContext(ctx)
 	d, err := openPromises(p.cfg.Dir, p.cfg.ID, p.cfg.Expect)
 	if err != nil && hasCluster(ctx, cluster) { // the promise is no longer needed
 		err = d.forget()
@@ -187,6 +186,29 @@ func (p *Peer) Run(ctx context.Context, cluster Cluster, local Local) error {
 	if !p.running.CompareAndSwap(nil, &running{cluster: cluster, local: local}) {
 		return errors.New("the connection of servers runs already")
 	}
+	svc := &service{questions: questions{local: local}, peer: p, cluster: cluster, promises: d}
+	return p.serve(ctx, svc, func(ctx context.Context) error { return p.newJoiner(cluster, svc).run(ctx, p.pool.prune) })
+}
+
+// Serve is Run for a server without Raft. It answers only with Ask and Fleet of local, and keeps
+// connections to the servers that are alive.
+func (p *Peer) Serve(ctx context.Context, local Local, alive func(name string) bool) error {
+	_ = p.streams.Close() // nobody accepts Raft's connections
+	return p.serve(ctx, &questions{local: local}, func(ctx context.Context) error {
+		for {
+			select {
+			case <-ctx.Done():
+				return nil
+			case <-time.After(surveyInterval):
+				p.pool.prune(func(m Member) bool { return alive(m.ID) })
+			}
+		}
+	})
+}
+
+// serve answers on the port, and runs keep beside that.
+func (p *Peer) serve(ctx context.Context, svc meshpb.PeerServer, keep func(context.Context) error) error {
+	group, ctx := errgroup.WithContext(ctx)
 	defer p.pool.close()
 	l := newListener(p.cfg.Listener, p.cfg.Admission.ServerConfig(), p.cfg.ID, p.streams, p.log)
 	server := grpc.NewServer(
@@ -195,7 +217,6 @@ func (p *Peer) Run(ctx context.Context, cluster Cluster, local Local) error {
 		grpc.MaxSendMsgSize(meshpb.MaxMessage),
 		grpc.MaxConcurrentStreams(maxStreams),
 	)
-	svc := &service{peer: p, cluster: cluster, local: local, promises: d}
 	meshpb.RegisterPeerServer(server, svc)
 	drained := make(chan struct{})
 	group.Go(func() error { return l.run(ctx, drained) })
@@ -207,7 +228,7 @@ func (p *Peer) Run(ctx context.Context, cluster Cluster, local Local) error {
 		}
 		return nil
 	})
-	group.Go(func() error { return p.newJoiner(cluster, svc).run(ctx, p.pool.prune) })
+	group.Go(func() error { return keep(ctx) })
 	return group.Wait() //nolint:wrapcheck // each says what failed
 }
 

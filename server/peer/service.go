@@ -25,13 +25,24 @@ import (
 // joinTimeout bounds what the leader does for one joining server.
 const joinTimeout = 10 * time.Second
 
-// service answers the other servers.
-type service struct {
+// questions answers what servers ask each other with every store.
+type questions struct {
 	meshpb.UnimplementedPeerServer
+
+	local Local
+}
+
+// Hello implements meshpb.PeerServer.
+func (*questions) Hello(context.Context, *meshpb.Introduction) (*meshpb.Introduction, error) {
+	return nil, status.Error(codes.FailedPrecondition, "it does not run Raft: it has an external store, and no retry_join")
+}
+
+// service answers the other servers of a Raft cluster.
+type service struct {
+	questions
 
 	peer      *Peer
 	cluster   Cluster
-	local     Local
 	promises  *promises
 	admitting sync.Mutex // held while the leader adds a server
 }
@@ -244,7 +255,7 @@ func (s *service) Status(ctx context.Context, _ *meshpb.StatusRequest) (*meshpb.
 }
 
 // Ask implements meshpb.PeerServer.
-func (s *service) Ask(r *meshpb.AskRequest, stream grpc.ServerStreamingServer[meshpb.AskResponse]) error {
+func (s *questions) Ask(r *meshpb.AskRequest, stream grpc.ServerStreamingServer[meshpb.AskResponse]) error {
 	err := s.local.Ask(stream.Context(), r.GetQuery(), func(answer []byte) error {
 		return stream.Send(&meshpb.AskResponse{Answer: answer})
 	})
@@ -252,7 +263,7 @@ func (s *service) Ask(r *meshpb.AskRequest, stream grpc.ServerStreamingServer[me
 }
 
 // Fleet implements meshpb.PeerServer.
-func (s *service) Fleet(ctx context.Context, r *meshpb.FleetRequest) (*meshpb.FleetResponse, error) {
+func (s *questions) Fleet(ctx context.Context, r *meshpb.FleetRequest) (*meshpb.FleetResponse, error) {
 	answer, err := s.local.Fleet(ctx, r.GetQuery())
 	if err != nil {
 		return nil, status.FromContextError(err).Err()

@@ -68,6 +68,8 @@ func memberState(m client.Member) string {
 		return "no answer"
 	case m.State == client.StateDifferent:
 		return "other state"
+	case m.Contact > 0 && m.Store != "":
+		return "no " + m.Store + " for " + m.Contact.String()
 	case m.Contact > 0:
 		return "no leader for " + m.Contact.String()
 	case len(m.Strangers) > 0:
@@ -84,6 +86,8 @@ func Role(m client.Member) string {
 	switch {
 	case m.Leader:
 		return "leader"
+	case m.Store != "":
+		return "server"
 	case m.Voter:
 		return "voter"
 	default:

@@ -261,6 +261,8 @@ func (r *report) members(asked string, members []client.Member) {
 			r.add(client.FactFail, "server %s: %s", m.Name, text)
 		}
 		switch {
+		case m.Store != "":
+			r.onStore(m)
 		case m.Problem != "":
 			r.add(client.FactFail, "server %s does not answer: %s → its log; if it is gone for good, meshctl operator raft remove %s", m.Name, m.Problem, m.Name)
 		case m.State == client.StateDifferent:
@@ -277,6 +279,22 @@ func (r *report) members(asked string, members []client.Member) {
 		}
 	}
 	if len(members) > 0 && !slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader }) {
+		if members[0].Store != "" {
+			r.add(client.FactWarn, "no server leads: snapshots and clean-ups wait until one has the lock in %s", members[0].Store)
+			return
+		}
 		r.add(client.FactFail, "no server leads: changes wait → start enough servers for a majority")
+	}
+}
+
+// onStore reports a server whose state is in an external store. Broken tells of the store's outage.
+func (r *report) onStore(m client.Member) {
+	switch {
+	case m.Problem != "":
+		r.add(client.FactFail, "server %s does not answer: %s → its log, and port 7401; a dead one leaves the list by itself", m.Name, m.Problem)
+	case m.Contact == 0:
+		r.add(client.FactOK, "server %s %s, state in %s", m.Name, m.Version, m.Store)
+	case len(m.Broken) == 0:
+		r.add(client.FactFail, "server %s has not been in step with %s for %s → its log", m.Name, m.Store, m.Contact)
 	}
 }

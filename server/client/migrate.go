@@ -1,0 +1,50 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// The stores that can hold the state.
+const (
+	StoreRaft   = "raft" // the servers themselves
+	StoreEtcd   = "etcd"
+	StoreConsul = "consul"
+)
+
+// Stores returns the names of all stores.
+func Stores() []string { return []string{StoreRaft, StoreEtcd, StoreConsul} }
+
+// MigrateRequest asks to move the state.
+type MigrateRequest struct {
+	To string `json:"to"` // one of Stores
+}
+
+// Migrated is what a migration did. If From equals To, the state was there already.
+type Migrated struct {
+	From string `json:"from"`
+	To   string `json:"to"`
+	// Before is the last position in the old store, Position that of the same state in the new one.
+	Before   catalog.Position `json:"before"`
+	Position catalog.Position `json:"position"`
+	Keys     int              `json:"keys,omitempty"`
+	// SourceHash and TargetHash are the SHA-256 of all keys and values, as read from each store.
+	SourceHash string `json:"source_hash,omitempty"`
+	TargetHash string `json:"target_hash,omitempty"`
+	// Held is for how long writes waited.
+	Held catalog.Duration `json:"held,omitzero"`
+	// Snapshot is the path of one that was taken shortly before, on Server.
+	Server   string `json:"server,omitempty"`
+	Snapshot string `json:"snapshot,omitempty"`
+}
+
+const migrateTimeout = 15 * time.Minute
+
+// Migrate moves the state to another store, which every server has in its configuration. Repeating
+// it is safe.
+func (c *Client) Migrate(ctx context.Context, to string) (Migrated, error) {
+	return doWithin[Migrated](ctx, c, max(c.timeout, migrateTimeout), http.MethodPost, "/v1/operator/migrate", MigrateRequest{To: to})
+}

@@ -1,0 +1,198 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store/external"
+)
+
+// statusTimeout is how long a server may take to tell its status.
+const statusTimeout = 2 * time.Second
+
+// Roster is the servers of a cluster whose state is in an external store: those that are registered
+// there. They have no votes, so nothing is founded or joined. Its methods are safe for concurrent use.
+type Roster struct {
+	kind   string
+	engine *external.Engine
+	state  *state.State
+	peer   *peer.Peer // nil without a Network
+	config Config
+	log    *slog.Logger
+}
+
+// NewRoster returns the roster in a store of a kind, such as "etcd".
+func NewRoster(kind string, engine *external.Engine, st *state.State, others *peer.Peer, config Config, log *slog.Logger) *Roster {
+	return &Roster{kind: kind, engine: engine, state: st, peer: others, config: config, log: log}
+}
+
+// Leading reports whether this server leads.
+func (r *Roster) Leading() bool { return r.engine.Leading() }
+
+// Age returns the maximal age of this server's state.
+func (r *Roster) Age() time.Duration { return r.engine.Age() }
+
+// Contact returns for how long the store has been overdue.
+func (r *Roster) Contact() time.Duration { return r.engine.Contact() }
+
+// servers returns those that are registered, and this one, which may be about to.
+func (r *Roster) servers() (servers []external.Server, leader string) {
+	servers, leader = r.engine.Servers()
+	if i, found := slices.BinarySearchFunc(servers, r.config.Name, byName); !found {
+		servers = slices.Insert(servers, i, external.Server{Name: r.config.Name, Address: r.config.Address()})
+	}
+	return servers, leader
+}
+
+func byName(s external.Server, name string) int { return cmp.Compare(s.Name, name) }
+
+// Alive reports whether the server of a name has its lease.
+func (r *Roster) Alive(name string) bool {
+	servers, _ := r.servers()
+	_, found := slices.BinarySearchFunc(servers, name, byName)
+	return found
+}
+
+// Peers returns the other servers.
+func (r *Roster) Peers() []rpc.Peer {
+	var out []rpc.Peer
+	servers, _ := r.servers()
+	for _, s := range servers {
+		if s.Name != r.config.Name && r.peer != nil {
+			out = append(out, reach(r.peer, peer.Server{ID: s.Name, Address: s.Address}))
+		}
+	}
+	return out
+}
+
+// Members returns the servers by name, see Cluster.Members. While the store is down, they are those
+// that it has named last.
+func (r *Roster) Members(ctx context.Context, ask bool) []client.Member {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	servers, leader := r.servers()
+	out := make([]client.Member, len(servers))
+	var asking sync.WaitGroup
+	for i, s := range servers {
+		record, _ := state.Servers.Get(r.state.Snapshot(), s.Name)
+		out[i] = client.Member{
+			Name: s.Name, ID: s.Name, Address: s.Address, Leader: s.Name == leader, Store: r.kind,
+			Version: record.Value.Version, FeatureLevel: record.Value.FeatureLevel, Started: record.Value.Started,
+		}
+		if ask {
+			asking.Go(func() {
+				status, err := r.statusOf(ctx, s)
+				addStatus(&out[i], peer.Answer[peer.Status]{Value: status, Err: err}, peer.Status{})
+			})
+		}
+	}
+	asking.Wait()
+	return out
+}
+
+// question asks for a server's status in this roster. The peers' own call is answered by Raft, if
+// that runs for a migration.
+func (r *Roster) question() string { return fmt.Sprintf(`{"status_in":%q}`, r.kind) }
+
+// Answer answers a request of rpc.Peer's Fleet, if it is from another server's roster.
+func (r *Roster) Answer(_ context.Context, request []byte) (answer []byte, asked bool, err error) {
+	if string(request) != r.question() {
+		return nil, false, nil
+	}
+	answer, err = json.Marshal(r.status())
+	return answer, true, err //nolint:wrapcheck // our own type
+}
+
+func (r *Roster) statusOf(ctx context.Context, s external.Server) (status peer.Status, err error) {
+	if s.Name == r.config.Name {
+		return r.status(), nil
+	}
+	if r.peer == nil {
+		return status, peer.ErrUnreachable
+	}
+	answer, err := r.peer.Fleet(ctx, peer.Server{ID: s.Name, Address: s.Address}, []byte(r.question()))
+	if err == nil {
+		err = json.Unmarshal(answer, &status)
+	}
+	return status, err
+}
+
+func (r *Roster) status() peer.Status {
+	return r.config.status(r.state.Snapshot().Position(), r.Contact())
+}
+
+// status is what a server says about itself with every store.
+func (c Config) status(at catalog.Position, contact time.Duration) peer.Status {
+	return peer.Status{
+		Version: c.Version, FeatureLevel: catalog.FeatureLevel, Started: c.Started, Agents: c.Agents(), Broken: c.Broken(),
+		Generation: at.Generation, Revision: at.Revision, ContactMS: contact.Milliseconds(),
+	}
+}
+
+// Broken says what is wrong with the store, and what to do.
+func (r *Roster) Broken() []string {
+	if err := r.engine.Problem(); err != nil {
+		return []string{fmt.Sprintf("%v → look at %s, and at its block store in server.hcl", err, r.kind)}
+	}
+	if err := r.engine.Unregistered(); err != nil {
+		return []string{fmt.Sprintf("it is not registered in %s, so it can't lead, and the others don't find it: %v", r.kind, err)}
+	}
+	return nil
+}
+
+// Transfer says that there is nothing to transfer.
+func (r *Roster) Transfer(context.Context, string) (string, error) {
+	return "", conflict("restart the leader: another server takes over", "the state is in %s, so the servers don't use Raft", r.kind)
+}
+
+// Remove says that there is nothing to remove.
+func (r *Roster) Remove(context.Context, string) (client.Member, error) {
+	return client.Member{}, conflict("just stop the server", "the state is in %s, so the servers don't use Raft", r.kind)
+}
+
+// Lead removes the records of servers that have been absent for long, until ctx ends. Until then
+// agents are told their addresses, as they may only restart.
+func (r *Roster) Lead(ctx context.Context) error {
+	absent := map[string]time.Time{}
+	return every(ctx, autopilotInterval, func() error {
+		before := absent
+		absent = map[string]time.Time{}
+		err := r.forget(ctx, func(name string) bool {
+			absent[name] = cmp.Or(before[name], time.Now())
+			return time.Since(absent[name]) > r.config.RemoveDeadAfter()
+		})
+		if err != nil && ctx.Err() == nil {
+			r.log.WarnContext(ctx, "a server that is gone could not be removed; trying again", slog.Any("error", err))
+		}
+		return nil
+	})
+}
+
+// ForgetAbsent removes the records of all servers that are not registered. One that returns announces
+// itself again.
+func (r *Roster) ForgetAbsent(ctx context.Context) error {
+	return r.forget(ctx, func(string) bool { return true })
+}
+
+func (r *Roster) forget(ctx context.Context, due func(name string) bool) error {
+	for name, record := range state.Servers.All(r.state.Snapshot()) {
+		if record.Value.ID == "" || r.Alive(name) || !due(name) {
+			continue
+		}
+		if err := retract(ctx, r.state, record.Value.ID, false); err != nil {
+			return err
+		}
+	}
+	return nil
+}

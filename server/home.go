@@ -1,0 +1,90 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/server/store/migrate"
+)
+
+// homeFile names the external store in which this server has seen the state last. With it, a wrong
+// prefix or a forgotten block is an error, and not the beginning of a new cluster.
+func homeFile(config Config) string { return filepath.Join(config.DataDir, "external-store") }
+
+// findHome returns the store in which to look for the state first, and whether it has had it.
+func findHome(config Config) (name string, known bool, err error) {
+	data, err := os.ReadFile(homeFile(config))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", false, fmt.Errorf("read where the state is: %w", err)
+	}
+	last := strings.TrimSpace(string(data))
+	if _, err := os.Stat(storeDir(config)); last == "" && !errors.Is(err, fs.ErrNotExist) {
+		return client.StoreRaft, false, nil
+	}
+	for kind := range config.Store.all {
+		if last == "" || last == kind {
+			return kind, last != "", nil
+		}
+	}
+	if last != "" {
+		return "", false, fmt.Errorf("the state of this cluster was in %[1]s last, and the configuration has no block store %[1]q: add it; "+
+			"if the state has moved while this server was down, remove %[2]s", last, homeFile(config))
+	}
+	return client.StoreRaft, false, nil
+}
+
+// noteHome keeps the homeFile true until ctx ends. One that is outdated only costs a detour.
+func (m *member) noteHome(ctx context.Context) error {
+	for noted := ""; ctx.Err() == nil; {
+		name, changed := m.engine.Current()
+		var err error
+		switch name {
+		case noted:
+		case client.StoreRaft:
+			err = os.RemoveAll(homeFile(m.config))
+		default:
+			err = durable.WriteFile(homeFile(m.config), []byte(name+"\n"))
+		}
+		if noted = name; err != nil {
+			m.log.WarnContext(ctx, "where the state is could not be noted", slog.Any("error", err))
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		}
+	}
+	return nil
+}
+
+// storeAdvice adds to an error of the search for the state what to do.
+func storeAdvice(config Config, err error) error {
+	switch {
+	case errors.Is(err, migrate.ErrUnknownStore):
+		return fmt.Errorf("%w, and the state has moved there; %s", err, addStore)
+	case errors.Is(err, migrate.ErrBlank):
+		return fmt.Errorf("%w; check endpoints and prefix; if the store has lost it, move %s and %s away, start the server, and restore a snapshot",
+			err, homeFile(config), storeDir(config))
+	default:
+		return err
+	}
+}
+
+const addStore = "add its block store to server.hcl, or for raft bootstrap_expect and retry_join, and restart the server"
+
+// checkStores reads what the start reads for the stores. It connects to none.
+func checkStores(config Config) error {
+	_, _, problems := findHome(config)
+	for kind, s := range config.Store.all {
+		_, err := s.open(kind)
+		problems = errors.Join(problems, err)
+	}
+	return problems
+}

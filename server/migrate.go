@@ -1,0 +1,131 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/cluster"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/migrate"
+)
+
+// targetTimeout bounds how long a server may take to read the target of a migration.
+const targetTimeout = 20 * time.Second
+
+// migrate is api.Config.Migrate.
+func (m *member) migrate(ctx context.Context, to string) (client.Migrated, error) {
+	out := client.Migrated{To: to}
+	if _, err := m.generationIn(ctx, to); err != nil {
+		return out, notReady(m.name, to, err)
+	}
+	// Versions that know no migrations refuse to start on this, instead of beginning a new cluster.
+	gone, err := json.Marshal(state.Cluster{TrustDomain: m.config.TrustDomain, FeatureLevel: math.MaxInt32})
+	if err != nil {
+		return out, fmt.Errorf("prepare the migration: %w", err)
+	}
+	done, err := m.engine.Move(ctx, migrate.Plan{
+		To: to, Cluster: m.state.Snapshot().ClusterID(), Carry: state.Carry,
+		Leave:   store.Pair{Key: state.Clusters.Path(state.Singleton{}), Value: gone},
+		Confirm: func(ctx context.Context, generation string) error { return m.confirm(ctx, to, generation) },
+		Save: func(ctx context.Context) (err error) {
+			out.Server = m.name
+			out.Snapshot, err = m.keeper.Take(ctx, time.Now())
+			return err //nolint:wrapcheck // says what was done
+		},
+	})
+	if err != nil {
+		return out, explainMigration(err)
+	}
+	out.From, out.Before, out.Position = done.From, catalog.Position(done.Before), catalog.Position(done.After)
+	out.Keys, out.SourceHash, out.TargetHash, out.Held = done.Keys, done.Hash, done.Copy, catalog.Duration(done.Held.Round(time.Millisecond))
+	if out.From != to {
+		m.log.InfoContext(ctx, "the state was migrated", slog.String("from", out.From), slog.String("to", to), slog.Int("keys", out.Keys), slog.String("hash", done.Hash))
+	}
+	return out, nil
+}
+
+func explainMigration(err error) error {
+	if _, explained := errors.AsType[*client.Error](err); explained || errors.Is(err, store.ErrUnknownOutcome) {
+		return err
+	}
+	if errors.Is(err, migrate.ErrOccupied) {
+		return &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "the state is where it was; give the target another prefix, or empty it"}
+	}
+	return &client.Error{Code: client.CodeUnavailable, Message: err.Error(), Next: "the state is where it was; see meshctl check, and try again"}
+}
+
+func notReady(server, to string, err error) error {
+	return &client.Error{
+		Code: client.CodeConflict, Message: fmt.Sprintf("server %s is not ready for %s: %v", server, to, err),
+		Next: "the state is where it was; every server must run, and reach both stores",
+	}
+}
+
+// targetQuestion asks another server which generation it finds in a store. It is also the answer.
+type targetQuestion struct {
+	Target     string `json:"migration_target,omitempty"`
+	Generation string `json:"target_generation,omitempty"`
+}
+
+// confirm returns nil if all other servers find the same generation in a store as this one. Then
+// they mean the same store, and have loaded it.
+func (m *member) confirm(ctx context.Context, to, generation string) error {
+	question, err := json.Marshal(targetQuestion{Target: to})
+	if err != nil {
+		return fmt.Errorf("ask the other servers: %w", err)
+	}
+	for _, other := range m.peers() {
+		asking, cancel := context.WithTimeout(ctx, targetTimeout+time.Second)
+		reply, err := other.Fleet(asking, question)
+		cancel()
+		var answer targetQuestion
+		switch {
+		case err != nil:
+		case json.Unmarshal(reply, &answer) != nil || answer.Generation == "":
+			err = errors.New("its version is too old")
+		case answer.Generation != generation:
+			err = fmt.Errorf("it finds another store there than %s: compare their configurations", m.name)
+		}
+		if err != nil {
+			return notReady(other.Name, to, err)
+		}
+	}
+	if roster, ok := m.servers().(*cluster.Roster); ok {
+		return roster.ForgetAbsent(ctx) //nolint:wrapcheck // Raft would never remove servers that it hasn't had
+	}
+	return nil
+}
+
+func (m *member) generationIn(ctx context.Context, name string) (string, error) {
+	target, err := m.engine.Store(name)
+	if err != nil {
+		return "", fmt.Errorf("%w: %s", err, addStore)
+	}
+	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
+	defer cancel()
+	at, err := target.Engine.Barrier(ctx)
+	if err != nil && name == client.StoreRaft {
+		err = errors.New("the servers have no Raft cluster with a leader; the log tells what they wait for")
+	}
+	return at.Generation, err
+}
+
+// serveTarget answers a targetQuestion, if the request is one.
+func (m *member) serveTarget(ctx context.Context, request []byte) (answer []byte, asked bool, err error) {
+	var q targetQuestion
+	if json.Unmarshal(request, &q) != nil || q.Target == "" {
+		return nil, false, nil //nolint:nilerr // it is another request
+	}
+	if q.Generation, err = m.generationIn(ctx, q.Target); err == nil {
+		answer, err = json.Marshal(q)
+	}
+	return answer, true, err
+}

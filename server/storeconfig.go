@@ -1,0 +1,198 @@
+package server
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"math/rand/v2"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/store/consulstore"
+	"github.com/meshd/meshd/server/store/etcdstore"
+	"github.com/meshd/meshd/server/store/external"
+)
+
+// defaultPrefix is where the state is in an external store.
+const defaultPrefix = "meshd"
+
+// Stores are the blocks store of server.hcl: the external stores that this server can use. The state
+// is in one store at a time, and only a migration moves it.
+type Stores struct {
+	Etcd   *Store `json:"etcd,omitempty"`
+	Consul *Store `json:"consul,omitempty"`
+}
+
+// Store says how to reach an external store. It holds no secret, only paths.
+type Store struct {
+	// Endpoints are URLs, such as https://etcd-1:2379.
+	Endpoints []string `json:"endpoints"`
+	// Prefix is the folder of this cluster's keys; meshd by default.
+	Prefix string `json:"prefix,omitempty"`
+	// CAFile has the roots of the store's certificates; the system's by default. ServerName is the
+	// name in those certificates; the endpoint's host by default.
+	CAFile     string `json:"ca_file,omitempty"`
+	ServerName string `json:"server_name,omitempty"`
+	// CertificateFile and KeyFile are this server's, if the store asks. They are read for each connection.
+	CertificateFile string `json:"certificate_file,omitempty"`
+	KeyFile         string `json:"key_file,omitempty"`
+	// User and PasswordFile are for etcd, TokenFile is for Consul.
+	User         string `json:"user,omitempty"`
+	PasswordFile string `json:"password_file,omitempty"`
+	TokenFile    string `json:"token_file,omitempty"`
+}
+
+// all yields the stores that are there, by kind.
+func (s Stores) all(yield func(string, *Store) bool) {
+	if s.Etcd != nil && !yield(client.StoreEtcd, s.Etcd) {
+		return
+	}
+	if s.Consul != nil {
+		yield(client.StoreConsul, s.Consul)
+	}
+}
+
+func (c Config) validateStores(p *catalog.Problems) {
+	if c.Store != (Stores{}) && c.ClusterKeyFile == "" && len(c.RetryJoin) == 0 {
+		p.Add("cluster_key_file", "missing: all servers of a store need the same cluster key; name cluster.key in the data_dir if there is one, or make it with meshctl operator keygen")
+	}
+	for kind, s := range c.Store.all {
+		add := func(field, format string, args ...any) { p.Add("store."+kind+"."+field, format, args...) }
+		s.validateAddress(kind, add)
+		s.validateCredentials(kind, add)
+	}
+}
+
+// validPrefix needs no escaping in a URL.
+var validPrefix = regexp.MustCompile(`^/?([\w-][\w.-]*/?)+$`)
+
+const maxPrefix = 128
+
+func (s *Store) validateAddress(kind string, add func(field, format string, args ...any)) {
+	example := "https://etcd-1:2379"
+	if kind == client.StoreConsul {
+		example = "http://127.0.0.1:8500"
+	}
+	if len(s.Endpoints) == 0 {
+		add("endpoints", "missing: write a list such as [%q]", example)
+	}
+	for i, endpoint := range s.Endpoints {
+		field := fmt.Sprintf("endpoints[%d]", i)
+		switch u, err := url.Parse(endpoint); {
+		case err != nil, u.Scheme != "http" && u.Scheme != "https", u.Hostname() == "", u.Port() == "", strings.TrimSuffix(endpoint, "/") != u.Scheme+"://"+u.Host:
+			add(field, "write scheme, host and port, and nothing else, such as %q", example) // it may hold a password
+		case u.Scheme == "http" && s.CAFile+s.CertificateFile+s.ServerName != "":
+			add(field, "%q would not use the settings for TLS: write https", endpoint)
+		}
+	}
+	switch {
+	case s.Prefix != "" && (!validPrefix.MatchString(s.Prefix) || len(s.Prefix) > maxPrefix):
+		add("prefix", "%q is no path such as \"teams/meshd\": use up to %d letters, digits and . _ - /", s.Prefix, maxPrefix)
+	case kind == client.StoreConsul && strings.HasPrefix(s.Prefix, "/"):
+		add("prefix", "Consul's keys don't begin with a slash: write %q", s.Prefix[1:])
+	}
+}
+
+func (s *Store) validateCredentials(kind string, add func(field, format string, args ...any)) {
+	for _, file := range [][2]string{
+		{"ca_file", s.CAFile}, {"certificate_file", s.CertificateFile}, {"key_file", s.KeyFile}, {"password_file", s.PasswordFile}, {"token_file", s.TokenFile},
+	} {
+		if file[1] != "" && !filepath.IsAbs(file[1]) {
+			add(file[0], "write the absolute path of a file") // it may be the secret itself
+		}
+	}
+	if (s.CertificateFile == "") != (s.KeyFile == "") {
+		add("key_file", "certificate_file and key_file go together: write both or none")
+	}
+	switch {
+	case kind == client.StoreEtcd && s.TokenFile != "":
+		add("token_file", "etcd takes user and password_file")
+	case kind == client.StoreConsul && s.User+s.PasswordFile != "":
+		add("user", "Consul takes token_file")
+	case (s.User == "") != (s.PasswordFile == ""):
+		add("password_file", "user and password_file go together: write both or none")
+	}
+}
+
+// open reads the files, and returns the endpoints in a random order, so that the servers spread
+// over them. It connects to none.
+func (s *Store) open(kind string) ([]external.Endpoint, error) {
+	secure, err := s.tls()
+	if err != nil {
+		return nil, fmt.Errorf("store %q: %w", kind, err)
+	}
+	secret, err := s.secret()
+	if err != nil {
+		return nil, fmt.Errorf("store %q: %w", kind, err)
+	}
+	prefix := strings.TrimSuffix(cmp.Or(s.Prefix, defaultPrefix), "/") + "/"
+	var all []external.Endpoint
+	for _, i := range rand.Perm(len(s.Endpoints)) {
+		address := strings.TrimSuffix(s.Endpoints[i], "/")
+		if kind == client.StoreEtcd {
+			all = append(all, etcdstore.New(etcdstore.Config{URL: address, TLS: secure, Prefix: prefix, User: s.User, Password: secret}))
+			continue
+		}
+		one, err := consulstore.New(consulstore.Config{URL: address, TLS: secure, Prefix: prefix, Token: secret})
+		if err != nil {
+			return nil, err //nolint:wrapcheck // names the endpoint
+		}
+		all = append(all, one)
+	}
+	return all, nil
+}
+
+// secret returns a function that reads the password or the token, so that the file may change; nil if
+// there is none. While the file can't be read, it returns what it has read last.
+func (s *Store) secret() (func() string, error) {
+	path := cmp.Or(s.PasswordFile, s.TokenFile)
+	if path == "" {
+		return nil, nil //nolint:nilnil // none is needed
+	}
+	var last atomic.Pointer[string]
+	read := func() error {
+		data, err := readPrivate(path)
+		secret := strings.TrimSpace(string(data))
+		if secret == "" {
+			return cmp.Or(err, fmt.Errorf("%s is empty", path))
+		}
+		last.Store(&secret)
+		return nil
+	}
+	return func() string {
+		_ = read() // the store tells if the old one won't do
+		return *last.Load()
+	}, read()
+}
+
+func (s *Store) tls() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: s.ServerName}
+	if s.CAFile != "" {
+		roots, err := os.ReadFile(s.CAFile)
+		if err != nil {
+			return nil, fmt.Errorf("ca_file: %w", err)
+		}
+		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(roots) {
+			return nil, fmt.Errorf("ca_file: %s has no certificate in PEM", s.CAFile)
+		}
+	}
+	if s.CertificateFile == "" {
+		return config, nil
+	}
+	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		pair, err := tls.LoadX509KeyPair(s.CertificateFile, s.KeyFile)
+		if err != nil {
+			return nil, fmt.Errorf("certificate_file and key_file: %w", err)
+		}
+		return &pair, nil
+	}
+	_, err := config.GetClientCertificate(nil)
+	return config, err
+}
