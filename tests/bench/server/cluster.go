@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -79,9 +80,18 @@ func (c *cluster) alive() error {
 	return errors.Join(errs...)
 }
 
+// below returns the members of the external store that the servers use, if any.
+func (c *cluster) below() []*process {
+	if m, ok := c.store.(*meshStore); ok {
+		return m.below
+	}
+	return nil
+}
+
+// pids returns those of the servers, and then those of their external store.
 func (c *cluster) pids() []int {
 	var out []int
-	for _, p := range c.servers {
+	for _, p := range slices.Concat(c.servers, c.below()) {
 		out = append(out, p.pid())
 	}
 	return out
@@ -145,6 +155,9 @@ func (c *cluster) close() error {
 	var errs []error
 	for _, p := range c.servers {
 		errs = append(errs, p.stop())
+	}
+	for _, p := range c.below() {
+		errs = append(errs, p.kill())
 	}
 	return errors.Join(errs...)
 }

@@ -191,7 +191,7 @@ func (l *largeMesh) settle(ctx context.Context) error {
 		}
 	}
 	l.out.Memory = nil
-	for _, pid := range l.cluster.pids() {
+	for _, pid := range l.cluster.pids()[:len(l.cluster.servers)] {
 		m, err := load.MemoryOf([]int{pid})
 		if err != nil {
 			return err
@@ -309,6 +309,9 @@ func (r *report) loadBars() []bar {
 	slow := bar{what: "large mesh: change to the last agent, p99", format: "%.0f ms", limit: 1000}
 	again := bar{what: "large mesh: agents in step after their server died", format: "%.1f s", limit: 10}
 	elections := bar{what: "large mesh: elections meanwhile", format: "%.0f"}
+	if r.options.on != "" {
+		restart.limit, half.limit, slow.limit = 5, 300, 1500
+	}
 	if l := r.Load; l != nil {
 		if len(l.Memory) > 0 {
 			memory.known, memory.value = true, float64(slices.Max(l.Memory))/mib
@@ -324,7 +327,7 @@ func (r *report) loadBars() []bar {
 		}
 		if l.Reconnected > 0 {
 			again.known, again.value, again.note = true, l.Reconnected.Seconds(), fmt.Sprintf("%d agents at once", l.Agents)
-			elections.known, elections.value = true, float64(l.Elections)
+			elections.known, elections.value = r.options.on == "", float64(l.Elections)
 		}
 	}
 	return []bar{memory, restart, half, slow, again, elections}

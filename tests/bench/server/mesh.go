@@ -9,11 +9,13 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/bench/server/drive"
+	"github.com/meshd/meshd/tests/stores"
 )
 
 const (
@@ -29,10 +31,12 @@ type meshStore struct {
 	hosts   []string // one loopback address for each server
 	token   string
 	roots   ca.Bundle
+	on      string     // the kind of the external store; "" for Raft
+	below   []*process // its members
 }
 
-func newMeshStore(program, dir string, hosts []string) (*meshStore, error) {
-	m := &meshStore{program: program, dir: dir, hosts: hosts, token: rand.Text() + rand.Text()}
+func newMeshStore(program, dir string, hosts []string, on string) (*meshStore, error) {
+	m := &meshStore{program: program, dir: dir, hosts: hosts, on: on, token: rand.Text() + rand.Text()}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -57,7 +61,9 @@ func (m *meshStore) config(number int) []byte {
 	fmt.Fprintf(&b, "data_dir = %q\nadmin_socket = %q\n", m.path("data-"+m.name(number)), m.path(m.name(number)+".sock"))
 	fmt.Fprintf(&b, "cluster_key_file = %q\nbootstrap_token_file = %q\n", m.path("cluster.key"), m.path("admin.token"))
 	fmt.Fprintf(&b, "bind = %q\n", m.hosts[number])
-	if len(m.hosts) > 1 {
+	if m.on != "" {
+		b.WriteString(stores.Block(m.on, m.hosts))
+	} else if len(m.hosts) > 1 {
 		fmt.Fprintf(&b, "bootstrap_expect = %d\nretry_join = [", len(m.hosts))
 		for _, host := range m.hosts {
 			fmt.Fprintf(&b, "%q, ", net.JoinHostPort(host, peerPort))
@@ -69,6 +75,22 @@ func (m *meshStore) config(number int) []byte {
 
 func (m *meshStore) launch(number int) (*process, error) {
 	return launch(m.path(m.name(number)+".log"), m.program, "server", "--config", m.path(m.name(number)+".hcl"))
+}
+
+// launchStore starts a member of the external store beside each server.
+func (m *meshStore) launchStore(etcd string) error {
+	for _, host := range m.hosts {
+		command := stores.Command(m.on, m.path(host), host, m.hosts)
+		if m.on == stores.Etcd {
+			command[0] = etcd
+		}
+		p, err := launch(m.path(host+".log"), command[0], command[1:]...)
+		if err != nil {
+			return err
+		}
+		m.below = append(m.below, p)
+	}
+	return nil
 }
 
 func (m *meshStore) address(number int) string { return net.JoinHostPort(m.hosts[number], meshPort) }
@@ -99,6 +121,11 @@ func (m *meshStore) look(ctx context.Context, number int) (view, error) {
 	admin, err := m.admin(number)
 	if err != nil {
 		return view{}, err
+	}
+	if m.on != "" {
+		status, err := admin.Status(ctx)
+		leads := slices.ContainsFunc(status.Members, func(s client.Member) bool { return s.Leader && s.Name == status.Server })
+		return view{leads: leads, led: true}, err
 	}
 	text, err := admin.Metrics(ctx)
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/tests/bench/agents"
 	"github.com/meshd/meshd/tests/bench/harness"
+	"github.com/meshd/meshd/tests/stores"
 )
 
 // The parts of a run.
@@ -26,7 +27,7 @@ const (
 type options struct {
 	meshd, versus string
 	etcd, self    string
-	dir           string
+	dir, on       string
 	only, stores  []string
 	servers       int
 
@@ -57,6 +58,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.dir, "dir", "bin", "`directory` on the disk to measure on; what is made in it is removed, unless -keep says otherwise")
 	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad)
 	harness.Choice(fs, &o.stores, "stores", "which stores take part", etcdName, meshName, versusName, bareName)
+	fs.StringVar(&o.on, "on", "", "keep meshd's state in a `store`, etcd or consul (from PATH), and measure only writes and load")
 	fs.IntVar(&o.servers, "servers", 3, "how many servers each store has")
 	fs.IntVar(&o.rounds, "rounds", 9, "how often writes are measured, each store in turn")
 	fs.IntVar(&o.clients, "clients", 16, "clients that write at the same time")
@@ -88,6 +90,12 @@ func parse(args []string, out io.Writer) (options, error) {
 		o.fleet.Instances < o.fleet.Agents || o.bytes < minBytes || o.bytes > maxBytes ||
 		min(o.window, o.lightWindow, o.warmup, o.busyFor) <= 0 {
 		return o, fmt.Errorf("there are no arguments, counts and lengths are positive, and values have %d to %d bytes; see -help", minBytes, maxBytes)
+	}
+	if o.on != "" {
+		if o.on != stores.Etcd && o.on != stores.Consul {
+			return o, fmt.Errorf("-on takes etcd or consul, not %q", o.on)
+		}
+		o.only = slices.DeleteFunc(o.only, func(part string) bool { return part != partWrites && part != partLoad })
 	}
 	return o, o.find()
 }

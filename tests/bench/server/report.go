@@ -76,6 +76,9 @@ const maxFailure = 300
 
 func (r *report) head() []string {
 	out := slices.Concat(r.Machine, r.Versions)
+	if r.options.on != "" {
+		out = append(out, "meshd keeps its state in "+r.options.on+", without TLS; CPU per write includes the store")
+	}
 	for _, what := range r.Failed {
 		line := "failed: " + strings.Join(strings.Fields(what), " ")
 		out = append(out, line[:min(len(line), maxFailure)]) // the rest was told at once

@@ -143,8 +143,12 @@ func (o options) store(name, dir string) (store, error) {
 		}
 		return newBareStore(o.self, dir, hosts), nil
 	case versusName:
-		return newMeshStore(o.versus, dir, hosts)
+		return newMeshStore(o.versus, dir, hosts, "")
 	default:
-		return newMeshStore(o.meshd, dir, hosts)
+		m, err := newMeshStore(o.meshd, dir, hosts, o.on)
+		if err == nil && o.on != "" {
+			err = m.launchStore(o.etcd)
+		}
+		return m, err
 	}
 }

@@ -29,6 +29,8 @@ type Plan struct {
 	Faulty bool
 	// Clock takes servers whose wall clock Server.SetClock moves.
 	Clock bool
+	// Store is the kind of an external store that holds the state; "" for Raft.
+	Store string
 	// Config is added to each server's configuration.
 	Config string
 	// Prepare, if not nil, is called for each server before it is started the first
@@ -52,6 +54,8 @@ func (p Plan) folder() string {
 type Cluster struct {
 	Net     *machines.Network
 	Servers []*Server
+	// Store is the Plan's; nil with Raft.
+	Store *Store
 	// Roots are those of the cluster's certificates.
 	Roots ca.Bundle
 
@@ -103,6 +107,10 @@ func New(t *testing.T, p Plan) *Cluster {
 	c := &Cluster{t: t, Net: machines.NewLocalNetwork(t, filepath.Join(programs, p.folder())), plan: p}
 	for i := range p.Servers {
 		c.Add(fmt.Sprintf("s%d", i+1))
+	}
+	if p.Store != "" {
+		c.Store = c.AddStore(p.Store)
+		c.plan.Config += c.Store.Block
 	}
 	for _, s := range c.Servers {
 		s.Configure(p.Servers, c.Addresses(s))
@@ -162,7 +170,7 @@ func (c *Cluster) Addresses(but *Server) []string {
 func (s *Server) Configure(expect int, join []string) {
 	s.T.Helper()
 	text := fmt.Sprintf(serverConfig, s.Name, s.Dir, s.Address)
-	if len(join) > 0 {
+	if len(join) > 0 && s.cluster.Store == nil {
 		text += fmt.Sprintf("bootstrap_expect = %d\nretry_join = [%s]\n", expect, `"`+strings.Join(join, `", "`)+`"`)
 	}
 	s.Config = s.Write(text+s.cluster.plan.Config, 0o600, "server.hcl")
@@ -305,6 +313,9 @@ func (s *Server) news() []string {
 // Leader returns who won the newest election.
 func (c *Cluster) Leader() *Server {
 	c.t.Helper()
+	if c.Store != nil {
+		return c.lockHolder()
+	}
 	all := c.Elections()
 	if len(all) == 0 {
 		c.t.Fatal("no server has won an election")
