@@ -134,7 +134,7 @@ func (s *Store) open(kind string) ([]external.Endpoint, error) {
 	}
 	prefix := strings.TrimSuffix(cmp.Or(s.Prefix, defaultPrefix), "/") + "/"
 	var all []external.Endpoint
-	for _, i := range rand.Perm(len(s.Endpoints)) {
+	for _, i := range rand.Perm(len(s.Endpoints)) { //nolint:gosec // no secret
 		address := strings.TrimSuffix(s.Endpoints[i], "/")
 		if kind == client.StoreEtcd {
 			all = append(all, etcdstore.New(etcdstore.Config{URL: address, TLS: secure, Prefix: prefix, User: s.User, Password: secret}))

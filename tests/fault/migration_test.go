@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -55,7 +56,7 @@ func TestMigration(t *testing.T) {
 	w.migrate(c.Servers[0], client.StoreRaft)
 	c.SetConfig("")
 	restart(c.Servers[:1], true)
-	says(c.Servers[0], 0, "intention allow web api --wait --replace --reason back", "prox")
+	says(c.Servers[0], 0, "intention allow web api --wait --replace --reason back", "api 1/1, web 1/1 proxies")
 	t.Logf("%d requests passed the proxies", traffic.End(t))
 }
 
@@ -119,15 +120,15 @@ type witness struct {
 
 func (w *witness) migrate(by *cluster.Server, to string) {
 	w.inStep(fmt.Sprint("before-", len(w.generations)))
-	ctx, stop := context.WithCancel(w.t.Context())
+	var stop atomic.Bool
 	var writers sync.WaitGroup
 	defer writers.Wait()
-	defer stop()
+	defer stop.Store(true)
 	for _, s := range w.cluster.Servers {
 		api := patient(s)
 		w.write(api)
 		writers.Go(func() {
-			for tick := time.Tick(20 * time.Millisecond); ctx.Err() == nil; <-tick {
+			for tick := time.Tick(20 * time.Millisecond); !stop.Load(); <-tick {
 				w.write(api)
 			}
 			w.write(api)
@@ -142,7 +143,7 @@ func (w *witness) migrate(by *cluster.Server, to string) {
 	w.t.Logf("%s → %s: %d keys in %s, writes waited for %s, hashes %.12s and %.12s",
 		done.From, to, done.Keys, time.Since(began).Round(time.Millisecond), done.Held, done.SourceHash, done.TargetHash)
 	w.inStep(fmt.Sprint("after-", generations))
-	stop()
+	stop.Store(true)
 	writers.Wait()
 	if w.seen() != generations+1 || w.newest.Generation != done.Position.Generation {
 		w.t.Errorf("the generations were %v, and the migration led to %v", w.generations, done.Position)

@@ -100,8 +100,8 @@ func loseLeader(r *cluster.Run, c *cluster.Cluster, l *cluster.Load) {
 // reachAgents asks every server about the two agents. At least one server has neither.
 func reachAgents(c *cluster.Cluster) {
 	for _, s := range c.Servers {
-		says(s, 0, "intention allow web api --wait --replace --reason "+s.Name, "prox")
-		says(s, 0, "top --once", "web", "api")
+		says(s, 0, "intention allow web api --wait --replace --reason "+s.Name, "api 1/1, web 1/1 proxies")
+		says(s, 0, "top --once", "api")
 		tap := s.Host.Start("tap", "env", "MESH_ADDR="+s.Socket(), cluster.Program("meshctl", false), "tap", "-o", "json")
 		machines.Eventually(s.T, time.Minute, "tap shows both hosts", func() string {
 			if text := machines.Tail(tap.Log, 200); !strings.Contains(text, `"vm-a"`) || !strings.Contains(text, `"vm-b"`) {

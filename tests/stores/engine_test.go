@@ -30,7 +30,9 @@ func TestMain(m *testing.M) {
 }
 
 func TestContract(t *testing.T) {
+	t.Parallel()
 	onBoth(t, func(t *testing.T, r running) {
+		t.Helper()
 		prefixes := map[store.Engine]string{}
 		open := func(t *testing.T, prefix string) store.Engine {
 			t.Helper()
@@ -51,7 +53,9 @@ func TestContract(t *testing.T) {
 }
 
 func TestAccidents(t *testing.T) {
+	t.Parallel()
 	onBoth(t, func(t *testing.T, r running) {
+		t.Helper()
 		t.Run("a watch falls silent, and the history goes", r.lostWatch)
 		t.Run("many writers with large values", r.manyWriters)
 		t.Run("64 checked deletions", r.deletions)

@@ -146,7 +146,7 @@ func TestSecuredEtcd(t *testing.T) {
 	check(t, s.run(t, s.block(stores.Etcd, url, login), func(admin *client.Client) {
 		works(t, admin)
 		s.write(t, "password", "hunter3")
-		must(root.UserChangePassword(ctx, "meshd", "hunter3")) // ends its tokens
+		must(root.UserChangePassword(t.Context(), "meshd", "hunter3")) // ends its tokens
 		works(t, admin)
 	}))
 	s.refuses(t, s.block(stores.Etcd, url, login, `prefix = "meshd/typo"`), "should be in etcd, but it is empty")

@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -119,7 +120,7 @@ func (e *Endpoint) login(ctx context.Context, client *clientv3.Client, refused s
 // that nothing was sent.
 func failFast(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 	var to peer.Peer
-	err := invoke(ctx, method, request, reply, conn, append(options[:len(options):len(options)], grpc.WaitForReady(false), grpc.Peer(&to))...)
+	err := invoke(ctx, method, request, reply, conn, append(slices.Clip(options), grpc.WaitForReady(false), grpc.Peer(&to))...)
 	if status.Code(err) == codes.Unavailable && to.Addr == nil {
 		text := strings.TrimPrefix(status.Convert(err).Message(), `connection error: desc = "transport: `)
 		return external.Unsent(errors.New(strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")))

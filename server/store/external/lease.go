@@ -179,7 +179,7 @@ func (e *Engine) Lead(ctx context.Context, fn func(context.Context) error) error
 		pause(ctx, retryPause)
 	}
 	if ctx.Err() != nil {
-		return nil //nolint:nilerr // the caller has ended it
+		return nil // the caller has ended it
 	}
 	return store.ErrClosed
 }
@@ -197,7 +197,7 @@ func (e *Engine) campaign(ctx context.Context, l *lease, fn func(context.Context
 	claim, since := m.pairs[leaderKey].ModRevision, time.Now()
 	term, lost := context.WithCancel(ctx)
 	defer lost()
-	defer context.AfterFunc(l.valid, lost)()
+	defer context.AfterFunc(l.valid, lost)() //nolint:contextcheck // the term ends with both
 	go func() {
 		defer lost()
 		for v := e.view.Load(); !v.meta.lacks(leaderKey, claim, since); v = e.view.Load() {

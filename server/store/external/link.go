@@ -128,7 +128,7 @@ func (e *Engine) connect(ctx context.Context) (*meta, error) {
 			cancel() // before hedge, so that the others are not asked
 			if a.from != used.Endpoint {
 				e.log.InfoContext(ctx, "another endpoint of the store is used", slog.String("from", used.Address()), slog.String("to", a.from.Address()))
-				e.update(func(v *view) { v.link = e.newLink(a.from) }) //nolint:contextcheck // it outlives the call
+				e.update(func(v *view) { v.link = e.newLink(a.from) })
 				used.end()
 			}
 			return a.meta, nil

@@ -203,7 +203,7 @@ func (e *Engine) watch(l *link) error {
 		return nil
 	})
 	if ctx.Err() != nil {
-		return nil //nolint:nilerr // it was ended
+		return nil // it was ended
 	}
 	return err //nolint:wrapcheck // the log names the store
 }

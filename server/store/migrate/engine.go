@@ -166,7 +166,7 @@ func (s *Switch) Lead(ctx context.Context, fn func(context.Context) error) error
 	for {
 		r, err := s.await(ctx, func(*route) bool { return true })
 		if ctx.Err() != nil {
-			return nil //nolint:nilerr // the caller has ended it
+			return nil // the caller has ended it
 		}
 		if err != nil {
 			return err
@@ -224,6 +224,8 @@ func (w *watcher) Next(ctx context.Context) (store.Batch, error) {
 }
 
 // attach watches the next generation, unless a context ends first.
+//
+//nolint:contextcheck // the inner watcher outlives the call
 func (w *watcher) attach(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -235,5 +237,5 @@ func (w *watcher) attach(ctx context.Context) {
 	life, stop := context.WithCancel(w.life)
 	unhook := context.AfterFunc(w.of.life, stop)
 	context.AfterFunc(life, func() { unhook() })
-	w.inner, w.generation, w.stop = r.Engine.Watch(life, w.prefix, w.at), r.generation, stop //nolint:contextcheck // the watcher's
+	w.inner, w.generation, w.stop = r.Engine.Watch(life, w.prefix, w.at), r.generation, stop
 }

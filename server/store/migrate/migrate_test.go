@@ -233,8 +233,13 @@ func TestRefusals(t *testing.T) {
 		plan migrate.Plan
 		want error
 	}{
-		{plan("b"), migrate.ErrOccupied}, {plan("c"), migrate.ErrDifferent}, {plan("z"), migrate.ErrUnknownStore},
-		{unconfirmed, no}, {unsaved, no}, {foreign, migrate.ErrOccupied}, {plan("a"), nil},
+		{plan("b"), migrate.ErrOccupied},
+		{plan("c"), migrate.ErrDifferent},
+		{plan("z"), migrate.ErrUnknownStore},
+		{unconfirmed, no},
+		{unsaved, no},
+		{foreign, migrate.ErrOccupied},
+		{plan("a"), nil},
 	} {
 		if _, err := s.Move(t.Context(), row.plan); !errors.Is(err, row.want) {
 			t.Errorf("to %s: %v, want %v", row.plan.To, err, row.want)

@@ -233,7 +233,7 @@ func (s *Switch) serve(ctx context.Context, at Store) error {
 		}
 		hold := m.Phase == holding && m.revision != overdue
 		if r := s.route.Load(); r.generation != m.at.Generation || r.hold != hold {
-			s.publish(route{Store: at, generation: m.at.Generation, hold: hold}) //nolint:contextcheck // it ends with the switch
+			s.publish(route{Store: at, generation: m.at.Generation, hold: hold})
 		}
 		waiting, stop := ctx, func() {}
 		if m.Phase == holding {
