@@ -57,7 +57,9 @@ func TestMigration(t *testing.T) {
 	c.SetConfig("")
 	restart(c.Servers[:1], true)
 	says(c.Servers[0], 0, "intention allow web api --wait --replace --reason back", "api 1/1, web 1/1 proxies")
-	t.Logf("%d requests passed the proxies", traffic.End(t))
+	if sent := traffic.End(t); sent < 50 {
+		t.Errorf("only %d requests were sent: this proves nothing", sent)
+	}
 }
 
 // simulate fills the cluster through simulated agents. The function that it returns makes a change,

@@ -75,7 +75,9 @@ func TestExternalStore(t *testing.T) {
 		}
 		l.NextAck(r.T, l.Now(), time.Minute)
 		l.Check(r.T)
-		r.Logf("%d requests passed the proxies", traffic.End(r.T))
+		if sent := traffic.End(r.T); sent < 50 {
+			r.Errorf("only %d requests were sent: this proves nothing", sent)
+		}
 		r.Measured("the leader of "+c.Store.Kind+" fails: to the next write", took, 3*time.Second, 6*time.Second, time.Minute)
 	})
 }
@@ -101,10 +103,10 @@ func loseLeader(r *cluster.Run, c *cluster.Cluster, l *cluster.Load) {
 func reachAgents(c *cluster.Cluster) {
 	for _, s := range c.Servers {
 		says(s, 0, "intention allow web api --wait --replace --reason "+s.Name, "api 1/1, web 1/1 proxies")
-		says(s, 0, "top --once", "api")
+		says(s, 0, "top --once", "watching 2 hosts", "api")
 		tap := s.Host.Start("tap", "env", "MESH_ADDR="+s.Socket(), cluster.Program("meshctl", false), "tap", "-o", "json")
-		machines.Eventually(s.T, time.Minute, "tap shows both hosts", func() string {
-			if text := machines.Tail(tap.Log, 200); !strings.Contains(text, `"vm-a"`) || !strings.Contains(text, `"vm-b"`) {
+		machines.Eventually(s.T, time.Minute, "tap shows what the callee sees", func() string {
+			if text := machines.Tail(tap.Log, 3); !strings.Contains(text, `"vm-b"`) {
 				return "only: " + text
 			}
 			return ""

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"time"
 )
 
@@ -20,6 +22,7 @@ const (
 
 // run measures what the options say and writes the report.
 func run(ctx context.Context, o options) (err error) {
+	signal.Ignore(syscall.SIGPIPE) // a simulated agent that writes to a closed connection is no reason to end
 	dir, err := os.MkdirTemp(o.dir, "bench-")
 	if err != nil {
 		return err
