@@ -57,6 +57,7 @@ linters:
             - "${config-path}/intentions/**"
             - "${config-path}/ca/spiffe/**"
             - "!${config-path}/catalog/manifest/**"
+            - "!${config-path}/catalog/consul/**"
             - "!$test"
           allow:
             - "$gostd"

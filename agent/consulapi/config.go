@@ -5,7 +5,7 @@ import (
 	"net/netip"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 )
 
 // Config is the block consul_api of agent.hcl.

@@ -19,7 +19,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/intentions"
 )
 

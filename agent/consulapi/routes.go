@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/server/client"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/proxy"
 )
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/agent/consulsync"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	ct "github.com/meshd/meshd/tests/consultest"
 )
 

@@ -16,10 +16,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/catalog/consul/importer"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
-	"github.com/meshd/meshd/consul"
-	"github.com/meshd/meshd/consul/importer"
 	"github.com/meshd/meshd/intentions"
 )
 

@@ -16,7 +16,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	ct "github.com/meshd/meshd/tests/consultest"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/txtar"
 
-	"github.com/meshd/meshd/consul/importer"
+	"github.com/meshd/meshd/catalog/consul/importer"
 	"github.com/meshd/meshd/intentions"
 )
 

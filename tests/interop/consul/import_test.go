@@ -19,10 +19,10 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/catalog/consul/importer"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/consul"
-	"github.com/meshd/meshd/consul/importer"
 	ct "github.com/meshd/meshd/tests/consultest"
 )
 
@@ -30,7 +30,7 @@ import (
 // and a real Envoy that it configures decides every request.
 func TestImportDecidesAsConsul(t *testing.T) {
 	var samples, connections, requests, reported int
-	for _, s := range ct.Samples(t, "../../../consul/importer/testdata") {
+	for _, s := range ct.Samples(t, "../../../catalog/consul/importer/testdata") {
 		if s.Facts["consul"] == "none" {
 			continue
 		}

@@ -22,7 +22,7 @@ import (
 	"github.com/hashicorp/hcl/hcl/parser"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/intentions"
 )
 

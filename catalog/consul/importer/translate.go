@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/consul"
 	"github.com/meshd/meshd/intentions"
 )
 

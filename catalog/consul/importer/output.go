@@ -9,8 +9,8 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/consul"
 )
 
 // The effects of a Note.

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/intentions"
 )
 

@@ -13,8 +13,8 @@ import (
 	"github.com/rogpeppe/go-internal/txtar"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/consul/importer"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/consul/importer"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/tests/consultest"
 )

@@ -9,8 +9,8 @@ import (
 	"github.com/hashicorp/go-bexpr"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/consul"
 )
 
 // servicePolicy translates a resolver, but for its redirect: that is in the routes.

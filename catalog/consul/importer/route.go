@@ -12,8 +12,8 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/consul"
 )
 
 // Consul follows a request from a router through splitters to redirects. The mesh follows

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/consul"
+	"github.com/meshd/meshd/catalog/consul"
 )
 
 // isRules tells a file of ACL rules from an agent's, which has blocks service and acl too.
