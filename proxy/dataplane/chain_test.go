@@ -205,7 +205,7 @@ func BenchmarkChain(b *testing.B) {
 // TestChainUnderStress: whatever ends attempts and changes routes, no body is mixed up, and no POST arrives twice.
 func TestChainUnderStress(t *testing.T) {
 	text := textOf(100_000)
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		var seen sync.Map
 		moody := func(w http.ResponseWriter, r *http.Request) {
 			if _, twice := seen.LoadOrStore(r.URL.Path, true); twice && r.Method == http.MethodPost {

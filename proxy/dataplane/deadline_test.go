@@ -83,7 +83,7 @@ func newHops(t *testing.T, plan string, callee traffic.Callee, work func(hop int
 			h.calls[i].Add(1)
 			defer h.done[i].Add(1)
 			if work(i, w, r) && i < len(h.next) {
-				w.WriteHeader(cmp.Or(h.next[i].do("GET "+r.URL.Path, nil, "Baggage", r.Header.Get("Baggage")).status, 500))
+				w.WriteHeader(cmp.Or(h.next[i].do("GET "+r.URL.Path, nil, "Baggage", r.Header.Get("Baggage")).status, 500)) //nolint:contextcheck // it cancels nothing, on purpose
 			}
 		}
 	}
@@ -198,7 +198,7 @@ func FuzzBaggage(f *testing.F) {
 
 func TestConnectingUsesUpTheDeadline(t *testing.T) {
 	const delay = 100 * time.Millisecond
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		m := p.mesh(t, "", grpcApp)
 		m.a.plan.Clusters[0].Endpoints[0].Address = serveTCP(t, func(c *net.TCPConn) {
 			<-time.After(delay)

@@ -75,7 +75,7 @@ func breaks(_ http.ResponseWriter, r *http.Request) {
 }
 
 func TestUndeliveredGoesElsewhere(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		for _, size := range []int{0, 10, 20_000, l7.MaxReplay} {
 			var s script
 			m := p.mesh(t, `"settings": {`+inTurn+`}`, nil, nil, nil, nil, s.app("e"))
@@ -99,7 +99,7 @@ func TestUndeliveredGoesElsewhere(t *testing.T) {
 
 // TestRetryInMidBody: the first attempt ends while it waits for more of the body. The subset that was drawn is dead, but not yet ejected.
 func TestRetryInMidBody(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		rest, more := io.Pipe()
 		m := p.mesh(t, `"settings": {"default_subset": "a", "failover": [{"subset": "b"}]}`, nil, func(w http.ResponseWriter, r *http.Request) {
 			go func() {
@@ -142,7 +142,7 @@ func TestRetryRules(t *testing.T) {
 		{"come back later", retryRules, "GET", "", 0, steps{answers(503, "Retry-After", "60")}, 503, 1, "pushback"},
 		{"after the deadline", retryRules + `, "timeouts": {"request": "30s"}`, "GET", "", 0, steps{answers(503, "Retry-After", "60")}, 503, 1, "deadline"},
 	}
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		var s script
 		m := p.mesh(t, "", s.app("a"), s.app("b"), s.app("c"))
 		for _, tt := range tests {
@@ -205,7 +205,7 @@ func TestRetryOfGRPC(t *testing.T) {
 }
 
 func TestInstanceLeavesInGoodOrder(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		for _, end := range []string{"answer", "deny", "time"} {
 			inside, finish := make(chan struct{}), make(chan struct{})
 			m := p.mesh(t, `"settings": {"default_subset": "a", "failover": [{"subset": "b"}]}`, func(_ http.ResponseWriter, r *http.Request) {

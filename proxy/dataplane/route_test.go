@@ -20,7 +20,7 @@ import (
 )
 
 func TestRoutes(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		m := p.mesh(t, `"settings": {"default_subset": "a"}, "rules": [
 			{"match": {"path_prefix": "/old/"}, "to": [{"subset": "b"}], "rewrite": {"path_prefix": "/new/", "host": "inner"},
 			 "request_headers": {"set": {"X-Set": "1"}, "add": {"X-Add": "2"}, "remove": ["x-gone"]},
@@ -88,7 +88,7 @@ func (m *mesh) offer(source, name string, protocol catalog.Protocol, app string)
 
 // TestAnotherService: it may speak another version of HTTP, also if a request moves there after its first attempt.
 func TestAnotherService(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		m := p.mesh(t, "", nil)
 		protocol, serve := catalog.ProtocolHTTP2, serveHTTP2
 		if p.app2 {
@@ -129,7 +129,7 @@ func TestRouteOfSessions(t *testing.T) {
 }
 
 func TestMirror(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		copies, answer := make(chan string, 8), make(chan struct{})
 		m := p.mesh(t, `"rules": [{"to": [{"subset": "a"}], "mirror": {"subset": "b", "methods": ["GET", "PUT"], "request_headers": {"set": {"x-copy": "y"}}}}]`,
 			repeats, func(w http.ResponseWriter, r *http.Request) {
@@ -154,7 +154,7 @@ func TestMirror(t *testing.T) {
 }
 
 func TestFaults(t *testing.T) {
-	eachPairing(t, func(t *testing.T, p pairing) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
 		m := p.mesh(t, "", says("ok"), says("ok"))
 		drill := func(rule string, lasts time.Duration) {
 			m.route(`"settings": {"retry": {"on": ["503", "reset", "timeout"], "backoff": "1ms..1ms"}}, "rules": [{` + rule + `}],

@@ -68,7 +68,7 @@ func (h *host) pay(name string, port int) *payments {
 					method, body = http.MethodPost, strings.Repeat(fmt.Sprintf("%08d", n), []int{10, 500, 6000}[n%3])
 				}
 				path := fmt.Sprintf("/%s/%s/%d/", name, method, n)
-				if err := echoed(client, method, fmt.Sprintf("http://127.0.0.1:%d%s", port, path), body); err != nil {
+				if err := echoed(context.WithoutCancel(ctx), client, method, fmt.Sprintf("http://127.0.0.1:%d%s", port, path), body); err != nil {
 					p.mu.Lock()
 					p.failed[path] = err.Error()
 					p.mu.Unlock()
@@ -79,8 +79,8 @@ func (h *host) pay(name string, port int) *payments {
 	return p
 }
 
-func echoed(client *http.Client, method, url, body string) error {
-	req, err := http.NewRequestWithContext(context.Background(), method, url, strings.NewReader(body))
+func echoed(ctx context.Context, client *http.Client, method, url, body string) error {
+	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
 	if err != nil {
 		return err
 	}
