@@ -125,7 +125,7 @@ func (m *meshStore) look(ctx context.Context, number int) (view, error) {
 	if m.on != "" {
 		status, err := admin.Status(ctx)
 		leads := slices.ContainsFunc(status.Members, func(s client.Member) bool { return s.Leader && s.Name == status.Server })
-		return view{leads: leads, led: true}, err
+		return view{leads: leads, led: true, term: 1}, err // without Raft, the servers hold no elections
 	}
 	text, err := admin.Metrics(ctx)
 	if err != nil {
