@@ -52,11 +52,11 @@ PKGS ?= ./...
 # namespaces: they need root.
 ROOT_TESTS := tests/e2e tests/hybrid tests/fault
 # What `make test` and `make test-fleet` run, in this order.
-SUITES := setup build test-arch test-unit test-conformance test-e2e test-hybrid test-docs
-FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-fault
+SUITES := setup build test-arch test-unit test-conformance test-consultest test-e2e test-hybrid test-docs
+FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-traffic test-fault
 # Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
 # their own: they build programs, which go test's cache knows nothing of.
-UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible)(/|$$)'
+UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible)(/|$$)'
 
 .PHONY: help
 help: ## list the targets
@@ -143,7 +143,11 @@ fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, 
 
 .PHONY: interop
 interop: ## clients and servers of other languages, built from their registries (cargo, mvn, python3)
-	go test -count=1 -v -timeout 30m ./tests/interop/...
+	go test -count=1 -v -timeout 30m ./tests/interop
+
+.PHONY: interop-consul
+interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
+	go test -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
 
 .PHONY: soak
 soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); nothing may grow (root)
@@ -269,8 +273,8 @@ test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugi
 docs-terraform: ## write the Terraform provider's reference anew (root)
 	go test -count=1 -run TestReference ./tests/terraform -update
 
-.PHONY: test-images test-terraform test-ansible
-test-images test-terraform test-ansible: test-%:
+.PHONY: test-images test-terraform test-ansible test-traffic test-consultest
+test-images test-terraform test-ansible test-traffic test-consultest: test-%:
 	go test -count=1 -timeout 20m ./tests/$*
 
 .PHONY: clean
