@@ -25,7 +25,7 @@ type clock struct {
 func (c *clock) next() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.last = max(c.last+1, uint64(time.Now().UnixMilli())) //nolint:gosec // after 1970
+	c.last = max(c.last+1, uint64(time.Now().UnixMilli()))
 	return c.last
 }
 

@@ -113,7 +113,7 @@ func (s *Server) serve(ctx context.Context) error {
 		l = tls.NewListener(l, &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: s.certificate})
 	}
 	server := &http.Server{
-		Handler: s.handler(), ReadHeaderTimeout: ioTimeout, IdleTimeout: 5 * time.Minute, MaxHeaderBytes: 64 << 10,
+		Handler: s.handler(), ReadHeaderTimeout: ioTimeout, IdleTimeout: 5 * time.Minute, MaxHeaderBytes: 64 << 10, //nolint:contextcheck // the mirror of a token outlives the request that starts it
 		ErrorLog: slog.NewLogLogger(s.host.Log.Handler(), slog.LevelDebug),
 	}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()

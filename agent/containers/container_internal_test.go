@@ -71,8 +71,15 @@ func TestEndedBy(t *testing.T) {
 		after     time.Duration
 		want      bool
 	}{
-		{"", "15", 1, true}, {"", "9", 1, true}, {"", "", 1, true}, {"", "1", 1, false}, {"", "15", -1, false},
-		{"SIGQUIT", "3", 1, true}, {"winch", "28", 1, true}, {"2", "2", 1, true}, {"SIGRTMIN+3", "37", 1, true},
+		{"", "15", 1, true},
+		{"", "9", 1, true},
+		{"", "", 1, true},
+		{"", "1", 1, false},
+		{"", "15", -1, false},
+		{"SIGQUIT", "3", 1, true},
+		{"winch", "28", 1, true},
+		{"2", "2", 1, true},
+		{"SIGRTMIN+3", "37", 1, true},
 	} {
 		c := &container{}
 		c.Config.StopSignal, c.State.StartedAt = row.stop, time.Now()

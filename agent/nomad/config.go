@@ -48,7 +48,7 @@ func (c Config) Validate() error {
 	var p catalog.Problems
 	u, err := url.Parse(cmp.Or(c.Address, defaultAddress))
 	switch {
-	case err != nil || !(u.Scheme == "unix" && u.Host == "" && u.Path != "" || u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")):
+	case err != nil || !slices.Contains([]string{"http", "https", "unix"}, u.Scheme) || (u.Host == "") != (u.Scheme == "unix") || u.Host+u.Path == "":
 		p.Add("address", "%q: write a URL such as %s, or unix:///PATH", c.Address, defaultAddress)
 	case u.Scheme != "https" && c.CAFile+c.CertificateFile+c.ServerName != "":
 		p.Add("address", "is not https, so the certificates would not be used: write https://127.0.0.1:4646")

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"unicode/utf8"
 
 	"github.com/hashicorp/hcl/hcl/ast"
@@ -100,7 +101,7 @@ func fromHCL(node ast.Node) any {
 // gather sets a field, or adds to it.
 func gather(fields map[string]any, name string, value any) {
 	if earlier := list(fields[name]); earlier != nil {
-		value = append(earlier[:len(earlier):len(earlier)], list(value)...)
+		value = append(slices.Clip(earlier), list(value)...)
 	}
 	fields[name] = value
 }

@@ -61,8 +61,8 @@ func run(cfg config) (code int, err error) {
 	}
 	p.plane = dataplane.New(dataplane.Config{
 		Log: p.log, Registerer: registry,
-		Identify: func(ctx context.Context, caller proxy.Process, patient bool) (proxy.Process, error) {
-			return feed.Identify(ctx, cfg.feed, caller, patient)
+		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
+			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},
 	})
 	cache := feed.NewDiskCache(cfg.state)

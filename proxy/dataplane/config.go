@@ -2,7 +2,6 @@ package dataplane
 
 import (
 	"cmp"
-	"context"
 	"log/slog"
 	"runtime"
 	"time"
@@ -22,7 +21,7 @@ type Config struct {
 	Registerer prometheus.Registerer
 	Limits     Limits
 	// Identify completes what the kernel says of a process, as feed.Identify does. If it is nil, that has to be enough.
-	Identify func(ctx context.Context, p proxy.Process, patient bool) (proxy.Process, error)
+	Identify func(p proxy.Process, patient bool) (proxy.Process, error)
 }
 
 // Limits bound what peers and applications can make the proxy hold. Zero fields take the defaults.

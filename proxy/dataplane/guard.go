@@ -1,13 +1,11 @@
 package dataplane
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
@@ -15,14 +13,11 @@ import (
 	"github.com/meshd/meshd/proxy/sock"
 )
 
-// identifyTimeout is how long a connection waits for the agent to identify its process. It is enough for a restart of the agent.
-const identifyTimeout = 3 * time.Second
-
 // guard admits the processes of some workloads to a listener.
 type guard struct {
 	workloads []proxy.Workload
 	cgroups   *sock.Cgroups
-	identify  func(ctx context.Context, p proxy.Process, patient bool) (proxy.Process, error)
+	identify  func(p proxy.Process, patient bool) (proxy.Process, error)
 }
 
 // owner is the process that opened an outbound connection. Kernel and agent are asked once each, and only behind a guard.
@@ -75,9 +70,7 @@ func (g *guard) admits(c *owner, conn *sock.Conn) bool {
 	if !slices.ContainsFunc(g.workloads, admits) && !c.asked && g.identify != nil {
 		// Of another user, only the name is missing: that is not worth waiting for.
 		hope := slices.ContainsFunc(g.workloads, func(w proxy.Workload) bool { return w.User == nil || *w.User == c.process.User })
-		ctx, cancel := context.WithTimeout(context.Background(), identifyTimeout)
-		defer cancel()
-		*c.process, c.err = g.identify(ctx, *c.process, hope)
+		*c.process, c.err = g.identify(*c.process, hope)
 		c.asked = true
 	}
 	return slices.ContainsFunc(g.workloads, admits)

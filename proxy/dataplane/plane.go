@@ -50,7 +50,7 @@ type Plane struct {
 	dialer   *dial.Dialer
 	networks networks
 	cgroups  sock.Cgroups
-	identify func(context.Context, proxy.Process, bool) (proxy.Process, error)
+	identify func(proxy.Process, bool) (proxy.Process, error)
 
 	snapshot    atomic.Pointer[snapshot]
 	appliedAt   atomic.Int64 // unix nanoseconds, 0 before the first plan

@@ -17,13 +17,13 @@ import (
 )
 
 // echoing returns a listener that sends back what it gets, and the network that it is in.
-func echoing(t testing.TB, address string) (net.Listener, *dial.Network) {
-	t.Helper()
+func echoing(tb testing.TB, address string) (net.Listener, *dial.Network) {
+	tb.Helper()
 	l, err := net.Listen("tcp", address)
 	if err != nil {
-		t.Fatal(err)
+		tb.Fatal(err)
 	}
-	t.Cleanup(func() { _ = l.Close() })
+	tb.Cleanup(func() { _ = l.Close() })
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
 			go func() { _, _ = io.Copy(c, c); _ = c.Close() }()
@@ -31,12 +31,12 @@ func echoing(t testing.TB, address string) (net.Listener, *dial.Network) {
 	}()
 	var seeds [2]*os.File
 	for i, seed := range (proxy.Inbound{Local: l.Addr().String(), Network: "this"}).Seeds() {
-		if seeds[i], err = listen.Open(t.Context(), seed); err != nil {
-			t.Fatal(err)
+		if seeds[i], err = listen.Open(tb.Context(), seed); err != nil {
+			tb.Fatal(err)
 		}
 	}
 	n := dial.NewNetwork(seeds[0], seeds[1])
-	t.Cleanup(n.Close)
+	tb.Cleanup(n.Close)
 	return l, n
 }
 

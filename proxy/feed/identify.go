@@ -10,12 +10,17 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
+// identifyTimeout bounds a question. It is enough for a restart of the agent.
+const identifyTimeout = 3 * time.Second
+
 // errIdentified ends a connection that was a question, and no session.
 var errIdentified = errors.New("a process was identified")
 
 // Identify asks the agent at socket for the rest of what there is to know of a process. Each question has a connection of its own, so that
-// it waits for no plan. With patient, Identify waits for an agent that restarts, until ctx ends.
+// it waits for no plan. With patient, Identify waits for an agent that restarts.
 func Identify(ctx context.Context, socket string, p proxy.Process, patient bool) (proxy.Process, error) {
+	ctx, cancel := context.WithTimeout(ctx, identifyTimeout)
+	defer cancel()
 	for {
 		found, err := identify(ctx, socket, p)
 		if err == nil {

@@ -15,7 +15,7 @@ import (
 
 // Service starts an application that answers with its ID, and returns its registration, with a
 // ttl check that passes.
-func Service(t testing.TB, name, id string, tags ...string) *api.AgentServiceRegistration {
+func Service(t *testing.T, name, id string, tags ...string) *api.AgentServiceRegistration {
 	t.Helper()
 	return &api.AgentServiceRegistration{
 		Name: name, ID: id, Address: "127.0.0.1", Port: App(t, id), Tags: tags, Check: &api.AgentServiceCheck{TTL: "1h", Status: api.HealthPassing},
@@ -23,7 +23,7 @@ func Service(t testing.TB, name, id string, tags ...string) *api.AgentServiceReg
 }
 
 // Call sends "METHOD PATH [BODY]", and returns "STATUS BODY" and the header.
-func Call(t testing.TB, address, token, request string) (string, http.Header) {
+func Call(t *testing.T, address, token, request string) (string, http.Header) {
 	t.Helper()
 	parts := append(strings.SplitN(request, " ", 3), "")
 	req, err := http.NewRequestWithContext(t.Context(), parts[0], "http://"+address+parts[1], strings.NewReader(parts[2]))
@@ -39,7 +39,7 @@ func Call(t testing.TB, address, token, request string) (string, http.Header) {
 
 // Follow lets the service web appear, turn critical, recover and go, and logs how long a client
 // takes to notice. sees returns the ID of the instance that it would use, or "".
-func Follow(t testing.TB, agent *api.Agent, sees func() string, tags ...string) {
+func Follow(t *testing.T, agent *api.Agent, sees func() string, tags ...string) {
 	t.Helper()
 	for _, step := range []struct {
 		name, want string

@@ -20,7 +20,7 @@ type Consul struct {
 }
 
 // AnyConsul starts the consul of the PATH, or else a stand-in. Its ACLs deny by default.
-func AnyConsul(t testing.TB) *Consul {
+func AnyConsul(t *testing.T) *Consul {
 	t.Helper()
 	if _, err := exec.LookPath("consul"); err == nil {
 		return RealConsul(t, "-hcl", `acl { enabled = true, default_policy = "deny" }`)
@@ -33,7 +33,7 @@ func AnyConsul(t testing.TB) *Consul {
 }
 
 // RealConsul starts the consul of the PATH with further flags.
-func RealConsul(t testing.TB, flags ...string) *Consul {
+func RealConsul(t *testing.T, flags ...string) *Consul {
 	t.Helper()
 	http, grpc := Port(), Port()
 	c := &Consul{Client: SDK(t, At(http), RootToken), Address: At(http), GRPC: At(grpc)}

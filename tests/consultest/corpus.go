@@ -23,7 +23,7 @@ type Sample struct {
 }
 
 // Samples returns those in a folder.
-func Samples(t testing.TB, folder string) (all []Sample) {
+func Samples(t *testing.T, folder string) (all []Sample) {
 	t.Helper()
 	paths, err := filepath.Glob(filepath.Join(folder, "*.txtar"))
 	if err != nil || len(paths) == 0 {
@@ -43,7 +43,7 @@ func Samples(t testing.TB, folder string) (all []Sample) {
 }
 
 // Import writes the files into a new folder, and translates them.
-func (s Sample) Import(t testing.TB) (folder string, result *importer.Result, err error) {
+func (s Sample) Import(t *testing.T) (folder string, result *importer.Result, err error) {
 	t.Helper()
 	folder = filepath.Join(t.TempDir(), cmp.Or(s.Name, "host"))
 	Check(t, txtar.Write(s.Archive, folder))

@@ -38,7 +38,7 @@ type Mesh struct {
 }
 
 // NewMesh starts one.
-func NewMesh(t testing.TB) *Mesh {
+func NewMesh(t *testing.T) *Mesh {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "m") //nolint:usetesting // the paths of sockets must be short
 	Check(t, err)
@@ -60,7 +60,7 @@ func NewMesh(t testing.TB) *Mesh {
 }
 
 // Start runs the server, with the state that it had.
-func (m *Mesh) Start(t testing.TB) {
+func (m *Mesh) Start(t *testing.T) {
 	t.Helper()
 	m.Process = Start(t, "meshd", "server", "--config", m.config)
 	Eventually(t, "<nil>", func() string {
@@ -79,14 +79,14 @@ func (m *Mesh) Ctl(args ...string) (string, error) {
 }
 
 // Apply writes a manifest in HCL.
-func (m *Mesh) Apply(t testing.TB, manifest string) {
+func (m *Mesh) Apply(t *testing.T, manifest string) {
 	t.Helper()
 	_, err := m.Ctl("apply", "-f", File(t, "mesh.hcl", manifest))
 	Check(t, err)
 }
 
 // Token returns a new one.
-func (m *Mesh) Token(t testing.TB, policy string) client.NewToken {
+func (m *Mesh) Token(t *testing.T, policy string) client.NewToken {
 	t.Helper()
 	token, err := m.Admin.CreateToken(t.Context(), client.TokenRequest{Policies: []string{policy}})
 	Check(t, err)
@@ -94,7 +94,7 @@ func (m *Mesh) Token(t testing.TB, policy string) client.NewToken {
 }
 
 // Health returns a function that lists the instances of a service as "ID=HEALTH".
-func (m *Mesh) Health(t testing.TB, service string) func() string {
+func (m *Mesh) Health(t *testing.T, service string) func() string {
 	t.Helper()
 	return func() string {
 		list, err := m.Admin.List(t.Context(), client.KindInstance, client.Selection{Prefix: service})
@@ -117,7 +117,7 @@ type Host struct {
 }
 
 // Join starts a host that may run services. inAPI is put into its block consul_api, rest beside it.
-func (m *Mesh) Join(t testing.TB, name, inAPI, rest string, services ...string) *Host {
+func (m *Mesh) Join(t *testing.T, name, inAPI, rest string, services ...string) *Host {
 	t.Helper()
 	token, err := m.Admin.JoinToken(t.Context(), client.JoinTokenRequest{Node: name, Services: services})
 	Check(t, err)
@@ -152,20 +152,20 @@ func (m *Mesh) Join(t testing.TB, name, inAPI, rest string, services ...string) 
 }
 
 // Start runs the agent, with the state that it had, until it has a server.
-func (h *Host) Start(t testing.TB) {
+func (h *Host) Start(t *testing.T) {
 	t.Helper()
 	h.Process = Start(t, "meshd", "agent", "--config", h.Config)
 	Eventually(t, `["`, func() string { return Get(h.API + "/v1/status/peers")[:2] })
 }
 
 // Define writes the host's one service file.
-func (h *Host) Define(t testing.TB, format string, args ...any) {
+func (h *Host) Define(t *testing.T, format string, args ...any) {
 	t.Helper()
 	Check(t, os.WriteFile(h.Dir+"/services.d/all.hcl", fmt.Appendf(nil, format, args...), 0o600))
 }
 
 // SDK returns Consul's own client.
-func SDK(t testing.TB, address, token string) *api.Client {
+func SDK(t *testing.T, address, token string) *api.Client {
 	t.Helper()
 	c, err := api.NewClient(&api.Config{Address: address, Token: token})
 	Check(t, err)

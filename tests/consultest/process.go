@@ -22,7 +22,7 @@ import (
 )
 
 // Check ends the test on an error.
-func Check(t testing.TB, err error) {
+func Check(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -30,7 +30,7 @@ func Check(t testing.TB, err error) {
 }
 
 // Eventually waits until look returns want, and returns how long that took.
-func Eventually(t testing.TB, want string, look func() string) time.Duration {
+func Eventually(t *testing.T, want string, look func() string) time.Duration {
 	t.Helper()
 	began, tick := time.Now(), time.Tick(20*time.Millisecond)
 	for got := look(); got != want; got = look() {
@@ -64,7 +64,7 @@ func Port() uint16 {
 func At(port uint16) string { return fmt.Sprint(IP(), ":", port) }
 
 // App starts an application on 127.0.0.1 that answers with a text, and returns its port.
-func App(t testing.TB, text string) int {
+func App(t *testing.T, text string) int {
 	t.Helper()
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, text) }))
 	app.Config.Protocols = new(http.Protocols)
@@ -90,7 +90,7 @@ func Get(address string) string {
 }
 
 // File writes one into a new folder, and returns its path.
-func File(t testing.TB, name, content string) string {
+func File(t *testing.T, name, content string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)
 	Check(t, os.WriteFile(path, []byte(content), 0o600))
@@ -106,7 +106,7 @@ type Process struct {
 }
 
 // Await waits until the process has printed a text.
-func (p Process) Await(t testing.TB, text string) {
+func (p Process) Await(t *testing.T, text string) {
 	t.Helper()
 	Eventually(t, text, func() string {
 		if said, _ := os.ReadFile(p.Log); strings.Contains(string(said), text) {
@@ -117,7 +117,7 @@ func (p Process) Await(t testing.TB, text string) {
 }
 
 // Start runs a program.
-func Start(t testing.TB, program string, args ...string) Process {
+func Start(t *testing.T, program string, args ...string) Process {
 	t.Helper()
 	log, err := os.Create(File(t, "log", ""))
 	Check(t, err)

@@ -29,7 +29,7 @@ type standIn struct {
 	entries  map[string][]map[string]any
 }
 
-func startStandIn(t testing.TB, address string) (stop func()) {
+func startStandIn(t *testing.T, address string) (stop func()) {
 	t.Helper()
 	s := &standIn{index: 1, services: map[string]*api.AgentService{}, checks: map[string]*api.HealthCheck{}, entries: map[string][]map[string]any{}}
 	mux := http.NewServeMux()

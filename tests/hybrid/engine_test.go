@@ -44,7 +44,7 @@ func (h *host) podman() *engine {
 
 func (h *host) engine(command func(dir string) []string) *engine {
 	h.T.Helper()
-	dir, err := os.MkdirTemp("", "meshd-engine-") //nolint:usetesting // that of t.TempDir is too long for sockets
+	dir, err := os.MkdirTemp("", "meshd-engine-") // that of t.TempDir is too long for sockets
 	check(h.T, err)
 	e := &engine{host: h, dir: dir, command: command(dir)}
 	h.Env = append(h.Env, "DOCKER_HOST=unix://"+dir+"/engine.sock")

@@ -90,7 +90,7 @@ func onlyTLS13(t *testing.T, capture []byte) (handshakes int) {
 			t.Fatalf("a packet of IP protocol %d", ip[9])
 		}
 		tcp := ip[int(ip[0]&15)*4 : wire.Uint16(ip[2:])]
-		name, sequence := fmt.Sprint(wire.Uint16(tcp), ip[12:20], wire.Uint16(tcp[2:])), wire.Uint32(tcp[4:])
+		name, sequence := fmt.Sprintf("%d %v %d", wire.Uint16(tcp), ip[12:20], wire.Uint16(tcp[2:])), wire.Uint32(tcp[4:])
 		if data := tcp[int(tcp[12]>>4)*4:]; tcp[13]&2 != 0 {
 			first[name] = sequence + 1
 		} else if at := int(sequence - first[name]); len(data) > 0 {

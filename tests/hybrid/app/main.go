@@ -11,7 +11,6 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"log"
 	"net"
 	"net/http"
 	"os"
@@ -55,7 +54,7 @@ func main() {
 
 func must[T any](value T, err error) T {
 	if err != nil {
-		log.Panic(err)
+		panic(err)
 	}
 	return value
 }
