@@ -149,6 +149,12 @@ interop: ## clients and servers of other languages, built from their registries 
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
 	go test -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
 
+.PHONY: interop-stores
+interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
+interop-stores: $(TOOLS)/etcd ## three members of a current etcd fail, and a large state moves there and back (root)
+	STOREMEMBERS=3 go test -count=1 ./tests/stores
+	AGENTS=1000 go test -count=1 -v -timeout 20m ./tests/fault -run 'ExternalStore|Migration'
+
 .PHONY: soak
 soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); nothing may grow (root)
 	SOAKTIME='$(SOAKTIME)' go test -count=1 -timeout 0 -v -run '^TestSoak$$' ./tests/e2e
@@ -185,10 +191,10 @@ bench-server: build $(TOOLS)/etcd ## measure the servers beside etcd and bare Ra
 	exec bin/bench-server $(BENCH_SERVER)
 
 # A module of its own says which version: distributions have older ones.
-ETCD := tests/bench/server/etcd
-$(TOOLS)/etcd: $(ETCD)/go.mod $(ETCD)/go.sum $(ETCD)/main.go
+ETCD_MODULE := tests/bench/server/etcd
+$(TOOLS)/etcd: $(ETCD_MODULE)/go.mod $(ETCD_MODULE)/go.sum $(ETCD_MODULE)/main.go
 	@mkdir -p $(@D)
-	go -C $(ETCD) build -trimpath -buildvcs=false -o $(CURDIR)/$@ .
+	go -C $(ETCD_MODULE) build -trimpath -buildvcs=false -o $(CURDIR)/$@ .
 
 .PHONY: lint
 lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(ANSIBLE) ## linters and type checkers of Go, shell, Python and Ansible

@@ -50,8 +50,12 @@ func TestReadEvents(t *testing.T) {
 func TestKindsAreInPolicies(t *testing.T) {
 	t.Parallel()
 	for _, k := range client.Kinds() {
-		namespaced, named := catalog.ScopeOfKind(string(k))
-		if !slices.Contains(catalog.PolicyKinds(), string(k)) || !named || namespaced != (len(k.Parts()) > 1) {
+		ruled := k
+		if k == client.KindRoute || k == client.KindServicePolicy {
+			ruled = client.KindService // they take the rights of their service
+		}
+		namespaced, named := catalog.ScopeOfKind(string(ruled))
+		if !slices.Contains(catalog.PolicyKinds(), string(ruled)) || !named || namespaced != (len(k.Parts()) > 1) {
 			t.Errorf("%s: in catalog.PolicyKinds with the namespace %v", k, namespaced)
 		}
 	}

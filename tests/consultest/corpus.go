@@ -23,15 +23,15 @@ type Sample struct {
 }
 
 // Samples returns those in a folder.
-func Samples(t *testing.T, folder string) (all []Sample) {
-	t.Helper()
+func Samples(tb testing.TB, folder string) (all []Sample) {
+	tb.Helper()
 	paths, err := filepath.Glob(filepath.Join(folder, "*.txtar"))
 	if err != nil || len(paths) == 0 {
-		t.Fatalf("no samples in %s: %v", folder, err)
+		tb.Fatalf("no samples in %s: %v", folder, err)
 	}
 	for _, path := range paths {
 		archive, err := txtar.ParseFile(path)
-		Check(t, err)
+		Check(tb, err)
 		s := Sample{archive, strings.TrimSuffix(filepath.Base(path), ".txtar"), path, map[string]string{}}
 		for line := range strings.Lines(string(archive.Comment)) {
 			key, value, _ := strings.Cut(strings.TrimSpace(line), ": ")

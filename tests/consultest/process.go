@@ -22,10 +22,10 @@ import (
 )
 
 // Check ends the test on an error.
-func Check(t *testing.T, err error) {
-	t.Helper()
+func Check(tb testing.TB, err error) {
+	tb.Helper()
 	if err != nil {
-		t.Fatal(err)
+		tb.Fatal(err)
 	}
 }
 
