@@ -27,6 +27,7 @@ type death struct{ killed, seen time.Time }
 // TestFleetChurn kills and replaces random ones of 50 containers under load, for CHURN.
 func TestFleetChurn(t *testing.T) {
 	s := newShipyard(t, docker)
+	s.must("meshctl check --local --wait --agent-socket agent.sock") // the proxy has begun
 	before := [2]int{descriptors(t, s.agent).all, descriptors(t, s.proxy).all}
 	started, journal := 0, s.Write("", 0o600, "journal")
 	start := func() string {
