@@ -16,6 +16,7 @@ const (
 	pairSlots   = 256
 	nameSlots   = 64
 	seenSlots   = 256
+	lastSlots   = 32
 
 	unchanged = 1<<32 - 1
 )
@@ -38,6 +39,7 @@ type Encoder struct {
 	index   *index // nil while nothing was sent that may repeat
 	seed    maphash.Seed
 	lower   []byte
+	place   uint8 // of the next field in its block
 }
 
 // index finds entries by their bytes. If two share a slot, the older one is not found
@@ -46,6 +48,7 @@ type index struct {
 	pairs [pairSlots]uint32 // hash of name and value to sequence number + 1
 	names [nameSlots]uint32 // hash of name to the same
 	seen  [seenSlots]uint16 // traces of pairs that were sent once
+	last  [lastSlots]uint32 // place in a block to the sequence number + 1 that was found there last
 }
 
 // NewEncoder returns an Encoder whose table has at most bound bytes; 4096 is
@@ -72,7 +75,7 @@ func (e *Encoder) SetLimit(table uint32) {
 // was made smaller and larger again, it is emptied: golang.org/x/net, and so
 // grpc-go and net/http, takes a second update of one block only then.
 func (e *Encoder) Begin(dst []byte) []byte {
-	if !e.resized {
+	if e.place = 0; !e.resized {
 		return dst
 	}
 	if e.low < e.table.max {
@@ -157,6 +160,14 @@ func (e *Encoder) pair(dst []byte, known uint32, name, value []byte, never bool)
 	if e.index == nil {
 		e.index = &index{}
 	}
+	// Most blocks have the fields of the one before, in the same order. That saves two hashes.
+	last := &e.index.last[e.place%lastSlots]
+	e.place++
+	if back := e.back(*last - 1); back != 0 && !never {
+		if n, v := e.table.pair(e.table.entry(*last - 1)); string(v) == string(value) && string(n) == string(name) {
+			return appendInt(dst, 0x80, 7, staticLen+back)
+		}
+	}
 	named := e.hash(known, name)
 	if never {
 		return e.literal(dst, 0x10, 4, e.nameIndex(known, named, name), name, value)
@@ -167,6 +178,7 @@ func (e *Encoder) pair(dst []byte, known uint32, name, value []byte, never bool)
 	}
 	pair := bits.RotateLeft64(named, 23) ^ maphash.Bytes(e.seed, value)
 	if back := e.find(pair, name, value); back != 0 {
+		*last = e.table.next - back + 1
 		return appendInt(dst, 0x80, 7, staticLen+back)
 	}
 	at := e.nameIndex(known, named, name)
