@@ -42,7 +42,8 @@ options:
       - status
       - whoami
   namespace:
-    description: Only services, instances, service policies and routes in this namespace, and intentions for its services.
+    description: Only services, instances, service policies and routes in this namespace, and intentions for
+      its services.
     type: str
   prefix:
     description:

@@ -20,7 +20,7 @@ signal.signal(signal.SIGUSR1, lambda *_: broken.set())
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
-    def serve(self):
+    def serve(self) -> None:
         os.write(log, self.path.encode() + b"\n")
         length = int(self.headers.get("Content-Length", 0))
         head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n"
@@ -37,6 +37,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
     do_GET = do_POST = serve
 
 
-http.server.ThreadingHTTPServer.handle_error = lambda *_: None  # resets are expected
-http.server.ThreadingHTTPServer.request_queue_size = 128
-http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
+class Server(http.server.ThreadingHTTPServer):
+    request_queue_size = 128
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Resets are expected."""
+
+
+Server(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
