@@ -341,6 +341,7 @@ func TestSlowStreamCoalesces(t *testing.T) {
 	bubble(t, func(t *testing.T, c *cluster) { //nolint:thelper // the body of the test
 		leaf := c.join("vm-a", "web", "api")
 		c.intention("web", "api", intentions.Allow)
+		synctest.Wait() // the topics follow the state: before, a batch would have no generation
 		s := c.dialPipe(leaf, "s1")
 		s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: &meshpb.Subscribe{Topics: []*meshpb.Topic{topicUpstream("web", "api")}}}}
 		synctest.Wait() // the first batch waits to be read
