@@ -217,10 +217,15 @@ func (h *host) commandState(s source.Service) error {
 	h.mu.Unlock()
 	for _, u := range d.Upstreams {
 		name := plan.ListenerName(d.Ref(), u, "")
-		if i := slices.IndexFunc(planned.listeners, func(l ListenerStatus) bool { return l.Name == name && l.Waiting != "" }); i >= 0 {
-			return fmt.Errorf("%w: upstream %s: %s", errCommandTaken, u.Ref().Short(), planned.listeners[i].Waiting)
+		var socket ListenerStatus
+		if i := slices.IndexFunc(planned.listeners, func(l ListenerStatus) bool { return l.Name == name }); i >= 0 {
+			socket = planned.listeners[i]
 		}
-		if !slices.ContainsFunc(planned.config.Listeners, func(l proxy.Listener) bool {
+		if socket.Waiting != "" {
+			return fmt.Errorf("%w: upstream %s: %s", errCommandTaken, u.Ref().Short(), socket.Waiting)
+		}
+		// It is neither open nor waiting while our proxy still has the port for another command.
+		if !socket.Open || !slices.ContainsFunc(planned.config.Listeners, func(l proxy.Listener) bool {
 			return l.Name == name && slices.ContainsFunc(l.Workloads, func(w proxy.Workload) bool { return w.Ancestor == s.Workload.Ancestor })
 		}) {
 			return fmt.Errorf("%w: upstream %s is not in the proxy's plan → meshctl check --local", errCommandLate, u.Ref().Short())

@@ -128,10 +128,11 @@ func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 }
 
 // early reports whether a socket has only just failed. In a new network, the loopback
-// address comes a moment before the application starts.
+// address comes a moment before the application starts, and our proxy needs a moment to
+// give up the port of a workload that has ended.
 func (s *sockets) early() bool {
 	return slices.ContainsFunc(s.list(), func(l ListenerStatus) bool {
-		return l.Waiting != "" && !l.inUse && time.Since(l.Since) < socketRetry
+		return !l.Open && !l.inUse && time.Since(l.Since) < socketRetry
 	})
 }
 

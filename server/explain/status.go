@@ -57,8 +57,11 @@ func clones(node string, lease catalog.Lease, now time.Time) (all []catalog.Prob
 func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus {
 	var st client.ServiceStatus
 	for key := range s.InstancesOf(service) {
-		st.Instances++
-		switch one := InstanceStatus(s, key); {
+		one := InstanceStatus(s, key)
+		if one.Drain && onlyCalls(s, key) {
+			continue
+		}
+		switch st.Instances++; {
 		case !one.Health.Usable() || one.Drain:
 		case one.Stale:
 			st.Stale++
@@ -70,6 +73,13 @@ func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus
 	}
 	st.Problems = problemsOf(s, service)
 	return st
+}
+
+// onlyCalls reports whether an instance has none of its service's ports, like a command.
+func onlyCalls(s *state.Snapshot, key catalog.InstanceKey) bool {
+	instance, _ := state.Instances.Get(s, key)
+	service, _ := state.Services.Get(s, key.Service)
+	return len(instance.Value.Ports) == 0 && len(service.Value.Ports) > 0
 }
 
 // InstanceStatus returns what the mesh knows of an instance.

@@ -61,6 +61,7 @@ func TestRun(t *testing.T) {
 		{run + "migration --upstream db" + call, 42, "db"},
 		{run + "db --upstream db=9001" + call, 42, "db"},    // a service that has ports
 		{run + "other --upstream db=9001" + call, 42, "db"}, // the port of the command before
+		{run + "db --upstream db meshctl services -o csv --addr unix://" + h.fleet.server.Path("server.sock"), 0, "db,default:http,1,1,0"},
 		{asUser + "1001" + run + "batch/report" + call, 42, "db"},
 		{asUser + "1002" + run + "batch/report" + call, 5, "user 1002 may run as batch/report only if"},
 		{asUser + "1001" + run + "db --upstream db" + call, 5, "user 1001 may run as db only if"},
