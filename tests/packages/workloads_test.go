@@ -48,6 +48,7 @@ echo 'nomad { node_id = "n1" }' >/etc/meshd/agent.hcl && systemctl restart meshd
 systemctl daemon-reload && systemctl restart meshd-agent`)
 	prints("nsenter --net=/run/netns/a1 curl -s 127.0.0.1:9191", "answers")
 	d.Must(`rm -r /etc/meshd/agent.hcl /etc/meshd/services.d/guarded.hcl /etc/systemd/system/meshd-agent.service.d &&
-systemctl daemon-reload && systemctl restart meshd-agent && meshctl check --local --wait`)
+systemctl daemon-reload && systemctl restart meshd-agent`)
+	prints("meshctl check --local --verbose", "runs plan")
 	output(t, "cmp", "../../cmd/packaging/examples/containers.conf", "../../ansible/roles/agent/files/containers.conf")
 }
