@@ -87,12 +87,8 @@ consul {
   server_auto_join = false
   client_auto_join = false
 }
-server {
-  enabled          = true
-  bootstrap_expect = 1
-}
 client {
-  enabled           = true
+  servers           = ["%[2]s"]
   network_interface = "eth0"
   cni_path          = "/opt/cni/bin:/usr/lib/cni"
   cpu_total_compute = 8000
@@ -102,13 +98,17 @@ plugin "raw_exec" {
   config { enabled = true }
 }
 %[3]s`, h.must("d=$(mktemp -d /run/n.XXX); chmod 711 $d; echo $d"), h.Address, settings), 0o600, "nomad.hcl")
+	// Apart from the client: if both restart at once, Nomad may fail allocations for want of its own keys.
+	h.Start("nomad-server", "nomad", "agent", "-server", "-bootstrap-expect=1", "-data-dir", h.Path("nomad-server"),
+		"-config", "nomad.hcl", "-config", h.Write("ports { http = 4656 }", 0o600, "nomad-server.hcl"))
+	says(h.T, `"kid"`, h.output("curl -s 127.0.0.1:4656/.well-known/jwks.json"))
 	n := &nomad{host: h}
 	n.start()
 	return n
 }
 
 func (n *nomad) start() {
-	daemon := n.Start("nomad", "nomad", "agent", "-config", "nomad.hcl")
+	daemon := n.Start("nomad", "nomad", "agent", "-client", "-config", "nomad.hcl")
 	n.daemon = daemon
 	n.T.Cleanup(func() {
 		if daemon.Running() {
