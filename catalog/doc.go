@@ -22,5 +22,6 @@ package catalog
 // refused. Stored bytes are read leniently, so an older member survives a newer
 // field; the level is what keeps it from ignoring one that matters.
 //
-// Level 2 has routes and service policies.
-const FeatureLevel = 2
+// Level 2 has routes and service policies. Level 3 has rotation and revocation in the CA,
+// observed intentions and their further conditions, rollouts, drills and rate limits.
+const FeatureLevel = 3
