@@ -51,6 +51,8 @@ type Definition struct {
 	Meta      map[string]string `json:"meta,omitempty"`
 	Checks    []Check           `json:"checks,omitempty"`
 	Upstreams []Upstream        `json:"upstreams,omitempty"`
+	// Metrics, if not nil, are the application's own.
+	Metrics *AppMetrics `json:"metrics,omitzero"`
 	// Workload says which processes of the host may call as the service; the zero value:
 	// all that reach its upstreams.
 	Workload Workload `json:"workload,omitzero"`
@@ -91,6 +93,7 @@ func (d Definition) InstanceID() string { return cmp.Or(d.ID, d.Name) }
 func (d Definition) WithDefaults() Definition {
 	d.ID = d.InstanceID()
 	d.Namespace = cmp.Or(d.Namespace, DefaultNamespace)
+	d.Metrics = d.metrics()
 	d.Ports = d.allPorts()
 	d.Port, d.Protocol, d.Upgrade, d.Delivery = 0, "", false, Delivery{}
 	for i := range d.Ports {
@@ -217,6 +220,7 @@ func (d Definition) Validate() error {
 	}
 	p.namespace("namespace", d.Namespace)
 	d.validatePorts(&p)
+	d.validateMetrics(&p)
 	p.address("address", d.Address)
 	p.external("external", d.External)
 	switch {

@@ -18,6 +18,9 @@ type Delivery struct {
 	// ProxyProtocol begins each connection to a ProtocolTCP port with a header of
 	// PROXY protocol version 2 that has the caller's address.
 	ProxyProtocol bool `json:"proxy_protocol,omitzero"`
+	// ProxyProtocolSource adds the caller's service to that header. It is a switch of
+	// its own, as some receivers refuse a header that has more than addresses.
+	ProxyProtocolSource bool `json:"proxy_protocol_source,omitzero"`
 }
 
 // Forwarded names the fields in which an HTTP application finds the address of the
@@ -34,7 +37,7 @@ const (
 )
 
 func (d Delivery) isZero() bool {
-	return len(d.AcceptUpgrades) == 0 && d.Forwarded == "" && !d.ProxyProtocol
+	return len(d.AcceptUpgrades) == 0 && d.Forwarded == "" && !d.ProxyProtocol && !d.ProxyProtocolSource
 }
 
 // maxUpgrades bounds Delivery.AcceptUpgrades.
@@ -60,6 +63,9 @@ func (p *Problems) delivery(path string, d Delivery, of Protocol) {
 		case of == ProtocolTCP:
 			p.Add(path+"forwarded", "is for ports with HTTP, and this one's protocol is tcp: write proxy_protocol if the application takes it")
 		}
+	}
+	if d.ProxyProtocolSource && !d.ProxyProtocol {
+		p.Add(path+"proxy_protocol_source", "has no effect without proxy_protocol: add that; HTTP has the caller in mesh-source")
 	}
 	if d.ProxyProtocol && of != ProtocolTCP {
 		p.Add(path+"proxy_protocol", "is for ports whose protocol is tcp, and this one's is %s: HTTP has the address in X-Forwarded-For", of)

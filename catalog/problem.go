@@ -42,6 +42,7 @@ const (
 	ProblemDisk         ProblemCode = "disk"          // the agent can't keep its state
 	ProblemUnreachable  ProblemCode = "unreachable"   // instances elsewhere can't be connected to from here
 	ProblemEjected      ProblemCode = "ejected"       // an instance fails far more requests from here than others do
+	ProblemTelemetry    ProblemCode = "telemetry"     // spans or metrics are lost
 	ProblemClone        ProblemCode = "clone"         // another host has the same identity; found by the servers
 )
 

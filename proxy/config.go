@@ -33,6 +33,8 @@ type Config struct {
 	// AccessLogStdout. If it is empty, there is none. A proxy that can't write
 	// there still serves.
 	AccessLog string `json:"access_log,omitempty"`
+	// Tracing is nil if it is off.
+	Tracing *Tracing `json:"tracing,omitempty"`
 	// Limits bound what others can make the proxy hold and do.
 	Limits Limits `json:"limits,omitzero"`
 }

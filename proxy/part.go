@@ -62,6 +62,7 @@ type planPart struct {
 	TrustDomain string           `json:"trust_domain"`
 	Zone        string           `json:"zone,omitempty"`
 	AccessLog   string           `json:"access_log,omitempty"`
+	Tracing     *Tracing         `json:"tracing,omitempty"`
 	Limits      Limits           `json:"limits,omitzero"`
 	// Callees are the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
 	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
@@ -83,7 +84,7 @@ func Split(c Config) ([]Part, error) {
 	}
 	head := planPart{
 		Position: c.Position, TrustDomain: c.TrustDomain, Zone: c.Zone, AccessLog: c.AccessLog, Limits: c.Limits,
-		Callees: map[catalog.Name]map[string]traffic.Callee{},
+		Callees: map[catalog.Name]map[string]traffic.Callee{}, Tracing: c.Tracing,
 	}
 	add(PartBundle, "", c.Bundle)
 	for _, l := range c.Listeners {
@@ -166,6 +167,7 @@ func (c *Config) add(p Part, head *planPart) (err error) {
 	case PartPlan:
 		*head, err = decode(p, func(planPart) string { return "" })
 		c.Position, c.TrustDomain, c.Zone, c.AccessLog, c.Limits = head.Position, head.TrustDomain, head.Zone, head.AccessLog, head.Limits
+		c.Tracing = head.Tracing
 	case PartBundle:
 		c.Bundle, err = decode(p, func(ca.Bundle) string { return "" })
 	case PartListener:

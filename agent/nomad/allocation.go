@@ -104,7 +104,7 @@ type member struct {
 
 // members reads the job. The metadata of job and group are defaults for each service. If
 // there is none, they describe one for the whole group. Only one service can have the
-// name and the upstreams that they give: the first.
+// name, the upstreams and the metrics that they give: the first.
 func (a allocation) members() (all []member) {
 	g := a.group()
 	services, meta := slices.Clone(g.Services), map[string]map[string]string{}
@@ -137,7 +137,8 @@ func (a allocation) members() (all []member) {
 		if m.labels.Wanted() {
 			all = append(all, m)
 			maps.DeleteFunc(defaults, func(key, _ string) bool {
-				return key == "service" || key == "default_port" || strings.HasPrefix(key, "port") || strings.HasPrefix(key, "upstream")
+				return key == "service" || key == "default_port" || strings.HasPrefix(key, "port") || strings.HasPrefix(key, "upstream") ||
+					strings.HasPrefix(key, "metrics")
 			})
 		}
 	}

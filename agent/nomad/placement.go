@@ -114,8 +114,9 @@ func (p placement) network(m member) (netns.Namespace, error) {
 // service completes s.
 func (p placement) service(m member, s source.Service) (source.Service, error) {
 	labels, ports, inHost := maps.Clone(m.labels), map[string]uint16{}, s.Network.Name() == ""
-	if m.PortLabel != "" && !slices.ContainsFunc(slices.Collect(maps.Keys(labels)), func(key string) bool { return strings.HasPrefix(key, "port") }) {
-		labels["port"] = m.PortLabel
+	serves := slices.ContainsFunc(slices.Collect(maps.Keys(labels)), func(key string) bool { return strings.HasPrefix(key, "port") })
+	if m.PortLabel != "" && !serves {
+		labels["port"], serves = m.PortLabel, true
 	}
 	d := &s.Definition
 	for _, port := range p.AllocatedResources.Shared.Ports {
@@ -123,7 +124,7 @@ func (p placement) service(m member, s source.Service) (source.Service, error) {
 			ports[port.Label] = uint16(port.To) //nolint:gosec // likewise
 		}
 		for key, value := range labels {
-			if label, _, _ := strings.Cut(value, "/"); inHost && strings.HasPrefix(key, "port") && label == port.Label {
+			if label, _, _ := strings.Cut(value, "/"); inHost && (strings.HasPrefix(key, "port") || key == "metrics.port" && !serves) && label == port.Label {
 				d.Address = port.HostIP // where Nomad tells the task to listen
 			}
 		}

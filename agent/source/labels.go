@@ -63,6 +63,9 @@ func (l Labels) Apply(s Service, ports map[string]uint16) (Service, error) {
 	if l.Off("check.platform") {
 		r.Checks = nil
 	}
+	if l.Off("metrics") {
+		d.Metrics = nil
+	}
 	if len(r.problems) == 0 {
 		for _, e := range catalog.FieldErrors(d.Validate()) {
 			field, _, _ := strings.Cut(e.Field, ".")
@@ -114,6 +117,9 @@ func (r *reader) read(value string) {
 		"check.timeout":  func() { r.check.Timeout = r.duration(value) },
 		"check.failures": func() { r.check.FailuresBeforeCritical = r.number(value) },
 		"check.platform": func() { r.flag(value) },
+		"metrics":        func() { r.flag(value); r.metrics() },
+		"metrics.path":   func() { r.metrics().Path = value },
+		"metrics.port":   func() { r.metrics().Port = r.port(value) },
 	}
 	switch group, name, _ := strings.Cut(r.key, "."); {
 	case table[r.key] != nil:
@@ -138,6 +144,11 @@ func (r *reader) read(value string) {
 			r.fail("no such label: see docs/reference/labels.md")
 		}
 	}
+}
+
+func (r *reader) metrics() *catalog.AppMetrics {
+	r.Definition.Metrics = cmp.Or(r.Definition.Metrics, &catalog.AppMetrics{})
+	return r.Definition.Metrics
 }
 
 func (r *reader) defaultPort(name string) {

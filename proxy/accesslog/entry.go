@@ -22,6 +22,7 @@ type Entry struct {
 	Peer                string     // the address of the side that opened the connection
 	Request             *l7.Record // of kind http
 	GRPCStatus          string
+	TraceID             string
 	Sent, Received      int64 // bytes; Sent is from source to destination
 	Duration            time.Duration
 	Decision            intentions.Decision // Rule is -1 if no rule decided
@@ -79,6 +80,7 @@ func (e *Entry) append(b []byte, now time.Time) []byte {
 	}
 	if e.Request != nil {
 		b = appendMember(b, "error_id", e.Request.ErrorID)
+		b = appendMember(b, "trace_id", e.TraceID)
 	}
 	return append(e.appendWay(b), "}\n"...)
 }

@@ -14,6 +14,8 @@ const (
 	FieldMirror = "mesh-mirror"
 	// FieldRetry says that a failure of the request may be retried, and so asks for FieldRetried.
 	FieldRetry = "mesh-retry"
+	// FieldSource tells an application which service calls. No proxy reads it.
+	FieldSource = "mesh-source"
 
 	// FieldError is the [Reason] of a proxy's own response.
 	FieldError = "mesh-error"
@@ -45,5 +47,7 @@ func (m *MeshFields) take(f *http1.Field) {
 		m.Mirror = true
 	case http1.EqualFold(f.Name, FieldRetry):
 		m.Retry = true
+	case http1.EqualFold(f.Name, FieldSource):
+		m.Count-- // a gateway passes on what it got, and means nothing by it
 	}
 }
