@@ -2,6 +2,7 @@ package flow
 
 import (
 	"cmp"
+	"encoding/json"
 	"slices"
 	"time"
 
@@ -22,6 +23,9 @@ type Answer struct {
 	// they can't be connected to, and because of their answers.
 	Unreachable []Endpoint `json:"unreachable,omitempty"`
 	Failing     []Endpoint `json:"failing,omitempty"`
+	// Detail answers Batches and Memory, with the counts in Table.
+	Detail json.RawMessage `json:"detail,omitempty"`
+	Table  []byte          `json:"table,omitempty"`
 	// Dropped is how many records were dropped since the last piece, because the
 	// reader is too slow.
 	Dropped uint64 `json:"dropped,omitempty"`

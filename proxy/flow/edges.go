@@ -37,6 +37,9 @@ type Edge struct {
 	Unsent uint64 `json:"unsent,omitempty"`
 	// DeniedRequests counts the requests in Denied.
 	DeniedRequests uint64 `json:"denied_requests,omitempty"`
+	// Limited counts the requests that a rate limit of this proxy refused. Requests
+	// includes them, and Unsent does not.
+	Limited uint64 `json:"limited,omitempty"`
 	// Durations counts the requests of each bucket.
 	Durations []uint64 `json:"durations,omitempty"`
 	// Sessions are TCP sessions so far, Open those that are open now.

@@ -2,6 +2,7 @@ package flow
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/url"
@@ -41,6 +42,10 @@ const (
 	Stacks Want = "stacks"
 	// Unreachable are the instances that the proxy can't connect to now.
 	Unreachable Want = "unreachable"
+	// Batches are what a proxy has counted for its agent, and Memory is what an agent
+	// remembers of that. Package tally has the Detail of both.
+	Batches Want = "batches"
+	Memory  Want = "memory"
 )
 
 // Query selects what to show. Its zero fields select everything.
@@ -62,7 +67,9 @@ type Query struct {
 	// Both shows what both proxies saw of a request. Otherwise, the caller's side is
 	// shown only for requests that it did not send on.
 	Both bool `json:"both,omitempty"`
-	// ID is for Find.
+	// TraceID selects the requests of one trace.
+	TraceID string `json:"trace_id,omitempty"`
+	// ID is for Find: that of an error, or of a trace.
 	ID string `json:"id,omitempty"`
 	// Since leaves out older denials. Limit, if not 0, is how many records of the past
 	// are shown.
@@ -70,6 +77,8 @@ type Query struct {
 	Limit int       `json:"limit,omitempty"`
 	// Interval is between samples; 2 s when zero.
 	Interval catalog.Duration `json:"interval,omitzero"`
+	// Detail is the rest of a query for Batches or Memory. The pointer keeps a Query comparable.
+	Detail *json.RawMessage `json:"detail,omitempty"`
 }
 
 // Validate returns an error, which wraps ErrQuery, if the query is invalid.
@@ -84,7 +93,7 @@ func (q Query) Lasting() bool { return q.Want == Records || q.Want == Edges }
 // texts and flags are the parameters of a URL whose values are strings and
 // booleans.
 func (q *Query) texts() map[string]*string {
-	return map[string]*string{"src": &q.Source, "dst": &q.Destination, "status": &q.Status, "method": &q.Method, "path": &q.Path}
+	return map[string]*string{"src": &q.Source, "dst": &q.Destination, "status": &q.Status, "method": &q.Method, "path": &q.Path, "trace_id": &q.TraceID}
 }
 
 func (q *Query) flags() map[string]*bool {
@@ -160,15 +169,15 @@ func (q *Query) parameter(name, value string) error {
 // Filter returns the filter for the records that the query selects. Errors wrap
 // ErrQuery.
 func (q Query) Filter() (*Filter, error) {
-	f := &Filter{denied: q.Denied, failed: q.Failed, both: q.Both, method: []byte(strings.ToUpper(q.Method)), path: []byte(q.Path)}
+	f := &Filter{denied: q.Denied, failed: q.Failed, both: q.Both, method: []byte(strings.ToUpper(q.Method)), path: []byte(q.Path), trace: q.TraceID}
 	var err error
 	switch q.Want {
-	case Records, Edges, Stacks, Unreachable:
+	case Records, Edges, Stacks, Unreachable, Batches, Memory:
 	case Denials:
 		f.denied = true
 	case Find:
-		if !ValidID(q.ID) {
-			return nil, fmt.Errorf("%w: %q is no id: it has six hexadecimal digits", ErrQuery, q.ID)
+		if !ValidID(q.ID) && !ValidTraceID(q.ID) {
+			return nil, fmt.Errorf("%w: %q is no id: it has six hexadecimal digits, and that of a trace 32", ErrQuery, q.ID)
 		}
 		f.id = q.ID
 	default:
@@ -188,6 +197,8 @@ func (q Query) Filter() (*Filter, error) {
 		return nil, fmt.Errorf("%w: a method has at most %d bytes, the prefix of a path %d", ErrQuery, MaxMethod, MaxPath)
 	case q.Path != "" && q.Path[0] != '/':
 		return nil, fmt.Errorf("%w: path %q: it begins with a slash", ErrQuery, q.Path)
+	case q.TraceID != "" && !ValidTraceID(q.TraceID):
+		return nil, fmt.Errorf("%w: %q is no trace id: it has 32 hexadecimal digits, in lower case", ErrQuery, q.TraceID)
 	case q.Limit < 0 || q.Limit > MaxLimit:
 		return nil, fmt.Errorf("%w: limit %d: 0 to %d", ErrQuery, q.Limit, MaxLimit)
 	}
@@ -219,7 +230,7 @@ type Filter struct {
 	method, path         []byte
 	low, high            int
 	denied, failed, both bool
-	id                   string
+	id, trace            string
 }
 
 // Match reports whether the query selects a record.
@@ -241,10 +252,10 @@ func (f *Filter) Match(s *Seen) bool {
 	return f.source.match(s.Source) && f.destination.match(s.Destination)
 }
 
-// MatchRecord is Match for a Record. It also compares the ID of Find.
+// MatchRecord is Match for a Record. It also compares the ID of Find, and the trace.
 func (f *Filter) MatchRecord(r *Record) bool {
 	seen := r.Seen()
-	return (f.id == "" || f.id == r.ErrorID) && f.Match(&seen)
+	return (f.id == "" || f.id == r.ErrorID || f.id == r.TraceID) && (f.trace == "" || f.trace == r.TraceID) && f.Match(&seen)
 }
 
 // Between reports whether the query selects a pair of services.

@@ -32,7 +32,7 @@ type Row struct {
 	Destination spiffe.ID `json:"destination,omitzero"`
 	// Requests are HTTP requests, including denied ones.
 	Requests float64 `json:"requests_per_second"`
-	// Success is the share of requests that were neither denied nor answered with
+	// Success is the share of requests that were neither denied, limited, answered with
 	// 5xx nor left without a response; absent without requests.
 	Success *float64 `json:"success,omitempty"`
 	// The quantiles are in milliseconds, interpolated in the buckets of a
@@ -42,6 +42,8 @@ type Row struct {
 	P99 *float64 `json:"p99_ms,omitempty"`
 	// Denied are requests and connections.
 	Denied float64 `json:"denied_per_second"`
+	// Limited are requests that a rate limit refused.
+	Limited float64 `json:"limited_per_second"`
 	// Sessions are TCP sessions that began, Open those that are open now.
 	Sessions float64 `json:"tcp_sessions_per_second"`
 	Open     int64   `json:"tcp_open"`
@@ -89,7 +91,7 @@ type rates struct {
 	seen                     bool
 	requests, failed         float64
 	unsent                   float64 // requests that this side denied, or sent nowhere
-	denied                   float64
+	denied, limited          float64
 	sessions, sent, received float64
 	open                     int64
 	durations                []float64
@@ -103,11 +105,12 @@ func newRates(now, before *Edge, seconds float64) rates {
 		}
 		return float64(now-before) / seconds
 	}
-	denied := rate(now.DeniedRequests, before.DeniedRequests)
+	limited := rate(now.Limited, before.Limited)
+	refused := limited + rate(now.DeniedRequests, before.DeniedRequests)
 	r := rates{
-		seen: true, failed: denied, unsent: denied + rate(now.Unsent, before.Unsent), denied: rate(now.Denied, before.Denied),
+		seen: true, failed: refused, unsent: refused + rate(now.Unsent, before.Unsent), denied: rate(now.Denied, before.Denied),
 		sessions: rate(now.Sessions, before.Sessions), sent: rate(now.Sent, before.Sent), received: rate(now.Received, before.Received),
-		open: now.Open,
+		open: now.Open, limited: limited,
 	}
 	for class := range now.Requests {
 		n := rate(now.Requests[class], before.Requests[class])
@@ -132,6 +135,7 @@ func (r *rates) add(o rates) {
 	r.failed += o.failed
 	r.unsent += o.unsent
 	r.denied += o.denied
+	r.limited += o.limited
 	r.sessions += o.sessions
 	r.sent += o.sent
 	r.received += o.received
@@ -154,6 +158,7 @@ func (s *sides) once() rates {
 	}
 	sum := s.callee
 	sum.denied += s.caller.denied
+	sum.limited += s.caller.limited
 	sum.requests += s.caller.unsent
 	sum.failed += s.caller.unsent
 	return sum
@@ -219,7 +224,7 @@ func (p *process) add(pairs map[pair]*sides) {
 func (r *rates) row(key pair, bounds []float64) Row {
 	row := Row{
 		Source: key.source, Destination: key.destination, Requests: r.requests, Denied: r.denied, Sessions: r.sessions,
-		Open: r.open, Sent: r.sent, Received: r.received,
+		Open: r.open, Sent: r.sent, Received: r.received, Limited: r.limited,
 	}
 	if r.requests > 0 {
 		row.Success = new(max(0, 1-r.failed/r.requests))

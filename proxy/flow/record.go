@@ -54,6 +54,10 @@ const (
 	Refused Verdict = "refused"
 	// Failed: the proxy itself answered with another error, or reset.
 	Failed Verdict = "failed"
+	// Limited: a rate limit refused it.
+	Limited Verdict = "limited"
+	// Observed: it was forwarded only because the intention that denies it is not enforced.
+	Observed Verdict = "observed"
 )
 
 // Record is one request or connection. Members without a value are absent in
@@ -107,6 +111,8 @@ type Record struct {
 	// verdict is Passed, from the destination's. A connection that was not carried
 	// has one, too, although its client can't know it.
 	ErrorID string `json:"error_id,omitempty"`
+	// TraceID is that of the trace which the request is a part of.
+	TraceID string `json:"trace_id,omitempty"`
 	// Plan is the position of the plan that was in force.
 	Plan catalog.Position `json:"plan,omitzero"`
 }
@@ -136,7 +142,7 @@ func (r *Record) Bound() {
 	for text, limit := range map[*string]int{
 		(*string)(&r.Kind): 8, (*string)(&r.Direction): 8, (*string)(&r.Verdict): 8, &r.Port: 63, &r.Endpoint: MaxHost, &r.Peer: MaxHost,
 		&r.Method: MaxMethod, &r.Authority: MaxHost, &r.Path: MaxPath, &r.Upgrade: MaxMethod, &r.Reason: MaxHost, &r.Cause: MaxCause, &r.Decision: MaxHost,
-		&r.Intention: 2 * MaxCause, &r.ErrorID: 6,
+		&r.Intention: 2 * MaxCause, &r.ErrorID: 6, &r.TraceID: traceDigits,
 	} {
 		if len(*text) > limit {
 			*text = strings.Clone((*text)[:limit])
@@ -183,6 +189,14 @@ func Short(id spiffe.ID, trustDomain string) string {
 // hexadecimal digits, in lower case.
 func ValidID(s string) bool {
 	return len(s) == 6 && strings.Trim(s, "0123456789abcdef") == ""
+}
+
+const traceDigits = 32
+
+// ValidTraceID reports whether s has the form of a trace's identifier: 32
+// hexadecimal digits, in lower case.
+func ValidTraceID(s string) bool {
+	return len(s) == traceDigits && strings.Trim(s, "0123456789abcdef") == ""
 }
 
 // MayNotCall stands in a Cause between a local process, and the service whose workload it is not.

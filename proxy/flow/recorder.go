@@ -33,10 +33,12 @@ type Recorder struct {
 func NewRecorder() *Recorder {
 	return &Recorder{rings: map[Verdict]*ring{
 		// Each verdict has a ring of its own, so that a scan of the mesh port can't push out a denial that an operator looks for.
-		Denied:  {size: 1024},
-		Failed:  {size: 1024},
-		Refused: {size: 256},
-		Passed:  {size: 256}, // answered by the destination's proxy
+		Denied:   {size: 1024},
+		Failed:   {size: 1024},
+		Refused:  {size: 256},
+		Limited:  {size: 256},
+		Observed: {size: 256},
+		Passed:   {size: 256}, // answered by the destination's proxy
 	}}
 }
 
@@ -86,7 +88,7 @@ func (r *Recorder) Add(seen *Seen, build func() Record) {
 		return
 	}
 	for _, t := range *taps {
-		if t.filter.Match(seen) {
+		if t.filter.Match(seen) && (t.filter.trace == "" || t.filter.trace == build().TraceID) {
 			t.offer(build)
 		}
 	}

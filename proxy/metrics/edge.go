@@ -33,6 +33,7 @@ type Edge struct {
 	grpc   [GRPCStatuses + 1]atomic.Pointer[counter] // made when they are needed: most edges have none
 	// For samples only: how many of Denied were requests, and how many requests were sent nowhere.
 	deniedRequests, unsent atomic.Uint64
+	limited                atomic.Uint64 // requests that a rate limit refused
 }
 
 // Edge returns the series of a pair. It takes a lock, so call it once per connection.
@@ -113,7 +114,7 @@ func (e *Edge) Read(out *flow.Edge) {
 		out.Requests[i] = counter(c)
 	}
 	out.Denied, out.DeniedRequests, out.Unsent = counter(e.Denied), e.deniedRequests.Load(), e.unsent.Load()
-	out.Sessions, out.Open = counter(e.Sessions), e.Open.Load()
+	out.Sessions, out.Open, out.Limited = counter(e.Sessions), e.Open.Load(), e.limited.Load()
 	out.Sent, out.Received = counter(e.BytesSent), counter(e.BytesReceived)
 	var m dto.Metric
 	if histogram, ok := e.Duration.(prometheus.Metric); ok {
@@ -135,6 +136,10 @@ func (e *Edge) CountFailure(direction flow.Direction, reason l7.Reason, v flow.V
 	if v == flow.Denied {
 		e.Denied.Inc()
 		e.deniedRequests.Add(1)
+		return
+	}
+	if v == flow.Limited {
+		e.limited.Add(1)
 		return
 	}
 	switch reason {

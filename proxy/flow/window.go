@@ -1,0 +1,209 @@
+package flow
+
+import (
+	"fmt"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// CountsKept is how long hosts remember counts.
+	CountsKept = 24 * time.Hour
+	// UsesKept is how long the servers remember a call after its last use.
+	UsesKept = 90 * 24 * time.Hour
+)
+
+// View is what the flows of a Report are told apart by.
+type View string
+
+// The views.
+const (
+	// ByEdge: Source and Destination.
+	ByEdge View = "edge"
+	// ByService: Destination.
+	ByService View = "service"
+	// ByCall: Source, Destination, Port, Method, Path, Upgrade, Decision and Class.
+	ByCall View = "call"
+	// ByInstance: Destination, Node and Instance, as callers saw them. Each attempt
+	// counts, and its latency ends with the head of the response.
+	ByInstance View = "instance"
+	// ByTime: Time, one flow for each step.
+	ByTime View = "time"
+)
+
+// Window asks for the traffic of a time that has passed.
+type Window struct {
+	// By is ByEdge if it is empty.
+	By View `json:"by,omitempty"`
+	// Source and Destination are as in a Query.
+	Source      string `json:"source,omitempty"`
+	Destination string `json:"destination,omitempty"`
+	// Until is now if it is zero, and Since an hour before Until.
+	Since time.Time `json:"since,omitzero"`
+	Until time.Time `json:"until,omitzero"`
+	// Step is the least length of the steps of ByTime; a sixtieth of the window if zero.
+	Step catalog.Duration `json:"step,omitzero"`
+	// Callers leaves out what only the destinations' proxies know.
+	Callers bool `json:"callers,omitempty"`
+	// Sort is "calls", the busiest first, which is the default; "errors", those with most
+	// errors and refusals first; "latency"; or "last", the longest unused first.
+	Sort string `json:"sort,omitempty"`
+	// Limit, if not 0, is how many flows are listed.
+	Limit int `json:"limit,omitempty"`
+}
+
+// Filter returns the filter for the two sides. Errors wrap ErrQuery.
+func (w Window) Filter() (*Filter, error) {
+	return Query{Want: Edges, Source: w.Source, Destination: w.Destination}.Filter()
+}
+
+// Validate returns an error, which wraps ErrQuery, if the window is invalid.
+func (w Window) Validate() error {
+	switch {
+	case !slices.Contains([]View{"", ByEdge, ByService, ByCall, ByInstance, ByTime}, w.By):
+		return fmt.Errorf("%w: by %q: write edge, service, call, instance or time", ErrQuery, w.By)
+	case !slices.Contains([]string{"", "calls", "errors", "latency", "last"}, w.Sort):
+		return fmt.Errorf("%w: sort %q: write calls, errors, latency or last", ErrQuery, w.Sort)
+	case !w.Until.IsZero() && w.Since.After(w.Until):
+		return fmt.Errorf("%w: the window ends before it begins: since is the earlier time, until the later one", ErrQuery)
+	case w.Step < 0 || w.Step.Std() > CountsKept:
+		return fmt.Errorf("%w: step %s: 1s to 24h", ErrQuery, w.Step.Std())
+	case w.Limit < 0:
+		return fmt.Errorf("%w: limit %d: write a positive number, or 0 for all", ErrQuery, w.Limit)
+	}
+	_, err := w.Filter()
+	return err
+}
+
+func (w *Window) texts() map[string]*string {
+	return map[string]*string{"by": (*string)(&w.By), "src": &w.Source, "dst": &w.Destination, "sort": &w.Sort}
+}
+
+func (w *Window) times() map[string]*time.Time {
+	return map[string]*time.Time{"since": &w.Since, "until": &w.Until}
+}
+
+// Values returns the window as the parameters of a URL.
+func (w Window) Values() url.Values {
+	v := url.Values{}
+	for name, text := range w.texts() {
+		if *text != "" {
+			v.Set(name, *text)
+		}
+	}
+	for name, at := range w.times() {
+		if !at.IsZero() {
+			v.Set(name, at.UTC().Format(time.RFC3339Nano))
+		}
+	}
+	if w.Step != 0 {
+		v.Set("step", w.Step.Std().String())
+	}
+	if w.Callers {
+		v.Set("callers", "true")
+	}
+	if w.Limit != 0 {
+		v.Set("limit", strconv.Itoa(w.Limit))
+	}
+	return v
+}
+
+// ParseWindow reads the parameters of a URL, as strictly as ParseQuery does.
+func ParseWindow(v url.Values, now time.Time) (w Window, err error) {
+	for name, values := range v {
+		if len(values) != 1 {
+			return w, fmt.Errorf("%w: %s is given %d times", ErrQuery, name, len(values))
+		}
+		switch value := values[0]; name {
+		case "by", "src", "dst", "sort":
+			*w.texts()[name] = value
+		case "since", "until":
+			*w.times()[name], err = ParseTime(value, now)
+		case "step":
+			*(*time.Duration)(&w.Step), err = time.ParseDuration(value)
+		case "callers":
+			w.Callers, err = strconv.ParseBool(value)
+		case "limit":
+			w.Limit, err = strconv.Atoi(value)
+		default:
+			return w, fmt.Errorf("%w: there is no parameter %q", ErrQuery, name)
+		}
+		if err != nil {
+			return w, fmt.Errorf("%w: %s: %w", ErrQuery, name, err)
+		}
+	}
+	return w, w.Validate()
+}
+
+// ParseTime reads a time of RFC 3339, or how long before now it was. "" is the zero time.
+func ParseTime(text string, now time.Time) (time.Time, error) {
+	if at, err := time.Parse(time.RFC3339Nano, text); err == nil || text == "" {
+		return at, nil
+	}
+	if ago, err := time.ParseDuration(text); err == nil && ago >= 0 {
+		return now.Add(-ago), nil
+	}
+	return time.Time{}, fmt.Errorf("%q: write a duration such as 10m, or a time such as 2026-03-01T09:00:00Z", text)
+}
+
+// Report answers a Window.
+type Report struct {
+	// Since and Until are the window that was counted: the one that was asked for, widened
+	// to the resolution that the memory has at its age, and cut to CountsKept.
+	Since time.Time        `json:"since"`
+	Until time.Time        `json:"until"`
+	Step  catalog.Duration `json:"step,omitzero"`
+	Flows []Flow           `json:"flows"`
+	// Total is the number of flows before the limit.
+	Total int `json:"total"`
+	Coverage
+}
+
+// Coverage says how complete an answer from the memory is.
+type Coverage struct {
+	// Hosts is how many answered.
+	Hosts int `json:"hosts"`
+	// Silent are the hosts whose traffic may be missing, and Inexact those that counted
+	// another window than the one that they were asked for. Each is "NAME: why".
+	Silent  []string `json:"silent,omitempty"`
+	Inexact []string `json:"inexact,omitempty"`
+}
+
+// Call is what a source asks of a destination.
+type Call struct {
+	Source      spiffe.ID `json:"source,omitzero"`
+	Destination spiffe.ID `json:"destination,omitzero"`
+	Port        string    `json:"port,omitempty"`
+	// Method is empty for TCP. Path is a template, such as /users/{n}.
+	Method  string `json:"method,omitempty"`
+	Path    string `json:"path,omitempty"`
+	Upgrade string `json:"upgrade,omitempty"`
+}
+
+// Flow is one row of a Report. Its View says which fields name it.
+type Flow struct {
+	Time time.Time `json:"time,omitzero"`
+	Call
+	// Decision is Failed if a proxy ended the call before an intention decided.
+	Decision Verdict `json:"decision,omitempty"`
+	// Class is the status / 100; 0 without a response.
+	Class    int    `json:"class,omitempty"`
+	Node     string `json:"node,omitempty"`
+	Instance string `json:"instance,omitempty"`
+	Counts
+	// Rate is Calls per second.
+	Rate float64 `json:"rate"`
+	// The quantiles of Latency are in milliseconds; absent without one.
+	P50 *float64 `json:"p50_ms,omitempty"`
+	P95 *float64 `json:"p95_ms,omitempty"`
+	P99 *float64 `json:"p99_ms,omitempty"`
+	// First and Last are uses in the window. Those of an edge or a call are the first and
+	// the last that the servers know of.
+	First time.Time `json:"first,omitzero"`
+	Last  time.Time `json:"last,omitzero"`
+}

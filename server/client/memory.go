@@ -1,0 +1,163 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// Flows returns the traffic that hosts and servers remember of a window.
+func (c *Client) Flows(ctx context.Context, w flow.Window) (flow.Report, error) {
+	return do[flow.Report](ctx, c, http.MethodGet, "/v1/flows?"+w.Values().Encode(), nil)
+}
+
+// The kinds of a TimelineEvent.
+const (
+	TimelineApply        = "apply"
+	TimelineRegistration = "registration"
+	TimelineHealth       = "health"
+	TimelineEjection     = "ejection"
+	TimelineCertificate  = "certificate"
+	TimelineLeader       = "leader"
+	TimelineRollout      = "rollout"
+	TimelineDrill        = "drill"
+)
+
+// TimelineKinds lists the kinds of a TimelineEvent.
+func TimelineKinds() []string {
+	return []string{
+		TimelineApply, TimelineRegistration, TimelineHealth, TimelineEjection, TimelineCertificate, TimelineLeader, TimelineRollout, TimelineDrill,
+	}
+}
+
+// A TimelineEvent is something that happened to the mesh. It is shown to those who may read
+// its Resource; without one, its Service; without one, its Node; and else to operators.
+type TimelineEvent struct {
+	// ID is the same on all servers.
+	ID      string    `json:"id"`
+	Time    time.Time `json:"time"`
+	Kind    string    `json:"kind"`
+	Summary string    `json:"summary"`
+	// Service and its caller Source are "namespace/name". Either part may be "*".
+	Service string `json:"service,omitempty"`
+	Source  string `json:"source,omitempty"`
+	Node    string `json:"node,omitempty"`
+	// Resource and Name are what was written, By who did it, and Revision its commit.
+	Resource Kind   `json:"resource,omitempty"`
+	Name     string `json:"name,omitempty"`
+	By       string `json:"by,omitempty"`
+	Revision uint64 `json:"revision,omitempty"`
+}
+
+// TimelineQuery selects events. Its zero fields select all.
+type TimelineQuery struct {
+	Since, Until time.Time
+	// Service is SERVICE, NAMESPACE/SERVICE or NAMESPACE/*, on either side.
+	Service string
+	Kind    string
+	// Limit is 100 if it is 0.
+	Limit int
+}
+
+// Timeline is the answer of GET /v1/events.
+type Timeline struct {
+	// Events has the newest first. Total is their number before the limit.
+	Events []TimelineEvent `json:"events"`
+	Total  int             `json:"total"`
+}
+
+// Timeline returns what happened to the mesh.
+func (c *Client) Timeline(ctx context.Context, q TimelineQuery) (Timeline, error) {
+	v := flow.Window{Since: q.Since, Until: q.Until, Limit: q.Limit}.Values()
+	for name, text := range map[string]string{"service": q.Service, "kind": q.Kind} {
+		if text != "" {
+			v.Set(name, text)
+		}
+	}
+	return do[Timeline](ctx, c, http.MethodGet, "/v1/events?"+v.Encode(), nil)
+}
+
+// Evidence is the record of calls that a Suggestion or an Impact rests on.
+type Evidence struct {
+	// Calls is how many different ones were looked at, and Since the first use of the oldest.
+	Calls int       `json:"calls"`
+	Since time.Time `json:"since,omitzero"`
+	flow.Coverage
+	// Notes say what the record can't tell.
+	Notes []string `json:"notes,omitempty"`
+}
+
+// SuggestQuery selects the calls that intentions are proposed for.
+type SuggestQuery struct {
+	// Source and Destination are as in a flow.Query.
+	Source, Destination string
+	// Since leaves out calls that were last made before it.
+	Since time.Time
+	// Denied covers the calls that did not pass, too.
+	Denied bool
+	// NoRules allows whole ports instead of methods and paths.
+	NoRules bool
+}
+
+// Suggestion is the least set of intentions that covers recorded calls.
+type Suggestion struct {
+	Intentions []intentions.Intention `json:"intentions"`
+	Evidence
+}
+
+// Suggest proposes intentions for the recorded calls. It changes nothing.
+func (c *Client) Suggest(ctx context.Context, q SuggestQuery) (Suggestion, error) {
+	v := flow.Window{Source: q.Source, Destination: q.Destination, Since: q.Since}.Values()
+	for name, on := range map[string]bool{"denied": q.Denied, "no_rules": q.NoRules} {
+		if on {
+			v.Set(name, "true")
+		}
+	}
+	return do[Suggestion](ctx, c, http.MethodGet, "/v1/intentions/suggest?"+v.Encode(), nil)
+}
+
+// PlanRequest is a change of intentions that is not made.
+type PlanRequest struct {
+	// Intentions would be written, and Delete deleted.
+	Intentions []intentions.Intention `json:"intentions,omitempty"`
+	Delete     []IntentionName        `json:"delete,omitempty"`
+	// Prune names a set whose other intentions would be deleted. With Only, all others would.
+	Prune string `json:"prune,omitempty"`
+	Only  bool   `json:"only,omitempty"`
+	// Since leaves out calls that were last made before it.
+	Since time.Time `json:"since,omitzero"`
+}
+
+// IntentionName names an intention.
+type IntentionName struct {
+	Source      string `json:"source"`
+	Destination string `json:"destination"`
+}
+
+// Impact is what a change of intentions would do to the recorded calls.
+type Impact struct {
+	// Breaks would be denied, and Opens allowed. Of Unsure the record can't tell.
+	Breaks []AffectedCall `json:"breaks"`
+	Opens  []AffectedCall `json:"opens"`
+	Unsure []AffectedCall `json:"unsure"`
+	Evidence
+}
+
+// AffectedCall is a recorded call that a change may decide otherwise.
+type AffectedCall struct {
+	flow.Call
+	// Count is how often it was made in the last 24 hours.
+	Count uint64    `json:"count"`
+	First time.Time `json:"first"`
+	Last  time.Time `json:"last"`
+	// Why says what would decide it.
+	Why string `json:"why"`
+}
+
+// Plan tells which recorded calls a change would break or open. It changes nothing.
+func (c *Client) Plan(ctx context.Context, req PlanRequest) (Impact, error) {
+	return do[Impact](ctx, c, http.MethodPost, "/v1/intentions/plan", req)
+}
