@@ -75,7 +75,7 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	case !ok:
 		b.problem(name, "service %s has no port %q; it has %s", destination, port, portNames(specs.Service))
 	default:
-		b.endpoints(&c, b.instances(name, r))
+		b.endpoints(&c, b.instances(name, r), specs.Subsets(port))
 		b.callers(&c, r)
 	}
 	return c
@@ -148,8 +148,7 @@ func (b *builder) instances(cluster string, r records) (all []catalog.Endpoint) 
 // node has lost its lease, which are used while there is no better one. It leaves out
 // critical and draining instances, and those without a status; the weights of this host's
 // zone count them too.
-func (b *builder) endpoints(c *proxy.Cluster, all []catalog.Endpoint) {
-	subsetsOf := c.Traffic.Settings.SubsetsOf
+func (b *builder) endpoints(c *proxy.Cluster, all []catalog.Endpoint, subsetsOf func(meta map[string]string) []string) {
 	for _, e := range all {
 		if _, ok := endpoint(e, c.Port); !ok || b.in.Zone == "" || e.Instance.Zone != b.in.Zone {
 			continue

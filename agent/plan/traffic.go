@@ -39,6 +39,7 @@ func (b *builder) specs(r records) traffic.Specs {
 	if data, _ := r.get("route-status"); json.Unmarshal(data, &s.Status) != nil {
 		s.Status = traffic.RouteStatus{}
 	}
+	s.Shift, s.Drill = overlay[traffic.Shift](b, r, "shift"), overlay[traffic.Injection](b, r, "drill")
 	b.read[r] = s
 	return s
 }
@@ -58,6 +59,18 @@ func spec[T interface{ Validate() error }](b *builder, r records, key string) T 
 	if err != nil {
 		b.problem("traffic "+r.topic.Name, "%s can't be read and is not used; is this agent older than the servers? %v", r.prefix+key, err)
 		return none
+	}
+	return v
+}
+
+// overlay reads what the servers lay over a route; nil if there is nothing.
+func overlay[T any](b *builder, r records, key string) *T {
+	var v *T
+	if data, ok := r.get(key); ok {
+		if err := json.Unmarshal(data, &v); err != nil {
+			b.problem("traffic "+r.topic.Name, "%s can't be read and is not used: %v", r.prefix+key, err)
+			return nil
+		}
 	}
 	return v
 }

@@ -60,7 +60,10 @@ type Choice struct {
 	Retries  Retries
 	// Balance is empty for the default of the protocol.
 	Balance Algorithm
+	// Drill is that of the target's service, or nil.
+	Drill *Injection
 
+	fork   *fork // nil without a rollout
 	hashOn Key
 	seed   uint64 // of the draw for sticky requests
 }
@@ -96,7 +99,7 @@ func (c *compiler) action(i int, rule *Rule) {
 	for _, d := range rule.destinations() {
 		if weight := d.weight(); weight > 0 {
 			choice := c.choice(a, d.Backend)
-			choice.Weight = uint64(min(weight, MaxWeight))
+			choice.Weight, choice.fork = uint64(min(weight, MaxWeight)), c.fork(a, d.Backend, false)
 			a.Split = append(a.Split, choice)
 			t := c.router.Targets[choice.Target]
 			own = own || t.Service == c.router.service && t.Port == c.port
@@ -112,7 +115,9 @@ func (c *compiler) action(i int, rule *Rule) {
 		return // its requests are not for this service's subsets, nor for what stands in for them
 	}
 	for _, b := range c.plan.Settings.Failover {
-		a.failover = append(a.failover, c.choice(a, b))
+		choice := c.choice(a, b)
+		choice.fork = c.fork(a, b, true)
+		a.failover = append(a.failover, choice)
 	}
 	if c.plan.Override {
 		a.overrides = map[string]*Choice{}
@@ -141,7 +146,7 @@ func (c *compiler) choice(a *Action, b Backend) *Choice {
 	choice := &Choice{
 		Action: a, ID: len(r.Choices), Target: slices.Index(r.Targets, target),
 		Timeouts: s.Timeouts.values().Lower(c.plan.Timeouts), Retries: compileRetry(s.Retry),
-		Balance: s.Balance, hashOn: s.HashOn.folded(), seed: hash(seed),
+		Balance: s.Balance, hashOn: s.HashOn.folded(), seed: hash(seed), Drill: c.plan.overlay(r.service, target.Service).Drill,
 	}
 	r.Choices = append(r.Choices, choice)
 	return choice

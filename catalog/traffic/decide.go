@@ -63,6 +63,22 @@ const (
 // that should have, whose state says why not. Decide does not allocate, except to decode
 // escapes in a query that a rule asks about.
 func (r *Router) Decide(req *Request, health Health) (*Choice, Reason) {
+	c, why := r.route(req, health)
+	if c.fork == nil || why == ByRedirect {
+		return c, why
+	}
+	isNew, sticky := c.fork.draw(req, r.source)
+	c, spilled := c.fork.side(isNew, health)
+	if spilled && why != ByFailover {
+		why = BySpill
+	} else if sticky && why == ByWeight {
+		why = BySticky
+	}
+	return c, why
+}
+
+// route is Decide before a rollout picks the version.
+func (r *Router) route(req *Request, health Health) (*Choice, Reason) {
 	a := r.match(req)
 	if a.Redirect != nil {
 		return a.Split[0], ByRedirect
@@ -80,12 +96,12 @@ func (r *Router) Decide(req *Request, health Health) (*Choice, Reason) {
 		draw, point, why = drawSticky, key, BySticky
 	}
 	first := draw(a.Split, point, 0)
-	if a.Strict || health.Usable(first.Target) {
+	if a.Strict || first.Usable(health) {
 		return first, why
 	}
 	var empty uint64
 	for i, c := range a.Split {
-		if !health.Usable(c.Target) {
+		if !c.Usable(health) {
 			empty |= 1 << i
 		}
 	}
@@ -96,22 +112,22 @@ func (r *Router) Decide(req *Request, health Health) (*Choice, Reason) {
 		return c, BySpill
 	}
 	for _, c := range a.failover {
-		if health.Usable(c.Target) {
+		if c.Usable(health) {
 			return c, ByFailover
 		}
 	}
 	return first, why
 }
 
-// Outcomes returns all that Decide may return for a request, whatever Request.Random and
-// Plan.Node are. Several share the requests by their weights.
+// Outcomes returns all that the route may pick for a request, whatever Request.Random and
+// Plan.Node are. Several share the requests by their weights; see Shares.
 func (r *Router) Outcomes(req *Request, health Health) ([]*Choice, Reason) {
-	c, why := r.Decide(req, health)
+	c, why := r.route(req, health)
 	a := c.Action
 	if _, keyed := a.sticky.hash(req, 0); keyed && !a.sticky.Source || why == ByOverride || why == ByRedirect || why == ByFailover {
 		return []*Choice{c}, why
 	}
-	usable := slices.DeleteFunc(slices.Clone(a.Split), func(c *Choice) bool { return !health.Usable(c.Target) })
+	usable := slices.DeleteFunc(slices.Clone(a.Split), func(c *Choice) bool { return !c.Usable(health) })
 	if a.Strict || len(usable) == 0 {
 		return a.Split, ByWeight
 	}

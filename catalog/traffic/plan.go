@@ -16,6 +16,7 @@ type Specs struct {
 	Policy  ServicePolicy
 	Route   Route
 	Status  RouteStatus
+	Overlay
 }
 
 // RouteStatus is what the servers note when a route is written.
@@ -35,6 +36,7 @@ type Plan struct {
 	// Rules are all of the route, also those for other ports and callers.
 	Rules []Rule `json:"rules,omitempty"`
 	RouteStatus
+	Overlay
 	// Override says that the route names Source in OverrideFrom.
 	Override bool `json:"override,omitzero"`
 	// Others are the other services and ports that Rules and Settings name.
@@ -51,17 +53,18 @@ type Other struct {
 	// Default says that it is the service's default port.
 	Default  bool     `json:"default,omitzero"`
 	Settings Settings `json:"settings,omitzero"`
+	Overlay
 }
 
 // NewPlan returns the plan of a source for a port of a service.
 func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name) Specs) Plan {
 	own := lookup(service)
-	if own.Policy.Name == "" && own.Route.Name == "" {
+	if own.Policy.Name == "" && own.Route.Name == "" && own.of(source) == (Overlay{}) {
 		return Plan{}
 	}
 	p := Plan{
 		Source: source, Settings: own.Policy.For(port), Rules: own.Route.Rules, RouteStatus: own.Status,
-		Override: own.Route.OverrideFrom.Has(source),
+		Override: own.Route.OverrideFrom.Has(source), Overlay: own.of(source),
 	}
 	add := func(b Backend) {
 		if _, _, known := p.find(service, port, b); known {
@@ -69,7 +72,7 @@ func NewPlan(source, service catalog.Name, port string, lookup func(catalog.Name
 		}
 		o := Other{Service: b.service(service)}
 		specs := lookup(o.Service)
-		o.Port = specs.PortName(b.Port)
+		o.Port, o.Overlay = specs.PortName(b.Port), specs.of(source)
 		o.Default, o.Settings = o.Port == specs.PortName(""), specs.Policy.For(o.Port)
 		p.Others = append(p.Others, o)
 	}

@@ -94,7 +94,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		route.memory = cmp.Or(c.s.ports[key], c.before.ports[key], &portMemory{})
 		c.s.ports[key] = route.memory
 	}
-	if len(router.Actions) > 1 {
+	if router.Draws() {
 		route.needs |= withRules
 	}
 	for _, action := range router.Actions {

@@ -3,40 +3,44 @@ package dataplane
 import (
 	"time"
 
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
 // faultStage delays or fails an attempt on purpose.
 type faultStage struct {
 	link
+	fault *traffic.Fault
 	pause *pause
 }
 
 func (s *faultStage) forward() l7.Response {
 	r := s.r
-	action := r.way.to.Action
-	if action.Fault == nil || !action.Injects(r.way.now, random()) {
+	to := r.way.to
+	if to.Action.Fault == nil && to.Drill == nil {
+		return s.pass()
+	}
+	if s.fault = to.FaultAt(r.way.now, random()); s.fault == nil {
 		return s.pass()
 	}
 	r.try.injected, r.injected = true, true
-	if action.Fault.Delay == 0 {
+	if s.fault.Delay == 0 {
 		return s.strike()
 	}
 	r.way.count(r.plane.traffic.Injected, "delay")
-	s.pause = r.pause(time.Until(earlier(r.ex.Deadline, after(r.way.now, action.Fault.Delay))))
+	s.pause = r.pause(time.Until(earlier(r.ex.Deadline, after(r.way.now, s.fault.Delay))))
 	return s
 }
 
 // strike is what follows the delay.
 func (s *faultStage) strike() l7.Response {
-	r := s.r
-	fault := r.way.to.Action.Fault
+	r, fault := s.r, s.fault
 	err := &l7.Error{Reason: l7.Injected, Status: fault.Status, GRPC: fault.GRPCCode()}
 	switch r.way.now = time.Now(); {
 	case passed(r.ex.Deadline, r.way.now):
-		err = &l7.Error{Reason: l7.Timeout, Detail: "a route has injected a delay"}
+		err = &l7.Error{Reason: l7.Timeout, Detail: "a route or drill has injected a delay"}
 	case fault.Reset:
-		err = &l7.Error{Reason: l7.UpstreamReset, Detail: "a route has injected this"}
+		err = &l7.Error{Reason: l7.UpstreamReset, Detail: "a route or drill has injected this"}
 		r.way.count(r.plane.traffic.Injected, "reset")
 	case err.Status == 0 && err.GRPC == 0:
 		return s.pass()

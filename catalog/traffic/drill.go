@@ -1,0 +1,96 @@
+package traffic
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A Drill injects a fault into the tries that go to a service's instances, whatever the route.
+type Drill struct {
+	Fault Fault `json:"fault"`
+	// From are the callers that meet it; none: all.
+	From Sources `json:"from,omitempty"`
+}
+
+// Validate reports every problem; see catalog.FieldErrors.
+func (d Drill) Validate() error {
+	var c checker
+	c.fault("fault", &d.Fault)
+	c.sources("from", d.From)
+	return c.Err()
+}
+
+// Covers reports whether a caller meets the fault.
+func (d Drill) Covers(source catalog.Name) bool { return len(d.From) == 0 || d.From.Has(source) }
+
+// An Injection is a drill as proxies get it. They end it by their own clocks.
+type Injection struct {
+	Drill
+	End time.Time `json:"end"`
+}
+
+// FaultAt returns the fault that a try meets at that time, or nil. A drill comes before the
+// fault of the rule. random is uniform.
+func (c *Choice) FaultAt(now time.Time, random uint64) *Fault {
+	switch {
+	case c.Drill != nil && now.Before(c.Drill.End) && hits(c.Drill.Fault.Percent, mix(random)):
+		return &c.Drill.Fault
+	case c.Action.Injects(now, random):
+		return c.Action.Fault
+	default:
+		return nil
+	}
+}
+
+// ParseFault reads what Fault.String writes: "[delay DURATION] [abort [STATUS] | reset] [PERCENT%]".
+// The status is one of HTTP or gRPC, by default 503.
+func ParseFault(text string) (Fault, error) {
+	var f Fault
+	rest, ok := strings.Fields(strings.ToLower(strings.ReplaceAll(text, " %", "%"))), true
+	if i := slices.IndexFunc(rest, func(w string) bool { return strings.HasSuffix(w, "%") }); i >= 0 {
+		percent, err := strconv.ParseFloat(strings.TrimSuffix(rest[i], "%"), 64)
+		f.Percent, ok, rest = &percent, err == nil && percent > 0 && percent <= 100, slices.Delete(rest, i, i+1)
+	}
+	if len(rest) >= 2 && rest[0] == "delay" {
+		ok, rest = ok && f.Delay.UnmarshalText([]byte(rest[1])) == nil && f.Delay > 0, rest[2:]
+	}
+	switch action, status, _ := strings.Cut(strings.Join(rest, " "), " "); {
+	case action == "reset" && status == "":
+		f.Reset = true
+	case action != "abort":
+		ok = ok && action == "" && f.Delay > 0
+	case status == "":
+		f.Status = 503
+	case slices.Contains(grpcCodes[1:], status):
+		f.GRPCStatus = status
+	default:
+		f.Status, _ = strconv.Atoi(status) // what is no number is out of range
+		ok = ok && f.Status >= 400 && f.Status <= 599
+	}
+	if !ok {
+		return Fault{}, fmt.Errorf("%q is no fault: write one such as \"abort 50%%\", \"abort 429 10%%\", \"abort unavailable\", \"reset 5%%\" or \"delay 300ms 20%%\"", text)
+	}
+	return f, nil
+}
+
+// String returns the fault without its duration: "abort 503 50%".
+func (f Fault) String() string {
+	delay, action, percent := "", with("abort ", f.GRPCStatus, ""), 100.0
+	if f.Delay > 0 {
+		delay = "delay " + f.Delay.String()
+	}
+	if f.Reset {
+		action = "reset"
+	} else if f.Status != 0 {
+		action = "abort " + strconv.Itoa(f.Status)
+	}
+	if f.Percent != nil {
+		percent = *f.Percent
+	}
+	return words(delay, action, fmt.Sprintf("%v%%", percent))
+}

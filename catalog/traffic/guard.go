@@ -1,0 +1,49 @@
+package traffic
+
+import (
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// A Guard is a bound that a new version must keep: its figure is below Factor times that of
+// the old version, plus Offset.
+type Guard struct {
+	// Quantile is that of the latency, whose unit is the second. With 0, the figure is the
+	// part of the tries that fail, up to 1.
+	Quantile       float64
+	Factor, Offset float64
+}
+
+var guardPattern = regexp.MustCompile(`^(?:errors|p([1-9]\d(?:\.\d{1,2})?))<(old[+*])?(\d{1,9}(?:\.\d{1,9})?)(%|ms|s|m)?$`)
+
+// ParseGuard reads "errors<1%", "p99<300ms", "errors<old+0.5%", "p95<old+20ms" or "p50<old*1.5".
+func ParseGuard(text string) (Guard, error) {
+	m := guardPattern.FindStringSubmatch(strings.ReplaceAll(text, " ", ""))
+	if m == nil {
+		return Guard{}, fmt.Errorf("%q is no guard: write one bound, such as \"errors<1%%\", \"p99<300ms\", \"errors<old+0.5%%\" or \"p95<old*1.5\"", text)
+	}
+	percentile, _ := strconv.ParseFloat(m[1], 64) // 0 for errors
+	number, _ := strconv.ParseFloat(m[3], 64)     // the pattern has seen to it
+	g, relation, unit := Guard{Quantile: percentile / 100}, m[2], m[4]
+	if relation == "old+" {
+		g.Factor = 1
+	}
+	switch d, err := time.ParseDuration(m[3] + unit); {
+	case g.Quantile == 0 && (relation == "old*" || unit != "%" || number == 0 || number >= 100):
+		return Guard{}, fmt.Errorf("%q: write a percentage above 0 and below 100, as in \"errors<1%%\" or \"errors<old+0.5%%\"", text)
+	case g.Quantile == 0:
+		g.Offset = number / 100
+	case relation == "old*" && (unit != "" || number <= 1):
+		return Guard{}, fmt.Errorf("%q: write a factor above 1, as in \"p99<old*1.5\"", text)
+	case relation == "old*":
+		g.Factor = number
+	case err != nil || d < time.Millisecond:
+		return Guard{}, fmt.Errorf("%q: write a duration of at least 1ms, as in \"p99<300ms\"", text)
+	default:
+		g.Offset = d.Seconds()
+	}
+	return g, nil
+}

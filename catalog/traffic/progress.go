@@ -1,0 +1,111 @@
+package traffic
+
+import (
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A Phase is the state of a rollout.
+type Phase string
+
+// The phases.
+const (
+	Waiting  Phase = "waiting" // for a healthy instance of the new version
+	Running  Phase = "running"
+	Held     Phase = "held"   // by doubt: it goes on by itself
+	Paused   Phase = "paused" // by somebody: the guards still return it
+	Done     Phase = "done"
+	Returned Phase = "returned"
+)
+
+// Over reports whether only a user can change the phase.
+func (p Phase) Over() bool { return p == Done || p == Returned }
+
+// RolloutStatus is how far a Rollout has come.
+type RolloutStatus struct {
+	State Phase `json:"state"`
+	// Reason says why, and Since from when.
+	Reason string    `json:"reason,omitempty"`
+	Since  time.Time `json:"since"`
+	Shift
+	// Step counts from 1. It is 0 while the new version has no share.
+	Step  int `json:"step"`
+	Steps int `json:"steps"`
+	// Watched is how much of the step's time has passed under the eyes of a leader.
+	Watched catalog.Duration `json:"watched"`
+	// Requests are the tries of the new version in this step.
+	Requests uint64 `json:"requests"`
+	// OldFigures and NewFigures are what the Guards were last judged by.
+	OldFigures Figures   `json:"old"`
+	NewFigures Figures   `json:"new"`
+	Guards     []Verdict `json:"guards,omitempty"`
+	// Log has the latest changes, the oldest first.
+	Log []Transition `json:"log,omitempty"`
+}
+
+// Figures sum up some traffic. Latencies are in milliseconds, and 0 if none was measured.
+type Figures struct {
+	// Instances are the healthy ones of a version.
+	Instances int     `json:"instances,omitzero"`
+	Requests  uint64  `json:"requests"`
+	Errors    uint64  `json:"errors"`
+	P50       float64 `json:"p50_ms"`
+	P99       float64 `json:"p99_ms"`
+}
+
+// A Verdict is what one guard says.
+type Verdict struct {
+	Guard  string `json:"guard"`
+	Result Result `json:"result"`
+	// Text has the figures of both versions.
+	Text string `json:"text"`
+}
+
+// A Result is the gist of a Verdict.
+type Result string
+
+// The results.
+const (
+	Pass    Result = "pass"
+	Unclear Result = "unclear"
+	Fail    Result = "fail"
+)
+
+// A Transition is one change of a rollout.
+type Transition struct {
+	// Number counts those of a service.
+	Number  uint64    `json:"number"`
+	At      time.Time `json:"at"`
+	To      string    `json:"to"`
+	State   Phase     `json:"state"`
+	Percent float64   `json:"percent"`
+	Reason  string    `json:"reason"`
+	// By is empty if the servers have decided.
+	By string `json:"by,omitempty"`
+}
+
+// A DrillReport is a drill, and what callers have felt of it so far.
+type DrillReport struct {
+	// Number counts the drills of a service.
+	Number uint64 `json:"number"`
+	Injection
+	Begun   time.Time `json:"begun"`
+	By      string    `json:"by"`
+	Stopped bool      `json:"stopped,omitzero"`
+	// Final says that it is over, and that the figures won't change.
+	Final   bool   `json:"final,omitzero"`
+	Callers []Felt `json:"callers,omitempty"`
+	// Missing says whose figures are not in Callers.
+	Missing []string `json:"missing,omitempty"`
+}
+
+// Felt is what the application of one caller got, after all retries.
+type Felt struct {
+	// Source is "namespace/name".
+	Source string `json:"source"`
+	Figures
+	// Injected are the requests that met a fault in some try.
+	Injected uint64 `json:"injected"`
+	Retries  uint64 `json:"retries"`
+}

@@ -1,0 +1,172 @@
+package traffic
+
+import (
+	"cmp"
+	"encoding/json"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	maxVersionKeys = 4
+	maxGuards      = 8
+	minStep        = 0.01
+	maxStepTime    = 7 * 24 * time.Hour
+)
+
+// A Rollout moves the traffic of a service to a new version, step by step, and back if a
+// guard fails. The servers run it, and tell callers how far it is by a Shift.
+type Rollout struct {
+	// Namespace is catalog.DefaultNamespace when empty.
+	Namespace string `json:"namespace,omitempty"`
+	// Name is that of the service.
+	Name string `json:"name"`
+	// To is the new version. Another value begins another rollout.
+	To Version `json:"to"`
+	// From is the old version; empty: those that have the traffic when the rollout begins.
+	From Version `json:"from,omitempty"`
+	// Steps are the new version's shares in percent. They rise, and end with 100.
+	Steps []float64 `json:"steps,omitempty"`
+	// Every is how long each step is watched.
+	Every catalog.Duration `json:"every,omitzero"`
+	// Guards are what ParseGuard reads.
+	Guards []string `json:"guards,omitempty"`
+	// MinRequests is how many tries the new version must have had in a step.
+	MinRequests int `json:"min_requests,omitzero"`
+	// ReadyWithin is how long the first step waits for a healthy instance of the new version.
+	ReadyWithin catalog.Duration `json:"ready_within,omitzero"`
+	// Sticky keeps the requests with one key on one version, where their rule has no key.
+	Sticky Key `json:"sticky,omitzero"`
+	// Except names rules of the route that the rollout leaves alone.
+	Except []string `json:"except,omitempty"`
+}
+
+// Ref returns the name of the service.
+func (r Rollout) Ref() catalog.Name {
+	return catalog.Name{Namespace: cmp.Or(r.Namespace, catalog.DefaultNamespace), Name: r.Name}
+}
+
+// WithDefaults returns the rollout with all that was left open written out.
+func (r Rollout) WithDefaults() Rollout {
+	r.Namespace = r.Ref().Namespace
+	inheritList(&r.Steps, []float64{1, 5, 25, 100})
+	inherit(&r.Every, catalog.Duration(10*time.Minute))
+	inheritList(&r.Guards, []string{"errors<1%"})
+	inherit(&r.MinRequests, 50)
+	inherit(&r.ReadyWithin, catalog.Duration(10*time.Second))
+	return r
+}
+
+// Validate reports every problem of the spec by itself; see catalog.FieldErrors.
+func (r Rollout) Validate() error {
+	var c checker
+	c.spec(r.Namespace, r.Name, r)
+	c.version("to", r.To)
+	c.version("from", r.From)
+	if len(r.To) == 0 {
+		c.Add("to", "missing: write the meta values of the new instances, such as { version = \"v2\" }")
+	} else if len(r.From) > 0 && r.To.Has(r.From) {
+		c.Add("from", "is the new version: write the old one, or leave it out")
+	}
+	c.steps(r.Steps)
+	c.stepTime("every", r.Every)
+	c.stepTime("ready_within", r.ReadyWithin)
+	c.atMost("guards", len(r.Guards), maxGuards)
+	for i, text := range r.Guards {
+		g, err := ParseGuard(text)
+		c.Under(index("guards", i), err)
+		if g.Factor > 0 && len(r.Steps) == 1 {
+			c.Add(index("guards", i), "needs requests to the old version: add a step below 100")
+		}
+	}
+	c.between("min_requests", r.MinRequests, 1, maxCount)
+	c.key("sticky", r.Sticky)
+	c.atMost("except", len(r.Except), maxList)
+	for i, name := range r.Except {
+		c.Under(index("except", i), catalog.CheckLabel(name))
+	}
+	return c.Err()
+}
+
+// ValidateJSON refuses values that look like "none" and decode like "the default".
+func (Rollout) ValidateJSON(raw []byte) error {
+	var c checker
+	var written map[string]json.RawMessage
+	c.Under("", json.Unmarshal(raw, &written))
+	for _, field := range []string{"steps", "every", "guards", "min_requests", "ready_within"} {
+		text := strings.Join(strings.Fields(string(written[field])), "")
+		if d, err := catalog.ParseDuration(strings.Trim(text, `"`)); text == "[]" || err == nil && d == 0 {
+			c.Add(field, "can't be %s: write a value, or leave it out for the default", text)
+		}
+	}
+	return c.Err()
+}
+
+func (c *checker) version(at string, v Version) {
+	c.atMost(at, len(v), maxVersionKeys)
+	c.Under(at, catalog.CheckMeta(v))
+	for _, key := range slices.Sorted(maps.Keys(v)) {
+		if v[key] == "" {
+			c.Add(at+"."+key, "is empty: write the value that the instances have")
+		}
+	}
+}
+
+func (c *checker) steps(steps []float64) {
+	c.atMost("steps", len(steps), maxList)
+	for i, step := range steps {
+		switch within := step >= minStep && step <= 100; {
+		case !within:
+			c.Add(index("steps", i), "%v: write a percentage from %v to 100", step, minStep)
+		case i > 0 && step <= steps[i-1]:
+			c.Add(index("steps", i), "%v follows %v: each step is the whole share of the new version, so they must rise", step, steps[i-1])
+		case i == len(steps)-1 && step != 100:
+			c.Add("steps", "the last one is %v: end with 100, and pause the rollout to stay below", step)
+		}
+	}
+}
+
+func (c *checker) stepTime(at string, d catalog.Duration) {
+	if d != 0 && (d.Std() < time.Second || d.Std() > maxStepTime) {
+		c.Add(at, "%s: write \"1s\" to \"7d\"", d)
+	}
+}
+
+// A Version names instances by their meta values. An empty value stands for a missing key.
+type Version map[string]string
+
+// Has reports whether an instance with that meta is of the version.
+func (v Version) Has(meta map[string]string) bool {
+	for key, value := range v {
+		if meta[key] != value {
+			return false
+		}
+	}
+	return true
+}
+
+// Fits reports whether an instance of the version can be in a subset.
+func (v Version) Fits(subset map[string]string) bool {
+	for key, value := range v {
+		if wanted, named := subset[key]; named && wanted != value {
+			return false
+		}
+	}
+	return true
+}
+
+// Equal reports whether both name the same instances.
+func (v Version) Equal(o Version) bool { return maps.Equal(v, o) }
+
+// String returns "version=v2".
+func (v Version) String() string {
+	var pairs []string
+	for _, key := range slices.Sorted(maps.Keys(v)) {
+		pairs = append(pairs, key+"="+cmp.Or(v[key], "(none)"))
+	}
+	return strings.Join(pairs, ",")
+}

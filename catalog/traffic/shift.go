@@ -1,0 +1,255 @@
+package traffic
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// An Overlay is what the servers lay over the route and policy of a service. Users don't write it.
+type Overlay struct {
+	Shift *Shift     `json:"shift,omitempty"`
+	Drill *Injection `json:"drill,omitempty"`
+}
+
+// of returns what concerns one caller.
+func (o Overlay) of(source catalog.Name) Overlay {
+	if o.Drill != nil && !o.Drill.Covers(source) {
+		o.Drill = nil
+	}
+	return o
+}
+
+// A Shift is where a Rollout stands. After the route has picked a destination, it picks the version.
+type Shift struct {
+	To Version `json:"to"`
+	// From are the old versions; none: all but To. Other versions get only what nobody else can take.
+	From []Version `json:"from,omitempty"`
+	// Past are versions of earlier rollouts that subsets still name. Their traffic has moved on.
+	Past []Version `json:"past,omitempty"`
+	// Percent is the share of To.
+	Percent float64  `json:"percent"`
+	Sticky  Key      `json:"sticky,omitzero"`
+	Except  []string `json:"except,omitempty"`
+}
+
+// A Shift derives three subsets from each, whose names end so. No label has an "@".
+const (
+	SuffixOld = "@old"
+	SuffixNew = "@new"
+	SuffixAny = "@any"
+)
+
+// IsOld reports whether an instance with that meta is of an old version.
+func (s *Shift) IsOld(meta map[string]string) bool {
+	return !s.To.Has(meta) && (len(s.From) == 0 || slices.ContainsFunc(s.From, func(v Version) bool { return v.Has(meta) }))
+}
+
+// Old names the old versions for people.
+func (s *Shift) Old() string {
+	var texts []string
+	for _, v := range s.From {
+		texts = append(texts, v.String())
+	}
+	return cmp.Or(strings.Join(texts, " and "), "the other versions")
+}
+
+func (s *Shift) versions() []Version { return slices.Concat([]Version{s.To}, s.From, s.Past) }
+
+// fitsOld reports whether a subset can have instances of an old version.
+func (s *Shift) fitsOld(subset map[string]string) bool {
+	return !s.To.Has(subset) && (len(s.From) == 0 || slices.ContainsFunc(s.From, func(v Version) bool { return v.Fits(subset) }))
+}
+
+// concerns is false for a subset of a version that no rollout has had to do with.
+func (s *Shift) concerns(subset map[string]string) bool {
+	return len(s.From) == 0 || slices.ContainsFunc(s.versions(), func(v Version) bool { return v.Fits(subset) })
+}
+
+// rest returns what a subset demands besides a version.
+func (s *Shift) rest(subset map[string]string) Version {
+	rest := maps.Clone(subset)
+	for _, v := range s.versions() {
+		for key := range v {
+			delete(rest, key)
+		}
+	}
+	return rest
+}
+
+// Subsets returns a function that tells the subsets of an instance at a port by its meta:
+// those of the policy, and those that a Shift derives from them. They are sorted.
+func (s Specs) Subsets(port string) func(meta map[string]string) []string {
+	settings, shift := s.Policy.For(port), s.Shift
+	if shift == nil {
+		return settings.SubsetsOf
+	}
+	rests := map[string]Version{"": nil}
+	for name, subset := range settings.Subsets {
+		rests[name] = shift.rest(subset)
+	}
+	return func(meta map[string]string) []string {
+		names := settings.SubsetsOf(meta)
+		for name, rest := range rests {
+			if !rest.Has(meta) {
+				continue
+			}
+			names = append(names, name+SuffixAny)
+			if subset := Version(settings.Subsets[name]); shift.To.Has(meta) {
+				names = append(names, name+SuffixNew)
+			} else if shift.IsOld(meta) && (subset.Has(meta) || !shift.fitsOld(subset)) {
+				names = append(names, name+SuffixOld)
+			}
+		}
+		slices.Sort(names)
+		return names
+	}
+}
+
+// Unpinned returns the indexes of the rules that send some requests to one version by name,
+// and that the Shift moves nevertheless.
+func (s Specs) Unpinned() (rules []int) {
+	for i := range s.Route.Rules {
+		r := &s.Route.Rules[i]
+		if len(r.To) != 1 || !r.conditional() || r.To[0].service(s.Route.Ref()) != s.Route.Ref() || slices.Contains(s.Shift.Except, r.Name) {
+			continue
+		}
+		if subset := s.Policy.Subsets[r.To[0].Subset]; s.Shift.concerns(subset) && !s.Shift.To.Has(subset) && len(s.Shift.rest(subset)) < len(subset) {
+			rules = append(rules, i)
+		}
+	}
+	return rules
+}
+
+func (r *Rule) conditional() bool { return r.Match.needsHTTP() || len(r.Match.Sources) > 0 }
+
+// A fork divides the requests of one Choice between versions.
+type fork struct {
+	old, new, any *Choice
+	percent       float64
+	sticky        Key
+	seed          uint64
+}
+
+// fork returns nil if no Shift concerns a destination of a rule or, with standby, a failover.
+func (c *compiler) fork(a *Action, b Backend, standby bool) *fork {
+	target, settings, _ := c.plan.find(c.router.service, c.port, b)
+	s, subset := c.plan.overlay(c.router.service, target.Service).Shift, settings.Subsets[target.Subset]
+	switch {
+	case s == nil || !s.concerns(subset), target.Service == c.router.service && slices.Contains(s.Except, a.Name):
+		return nil
+	case standby && b.Subset != "" && len(s.rest(subset)) < len(subset):
+		return nil // it was named for its version
+	case !standby && s.To.Has(subset):
+		if other, ok := c.oldBeside(a, target, s); ok {
+			target = other // a canary by hand: the rollout takes its place
+		} else if a.conditional() && b.Subset != "" && !slices.ContainsFunc(s.Past, s.To.Equal) {
+			return nil // such as for testers, or for paths that only the new version has
+		}
+	}
+	side := func(suffix string) *Choice {
+		return c.choice(a, Backend{Service: b.Service, Port: b.Port, Subset: target.Subset + suffix})
+	}
+	f := &fork{old: side(SuffixOld), new: side(SuffixNew), any: side(SuffixAny), percent: s.Percent, seed: hash(target.Service.String() + "@" + s.To.String())}
+	f.sticky = cmp.Or(a.sticky, s.Sticky.folded(), f.old.hashOn)
+	return f
+}
+
+// oldBeside returns the first destination of a rule that differs from a target only by being old.
+func (c *compiler) oldBeside(a *Action, target Target, s *Shift) (Target, bool) {
+	for _, d := range a.To {
+		t, settings, _ := c.plan.find(c.router.service, c.port, d.Backend)
+		subset := settings.Subsets[t.Subset]
+		if d.weight() > 0 && t.Service == target.Service && t.Port == target.Port &&
+			s.concerns(subset) && !s.To.Has(subset) && s.rest(subset).Equal(s.rest(settings.Subsets[target.Subset])) {
+			return t, true
+		}
+	}
+	return Target{}, false
+}
+
+// overlay returns that of a service in the plan for own.
+func (p *Plan) overlay(own, service catalog.Name) Overlay {
+	if i := slices.IndexFunc(p.Others, func(o Other) bool { return o.Service == service }); i >= 0 && service != own {
+		return p.Others[i].Overlay
+	}
+	return p.Overlay
+}
+
+// Usable reports whether the choice has an instance. A version without a share doesn't count.
+func (c *Choice) Usable(health Health) bool {
+	if f := c.fork; f != nil {
+		return health.Usable(f.old.Target) || f.percent > 0 && health.Usable(f.new.Target)
+	}
+	return health.Usable(c.Target)
+}
+
+// draw reports whether a request is for the new version. A key has a fixed point, so a
+// growing share moves nobody back.
+func (f *fork) draw(req *Request, source uint64) (isNew, sticky bool) {
+	point, sticky := f.sticky.hash(req, source)
+	if !sticky {
+		point = req.Random
+	}
+	return hits(&f.percent, mix(point^f.seed)), sticky
+}
+
+// side returns the choice of a version, or what stands in for it: any version is better than none.
+func (f *fork) side(isNew bool, health Health) (c *Choice, spilled bool) {
+	first, second := f.old, f.new
+	if isNew {
+		first, second = second, first
+	}
+	switch {
+	case health.Usable(first.Target):
+		return first, false
+	case f.percent > 0 && health.Usable(second.Target):
+		return second, true
+	case health.Usable(f.any.Target):
+		return f.any, true
+	default:
+		return first, false
+	}
+}
+
+// A Share is a part of the requests, up to 1, and their way.
+type Share struct {
+	*Choice
+	Part float64
+}
+
+// Shares divides what Outcomes has returned between the versions.
+func (r *Router) Shares(outcomes []*Choice, req *Request, health Health) (shares []Share) {
+	total := 0.0
+	for _, c := range outcomes {
+		total += float64(max(c.Weight, 1))
+	}
+	for _, c := range outcomes {
+		f, whole := c.fork, float64(max(c.Weight, 1))/total
+		if f == nil {
+			shares = append(shares, Share{c, whole})
+			continue
+		}
+		parts := map[bool]float64{false: 1 - f.percent/100, true: f.percent / 100}
+		if isNew, sticky := f.draw(req, 0); sticky && !f.sticky.Source {
+			parts = map[bool]float64{isNew: 1}
+		}
+		for _, isNew := range []bool{false, true} {
+			side, _ := f.side(isNew, health)
+			if i := slices.IndexFunc(shares, func(s Share) bool { return s.Target == side.Target }); i >= 0 {
+				shares[i].Part += whole * parts[isNew]
+			} else if parts[isNew] > 0 {
+				shares = append(shares, Share{side, whole * parts[isNew]})
+			}
+		}
+	}
+	return shares
+}
+
+// Draws reports whether requests need Request.Random, or may meet a fault.
+func (r *Router) Draws() bool {
+	return len(r.Actions) > 1 || slices.ContainsFunc(r.Choices, func(c *Choice) bool { return c.fork != nil || c.Drill != nil })
+}

@@ -1,0 +1,69 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
+// KindRollout is a gradual release. Its spec is a traffic.Rollout, its status a
+// traffic.RolloutStatus. The type Rollout is something else: how far proxies are with a change.
+const KindRollout Kind = "rollout"
+
+// A RolloutAction is what a user can do to a rollout.
+type RolloutAction string
+
+// The actions.
+const (
+	RolloutPause   RolloutAction = "pause"
+	RolloutResume  RolloutAction = "resume"
+	RolloutPromote RolloutAction = "promote"
+	RolloutUndo    RolloutAction = "undo"
+)
+
+// SteerRequest is the optional body of a RolloutAction.
+type SteerRequest struct {
+	// Reason is for the history.
+	Reason string `json:"reason,omitempty"`
+	// Full promotes past all steps that are left.
+	Full bool `json:"full,omitzero"`
+	// At is the percentage that the rollout must stand at, so that a promotion happens once.
+	At *float64 `json:"at,omitempty"`
+}
+
+// Drills are the latest of a service, the newest first.
+type Drills struct {
+	Drills []traffic.DrillReport `json:"drills"`
+}
+
+// RolloutRef returns the Ref of a service's rollout.
+func RolloutRef(service catalog.Name) Ref {
+	return Ref{Kind: KindRollout, Parts: []string{service.Namespace, service.Name}}
+}
+
+// Steer pauses, resumes, promotes or undoes the rollout of a service.
+func (c *Client) Steer(ctx context.Context, service catalog.Name, action RolloutAction, req SteerRequest) (Result, error) {
+	return do[Result](ctx, c, http.MethodPost, RolloutRef(service).Path()+"/"+string(action), req)
+}
+
+// StartDrill begins a drill. If the same one is running, nothing changes.
+func (c *Client) StartDrill(ctx context.Context, service catalog.Name, drill traffic.Drill) (Result, error) {
+	return do[Result](ctx, c, http.MethodPut, drillPath(service), drill)
+}
+
+// StopDrill ends the drill of a service before its time, if one is running.
+func (c *Client) StopDrill(ctx context.Context, service catalog.Name) (Result, error) {
+	return do[Result](ctx, c, http.MethodDelete, drillPath(service), nil)
+}
+
+// Drills returns the reports of a service.
+func (c *Client) Drills(ctx context.Context, service catalog.Name) (Drills, error) {
+	return do[Drills](ctx, c, http.MethodGet, drillPath(service), nil)
+}
+
+func drillPath(service catalog.Name) string {
+	return "/v1/drills/" + url.PathEscape(service.Namespace) + "/" + url.PathEscape(service.Name)
+}
