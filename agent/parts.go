@@ -44,6 +44,7 @@ func (h *host) joinedParts() []part {
 		h.syncer.Run,
 		changes.Follow(h.updateServices, h.services.Changed, h.checks.Changed, h.addressChanged.Next),
 		h.planProxy,
+		h.shareLimits,
 		changes.Every(holderInterval, h.findHolders),
 		changes.Follow(h.reportApplied, h.feed.Changed),
 		changes.Follow(h.updateRoots, h.view.Changed),

@@ -296,6 +296,7 @@ func (m *member) lead(ctx context.Context) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.Go(func() error { return m.authority.renew(ctx) })
 		group.Go(func() error { return m.servers().Lead(ctx) })
+		group.Go(func() error { return m.agents.Load().LeadShares(ctx) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		return group.Wait()
 	})

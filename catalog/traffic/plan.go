@@ -144,11 +144,13 @@ type Callee struct {
 	OverrideFrom Sources `json:"override_from,omitempty"`
 	// MaxConnectionAge is nil for the default.
 	MaxConnectionAge *catalog.Duration `json:"max_connection_age,omitempty"`
+	RateLimits       []ScopedLimit     `json:"rate_limits,omitempty"`
 }
 
 // Callee returns the callee's side of a port, and false if that is the zero one.
 func (s Specs) Callee(port string) (Callee, bool) {
 	settings := s.Policy.For(port)
 	c := Callee{Follow: settings.Deadline == DeadlineFollow, OverrideFrom: s.Route.OverrideFrom, MaxConnectionAge: settings.MaxConnectionAge}
-	return c, c.Follow || len(c.OverrideFrom) > 0 || c.MaxConnectionAge != nil
+	c.RateLimits = s.rateLimits(port)
+	return c, c.Follow || len(c.OverrideFrom)+len(c.RateLimits) > 0 || c.MaxConnectionAge != nil
 }

@@ -51,6 +51,8 @@ type Settings struct {
 	RetryBudget RetryBudget `json:"retry_budget,omitzero"`
 	Limits      Limits      `json:"limits,omitzero"`
 	Ejection    Ejection    `json:"ejection,omitzero"`
+	// RateLimit is inherited as a whole. The ports that inherit it count together.
+	RateLimit *RateLimit `json:"rate_limit,omitempty"`
 	// Balance is empty for the default of the protocol.
 	Balance Algorithm `json:"balance,omitempty"`
 	// HashOn is the key of RingHash and Maglev. It is inherited together with Balance.
@@ -245,6 +247,7 @@ func (s Settings) over(base Settings) Settings {
 	if s.Balance == "" {
 		s.Balance, s.HashOn = base.Balance, base.HashOn
 	}
+	inherit(&s.RateLimit, base.RateLimit)
 	inherit(&s.Zones, base.Zones)
 	inherit(&s.SlowStart, base.SlowStart)
 	inherit(&s.MaxConnectionAge, base.MaxConnectionAge)

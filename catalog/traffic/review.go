@@ -197,7 +197,7 @@ func (r *Rule) matchesOnlyHTTP() bool { return r.Match.needsHTTP() || r.Redirect
 func (r *Rule) usesHTTP() bool {
 	inRequest := func(k Key) bool { return k != Key{} && !k.Source }
 	return r.matchesOnlyHTTP() || r.Rewrite != nil || r.RequestHeaders != nil || r.ResponseHeaders != nil || r.Mirror != nil || r.Fault != nil ||
-		inRequest(r.Sticky) || inRequest(r.HashOn) || len(r.Retry.On) > 0 || r.Timeouts != Timeouts{}
+		inRequest(r.Sticky) || inRequest(r.HashOn) || len(r.Retry.On) > 0 || r.Timeouts != Timeouts{} || r.RateLimit != nil
 }
 
 // shadows reports whether r is sure to match all that a later rule does.

@@ -51,6 +51,8 @@ type Rule struct {
 	HashOn   Key       `json:"hash_on,omitzero"`
 	Mirror   *Mirror   `json:"mirror,omitempty"`
 	Fault    *Fault    `json:"fault,omitempty"`
+	// RateLimit holds besides that of the policy. It needs Name.
+	RateLimit *RateLimit `json:"rate_limit,omitempty"`
 }
 
 // settings returns what the rule has in common with a policy.

@@ -32,6 +32,7 @@ func (r Route) Validate() error {
 			c.Add(at+"name", "%q is taken by an earlier rule: choose another", rule.Name)
 		}
 		c.rule(at, rule)
+		c.ruleLimit(at, r.Ref(), rule)
 		c.split(at+"to", r.Ref(), rule.To)
 	}
 	return c.Err()

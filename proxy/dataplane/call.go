@@ -71,6 +71,9 @@ func (s *callStage) forward() l7.Response {
 	if override := r.way.asked.Override; override != "" {
 		fields.Set(bytesOf(l7.FieldRoute), bytesOf(override))
 	}
+	if r.needs&withRules != 0 && r.way.to.Action.RateLimit != nil {
+		r.nameRule()
+	}
 	s.send(r.try.endpoint.upstream(r.version, r.ex.Upgrade))
 	return s
 }

@@ -35,6 +35,7 @@ type connection struct {
 	listener  string    // outbound: the name of the listener
 	name      string    // inbound: the server name
 	source    spiffe.ID // inbound: the peer
+	sourceKey uint64    // of the peer, for rate limits
 	peer      peerProof
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side

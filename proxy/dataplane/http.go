@@ -57,6 +57,11 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	if err := h.p.shed(); err != nil {
 		return r.refuse(err)
 	}
+	if in.limits != nil {
+		if err := h.p.rateLimits.admitRequest(r, in); err != nil {
+			return r.refuse(err)
+		}
+	}
 	return r.toApp(in)
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -38,7 +39,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 		_ = nc.Close()
 		return
 	}
-	c.name = cs.ServerName
+	c.name, c.sourceKey = cs.ServerName, ratelimit.SourceKey(c.source)
 	var own *ca.Leaf
 	if in := begun.inbounds[c.name]; in != nil {
 		own = in.leaf
@@ -49,6 +50,9 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	defer p.leave(c)
 
 	in, v, reason := p.admit(ctx, c, begun, cs.NegotiatedProtocol)
+	if reason == "" && v == 0 && !p.rateLimits.admitConnection(c, in) {
+		reason = ReasonRateLimited
+	}
 	if reason != "" {
 		p.refuse(ctx, c, reason)
 		turnAway(conn, cs.NegotiatedProtocol, reason)

@@ -60,6 +60,7 @@ type Plane struct {
 	serverTLS   *tls.Config
 	handshakes  *handshake.Limiter
 	pressure    pressure
+	rateLimits  *rateLimits
 	sweeps      int
 	requests    sync.Pool
 	parents     parents
@@ -99,6 +100,7 @@ func New(cfg Config) *Plane {
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
+	p.rateLimits = newRateLimits(cfg.Registerer)
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	cfg.Registerer.MustRegister(newEjectedCollector(p.current), newLimitCollector(p.current))
 	p.snapshot.Store(p.newSnapshot(proxy.Config{}, nil))
@@ -173,6 +175,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 
 // replace puts a snapshot in force, and returns how many connections and streams that cut. p.mu is held.
 func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapshot) int {
+	p.rateLimits.attach(next)
 	p.snapshot.Store(next)
 	closed := p.review(ctx, now, next, !before.config.Bundle.Equal(next.config.Bundle))
 	before.retire(next)

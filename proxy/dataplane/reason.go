@@ -25,6 +25,7 @@ const (
 	ReasonUnknownName      Reason = "unknown-name"        // the server name picks no local instance
 	ReasonProtocol         Reason = "protocol-mismatch"   // the proxies disagree about the protocol of the port
 	ReasonOverload         Reason = "overload"            // a limit was reached
+	ReasonRateLimited      Reason = "rate-limited"        // the service gets more new connections than its rate limit allows
 	ReasonDraining         Reason = "draining"            // the process is stopping
 	ReasonIdle             Reason = "idle"                // no data for too long
 	ReasonAged             Reason = "max-connection-age"  // it is idle, and older than the service allows

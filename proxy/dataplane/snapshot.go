@@ -61,7 +61,8 @@ type inboundRoute struct {
 	app         *application
 	calls       bool // the application has upstreams here, and so a use for baggage
 	traffic     traffic.Callee
-	leaf        *ca.Leaf // nil if there is none
+	limits      *portLimits // nil if there are none
+	leaf        *ca.Leaf    // nil if there is none
 }
 
 // http returns the version of HTTP that connections with the ALPN speak, 0 for TCP, and whether the port accepts the ALPN. A caller must

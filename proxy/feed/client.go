@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/ratelimit"
 )
 
 const (
@@ -81,6 +82,8 @@ type ClientConfig struct {
 	// Restart is called when the agent asks this process to replace itself. It must not block. It calls done once, from any goroutine, with
 	// the PID of the process that serves now, or with the reason why there is no other.
 	Restart func(done func(pid int, err error))
+	// RateLimits get their shares from the agent; nil: there are none.
+	RateLimits *ratelimit.Set
 	// AloneAfter is how long to wait for an agent's plan before the plan on disk is used; 250 ms.
 	AloneAfter time.Duration
 }
@@ -102,6 +105,7 @@ type Client struct {
 	sockets map[string]*clientSocket
 	running bool // a plan was applied
 	alone   bool
+	shares  savedShares
 	// cached is the plan on disk, until one is in force.
 	cached  []proxy.Part
 	pending *pendingPlan
@@ -407,6 +411,8 @@ func (c *Client) frame(ctx context.Context, h Handler, ev event) {
 		h.SetState(f.State.To)
 	case f.Query != nil:
 		c.query(ctx, f.Query)
+	case f.Shares != nil:
+		c.share(ctx, f.Shares)
 	case f.Restart != nil:
 		c.restart(f.Restart.ID)
 	default:
@@ -462,6 +468,7 @@ func (c *Client) accept(ctx context.Context, h Handler, parts map[string]proxy.P
 		return Result{}, err
 	}
 	c.parts, c.config, c.running, c.cached = parts, cfg, true, nil
+	c.loadShares()
 	c.dropOwnSockets(ctx, cfg)
 	return res, nil
 }

@@ -55,6 +55,7 @@ type Frame struct {
 	Answer    *Answer        `json:"answer,omitempty"`    // proxy to agent
 	Restart   *Restart       `json:"restart,omitempty"`   // agent to proxy
 	Restarted *Restarted     `json:"restarted,omitempty"` // proxy to agent
+	Shares    *Shares        `json:"shares,omitempty"`    // both ways
 	Process   *proxy.Process `json:"process,omitempty"`   // both ways, in place of a session: see Identify
 	Step      *Step          `json:"step,omitempty"`      // both ways, on a TakeoverConn only
 	Counters  *Counters      `json:"counters,omitempty"`  // on a TakeoverConn only

@@ -60,17 +60,22 @@ func (s *Server) awaitActive(ctx context.Context, proxyID string, pid int) {
 	}
 }
 
-// requestRestart asks the newest active process.
+// active returns the newest active process of a proxy, or nil. s.mu is held.
+func (s *Server) active(proxyID string) (newest *session) {
+	for sess := range s.sessions {
+		st := &sess.status
+		if st.Proxy == proxyID && st.State == Active && (newest == nil || st.Since.After(newest.status.Since)) {
+			newest = sess
+		}
+	}
+	return newest
+}
+
+// requestRestart asks the active process.
 func (s *Server) requestRestart(proxyID string) (*openRestart, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var chosen *session
-	for sess := range s.sessions {
-		st := &sess.status
-		if st.Proxy == proxyID && st.State == Active && (chosen == nil || st.Since.After(chosen.status.Since)) {
-			chosen = sess
-		}
-	}
+	chosen := s.active(proxyID)
 	if chosen == nil {
 		return nil, ErrNoProxy
 	}

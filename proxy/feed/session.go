@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/ratelimit"
 )
 
 // session is one connected proxy process. Server.mu guards the fields below conn.
@@ -31,6 +32,8 @@ type session struct {
 	parts, next map[string]string
 	// sent is the Seq of the plan that is not answered yet, 0 if there is none; answered is that of the last plan that was.
 	sent, answered uint64
+	// usage takes the answer to Shares; nil if none is due.
+	usage chan<- []ratelimit.Usage
 	// queue holds frames that are ready to be sent: queries, restarts, and the rest of a plan.
 	queue   []Frame
 	keys    map[spiffe.ID]string
@@ -160,6 +163,8 @@ func (s *Server) receive(sess *session) error {
 			s.reported(sess, f.State)
 		case f.Answer != nil:
 			s.answered(sess, f.Answer)
+		case f.Shares != nil:
+			s.shared(sess, f.Shares)
 		case f.Restarted != nil:
 			s.restarted(sess, f.Restarted)
 		case f.Bye != nil:

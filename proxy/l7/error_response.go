@@ -4,17 +4,23 @@ import (
 	"cmp"
 	"io"
 	"math/rand/v2"
+	"strconv"
+	"time"
 
 	"github.com/meshd/meshd/proxy/http1"
 )
+
+// errorFields is how many fields an errorResponse has room for.
+const errorFields = 8
 
 // errorResponse is a response of this proxy's own, in the form that the client
 // understands. It is part of its exchange.
 type errorResponse struct {
 	head   ResponseHead
-	fields [6]http1.Field
+	fields [errorFields]http1.Field
 	id     [6]byte
 	code   [2]byte
+	wait   [8]byte
 	text   []byte
 	body   []byte // what Next returns next; a view of text
 }
@@ -28,6 +34,8 @@ var (
 	zero            = []byte("0")
 	nameStatus      = []byte("grpc-status")
 	nameMessage     = []byte("grpc-message")
+	nameRetryAfter  = []byte("Retry-After")
+	namePushback    = []byte("grpc-retry-pushback-ms")
 	contentGRPC     = []byte("application/grpc")
 	plainText       = []byte("text/plain; charset=utf-8")
 )
@@ -57,17 +65,15 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 	}
 	if ex.grpc {
 		r.setGRPC(cmp.Or(err.GRPC, err.Reason.GRPC()), err.Reason, text)
+		r.addWait(ex, err.RetryAfter)
 		r.markUndelivered(ex)
 		return r
 	}
 	r.text = append(text, '\n')
-	r.fields = [...]http1.Field{
+	r.fields = [errorFields]http1.Field{
 		{Name: nameContentType, Value: plainText, ID: http1.ContentType},
 		{Name: nameError, Value: []byte(err.Reason.String()), ID: http1.MeshHeader},
 		{Name: nameErrorID, Value: r.id[:], ID: http1.MeshHeader},
-		{},
-		{},
-		{},
 	}
 	r.head = ResponseHead{
 		Status: err.StatusCode(),
@@ -81,8 +87,20 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 	if r.body = r.text; r.head.NoBody {
 		r.body = nil
 	}
+	r.addWait(ex, err.RetryAfter)
 	r.markUndelivered(ex)
 	return r
+}
+
+// addWait rounds up: a client that returns too early is refused again.
+func (r *errorResponse) addWait(ex *Exchange, wait time.Duration) {
+	name, unit := nameRetryAfter, time.Second
+	if ex.grpc {
+		name, unit = namePushback, time.Millisecond
+	}
+	if wait > 0 {
+		r.head.Fields.Add(name, strconv.AppendInt(r.wait[:0], int64((wait+unit-1)/unit), 10))
+	}
 }
 
 func (r *errorResponse) markUndelivered(ex *Exchange) {
@@ -108,13 +126,12 @@ func (r *errorResponse) setGRPC(code int, reason Reason, text []byte) {
 	if code < 10 {
 		value = r.code[1:]
 	}
-	r.fields = [...]http1.Field{
+	r.fields = [errorFields]http1.Field{
 		{Name: nameContentType, Value: contentGRPC, ID: http1.ContentType},
 		{Name: nameStatus, Value: value},
 		{Name: nameMessage, Value: text[from:]},
 		{Name: nameError, Value: []byte(reason.String()), ID: http1.MeshHeader},
 		{Name: nameErrorID, Value: r.id[:], ID: http1.MeshHeader},
-		{},
 	}
 	r.head = ResponseHead{Status: 200, Fields: r.fields[:5], NoBody: true}
 	r.body = nil

@@ -10,6 +10,8 @@ const (
 	FieldTimeout = "mesh-timeout"
 	// FieldRoute picks subsets for one request: "api=v2, billing=canary".
 	FieldRoute = "mesh-route"
+	// FieldRule names the rule of the route whose rate limit the request counts against.
+	FieldRule = "mesh-rule"
 	// FieldMirror marks a copy of a request, whose response is dropped.
 	FieldMirror = "mesh-mirror"
 	// FieldRetry says that a failure of the request may be retried, and so asks for FieldRetried.
@@ -30,8 +32,8 @@ const (
 // MeshFields is what [Exchange.Normalize] removed from a request. The handler decides
 // whether to believe this client.
 type MeshFields struct {
-	Timeout, Route []byte
-	Mirror, Retry  bool
+	Timeout, Route, Rule []byte
+	Mirror, Retry        bool
 	// Count is how many fields there were, unknown ones included.
 	Count int
 }
@@ -43,6 +45,8 @@ func (m *MeshFields) take(f *http1.Field) {
 		m.Timeout = f.Value
 	case http1.EqualFold(f.Name, FieldRoute):
 		m.Route = f.Value
+	case http1.EqualFold(f.Name, FieldRule):
+		m.Rule = f.Value
 	case http1.EqualFold(f.Name, FieldMirror):
 		m.Mirror = true
 	case http1.EqualFold(f.Name, FieldRetry):

@@ -3,6 +3,7 @@ package l7
 import (
 	"cmp"
 	"errors"
+	"time"
 )
 
 // Reason says why an exchange, or one direction of it, ended early. The mesh-error header,
@@ -33,6 +34,7 @@ const (
 	PolicyChanged            // the connection was cut because policy denies it now
 	NoLeaf                   // 503: this proxy has no certificate of the calling service
 	Injected                 // a fault of a route, which also has the status
+	RateLimited              // 429: a rate limit of the service
 	numReasons
 )
 
@@ -65,6 +67,7 @@ var reasons = [numReasons + 1]reasonInfo{
 	PolicyChanged:     {"policy-changed", 0, 7, ""},
 	NoLeaf:            {"no-leaf", 503, 14, "this host has no certificate of the calling service, which takes a second or two after its first registration; run: meshctl check"},
 	Injected:          {"injected", 503, 14, "a route makes this request fail on purpose; run: meshctl get route"},
+	RateLimited:       {"rate-limited", 429, 8, "the service gets more requests than its rate limit allows; wait, then try again"},
 	numReasons:        {"unknown", 0, 2, ""},
 }
 
@@ -108,6 +111,8 @@ type Error struct {
 	// Detail, if not empty, follows the advice in the body of the response. It must not have
 	// secrets or data of other clients.
 	Detail string
+	// RetryAfter, if not 0, tells the client how long to wait.
+	RetryAfter time.Duration
 	// Err is the cause, for logs. It is never sent.
 	Err error
 }

@@ -694,6 +694,94 @@ func (x *Refusal) GetReason() string {
 	return ""
 }
 
+type ShareRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Usage         []byte                 `protobuf:"bytes,1,opt,name=usage,proto3" json:"usage,omitempty"` // JSON of a list of ratelimit.Usage
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareRequest) Reset() {
+	*x = ShareRequest{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareRequest) ProtoMessage() {}
+
+func (x *ShareRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
+func (*ShareRequest) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ShareRequest) GetUsage() []byte {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+type ShareResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Grant         []byte                 `protobuf:"bytes,1,opt,name=grant,proto3" json:"grant,omitempty"` // JSON of ratelimit.Grant
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareResponse) Reset() {
+	*x = ShareResponse{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareResponse) ProtoMessage() {}
+
+func (x *ShareResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
+func (*ShareResponse) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ShareResponse) GetGrant() []byte {
+	if x != nil {
+		return x.Grant
+	}
+	return nil
+}
+
 type LeaveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -702,7 +790,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +802,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +815,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
 }
 
 type LeaveResponse struct {
@@ -739,7 +827,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +839,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +852,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LeaveResponse) GetPosition() *Position {
@@ -790,7 +878,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +890,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -815,7 +903,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SyncRequest) GetMessage() isSyncRequest_Message {
@@ -917,7 +1005,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +1017,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -942,7 +1030,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Hello) GetSession() string {
@@ -988,7 +1076,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +1088,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +1101,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
 }
 
 // Subscribe replaces the set of topics.
@@ -1026,7 +1114,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1126,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1139,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Subscribe) GetTopics() []*Topic {
@@ -1091,7 +1179,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1103,7 +1191,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1116,7 +1204,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Topic) GetKind() string {
@@ -1154,7 +1242,7 @@ type Applied struct {
 
 func (x *Applied) Reset() {
 	*x = Applied{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1166,7 +1254,7 @@ func (x *Applied) String() string {
 func (*Applied) ProtoMessage() {}
 
 func (x *Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1179,7 +1267,7 @@ func (x *Applied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Applied.ProtoReflect.Descriptor instead.
 func (*Applied) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Applied) GetProxy() string {
@@ -1227,7 +1315,7 @@ type Problems struct {
 
 func (x *Problems) Reset() {
 	*x = Problems{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1239,7 +1327,7 @@ func (x *Problems) String() string {
 func (*Problems) ProtoMessage() {}
 
 func (x *Problems) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1252,7 +1340,7 @@ func (x *Problems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problems.ProtoReflect.Descriptor instead.
 func (*Problems) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Problems) GetList() []byte {
@@ -1276,7 +1364,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1288,7 +1376,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1301,7 +1389,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -1371,7 +1459,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1471,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1484,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Welcome) GetServer() string {
@@ -1432,7 +1520,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1444,7 +1532,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1457,7 +1545,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -1493,7 +1581,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1505,7 +1593,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1518,7 +1606,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -1560,7 +1648,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1572,7 +1660,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1585,7 +1673,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Alive) GetPosition() *Position {
@@ -1606,7 +1694,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1706,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1719,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -1659,7 +1747,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1759,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1772,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -1751,7 +1839,11 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\aRefusal\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\tR\binstance\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x0e\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"$\n" +
+	"\fShareRequest\x12\x14\n" +
+	"\x05usage\x18\x01 \x01(\fR\x05usage\"%\n" +
+	"\rShareResponse\x12\x14\n" +
+	"\x05grant\x18\x01 \x01(\fR\x05grant\"\x0e\n" +
 	"\fLeaveRequest\"?\n" +
 	"\rLeaveResponse\x12.\n" +
 	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\"\x8c\x02\n" +
@@ -1809,12 +1901,13 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x05query\x18\x02 \x01(\fR\x05query\"5\n" +
 	"\vWatchAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06answer\x18\x02 \x01(\fR\x06answer2\xe6\x02\n" +
+	"\x06answer\x18\x02 \x01(\fR\x06answer2\xa0\x03\n" +
 	"\x04Mesh\x125\n" +
 	"\x04Join\x12\x15.meshd.v1.JoinRequest\x1a\x16.meshd.v1.JoinResponse\x129\n" +
 	"\x04Sync\x12\x15.meshd.v1.SyncRequest\x1a\x16.meshd.v1.SyncResponse(\x010\x01\x125\n" +
 	"\x04Sign\x12\x15.meshd.v1.SignRequest\x1a\x16.meshd.v1.SignResponse\x12A\n" +
 	"\bRegister\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x128\n" +
+	"\x05Share\x12\x16.meshd.v1.ShareRequest\x1a\x17.meshd.v1.ShareResponse\x128\n" +
 	"\x05Leave\x12\x16.meshd.v1.LeaveRequest\x1a\x17.meshd.v1.LeaveResponse\x128\n" +
 	"\x05Watch\x12\x15.meshd.v1.WatchAnswer\x1a\x14.meshd.v1.WatchQuery(\x010\x01B&Z$github.com/meshd/meshd/server/meshpbb\x06proto3"
 
@@ -1830,7 +1923,7 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*Position)(nil),         // 0: meshd.v1.Position
 	(*JoinRequest)(nil),      // 1: meshd.v1.JoinRequest
@@ -1843,22 +1936,24 @@ var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*RegisterRequest)(nil),  // 8: meshd.v1.RegisterRequest
 	(*RegisterResponse)(nil), // 9: meshd.v1.RegisterResponse
 	(*Refusal)(nil),          // 10: meshd.v1.Refusal
-	(*LeaveRequest)(nil),     // 11: meshd.v1.LeaveRequest
-	(*LeaveResponse)(nil),    // 12: meshd.v1.LeaveResponse
-	(*SyncRequest)(nil),      // 13: meshd.v1.SyncRequest
-	(*Hello)(nil),            // 14: meshd.v1.Hello
-	(*Heartbeat)(nil),        // 15: meshd.v1.Heartbeat
-	(*Subscribe)(nil),        // 16: meshd.v1.Subscribe
-	(*Topic)(nil),            // 17: meshd.v1.Topic
-	(*Applied)(nil),          // 18: meshd.v1.Applied
-	(*Problems)(nil),         // 19: meshd.v1.Problems
-	(*SyncResponse)(nil),     // 20: meshd.v1.SyncResponse
-	(*Welcome)(nil),          // 21: meshd.v1.Welcome
-	(*Batch)(nil),            // 22: meshd.v1.Batch
-	(*Item)(nil),             // 23: meshd.v1.Item
-	(*Alive)(nil),            // 24: meshd.v1.Alive
-	(*WatchQuery)(nil),       // 25: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),      // 26: meshd.v1.WatchAnswer
+	(*ShareRequest)(nil),     // 11: meshd.v1.ShareRequest
+	(*ShareResponse)(nil),    // 12: meshd.v1.ShareResponse
+	(*LeaveRequest)(nil),     // 13: meshd.v1.LeaveRequest
+	(*LeaveResponse)(nil),    // 14: meshd.v1.LeaveResponse
+	(*SyncRequest)(nil),      // 15: meshd.v1.SyncRequest
+	(*Hello)(nil),            // 16: meshd.v1.Hello
+	(*Heartbeat)(nil),        // 17: meshd.v1.Heartbeat
+	(*Subscribe)(nil),        // 18: meshd.v1.Subscribe
+	(*Topic)(nil),            // 19: meshd.v1.Topic
+	(*Applied)(nil),          // 20: meshd.v1.Applied
+	(*Problems)(nil),         // 21: meshd.v1.Problems
+	(*SyncResponse)(nil),     // 22: meshd.v1.SyncResponse
+	(*Welcome)(nil),          // 23: meshd.v1.Welcome
+	(*Batch)(nil),            // 24: meshd.v1.Batch
+	(*Item)(nil),             // 25: meshd.v1.Item
+	(*Alive)(nil),            // 26: meshd.v1.Alive
+	(*WatchQuery)(nil),       // 27: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),      // 28: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
@@ -1867,36 +1962,38 @@ var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	0,  // 3: meshd.v1.RegisterResponse.position:type_name -> meshd.v1.Position
 	10, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
 	0,  // 5: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
-	14, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
-	15, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
-	16, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
-	18, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
-	19, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
-	17, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
+	16, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
+	17, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
+	18, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
+	20, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
+	21, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
+	19, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
 	0,  // 12: meshd.v1.Applied.position:type_name -> meshd.v1.Position
 	0,  // 13: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	21, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	22, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	24, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	23, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	24, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	26, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
 	0,  // 17: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	17, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	23, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	17, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	19, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	25, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	19, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
 	0,  // 21: meshd.v1.Alive.position:type_name -> meshd.v1.Position
 	1,  // 22: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	13, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	15, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
 	5,  // 24: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
 	8,  // 25: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	11, // 26: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	26, // 27: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 28: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	20, // 29: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 30: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	9,  // 31: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	12, // 32: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	25, // 33: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	28, // [28:34] is the sub-list for method output_type
-	22, // [22:28] is the sub-list for method input_type
+	11, // 26: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	13, // 27: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	28, // 28: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 29: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	22, // 30: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 31: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	9,  // 32: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	12, // 33: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	14, // 34: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	27, // 35: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	29, // [29:36] is the sub-list for method output_type
+	22, // [22:29] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name
@@ -1907,14 +2004,14 @@ func file_server_meshpb_mesh_proto_init() {
 	if File_server_meshpb_mesh_proto != nil {
 		return
 	}
-	file_server_meshpb_mesh_proto_msgTypes[13].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[15].OneofWrappers = []any{
 		(*SyncRequest_Hello)(nil),
 		(*SyncRequest_Heartbeat)(nil),
 		(*SyncRequest_Subscribe)(nil),
 		(*SyncRequest_Applied)(nil),
 		(*SyncRequest_Problems)(nil),
 	}
-	file_server_meshpb_mesh_proto_msgTypes[20].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[22].OneofWrappers = []any{
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
@@ -1925,7 +2022,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

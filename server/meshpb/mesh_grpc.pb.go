@@ -27,6 +27,7 @@ const (
 	Mesh_Sync_FullMethodName     = "/meshd.v1.Mesh/Sync"
 	Mesh_Sign_FullMethodName     = "/meshd.v1.Mesh/Sign"
 	Mesh_Register_FullMethodName = "/meshd.v1.Mesh/Register"
+	Mesh_Share_FullMethodName    = "/meshd.v1.Mesh/Share"
 	Mesh_Leave_FullMethodName    = "/meshd.v1.Mesh/Leave"
 	Mesh_Watch_FullMethodName    = "/meshd.v1.Mesh/Watch"
 )
@@ -50,6 +51,9 @@ type MeshClient interface {
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error)
+	// Share reports what the node uses of rate limits, and returns its next
+	// shares. Any server takes it, and hands it to the leader.
+	Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*ShareResponse, error)
 	// Leave removes the node's instances and ends its lease.
 	Leave(ctx context.Context, in *LeaveRequest, opts ...grpc.CallOption) (*LeaveResponse, error)
 	// Watch is an agent's second stream, beside Sync, to the same server: the
@@ -109,6 +113,16 @@ func (c *meshClient) Register(ctx context.Context, in *RegisterRequest, opts ...
 	return out, nil
 }
 
+func (c *meshClient) Share(ctx context.Context, in *ShareRequest, opts ...grpc.CallOption) (*ShareResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ShareResponse)
+	err := c.cc.Invoke(ctx, Mesh_Share_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *meshClient) Leave(ctx context.Context, in *LeaveRequest, opts ...grpc.CallOption) (*LeaveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LeaveResponse)
@@ -151,6 +165,9 @@ type MeshServer interface {
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(context.Context, *RegisterRequest) (*RegisterResponse, error)
+	// Share reports what the node uses of rate limits, and returns its next
+	// shares. Any server takes it, and hands it to the leader.
+	Share(context.Context, *ShareRequest) (*ShareResponse, error)
 	// Leave removes the node's instances and ends its lease.
 	Leave(context.Context, *LeaveRequest) (*LeaveResponse, error)
 	// Watch is an agent's second stream, beside Sync, to the same server: the
@@ -178,6 +195,9 @@ func (UnimplementedMeshServer) Sign(context.Context, *SignRequest) (*SignRespons
 }
 func (UnimplementedMeshServer) Register(context.Context, *RegisterRequest) (*RegisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Register not implemented")
+}
+func (UnimplementedMeshServer) Share(context.Context, *ShareRequest) (*ShareResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Share not implemented")
 }
 func (UnimplementedMeshServer) Leave(context.Context, *LeaveRequest) (*LeaveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Leave not implemented")
@@ -267,6 +287,24 @@ func _Mesh_Register_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Mesh_Share_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ShareRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MeshServer).Share(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Mesh_Share_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MeshServer).Share(ctx, req.(*ShareRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Mesh_Leave_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(LeaveRequest)
 	if err := dec(in); err != nil {
@@ -310,6 +348,10 @@ var Mesh_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Register",
 			Handler:    _Mesh_Register_Handler,
+		},
+		{
+			MethodName: "Share",
+			Handler:    _Mesh_Share_Handler,
 		},
 		{
 			MethodName: "Leave",

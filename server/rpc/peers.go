@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -43,6 +44,8 @@ type FleetRequest struct {
 	Release bool `json:"release,omitempty"`
 	// Census asks for the number of callers of all services.
 	Census bool `json:"census,omitempty"`
+	// Shares reports what a node uses of rate limits, and asks for its next shares.
+	Shares *ShareRequest `json:"shares,omitempty"`
 	// Liveness asks for a sign of life of one agent.
 	Liveness *LivenessRequest `json:"sign,omitempty"`
 }
@@ -66,6 +69,7 @@ type FleetReply struct {
 	Held     []string               `json:"held,omitempty"`
 	Silent   []string               `json:"silent,omitempty"`
 	Census   Census                 `json:"census,omitempty"`
+	Shares   *ratelimit.Grant       `json:"shares,omitempty"`
 	Liveness liveness               `json:"sign,omitempty"`
 }
 
@@ -107,6 +111,9 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 	}
 	for _, destination := range req.Callers {
 		out.Callers = append(out.Callers, s.Callers(destination)...)
+	}
+	if req.Shares != nil {
+		out.Shares = s.grantShares(req.Shares)
 	}
 	if req.Census {
 		out.Census = s.topics.count()

@@ -140,6 +140,7 @@ type Server struct {
 	admission *admission
 	turns     chan struct{} // see compute
 	reports   *problemReports
+	shares    shares
 	proofs    *proof.Checker
 	isolated  atomic.Bool // it has no majority behind it
 

@@ -11,6 +11,9 @@ import (
 // TrafficLevel is the feature level of routes and service policies.
 const TrafficLevel = 2
 
+// rateLimitLevel is that of their field rate_limit.
+const rateLimitLevel = 3
+
 const indexSenders = "\x00to-"
 
 // The tables about a service's traffic, by its name.
@@ -37,10 +40,20 @@ func ParseTrafficKey(key string) (Kind, catalog.Name, error) {
 	return Kind(kind), name, err
 }
 
-func trafficTable[V interface{ Others() []catalog.Name }](kind Kind) *Table[catalog.Name, V] {
+type trafficSpec interface {
+	Others() []catalog.Name
+	RateLimits() []traffic.ScopedLimit
+}
+
+func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 	return &Table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
-		level: func(V) int { return TrafficLevel },
+		level: func(v V) int {
+			if len(v.RateLimits()) > 0 {
+				return rateLimitLevel
+			}
+			return TrafficLevel
+		},
 		also: func(own catalog.Name, v V) (keys []string) {
 			for _, to := range v.Others() {
 				keys = append(keys, joinPath(indexSenders+string(kind), to.Namespace, to.Name, own.Namespace, own.Name))

@@ -1,0 +1,81 @@
+package agent
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"time"
+
+	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+// shareTimeout bounds one exchange of shares.
+const shareTimeout = 2 * time.Second
+
+// shareLimits carries the proxy's usage of rate limits to the leader, and its shares back.
+// While that fails, the proxy keeps those that it has.
+func (h *host) shareLimits(ctx context.Context) error {
+	var grant ratelimit.Grant
+	for ctx.Err() == nil {
+		var due <-chan time.Time
+		applied := h.feed.Changed()
+		if h.hasRateLimits() {
+			if err := h.exchangeShares(ctx, &grant); err != nil {
+				h.log.DebugContext(ctx, "the shares of rate limits stay as they are", slog.Any("error", err))
+			}
+			due, applied = time.After(min(max(grant.Next, ratelimit.BusyInterval), ratelimit.IdleInterval)), nil
+		} else {
+			grant, due = ratelimit.Grant{}, time.After(ratelimit.IdleInterval)
+		}
+		select {
+		case <-due:
+		case <-applied:
+		case <-ctx.Done():
+		}
+	}
+	return nil
+}
+
+func (h *host) hasRateLimits() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, policy := range h.planned.config.Policies {
+		for _, port := range policy.Traffic {
+			if len(port.RateLimits) > 0 {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// exchangeShares replaces the last grant. That one is sent first, for a proxy that has
+// started since.
+func (h *host) exchangeShares(ctx context.Context, grant *ratelimit.Grant) error {
+	ctx, cancel := context.WithTimeout(ctx, shareTimeout)
+	defer cancel()
+	usage, err := h.feed.Share(ctx, h.cfg.Proxy.ID, grant.Shares)
+	if err != nil {
+		return err
+	}
+	client, _ := h.client()
+	if client == nil {
+		return ErrNotConnected
+	}
+	report, err := json.Marshal(usage)
+	if err != nil {
+		return err
+	}
+	answer, err := client.Share(ctx, &meshpb.ShareRequest{Usage: report})
+	if err != nil {
+		return err
+	}
+	var next ratelimit.Grant
+	if err := json.Unmarshal(answer.GetGrant(), &next); err != nil {
+		return err
+	}
+	*grant = next
+	_, err = h.feed.Share(ctx, h.cfg.Proxy.ID, grant.Shares)
+	return err
+}

@@ -1,0 +1,116 @@
+package dataplane
+
+import (
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/ratelimit"
+)
+
+// rateLimits are those of the local services, with their metrics.
+type rateLimits struct {
+	ratelimit.Set
+	refused *prometheus.CounterVec
+	share   *prometheus.Desc
+}
+
+// portLimits are the limiters that the requests to one port can meet.
+type portLimits struct {
+	port  *ratelimit.Limiter
+	rules map[string]*ratelimit.Limiter
+}
+
+func newRateLimits(r prometheus.Registerer) *rateLimits {
+	l := &rateLimits{
+		refused: promauto.With(r).NewCounterVec(
+			prometheus.CounterOpts{Name: "mesh_rate_limited_total", Help: "Requests and connections that a rate limit refused."},
+			[]string{"source", "destination", "scope", "limit"}),
+		share: prometheus.NewDesc("mesh_rate_limit_share_ratio", "The part of a total rate that this host may admit.", []string{"destination", "scope"}, nil),
+	}
+	r.MustRegister(l)
+	return l
+}
+
+// RateLimits returns the limiters, which need their shares from the leader.
+func (p *Plane) RateLimits() *ratelimit.Set { return &p.rateLimits.Set }
+
+// attach gives the ports of a snapshot their limiters. It changes those in use, so the snapshot must not be refused afterwards.
+func (l *rateLimits) attach(s *snapshot) {
+	specs := map[ratelimit.ID]traffic.RateLimit{}
+	for _, in := range s.inbounds {
+		for _, limit := range in.traffic.RateLimits {
+			specs[ratelimit.ID{Service: in.destination, Scope: limit.Scope()}] = limit.RateLimit
+		}
+	}
+	limiters := l.Configure(specs, time.Now())
+	for _, in := range s.inbounds {
+		for _, limit := range in.traffic.RateLimits {
+			if in.limits == nil {
+				in.limits = &portLimits{rules: map[string]*ratelimit.Limiter{}}
+			}
+			if limiter := limiters[ratelimit.ID{Service: in.destination, Scope: limit.Scope()}]; limit.Rule == "" {
+				in.limits.port = limiter
+			} else {
+				in.limits.rules[limit.Rule] = limiter
+			}
+		}
+	}
+}
+
+// admitConnection reports whether a new TCP session is within the limit of its port.
+func (l *rateLimits) admitConnection(c *connection, in *inboundRoute) bool {
+	if in.limits == nil {
+		return true
+	}
+	refusal, ok := ratelimit.Admit(nil, in.limits.port, &ratelimit.Request{Now: time.Now(), Source: c.sourceKey})
+	if !ok {
+		l.count(c, in, refusal)
+	}
+	return ok
+}
+
+// admitRequest returns the answer to a request beyond a limit, else nil. in.limits is not nil.
+func (l *rateLimits) admitRequest(r *request, in *inboundRoute) *l7.Error {
+	if r.ex.Mesh.Mirror { // a copy must not take the place of a real request
+		return nil
+	}
+	refusal, ok := ratelimit.Admit(in.limits.rules[string(r.ex.Mesh.Rule)], in.limits.port,
+		&ratelimit.Request{Now: r.way.now, Source: r.conn.sourceKey, Headers: &r.headers})
+	if ok {
+		return nil
+	}
+	l.count(r.conn, in, refusal)
+	return &l7.Error{Reason: l7.RateLimited, RetryAfter: refusal.Wait, Detail: refusal.Scope + ": " + refusal.Kind.String() + " = " + refusal.Rate.String()}
+}
+
+func (l *rateLimits) count(c *connection, in *inboundRoute, r ratelimit.Refusal) {
+	l.refused.WithLabelValues(metrics.ServiceLabel(c.source), in.destination.String(), r.Scope, r.Kind.String()).Inc()
+}
+
+// nameRule tells the destination's proxy which rule's limit an attempt counts against. That proxy can't match for itself, as the rule
+// may have changed the request. A failover to another service leaves the limit behind.
+func (r *request) nameRule() {
+	fields, to := &r.ex.Request.Fields, r.way.to
+	if to.cluster.Service == r.way.route.cluster.Service {
+		fields.Set(bytesOf(l7.FieldRule), bytesOf(to.Action.Name))
+	} else {
+		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldRule) })
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (l *rateLimits) Describe(out chan<- *prometheus.Desc) { out <- l.share }
+
+// Collect implements prometheus.Collector.
+func (l *rateLimits) Collect(out chan<- prometheus.Metric) {
+	for _, s := range l.Shares() {
+		out <- prometheus.MustNewConstMetric(l.share, prometheus.GaugeValue, s.Total, s.Service.String(), s.Scope)
+	}
+}

@@ -1,0 +1,105 @@
+package feed
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/proxy/ratelimit"
+)
+
+const (
+	// sharesLevel is the feature level of proxies that know the frame Shares.
+	sharesLevel = 3
+	// sharesFile has the shares for a process that starts without an agent, or on a host that reaches no server.
+	sharesFile = "shares"
+	// saveSharesEvery bounds the writes: shares change several times a second.
+	saveSharesEvery = 5 * time.Second
+)
+
+// Shares brings a proxy its shares of rate limits. It answers with its usage, once they are in force.
+type Shares struct {
+	Granted []ratelimit.Share `json:"granted,omitempty"`
+	Usage   []ratelimit.Usage `json:"usage,omitempty"`
+}
+
+// Share puts shares in force in the active process of a proxy, and returns its usage. Errors wrap ErrNoProxy or that of ctx.
+func (s *Server) Share(ctx context.Context, proxyID string, shares []ratelimit.Share) ([]ratelimit.Usage, error) {
+	answer := make(chan []ratelimit.Usage, 1)
+	s.mu.Lock()
+	sess := s.active(proxyID)
+	ready := sess != nil && sess.status.FeatureLevel >= sharesLevel && sess.usage == nil // frames don't pile up before one that hangs
+	if ready {
+		sess.usage = answer
+		sess.enqueue(Frame{Shares: &Shares{Granted: shares}})
+	}
+	s.mu.Unlock()
+	if !ready {
+		return nil, fmt.Errorf("pass shares to proxy %s: %w", proxyID, ErrNoProxy)
+	}
+	select {
+	case usage := <-answer:
+		return usage, nil
+	case <-ctx.Done():
+		return nil, fmt.Errorf("pass shares to proxy %s: %w", proxyID, ctx.Err())
+	}
+}
+
+// shared passes an answer to the Share that waits for it.
+func (s *Server) shared(sess *session, answer *Shares) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if sess.usage != nil {
+		sess.usage <- answer.Usage
+		sess.usage = nil
+	}
+}
+
+// savedShares is what the disk has.
+type savedShares struct {
+	shares []ratelimit.Share
+	at     time.Time
+	loaded bool
+}
+
+// share answers the frame Shares.
+func (c *Client) share(ctx context.Context, f *Shares) {
+	now, answer := time.Now(), &Shares{}
+	if limits := c.cfg.RateLimits; limits != nil {
+		limits.Grant(f.Granted, now)
+		answer.Usage = limits.Usage(now)
+		defer c.saveShares(ctx, now)
+	}
+	c.write(ctx, Frame{Shares: answer})
+}
+
+func (c *Client) saveShares(ctx context.Context, now time.Time) {
+	if c.cfg.Cache == nil || now.Sub(c.shares.at) < saveSharesEvery {
+		return
+	}
+	shares := slices.DeleteFunc(c.cfg.RateLimits.Shares(), func(s ratelimit.Share) bool { return s.Total == 0 })
+	if slices.EqualFunc(shares, c.shares.shares, func(a, b ratelimit.Share) bool {
+		return a.ID == b.ID && a.Hosts == b.Hosts && math.Abs(a.Total-b.Total) < a.Total/20
+	}) {
+		return
+	}
+	c.shares.shares, c.shares.at = shares, now
+	if err := save(c.cfg.Cache, sharesFile, shares); err != nil {
+		c.cfg.Log.LogAttrs(ctx, slog.LevelWarn, "the shares of rate limits could not be saved", slog.Any("error", err))
+	}
+}
+
+// loadShares puts those of the last process in force, after the first plan.
+func (c *Client) loadShares() {
+	if c.shares.loaded || c.cfg.Cache == nil || c.cfg.RateLimits == nil {
+		return
+	}
+	c.shares.loaded = true
+	if shares, err := load[ratelimit.Share](c.cfg.Cache, sharesFile); err == nil { // else it begins like a new host
+		c.shares.shares = shares
+		c.cfg.RateLimits.Grant(shares, time.Now())
+	}
+}

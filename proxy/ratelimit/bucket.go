@@ -1,0 +1,83 @@
+package ratelimit
+
+import (
+	"math"
+	"time"
+
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
+// rate is a traffic.Rate in the form that buckets use. The zero rate is no limit.
+type rate struct{ perSecond, burst float64 }
+
+func rateOf(r traffic.Rate) rate {
+	if r.Count <= 0 || r.Period <= 0 {
+		return rate{}
+	}
+	return rate{r.PerSecond(), float64(r.Count)}
+}
+
+func (r rate) limits() bool { return r.burst > 0 }
+
+// capacity is the size of a bucket with a share.
+func (r rate) capacity(share float64) float64 { return max(1, share*r.burst) }
+
+// advance is the size of a bucket whose share is only a guess. It lasts at the full rate until the leader has answered, so that traffic
+// within the limit is not refused for going to one host.
+func (r rate) advance(share float64) float64 {
+	return max(r.capacity(share), min(r.burst, 2*IdleInterval.Seconds()*r.perSecond))
+}
+
+// smoothing is the weight of the last elapsed time in a demand. A low rate needs longer until there are enough requests to tell.
+func (r rate) smoothing(elapsed time.Duration) float64 {
+	const requests, shortest, longest = 20, 0.3, 60
+	return 1 - math.Exp(-elapsed.Seconds()/min(max(requests/r.perSecond, shortest), longest))
+}
+
+// A bucket is a token bucket that also measures what is asked of it. That of golang.org/x/time/rate has a lock of its own, so several
+// can't be taken from as one.
+type bucket struct {
+	tokens, capacity, share float64
+	filled                  time.Duration // since Limiter.epoch
+	demand                  float64
+	asked                   uint32 // since demand was measured
+	granted                 bool   // the share is the leader's
+}
+
+func newBucket(r rate, share float64, now time.Duration) bucket {
+	return bucket{tokens: r.advance(share), capacity: r.advance(share), share: share, filled: now}
+}
+
+func (b *bucket) fill(r rate, now time.Duration) {
+	if now > b.filled { // requests read the clock before they get the lock
+		b.tokens = min(b.capacity, b.tokens+float64(now-b.filled)*1e-9*b.share*r.perSecond)
+		b.filled = now
+	}
+}
+
+// ask returns how long it takes until there is a token, 0 if there is one.
+func (b *bucket) ask(r rate, now time.Duration) time.Duration {
+	b.asked++
+	if b.fill(r, now); b.tokens >= 1 {
+		return 0
+	}
+	// Not beyond the period: the share of a host that refuses is about to grow.
+	seconds := min((1-b.tokens)/b.share, r.burst) / r.perSecond
+	return time.Duration(seconds*1e9) + 1
+}
+
+// resize changes the share from now on.
+func (b *bucket) resize(r rate, share float64, now time.Duration) {
+	b.fill(r, now)
+	if b.share, b.capacity = share, r.advance(share); b.granted {
+		b.capacity = r.capacity(share)
+	}
+	b.tokens = min(b.tokens, b.capacity)
+}
+
+func (b *bucket) measure(r rate, elapsed time.Duration, smoothing float64) {
+	b.demand += smoothing * (float64(b.asked)/elapsed.Seconds()/r.perSecond - b.demand)
+	if b.asked = 0; b.demand < 1e-6 {
+		b.demand = 0
+	}
+}

@@ -1,0 +1,132 @@
+package ratelimit
+
+import (
+	"hash/maphash"
+	"slices"
+	"time"
+)
+
+const (
+	// ways is in how many slots a key can be.
+	ways = 8
+	// maxSlots bounds the keys of one rate on one host, at 56 bytes each.
+	maxSlots = 16384
+)
+
+// keyed has a bucket for each source, or for each value of a header. It is a set-associative cache that grows up to maxSlots.
+type keyed struct {
+	rate  rate
+	guess float64 // the share of a key without one from the leader
+	seed  maphash.Seed
+	slots []slot
+}
+
+type slot struct {
+	key uint64 // 0 if it is free
+	bucket
+}
+
+// keyOf hashes with FNV-1a. All hosts must agree on it.
+func keyOf[T string | []byte](kind Kind, parts ...T) uint64 {
+	const prime = 1099511628211
+	h := uint64(14695981039346656037) + uint64(kind)
+	for _, part := range parts {
+		for i := range len(part) {
+			h = (h ^ uint64(part[i])) * prime
+		}
+		h *= prime
+	}
+	return max(h, 1)
+}
+
+// places returns the slots that a key can be in. The seed keeps clients from choosing whose bucket they push out.
+func (k *keyed) places(key uint64) []slot {
+	if len(k.slots) == ways {
+		return k.slots
+	}
+	first := maphash.Comparable(k.seed, key) % uint64(len(k.slots)) &^ (ways - 1)
+	return k.slots[first : first+ways]
+}
+
+// bucket returns that of a key. A new key replaces the one that has used least, so a flood of keys does not free one that is limited.
+func (k *keyed) bucket(key uint64, now time.Duration) *bucket {
+	if k.slots == nil {
+		k.slots, k.seed = make([]slot, ways), maphash.MakeSeed()
+	}
+	places := k.places(key)
+	for i := range places {
+		if places[i].key == key {
+			return &places[i].bucket
+		}
+	}
+	least := &places[0]
+	for i := range places {
+		if places[i].fill(k.rate, now); places[i].used() < least.used() {
+			least = &places[i]
+		}
+	}
+	if least.key != 0 && len(k.slots) < maxSlots {
+		k.grow()
+		return k.bucket(key, now)
+	}
+	*least = slot{key, newBucket(k.rate, k.guess, now)}
+	return &least.bucket
+}
+
+func (s *slot) used() float64 {
+	if s.key == 0 {
+		return -1
+	}
+	return s.capacity - s.tokens + float64(s.asked) + s.demand
+}
+
+// grow doubles the slots. Each set splits into two, so every key finds room.
+func (k *keyed) grow() {
+	old := k.slots
+	k.slots = make([]slot, 2*len(old))
+	for _, s := range old {
+		if s.key != 0 {
+			places := k.places(s.key)
+			places[slices.IndexFunc(places, func(s slot) bool { return s.key == 0 })] = s
+		}
+	}
+}
+
+// grant puts shares in force. A key that has none any more returns to the guess.
+func (k *keyed) grant(s Share, now time.Duration) {
+	k.guess = 1 / float64(max(s.Hosts, 1))
+	for i := range k.slots {
+		b := &k.slots[i]
+		if b.key == 0 {
+			continue
+		}
+		share, before := s.Keys[b.key], b.bucket
+		if share <= 0 {
+			b.resize(k.rate, k.guess, now)
+			continue
+		}
+		b.granted = true
+		b.resize(k.rate, share, now)
+		if !before.granted { // the part of its burst that the guess left to other hosts
+			b.tokens += max(0, b.capacity-before.capacity)
+		}
+	}
+}
+
+// measure passes each key to busy for which the guess may soon be too little, and forgets those that are idle.
+func (k *keyed) measure(elapsed, now time.Duration, busy func(key uint64, demand float64)) {
+	smoothing := k.rate.smoothing(elapsed)
+	for i := range k.slots {
+		s := &k.slots[i]
+		if s.key == 0 {
+			continue
+		}
+		s.measure(k.rate, elapsed, smoothing)
+		switch s.fill(k.rate, now); {
+		case s.demand > k.guess/4:
+			busy(s.key, s.demand)
+		case s.tokens == s.capacity && s.demand < k.guess/100:
+			*s = slot{}
+		}
+	}
+}

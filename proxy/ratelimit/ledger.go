@@ -1,0 +1,218 @@
+package ratelimit
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	// silentAfter is when a host that doesn't report is out of touch.
+	silentAfter = 3 * IdleInterval
+	// forgetAfter is when a limit is dropped that no host reports.
+	forgetAfter = time.Minute
+	// planFor is how long the targets of a limit are used before they are worked out anew, which takes all its hosts.
+	planFor = BusyInterval / 2
+	// leastShare keeps a Share above 0, which means none.
+	leastShare = 1e-6
+)
+
+// A Ledger gives out shares. It is only in memory: a new leader begins with the zero Ledger. It is safe for concurrent use.
+type Ledger struct {
+	mu       sync.Mutex
+	accounts map[ID]*account
+	swept    time.Time
+}
+
+// An account is one limit.
+type account struct {
+	hosts map[string]*holder
+	// unheard are the hosts that were there before the account, and have not reported since. claimed is what the others held at their
+	// first report.
+	unheard map[string]bool
+	claimed float64
+
+	opened, planned time.Time
+	taken           float64 // by all hosts
+	total           division
+	keys            map[uint64]division
+	busy            bool
+}
+
+type holder struct {
+	usage Usage
+	heard time.Time
+	// taken is the larger of what it holds and what it was told last: which one is in force, only its next report says.
+	taken float64
+}
+
+// Report returns the next shares of a host. hostsOf returns the hosts that enforce a limit, none if there is no such limit. What a host
+// reports of other limits is ignored.
+func (l *Ledger) Report(host string, usage []Usage, hostsOf func(ID) map[string]bool, now time.Time) Grant {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.sweep(now)
+	grant, keys := Grant{Next: IdleInterval}, 0
+	for _, u := range usage {
+		if keys += len(u.Keys); keys > maxKeys {
+			u.Keys = nil
+		}
+		a := l.accounts[u.ID]
+		var hosts map[string]bool
+		if a == nil || a.hosts[host] == nil || now.Sub(a.planned) >= planFor {
+			if hosts = hostsOf(u.ID); !hosts[host] {
+				continue
+			}
+		}
+		if a == nil {
+			a = &account{hosts: map[string]*holder{}, unheard: maps.Clone(hosts), opened: now}
+			l.accounts[u.ID] = a
+		}
+		h := a.note(host, u, now)
+		if hosts != nil {
+			a.plan(hosts, now)
+		}
+		grant.Shares = append(grant.Shares, a.share(h))
+		if a.busy || len(u.Keys) > 0 || u.Demand >= u.Held/2 {
+			grant.Next = BusyInterval
+		}
+	}
+	return grant
+}
+
+func (l *Ledger) sweep(now time.Time) {
+	if l.accounts == nil {
+		l.accounts = map[ID]*account{}
+	}
+	if now.Sub(l.swept) >= forgetAfter {
+		l.swept = now
+		maps.DeleteFunc(l.accounts, func(_ ID, a *account) bool { return now.Sub(a.planned) >= forgetAfter })
+	}
+}
+
+func (a *account) note(host string, u Usage, now time.Time) *holder {
+	u.Held = fraction(u.Held)
+	if a.unheard[host] {
+		delete(a.unheard, host)
+		a.claimed += u.Held
+	}
+	h := a.hosts[host]
+	if h == nil {
+		h = &holder{}
+		a.hosts[host] = h
+	}
+	a.taken += u.Held - h.taken
+	*h = holder{usage: u, heard: now, taken: u.Held}
+	return h
+}
+
+// unclaimed returns what the unheard hosts may hold. If no host had a share, the limit is new, and they get their even part.
+func (a *account) unclaimed() float64 {
+	switch {
+	case len(a.unheard) == 0:
+		return 0
+	case a.claimed > 0:
+		return max(0, 1-newcomerShare-a.claimed)
+	default:
+		return (1 - newcomerShare) * float64(len(a.unheard)) / float64(a.size())
+	}
+}
+
+func (a *account) size() int { return len(a.hosts) + len(a.unheard) }
+
+// plan divides what the hosts that are out of touch leave.
+func (a *account) plan(hosts map[string]bool, now time.Time) {
+	maps.DeleteFunc(a.hosts, func(name string, _ *holder) bool { return !hosts[name] })
+	maps.DeleteFunc(a.unheard, func(name string, _ bool) bool { return !hosts[name] })
+	a.planned, a.taken = now, a.unclaimed()
+	free, sum := 1-newcomerShare-a.taken, 0.0
+	var demands []float64
+	ofKeys := map[uint64][]float64{}
+	for _, h := range a.hosts {
+		if a.taken += h.taken; now.Sub(h.heard) > silentAfter {
+			free -= h.taken
+			continue
+		}
+		demands, sum = append(demands, fraction(h.usage.Demand)), sum+h.usage.Demand
+		for key, demand := range h.usage.Keys {
+			ofKeys[key] = append(ofKeys[key], fraction(demand))
+		}
+	}
+	a.total, a.busy, a.keys = divide(max(free, 0), demands), sum > free/2, make(map[uint64]division, len(ofKeys))
+	inTouch := float64(len(demands)) / float64(a.size())
+	for key, demands := range ofKeys {
+		a.keys[key] = divide(inTouch, demands)
+	}
+}
+
+// share returns that of a host which has just reported. It grows only by what others have confirmed to have given up.
+func (a *account) share(h *holder) Share {
+	left := 1 - newcomerShare - (a.taken - h.taken)
+	s := Share{ID: h.usage.ID, Hosts: a.size(), Total: min(a.total.of(h.usage.Demand), left), Keys: map[uint64]float64{}}
+	if h.usage.Held == 0 && s.Total < a.total.of(h.usage.Demand)/2 {
+		s.Total, a.busy = 0, true // it stays a newcomer until the others have made room
+	} else {
+		s.Total = max(s.Total, leastShare)
+	}
+	a.taken += max(0, s.Total-h.taken)
+	h.taken = max(h.taken, s.Total)
+	for key, demand := range h.usage.Keys {
+		if d, ok := a.keys[key]; ok {
+			s.Keys[key] = d.of(demand)
+		}
+	}
+	return s
+}
+
+// A Stranded is the part of a limit that hosts hold which are out of touch.
+type Stranded struct {
+	ID
+	Share float64
+	Hosts []string
+}
+
+// Stranded returns the limits whose other hosts refuse requests for lack of that part.
+func (l *Ledger) Stranded(now time.Time) (all []Stranded) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for id, a := range l.accounts {
+		s, short := Stranded{ID: id, Share: a.unclaimed(), Hosts: slices.Collect(maps.Keys(a.unheard))}, false
+		for name, h := range a.hosts {
+			if now.Sub(h.heard) > silentAfter {
+				s.Share, s.Hosts = s.Share+h.taken, append(s.Hosts, name)
+			} else {
+				short = short || h.usage.Demand > h.taken
+			}
+		}
+		if short && len(s.Hosts) > 0 && now.Sub(a.opened) > silentAfter {
+			slices.Sort(s.Hosts)
+			all = append(all, s)
+		}
+	}
+	return all
+}
+
+// A division gives each host its demand up to level, and even on top.
+type division struct{ level, even float64 }
+
+func (d division) of(demand float64) float64 {
+	return fraction(min(fraction(demand), d.level) + d.even)
+}
+
+// divide is max-min fair. Shares in proportion to the demand would swing: clients that wait for each answer ask most where they are
+// refused. It sorts demands, which has at least one.
+func divide(amount float64, demands []float64) division {
+	hosts := float64(len(demands))
+	left := amount * (1 - idleShare)
+	slices.Sort(demands)
+	for i, demand := range demands {
+		if level := left / (hosts - float64(i)); demand > level {
+			return division{level, amount * idleShare / hosts}
+		}
+		left -= demand
+	}
+	return division{1, (amount*idleShare + left) / hosts}
+}
+
+func fraction(v float64) float64 { return min(max(v, 0), 1) }

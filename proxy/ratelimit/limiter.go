@@ -1,0 +1,168 @@
+package ratelimit
+
+import (
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+)
+
+// A Kind is one of the rates of a traffic.RateLimit.
+type Kind uint8
+
+// The kinds.
+const (
+	Total Kind = iota
+	PerSource
+	PerHeader
+)
+
+// String returns the name of its field.
+func (k Kind) String() string { return [...]string{"total", "per_source", "per_header"}[k] }
+
+// A Request is what limits look at.
+type Request struct {
+	Now time.Time
+	// Source is the result of SourceKey.
+	Source uint64
+	// Headers is nil for a TCP connection, which per_header does not count.
+	Headers intentions.HeaderLookup
+}
+
+// SourceKey returns the key of a caller.
+func SourceKey(id spiffe.ID) uint64 { return keyOf(PerSource, id.TrustDomain, id.Namespace, id.Name) }
+
+// A Refusal says which rate a request exceeds.
+type Refusal struct {
+	Scope string
+	Kind  Kind
+	Rate  traffic.Rate
+	// Wait is when this host would admit it.
+	Wait time.Duration
+}
+
+// A Limiter is one host's part of one limit. It is safe for concurrent use.
+type Limiter struct {
+	epoch time.Time
+
+	mu               sync.Mutex
+	spec             traffic.RateLimit
+	header           string
+	share            Share // the leader's last word
+	rate             rate
+	total            bucket
+	sources, headers keyed
+	measured         time.Duration
+}
+
+// Admit counts a request against the limit of its rule and that of its port, either of which may be nil. A request that one rate refuses
+// takes nothing from the others. Admit allocates only when a table of keys grows.
+func Admit(rule, port *Limiter, req *Request) (refusal Refusal, ok bool) {
+	var ofRule, ofPort [3]*bucket
+	if rule != nil {
+		rule.mu.Lock()
+		defer rule.mu.Unlock()
+		if !rule.ask(req, &ofRule, &refusal) {
+			return refusal, false
+		}
+	}
+	if port != nil {
+		port.mu.Lock()
+		defer port.mu.Unlock()
+		if !port.ask(req, &ofPort, &refusal) {
+			return refusal, false
+		}
+	}
+	take(&ofRule)
+	take(&ofPort)
+	return refusal, true
+}
+
+func take(from *[3]*bucket) {
+	for _, b := range from {
+		if b != nil {
+			b.tokens--
+		}
+	}
+}
+
+// ask finds the buckets of a request, by Kind. The narrowest comes first: a flood that it refuses is no demand for the wider ones.
+func (l *Limiter) ask(req *Request, found *[3]*bucket, refusal *Refusal) bool {
+	now := req.Now.Sub(l.epoch)
+	has := func(kind Kind, b *bucket, r rate, written traffic.Rate) bool {
+		found[kind] = b
+		wait := b.ask(r, now)
+		if wait > 0 {
+			*refusal = Refusal{Scope: l.share.Scope, Kind: kind, Rate: written, Wait: wait}
+		}
+		return wait == 0
+	}
+	if k := &l.headers; k.rate.limits() && req.Headers != nil {
+		value, _ := req.Headers.HeaderValue(l.header, 0)
+		if !has(PerHeader, k.bucket(keyOf(PerHeader, value), now), k.rate, l.spec.PerHeader.Rate) {
+			return false
+		}
+	}
+	if k := &l.sources; k.rate.limits() && !has(PerSource, k.bucket(req.Source, now), k.rate, l.spec.PerSource) {
+		return false
+	}
+	return !l.rate.limits() || has(Total, &l.total, l.rate, l.spec.Total)
+}
+
+// configure puts a spec in force. The shares stay, and so do the counts of the rates that are the same.
+func (l *Limiter) configure(spec traffic.RateLimit, now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if spec.Total != l.spec.Total {
+		l.rate = rateOf(spec.Total)
+		l.total = newBucket(l.rate, newcomerShare, now)
+	}
+	if spec.PerSource != l.spec.PerSource {
+		l.sources = keyed{rate: rateOf(spec.PerSource)}
+	}
+	if spec.PerHeader != l.spec.PerHeader {
+		l.headers, l.header = keyed{rate: rateOf(spec.PerHeader.Rate)}, strings.ToLower(spec.PerHeader.Name)
+	}
+	if spec != l.spec {
+		l.spec = spec
+		l.resize(now)
+	}
+}
+
+func (l *Limiter) grant(s Share, now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.share = s
+	l.resize(now)
+}
+
+func (l *Limiter) resize(now time.Duration) {
+	l.sources.grant(l.share, now)
+	l.headers.grant(l.share, now)
+	if l.share.Total <= 0 {
+		return
+	}
+	before := l.total
+	l.total.granted = true
+	l.total.resize(l.rate, l.share.Total, now)
+	if !before.granted {
+		l.total.tokens += max(0, l.total.capacity-before.capacity)
+	}
+}
+
+// usage measures the demand since it was called last, and passes that of keys to busy.
+func (l *Limiter) usage(now time.Duration, busy func(key uint64, demand float64)) Usage {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	elapsed := max(now-l.measured, time.Microsecond)
+	l.measured = now
+	if l.rate.limits() {
+		l.total.measure(l.rate, elapsed, l.rate.smoothing(elapsed))
+	}
+	l.sources.measure(elapsed, now, busy)
+	l.headers.measure(elapsed, now, busy)
+	return Usage{ID: l.share.ID, Held: l.share.Total, Demand: l.total.demand}
+}

@@ -1,0 +1,114 @@
+package rpc
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+// ShareRequest is part of a FleetRequest. Only the leader answers it.
+type ShareRequest struct {
+	Node  string            `json:"node"`
+	Usage []ratelimit.Usage `json:"usage"`
+}
+
+// shares is who gives out the shares of rate limits.
+type shares struct {
+	ledger atomic.Pointer[ratelimit.Ledger] // while this server does
+	leader atomic.Pointer[Peer]             // the other server that did so last
+}
+
+// LeadShares gives out the shares of rate limits until ctx ends. One server at a time runs it.
+func (s *Server) LeadShares(ctx context.Context) error {
+	s.shares.ledger.Store(new(ratelimit.Ledger))
+	defer s.shares.ledger.Store(nil)
+	<-ctx.Done()
+	return nil
+}
+
+// StrandedShares returns what hosts that are out of touch keep from others. Only the leader knows.
+func (s *Server) StrandedShares() []ratelimit.Stranded {
+	if ledger := s.shares.ledger.Load(); ledger != nil {
+		return ledger.Stranded(time.Now())
+	}
+	return nil
+}
+
+// Share implements meshpb.MeshServer.
+func (s *Server) Share(ctx context.Context, req *meshpb.ShareRequest) (*meshpb.ShareResponse, error) {
+	c, err := s.authenticate(ctx, acl.Sync)
+	if err != nil {
+		return nil, err
+	}
+	report := &ShareRequest{Node: c.node}
+	if err := json.Unmarshal(req.GetUsage(), &report.Usage); err != nil {
+		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "usage of rate limits: %v", err)
+	}
+	grant := s.grantShares(report)
+	if grant == nil {
+		grant = s.askForShares(ctx, report)
+	}
+	if grant == nil {
+		return nil, s.refuse(codes.Unavailable, meshpb.ReasonStore, "no server gives out shares now: keep the last ones")
+	}
+	raw, err := json.Marshal(grant)
+	return &meshpb.ShareResponse{Grant: raw}, s.storeError(err, "encode shares")
+}
+
+// grantShares returns nil unless this server leads.
+func (s *Server) grantShares(req *ShareRequest) *ratelimit.Grant {
+	ledger := s.shares.ledger.Load()
+	if ledger == nil {
+		return nil
+	}
+	snapshot := s.state.Snapshot()
+	return new(ledger.Report(req.Node, req.Usage, func(id ratelimit.ID) map[string]bool {
+		specs := state.Specs(snapshot)(id.Service)
+		all := append(specs.Policy.RateLimits(), specs.Route.RateLimits()...)
+		if !slices.ContainsFunc(all, func(l traffic.ScopedLimit) bool { return l.Scope() == id.Scope }) {
+			return nil
+		}
+		return nodesOf(snapshot, id.Service)
+	}, time.Now()))
+}
+
+// askForShares asks the server that answered last or, if that has failed, all.
+func (s *Server) askForShares(ctx context.Context, req *ShareRequest) *ratelimit.Grant {
+	ctx, cancel := context.WithTimeout(ctx, fleetPatience)
+	defer cancel()
+	request, err := json.Marshal(FleetRequest{Shares: req})
+	if err != nil {
+		return nil
+	}
+	peers := s.config.peers()
+	if leader := s.shares.leader.Load(); leader != nil {
+		peers = []Peer{*leader}
+	}
+	answers := make(chan *ratelimit.Grant, len(peers))
+	for _, p := range peers {
+		go func() {
+			var reply FleetReply
+			if raw, err := p.Fleet(ctx, request); err == nil && json.Unmarshal(raw, &reply) == nil && reply.Shares != nil {
+				s.shares.leader.Store(&p)
+			}
+			answers <- reply.Shares
+		}()
+	}
+	for range peers {
+		if grant := <-answers; grant != nil {
+			return grant
+		}
+	}
+	s.shares.leader.Store(nil)
+	return nil
+}
