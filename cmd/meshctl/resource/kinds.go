@@ -11,20 +11,11 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/export"
 )
 
 // Kinds returns the kinds that a manifest may hold.
-func Kinds() []manifest.Kind {
-	var kinds []manifest.Kind
-	for _, f := range client.Forms() {
-		block := manifest.Block{Labels: f.Labels, Inside: map[string]manifest.Block{}}
-		for one, list := range f.Elements {
-			block.Inside[one] = manifest.Block{Labels: []string{"name"}, List: list}
-		}
-		kinds = append(kinds, manifest.NewKind(string(f.Kind), block, f.Type, func(spec any) string { return f.Ref(spec).Name() }))
-	}
-	return kinds
-}
+func Kinds() []manifest.Kind { return export.Kinds() }
 
 // Collections returns what get can show.
 func Collections() []string {

@@ -1,0 +1,64 @@
+package client
+
+import (
+	"net/http"
+	"strings"
+)
+
+// Matches is the answer of GET /v1/search.
+type Matches struct {
+	// Matches has the best first, and each service once.
+	Matches []Match `json:"matches"`
+	// Total counts those too that were left out.
+	Total int `json:"total"`
+}
+
+// A Match is a service that a search has found.
+type Match struct {
+	// Service is "namespace/name".
+	Service string `json:"service"`
+	// Field is "name", or of an instance "tag", "meta", "node", "id", "zone" or "address".
+	Field string `json:"field"`
+	Text  string `json:"text"`
+}
+
+// ExportRequest is the body of POST /v1/export.
+type ExportRequest struct {
+	Resources []Resource `json:"resources"`
+	// Import adds Terraform's import blocks, for resources that exist.
+	Import bool `json:"import,omitempty"`
+}
+
+// Exported has the same resources in three languages.
+type Exported struct {
+	Meshctl   string `json:"meshctl"`
+	HCL       string `json:"hcl"`
+	Terraform string `json:"terraform"`
+}
+
+// A Manifest is a file of resources, the body of POST /v1/parse.
+type Manifest struct {
+	// Name tells the format by its end: .hcl, .yaml or .json.
+	Name string `json:"name"`
+	Text string `json:"text"`
+}
+
+// RoundTrip implements http.RoundTripper. It sends a request to the servers, whatever host it
+// names, with this client's token in place of its own.
+func (c *Client) RoundTrip(req *http.Request) (*http.Response, error) {
+	req = req.Clone(req.Context())
+	req.URL.Scheme, req.URL.Host, _ = strings.Cut(c.base, "://")
+	req.Host = ""
+	req.Header.Del("Authorization")
+	if !c.token.IsZero() {
+		req.Header.Set("Authorization", "Bearer "+string(c.token.Reveal()))
+	}
+	resp, err := c.http.Transport.RoundTrip(req)
+	if err != nil {
+		return nil, c.transportError(req.Method, err)
+	}
+	if resp.StatusCode == http.StatusServiceUnavailable && c.targets.turn() {
+		c.http.CloseIdleConnections() // the next request goes to another server
+	}
+	return resp, nil
+}

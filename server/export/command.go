@@ -1,0 +1,75 @@
+package export
+
+import (
+	"encoding/json"
+	"reflect"
+	"regexp"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+)
+
+// Command returns a command for a POSIX shell that writes the resources, all or none.
+func Command(resources []client.Resource) (string, error) {
+	documents := make([]string, len(resources))
+	for i, r := range resources {
+		if len(resources) == 1 && r.Kind == client.KindIntention {
+			if line, ok := intentionCommand(r.Spec); ok {
+				return line + "\n", nil
+			}
+		}
+		text, err := manifest.Resource{Kind: string(r.Kind), Value: r.Spec}.YAML()
+		if err != nil {
+			return "", err
+		}
+		documents[i] = string(text)
+	}
+	// YAML indents the lines of a text, so none of them can end the document for the shell.
+	return "meshctl apply -f - <<'EOF'\n" + strings.Join(documents, "---\n") + "EOF\n", nil
+}
+
+// intentionCommand returns the short form of an intention, if flags can say all of it.
+func intentionCommand(spec json.RawMessage) (string, bool) {
+	var want intentions.Intention
+	if json.Unmarshal(spec, &want) != nil {
+		return "", false
+	}
+	said := intentions.Intention{Source: want.Source, Destination: want.Destination, Action: want.Action, Ports: want.Ports, Reason: want.Reason}
+	action := want.Action
+	if len(want.Rules) > 0 {
+		action = want.Rules[0].Action
+	}
+	words := []string{"meshctl", "intention", string(action), qualified(want.Source), qualified(want.Destination)}
+	for _, r := range want.Rules {
+		rule, err := intentions.ParseHTTPRule(action, r.HTTP())
+		if err != nil {
+			return "", false
+		}
+		said.Rules, words = append(said.Rules, rule), append(words, "--http", r.HTTP())
+	}
+	if len(want.Ports) > 0 {
+		words = append(words, "--port", strings.Join(want.Ports, ","))
+	}
+	if want.Reason != "" {
+		words = append(words, "--reason", want.Reason)
+	}
+	for i, word := range words {
+		if !plainWord.MatchString(word) {
+			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(words, " "), reflect.DeepEqual(said, want)
+}
+
+var plainWord = regexp.MustCompile(`^[A-Za-z0-9_,./:-]+$`)
+
+// qualified writes the default namespace out: meshctl would take that of its context.
+func qualified(name string) string {
+	if name == "*" || strings.Contains(name, "/") {
+		return name
+	}
+	return catalog.DefaultNamespace + "/" + name
+}

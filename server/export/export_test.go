@@ -1,0 +1,85 @@
+package export_test
+
+import (
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/export"
+)
+
+const everything = `
+namespace "shop" {}
+node "vm-1" { labels = { "a.b" = "c", "for" = "no" } }
+service "api" {
+  namespace = "shop"
+  port "http" { protocol = "http" }
+}
+intention "*" "shop/api" {
+  rules   = [{ action = "deny", path_regex = "/v1/\\d+" }, { action = "allow", headers = [{ name = "x-team", exact = "$${a} %%{b}" }] }]
+  reason  = "it's $(true) \"so\""
+  expires = "2030-01-31T18:00:00Z"
+}
+service_policy "api" { subsets = { v1 = { version = "v1" } } }
+route "api" { rules = [{ to = [{ subset = "v1", weight = 95 }, { weight = 5 }] }] }
+`
+
+func load(t *testing.T, name, text string) (resources []client.Resource, values []any) {
+	t.Helper()
+	all, err := manifest.Load(name, []byte(text), export.Kinds())
+	if err != nil {
+		t.Fatalf("%v in\n%s", err, text)
+	}
+	for _, r := range all {
+		resources, values = append(resources, client.Resource{Kind: client.Kind(r.Kind), Spec: r.JSON}), append(values, r.Value)
+	}
+	return resources, values
+}
+
+// paste runs the command in a shell whose meshctl is a stand-in with the given body.
+func paste(t *testing.T, body string, resources []client.Resource) string {
+	t.Helper()
+	command, err := export.Command(resources)
+	if err != nil {
+		t.Fatal(err)
+	}
+	out, err := exec.Command("sh", "-c", "meshctl() { "+body+"; }\n"+command).Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(out)
+}
+
+func TestWhatIsWrittenReadsBack(t *testing.T) {
+	t.Parallel()
+	resources, want := load(t, "a.hcl", everything)
+	hcl, err := export.HCL(resources)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, text := range map[string]string{"b.hcl": hcl, "b.yaml": paste(t, "cat", resources)} {
+		if _, got := load(t, name, text); !cmp.Equal(want, got) {
+			t.Errorf("%s: %s", name, cmp.Diff(want, got))
+		}
+	}
+}
+
+func TestShortCommandLosesNothing(t *testing.T) {
+	t.Parallel()
+	for body, want := range map[string]string{
+		`action = "deny"; reason = "it's $HOME"`:                                 "intention|deny|*|default/api|--reason|it's $HOME|",
+		`rules = [{ action = "allow", methods = ["GET"], path_prefix = "/a/" }]`: "intention|allow|*|default/api|--http|GET /a/*|",
+		`rules = [{ action = "deny", path = "/a" }, { action = "allow" }]`:       "apply|-f|-|",
+		`rules = [{ action = "allow", upgrades = ["tcp"] }]`:                     "apply|-f|-|",
+		`action = "allow"; expires = "2030-01-31T18:00:00Z"`:                     "apply|-f|-|",
+	} {
+		resources, _ := load(t, "a.hcl", "intention \"*\" \"api\" {\n"+strings.ReplaceAll(body, "; ", "\n")+"\n}")
+		if got := paste(t, `printf '%s|' "$@"`, resources); got != want {
+			t.Errorf("%s: %s, want %s", body, got, want)
+		}
+	}
+}

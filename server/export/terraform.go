@@ -1,0 +1,121 @@
+package export
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/hcl/v2/hclwrite"
+	"github.com/zclconf/go-cty/cty"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/terraform/shape"
+)
+
+// Terraform is a configuration in the making.
+type Terraform struct {
+	file      *hclwrite.File
+	imports   bool
+	labels    map[string]bool
+	addresses map[client.Kind]map[string]string // by kind and ID
+}
+
+// NewTerraform returns an empty configuration. With imports, each resource gets an import
+// block, which is right for those that exist.
+func NewTerraform(imports bool) *Terraform {
+	return &Terraform{file: hclwrite.NewEmptyFile(), imports: imports, labels: map[string]bool{}, addresses: map[client.Kind]map[string]string{}}
+}
+
+// Bytes returns the configuration as terraform fmt would leave it.
+func (x *Terraform) Bytes() []byte { return hclwrite.Format(x.file.Bytes()) }
+
+// Add writes the blocks of a resource. What it depends on must have been added before.
+func (x *Terraform) Add(r client.Resource) error {
+	form, err := formOf(r.Kind)
+	if err != nil {
+		return err
+	}
+	full, _, err := form.Full(r.Spec)
+	if err != nil {
+		return fmt.Errorf("this version cannot read it: %w", err)
+	}
+	attributes := shape.Of(form)
+	meaning, err := shape.Read(attributes, full)
+	if err != nil {
+		return err
+	}
+	written, err := shape.Read(attributes, r.Spec)
+	if err != nil {
+		return err
+	}
+	body, id := x.file.Body(), shape.ID(form, meaning)
+	name := label(id, string(r.Kind), x.labels)
+	if len(x.labels) > 1 {
+		body.AppendNewline()
+	}
+	address := "mesh_" + string(r.Kind) + "." + name
+	if x.addresses[r.Kind] == nil {
+		x.addresses[r.Kind] = map[string]string{}
+	}
+	x.addresses[r.Kind][id] = address
+	if x.imports {
+		block := body.AppendNewBlock("import", nil).Body()
+		block.SetAttributeRaw("to", hclwrite.TokensForIdentifier(address))
+		block.SetAttributeValue("id", cty.StringVal(id))
+	}
+	block := body.AppendNewBlock("resource", []string{"mesh_" + string(r.Kind), name}).Body()
+	setAttributes(block, attributes, written)
+	if needs := x.needs(r.Kind, meaning); len(needs) > 0 {
+		block.SetAttributeRaw("depends_on", hclwrite.TokensForTuple(needs))
+	}
+	return nil
+}
+
+// needs returns the exported resources without which this one can't exist, so that
+// Terraform creates them before it, and deletes them after it.
+func (x *Terraform) needs(kind client.Kind, tree map[string]any) []hclwrite.Tokens {
+	names := map[string]client.Kind{}
+	switch kind {
+	case client.KindService, client.KindServicePolicy, client.KindRoute:
+		namespace, _ := tree["namespace"].(string)
+		names[namespace] = client.KindNamespace
+	case client.KindIntention:
+		for _, end := range []string{"source", "destination"} {
+			text, _ := tree[end].(string)
+			namespace, _, _ := strings.Cut(text, "/") // those of another trust domain need none here
+			names[namespace] = client.KindNamespace
+		}
+	case client.KindRole:
+		policies, _ := tree["policies"].([]any)
+		for _, policy := range policies {
+			name, _ := policy.(string)
+			names[name] = client.KindPolicy
+		}
+	default: // needs nothing
+	}
+	var all []hclwrite.Tokens
+	for _, name := range slices.Sorted(maps.Keys(names)) {
+		if address, exported := x.addresses[names[name]][name]; exported {
+			all = append(all, hclwrite.TokensForIdentifier(address))
+		}
+	}
+	return all
+}
+
+var notInLabels = regexp.MustCompile(`[^A-Za-z0-9_]+`) //nolint:gochecknoglobals // compiled once, never changed
+
+// label returns a name for a block that no other one of its kind has.
+func label(id, kind string, taken map[string]bool) string {
+	name := strings.Trim(notInLabels.ReplaceAllString(strings.ReplaceAll(id, "*", "all"), "_"), "_")
+	if name == "" || name[0] >= '0' && name[0] <= '9' {
+		name = "_" + name
+	}
+	free := name
+	for n := 2; taken[kind+"."+free]; n++ {
+		free = fmt.Sprintf("%s_%d", name, n)
+	}
+	taken[kind+"."+free] = true
+	return free
+}
