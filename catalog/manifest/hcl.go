@@ -106,8 +106,8 @@ func (r *hclReader) parse() *hclsyntax.Body {
 func (r *hclReader) scan() bool {
 	tokens, _ := hclsyntax.LexConfig(r.data, r.file, hcl.InitialPos)
 	before := len(r.errs)
-	depth := 0
-	for i, t := range tokens {
+	depth, last := 0, hclsyntax.TokenNil
+	for _, t := range tokens {
 		line := t.Range.Start.Line
 		switch t.Type { //nolint:exhaustive // all other tokens are the parser's business
 		case hclsyntax.TokenOBrace, hclsyntax.TokenOBrack, hclsyntax.TokenOParen:
@@ -124,10 +124,17 @@ func (r *hclReader) scan() bool {
 		case hclsyntax.TokenBang, hclsyntax.TokenQuestion:
 			r.add(line, "", "there are no expressions: write a plain value")
 		case hclsyntax.TokenMinus:
-			if i > 0 && tokens[i-1].Type == hclsyntax.TokenMinus {
+			if last == hclsyntax.TokenMinus {
 				r.add(line, "", "there are no expressions: write a plain value")
 			}
+		case hclsyntax.TokenStar:
+			if last == hclsyntax.TokenOBrack {
+				r.add(line, "", "there are no expressions: for a star write \"*\"")
+			}
+		case hclsyntax.TokenNewline, hclsyntax.TokenComment:
+			continue // the parser skips them inside brackets
 		}
+		last = t.Type
 		if len(r.errs)-before >= maxSyntaxErrors {
 			return false
 		}
