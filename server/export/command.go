@@ -68,7 +68,7 @@ var plainWord = regexp.MustCompile(`^[A-Za-z0-9_,./:-]+$`)
 
 // qualified writes the default namespace out: meshctl would take that of its context.
 func qualified(name string) string {
-	if name == "*" || strings.Contains(name, "/") {
+	if name == "*" || strings.ContainsAny(name, "/:") {
 		return name
 	}
 	return catalog.DefaultNamespace + "/" + name
