@@ -30,14 +30,17 @@ const (
 	Backdate   = 5 * time.Minute
 )
 
-// maxNames bounds the additional names of a server's certificate.
+// maxNames bounds the additional names of a certificate.
 const maxNames = 64
 
 var (
 	// ErrRequest is wrapped when a SignRequest, a CSR or a public key asks for what no Authority may sign.
 	ErrRequest = errors.New("certificate request refused")
-	// ErrIssuer is wrapped when an Authority can't sign now, because its own certificate is expired or not yet valid.
-	ErrIssuer = errors.New("issuing certificate is not usable")
+	// ErrIssuer is wrapped when an Authority can't sign now, because its own certificate is expired or not yet valid, or because
+	// an external CA is set up wrongly. An operator has to act.
+	ErrIssuer = errors.New("the issuer is not usable")
+	// ErrUnavailable is wrapped when an external CA does not answer. A later attempt may succeed.
+	ErrUnavailable = errors.New("the CA is unavailable")
 )
 
 // Authority signs leaf certificates for one trust domain. Implementations are safe for concurrent use, and pass the suite in
@@ -55,11 +58,14 @@ type Authority interface {
 type SignRequest struct {
 	// PublicKey is an *ecdsa.PublicKey on P-256, usually from PublicKeyFromCSR.
 	PublicKey crypto.PublicKey
+	// CSR is the holder's request for PublicKey, from NewCSR. An external CA signs nothing else. It must ask for no names,
+	// because such a CA may copy them. An Authority that has its own key ignores it.
+	CSR []byte
 	// ID becomes the only URI name. It must lie in the Authority's trust domain.
 	ID spiffe.ID
 	// TTL counts from now and lies within MinTTL and MaxTTL; zero takes the Authority's default for the kind of ID.
 	TTL time.Duration
-	// DNSNames and IPs are further names for browsers and curl on the server's API port. Only a server may have them.
+	// DNSNames and IPs are further names for clients that verify host names, such as curl and psql. A node has none.
 	DNSNames []string
 	IPs      []net.IP
 }
@@ -86,8 +92,8 @@ func (r SignRequest) validateNames() error {
 	if len(r.DNSNames) == 0 && len(r.IPs) == 0 {
 		return nil
 	}
-	if r.ID.Kind != spiffe.KindServer {
-		return fmt.Errorf("%w: DNS names and IP addresses are for servers, %s is a %s", ErrRequest, r.ID, r.ID.Kind)
+	if r.ID.Kind != spiffe.KindServer && r.ID.Kind != spiffe.KindService {
+		return fmt.Errorf("%w: DNS names and IP addresses are for servers and services, %s is a %s", ErrRequest, r.ID, r.ID.Kind)
 	}
 	if n := len(r.DNSNames) + len(r.IPs); n > maxNames {
 		return fmt.Errorf("%w: %d names for %s, at most %d are allowed", ErrRequest, n, r.ID, maxNames)

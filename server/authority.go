@@ -111,7 +111,7 @@ func (a *authority) signer(record state.Record[json.RawMessage]) (*builtin.Autho
 	if stored.TrustDomain != a.config.TrustDomain {
 		return nil, fmt.Errorf("open the CA: %w: it is that of %q, and trust_domain is %q", ErrTrustDomain, stored.TrustDomain, a.config.TrustDomain)
 	}
-	signer, err := builtin.Open(stored, a.key, a.config.CA.builtin())
+	signer, err := builtin.Open(stored, a.key, a.config.CA.Lifetimes())
 	if err != nil {
 		return nil, fmt.Errorf("open the CA; is cluster_key_file that of this cluster? %w", err)
 	}

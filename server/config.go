@@ -10,8 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/cluster"
@@ -30,7 +29,7 @@ const (
 
 // ProviderBuiltin is the certificate authority that needs nothing outside of
 // meshd.
-const ProviderBuiltin = "builtin"
+const ProviderBuiltin = provider.Builtin
 
 // Config is server.hcl. Everything but trust_domain has a default.
 type Config struct {
@@ -149,17 +148,7 @@ func (c Config) settings() settings {
 }
 
 // CA is the block ca of server.hcl.
-type CA struct {
-	Provider string `json:"provider,omitempty"` // ProviderBuiltin
-	// LeafTTL and NodeTTL are between ca.MinTTL and ca.MaxTTL: 24 h and 720 h by
-	// default.
-	LeafTTL catalog.Duration `json:"leaf_ttl,omitzero"`
-	NodeTTL catalog.Duration `json:"node_ttl,omitzero"`
-}
-
-func (c CA) builtin() builtin.Config {
-	return builtin.Config{LeafTTL: c.LeafTTL.Std(), NodeTTL: c.NodeTTL.Std()}
-}
+type CA = provider.Config
 
 // Validate reports every problem as catalog.FieldErrors. It does no I/O.
 func (c Config) Validate() error {
@@ -204,17 +193,7 @@ func (c Config) Validate() error {
 			p.Add(fmt.Sprintf("names[%d]", i), "%q is no host name in lower case and no IP address", name)
 		}
 	}
-	if c.CA.Provider != "" && c.CA.Provider != ProviderBuiltin {
-		p.Add("ca.provider", "%q is not known: write %q", c.CA.Provider, ProviderBuiltin)
-	}
-	for _, ttl := range []struct {
-		field string
-		value catalog.Duration
-	}{{"ca.leaf_ttl", c.CA.LeafTTL}, {"ca.node_ttl", c.CA.NodeTTL}} {
-		if v := ttl.value.Std(); v != 0 && (v < ca.MinTTL || v > ca.MaxTTL) {
-			p.Add(ttl.field, "%s is out of range: write %s to %s", v, ca.MinTTL, ca.MaxTTL)
-		}
-	}
+	p.Under("ca", c.CA.Validate())
 	c.Nomad.Validate(&p)
 	if c.LogLevel != "" && new(slog.Level).UnmarshalText([]byte(c.LogLevel)) != nil {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)

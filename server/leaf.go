@@ -66,7 +66,7 @@ func certificateHosts(config Config, name, advertised string) []string {
 
 // issue gets a new certificate and presents it from now on.
 func (l *leaf) issue(ctx context.Context) error {
-	key, err := ca.GenerateKey()
+	req, key, err := ca.NewSignRequest(l.id)
 	if err != nil {
 		return fmt.Errorf("certificate of this server: %w", err)
 	}
@@ -74,7 +74,8 @@ func (l *leaf) issue(ctx context.Context) error {
 	if by == nil {
 		return fmt.Errorf("certificate of this server: %w", errNoAuthority)
 	}
-	chain, err := by.sign(ctx, ca.SignRequest{PublicKey: key.Public(), ID: l.id, DNSNames: l.names, IPs: l.ips})
+	req.DNSNames, req.IPs = l.names, l.ips
+	chain, err := by.sign(ctx, req)
 	if err != nil {
 		return fmt.Errorf("certificate of this server: %w", err)
 	}

@@ -3,17 +3,19 @@
 // are written here, from the authenticated identity alone.
 //
 // The intermediate signs the leaves, and Renew replaces it each year. The root signs intermediates only and is valid for ten years.
+// Import takes an organization's root or intermediate in their place.
 package builtin
 
 import (
 	"context"
-	"crypto/ecdsa"
+	"crypto"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/url"
+	"slices"
 	"time"
 
 	"github.com/smallstep/certificates/cas/apiv1"
@@ -36,12 +38,16 @@ const stateVersion = 1
 var ErrState = errors.New("stored CA not usable")
 
 // State is the whole CA as the servers store it, in JSON. The private keys in it are wrapped under the cluster key, which is
-// never stored beside it. Change it only through Create and Renew.
+// never stored beside it. Change it only through the functions of this package.
 type State struct {
 	Version      int    `json:"version"`
 	TrustDomain  string `json:"trust_domain"`
 	Root         Issuer `json:"root"`
 	Intermediate Issuer `json:"intermediate"`
+	// Chain has the certificates between Intermediate and Root, from the bottom up, in DER.
+	Chain [][]byte `json:"chain,omitempty"`
+	// Imported says that others have made the root. It need not name the trust domain, and its key may be missing.
+	Imported bool `json:"imported,omitempty"`
 }
 
 // Issuer is one CA certificate and its key.
@@ -69,8 +75,11 @@ func Create(key ca.ClusterKey, trustDomain string, now time.Time) (State, error)
 // Renew returns state with a new intermediate under the same root, and true, if less than half of the present one's life is left
 // at now, or if it has the name constraint that earlier versions gave it. Otherwise it returns the unchanged state, and false. The
 // leaves of the old intermediate stay valid. The leader of the servers calls Renew now and then, stores the new state with a
-// compare-and-set, and opens it.
+// compare-and-set, and opens it. Without the root's key, nothing is renewed.
 func Renew(state State, key ca.ClusterKey, now time.Time) (State, bool, error) {
+	if !state.HasRootKey() {
+		return state, false, nil
+	}
 	root, rootKey, err := unseal(state, key, roleRoot)
 	if err != nil {
 		return State{}, false, err
@@ -89,7 +98,7 @@ func Renew(state State, key ca.ClusterKey, now time.Time) (State, bool, error) {
 	return renewed, true, nil
 }
 
-func withIntermediate(state State, key ca.ClusterKey, root *x509.Certificate, rootKey *ecdsa.PrivateKey, now time.Time) (State, error) {
+func withIntermediate(state State, key ca.ClusterKey, root *x509.Certificate, rootKey crypto.Signer, now time.Time) (State, error) {
 	cert, signer, err := createIssuer(state.TrustDomain, now, &apiv1.CreateCertificateAuthorityResponse{Certificate: root, Signer: rootKey})
 	if err != nil {
 		return State{}, err
@@ -99,15 +108,13 @@ func withIntermediate(state State, key ca.ClusterKey, root *x509.Certificate, ro
 }
 
 // createIssuer makes a root if parent is nil, else an intermediate that parent signs.
-func createIssuer(trustDomain string, now time.Time, parent *apiv1.CreateCertificateAuthorityResponse) (*x509.Certificate, *ecdsa.PrivateKey, error) {
+func createIssuer(trustDomain string, now time.Time, parent *apiv1.CreateCertificateAuthorityResponse) (*x509.Certificate, crypto.Signer, error) {
 	kind := "root"
 	if parent != nil {
 		kind = "intermediate"
 	}
 	template := &x509.Certificate{
-		// A CA's own name is its trust domain (SPIFFE X509-SVID, section 4.1). It is not in the subject, whose parts are at
-		// most 64 characters long. The number gives successive CAs different subjects, so that verifiers find the chain at once.
-		Subject:               pkix.Name{Organization: []string{"meshd"}, CommonName: fmt.Sprintf("meshd %s CA %08x", kind, rand.Uint32())}, //nolint:gosec // no secret
+		Subject:               subject(kind),
 		URIs:                  []*url.URL{{Scheme: "spiffe", Host: trustDomain}},
 		NotBefore:             now.Add(-ca.Backdate),
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
@@ -136,11 +143,17 @@ func createIssuer(trustDomain string, now time.Time, parent *apiv1.CreateCertifi
 	if err != nil {
 		return nil, nil, fmt.Errorf("create a CA for %s: %w", trustDomain, err)
 	}
-	key, ok := made.PrivateKey.(*ecdsa.PrivateKey)
+	key, ok := made.PrivateKey.(crypto.Signer)
 	if !ok {
 		return nil, nil, fmt.Errorf("create a CA for %s: the new key is a %T, want ECDSA", trustDomain, made.PrivateKey)
 	}
 	return made.Certificate, key, nil
+}
+
+// subject names a CA. Its trust domain is in a URI name (SPIFFE X509-SVID, section 4.1) and not here, where a part has at most 64
+// characters. The number gives successive CAs different subjects, so that verifiers find the chain at once.
+func subject(kind string) pkix.Name {
+	return pkix.Name{Organization: []string{"meshd"}, CommonName: fmt.Sprintf("meshd %s CA %08x", kind, rand.Uint32())} //nolint:gosec // no secret
 }
 
 // Config sets the lifetimes that a request without one gets. The zero Config takes the defaults of package ca.
@@ -162,7 +175,8 @@ func (c Config) Validate() error {
 	return nil
 }
 
-func (c Config) ttl(kind spiffe.Kind) time.Duration {
+// TTL returns the lifetime for a kind of identity.
+func (c Config) TTL(kind spiffe.Kind) time.Duration {
 	chosen, fallback := c.LeafTTL, ca.DefaultTTL
 	if kind == spiffe.KindNode {
 		chosen, fallback = c.NodeTTL, ca.NodeTTL
@@ -175,12 +189,12 @@ func (c Config) ttl(kind spiffe.Kind) time.Duration {
 
 // Authority signs with the intermediate of one State. It is immutable: after a Renew, open the new state.
 type Authority struct {
-	config       Config
-	trustDomain  string
-	root         *x509.Certificate
-	intermediate *x509.Certificate
-	bundle       ca.Bundle
-	cas          *softcas.SoftCAS
+	config      Config
+	trustDomain string
+	issuers     ca.Chain // from the intermediate up to the root
+	imported    bool
+	bundle      ca.Bundle
+	cas         *softcas.SoftCAS
 }
 
 var _ ca.Authority = (*Authority)(nil)
@@ -198,19 +212,25 @@ func Open(state State, key ca.ClusterKey, config Config) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := intermediate.CheckSignatureFrom(root); err != nil {
-		return nil, fmt.Errorf("%w: the intermediate of %s is not signed by its root: %w", ErrState, state.TrustDomain, err)
+	issuers, err := ca.ParseChain(slices.Concat([][]byte{intermediate.Raw}, state.Chain, [][]byte{root.Raw}))
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrState, err)
+	}
+	for i, parent := range issuers[1:] {
+		if err := issuers[i].CheckSignatureFrom(parent); err != nil {
+			return nil, fmt.Errorf("%w: the intermediate of %s is not signed by its root: %w", ErrState, state.TrustDomain, err)
+		}
 	}
 	bundle, err := ca.NewBundle(state.TrustDomain, root)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrState, err)
 	}
-	cas, err := softcas.New(context.Background(), apiv1.Options{CertificateChain: []*x509.Certificate{intermediate}, Signer: signer})
+	cas, err := softcas.New(context.Background(), apiv1.Options{CertificateChain: issuers[:len(issuers)-1], Signer: signer})
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrState, err)
 	}
 	return &Authority{
-		config: config, trustDomain: state.TrustDomain, root: root, intermediate: intermediate, bundle: bundle, cas: cas,
+		config: config, trustDomain: state.TrustDomain, issuers: issuers, imported: state.Imported, bundle: bundle, cas: cas,
 	}, nil
 }
 
@@ -219,8 +239,11 @@ func (a *Authority) Roots(context.Context) (ca.Bundle, error) { return a.bundle,
 
 // Expires returns when the root and the intermediate end, for status and metrics.
 func (a *Authority) Expires() (root, intermediate time.Time) {
-	return a.root.NotAfter, a.intermediate.NotAfter
+	return a.issuers[len(a.issuers)-1].NotAfter, a.issuers.NotAfter()
 }
+
+// Issuers returns the certificates from the intermediate up to the root. They are not to be changed.
+func (a *Authority) Issuers() ca.Chain { return a.issuers }
 
 // Sign implements ca.Authority. It takes one signature's time, some 50 µs, and does not block.
 func (a *Authority) Sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
@@ -230,22 +253,31 @@ func (a *Authority) Sign(ctx context.Context, req ca.SignRequest) (ca.Chain, err
 	if err := req.Validate(a.trustDomain); err != nil {
 		return nil, err
 	}
-	now := time.Now()
-	end := earlier(a.root.NotAfter, a.intermediate.NotAfter)
-	if !now.Before(end) || now.Before(a.intermediate.NotBefore) {
+	return a.sign(req, time.Now())
+}
+
+func (a *Authority) sign(req ca.SignRequest, now time.Time) (ca.Chain, error) {
+	start, end := a.issuers[0].NotBefore, a.issuers.NotAfter()
+	if !now.Before(end) || now.Before(start) {
 		return nil, fmt.Errorf("%w: the intermediate of %s is valid from %s to %s, now is %s", ca.ErrIssuer, a.trustDomain,
-			a.intermediate.NotBefore.Format(time.RFC3339), end.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
+			start.Format(time.RFC3339), end.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
 	}
 	ttl := req.TTL
 	if ttl == 0 {
-		ttl = a.config.ttl(req.ID.Kind)
+		ttl = a.config.TTL(req.ID.Kind)
 	}
 	template := leafTemplate(req, now, earlier(now.Add(ttl), end))
 	made, err := a.cas.CreateCertificate(&apiv1.CreateCertificateRequest{Template: template, Lifetime: ttl, Backdate: ca.Backdate})
 	if err != nil {
 		return nil, fmt.Errorf("sign a leaf for %s: %w", req.ID, err)
 	}
-	return append(ca.Chain{made.Certificate}, made.CertificateChain...), nil
+	chain := append(ca.Chain{made.Certificate}, made.CertificateChain...)
+	if a.imported { // its constraints may forbid a name, and then every peer would refuse the leaf
+		if _, err := req.Verify(a.bundle, chain, now); err != nil {
+			return nil, fmt.Errorf("%w: the issuer's constraints forbid it: %w", ca.ErrRequest, err)
+		}
+	}
+	return chain, nil
 }
 
 // leafTemplate is everything that a leaf contains, except its random serial number and its key identifiers. The subject is empty,
@@ -289,32 +321,47 @@ func (r role) of(state State) Issuer {
 // purpose is bound to a wrapped key, so that one can't take the place of another.
 func (r role) purpose(trustDomain string) string { return "CA " + string(r) + " key of " + trustDomain }
 
-func seal(key ca.ClusterKey, trustDomain string, r role, cert *x509.Certificate, private *ecdsa.PrivateKey) (Issuer, error) {
-	der, err := x509.MarshalPKCS8PrivateKey(private)
-	if err != nil {
-		return Issuer{}, fmt.Errorf("encode the %s: %w", r.purpose(trustDomain), err)
-	}
-	wrapped, err := key.Wrap(r.purpose(trustDomain), ca.NewSecret(der))
-	if err != nil {
-		return Issuer{}, err
-	}
-	return Issuer{Certificate: cert.Raw, WrappedKey: wrapped}, nil
+func seal(key ca.ClusterKey, trustDomain string, r role, cert *x509.Certificate, private crypto.Signer) (Issuer, error) {
+	wrapped, err := wrapKey(key, r.purpose(trustDomain), private)
+	return Issuer{Certificate: cert.Raw, WrappedKey: wrapped}, err
 }
 
-func unseal(state State, key ca.ClusterKey, r role) (*x509.Certificate, *ecdsa.PrivateKey, error) {
+func wrapKey(key ca.ClusterKey, purpose string, private crypto.Signer) ([]byte, error) {
+	der, err := x509.MarshalPKCS8PrivateKey(private)
+	if err != nil {
+		return nil, fmt.Errorf("encode the %s: %w", purpose, err)
+	}
+	return key.Wrap(purpose, ca.NewSecret(der))
+}
+
+func unwrapKey(key ca.ClusterKey, purpose string, wrapped []byte) (crypto.Signer, error) {
+	der, err := key.Unwrap(purpose, wrapped)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrState, err)
+	}
+	parsed, err := x509.ParsePKCS8PrivateKey(der.Reveal())
+	private, ok := parsed.(crypto.Signer)
+	if err != nil || !ok {
+		return nil, fmt.Errorf("%w: the %s is no signing key", ErrState, purpose)
+	}
+	return private, nil
+}
+
+func belongsTo(private crypto.Signer, cert *x509.Certificate) bool {
+	public, ok := private.Public().(interface{ Equal(crypto.PublicKey) bool })
+	return ok && public.Equal(cert.PublicKey)
+}
+
+func unseal(state State, key ca.ClusterKey, r role) (*x509.Certificate, crypto.Signer, error) {
 	cert, err := parseIssuer(state, r)
 	if err != nil {
 		return nil, nil, err
 	}
-	der, err := key.Unwrap(r.purpose(state.TrustDomain), r.of(state).WrappedKey)
+	private, err := unwrapKey(key, r.purpose(state.TrustDomain), r.of(state).WrappedKey)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: %w", ErrState, err)
+		return nil, nil, err
 	}
-	private, err := ca.ParseKey(der.Reveal())
-	if err != nil {
-		return nil, nil, fmt.Errorf("%w: %s: %w", ErrState, r.purpose(state.TrustDomain), err)
-	}
-	if !private.PublicKey.Equal(cert.PublicKey) {
+	if !belongsTo(private, cert) {
 		return nil, nil, fmt.Errorf("%w: the %s belongs to another certificate", ErrState, r.purpose(state.TrustDomain))
 	}
 	return cert, private, nil
@@ -329,7 +376,8 @@ func parseIssuer(state State, r role) (*x509.Certificate, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s certificate of %s: %w", ErrState, r, state.TrustDomain, err)
 	}
-	if !cert.BasicConstraintsValid || !cert.IsCA || len(cert.URIs) != 1 || cert.URIs[0].String() != "spiffe://"+state.TrustDomain {
+	named := len(cert.URIs) == 1 && cert.URIs[0].String() == "spiffe://"+state.TrustDomain
+	if !cert.BasicConstraintsValid || !cert.IsCA || !named && !state.Imported {
 		return nil, fmt.Errorf("%w: the %s certificate is not that of a CA for %s", ErrState, r, state.TrustDomain)
 	}
 	return cert, nil

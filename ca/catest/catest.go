@@ -252,7 +252,7 @@ func (t suite) refused() {
 		"negative lifetime":    {ID: service, PublicKey: good, TTL: -time.Hour},
 		"too short":            {ID: service, PublicKey: good, TTL: ca.MinTTL - 1},
 		"too long":             {ID: service, PublicKey: good, TTL: ca.MaxTTL + 1},
-		"service with DNS":     {ID: service, PublicKey: good, DNSNames: []string{"a.example.com"}},
+		"node with DNS":        {ID: node, PublicKey: good, DNSNames: []string{"a.example.com"}},
 		"node with IP":         {ID: node, PublicKey: good, IPs: []net.IP{net.IPv4(10, 0, 0, 1)}},
 		"wildcard":             {ID: server, PublicKey: good, DNSNames: []string{"*.example.com"}},
 		"address as a DNS":     {ID: server, PublicKey: good, DNSNames: []string{"10.0.0.1"}},

@@ -1,0 +1,132 @@
+// Package external has what the authorities on other people's CAs have in common. Such a CA is configured by others and may change
+// at any time, so nothing is sent that it could copy into a certificate, and nothing that it returns is passed on unverified.
+package external
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"encoding/asn1"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+)
+
+// Order is a valid request with a TTL, and with a CSR that asks for nothing.
+type Order struct {
+	ca.SignRequest
+	// NotAfter, if set, is when the leaf must end. It is earlier than TTL says.
+	NotAfter time.Time
+}
+
+// PEM returns the CSR as the CAs' APIs take it.
+func (o Order) PEM() string {
+	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: o.CSR}))
+}
+
+// Refused classifies a refusal by the CA's policy. Further names may be the requester's mistake, but a bare identity is the
+// operator's to allow, and hosts keep asking until then.
+func (o Order) Refused(err error) error {
+	if len(o.Hosts()) > 0 {
+		return fmt.Errorf("%w: %w", ca.ErrRequest, err)
+	}
+	return fmt.Errorf("%w: %w", ca.ErrIssuer, err)
+}
+
+// Backend speaks the API of one kind of CA. It is safe for concurrent use.
+type Backend interface {
+	// Issue returns a leaf and the certificates above it. It shortens the leaf to the longest life that the CA grants.
+	Issue(ctx context.Context, order Order) (ca.Chain, error)
+	// Check reports whether the CA answers, and keeps the credentials alive.
+	Check(ctx context.Context) error
+	// Inspect returns an error if the holder of leaf could get further certificates from the CA without the servers.
+	Inspect(ctx context.Context, leaf *ca.Leaf) error
+	// Advice says how to set the CA up, for an operator whose CA returns wrong certificates.
+	Advice() string
+}
+
+// Authority is a ca.Authority on a Backend.
+type Authority struct {
+	Backend     Backend
+	TrustDomain string
+	// Bundle has the root that the operator has chosen. The CA is never asked for it.
+	Bundle ca.Bundle
+	// TTL returns the lifetime for a request without one.
+	TTL func(ca.SignRequest) time.Duration
+}
+
+// Roots implements ca.Authority. It does not block.
+func (a *Authority) Roots(context.Context) (ca.Bundle, error) { return a.Bundle, nil }
+
+// Sign implements ca.Authority.
+func (a *Authority) Sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
+	if err := req.Validate(a.TrustDomain); err != nil {
+		return nil, err
+	}
+	if err := CheckCSR(req); err != nil {
+		return nil, err
+	}
+	if req.TTL == 0 {
+		req.TTL = a.TTL(req)
+	}
+	order := Order{SignRequest: req}
+	for range 2 {
+		chain, err := a.Backend.Issue(ctx, order)
+		if err != nil {
+			return nil, err
+		}
+		path, err := req.Verify(a.Bundle, chain, time.Now())
+		if err != nil {
+			return nil, a.unusable(order, err)
+		}
+		// The end of the issuers is known only now, since the CA may have replaced them.
+		if order.NotAfter = path.NotAfter(); order.NotAfter.Equal(path[0].NotAfter) && time.Until(order.NotAfter) <= req.TTL+ca.Backdate {
+			return path[: len(path)-1 : len(path)-1], nil
+		}
+	}
+	return nil, fmt.Errorf("%w: the CA issues certificates that live longer than asked for, or its clock is wrong", ca.ErrIssuer)
+}
+
+func (a *Authority) unusable(order Order, err error) error {
+	const text = "the CA returned a certificate that the mesh can't use"
+	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
+		return order.Refused(fmt.Errorf("%s: %w", text, err))
+	}
+	advice := a.Backend.Advice()
+	switch {
+	case errors.Is(err, ca.ErrUntrusted):
+		advice = "the CA must send all intermediates up to the root in root_file; if it has a new root, put that into root_file and run meshctl ca rotate"
+	case errors.Is(err, ca.ErrExpired), errors.Is(err, ca.ErrNotYetValid):
+		advice = "check the CA's clock and its intermediate"
+	}
+	return fmt.Errorf("%w: %s: %w; %s", ca.ErrIssuer, text, err, advice)
+}
+
+// CheckCSR accepts a CSR that proves possession of the request's key and says nothing else. It looks at the encoding, because
+// package x509 skips attributes that it doesn't know, and another parser may not. Errors wrap ca.ErrRequest.
+func CheckCSR(req ca.SignRequest) error {
+	key, err := ca.PublicKeyFromCSR(req.CSR)
+	if err != nil {
+		return err
+	}
+	if !key.Equal(req.PublicKey) {
+		return fmt.Errorf("%w: the CSR is for another key", ca.ErrRequest)
+	}
+	csr, err := x509.ParseCertificateRequest(req.CSR)
+	if err != nil {
+		return fmt.Errorf("%w: %w", ca.ErrRequest, err)
+	}
+	bare, err := asn1.Marshal(struct { // CertificationRequestInfo of RFC 2986, section 4.1
+		Version    int
+		Subject    struct{}
+		Key        asn1.RawValue
+		Attributes []asn1.RawValue `asn1:"tag:0"`
+	}{Key: asn1.RawValue{FullBytes: csr.RawSubjectPublicKeyInfo}})
+	if err != nil || !bytes.Equal(bare, csr.RawTBSCertificateRequest) {
+		return fmt.Errorf("%w: the CSR has a subject, names or attributes: send one with nothing but the key", ca.ErrRequest)
+	}
+	return nil
+}

@@ -1,0 +1,57 @@
+package external
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+)
+
+// probeName is in the identities of trial certificates. Their keys are thrown away.
+const probeName = "ca-probe"
+
+// Findings is what trial certificates have shown of a CA.
+type Findings struct {
+	// Intermediates are those of a leaf, from the bottom up, in DER.
+	Intermediates [][]byte `json:"intermediates"`
+	// MaxTTL is the longest life that the CA grants, at most ca.MaxTTL.
+	MaxTTL time.Duration `json:"max_ttl"`
+	// Backdates says that certificates begin ca.Backdate before they are signed.
+	Backdates bool `json:"backdates"`
+}
+
+// Probe has the CA sign each kind of identity, and returns an error if the mesh can't run on it.
+func (a *Authority) Probe(ctx context.Context) (Findings, error) {
+	var leaf *ca.Leaf
+	for _, id := range []spiffe.ID{
+		spiffe.Server(a.TrustDomain, probeName), spiffe.Service(a.TrustDomain, "default", probeName), spiffe.Node(a.TrustDomain, probeName),
+	} {
+		req, key, err := ca.NewSignRequest(id)
+		if err != nil {
+			return Findings{}, err
+		}
+		if req.TTL = ca.MinTTL; id.Kind == spiffe.KindNode {
+			req.TTL = ca.MaxTTL
+		}
+		chain, err := a.Sign(ctx, req)
+		if err == nil {
+			leaf, err = ca.NewLeaf(chain, key)
+		}
+		if err != nil {
+			return Findings{}, fmt.Errorf("trial certificate for %s: %w", id, err)
+		}
+	}
+	// The CA's own two times are compared, so that the result is the same in each probe.
+	life := leaf.NotAfter().Sub(leaf.NotBefore())
+	found := Findings{
+		Intermediates: leaf.Chain()[1:].DER(),
+		MaxTTL:        min(life.Round(15*time.Minute), ca.MaxTTL),
+		Backdates:     time.Since(leaf.NotBefore()) > ca.Backdate/2,
+	}
+	if found.MaxTTL < ca.MinTTL {
+		return Findings{}, fmt.Errorf("%w: the CA grants certificates for %s, and the mesh needs %s", ca.ErrIssuer, life, ca.MinTTL)
+	}
+	return found, a.Backend.Inspect(ctx, leaf)
+}

@@ -1,0 +1,148 @@
+// Package pemfile reads the certificates, keys and credentials that operators bring, in the forms in which tools and editors save
+// them: with a byte order mark, CRLF, indentation, comments, or as DER.
+package pemfile
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/meshd/meshd/ca"
+)
+
+// maxSize leaves room for the roots of a whole operating system.
+const maxSize = 1 << 20
+
+const blank = " \t\r\n\ufeff"
+
+func read(path string, secret bool) ([]byte, error) {
+	info, err := os.Stat(path)
+	switch {
+	case err != nil:
+		return nil, err
+	case !info.Mode().IsRegular() || info.Size() > maxSize:
+		return nil, fmt.Errorf("%s is no regular file of at most 1 MiB", path)
+	case secret && !ca.SecretMode(info.Mode()):
+		return nil, fmt.Errorf("%s has mode %04o and holds a secret: run chmod 0600 %s", path, info.Mode().Perm(), path)
+	}
+	return os.ReadFile(path) //nolint:gosec // the operator's own path
+}
+
+// Secret reads a token or a password from a private file, without the white space around it.
+func Secret(path string) (string, error) {
+	data, err := read(path, true)
+	if err != nil {
+		return "", err
+	}
+	secret := strings.Trim(string(data), blank)
+	if secret == "" {
+		return "", fmt.Errorf("%s is empty", path)
+	}
+	return secret, nil
+}
+
+func blocks(data []byte) ([]*pem.Block, error) {
+	var rest []byte
+	// A file without a final line break runs into the next one when they are concatenated.
+	for line := range bytes.Lines(bytes.ReplaceAll(data, []byte("----------"), []byte("-----\n-----"))) {
+		rest = append(append(rest, bytes.Trim(line, blank)...), '\n')
+	}
+	var all []*pem.Block
+	for range bytes.Count(rest, []byte("-----BEGIN ")) {
+		var block *pem.Block
+		if block, rest = pem.Decode(rest); block == nil {
+			return nil, errors.New("a PEM block is damaged or cut off")
+		}
+		all = append(all, block)
+	}
+	return all, nil
+}
+
+// ParseCertificates returns at least one certificate of PEM or DER. It skips other PEM blocks.
+func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
+	if certs, err := x509.ParseCertificates(data); err == nil && len(certs) > 0 {
+		return certs, nil
+	}
+	all, err := blocks(data)
+	if err != nil {
+		return nil, err
+	}
+	var certs []*x509.Certificate
+	for _, block := range all {
+		if block.Type != "CERTIFICATE" {
+			continue
+		}
+		cert, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, fmt.Errorf("certificate %d: %w", len(certs)+1, err)
+		}
+		certs = append(certs, cert)
+	}
+	if len(certs) == 0 {
+		return nil, errors.New("no certificate found: want DER, or PEM in UTF-8 with a line -----BEGIN CERTIFICATE-----")
+	}
+	return certs, nil
+}
+
+// Certificates is ParseCertificates of a file.
+func Certificates(path string) ([]*x509.Certificate, error) {
+	data, err := read(path, false)
+	if err != nil {
+		return nil, err
+	}
+	certs, err := ParseCertificates(data)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return certs, nil
+}
+
+// Pool returns the certificates of a file as roots for TLS. The path "" gives nil, which stands for the system's roots.
+func Pool(path string) (*x509.CertPool, error) {
+	if path == "" {
+		return nil, nil
+	}
+	certs, err := Certificates(path)
+	pool := x509.NewCertPool()
+	for _, cert := range certs {
+		pool.AddCert(cert)
+	}
+	return pool, err
+}
+
+// Key reads the first private key of a private PEM file: PKCS #8, PKCS #1 or SEC 1.
+func Key(path string) (crypto.Signer, error) {
+	data, err := read(path, true)
+	if err != nil {
+		return nil, err
+	}
+	all, err := blocks(data)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	for _, block := range all {
+		var key any
+		switch {
+		case block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "":
+			return nil, fmt.Errorf("%s is encrypted: decrypt it with openssl pkey", path)
+		case block.Type == "PRIVATE KEY":
+			key, err = x509.ParsePKCS8PrivateKey(block.Bytes)
+		case block.Type == "RSA PRIVATE KEY":
+			key, err = x509.ParsePKCS1PrivateKey(block.Bytes)
+		case block.Type == "EC PRIVATE KEY":
+			key, err = x509.ParseECPrivateKey(block.Bytes)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", path, err)
+		}
+		if signer, ok := key.(crypto.Signer); ok {
+			return signer, nil
+		}
+	}
+	return nil, fmt.Errorf("%s has no private key in PEM", path)
+}

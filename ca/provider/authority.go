@@ -1,0 +1,127 @@
+package provider
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/external"
+	"github.com/meshd/meshd/ca/spiffe"
+)
+
+// Capabilities is what an authority can do.
+type Capabilities struct {
+	// MaxTTL is the longest life of a leaf. A request for more gets this.
+	MaxTTL time.Duration
+	// CrossSign says that the authority can sign the root of its successor.
+	CrossSign bool
+	// Renews says that the servers replace the intermediate by themselves.
+	Renews bool
+	// Notes tell an operator of limits and risks.
+	Notes []string
+}
+
+// Authority is an open State. It is safe for concurrent use, and needs no closing.
+type Authority struct {
+	ca.Authority
+	issuers ca.Chain         // up to and including the root
+	backend external.Backend // nil if the key is here
+	can     Capabilities
+}
+
+// Open returns the authority of a state. It calls no external CA, so it works while that is away. Errors about the state wrap
+// builtin.ErrState.
+func (f Factory) Open(state State) (*Authority, error) {
+	if state.TrustDomain != f.TrustDomain {
+		return nil, fmt.Errorf("%w: it is that of %q, and trust_domain is %q", builtin.ErrState, state.TrustDomain, f.TrustDomain)
+	}
+	open := f.openLocal
+	if state.External != nil {
+		open = f.openExternal
+	}
+	a, err := open(state)
+	if err != nil || !state.Imported {
+		return a, err
+	}
+	a.note("every issuer under the root %q can make identities of %s: use a root for the mesh alone, or constrain the other issuers",
+		a.Root().Subject, f.TrustDomain)
+	if !a.can.CrossSign {
+		a.note("this CA can't cross-sign: a host that misses a rotation of the root has to join again")
+	}
+	for _, issuer := range a.issuers {
+		if len(issuer.PermittedURIDomains)+len(issuer.ExcludedURIDomains) > 0 {
+			a.note("%q constrains URI names: programs on rustls refuse certificates under it", issuer.Subject)
+		}
+	}
+	return a, nil
+}
+
+func (f Factory) openLocal(state State) (*Authority, error) {
+	local, err := builtin.Open(state.State, f.Key, f.Config.Lifetimes())
+	if err != nil {
+		return nil, err
+	}
+	a := &Authority{
+		Authority: local, issuers: local.Issuers(),
+		can: Capabilities{MaxTTL: ca.MaxTTL, CrossSign: state.CanCrossSign(), Renews: state.HasRootKey()},
+	}
+	if !a.can.Renews {
+		a.note("the servers can't renew the intermediate: replace it well before %s", a.issuers.NotAfter().Format(time.DateOnly))
+	}
+	return a, nil
+}
+
+func (f Factory) openExternal(state State) (*Authority, error) {
+	r, err := f.unwrap(state)
+	if err != nil {
+		return nil, err
+	}
+	remote, err := f.connect(f.effective(state.Provider, r))
+	if err != nil {
+		return nil, err
+	}
+	a := &Authority{Authority: remote, backend: remote.Backend, can: Capabilities{MaxTTL: r.Findings.MaxTTL}}
+	if a.issuers, err = ca.ParseChain(append(r.Findings.Intermediates, r.Root)); err != nil {
+		return nil, fmt.Errorf("%w: %w", builtin.ErrState, err)
+	}
+	if want := f.Config.Lifetimes().TTL(spiffe.KindNode); want > a.can.MaxTTL {
+		a.note("the CA grants %gh, and node_ttl is %gh: a host that is off for half of the shorter time may have to join again",
+			a.can.MaxTTL.Hours(), want.Hours())
+	}
+	if want := f.Config.Lifetimes().TTL(spiffe.KindService); want > a.can.MaxTTL {
+		a.note("the CA grants %gh, and leaf_ttl is %gh: traffic survives a shorter outage of the servers or the CA", a.can.MaxTTL.Hours(), want.Hours())
+	}
+	if !r.Findings.Backdates {
+		a.note("the CA does not backdate certificates by 5m, so hosts with slow clocks refuse new ones: in Vault, set not_before_duration=5m")
+	}
+	return a, nil
+}
+
+func (a *Authority) note(format string, args ...any) {
+	a.can.Notes = append(a.can.Notes, fmt.Sprintf(format, args...))
+}
+
+// Root returns the root. It is not to be changed.
+func (a *Authority) Root() *x509.Certificate { return a.issuers[len(a.issuers)-1] }
+
+// Expires returns when the root ends, and when the authority can sign no more. Of an external CA, that is as of the last Renew.
+func (a *Authority) Expires() (root, issuer time.Time) {
+	return a.Root().NotAfter, a.issuers.NotAfter()
+}
+
+// Capabilities returns what the authority can do. The notes are not to be changed.
+func (a *Authority) Capabilities() Capabilities { return a.can }
+
+// External reports whether signing depends on another system.
+func (a *Authority) External() bool { return a.backend != nil }
+
+// Check reports whether an external CA answers this server, and keeps its credentials alive. Each server calls it twice a minute.
+func (a *Authority) Check(ctx context.Context) error {
+	if a.backend == nil {
+		return nil
+	}
+	return a.backend.Check(ctx)
+}

@@ -1,0 +1,168 @@
+// Package stepca has leaves signed by smallstep's step-ca, through a JWK provisioner. The names of a leaf are in the one-time token
+// that the server signs with the provisioner's key, and the token is bound to the host's CSR.
+package stepca
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/base64"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/external"
+	"github.com/meshd/meshd/ca/pemfile"
+)
+
+// Config is the block step_ca of server.hcl.
+type Config struct {
+	// Address is https://host:port, with one of the CA's dnsNames.
+	Address string `json:"address"`
+	// RootFile has the CA's root, which becomes the mesh's.
+	RootFile string `json:"root_file"`
+	// TLSCAFile has the roots of the TLS certificate at Address, if that is not the CA's own.
+	TLSCAFile string `json:"tls_ca_file,omitempty"`
+	// Provisioner is the name of a JWK provisioner.
+	Provisioner string `json:"provisioner"`
+	// PasswordFile decrypts the provisioner's key.
+	PasswordFile string `json:"password_file,omitempty"`
+	// KeyFile has the provisioner's private key as a JWK. By default the encrypted key is fetched from the CA.
+	KeyFile string `json:"key_file,omitempty"`
+}
+
+const signPath = "/1.0/sign"
+
+// Backend implements external.Backend.
+type Backend struct {
+	config  Config
+	client  *external.Client
+	key     provisionerKey
+	longest atomic.Pointer[limit]
+}
+
+// limit is the longest validity that the CA has named in a refusal. It is forgotten after a while, since it may be raised.
+type limit struct {
+	validity time.Duration
+	until    time.Time
+}
+
+// New returns a backend for the CA with this root.
+func New(config Config, root *x509.Certificate) *Backend {
+	trust := func() (*tls.Config, error) {
+		pool, err := pemfile.Pool(config.TLSCAFile)
+		if pool == nil {
+			pool = x509.NewCertPool()
+			pool.AddCert(root)
+		}
+		return external.TLSConfig(pool), err
+	}
+	return &Backend{config: config, client: &external.Client{Name: "step-ca", URL: strings.TrimRight(config.Address, "/"), TLS: trust}}
+}
+
+// Issue implements external.Backend.
+func (b *Backend) Issue(ctx context.Context, order external.Order) (ca.Chain, error) {
+	chain, err := b.issue(ctx, order)
+	if external.Status(err) == http.StatusUnauthorized { // the provisioner may have a new key
+		if _, err = b.loadKey(ctx); err == nil {
+			chain, err = b.issue(ctx, order)
+		}
+	}
+	if external.Status(err) == http.StatusForbidden {
+		// No route tells the limit that a provisioner inherits from its authority.
+		_, text, _ := strings.Cut(err.Error(), "maximum certificate duration of ")
+		if validity, bad := time.ParseDuration(strings.TrimRight(text, ".")); bad == nil {
+			b.longest.Store(&limit{validity: validity, until: time.Now().Add(10 * time.Minute)})
+			chain, err = b.issue(ctx, order)
+		}
+	}
+	switch external.Status(err) {
+	case http.StatusUnauthorized:
+		return nil, fmt.Errorf("%w: %w; check the key of provisioner %q, the clocks, and that the address is one of the CA's dnsNames",
+			ca.ErrIssuer, err, b.config.Provisioner)
+	case http.StatusForbidden, http.StatusBadRequest:
+		return nil, order.Refused(err)
+	default:
+		return chain, err
+	}
+}
+
+func (b *Backend) issue(ctx context.Context, order external.Order) (ca.Chain, error) {
+	signer, err := b.signer(ctx)
+	if err != nil {
+		return nil, err
+	}
+	now := time.Now().UTC().Truncate(time.Second)
+	start, end := now.Add(-ca.Backdate), now.Add(order.TTL)
+	if !order.NotAfter.IsZero() {
+		end = order.NotAfter
+	}
+	if l := b.longest.Load(); l != nil && now.Before(l.until) && end.Sub(start) > l.validity {
+		end = start.Add(l.validity)
+	}
+	fingerprint := sha256.Sum256(order.CSR)
+	// There is no iat, for which step-ca allows one minute of clock skew only.
+	token, err := jwt.Signed(signer).Claims(map[string]any{
+		"iss": b.config.Provisioner, "aud": b.client.URL + signPath, "jti": rand.Text(),
+		"nbf": start.Unix(), "exp": now.Add(ca.Backdate).Unix(),
+		"sub":  fmt.Sprintf("meshd %s", order.ID.Kind), // the common name by default, so it must be no host name
+		"sans": append(order.Hosts(), order.ID.String()),
+		"cnf":  map[string]string{"x5rt#S256": base64.RawURLEncoding.EncodeToString(fingerprint[:])},
+	}).Serialize()
+	if err != nil {
+		return nil, fmt.Errorf("sign a token for step-ca: %w", err)
+	}
+	var answer struct {
+		Chain []string `json:"certChain"`
+	}
+	body := map[string]any{"csr": order.PEM(), "ott": token, "notBefore": start, "notAfter": end}
+	if err := b.client.Call(ctx, signPath, nil, body, &answer); err != nil {
+		return nil, err
+	}
+	return external.ParseChain(answer.Chain...)
+}
+
+// Check implements external.Backend.
+func (b *Backend) Check(ctx context.Context) error {
+	if err := b.client.Call(ctx, "/health", nil, nil, new(struct{})); err != nil {
+		return err
+	}
+	_, err := b.loadKey(ctx)
+	return err
+}
+
+// Inspect implements external.Backend. By default step-ca renews a certificate for whoever holds it, so a stolen key or a deleted
+// node would keep its identity for ever.
+func (b *Backend) Inspect(ctx context.Context, leaf *ca.Leaf) error {
+	holder := &external.Client{Name: b.client.Name, URL: b.client.URL, TLS: func() (*tls.Config, error) {
+		config, err := b.client.TLS()
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return leaf.TLS(), nil }
+		return config, err
+	}}
+	defer holder.Close()
+	err := holder.Call(ctx, "/1.0/renew", nil, struct{}{}, new(struct{}))
+	switch status := external.Status(err); {
+	case status == http.StatusUnauthorized:
+		return nil
+	case status != 0: // a proxy in front of the CA has dropped the certificate, but holders can also renew by a token
+		if found, err := b.provisioner(ctx); err != nil || found.Claims.DisableRenewal {
+			return err
+		}
+	case err != nil:
+		return err
+	}
+	return fmt.Errorf("%w: step-ca lets hosts renew certificates without the servers, so no identity could be taken away: "+
+		"run step ca provisioner update %s --disable-renewal", ca.ErrIssuer, b.config.Provisioner)
+}
+
+// Advice implements external.Backend.
+func (b *Backend) Advice() string {
+	return fmt.Sprintf("the X.509 template of provisioner %q must keep .SANs as they are, and allow serverAuth and clientAuth", b.config.Provisioner)
+}
