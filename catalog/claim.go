@@ -8,7 +8,7 @@ import (
 )
 
 // A Claim is something of a host that a definition takes for itself: the name of an
-// instance, or an address at which something listens. Its zero value claims nothing.
+// instance, a file, or an address at which something listens. Its zero value claims nothing.
 type Claim struct {
 	// Field is the path of the field that makes the claim.
 	Field string
@@ -29,6 +29,8 @@ const (
 	claimUpstream
 	claimApplication
 	claimHost
+	claimFile
+	claimRoots // a file that is the same for all services
 )
 
 // Claims returns what the valid definition takes of its host.
@@ -47,6 +49,9 @@ func (d Definition) Claims() []Claim {
 		}
 		c.address = claimed(u.LocalAddress)
 		all = append(all, c)
+	}
+	if d.Certificate != nil {
+		all = append(all, d.Certificate.claims(key, name)...)
 	}
 	if d.External != "" {
 		return all // its ports are another host's
@@ -110,6 +115,7 @@ func (c Claim) Clash(o Claim, where string) *FieldError {
 		return &FieldError{Field: c.Field, Problem: fmt.Sprintf("%s is defined in %s too: give one of them another id", c.owner, where)}
 	}
 	switch {
+	case c.kind == claimFile || o.kind == claimFile: // never shared
 	case c.address != o.address && !c.address.IsUnspecified() && !o.address.IsUnspecified(),
 		c.kind != claimUpstream && o.kind != claimUpstream,
 		c.kind == claimUpstream && o.kind == claimUpstream && c.caller == o.caller && (c.port == o.port || c.port == "" || o.port == ""):

@@ -56,6 +56,8 @@ type Definition struct {
 	// Workload says which processes of the host may call as the service; the zero value:
 	// all that reach its upstreams.
 	Workload Workload `json:"workload,omitzero"`
+	// Certificate asks for the identity as files; nil: only the proxy has it.
+	Certificate *CertificateFiles `json:"certificate,omitempty"`
 }
 
 // ExternalTLS is TLS with a destination outside the mesh.
@@ -240,6 +242,9 @@ func (d Definition) Validate() error {
 	}
 	p.weight("weight", d.Weight)
 	d.Workload.validate(&p)
+	if d.Certificate != nil {
+		p.Under("certificate", d.Certificate.Validate())
+	}
 	p.tags("tags", d.Tags)
 	p.meta("meta", d.Meta)
 	p.atMost(maxChecks, "checks", len(d.Checks), "checks")

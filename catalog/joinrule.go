@@ -118,7 +118,7 @@ func (j JWTProof) validate() error {
 		}
 		for i, key := range keys.Keys {
 			if key.Private != nil || key.Secret != nil {
-				p.Add("jwks", "keys[%d] is a private key: write the public ones, for whoever may read the rule sees them", i)
+				p.Add("jwks", "keys[%d] is a private key: write the public ones, for whoever may read the resource sees them", i)
 			}
 		}
 	default:

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/meshd/meshd/ca/spiffe"
 )
 
 // A Policy is a named list of permissions. A token has policies; without one it may do
@@ -76,6 +78,7 @@ func policyKinds() []policyKind {
 		{"token", scopeNamed},
 		{"join_token", scopeNamed},
 		{"join_rule", scopeNamed},
+		{"federation", scopeNamed},
 		{"operator", scopeSingle},
 		{"snapshot", scopeSingle},
 		{"audit", scopeSingle},
@@ -120,7 +123,7 @@ func BuiltinPolicies() []Policy {
 			Name: PolicyReadOnly, Description: "read all but tokens, snapshots, the audit log and others' requests (built in)",
 			Rules: []PolicyRule{
 				{Kinds: []string{"service", "instance", "intention"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
-				{Kinds: []string{"namespace", "node", "set", "policy", "role", "join_rule"}, Name: "*", Verbs: []string{VerbRead}},
+				{Kinds: []string{"namespace", "node", "set", "policy", "role", "join_rule", "federation"}, Name: "*", Verbs: []string{VerbRead}},
 				{Kinds: []string{"operator"}, Verbs: []string{VerbRead}},
 			},
 		},
@@ -173,7 +176,9 @@ func (r PolicyRule) Validate() error {
 		}
 	}
 	checkPart(&p, "namespace", r.Namespace, false)
-	checkPart(&p, "name", r.Name, true)
+	if _, err := spiffe.ParseTrustDomain(r.Name); err != nil || !slices.Equal(r.Kinds, []string{"federation"}) {
+		checkPart(&p, "name", r.Name, true)
+	}
 	r.checkVerbs(&p)
 	return p.Err()
 }

@@ -44,6 +44,8 @@ const (
 	ProblemEjected      ProblemCode = "ejected"       // an instance fails far more requests from here than others do
 	ProblemTelemetry    ProblemCode = "telemetry"     // spans or metrics are lost
 	ProblemClone        ProblemCode = "clone"         // another host has the same identity; found by the servers
+
+	ProblemCertificateFiles ProblemCode = "certificate_files" // they can't be written, or their reload fails
 )
 
 // Severity is how bad a Problem is.

@@ -84,7 +84,7 @@ func (a agentCalls) describe(ctx context.Context, req any) (client.AuditRecord, 
 		if catalog.CheckLabel(req.GetNode()) == nil {
 			rec.Name = req.GetNode()
 		}
-	case *meshpb.SignRequest:
+	case interface{ GetId() string }: // of a certificate, or of a JWT-SVID
 		rec.Resource = string(acl.Sign)
 		if id, err := spiffe.Parse(req.GetId()); err == nil {
 			rec.Namespace, rec.Name = id.Namespace, id.Name

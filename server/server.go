@@ -21,6 +21,8 @@ import (
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
+	"github.com/meshd/meshd/server/federation"
+	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -127,6 +129,7 @@ func (s *Server) run(ctx context.Context) error {
 	}
 	m.authority = newAuthority(s.config, m.state, key, s.log)
 	m.keeper = m.newKeeper(m.engine)
+	m.jwts = jwtsvid.Issuer{State: m.state, Key: key, Log: s.log}
 	if m.audit, err = newAuditLog(s.config, name, key, s.log); err != nil {
 		return err
 	}
@@ -198,6 +201,7 @@ type member struct {
 	state     *state.State
 	authority *authority
 	keeper    *backup.Keeper
+	jwts      jwtsvid.Issuer
 	audit     auditLog
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
 
@@ -230,6 +234,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
+	agentConfig.SignJWT = m.jwts.Sign
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)
 	m.agents.Store(agents)
 	admin, err := listenAdmin(m.config.AdminSocket, m.log)
@@ -297,6 +302,8 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.authority.renew(ctx) })
 		group.Go(func() error { return m.servers().Lead(ctx) })
 		group.Go(func() error { return m.agents.Load().LeadShares(ctx) })
+		group.Go(func() error { return m.jwts.Rotate(ctx) })
+		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		return group.Wait()
 	})

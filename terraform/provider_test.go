@@ -70,6 +70,8 @@ func TestShape(t *testing.T) {
 		client.KindRole:      `{"name":"r","policies":["p"]}`,
 		client.KindJoinRule:  `{"jwt":{"audience":"mesh","jwks_url":"https://x"},"match":{"a":"b"},"name":"n","node":"{a}","services":["web"]}`,
 
+		client.KindFederation: `{"name":"other.example.com","profile":"https_web","refresh":"1m","url":"https://x"}`,
+
 		client.KindServicePolicy: `{"name":"api","ports":[{"limits":{"requests":5},"name":"http"}],"subsets":{"all":{},"v1":{"version":"v1"}}}`,
 		client.KindRoute:         `{"name":"api","rules":[{"mirror":{"percent":0.1,"subset":"v1"},"to":[{"subset":"v1","weight":0},{"weight":1}]}]}`,
 	}

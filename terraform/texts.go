@@ -67,6 +67,7 @@ func texts() map[string]string {
 		"role.policies":    "The names of the policies.",
 	}
 	maps.Copy(all, joinRuleTexts())
+	maps.Copy(all, federationTexts())
 	maps.Copy(all, trafficTexts(all))
 	return all
 }

@@ -118,6 +118,7 @@ const (
 	Tokens     Resource = "token"
 	JoinTokens Resource = "join_token"
 	JoinRules  Resource = "join_rule"
+	Federation Resource = "federation"
 	Operator   Resource = "operator" // the cluster itself: its members, leases held back
 	Snapshot   Resource = "snapshot" // the whole state, with all that is secret in it
 	Audit      Resource = "audit"    // who did what

@@ -234,7 +234,7 @@ func TestEveryKindOfPoliciesIsAResource(t *testing.T) {
 	t.Parallel()
 	want := []string{
 		string(acl.Namespace), string(acl.Node), string(acl.Service), string(acl.Instance), string(acl.Intention), string(acl.Set),
-		string(acl.Policies), string(acl.Roles), string(acl.Tokens), string(acl.JoinTokens), string(acl.JoinRules), string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
+		string(acl.Policies), string(acl.Roles), string(acl.Tokens), string(acl.JoinTokens), string(acl.JoinRules), string(acl.Federation), string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
 	}
 	if diff := cmp.Diff(want, catalog.PolicyKinds()); diff != "" {
 		t.Errorf("-resources +kinds\n%s", diff)

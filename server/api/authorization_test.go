@@ -149,6 +149,12 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/join_rules/{name}":    nobody,
 	"DELETE /v1/join_rules/{name}": nobody,
 
+	"GET /v1/ca/bundle":             public,
+	"GET /v1/federations":           readers,
+	"GET /v1/federations/{name}":    readers,
+	"PUT /v1/federations/{name}":    nobody,
+	"DELETE /v1/federations/{name}": nobody,
+
 	"GET /v1/namespaces/{name}":              readers + " api:A",
 	"PUT /v1/namespaces/{name}":              "api:A",
 	"DELETE /v1/namespaces/{name}":           "api:A",

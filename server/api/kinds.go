@@ -17,7 +17,7 @@ import (
 func collections(trustDomain string, callers func(catalog.Name) int) []collection {
 	return []collection{
 		namespaces(), nodes(), services(), instances(callers), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(),
-		sets(), policies(), roles(), joinRules(),
+		sets(), policies(), roles(), joinRules(), federations(trustDomain),
 	}
 }
 

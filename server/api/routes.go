@@ -72,6 +72,9 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/openapi.json", acl.Read, acl.Health, nil, a.openAPI, operation{
 			summary: "This document", answer: object{},
 		}},
+		{http.MethodGet, "/v1/ca/bundle", acl.Read, acl.Roots, nil, a.bundle, operation{
+			summary: "The roots and JWT keys of this trust domain, as a SPIFFE bundle", answer: object{},
+		}},
 		{http.MethodGet, "/v1/ca/roots", acl.Read, acl.Roots, nil, a.roots, operation{
 			summary: "The roots of every trust domain, DER in base64", answer: map[string][][]byte{},
 		}},

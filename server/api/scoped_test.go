@@ -272,6 +272,9 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 	client.KindRole: {func(tx *state.Tx, name string) error {
 		return state.Roles.Put(tx, name, catalog.Role{Name: name, Policies: []string{"p"}})
 	}, "a"},
+	client.KindFederation: {func(tx *state.Tx, name string) error {
+		return state.Federations.Put(tx, name, catalog.Federation{Name: name})
+	}, "a"},
 	client.KindJoinRule: {func(tx *state.Tx, name string) error {
 		return state.JoinRules.Put(tx, name, catalog.JoinRule{Name: name})
 	}, "a"},
@@ -297,6 +300,9 @@ func TestEveryWatchIsScoped(t *testing.T) {
 			}
 			if namespaced, _ := catalog.ScopeOfKind(string(kind)); namespaced {
 				one.Namespace = "default"
+			}
+			if kind == client.KindFederation {
+				w.found(t)
 			}
 			w.policy(t, "watcher", one)
 			secret := w.grant(t, "watcher", "watcher")

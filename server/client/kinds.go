@@ -25,6 +25,8 @@ const (
 	KindRole      Kind = "role"
 	KindJoinRule  Kind = "join_rule"
 
+	KindFederation Kind = "federation"
+
 	KindServicePolicy Kind = "service_policy"
 	KindRoute         Kind = "route"
 )
@@ -49,6 +51,7 @@ var kinds = []struct {
 	{KindPolicy, []string{"name"}, named(func(p catalog.Policy) string { return p.Name })},
 	{KindRole, []string{"name"}, named(func(r catalog.Role) string { return r.Name })},
 	{KindJoinRule, []string{"name"}, named(func(r catalog.JoinRule) string { return r.Name })},
+	{KindFederation, []string{"name"}, named(func(f catalog.Federation) string { return f.Name })},
 }
 
 // Kinds returns all kinds, in the order in which apply writes them: what others

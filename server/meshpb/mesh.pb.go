@@ -465,6 +465,110 @@ func (x *SignResponse) GetChain() [][]byte {
 	return nil
 }
 
+type SignJWTRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // SPIFFE ID wanted
+	Audience      []string               `protobuf:"bytes,2,rep,name=audience,proto3" json:"audience,omitempty"`
+	TtlSeconds    uint32                 `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignJWTRequest) Reset() {
+	*x = SignJWTRequest{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignJWTRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignJWTRequest) ProtoMessage() {}
+
+func (x *SignJWTRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignJWTRequest.ProtoReflect.Descriptor instead.
+func (*SignJWTRequest) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *SignJWTRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *SignJWTRequest) GetAudience() []string {
+	if x != nil {
+		return x.Audience
+	}
+	return nil
+}
+
+func (x *SignJWTRequest) GetTtlSeconds() uint32 {
+	if x != nil {
+		return x.TtlSeconds
+	}
+	return 0
+}
+
+type SignJWTResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignJWTResponse) Reset() {
+	*x = SignJWTResponse{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignJWTResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignJWTResponse) ProtoMessage() {}
+
+func (x *SignJWTResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignJWTResponse.ProtoReflect.Descriptor instead.
+func (*SignJWTResponse) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *SignJWTResponse) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
 // Registration is one instance with the service that it belongs to.
 type Registration struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -477,7 +581,7 @@ type Registration struct {
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -489,7 +593,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[7]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -502,7 +606,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{7}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Registration) GetService() []byte {
@@ -539,7 +643,7 @@ type RegisterRequest struct {
 
 func (x *RegisterRequest) Reset() {
 	*x = RegisterRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -551,7 +655,7 @@ func (x *RegisterRequest) String() string {
 func (*RegisterRequest) ProtoMessage() {}
 
 func (x *RegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[8]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -564,7 +668,7 @@ func (x *RegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{8}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RegisterRequest) GetRegistrations() []*Registration {
@@ -591,7 +695,7 @@ type RegisterResponse struct {
 
 func (x *RegisterResponse) Reset() {
 	*x = RegisterResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +707,7 @@ func (x *RegisterResponse) String() string {
 func (*RegisterResponse) ProtoMessage() {}
 
 func (x *RegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +720,7 @@ func (x *RegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterResponse.ProtoReflect.Descriptor instead.
 func (*RegisterResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{9}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RegisterResponse) GetPosition() *Position {
@@ -645,7 +749,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -657,7 +761,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -670,7 +774,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{10}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Refusal) GetService() string {
@@ -703,7 +807,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -715,7 +819,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -728,7 +832,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShareRequest) GetUsage() []byte {
@@ -747,7 +851,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -759,7 +863,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -772,7 +876,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ShareResponse) GetGrant() []byte {
@@ -790,7 +894,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +906,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -815,7 +919,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
 }
 
 type LeaveResponse struct {
@@ -827,7 +931,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -839,7 +943,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -852,7 +956,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LeaveResponse) GetPosition() *Position {
@@ -878,7 +982,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +994,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +1007,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SyncRequest) GetMessage() isSyncRequest_Message {
@@ -1005,7 +1109,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1121,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1134,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Hello) GetSession() string {
@@ -1076,7 +1180,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1088,7 +1192,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1101,7 +1205,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
 }
 
 // Subscribe replaces the set of topics.
@@ -1114,7 +1218,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1230,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1243,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Subscribe) GetTopics() []*Topic {
@@ -1154,6 +1258,7 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	kind          name         source       items (key: JSON)
 //	roots         -            -            TRUST_DOMAIN: {"pem": "…"}
 //	servers       -            -            KEY: {"address": "host:port"}, where agents reach each
+//	bundles       -            -            TRUST_DOMAIN: svid.Bundle; the mesh's own has only JWT keys
 //	node          -            -            spec: catalog.Node, the caller's own
 //	intentions    ns/service   -            KEY: intentions.Intention, all that apply to the
 //	                                        destination; it must be registered on the node
@@ -1179,7 +1284,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1191,7 +1296,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1204,7 +1309,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Topic) GetKind() string {
@@ -1242,7 +1347,7 @@ type Applied struct {
 
 func (x *Applied) Reset() {
 	*x = Applied{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1254,7 +1359,7 @@ func (x *Applied) String() string {
 func (*Applied) ProtoMessage() {}
 
 func (x *Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1267,7 +1372,7 @@ func (x *Applied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Applied.ProtoReflect.Descriptor instead.
 func (*Applied) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Applied) GetProxy() string {
@@ -1315,7 +1420,7 @@ type Problems struct {
 
 func (x *Problems) Reset() {
 	*x = Problems{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1327,7 +1432,7 @@ func (x *Problems) String() string {
 func (*Problems) ProtoMessage() {}
 
 func (x *Problems) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1340,7 +1445,7 @@ func (x *Problems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problems.ProtoReflect.Descriptor instead.
 func (*Problems) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Problems) GetList() []byte {
@@ -1364,7 +1469,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1481,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1494,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -1459,7 +1564,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1471,7 +1576,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1484,7 +1589,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Welcome) GetServer() string {
@@ -1520,7 +1625,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1637,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1650,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -1581,7 +1686,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1593,7 +1698,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1606,7 +1711,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -1648,7 +1753,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1765,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1778,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Alive) GetPosition() *Position {
@@ -1694,7 +1799,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1706,7 +1811,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1719,7 +1824,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -1747,7 +1852,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1759,7 +1864,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1772,7 +1877,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -1825,7 +1930,14 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03csr\x18\x02 \x01(\fR\x03csr\"$\n" +
 	"\fSignResponse\x12\x14\n" +
-	"\x05chain\x18\x01 \x03(\fR\x05chain\"\\\n" +
+	"\x05chain\x18\x01 \x03(\fR\x05chain\"]\n" +
+	"\x0eSignJWTRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
+	"\baudience\x18\x02 \x03(\tR\baudience\x12\x1f\n" +
+	"\vttl_seconds\x18\x03 \x01(\rR\n" +
+	"ttlSeconds\"'\n" +
+	"\x0fSignJWTResponse\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"\\\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\fR\aservice\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\fR\binstance\x12\x16\n" +
@@ -1901,11 +2013,12 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x05query\x18\x02 \x01(\fR\x05query\"5\n" +
 	"\vWatchAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06answer\x18\x02 \x01(\fR\x06answer2\xa0\x03\n" +
+	"\x06answer\x18\x02 \x01(\fR\x06answer2\xe0\x03\n" +
 	"\x04Mesh\x125\n" +
 	"\x04Join\x12\x15.meshd.v1.JoinRequest\x1a\x16.meshd.v1.JoinResponse\x129\n" +
 	"\x04Sync\x12\x15.meshd.v1.SyncRequest\x1a\x16.meshd.v1.SyncResponse(\x010\x01\x125\n" +
-	"\x04Sign\x12\x15.meshd.v1.SignRequest\x1a\x16.meshd.v1.SignResponse\x12A\n" +
+	"\x04Sign\x12\x15.meshd.v1.SignRequest\x1a\x16.meshd.v1.SignResponse\x12>\n" +
+	"\aSignJWT\x12\x18.meshd.v1.SignJWTRequest\x1a\x19.meshd.v1.SignJWTResponse\x12A\n" +
 	"\bRegister\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x128\n" +
 	"\x05Share\x12\x16.meshd.v1.ShareRequest\x1a\x17.meshd.v1.ShareResponse\x128\n" +
 	"\x05Leave\x12\x16.meshd.v1.LeaveRequest\x1a\x17.meshd.v1.LeaveResponse\x128\n" +
@@ -1923,7 +2036,7 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*Position)(nil),         // 0: meshd.v1.Position
 	(*JoinRequest)(nil),      // 1: meshd.v1.JoinRequest
@@ -1932,68 +2045,72 @@ var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*JoinResponse)(nil),     // 4: meshd.v1.JoinResponse
 	(*SignRequest)(nil),      // 5: meshd.v1.SignRequest
 	(*SignResponse)(nil),     // 6: meshd.v1.SignResponse
-	(*Registration)(nil),     // 7: meshd.v1.Registration
-	(*RegisterRequest)(nil),  // 8: meshd.v1.RegisterRequest
-	(*RegisterResponse)(nil), // 9: meshd.v1.RegisterResponse
-	(*Refusal)(nil),          // 10: meshd.v1.Refusal
-	(*ShareRequest)(nil),     // 11: meshd.v1.ShareRequest
-	(*ShareResponse)(nil),    // 12: meshd.v1.ShareResponse
-	(*LeaveRequest)(nil),     // 13: meshd.v1.LeaveRequest
-	(*LeaveResponse)(nil),    // 14: meshd.v1.LeaveResponse
-	(*SyncRequest)(nil),      // 15: meshd.v1.SyncRequest
-	(*Hello)(nil),            // 16: meshd.v1.Hello
-	(*Heartbeat)(nil),        // 17: meshd.v1.Heartbeat
-	(*Subscribe)(nil),        // 18: meshd.v1.Subscribe
-	(*Topic)(nil),            // 19: meshd.v1.Topic
-	(*Applied)(nil),          // 20: meshd.v1.Applied
-	(*Problems)(nil),         // 21: meshd.v1.Problems
-	(*SyncResponse)(nil),     // 22: meshd.v1.SyncResponse
-	(*Welcome)(nil),          // 23: meshd.v1.Welcome
-	(*Batch)(nil),            // 24: meshd.v1.Batch
-	(*Item)(nil),             // 25: meshd.v1.Item
-	(*Alive)(nil),            // 26: meshd.v1.Alive
-	(*WatchQuery)(nil),       // 27: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),      // 28: meshd.v1.WatchAnswer
+	(*SignJWTRequest)(nil),   // 7: meshd.v1.SignJWTRequest
+	(*SignJWTResponse)(nil),  // 8: meshd.v1.SignJWTResponse
+	(*Registration)(nil),     // 9: meshd.v1.Registration
+	(*RegisterRequest)(nil),  // 10: meshd.v1.RegisterRequest
+	(*RegisterResponse)(nil), // 11: meshd.v1.RegisterResponse
+	(*Refusal)(nil),          // 12: meshd.v1.Refusal
+	(*ShareRequest)(nil),     // 13: meshd.v1.ShareRequest
+	(*ShareResponse)(nil),    // 14: meshd.v1.ShareResponse
+	(*LeaveRequest)(nil),     // 15: meshd.v1.LeaveRequest
+	(*LeaveResponse)(nil),    // 16: meshd.v1.LeaveResponse
+	(*SyncRequest)(nil),      // 17: meshd.v1.SyncRequest
+	(*Hello)(nil),            // 18: meshd.v1.Hello
+	(*Heartbeat)(nil),        // 19: meshd.v1.Heartbeat
+	(*Subscribe)(nil),        // 20: meshd.v1.Subscribe
+	(*Topic)(nil),            // 21: meshd.v1.Topic
+	(*Applied)(nil),          // 22: meshd.v1.Applied
+	(*Problems)(nil),         // 23: meshd.v1.Problems
+	(*SyncResponse)(nil),     // 24: meshd.v1.SyncResponse
+	(*Welcome)(nil),          // 25: meshd.v1.Welcome
+	(*Batch)(nil),            // 26: meshd.v1.Batch
+	(*Item)(nil),             // 27: meshd.v1.Item
+	(*Alive)(nil),            // 28: meshd.v1.Alive
+	(*WatchQuery)(nil),       // 29: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),      // 30: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
 	2,  // 1: meshd.v1.JoinRequest.instance:type_name -> meshd.v1.InstanceDocument
-	7,  // 2: meshd.v1.RegisterRequest.registrations:type_name -> meshd.v1.Registration
+	9,  // 2: meshd.v1.RegisterRequest.registrations:type_name -> meshd.v1.Registration
 	0,  // 3: meshd.v1.RegisterResponse.position:type_name -> meshd.v1.Position
-	10, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
+	12, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
 	0,  // 5: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
-	16, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
-	17, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
-	18, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
-	20, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
-	21, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
-	19, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
+	18, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
+	19, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
+	20, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
+	22, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
+	23, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
+	21, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
 	0,  // 12: meshd.v1.Applied.position:type_name -> meshd.v1.Position
 	0,  // 13: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	23, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	24, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	26, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	25, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	26, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	28, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
 	0,  // 17: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	19, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	25, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	19, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	21, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	27, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	21, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
 	0,  // 21: meshd.v1.Alive.position:type_name -> meshd.v1.Position
 	1,  // 22: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	15, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	17, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
 	5,  // 24: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
-	8,  // 25: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	11, // 26: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
-	13, // 27: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	28, // 28: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 29: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	22, // 30: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 31: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	9,  // 32: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	12, // 33: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
-	14, // 34: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	27, // 35: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	29, // [29:36] is the sub-list for method output_type
-	22, // [22:29] is the sub-list for method input_type
+	7,  // 25: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
+	10, // 26: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	13, // 27: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	15, // 28: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	30, // 29: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 30: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	24, // 31: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 32: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	8,  // 33: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
+	11, // 34: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	14, // 35: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	16, // 36: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	29, // 37: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	30, // [30:38] is the sub-list for method output_type
+	22, // [22:30] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name
@@ -2004,14 +2121,14 @@ func file_server_meshpb_mesh_proto_init() {
 	if File_server_meshpb_mesh_proto != nil {
 		return
 	}
-	file_server_meshpb_mesh_proto_msgTypes[15].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[17].OneofWrappers = []any{
 		(*SyncRequest_Hello)(nil),
 		(*SyncRequest_Heartbeat)(nil),
 		(*SyncRequest_Subscribe)(nil),
 		(*SyncRequest_Applied)(nil),
 		(*SyncRequest_Problems)(nil),
 	}
-	file_server_meshpb_mesh_proto_msgTypes[22].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[24].OneofWrappers = []any{
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
@@ -2022,7 +2139,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

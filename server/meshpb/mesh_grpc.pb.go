@@ -26,6 +26,7 @@ const (
 	Mesh_Join_FullMethodName     = "/meshd.v1.Mesh/Join"
 	Mesh_Sync_FullMethodName     = "/meshd.v1.Mesh/Sync"
 	Mesh_Sign_FullMethodName     = "/meshd.v1.Mesh/Sign"
+	Mesh_SignJWT_FullMethodName  = "/meshd.v1.Mesh/SignJWT"
 	Mesh_Register_FullMethodName = "/meshd.v1.Mesh/Register"
 	Mesh_Share_FullMethodName    = "/meshd.v1.Mesh/Share"
 	Mesh_Leave_FullMethodName    = "/meshd.v1.Mesh/Leave"
@@ -48,6 +49,8 @@ type MeshClient interface {
 	// Sign issues a leaf for a service registered on the caller's node, or a
 	// new node certificate.
 	Sign(ctx context.Context, in *SignRequest, opts ...grpc.CallOption) (*SignResponse, error)
+	// SignJWT issues a JWT-SVID for a service registered on the caller's node.
+	SignJWT(ctx context.Context, in *SignJWTRequest, opts ...grpc.CallOption) (*SignJWTResponse, error)
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error)
@@ -97,6 +100,16 @@ func (c *meshClient) Sign(ctx context.Context, in *SignRequest, opts ...grpc.Cal
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SignResponse)
 	err := c.cc.Invoke(ctx, Mesh_Sign_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *meshClient) SignJWT(ctx context.Context, in *SignJWTRequest, opts ...grpc.CallOption) (*SignJWTResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SignJWTResponse)
+	err := c.cc.Invoke(ctx, Mesh_SignJWT_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -162,6 +175,8 @@ type MeshServer interface {
 	// Sign issues a leaf for a service registered on the caller's node, or a
 	// new node certificate.
 	Sign(context.Context, *SignRequest) (*SignResponse, error)
+	// SignJWT issues a JWT-SVID for a service registered on the caller's node.
+	SignJWT(context.Context, *SignJWTRequest) (*SignJWTResponse, error)
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(context.Context, *RegisterRequest) (*RegisterResponse, error)
@@ -192,6 +207,9 @@ func (UnimplementedMeshServer) Sync(grpc.BidiStreamingServer[SyncRequest, SyncRe
 }
 func (UnimplementedMeshServer) Sign(context.Context, *SignRequest) (*SignResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Sign not implemented")
+}
+func (UnimplementedMeshServer) SignJWT(context.Context, *SignJWTRequest) (*SignJWTResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SignJWT not implemented")
 }
 func (UnimplementedMeshServer) Register(context.Context, *RegisterRequest) (*RegisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Register not implemented")
@@ -265,6 +283,24 @@ func _Mesh_Sign_Handler(srv interface{}, ctx context.Context, dec func(interface
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MeshServer).Sign(ctx, req.(*SignRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Mesh_SignJWT_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SignJWTRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MeshServer).SignJWT(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Mesh_SignJWT_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MeshServer).SignJWT(ctx, req.(*SignJWTRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -344,6 +380,10 @@ var Mesh_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Sign",
 			Handler:    _Mesh_Sign_Handler,
+		},
+		{
+			MethodName: "SignJWT",
+			Handler:    _Mesh_SignJWT_Handler,
 		},
 		{
 			MethodName: "Register",

@@ -41,4 +41,5 @@ func (l *limits) forget(node string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.sign, node)
+	delete(l.sign, node+jwtLimit)
 }

@@ -29,6 +29,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
@@ -94,6 +95,8 @@ type Config struct {
 	// JoinRate and SignRate bound the calls per second: of Join in all, of Sign by each
 	// node.
 	JoinRate, SignRate float64
+	// SignJWT returns the token of a valid request. The call of that name needs it.
+	SignJWT func(svid.Request) (string, error)
 	// Nomad lists the clusters that join rules can name. Retired, unless nil, is told of
 	// each node that was "drained" or "deleted" with its allocation; it must not block.
 	Nomad   proof.Nomads

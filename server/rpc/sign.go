@@ -107,7 +107,13 @@ func (s *Server) renewNode(ctx context.Context, c caller, id spiffe.ID, pub any)
 }
 
 func (s *Server) sign(ctx context.Context, req ca.SignRequest) ([][]byte, error) {
+	req.DNSNames = req.ID.DNSNames()
 	chain, err := s.authority.Sign(ctx, req)
+	if errors.Is(err, ca.ErrRequest) && req.DNSNames != nil {
+		// An external authority may refuse these names. The mesh's own traffic needs none.
+		req.DNSNames = nil
+		chain, err = s.authority.Sign(ctx, req)
+	}
 	switch {
 	case err == nil:
 		return chain.DER(), nil

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -38,6 +39,7 @@ type topics struct {
 	bundle     ca.Bundle
 	roots      *itemset
 	servers    *itemset
+	bundles    *itemset
 	specs      map[string]*itemset       // topic node, by node
 	intentions map[catalog.Name]*itemset // by destination
 	endpoints  map[catalog.Name]*itemset // topic upstream, by destination
@@ -60,6 +62,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		snapshot:   st.Snapshot(),
 		roots:      newItemset(),
 		servers:    newItemset(),
+		bundles:    newItemset(),
 		specs:      make(map[string]*itemset),
 		intentions: make(map[catalog.Name]*itemset),
 		endpoints:  make(map[catalog.Name]*itemset),
@@ -113,6 +116,9 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 		t.touch(c)
 	}
 	t.touchTraffic(from, changes)
+	if slices.ContainsFunc(changes, changesBundles) {
+		t.fillBundles()
+	}
 	return newest
 }
 
@@ -121,6 +127,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
 	t.holdback = nil
+	t.fillBundles()
 	t.fillServers()
 	for destination := range t.intentions {
 		t.fillIntentions(destination)
@@ -466,6 +473,10 @@ func (t *topics) acquire(sub *subscription) {
 	case topicServers:
 		sub.set = t.servers
 		t.fillServers() // the first snapshot brings no changes
+	case topicBundles:
+		if sub.set = t.bundles; len(sub.set.subs) == 0 {
+			t.fillBundles() // likewise
+		}
 	case topicNode:
 		sub.set = obtain(t.specs, sub.stream.caller.node, t.fillSpec)
 	case topicIntentions:

@@ -168,6 +168,7 @@ func byName[V any](kind Kind) *Table[string, V] {
 // tables lists all tables.
 var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses,
+	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
 	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits, HoldbackEnds,

@@ -131,7 +131,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 20 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 22 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})
@@ -230,6 +230,8 @@ func changeAll(t *testing.T, api *client.Client) {
 		{client.KindPolicy, `{"name":"deployer","rules":[{"kinds":["node"],"name":"*","verbs":["write"]}]}`},
 		{client.KindJoinRule, `{"name":"nomad","jwt":{"audience":"other","jwks_url":"https://nomad.example.com"},"match":{"sub":"x"},"node":"x"}`},
 		{client.KindJoinRule, `{"name":"fleet","jwt":{"audience":"other","jwks_url":"https://nomad.example.com"},"match":{"sub":"x"},"node":"x"}`},
+		{client.KindFederation, `{"name":"static.example.org","bundle":"{\"keys\":[]}"}`},
+		{client.KindFederation, `{"name":"partner.example.org","bundle":"{\"keys\":[]}"}`},
 		{client.KindServicePolicy, `{"name":"db","balance":"random"}`},
 		{client.KindServicePolicy, `{"namespace":"shop","name":"cart","subsets":{"v9":{"version":"v9"},"v1":{},"v2":{}}}`},
 		{client.KindRoute, `{"name":"db","override_from":["*"]}`},

@@ -37,6 +37,7 @@ options:
       - policies
       - roles
       - join_rules
+      - federations
       - tokens
       - members
       - status
@@ -97,6 +98,7 @@ RESOURCES = (
     "policies",
     "roles",
     "join_rules",
+    "federations",
 )
 
 

@@ -20,6 +20,8 @@ type view struct {
 }
 
 var views = map[client.Kind]view{
+	client.KindFederation: {[]string{"TRUST DOMAIN", "PROFILE", "ROOTS", "JWT KEYS", "UPDATED", "ERROR", "URL"}, 6, rowOf(federationRow)},
+
 	client.KindNamespace: {[]string{"NAME"}, 0, rowOf(namespaceRow)},
 	client.KindNode:      {[]string{"NAME", "STATE", "SINCE", "INSTANCES", "ADDRESS", "MAY RUN", "VERSION"}, 6, rowOf(nodeRow)},
 	client.KindService:   {[]string{"NAME", "PORTS", "HEALTHY", "INSTANCES", "STALE"}, 0, rowOf(serviceRow)},
@@ -166,6 +168,10 @@ func roleRow(_ *cli.App, i client.Item, spec catalog.Role, _ noStatus) []string 
 
 func joinRuleRow(_ *cli.App, i client.Item, spec catalog.JoinRule, _ noStatus) []string {
 	return []string{i.Name, spec.Node, strings.Join(spec.Services, ",")}
+}
+
+func federationRow(a *cli.App, i client.Item, spec catalog.Federation, st catalog.FederationStatus) []string {
+	return []string{i.Name, spec.Profile, strconv.Itoa(st.Roots), strconv.Itoa(st.JWTKeys), a.Age(st.Updated), st.Error, spec.URL}
 }
 
 // maxProblems is how many problems follow a table.

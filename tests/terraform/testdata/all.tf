@@ -94,6 +94,19 @@ resource "mesh_join_rule" "full" {
 }
 data "mesh_ca_roots" "mesh" {}
 
+resource "mesh_federation" "bare" {
+  name   = "static.example.org"
+  bundle = data.mesh_ca_roots.mesh.pem
+}
+resource "mesh_federation" "full" {
+  name        = "partner.example.org"
+  url         = "https://127.0.0.1:1/v1/ca/bundle" # nothing listens on the test's servers
+  profile     = "https_spiffe"
+  endpoint_id = "spiffe://partner.example.org/server/*"
+  bundle      = data.mesh_ca_roots.mesh.pem
+  refresh     = "10m"
+}
+
 resource "mesh_token" "bare" {
   policies  = ["read-only"]
   secret_wo = "first-secret-0123456789-0123456789"

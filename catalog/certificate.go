@@ -1,0 +1,78 @@
+package catalog
+
+import (
+	"path/filepath"
+	"strings"
+	"unicode"
+)
+
+// CertificateFiles asks the agent to keep the identity of a service in PEM files, for software
+// that has its own TLS. Only a service file that belongs to root may have it.
+type CertificateFiles struct {
+	// Cert gets the leaf with its intermediates, and Key its private key. They are in one
+	// folder, and may be the same file.
+	Cert string `json:"cert,omitempty"`
+	Key  string `json:"key,omitempty"`
+	// CA gets the roots of the mesh. Services may share it.
+	CA string `json:"ca,omitempty"`
+	// Owner may read the key: "USER" or "USER:GROUP", names or numbers. The default is the
+	// agent's user.
+	Owner string `json:"owner,omitempty"`
+	// Reload is a command of the shell that runs after the files have changed.
+	Reload string `json:"reload,omitempty"`
+}
+
+// Validate reports every problem of the block; see FieldErrors.
+func (c CertificateFiles) Validate() error {
+	var p Problems
+	p.file("cert", c.Cert)
+	p.file("key", c.Key)
+	p.file("ca", c.CA)
+	switch {
+	case c.Cert+c.Key+c.CA == "":
+		p.Add("", "names no file: write cert and key, or ca, or all three")
+	case c.Cert == "" && c.Key != "":
+		p.Add("cert", "missing: a key needs its certificate; for one file with both, write the same path twice")
+	case c.Key == "" && c.Cert != "":
+		p.Add("key", "missing: a certificate needs its key; for one file with both, write the same path twice")
+	case filepath.Dir(c.Cert) != filepath.Dir(c.Key):
+		p.Add("key", "%q is not in the folder of cert: put both into one, so that they can be replaced together", c.Key)
+	case c.CA == c.Cert || c.CA == c.Key:
+		p.Add("ca", "%q is the path of cert or key: give the roots a file of their own", c.CA)
+	}
+	for _, name := range strings.SplitN(c.Owner, ":", 2) {
+		if c.Owner != "" && (name == "" || len(name) > maxUser || strings.ContainsAny(name, ":/ \t\r\n")) {
+			p.Add("owner", "%q: write USER or USER:GROUP, as names or numbers", c.Owner)
+			break
+		}
+	}
+	return p.Err()
+}
+
+// file records a problem of the optional path of a file that the agent writes.
+func (p *Problems) file(field, v string) {
+	switch {
+	case v == "":
+	case !filepath.IsAbs(v):
+		p.Add(field, "%q is relative: write an absolute path, such as \"/etc/meshd/certs/db/%s.pem\"", v, field)
+	case strings.HasSuffix(v, "/") || strings.ContainsFunc(v, unicode.IsControl):
+		p.Add(field, "%q is no path of a file: write one such as \"/etc/meshd/certs/db/%s.pem\"", v, field)
+	case filepath.Clean(v) != v:
+		p.Add(field, "%q: write it as %q", v, filepath.Clean(v))
+	}
+}
+
+// claims returns the files as claims of an instance.
+func (c CertificateFiles) claims(instance, service string) (all []Claim) {
+	add := func(field, path string, kind claimKind) {
+		if path != "" {
+			all = append(all, Claim{Field: "certificate." + field, kind: kind, at: path, instance: instance, owner: "the " + field + " file of service " + service})
+		}
+	}
+	add("ca", c.CA, claimRoots)
+	add("cert", c.Cert, claimFile)
+	if c.Key != c.Cert {
+		add("key", c.Key, claimFile)
+	}
+	return all
+}

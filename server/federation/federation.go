@@ -1,0 +1,76 @@
+// Package federation keeps the bundles of other trust domains: it says which one is in force, and fetches new ones from their
+// SPIFFE bundle endpoints.
+//
+// These roots are for proxies and workloads. Whatever verifies a node or a server never sees them.
+package federation
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/ca/svid"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// RefreshHint is how often others should fetch the mesh's bundle, and how often it fetches one that has no hint.
+	RefreshHint = 5 * time.Minute
+	// patience is how long an endpoint that has worked may fail before that is an alert.
+	patience = 15 * time.Minute
+)
+
+// Bundle returns what is believed for a trust domain: the last answer of its endpoint, else what the operator wrote. What can't
+// be read trusts nothing.
+func Bundle(r state.Reader, domain string) svid.Bundle {
+	spec, ok := state.Federations.Get(r, domain)
+	fetched, _ := state.FetchedBundles.Get(r, domain)
+	if !ok || spec.Err != nil || fetched.Err != nil {
+		return svid.Bundle{}
+	}
+	bundle, _ := svid.ParseWritten(cmp.Or(fetched.Value.Bundle, spec.Value.Bundle)) // zero after an error
+	return bundle
+}
+
+// Status returns how the federation with a trust domain is.
+func Status(r state.Reader, domain string) catalog.FederationStatus {
+	bundle := Bundle(r, domain)
+	fetched, _ := state.FetchedBundles.Get(r, domain)
+	status := catalog.FederationStatus{
+		Roots: len(bundle.Roots), JWTKeys: len(bundle.JWTKeys),
+		Updated: fetched.Value.Updated, Error: fetched.Value.Error, FailingSince: fetched.Value.FailingSince,
+	}
+	for _, root := range bundle.Roots {
+		if root.NotAfter.After(status.Expires) {
+			status.Expires = root.NotAfter
+		}
+	}
+	return status
+}
+
+// Alerts returns the federations whose bundle is stale, expired or missing.
+func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
+	for domain := range state.Federations.All(s) {
+		status := Status(s, domain)
+		alert := client.Alert{
+			ID: "federation/" + domain, Code: "federation", Severity: client.FactFail, Cause: status.Error, Since: status.FailingSince,
+			Remedy: "check the federation's url, or write the present roots as its bundle", Command: "meshctl get federation " + domain + " -o yaml",
+		}
+		switch {
+		case status.Roots > 0 && now.After(status.Expires):
+			alert.Summary = fmt.Sprintf("all roots of trust domain %s have expired", domain)
+		case status.Error == "":
+			continue
+		case status.Roots+status.JWTKeys == 0:
+			alert.Summary = "there is no bundle of trust domain " + domain
+		case status.Updated.IsZero() || now.Sub(status.FailingSince) >= patience:
+			alert.Severity, alert.Summary = client.FactWarn, fmt.Sprintf("the bundle of trust domain %s can't be refreshed; the last one stays in force", domain)
+		default:
+			continue
+		}
+		all = append(all, alert)
+	}
+	return all
+}

@@ -1,0 +1,92 @@
+package federation
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"path"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
+
+	"github.com/meshd/meshd/ca/svid"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	fetchTimeout = 10 * time.Second
+	maxRedirects = 3
+	maxHeader    = 32 << 10
+)
+
+// fetch returns the bundle of an endpoint, in the form in which hosts get it.
+func fetch(ctx context.Context, r state.Reader, f catalog.Federation) ([]byte, error) {
+	config, err := endpointTLS(r, f)
+	if err != nil {
+		return nil, err
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, f.URL, http.NoBody)
+	if err != nil {
+		return nil, err
+	}
+	web := http.Client{Timeout: fetchTimeout, CheckRedirect: checkRedirect, Transport: &http.Transport{
+		Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true, MaxResponseHeaderBytes: maxHeader,
+	}}
+	resp, err := web.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close() //nolint:errcheck // only read
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("the endpoint answers with HTTP status %d", resp.StatusCode)
+	}
+	data, err := io.ReadAll(io.LimitReader(resp.Body, svid.MaxBundle+1))
+	if err != nil {
+		return nil, fmt.Errorf("read the endpoint's answer: %w", err)
+	}
+	bundle, err := svid.ParseBundle(data)
+	if err != nil {
+		return nil, fmt.Errorf("the endpoint's answer: %w", err)
+	}
+	return bundle.MarshalJSON()
+}
+
+// checkRedirect keeps another organisation from sending the servers to places that the operator has not named.
+func checkRedirect(next *http.Request, before []*http.Request) error {
+	if next.URL.Scheme != "https" || next.URL.Host != before[0].URL.Host || len(before) > maxRedirects {
+		return errors.New("the endpoint redirects to another host, or too often: write the final address as url")
+	}
+	return nil
+}
+
+func endpointTLS(r state.Reader, f catalog.Federation) (*tls.Config, error) {
+	if f.Profile == catalog.ProfileWeb {
+		config := &tls.Config{MinVersion: tls.VersionTLS12}
+		if f.CAPEM != "" {
+			config.RootCAs = x509.NewCertPool()
+			config.RootCAs.AppendCertsFromPEM([]byte(f.CAPEM))
+		}
+		return config, nil
+	}
+	domain, err := spiffeid.TrustDomainFromString(f.EndpointDomain())
+	if err != nil {
+		return nil, fmt.Errorf("endpoint_id: %w", err)
+	}
+	roots := Bundle(r, domain.Name()).Roots
+	if len(roots) == 0 {
+		return nil, fmt.Errorf("the endpoint can't be verified: write the roots of %s as the bundle of its federation", domain)
+	}
+	return tlsconfig.TLSClientConfig(x509bundle.FromX509Authorities(domain, roots), func(id spiffeid.ID, _ [][]*x509.Certificate) error {
+		if match, _ := path.Match(f.EndpointID, id.String()); !match {
+			return fmt.Errorf("the endpoint is %s, and endpoint_id is %s", id, f.EndpointID)
+		}
+		return nil
+	}), nil
+}

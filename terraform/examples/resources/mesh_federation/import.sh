@@ -1,0 +1,1 @@
+terraform import mesh_federation.partner partner.example.com
