@@ -2,6 +2,8 @@ module github.com/meshd/meshd
 
 go 1.26.0
 
+ignore ./server/ui/node_modules
+
 require (
 	github.com/anishathalye/porcupine v1.3.1
 	github.com/benbjohnson/immutable v0.4.0

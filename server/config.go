@@ -63,6 +63,8 @@ type Config struct {
 	AdminSocket string `json:"admin_socket,omitempty"`
 	CA          CA     `json:"ca,omitzero"`
 
+	UI UI `json:"ui,omitzero"`
+
 	// Store has the external stores. With one, Raft runs only while it has the state, or if
 	// BootstrapExpect or RetryJoin is set.
 	Store Stores `json:"store,omitzero"`
@@ -126,6 +128,8 @@ type settings struct {
 	LeafTTL            string   `json:"ca_leaf_ttl"` // 0s: the default
 	NodeTTL            string   `json:"ca_node_ttl"`
 
+	UI UI `json:"ui,omitzero"`
+
 	BootstrapExpect int       `json:"bootstrap_expect"`
 	RetryJoin       []string  `json:"retry_join,omitempty"`
 	PeerPort        uint16    `json:"peer_port"`
@@ -142,7 +146,7 @@ func (c Config) settings() settings {
 		Version: c.Version, TrustDomain: c.TrustDomain, Name: c.Name, DataDir: c.DataDir, ClusterKeyFile: c.ClusterKeyFile,
 		BootstrapTokenFile: c.BootstrapTokenFile, Bind: c.Bind, Port: c.Port, Advertise: c.Advertise, Names: c.Names, AdminSocket: c.AdminSocket,
 		Provider: c.CA.Provider, LeafTTL: c.CA.LeafTTL.Std().String(), NodeTTL: c.CA.NodeTTL.Std().String(),
-		BootstrapExpect: c.BootstrapExpect, RetryJoin: c.RetryJoin, PeerPort: c.PeerPort, NonVoter: c.NonVoter,
+		BootstrapExpect: c.BootstrapExpect, RetryJoin: c.RetryJoin, PeerPort: c.PeerPort, NonVoter: c.NonVoter, UI: c.UI,
 		RemoveDeadAfter: c.Autopilot.RemoveDeadAfter.Std().String(), Snapshots: c.Snapshots, Audit: c.Audit, LogLevel: c.LogLevel, Store: c.Store,
 	}
 }
@@ -198,6 +202,7 @@ func (c Config) Validate() error {
 	if c.LogLevel != "" && new(slog.Level).UnmarshalText([]byte(c.LogLevel)) != nil {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)
 	}
+	c.UI.validate(&p)
 	c.validateCluster(&p)
 	c.validateStores(&p)
 	c.Snapshots.validate(&p)

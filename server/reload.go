@@ -5,6 +5,7 @@ import "sync"
 // LiveKeys returns the keys of server.hcl that Apply changes while the server runs.
 func LiveKeys() []string {
 	return []string{
+		"ui.enabled", "ui.cert_file", "ui.key_file", "ui.names", "ui.anonymous_policy",
 		"snapshots.enabled", "snapshots.interval", "snapshots.retain", "snapshots.retain_days", "snapshots.max_mib",
 		"autopilot.remove_dead_after", "log_level",
 	}
@@ -39,6 +40,7 @@ func (s *Server) Apply(config Config) {
 	config = config.withDefaults()
 	s.live.mu.Lock()
 	defer s.live.mu.Unlock()
+	s.live.config.UI = config.UI
 	dir := s.live.config.Snapshots.Dir
 	s.live.config.Snapshots, s.live.config.Autopilot = config.Snapshots, config.Autopilot
 	s.live.config.Snapshots.Dir = dir

@@ -123,7 +123,7 @@ func (s *Server) run(ctx context.Context) error {
 			slog.String("path", s.config.DataDir+"/cluster.key"))
 	}
 	s.warnOfReaders(ctx)
-	m := &member{Server: s, name: name, begun: time.Now().UTC()}
+	m := &member{Server: s, name: name, begun: time.Now().UTC(), web: &web{server: name, live: &s.live, log: s.log}}
 	if err := m.openStores(ctx, key, inner.Addr()); err != nil {
 		return err
 	}
@@ -203,6 +203,7 @@ type member struct {
 	keeper    *backup.Keeper
 	jwts      jwtsvid.Issuer
 	audit     auditLog
+	web       *web
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
 
 	cluster     *cluster.Cluster      // nil if Raft doesn't run here
@@ -250,7 +251,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	handlers = api.New(api.Config{
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
-		Cluster: m, Migrate: m.migrate,
+		Cluster: m, Migrate: m.migrate, AnonymousPolicy: m.web.anonymousPolicy,
 		Metrics: metrics,
 		Observe: requests.observe,
 		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
@@ -261,6 +262,8 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Age:       m.age,
 	})
 	front := newSplitter(inner, own, m.authority.Bundle, m.log)
+	m.web.reload(ctx)
+	front.config.GetConfigForClient = m.web.forBrowsers
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return m.authority.run(ctx) })
 	group.Go(func() error { return own.run(ctx) })
@@ -273,8 +276,13 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	}
 	group.Go(func() error { return agents.Run(ctx) })
 	group.Go(func() error { return m.serveGRPC(ctx, front.grpc, agents) })
-	group.Go(func() error { return m.serveHTTP(ctx, front.http, handlers.Handler(false), handlers.EndWatches) })
-	group.Go(func() error { return m.serveHTTP(ctx, admin, handlers.Handler(true), handlers.EndWatches) })
+	group.Go(func() error { return m.web.run(ctx) })
+	group.Go(func() error {
+		return m.serveHTTP(ctx, front.http, m.web.before(handlers.Handler(false)), handlers.EndWatches)
+	})
+	group.Go(func() error {
+		return m.serveHTTP(ctx, admin, m.web.before(handlers.Handler(true)), handlers.EndWatches)
+	})
 	group.Go(func() error { return front.run(ctx) })
 	m.address.Store(&address)
 	where, _ := m.engine.Current()

@@ -23,6 +23,7 @@ func rootCommand(a *cli.App) *cobra.Command {
   meshctl intention allow web api   let web call api
   meshctl explain web api           whether a call arrives, and why not
   meshctl apply -f mesh.hcl         make the mesh as files say
+  meshctl ui                        see all that in a browser
 
 It finds the servers by --addr, MESH_ADDR, the context that "meshctl login" made,
 or the admin socket of a server on this machine. Over the network it needs the
@@ -51,7 +52,7 @@ failed · 4 not found · 5 permission · 6 unreachable, no leader · 7 conflict 
 func commands(a *cli.App) []*cobra.Command {
 	return []*cobra.Command{
 		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a),
-		doctor.MembersCommand(a), resource.GetCommand(a),
+		doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
 		resource.IntentionCommand(a), resource.RouteCommand(a),
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),

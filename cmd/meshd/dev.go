@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/ui"
 )
 
 const (
@@ -198,15 +199,21 @@ func (d *dev) join(ctx context.Context, address string) error {
 		},
 		Metrics: agent.Metrics{Address: metrics.String()},
 	}
-	_, _ = fmt.Fprintf(d.out, "A mesh of one host is up: server %s, mesh port %s, metrics http://%s/metrics.\n"+
-		"Services are defined in %s. In another terminal, try:\n"+
-		"  meshctl services · meshctl intention list · meshctl explain web api · meshctl check\nCtrl-C ends it.\n\n", address, mesh, metrics, d.services)
 	a, err := agent.New(config, d.log)
 	if err != nil {
 		return err
 	}
+	gateway, err := ui.Listen(ctx, 0, api)
+	if err != nil {
+		return err
+	}
+	_, _ = fmt.Fprintf(d.out, "A mesh of one host is up: server %s, mesh port %s, metrics http://%s/metrics.\n"+
+		"See it in a browser: %s\n"+
+		"Services are defined in %s. In another terminal, try:\n"+
+		"  meshctl services · meshctl intention list · meshctl explain web api · meshctl check\nCtrl-C ends it.\n\n", address, mesh, metrics, gateway.Link(), d.services)
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return a.Run(ctx) })
+	g.Go(func() error { return gateway.Run(ctx) })
 	if d.demo {
 		g.Go(func() error { return (&demo{out: d.out, api: api}).run(ctx) })
 	}

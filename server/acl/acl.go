@@ -60,6 +60,8 @@ type Identity struct {
 	Name string
 	// Rights are those of a token; nil: none. Local callers have all, whatever it says.
 	Rights *Rights
+	// Guest lets an anonymous caller read with its Rights.
+	Guest bool
 	// Title is what people call the caller, such as the description of the token;
 	// it proves nothing.
 	Title string
@@ -267,6 +269,9 @@ func (i Identity) may(r Request) bool {
 	if r.Verb != Read && r.Verb != Write && (r.Verb != Tap || r.Resource != Service) {
 		return false
 	}
+	if i.Subject == Anonymous {
+		return i.mayLook(r)
+	}
 	switch r.Resource {
 	case Sync, Register, Sign, Leave, Watch:
 		return i.Subject == Host && i.Name != "" && i.Name == r.Name
@@ -278,6 +283,23 @@ func (i Identity) may(r Request) bool {
 	case Local:
 		return true
 	case Bearer:
+		p, _ := i.Rights.find(r)
+		return p != nil
+	default:
+		return false
+	}
+}
+
+// mayLook decides for a caller without a token, who has rights only if an operator gave some to
+// everybody. Whatever those say, it changes nothing and sees neither secrets nor single requests.
+func (i Identity) mayLook(r Request) bool {
+	if i.Rights == nil || !i.Guest || r.Verb != Read {
+		return false
+	}
+	switch r.Resource {
+	case Self:
+		return true
+	case Namespace, Node, Service, Instance, Intention:
 		p, _ := i.Rights.find(r)
 		return p != nil
 	default:

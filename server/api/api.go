@@ -95,6 +95,8 @@ type Config struct {
 	Age func() time.Duration
 	// Addresses returns host:port of the servers, as join tokens carry them.
 	Addresses func() []string
+	// AnonymousPolicy names the policy of callers without a token; nil or "": they have none.
+	AnonymousPolicy func() string
 	// Now is time.Now unless a test needs another.
 	Now func() time.Time
 	// Heartbeat is how often a watch without news says that it lives; 15 s when

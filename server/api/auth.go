@@ -76,7 +76,7 @@ func (a *API) authenticate(req *http.Request, local bool) (acl.Identity, error) 
 	}
 	header := req.Header.Get("Authorization")
 	if header == "" {
-		return acl.Identity{}, nil
+		return a.guest(), nil
 	}
 	secret, ok := strings.CutPrefix(header, "Bearer ")
 	if !ok {
@@ -130,4 +130,16 @@ func (a *API) newer(ctx context.Context, than *state.Snapshot) *state.Snapshot {
 		return nil
 	}
 	return s
+}
+
+// guest returns the identity of a caller without a token.
+func (a *API) guest() acl.Identity {
+	if a.cfg.AnonymousPolicy == nil {
+		return acl.Identity{}
+	}
+	policy := a.cfg.AnonymousPolicy()
+	if policy == "" {
+		return acl.Identity{}
+	}
+	return acl.Identity{Guest: true, Rights: a.cfg.State.Snapshot().Access().Rights([]string{policy}, nil)}
 }

@@ -110,6 +110,10 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/service_policies/{namespace}/{name}":    "shop:S",
 	"DELETE /v1/service_policies/{namespace}/{name}": "shop:S",
 
+	"GET /v1/search":  readers + " shop:SAO api:SAO",
+	"POST /v1/export": self,
+	"POST /v1/parse":  self,
+
 	"GET /v1/members":                         readers,
 	"POST /v1/operator/migrate":               nobody,
 	"POST /v1/operator/raft/transfer":         nobody,

@@ -112,6 +112,9 @@ func permission(r route) string {
 	case acl.Self:
 		return "a token"
 	case acl.Each:
+		if r.verb == acl.Read {
+			return "a token"
+		}
 		return "write on each resource"
 	default:
 		return string(r.resource) + ":" + string(r.verb)

@@ -117,6 +117,17 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/join-tokens", acl.Write, acl.JoinTokens, some, a.createJoinToken, operation{
 			summary: "Make a one-time token that admits a node", body: client.JoinTokenRequest{}, answer: client.JoinToken{},
 		}},
+		{http.MethodGet, "/v1/search", acl.Read, acl.Service, some, a.search, operation{
+			summary: "Find services by name, or by a tag, meta, node or address of an instance", answer: client.Matches{},
+			query: []parameter{{"q", "a part of the text, or ~ and a regular expression", text}, stale, maxStale},
+		}},
+		// These two only translate what the caller sends.
+		{http.MethodPost, "/v1/export", acl.Read, acl.Self, nil, exportResources, operation{
+			summary: "Write resources as commands, as a manifest and for Terraform", body: client.ExportRequest{}, answer: client.Exported{},
+		}},
+		{http.MethodPost, "/v1/parse", acl.Read, acl.Each, nil, parseManifest, operation{
+			summary: "Read a manifest as meshctl apply does", body: client.Manifest{}, answer: client.ApplyRequest{}, limit: maxManifest,
+		}},
 		{http.MethodGet, "/v1/snapshot", acl.Read, acl.Snapshot, nil, a.saveSnapshot, operation{
 			summary: "Save the whole state, encrypted under the cluster key", media: "application/octet-stream",
 		}},

@@ -1,0 +1,59 @@
+package api
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/export"
+)
+
+const (
+	// maxManifest is small, as the parser of HCL needs some hundred times the memory of its input.
+	maxManifest = 64 << 10
+	maxExport   = 500
+)
+
+func exportResources(c *call) (any, error) {
+	req, err := body[client.ExportRequest](c, "request")
+	if err != nil {
+		return nil, err
+	}
+	if n := len(req.Resources); n == 0 || n > maxExport {
+		return nil, badField("resources", "there are %d: send 1 to %d", n, maxExport)
+	}
+	terraform := export.NewTerraform(req.Import)
+	for i, r := range req.Resources {
+		for _, form := range client.Forms() {
+			if form.Kind == r.Kind {
+				err = form.Validate(r.Spec)
+			}
+		}
+		if err == nil {
+			err = terraform.Add(r)
+		}
+		if err != nil {
+			return nil, badField(fmt.Sprintf("resources[%d]", i), "%v", err)
+		}
+	}
+	hcl, hclErr := export.HCL(req.Resources)
+	command, commandErr := export.Command(req.Resources)
+	return client.Exported{Meshctl: command, HCL: hcl, Terraform: string(terraform.Bytes())}, errors.Join(hclErr, commandErr)
+}
+
+func parseManifest(c *call) (any, error) {
+	file, err := body[client.Manifest](c, "request")
+	if err != nil {
+		return nil, err
+	}
+	all, err := manifest.Load(file.Name, []byte(file.Text), export.Kinds())
+	if err != nil {
+		return nil, &client.Error{Code: client.CodeInvalid, Message: err.Error()}
+	}
+	out := client.ApplyRequest{Resources: make([]client.Resource, len(all))}
+	for i, r := range all {
+		out.Resources[i] = client.Resource{Kind: client.Kind(r.Kind), Spec: r.JSON}
+	}
+	return out, nil
+}

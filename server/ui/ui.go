@@ -1,0 +1,90 @@
+// Package ui is the web UI: its built files, the handler that serves them, and a gateway for
+// browsers that don't trust the server's certificate. The page is a client of the HTTP API like
+// any other. DESIGN.md describes its source, which is in src.
+package ui
+
+import (
+	"bytes"
+	"compress/gzip"
+	"crypto/sha256"
+	"embed"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Path is where the page is.
+const Path = "/ui/"
+
+// policy allows the page its own files and the API. Trusted types without any policy make the
+// browser refuse to turn a string into markup, so a name from a user can only ever be text.
+const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+
+//go:embed dist
+var dist embed.FS
+
+// files has name and media type by the path of the URL.
+var files = map[string]struct{ name, media string }{
+	Path:              {"index.html", "text/html; charset=utf-8"},
+	Path + "app.js":   {"app.js", "text/javascript; charset=utf-8"},
+	Path + "app.css":  {"app.css", "text/css; charset=utf-8"},
+	Path + "icon.svg": {"icon.svg", "image/svg+xml"},
+}
+
+// Serves reports whether a request is for Handler. Such requests need no token.
+func Serves(req *http.Request) bool {
+	_, file := files[req.URL.Path]
+	entrance := req.URL.Path == "/ui" || req.URL.Path == "/" && strings.Contains(req.Header.Get("Accept"), "text/html")
+	return (file || entrance) && (req.Method == http.MethodGet || req.Method == http.MethodHead)
+}
+
+// content is a file, ready to be sent.
+type content struct {
+	plain, packed []byte
+	tag           string
+}
+
+func read(name string) content {
+	plain, err := dist.ReadFile("dist/" + name)
+	if err != nil {
+		panic(err) // it is part of the program
+	}
+	var packed bytes.Buffer
+	w := gzip.NewWriter(&packed)
+	_, _ = w.Write(plain) // into memory
+	_ = w.Close()
+	return content{plain: plain, packed: packed.Bytes(), tag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain))}
+}
+
+// Handler serves the files, and sends other requests to the page.
+func Handler() http.Handler {
+	contents := map[string]func() content{}
+	for path, f := range files {
+		contents[path] = sync.OnceValue(func() content { return read(f.name) })
+	}
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		h := w.Header()
+		h.Set("Content-Security-Policy", policy)
+		h.Set("Referrer-Policy", "no-referrer")
+		h.Set("Cross-Origin-Opener-Policy", "same-origin")
+		get, ok := contents[req.URL.Path]
+		if !ok {
+			http.Redirect(w, req, Path, http.StatusFound)
+			return
+		}
+		c := get()
+		h.Set("Content-Type", files[req.URL.Path].media)
+		h.Set("Cache-Control", "no-cache") // ask each time, so that an upgrade shows at once
+		h.Set("ETag", c.tag)
+		h.Set("Vary", "Accept-Encoding")
+		body := c.plain
+		if strings.Contains(req.Header.Get("Accept-Encoding"), "gzip") {
+			h.Set("Content-Encoding", "gzip")
+			body = c.packed
+		}
+		http.ServeContent(w, req, "", time.Time{}, bytes.NewReader(body))
+	})
+}

@@ -1,0 +1,210 @@
+package server
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/ui"
+)
+
+const (
+	// certificatePoll is how often the files are read. Whatever renews them need not send a signal.
+	certificatePoll = time.Second
+	// certificateNotice is how long before its end a certificate is reported at most. For a short
+	// one it is a sixth of its life: clients of ACME renew when a third is left.
+	certificateNotice = 14 * 24 * time.Hour
+)
+
+// UI is the block ui of server.hcl.
+type UI struct {
+	// Enabled is true unless set.
+	Enabled *bool `json:"enabled,omitempty"`
+	// CertFile and KeyFile are PEM files of a CA that browsers trust.
+	CertFile string `json:"cert_file,omitempty"`
+	KeyFile  string `json:"key_file,omitempty"`
+	// Names limits that certificate to some of the host names that it is good for.
+	Names []string `json:"names,omitempty"`
+	// AnonymousPolicy names the policy by which callers without a token may read.
+	AnonymousPolicy string `json:"anonymous_policy,omitempty"`
+}
+
+func (u UI) enabled() bool { return u.Enabled == nil || *u.Enabled }
+
+func (u UI) validate(p *catalog.Problems) {
+	wanted := u.CertFile != "" || u.KeyFile != "" || len(u.Names) > 0
+	for _, file := range [][2]string{{"ui.cert_file", u.CertFile}, {"ui.key_file", u.KeyFile}} {
+		if wanted && !filepath.IsAbs(file[1]) {
+			p.Add(file[0], "write an absolute path: a certificate for browsers needs both cert_file and key_file")
+		}
+	}
+	for i, name := range u.Names {
+		if !isHost(name) {
+			p.Add(fmt.Sprintf("ui.names[%d]", i), "%q is no host name in lower case", name)
+		}
+	}
+	if err := catalog.CheckLabel(u.AnonymousPolicy); u.AnonymousPolicy != "" && err != nil {
+		p.Add("ui.anonymous_policy", "%v", err)
+	}
+}
+
+func (u UI) check() error {
+	_, err := u.load(nil)
+	return err
+}
+
+// browserCertificate is what the two files held.
+type browserCertificate struct {
+	tls.Certificate
+	// from tells whether anything has changed. A new key comes with a new certificate.
+	from string
+}
+
+// load reads the certificate; nil if none is set. It returns last if nothing has changed.
+func (u UI) load(last *browserCertificate) (*browserCertificate, error) {
+	if u.CertFile == "" {
+		return nil, nil
+	}
+	chain, err := os.ReadFile(u.CertFile)
+	if err != nil {
+		return nil, fmt.Errorf("ui.cert_file: %w", err)
+	}
+	key, err := readPrivate(u.KeyFile)
+	if err != nil {
+		return nil, fmt.Errorf("ui.key_file: %w", err)
+	}
+	from := strings.Join(u.Names, ",") + string(chain)
+	if last != nil && last.from == from {
+		return last, nil
+	}
+	pair, err := tls.X509KeyPair(withoutBOM(chain), withoutBOM(key))
+	if err != nil {
+		return nil, fmt.Errorf("ui.cert_file %s and ui.key_file %s: %w; they must be PEM, with the server's certificate first and a key without a password", u.CertFile, u.KeyFile, err)
+	}
+	if len(pair.Leaf.DNSNames) == 0 {
+		return nil, fmt.Errorf("ui.cert_file %s has no DNS name among its subject alternative names: get one for the name that people type", u.CertFile)
+	}
+	for _, name := range u.Names {
+		if err := pair.Leaf.VerifyHostname(name); err != nil {
+			return nil, fmt.Errorf("ui.names: %w", err)
+		}
+	}
+	return &browserCertificate{Certificate: pair, from: from}, nil
+}
+
+// withoutBOM drops what editors on Windows put first, and what would hide the first block of PEM.
+func withoutBOM(text []byte) []byte { return []byte(strings.TrimPrefix(string(text), "\ufeff")) }
+
+// web is what a server does for browsers.
+type web struct {
+	server      string
+	live        *live
+	log         *slog.Logger
+	certificate atomic.Pointer[browserCertificate] // the last good one
+	problem     atomic.Pointer[string]             // with the files as they are now
+}
+
+func (w *web) anonymousPolicy() string {
+	if u := w.live.now().UI; u.enabled() {
+		return u.AnonymousPolicy
+	}
+	return ""
+}
+
+// before serves the UI's files, and leaves the rest to the API.
+func (w *web) before(api http.Handler) http.Handler {
+	files := ui.Handler()
+	return http.HandlerFunc(func(out http.ResponseWriter, req *http.Request) {
+		out.Header().Set("X-Content-Type-Options", "nosniff") // answers quote users, and must never pass for a script
+		if ui.Serves(req) && w.live.now().UI.enabled() {
+			files.ServeHTTP(out, req)
+		} else {
+			api.ServeHTTP(out, req)
+		}
+	})
+}
+
+// forBrowsers returns nil for those who expect the mesh's certificate. Agents ask for a name of their
+// own. meshctl, Terraform and Ansible may use the same name as browsers, but no version offers HTTP/2.
+func (w *web) forBrowsers(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+	c, name := w.certificate.Load(), strings.ToLower(hello.ServerName)
+	if c == nil || name == meshpb.ServerName || !slices.Contains(hello.SupportedProtos, alpnHTTP2) || c.Leaf.VerifyHostname(name) != nil {
+		return nil, nil
+	}
+	if only := w.live.now().UI.Names; len(only) > 0 && !slices.Contains(only, name) {
+		return nil, nil
+	}
+	// It asks for no client certificate: a browser would make its user choose one.
+	return &tls.Config{
+		MinVersion: tls.VersionTLS13, SessionTicketsDisabled: true, NextProtos: []string{alpnHTTP2}, Certificates: []tls.Certificate{c.Certificate},
+	}, nil
+}
+
+func (w *web) run(ctx context.Context) error {
+	for {
+		changed := w.live.next()
+		w.reload(ctx)
+		var again <-chan time.Time
+		if w.live.now().UI.CertFile != "" {
+			again = time.After(certificatePoll)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-changed:
+		case <-again:
+		}
+	}
+}
+
+// reload keeps the last good certificate if the files are bad. They never stop a server: the mesh
+// does not need them.
+func (w *web) reload(ctx context.Context) {
+	next, err := w.live.now().UI.load(w.certificate.Load())
+	if err != nil {
+		if last := w.problem.Swap(new(err.Error())); last == nil || *last != err.Error() {
+			w.log.ErrorContext(ctx, "the certificate for browsers could not be read", slog.Any("error", err))
+		}
+		return
+	}
+	w.problem.Store(nil)
+	if w.certificate.Swap(next) != next && next != nil {
+		w.log.InfoContext(ctx, "the certificate for browsers was read", slog.Any("names", next.Leaf.DNSNames), slog.Time("expires", next.Leaf.NotAfter))
+	}
+}
+
+// alerts returns what is wrong with this server's certificate for browsers.
+func (w *web) alerts(now time.Time) []client.Alert {
+	a := client.Alert{
+		ID: "certificate/ui/" + w.server, Code: "certificate", Severity: client.FactWarn, Server: w.server,
+		Summary: "server " + w.server + ": the certificate for browsers ",
+	}
+	if problem := w.problem.Load(); problem != nil {
+		a.Summary += "can't be read"
+		a.Cause, a.Remedy, a.Command = *problem, "repair the files on that server, and check them", "meshd server --check-config"
+		return []client.Alert{a}
+	}
+	c := w.certificate.Load()
+	if c == nil || c.Leaf.NotAfter.Sub(now) > min(certificateNotice, c.Leaf.NotAfter.Sub(c.Leaf.NotBefore)/6) {
+		return nil
+	}
+	verb, file := "expires", w.live.now().UI.CertFile
+	if now.After(c.Leaf.NotAfter) {
+		verb, a.Severity = "expired", client.FactFail
+	}
+	a.Summary += verb + c.Leaf.NotAfter.UTC().Format(" 2006-01-02 15:04 UTC")
+	a.Cause, a.Remedy = "nothing has renewed "+file, "replace it and its key with new ones from its issuer; the server reads them by itself"
+	a.Command = fmt.Sprintf("openssl x509 -noout -issuer -enddate -in %q", file)
+	return []client.Alert{a}
+}
