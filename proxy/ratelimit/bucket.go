@@ -7,6 +7,9 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 )
 
+// settling is how long it takes until a share fits a new demand.
+const settling = 2 * IdleInterval
+
 // rate is a traffic.Rate in the form that buckets use. The zero rate is no limit.
 type rate struct{ perSecond, burst float64 }
 
@@ -25,7 +28,7 @@ func (r rate) capacity(share float64) float64 { return max(1, share*r.burst) }
 // advance is the size of a bucket whose share is only a guess. It lasts at the full rate until the leader has answered, so that traffic
 // within the limit is not refused for going to one host.
 func (r rate) advance(share float64) float64 {
-	return max(r.capacity(share), min(r.burst, 2*IdleInterval.Seconds()*r.perSecond))
+	return max(r.capacity(share), min(r.burst, settling.Seconds()*r.perSecond))
 }
 
 // smoothing is the weight of the last elapsed time in a demand. A low rate needs longer until there are enough requests to tell.
@@ -41,7 +44,7 @@ type bucket struct {
 	filled                  time.Duration // since Limiter.epoch
 	demand                  float64
 	asked                   uint32 // since demand was measured
-	granted                 bool   // the share is the leader's
+	granted                 bool   // the share follows the demand
 }
 
 func newBucket(r rate, share float64, now time.Duration) bucket {
@@ -73,6 +76,13 @@ func (b *bucket) resize(r rate, share float64, now time.Duration) {
 		b.capacity = r.capacity(share)
 	}
 	b.tokens = min(b.tokens, b.capacity)
+}
+
+// settle is resize for a share that was a guess so far. The bucket gets the part of its burst that the guess left to other hosts.
+func (b *bucket) settle(r rate, share float64, now time.Duration) {
+	before := b.capacity
+	b.resize(r, share, now)
+	b.tokens += max(0, b.capacity-before)
 }
 
 func (b *bucket) measure(r rate, elapsed time.Duration, smoothing float64) {

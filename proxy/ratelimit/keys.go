@@ -97,18 +97,15 @@ func (k *keyed) grant(s Share, now time.Duration) {
 	k.guess = 1 / float64(max(s.Hosts, 1))
 	for i := range k.slots {
 		b := &k.slots[i]
-		if b.key == 0 {
-			continue
-		}
-		share, before := s.Keys[b.key], b.bucket
-		if share <= 0 {
+		switch share := s.Keys[b.key]; {
+		case b.key == 0:
+		case share <= 0:
 			b.resize(k.rate, k.guess, now)
-			continue
-		}
-		b.granted = true
-		b.resize(k.rate, share, now)
-		if !before.granted { // the part of its burst that the guess left to other hosts
-			b.tokens += max(0, b.capacity-before.capacity)
+		case b.granted:
+			b.resize(k.rate, share, now)
+		default:
+			b.granted = true
+			b.settle(k.rate, share, now)
 		}
 	}
 }

@@ -193,11 +193,11 @@ func (l *Ledger) Stranded(now time.Time) (all []Stranded) {
 	return all
 }
 
-// A division gives each host its demand up to level, and even on top.
-type division struct{ level, even float64 }
+// A division gives each host its demand up to level, times factor, and even on top.
+type division struct{ level, factor, even float64 }
 
 func (d division) of(demand float64) float64 {
-	return fraction(min(fraction(demand), d.level) + d.even)
+	return fraction(min(fraction(demand), d.level)*d.factor + d.even)
 }
 
 // divide is max-min fair. Shares in proportion to the demand would swing: clients that wait for each answer ask most where they are
@@ -208,11 +208,14 @@ func divide(amount float64, demands []float64) division {
 	slices.Sort(demands)
 	for i, demand := range demands {
 		if level := left / (hosts - float64(i)); demand > level {
-			return division{level, amount * idleShare / hosts}
+			return division{level, 1, amount * idleShare / hosts}
 		}
 		left -= demand
 	}
-	return division{1, (amount*idleShare + left) / hosts}
+	// Of what is left, busy hosts get room to vary, and all get room to begin.
+	asked := amount*(1-idleShare) - left
+	headroom := min(left, asked) / 2
+	return division{1, 1 + headroom/max(asked, leastShare), (amount*idleShare + left - headroom) / hosts}
 }
 
 func fraction(v float64) float64 { return min(max(v, 0), 1) }

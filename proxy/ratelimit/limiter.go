@@ -145,12 +145,12 @@ func (l *Limiter) resize(now time.Duration) {
 	if l.share.Total <= 0 {
 		return
 	}
-	before := l.total
-	l.total.granted = true
-	l.total.resize(l.rate, l.share.Total, now)
-	if !before.granted {
-		l.total.tokens += max(0, l.total.capacity-before.capacity)
+	if l.total.granted {
+		l.total.resize(l.rate, l.share.Total, now)
+		return
 	}
+	l.total.granted = now >= settling
+	l.total.settle(l.rate, l.share.Total, now)
 }
 
 // usage measures the demand since it was called last, and passes that of keys to busy.
