@@ -174,6 +174,8 @@ type host struct {
 	left     atomic.Bool                   // the node leaves, or has left: it opens no new connection to a server
 
 	addressChanged changes.Signal
+	rootsChanged   changes.Signal // what roots returns, or the step of a rotation
+	rotation       rotation
 
 	mu          sync.Mutex
 	address     string // of the mesh port, for other hosts
@@ -201,7 +203,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.view = view.New(view.Config{Log: log, Dir: dir, Dial: h.dial, Servers: h.servers, Hello: func() *meshpb.Hello {
 		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress()}
 	}})
-	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots})
+	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
 	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify})
 	if h.metrics, err = h.newMetrics(); err != nil {

@@ -3,7 +3,6 @@ package agent
 import (
 	"context"
 	"crypto/tls"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -11,6 +10,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -43,12 +43,14 @@ func (h *host) identify(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	take := h.leaves.Adopt
 	if identity == nil {
+		take = h.leaves.Replace
 		if identity, err = h.join(ctx); err != nil {
 			return err
 		}
 	}
-	if err := h.adopt(ctx, identity); err != nil {
+	if err := h.adopt(ctx, identity, take); err != nil {
 		return err
 	}
 	read := func() (network, error) { return readNetwork(ctx, h.servers()) }
@@ -107,19 +109,20 @@ func (h *host) setJoinError(err error) {
 	}
 }
 
-// adopt makes an identity the host's.
-func (h *host) adopt(ctx context.Context, identity *join.Identity) error {
-	if err := h.leaves.Adopt(identity.Leaf); err != nil {
-		return err
-	}
+// adopt makes an identity the host's, and passes its leaf to take.
+func (h *host) adopt(ctx context.Context, identity *join.Identity, take func(*ca.Leaf) error) error {
+	h.rotation.updating.Lock()
 	h.identity.Store(identity)
+	h.rotation.before = h.view.Snapshot()
+	h.rotation.updating.Unlock()
 	h.updateRoots(ctx)
-	return nil
+	return take(identity.Leaf)
 }
 
 // rejoin returns a function that joins again if the servers no longer know this node,
-// or know another machine by its name or identity, and an operator has provided a new
-// token. Until then the agent keeps working with what it has: like any agent without a
+// or know another machine by its name or identity, or accept none of its certificates, and
+// an operator has provided a new token.
+// Until then the agent keeps working with what it has: like any agent without a
 // server, a deleted node uses its leaves until they expire.
 //
 // With join.rejoin, a deleted node shows its proof again. A replaced one never does: two
@@ -130,9 +133,11 @@ func (h *host) rejoin() func(context.Context) {
 	return func(ctx context.Context) {
 		status := h.view.Status()
 		switch status.Refused {
-		case meshpb.ReasonNodeUnknown, meshpb.ReasonNodeReplaced, meshpb.ReasonNodeCloned:
+		case meshpb.ReasonNodeUnknown, meshpb.ReasonNodeReplaced, meshpb.ReasonNodeCloned, meshpb.ReasonNodeRevoked:
 		default:
-			return
+			if !h.lockedOut(status) {
+				return
+			}
 		}
 		info, err := os.Stat(h.cfg.Join.TokenFile)
 		switch {
@@ -150,7 +155,7 @@ func (h *host) rejoin() func(context.Context) {
 		if err == nil {
 			var identity *join.Identity
 			if identity, err = h.join(ctx); err == nil {
-				err = h.adopt(ctx, identity)
+				err = h.adopt(ctx, identity, h.leaves.Replace)
 			}
 		}
 		switch {
@@ -165,38 +170,10 @@ func (h *host) rejoin() func(context.Context) {
 	}
 }
 
-// updateRoots takes the newest roots that the servers sent, and saves them: without them
-// the next process could not tell a server from an impostor. It ignores a set without
-// the roots of the mesh itself.
-func (h *host) updateRoots(ctx context.Context) {
-	identity := h.identity.Load()
-	var newest ca.Bundle
-	for domain, data := range h.view.Snapshot().Items(view.Roots()) {
-		var root struct {
-			PEM string `json:"pem"`
-		}
-		err := json.Unmarshal(data, &root)
-		var b ca.Bundle
-		if err == nil {
-			b, err = ca.ParseRootsPEM([]byte(root.PEM))
-		}
-		if err != nil || !slices.Equal(b.TrustDomains(), []string{domain}) {
-			h.log.ErrorContext(ctx, "roots that a server told can't be used", slog.String("trust_domain", domain), slog.Any("error", err))
-			return
-		}
-		newest = newest.Merge(b)
-	}
-	if newest.Equal(identity.Bundle) || len(newest.Roots(identity.TrustDomain)) == 0 {
-		return
-	}
-	renewed := *identity
-	renewed.Bundle = newest
-	if !h.identity.CompareAndSwap(identity, &renewed) {
-		return // the host has joined again, and looks at the roots after that
-	}
-	if err := renewed.Save(h.dir); err != nil {
-		h.log.ErrorContext(ctx, "the newest roots can't be kept for a restart", slog.Any("error", err))
-	}
+// lockedOut reports whether the handshake with the servers fails for good: the host has missed
+// a rotation of the root, or its certificate has expired. gRPC keeps only the text of the cause.
+func (h *host) lockedOut(status view.Status) bool {
+	return h.leaves.Leaf(h.nodeID()) == nil || strings.Contains(status.Error, ca.ErrUntrusted.Error()) || strings.Contains(status.Error, "tls: bad certificate")
 }
 
 // trustDomain is empty until the host has joined.
@@ -205,14 +182,6 @@ func (h *host) trustDomain() string {
 		return identity.TrustDomain
 	}
 	return ""
-}
-
-// roots returns the newest roots, none before the host has joined.
-func (h *host) roots() ca.Bundle {
-	if identity := h.identity.Load(); identity != nil {
-		return identity.Bundle
-	}
-	return ca.Bundle{}
 }
 
 func (h *host) nodeID() spiffe.ID { return spiffe.Node(h.trustDomain(), h.cfg.NodeName) }

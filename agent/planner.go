@@ -46,6 +46,7 @@ type planned struct {
 type planner struct {
 	h       *host
 	sockets sockets
+	step    ca.Step
 
 	// The last inputs and results, to notice changes.
 	inputs   plan.Inputs
@@ -68,11 +69,13 @@ func (h *host) planProxy(ctx context.Context) error {
 	defer timer.Stop()
 	return changes.Follow(func(ctx context.Context) {
 		services := h.services.Snapshot()
+		p.step = h.step()
 		p.makePlan(ctx, services)
 		held := p.holdBack(services)
 		p.passKeys(ctx)
 		failed := p.passSockets(ctx, services)
 		p.passPlan(ctx, held)
+		p.reportStep()
 		// Users and links to programs change without a word.
 		named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
 		if failed && p.sockets.early() {
@@ -84,7 +87,7 @@ func (h *host) planProxy(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-time.After(planGap):
 		}
-	}, h.services.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, retry.Next)(ctx)
+	}, h.services.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, retry.Next)(ctx)
 }
 
 // makePlan makes a new plan if an input changed.
@@ -160,6 +163,9 @@ func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
 func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
 	h, config := p.h, p.config
 	config.Listeners = slices.DeleteFunc(slices.Clone(config.Listeners), func(l proxy.Listener) bool { return without[l.Name] })
+	if p.step.Drain {
+		config.Leaving = p.step.Leaving
+	}
 	if !p.made || reflect.DeepEqual(&config, p.fed) {
 		return
 	}
@@ -178,6 +184,9 @@ func (p *planner) passKeys(ctx context.Context) {
 	leaves := p.h.leaves.Services()
 	if p.leaves != nil && slices.Equal(leaves, p.leaves) {
 		return
+	}
+	if p.step.ID != "" && !slices.Equal(leaves, p.leaves) {
+		p.fed = nil // a proxy that has answered the next plan has these keys
 	}
 	p.leaves = leaves
 	if err := p.h.feed.SetKeys(p.h.cfg.Proxy.ID, leaves); err != nil {

@@ -66,9 +66,11 @@ func (h *Hash) UnmarshalText(text []byte) error {
 // Bundle is the set of roots that is trusted, per trust domain. It is an immutable value, cheap to copy and safe for
 // concurrent use. The zero Bundle trusts no certificate.
 //
-// Its JSON is an object of trust domains, each a list of base64 DER certificates; equal bundles have equal JSON.
+// Its JSON is an object of trust domains, each a list of base64 DER certificates; equal bundles have equal JSON. Revoked keys
+// are not in it.
 type Bundle struct {
 	domains map[string]domain
+	revoked Keys // sorted
 }
 
 // domain is what one trust domain's peers are verified against. The pool and hash are made once, not per handshake.
@@ -111,8 +113,12 @@ func newDomain(trustDomain string, roots []*x509.Certificate) domain {
 	return d
 }
 
-// ParseRootsPEM reads the CA certificates of a PEM file, such as MESH_CACERT names, and files each under the trust domain in
-// its own URI name (spiffe://<trust domain>), as the roots that meshd makes carry it. Errors wrap ErrBundle.
+// domainLine, in a PEM file, names the trust domain of the root below it. Other programs ignore such text (RFC 7468, section 5.2).
+const domainLine = "Trust domain: "
+
+// ParseRootsPEM reads the CA certificates of a PEM file, such as MESH_CACERT names. It files each under the trust domain in the
+// line that PEM writes above the root of another CA, or else in its own URI name (spiffe://<trust domain>), as the roots that
+// meshd makes carry it. Errors wrap ErrBundle.
 func ParseRootsPEM(data []byte) (Bundle, error) {
 	certs, err := parsePEM(data)
 	if err != nil {
@@ -120,12 +126,27 @@ func ParseRootsPEM(data []byte) (Bundle, error) {
 	}
 	byDomain := map[string][]*x509.Certificate{}
 	for _, cert := range certs {
-		if len(cert.URIs) != 1 || cert.URIs[0].String() != "spiffe://"+cert.URIs[0].Host {
-			return Bundle{}, fmt.Errorf("%w: certificate %q does not name its trust domain", ErrBundle, cert.Subject.CommonName)
+		_, rest := pem.Decode(data)
+		td := namedDomain(cert)
+		if _, after, found := strings.Cut(string(data[:len(data)-len(rest)]), domainLine); found {
+			line, _, _ := strings.Cut(after, "\n")
+			td = strings.TrimSpace(line)
 		}
-		byDomain[cert.URIs[0].Host] = append(byDomain[cert.URIs[0].Host], cert)
+		if td == "" {
+			return Bundle{}, fmt.Errorf("%w: certificate %q does not name its trust domain: take what meshctl ca roots prints, or write the line %q above it",
+				ErrBundle, cert.Subject.CommonName, domainLine+"NAME")
+		}
+		byDomain[td], data = append(byDomain[td], cert), rest
 	}
 	return bundleOf(byDomain)
+}
+
+// namedDomain returns the trust domain in the URI name of a root, "" if it has none.
+func namedDomain(root *x509.Certificate) string {
+	if len(root.URIs) != 1 || root.URIs[0].String() != "spiffe://"+root.URIs[0].Host {
+		return ""
+	}
+	return root.URIs[0].Host
 }
 
 func bundleOf(byDomain map[string][]*x509.Certificate) (Bundle, error) {
@@ -158,9 +179,9 @@ func (b Bundle) IsZero() bool { return len(b.domains) == 0 }
 // has none. A join token pins it.
 func (b Bundle) Hash(trustDomain string) Hash { return b.domains[trustDomain].hash }
 
-// Merge returns the bundle that trusts what either trusts.
+// Merge returns the bundle that has the roots and the revoked keys of both.
 func (b Bundle) Merge(other Bundle) Bundle {
-	merged := Bundle{domains: maps.Clone(b.domains)}
+	merged := Bundle{domains: maps.Clone(b.domains), revoked: b.revoked}
 	if merged.domains == nil {
 		merged.domains = make(map[string]domain, len(other.domains))
 	}
@@ -170,16 +191,30 @@ func (b Bundle) Merge(other Bundle) Bundle {
 		}
 		merged.domains[td] = theirs
 	}
-	return merged
+	return merged.Revoke(other.revoked...)
 }
 
-// Equal reports whether both trust the same roots for the same trust domains.
+// Equal reports whether both trust the same roots for the same trust domains, and revoke the same keys.
 func (b Bundle) Equal(other Bundle) bool {
+	return b.SameRoots(other) && slices.Equal(b.revoked, other.revoked)
+}
+
+// SameRoots is Equal without a look at revoked keys.
+func (b Bundle) SameRoots(other Bundle) bool {
 	return maps.EqualFunc(b.domains, other.domains, func(x, y domain) bool { return x.hash == y.hash })
 }
 
 // PEM returns the roots of one trust domain as a PEM file, for tools that take one.
-func (b Bundle) PEM(trustDomain string) []byte { return encodePEM(b.domains[trustDomain].roots) }
+func (b Bundle) PEM(trustDomain string) []byte {
+	var out []byte
+	for _, root := range b.domains[trustDomain].roots {
+		if namedDomain(root) != trustDomain {
+			out = append(out, domainLine+trustDomain+"\n"...)
+		}
+		out = append(out, Chain{root}.PEM()...)
+	}
+	return out
+}
 
 // MarshalJSON writes the form that the type's comment describes.
 func (b Bundle) MarshalJSON() ([]byte, error) {

@@ -6,6 +6,8 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -30,6 +32,9 @@ const (
 type ServerOptions struct {
 	// Leaf returns the certificate for the server name that the client sent, "" if it sent none.
 	Leaf func(serverName string) (*tls.Certificate, error)
+	// Pinned, unless nil, is asked first for a client under PinnedConfig. It returns the certificate with exactly the roots of the
+	// client's pin, or nil if it does not know them. So a pin from before a rotation of the root still works.
+	Pinned func(pin Hash) *tls.Certificate
 	// Bundle returns the roots that clients are verified against.
 	Bundle func() Bundle
 	// Accept has the last word on a verified client; nil refuses every certificate. See AcceptAny, Expect, ExpectKind.
@@ -51,6 +56,9 @@ func ServerConfig(o ServerOptions) *tls.Config {
 		NextProtos:             o.ALPN,
 		ClientAuth:             tls.RequireAnyClientCert,
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+			if cert := o.pinned(hello); cert != nil {
+				return unexpired(cert, nil)
+			}
 			if o.Leaf == nil {
 				return nil, ErrNoLeaf
 			}
@@ -71,6 +79,23 @@ func ServerConfig(o ServerOptions) *tls.Config {
 		}
 	}
 	return config
+}
+
+// pinProtocol, followed by the pin, is the last application protocol that a pinned client offers. No server selects it. The server
+// name can't carry the pin, because older servers choose between gRPC and HTTP by it.
+const pinProtocol = "mesh-roots/"
+
+func (o ServerOptions) pinned(hello *tls.ClientHelloInfo) *tls.Certificate {
+	if o.Pinned == nil {
+		return nil
+	}
+	for _, protocol := range hello.SupportedProtos {
+		if text, ok := strings.CutPrefix(protocol, pinProtocol); ok {
+			pin, _ := ParseHash(text) // the zero pin has no roots
+			return o.Pinned(pin)
+		}
+	}
+	return nil
 }
 
 // ClientOptions are the parts of ClientConfig. Leaf and Bundle are called in every handshake, from its goroutine, so that both
@@ -108,6 +133,9 @@ func ClientConfig(o ClientOptions) *tls.Config {
 // Bundle.Hash of them equals pin, and then the server is verified against them in full and must be of kind spiffe.KindServer.
 // PeerID of the connection has the trust domain. The zero pin refuses every server.
 func PinnedConfig(pin Hash, serverName string, alpn []string) *tls.Config {
+	if len(alpn) > 0 {
+		alpn = append(slices.Clip(alpn), pinProtocol+pin.String())
+	}
 	config := clientBase(serverName, alpn)
 	config.VerifyConnection = func(cs tls.ConnectionState) error {
 		bundle, err := pinnedBundle(pin, cs.PeerCertificates)

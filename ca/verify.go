@@ -93,13 +93,17 @@ func verifyChain(b Bundle, presented Chain, now time.Time, usage x509.ExtKeyUsag
 		}
 		return spiffe.ID{}, nil, fmt.Errorf("%w: %s: %w", ErrUntrusted, id, err)
 	}
+	verified := b.unrevoked(chains)
+	if verified == nil {
+		return spiffe.ID{}, nil, fmt.Errorf("%w: %s", ErrRevoked, id)
+	}
 	if accept == nil {
 		return spiffe.ID{}, nil, fmt.Errorf("%w: %s, nobody is", ErrUnexpectedPeer, id)
 	}
 	if err := accept(id); err != nil {
 		return spiffe.ID{}, nil, err
 	}
-	return id, chains[0], nil
+	return id, verified, nil
 }
 
 // checkTimes refuses a certificate outside of its validity. The message carries the difference, since a peer's wrong clock

@@ -18,8 +18,11 @@ import (
 type Config struct {
 	// Position is that of the newest data in the plan.
 	Position catalog.Position `json:"position"`
-	// Bundle has the roots of every trust domain that is allowed.
+	// Bundle has the roots of every trust domain that is allowed, and the revoked keys.
 	Bundle ca.Bundle `json:"bundle"`
+	// Leaving, unless zero, is the key of a root that is about to leave Bundle. The proxy moves
+	// its pools to new connections, and counts the connections that still depend on that root.
+	Leaving ca.Hash `json:"leaving,omitzero"`
 	// TrustDomain is the proxy's own.
 	TrustDomain string `json:"trust_domain"`
 	// Zone is the zone of the proxy, empty if it is not known. The proxy prefers

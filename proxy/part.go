@@ -31,6 +31,9 @@ const (
 	PartInbound  PartKind = "inbound"
 	PartCluster  PartKind = "cluster"
 	PartPolicy   PartKind = "policy"
+	// PartRevoked has the bundle's revoked keys, if there are any. It is a kind of its own so that an older proxy refuses the plan, and does
+	// not claim to enforce it.
+	PartRevoked PartKind = "revoked"
 )
 
 // Part is one independently replaceable piece of a Config: the unit in which changes travel and are stored.
@@ -64,6 +67,7 @@ type planPart struct {
 	AccessLog   string           `json:"access_log,omitempty"`
 	Tracing     *Tracing         `json:"tracing,omitempty"`
 	Limits      Limits           `json:"limits,omitzero"`
+	Leaving     ca.Hash          `json:"leaving,omitzero"`
 	// Callees are the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
 	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
 }
@@ -86,7 +90,11 @@ func Split(c Config) ([]Part, error) {
 		Position: c.Position, TrustDomain: c.TrustDomain, Zone: c.Zone, AccessLog: c.AccessLog, Limits: c.Limits,
 		Callees: map[catalog.Name]map[string]traffic.Callee{}, Tracing: c.Tracing,
 	}
+	head.Leaving = c.Leaving
 	add(PartBundle, "", c.Bundle)
+	if revoked := c.Bundle.Revoked(); len(revoked) > 0 {
+		add(PartRevoked, "", revoked)
+	}
 	for _, l := range c.Listeners {
 		add(PartListener, l.Name, l)
 	}
@@ -155,6 +163,7 @@ func Assemble(parts []Part) (Config, error) {
 	if err := errors.Join(errs...); err != nil {
 		return Config{}, err
 	}
+	c.Leaving = head.Leaving
 	for i, p := range c.Policies {
 		c.Policies[i].Traffic = head.Callees[p.Service]
 	}
@@ -170,6 +179,10 @@ func (c *Config) add(p Part, head *planPart) (err error) {
 		c.Tracing = head.Tracing
 	case PartBundle:
 		c.Bundle, err = decode(p, func(ca.Bundle) string { return "" })
+	case PartRevoked: // sorted after the bundle
+		var revoked ca.Keys
+		revoked, err = decode(p, func(ca.Keys) string { return "" })
+		c.Bundle = c.Bundle.Revoke(revoked...)
 	case PartListener:
 		err = appendPart(&c.Listeners, p, func(l Listener) string { return l.Name })
 	case PartInbound:

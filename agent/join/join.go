@@ -355,9 +355,11 @@ func ask(ctx context.Context, cfg Config, token ca.JoinToken, key *ecdsa.Private
 	verify := config.VerifyConnection
 	var handshake atomic.Pointer[error] // gRPC would return the text only
 	handshake.Store(new(error))
+	var presented atomic.Pointer[ca.Chain]
 	config.VerifyConnection = func(cs tls.ConnectionState) error {
 		err := verify(cs)
 		handshake.Store(&err)
+		presented.Store(new(ca.Chain(cs.PeerCertificates)))
 		return err
 	}
 	// HTTPS_PROXY is for the web: it doesn't lead to the servers.
@@ -370,7 +372,7 @@ func ask(ctx context.Context, cfg Config, token ca.JoinToken, key *ecdsa.Private
 	if err != nil {
 		return nil, cause(cfg, *handshake.Load(), err)
 	}
-	return accept(cfg, token, key, resp)
+	return accept(cfg, token, key, *presented.Load(), resp)
 }
 
 // cause turns a failure into one of the package's errors.
@@ -418,15 +420,19 @@ func skew(server time.Time) string {
 	}
 }
 
-// accept returns the identity in the answer, which must have the roots that the token
-// pins and a certificate for this node.
-func accept(cfg Config, token ca.JoinToken, key *ecdsa.PrivateKey, resp *meshpb.JoinResponse) (*Identity, error) {
+// accept returns the identity in the answer, which must have a certificate for this node, and
+// the roots that the token pins. After a rotation it has their successors: roots under which
+// the server, which the pin has proved, is valid too.
+func accept(cfg Config, token ca.JoinToken, key *ecdsa.PrivateKey, server ca.Chain, resp *meshpb.JoinResponse) (*Identity, error) {
 	var bundle ca.Bundle
 	if err := json.Unmarshal(resp.GetBundle(), &bundle); err != nil {
 		return nil, fmt.Errorf("%w: its roots: %w", cfg.impostor(), err)
 	}
 	if got := bundle.Hash(resp.GetTrustDomain()); got != token.Roots {
-		return nil, fmt.Errorf("%w: it sent roots with hash %s, want %s", cfg.impostor(), got, token.Roots)
+		ours := ca.ExpectKind(resp.GetTrustDomain(), spiffe.KindServer)
+		if _, _, err := ca.VerifyPeer(bundle, server.DER(), time.Now(), x509.ExtKeyUsageServerAuth, ours); err != nil {
+			return nil, fmt.Errorf("%w: it sent roots with hash %s, want %s", cfg.impostor(), got, token.Roots)
+		}
 	}
 	leaf, err := ca.ParseIssued(bundle, resp.GetChain(), key, spiffe.Node(resp.GetTrustDomain(), cfg.Node))
 	clocks := ""

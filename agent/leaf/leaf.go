@@ -10,6 +10,7 @@ package leaf
 import (
 	"cmp"
 	"context"
+	"crypto/ecdsa"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -54,6 +55,9 @@ type Config struct {
 	Client func() (meshpb.MeshClient, <-chan struct{})
 	// Bundle returns the roots that a new leaf must chain to.
 	Bundle func() ca.Bundle
+	// Outdated, unless nil, reports whether a leaf must be replaced before its time: it is revoked,
+	// or its root is leaving. Call Review when the answers may have changed.
+	Outdated func(*ca.Leaf) bool
 }
 
 // Status is the state of one identity's leaf.
@@ -65,6 +69,8 @@ type Status struct {
 	// Alarm says that renewal failed until three quarters of the leaf's life
 	// were over, or that there is no leaf.
 	Alarm bool `json:"alarm,omitzero"`
+	// Outdated says that the leaf is revoked, or that its root is leaving.
+	Outdated bool `json:"outdated,omitzero"`
 	// Refused says that the server does not allow this host the identity. An
 	// earlier leaf stays in use until it expires.
 	Refused bool   `json:"refused,omitzero"`
@@ -85,10 +91,12 @@ type Manager struct {
 
 // entry is one identity.
 type entry struct {
-	leaf    *ca.Leaf // nil: none that is valid
-	renewAt time.Time
-	alarmed bool
+	leaf     *ca.Leaf // nil: none that is valid
+	renewAt  time.Time
+	alarmed  bool
+	outdated bool
 	// After a failure:
+	key     *ecdsa.PrivateKey // the next request has the same one, as the servers record each key
 	err     string
 	refused bool
 	backoff time.Duration
@@ -129,11 +137,22 @@ func (m *Manager) Load() error {
 }
 
 // Adopt takes the leaf that the host got by joining and keeps it on disk, unless
-// the present one is valid for longer.
+// the present one is the better one: not outdated, or else valid for longer.
 func (m *Manager) Adopt(l *ca.Leaf) error {
-	if held := m.Leaf(l.ID()); held != nil && !l.NotAfter().After(held.NotAfter()) {
-		return nil
+	if held := m.Leaf(l.ID()); held != nil {
+		keep := !l.NotAfter().After(held.NotAfter())
+		if outdated := m.outdated(l); outdated != m.outdated(held) {
+			keep = outdated
+		}
+		if keep {
+			return nil
+		}
 	}
+	return m.Replace(l)
+}
+
+// Replace is Adopt whatever the present leaf is.
+func (m *Manager) Replace(l *ca.Leaf) error {
 	if err := m.store(l); err != nil {
 		return err
 	}
@@ -159,7 +178,7 @@ func (m *Manager) use(l *ca.Leaf) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.entries[l.ID()] = &entry{leaf: l, renewAt: l.RenewAt(rand.Float64())} //nolint:gosec // spreads load, guards nothing
+	m.entries[l.ID()] = m.newEntry(l)
 	m.changed.Announce()
 	m.wake.Announce()
 }
@@ -210,6 +229,35 @@ func (m *Manager) Retry() {
 	m.wake.Announce()
 }
 
+func (m *Manager) newEntry(l *ca.Leaf) *entry {
+	return &entry{leaf: l, outdated: m.outdated(l), renewAt: l.RenewAt(rand.Float64())} //nolint:gosec // spreads load, guards nothing
+}
+
+func (m *Manager) outdated(l *ca.Leaf) bool {
+	return l != nil && m.cfg.Outdated != nil && m.cfg.Outdated(l)
+}
+
+// Review makes Run replace the leaves that are outdated now. They stay in use until it has.
+func (m *Manager) Review() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, e := range m.entries {
+		e.outdated, e.retryAt = m.outdated(e.leaf), time.Time{}
+	}
+	m.changed.Announce()
+	m.wake.Announce()
+}
+
+// Renew makes Run replace the leaf of an identity now.
+func (m *Manager) Renew(id spiffe.ID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if e := m.entries[id]; e != nil {
+		e.renewAt = time.Now()
+		m.wake.Announce()
+	}
+}
+
 // Leaf returns the valid leaf of an identity, nil if there is none.
 func (m *Manager) Leaf(id spiffe.ID) *ca.Leaf {
 	m.mu.Lock()
@@ -257,7 +305,7 @@ func (m *Manager) Status() []Status {
 		}
 		s := Status{ID: id, Refused: e.refused, Error: e.err, Alarm: e.leaf == nil || e.alarmed}
 		if e.leaf != nil {
-			s.NotAfter, s.RenewAt = e.leaf.NotAfter(), e.renewAt
+			s.NotAfter, s.RenewAt, s.Outdated = e.leaf.NotAfter(), e.renewAt, e.outdated
 		}
 		all = append(all, s)
 	}
@@ -312,7 +360,7 @@ func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
 			sooner(e.leaf.NotAfter())
 			sooner(alarmAt(e.leaf))
 		}
-		if now.Before(e.renewAt) || now.Before(e.retryAt) {
+		if now.Before(e.renewAt) && !e.outdated || now.Before(e.retryAt) {
 			sooner(e.renewAt)
 			sooner(e.retryAt)
 			continue
@@ -351,8 +399,12 @@ func alarmAt(l *ca.Leaf) time.Time {
 func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe.ID) {
 	m.mu.Lock()
 	retries := m.retries
+	key, err := m.keyFor(id)
 	m.mu.Unlock()
-	l, err := m.request(ctx, client, id)
+	var l *ca.Leaf
+	if err == nil {
+		l, err = m.request(ctx, client, id, key)
+	}
 	if ctx.Err() != nil {
 		return
 	}
@@ -369,14 +421,22 @@ func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe
 		return // not wanted any more
 	}
 	defer m.changed.Announce()
-	if err != nil && l != nil && (e.leaf == nil || e.alarmed) {
+	if err != nil && l != nil && (e.leaf == nil || e.alarmed || e.outdated) {
 		// The disk fails, and the old leaf is about to expire: a leaf that a restart
 		// would lose is better than none. Run asks again until one is on disk.
 		e.leaf, e.alarmed = l, false
 	}
 	if err == nil {
-		m.entries[id] = &entry{leaf: l, renewAt: l.RenewAt(rand.Float64())} //nolint:gosec // spreads load, guards nothing
+		next := m.newEntry(l)
+		if next.outdated || !next.renewAt.After(time.Now()) { // the next one would be no better
+			next.backoff = e.backoff
+			next.wait()
+		}
+		m.entries[id] = next
 		return
+	}
+	if errors.Is(err, ca.ErrRevoked) {
+		e.key = nil
 	}
 	reason, _ := meshpb.ReasonOf(err)
 	switch {
@@ -393,18 +453,28 @@ func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe
 		m.wake.Announce()
 		return
 	}
+	e.wait()
+}
+
+// wait puts off the next request, for longer each time.
+func (e *entry) wait() {
 	e.backoff = min(max(2*e.backoff, minBackoff), maxBackoff)
 	e.retryAt = time.Now().Add(e.backoff/2 + rand.N(e.backoff)) //nolint:gosec // spreads load, guards nothing
 }
 
-// request makes a key and gets a leaf for it.
-func (m *Manager) request(ctx context.Context, client meshpb.MeshClient, id spiffe.ID) (*ca.Leaf, error) {
+// keyFor returns the key for the next leaf of an identity. m.mu is held.
+func (m *Manager) keyFor(id spiffe.ID) (key *ecdsa.PrivateKey, err error) {
+	e := cmp.Or(m.entries[id], &entry{})
+	if e.key == nil {
+		e.key, err = ca.GenerateKey()
+	}
+	return e.key, err
+}
+
+// request gets a leaf for a key.
+func (m *Manager) request(ctx context.Context, client meshpb.MeshClient, id spiffe.ID, key *ecdsa.PrivateKey) (*ca.Leaf, error) {
 	ctx, cancel := context.WithTimeout(ctx, signTimeout)
 	defer cancel()
-	key, err := ca.GenerateKey()
-	if err != nil {
-		return nil, err
-	}
 	csr, err := ca.NewCSR(key)
 	if err != nil {
 		return nil, err

@@ -31,6 +31,9 @@ type Topic struct {
 // Roots is the topic of the trusted roots.
 func Roots() Topic { return Topic{Kind: "roots"} }
 
+// CA is the topic of the revoked keys, and of the step of a rotation.
+func CA() Topic { return Topic{Kind: "ca"} }
+
 // Node is the topic of the caller's own node.
 func Node() Topic { return Topic{Kind: "node"} }
 

@@ -71,7 +71,7 @@ func run(cfg config) (code int, err error) {
 	}
 	client := feed.ClientConfig{
 		Socket: cfg.feed, Proxy: cfg.id, Version: release.Version(version), FeatureLevel: catalog.FeatureLevel, Log: p.log,
-		Cache: cache, Watcher: p.plane, Restart: p.replaceLater, RateLimits: p.plane.RateLimits(),
+		Cache: cache, Watcher: p.plane, Restart: p.replaceLater, Leaving: p.plane.Leaving, RateLimits: p.plane.RateLimits(),
 	}
 	if cfg.successor {
 		if p.predecessor, err = meetPredecessor(); err != nil {

@@ -143,7 +143,7 @@ func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 		}
 		key := endpointKey{
 			Key: s.stateKey(cl, ep), address: ep.Address, serverName: ep.ServerName, protocol: cl.Protocol.OrAuto(), upgrade: cl.Upgrade,
-			service: cl.Service, source: of.source, serial: serial, roots: s.config.Bundle.Hash(cl.Service.TrustDomain),
+			service: cl.Service, source: of.source, serial: serial, roots: s.lasting.Hash(cl.Service.TrustDomain),
 			limits: s.config.Limits, connect: of.connect,
 		}
 		e := cmp.Or(s.endpoints[key], c.before.endpoints[key])

@@ -135,7 +135,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 			return nil, 0, ReasonProtocol
 		}
 		if s != begun { // the roots that the handshake trusted may be gone
-			if reason := c.peer.review(time.Now(), s, map[string]error{}); reason != "" {
+			if reason := c.peer.review(time.Now(), s, true, verdicts{}); reason != "" {
 				return nil, 0, reason
 			}
 		}

@@ -28,13 +28,14 @@ const (
 // peerProof is what made a TLS connection trusted. The zero value is that of a plain connection, which needs no proof.
 type peerProof struct {
 	raw   [][]byte // the peer's chain as it was presented
+	key   ca.Hash  // of its leaf
 	usage x509.ExtKeyUsage
 	until time.Time // the earliest end of a certificate of either side; zero is never
 }
 
 // newPeerProof keeps the proof of a finished handshake, in which this side presented own.
 func newPeerProof(cs tls.ConnectionState, own *ca.Leaf, usage x509.ExtKeyUsage) peerProof {
-	proof := peerProof{usage: usage}
+	proof := peerProof{usage: usage, key: ca.KeyOf(cs.PeerCertificates[0])}
 	for _, cert := range cs.PeerCertificates {
 		proof.raw = append(proof.raw, cert.Raw)
 		if proof.until.IsZero() || cert.NotAfter.Before(proof.until) {
@@ -47,24 +48,82 @@ func newPeerProof(cs tls.ConnectionState, own *ca.Leaf, usage x509.ExtKeyUsage) 
 	return proof
 }
 
-// review checks the peer's chain against the roots of a snapshot. Many connections have the same peer, so verdicts keeps the results of
-// this review by leaf.
-func (p *peerProof) review(now time.Time, s *snapshot, verdicts map[string]error) Reason {
-	if len(p.raw) == 0 {
+// verdicts keeps by leaf whether one bundle trusts a peer, because many connections have the same peer.
+type verdicts map[string]bool
+
+// review checks the peer against the revoked keys of a snapshot and, if they may have changed, against its roots.
+func (p peerProof) review(now time.Time, s *snapshot, rootsChanged bool, known verdicts) Reason {
+	switch {
+	case len(p.raw) == 0:
+		return ""
+	case s.config.Bundle.IsRevoked(p.key):
+		return ReasonRevoked
+	case rootsChanged && !p.trusted(now, s.config.Bundle, known):
+		return ReasonUntrusted
+	default:
 		return ""
 	}
-	err, known := verdicts[string(p.raw[0])]
-	if !known {
-		_, _, err = ca.VerifyPeer(s.config.Bundle, p.raw, now, p.usage, ca.AcceptAny)
-		verdicts[string(p.raw[0])] = err
-	}
-	if err != nil {
-		return ReasonUntrusted
-	}
-	return ""
 }
 
-func (p *peerProof) expired(now time.Time) bool { return !p.until.IsZero() && now.After(p.until) }
+// trusted reports whether the peer's chain leads to a root of the bundle. Expiry has its own rules, see connection.review.
+func (p peerProof) trusted(now time.Time, b ca.Bundle, known verdicts) bool {
+	ok, asked := known[string(p.raw[0])]
+	if !asked {
+		if p.expired(now) {
+			now = p.until
+		}
+		_, _, err := ca.VerifyPeer(b, p.raw, now, p.usage, ca.AcceptAny)
+		ok = err == nil
+		known[string(p.raw[0])] = ok
+	}
+	return ok
+}
+
+// proof returns c.peer, which an outbound session gets when it is in the table already.
+func (c *connection) proof() peerProof {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.peer
+}
+
+// leavingCount is what Leaving keeps from one call to the next: the verdicts of a bundle about the peers that were connected.
+type leavingCount struct {
+	bundle ca.Bundle
+	known  verdicts
+}
+
+// Leaving returns how many connections with other proxies would be cut if the root that the plan calls leaving were gone.
+func (p *Plane) Leaving() (n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s, before := p.current(), p.leaving
+	if p.leaving = (leavingCount{}); s.config.Leaving.IsZero() {
+		return 0
+	}
+	if !before.bundle.SameRoots(s.lasting) {
+		before.known = nil
+	}
+	p.leaving = leavingCount{s.lasting, verdicts{}}
+	count := func(proof peerProof) {
+		if ok, asked := before.known[string(proof.raw[0])]; asked {
+			p.leaving.known[string(proof.raw[0])] = ok
+		}
+		if !proof.trusted(time.Now(), s.lasting, p.leaving.known) {
+			n++
+		}
+	}
+	for _, c := range p.connections.all() {
+		if proof := c.proof(); proof.usage == x509.ExtKeyUsageClientAuth { // the others are among the dialed ones
+			count(proof)
+		}
+	}
+	for _, d := range p.dialed.all() {
+		count(d.proof)
+	}
+	return n
+}
+
+func (p peerProof) expired(now time.Time) bool { return !p.until.IsZero() && now.After(p.until) }
 
 // dialedConn is the TCP connection under the TLS of a connection to another proxy, or to a host outside the mesh. It is in its set until
 // it is closed. A connection to a proxy enters the set at the end of its handshake.
@@ -82,9 +141,9 @@ func (d *dialedConn) Close() error {
 
 // reviewDialed resets the connections to other proxies that are not trusted any more. A TCP session that is idle ends earlier, see
 // connection.review. Pools were replaced before their certificates ended, so a connection that is left long after is stuck.
-func (p *Plane) reviewDialed(now time.Time, s *snapshot, bundleChanged bool, verdicts map[string]error) {
+func (p *Plane) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, known verdicts) {
 	for _, d := range p.dialed.all() {
-		if now.After(d.proof.until.Add(expiryGrace)) || bundleChanged && d.proof.review(now, s, verdicts) != "" {
+		if now.After(d.proof.until.Add(expiryGrace)) || d.proof.review(now, s, rootsChanged, known) != "" {
 			reset(d)
 		}
 	}
@@ -123,7 +182,7 @@ func (p *Plane) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrec
 		p.dialed.add(d)
 		e.expires.Store(min(d.proof.until.Unix(), cmp.Or(e.expires.Load(), d.proof.until.Unix())))
 		// The bundle may have changed after the handshake used it, and before the connection was in the set.
-		if s := p.current(); s != before && d.proof.review(time.Now(), s, map[string]error{}) != "" {
+		if s := p.current(); s != before && d.proof.review(time.Now(), s, true, verdicts{}) != "" {
 			err = ca.ErrUntrusted
 		}
 	}

@@ -72,6 +72,7 @@ type Plane struct {
 	listeners map[string]*listener
 	spawn     func(*listener) // accepts from it; nil unless Run runs
 	stopped   bool
+	leaving   leavingCount
 	draining  atomic.Bool // nothing new is accepted
 	impatient atomic.Bool // connections that wait for a request are closed
 	crowded   atomic.Bool // a listener has nearly as many connections as it may
@@ -177,7 +178,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapshot) int {
 	p.rateLimits.attach(next)
 	p.snapshot.Store(next)
-	closed := p.review(ctx, now, next, !before.config.Bundle.Equal(next.config.Bundle))
+	closed := p.review(ctx, now, next, !before.config.Bundle.SameRoots(next.config.Bundle))
 	before.retire(next)
 	return closed
 }
@@ -334,19 +335,19 @@ func (p *Plane) Drain(ctx, patient context.Context) Drained {
 func (p *Plane) Left() int { return int(p.accepted.Load()) }
 
 // review checks every live connection under a snapshot, and returns how many connections and streams it cut.
-func (p *Plane) review(ctx context.Context, now time.Time, s *snapshot, bundleChanged bool) int {
+func (p *Plane) review(ctx context.Context, now time.Time, s *snapshot, rootsChanged bool) int {
 	cut := 0
-	verdicts := map[string]error{}
+	verdicts := verdicts{}
 	for _, c := range p.connections.all() {
 		reason, streams := c.review(now, s)
 		cut += streams
-		if reason == "" && bundleChanged {
-			reason = c.peer.review(now, s, verdicts)
+		if reason == "" && (rootsChanged || len(s.config.Bundle.Revoked()) > 0) {
+			reason = c.proof().review(now, s, rootsChanged, verdicts)
 		}
 		if reason != "" && c.abort(ctx, reason) {
 			cut++
 		}
 	}
-	p.reviewDialed(now, s, bundleChanged, verdicts)
+	p.reviewDialed(now, s, rootsChanged, verdicts)
 	return cut
 }

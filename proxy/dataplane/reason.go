@@ -31,6 +31,7 @@ const (
 	ReasonAged             Reason = "max-connection-age"  // it is idle, and older than the service allows
 	ReasonExpired          Reason = "certificate-expired" // a certificate of the connection has ended
 	ReasonUntrusted        Reason = "untrusted"           // the peer's roots were removed from the bundle
+	ReasonRevoked          Reason = "revoked"             // the peer's certificate was revoked
 	ReasonNoInstance       Reason = "no-healthy-instance" // there is no instance to connect to
 	ReasonConnect          Reason = "connect-failed"      // every instance that was tried refused or did not answer
 	ReasonHandshakeTimeout Reason = "timeout"             // the handshake took too long
@@ -59,6 +60,8 @@ func handshakeReason(err error) Reason {
 		return ReasonPlaintext
 	case errors.Is(err, ca.ErrNoLeaf):
 		return ReasonNoLeaf
+	case errors.Is(err, ca.ErrRevoked):
+		return ReasonRevoked
 	case errors.Is(err, ca.ErrUnknownTrustDomain), errors.Is(err, ca.ErrUntrusted), errors.Is(err, ca.ErrUsage),
 		errors.Is(err, ca.ErrPeerChain), errors.Is(err, ca.ErrUnexpectedPeer):
 		return ReasonUntrusted

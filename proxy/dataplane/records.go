@@ -225,7 +225,7 @@ func requestVerdict(r *l7.Record) flow.Verdict {
 func (p *Plane) connectionRefused(c *connection, reason Reason) {
 	p.logConnection(c, 0, 0, reason)
 	verdict := flow.Failed
-	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonNotHTTP {
+	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonRevoked || reason == ReasonNotHTTP {
 		verdict = flow.Denied
 		if !c.target.IsZero() {
 			key := metrics.EdgeKey{Direction: c.direction, Source: c.source, Destination: flow.Service(c.target)}
@@ -249,7 +249,7 @@ func (p *Plane) sessionEnded(c *connection, sent, received int64, reason Reason)
 	c.edge.Open.Add(-1)
 	p.logConnection(c, sent, received, reason)
 	verdict := flow.Passed
-	if reason == ReasonPolicyChanged || reason == ReasonUntrusted {
+	if reason == ReasonPolicyChanged || reason == ReasonUntrusted || reason == ReasonRevoked {
 		verdict = flow.Denied
 		c.edge.Denied.Inc()
 	} else if p.recorder.Idle() {

@@ -33,8 +33,9 @@ const (
 // snapshots before and after it.
 type snapshot struct {
 	config    proxy.Config
-	limits    Limits  // those of the plan, or else of the process
-	outbound  servers // of new connections
+	lasting   ca.Bundle // that of config, without the root that is leaving
+	limits    Limits    // those of the plan, or else of the process
+	outbound  servers   // of new connections
 	inbound   servers
 	leaves    map[spiffe.ID]*ca.Leaf
 	inbounds  map[string]*inboundRoute  // by server name
@@ -133,6 +134,7 @@ type endpoint struct {
 func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	s := &snapshot{
 		config:    cfg,
+		lasting:   cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
 		leaves:    map[spiffe.ID]*ca.Leaf{},
 		inbounds:  make(map[string]*inboundRoute, len(cfg.Inbounds)),
 		upstreams: make(map[string]*upstreamRoute, len(cfg.Listeners)),

@@ -73,6 +73,8 @@ type ClientConfig struct {
 	Log *slog.Logger
 	// Watcher answers the agent's queries; nil answers none.
 	Watcher Watcher
+	// Leaving counts the connections that depend on the root that the plan calls leaving; nil counts none.
+	Leaving func() int
 	// Cache keeps plan and keys; nil keeps nothing.
 	Cache *DiskCache
 	// Sockets are listening sockets that another process has passed, by listener name. The Client owns them from now on.
@@ -105,6 +107,7 @@ type Client struct {
 	sockets map[string]*clientSocket
 	running bool // a plan was applied
 	alone   bool
+	said    Applied // the last answer
 	shares  savedShares
 	// cached is the plan on disk, until one is in force.
 	cached  []proxy.Part
@@ -253,6 +256,9 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 		case <-retry.C:
 			if c.alone && c.conn == nil && c.now() != Draining && c.openMissing(ctx) {
 				c.apply(ctx, h, c.config)
+			}
+			if c.said.Leaving > 0 && c.cfg.Leaving() != c.said.Leaving {
+				c.answer(ctx, Applied{Open: c.said.Open})
 			}
 		case a := <-c.pieces:
 			c.piece(ctx, a)
@@ -486,6 +492,10 @@ func (c *Client) apply(ctx context.Context, h Handler, cfg proxy.Config) {
 
 func (c *Client) answer(ctx context.Context, a Applied) {
 	a.Position = c.config.Position
+	if c.cfg.Leaving != nil {
+		a.Leaving = c.cfg.Leaving()
+	}
+	c.said = a
 	c.write(ctx, Frame{Applied: &a})
 }
 

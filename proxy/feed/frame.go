@@ -97,6 +97,8 @@ type Applied struct {
 	Closed uint64 `json:"closed,omitempty"`
 	// Open is how many connections are open.
 	Open int `json:"open"`
+	// Leaving is how many of them depend on the root that the plan calls leaving.
+	Leaving int `json:"leaving,omitempty"`
 }
 
 // Bye ends a session on purpose: the process is about to exit.

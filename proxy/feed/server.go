@@ -97,6 +97,8 @@ type ProxyStatus struct {
 	Closed uint64 `json:"closed"`
 	// Open is how many connections were open at the last report.
 	Open int `json:"open"`
+	// Leaving is how many depend on the root that its plan calls leaving.
+	Leaving int `json:"leaving,omitempty"`
 	// Until is when a draining process cuts the connections that are left; zero is never.
 	Until time.Time `json:"until,omitzero"`
 	// Sockets are the names of the listening sockets that it was given or offered, sorted.

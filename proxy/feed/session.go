@@ -195,7 +195,7 @@ func (s *Server) applied(sess *session, a *Applied) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := &sess.status
-	st.Applied, st.Open = a.Position, a.Open
+	st.Applied, st.Open, st.Leaving = a.Position, a.Open, a.Leaving
 	st.Closed += a.Closed
 	if a.Seq != 0 && a.Seq == sess.sent {
 		if a.Refused == "" {

@@ -886,6 +886,94 @@ func (x *ShareResponse) GetGrant() []byte {
 	return nil
 }
 
+type AcknowledgeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Step          string                 `protobuf:"bytes,1,opt,name=step,proto3" json:"step,omitempty"`             // the ID of a ca.Step
+	Unfinished    string                 `protobuf:"bytes,2,opt,name=unfinished,proto3" json:"unfinished,omitempty"` // what the host still waits for; empty: it is done
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeRequest) Reset() {
+	*x = AcknowledgeRequest{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeRequest) ProtoMessage() {}
+
+func (x *AcknowledgeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeRequest.ProtoReflect.Descriptor instead.
+func (*AcknowledgeRequest) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *AcknowledgeRequest) GetStep() string {
+	if x != nil {
+		return x.Step
+	}
+	return ""
+}
+
+func (x *AcknowledgeRequest) GetUnfinished() string {
+	if x != nil {
+		return x.Unfinished
+	}
+	return ""
+}
+
+type AcknowledgeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeResponse) Reset() {
+	*x = AcknowledgeResponse{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeResponse) ProtoMessage() {}
+
+func (x *AcknowledgeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeResponse.ProtoReflect.Descriptor instead.
+func (*AcknowledgeResponse) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
+}
+
 type LeaveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -894,7 +982,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -906,7 +994,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -919,7 +1007,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
 }
 
 type LeaveResponse struct {
@@ -931,7 +1019,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1031,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1044,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LeaveResponse) GetPosition() *Position {
@@ -982,7 +1070,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -994,7 +1082,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1007,7 +1095,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SyncRequest) GetMessage() isSyncRequest_Message {
@@ -1109,7 +1197,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1121,7 +1209,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1134,7 +1222,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Hello) GetSession() string {
@@ -1180,7 +1268,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1280,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1293,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
 }
 
 // Subscribe replaces the set of topics.
@@ -1218,7 +1306,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +1318,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +1331,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Subscribe) GetTopics() []*Topic {
@@ -1259,6 +1347,7 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	roots         -            -            TRUST_DOMAIN: {"pem": "…"}
 //	servers       -            -            KEY: {"address": "host:port"}, where agents reach each
 //	bundles       -            -            TRUST_DOMAIN: svid.Bundle; the mesh's own has only JWT keys
+//	ca            -            -            step: ca.Step; revoked: ca.Keys
 //	node          -            -            spec: catalog.Node, the caller's own
 //	intentions    ns/service   -            KEY: intentions.Intention, all that apply to the
 //	                                        destination; it must be registered on the node
@@ -1284,7 +1373,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1296,7 +1385,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1309,7 +1398,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Topic) GetKind() string {
@@ -1347,7 +1436,7 @@ type Applied struct {
 
 func (x *Applied) Reset() {
 	*x = Applied{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1359,7 +1448,7 @@ func (x *Applied) String() string {
 func (*Applied) ProtoMessage() {}
 
 func (x *Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1372,7 +1461,7 @@ func (x *Applied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Applied.ProtoReflect.Descriptor instead.
 func (*Applied) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Applied) GetProxy() string {
@@ -1420,7 +1509,7 @@ type Problems struct {
 
 func (x *Problems) Reset() {
 	*x = Problems{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1432,7 +1521,7 @@ func (x *Problems) String() string {
 func (*Problems) ProtoMessage() {}
 
 func (x *Problems) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1445,7 +1534,7 @@ func (x *Problems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problems.ProtoReflect.Descriptor instead.
 func (*Problems) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Problems) GetList() []byte {
@@ -1469,7 +1558,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1570,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1583,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -1564,7 +1653,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1665,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1678,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Welcome) GetServer() string {
@@ -1625,7 +1714,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1637,7 +1726,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1650,7 +1739,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -1686,7 +1775,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +1787,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +1800,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -1753,7 +1842,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1765,7 +1854,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1778,7 +1867,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Alive) GetPosition() *Position {
@@ -1799,7 +1888,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1811,7 +1900,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1824,7 +1913,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -1852,7 +1941,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1864,7 +1953,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1877,7 +1966,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -1955,7 +2044,13 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\fShareRequest\x12\x14\n" +
 	"\x05usage\x18\x01 \x01(\fR\x05usage\"%\n" +
 	"\rShareResponse\x12\x14\n" +
-	"\x05grant\x18\x01 \x01(\fR\x05grant\"\x0e\n" +
+	"\x05grant\x18\x01 \x01(\fR\x05grant\"H\n" +
+	"\x12AcknowledgeRequest\x12\x12\n" +
+	"\x04step\x18\x01 \x01(\tR\x04step\x12\x1e\n" +
+	"\n" +
+	"unfinished\x18\x02 \x01(\tR\n" +
+	"unfinished\"\x15\n" +
+	"\x13AcknowledgeResponse\"\x0e\n" +
 	"\fLeaveRequest\"?\n" +
 	"\rLeaveResponse\x12.\n" +
 	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\"\x8c\x02\n" +
@@ -2013,12 +2108,13 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x05query\x18\x02 \x01(\fR\x05query\"5\n" +
 	"\vWatchAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06answer\x18\x02 \x01(\fR\x06answer2\xe0\x03\n" +
+	"\x06answer\x18\x02 \x01(\fR\x06answer2\xac\x04\n" +
 	"\x04Mesh\x125\n" +
 	"\x04Join\x12\x15.meshd.v1.JoinRequest\x1a\x16.meshd.v1.JoinResponse\x129\n" +
 	"\x04Sync\x12\x15.meshd.v1.SyncRequest\x1a\x16.meshd.v1.SyncResponse(\x010\x01\x125\n" +
 	"\x04Sign\x12\x15.meshd.v1.SignRequest\x1a\x16.meshd.v1.SignResponse\x12>\n" +
-	"\aSignJWT\x12\x18.meshd.v1.SignJWTRequest\x1a\x19.meshd.v1.SignJWTResponse\x12A\n" +
+	"\aSignJWT\x12\x18.meshd.v1.SignJWTRequest\x1a\x19.meshd.v1.SignJWTResponse\x12J\n" +
+	"\vAcknowledge\x12\x1c.meshd.v1.AcknowledgeRequest\x1a\x1d.meshd.v1.AcknowledgeResponse\x12A\n" +
 	"\bRegister\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x128\n" +
 	"\x05Share\x12\x16.meshd.v1.ShareRequest\x1a\x17.meshd.v1.ShareResponse\x128\n" +
 	"\x05Leave\x12\x16.meshd.v1.LeaveRequest\x1a\x17.meshd.v1.LeaveResponse\x128\n" +
@@ -2036,39 +2132,41 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_server_meshpb_mesh_proto_goTypes = []any{
-	(*Position)(nil),         // 0: meshd.v1.Position
-	(*JoinRequest)(nil),      // 1: meshd.v1.JoinRequest
-	(*InstanceDocument)(nil), // 2: meshd.v1.InstanceDocument
-	(*HostCertificate)(nil),  // 3: meshd.v1.HostCertificate
-	(*JoinResponse)(nil),     // 4: meshd.v1.JoinResponse
-	(*SignRequest)(nil),      // 5: meshd.v1.SignRequest
-	(*SignResponse)(nil),     // 6: meshd.v1.SignResponse
-	(*SignJWTRequest)(nil),   // 7: meshd.v1.SignJWTRequest
-	(*SignJWTResponse)(nil),  // 8: meshd.v1.SignJWTResponse
-	(*Registration)(nil),     // 9: meshd.v1.Registration
-	(*RegisterRequest)(nil),  // 10: meshd.v1.RegisterRequest
-	(*RegisterResponse)(nil), // 11: meshd.v1.RegisterResponse
-	(*Refusal)(nil),          // 12: meshd.v1.Refusal
-	(*ShareRequest)(nil),     // 13: meshd.v1.ShareRequest
-	(*ShareResponse)(nil),    // 14: meshd.v1.ShareResponse
-	(*LeaveRequest)(nil),     // 15: meshd.v1.LeaveRequest
-	(*LeaveResponse)(nil),    // 16: meshd.v1.LeaveResponse
-	(*SyncRequest)(nil),      // 17: meshd.v1.SyncRequest
-	(*Hello)(nil),            // 18: meshd.v1.Hello
-	(*Heartbeat)(nil),        // 19: meshd.v1.Heartbeat
-	(*Subscribe)(nil),        // 20: meshd.v1.Subscribe
-	(*Topic)(nil),            // 21: meshd.v1.Topic
-	(*Applied)(nil),          // 22: meshd.v1.Applied
-	(*Problems)(nil),         // 23: meshd.v1.Problems
-	(*SyncResponse)(nil),     // 24: meshd.v1.SyncResponse
-	(*Welcome)(nil),          // 25: meshd.v1.Welcome
-	(*Batch)(nil),            // 26: meshd.v1.Batch
-	(*Item)(nil),             // 27: meshd.v1.Item
-	(*Alive)(nil),            // 28: meshd.v1.Alive
-	(*WatchQuery)(nil),       // 29: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),      // 30: meshd.v1.WatchAnswer
+	(*Position)(nil),            // 0: meshd.v1.Position
+	(*JoinRequest)(nil),         // 1: meshd.v1.JoinRequest
+	(*InstanceDocument)(nil),    // 2: meshd.v1.InstanceDocument
+	(*HostCertificate)(nil),     // 3: meshd.v1.HostCertificate
+	(*JoinResponse)(nil),        // 4: meshd.v1.JoinResponse
+	(*SignRequest)(nil),         // 5: meshd.v1.SignRequest
+	(*SignResponse)(nil),        // 6: meshd.v1.SignResponse
+	(*SignJWTRequest)(nil),      // 7: meshd.v1.SignJWTRequest
+	(*SignJWTResponse)(nil),     // 8: meshd.v1.SignJWTResponse
+	(*Registration)(nil),        // 9: meshd.v1.Registration
+	(*RegisterRequest)(nil),     // 10: meshd.v1.RegisterRequest
+	(*RegisterResponse)(nil),    // 11: meshd.v1.RegisterResponse
+	(*Refusal)(nil),             // 12: meshd.v1.Refusal
+	(*ShareRequest)(nil),        // 13: meshd.v1.ShareRequest
+	(*ShareResponse)(nil),       // 14: meshd.v1.ShareResponse
+	(*AcknowledgeRequest)(nil),  // 15: meshd.v1.AcknowledgeRequest
+	(*AcknowledgeResponse)(nil), // 16: meshd.v1.AcknowledgeResponse
+	(*LeaveRequest)(nil),        // 17: meshd.v1.LeaveRequest
+	(*LeaveResponse)(nil),       // 18: meshd.v1.LeaveResponse
+	(*SyncRequest)(nil),         // 19: meshd.v1.SyncRequest
+	(*Hello)(nil),               // 20: meshd.v1.Hello
+	(*Heartbeat)(nil),           // 21: meshd.v1.Heartbeat
+	(*Subscribe)(nil),           // 22: meshd.v1.Subscribe
+	(*Topic)(nil),               // 23: meshd.v1.Topic
+	(*Applied)(nil),             // 24: meshd.v1.Applied
+	(*Problems)(nil),            // 25: meshd.v1.Problems
+	(*SyncResponse)(nil),        // 26: meshd.v1.SyncResponse
+	(*Welcome)(nil),             // 27: meshd.v1.Welcome
+	(*Batch)(nil),               // 28: meshd.v1.Batch
+	(*Item)(nil),                // 29: meshd.v1.Item
+	(*Alive)(nil),               // 30: meshd.v1.Alive
+	(*WatchQuery)(nil),          // 31: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),         // 32: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
@@ -2077,40 +2175,42 @@ var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	0,  // 3: meshd.v1.RegisterResponse.position:type_name -> meshd.v1.Position
 	12, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
 	0,  // 5: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
-	18, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
-	19, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
-	20, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
-	22, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
-	23, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
-	21, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
+	20, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
+	21, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
+	22, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
+	24, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
+	25, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
+	23, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
 	0,  // 12: meshd.v1.Applied.position:type_name -> meshd.v1.Position
 	0,  // 13: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	25, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	26, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	28, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	27, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	28, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	30, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
 	0,  // 17: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	21, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	27, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	21, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	23, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	29, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	23, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
 	0,  // 21: meshd.v1.Alive.position:type_name -> meshd.v1.Position
 	1,  // 22: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	17, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	19, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
 	5,  // 24: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
 	7,  // 25: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
-	10, // 26: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	13, // 27: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
-	15, // 28: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	30, // 29: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 30: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	24, // 31: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 32: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	8,  // 33: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
-	11, // 34: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	14, // 35: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
-	16, // 36: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	29, // 37: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	30, // [30:38] is the sub-list for method output_type
-	22, // [22:30] is the sub-list for method input_type
+	15, // 26: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
+	10, // 27: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	13, // 28: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	17, // 29: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	32, // 30: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 31: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	26, // 32: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 33: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	8,  // 34: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
+	16, // 35: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
+	11, // 36: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	14, // 37: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	18, // 38: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	31, // 39: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	31, // [31:40] is the sub-list for method output_type
+	22, // [22:31] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name
@@ -2121,14 +2221,14 @@ func file_server_meshpb_mesh_proto_init() {
 	if File_server_meshpb_mesh_proto != nil {
 		return
 	}
-	file_server_meshpb_mesh_proto_msgTypes[17].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[19].OneofWrappers = []any{
 		(*SyncRequest_Hello)(nil),
 		(*SyncRequest_Heartbeat)(nil),
 		(*SyncRequest_Subscribe)(nil),
 		(*SyncRequest_Applied)(nil),
 		(*SyncRequest_Problems)(nil),
 	}
-	file_server_meshpb_mesh_proto_msgTypes[24].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[26].OneofWrappers = []any{
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
@@ -2139,7 +2239,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

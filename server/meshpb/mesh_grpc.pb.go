@@ -23,14 +23,15 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Mesh_Join_FullMethodName     = "/meshd.v1.Mesh/Join"
-	Mesh_Sync_FullMethodName     = "/meshd.v1.Mesh/Sync"
-	Mesh_Sign_FullMethodName     = "/meshd.v1.Mesh/Sign"
-	Mesh_SignJWT_FullMethodName  = "/meshd.v1.Mesh/SignJWT"
-	Mesh_Register_FullMethodName = "/meshd.v1.Mesh/Register"
-	Mesh_Share_FullMethodName    = "/meshd.v1.Mesh/Share"
-	Mesh_Leave_FullMethodName    = "/meshd.v1.Mesh/Leave"
-	Mesh_Watch_FullMethodName    = "/meshd.v1.Mesh/Watch"
+	Mesh_Join_FullMethodName        = "/meshd.v1.Mesh/Join"
+	Mesh_Sync_FullMethodName        = "/meshd.v1.Mesh/Sync"
+	Mesh_Sign_FullMethodName        = "/meshd.v1.Mesh/Sign"
+	Mesh_SignJWT_FullMethodName     = "/meshd.v1.Mesh/SignJWT"
+	Mesh_Acknowledge_FullMethodName = "/meshd.v1.Mesh/Acknowledge"
+	Mesh_Register_FullMethodName    = "/meshd.v1.Mesh/Register"
+	Mesh_Share_FullMethodName       = "/meshd.v1.Mesh/Share"
+	Mesh_Leave_FullMethodName       = "/meshd.v1.Mesh/Leave"
+	Mesh_Watch_FullMethodName       = "/meshd.v1.Mesh/Watch"
 )
 
 // MeshClient is the client API for Mesh service.
@@ -51,6 +52,8 @@ type MeshClient interface {
 	Sign(ctx context.Context, in *SignRequest, opts ...grpc.CallOption) (*SignResponse, error)
 	// SignJWT issues a JWT-SVID for a service registered on the caller's node.
 	SignJWT(ctx context.Context, in *SignJWTRequest, opts ...grpc.CallOption) (*SignJWTResponse, error)
+	// Acknowledge says how far the caller's host is with a step of a rotation of the root.
+	Acknowledge(ctx context.Context, in *AcknowledgeRequest, opts ...grpc.CallOption) (*AcknowledgeResponse, error)
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(ctx context.Context, in *RegisterRequest, opts ...grpc.CallOption) (*RegisterResponse, error)
@@ -110,6 +113,16 @@ func (c *meshClient) SignJWT(ctx context.Context, in *SignJWTRequest, opts ...gr
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SignJWTResponse)
 	err := c.cc.Invoke(ctx, Mesh_SignJWT_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *meshClient) Acknowledge(ctx context.Context, in *AcknowledgeRequest, opts ...grpc.CallOption) (*AcknowledgeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AcknowledgeResponse)
+	err := c.cc.Invoke(ctx, Mesh_Acknowledge_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -177,6 +190,8 @@ type MeshServer interface {
 	Sign(context.Context, *SignRequest) (*SignResponse, error)
 	// SignJWT issues a JWT-SVID for a service registered on the caller's node.
 	SignJWT(context.Context, *SignJWTRequest) (*SignJWTResponse, error)
+	// Acknowledge says how far the caller's host is with a step of a rotation of the root.
+	Acknowledge(context.Context, *AcknowledgeRequest) (*AcknowledgeResponse, error)
 	// Register replaces all that the caller's node has registered. It writes
 	// only what differs, so repeating it is free.
 	Register(context.Context, *RegisterRequest) (*RegisterResponse, error)
@@ -210,6 +225,9 @@ func (UnimplementedMeshServer) Sign(context.Context, *SignRequest) (*SignRespons
 }
 func (UnimplementedMeshServer) SignJWT(context.Context, *SignJWTRequest) (*SignJWTResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SignJWT not implemented")
+}
+func (UnimplementedMeshServer) Acknowledge(context.Context, *AcknowledgeRequest) (*AcknowledgeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Acknowledge not implemented")
 }
 func (UnimplementedMeshServer) Register(context.Context, *RegisterRequest) (*RegisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Register not implemented")
@@ -305,6 +323,24 @@ func _Mesh_SignJWT_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Mesh_Acknowledge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcknowledgeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MeshServer).Acknowledge(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Mesh_Acknowledge_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MeshServer).Acknowledge(ctx, req.(*AcknowledgeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Mesh_Register_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RegisterRequest)
 	if err := dec(in); err != nil {
@@ -384,6 +420,10 @@ var Mesh_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SignJWT",
 			Handler:    _Mesh_SignJWT_Handler,
+		},
+		{
+			MethodName: "Acknowledge",
+			Handler:    _Mesh_Acknowledge_Handler,
 		},
 		{
 			MethodName: "Register",

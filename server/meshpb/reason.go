@@ -26,6 +26,7 @@ const (
 	ReasonNoIdentity    Reason = "NO_IDENTITY"   // no node certificate was presented
 	ReasonNodeUnknown   Reason = "NODE_UNKNOWN"  // the node's record was deleted
 	ReasonNodeReplaced  Reason = "NODE_REPLACED" // another machine has taken over the name
+	ReasonNodeRevoked   Reason = "NODE_REVOKED"  // an operator has revoked the host's certificates
 	ReasonNodeCloned    Reason = "NODE_CLONED"   // another host with the same identity is connected, and was first
 	ReasonNotPermitted  Reason = "NOT_PERMITTED" // the node's record does not allow the service
 	ReasonNotRegistered Reason = "NOT_REGISTERED"

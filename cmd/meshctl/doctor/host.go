@@ -62,7 +62,7 @@ func (r *report) servers(st agent.Status) {
 		if !first.IsZero() {
 			text += ", the first certificate ends in " + time.Until(first).Round(time.Minute).String()
 		}
-		if st.Server.Refused == meshpb.ReasonNodeUnknown || st.Server.Refused == meshpb.ReasonNodeReplaced {
+		if st.Server.Refused == meshpb.ReasonNodeUnknown || st.Server.Refused == meshpb.ReasonNodeReplaced || st.Server.Refused == meshpb.ReasonNodeRevoked {
 			text += " → put a token of meshctl token join --node " + st.Node + " --replace into the agent's token file"
 		}
 		r.add(client.FactFail, "%s", text)

@@ -1,0 +1,228 @@
+package agent
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+const (
+	// stepRetry is the wait after roots could not be saved, or a report could not be sent. It is also how
+	// long a step may take before the host says what it waits for: each report is a write on the servers.
+	stepRetry = time.Second
+	// stepRepeat is the least time between two reports of one unfinished step.
+	stepRepeat  = 15 * time.Second
+	stepTimeout = 10 * time.Second
+	// rotationLevel is the feature level of proxies that count connections under a leaving root.
+	rotationLevel = 3
+)
+
+// rotation is the host's part in changes of the roots.
+type rotation struct {
+	updating sync.Mutex
+	before   *view.Snapshot // when the identity was adopted, whose roots are at least as new
+	unsaved  atomic.Bool    // the identity on disk has older roots
+	retry    changes.Signal
+
+	roots    atomic.Pointer[hostRoots]
+	step     atomic.Pointer[ca.Step]
+	report   atomic.Pointer[stepReport]
+	reported changes.Signal
+}
+
+// hostRoots are the roots with the revoked keys: all, and without a root that is leaving.
+type hostRoots struct{ all, lasting ca.Bundle }
+
+type stepReport struct{ step, unfinished string }
+
+func valueOf[T any](p *atomic.Pointer[T]) (value T) {
+	if v := p.Load(); v != nil {
+		value = *v
+	}
+	return value
+}
+
+// roots returns the newest roots and revoked keys, none before the host has joined.
+func (h *host) roots() ca.Bundle { return valueOf(&h.rotation.roots).all }
+
+// step returns what the servers ask for. The leaves were reviewed for it.
+func (h *host) step() ca.Step { return valueOf(&h.rotation.step) }
+
+// outdated reports whether peers refuse a leaf, or will once a rotation is over.
+func (h *host) outdated(l *ca.Leaf) bool {
+	lasting := valueOf(&h.rotation.roots).lasting
+	// At the leaf's own time, so that a wrong clock outdates nothing.
+	_, _, err := ca.VerifyPeer(lasting, l.Chain().DER(), l.NotAfter(), x509.ExtKeyUsageClientAuth, ca.AcceptAny)
+	return err != nil && !lasting.IsZero()
+}
+
+// updateRoots takes the newest roots, revoked keys and step that the servers sent.
+func (h *host) updateRoots(ctx context.Context) {
+	r := &h.rotation
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	seen, unsaved := h.view.Snapshot(), r.unsaved.Load()
+	if seen != r.before {
+		r.before = nil
+		h.keepRoots(ctx, seen)
+	}
+	var step ca.Step
+	var revoked ca.Keys
+	if data, ok := seen.Get(view.CA(), "step"); ok && json.Unmarshal(data, &step) != nil {
+		step = ca.Step{} // the rotation waits for this host, and says so
+	}
+	if data, ok := seen.Get(view.CA(), "revoked"); ok {
+		if err := json.Unmarshal(data, &revoked); err != nil {
+			h.log.ErrorContext(ctx, "the revoked keys can't be read; those from before stay in force", slog.Any("error", err))
+			revoked = h.roots().Revoked()
+		}
+	}
+	all := h.identity.Load().Bundle.Revoke(revoked...)
+	if all.Equal(h.roots()) && step == h.step() && unsaved == r.unsaved.Load() {
+		return
+	}
+	next := hostRoots{all, all}
+	if all.Hash(h.trustDomain()) == step.Roots {
+		next.lasting = all.Without(h.trustDomain(), step.Leaving)
+	}
+	r.roots.Store(&next)
+	h.leaves.Review()
+	r.step.Store(&step)
+	h.rootsChanged.Announce()
+}
+
+// keepRoots puts the roots of a view into the identity, and saves them: without them the next process
+// could not tell a server from an impostor. It ignores a set without the roots of the mesh itself.
+func (h *host) keepRoots(ctx context.Context, seen *view.Snapshot) {
+	var newest ca.Bundle
+	for domain, data := range seen.Items(view.Roots()) {
+		var root struct {
+			PEM string `json:"pem"`
+		}
+		err := json.Unmarshal(data, &root)
+		var b ca.Bundle
+		if err == nil {
+			b, err = ca.ParseRootsPEM([]byte(root.PEM))
+		}
+		if err != nil || !slices.Equal(b.TrustDomains(), []string{domain}) {
+			h.log.ErrorContext(ctx, "roots that a server told can't be used", slog.String("trust_domain", domain), slog.Any("error", err))
+			return
+		}
+		newest = newest.Merge(b)
+	}
+	identity := *h.identity.Load()
+	if newest.Equal(identity.Bundle) && !h.rotation.unsaved.Load() || len(newest.Roots(identity.TrustDomain)) == 0 {
+		return
+	}
+	identity.Bundle = newest
+	h.identity.Store(&identity)
+	err := identity.Save(h.dir)
+	if failed := h.rotation.unsaved.Swap(err != nil); err != nil && !failed {
+		h.log.ErrorContext(ctx, "the newest roots can't be kept for a restart", slog.Any("error", err))
+	}
+}
+
+// reportStep finds out how far the host is with its step.
+func (p *planner) reportStep() {
+	r, report := &p.h.rotation, stepReport{step: p.step.ID}
+	if report.step != "" {
+		report.unfinished = p.unfinished()
+	}
+	if report != valueOf(&r.report) {
+		r.report.Store(&report)
+		r.reported.Announce()
+	}
+}
+
+// unfinished returns the first thing that the step asks for and that is not done, or "".
+func (p *planner) unfinished() string {
+	h := p.h
+	if h.rotation.unsaved.Load() {
+		return "its agent can't write the roots to " + h.dir.Path("")
+	}
+	for _, s := range h.leaves.Status() {
+		if s.Outdated && !s.Refused && !p.step.Leaving.IsZero() {
+			if s.Error == "" {
+				return "it is renewing its certificates"
+			}
+			return fmt.Sprintf("it gets no new certificate for %s: %s", s.ID.Name, s.Error)
+		}
+	}
+	if p.fed == nil || p.fed.Bundle.Hash(h.trustDomain()) != p.step.Roots || p.step.Drain && p.fed.Leaving != p.step.Leaving ||
+		!slices.Equal(p.leaves, h.leaves.Services()) {
+		return "its agent has no plan for this step: run meshctl check there"
+	}
+	proxies, connections := 0, 0
+	for _, s := range h.feed.Status() {
+		switch {
+		case s.Proxy != h.cfg.Proxy.ID:
+			continue
+		case s.FeatureLevel < rotationLevel:
+			return "its mesh-proxy is too old: upgrade it, and run meshctl proxy restart there"
+		case s.Refused != "":
+			return "its mesh-proxy refuses the plan: " + s.Refused
+		case !s.Current:
+			return "its mesh-proxy has not applied the plan"
+		}
+		proxies, connections = proxies+1, connections+s.Leaving
+	}
+	switch {
+	case proxies == 0 && len(p.fed.Listeners) > 0:
+		return "its mesh-proxy does not run"
+	case connections > 0:
+		return fmt.Sprintf("connections under the leaving root are open: %d", connections)
+	default:
+		return ""
+	}
+}
+
+// acknowledge tells the servers how far the host is with each step, and again on each new connection, until
+// ctx ends.
+func (h *host) acknowledge(ctx context.Context) error {
+	r := &h.rotation
+	var sent, seen stepReport
+	var quiet time.Time // until when nothing unfinished is reported
+	for {
+		changed, rootsChanged := r.reported.Next(), h.rootsChanged.Next()
+		client, reconnected := h.client()
+		report := valueOf(&r.report)
+		// A proxy is behind for a moment with every plan: that takes nothing back.
+		if report.step != seen.step || seen.unfinished == "" {
+			quiet = time.Now().Add(stepRetry)
+		}
+		seen = report
+		due := client != nil && report.step != "" && report != sent
+		if due && (report.unfinished == "" || !time.Now().Before(quiet)) {
+			call, cancel := context.WithTimeout(ctx, stepTimeout)
+			if _, err := client.Acknowledge(call, &meshpb.AcknowledgeRequest{Step: report.step, Unfinished: report.unfinished}); err == nil {
+				sent, quiet = report, time.Now().Add(stepRepeat)
+			}
+			cancel()
+		}
+		var again <-chan time.Time
+		if due || r.unsaved.Load() {
+			again = time.After(stepRetry)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-reconnected:
+			sent = stepReport{}
+		case <-again:
+			r.retry.Announce()
+		case <-changed:
+		case <-rootsChanged:
+		}
+	}
+}

@@ -1,0 +1,175 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// CAStatus is the state of the certificate authority.
+type CAStatus struct {
+	TrustDomain string `json:"trust_domain"`
+	// Fingerprint is the hash of all roots, as join tokens and join.roots have it.
+	Fingerprint string `json:"fingerprint"`
+	// Roots has the one that signs first.
+	Roots []CARoot `json:"roots"`
+	// Rotation is the one that runs, or else the last one.
+	Rotation *Rotation `json:"rotation,omitempty"`
+	// FirstExpiry is the certificate in use that would expire first if no server signed any more.
+	FirstExpiry *Certificate `json:"first_expiry,omitempty"`
+	Revocations []Revocation `json:"revocations,omitempty"`
+	// Notes say what an operator should know, such as what the authority can't do.
+	Notes []string `json:"notes,omitempty"`
+}
+
+// CARoot is a root that the mesh trusts.
+type CARoot struct {
+	Provider string `json:"provider"`
+	Subject  string `json:"subject"`
+	// Role is "signing", "next" or "leaving".
+	Role string `json:"role"`
+	// Fingerprint is that of the mesh when this is its only root.
+	Fingerprint   string    `json:"fingerprint"`
+	Expires       time.Time `json:"expires"`
+	IssuerExpires time.Time `json:"issuer_expires,omitzero"`
+}
+
+// Rotation is a change of the root.
+type Rotation struct {
+	// Phase is "distributing", "issuing", "draining", "removing" or "done"; Since is when it began.
+	Phase   string    `json:"phase"`
+	Since   time.Time `json:"since"`
+	Started time.Time `json:"started"`
+	By      string    `json:"by"`
+	// Aborted says that the phases lead back to the old root.
+	Aborted     bool     `json:"aborted,omitempty"`
+	Emergency   bool     `json:"emergency,omitempty"`
+	CrossSigned bool     `json:"cross_signed,omitempty"`
+	Excluded    []string `json:"excluded,omitempty"`
+	// Waiting is what the next phase waits for.
+	Waiting []RotationWait `json:"waiting,omitempty"`
+}
+
+// RotationWait is something that a rotation waits for.
+type RotationWait struct {
+	// Kind is "node", "server" or "hold".
+	Kind   string `json:"kind"`
+	Name   string `json:"name,omitempty"`
+	Reason string `json:"reason"`
+}
+
+// CARotateRequest starts a rotation, or changes the one that runs.
+type CARotateRequest struct {
+	// Provider makes the new authority; by default, that of the answering server's configuration.
+	Provider string `json:"provider,omitempty"`
+	// Certificate is the answer to CARequest, in PEM: the intermediate, and its chain with the root.
+	Certificate string `json:"certificate,omitempty"`
+	// Resume only changes a rotation that runs, and starts none.
+	Resume bool `json:"resume,omitempty"`
+	// Exclude are nodes not to wait for.
+	Exclude []string `json:"exclude,omitempty"`
+	// Hold is how long after the start the old root goes on signing at least. Nil lets the servers choose.
+	Hold *catalog.Duration `json:"hold,omitempty"`
+	// CutConnections does not wait for connections under the old root.
+	CutConnections bool `json:"cut_connections,omitempty"`
+	NoCrossSign    bool `json:"no_cross_sign,omitempty"`
+	// Emergency gets rid of the old root at once, at the cost of its connections and of absent hosts.
+	Emergency bool `json:"emergency,omitempty"`
+}
+
+// CADrillRequest asks to rehearse a rotation. Its fields are those of CARotateRequest.
+type CADrillRequest struct {
+	Provider    string `json:"provider,omitempty"`
+	Certificate string `json:"certificate,omitempty"`
+}
+
+// CADrill is what a rehearsal has found.
+type CADrill struct {
+	Passed bool   `json:"passed"`
+	Facts  []Fact `json:"facts"`
+}
+
+// CARequest is the request for an intermediate under an offline root.
+type CARequest struct {
+	CSR string `json:"csr"` // PEM
+}
+
+// Certificate is a leaf that was signed for a host.
+type Certificate struct {
+	Serial  string    `json:"serial"` // hexadecimal
+	ID      string    `json:"id"`     // the SPIFFE ID
+	Node    string    `json:"node"`
+	Signed  time.Time `json:"signed"`
+	Expires time.Time `json:"expires"`
+	Revoked bool      `json:"revoked,omitempty"`
+}
+
+// Certificates is a list of leaves.
+type Certificates struct {
+	Certificates []Certificate `json:"certificates"`
+}
+
+// RevokeRequest names a node, all of whose certificates are to be revoked, or the serial number of one.
+type RevokeRequest struct {
+	Node   string `json:"node,omitempty"`
+	Serial string `json:"serial,omitempty"`
+	Reason string `json:"reason,omitempty"`
+}
+
+// Revocation is in force until its certificates have expired.
+type Revocation struct {
+	Node string `json:"node"`
+	// Serial is empty if the whole node is revoked.
+	Serial string    `json:"serial,omitempty"`
+	Time   time.Time `json:"time"`
+	By     string    `json:"by"`
+	Reason string    `json:"reason,omitempty"`
+}
+
+// Revoked is the answer to a RevokeRequest.
+type Revoked struct {
+	Position     catalog.Position `json:"position"`
+	Certificates []Certificate    `json:"certificates"`
+	Warnings     []string         `json:"warnings,omitempty"`
+}
+
+// authorityTimeout allows for the calls that a server makes to an external CA.
+const authorityTimeout = time.Minute
+
+// CAStatus returns the state of the certificate authority.
+func (c *Client) CAStatus(ctx context.Context) (CAStatus, error) {
+	return do[CAStatus](ctx, c, http.MethodGet, "/v1/ca", nil)
+}
+
+// RotateCA starts or changes a rotation of the root. The servers carry it on by themselves.
+func (c *Client) RotateCA(ctx context.Context, req CARotateRequest) (CAStatus, error) {
+	return doWithin[CAStatus](ctx, c, max(c.timeout, authorityTimeout), http.MethodPost, "/v1/ca/rotate", req)
+}
+
+// AbortRotation makes the rotation that runs go back to the old root.
+func (c *Client) AbortRotation(ctx context.Context) (CAStatus, error) {
+	return do[CAStatus](ctx, c, http.MethodPost, "/v1/ca/abort", nil)
+}
+
+// DrillCA rehearses a rotation. It changes no root, certificate or connection.
+func (c *Client) DrillCA(ctx context.Context, req CADrillRequest) (CADrill, error) {
+	return doWithin[CADrill](ctx, c, max(c.timeout, authorityTimeout), http.MethodPost, "/v1/ca/drill", req)
+}
+
+// CARequest returns the request for an intermediate: the same one, until a rotation has used it.
+func (c *Client) CARequest(ctx context.Context) (CARequest, error) {
+	return do[CARequest](ctx, c, http.MethodPost, "/v1/ca/csr", nil)
+}
+
+// Certificates returns the unexpired leaves of a node; of all, if node is empty.
+func (c *Client) Certificates(ctx context.Context, node string) (Certificates, error) {
+	return do[Certificates](ctx, c, http.MethodGet, "/v1/ca/leaves?node="+url.QueryEscape(node), nil)
+}
+
+// Revoke makes every proxy and server refuse certificates. Repeating it is safe.
+func (c *Client) Revoke(ctx context.Context, req RevokeRequest) (Revoked, error) {
+	return do[Revoked](ctx, c, http.MethodPost, "/v1/ca/revoke", req)
+}
