@@ -1,5 +1,5 @@
 // Package catest is the suite that every ca.Authority passes. An implementation's test calls Run; what Run does not check, no
-// caller may rely on.
+// caller may rely on. It also has an organization's PKI, and stand-ins for step-ca and Vault.
 package catest
 
 import (
@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/external"
 	"github.com/meshd/meshd/ca/spiffe"
 )
 
@@ -34,6 +35,17 @@ type Options struct {
 	// IssuerLife is how long the issuing certificate is still valid; zero leaves it to the implementation. A negative one
 	// asks for an issuer that has expired.
 	IssuerLife time.Duration
+
+	// The other fields are for NewPKI and for external CAs. Run leaves them zero.
+
+	// Key is that of root and intermediate: "RSA", "RSA-1024", "P-384", or P-256 by default.
+	Key string
+	// Edit changes the templates of root and intermediate.
+	Edit func(root, intermediate *x509.Certificate)
+	// Frugal asks for a CA that grants 24 hours and no DNS names, and has its maker's defaults where the mesh can do with them.
+	Frugal bool
+	// Unfit leaves the default that the mesh can't do with: step-ca renews for holders, and Vault takes names from the CSR.
+	Unfit bool
 }
 
 // Factory returns a new Authority for TrustDomain, with defaults of the package ca for lifetimes. It ends the test on failure,
@@ -52,6 +64,7 @@ func Run(t *testing.T, open Factory) {
 		{"never outlives its issuer", suite.issuerLife},
 		{"expired issuer signs nothing", suite.expiredIssuer},
 		{"names of a server", suite.serverNames},
+		{"names of a service", suite.serviceNames},
 		{"nothing of a request but its key", suite.requestContents},
 		{"refused requests", suite.refused},
 		{"canceled context", suite.canceled},
@@ -78,7 +91,7 @@ func (t suite) leaf() {
 	authority := t.open(t.T, Options{})
 	for _, id := range []spiffe.ID{service, node, server} {
 		key := newKey(t.T)
-		chain := sign(t.T, authority, ca.SignRequest{PublicKey: key.Public(), ID: id})
+		chain := sign(t.T, authority, key, ca.SignRequest{ID: id})
 		verify(t.T, authority, chain, id)
 		leaf := chain[0]
 		if !key.PublicKey.Equal(leaf.PublicKey) {
@@ -128,7 +141,7 @@ func (t suite) lifetime() {
 		{node, ca.MaxTTL, ca.MaxTTL},
 	} {
 		before := time.Now()
-		leaf := sign(t.T, authority, ca.SignRequest{PublicKey: newKey(t.T).Public(), ID: row.id, TTL: row.ttl})[0]
+		leaf := sign(t.T, authority, newKey(t.T), ca.SignRequest{ID: row.id, TTL: row.ttl})[0]
 		after := time.Now()
 		// Certificates count whole seconds.
 		if leaf.NotAfter.Before(before.Add(row.want-time.Second)) || leaf.NotAfter.After(after.Add(row.want)) {
@@ -143,7 +156,7 @@ func (t suite) lifetime() {
 func (t suite) issuerLife() {
 	authority := t.open(t.T, Options{IssuerLife: 2 * time.Hour})
 	for _, ttl := range []time.Duration{0, ca.MinTTL, ca.MaxTTL} {
-		chain := sign(t.T, authority, ca.SignRequest{PublicKey: newKey(t.T).Public(), ID: service, TTL: ttl})
+		chain := sign(t.T, authority, newKey(t.T), ca.SignRequest{ID: service, TTL: ttl})
 		verify(t.T, authority, chain, service)
 		for i, issuer := range chain[1:] {
 			if chain[0].NotAfter.After(issuer.NotAfter) {
@@ -159,7 +172,7 @@ func (t suite) issuerLife() {
 
 func (t suite) expiredIssuer() {
 	authority := t.open(t.T, Options{IssuerLife: -time.Hour})
-	chain, err := authority.Sign(t.Context(), ca.SignRequest{PublicKey: newKey(t.T).Public(), ID: service})
+	chain, err := authority.Sign(t.Context(), request(t.T, service))
 	if !errors.Is(err, ca.ErrIssuer) {
 		t.Errorf("got chain %v and error %v, want ca.ErrIssuer", chain != nil, err)
 	}
@@ -169,14 +182,23 @@ func (t suite) serverNames() {
 	authority := t.open(t.T, Options{})
 	ips := []net.IP{net.IPv4(10, 0, 0, 11), net.ParseIP("fd00::1")}
 	names := []string{"meshd.example.com", "localhost"}
-	chain := sign(t.T, authority, ca.SignRequest{PublicKey: newKey(t.T).Public(), ID: server, DNSNames: names, IPs: ips})
+	chain := sign(t.T, authority, newKey(t.T), ca.SignRequest{ID: server, DNSNames: names, IPs: ips})
 	verify(t.T, authority, chain, server)
 	leaf := chain[0]
-	if !slices.Equal(leaf.DNSNames, names) || !slices.EqualFunc(leaf.IPAddresses, ips, net.IP.Equal) {
+	if !slices.Equal(slices.Sorted(slices.Values(leaf.DNSNames)), slices.Sorted(slices.Values(names))) || !slices.EqualFunc(leaf.IPAddresses, ips, net.IP.Equal) {
 		t.Errorf("names %v %v, want %v %v", leaf.DNSNames, leaf.IPAddresses, names, ips)
 	}
 	if !sanIsCritical(leaf) {
 		t.Error("the subject alternative name is not critical")
+	}
+}
+
+func (t suite) serviceNames() {
+	authority := t.open(t.T, Options{})
+	chain := sign(t.T, authority, newKey(t.T), ca.SignRequest{ID: service, DNSNames: []string{"web.example.com"}})
+	verify(t.T, authority, chain, service)
+	if err := chain[0].VerifyHostname("web.example.com"); err != nil {
+		t.Error(err)
 	}
 }
 
@@ -203,8 +225,18 @@ func (t suite) requestContents() {
 		t.Fatal(err)
 	}
 	authority := t.open(t.T, Options{})
-	plain := sign(t.T, authority, ca.SignRequest{PublicKey: key.Public(), ID: service})[0]
-	leaf := sign(t.T, authority, ca.SignRequest{PublicKey: public, ID: service})[0]
+	plain := sign(t.T, authority, key, ca.SignRequest{ID: service})[0]
+	chain, err := authority.Sign(t.Context(), ca.SignRequest{PublicKey: public, CSR: der, ID: service})
+	if _, passesOn := authority.(*external.Authority); passesOn {
+		if !errors.Is(err, ca.ErrRequest) {
+			t.Errorf("error %v, want ca.ErrRequest: an external CA must never see this CSR", err)
+		}
+		return
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	leaf := chain[0]
 	if leaf.IsCA || len(leaf.Subject.Names) != 0 || len(leaf.DNSNames)+len(leaf.EmailAddresses)+len(leaf.IPAddresses) != 0 || len(leaf.URIs) != 1 {
 		t.Error("something of the request reached the leaf")
 	}
@@ -221,7 +253,8 @@ func (t suite) requestContents() {
 
 func (t suite) refused() {
 	authority := t.open(t.T, Options{})
-	good := newKey(t.T).Public()
+	valid := request(t.T, service)
+	good := valid.PublicKey
 	p384, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
@@ -261,6 +294,7 @@ func (t suite) refused() {
 		"address of no length": {ID: server, PublicKey: good, IPs: []net.IP{{}}},
 		"too many names":       {ID: server, PublicKey: good, DNSNames: slices.Repeat([]string{"a.example.com"}, 100)},
 	} {
+		req.CSR = valid.CSR
 		chain, err := authority.Sign(t.Context(), req)
 		if !errors.Is(err, ca.ErrRequest) || chain != nil {
 			t.Errorf("%s: got chain %v and error %v, want ca.ErrRequest alone", name, chain != nil, err)
@@ -272,7 +306,7 @@ func (t suite) canceled() {
 	authority := t.open(t.T, Options{})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := authority.Sign(ctx, ca.SignRequest{PublicKey: newKey(t.T).Public(), ID: service}); !errors.Is(err, context.Canceled) {
+	if _, err := authority.Sign(ctx, request(t.T, service)); !errors.Is(err, context.Canceled) {
 		t.Errorf("error %v, want context.Canceled", err)
 	}
 }
@@ -280,13 +314,13 @@ func (t suite) canceled() {
 func (t suite) concurrent() {
 	const workers, each = 8, 125
 	authority := t.open(t.T, Options{})
-	key := newKey(t.T)
+	req := request(t.T, service)
 	serials := make([][]*big.Int, workers)
 	var wg sync.WaitGroup
 	for w := range workers {
 		wg.Go(func() {
 			for range each {
-				chain, err := authority.Sign(t.Context(), ca.SignRequest{PublicKey: key.Public(), ID: service})
+				chain, err := authority.Sign(t.Context(), req)
 				if err != nil {
 					t.Errorf("sign: %v", err)
 					return
@@ -345,8 +379,9 @@ func verify(t *testing.T, authority ca.Authority, chain ca.Chain, want spiffe.ID
 	}
 }
 
-func sign(t *testing.T, authority ca.Authority, req ca.SignRequest) ca.Chain {
+func sign(t *testing.T, authority ca.Authority, key *ecdsa.PrivateKey, req ca.SignRequest) ca.Chain {
 	t.Helper()
+	req.PublicKey, req.CSR = key.Public(), must(ca.NewCSR(key))
 	chain, err := authority.Sign(t.Context(), req)
 	if err != nil {
 		t.Fatalf("sign %s: %v", req.ID, err)
@@ -355,6 +390,15 @@ func sign(t *testing.T, authority ca.Authority, req ca.SignRequest) ca.Chain {
 		t.Fatalf("sign %s: an empty chain", req.ID)
 	}
 	return chain
+}
+
+func request(t *testing.T, id spiffe.ID) ca.SignRequest {
+	t.Helper()
+	req, _, err := ca.NewSignRequest(id)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return req
 }
 
 func roots(t *testing.T, authority ca.Authority) ca.Bundle {
