@@ -12,12 +12,29 @@ import (
 // implied: a name in a namespace that does not exist is refused.
 type Namespace struct {
 	Name string `json:"name"`
+	// Observe, if not nil, opens the namespace for a time.
+	Observe *Observation `json:"observe,omitempty"`
+}
+
+// An Observation lets the services of this mesh make the calls into a namespace that no
+// intention covers, and has them counted.
+type Observation struct {
+	// Until is its end. Each proxy compares it with its own clock.
+	Until time.Time `json:"until"`
+	// Reason is for people: a ticket, a name.
+	Reason string `json:"reason,omitempty"`
 }
 
 // Validate reports every problem of the spec; see FieldErrors.
 func (n Namespace) Validate() error {
 	var p Problems
 	p.label("name", n.Name)
+	if o := n.Observe; o != nil {
+		if o.Until.Unix() <= 0 {
+			p.Add("observe.until", "missing: an open namespace needs an end, such as \"2030-01-31T18:00:00Z\"")
+		}
+		p.description("observe.reason", o.Reason)
+	}
 	return p.Err()
 }
 

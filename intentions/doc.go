@@ -9,10 +9,13 @@
 //
 // Of the intentions that cover a request's source and destination and have not
 // expired, the most specific one decides alone: an exact destination before
-// "ns/*" before "*", and among equals an exact source before "ns/*" before "*".
-// Where two are equally specific, a deny of either wins. A less specific
+// "ns/*" before "*", and among equals an exact source before a [Label] before
+// "ns/*" before "*". Where two are equally specific, a deny of either wins. A less specific
 // intention is never asked: what the deciding one does not allow is denied.
-// Where none covers the request it is denied.
+// Where none covers the request it is denied, unless the destination's namespace
+// is observed (see [Facts]), the source is of this mesh, and not even an expired
+// intention covers it. An intention in [ModeObserve] and a [Trial] have no part
+// in this: [Policy.Observe] tells what they would change.
 //
 // "*" and "ns/*" cover the mesh's own trust domain only. A foreign source is
 // always written with its trust domain: "spiffe://td/ns/x/svc/y",
@@ -22,7 +25,7 @@
 //
 // The first rule whose every condition holds gives the answer; a request that
 // matches none is denied. Conditions are read in the way that is safe for the
-// rule's action, see [Rule] and [HeaderMatch].
+// rule's action, see [Rule], [HeaderMatch] and [JWTMatch].
 //
 // # Normalization
 //

@@ -3,6 +3,8 @@ package intentions
 import (
 	"fmt"
 	"strings"
+
+	"github.com/meshd/meshd/intentions/jwt"
 )
 
 // An Explanation is a decision with its grounds, for people.
@@ -58,7 +60,14 @@ func (e Explanation) String() string {
 		return head + ", " + strings.Join(why, "; ") + verdict
 	case ReasonPort:
 		return fmt.Sprintf("%s covers port %s only%s", head, strings.Join(e.Intention.Ports, ", "), verdict)
+	case ReasonNoToken, ReasonBadToken, ReasonClaims:
+		return fmt.Sprintf("%s (%s): %s%s", head, e.Intention.Summary(), e.Decision.Token, verdict)
+	case ReasonObserved:
+		return "no intention covers the pair, and the namespace is observed" + verdict
 	case ReasonNotHTTP:
+		if total == 0 {
+			return head + " demands a JWT, and the traffic is not HTTP" + verdict
+		}
 		return head + " has HTTP rules, and the traffic is not HTTP" + verdict
 	case ReasonExpired:
 		return head + " has expired, and no other covers the pair" + verdict
@@ -85,7 +94,7 @@ func (p *Policy) Explain(r Request) Explanation {
 		r, decided = p.decideReadings(r)
 	}
 	e, d := p.decideOne(&r)
-	d.Read, d.Slashes = decided.Read, decided.Slashes
+	d.Read, d.Slashes, d.ByToken = decided.Read, decided.Slashes, d.ByToken || decided.ByToken
 	x := Explanation{Decision: d}
 	if e == nil {
 		return x
@@ -98,10 +107,11 @@ func (p *Policy) Explain(r Request) Explanation {
 	for i := range e.rules {
 		spec := e.spec.Rules[i]
 		failed := e.rules[i].mismatch(r.HTTP, &loose)
-		x.Rules = append(x.Rules, RuleResult{
-			Index: i, Rule: spec, Matched: failed == condNone, Why: why(spec, failed, r.HTTP),
-		})
-		if failed == condNone {
+		result := RuleResult{Index: i, Rule: spec, Matched: i == d.Rule, Why: why(spec, failed, r.HTTP)}
+		if failed == condNone && !result.Matched {
+			result.Why = "the token does not match"
+		}
+		if x.Rules = append(x.Rules, result); result.Matched {
 			break
 		}
 	}
@@ -131,6 +141,9 @@ func why(spec Rule, failed condition, h *HTTPRequest) string {
 // Detail is the reason with what the sender of a denied request needs to know.
 func (d Decision) Detail() string {
 	text := string(d.Reason)
+	if d.Token != jwt.None {
+		text += ": " + d.Token.String()
+	}
 	if d.OnlyDenies {
 		text += ": intention " + d.Key.String() + " has only rules that deny, so it denies everything"
 	}
@@ -158,8 +171,7 @@ func (d Decision) String() string {
 		reason = "no decision"
 	case ReasonRule:
 		reason = fmt.Sprintf("rule %d", d.Rule+1)
-	case ReasonAction, ReasonNoRule, ReasonNoIntention, ReasonExpired, ReasonPort, ReasonNotHTTP,
-		ReasonNoPolicy, ReasonSource, ReasonDestination, ReasonPath:
+	default:
 	}
 	if d.Key.IsZero() {
 		return verdict + ": " + reason

@@ -29,8 +29,8 @@ const (
 // An Intention says what a source may do at a destination. Its JSON is both the
 // stored and the API form.
 type Intention struct {
-	// Source is "web" (in the default namespace), "ns/web", "ns/*" or "*", of
-	// this mesh's trust domain; or with a trust domain
+	// Source is "web" (in the default namespace), "ns/web", "ns/*", "*" or
+	// "label:pci", of this mesh's trust domain; or with a trust domain
 	// "spiffe://td/ns/x/svc/y", "spiffe://td/ns/x/svc/*" or "spiffe://td/*".
 	Source string `json:"source"`
 	// Destination is "api", "ns/api", "ns/*" or "*".
@@ -48,6 +48,13 @@ type Intention struct {
 	// Expires is when the intention ceases to exist, as far as decisions go;
 	// nil means never.
 	Expires *time.Time `json:"expires,omitempty"`
+	// JWT is what every request needs before Action or Rules decide. Traffic that
+	// is not HTTP is denied.
+	JWT *JWTMatch `json:"jwt,omitempty"`
+	// Mode says whether the intention decides at all.
+	Mode Mode `json:"mode,omitempty"`
+	// Observe is a change that is only observed, while the rest stays in force.
+	Observe *Trial `json:"observe,omitempty"`
 }
 
 // A Rule decides the HTTP requests that meet all of its conditions. A rule
@@ -77,6 +84,8 @@ type Rule struct {
 	// allow decides about a request for one only if it names it; websocket needs no
 	// name. A deny that names some decides only about requests for one of them.
 	Upgrades []string `json:"upgrades,omitempty"`
+	// JWT is a condition on the end user's token.
+	JWT *JWTMatch `json:"jwt,omitempty"`
 }
 
 // A HeaderMatch is a condition on one header. Exactly one of Present, Exact,
@@ -134,13 +143,24 @@ func (i Intention) validate(fresh bool) error {
 	if _, err := parseName(i.Destination); err != nil {
 		p.Add("destination", "%v", destinationHint(i.Destination, err))
 	}
+	i.validateTerms(&p, fresh)
+	i.validateObserve(&p, fresh)
+	checkText(&p, "reason", i.Reason, maxReason)
+	if i.Expires != nil && (i.Expires.Year() < 1970 || i.Expires.Year() > 9999) {
+		p.Add("expires", "%s is out of range: write a time such as \"2030-01-31T18:00:00Z\"", i.Expires.Format(time.RFC3339))
+	}
+	return p.Err()
+}
+
+// validateTerms checks the fields that a Trial has, too.
+func (i Intention) validateTerms(p *catalog.Problems, fresh bool) {
 	switch {
 	case i.Action == "" && len(i.Rules) == 0:
 		p.Add("action", "missing: write action = \"allow\" or \"deny\", or rules for HTTP requests")
 	case i.Action != "" && len(i.Rules) > 0:
 		p.Add("action", "action and rules exclude each other: put the action into a last rule without conditions")
 	case i.Action != "":
-		checkAction(&p, "action", i.Action)
+		checkAction(p, "action", i.Action)
 	}
 	if len(i.Rules) > MaxRules {
 		p.Add("rules", "%d rules, at most %d are allowed: use path_prefix or path_regex", len(i.Rules), MaxRules)
@@ -148,12 +168,11 @@ func (i Intention) validate(fresh bool) error {
 	for n, r := range i.Rules {
 		p.Under(fmt.Sprintf("rules[%d]", n), r.validate(fresh))
 	}
-	i.validatePorts(&p)
-	checkText(&p, "reason", i.Reason, maxReason)
-	if i.Expires != nil && (i.Expires.Year() < 1970 || i.Expires.Year() > 9999) {
-		p.Add("expires", "%s is out of range: write a time such as \"2030-01-31T18:00:00Z\"", i.Expires.Format(time.RFC3339))
+	i.validatePorts(p)
+	p.Under("jwt", i.JWT.validate())
+	if i.JWT != nil && i.Action == Deny {
+		p.Add("jwt", "a deny covers every request, whatever its token: to keep some users out, put jwt into a rule that denies")
 	}
-	return p.Err()
 }
 
 func (i Intention) validatePorts(p *catalog.Problems) {
@@ -208,6 +227,7 @@ func (r Rule) validate(fresh bool) error {
 		p.Under(fmt.Sprintf("headers[%d]", n), h.Validate())
 	}
 	r.validateUpgrades(&p)
+	p.Under("jwt", r.JWT.validate())
 	return p.Err()
 }
 
@@ -236,6 +256,14 @@ func (h HeaderMatch) Validate() error {
 	if !isToken(h.Name) {
 		p.Add("name", "%q is no header name: write one such as \"x-team\"", h.Name)
 	}
+	if h.checkValues(&p) != 1 {
+		p.Add("", "write exactly one of present, exact, prefix, suffix and regex (present with invert = true means absent)")
+	}
+	return p.Err()
+}
+
+// checkValues records the problems of the comparisons, and returns how many there are.
+func (h HeaderMatch) checkValues(p *catalog.Problems) int {
 	set := 0
 	if h.Present {
 		set++
@@ -251,15 +279,12 @@ func (h HeaderMatch) Validate() error {
 		}
 		set++
 		if v.at != "regex" {
-			checkText(&p, v.at, v.text, maxValue)
+			checkText(p, v.at, v.text, maxValue)
 		} else if _, err := compileRegex(v.text); err != nil {
 			p.Add(v.at, "%v", err)
 		}
 	}
-	if set != 1 {
-		p.Add("", "write exactly one of present, exact, prefix, suffix and regex (present with invert = true means absent)")
-	}
-	return p.Err()
+	return set
 }
 
 func checkAction(p *catalog.Problems, at string, a Action) {
@@ -336,7 +361,7 @@ func checkText(p *catalog.Problems, at, s string, limit int) {
 }
 
 // Summary is what the intention decides, in one line: its action, or its rules in
-// their order, and the ports.
+// their order, the ports, the JWT, and what is only observed.
 func (i Intention) Summary() string {
 	text := string(i.Action)
 	if len(i.Rules) > 0 {
@@ -348,6 +373,15 @@ func (i Intention) Summary() string {
 	}
 	if len(i.Ports) > 0 {
 		text += " on port " + strings.Join(i.Ports, ", ")
+	}
+	if i.JWT != nil {
+		text = "with a " + i.JWT.String() + ": " + text
+	}
+	if i.Observe != nil {
+		text += " (observing: " + i.with(*i.Observe).Summary() + ")"
+	}
+	if i.Mode == ModeObserve {
+		text = "only observing: " + text
 	}
 	return text
 }

@@ -12,7 +12,7 @@ import (
 // comparable.
 //
 // A wildcard over a namespace has the name "*"; one over everything has "*" in
-// both.
+// both. A label has the namespace LabelPrefix.
 type Key struct {
 	DestinationNamespace string
 	Destination          string
@@ -60,6 +60,9 @@ func (k Key) In(trustDomain string) Key {
 // SourceString returns the source in the grammar of Intention.Source, without
 // the default namespace.
 func (k Key) SourceString() string {
+	if k.Label() != "" && k.SourceTrustDomain == "" {
+		return LabelPrefix + k.Source
+	}
 	if k.SourceTrustDomain == "" {
 		return side(k.SourceNamespace, k.Source)
 	}
@@ -87,7 +90,7 @@ func side(namespace, name string) string {
 }
 
 // CoversSource reports whether the key covers the source in the mesh of the
-// trust domain.
+// trust domain. It is false for a label, whose services a key doesn't know.
 func (k Key) CoversSource(trustDomain string, source spiffe.ID) bool {
 	if source.Kind != spiffe.KindService || source.Valid() != nil {
 		return false
@@ -111,21 +114,23 @@ func covers(patternNamespace, patternName, namespace, name string) bool {
 	return patternNamespace == namespace && (patternName == wildcard || patternName == name)
 }
 
-// specificity orders the patterns of one side: exact, namespace, everything.
+// specificity orders the patterns of one side: exact, label, namespace, everything.
 func specificity(namespace, name string) int {
 	switch {
 	case namespace == wildcard:
 		return 0
 	case name == wildcard:
 		return 1
-	default:
+	case namespace == LabelPrefix:
 		return 2
+	default:
+		return 3
 	}
 }
 
 // Specificity ranks intentions that cover one request: the highest decides.
 func (k Key) Specificity() int {
-	return 3*specificity(k.DestinationNamespace, k.Destination) + specificity(k.SourceNamespace, k.Source)
+	return 4*specificity(k.DestinationNamespace, k.Destination) + specificity(k.SourceNamespace, k.Source)
 }
 
 // parseName reads "api", "ns/api", "ns/*" or "*".
@@ -147,6 +152,12 @@ func parseName(s string) (catalog.Name, error) {
 
 // parseSource reads a source; the trust domain is empty where none is written.
 func parseSource(s string) (trustDomain, namespace, name string, err error) {
+	if label, ok := strings.CutPrefix(s, LabelPrefix); ok {
+		if err := catalog.CheckLabel(label); err != nil {
+			return "", "", "", fmt.Errorf("%w; write the name of a label, as in \"label:pci\"", err)
+		}
+		return "", LabelPrefix, label, nil
+	}
 	rest, foreign := strings.CutPrefix(s, "spiffe://")
 	if !foreign {
 		n, err := parseName(s)
@@ -175,9 +186,9 @@ func parseSource(s string) (trustDomain, namespace, name string, err error) {
 	return id.TrustDomain, id.Namespace, id.Name, nil
 }
 
-// destinationHint explains why a destination has no trust domain.
+// destinationHint explains why a destination has no trust domain and is no label.
 func destinationHint(s string, err error) error {
-	if strings.HasPrefix(s, "spiffe://") {
+	if strings.HasPrefix(s, "spiffe://") || strings.HasPrefix(s, LabelPrefix) {
 		return fmt.Errorf("%q: a destination is a service of this mesh: write \"service\" or \"ns/service\"", s)
 	}
 	return err

@@ -1,13 +1,13 @@
 package intentions
 
 import (
-	"cmp"
-	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions/jwt"
 )
 
 // A Request is what Policy.Decide decides: one connection, or one HTTP request.
@@ -33,6 +33,11 @@ type HTTPRequest struct {
 	Readings *Readings
 	// Headers may be nil: then no header is present. It should be a LookalikeLookup.
 	Headers HeaderLookup
+	// Bearer may be nil: then each condition checks the token anew.
+	Bearer *Bearer
+	// AnyToken decides as if the request had whatever token lets it pass. It is for
+	// questions about requests whose headers are not known, never for traffic.
+	AnyToken bool
 
 	reading *reading // that Path is
 }
@@ -89,6 +94,15 @@ const (
 	ReasonDestination Reason = "wrong-destination"
 	// ReasonPath: the path of the request is not normalized; denied.
 	ReasonPath Reason = "path-not-normalized"
+	// ReasonObserved: no intention covers the pair, and the destination's namespace
+	// is observed; allowed.
+	ReasonObserved Reason = "namespace-observed"
+	// ReasonNoToken: the request needs a JWT and has none; denied.
+	ReasonNoToken Reason = "jwt-missing"
+	// ReasonBadToken: its JWT is not valid here; denied.
+	ReasonBadToken Reason = "jwt-invalid"
+	// ReasonClaims: its JWT is valid and lacks a claim; denied.
+	ReasonClaims Reason = "jwt-claims"
 )
 
 // A Decision is the answer to a Request. The zero value denies.
@@ -103,6 +117,10 @@ type Decision struct {
 	// OnlyDenies is true where the intention that decided has rules and none of
 	// them allows anything, so that it denies every request.
 	OnlyDenies bool
+	// ByToken is true where a condition on the JWT was looked at. Token is what was
+	// wrong with it, if that is why the request is denied.
+	ByToken bool
+	Token   jwt.Problem
 	// Read is what an application may read the path as and what was denied, where the
 	// path has several readings.
 	Read string
@@ -122,6 +140,12 @@ type Policy struct {
 	exact      map[sourceKey][]*entry
 	namespaces map[namespaceKey][]*entry
 	domains    map[string][]*entry
+
+	facts Facts
+	// shadow is the policy with all that is observed in force; nil if nothing is.
+	shadow *Policy
+	// versions has the Version of each chain of shadow, by its address, once it was needed.
+	versions *sync.Map
 }
 
 // The keys hold an empty trust domain for the mesh's own.
@@ -137,98 +161,13 @@ type entry struct {
 	action  Action
 	rules   []rule
 	ports   []string
-	expires time.Time // zero: never
+	expires time.Time   // zero: never
+	token   *tokenMatch // nil: it needs none
 	spec    Intention
+	sources []catalog.Name // patterns
+	name    string         // the key as text, if it is observed
 
 	onlyDenies bool // it has rules, and none allows
-}
-
-// Compile makes the policy of one destination in the mesh of the trust domain
-// from all intentions; those of other destinations are ignored. An intention
-// that covers the destination and is not valid is an error, which wraps
-// ErrInvalid, and there is no policy: the caller keeps the last good one or
-// denies.
-func Compile(trustDomain string, destination catalog.Name, all []Intention) (*Policy, error) {
-	if _, err := spiffe.ParseTrustDomain(trustDomain); err != nil {
-		return nil, fmt.Errorf("%w: policy of %s: %w", ErrInvalid, destination, err)
-	}
-	if _, err := catalog.ParseName(destination.String()); err != nil {
-		return nil, fmt.Errorf("%w: policy of %s: %w", ErrInvalid, destination, err)
-	}
-	var entries []*entry
-	shared := regexes{}
-	for _, i := range all {
-		key, err := i.Key()
-		if err != nil {
-			return nil, err
-		}
-		if !key.CoversDestination(destination) {
-			continue
-		}
-		e, err := compileEntry(key.In(trustDomain), i, shared)
-		if err != nil {
-			return nil, err
-		}
-		entries = append(entries, e)
-	}
-	p := &Policy{trustDomain: trustDomain, destination: destination}
-	p.index(entries)
-	return p, nil
-}
-
-func compileEntry(key Key, i Intention, shared regexes) (*entry, error) {
-	if err := i.ValidateStored(); err != nil {
-		return nil, fmt.Errorf("%w %s: %w", ErrInvalid, key, err)
-	}
-	e := &entry{key: key, rank: key.Specificity(), action: i.Action, ports: i.Ports, spec: i, onlyDenies: i.onlyDenies()}
-	if i.Expires != nil {
-		e.expires = *i.Expires
-	}
-	for n, r := range i.Rules {
-		c, err := compileRule(r, shared)
-		if err != nil {
-			return nil, fmt.Errorf("%w %s: rules[%d]: %w", ErrInvalid, key, n, err)
-		}
-		e.rules = append(e.rules, c)
-	}
-	return e, nil
-}
-
-// index builds the chains.
-func (p *Policy) index(entries []*entry) {
-	p.exact = map[sourceKey][]*entry{}
-	p.namespaces = map[namespaceKey][]*entry{}
-	p.domains = map[string][]*entry{}
-	// The most specific first. Entries of one rank that cover one source have
-	// one key, and their order does not matter, but keep it.
-	slices.SortStableFunc(entries, func(a, b *entry) int { return cmp.Compare(b.rank, a.rank) })
-	for _, e := range entries {
-		td, ns := e.key.SourceTrustDomain, namespaceKey{e.key.SourceTrustDomain, e.key.SourceNamespace}
-		switch specificity(e.key.SourceNamespace, e.key.Source) {
-		case 0:
-			p.domains[td] = append(p.domains[td], e)
-		case 1:
-			p.namespaces[ns] = append(p.namespaces[ns], e)
-		default:
-			k := sourceKey{td, ns.namespace, e.key.Source}
-			p.exact[k] = append(p.exact[k], e)
-		}
-	}
-	byRank := func(a, b *entry) int { return cmp.Compare(b.rank, a.rank) }
-	for k, chain := range p.namespaces {
-		chain = append(chain, p.domains[k.trustDomain]...)
-		slices.SortStableFunc(chain, byRank)
-		p.namespaces[k] = chain
-	}
-	for k, chain := range p.exact {
-		wider, ok := p.namespaces[namespaceKey{k.trustDomain, k.namespace}]
-		if !ok {
-			wider = p.domains[k.trustDomain]
-		}
-		chain = append(chain, wider...)
-		slices.SortStableFunc(chain, byRank)
-		p.exact[k] = chain
-	}
 }
 
 // chain returns the entries that cover the source, most specific first.
@@ -258,8 +197,8 @@ func isService(id *spiffe.ID) bool {
 
 // Decide answers the request. It is pure, blocks on nothing, and allocates
 // nothing, except where the path has several readings, or where a deny rule with a
-// path meets one with parameters or percent-encodings. Every reading of a path must
-// be allowed.
+// path meets one with parameters or percent-encodings, or where a token is new.
+// Every reading of a path must be allowed.
 func (p *Policy) Decide(r Request) Decision {
 	if r.HTTP != nil && r.HTTP.Readings != nil {
 		_, d := p.decideReadings(r)
@@ -299,6 +238,7 @@ func (p *Policy) decideEach(r Request, readings []reading) (first Request, decis
 		if i == 0 {
 			first, decision = one, d
 		}
+		decision.ByToken = decision.ByToken || d.ByToken
 	}
 	return first, decision
 }
@@ -333,10 +273,20 @@ func (p *Policy) decideOne(r *Request) (*entry, Decision) {
 			decider, decision = e, d
 		}
 	}
-	if decider == nil {
+	switch {
+	case decider != nil:
+		return decider, decision
+	case none.Reason == ReasonNoIntention && p.lenient(&r.Source) && r.Now.Before(p.facts.ObserveUntil):
+		// Not after an expiry: access for two hours must not become wider by ending.
+		return nil, Decision{Allowed: true, Rule: -1, Reason: ReasonObserved}
+	default:
 		return nil, none
 	}
-	return decider, decision
+}
+
+// lenient reports whether the namespace is or was observed, which only opens it to its own mesh.
+func (p *Policy) lenient(source *spiffe.ID) bool {
+	return !p.facts.ObserveUntil.IsZero() && source.TrustDomain == p.trustDomain
 }
 
 func (e *entry) expired(now time.Time) bool { return !e.expires.IsZero() && !now.Before(e.expires) }
@@ -347,19 +297,44 @@ func (e *entry) decide(r *Request) Decision {
 	if len(e.ports) > 0 && !slices.Contains(e.ports, r.Port) {
 		return Decision{Key: e.key, Rule: -1, Reason: ReasonPort}
 	}
-	if len(e.rules) == 0 {
-		return Decision{Allowed: e.action == Allow, Key: e.key, Rule: -1, Reason: ReasonAction}
-	}
-	if r.HTTP == nil {
+	if r.HTTP == nil && (len(e.rules) > 0 || e.token != nil) {
 		return Decision{Key: e.key, Rule: -1, Reason: ReasonNotHTTP}
 	}
-	var loose loosePath
-	for i := range e.rules {
-		if e.rules[i].mismatch(r.HTTP, &loose) == condNone {
-			return Decision{Allowed: e.rules[i].action == Allow, Key: e.key, Rule: i, Reason: ReasonRule}
+	byToken := e.token != nil
+	if byToken {
+		if problem := e.token.check(r, Allow); problem != jwt.None {
+			return e.refuse(problem)
 		}
 	}
-	return Decision{Key: e.key, Rule: -1, Reason: ReasonNoRule, OnlyDenies: e.onlyDenies}
+	if len(e.rules) == 0 {
+		return Decision{Allowed: e.action == Allow, Key: e.key, Rule: -1, Reason: ReasonAction, ByToken: byToken}
+	}
+	var loose loosePath
+	lacking := jwt.None // why allows failed that a better token would have met
+	for i := range e.rules {
+		rule := &e.rules[i]
+		if rule.mismatch(r.HTTP, &loose) != condNone {
+			continue
+		}
+		if rule.token != nil {
+			byToken = true
+			problem := rule.token.check(r, rule.action)
+			if rule.action == Deny && problem == jwt.WrongClaims {
+				continue
+			}
+			if lacking = max(lacking, problem); rule.action == Allow && problem != jwt.None {
+				continue
+			}
+		}
+		if rule.action == Deny && lacking != jwt.None {
+			break
+		}
+		return Decision{Allowed: rule.action == Allow, Key: e.key, Rule: i, Reason: ReasonRule, ByToken: byToken}
+	}
+	if lacking != jwt.None {
+		return e.refuse(lacking)
+	}
+	return Decision{Key: e.key, Rule: -1, Reason: ReasonNoRule, OnlyDenies: e.onlyDenies, ByToken: byToken}
 }
 
 // OnlyDenies returns the intention that decides about a source, if it has rules
@@ -382,6 +357,9 @@ func (p *Policy) MayAllow(source spiffe.ID) bool {
 		return false
 	}
 	chain := p.chain(source)
+	if len(chain) == 0 {
+		return p.lenient(&source)
+	}
 	for len(chain) > 0 {
 		n := 1
 		for n < len(chain) && chain[n].rank == chain[0].rank {

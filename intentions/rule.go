@@ -76,6 +76,8 @@ type rule struct {
 	headers []headerMatch
 	// upgrades are those of the Rule.
 	upgrades []string
+	// token is nil if it needs none. It costs most, so mismatch leaves it to the entry.
+	token *tokenMatch
 }
 
 type matchKind uint8
@@ -118,24 +120,29 @@ func compileRule(r Rule, shared regexes) (rule, error) {
 		c.path = pathMatch{kind: matchRegex, re: re}
 	}
 	for _, h := range r.Headers {
-		m := headerMatch{name: strings.ToLower(h.Name), invert: h.Invert}
-		switch {
-		case h.Exact != "":
-			m.kind, m.text = matchExact, h.Exact
-		case h.Prefix != "":
-			m.kind, m.text = matchPrefix, h.Prefix
-		case h.Suffix != "":
-			m.kind, m.text = matchSuffix, h.Suffix
-		case h.Regex != "":
-			re, err := shared.get(h.Regex)
-			if err != nil {
-				return rule{}, err
-			}
-			m.kind, m.re = matchRegex, re
+		m, err := compileHeader(h, shared)
+		if err != nil {
+			return rule{}, err
 		}
 		c.headers = append(c.headers, m)
 	}
 	return c, nil
+}
+
+func compileHeader(h HeaderMatch, shared regexes) (m headerMatch, err error) {
+	m = headerMatch{name: strings.ToLower(h.Name), invert: h.Invert}
+	switch {
+	case h.Exact != "":
+		m.kind, m.text = matchExact, h.Exact
+	case h.Prefix != "":
+		m.kind, m.text = matchPrefix, h.Prefix
+	case h.Suffix != "":
+		m.kind, m.text = matchSuffix, h.Suffix
+	case h.Regex != "":
+		m.kind = matchRegex
+		m.re, err = shared.get(h.Regex)
+	}
+	return m, err
 }
 
 // mismatch returns the first condition of the rule that the request fails, or
@@ -247,15 +254,19 @@ func (m *headerMatch) holdsWithLookalikes(headers HeaderLookup, deny bool) bool 
 }
 
 func (m *headerMatch) met(v []byte) bool {
+	return m.metBy(unsafe.String(unsafe.SliceData(v), len(v))) //nolint:gosec // it keeps nothing
+}
+
+func (m *headerMatch) metBy(v string) bool {
 	switch m.kind {
 	case matchExact:
-		return string(v) == m.text
+		return v == m.text
 	case matchPrefix:
-		return len(v) >= len(m.text) && string(v[:len(m.text)]) == m.text
+		return strings.HasPrefix(v, m.text)
 	case matchSuffix:
-		return len(v) >= len(m.text) && string(v[len(v)-len(m.text):]) == m.text
+		return strings.HasSuffix(v, m.text)
 	case matchRegex:
-		return m.re.match(unsafe.String(unsafe.SliceData(v), len(v))) //nolint:gosec // match keeps nothing
+		return m.re.match(v)
 	case matchAny:
 		return true
 	default:
@@ -357,7 +368,7 @@ func ParseHTTPRule(action Action, text string) (Rule, error) {
 }
 
 // String returns the rule in one line: the action, then what ParseHTTPRule
-// reads, then conditions on headers, and upgrades, in brackets.
+// reads, then conditions on headers, upgrades and the JWT, in brackets.
 func (r Rule) String() string {
 	var b strings.Builder
 	b.WriteString(string(r.Action))
@@ -368,6 +379,9 @@ func (r Rule) String() string {
 	}
 	if len(r.Upgrades) > 0 {
 		b.WriteString(" [upgrade to " + strings.Join(r.Upgrades, ", ") + "]")
+	}
+	if r.JWT != nil {
+		b.WriteString(" [" + r.JWT.String() + "]")
 	}
 	return b.String()
 }

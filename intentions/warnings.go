@@ -26,8 +26,19 @@ func (i Intention) Warnings() []string {
 			out = append(out, fmt.Sprintf("%s: \"/*\" in an expression is any number of slashes: for what is below, write path_regex = %q", at, below+"/.*"))
 		}
 		earlier := slices.IndexFunc(i.Rules[:n], func(e Rule) bool { return e.covers(r) })
-		if earlier >= 0 && i.Rules[earlier].Action != r.Action {
+		if earlier >= 0 && (i.Rules[earlier].Action != r.Action || r.JWT != nil) {
 			out = append(out, fmt.Sprintf("%s comes too late: rule %d %q decides all that it covers; put it before that one", at, earlier+1, i.Rules[earlier]))
+		}
+		if r.JWT == nil || r.Action != Allow {
+			continue
+		}
+		if later := n + slices.IndexFunc(i.Rules[n:], func(l Rule) bool { return l.covers(r) }); later > n && i.Rules[later].Action == Allow {
+			out = append(out, fmt.Sprintf("%s protects nothing: rule %d %q allows the same without that token; put a deny between them", at, later+1, i.Rules[later]))
+		}
+	}
+	if i.Observe != nil {
+		for _, text := range i.with(*i.Observe).Warnings() {
+			out = append(out, "observe: "+text)
 		}
 	}
 	return out
@@ -40,7 +51,7 @@ func (i Intention) onlyDenies() bool {
 
 // covers reports whether r certainly matches whatever o matches.
 func (r Rule) covers(o Rule) bool {
-	if len(r.Headers) > 0 {
+	if len(r.Headers) > 0 || r.JWT != nil {
 		return false
 	}
 	if len(r.Methods) > 0 && (len(o.Methods) == 0 || slices.ContainsFunc(o.Methods, func(m string) bool { return !slices.Contains(r.Methods, m) })) {

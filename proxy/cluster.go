@@ -24,6 +24,9 @@ type Cluster struct {
 	// Denied, if not empty, is why the source may not call the destination at
 	// all. Such a cluster has no endpoints, and its callers get "denied".
 	Denied string `json:"denied,omitempty"`
+	// Observed, of a denied cluster, has the intentions by which some calls would pass if they
+	// were enforced. They decide nothing.
+	Observed *intentions.Excerpt `json:"observed,omitempty"`
 	// ZoneWeight is the weight of all instances in the proxy's zone, including
 	// those that can't be used now. 0 stands for the weight of the endpoints in
 	// the list.
@@ -91,24 +94,4 @@ type Endpoint struct {
 // In reports whether the endpoint is in a subset. All are in the one without a name.
 func (e Endpoint) In(subset string) bool {
 	return subset == "" || slices.Contains(strings.Split(e.Subsets, ","), subset)
-}
-
-// Policy is who may call one local service, as users wrote it.
-type Policy struct {
-	Service    catalog.Name           `json:"service"`
-	Intentions []intentions.Intention `json:"intentions"`
-	// Traffic is what the service's policy and route ask of its own proxy, by port.
-	Traffic map[string]traffic.Callee `json:"traffic,omitempty"`
-	// Unreadable, if not empty, is what Assemble did not understand in it. Such a
-	// policy denies everything. The field is never written.
-	Unreadable string `json:"-"`
-}
-
-// Compile returns the decision function of the policy for a proxy of
-// trustDomain. An unreadable policy gives a nil one, which denies.
-func (p Policy) Compile(trustDomain string) (*intentions.Policy, error) {
-	if p.Unreadable != "" {
-		return nil, nil
-	}
-	return intentions.Compile(trustDomain, p.Service, p.Intentions)
 }

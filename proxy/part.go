@@ -70,6 +70,8 @@ type planPart struct {
 	Leaving     ca.Hash          `json:"leaving,omitzero"`
 	// Callees are the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
 	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
+	// Observing is here for the same reason.
+	Observing map[catalog.Name]observing `json:"observing,omitempty"`
 }
 
 // Split cuts a plan into parts, sorted by key. The same plan gives the same bytes and hashes in every process, whatever the order of its
@@ -91,6 +93,7 @@ func Split(c Config) ([]Part, error) {
 		Callees: map[catalog.Name]map[string]traffic.Callee{}, Tracing: c.Tracing,
 	}
 	head.Leaving = c.Leaving
+	head.Observing = map[catalog.Name]observing{}
 	add(PartBundle, "", c.Bundle)
 	if revoked := c.Bundle.Revoked(); len(revoked) > 0 {
 		add(PartRevoked, "", revoked)
@@ -110,6 +113,9 @@ func Split(c Config) ([]Part, error) {
 	for _, p := range c.Policies {
 		if len(p.Traffic) > 0 {
 			head.Callees[p.Service], p.Traffic = p.Traffic, nil
+		}
+		if o, ok := p.takeObserving(); ok {
+			head.Observing[p.Service] = o
 		}
 		add(PartPolicy, p.Service.String(), p)
 	}
@@ -166,6 +172,9 @@ func Assemble(parts []Part) (Config, error) {
 	c.Leaving = head.Leaving
 	for i, p := range c.Policies {
 		c.Policies[i].Traffic = head.Callees[p.Service]
+		if o, ok := head.Observing[p.Service]; ok {
+			c.Policies[i].Observed, c.Policies[i].Facts = o.Intentions, o.Facts
+		}
 	}
 	return c, nil
 }

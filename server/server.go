@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/federation"
+	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
@@ -313,6 +314,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.jwts.Rotate(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
+		group.Go(func() error { return jwks.Run(ctx, m.state, m.log) })
 		return group.Wait()
 	})
 	if err != nil && ctx.Err() == nil {

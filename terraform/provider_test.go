@@ -72,6 +72,8 @@ func TestShape(t *testing.T) {
 
 		client.KindFederation: `{"name":"other.example.com","profile":"https_web","refresh":"1m","url":"https://x"}`,
 
+		client.KindLabel:         `{"name":"pci","services":["shop/*","web"]}`,
+		client.KindJWTProvider:   `{"clock_skew":"0s","issuer":"https://x","jwks_url":"https://x/keys","name":"sso"}`,
 		client.KindServicePolicy: `{"name":"api","ports":[{"limits":{"requests":5},"name":"http"}],"subsets":{"all":{},"v1":{"version":"v1"}}}`,
 		client.KindRoute:         `{"name":"api","rules":[{"mirror":{"percent":0.1,"subset":"v1"},"to":[{"subset":"v1","weight":0},{"weight":1}]}]}`,
 	}

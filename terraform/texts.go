@@ -29,7 +29,7 @@ func texts() map[string]string {
 		"service.ports.was":      "The protocol that service files may still name, after the protocol of a running service was corrected.",
 
 		"intention":             "Who may call a service. Everything that no intention allows is denied.",
-		"intention.source":      "The calling service: `web` (in the namespace `default`), `ns/web`, `ns/*` or `*`, or `spiffe://TD/ns/NS/svc/SVC` of another trust domain.",
+		"intention.source":      "The calling service: `web` (in the namespace `default`), `ns/web`, `ns/*`, `*` or `label:NAME`, or `spiffe://TD/ns/NS/svc/SVC` of another trust domain.",
 		"intention.destination": "The called service: `api`, `ns/api`, `ns/*` or `*`.",
 		"intention.action":      "`allow` or `deny`, for all calls. Exactly one of `action` and `rules` must be set.",
 		"intention.ports":       "The names of the destination's ports that may be called. By default, all.",
@@ -66,6 +66,7 @@ func texts() map[string]string {
 		"role.description": description,
 		"role.policies":    "The names of the policies.",
 	}
+	maps.Copy(all, policyTexts(all))
 	maps.Copy(all, joinRuleTexts())
 	maps.Copy(all, federationTexts())
 	maps.Copy(all, trafficTexts(all))

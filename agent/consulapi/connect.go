@@ -171,7 +171,7 @@ func (s *Server) authorize(c *call) (any, error) {
 	var policy *intentions.Policy // nil denies
 	for _, p := range s.host.Plan().Policies {
 		if p.Service == target {
-			policy, err = intentions.Compile(s.host.TrustDomain(), target, p.Intentions)
+			policy, err = p.Compile(s.host.TrustDomain())
 		}
 	}
 	port, _ := instance.Definition.Service().Port("")

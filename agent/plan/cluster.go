@@ -67,7 +67,7 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	denied, isDenied := r.get("denied")
 	switch {
 	case isDenied:
-		c.Denied = reason(denied)
+		c.Denied, c.Observed = reason(denied), hopes(denied)
 	case !b.in.View.Has(r.topic):
 		b.waiting(name, "no server has told about %s yet", destination)
 	case specs.Service.Name == "":

@@ -9,7 +9,6 @@ package plan
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
@@ -19,7 +18,6 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
-	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -142,62 +140,4 @@ func (b *builder) waiting(where, format string, args ...any) {
 
 func (b *builder) identity(n catalog.Name) spiffe.ID {
 	return spiffe.Service(b.in.TrustDomain, n.Namespace, n.Name)
-}
-
-// policy returns the policy of a local service. Until a server has sent its intentions,
-// it denies everything.
-func (b *builder) policy(ref catalog.Name) proxy.Policy {
-	where := "policy " + ref.String()
-	p := proxy.Policy{Service: ref, Intentions: []intentions.Intention{}}
-	topic := view.Intentions(ref)
-	if !b.in.View.Has(topic) {
-		b.waiting(where, "no server has told what may reach this service yet: everything is denied")
-		return p
-	}
-	for key, data := range b.in.View.Items(topic) {
-		one, err := b.intention(ref, data)
-		if err != nil {
-			deny, ok := denyInstead(data)
-			if !ok || compiles(b.in.TrustDomain, ref, deny) != nil {
-				b.problem(where, "intention %s can't be read, nor whom it is about: everything is denied: %v", key, err)
-				return proxy.Policy{Service: ref, Intentions: []intentions.Intention{}}
-			}
-			b.problem(where, "intention %s can't be read and denies its source instead; is this agent older than the servers? %v", key, err)
-			one = deny
-		}
-		p.Intentions = append(p.Intentions, one)
-	}
-	if err := compiles(b.in.TrustDomain, ref, p.Intentions...); err != nil {
-		b.problem(where, "the intentions don't fit together: everything is denied: %v", err)
-		p.Intentions = []intentions.Intention{}
-	}
-	return p
-}
-
-// intention reads an intention strictly: a member that this build does not know could be
-// the one that denies.
-func (b *builder) intention(ref catalog.Name, data []byte) (intentions.Intention, error) {
-	var one intentions.Intention
-	if err := decodeStrictly(data, &one); err != nil {
-		return one, err
-	}
-	return one, compiles(b.in.TrustDomain, ref, one)
-}
-
-func compiles(trustDomain string, ref catalog.Name, all ...intentions.Intention) error {
-	_, err := intentions.Compile(trustDomain, ref, all)
-	return err
-}
-
-// denyInstead returns an intention with the source and destination of an unreadable one
-// that denies everything, so that a less specific one can't allow it.
-func denyInstead(data []byte) (intentions.Intention, bool) {
-	var about struct {
-		Source      string `json:"source"`
-		Destination string `json:"destination"`
-	}
-	if err := json.Unmarshal(data, &about); err != nil || about.Source == "" || about.Destination == "" {
-		return intentions.Intention{}, false
-	}
-	return intentions.Intention{Source: about.Source, Destination: about.Destination, Action: intentions.Deny}, true
 }

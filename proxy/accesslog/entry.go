@@ -26,6 +26,7 @@ type Entry struct {
 	Sent, Received      int64 // bytes; Sent is from source to destination
 	Duration            time.Duration
 	Decision            intentions.Decision // Rule is -1 if no rule decided
+	Observed            intentions.Observation
 	Reason              string
 	Protocol            string // of a connection whose protocol was detected
 	ServerName          string // that a TLS client asked for
@@ -78,6 +79,8 @@ func (e *Entry) append(b []byte, now time.Time) []byte {
 		b = append(b, `,"rule":`...)
 		b = strconv.AppendInt(b, int64(e.Decision.Rule), 10)
 	}
+	b = appendMember(b, "would", string(e.Observed.Would))
+	b = appendMember(b, "observed_intention", e.Observed.Intention)
 	if e.Request != nil {
 		b = appendMember(b, "error_id", e.Request.ErrorID)
 		b = appendMember(b, "trace_id", e.TraceID)

@@ -89,6 +89,7 @@ type subject struct {
 	edge     *metrics.Edge
 	target   spiffe.ID
 	decision intentions.Decision
+	observed intentions.Observation
 }
 
 func (p *Plane) newConnection(direction flow.Direction) *connection {

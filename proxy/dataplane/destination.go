@@ -89,6 +89,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		http: cl.Protocol.HTTP(), auto: cl.Protocol.OrAuto() == catalog.ProtocolAuto,
 		router: router, targets: make([]*balancer, len(router.Targets)),
 	}
+	route.hopes = compileHopes(cl)
 	if route.auto {
 		key := portKey{cl.Service, cl.Port}
 		route.memory = cmp.Or(c.s.ports[key], c.before.ports[key], &portMemory{})

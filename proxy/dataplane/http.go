@@ -41,12 +41,9 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	ex.Record.Destination, ex.Record.Endpoint = in.destination, in.Instance
 	ex.Record.Rule = r.decision.Rule
 	h.p.decided(context.Background(), c, in.destination, r.decision)
+	c.observeInbound(&r.subject, in, &r.forPolicy)
 	if !r.decision.Allowed {
-		detail := r.decision.Detail()
-		if plainUpgrade(ex.Upgrade) {
-			detail += "; the request asks for an upgrade, which a rule has to name"
-		}
-		return r.refuse(&l7.Error{Reason: l7.Denied, Detail: detail})
+		return r.refuse(r.denial(in))
 	}
 	if plainUpgrade(ex.Upgrade) && !slices.ContainsFunc(in.AcceptUpgrades, func(u string) bool { return strings.EqualFold(u, ex.Upgrade) }) {
 		return r.refuse(&l7.Error{Reason: l7.UpgradeRefused})
@@ -92,6 +89,7 @@ func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	}
 	r.edge, r.target = c.edge, c.target
 	if route.cluster.Denied != "" {
+		c.observeDenied(route, r)
 		return r.refuse(c.denied(route))
 	}
 	if c.cluster != route.cluster.Name { // it was refused until now

@@ -146,6 +146,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 			})
 			c.decision = d
 			p.decided(ctx, c, in.destination, d)
+			c.observeInbound(&c.subject, in, nil)
 			if d.Reason == intentions.ReasonNotHTTP {
 				return nil, 0, ReasonNotHTTP
 			}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/handshake"
+	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/accesslog"
 	"github.com/meshd/meshd/proxy/dial"
@@ -63,6 +64,7 @@ type Plane struct {
 	rateLimits  *rateLimits
 	sweeps      int
 	requests    sync.Pool
+	tokens      jwt.Cache
 	parents     parents
 	mirrors     set[*request]
 	http2       http2.Counters

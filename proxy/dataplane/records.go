@@ -120,6 +120,7 @@ func (p *Plane) logRequest(direction flow.Direction, rec *l7.Record, r *request)
 	}
 	e.Decision.Rule = -1
 	if r != nil {
+		e.Observed = r.observed
 		e.Destination, e.Decision, e.Peer = r.target, r.decision, r.conn.clientText()
 		if r.grpc {
 			e.GRPCStatus = metrics.GRPCStatus(r.status)
@@ -150,7 +151,7 @@ func (p *Plane) logConnection(c *connection, sent, received int64, reason Reason
 		p.access.Add(&accesslog.Entry{
 			Kind: "tcp", Direction: string(c.direction), Source: c.source, Destination: c.target, Endpoint: c.endpoint, Peer: c.clientText(),
 			Sent: sent, Received: received, Duration: time.Since(c.started), Decision: c.decision, Reason: string(reason),
-			Protocol: c.protocol, ServerName: c.serverName, Subset: c.subset,
+			Protocol: c.protocol, ServerName: c.serverName, Subset: c.subset, Observed: c.observed,
 		})
 	}
 }
@@ -329,7 +330,7 @@ func (p *Plane) complete(rec *flow.Record, c *connection, of *subject) {
 		rec.Port = route.cluster.Port
 	}
 	d := of.decision
-	rec.Decision = string(d.Reason)
+	rec.Decision, rec.Cause = string(d.Reason), cmp.Or(rec.Cause, d.Token.String())
 	if !d.Key.IsZero() {
 		rec.Intention = d.Key.String()
 	}

@@ -18,6 +18,7 @@ type request struct {
 	ex        *l7.Exchange
 	version   httpVersion
 	headers   headers                // of forPolicy
+	bearer    intentions.Bearer      // of forPolicy
 	forPolicy intentions.HTTPRequest // conn.mu guards it, and the fields up to after
 	passed    atomic.Bool            // policy allowed it: until then there is nothing to cut
 	refused   bool                   // this proxy answered it: there is nothing to cut
@@ -66,6 +67,7 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 	r, ok := p.requests.Get().(*request)
 	if !ok {
 		r = newRequest(p)
+		r.bearer.Cache = &p.tokens
 	}
 	ex.Record.User, ex.Record.Rule = r, -1
 	r.conn, r.ex, r.version = c, ex, v
@@ -84,6 +86,7 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 		Path:     ex.Request.PolicyPath,
 		Readings: ex.Request.Readings,
 		Headers:  &r.headers,
+		Bearer:   &r.bearer,
 	}
 	if r.after = c.requests; r.after != nil {
 		r.after.before = r
@@ -109,6 +112,7 @@ func (r *request) end() {
 	r.before, r.after = nil, nil
 	r.forPolicy = intentions.HTTPRequest{}
 	r.headers.forget()
+	r.bearer.Reset()
 }
 
 // free gives the memory of a request back, after it was recorded.

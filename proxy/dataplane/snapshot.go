@@ -102,6 +102,8 @@ type upstreamRoute struct {
 	guard       *guard         // nil admits every process
 	others      *upstreamRoute // for everybody else
 	strangers   bool           // it is such a one
+
+	hopes *intentions.Policy // of a denied cluster; nil if it observes nothing
 }
 
 // endpointKey names all that a connection to an endpoint depends on. Where a new plan changes nothing of it, connections stay.

@@ -130,6 +130,7 @@ func (p *Plane) serveAuto(ctx context.Context, c *connection, nc *sock.Conn, rou
 	case is == isLeaving:
 		_ = nc.Close()
 	case denied:
+		c.observeDenied(route, nil)
 		p.refuse(ctx, c, ReasonDenied)
 		reset(nc)
 	case is == speaksOther:

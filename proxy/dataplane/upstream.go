@@ -72,6 +72,7 @@ func (p *Plane) route(c *connection) (*upstreamRoute, Reason) {
 			continue
 		}
 		if route.cluster.Denied != "" && !route.http && !route.auto {
+			c.observeDenied(route, nil)
 			return nil, ReasonDenied
 		}
 		return route, ""

@@ -28,6 +28,7 @@ type errorResponse struct {
 //nolint:gochecknoglobals // constants
 var (
 	nameContentType = []byte("Content-Type")
+	nameChallenge   = []byte("WWW-Authenticate")
 	nameError       = []byte(FieldError)
 	nameErrorID     = []byte(FieldErrorID)
 	nameDelivered   = []byte(FieldDelivered)
@@ -80,6 +81,9 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 		Fields: r.fields[:3],
 		Length: int64(len(r.text)),
 		NoBody: string(ex.Request.Method) == "HEAD",
+	}
+	if err.Challenge != "" {
+		r.head.Fields.Add(nameChallenge, []byte(err.Challenge))
 	}
 	if r.head.Status == 0 {
 		r.head.Status = Internal.Status()

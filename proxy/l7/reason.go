@@ -108,6 +108,8 @@ type Error struct {
 	Status int
 	// GRPC is the same for a client of gRPC.
 	GRPC int
+	// Challenge, if not empty, is the WWW-Authenticate of the response.
+	Challenge string
 	// Detail, if not empty, follows the advice in the body of the response. It must not have
 	// secrets or data of other clients.
 	Detail string

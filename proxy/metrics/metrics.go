@@ -54,6 +54,7 @@ type Metrics struct {
 	HTTP1Refusals *prometheus.CounterVec
 
 	decisions map[verdict]prometheus.Counter
+	observed  *prometheus.CounterVec
 
 	mu    sync.RWMutex
 	edges map[EdgeKey]*Edge
@@ -115,11 +116,13 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 
 		decisions: map[verdict]prometheus.Counter{}, edges: map[EdgeKey]*Edge{},
 	}
+	m.observed = newObserved(f)
 	decisions := vec("mesh_intention_decisions_total", "Decisions about connections and requests.", "decision", "reason")
 	for _, reason := range []intentions.Reason{
 		intentions.ReasonNone, intentions.ReasonAction, intentions.ReasonRule, intentions.ReasonNoRule, intentions.ReasonNoIntention,
 		intentions.ReasonExpired, intentions.ReasonPort, intentions.ReasonNotHTTP, intentions.ReasonNoPolicy,
 		intentions.ReasonSource, intentions.ReasonDestination, intentions.ReasonPath,
+		intentions.ReasonObserved, intentions.ReasonNoToken, intentions.ReasonBadToken, intentions.ReasonClaims,
 	} {
 		m.decisions[verdict{true, reason}] = decisions.WithLabelValues("allow", string(reason))
 		m.decisions[verdict{false, reason}] = decisions.WithLabelValues("deny", string(reason))

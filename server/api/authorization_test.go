@@ -153,6 +153,16 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/join_rules/{name}":    nobody,
 	"DELETE /v1/join_rules/{name}": nobody,
 
+	"GET /v1/labels":                  readers,
+	"GET /v1/labels/{name}":           readers,
+	"PUT /v1/labels/{name}":           nobody,
+	"DELETE /v1/labels/{name}":        nobody,
+	"GET /v1/jwt_providers":           readers,
+	"GET /v1/jwt_providers/{name}":    readers,
+	"PUT /v1/jwt_providers/{name}":    nobody,
+	"DELETE /v1/jwt_providers/{name}": nobody,
+	"POST /v1/intentions/enforce":     "shop:SAO api:SAO", // the destination is in the body
+
 	"GET /v1/ca/bundle":             public,
 	"GET /v1/federations":           readers,
 	"GET /v1/federations/{name}":    readers,

@@ -38,7 +38,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 		if err != nil {
 			p.Add("path", "a proxy refuses it with status 400: %v", err)
 		}
-		q.HTTP = &intentions.HTTPRequest{Method: req.Method, Path: first, Readings: readings, Headers: explain.Headers(req.Headers)}
+		q.HTTP = &intentions.HTTPRequest{Method: req.Method, Path: first, Readings: readings, Headers: explain.Headers(req.Headers), Bearer: &intentions.Bearer{}}
 	case len(req.Headers) > 0:
 		p.Add("headers", "headers need a method and a path")
 	}

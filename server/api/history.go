@@ -245,6 +245,7 @@ func (j journal) editsAt(s *state.Snapshot, revision uint64) ([]state.Edit, erro
 
 // undo restores what was before edits, unless that was changed again since.
 func (t *transaction) undo(j journal, edits []state.Edit, req client.UndoRequest) error {
+	t.undoing = true
 	var since catalog.Problems
 	for _, e := range edits {
 		ref, what, err := j.about(e)

@@ -16,7 +16,7 @@ import (
 // table in server/state, and its rules here.
 func collections(trustDomain string, callers func(catalog.Name) int) []collection {
 	return []collection{
-		namespaces(), nodes(), services(), instances(callers), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(),
+		namespaces(), nodes(), services(), instances(callers), sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(),
 		sets(), policies(), roles(), joinRules(), federations(trustDomain),
 	}
 }
@@ -192,7 +192,7 @@ func intentionsOf(trustDomain string) *table[intentions.Key, intentions.Intentio
 			if err := exists(tx, "destination", k.DestinationNamespace); err != nil {
 				return nil, err
 			}
-			if k.SourceTrustDomain == "" {
+			if k.SourceTrustDomain == "" && k.Label() == "" {
 				if err := exists(tx, "source", k.SourceNamespace); err != nil {
 					return nil, err
 				}
@@ -210,7 +210,7 @@ func intentionsOf(trustDomain string) *table[intentions.Key, intentions.Intentio
 // mesh, may read it too.
 func scopeOfIntention(k intentions.Key) acl.Request {
 	what := acl.Request{Namespace: k.DestinationNamespace, Name: k.Destination}
-	if k.SourceTrustDomain == "" {
+	if k.SourceTrustDomain == "" && k.Label() == "" {
 		what.SourceNamespace, what.Source = k.SourceNamespace, k.Source
 	}
 	return what

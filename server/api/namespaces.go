@@ -12,6 +12,7 @@ import (
 
 func namespaces() collection {
 	t := byName(client.KindNamespace, state.Namespaces, func(n catalog.Namespace) string { return n.Name })
+	t.beforeWrite = mayObserve
 	t.beforeRemove = func(tx *state.Tx, k string) error {
 		if err := cmp.Or(
 			noneIn(tx, k, client.KindService, state.Services), noneIn(tx, k, client.KindRoute, state.Routes),
@@ -68,7 +69,7 @@ func namespaceNames(r state.Reader) []string {
 }
 
 // exists makes a transaction depend on a namespace that a field names, which must exist.
-func exists(tx *state.Tx, field, namespace string) error {
+func exists(tx state.Reader, field, namespace string) error {
 	if namespace == catalog.DefaultNamespace || namespace == "*" {
 		return nil
 	}

@@ -111,6 +111,9 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/intentions/check", acl.Read, acl.Intention, some, a.check, operation{
 			summary: "Decide a request as a proxy would", body: client.AccessRequest{}, answer: client.Access{}, query: staleness,
 		}},
+		{http.MethodPost, "/v1/intentions/enforce", acl.Write, acl.Intention, some, a.enforce, operation{
+			summary: "Put observed intentions in force, all or none", body: client.EnforceRequest{}, answer: client.Result{}, errors: conflicts,
+		}},
 		{http.MethodPost, "/v1/explain", acl.Read, acl.Intention, some, a.explain, operation{
 			summary: "Say what would become of a request, and why", body: client.AccessRequest{}, answer: client.Explanation{}, query: staleness,
 		}},

@@ -263,6 +263,12 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 		v := traffic.ServicePolicy{Name: name}
 		return state.ServicePolicies.Put(tx, v.Ref(), v)
 	}, "a"},
+	client.KindLabel: {func(tx *state.Tx, name string) error {
+		return state.Labels.Put(tx, name, intentions.Label{Name: name})
+	}, "a"},
+	client.KindJWTProvider: {func(tx *state.Tx, name string) error {
+		return state.JWTProviders.Put(tx, name, intentions.JWTProvider{Name: name})
+	}, "a"},
 	client.KindSet: {func(tx *state.Tx, name string) error {
 		return state.Sets.Put(tx, name, state.Set{Name: name})
 	}, "a"},
@@ -296,6 +302,9 @@ func TestEveryWatchIsScoped(t *testing.T) {
 			one := rule(string(kind), "", "a", "read")
 			if kind == client.KindRoute || kind == client.KindServicePolicy {
 				one.Kinds = []string{"service"}
+				w.found(t)
+			}
+			if kind == client.KindLabel || kind == client.KindJWTProvider {
 				w.found(t)
 			}
 			if namespaced, _ := catalog.ScopeOfKind(string(kind)); namespaced {

@@ -16,6 +16,7 @@ type transaction struct {
 	result client.Result
 	// written has the resource of each change of result, or nil if it was not written.
 	written []resource
+	undoing bool
 }
 
 // errDryRun ends a transaction that must not be committed.
@@ -31,6 +32,9 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*transaction) err
 		tx.Sign(author, now, note)
 		t = &transaction{api: a, call: c, tx: tx, result: client.Result{DryRun: dry, Changes: []client.Change{}, Position: tx.Snapshot().Position()}}
 		if err := fn(t); err != nil {
+			return err
+		}
+		if err := t.reviewIntentions(); err != nil {
 			return err
 		}
 		if err := t.reviewTraffic(); err != nil || !dry {

@@ -92,6 +92,21 @@ func named[S any](name func(S) string) *Form {
 	return formOf([]string{"name"}, func(s S) (S, []string) { return s, []string{name(s)} })
 }
 
+func namespaceForm() *Form {
+	return formOf([]string{"name"}, func(n catalog.Namespace) (catalog.Namespace, []string) {
+		if o := n.Observe; o != nil {
+			n.Observe = &catalog.Observation{Until: o.Until.UTC(), Reason: o.Reason}
+		}
+		return n, []string{n.Name}
+	})
+}
+
+func providerForm() *Form {
+	return formOf([]string{"name"}, func(p intentions.JWTProvider) (intentions.JWTProvider, []string) {
+		return p.WithDefaults(), []string{p.Name}
+	})
+}
+
 func serviceForm() *Form {
 	f := formOf([]string{"name"}, func(s catalog.Service) (catalog.Service, []string) {
 		return s.WithDefaults(), []string{s.Ref().Namespace, s.Name}
@@ -107,6 +122,9 @@ func intentionForm() *Form {
 			return i, IntentionRef(key).Parts // a valid one has a key
 		}
 		i.Source, i.Destination = key.SourceString(), key.DestinationString()
+		if i.Mode == intentions.ModeEnforce {
+			i.Mode = ""
+		}
 		if i.Expires != nil {
 			utc := i.Expires.UTC()
 			i.Expires = &utc

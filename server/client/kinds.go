@@ -27,6 +27,9 @@ const (
 
 	KindFederation Kind = "federation"
 
+	KindLabel       Kind = "label"
+	KindJWTProvider Kind = "jwt_provider"
+
 	KindServicePolicy Kind = "service_policy"
 	KindRoute         Kind = "route"
 )
@@ -40,10 +43,12 @@ var kinds = []struct {
 	parts []string
 	form  *Form
 }{
-	{KindNamespace, []string{"name"}, named(func(n catalog.Namespace) string { return n.Name })},
+	{KindNamespace, []string{"name"}, namespaceForm()},
 	{KindNode, []string{"name"}, named(func(n catalog.Node) string { return n.Name })},
 	{KindService, []string{"namespace", "name"}, serviceForm()},
 	{KindInstance, []string{"namespace", "service", "node", "id"}, nil},
+	{KindLabel, []string{"name"}, named(func(l intentions.Label) string { return l.Name })},
+	{KindJWTProvider, []string{"name"}, providerForm()},
 	{KindIntention, []string{"namespace", "destination", "source_namespace", "source"}, intentionForm()},
 	{KindServicePolicy, []string{"namespace", "name"}, servicePolicyForm()},
 	{KindRoute, []string{"namespace", "name"}, routeForm()},

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -237,6 +238,8 @@ type Access struct {
 	Intention *Item `json:"intention,omitempty"`
 	// Rule is the index of the rule that decided, -1 if none did.
 	Rule int `json:"rule"`
+	// Observed is set if something that is only observed would decide the other way.
+	Observed intentions.Observation `json:"observed,omitzero"`
 }
 
 // The marks of a Fact.

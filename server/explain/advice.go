@@ -19,6 +19,12 @@ func (q *Question) advice(access client.Access, changed change) []string {
 	if h := q.HTTP; h != nil && h.Method != strings.ToUpper(h.Method) {
 		return []string{fmt.Sprintf("meshctl explain %s %s %s %s, for methods are case-sensitive", q.source(), q.Destination.Short(), strings.ToUpper(h.Method), q.Path)}
 	}
+	if byToken(access.Reason) {
+		return q.tokenAdvice(access.Reason)
+	}
+	if source, destination, ok := strings.Cut(access.Observed.Intention, " → "); ok {
+		return []string{fmt.Sprintf("meshctl intention enforce %q %q", source, destination)}
+	}
 	if access.Reason == string(intentions.ReasonNotHTTP) {
 		return []string{fmt.Sprintf("declare the port of %s as protocol http, which its rules need", q.Destination.Short())}
 	}
@@ -61,6 +67,8 @@ func (q *Question) allowCommand(access client.Access) string {
 		}
 		byHand := fmt.Sprintf("change intention %s by hand (meshctl intention get %s %s)", key, source, destination)
 		switch {
+		case old.Mode == intentions.ModeObserve:
+			return byHand + ": it is only observed"
 		case access.Reason == string(intentions.ReasonRule):
 			return fmt.Sprintf("%s: rule %d denies it, and an allow has to stand before that one", byHand, access.Rule+1)
 		case access.Reason == string(intentions.ReasonPort):
@@ -73,6 +81,8 @@ func (q *Question) allowCommand(access client.Access) string {
 		default:
 			cmd += " --replace"
 		}
+	} else if wider := (intentions.Intention{}); access.Intention != nil && json.Unmarshal(access.Intention.Spec, &wider) == nil && wider.JWT != nil {
+		return "change intention " + access.Intention.Name + " by hand: one for the pair would not demand its JWT"
 	}
 	if len(old.Rules) == 0 && len(want.Ports) > 0 {
 		cmd += " --port " + strings.Join(want.Ports, ",")
@@ -111,7 +121,7 @@ func (q *Question) allowedWith(key intentions.Key, spec []byte) bool {
 	if err != nil {
 		return false
 	}
-	policy, err := intentions.Compile(q.TrustDomain, q.Destination, append(all, replaced))
+	policy, err := q.State.CompilePolicy(q.TrustDomain, q.Destination, append(all, replaced))
 	return err == nil && policy.Decide(q.Request).Allowed
 }
 

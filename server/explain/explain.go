@@ -73,9 +73,14 @@ func (q *Question) Decide() client.Access {
 	x := policy.Explain(q.Request)
 	d := x.Decision
 	out := client.Access{Allowed: d.Allowed, Reason: string(d.Reason), Rule: d.Rule, Text: x.String()}
+	if o := policy.Observe(q.Request, d); q.servesHTTP() && (o.Reason == intentions.ReasonNotHTTP || d.Reason == intentions.ReasonNotHTTP) {
+		out.Text += "; observed, not in force: intention " + o.Intention + " decides by request"
+	} else {
+		out.Observed, out.Text = o, out.Text+q.observedText(policy, o)
+	}
 	if d.Reason == intentions.ReasonNotHTTP && q.servesHTTP() {
 		out.Reason = client.ReasonDepends
-		out.Text = fmt.Sprintf("intention %s decides by request: give a method and a path; its rules: %s", d.Key, ruleList(x.Intention.Rules))
+		out.Text = fmt.Sprintf("intention %s decides by request: give a method and a path; its rules: %s", d.Key, ruleList(x.Intention))
 	}
 	key := d.Key.In(q.TrustDomain)
 	if rec, ok := state.Intentions.Get(q.State, key); ok {
@@ -99,9 +104,12 @@ func (q *Question) servesHTTP() bool {
 // than connections. On a port without a declaration they recognize HTTP by its bytes.
 func carriesRequests(p catalog.Protocol) bool { return p != catalog.ProtocolTCP }
 
-func ruleList(rules []intentions.Rule) string {
-	texts := make([]string, len(rules))
-	for i, r := range rules {
+func ruleList(of intentions.Intention) string {
+	if of.JWT != nil {
+		return of.Summary()
+	}
+	texts := make([]string, len(of.Rules))
+	for i, r := range of.Rules {
 		texts[i] = strconv.Quote(r.String())
 	}
 	return strings.Join(texts, ", ")
@@ -266,6 +274,10 @@ func Again(e *client.Explanation, r flow.Record, s *state.Snapshot, trustDomain 
 	q := Question{Path: r.Path, State: s, TrustDomain: trustDomain, Request: intentions.Request{
 		Source: r.Source, Destination: catalog.Name{Namespace: r.Destination.Namespace, Name: r.Destination.Name}, Port: r.Port, Now: now,
 	}}
+	if byToken(r.Decision) { // records keep no token, so it can't be asked again
+		e.Next = q.tokenAdvice(r.Decision)
+		return
+	}
 	if r.Kind == flow.HTTP {
 		path, readings, err := intentions.ReadPath(r.Path)
 		if err != nil {
@@ -275,7 +287,7 @@ func Again(e *client.Explanation, r flow.Record, s *state.Snapshot, trustDomain 
 		if r.Upgrade != "" {
 			told["upgrade"] = []string{r.Upgrade}
 		}
-		q.HTTP = &intentions.HTTPRequest{Method: r.Method, Path: path, Readings: readings, Headers: told}
+		q.HTTP = &intentions.HTTPRequest{Method: r.Method, Path: path, Readings: readings, Headers: told, AnyToken: true}
 	}
 	access := q.Decide()
 	changed := q.lastChange(access)

@@ -23,7 +23,7 @@ func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (
 			warnings = append(warnings, fmt.Sprintf("%s %s is not registered yet%s", side, n.Short(), didYouMean(s, n)))
 		}
 	}
-	if k.SourceTrustDomain == "" {
+	if k.SourceTrustDomain == "" && k.Label() == "" {
 		unregistered("source", k.SourceNamespace, k.Source)
 	}
 	unregistered("destination", k.DestinationNamespace, k.Destination)
@@ -33,6 +33,14 @@ func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (
 			return nil, err
 		}
 		warnings = append(warnings, more...)
+		if trial, _ := i.Observed(); i.Observe != nil {
+			if more, err = portWarnings(rec.Value, trial); err != nil {
+				var p catalog.Problems
+				p.Under("observe", err)
+				return nil, p.Err()
+			}
+			warnings = append(warnings, more...)
+		}
 	}
 	if i.Expires != nil && i.Expires.Before(time.Now()) {
 		warnings = append(warnings, "the intention has expired already: it decides nothing")
@@ -49,7 +57,14 @@ func portWarnings(service catalog.Service, i intentions.Intention) ([]string, er
 		}
 	}
 	for _, p := range service.WithDefaults().Ports {
-		if covered := len(i.Ports) == 0 || slices.Contains(i.Ports, p.Name); covered && len(i.Rules) > 0 && !carriesRequests(p.Protocol) {
+		switch {
+		case carriesRequests(p.Protocol) || len(i.Ports) > 0 && !slices.Contains(i.Ports, p.Name):
+		case i.JWT != nil:
+			return nil, &catalog.FieldError{
+				Field:   "jwt",
+				Problem: fmt.Sprintf("port %s of %s is declared tcp: tokens can't be checked there; name the HTTP ports in ports", p.Name, service.Ref().Short()),
+			}
+		case len(i.Rules) > 0:
 			return nil, &catalog.FieldError{
 				Field:   "rules",
 				Problem: fmt.Sprintf("port %s of %s is declared tcp: HTTP rules can't be checked there; use an action, or name the HTTP ports in ports", p.Name, service.Ref().Short()),
@@ -91,7 +106,7 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 	for _, other := range others {
 		var lacking []string
 		for key, rec := range tx.Snapshot().IntentionsFor(service) {
-			if key.SourceTrustDomain == "" && rec.Value.Action != intentions.Deny && !admits(tx, key, other) {
+			if key.SourceTrustDomain == "" && rec.Value.Action != intentions.Deny && rec.Value.Mode != intentions.ModeObserve && !admits(tx, key, other) {
 				lacking = append(lacking, key.SourceString())
 			}
 		}
@@ -106,10 +121,19 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 // admits reports whether the most specific intention from the source of a key to a
 // destination may allow something, once the transaction is committed.
 func admits(tx *state.Tx, from intentions.Key, to catalog.Name) bool {
+	sources := [][2]string{{from.SourceNamespace, from.Source}}
+	for name, label := range state.Labels.All(tx) {
+		if slices.ContainsFunc(label.Value.Services, func(pattern string) bool {
+			return catalog.Covers(pattern, catalog.Name{Namespace: from.SourceNamespace, Name: from.Source})
+		}) {
+			sources = append(sources, [2]string{intentions.LabelPrefix, name})
+		}
+	}
+	sources = append(sources, [2]string{from.SourceNamespace, "*"}, [2]string{"*", "*"})
 	for _, d := range [][2]string{{to.Namespace, to.Name}, {to.Namespace, "*"}, {"*", "*"}} {
-		for _, s := range [][2]string{{from.SourceNamespace, from.Source}, {from.SourceNamespace, "*"}, {"*", "*"}} {
+		for _, s := range sources {
 			key := intentions.Key{DestinationNamespace: d[0], Destination: d[1], SourceNamespace: s[0], Source: s[1]}
-			if rec, ok := state.Intentions.Get(tx.Peek(), key); ok {
+			if rec, ok := state.Intentions.Get(tx.Peek(), key); ok && rec.Value.Mode != intentions.ModeObserve {
 				return rec.Value.Action != intentions.Deny
 			}
 		}

@@ -2,7 +2,6 @@ package rpc
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"sync"
@@ -212,7 +211,7 @@ type subscription struct {
 
 	set        *itemset
 	visibility visibility
-	denial     string // why, of visibilityDenied
+	denial     string // the item that says why, of visibilityDenied
 	cursor     uint64
 	// open tells readers other than the sender whether visibility is visibilityOpen.
 	open atomic.Bool
@@ -326,7 +325,7 @@ func (t *topics) addAll(out *meshpb.Batch, sub *subscription) {
 			out.Items = append(out.Items, wireItem(sub, it))
 		}
 		out.Items = append(out.Items, &meshpb.Item{
-			Topic: sub.topic, Key: sub.prefix + itemDenied, Json: deniedJSON(sub.denial), Revision: t.revision(),
+			Topic: sub.topic, Key: sub.prefix + itemDenied, Json: []byte(sub.denial), Revision: t.revision(),
 		})
 	case visibilityUnset, visibilityClosed:
 	}
@@ -349,22 +348,6 @@ func wireItem(sub *subscription, it *item) *meshpb.Item {
 	return &meshpb.Item{Topic: sub.topic, Key: sub.prefix + it.key, Json: it.json, Revision: it.revision}
 }
 
-func deniedJSON(reason string) []byte {
-	raw, err := json.Marshal(map[string]string{"reason": reason})
-	if err != nil {
-		return []byte(`{}`)
-	}
-	return raw
-}
-
-// denial says why nothing that the source asks of the destination is allowed.
-func (t *topics) denial(sub *subscription) string {
-	if key, ok := t.policy(sub.destination).OnlyDenies(t.identity(sub.source)); ok {
-		return fmt.Sprintf("intention %s has only rules that deny, so it denies everything", key)
-	}
-	return fmt.Sprintf("no intention allows %s to call %s", sub.source.Short(), sub.destination.Short())
-}
-
 func (t *topics) identity(service catalog.Name) spiffe.ID {
 	return spiffe.Service(t.trustDomain, service.Namespace, service.Name)
 }
@@ -383,7 +366,7 @@ func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 		if !node.MayRun(sub.source) {
 			return visibilityClosed
 		}
-		if !t.policy(sub.destination).MayAllow(t.identity(sub.source)) {
+		if !t.mayCall(sub) {
 			return visibilityDenied
 		}
 		return visibilityOpen

@@ -53,6 +53,7 @@ type topics struct {
 
 	policyMu sync.Mutex
 	policies map[catalog.Name]*intentions.Policy // of snapshot; nil denies
+	observed map[string]time.Time                // when namespaces close that have let a caller in
 }
 
 func newTopics(config Config, st *state.State, authority Authority, log *slog.Logger) *topics {
@@ -70,6 +71,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		heldBack:   make(chan struct{}, 1),
 		streams:    make(map[string]map[*stream]struct{}),
 		policies:   make(map[catalog.Name]*intentions.Policy),
+		observed:   make(map[string]time.Time),
 	}
 }
 
@@ -115,6 +117,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	for _, c := range changes {
 		t.touch(c)
 	}
+	t.touchFacts(changes)
 	t.touchTraffic(from, changes)
 	if slices.ContainsFunc(changes, changesBundles) {
 		t.fillBundles()
@@ -257,9 +260,12 @@ func (t *topics) fillSpec(node string) {
 // and then denies as this server does.
 func (t *topics) fillIntentions(destination catalog.Name) {
 	t.intentions[destination].refill(t.revision(), func(put func(string, []byte, uint64)) {
+		var all []intentions.Intention
 		for key, rec := range t.snapshot.IntentionsFor(destination) {
 			put(state.FormatIntentionKey(key), rec.Raw, rec.Revision)
+			all = append(all, rec.Value)
 		}
+		t.putFacts(destination, all, put)
 		for p := range t.snapshot.UnreadableIntentions(destination) {
 			put("unreadable/"+p.Key, unreadable, p.Revision)
 		}

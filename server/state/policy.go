@@ -43,7 +43,7 @@ func (s *Snapshot) Policy(trustDomain string, destination catalog.Name) (*intent
 	for _, record := range s.IntentionsFor(destination) {
 		all = append(all, record.Value)
 	}
-	policy, err := intentions.Compile(trustDomain, destination, all)
+	policy, err := s.CompilePolicy(trustDomain, destination, all)
 	if err != nil {
 		return nil, fmt.Errorf("intentions of %s do not compile, so that all is denied: %w", destination, err)
 	}

@@ -63,7 +63,9 @@ type Allocation struct {
 // written; the rest is the servers' own.
 var (
 	// Namespaces, by name.
-	Namespaces = byName[catalog.Namespace]("namespace")
+	Namespaces = &Table[string, catalog.Namespace]{
+		kind: "namespace", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Namespace], level: namespaceLevel,
+	}
 	// Nodes holds what each node is permitted, by name.
 	Nodes = byName[catalog.Node]("node")
 	// Services, by namespace and name.
@@ -81,7 +83,7 @@ var (
 	// Intentions, by destination and source. See also Snapshot.IntentionsFor
 	// and Policy.
 	Intentions = &Table[intentions.Key, intentions.Intention]{
-		kind: "intention", encode: encodeIntention, decode: decodeIntention, read: readIntention,
+		kind: "intention", encode: encodeIntention, decode: decodeIntention, read: readIntention, level: intentionLevel,
 	}
 	// InstanceStatuses holds the health of instances, under the instances' keys.
 	InstanceStatuses = &Table[catalog.InstanceKey, catalog.InstanceStatus]{
@@ -167,7 +169,7 @@ func byName[V any](kind Kind) *Table[string, V] {
 
 // tables lists all tables.
 var tables = []anyTable{
-	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses,
+	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, Labels, JWTProviders, ProviderKeys,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,

@@ -156,7 +156,7 @@ func (a *App) Name(s string) (catalog.Name, error) {
 // Qualify puts a name without a namespace into the current one.
 func (a *App) Qualify(s string) string {
 	ns := a.CurrentNamespace()
-	if ns == "" || s == "" || s == "*" || strings.Contains(s, "/") {
+	if ns == "" || s == "" || s == "*" || strings.ContainsAny(s, "/:") { // a label is in no namespace
 		return s
 	}
 	return ns + "/" + s

@@ -154,7 +154,7 @@ func keyServices(k intentions.Key) []catalog.Name {
 	if k.Destination != "*" {
 		names = append(names, catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination})
 	}
-	if k.Source != "*" && k.SourceTrustDomain == "" {
+	if k.Source != "*" && k.SourceTrustDomain == "" && k.Label() == "" {
 		names = append(names, catalog.Name{Namespace: k.SourceNamespace, Name: k.Source})
 	}
 	return names

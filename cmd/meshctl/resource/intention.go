@@ -22,8 +22,9 @@ import (
 // IntentionCommand returns the command intention.
 func IntentionCommand(a *cli.App) *cobra.Command {
 	return cli.Group(&cobra.Command{Use: "intention", Short: "who may call whom"},
-		writeIntention(a, intentions.Allow, "let a source call a destination"),
-		writeIntention(a, intentions.Deny, "forbid a source to call a destination, and close its connections"),
+		writeIntention(a, &intentionFlags{}, intentions.Allow, "let a source call a destination"),
+		writeIntention(a, &intentionFlags{}, intentions.Deny, "forbid a source to call a destination, and close its connections"),
+		observeCommand(a), observedCommand(a), enforceCommand(a),
 		&cobra.Command{
 			Use: "get SRC DST", Short: "show one intention", Args: cli.Exactly(2, "a source and a destination"),
 			RunE: func(cmd *cobra.Command, args []string) error {
@@ -41,18 +42,19 @@ type intentionFlags struct {
 	life         catalog.Duration
 	reason       string
 	add, replace bool
+	observe      bool
+	token        tokenFlags
 	wait         waiter
 }
 
-func writeIntention(a *cli.App, action intentions.Action, short string) *cobra.Command {
-	var f intentionFlags
+func writeIntention(a *cli.App, f *intentionFlags, action intentions.Action, short string) *cobra.Command {
 	c := &cobra.Command{
 		Use: string(action) + " SRC DST", Short: short, Args: cli.Exactly(2, "a source and a destination"),
 		Long: short + `.
 
 SRC and DST are SERVICE, NAMESPACE/SERVICE, NAMESPACE/* or *; a source of
-another trust domain is a SPIFFE ID. The most specific intention decides alone,
-and what it does not allow is denied.
+another trust domain is a SPIFFE ID, and label:NAME are the services of a label.
+The most specific intention decides alone, and what it does not allow is denied.
 
 --http "METHODS PATH" makes it a rule for some requests: methods by comma or *,
 then a path: /exact, /prefix/*, or ~regular-expression.`,
@@ -68,6 +70,10 @@ then a path: /exact, /prefix/*, or ~regular-expression.`,
 	c.Flags().BoolVar(&f.add, "add", false, "add the rules to those that are there: a deny before them, an allow after them")
 	c.Flags().BoolVar(&f.replace, "replace", false, "replace what is there")
 	cli.Exclusive(c, "add", "replace")
+	if !f.observe {
+		c.Flags().BoolVar(&f.observe, "observe", false, "decide nothing, and count what this would change; what is in force stays")
+	}
+	f.token.flags(c)
 	f.wait.flags(c)
 	return c
 }
@@ -90,11 +96,11 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 	switch {
 	case err == nil:
 		revision = item.Revision
-		var old intentions.Intention
-		if err := json.Unmarshal(item.Spec, &old); err != nil {
-			return fmt.Errorf("intention %s: this version cannot read it: %w", key, err)
+		old, err := storedIntention(item)
+		if err != nil {
+			return err
 		}
-		done, err := f.merge(&next, old)
+		done, err := f.combine(&next, old)
 		if err != nil {
 			return err
 		}
@@ -123,8 +129,15 @@ func (f *intentionFlags) intention(action intentions.Action, source, destination
 		at := time.Now().Add(f.life.Std()).UTC().Truncate(time.Second)
 		i.Expires = &at
 	}
+	if f.observe {
+		i.Mode = intentions.ModeObserve
+	}
+	token, err := f.token.match()
+	if err != nil {
+		return i, err
+	}
 	if len(f.http) == 0 {
-		i.Action = action
+		i.Action, i.JWT = action, token
 		return i, nil
 	}
 	for _, text := range f.http {
@@ -132,6 +145,7 @@ func (f *intentionFlags) intention(action intentions.Action, source, destination
 		if err != nil {
 			return i, cli.Usage("--http: %v", err)
 		}
+		rule.JWT = token
 		i.Rules = append(i.Rules, rule)
 	}
 	return i, nil
@@ -161,6 +175,7 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 		} else {
 			next.Rules = append(slices.Clone(old.Rules), fresh...)
 		}
+		next.JWT = old.JWT
 		if f.ports == nil {
 			next.Ports = old.Ports
 		}
@@ -196,6 +211,7 @@ func describe(i intentions.Intention) string {
 func equalIntentions(a, b intentions.Intention) bool {
 	sameEnd := (a.Expires == nil) == (b.Expires == nil) && (a.Expires == nil || a.Expires.Equal(*b.Expires))
 	return a.Action == b.Action && sameEnd && a.Reason == b.Reason && slices.Equal(a.Ports, b.Ports) &&
+		a.Mode == b.Mode && reflect.DeepEqual(a.JWT, b.JWT) &&
 		slices.EqualFunc(a.Rules, b.Rules, func(x, y intentions.Rule) bool { return reflect.DeepEqual(x, y) })
 }
 
@@ -209,6 +225,9 @@ func listIntentions(a *cli.App) *cobra.Command {
 				return err
 			}
 			matches := func(want, namespace, name string) bool {
+				if namespace == intentions.LabelPrefix {
+					return want == "" || want == namespace+name
+				}
 				ns, n, ok := strings.Cut(a.Qualify(want), "/")
 				if !ok {
 					ns, n = catalog.DefaultNamespace, want
@@ -240,4 +259,37 @@ func deleteIntention(a *cli.App) *cobra.Command {
 	}
 	w.flags(c)
 	return c
+}
+
+// tokenFlags describe a condition on the end user's JWT.
+type tokenFlags struct {
+	provider          string
+	audiences, claims []string
+	given             func(flag string) bool
+}
+
+func (f *tokenFlags) flags(c *cobra.Command) {
+	c.Flags().StringVar(&f.provider, "jwt", "", "demand an end user's token of this jwt_provider; with --http, in these rules")
+	c.Flags().StringArrayVar(&f.audiences, "audience", nil, "an audience that the token may have; may be repeated")
+	c.Flags().StringArrayVar(&f.claims, "claim", nil, "NAME=VALUE that the token must have; may be repeated")
+	f.given = c.Flags().Changed
+}
+
+// match returns nil if no flag is given. An empty --jwt "$PROVIDER" must not allow everybody.
+func (f *tokenFlags) match() (*intentions.JWTMatch, error) {
+	if !slices.ContainsFunc([]string{"jwt", "audience", "claim"}, f.given) {
+		return nil, nil
+	}
+	if f.provider == "" || len(f.audiences) == 0 {
+		return nil, cli.Usage("a condition on the token needs both --jwt PROVIDER and --audience AUDIENCE")
+	}
+	m := &intentions.JWTMatch{Provider: f.provider, Audiences: f.audiences}
+	for _, text := range f.claims {
+		name, value, _ := strings.Cut(text, "=")
+		if name == "" || value == "" {
+			return nil, cli.Usage("--claim %q: write NAME=VALUE, such as groups=ops", text)
+		}
+		m.Claims = append(m.Claims, intentions.ClaimMatch{Name: name, Exact: value})
+	}
+	return m, nil
 }

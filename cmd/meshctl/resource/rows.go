@@ -22,7 +22,7 @@ type view struct {
 var views = map[client.Kind]view{
 	client.KindFederation: {[]string{"TRUST DOMAIN", "PROFILE", "ROOTS", "JWT KEYS", "UPDATED", "ERROR", "URL"}, 6, rowOf(federationRow)},
 
-	client.KindNamespace: {[]string{"NAME"}, 0, rowOf(namespaceRow)},
+	client.KindNamespace: {[]string{"NAME", "OBSERVED UNTIL", "REASON"}, 1, rowOf(namespaceRow)},
 	client.KindNode:      {[]string{"NAME", "STATE", "SINCE", "INSTANCES", "ADDRESS", "MAY RUN", "VERSION"}, 6, rowOf(nodeRow)},
 	client.KindService:   {[]string{"NAME", "PORTS", "HEALTHY", "INSTANCES", "STALE"}, 0, rowOf(serviceRow)},
 	client.KindInstance:  {[]string{"SERVICE", "NODE", "ID", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "PORTS", "EXTERNAL", "TAGS", "CHECKS"}, 5, rowOf(instanceRow)},
@@ -33,6 +33,8 @@ var views = map[client.Kind]view{
 	client.KindJoinRule:  {[]string{"NAME", "NODE", "MAY RUN"}, 0, rowOf(joinRuleRow)},
 	client.KindRoute:     {[]string{"NAME", "RULES", "FAULT ENDS", "OVERRIDE FROM", "REVISION"}, 3, rowOf(routeRow)},
 
+	client.KindLabel:         {[]string{"NAME", "SERVICES", "DESCRIPTION"}, 0, rowOf(labelRow)},
+	client.KindJWTProvider:   {[]string{"NAME", "ISSUER", "KEYS", "STATE", "URL", "KEY IDS"}, 4, rowOf(providerRow)},
 	client.KindServicePolicy: {[]string{"NAME", "SUBSETS", "DEFAULT", "TIMEOUT", "RETRY ON", "BALANCE", "PORTS", "REVISION"}, 7, rowOf(servicePolicyRow)},
 }
 
@@ -51,8 +53,28 @@ func rowOf[Spec, Status any](row func(*cli.App, client.Item, Spec, Status) []str
 // noStatus is the status of a kind that has none.
 type noStatus struct{}
 
-func namespaceRow(_ *cli.App, i client.Item, _ catalog.Namespace, _ noStatus) []string {
-	return []string{i.Name}
+func namespaceRow(a *cli.App, i client.Item, spec catalog.Namespace, _ noStatus) []string {
+	if o := spec.Observe; o != nil {
+		return []string{i.Name, a.Expiry(&o.Until, time.Now().After(o.Until)), o.Reason}
+	}
+	return []string{i.Name, "", ""}
+}
+
+func labelRow(_ *cli.App, i client.Item, spec intentions.Label, _ noStatus) []string {
+	return []string{i.Name, strings.Join(spec.Services, ","), spec.Description}
+}
+
+func providerRow(a *cli.App, i client.Item, spec intentions.JWTProvider, st client.JWTProviderStatus) []string {
+	state := "ok"
+	switch {
+	case st.Error != "":
+		state = "failing since " + a.Ago(st.Failing) + ": " + st.Error
+	case len(st.Keys) == 0:
+		state = "not fetched yet"
+	case len(st.Withdrawn) > 0:
+		state = fmt.Sprintf("ok, %d in key_grace", len(st.Withdrawn))
+	}
+	return []string{i.Name, spec.Issuer, strconv.Itoa(len(st.Keys)), state, spec.JWKSURL, strings.Join(st.Keys, ",")}
 }
 
 func nodeRow(a *cli.App, i client.Item, spec catalog.Node, st client.NodeStatus) []string {

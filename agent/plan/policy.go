@@ -1,0 +1,91 @@
+package plan
+
+import (
+	"encoding/json"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy"
+)
+
+// itemFacts is the one item among the intentions that is none.
+const itemFacts = "facts"
+
+// policy returns the policy of a local service. Until a server has sent its intentions,
+// it denies everything.
+func (b *builder) policy(ref catalog.Name) proxy.Policy {
+	where := "policy " + ref.String()
+	closed := proxy.Policy{Service: ref, Intentions: []intentions.Intention{}}
+	topic := view.Intentions(ref)
+	if !b.in.View.Has(topic) {
+		b.waiting(where, "no server has told what may reach this service yet: everything is denied")
+		return closed
+	}
+	p := closed
+	if data, ok := (records{view: b.in.View, topic: topic}).get(itemFacts); ok {
+		if err := decodeStrictly(data, &p.Facts); err != nil {
+			b.problem(where, "what the intentions refer to can't be read: everything is denied; is this agent older than the servers? %v", err)
+			return closed
+		}
+	}
+	for key, data := range b.in.View.Items(topic) {
+		if key == itemFacts {
+			continue
+		}
+		one, err := readIntention(data)
+		if err != nil {
+			deny, ok := denyInstead(data)
+			if !ok || deny.ValidateStored() != nil {
+				b.problem(where, "intention %s can't be read, nor whom it is about: everything is denied: %v", key, err)
+				return closed
+			}
+			b.problem(where, "intention %s can't be read and denies its source instead; is this agent older than the servers? %v", key, err)
+			one = deny
+		}
+		if part, ok := one.Enforced(); ok {
+			p.Intentions = append(p.Intentions, part)
+		}
+		if part, ok := one.Observed(); ok {
+			p.Observed = append(p.Observed, part)
+		}
+	}
+	if _, err := p.Compile(b.in.TrustDomain); err != nil {
+		b.problem(where, "the intentions don't fit together: everything is denied: %v", err)
+		return closed
+	}
+	return p
+}
+
+// readIntention reads strictly: a member that this build does not know could be the one that denies.
+func readIntention(data []byte) (intentions.Intention, error) {
+	var one intentions.Intention
+	if err := decodeStrictly(data, &one); err != nil {
+		return one, err
+	}
+	return one, one.ValidateStored()
+}
+
+// denyInstead returns an intention with the source and destination of an unreadable one
+// that denies everything, so that a less specific one can't allow it.
+func denyInstead(data []byte) (intentions.Intention, bool) {
+	var about struct {
+		Source      string `json:"source"`
+		Destination string `json:"destination"`
+	}
+	if err := json.Unmarshal(data, &about); err != nil || about.Source == "" || about.Destination == "" {
+		return intentions.Intention{}, false
+	}
+	return intentions.Intention{Source: about.Source, Destination: about.Destination, Action: intentions.Deny}, true
+}
+
+// hopes returns the observed intentions in the item "denied" of an upstream, or nil.
+func hopes(denied []byte) *intentions.Excerpt {
+	var item struct {
+		Observed *intentions.Excerpt `json:"observed"`
+	}
+	if json.Unmarshal(denied, &item) != nil {
+		return nil
+	}
+	return item.Observed
+}

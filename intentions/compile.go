@@ -1,0 +1,164 @@
+package intentions
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
+
+// Facts are what the decisions about a destination depend on beside its intentions.
+type Facts struct {
+	// Labels has the services of each label that is a source.
+	Labels map[string][]string `json:"labels,omitempty"`
+	// Issuers has the JWT providers that are named.
+	Issuers map[string]Issuer `json:"issuers,omitempty"`
+	// ObserveUntil is when the destination's namespace stops letting pass what no intention covers.
+	ObserveUntil time.Time `json:"observe_until,omitzero"`
+}
+
+// IsZero reports whether there are none.
+func (f Facts) IsZero() bool {
+	return len(f.Labels) == 0 && len(f.Issuers) == 0 && f.ObserveUntil.IsZero()
+}
+
+// Compile makes the policy of one destination in the mesh of the trust domain
+// from all intentions; those of other destinations are ignored. An intention
+// that covers the destination and is not valid is an error, which wraps
+// ErrInvalid, and there is no policy: the caller keeps the last good one or
+// denies.
+//
+// It knows no Facts, so a label is an error, and no token is accepted.
+func Compile(trustDomain string, destination catalog.Name, all []Intention) (*Policy, error) {
+	return Facts{}.Compile(trustDomain, destination, all)
+}
+
+// Compile is the function Compile, with the facts. An intention in ModeObserve with the key of one
+// in force means the same as a Trial of that one.
+func (f Facts) Compile(trustDomain string, destination catalog.Name, all []Intention) (*Policy, error) {
+	if _, err := spiffe.ParseTrustDomain(trustDomain); err != nil {
+		return nil, fmt.Errorf("%w: policy of %s: %w", ErrInvalid, destination, err)
+	}
+	if _, err := catalog.ParseName(destination.String()); err != nil {
+		return nil, fmt.Errorf("%w: policy of %s: %w", ErrInvalid, destination, err)
+	}
+	c := compiler{facts: f, regexes: regexes{}, issuers: map[string]issuer{}, observed: map[Key]bool{}}
+	for _, i := range all {
+		key, err := i.Key()
+		if err != nil {
+			return nil, err
+		}
+		if key = key.In(trustDomain); !key.CoversDestination(destination) {
+			continue
+		}
+		if err := c.add(key, i); err != nil {
+			return nil, fmt.Errorf("%w %s: %w", ErrInvalid, key, err)
+		}
+	}
+	p := &Policy{trustDomain: trustDomain, destination: destination, facts: f}
+	p.index(slices.DeleteFunc(slices.Clone(c.entries), (*entry).observed))
+	if len(c.observed) > 0 || !f.ObserveUntil.IsZero() {
+		p.shadow, p.versions = &Policy{trustDomain: trustDomain, destination: destination}, &sync.Map{}
+		p.shadow.index(slices.DeleteFunc(c.entries, func(e *entry) bool { return !e.observed() && c.observed[e.key] }))
+	}
+	return p, nil
+}
+
+// A compiler collects the entries of one policy, and what they share.
+type compiler struct {
+	facts    Facts
+	regexes  regexes
+	issuers  map[string]issuer
+	entries  []*entry
+	observed map[Key]bool
+}
+
+func (c *compiler) add(key Key, i Intention) error {
+	err := i.ValidateStored()
+	if part, ok := i.Enforced(); ok && err == nil {
+		err = c.addEntry(key, part)
+	}
+	if part, ok := i.Observed(); ok && err == nil {
+		err = c.addEntry(key, part)
+	}
+	return err
+}
+
+func (c *compiler) addEntry(key Key, i Intention) (err error) {
+	e := &entry{key: key, rank: key.Specificity(), action: i.Action, ports: i.Ports, spec: i, onlyDenies: i.onlyDenies()}
+	if i.Expires != nil {
+		e.expires = *i.Expires
+	}
+	if e.observed() {
+		e.name, c.observed[key] = key.String(), true
+	}
+	if e.sources, err = c.facts.sources(key); err != nil {
+		return err
+	}
+	if e.token, err = c.token(i.JWT); err != nil {
+		return fmt.Errorf("jwt: %w", err)
+	}
+	for n, r := range i.Rules {
+		one, err := compileRule(r, c.regexes)
+		if err == nil {
+			one.token, err = c.token(r.JWT)
+		}
+		if err != nil {
+			return fmt.Errorf("rules[%d]: %w", n, err)
+		}
+		e.rules = append(e.rules, one)
+	}
+	c.entries = append(c.entries, e)
+	return nil
+}
+
+// index builds the chains.
+func (p *Policy) index(entries []*entry) {
+	p.exact = map[sourceKey][]*entry{}
+	p.namespaces = map[namespaceKey][]*entry{}
+	p.domains = map[string][]*entry{}
+	for _, e := range entries {
+		td := e.key.SourceTrustDomain
+		for _, source := range e.sources {
+			switch {
+			case source.Namespace == wildcard:
+				p.domains[td] = merge(p.domains[td], []*entry{e})
+			case source.Name == wildcard:
+				k := namespaceKey{td, source.Namespace}
+				p.namespaces[k] = append(p.namespaces[k], e)
+			default:
+				k := sourceKey{td, source.Namespace, source.Name}
+				p.exact[k] = append(p.exact[k], e)
+			}
+		}
+	}
+	for k, chain := range p.namespaces {
+		p.namespaces[k] = merge(chain, p.domains[k.trustDomain])
+	}
+	for k, chain := range p.exact {
+		wider, ok := p.namespaces[namespaceKey{k.trustDomain, k.namespace}]
+		if !ok {
+			wider = p.domains[k.trustDomain]
+		}
+		p.exact[k] = merge(chain, wider)
+	}
+}
+
+// merge returns a new chain with each entry of two once, the most specific first.
+func merge(a, b []*entry) []*entry {
+	all := slices.Concat(a, b)
+	chain := all[:0]
+	for _, e := range all {
+		if !slices.Contains(chain, e) { // a label may cover a service twice
+			chain = append(chain, e)
+		}
+	}
+	slices.SortStableFunc(chain, func(x, y *entry) int {
+		return cmp.Or(cmp.Compare(y.rank, x.rank), cmp.Compare(x.key.Source, y.key.Source))
+	})
+	return chain
+}

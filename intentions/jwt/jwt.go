@@ -1,0 +1,237 @@
+// Package jwt checks the JSON Web Tokens of end users against the public keys of their issuer.
+//
+// It knows signed tokens in the compact form, and nothing else of JOSE: no shared secrets, no
+// encryption, no extensions, and no keys that a token brings along or points to. It does no I/O.
+package jwt
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+)
+
+// MaxToken is the longest token, in bytes.
+const MaxToken = 16 << 10
+
+const (
+	// maxTries bounds the signatures that one token makes a proxy compute.
+	maxTries = 4
+	// maxDepth is how deep claims may lie inside claims.
+	maxDepth = 5
+)
+
+// A Problem is why a token is not accepted. The greater of two has passed more checks.
+type Problem uint8
+
+// The problems.
+const (
+	None Problem = iota
+	Missing
+	Several
+	Malformed
+	NoKeys
+	UnknownKey
+	BadAlgorithm
+	BadSignature
+	WrongIssuer
+	NoExpiry
+	NotYet
+	Expired
+	WrongAudience
+	WrongClaims
+)
+
+// String describes the problem to the token's bearer. It holds no quotes, and nothing of the token.
+func (p Problem) String() string {
+	texts := [...]string{
+		Missing:       "the request has no token",
+		Several:       "the request has more than one token",
+		Malformed:     "the token is no signed JWT",
+		NoKeys:        "the mesh has no keys of the issuer",
+		UnknownKey:    "the token names a key that the issuer does not publish",
+		BadAlgorithm:  "the algorithm of the token is not that of the key",
+		BadSignature:  "the signature of the token is wrong",
+		WrongIssuer:   "the token is from another issuer",
+		NoExpiry:      "the token has no expiry",
+		NotYet:        "the token is not valid yet",
+		Expired:       "the token has expired",
+		WrongAudience: "the token is for another audience",
+		WrongClaims:   "the token lacks a claim that is needed",
+	}
+	if int(p) >= len(texts) {
+		return "unknown"
+	}
+	return texts[p]
+}
+
+// A Verifier checks the tokens of one issuer. It is immutable.
+type Verifier struct {
+	issuer string
+	keys   []publicKey
+	skew   time.Duration
+	id     [sha256.Size]byte
+}
+
+// NewVerifier returns the verifier of tokens whose claim iss is issuer, and whose times may be off
+// by skew. It leaves out keys that it can't use.
+func NewVerifier(issuer string, keys []Key, skew time.Duration) *Verifier {
+	v := &Verifier{issuer: issuer, skew: skew, id: sha256.Sum256(fmt.Appendf(nil, "%q %q %d", issuer, keys, skew))}
+	for _, k := range keys {
+		if parsed, err := k.parse(); err == nil {
+			v.keys = append(v.keys, parsed)
+		}
+	}
+	return v
+}
+
+// Equal reports whether both accept the same tokens.
+func (v *Verifier) Equal(o *Verifier) bool { return v.id == o.id }
+
+// Claims are what a token says. Claims inside claims are named "outer.inner". A list has a value
+// for each element, and "scope" and "scp" have one for each word. Numbers and booleans are their text.
+type Claims map[string][]string
+
+// verified is a token with a good signature of the right issuer.
+type verified struct {
+	claims             Claims
+	notBefore, expires float64 // in unix seconds
+}
+
+// Verify returns the claims of a token that the issuer has signed and that is valid now. They
+// must not be changed, and their audience is the caller's to check. The cache may be nil. Verify
+// keeps nothing of token, and doesn't allocate if the cache has it.
+func (v *Verifier) Verify(token []byte, now time.Time, cache *Cache) (Claims, Problem) {
+	if len(token) > MaxToken {
+		return nil, Malformed
+	}
+	key := cacheKey{v.id, sha256.Sum256(token)}
+	t := cache.get(key)
+	if t == nil {
+		payload, problem := v.open(token)
+		if problem == None {
+			t, problem = v.read(payload)
+		}
+		if problem != None {
+			return nil, problem
+		}
+		cache.put(key, t)
+	}
+	switch seconds := float64(now.UnixMilli()) / 1000; {
+	case seconds-v.skew.Seconds() >= t.expires:
+		return nil, Expired
+	case seconds+v.skew.Seconds() < t.notBefore:
+		return nil, NotYet
+	default:
+		return t.claims, None
+	}
+}
+
+// open returns the payload if the signature is good.
+func (v *Verifier) open(token []byte) ([]byte, Problem) {
+	parts := bytes.SplitN(token, []byte("."), 3)
+	if len(parts) != 3 || bytes.ContainsAny(token, "\r\n") { // the decoder would skip those
+		return nil, Malformed
+	}
+	for i, part := range parts {
+		var err error
+		if parts[i], err = base64.RawURLEncoding.Strict().AppendDecode(nil, part); err != nil {
+			return nil, Malformed
+		}
+	}
+	header := object(parts[0])
+	algorithm, _ := header["alg"].(string)
+	id, named := header["kid"].(string)
+	// The extensions change what a signature means (RFC 7515, section 4.1.11; RFC 7797).
+	if algorithm == "" || !named && header["kid"] != nil || header["crit"] != nil || header["b64"] != nil {
+		return nil, Malformed
+	}
+	problem, tries := NoKeys, 0
+	for i := 0; i < len(v.keys) && tries < maxTries; i++ {
+		switch key := &v.keys[i]; {
+		case id != "" && key.id != "" && key.id != id:
+			problem = max(problem, UnknownKey)
+		case !slices.Contains(key.algorithms, algorithm):
+			problem = max(problem, BadAlgorithm)
+		case key.signed(algorithm, token[:bytes.LastIndexByte(token, '.')], parts[2]):
+			return parts[1], None
+		default:
+			problem = BadSignature
+			tries++
+		}
+	}
+	return nil, problem
+}
+
+func (v *Verifier) read(payload []byte) (*verified, Problem) {
+	all := object(payload)
+	issuer, _ := all["iss"].(string)
+	t := &verified{claims: Claims{}, notBefore: seconds(all["nbf"]), expires: seconds(all["exp"])}
+	switch {
+	case all == nil || math.IsNaN(t.notBefore) || math.IsNaN(t.expires):
+		return nil, Malformed
+	case issuer != v.issuer:
+		return nil, WrongIssuer
+	case all["exp"] == nil:
+		return nil, NoExpiry
+	}
+	for name, value := range all {
+		t.claims.add(name, value, 1)
+	}
+	return t, None
+}
+
+// object reads a JSON object, or returns nil. In a map, unlike in a struct, the case of names counts.
+func object(data []byte) (members map[string]any) {
+	d := json.NewDecoder(bytes.NewReader(data))
+	d.UseNumber()
+	if !utf8.Valid(data) || !json.Valid(data) || d.Decode(&members) != nil {
+		return nil
+	}
+	return members
+}
+
+// seconds reads a time: 0 if there is none, NaN if it is no number.
+func seconds(claim any) float64 {
+	text, _ := claim.(json.Number)
+	at, err := text.Float64()
+	if err != nil && claim != nil {
+		return math.NaN()
+	}
+	return at
+}
+
+func (c Claims) add(name string, value any, depth int) {
+	switch v := value.(type) {
+	case map[string]any:
+		for inner, one := range v {
+			if depth < maxDepth {
+				c.add(name+"."+inner, one, depth+1)
+			}
+		}
+	case []any:
+		for _, one := range v {
+			// Two conditions on objects in a list could be met by two different ones.
+			if _, nested := one.(map[string]any); !nested {
+				c.add(name, one, depth)
+			}
+		}
+	case string:
+		if name == "scope" || name == "scp" { // RFC 8693, section 4.2
+			c[name] = append(c[name], strings.FieldsFunc(v, func(r rune) bool { return r == ' ' })...)
+		} else {
+			c[name] = append(c[name], v)
+		}
+	case json.Number:
+		c[name] = append(c[name], v.String())
+	case bool:
+		c[name] = append(c[name], strconv.FormatBool(v))
+	}
+}

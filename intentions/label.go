@@ -1,0 +1,90 @@
+package intentions
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// LabelPrefix begins a source that stands for the services with a label, as in "label:pci". In a
+// Key it takes the place of the namespace, which no service has.
+const LabelPrefix = "label:"
+
+// A Label names services of this mesh, for the sources of intentions. The label lists its
+// services, and not the other way round: hosts and teams write their own services, and could give
+// them any label.
+type Label struct {
+	Name        string `json:"name"`
+	Description string `json:"description,omitempty"`
+	// Services are "web" (in the default namespace), "ns/web" or "ns/*".
+	Services []string `json:"services,omitempty"`
+}
+
+const maxLabeled = 1000
+
+// Validate reports every problem of the label as catalog.FieldErrors.
+func (l Label) Validate() error {
+	var p catalog.Problems
+	if err := catalog.CheckLabel(l.Name); err != nil {
+		p.Add("name", "%v", err)
+	}
+	p.Under("description", catalog.CheckDescription(l.Description))
+	if len(l.Services) > maxLabeled {
+		p.Add("services", "%d services, at most %d are allowed: write \"ns/*\" for a whole namespace", len(l.Services), maxLabeled)
+		return p.Err()
+	}
+	for n, s := range l.Services {
+		at := fmt.Sprintf("services[%d]", n)
+		if _, err := parseName(s); err != nil || s == wildcard {
+			p.Add(at, "%q: write \"service\", \"ns/service\" or \"ns/*\"", s)
+		} else if slices.Contains(l.Services[:n], s) {
+			p.Add(at, "%q is listed twice: remove one", s)
+		}
+	}
+	return p.Err()
+}
+
+// Label returns the name of the label that is the source, or "" for other sources.
+func (k Key) Label() string {
+	if k.SourceNamespace != LabelPrefix {
+		return ""
+	}
+	return k.Source
+}
+
+// sources returns the patterns that the source of a key stands for. A label that is not known is
+// an error: its intention may be the one that denies.
+func (f Facts) sources(k Key) ([]catalog.Name, error) {
+	if k.Label() == "" {
+		return []catalog.Name{{Namespace: k.SourceNamespace, Name: k.Source}}, nil
+	}
+	services, ok := f.Labels[k.Label()]
+	if !ok {
+		return nil, fmt.Errorf("the services of label %s are not known", k.Label())
+	}
+	names := make([]catalog.Name, len(services))
+	for n, s := range services {
+		var err error
+		if names[n], err = parseName(s); err != nil {
+			return nil, fmt.Errorf("label %s: %w", k.Label(), err)
+		}
+	}
+	return names, nil
+}
+
+// Overlap reports whether some call may be covered by both keys.
+func (f Facts) Overlap(a, b Key) bool {
+	meet := func(x, y catalog.Name) bool {
+		return covers(x.Namespace, x.Name, y.Namespace, y.Name) || covers(y.Namespace, y.Name, x.Namespace, x.Name)
+	}
+	if a.SourceTrustDomain != b.SourceTrustDomain ||
+		!meet(catalog.Name{Namespace: a.DestinationNamespace, Name: a.Destination}, catalog.Name{Namespace: b.DestinationNamespace, Name: b.Destination}) {
+		return false
+	}
+	ofA, errA := f.sources(a)
+	ofB, errB := f.sources(b)
+	return errA != nil || errB != nil || slices.ContainsFunc(ofA, func(x catalog.Name) bool {
+		return slices.ContainsFunc(ofB, func(y catalog.Name) bool { return meet(x, y) })
+	})
+}

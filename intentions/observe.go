@@ -1,0 +1,191 @@
+package intentions
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
+
+// A Mode says whether an intention decides. The zero value is ModeEnforce.
+type Mode string
+
+// The modes.
+const (
+	ModeEnforce Mode = "enforce"
+	// ModeObserve: it decides nothing, and the proxies count what it would change.
+	ModeObserve Mode = "observe"
+)
+
+// A Trial is what an intention in force is meant to say instead. It replaces all four fields.
+type Trial struct {
+	Action Action    `json:"action,omitempty"`
+	Rules  []Rule    `json:"rules,omitempty"`
+	Ports  []string  `json:"ports,omitempty"`
+	JWT    *JWTMatch `json:"jwt,omitempty"`
+}
+
+func (i Intention) with(t Trial) Intention {
+	i.Action, i.Rules, i.Ports, i.JWT, i.Observe = t.Action, t.Rules, t.Ports, t.JWT, nil
+	return i
+}
+
+// Enforced returns the part of the intention that decides, if there is one.
+func (i Intention) Enforced() (Intention, bool) {
+	decides := i.Mode != ModeObserve
+	i.Mode, i.Observe = "", nil
+	return i, decides
+}
+
+// Observed returns the part that is only observed, in ModeObserve, if there is one.
+func (i Intention) Observed() (Intention, bool) {
+	if i.Observe != nil {
+		i = i.with(*i.Observe)
+		i.Mode = ModeObserve
+	}
+	return i, i.Mode == ModeObserve
+}
+
+func (i Intention) validateObserve(p *catalog.Problems, fresh bool) {
+	switch {
+	case i.Mode != "" && i.Mode != ModeEnforce && i.Mode != ModeObserve:
+		p.Add("mode", "%q is no mode: write \"observe\", or leave it out to enforce", i.Mode)
+	case i.Observe == nil:
+	case i.Mode == ModeObserve:
+		p.Add("observe", "it tries a change of an intention in force, and with mode = \"observe\" this one is not: remove one of the two")
+	default:
+		var trial catalog.Problems
+		i.with(*i.Observe).validateTerms(&trial, fresh)
+		p.Under("observe", trial.Err())
+	}
+}
+
+// An Observation says that a request would be decided the other way if nothing were only observed.
+// The zero value says that it would not.
+type Observation struct {
+	// Would is what would happen to the request.
+	Would Action `json:"would"`
+	// Intention is the key of the observed intention, as text. It is empty if the request passed
+	// only because its namespace is observed.
+	Intention string `json:"intention,omitempty"`
+	// Reason is that of the other decision.
+	Reason Reason `json:"reason,omitempty"`
+	// Version is Policy.Version of the source.
+	Version string `json:"version,omitempty"`
+}
+
+// Observes reports whether Observe may find anything.
+func (p *Policy) Observes() bool { return p != nil && p.shadow != nil }
+
+// Observe compares the decision about a request with the one that would be made if all observed
+// intentions were enforced. What passed only because the namespace is observed always counts as a
+// denial: that ends by itself, whether anybody enforces something or not. It allocates no more
+// than Decide does.
+func (p *Policy) Observe(r Request, made Decision) Observation {
+	if !p.Observes() {
+		return Observation{}
+	}
+	chain := deciding(p.shadow.chain(r.Source))
+	if by := slices.IndexFunc(chain, (*entry).observed); by >= 0 {
+		if would := p.shadow.Decide(r); would.Allowed != made.Allowed {
+			by = max(by, slices.IndexFunc(chain, func(e *entry) bool { return e.observed() && e.key == would.Key }))
+			o := Observation{Would: Deny, Intention: chain[by].name, Reason: would.Reason, Version: p.Version(r.Source)}
+			if would.Allowed {
+				o.Would = Allow
+			}
+			return o
+		}
+	}
+	if made.Reason == ReasonObserved {
+		return Observation{Would: Deny, Reason: ReasonNoIntention, Version: p.Version(r.Source)}
+	}
+	return Observation{}
+}
+
+// AllEnforced returns the policy as it would be if nothing were only observed.
+func (p *Policy) AllEnforced() *Policy {
+	if p.Observes() {
+		return p.shadow
+	}
+	return p
+}
+
+func (e *entry) observed() bool { return e.spec.Mode == ModeObserve }
+
+// deciding returns the entries of a chain that decide now, or when others have expired.
+func deciding(chain []*entry) []*entry {
+	n := slices.IndexFunc(chain, func(e *entry) bool { return e.expires.IsZero() })
+	if n < 0 {
+		return chain
+	}
+	rank := chain[n].rank
+	for n < len(chain) && chain[n].rank == rank {
+		n++
+	}
+	return chain[:n]
+}
+
+// Version names what the intentions that matter to a source say, the observed ones included.
+// Observations with another version are outdated. It is empty if the policy observes nothing.
+func (p *Policy) Version(source spiffe.ID) string {
+	if !p.Observes() {
+		return ""
+	}
+	// Sources with the same chain in the shadow, which has every key, have the same in force.
+	chain := p.shadow.chain(source)
+	if len(chain) == 0 {
+		return "none"
+	}
+	if known, ok := p.versions.Load(&chain[0]); ok {
+		version, _ := known.(string)
+		return version
+	}
+	var texts []string
+	for _, i := range p.about(source) {
+		text, _ := json.Marshal(i) // it is valid
+		texts = append(texts, string(text))
+	}
+	slices.Sort(texts)
+	sum := sha256.Sum256([]byte(strings.Join(texts, "\n")))
+	version := hex.EncodeToString(sum[:5])
+	p.versions.Store(&chain[0], version)
+	return version
+}
+
+// about returns the intentions that matter to a source, without their reasons.
+func (p *Policy) about(source spiffe.ID) (all []Intention) {
+	for _, e := range merge(deciding(p.chain(source)), deciding(p.shadow.chain(source))) {
+		i := e.spec
+		i.Source, i.Destination, i.Reason = e.key.SourceString(), e.key.DestinationString(), ""
+		all = append(all, i)
+	}
+	return all
+}
+
+// An Excerpt is the part of a policy that is about one source.
+type Excerpt struct {
+	Intentions []Intention `json:"intentions"`
+	Facts      Facts       `json:"facts,omitzero"`
+}
+
+// Hopes returns what a denied caller's own proxy needs to count the calls that an observed
+// intention would allow: the destination never sees them. It is nil if there can't be any.
+func (p *Policy) Hopes(source spiffe.ID) *Excerpt {
+	if !p.Observes() || !p.shadow.MayAllow(source) {
+		return nil
+	}
+	x := &Excerpt{Intentions: p.about(source), Facts: Facts{Labels: map[string][]string{}, Issuers: map[string]Issuer{}}}
+	for _, i := range x.Intentions {
+		if label, ok := strings.CutPrefix(i.Source, LabelPrefix); ok {
+			x.Facts.Labels[label] = []string{source.Namespace + "/" + source.Name}
+		}
+		for _, name := range i.Providers() {
+			x.Facts.Issuers[name] = p.facts.Issuers[name]
+		}
+	}
+	return x
+}

@@ -1,0 +1,119 @@
+package intentions
+
+import (
+	"cmp"
+	"crypto/x509"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions/jwt"
+)
+
+// A JWTProvider is an issuer of end users' tokens. It is a resource of its own because it makes
+// the servers fetch a URL, which not everybody may do who writes an intention.
+type JWTProvider struct {
+	Name string `json:"name"`
+	// Issuer is the claim iss of its tokens, byte for byte.
+	Issuer string `json:"issuer"`
+	// JWKSURL is where its keys are, by HTTPS. CAPEM are the roots of that server, the system's
+	// when empty.
+	JWKSURL string `json:"jwks_url,omitempty"`
+	CAPEM   string `json:"ca_pem,omitempty"`
+	// JWKS are the keys themselves, in place of a URL.
+	JWKS string `json:"jwks,omitempty"`
+	// Refresh is how often the keys are fetched.
+	Refresh catalog.Duration `json:"refresh,omitzero"`
+	// KeyGrace is how long a key stays good that the URL no longer has: while an issuer changes its
+	// keys, its servers and caches disagree.
+	KeyGrace *catalog.Duration `json:"key_grace,omitempty"`
+	// ClockSkew is by how much the times in a token may be off.
+	ClockSkew *catalog.Duration `json:"clock_skew,omitempty"`
+	// Header carries the token. In "authorization" it stands behind "Bearer", in others it may.
+	Header string `json:"header,omitempty"`
+}
+
+const (
+	fieldAuthorization = "authorization"
+	maxDocument        = 64 << 10
+)
+
+// WithDefaults returns a copy in which every default is written out.
+func (j JWTProvider) WithDefaults() JWTProvider {
+	j.Header = cmp.Or(strings.ToLower(j.Header), fieldAuthorization)
+	j.ClockSkew = cmp.Or(j.ClockSkew, new(catalog.Duration(time.Minute)))
+	if j.JWKSURL != "" {
+		j.Refresh = cmp.Or(j.Refresh, catalog.Duration(10*time.Second))
+		j.KeyGrace = cmp.Or(j.KeyGrace, new(catalog.Duration(5*time.Minute)))
+	}
+	return j
+}
+
+// Validate reports every problem of the provider as catalog.FieldErrors.
+func (j JWTProvider) Validate() error {
+	var p catalog.Problems
+	if err := catalog.CheckLabel(j.Name); err != nil {
+		p.Add("name", "%v", err)
+	}
+	if checkText(&p, "issuer", j.Issuer, maxValue); j.Issuer == "" {
+		p.Add("issuer", "missing: write the claim iss of the tokens, such as \"https://sso.example.com\"")
+	}
+	switch {
+	case (j.JWKSURL == "") == (j.JWKS == ""):
+		p.Add("jwks_url", "write either jwks_url or jwks: the keys of the issuer")
+	case j.JWKSURL != "":
+		j.validateURL(&p)
+	case j.CAPEM != "" || j.Refresh != 0 || j.KeyGrace != nil:
+		p.Add("jwks", "ca_pem, refresh and key_grace go with jwks_url: remove them")
+	case len(j.JWKS) > maxDocument:
+		p.Add("jwks", "%d bytes, at most %d are allowed", len(j.JWKS), maxDocument)
+	default:
+		if _, err := jwt.ParseKeys([]byte(j.JWKS)); err != nil {
+			p.Add("jwks", "%v", err)
+		}
+	}
+	j = j.WithDefaults()
+	checkDuration(&p, "clock_skew", *j.ClockSkew, 0, 10*time.Minute)
+	if !isToken(j.Header) || j.Header == "cookie" || strings.HasPrefix(j.Header, "mesh-") {
+		p.Add("header", "%q can't carry a token: write a header such as \"x-user-token\", or leave it out for Authorization", j.Header)
+	}
+	return p.Err()
+}
+
+func (j JWTProvider) validateURL(p *catalog.Problems) {
+	checkText(p, "jwks_url", j.JWKSURL, maxPath)
+	if u, err := url.Parse(j.JWKSURL); err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
+		p.Add("jwks_url", "write an https:// URL without a password; over plain HTTP, anybody on the way could answer with other keys")
+	}
+	if j.CAPEM != "" && (len(j.CAPEM) > maxDocument || strings.Contains(j.CAPEM, "PRIVATE KEY") || !x509.NewCertPool().AppendCertsFromPEM([]byte(j.CAPEM))) {
+		p.Add("ca_pem", "write the certificates themselves, as PEM of at most %d bytes, and no private key", maxDocument)
+	}
+	j = j.WithDefaults()
+	checkDuration(p, "refresh", j.Refresh, time.Second, 24*time.Hour)
+	checkDuration(p, "key_grace", *j.KeyGrace, 0, 24*time.Hour)
+}
+
+func checkDuration(p *catalog.Problems, at string, d catalog.Duration, least, most time.Duration) {
+	if d.Std() < least || d.Std() > most {
+		p.Add(at, "%s is out of range: write %s to %s", d, catalog.Duration(least), catalog.Duration(most))
+	}
+}
+
+// An Issuer is what a proxy needs to know of a JWTProvider.
+type Issuer struct {
+	Issuer    string           `json:"issuer"`
+	Keys      []jwt.Key        `json:"keys,omitempty"`
+	ClockSkew catalog.Duration `json:"clock_skew,omitzero"`
+	Header    string           `json:"header,omitempty"`
+}
+
+// Resolve returns the provider with its keys: its own, or else those that were fetched.
+func (j JWTProvider) Resolve(fetched []jwt.Key) Issuer {
+	j = j.WithDefaults()
+	out := Issuer{Issuer: j.Issuer, Keys: fetched, ClockSkew: *j.ClockSkew, Header: j.Header}
+	if j.JWKS != "" {
+		out.Keys, _ = jwt.ParseKeys([]byte(j.JWKS)) // without keys, no token is accepted
+	}
+	return out
+}

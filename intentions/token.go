@@ -1,0 +1,253 @@
+package intentions
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions/jwt"
+)
+
+// A JWTMatch is a condition on the end user's token: it is valid, from the provider and for one of
+// the audiences, and it has all of the claims.
+//
+// In a rule that denies, the condition holds also for a request without a valid token. Otherwise,
+// leaving the token out would get around the rule.
+type JWTMatch struct {
+	// Provider is the name of a JWTProvider.
+	Provider string `json:"provider"`
+	// Audiences are values of the claim aud. "*" alone accepts any, or none.
+	Audiences []string     `json:"audiences"`
+	Claims    []ClaimMatch `json:"claims,omitempty"`
+}
+
+// A ClaimMatch is a condition that one value of a claim must meet; see jwt.Claims for names and
+// values. Exactly one of Present, Exact, Prefix, Suffix and Regex is set.
+type ClaimMatch struct {
+	Name    string `json:"name"`
+	Present bool   `json:"present,omitzero"`
+	Exact   string `json:"exact,omitempty"`
+	Prefix  string `json:"prefix,omitempty"`
+	Suffix  string `json:"suffix,omitempty"`
+	// Regex is an RE2 expression for the whole value, at most MaxRegex long.
+	Regex string `json:"regex,omitempty"`
+}
+
+const maxAudiences, maxClaims = 16, 16
+
+// asHeader returns the same condition on a header, whose values are compared in the same way.
+func (c ClaimMatch) asHeader() HeaderMatch {
+	return HeaderMatch{Name: c.Name, Present: c.Present, Exact: c.Exact, Prefix: c.Prefix, Suffix: c.Suffix, Regex: c.Regex}
+}
+
+func (m *JWTMatch) validate() error {
+	if m == nil {
+		return nil
+	}
+	var p catalog.Problems
+	if err := catalog.CheckLabel(m.Provider); err != nil {
+		p.Add("provider", "%v; write the name of a jwt_provider", err)
+	}
+	if len(m.Audiences) == 0 || len(m.Audiences) > maxAudiences {
+		p.Add("audiences", "write 1 to %d values of the claim aud, so that tokens for other services don't pass, or \"*\" for any", maxAudiences)
+	}
+	for n, audience := range m.Audiences {
+		at := fmt.Sprintf("audiences[%d]", n)
+		checkText(&p, at, audience, maxValue)
+		if audience == "" || strings.Contains(audience, wildcard) && !m.anyAudience() {
+			p.Add(at, "%q: write a whole audience, or \"*\" alone for any", audience)
+		}
+	}
+	if len(m.Claims) > maxClaims {
+		p.Add("claims", "%d conditions, at most %d are allowed", len(m.Claims), maxClaims)
+	}
+	for n, c := range m.Claims {
+		var one catalog.Problems
+		if checkText(&one, "name", c.Name, maxValue); c.Name == "" {
+			one.Add("name", "missing: write a claim such as \"groups\" or \"realm_access.roles\"")
+		}
+		if c.asHeader().checkValues(&one) != 1 {
+			one.Add("", "write exactly one of present, exact, prefix, suffix and regex")
+		}
+		p.Under(fmt.Sprintf("claims[%d]", n), one.Err())
+	}
+	return p.Err()
+}
+
+func (m *JWTMatch) anyAudience() bool { return len(m.Audiences) == 1 && m.Audiences[0] == wildcard }
+
+// String returns the condition in one line, such as `JWT of sso for api, groups exact "ops"`.
+func (m *JWTMatch) String() string {
+	parts := []string{"JWT of " + m.Provider + " for " + strings.Join(m.Audiences, " or ")}
+	for _, c := range m.Claims {
+		parts = append(parts, c.asHeader().String())
+	}
+	return strings.Join(parts, ", ")
+}
+
+// Providers returns the names of the JWT providers that the intention names, sorted.
+func (i Intention) Providers() (names []string) {
+	if i.JWT != nil {
+		names = append(names, i.JWT.Provider)
+	}
+	for _, r := range i.Rules {
+		if r.JWT != nil {
+			names = append(names, r.JWT.Provider)
+		}
+	}
+	if i.Observe != nil {
+		names = append(names, i.with(*i.Observe).Providers()...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// An issuer is a compiled Issuer.
+type issuer struct {
+	header   string
+	verifier *jwt.Verifier
+}
+
+// A tokenMatch is a compiled JWTMatch.
+type tokenMatch struct {
+	issuer issuer
+	spec   *JWTMatch
+	claims []headerMatch // in the order of the spec's
+}
+
+// token compiles a condition, which may be nil. A provider that the facts lack has no keys.
+func (c *compiler) token(spec *JWTMatch) (*tokenMatch, error) {
+	if spec == nil {
+		return nil, nil
+	}
+	if _, ok := c.issuers[spec.Provider]; !ok {
+		of := c.facts.Issuers[spec.Provider]
+		c.issuers[spec.Provider] = issuer{cmp.Or(of.Header, fieldAuthorization), jwt.NewVerifier(of.Issuer, of.Keys, of.ClockSkew.Std())}
+	}
+	m := &tokenMatch{issuer: c.issuers[spec.Provider], spec: spec}
+	for _, claim := range spec.Claims {
+		one, err := compileHeader(claim.asHeader(), c.regexes)
+		if err != nil {
+			return nil, err
+		}
+		m.claims = append(m.claims, one)
+	}
+	return m, nil
+}
+
+// check returns why the token of an HTTP request doesn't meet the condition of an action.
+func (m *tokenMatch) check(r *Request, action Action) jwt.Problem {
+	switch {
+	case r.HTTP.AnyToken && action == Deny:
+		return jwt.WrongClaims
+	case r.HTTP.AnyToken:
+		return jwt.None
+	}
+	claims, problem := r.HTTP.Bearer.verify(m.issuer, r.HTTP.Headers, r.Now)
+	if problem != jwt.None {
+		return problem
+	}
+	if !m.spec.anyAudience() && !slices.ContainsFunc(claims["aud"], func(a string) bool { return slices.Contains(m.spec.Audiences, a) }) {
+		return jwt.WrongAudience
+	}
+	for i := range m.claims {
+		if !slices.ContainsFunc(claims[m.spec.Claims[i].Name], m.claims[i].metBy) {
+			return jwt.WrongClaims
+		}
+	}
+	return jwt.None
+}
+
+func (i issuer) verify(headers HeaderLookup, now time.Time, cache *jwt.Cache) (jwt.Claims, jwt.Problem) {
+	if headers == nil {
+		return nil, jwt.Missing
+	}
+	// The application might read another token than the one that was checked.
+	_, several := headers.HeaderValue(i.header, 1)
+	if others, ok := headers.(LookalikeLookup); ok && !several {
+		_, several = others.Lookalike(i.header, 0)
+	}
+	if several {
+		return nil, jwt.Several
+	}
+	token, _ := headers.HeaderValue(i.header, 0)
+	if scheme, rest, _ := bytes.Cut(token, []byte(" ")); equalFold(scheme, "bearer") {
+		token = bytes.TrimLeft(rest, " ")
+	} else if i.header == fieldAuthorization {
+		token = nil
+	}
+	if len(token) == 0 {
+		return nil, jwt.Missing
+	}
+	return i.verifier.Verify(token, now, cache)
+}
+
+// A Bearer remembers what is known of the token of one request. So the token is checked once,
+// however many rules ask and however often the request is decided again, and at the time of the
+// first decision: a stream outlives its token, but not the key that signed it.
+type Bearer struct {
+	// Cache is shared with other requests. It may be nil.
+	Cache *jwt.Cache
+
+	mu      sync.Mutex
+	at      time.Time
+	results []tokenResult
+}
+
+type tokenResult struct {
+	issuer  issuer
+	claims  jwt.Claims
+	problem jwt.Problem
+}
+
+// maxResults bounds what a stream collects while keys change.
+const maxResults = 16
+
+// Reset prepares the Bearer for another request. No decision may use it meanwhile.
+func (b *Bearer) Reset() {
+	if len(b.results) > 0 {
+		clear(b.results)
+		b.results = b.results[:0]
+	}
+}
+
+func (b *Bearer) verify(of issuer, headers HeaderLookup, now time.Time) (jwt.Claims, jwt.Problem) {
+	if b == nil {
+		return of.verify(headers, now, nil)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, r := range b.results {
+		if r.issuer.header == of.header && r.issuer.verifier.Equal(of.verifier) {
+			return r.claims, r.problem
+		}
+	}
+	switch len(b.results) {
+	case 0:
+		b.at = now
+	case maxResults:
+		b.results = slices.Delete(b.results, 0, 1)
+	}
+	claims, problem := of.verify(headers, b.at, b.Cache)
+	b.results = append(b.results, tokenResult{of, claims, problem})
+	return claims, problem
+}
+
+// refuse denies a request because of its token.
+func (e *entry) refuse(problem jwt.Problem) Decision {
+	d := Decision{Key: e.key, Rule: -1, ByToken: true, Token: problem}
+	switch problem {
+	case jwt.Missing:
+		d.Reason = ReasonNoToken
+	case jwt.WrongClaims:
+		d.Reason = ReasonClaims
+	default:
+		d.Reason = ReasonBadToken
+	}
+	return d
+}

@@ -1,0 +1,19 @@
+package metrics
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/meshd/meshd/intentions"
+)
+
+func newObserved(f promauto.Factory) *prometheus.CounterVec {
+	return f.NewCounterVec(prometheus.CounterOpts{
+		Name: "mesh_intention_observed_total", Help: "Requests and connections that would be decided the other way if nothing were only observed.",
+	}, []string{"source", "destination", "would"})
+}
+
+// Observed counts a request or connection that an observed intention or namespace would change.
+func (m *Metrics) Observed(e *Edge, would intentions.Action) {
+	m.observed.WithLabelValues(e.labels[0], e.labels[1], string(would)).Inc()
+}

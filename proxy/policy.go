@@ -1,0 +1,52 @@
+package proxy
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+)
+
+// Policy is who may call one local service.
+type Policy struct {
+	Service catalog.Name `json:"service"`
+	// Intentions are in force, Observed are in intentions.ModeObserve.
+	Intentions []intentions.Intention `json:"intentions"`
+	Observed   []intentions.Intention `json:"observed,omitempty"`
+	Facts      intentions.Facts       `json:"facts,omitzero"`
+	// Traffic is what the service's policy and route ask of its own proxy, by port.
+	Traffic map[string]traffic.Callee `json:"traffic,omitempty"`
+	// Unreadable, if not empty, is what Assemble did not understand in it. Such a
+	// policy denies everything. The field is never written.
+	Unreadable string `json:"-"`
+}
+
+// Compile returns the decision function of the policy for a proxy of
+// trustDomain. An unreadable policy gives a nil one, which denies.
+func (p Policy) Compile(trustDomain string) (*intentions.Policy, error) {
+	if p.Unreadable != "" {
+		return nil, nil
+	}
+	return p.Facts.Compile(trustDomain, p.Service, slices.Concat(p.Intentions, p.Observed))
+}
+
+// observing is what an older proxy can ignore of a Policy without allowing more.
+type observing struct {
+	Intentions []intentions.Intention `json:"intentions,omitempty"`
+	Facts      intentions.Facts       `json:"facts,omitzero"`
+}
+
+// takeObserving removes that from the policy. It leaves all in place if an intention in force needs the facts: they make an older proxy
+// deny everything. A label alone would make it refuse the plan, and go on with the one before.
+func (p *Policy) takeObserving() (o observing, ok bool) {
+	if len(p.Observed) == 0 && p.Facts.IsZero() || slices.ContainsFunc(p.Intentions, func(i intentions.Intention) bool {
+		return strings.HasPrefix(i.Source, intentions.LabelPrefix) || len(i.Providers()) > 0
+	}) {
+		return o, false
+	}
+	o = observing{p.Observed, p.Facts}
+	p.Observed, p.Facts = nil, intentions.Facts{}
+	return o, true
+}

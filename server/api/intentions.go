@@ -1,0 +1,298 @@
+package api
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/go-json-experiment/json"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// maxObserveDays is how far ahead the end of an observed namespace may be.
+	maxObserveDays = 90
+	// maxProviders bounds the URLs that the leader fetches.
+	maxProviders = 256
+)
+
+func sourceLabels() collection {
+	t := byName(client.KindLabel, state.Labels, func(l intentions.Label) string { return l.Name })
+	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, _ string, l intentions.Label) ([]string, error) {
+		for n, service := range l.Services {
+			// Peek: a transaction can depend on few records, and a label may name many namespaces.
+			if namespace, _, ok := strings.Cut(service, "/"); ok {
+				if err := exists(tx.Peek(), fmt.Sprintf("services[%d]", n), namespace); err != nil {
+					return nil, err
+				}
+			}
+		}
+		return explain.LabelWarnings(tx, l), nil
+	}
+	return t
+}
+
+func jwtProviders() collection {
+	t := byName(client.KindJWTProvider, state.JWTProviders, func(p intentions.JWTProvider) string { return p.Name })
+	t.status = func(s *state.Snapshot, k string) any { return explain.ProviderStatus(s, k) }
+	t.touched = func(_ *state.Snapshot, c state.Change) []string {
+		if k, ok := state.ProviderKeys.Key(c); ok {
+			return []string{k}
+		}
+		return nil
+	}
+	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k string, p intentions.JWTProvider) ([]string, error) {
+		if p.JWKSURL == "" {
+			state.ProviderKeys.Delete(tx, k)
+		}
+		return nil, nil
+	}
+	t.beforeRemove = func(tx *state.Tx, k string) error {
+		state.ProviderKeys.Delete(tx, k)
+		return nil
+	}
+	return t
+}
+
+// mayObserve checks a write of a namespace. Opening and closing it take the same right as an
+// intention for all its services.
+func mayObserve(tx *state.Tx, who acl.Identity, name string, n catalog.Namespace) ([]string, error) {
+	var until time.Time
+	if n.Observe != nil {
+		until = n.Observe.Until.UTC()
+	}
+	if until.Equal(state.Facts(tx, name).ObserveUntil) {
+		return nil, nil
+	}
+	if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: acl.Intention, Namespace: name, Name: "*"}); err != nil {
+		return nil, err
+	}
+	switch left := time.Until(until); {
+	case n.Observe == nil:
+		return []string{fmt.Sprintf("namespace %s is no longer observed: what no intention covers is denied", name)}, nil
+	case left > maxObserveDays*24*time.Hour:
+		return nil, badField("observe.until", "%s is more than %d days away: write an earlier end, and extend it if you have to", until.Format(time.RFC3339), maxObserveDays)
+	case left <= 0:
+		return []string{fmt.Sprintf("the observation of namespace %s has ended already: what no intention covers is denied", name)}, nil
+	default:
+		return []string{fmt.Sprintf("until %s, every service of the mesh may call those in namespace %s where no intention covers the pair", until.Format(time.RFC3339), name)}, nil
+	}
+}
+
+// reviewIntentions checks intentions against what the whole transaction leaves, in whatever order
+// it was written.
+func (t *transaction) reviewIntentions() error {
+	providers := state.JWTProviders.Len(t.tx)
+	var after map[intentions.Key]intentions.Intention
+	all := func() map[intentions.Key]intentions.Intention {
+		if after == nil {
+			after = t.intentionsAfter()
+		}
+		return after
+	}
+	for n, c := range t.result.Changes {
+		var err error
+		switch written, isIntention := t.written[n].(*spec[intentions.Key, intentions.Intention]); {
+		case isIntention && c.Change != client.ChangeUnchanged:
+			old, had := state.Intentions.Get(t.tx.Snapshot(), written.key)
+			err = t.checkReferences(written.key, written.value)
+			// An undo is asked to restore what passed before.
+			if err == nil && had && old.Value.Mode != intentions.ModeObserve && written.value.Mode == intentions.ModeObserve && !t.undoing {
+				err = t.checkRetreat(written.key, old.Value, all())
+			}
+		case c.Change == client.ChangeDeleted && (c.Kind == client.KindLabel || c.Kind == client.KindJWTProvider):
+			err = t.checkUnused(c, all())
+		case c.Change == client.ChangeCreated && c.Kind == client.KindJWTProvider:
+			if providers++; providers > maxProviders {
+				err = &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d JWT providers", maxProviders), Next: "delete one first"}
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *transaction) intentionsAfter() map[intentions.Key]intentions.Intention {
+	all := map[intentions.Key]intentions.Intention{}
+	for key := range state.Intentions.All(t.tx) {
+		if rec, still := state.Intentions.Get(t.tx.Peek(), key); still {
+			all[key] = rec.Value
+		}
+	}
+	for _, r := range t.written {
+		if written, ok := r.(*spec[intentions.Key, intentions.Intention]); ok {
+			all[written.key] = written.value
+		}
+	}
+	return all
+}
+
+// checkReferences refuses what doesn't exist: a deny of a mistyped label would deny nobody.
+func (t *transaction) checkReferences(key intentions.Key, i intentions.Intention) error {
+	missing := func(kind client.Kind, field, name string, have []string) error {
+		e := notFound(kind, name, slices.DeleteFunc(have, func(other string) bool { return !t.call.may(acl.Read, resourceOf(kind), named(other)) }))
+		e.Fields = []client.Field{{Field: field, Problem: fmt.Sprintf("intention %s names a %s that does not exist", key, kind)}}
+		if e.Next == "" {
+			e.Next = "create it first, or in the same apply"
+		}
+		return e
+	}
+	if name := key.Label(); name != "" {
+		if _, ok := state.Labels.Get(t.tx, name); !ok {
+			return missing(client.KindLabel, "source", name, state.Labels.Keys(t.tx))
+		}
+	}
+	for _, name := range i.Providers() {
+		if _, ok := state.JWTProviders.Get(t.tx, name); !ok {
+			return missing(client.KindJWTProvider, "jwt.provider", name, state.JWTProviders.Keys(t.tx))
+		}
+		if len(state.JWTIssuer(t.tx.Peek(), name).Keys) == 0 {
+			t.result.Warnings = append(t.result.Warnings, fmt.Sprintf(
+				"intention %s accepts no token of jwt_provider %s until its keys are fetched: see meshctl get jwt_providers", key, name))
+		}
+	}
+	return nil
+}
+
+// nameIntention names an intention as far as the caller may know of it.
+func (t *transaction) nameIntention(key intentions.Key) string {
+	if !t.call.may(acl.Read, acl.Intention, scopeOfIntention(key)) {
+		return "an intention that you may not read"
+	}
+	return "intention " + key.String()
+}
+
+func (t *transaction) checkUnused(c client.Change, all map[intentions.Key]intentions.Intention) error {
+	var users []string
+	for key, i := range all {
+		if c.Kind == client.KindLabel && key.Label() == c.Name || c.Kind == client.KindJWTProvider && slices.Contains(i.Providers(), c.Name) {
+			users = append(users, t.nameIntention(key))
+		}
+	}
+	if len(users) == 0 {
+		return nil
+	}
+	return &client.Error{
+		Code: client.CodeConflict, Message: fmt.Sprintf("%s %s is still used by %s", c.Kind, c.Name, slices.Max(users)),
+		Next: fmt.Sprintf("change or delete its intentions (%d) first, or in the same apply", len(users)),
+	}
+}
+
+// checkRetreat refuses to put an intention in force to mode "observe" if calls that it denies
+// could pass then. Nobody expects that of observing.
+func (t *transaction) checkRetreat(key intentions.Key, old intentions.Intention, all map[intentions.Key]intentions.Intention) error {
+	const instead = "keep it in force and try the change beside it, with observe = { … } or meshctl intention allow|deny --observe"
+	now := t.api.cfg.Now()
+	var openers []string
+	if live(old, now) && (old.Action != intentions.Allow || len(old.Ports) > 0 || old.JWT != nil) {
+		for other, i := range all {
+			if i.Mode != intentions.ModeObserve && i.Action != intentions.Deny && live(i, now) && other.Specificity() <= key.Specificity() &&
+				state.Facts(t.tx.Peek(), key.DestinationNamespace, old, i).Overlap(key, other) {
+				openers = append(openers, t.nameIntention(other))
+			}
+		}
+	}
+	for _, name := range namespaceNames(t.tx) {
+		if (key.DestinationNamespace == name || key.DestinationNamespace == "*") && key.SourceTrustDomain == "" && now.Before(state.Facts(t.tx.Peek(), name).ObserveUntil) {
+			openers = append(openers, "the observed namespace "+name)
+		}
+	}
+	if len(openers) > 0 {
+		return &client.Error{
+			Code: client.CodeConflict, Next: instead + "; to take it out of force, delete it",
+			Message: fmt.Sprintf("intention %s is in force; with mode = \"observe\", %s could let pass what it denies now; nothing is written", key, slices.Max(openers)),
+		}
+	}
+	if old.Action != intentions.Deny && live(old, now) {
+		t.result.Warnings = append(t.result.Warnings, fmt.Sprintf("intention %s no longer decides, so what only it allowed is denied; you can also %s", key, instead))
+	}
+	return nil
+}
+
+func live(i intentions.Intention, now time.Time) bool {
+	return i.Expires == nil || now.Before(*i.Expires)
+}
+
+// enforce puts observed intentions in force, in one transaction.
+func (a *API) enforce(c *call) (any, error) {
+	req, err := body[client.EnforceRequest](c, "enforce request")
+	if err != nil {
+		return nil, err
+	}
+	source := req.Source
+	if source == "" {
+		source = "*"
+	}
+	asked, err := intentions.ParseKey(source, req.Destination)
+	if err != nil {
+		return nil, invalid("enforce request", err)
+	}
+	asked = asked.In(a.cfg.Info.TrustDomain)
+	if err := c.authorize(acl.Write, acl.Intention, acl.Request{Namespace: asked.DestinationNamespace, Name: asked.Destination}); err != nil {
+		return nil, err
+	}
+	s, err := a.cfg.State.Fresh(c.Context())
+	if err != nil {
+		return nil, err
+	}
+	if err := namespaceExists(s, asked.DestinationNamespace); err != nil {
+		return nil, err
+	}
+	return a.transact(c, "enforce", req.DryRun, func(t *transaction) error {
+		var chosen, others []intentions.Key
+		for key, rec := range state.Intentions.All(t.tx) {
+			switch _, observed := rec.Value.Observed(); {
+			case req.Source != "" && key == asked,
+				req.Source == "" && observed && asked.CoversDestination(catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}):
+				chosen = append(chosen, key)
+			case observed && !req.Alone:
+				others = append(others, key)
+			}
+		}
+		if req.Source != "" && len(chosen) == 0 {
+			return notFound(client.KindIntention, asked.String(), nil)
+		}
+		for _, key := range chosen {
+			if err := t.enforce(key, others); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// enforce puts one intention in force, unless one of others, which stay observed, would have
+// decided in its place. The list of what was observed took that one to be in force, too.
+func (t *transaction) enforce(key intentions.Key, others []intentions.Key) error {
+	rec, _ := state.Intentions.Get(t.tx, key)
+	raw := bytes.Clone(rec.Raw)
+	if next, observed := rec.Value.Observed(); observed {
+		for _, other := range others {
+			facts := state.Facts(t.tx.Peek(), key.DestinationNamespace, next, intentions.Intention{Source: other.SourceString()})
+			if other.Specificity() >= key.Specificity() && facts.Overlap(key, other) {
+				return &client.Error{
+					Code:    client.CodeConflict,
+					Message: fmt.Sprintf("intention %s was observed together with %s: alone, it may change calls that were not listed; nothing is written", key, t.nameIntention(other)),
+					Next:    fmt.Sprintf("meshctl intention enforce --all %q, or repeat with --alone", key.DestinationString()),
+				}
+			}
+		}
+		next.Mode = ""
+		raw, _ = json.Marshal(next) // it was read from JSON
+	}
+	r, err := t.api.decodeStoredIntention(raw)
+	if err != nil {
+		return err
+	}
+	return t.put(r, precondition{})
+}

@@ -1,0 +1,70 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"github.com/meshd/meshd/intentions"
+)
+
+// JWTProviderStatus is the status of a jwt_provider.
+type JWTProviderStatus struct {
+	// Keys are the IDs of the keys that are accepted. Withdrawn are those of them that the issuer
+	// no longer publishes.
+	Keys      []string `json:"keys"`
+	Withdrawn []string `json:"withdrawn,omitempty"`
+	// Error is why the keys can't be fetched, since Failing.
+	Error   string    `json:"error,omitempty"`
+	Failing time.Time `json:"failing,omitzero"`
+}
+
+// An ObservedCall counts calls that would be decided the other way if nothing were only observed.
+type ObservedCall struct {
+	intentions.Observation
+
+	// Source and Destination are written as in an intention.
+	Source      string `json:"source"`
+	Destination string `json:"destination"`
+	Port        string `json:"port,omitempty"`
+	// Method and Path are empty for connections. The path is a template, as in a flow.
+	Method string    `json:"method,omitempty"`
+	Path   string    `json:"path,omitempty"`
+	Calls  uint64    `json:"calls"`
+	Last   time.Time `json:"last"`
+}
+
+// Observed is the answer of GET /v1/intentions/observed.
+type Observed struct {
+	Calls []ObservedCall `json:"calls"`
+	// Outdated is how many calls are left out because their intentions have changed since.
+	Outdated uint64 `json:"outdated,omitzero"`
+	// Silent names the hosts whose calls are missing, Inexact those that could not keep all apart.
+	Silent  []string `json:"silent,omitempty"`
+	Inexact []string `json:"inexact,omitempty"`
+}
+
+// Observed lists what observed intentions and namespaces would have changed. Empty sides and the
+// zero time select all that the hosts remember.
+func (c *Client) Observed(ctx context.Context, source, destination string, since time.Time) (Observed, error) {
+	v := parameters("src", source, "dst", destination)
+	if !since.IsZero() {
+		v.Set("since", since.UTC().Format(time.RFC3339))
+	}
+	return do[Observed](ctx, c, http.MethodGet, "/v1/intentions/observed?"+v.Encode(), nil)
+}
+
+// An EnforceRequest selects observed intentions to put in force: that of Source and Destination, or
+// without a Source all whose destination lies within Destination.
+type EnforceRequest struct {
+	Source      string `json:"source,omitempty"`
+	Destination string `json:"destination"`
+	// Alone enforces them even if others about the same calls stay observed.
+	Alone  bool `json:"alone,omitzero"`
+	DryRun bool `json:"dry_run,omitzero"`
+}
+
+// Enforce puts observed intentions in force, all or none.
+func (c *Client) Enforce(ctx context.Context, req EnforceRequest) (Result, error) {
+	return doWithin[Result](ctx, c, max(c.timeout, longTimeout), http.MethodPost, "/v1/intentions/enforce", req)
+}

@@ -1,0 +1,101 @@
+package explain
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// keysPatience is how long known keys may not be refreshed before that is an alert.
+const keysPatience = time.Minute
+
+// ProviderStatus returns the status of a JWT provider.
+func ProviderStatus(s *state.Snapshot, name string) client.JWTProviderStatus {
+	fetched, _ := state.ProviderKeys.Get(s, name)
+	st := client.JWTProviderStatus{Error: fetched.Value.Error, Failing: fetched.Value.Failing}
+	for _, key := range state.JWTIssuer(s, name).Keys {
+		st.Keys = append(st.Keys, key.ID)
+	}
+	for _, k := range fetched.Value.Keys {
+		if !k.Withdrawn.IsZero() {
+			st.Withdrawn = append(st.Withdrawn, k.Key.ID)
+		}
+	}
+	return st
+}
+
+// PolicyAlerts returns the JWT providers whose keys can't be fetched, and the namespaces that are open.
+func PolicyAlerts(s *state.Snapshot, now time.Time) (alerts []client.Alert) {
+	for name := range state.ProviderKeys.All(s) {
+		st := ProviderStatus(s, name)
+		if st.Error == "" || len(st.Keys) > 0 && now.Sub(st.Failing) < keysPatience {
+			continue
+		}
+		severity, effect := client.FactWarn, "tokens of new keys are refused"
+		if len(st.Keys) == 0 {
+			severity, effect = client.FactFail, "all its tokens are refused"
+		}
+		alerts = append(alerts, client.Alert{
+			ID: "jwt_keys/" + name, Code: "jwt_keys", Severity: severity, Since: st.Failing, Cause: st.Error,
+			Summary: fmt.Sprintf("the keys of jwt_provider %s can't be fetched: %s", name, effect),
+			Remedy:  "check that the servers can reach its jwks_url", Command: "meshctl get jwt_provider " + name + " -o yaml",
+		})
+	}
+	for name, rec := range state.Namespaces.All(s) {
+		if o := rec.Value.Observe; o != nil && now.Before(o.Until) {
+			alerts = append(alerts, client.Alert{
+				ID: "namespace_observed/" + name, Code: "namespace_observed", Severity: client.FactWarn, Cause: o.Reason,
+				Summary: fmt.Sprintf("namespace %s lets calls without an intention pass until %s", name, o.Until.UTC().Format(time.RFC3339)),
+				Remedy:  "write intentions for the calls that must go on", Command: "meshctl intention observed --dst '" + name + "/*'",
+			})
+		}
+	}
+	return alerts
+}
+
+// LabelWarnings names the services of a label that are not registered.
+func LabelWarnings(tx *state.Tx, l intentions.Label) []string {
+	var unknown []string
+	for _, service := range l.Services {
+		if name, err := catalog.ParseName(service); err == nil {
+			if _, ok := state.Services.Get(tx.Peek(), name); !ok {
+				unknown = append(unknown, service)
+			}
+		}
+	}
+	if len(unknown) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("label %s has services that are not registered yet: %s", l.Name, strings.Join(unknown, ", "))}
+}
+
+// observedText says what would become of a request if nothing were only observed.
+func (q *Question) observedText(policy *intentions.Policy, o intentions.Observation) string {
+	switch {
+	case o.Would == "":
+		return ""
+	case o.Intention == "":
+		return "; denied from " + state.Facts(q.State, q.Destination.Namespace).ObserveUntil.Format(time.RFC3339)
+	default:
+		return "; observed, not in force: " + policy.AllEnforced().Explain(q.Request).String()
+	}
+}
+
+// byToken reports whether the reason of a denial is the request's token.
+func byToken(reason string) bool {
+	r := intentions.Reason(reason)
+	return r == intentions.ReasonNoToken || r == intentions.ReasonBadToken || r == intentions.ReasonClaims
+}
+
+// tokenAdvice never proposes to allow a request that was denied for its token.
+func (q *Question) tokenAdvice(reason string) []string {
+	if reason == string(intentions.ReasonNoToken) {
+		return []string{fmt.Sprintf(`meshctl explain %s %s METHOD PATH -H "authorization=Bearer $TOKEN"`, q.source(), q.Destination.Short())}
+	}
+	return []string{"compare the token with the intention, and with meshctl get jwt_providers"}
+}

@@ -1,0 +1,139 @@
+// Package jwks keeps the keys of JWT providers in the state. One server fetches them for the whole
+// mesh, and they reach the proxies with the plan: hosts need no way to the issuer, no request waits
+// for it, and no token can cause a fetch.
+package jwks
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/intentions/jwt"
+	"github.com/meshd/meshd/server/state"
+)
+
+// maxRetry is the longest pause after a failure.
+const maxRetry = 10 * time.Second
+
+// Run refreshes the keys of all providers until ctx ends. The leader calls it.
+func Run(ctx context.Context, st *state.State, log *slog.Logger) error {
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	running := map[string]*refresher{}
+	for s := st.Snapshot(); ; s = st.Snapshot() {
+		for name, r := range running {
+			if !r.current(s) {
+				r.stop()
+				delete(running, name)
+			}
+		}
+		for name, rec := range state.JWTProviders.All(s) {
+			if running[name] == nil && rec.Value.JWKSURL != "" {
+				r := &refresher{state: st, log: log.With(slog.String("jwt_provider", name)), record: rec, provider: rec.Value.WithDefaults()}
+				running[name] = r
+				r.start(ctx, &workers)
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-st.Changed(s):
+		}
+	}
+}
+
+// A refresher looks after one version of one provider, so that a slow issuer holds up no other.
+type refresher struct {
+	state    *state.State
+	log      *slog.Logger
+	record   state.Record[intentions.JWTProvider]
+	provider intentions.JWTProvider // with its defaults
+	stop     context.CancelFunc
+	// failure is the first of those in a row. Their texts differ, and each would be a write.
+	failure string
+}
+
+func (r *refresher) current(at state.Reader) bool {
+	now, _ := state.JWTProviders.Get(at, r.provider.Name)
+	return now.Revision == r.record.Revision && bytes.Equal(now.Raw, r.record.Raw)
+}
+
+func (r *refresher) start(ctx context.Context, workers *sync.WaitGroup) {
+	ctx, r.stop = context.WithCancel(ctx)
+	workers.Go(func() {
+		for ctx.Err() == nil {
+			select {
+			case <-ctx.Done():
+			case <-time.After(r.refresh(ctx)):
+			}
+		}
+	})
+}
+
+// refresh fetches once, and returns the pause until the next time.
+func (r *refresher) refresh(ctx context.Context) time.Duration {
+	keys, err := fetch(ctx, r.provider)
+	switch {
+	case ctx.Err() != nil:
+		return 0
+	case err == nil:
+		r.failure = ""
+	case r.failure == "":
+		r.failure = describe(err)
+		r.log.WarnContext(ctx, "keys can't be fetched; the known ones stay", slog.Any("error", err))
+	}
+	var next state.FetchedKeys
+	_, err = r.state.Update(ctx, func(tx *state.Tx) error {
+		if !r.current(tx) {
+			return nil
+		}
+		old, _ := state.ProviderKeys.Get(tx, r.provider.Name)
+		next = r.merge(old.Value, keys, time.Now().UTC())
+		return state.ProviderKeys.Put(tx, r.provider.Name, next)
+	})
+	if err != nil && ctx.Err() == nil {
+		r.log.WarnContext(ctx, "keys can't be stored", slog.Any("error", err))
+	}
+	if err != nil || r.failure != "" || len(next.Keys) > len(keys) { // or a grace is running out
+		return min(r.provider.Refresh.Std(), maxRetry)
+	}
+	return r.provider.Refresh.Std()
+}
+
+// merge keeps the order of known keys: some issuers shuffle them.
+func (r *refresher) merge(old state.FetchedKeys, published []jwt.Key, now time.Time) state.FetchedKeys {
+	next := state.FetchedKeys{Issuer: r.provider.Issuer, Error: r.failure}
+	if old.Issuer != next.Issuer {
+		old = state.FetchedKeys{}
+	}
+	if r.failure != "" {
+		if next.Failing = old.Failing; next.Failing.IsZero() {
+			next.Failing = now
+		}
+	}
+	for _, key := range published {
+		if !slices.ContainsFunc(old.Keys, func(k state.FetchedKey) bool { return k.Key == key }) {
+			next.Keys = append(next.Keys, state.FetchedKey{Key: key})
+		}
+	}
+	room := jwt.MaxKeys // for withdrawn ones
+	for _, k := range old.Keys {
+		switch {
+		case slices.Contains(published, k.Key):
+			k.Withdrawn = time.Time{}
+		case r.failure == "" && k.Withdrawn.IsZero():
+			k.Withdrawn = now
+		}
+		if !k.Withdrawn.IsZero() {
+			if room--; room < 0 || now.Sub(k.Withdrawn) >= r.provider.KeyGrace.Std() {
+				continue
+			}
+		}
+		next.Keys = append(next.Keys, k)
+	}
+	return next
+}

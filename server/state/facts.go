@@ -1,0 +1,96 @@
+package state
+
+import (
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/intentions/jwt"
+)
+
+// policyLevel is the feature level of observing, labels and JWTs.
+const policyLevel = 3
+
+// The tables of what intentions refer to, by name.
+var (
+	Labels = &Table[string, intentions.Label]{
+		kind: "label", encode: encodeName, decode: decodeName,
+		read: named(func(l intentions.Label) string { return l.Name }), level: func(intentions.Label) int { return policyLevel },
+	}
+	JWTProviders = &Table[string, intentions.JWTProvider]{
+		kind: "jwt-provider", encode: encodeName, decode: decodeName,
+		read: named(func(p intentions.JWTProvider) string { return p.Name }), level: func(intentions.JWTProvider) int { return policyLevel },
+	}
+	// ProviderKeys has a record for each JWT provider with a URL.
+	ProviderKeys = byName[FetchedKeys]("jwt-provider-keys")
+)
+
+// FetchedKeys is what the URL of a JWT provider gave. It is only written when that changes.
+type FetchedKeys struct {
+	// Issuer is whose keys they are. They outlive a change of the URL, which may be a typo.
+	Issuer string       `json:"issuer"`
+	Keys   []FetchedKey `json:"keys,omitempty"`
+	// Error is why the URL gives nothing, since Failing.
+	Error   string    `json:"error,omitempty"`
+	Failing time.Time `json:"failing,omitzero"`
+}
+
+// A FetchedKey is a key, and since when its issuer no longer publishes it.
+type FetchedKey struct {
+	Key       jwt.Key   `json:"key"`
+	Withdrawn time.Time `json:"withdrawn,omitzero"`
+}
+
+func intentionLevel(i intentions.Intention) int {
+	if i.Mode != "" || i.Observe != nil || len(i.Providers()) > 0 || strings.HasPrefix(i.Source, intentions.LabelPrefix) {
+		return policyLevel
+	}
+	return 1
+}
+
+func namespaceLevel(n catalog.Namespace) int {
+	if n.Observe != nil {
+		return policyLevel
+	}
+	return 1
+}
+
+// Facts returns what intentions to a namespace depend on. A label that doesn't exist has no
+// services. One that can't be read is left out, so that they don't compile.
+func Facts(r Reader, namespace string, all ...intentions.Intention) intentions.Facts {
+	facts := intentions.Facts{Labels: map[string][]string{}, Issuers: map[string]intentions.Issuer{}}
+	if n, _ := Namespaces.Get(r, namespace); n.Value.Observe != nil {
+		facts.ObserveUntil = n.Value.Observe.Until.UTC()
+	}
+	for _, i := range all {
+		if name, ok := strings.CutPrefix(i.Source, intentions.LabelPrefix); ok {
+			if label, _ := Labels.Get(r, name); label.Err == nil {
+				facts.Labels[name] = label.Value.Services
+			}
+		}
+		for _, name := range i.Providers() {
+			if _, done := facts.Issuers[name]; !done {
+				facts.Issuers[name] = JWTIssuer(r, name)
+			}
+		}
+	}
+	return facts
+}
+
+// JWTIssuer returns a JWT provider with its keys. One that is missing or can't be read has none.
+func JWTIssuer(r Reader, name string) intentions.Issuer {
+	provider, _ := JWTProviders.Get(r, name)
+	var keys []jwt.Key
+	if fetched, _ := ProviderKeys.Get(r, name); fetched.Value.Issuer == provider.Value.Issuer {
+		for _, k := range fetched.Value.Keys {
+			keys = append(keys, k.Key)
+		}
+	}
+	return provider.Value.Resolve(keys)
+}
+
+// CompilePolicy is Policy for other intentions than the stored ones.
+func (s *Snapshot) CompilePolicy(trustDomain string, destination catalog.Name, all []intentions.Intention) (*intentions.Policy, error) {
+	return Facts(s, destination.Namespace, all...).Compile(trustDomain, destination, all)
+}

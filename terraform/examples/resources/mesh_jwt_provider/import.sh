@@ -1,0 +1,1 @@
+terraform import mesh_jwt_provider.sso sso

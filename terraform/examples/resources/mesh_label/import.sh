@@ -1,0 +1,1 @@
+terraform import mesh_label.pci pci
