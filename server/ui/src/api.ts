@@ -1,0 +1,103 @@
+// The one way to the server.
+import { Store } from "./store";
+
+export type Parameters = Record<string, string | number | boolean | undefined>;
+
+export function withQuery(path: string, params: Parameters): string {
+  const given = Object.entries(params).filter(([, value]) => value !== undefined && value !== "");
+  const query = given.map(([name, value]) => `${name}=${encodeURIComponent(String(value)).replaceAll("%2F", "/")}`);
+  return query.length ? `${path}${path.includes("?") ? "&" : "?"}${query.join("&")}` : path;
+}
+
+/** Lets a server answer without a leader: that is when the page is needed most. */
+export const anyAge = { stale: true, max_stale: "720h" };
+
+export class ApiError extends Error {
+  constructor(
+    readonly code: string,
+    message: string,
+    readonly next = "",
+  ) {
+    super(message);
+  }
+
+  get forbidden(): boolean {
+    return this.code === "unauthorized" || this.code === "permission";
+  }
+}
+
+export const asError = (e: unknown) => (e instanceof ApiError ? e : new ApiError("internal", e instanceof Error ? e.message : String(e)));
+
+export const token = new Store("");
+/** Why the server has stopped taking the token. */
+export const rejected = new Store<ApiError | undefined>(undefined);
+/** Since when the server has not answered; 0 while it does. */
+export const goneSince = new Store(0);
+/** Whether the server is out of touch with the leader. */
+export const behind = new Store(false);
+
+let skew = 0;
+/** The time by the server's clock. An expiry must not depend on that of a laptop. */
+export const now = () => Date.now() + skew;
+
+interface Failure {
+  error?: { code: string; message: string; next?: string; fields?: { field?: string; problem: string }[] };
+}
+
+interface Options {
+  body?: unknown;
+  method?: string;
+  /** In place of the session's token. */
+  secret?: string;
+  /** It changes something, so that silence leaves the outcome open. */
+  writes?: boolean;
+}
+
+export async function request<T>(path: string, { body, method, secret = token.value, writes }: Options = {}): Promise<T> {
+  const abort = new AbortController();
+  const timer = setTimeout(() => abort.abort(), writes ? 60_000 : 15_000);
+  let response: Response;
+  let answer: T & Failure;
+  try {
+    response = await fetch(`/v1/${path}`, {
+      method: method ?? (body === undefined ? "GET" : "POST"),
+      headers: secret ? { Authorization: `Bearer ${secret}` } : {},
+      body: JSON.stringify(body),
+      signal: abort.signal,
+    });
+    answer = await response.json();
+  } catch {
+    throw silence(writes);
+  } finally {
+    clearTimeout(timer);
+  }
+  if (response.status === 502) throw silence(writes); // meshctl ui, or a load balancer, has no server
+  note(response.headers);
+  if (response.ok) return answer;
+  const { code = "internal", message = `HTTP status ${response.status}`, next, fields = [] } = answer.error ?? {};
+  const error = new ApiError(code, [message, ...fields.map((f) => (f.field ? `${f.field}: ${f.problem}` : f.problem))].join("\n"), next);
+  if (code === "unauthorized" && secret && secret === token.value) rejected.set(error);
+  throw error;
+}
+
+function silence(writes?: boolean): ApiError {
+  goneSince.set(goneSince.value || now());
+  return writes
+    ? new ApiError("outcome_unknown", "The server did not answer. The change may have happened.", "Look before you repeat it.")
+    : new ApiError("unreachable", "The server does not answer.");
+}
+
+function note(headers: Headers): void {
+  goneSince.set(0);
+  const difference = Date.parse(headers.get("Date") ?? "") - Date.now();
+  skew = Math.abs(difference) > 3000 ? difference : 0; // the header has whole seconds
+  const age = headers.get("Mesh-Stale-Age");
+  if (age) behind.set(Number(age) > 5);
+}
+
+/** Resolves to null for what does not exist. */
+export const orNull = <T>(answer: Promise<T>) =>
+  answer.catch((e: unknown) => {
+    if (asError(e).code === "not_found") return null;
+    throw e;
+  });

@@ -1,0 +1,194 @@
+// The frame around the screens.
+import { render } from "preact";
+import { useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { asError, behind, goneSince } from "./api";
+import { clock } from "./format";
+import { useKeys } from "./keys";
+import type { Whoami } from "./model";
+import { Button, Choice, Dialog, Heading, Mark, Problem } from "./parts/basics";
+import { Receipt, receipt } from "./parts/change";
+import { Search } from "./parts/search";
+import { paused } from "./query";
+import { link, route } from "./route";
+import { Edge, Request } from "./screens/edge";
+import { Edges } from "./screens/edges";
+import { Login } from "./screens/login";
+import { Now } from "./screens/now";
+import { Policy } from "./screens/policy";
+import { OneRollout, Rollouts } from "./screens/rollout";
+import { OneService } from "./screens/service";
+import { Services } from "./screens/services";
+import { Time } from "./screens/time";
+import { fullName, logOut, resume, session } from "./session";
+import { Store, useStore } from "./store";
+
+const screens = Object.entries({ now: "Now", service: "Services", edge: "Edges", time: "Time", rollout: "Rollouts", policy: "Policy" });
+
+function choose({ screen, params: { name, src, dst, id = "" } }: typeof route.value) {
+  switch (screen) {
+    case "now":
+      return <Now />;
+    case "service":
+      return name ? <OneService name={fullName(name)} /> : <Services />;
+    case "edge":
+      return src && dst ? <Edge src={fullName(src)} dst={fullName(dst)} /> : <Edges />;
+    case "request":
+      return <Request id={id} />;
+    case "time":
+      return <Time />;
+    case "rollout":
+      return name ? <OneRollout name={fullName(name)} /> : <Rollouts />;
+    case "policy":
+      return <Policy />;
+    default:
+      return <Heading title="No such page" note="Choose a screen above, or press / to search." />;
+  }
+}
+
+function Screen(place: typeof route.value) {
+  const [error] = useErrorBoundary((e) => reportError(e));
+  const main = useRef<HTMLElement>(null);
+  useLayoutEffect(() => {
+    scrollTo(0, 0);
+    main.current?.focus({ preventScroll: true });
+  }, []);
+  return (
+    <main ref={main} tabIndex={-1} class="stack">
+      {error ? (
+        <>
+          <Heading title="This screen has failed" note="Load the page again. meshctl shows the same in a terminal." />
+          <Problem error={asError(error)} />
+        </>
+      ) : (
+        choose(place)
+      )}
+    </main>
+  );
+}
+
+const theme = new Store("");
+theme.listeners.add(() => {
+  document.documentElement.dataset.theme = theme.value;
+  localStorage.setItem("theme", theme.value);
+});
+
+const keys = {
+  "/": "Search",
+  "1 to 6": "Go to a screen",
+  "j, k": "Next row, previous row",
+  Enter: "Open it",
+  p: "Pause or resume updates",
+  Esc: "Close a dialog",
+  "?": "This help",
+};
+
+const Help = ({ close }: { close: () => void }) => (
+  <Dialog title="Keys and colours" close={close}>
+    <dl>
+      {Object.entries(keys).map(([key, what]) => (
+        <>
+          <dt>
+            <kbd>{key}</kbd>
+          </dt>
+          <dd>{what}</dd>
+        </>
+      ))}
+    </dl>
+    <Choice
+      label="Colours"
+      options={{ system: "As the system", light: "Light", dark: "Dark" }}
+      value={useStore(theme)}
+      set={(to) => theme.set(to)}
+    />
+    <p class="quiet">Times are in {Intl.DateTimeFormat().resolvedOptions().timeZone}.</p>
+  </Dialog>
+);
+
+function Frame({ who }: { who: Whoami }) {
+  const place = useStore(route);
+  const [gone, stale, halted] = [useStore(goneSince), useStore(behind), useStore(paused)];
+  const [dialog, open] = useState<"search" | "help">();
+  const close = () => open(undefined);
+  const pause = () => paused.set(!paused.value);
+  useKeys({
+    ...Object.fromEntries(screens.map(([screen], i) => [i + 1, () => location.assign(link(screen))])),
+    "/": () => open("search"),
+    "?": () => open("help"),
+    p: pause,
+  });
+  const { name, src, dst, id } = place.params;
+  return (
+    <>
+      <header class="bar">
+        <span class="brand" title={`server ${who.server}`}>
+          <img src="icon.svg" alt="meshd" />
+          {who.trust_domain}
+        </span>
+        <nav aria-label="Screens">
+          {screens.map(([screen, title]) => (
+            <a key={screen} href={link(screen)} aria-current={screen === place.screen ? "page" : undefined}>
+              {title}
+            </a>
+          ))}
+        </nav>
+        <div class="tools">
+          <Button onClick={() => open("search")}>
+            Search <kbd>/</kbd>
+          </Button>
+          <Button look="plain" onClick={pause}>
+            <Mark tone={gone ? "fail" : halted || stale ? "warn" : "ok"} />
+            {halted ? "Paused" : gone ? "Offline" : "Live"}
+          </Button>
+          <Button look="plain" onClick={() => open("help")}>
+            Help
+          </Button>
+          <span class="who quiet cut">
+            {who.subject === "anonymous" ? "read-only" : (who.token?.description ?? who.token?.accessor ?? "local admin")}
+          </span>
+          {who.subject === "anonymous" ? (
+            <Button look="primary" onClick={() => session.set({})}>
+              Log in
+            </Button>
+          ) : (
+            <Button look="plain" onClick={logOut}>
+              Log out
+            </Button>
+          )}
+        </div>
+      </header>
+      <Screen key={[place.screen, name, src, dst, id].join()} {...place} />
+      <aside class="dock" aria-label="Messages">
+        <Receipt />
+        {(gone > 0 || stale) && (
+          <p class={`notice ${gone ? "fail" : "warn"}`} role="alert">
+            {gone ? (
+              <>
+                <strong>
+                  No answer from server {who.server} since {clock(gone)}.
+                </strong>{" "}
+                This is what it said before. Traffic does not depend on the servers. The page keeps trying; any other server has it too.
+              </>
+            ) : (
+              <>
+                <strong>Server {who.server} is out of touch with the leader.</strong> What you see may be outdated, and changes will fail.
+              </>
+            )}
+          </p>
+        )}
+      </aside>
+      {dialog === "search" && <Search close={close} />}
+      {dialog === "help" && <Help close={close} />}
+    </>
+  );
+}
+
+function App() {
+  const state = useStore(session);
+  if (state?.who) return <Frame key={state.who.subject + state.who.token?.accessor} who={state.who} />;
+  return <main>{state ? <Login why={state.error} /> : <p class="empty loading">Loading…</p>}</main>;
+}
+
+theme.set(localStorage.getItem("theme") ?? "system");
+session.listeners.add(() => receipt.set(undefined));
+void resume();
+render(<App />, document.getElementById("app") ?? document.body);

@@ -1,0 +1,78 @@
+import type { Call, Flow, Instance, Intention, Service, Tone } from "./model";
+
+export const none = "–";
+export const short = (name = "") => name.replace(/^default\/(?!\*)/, "") || "(no identity)";
+export const edgeName = (c: Call) => `${short(c.source)} → ${short(c.destination)}`;
+export const callName = (c: Call) => (c.method ? `${c.method} ${c.path ?? ""}` : `TCP ${c.port ?? ""}`);
+export const pairs = (o: Record<string, string> = {}) =>
+  Object.entries(o)
+    .map((pair) => pair.join("="))
+    .join(", ");
+
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const whole = new Intl.NumberFormat("en");
+export const number = (n: number) => (n > 0 && n < 0.01 ? "<0.01" : compact.format(Number(n.toFixed(n < 1 ? 2 : 1))));
+export const count = (n: number, noun: string) => `${whole.format(n)} ${noun}${n === 1 ? "" : "s"}`;
+export const perSecond = (n: number) => `${number(n)}/s`;
+export const latency = (ms?: number) => (!ms ? none : ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
+
+/** Only none is 0%, and only all is 100%. */
+export function percent(part: number, of: number): string {
+  if (!of) return none;
+  return `${number(part < of ? Math.min((100 * part) / of, 99.9) : 100)}%`;
+}
+
+export function duration(ms: number): string {
+  const s = Math.max(0, Math.round(ms / 1000));
+  if (s < 90) return `${s} s`;
+  if (s < 90 * 60) return `${Math.round(s / 60)} min`;
+  return s < 48 * 3600 ? `${Math.round(s / 3600)} h` : `${Math.round(s / 86400)} days`;
+}
+
+const timeOfDay = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+export function clock(at: string | number): string {
+  const date = new Date(at);
+  return (date.toDateString() === new Date().toDateString() ? "" : `${day.format(date)} `) + timeOfDay.format(date);
+}
+export const iso = (ms: number) => new Date(ms).toISOString().replace(/\.\d+/, "");
+
+export const calls = (f: Flow) => f.requests + f.sessions;
+
+export function flowTone(f?: Flow): Tone {
+  if (!f || !calls(f)) return "idle";
+  if (f.errors / calls(f) >= 0.05) return "fail";
+  return f.errors / calls(f) >= 0.001 || f.denied || f.limited ? "warn" : "ok";
+}
+
+/** Sorts the worst first, and then the busiest. */
+export function worstFirst(a?: Flow, b?: Flow): number {
+  const trouble = (f?: Flow) => (f && calls(f) ? (f.errors + f.denied + f.limited) / calls(f) : 0);
+  return trouble(b) - trouble(a) || (b?.rate ?? 0) - (a?.rate ?? 0);
+}
+
+export const serviceTone = ({ status: s }: Service): Tone =>
+  !s.instances ? "idle" : !s.healthy ? "fail" : s.healthy < s.instances ? "warn" : "ok";
+
+export function instanceState({ status: s }: Instance): [Tone, string] {
+  if (s.stale) return ["warn", "out of touch"];
+  if (s.down) return ["fail", "down"];
+  if (s.drain) return ["idle", "drained"];
+  if (s.health === "passing") return s.ejected ? ["warn", "ejected"] : ["ok", "passing"];
+  return [s.health === "warning" ? "warn" : "fail", s.health];
+}
+
+/** What an intention decides, in a few words. */
+export const gist = (i?: Intention) =>
+  i
+    ? [
+        i.action ?? count(i.rules?.length ?? 0, "rule"),
+        i.ports && `port ${i.ports.join(", ")}`,
+        i.jwt && "with a JWT",
+        i.mode,
+        i.observe && "a change on trial",
+        i.expires && `until ${clock(i.expires)}`,
+      ]
+        .filter(Boolean)
+        .join(" · ")
+    : "none";

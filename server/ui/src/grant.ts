@@ -1,0 +1,50 @@
+// What "allow for 2 h" writes. A pair has one intention, which expires as a whole, and the most
+// specific one decides alone. Both make it easy to take away more than one gives.
+import type { Access, Call, Intention, Rule } from "./model";
+
+export interface Grant {
+  /** request: one rule more. all: every call of the pair. */
+  scope: "request" | "all";
+  spec: Intention;
+  /** It replaces the pair's intention, which will not come back by itself. */
+  destroys: boolean;
+}
+
+interface Situation {
+  call: Call & { source: string; destination: string };
+  access: Access;
+  /** The intention of exactly this pair. */
+  own?: Intention;
+  now: number;
+  expires: string;
+}
+
+/** Records cut a path at this length. */
+const maxPath = 256;
+
+function ruleFor({ method, path, upgrade }: Call): Rule | undefined {
+  if (!method || !path?.startsWith("/") || path.length >= maxPath) return undefined;
+  const bare = path.replace(/\?.*/, "");
+  const match = bare.includes("*") ? { path_regex: bare.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&") } : { path: bare };
+  return { action: "allow", methods: [method], ...match, ...(upgrade && upgrade !== "websocket" ? { upgrades: [upgrade] } : {}) };
+}
+
+/** The ways to let a denied call pass, the most careful first. */
+export function grants({ call, access, own, now, expires }: Situation): Grant[] {
+  if (access.allowed || access.reason.startsWith("jwt-")) return [];
+  const inForce = (i?: Intention) => (i?.expires && Date.parse(i.expires) <= now ? undefined : i);
+  const existing = inForce(own);
+  // A new intention hides the wildcard that decides now, so it takes over what that demands and allows.
+  const decider = inForce(access.intention?.spec);
+  const fresh = { source: call.source, destination: call.destination, jwt: decider?.jwt, observe: existing?.observe, expires };
+  const all: Grant = { scope: "all", spec: { ...fresh, action: "allow" }, destroys: !!existing };
+
+  const rule = ruleFor(call);
+  if (!rule || access.reason === "port-not-covered" || access.reason === "not-http") return [all];
+  const rules = [...(decider?.rules ?? [])];
+  rules.splice(access.reason === "rule" ? access.rule : rules.length, 0, rule);
+  if (existing && existing.mode !== "observe") {
+    return [{ scope: "request", spec: { ...existing, action: undefined, rules }, destroys: false }, all];
+  }
+  return [{ scope: "request", spec: { ...fresh, ports: decider?.ports, rules }, destroys: !!existing }, all];
+}

@@ -1,0 +1,199 @@
+// The bodies of the HTTP API, as far as the page reads them. server/client has the originals.
+
+export interface Whoami {
+  subject: string;
+  server: string;
+  trust_domain: string;
+  token?: { accessor: string; description?: string };
+  rules: { kinds: string[]; namespace?: string; name?: string; verbs: string[] }[];
+}
+
+export type Tone = "ok" | "warn" | "fail" | "idle";
+
+export interface Alert {
+  id: string;
+  code: string;
+  severity: Tone;
+  summary: string;
+  cause?: string;
+  remedy?: string;
+  command?: string;
+  service?: string;
+  source?: string;
+  since?: string;
+}
+
+export interface Resource<Spec = unknown> {
+  kind: string;
+  spec: Spec;
+}
+
+export interface Item<Spec = unknown, Status = unknown> extends Resource<Spec> {
+  name: string;
+  ref: { parts: string[] };
+  revision: number;
+  status: Status;
+}
+
+export type Service = Item<
+  { ports?: { name: string; protocol?: string }[] },
+  { instances: number; healthy: number; problems?: { on: string; text: string }[] }
+>;
+
+export type Instance = Item<
+  { id: string; node: string; zone?: string; mesh_address?: string; external?: string; tags?: string[]; meta?: Record<string, string> },
+  {
+    health: string;
+    checks?: { name: string; health: string; output?: string }[];
+    drain?: boolean;
+    stale?: boolean;
+    down?: string;
+    ejected?: { by: Record<string, string>; callers: number };
+  }
+>;
+
+export interface Rule {
+  action: "allow" | "deny";
+  methods?: string[];
+  path?: string;
+  path_regex?: string;
+  upgrades?: string[];
+}
+
+export interface Intention {
+  source: string;
+  destination: string;
+  action?: "allow" | "deny";
+  rules?: Rule[];
+  ports?: string[];
+  reason?: string;
+  expires?: string;
+  mode?: string;
+  jwt?: unknown;
+  observe?: unknown;
+}
+
+export interface Call {
+  source?: string;
+  destination?: string;
+  port?: string;
+  method?: string;
+  path?: string;
+  upgrade?: string;
+}
+
+export interface Access {
+  allowed: boolean;
+  reason: string;
+  text: string;
+  intention?: Item<Intention>;
+  rule: number;
+}
+
+export interface Explanation {
+  verdict: string;
+  works: boolean;
+  access: Access;
+  facts: { mark: Tone; text: string }[];
+  next?: string[];
+  routing?: { rule: number; redirect?: string; ways?: { service: string; subset?: string; percent: number; instances: string[] | null }[] };
+  records?: Denial[];
+}
+
+export interface Denial extends Call {
+  time: string;
+  verdict: string;
+  reason?: string;
+  decision?: string;
+  error_id?: string;
+}
+
+export interface Change {
+  name: string;
+  change: string;
+  revision?: number;
+  before?: Intention;
+  after?: Intention;
+}
+
+export interface Result {
+  position: { generation: string; revision: number };
+  changes: Change[];
+  warnings?: string[];
+}
+
+export interface Transaction {
+  revision: number;
+  at: string;
+  by: string;
+  by_name?: string;
+  changes: Change[];
+}
+
+export interface Flow extends Call {
+  time?: string;
+  node?: string;
+  instance?: string;
+  decision?: string;
+  class?: number;
+  requests: number;
+  sessions: number;
+  errors: number;
+  denied: number;
+  limited: number;
+  rate: number;
+  p50_ms?: number;
+  p99_ms?: number;
+  last?: string;
+}
+
+export interface Coverage {
+  silent?: string[];
+  inexact?: string[];
+  notes?: string[];
+}
+
+export interface Report extends Coverage {
+  since: string;
+  until: string;
+  flows: Flow[];
+  total: number;
+}
+
+export interface Timeline {
+  events: { id: string; time: string; kind: string; summary: string; service?: string; by?: string }[];
+  total: number;
+}
+
+export interface Impact
+  extends Coverage,
+    Record<"breaks" | "opens" | "unsure", (Call & { count: number; last: string; why: string })[] | null> {
+  calls: number;
+}
+
+export interface Figures {
+  instances?: number;
+  requests: number;
+  errors: number;
+  p50_ms: number;
+  p99_ms: number;
+}
+
+export type Rollout = Item<
+  { to: Record<string, string>; steps?: number[]; every?: string },
+  {
+    state: string;
+    reason?: string;
+    since: string;
+    from?: Record<string, string>[];
+    percent?: number;
+    step: number;
+    steps: number;
+    watched: string;
+    requests: number;
+    old: Figures;
+    new: Figures;
+    guards?: { guard: string; result: "pass" | "unclear" | "fail"; text: string }[];
+    log?: { number: number; at: string; state: string; percent: number; reason: string; by?: string }[];
+  }
+>;

@@ -1,0 +1,114 @@
+import { useState } from "preact/hooks";
+import { now, orNull, request, withQuery } from "../api";
+import { callName, clock, edgeName, gist, iso } from "../format";
+import { type Grant, grants } from "../grant";
+import type { Access, Call, Intention, Item, Result } from "../model";
+import { useAction, useQuery } from "../query";
+import { denials, path } from "../read";
+import { may } from "../session";
+import { Button, Form, Loaded, Opener, Problem } from "./basics";
+import { announce, Difference, Effects } from "./change";
+import { CopyAs } from "./copy";
+
+type Pair = Call & { source: string; destination: string };
+
+function intentionPath({ source, destination }: Pair): string {
+  const [, trust_domain, namespace, name] = /^spiffe:\/\/([^/]+)\/ns\/([^/]+)\/svc\/([^/]+)$/.exec(source) ?? [];
+  return withQuery(path("intentions", destination, trust_domain ? `${namespace}/${name}` : source), { trust_domain });
+}
+
+/** Reads the newest state, never a stale one. If no request is named, the last denied one is meant. */
+async function situation(asked: Pair) {
+  const { source, destination } = asked;
+  const recent = !asked.method && may("tap", "service", destination) ? await denials({ src: source, dst: destination, limit: 20 }) : [];
+  const { port, method, path, upgrade } = recent.find((r) => r.verdict === "denied" && !r.decision?.startsWith("jwt-")) ?? asked;
+  const call = { source, destination, port, method, path };
+  const own = await orNull(request<Item<Intention>>(intentionPath(call)));
+  const access = await request<Access>("intentions/check", { body: { ...call, headers: upgrade ? { upgrade: [upgrade] } : undefined } });
+  const expires = iso(now() + 2 * 3_600_000);
+  return { call, own, access, expires, ways: grants({ call: { ...call, upgrade }, access, own: own?.spec, now: now(), expires }) };
+}
+
+export function Allow({ call, disabled }: { call: Pair; disabled?: boolean }) {
+  if (!may("write", "intention", call.destination)) return null;
+  return (
+    <Opener look="primary" text="Allow for 2 h…" title={`Allow ${edgeName(call)}`} disabled={disabled}>
+      {(close) => <Prepare call={call} close={close} />}
+    </Opener>
+  );
+}
+
+const Prepare = ({ call, close }: { call: Pair; close: () => void }) => (
+  <Loaded query={useQuery(0, situation, call)}>{(s) => <Decide {...s} close={close} />}</Loaded>
+);
+
+function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
+  const [way, choose] = useState(ways[0]);
+  const { run, busy, error } = useAction();
+  if (!way) {
+    return (
+      <p>
+        {access.allowed ? "This is allowed already" : "The end user's token is the cause, which no exception should skip"}: {access.text}.
+      </p>
+    );
+  }
+  const end = (g: Grant) => (g.spec.expires === expires ? "for 2 h" : g.spec.expires ? `until ${clock(g.spec.expires)}` : "with no end");
+  const save = async (reason?: string) => {
+    const body = { ...way.spec, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
+    // With the revision, the server refuses if the intention is no longer the one that was shown.
+    const result = await request<Result>(withQuery(intentionPath(call), { revision: own?.revision ?? 0 }), {
+      method: "PUT",
+      body,
+      writes: true,
+    });
+    await announce(`Allowed ${edgeName(call)} ${end(way)}.`, result);
+    close();
+  };
+  return (
+    <Form look="stack" submit={({ reason }) => run(() => save(reason))}>
+      <p class="quiet">Now: {access.text}.</p>
+      <fieldset aria-label="What to allow">
+        {ways.map((g) => (
+          <label key={g.scope} class="check">
+            <input type="radio" name="scope" checked={g === way} onChange={() => choose(g)} />
+            <span>
+              {g.scope === "all" ? (
+                "Every call"
+              ) : (
+                <>
+                  Only <code>{callName(call)}</code>
+                </>
+              )}
+              , {end(g)}
+            </span>
+          </label>
+        ))}
+      </fieldset>
+      {way.spec.expires !== expires && (
+        <p class="notice warn">
+          This pair has an intention, and an intention can only expire as a whole. To keep it, the rule is added {end(way)}. Undo takes the
+          rule back.
+        </p>
+      )}
+      <Difference before={own?.spec} after={way.spec} />
+      <Effects of={{ intentions: [way.spec] }} />
+      {way.destroys && (
+        <label class="check notice fail">
+          <input type="checkbox" required />
+          <span>
+            Replace the intention that exists ({gist(own?.spec)}). <strong>It does not come back after 2 h</strong>: then a wildcard
+            decides, or all calls are denied. Only undo restores it.
+          </span>
+        </label>
+      )}
+      <Problem error={error} />
+      <div class="tools end">
+        <input class="grow" name="reason" aria-label="Reason" placeholder="Reason, such as a ticket" maxLength={200} autocomplete="off" />
+        <CopyAs name={`intention ${edgeName(call)}`} resources={[{ kind: "intention", spec: way.spec }]} />
+        <Button look={way.destroys ? "danger" : "primary"} disabled={busy}>
+          {way.destroys ? "Replace" : "Allow"} {end(way)}
+        </Button>
+      </div>
+    </Form>
+  );
+}

@@ -1,0 +1,299 @@
+// What every screen is made of.
+import type { ComponentChildren } from "preact";
+import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { type ApiError, now } from "../api";
+import { count, duration, edgeName, none, short } from "../format";
+import type { Call, Coverage, Tone } from "../model";
+import type { Query } from "../query";
+import { link, setParams, useParams } from "../route";
+
+export interface Children {
+  children?: ComponentChildren;
+}
+
+const shapes = { ok: "M6 2a4 4 0 1 0 .01 0", warn: "M6 1l5.5 10H.5z", fail: "M6 0l6 6-6 6-6-6z", idle: "M2 5h8v2H2z" };
+const words = { ok: "good", warn: "warning", fail: "failing", idle: "idle" };
+
+/** A state, told by shape as well as by colour. */
+export const Mark = ({ tone }: { tone: Tone }) => (
+  <svg class={`mark ${tone}`} viewBox="0 0 12 12" role="img" aria-label={words[tone]}>
+    <path d={shapes[tone]} />
+  </svg>
+);
+
+export function Heading({ title, note, children }: { title: string; note?: ComponentChildren } & Children) {
+  useEffect(() => {
+    document.title = `${title} · meshd`;
+  }, [title]);
+  return (
+    <div class="heading">
+      <div>
+        <h1>{title}</h1>
+        <p class="quiet">{note}</p>
+      </div>
+      <div class="tools">{children}</div>
+    </div>
+  );
+}
+
+export const Panel = ({ title, tools, children }: { title: string; tools?: ComponentChildren } & Children) => (
+  <section class="panel" aria-label={title}>
+    <header>
+      <h2>{title}</h2>
+      <div class="tools">{tools}</div>
+    </header>
+    {children}
+  </section>
+);
+
+interface ButtonProps extends Children {
+  onClick?: () => void;
+  look?: "primary" | "danger" | "plain";
+  disabled?: boolean;
+  label?: string;
+}
+
+export const Button = ({ onClick, look, disabled, label, children }: ButtonProps) => (
+  <button type={onClick ? "button" : "submit"} class={look} onClick={onClick} disabled={disabled} aria-label={label}>
+    {children}
+  </button>
+);
+
+export const Empty = ({ children }: Children) => <p class="empty">{children}</p>;
+
+export function Problem({ error }: { error?: ApiError }) {
+  if (!error) return null;
+  if (error.code === "unauthorized") return <Empty>Log in to see this.</Empty>;
+  return (
+    <p class={`notice ${error.forbidden ? "" : "fail"}`} role="alert">
+      {error.forbidden && <strong>Your login doesn't allow this. </strong>}
+      {error.message}
+      {error.next && `\n${error.next}`}
+    </p>
+  );
+}
+
+/** An answer, or why there is none. An outdated one stays, and says so. */
+export function Loaded<T>({ query: { data, error }, children }: { query: Query<T>; children: (data: T) => ComponentChildren }) {
+  if (data === undefined) return error ? <Problem error={error} /> : <p class="empty loading">Loading…</p>;
+  return (
+    <>
+      {children(data)}
+      {error && error.code !== "unreachable" && <p class="notice warn">This is not up to date: {error.message}</p>}
+    </>
+  );
+}
+
+/** Tells what figures leave out. */
+export function Gaps({ of }: { of?: Coverage }) {
+  const hosts = [...(of?.silent ?? []), ...(of?.inexact ?? [])];
+  return (
+    <>
+      {hosts.length > 0 && (
+        <p class="notice warn">
+          The traffic of {count(hosts.length, "host")} may be missing or inexact. {hosts.slice(0, 3).join("; ")}
+        </p>
+      )}
+      {of?.notes?.slice(0, 10).map((note) => (
+        <p key={note} class="notice">
+          {note}
+        </p>
+      ))}
+      {(of?.notes?.length ?? 0) > 10 && <p class="notice">There are more notes. meshctl prints all.</p>}
+    </>
+  );
+}
+
+export const Ago = ({ at }: { at?: string }) => (
+  <time dateTime={at} title={at}>
+    {at ? `${duration(now() - Date.parse(at))} ago` : none}
+  </time>
+);
+
+export const isService = (name = "") => /^[a-z0-9-]+\/[a-z0-9-]+$/.test(name);
+
+export const ServiceLink = ({ name }: { name?: string }) =>
+  isService(name) ? <a href={link("service", { name })}>{short(name)}</a> : <span>{short(name)}</span>;
+
+export const edgeLink = (c: Call) => link("edge", { src: c.source, dst: c.destination });
+
+export const EdgeLink = ({ of }: { of: Call }) =>
+  of.source && of.destination ? <a href={edgeLink(of)}>{edgeName(of)}</a> : <span>{edgeName(of)}</span>;
+
+/** One page of rows, and the buttons that turn it. With a parameter, the page is in the address. */
+export function usePage<T>(all: T[], size: number, parameter?: string) {
+  const [local, setLocal] = useState(1);
+  const params = useParams();
+  const pages = Math.ceil(all.length / size);
+  const page = Math.max(1, Math.min(pages, parameter ? Math.floor(Number(params[parameter])) || 1 : local));
+  const turn = (to: number) => () => (parameter ? setParams({ [parameter]: to }) : setLocal(to));
+  const pager = pages > 1 && (
+    <div class="pager">
+      {(page - 1) * size + 1}–{Math.min(page * size, all.length)} of {all.length}
+      <Button onClick={turn(page - 1)} disabled={page === 1}>
+        Previous
+      </Button>
+      <Button onClick={turn(page + 1)} disabled={page === pages}>
+        Next
+      </Button>
+    </div>
+  );
+  return { rows: all.slice((page - 1) * size, page * size), pager };
+}
+
+interface TableProps<T> {
+  /** A head that begins with # is that of numbers. */
+  heads: string[];
+  rows: T[];
+  empty: string;
+  size?: number;
+  parameter?: string;
+  children: (row: T) => ComponentChildren;
+}
+
+export function Table<T>({ heads, rows: all, empty, size = 12, parameter, children }: TableProps<T>) {
+  const { rows, pager } = usePage(all, size, parameter);
+  if (!all.length) return <Empty>{empty}</Empty>;
+  return (
+    <>
+      {/* biome-ignore lint/a11y/noNoninteractiveTabindex: it scrolls on narrow screens, also by keyboard */}
+      <div class="scroll" tabIndex={0}>
+        <table>
+          <thead>
+            <tr>
+              {heads.map((head) => (
+                <th key={head} class={head.startsWith("#") ? "n" : undefined}>
+                  {head.replace("#", "")}
+                </th>
+              ))}
+            </tr>
+          </thead>
+          <tbody>{rows.map(children)}</tbody>
+        </table>
+      </div>
+      {pager}
+    </>
+  );
+}
+
+/** Always there, so that its coming moves nothing. */
+export const Rank = ({ rank }: { rank?: () => void }) => (
+  <Button look="plain" onClick={() => rank?.()} disabled={!rank}>
+    Sort again
+  </Button>
+);
+
+export function Choice({
+  label,
+  options,
+  value,
+  set,
+}: {
+  label: string;
+  options: Record<string, string>;
+  value: string;
+  set: (value: string) => void;
+}) {
+  return (
+    <fieldset class="choice" aria-label={label}>
+      {Object.entries(options).map(([key, text]) => (
+        <button type="button" key={key} aria-pressed={key === value} onClick={() => set(key)}>
+          {text}
+        </button>
+      ))}
+    </fieldset>
+  );
+}
+
+/** A checkbox whose state is a parameter of the address. */
+export const Switch = ({ parameter, children }: { parameter: string } & Children) => (
+  <label class="check">
+    <input
+      type="checkbox"
+      checked={!!useParams()[parameter]}
+      onChange={(e) => setParams({ [parameter]: e.currentTarget.checked ? 1 : undefined, page: undefined })}
+    />
+    {children}
+  </label>
+);
+
+export function Form({ submit, look = "tools", children }: { submit: (fields: Record<string, string>) => void; look?: string } & Children) {
+  return (
+    <form
+      class={look}
+      onSubmit={(e) => {
+        e.preventDefault();
+        submit(Object.fromEntries([...new FormData(e.currentTarget)].map(([name, value]) => [name, String(value).trim()])));
+      }}
+    >
+      {children}
+    </form>
+  );
+}
+
+/** Text fields that become parameters of the address. */
+export function Filter({ fields, verb = "Filter" }: { fields: Record<string, string>; verb?: string }) {
+  const params = useParams();
+  return (
+    <Form submit={(values) => setParams({ ...values, page: undefined })}>
+      {Object.entries(fields).map(([name, label]) => (
+        <input
+          key={name + params[name]}
+          name={name}
+          aria-label={label}
+          placeholder={label}
+          size={label.length + 1}
+          defaultValue={params[name]}
+          autocomplete="off"
+          autocapitalize="off"
+          spellcheck={false}
+        />
+      ))}
+      <Button>{verb}</Button>
+    </Form>
+  );
+}
+
+export function Dialog({ title, close, children }: { title: string; close: () => void } & Children) {
+  const dialog = useRef<HTMLDialogElement>(null);
+  const id = useId();
+  useLayoutEffect(() => {
+    const element = dialog.current;
+    element?.showModal();
+    return () => element?.close(); // gives the focus back
+  }, []);
+  return (
+    <dialog ref={dialog} onCancel={close} aria-labelledby={id}>
+      <header>
+        <h2 id={id}>{title}</h2>
+        <Button look="plain" onClick={close}>
+          Close
+        </Button>
+      </header>
+      <div class="stack">{children}</div>
+    </dialog>
+  );
+}
+
+/** A button with the dialog that it opens. */
+export function Opener({
+  text,
+  title,
+  children,
+  ...button
+}: Omit<ButtonProps, "children"> & { text: string; title: string; children: (close: () => void) => ComponentChildren }) {
+  const [open, setOpen] = useState(false);
+  const close = () => setOpen(false);
+  return (
+    <>
+      <Button {...button} onClick={() => setOpen(true)}>
+        {text}
+      </Button>
+      {open && (
+        <Dialog title={title} close={close}>
+          {children(close)}
+        </Dialog>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,52 @@
+import { useRef, useState } from "preact/hooks";
+import type { Resource } from "../model";
+import { useQuery } from "../query";
+import { exported } from "../read";
+import { Button, Choice, Loaded, Opener } from "./basics";
+
+/** Text for a shell or a file, with a button that copies it. */
+export function Code({ text }: { text: string }) {
+  const [said, say] = useState("Copy");
+  const block = useRef<HTMLPreElement>(null);
+  const copy = async () => {
+    try {
+      await navigator.clipboard.writeText(text.trimEnd()); // without the newline, pasting runs nothing
+      say("Copied");
+    } catch {
+      if (block.current) getSelection()?.selectAllChildren(block.current);
+      say("Ctrl-C");
+    }
+    setTimeout(() => say("Copy"), 2000);
+  };
+  return (
+    <div class="code">
+      <pre ref={block}>{text}</pre>
+      <Button look="plain" onClick={copy}>
+        <span aria-live="polite">{said}</span>
+      </Button>
+    </div>
+  );
+}
+
+export function Exported({ resources }: { resources: Resource[] }) {
+  const [form, setForm] = useState("meshctl");
+  const specs = resources.map(({ kind, spec }) => ({ kind, spec })); // a status changes all the time
+  const query = useQuery(
+    0,
+    exported,
+    specs,
+    resources.every((r) => "revision" in r),
+  );
+  return (
+    <>
+      <Choice label="Language" options={{ meshctl: "meshctl", hcl: "HCL", terraform: "Terraform" }} value={form} set={setForm} />
+      <Loaded query={query}>{(texts) => <Code text={texts[form] ?? ""} />}</Loaded>
+    </>
+  );
+}
+
+export const CopyAs = ({ name, resources }: { name: string; resources: Resource[] }) => (
+  <Opener look="plain" text="Copy as…" label={`Copy as… ${name}`} title={name}>
+    {() => <Exported resources={resources} />}
+  </Opener>
+);

@@ -1,0 +1,52 @@
+// The questions that several screens ask. Services are "namespace/name" in all answers.
+import { anyAge, type Parameters, request, withQuery } from "./api";
+import type { Call, Denial, Instance, Item, Report, Resource, Timeline } from "./model";
+import { fullName } from "./session";
+
+export const named = <C extends Call>(c: C): C => ({ ...c, source: fullName(c.source ?? ""), destination: fullName(c.destination ?? "") });
+
+/** A path of the API. Its parts come from the address, so none may lead to another route. */
+export const path = (...parts: string[]) =>
+  parts
+    .flatMap((part) => part.split("/"))
+    .map((part) => (/^\.*$/.test(part) ? "-" : encodeURIComponent(part)))
+    .join("/");
+
+export const item = <I extends Item>(collection: string, name: string) => request<I>(withQuery(path(collection, name), anyAge));
+
+export const list = async <I extends Item>(collection: string, params: Parameters = {}) =>
+  (await request<{ items: I[] | null }>(withQuery(collection, { ...params, ...anyAge }))).items ?? [];
+
+export const serviceOf = (i: Item) => i.ref.parts.slice(0, 2).join("/");
+
+export async function belongingTo<I extends Item>(collection: string, service: string): Promise<I[]> {
+  const [namespace, prefix] = service.split("/");
+  return (await list<I>(collection, { namespace, prefix })).filter((i) => serviceOf(i) === service);
+}
+
+export const instancesOf = (service: string) => belongingTo<Instance>("instances", service);
+
+export async function flows(params: Parameters): Promise<Report> {
+  const report = await request<Report>(withQuery("flows", params));
+  return { ...report, flows: (report.flows ?? []).map(named) };
+}
+
+/** The edges that have one of the services on either side; all edges without any. */
+export async function edgesOf(services: string | undefined, params: Parameters): Promise<Report> {
+  if (!services) return flows(params);
+  const [to, from] = await Promise.all([flows({ ...params, dst: services }), flows({ ...params, src: services })]);
+  const both = [...new Map([...to.flows, ...from.flows].map((f) => [`${f.source} ${f.destination}`, f])).values()];
+  const cut = to.total - to.flows.length + from.total - from.flows.length;
+  return { ...to, flows: both, total: both.length + cut, silent: [...new Set([...(to.silent ?? []), ...(from.silent ?? [])])] };
+}
+
+export async function events(params: Parameters): Promise<Timeline> {
+  const timeline = await request<Timeline>(withQuery("events", params));
+  return { ...timeline, events: timeline.events ?? [] };
+}
+
+export const denials = async (params: Parameters) =>
+  ((await request<{ records?: Denial[] }>(withQuery("denials", params))).records ?? []).map(named);
+
+export const exported = (resources: Resource[], exist = false) =>
+  request<Record<string, string>>("export", { body: { resources: resources.map(({ kind, spec }) => ({ kind, spec })), import: exist } });

@@ -1,0 +1,258 @@
+// One edge: meshctl explain as a picture, what was denied, and who changed what.
+import { anyAge, request, withQuery } from "../api";
+import { callName, clock, count, edgeName, gist, instanceState, none, number, short } from "../format";
+import type { Call, Explanation, Instance, Tone, Transaction } from "../model";
+import { Allow } from "../parts/allow";
+import { Ago, type Children, Empty, Filter, Heading, Loaded, Mark, Opener, Panel, ServiceLink, Table } from "../parts/basics";
+import { Review } from "../parts/change";
+import { Code, CopyAs } from "../parts/copy";
+import { Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
+import { useQuery, useSteady } from "../query";
+import { denials, flows, instancesOf, named, path } from "../read";
+import { link, useParams } from "../route";
+import { may } from "../session";
+
+interface Ends {
+  src: string;
+  dst: string;
+}
+
+const explain = (body: Call) => request<Explanation>(withQuery("explain", anyAge), { body });
+const explainLink = (c: Call) => link("edge", { src: c.source, dst: c.destination, port: c.port, method: c.method, path: c.path });
+
+export function Edge({ src, dst }: Ends) {
+  const { method, path, port } = useParams();
+  const { picker } = useWindow();
+  const call = {
+    source: src,
+    destination: dst,
+    port,
+    ...(method || path ? { method: method?.toUpperCase() ?? "GET", path: path ?? "/" } : {}),
+  };
+  const query = useQuery(5, explain, call);
+  const instances = useQuery(5, instancesOf, dst);
+  const taps = may("tap", "service", dst);
+  const forbidden = <Empty>To see single requests, log in with the verb tap on {short(dst)}.</Empty>;
+  return (
+    <>
+      <Heading
+        title={edgeName(call)}
+        note={
+          <>
+            From <ServiceLink name={src} /> to <ServiceLink name={dst} />
+          </>
+        }
+      >
+        <Allow call={call} disabled={query.data?.access.allowed} />
+        {picker}
+      </Heading>
+      <Panel
+        title="The way of a call"
+        tools={<Filter fields={{ method: "Method", path: "Path, such as /v1/jobs", port: "Port name" }} verb="Explain" />}
+      >
+        <Loaded query={query}>
+          {(e) => (
+            <div class="pad stack">
+              <Verdict of={e} />
+              <Stages of={e} dst={dst} instances={instances.data} />
+              <Facts of={e} />
+            </div>
+          )}
+        </Loaded>
+      </Panel>
+      <Panel title="Changes of its intention">
+        <History src={src} dst={dst} />
+      </Panel>
+      <Traffic title="Traffic" of={{ src, dst }} />
+      <div class="halves">
+        <Panel title="Calls">{taps ? <Calls src={src} dst={dst} /> : forbidden}</Panel>
+        <Panel title="Last denials and failures">{taps ? <Denials src={src} dst={dst} /> : forbidden}</Panel>
+      </div>
+    </>
+  );
+}
+
+const depends = (e: Explanation) => e.access.reason === "depends-on-request";
+
+const Verdict = ({ of }: { of: Explanation }) => (
+  <p class="verdict">
+    <Mark tone={depends(of) ? "warn" : of.works ? "ok" : "fail"} />
+    {of.verdict}
+  </p>
+);
+
+const Facts = ({ of }: { of: Explanation }) => (
+  <>
+    <ul class="facts">
+      {of.facts.map((fact) => (
+        <li>
+          <Mark tone={fact.mark} />
+          {fact.text}
+        </li>
+      ))}
+    </ul>
+    {of.next?.map((next) => (next.startsWith("meshctl ") ? <Code text={next} /> : <p class="notice">{next}</p>))}
+  </>
+);
+
+const Stage = ({ name, tone, children }: { name: string; tone: Tone } & Children) => (
+  <li data-tone={tone}>
+    <h3>
+      <Mark tone={tone} />
+      {name}
+    </h3>
+    {children}
+  </li>
+);
+
+const maxNamed = 4;
+
+function Stages({ of, dst, instances }: { of: Explanation; dst: string; instances?: Instance[] }) {
+  const { access, routing } = of;
+  const ways = routing?.ways ?? [];
+  const usable = instances?.filter((i) => ["ok", "warn"].includes(instanceState(i)[0])).map((i) => `${i.spec.node}/${i.spec.id}`);
+  const serving = routing ? [...new Set(ways.flatMap((w) => w.instances ?? []))] : usable;
+  const unwell = instances?.filter((i) => instanceState(i)[0] !== "ok").length;
+  const reached = access.allowed || depends(of);
+  return (
+    <ol class="stages">
+      <Stage name="Discovery" tone={!instances ? "idle" : instances.length || serving?.length ? "ok" : "fail"}>
+        <p>{instances ? `${short(dst)} has ${count(instances.length, "instance")}.` : "Not known."}</p>
+      </Stage>
+      <Stage name="Policy" tone={depends(of) ? "warn" : access.allowed ? "ok" : "fail"}>
+        {access.intention ? (
+          <>
+            <p>
+              {access.intention.name}: {gist(access.intention.spec)}
+              {access.rule >= 0 && `. Rule ${access.rule + 1} decides.`}
+            </p>
+            <CopyAs name={`intention ${access.intention.name}`} resources={[access.intention]} />
+          </>
+        ) : (
+          <p>{access.text}</p>
+        )}
+      </Stage>
+      <Stage name="Route" tone={!reached ? "idle" : ways.some((w) => !w.instances?.length) ? "fail" : "ok"}>
+        {!routing && <p>None: any healthy instance.</p>}
+        {routing?.redirect && <p>Redirect to {routing.redirect}</p>}
+        {ways.map((w) => (
+          <p>
+            {number(w.percent)}% to {short(w.service)} {w.subset}
+          </p>
+        ))}
+      </Stage>
+      <Stage name="Instance" tone={!reached || !serving || routing?.redirect ? "idle" : !serving.length ? "fail" : unwell ? "warn" : "ok"}>
+        <p>
+          {serving ? serving.slice(0, maxNamed).join(", ") || "None serves it." : "Not known."}
+          {serving && serving.length > maxNamed && ` and ${serving.length - maxNamed} more`}
+        </p>
+        {!!unwell && <a href={link("service", { name: dst })}>{unwell} not healthy</a>}
+      </Stage>
+    </ol>
+  );
+}
+
+function Calls({ src, dst }: Ends) {
+  const { since, every } = useWindow();
+  const query = useQuery(every, flows, { by: "call", src, dst, since, sort: "errors" });
+  const { rows } = useSteady(query.data?.flows ?? [], (f) => [f.port, callName(f), f.upgrade, f.decision, f.class].join());
+  return (
+    <Loaded query={query}>
+      {() => (
+        <Table heads={["Call", "Status", ...figureHeads]} rows={rows} size={8} empty={`None in the last ${since}.`}>
+          {({ key, row, gone }) => (
+            <tr key={key}>
+              <td class="wide">
+                <code>{callName(row)}</code>
+              </td>
+              <td>{row.class ? `${row.class}xx` : row.decision}</td>
+              <Figures of={gone ? undefined : row} />
+            </tr>
+          )}
+        </Table>
+      )}
+    </Loaded>
+  );
+}
+
+const Denials = ({ src, dst }: Ends) => (
+  <Loaded query={useQuery(5, denials, { src, dst, failed: true, limit: 8 })}>
+    {(rows) => (
+      <Table heads={["Time", "Request", "Reason", "Id"]} rows={rows} empty="The proxies remember none.">
+        {(r) => (
+          <tr>
+            <td>{clock(r.time)}</td>
+            <td class="wide">
+              <a href={explainLink(r)}>
+                <code>{callName(r)}</code>
+              </a>
+            </td>
+            <td>{r.verdict === "denied" ? (r.decision ?? r.reason) : (r.reason ?? r.verdict)}</td>
+            <td>
+              {r.error_id ? (
+                <a href={link("request", { id: r.error_id })}>
+                  <code>{r.error_id}</code>
+                </a>
+              ) : (
+                none
+              )}
+            </td>
+          </tr>
+        )}
+      </Table>
+    )}
+  </Loaded>
+);
+
+const history = async (source: string, destination: string) =>
+  (await request<{ transactions: Transaction[] | null }>(withQuery("intentions/history", { source, destination, limit: 5, ...anyAge })))
+    .transactions ?? [];
+
+const History = ({ src, dst }: Ends) => (
+  <Loaded query={useQuery(10, history, src, dst)}>
+    {(rows) => (
+      <Table heads={["When", "Who", "Change", "#Revision"]} rows={rows} empty="The history has no intention for exactly this pair.">
+        {({ revision, at, by, by_name, changes: [change] }) => (
+          <tr key={revision}>
+            <td>
+              <Ago at={at} />
+            </td>
+            <td class="cut">{by_name ?? by}</td>
+            <td class="wide">
+              {gist(change?.before)} ⇒ {gist(change?.after)} <span class="quiet">{change?.after?.reason}</span>
+            </td>
+            <td class="n">
+              {revision === rows[0]?.revision && may("write", "intention", dst) && (
+                <Opener text="Undo…" title={`Undo revision ${revision}`}>
+                  {(close) => <Review path="intentions/undo" body={{ revision }} verb="Undo" close={close} />}
+                </Opener>
+              )}{" "}
+              {revision}
+            </td>
+          </tr>
+        )}
+      </Table>
+    )}
+  </Loaded>
+);
+
+/** What became of one request, by its mesh-error-id or its trace id. */
+export function Request({ id }: { id: string }) {
+  const query = useQuery(0, request<Explanation>, path("explain", id));
+  const record = query.data?.records?.map(named)[0];
+  return (
+    <>
+      <Heading title={`Request ${id}`} note="The proxies remember the last requests that they refused or failed." />
+      <Panel title="What became of it" tools={record?.source && <a href={explainLink(record)}>{edgeName(record)}</a>}>
+        <Loaded query={query}>
+          {(e) => (
+            <div class="pad stack">
+              <Verdict of={e} />
+              <Facts of={e} />
+            </div>
+          )}
+        </Loaded>
+      </Panel>
+    </>
+  );
+}

@@ -1,0 +1,141 @@
+// The edges of the whole mesh: a list, and after a filter a picture.
+import { useState } from "preact/hooks";
+import { count, edgeName, flowTone, short, worstFirst } from "../format";
+import type { Flow } from "../model";
+import { Ago, Button, EdgeLink, Filter, Gaps, Heading, isService, Loaded, Mark, Panel, Rank, Switch, Table } from "../parts/basics";
+import { Figures, figureHeads, useWindow } from "../parts/traffic";
+import { useQuery, useSteady } from "../query";
+import { edgesOf } from "../read";
+import { link, useParams } from "../route";
+
+const maxListed = 200;
+const maxDrawn = 24;
+
+export function Edges() {
+  const { q, healthy } = useParams();
+  const { since, picker } = useWindow();
+  return (
+    <>
+      <Heading title="Edges" note="Who calls whom. Filter by a service or a namespace to get a picture.">
+        <Filter fields={{ q: "service or namespace/*" }} />
+        <Switch parameter="healthy">Healthy ones too</Switch>
+        {picker}
+      </Heading>
+      <Selection key={[q, healthy, since].join()} services={q} healthy={!!healthy} />
+      <Panel title="Explain any pair">
+        <div class="pad">
+          <Filter fields={{ src: "Source service", dst: "Destination service" }} verb="Explain" />
+        </div>
+      </Panel>
+    </>
+  );
+}
+
+function Selection({ services, healthy }: { services?: string; healthy: boolean }) {
+  const { since, every } = useWindow();
+  const query = useQuery(2 * every, edgesOf, services, { since, sort: "errors", limit: maxListed });
+  const edges = query.data?.flows.filter((f) => healthy || ["fail", "warn"].includes(flowTone(f))).sort(worstFirst) ?? [];
+  const { rows, rank } = useSteady(edges, edgeName);
+  return (
+    <>
+      {services && rows.length > 0 && <Picture edges={edges} />}
+      <Panel title={healthy ? "All edges" : "Unhealthy edges"} tools={<Rank rank={rank} />}>
+        <Loaded query={query}>
+          {(report) => (
+            <>
+              <Table
+                heads={["Edge", ...figureHeads, "#Last used"]}
+                rows={rows}
+                size={25}
+                parameter="page"
+                empty={report.total ? `None of ${count(report.total, "edge")} is unhealthy.` : `No calls in the last ${since}.`}
+              >
+                {({ key, row, gone }) => (
+                  <tr key={key}>
+                    <td class="wide">
+                      <Mark tone={gone ? "idle" : flowTone(row)} />
+                      <EdgeLink of={row} />
+                    </td>
+                    <Figures of={gone ? undefined : row} />
+                    <td class="n">
+                      <Ago at={gone ? undefined : row.last} />
+                    </td>
+                  </tr>
+                )}
+              </Table>
+              {report.total > report.flows.length && (
+                <p class="notice">These are the worst of {count(report.total, "edge")}. Filter to see others.</p>
+              )}
+              <Gaps of={report} />
+            </>
+          )}
+        </Loaded>
+      </Panel>
+    </>
+  );
+}
+
+/** The lines of one side of the picture: each namespace, and under it its services. */
+function column(names: string[]): { text: string; service?: string }[] {
+  const namespaceOf = (name?: string) => (isService(name) ? (name?.split("/")[0] ?? "") : "elsewhere");
+  return [...new Set(names)].sort().flatMap((service, i, all) => {
+    const line = { service, text: isService(service) ? service.replace(/.*\//, "") : short(service) };
+    return i && namespaceOf(all[i - 1]) === namespaceOf(service) ? [line] : [{ text: namespaceOf(service) }, line];
+  });
+}
+
+/** Callers left, callees right. The colours are live; the layout changes only when asked. */
+function Picture({ edges }: { edges: Flow[] }) {
+  const [drawn, draw] = useState(edges.slice(0, maxDrawn));
+  const [lit, light] = useState<string>();
+  const [left, right] = [column(drawn.map((f) => f.source ?? "")), column(drawn.map((f) => f.destination ?? ""))];
+  const y = (lines: typeof left, name?: string) => lines.findIndex((line) => line.service === name) + 0.5;
+  const side = (lines: typeof left, label: string) => (
+    <ul aria-label={label}>
+      {lines.map(({ text, service }) => (
+        <li
+          class={service === undefined ? "namespace" : undefined}
+          onPointerEnter={() => light(service)}
+          onPointerLeave={() => light(undefined)}
+        >
+          {isService(service) ? <a href={link("service", { name: service })}>{text}</a> : text}
+        </li>
+      ))}
+    </ul>
+  );
+  return (
+    <Panel
+      title={edges.length > maxDrawn ? `Picture of the worst ${drawn.length}` : "Picture"}
+      tools={
+        <Button look="plain" onClick={() => draw(edges.slice(0, maxDrawn))}>
+          Draw again
+        </Button>
+      }
+    >
+      <div class="picture">
+        {side(left, "Callers")}
+        <div>
+          <svg
+            viewBox={`0 0 2 ${Math.max(left.length, right.length)}`}
+            preserveAspectRatio="none"
+            role="img"
+            aria-label="The edges of the table below"
+          >
+            {drawn.map((f) => {
+              const [from, to] = [y(left, f.source), y(right, f.destination)];
+              const tone = flowTone(edges.find((e) => edgeName(e) === edgeName(f)));
+              return (
+                <path
+                  class={tone}
+                  opacity={!lit || lit === f.source || lit === f.destination ? 1 : 0.15}
+                  d={`M0 ${from}C1 ${from} 1 ${to} 2 ${to}`}
+                />
+              );
+            })}
+          </svg>
+        </div>
+        {side(right, "Callees")}
+      </div>
+    </Panel>
+  );
+}

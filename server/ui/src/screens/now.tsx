@@ -1,0 +1,109 @@
+// What is wrong, since when, why, and what to do.
+import { now, request } from "../api";
+import { clock, count, duration } from "../format";
+import type { Alert, Rollout } from "../model";
+import { Allow } from "../parts/allow";
+import { EdgeLink, Heading, Loaded, Mark, Panel, Rank, ServiceLink, usePage } from "../parts/basics";
+import { Code } from "../parts/copy";
+import { Changes } from "../parts/traffic";
+import { useQuery, useSteady } from "../query";
+import { events, list, serviceOf } from "../read";
+import { link } from "../route";
+import { fullName } from "../session";
+import { isActive } from "./rollout";
+
+const alerts = async () => (await request<{ alerts: Alert[] | null }>("alerts")).alerts ?? [];
+
+export function Now() {
+  const query = useQuery(1, alerts);
+  const steady = useSteady(query.data ?? [], (a) => a.id);
+  const { rows, pager } = usePage(steady.rows, 20, "page");
+  const failing = query.data?.filter((a) => a.severity === "fail").length ?? 0;
+  const changes = useQuery(5, events, { since: "1h", limit: 8 });
+  const rollouts = useQuery(5, list<Rollout>, "rollouts").data?.filter(isActive) ?? [];
+  return (
+    <>
+      <Heading title="Now" note={query.data && `${count(failing, "failure")}, ${count(query.data.length - failing, "warning")}`} />
+      <div class="beside">
+        <Panel title="What needs attention" tools={<Rank rank={steady.rank} />}>
+          <Loaded query={query}>
+            {() =>
+              rows.length ? (
+                <ol class="rows alerts">
+                  {rows.map(({ key, row, gone }) => (
+                    <Entry key={key} alert={row} over={gone} />
+                  ))}
+                </ol>
+              ) : (
+                <div class="calm">
+                  <h3>
+                    <Mark tone={query.error ? "idle" : "ok"} />
+                    {query.error ? "Not known" : "Nothing to do"}
+                  </h3>
+                  <p class="quiet">
+                    {query.error ? "Nothing was wrong when the server last answered." : "The servers know of no fault in what you may see."}
+                  </p>
+                </div>
+              )
+            }
+          </Loaded>
+          {pager}
+        </Panel>
+        <div class="stack">
+          <Panel title="Latest changes" tools={<a href={link("time")}>All changes</a>}>
+            <Loaded query={changes}>{(timeline) => <Changes events={timeline.events} />}</Loaded>
+          </Panel>
+          {rollouts.length > 0 && (
+            <Panel title="Rollouts under way" tools={<a href={link("rollout")}>All rollouts</a>}>
+              <ul class="rows">
+                {rollouts.slice(0, 8).map((r) => (
+                  <li key={r.name}>
+                    <a href={link("rollout", { name: serviceOf(r) })}>{r.name}</a> {r.status.state} at {r.status.percent ?? 0}%
+                  </li>
+                ))}
+              </ul>
+            </Panel>
+          )}
+        </div>
+      </div>
+    </>
+  );
+}
+
+function Entry({ alert: a, over }: { alert: Alert; over: boolean }) {
+  const call = a.source && a.service ? { source: fullName(a.source), destination: a.service } : undefined;
+  return (
+    <li class={over ? "over" : undefined}>
+      <div class="spread">
+        <h3>
+          <Mark tone={over ? "ok" : a.severity} />
+          {a.summary}
+        </h3>
+        <span class="quiet small">{over ? "over" : a.since && `since ${clock(a.since)} · ${duration(now() - Date.parse(a.since))}`}</span>
+      </div>
+      <dl>
+        {a.cause && (
+          <>
+            <dt>Cause</dt>
+            <dd>{a.cause}</dd>
+          </>
+        )}
+        {a.remedy && a.remedy !== a.command && (
+          <>
+            <dt>Remedy</dt>
+            <dd>{a.remedy}</dd>
+          </>
+        )}
+      </dl>
+      {a.command && <Code text={a.command} />}
+      {a.service && (
+        <div class="tools">
+          {call && a.code === "denied" && <Allow call={call} disabled={over} />}
+          {call ? <EdgeLink of={call} /> : <ServiceLink name={a.service} />}
+          {a.code.startsWith("rollout") && <a href={link("rollout", { name: a.service })}>Rollout</a>}
+          <a href={link("time", { service: a.service, at: a.since })}>What changed?</a>
+        </div>
+      )}
+    </li>
+  );
+}

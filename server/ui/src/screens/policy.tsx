@@ -1,0 +1,187 @@
+// Intentions: those that exist, those that the traffic suggests, and what a change would do.
+import { useState } from "preact/hooks";
+import { ApiError, now, type Parameters, request, withQuery } from "../api";
+import { count, edgeName, gist } from "../format";
+import type { Coverage, Intention, Item, Resource } from "../model";
+import {
+  Button,
+  Choice,
+  EdgeLink,
+  Empty,
+  Filter,
+  Form,
+  Gaps,
+  Heading,
+  isService,
+  Loaded,
+  Opener,
+  Panel,
+  Problem,
+  Switch,
+  Table,
+} from "../parts/basics";
+import { Effects, Review } from "../parts/change";
+import { CopyAs } from "../parts/copy";
+import { useAction, useQuery } from "../query";
+import { list, named } from "../read";
+import { setParams, useParams } from "../route";
+import { may } from "../session";
+import { Store, useStore } from "../store";
+
+/** What POST /v1/export takes at once. More is a job for files and a review. */
+const maxAtOnce = 500;
+
+export function Policy() {
+  const { view = "list" } = useParams();
+  return (
+    <>
+      <Heading title="Policy" note="Who may call whom. Without an intention, a call is denied.">
+        <Choice
+          label="View"
+          options={{ list: "Intentions", suggest: "Suggest", plan: "Plan" }}
+          value={view}
+          set={(to) => setParams({ view: to, page: undefined })}
+        />
+      </Heading>
+      {view === "suggest" ? <Suggest /> : view === "plan" ? <Plan /> : <Existing />}
+    </>
+  );
+}
+
+const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: string }) => (
+  <Table heads={["Intention", "Decides", "Reason", "#Definition"]} rows={rows} size={25} parameter="page" empty={empty}>
+    {(r) => {
+      const pair = named(r.spec);
+      return (
+        <tr key={edgeName(pair)}>
+          <td>{isService(pair.source) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}</td>
+          <td>
+            {gist(r.spec)}
+            {Date.parse(r.spec.expires ?? "") <= now() && <span class="warn"> · expired</span>}
+          </td>
+          <td class="wide quiet">{r.spec.reason}</td>
+          <td class="n">
+            <CopyAs name={`intention ${edgeName(pair)}`} resources={[r]} />
+          </td>
+        </tr>
+      );
+    }}
+  </Table>
+);
+
+function Existing() {
+  const { q = "", temporary } = useParams();
+  const query = useQuery(30, list<Item<Intention>>, "intentions");
+  return (
+    <Panel
+      title="Intentions"
+      tools={
+        <>
+          <Filter fields={{ q: "Part of a name" }} />
+          <Switch parameter="temporary">Only temporary</Switch>
+        </>
+      }
+    >
+      <Loaded query={query}>
+        {(all) => (
+          <Intentions
+            rows={all.filter((i) => i.name.includes(q.toLowerCase()) && (!temporary || i.spec.expires))}
+            empty={all.length ? "No intention matches." : "There are no intentions yet. Suggest proposes some from the traffic."}
+          />
+        )}
+      </Loaded>
+    </Panel>
+  );
+}
+
+function Proposal({ resources }: { resources: Resource<Intention>[] }) {
+  if (resources.length > maxAtOnce) return <p class="notice">To copy or apply them here, narrow them down to {maxAtOnce}.</p>;
+  return (
+    <div class="pad stack">
+      <Effects of={{ intentions: resources.map((r) => r.spec) }} />
+      <div class="tools end">
+        <CopyAs name={count(resources.length, "intention")} resources={resources} />
+        {may("write", "intention") && (
+          <Opener look="primary" text="Review and apply…" title="Apply intentions">
+            {(close) => <Review path="apply" body={{ resources }} verb="Apply" close={close} />}
+          </Opener>
+        )}
+      </div>
+    </div>
+  );
+}
+
+const suggest = (params: Parameters) =>
+  request<Coverage & { intentions: Intention[] | null; calls: number }>(withQuery("intentions/suggest", params));
+
+function Suggest() {
+  const { src, dst, denied, no_rules } = useParams();
+  const query = useQuery(0, suggest, { src, dst, denied: denied && true, no_rules: no_rules && true });
+  const resources = query.data?.intentions?.map((spec) => ({ kind: "intention", spec })) ?? [];
+  const tools = (
+    <>
+      <Filter fields={{ src: "Source service", dst: "Destination service" }} />
+      <Switch parameter="denied">Denied calls too</Switch>
+      <Switch parameter="no_rules">No HTTP rules</Switch>
+    </>
+  );
+  return (
+    <>
+      <Panel title="The least that covers the recorded calls" tools={tools}>
+        <Loaded query={query}>{() => <Intentions rows={resources} empty="No such call was recorded." />}</Loaded>
+        <Gaps of={query.data} />
+      </Panel>
+      {resources.length > 0 && (
+        <Panel title="What it would do">
+          <Proposal resources={resources} />
+        </Panel>
+      )}
+    </>
+  );
+}
+
+/** It outlives a look at another screen, and is too long for the address. */
+const draft = new Store("");
+
+async function parse(text: string): Promise<Resource<Intention>[]> {
+  const name = /^\s*\w+\s+"/m.test(text) ? "manifest.hcl" : "manifest.yaml"; // JSON is YAML too
+  const { resources } = await request<{ resources: Resource<Intention>[] }>("parse", { body: { name, text } });
+  const other = resources.find((r) => r.kind !== "intention");
+  if (other) throw new ApiError("invalid", `The manifest has a ${other.kind}.`, "Only intentions can be planned: remove the rest.");
+  if (!resources.length) throw new ApiError("invalid", "The manifest has no intention.");
+  return resources;
+}
+
+function Plan() {
+  const text = useStore(draft);
+  const [planned, setPlanned] = useState<{ text: string; resources: Resource<Intention>[] }>();
+  const { run, busy, error } = useAction();
+  return (
+    <div class="halves">
+      <Panel title="A change">
+        <Form look="pad stack" submit={() => run(async () => setPlanned({ text, resources: await parse(text) }))}>
+          <label class="field">
+            Intentions in HCL, YAML or JSON
+            <textarea
+              rows={14}
+              value={text}
+              onInput={(e) => draft.set(e.currentTarget.value)}
+              placeholder={'intention "web" "api" { action = "deny" }'}
+              spellcheck={false}
+              required
+            />
+          </label>
+          <Problem error={error} />
+          <div class="tools end">
+            <Button look="primary" disabled={busy}>
+              Try it on the recorded calls
+            </Button>
+          </div>
+        </Form>
+      </Panel>
+      <Panel title="What it would do">
+        {planned?.text === text ? <Proposal key={planned} resources={planned.resources} /> : <Empty>Trying a change writes nothing.</Empty>}
+      </Panel>
+    </div>
+  );
+}

@@ -1,0 +1,232 @@
+// Releases: the weights, how each version does, the guards, and the button that stops it.
+import { request } from "../api";
+import { clock, count, latency, number, pairs, percent, short } from "../format";
+import type { Rollout, Tone } from "../model";
+import { Ago, Button, Form, Heading, Loaded, Mark, Opener, Panel, Problem, ServiceLink, Table } from "../parts/basics";
+import { Code, CopyAs } from "../parts/copy";
+import { Traffic } from "../parts/traffic";
+import { useAction, useQuery, useSteady } from "../query";
+import { item, list, path, serviceOf } from "../read";
+import { link } from "../route";
+import { may } from "../session";
+
+export const isActive = (r: Rollout) => !["done", "returned"].includes(r.status.state);
+
+const tones: Record<string, Tone> = {
+  running: "ok",
+  done: "ok",
+  pass: "ok",
+  held: "warn",
+  unclear: "warn",
+  returned: "fail",
+  fail: "fail",
+};
+const State = ({ of }: { of: string }) => (
+  <>
+    <Mark tone={tones[of] ?? "idle"} />
+    {of}
+  </>
+);
+
+export function Rollouts() {
+  const query = useQuery(5, list<Rollout>, "rollouts");
+  const { rows } = useSteady(query.data?.toSorted((a, b) => Number(isActive(b)) - Number(isActive(a))) ?? [], (r) => r.name);
+  return (
+    <>
+      <Heading title="Rollouts" note="A new version gets its traffic step by step, and returns by itself if it does worse." />
+      <Panel title="All rollouts">
+        <Loaded query={query}>
+          {() => (
+            <Table
+              heads={["Service", "To", "State", "#Share", "Why", "#Since"]}
+              rows={rows}
+              size={25}
+              parameter="page"
+              empty="There is no rollout. This begins one:"
+            >
+              {({ key, row: r, gone }) => (
+                <tr key={key}>
+                  <td>
+                    <a href={link("rollout", { name: serviceOf(r) })}>{key}</a>
+                  </td>
+                  <td class="cut">{pairs(r.spec.to)}</td>
+                  <td>
+                    <State of={gone ? "deleted" : r.status.state} />
+                  </td>
+                  <td class="n">{r.status.percent ?? 0}%</td>
+                  <td class="wide">{r.status.reason}</td>
+                  <td class="n">
+                    <Ago at={r.status.since} />
+                  </td>
+                </tr>
+              )}
+            </Table>
+          )}
+        </Loaded>
+        {query.data && !rows.length && (
+          <div class="pad">
+            <Code text="meshctl rollout SERVICE --to version=v2" />
+          </div>
+        )}
+      </Panel>
+    </>
+  );
+}
+
+export function OneRollout({ name }: { name: string }) {
+  const query = useQuery(2, item<Rollout>, "rollouts", name);
+  const r = query.data;
+  return (
+    <>
+      <Heading
+        title={`Rollout of ${short(name)}`}
+        note={
+          r && (
+            <>
+              <ServiceLink name={name} /> moves to {pairs(r.spec.to)}
+            </>
+          )
+        }
+      >
+        {r && <CopyAs name={`rollout ${r.name}`} resources={[r]} />}
+        {r && may("write", "service", name) && <Steering rollout={r} />}
+      </Heading>
+      <Loaded query={query}>{(rollout) => <Progress {...rollout} />}</Loaded>
+      {r && <Traffic title="Calls to both versions" of={{ dst: name }} />}
+    </>
+  );
+}
+
+function Steering({ rollout }: { rollout: Rollout }) {
+  const { state, percent: at = 0 } = rollout.status;
+  const to = pairs(rollout.spec.to);
+  const button = (text: string, verb: string, enabled: boolean, effect: string) => (
+    <Opener
+      text={`${text}…`}
+      title={`${text} the rollout of ${rollout.name}`}
+      look={verb === "undo" ? "danger" : undefined}
+      disabled={!enabled}
+    >
+      {(close) => (
+        <Confirm
+          route={path("rollouts", serviceOf(rollout), verb)}
+          at={verb === "promote" ? at : undefined}
+          text={text}
+          effect={effect}
+          close={close}
+        />
+      )}
+    </Opener>
+  );
+  // Each button keeps its place and its meaning, whatever the rollout does meanwhile.
+  return (
+    <>
+      {button("Pause", "pause", isActive(rollout) && state !== "paused", `${to} keeps its share until you resume.`)}
+      {button(
+        "Resume",
+        "resume",
+        state === "paused" || state === "returned",
+        state === "returned" ? `It has returned. This begins ${to} anew.` : "It goes on with its steps.",
+      )}
+      {button("Promote", "promote", isActive(rollout), `${to} goes from ${at}% to its next step, without waiting for the guards.`)}
+      {button("Stop", "undo", state !== "returned", `All traffic leaves ${to} at once, and returns to the old version.`)}
+    </>
+  );
+}
+
+function Confirm({ route, at, text, effect, close }: { route: string; at?: number; text: string; effect: string; close: () => void }) {
+  const { run, busy, error } = useAction();
+  return (
+    <Form look="stack" submit={({ reason }) => run(() => request(route, { body: { reason, at }, writes: true }).then(close))}>
+      <p>{effect}</p>
+      <Problem error={error} />
+      <div class="tools end">
+        <input
+          class="grow"
+          name="reason"
+          aria-label="Reason"
+          placeholder="Reason, such as a ticket"
+          maxLength={200}
+          autocomplete="off"
+          autofocus
+        />
+        <Button look="primary" disabled={busy}>
+          {text}
+        </Button>
+      </div>
+    </Form>
+  );
+}
+
+function Progress({ spec, status: s }: Rollout) {
+  const share = s.percent ?? 0;
+  const versions = [
+    { name: pairs(spec.to), look: "strong", weight: share, ...s.new },
+    { name: s.from?.map(pairs).join("; ") || "the old version", look: "soft", weight: 100 - share, ...s.old },
+  ];
+  return (
+    <>
+      <Panel title="Weights">
+        <div class="pad stack">
+          <p class="verdict">
+            <State of={s.state} /> at {share}%
+          </p>
+          <div class="weights soft" role="img" aria-label={`${share}% go to the new version`}>
+            <div class="strong" style={{ width: `${share}%` }} />
+          </div>
+          <p class="quiet">
+            {s.reason && `${s.reason} · `}since {clock(s.since)}
+            {s.step > 0 &&
+              ` · step ${s.step} of ${s.steps}, watched for ${s.watched}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "request")}`}
+          </p>
+        </div>
+        <Table heads={["Version", "#Weight", "#Success", "#p50", "#p99", "#Requests", "#Healthy"]} rows={versions} empty="">
+          {(v) => (
+            <tr>
+              <td class="wide">
+                <span class={`key ${v.look}`}>{v.name}</span>
+              </td>
+              <td class="n">{number(v.weight)}%</td>
+              <td class={`n ${v.errors ? "fail" : ""}`}>{percent(v.requests - v.errors, v.requests)}</td>
+              <td class="n">{latency(v.p50_ms)}</td>
+              <td class="n">{latency(v.p99_ms)}</td>
+              <td class="n">{number(v.requests)}</td>
+              <td class="n">{v.instances ?? 0}</td>
+            </tr>
+          )}
+        </Table>
+      </Panel>
+      <div class="halves">
+        <Panel title="Guards">
+          <Table heads={["Guard", "Result", "Figures"]} rows={s.guards ?? []} empty="No guard has judged yet.">
+            {(g) => (
+              <tr>
+                <td>
+                  <code>{g.guard}</code>
+                </td>
+                <td>
+                  <State of={g.result} />
+                </td>
+                <td class="wide">{g.text}</td>
+              </tr>
+            )}
+          </Table>
+        </Panel>
+        <Panel title="History">
+          <Table heads={["Time", "State", "#Share", "Why"]} rows={s.log?.toReversed() ?? []} size={8} empty="Nothing has happened yet.">
+            {(t) => (
+              <tr key={t.number}>
+                <td>{clock(t.at)}</td>
+                <td>{t.state}</td>
+                <td class="n">{t.percent}%</td>
+                <td class="wide">
+                  {t.reason} <span class="quiet">{t.by}</span>
+                </td>
+              </tr>
+            )}
+          </Table>
+        </Panel>
+      </div>
+    </>
+  );
+}

@@ -1,0 +1,204 @@
+// One service: callers on the left, callees on the right, and its instances.
+import {
+  calls,
+  count,
+  flowTone,
+  gist,
+  instanceState,
+  latency,
+  none,
+  pairs,
+  percent,
+  perSecond,
+  serviceTone,
+  short,
+  worstFirst,
+} from "../format";
+import type { Flow, Instance, Intention, Item, Service } from "../model";
+import { Ago, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Table } from "../parts/basics";
+import { Code, CopyAs, Exported } from "../parts/copy";
+import { Changes, Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
+import { useQuery, useSteady } from "../query";
+import { belongingTo, events, flows, instancesOf, item } from "../read";
+import { link } from "../route";
+
+export function OneService({ name }: { name: string }) {
+  const { since, picker } = useWindow();
+  const query = useQuery(5, item<Service>, "services", name);
+  const changes = useQuery(10, events, { service: name, since: "1h", limit: 6 });
+  const ports = query.data?.spec.ports?.map((p) => `port ${p.name} (${p.protocol ?? "auto"})`).join(", ");
+  return (
+    <>
+      <Heading title={short(name)} note={query.data && (ports || "It has no ports, and only calls others.")}>
+        {query.data && <CopyAs name={`service ${short(name)}`} resources={[query.data]} />}
+        {picker}
+      </Heading>
+      <Loaded query={query}>
+        {(service) => (
+          <>
+            <div class="neighbours" key={since}>
+              <Neighbours name={name} side="source" />
+              <div class="hub">
+                <strong>{short(name)}</strong>
+                <span>
+                  <Mark tone={serviceTone(service)} />
+                  {service.status.healthy} of {service.status.instances} healthy
+                </span>
+              </div>
+              <Neighbours name={name} side="destination" />
+            </div>
+            {ports ? <Traffic title="Calls to it" of={{ dst: name }} /> : <Traffic title="Calls from it" of={{ src: name }} />}
+            <Panel title="Instances">
+              <Instances name={name} />
+              {service.status.problems?.slice(0, 5).map((p) => (
+                <p class="notice warn">
+                  {p.on}: {p.text}
+                </p>
+              ))}
+            </Panel>
+            <div class="beside">
+              <Configuration name={name} />
+              <Panel title="Latest changes">
+                <Loaded query={changes}>{(timeline) => <Changes events={timeline.events} />}</Loaded>
+              </Panel>
+            </div>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+function Neighbours({ name, side }: { name: string; side: "source" | "destination" }) {
+  const { since, every } = useWindow();
+  const [title, filter] = side === "source" ? ["Callers", "dst"] : ["Callees", "src"];
+  const query = useQuery(every, flows, { [filter]: name, since });
+  const { rows, rank } = useSteady(query.data?.flows.toSorted(worstFirst) ?? [], (f) => f[side] ?? "");
+  return (
+    <Panel title={title} tools={<Rank rank={rank} />}>
+      <Loaded query={query}>
+        {() => (
+          <Table heads={["Edge", ...figureHeads]} rows={rows} parameter={title.toLowerCase()} empty={`None in the last ${since}.`}>
+            {({ key, row, gone }) => (
+              <tr key={key}>
+                <td class="wide">
+                  <Mark tone={gone ? "idle" : flowTone(row)} />
+                  <a href={edgeLink(row)}>{side === "source" ? `${short(key)} →` : `→ ${short(key)}`}</a>
+                </td>
+                <Figures of={gone ? undefined : row} />
+              </tr>
+            )}
+          </Table>
+        )}
+      </Loaded>
+    </Panel>
+  );
+}
+
+function Instances({ name }: { name: string }) {
+  const { since, every } = useWindow();
+  const query = useQuery(5, instancesOf, name);
+  const recent = useQuery(every, flows, { by: "instance", dst: name, since }).data?.flows;
+  const today = useQuery(60, flows, { by: "instance", dst: name, since: "24h" }).data?.flows;
+  const well = (i: Instance) => Number(instanceState(i)[0] === "ok");
+  const { rows } = useSteady(query.data?.toSorted((a, b) => well(a) - well(b)) ?? [], (i) => i.name);
+  const heads = ["Instance", "State", "Version", "Zone", "#Rate", "#Errors", "#p50", "#p99", "#Ejected by", "#Last called"];
+  return (
+    <Loaded query={query}>
+      {() => (
+        <Table heads={heads} rows={rows} size={20} parameter="page" empty="No host runs this service.">
+          {({ key, row, gone }) => {
+            const { spec, status } = row;
+            const its = (f: Flow) => f.node === spec.node && f.instance === spec.id;
+            const flow = recent?.find(its);
+            const last = flow?.last ?? today?.find(its)?.last;
+            const [tone, state] = gone ? (["idle", "gone"] as const) : instanceState(row);
+            return (
+              <tr key={key}>
+                <td>
+                  <Opener look="plain" text={`${spec.node}/${spec.id}`} title={`instance ${key}`}>
+                    {() => <Details instance={row} />}
+                  </Opener>
+                </td>
+                <td>
+                  <Mark tone={tone} />
+                  {state}
+                </td>
+                <td class="cut">{spec.meta?.version ?? none}</td>
+                <td>{spec.zone ?? none}</td>
+                <td class="n">{flow ? perSecond(flow.rate) : none}</td>
+                <td class={`n ${flow?.errors ? "fail" : "quiet"}`}>{flow ? percent(flow.errors, calls(flow)) : none}</td>
+                <td class="n">{latency(flow?.p50_ms)}</td>
+                <td class="n">{latency(flow?.p99_ms)}</td>
+                <td class="n">
+                  {status.ejected ? `${Object.keys(status.ejected.by).length} of ${count(status.ejected.callers, "caller")}` : none}
+                </td>
+                <td class="n">{today && !last ? "not in 24 h" : <Ago at={last} />}</td>
+              </tr>
+            );
+          }}
+        </Table>
+      )}
+    </Loaded>
+  );
+}
+
+function Details({ instance: { spec, status, ref } }: { instance: Instance }) {
+  const node = useQuery(0, item, "nodes", spec.node);
+  const facts = [
+    ["Address", spec.external ?? spec.mesh_address],
+    ["Tags", spec.tags?.join(", ")],
+    ["Meta", pairs(spec.meta)],
+    ["Down", status.down],
+    ["Ejected", pairs(status.ejected?.by)],
+    ...(status.checks ?? []).map((c) => ["Check", `${c.name}: ${c.health}. ${c.output ?? ""}`]),
+  ];
+  return (
+    <>
+      <dl>
+        {facts.map(
+          ([term, text]) =>
+            text && (
+              <>
+                <dt>{term}</dt>
+                <dd>{text}</dd>
+              </>
+            ),
+        )}
+      </dl>
+      <Code text={`meshctl ${status.drain ? "undrain" : "drain"} -n ${ref.parts[0]} ${ref.parts[1]}/${spec.id} --node ${spec.node}`} />
+      <p class="quiet">An instance is defined on its host. The servers hold its node:</p>
+      <Loaded query={node}>{(n) => <Exported resources={[n]} />}</Loaded>
+    </>
+  );
+}
+
+const routing = async (name: string) =>
+  (await Promise.all(["rollouts", "routes", "service_policies"].map((kind) => belongingTo(kind, name)))).flat();
+
+function Configuration({ name }: { name: string }) {
+  const own = useQuery(10, routing, name);
+  const intentions = useQuery(10, belongingTo<Item<Intention>>, "intentions", name);
+  const rows = [...(own.data ?? []).map((i) => ({ i, says: "" })), ...(intentions.data ?? []).map((i) => ({ i, says: gist(i.spec) }))];
+  return (
+    <Panel title="Configuration" tools={<a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>}>
+      <Loaded query={rows.length ? own : intentions}>
+        {() => (
+          <Table heads={["Kind", "Name", "#Definition"]} rows={rows} empty="No intention, route or policy names this service.">
+            {({ i, says }) => (
+              <tr key={i.kind + i.name}>
+                <td>{i.kind}</td>
+                <td class="wide">
+                  {i.kind === "rollout" ? <a href={link("rollout", { name })}>{i.name}</a> : i.name} <span class="quiet">{says}</span>
+                </td>
+                <td class="n">
+                  <CopyAs name={`${i.kind} ${i.name}`} resources={[i]} />
+                </td>
+              </tr>
+            )}
+          </Table>
+        )}
+      </Loaded>
+    </Panel>
+  );
+}

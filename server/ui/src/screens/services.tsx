@@ -1,0 +1,68 @@
+// All services, the worst first.
+import { count, flowTone, serviceTone, worstFirst } from "../format";
+import type { Service, Tone } from "../model";
+import { Filter, Gaps, Heading, Loaded, Mark, Panel, Problem, Rank, ServiceLink, Switch, Table } from "../parts/basics";
+import { CopyAs } from "../parts/copy";
+import { Figures, figureHeads, useWindow } from "../parts/traffic";
+import { useQuery, useSteady } from "../query";
+import { flows, list, serviceOf } from "../read";
+import { useParams } from "../route";
+
+const gravity: Tone[] = ["fail", "warn", "ok", "idle"];
+
+export function Services() {
+  const { q = "", unhealthy } = useParams();
+  const { since, picker } = useWindow();
+  return (
+    <>
+      <Heading title="Services" note="Ranked by health, then by the share of calls that fail.">
+        <Filter fields={{ q: "Part of a name" }} />
+        <Switch parameter="unhealthy">Only unhealthy</Switch>
+        {picker}
+      </Heading>
+      <Ranking key={[q, unhealthy, since].join()} part={q.toLowerCase()} unhealthy={!!unhealthy} />
+    </>
+  );
+}
+
+function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
+  const { since, every } = useWindow();
+  const services = useQuery(10, list<Service>, "services");
+  const traffic = useQuery(2 * every, flows, { by: "service", since });
+  const ready = traffic.data || traffic.error ? services : {}; // the first order stays, so it needs both
+  const byName = new Map(traffic.data?.flows.map((f) => [f.destination, f]));
+  const ranked = (ready.data ?? [])
+    .map((service) => {
+      const flow = byName.get(serviceOf(service));
+      return { service, flow, grade: Math.min(gravity.indexOf(serviceTone(service)), gravity.indexOf(flowTone(flow))) };
+    })
+    .filter((r) => r.service.name.includes(part) && (!unhealthy || r.grade < gravity.indexOf("ok")))
+    .sort((a, b) => a.grade - b.grade || worstFirst(a.flow, b.flow));
+  const { rows, rank } = useSteady(ranked, (r) => r.service.name);
+  const empty = services.data?.length ? "No service matches." : "There are no services yet. Define one in services.d on its host.";
+  return (
+    <Panel title={ready.data ? count(ranked.length, "service") : "Services"} tools={<Rank rank={rank} />}>
+      <Loaded query={ready}>
+        {() => (
+          <Table heads={["Service", "#Healthy", ...figureHeads, "#Definition"]} rows={rows} size={40} parameter="page" empty={empty}>
+            {({ key, gone, row: { service, flow, grade } }) => (
+              <tr key={key} class={gone ? "over" : undefined}>
+                <td class="wide">
+                  <Mark tone={gone ? "idle" : (gravity[grade] ?? "idle")} />
+                  <ServiceLink name={serviceOf(service)} />
+                </td>
+                <td class="n">{!gone && `${service.status.healthy} of ${service.status.instances}`}</td>
+                <Figures of={gone ? undefined : flow} />
+                <td class="n">
+                  <CopyAs name={`service ${key}`} resources={[service]} />
+                </td>
+              </tr>
+            )}
+          </Table>
+        )}
+      </Loaded>
+      {!services.error && <Problem error={traffic.error} />}
+      <Gaps of={traffic.data} />
+    </Panel>
+  );
+}

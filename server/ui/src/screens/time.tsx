@@ -1,0 +1,204 @@
+// One slider: traffic above it, changes below it, and how the edges differ on its two sides.
+import { useState } from "preact/hooks";
+import { now } from "../api";
+import { shifts } from "../compare";
+import { calls, clock, count, duration, iso, latency, none, percent, perSecond } from "../format";
+import type { Flow, Timeline } from "../model";
+import { Button, EdgeLink, Filter, Gaps, Heading, Loaded, Panel, Table } from "../parts/basics";
+import { Charts, useWindow } from "../parts/traffic";
+import { useQuery, useSettled } from "../query";
+import { edgesOf, events, flows } from "../read";
+import { setParams, useParams } from "../route";
+
+const maxEvents = 1000;
+const notches = 120;
+
+export function Time() {
+  const params = useParams();
+  const { service, kind } = params;
+  const { length, picker } = useWindow("1h");
+  const [opened, setOpened] = useState(now);
+  const [dragged, drag] = useState<number>();
+  const span = length / 4;
+  const chosen = Date.parse(params.at ?? "");
+  // The axis stands still. It ends now, unless the chosen moment would not be on it.
+  const end = Date.parse(params.until ?? "") || opened;
+  const until = Math.ceil((chosen < end - length ? chosen + length / 2 : end) / 1000) * 1000;
+  const since = until - length;
+  const at = Math.min(dragged ?? (chosen || until - span), until - 1000);
+  const settled = useSettled(at);
+  const choose = (time: number) => {
+    setParams({ at: iso(time), until: iso(until) });
+    drag(undefined);
+  };
+  const catchUp = () => {
+    setOpened(now());
+    setParams({ until: undefined, at: undefined });
+  };
+  const x = (time: number) => (100 * (Math.max(since, Math.min(until, time)) - since)) / length;
+  const moment = (slider: HTMLInputElement) => since + (slider.valueAsNumber * length) / notches;
+  const traffic = useQuery(0, flows, { by: "time", dst: service, since: iso(since), until: iso(until) });
+  const all = useQuery(0, events, { service, since: iso(since), until: iso(until), limit: maxEvents });
+  const around = { since: iso(settled - span), until: iso(Math.min(settled + span, until)) };
+  const near = useQuery(0, events, { service, kind, ...around, limit: maxEvents });
+  return (
+    <>
+      <Heading title="Time" note={`Move the slider to compare the ${duration(span)} before a moment with those after it.`}>
+        <Filter fields={{ service: "service or namespace/*" }} />
+        {picker}
+      </Heading>
+      <Panel
+        title={`Around ${clock(at)}`}
+        tools={
+          <Button look="plain" onClick={catchUp}>
+            Up to now
+          </Button>
+        }
+      >
+        <div class="timeline">
+          <div class="window" style={{ left: `${x(at - span)}%`, right: `${100 - x(at)}%` }} />
+          <div class="window after" style={{ left: `${x(at)}%`, right: `${100 - x(at + span)}%` }} />
+          <div class="above">
+            <Loaded query={traffic}>{(report) => <Charts report={report} axis={[since, until]} />}</Loaded>
+          </div>
+          <input
+            type="range"
+            aria-label="Moment"
+            aria-valuetext={clock(at)}
+            max={notches}
+            value={Math.round((x(at) * notches) / 100)}
+            onInput={(e) => drag(moment(e.currentTarget))}
+            onChange={(e) => choose(moment(e.currentTarget))}
+          />
+          <Loaded query={all}>{(timeline) => <Lanes timeline={timeline} x={x} only={kind} />}</Loaded>
+        </div>
+      </Panel>
+      <div class="halves">
+        <Comparison service={service} at={iso(settled)} {...around} />
+        <Panel
+          title={`Changes in both windows${kind ? `: ${kind}` : ""}`}
+          tools={
+            kind && (
+              <Button look="plain" onClick={() => setParams({ kind: undefined })}>
+                All kinds
+              </Button>
+            )
+          }
+        >
+          <Loaded query={near}>
+            {(timeline) => (
+              <>
+                <Table heads={["Time", "Kind", "What"]} rows={timeline.events} empty="Nothing was changed in these windows.">
+                  {(e) => (
+                    <tr key={e.id}>
+                      <td>
+                        <Button look="plain" onClick={() => choose(Date.parse(e.time))}>
+                          {clock(e.time)}
+                        </Button>
+                      </td>
+                      <td>{e.kind}</td>
+                      <td class="wide">
+                        {e.summary} <span class="quiet">{e.by}</span>
+                      </td>
+                    </tr>
+                  )}
+                </Table>
+                <Cut timeline={timeline} />
+              </>
+            )}
+          </Loaded>
+        </Panel>
+      </div>
+    </>
+  );
+}
+
+const Cut = ({ timeline: { events, total } }: { timeline: Timeline }) =>
+  total > events.length ? (
+    <p class="notice">
+      These are the newest {events.length} of {count(total, "change")}. Filter by a service to see others.
+    </p>
+  ) : null;
+
+/** A lane for each kind of change. Changes that are too close to tell apart share a tick. */
+function Lanes({ timeline, x, only }: { timeline: Timeline; x: (time: number) => number; only?: string }) {
+  const kinds = [...new Set(timeline.events.map((e) => e.kind))].sort();
+  return (
+    <>
+      {kinds.map((kind) => {
+        const own = timeline.events.filter((e) => e.kind === kind);
+        const ticks = new Set(own.map((e) => `M${Math.round(2 * x(Date.parse(e.time))) / 2} 0v1`));
+        return (
+          <button
+            type="button"
+            key={kind}
+            class="lane"
+            aria-pressed={kind === only}
+            onClick={() => setParams({ kind: kind === only ? undefined : kind })}
+          >
+            {kind} · {own.length}
+            <svg viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true">
+              <path d={[...ticks].join("")} />
+            </svg>
+          </button>
+        );
+      })}
+      <Cut timeline={timeline} />
+    </>
+  );
+}
+
+interface Windows {
+  service?: string;
+  since: string;
+  at: string;
+  until: string;
+}
+
+async function compare({ service, since, at, until }: Windows) {
+  // The memory widens a window to its resolution. The first one ends where the second really began.
+  const after = await edgesOf(service, { since: at, until });
+  const before = await edgesOf(service, { since: iso(Math.min(Date.parse(since), Date.parse(after.since) - 1000)), until: after.since });
+  return {
+    rows: shifts(before.flows, after.flows),
+    edges: after.total,
+    border: after.since,
+    silent: [...new Set([before, after].flatMap((r) => r.silent ?? []))],
+  };
+}
+
+const Side = ({ of }: { of?: Flow }) => (
+  <td class="n">
+    {of ? `${perSecond(of.rate)} · p99 ${latency(of.p99_ms)}` : none}
+    {of && of.errors + of.denied > 0 && <p class="fail small">{percent(of.errors + of.denied, calls(of))} fail or are denied</p>}
+  </td>
+);
+
+const Comparison = (windows: Windows) => (
+  <Panel title="Edges that differ">
+    <Loaded query={useQuery(0, compare, windows)}>
+      {({ rows, edges, border, silent }) => (
+        <>
+          <Table
+            heads={["What", "Edge", `#Before ${clock(border)}`, "#After"]}
+            rows={rows}
+            parameter="page"
+            empty={`None of ${count(edges, "edge")} is new, lost, slower or failing more.`}
+          >
+            {(s) => (
+              <tr>
+                <td class={{ failing: "fail", slower: "warn", lost: "warn", new: "" }[s.what]}>{s.what}</td>
+                <td class="wide">
+                  <EdgeLink of={s.edge} />
+                </td>
+                <Side of={s.before} />
+                <Side of={s.after} />
+              </tr>
+            )}
+          </Table>
+          <Gaps of={{ silent }} />
+        </>
+      )}
+    </Loaded>
+  </Panel>
+);
