@@ -26,6 +26,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/agent/certfile"
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/join"
@@ -169,6 +170,9 @@ type host struct {
 	feed     *feed.Server
 	metrics  http.Handler
 
+	certificates *certfile.Keeper
+	bundles      bundleCache
+
 	identity atomic.Pointer[join.Identity] // with the newest roots; nil until joined
 	leaving  sync.Mutex                    // one leave at a time
 	left     atomic.Bool                   // the node leaves, or has left: it opens no new connection to a server
@@ -205,6 +209,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	}})
 	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
+	h.certificates = h.newCertificates()
 	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/containers"
 	"github.com/meshd/meshd/agent/nomad"
+	"github.com/meshd/meshd/agent/workloadapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
@@ -70,6 +71,8 @@ type Config struct {
 	// Containers and Nomad, if not nil, are sources of services beside ServicesDir.
 	Containers *containers.Config `json:"containers,omitzero"`
 	Nomad      *nomad.Config      `json:"nomad,omitzero"`
+	// WorkloadAPI, if not nil, serves the SPIFFE Workload API.
+	WorkloadAPI *workloadapi.Config `json:"workload_api,omitzero"`
 	// ConsulAPI, if not nil, serves Consul's clients.
 	ConsulAPI *consulapi.Config `json:"consul_api,omitzero"`
 	Catalog   Catalog           `json:"catalog,omitzero"`
@@ -191,6 +194,12 @@ func (c Config) Validate() error {
 	if c.Nomad != nil {
 		p.Under("nomad", c.Nomad.Validate())
 	}
+	if c.WorkloadAPI != nil {
+		p.Under("workload_api", c.WorkloadAPI.Validate())
+		if socket := c.WorkloadAPI.Socket; socket == d.Socket || socket == d.Proxy.Socket {
+			p.Add("workload_api.socket", "%q is another socket of the agent: give the Workload API its own", socket)
+		}
+	}
 	c.validateConsul(&p)
 	p.Zone("zone", c.Zone)
 	if ip, err := netip.ParseAddr(c.Advertise); err == nil && (ip.IsUnspecified() || ip.IsMulticast()) {
@@ -264,6 +273,9 @@ func (c Config) claims() []catalog.Claim {
 	}
 	if c.ReadyAddress != "" {
 		all = append(all, catalog.HostClaim(c.ReadyAddress, "the agent's ready_address"))
+	}
+	if c.WorkloadAPI != nil {
+		all = append(all, catalog.HostClaim(c.WorkloadAPI.WithDefaults().Socket, "the Workload API"))
 	}
 	if c.ConsulAPI != nil {
 		all = append(all, catalog.HostClaim(c.ConsulAPI.WithDefaults().Address, "the Consul API"))

@@ -27,6 +27,9 @@ func (h *host) parts(feed, api net.Listener) []part {
 		h.checks.Run,
 		changes.Follow(h.saveVerdicts(), h.checks.Changed),
 	}
+	if h.cfg.WorkloadAPI != nil {
+		all = append(all, h.serveWorkloads)
+	}
 	if h.cfg.Proxy.Supervise {
 		all = append(all, h.superviseProxy)
 	}
@@ -41,6 +44,8 @@ func (h *host) joinedParts() []part {
 	return []part{
 		h.view.Run,
 		h.leaves.Run,
+		h.certificates.Run,
+		changes.Follow(h.renewNameless(), h.services.Changed, h.leaves.Changed),
 		h.syncer.Run,
 		changes.Follow(h.updateServices, h.services.Changed, h.checks.Changed, h.addressChanged.Next),
 		h.planProxy,

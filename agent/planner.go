@@ -94,7 +94,7 @@ func (h *host) planProxy(ctx context.Context) error {
 func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	h := p.h
 	in := plan.Inputs{
-		TrustDomain: h.trustDomain(), Bundle: h.roots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
+		TrustDomain: h.trustDomain(), Bundle: h.proxyRoots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
 		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
 	}
 	in.Places = h.places(services)

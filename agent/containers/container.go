@@ -92,7 +92,7 @@ func (c *container) mounted() bool {
 func (c *container) define(cfg Config, engine Engine) {
 	base := source.Service{
 		Definition: catalog.Definition{Name: c.defaultName(), ID: c.group.Container},
-		Origin:     "container " + c.group.Container, Network: c.group.Network, Checks: c.health(),
+		Origin:     "container " + c.group.Container, Network: c.group.Network, Cgroups: c.group.Cgroups, Checks: c.health(),
 		// "docker compose run" starts another command with the labels of a service.
 		Drain: c.State.Status != "running" || strings.EqualFold(c.Config.Labels[composeOneOff], "true"),
 	}

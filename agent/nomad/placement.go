@@ -141,6 +141,9 @@ func (p placement) service(m member, s source.Service) (source.Service, error) {
 	}
 	labels["namespace"] = d.Namespace
 	p.describe(d, m, expand)
+	for _, t := range p.tasks(m) {
+		s.Cgroups = append(s.Cgroups, p.cgroups(t)...)
+	}
 	if inHost {
 		s.Workload = &proxy.Workload{}
 		for _, t := range p.group().Tasks {

@@ -56,7 +56,7 @@ type Problem struct {
 
 // Topics returns the topics that a host with these definitions needs, sorted.
 func Topics(definitions []catalog.Definition) []view.Topic {
-	topics := map[view.Topic]bool{view.Roots(): true, view.Node(): true, view.Servers(): true}
+	topics := map[view.Topic]bool{view.Roots(): true, view.Bundles(): true, view.Node(): true, view.Servers(): true}
 	for _, d := range definitions {
 		if len(d.WithDefaults().Ports) > 0 {
 			topics[view.Intentions(d.Ref())], topics[view.Traffic(d.Ref())] = true, true

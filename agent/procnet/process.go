@@ -77,11 +77,17 @@ func (c *Callers) Identify(p proxy.Process) proxy.Process {
 	if p.PID == 0 {
 		return p
 	}
-	p.Name, p.Path = strings.Trim(strconv.QuoteToASCII(read(p.PID, "comm")), `"`), program(p.PID)
-	p.Cgroups = append(p.Cgroups, Cgroups(p.PID)...)
+	p = describe(p)
 	for pid := p.PID; pid > 0 && len(p.Ancestors) < maxAncestors; pid, _ = stat(pid) {
 		p.Ancestors = append(p.Ancestors, pid)
 	}
+	return p
+}
+
+// describe adds name, program and control groups to a process with an ID.
+func describe(p proxy.Process) proxy.Process {
+	p.Name, p.Path = strings.Trim(strconv.QuoteToASCII(read(p.PID, "comm")), `"`), program(p.PID)
+	p.Cgroups = append(p.Cgroups, Cgroups(p.PID)...)
 	return p
 }
 

@@ -331,7 +331,14 @@ func read(path, name string) version {
 	if err != nil {
 		return version{exists: true, data: []byte(err.Error()), err: fmt.Errorf("%s: %w", name, err)}
 	}
-	return parse(name, data)
+	v := parse(name, data)
+	if slices.ContainsFunc(v.definitions, func(d catalog.Definition) bool { return d.Certificate != nil }) {
+		if err := statedir.Protected(path); err != nil {
+			v.definitions = nil
+			v.err = fmt.Errorf("%s: certificate: only root may ask for files and commands, but %w: run chown root and chmod go-w on it", name, err)
+		}
+	}
+	return v
 }
 
 func parse(name string, data []byte) version {

@@ -57,6 +57,9 @@ type Service struct {
 	Network netns.Namespace `json:"network,omitzero"`
 	// Workload, if not nil, tells its processes from the others in the host's network.
 	Workload *proxy.Workload `json:"workload,omitempty"`
+	// Cgroups are those of its container or tasks, in any network. Their processes may have its
+	// keys.
+	Cgroups []string `json:"cgroups,omitempty"`
 	// Checks are the verdicts of the platform's own checks. The Set fills in Since.
 	Checks []catalog.CheckState `json:"checks,omitempty"`
 	// Drain says that it gets no new work. It can still call others.

@@ -84,7 +84,7 @@ func (d Dir) Write(name string, data []byte) error {
 	if err := renameio.WriteFile(d.Path(name), sealed, fileMode, renameio.IgnoreUmask(), renameio.WithTempDir(d.path)); err != nil {
 		return fmt.Errorf("write %s: %w", d.Path(name), err)
 	}
-	return d.sync()
+	return Sync(d.path)
 }
 
 // Read returns what Write wrote. It wraps fs.ErrNotExist when there is no such
@@ -129,7 +129,7 @@ func (d Dir) Remove(name string) error {
 	if err := os.Remove(d.Path(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("remove state: %w", err)
 	}
-	return d.sync()
+	return Sync(d.path)
 }
 
 // Names lists the files of d that end in suffix, sorted.
@@ -147,9 +147,9 @@ func (d Dir) Names(suffix string) ([]string, error) {
 	return names, nil
 }
 
-// sync makes changes of directory entries durable.
-func (d Dir) sync() error {
-	f, err := os.Open(d.path)
+// Sync returns when the entries of a folder are on disk.
+func Sync(path string) error {
+	f, err := os.Open(path) //nolint:gosec // nothing is read
 	if err != nil {
 		return fmt.Errorf("sync state directory: %w", err)
 	}

@@ -34,6 +34,9 @@ func Roots() Topic { return Topic{Kind: "roots"} }
 // CA is the topic of the revoked keys, and of the step of a rotation.
 func CA() Topic { return Topic{Kind: "ca"} }
 
+// Bundles is the topic of federated trust domains, and of the keys of JWT-SVIDs.
+func Bundles() Topic { return Topic{Kind: "bundles"} }
+
 // Node is the topic of the caller's own node.
 func Node() Topic { return Topic{Kind: "node"} }
 

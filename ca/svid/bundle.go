@@ -63,6 +63,9 @@ func ParseBundle(data []byte) (Bundle, error) {
 		// An empty list revokes everything. This is rather the key set of an OpenID provider.
 		return Bundle{}, fmt.Errorf("it is no SPIFFE bundle: no key has the use %s or %s", useX509, useJWT)
 	}
+	if written, err := b.MarshalJSON(); err != nil || len(written) > MaxBundle { // escapes can make it longer
+		return Bundle{}, fmt.Errorf("the bundle can't be written in %d bytes", MaxBundle)
+	}
 	return b, nil
 }
 

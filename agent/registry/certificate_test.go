@@ -1,0 +1,49 @@
+package registry_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestCertificateBlock(t *testing.T) {
+	t.Parallel()
+	service := func(name, fields string) string {
+		return fmt.Sprintf("service %q {\n certificate {\n%s\n }\n}\n", name, strings.ReplaceAll(fields, ";", "\n"))
+	}
+	const good = `cert = "/c/b.pem"; key = "/c/b.pem"; ca = "/c/ca.pem"; owner = "www-data:33"`
+	for _, row := range []struct {
+		fields       string
+		file, folder os.FileMode
+		want         string
+	}{
+		{good, 0o644, 0o755, ""},
+		{good, 0o664, 0o755, "b.hcl has mode 0664"},
+		{good, 0o644, 0o775, "services.d has mode 0775"},
+		{``, 0o644, 0o755, "names no file"},
+		{`cert = "/c/b.pem"`, 0o644, 0o755, "certificate.key: missing"},
+		{`ca = "ca.pem"`, 0o644, 0o755, `b.hcl:3: certificate.ca: "ca.pem" is relative`},
+		{`ca = "/c/../ca.pem"`, 0o644, 0o755, `write it as "/ca.pem"`},
+		{`ca = "/c/"`, 0o644, 0o755, "no path of a file"},
+		{`ca = "/c/ca.pem"; owner = "a:"`, 0o644, 0o755, "USER:GROUP"},
+		{`cert = "/c/b.pem"; key = "/d/b.key"`, 0o644, 0o755, "not in the folder of cert"},
+		{`cert = "/c/b.pem"; key = "/c/a.key"`, 0o644, 0o755, "taken by the key file of service a"},
+		{`ca = "/c/a.pem"`, 0o644, 0o755, "taken by the cert file of service a"},
+	} {
+		f := newFolder(t)
+		f.write("a.hcl", service("a", `cert = "/c/a.pem"; key = "/c/a.key"; ca = "/c/ca.pem"`))
+		f.open(0)
+		f.write("b.hcl", service("b", row.fields))
+		for path, mode := range map[string]os.FileMode{filepath.Join(f.path, "b.hcl"): row.file, f.path: row.folder, filepath.Dir(f.path): 0o700} {
+			if err := os.Chmod(path, mode); err != nil {
+				t.Fatal(err)
+			}
+		}
+		files, _ := f.open(0).Files()
+		if b := files[1]; !strings.Contains(strings.Join(b.Problems, "\n"), row.want) || (len(b.Services) == 1) != (row.want == "") {
+			t.Errorf("%s: %+v, want %q", row.fields, b, row.want)
+		}
+	}
+}

@@ -1,0 +1,70 @@
+package agent
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/workloadapi"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// resolveInterval is how often the names in workloads are looked up again: users and links to
+// programs change without a word.
+const resolveInterval = 2 * time.Second
+
+// serveWorkloads serves the SPIFFE Workload API until ctx ends.
+func (h *host) serveWorkloads(ctx context.Context) error {
+	cfg := h.cfg.WorkloadAPI.WithDefaults()
+	// Whoever could replace the socket would choose the roots of all workloads.
+	if err := statedir.MakeProtected(filepath.Dir(cfg.Socket)); err != nil {
+		return fmt.Errorf("open the Workload API: %w: give workload_api.socket a folder that only root can change", err)
+	}
+	listener, err := listenUnix(ctx, cfg.Socket, -1)
+	if err != nil {
+		return fmt.Errorf("open the Workload API: %w", err)
+	}
+	defer listener.Close() //nolint:errcheck // closed before, unless starting has failed
+
+	if err := os.Chmod(cfg.Socket, 0o666); err != nil { //nolint:gosec // everybody may ask; attestation decides
+		return fmt.Errorf("open the Workload API: %w", err)
+	}
+	server := workloadapi.New(cfg, h.client, h.log)
+	var again changes.Signal
+	timer := time.AfterFunc(resolveInterval, again.Announce)
+	defer timer.Stop()
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return server.Run(ctx, listener) })
+	g.Go(func() error {
+		return changes.Follow(func(context.Context) {
+			server.Set(h.workloads())
+			timer.Reset(resolveInterval)
+		}, h.services.Changed, h.leaves.Changed, h.view.Changed, h.rootsChanged.Next, again.Next)(ctx)
+	})
+	return g.Wait()
+}
+
+// workloads returns which processes get which keys. A service that does not say which processes
+// are its own gives its key to none, and neither does one that is only borrowed.
+func (h *host) workloads() workloadapi.State {
+	services, now := h.services.Snapshot(), workloadapi.State{TrustDomain: h.trustDomain()}
+	for _, s := range services.Services {
+		d := s.Definition
+		w := workloadapi.Workload{ID: spiffe.Service(now.TrustDomain, d.Ref().Namespace, d.Name), Processes: proxy.Workload{Cgroups: s.Cgroups}}
+		if d.Workload != (catalog.Workload{}) {
+			w.Processes, _ = h.resolve(d.Workload, services) // the plan reports the problem
+		}
+		w.Leaf = h.leaves.Leaf(w.ID)
+		now.Workloads = append(now.Workloads, w)
+	}
+	now.Bundles, _ = h.trusted() // after the leaves, so that the roots cover them
+	return now
+}

@@ -1,0 +1,163 @@
+package workloadapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy"
+)
+
+const (
+	// securityHeader shows that a request is meant for this API, and not relayed by a workload
+	// that was tricked (SPIFFE Workload Endpoint, section 3).
+	securityHeader = "workload.spiffe.io"
+	// maxConnections are for the processes of each service, and maxStrangers for all others
+	// together: nobody can lock a service out but itself.
+	maxConnections = 512
+	maxStrangers   = 64
+	// maxLookups bounds the reads of /proc for one user. They hang with the file system of the
+	// caller's program, and hold a thread each.
+	maxLookups = 1024
+)
+
+// quota counts places, by whose they are.
+type quota struct {
+	mu    sync.Mutex
+	taken map[any]int
+}
+
+// take returns the function that frees the place, or nil if there is none.
+func (q *quota) take(whose any, limit int) (free func()) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.taken[whose] >= limit {
+		return nil
+	}
+	q.taken[whose]++
+	return sync.OnceFunc(func() {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		if q.taken[whose]--; q.taken[whose] == 0 {
+			delete(q.taken, whose)
+		}
+	})
+}
+
+// caller is a connection, with the process that opened it.
+type caller struct {
+	net.Conn
+	peer *procnet.Peer
+	free func()
+}
+
+// AuthType implements credentials.AuthInfo.
+func (*caller) AuthType() string { return "process" }
+
+// Close implements net.Conn.
+func (c *caller) Close() error {
+	c.free()
+	c.peer.Close()
+	return c.Conn.Close()
+}
+
+// attestation takes the place of a handshake.
+type attestation struct {
+	credentials.TransportCredentials
+	server *Server
+}
+
+// ServerHandshake implements credentials.TransportCredentials.
+func (a attestation) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	socket, ok := conn.(*net.UnixConn)
+	if !ok {
+		return nil, nil, errors.New("no unix socket")
+	}
+	process, err := procnet.PeerOf(socket)
+	if err != nil {
+		return nil, nil, err
+	}
+	free, err := a.server.admit(process)
+	if err != nil {
+		process.Close()
+		a.server.logRefusal(err)
+		return nil, nil, err
+	}
+	c := &caller{conn, process, free}
+	return c, c, nil
+}
+
+// admit takes a place for a connection.
+func (s *Server) admit(p *procnet.Peer) (free func(), err error) {
+	process, err := s.lookUp(p)
+	if err != nil {
+		return nil, err
+	}
+	whose, limit := spiffe.ID{}, maxStrangers
+	if own := s.state.Load().admitting(process); len(own) > 0 {
+		whose, limit = own[0].ID, maxConnections
+	}
+	if free = s.places.take(whose, limit); free == nil {
+		return nil, fmt.Errorf("%s: processes with the identity %q have %d connections already", process, whose, limit)
+	}
+	return free, nil
+}
+
+func (s *Server) lookUp(p *procnet.Peer) (proxy.Process, error) {
+	free := s.places.take(p.User, maxLookups)
+	if free == nil {
+		return proxy.Process{}, status.Errorf(codes.Unavailable, "user %d makes too many calls at once", p.User)
+	}
+	defer free()
+	process, err := p.Process()
+	if err != nil {
+		return process, status.Errorf(codes.PermissionDenied, "%v: connect again after a fork", err)
+	}
+	return process, nil
+}
+
+// attest returns the caller's identities: at least one, or an error with a status.
+func (s *Server) attest(ctx context.Context, now *State) ([]Workload, error) {
+	if !slices.Equal(metadata.ValueFromIncomingContext(ctx, securityHeader), []string{"true"}) {
+		return nil, status.Errorf(codes.InvalidArgument, "security header missing: send the metadata %s: true", securityHeader)
+	}
+	if now.TrustDomain == "" {
+		return nil, status.Error(codes.Unavailable, "this host has not joined a mesh yet")
+	}
+	var c *caller
+	if from, ok := peer.FromContext(ctx); ok {
+		c, _ = from.AuthInfo.(*caller)
+	}
+	if c == nil {
+		return nil, status.Error(codes.Internal, "the connection has no process")
+	}
+	process, err := s.lookUp(c.peer)
+	if err != nil {
+		return nil, err
+	}
+	own := now.admitting(process)
+	if len(own) == 0 {
+		err = status.Errorf(codes.PermissionDenied, "no identity issued: %s, with unit %q and path %q, is in the workload block of no service of this host",
+			process, process.Unit(), process.Path)
+		s.logRefusal(err)
+	}
+	return own, err
+}
+
+func (s *Server) logRefusal(err error) {
+	s.logged.Do(func() {
+		s.log.Warn("the Workload API refuses a caller", slog.String("cause", status.Convert(err).Message()))
+	})
+}

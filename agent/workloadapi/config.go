@@ -1,0 +1,41 @@
+package workloadapi
+
+import (
+	"cmp"
+	"path/filepath"
+
+	"github.com/meshd/meshd/ca/svid"
+	"github.com/meshd/meshd/catalog"
+)
+
+// DefaultSocket has a folder of its own, which containers can mount: it holds nothing else, and
+// outlives the agent.
+const DefaultSocket = "/run/meshd-workload/api.sock"
+
+// maxSocket is the size of sockaddr_un.sun_path, without its final zero byte.
+const maxSocket = 107
+
+// Config is the block workload_api of agent.hcl.
+type Config struct {
+	Socket string `json:"socket,omitempty"`
+	// JWTTTL is the lifetime of JWT-SVIDs.
+	JWTTTL catalog.Duration `json:"jwt_ttl,omitzero"`
+}
+
+// WithDefaults returns a copy with all defaults.
+func (c Config) WithDefaults() Config {
+	return Config{Socket: cmp.Or(c.Socket, DefaultSocket), JWTTTL: cmp.Or(c.JWTTTL, catalog.Duration(svid.DefaultTTL))}
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	c = c.WithDefaults()
+	if !filepath.IsAbs(c.Socket) || len(c.Socket) > maxSocket {
+		p.Add("socket", "%q: write an absolute path of at most %d bytes, without unix://", c.Socket, maxSocket)
+	}
+	if ttl := c.JWTTTL.Std(); ttl < svid.MinTTL || ttl > svid.MaxTTL {
+		p.Add("jwt_ttl", "%s: write %s to %s", c.JWTTTL, catalog.Duration(svid.MinTTL), catalog.Duration(svid.MaxTTL))
+	}
+	return p.Err()
+}
