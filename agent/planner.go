@@ -87,7 +87,7 @@ func (h *host) planProxy(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-time.After(planGap):
 		}
-	}, h.services.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, retry.Next)(ctx)
+	}, h.services.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, h.certificates.Changed, retry.Next)(ctx)
 }
 
 // makePlan makes a new plan if an input changed.

@@ -163,6 +163,9 @@ func (p *planner) unfinished() string {
 		!slices.Equal(p.leaves, h.leaves.Services()) {
 		return "its agent has no plan for this step: run meshctl check there"
 	}
+	if !h.certificates.Current() {
+		return "its certificate files are not written and reloaded: run meshctl check there"
+	}
 	proxies, connections := 0, 0
 	for _, s := range h.feed.Status() {
 		switch {

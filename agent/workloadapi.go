@@ -55,6 +55,9 @@ func (h *host) serveWorkloads(ctx context.Context) error {
 // workloads returns which processes get which keys. A service that does not say which processes
 // are its own gives its key to none, and neither does one that is only borrowed.
 func (h *host) workloads() workloadapi.State {
+	if h.roots().IsZero() {
+		return workloadapi.State{}
+	}
 	services, now := h.services.Snapshot(), workloadapi.State{TrustDomain: h.trustDomain()}
 	for _, s := range services.Services {
 		d := s.Definition

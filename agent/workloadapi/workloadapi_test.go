@@ -176,6 +176,7 @@ func TestStream(t *testing.T) {
 func TestStrangersLockNobodyOut(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
+	must(h.client.FetchX509SVID(t.Context())) // so that this connection is no stranger's
 	h.set()
 	for i := range 65 {
 		c := must(net.Dial("unix", h.socket))
@@ -186,7 +187,7 @@ func TestStrangersLockNobodyOut(t *testing.T) {
 		}
 	}
 	h.set(h.workload("web", me()))
-	if _, err := h.client.FetchX509SVID(t.Context()); err != nil {
+	if _, err := h.raw.FetchJWTSVID(withHeader(t.Context()), &workload.JWTSVIDRequest{Audience: []string{"a"}}); err != nil {
 		t.Error(err)
 	}
 }
