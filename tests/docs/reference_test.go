@@ -31,6 +31,7 @@ func TestReferenceHasEveryField(t *testing.T) {
 		{"configuration.md", reflect.TypeFor[agent.Config]()},
 		{"services.md", reflect.TypeFor[catalog.Definition]()},
 		{"manifests.md", reflect.TypeFor[catalog.Namespace]()},
+		{"manifests.md", reflect.TypeFor[catalog.Federation]()},
 		{"manifests.md", reflect.TypeFor[catalog.Node]()},
 		{"manifests.md", reflect.TypeFor[catalog.Service]()},
 		{"intentions.md", reflect.TypeFor[intentions.Intention]()},
