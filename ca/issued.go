@@ -55,6 +55,16 @@ func (r SignRequest) Verify(b Bundle, chain Chain, now time.Time) (Chain, error)
 	return path, nil
 }
 
+// CommonName returns that of the leaf, or "". A service has its first DNS name there, because PostgreSQL and Kafka identify
+// clients by the subject alone. The mesh never reads it.
+func (r SignRequest) CommonName() string {
+	const longest = 64 // RFC 5280, appendix A
+	if r.ID.Kind != spiffe.KindService || len(r.DNSNames) == 0 || len(r.DNSNames[0]) > longest {
+		return ""
+	}
+	return r.DNSNames[0]
+}
+
 // Hosts returns the DNS names and IP addresses of the request as text, sorted, and each once.
 func (r SignRequest) Hosts() []string { return nameSet(r.DNSNames, r.IPs) }
 

@@ -280,11 +280,12 @@ func (a *Authority) sign(req ca.SignRequest, now time.Time) (ca.Chain, error) {
 	return chain, nil
 }
 
-// leafTemplate is everything that a leaf contains, except its random serial number and its key identifiers. The subject is empty,
-// which makes the subject alternative name critical (RFC 5280, section 4.2.1.6).
+// leafTemplate is everything that a leaf contains, except its random serial number and its key identifiers. An empty subject
+// makes the subject alternative name critical (RFC 5280, section 4.2.1.6).
 func leafTemplate(req ca.SignRequest, now, notAfter time.Time) *x509.Certificate {
 	return &x509.Certificate{
 		PublicKey:             req.PublicKey,
+		Subject:               pkix.Name{CommonName: req.CommonName()},
 		URIs:                  []*url.URL{req.ID.URL()},
 		DNSNames:              req.DNSNames,
 		IPAddresses:           req.IPs,

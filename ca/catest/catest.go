@@ -197,8 +197,8 @@ func (t suite) serviceNames() {
 	authority := t.open(t.T, Options{})
 	chain := sign(t.T, authority, newKey(t.T), ca.SignRequest{ID: service, DNSNames: []string{"web.example.com"}})
 	verify(t.T, authority, chain, service)
-	if err := chain[0].VerifyHostname("web.example.com"); err != nil {
-		t.Error(err)
+	if err := chain[0].VerifyHostname("web.example.com"); err != nil || chain[0].Subject.CommonName != "web.example.com" {
+		t.Errorf("subject %q, error %v", chain[0].Subject, err)
 	}
 }
 

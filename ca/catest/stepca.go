@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"net/http"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -81,10 +82,11 @@ func (s *stepStandIn) sign(audience string, body map[string]string) (int, object
 	if asked, most := leaf.NotAfter.Sub(leaf.NotBefore), s.options.MaxTTL()+time.Minute; asked > most {
 		return http.StatusForbidden, object{"message": fmt.Sprintf("%s is above the maximum certificate duration of %s.", asked, most)}
 	}
-	if s.options.Frugal {
-		if leaf.Subject.CommonName = claims.Subject; len(leaf.DNSNames) > 0 {
-			return http.StatusForbidden, object{"message": fmt.Sprintf("dns name %q not allowed", leaf.DNSNames[0])}
-		}
+	if s.options.Frugal && len(leaf.DNSNames) > 0 {
+		return http.StatusForbidden, object{"message": fmt.Sprintf("dns name %q not allowed", leaf.DNSNames[0])}
+	}
+	if s.options.Frugal || !strings.Contains(claims.Subject, " ") { // the default template, or that of the guide
+		leaf.Subject.CommonName = claims.Subject
 	}
 	return http.StatusCreated, object{"certChain": s.issue(leaf, parseCSR(body["csr"]))}
 }

@@ -99,6 +99,7 @@ func (v *vaultStandIn) sign(body map[string]string) (int, object) {
 		return vaultError(http.StatusBadRequest, "notAfter is beyond the expiration of the CA certificate at "+last.Format(time.RFC3339))
 	}
 	leaf := leafTemplate(strings.Split(body["uri_sans"]+","+body["alt_names"]+","+body["ip_sans"], ","), now.Add(-ca.Backdate), end)
+	leaf.Subject.CommonName = body["common_name"]
 	if v.options.Unfit {
 		leaf.URIs, leaf.DNSNames, leaf.IPAddresses = csr.URIs, csr.DNSNames, csr.IPAddresses
 	}

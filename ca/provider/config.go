@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"fmt"
 	"net/netip"
 	"net/url"
 	"path/filepath"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/pemfile"
 	"github.com/meshd/meshd/ca/stepca"
 	"github.com/meshd/meshd/ca/vault"
 	"github.com/meshd/meshd/catalog"
@@ -86,6 +88,33 @@ func (c Config) Validate() error {
 		p.vault(*c.Vault)
 	}
 	return p.Err()
+}
+
+// CheckFiles reads what this server needs to call the selected external CA. It calls nobody.
+func (c Config) CheckFiles() error {
+	var trust string
+	var secrets []string
+	switch c.Provider {
+	case StepCA:
+		trust, secrets = c.StepCA.TLSCAFile, []string{c.StepCA.PasswordFile, c.StepCA.KeyFile}
+	case Vault:
+		trust, secrets = c.Vault.TLSCAFile, []string{c.Vault.TokenFile, c.Vault.AppRole.SecretIDFile}
+	default:
+		return nil
+	}
+	if _, err := (Factory{Config: c}).configured(c.Provider); err != nil {
+		return err
+	}
+	_, err := pemfile.Pool(trust)
+	for _, path := range secrets {
+		if err == nil && path != "" {
+			_, err = pemfile.Secret(path)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("ca.%s: %w", c.Provider, err)
+	}
+	return nil
 }
 
 type problems struct{ catalog.Problems }

@@ -3,6 +3,7 @@
 package stepca
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -112,7 +113,7 @@ func (b *Backend) issue(ctx context.Context, order external.Order) (ca.Chain, er
 	token, err := jwt.Signed(signer).Claims(map[string]any{
 		"iss": b.config.Provisioner, "aud": b.client.URL + signPath, "jti": rand.Text(),
 		"nbf": start.Unix(), "exp": now.Add(ca.Backdate).Unix(),
-		"sub":  fmt.Sprintf("meshd %s", order.ID.Kind), // the common name by default, so it must be no host name
+		"sub":  cmp.Or(order.CommonName(), fmt.Sprintf("meshd %s", order.ID.Kind)), // becomes the common name, and can't be empty
 		"sans": append(order.Hosts(), order.ID.String()),
 		"cnf":  map[string]string{"x5rt#S256": base64.RawURLEncoding.EncodeToString(fingerprint[:])},
 	}).Serialize()

@@ -67,7 +67,7 @@ func New(config Config) *Backend {
 func (b *Backend) Issue(ctx context.Context, order external.Order) (ca.Chain, error) {
 	body := map[string]any{
 		"csr": order.PEM(), "uri_sans": order.ID.String(), "alt_names": strings.Join(order.DNSNames, ","),
-		"ip_sans": strings.Join(ca.SignRequest{IPs: order.IPs}.Hosts(), ","),
+		"ip_sans": strings.Join(ca.SignRequest{IPs: order.IPs}.Hosts(), ","), "common_name": order.CommonName(),
 	}
 	if order.NotAfter.IsZero() {
 		body["ttl"] = fmt.Sprintf("%ds", int64(order.TTL.Seconds()))
