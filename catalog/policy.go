@@ -16,6 +16,8 @@ type Policy struct {
 	Name        string       `json:"name"`
 	Description string       `json:"description,omitempty"`
 	Rules       []PolicyRule `json:"rules"`
+	// Groups are those of the OIDC provider whose members have the policy.
+	Groups []string `json:"groups,omitempty"`
 }
 
 // A PolicyRule permits verbs on what all of its fields match.
@@ -40,6 +42,8 @@ type Role struct {
 	Name        string   `json:"name"`
 	Description string   `json:"description,omitempty"`
 	Policies    []string `json:"policies"`
+	// Groups are those of the OIDC provider whose members have the role.
+	Groups []string `json:"groups,omitempty"`
 }
 
 // The verbs of rules.
@@ -147,6 +151,7 @@ func (p Policy) Validate() error {
 	var out Problems
 	out.label("name", p.Name)
 	out.description("description", p.Description)
+	out.groups(p.Groups)
 	if len(p.Rules) > maxRules {
 		out.Add("rules", "%d rules, at most %d are allowed: split the policy", len(p.Rules), maxRules)
 	}
@@ -267,6 +272,7 @@ func (r Role) Validate() error {
 	var p Problems
 	p.label("name", r.Name)
 	p.description("description", r.Description)
+	p.groups(r.Groups)
 	if len(r.Policies) == 0 {
 		p.Add("policies", "missing: a role is a list of policies")
 	}
@@ -279,6 +285,21 @@ func (r Role) Validate() error {
 		}
 	}
 	return p.Err()
+}
+
+// groups records the problems of names that an OIDC provider has chosen.
+func (p *Problems) groups(groups []string) {
+	const most = 64
+	p.atMost(most, "groups", len(groups), "groups")
+	for i, group := range groups[:min(len(groups), most)] {
+		at := fmt.Sprintf("groups[%d]", i)
+		p.description(at, group)
+		if group == "" || group != strings.TrimSpace(group) || strings.Contains(group, "*") {
+			p.Add(at, "%q: write the exact name of a group; there are no patterns", group)
+		} else if slices.Contains(groups[:i], group) {
+			p.Add(at, "%q is listed twice: remove one", group)
+		}
+	}
 }
 
 // description records the problems of a text for people.

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/cluster"
+	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/peer"
 	"github.com/meshd/meshd/server/proof"
 )
@@ -85,6 +86,8 @@ type Config struct {
 	Autopilot Autopilot `json:"autopilot,omitzero"`
 	Snapshots Snapshots `json:"snapshots,omitzero"`
 	Audit     Audit     `json:"audit,omitzero"`
+	// OIDC is the provider at which people log in.
+	OIDC *oidc.Config `json:"oidc,omitempty"`
 	// Nomad lists the clusters that join rules can name.
 	Nomad proof.Nomads `json:"nomad,omitempty"`
 
@@ -199,6 +202,9 @@ func (c Config) Validate() error {
 	}
 	p.Under("ca", c.CA.Validate())
 	c.Nomad.Validate(&p)
+	if c.OIDC != nil {
+		p.Under("oidc", c.OIDC.Validate())
+	}
 	if c.LogLevel != "" && new(slog.Level).UnmarshalText([]byte(c.LogLevel)) != nil {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)
 	}

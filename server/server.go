@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store/external"
@@ -252,7 +253,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	handlers = api.New(api.Config{
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
-		Cluster: m, Migrate: m.migrate, AnonymousPolicy: m.web.anonymousPolicy,
+		Cluster: m, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
 		Metrics: metrics,
 		Observe: requests.observe,
 		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},

@@ -55,6 +55,7 @@ func texts() map[string]string {
 		"policy":                 "A list of permissions for tokens.",
 		"policy.name":            name,
 		"policy.description":     description,
+		"policy.groups":          "Groups of the OIDC provider whose members have the policy.",
 		"policy.rules":           "What is allowed. Rules never take a permission away.",
 		"policy.rules.kinds":     "Kinds such as `service` or `intention`, or `*` alone for all.",
 		"policy.rules.namespace": "A namespace, or `*`. Only for kinds in namespaces: `service`, `instance` and `intention`.",
@@ -64,6 +65,7 @@ func texts() map[string]string {
 		"role":             "A list of policies.",
 		"role.name":        name,
 		"role.description": description,
+		"role.groups":      "Groups of the OIDC provider whose members have the role.",
 		"role.policies":    "The names of the policies.",
 	}
 	maps.Copy(all, policyTexts(all))

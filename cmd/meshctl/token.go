@@ -217,6 +217,9 @@ func tokenText(t client.Token) string {
 		text += " (" + t.Description + ")"
 	}
 	var has []string
+	if len(t.Groups) > 0 {
+		has = append(has, "groups "+strings.Join(t.Groups, ", "))
+	}
 	if len(t.Policies) > 0 {
 		has = append(has, "policies "+strings.Join(t.Policies, ", "))
 	}

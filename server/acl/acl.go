@@ -58,6 +58,8 @@ type Identity struct {
 	Subject Subject
 	// Name is the token's accessor, the node's name, or the local user's.
 	Name string
+	// User is the person behind a token, as the OIDC provider has named them.
+	User string
 	// Rights are those of a token; nil: none. Local callers have all, whatever it says.
 	Rights *Rights
 	// Guest lets an anonymous caller read with its Rights.
@@ -71,6 +73,9 @@ type Identity struct {
 
 // String names the caller in messages and in the audit trail; it holds no secret.
 func (i Identity) String() string {
+	if i.User != "" {
+		return "user:" + i.User
+	}
 	if i.Name == "" {
 		return i.Subject.String()
 	}
@@ -80,6 +85,8 @@ func (i Identity) String() string {
 // Describe names the caller for people: a token by what they call it, too.
 func (i Identity) Describe() string {
 	switch {
+	case i.User != "":
+		return "user " + i.User
 	case i.Subject == Bearer && i.Title != "":
 		return fmt.Sprintf("token %s (accessor %s)", i.Title, i.Name)
 	case i.Subject == Bearer:
@@ -111,6 +118,7 @@ const (
 	Health     Resource = "health"   // is the server up
 	Roots      Resource = "ca-roots" // the public roots
 	Join       Resource = "join"     // trade a join token for a node certificate
+	Login      Resource = "login"    // trade the word of the OIDC provider for a token
 	Namespace  Resource = "namespace"
 	Node       Resource = "node"
 	Service    Resource = "service"
@@ -256,7 +264,7 @@ func May(who Identity, what Request) bool { return what.public() || who.may(what
 // by nature, and what carries its own proof.
 func (r Request) public() bool {
 	switch r.Resource {
-	case Health, Roots:
+	case Health, Login, Roots:
 		return r.Verb == Read
 	case Join:
 		return r.Verb == Write

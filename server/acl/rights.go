@@ -15,6 +15,7 @@ const anything = "*"
 type Book struct {
 	policies map[string]*compiled
 	roles    map[string][]string
+	groups   map[string][]string // the policies of each, those of its roles included
 }
 
 // NewBook compiles policies and roles. The built-in policies are as they always
@@ -22,13 +23,32 @@ type Book struct {
 // a policy that is not there allows nothing.
 func NewBook(policies []catalog.Policy, roles []catalog.Role) *Book {
 	b := &Book{policies: make(map[string]*compiled, len(policies)), roles: make(map[string][]string, len(roles))}
+	b.groups = map[string][]string{}
 	for _, p := range slices.Concat(policies, catalog.BuiltinPolicies()) {
 		b.policies[p.Name] = compile(p)
 	}
+	for name, p := range b.policies {
+		for _, group := range p.Groups {
+			b.groups[group] = append(b.groups[group], name)
+		}
+	}
 	for _, r := range roles {
 		b.roles[r.Name] = r.Policies
+		for _, group := range r.Groups {
+			b.groups[group] = append(b.groups[group], r.Policies...)
+		}
 	}
 	return b
+}
+
+// PoliciesOf returns the policies that the members of groups have, sorted.
+func (b *Book) PoliciesOf(groups ...string) []string {
+	var names []string
+	for _, group := range groups {
+		names = append(names, b.groups[group]...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // Rights returns what policies, and those of roles, allow together. Names that

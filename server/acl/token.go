@@ -51,6 +51,10 @@ type Token struct {
 	Roles    []string   `json:"roles,omitempty"`
 	Created  time.Time  `json:"created"`
 	Expires  *time.Time `json:"expires,omitempty"`
+	// User is the person who got the token by logging in. Such a token has no policies or roles
+	// of its own, but those that name one of its Groups.
+	User   string   `json:"user,omitempty"`
+	Groups []string `json:"groups,omitempty"`
 	// CreatedBy is the caller that made it, as Identity.String says it; "" for the
 	// first one.
 	CreatedBy string `json:"created_by,omitempty"`
@@ -79,6 +83,9 @@ func (t Token) Identity(now time.Time, book *Book) Identity {
 		return Identity{}
 	}
 	who := Identity{Subject: Bearer, Name: t.Accessor, Rights: book.Rights(t.Policies, t.Roles), Title: t.Description}
+	if t.User != "" {
+		who.User, who.Rights = t.User, book.Rights(book.PoliciesOf(t.Groups...), nil)
+	}
 	if t.Expires != nil {
 		who.Expires = *t.Expires
 	}

@@ -23,6 +23,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -69,6 +70,8 @@ type Config struct {
 	// Ask puts a question to the hosts that it concerns, and hands emit their
 	// answers: one, if the question has an end.
 	Ask func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error
+	// OIDC is the provider at which people log in; nil: there is none.
+	OIDC *oidc.Provider
 	// Metrics answers GET /v1/metrics, for callers that may.
 	Metrics http.Handler
 	// Settings are what may be shown of the server's configuration: no secret.
@@ -152,6 +155,8 @@ type call struct {
 	kind collection
 	// revision is that of a commit which the answer does not tell.
 	revision uint64
+	// detail is for the audit record.
+	detail string
 	// cut is why a stream was ended, if the caller may not see it any more.
 	cut error
 	// account takes the record of a write.

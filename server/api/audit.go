@@ -35,7 +35,7 @@ func (a *API) audit(c *call, r route, out any, err error, status int) {
 	}
 	rec := client.AuditRecord{
 		Time: a.cfg.Now().UTC(), RequestID: c.id, Who: c.who.String(), Title: c.who.Title, Remote: remote(c.Request),
-		Verb: string(what.Verb), Resource: string(what.Resource),
+		Verb: string(what.Verb), Resource: string(what.Resource), Detail: c.detail,
 		Method: r.method, Route: r.pattern, Outcome: client.AuditAllowed, Status: status, Revision: c.revision,
 	}
 	if err != nil {
@@ -44,7 +44,7 @@ func (a *API) audit(c *call, r route, out any, err error, status int) {
 	if rec.Code == client.CodeUnauthorized || rec.Code == client.CodePermission {
 		rec.Outcome = client.AuditDenied
 	}
-	if rec.Outcome != client.AuditDenied && r.verb != acl.Write && !secret(r.resource) {
+	if rec.Outcome != client.AuditDenied && c.what.Verb != acl.Write && !secret(r.resource) {
 		return
 	}
 	rec.Namespace, rec.Name = a.conceal(what.Namespace), a.conceal(what.Name)

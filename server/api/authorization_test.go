@@ -114,6 +114,12 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"POST /v1/export": self,
 	"POST /v1/parse":  self,
 
+	"GET /v1/login":         public,
+	"POST /v1/login/start":  public,
+	"POST /v1/login/device": public,
+	"POST /v1/login/token":  public,
+	"POST /v1/logout":       self,
+
 	"GET /v1/members":                         readers,
 	"POST /v1/operator/migrate":               nobody,
 	"POST /v1/operator/raft/transfer":         nobody,

@@ -98,7 +98,7 @@ func (s *schemas) describe(r route, failure object) object {
 		}
 		out["requestBody"] = object{"content": content}
 	}
-	if r.resource != acl.Health && r.resource != acl.Roots {
+	if r.resource != acl.Health && r.resource != acl.Login && r.resource != acl.Roots {
 		out["security"] = []object{{"token": []string{}}}
 	}
 	return out
@@ -107,7 +107,7 @@ func (s *schemas) describe(r route, failure object) object {
 // permission is what a route takes, for people.
 func permission(r route) string {
 	switch r.resource {
-	case acl.Health, acl.Roots:
+	case acl.Health, acl.Login, acl.Roots:
 		return "no token"
 	case acl.Self:
 		return "a token"

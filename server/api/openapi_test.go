@@ -65,6 +65,7 @@ func TestOpenAPIHasEveryRoute(t *testing.T) {
 			t.Errorf("%s %s: parameters %v, want %v", r.Method, r.Pattern, inPath, want)
 		}
 		public := r.Pattern == "/v1/healthz" || r.Pattern == "/v1/readyz" || r.Pattern == "/v1/openapi.json" || r.Pattern == "/v1/ca/roots" || r.Pattern == "/v1/ca/bundle"
+		public = public || strings.HasPrefix(r.Pattern, "/v1/login")
 		if public == (o.Security != nil) {
 			t.Errorf("%s %s: security %s", r.Method, r.Pattern, o.Security)
 		}

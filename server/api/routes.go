@@ -224,6 +224,22 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/tokens/{accessor}/rotate", acl.Write, acl.Tokens, token, a.rotateToken, operation{
 			summary: "Give a token another secret", body: client.RotateRequest{}, answer: client.NewToken{}, errors: conflicts,
 		}},
+		// A login becomes a write only when the provider has vouched: strangers must not fill the audit log.
+		{http.MethodGet, "/v1/login", acl.Read, acl.Login, nil, a.loginMethods, operation{
+			summary: "Tell whether people can log in with OIDC", answer: client.LoginMethods{},
+		}},
+		{http.MethodPost, "/v1/login/start", acl.Read, acl.Login, nil, a.startLogin, operation{
+			summary: "Begin a login in a browser", body: client.LoginStart{}, answer: client.LoginPrompt{}, errors: absent, limit: maxLogin,
+		}},
+		{http.MethodPost, "/v1/login/device", acl.Read, acl.Login, nil, a.startDeviceLogin, operation{
+			summary: "Begin a login on another device", body: client.LoginStart{}, answer: client.LoginPrompt{}, errors: absent, limit: maxLogin,
+		}},
+		{http.MethodPost, "/v1/login/token", acl.Read, acl.Login, nil, a.finishLogin, operation{
+			summary: "Trade the provider's code for a token", body: client.LoginGrant{}, answer: client.Login{}, errors: absent, limit: maxLogin,
+		}},
+		{http.MethodPost, "/v1/logout", acl.Write, acl.Self, nil, a.logout, operation{
+			summary: "End the caller's own login", answer: client.Token{}, errors: []client.Code{client.CodeConflict},
+		}},
 		{http.MethodGet, "/v1/whoami", acl.Read, acl.Self, nil, a.whoami, operation{
 			summary: "Who calls, and what he may do", answer: client.Whoami{},
 		}},

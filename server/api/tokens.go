@@ -53,7 +53,7 @@ func (a *API) show(r state.Reader, accessor string) (out client.Token, rec acl.T
 func shape(t acl.Token, now time.Time) client.Token {
 	return client.Token{
 		Accessor: t.Accessor, Description: t.Description, Policies: t.Policies, Roles: t.Roles, Created: t.Created, Expires: t.Expires,
-		CreatedBy: t.CreatedBy, Rotated: t.Rotated, Expired: t.Expired(now),
+		CreatedBy: t.CreatedBy, Rotated: t.Rotated, Expired: t.Expired(now), User: t.User, Groups: t.Groups,
 	}
 }
 
@@ -196,8 +196,8 @@ func (a *API) updateToken(c *call) (any, error) {
 		if !ok {
 			return a.noToken(c, tx)
 		}
-		if t.Expired(now) {
-			return ended(t)
+		if err := changeable(t, now); err != nil {
+			return err
 		}
 		if err := mayHold(tx, c.who, t); err != nil {
 			return err // a stronger token is not the caller's to change
@@ -240,8 +240,16 @@ func (a *API) updateToken(c *call) (any, error) {
 	return out, nil
 }
 
-func ended(t acl.Token) error {
-	return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("token %s has expired", t.Label()), Next: "create another one"}
+// changeable refuses a token that has ended, and a login: whoever got a new secret for one would act under the person's name.
+func changeable(t acl.Token, now time.Time) error {
+	switch {
+	case t.Expired(now):
+		return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("token %s has expired", t.Label()), Next: "create another one"}
+	case t.User != "":
+		return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("token %s is a person's login", t.Label()), Next: "it can only be deleted"}
+	default:
+		return nil
+	}
 }
 
 func last(t acl.Token) error {
@@ -308,8 +316,8 @@ func (a *API) rotateToken(c *call) (any, error) {
 		if !ok {
 			return a.noToken(c, tx)
 		}
-		if t.Expired(now) {
-			return ended(t)
+		if err := changeable(t, now); err != nil {
+			return err
 		}
 		if err := mayHold(tx, c.who, t); err != nil {
 			return err
@@ -398,9 +406,9 @@ func (a *API) lastAdmin(tx *state.Tx, t acl.Token) bool {
 	return true
 }
 
-// admin reports whether a token may do everything.
+// admin reports whether a token may do everything. A login does not count: it ends soon.
 func (a *API) admin(tx *state.Tx, t acl.Token) bool {
-	return t.Identity(a.cfg.Now(), tx.Snapshot().Access()).Covers(catalog.BuiltinPolicies()[0].Rules[0])
+	return t.User == "" && t.Identity(a.cfg.Now(), tx.Snapshot().Access()).Covers(catalog.BuiltinPolicies()[0].Rules[0])
 }
 
 func (a *API) whoami(c *call) (any, error) {

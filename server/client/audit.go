@@ -50,14 +50,15 @@ type AuditRecord struct {
 	Server string     `json:"server"`
 	Event  AuditEvent `json:"event"`
 	// Detail and Count belong to events that are no requests. Detail also says why the
-	// proof of a host was refused.
+	// proof of a host was refused, and what a login has shown.
 	Detail string `json:"detail,omitempty"`
 	Count  uint64 `json:"count,omitempty"`
 
 	// RequestID is what the caller was told, and what the server's log has.
 	RequestID string `json:"request_id,omitempty"`
 	// Who is the caller: "token:9f3a66f01b77c2d4", "local:admin-socket",
-	// "node:vm-a" or "anonymous". Title is what people call it, and proves nothing.
+	// "user:ada@example.com", "node:vm-a" or "anonymous".
+	// Title is what people call it, and proves nothing.
 	Who    string `json:"who,omitempty"`
 	Title  string `json:"title,omitempty"`
 	Remote string `json:"remote,omitempty"`

@@ -19,6 +19,10 @@ type Token struct {
 	Roles    []string   `json:"roles,omitempty"`
 	Created  time.Time  `json:"created"`
 	Expires  *time.Time `json:"expires,omitempty"`
+	// User is the person who got the token by logging in. Such a token has no policies or roles
+	// of its own, but those that name one of its Groups.
+	User   string   `json:"user,omitempty"`
+	Groups []string `json:"groups,omitempty"`
 	// CreatedBy is who made it, such as "token:9f3a66f01b77c2d4"; absent for the
 	// first one.
 	CreatedBy string `json:"created_by,omitempty"`

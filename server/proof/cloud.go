@@ -36,7 +36,7 @@ func (c *Checker) AWS(rule catalog.AWSProof, document string) (Verified, error) 
 	if message.Verify() != nil {
 		return Verified{}, errSignature
 	}
-	all, err := parseClaims(message.Content)
+	all, err := ParseClaims(message.Content)
 	if err != nil {
 		return Verified{}, err
 	}
@@ -96,7 +96,7 @@ func (c *Checker) Azure(rule catalog.AzureProof, document string, challenge ca.C
 	case err != nil:
 		return Verified{}, fmt.Errorf("the certificate of its signer: %w", err)
 	}
-	all, err := parseClaims(message.Content)
+	all, err := ParseClaims(message.Content)
 	if err != nil {
 		return Verified{}, err
 	}

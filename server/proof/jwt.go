@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"slices"
 	"strconv"
@@ -68,8 +69,18 @@ func (c *Checker) payload(ctx context.Context, from source, token string) ([]byt
 	return nil, errors.New("its signature is not of the issuer's keys")
 }
 
+// IDToken is JWT for a token that the server has fetched from an OIDC provider itself. Nobody else gets it, so it may live long.
+func (c *Checker) IDToken(ctx context.Context, rule catalog.JWTProof, token string) (catalog.Claims, error) {
+	payload, err := c.payload(ctx, source{url: rule.JWKSURL, roots: rule.CAPEM}, token)
+	if err != nil {
+		return nil, err
+	}
+	verified, err := c.read(rule, token, payload, math.MaxInt64)
+	return verified.Claims, err
+}
+
 // read checks the registered claims, and returns all.
-func (c *Checker) read(rule catalog.JWTProof, token string, payload []byte) (Verified, error) {
+func (c *Checker) read(rule catalog.JWTProof, token string, payload []byte, longest time.Duration) (Verified, error) {
 	var registered jwt.Claims
 	if err := json.Unmarshal(payload, &registered); err != nil {
 		return Verified{}, fmt.Errorf("its claims: %w", err)
@@ -84,13 +95,13 @@ func (c *Checker) read(rule catalog.JWTProof, token string, payload []byte) (Ver
 		return Verified{}, errors.New("it never expires: use one that is good for minutes")
 	case now.After(registered.Expiry.Time().Add(leeway)):
 		return Verified{}, fmt.Errorf("it expired at %s", registered.Expiry.Time().UTC().Format(time.RFC3339))
-	case registered.Expiry.Time().Sub(now) > maxLife:
-		return Verified{}, fmt.Errorf("it is good until %s: use one that ends within %s", registered.Expiry.Time().UTC().Format(time.RFC3339), maxLife)
+	case registered.Expiry.Time().Sub(now) > longest:
+		return Verified{}, fmt.Errorf("it is good until %s: use one that ends within %s", registered.Expiry.Time().UTC().Format(time.RFC3339), longest)
 	case registered.NotBefore != nil && now.Add(leeway).Before(registered.NotBefore.Time()),
 		registered.IssuedAt != nil && now.Add(leeway).Before(registered.IssuedAt.Time()):
 		return Verified{}, fmt.Errorf("it is not valid yet at %s, the time of this server: set the clocks", now.UTC().Format(time.RFC3339))
 	}
-	claims, err := parseClaims(payload)
+	claims, err := ParseClaims(payload)
 	if err != nil {
 		return Verified{}, err
 	}
@@ -99,8 +110,8 @@ func (c *Checker) read(rule catalog.JWTProof, token string, payload []byte) (Ver
 	return Verified{Claims: claims, ID: hex.EncodeToString(id[:]), Issued: registered.IssuedAt.Time(), Expires: registered.Expiry.Time().Add(leeway)}, nil
 }
 
-// parseClaims reads a JSON object.
-func parseClaims(payload []byte) (catalog.Claims, error) {
+// ParseClaims reads a JSON object.
+func ParseClaims(payload []byte) (catalog.Claims, error) {
 	d := json.NewDecoder(bytes.NewReader(payload))
 	d.UseNumber()
 	var all map[string]any

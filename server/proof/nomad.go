@@ -108,7 +108,7 @@ func (c *Checker) Nomad(ctx context.Context, rule catalog.NomadProof, clusters N
 	if err != nil {
 		return Verified{}, err
 	}
-	v, err := c.read(catalog.JWTProof{Audience: rule.Audience, Issuer: rule.Issuer}, token, payload)
+	v, err := c.read(catalog.JWTProof{Audience: rule.Audience, Issuer: rule.Issuer}, token, payload, maxLife)
 	if err != nil {
 		return Verified{}, err
 	}

@@ -162,5 +162,5 @@ func (c *Checker) JWT(ctx context.Context, rule catalog.JWTProof, token string) 
 	if err != nil {
 		return Verified{}, err
 	}
-	return c.read(rule, token, payload)
+	return c.read(rule, token, payload, maxLife)
 }

@@ -7,6 +7,14 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
+// groupsLevel is the feature level of a policy or role: an older server would give the groups no rights.
+func groupsLevel(groups []string) int {
+	if len(groups) > 0 {
+		return 3
+	}
+	return 1
+}
+
 // needLevel raises the feature level of the cluster to what a write needs, if every member
 // knows it. It rises no earlier, so that an upgrade can be taken back until something new is used.
 func (tx *Tx) needLevel(need int, what string) error {

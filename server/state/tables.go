@@ -148,12 +148,14 @@ var (
 	// See also Snapshot.Access.
 	Policies = &Table[string, catalog.Policy]{
 		kind: "policy", encode: encodeName, decode: decodeName,
-		read: named(func(p catalog.Policy) string { return p.Name }),
+		read:  named(func(p catalog.Policy) string { return p.Name }),
+		level: func(p catalog.Policy) int { return groupsLevel(p.Groups) },
 	}
 	// Roles holds lists of policies, by name.
 	Roles = &Table[string, catalog.Role]{
 		kind: "role", encode: encodeName, decode: decodeName,
-		read: named(func(r catalog.Role) string { return r.Name }),
+		read:  named(func(r catalog.Role) string { return r.Name }),
+		level: func(r catalog.Role) int { return groupsLevel(r.Groups) },
 	}
 	// JoinRules says which hosts are admitted without a join token, by name.
 	JoinRules = &Table[string, catalog.JoinRule]{

@@ -153,7 +153,7 @@ func (a *App) token() (ca.Secret, error) {
 	case a.TokenFile != "":
 		a.tokenFrom = "--token-file " + path
 	case kept != "" && (a.ContextName != "" || text == "" && path == ""):
-		a.tokenFrom = "your context: meshctl login keeps another"
+		a.tokenFrom = "your context: meshctl login keeps another, and meshctl login --oidc renews a login"
 		return ca.NewSecret([]byte(kept)), nil
 	case text != "":
 		a.tokenFrom = "MESH_TOKEN"

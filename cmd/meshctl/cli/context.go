@@ -157,22 +157,36 @@ func (c contexts) unknown(name string) error {
 // LoginCommand returns the command login.
 func (a *App) LoginCommand() *cobra.Command {
 	var name, fingerprint string
+	var sso oidcLogin
 	c := &cobra.Command{
-		Use: "login ADDRESS", Short: "keep how a mesh is reached as a context, and make it the current one", Args: Exactly(1, "the address of a server, or of several with commas between them"),
+		Use: "login ADDRESS", Short: "keep how a mesh is reached as a context, and make it the current one",
+		Args: func(cmd *cobra.Command, args []string) error {
+			if sso.wanted() && len(args) == 0 {
+				return nil
+			}
+			return Exactly(1, "the address of a server, or of several with commas between them")(cmd, args)
+		},
 		Long: `login keeps the address of a mesh, its roots and a token in
 ~/.config/meshctl/config.hcl, which only you can read.
 
 The server is known by its roots, from --ca-cert or MESH_CACERT, or by their
 fingerprint, which "meshd server fingerprint" prints on it: then the server is asked
 for the roots. One of both it has to be: no server is trusted unseen. The token comes from --token-file,
-MESH_TOKEN, MESH_TOKEN_FILE or standard input; on a terminal you are asked for it.`,
-		Example: "  meshctl login 10.0.0.11 --name prod --fingerprint sha256:1f0c…\n  meshctl login 10.0.0.11,10.0.0.12,10.0.0.13 --ca-cert roots.pem < mesh.token",
+MESH_TOKEN, MESH_TOKEN_FILE or standard input; on a terminal you are asked for it.
+
+With --oidc you log in at your organization's provider instead, and get a token that
+ends by itself. Without an address, that renews the login of the current context.`,
+		Example: "  meshctl login 10.0.0.11 --name prod --fingerprint sha256:1f0c…\n  meshctl login 10.0.0.11,10.0.0.12,10.0.0.13 --ca-cert roots.pem < mesh.token\n  meshctl login --oidc",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.login(cmd, args[0], name, fingerprint)
+			if len(args) == 0 {
+				return a.loginAgain(cmd, name, fingerprint, sso)
+			}
+			return a.login(cmd, args[0], name, fingerprint, sso)
 		},
 	}
 	c.Flags().StringVar(&name, "name", "", "the context's name (default: the first label of the trust domain)")
 	c.Flags().StringVar(&fingerprint, "fingerprint", "", `SHA-256 of the server's roots, as "meshd server fingerprint" prints it`)
+	sso.flags(c)
 	return c
 }
 
@@ -199,12 +213,15 @@ func (a *App) loginRoots(cmd *cobra.Command, address, fingerprint string) (strin
 	return string(PEM(roots)), nil
 }
 
-func (a *App) login(cmd *cobra.Command, address, name, fingerprint string) error {
+func (a *App) login(cmd *cobra.Command, address, name, fingerprint string, sso oidcLogin) error {
+	if sso.wanted() && strings.HasPrefix(address, "unix://") {
+		return Usage("the admin socket needs no login: give --oidc the address of a server")
+	}
 	all, err := a.readContexts()
 	if err != nil {
 		return err
 	}
-	one := meshContext{Address: address, Namespace: a.first(a.Namespace, "MESH_NAMESPACE", "")}
+	one := meshContext{Address: address, Namespace: a.first(a.Namespace, "MESH_NAMESPACE", a.chosen.Namespace)}
 	cfg := client.Config{Address: address}
 	if !strings.HasPrefix(address, "unix://") {
 		if one.Roots, err = a.loginRoots(cmd, address, fingerprint); err != nil {
@@ -213,7 +230,12 @@ func (a *App) login(cmd *cobra.Command, address, name, fingerprint string) error
 		if cfg.Roots, err = parseRoots(one.Roots); err != nil {
 			return err
 		}
-		if cfg.Token, err = a.loginToken(cmd.Context()); err != nil {
+		if sso.wanted() {
+			cfg.Token, err = sso.token(cmd, a, cfg)
+		} else {
+			cfg.Token, err = a.loginToken(cmd.Context())
+		}
+		if err != nil {
 			return err
 		}
 		one.Token = string(cfg.Token.Reveal())

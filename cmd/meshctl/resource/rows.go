@@ -28,8 +28,8 @@ var views = map[client.Kind]view{
 	client.KindInstance:  {[]string{"SERVICE", "NODE", "ID", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "PORTS", "EXTERNAL", "TAGS", "CHECKS"}, 5, rowOf(instanceRow)},
 	client.KindIntention: {[]string{"SOURCE", "DESTINATION", "DECISION", "EXPIRES", "REASON", "REVISION"}, 5, rowOf(intentionRow)},
 	client.KindSet:       {[]string{"NAME", "RESOURCES", "UPDATED", "BY", "MEMBERS"}, 4, rowOf(setRow)},
-	client.KindPolicy:    {[]string{"NAME", "RULES", "DESCRIPTION"}, 0, rowOf(policyRow)},
-	client.KindRole:      {[]string{"NAME", "POLICIES", "DESCRIPTION"}, 0, rowOf(roleRow)},
+	client.KindPolicy:    {[]string{"NAME", "RULES", "DESCRIPTION", "GROUPS"}, 3, rowOf(policyRow)},
+	client.KindRole:      {[]string{"NAME", "POLICIES", "DESCRIPTION", "GROUPS"}, 3, rowOf(roleRow)},
 	client.KindJoinRule:  {[]string{"NAME", "NODE", "MAY RUN"}, 0, rowOf(joinRuleRow)},
 	client.KindRoute:     {[]string{"NAME", "RULES", "FAULT ENDS", "OVERRIDE FROM", "REVISION"}, 3, rowOf(routeRow)},
 
@@ -168,7 +168,7 @@ func policyRow(_ *cli.App, i client.Item, spec catalog.Policy, _ noStatus) []str
 	for _, r := range spec.Rules {
 		rules = append(rules, RuleText(r))
 	}
-	return []string{i.Name, strings.Join(rules, "; "), spec.Description}
+	return []string{i.Name, strings.Join(rules, "; "), spec.Description, strings.Join(spec.Groups, ",")}
 }
 
 // RuleText is a rule in a line: "read,write service,intention shop/api-*".
@@ -185,7 +185,7 @@ func RuleText(r catalog.PolicyRule) string {
 }
 
 func roleRow(_ *cli.App, i client.Item, spec catalog.Role, _ noStatus) []string {
-	return []string{i.Name, strings.Join(spec.Policies, ","), spec.Description}
+	return []string{i.Name, strings.Join(spec.Policies, ","), spec.Description, strings.Join(spec.Groups, ",")}
 }
 
 func joinRuleRow(_ *cli.App, i client.Item, spec catalog.JoinRule, _ noStatus) []string {

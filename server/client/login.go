@@ -1,0 +1,80 @@
+package client
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/base64"
+	"net/http"
+	"time"
+)
+
+// LoginMethods says how people can log in.
+type LoginMethods struct {
+	OIDC   bool   `json:"oidc"`
+	Issuer string `json:"issuer,omitempty"`
+}
+
+// LoginStart begins a login. The servers keep nothing of it, so any of them can finish it.
+type LoginStart struct {
+	// CodeChallenge is that of a random verifier of 43 to 128 characters, which the caller keeps.
+	CodeChallenge string `json:"code_challenge"`
+	// RedirectURI is where the provider sends the browser, with a code and State. A device has neither.
+	RedirectURI string `json:"redirect_uri,omitempty"`
+	State       string `json:"state,omitempty"`
+}
+
+// CodeChallenge returns the S256 challenge of a verifier (RFC 7636).
+func CodeChallenge(verifier string) string {
+	sum := sha256.Sum256([]byte(verifier))
+	return base64.RawURLEncoding.EncodeToString(sum[:])
+}
+
+// LoginPrompt says where the person logs in. All but URL is for a device (RFC 8628).
+type LoginPrompt struct {
+	URL        string `json:"url"`
+	UserCode   string `json:"user_code,omitempty"`
+	DeviceCode string `json:"device_code,omitempty"`
+	// Interval is the time between calls of FinishLogin, and ExpiresIn the time for all, in seconds.
+	Interval  int `json:"interval,omitempty"`
+	ExpiresIn int `json:"expires_in,omitempty"`
+}
+
+// LoginGrant finishes a login: with Code and RedirectURI, or with DeviceCode.
+type LoginGrant struct {
+	CodeVerifier string `json:"code_verifier"`
+	Code         string `json:"code,omitempty"`
+	RedirectURI  string `json:"redirect_uri,omitempty"`
+	DeviceCode   string `json:"device_code,omitempty"`
+}
+
+// Login is a person's token.
+type Login struct {
+	// Pending says that the person has not confirmed a device yet, and SlowDown that the interval must grow by 5 s.
+	Pending  bool `json:"pending,omitempty"`
+	SlowDown bool `json:"slow_down,omitempty"`
+
+	Secret string `json:"secret,omitempty"`
+	User   string `json:"user,omitempty"`
+	// Groups are those of the person that a policy or role names, and Policies what they give now.
+	Groups   []string  `json:"groups,omitempty"`
+	Policies []string  `json:"policies,omitempty"`
+	Expires  time.Time `json:"expires,omitzero"`
+}
+
+// StartLogin begins a login in a browser, or on another device if there is no RedirectURI. It needs no token.
+func (c *Client) StartLogin(ctx context.Context, start LoginStart) (LoginPrompt, error) {
+	if start.RedirectURI == "" {
+		return do[LoginPrompt](ctx, c, http.MethodPost, "/v1/login/device", start)
+	}
+	return do[LoginPrompt](ctx, c, http.MethodPost, "/v1/login/start", start)
+}
+
+// FinishLogin trades the provider's code for a token.
+func (c *Client) FinishLogin(ctx context.Context, grant LoginGrant) (Login, error) {
+	return do[Login](ctx, c, http.MethodPost, "/v1/login/token", grant)
+}
+
+// Logout ends the caller's token, which must be that of a login.
+func (c *Client) Logout(ctx context.Context) (Token, error) {
+	return do[Token](ctx, c, http.MethodPost, "/v1/logout", nil)
+}

@@ -1,0 +1,104 @@
+package oidc
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/catalog"
+)
+
+// Lifetimes of a login. It is not renewed, so this is how long a person keeps rights that the provider has taken away.
+const (
+	defaultTTL = time.Hour
+	minTTL     = time.Minute
+	maxTTL     = 24 * time.Hour
+)
+
+// Config is the block oidc of server.hcl.
+type Config struct {
+	// Issuer is exactly the claim iss of the provider's tokens.
+	Issuer   string `json:"issuer"`
+	ClientID string `json:"client_id"`
+	// ClientSecretFile is read for each login. A public client has none.
+	ClientSecretFile string `json:"client_secret_file,omitempty"`
+	// TLSCAFile has the roots of the provider's TLS certificates; the system's by default.
+	TLSCAFile string `json:"tls_ca_file,omitempty"`
+	// Scopes are asked for beside openid. By default: email, profile, and groups if the provider lists it.
+	Scopes []string `json:"scopes,omitempty"`
+	// UserClaim names the person. By default it is email, or sub if that is missing or marked as unverified.
+	UserClaim string `json:"user_claim,omitempty"`
+	// GroupsClaim is groups by default. A dot leads into an object.
+	GroupsClaim string `json:"groups_claim,omitempty"`
+	// RedirectURIs are the addresses of the web UI. meshctl's on loopback is always allowed.
+	RedirectURIs []string         `json:"redirect_uris,omitempty"`
+	TokenTTL     catalog.Duration `json:"token_ttl,omitzero"`
+}
+
+// Validate reports every problem as catalog.FieldErrors. It does no I/O.
+func (c *Config) Validate() error {
+	var p catalog.Problems
+	if !isHTTPS(c.Issuer) || strings.Contains(c.Issuer, "?") || strings.Contains(c.Issuer, discoveryPath) {
+		p.Add("issuer", "write the provider's https:// URL, without %s", discoveryPath)
+	}
+	if c.ClientID == "" {
+		p.Add("client_id", "missing: register a client at the provider")
+	}
+	for _, file := range [][2]string{{"client_secret_file", c.ClientSecretFile}, {"tls_ca_file", c.TLSCAFile}} {
+		if file[1] != "" && !filepath.IsAbs(file[1]) {
+			p.Add(file[0], "write the absolute path of a file")
+		}
+	}
+	for i, uri := range c.RedirectURIs {
+		if !isHTTPS(uri) {
+			p.Add(fmt.Sprintf("redirect_uris[%d]", i), "%q is no address such as https://mesh.example.com:7400/ui/; that of meshctl needs no entry", uri)
+		}
+	}
+	if ttl := c.TokenTTL.Std(); ttl != 0 && (ttl < minTTL || ttl > maxTTL) {
+		p.Add("token_ttl", "%s is out of range: write %s to %s", ttl, minTTL, maxTTL)
+	}
+	return p.Err()
+}
+
+// CheckFiles reads the files that a login needs. A nil Config has none.
+func (c *Config) CheckFiles() error {
+	if c == nil {
+		return nil
+	}
+	_, noSecret := c.secret()
+	_, noRoots := c.roots()
+	return errors.Join(noSecret, noRoots)
+}
+
+func (c *Config) secret() (string, error) {
+	if c.ClientSecretFile == "" {
+		return "", nil
+	}
+	secret, err := pemfile.Secret(c.ClientSecretFile)
+	if err != nil {
+		return "", fmt.Errorf("oidc.client_secret_file: %w", err)
+	}
+	return secret, nil
+}
+
+// roots returns PEM, or nothing for the system's roots.
+func (c *Config) roots() ([]byte, error) {
+	if c.TLSCAFile == "" {
+		return nil, nil
+	}
+	certs, err := pemfile.Certificates(c.TLSCAFile)
+	if err != nil {
+		return nil, fmt.Errorf("oidc.tls_ca_file: %w", err)
+	}
+	return ca.Chain(certs).PEM(), nil
+}
+
+func isHTTPS(text string) bool {
+	u, err := url.Parse(text)
+	return err == nil && u.Scheme == "https" && u.Hostname() != "" && u.User == nil
+}

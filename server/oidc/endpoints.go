@@ -1,0 +1,133 @@
+package oidc
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	discoveryPath = "/.well-known/openid-configuration"
+	keepDiscovery = 10 * time.Minute
+	callTimeout   = 5 * time.Second
+	maxAnswer     = 1 << 20
+)
+
+// endpoints is what the provider says of itself (OpenID Connect Discovery, section 3), and the way there.
+type endpoints struct {
+	Issuer        string   `json:"issuer"`
+	Authorization string   `json:"authorization_endpoint"`
+	Token         string   `json:"token_endpoint"`
+	Keys          string   `json:"jwks_uri"`
+	Device        string   `json:"device_authorization_endpoint"`
+	UserInfo      string   `json:"userinfo_endpoint"`
+	Scopes        []string `json:"scopes_supported"`
+	AuthMethods   []string `json:"token_endpoint_auth_methods_supported"`
+
+	roots     []byte // PEM
+	transport *http.Transport
+	fetched   time.Time
+}
+
+// discover is called at a login and not at the start, so that a server never waits for the provider.
+func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
+	if e := p.known.Load(); e != nil && time.Since(e.fetched) < keepDiscovery {
+		return e, nil
+	}
+	roots, err := p.config.roots()
+	if err != nil {
+		return nil, unavailable(err)
+	}
+	trust := &tls.Config{MinVersion: tls.VersionTLS12}
+	if roots != nil {
+		trust.RootCAs = x509.NewCertPool()
+		trust.RootCAs.AppendCertsFromPEM(roots)
+	}
+	e := &endpoints{roots: roots, fetched: time.Now(), transport: &http.Transport{
+		Proxy: http.ProxyFromEnvironment, TLSClientConfig: trust, TLSHandshakeTimeout: callTimeout, DisableKeepAlives: true,
+	}}
+	if err := e.call(ctx, strings.TrimSuffix(p.config.Issuer, "/")+discoveryPath, "", nil, e); err != nil {
+		return nil, unavailable(err)
+	}
+	if e.Issuer != p.config.Issuer {
+		return nil, unavailable(fmt.Errorf("it calls itself %.200q, and oidc.issuer is %q", e.Issuer, p.config.Issuer))
+	}
+	for _, address := range []string{e.Authorization, e.Token, e.Keys} {
+		if !isHTTPS(address) {
+			return nil, unavailable(fmt.Errorf("its endpoint %.200q is no https:// URL", address))
+		}
+	}
+	p.known.Store(e)
+	return e, nil
+}
+
+// refusal is an error answer of OAuth (RFC 6749, section 5.2).
+type refusal struct {
+	Code        string `json:"error"`
+	Description string `json:"error_description"`
+}
+
+func (r *refusal) Error() string {
+	return fmt.Sprintf("the provider says %.300q", strings.TrimSuffix(r.Code+": "+r.Description, ": "))
+}
+
+// post sends a form as the registered client.
+func (p *Provider) post(ctx context.Context, e *endpoints, address string, form url.Values, out any) error {
+	secret, err := p.config.secret()
+	if err != nil {
+		return err
+	}
+	form.Set("client_id", p.config.ClientID)
+	authorization := ""
+	switch {
+	case secret == "":
+	case slices.Contains(e.AuthMethods, "client_secret_post") && !slices.Contains(e.AuthMethods, "client_secret_basic"):
+		form.Set("client_secret", secret)
+	default: // both parts are escaped: RFC 6749, section 2.3.1
+		authorization = "Basic " + base64.StdEncoding.EncodeToString([]byte(url.QueryEscape(p.config.ClientID)+":"+url.QueryEscape(secret)))
+	}
+	return e.call(ctx, address, authorization, form, out)
+}
+
+// call posts form, or gets if there is none. It follows no redirect.
+func (e *endpoints) call(ctx context.Context, address, authorization string, form url.Values, out any) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, strings.NewReader(form.Encode()))
+	if err != nil || !isHTTPS(address) {
+		return fmt.Errorf("its endpoint %.200q is no https:// URL", address)
+	}
+	req.Header.Set("Accept", "application/json")
+	if form != nil {
+		req.Method = http.MethodPost
+		req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	}
+	if authorization != "" {
+		req.Header.Set("Authorization", authorization)
+	}
+	resp, err := e.transport.RoundTrip(req)
+	if err != nil {
+		return fmt.Errorf("%s: %w", address, err)
+	}
+	defer resp.Body.Close() //nolint:errcheck // it was only read
+	answer := json.NewDecoder(io.LimitReader(resp.Body, maxAnswer))
+	if resp.StatusCode != http.StatusOK {
+		if refused := new(refusal); answer.Decode(refused) == nil && refused.Code != "" {
+			return fmt.Errorf("%s: %w", address, refused)
+		}
+		return fmt.Errorf("%s: HTTP status %d", address, resp.StatusCode)
+	}
+	if err := answer.Decode(out); err != nil {
+		return fmt.Errorf("%s: read the answer: %w", address, err)
+	}
+	return nil
+}

@@ -1,0 +1,198 @@
+// Package oidc finds out who a person is, as the client of an OpenID Connect provider: by the code flow with PKCE, or by the device
+// flow. The server redeems the code itself. So the client secret and the provider's tokens never leave it, no ID token is accepted
+// from a caller, and a web page needs to talk to its own origin only. Nothing is kept between the steps of a login.
+//
+// Errors are *client.Error, but for ErrPending and ErrSlowDown.
+package oidc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/proof"
+)
+
+// Why a device has to ask again.
+var (
+	ErrPending  = errors.New("the person has not confirmed yet")
+	ErrSlowDown = fmt.Errorf("%w, and the provider is asked too often", ErrPending)
+)
+
+var (
+	// pkce is the form of a verifier and of a challenge (RFC 7636, section 4).
+	pkce = regexp.MustCompile(`^[A-Za-z0-9._~-]{43,128}$`)
+	// loopback is where meshctl listens, on any port (RFC 8252, section 7.3).
+	loopback = regexp.MustCompile(`^http://127\.0\.0\.1:[0-9]{1,5}/callback$`)
+)
+
+// Provider is safe for concurrent use.
+type Provider struct {
+	config  Config
+	checker *proof.Checker
+	known   atomic.Pointer[endpoints]
+	callers callers
+}
+
+// New returns the provider of a valid configuration, and nil for none.
+func New(config *Config) *Provider {
+	if config == nil {
+		return nil
+	}
+	return &Provider{config: *config, checker: proof.New()}
+}
+
+// Issuer returns the provider's URL.
+func (p *Provider) Issuer() string { return p.config.Issuer }
+
+// TokenTTL returns how long a login lasts.
+func (p *Provider) TokenTTL() time.Duration { return cmp.Or(p.config.TokenTTL.Std(), defaultTTL) }
+
+// begin returns the parameters that both flows start with.
+func (p *Provider) begin(ctx context.Context, start client.LoginStart) (*endpoints, url.Values, error) {
+	if !pkce.MatchString(start.CodeChallenge) {
+		return nil, nil, invalid("code_challenge", "write the SHA-256 of the verifier in base64url, without padding")
+	}
+	e, err := p.discover(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	scopes := p.config.Scopes
+	if scopes == nil {
+		if scopes = []string{"email", "profile"}; slices.Contains(e.Scopes, "groups") {
+			scopes = append(scopes, "groups")
+		}
+	}
+	if !slices.Contains(scopes, "openid") {
+		scopes = append([]string{"openid"}, scopes...)
+	}
+	return e, url.Values{
+		"client_id": {p.config.ClientID}, "scope": {strings.Join(scopes, " ")},
+		"code_challenge": {start.CodeChallenge}, "code_challenge_method": {"S256"},
+	}, nil
+}
+
+func (p *Provider) checkRedirect(uri string) error {
+	if loopback.MatchString(uri) || slices.Contains(p.config.RedirectURIs, uri) {
+		return nil
+	}
+	return invalid("redirect_uri", fmt.Sprintf("%.200q is not allowed: add it to oidc.redirect_uris in server.hcl, and at the provider", uri))
+}
+
+// Start returns where to send a browser.
+func (p *Provider) Start(ctx context.Context, start client.LoginStart) (client.LoginPrompt, error) {
+	if err := p.checkRedirect(start.RedirectURI); err != nil {
+		return client.LoginPrompt{}, err
+	}
+	if start.State == "" {
+		return client.LoginPrompt{}, invalid("state", "missing: send a random text, and compare it when the browser returns")
+	}
+	e, query, err := p.begin(ctx, start)
+	if err != nil {
+		return client.LoginPrompt{}, err
+	}
+	query.Set("response_type", "code")
+	query.Set("redirect_uri", start.RedirectURI)
+	query.Set("state", start.State)
+	query.Set("nonce", start.CodeChallenge) // binds the code to the verifier even at a provider that ignores PKCE
+	separator := "?"
+	if strings.Contains(e.Authorization, "?") {
+		separator = "&"
+	}
+	return client.LoginPrompt{URL: e.Authorization + separator + query.Encode()}, nil
+}
+
+// StartDevice returns a code for the person to confirm elsewhere.
+func (p *Provider) StartDevice(ctx context.Context, start client.LoginStart) (client.LoginPrompt, error) {
+	const otherwise = "allow the device flow for the client, or use meshctl login --oidc --device=false and forward its port with ssh -L"
+	e, form, err := p.begin(ctx, start)
+	if err != nil {
+		return client.LoginPrompt{}, err
+	}
+	if e.Device == "" {
+		return client.LoginPrompt{}, &client.Error{Code: client.CodeNotFound, Message: "the OIDC provider has no device flow", Next: otherwise}
+	}
+	var answer struct {
+		client.LoginPrompt
+		URI       string `json:"verification_uri"`
+		Complete  string `json:"verification_uri_complete"`
+		GoogleURI string `json:"verification_url"`
+	}
+	if err := p.post(ctx, e, e.Device, form, &answer); err != nil {
+		failure := unavailable(err)
+		if r, ok := errors.AsType[*refusal](err); ok && r.Code != "invalid_client" {
+			failure.Next = otherwise
+		}
+		return client.LoginPrompt{}, failure
+	}
+	prompt := answer.LoginPrompt
+	prompt.URL, prompt.Interval = cmp.Or(answer.Complete, answer.URI, answer.GoogleURI), cmp.Or(prompt.Interval, 5)
+	if !isHTTPS(prompt.URL) || prompt.DeviceCode == "" || catalog.CheckDescription(prompt.UserCode) != nil {
+		return client.LoginPrompt{}, unavailable(errors.New("its answer lacks the codes or an https:// URL"))
+	}
+	return prompt, nil
+}
+
+// Finish redeems a code, and returns who has logged in.
+func (p *Provider) Finish(ctx context.Context, grant client.LoginGrant) (Person, error) {
+	var form url.Values
+	var nonce string
+	switch {
+	case !pkce.MatchString(grant.CodeVerifier):
+		return Person{}, invalid("code_verifier", "write the 43 to 128 characters whose challenge began the login")
+	case (grant.Code == "") == (grant.DeviceCode == ""):
+		return Person{}, invalid("code", "send either code or device_code")
+	case grant.Code == "":
+		form = url.Values{"grant_type": {"urn:ietf:params:oauth:grant-type:device_code"}, "device_code": {grant.DeviceCode}}
+	default:
+		if err := p.checkRedirect(grant.RedirectURI); err != nil {
+			return Person{}, err
+		}
+		form = url.Values{"grant_type": {"authorization_code"}, "code": {grant.Code}, "redirect_uri": {grant.RedirectURI}}
+		nonce = client.CodeChallenge(grant.CodeVerifier)
+	}
+	form.Set("code_verifier", grant.CodeVerifier)
+	e, err := p.discover(ctx)
+	if err != nil {
+		return Person{}, err
+	}
+	var answer tokens
+	if err = p.post(ctx, e, e.Token, form, &answer); err == nil {
+		return p.identify(ctx, e, answer, nonce)
+	}
+	if r, ok := errors.AsType[*refusal](err); ok {
+		switch r.Code {
+		case "authorization_pending":
+			return Person{}, ErrPending
+		case "slow_down":
+			return Person{}, ErrSlowDown
+		case "invalid_grant", "access_denied", "expired_token", "authorization_declined":
+			return Person{}, refused("%v", r)
+		}
+	}
+	return Person{}, unavailable(err)
+}
+
+func invalid(field, problem string) error {
+	return &client.Error{Code: client.CodeInvalid, Message: "invalid login", Fields: []client.Field{{Field: field, Problem: problem}}}
+}
+
+func refused(format string, args ...any) error {
+	return &client.Error{Code: client.CodeUnauthorized, Message: "login refused: " + fmt.Sprintf(format, args...), Next: "log in again"}
+}
+
+func unavailable(err error) *client.Error {
+	return &client.Error{
+		Code: client.CodeUnavailable, Message: "the OIDC provider can't be used: " + err.Error(),
+		Next: "check the provider, and the block oidc in server.hcl; tokens and the admin socket work without it",
+	}
+}

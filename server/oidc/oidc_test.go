@@ -1,0 +1,53 @@
+package oidc_test
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/server/oidc/oidctest"
+)
+
+func TestMistakesInTheConfiguration(t *testing.T) {
+	provider, err := oidctest.Start(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer provider.Close()
+	for want, mistake := range map[string]func(*oidc.Config){
+		"https://":           func(c *oidc.Config) { c.Issuer = strings.Replace(c.Issuer, "https", "http", 1) },
+		"without /.well":     func(c *oidc.Config) { c.Issuer += "/.well-known/openid-configuration" },
+		"calls itself":       func(c *oidc.Config) { c.Issuer += "/" },
+		"404":                func(c *oidc.Config) { c.Issuer += "/realms/typo" },
+		"certificate":        func(c *oidc.Config) { c.TLSCAFile = "" },
+		"invalid_client":     func(c *oidc.Config) { c.ClientSecretFile = "" },
+		"client_secret_file": func(c *oidc.Config) { c.ClientSecretFile += ".missing" },
+		"token_ttl":          func(c *oidc.Config) { c.TokenTTL = 1 },
+	} {
+		config := *provider.Config
+		mistake(&config)
+		err := config.Validate()
+		if err == nil {
+			_, err = oidc.New(&config).Finish(t.Context(), client.LoginGrant{DeviceCode: "d", CodeVerifier: strings.Repeat("v", 43)})
+		}
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("error %v, want one with %q", err, want)
+		}
+	}
+}
+
+func TestOneAddressKeepsNobodyOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, admitted := oidc.New(&oidc.Config{}), 0
+		for range 1000 {
+			if _, err := p.Admit("flood"); err == nil {
+				admitted++
+			}
+		}
+		if _, err := p.Admit("person"); err != nil || admitted != 50 {
+			t.Errorf("%d of the flood were admitted, and the person got %v", admitted, err)
+		}
+	})
+}

@@ -1,0 +1,116 @@
+// Package oidctest is a stand-in for an OpenID Connect provider, at which one person is logged in and agrees to everything.
+// tests/interop/ca logs in at an independent one.
+package oidctest
+
+import (
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/server/proof/prooftest"
+)
+
+// The person.
+const (
+	User  = "ada@example.com"
+	Group = "Platform Team"
+)
+
+const clientSecret = "a secret+with/signs" //nolint:gosec // of a stand-in
+
+// StandIn is a running provider. Its Client follows redirects like a browser.
+type StandIn struct {
+	*httptest.Server
+	Config *oidc.Config
+	Signer prooftest.Signer
+
+	mu     sync.Mutex
+	issue  func(prooftest.Claims) string
+	grants map[string]url.Values // the parameters that began each open login
+}
+
+// Start starts one, and writes the files of its Config to dir. Close it.
+func Start(dir string) (*StandIn, error) {
+	s := &StandIn{Signer: prooftest.NewSigner("key-1", nil), grants: map[string]url.Values{}}
+	s.issue = s.Signer.JWT
+	s.Server = httptest.NewTLSServer(s)
+	s.Config = &oidc.Config{
+		Issuer: s.URL, ClientID: "meshd", ClientSecretFile: filepath.Join(dir, "oidc.secret"), TLSCAFile: filepath.Join(dir, "oidc.pem"),
+	}
+	return s, errors.Join(
+		os.WriteFile(s.Config.ClientSecretFile, []byte(clientSecret+"\n"), 0o600),
+		os.WriteFile(s.Config.TLSCAFile, ca.Chain{s.Certificate()}.PEM(), 0o600))
+}
+
+// Issue sets how the right claims become an ID token from now on.
+func (s *StandIn) Issue(issue func(prooftest.Claims) string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.issue = issue
+}
+
+type object = prooftest.Claims
+
+func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_ = r.ParseForm() //nolint:gosec // only tests call it
+	base, code := "https://"+r.Host, rand.Text()
+	var answer object
+	switch r.URL.Path {
+	case "/.well-known/openid-configuration":
+		answer = object{
+			"issuer": base, "authorization_endpoint": base + "/authorize", "token_endpoint": base + "/token", "jwks_uri": base + "/keys",
+			"device_authorization_endpoint": base + "/device", "userinfo_endpoint": base + "/userinfo",
+		}
+	case "/keys":
+		_ = json.Unmarshal([]byte(s.Signer.JWKS()), &answer) // our own JSON
+	case "/userinfo":
+		answer = object{"sub": "u-1", "groups": []string{Group}}
+	case "/authorize":
+		s.grants[code] = r.Form
+		w.Header().Set("Location", r.Form.Get("redirect_uri")+"?"+url.Values{"code": {code}, "state": r.Form["state"]}.Encode())
+		w.WriteHeader(http.StatusFound)
+	case "/device":
+		r.Form.Set("pending", "true")
+		s.grants[code] = r.Form
+		answer = object{"device_code": code, "user_code": "ABCD-EFGH", "verification_uri": base + "/confirm?code=" + code, "interval": 1}
+	case "/confirm":
+		s.grants[r.Form.Get("code")].Del("pending")
+	case "/token":
+		if answer = s.redeem(r, base); answer["error"] != nil {
+			w.WriteHeader(http.StatusBadRequest)
+		}
+	default:
+		w.WriteHeader(http.StatusNotFound)
+	}
+	_ = json.NewEncoder(w).Encode(answer) // the caller may be gone
+}
+
+func (s *StandIn) redeem(r *http.Request, issuer string) object {
+	code := r.Form.Get("code") + r.Form.Get("device_code")
+	begun := s.grants[code]
+	switch _, secret, _ := r.BasicAuth(); {
+	case secret != url.QueryEscape(clientSecret):
+		return object{"error": "invalid_client"}
+	case begun.Get("code_challenge") != client.CodeChallenge(r.Form.Get("code_verifier")), begun.Get("redirect_uri") != r.Form.Get("redirect_uri"):
+		return object{"error": "invalid_grant"}
+	case begun.Has("pending"):
+		return object{"error": "authorization_pending"}
+	}
+	delete(s.grants, code)
+	return object{"access_token": rand.Text(), "id_token": s.issue(object{
+		"iss": issuer, "aud": "meshd", "sub": "u-1", "exp": time.Now().Add(time.Hour).Unix(), "nonce": begun.Get("nonce"),
+		"email": User, "email_verified": true, "groups": []string{Group, "everyone"},
+	})}
+}

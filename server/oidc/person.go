@@ -1,0 +1,89 @@
+package oidc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/proof"
+)
+
+// Person is whom the provider has vouched for.
+type Person struct {
+	// Name is for people, and gives no rights. Subject is the provider's permanent ID.
+	Name, Subject string
+	Groups        []string
+}
+
+type tokens struct {
+	ID     string `json:"id_token"`
+	Access string `json:"access_token"`
+}
+
+// identify verifies the ID token (OpenID Connect Core, section 3.1.3.7). The device flow has no nonce.
+func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce string) (Person, error) {
+	rule := catalog.JWTProof{Issuer: p.config.Issuer, Audience: p.config.ClientID, JWKSURL: e.Keys, CAPEM: string(e.roots)}
+	claims, err := p.checker.IDToken(ctx, rule, t.ID)
+	switch {
+	case errors.Is(err, proof.ErrAway):
+		return Person{}, unavailable(err)
+	case err != nil:
+		return Person{}, refused("the ID token: %.300s", err)
+	case nonce != "" && single(claims, "nonce") != nonce:
+		return Person{}, refused("the ID token belongs to another login: its nonce differs")
+	case (len(claims["aud"]) > 1 || claims["azp"] != nil) && single(claims, "azp") != p.config.ClientID:
+		return Person{}, refused("the ID token was issued to another client: azp is %q", single(claims, "azp"))
+	case single(claims, "sub") == "":
+		return Person{}, refused("the ID token has no subject")
+	}
+	groups := cmp.Or(p.config.GroupsClaim, "groups")
+	person := Person{Name: p.name(claims), Subject: single(claims, "sub"), Groups: claims[groups]}
+	if (person.Name == "" || person.Groups == nil) && e.UserInfo != "" { // many providers keep their ID tokens small
+		more, err := e.userInfo(ctx, t.Access, person.Subject)
+		if err != nil {
+			return Person{}, err
+		}
+		if person.Name = cmp.Or(person.Name, p.name(more)); person.Groups == nil {
+			person.Groups = more[groups]
+		}
+	}
+	if p.config.UserClaim == "" {
+		person.Name = cmp.Or(person.Name, person.Subject)
+	}
+	if person.Name == "" {
+		return Person{}, refused("the claim %q of oidc.user_claim is missing, unverified, or no single line of text", p.config.UserClaim)
+	}
+	return person, nil
+}
+
+func (e *endpoints) userInfo(ctx context.Context, accessToken, subject string) (catalog.Claims, error) {
+	var raw json.RawMessage
+	if err := e.call(ctx, e.UserInfo, "Bearer "+accessToken, nil, &raw); err != nil {
+		return nil, unavailable(err)
+	}
+	claims, err := proof.ParseClaims(raw)
+	if err != nil || single(claims, "sub") != subject {
+		return nil, refused("the provider's userinfo is not about the subject of the ID token")
+	}
+	return claims, nil
+}
+
+// name leaves out an address that the person has merely typed: it would put another's name into the audit log.
+func (p *Provider) name(claims catalog.Claims) string {
+	claim := cmp.Or(p.config.UserClaim, "email")
+	if claim == "email" && slices.Contains(claims["email_verified"], "false") {
+		return ""
+	}
+	return single(claims, claim)
+}
+
+// single returns a claim if it is one short, printable text.
+func single(claims catalog.Claims, name string) string {
+	if values := claims[name]; len(values) == 1 && catalog.CheckDescription(values[0]) == nil {
+		return values[0]
+	}
+	return ""
+}
