@@ -51,7 +51,12 @@ func (s *scrapes) serve(ctx context.Context, inherited *os.File) error {
 		return nil
 	}
 	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(s.from, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
+	// OpenMetrics spells the label le in another way, which would begin new series. So it takes more than an Accept to get it.
+	formats := map[bool]http.Handler{}
+	for _, open := range []bool{false, true} {
+		formats[open] = promhttp.HandlerFor(s.from, promhttp.HandlerOpts{MaxRequestsInFlight: 4, EnableOpenMetrics: open})
+	}
+	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { formats[r.URL.Query().Has("exemplars")].ServeHTTP(w, r) })
 	srv := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second, WriteTimeout: 30 * time.Second, MaxHeaderBytes: 8 << 10}
 	var open sync.WaitGroup
 	srv.ConnState = func(_ net.Conn, state http.ConnState) {

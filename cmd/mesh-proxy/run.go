@@ -61,6 +61,7 @@ func run(cfg config) (code int, err error) {
 	}
 	p.plane = dataplane.New(dataplane.Config{
 		Log: p.log, Registerer: registry,
+		Deliver: feed.Deliver(cfg.feed),
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},

@@ -12,18 +12,20 @@ import (
 type chain struct {
 	outbound, inbound stage // the first of each list
 
-	routing   routeStage
-	filter    filterStage
-	mirror    mirrorStage
-	deadline  deadlineStage
-	caps      capsStage
-	retry     retryStage
-	balancing balanceStage
-	fault     faultStage
-	call      callStage
+	routing    routeStage
+	filter     filterStage
+	mirror     mirrorStage
+	deadline   deadlineStage
+	caps       capsStage
+	retry      retryStage
+	clientSpan spanStage
+	balancing  balanceStage
+	fault      faultStage
+	call       callStage
 
-	baggage baggageStage
-	deliver deliverStage
+	baggage    baggageStage
+	serverSpan spanStage
+	deliver    deliverStage
 }
 
 func newRequest(p *Plane) *request {
@@ -35,13 +37,15 @@ func newRequest(p *Plane) *request {
 		step{&r.deadline, withTimeouts}, // above retry: it covers all attempts and the pauses between them
 		step{&r.caps, always},           // above retry: a request keeps its place under the cap while it backs off
 		step{&r.retry, always},          // what follows runs once per attempt
+		step{&r.clientSpan, withSpans},  // above balancing, which forgets the attempt before
 		step{&r.balancing, always},      // below retry: each attempt gets another instance, and is held against that one
 		step{&r.fault, withRules},       // below deadline, caps and retry: a drill tests them
 		step{&r.call, always},           // last: it sends what is left of the time
 	)
 	r.inbound = r.compose(
-		step{&r.baggage, always}, // first: it marks the response after the application's own marks are gone
-		step{&r.deliver, always}, // last: only it knows whether the application got a byte
+		step{&r.baggage, always},       // first: it marks the response after the application's own marks are gone
+		step{&r.serverSpan, withSpans}, // above deliver: the application's span belongs below the proxy's
+		step{&r.deliver, always},       // last: only it knows whether the application got a byte
 	)
 	return r
 }
@@ -62,6 +66,7 @@ const (
 	always       needs = 0
 	withRules    needs = 1
 	withTimeouts needs = 2
+	withSpans    needs = 4
 )
 
 // step is a stage, and when it runs.

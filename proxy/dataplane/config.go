@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/tracing"
 )
 
 // Config configures a Plane.
@@ -22,6 +23,8 @@ type Config struct {
 	Limits     Limits
 	// Identify completes what the kernel says of a process, as feed.Identify does. If it is nil, that has to be enough.
 	Identify func(p proxy.Process, patient bool) (proxy.Process, error)
+	// Deliver hands spans to the agent; required for plans with tracing.
+	Deliver tracing.Deliver
 }
 
 // Limits bound what peers and applications can make the proxy hold. Zero fields take the defaults.

@@ -47,11 +47,14 @@ type connection struct {
 	active atomic.Int64
 	// asking says that it was one of the client, which may wait for an answer.
 	asking atomic.Bool
+	// recent is for tracing.
+	recent recentCall
 	// Only the goroutine that serves the connection touches these fields. They are set before the first byte. For HTTP, each request has
 	// a subject of its own.
 	subject
 	destination catalog.Name
 	caller      callerAddress // of HTTP from the mesh; made for the first request
+	sourceName  string        // inbound: as applications are told it
 	endpoint    string        // of a TCP session
 	subset      string
 	zone        *metrics.ZoneBytes

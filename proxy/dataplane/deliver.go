@@ -33,6 +33,7 @@ type deliverStage struct{ sender }
 func (s *deliverStage) forward() l7.Response {
 	r := s.r
 	r.addCaller(r.in)
+	r.addSource(r.in)
 	if r.ex.Mesh.Mirror {
 		r.mirrored = true
 		r.ex.Request.Fields.Add(bytesOf(l7.FieldMirror), bytesOf("1"))

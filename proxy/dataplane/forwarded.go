@@ -3,9 +3,13 @@ package dataplane
 import (
 	"net"
 	"net/netip"
+	"slices"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
 )
 
 //nolint:gochecknoglobals // constants
@@ -44,6 +48,30 @@ func forwardedBy(in *inboundRoute) catalog.Forwarded {
 	default:
 		return catalog.ForwardedFor
 	}
+}
+
+// sourceName returns NAMESPACE/SERVICE. A caller of another trust domain has its whole identity instead, or it could pass for a service
+// of this one.
+func sourceName(source spiffe.ID, in *inboundRoute) string {
+	if source.TrustDomain != in.Service.TrustDomain {
+		return source.String()
+	}
+	return metrics.ServiceLabel(source)
+}
+
+// addSource tells an application of the mesh which service calls. The caller's own mesh-source and mesh_source are gone already, but PHP
+// and some CGI servers make the same variable of any other sign between the words.
+func (r *request) addSource(in *inboundRoute) {
+	c, fields := r.conn, r.ex.Request.Fields
+	for i := len(fields) - 1; i >= 0; i-- {
+		if name := fields[i].Name; len(name) == len(l7.FieldSource) && http1.EqualFold(name[:4], "mesh") && http1.EqualFold(name[5:], "source") {
+			fields = slices.Delete(fields, i, i+1)
+		}
+	}
+	if in.Outside == nil {
+		fields = append(fields, http1.Field{Name: bytesOf(l7.FieldSource), Value: bytesOf(c.sourceName), ID: http1.MeshHeader})
+	}
+	r.ex.Request.Fields = fields
 }
 
 // addCaller adds the caller's host to the request, after the addresses that a caller of the mesh forwards for.

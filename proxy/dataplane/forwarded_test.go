@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
@@ -80,4 +81,34 @@ func TestProxyProtocol(t *testing.T) {
 	if got := exchange(t, c, "hello"); got != "hello" {
 		t.Errorf("got %q", got)
 	}
+}
+
+// TestMeshSource: the application gets the proxy's word alone, in no other spelling.
+func TestMeshSource(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, "", func(w http.ResponseWriter, r *http.Request) {
+			for name, values := range r.Header {
+				if strings.HasPrefix(name, "Mesh") {
+					_, _ = fmt.Fprint(w, name, values)
+				}
+			}
+		})
+		forged := []string{"Mesh-Source", "a/b", "Mesh-Source", "c/d", "mesh_source", "a/b", "Mesh.Source", "a/b"}
+		same(t, "inside", m.do("GET /", nil, forged...).body, "Mesh-Source[default/web]")
+		m.b.plan.Inbounds[0].Outside = &proxy.Outside{Authority: "app.example"}
+		m.b.apply()
+		same(t, "outside", m.do("GET /", nil, forged...).body, "")
+	})
+}
+
+func TestProxyProtocolSource(t *testing.T) {
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
+	m.b.plan.Inbounds[0].Delivery = catalog.Delivery{ProxyProtocol: true, ProxyProtocolSource: true}
+	m.b.apply()
+	const vector = "\xe0\x00\x0bdefault/web"
+	c, head := dial(t, m.upstream), make([]byte, 28+len(vector))
+	if _, err := io.ReadFull(c, head); err != nil || int(head[15]) != 12+len(vector) || string(head[28:]) != vector {
+		t.Errorf("got %q, %v", head, err)
+	}
+	same(t, "what follows", exchange(t, c, "hello"), "hello")
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/tracing"
 )
 
 // httpVersion is the version of HTTP on a connection.
@@ -122,6 +123,10 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 			r.try.zone.Add(rec.RequestBytes, rec.ResponseBytes)
 		}
 	}
+	var span *tracing.Span
+	if ok && r.tracer != nil {
+		span = r.endTrace(rec) // before the records: a failure may get a trace only now
+	}
 	if p.access.Enabled() {
 		p.logRequest(direction, rec, r)
 	}
@@ -136,7 +141,11 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 		return
 	}
 	r.edge.Requests[r.class(rec.Status)].Inc()
-	r.edge.Duration.Observe(rec.Duration.Seconds())
+	if span == nil {
+		r.edge.Duration.Observe(rec.Duration.Seconds())
+	} else {
+		r.edge.ObserveTraced(rec.Duration.Seconds(), span.Trace.String(), span.ID.String(), span.Failed)
+	}
 	if r.grpc {
 		p.metrics.CountGRPC(r.edge, r.status)
 	}

@@ -58,6 +58,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 		turnAway(conn, cs.NegotiatedProtocol, reason)
 		return
 	}
+	c.sourceName = sourceName(c.source, in)
 	if v != 0 {
 		p.serveHTTP(ctx, c, v, conn, l7.ConnInfo{
 			Source: c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
@@ -67,6 +68,9 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	var greeting []byte
 	if in.ProxyProtocol {
 		greeting = appendProxyHeader(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
+		if in.ProxyProtocolSource {
+			greeting = addProxySource(greeting, c.sourceName)
+		}
 	}
 	app, err := p.dialApp(ctx, in.app, 0, greeting)
 	if err != nil {

@@ -122,13 +122,15 @@ type host struct {
 	keys     []*ca.Leaf
 	sockets  map[string]*os.File
 	stop     func()
+	agent    *spanTaker
 }
 
 func newHost(tb testing.TB, limits dataplane.Limits) *host {
 	tb.Helper()
 	registry := prometheus.NewRegistry()
-	plane := dataplane.New(dataplane.Config{Log: testLog(tb), Registerer: registry, Limits: limits})
-	h := &host{t: tb, plane: plane, registry: registry, sockets: map[string]*os.File{}}
+	agent := &spanTaker{}
+	plane := dataplane.New(dataplane.Config{Deliver: agent.take, Log: testLog(tb), Registerer: registry, Limits: limits})
+	h := &host{t: tb, agent: agent, plane: plane, registry: registry, sockets: map[string]*os.File{}}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- plane.Run(ctx) }()

@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tracing"
 )
 
 const (
@@ -47,6 +48,7 @@ type Plane struct {
 	traffic  *metrics.Traffic
 	access   *accesslog.Log
 	recorder *flow.Recorder
+	outbox   *tracing.Outbox
 	session  string // names this process in samples
 	dialer   *dial.Dialer
 	networks networks
@@ -103,6 +105,7 @@ func New(cfg Config) *Plane {
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
+	p.outbox = newOutbox(cfg)
 	p.rateLimits = newRateLimits(cfg.Registerer)
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	cfg.Registerer.MustRegister(newEjectedCollector(p.current), newLimitCollector(p.current))
@@ -162,6 +165,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 	now := time.Now()
 	p.appliedAt.Store(now.UnixNano())
 	p.access.SetTarget(plan.AccessLog)
+	p.outbox.Switch(plan.Tracing != nil)
 	p.metrics.PlanApplied(plan.Position.Revision, now, next.leaves)
 	p.networks.update(plan.Inbounds, sockets)
 	closed := p.replace(ctx, now, before, next)
@@ -197,6 +201,7 @@ func (p *Plane) Run(ctx context.Context) error {
 
 	stopLog := p.access.Start()
 	defer stopLog() // after the last connection
+	defer p.startOutbox(ctx)()
 	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {

@@ -32,3 +32,16 @@ func appendProxyHeader(b []byte, from, to netip.AddrPort) []byte {
 	}
 	return binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(b, from.Port()), to.Port())
 }
+
+// tlvSource is the type of the vector with the caller's service: the first of those that are left to applications (PP2_TYPE_MIN_CUSTOM).
+const tlvSource = 0xe0
+
+// addProxySource adds the caller's service to a whole header.
+//
+//nolint:gosec // an identity has at most 2 KiB
+func addProxySource(header []byte, source string) []byte {
+	const lengthAt = len(proxySignature) + 2
+	header = append(binary.BigEndian.AppendUint16(append(header, tlvSource), uint16(len(source))), source...)
+	binary.BigEndian.PutUint16(header[lengthAt:], uint16(len(header)-lengthAt-2))
+	return header
+}

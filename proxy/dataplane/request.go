@@ -31,6 +31,7 @@ type request struct {
 	plane   *Plane
 	way     way // inbound: only its time
 	local   localResponse
+	trace   trace
 	scratch []byte // memory for changes of the head; it is only appended to
 
 	// mu is for Cancel, which any goroutine may call.
@@ -48,7 +49,8 @@ type progress struct {
 
 	in       *inboundRoute // nil towards the mesh
 	needs    needs
-	load     *load // in which it counts
+	tracer   *tracer // nil if tracing is off
+	load     *load   // in which it counts
 	parent   heritage
 	times    times
 	try      attempt
@@ -78,6 +80,9 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 	}
 	if c.direction == flow.Inbound { // only there is a policy to ask
 		r.headers.set(ex)
+	}
+	if t := p.current().tracer; t != nil {
+		r.beginTrace(t)
 	}
 	c.mu.Lock()
 	r.forPolicy = intentions.HTTPRequest{

@@ -154,7 +154,7 @@ func (s *routeStage) forward() l7.Response {
 		r.plane.traffic.Stripped.WithLabelValues("request").Add(float64(stripped))
 	}
 	w.decide()
-	r.blocking, r.needs = w.route.blocks[r.version], w.route.needs
+	r.blocking, r.needs = w.route.blocks[r.version], r.needs|w.route.needs
 	if r.grpc || r.parent.id != 0 {
 		r.needs |= withTimeouts
 	}

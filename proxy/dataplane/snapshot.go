@@ -33,6 +33,7 @@ const (
 // snapshots before and after it.
 type snapshot struct {
 	config    proxy.Config
+	tracer    *tracer
 	lasting   ca.Bundle // that of config, without the root that is leaving
 	limits    Limits    // those of the plan, or else of the process
 	outbound  servers   // of new connections
@@ -136,6 +137,7 @@ type endpoint struct {
 func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	s := &snapshot{
 		config:    cfg,
+		tracer:    compileTracer(cfg),
 		lasting:   cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
 		leaves:    map[spiffe.ID]*ca.Leaf{},
 		inbounds:  make(map[string]*inboundRoute, len(cfg.Inbounds)),

@@ -10,7 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// Trace context belongs to the applications (W3C Trace Context, and the two forms of B3): the mesh neither changes nor makes it.
+// Without tracing, trace context belongs to the applications (W3C Trace Context, and the two forms of B3): the mesh neither changes nor makes it.
 func TestTraceContextPasses(t *testing.T) {
 	app := serveHTTP(t, func(w http.ResponseWriter, r *http.Request) { _ = json.NewEncoder(w).Encode(r.Header) })
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{app}, intention: allow()})
@@ -46,7 +46,7 @@ func TestTraceContextPasses(t *testing.T) {
 			if err := json.NewDecoder(res.Body).Decode(&got); err != nil {
 				t.Fatal(err)
 			}
-			for _, ours := range []string{"User-Agent", "X-Forwarded-Client-Cert", "X-Forwarded-For"} {
+			for _, ours := range []string{"User-Agent", "X-Forwarded-Client-Cert", "X-Forwarded-For", "Mesh-Source"} {
 				if len(got[ours]) != 1 {
 					t.Errorf("%s came %d times, want once", ours, len(got[ours]))
 				}

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/tracing"
 )
 
 const (
@@ -44,21 +45,23 @@ const (
 
 // Frame is one message. Exactly one member is set.
 type Frame struct {
-	Hello     *Hello         `json:"hello,omitempty"`     // proxy to agent, first
-	Applied   *Applied       `json:"applied,omitempty"`   // proxy to agent
-	Bye       *Bye           `json:"bye,omitempty"`       // proxy to agent, last
-	Plan      *Plan          `json:"plan,omitempty"`      // agent to proxy
-	Keys      *Keys          `json:"keys,omitempty"`      // agent to proxy
-	State     *SetTo         `json:"state,omitempty"`     // both ways
-	Sockets   *Sockets       `json:"sockets,omitempty"`   // both ways, with descriptors
-	Query     *Query         `json:"query,omitempty"`     // agent to proxy
-	Answer    *Answer        `json:"answer,omitempty"`    // proxy to agent
-	Restart   *Restart       `json:"restart,omitempty"`   // agent to proxy
-	Restarted *Restarted     `json:"restarted,omitempty"` // proxy to agent
-	Shares    *Shares        `json:"shares,omitempty"`    // both ways
-	Process   *proxy.Process `json:"process,omitempty"`   // both ways, in place of a session: see Identify
-	Step      *Step          `json:"step,omitempty"`      // both ways, on a TakeoverConn only
-	Counters  *Counters      `json:"counters,omitempty"`  // on a TakeoverConn only
+	Hello     *Hello           `json:"hello,omitempty"`     // proxy to agent, first
+	Applied   *Applied         `json:"applied,omitempty"`   // proxy to agent
+	Bye       *Bye             `json:"bye,omitempty"`       // proxy to agent, last
+	Plan      *Plan            `json:"plan,omitempty"`      // agent to proxy
+	Keys      *Keys            `json:"keys,omitempty"`      // agent to proxy
+	State     *SetTo           `json:"state,omitempty"`     // both ways
+	Sockets   *Sockets         `json:"sockets,omitempty"`   // both ways, with descriptors
+	Query     *Query           `json:"query,omitempty"`     // agent to proxy
+	Answer    *Answer          `json:"answer,omitempty"`    // proxy to agent
+	Restart   *Restart         `json:"restart,omitempty"`   // agent to proxy
+	Restarted *Restarted       `json:"restarted,omitempty"` // proxy to agent
+	Shares    *Shares          `json:"shares,omitempty"`    // both ways
+	Process   *proxy.Process   `json:"process,omitempty"`   // both ways, in place of a session: see Identify
+	Batch     *tracing.Batch   `json:"batch,omitempty"`     // proxy to agent, in place of a session: see Deliver
+	Receipt   *tracing.Receipt `json:"receipt,omitempty"`   // the answer to that
+	Step      *Step            `json:"step,omitempty"`      // both ways, on a TakeoverConn only
+	Counters  *Counters        `json:"counters,omitempty"`  // on a TakeoverConn only
 }
 
 // Is reports whether the frame is a Step to a stage.

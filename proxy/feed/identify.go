@@ -13,8 +13,8 @@ import (
 // identifyTimeout bounds a question. It is enough for a restart of the agent.
 const identifyTimeout = 3 * time.Second
 
-// errIdentified ends a connection that was a question, and no session.
-var errIdentified = errors.New("a process was identified")
+// errAnswered ends a connection that was a question, and no session.
+var errAnswered = errors.New("a question was answered")
 
 // Identify asks the agent at socket for the rest of what there is to know of a process. Each question has a connection of its own, so that
 // it waits for no plan. With patient, Identify waits for an agent that restarts.
@@ -38,20 +38,7 @@ func Identify(ctx context.Context, socket string, p proxy.Process, patient bool)
 }
 
 func identify(ctx context.Context, socket string, p proxy.Process) (proxy.Process, error) {
-	question, err := AppendFrame(nil, Frame{Process: &p})
-	if err != nil {
-		return p, err
-	}
-	nc, err := new(net.Dialer).DialContext(ctx, "unix", socket)
-	if err != nil {
-		return p, err
-	}
-	defer nc.Close() //nolint:errcheck // the answer is read
-	defer context.AfterFunc(ctx, func() { _ = nc.SetDeadline(time.Now()) })()
-	if _, err := nc.Write(question); err != nil {
-		return p, err
-	}
-	answer, err := ReadFrame(nc)
+	answer, err := askAgent(ctx, socket, Frame{Process: &p})
 	if err != nil {
 		return p, err
 	}
@@ -59,4 +46,22 @@ func identify(ctx context.Context, socket string, p proxy.Process) (proxy.Proces
 		return p, fmt.Errorf("%w: the answer is no process", ErrFrame)
 	}
 	return *answer.Process, nil
+}
+
+// askAgent sends one frame on a new connection, and returns the answer.
+func askAgent(ctx context.Context, socket string, f Frame) (Frame, error) {
+	question, err := AppendFrame(nil, f)
+	if err != nil {
+		return Frame{}, err
+	}
+	nc, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	if err != nil {
+		return Frame{}, err
+	}
+	defer nc.Close() //nolint:errcheck // the answer is read
+	defer context.AfterFunc(ctx, func() { _ = nc.SetDeadline(time.Now()) })()
+	if _, err := nc.Write(question); err != nil {
+		return Frame{}, err
+	}
+	return ReadFrame(nc)
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/tracing"
 )
 
 const (
@@ -40,6 +41,8 @@ type ServerConfig struct {
 	AllowUID func(uid uint32) bool
 	// Identify completes what a proxy knows of a process; nil answers no such question. It is called from many goroutines.
 	Identify func(proxy.Process) proxy.Process
+	// Take gets spans and durations, from many goroutines; nil refuses them. It must not block.
+	Take func(*tracing.Batch) tracing.Receipt
 }
 
 // Server is the agent's side. Its methods are safe for concurrent use. Run, Restart and Ask wait for proxies; no other method does.

@@ -58,7 +58,7 @@ func (s *Server) serve(ctx context.Context, uc *net.UnixConn) {
 	c := newConn(uc)
 	defer c.close()
 	sess, err := s.admit(c)
-	if errors.Is(err, errIdentified) {
+	if errors.Is(err, errAnswered) {
 		return
 	}
 	if err != nil {
@@ -104,7 +104,11 @@ func (s *Server) admit(c *conn) (*session, error) {
 	closeFiles(files)
 	if f.Process != nil && s.cfg.Identify != nil {
 		_ = c.write(Frame{Process: new(s.cfg.Identify(*f.Process))}, nil) // it fails if the proxy has given up
-		return nil, errIdentified
+		return nil, errAnswered
+	}
+	if f.Batch != nil && s.cfg.Take != nil {
+		_ = c.write(Frame{Receipt: new(s.cfg.Take(f.Batch))}, nil) // it fails if the proxy has ended
+		return nil, errAnswered
 	}
 	h := f.Hello
 	if h == nil || h.Proxy == "" || h.Session == "" {

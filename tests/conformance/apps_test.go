@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -248,6 +249,9 @@ func golang(t *testing.T, _ string, to *recorder) string {
 		t.Fatal(err)
 	}
 	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if slices.Equal(r.Header.Values("Mesh-Source"), []string{"default/web"}) { // the proxy's own, and no other
+			r.Header.Del("Mesh-Source")
+		}
 		forged := mine(r.Header)
 		n := to.add(sight{
 			Line: r.Method + " " + r.RequestURI, Path: r.URL.Path, Body: -1,

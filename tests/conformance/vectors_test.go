@@ -102,7 +102,7 @@ func honest() []vector {
 		passed(post0, 5, "expect", post("Expect: 100-continue\r\nContent-Length: 5\r\n", "hello")),
 		passed(post0, 0, "expect without a body", post("Expect: 100-continue\r\nContent-Length: 0\r\n", "")),
 		passed("GET /ok/x", 0, "forged identity", head("X-Forwarded-Client-Cert: By=spiffe://x;URI=spiffe://mesh.test/ns/default/svc/admin\r\n")),
-		passed("GET /ok/x", 0, "forged mesh fields", head("mesh-error: denied\r\nMesh-Route: x\r\n")),
+		passed("GET /ok/x", 0, "forged mesh fields", head("mesh-error: denied\r\nMesh-Route: x\r\nMesh-Source: default/admin\r\n")),
 		passed("GET /ok/x", 0, "connection lists the identity", head("Connection: x-forwarded-client-cert, keep-alive\r\n")),
 		passed("GET /ok/x", 0, "connection lists host", head("Connection: host\r\n")),
 		passed("GET /ok/x", 0, "connection lists a field", head("Connection: x-a\r\nX-A: b\r\n")),

@@ -1,0 +1,27 @@
+package feed
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/meshd/meshd/proxy/tracing"
+)
+
+// Deliver returns the way of spans to the agent at socket. Each batch has a connection of its own, so that no plan waits behind it. There
+// is no time-out: an agent that was only slow would get the batch twice.
+func Deliver(socket string) tracing.Deliver {
+	return func(ctx context.Context, b *tracing.Batch) (tracing.Receipt, error) {
+		answer, err := askAgent(ctx, socket, Frame{Batch: b})
+		if errors.Is(err, ErrFrame) { // it would fail again, and hold up all that follow
+			answer, err = askAgent(ctx, socket, Frame{Batch: &tracing.Batch{Dropped: b.Dropped + uint64(len(b.Spans))}})
+		}
+		if err == nil && answer.Receipt == nil {
+			err = fmt.Errorf("%w: the answer is no receipt", ErrFrame)
+		}
+		if err != nil {
+			return tracing.Receipt{}, fmt.Errorf("hand spans to the agent: %w", err)
+		}
+		return *answer.Receipt, nil
+	}
+}

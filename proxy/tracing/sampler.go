@@ -1,0 +1,81 @@
+package tracing
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/http1"
+)
+
+// randomness is the range of the last 56 bits of a trace id. OpenTelemetry's probability sampling keeps a trace if they reach a threshold.
+const randomness = 1 << 56
+
+// Sampler applies the settings of one plan. It is immutable.
+type Sampler struct {
+	order     []Format // all of them, by precedence
+	written   Format
+	threshold uint64
+	state     string // the tracestate of new traces
+}
+
+// NewSampler takes any settings: tracing is no reason to refuse a plan.
+func NewSampler(cfg proxy.Tracing) *Sampler {
+	s := &Sampler{threshold: randomness - uint64(math.Round(min(max(cfg.Sample, 0), 1)*randomness))}
+	for i, name := range slices.Concat(cfg.Propagators, Propagators()) {
+		if bit := slices.Index(Propagators(), name); bit >= 0 && !slices.Contains(s.order, 1<<bit) {
+			if s.order = append(s.order, 1<<bit); i < len(cfg.Propagators) {
+				s.written |= 1 << bit
+			}
+		}
+	}
+	s.written = cmp.Or(s.written, W3C)
+	if cfg.Consistent {
+		s.state = "ot=th:" + cmp.Or(strings.TrimRight(fmt.Sprintf("%014x", s.threshold), "0"), "0")
+	}
+	return s
+}
+
+// Sample reports whether a request is to be recorded, and in which trace. The parent's decision comes first. Without one, only the caller's
+// side draws: it leaves no mark on what it doesn't take, so a second draw would double the share. It does not allocate.
+func (s *Sampler) Sample(c *Context, caller bool) (trace TraceID, sampled bool) {
+	switch {
+	case c.Decision == NotSampled || c.Decision == Undecided && !caller:
+		return trace, false
+	case !c.Trace.IsZero(): // every hop comes to the same result
+		return c.Trace, c.Decision != Undecided || binary.BigEndian.Uint64(c.Trace[8:])%randomness >= s.threshold
+	}
+	low := random()
+	if c.Decision == Undecided && low%randomness < s.threshold {
+		return trace, false
+	}
+	return traceEndingIn(low), true
+}
+
+// Join puts a request that is recorded into its trace, and returns the tracestate of its spans. One that came without a valid context
+// belongs to another trace, and is removed.
+func (s *Sampler) Join(fields *http1.Fields, c *Context, trace TraceID) string {
+	isState := func(f http1.Field) bool { return http1.EqualFold(f.Name, nameState) }
+	if c.Trace.IsZero() {
+		c.Trace, *fields = trace, slices.DeleteFunc(*fields, isState)
+		if s.state != "" && c.Decision == Undecided {
+			c.random = true
+			fields.Add(nameState, []byte(s.state))
+		}
+	}
+	var lines []string
+	for _, f := range *fields {
+		if isState(f) && len(f.Value) > 0 {
+			lines = append(lines, string(f.Value))
+		}
+	}
+	state := strings.Join(lines, ",")
+	if len(state) > MaxText { // whole members only
+		state = strings.Clone(state[:max(strings.LastIndexByte(state[:MaxText+1], ','), 0)])
+	}
+	return state
+}
