@@ -17,7 +17,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/http"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -31,6 +30,7 @@ import (
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/otlp"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
@@ -168,7 +168,9 @@ type host struct {
 	leaves   *leaf.Manager
 	syncer   *registry.Syncer
 	feed     *feed.Server
-	metrics  http.Handler
+	metrics  *hostMetrics
+	scraped  atomic.Pointer[scrapeFailures]
+	exporter *otlp.Exporter // nil if tracing is off
 
 	certificates *certfile.Keeper
 	bundles      bundleCache
@@ -210,7 +212,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
 	h.certificates = h.newCertificates()
-	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify})
+	h.exporter = h.newExporter()
+	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}

@@ -71,7 +71,7 @@ func (h *host) debugRoutes(mux *http.ServeMux) {
 		"goroutines":       func(w http.ResponseWriter, _ *http.Request) { profile(w, "goroutine", 2) },
 		"heap":             func(w http.ResponseWriter, _ *http.Request) { profile(w, "heap", 0) },
 		"proxy-goroutines": h.proxyGoroutines,
-		"metrics":          h.metrics.ServeHTTP,
+		"metrics":          h.metrics.serveMesh,
 	} {
 		mux.HandleFunc("GET /v1/agent/debug/"+part, handle)
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/containers"
 	"github.com/meshd/meshd/agent/nomad"
+	"github.com/meshd/meshd/agent/otlp"
 	"github.com/meshd/meshd/agent/workloadapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
@@ -78,6 +79,8 @@ type Config struct {
 	Catalog   Catalog           `json:"catalog,omitzero"`
 	// Metrics is the host's one endpoint for Prometheus.
 	Metrics Metrics `json:"metrics,omitzero"`
+	// Tracing, if not nil, exports spans and metrics by OTLP.
+	Tracing *otlp.Config `json:"tracing,omitzero"`
 
 	// LogLevel is debug, info, warn or error; info by default.
 	LogLevel string `json:"log_level,omitempty"`
@@ -190,6 +193,9 @@ func (c Config) Validate() error {
 	}
 	if c.Containers != nil {
 		p.Under("containers", c.Containers.Validate())
+	}
+	if c.Tracing != nil {
+		p.Under("tracing", c.Tracing.Validate())
 	}
 	if c.Nomad != nil {
 		p.Under("nomad", c.Nomad.Validate())

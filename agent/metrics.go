@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -14,14 +13,15 @@ import (
 	"net/netip"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"github.com/prometheus/common/expfmt"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/meshd/meshd/agent/scrape"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -37,10 +37,9 @@ const (
 	// which may itself wait for its proxy. Prometheus waits ten seconds by default.
 	scrapeTimeout = 3 * time.Second
 	relayTimeout  = 8 * time.Second
-	// maxScrape bounds the answer to a scrape.
-	maxScrape = 64 << 20
-	// metricsText is the only format in which two expositions can be concatenated.
-	metricsText = "text/plain; version=0.0.4; charset=utf-8"
+	// appTimeout bounds a scrape of the applications.
+	appTimeout          = 5 * time.Second
+	scrapeTimeoutHeader = "X-Prometheus-Scrape-Timeout-Seconds"
 )
 
 // serveMetrics serves the metrics of the whole host, the agent's and the proxy's, until
@@ -110,64 +109,124 @@ func (h *host) listenMetrics(ctx context.Context, address string, handler http.H
 	}
 }
 
-// newMetrics returns the handler of /metrics: the agent's own metrics, whose names all
-// begin with mesh_agent_, and then the unchanged metrics of the proxy.
-func (h *host) newMetrics() (http.Handler, error) {
+// hostMetrics answers /metrics: with the agent's own metrics, whose names all begin with
+// mesh_agent_, those of the proxy, and those of the applications.
+type hostMetrics struct {
+	h        *host
+	registry *prometheus.Registry
+	client   *http.Client
+	turns    chan struct{} // answers are big; two at a time let a pair of Prometheus servers not wait for each other
+}
+
+func (h *host) newMetrics() (*hostMetrics, error) {
 	registry := prometheus.NewRegistry()
-	up := prometheus.NewGauge(prometheus.GaugeOpts{
-		Name: "mesh_agent_proxy_scrape_success", Help: "1 if the metrics of mesh-proxy are part of this answer.",
-	})
 	own := prometheus.WrapRegistererWithPrefix("mesh_agent_", registry)
-	err := errors.Join(registry.Register(up), registry.Register(hostCollector{h}), own.Register(collectors.NewGoCollector()),
+	err := errors.Join(registry.Register(hostCollector{h}), own.Register(collectors.NewGoCollector()),
 		own.Register(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})))
 	if err != nil {
 		return nil, fmt.Errorf("register metrics: %w", err)
 	}
 	client := &http.Client{Timeout: scrapeTimeout, Transport: &http.Transport{Proxy: nil, MaxIdleConns: 1}}
-	ours := promhttp.HandlerFor(registry, promhttp.HandlerOpts{DisableCompression: true})
-	var one sync.Mutex // answers are big: one scrape at a time
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		one.Lock()
-		defer one.Unlock()
-		body, err := fetch(r.Context(), client, "http://"+h.cfg.Proxy.Metrics+"/metrics")
-		up.Set(1)
-		if err != nil {
-			h.log.DebugContext(r.Context(), "the proxy's metrics can't be had", slog.Any("error", err))
-			up.Set(0)
-		}
-		r = r.Clone(r.Context())
-		r.Header.Set("Accept", metricsText)
-		ours.ServeHTTP(w, r)
-		_, _ = w.Write(body) // fails only if the client is gone
-	}), nil
+	return &hostMetrics{h: h, registry: registry, client: client, turns: make(chan struct{}, 2)}, nil
 }
 
-// fetch gets metrics in the text format.
-func fetch(ctx context.Context, client *http.Client, url string) ([]byte, error) {
+// ServeHTTP implements http.Handler.
+func (m *hostMetrics) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	m.serve(w, r, m.h.scrapeTargets())
+}
+
+// serveMesh leaves out the applications, whose data doesn't belong into a support bundle.
+func (m *hostMetrics) serveMesh(w http.ResponseWriter, r *http.Request) { m.serve(w, r, nil) }
+
+func (m *hostMetrics) serve(w http.ResponseWriter, r *http.Request, targets []scrape.Target) {
+	if r.UserAgent() == scrape.UserAgent {
+		http.Error(w, "this is the agent, not an application", http.StatusLoopDetected)
+		return
+	}
+	select {
+	case m.turns <- struct{}{}:
+		defer func() { <-m.turns }()
+	case <-r.Context().Done():
+		return
+	}
+	format, url := scrape.Text, "http://"+m.h.cfg.Proxy.Metrics+"/metrics"
+	if m.h.exporter != nil && scrape.IsOpenMetrics(r.Header.Get("Accept")) { // only exemplars need it
+		format, url = scrape.OpenMetrics, url+"?exemplars"
+	}
+	limited, cancel := context.WithTimeout(r.Context(), appPatience(r))
+	defer cancel()
+	apps := make(chan []scrape.Result, 1)
+	go func() { apps <- scrape.Fetch(limited, targets) }()
+
+	var all scrape.Exposition
+	answer := prometheus.NewRegistry()
+	own := promauto.With(answer)
+	up := own.NewGauge(prometheus.GaugeOpts{Name: "mesh_agent_proxy_scrape_success", Help: "1 if the metrics of mesh-proxy are part of this answer."})
+	text, _, err := fetch(r.Context(), m.client, url, http.Header{"Accept": {format}})
+	if err == nil {
+		err = all.Add(text, nil)
+	}
+	if err == nil {
+		up.Set(1)
+	} else {
+		m.h.log.DebugContext(r.Context(), "the proxy's metrics can't be had", slog.Any("error", err))
+	}
+	m.h.addApplications(r.Context(), &all, own, <-apps)
+	m.h.addExport(own)
+	if err := addGathered(&all, prometheus.Gatherers{m.registry, answer}); err != nil {
+		http.Error(w, "the agent's metrics: "+err.Error(), http.StatusInternalServerError)
+		return
+	}
+	w.Header().Set("Content-Type", format)
+	_ = all.Write(w, format == scrape.OpenMetrics) // fails only if the client is gone
+}
+
+// appPatience returns how long applications may take: half as long as Prometheus waits.
+func appPatience(r *http.Request) time.Duration {
+	if waits, err := time.ParseDuration(r.Header.Get(scrapeTimeoutHeader) + "s"); err == nil && waits > 0 {
+		return min(waits/2, appTimeout)
+	}
+	return appTimeout
+}
+
+func addGathered(all *scrape.Exposition, from prometheus.Gatherer) error {
+	families, err := from.Gather()
+	var text strings.Builder
+	for _, f := range families {
+		_, failed := expfmt.MetricFamilyToText(&text, f)
+		err = cmp.Or(err, failed)
+	}
+	return cmp.Or(err, all.Add(text.String(), nil))
+}
+
+// fetch gets the metrics of a proxy or an agent, and their format.
+func fetch(ctx context.Context, client *http.Client, url string, header http.Header) (text, format string, err error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
-		return nil, err
+		return "", "", err
 	}
-	req.Header.Set("Accept", metricsText)
+	req.Header = header
 	res, err := client.Do(req)
 	if err != nil {
-		return nil, err
+		return "", "", err
 	}
 	defer func() { _ = res.Body.Close() }()
-	body, err := io.ReadAll(io.LimitReader(res.Body, maxScrape+1))
-	switch {
+	var body strings.Builder
+	_, err = io.Copy(&body, io.LimitReader(res.Body, scrape.MaxSize+1))
+	switch kind := res.Header.Get("Content-Type"); {
 	case err != nil:
-		return nil, err
+		return "", "", err
 	case res.StatusCode != http.StatusOK:
-		return nil, fmt.Errorf("%s answers %s", url, res.Status)
-	case !strings.HasPrefix(res.Header.Get("Content-Type"), "text/plain; version=0.0.4"):
-		return nil, fmt.Errorf("%s answers with %q, no metrics", url, res.Header.Get("Content-Type"))
-	case len(body) > maxScrape:
-		return nil, fmt.Errorf("%s answers with more than %d bytes", url, maxScrape)
-	case len(body) > 0 && !bytes.HasSuffix(body, []byte("\n")):
-		body = append(body, '\n')
+		return "", "", fmt.Errorf("%s answers %s", url, res.Status)
+	case body.Len() > scrape.MaxSize:
+		return "", "", fmt.Errorf("%s answers with more than %d bytes", url, scrape.MaxSize)
+	case scrape.IsOpenMetrics(kind):
+		return body.String(), scrape.OpenMetrics, nil
+	case strings.HasPrefix(kind, "text/plain; version=0.0.4"):
+		return body.String(), scrape.Text, nil
+	default:
+		return "", "", fmt.Errorf("%s answers with %q, no metrics", url, kind)
 	}
-	return body, nil
 }
 
 // relayMetrics fetches the metrics of another host for a Prometheus on this one, which
@@ -191,15 +250,16 @@ func (h *host) relayMetrics(w http.ResponseWriter, r *http.Request) {
 		Leaf: h.nodeCertificate, Bundle: h.roots, ALPN: []string{"http/1.1"},
 		Accept: ca.Expect(spiffe.Node(h.trustDomain(), node)),
 	})}
-	body, err := fetch(r.Context(), &http.Client{Timeout: relayTimeout, Transport: transport}, "https://"+target+"/metrics")
+	header := http.Header{"Accept": r.Header["Accept"], "User-Agent": r.Header["User-Agent"], scrapeTimeoutHeader: r.Header[scrapeTimeoutHeader]}
+	body, format, err := fetch(r.Context(), &http.Client{Timeout: relayTimeout, Transport: transport}, "https://"+target+"/metrics", header)
 	if err != nil {
 		h.log.DebugContext(r.Context(), "metrics of another host can't be had", slog.String("node", node), slog.Any("error", err))
 		http.Error(w, "metrics of node "+node+": "+err.Error(), http.StatusBadGateway)
 		return
 	}
-	w.Header().Set("Content-Type", metricsText)
+	w.Header().Set("Content-Type", format)
 	w.Header().Set("X-Content-Type-Options", "nosniff")
-	_, _ = w.Write(body) // fails only if the client is gone
+	_, _ = io.WriteString(w, body) // fails only if the client is gone
 }
 
 // hostCollector has the state of a host at the moment of a scrape. It declares no series

@@ -30,6 +30,9 @@ func (h *host) parts(feed, api net.Listener) []part {
 	if h.cfg.WorkloadAPI != nil {
 		all = append(all, h.serveWorkloads)
 	}
+	if h.exporter != nil {
+		all = append(all, h.exporter.Run)
+	}
 	if h.cfg.Proxy.Supervise {
 		all = append(all, h.superviseProxy)
 	}

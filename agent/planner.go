@@ -96,6 +96,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	in := plan.Inputs{
 		TrustDomain: h.trustDomain(), Bundle: h.proxyRoots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
 		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
+		Tracing: h.cfg.Tracing.Plan(),
 	}
 	in.Places = h.places(services)
 	if p.made && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {

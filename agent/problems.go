@@ -156,6 +156,7 @@ func (h *host) findProblems() []catalog.Problem {
 	h.addCertificateFiles(&all)
 	h.addDefinitions(&all)
 	h.addSources(&all)
+	h.addTelemetry(&all)
 	return all
 }
 

@@ -37,6 +37,8 @@ type Inputs struct {
 	AccessLog string
 	// Limits are the proxy's, see proxy.Config.
 	Limits proxy.Limits
+	// Tracing is the proxy's, too.
+	Tracing *proxy.Tracing
 	// Definitions are valid and have no instance twice.
 	Definitions []catalog.Definition
 	View        *view.Snapshot
@@ -98,7 +100,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	}
 	config := proxy.Config{
 		Position: in.View.Position(), Bundle: in.Bundle, TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,
-		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters),
+		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Tracing: in.Tracing,
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])

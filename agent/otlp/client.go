@@ -1,0 +1,285 @@
+package otlp
+
+import (
+	"bytes"
+	"cmp"
+	"compress/gzip"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+)
+
+const (
+	exportTimeout = 10 * time.Second
+	maxAnswer     = 64 << 10
+	protobuf      = "application/x-protobuf"
+	// maxConnectionAge lets renewed certificates and new collectors behind a name come into use.
+	maxConnectionAge = 10 * time.Minute
+)
+
+// signal is where a kind of data goes. Its request is the same on the wire as TracesData or MetricsData, which spares the program the
+// generated clients and the gateway that they import.
+type signal struct{ name, path, method string }
+
+func traces() signal {
+	return signal{"spans", "/v1/traces", "/opentelemetry.proto.collector.trace.v1.TraceService/Export"}
+}
+
+func metrics() signal {
+	return signal{"metrics", "/v1/metrics", "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export"}
+}
+
+// failure is why an export failed. Its cause has no text of the collector's application, which may repeat credentials.
+type failure struct {
+	cause   string
+	final   bool          // OTLP forbids to send the same again
+	unknown bool          // the collector doesn't have the signal
+	wait    time.Duration // that it asks for
+}
+
+// ownPort matches the local side of a connection in an error. It differs each time, and the text of a problem must not.
+var ownPort = regexp.MustCompile(`\S+:\d+->`)
+
+func unreachable(cause string) *failure { return &failure{cause: ownPort.ReplaceAllString(cause, "")} }
+
+// client sends one signal. It belongs to one goroutine.
+type client struct {
+	signal
+	cfg       *Config
+	userAgent string
+
+	since time.Time
+	grpc  *grpc.ClientConn
+	http  *http.Transport
+	gzip  *gzip.Writer // is kept, as it has a megabyte
+}
+
+// export returns how many items the collector has rejected. After a failure it connects anew, and so reads the files again.
+func (c *client) export(ctx context.Context, data proto.Message) (rejected uint64, failed *failure) {
+	ctx, cancel := context.WithTimeout(ctx, exportTimeout)
+	defer cancel()
+	headers, err := c.headers()
+	if err == nil && time.Since(c.since) > maxConnectionAge {
+		err = c.connect()
+	}
+	if err != nil {
+		return 0, unreachable(err.Error())
+	}
+	send := c.post
+	if c.grpc != nil {
+		send = c.invoke
+	}
+	answer, failed := send(ctx, headers, data)
+	if failed != nil {
+		c.close()
+		return 0, failed
+	}
+	// The first field of the response is partial_success, and the first of that is the number.
+	partial, _ := protowire.ConsumeBytes(firstField(answer, protowire.BytesType))
+	rejected, _ = protowire.ConsumeVarint(firstField(partial, protowire.VarintType))
+	return rejected, nil
+}
+
+// firstField returns the encoded value of the field with the number 1, or nil.
+func firstField(message []byte, want protowire.Type) []byte {
+	for {
+		number, kind, n := protowire.ConsumeField(message)
+		if n < 0 {
+			return nil
+		}
+		if number == 1 && kind == want {
+			return message[1:n]
+		}
+		message = message[n:]
+	}
+}
+
+func (c *client) headers() (map[string]string, error) {
+	all := map[string]string{"b3": "0"} // the collector may be an upstream: no spans about sending spans
+	for name, value := range c.cfg.Headers {
+		all[strings.ToLower(name)] = value
+	}
+	if c.cfg.HeadersFile == "" {
+		return all, nil
+	}
+	data, err := os.ReadFile(c.cfg.HeadersFile)
+	if err != nil {
+		return nil, fmt.Errorf("tracing.headers_file: %w", err)
+	}
+	for i, line := range strings.Split(strings.TrimPrefix(string(data), "\ufeff"), "\n") {
+		if line = strings.TrimSpace(line); line == "" || line[0] == '#' {
+			continue
+		}
+		name, value, ok := strings.Cut(line, ":")
+		if name, value = strings.TrimSpace(name), strings.TrimSpace(value); !ok || !validHeader(name, value) {
+			return nil, fmt.Errorf("%s:%d: write NAME: VALUE, in ASCII", c.cfg.HeadersFile, i+1)
+		}
+		all[strings.ToLower(name)] = value
+	}
+	return all, nil
+}
+
+func (c *client) tlsConfig() (*tls.Config, error) {
+	secure := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: c.cfg.ServerName}
+	if c.cfg.CAFile != "" {
+		data, err := os.ReadFile(c.cfg.CAFile)
+		if err != nil {
+			return nil, fmt.Errorf("tracing.ca_file: %w", err)
+		}
+		if secure.RootCAs = x509.NewCertPool(); !secure.RootCAs.AppendCertsFromPEM(bytes.TrimPrefix(data, []byte("\ufeff"))) {
+			return nil, fmt.Errorf("tracing.ca_file: %s has no certificate in PEM", c.cfg.CAFile)
+		}
+	}
+	if c.cfg.CertFile != "" {
+		pair, err := tls.LoadX509KeyPair(c.cfg.CertFile, c.cfg.KeyFile)
+		if err != nil {
+			return nil, fmt.Errorf("tracing.cert_file and key_file: %w", err)
+		}
+		secure.Certificates = []tls.Certificate{pair}
+	}
+	return secure, nil
+}
+
+func (c *client) connect() error {
+	c.close()
+	secure, err := c.tlsConfig()
+	if err != nil {
+		return err
+	}
+	if base, protocol := c.cfg.endpoint(); protocol == protocolHTTP {
+		c.http = &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: secure, MaxResponseHeaderBytes: maxAnswer}
+	} else {
+		port, transport := "80", insecure.NewCredentials()
+		if base.Scheme == "https" {
+			port, transport = "443", credentials.NewTLS(secure)
+		}
+		// Compression stays off: to register it would make every gRPC server of this program accept it.
+		c.grpc, err = grpc.NewClient("passthrough:///"+net.JoinHostPort(base.Hostname(), cmp.Or(base.Port(), port)),
+			grpc.WithTransportCredentials(transport), grpc.WithUserAgent(c.userAgent))
+	}
+	if err == nil {
+		c.since = time.Now()
+	}
+	return err
+}
+
+func (c *client) close() {
+	if c.grpc != nil {
+		_ = c.grpc.Close()
+	}
+	if c.http != nil {
+		c.http.CloseIdleConnections()
+	}
+	c.grpc, c.http, c.since = nil, nil, time.Time{}
+}
+
+func (c *client) invoke(ctx context.Context, headers map[string]string, data proto.Message) ([]byte, *failure) {
+	var answer emptypb.Empty
+	err := c.grpc.Invoke(metadata.NewOutgoingContext(ctx, metadata.New(headers)), c.method, data, &answer, grpc.MaxCallRecvMsgSize(maxAnswer))
+	if err == nil {
+		return answer.ProtoReflect().GetUnknown(), nil
+	}
+	s := status.Convert(err)
+	failed := &failure{cause: "it answers " + s.Code().String(), unknown: s.Code() == codes.Unimplemented}
+	switch s.Code() {
+	case codes.DeadlineExceeded:
+		failed.cause = errSilent.Error()
+	case codes.Unavailable:
+		if c.grpc.GetState() != connectivity.Ready { // the message is our own
+			failed = unreachable(strings.Trim(strings.TrimPrefix(s.Message(), "connection error: desc = "), `"`))
+		}
+	case codes.Canceled, codes.Aborted, codes.OutOfRange, codes.DataLoss:
+	default:
+		failed.final = true
+	}
+	for _, detail := range s.Details() {
+		if info, ok := detail.(*errdetails.RetryInfo); ok {
+			failed.wait, failed.final = info.GetRetryDelay().AsDuration(), failed.final && s.Code() != codes.ResourceExhausted
+		}
+	}
+	return nil, failed
+}
+
+var errSilent = errors.New("it doesn't answer within " + exportTimeout.String())
+
+func (c *client) post(ctx context.Context, headers map[string]string, data proto.Message) ([]byte, *failure) {
+	req, err := c.newRequest(ctx, headers, data)
+	if err != nil {
+		return nil, &failure{cause: err.Error(), final: true}
+	}
+	res, err := c.http.RoundTrip(req) // which follows no redirect: the headers are for this collector alone
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = errSilent
+	}
+	if err != nil {
+		return nil, unreachable(err.Error())
+	}
+	defer func() { _ = res.Body.Close() }()
+	answer, _ := io.ReadAll(io.LimitReader(res.Body, maxAnswer)) // the status says whether it has arrived
+	switch kind := res.Header.Get("Content-Type"); {
+	case res.StatusCode/100 != 2:
+	case strings.HasPrefix(kind, "text/html") && len(answer) > 0:
+		return nil, &failure{cause: "it answers with a web page, so this is not the port for OTLP", final: true}
+	case strings.HasPrefix(kind, protobuf):
+		return answer, nil
+	default:
+		return nil, nil
+	}
+	failed := &failure{
+		cause: fmt.Sprintf("it answers %d %s", res.StatusCode, http.StatusText(res.StatusCode)),
+		final: !slices.Contains([]int{429, 502, 503, 504}, res.StatusCode), unknown: res.StatusCode == http.StatusNotFound,
+	}
+	if seconds, err := strconv.ParseUint(res.Header.Get("Retry-After"), 10, 16); err == nil {
+		failed.wait = time.Duration(seconds) * time.Second
+	} else if date, err := http.ParseTime(res.Header.Get("Retry-After")); err == nil {
+		failed.wait = time.Until(date)
+	}
+	return nil, failed
+}
+
+func (c *client) newRequest(ctx context.Context, headers map[string]string, data proto.Message) (*http.Request, error) {
+	plain, err := proto.Marshal(data)
+	if err != nil {
+		return nil, err
+	}
+	var body bytes.Buffer
+	if c.gzip == nil {
+		c.gzip = gzip.NewWriter(nil)
+	}
+	c.gzip.Reset(&body)
+	_, _ = c.gzip.Write(plain) // memory takes everything
+	_ = c.gzip.Close()
+	base, _ := c.cfg.endpoint()
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, base.String()+c.path, &body)
+	if err != nil {
+		return nil, err
+	}
+	req.Header = http.Header{"Content-Type": {protobuf}, "Content-Encoding": {"gzip"}, "User-Agent": {c.userAgent}}
+	for name, value := range headers {
+		req.Header.Set(name, value)
+	}
+	return req, nil
+}

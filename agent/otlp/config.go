@@ -1,0 +1,151 @@
+// Package otlp exports the spans and the durations of a host's proxies to an OpenTelemetry collector, over gRPC or HTTP.
+package otlp
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/net/http/httpguts"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/tracing"
+)
+
+const (
+	protocolGRPC = "grpc"
+	protocolHTTP = "http"
+	// grpcPort is the one that is registered for OTLP over gRPC.
+	grpcPort = "4317"
+
+	defaultSample   = 0.01
+	defaultFailures = 10
+	maxFailures     = 1000
+	defaultInterval = time.Minute
+)
+
+// Config is the block tracing of agent.hcl.
+type Config struct {
+	// OTLP is the URL of the collector. Its scheme says whether there is TLS.
+	OTLP string `json:"otlp"`
+	// Protocol is grpc or http; by default grpc for the port 4317 alone.
+	Protocol string `json:"protocol,omitempty"`
+	// Sample, Propagators, Consistent and FailuresPerSecond are as in proxy.Tracing; nil takes the default.
+	Sample            *float64 `json:"sample,omitzero"`
+	Propagators       []string `json:"propagators,omitempty"`
+	Consistent        bool     `json:"consistent,omitzero"`
+	FailuresPerSecond *int     `json:"failures_per_second,omitzero"`
+	// Metrics says whether durations are exported; nil: if the collector takes metrics.
+	Metrics         *bool            `json:"metrics,omitzero"`
+	MetricsInterval catalog.Duration `json:"metrics_interval,omitzero"`
+	// Attributes are added to those of every resource.
+	Attributes map[string]string `json:"attributes,omitempty"`
+	// RedactQuery names more parameters whose values stay on the host; "*" is all.
+	RedactQuery []string `json:"redact_query,omitempty"`
+
+	// Headers are sent with each export, and so are the lines "NAME: VALUE" of HeadersFile. Their values are secrets.
+	Headers     map[string]string `json:"headers,omitempty"`
+	HeadersFile string            `json:"headers_file,omitempty"`
+	// CAFile has the roots of the collector, in place of those of the host. CertFile and KeyFile identify the agent.
+	CAFile     string `json:"ca_file,omitempty"`
+	CertFile   string `json:"cert_file,omitempty"`
+	KeyFile    string `json:"key_file,omitempty"`
+	ServerName string `json:"server_name,omitempty"`
+}
+
+// Plan returns what the proxy has to know, and nil for a nil Config.
+func (c *Config) Plan() *proxy.Tracing {
+	if c == nil {
+		return nil
+	}
+	return &proxy.Tracing{
+		Sample: *cmp.Or(c.Sample, new(defaultSample)), Propagators: c.Propagators, Consistent: c.Consistent,
+		FailuresPerSecond: *cmp.Or(c.FailuresPerSecond, new(defaultFailures)), Metrics: *cmp.Or(c.Metrics, new(true)),
+	}
+}
+
+// endpoint returns the URL without the path of a signal, and the protocol. The URL is empty if it can't be read.
+func (c *Config) endpoint() (base *url.URL, protocol string) {
+	base, err := url.Parse(c.OTLP)
+	if err != nil {
+		base = &url.URL{}
+	}
+	path, whole := strings.CutSuffix(strings.TrimRight(base.Path, "/"), traces().path)
+	if base.Path, protocol = path, protocolHTTP; base.Port() == grpcPort && !whole {
+		protocol = protocolGRPC
+	}
+	return base, cmp.Or(strings.TrimSuffix(c.Protocol, "/protobuf"), protocol) // as OTEL_EXPORTER_OTLP_PROTOCOL has it
+}
+
+// Validate reports every problem as catalog.FieldErrors. It repeats nothing that may be a secret.
+func (c *Config) Validate() error {
+	var p catalog.Problems
+	c.validateConnection(&p)
+	plan := c.Plan()
+	if plan.Sample < 0 || plan.Sample > 1 {
+		p.Add("sample", "%v is no share: write a number from 0 to 1, such as 0.01 for 1 %%", plan.Sample)
+	}
+	if plan.FailuresPerSecond < 0 || plan.FailuresPerSecond > maxFailures {
+		p.Add("failures_per_second", "%d: write a number from 0 to %d", plan.FailuresPerSecond, maxFailures)
+	}
+	for i, name := range c.Propagators {
+		if !slices.Contains(tracing.Propagators(), name) {
+			p.Add(fmt.Sprintf("propagators[%d]", i), "%q is not known: write one of %s", name, strings.Join(tracing.Propagators(), ", "))
+		}
+	}
+	if c.Consistent && len(c.Propagators) > 0 && !slices.Contains(c.Propagators, "tracecontext") {
+		p.Add("consistent", "needs tracestate: add tracecontext to propagators")
+	}
+	if d := c.MetricsInterval.Std(); d != 0 && (d < time.Second || d > 10*time.Minute) {
+		p.Add("metrics_interval", "%s: write a duration from 1s to 10m", d)
+	}
+	for _, name := range []string{"", "service.name"} {
+		if _, ok := c.Attributes[name]; ok {
+			p.Add("attributes", "%q can't be set: remove it", name)
+		}
+	}
+	return p.Err()
+}
+
+func (c *Config) validateConnection(p *catalog.Problems) {
+	base, protocol := c.endpoint()
+	port, err := strconv.ParseUint(cmp.Or(base.Port(), "80"), 10, 16)
+	switch {
+	case base.Scheme != "http" && base.Scheme != "https" || base.Hostname() == "" || err != nil || port == 0:
+		p.Add("otlp", `write the URL of the collector, such as "http://127.0.0.1:4317"; with https:// for TLS`)
+	case base.User != nil || base.RawQuery != "" || base.Fragment != "":
+		p.Add("otlp", "has a user or a query: write credentials into headers or headers_file")
+	case protocol != protocolGRPC && protocol != protocolHTTP:
+		p.Add("protocol", "%q is not known: write grpc or http", c.Protocol)
+	case protocol == protocolGRPC && base.Path != "":
+		p.Add("otlp", `gRPC takes no path: remove it, or write protocol = "http"`)
+	case base.Scheme == "http" && c.CAFile+c.CertFile+c.ServerName != "":
+		p.Add("otlp", "has no TLS, so ca_file, cert_file and server_name have no effect: write https://")
+	}
+	if (c.CertFile == "") != (c.KeyFile == "") {
+		p.Add("cert_file", "cert_file and key_file need each other: write both")
+	}
+	for _, file := range [][2]string{{"headers_file", c.HeadersFile}, {"ca_file", c.CAFile}, {"cert_file", c.CertFile}, {"key_file", c.KeyFile}} {
+		if file[1] != "" && !filepath.IsAbs(file[1]) {
+			p.Add(file[0], "is relative: write an absolute path")
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.Headers)) {
+		if !validHeader(name, c.Headers[name]) {
+			p.Add("headers", "%q can't be sent: write a name without spaces that isn't one of the protocol's, and a value of printable ASCII", name)
+		}
+	}
+}
+
+func validHeader(name, value string) bool {
+	name = strings.ToLower(name)
+	return httpguts.ValidHeaderFieldName(name) && name != "host" && !strings.HasPrefix(name, "content-") && !strings.HasPrefix(name, "grpc-") &&
+		!strings.ContainsFunc(value, func(r rune) bool { return r < ' ' || r > '~' })
+}

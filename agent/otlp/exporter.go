@@ -1,0 +1,254 @@
+package otlp
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/proxy/tracing"
+)
+
+const (
+	// maxQueued bounds the spans that wait for the collector. Further ones wait in the proxy, which then stops to record.
+	maxQueued = 8192
+	// maxExport bounds the items of one export, so that it stays below the 4 MiB that gRPC accepts by default.
+	maxExport = 512
+	// minBackoff and maxBackoff bound the wait after a failure; maxWait bounds the one that a collector asks for.
+	minBackoff = 500 * time.Millisecond
+	maxBackoff = 10 * time.Second
+	maxWait    = time.Minute
+	// giveUp is how long the same spans are tried. They may be the reason for the failure.
+	giveUp = 5 * time.Minute
+	// lastExport is how long an agent that ends waits for the collector.
+	lastExport = 2 * time.Second
+	// dropShown is how long a loss is reported.
+	dropShown = time.Minute
+)
+
+// Host is where the agent runs.
+type Host struct{ Node, Zone, Version string }
+
+// Status is how the export goes.
+type Status struct {
+	// Exported, Dropped and Queued are spans. Dropped includes those of the proxies.
+	Exported, Dropped uint64
+	Queued            int
+	// Failures counts exports of either signal.
+	Failures uint64
+	// Problems are for people. Each stays the same while its reason does.
+	Problems []string
+}
+
+// outage is a row of failures of one signal.
+type outage struct {
+	cause       string
+	told        time.Time // when cause was set
+	first, last time.Time
+}
+
+// Exporter is safe for concurrent use, and only Run blocks.
+type Exporter struct {
+	cfg  Config
+	host Host
+	log  *slog.Logger
+	wake chan struct{}
+
+	mu         sync.Mutex
+	queue      []*tracing.Span // begins with those that are being sent
+	histograms histograms
+	counts     Status
+	outages    map[signal]outage
+	lostAt     time.Time
+	lostWhy    string
+}
+
+// New returns an exporter for a valid Config.
+func New(cfg Config, host Host, log *slog.Logger) *Exporter {
+	host.Version = cmp.Or(host.Version, "devel")
+	return &Exporter{cfg: cfg, host: host, log: log, wake: make(chan struct{}, 1), histograms: histograms{}, outages: map[signal]outage{}}
+}
+
+// Take accepts what a proxy hands over.
+func (e *Exporter) Take(b *tracing.Batch) (receipt tracing.Receipt) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	now := time.Now()
+	e.lose(b.Dropped, "they are made faster than the collector takes them, or it or the agent was away → lower tracing.sample if this lasts")
+	for i := range b.Durations {
+		e.histograms.add(&b.Durations[i], now)
+	}
+	// A pause ends by itself once nothing is left to try, as only new spans can show that the collector takes them again.
+	out := e.outages[traces()]
+	receipt.Pause = out.last.Sub(out.first) >= tracing.Patience && (len(e.queue) > 0 || now.Sub(out.last) < tracing.Patience)
+	if receipt.Full = len(e.queue)+len(b.Spans) > maxQueued; receipt.Full {
+		return receipt
+	}
+	for _, s := range b.Spans {
+		if s != nil {
+			e.queue = append(e.queue, s)
+			e.histograms.show(s)
+		}
+	}
+	select {
+	case e.wake <- struct{}{}:
+	default:
+	}
+	return receipt
+}
+
+// lose counts spans. e.mu is held.
+func (e *Exporter) lose(n uint64, why string) {
+	if n > 0 {
+		e.counts.Dropped += n
+		if time.Since(e.lostAt) > dropShown {
+			e.lostWhy = why
+		}
+		e.lostAt = time.Now()
+	}
+}
+
+// Status returns how it is now.
+func (e *Exporter) Status() Status {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	s := e.counts
+	s.Queued = len(e.queue)
+	base, protocol := e.cfg.endpoint()
+	for _, of := range []signal{traces(), metrics()} {
+		if out, ok := e.outages[of]; ok && time.Since(out.last) < giveUp+e.interval() {
+			s.Problems = append(s.Problems, fmt.Sprintf("%s can't be exported to %s://%s over %s: %.220s → check the collector, and tracing in agent.hcl",
+				of.name, base.Scheme, base.Host, protocol, out.cause))
+			break // the other has most likely the same cause
+		}
+	}
+	if time.Since(e.lostAt) < dropShown {
+		s.Problems = append(s.Problems, "spans are dropped: "+e.lostWhy)
+	}
+	return s
+}
+
+func (e *Exporter) interval() time.Duration {
+	return cmp.Or(e.cfg.MetricsInterval.Std(), defaultInterval)
+}
+
+// note records the result of an export.
+func (e *Exporter) note(ctx context.Context, of signal, failed *failure) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	out, was := e.outages[of]
+	if failed == nil {
+		if delete(e.outages, of); was {
+			e.log.InfoContext(ctx, "the collector takes exports again", slog.String("of", of.name))
+		}
+		return
+	}
+	e.counts.Failures++
+	// A cause that changed with each try would never last long enough to be reported.
+	if out.last = time.Now(); out.cause != failed.cause && out.last.Sub(out.told) > maxBackoff {
+		out.cause, out.told, out.first = failed.cause, out.last, cmp.Or(out.first, out.last)
+		e.log.WarnContext(ctx, "an export to the collector failed; traffic is not affected", slog.String("of", of.name), slog.String("cause", out.cause))
+	}
+	e.outages[of] = out
+}
+
+// Run exports until ctx ends, and then what is left. It returns nil.
+func (e *Exporter) Run(ctx context.Context) error {
+	lasting, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(lastExport, cancel) })()
+	var both sync.WaitGroup
+	both.Go(func() { e.exportSpans(lasting, ctx.Done()) })
+	both.Go(func() { e.exportMetrics(lasting, ctx.Done()) })
+	both.Wait()
+	if left := e.Status().Queued; left > 0 {
+		e.log.WarnContext(ctx, "spans are lost, as the agent ends before the collector has taken them", slog.Int("spans", left))
+	}
+	return nil
+}
+
+func (e *Exporter) newClient(of signal) *client {
+	return &client{signal: of, cfg: &e.cfg, userAgent: "meshd/" + e.host.Version}
+}
+
+func (e *Exporter) exportSpans(ctx context.Context, stop <-chan struct{}) {
+	c := e.newClient(traces())
+	defer c.close()
+	var since time.Time // the first of the queue is tried
+	for backoff, ending := minBackoff, false; ; {
+		e.mu.Lock()
+		batch := slices.Clone(e.queue[:min(len(e.queue), maxExport)])
+		e.mu.Unlock()
+		wake, pause := e.wake, (<-chan time.Time)(nil)
+		if len(batch) > 0 {
+			since = cmp.Or(since, time.Now())
+			rejected, failed := c.export(ctx, e.tracesData(batch))
+			if e.note(ctx, c.signal, failed); failed == nil {
+				e.settle(len(batch), rejected)
+				backoff, since = minBackoff, time.Time{}
+				continue
+			}
+			if failed.final || time.Since(since) > giveUp {
+				e.settle(len(batch), uint64(len(batch)))
+				since = time.Time{}
+			}
+			wake, pause = nil, time.After(max(backoff/2+rand.N(backoff/2), min(failed.wait, maxWait))) //nolint:gosec // jitter
+			backoff = min(2*backoff, maxBackoff)
+		}
+		if ending {
+			return
+		}
+		select {
+		case <-stop:
+			ending = true
+		case <-wake:
+		case <-pause:
+		}
+	}
+}
+
+// settle removes the first spans from the queue.
+func (e *Exporter) settle(n int, lost uint64) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	all := uint64(n) //nolint:gosec // a length
+	e.counts.Exported += all - min(lost, all)
+	e.lose(min(lost, all), "the collector has not accepted them → see its log")
+	e.queue = slices.Delete(e.queue, 0, n)
+}
+
+// exportMetrics repeats nothing: the histograms are cumulative, so the next export has it all.
+func (e *Exporter) exportMetrics(ctx context.Context, stop <-chan struct{}) {
+	c := e.newClient(metrics())
+	defer c.close()
+	for ending, told := false, false; !ending; {
+		select {
+		case <-stop:
+			ending = true
+		case <-time.After(e.interval()):
+		}
+		e.mu.Lock()
+		now := time.Now()
+		all := e.histograms.read(now)
+		e.mu.Unlock()
+		for some := range slices.Chunk(all, maxExport) {
+			rejected, failed := c.export(ctx, e.metricsData(some, now))
+			if failed != nil && failed.unknown && e.cfg.Metrics == nil { // such as Jaeger or Tempo
+				if e.note(ctx, c.signal, nil); !told {
+					e.log.InfoContext(ctx, "the collector takes no metrics; tracing.metrics = false saves the work for them")
+				}
+				told = true
+				break
+			}
+			if rejected > 0 {
+				e.note(ctx, c.signal, &failure{cause: "it rejects some of them"})
+			} else if e.note(ctx, c.signal, failed); failed != nil {
+				break
+			}
+		}
+	}
+}

@@ -1,0 +1,112 @@
+package scrape
+
+import (
+	"bufio"
+	"cmp"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// The content types.
+const (
+	Text        = "text/plain; version=0.0.4; charset=utf-8"
+	OpenMetrics = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+)
+
+const (
+	// MaxSize bounds the exposition of a host, in bytes.
+	MaxSize = 64 << 20
+	// familySize is about the memory of a family without its texts.
+	familySize = 128
+)
+
+// IsOpenMetrics reports whether a Content-Type is that of OpenMetrics, or an Accept has it.
+func IsOpenMetrics(header string) bool {
+	return strings.Contains(header, "application/openmetrics-text")
+}
+
+// Exposition is families of metrics. The zero value is empty.
+type Exposition struct {
+	families map[string]*family
+	size     int
+}
+
+type family struct {
+	meta
+	lines []byte
+}
+
+// add adds samples. A family about whose type programs disagree has none: that loses no sample.
+func (e *Exposition) add(name string, m meta, lines []byte) {
+	if e.families == nil {
+		e.families = map[string]*family{}
+	}
+	f := e.families[name]
+	if f == nil {
+		f = &family{meta: m}
+		e.families[name], e.size = f, e.size+familySize+2*len(name)+len(m.help)
+	}
+	if f.kind != m.kind {
+		f.kind = ""
+	}
+	f.lines, e.size = append(f.lines, lines...), e.size+len(lines)
+}
+
+// Add adds all of a text, or nothing. It is that of an application, or with a nil app that of agent or proxy, whose exemplars are kept.
+func (e *Exposition) Add(text string, app *Target) error {
+	limit := MaxSize - e.size
+	if app != nil {
+		limit = min(limit-MaxSize/4, 2*maxApp) // room for its labels, and for the agent's own metrics
+	}
+	parsed, err := parse(text, app, limit)
+	if err != nil {
+		return err
+	}
+	for name, f := range parsed.families {
+		e.add(name, f.meta, f.lines)
+	}
+	return nil
+}
+
+// Write writes the text format, or OpenMetrics. No series depends on which.
+func (e *Exposition) Write(to io.Writer, open bool) error {
+	w := bufio.NewWriterSize(to, 32<<10) // which keeps the first error
+	for _, name := range slices.Sorted(maps.Keys(e.families)) {
+		f := e.families[name]
+		name, m := e.declaration(name, open)
+		if m.help != "" {
+			_, _ = fmt.Fprintf(w, "# HELP %s %s\n", name, escape(m.help, open))
+		}
+		if m.kind != "" || open {
+			_, _ = fmt.Fprintf(w, "# TYPE %s %s\n", name, cmp.Or(m.kind, "unknown"))
+		}
+		_, _ = w.Write(f.lines)
+	}
+	if open {
+		_, _ = w.WriteString("# EOF\n")
+	}
+	return w.Flush()
+}
+
+// declaration returns what the comments of a family say. It has no type if that would claim the name of another.
+func (e *Exposition) declaration(name string, open bool) (string, meta) {
+	m := e.families[name].meta
+	for _, suffix := range []string{"_bucket", "_sum", "_count"} {
+		if base, ok := strings.CutSuffix(name, suffix); ok && e.families[base] != nil && !slices.Contains([]string{"counter", "gauge"}, e.families[base].kind) {
+			return name, meta{} // the other may have samples of this name
+		}
+		if m.suffixes() != nil && e.families[name+suffix] != nil {
+			m.kind = ""
+		}
+	}
+	if open && m.kind == "counter" {
+		if base, ok := strings.CutSuffix(name, "_total"); ok && base != "" && e.families[base] == nil {
+			return base, m
+		}
+		m.kind = ""
+	}
+	return name, m
+}

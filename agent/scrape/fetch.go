@@ -1,0 +1,138 @@
+package scrape
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/meshd/meshd/agent/netns"
+)
+
+const (
+	// UserAgent tells the agent's own requests, so that it doesn't scrape itself.
+	UserAgent = "meshd-scrape"
+	// maxApp bounds the answer of one application, and maxApps those of all together.
+	maxApp  = 8 << 20
+	maxApps = 32 << 20
+)
+
+var errTooLarge = fmt.Errorf("they are too many: an application may have %d MiB, and all of a host %d MiB", maxApp>>20, maxApps>>20)
+
+// Target is an instance that has metrics.
+type Target struct {
+	// Service and Instance become labels. They have nothing that needs an escape.
+	Service, Instance string
+	Network           netns.Namespace
+	Address           netip.AddrPort
+	Path              string
+	// HTTP2 says that the port is declared to speak that.
+	HTTP2 bool
+}
+
+// URL returns where the metrics are, without the query: that may have a password.
+func (t *Target) URL() string {
+	path, _, _ := strings.Cut(t.Path, "?")
+	return "http://" + t.Address.String() + path
+}
+
+// Result is the answer of a target, or why there is none. The text of Err stays the same while its reason does.
+type Result struct {
+	Target
+	Text string
+	Err  error
+}
+
+// Fetch asks all targets at once, so that one that hangs costs no other its turn. It returns when ctx ends at the latest.
+func Fetch(ctx context.Context, targets []Target) []Result {
+	results := make([]Result, len(targets))
+	var all sync.WaitGroup
+	var total atomic.Int64
+	for i, t := range targets {
+		all.Go(func() {
+			body := &boundedText{total: &total}
+			err := t.fetch(ctx, body)
+			if err == nil {
+				results[i] = Result{Target: t, Text: body.text.String()}
+				return
+			}
+			total.Add(-int64(body.text.Len()))
+			results[i] = Result{Target: t, Err: err}
+		})
+	}
+	all.Wait()
+	return results
+}
+
+func (t *Target) fetch(ctx context.Context, into io.Writer) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+t.Address.String()+t.Path, nil)
+	if err != nil {
+		return errors.New("the path is not valid")
+	}
+	req.Header = http.Header{"Accept": {"text/plain;version=0.0.4,*/*;q=0.1"}, "User-Agent": {UserAgent}}
+	transport := &http.Transport{
+		DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10, Protocols: &http.Protocols{}, // a kept one would keep a container's network
+		DialContext: func(_ context.Context, kind, _ string) (net.Conn, error) {
+			return netns.In(t.Network, func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, kind, t.Address.String()) })
+		},
+	}
+	transport.Protocols.SetHTTP1(!t.HTTP2)
+	transport.Protocols.SetUnencryptedHTTP2(t.HTTP2)
+	defer transport.CloseIdleConnections()
+	// Frameworks redirect /metrics to /metrics/. Elsewhere an application must not send the agent.
+	client := &http.Client{Transport: transport, CheckRedirect: func(next *http.Request, via []*http.Request) error {
+		if len(via) > 2 || next.URL.Host != req.URL.Host || next.URL.Scheme != req.URL.Scheme {
+			return http.ErrUseLastResponse
+		}
+		return nil
+	}}
+	res, err := client.Do(req)
+	if err != nil {
+		return plainly(ctx, err)
+	}
+	defer func() { _ = res.Body.Close() }()
+	if res.StatusCode != http.StatusOK {
+		return fmt.Errorf("it answers %d %s", res.StatusCode, http.StatusText(res.StatusCode))
+	}
+	_, err = io.Copy(into, res.Body)
+	return plainly(ctx, err)
+}
+
+// plainly returns an error without addresses, and without bytes that the application has sent.
+func plainly(ctx context.Context, err error) error {
+	errno, isErrno := errors.AsType[syscall.Errno](err)
+	switch {
+	case err == nil || errors.Is(err, errTooLarge):
+		return err
+	case ctx.Err() != nil:
+		return errors.New("it doesn't answer in time")
+	case errors.Is(err, netns.ErrGone):
+		return netns.ErrGone
+	case isErrno:
+		return errno
+	default:
+		return errors.New("its answer is cut off, or is not plain HTTP")
+	}
+}
+
+// boundedText collects an answer within maxApp and maxApps.
+type boundedText struct {
+	text  strings.Builder
+	total *atomic.Int64
+}
+
+// Write implements io.Writer.
+func (b *boundedText) Write(part []byte) (int, error) {
+	b.text.Write(part)
+	if b.total.Add(int64(len(part))) > maxApps || b.text.Len() > maxApp {
+		return 0, errTooLarge
+	}
+	return len(part), nil
+}

@@ -1,0 +1,266 @@
+// Package scrape makes one exposition for Prometheus of those of agent, proxy and applications. One bad line fails a whole scrape, so
+// nothing of an application is passed on unread.
+//
+// It works on lines. The parser of expfmt refuses much that Prometheus takes, reads no OpenMetrics, and would spell the label le anew.
+package scrape
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/prometheus/common/model"
+)
+
+const (
+	// renamed goes before the names of an application's metrics and labels that belong to the mesh or to Prometheus.
+	renamed   = "app_"
+	maxLabels = 128
+	blank     = " \t"
+)
+
+// meta is what the comments say about a family. An empty kind is untyped.
+type meta struct{ help, kind string }
+
+// suffixes returns those that the samples of a family can have.
+func (m meta) suffixes() []string {
+	switch m.kind {
+	case "histogram":
+		return []string{"_bucket", "_sum", "_count"}
+	case "summary":
+		return []string{"_sum", "_count"}
+	default:
+		return nil
+	}
+}
+
+// label has its value as it is written, with escapes.
+type label struct{ name, value string }
+
+type sample struct {
+	name     string
+	labels   []label
+	value    float64
+	exemplar string
+}
+
+// parser reads the text format and OpenMetrics.
+type parser struct {
+	app   *Target // nil for the mesh's own programs
+	metas map[string]meta
+	seen  map[string]bool // series of app
+	out   Exposition
+	sample
+}
+
+// parse gives up once it has made more than limit bytes. Its errors don't quote the text, which may be anything but metrics.
+func parse(text string, app *Target, limit int) (*Exposition, error) {
+	p, number := &parser{app: app, metas: map[string]meta{}, seen: map[string]bool{}}, 0
+	for line := range strings.Lines(strings.TrimPrefix(text, "\ufeff")) {
+		number++
+		if line = strings.TrimSpace(line); line == "" {
+			continue
+		}
+		if comment, ok := strings.CutPrefix(line, "#"); ok {
+			p.comment(comment)
+		} else if err := p.read(line); err != nil {
+			return nil, fmt.Errorf("line %d %w", number, err)
+		} else {
+			p.add()
+		}
+		if p.out.size+familySize*len(p.metas) > limit {
+			return nil, errTooLarge
+		}
+	}
+	return &p.out, nil
+}
+
+// word cuts a text at the first of some characters, and removes the blanks around the word.
+func word(text, ends string) (first, rest string) {
+	text = strings.TrimLeft(text, blank)
+	if i := strings.IndexAny(text, ends); i >= 0 {
+		return text[:i], strings.TrimLeft(text[i:], blank)
+	}
+	return text, ""
+}
+
+func (p *parser) comment(line string) {
+	keyword, rest := word(line, blank)
+	name, rest := word(rest, blank)
+	switch m := p.metas[name]; {
+	case keyword == "HELP":
+		p.metas[name] = meta{help: rest, kind: m.kind}
+	case keyword == "TYPE" && slices.Contains([]string{"counter", "gauge", "histogram", "summary"}, rest):
+		p.metas[name] = meta{help: m.help, kind: rest}
+	}
+}
+
+var (
+	errSample = errors.New("is no sample of Prometheus's text format")
+	errLabels = errors.New("has labels that can't be read")
+)
+
+// read reads NAME[{LABELS}] VALUE [TIME] [# EXEMPLAR]. The time is dropped: the formats disagree about its unit.
+func (s *sample) read(line string) (err error) {
+	s.name, line = word(line, blank+"{")
+	if s.labels = s.labels[:0]; !model.LegacyValidation.IsValidMetricName(s.name) {
+		return errSample
+	}
+	if rest, ok := strings.CutPrefix(line, "{"); ok {
+		if line, err = s.readLabels(rest); err != nil {
+			return err
+		}
+	}
+	line, s.exemplar, _ = strings.Cut(line, "#")
+	value, time := word(line, blank)
+	if s.value, err = strconv.ParseFloat(value, 64); err != nil || strings.Trim(time, blank+"0123456789.+-eE") != "" {
+		return errSample
+	}
+	return nil
+}
+
+// readLabels returns what follows the closing brace.
+func (s *sample) readLabels(text string) (string, error) {
+	for len(s.labels) <= maxLabels {
+		name, rest := word(text, blank+"=}")
+		if name == "" && strings.HasPrefix(rest, "}") {
+			return rest[1:], nil
+		}
+		equals, rest := word(rest, blank+`"`)
+		if equals != "=" || !strings.HasPrefix(rest, `"`) || !model.LegacyValidation.IsValidLabelName(name) {
+			return "", errLabels
+		}
+		if s.has(name) {
+			return "", errors.New("has a label twice")
+		}
+		end := 1
+		for ; end < len(rest) && rest[end] != '"'; end++ {
+			if rest[end] == '\\' {
+				end++
+			}
+		}
+		if end >= len(rest) {
+			return "", errLabels
+		}
+		s.labels = append(s.labels, label{name, escape(rest[1:end], true)})
+		text = strings.TrimPrefix(strings.TrimLeft(rest[end+1:], blank), ",")
+	}
+	return "", fmt.Errorf("has more than %d labels", maxLabels)
+}
+
+func (s *sample) has(name string) bool {
+	return slices.ContainsFunc(s.labels, func(l label) bool { return l.name == name })
+}
+
+//nolint:gochecknoglobals // constant tables
+var (
+	withQuotes    = strings.NewReplacer(`\\`, `\\`, `\n`, `\n`, `\"`, `\"`, `\`, `\\`, `"`, `\"`, "\x00", "\ufffd")
+	withoutQuotes = strings.NewReplacer(`\\`, `\\`, `\n`, `\n`, `\"`, `"`, `\`, `\\`, "\x00", "\ufffd")
+)
+
+// escape mends a text that is escaped already, so that the strictest parser takes it.
+func escape(text string, quotes bool) string {
+	switch {
+	case !strings.ContainsAny(text, "\\\"\x00") && utf8.ValidString(text):
+		return text
+	case quotes:
+		return withQuotes.Replace(strings.ToValidUTF8(text, "\ufffd"))
+	default:
+		return withoutQuotes.Replace(strings.ToValidUTF8(text, "\ufffd"))
+	}
+}
+
+// family returns that of the sample, by its name in the text format.
+func (p *parser) family() (string, meta) {
+	if i := strings.LastIndexByte(p.name, '_'); i > 0 && p.metas[p.name].kind == "" {
+		switch m := p.metas[p.name[:i]]; {
+		case slices.Contains(m.suffixes(), p.name[i:]):
+			return p.name[:i], m
+		case m.kind == "counter" && p.name[i:] == "_total": // of OpenMetrics
+			return p.name, m
+		}
+	}
+	return p.name, p.metas[p.name]
+}
+
+// add writes the sample down.
+func (p *parser) add() {
+	name, m := p.family()
+	if p.app != nil {
+		if strings.HasPrefix(p.name, "mesh_") || slices.Contains(ofPrometheus, p.name) { // alerts rely on them
+			name, p.name = renamed+name, renamed+p.name
+		}
+		p.relabel()
+	}
+	line := append(make([]byte, 0, 256), p.name...)
+	for i, l := range p.labels {
+		if p.app == nil && (l.name == model.BucketLabel || l.name == model.QuantileLabel) {
+			l.value = strings.TrimSuffix(l.value, ".0") // the series stay those of the text format
+		}
+		line = append(append(append(append(append(line, "{,"[min(i, 1)]), l.name...), `="`...), l.value...), '"')
+	}
+	if len(p.labels) > 0 {
+		line = append(line, '}')
+	}
+	if p.app != nil {
+		if p.seen[string(line)] {
+			return
+		}
+		p.seen[string(line)], p.exemplar = true, ""
+	}
+	line = strconv.AppendFloat(append(line, ' '), p.value, 'g', -1, 64)
+	if p.exemplar != "" {
+		line = append(append(line, " #"...), p.exemplar...)
+	}
+	if !p.fits(name, m) {
+		m.kind = ""
+	}
+	p.out.add(name, m, append(line, '\n'))
+}
+
+//nolint:gochecknoglobals // a constant table
+var ofPrometheus = []string{
+	"up", "ALERTS", "ALERTS_FOR_STATE", "scrape_duration_seconds", "scrape_samples_scraped", "scrape_samples_post_metric_relabeling", "scrape_series_added",
+}
+
+// fits reports whether the sample can be part of a histogram or a summary, if its family is one. Some parsers fail on those that can't.
+func (s *sample) fits(family string, m meta) bool {
+	if m.suffixes() == nil {
+		return true
+	}
+	for _, l := range s.labels {
+		if l.name == model.BucketLabel || l.name == model.QuantileLabel {
+			if _, err := strconv.ParseFloat(l.value, 64); err != nil || strings.ContainsAny(l.value, "pP_") {
+				return false
+			}
+		}
+	}
+	switch s.name[len(family):] {
+	case "":
+		return m.kind == "summary" && s.has(model.QuantileLabel)
+	case "_bucket":
+		return s.value >= 0 && s.has(model.BucketLabel)
+	case "_count":
+		return s.value >= 0
+	default:
+		return true
+	}
+}
+
+// relabel adds the labels of the instance. An application's own of these names are kept under others.
+func (p *parser) relabel() {
+	p.labels = slices.DeleteFunc(p.labels, func(l label) bool { return l.value == "" }) // the same as none
+	for i, l := range p.labels {
+		if slices.Contains([]string{"service", "instance", "node", "exported_instance", "exported_node"}, l.name) || strings.HasPrefix(l.name, "__") {
+			for p.has(l.name) {
+				l.name = renamed + l.name
+			}
+			p.labels[i] = l
+		}
+	}
+	p.labels = append(p.labels, label{"instance", p.app.Instance}, label{"service", p.app.Service})
+	slices.SortFunc(p.labels, func(a, b label) int { return strings.Compare(a.name, b.name) })
+}
