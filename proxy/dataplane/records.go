@@ -122,6 +122,7 @@ func (p *Plane) logRequest(direction flow.Direction, rec *l7.Record, r *request)
 	if r != nil {
 		e.Observed = r.observed
 		e.Destination, e.Decision, e.Peer = r.target, r.decision, r.conn.clientText()
+		e.TraceID = r.traceID()
 		if r.grpc {
 			e.GRPCStatus = metrics.GRPCStatus(r.status)
 		}
@@ -173,6 +174,7 @@ func (p *Plane) recordRequest(direction flow.Direction, of *l7.Record, r *reques
 		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.ErrorID = of.Endpoint, of.RequestBytes, of.ResponseBytes, of.Reason.String(), of.ErrorID
 		rec.Method, rec.Authority, rec.Path = cut(of.Method, flow.MaxMethod), cut(of.Authority, flow.MaxHost), cut(of.Path, flow.MaxPath)
 		rec.Upgrade = cut(of.Upgrade, flow.MaxMethod)
+		rec.TraceID = r.traceID()
 		if e, ok := errors.AsType[*l7.Error](of.Err); ok {
 			switch {
 			case e.Detail != "" && (e.Reason != l7.Denied || r != nil && r.decision.Reason == intentions.ReasonNone):
