@@ -9,6 +9,7 @@ package certfile
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -53,6 +54,7 @@ type Keeper struct {
 type instance struct {
 	loaded    string // the digest of what the application has
 	reloading bool
+	reloaded  bool // and the files were not looked at since
 	// After a failure:
 	failed  string // the digest
 	problem catalog.Problem
@@ -147,7 +149,11 @@ func (k *Keeper) updateAll(ctx context.Context) time.Duration {
 
 func (k *Keeper) update(ctx context.Context, key string, i instance, files Files) {
 	changed, err := files.write()
-	if changed {
+	if changed && err == nil && i.reloaded && i.loaded == files.digest() {
+		// Else repair and reload would chase each other without a pause.
+		err = errors.New("the reload command changes them: set owner instead, or let it work on a copy")
+	}
+	if i.reloaded = false; changed {
 		i.loaded = ""
 	}
 	switch {
@@ -166,10 +172,11 @@ func (k *Keeper) reload(ctx context.Context, key string, i instance, files Files
 	defer k.changed.Announce()
 	if output, err := files.reload(ctx); err == nil {
 		k.cfg.Log.InfoContext(ctx, "new certificate files", slog.String("instance", key))
-		k.set(key, instance{loaded: files.digest()})
+		i.loaded, i.reloading, i.reloaded, i.retryAt = files.digest(), false, true, time.Time{}
+		k.set(key, i)
 		k.wake.Announce()
 	} else if ctx.Err() == nil {
-		// Neither command nor output leave the host: they may have a password.
+		// The servers get neither command nor output: they may have a password.
 		k.fail(ctx, key, i, files, fmt.Sprintf("%s has new certificate files, but its reload fails: %v → journalctl -u meshd-agent", files.Service.Short(), err), output)
 	}
 }

@@ -168,6 +168,15 @@ func TestReloadIsOwedUntilItSucceeds(t *testing.T) {
 	h.await("the repair", func() bool { return len(h.read("reloads")) > 1 && h.read("db/key.pem") != "" })
 }
 
+func TestReloadThatChangesTheFiles(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.files.Reload += " && chmod 644 db/key.pem"
+	h.renew()
+	h.start()
+	h.awaitProblem("the reload command changes them")
+}
+
 func TestOneFileForAGroup(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)

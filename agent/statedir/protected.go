@@ -62,10 +62,11 @@ func protect(path string, create bool) error {
 
 // makePublic makes a folder of mode 0755, whatever the umask is.
 func makePublic(path string) (fs.FileInfo, error) {
-	if err := os.Mkdir(path, dirMode); err != nil {
-		return nil, err
+	err := os.Mkdir(path, dirMode)
+	if err == nil {
+		err = os.Chmod(path, 0o755) //nolint:gosec // the modes of its files decide
 	}
-	if err := os.Chmod(path, 0o755); err != nil { //nolint:gosec // the modes of its files decide
+	if err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
 	return os.Lstat(path)

@@ -30,6 +30,10 @@ var accessRows = map[string]struct { //nolint:gochecknoglobals // a table
 		_, err := c.Sign(ctx, &meshpb.SignRequest{})
 		return err
 	}},
+	"SignJWT": {call: func(ctx context.Context, c meshpb.MeshClient) error {
+		_, err := c.SignJWT(ctx, &meshpb.SignJWTRequest{})
+		return err
+	}},
 	"Register": {call: func(ctx context.Context, c meshpb.MeshClient) error {
 		_, err := c.Register(ctx, &meshpb.RegisterRequest{})
 		return err
