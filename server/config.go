@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/peer"
@@ -88,6 +89,8 @@ type Config struct {
 	Audit     Audit     `json:"audit,omitzero"`
 	// OIDC is the provider at which people log in.
 	OIDC *oidc.Config `json:"oidc,omitempty"`
+	// Alerts says where alerts are sent.
+	Alerts alert.Config `json:"alerts,omitzero"`
 	// Nomad lists the clusters that join rules can name.
 	Nomad proof.Nomads `json:"nomad,omitempty"`
 
@@ -209,6 +212,7 @@ func (c Config) Validate() error {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)
 	}
 	c.UI.validate(&p)
+	p.Under("alerts", c.Alerts.Validate())
 	c.validateCluster(&p)
 	c.validateStores(&p)
 	c.Snapshots.validate(&p)

@@ -130,6 +130,7 @@ func (s *Server) run(ctx context.Context) error {
 		return err
 	}
 	m.authority = newAuthority(s.config, m.state, key, s.log)
+	m.alerts = newAlerts(m)
 	m.keeper = m.newKeeper(m.engine)
 	m.jwts = jwtsvid.Issuer{State: m.state, Key: key, Log: s.log}
 	if m.audit, err = newAuditLog(s.config, name, key, s.log); err != nil {
@@ -202,6 +203,7 @@ type member struct {
 	engine    *migrate.Switch
 	state     *state.State
 	authority *authority
+	alerts    *alerts
 	keeper    *backup.Keeper
 	jwts      jwtsvid.Issuer
 	audit     auditLog
@@ -253,7 +255,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	handlers = api.New(api.Config{
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
-		Cluster: m, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
+		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
 		Metrics: metrics,
 		Observe: requests.observe,
 		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
@@ -271,6 +273,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return own.run(ctx) })
 	group.Go(func() error { return cluster.Announce(ctx, m.state, m.name, m.record(address), m.log) })
 	group.Go(func() error { return m.lead(ctx) })
+	group.Go(func() error { return m.alerts.run(ctx) })
 	group.Go(func() error { return m.noteHome(ctx) })
 	group.Go(func() error { return m.rescue(ctx) })
 	if m.cluster != nil {
@@ -314,6 +317,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.agents.Load().LeadShares(ctx) })
 		group.Go(func() error { return m.jwts.Rotate(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
+		group.Go(func() error { return m.alerts.lead(ctx) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		group.Go(func() error { return jwks.Run(ctx, m.state, m.log) })
 		return group.Wait()

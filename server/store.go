@@ -166,7 +166,7 @@ func (m *member) answerAsk(ctx context.Context, query []byte, emit func([]byte) 
 
 // answerFleet is cluster.Config.Fleet.
 func (m *member) answerFleet(ctx context.Context, request []byte) ([]byte, error) {
-	parts := []func(context.Context, []byte) ([]byte, bool, error){m.serveAudit, m.serveTarget}
+	parts := []func(context.Context, []byte) ([]byte, bool, error){m.serveAudit, m.alerts.serveOwn, m.serveTarget}
 	for _, r := range m.rosters {
 		parts = append(parts, r.Answer)
 	}

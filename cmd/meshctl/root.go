@@ -52,7 +52,7 @@ failed · 4 not found · 5 permission · 6 unreachable, no leader · 7 conflict 
 func commands(a *cli.App) []*cobra.Command {
 	return []*cobra.Command{
 		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a),
-		doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
+		doctor.AlertsCommand(a), doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
 		resource.IntentionCommand(a), resource.RouteCommand(a),
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),

@@ -65,6 +65,7 @@ type Config struct {
 	CountCallers func(catalog.Name) int
 	Snapshots    Snapshots
 	Cluster      Cluster
+	Alerts       Alerts
 	// Migrate moves the state to one of client.Stores.
 	Migrate func(ctx context.Context, to string) (client.Migrated, error)
 	// Ask puts a question to the hosts that it concerns, and hands emit their

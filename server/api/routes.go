@@ -81,6 +81,13 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/status", acl.Read, acl.Operator, nil, a.status, operation{
 			summary: "The server that answers, and what it serves", answer: client.Status{}, query: staleness,
 		}},
+		// It shows each to those who may read what it is about.
+		{http.MethodGet, "/v1/alerts", acl.Read, acl.Self, nil, a.alerts, operation{
+			summary: "What is wrong, the worst first", answer: client.Alerts{},
+		}},
+		{http.MethodPost, "/v1/alerts/test", acl.Write, acl.Operator, nil, a.testAlerts, operation{
+			summary: "Send a test alert to each receiver", answer: client.Deliveries{}, errors: absent,
+		}},
 		{http.MethodGet, "/v1/metrics", acl.Read, acl.Operator, nil, a.metrics, operation{
 			summary: "Metrics of this server, for Prometheus", media: "text/plain",
 		}},

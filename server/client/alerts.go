@@ -1,6 +1,10 @@
 package client
 
-import "time"
+import (
+	"context"
+	"net/http"
+	"time"
+)
 
 // An Alert is something that is wrong with the mesh.
 type Alert struct {
@@ -29,4 +33,36 @@ type Alert struct {
 type Alerts struct {
 	// Alerts has the worst first.
 	Alerts []Alert `json:"alerts"`
+}
+
+// Alerts returns those that the caller may see.
+func (c *Client) Alerts(ctx context.Context) (Alerts, error) {
+	return do[Alerts](ctx, c, http.MethodGet, "/v1/alerts", nil)
+}
+
+// A Notice is what a webhook gets: the changes since the one before.
+type Notice struct {
+	TrustDomain string `json:"trust_domain"`
+	// Text is all of it for people, in the field that Slack and Mattermost show.
+	Text     string          `json:"text"`
+	Firing   []Alert         `json:"firing,omitempty"`
+	Resolved []Alert         `json:"resolved,omitempty"`
+	Events   []TimelineEvent `json:"events,omitempty"`
+}
+
+// Deliveries is the answer of POST /v1/alerts/test.
+type Deliveries struct {
+	Deliveries []Delivery `json:"deliveries"`
+}
+
+// A Delivery says whether one receiver took an alert.
+type Delivery struct {
+	// Receiver is its place in server.hcl, such as "webhooks[0]".
+	Receiver string `json:"receiver"`
+	Error    string `json:"error,omitempty"`
+}
+
+// TestAlerts makes the server that answers send a test alert to each of its receivers.
+func (c *Client) TestAlerts(ctx context.Context) (Deliveries, error) {
+	return do[Deliveries](ctx, c, http.MethodPost, "/v1/alerts/test", nil)
 }

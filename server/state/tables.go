@@ -164,6 +164,9 @@ var (
 	}
 )
 
+// SentAlerts has the alerts that are open at each receiver.
+var SentAlerts = byName[json.RawMessage]("sent-alerts")
+
 // byName returns a table whose keys are names.
 func byName[V any](kind Kind) *Table[string, V] {
 	return &Table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: lenient[string, V]}
@@ -171,7 +174,7 @@ func byName[V any](kind Kind) *Table[string, V] {
 
 // tables lists all tables.
 var tables = []anyTable{
-	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, Labels, JWTProviders, ProviderKeys,
+	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,

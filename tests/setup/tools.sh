@@ -45,6 +45,7 @@ test  etcd     etcd-server
 test  dockerd  docker.io
 test  tini     tini
 test  docker-compose     docker-compose
+fleet prometheus-alertmanager prometheus-alertmanager
 fleet podman   podman
 fleet sshd     openssh-server
 fleet ssh      openssh-client
@@ -207,6 +208,7 @@ main() {
 		nats-server) services+=(nats-server) ;;
 		nghttp2-proxy) services+=(nghttpx) ;;
 		prometheus) services+=(prometheus prometheus-node-exporter) ;;
+		prometheus-alertmanager) services+=(prometheus-alertmanager) ;;
 		postgresql) services+=(postgresql) ;;
 		redis-server) services+=(redis-server) ;;
 		docker.io) services+=(docker docker.socket containerd) ;;

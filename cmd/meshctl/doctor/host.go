@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -38,7 +39,7 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 	}
 	for _, p := range st.Broken { // the others are told above
 		if p.Code == catalog.ProblemDisk || p.Code == catalog.ProblemCertificateFiles || p.Code == catalog.ProblemUnreachable {
-			r.add(markOf(p), "%s", p.Text)
+			r.add(diagnosis.Mark(p), "%s", p.Text)
 		}
 	}
 	for _, f := range st.Findings {

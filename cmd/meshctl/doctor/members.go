@@ -2,14 +2,13 @@ package doctor
 
 import (
 	"context"
-	"fmt"
 	"strconv"
-	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 // MembersCommand returns the command members.
@@ -40,7 +39,7 @@ func Members(ctx context.Context, a *cli.App, watch bool) error {
 		st, err := api.Members(ctx)
 		if err == nil && len(st.Held) != told {
 			told = len(st.Held)
-			a.Note("%s", heldText(st.Held))
+			a.Note("%s", diagnosis.HeldText(st.Held))
 		}
 		for i := range st.Members {
 			if watch {
@@ -93,20 +92,4 @@ func Role(m client.Member) string {
 	default:
 		return "non-voter"
 	}
-}
-
-// maxHeldNames is how many of the held nodes are named.
-const maxHeldNames = 5
-
-// heldText says which nodes are held, and what to do about it.
-func heldText(held []string) string {
-	if len(held) == 0 {
-		return "no node is held any more"
-	}
-	names := strings.Join(held[:min(len(held), maxHeldNames)], ", ")
-	if len(held) > maxHeldNames {
-		names += fmt.Sprintf(" and %d more", len(held)-maxHeldNames)
-	}
-	return fmt.Sprintf("%d nodes fell silent at once, which is more than half of all: %s. Their instances are used as before, until they are back or\n"+
-		"you know that they are gone: meshctl node release", len(held), names)
 }

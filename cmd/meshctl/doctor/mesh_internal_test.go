@@ -8,13 +8,14 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 // TestServersInCheck has servers with all that can be wrong with them.
 func TestServersInCheck(t *testing.T) {
 	t.Parallel()
 	var r report
-	r.members("srv-1", []client.Member{
+	r.found(diagnosis.Servers("srv-1", []client.Member{
 		{Name: "srv-1", Version: "1.0", Voter: true, Leader: true, State: client.StateEqual},
 		{Name: "srv-2", Version: "1.0", Voter: true, State: client.StateEqual},
 		{Name: "srv-3", Voter: true, Problem: "connection refused"},
@@ -22,7 +23,7 @@ func TestServersInCheck(t *testing.T) {
 		{Name: "srv-5", Voter: true, Contact: catalog.Duration(5 * time.Second)},
 		{Name: "srv-6", Version: "1.1"},
 		{Name: "srv-7", Version: "1.0", Voter: true, Broken: []string{"no snapshot can be taken: no room"}},
-	})
+	}))
 	want := []string{
 		client.FactOK + " server srv-2 1.0",
 		client.FactFail + " server srv-3 does not answer: connection refused →",
@@ -36,12 +37,12 @@ func TestServersInCheck(t *testing.T) {
 		t.Errorf("check says\n%s", &r)
 	}
 	r = report{}
-	r.members("srv-1", []client.Member{{Name: "srv-1", Voter: true}})
+	r.found(diagnosis.Servers("srv-1", []client.Member{{Name: "srv-1", Voter: true}}))
 	if !begins(r, []string{client.FactFail + " no server leads"}) {
 		t.Errorf("without a leader check says\n%s", &r)
 	}
 	r = report{}
-	if r.members("srv-1", []client.Member{{Name: "srv-1", Voter: true, Leader: true}}); len(r.Facts) != 0 {
+	if r.found(diagnosis.Servers("srv-1", []client.Member{{Name: "srv-1", Voter: true, Leader: true}})); len(r.Facts) != 0 {
 		t.Errorf("of a lone server check says\n%s", &r)
 	}
 }

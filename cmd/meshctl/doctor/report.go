@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 // report is what a check found.
@@ -27,10 +28,14 @@ func (r *report) add(mark, format string, args ...any) {
 	}
 }
 
-// addLasting adds a failure that does not recover by itself.
-func (r *report) addLasting(format string, args ...any) {
-	r.Facts = append(r.Facts, client.Fact{Mark: client.FactFail, Text: fmt.Sprintf(format, args...)})
-	r.Failed = true
+// found adds findings. A node that is out of touch does not recover by itself.
+func (r *report) found(all diagnosis.Findings) {
+	for _, f := range all {
+		waiting := len(r.passing)
+		if r.add(f.Severity, "%s", diagnosis.Line(f)); f.Code == diagnosis.CodeNodeStale {
+			r.passing = r.passing[:waiting]
+		}
+	}
 }
 
 // awaited returns the first failure that may recover by itself, and its subject; "" if

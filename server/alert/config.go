@@ -1,0 +1,96 @@
+package alert
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+)
+
+// Config is the block alerts of server.hcl.
+type Config struct {
+	// For is how long an alert must last before it is sent, and be gone before that is; 30 s.
+	For           *catalog.Duration `json:"for,omitempty"`
+	Webhooks      []Receiver        `json:"webhooks,omitempty"`
+	Alertmanagers []Receiver        `json:"alertmanagers,omitempty"`
+}
+
+// A Receiver is where alerts go. Its files are read for each delivery.
+type Receiver struct {
+	// URLFile is for a URL that is a secret, as those of chats are.
+	URL     string `json:"url,omitempty"`
+	URLFile string `json:"url_file,omitempty"`
+	// TokenFile has a bearer token, CAFile the roots to trust in place of the system's.
+	TokenFile string `json:"token_file,omitempty"`
+	CAFile    string `json:"ca_file,omitempty"`
+	// Severity is the least that it gets: "warn", which is the default, or "fail".
+	Severity string `json:"severity,omitempty"`
+	// Ignore are codes of alerts, and kinds of events, that it does not get.
+	Ignore []string `json:"ignore,omitempty"`
+}
+
+func (c Config) patience() time.Duration {
+	if c.For == nil {
+		return 30 * time.Second
+	}
+	return c.For.Std()
+}
+
+// Validate reports every problem as catalog.FieldErrors. It does no I/O.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	if d := c.patience(); d < 0 || d > time.Hour {
+		p.Add("for", "%s is out of range: write 0s to 1h", d)
+	}
+	for _, t := range c.targets() {
+		if (t.URL == "") == (t.URLFile == "") {
+			p.Add(t.name, "write either url or url_file")
+		} else if t.URL != "" {
+			p.Under(t.name+".url", checkURL(t.URL))
+		}
+		for _, file := range [][2]string{{"url_file", t.URLFile}, {"token_file", t.TokenFile}, {"ca_file", t.CAFile}} {
+			if file[1] != "" && !filepath.IsAbs(file[1]) {
+				p.Add(t.name+"."+file[0], "is relative: write an absolute path")
+			}
+		}
+		if !slices.Contains([]string{"", client.FactWarn, client.FactFail}, t.Severity) {
+			p.Add(t.name+".severity", "%q is not known: write %s or %s", t.Severity, client.FactWarn, client.FactFail)
+		}
+	}
+	return p.Err() //nolint:wrapcheck // field errors are the result
+}
+
+// CheckFiles reads the files of all receivers.
+func (c Config) CheckFiles() (err error) {
+	for _, t := range c.targets() {
+		if _, failed := t.open(); failed != nil {
+			err = errors.Join(err, fmt.Errorf("alerts.%s: %w", t.name, failed))
+		}
+	}
+	return err
+}
+
+var errURL = errors.New("is no URL that begins with https:// or http://")
+
+// checkURL does not repeat the text, which may be a secret.
+func checkURL(text string) error {
+	if u, err := url.Parse(text); err != nil || u.Host == "" || u.Scheme != "https" && u.Scheme != "http" {
+		return errURL
+	}
+	return nil
+}
+
+func (c Config) targets() (all []target) {
+	for i, r := range c.Webhooks {
+		all = append(all, target{r, fmt.Sprintf("webhooks[%d]", i), false})
+	}
+	for i, r := range c.Alertmanagers {
+		all = append(all, target{r, fmt.Sprintf("alertmanagers[%d]", i), true})
+	}
+	return all
+}

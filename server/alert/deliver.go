@@ -1,0 +1,170 @@
+package alert
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+)
+
+const (
+	deliveryTimeout = 10 * time.Second
+	// An Alertmanager gets all alerts again after repeatAfter, and ends one by itself after lapseAfter: long enough for an election.
+	repeatAfter, lapseAfter = time.Minute, 5 * time.Minute
+	// maxLines bounds the text for chats.
+	maxLines = 20
+)
+
+// A target is a Receiver with its place in the configuration.
+type target struct {
+	Receiver
+	name         string
+	alertmanager bool
+}
+
+// key names it in the store, wherever it stands in the list.
+func (t target) key() string {
+	return fmt.Sprintf("%.8x", sha256.Sum256(fmt.Appendln(nil, t.URL, t.URLFile, t.Severity, t.alertmanager)))
+}
+
+func (t target) wants(code, severity string) bool {
+	return !slices.Contains(t.Ignore, code) && (t.Severity != client.FactFail || severity == client.FactFail)
+}
+
+// An endpoint is a target with the contents of its files.
+type endpoint struct {
+	url, token string
+	roots      *x509.CertPool
+}
+
+func (t target) open() (e endpoint, err error) {
+	read := func(path, otherwise string) string {
+		if path == "" {
+			return otherwise
+		}
+		data, failed := os.ReadFile(path) //nolint:gosec // the operator's own
+		err = errors.Join(err, failed)
+		return strings.TrimSpace(strings.TrimPrefix(string(data), "\ufeff"))
+	}
+	e.url, e.token = read(t.URLFile, t.URL), read(t.TokenFile, "")
+	pem := read(t.CAFile, "")
+	if err != nil {
+		return e, err
+	}
+	if err := checkURL(e.url); err != nil {
+		return e, fmt.Errorf("the content of %s %w", t.URLFile, err)
+	}
+	if t.CAFile != "" {
+		if e.roots = x509.NewCertPool(); !e.roots.AppendCertsFromPEM([]byte(pem)) {
+			return e, fmt.Errorf("%s has no certificate in PEM", t.CAFile)
+		}
+	}
+	if path := "/api/v2/alerts"; t.alertmanager {
+		e.url = strings.TrimSuffix(strings.TrimSuffix(e.url, "/"), path) + path
+	}
+	return e, nil
+}
+
+// deliver sends a notice. Its errors don't have the URL.
+func (t target) deliver(ctx context.Context, n client.Notice) error {
+	e, err := t.open()
+	if err != nil {
+		return err
+	}
+	n.Text = textOf(n)
+	var content any = n
+	if t.alertmanager {
+		content = forAlertmanager(n, time.Now())
+	}
+	body, err := json.Marshal(content)
+	if err != nil {
+		return fmt.Errorf("encode the notice: %w", err)
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, e.url, bytes.NewReader(body))
+	if err != nil {
+		return errURL
+	}
+	req.Header.Set("Content-Type", "application/json")
+	if e.token != "" {
+		req.Header.Set("Authorization", "Bearer "+e.token)
+	}
+	sender := http.Client{
+		Timeout:       deliveryTimeout,
+		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, TLSClientConfig: &tls.Config{RootCAs: e.roots, MinVersion: tls.VersionTLS12}},
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // it would become a GET, and look like success
+	}
+	resp, err := sender.Do(req)
+	if failed, ok := errors.AsType[*url.Error](err); ok {
+		return failed.Err
+	}
+	if _ = resp.Body.Close(); resp.StatusCode/100 != 2 {
+		return fmt.Errorf("%s answers %s", req.URL.Host, resp.Status)
+	}
+	return nil
+}
+
+// textOf is the notice for people. Slack and its like would read "<!channel>" in the output of a check as a command.
+func textOf(n client.Notice) string {
+	var lines []string
+	for _, a := range n.Firing {
+		line := strings.ToUpper(a.Severity) + " " + diagnosis.Line(a)
+		if !strings.Contains(line, a.Command) {
+			line += ": " + a.Command
+		}
+		lines = append(lines, line)
+	}
+	for _, a := range n.Resolved {
+		lines = append(lines, "RESOLVED "+a.Summary)
+	}
+	for _, e := range n.Events {
+		lines = append(lines, e.Summary)
+	}
+	if len(lines) > maxLines {
+		lines = append(lines[:maxLines], fmt.Sprintf("and %d more: meshctl alerts", len(lines)-maxLines))
+	}
+	return strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace(n.TrustDomain + "\n" + strings.Join(lines, "\n"))
+}
+
+// postableAlert is that of Alertmanager's API v2. Its labels are its identity.
+type postableAlert struct {
+	Labels      map[string]string `json:"labels"`
+	Annotations map[string]string `json:"annotations"`
+	StartsAt    time.Time         `json:"startsAt"`
+	EndsAt      time.Time         `json:"endsAt"`
+}
+
+func forAlertmanager(n client.Notice, now time.Time) (all []postableAlert) {
+	for i, a := range slices.Concat(n.Firing, n.Resolved) {
+		p := postableAlert{
+			Labels: map[string]string{
+				"alertname": "mesh_" + a.Code, "severity": "warning", "trust_domain": n.TrustDomain, "id": a.ID,
+				"service": a.Service, "source": a.Source, "node": a.Node, "server": a.Server,
+			},
+			Annotations: map[string]string{"summary": a.Summary, "description": diagnosis.Line(a), "command": a.Command},
+			StartsAt:    slices.MinFunc([]time.Time{a.Since, now}, time.Time.Compare), EndsAt: now, // a host's clock may be ahead
+		}
+		maps.DeleteFunc(p.Labels, func(_, value string) bool { return value == "" })
+		if a.Severity == client.FactFail {
+			p.Labels["severity"] = "critical"
+		}
+		if i < len(n.Firing) {
+			p.EndsAt = now.Add(lapseAfter)
+		}
+		all = append(all, p)
+	}
+	return all
+}

@@ -1,0 +1,115 @@
+// Package alert finds what is wrong with the mesh, and tells people.
+//
+// The functions whose names begin with In are pure, and each looks at one kind of evidence. A Monitor ranks what they find, and remembers
+// since when. A Notifier sends the changes to webhooks and Alertmanagers.
+package alert
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode"
+
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	// freshFor is how long one look serves all who ask.
+	freshFor = time.Second
+	// lookTimeout bounds a look. Each source has a shorter limit of its own.
+	lookTimeout = 5 * time.Second
+	// forgetAfter is how long an alert may be away and keep its beginning.
+	forgetAfter = time.Minute
+	// maxAlerts bounds the list, maxText each text in it.
+	maxAlerts = 2000
+	maxText   = 400
+)
+
+// A Source returns what it finds wrong now. It may add findings without a code, which are dropped.
+type Source func(ctx context.Context, now time.Time) []client.Alert
+
+// A Monitor asks its sources when it is asked. It is safe for concurrent use.
+type Monitor struct {
+	sources []Source
+	turn    chan struct{} // held for a look; guards the rest
+
+	looked time.Time
+	alerts []client.Alert
+	seen   map[string]span
+}
+
+type span struct{ first, last time.Time }
+
+// NewMonitor returns a monitor of the sources.
+func NewMonitor(sources ...Source) *Monitor {
+	return &Monitor{sources: sources, turn: make(chan struct{}, 1), seen: map[string]span{}}
+}
+
+// Alerts returns what is wrong, the worst first. The caller must not change it.
+func (m *Monitor) Alerts(ctx context.Context) []client.Alert {
+	m.turn <- struct{}{}
+	defer func() { <-m.turn }()
+	if time.Since(m.looked) >= freshFor {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), lookTimeout) // others get the result, too
+		defer cancel()
+		m.alerts = m.look(ctx, time.Now())
+		m.looked = time.Now()
+	}
+	return m.alerts
+}
+
+func (m *Monitor) look(ctx context.Context, now time.Time) (all []client.Alert) {
+	found := make([][]client.Alert, len(m.sources))
+	var group sync.WaitGroup
+	for i, source := range m.sources {
+		group.Go(func() { found[i] = source(ctx, now) })
+	}
+	group.Wait()
+	before, seen := m.seen, map[string]span{}
+	for _, a := range slices.Concat(found...) {
+		if _, twice := seen[a.ID]; twice || a.Code == "" {
+			continue
+		}
+		a.Since = cmp.Or(before[a.ID].first, a.Since, now).UTC()
+		seen[a.ID] = span{a.Since, now}
+		all = append(all, complete(a))
+	}
+	maps.DeleteFunc(before, func(_ string, s span) bool { return now.Sub(s.last) > forgetAfter })
+	maps.Copy(before, seen)
+	slices.SortFunc(all, compare)
+	return all[:min(len(all), maxAlerts)]
+}
+
+// complete makes the texts, parts of which come from hosts, fit for one line, and sees to it that there is a next step.
+func complete(a client.Alert) client.Alert {
+	for _, text := range []*string{&a.Summary, &a.Cause, &a.Remedy} {
+		*text = strings.Join(strings.FieldsFunc(*text, func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }), " ")
+		if len(*text) > maxText {
+			*text = strings.ToValidUTF8((*text)[:maxText], "") + "…"
+		}
+	}
+	switch {
+	case a.Command != "":
+	case a.Node != "":
+		a.Command = "meshctl check --node " + a.Node
+	case a.Server != "":
+		a.Command = "meshctl members -o wide"
+	}
+	return a
+}
+
+// compare puts failures before warnings. Among each, a cause comes before what may follow from it: servers, nodes, services.
+func compare(a, b client.Alert) int {
+	rank := func(a client.Alert) int {
+		depth := slices.Index([]bool{a.Node == "" && a.Service == "", a.Service == "", true}, true)
+		if a.Severity != client.FactFail {
+			depth += 3
+		}
+		return depth
+	}
+	return cmp.Or(cmp.Compare(rank(a), rank(b)), a.Since.Compare(b.Since), cmp.Compare(a.ID, b.ID))
+}

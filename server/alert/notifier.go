@@ -1,0 +1,244 @@
+package alert
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	// maxTold bounds the alerts that are open at one receiver. They must fit into one record of the store.
+	maxTold = 100
+	// maxEvents bounds those that wait for a webhook. The oldest go first.
+	maxEvents = 200
+)
+
+// Memory keeps what each receiver was told, for the server that leads next.
+type Memory interface {
+	Told(receiver string) []client.Alert
+	Remember(ctx context.Context, receiver string, open []client.Alert) error
+}
+
+// A Notifier tells receivers when an alert begins and when it is over, at least once each. It is safe for concurrent use.
+type Notifier struct {
+	trustDomain string
+	patience    time.Duration
+	log         *slog.Logger
+	outboxes    []*outbox
+}
+
+// An outbox is one receiver, which no other one delays.
+type outbox struct {
+	target
+	wake chan struct{} // has room for one
+
+	mu      sync.Mutex
+	events  []client.TimelineEvent
+	failure error // of the last delivery
+}
+
+// NewNotifier returns one for a valid configuration.
+func NewNotifier(c Config, trustDomain string, log *slog.Logger) *Notifier {
+	n := &Notifier{trustDomain: trustDomain, patience: c.patience(), log: log}
+	for _, t := range c.targets() {
+		n.outboxes = append(n.outboxes, &outbox{target: t, wake: make(chan struct{}, 1)})
+	}
+	return n
+}
+
+// Event passes an event on to the webhooks. It does not block.
+func (n *Notifier) Event(e client.TimelineEvent) {
+	for _, o := range n.outboxes {
+		if o.alertmanager || !o.wants(e.Kind, client.FactWarn) {
+			continue
+		}
+		o.mu.Lock()
+		o.events = append(o.events[max(0, len(o.events)+1-maxEvents):], e)
+		o.mu.Unlock()
+		select {
+		case o.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// Failures is the Source of the receivers that can't be reached.
+func (n *Notifier) Failures(context.Context, time.Time) (all []client.Alert) {
+	for _, o := range n.outboxes {
+		o.mu.Lock()
+		if o.failure != nil {
+			all = append(all, client.Alert{
+				ID: o.failureID(), Code: "delivery", Severity: client.FactWarn, Summary: "alerts can't be sent to " + o.name,
+				Cause: o.failure.Error(), Remedy: "check the receiver, and the block alerts in server.hcl", Command: "meshctl alerts test",
+			})
+		}
+		o.mu.Unlock()
+	}
+	return all
+}
+
+func (o *outbox) failureID() string { return "delivery/" + o.name }
+
+// Test sends each receiver an alert that says so.
+func (n *Notifier) Test(ctx context.Context, who string) []client.Delivery {
+	all := make([]client.Delivery, len(n.outboxes))
+	test := client.Alert{ID: "test", Code: "test", Severity: client.FactWarn, Summary: "a test by " + who + ": nothing is wrong", Since: time.Now().UTC()}
+	var group sync.WaitGroup
+	for i, o := range n.outboxes {
+		group.Go(func() {
+			all[i].Receiver = o.name
+			if err := o.deliver(ctx, client.Notice{TrustDomain: n.trustDomain, Firing: []client.Alert{test}}); err != nil {
+				all[i].Error = err.Error()
+			}
+		})
+	}
+	group.Wait()
+	return all
+}
+
+// Run follows a monitor until ctx ends. memory may be nil. Without receivers it returns at once. It may run again afterwards.
+func (n *Notifier) Run(ctx context.Context, m *Monitor, memory Memory) error {
+	var group sync.WaitGroup
+	for _, o := range n.outboxes {
+		group.Go(func() { n.serve(ctx, o, m, memory) })
+	}
+	group.Wait()
+	return nil
+}
+
+func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memory) {
+	var told []client.Alert
+	if memory != nil {
+		told = memory.Told(o.key())
+	}
+	steady, repeated := newDamper(n.patience, told, time.Now()), time.Time{}
+	tick := time.NewTicker(min(max(n.patience/3, freshFor), 10*time.Second))
+	defer tick.Stop()
+	for ctx.Err() == nil {
+		open := steady.step(slices.DeleteFunc(slices.Clone(m.Alerts(ctx)), func(a client.Alert) bool {
+			return !o.wants(a.Code, a.Severity) || a.ID == o.failureID()
+		}), time.Now())
+		notice := o.changes(told, open)
+		changed := len(notice.Firing)+len(notice.Resolved) > 0
+		if o.alertmanager && (changed || time.Since(repeated) >= repeatAfter) {
+			notice.Firing = open
+		}
+		if n.send(ctx, o, notice) {
+			if told, repeated = open, time.Now(); changed && memory != nil {
+				if err := memory.Remember(ctx, o.key(), told); err != nil {
+					n.log.WarnContext(ctx, "the next leader may repeat alerts", slog.Any("error", err))
+				}
+			}
+		}
+		select {
+		case <-tick.C:
+		case <-o.wake:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// changes returns what the receiver does not know yet. For an Alertmanager, an alert with another severity is another alert.
+func (o *outbox) changes(told, open []client.Alert) client.Notice {
+	missing := func(some, among []client.Alert, exactly bool) []client.Alert {
+		return slices.DeleteFunc(slices.Clone(some), func(a client.Alert) bool {
+			return slices.ContainsFunc(among, func(b client.Alert) bool { return a.ID == b.ID && (!exactly || a.Severity == b.Severity) })
+		})
+	}
+	return client.Notice{Firing: missing(open, told, true), Resolved: missing(told, open, o.alertmanager)}
+}
+
+// send adds the events that wait, and reports whether something was delivered.
+func (n *Notifier) send(ctx context.Context, o *outbox, notice client.Notice) bool {
+	o.mu.Lock()
+	notice.TrustDomain, notice.Events, o.events = n.trustDomain, o.events, nil
+	o.mu.Unlock()
+	var err error
+	news := len(notice.Firing)+len(notice.Resolved)+len(notice.Events) > 0
+	if news {
+		err = o.deliver(ctx, notice)
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if err != nil {
+		o.events = slices.Concat(notice.Events, o.events)
+		if ctx.Err() != nil {
+			return false
+		}
+		if o.failure == nil {
+			n.log.WarnContext(ctx, "alerts can't be sent; trying again", slog.String("receiver", o.name), slog.Any("error", err))
+		}
+	}
+	o.failure = err
+	return news && err == nil
+}
+
+// A damper keeps alerts that come and go from being sent each time.
+type damper struct {
+	patience time.Duration
+	watched  map[string]*watched
+}
+
+type watched struct {
+	client.Alert
+	span
+	open bool
+}
+
+func newDamper(patience time.Duration, open []client.Alert, now time.Time) *damper {
+	d := &damper{patience: patience, watched: map[string]*watched{}}
+	for _, a := range open {
+		if a.ID != overflowID {
+			d.watched[a.ID] = &watched{a, span{now, now}, true}
+		}
+	}
+	return d
+}
+
+const overflowID = "more"
+
+// step returns the alerts that were first seen at least its patience ago, and have not been gone for as long since. So one that flaps is
+// open once. It keeps its worst severity.
+func (d *damper) step(alerts []client.Alert, now time.Time) (open []client.Alert) {
+	for _, a := range alerts {
+		w := d.watched[a.ID]
+		if w == nil {
+			w = &watched{span: span{first: now}}
+			d.watched[a.ID] = w
+		}
+		if w.open {
+			if a.Since = w.Since; w.Severity == client.FactFail {
+				a.Severity = w.Severity
+			}
+		}
+		w.Alert, w.last = a, now
+	}
+	maps.DeleteFunc(d.watched, func(_ string, w *watched) bool { return now.Sub(w.last) > d.patience })
+	var due []*watched
+	for _, w := range d.watched {
+		if w.open {
+			open = append(open, w.Alert)
+		} else if w.last.Sub(w.first) >= d.patience {
+			due = append(due, w)
+		}
+	}
+	// An open alert keeps its place: it would look resolved otherwise.
+	slices.SortFunc(due, func(a, b *watched) int { return compare(a.Alert, b.Alert) })
+	for ; len(due) > 0 && len(open) < maxTold; due = due[1:] {
+		due[0].open, open = true, append(open, due[0].Alert)
+	}
+	slices.SortFunc(open, compare)
+	if len(due) > 0 {
+		open = append(open, client.Alert{
+			ID: overflowID, Code: overflowID, Severity: due[0].Severity, Since: due[0].Since,
+			Summary: fmt.Sprintf("%d more alerts are not sent one by one", len(due)), Cause: "the worst is: " + due[0].Summary, Command: "meshctl alerts",
+		})
+	}
+	return open
+}

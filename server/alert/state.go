@@ -1,0 +1,123 @@
+package alert
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+// InState returns what is wrong with nodes, services and intentions.
+func InState(s *state.Snapshot, now time.Time) []client.Alert {
+	var f diagnosis.Findings
+	for name := range state.Nodes.All(s) {
+		node := explain.NodeStatus(s, name)
+		// Each caller reports the same instance, and what a silent node said last may be over.
+		node.Problems = slices.DeleteFunc(slices.Clone(node.Problems), func(p catalog.Problem) bool { return aboutAnother(p) || node.State == "stale" })
+		f = append(f, diagnosis.Node(name, node, now)...)
+	}
+	for name, service := range state.Services.All(s) {
+		if service.Err != nil {
+			continue
+		}
+		status := explain.ServiceStatus(s, name)
+		a := diagnosis.Service(service.Value.WithDefaults(), status)[0]
+		if status.Instances == 0 {
+			a.Remedy = "start it, or forget it: meshctl delete service " + name.Short()
+		}
+		// An operator who drains some instances knows.
+		if drained := explainHealth(s, name, &a); status.Healthy == 0 || status.Healthy+drained < status.Instances {
+			f = append(f, a)
+		}
+		f = append(f, ejections(s, name, status.Problems)...)
+	}
+	for key, one := range state.Intentions.All(s) {
+		for _, a := range diagnosis.Intention(key.String(), one.Value) {
+			a.Service, a.Command = key.DestinationNamespace+"/"+key.Destination, "meshctl intention list"
+			f = append(f, a)
+		}
+	}
+	return f
+}
+
+func aboutAnother(p catalog.Problem) bool {
+	return p.Code == catalog.ProblemEjected || p.Code == catalog.ProblemUnreachable
+}
+
+// explainHealth gives an alert the fault of the first instance that has one as its cause, and counts the drained instances.
+func explainHealth(s *state.Snapshot, service catalog.Name, a *client.Alert) (drained int) {
+	if a.Code == "" {
+		return 0
+	}
+	for key := range s.InstancesOf(service) {
+		status, fault := explain.InstanceStatus(s, key), ""
+		switch {
+		case status.Drain:
+			drained++
+		case a.Cause != "":
+		case status.Stale:
+			fault = "the node is out of touch"
+		case status.Down != "":
+			fault = status.Down
+		case !status.Health.Usable():
+			fault = "it is " + string(status.Health)
+			if i := slices.IndexFunc(status.Checks, func(c catalog.CheckState) bool { return !c.Health.Usable() }); i >= 0 {
+				check := status.Checks[i]
+				fault, a.Since = fmt.Sprintf("check %s says: %s", check.Name, cmp.Or(check.Output, string(check.Health))), check.Since
+			}
+		}
+		if fault != "" {
+			a.Cause = fmt.Sprintf("%s on %s: %s", key.ID, key.Node, fault)
+		}
+	}
+	if a.Cause == "" && drained > 0 {
+		a.Cause = "all are drained"
+	}
+	return drained
+}
+
+// ejections has one alert for each instance that callers avoid although the catalog calls it healthy.
+func ejections(s *state.Snapshot, service catalog.Name, problems []client.HostProblem) (f diagnosis.Findings) {
+	if len(problems) == 0 {
+		return nil
+	}
+	for key := range s.InstancesOf(service) {
+		by := slices.DeleteFunc(slices.Clone(problems), func(p client.HostProblem) bool { return !p.Ejects(service, key.Node, key.ID) })
+		if status := explain.InstanceStatus(s, key); len(by) == 0 || status.Stale || status.Down != "" || !status.Health.Usable() {
+			continue
+		}
+		who := by[0].On
+		if len(by) > 1 {
+			who += fmt.Sprintf(" and %d more", len(by)-1)
+		}
+		cause, remedy, _ := strings.Cut(by[0].Text, " → ")
+		f.Add(client.Alert{
+			Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: service.String(), Node: key.Node,
+			Summary: fmt.Sprintf("service %s: callers on %s avoid the instance %s on %s", service.Short(), who, key.ID, key.Node),
+			Cause:   cause, Remedy: remedy, Command: "meshctl instances " + service.Short() + " -o wide",
+		}, key.ID)
+	}
+	return f
+}
+
+// InShares reports rate limits that refuse requests although they are not used up.
+func InShares(all []ratelimit.Stranded) []client.Alert {
+	var f diagnosis.Findings
+	for _, s := range all {
+		f.Add(client.Alert{
+			Code: "rate_limit_stranded", Severity: client.FactWarn, Service: s.Service.String(),
+			Summary: fmt.Sprintf("service %s: %.0f%% of its rate limit (%s) can't be given to the hosts that need it", s.Service.Short(), 100*s.Share, s.Scope),
+			Cause:   "it stays taken by hosts that are out of touch: " + strings.Join(s.Hosts, ", "),
+			Remedy:  "if a host is gone, say so", Command: "meshctl node leave " + s.Hosts[0],
+		}, s.Scope)
+	}
+	return f
+}

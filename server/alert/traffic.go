@@ -1,0 +1,197 @@
+package alert
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+// The traffic that alerts are about. A denial stays longer: its caller has often given up by the time that somebody looks.
+const (
+	TrafficWindow = 30 * time.Second
+	DenialWindow  = 5 * time.Minute
+)
+
+const (
+	// A service warns from so many bad calls that are such a part of all, and fails from the larger part.
+	leastCalls, warnShare, failShare = 5, 0.05, 0.25
+	// A version is slow if it takes so many times as long as the others, and so much longer.
+	slowFactor, slowMargin = 3, 50 * time.Millisecond
+	// The requests that a median needs, and a 95th percentile. Balancers send few to a slow instance.
+	leastForMedian, leastForTail = 3, 100
+)
+
+// InTraffic reports services that fail, are limited, or have a slow version. The flows are by service and by instance.
+func InTraffic(s *state.Snapshot, services, instances []flow.Flow) []client.Alert {
+	of := map[spiffe.ID][]flow.Flow{}
+	for _, one := range instances {
+		of[one.Destination] = append(of[one.Destination], one)
+	}
+	var f diagnosis.Findings
+	for _, all := range services {
+		name := flow.Service(all.Destination)
+		if _, known := state.Services.Get(s, name); !known {
+			continue
+		}
+		groups := groupsOf(s, name, of[all.Destination])
+		if a, ok := often(name, all.Errors, all.Calls(), "fail"); ok {
+			a.Code, a.Command = "errors", "meshctl flows --since 5m --dst "+name.Short()
+			if a.Cause = worst(groups); a.Cause == "" {
+				a.Cause, a.Command = "no instance gets them", "meshctl denials --failed --dst "+name.Short()
+			}
+			if float64(all.Errors) >= failShare*float64(all.Calls()) {
+				a.Severity = client.FactFail
+			}
+			f.Add(a)
+		}
+		if a, ok := often(name, all.Limited, all.Calls(), "exceed its rate limit"); ok {
+			a.Code, a.Remedy, a.Command = "rate_limited", "slow the caller down, or raise the limit", "meshctl denials --dst "+name.Short()
+			f.Add(a)
+		}
+		f = append(f, slow(name, groups)...)
+	}
+	return f
+}
+
+func often(service catalog.Name, some, all uint64, verb string) (client.Alert, bool) {
+	share := float64(some) / float64(max(all, 1))
+	if some < leastCalls || share < warnShare {
+		return client.Alert{}, false
+	}
+	return client.Alert{
+		Severity: client.FactWarn, Service: service.String(), Summary: fmt.Sprintf("service %s: %.0f%% of its calls %s", service.Short(), 100*share, verb),
+	}, true
+}
+
+// groupsOf adds up the instances of each version. If there is only one, each instance is a group.
+func groupsOf(s *state.Snapshot, service catalog.Name, instances []flow.Flow) map[string]flow.Counts {
+	versions, each := map[string]flow.Counts{}, map[string]flow.Counts{}
+	for _, one := range instances {
+		instance, registered := state.Instances.Get(s, catalog.InstanceKey{Service: service, Node: one.Node, ID: one.Instance})
+		if !registered {
+			continue
+		}
+		each["the instance "+one.Instance+" on "+one.Node] = one.Counts
+		if version := instance.Value.Meta["version"]; version != "" {
+			sum := versions["version "+version]
+			sum.Add(one.Counts)
+			versions["version "+version] = sum
+		}
+	}
+	if len(versions) > 1 {
+		return versions
+	}
+	return each
+}
+
+// worst says where the errors are, "" if no instance has any.
+func worst(groups map[string]flow.Counts) string {
+	var name string
+	var all uint64
+	for other, g := range groups {
+		if all += g.Errors; g.Errors > groups[name].Errors {
+			name = other
+		}
+	}
+	switch g := groups[name]; {
+	case all == 0:
+		return ""
+	case g.Errors*4 >= all*3:
+		return fmt.Sprintf("%s failed %d of %d attempts", name, g.Errors, g.Calls())
+	default:
+		return "several instances fail, so look at what they depend on"
+	}
+}
+
+// slow compares the slowest group with all others, by the median and then by the tail.
+func slow(service catalog.Name, groups map[string]flow.Counts) (f diagnosis.Findings) {
+	for _, by := range []struct {
+		name     string
+		quantile float64
+		least    uint64
+	}{{"median", 0.5, leastForMedian}, {"95th percentile", 0.95, leastForTail}} {
+		var slowest string
+		var own time.Duration
+		var others flow.Sketch
+		for name, g := range groups {
+			if d := g.Latency.Quantile(by.quantile); g.Latency.Count() >= by.least && d > own {
+				slowest, own = name, d
+			}
+		}
+		for name, g := range groups {
+			if name != slowest && g.Errors*2 < g.Calls() { // failures are quick
+				others.Add(g.Latency)
+			}
+		}
+		usual := others.Quantile(by.quantile)
+		if others.Count() >= by.least && own >= max(slowFactor*usual, usual+slowMargin, others.Quantile(0.9)) {
+			f.Add(client.Alert{
+				Code: "slow", Severity: client.FactWarn, Service: service.String(), Summary: fmt.Sprintf("service %s: %s is slow", service.Short(), slowest),
+				Cause:  fmt.Sprintf("its %s is %s, and that of the others %s", by.name, own.Round(time.Millisecond), usual.Round(100*time.Microsecond)),
+				Remedy: "compare the instances, and drain the slow ones", Command: "meshctl flows --by instance --since 5m --dst " + service.Short(),
+			})
+			break
+		}
+	}
+	return f
+}
+
+// InDenials has an alert for each caller that was denied and would be again. records has the newest first. Paths stay out of it: they
+// are only for those who may tap.
+func InDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now time.Time) []client.Alert {
+	var f diagnosis.Findings
+	listed, policies := map[[2]spiffe.ID]int{}, map[catalog.Name]*intentions.Policy{}
+	for _, r := range records {
+		// A bad token is the fault of an end user, and no fault of the mesh.
+		if r.Verdict != flow.Denied || r.Source.Kind != spiffe.KindService || strings.HasPrefix(r.Decision, "jwt") {
+			continue
+		}
+		edge, to := [2]spiffe.ID{r.Source, r.Destination}, flow.Service(r.Destination)
+		if i, ok := listed[edge]; ok {
+			f[i].Since = r.Time
+			continue
+		}
+		if _, ok := policies[to]; !ok {
+			policies[to], _ = s.Policy(trustDomain, to) // nil denies
+		}
+		req := intentions.Request{Source: r.Source, Destination: to, Port: state.Specs(s)(to).PortName(r.Port), Now: now}
+		if r.Kind == flow.HTTP {
+			req.HTTP = &intentions.HTTPRequest{Method: r.Method, Path: r.Path, Headers: explain.Headers(nil)}
+		}
+		if d := policies[to].Decide(req); !d.Allowed {
+			listed[edge] = len(f)
+			f.Add(denied(r, d, trustDomain))
+		}
+	}
+	return f
+}
+
+func denied(r flow.Record, d intentions.Decision, trustDomain string) client.Alert {
+	from, to := flow.Service(r.Source).Short(), flow.Service(r.Destination).Short()
+	a := client.Alert{
+		Code: "denied", Severity: client.FactWarn, Service: flow.Service(r.Destination).String(), Source: flow.Service(r.Source).String(), Since: r.Time,
+	}
+	if r.Source.TrustDomain != trustDomain {
+		from, a.Source = r.Source.String(), r.Source.String()
+	}
+	a.Summary = "calls from " + from + " to " + to + " are denied"
+	a.Remedy, a.Command = "allow them if they are meant", "meshctl intention allow "+from+" "+to
+	switch d.Reason { //nolint:exhaustive // in all other cases an intention says no, and is not to be replaced unseen
+	case intentions.ReasonNoIntention:
+		a.Cause = "no intention allows them"
+	case intentions.ReasonExpired:
+		a.Cause = "their intention has expired"
+	default:
+		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "see which calls, and which rule decides", "meshctl denials --src "+from+" --dst "+to
+	}
+	return a
+}

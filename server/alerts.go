@@ -1,0 +1,151 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/alert"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/federation"
+	"github.com/meshd/meshd/server/state"
+)
+
+// alerts finds what is wrong on any server, so that it is known without a leader, too. The leader sends it.
+type alerts struct {
+	m        *member
+	monitor  *alert.Monitor
+	notifier *alert.Notifier
+}
+
+// ownAlerts asks another server for what only it knows. It is sent as a request of rpc.Peer's Fleet.
+const ownAlerts = `{"alerts":true}`
+
+func newAlerts(m *member) *alerts {
+	a := &alerts{m: m, notifier: alert.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log)}
+	a.monitor = alert.NewMonitor(a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers, a.inDenials)
+	return a
+}
+
+func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
+	s := a.m.state.Snapshot()
+	return slices.Concat(
+		alert.InState(s, now),
+		explain.PolicyAlerts(s, now),
+		federation.Alerts(s, now),
+	)
+}
+
+func (a *alerts) ofServers(ctx context.Context, _ time.Time) []client.Alert {
+	return diagnosis.Servers(a.m.name, a.m.Members(ctx, true))
+}
+
+func (a *alerts) ofFleet(context.Context, time.Time) []client.Alert {
+	f := fleet{rpc: a.m.agents.Load()}
+	return append(diagnosis.Held(f.Held()), diagnosis.Proxies(f.Proxies())...) //nolint:contextcheck // they take a second at most
+}
+
+// own returns what no other server can see.
+func (a *alerts) own(ctx context.Context, now time.Time) []client.Alert {
+	all := a.m.web.alerts(now)
+	if a.m.leading() {
+		all = slices.Concat(all, a.notifier.Failures(ctx, now), alert.InShares(a.m.agents.Load().StrandedShares()))
+	}
+	return all
+}
+
+// serveOwn answers ofPeers.
+func (a *alerts) serveOwn(ctx context.Context, request []byte) (answer []byte, asked bool, err error) {
+	if string(request) != ownAlerts || a.m.Address() == "" {
+		return nil, false, nil
+	}
+	answer, err = json.Marshal(client.Alerts{Alerts: a.own(ctx, time.Now())})
+	return answer, true, err
+}
+
+// ofPeers leaves servers that don't answer to ofServers.
+func (a *alerts) ofPeers(ctx context.Context, _ time.Time) []client.Alert {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	peers := a.m.peers()
+	found := make([][]client.Alert, len(peers))
+	var group sync.WaitGroup
+	for i, p := range peers {
+		group.Go(func() {
+			var answer client.Alerts
+			if raw, err := p.Fleet(ctx, []byte(ownAlerts)); err == nil && json.Unmarshal(raw, &answer) == nil {
+				found[i] = answer.Alerts
+			}
+		})
+	}
+	group.Wait()
+	return slices.Concat(found...)
+}
+
+func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Alert) {
+	q := flow.Query{Want: flow.Denials, Since: now.Add(-alert.DenialWindow), Limit: flow.MaxLimit}
+	a.unseen(ctx, a.m.agents.Load().Ask(ctx, q, func(answer flow.Answer) error {
+		all = alert.InDenials(a.m.state.Snapshot(), a.m.config.TrustDomain, answer.Records, now)
+		return nil
+	}))
+	return all
+}
+
+func (a *alerts) unseen(ctx context.Context, err error) {
+	if err != nil {
+		a.m.log.WarnContext(ctx, "the hosts can't be asked, so alerts about traffic are missing", slog.Any("error", err))
+	}
+}
+
+// lead sends all alerts.
+func (a *alerts) lead(ctx context.Context) error {
+	return a.notifier.Run(ctx, a.monitor, a) //nolint:wrapcheck // it ends only with ctx
+}
+
+// run sends the one alert that no leader can.
+func (a *alerts) run(ctx context.Context) error {
+	isolated := alert.NewMonitor(func(context.Context, time.Time) []client.Alert {
+		var f diagnosis.Findings
+		if away := a.m.contact().Round(time.Second); away > 0 {
+			f.Add(client.Alert{
+				Code: "no_leader", Severity: client.FactFail, Server: a.m.name,
+				Summary: "server " + a.m.name + " has been unable to make changes for " + catalog.Duration(away).String(),
+				Cause:   "it reaches no leader, or no store; other alerts may not be sent meanwhile", Remedy: "see which servers are missing",
+			})
+		}
+		return f
+	})
+	return alert.NewNotifier(a.m.config.Alerts, a.m.config.TrustDomain, a.m.log).Run(ctx, isolated, nil) //nolint:wrapcheck // as above
+}
+
+// Alerts implements api.Alerts.
+func (a *alerts) Alerts(ctx context.Context) []client.Alert { return a.monitor.Alerts(ctx) }
+
+// Test implements api.Alerts.
+func (a *alerts) Test(ctx context.Context, who string) []client.Delivery {
+	return a.notifier.Test(ctx, who)
+}
+
+// Told implements alert.Memory.
+func (a *alerts) Told(receiver string) []client.Alert {
+	var told client.Alerts
+	record, _ := state.SentAlerts.Get(a.m.state.Snapshot(), receiver)
+	_ = json.Unmarshal(record.Raw, &told) // else it is told again
+	return told.Alerts
+}
+
+// Remember implements alert.Memory.
+func (a *alerts) Remember(ctx context.Context, receiver string, open []client.Alert) error {
+	raw, err := json.Marshal(client.Alerts{Alerts: open})
+	if err == nil {
+		_, err = a.m.state.Update(ctx, func(tx *state.Tx) error { return state.SentAlerts.PutRaw(tx, receiver, raw) })
+	}
+	return err //nolint:wrapcheck // says what was done
+}

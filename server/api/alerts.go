@@ -1,0 +1,57 @@
+package api
+
+import (
+	"context"
+	"strings"
+
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+)
+
+// Alerts knows what is wrong with the mesh.
+type Alerts interface {
+	// Alerts returns the worst first, in a slice that must not be changed.
+	Alerts(ctx context.Context) []client.Alert
+	// Test sends an alert to each receiver of this server.
+	Test(ctx context.Context, who string) []client.Delivery
+}
+
+// alerts answers from what this server has: it is needed most when there is no leader.
+func (a *API) alerts(c *call) (any, error) {
+	out := client.Alerts{Alerts: []client.Alert{}}
+	for _, one := range a.cfg.Alerts.Alerts(c.Context()) {
+		if c.seesAlert(one) {
+			out.Alerts = append(out.Alerts, one)
+		}
+	}
+	return out, nil
+}
+
+// seesAlert reports whether the caller may read something that the alert is about.
+func (c *call) seesAlert(a client.Alert) bool {
+	reads := func(resource acl.Resource, service string) bool {
+		namespace, name, ok := strings.Cut(service, "/")
+		return ok && c.may(acl.Read, resource, acl.Request{Namespace: namespace, Name: name})
+	}
+	switch {
+	case a.Code == diagnosis.CodeIntention:
+		return reads(acl.Intention, a.Service)
+	case a.Service == "" && a.Node == "":
+		return c.may(acl.Read, acl.Operator, acl.Request{})
+	default:
+		return reads(acl.Service, a.Service) || !strings.Contains(a.Source, ":") && reads(acl.Service, a.Source) ||
+			a.Node != "" && c.may(acl.Read, acl.Node, named(a.Node))
+	}
+}
+
+func (a *API) testAlerts(c *call) (any, error) {
+	out := client.Deliveries{Deliveries: a.cfg.Alerts.Test(c.Context(), c.who.String())}
+	if len(out.Deliveries) == 0 {
+		return nil, &client.Error{
+			Code: client.CodeNotFound, Message: "server " + a.cfg.Info.Server + " has no receiver of alerts",
+			Next: "add webhooks or alertmanagers to the block alerts in server.hcl, and restart it",
+		}
+	}
+	return out, nil
+}

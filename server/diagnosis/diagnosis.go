@@ -1,0 +1,177 @@
+// Package diagnosis says how servers, nodes, services and intentions are, and what to do
+// about what is wrong. meshctl check and the servers' alerts both ask it, so they agree.
+// It is pure, and knows the mesh only in the types of the API.
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"hash/fnv"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+)
+
+// The codes that other packages tell apart.
+const (
+	CodeNodeStale = "node_stale"
+	CodeIntention = "intention"
+)
+
+// Findings are alerts, and facts with the severity client.FactOK.
+type Findings []client.Alert
+
+// Line returns a finding as one sentence.
+func Line(a client.Alert) string {
+	line := a.Summary
+	if a.Cause != "" {
+		line += ": " + a.Cause
+	}
+	if next := cmp.Or(a.Remedy, a.Command); next != "" {
+		line += " → " + next
+	}
+	return line
+}
+
+func (f *Findings) ok(format string, args ...any) {
+	*f = append(*f, client.Alert{Severity: client.FactOK, Summary: fmt.Sprintf(format, args...)})
+}
+
+// Add adds an alert, and gives it its ID. which tells it from others with the same code
+// and subject.
+func (f *Findings) Add(a client.Alert, which ...string) {
+	parts := append([]string{a.Code, a.Server, a.Node, a.Source, a.Service}, which...)
+	a.ID = strings.Join(slices.DeleteFunc(parts, func(s string) bool { return s == "" }), "/")
+	*f = append(*f, a)
+}
+
+// addText adds an alert that comes as one text, "what: why → remedy". Only the words of
+// "what" go into the ID: causes and numbers change while a fault lasts.
+func (f *Findings) addText(a client.Alert, subject, text string, which ...string) {
+	text, remedy, _ := strings.Cut(text, " → ")
+	text, a.Cause, _ = strings.Cut(text, ": ")
+	a.Summary, a.Remedy = subject+": "+text, remedy
+	h := fnv.New32a()
+	for _, word := range strings.FieldsFunc(text, func(r rune) bool { return r < 'A' }) {
+		if len(word) > 2 { // else it may be the unit of a number
+			_, _ = h.Write([]byte(word)) // never fails
+		}
+	}
+	f.Add(a, append(which, fmt.Sprintf("%08x", h.Sum32()))...)
+}
+
+// Mark returns the severity of a host's problem.
+func Mark(p catalog.Problem) string {
+	if p.Severity == catalog.SeverityWarning {
+		return client.FactWarn
+	}
+	return client.FactFail
+}
+
+// Node says whether a node is connected, and lists its own problems.
+func Node(name string, n client.NodeStatus, now time.Time) (f Findings) {
+	a := client.Alert{Node: name, Severity: client.FactWarn}
+	switch n.State {
+	case "connected":
+		f.ok("node %s connected, instances: %d", name, n.Instances)
+	case "stale":
+		a.Code, a.Severity, a.Since = CodeNodeStale, client.FactFail, n.Since
+		a.Summary = fmt.Sprintf("node %s out of touch for %s; its instances are used last", name, now.Sub(n.Since).Round(time.Second))
+		a.Remedy, a.Command = "meshctl check on the node, or its agent's log", "meshctl check --node "+name
+		f.Add(a)
+	case "left":
+		a.Code, a.Summary = "node_left", "node "+name+" has left, or was out of touch for too long"
+		a.Command = "meshctl delete node " + name
+		a.Remedy = "start its agent, or forget it: " + a.Command
+		f.Add(a)
+	default:
+		a.Code, a.Summary, a.Command = "node_never_joined", "node "+name+" has never joined", "meshctl token join --node "+name
+		f.Add(a)
+	}
+	for _, p := range n.Problems {
+		f.addText(client.Alert{Code: string(p.Code), Severity: Mark(p), Node: name, Service: p.Service}, "node "+name, p.Text, p.Node, p.Instance)
+	}
+	return f
+}
+
+// maxHeldNames is how many of the held nodes are named.
+const maxHeldNames = 5
+
+// HeldText says which nodes are held, and what to do about it, in two lines.
+func HeldText(held []string) string {
+	if len(held) == 0 {
+		return "no node is held any more"
+	}
+	names := strings.Join(held[:min(len(held), maxHeldNames)], ", ")
+	if len(held) > maxHeldNames {
+		names += fmt.Sprintf(" and %d more", len(held)-maxHeldNames)
+	}
+	return fmt.Sprintf("%d nodes fell silent at once, which is more than half of all: %s. Their instances are used as before, until they are back or\n"+
+		"you know that they are gone: meshctl node release", len(held), names)
+}
+
+// Held reports the nodes that are silent and not declared lost, because too many are.
+func Held(nodes []string) (f Findings) {
+	if len(nodes) > 0 {
+		f.Add(client.Alert{Code: "nodes_held", Severity: client.FactFail, Summary: strings.ReplaceAll(HeldText(nodes), "\n", " ")})
+	}
+	return f
+}
+
+// Proxies reports those that refuse their plan.
+func Proxies(all []client.ProxyStatus) (f Findings) {
+	for _, p := range all {
+		if p.Refused != "" {
+			f.Add(client.Alert{
+				Code: "plan_refused", Severity: client.FactFail, Node: p.Node,
+				Summary: fmt.Sprintf("proxy %s on node %s refuses its plan", p.Proxy, p.Node), Cause: p.Refused,
+			}, p.Proxy)
+		}
+	}
+	return f
+}
+
+// Service says whether a service has healthy instances. Problems of hosts are reported with
+// the hosts, so a finding that only points to them has no code.
+func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
+	name, note := spec.Ref().Short(), ""
+	a := client.Alert{Severity: client.FactOK, Service: spec.Ref().String()}
+	var on []string
+	for _, p := range s.Problems {
+		if p.Severity != catalog.SeverityWarning && !slices.Contains(on, p.On) {
+			on = append(on, p.On)
+		}
+	}
+	if len(on) > 0 {
+		a.Severity, note = client.FactWarn, "; something is broken on "+strings.Join(on, ", ")
+	}
+	switch list := "meshctl instances " + name + " -o wide"; {
+	case len(spec.Ports) == 0:
+		a.Summary = fmt.Sprintf(": only calls others; instances: %d", s.Instances)
+	case s.Instances == 0:
+		a.Code, a.Severity, a.Summary = "service_empty", client.FactWarn, " has no instance"
+	case s.Healthy == 0:
+		a.Code, a.Severity, a.Command = "service_down", client.FactFail, list
+		a.Summary = fmt.Sprintf(": none of %d instances is healthy", s.Instances)
+	case s.Healthy < s.Instances:
+		a.Code, a.Severity, a.Command = "service_degraded", client.FactWarn, list
+		fallthrough
+	default:
+		a.Summary = fmt.Sprintf(": %d of %d healthy", s.Healthy, s.Instances)
+	}
+	a.Summary = "service " + name + a.Summary + note
+	f.Add(a)
+	return f
+}
+
+// Intention reports probable mistakes. A deny without effect is not noticed until it is needed.
+func Intention(name string, one intentions.Intention) (f Findings) {
+	for i, text := range one.Warnings() {
+		f.Add(client.Alert{Code: CodeIntention, Severity: client.FactWarn, Summary: "intention " + name, Cause: text}, name, fmt.Sprint(i))
+	}
+	return f
+}
