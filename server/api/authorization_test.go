@@ -91,6 +91,8 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"POST /v1/delete":             self, // likewise
 	"POST /v1/intentions/undo":    self, // likewise
 	"GET /v1/status":              readers,
+	"GET /v1/alerts":              self, // see TestAlertsAreScoped
+	"POST /v1/alerts/test":        nobody,
 	"GET /v1/metrics":             readers,
 	"GET /v1/debug/{part}":        readers,
 	"POST /v1/held-nodes/release": nobody,

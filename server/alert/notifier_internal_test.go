@@ -1,0 +1,111 @@
+package alert
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+)
+
+// TestDamper has a character for each look, 10 s apart: whether an alert warns or fails, and what a webhook gets.
+func TestDamper(t *testing.T) {
+	for seen, want := range map[string]string{
+		"ww........":      "..........",
+		"wwwwww......":    "...+.....-..",
+		"w.w.w.w.w.w....": "....+.........-",
+		"wwwwffwfw....":   "...++.......-",
+	} {
+		now, got := time.Now(), ""
+		d := newDamper(30*time.Second, nil, now)
+		var told []client.Alert
+		for _, c := range seen {
+			now = now.Add(10 * time.Second)
+			open := d.step(map[rune][]client.Alert{'w': {{ID: "a", Severity: client.FactWarn}}, 'f': {{ID: "a", Severity: client.FactFail}}}[c], now)
+			n := new(outbox).changes(told, open)
+			got, told = got+string(".+-?"[len(n.Firing)+2*len(n.Resolved)]), open
+		}
+		if got != want {
+			t.Errorf("%s: got %s, want %s", seen, got, want)
+		}
+	}
+}
+
+func TestStormResolvesNothing(t *testing.T) {
+	now := time.Now()
+	d, all := newDamper(0, nil, now), []client.Alert{{ID: "mild", Severity: client.FactWarn}}
+	told := d.step(all, now)
+	for i := range 500 {
+		all = append(all, client.Alert{ID: fmt.Sprint(i), Severity: client.FactFail})
+	}
+	n := new(outbox).changes(told, d.step(all, now.Add(time.Second)))
+	if len(n.Resolved) > 0 || len(n.Firing) != maxTold || !strings.HasPrefix(n.Firing[maxTold-1].Summary, "401 more") {
+		t.Errorf("%d resolved, %d firing", len(n.Resolved), len(n.Firing))
+	}
+}
+
+func TestWebhookThatFailsAtFirst(t *testing.T) {
+	notices, statuses := make(chan client.Notice), make(chan int)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var n client.Notice
+		if err := json.NewDecoder(r.Body).Decode(&n); err != nil || r.Header.Get("Authorization") != "Bearer token" {
+			t.Errorf("%v, %v", err, r.Header)
+		}
+		notices <- n
+		w.Header().Set("Location", "/login")
+		w.WriteHeader(<-statuses)
+	}))
+	defer server.Close()
+	file := func(content string) string {
+		path := filepath.Join(t.TempDir(), "file")
+		if err := os.WriteFile(path, []byte("\ufeff"+content+"\r\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	hook := Receiver{URLFile: file(server.URL + "/secret"), TokenFile: file("token"), Ignore: []string{"dull"}}
+	n := NewNotifier(Config{For: new(catalog.Duration), Webhooks: []Receiver{hook}}, "mesh.test", slog.New(slog.DiscardHandler))
+	m := NewMonitor(func(context.Context, time.Time) []client.Alert {
+		return []client.Alert{{ID: "a", Code: "disk", Severity: client.FactFail, Summary: "full", Cause: "\x1b<!channel>\n", Node: "vm"}, {ID: "b", Code: "dull"}}
+	})
+	n.Event(client.TimelineEvent{Summary: "returned"})
+	go func() { _ = n.Run(t.Context(), m, nil) }()
+	<-notices
+	statuses <- http.StatusFound
+	if got, want := (<-notices).Text, "mesh.test\nFAIL full: &lt;!channel&gt; → meshctl check --node vm\nreturned"; got != want {
+		t.Errorf("the second try has %q, want %q", got, want)
+	}
+	if got := fmt.Sprint(n.Failures(t.Context(), time.Now())); !strings.Contains(got, "302") || strings.Contains(got, "secret") {
+		t.Errorf("the failure is %s", got)
+	}
+	statuses <- http.StatusOK
+	n.Event(client.TimelineEvent{Summary: "done"})
+	if got := (<-notices).Text; got != "mesh.test\ndone" {
+		t.Errorf("afterwards it gets %q", got)
+	}
+	statuses <- http.StatusOK
+	server.Close()
+	if got := n.Test(t.Context(), "me")[0].Error; got == "" || strings.Contains(got, "secret") {
+		t.Errorf("a test of a dead receiver says %q", got)
+	}
+}
+
+func TestConfig(t *testing.T) {
+	for want, r := range map[string]Receiver{
+		"<nil>": {URL: "https://chat.test/x"}, "either url or url_file": {}, "url: is no URL": {URL: "chat.test:9093"},
+		"url_file: is relative": {URLFile: "hook"}, "write warn or fail": {URLFile: "/hook", Severity: "critical"},
+	} {
+		if got := fmt.Sprint(Config{Webhooks: []Receiver{r}}.Validate()); !strings.Contains(got, want) {
+			t.Errorf("%+v: %s, want %s", r, got, want)
+		}
+	}
+}

@@ -1,0 +1,34 @@
+package alert
+
+import (
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+func TestSlow(t *testing.T) {
+	counts := func(byMillisecond map[time.Duration]uint64) (c flow.Counts) {
+		for ms, n := range byMillisecond {
+			c.Requests += n
+			c.Latency.Observe(ms*time.Millisecond, n)
+		}
+		return c
+	}
+	for name, row := range map[string]struct {
+		v1, v2 map[time.Duration]uint64
+		slow   bool
+	}{
+		"slow, and so avoided":        {map[time.Duration]uint64{2: 900}, map[time.Duration]uint64{300: 3}, true},
+		"a long tail":                 {map[time.Duration]uint64{2: 900}, map[time.Duration]uint64{2: 800, 400: 100}, true},
+		"one slow request":            {map[time.Duration]uint64{2: 900}, map[time.Duration]uint64{900: 1}, false},
+		"slower, but quick":           {map[time.Duration]uint64{1: 900}, map[time.Duration]uint64{9: 900}, false},
+		"a path that is slow on both": {map[time.Duration]uint64{2: 60, 900: 40}, map[time.Duration]uint64{2: 40, 900: 60}, false},
+	} {
+		got := slow(catalog.Name{Namespace: "default", Name: "api"}, map[string]flow.Counts{"version 1": counts(row.v1), "version 2": counts(row.v2)})
+		if len(got) > 0 != row.slow || row.slow && got[0].Summary != "service api: version 2 is slow" {
+			t.Errorf("%s: %+v", name, got)
+		}
+	}
+}

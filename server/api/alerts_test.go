@@ -1,0 +1,46 @@
+package api_test
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/server/client"
+)
+
+// standInAlerts has one alert for each kind of subject.
+type standInAlerts struct{}
+
+func (standInAlerts) Test(context.Context, string) []client.Delivery { return nil }
+
+func (standInAlerts) Alerts(context.Context) []client.Alert {
+	return []client.Alert{
+		{ID: "server", Server: "s1"},
+		{ID: "node", Node: "x1"},
+		{ID: "service", Service: "shop/cart", Node: "o1"},
+		{ID: "edge", Service: "default/api-1", Source: "shop/web"},
+		{ID: "foreign", Service: "other/db", Source: "spiffe://other.test/ns/shop/svc/web"},
+		{ID: "intention", Code: "intention", Service: "*/*"},
+	}
+}
+
+func TestAlertsAreScoped(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	tokens := w.team(t)
+	for who, want := range map[string]string{"read-only": "server node service edge foreign intention", "shop": "service edge", "api": "node edge", "powerless": ""} {
+		var all client.Alerts
+		if status, body := call(t, http.MethodGet, w.url+"/v1/alerts", tokens[who], ""); status != http.StatusOK || json.Unmarshal([]byte(body), &all) != nil {
+			t.Fatalf("%s: %d %s", who, status, body)
+		}
+		var ids []string
+		for _, a := range all.Alerts {
+			ids = append(ids, a.ID)
+		}
+		if got := strings.Join(ids, " "); got != want {
+			t.Errorf("%s sees %q, want %q", who, got, want)
+		}
+	}
+}

@@ -1,0 +1,101 @@
+package fault_test
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/fault/cluster"
+	"github.com/meshd/meshd/tests/machines"
+)
+
+// limitedLoad sends each of three hosts its rate for three seconds, and returns what each admitted of the third second's requests.
+func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]int, sum int) {
+	t.Helper()
+	const workers, seconds = 4, 3
+	var counts [3]atomic.Int32
+	var group sync.WaitGroup
+	begun := time.Now()
+	for host, rate := range rates {
+		for worker := range workers {
+			group.Go(func() {
+				for n := worker; n < seconds*rate; n += workers {
+					<-time.After(time.Until(begun.Add(time.Duration(n) * time.Second / time.Duration(rate))))
+					switch status := get(fmt.Sprint("/", host)); {
+					case status == http.StatusOK && time.Since(begun)/time.Second == seconds-1:
+						counts[host].Add(1)
+					case status != http.StatusOK && status != http.StatusTooManyRequests:
+						t.Errorf("host %d answers %d", host, status)
+						return
+					}
+				}
+			})
+		}
+	}
+	group.Wait()
+	for i := range counts {
+		admitted[i] = int(counts[i].Load())
+		sum += admitted[i]
+	}
+	return admitted, sum
+}
+
+// TestRateLimit holds three hosts to 300 requests a second while the load shifts, a host is cut off, and servers die.
+func TestRateLimit(t *testing.T) {
+	cluster.Row(t, func(r *cluster.Run) {
+		c := cluster.New(r.T, cluster.Plan{Servers: 3})
+		m := c.Mesh(cluster.Programs()) // its own instance stays idle
+		var hosts []*cluster.Member
+		var subsets, rules []string
+		for i := range 3 {
+			host, _ := m.AddAPI(fmt.Sprint("vm-", i), fmt.Sprint(i), func(http.ResponseWriter, *http.Request) {})
+			hosts = append(hosts, host)
+			subsets = append(subsets, fmt.Sprintf(`"s%d": {"version": "%[1]d"}`, i))
+			rules = append(rules, fmt.Sprintf(`{"match": {"path": "/%d"}, "to": [{"subset": "s%[1]d"}]}`, i))
+		}
+		m.Put(client.KindServicePolicy, `{"name": "api", "rate_limit": {"total": "300/s"}, "subsets": {`+strings.Join(subsets, ",")+`}}`)
+		m.Put(client.KindRoute, `{"name": "api", "rules": [`+strings.Join(rules, ",")+`]}`)
+		get := m.Caller()
+		serving := func() string {
+			return strings.TrimPrefix(fmt.Sprint(get("/0"), get("/1"), get("/2")), "200 200 200")
+		}
+		machines.Eventually(r.T, 30*time.Second, "all hosts serve", serving)
+		load := func(what string, want int, rates ...int) [3]int {
+			each, sum := limitedLoad(r.T, get, rates...)
+			r.Count(fmt.Sprintf("rate limit, %s: asked %v, admitted %v = %d; away from %d by", what, rates, each, sum, want), max(sum-want, want-sum), want/10, want/3)
+			return each
+		}
+		load("uneven", 300, 600, 100, 20)
+		load("shifted", 300, 20, 0, 700)
+		before := load("even", 300, 250, 250, 250)
+
+		c.Net.Cut(r.T, []*machines.Host{hosts[0].Host}, cluster.Hosts(c.Servers...))
+		leader, elections := c.Leader(), len(c.Elections())
+		leader.Kill()
+		c.NewLeader(elections, 15*time.Second)
+		// The others get nothing of an idle host's share, as nobody can know that it is idle.
+		load("one host is cut off and idle, under a new leader", 300-before[0], 0, 400, 400)
+		load("only the host that is cut off", before[0], 500, 0, 0)
+
+		for _, s := range c.Others(leader) {
+			s.Kill()
+		}
+		hosts[0].Agent.Kill(syscall.SIGKILL)
+		hosts[0].Proxy.Kill(syscall.SIGKILL)
+		hosts[0].StartProxy()
+		machines.Eventually(r.T, 30*time.Second, "all hosts serve", serving)
+		// The three hosts in touch were idle, so each has a third of what is left.
+		after := load("no server, and a proxy starts without its agent", 300-(300-before[0])/3, 400, 400, 400)
+		for i, n := range after {
+			if n == 0 {
+				r.Errorf("host %d has stopped", i)
+			}
+		}
+	})
+}
