@@ -15,6 +15,9 @@ import (
 	"github.com/meshd/meshd/tests/machines"
 )
 
+// statusOfHost is what the first host answers. The others count on from it.
+const statusOfHost = 201
+
 // limitedLoad sends each of three hosts its rate for three seconds, and returns what each admitted of the third second's requests.
 func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]int, sum int) {
 	t.Helper()
@@ -28,9 +31,9 @@ func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]
 				for n := worker; n < seconds*rate; n += workers {
 					<-time.After(time.Until(begun.Add(time.Duration(n) * time.Second / time.Duration(rate))))
 					switch status := get(fmt.Sprint("/", host)); {
-					case status == http.StatusOK && time.Since(begun)/time.Second == seconds-1:
+					case status == statusOfHost+host && time.Since(begun)/time.Second == seconds-1:
 						counts[host].Add(1)
-					case status != http.StatusOK && status != http.StatusTooManyRequests:
+					case status != statusOfHost+host && status != http.StatusTooManyRequests:
 						t.Errorf("host %d answers %d", host, status)
 						return
 					}
@@ -54,7 +57,7 @@ func TestRateLimit(t *testing.T) {
 		var hosts []*cluster.Member
 		var subsets, rules []string
 		for i := range 3 {
-			host, _ := m.AddAPI(fmt.Sprint("vm-", i), fmt.Sprint(i), func(http.ResponseWriter, *http.Request) {})
+			host, _ := m.AddAPI(fmt.Sprint("vm-", i), fmt.Sprint(i), func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(statusOfHost + i) })
 			hosts = append(hosts, host)
 			subsets = append(subsets, fmt.Sprintf(`"s%d": {"version": "%[1]d"}`, i))
 			rules = append(rules, fmt.Sprintf(`{"match": {"path": "/%d"}, "to": [{"subset": "s%[1]d"}]}`, i))
@@ -63,7 +66,7 @@ func TestRateLimit(t *testing.T) {
 		m.Put(client.KindRoute, `{"name": "api", "rules": [`+strings.Join(rules, ",")+`]}`)
 		get := m.Caller()
 		serving := func() string {
-			return strings.TrimPrefix(fmt.Sprint(get("/0"), get("/1"), get("/2")), "200 200 200")
+			return strings.TrimPrefix(fmt.Sprint(get("/0"), get("/1"), get("/2")), "201 202 203")
 		}
 		machines.Eventually(r.T, 30*time.Second, "all hosts serve", serving)
 		load := func(what string, want int, rates ...int) [3]int {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 func TestReportShowsProblemsFirst(t *testing.T) {
@@ -33,7 +34,7 @@ func TestWaitingForWhatMayPass(t *testing.T) {
 	looks := 0
 	look := func() (report, error) {
 		var r report
-		r.addLasting("node vm-9 out of touch")
+		r.found(diagnosis.Findings{{Code: diagnosis.CodeNodeStale, Severity: client.FactFail, Summary: "node vm-9 out of touch"}})
 		switch looks++; looks {
 		case 1:
 			return r, cli.Fail(cli.ExitUnreachable, "no server answers")
