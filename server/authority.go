@@ -2,23 +2,28 @@ package server
 
 import (
 	"context"
-	"encoding/json"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/provider"
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/server/pki"
+	"github.com/meshd/meshd/server/rotation"
 	"github.com/meshd/meshd/server/state"
 )
 
-// renewInterval is how often the leader checks whether the CA's intermediate is due. It is replaced at
-// half of its life of a year.
-const renewInterval = time.Hour
+// crossFor is how long after a rotation the leaves of hosts still carry the cross-signature. Those of
+// servers carry it until the next one, for clients that know only the old root.
+const crossFor = time.Hour
 
 var errNoAuthority = errors.New("the certificate authority is not open yet")
 
@@ -37,8 +42,11 @@ type authority struct {
 }
 
 type opened struct {
-	signer *builtin.Authority
+	signer *provider.Authority
+	trust  rotation.Trust
 	bundle ca.Bundle
+	cross  *x509.Certificate // nil if there is none
+	pins   []ca.Bundle
 	raw    string
 }
 
@@ -61,6 +69,11 @@ func (o *opened) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error)
 	fault.Point(fault.CASignBefore)
 	chain, err := o.signer.Sign(ctx, req)
 	fault.Point(fault.CASignAfter)
+	// Connections end with the first certificate of their chain that does.
+	if r := o.trust.Rotation; err == nil && o.cross != nil && !o.cross.NotAfter.Before(chain[0].NotAfter) &&
+		(req.ID.Kind == spiffe.KindServer || r.Running() || time.Since(r.Since) < crossFor) {
+		chain = append(slices.Clip(chain), o.cross)
+	}
 	return chain, err //nolint:wrapcheck // the authority's own words
 }
 
@@ -102,16 +115,20 @@ func (a *authority) current() *opened {
 	return a.now.Load()
 }
 
+func (a *authority) factory() provider.Factory {
+	return provider.Factory{Config: a.config.CA, TrustDomain: a.config.TrustDomain, Key: a.key}
+}
+
 // signer opens a stored CA, which must be of this trust domain and wrapped under this cluster's key.
-func (a *authority) signer(record state.Record[json.RawMessage]) (*builtin.Authority, error) {
-	stored, err := decodeAuthority(record)
+func (a *authority) signer(of rotation.Authority) (*provider.Authority, error) {
+	stored, err := pki.Decode(of)
 	if err != nil {
 		return nil, err
 	}
 	if stored.TrustDomain != a.config.TrustDomain {
 		return nil, fmt.Errorf("open the CA: %w: it is that of %q, and trust_domain is %q", ErrTrustDomain, stored.TrustDomain, a.config.TrustDomain)
 	}
-	signer, err := builtin.Open(stored, a.key, a.config.CA.Lifetimes())
+	signer, err := a.factory().Open(stored)
 	if err != nil {
 		return nil, fmt.Errorf("open the CA; is cluster_key_file that of this cluster? %w", err)
 	}
@@ -120,31 +137,32 @@ func (a *authority) signer(record state.Record[json.RawMessage]) (*builtin.Autho
 
 // open opens the CA of a snapshot, if it is another one.
 func (a *authority) open(snapshot *state.Snapshot) error {
-	record, ok := state.Authorities.Get(snapshot, ProviderBuiltin)
-	if !ok {
-		return fmt.Errorf("open the CA: %w: the store has none", builtin.ErrState)
+	record, ok := state.Trusts.Get(snapshot, state.Singleton{})
+	if first, _ := state.Authorities.Get(snapshot, provider.Builtin); !ok {
+		record.Raw = first.Raw
 	}
-	if o := a.now.Load(); o != nil && o.raw == string(record.Raw) {
+	before := a.now.Load()
+	if before != nil && before.raw == string(record.Raw) {
 		return nil
 	}
-	signer, err := a.signer(record)
-	if err != nil {
-		return err
+	t, err := pki.Load(snapshot)
+	o := &opened{trust: t, pins: t.Pins(a.config.TrustDomain), raw: string(record.Raw)}
+	if err == nil {
+		o.bundle, err = t.Bundle(a.config.TrustDomain)
 	}
-	bundle, err := signer.Roots(context.Background())
+	if err == nil && t.Signer.Cross != nil {
+		o.cross, err = x509.ParseCertificate(t.Signer.Cross)
+	}
 	if err != nil {
 		return fmt.Errorf("open the CA: %w", err)
 	}
-	a.now.Store(&opened{signer: signer, bundle: bundle, raw: string(record.Raw)})
-	return nil
-}
-
-func decodeAuthority(record state.Record[json.RawMessage]) (builtin.State, error) {
-	var stored builtin.State
-	if err := errors.Join(record.Err, json.Unmarshal(record.Raw, &stored)); err != nil {
-		return stored, fmt.Errorf("decode the CA: %w", err)
+	if before != nil && slices.Equal(before.trust.Signer.State, t.Signer.State) {
+		o.signer = before.signer // with its connections and its login
+	} else if o.signer, err = a.signer(t.Signer); err != nil {
+		return err
 	}
-	return stored, nil
+	a.now.Store(o)
+	return nil
 }
 
 // run follows the state until ctx ends, so that a CA that can't be used is logged before it is needed.
@@ -160,51 +178,35 @@ func (a *authority) run(ctx context.Context) error {
 	}
 }
 
-// renew keeps the intermediate fresh. It checks at an interval, and after a restore has brought another
-// CA. Only the server that leads runs it.
-func (a *authority) renew(ctx context.Context) error {
-	tick := time.NewTicker(renewInterval)
-	defer tick.Stop()
-	for {
-		seen := a.current() //nolint:contextcheck // opening does no I/O
-		if err := a.renewOnce(ctx); err != nil && ctx.Err() == nil {
-			a.log.WarnContext(ctx, "the CA's intermediate could not be renewed; trying again", slog.Any("error", err))
-		}
-		for due := false; !due; {
-			snapshot := a.state.Snapshot()
-			if a.current() != seen { //nolint:contextcheck // opening does no I/O
-				break
-			}
-			select {
-			case <-ctx.Done():
-				return nil
-			case <-tick.C:
-				due = true
-			case <-a.state.Changed(snapshot):
-			}
+// pinned returns the server's certificate with the roots of a pin, nil if the mesh never had those, or
+// too long ago.
+func (l *leaf) pinned(pin ca.Hash) *tls.Certificate {
+	p := l.now.Load()
+	for _, roots := range l.authority.current().pins {
+		if p != nil && roots.Hash(l.id.TrustDomain) == pin {
+			return p.leaf.TLSWithRoots(roots)
 		}
 	}
+	return nil
 }
 
-func (a *authority) renewOnce(ctx context.Context) error {
-	_, err := a.state.Update(ctx, func(tx *state.Tx) error { //nolint:contextcheck // making a certificate does no I/O
-		record, ok := state.Authorities.Get(tx, ProviderBuiltin)
-		if !ok {
-			return fmt.Errorf("renew the CA: %w: the store has none", builtin.ErrState)
-		}
-		stored, err := decodeAuthority(record)
-		if err != nil {
-			return err
-		}
-		renewed, due, err := builtin.Renew(stored, a.key, time.Now())
-		if err != nil || !due {
-			return err //nolint:wrapcheck // the authority's own words
-		}
-		raw, err := json.Marshal(renewed)
-		if err != nil {
-			return fmt.Errorf("renew the CA: encode it: %w", err)
-		}
-		return state.Authorities.PutRaw(tx, ProviderBuiltin, raw)
-	})
-	return err //nolint:wrapcheck // says what was done
+func (m *member) newPKI(own *leaf) pki.PKI {
+	return pki.PKI{
+		Server: m.name, State: m.state, Factory: m.authority.factory(), Log: m.log,
+		Away: func(server string) bool { return server != m.name && m.leading() && !m.alive(server) },
+		Current: func() bool {
+			stored, err := pki.Load(m.state.Snapshot())
+			p := own.now.Load()
+			return err == nil && p != nil && p.by != nil && p.by.trust.Signer.Key == stored.Signer.Key
+		},
+		// Hosts would not trust servers that are rebuilt from an earlier snapshot.
+		Switched: func(ctx context.Context) {
+			if m.live.now().Snapshots.schedule().Interval == 0 {
+				return
+			}
+			if _, err := m.keeper.Take(ctx, time.Now()); err != nil && ctx.Err() == nil {
+				m.log.ErrorContext(ctx, "no snapshot has the new root: run meshctl snapshot save", slog.Any("error", err))
+			}
+		},
+	}
 }

@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -13,12 +12,14 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/durable"
 	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/server/pki"
+	"github.com/meshd/meshd/server/rotation"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -34,15 +35,21 @@ var (
 // leadInterval is how often a server that waits for the cluster's record checks whether it leads.
 const leadInterval = 100 * time.Millisecond
 
+// authorityRetry is the wait for an external CA that a new cluster needs.
+const authorityRetry = 3 * time.Second
+
 // awaitCluster returns nil once the store holds the cluster of the configuration. The server that
 // leads creates it in an empty store; the others wait for that.
 func (m *member) awaitCluster(ctx context.Context) error {
 	for {
-		snapshot := m.state.Snapshot()
+		snapshot, wait := m.state.Snapshot(), leadInterval
 		where, _ := m.engine.Current()
 		if m.leading() || where != client.StoreRaft && unfounded(snapshot) {
-			err := bootstrap(ctx, m.config, m.state, m.authority.key, m.log)
-			if !errors.Is(err, store.ErrNoLeader) && !errors.Is(err, store.ErrUnknownOutcome) {
+			err := bootstrap(ctx, m.config, m.state, m.authority.factory(), m.log)
+			if errors.Is(err, ca.ErrUnavailable) {
+				m.log.WarnContext(ctx, "the cluster can't be created while its CA is away; trying again", slog.Any("error", err))
+				wait = authorityRetry
+			} else if !errors.Is(err, store.ErrNoLeader) && !errors.Is(err, store.ErrUnknownOutcome) {
 				return err
 			}
 		} else if cluster, exists := state.Clusters.Get(snapshot, state.Singleton{}); exists {
@@ -52,7 +59,7 @@ func (m *member) awaitCluster(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-m.state.Changed(snapshot):
-		case <-time.After(leadInterval):
+		case <-time.After(wait):
 		}
 	}
 }
@@ -65,14 +72,18 @@ func unfounded(s *state.Snapshot) bool {
 
 // bootstrap creates the cluster in an empty store, or checks that the stored one is that of the
 // configuration.
-func bootstrap(ctx context.Context, config Config, st *state.State, key ca.ClusterKey, log *slog.Logger) error {
+func bootstrap(ctx context.Context, config Config, st *state.State, factory provider.Factory, log *slog.Logger) error {
 	now := time.Now().UTC()
+	first, err := firstAuthority(ctx, st, factory, now)
+	if err != nil {
+		return fmt.Errorf("create the cluster's CA: %w", err)
+	}
 	token, err := firstToken(config, st, now)
 	if err != nil {
 		return err
 	}
 	fault.Point(fault.KeyWriteBefore)
-	_, err = st.Update(ctx, func(tx *state.Tx) error { //nolint:contextcheck // making a CA does no I/O
+	_, err = st.Update(ctx, func(tx *state.Tx) error {
 		cluster, exists := state.Clusters.Get(tx, state.Singleton{})
 		if exists {
 			return checkCluster(config, cluster)
@@ -84,15 +95,10 @@ func bootstrap(ctx context.Context, config Config, st *state.State, key ca.Clust
 		if err := state.Namespaces.Put(tx, catalog.DefaultNamespace, catalog.Namespace{Name: catalog.DefaultNamespace}); err != nil {
 			return fmt.Errorf("create the cluster: %w", err)
 		}
-		authority, err := builtin.Create(key, config.TrustDomain, now)
-		if err != nil {
-			return fmt.Errorf("create the cluster: %w", err)
+		if first.State == nil {
+			return errors.New("create the cluster: its record has vanished from the store")
 		}
-		raw, err := json.Marshal(authority)
-		if err != nil {
-			return fmt.Errorf("create the cluster: encode its CA: %w", err)
-		}
-		return state.Authorities.PutRaw(tx, ProviderBuiltin, raw)
+		return pki.Save(tx, rotation.Trust{Signer: first})
 	})
 	fault.Point(fault.KeyWriteAfter)
 	if err != nil || token == nil {
@@ -113,6 +119,21 @@ func bootstrap(ctx context.Context, config Config, st *state.State, key ca.Clust
 	}
 	log.InfoContext(ctx, "the first admin token is in a file", slog.String("path", token.path))
 	return nil
+}
+
+// firstAuthority makes the configured authority, unless the cluster exists.
+func firstAuthority(ctx context.Context, st *state.State, factory provider.Factory, now time.Time) (rotation.Authority, error) {
+	if state.Clusters.Len(st.Snapshot()) > 0 {
+		return rotation.Authority{}, nil
+	}
+	if newest, err := st.Fresh(ctx); err != nil || state.Clusters.Len(newest) > 0 {
+		return rotation.Authority{}, err
+	}
+	made, err := factory.Create(ctx, "", now)
+	if err != nil {
+		return rotation.Authority{}, err
+	}
+	return pki.Encode(made)
 }
 
 func checkCluster(config Config, cluster state.Record[state.Cluster]) error {

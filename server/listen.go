@@ -46,6 +46,7 @@ func newSplitter(inner net.Listener, l *leaf, bundle func() ca.Bundle, log *slog
 		inner: inner,
 		config: ca.ServerConfig(ca.ServerOptions{
 			Leaf:              l.certificate,
+			Pinned:            l.pinned,
 			Bundle:            bundle,
 			Accept:            ca.AcceptAny, // acl.Authorize decides what a caller may do
 			ClientCertificate: ca.ClientCertificateOptional,

@@ -26,6 +26,7 @@ import (
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store/external"
@@ -204,6 +205,7 @@ type member struct {
 	state     *state.State
 	authority *authority
 	alerts    *alerts
+	pki       pki.PKI
 	keeper    *backup.Keeper
 	jwts      jwtsvid.Issuer
 	audit     auditLog
@@ -236,6 +238,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	if err := own.issue(ctx); err != nil {
 		return err
 	}
+	m.pki = m.newPKI(own)
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
@@ -256,6 +259,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		State: m.state, Authority: m.authority, Fleet: fleet{rpc: agents, alone: func() bool { return len(m.peers()) == 0 }}, Ask: agents.Ask,
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
 		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
+		PKI:     m.pki,
 		Metrics: metrics,
 		Observe: requests.observe,
 		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
@@ -270,6 +274,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	front.config.GetConfigForClient = m.web.forBrowsers
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return m.authority.run(ctx) })
+	group.Go(func() error { return m.pki.Run(ctx) })
 	group.Go(func() error { return own.run(ctx) })
 	group.Go(func() error { return cluster.Announce(ctx, m.state, m.name, m.record(address), m.log) })
 	group.Go(func() error { return m.lead(ctx) })
@@ -312,7 +317,7 @@ func (m *member) await(ctx context.Context, inner net.Listener) error {
 func (m *member) lead(ctx context.Context) error {
 	err := m.engine.Lead(ctx, func(ctx context.Context) error {
 		group, ctx := errgroup.WithContext(ctx)
-		group.Go(func() error { return m.authority.renew(ctx) })
+		group.Go(func() error { return m.pki.Lead(ctx) })
 		group.Go(func() error { return m.servers().Lead(ctx) })
 		group.Go(func() error { return m.agents.Load().LeadShares(ctx) })
 		group.Go(func() error { return m.jwts.Rotate(ctx) })

@@ -3,7 +3,6 @@ package server
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -16,6 +15,8 @@ import (
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/pki"
+	"github.com/meshd/meshd/server/rotation"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
@@ -134,11 +135,14 @@ func (s snapshots) Export(ctx context.Context, w io.Writer) (catalog.Position, e
 // Import implements api.Snapshots. A snapshot of another cluster, or of a newer
 // version, changes nothing.
 func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, error) {
-	seen := &restoreCheck{authority: s.authority}
+	now, err := s.authority.state.Fresh(ctx)
+	if err != nil {
+		return client.Restored{}, fmt.Errorf("restore: %w", err)
+	}
+	seen := &restoreCheck{authority: s.authority, now: now}
 	done, err := backup.Restore(ctx, r, s.engine, s.cluster, backup.Policy{
-		Check: seen.check,
-		// A restore does not change which servers there are.
-		Keep:    func(key string) bool { return strings.HasPrefix(key, string(state.Servers.Kind())+"/") },
+		Check:   seen.check,
+		Keep:    seen.keep,
 		Rewrite: state.Carry,
 	})
 	switch {
@@ -166,6 +170,33 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 type restoreCheck struct {
 	authority    *authority
 	known, signs bool
+
+	now *state.Snapshot // the state that is replaced
+	// Of the snapshot, once check has seen them:
+	same   bool // it is of this very cluster
+	level  int
+	serial uint64 // of its trust
+}
+
+// keep is backup.Policy's. A restore does not change which servers there are. Nor does it undo a rotation
+// or a revocation of the same cluster: no host would trust the servers, and a thief would be back in.
+func (c *restoreCheck) keep(key string) bool {
+	kind, _, _ := strings.Cut(key, "/")
+	trust, rotated := state.Trusts.Get(c.now, state.Singleton{})
+	switch state.Kind(kind) {
+	case state.Servers.Kind():
+		return true
+	case state.Clusters.Kind():
+		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now) > 0)
+	case state.Trusts.Kind():
+		return c.same && rotated && trust.Err == nil && trust.Value.Serial >= c.serial
+	case state.Leaves.Kind(), state.Revocations.Kind():
+		return c.same && c.now.Has(key)
+	case state.JWTKeys.Kind(), state.CARequests.Kind(): // an emergency has replaced the first, and a used request is not to come back
+		return c.same && rotated
+	default:
+		return false
+	}
 }
 
 // check is backup.Policy's.
@@ -174,7 +205,7 @@ func (c *restoreCheck) check(pair store.Pair) error {
 	case state.Clusters.Path(state.Singleton{}):
 		c.known = true
 		return c.cluster(pair)
-	case state.Authorities.Path(ProviderBuiltin):
+	case state.Authorities.Path(ProviderBuiltin), state.Trusts.Path(state.Singleton{}):
 		c.signs = true
 		return c.signer(pair)
 	case "":
@@ -187,6 +218,7 @@ func (c *restoreCheck) check(pair store.Pair) error {
 
 func (c *restoreCheck) cluster(pair store.Pair) error {
 	cluster, err := state.Clusters.Read(state.Singleton{}, pair.Value)
+	c.same, c.level = cluster.ID() == c.now.ClusterID(), cluster.FeatureLevel
 	switch own := c.authority.config.TrustDomain; {
 	case err != nil:
 		return fmt.Errorf("%w: %w", backup.ErrForeign, err)
@@ -203,9 +235,16 @@ func (c *restoreCheck) cluster(pair store.Pair) error {
 // signer refuses a CA that this cluster can't sign with: after the restore no certificate could be
 // renewed, and no server could start.
 func (c *restoreCheck) signer(pair store.Pair) error {
-	raw, err := state.Authorities.Read(ProviderBuiltin, pair.Value)
+	var t rotation.Trust
+	var err error
+	if pair.Key == state.Trusts.Path(state.Singleton{}) {
+		t, err = state.Trusts.Read(state.Singleton{}, pair.Value)
+		c.serial = t.Serial
+	} else {
+		t.Signer, err = pki.Describe(pair.Value)
+	}
 	if err == nil {
-		_, err = c.authority.signer(state.Record[json.RawMessage]{Value: raw, Raw: pair.Value})
+		_, err = c.authority.signer(t.Signer)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", backup.ErrForeign, err)

@@ -30,6 +30,9 @@ func run(ctx context.Context, args []string) int {
 	takeNames(root, "")
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
+	if cli.ExitCode(err) != cli.ExitUnreachable {
+		a.UpdateContext(ctx)
+	}
 	if cli.ExitCode(err) == cli.ExitInterrupted {
 		err = cli.Fail(cli.ExitInterrupted, "interrupted")
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/cmd/meshctl/authority"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/doctor"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
@@ -58,7 +59,7 @@ func commands(a *cli.App) []*cobra.Command {
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),
 		runCommand(a), waitCommand(), resource.DrainCommand(a), resource.UndrainCommand(a), doctor.ProxyCommand(a), doctor.DebugCommand(a),
 		a.LoginCommand(), a.LogoutCommand(), a.ContextCommand(), tokenCommand(a), resource.PolicyCommand(a), resource.RoleCommand(a), canCommand(a), whoamiCommand(a), auditCommand(a),
-		caCommand(a), snapshotCommand(a), operatorCommand(a), manCommand(a), versionCommand(a),
+		authority.Command(a), snapshotCommand(a), operatorCommand(a), manCommand(a), versionCommand(a),
 	}
 }
 
@@ -70,22 +71,4 @@ func versionCommand(a *cli.App) *cobra.Command {
 			return err
 		},
 	}
-}
-
-func caCommand(a *cli.App) *cobra.Command {
-	return cli.Group(&cobra.Command{Use: "ca", Short: "the certificate authority"}, &cobra.Command{
-		Use: "roots", Short: "print the roots as PEM, for MESH_CACERT", Args: cli.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			api, err := a.Client()
-			if err != nil {
-				return err
-			}
-			roots, err := api.Roots(cmd.Context())
-			if err != nil {
-				return err
-			}
-			_, err = a.Out.Write(cli.PEM(roots))
-			return err
-		},
-	})
 }

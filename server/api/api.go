@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -60,6 +61,7 @@ type Cluster interface {
 type Config struct {
 	State     *state.State
 	Authority ca.Authority
+	PKI       pki.PKI
 	Fleet     Fleet
 	// CountCallers returns how many nodes call a service; nil: that is not known.
 	CountCallers func(catalog.Name) int

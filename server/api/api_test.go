@@ -17,12 +17,14 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -153,6 +155,7 @@ func newWorld(t *testing.T) *world {
 	w.api = api.New(api.Config{
 		State: st, Authority: authority, Fleet: w.fleet, Ask: w.fleet.Ask, Snapshots: engineSnapshots{engine}, Log: log,
 		Cluster: w.servers, Alerts: standInAlerts{},
+		PKI:     pki.PKI{State: st, Factory: provider.Factory{TrustDomain: trustDomain, Key: key}},
 		Metrics: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "stand_in 1\n") }),
 		Info:    client.Status{Server: "s1", TrustDomain: trustDomain}, Addresses: func() []string { return []string{"127.0.0.1:7400"} }, Heartbeat: 20 * time.Millisecond,
 		Reserve: func() (func(client.AuditRecord), error) {

@@ -121,6 +121,13 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"POST /v1/login/device": public,
 	"POST /v1/login/token":  public,
 	"POST /v1/logout":       self,
+	"GET /v1/ca":            readers,
+	"GET /v1/ca/leaves":     readers,
+	"POST /v1/ca/rotate":    nobody,
+	"POST /v1/ca/abort":     nobody,
+	"POST /v1/ca/drill":     nobody,
+	"POST /v1/ca/csr":       nobody,
+	"POST /v1/ca/revoke":    nobody,
 
 	"GET /v1/members":                         readers,
 	"POST /v1/operator/migrate":               nobody,

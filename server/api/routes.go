@@ -267,6 +267,7 @@ func (a *API) routes() []route {
 			summary: "Take a server out of the cluster for good", answer: client.Member{}, errors: conflicts,
 		}},
 	}
+	rs = append(rs, a.caRoutes()...)
 	for _, k := range a.kinds {
 		rs = append(rs, a.kindRoutes(k)...)
 	}

@@ -67,8 +67,6 @@ type CARotateRequest struct {
 	Provider string `json:"provider,omitempty"`
 	// Certificate is the answer to CARequest, in PEM: the intermediate, and its chain with the root.
 	Certificate string `json:"certificate,omitempty"`
-	// Resume only changes a rotation that runs, and starts none.
-	Resume bool `json:"resume,omitempty"`
 	// Exclude are nodes not to wait for.
 	Exclude []string `json:"exclude,omitempty"`
 	// Hold is how long after the start the old root goes on signing at least. Nil lets the servers choose.

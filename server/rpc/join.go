@@ -63,7 +63,7 @@ func (s *Server) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.Joi
 	if _, err := s.state.Update(ctx, func(tx *state.Tx) error { return s.consume(tx, n) }); err != nil {
 		return nil, s.storeError(err, "join node "+n.node)
 	}
-	chain, err := s.sign(ctx, n.pub)
+	chain, err := s.issue(ctx, caller{node: n.node, key: n.key}, n.pub)
 	if err != nil {
 		return nil, err
 	}
@@ -90,7 +90,7 @@ func (s *Server) parseJoin(req *meshpb.JoinRequest) (joinRequest, error) {
 		node:  req.GetNode(),
 		token: acl.Hash(req.GetSecret()),
 		key:   hash.String(),
-		pub:   ca.SignRequest{PublicKey: pub, ID: spiffe.Node(s.config.TrustDomain, req.GetNode())},
+		pub:   ca.SignRequest{PublicKey: pub, CSR: req.GetCsr(), ID: spiffe.Node(s.config.TrustDomain, req.GetNode())},
 		req:   req,
 		now:   time.Now().UTC(),
 	}, nil
@@ -148,6 +148,9 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 
 // tokenOf returns the token that admits the host.
 func (s *Server) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
+	if n.proved != nil && state.NodeRevoked(tx, n.node) {
+		return acl.JoinToken{}, s.refuseRevoked(n.node) // the host has its proof still
+	}
 	if n.proved != nil {
 		return s.provedToken(tx, n)
 	}

@@ -42,7 +42,15 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	if !ok || record.Err != nil {
 		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "there is no join rule %.63q: see meshctl get join_rules", name)
 	}
-	shown, err := s.verify(ctx, rule, n)
+	pins := s.pins()
+	shown, err := s.verify(ctx, rule, n, pins[0])
+	for _, pin := range pins[1:] { // these proofs name the roots, and the host may know those from before a rotation
+		if err != nil && !errors.Is(err, proof.ErrAway) && (rule.X509 != nil || rule.GCP != nil || rule.Azure != nil) {
+			if older, refused := s.verify(ctx, rule, n, pin); refused == nil {
+				shown, err = older, nil
+			}
+		}
+	}
 	if errors.Is(err, proof.ErrAway) {
 		return nil, s.refuse(codes.Unavailable, meshpb.ReasonIssuer, "join rule %s: %v", name, err)
 	}
@@ -74,8 +82,7 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 // verify checks the sort of proof that the rule asks for.
 //
 //nolint:wrapcheck // prove says which rule refuses
-func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest) (proof.Verified, error) {
-	roots := s.authority.Bundle().Hash(s.config.TrustDomain)
+func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest, roots ca.Hash) (proof.Verified, error) {
 	challenge, err := ca.NewChallenge(roots, n.req.GetCsr())
 	if err != nil {
 		return proof.Verified{}, err

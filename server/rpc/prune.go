@@ -63,6 +63,9 @@ func (s *Server) prune(ctx context.Context) error {
 			if node, is := state.Nodes.Key(c); is {
 				pending[node] = true
 			}
+			if key, is := state.Revocations.Key(c); is {
+				pending[key.Node] = true
+			}
 		}
 	}
 }
@@ -86,7 +89,7 @@ func (s *Server) pruneNode(ctx context.Context, node string) error {
 	}
 	err := removeInstances(ctx, s.state, node, func(r state.Reader, key catalog.InstanceKey) bool {
 		now, _ := state.Nodes.Get(r, node)
-		return now.Err == nil && !now.Value.MayRun(key.Service)
+		return now.Err == nil && !now.Value.MayRun(key.Service) || state.NodeRevoked(r, node)
 	})
 	if err != nil || exists {
 		return err
@@ -97,6 +100,7 @@ func (s *Server) pruneNode(ctx context.Context, node string) error {
 		}
 		state.NodeIdentities.Delete(tx, node)
 		state.NodeStatuses.Delete(tx, node)
+		state.NodeAnswers.Delete(tx, node)
 		state.Leases.Delete(tx, node)
 		state.NodeDrains.Delete(tx, node)
 		for key := range state.InstanceDrains.All(tx) {

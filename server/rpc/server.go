@@ -9,13 +9,10 @@ package rpc
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
 	"runtime"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -147,6 +144,8 @@ type Server struct {
 	proofs    *proof.Checker
 	isolated  atomic.Bool // it has no majority behind it
 
+	unrecorded chan *issued // see recordLate
+
 	stop     chan struct{} // closed when Run ends
 	stopOnce sync.Once
 }
@@ -163,6 +162,7 @@ func New(config Config, st *state.State, authority Authority, log *slog.Logger) 
 		admission: newAdmission(config.Syncs), turns: make(chan struct{}, runtime.GOMAXPROCS(0)), reports: newProblemReports(), proofs: proof.New(),
 		stop: make(chan struct{}),
 	}
+	s.unrecorded = make(chan *issued, maxUnrecorded)
 	s.topics = newTopics(config, st, authority, log)
 	s.leases = newLeases(config, st, log)
 	s.leases.lost = func(node string) { s.fleet.close(node, s.silent(node)) }
@@ -202,6 +202,7 @@ func (s *Server) Run(ctx context.Context) error {
 	group.Go(func() error { return s.leases.run(ctx) })
 	group.Go(func() error { return s.followLeases(ctx) })
 	group.Go(func() error { return s.prune(ctx) })
+	group.Go(func() error { return s.recordLate(ctx) })
 	group.Go(func() error { return s.followProblems(ctx) })
 	group.Go(func() error { return s.followAllocations(ctx) })
 	return group.Wait() //nolint:wrapcheck // the parts wrap their own
@@ -215,6 +216,9 @@ type caller struct {
 	until time.Time
 	// signed is when the certificate was signed; zero if there is none yet.
 	signed time.Time
+	// chain is what it has presented, and roots the hash of those that last verified it.
+	chain ca.Chain
+	roots *atomic.Pointer[ca.Hash]
 }
 
 // authenticate returns the node that calls and may do what it asks for.
@@ -227,14 +231,17 @@ func (s *Server) authenticate(ctx context.Context, resource acl.Resource) (calle
 	if err := s.quorate(); err != nil {
 		return caller{}, err
 	}
-	cert, id, err := peerIdentity(ctx)
+	chain, id, err := peerIdentity(ctx)
 	if err != nil {
 		return caller{}, s.refuse(codes.Unauthenticated, meshpb.ReasonNoIdentity, "present the node's certificate: %v", err)
 	}
 	if id.Kind != spiffe.KindNode || id.TrustDomain != s.config.TrustDomain {
 		return caller{}, s.refuse(codes.PermissionDenied, meshpb.ReasonNoIdentity, "%s is no node of trust domain %s", id, s.config.TrustDomain)
 	}
-	c := caller{node: id.Name, key: publicKeyHash(cert), until: cert.NotAfter, signed: cert.NotBefore.Add(ca.Backdate)}
+	c := caller{
+		node: id.Name, key: ca.KeyOf(chain[0]).String(), until: chain[0].NotAfter, signed: chain[0].NotBefore.Add(ca.Backdate),
+		chain: chain, roots: new(atomic.Pointer[ca.Hash]),
+	}
 	if err := s.expired(c); err != nil {
 		return caller{}, err
 	}
@@ -260,21 +267,18 @@ func (s *Server) expired(c caller) error {
 		"the certificate of node %s ended at %s: connect again with a newer one", c.node, c.until.UTC().Format(time.RFC3339))
 }
 
-// admit refuses a node whose record is gone, or whose name went to another host.
+// admit refuses a node that is revoked, whose record is gone, or whose name went to another host.
 // r may be a transaction, which then depends on both.
 func (s *Server) admit(r state.Reader, c caller) error {
+	if state.NodeRevoked(r, c.node) {
+		return s.refuseRevoked(c.node)
+	}
 	if _, ok := state.Nodes.Get(r, c.node); !ok {
 		return s.refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown,
 			"node %s has no record: it was deleted, or never joined; join it again with a new token", c.node)
 	}
-	identity, ok := state.NodeIdentities.Get(r, c.node)
-	if ok && identity.Err == nil {
-		// The host before was last signed for before this one joined, give or take
-		// the clocks of two servers, which is what Backdate allows for.
-		later := c.signed.After(identity.Value.Since.Add(ca.Backdate))
-		if later || slices.Contains(identity.Value.Keys, c.key) {
-			return nil
-		}
+	if identity, ok := state.NodeIdentities.Get(r, c.node); ok && identity.Err == nil && s.knows(identity.Value, c) {
+		return s.rooted(c)
 	}
 	return s.refuse(codes.PermissionDenied, meshpb.ReasonNodeReplaced,
 		"this certificate of node %s is no longer good: another host has joined under the name", c.node)
@@ -291,8 +295,8 @@ func (s *Server) admitFresh(ctx context.Context, c caller) error {
 	return s.admit(newest, c)
 }
 
-// peerIdentity returns the verified leaf of the caller and whom it names.
-func peerIdentity(ctx context.Context) (*x509.Certificate, spiffe.ID, error) {
+// peerIdentity returns the verified chain of the caller and whom it names.
+func peerIdentity(ctx context.Context) (ca.Chain, spiffe.ID, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return nil, spiffe.ID{}, errors.New("the connection is not known")
@@ -305,12 +309,7 @@ func peerIdentity(ctx context.Context) (*x509.Certificate, spiffe.ID, error) {
 	if err != nil {
 		return nil, spiffe.ID{}, err //nolint:wrapcheck // the caller says what was tried
 	}
-	return info.State.PeerCertificates[0], id, nil
-}
-
-// publicKeyHash is ca.PublicKeyHash of the certificate's key.
-func publicKeyHash(cert *x509.Certificate) string {
-	return ca.Hash(sha256.Sum256(cert.RawSubjectPublicKeyInfo)).String()
+	return info.State.PeerCertificates, id, nil
 }
 
 func (s *Server) refuse(code codes.Code, reason meshpb.Reason, format string, args ...any) error {

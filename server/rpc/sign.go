@@ -52,7 +52,7 @@ func (s *Server) Sign(ctx context.Context, req *meshpb.SignRequest) (*meshpb.Sig
 	if err != nil {
 		return nil, err
 	}
-	chain, err := s.sign(ctx, ca.SignRequest{PublicKey: pub, ID: id})
+	chain, err := s.issue(ctx, c, ca.SignRequest{PublicKey: pub, CSR: req.GetCsr(), ID: id})
 	if err != nil {
 		return nil, err
 	}
@@ -106,7 +106,7 @@ func (s *Server) renewNode(ctx context.Context, c caller, id spiffe.ID, pub any)
 	return s.storeError(err, "renew node "+c.node)
 }
 
-func (s *Server) sign(ctx context.Context, req ca.SignRequest) ([][]byte, error) {
+func (s *Server) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
 	req.DNSNames = req.ID.DNSNames()
 	chain, err := s.authority.Sign(ctx, req)
 	if errors.Is(err, ca.ErrRequest) && req.DNSNames != nil {
@@ -116,7 +116,7 @@ func (s *Server) sign(ctx context.Context, req ca.SignRequest) ([][]byte, error)
 	}
 	switch {
 	case err == nil:
-		return chain.DER(), nil
+		return chain, nil
 	case errors.Is(err, ca.ErrRequest):
 		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate for %s: %v", req.ID, err)
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):

@@ -356,7 +356,7 @@ func (t *topics) identity(service catalog.Name) spiffe.ID {
 // record, and what runs on it.
 func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 	switch sub.topic.GetKind() {
-	case topicRoots, topicNode, topicServers, topicBundles:
+	case topicRoots, topicCA, topicNode, topicServers, topicBundles:
 		return visibilityOpen
 	case topicIntentions, topicTraffic:
 		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) {

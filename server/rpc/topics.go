@@ -39,6 +39,7 @@ type topics struct {
 	bundle     ca.Bundle
 	roots      *itemset
 	servers    *itemset
+	ca         *itemset
 	bundles    *itemset
 	specs      map[string]*itemset       // topic node, by node
 	intentions map[catalog.Name]*itemset // by destination
@@ -63,6 +64,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		snapshot:   st.Snapshot(),
 		roots:      newItemset(),
 		servers:    newItemset(),
+		ca:         newItemset(),
 		bundles:    newItemset(),
 		specs:      make(map[string]*itemset),
 		intentions: make(map[catalog.Name]*itemset),
@@ -118,6 +120,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 		t.touch(c)
 	}
 	t.touchFacts(changes)
+	t.touchCA(changes)
 	t.touchTraffic(from, changes)
 	if slices.ContainsFunc(changes, changesBundles) {
 		t.fillBundles()
@@ -130,6 +133,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
 	t.holdback = nil
+	t.fillCA()
 	t.fillBundles()
 	t.fillServers()
 	for destination := range t.intentions {
@@ -380,6 +384,9 @@ func (t *topics) refillRoots() {
 		return
 	}
 	t.bundle = bundle
+	for node := range t.streams {
+		t.markNode(node) // its root may have left
+	}
 	t.roots.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		for _, td := range bundle.TrustDomains() {
 			pem, err := json.Marshal(map[string]string{"pem": string(bundle.PEM(td))})
@@ -476,6 +483,10 @@ func (t *topics) acquire(sub *subscription) {
 	switch sub.topic.GetKind() {
 	case topicRoots:
 		sub.set = t.roots
+	case topicCA:
+		if sub.set = t.ca; len(t.ca.subs) == 0 {
+			t.fillCA() // as for the servers
+		}
 	case topicServers:
 		sub.set = t.servers
 		t.fillServers() // the first snapshot brings no changes

@@ -108,8 +108,8 @@ var (
 	Tokens = byName[acl.Token]("token")
 	// JoinTokens, by acl.Hash of their secret.
 	JoinTokens = byName[acl.JoinToken]("join-token")
-	// Authorities holds the state of the certificate authority, by the name of
-	// its provider. What is secret in it is wrapped under the cluster key.
+	// Authorities holds the first builtin CA of a cluster, under "builtin"; see
+	// Trusts. What is secret in it is wrapped under the cluster key.
 	Authorities = byName[json.RawMessage]("authority")
 	// Clusters has one record.
 	Clusters = &Table[Singleton, Cluster]{
@@ -175,6 +175,7 @@ func byName[V any](kind Kind) *Table[string, V] {
 // tables lists all tables.
 var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
+	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,

@@ -28,7 +28,9 @@ type App struct {
 
 	Address, CACert, TokenFile, ContextName, Namespace, Format string
 
-	chosen meshContext // what context has found
+	chosen  meshContext // what context has found
+	session session
+	learned string // the roots that LearnRoots has found, as PEM
 	// tokenFrom is where the token came from that was sent.
 	tokenFrom string
 }

@@ -49,14 +49,7 @@ func (a *App) Client() (*client.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	if cfg.Roots, err = parseRoots(text); err != nil {
-		return nil, err
-	}
-	c, err := client.New(cfg)
-	if err != nil {
-		return nil, Usage("%v", err)
-	}
-	return c, nil
+	return a.connect(cfg, text)
 }
 
 // localClient returns the client of the server on this machine.

@@ -1,0 +1,91 @@
+package api
+
+import (
+	"context"
+	"net/http"
+	"strings"
+
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/pki"
+)
+
+func (a *API) caRoutes() []route {
+	return []route{
+		{http.MethodGet, "/v1/ca", acl.Read, acl.Operator, nil, a.caStatus, operation{
+			summary: "The roots, the rotation and the revocations", answer: client.CAStatus{}, query: []parameter{stale, maxStale},
+		}},
+		{http.MethodGet, "/v1/ca/leaves", acl.Read, acl.Operator, nil, a.caLeaves, operation{
+			summary: "The unexpired certificates of hosts", answer: client.Certificates{}, errors: absent,
+			query: []parameter{{"node", "only those of this node", text}, stale, maxStale},
+		}},
+		{http.MethodPost, "/v1/ca/rotate", acl.Write, acl.CA, nil, a.caRotate, operation{
+			summary: "Start a rotation of the root, or change the one that runs", body: client.CARotateRequest{}, answer: client.CAStatus{}, errors: conflicts,
+		}},
+		{http.MethodPost, "/v1/ca/abort", acl.Write, acl.CA, nil, plainly(a.cfg.PKI.Abort), operation{
+			summary: "Go back to the old root", answer: client.CAStatus{}, errors: []client.Code{client.CodeConflict},
+		}},
+		{http.MethodPost, "/v1/ca/drill", acl.Write, acl.CA, nil, a.caDrill, operation{
+			summary: "Rehearse a rotation", body: client.CADrillRequest{}, answer: client.CADrill{}, errors: []client.Code{client.CodeConflict},
+		}},
+		{http.MethodPost, "/v1/ca/csr", acl.Write, acl.CA, nil, plainly(a.cfg.PKI.Request), operation{
+			summary: "The request for an intermediate under an offline root", answer: client.CARequest{},
+		}},
+		{http.MethodPost, "/v1/ca/revoke", acl.Write, acl.CA, nil, a.caRevoke, operation{
+			summary: "Revoke a node, or one certificate", body: client.RevokeRequest{}, answer: client.Revoked{}, errors: conflicts,
+		}},
+	}
+}
+
+// plainly is the handler of what takes no arguments.
+func plainly[T any](do func(context.Context) (T, error)) func(*call) (any, error) {
+	return func(c *call) (any, error) { return do(c.Context()) }
+}
+
+func (a *API) caStatus(c *call) (any, error) {
+	s, err := a.fresh(c)
+	if err != nil {
+		return nil, err
+	}
+	return a.cfg.PKI.Status(s)
+}
+
+func (a *API) caLeaves(c *call) (any, error) {
+	s, err := a.fresh(c)
+	if err != nil {
+		return nil, err
+	}
+	return pki.Certificates(s, c.URL.Query().Get("node"), a.cfg.Now())
+}
+
+func (a *API) caRotate(c *call) (any, error) {
+	req, err := body[client.CARotateRequest](c, "rotation")
+	if err != nil {
+		return nil, err
+	}
+	out, err := a.cfg.PKI.Rotate(c.Context(), c.who.Describe(), req)
+	if err == nil && req.Emergency {
+		c.what.Name = "emergency" // for the audit log
+	}
+	return out, err
+}
+
+func (a *API) caDrill(c *call) (any, error) {
+	req, err := optionalBody[client.CADrillRequest](c, "drill")
+	if err != nil {
+		return nil, err
+	}
+	return a.cfg.PKI.Drill(c.Context(), req)
+}
+
+func (a *API) caRevoke(c *call) (any, error) {
+	req, err := body[client.RevokeRequest](c, "revocation")
+	if err != nil {
+		return nil, err
+	}
+	out, err := a.cfg.PKI.Revoke(c.Context(), c.who.Describe(), req)
+	if err == nil {
+		c.what.Name, c.revision = strings.TrimSpace(req.Node+req.Serial), out.Position.Revision
+	}
+	return out, err
+}

@@ -1,0 +1,115 @@
+package pki
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca/provider"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/state"
+)
+
+// drillPatience is how long members have to answer: longer than a signature may take.
+const drillPatience = 12 * time.Second
+
+type findings client.CADrill
+
+func (f *findings) add(mark, format string, args ...any) {
+	f.Facts = append(f.Facts, client.Fact{Mark: mark, Text: fmt.Sprintf(format, args...)})
+	f.Passed = f.Passed && mark != client.FactFail
+}
+
+// Drill makes the next authority, has every server sign with it and every host answer a step, and throws
+// it away. No host gets its root.
+func (p PKI) Drill(ctx context.Context, req client.CADrillRequest) (client.CADrill, error) {
+	s, t, err := p.fresh(ctx)
+	if err != nil {
+		return client.CADrill{}, err
+	}
+	if t.Rotation.Running() {
+		return client.CADrill{}, refusal(client.CodeConflict, "see meshctl ca status", "%v", rotation.ErrRunning)
+	}
+	f := findings{Passed: true}
+	for _, old := range s.TooOld(state.CALevel) {
+		f.add(client.FactFail, "%s is too old for a rotation: upgrade it", old)
+	}
+	next := t.Signer
+	if t.Signer.Provider == provider.Offline && req == (client.CADrillRequest{}) {
+		f.add(client.FactWarn, "without --certificate, the present intermediate stands in for the next one")
+	} else if next, err = p.prepare(ctx, s, t, client.CARotateRequest{Provider: req.Provider, Certificate: req.Certificate}); err != nil {
+		return client.CADrill{}, err
+	}
+	p.describeNext(&f, s, t, next)
+	began := time.Now()
+	step, all, err := p.rehearse(ctx, next)
+	if err != nil {
+		return client.CADrill{}, err
+	}
+	ready := map[bool]int{}
+	for _, m := range all {
+		switch lacks := m.Lacks(step); {
+		case lacks == "":
+			ready[m.Server]++
+		case m.Server && m.Step != step:
+			f.add(client.FactWarn, "server %s was not tested: %s", m.Name, lacks)
+		default:
+			f.add(client.FactFail, "a rotation would wait for %s %s: %s", kindOf(m), m.Name, lacks)
+		}
+	}
+	f.add(client.FactOK, "servers that can sign with it: %d", ready[true])
+	f.add(client.FactOK, "hosts that acknowledge a step: %d, within %s", ready[false], time.Since(began).Round(time.Millisecond))
+	return client.CADrill(f), nil
+}
+
+func (p PKI) describeNext(f *findings, s *state.Snapshot, t rotation.Trust, next rotation.Authority) {
+	f.add(client.FactOK, "the next authority (%s) signs certificates that peers accept", next.Provider)
+	if signer, err := p.open(next); err == nil {
+		for _, note := range signer.Capabilities().Notes {
+			f.add(client.FactWarn, "%s", note)
+		}
+	}
+	switch {
+	case next.Key == t.Signer.Key:
+		f.add(client.FactOK, "it has the present root, and would sign at once")
+		return
+	case next.Cross != nil:
+		f.add(client.FactOK, "the present root cross-signs it: clients that know only that root would go on working")
+	default:
+		f.add(client.FactWarn, "the present root can't cross-sign it")
+	}
+	if hold := defaultHold(s, next, time.Now()); hold != nil {
+		f.add(client.FactWarn, "a rotation would hold for %s: %s", time.Until(hold.Until).Round(time.Minute), hold.Why)
+	}
+}
+
+// rehearse returns a step that changes nothing, and the members with their answers to it.
+func (p PKI) rehearse(ctx context.Context, next rotation.Authority) (step string, all []rotation.Member, err error) {
+	step = "drill-" + rand.Text()
+	_, err = p.State.Update(ctx, func(tx *state.Tx) error {
+		if other, ok := state.CADrills.Get(tx, state.Singleton{}); ok && time.Since(other.Value.Started).Abs() < drillPatience {
+			return refusal(client.CodeConflict, "try again in a few seconds", "another drill is running")
+		}
+		return state.CADrills.Put(tx, state.Singleton{}, state.CADrill{Step: step, Started: time.Now().UTC(), Next: next})
+	})
+	if err != nil {
+		return "", nil, err
+	}
+	s := p.await(ctx, drillPatience, func(s *state.Snapshot) bool {
+		return !slices.ContainsFunc(members(s, p.Away, time.Now()), func(m rotation.Member) bool { return !m.Stale && m.Step != step })
+	})
+	return step, members(s, p.Away, time.Now()), p.endDrill(ctx, step)
+}
+
+func (p PKI) endDrill(ctx context.Context, step string) error {
+	_, err := p.State.Update(ctx, func(tx *state.Tx) error {
+		if drill, _ := state.CADrills.Get(tx, state.Singleton{}); drill.Value.Step == step {
+			state.CADrills.Delete(tx, state.Singleton{})
+		}
+		return nil
+	})
+	return err
+}

@@ -1,0 +1,201 @@
+package pki
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	// maxRevoked keys fit one item of a topic, which has at most 1 MiB.
+	maxRevoked = 20000
+	maxReason  = 256
+	// keepExpired is longer than a busy TCP session outlives its certificate, with a wrong clock.
+	keepExpired = 2 * time.Hour
+)
+
+// Revoke revokes one leaf of a service, or a node with all its leaves. The node may have been deleted.
+func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (client.Revoked, error) {
+	switch {
+	case (req.Node == "") == (req.Serial == ""):
+		return client.Revoked{}, refusal(client.CodeInvalid, "see meshctl ca leaves", "name either a node or a serial number")
+	case len(req.Reason) > maxReason || strings.ContainsFunc(req.Reason, unicode.IsControl):
+		return client.Revoked{}, refusal(client.CodeInvalid, "", "the reason must be one line of at most %d bytes", maxReason)
+	}
+	if _, err := p.State.Fresh(ctx); err != nil { // the commit does not check the leaves that were read
+		return client.Revoked{}, err
+	}
+	key := state.LeafKey{Node: req.Node}
+	var r state.Revocation
+	at, err := p.State.Update(ctx, func(tx *state.Tx) (err error) {
+		s := tx.Snapshot()
+		r = state.Revocation{Time: time.Now().UTC(), By: by, Reason: req.Reason}
+		if req.Serial != "" {
+			key, err = findLeaf(s, req.Serial)
+		} else {
+			r.Joined, err = shutOut(tx, req.Node)
+		}
+		if before, again := state.Revocations.Get(tx, key); err != nil || again && len(before.Value.Joined) == len(r.Joined) {
+			return err
+		}
+		if n := len(s.RevokedKeys()) + len(s.RevokedBy(key, r)); n > maxRevoked {
+			return refusal(client.CodeTooLarge, "delete the nodes, and run meshctl ca rotate --emergency", "%d certificates would be revoked, and at most %d can be", n, maxRevoked)
+		}
+		return state.Revocations.Put(tx, key, r)
+	})
+	if err != nil {
+		return client.Revoked{}, err
+	}
+	s := p.State.Snapshot()
+	out := client.Revoked{Position: at, Certificates: []client.Certificate{}}
+	for _, k := range s.RevokedBy(key, r) {
+		leaf, _ := state.Leaves.Get(s, state.LeafKey{Node: key.Node, Key: k})
+		out.Certificates = append(out.Certificates, certificate(key.Node, leaf.Value, true))
+	}
+	sortCertificates(out.Certificates)
+	if req.Node != "" {
+		out.Warnings = p.unrecorded(s, req.Node)
+	}
+	return out, nil
+}
+
+// findLeaf takes a serial number as meshctl, the audit log and openssl print it.
+func findLeaf(s *state.Snapshot, serial string) (state.LeafKey, error) {
+	want := strings.TrimLeft(strings.NewReplacer("serial=", "", "0x", "", ":", "").Replace(strings.ToLower(strings.TrimSpace(serial))), "0")
+	for key, leaf := range state.Leaves.All(s) {
+		switch {
+		case leaf.Err != nil || leaf.Value.Serial != want:
+		case leaf.Value.ID.Kind == spiffe.KindNode:
+			return key, refusal(client.CodeConflict, "meshctl ca revoke node "+key.Node, "this is a certificate of node %s itself: whoever has it may have got others with it", key.Node)
+		default:
+			return key, nil
+		}
+	}
+	return state.LeafKey{}, refusal(client.CodeNotFound, "see meshctl ca leaves", "no unexpired certificate of a host has the serial number %.80q", serial)
+}
+
+// shutOut takes the keys and the lease from a node, and returns when its hosts joined.
+func shutOut(tx *state.Tx, node string) ([]time.Time, error) {
+	before, _ := state.Revocations.Get(tx, state.LeafKey{Node: node})
+	joined := slices.Clone(before.Value.Joined)
+	for _, leaf := range tx.Snapshot().LeavesOf(node) {
+		joined = append(joined, leaf.Value.Joined)
+	}
+	if identity, ok := state.NodeIdentities.Get(tx, node); ok {
+		joined, identity.Value.Keys = append(joined, identity.Value.Since), nil
+		state.Leases.Delete(tx, node)
+		if err := state.NodeIdentities.Put(tx, node, identity.Value); err != nil {
+			return nil, err
+		}
+	}
+	if len(joined) > 0 {
+		slices.SortFunc(joined, time.Time.Compare)
+		return slices.CompactFunc(joined, time.Time.Equal), nil
+	}
+	if _, ok := state.Nodes.Get(tx, node); ok {
+		return nil, refusal(client.CodeConflict, "", "no host has joined as node %s, so there is nothing to revoke", node)
+	}
+	return nil, noNode(tx.Snapshot(), node)
+}
+
+// unrecorded warns if a node may have valid leaves from before the servers recorded them.
+func (p PKI) unrecorded(s *state.Snapshot, node string) []string {
+	first := time.Now()
+	for key, rec := range state.Leaves.All(s) {
+		leaf := rec.Value
+		if key.Node == node && leaf.ID.Kind == spiffe.KindNode && leaf.Signed.Sub(leaf.Joined) < joinPatience {
+			return nil // its very first one is here
+		}
+		if leaf.Signed.Before(first) {
+			first = leaf.Signed
+		}
+	}
+	until := first.Add(p.Factory.Config.Lifetimes().TTL(spiffe.KindService))
+	if until.Before(time.Now()) {
+		return nil
+	}
+	return []string{fmt.Sprintf("an earlier version may have signed certificates for node %s that are not recorded, and stay valid until %s: meshctl ca rotate --emergency ends them now",
+		node, until.UTC().Format(time.RFC3339))}
+}
+
+// Certificates returns the unexpired leaves of a node; of all, if node is empty.
+func Certificates(s *state.Snapshot, node string, now time.Time) (client.Certificates, error) {
+	leaves := state.Leaves.All(s)
+	if node != "" {
+		leaves = s.LeavesOf(node)
+	}
+	revoked, all := ca.Bundle{}.Revoke(s.RevokedKeys()...), []client.Certificate{}
+	for key, leaf := range leaves {
+		if leaf.Value.Expires.After(now) {
+			all = append(all, certificate(key.Node, leaf.Value, revoked.IsRevoked(key.Key)))
+		}
+	}
+	if _, ok := state.Nodes.Get(s, node); !ok && node != "" && len(all) == 0 {
+		return client.Certificates{}, noNode(s, node)
+	}
+	sortCertificates(all)
+	return client.Certificates{Certificates: all}, nil
+}
+
+func certificate(node string, l state.Leaf, revoked bool) client.Certificate {
+	return client.Certificate{Serial: l.Serial, ID: l.ID.String(), Node: node, Signed: l.Signed, Expires: l.Expires, Revoked: revoked}
+}
+
+// sortCertificates puts the newest of each identity first.
+func sortCertificates(all []client.Certificate) {
+	slices.SortFunc(all, func(a, b client.Certificate) int {
+		return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.ID, b.ID), b.Signed.Compare(a.Signed))
+	})
+}
+
+// sweep removes records that have no use any more.
+func (p PKI) sweep(ctx context.Context, s *state.Snapshot) (time.Duration, error) {
+	over := func(t time.Time) bool { return time.Since(t) > keepExpired }
+	return sweepInterval, errors.Join(
+		remove(ctx, p.State, s, state.Leaves, func(_ state.LeafKey, l state.Leaf) bool { return over(l.Expires) }),
+		remove(ctx, p.State, s, state.Revocations, func(key state.LeafKey, r state.Revocation) bool {
+			identity, joined := state.NodeIdentities.Get(s, key.Node)
+			return over(r.Time) && len(s.RevokedBy(key, r)) == 0 && (!joined || !r.Covers(identity.Value.Since))
+		}),
+		// A restore brings the first CA back, with its keys.
+		remove(ctx, p.State, s, state.Authorities, func(string, json.RawMessage) bool { return state.Trusts.Len(s) > 0 }),
+		remove(ctx, p.State, s, state.CADrills, func(_ state.Singleton, d state.CADrill) bool { return time.Since(d.Started) > sweepInterval }),
+	)
+}
+
+// remove deletes the records of a snapshot that are useless, unless they were written since.
+func remove[K comparable, V any](ctx context.Context, st *state.State, s *state.Snapshot, table *state.Table[K, V], useless func(K, V) bool) error {
+	var keys []K
+	for key, rec := range table.All(s) {
+		if rec.Err == nil && useless(key, rec.Value) {
+			keys = append(keys, key)
+		}
+	}
+	for chunk := range slices.Chunk(keys, store.MaxKeys/2) {
+		_, err := st.Update(ctx, func(tx *state.Tx) error {
+			for _, key := range chunk {
+				then, _ := table.Get(s, key)
+				if now, _ := table.Get(tx, key); slices.Equal(now.Raw, then.Raw) {
+					table.Delete(tx, key)
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

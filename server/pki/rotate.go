@@ -1,0 +1,261 @@
+package pki
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/provider"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// clientHold is the time to update the files of clients that no cross-signature helps.
+	clientHold = time.Hour
+	// federationHold is three times the interval at which federated meshes fetch the roots.
+	federationHold = 15 * time.Minute
+)
+
+// Rotate starts a rotation, or adds the request's options to the one that runs.
+func (p PKI) Rotate(ctx context.Context, by string, req client.CARotateRequest) (client.CAStatus, error) {
+	s, t, err := p.fresh(ctx)
+	if err != nil {
+		return client.CAStatus{}, err
+	}
+	for _, node := range req.Exclude {
+		if _, ok := state.Nodes.Get(s, node); !ok {
+			return client.CAStatus{}, noNode(s, node)
+		}
+	}
+	if req.Hold != nil && *req.Hold < 0 {
+		return client.CAStatus{}, refusal(client.CodeInvalid, "write 0s for none", "the hold is negative")
+	}
+	if t.Rotation.Running() {
+		return p.change(ctx, func(_ *state.Tx, t rotation.Trust, now time.Time) (rotation.Trust, error) {
+			if !continues(t, req) {
+				return t, rotation.ErrRunning
+			}
+			return t.Amend(options(req, t.Rotation.Started), now)
+		})
+	}
+	next, err := p.prepare(ctx, s, t, req)
+	if err != nil {
+		return client.CAStatus{}, err
+	}
+	return p.change(ctx, func(tx *state.Tx, stored rotation.Trust, now time.Time) (rotation.Trust, error) {
+		if stored.Signer.Key != t.Signer.Key {
+			return stored, rotation.ErrRunning
+		}
+		o := options(req, now)
+		if o.Hold == nil {
+			o.Hold = defaultHold(tx.Snapshot(), next, now)
+		}
+		if req.Certificate != "" {
+			state.CARequests.Delete(tx, state.Singleton{})
+		}
+		return stored.Start(next, by, o, now)
+	})
+}
+
+// continues reports whether a request means the rotation that runs, and not another one.
+func continues(t rotation.Trust, req client.CARotateRequest) bool {
+	r, to := t.Rotation, t.Signer
+	if t.Other != nil && (r.Phase == rotation.Distributing || r.Aborted) {
+		to = *t.Other
+	}
+	if r.Aborted && len(req.Exclude) == 0 && !req.CutConnections && !req.Emergency {
+		return false
+	}
+	return req.Certificate == "" && (req.Provider == "" || req.Provider == to.Provider) && (!req.NoCrossSign || !r.CrossSigned)
+}
+
+func options(req client.CARotateRequest, started time.Time) rotation.Options {
+	o := rotation.Options{Excluded: req.Exclude, Cut: req.CutConnections, Emergency: req.Emergency}
+	if req.Hold != nil {
+		o.Hold = &rotation.Hold{Until: started.Add(req.Hold.Std()), Why: "an operator has asked for it"}
+	}
+	return o
+}
+
+// defaultHold returns the longest hold that anyone needs, or nil.
+func defaultHold(s *state.Snapshot, next rotation.Authority, now time.Time) (hold *rotation.Hold) {
+	need := func(until time.Time, why string) {
+		if until.After(now) && (hold == nil || until.After(hold.Until)) {
+			hold = &rotation.Hold{Until: until, Why: why}
+		}
+	}
+	if state.Federations.Len(s) > 0 {
+		need(now.Add(federationHold), "federated meshes have to fetch both roots")
+	}
+	if next.Cross != nil {
+		return hold
+	}
+	if state.Leases.Len(s) > 0 {
+		need(now.Add(clientHold), "without a cross-signature, login contexts, MESH_CACERT files and join.roots need both roots first")
+	}
+	for _, token := range state.JoinTokens.All(s) {
+		if token.Value.Used == nil {
+			need(token.Value.Expires, "the unused join token of node "+token.Value.Node+" knows only the old root")
+		}
+	}
+	return hold
+}
+
+// prepare makes the next authority, has it cross-signed if that works, and tries it. It stores nothing.
+func (p PKI) prepare(ctx context.Context, s *state.Snapshot, t rotation.Trust, req client.CARotateRequest) (rotation.Authority, error) {
+	made, err := p.create(ctx, s, t, req)
+	if err != nil {
+		return rotation.Authority{}, err
+	}
+	next, err := Encode(made)
+	if err != nil {
+		return next, err
+	}
+	roots, err := x509.ParseCertificates(slices.Concat(t.Signer.Root, next.Root))
+	if err != nil {
+		return next, err
+	}
+	if next.Key == t.Signer.Key && !bytes.Equal(roots[0].RawSubject, roots[1].RawSubject) {
+		return next, refusal(client.CodeInvalid, "make the new root with a new key", "the new root has the key of the present one, and another subject")
+	}
+	if err := p.try(ctx, next); err != nil {
+		return next, unusable(err)
+	}
+	present, err := Decode(t.Signer)
+	if err != nil || next.Key == t.Signer.Key || req.Emergency || req.NoCrossSign {
+		return next, err
+	}
+	if cross, err := p.Factory.CrossSign(present, roots[1], time.Now()); err == nil {
+		crossed := next
+		crossed.Before, crossed.Cross = t.Signer.Root, cross.Raw
+		if p.try(ctx, crossed) == nil { // the old root's constraints may rule it out
+			return crossed, nil
+		}
+	}
+	return next, nil
+}
+
+func (p PKI) create(ctx context.Context, s *state.Snapshot, t rotation.Trust, req client.CARotateRequest) (made provider.State, err error) {
+	const offline = "have the root sign what meshctl ca csr prints, and pass the result with --certificate"
+	configured := provider.State{Provider: p.Factory.Config.Provider}.Name()
+	switch {
+	case req.Certificate != "" && req.Provider != "" && req.Provider != provider.Offline:
+		return made, refusal(client.CodeInvalid, "leave the provider out", "a certificate is for an offline root, not for %.40q", req.Provider)
+	case req.Certificate != "":
+		var request provider.Request
+		if rec, _ := state.CARequests.Get(s, state.Singleton{}); json.Unmarshal(rec.Raw, &request) != nil {
+			return made, refusal(client.CodeConflict, offline, "no request waits for a certificate")
+		}
+		made, err = p.Factory.Import(request, []byte(req.Certificate), time.Now())
+	case req.Provider == provider.Offline, req.Provider == "" && t.Signer.Provider == provider.Offline:
+		return made, refusal(client.CodeInvalid, offline+"; or name another authority with --provider", "an offline root needs a certificate")
+	case req.Provider == "" && configured == provider.Builtin && t.Signer.Provider != configured:
+		// Nobody is to leave the organization's CA because a line was never added to server.hcl.
+		return made, refusal(client.CodeInvalid, "say which one you want with --provider", "%s signs, and server.hcl of %s says %s", t.Signer.Provider, p.Server, configured)
+	default:
+		made, err = p.Factory.Create(ctx, req.Provider, time.Now())
+	}
+	if err != nil {
+		return made, unusable(err)
+	}
+	return made, nil
+}
+
+func unusable(err error) error {
+	code := client.CodeInvalid
+	if errors.Is(err, ca.ErrUnavailable) {
+		code = client.CodeUnavailable
+	}
+	return refusal(code, "nothing was changed", "the new authority can't be used: %v", err)
+}
+
+// Abort makes the rotation that runs go back to the old root.
+func (p PKI) Abort(ctx context.Context) (client.CAStatus, error) {
+	return p.change(ctx, func(_ *state.Tx, t rotation.Trust, now time.Time) (rotation.Trust, error) { return t.Abort(now) })
+}
+
+// Request returns the CSR of an intermediate. It stays the same until a rotation uses it, so that
+// asking again does not void a certificate that is on its way.
+func (p PKI) Request(ctx context.Context) (client.CARequest, error) {
+	var request provider.Request
+	_, err := p.State.Update(ctx, func(tx *state.Tx) (err error) {
+		if rec, ok := state.CARequests.Get(tx, state.Singleton{}); ok {
+			return json.Unmarshal(rec.Raw, &request)
+		}
+		if request, err = p.Factory.Request(); err != nil {
+			return err
+		}
+		raw, err := json.Marshal(request)
+		if err != nil {
+			return err
+		}
+		return state.CARequests.PutRaw(tx, state.Singleton{}, raw)
+	})
+	return client.CARequest{CSR: string(request.PEM())}, err
+}
+
+func (p PKI) fresh(ctx context.Context) (*state.Snapshot, rotation.Trust, error) {
+	s, err := p.State.Fresh(ctx)
+	if err != nil {
+		return nil, rotation.Trust{}, err
+	}
+	t, err := Load(s)
+	return s, t, err
+}
+
+// A transition makes the next trust of the stored one.
+type transition = func(*state.Tx, rotation.Trust, time.Time) (rotation.Trust, error)
+
+func (p PKI) update(ctx context.Context, next transition) error {
+	_, err := p.State.Update(ctx, func(tx *state.Tx) error {
+		t, err := Load(tx)
+		before := t.Rotation
+		if err == nil {
+			t, err = next(tx, t, time.Now().UTC())
+		}
+		if err != nil {
+			return err
+		}
+		if r := t.Rotation; r.Running() && r.Emergency && (!before.Running() || !before.Emergency) {
+			// They lay beside the old root's key. The leader makes new ones.
+			state.JWTKeys.Delete(tx, state.Singleton{})
+		}
+		return Save(tx, t)
+	})
+	return err
+}
+
+// change is update for an operator.
+func (p PKI) change(ctx context.Context, next transition) (client.CAStatus, error) {
+	err := p.update(ctx, next)
+	if err == nil {
+		return p.Status(p.State.Snapshot())
+	}
+	for is, todo := range map[error]string{
+		rotation.ErrRunning:  "let it end first; meshctl ca status shows what it waits for",
+		rotation.ErrIdle:     "see meshctl ca status",
+		rotation.ErrTooLate:  "let this rotation end, and start another one",
+		rotation.ErrSameRoot: "an emergency needs a new root; --provider builtin makes one at once",
+	} {
+		if errors.Is(err, is) {
+			return client.CAStatus{}, refusal(client.CodeConflict, todo, "%v", err)
+		}
+	}
+	return client.CAStatus{}, err
+}
+
+func noNode(s *state.Snapshot, node string) error {
+	next := "see meshctl nodes"
+	if near := catalog.Closest(node, state.Nodes.Keys(s)); near != "" {
+		next = "did you mean " + near + "?"
+	}
+	return refusal(client.CodeNotFound, next, "node %.63q does not exist", node)
+}

@@ -1,0 +1,112 @@
+// Package rotation is the state machine that replaces the root of a mesh. All its state is one
+// value, Trust, which the servers store, so any leader goes on where another has stopped. The
+// package is pure: time, authorities and the answers of the hosts are arguments.
+package rotation
+
+import (
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"slices"
+
+	"github.com/meshd/meshd/ca"
+)
+
+// Authority is one root, and the way to sign under it.
+type Authority struct {
+	Provider string `json:"provider"`
+	// State is the provider's. Its secrets are wrapped under the cluster key.
+	State json.RawMessage `json:"state"`
+	// Root is in DER, and Key is its ca.KeyOf.
+	Root []byte  `json:"root"`
+	Key  ca.Hash `json:"key"`
+	// Before is the root that this one has replaced, and Cross the certificate by which that root
+	// vouches for this one. Either may be missing.
+	Before []byte `json:"before,omitempty"`
+	Cross  []byte `json:"cross,omitempty"`
+}
+
+// Trust is which roots a mesh trusts, and which one signs. Its methods return changed copies.
+type Trust struct {
+	// Serial grows with every step.
+	Serial uint64    `json:"serial"`
+	Signer Authority `json:"signer"`
+	// Other is trusted and does not sign: first the new authority, later the one that is leaving.
+	Other *Authority `json:"other,omitempty"`
+	// Gone is the root that has left last. Join tokens may pin it.
+	Gone []byte `json:"gone,omitempty"`
+	// Crossings are the cross-signatures that were handed out, the newest last.
+	Crossings []Crossing `json:"crossings,omitempty"`
+	// Rotation is the one that runs, or else the last one.
+	Rotation Rotation `json:"rotation,omitzero"`
+}
+
+// Crossing says that the root with one key has signed the root with another.
+type Crossing struct {
+	By ca.Hash `json:"by"`
+	Of ca.Hash `json:"of"`
+}
+
+const maxCrossings = 256
+
+func (t Trust) trusts(key ca.Hash) bool {
+	return t.Signer.Key == key || t.Other != nil && t.Other.Key == key
+}
+
+// Withdrawn returns the keys of roots that have left, and that a trusted root has cross-signed.
+// Verifiers must refuse them, or the authority of an aborted rotation could sign for ever.
+func (t Trust) Withdrawn() (keys ca.Keys) {
+	for _, c := range t.Crossings {
+		if t.trusts(c.By) && !t.trusts(c.Of) {
+			keys = append(keys, c.Of)
+		}
+	}
+	return keys
+}
+
+func (t Trust) otherRoot() []byte {
+	if t.Other == nil {
+		return nil
+	}
+	return t.Other.Root
+}
+
+// Bundle returns the trusted roots, with the withdrawn keys revoked.
+func (t Trust) Bundle(trustDomain string) (ca.Bundle, error) {
+	b, err := bundleOf(trustDomain, t.Signer.Root, t.otherRoot())
+	return b.Revoke(t.Withdrawn()...), err
+}
+
+// Pins returns the sets of roots that a join token, join.roots or a fingerprint may still name.
+func (t Trust) Pins(trustDomain string) (all []ca.Bundle) {
+	for _, root := range [][]byte{t.otherRoot(), t.Signer.Root, t.Signer.Before, t.Gone} {
+		for _, beside := range [][]byte{t.Signer.Root, nil} {
+			if b, err := bundleOf(trustDomain, root, beside); err == nil && !slices.ContainsFunc(all, b.Equal) {
+				all = append(all, b)
+			}
+		}
+	}
+	return all
+}
+
+func bundleOf(trustDomain string, ders ...[]byte) (ca.Bundle, error) {
+	roots, err := x509.ParseCertificates(slices.Concat(ders...))
+	if err != nil {
+		return ca.Bundle{}, fmt.Errorf("read the stored roots: %w", err)
+	}
+	return ca.NewBundle(trustDomain, roots...)
+}
+
+// Step returns what hosts are to do, without Step.Roots; nothing if no rotation runs.
+func (t Trust) Step() ca.Step {
+	r := t.Rotation
+	if !r.Running() {
+		return ca.Step{}
+	}
+	// With the time, because a restore on new servers can lower the serial.
+	step := ca.Step{ID: fmt.Sprintf("%d-%x", t.Serial, r.Since.UnixNano())}
+	if t.Other != nil && r.Phase != Distributing {
+		step.Leaving, step.Drain = t.Other.Key, r.Phase == Draining
+	}
+	return step
+}

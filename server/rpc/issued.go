@@ -1,0 +1,105 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	// maxLeaves bounds the recorded leaves of one node: four and more for each of maxRegistrations.
+	// The node's own renewals have nodeReserve more.
+	maxLeaves   = 10000
+	nodeReserve = 100
+	// maxUnrecorded bounds the leaves that wait for room on a full disk.
+	maxUnrecorded = 1 << 16
+	recordRetry   = time.Second
+)
+
+type issued struct {
+	key  state.LeafKey
+	leaf state.Leaf
+}
+
+// issue signs a leaf for a host, and records it before the host gets it, so that it can be revoked.
+func (s *Server) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]byte, error) {
+	snapshot := s.state.Snapshot()
+	if err := s.admit(snapshot, c); err != nil {
+		return nil, err
+	}
+	identity, _ := state.NodeIdentities.Get(snapshot, c.node)
+	room := maxLeaves
+	if req.ID.Kind == spiffe.KindNode {
+		room += nodeReserve
+	}
+	for _, rec := range snapshot.LeavesOf(c.node) {
+		if rec.Value.Joined.Equal(identity.Value.Since) {
+			room--
+		}
+	}
+	if room <= 0 {
+		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany,
+			"node %s has %d unexpired certificates, and gets more when some expire: see meshctl ca leaves --node %[1]s", c.node, maxLeaves)
+	}
+	chain, err := s.sign(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	one := &issued{state.LeafKey{Node: c.node, Key: ca.KeyOf(chain[0])}, state.Leaf{
+		ID: req.ID, Serial: chain[0].SerialNumber.Text(16), Signed: time.Now().UTC(), Expires: chain[0].NotAfter, Joined: identity.Value.Since,
+	}}
+	// A store that can be read and not written must not stop renewals. It takes no revocation either.
+	if err = s.recordLeaf(ctx, one); errors.Is(err, store.ErrDiskFull) || errors.Is(err, store.ErrExternal) {
+		select {
+		case s.unrecorded <- one:
+			err = nil
+		default:
+		}
+	}
+	if err != nil {
+		return nil, s.storeError(err, "record the certificate of "+req.ID.String())
+	}
+	return chain.DER(), nil
+}
+
+func (s *Server) recordLeaf(ctx context.Context, one *issued) error {
+	_, err := s.state.Update(ctx, func(tx *state.Tx) error {
+		leaf := one.leaf
+		if before, again := state.Leaves.Get(tx, one.key); again { // a second certificate must not end a revocation of the key
+			leaf.Joined = before.Value.Joined
+			if before.Value.Expires.After(leaf.Expires) {
+				leaf.Expires = before.Value.Expires
+			}
+		}
+		return state.Leaves.Put(tx, one.key, leaf)
+	})
+	return err
+}
+
+// recordLate records the leaves that were handed out while the store took no write, until ctx ends.
+func (s *Server) recordLate(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case one := <-s.unrecorded:
+			for s.recordLeaf(ctx, one) != nil {
+				select {
+				case <-ctx.Done():
+					s.log.WarnContext(ctx, "certificates were signed and not recorded: they can't be revoked", slog.Int("count", 1+len(s.unrecorded)))
+					return nil
+				case <-time.After(recordRetry):
+				}
+			}
+		}
+	}
+}
