@@ -28,6 +28,7 @@ import (
 	"github.com/meshd/meshd/agent/certfile"
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/flowstore"
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/agent/leaf"
 	"github.com/meshd/meshd/agent/otlp"
@@ -171,6 +172,7 @@ type host struct {
 	metrics  *hostMetrics
 	scraped  atomic.Pointer[scrapeFailures]
 	exporter *otlp.Exporter // nil if tracing is off
+	flows    *flowstore.Store
 
 	certificates *certfile.Keeper
 	bundles      bundleCache
@@ -202,6 +204,9 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	}
 	leaves, err := dir.Sub("leaves")
 	if err != nil {
+		return nil, err
+	}
+	if h.flows, err = flowstore.Open(dir.Path("flows"), log, h.started); err != nil {
 		return nil, err
 	}
 	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims()})

@@ -40,6 +40,7 @@ func (h *host) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 	}
 	mux.HandleFunc("GET /v1/tap", stream(flow.Records))
 	mux.HandleFunc("GET /v1/top", stream(flow.Edges))
+	mux.HandleFunc("GET /v1/flows", h.serveFlows)
 	mux.HandleFunc("GET /v1/denials", func(w http.ResponseWriter, r *http.Request) {
 		q, err := flow.ParseQuery(flow.Denials, r.URL.Query())
 		if q.Limit == 0 {

@@ -25,6 +25,8 @@ func (h *host) parts(feed, api net.Listener) []part {
 		h.services.Run,
 		h.reloadOnHangup,
 		h.checks.Run,
+		h.collectCounts,
+		h.saveCounts,
 		changes.Follow(h.saveVerdicts(), h.checks.Changed),
 	}
 	if h.cfg.WorkloadAPI != nil {

@@ -191,7 +191,11 @@ func (s *queryStream) run(ctx context.Context, id uint64, query []byte, crowded 
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("the query can't be read: %w", err)
 	}
-	return s.host.watch(ctx, q, func(a flow.Answer) error { return s.answer(id, a) })
+	emit := func(a flow.Answer) error { return s.answer(id, a) }
+	if q.Want == flow.Memory {
+		return s.host.answerMemory(ctx, q, emit)
+	}
+	return s.host.watch(ctx, q, emit)
 }
 
 // answer sends a piece. It blocks while the server doesn't read, which delays only other

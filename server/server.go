@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/federation"
+	"github.com/meshd/meshd/server/flows"
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/meshpb"
@@ -31,6 +32,7 @@ import (
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store/external"
 	"github.com/meshd/meshd/server/store/migrate"
+	"github.com/meshd/meshd/server/timeline"
 	"github.com/meshd/meshd/server/tlsmux"
 )
 
@@ -127,6 +129,7 @@ func (s *Server) run(ctx context.Context) error {
 	}
 	s.warnOfReaders(ctx)
 	m := &member{Server: s, name: name, begun: time.Now().UTC(), web: &web{server: name, live: &s.live, log: s.log}}
+	m.timeline = m.newTimeline()
 	if err := m.openStores(ctx, key, inner.Addr()); err != nil {
 		return err
 	}
@@ -211,6 +214,8 @@ type member struct {
 	audit     auditLog
 	web       *web
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
+	flows     *flows.Memory              // is set before agents
+	timeline  *timeline.Timeline
 
 	cluster     *cluster.Cluster      // nil if Raft doesn't run here
 	rosters     []*cluster.Roster     // one for each external store
@@ -244,6 +249,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
 	agentConfig.SignJWT = m.jwts.Sign
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)
+	m.flows = m.newFlows(agents)
 	m.agents.Store(agents)
 	admin, err := listenAdmin(m.config.AdminSocket, m.log)
 	if err != nil {
@@ -262,7 +268,8 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		PKI:     m.pki,
 		Metrics: metrics,
 		Observe: requests.observe,
-		Audit:   m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
+		Flows:   m.flows, Timeline: m.timeline,
+		Audit: m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
 		Settings:  m.config.settings(),
 		Log:       m.log,
 		Info:      client.Status{Server: m.name, Version: m.config.Version, TrustDomain: m.config.TrustDomain, Started: m.begun},
@@ -281,6 +288,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return m.alerts.run(ctx) })
 	group.Go(func() error { return m.noteHome(ctx) })
 	group.Go(func() error { return m.rescue(ctx) })
+	group.Go(func() error { return m.remember(ctx) })
 	if m.cluster != nil {
 		group.Go(func() error { return m.cluster.Compare(ctx) })
 	}
@@ -316,6 +324,7 @@ func (m *member) await(ctx context.Context, inner net.Listener) error {
 // lead does what one server does for all.
 func (m *member) lead(ctx context.Context) error {
 	err := m.engine.Lead(ctx, func(ctx context.Context) error {
+		m.timeline.Record(client.TimelineEvent{Kind: client.TimelineLeader, Summary: "server " + m.name + " leads"})
 		group, ctx := errgroup.WithContext(ctx)
 		group.Go(func() error { return m.pki.Lead(ctx) })
 		group.Go(func() error { return m.servers().Lead(ctx) })

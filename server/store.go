@@ -161,7 +161,7 @@ func (m *member) answerAsk(ctx context.Context, query []byte, emit func([]byte) 
 	if agents == nil {
 		return errStarting
 	}
-	return agents.ServeAsk(ctx, query, emit) //nolint:wrapcheck // says what was asked
+	return m.answerPeer(ctx, agents, query, emit)
 }
 
 // answerFleet is cluster.Config.Fleet.

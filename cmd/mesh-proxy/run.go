@@ -60,8 +60,8 @@ func run(cfg config) (code int, err error) {
 		return 0, err
 	}
 	p.plane = dataplane.New(dataplane.Config{
-		Log: p.log, Registerer: registry,
 		Deliver: feed.Deliver(cfg.feed),
+		Log:     p.log, Registerer: registry, StateDir: cfg.state,
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},

@@ -56,6 +56,7 @@ func commands(a *cli.App) []*cobra.Command {
 		doctor.AlertsCommand(a), doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
 		resource.IntentionCommand(a), resource.RouteCommand(a),
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a),
+		traffic.FlowsCommand(a), traffic.EdgesCommand(a), traffic.EventsCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),
 		runCommand(a), waitCommand(), resource.DrainCommand(a), resource.UndrainCommand(a), doctor.ProxyCommand(a), doctor.DebugCommand(a),
 		a.LoginCommand(), a.LogoutCommand(), a.ContextCommand(), tokenCommand(a), resource.PolicyCommand(a), resource.RoleCommand(a), canCommand(a), whoamiCommand(a), auditCommand(a),

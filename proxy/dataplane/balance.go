@@ -99,6 +99,7 @@ func (s *balanceStage) report(now time.Time) {
 // Close implements l7.Response.
 func (s *balanceStage) Close() {
 	s.link.Close()
+	s.r.plane.countAttempt(s.r)
 	s.from.endpoints[s.index].state.End()
 	s.from = nil
 }

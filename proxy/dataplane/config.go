@@ -21,6 +21,8 @@ type Config struct {
 	// Registerer gets the metrics; required.
 	Registerer prometheus.Registerer
 	Limits     Limits
+	// StateDir is where counts that no agent has saved wait for the next process; "" is nowhere.
+	StateDir string
 	// Identify completes what the kernel says of a process, as feed.Identify does. If it is nil, that has to be enough.
 	Identify func(p proxy.Process, patient bool) (proxy.Process, error)
 	// Deliver hands spans to the agent; required for plans with tracing.

@@ -70,6 +70,7 @@ func (f *farSide) dial(ctx context.Context) Reason {
 		}
 		f.conn.endpoint = e.key.Instance
 		conn, err := f.plane.dialEndpoint(ctx, e, alpn)
+		f.plane.countDial(e, err)
 		if err == nil {
 			f.endpoint, f.server = e, conn
 			f.opened(conn, f.to.zones[i])
@@ -93,7 +94,7 @@ func (f *farSide) dial(ctx context.Context) Reason {
 func (f *farSide) opened(conn *tlsrecord.Conn, zone *metrics.ZoneBytes) {
 	c := f.conn
 	f.credit(&c.subject)
-	c.zone, c.subset = zone, f.to.subset
+	c.zone, c.subset, c.port = zone, f.to.subset, f.to.cluster.Port
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if d, ok := conn.NetConn().(*dialedConn); ok {

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/meter"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -42,6 +43,7 @@ type connection struct {
 
 	// owner is the process at the other end of that.
 	owner owner
+	calls meter.Ref
 
 	// active is when the last byte of a TCP session passed, in unix nanoseconds.
 	active atomic.Int64
@@ -56,6 +58,7 @@ type connection struct {
 	caller      callerAddress // of HTTP from the mesh; made for the first request
 	sourceName  string        // inbound: as applications are told it
 	endpoint    string        // of a TCP session
+	port        string        // of the destination, unless it is outbound HTTP
 	subset      string
 	zone        *metrics.ZoneBytes
 	// protocol is what was detected, and serverName the name that a TLS client asks for; empty if nothing was detected.

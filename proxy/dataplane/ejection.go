@@ -76,6 +76,7 @@ func (p *Plane) changed(ctx context.Context, e *endpoint, change balance.Change)
 		return
 	}
 	reason, cause := e.state.Cause()
+	p.countEjection(e, string(reason))
 	p.metrics.Ejections.WithLabelValues(e.labels()...).Inc()
 	log.LogAttrs(ctx, slog.LevelWarn, "endpoint ejected", slog.Duration("backoff", change.Backoff), slog.String("reason", string(reason)),
 		slog.String("error", cause))

@@ -136,6 +136,7 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 	if !ok || r.edge == nil { // refused before the handler was called, or without a destination
 		return
 	}
+	p.countRequest(direction, rec, r)
 	if r.mirrored {
 		p.traffic.Copies.WithLabelValues(metrics.ServiceLabel(rec.Source), rec.Destination.String(), metrics.Class(r.class(rec.Status))).Inc()
 		return

@@ -133,7 +133,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 		if p.ended.Load() {
 			return nil, 0, ReasonDraining
 		}
-		c.target, c.endpoint = in.Service, in.Instance
+		c.target, c.endpoint, c.port = in.Service, in.Instance, in.Port
 		var ok bool
 		if v, ok = in.http(alpn); !ok {
 			return nil, 0, ReasonProtocol

@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/meter"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tracing"
@@ -49,6 +50,7 @@ type Plane struct {
 	access   *accesslog.Log
 	recorder *flow.Recorder
 	outbox   *tracing.Outbox
+	meter    *meter.Meter
 	session  string // names this process in samples
 	dialer   *dial.Dialer
 	networks networks
@@ -101,6 +103,7 @@ func New(cfg Config) *Plane {
 		log: cfg.Log, limits: cfg.Limits.withDefaults(), access: accesslog.New(cfg.Log, cfg.Registerer), recorder: flow.NewRecorder(),
 		session: rand.Text(), listeners: map[string]*listener{}, identify: cfg.Identify,
 	}
+	p.meter = meter.New(p.session, cfg.StateDir, time.Now())
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
@@ -209,6 +212,7 @@ func (p *Plane) Run(ctx context.Context) error {
 		case <-ctx.Done():
 		case now := <-ticker.C:
 			p.sweep(ctx, now)
+			p.tickMeter()
 		}
 	}
 	p.mu.Lock()
@@ -225,6 +229,7 @@ func (p *Plane) Run(ctx context.Context) error {
 		r.Cancel(l7.Draining)
 	}
 	p.tasks.Wait()
+	p.closeMeter(ctx)
 	p.dialer.Wait()
 	p.networks.update(nil, nil)
 	p.current().retire(&snapshot{})

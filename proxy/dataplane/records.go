@@ -36,6 +36,8 @@ func (p *Plane) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) 
 	switch q.Want {
 	case flow.Edges:
 		return p.watchEdges(ctx, q, filter, emit)
+	case flow.Batches:
+		return p.emitBatches(q, emit)
 	case flow.Stacks:
 		return emitStacks(emit)
 	case flow.Unreachable:
@@ -160,11 +162,11 @@ func (p *Plane) logConnection(c *connection, sent, received int64, reason Reason
 // recordRequest records a request that failed, or that may be watched. r is nil if it was refused before the handler was called.
 func (p *Plane) recordRequest(direction flow.Direction, of *l7.Record, r *request) {
 	seen := flow.Seen{
-		Direction: direction, Verdict: requestVerdict(of), Source: of.Source, Method: of.Method, Path: of.Path, Status: of.Status,
+		Direction: direction, Verdict: verdictOf(of.Reason), Source: of.Source, Method: of.Method, Path: of.Path, Status: of.Status,
 		Told: of.ErrorID != "",
 	}
 	if r != nil {
-		seen.Destination = r.target
+		seen.Destination, seen.Observed = r.target, r.observation().Would != ""
 		if r.edge != nil {
 			r.edge.CountFailure(direction, of.Reason, seen.Verdict)
 		}
@@ -212,9 +214,9 @@ func noteFar(r *l7.Record, head *l7.ResponseHead) {
 	}
 }
 
-// requestVerdict sorts a request. One that failed after its response had begun has no error id.
-func requestVerdict(r *l7.Record) flow.Verdict {
-	switch r.Reason {
+// verdictOf sorts a request by why it ended. One that failed after its response had begun has no error id.
+func verdictOf(reason l7.Reason) flow.Verdict {
+	switch reason {
 	case l7.Denied, l7.PolicyChanged:
 		return flow.Denied
 	case l7.None, l7.ClientGone, l7.EarlyResponse, l7.Superseded:
@@ -235,6 +237,7 @@ func (p *Plane) connectionRefused(c *connection, reason Reason) {
 			p.metrics.Edge(key).Denied.Inc()
 		}
 	}
+	p.countSession(c, verdict)
 	p.recordSession(c, verdict, reason, 0, 0, false)
 }
 
@@ -242,6 +245,7 @@ func (p *Plane) connectionRefused(c *connection, reason Reason) {
 func (p *Plane) sessionOpened(c *connection) {
 	c.edge.Sessions.Inc()
 	c.edge.Open.Add(1)
+	p.countSession(c, flow.Passed)
 	if !p.recorder.Idle() {
 		p.recordSession(c, flow.Passed, "", 0, 0, true)
 	}
@@ -262,7 +266,7 @@ func (p *Plane) sessionEnded(c *connection, sent, received int64, reason Reason)
 }
 
 func (p *Plane) recordSession(c *connection, verdict flow.Verdict, reason Reason, sent, received int64, opened bool) {
-	seen := flow.Seen{Direction: c.direction, Verdict: verdict, Source: c.source, Destination: c.target}
+	seen := flow.Seen{Direction: c.direction, Verdict: verdict, Source: c.source, Destination: c.target, Observed: c.observation().Would != ""}
 	p.recorder.Add(&seen, func() flow.Record {
 		rec := newRecord(flow.TCP, &seen, c.started, time.Since(c.started))
 		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.Opened = c.endpoint, sent, received, string(reason), opened
@@ -333,6 +337,7 @@ func (p *Plane) complete(rec *flow.Record, c *connection, of *subject) {
 	}
 	d := of.decision
 	rec.Decision, rec.Cause = string(d.Reason), cmp.Or(rec.Cause, d.Token.String())
+	rec.Observed = of.observation()
 	if !d.Key.IsZero() {
 		rec.Intention = d.Key.String()
 	}

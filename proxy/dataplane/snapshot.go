@@ -129,6 +129,7 @@ type endpoint struct {
 	state  *balance.State
 	dials  chan struct{} // has an element for each connection that is being made
 	made   time.Time
+	meters endpointMeters
 	// expires is the earliest end of a peer's certificate in the pools, in unix seconds; 0 while there was none.
 	expires atomic.Int64
 }

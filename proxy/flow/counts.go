@@ -16,8 +16,12 @@ type Counts struct {
 	// Denied were refused by policy, Limited by a rate limit. Neither is an error.
 	Denied  uint64 `json:"denied"`
 	Limited uint64 `json:"limited"`
-	// Observed passed only because their intention is not enforced.
+	// Observed passed, and an intention that is not enforced would have denied them.
 	Observed uint64 `json:"observed"`
+	// Injected met a fault of a route or a drill. Retries are attempts beyond the first,
+	// and no part of the sum. Only the callers' proxies know these two.
+	Injected uint64 `json:"injected,omitempty"`
+	Retries  uint64 `json:"retries,omitempty"`
 	// Latency is of the requests that were not refused.
 	Latency Sketch `json:"-"`
 }
@@ -33,6 +37,8 @@ func (c *Counts) Add(o Counts) {
 	c.Denied += o.Denied
 	c.Limited += o.Limited
 	c.Observed += o.Observed
+	c.Injected += o.Injected
+	c.Retries += o.Retries
 	c.Latency.Add(o.Latency)
 }
 

@@ -67,6 +67,8 @@ type Query struct {
 	// Both shows what both proxies saw of a request. Otherwise, the caller's side is
 	// shown only for requests that it did not send on.
 	Both bool `json:"both,omitempty"`
+	// Observed selects only records with an Observation.
+	Observed bool `json:"observed,omitempty"`
 	// TraceID selects the requests of one trace.
 	TraceID string `json:"trace_id,omitempty"`
 	// ID is for Find: that of an error, or of a trace.
@@ -97,7 +99,7 @@ func (q *Query) texts() map[string]*string {
 }
 
 func (q *Query) flags() map[string]*bool {
-	return map[string]*bool{"denied": &q.Denied, "failed": &q.Failed, "both": &q.Both}
+	return map[string]*bool{"denied": &q.Denied, "failed": &q.Failed, "both": &q.Both, "observed": &q.Observed}
 }
 
 // Values returns the query as the parameters of a URL, without Want and ID.
@@ -147,7 +149,7 @@ func (q *Query) parameter(name, value string) error {
 	}
 	var err error
 	switch name {
-	case "denied", "failed", "both":
+	case "denied", "failed", "both", "observed":
 		*q.flags()[name], err = strconv.ParseBool(value)
 	case "since":
 		q.Since, err = time.Parse(time.RFC3339Nano, value)
@@ -170,6 +172,7 @@ func (q *Query) parameter(name, value string) error {
 // ErrQuery.
 func (q Query) Filter() (*Filter, error) {
 	f := &Filter{denied: q.Denied, failed: q.Failed, both: q.Both, method: []byte(strings.ToUpper(q.Method)), path: []byte(q.Path), trace: q.TraceID}
+	f.observed = q.Observed
 	var err error
 	switch q.Want {
 	case Records, Edges, Stacks, Unreachable, Batches, Memory:
@@ -230,6 +233,7 @@ type Filter struct {
 	method, path         []byte
 	low, high            int
 	denied, failed, both bool
+	observed             bool
 	id, trace            string
 }
 
@@ -241,6 +245,8 @@ func (f *Filter) Match(s *Seen) bool {
 	case f.denied && (s.Verdict == Passed || s.Verdict == Failed && !f.failed):
 		return false
 	case !f.both && s.Direction == Outbound && s.Verdict == Passed:
+		return false
+	case f.observed && !s.Observed:
 		return false
 	case f.high != 0 && (s.Status < f.low || s.Status > f.high):
 		return false

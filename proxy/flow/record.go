@@ -56,9 +56,17 @@ const (
 	Failed Verdict = "failed"
 	// Limited: a rate limit refused it.
 	Limited Verdict = "limited"
-	// Observed: it was forwarded only because the intention that denies it is not enforced.
-	Observed Verdict = "observed"
 )
+
+// Observation is what an intention that is not enforced would have decided.
+type Observation struct {
+	// Would is "allow" or "deny"; it is empty if there is no such intention.
+	Would     string `json:"would"`
+	Intention string `json:"intention,omitempty"`
+	Reason    string `json:"reason,omitempty"`
+	// Version tells the texts of one intention apart.
+	Version string `json:"version,omitempty"`
+}
 
 // Record is one request or connection. Members without a value are absent in
 // JSON.
@@ -107,6 +115,8 @@ type Record struct {
 	Decision  string `json:"decision,omitempty"`
 	Intention string `json:"intention,omitempty"`
 	Rule      *int   `json:"rule,omitempty"`
+	// Observed changes nothing about the verdict.
+	Observed Observation `json:"observed,omitzero"`
 	// ErrorID is the mesh-error-id that the client got, from this proxy or, if the
 	// verdict is Passed, from the destination's. A connection that was not carried
 	// has one, too, although its client can't know it.
@@ -127,13 +137,15 @@ type Seen struct {
 	Status              int
 	// Told says that the client got an ErrorID.
 	Told bool
+	// Observed says that the record has an Observation.
+	Observed bool
 }
 
 // Seen returns the part of the record that a Filter needs.
 func (r *Record) Seen() Seen {
 	return Seen{
 		Direction: r.Direction, Verdict: r.Verdict, Source: r.Source, Destination: r.Destination,
-		Method: []byte(r.Method), Path: []byte(r.Path), Status: r.Status, Told: r.ErrorID != "",
+		Method: []byte(r.Method), Path: []byte(r.Path), Status: r.Status, Told: r.ErrorID != "", Observed: r.Observed.Would != "",
 	}
 }
 
@@ -143,6 +155,7 @@ func (r *Record) Bound() {
 		(*string)(&r.Kind): 8, (*string)(&r.Direction): 8, (*string)(&r.Verdict): 8, &r.Port: 63, &r.Endpoint: MaxHost, &r.Peer: MaxHost,
 		&r.Method: MaxMethod, &r.Authority: MaxHost, &r.Path: MaxPath, &r.Upgrade: MaxMethod, &r.Reason: MaxHost, &r.Cause: MaxCause, &r.Decision: MaxHost,
 		&r.Intention: 2 * MaxCause, &r.ErrorID: 6, &r.TraceID: traceDigits,
+		&r.Observed.Would: 8, &r.Observed.Intention: 2 * MaxCause, &r.Observed.Reason: MaxHost, &r.Observed.Version: MaxHost,
 	} {
 		if len(*text) > limit {
 			*text = strings.Clone((*text)[:limit])

@@ -33,12 +33,11 @@ type Recorder struct {
 func NewRecorder() *Recorder {
 	return &Recorder{rings: map[Verdict]*ring{
 		// Each verdict has a ring of its own, so that a scan of the mesh port can't push out a denial that an operator looks for.
-		Denied:   {size: 1024},
-		Failed:   {size: 1024},
-		Refused:  {size: 256},
-		Limited:  {size: 256},
-		Observed: {size: 256},
-		Passed:   {size: 256}, // answered by the destination's proxy
+		Denied:  {size: 1024},
+		Failed:  {size: 1024},
+		Refused: {size: 256},
+		Limited: {size: 256},
+		Passed:  {size: 256}, // answered by the destination's proxy
 	}}
 }
 

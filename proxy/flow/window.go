@@ -27,7 +27,8 @@ const (
 	ByEdge View = "edge"
 	// ByService: Destination.
 	ByService View = "service"
-	// ByCall: Source, Destination, Port, Method, Path, Upgrade, Decision and Class.
+	// ByCall: Source, Destination, Port, Method, Path, Upgrade, Decision, Class and
+	// Observation.
 	ByCall View = "call"
 	// ByInstance: Destination, Node and Instance, as callers saw them. Each attempt
 	// counts, and its latency ends with the head of the response.
@@ -50,6 +51,8 @@ type Window struct {
 	Step catalog.Duration `json:"step,omitzero"`
 	// Callers leaves out what only the destinations' proxies know.
 	Callers bool `json:"callers,omitempty"`
+	// Observed leaves out the calls without an Observation.
+	Observed bool `json:"observed,omitempty"`
 	// Sort is "calls", the busiest first, which is the default; "errors", those with most
 	// errors and refusals first; "latency"; or "last", the longest unused first.
 	Sort string `json:"sort,omitempty"`
@@ -107,6 +110,9 @@ func (w Window) Values() url.Values {
 	if w.Callers {
 		v.Set("callers", "true")
 	}
+	if w.Observed {
+		v.Set("observed", "true")
+	}
 	if w.Limit != 0 {
 		v.Set("limit", strconv.Itoa(w.Limit))
 	}
@@ -125,9 +131,11 @@ func ParseWindow(v url.Values, now time.Time) (w Window, err error) {
 		case "since", "until":
 			*w.times()[name], err = ParseTime(value, now)
 		case "step":
-			*(*time.Duration)(&w.Step), err = time.ParseDuration(value)
+			err = w.Step.UnmarshalText([]byte(value))
 		case "callers":
 			w.Callers, err = strconv.ParseBool(value)
+		case "observed":
+			w.Observed, err = strconv.ParseBool(value)
 		case "limit":
 			w.Limit, err = strconv.Atoi(value)
 		default:
@@ -145,7 +153,7 @@ func ParseTime(text string, now time.Time) (time.Time, error) {
 	if at, err := time.Parse(time.RFC3339Nano, text); err == nil || text == "" {
 		return at, nil
 	}
-	if ago, err := time.ParseDuration(text); err == nil && ago >= 0 {
+	if ago, err := catalog.ParseDuration(text); err == nil && ago >= 0 {
 		return now.Add(-ago), nil
 	}
 	return time.Time{}, fmt.Errorf("%q: write a duration such as 10m, or a time such as 2026-03-01T09:00:00Z", text)
@@ -190,7 +198,8 @@ type Flow struct {
 	Time time.Time `json:"time,omitzero"`
 	Call
 	// Decision is Failed if a proxy ended the call before an intention decided.
-	Decision Verdict `json:"decision,omitempty"`
+	Decision    Verdict     `json:"decision,omitempty"`
+	Observation Observation `json:"observation,omitzero"`
 	// Class is the status / 100; 0 without a response.
 	Class    int    `json:"class,omitempty"`
 	Node     string `json:"node,omitempty"`

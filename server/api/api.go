@@ -23,9 +23,11 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/flows"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/timeline"
 )
 
 // Fleet is what the API asks of the streams that agents hold.
@@ -75,6 +77,9 @@ type Config struct {
 	Ask func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error
 	// OIDC is the provider at which people log in; nil: there is none.
 	OIDC *oidc.Provider
+	// Flows knows the traffic of the past, and Timeline what else has happened.
+	Flows    *flows.Memory
+	Timeline *timeline.Timeline
 	// Metrics answers GET /v1/metrics, for callers that may.
 	Metrics http.Handler
 	// Settings are what may be shown of the server's configuration: no secret.
@@ -137,6 +142,9 @@ func New(cfg Config) *API {
 	}
 	if cfg.Audit == nil {
 		cfg.Audit = func(client.AuditRecord) {}
+	}
+	if cfg.Timeline == nil {
+		cfg.Timeline = timeline.New("", cfg.Log)
 	}
 	if cfg.Age == nil {
 		cfg.Age = func() time.Duration { return 0 }

@@ -156,6 +156,7 @@ func newWorld(t *testing.T) *world {
 		State: st, Authority: authority, Fleet: w.fleet, Ask: w.fleet.Ask, Snapshots: engineSnapshots{engine}, Log: log,
 		Cluster: w.servers, Alerts: standInAlerts{},
 		PKI:     pki.PKI{State: st, Factory: provider.Factory{TrustDomain: trustDomain, Key: key}},
+		Flows:   remembered(st),
 		Metrics: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "stand_in 1\n") }),
 		Info:    client.Status{Server: "s1", TrustDomain: trustDomain}, Addresses: func() []string { return []string{"127.0.0.1:7400"} }, Heartbeat: 20 * time.Millisecond,
 		Reserve: func() (func(client.AuditRecord), error) {

@@ -146,6 +146,8 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"GET /v1/tap":               "shop:SAO",
 	"GET /v1/denials":           "shop:SAO",
 	"GET /v1/explain/{id}":      "shop:SAO",
+	"GET /v1/flows":             readers + " shop:SAO api:SAO",
+	"GET /v1/events":            self, // what they may see
 	"GET /v1/top":               readers + " shop:SAO api:SAO",
 	"POST /v1/explain":          readers + " shop:SAO api:SAO", // the destination is in the body
 	"GET /v1/namespaces":        readers + " api:SAO",

@@ -198,17 +198,24 @@ func (a *API) routes() []route {
 		// no destination sees those that it may.
 		{http.MethodGet, "/v1/tap", acl.Tap, acl.Service, tapped, a.tap, operation{
 			summary: "Requests and TCP sessions, as they end", media: "text/event-stream",
-			query: flowParameters("src", "dst", "status", "method", "path", "denied", "failed", "both"),
+			query: flowParameters("src", "dst", "status", "method", "path", "denied", "failed", "both", "observed", "trace_id"),
 		}},
 		{http.MethodGet, "/v1/denials", acl.Tap, acl.Service, tapped, a.denials, operation{
 			summary: "What the proxies did not carry, the newest first", answer: flow.Answer{},
-			query: flowParameters("src", "dst", "status", "method", "path", "failed", "since", "limit"),
+			query: flowParameters("src", "dst", "status", "method", "path", "failed", "since", "limit", "trace_id"),
 		}},
 		{http.MethodGet, "/v1/explain/{id}", acl.Tap, acl.Service, some, a.explainID, operation{
 			summary: "Explain a denial or error by its mesh-error-id", answer: client.Explanation{}, errors: absent,
 		}},
 		{http.MethodGet, "/v1/top", acl.Read, acl.Service, some, a.top, operation{
 			summary: "What the proxies count between services, sampled", media: "text/event-stream", query: flowParameters("src", "dst", "interval"),
+		}},
+		{http.MethodGet, "/v1/flows", acl.Read, acl.Service, some, a.flows, operation{
+			summary: "The traffic of a time that has passed", answer: flow.Report{}, query: windowParameters(),
+		}},
+		// Each event is authorized by itself.
+		{http.MethodGet, "/v1/events", acl.Read, acl.Self, nil, a.timelineEvents, operation{
+			summary: "What happened to the mesh, the newest first", answer: client.Timeline{}, query: eventParameters(),
 		}},
 
 		{http.MethodGet, "/v1/tokens", acl.Read, acl.Tokens, some, a.tokens, operation{
@@ -348,6 +355,8 @@ func flowParameters(names ...string) []parameter {
 		{"both", "what both proxies saw of a request, not the destination's side alone", boolean},
 		{"since", "nothing older, RFC 3339", dateTime},
 		{"limit", "at most so many", integer(1, flow.MaxLimit)},
+		{"observed", "only what an observed intention would decide otherwise", boolean},
+		{"trace_id", "only the requests of this trace", text},
 		{"interval", "between samples, such as 2s; 0.5 s to 1 min", text},
 	}
 	return slices.DeleteFunc(all, func(p parameter) bool { return !slices.Contains(names, p.name) })

@@ -3,6 +3,7 @@ package api
 import (
 	"errors"
 
+	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -16,6 +17,8 @@ type transaction struct {
 	result client.Result
 	// written has the resource of each change of result, or nil if it was not written.
 	written []resource
+	// removed has the scope of each deleted resource, by the index of its change.
+	removed map[int]acl.Request
 	undoing bool
 }
 
@@ -50,6 +53,7 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*transaction) err
 	}
 	t.result.Position = pos
 	t.addRevisions(a.cfg.State.Snapshot())
+	t.recordEvents(author.String())
 	return t.result, nil
 }
 
@@ -94,6 +98,10 @@ func (t *transaction) put(r resource, demand precondition) error {
 func (t *transaction) remove(k collection, ref client.Ref, revision uint64) error {
 	change, warnings, err := k.remove(t.tx, ref, revision)
 	if err == nil {
+		if t.removed == nil {
+			t.removed = map[int]acl.Request{}
+		}
+		t.removed[len(t.written)], _ = k.scopeOf(ref) // remove has read the same name
 		t.add(nil, change, warnings...)
 	}
 	return err

@@ -62,6 +62,9 @@ func (s *Server) ServeAsk(ctx context.Context, query []byte, emit func(answer []
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("%w: what another server asks can't be read: %w", flow.ErrQuery, err)
 	}
+	if q.Want == flow.Memory {
+		return s.serveRecall(ctx, q, emit)
+	}
 	return s.AskLocal(ctx, q, func(a flow.Answer) error {
 		for _, piece := range a.Pieces() {
 			raw, err := json.Marshal(piece)

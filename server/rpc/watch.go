@@ -70,6 +70,8 @@ type pendingQuery struct {
 	filter *flow.Filter
 	wire   []byte
 	box    *flow.Mailbox
+	// recollection takes the answers to flow.Memory.
+	recollection *recollection
 	// pending have not answered to the end; starting have not begun to.
 	asked, pending, starting map[*watcher]struct{}
 	problems                 map[string]string // by node
@@ -130,32 +132,15 @@ func (w *watcher) send(q *meshpb.WatchQuery) {
 // ends, or emit fails; the first piece that is Caught tells that the hosts have
 // begun. Errors wrap flow.ErrQuery, ErrTooManyQueries or emit's own.
 func (s *Server) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
-	filter, err := q.Filter()
+	a, err := newPendingQuery(q)
 	if err != nil {
-		return fmt.Errorf("ask the hosts: %w", err)
+		return err
 	}
-	wire, err := json.Marshal(q)
+	id, err := s.watchers.begin(a, s.concerned(q))
 	if err != nil {
-		return fmt.Errorf("ask the hosts: %w", err)
+		return err
 	}
-	a := &pendingQuery{
-		query: q, filter: filter, wire: wire, box: flow.NewMailbox(q), problems: map[string]string{},
-		asked: map[*watcher]struct{}{}, pending: map[*watcher]struct{}{}, starting: map[*watcher]struct{}{},
-		begun: make(chan struct{}), done: make(chan struct{}), found: make(chan struct{}),
-	}
-	w, nodes := s.watchers, s.concerned(q)
-	w.mu.Lock()
-	if len(w.queries) >= maxQueries {
-		w.mu.Unlock()
-		return fmt.Errorf("ask the hosts: %w: %d questions are under way", ErrTooManyQueries, maxQueries)
-	}
-	w.seq++
-	id := w.seq
-	w.queries[id] = a
-	w.put(id, a, nodes)
-	a.settle()
-	w.mu.Unlock()
-
+	defer s.watchers.finish(id, a)
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan struct{})
 	var tending sync.WaitGroup
@@ -166,13 +151,47 @@ func (s *Server) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answ
 	err = a.box.Drain(ctx, ended, emit)
 	cancel()
 	tending.Wait()
+	return err
+}
+
+func newPendingQuery(q flow.Query) (*pendingQuery, error) {
+	filter, err := q.Filter()
+	if err != nil {
+		return nil, fmt.Errorf("ask the hosts: %w", err)
+	}
+	wire, err := json.Marshal(q)
+	if err != nil {
+		return nil, fmt.Errorf("ask the hosts: %w", err)
+	}
+	return &pendingQuery{
+		query: q, filter: filter, wire: wire, box: flow.NewMailbox(q), problems: map[string]string{},
+		asked: map[*watcher]struct{}{}, pending: map[*watcher]struct{}{}, starting: map[*watcher]struct{}{},
+		begun: make(chan struct{}), done: make(chan struct{}), found: make(chan struct{}),
+	}, nil
+}
+
+// begin puts a question to nodes, and returns its ID for finish.
+func (w *watchers) begin(a *pendingQuery, nodes map[string]bool) (uint64, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.queries) >= maxQueries {
+		return 0, fmt.Errorf("ask the hosts: %w: %d questions are under way", ErrTooManyQueries, maxQueries)
+	}
+	w.seq++
+	w.queries[w.seq] = a
+	w.put(w.seq, a, nodes)
+	a.settle()
+	return w.seq, nil
+}
+
+// finish takes a question back.
+func (w *watchers) finish(id uint64, a *pendingQuery) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	delete(w.queries, id)
 	for to := range a.pending {
 		to.send(&meshpb.WatchQuery{Id: id})
 	}
-	return err
 }
 
 // tend waits for the hosts to begin, or to answer, and puts a lasting question to
@@ -384,6 +403,9 @@ func (s *Server) receiveAnswers(w *watcher, wire watchStream) error {
 		if err := json.Unmarshal(m.GetAnswer(), &piece); err != nil {
 			return s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "an answer can't be read: %v", err)
 		}
+		if a.recollection != nil {
+			s.recollect(snapshot, w.caller.node, a, &piece)
+		}
 		if refused := s.vet(snapshot, w, a, &piece); refused > 0 && !w.warned {
 			w.warned = true
 			s.log.Warn("node answers with what is not its own; that is left out", slog.String("node", w.caller.node), slog.Int("records", refused))
@@ -409,7 +431,7 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if piece.Error != "" {
-		a.problems[one.caller.node] = piece.Error[:min(len(piece.Error), flow.MaxCause)]
+		a.problems[one.caller.node] = short(piece.Error)
 	}
 	if piece.Caught || piece.Done {
 		delete(a.starting, one)
@@ -429,16 +451,9 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 // its own proxies saw on behalf of services that it may run. It returns how much it
 // has left out of the second kind.
 func (s *Server) vet(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
-	node, ok := state.Nodes.Get(snapshot, w.caller.node)
-	verdicts := map[spiffe.ID]bool{}
+	speaksFor := s.speaksFor(snapshot, w.caller.node)
 	mine := func(id spiffe.ID) bool {
-		may, known := verdicts[id]
-		if !known {
-			name := flow.Service(id)
-			may = ok && node.Err == nil && id.TrustDomain == s.config.TrustDomain && !name.IsZero() &&
-				(node.Value.MayRun(name) || snapshot.Runs(w.caller.node, name))
-			verdicts[id] = may
-		}
+		may := speaksFor(id)
 		if !may {
 			refused++
 		}

@@ -24,7 +24,7 @@ func DenialsCommand(a *cli.App) *cobra.Command {
 because he did not prove who he is. Each proxy keeps its newest 1,024 denials, and
 256 of strangers, until it ends; a caller whom no intention allows is denied by his
 own proxy, and listed, too. With --failed it also shows what proxies answered with
-an error of their own.
+an error of their own. The newest 256 requests that a rate limit refused are listed, too.
 
 It needs the permission service:tap, or root or the group mesh on a host for what
 that host's own proxies know.`,
@@ -51,6 +51,7 @@ that host's own proxies know.`,
 	f.define(c)
 	c.Flags().BoolVar(&q.Failed, "failed", false, "also show what proxies failed by themselves")
 	c.Flags().StringVar(&since, "since", "", "nothing older: a duration such as 10m, or a time such as 2026-03-01T09:00:00Z")
+	c.Flags().StringVar(&q.TraceID, "trace-id", "", "only the requests of this trace")
 	c.Flags().IntVar(&q.Limit, "limit", 0, "at most so many of those that are kept; 100 if not given")
 	c.Flags().BoolVarP(&follow, "follow", "f", false, "show the kept ones, the oldest first, and then all that come")
 	return c
@@ -89,7 +90,7 @@ func (o *observer) listDenials(ctx context.Context, q flow.Query) error {
 // followDenials shows what is kept and then what comes, with nothing missed in
 // between: it watches before it lists.
 func (o *observer) followDenials(ctx context.Context, q flow.Query) error {
-	tapped := flow.Query{Want: flow.Records, Source: q.Source, Destination: q.Destination, Denied: true, Failed: q.Failed}
+	tapped := flow.Query{Want: flow.Records, Source: q.Source, Destination: q.Destination, Denied: true, Failed: q.Failed, TraceID: q.TraceID}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] { return o.Tap(ctx, tapped) })

@@ -155,8 +155,8 @@ func showExplanation(a *cli.App, e client.Explanation) error {
 // explain explains the request with the ID that its client got. If this host has an
 // agent, that is asked, too: it may be cut off from the servers.
 func (o *observer) explain(ctx context.Context, id string) error {
-	if !flow.ValidID(id) {
-		return cli.Usage("%q is no mesh-error-id: it has six hexadecimal digits, in lower case", id)
+	if !flow.ValidID(id) && !flow.ValidTraceID(id) {
+		return cli.Usage("%q is no mesh-error-id: it has six hexadecimal digits, in lower case; a trace id has 32", id)
 	}
 	e, err := o.ExplainID(ctx, id)
 	if here, unknown := o.spare, client.CodeOf(err) == client.CodeNotFound; here != nil && (unknown || err != nil && o.fallBack(err)) {

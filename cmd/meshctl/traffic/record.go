@@ -82,6 +82,9 @@ func result(r *flow.Record) string {
 	case r.Status == 0:
 		words = append(words, "no response")
 	}
+	if r.Observed.Would != "" {
+		words = append(words, "(would "+r.Observed.Would+")")
+	}
 	if process := r.Stranger(); process != "" {
 		words = append(words, "to", process)
 	}

@@ -48,6 +48,8 @@ see.`,
 	c.Flags().StringVar(&q.Path, "path", "", "only paths that begin so")
 	c.Flags().BoolVar(&q.Denied, "denied", false, "only what was denied or refused")
 	c.Flags().BoolVar(&q.Both, "both", false, "show what both proxies saw of a request")
+	c.Flags().StringVar(&q.TraceID, "trace-id", "", "only the requests of this trace")
+	c.Flags().BoolVar(&q.Observed, "observed", false, "only what an observed intention would decide otherwise")
 	c.Flags().IntVar(&limit, "limit", 0, "end after so many")
 	c.Flags().BoolP("follow", "f", true, "go on until interrupted, as it does anyway unless --limit is given")
 	return c

@@ -6,6 +6,7 @@ import (
 	"io"
 	"iter"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -24,6 +25,8 @@ type topOptions struct {
 	once     bool
 	edges    bool
 	limit    int
+	past     period
+	human    bool
 }
 
 // TopCommand returns the command top.
@@ -38,12 +41,18 @@ each request once, as the destination's proxy saw it, and from the caller's side
 what never got there: denied by the caller's own proxy, or without a healthy
 instance. Lines below the table say which instances are ejected, by whom, and why.
 
-SUCCESS leaves out what was denied, answered with 5xx, or got no response. Latency
-is from the first byte of a request to the last of its response, interpolated in the
+SUCCESS leaves out what was denied, limited, answered with 5xx, or got no response.
+Latency is from the first byte of a request to the last of its response, interpolated in the
 buckets of mesh_request_duration_seconds. --once shows one table and ends, for
-scripts; with -o json each interval is one line of JSON.`,
-		Example: "  meshctl top\n  meshctl top --edges --dst api\n  meshctl top --once -o json",
+scripts; with -o json each interval is one line of JSON.
+
+With --since it shows one table of the averages over a time in the last 24 hours,
+as flows counts them. That table has no open sessions and no bytes.`,
+		Example: "  meshctl top\n  meshctl top --edges --dst api\n  meshctl top --once -o json\n  meshctl top --since 1h",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if opt.human = a.Human(); opt.past != (period{}) {
+				return f.pastTop(cmd.Context(), a, opt)
+			}
 			o, err := f.observe(a)
 			if err != nil {
 				return err
@@ -57,11 +66,25 @@ scripts; with -o json each interval is one line of JSON.`,
 		},
 	}
 	f.define(c)
+	opt.past.define(c, "")
 	c.Flags().DurationVar(&opt.interval, "interval", 2*time.Second, "between two looks, 500ms to 1m")
 	c.Flags().BoolVar(&opt.once, "once", false, "show one table and end")
 	c.Flags().BoolVar(&opt.edges, "edges", false, "show pairs of source and destination")
 	c.Flags().IntVar(&opt.limit, "limit", 0, "at most so many lines")
 	return c
+}
+
+func (f *observerFlags) pastTop(ctx context.Context, a *cli.App, opt topOptions) error {
+	w := flow.Window{By: flow.ByService, Limit: opt.limit}
+	if opt.edges {
+		w.By = flow.ByEdge
+	}
+	report, err := f.report(ctx, a, w, opt.past)
+	if err != nil {
+		return err
+	}
+	rows := pastRows(report)
+	return a.Show(boardTable(rows, opt), rows)
 }
 
 // top gathers samples, and shows the board once per interval.
@@ -193,7 +216,7 @@ func ejectionLines(rows []boardRow) (lines []string) {
 }
 
 func boardTable(rows []boardRow, opt topOptions) cli.Table {
-	t := cli.Table{Columns: []string{"DESTINATION", "RPS", "SUCCESS", "P50", "P95", "P99", "DENIED/S", "TCP OPEN", "TCP/S", "BYTES/S OUT", "BYTES/S IN"}, Wide: 8}
+	t := cli.Table{Columns: []string{"DESTINATION", "RPS", "SUCCESS", "P50", "P95", "P99", "DENIED/S", "TCP OPEN", "TCP/S", "BYTES/S OUT", "BYTES/S IN", "LIMITED/S"}, Wide: 8}
 	if opt.edges {
 		t.Columns, t.Wide = append([]string{"SOURCE"}, t.Columns...), t.Wide+1
 	} else {
@@ -207,7 +230,10 @@ func boardTable(rows []boardRow, opt topOptions) cli.Table {
 		name := other(flow.Short(r.Destination, ""))
 		cells := []string{
 			name, rate(r.Requests), success, millis(r.P50), millis(r.P95), millis(r.P99), rate(r.Denied),
-			strconv.FormatInt(r.Open, 10), rate(r.Sessions), bytesRate(r.Sent), bytesRate(r.Received),
+			strconv.FormatInt(r.Open, 10), rate(r.Sessions), bytesRate(r.Sent), bytesRate(r.Received), rate(r.Limited),
+		}
+		if opt.past != (period{}) { // the memory has neither open sessions nor bytes
+			cells[7], cells[9], cells[10] = "", "", ""
 		}
 		if opt.edges {
 			source := other(flow.Short(r.Source, ""))
@@ -217,6 +243,15 @@ func boardTable(rows []boardRow, opt topOptions) cli.Table {
 			cells[i] = cli.Printable(cells[i])
 		}
 		t.Add(cli.Printable(name), cells...)
+	}
+	// People see the last column as soon as it says something. For programs the order stays.
+	if opt.human && slices.ContainsFunc(rows, func(r boardRow) bool { return r.Limited > 0 }) {
+		for _, cells := range append([][]string{t.Columns}, t.Rows...) {
+			last := cells[len(cells)-1]
+			copy(cells[t.Wide+1:], cells[t.Wide:])
+			cells[t.Wide] = last
+		}
+		t.Wide++
 	}
 	return t
 }

@@ -1,0 +1,231 @@
+package traffic
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// period is the flags --since and --until.
+type period struct{ since, until string }
+
+func (p *period) define(c *cobra.Command, since string) {
+	c.Flags().StringVar(&p.since, "since", since, "from when on: how long ago, such as 10m or 7d, or a time such as 2026-03-01T09:00:00Z")
+	c.Flags().StringVar(&p.until, "until", "", "up to when, likewise; now if not given")
+}
+
+func (p *period) read() (since, until time.Time, err error) {
+	now := time.Now()
+	if since, err = cli.ParseSince(p.since, now); err != nil {
+		return since, until, err
+	}
+	if until, err = flow.ParseTime(p.until, now); err != nil {
+		return since, until, cli.Usage("--until %v", err)
+	}
+	if !until.IsZero() && since.After(until) {
+		return since, until, cli.Usage("--until %s is before --since %s: give an earlier --since", p.until, p.since)
+	}
+	return since, until, nil
+}
+
+// FlowsCommand returns the command flows.
+func FlowsCommand(a *cli.App) *cobra.Command {
+	var w flow.Window
+	c := windowCommand(a, &w, "1h", &cobra.Command{
+		Use: "flows", Short: "show which calls were made: method, path, result and latency",
+		Long: `flows shows what the hosts remember of the last 24 hours, with each request counted
+once. Paths are templates: {n}, {uuid} and {id} stand for one segment, {rest} for all
+that follows. With a longer --since it also lists the calls of up to 90 days ago,
+without counts.
+
+--by instance shows each attempt as the callers saw it, and --by time a series.
+Paths need the permission service:tap, the other views service:read.`,
+		Example: "  meshctl flows --dst api\n  meshctl flows --dst api --by instance --since 5m\n  meshctl flows --src web --by time --since 3h --until 2h",
+	})
+	c.Flags().StringVar((*string)(&w.By), "by", string(flow.ByCall), "one line for each call, edge, service, instance or time")
+	cli.DurationVar(c, &w.Step, "step", "the least length of a step of --by time")
+	return c
+}
+
+// EdgesCommand returns the command edges.
+func EdgesCommand(a *cli.App) *cobra.Command {
+	return windowCommand(a, &flow.Window{By: flow.ByEdge}, "90d", &cobra.Command{
+		Use: "edges", Short: "show who has called whom, first and last",
+		Long: `edges lists each pair of services with its first and last call, which the servers
+remember for 90 days, also of hosts that are gone. The counts are those of the last
+24 hours at most.`,
+		Example: "  meshctl edges --dst api\n  meshctl edges --sort last",
+	})
+}
+
+// windowCommand completes a command that shows a report.
+func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *cobra.Command {
+	var f observerFlags
+	var p period
+	c.Args = cli.NoArgs
+	c.RunE = func(cmd *cobra.Command, _ []string) error {
+		report, err := f.report(cmd.Context(), a, *w, p)
+		if err != nil {
+			return err
+		}
+		return a.Show(flowTable(report, cmp.Or(w.By, flow.ByEdge), a.Format == "csv"), report)
+	}
+	f.define(c)
+	p.define(c, since)
+	c.Flags().StringVar(&w.Sort, "sort", "calls", "what comes first: most calls, most errors, highest latency, or the oldest last use: calls, errors, latency, last")
+	c.Flags().IntVar(&w.Limit, "limit", 0, "at most so many lines")
+	return c
+}
+
+// report asks for a window, and says what the answer lacks.
+func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p period) (report flow.Report, err error) {
+	w.Source, w.Destination = f.sides(a)
+	if w.Since, w.Until, err = p.read(); err != nil {
+		return report, err
+	}
+	if err := w.Validate(); err != nil {
+		return report, cli.Usage("%v", err)
+	}
+	o, err := f.observe(a)
+	if err != nil {
+		return report, err
+	}
+	if report, err = o.Flows(ctx, w); err != nil && o.fallBack(err) {
+		report, err = o.Flows(ctx, w)
+	}
+	if err != nil {
+		return report, err
+	}
+	NoteCoverage(a, report.Coverage)
+	if !w.Since.IsZero() && report.Since.Sub(w.Since) > time.Minute && a.Human() {
+		a.Note("counts reach back 24 hours")
+	}
+	if report.Total > len(report.Flows) {
+		a.Note("showing %d of %d", len(report.Flows), report.Total)
+	}
+	return report, nil
+}
+
+// NoteCoverage says which hosts an answer lacks.
+func NoteCoverage(a *cli.App, c flow.Coverage) {
+	note := func(what string, hosts []string) {
+		const most = 10
+		for _, host := range hosts[:min(len(hosts), most)] {
+			a.Note("%s %s", what, cli.Printable(host))
+		}
+		if len(hosts) > most {
+			a.Note("%s %d more hosts", what, len(hosts)-most)
+		}
+	}
+	note("traffic may be missing of", c.Silent)
+	note("not exact for", c.Inexact)
+}
+
+// CallCells returns the source, destination, port and request of a call, for a table.
+func CallCells(c flow.Call) []string {
+	request := "TCP"
+	if c.Method != "" {
+		request = c.Method + " " + c.Path
+	}
+	if c.Upgrade != "" {
+		request += " (" + c.Upgrade + ")"
+	}
+	if c.Destination.IsZero() {
+		request = ""
+	}
+	name := func(id spiffe.ID) string { return other(flow.Short(id, c.Destination.TrustDomain)) }
+	return []string{name(c.Source), name(c.Destination), cli.Printable(c.Port), cli.Printable(request)}
+}
+
+// TimeCell returns a time for a table: local for people, and exact for programs.
+func TimeCell(t time.Time, exact bool) string {
+	switch {
+	case t.IsZero():
+		return ""
+	case exact:
+		return t.UTC().Format(time.RFC3339)
+	default:
+		return t.Local().Format(time.DateTime)
+	}
+}
+
+func flowTable(report flow.Report, by flow.View, exact bool) cli.Table {
+	figures := []string{"CALLS", "RATE", "ERRORS", "DENIED", "LIMITED", "P50", "P99"}
+	columns := map[flow.View][]string{
+		flow.ByCall:     {"SOURCE", "DESTINATION", "PORT", "REQUEST", "RESULT", "CALLS", "P50", "P99", "LAST"},
+		flow.ByEdge:     {"SOURCE", "DESTINATION", "CALLS", "ERRORS", "DENIED", "P99", "FIRST", "LAST"},
+		flow.ByService:  slices.Concat([]string{"DESTINATION"}, figures),
+		flow.ByInstance: {"DESTINATION", "NODE", "INSTANCE", "CALLS", "RATE", "ERRORS", "P50", "P99", "LAST"},
+		flow.ByTime:     slices.Concat([]string{"TIME"}, figures),
+	}[by]
+	t := cli.Table{Columns: columns, Wide: len(columns)}
+	for _, more := range slices.Concat(figures, []string{"RETRIES", "FIRST", "LAST"}) {
+		if !slices.Contains(columns, more) {
+			t.Columns = append(t.Columns, more)
+		}
+	}
+	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
+	for _, f := range report.Flows {
+		call := CallCells(f.Call)
+		cells := map[string]string{
+			"SOURCE": call[0], "DESTINATION": call[1], "PORT": call[2], "REQUEST": call[3], "RESULT": flowResult(&f), "NODE": f.Node, "INSTANCE": f.Instance,
+			"CALLS": number(f.Calls()), "RATE": rate(f.Rate), "ERRORS": number(f.Errors), "DENIED": number(f.Denied), "LIMITED": number(f.Limited),
+			"RETRIES": number(f.Retries), "P50": millis(f.P50), "P99": millis(f.P99),
+			"TIME": TimeCell(f.Time, exact), "FIRST": TimeCell(f.First, exact), "LAST": TimeCell(f.Last, exact),
+		}
+		row := make([]string, len(t.Columns))
+		for i, column := range t.Columns {
+			row[i] = cli.Printable(cells[column])
+		}
+		name := row[0]
+		if columns[0] == "SOURCE" {
+			name += " → " + row[1]
+		}
+		t.Add(name, row...)
+	}
+	return t
+}
+
+func flowResult(f *flow.Flow) string {
+	text := string(f.Decision)
+	switch {
+	case f.Decision == flow.Failed && f.Class == 3:
+		text = "redirected"
+	case f.Decision != flow.Passed:
+	case f.Sessions > 0 && f.Errors > 0:
+		text = string(flow.Failed)
+	case f.Class > 0:
+		text = fmt.Sprintf("%dxx", f.Class)
+	case f.Requests > 0:
+		text = "no response"
+	}
+	if f.Observation.Would != "" {
+		text += ", would " + f.Observation.Would
+	}
+	return text
+}
+
+// pastRows returns a report as the rows of top.
+func pastRows(report flow.Report) []boardRow {
+	rows := []boardRow{}
+	for _, f := range report.Flows {
+		if f.Calls() == 0 {
+			continue
+		}
+		share := func(n uint64) float64 { return float64(n) / float64(f.Calls()) }
+		rows = append(rows, boardRow{Row: flow.Row{
+			Source: f.Source, Destination: f.Destination, Success: new(1 - share(f.Errors+f.Denied+f.Limited)), P50: f.P50, P95: f.P95, P99: f.P99,
+			Requests: f.Rate * share(f.Requests), Sessions: f.Rate * share(f.Sessions), Denied: f.Rate * share(f.Denied), Limited: f.Rate * share(f.Limited),
+		}})
+	}
+	return rows
+}

@@ -1,0 +1,199 @@
+package tally
+
+import (
+	"encoding/binary"
+	"errors"
+	"slices"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// An encoded table is a byte for the version, and then rows to its end. All numbers are
+// varints. A row has a mask of its texts that are not empty, and those; a mask of its
+// numbers that are not 0, and those; and the bins of its sketch. A text is the index of an
+// earlier one, or the next index, a length and bytes.
+const (
+	version = 1
+	// maxText is the longest text in a key. Longer ones are cut.
+	maxText = 512
+	// maxTime keeps times in the years that JSON can write.
+	maxTime = 1 << 36
+)
+
+// ErrDamaged is returned for bytes that are no table.
+var ErrDamaged = errors.New("the counts are damaged, or of a newer version")
+
+func (k *Key) texts() [18]*string {
+	return [...]*string{
+		&k.Source.TrustDomain, &k.Source.Namespace, &k.Source.Name,
+		&k.Destination.TrustDomain, &k.Destination.Namespace, &k.Destination.Name,
+		&k.Port, &k.Method, &k.Path, (*string)(&k.Decision), &k.Node, &k.Instance, &k.Upgrade, &k.Reason,
+		&k.Observation.Would, &k.Observation.Intention, &k.Observation.Reason, &k.Observation.Version,
+	}
+}
+
+// numbers are those of a row, the frequent ones first.
+type numbers [17]uint64
+
+//nolint:gosec // none is negative, and Scan refuses one that was
+func numbersOf(k *Key, v *Value) numbers {
+	return numbers{
+		uint64(k.Side), uint64(k.Class), uint64(v.First), uint64(max(v.Last-v.First, 0)), uint64(v.Latency.First), uint64(len(v.Latency.Counts)),
+		v.Requests, v.Sessions, v.Errors, v.Denied, v.Limited, v.Observed, v.Injected, v.Retries, uint64(k.Time),
+		uint64(k.Source.Kind ^ spiffe.KindService), uint64(k.Destination.Kind ^ spiffe.KindService), // 0 for nearly all
+	}
+}
+
+//nolint:gosec // checked first
+func (n *numbers) into(k *Key, v *Value, bins []uint64) bool {
+	if n[0] > uint64(Ejection) || n[1] >= flow.Classes || max(n[2], n[3], n[14]) > maxTime || n[4] > flow.Bins || n[5] > flow.Bins-n[4] {
+		return false
+	}
+	k.Side, k.Class, k.Time = Side(n[0]), uint8(n[1]), int64(n[14])
+	k.Source.Kind, k.Destination.Kind = spiffe.Kind(n[15])^spiffe.KindService, spiffe.Kind(n[16])^spiffe.KindService
+	*v = Value{First: int64(n[2]), Last: int64(n[2] + n[3]), Counts: flow.Counts{
+		Latency:  flow.Sketch{First: int(n[4]), Counts: bins[:n[5]]},
+		Requests: n[6], Sessions: n[7], Errors: n[8], Denied: n[9], Limited: n[10], Observed: n[11], Injected: n[12], Retries: n[13],
+	}}
+	return true
+}
+
+// Encoder writes a table row by row. Keys may repeat. The zero Encoder is ready.
+type Encoder struct {
+	data  []byte
+	texts map[string]uint64
+}
+
+// Add writes a row.
+func (e *Encoder) Add(k *Key, v *Value) {
+	if e.data == nil {
+		e.data, e.texts = []byte{version}, map[string]uint64{}
+	}
+	texts, mask := k.texts(), uint64(0)
+	for i, text := range texts {
+		mask |= min(uint64(len(*text)), 1) << i
+	}
+	e.number(mask)
+	for _, text := range texts {
+		if *text != "" {
+			e.text((*text)[:min(len(*text), maxText)])
+		}
+	}
+	all, mask := numbersOf(k, v), 0
+	for i, n := range all {
+		mask |= min(n, 1) << i
+	}
+	e.number(mask)
+	for _, n := range all {
+		if n != 0 {
+			e.number(n)
+		}
+	}
+	for _, n := range v.Latency.Counts {
+		e.number(n)
+	}
+}
+
+func (e *Encoder) number(n uint64) { e.data = binary.AppendUvarint(e.data, n) }
+
+func (e *Encoder) text(s string) {
+	if i, known := e.texts[s]; known {
+		e.number(i)
+		return
+	}
+	next := uint64(len(e.texts))
+	e.texts[s] = next
+	e.number(next)
+	e.number(uint64(len(s)))
+	e.data = append(e.data, s...)
+}
+
+// Len returns how many bytes were written.
+func (e *Encoder) Len() int { return len(e.data) }
+
+// Take returns the table without spare capacity, nil if it has no rows, and begins another.
+func (e *Encoder) Take() []byte {
+	data := slices.Clone(e.data)
+	*e = Encoder{}
+	return data
+}
+
+// Encode returns what Scan reads.
+func (t Table) Encode() []byte {
+	var e Encoder
+	for k, v := range t {
+		e.Add(&k, v)
+	}
+	return e.Take()
+}
+
+// Scan calls each with the rows of an encoded table, up to the first damage. each may
+// change its arguments, which are used again for the next row.
+func Scan(data []byte, each func(*Key, *Value)) error {
+	if len(data) == 0 {
+		return nil
+	}
+	d := decoder{data: data[1:], damaged: data[0] != version}
+	var k Key
+	var v Value
+	texts, bins := k.texts(), make([]uint64, flow.Bins)
+	for len(d.data) > 0 && !d.damaged {
+		mask := d.number()
+		for i, text := range texts {
+			if *text = ""; mask&(1<<i) != 0 {
+				*text = d.text()
+			}
+		}
+		var all numbers
+		mask = d.number()
+		for i := range all {
+			if mask&(1<<i) != 0 {
+				all[i] = d.number()
+			}
+		}
+		if !all.into(&k, &v, bins) {
+			return ErrDamaged
+		}
+		for i := range v.Latency.Counts {
+			bins[i] = d.number()
+		}
+		if !d.damaged {
+			each(&k, &v)
+		}
+	}
+	if d.damaged {
+		return ErrDamaged
+	}
+	return nil
+}
+
+type decoder struct {
+	data    []byte
+	texts   []string
+	damaged bool
+}
+
+func (d *decoder) number() uint64 {
+	n, size := binary.Uvarint(d.data)
+	if size <= 0 {
+		d.damaged = true
+		return 0
+	}
+	d.data = d.data[size:]
+	return n
+}
+
+func (d *decoder) text() string {
+	i := d.number()
+	if i < uint64(len(d.texts)) {
+		return d.texts[i]
+	}
+	size := d.number()
+	if i > uint64(len(d.texts)) || size > min(uint64(len(d.data)), maxText) {
+		d.damaged = true
+		return ""
+	}
+	d.texts, d.data = append(d.texts, string(d.data[:size])), d.data[size:]
+	return d.texts[i]
+}

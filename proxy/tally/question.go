@@ -1,0 +1,160 @@
+package tally
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// The views that only servers ask for.
+const (
+	// ByUse has each Call with its Decision, whoever saw it. Its Class is 4 or 0.
+	ByUse flow.View = "use"
+	// ByEjection has ejections by instance, reason and step.
+	ByEjection flow.View = "ejection"
+)
+
+// maxSteps bounds a series.
+const maxSteps = 360
+
+// Question is the Detail of a query for flow.Memory. That of the answer is a Remark.
+type Question struct {
+	// Window has both its ends, in whole seconds.
+	flow.Window
+	// Now is the clock of the one who asks.
+	Now time.Time `json:"now"`
+	// Services, unless nil, leaves out the traffic that has none of them on either side.
+	Services []catalog.Name `json:"services"`
+}
+
+// Remark is what a host says about its answer.
+type Remark struct {
+	// Missing is why the newest counts may be missing.
+	Missing string `json:"missing,omitempty"`
+	// Inexact says how the window that was counted differs.
+	Inexact string `json:"inexact,omitempty"`
+}
+
+// AddTo notes that a host has answered.
+func (r Remark) AddTo(c *flow.Coverage, node string) {
+	c.Hosts++
+	if r.Missing != "" {
+		c.Silent = append(c.Silent, node+": "+r.Missing)
+	}
+	if r.Inexact != "" {
+		c.Inexact = append(c.Inexact, node+": "+r.Inexact)
+	}
+}
+
+// resolution returns what the ends of a window are rounded to. Hosts keep a little more.
+func resolution(age, length time.Duration) time.Duration {
+	switch age = age.Truncate(time.Second); {
+	case age <= 30*time.Second:
+		return time.Second
+	case age <= 5*time.Minute:
+		return 10 * time.Second
+	case length <= 2*time.Hour:
+		return time.Minute
+	default:
+		return 10 * time.Minute
+	}
+}
+
+// Ask returns the question for a valid window, widened so that all hosts can count the same
+// one. It is empty if the window lies outside what they remember.
+func Ask(w flow.Window, now time.Time) Question {
+	now = now.UTC()
+	within := func(t time.Time) time.Time { return now.Add(-min(max(now.Sub(t), 0), flow.CountsKept)) }
+	if w.Until.IsZero() || w.Until.After(now) {
+		w.Until = now
+	}
+	if w.Since.IsZero() {
+		w.Since = w.Until.Add(-time.Hour)
+	}
+	outside := now.Sub(w.Until) > flow.CountsKept || w.Since.After(now)
+	w.By, w.Since, w.Until = cmp.Or(w.By, flow.ByEdge), within(w.Since), within(w.Until)
+	length := w.Until.Sub(w.Since)
+	first, last := resolution(now.Sub(w.Since), length), resolution(now.Sub(w.Until), length)
+	step := time.Duration(0)
+	if w.By == flow.ByTime || w.By == ByEjection {
+		step = max(cmp.Or(w.Step.Std(), (length/60).Truncate(time.Second)), length/maxSteps, first)
+		step = (step + first - 1).Truncate(first)
+		first = step // steps stay where they are while the window moves
+	}
+	w.Step, w.Since = catalog.Duration(step), w.Since.Truncate(first)
+	if w.Until = w.Until.Add(last - 1).Truncate(last); !w.Until.Before(now) {
+		w.Until = now.Truncate(time.Second).Add(time.Second)
+	}
+	if outside {
+		w.Until = w.Since
+	}
+	return Question{Window: w, Now: now}
+}
+
+// Query returns the query that carries the question.
+func (q Question) Query() flow.Query {
+	return flow.Query{Want: flow.Memory, Source: q.Source, Destination: q.Destination, Detail: new(Detail(q))}
+}
+
+// Detail encodes a value for a query or an answer.
+func Detail[T Question | Remark | Pull | Batch](v T) json.RawMessage {
+	data, _ := json.Marshal(v) // these types always can be
+	return data
+}
+
+// DetailOf decodes the Detail of a query. Errors wrap flow.ErrQuery.
+func DetailOf[T Question | Pull](q flow.Query) (v T, err error) {
+	if q.Detail == nil {
+		return v, fmt.Errorf("%w: %s needs a detail", flow.ErrQuery, q.Want)
+	}
+	if err := json.Unmarshal(*q.Detail, &v); err != nil {
+		return v, fmt.Errorf("%w: %w", flow.ErrQuery, err)
+	}
+	return v, nil
+}
+
+// Selector returns a function that reports whether a row is asked for, and removes from
+// it what is not. The row keeps its Own service, by which a server checks it.
+func (q Question) Selector() (func(*Key, *Value) bool, error) {
+	filter, err := q.Filter()
+	if err != nil {
+		return nil, err
+	}
+	named := make(map[catalog.Name]bool, len(q.Services))
+	for _, name := range q.Services {
+		named[name] = true
+	}
+	return func(k *Key, v *Value) bool {
+		switch {
+		case (k.Side == Attempt) != (q.By == flow.ByInstance), (k.Side == Ejection) != (q.By == ByEjection),
+			q.Callers && k.Side == Received, q.Observed && k.Observation.Would == "", !filter.Between(k.Source, k.Destination):
+			return false
+		case q.Services != nil && !named[flow.Service(k.Destination)] && (!named[flow.Service(k.Source)] || k.Source.TrustDomain != k.Destination.TrustDomain):
+			return false
+		}
+		project(q.By, k, v)
+		return true
+	}, nil
+}
+
+func project(by flow.View, k *Key, v *Value) {
+	switch by {
+	case flow.ByCall:
+	case ByUse:
+		if k.Observation = (flow.Observation{}); k.Class != 4 {
+			k.Class = 0
+		}
+		if v.Latency = (flow.Sketch{}); k.Side == Sent {
+			v.Counts = flow.Counts{} // the destination has counted it
+		}
+	case flow.ByTime:
+		*k = Key{Side: k.Side, Time: k.Time, Call: flow.Call{Source: k.Own(), Destination: k.Own()}}
+	default:
+		k.Call = flow.Call{Source: k.Source, Destination: k.Destination}
+		k.Decision, k.Class, k.Observation = "", 0, flow.Observation{}
+	}
+}

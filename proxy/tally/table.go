@@ -1,0 +1,136 @@
+// Package tally is the form in which counts of traffic travel and are kept: tables that
+// add up, their encoding, the questions that are asked about them, and the way from a table
+// to a report. DESIGN.md describes the whole flow memory.
+package tally
+
+import (
+	"cmp"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// Side is who counted a row, and what. The values are stored.
+type Side uint8
+
+// The sides.
+const (
+	// Received is a call as the destination's proxy saw it.
+	Received Side = iota
+	// Sent is a call as the caller's proxy saw it, after all retries. Unsent is one that
+	// did not reach the destination's proxy.
+	Sent
+	Unsent
+	// Attempt is one try of the caller's proxy at an instance.
+	Attempt
+	// Ejection is an instance that the caller's proxy took out of use, for the Reason.
+	Ejection
+)
+
+// The placeholders in the template of a path.
+const (
+	Number = "{n}"
+	UUID   = "{uuid}"
+	// Segment is any one that is not empty.
+	Segment = "{id}"
+	// Rest is all that follows, which may be nothing.
+	Rest = "{rest}"
+)
+
+// Any stands for a method or an upgrade that was not kept, and AnyPath for such a path.
+const (
+	Any     = "*"
+	AnyPath = "/" + Rest
+)
+
+// Key names a row. One without services has what a proxy had no room to tell apart.
+type Key struct {
+	flow.Call
+	Decision    flow.Verdict
+	Observation flow.Observation
+	// Node, Instance and Reason are for the sides Attempt and Ejection.
+	Node, Instance, Reason string
+	Side                   Side
+	Class                  uint8
+	// Time is the start of a step in unix seconds, in an answer that has steps.
+	Time int64
+}
+
+// Own returns the service whose proxy counted.
+func (k *Key) Own() spiffe.ID {
+	if k.Side == Received {
+		return k.Destination
+	}
+	return k.Source
+}
+
+// Use is when something was first and last seen, in unix seconds.
+type Use struct{ First, Last int64 }
+
+// Extend makes u cover o. A zero Use covers nothing.
+func (u *Use) Extend(o Use) {
+	u.First, u.Last = min(cmp.Or(u.First, o.First), cmp.Or(o.First, u.First)), max(u.Last, o.Last)
+}
+
+// Value is what is known about a Key. A call that is still open is a use without counts.
+type Value struct {
+	flow.Counts
+	First, Last int64
+}
+
+// Use returns the times of the value.
+func (v *Value) Use() Use { return Use{v.First, v.Last} }
+
+func (v *Value) add(o *Value) {
+	v.Add(o.Counts)
+	u := v.Use()
+	u.Extend(o.Use())
+	v.First, v.Last = u.First, u.Last
+}
+
+// MaxRows bounds a Table.
+const MaxRows = 200_000
+
+// Table has the sum for each key. It is not safe for concurrent use.
+type Table map[Key]*Value
+
+// Add adds to a row, and keeps neither argument. A table that is Full takes no new keys.
+func (t Table) Add(k *Key, v *Value) {
+	sum := t[*k]
+	if sum == nil {
+		if t.Full() {
+			return
+		}
+		sum = &Value{}
+		t[*k] = sum
+	}
+	sum.add(v)
+}
+
+// Full reports whether rows may have been left out.
+func (t Table) Full() bool { return len(t) >= MaxRows }
+
+// Batch is what one proxy process has counted since its batch before.
+type Batch struct {
+	// Session names the process, and Seq numbers its batches from 1 on.
+	Session string `json:"session"`
+	Seq     uint64 `json:"seq"`
+	// Time is when the counting began, in unix seconds.
+	Time  int64  `json:"time"`
+	Table []byte `json:"table"`
+}
+
+// Marks has the Seq of the newest batch of each session.
+type Marks map[string]uint64
+
+// Has reports whether a batch is no newer than the mark of its session.
+func (m Marks) Has(b Batch) bool { return b.Seq <= m[b.Session] }
+
+// Pull is the Detail of a query for flow.Batches. That of each piece of the answer is a Batch.
+type Pull struct {
+	// Have are the batches that the agent has got. The proxy keeps them until they are Saved.
+	Have  Marks `json:"have,omitempty"`
+	Saved Marks `json:"saved,omitempty"`
+	// Open asks for the calls that have not ended, too.
+	Open bool `json:"open,omitempty"`
+}

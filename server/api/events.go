@@ -1,0 +1,123 @@
+package api
+
+import (
+	"cmp"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	defaultEvents = 100
+	// maxApplyEvents bounds the events of one transaction, which would push out all others.
+	maxApplyEvents = 200
+)
+
+func eventParameters() []parameter {
+	return []parameter{
+		windowStart, windowEnd,
+		{"service", "SERVICE, NAMESPACE/SERVICE or NAMESPACE/*, on either side", text},
+		{"kind", strings.Join(client.TimelineKinds(), ", "), text},
+		{"limit", "at most so many; 100 if not given", integer(1, 0)},
+	}
+}
+
+// window reads those parameters of a route that a flow.Window has, which are all but its own.
+func (a *API) window(c *call, all []parameter, own ...string) (flow.Window, error) {
+	shared := url.Values{}
+	for name, values := range c.URL.Query() {
+		if !slices.ContainsFunc(all, func(p parameter) bool { return p.name == name }) {
+			return flow.Window{}, badField(name, "there is no such parameter")
+		}
+		if !slices.Contains(own, name) {
+			shared[name] = values
+		}
+	}
+	w, err := flow.ParseWindow(shared, a.cfg.Now())
+	return w, memoryError(err)
+}
+
+func (a *API) timelineEvents(c *call) (any, error) {
+	w, err := a.window(c, eventParameters(), "service", "kind")
+	if err != nil {
+		return nil, err
+	}
+	service, err := flow.ParseServices(c.URL.Query().Get("service"))
+	if err != nil {
+		return nil, badField("service", "%v", err)
+	}
+	kind := c.URL.Query().Get("kind")
+	if kind != "" && !slices.Contains(client.TimelineKinds(), kind) {
+		return nil, badField("kind", "%q: write one of %s", kind, strings.Join(client.TimelineKinds(), ", "))
+	}
+	if kind == "" || kind == client.TimelineEjection {
+		a.cfg.Flows.Ejections(c.Context())
+	}
+	return a.cfg.Timeline.List(cmp.Or(w.Limit, defaultEvents), func(e *client.TimelineEvent) bool {
+		return (kind == "" || e.Kind == kind) && !e.Time.Before(w.Since) && (w.Until.IsZero() || !e.Time.After(w.Until)) &&
+			(service.IsZero() || overlaps(service, e.Service) || overlaps(service, e.Source)) && c.seesEvent(e)
+	}), nil
+}
+
+// overlaps reports whether a pattern and a side of an event have a service in common.
+func overlaps(pattern catalog.Name, side string) bool {
+	namespace, name, _ := strings.Cut(side, "/")
+	return namespace == "*" || namespace == pattern.Namespace && (name == "*" || pattern.Name == "*" || name == pattern.Name)
+}
+
+func (c *call) seesEvent(e *client.TimelineEvent) bool {
+	what := named(e.Name)
+	if e.Service != "" {
+		what.Namespace, what.Name, _ = strings.Cut(e.Service, "/")
+	}
+	switch {
+	case e.Resource != "":
+		what.SourceNamespace, what.Source, _ = strings.Cut(e.Source, "/")
+		return c.may(acl.Read, resourceOf(e.Resource), what)
+	case e.Service != "":
+		return c.may(acl.Read, acl.Service, what)
+	case e.Node != "":
+		return c.may(acl.Read, acl.Node, named(e.Node))
+	default:
+		return c.may(acl.Read, acl.Operator, acl.Request{})
+	}
+}
+
+// recordEvents puts what a committed transaction has changed on the timeline.
+func (t *transaction) recordEvents(by string) {
+	all := client.TimelineEvent{Kind: client.TimelineApply, Time: t.api.cfg.Now(), By: by, Revision: t.result.Position.Revision}
+	changed := 0
+	for i, change := range t.result.Changes {
+		if change.Change == client.ChangeUnchanged {
+			continue
+		}
+		if changed++; changed > maxApplyEvents {
+			continue
+		}
+		scope, removed := t.removed[i]
+		if t.written[i] != nil {
+			scope = t.written[i].scope()
+		} else if !removed {
+			scope = t.call.what
+		}
+		e := all
+		e.Resource, e.Name, e.Summary = change.Kind, change.Name, string(change.Kind)+" "+change.Name+" "+change.Change
+		if scope.Namespace != "" {
+			e.Service = scope.Namespace + "/" + scope.Name
+		}
+		if scope.SourceNamespace != "" {
+			e.Source = scope.SourceNamespace + "/" + scope.Source
+		}
+		t.api.cfg.Timeline.Record(e)
+	}
+	if changed > maxApplyEvents {
+		all.Summary = fmt.Sprintf("%d more resources were changed at once", changed-maxApplyEvents)
+		t.api.cfg.Timeline.Record(all)
+	}
+}

@@ -1,0 +1,82 @@
+package api
+
+import (
+	"errors"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/state"
+)
+
+var (
+	windowStart = parameter{"since", "a time of RFC 3339, or how long ago, such as 10m or 7d", text}
+	windowEnd   = parameter{"until", "likewise; now if not given", text}
+)
+
+func windowParameters() []parameter {
+	return append(flowParameters("src", "dst"), windowStart, windowEnd,
+		parameter{"by", "edge (the default), service, call, instance or time", text},
+		parameter{"step", "the least length of a step of by=time", text},
+		parameter{"callers", "only what the callers' proxies saw", boolean},
+		parameter{"observed", "only calls that an observed intention would decide otherwise", boolean},
+		parameter{"sort", "calls (the default), errors, latency or last", text},
+		parameter{"limit", "at most so many", integer(0, 0)})
+}
+
+// memoryError translates an error of the flow memory.
+func memoryError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, flow.ErrQuery):
+		return &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "see docs/reference/api.md"}
+	default:
+		return &client.Error{Code: client.CodeUnavailable, Message: err.Error(), Next: "try again in a moment"}
+	}
+}
+
+func (a *API) flows(c *call) (any, error) {
+	w, err := flow.ParseWindow(c.URL.Query(), a.cfg.Now())
+	if err != nil {
+		return nil, memoryError(err)
+	}
+	return a.report(c, w)
+}
+
+// report returns what the caller may see of a window.
+func (a *API) report(c *call, w flow.Window) (flow.Report, error) {
+	if w.By == flow.ByCall {
+		if err := c.authorize(acl.Tap, acl.Service, tapped(c.Request)); err != nil {
+			return flow.Report{}, err
+		}
+	}
+	report, err := a.cfg.Flows.ReportTo(c.Context(), a.flowReader(c, w.By), w)
+	return report, memoryError(err)
+}
+
+// flowReader follows top and tap: counts are for those who may read either side, and paths for
+// those who may tap the destination.
+func (a *API) flowReader(c *call, by flow.View) flows.Reader {
+	reader := flows.Reader{
+		Node: func(name string) bool { return c.may(acl.Read, acl.Node, named(name)) },
+		Call: func(one *flow.Call) bool {
+			if by == flow.ByCall {
+				return c.may(acl.Tap, acl.Service, a.serviceOf(one.Destination))
+			}
+			return c.may(acl.Read, acl.Service, a.serviceOf(one.Destination)) ||
+				by != flow.ByInstance && c.may(acl.Read, acl.Service, a.serviceOf(one.Source))
+		},
+	}
+	if by == flow.ByTime && !c.may(acl.Read, acl.Service, acl.Request{}) {
+		reader.Services = []catalog.Name{}
+		for name := range state.Services.All(a.cfg.State.Snapshot()) {
+			if c.may(acl.Read, acl.Service, serviceScope(name)) {
+				reader.Services = append(reader.Services, name)
+			}
+		}
+	}
+	return reader
+}

@@ -1,0 +1,61 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"path/filepath"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/timeline"
+)
+
+func (m *member) newTimeline() *timeline.Timeline {
+	return timeline.New(filepath.Join(m.config.DataDir, "events.jsonl"), m.log)
+}
+
+func (m *member) newFlows(agents *rpc.Server) *flows.Memory {
+	return flows.New(flows.Config{
+		State: m.state, TrustDomain: m.config.TrustDomain, Recall: agents.Recall, Record: m.timeline.Record,
+		Path: filepath.Join(m.config.DataDir, "uses"), Peers: m.peers, Log: m.log,
+	})
+}
+
+// remember runs what a server keeps beside the state: events, and the uses of calls.
+func (m *member) remember(ctx context.Context) error {
+	var group errgroup.Group
+	group.Go(func() error { return m.flows.Run(ctx) })
+	group.Go(func() error { return m.timeline.Follow(ctx, m.state) })
+	group.Go(func() error {
+		return m.timeline.Run(ctx, func() map[string]timeline.Peer {
+			peers := map[string]timeline.Peer{}
+			for _, p := range m.peers() {
+				peers[p.Name] = p.Ask
+			}
+			return peers
+		})
+	})
+	return group.Wait()
+}
+
+// answerPeer answers another server from this one's own memory, or else asks the hosts.
+func (m *member) answerPeer(ctx context.Context, agents *rpc.Server, query []byte, emit func([]byte) error) error {
+	var q struct {
+		Want string `json:"want"`
+	}
+	_ = json.Unmarshal(query, &q) // ServeAsk says what is wrong with it
+	switch q.Want {
+	case flows.Want:
+		return emit(m.flows.Uses())
+	case timeline.Want:
+		reply, err := m.timeline.Receive(query)
+		if err != nil {
+			return err
+		}
+		return emit(reply)
+	default:
+		return agents.ServeAsk(ctx, query, emit)
+	}
+}

@@ -1,0 +1,207 @@
+package rpc
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/tally"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// recent is the age of a window up to which only the hosts are asked that run or call a
+	// service now. Older traffic may be on any host.
+	recent = 2 * time.Minute
+	// recentPatience is how long hosts have for such a window: guards and alerts wait for it.
+	recentPatience = 1500 * time.Millisecond
+	// wayPatience is what another server gets on top.
+	wayPatience = 700 * time.Millisecond
+)
+
+// Recalled is the sum of what hosts remember.
+type Recalled struct {
+	Table tally.Table `json:"-"`
+	// Answered has the hosts that did, and Failed why the others that were asked did not.
+	Answered map[string]tally.Remark `json:"answered"`
+	Failed   map[string]string       `json:"failed"`
+	// Spared are connected hosts that the question does not concern.
+	Spared []string `json:"spared"`
+}
+
+func isRecent(q tally.Question) bool { return q.Now.Sub(q.Since) <= recent }
+
+func patienceFor(q tally.Question) time.Duration {
+	if isRecent(q) {
+		return recentPatience
+	}
+	return answerPatience
+}
+
+// Recall puts a question to the memories of the hosts of all servers. Hosts that are not
+// connected, or whose server does not answer, are not named.
+func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
+	query, err := json.Marshal(q.Query())
+	if err != nil {
+		return Recalled{}, fmt.Errorf("ask the hosts: %w", err)
+	}
+	away, cancel := context.WithTimeout(ctx, patienceFor(q)+wayPatience)
+	defer cancel()
+	peers, busy := s.config.peers(), s.leaseholders()
+	answers := make([]flow.Answer, len(peers))
+	var group sync.WaitGroup
+	for i, p := range peers {
+		if busy[p.Name] { // a dead server delays nothing once its agents have moved
+			group.Go(func() {
+				_ = p.Ask(away, query, func(raw []byte) error { return json.Unmarshal(raw, &answers[i]) }) // its hosts are missed
+			})
+		}
+	}
+	all, err := s.recallLocal(ctx, q)
+	group.Wait()
+	if err != nil {
+		return all, err
+	}
+	for _, a := range answers {
+		var one Recalled
+		if json.Unmarshal(a.Detail, &one) == nil && tally.Scan(a.Table, all.Table.Add) == nil {
+			maps.Copy(all.Answered, one.Answered)
+			maps.Copy(all.Failed, one.Failed)
+			all.Spared = append(all.Spared, one.Spared...)
+		}
+	}
+	for node := range all.Answered {
+		delete(all.Failed, node) // it has moved to another server
+	}
+	return all, ctx.Err()
+}
+
+// serveRecall answers another server's Recall.
+func (s *Server) serveRecall(ctx context.Context, query flow.Query, emit func([]byte) error) error {
+	q, err := tally.DetailOf[tally.Question](query)
+	if err != nil {
+		return err
+	}
+	all, err := s.recallLocal(ctx, q)
+	if err != nil {
+		return err
+	}
+	detail, _ := json.Marshal(all) // texts always can be
+	raw, err := json.Marshal(flow.Answer{Table: all.Table.Encode(), Detail: detail})
+	if err != nil {
+		return fmt.Errorf("encode an answer: %w", err)
+	}
+	return emit(raw)
+}
+
+// recollection adds the answers of hosts up as they come.
+type recollection struct {
+	by flow.View
+
+	mu     sync.Mutex
+	sum    Recalled
+	closed bool
+}
+
+func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, error) {
+	a, err := newPendingQuery(q.Query())
+	if err != nil {
+		return Recalled{}, err
+	}
+	r := &recollection{by: q.By, sum: Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}, Failed: map[string]string{}}}
+	a.recollection = r
+	whom := flow.Query{}
+	if isRecent(q) {
+		whom = a.query
+	}
+	nodes := s.concerned(whom)
+	id, err := s.watchers.begin(a, nodes)
+	if err != nil {
+		return Recalled{}, err
+	}
+	select {
+	case <-a.done:
+	case <-time.After(patienceFor(q)):
+	case <-ctx.Done():
+	}
+	s.watchers.finish(id, a)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.closed = true
+	for _, node := range s.Nodes() {
+		if _, answered := r.sum.Answered[node]; !nodes[node] {
+			r.sum.Spared = append(r.sum.Spared, node)
+		} else if !answered && r.sum.Failed[node] == "" {
+			r.sum.Failed[node] = "no answer"
+		}
+	}
+	return r.sum, nil
+}
+
+// recollect takes of a node's answer what it may tell, as vet does.
+func (s *Server) recollect(snapshot *state.Snapshot, node string, a *pendingQuery, piece *flow.Answer) {
+	r := a.recollection
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.closed {
+		return
+	}
+	if _, again := r.sum.Answered[node]; again {
+		return
+	}
+	var remark tally.Remark
+	if json.Unmarshal(piece.Detail, &remark) != nil {
+		if r.sum.Failed[node] = short(piece.Error); strings.HasPrefix(piece.Error, flow.ErrQuery.Error()) {
+			r.sum.Failed[node] = "its agent is of an older version, which remembers no flows"
+		}
+		return
+	}
+	mine, valid := s.speaksFor(snapshot, node), memoize(func(id spiffe.ID) bool { return id.Valid() == nil })
+	err := tally.Scan(piece.Table, func(k *tally.Key, v *tally.Value) {
+		nameless := k.Source.IsZero() && k.Destination.IsZero()
+		switch {
+		case !nameless && (!mine(k.Own()) || !valid(k.Source) || !valid(k.Destination) || k.Destination.Kind != spiffe.KindService):
+			remark.Inexact = "what it has counted for services that it may not run is left out"
+			return
+		case r.by == flow.ByTime:
+			k.Call = flow.Call{}
+		case !a.filter.Between(k.Source, k.Destination):
+			return
+		}
+		r.sum.Table.Add(k, v)
+	})
+	if err != nil {
+		remark.Missing = err.Error()
+	}
+	r.sum.Answered[node] = tally.Remark{Missing: short(remark.Missing), Inexact: short(remark.Inexact)}
+}
+
+// speaksFor returns whether a node may tell what a service's proxy has seen.
+func (s *Server) speaksFor(snapshot *state.Snapshot, name string) func(spiffe.ID) bool {
+	node, ok := state.Nodes.Get(snapshot, name)
+	return memoize(func(id spiffe.ID) bool {
+		service := flow.Service(id)
+		return ok && node.Err == nil && id.TrustDomain == s.config.TrustDomain && !service.IsZero() &&
+			(node.Value.MayRun(service) || snapshot.Runs(name, service))
+	})
+}
+
+func memoize(test func(spiffe.ID) bool) func(spiffe.ID) bool {
+	verdicts := map[spiffe.ID]bool{}
+	return func(id spiffe.ID) bool {
+		verdict, known := verdicts[id]
+		if !known {
+			verdict = test(id)
+			verdicts[id] = verdict
+		}
+		return verdict
+	}
+}
+
+func short(text string) string { return text[:min(len(text), flow.MaxCause)] }

@@ -1,0 +1,172 @@
+package timeline
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/durable"
+)
+
+const (
+	// Want marks a message of another server's timeline among its questions.
+	Want = "events"
+	// maxMessage is how many events travel at a time.
+	maxMessage = 2000
+	// pause lets events that come in a burst travel together.
+	pause = 50 * time.Millisecond
+	// interval is how often servers are tried that did not answer, or may have restarted.
+	interval = 2 * time.Second
+	// rewriteAfter is how many events are appended to the file before it is written anew.
+	rewriteAfter = 5 * slack
+)
+
+// Peer hands a message to Receive of another server, and calls reply with its result.
+type Peer = func(ctx context.Context, message []byte, reply func([]byte) error) error
+
+type message struct {
+	Want   string                 `json:"want"`
+	Events []client.TimelineEvent `json:"events"`
+}
+
+// Receive records what another server sends, and returns the name of this process.
+func (t *Timeline) Receive(raw []byte) ([]byte, error) {
+	var m message
+	if err := json.Unmarshal(raw, &m); err != nil {
+		return nil, fmt.Errorf("read the events of another server: %w", err)
+	}
+	for _, e := range m.Events {
+		t.Record(e)
+	}
+	return []byte(t.session), nil
+}
+
+// Run reads the file, and copies events to it and to the other servers, which peers returns by
+// name. It returns nil when ctx ends.
+func (t *Timeline) Run(ctx context.Context, peers func() map[string]Peer) error {
+	t.load(ctx)
+	var group sync.WaitGroup
+	defer group.Wait()
+	file, followers := &file{appended: rewriteAfter}, map[string]*follower{}
+	for ctx.Err() == nil {
+		before := followers
+		followers = map[string]*follower{}
+		for name, peer := range peers() {
+			f := before[name]
+			if f == nil {
+				f = &follower{}
+			}
+			if followers[name] = f; f.busy.TryLock() { // one that hangs delays no other
+				group.Go(func() {
+					defer f.busy.Unlock()
+					t.send(ctx, f, peer)
+				})
+			}
+		}
+		t.save(ctx, file)
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+		}
+		select {
+		case <-t.wake:
+		case <-time.After(interval):
+		case <-ctx.Done():
+		}
+	}
+	t.save(ctx, file)
+	return nil
+}
+
+// follower is how far another server is.
+type follower struct {
+	busy    sync.Mutex
+	session string
+	sent    uint64
+	up      bool
+}
+
+func (t *Timeline) send(ctx context.Context, f *follower, peer Peer) {
+	ctx, cancel := context.WithTimeout(ctx, 2*interval)
+	defer cancel()
+	for more := true; more; {
+		var next []*entry
+		if f.up { // one that is down, or of an older version, is only greeted
+			next = t.after(f.sent)
+			next = next[:min(len(next), maxMessage)]
+		}
+		more = !f.up || len(next) == maxMessage
+		session := ""
+		raw, err := json.Marshal(message{Want, events(next)})
+		f.up = err == nil && peer(ctx, raw, func(reply []byte) error { session = string(reply); return nil }) == nil
+		switch {
+		case !f.up:
+			return
+		case session != f.session: // it may have lost any of them
+			f.session, f.sent, more = session, 0, true
+		case len(next) > 0:
+			f.sent = next[len(next)-1].seq
+		}
+	}
+}
+
+// load reads one event from each line, and skips those that a crash has torn.
+func (t *Timeline) load(ctx context.Context) {
+	data, err := os.ReadFile(t.path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		t.log.WarnContext(ctx, "earlier events can't be read", slog.Any("error", err))
+	}
+	for line := range bytes.Lines(data) {
+		var e client.TimelineEvent
+		if json.Unmarshal(line, &e) == nil && e.ID != "" {
+			t.Record(e)
+		}
+	}
+}
+
+// file is how far the file is.
+type file struct {
+	written  uint64
+	appended int
+	failed   time.Time
+}
+
+func (t *Timeline) save(ctx context.Context, f *file) {
+	if time.Since(f.failed) < time.Minute && ctx.Err() == nil {
+		return
+	}
+	next, write := t.after(f.written), appendFile
+	if len(next) == 0 {
+		return
+	}
+	if f.appended += len(next); f.appended > rewriteAfter {
+		next, write, f.appended = t.after(0), durable.WriteFile, 0
+	}
+	var lines bytes.Buffer
+	for _, e := range next {
+		_ = json.NewEncoder(&lines).Encode(e.TimelineEvent) // texts and a time always can be
+		f.written = e.seq
+	}
+	if err := write(t.path, lines.Bytes()); err != nil {
+		t.log.WarnContext(ctx, "events can't be saved, and stay in memory", slog.Any("error", err))
+		*f = file{appended: rewriteAfter, failed: time.Now()}
+	}
+}
+
+// appendFile does not wait for the disk, which the store's log needs.
+func appendFile(path string, data []byte) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND, 0) //nolint:gosec // the server's own state
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(data)
+	return errors.Join(err, f.Close())
+}

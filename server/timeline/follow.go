@@ -1,0 +1,135 @@
+package timeline
+
+import (
+	"context"
+	"fmt"
+	"hash/fnv"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Follow records what hosts change in the state, until ctx ends. Every server does so, with the
+// same IDs, so that nothing depends on who leads.
+func (t *Timeline) Follow(ctx context.Context, st *state.State) error {
+	for before := st.Snapshot(); ; {
+		select {
+		case <-st.Changed(before):
+		case <-ctx.Done():
+			return nil
+		}
+		after, changes, listed := st.Changes(before)
+		s := step{t, before, after, changes, listed}
+		compare(s, state.Instances, registration)
+		compare(s, state.InstanceStatuses, health)
+		compare(s, state.Leases, contact)
+		compare(s, state.NodeIdentities, identity)
+		before = after
+	}
+}
+
+// ID returns the ID of an event that several servers may record, from what tells it apart.
+func ID(parts ...any) string {
+	h := fnv.New128a()
+	_, _ = fmt.Fprintln(h, parts...) // a hash takes everything
+	return fmt.Sprintf("%x", h.Sum(nil))
+}
+
+// step is the way from one snapshot to a later one. Unless the changes are listed, anything
+// may differ.
+type step struct {
+	timeline      *Timeline
+	before, after *state.Snapshot
+	changes       []state.Change
+	listed        bool
+}
+
+// compare records what describe has a summary for. It gets nil for a record that is absent.
+func compare[K comparable, V any](s step, table *state.Table[K, V], describe func(key K, was, is *V) client.TimelineEvent) {
+	var keys []K
+	if !s.listed {
+		keys = append(table.Keys(s.before), table.Keys(s.after)...)
+	}
+	for _, c := range s.changes {
+		if key, ok := table.Key(c); ok {
+			keys = append(keys, key)
+		}
+	}
+	for _, key := range keys {
+		var was, is *V
+		old, existed := table.Get(s.before, key)
+		now, exists := table.Get(s.after, key)
+		revision := old.Revision
+		if existed {
+			was = &old.Value
+		}
+		if exists {
+			is, revision = &now.Value, now.Revision
+		}
+		if old.Err != nil || now.Err != nil || slices.Equal(old.Raw, now.Raw) {
+			continue
+		}
+		if e := describe(key, was, is); e.Summary != "" {
+			e.ID, e.Revision = ID(s.after.Position().Generation, revision, exists, table.Path(key)), now.Revision
+			s.timeline.Record(e)
+		}
+	}
+}
+
+// About returns an event about an instance. what completes a sentence about it.
+func About(kind string, key catalog.InstanceKey, what string) client.TimelineEvent {
+	return client.TimelineEvent{
+		Kind: kind, Service: key.Service.String(), Node: key.Node,
+		Summary: fmt.Sprintf("instance %s of %s on %s %s", key.ID, key.Service.Short(), key.Node, what),
+	}
+}
+
+func registration(key catalog.InstanceKey, was, is *catalog.Instance) client.TimelineEvent {
+	if is == nil {
+		return About(client.TimelineRegistration, key, "was removed")
+	}
+	what := "was changed"
+	if was == nil {
+		what = "was registered"
+	}
+	if version := is.Meta["version"]; version != "" {
+		what += ", with version " + version
+	}
+	return About(client.TimelineRegistration, key, what)
+}
+
+func health(key catalog.InstanceKey, was, is *catalog.InstanceStatus) client.TimelineEvent {
+	// The first good verdict belongs to the registration.
+	if was == nil || is == nil || was.Health == is.Health || was.Health == catalog.HealthUnknown && is.Health == catalog.HealthPassing {
+		return client.TimelineEvent{}
+	}
+	return About(client.TimelineHealth, key, "is "+string(is.Health))
+}
+
+func contact(node string, was, is *catalog.Lease) client.TimelineEvent {
+	e := client.TimelineEvent{Kind: client.TimelineHealth, Node: node}
+	switch {
+	case was == nil:
+	case is == nil:
+		e.Kind, e.Summary = client.TimelineRegistration, "node "+node+" has left"
+	case is.Lost && !was.Lost:
+		e.Summary = "node " + node + " is out of touch"
+	case was.Lost && !is.Lost:
+		e.Summary = "node " + node + " is back"
+	}
+	return e
+}
+
+func identity(node string, was, is *state.NodeIdentity) client.TimelineEvent {
+	e := client.TimelineEvent{Kind: client.TimelineCertificate, Node: node}
+	switch {
+	case is == nil || len(is.Keys) == 0:
+	case was == nil || !was.Since.Equal(is.Since):
+		e.Summary = "node " + node + " has joined, and got its certificate"
+	case !slices.Contains(was.Keys, is.Keys[0]):
+		e.Summary = "node " + node + " has renewed its certificate"
+	}
+	return e
+}

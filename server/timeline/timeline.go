@@ -1,0 +1,128 @@
+// Package timeline remembers what happened to the mesh. Each server has all events, in a file
+// of its own, and sends the others those that they may lack. They are not in the store: an
+// event needs no agreement, must not cost a commit, and matters most when there is no leader.
+package timeline
+
+import (
+	"cmp"
+	"crypto/rand"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	// Kept is how long events are remembered.
+	Kept = 30 * 24 * time.Hour
+	// PerKind is how many are remembered of each kind, so that a flapping check pushes out
+	// no change of an intention.
+	PerKind = 4000
+	// slack is how many events come between two prunings.
+	slack      = 4000
+	maxSummary = 512
+)
+
+// entry is an event with its number in the order in which this process has learned them.
+type entry struct {
+	client.TimelineEvent
+	seq uint64
+}
+
+// Timeline is safe for concurrent use. Make it with New.
+type Timeline struct {
+	path    string
+	log     *slog.Logger
+	session string
+	wake    chan struct{}
+
+	mu      sync.Mutex
+	entries []*entry // by seq; they never change
+	byID    map[string]*entry
+	floor   map[string]time.Time // by kind: events up to then found no room
+	seq     uint64
+	pruned  uint64 // seq at the last pruning
+}
+
+// New returns an empty timeline, which Run keeps in a file.
+func New(path string, log *slog.Logger) *Timeline {
+	return &Timeline{path: path, log: log, session: rand.Text(), wake: make(chan struct{}, 1), byID: map[string]*entry{}, floor: map[string]time.Time{}}
+}
+
+// Record adds an event, and waits for neither disk nor network. Time and ID may be empty. Of
+// events with the same ID the earliest one stays, so all servers may record what all can see.
+func (t *Timeline) Record(e client.TimelineEvent) {
+	now := time.Now()
+	if e.ID == "" {
+		e.ID = rand.Text()
+	}
+	if e.Time.IsZero() {
+		e.Time = now
+	}
+	e.Time, e.Summary = e.Time.UTC(), strings.ToValidUTF8(e.Summary[:min(len(e.Summary), maxSummary)], "")
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if known := t.byID[e.ID]; known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[e.Kind]) {
+		return
+	}
+	t.seq++
+	one := &entry{e, t.seq}
+	t.entries, t.byID[e.ID] = append(t.entries, one), one
+	if t.seq-t.pruned >= slack {
+		t.prune(now)
+	}
+	select {
+	case t.wake <- struct{}{}:
+	default:
+	}
+}
+
+func newestFirst(a, b *entry) int {
+	if order := b.Time.Compare(a.Time); order != 0 {
+		return order
+	}
+	return cmp.Compare(a.ID, b.ID)
+}
+
+func (t *Timeline) replaced(e *entry) bool { return t.byID[e.ID] != e }
+
+func (t *Timeline) prune(now time.Time) {
+	t.entries = slices.DeleteFunc(t.entries, t.replaced)
+	seen := map[string]int{}
+	for _, e := range slices.SortedFunc(slices.Values(t.entries), newestFirst) {
+		if seen[e.Kind]++; seen[e.Kind] == PerKind+1 && e.Time.Before(now) {
+			t.floor[e.Kind] = e.Time
+		}
+		if seen[e.Kind] > PerKind || now.Sub(e.Time) > Kept {
+			delete(t.byID, e.ID)
+		}
+	}
+	t.entries, t.pruned = slices.DeleteFunc(t.entries, t.replaced), t.seq
+}
+
+// after returns the entries with a higher seq.
+func (t *Timeline) after(seq uint64) []*entry {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	i, _ := slices.BinarySearchFunc(t.entries, seq+1, func(e *entry, seq uint64) int { return cmp.Compare(e.seq, seq) })
+	return slices.DeleteFunc(slices.Clone(t.entries[i:]), t.replaced)
+}
+
+// List returns the newest of the events that are wanted. wanted must not change them.
+func (t *Timeline) List(limit int, wanted func(*client.TimelineEvent) bool) client.Timeline {
+	oldest := time.Now().Add(-Kept)
+	all := slices.DeleteFunc(t.after(0), func(e *entry) bool { return e.Time.Before(oldest) || !wanted(&e.TimelineEvent) })
+	slices.SortFunc(all, newestFirst)
+	return client.Timeline{Events: events(all[:min(len(all), limit)]), Total: len(all)}
+}
+
+func events(entries []*entry) []client.TimelineEvent {
+	out := make([]client.TimelineEvent, len(entries))
+	for i, e := range entries {
+		out[i] = e.TimelineEvent
+	}
+	return out
+}
