@@ -219,6 +219,8 @@ func verdictOf(reason l7.Reason) flow.Verdict {
 	switch reason {
 	case l7.Denied, l7.PolicyChanged:
 		return flow.Denied
+	case l7.RateLimited:
+		return flow.Limited
 	case l7.None, l7.ClientGone, l7.EarlyResponse, l7.Superseded:
 		return flow.Passed
 	default:
@@ -230,6 +232,9 @@ func verdictOf(reason l7.Reason) flow.Verdict {
 func (p *Plane) connectionRefused(c *connection, reason Reason) {
 	p.logConnection(c, 0, 0, reason)
 	verdict := flow.Failed
+	if reason == ReasonRateLimited {
+		verdict = flow.Limited
+	}
 	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonRevoked || reason == ReasonNotHTTP {
 		verdict = flow.Denied
 		if !c.target.IsZero() {

@@ -100,6 +100,9 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/snapshot":            nobody,
 	"GET /v1/audit":               nobody,
 
+	"GET /v1/intentions/suggest": "shop:SAO",
+	"POST /v1/intentions/plan":   "shop:SAO", // the destinations are in the body
+
 	"GET /v1/routes":                       readers + " shop:SAO api:SAO",
 	"GET /v1/routes/{namespace}/{name}":    readers + " shop:S",
 	"PUT /v1/routes/{namespace}/{name}":    "shop:S",

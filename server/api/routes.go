@@ -213,6 +213,13 @@ func (a *API) routes() []route {
 		{http.MethodGet, "/v1/flows", acl.Read, acl.Service, some, a.flows, operation{
 			summary: "The traffic of a time that has passed", answer: flow.Report{}, query: windowParameters(),
 		}},
+		{http.MethodGet, "/v1/intentions/suggest", acl.Tap, acl.Service, tapped, a.suggest, operation{
+			summary: "Propose the least intentions that cover the recorded calls", answer: client.Suggestion{}, query: suggestParameters(),
+		}},
+		{http.MethodPost, "/v1/intentions/plan", acl.Tap, acl.Service, some, a.planIntentions, operation{
+			summary: "Tell which recorded calls a change of intentions would break or open", body: client.PlanRequest{}, answer: client.Impact{},
+			errors: absent, limit: maxApply,
+		}},
 		// Each event is authorized by itself.
 		{http.MethodGet, "/v1/events", acl.Read, acl.Self, nil, a.timelineEvents, operation{
 			summary: "What happened to the mesh, the newest first", answer: client.Timeline{}, query: eventParameters(),

@@ -31,6 +31,7 @@ func IntentionCommand(a *cli.App) *cobra.Command {
 				return getFlags{}.get(cmd.Context(), a, client.KindIntention, args)
 			},
 		},
+		suggestCommand(a), planCommand(a),
 		listIntentions(a), deleteIntention(a), traffic.CheckCommand(a), historyCommand(a), undoCommand(a, client.KindIntention, "intentions", (*client.Client).Undo),
 	)
 }

@@ -1,0 +1,131 @@
+package api
+
+import (
+	"fmt"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/state"
+)
+
+func suggestParameters() []parameter {
+	return append(flowParameters("src", "dst"), windowStart,
+		parameter{"denied", "cover the calls that did not pass, too", boolean},
+		parameter{"no_rules", "allow whole ports, without rules for HTTP", boolean})
+}
+
+// policyReader is for answers that show both the paths and the intentions of a destination.
+func (a *API) policyReader(c *call) flows.Reader {
+	reader := a.flowReader(c, flow.ByCall)
+	taps := reader.Call
+	reader.Call = func(one *flow.Call) bool {
+		return taps(one) && c.may(acl.Read, acl.Intention, a.serviceOf(one.Destination))
+	}
+	return reader
+}
+
+func (a *API) suggest(c *call) (any, error) {
+	w, err := a.window(c, suggestParameters(), "denied", "no_rules")
+	if err != nil {
+		return nil, err
+	}
+	q := client.SuggestQuery{Source: w.Source, Destination: w.Destination, Since: w.Since}
+	for name, on := range map[string]*bool{"denied": &q.Denied, "no_rules": &q.NoRules} {
+		if *on, err = boolParameter(c.URL.Query(), name); err != nil {
+			return nil, err
+		}
+	}
+	if err := c.authorize(acl.Read, acl.Intention, tapped(c.Request)); err != nil {
+		return nil, err
+	}
+	s, err := a.fresh(c)
+	if err != nil {
+		return nil, err
+	}
+	suggestion, err := a.cfg.Flows.Suggest(c.Context(), a.policyReader(c), s, q)
+	if c.what.Some && c.mayPlan(acl.Request{Namespace: c.what.Namespace}) != nil {
+		suggestion.Notes = append(suggestion.Notes, "only the destinations are covered that you may tap, and whose intentions you may read")
+	}
+	return suggestion, memoryError(err)
+}
+
+func (c *call) mayPlan(destination acl.Request) error {
+	if err := c.authorize(acl.Tap, acl.Service, destination); err != nil {
+		return err
+	}
+	return c.authorize(acl.Read, acl.Intention, destination)
+}
+
+func (a *API) planIntentions(c *call) (any, error) {
+	req, err := body[client.PlanRequest](c, "plan")
+	if err != nil {
+		return nil, err
+	}
+	change, err := a.plannedChange(req)
+	if err != nil {
+		return nil, err
+	}
+	s, err := a.fresh(c)
+	if err != nil {
+		return nil, err
+	}
+	if req.Only {
+		if err := c.mayPlan(acl.Request{}); err != nil {
+			return nil, err
+		}
+	}
+	for key := range state.Intentions.All(s) {
+		if _, named := change[key]; named || !req.Only && req.Prune == "" {
+			continue
+		}
+		if member, _ := state.SetMembers.Get(s, memberOf(client.IntentionRef(key))); req.Only || member.Value.Set == req.Prune {
+			change[key] = nil
+		}
+	}
+	for key, spec := range change {
+		// Refused, not filtered: "nothing breaks" must not mean "nothing that you may see".
+		if err := c.mayPlan(acl.Request{Namespace: key.DestinationNamespace, Name: key.Destination}); err != nil {
+			return nil, err
+		}
+		if _, stored := state.Intentions.Get(s, key); spec == nil && !stored {
+			return nil, notFound(client.KindIntention, key.String(), nil)
+		}
+	}
+	impact, err := a.cfg.Flows.Plan(c.Context(), a.policyReader(c), s, change, req.Since)
+	return impact, memoryError(err)
+}
+
+// plannedChange checks the intentions that a request names.
+func (a *API) plannedChange(req client.PlanRequest) (flows.Change, error) {
+	var p catalog.Problems
+	change := flows.Change{}
+	add := func(at, source, destination string, spec *intentions.Intention) {
+		key, err := intentions.ParseKey(source, destination)
+		key = key.In(a.cfg.Info.TrustDomain)
+		if _, twice := change[key]; err != nil {
+			p.Add(at, "%v", err)
+		} else if twice {
+			p.Add(at, "%s is named twice: remove one", key)
+		}
+		change[key] = spec
+	}
+	for n, i := range req.Intentions {
+		at := fmt.Sprintf("intentions[%d]", n)
+		if err := i.Validate(); err != nil {
+			p.Under(at, err)
+		} else {
+			add(at, i.Source, i.Destination, &i)
+		}
+	}
+	for n, name := range req.Delete {
+		add(fmt.Sprintf("delete[%d]", n), name.Source, name.Destination, nil)
+	}
+	if err := p.Err(); err != nil {
+		return nil, invalid("plan", err)
+	}
+	return change, nil
+}
