@@ -70,7 +70,7 @@ func (f *farSide) dial(ctx context.Context) Reason {
 		}
 		f.conn.endpoint = e.key.Instance
 		conn, err := f.plane.dialEndpoint(ctx, e, alpn)
-		f.plane.countDial(e, err)
+		f.plane.countDial(f.conn, e, err)
 		if err == nil {
 			f.endpoint, f.server = e, conn
 			f.opened(conn, f.to.zones[i])

@@ -60,6 +60,7 @@ type connection struct {
 	endpoint    string        // of a TCP session
 	port        string        // of the destination, unless it is outbound HTTP
 	subset      string
+	turnedAway  bool // by the destination's proxy, which has counted that
 	zone        *metrics.ZoneBytes
 	// protocol is what was detected, and serverName the name that a TLS client asks for; empty if nothing was detected.
 	protocol, serverName string

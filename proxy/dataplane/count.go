@@ -2,6 +2,7 @@ package dataplane
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"time"
 
@@ -131,7 +132,8 @@ func (p *Plane) countAttempt(r *request) {
 }
 
 // countDial holds an attempt to open a TCP session against its instance.
-func (p *Plane) countDial(e *endpoint, err error) {
+func (p *Plane) countDial(c *connection, e *endpoint, err error) {
+	c.turnedAway = errors.Is(err, errTurnedAway)
 	o := meter.Outcome{Side: tally.Attempt, Decision: flow.Passed}
 	if err != nil {
 		if isOurFault(err) {
@@ -158,7 +160,11 @@ func (p *Plane) countSession(c *connection, verdict flow.Verdict) {
 	case verdict == flow.Passed:
 		o.Side = tally.Sent
 	default:
-		p.unsent(c, nil, meter.Link{Source: c.source, Destination: c.target}, &o).Counter(&o).Session()
+		edge := p.unsent(c, nil, meter.Link{Source: c.source, Destination: c.target}, &o)
+		if c.turnedAway {
+			o.Side = tally.Sent
+		}
+		edge.Counter(&o).Session()
 		return
 	}
 	p.callsOn(c).Counter(&o).Session()

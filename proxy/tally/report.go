@@ -14,13 +14,15 @@ type witnesses struct {
 	sent     uint64 // calls, by the callers
 	served   uint64 // calls that no caller had a reason to repeat, by the destination
 	observed bool
+	// turnedAway says that the destination has refused TCP sessions, which callers need not notice.
+	turnedAway bool
 }
 
 // side returns whose rows count. Callers see each request once however often they retry
 // it, and they see what never arrived. The destination's word counts if it has served
 // clearly more than they know of: then callers are of another mesh, or their hosts are gone.
 func (w witnesses) side(by flow.View) Side {
-	if w.sent == 0 || w.served > w.sent+w.sent/50 || w.observed && by == flow.ByCall {
+	if w.sent == 0 || w.turnedAway || w.served > w.sent+w.sent/50 || w.observed && by == flow.ByCall {
 		return Received
 	}
 	return Sent
@@ -46,6 +48,7 @@ func (t Table) once(by flow.View) Table {
 			w.sent += v.Calls()
 		case Received:
 			w.served += v.Calls() - min(v.Errors+v.Limited, v.Calls())
+			w.turnedAway = w.turnedAway || v.Sessions > 0 && v.Errors+v.Denied+v.Limited > v.Requests
 			w.observed = w.observed || k.Observation.Would != ""
 		default:
 		}

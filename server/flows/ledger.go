@@ -83,7 +83,8 @@ type ledger struct {
 // add notes a use. now keeps a host's wrong clock from making one last for ever.
 func (l *ledger) add(k *tally.Key, use tally.Use, now time.Time) {
 	use = tally.Use{First: min(use.First, now.Unix()), Last: min(use.Last, now.Unix())}
-	if k.Decision == flow.Refused || use.Last < now.Add(-flow.UsesKept).Unix() {
+	// Only the destination knows whether a TCP session was let in.
+	if k.Decision == flow.Refused || k.Side == tally.Sent && k.Method == "" || use.Last < now.Add(-flow.UsesKept).Unix() {
 		return
 	}
 	l.mu.Lock()

@@ -79,9 +79,9 @@ func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, cha
 	return impact, nil
 }
 
-// weigh lists a call if a change matters to it. One that was always denied has nothing to break.
+// weigh lists a call if a change matters to it. One that never passed has nothing to break.
 func weigh(impact *client.Impact, c *recorded, was, would ruling) {
-	passes := was.allowed != none && (c.passed() || c.was[undecided])
+	passes := was.allowed != none && c.passed()
 	fails := was.allowed == none || was.allowed == some && c.was[denied]
 	one := client.AffectedCall{Call: c.Call, Count: c.count, First: tally.Time(c.use.First), Last: tally.Time(c.use.Last), Why: would.why}
 	switch {

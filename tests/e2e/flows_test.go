@@ -134,7 +134,7 @@ func TestFlowMemory(t *testing.T) {
 	}
 	counted := func(when string) {
 		t.Helper()
-		for _, from := range [][]string{nil, {"--local", "--agent", s.web.Path("agent.sock")}, {"--local", "--agent", s.api.Path("agent.sock")}} {
+		for _, from := range [][]string{nil, {"--local", "--agent-socket", s.web.Path("agent.sock")}, {"--local", "--agent-socket", s.api.Path("agent.sock")}} {
 			eventually(t, 20*time.Second, fmt.Sprint(when, from), func() string {
 				r := s.server.Run("meshctl", append([]string{"--addr", s.admin(), "flows", "-o", "json"}, from...)...)
 				var report flow.Report
