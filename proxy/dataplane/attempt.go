@@ -29,6 +29,7 @@ type attempt struct {
 	undelivered  bool      // the application has got no byte of it
 	vouched      bool      // its proxy says so
 	local        bool      // it failed because of this host
+	headed       bool      // a final head came
 	injected     bool
 	retried      bool // the failure has had its retries further down
 	pushedBack   bool
@@ -46,7 +47,7 @@ func (a *attempt) noteError(e *l7.Error, grpc bool) {
 
 // noteHead reads the final head from the destination's proxy, and removes what that says to this one only.
 func (a *attempt) noteHead(head *l7.ResponseHead, grpc bool) {
-	a.status = head.Status
+	a.status, a.headed = head.Status, true
 	if _, marked := head.Fields.Known(http1.MeshHeader); marked {
 		head.Fields = slices.DeleteFunc(head.Fields, a.noteMark)
 	}

@@ -118,9 +118,11 @@ func (p *Plane) countAttempt(r *request) {
 	}
 	o := meter.Outcome{Side: tally.Attempt, Class: 2, Decision: verdictOf(try.reason)}
 	switch {
-	case try.local && o.Decision == flow.Failed:
+	case try.local && o.Decision == flow.Failed && try.reason != l7.Timeout:
 		return
-	case try.reason != l7.None && o.Decision != flow.Failed: // refused on purpose, or given up by the client
+	case !try.headed && o.Decision == flow.Passed:
+		o.Class = 0 // the client has given up
+	case try.reason != l7.None && o.Decision != flow.Failed: // refused on purpose, or left by the client in its body
 	case try.status >= 500 || serverFault(try.code):
 		o.Class = 5
 	}

@@ -22,6 +22,9 @@ type Counts struct {
 	// and no part of the sum. Only the callers' proxies know these two.
 	Injected uint64 `json:"injected,omitempty"`
 	Retries  uint64 `json:"retries,omitempty"`
+	// Abandoned are attempts at an instance that the client gave up before an answer came.
+	// They are no errors.
+	Abandoned uint64 `json:"abandoned,omitempty"`
 	// Latency is of the requests that were not refused.
 	Latency Sketch `json:"-"`
 }
@@ -39,6 +42,7 @@ func (c *Counts) Add(o Counts) {
 	c.Observed += o.Observed
 	c.Injected += o.Injected
 	c.Retries += o.Retries
+	c.Abandoned += o.Abandoned
 	c.Latency.Add(o.Latency)
 }
 

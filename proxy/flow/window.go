@@ -197,7 +197,8 @@ type Call struct {
 type Flow struct {
 	Time time.Time `json:"time,omitzero"`
 	Call
-	// Decision is Failed if a proxy ended the call before an intention decided.
+	// Decision is Failed if a proxy ended the call before an intention decided, and Refused
+	// if a process called that is not the source's workload.
 	Decision    Verdict     `json:"decision,omitempty"`
 	Observation Observation `json:"observation,omitzero"`
 	// Class is the status / 100; 0 without a response.

@@ -77,6 +77,8 @@ func (c *Counter) take(k *tally.Key, counts *flow.Counts, bins *[flow.Bins]uint6
 		counts.Limited, counts.Latency = counts.Calls(), flow.Sketch{}
 	case o.Class == 5:
 		counts.Errors = counts.Calls()
+	case o.Class == 0 && o.Side == tally.Attempt:
+		counts.Abandoned = counts.Requests
 	case o.Class == 0:
 		counts.Errors = counts.Requests
 	}

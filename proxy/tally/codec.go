@@ -34,7 +34,7 @@ func (k *Key) texts() [18]*string {
 }
 
 // numbers are those of a row, the frequent ones first.
-type numbers [17]uint64
+type numbers [18]uint64
 
 //nolint:gosec // none is negative, and Scan refuses one that was
 func numbersOf(k *Key, v *Value) numbers {
@@ -42,6 +42,7 @@ func numbersOf(k *Key, v *Value) numbers {
 		uint64(k.Side), uint64(k.Class), uint64(v.First), uint64(max(v.Last-v.First, 0)), uint64(v.Latency.First), uint64(len(v.Latency.Counts)),
 		v.Requests, v.Sessions, v.Errors, v.Denied, v.Limited, v.Observed, v.Injected, v.Retries, uint64(k.Time),
 		uint64(k.Source.Kind ^ spiffe.KindService), uint64(k.Destination.Kind ^ spiffe.KindService), // 0 for nearly all
+		v.Abandoned,
 	}
 }
 
@@ -55,6 +56,7 @@ func (n *numbers) into(k *Key, v *Value, bins []uint64) bool {
 	*v = Value{First: int64(n[2]), Last: int64(n[2] + n[3]), Counts: flow.Counts{
 		Latency:  flow.Sketch{First: int(n[4]), Counts: bins[:n[5]]},
 		Requests: n[6], Sessions: n[7], Errors: n[8], Denied: n[9], Limited: n[10], Observed: n[11], Injected: n[12], Retries: n[13],
+		Abandoned: n[17],
 	}}
 	return true
 }
