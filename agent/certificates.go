@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/meshd/meshd/agent/certfile"
 	"github.com/meshd/meshd/agent/changes"
@@ -11,9 +12,13 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
+// reloadSettle keeps a rotation, whose steps take milliseconds, from overtaking an application.
+const reloadSettle = 2 * time.Second
+
 func (h *host) newCertificates() *certfile.Keeper {
 	return certfile.New(certfile.Config{
-		Log: h.log, Dir: h.dir, Wanted: h.certificateFiles, Sources: []changes.Source{h.registry.Changed, h.leaves.Changed, h.rootsChanged.Next},
+		Log: h.log, Dir: h.dir, Settle: reloadSettle, Wanted: h.certificateFiles,
+		Sources: []changes.Source{h.registry.Changed, h.leaves.Changed, h.rootsChanged.Next},
 	})
 }
 

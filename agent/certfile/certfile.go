@@ -38,6 +38,9 @@ type Config struct {
 	// Wanted returns the files by instance. Sources say when that has changed.
 	Wanted  func() map[string]Files
 	Sources []changes.Source
+	// Settle is how long an application may still be reading after its reload: most commands
+	// only send a signal. So long the files stay as they are, and are not Current.
+	Settle time.Duration
 }
 
 // Keeper writes the files of a host. It is safe for concurrent use.
@@ -172,6 +175,10 @@ func (k *Keeper) reload(ctx context.Context, key string, i instance, files Files
 	defer k.changed.Announce()
 	if output, err := files.reload(ctx); err == nil {
 		k.cfg.Log.InfoContext(ctx, "new certificate files", slog.String("instance", key))
+		select {
+		case <-ctx.Done():
+		case <-time.After(k.cfg.Settle):
+		}
 		i.loaded, i.reloading, i.reloaded, i.retryAt = files.digest(), false, true, time.Time{}
 		k.set(key, i)
 		k.wake.Announce()
