@@ -31,7 +31,7 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 			s.Drop("", "the mesh has no callers of other peers or partitions")
 			continue
 		}
-		t.readIntention(s, pair{t.pattern(s, "Name", cmp.Or(s.Text("Namespace"), o.Text("Namespace"))), destination}, o.Has("JWT"))
+		t.readIntention(s, pair{t.pattern(s, "Name", cmp.Or(s.Text("Namespace"), o.Text("Namespace"))), destination}, o)
 	}
 }
 
@@ -42,13 +42,14 @@ func (t *translator) legacyIntention(o consul.Object) {
 		return
 	}
 	o.Skip("JWT")
-	t.readIntention(o, pair{t.pattern(o, "SourceName", o.Text("SourceNS")), t.pattern(o, "DestinationName", o.Text("DestinationNS"))}, o.Has("JWT"))
+	t.readIntention(o, pair{t.pattern(o, "SourceName", o.Text("SourceNS")), t.pattern(o, "DestinationName", o.Text("DestinationNS"))}, o)
 }
 
-func (t *translator) readIntention(o consul.Object, key pair, jwt bool) {
+func (t *translator) readIntention(o consul.Object, key pair, entry consul.Object) {
+	jwt := entry.Has("JWT")
 	skipBookkeeping(o)
 	o.Skip("Type", "SourceType", "Description", "Meta", "LegacyMeta")
-	i := &intention{from: o, jwt: jwt}
+	i := &intention{from: o, entry: entry, jwt: jwt}
 	for _, p := range o.Objects("Permissions") {
 		p.Skip("JWT")
 		i.permissions = append(i.permissions, permission{from: p, allow: readAction(p), jwt: p.Has("JWT"), match: readMatch(p.Object("HTTP"))})
@@ -172,22 +173,25 @@ func (t *translator) intentions() {
 		if out.Rules = t.translatePermissions(i); len(out.Rules) == 0 {
 			out.Action = actionOf(i.allow)
 		}
+		if tokens := t.tokens(i.entry); len(tokens) == 1 && out.Action != intentions.Deny && key.destination.Name != "*" {
+			out.JWT = tokens[0]
+		}
 		doubt := ""
 		if err := out.Validate(); err != nil {
 			doubt = oneLine(err.Error())
 		} else if unknown := i.from.Unread(); len(unknown) > 0 {
 			doubt = strings.Join(unknown, ", ") + " is not known"
-		} else if i.jwt && out.Action != intentions.Deny {
-			doubt = "it demands a JWT, which the mesh does not check"
+		} else if i.jwt && out.JWT == nil && out.Action != intentions.Deny {
+			doubt = "it demands a JWT of a provider that was not imported, of several, or for a wildcard destination"
 		}
 		if doubt != "" {
-			out.Action, out.Rules = intentions.Deny, nil
+			out.Action, out.Rules, out.JWT = intentions.Deny, nil, nil
 			i.from.Change("", "%s → %s became a deny: %s", out.Source, out.Destination, doubt)
 		}
 		if i.from.Has("Meta", "LegacyMeta") {
 			i.from.Drop("Meta", "an intention of the mesh has only a reason")
 		}
-		if len(i.permissions) > 0 {
+		if len(i.permissions) > 0 || out.JWT != nil {
 			t.needHTTP[key.destination] = true
 		}
 		t.emit("intention", key.destination, out)
@@ -207,8 +211,16 @@ func (t *translator) intentions() {
 func (t *translator) translatePermissions(i *intention) (rules []intentions.Rule) {
 	for _, p := range i.permissions {
 		r := p.rule()
-		if r.Action = actionOf(p.allow && !p.jwt); p.jwt {
-			p.from.Change("JWT", "the rule denies all that it matches: the mesh does not check JWTs")
+		r.Action = actionOf(p.allow && !p.jwt)
+		switch tokens := t.tokens(p.from); {
+		case p.allow && len(tokens) > 0: // r follows them, so that no later rule lets it pass without a token
+			for _, token := range tokens {
+				with := r
+				with.Action, with.JWT = intentions.Allow, token
+				rules = append(rules, with)
+			}
+		case p.jwt:
+			p.from.Change("JWT", "the rule denies all that it matches: its condition on the JWT was not imported")
 		}
 		rules = append(rules, r)
 	}

@@ -39,7 +39,7 @@ func entryKinds() []entryKind {
 		{api.TCPRoute, gateway},
 		{api.InlineCertificate, gateway},
 		{api.FileSystemCertificate, gateway},
-		{api.JWTProvider, "intentions of the mesh do not check JWTs"},
+		{api.JWTProvider, ""},
 		{api.MeshConfig, "the mesh always uses TLS 1.3 and checks every reading of a path"},
 		{api.ExportedServices, peers},
 		{api.SamenessGroup, peers},
@@ -73,6 +73,7 @@ type translator struct {
 	defaults             map[string]map[string]bool // the values of the settings that make the default policy
 	// called are the services that need a port, needHTTP those that need HTTP on it.
 	called, needHTTP map[catalog.Name]bool
+	audiences        map[string][]string // of the JWT providers that were translated
 }
 
 // Translate is deterministic. Its error has all that Consul would refuse too, each with its file.
@@ -96,6 +97,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.sort(d)
 	}
 	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
+	t.jwtProviders()
 	t.readHosts()  // before subsets, which mark instances
 	t.traffic()    // before services: it says which need HTTP
 	t.intentions() // likewise
@@ -211,6 +213,8 @@ func (t *translator) entry(o consul.Object) {
 		}
 	case strings.Contains(o.Text("Name")+o.Text("Namespace"), "*"):
 		o.Fail("Name", "only intentions can have a wildcard")
+	case kind == api.JWTProvider:
+		t.keep(kind, catalog.Name{Name: t.label(kind, o.Text("Name"))}, o)
 	case kind == api.ProxyDefaults:
 		t.keep(kind, catalog.Name{}, o)
 	default:

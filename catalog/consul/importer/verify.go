@@ -27,7 +27,7 @@ func (p pair) compare(o pair) int {
 }
 
 type intention struct {
-	from        consul.Object
+	from, entry consul.Object // the entry has the field JWT
 	allow, jwt  bool
 	permissions []permission
 }
@@ -185,7 +185,7 @@ func (r *Result) Decide(specs []any, each func(Decision)) error {
 				}
 			}
 		}
-		policy, err := intentions.Compile(trustDomain, destination, own)
+		policy, err := intentions.Facts{Labels: m.labels, ObserveUntil: m.observed[destination.Namespace]}.Compile(trustDomain, destination, own)
 		if err != nil {
 			return err
 		}
@@ -196,10 +196,10 @@ func (r *Result) Decide(specs []any, each func(Decision)) error {
 			}
 			for _, port := range m.ports[destination] {
 				for _, req := range requests {
-					allowed := policy.Decide(intentions.Request{
+					verdict := meshVerdict(policy, intentions.Request{
 						Source: spiffe.Service(trustDomain, source.Namespace, source.Name), Destination: destination, Port: port, Now: now, HTTP: req.http(),
-					}).Allowed
-					each(Decision{source, destination, port, req, r.rules.decide(theirs, req), string(actionOf(allowed))})
+					})
+					each(Decision{source, destination, port, req, r.rules.decide(theirs, req), verdict})
 				}
 			}
 		}
@@ -211,10 +211,12 @@ func (r *Result) Decide(specs []any, each func(Decision)) error {
 type mesh struct {
 	intentions map[catalog.Name]map[catalog.Name][]intentions.Intention // by destination and source
 	ports      map[catalog.Name][]string                                // of every service that a side names
+	labels     map[string][]string
+	observed   map[string]time.Time // by namespace
 }
 
 func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
-	m := mesh{map[catalog.Name]map[catalog.Name][]intentions.Intention{}, map[catalog.Name][]string{}}
+	m := mesh{map[catalog.Name]map[catalog.Name][]intentions.Intention{}, map[catalog.Name][]string{}, map[string][]string{}, map[string]time.Time{}}
 	names = append(slices.Clone(names), catalog.Name{Namespace: catalog.DefaultNamespace, Name: Other})
 	for _, spec := range specs {
 		switch s := spec.(type) {
@@ -224,8 +226,22 @@ func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
 				return m, err
 			}
 			source, destination := catalog.Name{Namespace: key.SourceNamespace, Name: key.Source}, catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
+			if key.Label() != "" { // its rules are tried with every source
+				source = catalog.Name{Namespace: "*", Name: "*"}
+			}
 			put(m.intentions, destination, source, append(m.intentions[destination][source], s))
 			names = append(names, source, destination)
+		case intentions.Label:
+			m.labels[s.Name] = s.Services
+			for _, service := range s.Services {
+				if key, err := intentions.ParseKey(service, "*"); err == nil {
+					names = append(names, catalog.Name{Namespace: key.SourceNamespace, Name: key.Source})
+				}
+			}
+		case catalog.Namespace:
+			if s.Observe != nil {
+				m.observed[s.Name] = s.Observe.Until
+			}
 		case catalog.Service:
 			for _, p := range s.Ports {
 				m.ports[s.Ref()] = append(m.ports[s.Ref()], p.Name)
