@@ -131,7 +131,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 22 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 27 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})
@@ -213,6 +213,7 @@ func keys(m map[string]string) map[string]bool {
 // changeAll changes every resource of testdata/all.tf as people do with meshctl.
 func changeAll(t *testing.T, api *client.Client) {
 	t.Helper()
+	const otherIssuer = `"issuer":"other","jwks":"{\"keys\":[{\"kty\":\"OKP\",\"crv\":\"Ed25519\",\"x\":\"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo\"}]}"}`
 	request := client.ApplyRequest{}
 	for _, r := range []struct {
 		kind client.Kind
@@ -226,6 +227,11 @@ func changeAll(t *testing.T, api *client.Client) {
 		{client.KindIntention, `{"source":"spiffe://other.example.com/ns/default/svc/web","destination":"api","action":"allow"}`},
 		{client.KindIntention, `{"source":"stranger","destination":"client","action":"allow"}`},
 		{client.KindIntention, `{"source":"stranger","destination":"db","action":"allow"}`},
+		{client.KindIntention, `{"source":"label:pci","destination":"api","action":"allow"}`},
+		{client.KindLabel, `{"name":"nobody","services":["web"]}`},
+		{client.KindLabel, `{"name":"pci"}`},
+		{client.KindJWTProvider, `{"name":"sso",` + otherIssuer},
+		{client.KindJWTProvider, `{"name":"edge",` + otherIssuer},
 		{client.KindPolicy, `{"name":"operators","rules":[{"kinds":["operator"],"verbs":["write"]}]}`},
 		{client.KindPolicy, `{"name":"deployer","rules":[{"kinds":["node"],"name":"*","verbs":["write"]}]}`},
 		{client.KindJoinRule, `{"name":"nomad","jwt":{"audience":"other","jwks_url":"https://nomad.example.com"},"match":{"sub":"x"},"node":"x"}`},

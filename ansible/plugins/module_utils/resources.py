@@ -153,6 +153,8 @@ def split_name(name: str) -> list[str]:
 
 def split_source(source: str) -> list[str]:
     """Return the parts of a source, of which a SPIFFE ID has one more: its trust domain."""
+    if source.startswith("label:"):
+        return ["label:", source[len("label:") :]]
     if not source.startswith("spiffe://"):
         return split_name(source)
     domain, _slash, path = source[len("spiffe://") :].partition("/")

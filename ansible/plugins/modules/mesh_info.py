@@ -30,6 +30,8 @@ options:
       - nodes
       - services
       - instances
+      - labels
+      - jwt_providers
       - intentions
       - service_policies
       - routes
@@ -91,6 +93,8 @@ RESOURCES = (
     "nodes",
     "services",
     "instances",
+    "labels",
+    "jwt_providers",
     "intentions",
     "service_policies",
     "routes",

@@ -24,7 +24,8 @@ attributes:
 options:
   source:
     description:
-      - The service that calls, as C(web), C(ns/web), C(ns/*), C(*), or the SPIFFE ID of a service in another mesh.
+      - The service that calls, as C(web), C(ns/web), C(ns/*), C(*), C(label:NAME), or the SPIFFE ID of a service
+        in another mesh.
     type: str
     required: true
   destination:
@@ -39,8 +40,8 @@ options:
   rules:
     description:
       - Rules for HTTP requests, of which the first that matches decides. Everything else is denied.
-      - Each has an C(action), and can have C(methods), one of C(path), C(path_prefix) and C(path_regex), C(headers)
-        and C(upgrades).
+      - Each has an C(action), and can have C(methods), one of C(path), C(path_prefix) and C(path_regex), C(headers),
+        C(upgrades) and C(jwt).
     type: list
     elements: dict
   ports:
@@ -53,6 +54,18 @@ options:
   expires:
     description: The intention has no effect after this time, such as C(2030-01-31T18:00:00Z).
     type: str
+  jwt:
+    description: The end user's token that every request needs, with C(provider), C(audiences) and maybe C(claims).
+    type: dict
+  mode:
+    description: With C(observe), the intention decides nothing, and what it would change is counted.
+    type: str
+    choices: [enforce, observe]
+  observe:
+    description:
+      - A change that is only observed while the rest stays in force.
+      - It has C(action) or C(rules), and can have C(ports) and C(jwt).
+    type: dict
   state:
     description: Whether the intention should exist.
     type: str
@@ -107,12 +120,14 @@ from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     without_empty,
 )
 
-FIELDS = ("source", "destination", "action", "rules", "ports", "reason", "expires")
+FIELDS = ("source", "destination", "action", "rules", "ports", "reason", "expires", "jwt", "mode", "observe")
 
 
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the intention."""
     spec = without_empty({name: module.params[name] for name in FIELDS})
+    if spec.get("mode") == "enforce":
+        del spec["mode"]  # as meshctl intention enforce leaves it, and as older servers know it
     if module.params["state"] == "absent":
         return delete(module, api, [ref_of("intention", spec)])
     return apply(module, api, [{"kind": "intention", "spec": spec}])
@@ -129,6 +144,9 @@ def main() -> None:
             "ports": {"type": "list", "elements": "str"},
             "reason": {"type": "str"},
             "expires": {"type": "str"},
+            "jwt": {"type": "dict"},
+            "mode": {"type": "str", "choices": ["enforce", "observe"]},
+            "observe": {"type": "dict"},
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},
             **CONNECTION_OPTIONS,
         },

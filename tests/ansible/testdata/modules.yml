@@ -125,6 +125,26 @@
         - {state: absent}
       register: intentions
 
+    - name: Make a label
+      meshd.mesh.mesh_resource: {resources: [{kind: label, name: pci, services: [shop/*]}]}
+
+    - name: Observe it, enforce it, try a change, and delete the intention
+      meshd.mesh.mesh_intention:
+        source: label:pci
+        destination: api
+        action: allow
+        mode: "{{ item.mode | default(omit) }}"
+        observe: "{{ item.observe | default(omit) }}"
+        state: "{{ item.state | default(omit) }}"
+      loop:
+        - {mode: observe, change: created}
+        - {mode: enforce, change: updated}
+        - {change: unchanged}
+        - {observe: {action: deny}, change: updated}
+        - {state: absent, change: deleted}
+      register: labeled
+      failed_when: labeled.changes[0].change != item.change
+
     - name: Drain a host and let it work again
       meshd.mesh.mesh_node: {name: vm-2, drained: "{{ item }}", reason: OPS-77}
       loop: [true, true, false]

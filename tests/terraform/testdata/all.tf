@@ -1,6 +1,32 @@
 # Each resource of the provider twice: with nothing but what it needs, and with everything.
 resource "mesh_namespace" "bare" { name = "batch" }
-resource "mesh_namespace" "full" { name = "shop" }
+resource "mesh_namespace" "full" {
+  name    = "shop"
+  observe = { until = "2020-01-31T18:00:00+02:00", reason = "OPS-1" }
+}
+
+resource "mesh_label" "bare" { name = "nobody" }
+resource "mesh_label" "full" {
+  name        = "pci"
+  description = "may see cards"
+  services    = ["web", "default/*"]
+}
+
+locals {
+  jwks = jsonencode({ keys = [{ kty = "OKP", crv = "Ed25519", x = "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo" }] })
+}
+resource "mesh_jwt_provider" "bare" {
+  name   = "sso"
+  issuer = "sso"
+  jwks   = local.jwks
+}
+resource "mesh_jwt_provider" "full" {
+  name       = "edge"
+  issuer     = "edge"
+  jwks       = local.jwks
+  clock_skew = "0s"
+  header     = "X-User"
+}
 
 resource "mesh_node" "bare" { name = "vm-1" }
 resource "mesh_node" "full" {
@@ -41,6 +67,17 @@ resource "mesh_intention" "full" {
       ]
     },
   ]
+}
+
+resource "mesh_intention" "observed" {
+  source      = "label:${mesh_label.full.name}"
+  destination = "api"
+  action      = "allow"
+  mode        = "enforce"
+  jwt         = { provider = mesh_jwt_provider.bare.name, audiences = ["shop", "api"] }
+  observe = {
+    rules = [{ action = "allow", jwt = { provider = mesh_jwt_provider.full.name, audiences = ["*"], claims = [{ name = "groups", exact = "ops" }] } }]
+  }
 }
 
 resource "mesh_intentions" "bare" {
