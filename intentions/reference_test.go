@@ -29,12 +29,12 @@ type refAnswer struct {
 }
 
 // reference decides a request by the words of the package comment.
-func reference(all []intentions.Intention, r intentions.Request) refAnswer {
+func reference(all []intentions.Intention, facts intentions.Facts, r intentions.Request) refAnswer {
 	best, expired := -1, false
 	var deciders []intentions.Intention
 	for _, i := range all {
-		score := refScore(i, r)
-		if score < 0 {
+		score := refScore(i, facts.Labels, r)
+		if score < 0 || i.Mode == "observe" {
 			continue
 		}
 		if i.Expires != nil && !r.Now.Before(*i.Expires) {
@@ -52,7 +52,13 @@ func reference(all []intentions.Intention, r intentions.Request) refAnswer {
 		if expired {
 			return refAnswer{reason: "expired"}
 		}
+		if facts.ObserveUntil.After(r.Now) && r.Source.TrustDomain == td {
+			return refAnswer{allowed: true, reason: "namespace-observed"}
+		}
 		return refAnswer{reason: "no-intention"}
+	}
+	if strings.HasPrefix(deciders[0].Source, "label:") { // of labels that agree, the first by name is told
+		slices.SortStableFunc(deciders, func(a, b intentions.Intention) int { return strings.Compare(a.Source, b.Source) })
 	}
 	first := refOne(deciders[0], r)
 	for _, i := range deciders {
@@ -65,7 +71,7 @@ func reference(all []intentions.Intention, r intentions.Request) refAnswer {
 
 // refScore is how specific the intention is for the request, -1 where it does
 // not cover it. The destination weighs more than the source.
-func refScore(i intentions.Intention, r intentions.Request) int {
+func refScore(i intentions.Intention, labels map[string][]string, r intentions.Request) int {
 	find := func(all [][]string, text string) int {
 		for level, texts := range all {
 			if slices.Contains(texts, text) {
@@ -90,6 +96,13 @@ func refScore(i intentions.Intention, r intentions.Request) int {
 	sources[0] = append(sources[0], domain+"/*")
 	sources[1] = append(sources[1], namespace+"*")
 	sources[2] = append(sources[2], namespace+r.Source.Name)
+	var labeled []string
+	for name, services := range labels {
+		if slices.ContainsFunc(services, func(s string) bool { return find(sources, s) >= 0 }) {
+			labeled = append(labeled, "label:"+name)
+		}
+	}
+	sources = slices.Insert(sources, 2, labeled)
 	source, destination := find(sources, i.Source), find(levels(r.Destination.Namespace, r.Destination.Name), i.Destination)
 	if source < 0 || destination < 0 {
 		return -1
@@ -102,6 +115,8 @@ func refOne(i intentions.Intention, r intentions.Request) refAnswer {
 	switch {
 	case len(i.Ports) > 0 && !slices.Contains(i.Ports, r.Port):
 		return refAnswer{reason: "port-not-covered"}
+	case i.JWT != nil && (r.HTTP == nil || !refToken(i.JWT, *r.HTTP, false)):
+		return refAnswer{reason: "jwt"}
 	case i.Action != "":
 		return refAnswer{allowed: i.Action == "allow", reason: "action"}
 	case r.HTTP == nil:
@@ -129,7 +144,7 @@ func refRule(rule intentions.Rule, h intentions.HTTPRequest) bool {
 			return false
 		}
 	}
-	return true
+	return refToken(rule.JWT, h, deny)
 }
 
 func refPath(rule intentions.Rule, path string, loose bool) bool {
@@ -231,7 +246,7 @@ func (h headerMap) HeaderValue(name string, i int) ([]byte, bool) {
 // The generators draw from small vocabularies, so that things collide.
 var (
 	base  = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
-	local = []string{"web", "web", "default/web", "default/api", "batch/web", "batch/*", "default/*", "*"}
+	local = []string{"web", "web", "default/web", "default/api", "batch/web", "batch/*", "default/*", "*", "label:a", "label:b"}
 	other = []string{
 		"spiffe://mesh.example/ns/default/svc/web", "spiffe://mesh.example/ns/batch/svc/*", "spiffe://mesh.example/*",
 		"spiffe://other.example/ns/default/svc/web", "spiffe://other.example/ns/default/svc/*", "spiffe://other.example/*",
@@ -258,6 +273,9 @@ func drawIntention(t *rapid.T) intentions.Intention {
 	default:
 		i.Rules = rapid.SliceOfN(rapid.Custom(drawRule), 1, 4).Draw(t, "rules")
 	}
+	if i.Action != intentions.Deny {
+		i.JWT = drawToken(t)
+	}
 	if rapid.IntRange(0, 3).Draw(t, "expires") == 0 {
 		at := base.Add(time.Duration(rapid.IntRange(-1, 1).Draw(t, "at")) * time.Second)
 		i.Expires = &at
@@ -269,6 +287,7 @@ func drawRule(t *rapid.T) intentions.Rule {
 	r := intentions.Rule{
 		Action:  rapid.SampledFrom([]intentions.Action{intentions.Allow, intentions.Deny}).Draw(t, "action"),
 		Methods: rapid.SampledFrom([][]string{nil, {"GET"}, {"GET", "HEAD"}}).Draw(t, "methods"),
+		JWT:     drawToken(t),
 	}
 	switch rapid.IntRange(0, 3).Draw(t, "path") {
 	case 1:
@@ -318,28 +337,33 @@ func drawRequest(t *rapid.T, destination catalog.Name) intentions.Request {
 				h[name] = vs
 			}
 		}
+		h["authorization"] = rapid.SliceOfN(rapid.SampledFrom(tokenTexts), 0, 2).Draw(t, "tokens")
 		r.HTTP = &intentions.HTTPRequest{
 			Method:  rapid.SampledFrom([]string{"GET", "HEAD", "POST", "get"}).Draw(t, "method"),
 			Path:    rapid.SampledFrom(paths).Draw(t, "path"),
 			Headers: h,
+			Bearer:  &intentions.Bearer{Cache: &tokenCache},
 		}
 	}
 	return r
 }
 
-// agree is the property: Decide, Explain and MayAllow against the reference.
+// agree is the property: Decide, Explain, Observe and MayAllow against the reference.
 func agree(t *rapid.T) {
 	destination := catalog.Name{
 		Namespace: rapid.SampledFrom([]string{"default", "batch"}).Draw(t, "destination namespace"), Name: "api",
 	}
 	all := rapid.SliceOfN(rapid.Custom(drawIntention), 0, 12).Draw(t, "all")
-	p, err := intentions.Compile(td, destination, all)
+	drawObserving(t, all)
+	facts := drawFacts(t)
+	p, err := facts.Compile(td, destination, all)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 64 {
 		r := drawRequest(t, destination)
-		want, got := reference(all, r), p.Decide(r)
+		agreeObserving(t, p, all, facts, r)
+		want, got := reference(all, facts, r), p.Decide(r)
 		if got.Allowed != want.allowed {
 			t.Fatalf("%+v: Decide says %v, the reference %+v", r, got, want)
 		}

@@ -2,6 +2,7 @@ package plan
 
 import (
 	"encoding/json"
+	"fmt"
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
@@ -63,7 +64,14 @@ func readIntention(data []byte) (intentions.Intention, error) {
 	if err := decodeStrictly(data, &one); err != nil {
 		return one, err
 	}
-	return one, one.ValidateStored()
+	key, err := one.Key()
+	if err != nil {
+		return one, err
+	}
+	if err := one.ValidateStored(); err != nil {
+		return one, fmt.Errorf("%w %s: %w", intentions.ErrInvalid, key, err)
+	}
+	return one, nil
 }
 
 // denyInstead returns an intention with the source and destination of an unreadable one

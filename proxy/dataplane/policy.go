@@ -72,3 +72,14 @@ func compileHopes(cl *proxy.Cluster) *intentions.Policy {
 	policy, _ := cl.Observed.Facts.Compile(cl.Service.TrustDomain, flow.Service(cl.Service), cl.Observed.Intentions)
 	return policy
 }
+
+// observeOpen returns what would happen to an inbound request that goes on, or to the TCP session if head is nil. It may have begun long
+// before anything was observed, and enforcing would cut it all the same. c.mu is held.
+func (c *connection) observeOpen(head *intentions.HTTPRequest) intentions.Observation {
+	in := c.inbound
+	if in == nil || !in.policy.Observes() {
+		return intentions.Observation{}
+	}
+	q := intentions.Request{Source: c.source, Destination: in.destination, Port: in.Port, Now: time.Now(), HTTP: head}
+	return in.policy.Observe(q, in.policy.Decide(q))
+}

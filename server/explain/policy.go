@@ -99,3 +99,24 @@ func (q *Question) tokenAdvice(reason string) []string {
 	}
 	return []string{"compare the token with the intention, and with meshctl get jwt_providers"}
 }
+
+// tokenWarnings tells if a write lets calls pass without the token that they needed so far. That is
+// easy to miss, and an older meshctl drops the field when it adds a rule.
+func tokenWarnings(s *state.Snapshot, k intentions.Key, i intentions.Intention) []string {
+	demands := func(i intentions.Intention) bool {
+		part, inForce := i.Enforced()
+		return inForce && len(part.Providers()) > 0
+	}
+	if state.JWTProviders.Len(s) == 0 || i.Mode == intentions.ModeObserve || i.Action == intentions.Deny || demands(i) {
+		return nil
+	}
+	if old, _ := state.Intentions.Get(s, k); demands(old.Value) {
+		return []string{fmt.Sprintf("intention %s no longer demands a JWT", k)}
+	}
+	for other, rec := range s.IntentionsFor(catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}) {
+		if other.Specificity() < k.Specificity() && demands(rec.Value) && state.Facts(s, k.DestinationNamespace, i, rec.Value).Overlap(k, other) {
+			return []string{fmt.Sprintf("intention %s decides alone, so its calls don't need the JWT that %s demands", k, other)}
+		}
+	}
+	return nil
+}

@@ -16,7 +16,7 @@ import (
 // tcp can't be meant.
 func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
 	s := tx.Snapshot()
-	warnings = i.Warnings()
+	warnings = append(i.Warnings(), tokenWarnings(s, k, i)...)
 	unregistered := func(side, namespace, name string) {
 		n := catalog.Name{Namespace: namespace, Name: name}
 		if _, ok := state.Services.Get(tx.Peek(), n); !ok && name != "*" {

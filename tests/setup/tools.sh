@@ -32,6 +32,8 @@ test  initdb   postgresql
 test  psql     postgresql-client
 test  redis-server       redis-server
 test  redis-cli          redis-tools
+test  python3:jwt        python3-jwt
+test  python3:cryptography python3-cryptography
 test  python3:websockets python3-websockets
 test  systemd-analyze    systemd
 test  nats-server        nats-server

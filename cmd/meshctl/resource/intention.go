@@ -105,6 +105,9 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 		if err != nil {
 			return err
 		}
+		if !done && !f.observe && old.Observe != nil {
+			a.Note("the observed change stays as it is, and replaces this when it is enforced")
+		}
 		if done {
 			_, err := fmt.Fprintf(a.Out, "intention %s: unchanged\n", key)
 			return err

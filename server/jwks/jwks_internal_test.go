@@ -1,0 +1,83 @@
+package jwks
+
+import (
+	"encoding/pem"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/intentions/jwt"
+	"github.com/meshd/meshd/server/state"
+)
+
+func TestRotation(t *testing.T) {
+	t.Parallel()
+	var stored state.FetchedKeys
+	for _, step := range []struct {
+		minute                  int64
+		issuer, published, want string // nothing published: the fetch fails
+	}{
+		{0, "x", "ab", "ab"},
+		{1, "x", "ba", "ab"},
+		{2, "x", "c", "cab"},
+		{3, "x", "bc", "cab"}, // a cache of the issuer is behind
+		{7, "x", "", "cb"},    // a grace ends in an outage, too
+		{100_000, "x", "", "cb"},
+		{100_001, "y", "", ""},
+	} {
+		r := refresher{provider: intentions.JWTProvider{Issuer: step.issuer, JWKSURL: "never fetched"}.WithDefaults(), failure: "away"}
+		var keys []jwt.Key
+		for _, id := range step.published {
+			keys, r.failure = append(keys, jwt.Key{ID: string(id)}), ""
+		}
+		stored = r.merge(stored, keys, time.Unix(60*step.minute, 0))
+		var got strings.Builder
+		for _, k := range stored.Keys {
+			got.WriteString(k.Key.ID)
+		}
+		if got.String() != step.want || stored.Failing.IsZero() != (r.failure == "") {
+			t.Errorf("%+v: %+v", step, stored)
+		}
+	}
+}
+
+// TestBadAnswers: each is told, and nothing of its content is.
+func TestBadAnswers(t *testing.T) {
+	t.Parallel()
+	issuer := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch r.URL.Path {
+		case "/moved":
+			http.Redirect(w, r, "/CANARY", http.StatusFound)
+		case "/huge":
+			_, _ = w.Write(make([]byte, 2*maxDocument))
+		case "/broken":
+			http.Error(w, "CANARY", http.StatusBadGateway)
+		default:
+			_, _ = fmt.Fprint(w, `{"keys":[],"password":"CANARY"}`)
+		}
+	}))
+	defer issuer.Close()
+	root := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: issuer.Certificate().Raw}))
+	for _, c := range []struct{ path, root, want string }{
+		{"/moved", root, "not followed"}, {"/huge", root, "more than"}, {"/broken", root, "502"}, {"/", root, "no JSON Web Key Set"}, {"/", "", "ca_pem"},
+	} {
+		_, err := fetch(t.Context(), intentions.JWTProvider{JWKSURL: issuer.URL + c.path, CAPEM: c.root})
+		if err == nil || !strings.Contains(describe(err), c.want) || strings.Contains(describe(err), "CANARY") {
+			t.Errorf("%s: %v, want %s", c.path, err, c.want)
+		}
+	}
+}
+
+// TestCheckAddress compares texts, and connects to nothing.
+func TestCheckAddress(t *testing.T) {
+	t.Parallel()
+	for address, want := range map[string]bool{"192.0.2.1:443": true, "169.254.7.7:443": false, "[::ffff:169.254.7.7]:443": false, "[fe80::7%x]:443": false} {
+		if err := checkAddress(address); (err == nil) != want {
+			t.Errorf("%s: %v", address, err)
+		}
+	}
+}
