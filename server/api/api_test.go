@@ -265,7 +265,7 @@ func TestBadInput(t *testing.T) {
 	}{
 		{"case variant", "PUT", web, `{"source":"web","destination":"api","action":"deny","Action":"allow"}`, 400, "Action"},
 		{"duplicate", "PUT", web, `{"source":"web","destination":"api","action":"deny","action":"allow"}`, 400, "action"},
-		{"unknown member", "PUT", web, `{"source":"web","destination":"api","action":"deny","mode":"observe"}`, 400, "mode"},
+		{"unknown member", "PUT", web, `{"source":"web","destination":"api","action":"deny","color":"observe"}`, 400, "color"},
 		{"two values", "PUT", web, `{"source":"web","destination":"api","action":"deny"}{}`, 400, "invalid"},
 		{"URL and spec differ", "PUT", web, `{"source":"web","destination":"apx","action":"deny"}`, 400, "apx"},
 		{"namespace typo", "PUT", "/v1/intentions/batc/api/default/web", `{"source":"web","destination":"batc/api","action":"deny"}`, 404, "did you mean batch?"},
