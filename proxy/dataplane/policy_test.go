@@ -65,7 +65,7 @@ func TestTokensOfGRPC(t *testing.T) {
 	if added, removed := publish(old.Key(), next.Key()), publish(next.Key()); added != 0 || removed != 1 {
 		t.Errorf("a new key cut %d calls, the end of the old one %d", added, removed)
 	}
-	if got := <-ended; got != codes.PermissionDenied {
+	if got := <-ended; got != codes.Unavailable { // its stream is reset
 		t.Errorf("the call ended with %s", got)
 	}
 }

@@ -28,10 +28,11 @@ type ObservedCall struct {
 	Destination string `json:"destination"`
 	Port        string `json:"port,omitempty"`
 	// Method and Path are empty for connections. The path is a template, as in a flow.
-	Method string    `json:"method,omitempty"`
-	Path   string    `json:"path,omitempty"`
-	Calls  uint64    `json:"calls"`
-	Last   time.Time `json:"last"`
+	Method string `json:"method,omitempty"`
+	Path   string `json:"path,omitempty"`
+	// Calls is 0 for a connection or stream that was only seen while it was open.
+	Calls uint64    `json:"calls"`
+	Last  time.Time `json:"last"`
 }
 
 // Observed is the answer of GET /v1/intentions/observed.

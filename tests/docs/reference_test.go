@@ -35,6 +35,8 @@ func TestReferenceHasEveryField(t *testing.T) {
 		{"manifests.md", reflect.TypeFor[catalog.Node]()},
 		{"manifests.md", reflect.TypeFor[catalog.Service]()},
 		{"intentions.md", reflect.TypeFor[intentions.Intention]()},
+		{"intentions.md", reflect.TypeFor[intentions.Label]()},
+		{"intentions.md", reflect.TypeFor[intentions.JWTProvider]()},
 		{"access.md", reflect.TypeFor[catalog.Policy]()},
 		{"access.md", reflect.TypeFor[catalog.Role]()},
 	} {

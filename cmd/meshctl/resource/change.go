@@ -66,6 +66,9 @@ func (w *waiter) change(ctx context.Context, a *cli.App, api *client.Client, ser
 // after waits for the proxies that a result concerns: for a route or a policy, those of its
 // service and of the callers.
 func (w *waiter) after(ctx context.Context, a *cli.App, api *client.Client, result client.Result, before baseline) error {
+	if err := w.afterIndirect(ctx, a, api, result, before.time); err != nil {
+		return err
+	}
 	routed := routedServices(result.Changes)
 	if err := w.wait(ctx, a, api, result.Position, before); err != nil || len(routed) == 0 {
 		return err

@@ -143,8 +143,12 @@ because their namespace is observed. It needs the permission service:tap.`,
 			}
 			t := cli.Table{Columns: []string{"WOULD", "SOURCE", "DESTINATION", "REQUEST", "CALLS", "LAST", "BY", "REASON", "PORT"}, Wide: 8}
 			for _, c := range list.Calls {
+				calls := strconv.FormatUint(c.Calls, 10)
+				if c.Calls == 0 && a.Human() {
+					calls = "open"
+				}
 				t.Add(c.Source+" → "+c.Destination, string(c.Would), c.Source, c.Destination, cmp.Or(strings.TrimSpace(c.Method+" "+c.Path), "tcp "+c.Port),
-					strconv.FormatUint(c.Calls, 10), a.Ago(c.Last), cmp.Or(c.Intention, "namespace"), string(c.Reason), c.Port)
+					calls, a.Ago(c.Last), cmp.Or(c.Intention, "namespace"), string(c.Reason), c.Port)
 			}
 			return a.Show(t, list)
 		}),

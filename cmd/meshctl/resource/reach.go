@@ -1,0 +1,100 @@
+package resource
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+)
+
+// maxAwaited is how many services one request waits for: they are in its URL.
+const maxAwaited = 50
+
+// afterIndirect waits for the services that a change concerns without naming them, and for their callers.
+func (w *waiter) afterIndirect(ctx context.Context, a *cli.App, api *client.Client, result client.Result, began time.Time) error {
+	if !w.on {
+		return nil
+	}
+	services, err := reach(ctx, api, result.Changes)
+	if err != nil {
+		return cli.Fail(cli.ExitUnknown, "the change is stored, but whose proxies to wait for could not be read: %v", err)
+	}
+	end := time.Now().Add(w.limit)
+	for some := range slices.Chunk(services, maxAwaited) {
+		for _, callers := range []bool{false, true} {
+			// How many connections were closed before is not known any more, so none are told.
+			rest, of := waiter{on: true, limit: time.Until(end).Round(time.Second)}, baseline{services: some, callers: callers, closed: ^uint64(0), time: began}
+			if err := rest.wait(ctx, a, api, result.Position, of); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// reach returns the destinations of changed labels, JWT providers, observed namespaces, and
+// intentions whose source is a label.
+func reach(ctx context.Context, api *client.Client, changes []client.Change) (services []catalog.Name, err error) {
+	var patterns, labels, providers []string
+	for _, c := range changes {
+		var spec struct {
+			Source, Destination string
+			Observe             any
+		}
+		_, _ = json.Unmarshal(c.Before, &spec), json.Unmarshal(c.After, &spec) // either may be absent
+		switch key, _ := intentions.ParseKey(spec.Source, spec.Destination); {
+		case c.Kind == client.KindLabel:
+			labels = append(labels, intentions.LabelPrefix+c.Name)
+		case c.Kind == client.KindJWTProvider:
+			providers = append(providers, c.Name)
+		case c.Kind == client.KindNamespace && spec.Observe != nil:
+			patterns = append(patterns, c.Name+"/*")
+		case key.Label() != "":
+			patterns = append(patterns, spec.Destination)
+		}
+	}
+	if len(labels)+len(providers) > 0 {
+		list, err := api.List(ctx, client.KindIntention, client.Selection{})
+		if err != nil {
+			return nil, err
+		}
+		for _, item := range list.Items {
+			var i intentions.Intention
+			if json.Unmarshal(item.Spec, &i) == nil && (slices.Contains(labels, i.Source) ||
+				slices.ContainsFunc(i.Providers(), func(name string) bool { return slices.Contains(providers, name) })) {
+				patterns = append(patterns, i.Destination)
+			}
+		}
+	}
+	return covered(ctx, api, patterns)
+}
+
+// covered returns the services that patterns cover. It only asks if there are wildcards.
+func covered(ctx context.Context, api *client.Client, patterns []string) (services []catalog.Name, err error) {
+	var wide []string
+	for _, pattern := range patterns {
+		if name, err := catalog.ParseName(pattern); err == nil {
+			services = append(services, name)
+		} else {
+			wide = append(wide, pattern)
+		}
+	}
+	if len(wide) > 0 {
+		list, err := api.List(ctx, client.KindService, client.Selection{})
+		if err != nil {
+			return nil, err
+		}
+		for _, item := range list.Items {
+			if name := serviceOf(item.Ref); slices.ContainsFunc(wide, func(pattern string) bool { return catalog.Covers(pattern, name) }) {
+				services = append(services, name)
+			}
+		}
+	}
+	slices.SortFunc(services, catalog.Name.Compare)
+	return slices.Compact(services), nil
+}
