@@ -200,6 +200,10 @@ func (a *API) routes() []route {
 			summary: "Requests and TCP sessions, as they end", media: "text/event-stream",
 			query: flowParameters("src", "dst", "status", "method", "path", "denied", "failed", "both", "observed", "trace_id"),
 		}},
+		{http.MethodGet, "/v1/intentions/observed", acl.Tap, acl.Service, tapped, a.observed, operation{
+			summary: "The calls that observed intentions and namespaces would change", answer: client.Observed{}, errors: absent,
+			query: append(flowParameters("src", "dst"), windowStart),
+		}},
 		{http.MethodGet, "/v1/denials", acl.Tap, acl.Service, tapped, a.denials, operation{
 			summary: "What the proxies did not carry, the newest first", answer: flow.Answer{},
 			query: flowParameters("src", "dst", "status", "method", "path", "failed", "since", "limit", "trace_id"),
