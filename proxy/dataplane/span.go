@@ -188,8 +188,8 @@ func (r *request) requestSpan(of *l7.Record, end ending) *tracing.Span {
 		s.ID, s.Parent, s.State, s.Encloses = cmp.Or(rec.enclosing, rec.id, s.ID), r.trace.Parent, rec.state, rec.attempts > 1
 		s.Delivered = s.Delivered || rec.delivered
 	} else {
-		// It has no parent, as that was never exported. Nothing is known of earlier attempts.
-		s.Unsampled, s.Delivered = true, s.Delivered || r.attempts > 1
+		// It has no parent, as that was never exported. If a rule covers it, an earlier attempt may have arrived.
+		s.Unsampled, s.Delivered = true, s.Delivered || r.attempts > 1 && r.covered
 	}
 	if s.Server {
 		s.Peer, s.Instance = r.conn.clientText(), of.Endpoint

@@ -81,7 +81,12 @@ func newTracedMesh(t *testing.T) *tracedMesh {
 	m.net.secrets = append(m.net.secrets, canary.Secret{Name: "the collector's key", Value: []byte(tracedKey)})
 	m.collector.Serve(t, m.server.Listen(m.server.Address+":4317"))
 	m.stopHTTP = m.collector.Serve(t, m.server.Listen(m.server.Address+":4318"))
-	headers := filepath.Join(t.TempDir(), "headers")
+	dir, err := os.MkdirTemp("", "meshd-otlp-") //nolint:usetesting // the test's own folders are searched for the key
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	headers := filepath.Join(dir, "headers")
 	if err := os.WriteFile(headers, []byte("api-key: "+tracedKey), 0o600); err != nil {
 		t.Fatal(err)
 	}
