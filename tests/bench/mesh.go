@@ -42,7 +42,16 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 	if err != nil {
 		return fmt.Errorf("open the feed: %w", err)
 	}
-	server := feed.NewServer(feed.ServerConfig{Log: slog.New(slog.DiscardHandler)})
+	var spans spanCount
+	if name == tracedName && (f.options.has(mutual) || f.options.has(mutual2)) {
+		f.closers = append(f.closers, func() error {
+			if ctx.Err() != nil {
+				return nil //nolint:nilerr // an interrupted run has nothing to prove
+			}
+			return spans.check()
+		})
+	}
+	server := feed.NewServer(feed.ServerConfig{Log: slog.New(slog.DiscardHandler), Take: spans.take})
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
 	stopped := make(chan error, 1)
 	go func() { stopped <- server.Run(running, l) }()
@@ -84,7 +93,9 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 func unchanged(*proxy.Config) {}
 
 // isMesh tells whether a contender is a mesh-proxy.
-func isMesh(name string) bool { return name == meshName || name == routedName || name == versusName }
+func isMesh(name string) bool {
+	return name == meshName || name == routedName || name == tracedName || name == versusName
+}
 
 // inForce waits until the processes run their plans.
 func inForce(ctx context.Context, server *feed.Server, processes []*rig.Process) error {

@@ -67,18 +67,23 @@ func checkRoutes(ctx context.Context, get func(context.Context, string) (int, st
 
 // routedTable is what policies and routes cost.
 func (r *report) routedTable() harness.Table {
+	return r.costTable(routedName, "policies and routes", "routes")
+}
+
+// costTable compares a mesh-proxy that has some feature with proxies that lack it.
+func (r *report) costTable(peer, with, without string) harness.Table {
 	out := harness.Table{
-		Title:   "CPU time with policies and routes",
-		Intro:   "The CPU time of routed, divided by that of another proxy without routes: the median and a 95 % confidence interval.",
+		Title:   "CPU time with " + with,
+		Intro:   "The CPU time of " + peer + ", divided by that of another proxy without " + without + ": the median and a 95 % confidence interval.",
 		Columns: []string{"traffic", "÷ " + meshName, "÷ " + haproxyName},
 	}
 	for _, t := range r.trials {
-		if !slices.Contains(r.names(t), routedName) {
+		if !slices.Contains(r.names(t), peer) {
 			continue
 		}
 		row := []string{t.traffic() + ", " + string(t.Setting)}
 		for _, name := range []string{meshName, haproxyName} {
-			row = append(row, figure.Of(figure.Ratios(r.pairs(t, routedName, name, cpuPerUnit(t)))).Text("%.3f"))
+			row = append(row, figure.Of(figure.Ratios(r.pairs(t, peer, name, cpuPerUnit(t)))).Text("%.3f"))
 		}
 		out.Rows = append(out.Rows, row)
 	}

@@ -60,8 +60,9 @@ func TestFleetPodman(t *testing.T) {
 }
 
 func (s shipyard) lifeCycle() {
-	s.api("one", "--network none -l mesh.upstream.db=9191", "-next 9191")
+	s.api("one", "--network none -l mesh.upstream.db=9191 -l mesh.metrics=true", "-next 9191")
 	s.answers("one > db")
+	says(s.T, `orders_total{instance="one",service="default/api"} 7`, s.output("curl -s http://127.0.0.1:7490/metrics"))
 	s.must("docker kill -s HUP one; docker rename one two")
 	becomes(s.T, "two", s.vm.endpoints)
 	for _, commands := range [][2]string{{"pause", "unpause"}, {"stop", "start"}} {

@@ -71,6 +71,8 @@ func (a *app) serve() {
 		_, _ = journal.WriteString(r.URL.Path + "\n")
 		if <-time.After(a.work); r.URL.Path == "/fail" {
 			w.WriteHeader(http.StatusInternalServerError)
+		} else if r.URL.Path == "/metrics" {
+			_, _ = io.WriteString(w, "orders_total 7\n")
 		} else if r.URL.Path != "/healthz" {
 			_, _ = io.WriteString(w, a.answer(r.Context(), "http", 0))
 		}

@@ -1,0 +1,189 @@
+// Package otel_test runs the mesh with the real OpenTelemetry Collector, applications with OpenTelemetry's SDK for Python, and HAProxy.
+// It needs root, as all of them run in a network namespace.
+package otel_test
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/otlptest"
+)
+
+const (
+	// The Collector passes on what it has understood.
+	collectorConfig = `
+receivers: {otlp: {protocols: {grpc: {endpoint: "127.0.0.1:4317"}, http: {endpoint: "127.0.0.1:4318"}}}}
+exporters: {debug: {verbosity: detailed}, otlp_http: {endpoint: "http://127.0.0.1:4319"}}
+service:
+  pipelines:
+    traces: {receivers: [otlp], exporters: [otlp_http]}
+    metrics: {receivers: [otlp], exporters: [debug]}
+`
+	serverConfig = `
+trust_domain     = "mesh.test"
+cluster_key_file = "%[1]s/cluster.key"
+data_dir         = "%[1]s/server"
+admin_socket     = "%[1]s/server.sock"
+advertise        = "%[2]s"
+`
+	agentConfig = `
+node_name    = "vm"
+advertise    = "%[2]s"
+data_dir     = "%[1]s/agent"
+services_dir = "%[1]s/services.d"
+socket       = "%[1]s/agent.sock"
+join { token_file = "%[1]s/join.token" }
+proxy { socket = "%[1]s/proxy.sock" }
+`
+	services = `
+service "web" {
+  upstream "api" { local_port = 9001 }
+  upstream "gate" { local_port = 9003 }
+}
+service "api" {
+  port     = 8001
+  protocol = "http"
+  metrics {}
+  upstream "db" { local_port = 9002 }
+}
+service "db" {
+  port     = 8002
+  protocol = "http"
+  metrics {}
+}
+service "gate" {
+  port                  = 8003
+  protocol              = "tcp"
+  proxy_protocol        = true
+  proxy_protocol_source = true
+}
+`
+	tree = `web CLIENT GET 200
+  api SERVER GET 200
+    python SERVER GET /orders/<int:number> 200
+      python CLIENT GET 200
+        api INTERNAL GET 200
+          api CLIENT GET 503 error
+            db SERVER GET 503 error
+              python SERVER GET /orders/<int:number> 503 error
+          api CLIENT GET 200 resend 1
+            db SERVER GET 200
+              python SERVER GET /orders/<int:number> 200`
+)
+
+func build(t *testing.T, command ...string) {
+	t.Helper()
+	if out, err := exec.CommandContext(t.Context(), command[0], command[1:]...).CombinedOutput(); err != nil {
+		t.Fatalf("%s: %v\n%s", command, err, out)
+	}
+}
+
+func await(t *testing.T, want string, get func() string) (got string) {
+	t.Helper()
+	machines.Eventually(t, time.Minute, want, func() string {
+		if got = get(); !strings.Contains(got, want) {
+			return "got " + got
+		}
+		return ""
+	})
+	return got
+}
+
+func get(h *machines.Host, target string) func() string {
+	return func() string { return h.Run("curl", "-sf", "http://127.0.0.1:"+target).Stdout }
+}
+
+// mesh runs a server, an agent with more settings, and its proxy on one host.
+func mesh(t *testing.T, bin, settings string) *machines.Host {
+	t.Helper()
+	h := machines.NewNetwork(t, bin).Host(t, "vm")
+	meshctl := func(args ...string) (out string) {
+		await(t, "exit 0", func() string {
+			r := h.Run("meshctl", append([]string{"--addr", "unix://" + h.Path("server.sock")}, args...)...)
+			out = r.Stdout
+			return fmt.Sprintln("exit", r.Code, r.Stderr)
+		})
+		return out
+	}
+	meshctl("operator", "keygen", h.Path("cluster.key"))
+	h.Start("server", "meshd", "server", "--config", h.Write(fmt.Sprintf(serverConfig, h.Dir, h.Address), 0o600, "server.hcl"))
+	h.Write(meshctl("token", "join", "--node", "vm", "--services", "web,api,db,gate"), 0o600, "join.token")
+	h.Write(services, 0o644, "services.d", "all.hcl")
+	h.Start("agent", "meshd", "agent", "--config", h.Write(fmt.Sprintf(agentConfig, h.Dir, h.Address)+settings, 0o600, "agent.hcl"))
+	h.Start("proxy", "mesh-proxy", "--feed", h.Path("proxy.sock"), "--state", h.Path("proxy"))
+	meshctl("apply", "-f", h.Write(`service_policy "db" { retry = { attempts = 2, on = ["5xx"] } }`, 0o600, "policy.hcl"))
+	for _, pair := range [][2]string{{"web", "api"}, {"api", "db"}, {"web", "gate"}} {
+		meshctl("intention", "allow", pair[0], pair[1])
+	}
+	return h
+}
+
+func programs(t *testing.T) (bin string) {
+	t.Helper()
+	bin = t.TempDir()
+	build(t, "go", "build", "-o", bin+"/", "../../../cmd/meshd", "../../../cmd/meshctl", "../../../cmd/mesh-proxy")
+	return bin
+}
+
+// TestSDK: the spans of applications and proxies make one tree, whichever format the applications speak.
+func TestSDK(t *testing.T) {
+	bin := programs(t)
+	build(t, "go", "-C", "collector", "build", "-o", bin+"/collector", ".")
+	build(t, "cp", "app.py", bin)
+	build(t, "python3", "-m", "venv", bin+"/venv")
+	build(t, bin+"/venv/bin/pip", "install", "-q", "flask", "requests", "prometheus-client", "opentelemetry-distro", "opentelemetry-exporter-otlp-proto-http",
+		"opentelemetry-instrumentation-flask", "opentelemetry-instrumentation-requests", "opentelemetry-propagator-b3", "opentelemetry-propagator-jaeger")
+	for format, port := range map[string]int{"tracecontext": 4317, "b3": 4318, "b3multi": 4317, "jaeger": 4318} {
+		t.Run(format, func(t *testing.T) {
+			h := mesh(t, bin, fmt.Sprintf(`tracing {
+  otlp             = "http://127.0.0.1:%d"
+  sample           = 1
+  propagators      = [%q, "tracecontext"]
+  metrics_interval = "1s"
+}`, port, format))
+			var got otlptest.Receiver
+			got.Serve(t, h.Listen("127.0.0.1:4319"))
+			collector := h.Start("collector", "collector", "--config", h.Write(collectorConfig, 0o644, "collector.yaml"))
+			h.Env = []string{
+				"OTEL_SERVICE_NAME=python", "OTEL_PROPAGATORS=" + format, "OTEL_SEMCONV_STABILITY_OPT_IN=http", "OTEL_BSP_SCHEDULE_DELAY=200",
+				"OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:4318", "OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf", "OTEL_METRICS_EXPORTER=none", "OTEL_LOGS_EXPORTER=none",
+			}
+			h.Start("api", bin+"/venv/bin/opentelemetry-instrument", bin+"/venv/bin/python", bin+"/app.py", "8001", "9002")
+			h.Start("db", bin+"/venv/bin/opentelemetry-instrument", bin+"/venv/bin/python", bin+"/app.py", "8002")
+			trace := strings.Split(await(t, "00-", get(h, "9001/orders/1")), "-")[1]
+			t.Logf("through the Collector's port %d:\n%s", port, await(t, tree+".", func() string { return got.Tree(trace) + "." }))
+			for _, want := range []string{"http.server.request.duration", "http.client.request.duration", "mesh.source: Str(default/web)", "0.075"} {
+				await(t, want, func() string { return machines.Tail(collector.Log, 2000) })
+			}
+			await(t, `order_seconds_bucket{instance="db",le="10.0",service="default/db"} 2`, get(h, "7490/metrics"))
+			if r := h.Run("sh", "-c", "curl -s http://127.0.0.1:7490/metrics | promtool check metrics"); r.Code != 0 {
+				t.Errorf("promtool: %s", r.Stderr)
+			}
+		})
+	}
+}
+
+// TestHAProxy needs version 2.9 or later, which can read any vector of PROXY protocol. HAPROXY may have its path.
+func TestHAProxy(t *testing.T) {
+	h := mesh(t, programs(t), "")
+	haproxy, config := cmp.Or(os.Getenv("HAPROXY"), "/usr/sbin/haproxy"), h.Write(`
+global
+  maxconn 10
+frontend gate
+  mode http
+  timeout client 10s
+  bind 127.0.0.1:8003 accept-proxy
+  http-request return status 200 content-type text/plain lf-string "%[fc_pp_tlv(0xE0)] at %[src]"
+`, 0o644, "haproxy.cfg")
+	if r := h.Run(haproxy, "-c", "-f", config); r.Code != 0 {
+		t.Fatalf("set HAPROXY to version 2.9 or later: %s", r.Stderr)
+	}
+	h.Start("haproxy", haproxy, "-f", config)
+	t.Log(await(t, "default/web at "+h.Address, get(h, "9003")))
+}
