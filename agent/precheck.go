@@ -35,6 +35,9 @@ func Check(ctx context.Context, cfg Config) error {
 	if _, err := os.ReadDir(cfg.ServicesDir); err != nil && cfg.ServicesDir != DefaultServicesDir { // it may be made later
 		problems = append(problems, fmt.Errorf("services_dir: nothing would run: %w", err))
 	}
+	if cfg.Tracing != nil {
+		problems = append(problems, cfg.Tracing.CheckFiles())
+	}
 	if cfg.Proxy.Supervise {
 		binary, err := proxyBinary(cfg.Proxy.Binary)
 		if err == nil {

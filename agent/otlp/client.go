@@ -117,6 +117,14 @@ func firstField(message []byte, want protowire.Type) []byte {
 	}
 }
 
+// CheckFiles returns what is wrong with the files that an export needs. A running agent reports that as a problem, and goes on.
+func (c *Config) CheckFiles() error {
+	reader := client{cfg: c}
+	_, ofHeaders := reader.headers()
+	_, ofTLS := reader.tlsConfig()
+	return errors.Join(ofHeaders, ofTLS)
+}
+
 func (c *client) headers() (map[string]string, error) {
 	all := map[string]string{"b3": "0"} // the collector may be an upstream: no spans about sending spans
 	for name, value := range c.cfg.Headers {

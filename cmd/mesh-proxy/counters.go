@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -169,6 +170,12 @@ func addMetric(m, old *dto.Metric) {
 
 // addHistogram adds histograms with the same buckets. If another version had other buckets, the histogram starts over, as after any restart.
 func addHistogram(h, old *dto.Histogram) {
+	// The bucket without a bound is listed only while it has an exemplar.
+	endless := func(b *dto.Bucket) bool { return math.IsInf(b.GetUpperBound(), 1) }
+	old.Bucket = slices.DeleteFunc(old.Bucket, endless)
+	if slices.ContainsFunc(h.GetBucket(), endless) {
+		old.Bucket = append(old.Bucket, &dto.Bucket{UpperBound: new(math.Inf(1)), CumulativeCount: old.SampleCount})
+	}
 	if !slices.EqualFunc(h.GetBucket(), old.GetBucket(), func(a, b *dto.Bucket) bool { return a.GetUpperBound() == b.GetUpperBound() }) {
 		return
 	}

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"math"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -9,6 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	dto "github.com/prometheus/client_model/go"
 )
 
 // counting returns the counters of a process: requests by status, their durations, open connections, and its own use of the machine.
@@ -136,4 +138,21 @@ func FuzzCounters(f *testing.F) {
 			t.Errorf("not even its own counters are told: %v", err)
 		}
 	})
+}
+
+// TestExemplarsResetNoHistogram: that of a very slow request adds a bucket, in either process.
+func TestExemplarsResetNoHistogram(t *testing.T) {
+	histogram := func(traced bool) *dto.Histogram {
+		h := &dto.Histogram{SampleCount: new(uint64(2)), Bucket: []*dto.Bucket{{UpperBound: new(1.0), CumulativeCount: new(uint64(1))}}}
+		if traced {
+			h.Bucket = append(h.Bucket, &dto.Bucket{UpperBound: new(math.Inf(1)), CumulativeCount: h.SampleCount})
+		}
+		return h
+	}
+	for traced, last := range map[bool]uint64{false: 2, true: 4} {
+		h := histogram(traced)
+		if addHistogram(h, histogram(!traced)); h.GetSampleCount() != 4 || h.Bucket[len(h.Bucket)-1].GetCumulativeCount() != last {
+			t.Errorf("%v", h)
+		}
+	}
 }

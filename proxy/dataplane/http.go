@@ -142,10 +142,9 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 		return
 	}
 	r.edge.Requests[r.class(rec.Status)].Inc()
-	if span == nil {
-		r.edge.Duration.Observe(rec.Duration.Seconds())
-	} else {
-		r.edge.ObserveTraced(rec.Duration.Seconds(), span.Trace.String(), span.ID.String(), span.Failed)
+	r.edge.Duration.Observe(rec.Duration.Seconds())
+	if span != nil {
+		r.edge.Show(span)
 	}
 	if r.grpc {
 		p.metrics.CountGRPC(r.edge, r.status)

@@ -2,9 +2,7 @@ package metrics
 
 import (
 	"maps"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
@@ -36,9 +34,8 @@ type Edge struct {
 	// For samples only: how many of Denied were requests, and how many requests were sent nowhere.
 	deniedRequests, unsent atomic.Uint64
 
-	exemplars sync.Mutex
-	failedAt  map[int]time.Time // by bucket of Duration: when a failure became its exemplar
-	limited   atomic.Uint64     // requests that a rate limit refused
+	exemplars exemplars
+	limited   atomic.Uint64 // requests that a rate limit refused
 }
 
 // Edge returns the series of a pair. It takes a lock, so call it once per connection.

@@ -2,28 +2,78 @@ package metrics
 
 import (
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/proxy/tracing"
 )
 
 // failureShown is how long the exemplar of a failure is not replaced by that of a success: the default interval of Prometheus.
 const failureShown = time.Minute
 
-// ObserveTraced is Duration.Observe for a request that has a span. It becomes the exemplar of its bucket.
-func (e *Edge) ObserveTraced(seconds float64, traceID, spanID string, failed bool) {
-	bucket, _ := slices.BinarySearch(DurationBuckets(), seconds)
-	e.exemplars.Lock()
-	defer e.exemplars.Unlock()
-	if failed {
-		if e.failedAt == nil {
-			e.failedAt = map[int]time.Time{}
-		}
-		e.failedAt[bucket] = time.Now()
+// exemplars are those of an edge, by bucket. They get their form at a scrape: ObserveWithExemplar would cost more than the span does.
+type exemplars struct {
+	mu      sync.Mutex
+	buckets []exemplar
+}
+
+type exemplar struct {
+	trace  tracing.TraceID
+	span   tracing.SpanID
+	took   time.Duration
+	ended  int64 // unix nanoseconds
+	failed bool
+}
+
+// Show makes a request the exemplar of its bucket of Duration.
+func (e *Edge) Show(s *tracing.Span) {
+	bounds := DurationBuckets()
+	bucket, _ := slices.BinarySearch(bounds, s.Duration.Seconds())
+	next := exemplar{trace: s.Trace, span: s.ID, took: s.Duration, ended: s.Start + int64(s.Duration), failed: s.Failed}
+	e.exemplars.mu.Lock()
+	defer e.exemplars.mu.Unlock()
+	if e.exemplars.buckets == nil {
+		e.exemplars.buckets = make([]exemplar, len(bounds)+1)
 	}
-	if with, ok := e.Duration.(prometheus.ExemplarObserver); ok && (failed || time.Since(e.failedAt[bucket]) > failureShown) {
-		with.ObserveWithExemplar(seconds, prometheus.Labels{"trace_id": traceID, "span_id": spanID})
-	} else {
-		e.Duration.Observe(seconds)
+	if shown := &e.exemplars.buckets[bucket]; next.failed || !shown.failed || time.Duration(next.ended-shown.ended).Abs() > failureShown {
+		*shown = next
+	}
+}
+
+func (e *exemplars) appendTo(all []prometheus.Exemplar) []prometheus.Exemplar {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, one := range e.buckets {
+		if !one.trace.IsZero() {
+			all = append(all, prometheus.Exemplar{
+				Value: one.took.Seconds(), Timestamp: time.Unix(0, one.ended),
+				Labels: prometheus.Labels{"trace_id": one.trace.String(), "span_id": one.span.String()},
+			})
+		}
+	}
+	return all
+}
+
+// durations collects the histograms of the edges with their exemplars.
+type durations struct{ m *Metrics }
+
+// Describe implements prometheus.Collector.
+func (d durations) Describe(out chan<- *prometheus.Desc) { d.m.duration.Describe(out) }
+
+// Collect implements prometheus.Collector.
+func (d durations) Collect(out chan<- prometheus.Metric) {
+	all := map[prometheus.Metric][]prometheus.Exemplar{} // edges with the same labels share a histogram
+	for _, e := range d.m.Edges() {
+		if histogram, ok := e.Duration.(prometheus.Metric); ok {
+			all[histogram] = e.exemplars.appendTo(all[histogram])
+		}
+	}
+	for histogram, exemplars := range all {
+		if with, err := prometheus.NewMetricWithExemplars(histogram, exemplars...); err == nil { // it fails without any
+			histogram = with
+		}
+		out <- histogram
 	}
 }

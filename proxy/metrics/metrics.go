@@ -77,7 +77,7 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 			"source", "destination", "direction", "class"),
 		statuses: vec("mesh_grpc_requests_total", "Requests of gRPC that ended, by its status; none is a request without one.",
 			"source", "destination", "direction", "grpc_status"),
-		duration: f.NewHistogramVec(prometheus.HistogramOpts{
+		duration: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "mesh_request_duration_seconds", Buckets: DurationBuckets(),
 			Help: "From the first byte of a request's head to the last byte of its response.",
 		}, []string{"source", "destination", "direction"}),
@@ -117,6 +117,7 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 		decisions: map[verdict]prometheus.Counter{}, edges: map[EdgeKey]*Edge{},
 	}
 	m.observed = newObserved(f)
+	r.MustRegister(durations{m})
 	decisions := vec("mesh_intention_decisions_total", "Decisions about connections and requests.", "decision", "reason")
 	for _, reason := range []intentions.Reason{
 		intentions.ReasonNone, intentions.ReasonAction, intentions.ReasonRule, intentions.ReasonNoRule, intentions.ReasonNoIntention,
