@@ -160,7 +160,7 @@ func TestUpgradedLooksLikeHTTP1(t *testing.T) {
 						t.Errorf("upgrade %v: the application saw %q, want %q in it", upgrade, head, line)
 					}
 				}
-				if strings.Contains(strings.ToLower(head), "mesh-") {
+				if strings.Count(strings.ToLower(head), "mesh-") != 1 || !strings.Contains(head, "\r\nmesh-source: default/web\r\n") {
 					t.Errorf("upgrade %v: the application saw %q", upgrade, head)
 				}
 				got := make([]byte, len("HTTP/1.1 200 Just Fine\r\nX-API-Version: 1\r\nx-lower: 2\r\nETag: a\r\nContent-Length: 2\r\n\r\nok"))

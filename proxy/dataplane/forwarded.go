@@ -5,11 +5,9 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/metrics"
 )
 
 //nolint:gochecknoglobals // constants
@@ -48,15 +46,6 @@ func forwardedBy(in *inboundRoute) catalog.Forwarded {
 	default:
 		return catalog.ForwardedFor
 	}
-}
-
-// sourceName returns NAMESPACE/SERVICE. A caller of another trust domain has its whole identity instead, or it could pass for a service
-// of this one.
-func sourceName(source spiffe.ID, in *inboundRoute) string {
-	if source.TrustDomain != in.Service.TrustDomain {
-		return source.String()
-	}
-	return metrics.ServiceLabel(source)
 }
 
 // addSource tells an application of the mesh which service calls. The caller's own mesh-source and mesh_source are gone already, but PHP

@@ -138,7 +138,7 @@ func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
 	}
 	p.countRequest(direction, rec, r)
 	if r.mirrored {
-		p.traffic.Copies.WithLabelValues(metrics.ServiceLabel(rec.Source), rec.Destination.String(), metrics.Class(r.class(rec.Status))).Inc()
+		p.traffic.Copies.WithLabelValues(p.metrics.SourceLabel(rec.Source), rec.Destination.String(), metrics.Class(r.class(rec.Status))).Inc()
 		return
 	}
 	r.edge.Requests[r.class(rec.Status)].Inc()

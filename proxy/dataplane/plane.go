@@ -169,7 +169,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 	p.appliedAt.Store(now.UnixNano())
 	p.access.SetTarget(plan.AccessLog)
 	p.outbox.Switch(plan.Tracing != nil)
-	p.metrics.PlanApplied(plan.Position.Revision, now, next.leaves)
+	p.metrics.PlanApplied(plan.TrustDomain, plan.Position.Revision, now, next.leaves)
 	p.networks.update(plan.Inbounds, sockets)
 	closed := p.replace(ctx, now, before, next)
 	p.listen(ctx, plan.Listeners, sockets)

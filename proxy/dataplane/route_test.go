@@ -55,6 +55,8 @@ func TestRoutes(t *testing.T) {
 func TestOverrideAndStripping(t *testing.T) {
 	leaks := func(name string) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
+			same(t, "mesh-source", strings.Join(r.Header.Values("Mesh-Source"), "|"), "default/web")
+			r.Header.Del("Mesh-Source")
 			for field := range r.Header {
 				if strings.HasPrefix(field, "Mesh") || field == "Baggage" {
 					t.Errorf("the application got %s", field)

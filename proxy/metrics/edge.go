@@ -51,7 +51,7 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 	if e := m.edges[key]; e != nil {
 		return e
 	}
-	source, destination, direction := ServiceLabel(key.Source), key.Destination.String(), string(key.Direction)
+	source, destination, direction := m.SourceLabel(key.Source), key.Destination.String(), string(key.Direction)
 	if len(m.edges) >= maxEdges {
 		key = EdgeKey{Direction: key.Direction}
 		if e := m.edges[key]; e != nil {
@@ -95,6 +95,14 @@ func (m *Metrics) CountGRPC(e *Edge, status int) {
 		e.grpc[status].Store(c)
 	}
 	c.Inc()
+}
+
+// SourceLabel is ServiceLabel for a caller. One of another trust domain has its SPIFFE ID, or it could pass for a service of this one.
+func (m *Metrics) SourceLabel(id spiffe.ID) string {
+	if own, _ := m.trustDomain.Load().(string); id.TrustDomain != own {
+		return id.String()
+	}
+	return ServiceLabel(id)
 }
 
 // ServiceLabel is NAMESPACE/SERVICE, and the SPIFFE ID of anything but a service.

@@ -3,6 +3,7 @@ package metrics
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -58,6 +59,8 @@ type Metrics struct {
 
 	mu    sync.RWMutex
 	edges map[EdgeKey]*Edge
+
+	trustDomain atomic.Value // a string: that of the plan in force
 }
 
 // verdict is what decisions are counted by.
@@ -151,7 +154,8 @@ func (m *Metrics) Decided(d intentions.Decision) {
 }
 
 // PlanApplied describes the plan that is in force now.
-func (m *Metrics) PlanApplied(revision uint64, now time.Time, leaves map[spiffe.ID]*ca.Leaf) {
+func (m *Metrics) PlanApplied(trustDomain string, revision uint64, now time.Time, leaves map[spiffe.ID]*ca.Leaf) {
+	m.trustDomain.Store(trustDomain)
 	m.revision.Set(float64(revision))
 	m.applied.Set(float64(now.UnixMilli()) / 1000)
 	m.expiry.Reset()
