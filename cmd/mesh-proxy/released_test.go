@@ -35,6 +35,7 @@ func released(t *testing.T) []byte {
 // too.
 func TestHotRestartOfAReleasedVersion(t *testing.T) {
 	old := released(t)
+	t.Run("policies", func(t *testing.T) { releasedReadsNoPolicyMoreOpenly(t, old) }) // here, so that it is built once
 	today, err := os.ReadFile(binary)
 	must(t, err)
 	w := newWorld(t, echoApp(t))
