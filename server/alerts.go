@@ -30,7 +30,7 @@ const ownAlerts = `{"alerts":true}`
 
 func newAlerts(m *member) *alerts {
 	a := &alerts{m: m, notifier: alert.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log)}
-	a.monitor = alert.NewMonitor(a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers, a.inDenials)
+	a.monitor = alert.NewMonitor(a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers, a.inTraffic, a.inDenials)
 	return a
 }
 
@@ -87,6 +87,20 @@ func (a *alerts) ofPeers(ctx context.Context, _ time.Time) []client.Alert {
 	}
 	group.Wait()
 	return slices.Concat(found...)
+}
+
+func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
+	var flows [2][]flow.Flow
+	var group sync.WaitGroup
+	for i, by := range []flow.View{flow.ByService, flow.ByInstance} {
+		group.Go(func() {
+			report, err := a.m.flows.Report(ctx, flow.Window{By: by, Since: now.Add(-alert.TrafficWindow)})
+			a.unseen(ctx, err)
+			flows[i] = report.Flows
+		})
+	}
+	group.Wait()
+	return alert.InTraffic(a.m.state.Snapshot(), flows[0], flows[1])
 }
 
 func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Alert) {

@@ -87,7 +87,7 @@ func (b *bucket) settle(r rate, share float64, now time.Duration) {
 
 func (b *bucket) measure(r rate, elapsed time.Duration, smoothing float64) {
 	b.demand += smoothing * (float64(b.asked)/elapsed.Seconds()/r.perSecond - b.demand)
-	if b.asked = 0; b.demand < 1e-6 {
+	if b.asked = 0; b.demand*r.perSecond < 1e-6 {
 		b.demand = 0
 	}
 }

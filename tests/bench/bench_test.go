@@ -112,16 +112,16 @@ func TestEveryCase(t *testing.T) {
 		}
 		cpu += slices.Max(s.CPU)
 	}
-	want := map[string]int{"tcp saturation  HAProxy": 1, "tcp saturation  mesh-proxy": 1, "tcp saturation  versus": 1, "tcp saturation  routed": 1, "tcp saturation  traced": 1}
+	want := map[string]int{"tcp saturation  HAProxy": 1, "tcp saturation  mesh-proxy": 1, "tcp saturation  versus": 1, "tcp saturation  routed": 1, "tcp saturation  traced": 1, "tcp saturation  limited": 1}
 	for _, load := range []string{"saturation", "rate"} {
 		for _, body := range []string{"100", "10k"} {
-			for _, who := range []string{"plain mesh-proxy", "plain versus", "plain HAProxy", "plain nginx", "two-hops mesh-proxy", "two-hops routed", "two-hops traced", "two-hops versus", "two-hops HAProxy"} {
+			for _, who := range []string{"plain mesh-proxy", "plain versus", "plain HAProxy", "plain nginx", "two-hops mesh-proxy", "two-hops routed", "two-hops traced", "two-hops limited", "two-hops versus", "two-hops HAProxy"} {
 				scenario, name, _ := strings.Cut(who, " ")
 				want[fmt.Sprint(scenario, " ", load, " ", body, " ", name)] = 1
 			}
 		}
 	}
-	for _, who := range []string{"h2 mesh-proxy", "h2 versus", "h2 nghttpx", "h2 HAProxy", "h2 net/http", "h2-two-hops mesh-proxy", "h2-two-hops routed", "h2-two-hops traced", "h2-two-hops versus", "h2-two-hops nghttpx", "h2-two-hops HAProxy"} {
+	for _, who := range []string{"h2 mesh-proxy", "h2 versus", "h2 nghttpx", "h2 HAProxy", "h2 net/http", "h2-two-hops mesh-proxy", "h2-two-hops routed", "h2-two-hops traced", "h2-two-hops limited", "h2-two-hops versus", "h2-two-hops nghttpx", "h2-two-hops HAProxy"} {
 		scenario, name, _ := strings.Cut(who, " ")
 		for _, what := range []string{"saturation 100 %s h2", "saturation 10k %s h2", "saturation 100 %s unary", "saturation 10k %s unary", "saturation 100 %s streaming", "rate 100 %s h2"} {
 			want[scenario+" "+fmt.Sprintf(what, name)] = 1

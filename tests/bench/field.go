@@ -206,6 +206,7 @@ func (f *field) startLanes(ctx context.Context) error {
 		{meshName, false, func() error { return f.meshPair(ctx, meshName, f.options.mesh, unchanged) }},
 		{routedName, false, func() error { return f.meshPair(ctx, routedName, f.options.mesh, addRoutes) }},
 		{tracedName, false, func() error { return f.meshPair(ctx, tracedName, f.options.mesh, addTracing) }},
+		{limitedName, false, func() error { return f.meshPair(ctx, limitedName, f.options.mesh, addLimits) }},
 		{versusName, false, func() error { return f.meshPair(ctx, versusName, f.options.versus, unchanged) }},
 		{haproxyName, false, f.haproxyPair},
 		{envoyName, false, f.envoyPair},

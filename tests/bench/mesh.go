@@ -84,6 +84,9 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 		processes = append(processes, p)
 		parts = append(parts, part{role: id, pids: []int{pid}, metrics: "http://" + metrics + "/metrics"})
 	}
+	if name == limitedName && (f.options.has(mutual) || f.options.has(mutual2)) {
+		f.closers = append(f.closers, func() error { return checkLimits(ctx, server) })
+	}
 	parts[1].mesh = meshes[0]
 	f.lanes = append(f.lanes, lane{scenario: mutual, name: name, address: upstreams[httpCluster], parts: parts}, lane{scenario: stream, name: name, address: upstreams[streamCluster], parts: parts},
 		lane{scenario: mutual2, name: name, address: upstreams[http2Cluster], parts: parts})
@@ -94,7 +97,7 @@ func unchanged(*proxy.Config) {}
 
 // isMesh tells whether a contender is a mesh-proxy.
 func isMesh(name string) bool {
-	return name == meshName || name == routedName || name == tracedName || name == versusName
+	return name == meshName || name == routedName || name == tracedName || name == limitedName || name == versusName
 }
 
 // inForce waits until the processes run their plans.

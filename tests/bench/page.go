@@ -19,6 +19,7 @@ func notes() []string {
 			clusters, endpoints, rules),
 		routedNote,
 		tracedNote,
+		limitedNote,
 		"**Mutual TLS:** both sides use P-256 certificates and TLS 1.3 with " + cipherSuite + ". HAProxy can't check the URI in a certificate, so it checks the common name, which has the same text.",
 		"**One hop without TLS:** mesh-proxy always uses mutual TLS between hosts. In these tables, a test program takes its place. It has mesh-proxy's HTTP engine, policy, load balancer and counters, but no table of open connections. The other proxies check source addresses instead of certificates.",
 		fmt.Sprintf("**HTTP/2 and gRPC:** %d connections with %d streams each, with HTTP/2 on both sides of the proxy. A unary call sends 100 B and gets a response of the given size. In streaming, each stream sends the next message when it has the response to the last one, and each such exchange counts as a request. Envoy's windows are 64 KiB and 1 MiB, as its documentation recommends for edge proxies.",

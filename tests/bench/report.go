@@ -185,7 +185,7 @@ func (r *report) names(t trial) []string {
 }
 
 func (r *report) order() []string {
-	return []string{meshName, routedName, tracedName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName}
+	return []string{meshName, routedName, tracedName, limitedName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName}
 }
 
 // Figures of one measurement.
@@ -228,7 +228,7 @@ func (r *report) sections() []harness.Table {
 	out := []harness.Table{
 		r.compared("Side by side", []string{haproxyName, envoyName}, func(t trial) bool { return !t.Scenario.http2() }),
 		r.compared("Side by side, HTTP/2 and gRPC", []string{nghttpxName, haproxyName, envoyName, goName}, func(t trial) bool { return t.Scenario.http2() }),
-		r.routedTable(), r.tracedTable(), r.outlierTable(), r.slowed(),
+		r.routedTable(), r.tracedTable(), r.limitedTable(), r.outlierTable(), r.slowed(),
 	}
 	for _, s := range []setting{unpinned, pinned} {
 		for _, sc := range []scenario{plain, mutual, stream, plain2, mutual2} {

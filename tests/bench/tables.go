@@ -44,7 +44,7 @@ func (r *report) tables() []harness.Table {
 			r.table(title+": CPU time, s/GB", "", tcp, r.cpuCell),
 			r.table(title+": throughput, GB/s", "", tcp, r.medianCell(gigabytes, "%.2f")))
 	}
-	return append(out, r.routedTable(), r.tracedTable(), r.outlierTable(), r.memoryTable())
+	return append(out, r.routedTable(), r.tracedTable(), r.limitedTable(), r.outlierTable(), r.memoryTable())
 }
 
 // table has a row for each trial that of chooses.
@@ -104,7 +104,7 @@ func (r *report) cpuCell(t trial, name string) string {
 	}
 	text := r.medianCell(cpuPerUnit(t), format)(t, name)
 	ratio := figure.Of(figure.Ratios(r.pairs(t, meshName, name, cpuPerUnit(t))))
-	if name == meshName || name == routedName || name == tracedName || ratio.N == 0 || r.Stalled[name+", "+t.title()] > 0 {
+	if name == meshName || name == routedName || name == tracedName || name == limitedName || ratio.N == 0 || r.Stalled[name+", "+t.title()] > 0 {
 		return text
 	}
 	if ratio.Low > 1 {
