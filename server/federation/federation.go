@@ -56,7 +56,7 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 		status := Status(s, domain)
 		alert := client.Alert{
 			ID: "federation/" + domain, Code: "federation", Severity: client.FactFail, Cause: status.Error, Since: status.FailingSince,
-			Remedy: "check the federation's url, or write the present roots as its bundle", Command: "meshctl get federation " + domain + " -o yaml",
+			Remedy: "check the federation's url, or write the present roots as its bundle", Command: "meshctl get federations -o wide",
 		}
 		switch {
 		case status.Roots > 0 && now.After(status.Expires):

@@ -112,7 +112,7 @@ func TestCertificateFiles(t *testing.T) {
 	vm.Must("cp /etc/meshd/certs/ca.pem old.pem; systemd-run --unit clients sh /mnt/clients.sh")
 	await("grep -q 200 /tmp/answers")
 	vm.Must("meshctl ca rotate")
-	await("test $(grep -c BEGIN /etc/meshd/certs/ca.pem) = 1 && ! cmp old.pem /etc/meshd/certs/ca.pem")
+	await("! cmp old.pem /etc/meshd/certs/ca.pem && test $(grep -c BEGIN /etc/meshd/certs/ca.pem) = 1")
 	await("test $(wc -l </tmp/answers) -gt $((" + vm.Must("wc -l </tmp/answers") + " + 10))")
 	await("touch /tmp/stop; ! systemctl is-active clients")
 	answers, after := map[string]int{}, vm.Must(serial)
