@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/federation"
+	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -40,6 +41,7 @@ func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 		alert.InState(s, now),
 		explain.PolicyAlerts(s, now),
 		federation.Alerts(s, now),
+		pki.Alerts(s, now),
 	)
 }
 

@@ -423,6 +423,12 @@ func (c *Client) transportError(method string, err error) error {
 	if errors.Is(err, context.Canceled) && (method == http.MethodGet || dialing) {
 		return fmt.Errorf("given up before the server answered: %w", context.Canceled) // it says nothing about the server
 	}
+	if errors.Is(err, ca.ErrUntrusted) { // nothing was sent
+		return &Error{
+			Code: CodeUnreachable, cause: err, Message: "the server cannot be reached: " + rootText(err),
+			Next: "check MESH_ADDR and MESH_CACERT; if the root was rotated, get meshctl ca roots from a server again, or log in with the new fingerprint",
+		}
+	}
 	if method != http.MethodGet && !dialing {
 		return &Error{
 			Code: CodeUnknown, cause: err, Message: "no answer from the server, the change may have happened: " + rootText(err),

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -46,7 +47,7 @@ func (p PKI) Status(s *state.Snapshot) (client.CAStatus, error) {
 	default:
 		add(*t.Other, "leaving")
 	}
-	if want := p.Factory.Config.Provider; want != "" && want != t.Signer.Provider && !t.Rotation.Running() {
+	if want := p.Factory.Config.Provider; want != "" && want != t.Signer.Provider && t.Signer.Provider != provider.Offline && !t.Rotation.Running() {
 		out.Notes = append(out.Notes, fmt.Sprintf("server.hcl of %s names the provider %s, and %s signs: only meshctl ca rotate changes that", p.Server, want, t.Signer.Provider))
 	}
 	if state.CARequests.Len(s) > 0 {

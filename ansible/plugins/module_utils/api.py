@@ -37,7 +37,10 @@ PAUSE = 0.5
 # These codes say that nothing was done, so that another server can be asked.
 NOT_DONE = ("unavailable", "unreachable")
 
-CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+# The root of another CA has its trust domain in a line above it.
+CERTIFICATE = re.compile(
+    r"(?:Trust domain: (\S+)\s+)?(-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----)", re.DOTALL
+)
 SERVER_IDENTITY = re.compile(r"spiffe://([a-z0-9.-]+)/server/[^/]+")
 
 
@@ -127,13 +130,13 @@ def load_roots(path: str) -> dict[str, ssl.SSLContext]:
 def parse_roots(text: str, path: str) -> dict[str, ssl.SSLContext]:
     """Do the work of load_roots. The path is for messages."""
     contexts: dict[str, ssl.SSLContext] = {}
-    for pem in CERTIFICATE.findall(text):
+    for stated, pem in CERTIFICATE.findall(text):
         one = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             one.load_verify_locations(cadata=pem)
         except ssl.SSLError as err:
             raise MeshError("config", f"ca_cert {path}: {err}") from err
-        names = uris(one.get_ca_certs()[0])
+        names = ["spiffe://" + stated] if stated else uris(one.get_ca_certs()[0])
         if len(names) != 1:
             raise MeshError(
                 "config",
@@ -214,11 +217,15 @@ class Client:
         api = self
         if self.addresses[0].startswith("unix://"):
             settings = self.call("GET", "/v1/debug/config")
-            roots = [der for domain in self.call("GET", "/v1/ca/roots").values() for der in domain]
+            roots = "".join(
+                f"Trust domain: {domain}\n{ssl.DER_cert_to_PEM_cert(b64decode(der))}"
+                for domain, ders in self.call("GET", "/v1/ca/roots").items()
+                for der in ders
+            )
             address = f"{settings.get('bind') or '127.0.0.1'}:{settings.get('port') or DEFAULT_PORT}"
             api = Client([], timeout=self.timeout)
             api.addresses = [address]
-            api.roots = parse_roots("".join(ssl.DER_cert_to_PEM_cert(b64decode(der)) for der in roots), address)
+            api.roots = parse_roots(roots, address)
         try:
             return dict(api.call("GET", "/v1/whoami", token=token)["token"])
         except MeshError as err:
