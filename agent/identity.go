@@ -121,9 +121,8 @@ func (h *host) adopt(ctx context.Context, identity *join.Identity, take func(*ca
 
 // rejoin returns a function that joins again if the servers no longer know this node,
 // or know another machine by its name or identity, or accept none of its certificates, and
-// an operator has provided a new token.
-// Until then the agent keeps working with what it has: like any agent without a
-// server, a deleted node uses its leaves until they expire.
+// an operator has provided a new token. Until then the agent keeps working with what it has:
+// a deleted node uses its leaves until they expire or are revoked.
 //
 // With join.rejoin, a deleted node shows its proof again. A replaced one never does: two
 // hosts would take the name from each other for ever.

@@ -21,6 +21,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/agent/changes"
@@ -441,6 +442,7 @@ func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe
 	reason, _ := meshpb.ReasonOf(err)
 	switch {
 	case e.err == status.Convert(err).Message():
+	case status.Code(err) == codes.Canceled: // the agent connects again, with the node's new leaf
 	case reason == meshpb.ReasonNotRegistered && e.leaf == nil:
 		// Retry is called once the service is registered.
 		m.cfg.Log.DebugContext(ctx, "no certificate before the service is registered", slog.String("id", id.String()))

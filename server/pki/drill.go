@@ -81,6 +81,9 @@ func (p PKI) describeNext(f *findings, s *state.Snapshot, t rotation.Trust, next
 	default:
 		f.add(client.FactWarn, "the present root can't cross-sign it")
 	}
+	if note := leftBehind(s); note != "" {
+		f.add(client.FactWarn, "%s", note)
+	}
 	if hold := defaultHold(s, next, time.Now()); hold != nil {
 		f.add(client.FactWarn, "a rotation would hold for %s: %s", time.Until(hold.Until).Round(time.Minute), hold.Why)
 	}

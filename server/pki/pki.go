@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -143,6 +144,20 @@ func members(s *state.Snapshot, away func(string) bool, now time.Time) (all []ro
 		}
 	}
 	return all
+}
+
+// leftBehind returns a sentence about the nodes without a lease, which no phase waits for, or "".
+func leftBehind(s *state.Snapshot) string {
+	var names []string
+	for name, status := range state.NodeStatuses.All(s) {
+		if _, leased := state.Leases.Get(s, name); !leased && status.Value.Address != "" && !state.NodeRevoked(s, name) {
+			names = append(names, name)
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("nodes that have left, or were away for days, are not waited for, and will need a join token: %.1000s", strings.Join(names, ", "))
 }
 
 func kindOf(m rotation.Member) string {

@@ -68,6 +68,9 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 	if req.Node != "" {
 		out.Warnings = p.unrecorded(s, req.Node)
 	}
+	if old := s.TooOld(state.CALevel); len(old) > 0 {
+		out.Warnings = append(out.Warnings, "these are too old to enforce it, upgrade them: "+strings.Join(old, ", "))
+	}
 	return out, nil
 }
 

@@ -50,6 +50,9 @@ func (p PKI) Status(s *state.Snapshot) (client.CAStatus, error) {
 	if want := p.Factory.Config.Provider; want != "" && want != t.Signer.Provider && t.Signer.Provider != provider.Offline && !t.Rotation.Running() {
 		out.Notes = append(out.Notes, fmt.Sprintf("server.hcl of %s names the provider %s, and %s signs: only meshctl ca rotate changes that", p.Server, want, t.Signer.Provider))
 	}
+	if note := leftBehind(s); note != "" && t.Rotation.Running() && !t.Rotation.Aborted {
+		out.Notes = append(out.Notes, note)
+	}
 	if state.CARequests.Len(s) > 0 {
 		out.Notes = append(out.Notes, "the request of meshctl ca csr waits for meshctl ca rotate --certificate")
 	}

@@ -1,0 +1,113 @@
+package pki_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/builtin"
+	"github.com/meshd/meshd/ca/provider"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/pki"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	td  = "mesh.test"
+	day = 24 * time.Hour
+)
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// earlier leads a cluster as earlier versions store it, with a CA of an age and a node vm of a feature level.
+func earlier(t *testing.T, age time.Duration, level int) pki.PKI {
+	t.Helper()
+	log := slog.New(slog.DiscardHandler)
+	p := pki.PKI{
+		Server: "s", State: state.New(store.NewMemory(), log), Factory: provider.Factory{TrustDomain: td, Key: ca.GenerateClusterKey()}, Log: log,
+		Switched: func(context.Context) {},
+	}
+	go func() { _ = p.State.Run(t.Context()) }()
+	first := must(json.Marshal(must(builtin.Create(p.Factory.Key, td, time.Now().Add(-age)))))
+	must(p.State.Update(t.Context(), func(tx *state.Tx) error {
+		return errors.Join(
+			state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: td, FeatureLevel: 1}), state.Authorities.PutRaw(tx, "builtin", first),
+			state.Nodes.Put(tx, "vm", catalog.Node{Name: "vm"}), state.Leases.Put(tx, "vm", catalog.Lease{}),
+			state.NodeStatuses.Put(tx, "vm", catalog.NodeStatus{FeatureLevel: level}), state.NodeIdentities.Put(tx, "vm", state.NodeIdentity{Since: time.Now()}),
+		)
+	}))
+	go func() { _ = p.Lead(t.Context()) }()
+	return p
+}
+
+func TestAnUpgradeCanBeTakenBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := earlier(t, 182*day, 2)
+		before := must(p.Status(p.State.Snapshot())).Roots[0]
+		if _, err := p.Rotate(t.Context(), "", client.CARotateRequest{}); !errors.Is(err, state.ErrFeatureLevel) {
+			t.Errorf("a rotation with an old host: %v", err)
+		}
+		if drill := must(p.Drill(t.Context(), client.CADrillRequest{})); drill.Passed || !strings.Contains(drill.Facts[0].Text, "node vm is too old") {
+			t.Errorf("%+v", drill)
+		}
+		<-time.After(2 * day)
+		s := p.State.Snapshot()
+		if now := must(p.Status(s)).Roots[0]; now.Fingerprint != before.Fingerprint || !now.IssuerExpires.After(before.IssuerExpires) {
+			t.Errorf("the intermediate was not renewed: %+v", now)
+		}
+		if s.FeatureLevel() != 1 || state.Authorities.Len(s) != 1 || state.Trusts.Len(s)+state.CADrills.Len(s) != 0 {
+			t.Error("the state is not as an earlier version needs it")
+		}
+	})
+}
+
+func TestARevocationLastsAsLongAsItsLeaves(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := earlier(t, 0, state.CALevel)
+		if done := must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"})); len(done.Warnings) != 1 {
+			t.Errorf("no word of unrecorded leaves: %+v", done)
+		}
+		must(p.State.Update(t.Context(), func(tx *state.Tx) error { // it was being signed meanwhile
+			leaf := state.Leaf{ID: spiffe.Service(td, "default", "web"), Joined: time.Now(), Expires: time.Now().Add(day)}
+			return state.Leaves.Put(tx, state.LeafKey{Node: "vm", Key: ca.Hash{1}}, leaf)
+		}))
+		for _, want := range []int{1, 0} {
+			<-time.After(day + time.Hour)
+			if s := p.State.Snapshot(); len(s.RevokedKeys()) != want || !state.NodeRevoked(s, "vm") {
+				t.Errorf("%d revoked keys, want %d and a revoked node", len(s.RevokedKeys()), want)
+			}
+		}
+	})
+}
+
+func TestAlerts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := earlier(t, 0, state.CALevel)
+		must(p.Rotate(t.Context(), "", client.CARotateRequest{}))
+		for later, want := range map[time.Duration]string{
+			0: "", time.Hour: "rotation_stuck", 300 * day: "rotation_stuck ca_expiring/intermediate", 3500 * day: "rotation_stuck ca_expiring/root",
+		} {
+			var got []string
+			for _, a := range pki.Alerts(p.State.Snapshot(), time.Now().Add(later)) {
+				got = append(got, a.ID)
+			}
+			if strings.Join(got, " ") != want {
+				t.Errorf("after %s: %v, want %s", later, got, want)
+			}
+		}
+	})
+}
