@@ -1,6 +1,7 @@
 package catest
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"os"
@@ -101,6 +102,9 @@ func (t externalSuite) limits() {
 	s := t.start(t, Options{Frugal: true})
 	f := NewFactory(s.Config)
 	a, state := Open(t, f)
+	if !bytes.Equal(state.Intermediate.Certificate, s.Intermediate.Cert.Raw) {
+		t.Error("the state lacks the intermediate, so nothing would warn of its end")
+	}
 	can := a.Capabilities()
 	notes := strings.Join(can.Notes, "\n")
 	if can.MaxTTL != 24*time.Hour || !strings.Contains(notes, "node_ttl") || strings.Contains(notes, "backdate") != (s.Config.Vault != nil) {

@@ -81,7 +81,9 @@ func (v *vaultStandIn) handle(r *http.Request, body map[string]string) (int, obj
 	case route == "GET /v1/auth/token/lookup-self":
 		return http.StatusOK, object{"data": object{"ttl": int(v.Left(token).Seconds()), "creation_ttl": 3600, "renewable": true}}
 	case route == "POST /v1/auth/token/renew-self":
-		v.ends.Store(token, time.Now().Add(time.Hour))
+		if more, err := time.ParseDuration(body["increment"]); err == nil { // without one, Vault repeats the last increment
+			v.ends.Store(token, time.Now().Add(more))
+		}
 		return http.StatusOK, object{}
 	case route == "POST /v1/pki/sign/meshd":
 		return v.sign(body)

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -74,6 +75,9 @@ func (f Factory) wrap(name string, r record) (State, error) {
 	}
 	state := State{Provider: name, State: builtin.State{Version: 1, TrustDomain: f.TrustDomain, Imported: true}}
 	state.Root.Certificate = r.Root
+	if chain, err := ca.ParseChain(r.Findings.Intermediates); err == nil { // for alerts, which have no cluster key
+		state.Intermediate.Certificate = slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }).Raw
+	}
 	state.External, err = f.Key.Wrap(f.purpose(name), ca.NewSecret(data))
 	return state, err
 }

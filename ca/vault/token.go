@@ -28,7 +28,7 @@ func (b *Backend) Check(ctx context.Context) error {
 	}
 	err := b.call(ctx, lookupPath, nil, &token)
 	if err == nil && token.Data.Renewable && 3*token.Data.Left <= 2*token.Data.Life {
-		err = b.call(ctx, renewPath, struct{}{}, new(struct{}))
+		err = b.call(ctx, renewPath, map[string]string{"increment": fmt.Sprintf("%ds", token.Data.Life)}, new(struct{}))
 	}
 	if external.Status(err) == http.StatusForbidden {
 		return fmt.Errorf("%w: %w; the token has expired, was revoked, or lacks the policy \"default\"", ca.ErrIssuer, err)
