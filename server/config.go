@@ -198,6 +198,9 @@ func (c Config) Validate() error {
 			p.Add("advertise", "%q is no host name, IP address or host:port that agents can reach", c.Advertise)
 		}
 	}
+	if len(c.Names) > maxNames {
+		p.Add("names", "%d names, at most %d are allowed", len(c.Names), maxNames)
+	}
 	for i, name := range c.Names {
 		if !isHost(name) {
 			p.Add(fmt.Sprintf("names[%d]", i), "%q is no host name in lower case and no IP address", name)
@@ -249,6 +252,9 @@ func (c Config) validateCluster(p *catalog.Problems) {
 		p.Add("autopilot.remove_dead_after", "%s is too short to tell a dead server from one that restarts: write at least %s", d, minRemoveDead)
 	}
 }
+
+// maxNames is what a certificate can carry.
+const maxNames = 64
 
 // minRemoveDead is the shortest remove_dead_after.
 const minRemoveDead = 10 * time.Second

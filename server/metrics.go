@@ -61,7 +61,6 @@ func (r *requestMetrics) observe(method, pattern string, status int, took time.D
 type memberCollector struct {
 	*member
 	agents  *rpc.Server
-	own     *leaf
 	watches func() int
 }
 
@@ -137,7 +136,7 @@ func (c memberCollector) Collect(out chan<- prometheus.Metric) {
 
 	c.collectStreams(out, gauge)
 
-	if p := c.own.now.Load(); p != nil && p.leaf != nil {
+	if p := c.own.Load().now.Load(); p != nil && p.leaf != nil {
 		gauge("certificate_expiry_timestamp_seconds", "When this server's own certificate ends.", float64(p.leaf.NotAfter().Unix()), nil)
 		gauge("certificate_lifetime_seconds", "How long it lives in all.", p.leaf.NotAfter().Sub(p.leaf.NotBefore()).Seconds(), nil)
 	}

@@ -216,6 +216,7 @@ type member struct {
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
 	flows     *flows.Memory              // is set before agents
 	timeline  *timeline.Timeline
+	own       atomic.Pointer[leaf] // nil until the server serves
 
 	cluster     *cluster.Cluster      // nil if Raft doesn't run here
 	rosters     []*cluster.Roster     // one for each external store
@@ -240,9 +241,8 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	}
 	address := net.JoinHostPort(host, port)
 	own := newLeaf(spiffe.Server(m.config.TrustDomain, m.name), certificateHosts(m.config, m.name, host), m.authority, m.log)
-	if err := own.issue(ctx); err != nil {
-		return err
-	}
+	own.start(ctx)
+	m.own.Store(own)
 	m.pki = m.newPKI(own)
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
@@ -257,7 +257,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	}
 	var handlers *api.API
 	requests := newRequestMetrics()
-	metrics, err := m.metricsHandler(memberCollector{m, agents, own, func() int { return handlers.Watches() }}, requests)
+	metrics, err := m.metricsHandler(memberCollector{m, agents, func() int { return handlers.Watches() }}, requests)
 	if err != nil {
 		return err
 	}

@@ -145,6 +145,7 @@ func (m *member) broken() []string {
 	if _, err := m.engine.Lost(); err != nil && len(out) == 0 {
 		out = append(out, fmt.Sprintf("it can't follow the state to another store: %v → see its log", err))
 	}
+	out = append(out, m.own.Load().broken()...)
 	takes := m.leading() && m.live.now().Snapshots.schedule().Interval > 0
 	if err := m.keeper.Stats().Broken; err != nil && takes {
 		out = append(out, fmt.Sprintf("no snapshot can be taken: %v → see snapshots.dir in its server.hcl", err))
