@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -180,7 +181,8 @@ func auditRow(r *client.AuditRecord, exact bool) []string {
 		at = r.Time.UTC().Format(time.RFC3339Nano)
 	}
 	who, outcome, revision, route := r.Who, r.Outcome, "", ""
-	if r.Title != "" && !exact {
+	// Whoever makes a token chooses its title, and must not pass for a person by it.
+	if r.Title != "" && !exact && !strings.HasPrefix(r.Who, "user:") && !strings.Contains(r.Title, "user:") {
 		who = r.Title
 	}
 	if r.Code != "" {

@@ -152,6 +152,9 @@ func (a *App) token() (ca.Secret, error) {
 		a.tokenFrom = "MESH_TOKEN"
 		return ca.NewSecret([]byte(text)), nil
 	case path == "":
+		if a.chosen.Address != "" {
+			a.tokenFrom = "your context, which is logged out: run meshctl login --oidc"
+		}
 		return ca.Secret{}, nil
 	default:
 		a.tokenFrom = "MESH_TOKEN_FILE, " + path
