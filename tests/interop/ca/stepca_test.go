@@ -1,0 +1,51 @@
+package ca_test
+
+import (
+	"encoding/json"
+	"sync"
+	"testing"
+
+	"github.com/meshd/meshd/ca/catest"
+)
+
+// stepTemplate is that of docs/operations/authorities.md.
+const stepTemplate = `{
+  "subject": {{ if contains " " .Subject.CommonName }}{}{{ else }}{{ toJson .Subject }}{{ end }},
+  "sans": {{ toJson .SANs }},
+  "keyUsage": ["digitalSignature"],
+  "extKeyUsage": ["serverAuth", "clientAuth"],
+  "basicConstraints": {"isCA": false}
+}`
+
+var buildStepCA sync.Once
+
+func stepCA(tb testing.TB, o catest.Options) *catest.Server {
+	tb.Helper()
+	buildStepCA.Do(func() {
+		run(tb, "go", "-C", "step-ca", "build", "-tags", "nomysql,nopgx,nobadger,nobadgerv1,nobadgerv2", "-o", built("step-ca"))
+	})
+	s, address := &catest.Server{PKI: catest.NewPKI(tb, o)}, freeAddress()
+	provisioner := s.StepProvisioner(o)
+	authority := object{"provisioners": []object{provisioner}}
+	if o.Frugal {
+		provisioner["claims"] = object{"disableRenewal": true}
+		authority["policy"] = object{"x509": object{"allow": object{"uri": []string{catest.TrustDomain}, "cn": []string{"meshd server", "meshd node", "meshd service"}}}}
+	} else {
+		provisioner["options"] = object{"x509": object{"template": stepTemplate}}
+	}
+	config := s.Write("ca.json", must(json.Marshal(object{
+		"root": s.Root.CertFile, "crt": s.Intermediate.CertFile, "key": s.Intermediate.KeyFile,
+		"address": address, "dnsNames": []string{"127.0.0.1"}, "authority": authority,
+	})))
+	s.Config.StepCA.Address = "https://" + address
+	stop := func() {}
+	s.SetAway = func(away bool) {
+		if stop(); !away {
+			stop = daemon(tb, address, built("step-ca"), config)
+		}
+	}
+	s.SetAway(false)
+	return s
+}
+
+func TestStepCA(t *testing.T) { catest.RunExternal(t, stepCA) }
