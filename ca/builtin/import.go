@@ -54,7 +54,8 @@ func pathOf(private crypto.Signer, certs []*x509.Certificate, now time.Time) (ca
 		return nil, errors.New("none of the certificates belongs to the key")
 	}
 	own := certs[i]
-	if !own.IsCA || own.KeyUsage&x509.KeyUsageCertSign == 0 {
+	plainRoot := own.KeyUsage == 0 && bytes.Equal(own.RawSubject, own.RawIssuer) // as openssl req -x509 makes it
+	if !own.IsCA || own.KeyUsage&x509.KeyUsageCertSign == 0 && !plainRoot {
 		return nil, fmt.Errorf("%q is no CA certificate: issue it with basicConstraints CA:TRUE and keyUsage keyCertSign", own.Subject)
 	}
 	options := x509.VerifyOptions{

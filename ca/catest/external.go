@@ -3,6 +3,7 @@ package catest
 import (
 	"bytes"
 	"cmp"
+	"crypto/x509"
 	"errors"
 	"os"
 	"strings"
@@ -29,6 +30,7 @@ func RunExternal(t *testing.T, start Starter) {
 	for name, run := range map[string]func(externalSuite){
 		"keys of issuers": externalSuite.issuerKeys, "limits are found": externalSuite.limits, "unfit setup": externalSuite.unfit,
 		"outage": externalSuite.outage, "wrong root": externalSuite.wrongRoot, "wrong credential": externalSuite.credential,
+		"new issuer": externalSuite.newIssuer,
 	} {
 		t.Run(name, func(t *testing.T) { run(externalSuite{t, start}) })
 	}
@@ -125,6 +127,16 @@ func (t externalSuite) limits() {
 func (t externalSuite) unfit() {
 	s := t.start(t, Options{Unfit: true})
 	t.fails(t.create(s), ca.ErrIssuer, map[string]string{provider.StepCA: "--disable-renewal", provider.Vault: "use_csr_sans=false"}[s.Config.Provider])
+}
+
+// newIssuer has one that begins later than a backdated leaf does.
+func (t externalSuite) newIssuer() {
+	s := t.start(t, Options{Edit: func(_, c *x509.Certificate) { c.NotBefore = time.Now().Add(-30 * time.Second) }})
+	if err := t.create(s); s.Config.Vault != nil {
+		t.fails(err, ca.ErrUnavailable, "wait that long")
+	} else if err != nil {
+		t.Error(err)
+	}
 }
 
 func (t externalSuite) outage() {

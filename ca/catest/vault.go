@@ -110,6 +110,9 @@ func (v *vaultStandIn) sign(body map[string]string) (int, object) {
 			return vaultError(http.StatusBadRequest, leaf.DNSNames[0]+" not allowed by this role")
 		}
 	}
+	if leaf.NotBefore.Before(v.Intermediate.Cert.NotBefore) {
+		return vaultError(http.StatusBadRequest, "notBefore before signer's notBefore")
+	}
 	chain := v.issue(leaf, csr)
 	return http.StatusOK, object{"data": object{"certificate": chain[0], "issuing_ca": chain[1], "ca_chain": chain[1:]}}
 }

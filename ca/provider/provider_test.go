@@ -126,7 +126,7 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 }
 
 func TestRenewFromFiles(t *testing.T) {
-	p := catest.NewPKI(t, catest.Options{Key: "P-384"})
+	p := catest.NewPKI(t, catest.Options{Key: "P-384", Edit: func(root, _ *x509.Certificate) { root.KeyUsage = 0 }})
 	f := files(p, p.Root)
 	_, state := catest.Open(t, f)
 	if _, changed, err := f.Renew(t.Context(), state, time.Now().AddDate(0, 7, 0)); !changed || err != nil {

@@ -90,6 +90,9 @@ func (b *Backend) Issue(ctx context.Context, order external.Order) (ca.Chain, er
 		return nil, fmt.Errorf("%w: %w; check mount and role, that the token is valid, and that its policy allows update on %s", ca.ErrIssuer, err, path)
 	case status != http.StatusBadRequest:
 		return nil, err
+	case strings.Contains(err.Error(), "before signer's notBefore"):
+		return nil, fmt.Errorf("%w: %w; the issuer is younger than the role's not_before_duration: wait that long, "+
+			"or create the issuer with not_before_duration=5m", ca.ErrUnavailable, err)
 	}
 	// By default Vault refuses a leaf that would outlive its issuer, and says when that ends.
 	_, text, _ := strings.Cut(err.Error(), "expiration of the CA certificate at ")

@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for root in CertificateDer::pem_file_iter(&args[3])? {
         roots.add(root?)?;
     }
+    #[allow(deprecated)] // ring builds quickly, and chains are verified alike with every provider
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
