@@ -2,17 +2,18 @@ package server
 
 import (
 	"context"
+	"crypto"
 	"crypto/tls"
 	"fmt"
 	"log/slog"
 	"net/http"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/ca/pemfile"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
@@ -60,59 +61,54 @@ func (u UI) validate(p *catalog.Problems) {
 }
 
 func (u UI) check() error {
-	_, err := u.load(nil)
+	_, err := u.load()
 	return err
 }
 
-// browserCertificate is what the two files held.
-type browserCertificate struct {
-	tls.Certificate
-	// from tells whether anything has changed. A new key comes with a new certificate.
-	from string
-}
-
-// load reads the certificate; nil if none is set. It returns last if nothing has changed.
-func (u UI) load(last *browserCertificate) (*browserCertificate, error) {
+// load reads the certificate; nil if none is set.
+func (u UI) load() (*tls.Certificate, error) {
 	if u.CertFile == "" {
 		return nil, nil
 	}
-	chain, err := os.ReadFile(u.CertFile)
+	chain, err := pemfile.Certificates(u.CertFile)
 	if err != nil {
 		return nil, fmt.Errorf("ui.cert_file: %w", err)
 	}
-	key, err := readPrivate(u.KeyFile)
+	key, err := pemfile.Key(u.KeyFile)
 	if err != nil {
 		return nil, fmt.Errorf("ui.key_file: %w", err)
 	}
-	from := strings.Join(u.Names, ",") + string(chain)
-	if last != nil && last.from == from {
-		return last, nil
+	c := &tls.Certificate{PrivateKey: key}
+	for _, cert := range chain { // some CAs deliver the root first
+		if public, ok := cert.PublicKey.(interface {
+			Equal(to crypto.PublicKey) bool
+		}); ok && c.Leaf == nil && public.Equal(key.Public()) {
+			c.Leaf, c.Certificate = cert, slices.Insert(c.Certificate, 0, cert.Raw)
+		} else {
+			c.Certificate = append(c.Certificate, cert.Raw)
+		}
 	}
-	pair, err := tls.X509KeyPair(withoutBOM(chain), withoutBOM(key))
-	if err != nil {
-		return nil, fmt.Errorf("ui.cert_file %s and ui.key_file %s: %w; they must be PEM, with the server's certificate first and a key without a password", u.CertFile, u.KeyFile, err)
+	if c.Leaf == nil {
+		return nil, fmt.Errorf("ui.key_file %s is not the key of a certificate in %s: replace both files together", u.KeyFile, u.CertFile)
 	}
-	if len(pair.Leaf.DNSNames) == 0 {
+	if len(c.Leaf.DNSNames) == 0 {
 		return nil, fmt.Errorf("ui.cert_file %s has no DNS name among its subject alternative names: get one for the name that people type", u.CertFile)
 	}
 	for _, name := range u.Names {
-		if err := pair.Leaf.VerifyHostname(name); err != nil {
+		if err := c.Leaf.VerifyHostname(name); err != nil {
 			return nil, fmt.Errorf("ui.names: %w", err)
 		}
 	}
-	return &browserCertificate{Certificate: pair, from: from}, nil
+	return c, nil
 }
-
-// withoutBOM drops what editors on Windows put first, and what would hide the first block of PEM.
-func withoutBOM(text []byte) []byte { return []byte(strings.TrimPrefix(string(text), "\ufeff")) }
 
 // web is what a server does for browsers.
 type web struct {
 	server      string
 	live        *live
 	log         *slog.Logger
-	certificate atomic.Pointer[browserCertificate] // the last good one
-	problem     atomic.Pointer[string]             // with the files as they are now
+	certificate atomic.Pointer[tls.Certificate] // the last good one
+	problem     atomic.Pointer[string]          // with the files as they are now
 }
 
 func (w *web) anonymousPolicy() string {
@@ -147,7 +143,7 @@ func (w *web) forBrowsers(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 	}
 	// It asks for no client certificate: a browser would make its user choose one.
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, SessionTicketsDisabled: true, NextProtos: []string{alpnHTTP2}, Certificates: []tls.Certificate{c.Certificate},
+		MinVersion: tls.VersionTLS13, SessionTicketsDisabled: true, NextProtos: []string{alpnHTTP2}, Certificates: []tls.Certificate{*c},
 	}, nil
 }
 
@@ -171,7 +167,7 @@ func (w *web) run(ctx context.Context) error {
 // reload keeps the last good certificate if the files are bad. They never stop a server: the mesh
 // does not need them.
 func (w *web) reload(ctx context.Context) {
-	next, err := w.live.now().UI.load(w.certificate.Load())
+	next, err := w.live.now().UI.load()
 	if err != nil {
 		if last := w.problem.Swap(new(err.Error())); last == nil || *last != err.Error() {
 			w.log.ErrorContext(ctx, "the certificate for browsers could not be read", slog.Any("error", err))
@@ -179,7 +175,7 @@ func (w *web) reload(ctx context.Context) {
 		return
 	}
 	w.problem.Store(nil)
-	if w.certificate.Swap(next) != next && next != nil {
+	if last := w.certificate.Swap(next); next != nil && (last == nil || !last.Leaf.Equal(next.Leaf)) {
 		w.log.InfoContext(ctx, "the certificate for browsers was read", slog.Any("names", next.Leaf.DNSNames), slog.Time("expires", next.Leaf.NotAfter))
 	}
 }

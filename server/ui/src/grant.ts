@@ -36,7 +36,8 @@ export function grants({ call, access, own, now, expires }: Situation): Grant[] 
   const existing = inForce(own);
   // A new intention hides the wildcard that decides now, so it takes over what that demands and allows.
   const decider = inForce(access.intention?.spec);
-  const fresh = { source: call.source, destination: call.destination, jwt: decider?.jwt, observe: existing?.observe, expires };
+  const { source, destination } = own ?? call; // spelled as they are stored
+  const fresh = { source, destination, jwt: decider?.jwt, observe: existing?.observe, expires };
   const all: Grant = { scope: "all", spec: { ...fresh, action: "allow" }, destroys: !!existing };
 
   const rule = ruleFor(call);

@@ -90,6 +90,9 @@ function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<
           rule back.
         </p>
       )}
+      {way.scope === "all" && !way.destroys && access.intention && access.intention.name !== own?.name && (
+        <p class="notice warn">Meanwhile, the denies and rules of intention {access.intention.name} don't apply to this pair.</p>
+      )}
       <Difference before={own?.spec} after={way.spec} />
       <Effects of={{ intentions: [way.spec] }} />
       {way.destroys && (

@@ -81,6 +81,9 @@ const Verdict = ({ of }: { of: Explanation }) => (
   </p>
 );
 
+/** Advice quotes a path, which a caller or the author of a link has chosen. No shell may find a command in it. */
+const harmless = (advice: string) => !advice.startsWith("meshctl ") || !/[$`!;&|<>\n]/.test(advice);
+
 const Facts = ({ of }: { of: Explanation }) => (
   <>
     <ul class="facts">
@@ -91,7 +94,7 @@ const Facts = ({ of }: { of: Explanation }) => (
         </li>
       ))}
     </ul>
-    {of.next?.map((next) => (next.startsWith("meshctl ") ? <Code text={next} /> : <p class="notice">{next}</p>))}
+    {of.next?.filter(harmless).map((next) => (next.startsWith("meshctl ") ? <Code text={next} /> : <p class="notice">{next}</p>))}
   </>
 );
 

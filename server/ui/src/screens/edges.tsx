@@ -9,7 +9,7 @@ import { edgesOf } from "../read";
 import { link, useParams } from "../route";
 
 const maxListed = 200;
-const maxDrawn = 24;
+const maxDrawn = 16;
 
 export function Edges() {
   const { q, healthy } = useParams();
@@ -89,7 +89,8 @@ function Picture({ edges }: { edges: Flow[] }) {
   const [drawn, draw] = useState(edges.slice(0, maxDrawn));
   const [lit, light] = useState<string>();
   const [left, right] = [column(drawn.map((f) => f.source ?? "")), column(drawn.map((f) => f.destination ?? ""))];
-  const y = (lines: typeof left, name?: string) => lines.findIndex((line) => line.service === name) + 0.5;
+  const height = Math.max(left.length, right.length);
+  const y = (lines: typeof left, name?: string) => lines.findIndex((line) => line.service === name) + (height - lines.length + 1) / 2;
   const side = (lines: typeof left, label: string) => (
     <ul aria-label={label}>
       {lines.map(({ text, service }) => (
@@ -115,12 +116,7 @@ function Picture({ edges }: { edges: Flow[] }) {
       <div class="picture">
         {side(left, "Callers")}
         <div>
-          <svg
-            viewBox={`0 0 2 ${Math.max(left.length, right.length)}`}
-            preserveAspectRatio="none"
-            role="img"
-            aria-label="The edges of the table below"
-          >
+          <svg viewBox={`0 0 2 ${height}`} preserveAspectRatio="none" role="img" aria-label="The edges of the table below">
             {drawn.map((f) => {
               const [from, to] = [y(left, f.source), y(right, f.destination)];
               const tone = flowTone(edges.find((e) => edgeName(e) === edgeName(f)));

@@ -14,10 +14,14 @@ import { isActive } from "./rollout";
 
 const alerts = async () => (await request<{ alerts: Alert[] | null }>("alerts")).alerts ?? [];
 
+const pageSize = 20;
+
 export function Now() {
   const query = useQuery(1, alerts);
   const steady = useSteady(query.data ?? [], (a) => a.id);
-  const { rows, pager } = usePage(steady.rows, 20, "page");
+  const { rows, pager } = usePage(steady.rows, pageSize, "page");
+  const later = new Set(steady.rows.slice(pageSize).map((r) => r.key));
+  const buried = query.data?.slice(0, pageSize).filter((a) => later.has(a.id)).length;
   const failing = query.data?.filter((a) => a.severity === "fail").length ?? 0;
   const changes = useQuery(5, events, { since: "1h", limit: 8 });
   const rollouts = useQuery(5, list<Rollout>, "rollouts").data?.filter(isActive) ?? [];
@@ -25,7 +29,15 @@ export function Now() {
     <>
       <Heading title="Now" note={query.data && `${count(failing, "failure")}, ${count(query.data.length - failing, "warning")}`} />
       <div class="beside">
-        <Panel title="What needs attention" tools={<Rank rank={steady.rank} />}>
+        <Panel
+          title="What needs attention"
+          tools={
+            <>
+              {!!buried && <strong class="fail">{buried} of the worst on later pages</strong>}
+              <Rank rank={steady.rank} />
+            </>
+          }
+        >
           <Loaded query={query}>
             {() =>
               rows.length ? (

@@ -1,4 +1,5 @@
 // Releases: the weights, how each version does, the guards, and the button that stops it.
+import { useState } from "preact/hooks";
 import { request } from "../api";
 import { clock, count, latency, number, pairs, percent, short } from "../format";
 import type { Rollout, Tone } from "../model";
@@ -134,7 +135,8 @@ function Steering({ rollout }: { rollout: Rollout }) {
   );
 }
 
-function Confirm({ route, at, text, effect, close }: { route: string; at?: number; text: string; effect: string; close: () => void }) {
+function Confirm(props: { route: string; at?: number; text: string; effect: string; close: () => void }) {
+  const [{ route, at, text, effect, close }] = useState(props); // what people confirm stays as they read it
   const { run, busy, error } = useAction();
   return (
     <Form look="stack" submit={({ reason }) => run(() => request(route, { body: { reason, at }, writes: true }).then(close))}>

@@ -182,7 +182,7 @@ function Configuration({ name }: { name: string }) {
   const rows = [...(own.data ?? []).map((i) => ({ i, says: "" })), ...(intentions.data ?? []).map((i) => ({ i, says: gist(i.spec) }))];
   return (
     <Panel title="Configuration" tools={<a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>}>
-      <Loaded query={rows.length ? own : intentions}>
+      <Loaded<unknown> query={rows.length ? { data: rows, error: own.error } : intentions}>
         {() => (
           <Table heads={["Kind", "Name", "#Definition"]} rows={rows} empty="No intention, route or policy names this service.">
             {({ i, says }) => (

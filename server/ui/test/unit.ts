@@ -1,0 +1,104 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { diff, shifts } from "../src/compare";
+import { percent } from "../src/format";
+import { type Grant, grants } from "../src/grant";
+import type { Flow, Intention, Rule } from "../src/model";
+
+const pair = { source: "default/web", destination: "default/api" };
+const expires = "2030-01-01T02:00:00Z";
+const get: Rule = { action: "allow", methods: ["GET"] };
+const added: Rule = { action: "allow", methods: ["POST"], path: "/jobs" };
+
+/** The grants as the server would get them. */
+function offered(reason: string, decider?: Intention, own?: Intention, path = "/jobs"): Grant[] {
+  const intention = decider && { kind: "intention", name: "", ref: { parts: [] }, revision: 1, status: null, spec: decider };
+  const access = { allowed: false, reason, text: "", rule: 1, intention };
+  return JSON.parse(
+    JSON.stringify(grants({ call: { ...pair, method: "POST", path }, access, own, now: Date.parse("2030-01-01"), expires })),
+  );
+}
+
+test("without an intention, or with an expired one, both ways are temporary", () => {
+  for (const old of [undefined, { ...pair, rules: [get], expires: "2029-01-01T00:00:00Z" }]) {
+    assert.deepEqual(offered("expired", old, old), [
+      { scope: "request", spec: { ...pair, rules: [added], expires }, destroys: false },
+      { scope: "all", spec: { ...pair, action: "allow", expires }, destroys: false },
+    ]);
+  }
+});
+
+test("an intention keeps all that it has, and gets no expiry", () => {
+  const own: Intention = { ...pair, rules: [get, { action: "deny" }], ports: ["http"], reason: "OPS-1", jwt: { a: 1 }, observe: { b: 2 } };
+  const [request, all] = offered("rule", own, own);
+  assert.deepEqual(request?.spec, { ...own, rules: [get, added, { action: "deny" }] });
+  assert.deepEqual([request?.destroys, all?.destroys, all?.spec.jwt, all?.spec.observe], [false, true, own.jwt, own.observe]);
+});
+
+test("what a wildcard allows and demands goes on", () => {
+  const kept = { ports: ["http"], jwt: { a: 1 } };
+  assert.deepEqual(offered("no-rule-matched", { ...pair, ...kept, source: "*", rules: [get] })[0]?.spec, {
+    ...pair,
+    ...kept,
+    rules: [get, added],
+    expires,
+  });
+});
+
+test("an observed intention is not put in force, and not replaced unasked", () => {
+  const ways = offered("no-intention", undefined, { ...pair, mode: "observe", rules: [get] });
+  assert.deepEqual(
+    ways.map((g) => [g.destroys, g.spec.rules]),
+    [
+      [true, [added]],
+      [true, undefined],
+    ],
+  );
+});
+
+test("odd requests", () => {
+  assert.deepEqual(offered("jwt-invalid"), []);
+  assert.equal(offered("no-intention", undefined, undefined, "/a.*?q")[0]?.spec.rules?.[0]?.path_regex, "/a\\.\\*");
+  assert.equal(offered("no-intention", undefined, undefined, "/".repeat(256))[0]?.scope, "all");
+});
+
+test("edges that differ, and noise", () => {
+  const edge = (source: string, more: Partial<Flow> = {}): Flow => ({
+    source,
+    requests: 100,
+    sessions: 0,
+    errors: 0,
+    denied: 0,
+    limited: 0,
+    rate: 1,
+    p99_ms: 2,
+    ...more,
+  });
+  const before = ["lost", "slower", "failing", "jitter", "rare"].map((name) => edge(name));
+  const after = [
+    edge("new"),
+    edge("slower", { p99_ms: 40 }),
+    edge("failing", { errors: 9 }),
+    edge("jitter", { p99_ms: 6 }),
+    edge("rare", { requests: 2, p99_ms: 90 }),
+  ];
+  assert.deepEqual(
+    shifts(before, after).map((s) => `${s.edge.source} ${s.what}`),
+    ["failing failing", "slower slower", "lost lost", "new new"],
+  );
+});
+
+test("a difference ignores alignment", () => {
+  assert.deepEqual(diff("a = 1\nb = 2\n", "a   = 1\nccc = 3\n"), [
+    [" ", "a   = 1"],
+    ["-", "b = 2"],
+    ["+", "ccc = 3"],
+  ]);
+});
+
+test("one failure in a million is neither none nor all", () => {
+  assert.deepEqual(
+    [0, 1, 999_999, 1e6].map((n) => percent(n, 1e6)),
+    ["0%", "<0.01%", "99.9%", "100%"],
+  );
+});
