@@ -38,6 +38,10 @@ var accessRows = map[string]struct { //nolint:gochecknoglobals // a table
 		_, err := c.Register(ctx, &meshpb.RegisterRequest{})
 		return err
 	}},
+	"Acknowledge": {call: func(ctx context.Context, c meshpb.MeshClient) error {
+		_, err := c.Acknowledge(ctx, &meshpb.AcknowledgeRequest{})
+		return err
+	}},
 	"Leave": {call: func(ctx context.Context, c meshpb.MeshClient) error {
 		_, err := c.Leave(ctx, &meshpb.LeaveRequest{})
 		return err
