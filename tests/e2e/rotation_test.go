@@ -134,7 +134,9 @@ func TestRotationMishaps(t *testing.T) {
 	root := catest.NewPKI(t, catest.Options{})
 	caForget(t, root)
 	answer := func() string {
-		return root.Write("chain.pem", root.Root.SignIntermediate([]byte(m.meshctl(0, "ca", "csr").Stdout), 1000*time.Hour))
+		csr := root.Write("mesh.csr", []byte(m.meshctl(0, "ca", "csr").Stdout))
+		signed := laptop.Run("openssl", "x509", "-req", "-in", csr, "-CA", root.Root.CertFile, "-CAkey", root.Root.KeyFile, "-copy_extensions", "copy", "-days", "365")
+		return root.Write("chain.pem", []byte(signed.Stdout+readFile(t, root.Root.CertFile)))
 	}
 	caSays(t, m.meshctl(2, "ca", "rotate", "--certificate", root.Root.KeyFile), "nothing was sent")
 	caSays(t, m.meshctl(0, "ca", "rotate", "--certificate", answer(), "--no-cross-sign"), "holds until")
@@ -185,6 +187,7 @@ func (m *caMesh) accepting(leaf *ca.Leaf, hosts ...int) (n int) {
 func TestRevocation(t *testing.T) {
 	t.Parallel()
 	m := newCAMesh(t, "step_ca", 1, 3)
+	m.meshctl(0, "apply", "--wait", "-f", m.server.Write("service_policy \"echo-2\" {\n  limits { connections = 8000 }\n}\n", 0o644, "limits.hcl"))
 	sessions := func(from, n int) (all []net.Conn) {
 		for range n {
 			all = append(all, caSession(m.hosts[from]))
