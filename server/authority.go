@@ -58,7 +58,7 @@ func newAuthority(config Config, st *state.State, key ca.ClusterKey, log *slog.L
 
 // Sign implements ca.Authority.
 func (a *authority) Sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
-	o := a.current() //nolint:contextcheck // opening does no I/O
+	o := a.current()
 	if o == nil {
 		return nil, errNoAuthority
 	}
@@ -79,7 +79,7 @@ func (o *opened) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error)
 
 // Roots implements ca.Authority.
 func (a *authority) Roots(context.Context) (ca.Bundle, error) {
-	o := a.current() //nolint:contextcheck // opening does no I/O
+	o := a.current()
 	if o == nil {
 		return ca.Bundle{}, errNoAuthority
 	}
@@ -169,7 +169,7 @@ func (a *authority) open(snapshot *state.Snapshot) error {
 func (a *authority) run(ctx context.Context) error {
 	for {
 		snapshot := a.state.Snapshot()
-		a.current() //nolint:contextcheck // opening does no I/O
+		a.current()
 		select {
 		case <-ctx.Done():
 			return nil

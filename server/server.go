@@ -232,7 +232,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	if err := m.await(ctx, inner); err != nil || ctx.Err() != nil {
 		return err
 	}
-	if err := m.authority.open(m.state.Snapshot()); err != nil { //nolint:contextcheck // opening does no I/O
+	if err := m.authority.open(m.state.Snapshot()); err != nil {
 		return err
 	}
 	host, port, err := m.config.advertised(ctx, inner.Addr())

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"context"
 	"net/http"
 	"strings"
 
@@ -22,13 +21,13 @@ func (a *API) caRoutes() []route {
 		{http.MethodPost, "/v1/ca/rotate", acl.Write, acl.CA, nil, a.caRotate, operation{
 			summary: "Start a rotation of the root, or change the one that runs", body: client.CARotateRequest{}, answer: client.CAStatus{}, errors: conflicts,
 		}},
-		{http.MethodPost, "/v1/ca/abort", acl.Write, acl.CA, nil, plainly(a.cfg.PKI.Abort), operation{
+		{http.MethodPost, "/v1/ca/abort", acl.Write, acl.CA, nil, a.caAbort, operation{
 			summary: "Go back to the old root", answer: client.CAStatus{}, errors: []client.Code{client.CodeConflict},
 		}},
 		{http.MethodPost, "/v1/ca/drill", acl.Write, acl.CA, nil, a.caDrill, operation{
 			summary: "Rehearse a rotation", body: client.CADrillRequest{}, answer: client.CADrill{}, errors: []client.Code{client.CodeConflict},
 		}},
-		{http.MethodPost, "/v1/ca/csr", acl.Write, acl.CA, nil, plainly(a.cfg.PKI.Request), operation{
+		{http.MethodPost, "/v1/ca/csr", acl.Write, acl.CA, nil, a.caRequest, operation{
 			summary: "The request for an intermediate under an offline root", answer: client.CARequest{},
 		}},
 		{http.MethodPost, "/v1/ca/revoke", acl.Write, acl.CA, nil, a.caRevoke, operation{
@@ -37,10 +36,9 @@ func (a *API) caRoutes() []route {
 	}
 }
 
-// plainly is the handler of what takes no arguments.
-func plainly[T any](do func(context.Context) (T, error)) func(*call) (any, error) {
-	return func(c *call) (any, error) { return do(c.Context()) }
-}
+func (a *API) caAbort(c *call) (any, error) { return a.cfg.PKI.Abort(c.Context()) }
+
+func (a *API) caRequest(c *call) (any, error) { return a.cfg.PKI.Request(c.Context()) }
 
 func (a *API) caStatus(c *call) (any, error) {
 	s, err := a.fresh(c)

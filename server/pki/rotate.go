@@ -154,7 +154,7 @@ func (p PKI) create(ctx context.Context, s *state.Snapshot, t rotation.Trust, re
 		if rec, _ := state.CARequests.Get(s, state.Singleton{}); json.Unmarshal(rec.Raw, &request) != nil {
 			return made, refusal(client.CodeConflict, offline, "no request waits for a certificate")
 		}
-		made, err = p.Factory.Import(request, []byte(req.Certificate), time.Now())
+		made, err = p.Factory.Import(request, []byte(req.Certificate), time.Now()) //nolint:contextcheck // importing does no I/O
 	case req.Provider == provider.Offline, req.Provider == "" && t.Signer.Provider == provider.Offline:
 		return made, refusal(client.CodeInvalid, offline+"; or name another authority with --provider", "an offline root needs a certificate")
 	case req.Provider == "" && configured == provider.Builtin && t.Signer.Provider != configured:
