@@ -160,11 +160,15 @@ func (s *Store) drop(t *tier, start int64) {
 func (s *Store) expire(now time.Time) {
 	disk := diskBudget
 	for _, t := range s.tiers {
-		if next := now.Unix() - now.Unix()%t.step + t.step; t.from > next { // the clock was set back
-			t.from = next
+		whole := now.Unix() - now.Unix()%t.step
+		if t != s.tiers[0] { // which may have more of the present bucket
+			whole += t.step
+		}
+		if t.from > whole { // the clock was set back
 			for start := range t.buckets {
 				s.drop(t, start)
 			}
+			t.from = whole
 		}
 		if t.durable {
 			disk -= s.trim(t, now.Unix(), min(t.budget, disk))

@@ -63,7 +63,7 @@ func shapeOf(s string, grpc, secret bool) shape {
 		return opaque
 	case grpc && len(s) <= maxName:
 		return word
-	case digits > 2 || len(s) > maxWord || secret && len(s) >= minSecret || !pronounceable(s):
+	case digits > 2 || digits > 0 && len(s) >= 16 && !strings.ContainsAny(s, "-_.") || len(s) > maxWord || secret && len(s) >= minSecret || !pronounceable(s):
 		return opaque
 	default:
 		return word
@@ -107,9 +107,11 @@ func announcesSecret(name string) bool {
 	})
 }
 
-// climbs reports whether the end of a path may lead out of the segments before it.
+// climbs reports whether the end of a path may lead out of the segments before it. Even a
+// last "." does: some applications drop it with its slash.
 func climbs(tail string) bool {
-	return strings.Contains(tail, "..") || strings.Contains(tail, "%2e") || strings.Contains(tail, "%2E")
+	return strings.Contains(tail, "..") || strings.HasSuffix(tail, ".") || strings.Contains(tail, "./") || strings.Contains(tail, ".%2") ||
+		strings.Contains(tail, "%2e") || strings.Contains(tail, "%2E")
 }
 
 // plainMethod reports whether a method is one that a rule could name.

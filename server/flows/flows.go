@@ -96,7 +96,11 @@ func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (t
 		select {
 		case m.detailed <- struct{}{}:
 			defer func() { <-m.detailed }()
-			q.Now = time.Now() // or hosts would take the wait for a wrong clock
+			now := time.Now()
+			if q.Until.After(q.Now) {
+				q.Until = now.Add(time.Second).Truncate(time.Second)
+			}
+			q.Now = now // or hosts would take the wait for a wrong clock
 		case <-ctx.Done():
 			return nil, flow.Coverage{}, ctx.Err()
 		}

@@ -44,9 +44,11 @@ func ruleFor(template string) intentions.Rule {
 	case !open:
 		return intentions.Rule{Path: template}
 	case !strings.HasSuffix(template, tally.Rest):
-		return intentions.Rule{PathRegex: strings.NewReplacer(
-			regexp.QuoteMeta(tally.Number), "[0-9]+", regexp.QuoteMeta(tally.UUID), "[0-9a-fA-F-]{36}", regexp.QuoteMeta(tally.Segment), "[^/]+",
-		).Replace(regexp.QuoteMeta(template))}
+		expr := regexp.QuoteMeta(template)
+		for placeholder, class := range map[string]string{tally.Number: "[0-9]+", tally.UUID: "[0-9a-fA-F-]{36}", tally.Segment: "[^/]+"} {
+			expr = strings.ReplaceAll(expr, regexp.QuoteMeta(placeholder), class)
+		}
+		return intentions.Rule{PathRegex: expr}
 	default: // only a prefix allows encoded slashes
 		return intentions.Rule{PathPrefix: fixed}
 	}
@@ -62,6 +64,9 @@ func (p *paths) match(r *intentions.Rule, template string) extent {
 	if expr == "" {
 		text := r.Path + r.PathPrefix
 		switch {
+		case r.Action == intentions.Deny && strings.Contains(text, "%"): // it also covers its decoded form
+			before, _, _ := strings.Cut(text, "%")
+			return min(some, p.match(&intentions.Rule{PathPrefix: before}, template))
 		case r.Path == "" && strings.HasPrefix(fixed, text):
 			return all
 		case !open:
@@ -115,6 +120,9 @@ func matchTemplate(expr, template string) extent {
 	for _, segment := range strings.Split(template, "/")[1:] {
 		a.read("/")
 		a.segment(segment)
+		if _, dead := a.states[""]; dead && len(a.states) == 1 {
+			break
+		}
 	}
 	matched := 0
 	for _, state := range a.states {
@@ -158,13 +166,15 @@ func (a *automaton) segment(text string) {
 // read goes on by any one of some characters.
 func (a *automaton) read(choice string) {
 	next := map[string][]uint32{}
+	var to []uint32
+	var name []byte
 	for _, state := range a.states {
 		if a.work >= maxWork {
 			break
 		}
 		waiting := a.closure(state, a.at)
 		for _, c := range choice {
-			var to []uint32
+			to, name = to[:0], name[:0]
 			for _, i := range waiting {
 				if a.work++; i.Op != syntax.InstMatch && i.MatchRune(c) {
 					to = append(to, i.Out)
@@ -172,8 +182,12 @@ func (a *automaton) read(choice string) {
 			}
 			slices.Sort(to)
 			to = slices.Compact(to)
-			name, _ := binary.Append(nil, binary.BigEndian, to) // numbers always can be
-			next[string(name)] = to
+			for _, pc := range to {
+				name = binary.BigEndian.AppendUint32(name, pc)
+			}
+			if _, known := next[string(name)]; !known {
+				next[string(name)] = slices.Clone(to)
+			}
 		}
 	}
 	a.states, a.at = next, 0

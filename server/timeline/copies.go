@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -25,6 +26,8 @@ const (
 	pause = 50 * time.Millisecond
 	// interval is how often servers are tried that did not answer, or may have restarted.
 	interval = 2 * time.Second
+	// farewell is how long a server that stops tries to hand its last events over.
+	farewell = 500 * time.Millisecond
 	// rewriteAfter is how many events are appended to the file before it is written anew.
 	rewriteAfter = 5 * slack
 )
@@ -54,7 +57,6 @@ func (t *Timeline) Receive(raw []byte) ([]byte, error) {
 func (t *Timeline) Run(ctx context.Context, peers func() map[string]Peer) error {
 	t.load(ctx)
 	var group sync.WaitGroup
-	defer group.Wait()
 	file, followers := &file{appended: rewriteAfter}, map[string]*follower{}
 	for ctx.Err() == nil {
 		before := followers
@@ -83,6 +85,13 @@ func (t *Timeline) Run(ctx context.Context, peers func() map[string]Peer) error 
 		}
 	}
 	t.save(ctx, file)
+	group.Wait()
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), farewell)
+	defer cancel()
+	for name, peer := range peers() {
+		group.Go(func() { t.send(last, cmp.Or(followers[name], &follower{}), peer) })
+	}
+	group.Wait()
 	return nil
 }
 

@@ -1,0 +1,60 @@
+package timeline_test
+
+import (
+	"context"
+	"log/slog"
+	"os"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/timeline"
+)
+
+func ofKind(t *timeline.Timeline, kind string) client.Timeline {
+	return t.List(1, func(e *client.TimelineEvent) bool { return e.Kind == kind })
+}
+
+func TestEventsOutliveFloodsAndServers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		path, log, began := t.TempDir()+"/events", slog.New(slog.DiscardHandler), time.Now()
+		run := func(from, to *timeline.Timeline) {
+			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+			defer cancel()
+			_ = from.Run(ctx, func() map[string]timeline.Peer {
+				return map[string]timeline.Peer{
+					"hangs": func(ctx context.Context, _ []byte, _ func([]byte) error) error { <-ctx.Done(); return ctx.Err() },
+					"works": func(_ context.Context, message []byte, reply func([]byte) error) error {
+						answer, _ := to.Receive(message)
+						return reply(answer)
+					},
+				}
+			})
+		}
+		first, peer := timeline.New(path, log), timeline.New("", log)
+		for _, ago := range []time.Duration{time.Minute, time.Hour, time.Second} {
+			first.Record(client.TimelineEvent{ID: "same", Kind: client.TimelineApply, Time: began.Add(-ago)})
+		}
+		for i := range 3 * timeline.PerKind {
+			first.Record(client.TimelineEvent{Kind: client.TimelineHealth, Time: began.Add(time.Duration(i) - time.Second)})
+		}
+		run(first, peer)
+		data, _ := os.ReadFile(path)
+		if err := os.WriteFile(path, append(data, `{"id":"torn`...), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		restarted, fresh := timeline.New(path, log), timeline.New("", log)
+		run(restarted, fresh)
+		for i, one := range []*timeline.Timeline{first, peer, restarted, fresh} {
+			applied, flood := ofKind(one, client.TimelineApply), ofKind(one, client.TimelineHealth).Total
+			if applied.Total != 1 || began.Sub(applied.Events[0].Time) != time.Hour || flood < timeline.PerKind || flood > 2*timeline.PerKind {
+				t.Errorf("server %d: %+v, and %d of the flood", i, applied, flood)
+			}
+		}
+		<-time.After(timeline.Kept)
+		if got := ofKind(first, client.TimelineApply); got.Total > 0 {
+			t.Errorf("too old: %+v", got)
+		}
+	})
+}
