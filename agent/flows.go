@@ -80,7 +80,7 @@ func (h *host) pullCounts(ctx context.Context, open bool) (missing string) {
 func (h *host) recall(ctx context.Context, q tally.Question) (table tally.Table, remark tally.Remark, err error) {
 	now := time.Now()
 	if q.Until.After(q.Now.Add(-pullPatience)) {
-		remark.Missing = h.pullCounts(ctx, q.By == tally.ByUse || q.By == flow.ByCall)
+		remark.Missing = h.pullCounts(ctx, q.By == tally.ByUse || q.By == flow.ByCall || q.Observed)
 	}
 	table, remark.Inexact, err = h.flows.Read(q, now)
 	return table, remark, err

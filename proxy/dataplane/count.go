@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meter"
@@ -55,8 +56,9 @@ func (p *Plane) unsent(c *connection, to *destination, link meter.Link, o *meter
 }
 
 // observation returns what an intention that is not enforced says.
-func (s *subject) observation() flow.Observation {
-	o := &s.observed
+func (s *subject) observation() flow.Observation { return observationOf(s.observed) }
+
+func observationOf(o intentions.Observation) flow.Observation {
 	return flow.Observation{Would: string(o.Would), Intention: o.Intention, Reason: string(o.Reason), Version: o.Version}
 }
 
@@ -185,7 +187,7 @@ func (p *Plane) countOpen() {
 		}
 		c.mu.Lock()
 		if c.spliced {
-			p.callsOn(c).Counter(&meter.Outcome{Decision: flow.Passed}).Use()
+			p.callsOn(c).Counter(&meter.Outcome{Decision: flow.Passed, Observation: observationOf(c.observeOpen(nil))}).Use()
 		}
 		for r := c.requests; r != nil; r = r.after {
 			// A young one will be counted soon, when it is known whether its path exists.
@@ -196,7 +198,9 @@ func (p *Plane) countOpen() {
 			if r.forPolicy.Readings != nil {
 				path = "" // no template has them all
 			}
-			p.callsOn(c).Request(path, r.grpc, &meter.Outcome{Method: r.forPolicy.Method, Upgrade: r.headers.upgrade, Decision: flow.Passed}).Use()
+			p.callsOn(c).Request(path, r.grpc, &meter.Outcome{
+				Method: r.forPolicy.Method, Upgrade: r.headers.upgrade, Decision: flow.Passed, Observation: observationOf(c.observeOpen(&r.forPolicy)),
+			}).Use()
 		}
 		c.mu.Unlock()
 	}

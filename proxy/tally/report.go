@@ -85,14 +85,14 @@ func (q Question) Report(t Table) flow.Report {
 	for at := q.Since; q.Step > 0 && at.Before(r.Until); at = at.Add(q.Step.Std()) {
 		t.Add(&Key{Time: at.Unix()}, &Value{})
 	}
-	ended := map[flow.Call]bool{}
+	ended := map[Key]bool{}
 	for k, v := range t {
 		if q.By == flow.ByCall && v.Calls() > 0 {
-			ended[k.Call] = true
+			ended[Key{Call: k.Call, Observation: k.Observation}] = true
 		}
 	}
 	for k, v := range t {
-		if v.Calls() == 0 && ended[k.Call] {
+		if v.Calls() == 0 && ended[Key{Call: k.Call, Observation: k.Observation}] {
 			continue // it was seen while it was open, too
 		}
 		f := flow.Flow{

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/intentions"
@@ -118,7 +119,8 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 		fact(FactFail, "%s", e.Access.Text)
 		if !r.Source.IsZero() && !r.Destination.IsZero() {
 			next := fmt.Sprintf("meshctl explain %s %s", source, destination)
-			if flag, ok := httpFlag(r); ok {
+			// A bad token is no reason to widen an intention.
+			if flag, ok := httpFlag(r); ok && !strings.HasPrefix(r.Decision, "jwt-") {
 				next = fmt.Sprintf("meshctl intention allow %s %s%s", source, destination, flag)
 			}
 			e.Next = append(e.Next, next)
