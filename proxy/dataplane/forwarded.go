@@ -52,7 +52,7 @@ func forwardedBy(in *inboundRoute) catalog.Forwarded {
 // and some CGI servers make the same variable of any other sign between the words.
 func (r *request) addSource(in *inboundRoute) {
 	c, fields := r.conn, r.ex.Request.Fields
-	for i := len(fields) - 1; i >= 0; i-- {
+	for i := range slices.Backward(fields) {
 		if name := fields[i].Name; len(name) == len(l7.FieldSource) && http1.EqualFold(name[:4], "mesh") && http1.EqualFold(name[5:], "source") {
 			fields = slices.Delete(fields, i, i+1)
 		}

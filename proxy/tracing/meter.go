@@ -56,10 +56,13 @@ type series struct {
 // Recent is the series that a connection has used last. Its next request is mostly of the same kind, and then takes no lock.
 type Recent struct{ series atomic.Pointer[series] }
 
-// Observe counts a request. It keeps no reference to a Method of gRPC; served says that the destination knows that method. Only the first
-// request of a kind allocates.
+// Observe counts a request. It may replace a Method of gRPC, and keeps no reference to it; served says that the destination knows that method.
+// Only the first request of a kind allocates.
 func (m *Meter) Observe(recent *Recent, c *Call, served bool, d time.Duration) {
 	s := recent.series.Load()
+	if c.GRPC && (s == nil || s.call.Method != c.Method) { // before the comparison, so that calls of Other find their series, too
+		c.Method, _ = m.Method(c.Destination, c.Method, served)
+	}
 	if s == nil || s.idle.Load() >= maxIdle || s.call != *c {
 		s = m.find(*c, served)
 		recent.series.Store(s)
@@ -99,6 +102,9 @@ func (m *Meter) find(c Call, served bool) *series {
 // Method returns a lasting copy of the name of a method of gRPC, or Other. A method becomes known once it was served, so that a scan
 // can't use up the room. plausible says that it is known, or still can be.
 func (m *Meter) Method(of spiffe.ID, name string, served bool) (method string, plausible bool) {
+	if len(name) > MaxName || strings.Count(name, "/") != 1 {
+		return Other, false
+	}
 	m.mu.RLock()
 	methods := m.methods[of]
 	method, room := methods[name], len(methods) < maxMethods
@@ -106,8 +112,8 @@ func (m *Meter) Method(of spiffe.ID, name string, served bool) (method string, p
 	if method != "" {
 		return method, true
 	}
-	if plausible = room && len(name) <= MaxName && strings.Count(name, "/") == 1; !plausible || !served {
-		return Other, plausible
+	if !room || !served {
+		return Other, room
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
