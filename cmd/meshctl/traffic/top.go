@@ -244,7 +244,7 @@ func boardTable(rows []boardRow, opt topOptions) cli.Table {
 		}
 		t.Add(cli.Printable(name), cells...)
 	}
-	// People see the last column as soon as it says something. For programs the order stays.
+	// People see the last column only if it says something. For programs the order stays.
 	if opt.human && slices.ContainsFunc(rows, func(r boardRow) bool { return r.Limited > 0 }) {
 		for _, cells := range append([][]string{t.Columns}, t.Rows...) {
 			last := cells[len(cells)-1]
@@ -252,6 +252,8 @@ func boardTable(rows []boardRow, opt topOptions) cli.Table {
 			cells[t.Wide] = last
 		}
 		t.Wide++
+	} else if opt.human {
+		t.Columns = t.Columns[:len(t.Columns)-1]
 	}
 	return t
 }
