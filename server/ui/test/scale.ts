@@ -1,0 +1,81 @@
+// The page on the large mesh of TestScale.
+import assert from "node:assert/strict";
+import type { Page } from "playwright-core";
+import { browse, env, home, inspect, logIn, open, panel, sees } from "./browser";
+
+const hub = "team-00/svc-0000";
+const live = ["now?", "service?", `service?name=${hub}`, "edge?q=team-00/*"];
+
+async function firstPaint(page: Page) {
+  await page.goto(home);
+  await logIn(page, env("TOKEN"));
+  await sees(page, "What needs attention");
+  const devtools = await page.context().newCDPSession(page);
+  await devtools.send("Network.clearBrowserCache");
+  await page.reload();
+  await page.locator(".alerts > li").first().waitFor();
+  const { paint, rows, bytes } = await page.evaluate(async () => {
+    const rows = performance.now();
+    const paint = await new Promise<number>((done) =>
+      new PerformanceObserver((list) => list.getEntriesByName("first-contentful-paint").map((e) => done(e.startTime))).observe({
+        type: "paint",
+        buffered: true,
+      }),
+    );
+    const files = performance
+      .getEntries()
+      .filter((e) => e instanceof PerformanceResourceTiming)
+      .filter((e) => e.name.includes("/ui/"));
+    return { paint, rows, bytes: files.reduce((sum, e) => sum + e.encodedBodySize, 0) };
+  });
+  console.log(
+    `empty cache: first paint after ${paint.toFixed()} ms, alerts after ${rows.toFixed()} ms; ${(bytes / 1024).toFixed(1)} KiB gzipped`,
+  );
+  assert.ok(bytes > 10_000 && bytes <= 150 * 1024);
+}
+
+async function bounded(page: Page) {
+  const views = [...live, "edge?healthy=1", "time?", "policy?view=suggest"];
+  for (const [i, view] of views.entries()) {
+    const began = performance.now();
+    await open(page, `${view}&last=15m`);
+    const elements = await page.locator("*").count();
+    console.log(`${view}: complete after ${(performance.now() - began).toFixed()} ms, ${elements} elements`);
+    assert.ok(elements < 1000);
+    assert.deepEqual(await page.getByRole("alert").allInnerTexts(), []);
+    if (view === "service?") await sees(page, "2,000 services");
+    if (view === "edge?healthy=1") await sees(page, "10,000 edges");
+    if (view.includes(hub)) await sees(panel(page, "Callers"), "1–12 of 2000");
+    if (env("MESH_UI_SHOTS")) await inspect(page, `large-${i}`);
+  }
+}
+
+/** Stays on each live screen, with timers that run 12 times as fast, and compares the heap after the first third with that at the end. */
+async function memory(page: Page) {
+  await page.evaluate("{ const real = setTimeout; window.setTimeout = (f, ms) => real(f, ms === 15000 ? ms : ms / 12); }"); // but a request's deadline
+  const devtools = await page.context().newCDPSession(page);
+  let answers = 0;
+  page.on("requestfinished", () => answers++);
+  const after = async (ms: number) => {
+    await page.waitForTimeout(ms);
+    await devtools.send("HeapProfiler.collectGarbage");
+    return {
+      mib: (await devtools.send("Runtime.getHeapUsage")).usedSize / 2 ** 20,
+      answers,
+      ...(await devtools.send("Memory.getDOMCounters")),
+    };
+  };
+  const each = (Number(env("MESH_UI_SOAK") || 8) * 1000) / live.length;
+  for (const view of live) {
+    await open(page, `${view}&last=15m`);
+    const [early, late] = [await after(each / 3), await after((2 * each) / 3)];
+    console.log(
+      `${view}: heap ${early.mib.toFixed(1)} → ${late.mib.toFixed(1)} MiB, ${early.nodes} → ${late.nodes} nodes, over ${late.answers - early.answers} answers`,
+    );
+    assert.ok(late.mib < early.mib + 2 && late.nodes < early.nodes + 200);
+  }
+}
+
+await browse(async (page) => {
+  for (const part of [firstPaint, bounded, memory]) await part(page);
+});

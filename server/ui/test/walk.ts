@@ -1,0 +1,250 @@
+// A night on call, on the mesh of TestWalk.
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import type { Page } from "playwright-core";
+import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell } from "./browser";
+
+/** Plants a fault, or sends "METHOD PORT/PATH" from vm-1. */
+const stage = async (act: string) => (await fetch(`${env("STAGE")}?do=${encodeURIComponent(act)}`)).text();
+const report = "POST 9003/v1/reports";
+
+async function login(page: Page) {
+  await page.goto(new URL("/", home).href);
+  await logIn(page, "mistyped");
+  await sees(page, "unknown or expired");
+  await inspect(page, "login");
+  await logIn(page, ` ${env("TOKEN")} `);
+  await sees(page, "0 failures, 0 warnings");
+  await page.reload(); // forgets what was wrong while the mesh started
+  await sees(page, "Nothing to do");
+}
+
+async function faults(page: Page) {
+  const planted = [
+    ["slow version", /api: version v2 is slow/, /^meshctl flows --by instance .*--dst api$/],
+    ["dead instance", /service db: 1 of 2/, /^meshctl instances db/],
+    [report, /batch\/reports to api are denied/, /^meshctl intention allow batch\/reports api/],
+    ["expiring certificate", /s1: the certificate for browsers expires/, /^openssl x509 .*ui\.crt/],
+  ] as const;
+  await Promise.all(
+    planted.map(async ([fault, summary, command]) => {
+      const began = performance.now();
+      await stage(fault);
+      const shown = await page.locator(".alerts > li", { hasText: summary }).locator("pre").innerText();
+      console.log(`Now names "${fault}" after ${((performance.now() - began) / 1000).toFixed(1)} s: ${shown}`);
+      assert.match(shown, command);
+    }),
+  );
+  for (const command of await page.locator(".alerts pre").allInnerTexts()) {
+    if (!command.includes(" allow ")) assert.notEqual(shell(command), "");
+  }
+  await inspect(page, "now");
+}
+
+async function allowAndUndo(page: Page) {
+  await button(page, "Allow for 2 h…").click();
+  await sees(page, /break 0 and open 1 of/);
+  await inspect(page, "allow");
+  await page.getByLabel("Reason").fill("OPS-77");
+  await button(page, "Allow for 2 h").click();
+  await sees(page, "All proxies have it");
+  assert.equal(await stage(report), "200");
+  const expires = /"expires": *"(.*?)"/.exec(shell("meshctl intention get batch/reports api -o json"))?.[1] ?? "";
+  assert.equal(Math.round((Date.parse(expires) - Date.now()) / 600_000), 12);
+  await button(page, "Undo").click();
+  await sees(page, "Undone. All proxies have it");
+  assert.match(await stage(report), /^403/);
+  console.log("allow for 2 h: the next request got 200, and after undo 403");
+  await button(page, "Dismiss").click();
+}
+
+async function search(page: Page, text: string) {
+  await page.keyboard.press("/");
+  await page.getByLabel("Search for").fill(text);
+  await page.keyboard.press("Enter");
+}
+
+async function existingIntention(page: Page) {
+  const stored = () => shell("meshctl export terraform --kind intention");
+  const [, id] = (await stage("DELETE 9001/v1/orders/17")).split(" ");
+  await search(page, `mesh-error-id: ${id}`);
+  await panel(page, "What became of it").getByRole("link").click();
+  await sees(panel(page, "The way of a call"), "DENIED by policy");
+  await sees(page, "<img src=x onerror=alert(1)>");
+  await inspect(page, "edge");
+
+  const original = stored();
+  await button(page, "Allow for 2 h…").click();
+  await page.getByLabel("Every call").check();
+  await button(page, "Replace for 2 h").click(); // without the tick
+  await inspect(page, "replace");
+  assert.equal(stored(), original);
+
+  shell("meshctl intention allow web api --add --http 'HEAD /'"); // a colleague is quicker
+  const changed = stored();
+  await page.getByLabel("Only DELETE").check();
+  await button(page, "Allow with no end").click();
+  await sees(page, "read it again");
+  assert.equal(stored(), changed);
+
+  await page.keyboard.press("Escape");
+  await button(page, "Allow for 2 h…").click();
+  await button(page, "Allow with no end").click();
+  await sees(page, "All proxies have it");
+  assert.deepEqual([await stage("DELETE 9001/v1/orders/17"), await stage("GET 9001/v1/orders/1")], ["200", "200"]);
+  assert.doesNotMatch(stored(), /expires/);
+  await page.reload();
+  await button(page, "Undo…").click();
+  await button(page, "Undo 1 change").click();
+  await button(page, "Dismiss").click();
+  assert.equal(stored(), changed);
+}
+
+async function service(page: Page) {
+  await search(page, "version=v2");
+  await sees(panel(page, "Callers"), "batch/reports →");
+  await sees(panel(page, "Callees"), "→ db");
+  await panel(page, "Instances")
+    .getByRole("row", { name: /vm-3.*v2.*eu-1a.* ms.* ago/ })
+    .waitFor();
+  await inspect(page, "service");
+
+  await button(page, "Copy as… intention web → api").click();
+  const copy = async (language: string) => {
+    await button(page, language).click();
+    await page.locator("dialog .code button").click();
+    return page.evaluate(() => navigator.clipboard.readText());
+  };
+  assert.match(shell(await copy("meshctl")), /unchanged/);
+  assert.match(await copy("HCL"), /^intention "web" "api" \{/);
+  assert.ok(shell("meshctl export terraform").includes(await copy("Terraform")));
+  await page.keyboard.press("Escape");
+  await button(page, "vm-3/api").click();
+  await sees(page, "owner=<b>ops</b>");
+  const drain = await page.locator("dialog pre").first().innerText();
+  shell(`${drain} && ${drain.replace("drain", "undrain")}`);
+  await page.keyboard.press("Escape");
+
+  await page.keyboard.press("2");
+  await sees(page, "5 services");
+  await inspect(page, "services");
+  await page.keyboard.press("j");
+  await page.keyboard.press("Enter");
+  await panel(page, "Instances").waitFor();
+  await open(page, "edge?src=web&dst=api&path=/$(date)");
+  await sees(page, "DENIED by policy");
+  assert.doesNotMatch((await page.locator("pre").allInnerTexts()).join(), /"[^']*\$\(/);
+  await open(page, "service?name=apj");
+  await sees(page, "did you mean api?");
+  await open(page, "edge?q=default/*&healthy=1");
+  assert.equal(await page.locator(".picture path").count(), 4);
+  await inspect(page, "edges");
+}
+
+async function rollout(page: Page) {
+  shell(`echo '{kind: rollout, name: api, to: {version: v2}, steps: [25, 100], every: 1h, guards: ["errors<1%"]}' | meshctl apply -f -`);
+  await open(page, "rollout");
+  await page.getByRole("link", { name: "api", exact: true }).click();
+  await panel(page, "Weights")
+    .getByRole("row", { name: /version=v2 25% 100%/ })
+    .waitFor();
+  await inspect(page, "rollout");
+  await button(page, "Stop…").click();
+  await page.getByLabel("Reason").fill("too slow");
+  await page.keyboard.press("Enter");
+  await sees(page, "returned at 0%");
+  assert.match(shell("meshctl get rollout api -o json"), /too slow/);
+}
+
+async function time(page: Page) {
+  await open(page, "time?last=5m");
+  await page.getByRole("button", { name: /^rollout ·/ }).waitFor();
+  await inspect(page, "time");
+  await page.getByRole("slider").press("Home");
+  await page.waitForURL(/at=.*until=/);
+  const moment = await page.getByRole("slider").getAttribute("aria-valuetext");
+  await page.reload();
+  await panel(page, `Around ${moment}`).waitFor();
+  await open(page, "time?last=1h");
+  await panel(page, "Edges that differ").getByRole("row", { name: "new web → api" }).waitFor();
+}
+
+async function policy(page: Page) {
+  await open(page, "policy?view=suggest&dst=db");
+  await sees(page, /break 0 and open 0/);
+  await inspect(page, "suggest");
+  await button(page, "Review and apply…").click();
+  await button(page, "Apply 2 changes").click();
+  await sees(page, "All proxies have it");
+  assert.equal(await stage("GET 9002/sessions"), "200");
+  assert.match(await stage("GET 9002/other"), /^403/);
+  await button(page, "Dismiss").click();
+
+  await button(page, "Plan").click();
+  for (const [text, answer] of [
+    ['intention "web" "db" { acton = "deny" }', /manifest.hcl:1/],
+    ["kind: intention\nsource: api\ndestination: db\naction: deny", "POST /query"],
+    ['intention "web" "db" { action = "deny" }', "GET /sessions"],
+  ] as const) {
+    await page.getByLabel("Intentions in HCL").fill(text);
+    await button(page, "Try it on the recorded calls").click();
+    await sees(page, answer);
+  }
+  await inspect(page, "plan");
+}
+
+async function otherWaysIn(page: Page) {
+  const tab = await page.context().newPage();
+  await tab.goto(`${home}#/policy`);
+  await sees(tab, "api → db"); // with the login of the first tab
+  const gateway = spawn("meshctl", ["ui"]);
+  try {
+    const link = String(await once(gateway.stdout, "data")).trim();
+    await tab.goto(link.replace(/#.*/, ""));
+    await sees(tab, "Open the link");
+    await tab.goto(link);
+    await sees(tab, "What needs attention");
+    assert.doesNotMatch(tab.url(), /key=/);
+  } finally {
+    gateway.kill();
+  }
+  await tab.close();
+}
+
+async function outageAndRights(page: Page) {
+  shell(
+    `echo '{kind: policy, name: db, groups: [Platform Team], rules: [{kinds: [service], namespace: default, name: db, verbs: [read]}]}' | meshctl apply -f -`,
+  );
+  await open(page, "now");
+  await stage("kill server");
+  await sees(page, "No answer from server s1");
+  await sees(page, "service db: 1 of 2");
+  await inspect(page, "gone");
+  await stage("start server for strangers");
+  await sees(page, /^Live$/);
+
+  await button(page, "Log out").click();
+  await open(page, "service?name=db"); // the address outlasts the way to the provider
+  await button(page, "Log in with single sign-on").click();
+  await sees(page, "ada@example.com");
+  await sees(panel(page, "Instances"), "Your login doesn't allow this");
+  await inspect(page, "forbidden");
+
+  const [ended] = await Promise.all([page.waitForResponse(/logout/), button(page, "Log out").click()]);
+  assert.ok(ended.ok());
+  await page.reload();
+  await sees(page, "read-only");
+  await open(page, "now");
+  await sees(page, "service db: 1 of 2");
+  await open(page, "edge?src=batch/reports&dst=api");
+  await sees(page, "DENIED by policy");
+  await loaded(page);
+  assert.equal(await page.getByRole("button", { name: /Allow|Undo/ }).count(), 0);
+}
+
+await browse(async (page) => {
+  for (const part of [login, faults, allowAndUndo, existingIntention, service, rollout, time, policy, otherWaysIn, outageAndRights])
+    await part(page);
+  console.log(`axe-core: ${inspected.faults} faults of any impact in ${inspected.views} views, light and dark`);
+});
