@@ -3,6 +3,7 @@ package e2e_test
 import (
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"syscall"
@@ -36,6 +37,12 @@ func TestDevDemo(t *testing.T) {
 	saw(30*time.Second, "GET /hello  403  mesh-error: denied")
 	saw(15*time.Second, "$ meshctl intention allow web api")
 	saw(5*time.Second, "GET /hello  200  api was called by By=spiffe://dev.mesh/ns/default/svc/api;URI=spiffe://dev.mesh/ns/default/svc/web")
+	link := regexp.MustCompile(`(http://\S+)/ui/#key=(\w+)`).FindStringSubmatch(readFile(t, dev.Log))
+	if link == nil {
+		t.Fatal("it has printed no link to the web UI")
+	}
+	h.answers(5*time.Second, "200", link[1]+"/ui/")
+	h.answers(5*time.Second, "200", "--oauth2-bearer", link[2], link[1]+"/v1/services")
 	// meshctl finds it with no setting.
 	if r := h.Run("nsenter", within(filepath.Join(bin, "meshctl"), "intention", "deny", "web", "api", "--replace", "--wait")...); r.Code != 0 {
 		t.Errorf("meshctl without settings: %d %s%s", r.Code, r.Stdout, r.Stderr)

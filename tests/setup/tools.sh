@@ -55,6 +55,8 @@ fleet ansible-playbook   ansible-core
 fleet rpm      rpm
 fleet busybox  busybox-static
 fleet zip      zip
+fleet chromium chromium
+fleet npm      npm
 package zip    zip
 package pydoc3 python3
 bench nghttpx  nghttp2-proxy

@@ -118,6 +118,10 @@ func TestWalk(t *testing.T) {
 		"slow version":         func() { slow.Write(fmt.Sprintf(backend, "api", "v2", toDB), 0o644, "services.d", "api.hcl") },
 		"expiring certificate": func() { m.certify(first, time.Hour) },
 		"kill server":          func() { m.daemons[0].Kill(syscall.SIGKILL) },
+		"kill the others": func() {
+			m.daemons[1].Kill(syscall.SIGKILL)
+			m.daemons[2].Kill(syscall.SIGKILL)
+		},
 		"start server for strangers": func() {
 			first.Run("sed", "-i", `/^ui {/a anonymous_policy = "read-only"`, "server.hcl")
 			startServer(first)

@@ -1,4 +1,4 @@
-import type { Call, Flow, Instance, Intention, Service, Tone } from "./model";
+import type { Call, Flow, Instance, Intention, Rule, Service, Tone } from "./model";
 
 export const none = "–";
 export const short = (name = "") => name.replace(/^default\/(?!\*)/, "") || "(no identity)";
@@ -76,3 +76,8 @@ export const gist = (i?: Intention) =>
         .filter(Boolean)
         .join(" · ")
     : "none";
+
+export function ruleGist(r: Rule): string {
+  const path = r.path ?? (r.path_regex ? `~${r.path_regex}` : `${r.path_prefix ?? ""}*`);
+  return `${r.action} ${r.methods?.join() ?? "*"} ${path}${r.headers || r.jwt || r.upgrades ? " with conditions" : ""}`;
+}

@@ -56,8 +56,11 @@ export interface Rule {
   action: "allow" | "deny";
   methods?: string[];
   path?: string;
+  path_prefix?: string;
   path_regex?: string;
   upgrades?: string[];
+  headers?: unknown[];
+  jwt?: unknown;
 }
 
 export interface Intention {

@@ -143,13 +143,20 @@ async function service(page: Page) {
 }
 
 async function rollout(page: Page) {
-  shell(`echo '{kind: rollout, name: api, to: {version: v2}, steps: [25, 100], every: 1h, guards: ["errors<1%"]}' | meshctl apply -f -`);
+  shell(
+    `echo '{kind: rollout, name: api, to: {version: v2}, steps: [25, 50, 100], every: 1h, guards: ["errors<1%"]}' | meshctl apply -f -`,
+  );
   await open(page, "rollout");
   await page.getByRole("link", { name: "api", exact: true }).click();
   await panel(page, "Weights")
     .getByRole("row", { name: /version=v2 25% 100%/ })
     .waitFor();
   await inspect(page, "rollout");
+  for (const [verb, state] of Object.entries({ Pause: "paused at 25%", Resume: "running at 25%", Promote: "running at 50%" })) {
+    await button(page, `${verb}…`).click();
+    await button(page, verb).click();
+    await sees(page, state);
+  }
   await button(page, "Stop…").click();
   await page.getByLabel("Reason").fill("too slow");
   await page.keyboard.press("Enter");
@@ -173,6 +180,7 @@ async function time(page: Page) {
 async function policy(page: Page) {
   await open(page, "policy?view=suggest&dst=db");
   await sees(page, /break 0 and open 0/);
+  await sees(page, "allow GET /sessions");
   await inspect(page, "suggest");
   await button(page, "Review and apply…").click();
   await button(page, "Apply 2 changes").click();
@@ -243,8 +251,29 @@ async function outageAndRights(page: Page) {
   assert.equal(await page.getByRole("button", { name: /Allow|Undo/ }).count(), 0);
 }
 
+async function noLeader(page: Page) {
+  await stage("kill the others");
+  await sees(page, "out of touch with the leader");
+  await open(page, "service?name=db");
+  await sees(panel(page, "Instances"), "vm-4/db");
+  await open(page, "now");
+  await sees(page, "service db:");
+}
+
 await browse(async (page) => {
-  for (const part of [login, faults, allowAndUndo, existingIntention, service, rollout, time, policy, otherWaysIn, outageAndRights])
+  for (const part of [
+    login,
+    faults,
+    allowAndUndo,
+    existingIntention,
+    service,
+    rollout,
+    time,
+    policy,
+    otherWaysIn,
+    outageAndRights,
+    noLeader,
+  ])
     await part(page);
   console.log(`axe-core: ${inspected.faults} faults of any impact in ${inspected.views} views, light and dark`);
 });

@@ -17,16 +17,28 @@ function intentionPath({ source, destination }: Pair): string {
   return withQuery(path("intentions", destination, trust_domain ? `${namespace}/${name}` : source), { trust_domain });
 }
 
-/** Reads the newest state, never a stale one. If no request is named, the last denied one is meant. */
-async function situation(asked: Pair) {
-  const { source, destination } = asked;
-  const recent = !asked.method && may("tap", "service", destination) ? await denials({ src: source, dst: destination, limit: 20 }) : [];
-  const { port, method, path, upgrade } = recent.find((r) => r.verdict === "denied" && !r.decision?.startsWith("jwt-")) ?? asked;
+async function decide({ source, destination }: Pair, { port, method, path, upgrade }: Call) {
   const call = { source, destination, port, method, path };
-  const own = await orNull(request<Item<Intention>>(intentionPath(call)));
   const access = await request<Access>("intentions/check", { body: { ...call, headers: upgrade ? { upgrade: [upgrade] } : undefined } });
+  return { call: { ...call, upgrade }, access };
+}
+
+/** If no request is named, the last one is meant that was denied and still would be. */
+async function meant(asked: Pair) {
+  const { source: src, destination: dst } = asked;
+  const recent = !asked.method && may("tap", "service", dst) ? await denials({ src, dst, limit: 100 }) : [];
+  const denied = recent.filter((r) => r.verdict === "denied" && !r.decision?.startsWith("jwt-"));
+  const different = [...new Map(denied.map((r) => [r.port + callName(r), r])).values()].slice(0, 10);
+  const decided = await Promise.all(different.map((r) => decide(asked, r)));
+  return decided.find((d) => !d.access.allowed) ?? decided[0] ?? decide(asked, asked);
+}
+
+/** Reads the newest state, never a stale one. The intention comes first, so that its revision covers the decision. */
+async function situation(asked: Pair) {
+  const own = await orNull(request<Item<Intention>>(intentionPath(asked)));
+  const { call, access } = await meant(asked);
   const expires = iso(now() + 2 * 3_600_000);
-  return { call, own, access, expires, ways: grants({ call: { ...call, upgrade }, access, own: own?.spec, now: now(), expires }) };
+  return { call, own, access, expires, ways: grants({ call, access, own: own?.spec, now: now(), expires }) };
 }
 
 export function Allow({ call, disabled }: { call: Pair; disabled?: boolean }) {

@@ -1,7 +1,7 @@
 // Intentions: those that exist, those that the traffic suggests, and what a change would do.
 import { useState } from "preact/hooks";
 import { ApiError, now, type Parameters, request, withQuery } from "../api";
-import { count, edgeName, gist } from "../format";
+import { count, edgeName, gist, ruleGist } from "../format";
 import type { Coverage, Intention, Item, Resource } from "../model";
 import {
   Button,
@@ -30,6 +30,7 @@ import { Store, useStore } from "../store";
 
 /** What POST /v1/export takes at once. More is a job for files and a review. */
 const maxAtOnce = 500;
+const maxRules = 4;
 
 export function Policy() {
   const { view = "list" } = useParams();
@@ -49,7 +50,7 @@ export function Policy() {
 }
 
 const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: string }) => (
-  <Table heads={["Intention", "Decides", "Reason", "#Definition"]} rows={rows} size={25} parameter="page" empty={empty}>
+  <Table heads={["Intention", "Decides", "Rules and reason", "#Definition"]} rows={rows} size={25} parameter="page" empty={empty}>
     {(r) => {
       const pair = named(r.spec);
       return (
@@ -59,7 +60,15 @@ const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: strin
             {gist(r.spec)}
             {Date.parse(r.spec.expires ?? "") <= now() && <span class="warn"> · expired</span>}
           </td>
-          <td class="wide quiet">{r.spec.reason}</td>
+          <td class="wide">
+            {r.spec.rules?.slice(0, maxRules).map((rule) => (
+              <p>
+                <code>{ruleGist(rule)}</code>
+              </p>
+            ))}
+            {r.spec.rules?.[maxRules] && <p>and {r.spec.rules.length - maxRules} more</p>}
+            <p class="quiet">{r.spec.reason}</p>
+          </td>
           <td class="n">
             <CopyAs name={`intention ${edgeName(pair)}`} resources={[r]} />
           </td>

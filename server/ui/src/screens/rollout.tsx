@@ -179,7 +179,7 @@ function Progress({ spec, status: s }: Rollout) {
           <p class="quiet">
             {s.reason && `${s.reason} · `}since {clock(s.since)}
             {s.step > 0 &&
-              ` · step ${s.step} of ${s.steps}, watched for ${s.watched}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "request")}`}
+              ` · step ${s.step} of ${s.steps}, watched for ${s.watched.replace(/\.\d+/, "")}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "request")}`}
           </p>
         </div>
         <Table heads={["Version", "#Weight", "#Success", "#p50", "#p99", "#Requests", "#Healthy"]} rows={versions} empty="">
@@ -222,7 +222,7 @@ function Progress({ spec, status: s }: Rollout) {
                 <td>{t.state}</td>
                 <td class="n">{t.percent}%</td>
                 <td class="wide">
-                  {t.reason} <span class="quiet">{t.by}</span>
+                  {t.reason} <span class="quiet">{t.by && `by ${t.by}`}</span>
                 </td>
               </tr>
             )}

@@ -98,7 +98,7 @@ export function Time() {
                       </td>
                       <td>{e.kind}</td>
                       <td class="wide">
-                        {e.summary} <span class="quiet">{e.by}</span>
+                        {e.summary} <span class="quiet">{e.by && `by ${e.by}`}</span>
                       </td>
                     </tr>
                   )}
