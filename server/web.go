@@ -136,7 +136,7 @@ func (w *web) before(api http.Handler) http.Handler {
 func (w *web) forBrowsers(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 	c, name := w.certificate.Load(), strings.ToLower(hello.ServerName)
 	if c == nil || name == meshpb.ServerName || !slices.Contains(hello.SupportedProtos, alpnHTTP2) || c.Leaf.VerifyHostname(name) != nil {
-		return nil, nil
+		return nil, nil //nolint:nilerr // another name is no failure
 	}
 	if only := w.live.now().UI.Names; len(only) > 0 && !slices.Contains(only, name) {
 		return nil, nil
