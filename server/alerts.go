@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/federation"
 	"github.com/meshd/meshd/server/pki"
+	"github.com/meshd/meshd/server/rollout"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -42,6 +43,7 @@ func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 		explain.PolicyAlerts(s, now),
 		federation.Alerts(s, now),
 		pki.Alerts(s, now),
+		rollout.Alerts(s, now),
 	)
 }
 

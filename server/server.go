@@ -333,6 +333,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.alerts.lead(ctx) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
+		group.Go(func() error { return m.runRollouts(ctx) })
 		group.Go(func() error { return jwks.Run(ctx, m.state, m.log) })
 		return group.Wait()
 	})

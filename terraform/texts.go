@@ -72,5 +72,6 @@ func texts() map[string]string {
 	maps.Copy(all, joinRuleTexts())
 	maps.Copy(all, federationTexts())
 	maps.Copy(all, trafficTexts(all))
+	maps.Copy(all, rolloutTexts(all))
 	return all
 }

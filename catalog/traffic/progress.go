@@ -1,6 +1,7 @@
 package traffic
 
 import (
+	"fmt"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -85,6 +86,11 @@ type Transition struct {
 	By string `json:"by,omitempty"`
 }
 
+// String returns "version=v2: running, 5% (the guards passed at 1%)".
+func (t Transition) String() string {
+	return fmt.Sprintf("%s: %s, %v%% (%s)", t.To, t.State, t.Percent, t.Reason)
+}
+
 // A DrillReport is a drill, and what callers have felt of it so far.
 type DrillReport struct {
 	// Number counts the drills of a service.
@@ -102,10 +108,12 @@ type DrillReport struct {
 
 // Felt is what the application of one caller got, after all retries.
 type Felt struct {
-	// Source is "namespace/name".
+	// Source is "namespace/name", or "*" for those that have no row of their own.
 	Source string `json:"source"`
 	Figures
 	// Injected are the requests that met a fault in some try.
 	Injected uint64 `json:"injected"`
 	Retries  uint64 `json:"retries"`
+	// Before is up to a minute before the drill, and after the last one.
+	Before Figures `json:"before"`
 }

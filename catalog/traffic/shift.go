@@ -27,8 +27,9 @@ func (o Overlay) of(source catalog.Name) Overlay {
 type Shift struct {
 	To Version `json:"to"`
 	// From are the old versions; none: all but To. Other versions get only what nobody else can take.
+	// If To has replaced nothing, it is its own old version.
 	From []Version `json:"from,omitempty"`
-	// Past are versions of earlier rollouts that subsets still name. Their traffic has moved on.
+	// Past are versions of earlier rollouts. What a route still sends to them has moved on.
 	Past []Version `json:"past,omitempty"`
 	// Percent is the share of To.
 	Percent float64  `json:"percent"`
@@ -50,6 +51,9 @@ func (s *Shift) IsOld(meta map[string]string) bool {
 
 // Old names the old versions for people.
 func (s *Shift) Old() string {
+	if slices.ContainsFunc(s.From, s.To.Equal) {
+		return "none"
+	}
 	var texts []string
 	for _, v := range s.From {
 		texts = append(texts, v.String())
@@ -114,7 +118,7 @@ func (s Specs) Subsets(port string) func(meta map[string]string) []string {
 func (s Specs) Unpinned() (rules []int) {
 	for i := range s.Route.Rules {
 		r := &s.Route.Rules[i]
-		if len(r.To) != 1 || !r.conditional() || r.To[0].service(s.Route.Ref()) != s.Route.Ref() || slices.Contains(s.Shift.Except, r.Name) {
+		if len(r.To) != 1 || !r.Conditional() || r.To[0].service(s.Route.Ref()) != s.Route.Ref() || slices.Contains(s.Shift.Except, r.Name) {
 			continue
 		}
 		if subset := s.Policy.Subsets[r.To[0].Subset]; s.Shift.concerns(subset) && !s.Shift.To.Has(subset) && len(s.Shift.rest(subset)) < len(subset) {
@@ -124,7 +128,8 @@ func (s Specs) Unpinned() (rules []int) {
 	return rules
 }
 
-func (r *Rule) conditional() bool { return r.Match.needsHTTP() || len(r.Match.Sources) > 0 }
+// Conditional reports whether the rule is for only some of the requests to its ports.
+func (r *Rule) Conditional() bool { return r.Match.needsHTTP() || len(r.Match.Sources) > 0 }
 
 // A fork divides the requests of one Choice between versions.
 type fork struct {
@@ -146,7 +151,7 @@ func (c *compiler) fork(a *Action, b Backend, standby bool) *fork {
 	case !standby && s.To.Has(subset):
 		if other, ok := c.oldBeside(a, target, s); ok {
 			target = other // a canary by hand: the rollout takes its place
-		} else if a.conditional() && b.Subset != "" && !slices.ContainsFunc(s.Past, s.To.Equal) {
+		} else if a.Conditional() && b.Subset != "" && !slices.ContainsFunc(s.Past, s.To.Equal) {
 			return nil // such as for testers, or for paths that only the new version has
 		}
 	}
@@ -215,10 +220,10 @@ func (f *fork) side(isNew bool, health Health) (c *Choice, spilled bool) {
 	}
 }
 
-// A Share is a part of the requests, up to 1, and their way.
+// A Share is a part of the requests, and their way.
 type Share struct {
 	*Choice
-	Part float64
+	Percent float64
 }
 
 // Shares divides what Outcomes has returned between the versions.
@@ -228,7 +233,7 @@ func (r *Router) Shares(outcomes []*Choice, req *Request, health Health) (shares
 		total += float64(max(c.Weight, 1))
 	}
 	for _, c := range outcomes {
-		f, whole := c.fork, float64(max(c.Weight, 1))/total
+		f, whole := c.fork, 100*float64(max(c.Weight, 1))/total
 		if f == nil {
 			shares = append(shares, Share{c, whole})
 			continue
@@ -240,7 +245,7 @@ func (r *Router) Shares(outcomes []*Choice, req *Request, health Health) (shares
 		for _, isNew := range []bool{false, true} {
 			side, _ := f.side(isNew, health)
 			if i := slices.IndexFunc(shares, func(s Share) bool { return s.Target == side.Target }); i >= 0 {
-				shares[i].Part += whole * parts[isNew]
+				shares[i].Percent += whole * parts[isNew]
 			} else if parts[isNew] > 0 {
 				shares = append(shares, Share{side, whole * parts[isNew]})
 			}

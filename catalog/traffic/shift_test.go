@@ -83,7 +83,7 @@ func TestShift(t *testing.T) {
 		}
 		outcomes, _ := r.Outcomes(&req, in)
 		for _, share := range r.Shares(outcomes, &req, in) {
-			told[in[share.Target]] += 100 * share.Part
+			told[in[share.Target]] += share.Percent
 		}
 		var got []string
 		for _, to := range slices.Sorted(maps.Keys(told)) {

@@ -98,6 +98,8 @@ func completions(a *cli.App, root *cobra.Command) {
 	}{
 		{"services, instances", 1, service},
 		{"explain, intention allow, intention deny, intention get, intention delete, intention check, intention history", 2, service},
+		{"rollout, rollout start, drill, drill start, drill stop, drill report", 1, service},
+		{"rollout status, rollout history, rollout pause, rollout resume, rollout promote, rollout undo", 1, a.NamesOf(client.KindRollout)},
 		{"nodes, nodes leave", 1, node},
 		{"drain, undrain", 1, a.NamesOf(client.KindNode, client.KindInstance)},
 		{"policy get, policy delete", 1, policy},

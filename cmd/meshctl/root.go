@@ -54,7 +54,7 @@ func commands(a *cli.App) []*cobra.Command {
 	return []*cobra.Command{
 		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a),
 		doctor.AlertsCommand(a), doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
-		resource.IntentionCommand(a), resource.RouteCommand(a),
+		resource.IntentionCommand(a), resource.RouteCommand(a), resource.RolloutCommand(a), resource.DrillCommand(a),
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a),
 		traffic.FlowsCommand(a), traffic.EdgesCommand(a), traffic.EventsCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),

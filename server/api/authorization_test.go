@@ -110,6 +110,18 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"GET /v1/routes/history":               readers + " shop:SAO api:SAO",
 	"POST /v1/routes/undo":                 self, // see TestRouteNeedsItsDestinations
 
+	"GET /v1/rollouts":                             readers + " shop:SAO api:SAO",
+	"GET /v1/rollouts/{namespace}/{name}":          readers + " shop:S",
+	"PUT /v1/rollouts/{namespace}/{name}":          "shop:S",
+	"DELETE /v1/rollouts/{namespace}/{name}":       "shop:S",
+	"GET /v1/drills/{namespace}/{name}":            readers + " shop:S",
+	"PUT /v1/drills/{namespace}/{name}":            "shop:S",
+	"DELETE /v1/drills/{namespace}/{name}":         "shop:S",
+	"POST /v1/rollouts/{namespace}/{name}/pause":   "shop:S",
+	"POST /v1/rollouts/{namespace}/{name}/resume":  "shop:S",
+	"POST /v1/rollouts/{namespace}/{name}/promote": "shop:S",
+	"POST /v1/rollouts/{namespace}/{name}/undo":    "shop:S",
+
 	"GET /v1/service_policies":                       readers + " shop:SAO api:SAO",
 	"GET /v1/service_policies/{namespace}/{name}":    readers + " shop:S",
 	"PUT /v1/service_policies/{namespace}/{name}":    "shop:S",

@@ -40,6 +40,9 @@ func (a *API) intentionJournal() journal {
 func (a *API) routeJournal() journal {
 	return journal{a, state.TrafficEdits, client.KindRoute, func(text string) (client.Ref, error) {
 		stored, name, err := state.ParseTrafficKey(text)
+		if stored == state.Shifts.Kind() {
+			return client.RolloutRef(name), err
+		}
 		if stored == state.Routes.Kind() {
 			return client.Ref{Kind: client.KindRoute, Parts: serviceParts(name)}, err
 		}
@@ -254,6 +257,14 @@ func (t *transaction) undo(j journal, edits []state.Edit, req client.UndoRequest
 		}
 		if err := t.call.authorize(acl.Write, resourceOf(ref.Kind), acl.Request{Namespace: what.Namespace, Name: what.Name}); err != nil {
 			return err
+		}
+		if ref.Kind == client.KindRollout { // an earlier share would pass by the guards
+			text, next := fmt.Sprintf("what revision %d did to the rollout of %s is not undone here", req.Revision, ref.Name()), "meshctl rollout undo "+ref.Name()
+			if len(edits) == 1 {
+				return &client.Error{Code: client.CodeConflict, Message: text, Next: next}
+			}
+			t.result.Warnings = append(t.result.Warnings, text+": "+next)
+			continue
 		}
 		now := j.collection(ref.Kind).stored(t.tx, ref)
 		if !req.Force && !sameOrAbsent(now, e.After) && !sameOrAbsent(now, e.Before) {

@@ -16,7 +16,7 @@ import (
 // table in server/state, and its rules here.
 func collections(trustDomain string, callers func(catalog.Name) int) []collection {
 	return []collection{
-		namespaces(), nodes(), services(), instances(callers), sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(),
+		namespaces(), nodes(), services(), instances(callers), sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(), rollouts(),
 		sets(), policies(), roles(), joinRules(), federations(trustDomain),
 	}
 }

@@ -16,7 +16,7 @@ func namespaces() collection {
 	t.beforeRemove = func(tx *state.Tx, k string) error {
 		if err := cmp.Or(
 			noneIn(tx, k, client.KindService, state.Services), noneIn(tx, k, client.KindRoute, state.Routes),
-			noneIn(tx, k, client.KindServicePolicy, state.ServicePolicies),
+			noneIn(tx, k, client.KindServicePolicy, state.ServicePolicies), noneIn(tx, k, client.KindRollout, state.Rollouts),
 		); err != nil {
 			return err
 		}

@@ -56,7 +56,7 @@ func trafficKind[V trafficSpec](kind client.Kind, stored *state.Table[catalog.Na
 }
 
 // reviewTraffic refuses a transaction after which a route or policy names what does not
-// exist, and notes when faults end. It runs last, so that one apply can change both sides.
+// exist, notes when faults end, and begins rollouts. It runs last, so that one apply can change both sides.
 // Two such transactions can't miss each other: both write the next record of the history.
 func (t *transaction) reviewTraffic() error {
 	concerned, before := map[catalog.Name]bool{}, t.tx.Snapshot()
@@ -86,7 +86,7 @@ func (t *transaction) reviewTraffic() error {
 		review(t, refusal, client.KindRoute, state.Routes, name)
 	}
 	if len(refusal.Fields) == 0 {
-		return nil
+		return t.followRollouts()
 	}
 	return refusal
 }

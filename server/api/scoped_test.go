@@ -259,6 +259,10 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 		v := traffic.Route{Name: name}
 		return state.Routes.Put(tx, v.Ref(), v)
 	}, "a"},
+	client.KindRollout: {func(tx *state.Tx, name string) error {
+		v := traffic.Rollout{Name: name}
+		return state.Rollouts.Put(tx, v.Ref(), v)
+	}, "a"},
 	client.KindServicePolicy: {func(tx *state.Tx, name string) error {
 		v := traffic.ServicePolicy{Name: name}
 		return state.ServicePolicies.Put(tx, v.Ref(), v)
@@ -300,7 +304,7 @@ func TestEveryWatchIsScoped(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t)
 			one := rule(string(kind), "", "a", "read")
-			if kind == client.KindRoute || kind == client.KindServicePolicy {
+			if kind.IsTraffic() {
 				one.Kinds = []string{"service"}
 				w.found(t)
 			}

@@ -52,6 +52,7 @@ var kinds = []struct {
 	{KindIntention, []string{"namespace", "destination", "source_namespace", "source"}, intentionForm()},
 	{KindServicePolicy, []string{"namespace", "name"}, servicePolicyForm()},
 	{KindRoute, []string{"namespace", "name"}, routeForm()},
+	{KindRollout, []string{"namespace", "name"}, rolloutForm()},
 	{KindSet, []string{"name"}, nil},
 	{KindPolicy, []string{"name"}, named(func(p catalog.Policy) string { return p.Name })},
 	{KindRole, []string{"name"}, named(func(r catalog.Role) string { return r.Name })},

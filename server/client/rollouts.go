@@ -30,7 +30,7 @@ type SteerRequest struct {
 	Reason string `json:"reason,omitempty"`
 	// Full promotes past all steps that are left.
 	Full bool `json:"full,omitzero"`
-	// At is the percentage that the rollout must stand at, so that a promotion happens once.
+	// At is the percentage that the rollout must stand at for a promotion, so that it happens once.
 	At *float64 `json:"at,omitempty"`
 }
 
@@ -42,6 +42,12 @@ type Drills struct {
 // RolloutRef returns the Ref of a service's rollout.
 func RolloutRef(service catalog.Name) Ref {
 	return Ref{Kind: KindRollout, Parts: []string{service.Namespace, service.Name}}
+}
+
+func rolloutForm() *Form {
+	return formOf([]string{"name"}, func(r traffic.Rollout) (traffic.Rollout, []string) {
+		return r.WithDefaults(), RolloutRef(r.Ref()).Parts
+	})
 }
 
 // Steer pauses, resumes, promotes or undoes the rollout of a service.

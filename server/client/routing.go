@@ -51,6 +51,6 @@ func (c *Client) UndoRoute(ctx context.Context, req UndoRequest) (Result, error)
 	return doWithin[Result](ctx, c, max(c.timeout, longTimeout), http.MethodPost, "/v1/routes/undo", req)
 }
 
-// IsTraffic reports whether the kind is route or service_policy. Such a resource belongs to
+// IsTraffic reports whether the kind is route, service_policy or rollout. Such a resource belongs to
 // its service, whose permissions count for it.
-func (k Kind) IsTraffic() bool { return k == KindRoute || k == KindServicePolicy }
+func (k Kind) IsTraffic() bool { return k == KindRoute || k == KindServicePolicy || k == KindRollout }

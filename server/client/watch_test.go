@@ -51,7 +51,7 @@ func TestKindsAreInPolicies(t *testing.T) {
 	t.Parallel()
 	for _, k := range client.Kinds() {
 		ruled := k
-		if k == client.KindRoute || k == client.KindServicePolicy {
+		if k == client.KindRoute || k == client.KindServicePolicy || k == client.KindRollout {
 			ruled = client.KindService // they take the rights of their service
 		}
 		namespaced, named := catalog.ScopeOfKind(string(ruled))

@@ -72,12 +72,12 @@ func (q *Question) instancesOf(t traffic.Target) []string {
 	if !q.mayCall(t.Service) {
 		return nil
 	}
-	settings := state.Specs(q.State)(t.Service).Policy.For(t.Port)
+	subsetsOf := state.Specs(q.State)(t.Service).Subsets(t.Port)
 	var members []catalog.Endpoint
 	for key, rec := range q.State.InstancesOf(t.Service) {
 		st := InstanceStatus(q.State, key)
 		serves := st.Down == "" && slices.ContainsFunc(rec.Value.Ports, func(p catalog.InstancePort) bool { return p.Name == t.Port })
-		if serves && (t.Subset == "" || slices.Contains(settings.SubsetsOf(rec.Value.Meta), t.Subset)) {
+		if serves && (t.Subset == "" || slices.Contains(subsetsOf(rec.Value.Meta), t.Subset)) {
 			members = append(members, catalog.Endpoint{Instance: rec.Value, Status: st.InstanceStatus, Stale: st.Stale})
 		}
 	}
@@ -101,14 +101,12 @@ func (e *explanation) addRouting(r *routing) *Question {
 		e.fact(client.FactOK, "the caller's proxy answers %d, location %s", a.Redirect.Code(), e.Routing.Redirect)
 		return nil
 	}
-	var total uint64
-	for _, c := range choices {
-		total += max(c.Weight, 1)
-	}
+	shares := r.Shares(choices, &r.request, r)
+	e.addOverlays(r, shares)
 	var decisive *Question
-	for _, c := range choices {
+	for _, c := range shares {
 		w := client.Way{
-			Target: r.Targets[c.Target], Percent: 100 * float64(max(c.Weight, 1)) / float64(total), Why: why,
+			Target: r.Targets[c.Target], Percent: c.Percent, Why: why,
 			Instances: r.instances[c.Target], Timeouts: c.Timeouts, Retry: c.Retries.Retry, Balance: c.Balance,
 		}
 		if r.request.Method == "" || !c.Retries.Covers(&r.request) {
@@ -121,7 +119,7 @@ func (e *explanation) addRouting(r *routing) *Question {
 	}
 	e.addWays(r)
 	for _, c := range a.Split {
-		if !r.Usable(c.Target) && !a.Strict && why != traffic.ByOverride && !slices.Contains(choices, c) {
+		if !c.Usable(r) && !a.Strict && why != traffic.ByOverride && !slices.Contains(choices, c) {
 			e.fact(client.FactWarn, "%s is passed over: %s", targetText(r.Targets[c.Target]), e.whyEmpty(r.Targets[c.Target]))
 		}
 	}
@@ -236,10 +234,7 @@ func targetText(t traffic.Target) string {
 	if t.Port != catalog.DefaultPort {
 		text += " port " + t.Port
 	}
-	if t.Subset != "" {
-		text += " subset " + t.Subset
-	}
-	return text
+	return text + subsetText(t.Subset)
 }
 
 func settingsText(w client.Way, method string) string {

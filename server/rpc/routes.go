@@ -12,6 +12,8 @@ const (
 	itemPolicy      = "policy"
 	itemRoute       = "route"
 	itemRouteStatus = "route-status"
+	itemShift       = "shift"
+	itemDrill       = "drill"
 )
 
 // trafficItems passes each such item of a service to sync, with nil for one that is absent.
@@ -25,17 +27,45 @@ func (t *topics) trafficItems(name catalog.Name, sync func(key string, json []by
 	sync(itemRouteStatus, status.Raw, status.Revision)
 }
 
-// putTraffic is the part of a refill that is about a service's traffic.
-func (t *topics) putTraffic(name catalog.Name, put func(string, []byte, uint64)) {
-	t.trafficItems(name, func(key string, json []byte, revision uint64) {
+// overlayItems is trafficItems for a rollout and a drill, which only callers need.
+func (t *topics) overlayItems(name catalog.Name, sync func(key string, json []byte, revision uint64)) {
+	shift, _ := state.Shifts.Get(t.snapshot, name)
+	drill, _ := state.Injections.Get(t.snapshot, name)
+	sync(itemShift, shift.Raw, shift.Revision)
+	sync(itemDrill, drill.Raw, drill.Revision)
+}
+
+// touchOverlay applies a change of a rollout or a drill. It fits any route, so it is never
+// held back with one. mu is held.
+func (t *topics) touchOverlay(c state.Change) {
+	name, ok := state.Shifts.Key(c)
+	if !ok {
+		name, ok = state.Injections.Key(c)
+	}
+	if set := t.endpoints[name]; ok && set != nil {
+		t.overlayItems(name, t.syncTo(set))
+	}
+}
+
+func (t *topics) syncTo(set *itemset) func(string, []byte, uint64) {
+	return func(key string, json []byte, revision uint64) {
+		if set.sync(key, json, revision, json != nil, t.revision()) {
+			set.mark()
+		}
+	}
+}
+
+// ifPresent keeps absent items from the put of a refill.
+func ifPresent(put func(string, []byte, uint64)) func(string, []byte, uint64) {
+	return func(key string, json []byte, revision uint64) {
 		if json != nil {
 			put(key, json, revision)
 		}
-	})
+	}
 }
 
 func (t *topics) fillTraffic(name catalog.Name) {
-	t.traffic[name].refill(t.revision(), func(put func(string, []byte, uint64)) { t.putTraffic(name, put) })
+	t.traffic[name].refill(t.revision(), func(put func(string, []byte, uint64)) { t.trafficItems(name, ifPresent(put)) })
 }
 
 // syncTraffic applies a change of a service's route or policy. mu is held.
@@ -47,11 +77,7 @@ func (t *topics) syncTraffic(name catalog.Name) {
 	if set == nil {
 		return
 	}
-	t.trafficItems(name, func(key string, json []byte, revision uint64) {
-		if set.sync(key, json, revision, json != nil, t.revision()) {
-			set.mark()
-		}
-	})
+	t.trafficItems(name, t.syncTo(set))
 	others := othersOf(t.routed(), name)
 	for sub := range set.subs {
 		t.follow(sub, others)

@@ -118,6 +118,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	}
 	for _, c := range changes {
 		t.touch(c)
+		t.touchOverlay(c)
 	}
 	t.touchFacts(changes)
 	t.touchCA(changes)
@@ -285,7 +286,8 @@ func (t *topics) fillEndpoints(destination catalog.Name) {
 		if rec, ok := state.Services.Get(t.snapshot, destination); ok {
 			put(itemService, rec.Raw, rec.Revision)
 		}
-		t.putTraffic(destination, put)
+		t.trafficItems(destination, ifPresent(put))
+		t.overlayItems(destination, ifPresent(put))
 		if raw := t.callersItem(destination); raw != nil {
 			put(itemCallers, raw, t.revision())
 		}

@@ -106,7 +106,7 @@ func (tx *Tx) recordEdits(forget int) error {
 	return cmp.Or(
 		tx.record(IntentionEdits, forget, func(key string) (string, bool) { return strings.CutPrefix(key, Intentions.prefix()) }),
 		tx.record(TrafficEdits, forget, func(key string) (string, bool) {
-			return key, strings.HasPrefix(key, Routes.prefix()) || strings.HasPrefix(key, ServicePolicies.prefix())
+			return key, strings.HasPrefix(key, Routes.prefix()) || strings.HasPrefix(key, ServicePolicies.prefix()) || strings.HasPrefix(key, Shifts.prefix())
 		}),
 	)
 }

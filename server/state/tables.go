@@ -178,6 +178,7 @@ var tables = []anyTable{
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
+	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
 	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits, HoldbackEnds,
 }

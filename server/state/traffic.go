@@ -30,7 +30,7 @@ var (
 // makes the revision with which they are sent.
 var HoldbackEnds = byName[catalog.Position]("holdback-end")
 
-// TrafficEdits is the history of routes and service policies. Update writes it.
+// TrafficEdits is the history of routes, service policies and the Shifts of rollouts. Update writes it.
 var TrafficEdits = &History{kind: "traffic-edits", encode: encodeEdits, decode: decodeEdits, read: lenient[EditsKey, Edits]}
 
 // ParseTrafficKey reads the Key of an Edit in TrafficEdits.
@@ -70,7 +70,7 @@ func Specs(r Reader) func(catalog.Name) traffic.Specs {
 		policy, _ := ServicePolicies.Get(r, name)
 		route, _ := Routes.Get(r, name)
 		status, _ := RouteStatuses.Get(r, name)
-		return traffic.Specs{Service: service.Value, Policy: policy.Value, Route: route.Value, Status: status.Value}
+		return traffic.Specs{Service: service.Value, Policy: policy.Value, Route: route.Value, Status: status.Value, Overlay: overlayOf(r, name)}
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/tests/docs"
@@ -34,6 +35,7 @@ func TestReferenceHasEveryField(t *testing.T) {
 		{"manifests.md", reflect.TypeFor[catalog.Federation]()},
 		{"manifests.md", reflect.TypeFor[catalog.Node]()},
 		{"manifests.md", reflect.TypeFor[catalog.Service]()},
+		{"rollouts.md", reflect.TypeFor[traffic.Rollout]()},
 		{"intentions.md", reflect.TypeFor[intentions.Intention]()},
 		{"intentions.md", reflect.TypeFor[intentions.Label]()},
 		{"intentions.md", reflect.TypeFor[intentions.JWTProvider]()},

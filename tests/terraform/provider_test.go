@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
@@ -49,7 +50,10 @@ func TestProvider(t *testing.T) {
 	})
 
 	w.must("apply", "-auto-approve")
-	w.unchanged("after the first apply")
+	if _, err := api.Steer(t.Context(), catalog.Name{Namespace: "shop", Name: "cart"}, client.RolloutUndo, client.SteerRequest{}); err != nil {
+		t.Fatal(err)
+	}
+	w.unchanged("after the first apply, and the return of a rollout")
 	state, err := os.ReadFile(filepath.Join(w.dir, "terraform.tfstate"))
 	if err != nil || strings.Contains(string(state), "-secret-") {
 		t.Errorf("the state has a secret, or can't be read: %v", err)
@@ -240,6 +244,8 @@ func changeAll(t *testing.T, api *client.Client) {
 		{client.KindFederation, `{"name":"partner.example.org","bundle":"{\"keys\":[]}"}`},
 		{client.KindServicePolicy, `{"name":"db","balance":"random"}`},
 		{client.KindServicePolicy, `{"namespace":"shop","name":"cart","subsets":{"v9":{"version":"v9"},"v1":{},"v2":{}}}`},
+		{client.KindRollout, `{"name":"db","to":{"version":"v2"},"every":"1m"}`},
+		{client.KindRollout, `{"namespace":"shop","name":"cart","to":{"version":"v3"}}`},
 		{client.KindRoute, `{"name":"db","override_from":["*"]}`},
 		{client.KindRoute, `{"namespace":"shop","name":"cart","rules":[{"to":[{"subset":"v9"}]}]}`},
 		{client.KindRole, `{"name":"watchers","policies":["admin"]}`},

@@ -35,6 +35,7 @@ options:
       - intentions
       - service_policies
       - routes
+      - rollouts
       - sets
       - policies
       - roles
@@ -98,6 +99,7 @@ RESOURCES = (
     "intentions",
     "service_policies",
     "routes",
+    "rollouts",
     "sets",
     "policies",
     "roles",

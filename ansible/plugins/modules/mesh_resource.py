@@ -10,7 +10,7 @@ module: mesh_resource
 short_description: Manage resources of a meshd service mesh
 description:
   - Creates, changes and deletes resources of all kinds that a manifest can have, such as namespaces, nodes, services,
-    intentions, service policies, routes, policies, roles and join rules.
+    intentions, service policies, routes, rollouts, policies, roles and join rules.
   - All of the resources are written, or none.
   - Resources that are already as they should be are not written.
 version_added: "1.0.0"

@@ -15,6 +15,7 @@
       - {kind: service, namespace: shop, name: cart, owner: team-shop, ports: [{name: http, protocol: http}]}
       - {kind: route, namespace: shop, name: cart, rules: [{to: [{subset: v1}]}]}
       - {kind: service_policy, namespace: shop, name: cart, subsets: {v1: {version: v1}}}
+      - {kind: rollout, namespace: shop, name: cart, to: {version: v2}, steps: [0.5, 100], guards: ["errors<1%"]}
       - {kind: policy, name: shop, rules: [{kinds: [intention], namespace: shop, name: "*", verbs: [read, write]}]}
       - {kind: role, name: shop-team, policies: [shop]}
       - {kind: intention, source: shop/cart, destination: api, rules: [{action: allow, methods: [GET], path_prefix: /v1/}]}
@@ -251,6 +252,7 @@
           - {kind: service, namespace: shop, name: cart}
           - {kind: service_policy, namespace: shop, name: cart}
           - {kind: route, namespace: shop, name: cart}
+          - {kind: rollout, namespace: shop, name: cart}
           - {kind: namespace, name: shop}
           - {kind: role, name: shop-team}
           - {kind: policy, name: shop}

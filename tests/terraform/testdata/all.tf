@@ -178,6 +178,23 @@ resource "mesh_service_policy" "full" {
   ports              = { grpc = { subsets = { v3 = { version = "v3" } }, timeouts = { request = "0s" } } }
 }
 
+resource "mesh_rollout" "bare" {
+  name = "db"
+  to   = { version = "v2" }
+}
+resource "mesh_rollout" "full" {
+  namespace    = "shop"
+  name         = "cart"
+  to           = { version = "v2" }
+  from         = { version = "v1" }
+  steps        = [0.1, 25, 100]
+  every        = "600s"
+  guards       = ["p99<300ms", "errors<1%"]
+  min_requests = 200
+  ready_within = "5m"
+  sticky       = { cookie = "session" }
+}
+
 resource "mesh_route" "bare" {
   name          = "db"
   override_from = ["web"]

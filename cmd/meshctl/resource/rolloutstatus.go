@@ -1,0 +1,221 @@
+package resource
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/server/client"
+)
+
+// pollInterval is how often the servers are asked whether a rollout or a drill is over.
+const pollInterval = 500 * time.Millisecond
+
+// A rolloutItem is a rollout as the servers have it.
+type rolloutItem struct {
+	traffic.RolloutStatus
+	spec traffic.Rollout
+	item client.Item
+}
+
+func getRollout(ctx context.Context, api *client.Client, service catalog.Name) (r rolloutItem, err error) {
+	if r.item, err = api.Get(ctx, client.RolloutRef(service)); err == nil {
+		err = cli.Decode(r.item, &r.spec, &r.RolloutStatus)
+	}
+	r.spec = r.spec.WithDefaults()
+	return r, err
+}
+
+func rolloutRow(a *cli.App, i client.Item, _ traffic.Rollout, st traffic.RolloutStatus) []string {
+	return []string{
+		i.Name, st.To.String(), string(st.State), fmt.Sprint(st.Percent), fmt.Sprintf("%d/%d", st.Step, st.Steps), a.Age(st.Since), excerpt(a, st.Reason), st.Old(),
+	}
+}
+
+func rolloutTable(a *cli.App, items ...client.Item) (cli.Table, error) {
+	v := views[client.KindRollout]
+	t := cli.Table{Columns: v.columns, Wide: v.wide}
+	for _, i := range items {
+		row, err := v.row(a, i)
+		if err != nil {
+			return t, err
+		}
+		t.Add(i.Name, row...)
+	}
+	return t, nil
+}
+
+func (r rolloutItem) show(a *cli.App) error {
+	var text strings.Builder
+	fmt.Fprintf(&text, "rollout %s to %s: %s, %v%% (%s)\n", r.item.Name, r.To, r.State, r.Percent, cli.Printable(r.Reason))
+	if r.Step > 0 && !r.State.Over() {
+		fmt.Fprintf(&text, "step %d of %d: watched for %s of %s\n", r.Step, r.Steps, catalog.Duration(r.Watched.Std().Truncate(time.Second)), r.spec.Every)
+	}
+	if len(r.Guards) > 0 {
+		versions := cli.Table{Columns: []string{"VERSION", "SHARE", "INSTANCES", "REQUESTS", "ERRORS", "P50", "P99"}}
+		add := func(name string, percent float64, f traffic.Figures) {
+			versions.Add(name, append([]string{name, fmt.Sprintf("%.4g%%", percent), strconv.Itoa(f.Instances)}, figureCells(f)...)...)
+		}
+		add(r.Old(), 100-r.Percent, r.OldFigures)
+		add(r.To.String(), r.Percent, r.NewFigures)
+		if err := a.WriteTable(&text, versions); err != nil {
+			return err
+		}
+	}
+	for _, v := range r.Guards {
+		mark := cmp.Or(map[traffic.Result]string{traffic.Pass: client.FactOK, traffic.Fail: client.FactFail}[v.Result], client.FactWarn)
+		text.WriteString(cli.FactLine(client.Fact{Mark: mark, Text: v.Guard + ": " + v.Text}))
+	}
+	t, err := rolloutTable(a, r.item)
+	if err != nil {
+		return err
+	}
+	return a.ShowText(text.String(), t, r.item)
+}
+
+// figureCells are those of the columns REQUESTS, ERRORS, P50 and P99.
+func figureCells(f traffic.Figures) []string {
+	cells := []string{strconv.FormatUint(f.Requests, 10), "", "", ""}
+	if f.Requests > 0 {
+		cells[1] = fmt.Sprintf("%.3g%%", 100*float64(f.Errors)/float64(f.Requests))
+	}
+	if f.P99 > 0 {
+		cells[2], cells[3] = fmt.Sprintf("%vms", f.P50), fmt.Sprintf("%vms", f.P99)
+	}
+	return cells
+}
+
+// A follower waits, if it is asked to, until a rollout is over.
+type follower struct {
+	wait  bool
+	limit catalog.Duration
+}
+
+func (f *follower) flags(c *cobra.Command) {
+	c.Flags().BoolVar(&f.wait, "wait", false, "wait until the rollout is done (exit 0) or has returned (exit 3)")
+	cli.DurationVar(c, &f.limit, "timeout", "how long --wait waits; then the exit code is 8 (default: no limit)")
+}
+
+// status shows a rollout, which must be that to a version if one is given.
+func (f *follower) status(ctx context.Context, a *cli.App, api *client.Client, service catalog.Name, to traffic.Version) error {
+	r, err := getRollout(ctx, api, service)
+	if err != nil {
+		return err
+	}
+	if to == nil {
+		to = r.To
+	}
+	if f.wait && !r.State.Over() {
+		var told traffic.Transition
+		err = poll(ctx, a, f.limit.Std(), func(ctx context.Context) (bool, error) {
+			next, err := getRollout(ctx, api, service)
+			if err != nil {
+				return false, err
+			}
+			if r = next; len(r.Log) > 0 && r.Log[len(r.Log)-1] != told && !r.State.Over() {
+				told = r.Log[len(r.Log)-1]
+				a.Note("%s %s", a.Time(told.At), told)
+			}
+			return r.State.Over() || !r.To.Equal(to), nil
+		})
+	}
+	switch {
+	case errors.Is(err, errWaited):
+		return cli.Fail(cli.ExitUnknown, "after %s the rollout is %s at %v%% (%s); it goes on", f.limit, r.State, r.Percent, r.Reason)
+	case ctx.Err() != nil:
+		return cli.Fail(cli.ExitInterrupted, "the rollout goes on; to stop it: meshctl rollout undo %s", service.Short())
+	case err != nil:
+		return err
+	case !r.To.Equal(to):
+		return cli.Fail(cli.ExitConflict, "the rollout to %s was replaced by one to %s", to, r.To)
+	}
+	return cli.Verdict(r.State != traffic.Returned, r.show(a))
+}
+
+var errWaited = errors.New("the time to wait is over")
+
+// poll asks until the answer is yes, also through an outage of the servers. A limit of 0 is none.
+func poll(ctx context.Context, a *cli.App, limit time.Duration, over func(context.Context) (bool, error)) error {
+	if limit != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, limit, errWaited)
+		defer cancel()
+	}
+	for broken := false; ctx.Err() == nil; {
+		yes, err := over(ctx)
+		away := client.CodeOf(err) == client.CodeUnreachable || client.CodeOf(err) == client.CodeUnavailable
+		if yes || err != nil && !away && ctx.Err() == nil {
+			return err
+		}
+		if away && !broken && ctx.Err() == nil {
+			a.Note("%s; trying again", cli.FirstLine(err))
+		}
+		broken = away
+		select {
+		case <-time.After(pollInterval):
+		case <-ctx.Done():
+		}
+	}
+	return context.Cause(ctx)
+}
+
+func rolloutStatusCommand(a *cli.App) *cobra.Command {
+	var f follower
+	one := onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
+		return f.status(ctx, a, api, service, nil)
+	})
+	all := a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
+		list, err := api.List(ctx, client.KindRollout, client.Selection{Namespace: a.CurrentNamespace()})
+		if err != nil {
+			return err
+		}
+		t, err := rolloutTable(a, list.Items...)
+		if err != nil {
+			return err
+		}
+		return a.Show(t, list)
+	})
+	c := &cobra.Command{
+		Use: "status [SERVICE]", Short: "show the share, both versions and the guards; exit 3 if it has returned",
+		RunE: func(c *cobra.Command, args []string) error {
+			switch {
+			case len(args) == 1:
+				return one(c, args)
+			case len(args) == 0 && !f.wait:
+				return all(c, args)
+			default:
+				return cli.Usage("rollout status takes one service or, without --wait, nothing for all")
+			}
+		},
+	}
+	f.flags(c)
+	return c
+}
+
+func rolloutHistoryCommand(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "history SERVICE", Short: "show the latest steps of a service's rollouts, the newest first", Args: cli.Exactly(1, "a service"),
+		RunE: onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
+			r, err := getRollout(ctx, api, service)
+			if err != nil {
+				return err
+			}
+			slices.Reverse(r.Log)
+			t := cli.Table{Columns: []string{"TIME", "BY", "TO", "STATE", "PERCENT", "REASON"}}
+			for _, e := range r.Log {
+				t.Add(strconv.FormatUint(e.Number, 10), a.Time(e.At), cmp.Or(e.By, "server"), e.To, string(e.State), fmt.Sprint(e.Percent), e.Reason)
+			}
+			return a.Show(t, r.Log)
+		}),
+	}
+}

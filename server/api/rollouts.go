@@ -1,0 +1,189 @@
+package api
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"unicode"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/rollout"
+	"github.com/meshd/meshd/server/state"
+)
+
+func rollouts() collection {
+	return &table[catalog.Name, traffic.Rollout]{
+		name: client.KindRollout, table: state.Rollouts, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
+		keyOf: func(r traffic.Rollout) (catalog.Name, error) { return r.Ref(), nil },
+		status: func(s *state.Snapshot, k catalog.Name) any {
+			rec, _ := state.Progresses.Get(s, k)
+			return rec.Value.RolloutStatus
+		},
+		touched: func(_ *state.Snapshot, c state.Change) []catalog.Name {
+			if k, ok := state.Progresses.Key(c); ok {
+				return []catalog.Name{k}
+			}
+			return nil
+		},
+		beforeWrite: func(tx *state.Tx, _ acl.Identity, k catalog.Name, _ traffic.Rollout) ([]string, error) {
+			return nil, exists(tx, "namespace", k.Namespace)
+		},
+		lost: func(_ *state.Tx, k catalog.Name) []string {
+			return []string{fmt.Sprintf("%s is routed without a rollout again: to the subsets that its route and policy name, or else to all versions", k.Short())}
+		},
+	}
+}
+
+// rolloutRoutes are those of rollouts and drills, beyond what every kind has.
+func (a *API) rolloutRoutes() []route {
+	const drills = "/v1/drills/{namespace}/{name}"
+	kind, service := a.collection(client.KindRollout), a.collection(client.KindService)
+	steer := func(action client.RolloutAction, summary string) route {
+		return route{http.MethodPost, pattern(client.KindRollout) + "/" + string(action), acl.Write, acl.Service, one(kind), a.steer(action), operation{
+			summary: summary, body: client.SteerRequest{}, answer: client.Result{}, errors: conflicts, kind: kind,
+		}}
+	}
+	return []route{
+		steer(client.RolloutPause, "Keep a rollout at its step"),
+		steer(client.RolloutResume, "Let a paused rollout go on, or begin a returned one again"),
+		steer(client.RolloutPromote, "Take the next step of a rollout now"),
+		steer(client.RolloutUndo, "Give all traffic back to the old version"),
+		{http.MethodGet, drills, acl.Read, acl.Service, one(service), a.drills, operation{
+			summary: "The latest drills of a service, the newest first", answer: client.Drills{}, query: []parameter{stale, maxStale}, errors: absent, kind: service,
+		}},
+		{http.MethodPut, drills, acl.Write, acl.Service, one(service), a.startDrill, operation{
+			summary: "Inject a fault for some time", body: traffic.Drill{}, answer: client.Result{}, errors: conflicts, kind: service,
+		}},
+		{http.MethodDelete, drills, acl.Write, acl.Service, one(service), a.stopDrill, operation{
+			summary: "End a drill before its time", answer: client.Result{}, errors: absent, kind: service,
+		}},
+	}
+}
+
+// serviceIn returns the service of the URL, whose resource must exist.
+func (c *call) serviceIn(s *state.Snapshot) (catalog.Name, error) {
+	_, err := c.item(s)
+	return catalog.Name{Namespace: c.PathValue("namespace"), Name: c.PathValue("name")}, err
+}
+
+// changeService runs a transaction about the service of the URL. What it refuses or leaves
+// unchanged is checked by no commit, so the state must be fresh.
+func (a *API) changeService(c *call, note string, change func(*transaction, catalog.Name) error) (any, error) {
+	if _, err := a.cfg.State.Fresh(c.Context()); err != nil {
+		return nil, err
+	}
+	return a.transact(c, note, false, func(t *transaction) error {
+		service, err := c.serviceIn(t.tx.Snapshot())
+		if err != nil {
+			return err
+		}
+		return change(t, service)
+	})
+}
+
+func (t *transaction) author() string { return cmp.Or(t.call.who.Title, t.call.who.String()) }
+
+func (t *transaction) sight(service catalog.Name) rollout.Sight {
+	return rollout.Sight{Now: t.api.cfg.Now(), By: t.author(), Instances: rollout.Instances(t.tx.Snapshot(), service)}
+}
+
+// asConflict makes a conflict of a refusal. next is a command of meshctl on the service.
+func asConflict(err error, kind client.Kind, service catalog.Name, next string) error {
+	if !errors.Is(err, rollout.ErrRefused) {
+		return err
+	}
+	return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("%s %s: %v", kind, service.Short(), err), Next: "meshctl " + next + " " + service.Short()}
+}
+
+func (a *API) steer(action client.RolloutAction) func(*call) (any, error) {
+	return func(c *call) (any, error) {
+		req, err := optionalBody[client.SteerRequest](c, "request")
+		if err != nil {
+			return nil, err
+		}
+		if len(req.Reason) > maxReason || strings.ContainsFunc(req.Reason, unicode.IsControl) {
+			return nil, badField("reason", "write one line of at most %d bytes", maxReason)
+		}
+		return a.changeService(c, strings.TrimSuffix(string(action)+": "+req.Reason, ": "), func(t *transaction, service catalog.Name) error {
+			m, ok := rollout.Load(t.tx, service)
+			if !ok {
+				return asConflict(fmt.Errorf("%w: its records can't be read", rollout.ErrRefused), client.KindRollout, service, "delete rollout")
+			}
+			before, change := m.Newest(), client.Change{Kind: client.KindRollout, Name: service.Short(), Change: client.ChangeUnchanged}
+			if err := m.Steer(action, req, t.sight(service)); err != nil {
+				return asConflict(err, client.KindRollout, service, "rollout status")
+			}
+			if m.Newest() != before {
+				change.Change = string(m.State)
+			}
+			t.add(nil, change)
+			return rollout.Save(t.tx, m)
+		})
+	}
+}
+
+// followRollouts begins, changes and ends rollouts in the transaction that writes their specs.
+func (t *transaction) followRollouts() error {
+	for _, c := range t.result.Changes {
+		service, err := catalog.ParseName(c.Name)
+		if err != nil || resourceOf(c.Kind) != acl.Service {
+			continue
+		}
+		written := c.Change == client.ChangeCreated || c.Change == client.ChangeUpdated
+		switch m, has := rollout.Load(t.tx.Peek(), service); {
+		case c.Kind == client.KindService:
+			if _, drilled := state.Drills.Get(t.tx.Peek(), service); drilled && c.Change == client.ChangeDeleted {
+				state.Drills.Delete(t.tx, service)
+				state.Injections.Delete(t.tx, service)
+			}
+		case c.Kind == client.KindRoute && has && written:
+			t.warn(c, fmt.Sprintf("rules: the rollout to %s (%s, %v%%) still divides the traffic between that version and %s", m.To, m.State, m.Percent, m.Old()))
+		case c.Kind != client.KindRollout:
+		case c.Change == client.ChangeDeleted:
+			state.Progresses.Delete(t.tx, service)
+			state.Shifts.Delete(t.tx, service)
+		case written:
+			if err := t.applyRollout(c, service); err != nil {
+				return err
+			}
+		case c.After != nil && m.State == traffic.Returned:
+			t.warn(c, "to: "+m.StaysReturned())
+		}
+	}
+	return nil
+}
+
+// warn adds a warning, "FIELD: PROBLEM", in the form by which meshctl finds the file.
+func (t *transaction) warn(about client.Change, text string) {
+	t.result.Warnings = append(t.result.Warnings, fmt.Sprintf("%s %s: %s", about.Kind, about.Name, text))
+}
+
+func (t *transaction) applyRollout(c client.Change, service catalog.Name) error {
+	m, had := rollout.Load(t.tx.Snapshot(), service)
+	spec, _ := state.Rollouts.Get(t.tx, service)
+	if had && !m.State.Over() && !m.To.Equal(spec.Value.To) {
+		t.warn(c, fmt.Sprintf("to: this gives up the rollout to %s, which was at %v%%", m.To, m.Percent))
+	}
+	sight := t.sight(service)
+	if err := m.Apply(spec.Value, state.Specs(t.tx.Snapshot())(service), sight); err != nil {
+		return asConflict(err, client.KindRollout, service, "instances")
+	}
+	found := m.Review(state.Specs(t.tx.Peek())(service), sight.Instances)
+	if len(found.Errors) > 0 {
+		refusal := &client.Error{Code: client.CodeInvalid, Message: "invalid rollout; nothing is written"}
+		for _, f := range found.Errors {
+			refusal.Fields = append(refusal.Fields, client.Field{Field: "rollout " + c.Name + ": " + f.Field, Problem: f.Problem})
+		}
+		return refusal
+	}
+	for _, f := range append(found.Warnings, explain.TrafficWarnings(t.tx, service, nil)...) {
+		t.warn(c, f.Error())
+	}
+	return rollout.Save(t.tx, m)
+}

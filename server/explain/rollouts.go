@@ -1,0 +1,48 @@
+package explain
+
+import (
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// addOverlays tells of the rollouts and drills on the ways of a request.
+func (e *explanation) addOverlays(r *routing, shares []traffic.Share) {
+	told := map[catalog.Name]bool{}
+	for _, share := range shares {
+		service := r.Targets[share.Target].Service
+		if told[service] {
+			continue
+		}
+		told[service] = true
+		if rec, ok := state.Progresses.Get(e.State, service); ok && rec.Err == nil && e.mayCall(service) {
+			p, mark := rec.Value, client.FactOK
+			if p.State == traffic.Held || p.State == traffic.Returned {
+				mark = client.FactWarn
+			}
+			e.fact(mark, "rollout of %s from %s to %s: %s, %v%% → meshctl rollout status %[1]s", service.Short(), p.Old(), p.To, p.State, p.Percent)
+		}
+		if d := share.Drill; d != nil && e.Now.Before(d.End) && e.servesHTTP() {
+			e.fact(client.FactWarn, "a drill injects %q until %s → meshctl drill stop %s", d.Fault, d.End.Format(time.RFC3339), service.Short())
+		}
+	}
+}
+
+// subsetText is what follows the name of a service.
+func subsetText(subset string) string {
+	name, version, shifted := strings.Cut(subset, "@")
+	switch {
+	case subset == "":
+		return ""
+	case !shifted:
+		return " subset " + name
+	case name == "":
+		return ", " + version + " version"
+	default:
+		return ", " + version + " version for subset " + name
+	}
+}

@@ -1,0 +1,113 @@
+package rollout
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// heldAlert is how long a rollout is held before that is an alert.
+	heldAlert = time.Minute
+	// returnedAlert is how long one that has returned by itself is an alert.
+	returnedAlert = time.Hour
+)
+
+// Alerts returns the rollouts that need somebody, and the drills that are running.
+func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
+	add := func(service catalog.Name, a client.Alert) {
+		a.ID, a.Service, a.Severity = a.Code+"/"+service.String(), service.String(), client.FactWarn
+		a.Command = "meshctl " + a.Command + " " + service.Short()
+		all = append(all, a)
+	}
+	for service, rec := range state.Progresses.All(s) {
+		p := rec.Value
+		about := fmt.Sprintf("the rollout of %s to %s", service.Short(), p.To)
+		switch age := now.Sub(p.Since); {
+		case p.State == traffic.Held && age >= heldAlert:
+			add(service, client.Alert{
+				Code: "rollout_held", Summary: fmt.Sprintf("%s is held at %v%%", about, p.Percent), Cause: p.Reason, Since: p.Since,
+				Remedy: "remove the cause, or promote or undo the rollout", Command: "rollout status",
+			})
+		case p.State == traffic.Returned && age < returnedAlert && len(p.Log) > 0 && p.Log[len(p.Log)-1].By == "":
+			add(service, client.Alert{
+				Code: "rollout_returned", Summary: about + " has returned", Cause: p.Reason, Since: p.Since,
+				Remedy: "mend the version and resume the rollout, or roll out another one", Command: "rollout status",
+			})
+		case p.State.Over():
+			if serving, idle := idleness(p, Instances(s, service)); idle > serving {
+				add(service, client.Alert{
+					Code: "rollout_outdated", Summary: fmt.Sprintf("%s prefers %d instances to %d of other versions", about, serving, idle),
+					Cause: "a version was deployed without a rollout", Remedy: "roll it out, or delete the rollout", Command: "rollout status",
+				})
+			}
+		}
+	}
+	for service, rec := range state.Drills.All(s) {
+		if running(rec.Value, now) {
+			d := rec.Value[0]
+			add(service, client.Alert{
+				Code: "drill", Summary: fmt.Sprintf("a drill injects %q into calls to %s", d.Fault, service.Short()), Cause: d.By + " has begun it", Since: d.Begun,
+				Remedy: "wait until " + d.End.Format(time.RFC3339) + ", or stop it", Command: "drill stop",
+			})
+		}
+	}
+	return all
+}
+
+// idleness counts the instances that a rollout has left the traffic with, and those of versions that it doesn't know.
+func idleness(p state.Progress, instances []Instance) (serving, idle int) {
+	s, serves := Sight{Instances: instances}, p.IsOld
+	if p.State == traffic.Done {
+		serves = p.To.Has
+	}
+	return s.census(serves).healthy, s.census(func(meta map[string]string) bool {
+		return !p.To.Has(meta) && !p.IsOld(meta) && !slices.ContainsFunc(p.Past, func(v traffic.Version) bool { return v.Has(meta) })
+	}).healthy
+}
+
+// OnlyTCP reports whether a service has ports, and all are declared tcp.
+func OnlyTCP(s catalog.Service) bool {
+	return len(s.Ports) > 0 && !slices.ContainsFunc(s.Ports, func(p catalog.ServicePort) bool { return p.Protocol != catalog.ProtocolTCP })
+}
+
+// Review compares a rollout that was just written with its service.
+func (m *Machine) Review(specs traffic.Specs, instances []Instance) traffic.Findings {
+	var wrong, odd catalog.Problems
+	for i, text := range m.Spec.Guards {
+		if g, _ := traffic.ParseGuard(text); g.Quantile > 0 && OnlyTCP(specs.Service) {
+			wrong.Add(fmt.Sprintf("guards[%d]", i), "the service is declared tcp, and connections have no latency: remove %q", text)
+		}
+	}
+	for i, name := range m.Except {
+		if !slices.ContainsFunc(specs.Route.Rules, func(r traffic.Rule) bool { return r.Name == name }) {
+			wrong.Add(fmt.Sprintf("except[%d]", i), "the route has no rule with the name %q", name)
+		}
+	}
+	specs.Shift = &m.Shift
+	for _, i := range specs.Unpinned() {
+		odd.Add("except", "rule %d of the route (%s) moves to %s too; to keep it, give it a name and list that here", i+1, &specs.Route.Rules[i], m.To)
+	}
+	if m.State == traffic.Returned {
+		odd.Add("to", "%s", m.StaysReturned())
+	}
+	if m.State == traffic.Waiting && len(instances) > 0 {
+		var have []string
+		for _, i := range instances {
+			have = append(have, versionOf(i.Meta, m.To).String())
+		}
+		slices.Sort(have)
+		odd.Add("to", "no healthy instance has %s (registered: %s); the rollout waits %s for one", m.To, someOf(slices.Compact(have)), m.Spec.ReadyWithin)
+	}
+	return traffic.Findings{Errors: catalog.FieldErrors(wrong.Err()), Warnings: catalog.FieldErrors(odd.Err())}
+}
+
+// StaysReturned is the warning for who applies a rollout again that has returned.
+func (m *Machine) StaysReturned() string {
+	return fmt.Sprintf("the rollout to %s has returned, and stays so; to begin it again: meshctl rollout resume %s", m.To, m.Spec.Ref().Short())
+}

@@ -1,0 +1,188 @@
+package rollout
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// certainty is the logarithm of the odds against chance from which a difference counts:
+	// about 8,000 to 1, because a step is judged hundreds of times.
+	certainty = 9
+	// plainlyBad tries are judged without waiting for the least number of requests.
+	plainlyBad = 10
+	// fewestOld tries of the old version are enough to compare with.
+	fewestOld = 10
+	// muchWorse is the factor by which a new version must exceed an old one that breaks the guard too.
+	muchWorse = 1.5
+	// finestLatency is the least difference between versions that counts: less is the place of the hosts.
+	finestLatency = time.Millisecond
+)
+
+// A Window has the tries of both versions in the same time.
+type Window struct{ Old, New state.Tally }
+
+func (m *Machine) least() uint64 { return uint64(max(m.Spec.MinRequests, 1)) } //nolint:gosec // above 0
+
+// NeedsStep reports whether the next Tick needs the whole step besides its last minute. At its
+// end it does, so that a lucky minute doesn't let a bad version through.
+func (m *Machine) NeedsStep(minute Window) bool {
+	return minute.New.Calls < m.least() || m.Watched.Std()+maxElapsed >= m.Spec.Every.Std()
+}
+
+// judge lets the guards speak. Any window can fail one, so that a long good time doesn't
+// hide what has just begun; only the minute can pass it or, if that has too few tries, the step.
+func (m *Machine) judge(windows []Window) {
+	if len(windows) == 0 {
+		windows = []Window{{}}
+	}
+	passing := len(windows) - 1
+	m.Requests = max(m.Requests, windows[passing].New.Calls)
+	if passing > 1 && windows[1].New.Calls >= m.least() {
+		passing = 1
+	}
+	shown := windows[passing]
+	if m.Percent < 100 && shown.Old.Calls >= min(fewestOld, m.Baseline.Calls) {
+		m.Baseline = shown.Old
+	}
+	for i, w := range slices.Backward(windows) {
+		if w.Old.Calls < fewestOld || m.Percent == 100 {
+			w.Old = m.Baseline
+		}
+		var verdicts []traffic.Verdict
+		for _, text := range m.Spec.Guards {
+			verdicts = append(verdicts, w.verdict(text, m.Requests >= m.least()))
+		}
+		failed := slices.ContainsFunc(verdicts, func(v traffic.Verdict) bool { return v.Result == traffic.Fail })
+		if failed || i == passing {
+			m.Guards, m.OldFigures, m.NewFigures = verdicts, figures(w.Old), figures(w.New)
+		}
+		if failed {
+			return
+		}
+	}
+}
+
+func (w Window) verdict(text string, enough bool) traffic.Verdict {
+	v := traffic.Verdict{Guard: text, Result: traffic.Unclear}
+	g, err := traffic.ParseGuard(text)
+	if err != nil {
+		v.Text = "this server can't read it"
+		return v
+	}
+	t := w.errors(g)
+	if g.Quantile > 0 {
+		t = w.latency(g)
+	}
+	switch v.Text = t.text; {
+	case w.New.Calls == 0:
+		v.Text = "no requests yet"
+	case t.new.of == 0:
+		v.Text = "connections have no latency: remove this guard"
+	case g.Factor > 0 && g.Quantile > 0 && t.old.of == 0:
+		v.Text += "; there is nothing to compare with"
+	case t.new.rate() >= t.allowed && t.new.against(t.allowed) > certainty && t.worse && (enough || t.new.bad >= plainlyBad):
+		v.Result = traffic.Fail
+	case !enough:
+		v.Text += "; too few requests to tell"
+	case t.within:
+		v.Result = traffic.Pass
+	case t.old.rate() >= t.allowed:
+		v.Text += "; the old version breaks it too"
+	default:
+		v.Text += "; too close to tell"
+	}
+	return v
+}
+
+// A trial is any guard as a count: p99<300ms allows 1 % of the tries to take longer.
+type trial struct {
+	old, new sample
+	allowed  float64
+	// within says that the new version keeps the bound, worse that it is surely worse than the old one.
+	within, worse bool
+	text          string
+}
+
+func (w Window) errors(g traffic.Guard) trial {
+	t := trial{old: sample{float64(w.Old.Errors), float64(w.Old.Calls)}, new: sample{float64(w.New.Errors), float64(w.New.Calls)}}
+	// Clients may give up for reasons of their own. If they do so more with the new version, it hangs.
+	old, fresh := sample{float64(w.Old.Abandoned), t.old.of}, sample{float64(w.New.Abandoned), t.new.of}
+	if fresh.rate() > muchWorse*old.rate() && fresh.exceeds(old) {
+		t.old.bad, t.new.bad, t.text = t.old.bad+old.bad, t.new.bad+fresh.bad, ", with those that clients gave up"
+	}
+	t.allowed = g.Factor*t.old.rate() + g.Offset
+	t.within = t.new.rate() < t.allowed
+	t.worse = t.new.exceeds(t.old) && (t.old.rate() < t.allowed || t.new.rate() > muchWorse*t.old.rate())
+	t.text = fmt.Sprintf("new %.3g%% of %d, old %.3g%% of %d", 100*t.new.rate(), w.New.Calls, 100*t.old.rate(), w.Old.Calls) + t.text
+	return t
+}
+
+func (w Window) latency(g traffic.Guard) trial {
+	was, is := w.Old.Latency.Quantile(g.Quantile), w.New.Latency.Quantile(g.Quantile)
+	limit := time.Duration(min(g.Factor*was.Seconds()+g.Offset, time.Hour.Seconds()) * float64(time.Second))
+	if g.Factor > 0 {
+		limit = max(limit, was+finestLatency)
+	}
+	t := trial{old: slower(w.Old, limit), new: slower(w.New, limit), allowed: 1 - g.Quantile, within: is < limit}
+	if was >= limit {
+		limit = time.Duration(muchWorse * float64(was))
+	}
+	t.worse = is >= limit && slower(w.New, limit).exceeds(slower(w.Old, limit))
+	t.text = fmt.Sprintf("new %vms of %d, old %vms of %d", milliseconds(is), w.New.Calls, milliseconds(was), w.Old.Calls)
+	return t
+}
+
+// A sample is some bad tries among others.
+type sample struct{ bad, of float64 }
+
+// slower counts the tries that have surely taken longer than a limit.
+func slower(t state.Tally, limit time.Duration) (s sample) {
+	for i, n := range t.Latency.Counts {
+		if s.of += float64(n); t.Latency.First+i > flow.Bin(limit) {
+			s.bad += float64(n)
+		}
+	}
+	return s
+}
+
+func (s sample) rate() float64 { return s.bad / max(s.of, 1) }
+
+// against is the log-likelihood ratio of the sample's own rate to another one. By Chernoff's
+// bound, chance gets beyond x at most once in e^x times.
+func (s sample) against(rate float64) float64 {
+	term := func(seen, expected float64) float64 {
+		if seen <= 0 {
+			return 0
+		}
+		return seen * math.Log(seen/expected)
+	}
+	return term(s.bad, s.of*rate) + term(s.of-s.bad, s.of*(1-rate))
+}
+
+// exceeds is the G-test of two samples. With too little to compare with, a bound stands alone.
+func (s sample) exceeds(o sample) bool {
+	both := sample{s.bad + o.bad, s.of + o.of}.rate()
+	return o.of < fewestOld && o.bad == 0 || s.rate() > o.rate() && s.against(both)+o.against(both) > certainty
+}
+
+func figures(t state.Tally) traffic.Figures {
+	return traffic.Figures{Requests: t.Calls, Errors: t.Errors, P50: milliseconds(t.Latency.Quantile(0.5)), P99: milliseconds(t.Latency.Quantile(0.99))}
+}
+
+func milliseconds(d time.Duration) float64 { return math.Round(d.Seconds()*1e4) / 10 }
+
+// plus returns a tally with more traffic in it. What a proxy has refused says nothing of a service.
+func plus(t state.Tally, c flow.Counts) state.Tally {
+	calls := c.Calls() - min(c.Denied+c.Limited, c.Calls())
+	t.Calls, t.Errors, t.Latency.Counts = t.Calls+calls, t.Errors+min(c.Errors, calls), slices.Clone(t.Latency.Counts)
+	t.Abandoned = min(t.Abandoned+c.Abandoned, t.Calls-t.Errors)
+	t.Latency.Add(c.Latency)
+	return t
+}

@@ -1,0 +1,363 @@
+// Package rollout runs gradual releases, and reports on drills.
+//
+// A Machine decides, without clock or I/O. The API feeds it what users want, and the
+// leader's Runner what callers have seen. DESIGN.md has the reasons.
+package rollout
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// maxElapsed bounds what one look adds to the time of a step: nobody has watched a longer gap.
+	maxElapsed = 5 * time.Second
+	// emptyGrace is how long the new version may be without instances in one step, all told.
+	emptyGrace = 2 * time.Second
+	// blindGrace is how long hosts may be out of touch before that is announced.
+	blindGrace = 3 * time.Second
+	keptLog    = 30
+	// maxNamed is how many hosts a reason names.
+	maxNamed = 3
+)
+
+// ErrRefused is wrapped when a user asks for what makes no sense now.
+var ErrRefused = errors.New("refused")
+
+// A Machine is the rollout of one service. The zero value is a service that has none. Its
+// methods never write to memory that a copy shares.
+type Machine struct {
+	// Spec has its defaults written out.
+	Spec traffic.Rollout
+	state.Progress
+}
+
+// An Instance is one that has ports.
+type Instance struct {
+	Meta map[string]string
+	// Healthy is what was last heard of it, Stale says that its host is out of touch.
+	Healthy, Stale bool
+	// Ejected says that most callers keep away from it.
+	Ejected bool
+}
+
+// A Sight is what is known at one moment.
+type Sight struct {
+	Now       time.Time
+	Instances []Instance
+	// By is the user who acts, if one does. The rest is for Tick.
+	By string
+	// Elapsed is the time since this leader looked last.
+	Elapsed time.Duration
+	// Windows are the last seconds of the step, its last minute and, with NeedsStep, all of it.
+	// A young step has fewer.
+	Windows []Window
+	// Silent are the callers' hosts that did not answer.
+	Silent []string
+}
+
+// census counts the healthy instances of a version.
+type census struct{ healthy, stale, ejected int }
+
+func (s *Sight) census(is func(meta map[string]string) bool) (c census) {
+	for _, i := range s.Instances {
+		if !i.Healthy || !is(i.Meta) {
+			continue
+		}
+		if c.healthy++; i.Stale {
+			c.stale++
+		}
+		if i.Ejected {
+			c.ejected++
+		}
+	}
+	return c
+}
+
+func (c census) mostlyEjected() bool { return c.ejected > 0 && 2*c.ejected >= c.healthy }
+
+// Apply takes a spec that a user has written. Another version begins a rollout; any other
+// change leaves the share as it is. before is the service's traffic without that change.
+func (m *Machine) Apply(spec traffic.Rollout, before traffic.Specs, s Sight) error {
+	spec = spec.WithDefaults()
+	another := !spec.To.Equal(m.To)
+	named := len(spec.From) > 0 && (another || !spec.From.Equal(m.Spec.From))
+	if others := s.census(func(meta map[string]string) bool { return !spec.To.Has(meta) }); named && others.healthy > 0 && s.census(spec.From.Has).healthy == 0 {
+		return fmt.Errorf("%w: no healthy instance has %s, the version to come from", ErrRefused, spec.From)
+	}
+	m.Spec = spec
+	if another {
+		m.Shift = m.successor(before, s)
+	}
+	settled := another && slices.ContainsFunc(m.From, m.To.Equal)
+	if named {
+		m.From, settled = []traffic.Version{spec.From}, settled && s.census(spec.From.Has).healthy == 0
+	}
+	m.Sticky, m.Except = spec.Sticky, spec.Except
+	m.number()
+	if another {
+		m.forget()
+		if settled {
+			m.move(s, traffic.Done, 100, "it has all the traffic already")
+		} else {
+			m.start(s, "begun")
+		}
+	}
+	return nil
+}
+
+func (m *Machine) forget() {
+	m.Baseline, m.OldFigures, m.NewFigures, m.Guards = state.Tally{}, traffic.Figures{}, traffic.Figures{}, nil
+}
+
+func (m *Machine) start(s Sight, reason string) {
+	if s.census(m.To.Has).healthy == 0 {
+		m.move(s, traffic.Waiting, 0, fmt.Sprintf("%s; no healthy instance has %s yet", reason, m.To))
+	} else {
+		m.move(s, traffic.Running, m.Spec.Steps[0], reason)
+	}
+}
+
+// move begins a step, or ends the rollout.
+func (m *Machine) move(s Sight, to traffic.Phase, percent float64, reason string) {
+	m.Percent, m.StepBegun, m.Watched, m.Requests, m.Empty = percent, s.Now.UTC(), 0, 0, 0
+	m.number()
+	m.enter(s, to, reason)
+}
+
+// number places the share among the steps, which may have changed since it was reached.
+func (m *Machine) number() {
+	m.Step, m.Steps = 0, len(m.Spec.Steps)
+	if m.Percent > 0 {
+		m.Step = max(1, m.reached())
+	}
+}
+
+// reached counts the steps up to the present share.
+func (m *Machine) reached() int {
+	n, exact := slices.BinarySearch(m.Spec.Steps, m.Percent)
+	if exact {
+		n++
+	}
+	return n
+}
+
+// enter changes the phase, and logs that.
+func (m *Machine) enter(s Sight, to traffic.Phase, reason string) {
+	m.State, m.Reason, m.Since = to, reason, s.Now.UTC()
+	t := traffic.Transition{Number: m.Newest() + 1, At: m.Since, To: m.To.String(), State: to, Percent: m.Percent, Reason: reason, By: s.By}
+	m.Log = append(slices.Clone(m.Log[max(0, len(m.Log)+1-keptLog):]), t)
+}
+
+// Newest returns the number of the last transition.
+func (m *Machine) Newest() uint64 {
+	if len(m.Log) == 0 {
+		return 0
+	}
+	return m.Log[len(m.Log)-1].Number
+}
+
+func (m *Machine) advance(s Sight, reason string) {
+	if next := m.reached(); next < len(m.Spec.Steps) {
+		m.move(s, traffic.Running, m.Spec.Steps[next], reason)
+	} else {
+		m.move(s, traffic.Done, 100, reason)
+	}
+}
+
+func (m *Machine) giveUp(s Sight, reason string) {
+	if m.Percent > 0 {
+		reason = fmt.Sprintf("at %v%%: %s", m.Percent, reason)
+	}
+	if s.census(m.IsOld).healthy == 0 {
+		reason += "; the old version has no healthy instance, so any that is left serves"
+	}
+	m.move(s, traffic.Returned, 0, reason)
+}
+
+func (m *Machine) hold(s Sight, reason string) {
+	if m.State != traffic.Held {
+		m.enter(s, traffic.Held, reason)
+	}
+	m.Reason = reason
+}
+
+// Tick judges what callers have seen. It goes at most one step.
+func (m *Machine) Tick(s Sight) {
+	if m.State.Over() {
+		return
+	}
+	elapsed := catalog.Duration(min(max(s.Elapsed, 0), maxElapsed))
+	old, fresh := s.census(m.IsOld), s.census(m.To.Has)
+	if m.StepBegun.After(s.Now) { // by the clock of another server
+		m.StepBegun = s.Now.UTC()
+	}
+	if m.Percent > 0 {
+		m.judge(s.Windows)
+	}
+	m.OldFigures.Instances, m.NewFigures.Instances = old.healthy, fresh.healthy
+	if m.Percent == 0 {
+		m.await(s, elapsed, old, fresh)
+		return
+	}
+	if fresh.healthy == 0 {
+		m.Empty += elapsed
+	}
+	switch failed := m.verdict(traffic.Fail); {
+	case failed != "":
+		m.giveUp(s, failed)
+	case m.Empty.Std() >= emptyGrace:
+		m.giveUp(s, "the new version has no healthy instance")
+	case fresh.mostlyEjected() && !old.mostlyEjected():
+		m.giveUp(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
+	case m.State != traffic.Paused && fresh.healthy > 0:
+		m.proceed(s, elapsed, fresh)
+	}
+}
+
+// await is Tick before the first step.
+func (m *Machine) await(s Sight, elapsed catalog.Duration, old, fresh census) {
+	others := slices.ContainsFunc(s.Instances, func(i Instance) bool { return !m.To.Has(i.Meta) })
+	alone := len(m.From) == 0 && old.healthy == 0 // there is nothing to return to
+	switch {
+	case m.State == traffic.Paused, (alone || !others) && fresh.healthy == 0:
+	case alone:
+		m.From = []traffic.Version{m.To}
+		m.move(s, traffic.Done, 100, "there is no other version")
+	case fresh.healthy > 0:
+		m.start(s, "the new version is ready")
+	case m.Watched+elapsed >= m.Spec.ReadyWithin:
+		m.giveUp(s, fmt.Sprintf("no healthy instance had %s within %s", m.To, m.Spec.ReadyWithin))
+	default:
+		m.Watched += elapsed
+	}
+}
+
+// proceed lets the time of a step pass, and ends the step if nothing is in doubt.
+func (m *Machine) proceed(s Sight, elapsed catalog.Duration, fresh census) {
+	if len(s.Silent) > 0 || fresh.stale == fresh.healthy {
+		reason := "the hosts of the new version are out of touch"
+		if len(s.Silent) > 0 {
+			reason = "callers are out of touch: " + someOf(s.Silent)
+		}
+		if m.Blind = min(m.Blind+elapsed, catalog.Duration(blindGrace)); m.Blind.Std() == blindGrace {
+			m.hold(s, reason)
+		}
+		return
+	}
+	m.Blind, m.Watched = 0, min(m.Watched+elapsed, m.Spec.Every)
+	switch unclear := m.verdict(traffic.Unclear); {
+	case m.Watched < m.Spec.Every:
+		if m.State == traffic.Held {
+			m.enter(s, traffic.Running, "nothing holds it any more")
+		}
+	case m.Requests < m.least():
+		m.hold(s, fmt.Sprintf("too few requests: the new version has had %d of %d", m.Requests, m.least()))
+	case unclear != "":
+		m.hold(s, unclear)
+	case fresh.ejected > 0:
+		m.hold(s, fmt.Sprintf("callers have ejected %d of the %d new instances", fresh.ejected, fresh.healthy))
+	default:
+		m.advance(s, fmt.Sprintf("the guards passed at %v%%", m.Percent))
+	}
+}
+
+// verdict tells of the first guard with a result; "" if none has it.
+func (m *Machine) verdict(result traffic.Result) string {
+	if i := slices.IndexFunc(m.Guards, func(v traffic.Verdict) bool { return v.Result == result }); i >= 0 {
+		return "guard " + m.Guards[i].Guard + ": " + m.Guards[i].Text
+	}
+	return ""
+}
+
+func someOf(names []string) string {
+	text := strings.Join(names[:min(len(names), maxNamed)], "; ")
+	if len(names) > maxNamed {
+		text += fmt.Sprintf("; and %d more", len(names)-maxNamed)
+	}
+	return text
+}
+
+// Steer does what a user asks for. What is so already is no error; errors wrap ErrRefused.
+func (m *Machine) Steer(action client.RolloutAction, req client.SteerRequest, s Sight) error {
+	reason := string(action) + " by " + s.By
+	if req.Reason != "" {
+		reason += ": " + req.Reason
+	}
+	refusal := ""
+	switch action {
+	case client.RolloutPause:
+		refusal = m.pause(s, reason)
+	case client.RolloutResume:
+		refusal = m.resume(s, reason)
+	case client.RolloutPromote:
+		refusal = m.promote(s, reason, req)
+	case client.RolloutUndo:
+		refusal = m.undo(s, reason)
+	}
+	if refusal != "" {
+		return fmt.Errorf("%s %w: %s", action, ErrRefused, refusal)
+	}
+	return nil
+}
+
+func (m *Machine) pause(s Sight, reason string) (refusal string) {
+	if m.State.Over() {
+		return "it is " + string(m.State)
+	}
+	if m.State != traffic.Paused {
+		m.enter(s, traffic.Paused, reason)
+	}
+	return ""
+}
+
+func (m *Machine) resume(s Sight, reason string) (refusal string) {
+	switch {
+	case m.State == traffic.Held:
+		return "it is not paused, but held (" + m.Reason + "): it goes on by itself, or by promote"
+	case m.State == traffic.Paused && m.Percent > 0:
+		m.enter(s, traffic.Running, reason)
+	case m.State == traffic.Paused, m.State == traffic.Returned:
+		m.forget()
+		m.start(s, reason)
+	}
+	return ""
+}
+
+func (m *Machine) promote(s Sight, reason string, req client.SteerRequest) (refusal string) {
+	switch {
+	case m.State == traffic.Done:
+	case m.State == traffic.Returned:
+		return "it has returned (" + m.Reason + "): resume begins it again"
+	case *cmp.Or(req.At, &m.Percent) != m.Percent:
+		return fmt.Sprintf("it is at %v%% by now, not at %v%%", m.Percent, *req.At)
+	case s.census(m.To.Has).healthy == 0:
+		return "no healthy instance has " + m.To.String()
+	case req.Full:
+		m.move(s, traffic.Done, 100, reason)
+	case m.State == traffic.Paused && m.Percent < 100: // so a user can take every step by hand
+		m.move(s, traffic.Paused, m.Spec.Steps[m.reached()], reason)
+	default:
+		m.advance(s, reason)
+	}
+	return ""
+}
+
+func (m *Machine) undo(s Sight, reason string) (refusal string) {
+	if m.State == traffic.Done && s.census(m.IsOld).healthy == 0 {
+		return "the old version (" + m.Old() + ") has no healthy instance: start one first"
+	}
+	if m.State != traffic.Returned {
+		m.giveUp(s, reason)
+	}
+	return ""
+}

@@ -1,0 +1,299 @@
+package rollout
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// scanInterval is how often the leader looks for new work.
+	scanInterval = 500 * time.Millisecond
+	// lookInterval is how often it asks the callers of a service, unless steps are very short.
+	lookInterval = 2 * time.Second
+	// saveInterval is how often figures are stored. All rollouts do that at about the same
+	// time, because a very large apply needs a moment without writes.
+	saveInterval = 5 * time.Second
+	// patience bounds one question to the hosts, and one write.
+	patience = 5 * time.Second
+	// maxAsking bounds the questions under way, so that users can still ask theirs.
+	maxAsking = 8
+	// shortWindow shows quickly what has just begun.
+	shortWindow = 10 * time.Second
+)
+
+// errOvertaken says that a user or a restore has changed a record since it was read.
+var errOvertaken = errors.New("it was changed meanwhile")
+
+// Config is what a Runner works with. Every field is required.
+type Config struct {
+	State       *state.State
+	TrustDomain string
+	// Report asks the hosts for their traffic.
+	Report func(context.Context, flow.Window) (flow.Report, error)
+	// CountCallers returns how many hosts call a service.
+	CountCallers func(catalog.Name) int
+	// Notify gets each change after it was stored, from many goroutines, and must not block.
+	// A new leader may repeat one, with the same ID.
+	Notify func(client.TimelineEvent)
+	Log    *slog.Logger
+}
+
+// A Runner drives all rollouts and counts for all drills. Only the leader runs one.
+type Runner struct {
+	cfg    Config
+	asking chan struct{}
+}
+
+// New returns a Runner.
+func New(cfg Config) *Runner { return &Runner{cfg: cfg, asking: make(chan struct{}, maxAsking)} }
+
+// Run works until ctx ends. What fails is logged and tried again.
+func (r *Runner) Run(ctx context.Context) error {
+	var group sync.WaitGroup
+	defer group.Wait()
+	var busy sync.Map
+	start := func(key string, work func()) {
+		if _, running := busy.LoadOrStore(key, true); !running {
+			group.Go(func() {
+				defer busy.Delete(key)
+				work()
+			})
+		}
+	}
+	for pause(ctx, scanInterval) {
+		s := r.cfg.State.Snapshot()
+		for service, rec := range state.Progresses.All(s) {
+			if m := (Machine{Progress: rec.Value}); rec.Err == nil && m.active() {
+				start(state.Progresses.Path(service), func() { (&driver{Runner: r, service: service}).run(ctx) })
+			}
+		}
+		for service, rec := range state.Drills.All(s) {
+			if slices.ContainsFunc(rec.Value, unfinished) {
+				start(state.Drills.Path(service), func() { r.countDrills(ctx, service) })
+			}
+		}
+	}
+	return nil
+}
+
+func (m *Machine) active() bool { return !m.State.Over() || m.Told < m.Newest() }
+
+// pause reports false if ctx has ended first.
+func pause(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// ask returns a report in which only those are Silent that may have called the service.
+func (r *Runner) ask(ctx context.Context, service catalog.Name, w flow.Window) flow.Report {
+	r.asking <- struct{}{}
+	defer func() { <-r.asking }()
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	w.Destination, w.Callers = service.String(), true
+	report, err := r.cfg.Report(ctx, w)
+	if err != nil {
+		return flow.Report{Since: w.Since, Until: w.Until, Coverage: flow.Coverage{Silent: []string{"the hosts can't be asked: " + err.Error()}}}
+	}
+	report.Silent = slices.DeleteFunc(report.Silent, func(text string) bool {
+		name, _, _ := strings.Cut(text, ": ")
+		return !r.missed(r.cfg.State.Snapshot(), service, name)
+	})
+	return report
+}
+
+// missed is false for a host without callers, such as one of the old version that was switched off.
+func (r *Runner) missed(s *state.Snapshot, service catalog.Name, name string) bool {
+	policy, err := s.Policy(r.cfg.TrustDomain, service)
+	if _, known := state.Nodes.Get(s, name); err != nil || !known {
+		return true
+	}
+	for key := range s.InstancesOn(name) {
+		if key.Service != service && policy.MayAllow(spiffe.Service(r.cfg.TrustDomain, key.Service.Namespace, key.Service.Name)) {
+			return true
+		}
+	}
+	return false
+}
+
+// update reports whether a write has succeeded.
+func (r *Runner) update(ctx context.Context, service catalog.Name, write func(*state.Tx) error) bool {
+	limited, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	_, err := r.cfg.State.Update(limited, write)
+	if err != nil && ctx.Err() == nil && !errors.Is(err, errOvertaken) {
+		r.cfg.Log.WarnContext(ctx, "a rollout or drill can't be stored; it is tried again", slog.String("service", service.String()), slog.Any("error", err))
+	}
+	return err == nil
+}
+
+func (r *Runner) notify(ctx context.Context, service catalog.Name, e client.TimelineEvent) {
+	e.Service, e.Name = service.String(), service.Short()
+	e.ID = fmt.Sprintf("%s/%s/%s/%d", e.Kind, service, e.ID, e.Time.UnixMilli())
+	r.cfg.Log.InfoContext(ctx, "traffic has changed", slog.String("service", e.Service), slog.String("what", e.Summary))
+	r.cfg.Notify(e)
+}
+
+// A driver runs the rollout of one service.
+type driver struct {
+	*Runner
+	service catalog.Name
+	// machine is ahead of the records in stored by figures and time, never by a transition.
+	machine Machine
+	stored  []byte
+	looked  time.Time
+	saved   time.Time
+	// metas include instances that are gone: the last tries of one that has crashed count most.
+	metas map[catalog.InstanceKey]map[string]string
+}
+
+func (d *driver) records(r state.Reader) []byte {
+	spec, _ := state.Rollouts.Get(r, d.service)
+	progress, _ := state.Progresses.Get(r, d.service)
+	return slices.Concat(spec.Raw, progress.Raw)
+}
+
+func (d *driver) run(ctx context.Context) {
+	for m := &d.machine; ctx.Err() == nil; pause(ctx, min(m.Spec.Every.Std()/4, lookInterval)) {
+		if s := d.cfg.State.Snapshot(); d.stored == nil || !bytes.Equal(d.stored, d.records(s)) {
+			var ok bool
+			if *m, ok = Load(s, d.service); !ok {
+				return
+			}
+			d.stored, d.looked = d.records(s), time.Now()
+		}
+		if !m.active() {
+			return
+		}
+		d.announce(ctx)
+		if m.State.Over() || d.stored == nil {
+			continue
+		}
+		m.Tick(d.look(ctx))
+		if m.Told < m.Newest() || !d.looked.Truncate(saveInterval).Equal(d.saved.Truncate(saveInterval)) {
+			if d.save(ctx) {
+				d.announce(ctx)
+			}
+		}
+	}
+}
+
+// save stores the machine, unless the records have changed. If it fails, they are read again.
+func (d *driver) save(ctx context.Context) bool {
+	var written []byte
+	ok := d.update(ctx, d.service, func(tx *state.Tx) error {
+		if !bytes.Equal(d.stored, d.records(tx)) {
+			return errOvertaken
+		}
+		tx.Sign(state.Author{ID: "server"}, time.Now(), d.machine.Reason)
+		err := Save(tx, d.machine)
+		written = d.records(tx)
+		return err
+	})
+	if d.stored, d.saved = nil, time.Now(); ok {
+		d.stored = written
+	}
+	return ok
+}
+
+// announce tells of the stored transitions, also of those that users have made at other servers.
+func (d *driver) announce(ctx context.Context) {
+	m := &d.machine
+	if m.Told >= m.Newest() {
+		return
+	}
+	for _, t := range m.Log {
+		if t.Number > m.Told {
+			d.notify(ctx, d.service, client.TimelineEvent{
+				ID: fmt.Sprint(t.Number), Time: t.At, Kind: client.TimelineRollout, Resource: client.KindRollout, By: t.By,
+				Summary: fmt.Sprintf("rollout of %s to %s", d.service.Short(), t),
+			})
+		}
+	}
+	m.Told = m.Newest()
+	d.save(ctx)
+}
+
+// look asks the callers what they have seen.
+func (d *driver) look(ctx context.Context) (sight Sight) {
+	m, now := &d.machine, time.Now()
+	metas, failing := map[catalog.InstanceKey]map[string]string{}, map[catalog.InstanceKey]bool{}
+	for key, rec := range d.cfg.State.Snapshot().InstancesOf(d.service) {
+		metas[key] = rec.Value.Meta
+	}
+	for _, length := range []time.Duration{shortWindow, time.Minute, flow.CountsKept} {
+		age := now.Sub(m.StepBegun)
+		since := aligned(now, min(length, age))
+		if m.Percent == 0 || !since.Before(now) {
+			break
+		}
+		report := d.ask(ctx, d.service, flow.Window{By: flow.ByInstance, Since: since})
+		w := d.sum(report.Flows, metas, failing)
+		sight.Windows, sight.Silent = append(sight.Windows, w), append(sight.Silent, report.Silent...)
+		if length >= age || length == time.Minute && !m.NeedsStep(w) {
+			break
+		}
+	}
+	sight.Silent = slices.Compact(slices.Sorted(slices.Values(sight.Silent)))
+	s := d.cfg.State.Snapshot()
+	sight.Instances = instances(s, d.service, func(key catalog.InstanceKey) bool {
+		if !failing[key] {
+			return false // what hosts report may be of an earlier attempt
+		}
+		e := explain.Ejected(s, key)
+		return e != nil && 2*len(e.By) >= d.cfg.CountCallers(d.service)
+	})
+	sight.Now = time.Now()
+	sight.Elapsed, d.looked, d.metas = sight.Now.Sub(d.looked).Truncate(time.Millisecond), sight.Now, metas
+	return sight
+}
+
+// sum adds flows up by version, and notes which instances they name, and which of them have failed.
+func (d *driver) sum(flows []flow.Flow, metas map[catalog.InstanceKey]map[string]string, failing map[catalog.InstanceKey]bool) (w Window) {
+	for _, f := range flows {
+		key := catalog.InstanceKey{Service: d.service, Node: f.Node, ID: f.Instance}
+		meta, known := metas[key]
+		if !known {
+			if meta, known = d.metas[key]; !known {
+				continue
+			}
+		}
+		metas[key], failing[key] = meta, failing[key] || f.Errors > 0
+		if d.machine.To.Has(meta) {
+			w.New = plus(w.New, f.Counts)
+		} else if d.machine.IsOld(meta) {
+			w.Old = plus(w.Old, f.Counts)
+		}
+	}
+	return w
+}
+
+// aligned returns the start of a window, rounded up to what hosts can tell apart at that age.
+// They would round it down, into the traffic of an earlier step or attempt.
+func aligned(now time.Time, age time.Duration) time.Time {
+	unit := time.Second
+	if age > 4*time.Minute {
+		unit = time.Minute
+	} else if age > 25*time.Second {
+		unit = 10 * time.Second
+	}
+	return now.Add(unit - 1 - age).Truncate(unit)
+}

@@ -1,0 +1,229 @@
+package rollout_test
+
+import (
+	"encoding/json"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"github.com/rogpeppe/go-internal/txtar"
+
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/rollout"
+	"github.com/meshd/meshd/server/state"
+)
+
+var update = flag.Bool("update", false, "rewrite the outputs in testdata")
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// conduct is how a version answers.
+type conduct struct {
+	errors  float64
+	latency time.Duration
+}
+
+// A world is a service with simulated callers. testdata/scenarios.txtar lists its commands.
+type world struct {
+	rollout.Machine
+	sight    rollout.Sight
+	specs    traffic.Specs
+	dice     *rand.Rand
+	rate     int
+	conducts map[string]conduct
+	seconds  []rollout.Window
+}
+
+func newWorld(seed uint64) *world {
+	w := &world{sight: rollout.Sight{Now: time.Unix(0, 0)}, dice: rand.New(rand.NewPCG(seed, 1)), rate: 200, conducts: map[string]conduct{}}
+	for _, line := range []string{"instances v1 v2", "old 0% 20ms", "new 0% 20ms"} {
+		w.do(line)
+	}
+	return w
+}
+
+func decode[T any](body string) (v T) {
+	err := manifest.DecodeConfig("x.hcl", []byte("name = \"api\"\n"+strings.ReplaceAll(body, ";", "\n")), &v)
+	return must(v, err)
+}
+
+// do runs a command, and returns what it has caused.
+func (w *world) do(line string) (out []string) {
+	var err error
+	command, rest, _ := strings.Cut(line, " ")
+	args, told, user := strings.Fields(rest), w.Newest(), w.sight
+	user.By = "ann"
+	switch command {
+	case "instances":
+		w.sight.Instances = nil
+		for _, arg := range args {
+			version, how, _ := strings.Cut(arg, ":")
+			w.sight.Instances = append(w.sight.Instances,
+				rollout.Instance{Meta: map[string]string{"version": version}, Healthy: how != "down", Stale: how == "stale", Ejected: how == "ejected"})
+		}
+	case "old", "new":
+		w.conducts[command] = conduct{must(strconv.ParseFloat(strings.TrimSuffix(args[0], "%"), 64)), must(time.ParseDuration(args[1]))}
+	case "rate":
+		w.rate = must(strconv.Atoi(rest))
+	case "silent":
+		w.sight.Silent = args
+	case "route":
+		w.specs.Policy = decode[traffic.ServicePolicy](`subsets = { v0 = { version = "v0" }, v1 = { version = "v1" }, v2 = { version = "v2" } }`)
+		w.specs.Route = decode[traffic.Route]("rules = [" + rest + "]")
+	case "apply":
+		if err = w.Apply(decode[traffic.Rollout](fmt.Sprintf("to = { version = %q };%s", args[0], strings.Join(args[1:], " "))), w.specs, user); err == nil {
+			for _, f := range w.Review(w.specs, user.Instances).Warnings {
+				out = append(out, "warning: "+f.Error())
+			}
+		}
+	case "run":
+		for range must(time.ParseDuration(rest)) / time.Second {
+			w.tick(time.Second)
+		}
+	case "outage":
+		stored := must(json.Marshal(w.Progress))
+		w.Progress = must(state.Progresses.Read(w.Spec.Ref(), stored))
+		w.tick(must(time.ParseDuration(rest)))
+	case "status":
+		out = append(out, fmt.Sprintf("%s, %v%%, step %d of %d, watched %s, from %s", w.State, w.Percent, w.Step, w.Steps, w.Watched, w.Old()))
+	case "pause", "resume", "promote", "undo":
+		req := client.SteerRequest{Full: rest == "full"}
+		if len(args) == 2 {
+			req.At = new(must(strconv.ParseFloat(args[1], 64)))
+		}
+		err = w.Steer(client.RolloutAction(command), req, user)
+	default:
+		panic("no command: " + line)
+	}
+	if err != nil {
+		out = append(out, err.Error())
+	}
+	for _, t := range w.Log {
+		if t.Number > told {
+			out = append(out, fmt.Sprintf("%s %s", t.At.Format(time.TimeOnly), t))
+		}
+	}
+	return out
+}
+
+// tick sends the requests of one second, and lets the machine look.
+func (w *world) tick(elapsed time.Duration) {
+	var second rollout.Window
+	for range w.rate {
+		to, c := &second.Old, w.conducts["old"]
+		if 100*w.dice.Float64() < w.Percent {
+			to, c = &second.New, w.conducts["new"]
+		}
+		if to.Calls++; 100*w.dice.Float64() < c.errors {
+			to.Errors++
+		}
+		if c.latency > 0 {
+			to.Latency.Observe(time.Duration(float64(c.latency)*(1-w.dice.Float64()/4)), 1)
+		}
+	}
+	w.seconds, w.sight.Now = append(w.seconds, second), w.sight.Now.Add(elapsed)
+	s, age := w.sight, min(len(w.seconds), int(w.sight.Now.Sub(w.StepBegun).Seconds()))
+	s.Elapsed, s.Windows = elapsed, []rollout.Window{w.last(min(age, 10)), w.last(min(age, 60))}
+	if w.NeedsStep(s.Windows[1]) {
+		s.Windows = append(s.Windows, w.last(age))
+	}
+	w.Tick(s)
+}
+
+func (w *world) last(seconds int) (sum rollout.Window) {
+	add := func(to *state.Tally, t state.Tally) {
+		to.Calls, to.Errors = to.Calls+t.Calls, to.Errors+t.Errors
+		to.Latency.Add(t.Latency)
+	}
+	for _, s := range w.seconds[len(w.seconds)-seconds:] {
+		add(&sum.Old, s.Old)
+		add(&sum.New, s.New)
+	}
+	return sum
+}
+
+func TestScenarios(t *testing.T) {
+	t.Parallel()
+	const path = "testdata/scenarios.txtar"
+	archive := must(txtar.ParseFile(path))
+	for i, f := range archive.Files {
+		w := newWorld(1)
+		var got []byte
+		for line := range strings.Lines(string(f.Data)) {
+			if strings.HasPrefix(line, " ") {
+				continue
+			}
+			got = append(got, line...)
+			for _, out := range w.do(strings.TrimSpace(line)) {
+				got = fmt.Appendln(got, "   ", out)
+			}
+		}
+		if diff := cmp.Diff(string(f.Data), string(got)); diff != "" && !*update {
+			t.Errorf("%s: -want +got\n%s", f.Name, diff)
+		}
+		archive.Files[i].Data = got
+	}
+	if *update {
+		if err := os.WriteFile(path, txtar.Format(archive), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// TestChance: noise returns no version that is as good as the old one, and lets no bad one through.
+func TestChance(t *testing.T) {
+	t.Parallel()
+	const rounds = 40
+	for _, c := range []struct {
+		old, fresh string
+		want       traffic.Phase
+	}{{"0.5%", "0.5%", traffic.Done}, {"0.5%", "3%", traffic.Returned}, {"10%", "10%", traffic.Held}} {
+		ends := map[traffic.Phase]int{}
+		for seed := range uint64(rounds) {
+			w := newWorld(seed)
+			for _, line := range []string{"old " + c.old + " 0s", "new " + c.fresh + " 0s", `apply v2 every = "1m"`, "run 10m"} {
+				w.do(line)
+			}
+			ends[w.State]++
+		}
+		if t.Logf("old %s, new %s: %v", c.old, c.fresh, ends); ends[c.want] != rounds {
+			t.Errorf("want all %s", c.want)
+		}
+	}
+}
+
+// TestNeverJumps: whatever happens, the share rises by one step at a time, and not by itself while paused or over.
+func TestNeverJumps(t *testing.T) {
+	t.Parallel()
+	commands := []string{
+		"run 1s", "run 1s", "run 1s", "outage 9h", "pause", "resume", "resume", "promote", "undo", "silent vm", "silent", "new 50% 20ms", "new 0% 20ms",
+		"instances v1 v2", "instances v1 v2", "instances v1", "instances v2", `apply v2 every = "2s"; min_requests = 1`,
+	}
+	w, shares := newWorld(1), []float64{0, 1, 5, 25, 100}
+	w.do(commands[len(commands)-1])
+	for range 5000 {
+		before, line := w.RolloutStatus, commands[w.dice.IntN(len(commands))]
+		w.do(line)
+		most := 1
+		if line != "promote" && line != "resume" && (before.State == traffic.Paused || before.State.Over()) {
+			most = 0
+		}
+		if rise := slices.Index(shares, w.Percent) - slices.Index(shares, before.Percent); rise > most || rise < 0 && w.State != traffic.Returned {
+			t.Fatalf("%s: from %s at %v%% to %s at %v%%", line, before.State, before.Percent, w.State, w.Percent)
+		}
+	}
+}

@@ -1,0 +1,43 @@
+package rollout
+
+import (
+	"cmp"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Load returns the rollout of a service, and false if it has none that can be read.
+func Load(r state.Reader, service catalog.Name) (Machine, bool) {
+	spec, written := state.Rollouts.Get(r, service)
+	progress, begun := state.Progresses.Get(r, service)
+	if !written || !begun || spec.Err != nil || progress.Err != nil {
+		return Machine{}, false
+	}
+	return Machine{Spec: spec.Value.WithDefaults(), Progress: progress.Value}, true
+}
+
+// Save writes all of a rollout but its spec, which is the user's.
+func Save(tx *state.Tx, m Machine) error {
+	shift := state.Shift{Shift: m.Shift, State: m.State}
+	if m.State == traffic.Held {
+		shift.State = traffic.Running // a host that comes and goes must not fill the history
+	}
+	return cmp.Or(state.Progresses.Put(tx, m.Spec.Ref(), m.Progress), state.Shifts.Put(tx, m.Spec.Ref(), shift))
+}
+
+// Instances returns those of a service, without looking for ejections.
+func Instances(s *state.Snapshot, service catalog.Name) []Instance {
+	return instances(s, service, func(catalog.InstanceKey) bool { return false })
+}
+
+func instances(s *state.Snapshot, service catalog.Name, ejected func(catalog.InstanceKey) bool) (all []Instance) {
+	for key, rec := range s.InstancesOf(service) {
+		if st := explain.InstanceStatus(s, key); len(rec.Value.Ports) > 0 {
+			all = append(all, Instance{Meta: rec.Value.Meta, Healthy: st.Health.Usable() && !st.Drain && st.Down == "", Stale: st.Stale, Ejected: ejected(key)})
+		}
+	}
+	return all
+}

@@ -1,0 +1,20 @@
+package server
+
+import (
+	"context"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/rollout"
+)
+
+// runRollouts is the leader's work on rollouts and drills.
+func (m *member) runRollouts(ctx context.Context) error {
+	return rollout.New(rollout.Config{
+		State: m.state, TrustDomain: m.config.TrustDomain, Report: m.flows.Report, CountCallers: m.agents.Load().CountCallers,
+		Notify: func(e client.TimelineEvent) {
+			m.timeline.Record(e)
+			m.alerts.notifier.Event(e)
+		},
+		Log: m.log,
+	}).Run(ctx)
+}
