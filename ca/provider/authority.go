@@ -49,7 +49,7 @@ func (f Factory) Open(state State) (*Authority, error) {
 	a.note("every issuer under the root %q can make identities of %s: use a root for the mesh alone, or constrain the other issuers",
 		a.Root().Subject, f.TrustDomain)
 	if !a.can.CrossSign {
-		a.note("this CA can't cross-sign: a host that misses a rotation of the root has to join again")
+		a.note("this CA can't cross-sign its successor: a host that misses a rotation away from it has to join again")
 	}
 	for _, issuer := range a.issuers {
 		if len(issuer.PermittedURIDomains)+len(issuer.ExcludedURIDomains) > 0 {
