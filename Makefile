@@ -28,6 +28,8 @@ ANSIBLE_LINT       := 26.11.0
 TOOLS := bin/tools
 # A current Ansible. Distributions have older ones.
 ANSIBLE := $(TOOLS)/ansible-$(ANSIBLE_CORE)-$(ANSIBLE_LINT)
+# The tools and libraries of the web UI. Only its checks need them.
+NODE_MODULES := server/ui/node_modules/.package-lock.json
 
 # Flags of `make bench`, such as -quick or '-only two-hops'; see bin/bench -help.
 BENCH ?= -write docs/benchmarks.md
@@ -53,10 +55,10 @@ PKGS ?= ./...
 ROOT_TESTS := tests/e2e tests/hybrid tests/fault
 # What `make test` and `make test-fleet` run, in this order.
 SUITES := setup build test-arch test-unit test-conformance test-consultest test-e2e test-hybrid test-docs
-FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-traffic test-fault
+FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-traffic test-ui test-fault
 # Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
 # their own: they build programs, which go test's cache knows nothing of.
-UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible)(/|$$)'
+UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible|ui)(/|$$)'
 
 .PHONY: help
 help: ## list the targets
@@ -145,6 +147,14 @@ fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, 
 interop: ## clients and servers of other languages, built from their registries (cargo, mvn, python3)
 	go test -count=1 -v -timeout 30m ./tests/interop
 
+.PHONY: interop-identity
+interop-identity: ## step-ca, Vault, TLS stacks, OIDC and SPIFFE clients; needs vault and gnutls-cli, too (root)
+	go test -count=1 -v -p 1 -timeout 30m ./tests/interop/ca ./tests/interop/workload
+
+.PHONY: interop-otel
+interop-otel: ## the OpenTelemetry Collector and Python's SDK; HAPROXY names version 2.9 or later (root)
+	go test -count=1 -v -timeout 30m ./tests/interop/otel
+
 .PHONY: interop-consul
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
 	go test -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
@@ -197,11 +207,11 @@ $(TOOLS)/etcd: $(ETCD_MODULE)/go.mod $(ETCD_MODULE)/go.sum $(ETCD_MODULE)/main.g
 	go -C $(ETCD_MODULE) build -trimpath -buildvcs=false -o $(CURDIR)/$@ .
 
 .PHONY: lint
-lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(ANSIBLE) ## linters and type checkers of Go, shell, Python and Ansible
+lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(ANSIBLE) $(NODE_MODULES) ## linters and type checkers of Go, TypeScript, shell, Python and Ansible
 	@tests/setup/tools.sh lint
 	go mod tidy -diff
-	go vet $(PKGS)
-	$< run $(PKGS)
+	GOGC=400 GOMEMLIMIT=4GiB $< run $(PKGS)
+	cd server/ui && npm run --silent check
 	shellcheck .ci/run $$(git ls-files '*.sh' ':!terraform/examples')
 	$(TOOLS)/ruff-$(RUFF)/bin/ruff check --select E,F,I,B,UP,ANN --line-length 120 $$(git ls-files '*.py')
 	$(TOOLS)/ruff-$(RUFF)/bin/ruff format --check --line-length 120 $$(git ls-files '*.py')
@@ -209,6 +219,10 @@ lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/myp
 	@mkdir -p $(COLLECTION) && ln -sfn $(CURDIR)/ansible $(COLLECTION)/mesh
 	cd bin/lint && $(CURDIR)/$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports -p ansible_collections.meshd.mesh
 	cd $(COLLECTION)/mesh && PATH=$(CURDIR)/$(ANSIBLE)/bin:$$PATH ANSIBLE_COLLECTIONS_PATH=$(CURDIR)/bin/lint PYTHONWARNINGS=ignore ansible-lint --offline
+
+$(NODE_MODULES): server/ui/package-lock.json
+	@tests/setup/tools.sh lint
+	cd server/ui && npm ci --no-audit --no-fund
 
 # Python and Ansible find a collection by the folders that it is in.
 COLLECTION := bin/lint/ansible_collections/meshd
@@ -279,8 +293,10 @@ test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugi
 docs-terraform: ## write the Terraform provider's reference anew (root)
 	go test -count=1 -run TestReference ./tests/terraform -update
 
-.PHONY: test-images test-terraform test-ansible test-traffic test-consultest
-test-images test-terraform test-ansible test-traffic test-consultest: test-%:
+test-ui: $(NODE_MODULES)
+
+.PHONY: test-images test-terraform test-ansible test-traffic test-consultest test-ui
+test-images test-terraform test-ansible test-traffic test-consultest test-ui: test-%:
 	go test -count=1 -timeout 20m ./tests/$*
 
 .PHONY: clean

@@ -25,7 +25,10 @@ func compileRegex(text string) (*pattern, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%q is no RE2 expression: %w", text, err)
 	}
-	expr := parsed.String()
+	expr := text
+	if strings.Contains(text, `\Q`) { // only then, as printing a class such as [^/] takes milliseconds
+		expr = parsed.String()
+	}
 	program, err := syntax.Compile(parsed.Simplify())
 	if err != nil {
 		return nil, fmt.Errorf("%q is no RE2 expression: %w", text, err)

@@ -109,7 +109,7 @@ func New(cfg Config) *Plane {
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
 	p.outbox = newOutbox(cfg)
-	p.rateLimits = newRateLimits(cfg.Registerer)
+	p.rateLimits = newRateLimits(cfg.Registerer, p.metrics)
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	cfg.Registerer.MustRegister(newEjectedCollector(p.current), newLimitCollector(p.current))
 	p.snapshot.Store(p.newSnapshot(proxy.Config{}, nil))

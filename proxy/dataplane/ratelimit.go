@@ -17,6 +17,7 @@ import (
 // rateLimits are those of the local services, with their metrics.
 type rateLimits struct {
 	ratelimit.Set
+	metrics *metrics.Metrics
 	refused *prometheus.CounterVec
 	share   *prometheus.Desc
 }
@@ -27,8 +28,9 @@ type portLimits struct {
 	rules map[string]*ratelimit.Limiter
 }
 
-func newRateLimits(r prometheus.Registerer) *rateLimits {
+func newRateLimits(r prometheus.Registerer, m *metrics.Metrics) *rateLimits {
 	l := &rateLimits{
+		metrics: m,
 		refused: promauto.With(r).NewCounterVec(
 			prometheus.CounterOpts{Name: "mesh_rate_limited_total", Help: "Requests and connections that a rate limit refused."},
 			[]string{"source", "destination", "scope", "limit"}),
@@ -91,7 +93,7 @@ func (l *rateLimits) admitRequest(r *request, in *inboundRoute) *l7.Error {
 }
 
 func (l *rateLimits) count(c *connection, in *inboundRoute, r ratelimit.Refusal) {
-	l.refused.WithLabelValues(metrics.ServiceLabel(c.source), in.destination.String(), r.Scope, r.Kind.String()).Inc()
+	l.refused.WithLabelValues(l.metrics.SourceLabel(c.source), in.destination.String(), r.Scope, r.Kind.String()).Inc()
 }
 
 // nameRule tells the destination's proxy which rule's limit an attempt counts against. That proxy can't match for itself, as the rule

@@ -159,7 +159,7 @@ func httpFlag(r flow.Record) (flag string, ok bool) {
 		return "", false
 	}
 	rule, ok := intentions.RuleFor(&intentions.HTTPRequest{Method: r.Method, Path: path, Readings: readings})
-	return fmt.Sprintf(" --http %q", rule.HTTP()), ok
+	return HTTPFlag(rule), ok
 }
 
 // deniedText says which intention denied, in the words that a proxy's record has.
@@ -223,4 +223,14 @@ func failedNext(r flow.Record, destination string) []string {
 	default:
 		return []string{"docs/reference/errors.md says what " + r.Reason + " means"}
 	}
+}
+
+// HTTPFlag returns a rule as a flag of meshctl, after a space, for people to paste into a
+// shell. Its path may be a caller's choice, and a shell runs "$(…)" within double quotes.
+func HTTPFlag(rule intentions.Rule) string {
+	text := rule.HTTP()
+	if strings.ContainsAny(text, "$`!\\\"") {
+		return " --http '" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+	}
+	return ` --http "` + text + `"`
 }

@@ -53,7 +53,7 @@ func (q *Question) allowCommand(access client.Access) string {
 			return fmt.Sprintf("allow it with a path_prefix in the rules of intention %s → %s: no other rule covers this path", source, destination)
 		}
 		want.Action, want.Rules = "", []intentions.Rule{rule}
-		cmd += fmt.Sprintf(" --http %q", rule.HTTP())
+		cmd += client.HTTPFlag(rule)
 	}
 	key, err := want.Key()
 	if err != nil {

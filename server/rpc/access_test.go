@@ -42,6 +42,10 @@ var accessRows = map[string]struct { //nolint:gochecknoglobals // a table
 		_, err := c.Acknowledge(ctx, &meshpb.AcknowledgeRequest{})
 		return err
 	}},
+	"Share": {call: func(ctx context.Context, c meshpb.MeshClient) error {
+		_, err := c.Share(ctx, &meshpb.ShareRequest{})
+		return err
+	}},
 	"Leave": {call: func(ctx context.Context, c meshpb.MeshClient) error {
 		_, err := c.Leave(ctx, &meshpb.LeaveRequest{})
 		return err

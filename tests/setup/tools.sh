@@ -64,6 +64,7 @@ bench nginx    nginx-light
 bench haproxy  haproxy
 bench pip3     python3-pip
 gen   protoc   protobuf-compiler
+lint  npm      npm
 lint  shellcheck         shellcheck
 lint  python3:ensurepip  python3-venv
 '
