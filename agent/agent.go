@@ -179,6 +179,7 @@ type host struct {
 
 	identity atomic.Pointer[join.Identity] // with the newest roots; nil until joined
 	leaving  sync.Mutex                    // one leave at a time
+	pulled   atomic.Bool                   // the proxies have handed over their counts at least once
 	left     atomic.Bool                   // the node leaves, or has left: it opens no new connection to a server
 
 	addressChanged changes.Signal

@@ -17,6 +17,8 @@ const (
 	saveInterval = 30 * time.Second
 	// pullPatience is how long a question waits for the newest counts.
 	pullPatience = time.Second
+	// attachPatience is how long a proxy that runs may take to find a new agent.
+	attachPatience = 10 * time.Second
 )
 
 // collectCounts fetches what the proxies have counted, at the start of each second.
@@ -73,13 +75,17 @@ func (h *host) pullCounts(ctx context.Context, open bool) (missing string) {
 			h.flows.Add(batch)
 		}
 	}
+	if missing == "" {
+		h.pulled.Store(true)
+	}
 	return missing
 }
 
 // recall answers a question from this host's memory.
 func (h *host) recall(ctx context.Context, q tally.Question) (table tally.Table, remark tally.Remark, err error) {
 	now := time.Now()
-	if q.Until.After(q.Now.Add(-pullPatience)) {
+	// After a start, the proxies may still have all that they counted without an agent.
+	if q.Until.After(q.Now.Add(-pullPatience)) || !h.pulled.Load() && now.Sub(h.started) < attachPatience {
 		remark.Missing = h.pullCounts(ctx, q.By == tally.ByUse || q.By == flow.ByCall || q.Observed)
 	}
 	table, remark.Inexact, err = h.flows.Read(q, now)

@@ -85,7 +85,7 @@ func splitHosts(hosts []string) (names []string, ips []net.IP) {
 // start gets the first certificate. If the CA can't sign, the server starts with the one that it has
 // kept, or with none: its vote and its admin socket are needed to replace that CA.
 func (l *leaf) start(ctx context.Context) {
-	by := l.authority.current() //nolint:contextcheck // opening does no I/O
+	by := l.authority.current()
 	for _, note := range by.signer.Capabilities().Notes {
 		l.log.InfoContext(ctx, "the CA has a limit", slog.String("note", note))
 	}
@@ -183,7 +183,7 @@ func (l *leaf) certificate(string) (*tls.Certificate, error) {
 // After a restore, no client trusts the previous one.
 func (l *leaf) run(ctx context.Context) error {
 	for pause := time.Second; ctx.Err() == nil; {
-		by := l.authority.current() //nolint:contextcheck // opening does no I/O
+		by := l.authority.current()
 		if l.report(ctx, l.refresh(ctx, by)) {
 			pause = time.Second
 			l.await(ctx, by, min(time.Until(l.now.Load().renew), leafRetry))
@@ -216,7 +216,7 @@ func (l *leaf) await(ctx context.Context, by *opened, wait time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	st := l.authority.state
-	for snapshot := st.Snapshot(); ctx.Err() == nil && l.authority.current() == by; snapshot = st.Snapshot() { //nolint:contextcheck // opening does no I/O
+	for snapshot := st.Snapshot(); ctx.Err() == nil && l.authority.current() == by; snapshot = st.Snapshot() {
 		select {
 		case <-ctx.Done():
 		case <-st.Changed(snapshot):

@@ -296,10 +296,10 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return m.serveGRPC(ctx, front.grpc, agents) })
 	group.Go(func() error { return m.web.run(ctx) })
 	group.Go(func() error {
-		return m.serveHTTP(ctx, front.http, m.web.before(handlers.Handler(false)), handlers.EndWatches)
+		return m.serveHTTP(ctx, front.http, m.web.before(handlers.Handler(false)), handlers.EndWatches) //nolint:contextcheck // handlers have the context of their request
 	})
 	group.Go(func() error {
-		return m.serveHTTP(ctx, admin, m.web.before(handlers.Handler(true)), handlers.EndWatches)
+		return m.serveHTTP(ctx, admin, m.web.before(handlers.Handler(true)), handlers.EndWatches) //nolint:contextcheck // handlers have the context of their request
 	})
 	group.Go(func() error { return front.run(ctx) })
 	m.address.Store(&address)

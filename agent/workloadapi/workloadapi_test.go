@@ -262,7 +262,7 @@ func TestBadJWTs(t *testing.T) {
 		"no signature":                    parts[0] + "." + parts[1] + ".",
 		"a signature of zeros":            parts[0] + "." + parts[1] + "." + strings.Repeat("A", 86),
 		"other claims":                    parts[0] + "." + strings.Split(ours(fields{"admin": true}), ".")[1] + "." + parts[2],
-		"JSON serialization":              must(jose.ParseSigned(ours(nil), []jose.SignatureAlgorithm{jose.ES256})).FullSerialize(),
+		"JSON serialization":              must(jose.ParseSignedCompact(ours(nil), []jose.SignatureAlgorithm{jose.ES256})).FullSerialize(),
 		"another audience":                ours(fields{"aud": "API"}),
 		"no audience":                     ours(fields{"aud": []string{}}),
 		"just expired":                    ours(fields{"exp": time.Now().Unix() - 1}),

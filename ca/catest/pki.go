@@ -73,7 +73,7 @@ func issuerKey(kind string) crypto.Signer {
 // Write puts a private file beside the others, and returns its path.
 func (p *PKI) Write(name string, data []byte) string {
 	path := filepath.Join(p.dir, name)
-	return must(path, os.WriteFile(path, data, 0o600))
+	return must(path, os.WriteFile(path, data, 0o600)) //nolint:gosec // a folder of the test
 }
 
 // Sign makes a certificate of a template, whatever it says.

@@ -91,7 +91,7 @@ func greedyRequests() (all []ca.SignRequest) {
 		{IPAddresses: []net.IP{net.IPv6loopback}},
 		{EmailAddresses: []string{"root@example.com"}},
 		{ExtraExtensions: []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, 19}, Value: []byte{0x30, 3, 1, 1, 0xff}}}},
-		{Attributes: []pkix.AttributeTypeAndValueSET{{Type: asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 311, 2, 1, 14}}}}, //nolint:staticcheck // Microsoft's extension request
+		{Attributes: []pkix.AttributeTypeAndValueSET{{Type: asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 311, 2, 1, 14}}}},
 	} {
 		all = append(all, ca.SignRequest{ID: web, PublicKey: key.Public(), CSR: must(x509.CreateCertificateRequest(rand.Reader, template, key))})
 	}

@@ -112,7 +112,11 @@ func (b *Backend) provisioner(ctx context.Context) (provisioner, error) {
 // parseKey reads a private JWK, which may be encrypted under password.
 func parseKey(text, password string) (jose.Signer, error) {
 	plain := []byte(text)
-	encrypted, err := jose.ParseEncrypted(text,
+	parse := jose.ParseEncryptedCompact
+	if text = strings.TrimSpace(text); strings.HasPrefix(text, "{") {
+		parse = jose.ParseEncryptedJSON
+	}
+	encrypted, err := parse(text,
 		[]jose.KeyAlgorithm{jose.PBES2_HS256_A128KW, jose.PBES2_HS384_A192KW, jose.PBES2_HS512_A256KW},
 		[]jose.ContentEncryption{jose.A128GCM, jose.A192GCM, jose.A256GCM})
 	if err == nil {

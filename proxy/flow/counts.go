@@ -65,7 +65,7 @@ type Sketch struct {
 
 // Bin returns the bin of a duration.
 func Bin(d time.Duration) int {
-	units := uint64(max(d, 0)) >> unitBits //nolint:gosec // not negative
+	units := uint64(max(d, 0)) >> unitBits
 	shift := max(bits.Len64(units)-binBits-1, 0)
 	return min(shift<<binBits+int(units>>shift), Bins-1) //nolint:gosec // four bits
 }

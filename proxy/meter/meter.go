@@ -26,7 +26,7 @@ const (
 	// batchCost is what a batch takes beside its table.
 	batchCost = 128
 	// unasked is how often a batch is cut if no agent asks. The time grows with the backlog.
-	unasked = 10 * time.Second
+	unasked = 1500 * time.Millisecond
 )
 
 // Meter is safe for concurrent use. Make it with New.

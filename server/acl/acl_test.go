@@ -233,7 +233,9 @@ func TestRefusalNamesThePermission(t *testing.T) {
 func TestEveryKindOfPoliciesIsAResource(t *testing.T) {
 	t.Parallel()
 	want := []string{
-		string(acl.Namespace), string(acl.Node), string(acl.Service), string(acl.Instance), string(acl.Intention), string(acl.Set),
+		string(acl.Namespace), string(acl.Node), string(acl.Service), string(acl.Instance), string(acl.Intention),
+		"label", "jwt_provider", // the API takes these from the names of their kinds
+		string(acl.Set),
 		string(acl.Policies), string(acl.Roles), string(acl.Tokens), string(acl.JoinTokens), string(acl.JoinRules), string(acl.Federation), string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
 	}
 	if diff := cmp.Diff(want, catalog.PolicyKinds()); diff != "" {

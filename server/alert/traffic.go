@@ -185,12 +185,12 @@ func denied(r flow.Record, d intentions.Decision, trustDomain string) client.Ale
 	}
 	a.Summary = "calls from " + from + " to " + to + " are denied"
 	a.Remedy, a.Command = "allow them if they are meant", "meshctl intention allow "+from+" "+to
-	switch d.Reason { //nolint:exhaustive // in all other cases an intention says no, and is not to be replaced unseen
+	switch d.Reason {
 	case intentions.ReasonNoIntention:
 		a.Cause = "no intention allows them"
 	case intentions.ReasonExpired:
 		a.Cause = "their intention has expired"
-	default:
+	default: // an intention says no, and is not to be replaced unseen
 		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "see which calls, and which rule decides", "meshctl denials --src "+from+" --dst "+to
 	}
 	return a

@@ -9,22 +9,22 @@ import (
 )
 
 func TestSlow(t *testing.T) {
-	counts := func(byMillisecond map[time.Duration]uint64) (c flow.Counts) {
+	counts := func(byMillisecond map[int]uint64) (c flow.Counts) {
 		for ms, n := range byMillisecond {
 			c.Requests += n
-			c.Latency.Observe(ms*time.Millisecond, n)
+			c.Latency.Observe(time.Duration(ms)*time.Millisecond, n)
 		}
 		return c
 	}
 	for name, row := range map[string]struct {
-		v1, v2 map[time.Duration]uint64
+		v1, v2 map[int]uint64
 		slow   bool
 	}{
-		"slow, and so avoided":        {map[time.Duration]uint64{2: 900}, map[time.Duration]uint64{300: 3}, true},
-		"a long tail":                 {map[time.Duration]uint64{2: 900}, map[time.Duration]uint64{2: 800, 400: 100}, true},
-		"one slow request":            {map[time.Duration]uint64{2: 900}, map[time.Duration]uint64{900: 1}, false},
-		"slower, but quick":           {map[time.Duration]uint64{1: 900}, map[time.Duration]uint64{9: 900}, false},
-		"a path that is slow on both": {map[time.Duration]uint64{2: 60, 900: 40}, map[time.Duration]uint64{2: 40, 900: 60}, false},
+		"slow, and so avoided":        {map[int]uint64{2: 900}, map[int]uint64{300: 3}, true},
+		"a long tail":                 {map[int]uint64{2: 900}, map[int]uint64{2: 800, 400: 100}, true},
+		"one slow request":            {map[int]uint64{2: 900}, map[int]uint64{900: 1}, false},
+		"slower, but quick":           {map[int]uint64{1: 900}, map[int]uint64{9: 900}, false},
+		"a path that is slow on both": {map[int]uint64{2: 60, 900: 40}, map[int]uint64{2: 40, 900: 60}, false},
 	} {
 		got := slow(catalog.Name{Namespace: "default", Name: "api"}, map[string]flow.Counts{"version 1": counts(row.v1), "version 2": counts(row.v2)})
 		if len(got) > 0 != row.slow || row.slow && got[0].Summary != "service api: version 2 is slow" {

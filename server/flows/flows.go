@@ -164,6 +164,13 @@ func (m *Memory) concerned(q tally.Question, table tally.Table) map[string]bool 
 		}
 		return nodes
 	}
+	if q.Callers { // a host may have begun to call since the ledger heard of it last, and rollouts act on this answer
+		for node, lease := range state.Leases.All(s) {
+			if !lease.Value.Lost || time.Since(lease.Value.Since) < learnOverlap {
+				nodes[node] = true
+			}
+		}
+	}
 	services := map[catalog.Name]bool{source: true, destination: true}
 	note := func(p pair) { services[flow.Service(p.source)], services[flow.Service(p.destination)] = true, true }
 	for k := range table {

@@ -28,7 +28,7 @@ const (
 // A Window has the tries of both versions in the same time.
 type Window struct{ Old, New state.Tally }
 
-func (m *Machine) least() uint64 { return uint64(max(m.Spec.MinRequests, 1)) } //nolint:gosec // above 0
+func (m *Machine) least() uint64 { return uint64(max(m.Spec.MinRequests, 1)) }
 
 // NeedsStep reports whether the next Tick needs the whole step besides its last minute. At its
 // end it does, so that a lucky minute doesn't let a bad version through.

@@ -105,8 +105,8 @@ func (t *Tree) layers() []string {
 // forbidden says why the package name must not import dep, or "".
 func forbidden(name, dep string) string {
 	for _, vocabulary := range []string{"catalog", "ca", "intentions", "proxy"} {
-		// ca/spiffe is a leaf: the vocabulary of the vocabulary.
-		if name == vocabulary && strings.HasPrefix(dep, vocabulary+"/") && dep != "ca/spiffe" {
+		// ca/spiffe and intentions/jwt are pure leaves: the vocabulary of the vocabulary.
+		if name == vocabulary && strings.HasPrefix(dep, vocabulary+"/") && dep != "ca/spiffe" && dep != "intentions/jwt" {
 			return "a root of nouns and contracts knows no child that implements them"
 		}
 	}

@@ -26,7 +26,7 @@ const (
 	Group = "Platform Team"
 )
 
-const clientSecret = "a secret+with/signs" //nolint:gosec // of a stand-in
+const clientSecret = "a secret+with/signs"
 
 // StandIn is a running provider. Its Client follows redirects like a browser.
 type StandIn struct {
@@ -64,7 +64,7 @@ type object = prooftest.Claims
 func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_ = r.ParseForm() //nolint:gosec // only tests call it
+	_ = r.ParseForm()
 	base, code := "https://"+r.Host, rand.Text()
 	var answer object
 	switch r.URL.Path {
