@@ -206,7 +206,9 @@ func (p pair) keep(planning bool) tftypes.Value {
 		if planning && p.prior.IsNull() {
 			return p.next
 		}
-		return p.prior
+		if !planning || p.next.IsNull() || !p.next.Type().Is(tftypes.Object{}) { // else a default may be written out for the first time
+			return p.prior
+		}
 	}
 	if p.prior.IsNull() || p.next.IsNull() || !p.next.IsKnown() {
 		return p.next

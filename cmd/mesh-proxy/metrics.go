@@ -44,9 +44,17 @@ func (s *scrapes) socket() *os.File {
 	return f
 }
 
-// serve answers until ctx ends. An address that is taken does not stop the data plane: it is tried again. inherited is the socket
-// of an earlier process, or nil.
-func (s *scrapes) serve(ctx context.Context, inherited *os.File) error {
+// inherit takes the socket of an earlier process, which may be nil. It returns nil if serve has to open one.
+func (s *scrapes) inherit(ctx context.Context, socket *os.File) net.Listener {
+	if s.address == "" || socket == nil {
+		return nil
+	}
+	l, _ := s.listen(ctx, socket) // serve tries again, and tells
+	return l
+}
+
+// serve answers until ctx ends. An address that is taken does not stop the data plane: it is tried again. l is the result of inherit.
+func (s *scrapes) serve(ctx context.Context, l net.Listener) error {
 	if s.address == "" {
 		return nil
 	}
@@ -71,11 +79,14 @@ func (s *scrapes) serve(ctx context.Context, inherited *os.File) error {
 	defer func() { endScrapes(srv, &open) }()
 	ticker := time.NewTicker(metricsRetry)
 	defer ticker.Stop()
-	for warned := false; ; {
-		l, err := s.listen(ctx, inherited)
-		inherited = nil
+	for warned := false; ; l = nil {
+		var err error
+		if l == nil {
+			l, err = s.listen(ctx, nil)
+		}
 		if err == nil {
-			stop := context.AfterFunc(ctx, func() { _ = l.Close() })
+			served := l
+			stop := context.AfterFunc(ctx, func() { _ = served.Close() })
 			err = srv.Serve(l)
 			stop()
 		}

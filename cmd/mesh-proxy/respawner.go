@@ -44,6 +44,7 @@ type respawner struct {
 	codes      map[int]int  // exit codes of those that are gone
 	serving    int          // the process that serves, 0 while that is this one
 	code       int          // its exit code
+	ending     bool         // a signal to end was passed on
 	done       bool         // over is closed
 }
 
@@ -170,8 +171,10 @@ func (r *respawner) listen() {
 		}
 		r.mu.Lock()
 		r.serving = int(binary.BigEndian.Uint32(pid[:]))
-		if _, gone := r.codes[r.serving]; !gone {
-			r.pids[r.serving] = true // another successor may have started it
+		if _, gone := r.codes[r.serving]; !gone && !r.pids[r.serving] { // another successor has started it
+			if r.pids[r.serving] = true; r.ending {
+				_ = syscall.Kill(r.serving, syscall.SIGTERM) // it was unknown when the signal came
+			}
 		}
 		r.check()
 		r.mu.Unlock()
@@ -223,6 +226,7 @@ func (r *respawner) reap() {
 func (r *respawner) signal(sig syscall.Signal) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	r.ending = r.ending || sig == syscall.SIGTERM || sig == syscall.SIGINT
 	for pid := range r.pids {
 		_ = syscall.Kill(pid, sig) // it fails if the process is gone, and not reaped yet
 	}

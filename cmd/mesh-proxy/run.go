@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"os/signal"
 	"runtime/debug"
@@ -155,17 +156,17 @@ func (p *process) live(ctx context.Context, g *errgroup.Group) error {
 	// Only the process that serves does what has this context.
 	serving, retire := context.WithCancel(ctx)
 	defer retire()
-	var metrics *os.File
+	var metrics net.Listener
 	restarts := listenRestart(ctx, p.cfg.state, p.log)
 	if p.predecessor == nil {
 		p.notify(notify.Ready)
 	} else {
+		metrics = p.scrapes.inherit(ctx, p.predecessor.metrics) // first: once it is active, it may be asked to pass the socket on
 		p.client.Report(feed.SetTo{To: feed.Active})
 		p.respawner.serves()
 		if err := p.predecessor.serving(p.counters); err != nil {
 			p.log.WarnContext(ctx, "the earlier process is gone, with what it counted", slog.Any("error", err))
 		}
-		metrics = p.predecessor.metrics
 		g.Go(func() error { return p.predecessor.follow(p.counters) })
 	}
 	scraped := make(chan struct{})

@@ -229,8 +229,8 @@ func failedNext(r flow.Record, destination string) []string {
 // shell. Its path may be a caller's choice, and a shell runs "$(…)" within double quotes.
 func HTTPFlag(rule intentions.Rule) string {
 	text := rule.HTTP()
-	if strings.ContainsAny(text, "$`!\\\"") {
+	if strings.ContainsAny(text, "$`!") {
 		return " --http '" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 	}
-	return ` --http "` + text + `"`
+	return fmt.Sprintf(" --http %q", text)
 }

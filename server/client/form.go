@@ -122,8 +122,8 @@ func intentionForm() *Form {
 			return i, IntentionRef(key).Parts // a valid one has a key
 		}
 		i.Source, i.Destination = key.SourceString(), key.DestinationString()
-		if i.Mode == intentions.ModeEnforce {
-			i.Mode = ""
+		if i.Mode == "" {
+			i.Mode = intentions.ModeEnforce
 		}
 		if i.Expires != nil {
 			utc := i.Expires.UTC()

@@ -55,7 +55,7 @@ BAD = {
     "no exp": token(exp=None),
     "not valid yet": token(nbf=NOW + 1800),
     "kid is a path, the secret empty": confused("../../empty", b""),
-    "kid with quotes and a line break": token(head={"kid": "' OR \"1\"\r\nx: y"}),
+    "kid with quotes and a line break": token(head={"kid": '\' OR "1"\r\nx: y'}),
     "kid with NUL": token(head={"kid": "ES256\0"}),
     "kid of another key": token(head={"kid": "ES384"}),
     "empty kid, a stranger's key": token(head={"kid": ""}, by=STRANGER),
