@@ -21,6 +21,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -148,6 +149,8 @@ func touchSources(t *testing.T) {
 
 // world is an agent's side with a plan in which web, on this host, reaches api, on this host too.
 type world struct {
+	loaded atomic.Int64 // the sessions that load has opened
+
 	t                    *testing.T
 	dir, feedPath, state string
 	metrics              string

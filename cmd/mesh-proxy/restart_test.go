@@ -169,6 +169,7 @@ func (w *world) load(clients int) (stop func() int64) {
 						return
 					}
 					kept = c
+					w.loaded.Add(1)
 				}
 				if err := echo(kept); err != nil {
 					w.t.Errorf("exchange: %v", err)
@@ -215,6 +216,7 @@ func TestHotRestartUnderLoad(t *testing.T) {
 	cancel()
 	<-watched
 	w.settled(srv, pid)
+	w.counts(float64(w.loaded.Load())) // the last counters of a process may be read after its end
 	n, err := w.sessions()
 	must(t, err)
 	if exchanges < 100 || n < last {

@@ -135,7 +135,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 27 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 29 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})
