@@ -90,7 +90,7 @@ func (s *spine) cloned() {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	for _, dir := range []string{"agent", "agent/leaves"} {
+	for _, dir := range []string{"agent", "agent/leaves", "agent/flows"} {
 		if err := os.Chmod(clone.Path(dir), 0o700); err != nil {
 			s.t.Fatal(err)
 		}
