@@ -133,8 +133,8 @@ func TestEveryCase(t *testing.T) {
 	if cpu == 0 {
 		t.Error("nothing cost anything")
 	}
-	if len(got.Idle) != 4 {
-		t.Errorf("idle connections of %v, want four proxies", got.Idle)
+	if len(got.Idle) != 6 {
+		t.Errorf("idle connections of %v, want six proxies", got.Idle)
 	}
 	text, err := os.ReadFile(page)
 	if err != nil {
