@@ -119,7 +119,9 @@ func (r *Runner) count(ctx context.Context, service catalog.Name, d *state.Drill
 	}
 	if w.Until.After(w.Since) {
 		report := r.ask(ctx, service, w)
-		if !begins && patient && len(d.Missing) < maxMissing && slices.ContainsFunc(report.Silent, func(s string) bool { return !slices.Contains(d.Missing, s) }) {
+		// A drill's start is told at once. If that is late, the servers were away, and hosts are still coming back.
+		prompt := begins && now.Sub(d.Begun) < 3*time.Second
+		if !prompt && patient && len(d.Missing) < maxMissing && slices.ContainsFunc(report.Silent, func(s string) bool { return !slices.Contains(d.Missing, s) }) {
 			return false
 		}
 		if !begins && report.Since.Before(w.Since) || report.Until.After(w.Until) {

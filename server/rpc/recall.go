@@ -120,6 +120,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 	if isRecent(q) {
 		whom = a.query
 	}
+	connected := s.Nodes() // first: one that connects meanwhile is not asked, and must not look spared
 	nodes := s.concerned(whom)
 	id, err := s.watchers.begin(a, nodes)
 	if err != nil {
@@ -134,7 +135,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.closed = true
-	for _, node := range s.Nodes() {
+	for _, node := range connected {
 		if _, answered := r.sum.Answered[node]; !nodes[node] {
 			r.sum.Spared = append(r.sum.Spared, node)
 		} else if !answered && r.sum.Failed[node] == "" {
