@@ -89,7 +89,7 @@ func (c *compiler) add(key Key, i Intention) error {
 }
 
 func (c *compiler) addEntry(key Key, i Intention) (err error) {
-	e := &entry{key: key, rank: key.Specificity(), action: i.Action, ports: i.Ports, spec: i, onlyDenies: i.onlyDenies()}
+	e := &entry{key: key, rank: key.Rank(), action: i.Action, ports: i.Ports, spec: i, onlyDenies: i.onlyDenies()}
 	if i.Expires != nil {
 		e.expires = *i.Expires
 	}

@@ -128,8 +128,14 @@ func specificity(namespace, name string) int {
 	}
 }
 
-// Specificity ranks intentions that cover one request: the highest decides.
+// Specificity is Rank on a scale from 0 to 8, where a label counts as much as a namespace.
 func (k Key) Specificity() int {
+	level := [...]int{0, 1, 1, 2}
+	return 3*level[specificity(k.DestinationNamespace, k.Destination)] + level[specificity(k.SourceNamespace, k.Source)]
+}
+
+// Rank orders intentions that cover one request: the highest decides. Only the order is fixed.
+func (k Key) Rank() int {
 	return 4*specificity(k.DestinationNamespace, k.Destination) + specificity(k.SourceNamespace, k.Source)
 }
 

@@ -196,7 +196,7 @@ func (t *transaction) checkRetreat(key intentions.Key, old intentions.Intention,
 	var openers []string
 	if live(old, now) && (old.Action != intentions.Allow || len(old.Ports) > 0 || old.JWT != nil) {
 		for other, i := range all {
-			if i.Mode != intentions.ModeObserve && i.Action != intentions.Deny && live(i, now) && other.Specificity() <= key.Specificity() &&
+			if i.Mode != intentions.ModeObserve && i.Action != intentions.Deny && live(i, now) && other.Rank() <= key.Rank() &&
 				state.Facts(t.tx.Peek(), key.DestinationNamespace, old, i).Overlap(key, other) {
 				openers = append(openers, t.nameIntention(other))
 			}
@@ -279,7 +279,7 @@ func (t *transaction) enforce(key intentions.Key, others []intentions.Key) error
 	if next, observed := rec.Value.Observed(); observed {
 		for _, other := range others {
 			facts := state.Facts(t.tx.Peek(), key.DestinationNamespace, next, intentions.Intention{Source: other.SourceString()})
-			if other.Specificity() >= key.Specificity() && facts.Overlap(key, other) {
+			if other.Rank() >= key.Rank() && facts.Overlap(key, other) {
 				return &client.Error{
 					Code:    client.CodeConflict,
 					Message: fmt.Sprintf("intention %s was observed together with %s: alone, it may change calls that were not listed; nothing is written", key, t.nameIntention(other)),

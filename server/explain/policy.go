@@ -114,7 +114,7 @@ func tokenWarnings(s *state.Snapshot, k intentions.Key, i intentions.Intention) 
 		return []string{fmt.Sprintf("intention %s no longer demands a JWT", k)}
 	}
 	for other, rec := range s.IntentionsFor(catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}) {
-		if other.Specificity() < k.Specificity() && demands(rec.Value) && state.Facts(s, k.DestinationNamespace, i, rec.Value).Overlap(k, other) {
+		if other.Rank() < k.Rank() && demands(rec.Value) && state.Facts(s, k.DestinationNamespace, i, rec.Value).Overlap(k, other) {
 			return []string{fmt.Sprintf("intention %s decides alone, so its calls don't need the JWT that %s demands", k, other)}
 		}
 	}

@@ -64,7 +64,7 @@ func (j *judge) termsOf(p pair) terms {
 	}
 	var t terms
 	for key, spec := range j.specs {
-		if key.Specificity() == d.Key.Specificity() && decides(j.compile(spec).Decide(request)) {
+		if key.Rank() == d.Key.Rank() && decides(j.compile(spec).Decide(request)) {
 			t.deciders = append(t.deciders, spec)
 		}
 	}
