@@ -12,11 +12,11 @@ import (
 	"maps"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/ca/pemfile"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
@@ -56,12 +56,11 @@ func (t target) open() (e endpoint, err error) {
 		if path == "" {
 			return otherwise
 		}
-		data, failed := os.ReadFile(path) //nolint:gosec // the operator's own
+		secret, failed := pemfile.Secret(path)
 		err = errors.Join(err, failed)
-		return strings.TrimSpace(strings.TrimPrefix(string(data), "\ufeff"))
+		return secret
 	}
 	e.url, e.token = read(t.URLFile, t.URL), read(t.TokenFile, "")
-	pem := read(t.CAFile, "")
 	if err != nil {
 		return e, err
 	}
@@ -69,8 +68,13 @@ func (t target) open() (e endpoint, err error) {
 		return e, fmt.Errorf("the content of %s %w", t.URLFile, err)
 	}
 	if t.CAFile != "" {
-		if e.roots = x509.NewCertPool(); !e.roots.AppendCertsFromPEM([]byte(pem)) {
-			return e, fmt.Errorf("%s has no certificate in PEM", t.CAFile)
+		roots, err := pemfile.Certificates(t.CAFile)
+		if err != nil {
+			return e, fmt.Errorf("ca_file: %w", err)
+		}
+		e.roots = x509.NewCertPool()
+		for _, root := range roots {
+			e.roots.AddCert(root)
 		}
 	}
 	if path := "/api/v2/alerts"; t.alertmanager {
