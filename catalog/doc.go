@@ -24,4 +24,5 @@ package catalog
 //
 // Level 2 has routes and service policies. Level 3 has rotation and revocation in the CA,
 // observed intentions and their further conditions, rollouts, drills and rate limits.
-const FeatureLevel = 3
+// Level 4 has virtual addresses, capture, UDP, gateways, egress and peers.
+const FeatureLevel = 4
