@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/tracing"
@@ -27,6 +28,8 @@ type Config struct {
 	Identify func(p proxy.Process, patient bool) (proxy.Process, error)
 	// Deliver hands spans to the agent; required for plans with tracing.
 	Deliver tracing.Deliver
+	// Certificates are those that gateways show; nil has none.
+	Certificates *certstore.Store
 }
 
 // Limits bound what peers and applications can make the proxy hold. Zero fields take the defaults.

@@ -1,0 +1,144 @@
+// Package certstore holds the certificates of a proxy's gateways, chooses one for each handshake, and answers ACME challenges.
+package certstore
+
+import (
+	"crypto"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
+)
+
+// ErrNoCertificate is wrapped when a gateway has nothing to show for the name that a client asks for.
+var ErrNoCertificate = errors.New("no certificate")
+
+// Store is safe for concurrent use, and readers never wait. The zero Store has no certificates, and a nil one can be read.
+type Store struct {
+	gateways atomic.Pointer[map[catalog.Name]index]
+}
+
+// index is what one gateway has. It never changes once it is in a Store.
+type index struct {
+	byName   map[string][]*tls.Certificate // a wildcard is under its name without the star
+	defaults []*tls.Certificate
+	http     map[string]tlscert.Challenge // by token
+	alpn     map[string]*tls.Certificate  // by host
+}
+
+// Set replaces everything, for the handshakes that begin after it. It leaves out what it can't read, and returns an error about that.
+func (s *Store) Set(bundles []tlscert.Bundle) error {
+	var errs []error
+	all := make(map[catalog.Name]index, len(bundles))
+	for _, b := range bundles {
+		x := index{byName: map[string][]*tls.Certificate{}, http: map[string]tlscert.Challenge{}, alpn: map[string]*tls.Certificate{}}
+		for _, pair := range b.Pairs {
+			if err := x.addPair(pair); err != nil {
+				errs = append(errs, fmt.Errorf("certificate %s of gateway %s: %w", pair.Name, b.Gateway, err))
+			}
+		}
+		for _, c := range b.Challenges {
+			if err := x.addChallenge(c); err != nil {
+				errs = append(errs, fmt.Errorf("challenge for %s of gateway %s: %w", c.Host, b.Gateway, err))
+			}
+		}
+		all[b.Gateway] = x
+	}
+	s.gateways.Store(&all)
+	return errors.Join(errs...)
+}
+
+func (x *index) addPair(pair tlscert.Pair) error {
+	cert, err := Parse(pair)
+	if err != nil {
+		return err
+	}
+	for _, name := range cert.Leaf.DNSNames {
+		name = strings.TrimPrefix(normalize(name), "*")
+		x.byName[name] = append(x.byName[name], cert)
+	}
+	if pair.Default {
+		x.defaults = append(x.defaults, cert)
+	}
+	return nil
+}
+
+// Parse returns a pair as crypto/tls wants it, if its key belongs to its leaf.
+func Parse(pair tlscert.Pair) (*tls.Certificate, error) {
+	if len(pair.Chain) == 0 {
+		return nil, errors.New("the chain is empty")
+	}
+	leaf, err := x509.ParseCertificate(pair.Chain[0])
+	if err != nil {
+		return nil, err
+	}
+	key, err := x509.ParsePKCS8PrivateKey(pair.Key)
+	if err != nil {
+		return nil, err
+	}
+	if signer, ok := key.(crypto.Signer); !ok || !tlscert.Certifies(leaf, signer) {
+		return nil, errors.New("the key does not belong to the certificate")
+	}
+	return &tls.Certificate{Certificate: pair.Chain, PrivateKey: key, Leaf: leaf}, nil
+}
+
+func (s *Store) of(gateway catalog.Name) index {
+	if s != nil {
+		if all := s.gateways.Load(); all != nil {
+			return (*all)[gateway]
+		}
+	}
+	return index{}
+}
+
+// Certificate is tls.Config.GetCertificate for the listeners of a gateway. A certificate with the very name comes before a wildcard,
+// and one that is listed earlier before a later one, unless it has expired or the client can't use its key. The defaults are for
+// clients that no certificate fits. Errors wrap ErrNoCertificate.
+func (s *Store) Certificate(gateway catalog.Name, hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	x, name := s.of(gateway), normalize(hello.ServerName)
+	if IsChallenge(hello) {
+		if cert := x.alpn[name]; cert != nil {
+			return cert, nil
+		}
+		return nil, fmt.Errorf("%w: gateway %s expects no challenge for %.253q", ErrNoCertificate, gateway, name)
+	}
+	fitting := x.byName[name]
+	if dot := strings.IndexByte(name, '.'); dot > 0 {
+		fitting = append(slices.Clip(fitting), x.byName[name[dot:]]...)
+	}
+	if len(fitting) == 0 {
+		fitting = x.defaults
+	}
+	if len(fitting) == 0 {
+		return nil, fmt.Errorf("%w: gateway %s has none for %.253q", ErrNoCertificate, gateway, name)
+	}
+	return best(fitting, hello), nil
+}
+
+// best returns an expired certificate if there is no other: then the client can say what is wrong.
+func best(certs []*tls.Certificate, hello *tls.ClientHelloInfo) *tls.Certificate {
+	if len(certs) == 1 {
+		return certs[0]
+	}
+	nameless := *hello
+	nameless.ServerName = "" // a default need not have it
+	now, last := time.Now(), certs[0]
+	for _, cert := range certs {
+		if nameless.SupportsCertificate(cert) != nil {
+			continue
+		}
+		if !now.Before(cert.Leaf.NotBefore) && now.Before(cert.Leaf.NotAfter) {
+			return cert
+		}
+		last = cert
+	}
+	return last
+}
+
+func normalize(host string) string { return strings.ToLower(strings.TrimSuffix(host, ".")) }
