@@ -51,6 +51,8 @@ type Definition struct {
 	Meta      map[string]string `json:"meta,omitempty"`
 	Checks    []Check           `json:"checks,omitempty"`
 	Upstreams []Upstream        `json:"upstreams,omitempty"`
+	// Gateway, if not nil, makes the instance a gateway.
+	Gateway *GatewayHost `json:"gateway,omitempty"`
 	// Metrics, if not nil, are the application's own.
 	Metrics *AppMetrics `json:"metrics,omitzero"`
 	// Workload says which processes of the host may call as the service; the zero value:
@@ -240,6 +242,7 @@ func (d Definition) Validate() error {
 			p.Add("tls.ca_file", "%q is relative: write an absolute path", d.TLS.CAFile)
 		}
 	}
+	d.Gateway.validate(&p)
 	p.weight("weight", d.Weight)
 	d.Workload.validate(&p)
 	if d.Certificate != nil {

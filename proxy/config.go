@@ -30,6 +30,7 @@ type Config struct {
 	Zone      string     `json:"zone,omitempty"`
 	Listeners []Listener `json:"listeners,omitempty"`
 	Inbounds  []Inbound  `json:"inbounds,omitempty"`
+	Gateways  []Gateway  `json:"gateways,omitempty"`
 	Clusters  []Cluster  `json:"clusters,omitempty"`
 	Policies  []Policy   `json:"policies,omitempty"`
 	// AccessLog is the target of the access log: the absolute path of a file, or

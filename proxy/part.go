@@ -101,6 +101,9 @@ func Split(c Config) ([]Part, error) {
 	for _, l := range c.Listeners {
 		add(PartListener, l.Name, l)
 	}
+	for _, g := range c.Gateways {
+		add(PartGateway, g.Spec.Ref().String(), g)
+	}
 	for _, in := range c.Inbounds {
 		add(PartInbound, in.ServerName, in)
 	}
@@ -196,6 +199,8 @@ func (c *Config) add(p Part, head *planPart) (err error) {
 		err = appendPart(&c.Listeners, p, func(l Listener) string { return l.Name })
 	case PartInbound:
 		err = appendPart(&c.Inbounds, p, func(in Inbound) string { return in.ServerName })
+	case PartGateway:
+		err = c.addGateway(p)
 	case PartCluster:
 		err = appendPart(&c.Clusters, p, func(cl Cluster) string { return cl.Name })
 	case PartPolicy:

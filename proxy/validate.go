@@ -27,6 +27,7 @@ func (c Config) Validate() error {
 	v.Under("limits", c.Limits.Validate())
 	v.clusters()
 	v.listeners()
+	v.gateways()
 	v.inbounds()
 	v.policies()
 	return v.Err()
@@ -40,7 +41,7 @@ type validator struct {
 }
 
 func (v *validator) empty() bool {
-	return len(v.c.Listeners)+len(v.c.Inbounds)+len(v.c.Clusters)+len(v.c.Policies) == 0 && v.c.TrustDomain == ""
+	return len(v.c.Listeners)+len(v.c.Inbounds)+len(v.c.Clusters)+len(v.c.Policies)+len(v.c.Gateways) == 0 && v.c.TrustDomain == ""
 }
 
 func (v *validator) listeners() {
@@ -54,6 +55,8 @@ func (v *validator) listeners() {
 			if !l.Source.IsZero() || l.Cluster != "" {
 				v.Add(at, "a %s listener has neither source nor cluster", l.Kind)
 			}
+		case ListenGateway:
+			v.gatewayListener(at, l)
 		case ListenUpstream, ListenGuarded:
 			v.service(at+".source", l.Source, v.c.TrustDomain)
 			if !v.clusterNames[l.Cluster] {

@@ -1,0 +1,246 @@
+// Package gateway describes the way into the mesh: the ports on which a gateway listens, the
+// sites that it serves there, and the clients that it admits.
+package gateway
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+)
+
+// A Gateway takes traffic from outside the mesh. It runs on each host that defines the service
+// of its name with a catalog.GatewayHost, and calls others as that service.
+type Gateway struct {
+	// Namespace is catalog.DefaultNamespace when empty.
+	Namespace string     `json:"namespace,omitempty"`
+	Name      string     `json:"name"`
+	Listeners []Listener `json:"listeners"`
+	Sites     []Site     `json:"sites"`
+	PerClient PerClient  `json:"per_client,omitzero"`
+}
+
+// Ref returns the name of the gateway, and of its service.
+func (g Gateway) Ref() catalog.Name {
+	return catalog.Name{Namespace: cmp.Or(g.Namespace, catalog.DefaultNamespace), Name: g.Name}
+}
+
+// A Protocol is what the clients of a listener speak.
+type Protocol string
+
+// The protocols.
+const (
+	HTTP        Protocol = "http"
+	HTTPS       Protocol = "https"
+	TCP         Protocol = "tcp"
+	TLS         Protocol = "tls"         // the gateway ends TLS, and forwards what is in it
+	Passthrough Protocol = "passthrough" // the gateway reads the server name, and the application ends TLS
+)
+
+// IsHTTP reports whether the gateway sees requests.
+func (p Protocol) IsHTTP() bool { return p == HTTP || p == HTTPS }
+
+// EndsTLS reports whether the gateway needs a certificate.
+func (p Protocol) EndsTLS() bool { return p == HTTPS || p == TLS }
+
+// A Listener is one port.
+type Listener struct {
+	Name     string   `json:"name"`
+	Port     uint16   `json:"port"`
+	Protocol Protocol `json:"protocol"`
+	// PublicPort is the one in redirects to this listener; Port when 0.
+	PublicPort uint16 `json:"public_port,omitzero"`
+	// MinTLS is "1.2" or "1.3"; "1.2" when empty.
+	MinTLS string `json:"min_tls,omitempty"`
+	// ProxyProtocolFrom are the peers whose connections begin with a header of PROXY protocol.
+	ProxyProtocolFrom Networks `json:"proxy_protocol_from,omitempty"`
+	// TrustedProxies are the peers whose X-Forwarded-For and X-Forwarded-Proto count.
+	TrustedProxies Networks `json:"trusted_proxies,omitempty"`
+	// TrustedHops is how many proxies stand before the gateway. With 0, the client is the
+	// last address that is not in TrustedProxies.
+	TrustedHops int `json:"trusted_hops,omitzero"`
+}
+
+// A Site is what is served under some host names.
+type Site struct {
+	Name string `json:"name"`
+	// Hosts are names, "*.example.com" for all below one, or AnyHost. The most exact one wins.
+	// A site of a TCP listener has none.
+	Hosts []string `json:"hosts,omitempty"`
+	// Listeners are names; none: all for HTTP and HTTPS.
+	Listeners []string `json:"listeners,omitempty"`
+	// Service and Port get what no rule sends elsewhere. Without Service, that is not found.
+	Service string `json:"service,omitempty"`
+	Port    string `json:"port,omitempty"`
+	// Rules pick a service. Its own route and policy apply afterwards, as for every caller.
+	Rules []traffic.Rule `json:"rules,omitempty"`
+	// Access are conditions, of which a request must meet all that are for its path.
+	Access []Access `json:"access,omitempty"`
+	// AllowHTTP serves plain requests although the site has HTTPS. Otherwise they are redirected.
+	AllowHTTP   bool         `json:"allow_http,omitzero"`
+	HSTS        *HSTS        `json:"hsts,omitempty"`
+	CORS        *CORS        `json:"cors,omitempty"`
+	Compression *Compression `json:"compression,omitempty"`
+	// GRPCWeb translates gRPC-Web to gRPC.
+	GRPCWeb bool `json:"grpc_web,omitzero"`
+	// SendProxyProtocol begins each TCP session with a header of PROXY protocol version 2.
+	SendProxyProtocol bool `json:"send_proxy_protocol,omitzero"`
+}
+
+// AnyHost among the hosts of a site stands for all that no other site has.
+const AnyHost = "*"
+
+// On reports whether the site is served on a listener.
+func (s *Site) On(l *Listener) bool {
+	return slices.Contains(s.Listeners, l.Name) || len(s.Listeners) == 0 && l.Protocol.IsHTTP()
+}
+
+// Names returns Hosts, or AnyHost if there are none.
+func (s *Site) Names() []string {
+	if len(s.Hosts) == 0 {
+		return []string{AnyHost}
+	}
+	return s.Hosts
+}
+
+// AllRules returns the rules with the service written out in each backend, and last one for
+// Service if there is that.
+func (s *Site) AllRules() []traffic.Rule {
+	complete := func(b *traffic.Backend) {
+		if b.Service == "" {
+			b.Service, b.Port = s.Service, cmp.Or(b.Port, s.Port)
+		}
+	}
+	rules := slices.Clone(s.Rules)
+	if s.Service != "" {
+		rules = append(rules, traffic.Rule{})
+	}
+	for i := range rules {
+		r := &rules[i]
+		if r.To = slices.Clone(r.To); len(r.To) == 0 && r.Redirect == nil {
+			r.To = []traffic.Destination{{}}
+		}
+		for n := range r.To {
+			complete(&r.To[n].Backend)
+		}
+		if r.Mirror != nil {
+			r.Mirror = new(*r.Mirror)
+			complete(&r.Mirror.Backend)
+		}
+	}
+	return rules
+}
+
+// Access is who may ask for some paths. All that is set must hold.
+type Access struct {
+	// Paths are prefixes; none: all paths. Except are prefixes that are left out.
+	Paths  []string `json:"paths,omitempty"`
+	Except []string `json:"except,omitempty"`
+	// Allow, unless empty, has all clients that may ask. Deny stands over it.
+	Allow Networks `json:"allow,omitempty"`
+	Deny  Networks `json:"deny,omitempty"`
+	// Rate is for each client, on each host of the gateway.
+	Rate      traffic.Rate         `json:"rate,omitzero"`
+	BasicAuth *BasicAuth           `json:"basic_auth,omitempty"`
+	JWT       *intentions.JWTMatch `json:"jwt,omitempty"`
+}
+
+// BasicAuth asks for a password (RFC 7617).
+type BasicAuth struct {
+	// Realm is the name of the site when empty.
+	Realm string `json:"realm,omitempty"`
+	// Users are bcrypt hashes by name.
+	Users map[string]string `json:"users"`
+}
+
+// HSTS tells browsers to use only HTTPS (RFC 6797).
+type HSTS struct {
+	// MaxAge is a year when nil. 0 makes browsers forget.
+	MaxAge            *catalog.Duration `json:"max_age,omitempty"`
+	IncludeSubdomains bool              `json:"include_subdomains,omitzero"`
+	Preload           bool              `json:"preload,omitzero"`
+}
+
+// CORS lets pages of other origins call the site.
+type CORS struct {
+	// Origins are such as "https://app.example.com" and "https://*.example.com", or "*".
+	Origins []string `json:"origins"`
+	// Methods and Headers are what a page may send; none: what it asks for.
+	Methods []string `json:"methods,omitempty"`
+	Headers []string `json:"headers,omitempty"`
+	// Expose are the headers of a response that a page may read.
+	Expose      []string `json:"expose,omitempty"`
+	Credentials bool     `json:"credentials,omitzero"`
+	// MaxAge is how long a browser may remember a preflight; its own default when 0.
+	MaxAge catalog.Duration `json:"max_age,omitzero"`
+}
+
+// Compression compresses responses with gzip.
+type Compression struct {
+	// Types are media types; none: text, JSON, JavaScript, XML and WebAssembly.
+	Types []string `json:"types,omitempty"`
+	// MinBytes is the least declared length that is worth it; 1024 when 0.
+	MinBytes int `json:"min_bytes,omitzero"`
+}
+
+// PerClient bounds what one client can ask of one host of the gateway. A client is an IPv4
+// address, or a /64 of IPv6.
+type PerClient struct {
+	// Connections are those that are open; 256 when 0.
+	Connections int `json:"connections,omitzero"`
+	// NewConnections is 100/s when zero.
+	NewConnections traffic.Rate `json:"new_connections,omitzero"`
+	// Requests has no limit when zero.
+	Requests traffic.Rate `json:"requests,omitzero"`
+	// Concurrent are the requests in progress; 256 when 0.
+	Concurrent int `json:"concurrent,omitzero"`
+	// Exempt are clients without these limits.
+	Exempt Networks `json:"exempt,omitempty"`
+}
+
+// Upstreams returns each port of a service that the gateway sends to. They have no local address.
+func (g Gateway) Upstreams() (all []catalog.Upstream) {
+	add := func(b traffic.Backend) {
+		if u := (catalog.Upstream{Service: b.Service, Port: b.Port}); !slices.Contains(all, u) {
+			all = append(all, u)
+		}
+	}
+	for i := range g.Sites {
+		for _, r := range g.Sites[i].AllRules() {
+			for _, d := range r.To {
+				add(d.Backend)
+			}
+			if r.Mirror != nil {
+				add(r.Mirror.Backend)
+			}
+		}
+	}
+	return all
+}
+
+// Providers returns the names of the JWT providers that the gateway names, sorted.
+func (g Gateway) Providers() (names []string) {
+	for i := range g.Sites {
+		for _, a := range g.Sites[i].Access {
+			if a.JWT != nil {
+				names = append(names, a.JWT.Provider)
+			}
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// TLSHosts returns the names for which the gateway ends TLS, sorted, without AnyHost.
+func (g Gateway) TLSHosts() (hosts []string) {
+	for i := range g.Sites {
+		s := &g.Sites[i]
+		if slices.ContainsFunc(g.Listeners, func(l Listener) bool { return l.Protocol.EndsTLS() && s.On(&l) }) {
+			hosts = append(hosts, s.Hosts...)
+		}
+	}
+	slices.Sort(hosts)
+	return slices.DeleteFunc(slices.Compact(hosts), func(h string) bool { return h == AnyHost })
+}

@@ -1,0 +1,51 @@
+package gateway
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+)
+
+// Networks are IP addresses, and networks such as "10.0.0.0/8".
+type Networks []string
+
+func parseNetwork(s string) (netip.Prefix, error) {
+	p, err := netip.ParsePrefix(s)
+	if a, bad := netip.ParseAddr(s); bad == nil && a.Zone() == "" {
+		p, err = a.Prefix(a.BitLen())
+	}
+	switch {
+	case err != nil || p.Addr().Is4In6():
+		return p, fmt.Errorf(`%q is no address or network: write one such as "192.0.2.7", "10.0.0.0/8" or "2001:db8::/32"`, s)
+	case p != p.Masked():
+		return p, fmt.Errorf("%q is ambiguous: write %q for the network, or %q for the one address", s, p.Masked(), p.Addr())
+	default:
+		return p, nil
+	}
+}
+
+// An AddressSet is Networks that are ready for use: sorted, and none within another.
+type AddressSet []netip.Prefix
+
+// Set returns the addresses of valid Networks.
+func (n Networks) Set() (set AddressSet) {
+	var all []netip.Prefix
+	for _, s := range n {
+		if p, err := parseNetwork(s); err == nil {
+			all = append(all, p)
+		}
+	}
+	slices.SortFunc(all, netip.Prefix.Compare)
+	for _, p := range all {
+		if len(set) == 0 || !set[len(set)-1].Contains(p.Addr()) {
+			set = append(set, p)
+		}
+	}
+	return set
+}
+
+// Has reports whether an address, which is unmapped and has no zone, is in the set.
+func (s AddressSet) Has(a netip.Addr) bool {
+	i, found := slices.BinarySearchFunc(s, a, func(p netip.Prefix, a netip.Addr) int { return p.Addr().Compare(a) })
+	return found || i > 0 && s[i-1].Contains(a)
+}

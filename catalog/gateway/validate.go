@@ -1,0 +1,351 @@
+package gateway
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+)
+
+// Limits of one gateway.
+const (
+	maxBytes     = 128 << 10
+	maxListeners = 64
+	maxUpstreams = 256
+	maxList      = 32
+	maxHops      = 8
+	maxCount     = 1_000_000
+)
+
+// Year is the default of HSTS.MaxAge, and the least that browsers' preload lists accept.
+const Year = catalog.Duration(365 * 24 * time.Hour)
+
+// A checker collects problems. Its methods take the path of a field.
+type checker struct{ catalog.Problems }
+
+// Validate reports every problem of the spec by itself; see catalog.FieldErrors.
+func (g Gateway) Validate() error {
+	var c checker
+	for _, f := range catalog.FieldErrors(catalog.Service{Namespace: g.Namespace, Name: g.Name}.Validate()) {
+		c.Add(f.Field, "%s", f.Problem)
+	}
+	if raw, _ := json.Marshal(g); len(raw) > maxBytes { //nolint:errchkjson // what can't be written has a problem of its own
+		c.Add("", "%d bytes as JSON, at most %d are allowed: share the sites among several gateways", len(raw), maxBytes)
+		return c.Err()
+	}
+	if len(g.Listeners) == 0 || len(g.Listeners) > maxListeners {
+		c.Add("listeners", "write 1 to %d, each with a port and a protocol", maxListeners)
+		return c.Err()
+	}
+	for i := range g.Listeners {
+		c.listener(index("listeners", i), &g.Listeners[i], g.Listeners[:i])
+		c.hostsOn(&g, i)
+	}
+	for i := range g.Sites {
+		c.site(&g, i)
+	}
+	if n := len(g.Upstreams()); n > maxUpstreams {
+		c.Add("sites", "they send to %d ports of services, at most %d are allowed", n, maxUpstreams)
+	}
+	c.upTo("per_client.connections", g.PerClient.Connections, maxCount)
+	c.upTo("per_client.concurrent", g.PerClient.Concurrent, maxCount)
+	c.networks("per_client.exempt", g.PerClient.Exempt)
+	return c.Err()
+}
+
+// ValidateJSON reports values that look like "none", and decode like the default.
+func (Gateway) ValidateJSON(raw []byte) error {
+	var c checker
+	var written struct {
+		Sites []struct {
+			Rules  json.RawMessage `json:"rules"`
+			Access []Access        `json:"access"`
+		} `json:"sites"`
+		PerClient map[string]json.RawMessage `json:"per_client"`
+	}
+	c.Under("", json.Unmarshal(raw, &written))
+	for i, s := range written.Sites {
+		if s.Rules != nil {
+			c.Under(index("sites", i)+".rules", traffic.Route{}.ValidateJSON(s.Rules))
+		}
+		for n, a := range s.Access {
+			if a.Allow != nil && len(a.Allow) == 0 {
+				c.Add(index(index("sites", i)+".access", n)+".allow", `is empty: leave it out to admit all, or write deny = ["0.0.0.0/0", "::/0"] for none`)
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(written.PerClient)) {
+		if string(written.PerClient[name]) == "0" {
+			c.Add("per_client."+name, "0: write 1 or more; exempt lifts the limits")
+		}
+	}
+	return c.Err()
+}
+
+func (c *checker) listener(at string, l *Listener, earlier []Listener) {
+	c.Under(at+".name", catalog.CheckLabel(l.Name))
+	if l.Port == 0 {
+		c.Add(at+".port", "missing: write 1 to 65535")
+	}
+	if i := slices.IndexFunc(earlier, func(o Listener) bool { return o.Name == l.Name || o.Port == l.Port }); i >= 0 {
+		c.Add(at, "has the name or the port of listener %q: give each its own", earlier[i].Name)
+	}
+	if !slices.Contains([]Protocol{HTTP, HTTPS, TCP, TLS, Passthrough}, l.Protocol) {
+		c.Add(at+".protocol", "%q: write http, https, tcp, tls or passthrough; the first two also carry HTTP/2, gRPC and WebSocket", l.Protocol)
+	}
+	if l.MinTLS != "" && l.MinTLS != "1.2" && l.MinTLS != "1.3" {
+		c.Add(at+".min_tls", `%q: write "1.2" or "1.3"`, l.MinTLS)
+	}
+	c.needs(at+".min_tls", l.MinTLS != "", l.Protocol.EndsTLS(), "the protocol https or tls")
+	c.needs(at+".public_port", l.PublicPort != 0, l.Protocol == HTTPS, "the protocol https")
+	c.needs(at+".trusted_proxies", len(l.TrustedProxies) > 0, l.Protocol.IsHTTP(), "the protocol http or https")
+	c.needs(at+".trusted_hops", l.TrustedHops != 0, len(l.TrustedProxies) > 0, "trusted_proxies, which names the nearest of them")
+	c.upTo(at+".trusted_hops", l.TrustedHops, maxHops)
+	c.networks(at+".proxy_protocol_from", l.ProxyProtocolFrom)
+	c.networks(at+".trusted_proxies", l.TrustedProxies)
+	if l.TrustedHops == 0 && slices.ContainsFunc(l.TrustedProxies, func(n string) bool { return strings.HasSuffix(n, "/0") }) {
+		c.Add(at+".trusted_proxies", "has every address, so each client could choose its own: name the proxies, or add trusted_hops")
+	}
+}
+
+// hostsOn checks that each name leads to one site on a listener.
+func (c *checker) hostsOn(g *Gateway, listener int) {
+	l, owners := &g.Listeners[listener], map[string]string{}
+	for i := range g.Sites {
+		s := &g.Sites[i]
+		if !s.On(l) {
+			continue
+		}
+		for _, host := range s.Names() {
+			if owner, taken := owners[host]; taken {
+				c.Add(index("sites", i)+".hosts", "site %q has %q on listener %q already: keep one", owner, host, l.Name)
+			}
+			owners[host] = s.Name
+		}
+	}
+	if len(owners) == 0 && l.Protocol != HTTP { // that one redirects, and answers challenges
+		c.Add(index("listeners", listener), "serves no site: write one with listeners = [%q]", l.Name)
+	}
+}
+
+func (c *checker) site(g *Gateway, i int) {
+	at, s := index("sites", i), &g.Sites[i]
+	c.Under(at+".name", catalog.CheckLabel(s.Name))
+	if slices.ContainsFunc(g.Sites[:i], func(o Site) bool { return o.Name == s.Name }) {
+		c.Add(at+".name", "%q is taken by an earlier site: choose another", s.Name)
+	}
+	on, names := map[Protocol]bool{}, []string{}
+	for _, l := range g.Listeners {
+		on[l.Protocol], names = on[l.Protocol] || s.On(&l), append(names, l.Name)
+	}
+	for n, name := range s.Listeners {
+		if !slices.Contains(names, name) {
+			c.Add(index(at+".listeners", n), "there is no listener %q: write one of %s", name, strings.Join(names, ", "))
+			return
+		}
+	}
+	http := on[HTTP] || on[HTTPS]
+	if http == (on[TCP] || on[TLS] || on[Passthrough]) {
+		c.Add(at+".listeners", "name either listeners for http and https, or listeners for tcp, tls and passthrough")
+		return
+	}
+	c.hosts(at+".hosts", s.Hosts, on[TCP])
+	c.rules(at, g.Ref(), s, http)
+	c.upTo(at+".access", len(s.Access), maxList)
+	for n := range s.Access {
+		c.access(index(at+".access", n), &s.Access[n], http)
+	}
+	c.needs(at+".send_proxy_protocol", s.SendProxyProtocol, !http, "a listener for tcp, tls or passthrough (HTTP has X-Forwarded-For)")
+	if !http && (s.AllowHTTP || s.GRPCWeb || s.HSTS != nil || s.CORS != nil || s.Compression != nil) {
+		c.Add(at, "has no listener for HTTP: remove allow_http, hsts, cors, compression and grpc_web")
+	}
+	if h := s.HSTS; h != nil && h.Preload && (!h.IncludeSubdomains || *cmp.Or(h.MaxAge, new(Year)) < Year) {
+		c.Add(at+".hsts.preload", `browsers demand include_subdomains and a max_age of "365d" or more: write those`)
+	}
+	if s.CORS != nil {
+		c.cors(at+".cors", s.CORS)
+	}
+	if s.Compression != nil {
+		c.compression(at+".compression", s.Compression)
+	}
+}
+
+func (c *checker) hosts(at string, hosts []string, tcp bool) {
+	switch {
+	case tcp && len(hosts) > 0:
+		c.Add(at, "a client of a tcp listener names no host: remove them, or use the protocol tls or passthrough")
+	case !tcp && len(hosts) == 0:
+		c.Add(at, `missing: write names such as "shop.example.com", or "*" for all`)
+	}
+	for i, host := range hosts {
+		if host != AnyHost && !isHost(host) {
+			c.Add(index(at, i), `%q: write a name in lower-case ASCII, without scheme and port, such as "shop.example.com" or "*.example.com"`, host)
+		}
+	}
+}
+
+func isHost(pattern string) bool {
+	name := strings.TrimPrefix(pattern, "*.")
+	normal, err := intentions.NormalizeHost(name)
+	return err == nil && normal == name
+}
+
+func (c *checker) rules(at string, own catalog.Name, s *Site, http bool) {
+	backend := func(at string, b traffic.Backend) {
+		if name, _ := catalog.ParseName(b.Service); name == own {
+			c.Add(at, "%q is the gateway itself: give the gateway a name of its own", b.Service)
+		} else if b.Service == "" {
+			c.Add(at, "names no service: write one here, or in the site")
+		}
+	}
+	if s.Service != "" {
+		c.Under(at, catalog.Upstream{Service: s.Service, Port: s.Port, LocalPort: 1}.Validate())
+		backend(at+".service", traffic.Backend{Service: s.Service})
+	}
+	c.needs(at+".port", s.Port != "", s.Service != "", "service")
+	c.needs(at+".rules", len(s.Rules) > 0, http, "a listener for HTTP (the service's route can split connections)")
+	if len(s.Rules) == 0 {
+		if s.Service == "" {
+			c.Add(at+".service", "missing: write the service that gets the traffic, or rules")
+		}
+		return
+	}
+	rules := s.AllRules()[:len(s.Rules)]
+	for i := range rules {
+		at, r := index(at+".rules", i), &rules[i]
+		for _, d := range r.To {
+			backend(at+".to", d.Backend)
+		}
+		if r.Mirror != nil {
+			backend(at+".mirror", r.Mirror.Backend)
+		}
+		if len(r.Ports)+len(r.Match.Sources) > 0 || r.Fault != nil || r.RateLimit != nil {
+			c.Add(at, "ports, match.sources, fault and rate_limit belong in the route of the service, which applies after this rule; access has a rate per client")
+			r.Fault, r.RateLimit = nil, nil
+		}
+		if r.Sticky.Source || r.HashOn.Source {
+			c.Add(at, `the source of every request is the gateway: write header = "x-real-ip" for the client's address`)
+		}
+	}
+	c.Under(at, traffic.Route{Name: "site", Rules: rules}.Validate())
+}
+
+func (c *checker) access(at string, a *Access, http bool) {
+	c.paths(at+".paths", a.Paths)
+	c.paths(at+".except", a.Except)
+	c.networks(at+".allow", a.Allow)
+	c.networks(at+".deny", a.Deny)
+	switch credentials := a.BasicAuth != nil || a.JWT != nil; {
+	case !credentials && len(a.Allow)+len(a.Deny)+a.Rate.Count == 0:
+		c.Add(at, "demands nothing: write allow, deny, rate, basic_auth or jwt")
+	case !http && (credentials || len(a.Paths)+len(a.Except) > 0):
+		c.Add(at, "the site has no listener for HTTP: keep only allow, deny and rate")
+	case a.BasicAuth != nil && a.JWT != nil:
+		c.Add(at, "basic_auth and jwt exclude each other: keep one")
+	case a.BasicAuth != nil:
+		c.basicAuth(at+".basic_auth", a.BasicAuth)
+	case a.JWT != nil:
+		c.Under(at, intentions.Rule{Action: intentions.Allow, JWT: a.JWT}.Validate())
+	}
+}
+
+func (c *checker) paths(at string, prefixes []string) {
+	c.upTo(at, len(prefixes), maxList/2)
+	for i, prefix := range prefixes {
+		if prefix == "" || strings.Contains(prefix, "*") {
+			c.Add(index(at, i), `%q: write how the paths begin, such as "/admin", without a star`, prefix)
+			continue
+		}
+		for _, f := range catalog.FieldErrors(intentions.Rule{Action: intentions.Deny, PathPrefix: prefix}.Validate()) {
+			c.Add(index(at, i), "%s", f.Problem)
+		}
+	}
+}
+
+// bcryptHash has a cost of at most 12: anybody can make the gateway compute one.
+var bcryptHash = regexp.MustCompile(`^\$2[aby]\$(0[4-9]|1[0-2])\$[./A-Za-z0-9]{53}$`)
+
+func (c *checker) basicAuth(at string, b *BasicAuth) {
+	if strings.ContainsFunc(b.Realm, func(r rune) bool { return r < ' ' || r > '~' || r == '"' || r == '\\' }) {
+		c.Add(at+".realm", "write printable ASCII, without quotes and backslashes")
+	}
+	if len(b.Users) == 0 {
+		c.Add(at+".users", "missing: write each name with its bcrypt hash")
+	}
+	for _, name := range slices.Sorted(maps.Keys(b.Users)) {
+		if name == "" || strings.ContainsFunc(name, func(r rune) bool { return r == ':' || unicode.IsControl(r) || unicode.IsSpace(r) }) {
+			c.Add(at+".users", "write names without colons and spaces")
+		} else if !bcryptHash.MatchString(b.Users[name]) { // it is not quoted: it may be the password
+			c.Add(at+".users."+name, "is no bcrypt hash with a cost of 4 to 12: write what `htpasswd -nB -C 10 %s` prints after the colon", name)
+		}
+	}
+}
+
+func (c *checker) cors(at string, v *CORS) {
+	if len(v.Origins) == 0 {
+		c.Add(at+".origins", `missing: write origins such as "https://app.example.com", or "*"`)
+	}
+	for i, origin := range v.Origins {
+		if origin == "*" && v.Credentials {
+			c.Add(index(at+".origins", i), `with credentials, "*" would let every page act as your users: name the origins`)
+		} else if origin != "*" && !isOrigin(origin) {
+			c.Add(index(at+".origins", i), `%q: write it as browsers send it, in lower case, without a path and the usual port: "https://app.example.com"`, origin)
+		}
+	}
+	c.Under(at, intentions.Rule{Action: intentions.Allow, Methods: v.Methods}.Validate())
+	for _, name := range slices.Concat(v.Headers, v.Expose) {
+		if !isToken(name) {
+			c.Add(at, `%q is no header name: write one such as "x-team"`, name)
+		}
+	}
+	c.Timeout(at+".max_age", v.MaxAge)
+}
+
+func isOrigin(s string) bool {
+	u, err := url.Parse(s)
+	return err == nil && s == u.Scheme+"://"+u.Host && isHost(strings.TrimSuffix(u.Host, ":"+u.Port())) &&
+		u.Scheme+u.Port() != "https443" && u.Scheme+u.Port() != "http80"
+}
+
+func (c *checker) compression(at string, v *Compression) {
+	c.upTo(at+".min_bytes", v.MinBytes, 1<<30)
+	for i, t := range v.Types {
+		if kind, sub, _ := strings.Cut(t, "/"); !isToken(kind) || !isToken(sub) || strings.Contains(t, "*") {
+			c.Add(index(at+".types", i), `%q: write a whole media type, such as "text/html"`, t)
+		}
+	}
+}
+
+func (c *checker) networks(at string, all Networks) {
+	for i, s := range all {
+		_, err := parseNetwork(s)
+		c.Under(index(at, i), err)
+	}
+}
+
+// needs refuses a field that is set although what it depends on is not there.
+func (c *checker) needs(at string, set, there bool, what string) {
+	if set && !there {
+		c.Add(at, "has no effect without %s: add that, or remove this", what)
+	}
+}
+
+func (c *checker) upTo(at string, n, limit int) {
+	if n < 0 || n > limit {
+		c.Add(at, "%d: write 1 to %d", n, limit)
+	}
+}
+
+func isToken(s string) bool { return intentions.HeaderMatch{Name: s, Present: true}.Validate() == nil }
+
+func index(field string, i int) string { return fmt.Sprintf("%s[%d]", field, i) }
