@@ -58,6 +58,10 @@ type Definition struct {
 	// Workload says which processes of the host may call as the service; the zero value:
 	// all that reach its upstreams.
 	Workload Workload `json:"workload,omitzero"`
+	// Protect closes the application's ports to all but the mesh, on a host that captures.
+	Protect bool `json:"protect,omitzero"`
+	// Permissive is until when Protect only counts the connections that it would refuse.
+	Permissive time.Time `json:"permissive,omitzero"`
 	// Certificate asks for the identity as files; nil: only the proxy has it.
 	Certificate *CertificateFiles `json:"certificate,omitempty"`
 }
@@ -245,6 +249,7 @@ func (d Definition) Validate() error {
 	d.Gateway.validate(&p)
 	p.weight("weight", d.Weight)
 	d.Workload.validate(&p)
+	d.validateProtection(&p)
 	if d.Certificate != nil {
 		p.Under("certificate", d.Certificate.Validate())
 	}

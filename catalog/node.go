@@ -48,6 +48,10 @@ type Node struct {
 	Services []string `json:"services,omitempty"`
 	// Labels are the operator's own, for selection and display.
 	Labels map[string]string `json:"labels,omitempty"`
+	// Addresses are IP addresses that belong to this node. Hosts that capture send connections
+	// to its instances' ports there through the mesh. What a node says of itself never has
+	// that effect.
+	Addresses []string `json:"addresses,omitempty"`
 }
 
 // MayRun reports whether a pattern of the node covers the service. A malformed
@@ -103,6 +107,7 @@ func (n Node) Validate() error {
 		}
 	}
 	p.meta("labels", n.Labels)
+	n.validateAddresses(&p)
 	return p.Err()
 }
 

@@ -86,6 +86,11 @@ type Listener struct {
 	Source spiffe.ID `json:"source,omitzero"`
 	// Cluster is the name of an upstream listener's destination.
 	Cluster string `json:"cluster,omitempty"`
+	// Destinations are in the place of Cluster where each caller picks its own.
+	Destinations []Destination `json:"destinations,omitempty"`
+	// Via is the address from which the kernel makes the connections of a captured listener
+	// come. No process can connect from there.
+	Via netip.Addr `json:"via,omitzero"`
 	// Workloads are those whose processes a guarded listener serves. Without any, it serves none.
 	Workloads []Workload `json:"workloads,omitempty"`
 	// Network names the network namespace of a container, in which only the agent can open

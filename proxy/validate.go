@@ -57,6 +57,8 @@ func (v *validator) listeners() {
 			}
 		case ListenGateway:
 			v.gatewayListener(at, l)
+		case ListenCaptured:
+			v.destinations(at, l)
 		case ListenUpstream, ListenGuarded:
 			v.service(at+".source", l.Source, v.c.TrustDomain)
 			if !v.clusterNames[l.Cluster] {

@@ -13,10 +13,11 @@ func texts() map[string]string {
 		"namespace":      "A group of services. The namespace `default` always exists.",
 		"namespace.name": name,
 
-		"node":          "A host, and the services that it may run. The host itself joins with a [join token](../ephemeral-resources/join_token.md).",
-		"node.name":     name,
-		"node.services": "The services that the host may run: `web` (in the namespace `default`), `ns/web`, `ns/*` or `*`. By default, none.",
-		"node.labels":   "Key-value pairs of your own.",
+		"node":           "A host, and the services that it may run. The host itself joins with a [join token](../ephemeral-resources/join_token.md).",
+		"node.name":      name,
+		"node.services":  "The services that the host may run: `web` (in the namespace `default`), `ns/web`, `ns/*` or `*`. By default, none.",
+		"node.labels":    "Key-value pairs of your own.",
+		"node.addresses": "The IP addresses that belong to the host. Hosts that capture send connections to its instances at these addresses through the mesh.",
 
 		"service":                "The ports and protocols of a service. Its first instance creates it, too. Use this resource to set them before, or to name an owner.",
 		"service.namespace":      "The namespace, by default `default`.",

@@ -63,6 +63,7 @@ func run(cfg config) (code int, err error) {
 	p.plane = dataplane.New(dataplane.Config{
 		Deliver: feed.Deliver(cfg.feed),
 		Log:     p.log, Registerer: registry, StateDir: cfg.state,
+		Want: feed.Want(cfg.feed),
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},

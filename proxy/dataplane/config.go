@@ -2,6 +2,7 @@ package dataplane
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"runtime"
 	"time"
@@ -26,6 +27,8 @@ type Config struct {
 	StateDir string
 	// Identify completes what the kernel says of a process, as feed.Identify does. If it is nil, that has to be enough.
 	Identify func(p proxy.Process, patient bool) (proxy.Process, error)
+	// Want tells the agent of a destination, as feed.Want does. If it is nil, callers reach only what the plan has.
+	Want func(context.Context, proxy.Want) error
 	// Deliver hands spans to the agent; required for plans with tracing.
 	Deliver tracing.Deliver
 	// Certificates are those that gateways show; nil has none.

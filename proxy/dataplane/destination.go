@@ -60,6 +60,11 @@ func (p *Plane) compileUpstreams(s, before *snapshot) error {
 	s.states = before.states.Next(keys, time.Now())
 	s.compileBreakers(before)
 	for _, l := range s.config.Listeners {
+		if l.Cluster == "" && !l.Source.IsZero() {
+			if err := c.directory(l); err != nil {
+				return err
+			}
+		}
 		if !l.Kind.Upstream() {
 			continue
 		}

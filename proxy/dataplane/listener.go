@@ -33,6 +33,7 @@ func listenerKinds() map[proxy.ListenerKind]listenerKind {
 		proxy.ListenMesh:     {flow.Inbound, (*Plane).serveMesh},
 		proxy.ListenUpstream: {flow.Outbound, (*Plane).serveUpstream},
 		proxy.ListenGuarded:  {flow.Outbound, (*Plane).serveUpstream},
+		proxy.ListenCaptured: {flow.Outbound, (*Plane).serveCaptured},
 	}
 }
 

@@ -56,6 +56,7 @@ type Plane struct {
 	networks networks
 	cgroups  sock.Cgroups
 	identify func(proxy.Process, bool) (proxy.Process, error)
+	want     func(context.Context, proxy.Want) error
 
 	snapshot    atomic.Pointer[snapshot]
 	appliedAt   atomic.Int64 // unix nanoseconds, 0 before the first plan
@@ -101,7 +102,7 @@ type Applied struct {
 func New(cfg Config) *Plane {
 	p := &Plane{
 		log: cfg.Log, limits: cfg.Limits.withDefaults(), access: accesslog.New(cfg.Log, cfg.Registerer), recorder: flow.NewRecorder(),
-		session: rand.Text(), listeners: map[string]*listener{}, identify: cfg.Identify,
+		session: rand.Text(), listeners: map[string]*listener{}, identify: cfg.Identify, want: cfg.Want,
 	}
 	p.meter = meter.New(p.session, cfg.StateDir, time.Now())
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
@@ -187,6 +188,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapshot) int {
 	p.rateLimits.attach(next)
 	p.snapshot.Store(next)
+	close(before.replaced)
 	closed := p.review(ctx, now, next, !before.config.Bundle.SameRoots(next.config.Bundle))
 	before.retire(next)
 	return closed

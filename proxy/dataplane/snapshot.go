@@ -48,6 +48,9 @@ type snapshot struct {
 	states    balance.Registry               // of endpoints
 	breakers  map[balance.Key]circuitBreaker // of clusters; their keys name no instance
 	ports     map[portKey]*portMemory        // of destinations
+
+	directories map[string]*directory // by listener
+	replaced    chan struct{}         // closed when another snapshot is in force
 }
 
 type policy struct {
@@ -148,6 +151,9 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 		endpoints: map[endpointKey]*endpoint{},
 		apps:      map[appKey]*application{},
 		ports:     map[portKey]*portMemory{},
+
+		directories: map[string]*directory{},
+		replaced:    make(chan struct{}),
 	}
 	if before != nil && before.config.Limits == cfg.Limits {
 		s.limits, s.outbound, s.inbound = before.limits, before.outbound, before.inbound

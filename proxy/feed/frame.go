@@ -60,6 +60,8 @@ type Frame struct {
 	Process   *proxy.Process   `json:"process,omitempty"`   // both ways, in place of a session: see Identify
 	Batch     *tracing.Batch   `json:"batch,omitempty"`     // proxy to agent, in place of a session: see Deliver
 	Receipt   *tracing.Receipt `json:"receipt,omitempty"`   // the answer to that
+	Want      *proxy.Want      `json:"want,omitempty"`      // proxy to agent, in place of a session: see Want
+	Wanted    *Wanted          `json:"wanted,omitempty"`    // the answer to that
 	Step      *Step            `json:"step,omitempty"`      // both ways, on a TakeoverConn only
 	Counters  *Counters        `json:"counters,omitempty"`  // on a TakeoverConn only
 }

@@ -43,6 +43,8 @@ type ServerConfig struct {
 	Identify func(proxy.Process) proxy.Process
 	// Take gets spans and durations, from many goroutines; nil refuses them. It must not block.
 	Take func(*tracing.Batch) tracing.Receipt
+	// Want subscribes a destination, or says why not; nil answers no such question. It is called from many goroutines.
+	Want func(proxy.Want) error
 }
 
 // Server is the agent's side. Its methods are safe for concurrent use. Run, Restart and Ask wait for proxies; no other method does.

@@ -106,6 +106,10 @@ func (s *Server) admit(c *conn) (*session, error) {
 		_ = c.write(Frame{Process: new(s.cfg.Identify(*f.Process))}, nil) // it fails if the proxy has given up
 		return nil, errAnswered
 	}
+	if f.Want != nil && s.cfg.Want != nil {
+		_ = c.write(Frame{Wanted: s.answerWant(*f.Want)}, nil) // it fails if the proxy has given up
+		return nil, errAnswered
+	}
 	if f.Batch != nil && s.cfg.Take != nil {
 		_ = c.write(Frame{Receipt: new(s.cfg.Take(f.Batch))}, nil) // it fails if the proxy has ended
 		return nil, errAnswered

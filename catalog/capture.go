@@ -1,0 +1,39 @@
+package catalog
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+)
+
+// maxNodeAddresses bounds Node.Addresses.
+const maxNodeAddresses = 16
+
+func (n Node) validateAddresses(p *Problems) {
+	p.atMost(maxNodeAddresses, "addresses", len(n.Addresses), "addresses")
+	var seen []netip.Addr
+	for i, text := range n.Addresses {
+		at := fmt.Sprintf("addresses[%d]", i)
+		a, err := netip.ParseAddr(text)
+		switch {
+		case err != nil:
+			p.Add(at, "%q is no IP address: write one such as \"10.0.1.17\", without a port or a prefix length", text)
+		case !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != "":
+			p.Add(at, "%q cannot be the address of a node: write the one that other hosts connect to", text)
+		case slices.Contains(seen, a):
+			p.Add(at, "%q is listed twice: remove one", text)
+		}
+		seen = append(seen, a)
+	}
+}
+
+func (d Definition) validateProtection(p *Problems) {
+	switch {
+	case !d.Protect && !d.Permissive.IsZero():
+		p.Add("permissive", "is the time at which protection begins: add protect = true, or remove it")
+	case d.Protect && d.External != "":
+		p.Add("protect", "excludes external: only a port of this host can be protected")
+	case d.Protect && len(d.allPorts()) == 0:
+		p.Add("protect", "has no effect without a port: add the port, or remove protect for a pure client")
+	}
+}

@@ -1,0 +1,34 @@
+package dataplane
+
+import (
+	"context"
+	"log/slog"
+
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// The reasons for which a captured listener refuses.
+const (
+	ReasonNotCaptured Reason = "not-captured"        // it was made to the listener's own port
+	ReasonDestination Reason = "unknown-destination" // its address and port stand for no service that this host knows
+)
+
+// serveCaptured serves a connection that the kernel has redirected. Only the kernel's rules can make one come from the listener's Via.
+// The original destination alone would prove nothing: the kernel may remember that of an earlier connection with the same ports.
+func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener string) {
+	reason := ReasonNotCaptured
+	to, err := nc.OriginalDestination()
+	if d := p.current().directories[listener]; err == nil && d != nil && addrPort(nc.RemoteAddr()).Addr() == d.via {
+		var key string
+		if key, err = p.await(ctx, listener, target{address: to}); err == nil {
+			p.serveUpstream(ctx, nc, key)
+			return
+		}
+		reason = ReasonDestination
+	}
+	p.metrics.Refused.WithLabelValues(string(flow.Outbound), string(reason)).Inc()
+	p.log.LogAttrs(ctx, slog.LevelDebug, "connection refused", slog.String("listener", listener), slog.String("address", to.String()),
+		slog.String("reason", string(reason)), slog.Any("error", err))
+	reset(nc)
+}

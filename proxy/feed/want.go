@@ -1,0 +1,45 @@
+package feed
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/proxy"
+)
+
+// Wanted answers a proxy.Want. Unless Refused says why not, a plan with the destination follows.
+type Wanted struct {
+	Refused string `json:"refused,omitempty"`
+}
+
+// Want returns the way to tell the agent at socket of a destination. It waits for an agent that restarts, until ctx ends.
+func Want(socket string) func(context.Context, proxy.Want) error {
+	return func(ctx context.Context, w proxy.Want) error {
+		for {
+			answer, err := askAgent(ctx, socket, Frame{Want: &w})
+			switch {
+			case err != nil:
+			case answer.Wanted == nil:
+				return fmt.Errorf("%w: the answer is not about a destination", ErrFrame)
+			case answer.Wanted.Refused != "":
+				return errors.New(answer.Wanted.Refused)
+			default:
+				return nil
+			}
+			select {
+			case <-time.After(minRetry):
+			case <-ctx.Done():
+				return fmt.Errorf("ask the agent for a destination: %w", err)
+			}
+		}
+	}
+}
+
+func (s *Server) answerWant(w proxy.Want) *Wanted {
+	if err := s.cfg.Want(w); err != nil {
+		return &Wanted{Refused: err.Error()}
+	}
+	return &Wanted{}
+}
