@@ -36,6 +36,7 @@ import (
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
@@ -162,6 +163,7 @@ type host struct {
 	stop    context.CancelCauseFunc
 
 	view     *view.View
+	uses     *uses.Set
 	registry *registry.Registry
 	commands commands
 	services *source.Set
@@ -215,6 +217,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.view = view.New(view.Config{Log: log, Dir: dir, Dial: h.dial, Servers: h.servers, Hello: func() *meshpb.Hello {
 		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress()}
 	}})
+	h.uses = uses.Load(dir, log)
 	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
 	h.certificates = h.newCertificates()

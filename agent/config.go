@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/containers"
+	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/nomad"
 	"github.com/meshd/meshd/agent/otlp"
 	"github.com/meshd/meshd/agent/workloadapi"
@@ -74,6 +75,8 @@ type Config struct {
 	Nomad      *nomad.Config      `json:"nomad,omitzero"`
 	// WorkloadAPI, if not nil, serves the SPIFFE Workload API.
 	WorkloadAPI *workloadapi.Config `json:"workload_api,omitzero"`
+	// DNS, if not nil, answers for the names of the mesh.
+	DNS *dns.Config `json:"dns,omitzero"`
 	// ConsulAPI, if not nil, serves Consul's clients.
 	ConsulAPI *consulapi.Config `json:"consul_api,omitzero"`
 	Catalog   Catalog           `json:"catalog,omitzero"`
@@ -197,6 +200,9 @@ func (c Config) Validate() error {
 	if c.Tracing != nil {
 		p.Under("tracing", c.Tracing.Validate())
 	}
+	if c.DNS != nil {
+		p.Under("dns", c.DNS.Validate())
+	}
 	if c.Nomad != nil {
 		p.Under("nomad", c.Nomad.Validate())
 	}
@@ -282,6 +288,12 @@ func (c Config) claims() []catalog.Claim {
 	}
 	if c.WorkloadAPI != nil {
 		all = append(all, catalog.HostClaim(c.WorkloadAPI.WithDefaults().Socket, "the Workload API"))
+	}
+	if c.DNS != nil {
+		for _, address := range c.DNS.WithDefaults().Addresses {
+			claim := catalog.HostClaim(address, "the agent's DNS")
+			all = append(all, claim, claim.For(catalog.ProtocolUDP))
+		}
 	}
 	if c.ConsulAPI != nil {
 		all = append(all, catalog.HostClaim(c.ConsulAPI.WithDefaults().Address, "the Consul API"))

@@ -87,7 +87,7 @@ func (h *host) planProxy(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-time.After(planGap):
 		}
-	}, h.services.Changed, h.view.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, h.certificates.Changed, retry.Next)(ctx)
+	}, h.services.Changed, h.view.Changed, h.uses.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, h.certificates.Changed, retry.Next)(ctx)
 }
 
 // makePlan makes a new plan if an input changed.
@@ -98,8 +98,9 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
 		Tracing: h.cfg.Tracing.Plan(),
 	}
-	in.Places = h.places(services)
-	if p.made && reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
+	in.Places, in.Uses = h.places(services), h.inUse(services)
+	if p.made && slices.Equal(in.Uses, p.inputs.Uses) &&
+		reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
 	p.inputs = in

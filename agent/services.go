@@ -39,7 +39,7 @@ func (h *host) updateServices(ctx context.Context) {
 		h.syncer.Set(registrations)
 	}
 	h.updateLeaves()
-	h.view.Subscribe(append(plan.Topics(services.Definitions), view.CA()))
+	h.view.Subscribe(h.withUses(append(plan.Topics(services.Definitions), view.CA()), services))
 }
 
 // updateChecks runs the checks of the definitions in force and watches their ports.

@@ -48,7 +48,7 @@ func (d Definition) Claims() []Claim {
 			c.Field, c.at = fmt.Sprintf("upstreams[%d].local_socket", i), u.LocalSocket
 		}
 		c.address = claimed(u.LocalAddress)
-		all = append(all, c)
+		all = append(all, c.For(u.Protocol))
 	}
 	if d.Certificate != nil {
 		all = append(all, d.Certificate.claims(key, name)...)
@@ -64,7 +64,7 @@ func (d Definition) Claims() []Claim {
 		if single {
 			c.Field = "port"
 		}
-		all = append(all, c)
+		all = append(all, c.For(p.Protocol))
 	}
 	return all
 }
@@ -75,6 +75,14 @@ func HostClaim(address, by string) Claim {
 	c := Claim{kind: claimHost, at: address, owner: by}
 	if host, port, err := net.SplitHostPort(address); err == nil {
 		c.at, c.address = port, claimed(host)
+	}
+	return c
+}
+
+// For returns the claim to a port with a protocol: UDP has its own port numbers.
+func (c Claim) For(p Protocol) Claim {
+	if p == ProtocolUDP {
+		c.at += "/udp"
 	}
 	return c
 }

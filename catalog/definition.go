@@ -147,6 +147,9 @@ func (d Definition) externalChecks() []Check {
 	}
 	var checks []Check
 	for _, p := range d.allPorts() {
+		if p.Protocol == ProtocolUDP {
+			continue // nothing tells whether it listens
+		}
 		c := Check{Name: "reachable", TCP: net.JoinHostPort(d.External, strconv.Itoa(int(p.Port))), Interval: externalInterval}
 		if len(d.Ports) > 1 {
 			c.Name += "-" + p.Name
@@ -241,6 +244,9 @@ func (d Definition) Validate() error {
 		if d.External == "" {
 			p.Add("tls", "is for a destination outside the mesh: add external, or remove it; between hosts everything is encrypted anyway")
 		}
+		if slices.ContainsFunc(d.allPorts(), func(o DefinitionPort) bool { return o.Protocol == ProtocolUDP }) {
+			p.Add("tls", "can't protect a udp port: define that port in a service without tls")
+		}
 		p.external("tls.server_name", d.TLS.ServerName)
 		if d.TLS.CAFile != "" && !filepath.IsAbs(d.TLS.CAFile) {
 			p.Add("tls.ca_file", "%q is relative: write an absolute path", d.TLS.CAFile)
@@ -296,7 +302,7 @@ func (d Definition) validatePorts(p *Problems) {
 		at := fmt.Sprintf("ports[%d].port", i)
 		if port.Port == 0 {
 			p.Add(at, "missing: write the number on which the application listens, 1 to 65535")
-		} else if slices.ContainsFunc(d.Ports[:i], func(o DefinitionPort) bool { return o.Port == port.Port }) {
+		} else if slices.ContainsFunc(d.Ports[:i], func(o DefinitionPort) bool { return o.Port == port.Port && o.Protocol.SameTransport(port.Protocol) }) {
 			p.Add(at, "%d is the number of another port: each needs its own", port.Port)
 		}
 	}
@@ -318,13 +324,13 @@ func (d Definition) localClash(p *Problems, at string, i int) {
 	}
 	local := cmp.Or(u.LocalAddress, DefaultAddress)
 	for n, o := range d.Upstreams[:i] {
-		if o.LocalPort == u.LocalPort && cmp.Or(o.LocalAddress, DefaultAddress) == local {
+		if o.LocalPort == u.LocalPort && o.Protocol.SameTransport(u.Protocol) && cmp.Or(o.LocalAddress, DefaultAddress) == local {
 			p.Add(at+".local_port", "%d is taken by upstreams[%d]: choose another", u.LocalPort, n)
 			return
 		}
 	}
 	for _, port := range d.allPorts() {
-		if d.External == "" && port.Port == u.LocalPort && cmp.Or(d.Address, DefaultAddress) == local {
+		if d.External == "" && port.Port == u.LocalPort && port.Protocol.SameTransport(u.Protocol) && cmp.Or(d.Address, DefaultAddress) == local {
 			p.Add(at+".local_port", "%d is the application's own port: choose another", u.LocalPort)
 			return
 		}

@@ -60,6 +60,8 @@ func (p *Problems) delivery(path string, d Delivery, of Protocol) {
 		switch {
 		case !slices.Contains(all, string(d.Forwarded)):
 			p.Add(path+"forwarded", "%q is none%s: write one of %s", d.Forwarded, didYouMean(string(d.Forwarded), all), strings.Join(all, ", "))
+		case of == ProtocolUDP:
+			p.Add(path+"forwarded", "is for ports with HTTP, and this one's protocol is udp: remove it")
 		case of == ProtocolTCP:
 			p.Add(path+"forwarded", "is for ports with HTTP, and this one's protocol is tcp: write proxy_protocol if the application takes it")
 		}

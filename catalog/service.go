@@ -18,15 +18,22 @@ const (
 	ProtocolHTTP2 Protocol = "http2"
 	ProtocolGRPC  Protocol = "grpc"
 	ProtocolTCP   Protocol = "tcp"
+	ProtocolUDP   Protocol = "udp"
 )
 
 // Protocols returns all protocols, in the order of the documentation.
 func Protocols() []Protocol {
-	return []Protocol{ProtocolAuto, ProtocolHTTP, ProtocolHTTP2, ProtocolGRPC, ProtocolTCP}
+	return []Protocol{ProtocolAuto, ProtocolHTTP, ProtocolHTTP2, ProtocolGRPC, ProtocolTCP, ProtocolUDP}
 }
 
 // HTTP reports whether the protocol is declared to be HTTP of some version.
 func (p Protocol) HTTP() bool { return p == ProtocolHTTP || p == ProtocolHTTP2 || p == ProtocolGRPC }
+
+// Opaque reports whether the protocol is declared to have no requests: TCP or UDP.
+func (p Protocol) Opaque() bool { return p == ProtocolTCP || p == ProtocolUDP }
+
+// SameTransport reports whether both protocols are UDP, or neither is.
+func (p Protocol) SameTransport(o Protocol) bool { return (p == ProtocolUDP) == (o == ProtocolUDP) }
 
 // Corrects reports whether a port may become p while the definitions of its instances
 // say what old does: hosts take requests where connections are declared, and not the
@@ -34,7 +41,7 @@ func (p Protocol) HTTP() bool { return p == ProtocolHTTP || p == ProtocolHTTP2 |
 func (p ServicePort) Corrects(old ServicePort) bool {
 	was := old.Protocol.OrAuto()
 	switch {
-	case p.Was != was:
+	case p.Was != was, !was.SameTransport(p.Protocol):
 		return false
 	case p.Protocol.OrAuto() == old.Was:
 		return true

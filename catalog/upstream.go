@@ -9,6 +9,8 @@ type Upstream struct {
 	Service string `json:"service"`
 	// Port is the name of the service's port; its default port when empty.
 	Port string `json:"port,omitempty"`
+	// Protocol is that of the local port: ProtocolUDP, or ProtocolTCP when empty.
+	Protocol Protocol `json:"protocol,omitempty"`
 	// LocalPort and LocalSocket exclude each other.
 	LocalPort uint16 `json:"local_port,omitzero"`
 	// LocalAddress is an IP address; DefaultAddress when empty.
@@ -150,6 +152,11 @@ func (u Upstream) Validate() error {
 		p.Under("local_socket_mode", err)
 	case u.LocalPort == 0:
 		p.Add("local_port", "missing: write the local port on which the application reaches this service, 1 to 65535, or a local_socket")
+	}
+	if u.Protocol != "" && !u.Protocol.Opaque() {
+		p.Add("protocol", "%q: write tcp or udp; the service itself says what it speaks over TCP", u.Protocol)
+	} else if u.Protocol == ProtocolUDP && u.LocalSocket != "" {
+		p.Add("local_socket", "takes no datagrams: write a local_port")
 	}
 	p.address("local_address", u.LocalAddress)
 	p.Under("limits", u.Limits.Validate())

@@ -130,10 +130,13 @@ type Inbound struct {
 }
 
 // Seeds returns the two listeners that a plan needs for an inbound in another network, and
-// none for others. Their address only says the family.
+// none for others. Their address only says the family. UDP needs one, of the kind ListenDelivery.
 func (in Inbound) Seeds() []Listener {
 	if in.Network == "" {
 		return nil
+	}
+	if in.Protocol == catalog.ProtocolUDP {
+		return []Listener{{Name: "delivery@" + in.Network, Kind: ListenDelivery, Address: "0.0.0.0:0", Network: in.Network}}
 	}
 	family, address := "ipv4", "127.0.0.1:0"
 	if local, _ := netip.ParseAddrPort(in.Local); local.Addr().Unmap().Is6() {

@@ -51,7 +51,7 @@ func (v *validator) listeners() {
 		v.unique(at+".name", l.Name, names)
 		v.listenAddress(at+".address", l, addresses)
 		switch l.Kind {
-		case ListenMesh, ListenSeed:
+		case ListenMesh, ListenSeed, ListenDelivery:
 			if !l.Source.IsZero() || l.Cluster != "" {
 				v.Add(at, "a %s listener has neither source nor cluster", l.Kind)
 			}
@@ -59,7 +59,7 @@ func (v *validator) listeners() {
 			v.gatewayListener(at, l)
 		case ListenCaptured:
 			v.destinations(at, l)
-		case ListenUpstream, ListenGuarded:
+		case ListenUpstream, ListenGuarded, ListenDatagram:
 			v.service(at+".source", l.Source, v.c.TrustDomain)
 			if !v.clusterNames[l.Cluster] {
 				v.Add(at+".cluster", "%q is no cluster of this plan", l.Cluster)
@@ -87,6 +87,9 @@ func (v *validator) listenAddress(at string, l Listener, addresses map[string]st
 	}
 	ip, port, err := splitAddress(l.Address)
 	where := l.Address + "@" + l.Network
+	if l.Kind.Datagrams() {
+		where += "/udp"
+	}
 	switch {
 	case err != nil:
 		v.Add(at, "%v", err)

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/peer"
 	"github.com/meshd/meshd/server/proof"
+	"github.com/meshd/meshd/server/virtual"
 )
 
 // Defaults of Config.
@@ -66,6 +67,8 @@ type Config struct {
 	CA          CA     `json:"ca,omitzero"`
 
 	UI UI `json:"ui,omitzero"`
+
+	VirtualAddresses virtual.Config `json:"virtual_addresses,omitzero"`
 
 	// Store has the external stores. With one, Raft runs only while it has the state, or if
 	// BootstrapExpect or RetryJoin is set.
@@ -136,6 +139,8 @@ type settings struct {
 
 	UI UI `json:"ui,omitzero"`
 
+	VirtualAddresses virtual.Config `json:"virtual_addresses,omitzero"`
+
 	BootstrapExpect int       `json:"bootstrap_expect"`
 	RetryJoin       []string  `json:"retry_join,omitempty"`
 	PeerPort        uint16    `json:"peer_port"`
@@ -151,7 +156,8 @@ func (c Config) settings() settings {
 	return settings{
 		Version: c.Version, TrustDomain: c.TrustDomain, Name: c.Name, DataDir: c.DataDir, ClusterKeyFile: c.ClusterKeyFile,
 		BootstrapTokenFile: c.BootstrapTokenFile, Bind: c.Bind, Port: c.Port, Advertise: c.Advertise, Names: c.Names, AdminSocket: c.AdminSocket,
-		Provider: c.CA.Provider, LeafTTL: c.CA.LeafTTL.Std().String(), NodeTTL: c.CA.NodeTTL.Std().String(),
+		VirtualAddresses: c.VirtualAddresses,
+		Provider:         c.CA.Provider, LeafTTL: c.CA.LeafTTL.Std().String(), NodeTTL: c.CA.NodeTTL.Std().String(),
 		BootstrapExpect: c.BootstrapExpect, RetryJoin: c.RetryJoin, PeerPort: c.PeerPort, NonVoter: c.NonVoter, UI: c.UI,
 		RemoveDeadAfter: c.Autopilot.RemoveDeadAfter.Std().String(), Snapshots: c.Snapshots, Audit: c.Audit, LogLevel: c.LogLevel, Store: c.Store,
 	}
@@ -168,6 +174,7 @@ func (c Config) Validate() error {
 	} else if _, err := spiffe.ParseTrustDomain(c.TrustDomain); err != nil {
 		p.Add("trust_domain", "%v", err)
 	}
+	p.Under("virtual_addresses", c.VirtualAddresses.Validate())
 	if c.Name != "" {
 		if err := catalog.CheckLabel(c.Name); err != nil {
 			p.Add("name", "%v", err)

@@ -34,6 +34,7 @@ import (
 	"github.com/meshd/meshd/server/store/migrate"
 	"github.com/meshd/meshd/server/timeline"
 	"github.com/meshd/meshd/server/tlsmux"
+	"github.com/meshd/meshd/server/virtual"
 )
 
 // drainTime is how long running requests may take when the server stops.
@@ -286,6 +287,9 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return cluster.Announce(ctx, m.state, m.name, m.record(address), m.log) })
 	group.Go(func() error { return m.lead(ctx) })
 	group.Go(func() error { return m.alerts.run(ctx) })
+	group.Go(func() error {
+		return virtual.Announce(ctx, m.state, m.config.VirtualAddresses, m.config.TrustDomain, agents.AddressesAsked(), m.log)
+	})
 	group.Go(func() error { return m.noteHome(ctx) })
 	group.Go(func() error { return m.rescue(ctx) })
 	group.Go(func() error { return m.remember(ctx) })
@@ -332,6 +336,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.jwts.Rotate(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.alerts.lead(ctx) })
+		group.Go(func() error { return virtual.Lead(ctx, m.state, m.log) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		group.Go(func() error { return m.runRollouts(ctx) })
 		group.Go(func() error { return jwks.Run(ctx, m.state, m.log) })

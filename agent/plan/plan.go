@@ -13,6 +13,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -42,6 +43,8 @@ type Inputs struct {
 	// Definitions are valid and have no instance twice.
 	Definitions []catalog.Definition
 	View        *view.Snapshot
+	// Uses are the calls that were seen without an upstream, sorted.
+	Uses []uses.Use
 	// Places say where the instances run, by "namespace/service/id".
 	Places map[string]Place
 }

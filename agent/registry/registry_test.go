@@ -179,7 +179,7 @@ func TestBadEditLeavesTheLastGoodVersion(t *testing.T) {
 	f.run(r)
 	f.write("web.hcl", "service \"web\" {\n  port = 9002\n  protocol = \"htpt\"\n}\n")
 	f.write("redis.hcl", strings.Replace(redis, "6379", "6380", 1)) // others are followed
-	want := `web.hcl:3: protocol: "htpt" is no protocol (did you mean "http"?): write one of auto, http, http2, grpc, tcp`
+	want := `web.hcl:3: protocol: "htpt" is no protocol (did you mean "http"?): write one of auto, http, http2, grpc, tcp, udp`
 	s := until(t, r, func(s state) bool { return s.problems != nil })
 	if diff := cmp.Diff(state{running: []string{"default/redis/redis", "default/web/web"}, problems: []string{want}}, s, cmp.AllowUnexported(state{})); diff != "" {
 		t.Error(diff)

@@ -63,7 +63,8 @@ func (v *View) Load() error {
 			slog.String("file", v.cfg.Dir.Path(cacheFile)), slog.Any("error", err))
 		return nil
 	}
-	s := &Snapshot{position: c.Position, topics: make(map[Topic]content, len(c.Topics))}
+	s := &Snapshot{position: c.Position, topics: make(map[Topic]content, len(c.Topics)), directory: v.loadDirectory()}
+	v.savedDirectory = s.directory
 	for _, topic := range c.Topics {
 		items := make(map[string][]byte, len(topic.Items))
 		for _, item := range topic.Items {
@@ -95,6 +96,9 @@ func (v *View) save(lag time.Duration) bool {
 	}
 	c := cache{Format: cacheFormat, Position: s.position, Alive: alive}
 	for t, held := range s.topics {
+		if t == Addresses() {
+			continue
+		}
 		topic := cachedTopic{Topic: t, Position: held.position}
 		for key, data := range held.items {
 			topic.Items = append(topic.Items, cachedItem{Key: key, JSON: data})
@@ -103,7 +107,7 @@ func (v *View) save(lag time.Duration) bool {
 	}
 	data, err := json.Marshal(c)
 	if err == nil {
-		err = v.cfg.Dir.Write(cacheFile, data)
+		err = errors.Join(v.cfg.Dir.Write(cacheFile, data), v.saveDirectory(s.directory))
 	}
 	v.mu.Lock()
 	defer v.mu.Unlock()

@@ -105,6 +105,9 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 			next.topics[t].items[key] = data
 		}
 	}
+	if fresh[Addresses()] {
+		next.renewDirectory()
+	}
 	s.advanceLive(next, at)
 	return next, len(fresh) > 0, nil
 }
@@ -125,7 +128,10 @@ func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed
 	}
 	before := len(next.topics)
 	maps.DeleteFunc(next.topics, func(t Topic, _ content) bool { return !s.live[t] && t != Roots() && t != Servers() })
-	return next, len(next.topics) < before
+	if !s.subscribed[Addresses()] {
+		next.directory = nil
+	}
+	return next, len(next.topics) < before || next.directory != now.directory
 }
 
 // advanceLive moves the topics that this stream keeps up to date to a newer
@@ -141,7 +147,7 @@ func (s *session) advanceLive(next *Snapshot, at catalog.Position) {
 // copyAt returns a copy whose topics may be replaced. Its position is at, unless
 // that is older within the same generation.
 func (s *Snapshot) copyAt(at catalog.Position) *Snapshot {
-	next := &Snapshot{position: at, topics: make(map[Topic]content, len(s.topics))}
+	next := &Snapshot{position: at, topics: make(map[Topic]content, len(s.topics)), directory: s.directory}
 	if at.Generation == "" || s.position.After(at) {
 		next.position = s.position
 	}

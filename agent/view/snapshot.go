@@ -69,8 +69,9 @@ func TopicOf(t *meshpb.Topic) Topic {
 // Snapshot is the content of all topics at one moment. It is immutable; the zero
 // Snapshot is empty.
 type Snapshot struct {
-	position catalog.Position
-	topics   map[Topic]content
+	position  catalog.Position
+	topics    map[Topic]content
+	directory *Directory
 }
 
 // content is the JSON of one topic's items by key. Its map is never changed once
@@ -87,6 +88,7 @@ func NewSnapshot(position catalog.Position, topics map[Topic]map[string][]byte) 
 	for topic, items := range topics {
 		s.topics[topic] = content{position: position, items: items}
 	}
+	s.renewDirectory()
 	return s
 }
 

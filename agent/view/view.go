@@ -102,6 +102,8 @@ type View struct {
 	outgoing     changes.Signal // something to send: topics, applied or problems
 	reconnection changes.Signal // another connection, or none
 
+	savedDirectory *Directory // belongs to Load, and then to keep
+
 	mu         sync.Mutex
 	snapshot   *Snapshot
 	unsaved    bool // the snapshot has content that is not on disk

@@ -127,12 +127,13 @@ func (v *reviewer) portsOf(at string, r *Rule) []string {
 	}
 	var tcp []string
 	for i, port := range ports {
-		if v.port(index(at+".ports", i), v.own, port).Protocol == catalog.ProtocolTCP {
+		if v.port(index(at+".ports", i), v.own, port).Protocol.Opaque() {
 			tcp = append(tcp, port)
 		}
 	}
 	if r.usesHTTP() && len(tcp) > 0 && (len(r.Ports) > 0 || len(tcp) == len(ports)) {
-		v.errors.Add(at, "port %s of %s is declared tcp, where a rule has only sources, destinations and weights: remove what is about HTTP", tcp[0], v.own.Short())
+		v.errors.Add(at, "port %s of %s is declared %s, where a rule has only sources, destinations and weights: remove what is about HTTP",
+			tcp[0], v.own.Short(), v.port(at, v.own, tcp[0]).Protocol)
 	}
 	return slices.DeleteFunc(ports, func(port string) bool { return r.matchesOnlyHTTP() && slices.Contains(tcp, port) })
 }
@@ -159,9 +160,13 @@ func (v *reviewer) backend(at, called string, b Backend) Settings {
 	if service != v.own || b.Port != "" {
 		from, _ := v.lookup(v.own).Service.Port(called)
 		to := v.port(at+".port", service, b.Port)
-		if port = specs.PortName(b.Port); from.Name != "" && to.Name != "" && (from.Protocol == catalog.ProtocolTCP) != (to.Protocol == catalog.ProtocolTCP) {
-			v.errors.Add(at, "port %s of %s is %s, and port %s of %s is %s: tcp goes only with tcp; name the ports that you mean",
-				from.Name, v.own.Short(), from.Protocol, to.Name, service.Short(), to.Protocol)
+		if port = specs.PortName(b.Port); from.Name != "" && to.Name != "" && from.Protocol != to.Protocol && (from.Protocol.Opaque() || to.Protocol.Opaque()) {
+			opaque := from.Protocol
+			if !opaque.Opaque() {
+				opaque = to.Protocol
+			}
+			v.errors.Add(at, "port %s of %s is %s, and port %s of %s is %s: %s goes only with %s; name the ports that you mean",
+				from.Name, v.own.Short(), from.Protocol, to.Name, service.Short(), to.Protocol, opaque, opaque)
 		}
 	}
 	settings := specs.Policy.For(port)

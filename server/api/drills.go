@@ -49,7 +49,7 @@ func (a *API) startDrill(c *call) (any, error) {
 				}
 			}
 		}
-		if slices.ContainsFunc(rec.Value.Ports, func(p catalog.ServicePort) bool { return p.Protocol == catalog.ProtocolTCP }) {
+		if slices.ContainsFunc(rec.Value.Ports, func(p catalog.ServicePort) bool { return p.Protocol.Opaque() }) {
 			t.result.Warnings = append(t.result.Warnings, fmt.Sprintf("the tcp ports of %s meet no fault", service.Short()))
 		}
 		begun, err := rollout.StartDrill(t.tx, service, drill, t.author(), a.cfg.Now())

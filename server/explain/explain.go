@@ -102,7 +102,7 @@ func (q *Question) servesHTTP() bool {
 
 // carriesRequests reports whether proxies see requests on a port of the protocol, rather
 // than connections. On a port without a declaration they recognize HTTP by its bytes.
-func carriesRequests(p catalog.Protocol) bool { return p != catalog.ProtocolTCP }
+func carriesRequests(p catalog.Protocol) bool { return !p.Opaque() }
 
 func ruleList(of intentions.Intention) string {
 	if of.JWT != nil {

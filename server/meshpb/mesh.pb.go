@@ -1348,6 +1348,8 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	servers       -            -            KEY: {"address": "host:port"}, where agents reach each
 //	bundles       -            -            TRUST_DOMAIN: svid.Bundle; the mesh's own has only JWT keys
 //	ca            -            -            step: ca.Step; revoked: ca.Keys
+//	addresses     -            -            ranges: catalog.VirtualRanges; NS/SERVICE: "IPv4 address"
+//	instances     ns/service   -            as upstream, if any service of the node may call it
 //	node          -            -            spec: catalog.Node, the caller's own
 //	intentions    ns/service   -            KEY: intentions.Intention, all that apply to the
 //	                                        destination; it must be registered on the node

@@ -73,7 +73,7 @@ func idleness(p state.Progress, instances []Instance) (serving, idle int) {
 
 // OnlyTCP reports whether a service has ports, and all are declared tcp.
 func OnlyTCP(s catalog.Service) bool {
-	return len(s.Ports) > 0 && !slices.ContainsFunc(s.Ports, func(p catalog.ServicePort) bool { return p.Protocol != catalog.ProtocolTCP })
+	return len(s.Ports) > 0 && !slices.ContainsFunc(s.Ports, func(p catalog.ServicePort) bool { return !p.Protocol.Opaque() })
 }
 
 // Review compares a rollout that was just written with its service.

@@ -55,7 +55,7 @@ func (t *topics) count() Census {
 		clear(seen)
 		nodes, byZone := map[string]bool{}, map[string]int{}
 		for sub := range set.subs {
-			if c := (caller{sub.stream.caller.node, sub.source}); sub.open.Load() && !seen[c] {
+			if c := (caller{sub.stream.caller.node, sub.source}); sub.open.Load() && sub.calls() && !seen[c] {
 				seen[c], nodes[c.node] = true, true
 				byZone[zones[c.node]]++
 			}

@@ -91,6 +91,9 @@ func (t *topics) mayCall(sub *subscription) bool {
 
 // denial returns the item that says why nothing that the source asks of the destination is allowed.
 func (t *topics) denial(sub *subscription) string {
+	if !sub.calls() {
+		return `{"reason":"no intention allows a service of this host to call it"}`
+	}
 	policy, source := t.policy(sub.destination), t.identity(sub.source)
 	item := struct {
 		Reason   string              `json:"reason"`

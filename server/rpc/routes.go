@@ -96,7 +96,7 @@ func othersOf(s *state.Snapshot, name catalog.Name) []catalog.Name {
 // instances that it names then arrive in one batch: no caller has one without the other.
 // mu is held.
 func (t *topics) follow(sub *subscription, others []catalog.Name) {
-	if sub.parent != nil || slices.EqualFunc(sub.others, others, func(o *subscription, n catalog.Name) bool { return o.destination == n }) {
+	if sub.parent != nil || !sub.calls() || slices.EqualFunc(sub.others, others, func(o *subscription, n catalog.Name) bool { return o.destination == n }) {
 		return
 	}
 	old := sub.others

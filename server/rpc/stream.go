@@ -231,7 +231,7 @@ func newSubscription(st *stream, topic *meshpb.Topic) (*subscription, error) {
 	sub := &subscription{stream: st, topic: topic}
 	var err error
 	switch topic.GetKind() {
-	case topicIntentions, topicUpstream, topicTraffic:
+	case topicIntentions, topicInstances, topicUpstream, topicTraffic:
 		if sub.destination, err = catalog.ParseName(topic.GetName()); err != nil {
 			return nil, fmt.Errorf("name: %w", err)
 		}
@@ -362,6 +362,13 @@ func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) {
 			return visibilityOpen
 		}
+	case topicAddresses:
+		return visibilityOpen
+	case topicInstances:
+		if t.anyMayCall(sub, node) {
+			return visibilityOpen
+		}
+		return visibilityDenied
 	case topicUpstream:
 		if !node.MayRun(sub.source) {
 			return visibilityClosed

@@ -39,6 +39,7 @@ type topics struct {
 	bundle     ca.Bundle
 	roots      *itemset
 	servers    *itemset
+	directory  directory
 	ca         *itemset
 	bundles    *itemset
 	specs      map[string]*itemset       // topic node, by node
@@ -64,6 +65,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		snapshot:   st.Snapshot(),
 		roots:      newItemset(),
 		servers:    newItemset(),
+		directory:  directory{asked: make(chan struct{})},
 		ca:         newItemset(),
 		bundles:    newItemset(),
 		specs:      make(map[string]*itemset),
@@ -121,6 +123,9 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 		t.touchOverlay(c)
 	}
 	t.touchFacts(changes)
+	if slices.ContainsFunc(changes, changesAddresses) {
+		t.fillAddresses()
+	}
 	t.touchCA(changes)
 	t.touchTraffic(from, changes)
 	if slices.ContainsFunc(changes, changesBundles) {
@@ -134,6 +139,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
 	t.holdback = nil
+	t.fillAddresses()
 	t.fillCA()
 	t.fillBundles()
 	t.fillServers()
@@ -446,7 +452,9 @@ func (t *topics) callers(destination catalog.Name) map[catalog.Name]bool {
 	out := make(map[catalog.Name]bool)
 	if set := t.endpoints[destination]; set != nil {
 		for sub := range set.subs {
-			out[sub.source] = true
+			if sub.calls() {
+				out[sub.source] = true
+			}
 		}
 	}
 	return out
@@ -496,6 +504,10 @@ func (t *topics) acquire(sub *subscription) {
 		if sub.set = t.bundles; len(sub.set.subs) == 0 {
 			t.fillBundles() // likewise
 		}
+	case topicAddresses:
+		sub.set = t.addresses()
+	case topicInstances:
+		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
 	case topicNode:
 		sub.set = obtain(t.specs, sub.stream.caller.node, t.fillSpec)
 	case topicIntentions:
@@ -535,7 +547,9 @@ func (t *topics) release(sub *subscription) {
 		delete(t.intentions, sub.destination)
 	case topicTraffic:
 		delete(t.traffic, sub.destination)
-	case topicUpstream:
+	case topicAddresses:
+		t.directory.set = nil
+	case topicUpstream, topicInstances:
 		delete(t.endpoints, sub.destination)
 		delete(t.policies, sub.destination)
 	}

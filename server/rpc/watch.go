@@ -296,7 +296,7 @@ func (t *topics) calls(source, destination catalog.Name, nodes map[string]bool) 
 			continue
 		}
 		for sub := range set.subs {
-			if covers(source, sub.source) {
+			if sub.calls() && covers(source, sub.source) {
 				nodes[sub.stream.caller.node] = true
 				called[name] = true
 			}

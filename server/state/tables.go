@@ -70,7 +70,7 @@ var (
 	Nodes = byName[catalog.Node]("node")
 	// Services, by namespace and name.
 	Services = &Table[catalog.Name, catalog.Service]{
-		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service],
+		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service], level: serviceLevel,
 	}
 	// Instances, by service, node and ID. See also Snapshot.InstancesOf and
 	// InstancesOn.
@@ -178,6 +178,7 @@ var tables = []anyTable{
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
+	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
 	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits, HoldbackEnds,

@@ -1,0 +1,43 @@
+package dns
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// DefaultAddress is where the host's resolver sends the names of the mesh.
+const DefaultAddress = "127.0.0.1:7453"
+
+// Config is the block dns of agent.hcl.
+type Config struct {
+	// Addresses are served by UDP and TCP, each as IP:PORT.
+	Addresses []string `json:"addresses,omitempty"`
+}
+
+// WithDefaults returns a copy with all defaults.
+func (c Config) WithDefaults() Config {
+	if len(c.Addresses) == 0 {
+		c.Addresses = []string{DefaultAddress}
+	}
+	return c
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	for i, text := range c.Addresses {
+		at := fmt.Sprintf("addresses[%d]", i)
+		switch a, err := netip.ParseAddrPort(text); {
+		case err != nil || a.Port() == 0:
+			p.Add(at, "%q: write IP:PORT, such as %q", text, DefaultAddress)
+		case !a.Addr().IsLoopback() && !a.Addr().IsPrivate() && !a.Addr().IsLinkLocalUnicast():
+			p.Add(at, "%q would tell anybody the names and addresses of services: write one loopback, link-local or private address", text)
+		case slices.Contains(c.Addresses[:i], text):
+			p.Add(at, "%q is listed twice: remove one", text)
+		}
+	}
+	return p.Err()
+}

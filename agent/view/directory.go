@@ -1,0 +1,138 @@
+package view
+
+import (
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"sync"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// itemRanges is the one item of the topic Addresses that is no service.
+const itemRanges = "ranges"
+
+// Addresses is the topic of the virtual addresses of all services.
+func Addresses() Topic { return Topic{Kind: "addresses"} }
+
+// Instances is the topic of a service that was looked up on this host. It has the items of
+// Upstream if any service of the host may call it.
+func Instances(service catalog.Name) Topic { return Topic{Kind: "instances", Name: service.String()} }
+
+// Directory has the virtual addresses of all services with ports. It is immutable, and snapshots
+// share it while it doesn't change. A nil Directory is empty.
+type Directory struct {
+	ranges catalog.VirtualRanges
+	items  map[string][]byte
+
+	index      sync.Once
+	services   map[[4]byte]string
+	namespaces map[string]bool
+}
+
+// Directory returns the content of the topic Addresses.
+func (s *Snapshot) Directory() *Directory { return s.directory }
+
+// newDirectory returns nil if the items have no ranges.
+func newDirectory(items map[string][]byte) *Directory {
+	d := &Directory{items: items}
+	if json.Unmarshal(items[itemRanges], &d.ranges) != nil || !d.ranges.IPv4.Addr().Is4() || d.ranges.IPv6.Bits() != 96 {
+		return nil
+	}
+	return d
+}
+
+// renewDirectory follows a change of the topic. A server that is older, or was just restored,
+// sends it empty: then the addresses of before stay.
+func (s *Snapshot) renewDirectory() {
+	if d := newDirectory(s.topics[Addresses()].items); d != nil {
+		s.directory = d
+	}
+}
+
+// Ranges returns the ranges of the addresses, and false if no server has sent them yet.
+func (d *Directory) Ranges() (catalog.VirtualRanges, bool) {
+	if d == nil {
+		return catalog.VirtualRanges{}, false
+	}
+	return d.ranges, true
+}
+
+// Addresses returns the virtual addresses of a service.
+func (d *Directory) Addresses(service catalog.Name) (v4, v6 netip.Addr, ok bool) {
+	if d == nil {
+		return v4, v6, false
+	}
+	if v4, ok = d.address(service.String()); !ok {
+		return netip.Addr{}, v6, false
+	}
+	return v4, d.ranges.To6(v4), true
+}
+
+func (d *Directory) address(key string) (netip.Addr, bool) {
+	a, err := netip.ParseAddr(strings.Trim(string(d.items[key]), `"`))
+	return a, err == nil && d.ranges.IPv4.Contains(a)
+}
+
+// Service returns the service that has a virtual address of either family.
+func (d *Directory) Service(address netip.Addr) (catalog.Name, bool) {
+	if d == nil || !d.ranges.Contains(address) {
+		return catalog.Name{}, false
+	}
+	d.index.Do(d.makeIndex)
+	name, err := catalog.ParseName(d.services[d.ranges.To4(address).As4()])
+	return name, err == nil
+}
+
+// HasNamespace reports whether a service of the namespace has an address.
+func (d *Directory) HasNamespace(namespace string) bool {
+	if d == nil {
+		return false
+	}
+	d.index.Do(d.makeIndex)
+	return d.namespaces[namespace]
+}
+
+func (d *Directory) makeIndex() {
+	d.services, d.namespaces = make(map[[4]byte]string, len(d.items)), map[string]bool{}
+	for key := range d.items {
+		if a, ok := d.address(key); ok {
+			namespace, _, _ := strings.Cut(key, "/")
+			d.services[a.As4()], d.namespaces[namespace] = key, true
+		}
+	}
+}
+
+// directoryFile is apart from cacheFile, which is written at every change of any instance.
+const directoryFile = "addresses.json"
+
+// loadDirectory returns nil if there is none on disk.
+func (v *View) loadDirectory() *Directory {
+	var items map[string][]byte
+	data, err := v.cfg.Dir.Read(directoryFile)
+	if err == nil {
+		err = json.Unmarshal(data, &items)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		v.cfg.Log.Error("the kept virtual addresses are ignored: until a server is reached, this host knows none", slog.Any("error", err))
+	}
+	return newDirectory(items)
+}
+
+func (v *View) saveDirectory(d *Directory) (err error) {
+	var data []byte
+	if d == v.savedDirectory {
+		return nil
+	} else if d == nil {
+		err = v.cfg.Dir.Remove(directoryFile)
+	} else if data, err = json.Marshal(d.items); err == nil {
+		err = v.cfg.Dir.Write(directoryFile, data)
+	}
+	if err == nil {
+		v.savedDirectory = d
+	}
+	return err
+}
