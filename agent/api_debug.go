@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -65,9 +66,9 @@ func (h *host) debugRoutes(mux *http.ServeMux) {
 			h.mu.Lock()
 			config := h.planned.config
 			h.mu.Unlock()
-			reply(w, http.StatusOK, config)
+			replyRedacted(w, config)
 		},
-		"view":             func(w http.ResponseWriter, _ *http.Request) { reply(w, http.StatusOK, h.viewContent()) },
+		"view":             func(w http.ResponseWriter, _ *http.Request) { replyRedacted(w, h.viewContent()) },
 		"goroutines":       func(w http.ResponseWriter, _ *http.Request) { profile(w, "goroutine", 2) },
 		"heap":             func(w http.ResponseWriter, _ *http.Request) { profile(w, "heap", 0) },
 		"proxy-goroutines": h.proxyGoroutines,
@@ -75,6 +76,16 @@ func (h *host) debugRoutes(mux *http.ServeMux) {
 	} {
 		mux.HandleFunc("GET /v1/agent/debug/"+part, handle)
 	}
+}
+
+// replyRedacted answers with a value that may have the users of a gateway.
+func replyRedacted(w http.ResponseWriter, value any) {
+	data, err := json.Marshal(value)
+	if err != nil {
+		refuse(w, err)
+		return
+	}
+	reply(w, http.StatusOK, json.RawMessage(gateway.Redact(data)))
 }
 
 // profile writes one of the runtime's profiles. They have addresses, but no contents of

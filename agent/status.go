@@ -117,7 +117,7 @@ func deniedIn(config proxy.Config) []DeniedUpstream {
 	var out []DeniedUpstream
 	for _, l := range config.Listeners {
 		for _, c := range config.Clusters {
-			if !l.Kind.Upstream() || c.Name != l.Cluster || c.Denied == "" {
+			if c.Denied == "" || !config.Leads(l, c.Name) {
 				continue
 			}
 			one := DeniedUpstream{Source: l.Source, Destination: c.Service, Reason: c.Denied}

@@ -76,6 +76,7 @@ func policyKinds() []policyKind {
 		{"service", scopeNamespaced},
 		{"instance", scopeNamespaced},
 		{"intention", scopeNamespaced},
+		{"gateway", scopeNamespaced},
 		{"label", scopeNamed},
 		{"jwt_provider", scopeNamed},
 		{"set", scopeNamed},
@@ -128,7 +129,7 @@ func BuiltinPolicies() []Policy {
 		{
 			Name: PolicyReadOnly, Description: "read all but tokens, snapshots, the audit log and others' requests (built in)",
 			Rules: []PolicyRule{
-				{Kinds: []string{"service", "instance", "intention"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
+				{Kinds: []string{"service", "instance", "intention", "gateway"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
 				{Kinds: []string{"namespace", "node", "label", "jwt_provider", "set", "policy", "role", "join_rule", "federation"}, Name: "*", Verbs: []string{VerbRead}},
 				{Kinds: []string{"operator"}, Verbs: []string{VerbRead}},
 			},

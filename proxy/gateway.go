@@ -37,6 +37,12 @@ func GatewayListener(name catalog.Name, port uint16) string {
 	return "gateway/" + name.String() + "/" + strconv.Itoa(int(port))
 }
 
+// Leads reports whether an upstream's or a gateway's listener names a cluster.
+func (c Config) Leads(l Listener, cluster string) bool {
+	return l.Cluster == cluster || l.Kind == ListenGateway &&
+		slices.ContainsFunc(c.Gateways, func(g Gateway) bool { return g.Source == l.Source && slices.Contains(g.Clusters, cluster) })
+}
+
 // addGateway reads strictly: an unknown member may be one that keeps clients out.
 func (c *Config) addGateway(p Part) error {
 	g, err := decode(p, func(g Gateway) string { return g.Spec.Ref().String() })

@@ -15,7 +15,11 @@ import (
 // cluster adds one port of a destination as a source sees it, with those that its route
 // sends to, and returns its name.
 func (b *builder) cluster(source, destination catalog.Name, u catalog.Upstream) string {
-	r := records{view: b.in.View, topic: view.Upstream(source, destination)}
+	return b.clusterFrom(records{view: b.in.View, topic: view.Upstream(source, destination)}, source, destination, u)
+}
+
+// clusterFrom is cluster with the records of the destination.
+func (b *builder) clusterFrom(r records, source, destination catalog.Name, u catalog.Upstream) string {
 	port := b.specs(r).PortName(u.Port)
 	c := b.port(r, source, destination, port)
 	if !b.called[c.Name] {
@@ -25,7 +29,7 @@ func (b *builder) cluster(source, destination catalog.Name, u catalog.Upstream) 
 			c.Traffic.Node = b.node()
 		}
 		for _, o := range c.Traffic.Others {
-			if name := proxy.ClusterName(source, o.Service, o.Port); b.called[name] && !b.in.View.Has(view.Upstream(source, o.Service)) {
+			if name := proxy.ClusterName(source, o.Service, o.Port); b.called[name] && !b.ofGateway(source, name) && !b.in.View.Has(view.Upstream(source, o.Service)) {
 				delete(b.clusters, name) // a new upstream that still waits for its topic must not empty it
 			}
 			other := b.port(r.about(o.Service), source, o.Service, o.Port)

@@ -66,6 +66,9 @@ func Topics(definitions []catalog.Definition) []view.Topic {
 		if len(d.WithDefaults().Ports) > 0 {
 			topics[view.Intentions(d.Ref())], topics[view.Traffic(d.Ref())] = true, true
 		}
+		if d.Gateway != nil {
+			topics[view.Gateway(d.Ref())] = true
+		}
 		for _, u := range d.Upstreams {
 			topics[view.Upstream(d.Ref(), u.Ref())] = true
 		}
@@ -81,6 +84,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 		in: in, listeners: map[string]proxy.Listener{}, inbounds: map[string]proxy.Inbound{},
 		clusters: map[string]proxy.Cluster{}, policies: map[catalog.Name]proxy.Policy{},
 		bound: map[string]string{}, read: map[records]traffic.Specs{}, called: map[string]bool{},
+		gateways: map[string]proxy.Gateway{},
 	}
 	definitions := slices.Clone(in.Definitions)
 	for i := range definitions {
@@ -92,6 +96,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	for _, d := range definitions {
 		b.inbound(d)
 		b.callee(d)
+		b.gateway(d)
 	}
 	for _, d := range definitions {
 		for _, u := range d.Upstreams {
@@ -101,9 +106,11 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	if len(b.inbounds) > 0 {
 		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: in.MeshListen}
 	}
+	b.gatewayListeners(definitions)
 	config := proxy.Config{
 		Position: in.View.Position(), Bundle: in.Bundle, TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,
 		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Tracing: in.Tracing,
+		Gateways: sorted(b.gateways),
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])
@@ -127,6 +134,7 @@ type builder struct {
 	listeners map[string]proxy.Listener
 	inbounds  map[string]proxy.Inbound
 	clusters  map[string]proxy.Cluster
+	gateways  map[string]proxy.Gateway
 	policies  map[catalog.Name]proxy.Policy
 	bound     map[string]string // address → listener
 	read      map[records]traffic.Specs

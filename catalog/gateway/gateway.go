@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 )
@@ -20,6 +21,8 @@ type Gateway struct {
 	Listeners []Listener `json:"listeners"`
 	Sites     []Site     `json:"sites"`
 	PerClient PerClient  `json:"per_client,omitzero"`
+	// Certificates are for all listeners that end TLS.
+	Certificates []tlscert.Spec `json:"certificates,omitempty"`
 }
 
 // Ref returns the name of the gateway, and of its service.
@@ -218,6 +221,15 @@ func (g Gateway) Upstreams() (all []catalog.Upstream) {
 		}
 	}
 	return all
+}
+
+// Services returns those of Upstreams, sorted.
+func (g Gateway) Services() (names []catalog.Name) {
+	for _, u := range g.Upstreams() {
+		names = append(names, u.Ref())
+	}
+	slices.SortFunc(names, catalog.Name.Compare)
+	return slices.Compact(names)
 }
 
 // Providers returns the names of the JWT providers that the gateway names, sorted.

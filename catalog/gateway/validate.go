@@ -13,6 +13,7 @@ import (
 	"unicode"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 )
@@ -51,11 +52,18 @@ func (g Gateway) Validate() error {
 		c.listener(index("listeners", i), &g.Listeners[i], g.Listeners[:i])
 		c.hostsOn(&g, i)
 	}
+	if len(g.Sites) == 0 {
+		c.Add("sites", "missing: write at least one, with hosts and a service")
+	}
 	for i := range g.Sites {
 		c.site(&g, i)
 	}
 	if n := len(g.Upstreams()); n > maxUpstreams {
 		c.Add("sites", "they send to %d ports of services, at most %d are allowed", n, maxUpstreams)
+	}
+	c.Under("certificates", tlscert.Validate(g.Certificates))
+	if len(g.Certificates) == 0 && slices.ContainsFunc(g.Listeners, func(l Listener) bool { return l.Protocol.EndsTLS() }) {
+		c.Add("certificates", "missing: a listener for https or tls needs one, from a cert_file or by acme")
 	}
 	c.upTo("per_client.connections", g.PerClient.Connections, maxCount)
 	c.upTo("per_client.concurrent", g.PerClient.Concurrent, maxCount)
@@ -273,7 +281,10 @@ func (c *checker) paths(at string, prefixes []string) {
 }
 
 // bcryptHash has a cost of at most 12: anybody can make the gateway compute one.
-var bcryptHash = regexp.MustCompile(`^\$2[aby]\$(0[4-9]|1[0-2])\$[./A-Za-z0-9]{53}$`)
+var bcryptHash = regexp.MustCompile(`\$2[aby]\$(0[4-9]|1[0-2])\$[./A-Za-z0-9]{53}`)
+
+// Redact returns JSON that may hold a gateway without the hashes of its passwords.
+func Redact(document []byte) []byte { return bcryptHash.ReplaceAll(document, []byte("***")) }
 
 func (c *checker) basicAuth(at string, b *BasicAuth) {
 	if strings.ContainsFunc(b.Realm, func(r rune) bool { return r < ' ' || r > '~' || r == '"' || r == '\\' }) {
@@ -285,7 +296,7 @@ func (c *checker) basicAuth(at string, b *BasicAuth) {
 	for _, name := range slices.Sorted(maps.Keys(b.Users)) {
 		if name == "" || strings.ContainsFunc(name, func(r rune) bool { return r == ':' || unicode.IsControl(r) || unicode.IsSpace(r) }) {
 			c.Add(at+".users", "write names without colons and spaces")
-		} else if !bcryptHash.MatchString(b.Users[name]) { // it is not quoted: it may be the password
+		} else if hash := b.Users[name]; hash == "" || bcryptHash.FindString(hash) != hash { // it is not quoted: it may be the password
 			c.Add(at+".users."+name, "is no bcrypt hash with a cost of 4 to 12: write what `htpasswd -nB -C 10 %s` prints after the colon", name)
 		}
 	}

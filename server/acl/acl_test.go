@@ -234,7 +234,7 @@ func TestEveryKindOfPoliciesIsAResource(t *testing.T) {
 	t.Parallel()
 	want := []string{
 		string(acl.Namespace), string(acl.Node), string(acl.Service), string(acl.Instance), string(acl.Intention),
-		"label", "jwt_provider", // the API takes these from the names of their kinds
+		"gateway", "label", "jwt_provider", // the API takes these from the names of their kinds
 		string(acl.Set),
 		string(acl.Policies), string(acl.Roles), string(acl.Tokens), string(acl.JoinTokens), string(acl.JoinRules), string(acl.Federation), string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
 	}

@@ -110,6 +110,11 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"GET /v1/routes/history":               readers + " shop:SAO api:SAO",
 	"POST /v1/routes/undo":                 self, // see TestRouteNeedsItsDestinations
 
+	"GET /v1/gateways":                       readers,
+	"GET /v1/gateways/{namespace}/{name}":    readers,
+	"PUT /v1/gateways/{namespace}/{name}":    nobody,
+	"DELETE /v1/gateways/{namespace}/{name}": nobody,
+
 	"GET /v1/rollouts":                             readers + " shop:SAO api:SAO",
 	"GET /v1/rollouts/{namespace}/{name}":          readers + " shop:S",
 	"PUT /v1/rollouts/{namespace}/{name}":          "shop:S",

@@ -17,7 +17,7 @@ import (
 func collections(trustDomain string, callers func(catalog.Name) int) []collection {
 	return []collection{
 		namespaces(), nodes(), services(), instances(callers), sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(), rollouts(),
-		sets(), policies(), roles(), joinRules(), federations(trustDomain),
+		gateways(), sets(), policies(), roles(), joinRules(), federations(trustDomain),
 	}
 }
 

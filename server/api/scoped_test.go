@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/acl"
@@ -259,6 +260,10 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 		v := traffic.Route{Name: name}
 		return state.Routes.Put(tx, v.Ref(), v)
 	}, "a"},
+	client.KindGateway: {func(tx *state.Tx, name string) error {
+		v := gateway.Gateway{Name: name}
+		return state.Gateways.Put(tx, v.Ref(), v)
+	}, "a"},
 	client.KindRollout: {func(tx *state.Tx, name string) error {
 		v := traffic.Rollout{Name: name}
 		return state.Rollouts.Put(tx, v.Ref(), v)
@@ -308,7 +313,7 @@ func TestEveryWatchIsScoped(t *testing.T) {
 				one.Kinds = []string{"service"}
 				w.found(t)
 			}
-			if kind == client.KindLabel || kind == client.KindJWTProvider {
+			if kind == client.KindGateway || kind == client.KindLabel || kind == client.KindJWTProvider {
 				w.found(t)
 			}
 			if namespaced, _ := catalog.ScopeOfKind(string(kind)); namespaced {

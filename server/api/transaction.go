@@ -40,6 +40,9 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*transaction) err
 		if err := t.reviewIntentions(); err != nil {
 			return err
 		}
+		if err := t.reviewGateways(); err != nil {
+			return err
+		}
 		if err := t.reviewTraffic(); err != nil || !dry {
 			return err
 		}

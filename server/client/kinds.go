@@ -53,6 +53,7 @@ var kinds = []struct {
 	{KindServicePolicy, []string{"namespace", "name"}, servicePolicyForm()},
 	{KindRoute, []string{"namespace", "name"}, routeForm()},
 	{KindRollout, []string{"namespace", "name"}, rolloutForm()},
+	{KindGateway, []string{"namespace", "name"}, gatewayForm()},
 	{KindSet, []string{"name"}, nil},
 	{KindPolicy, []string{"name"}, named(func(p catalog.Policy) string { return p.Name })},
 	{KindRole, []string{"name"}, named(func(r catalog.Role) string { return r.Name })},

@@ -1361,6 +1361,8 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	                                        other/NS/SERVICE/ the same items of each service that
 //	                                        its route or failover names.
 //	traffic       ns/service   -            policy, route, route-status: of a service of the node
+//	gateway       ns/service   -            spec, issuers, and under other/NS/SERVICE/ the items of
+//	                                        upstream for each service that the gateway reaches
 //
 // An instance's ID is unique per service and node only. A topic that the caller
 // may not have stays without items, or becomes so by a reset.

@@ -49,7 +49,7 @@ func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
 	}
 	changed := map[catalog.Name]bool{}
 	for _, c := range changes {
-		for _, keyOf := range []func(state.Change) (catalog.Name, bool){state.Routes.Key, state.ServicePolicies.Key, state.RouteStatuses.Key} {
+		for _, keyOf := range []func(state.Change) (catalog.Name, bool){state.Routes.Key, state.ServicePolicies.Key, state.RouteStatuses.Key, state.Gateways.Key} {
 			if name, ok := keyOf(c); ok {
 				changed[name] = true
 			}
@@ -64,6 +64,7 @@ func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
 		maps.Copy(changed, earlier.changed)
 	}
 	for name := range changed {
+		h.added = append(h.added, t.gatewayAdds(h.old, name)...)
 		if known := othersOf(h.old, name); t.endpoints[name] != nil {
 			h.added = append(h.added, slices.DeleteFunc(othersOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })...)
 		}
@@ -90,6 +91,7 @@ func (t *topics) letGo(h *holdback) {
 	for name := range h.changed {
 		t.syncTraffic(name)
 	}
+	t.syncGateways()
 }
 
 // waitingNodes returns the nodes from which a change up to a position is held back, and the
@@ -105,7 +107,10 @@ func (t *topics) waitingNodes(at catalog.Position) (map[string]bool, catalog.Pos
 	}
 	nodes := map[string]bool{}
 	for name := range t.holdback.changed {
-		if set := t.endpoints[name]; set != nil {
+		for _, set := range []*itemset{t.endpoints[name], t.gateways[name]} {
+			if set == nil {
+				continue
+			}
 			for sub := range set.subs {
 				nodes[sub.stream.caller.node] = true
 			}

@@ -59,6 +59,7 @@ func (t *topics) touchFacts(changes []state.Change) {
 	if len(labels)+len(providers) == 0 {
 		return
 	}
+	t.syncGateways()
 	var last intentions.Key // those of one destination are neighbors
 	for key, rec := range state.Intentions.All(t.snapshot) {
 		to := intentions.Key{DestinationNamespace: key.DestinationNamespace, Destination: key.Destination}

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -103,6 +104,9 @@ func (t *topics) follow(sub *subscription, others []catalog.Name) {
 	sub.others, sub.visibility = nil, visibilityUnset
 	for _, name := range others {
 		other := &subscription{stream: sub.stream, topic: sub.topic, source: sub.source, destination: name, parent: sub, prefix: "other/" + name.String() + "/"}
+		if sub.topic.GetKind() == topicGateway {
+			other.topic = &meshpb.Topic{Kind: topicUpstream}
+		}
 		t.acquire(other)
 		sub.others = append(sub.others, other)
 	}

@@ -231,6 +231,11 @@ func newSubscription(st *stream, topic *meshpb.Topic) (*subscription, error) {
 	sub := &subscription{stream: st, topic: topic}
 	var err error
 	switch topic.GetKind() {
+	case topicGateway:
+		if sub.destination, err = catalog.ParseName(topic.GetName()); err != nil {
+			return nil, fmt.Errorf("name: %w", err)
+		}
+		sub.source = sub.destination
 	case topicIntentions, topicInstances, topicUpstream, topicTraffic:
 		if sub.destination, err = catalog.ParseName(topic.GetName()); err != nil {
 			return nil, fmt.Errorf("name: %w", err)
@@ -325,7 +330,7 @@ func (t *topics) addAll(out *meshpb.Batch, sub *subscription) {
 			out.Items = append(out.Items, wireItem(sub, it))
 		}
 		out.Items = append(out.Items, &meshpb.Item{
-			Topic: sub.topic, Key: sub.prefix + itemDenied, Json: []byte(sub.denial), Revision: t.revision(),
+			Topic: cmp.Or(sub.parent, sub).topic, Key: sub.prefix + itemDenied, Json: []byte(sub.denial), Revision: t.revision(),
 		})
 	case visibilityUnset, visibilityClosed:
 	}
@@ -345,7 +350,7 @@ func (t *topics) addChanges(out *meshpb.Batch, sub *subscription) {
 }
 
 func wireItem(sub *subscription, it *item) *meshpb.Item {
-	return &meshpb.Item{Topic: sub.topic, Key: sub.prefix + it.key, Json: it.json, Revision: it.revision}
+	return &meshpb.Item{Topic: cmp.Or(sub.parent, sub).topic, Key: sub.prefix + it.key, Json: it.json, Revision: it.revision}
 }
 
 func (t *topics) identity(service catalog.Name) spiffe.ID {
@@ -358,6 +363,10 @@ func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 	switch sub.topic.GetKind() {
 	case topicRoots, topicCA, topicNode, topicServers, topicBundles:
 		return visibilityOpen
+	case topicGateway:
+		if node.MayRun(sub.source) {
+			return visibilityOpen
+		}
 	case topicIntentions, topicTraffic:
 		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) {
 			return visibilityOpen

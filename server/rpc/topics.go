@@ -46,6 +46,7 @@ type topics struct {
 	intentions map[catalog.Name]*itemset // by destination
 	endpoints  map[catalog.Name]*itemset // topic upstream, by destination
 	traffic    map[catalog.Name]*itemset
+	gateways   map[catalog.Name]*itemset
 	holdback   *holdback
 	heldBack   chan struct{} // has a token after each new holdback
 	census     Census
@@ -72,6 +73,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		intentions: make(map[catalog.Name]*itemset),
 		endpoints:  make(map[catalog.Name]*itemset),
 		traffic:    make(map[catalog.Name]*itemset),
+		gateways:   make(map[catalog.Name]*itemset),
 		heldBack:   make(chan struct{}, 1),
 		streams:    make(map[string]map[*stream]struct{}),
 		policies:   make(map[catalog.Name]*intentions.Policy),
@@ -153,6 +155,7 @@ func (t *topics) rebuild(flip bool) {
 	for service := range t.traffic {
 		t.fillTraffic(service)
 	}
+	t.syncGateways()
 	for node := range t.specs {
 		t.fillSpec(node)
 	}
@@ -517,6 +520,9 @@ func (t *topics) acquire(sub *subscription) {
 		t.follow(sub, othersOf(t.routed(), sub.destination))
 	case topicTraffic:
 		sub.set = obtain(t.traffic, sub.destination, t.fillTraffic)
+	case topicGateway:
+		sub.set = obtain(t.gateways, sub.destination, t.fillGateway)
+		t.follow(sub, reachOf(t.routed(), sub.destination))
 	default:
 		sub.set = newItemset() // of a newer agent: stays empty
 	}
@@ -547,6 +553,8 @@ func (t *topics) release(sub *subscription) {
 		delete(t.intentions, sub.destination)
 	case topicTraffic:
 		delete(t.traffic, sub.destination)
+	case topicGateway:
+		delete(t.gateways, sub.destination)
 	case topicAddresses:
 		t.directory.set = nil
 	case topicUpstream, topicInstances:

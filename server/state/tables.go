@@ -181,7 +181,7 @@ var tables = []anyTable{
 	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
-	Policies, Roles, JoinRules, ServicePolicies, Routes, RouteStatuses, TrafficEdits, HoldbackEnds,
+	Policies, Roles, JoinRules, ServicePolicies, Routes, Gateways, RouteStatuses, TrafficEdits, HoldbackEnds,
 }
 
 func tableOf(kind Kind) (anyTable, int) {

@@ -135,7 +135,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 29 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 31 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})
@@ -217,6 +217,7 @@ func keys(m map[string]string) map[string]bool {
 // changeAll changes every resource of testdata/all.tf as people do with meshctl.
 func changeAll(t *testing.T, api *client.Client) {
 	t.Helper()
+	const otherGateway = `"listeners":[{"name":"a","port":81,"protocol":"http"}],"sites":[{"name":"a","hosts":["*"],"service":"api"}]}`
 	const otherIssuer = `"issuer":"other","jwks":"{\"keys\":[{\"kty\":\"OKP\",\"crv\":\"Ed25519\",\"x\":\"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo\"}]}"}`
 	request := client.ApplyRequest{}
 	for _, r := range []struct {
@@ -232,6 +233,8 @@ func changeAll(t *testing.T, api *client.Client) {
 		{client.KindIntention, `{"source":"stranger","destination":"client","action":"allow"}`},
 		{client.KindIntention, `{"source":"stranger","destination":"db","action":"allow"}`},
 		{client.KindIntention, `{"source":"label:pci","destination":"api","action":"allow"}`},
+		{client.KindGateway, `{"name":"edge",` + otherGateway},
+		{client.KindGateway, `{"name":"front",` + otherGateway},
 		{client.KindLabel, `{"name":"nobody","services":["web"]}`},
 		{client.KindLabel, `{"name":"pci"}`},
 		{client.KindJWTProvider, `{"name":"sso",` + otherIssuer},

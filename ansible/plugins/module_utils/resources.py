@@ -129,7 +129,7 @@ def ref_of(kind: str, spec: dict[str, Any]) -> dict[str, Any]:
     """Return what names a resource in the API."""
     if kind == "intention":
         parts = split_name(wanted(kind, spec, "destination")) + split_source(wanted(kind, spec, "source"))
-    elif kind in ("service", "service_policy", "route", "rollout"):
+    elif kind in ("service", "service_policy", "route", "rollout", "gateway"):
         parts = [spec.get("namespace") or "default", wanted(kind, spec, "name")]
     else:
         parts = [wanted(kind, spec, "name")]

@@ -31,6 +31,7 @@ options:
       - services
       - instances
       - labels
+      - gateways
       - jwt_providers
       - intentions
       - service_policies
@@ -95,6 +96,7 @@ RESOURCES = (
     "services",
     "instances",
     "labels",
+    "gateways",
     "jwt_providers",
     "intentions",
     "service_policies",

@@ -125,7 +125,7 @@ func applyFiles(ctx context.Context, api *client.Client, req client.ApplyRequest
 		about, rest, _ := strings.Cut(*text, ": ")
 		field, _, _ := strings.Cut(rest, ": ")
 		kind, name, _ := strings.Cut(about, " ")
-		if !client.Kind(kind).IsTraffic() {
+		if k := client.Kind(kind); !k.IsTraffic() && k != client.KindGateway {
 			return
 		}
 		if i := slices.IndexFunc(resources, func(r manifest.Resource) bool { return r.Kind == kind && r.Name == name }); i >= 0 {

@@ -33,6 +33,7 @@ var views = map[client.Kind]view{
 	client.KindJoinRule:  {[]string{"NAME", "NODE", "MAY RUN"}, 0, rowOf(joinRuleRow)},
 	client.KindRoute:     {[]string{"NAME", "RULES", "FAULT ENDS", "OVERRIDE FROM", "REVISION"}, 3, rowOf(routeRow)},
 	client.KindRollout:   {[]string{"NAME", "TO", "STATE", "PERCENT", "STEP", "SINCE", "REASON", "FROM"}, 7, rowOf(rolloutRow)},
+	client.KindGateway:   {[]string{"NAME", "LISTENERS", "HOSTS", "SERVICES", "NODES", "REVISION"}, 5, rowOf(gatewayRow)},
 
 	client.KindLabel:         {[]string{"NAME", "SERVICES", "DESCRIPTION"}, 0, rowOf(labelRow)},
 	client.KindJWTProvider:   {[]string{"NAME", "ISSUER", "KEYS", "STATE", "URL", "KEY IDS"}, 4, rowOf(providerRow)},

@@ -157,6 +157,27 @@ resource "mesh_token" "full" {
   secret_wo_version = 1
 }
 
+resource "mesh_gateway" "bare" {
+  name      = "edge"
+  listeners = { http = { port = 80, protocol = "http" } }
+  sites     = { all = { hosts = ["*"], service = "web" } }
+}
+resource "mesh_gateway" "full" {
+  name         = "front"
+  listeners    = { https = { port = 443, protocol = "https", trusted_proxies = ["10.0.0.0/8"] } }
+  certificates = { shop = { cert_file = "shop.pem" } }
+  per_client   = { requests = "50/s" }
+  sites = {
+    shop = {
+      hosts       = ["shop.example.com"]
+      rules       = [{ match = { path_prefix = "/v1/" }, to = [{ service = "api" }] }]
+      access      = [{ paths = ["/v1/admin"], allow = ["192.0.2.0/24"] }]
+      hsts        = { max_age = "1h" }
+      compression = {}
+    }
+  }
+}
+
 resource "mesh_service_policy" "bare" { name = "db" }
 resource "mesh_service_policy" "full" {
   namespace          = "shop"

@@ -1,0 +1,104 @@
+package plan
+
+import (
+	"net"
+	"slices"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/proxy"
+)
+
+// gateway adds the gateway of a definition, if it asks for one: its spec and its clusters.
+func (b *builder) gateway(d catalog.Definition) {
+	if d.Gateway == nil {
+		return
+	}
+	name := d.Ref()
+	where, r := "gateway "+name.String(), records{view: b.in.View, topic: view.Gateway(name)}
+	g, done := b.gateways[name.String()]
+	data, exists := r.get("spec")
+	err := readGateway(data, &g.Spec)
+	switch {
+	case done:
+		b.problem(where, "instance %s does not run it: one instance on each host can", d.ID)
+	case b.place(d).Network != "":
+		b.problem(where, "it can't run in the network of a container: define it on the host")
+	case !b.in.View.Has(r.topic):
+		b.waiting(where, "no server has told about it yet")
+	case !exists:
+		b.problem(where, "there is no such gateway, or this node may not run %s: see meshctl get gateways", name.Short())
+	case err != nil:
+		b.problem(where, "it can't be read and serves nothing; is this agent older than the servers? %v", err)
+	default:
+		g.Source = b.identity(name)
+		if issuers, _ := r.get("issuers"); decodeStrictly(issuers, &g.Issuers) != nil {
+			g.Issuers = nil
+			b.problem(where, "its JWT providers can't be read: no token is accepted")
+		}
+		b.gateways[name.String()] = g
+		for _, u := range g.Spec.Upstreams() {
+			g.Clusters = append(g.Clusters, b.clusterFrom(r.about(u.Ref()), name, u.Ref(), u))
+			b.gateways[name.String()] = g
+		}
+	}
+}
+
+func readGateway(data []byte, into *gateway.Gateway) error {
+	*into = gateway.Gateway{}
+	if err := decodeStrictly(data, into); err != nil {
+		return err
+	}
+	return into.Validate()
+}
+
+// ofGateway reports whether a cluster came with the topic of a gateway.
+func (b *builder) ofGateway(source catalog.Name, cluster string) bool {
+	return slices.Contains(b.gateways[source.String()].Clusters, cluster)
+}
+
+// gatewayListeners comes after all other listeners: a gateway is written elsewhere, and must not take what the host needs.
+func (b *builder) gatewayListeners(definitions []catalog.Definition) {
+	done := map[catalog.Name]bool{}
+	for _, d := range definitions {
+		g, runs := b.gateways[d.Ref().String()]
+		if d.Gateway == nil || !runs || done[d.Ref()] {
+			continue
+		}
+		done[d.Ref()] = true
+		for _, spec := range g.Spec.Listeners {
+			l := proxy.Listener{Name: proxy.GatewayListener(d.Ref(), spec.Port), Kind: proxy.ListenGateway, Address: join(d.Gateway.Address, spec.Port), Source: g.Source}
+			if other := b.holderOf(l.Address); other != "" {
+				b.problem(l.Name, "%s is taken by %s: choose another port for listener %q", l.Address, other, spec.Name)
+				continue
+			}
+			b.listeners[l.Name] = l
+		}
+	}
+}
+
+// holderOf names what listens at an address of the host's network according to the plan, or returns "".
+func (b *builder) holderOf(address string) string {
+	if sharePort(address, b.in.MeshListen) {
+		return "the mesh port"
+	}
+	for _, l := range sorted(b.listeners) {
+		if l.Network == "" && sharePort(address, l.Address) {
+			return l.Name
+		}
+	}
+	for _, in := range sorted(b.inbounds) {
+		if in.Network == "" && in.Outside == nil && sharePort(address, in.Local) {
+			return "the application of " + in.Service.Name
+		}
+	}
+	return ""
+}
+
+func sharePort(a, b string) bool {
+	hostA, portA, _ := net.SplitHostPort(a)
+	hostB, portB, _ := net.SplitHostPort(b)
+	everywhere := []string{"", "0.0.0.0", "::"}
+	return portA == portB && (hostA == hostB || slices.Contains(everywhere, hostA) || slices.Contains(everywhere, hostB))
+}

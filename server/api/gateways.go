@@ -1,0 +1,104 @@
+package api
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// gateways need no right on the services that they send to: the owners of those agree by an intention.
+func gateways() collection {
+	return &table[catalog.Name, gateway.Gateway]{
+		name: client.KindGateway, table: state.Gateways, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
+		keyOf:  func(g gateway.Gateway) (catalog.Name, error) { return g.Ref(), nil },
+		status: func(s *state.Snapshot, k catalog.Name) any { return client.GatewayStatus{Nodes: gatewayNodes(s, k)} },
+		touched: func(s *state.Snapshot, c state.Change) []catalog.Name {
+			if k, ok := state.Instances.Key(c); ok {
+				if _, is := state.Gateways.Get(s, k.Service); is {
+					return []catalog.Name{k.Service}
+				}
+			}
+			return nil
+		},
+		beforeWrite: func(tx *state.Tx, _ acl.Identity, k catalog.Name, _ gateway.Gateway) ([]string, error) {
+			return nil, exists(tx, "namespace", k.Namespace)
+		},
+	}
+}
+
+func gatewayNodes(s *state.Snapshot, name catalog.Name) (nodes []string) {
+	for key := range s.InstancesOf(name) {
+		nodes = append(nodes, key.Node)
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
+}
+
+// reviewGateways checks gateways against what the whole transaction leaves.
+func (t *transaction) reviewGateways() error {
+	for n, c := range t.result.Changes {
+		if written, ok := t.written[n].(*spec[catalog.Name, gateway.Gateway]); ok {
+			if err := t.reviewGateway(written.value); err != nil {
+				return err
+			}
+		}
+		if c.Kind != client.KindJWTProvider || c.Change != client.ChangeDeleted {
+			continue
+		}
+		for name := range state.Gateways.All(t.tx) {
+			if rec, _ := state.Gateways.Get(t.tx, name); slices.Contains(rec.Value.Providers(), c.Name) {
+				return &client.Error{
+					Code: client.CodeConflict, Message: fmt.Sprintf("%s %s is still used by a gateway", c.Kind, c.Name),
+					Next: "change that first, or in the same apply: see meshctl get gateways -A -o yaml",
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (t *transaction) reviewGateway(g gateway.Gateway) error {
+	own := g.Ref()
+	warn := func(format string, args ...any) {
+		t.result.Warnings = append(t.result.Warnings, "gateway "+own.Short()+": "+fmt.Sprintf(format, args...))
+	}
+	for _, name := range g.Providers() {
+		if _, ok := state.JWTProviders.Get(t.tx, name); !ok {
+			return badField("jwt.provider", "gateway %s names the jwt_provider %s, which does not exist: create it first, or in the same apply", own.Short(), name)
+		}
+	}
+	if len(gatewayNodes(t.tx.Snapshot(), own)) == 0 {
+		warn("no host runs it yet: give one a service %q with a block gateway {}", own.Name)
+	}
+	// The other warnings tell about services and their intentions.
+	services := g.Services()
+	if slices.ContainsFunc(services, func(n catalog.Name) bool {
+		return !t.call.may(acl.Read, acl.Service, serviceScope(n)) || !t.call.may(acl.Read, acl.Intention, serviceScope(n))
+	}) {
+		return nil
+	}
+	for _, f := range g.Review(state.Specs(t.tx.Peek())) {
+		warn("%v", f)
+	}
+	all, domain := t.intentionsAfter(), t.api.cfg.Info.TrustDomain
+	for _, to := range services {
+		var covering []intentions.Intention
+		for key, i := range all {
+			if key.CoversDestination(to) {
+				covering = append(covering, i)
+			}
+		}
+		policy, err := state.Facts(t.tx.Peek(), to.Namespace, covering...).Compile(domain, to, covering)
+		if err == nil && !policy.MayAllow(spiffe.Service(domain, own.Namespace, own.Name)) {
+			warn("no intention lets it call %[2]s: run meshctl intention allow %[1]s %[2]s", own.Short(), to.Short())
+		}
+	}
+	return nil
+}

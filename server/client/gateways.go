@@ -1,0 +1,21 @@
+package client
+
+import "github.com/meshd/meshd/catalog/gateway"
+
+// KindGateway is a way into the mesh. Its spec is a gateway.Gateway, its status a GatewayStatus.
+const KindGateway Kind = "gateway"
+
+// GatewayStatus is what the mesh knows of a gateway.
+type GatewayStatus struct {
+	// Nodes have an instance of its service.
+	Nodes []string `json:"nodes,omitempty"`
+}
+
+func gatewayForm() *Form {
+	f := formOf([]string{"name"}, func(g gateway.Gateway) (gateway.Gateway, []string) {
+		g.Namespace = g.Ref().Namespace
+		return g, []string{g.Namespace, g.Name}
+	})
+	f.Elements = map[string]string{"listener": "listeners", "site": "sites", "certificate": "certificates"}
+	return f
+}

@@ -1,0 +1,75 @@
+package rpc
+
+import (
+	"bytes"
+	"encoding/json"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/state"
+)
+
+// The topic gateway has the spec, its JWT providers, and the items of all services that it
+// reaches. So a site and the instances that it names arrive in one batch.
+const (
+	topicGateway = "gateway"
+	itemIssuers  = "issuers"
+)
+
+// reachOf returns the services that a gateway names, and those that their routes name, sorted.
+func reachOf(s *state.Snapshot, name catalog.Name) (all []catalog.Name) {
+	rec, _ := state.Gateways.Get(s, name)
+	for _, service := range rec.Value.Services() {
+		all = append(append(all, service), othersOf(s, service)...)
+	}
+	slices.SortFunc(all, catalog.Name.Compare)
+	return slices.Compact(all)
+}
+
+func (t *topics) fillGateway(name catalog.Name) {
+	set := t.gateways[name]
+	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
+		rec, ok := state.Gateways.Get(t.routed(), name)
+		if !ok {
+			return
+		}
+		put(itemSpec, rec.Raw, rec.Revision)
+		issuers := map[string]intentions.Issuer{}
+		for _, provider := range rec.Value.Providers() {
+			issuers[provider] = state.JWTIssuer(t.snapshot, provider)
+		}
+		raw, err := json.Marshal(issuers)
+		if err != nil {
+			raw = unreadable
+		}
+		revision := t.revision()
+		if shown := set.get(itemIssuers); shown != nil && bytes.Equal(shown.json, raw) {
+			revision = min(revision, shown.revision)
+		}
+		put(itemIssuers, raw, revision)
+	})
+}
+
+// syncGateways applies changes of gateways, of routes, and of JWT providers. A mesh has few
+// gateways, so all are compared. mu is held.
+func (t *topics) syncGateways() {
+	for name, set := range t.gateways {
+		t.fillGateway(name)
+		reach := reachOf(t.routed(), name)
+		for sub := range set.subs {
+			if t.follow(sub, reach); sub.visibility == visibilityUnset {
+				sub.stream.mark(sub)
+			}
+		}
+	}
+}
+
+// gatewayAdds returns the services that a running gateway reaches now, and didn't in old.
+func (t *topics) gatewayAdds(old *state.Snapshot, name catalog.Name) []catalog.Name {
+	if t.gateways[name] == nil {
+		return nil
+	}
+	known := reachOf(old, name)
+	return slices.DeleteFunc(reachOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })
+}

@@ -1,0 +1,15 @@
+package state
+
+import (
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
+)
+
+// gatewayLevel is the feature level of gateways.
+const gatewayLevel = 4
+
+// Gateways has each gateway under the name of its service.
+var Gateways = &Table[catalog.Name, gateway.Gateway]{
+	kind: "gateway", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, gateway.Gateway],
+	level: func(gateway.Gateway) int { return gatewayLevel },
+}
