@@ -6,8 +6,10 @@ import (
 	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 )
@@ -52,4 +54,26 @@ func Hash(value any) string {
 func Certifies(cert *x509.Certificate, key crypto.Signer) bool {
 	public, ok := key.Public().(interface{ Equal(crypto.PublicKey) bool })
 	return ok && public.Equal(cert.PublicKey)
+}
+
+// ChainFor returns certificates as a Pair has them: the one for the key first, and each once. Of several for the key, which an
+// appended renewal leaves, it takes the one that ends last.
+func ChainFor(certs []*x509.Certificate, key crypto.Signer) (chain [][]byte, leaf *x509.Certificate, err error) {
+	for i, cert := range certs {
+		switch {
+		case slices.ContainsFunc(certs[:i], cert.Equal):
+		case !Certifies(cert, key):
+			chain = append(chain, cert.Raw)
+		case leaf == nil || cert.NotAfter.After(leaf.NotAfter):
+			leaf = cert
+		}
+	}
+	if leaf == nil {
+		return nil, nil, errors.New("the key does not belong to the certificate")
+	}
+	chain = slices.Insert(chain, 0, leaf.Raw)
+	if size := len(slices.Concat(chain...)); size > MaxChain {
+		return nil, nil, fmt.Errorf("the chain has %d bytes, at most %d are allowed: leave out the roots", size, MaxChain)
+	}
+	return chain, leaf, nil
 }

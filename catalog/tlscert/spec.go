@@ -126,7 +126,7 @@ func checkFile(path string) error {
 func (a ACME) validate() error {
 	var p catalog.Problems
 	if a.Issuer == "" {
-		p.Add("issuer", "missing: write the name of an acme_issuer in the configuration of the servers")
+		p.Add("issuer", "missing: write the name of one of acme_issuers in the configuration of the servers")
 	} else {
 		p.Under("issuer", catalog.CheckLabel(a.Issuer))
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -60,9 +61,10 @@ func run(cfg config) (code int, err error) {
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {
 		return 0, err
 	}
+	certificates := new(certstore.Store)
 	p.plane = dataplane.New(dataplane.Config{
 		Deliver: feed.Deliver(cfg.feed),
-		Log:     p.log, Registerer: registry, StateDir: cfg.state,
+		Log:     p.log, Registerer: registry, StateDir: cfg.state, Certificates: certificates,
 		Want: feed.Want(cfg.feed),
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
@@ -75,6 +77,7 @@ func run(cfg config) (code int, err error) {
 	client := feed.ClientConfig{
 		Socket: cfg.feed, Proxy: cfg.id, Version: release.Version(version), FeatureLevel: catalog.FeatureLevel, Log: p.log,
 		Cache: cache, Watcher: p.plane, Restart: p.replaceLater, Leaving: p.plane.Leaving, RateLimits: p.plane.RateLimits(),
+		Certificates: certificates,
 	}
 	if cfg.successor {
 		if p.predecessor, err = meetPredecessor(); err != nil {

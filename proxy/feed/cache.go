@@ -50,7 +50,7 @@ func (d *DiskCache) CheckMode() error {
 	if err := os.MkdirAll(d.dir, 0o700); err != nil {
 		return fmt.Errorf("make the state directory: %w", err)
 	}
-	for _, path := range []string{d.dir, d.path(planFile), d.path(keysFile)} {
+	for _, path := range []string{d.dir, d.path(planFile), d.path(keysFile), d.path(certificatesFile)} {
 		stat := os.Lstat
 		if path == d.dir { // it may be a link: systemd makes one for a dynamic user
 			stat = os.Stat

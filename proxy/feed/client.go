@@ -20,7 +20,9 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/ratelimit"
 )
 
@@ -86,6 +88,8 @@ type ClientConfig struct {
 	Restart func(done func(pid int, err error))
 	// RateLimits get their shares from the agent; nil: there are none.
 	RateLimits *ratelimit.Set
+	// Certificates gets those of gateways; nil takes none.
+	Certificates *certstore.Store
 	// AloneAfter is how long to wait for an agent's plan before the plan on disk is used; 250 ms.
 	AloneAfter time.Duration
 }
@@ -118,6 +122,9 @@ type Client struct {
 	answering map[uint64]context.CancelFunc
 	pieces    chan Answer
 	answers   sync.WaitGroup
+	// certificates is the hash of those in force; arriving collects the frames of the next ones.
+	certificates string
+	arriving     []tlscert.Bundle
 }
 
 type clientKey struct {
@@ -175,6 +182,7 @@ func (c *Client) Run(ctx context.Context, h Handler) error {
 		}
 		c.loadCache(ctx)
 	}
+	c.loadCertificates(ctx)
 	defer c.closeSockets()
 	events := make(chan event)
 	// The connection outlives the loop, which sends the last frame.
@@ -332,11 +340,11 @@ func (c *Client) readSession(ctx context.Context, events chan<- event) error {
 
 // attached greets the agent.
 func (c *Client) attached(ctx context.Context, conn *conn) {
-	c.conn, c.pending = conn, nil
+	c.conn, c.pending, c.arriving = conn, nil, nil
 	hello := Hello{
 		Proxy: c.cfg.Proxy, Session: c.session, PID: os.Getpid(), Version: c.cfg.Version, FeatureLevel: c.cfg.FeatureLevel,
 		State: c.now(), Parts: map[string]string{}, Keys: map[string]string{}, Applied: c.config.Position,
-		Watches: true, Restarts: true,
+		Watches: true, Restarts: true, Certificates: c.certificates,
 	}
 	for key, p := range c.parts {
 		hello.Parts[key] = p.Hash
@@ -408,6 +416,8 @@ func (c *Client) frame(ctx context.Context, h Handler, ev event) {
 			c.answer(ctx, Applied{Refused: err.Error()})
 		}
 		c.saveKeys(ctx)
+	case f.Certificates != nil:
+		c.takeCertificates(ctx, f.Certificates)
 	case f.Sockets != nil:
 		c.takeSockets(f.Sockets, ev.files)
 		if c.running {

@@ -64,6 +64,8 @@ type Frame struct {
 	Wanted    *Wanted          `json:"wanted,omitempty"`    // the answer to that
 	Step      *Step            `json:"step,omitempty"`      // both ways, on a TakeoverConn only
 	Counters  *Counters        `json:"counters,omitempty"`  // on a TakeoverConn only
+
+	Certificates *Certificates `json:"certificates,omitempty"` // both ways
 }
 
 // Is reports whether the frame is a Step to a stage.
@@ -81,6 +83,8 @@ type Hello struct {
 	Parts map[string]string `json:"parts,omitempty"`
 	// Keys are the hashes, by identity, of the chains that the proxy has.
 	Keys map[string]string `json:"keys,omitempty"`
+	// Certificates is the hash of the gateways' certificates that the proxy has; "" if it takes none.
+	Certificates string `json:"certificates,omitempty"`
 	// Applied is the position of the plan in force.
 	Applied catalog.Position `json:"applied"`
 	// Watches and Restarts say that the proxy answers queries and can replace itself. Every released version does; its agent asks only

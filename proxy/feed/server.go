@@ -69,6 +69,7 @@ type wanted struct {
 	keys     map[spiffe.ID]heldKey
 	// passed are the sockets of SetSockets; offered are those that the proxy has opened itself and passed to the agent.
 	passed, offered map[string]heldSocket
+	certificates    bundleSet
 }
 
 type heldKey struct {

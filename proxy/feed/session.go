@@ -38,6 +38,8 @@ type session struct {
 	queue   []Frame
 	keys    map[spiffe.ID]string
 	sockets map[string]uint64 // name to cookie
+	// certificatesSent and certificatesServed are hashes, as in Hello.
+	certificatesSent, certificatesServed string
 }
 
 // enqueue sends a frame before anything else that the process lacks. Server.mu is held.
@@ -122,7 +124,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 		return nil, fmt.Errorf("admit proxy %s: %w", h.Proxy, err)
 	}
 	sess := &session{
-		conn: c, dirty: make(chan struct{}, 1), stateWanted: h.State,
+		conn: c, dirty: make(chan struct{}, 1), stateWanted: h.State, certificatesSent: h.Certificates, certificatesServed: h.Certificates,
 		parts: maps.Clone(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{},
 		status: ProxyStatus{
 			Proxy: h.Proxy, Session: h.Session, PID: h.PID, UID: uid, Version: h.Version, FeatureLevel: h.FeatureLevel,
@@ -165,6 +167,8 @@ func (s *Server) receive(sess *session) error {
 		switch {
 		case f.Applied != nil:
 			s.applied(sess, f.Applied)
+		case f.Certificates != nil:
+			s.certificatesServed(sess, f.Certificates)
 		case f.Sockets != nil:
 			s.offered(sess, f.Sockets, files)
 		case f.State != nil:
@@ -294,6 +298,10 @@ func (s *Server) lacking(sess *session) (Frame, []*os.File, error) {
 	}
 	if put := w.lackingKeys(sess); len(put) > 0 {
 		return Frame{Keys: &Keys{Put: put}}, nil, nil
+	}
+	if frames := w.lackingCertificates(sess); len(frames) > 0 {
+		sess.queue = frames[1:]
+		return frames[0], nil, nil
 	}
 	if names, files, err := w.lackingSockets(sess); err != nil || len(names) > 0 {
 		return Frame{Sockets: &Sockets{Names: names}}, files, err

@@ -176,6 +176,7 @@ func byName[V any](kind Kind) *Table[string, V] {
 var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
+	ACMEAccounts, ACMECertificates, ServedCertificates,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	WantedRanges, AddressPools, VirtualAddresses,

@@ -1,0 +1,95 @@
+package tlscert
+
+import (
+	"crypto/x509"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// MaxChain bounds the DER of one chain, so that all certificates of a gateway fit one frame of the proxy's feed.
+	MaxChain = 24 << 10
+	// shownHosts and maxError keep the Report of a full gateway within one transaction of the store.
+	shownHosts = 5
+	maxError   = 600
+)
+
+// Deliveries is what the servers give a host, by gateway, in the order of each one's spec.
+type Deliveries map[catalog.Name][]Delivery
+
+// Delivery is one certificate as a host gets it.
+type Delivery struct {
+	Spec Spec `json:"spec"`
+	// Pair is nil for files, which the host reads itself, and until the first order is through.
+	Pair       *Pair       `json:"pair,omitempty"`
+	Challenges []Challenge `json:"challenges,omitempty"`
+}
+
+// Report is what the proxy of one host serves for one gateway, by the name of the certificate.
+type Report map[string]Served
+
+// Served is one certificate on one host.
+type Served struct {
+	// Leaf is zero if there is none.
+	Leaf Leaf `json:"leaf,omitzero"`
+	// Error says why its files are not in use as they are now.
+	Error string `json:"error,omitempty"`
+	// Challenges is the Hash of those that the proxy answers; "" for none.
+	Challenges string `json:"challenges,omitempty"`
+}
+
+// Leaf is what people want to know of a certificate.
+type Leaf struct {
+	// Serial is hexadecimal.
+	Serial string `json:"serial"`
+	// Hosts are its first five DNS names.
+	Hosts     []string  `json:"hosts,omitempty"`
+	NotBefore time.Time `json:"not_before"`
+	NotAfter  time.Time `json:"not_after"`
+}
+
+// Describe returns the Leaf of a chain, or the zero Leaf if it can't be read.
+func Describe(chain [][]byte) Leaf {
+	if len(chain) == 0 {
+		return Leaf{}
+	}
+	cert, err := x509.ParseCertificate(chain[0])
+	if err != nil {
+		return Leaf{}
+	}
+	return Leaf{Serial: cert.SerialNumber.Text(16), Hosts: cert.DNSNames, NotBefore: cert.NotBefore, NotAfter: cert.NotAfter}.trim()
+}
+
+// Lifetime is for how long it is valid in all.
+func (l Leaf) Lifetime() time.Duration { return l.NotAfter.Sub(l.NotBefore) }
+
+func (l Leaf) trim() Leaf {
+	l.Serial, l.Hosts = line(l.Serial, 64), slices.Clone(l.Hosts[:min(len(l.Hosts), shownHosts)])
+	for i, host := range l.Hosts {
+		l.Hosts[i] = line(host, maxHost)
+	}
+	return l
+}
+
+// Trim returns what is kept of a host's report: the certificates that the gateway has, in bounded and printable texts.
+func (r Report) Trim(specs []Spec) Report {
+	out := Report{}
+	for _, spec := range specs {
+		if s, ok := r[spec.Name]; ok {
+			out[spec.Name] = Served{Leaf: s.Leaf.trim(), Error: ErrorText(s.Error), Challenges: line(s.Challenges, 32)}
+		}
+	}
+	return out
+}
+
+// ErrorText returns an error that others have had a hand in as one printable line of bounded length.
+func ErrorText(text string) string { return line(text, maxError) }
+
+func line(text string, limit int) string {
+	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }), " ")
+	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
+}

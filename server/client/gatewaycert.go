@@ -1,0 +1,71 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
+)
+
+// The states of a GatewayCertificate.
+const (
+	CertificateValid    = "valid"
+	CertificatePending  = "pending"  // it is being ordered, or has not reached all hosts
+	CertificateFailing  = "failing"  // it is served, but its renewal or its newest files fail
+	CertificateExpiring = "expiring" // it should have been replaced by now
+	CertificateExpired  = "expired"
+	CertificateMissing  = "missing" // the first order has failed, or a host has never had good files
+)
+
+// GatewayCertificates is the answer of GET /v1/gateway-certificates.
+type GatewayCertificates struct {
+	Certificates []GatewayCertificate `json:"certificates"`
+}
+
+// A GatewayCertificate is the state of one certificate of a gateway.
+type GatewayCertificate struct {
+	// Gateway is "namespace/name".
+	Gateway string `json:"gateway"`
+	Name    string `json:"name"`
+	// Issuer is "" for a certificate from files.
+	Issuer string   `json:"issuer,omitempty"`
+	Hosts  []string `json:"hosts,omitempty"`
+	State  string   `json:"state"`
+	// Error says why the last order has failed, or what is wrong with the files of a host.
+	Error string `json:"error,omitempty"`
+	// Leaf is the one that ends first of those that the servers and the hosts have.
+	Leaf tlscert.Leaf `json:"leaf,omitzero"`
+	// NextOrder is when it is renewed, or tried again after Failures in a row.
+	NextOrder time.Time `json:"next_order,omitzero"`
+	Failures  int       `json:"failures,omitempty"`
+	// Nodes are the gateway's hosts that are in touch.
+	Nodes []NodeCertificate `json:"nodes,omitempty"`
+}
+
+// A NodeCertificate is what one host of a gateway serves.
+type NodeCertificate struct {
+	Node string       `json:"node"`
+	Leaf tlscert.Leaf `json:"leaf,omitzero"`
+	// Current says that it is the newest that was issued, or what the files hold now.
+	Current bool   `json:"current"`
+	Error   string `json:"error,omitempty"`
+}
+
+// RenewRequest is the body of POST /v1/gateways/{namespace}/{name}/renew.
+type RenewRequest struct {
+	Certificate string `json:"certificate"`
+}
+
+// GatewayCertificates returns those of the gateways that the caller may read.
+func (c *Client) GatewayCertificates(ctx context.Context) (GatewayCertificates, error) {
+	return do[GatewayCertificates](ctx, c, http.MethodGet, "/v1/gateway-certificates", nil)
+}
+
+// RenewGatewayCertificate has a certificate ordered now, with a new key. It does not wait for the order.
+func (c *Client) RenewGatewayCertificate(ctx context.Context, gateway catalog.Name, certificate string) (Result, error) {
+	path := "/v1/gateways/" + url.PathEscape(gateway.Namespace) + "/" + url.PathEscape(gateway.Name) + "/renew"
+	return do[Result](ctx, c, http.MethodPost, path, RenewRequest{Certificate: certificate})
+}
