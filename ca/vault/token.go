@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
+	"strings"
+	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/external"
@@ -65,11 +68,29 @@ func (b *Backend) call(ctx context.Context, path string, in, out any) error {
 	return b.callAs(ctx, *b.session.Load(), path, in, out)
 }
 
+// retryRefused is the pause before a refused secret ID is sent again. By default, Vault locks a role out for 15 minutes after five
+// failures, and forgets them only after 15 quiet minutes. That hits every server, also those with a good secret ID.
+const retryRefused = time.Hour
+
+// refusal is Vault's answer to one version of secret_id_file.
+type refusal struct {
+	secret      string
+	written, at time.Time
+	err         error
+}
+
 func (b *Backend) login(ctx context.Context) error {
 	role := b.config.AppRole
 	secret, err := pemfile.Secret(role.SecretIDFile)
 	if err != nil {
 		return fmt.Errorf("%w: vault.approle.secret_id_file: %w", ca.ErrIssuer, err)
+	}
+	var written time.Time
+	if file, err := os.Stat(role.SecretIDFile); err == nil {
+		written = file.ModTime()
+	}
+	if r := b.refused; r.secret == secret && r.written.Equal(written) && time.Since(r.at) < retryRefused {
+		return r.err
 	}
 	var answer struct {
 		Auth struct {
@@ -77,11 +98,16 @@ func (b *Backend) login(ctx context.Context) error {
 		} `json:"auth"`
 	}
 	err = b.callAs(ctx, "", "auth/"+role.Mount+"/login", map[string]string{"role_id": role.RoleID, "secret_id": secret}, &answer)
-	switch {
+	// Refusals are not wrapped: their status says nothing about the call that needed the login.
+	switch status := external.Status(err); {
 	case err == nil:
 		b.session.Store(&answer.Auth.Token)
-	case external.Status(err) != 0 && !errors.Is(err, ca.ErrUnavailable):
-		// Not wrapped: the status says nothing about the call that needed the login.
+	case status == http.StatusBadRequest && strings.Contains(strings.ToLower(err.Error()), "secret id"):
+		err = fmt.Errorf("%w: %s; check role_id and secret_id_file, and write or touch that file for another try", ca.ErrIssuer, err.Error())
+		b.refused = refusal{secret: secret, written: written, at: time.Now(), err: err}
+	case status == http.StatusForbidden:
+		return fmt.Errorf("%w: %s; check approle.mount, and whether the role is locked out: vault read sys/locked-users", ca.ErrIssuer, err.Error())
+	case status != 0 && !errors.Is(err, ca.ErrUnavailable):
 		return fmt.Errorf("%w: %s; check role_id and secret_id_file", ca.ErrIssuer, err.Error())
 	}
 	return err

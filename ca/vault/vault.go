@@ -50,6 +50,7 @@ type Backend struct {
 	client  *external.Client
 	session atomic.Pointer[string] // the token of the last login
 	logins  singleflight.Group
+	refused refusal // only under logins
 }
 
 // New returns a backend.
