@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"net/http"
 	"slices"
@@ -26,7 +27,7 @@ import (
 const (
 	// keepKeys is how long an issuer's keys are good without asking again.
 	keepKeys = 10 * time.Minute
-	// askAgain is how often they are asked for because a token names another key.
+	// askAgain is how often they are asked for because a host's token fits none of them.
 	askAgain = 10 * time.Second
 	maxKeys  = 1 << 20
 	maxDepth = 4
@@ -46,11 +47,37 @@ func (c *Checker) payload(ctx context.Context, from source, token string) ([]byt
 	if err != nil {
 		return nil, fmt.Errorf("it is no signed JWT of a public key: %w", err)
 	}
-	kid := signed.Signatures[0].Header.KeyID
-	keys, err := c.keysFor(ctx, from, kid)
-	if err != nil {
-		return nil, err
+	if from.inline != "" {
+		keys, err := parseKeys([]byte(from.inline))
+		if err != nil {
+			return nil, fmt.Errorf("the keys in the rule: %w", err)
+		}
+		return signedBy(signed, keys)
 	}
+	c.mu.Lock()
+	have := c.keys[from]
+	c.mu.Unlock()
+	// The ID doesn't tell whether a key is new: issuers leave it out, or use it again.
+	payload, unfit := signedBy(signed, have.keys)
+	if age := c.now().Sub(have.asked); unfit == nil && age < keepKeys || !from.direct && age < askAgain {
+		return payload, unfit
+	}
+	keys, err := from.fetch(ctx)
+	switch {
+	case err != nil && unfit == nil:
+		return payload, nil // an issuer that is away for a while keeps nobody out
+	case err != nil:
+		return nil, fmt.Errorf("%w: keys of %s: %w", ErrAway, cmp.Or(from.url, from.nomad.Address), err)
+	}
+	c.mu.Lock()
+	c.keys[from] = keySet{keys: keys, asked: c.now()}
+	c.mu.Unlock()
+	return signedBy(signed, keys)
+}
+
+// signedBy returns the payload of a token that one of the keys has signed.
+func signedBy(signed *jose.JSONWebSignature, keys jose.JSONWebKeySet) ([]byte, error) {
+	kid := signed.Signatures[0].Header.KeyID
 	candidates := keys.Keys
 	if kid != "" {
 		candidates = keys.Key(kid)
@@ -71,7 +98,7 @@ func (c *Checker) payload(ctx context.Context, from source, token string) ([]byt
 
 // IDToken is JWT for a token that the server has fetched from an OIDC provider itself. Nobody else gets it, so it may live long.
 func (c *Checker) IDToken(ctx context.Context, rule catalog.JWTProof, token string) (catalog.Claims, error) {
-	payload, err := c.payload(ctx, source{url: rule.JWKSURL, roots: rule.CAPEM}, token)
+	payload, err := c.payload(ctx, source{url: rule.JWKSURL, roots: rule.CAPEM, direct: true}, token)
 	if err != nil {
 		return nil, err
 	}
@@ -157,42 +184,13 @@ type source struct {
 	inline     string
 	url, roots string
 	nomad      Nomad
+	// direct says that the tokens come from the issuer itself, so no stranger can cause a fetch.
+	direct bool
 }
 
 type keySet struct {
 	keys  jose.JSONWebKeySet
 	asked time.Time
-}
-
-// keysFor returns the issuer's keys, newly asked for if they are old or lack the given one.
-func (c *Checker) keysFor(ctx context.Context, from source, kid string) (*jose.JSONWebKeySet, error) {
-	if from.inline != "" {
-		keys, err := parseKeys([]byte(from.inline))
-		if err != nil {
-			return nil, fmt.Errorf("the keys in the rule: %w", err)
-		}
-		return &keys, nil
-	}
-	c.mu.Lock()
-	have := c.keys[from]
-	c.mu.Unlock()
-	if have != nil {
-		age := c.now().Sub(have.asked)
-		if age < askAgain || age < keepKeys && (kid == "" || len(have.keys.Key(kid)) > 0) {
-			return &have.keys, nil
-		}
-	}
-	keys, err := from.fetch(ctx)
-	if err != nil {
-		if have != nil && len(have.keys.Key(kid)) > 0 {
-			return &have.keys, nil // an issuer that is away for a while keeps nobody out
-		}
-		return nil, fmt.Errorf("%w: keys of %s: %w", ErrAway, cmp.Or(from.url, from.nomad.Address), err)
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.keys[from] = &keySet{keys: keys, asked: c.now()}
-	return &keys, nil
 }
 
 func (s source) fetch(ctx context.Context) (keys jose.JSONWebKeySet, err error) {
@@ -227,7 +225,7 @@ func parseKeys(data []byte) (keys jose.JSONWebKeySet, err error) {
 	}
 	for _, raw := range set.Keys {
 		var key jose.JSONWebKey
-		if err = json.Unmarshal(raw, &key); err == nil {
+		if err = json.Unmarshal(withoutCertificates(raw), &key); err == nil {
 			keys.Keys = append(keys.Keys, key)
 		}
 	}
@@ -235,4 +233,15 @@ func parseKeys(data []byte) (keys jose.JSONWebKeySet, err error) {
 		return keys, fmt.Errorf("it has no key that can be read: %w", err)
 	}
 	return keys, nil
+}
+
+// withoutCertificates removes the members about X.509 from a key. No check uses them, and go-jose
+// refuses a good key if they are malformed.
+func withoutCertificates(key json.RawMessage) json.RawMessage {
+	var members map[string]json.RawMessage
+	if json.Unmarshal(key, &members) == nil {
+		maps.DeleteFunc(members, func(name string, _ json.RawMessage) bool { return strings.HasPrefix(name, "x5") })
+		key, _ = json.Marshal(members) // it was JSON before
+	}
+	return key
 }

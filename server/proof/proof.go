@@ -50,13 +50,13 @@ type Verified struct {
 // Checker checks proofs. It keeps the keys of issuers. It is safe for concurrent use.
 type Checker struct {
 	mu   sync.Mutex
-	keys map[source]*keySet
+	keys map[source]keySet
 	now  func() time.Time
 }
 
 // New returns a Checker.
 func New() *Checker {
-	return &Checker{keys: map[source]*keySet{}, now: time.Now}
+	return &Checker{keys: map[source]keySet{}, now: time.Now}
 }
 
 // Certificate checks that the bearer of a chain, DER and leaf first, signed the binding.

@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -166,5 +167,33 @@ func TestValidateNomads(t *testing.T) {
 	}
 	if diff := cmp.Diff([]string{"nomad[1].name", "nomad[1].token_file", "nomad[2].name", "nomad[2].address", "nomad[2].key_file"}, got); diff != "" {
 		t.Error(diff)
+	}
+}
+
+func TestTheIssuerChangesItsKey(t *testing.T) {
+	t.Parallel()
+	var keys atomic.Pointer[string]
+	var fetches atomic.Int32
+	standIn := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fetches.Add(1)
+		_, _ = w.Write([]byte(strings.Replace(*keys.Load(), `"kty"`, `"x5t":"AB:CD","kty"`, 1)))
+	}))
+	defer standIn.Close()
+	rule := catalog.JWTProof{Audience: "mesh", JWKSURL: standIn.URL, CAPEM: prooftest.Signer{Cert: standIn.Certificate()}.PEM()}
+	claims := prooftest.Claims{"aud": "mesh", "exp": time.Now().Add(time.Hour).Unix()}
+	checker, old, current := proof.New(), prooftest.NewSigner("", nil), prooftest.NewSigner("", nil)
+	for i, id := range []string{"one", "two", "two", ""} {
+		old, current = current, old
+		current.KeyID = id
+		keys.Store(new(current.JWKS()))
+		if _, err := checker.IDToken(t.Context(), rule, current.JWT(claims)); err != nil {
+			t.Errorf("key %d: %v", i, err)
+		}
+	}
+	fetches.Store(0)
+	for range 3 {
+		if _, err := checker.JWT(t.Context(), rule, old.JWT(claims)); err == nil || fetches.Load() != 1 {
+			t.Errorf("a host with the old key: %v, after %d fetches", err, fetches.Load())
+		}
 	}
 }
