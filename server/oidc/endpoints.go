@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -70,6 +71,8 @@ func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
 	return e, nil
 }
 
+var errUnauthorized = errors.New("HTTP status 401")
+
 // refusal is an error answer of OAuth (RFC 6749, section 5.2).
 type refusal struct {
 	Code        string `json:"error"`
@@ -123,6 +126,9 @@ func (e *endpoints) call(ctx context.Context, address, authorization string, for
 	if resp.StatusCode != http.StatusOK {
 		if refused := new(refusal); answer.Decode(refused) == nil && refused.Code != "" {
 			return fmt.Errorf("%s: %w", address, refused)
+		}
+		if resp.StatusCode == http.StatusUnauthorized {
+			return fmt.Errorf("%s: %w", address, errUnauthorized)
 		}
 		return fmt.Errorf("%s: HTTP status %d", address, resp.StatusCode)
 	}

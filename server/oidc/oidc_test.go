@@ -1,6 +1,8 @@
 package oidc_test
 
 import (
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -8,6 +10,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/oidc/oidctest"
+	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 func TestMistakesInTheConfiguration(t *testing.T) {
@@ -50,4 +53,28 @@ func TestOneAddressKeepsNobodyOut(t *testing.T) {
 			t.Errorf("%d of the flood were admitted, and the person got %v", admitted, err)
 		}
 	})
+}
+
+func TestWithoutUserInfo(t *testing.T) {
+	provider, err := oidctest.Start(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer provider.Close()
+	p, verifier := oidc.New(provider.Config), strings.Repeat("v", 43)
+	for _, row := range []struct {
+		status        int
+		missing, name string
+	}{{401, "email", "u-1"}, {401, "groups", ""}, {503, "email", ""}} {
+		provider.FailUserInfo(row.status)
+		provider.Issue(func(c prooftest.Claims) string { return provider.Signer.JWT(c.With(row.missing, nil)) })
+		prompt, err := p.StartDevice(t.Context(), client.LoginStart{CodeChallenge: client.CodeChallenge(verifier)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		provider.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, prompt.URL, nil))
+		if person, err := p.Finish(t.Context(), client.LoginGrant{DeviceCode: prompt.DeviceCode, CodeVerifier: verifier}); person.Name != row.name {
+			t.Errorf("%+v: %+v, %v", row, person, err)
+		}
+	}
 }

@@ -42,7 +42,7 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 	groups := cmp.Or(p.config.GroupsClaim, "groups")
 	person := Person{Name: p.name(claims), Subject: single(claims, "sub"), Groups: claims[groups]}
 	if (person.Name == "" || person.Groups == nil) && e.UserInfo != "" { // many providers keep their ID tokens small
-		more, err := e.userInfo(ctx, t.Access, person.Subject)
+		more, err := e.userInfo(ctx, t.Access, person)
 		if err != nil {
 			return Person{}, err
 		}
@@ -59,13 +59,19 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 	return person, nil
 }
 
-func (e *endpoints) userInfo(ctx context.Context, accessToken, subject string) (catalog.Claims, error) {
+// userInfo returns no claims if only the name is missing and the endpoint is closed to this client, as that of AD FS is. An outage
+// stays an error, so that a person has the same name at each login.
+func (e *endpoints) userInfo(ctx context.Context, accessToken string, known Person) (catalog.Claims, error) {
 	var raw json.RawMessage
 	if err := e.call(ctx, e.UserInfo, "Bearer "+accessToken, nil, &raw); err != nil {
+		r, _ := errors.AsType[*refusal](err)
+		if known.Groups != nil && (errors.Is(err, errUnauthorized) || r != nil && r.Code == "invalid_token") {
+			return catalog.Claims{}, nil
+		}
 		return nil, unavailable(err)
 	}
 	claims, err := proof.ParseClaims(raw)
-	if err != nil || single(claims, "sub") != subject {
+	if err != nil || single(claims, "sub") != known.Subject {
 		return nil, refused("the provider's userinfo is not about the subject of the ID token")
 	}
 	return claims, nil

@@ -34,9 +34,10 @@ type StandIn struct {
 	Config *oidc.Config
 	Signer prooftest.Signer
 
-	mu     sync.Mutex
-	issue  func(prooftest.Claims) string
-	grants map[string]url.Values // the parameters that began each open login
+	mu             sync.Mutex
+	userInfoStatus int
+	issue          func(prooftest.Claims) string
+	grants         map[string]url.Values // the parameters that began each open login
 }
 
 // Start starts one, and writes the files of its Config to dir. Close it.
@@ -59,6 +60,13 @@ func (s *StandIn) Issue(issue func(prooftest.Claims) string) {
 	s.issue = issue
 }
 
+// FailUserInfo makes the userinfo endpoint answer with a status and no body from now on.
+func (s *StandIn) FailUserInfo(status int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.userInfoStatus = status
+}
+
 type object = prooftest.Claims
 
 func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -76,6 +84,10 @@ func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "/keys":
 		_ = json.Unmarshal([]byte(s.Signer.JWKS()), &answer) // our own JSON
 	case "/userinfo":
+		if s.userInfoStatus != 0 {
+			w.WriteHeader(s.userInfoStatus)
+			return
+		}
 		answer = object{"sub": "u-1", "groups": []string{Group}}
 	case "/authorize":
 		s.grants[code] = r.Form
