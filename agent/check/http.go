@@ -17,7 +17,7 @@ import (
 )
 
 func probeHTTP(ctx context.Context, d *dialer, c catalog.Check) result {
-	what := "HTTP " + c.Method + " " + c.HTTP + ": "
+	what := "HTTP " + c.Method + " " + withoutQuery(c.HTTP) + ": "
 	req, err := http.NewRequestWithContext(ctx, c.Method, c.HTTP, http.NoBody)
 	if err != nil {
 		return critical("%s%v", what, err)
@@ -57,10 +57,22 @@ func probeHTTP(ctx context.Context, d *dialer, c catalog.Check) result {
 	// Only the status counts: if the body can't be read, the output is shorter.
 	body, _ := io.ReadAll(io.LimitReader(resp.Body, MaxOutput))
 	output := what + resp.Status
+	if to, err := resp.Location(); err == nil && resp.StatusCode/100 == 3 {
+		output += "; checks follow no redirects, and this one leads to " + withoutQuery(to.Redacted())
+	}
 	if text := strings.TrimSpace(string(body)); text != "" {
 		output += "\n" + text
 	}
 	return result{health: httpHealth(resp.StatusCode), output: output}
+}
+
+// withoutQuery hides what may be a key. The output of a check goes to the log, to all who read the
+// catalog, and with alerts into chats.
+func withoutQuery(url string) string {
+	if before, _, found := strings.Cut(url, "?"); found {
+		return before + "?…"
+	}
+	return url
 }
 
 // tlsConfig is how the server of an https check is verified. The roots are read for each
