@@ -35,6 +35,12 @@ func TestLabelsOfOthers(t *testing.T) {
 		`"Labels": {` + traefik + `server.port": "81", ` + traefik + `server.scheme": "h2c"}`:                       `web:81 http2`,
 		two + `"Labels": {` + traefik + `server.scheme": "https", ` + traefik + `healthcheck.path": "/up"}`:         `web:80 tcp https://127.0.0.1:80/up`,
 		`"Labels": {` + traefik + `server.port": "81", "traefik.enable": "false"}`:                                  ``,
+
+		two + `"Labels": {` + traefik + `server.port": "81", "traefik.enable": "0"}`:                           ``,
+		two + `"Labels": {` + traefik + `server.port": "81", "traefik.enable": "no"}`:                          ``,
+		two + `"Labels": {` + traefik + `healthcheck.path": "up", ` + traefik + `healthcheck.interval": "10"}`: `web:80 http http://127.0.0.1:80/up`,
+		two + `"Labels": {` + traefik + `healthcheck.path": "/", ` + traefik + `healthcheck.scheme": "https"}`: `web:80 http https://127.0.0.1:80/`,
+		two + `"Env": ["SERVICE_80_NAME=web", "SERVICE_CHECK_HTTP=/", "SERVICE_CHECK_INTERVAL=500ms"]`:         `web:80 http://127.0.0.1:80/`,
 	} {
 		c, err := defined("{"+config+"}", Engine{Services: []string{"default/*"}})
 		got := c.problems

@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
 )
 
 // labels returns the labels of each service of a container. Those of other programs count
@@ -89,6 +91,7 @@ func (c *container) registrator() (all []source.Labels) {
 		}
 		if maps.Copy(l, byPort[port]); l["service"] != "" && l["ignore"] == "" {
 			l["service"] = serviceName(l["service"])
+			fitInterval(l)
 			all = append(all, l)
 		}
 	}
@@ -99,7 +102,7 @@ func (c *container) registrator() (all []source.Labels) {
 func (c *container) traefik() (all []source.Labels) {
 	names := map[string]string{
 		"server.port": "port", "server.scheme": "protocol", "healthcheck.path": "check.http", "healthcheck.port": "check.port",
-		"healthcheck.interval": "check.interval", "healthcheck.timeout": "check.timeout",
+		"healthcheck.interval": "check.interval", "healthcheck.timeout": "check.timeout", "healthcheck.scheme": "check.scheme",
 	}
 	enable, services := "", map[string]source.Labels{}
 	for key, value := range c.Config.Labels {
@@ -115,22 +118,50 @@ func (c *container) traefik() (all []source.Labels) {
 		}
 		services[f[3]][names[f[5]]] = value
 	}
-	if enable == "false" {
+	on, _ := strconv.ParseBool(enable)
+	if !on && enable != "" { // Traefik also leaves out a container whose switch it can't read
 		return nil
 	}
-	if enable == "true" && len(services) == 0 {
+	if on && len(services) == 0 {
 		services[c.defaultName()] = source.Labels{"protocol": "http"}
 	}
 	for _, name := range slices.Sorted(maps.Keys(services)) {
 		l := services[name]
 		l["service"], l["port"] = serviceName(name), cmp.Or(append([]string{l["port"]}, c.exposed()...)...)
+		traefikCheck(l)
 		switch l["protocol"] {
 		case "h2c":
 			l["protocol"] = "http2"
 		case "https": // the mesh carries the application's own TLS as it is
-			l["protocol"], l["check.https"], l["check.http"] = "tcp", l["check.http"], ""
+			l["protocol"] = "tcp"
 		}
 		all = append(all, l)
 	}
 	return all
+}
+
+// traefikCheck respells what Traefik allows: a path without its first slash, a scheme of the
+// check's own, and seconds without a unit.
+func traefikCheck(l source.Labels) {
+	path, kind := l["check.http"], "check.http"
+	if cmp.Or(l["check.scheme"], l["protocol"]) == "https" {
+		kind = "check.https"
+	}
+	delete(l, "check.scheme")
+	if delete(l, "check.http"); path != "" {
+		l[kind] = "/" + strings.TrimPrefix(path, "/")
+	}
+	for _, key := range []string{"check.interval", "check.timeout"} {
+		if _, err := strconv.Atoi(l[key]); err == nil {
+			l[key] += "s"
+		}
+	}
+	fitInterval(l)
+}
+
+// fitInterval raises an interval that was chosen for another program to the shortest of the mesh.
+func fitInterval(l source.Labels) {
+	if d, err := catalog.ParseDuration(l["check.interval"]); err == nil && catalog.Duration(d) < catalog.MinCheckInterval {
+		l["check.interval"] = catalog.MinCheckInterval.String()
+	}
 }
