@@ -178,15 +178,17 @@ func (w *Watcher) readChecks(ctx context.Context, all []allocation) {
 	results := map[string]map[string]checkResult{}
 	api, err := w.cfg.api()
 	defer api.Transport.CloseIdleConnections()
+	silent := err != nil
 	for _, a := range all {
-		if results[a.ID] = before[a.ID]; err != nil || !a.checked() {
+		if results[a.ID] = before[a.ID]; silent || !a.checked() {
 			continue
 		}
 		var now map[string]checkResult
-		_, err = get(ctx, api, "/v1/client/allocation/"+url.PathEscape(a.ID)+"/checks", url.Values{"namespace": {a.Namespace}}, &now)
-		if errors.Is(err, source.ErrNotFound) {
-			err = nil // it has just ended, or the client has not restored it yet
-		} else if err == nil && len(now) > 0 {
+		switch _, failed := get(ctx, api, "/v1/client/allocation/"+url.PathEscape(a.ID)+"/checks", url.Values{"namespace": {a.Namespace}}, &now); {
+		case errors.Is(failed, source.ErrNotFound): // it has just ended, or the client has not restored it yet
+		case failed != nil: // a refusal is about this allocation, and must not freeze the health of others
+			err, silent = cmp.Or(err, failed), errors.Is(failed, context.DeadlineExceeded)
+		case len(now) > 0:
 			for id, r := range now {
 				if was, ok := before[a.ID][id]; ok && r.Status == "pending" {
 					now[id] = was // a client that restarts begins its checks anew
