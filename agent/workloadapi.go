@@ -59,6 +59,7 @@ func (h *host) workloads() workloadapi.State {
 		return workloadapi.State{}
 	}
 	services, now := h.services.Snapshot(), workloadapi.State{TrustDomain: h.trustDomain()}
+	now.Lags = h.cfg.Containers != nil || h.cfg.Nomad != nil
 	for _, s := range services.Services {
 		d := s.Definition
 		w := workloadapi.Workload{ID: spiffe.Service(now.TrustDomain, d.Ref().Namespace, d.Name), Processes: proxy.Workload{Cgroups: s.Cgroups}}

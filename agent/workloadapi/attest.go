@@ -8,6 +8,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -105,6 +106,31 @@ func (s *Server) admit(p *procnet.Peer) (free func(), err error) {
 	if err != nil {
 		return nil, err
 	}
+	if free, err = s.place(process); err != nil || !s.state.Load().Lags {
+		return free, err
+	}
+	s.awaitIdentity(process)
+	free() // or a container would keep a stranger's place for all its life
+	return s.place(process)
+}
+
+// awaitIdentity gives the agent time to learn of a process, and to get its certificate. Many
+// programs ask once at their start, and end if they are refused.
+func (s *Server) awaitIdentity(process proxy.Process) {
+	for enough := time.After(startPatience); ; {
+		changed := s.changed.Next()
+		if own := s.state.Load().admitting(process); len(own) > 0 && own[0].Leaf != nil {
+			return
+		}
+		select {
+		case <-changed:
+		case <-enough:
+			return
+		}
+	}
+}
+
+func (s *Server) place(process proxy.Process) (free func(), err error) {
 	whose, limit := spiffe.ID{}, maxStrangers
 	if own := s.state.Load().admitting(process); len(own) > 0 {
 		whose, limit = own[0].ID, maxConnections

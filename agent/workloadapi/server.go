@@ -40,7 +40,9 @@ const (
 	maxHeader        = 8 << 10
 	bufferSize       = 4 << 10
 	handshakeTimeout = 5 * time.Second
-	idleTimeout      = 5 * time.Minute
+	// startPatience is how long a new connection waits for its identity, within handshakeTimeout.
+	startPatience = 3 * time.Second
+	idleTimeout   = 5 * time.Minute
 )
 
 // State is all that the API gives out. It is never changed.
@@ -51,6 +53,8 @@ type State struct {
 	Workloads []Workload
 	// Bundles include that of TrustDomain.
 	Bundles svid.Bundles
+	// Lags says that processes can run before they are in Workloads, as those of a new container do.
+	Lags bool
 }
 
 // Workload gives an identity to processes.

@@ -192,6 +192,25 @@ func TestStrangersLockNobodyOut(t *testing.T) {
 	}
 }
 
+func TestAContainerAsksBeforeItIsKnown(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	must(h.client.FetchX509SVID(t.Context())) // so that this connection is no stranger's
+	web, answer := h.workload("web", me()), make(chan error, 1)
+	h.server.Set(workloadapi.State{TrustDomain: home, Lags: true})
+	go func() {
+		_, err := h.raw.FetchJWTSVID(withHeader(t.Context()), &workload.JWTSVIDRequest{Audience: []string{"a"}})
+		answer <- err
+	}()
+	for tick := time.Tick(time.Millisecond); h.server.Strangers() == 0 && len(answer) == 0; {
+		<-tick
+	}
+	h.set(web)
+	if err := <-answer; err != nil || h.server.Strangers() != 0 {
+		t.Errorf("%v, and %d strangers", err, h.server.Strangers())
+	}
+}
+
 func TestTokens(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
