@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"net"
 	"net/netip"
 	"net/url"
@@ -237,12 +238,14 @@ func (i *Importer) publish() {
 func (i *Importer) add(state *source.State, name string, entries []*api.ServiceEntry) {
 	protocol := cmp.Or(i.cfg.Import.Protocols[name], i.protocols[api.ServiceDefaults][name], i.protocols[api.ProxyDefaults][api.ProxyConfigGlobal], catalog.ProtocolTCP)
 	own, _, _ := net.SplitHostPort(i.address())
+	scale := weightScale(entries)
 	for _, e := range entries {
 		if e == nil || e.Node == nil || e.Service == nil || e.Service.Kind != api.ServiceKindTypical ||
 			e.Service.Port == 0 && len(e.Service.Ports) == 0 || e.Service.Meta[consul.MetaSource] == consul.Source {
 			continue
 		}
 		s := translate(e, consul.Name(i.cfg.Import.Namespace, name))
+		s.Definition.Weight = max(1, int(math.Round(float64(e.Service.Weights.Passing)*scale)))
 		consul.SetProtocol(&s.Definition, protocol)
 		for _, p := range s.Definition.WithDefaults().Ports {
 			if p.Default {
@@ -261,6 +264,17 @@ func (i *Importer) add(state *source.State, name string, entries []*api.ServiceE
 	}
 }
 
+// weightScale returns the factor that fits Consul's weights to the mesh's, and keeps their ratio.
+func weightScale(entries []*api.ServiceEntry) float64 {
+	highest := catalog.MaxWeight
+	for _, e := range entries {
+		if e != nil && e.Service != nil {
+			highest = max(highest, e.Service.Weights.Passing)
+		}
+	}
+	return catalog.MaxWeight / float64(highest)
+}
+
 func isLoopback(host string) bool {
 	ip, _ := netip.ParseAddr(host)
 	return ip.IsLoopback() || strings.HasSuffix("."+strings.ToLower(host), ".localhost")
@@ -271,7 +285,7 @@ func translate(e *api.ServiceEntry, name catalog.Name) source.Service {
 	d := catalog.Definition{
 		Namespace: name.Namespace, Name: name.Name, ID: consul.InstanceID(importedPrefix + e.Node.Node + ":" + e.Service.ID),
 		External: strings.TrimSuffix(cmp.Or(e.Service.Address, e.Node.Address, "?"), "."), Port: port(e.Service.Port),
-		Weight: min(e.Service.Weights.Passing, catalog.MaxWeight), Meta: e.Service.Meta,
+		Meta: e.Service.Meta,
 	}
 	for _, p := range e.Service.Ports {
 		d.Port, d.Ports = 0, append(d.Ports, catalog.DefinitionPort{Name: consul.Label(p.Name), Port: port(p.Port), Default: p.Default})
