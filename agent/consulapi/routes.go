@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"net/http/httputil"
 	"net/url"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -33,40 +35,44 @@ func (s *Server) handler() http.Handler {
 	} {
 		mux.Handle(pattern, s.answer(h))
 	}
+	var named []string // the paths that a name or an ID follows
 	for pattern, h := range map[string]handler{
-		"GET /v1/acl/token/self":                    s.tokenSelf,
-		"GET /v1/agent/self":                        s.self,
-		"GET /v1/agent/members":                     s.members,
-		"GET /v1/agent/services":                    s.agentServices,
-		"GET /v1/agent/service/{id...}":             s.agentService,
-		"GET /v1/agent/checks":                      s.agentChecks,
-		"GET /v1/agent/health/service/id/{id...}":   s.agentHealth,
-		"GET /v1/agent/health/service/name/{name}":  s.agentHealth,
-		"PUT /v1/agent/service/register":            s.register,
-		"PUT /v1/agent/service/deregister/{id...}":  s.deregister,
-		"PUT /v1/agent/service/maintenance/{id...}": s.maintenance,
-		"PUT /v1/agent/check/register":              s.registerCheck,
-		"PUT /v1/agent/check/deregister/{id...}":    s.deregisterCheck,
-		"PUT /v1/agent/check/update/{id...}":        s.updateCheck,
-		"PUT /v1/agent/check/pass/{id...}":          s.reporter(catalog.HealthPassing),
-		"PUT /v1/agent/check/warn/{id...}":          s.reporter(catalog.HealthWarning),
-		"PUT /v1/agent/check/fail/{id...}":          s.reporter(catalog.HealthCritical),
-		"GET /v1/agent/connect/ca/leaf/{name}":      s.leaf,
-		"POST /v1/agent/connect/authorize":          s.authorize,
-		"GET /v1/connect/ca/roots":                  s.roots,
-		"GET /v1/catalog/nodes":                     s.catalogNodes,
-		"GET /v1/catalog/node/{node}":               s.catalogNode,
-		"GET /v1/catalog/node-services/{node}":      s.catalogNodeServices,
-		"GET /v1/catalog/services":                  s.catalogServices,
-		"GET /v1/catalog/service/{name}":            s.catalogService(direct),
-		"GET /v1/catalog/connect/{name}":            s.catalogService(throughMesh),
-		"GET /v1/health/service/{name}":             s.healthService(direct),
-		"GET /v1/health/connect/{name}":             s.healthService(throughMesh),
-		"GET /v1/health/checks/{name}":              s.healthChecks,
-		"GET /v1/health/node/{node}":                s.healthChecks,
-		"GET /v1/health/state/{state}":              s.healthChecks,
+		"GET /v1/acl/token/self":                   s.tokenSelf,
+		"GET /v1/agent/self":                       s.self,
+		"GET /v1/agent/members":                    s.members,
+		"GET /v1/agent/services":                   s.agentServices,
+		"GET /v1/agent/service/{id}":               s.agentService,
+		"GET /v1/agent/checks":                     s.agentChecks,
+		"GET /v1/agent/health/service/id/{id}":     s.agentHealth,
+		"GET /v1/agent/health/service/name/{name}": s.agentHealth,
+		"PUT /v1/agent/service/register":           s.register,
+		"PUT /v1/agent/service/deregister/{id}":    s.deregister,
+		"PUT /v1/agent/service/maintenance/{id}":   s.maintenance,
+		"PUT /v1/agent/check/register":             s.registerCheck,
+		"PUT /v1/agent/check/deregister/{id}":      s.deregisterCheck,
+		"PUT /v1/agent/check/update/{id}":          s.updateCheck,
+		"PUT /v1/agent/check/pass/{id}":            s.reporter(catalog.HealthPassing),
+		"PUT /v1/agent/check/warn/{id}":            s.reporter(catalog.HealthWarning),
+		"PUT /v1/agent/check/fail/{id}":            s.reporter(catalog.HealthCritical),
+		"GET /v1/agent/connect/ca/leaf/{name}":     s.leaf,
+		"POST /v1/agent/connect/authorize":         s.authorize,
+		"GET /v1/connect/ca/roots":                 s.roots,
+		"GET /v1/catalog/nodes":                    s.catalogNodes,
+		"GET /v1/catalog/node/{node}":              s.catalogNode,
+		"GET /v1/catalog/node-services/{node}":     s.catalogNodeServices,
+		"GET /v1/catalog/services":                 s.catalogServices,
+		"GET /v1/catalog/service/{name}":           s.catalogService(direct),
+		"GET /v1/catalog/connect/{name}":           s.catalogService(throughMesh),
+		"GET /v1/health/service/{name}":            s.healthService(direct),
+		"GET /v1/health/connect/{name}":            s.healthService(throughMesh),
+		"GET /v1/health/checks/{name}":             s.healthChecks,
+		"GET /v1/health/node/{node}":               s.healthChecks,
+		"GET /v1/health/state/{state}":             s.healthChecks,
 	} {
 		mux.Handle(pattern, s.answer(s.authenticated(h)))
+		if before, _, ok := strings.Cut(pattern, "{"); ok {
+			named = append(named, strings.Fields(before)[1])
+		}
 	}
 	mux.HandleFunc("GET /v1/agent/service/register", func(w http.ResponseWriter, _ *http.Request) { // not the service "register"
 		w.Header().Set("Allow", http.MethodPut)
@@ -83,7 +89,23 @@ func (s *Server) handler() http.Handler {
 	for _, path := range []string{"kv/", "session/", "txn"} {
 		mux.Handle("/v1/"+path, kv)
 	}
-	return mux
+	return wholeNames(mux, named)
+}
+
+// wholeNames makes one segment of all that follows the longest of the prefixes. Clients don't escape
+// the slashes of an ID such as a URL, and ServeMux would redirect them to another ID.
+func wholeNames(next http.Handler, prefixes []string) http.Handler {
+	slices.SortFunc(prefixes, func(a, b string) int { return len(b) - len(a) })
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		for _, prefix := range prefixes {
+			if name, ok := strings.CutPrefix(req.URL.Path, prefix); ok {
+				req = req.Clone(req.Context())
+				req.URL.RawPath = prefix + url.PathEscape(name)
+				break
+			}
+		}
+		next.ServeHTTP(w, req)
+	})
 }
 
 // kv passes requests on as they came. The default token is the mesh's, and stays here.

@@ -2,7 +2,10 @@ package consul
 
 import (
 	"cmp"
+	"encoding/base64"
+	"maps"
 	"net/netip"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -232,6 +235,26 @@ func readRequest(o Object, k *catalog.Check) {
 		}
 		k.Header[name] = header.Texts(name)
 	}
+	moveCredentials(k)
+}
+
+// moveCredentials turns user and password in the URL of a check into the header that Consul sends
+// for them, unless the check has its own.
+func moveCredentials(k *catalog.Check) {
+	u, err := url.Parse(k.HTTP)
+	if err != nil || u.User == nil {
+		return
+	}
+	password, _ := u.User.Password()
+	basic := "Basic " + base64.StdEncoding.EncodeToString([]byte(u.User.Username()+":"+password))
+	u.User = nil
+	k.HTTP, k.Header = u.String(), maps.Collect(maps.All(k.Header))
+	for name := range k.Header {
+		if strings.EqualFold(name, "Authorization") {
+			return
+		}
+	}
+	k.Header["Authorization"] = []string{basic}
 }
 
 // FitTags returns the tags that an instance of the mesh can have.

@@ -215,6 +215,33 @@ func TestTokensAndBadInput(t *testing.T) {
 	has(t, <-waiting, "403 (ACL not found)")
 }
 
+func TestSlashesAndSecretsInRegistrations(t *testing.T) {
+	t.Parallel()
+	m := ct.NewMesh(t)
+	c := ct.SDK(t, m.Join(t, "a", "", "", "*").API, m.Token(t, "admin").Secret)
+	for _, id := range []string{"http://web.example/up", "/team/web", "a/../b"} {
+		ct.Check(t, c.Agent().ServiceRegister(ct.Service(t, "team/web", id)))
+		ct.Check(t, c.Agent().UpdateTTL("service:"+id, "", api.HealthWarning))
+		ct.Eventually(t, id+"=warning", healthOf(c, "team/web", nil))
+		ct.Check(t, c.Agent().ServiceDeregister(id))
+	}
+
+	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if _, password, _ := r.BasicAuth(); password == "p@ss" && r.URL.RawQuery == "key=secret" {
+			w.Header().Set("Location", "/up/?key=secret")
+			w.WriteHeader(http.StatusFound)
+		}
+	}))
+	defer app.Close()
+	check := &api.AgentServiceCheck{HTTP: strings.Replace(app.URL, "//", "//user:p%40ss@", 1) + "/up?key=secret", Interval: "1s"}
+	ct.Check(t, c.Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "db", Check: check}))
+	ct.Eventually(t, "HTTP GET /up?…: 302 Found; checks follow no redirects, and this one leads to /up/?…", func() string {
+		checks, err := c.Agent().Checks()
+		ct.Check(t, err)
+		return strings.ReplaceAll(checks["service:db"].Output, app.URL, "")
+	})
+}
+
 func TestDefaultTokenAndKV(t *testing.T) {
 	t.Parallel()
 	m, store := ct.NewMesh(t), ct.AnyConsul(t)
