@@ -1,5 +1,5 @@
 // Uploads what is refused before it has come, and goes on with the same agent.
-const http = require("http");
+const http = require("node:http");
 const agent = new http.Agent({ keepAlive: true, maxSockets: 1 });
 const [url] = process.argv.slice(2);
 
