@@ -97,8 +97,9 @@ type conn struct {
 
 	mu          sync.Mutex
 	streams     map[uint32]*stream
-	highestID   uint32 // of the newest stream
-	openedIDs   uint64 // bit i: highestID-2i was opened
+	leftovers   map[uint32]leftover // of a server
+	highestID   uint32              // of the newest stream
+	openedIDs   uint64              // bit i: highestID-2i was opened
 	firstReady  *stream
 	lastReady   *stream
 	control     []byte // frames that no window holds back
@@ -256,7 +257,7 @@ func (c *conn) readError(err error) error {
 func (c *conn) readUntil() int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ticking = len(c.streams) > 0 || !c.gotSettings || c.headers.id != 0 || c.writerRuns
+	c.ticking = len(c.streams) > 0 || len(c.leftovers) > 0 || !c.gotSettings || c.headers.id != 0 || c.writerRuns
 	if c.ticking {
 		return c.lastTick + tickInterval
 	}

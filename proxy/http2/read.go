@@ -167,6 +167,9 @@ func (c *conn) acceptData(h frameHeader, size int, end bool) (uint32, error) {
 	c.grant(nil, h.length-size) // the padding, and its length
 	code := NoError
 	switch {
+	case c.leftovers != nil && c.dropLeftover(h.stream, size, end):
+		c.mu.Unlock()
+		return 0, c.countControl()
 	case s == nil, s.resetByPeer:
 		c.grant(nil, size)
 		inFlight := s == nil && h.stream <= c.resetUpTo // it may have been sent before our reset came
@@ -282,6 +285,9 @@ func (c *conn) handleContinuation(h frameHeader, p []byte) error {
 func (c *conn) handleBlock(id uint32, block []byte, end bool) error {
 	c.mu.Lock()
 	s := c.streams[id]
+	if c.leftovers != nil && end { // trailers
+		c.endLeftover(id)
+	}
 	c.mu.Unlock()
 	return c.handler.onHeaders(id, s, block, end)
 }
@@ -330,9 +336,13 @@ func (c *conn) handleReset(h frameHeader, p []byte) error {
 	}
 	c.mu.Lock()
 	s, idle := c.streams[h.stream], h.stream > c.highestID
+	answered := false
 	if s != nil {
 		s.resetByPeer = true
+		x, serves := s.owner.(*serverStream)
+		answered = serves && x.ex.Responded()
 	}
+	delete(c.leftovers, h.stream)
 	c.mu.Unlock()
 	switch {
 	case idle:
@@ -344,6 +354,9 @@ func (c *conn) handleReset(h frameHeader, p []byte) error {
 	c.resetStream(s, h.stream, &l7.Error{Reason: c.lostReason, Err: &ResetError{Code: code}}, nil)
 	if c.isClient {
 		return nil
+	}
+	if answered { // no rapid reset: the client has waited for the application, as for a whole response
+		return c.countControl()
 	}
 	return c.countPeerReset()
 }

@@ -185,6 +185,7 @@ func (c *ServerConn) onTick(now int64) (int64, error) {
 	if c.drainedAt != 0 && now-c.drainedAt >= int64(drainWait) {
 		c.finishDrain()
 	}
+	c.resetLeftovers(now)
 	busy, refuseNew, drainedAt := len(c.streams) > 0, c.refuseNew, c.drainedAt
 	if busy {
 		c.idleSince = now

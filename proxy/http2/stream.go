@@ -264,6 +264,7 @@ func (c *conn) receive(id uint32, data []byte) {
 // if the body is shorter than declared.
 func (c *conn) receiveEnd(id uint32, trailers http1.Fields) bool {
 	c.mu.Lock()
+	c.endLeftover(id) // the response may have ended in the middle of the last frame
 	s := c.streams[id]
 	if s == nil || s.expected >= 0 && s.received != s.expected {
 		c.mu.Unlock()

@@ -170,8 +170,11 @@ func (c *conn) endStream(s *stream) {
 			s.reset = true // RFC 9113 section 8.1: the rest of the request is not needed
 			c.resetUpTo = max(c.resetUpTo, s.id)
 		}
+		awaited := early && c.awaitLeftover(s)
 		c.mu.Unlock()
-		if early {
+		if awaited {
+			c.out = appendWindowUpdate(c.out, s.id, leftoverWindow)
+		} else if early {
 			c.out = appendReset(c.out, s.id, NoError)
 		}
 	}

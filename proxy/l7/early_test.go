@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"testing"
 
+	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -52,5 +53,34 @@ func TestEarlyAnswersAndTheNextRequest(t *testing.T) {
 	case err := <-wrong:
 		t.Error(err)
 	default:
+	}
+}
+
+// TestRefusalKeepsTheConnectionOfAProxy: the body comes only after the refusal, and looks like a request.
+func TestRefusalKeepsTheConnectionOfAProxy(t *testing.T) {
+	server := l7.NewServer(l7.ServerConfig{Handler: l7test.Handler(func(ex *l7.Exchange) l7.Response {
+		ex.Undelivered = true
+		return ex.Fail(&l7.Error{Reason: l7.RateLimited, Detail: string(ex.Request.Path)})
+	})})
+	addr := serveRaw(t, func(c *net.TCPConn, _ *bufio.Reader) { _ = server.NewConn(c, l7.ConnInfo{}).Serve(t.Context()) })
+	c, err := new(net.Dialer).DialContext(t.Context(), "tcp", addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close() }()
+	const body = "GET /body HTTP/1.1\r\nHost: a\r\n\r\n"
+	r := bufio.NewReader(c)
+	for _, path := range []string{"/first", "/second"} {
+		_, _ = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n", path, len(body))
+		resp, err := http.ReadResponse(r, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text, _ := io.ReadAll(resp.Body)
+		_ = resp.Body.Close()
+		if resp.Close || !bytes.Contains(text, []byte(path)) {
+			t.Fatalf("%s: got %q, closing: %t", path, text, resp.Close)
+		}
+		_, _ = io.WriteString(c, body)
 	}
 }

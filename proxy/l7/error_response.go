@@ -38,11 +38,13 @@ var (
 	nameRetryAfter  = []byte("Retry-After")
 	namePushback    = []byte("grpc-retry-pushback-ms")
 	contentGRPC     = []byte("application/grpc")
+	contentWeb      = []byte("application/grpc-web")
+	contentWebText  = []byte("application/grpc-web-text")
 	plainText       = []byte("text/plain; charset=utf-8")
 )
 
 // set makes it the response that reports err, and records err.
-func (r *errorResponse) set(ex *Exchange, err *Error) Response {
+func (r *errorResponse) set(ex *Exchange, err *Error) {
 	const hex = "0123456789abcdef"
 	n := rand.Uint32() //nolint:gosec // a name to find a record by, not a secret
 	for i := range r.id {
@@ -66,9 +68,12 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 	}
 	if ex.grpc {
 		r.setGRPC(cmp.Or(err.GRPC, err.Reason.GRPC()), err.Reason, text)
+		if ex.webType != nil { // its clients may refuse any other
+			r.fields[0].Value = ex.webType
+		}
 		r.addWait(ex, err.RetryAfter)
 		r.markUndelivered(ex)
-		return r
+		return
 	}
 	r.text = append(text, '\n')
 	r.fields = [errorFields]http1.Field{
@@ -93,7 +98,6 @@ func (r *errorResponse) set(ex *Exchange, err *Error) Response {
 	}
 	r.addWait(ex, err.RetryAfter)
 	r.markUndelivered(ex)
-	return r
 }
 
 // addWait rounds up: a client that returns too early is refused again.

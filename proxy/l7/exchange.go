@@ -155,6 +155,11 @@ type Exchange struct {
 	// Sender, if not nil, is told before the head is sent on a connection that the exchange
 	// had to wait for. It may change the fields then, and must not block. The handler may set it.
 	Sender interface{ Connected() }
+	// ErrorEditor, if not nil, returns a changed copy of the fields of a response of Fail. The
+	// handler may set it.
+	ErrorEditor interface {
+		Edit(fields http1.Fields) http1.Fields
+	}
 	// Record is what the sink will get. The handler fills some of it.
 	Record Record
 
@@ -162,11 +167,19 @@ type Exchange struct {
 	progress      atomic.Int64 // when bytes last moved, either way
 	responded     atomic.Bool  // the final head was sent
 	grpc          bool
+	webType       []byte // the content type, if it is one of gRPC-Web
 }
 
 // Fail returns a response of this proxy's own that reports err: status, mesh-error and
 // mesh-error-id fields and one line of text. It records err, which must not be nil.
-func (ex *Exchange) Fail(err *Error) Response { return ex.errorResponse.set(ex, err) }
+func (ex *Exchange) Fail(err *Error) Response {
+	r := &ex.errorResponse
+	r.set(ex, err)
+	if ex.ErrorEditor != nil {
+		r.head.Fields = ex.ErrorEditor.Edit(r.head.Fields)
+	}
+	return r
+}
 
 // ConnInfo describes a client's connection to the exchanges that come from it.
 type ConnInfo struct {

@@ -28,6 +28,9 @@ func (ex *Exchange) Normalize(host, xfcc []byte) *Error {
 			continue
 		case http1.ContentType:
 			ex.grpc = ex.grpc || bytes.HasPrefix(fields[i].Value, contentGRPC)
+			if ex.grpc && bytes.HasPrefix(fields[i].Value, contentWeb) {
+				ex.webType = fields[i].Value
+			}
 		case http1.Underscored:
 			// An application that reads "_" as "-" could take it for a field that only the mesh
 			// may set, or for one of a connection. What it makes of a second framing is unknown.

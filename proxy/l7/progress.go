@@ -1,6 +1,7 @@
 package l7
 
 import (
+	"bytes"
 	"log/slog"
 	"time"
 
@@ -49,9 +50,15 @@ func (ex *Exchange) SilentFor() time.Duration {
 // MarkResponded notes that the final head was sent.
 func (ex *Exchange) MarkResponded() { ex.responded.Store(true) }
 
+// Responded reports whether MarkResponded was called. Any goroutine may call it.
+func (ex *Exchange) Responded() bool { return ex.responded.Load() }
+
 // IsGRPC reports a request of gRPC, or of grpc-web, which has status and message in the
 // same places.
 func (ex *Exchange) IsGRPC() bool { return ex.grpc }
+
+// IsGRPCText reports a request of grpc-web whose messages are in base64.
+func (ex *Exchange) IsGRPCText() bool { return bytes.HasPrefix(ex.webType, contentWebText) }
 
 // LongLived reports a tunnel, or gRPC. Databases, subscriptions and editors send
 // nothing for hours, and may read nothing for long. Keep-alive of the connections finds

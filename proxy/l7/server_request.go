@@ -321,6 +321,8 @@ func (r *serverRequest) leavesBody(head *ResponseHead) bool {
 	switch {
 	case b.eof.Load():
 		return false
+	case ours && r.ex.Undelivered && sized && left <= drainBytes && !r.ex.ExpectContinue:
+		return false // the client is a proxy: with a handshake, a refusal would cost more than the request
 	case ours: // the body is not read; it may be in the buffer
 		return !sized || int64(len(b.buf.Unread())) < left
 	case r.conn.conn.TLS():

@@ -1,0 +1,42 @@
+package http2_test
+
+import (
+	"strings"
+	"testing"
+
+	xhttp2 "golang.org/x/net/http2"
+
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/l7test"
+)
+
+// A client that reads its response only after it has sent everything gets a window, and no reset.
+func TestRefusedUploadMayFinish(t *testing.T) {
+	t.Parallel()
+	s := serve(t, l7test.Handler(func(ex *l7.Exchange) l7.Response {
+		return ex.Fail(&l7.Error{Reason: l7.RateLimited})
+	}), nil)
+	r := dialRaw(t, s.Addr)
+	r.request(1, false, "POST", "/")
+	if got := r.outcome(1); got.status != "429" || !got.ended {
+		t.Fatalf("got %+v", got)
+	}
+	const frames, size = 5000, 100 // more frames than a stream that was reset may get
+	f, err := r.ReadFrame()
+	if w, ok := f.(*xhttp2.WindowUpdateFrame); !ok || w.StreamID != 1 || w.Increment < frames*size {
+		t.Fatalf("got %v, %v; want a window for the rest", f, err)
+	}
+	for i := range frames {
+		r.data(1, i == frames-1, strings.Repeat("x", size))
+	}
+	if f, err := r.ReadFrame(); err != nil || f.Header().Type != xhttp2.FramePing {
+		t.Fatalf("got %v, %v; want a frame that wakes the client", f, err)
+	}
+	r.request(3, false, "POST", "/") // its client falls silent
+	if got := r.outcome(3); got.status != "429" {
+		t.Fatalf("got %+v", got)
+	}
+	if f, ok := r.next().(*xhttp2.RSTStreamFrame); !ok || f.StreamID != 3 {
+		t.Errorf("got %v, want a reset of the silent stream", f)
+	}
+}
