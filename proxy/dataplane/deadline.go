@@ -58,7 +58,7 @@ func (s *deadlineStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	head, err := s.Response.Head(w)
 	switch r := s.r; {
 	case err != nil || r.ex.Deadline.IsZero() || !final(head):
-	case head.Status == 101, head.Length < 0 && !r.grpc:
+	case head.Status == 101, head.Length < 0 && (!r.grpc || r.ex.IsGRPCText()):
 		r.extend(r.times.end)
 	default:
 		r.extend(r.times.first())

@@ -57,6 +57,9 @@ func (e *edit) apply(dst, fields http1.Fields) http1.Fields {
 	return append(dst, e.add...)
 }
 
+// Edit is for l7.Exchange.ErrorEditor. A browser, for one, hides an error that lacks the rule's headers for CORS.
+func (e *edit) Edit(fields http1.Fields) http1.Fields { return e.apply(nil, fields) }
+
 // filterStage does what a rule says about heads: redirect, rewrite, and changes of fields.
 type filterStage struct {
 	link
@@ -80,7 +83,7 @@ func (s *filterStage) forward() (response l7.Response) {
 	if edits.response == nil {
 		return response
 	}
-	s.Response, s.edit = response, edits.response
+	s.Response, s.edit, r.ex.ErrorEditor = response, edits.response, edits.response
 	return s
 }
 

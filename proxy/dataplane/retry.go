@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"errors"
 	"math/rand/v2"
 	"time"
 
@@ -23,7 +24,6 @@ const (
 	whyInstances = "no-instance-left"
 	whyMethod    = "method"
 	whyPushback  = "pushback"
-	whyResponded = "response-begun"
 	whyRetried   = "retried-below"
 )
 
@@ -37,10 +37,11 @@ type retryStage struct {
 type retryState struct {
 	replaying bool // the request's body is retryStage.body
 	delivered int  // attempts that an application may have got
-	responded bool // the client has got an interim head
+	continued bool // the client has got a 100
 	pause     *pause
 
 	held     *l7.ResponseHead // until the first of its body shows whether it is a failure
+	hold     *hold            // if that of gRPC has to wait
 	first    []byte
 	firstErr error
 }
@@ -68,7 +69,7 @@ func (s *retryStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 			return nil, err
 		}
 		if err == nil && !final(head) {
-			s.responded = true
+			s.continued = s.continued || head.Status == 100
 			return head, nil
 		}
 		wait, again := s.decide()
@@ -109,13 +110,35 @@ func (s *retryStage) outcome(w l7.Waker) (*l7.ResponseHead, error) {
 			return head, err
 		}
 		s.held = head
+		s.r.extend(s.r.times.first()) // per_try ends with the head
 	}
-	part, err := s.Response.Next(l7.MaxReplay, w)
-	if pending(err) || broken(err) {
+	head := s.held
+	switch part, err := s.firstPart(w); {
+	case errors.Is(err, errHoldOver):
+		s.held = nil
+	case pending(err) || broken(err):
 		return nil, err
+	default:
+		s.first, s.firstErr = part, err
 	}
-	s.first, s.firstErr = part, err
-	return s.held, nil
+	return head, nil
+}
+
+// firstPart is Next for a head that is held.
+func (s *retryStage) firstPart(w l7.Waker) ([]byte, error) {
+	if !s.r.grpc {
+		return s.Response.Next(l7.MaxReplay, w)
+	}
+	if s.hold == nil {
+		switch part, err := s.Response.Next(l7.MaxReplay, l7.DontWait{}); {
+		case !pending(err):
+			return part, err
+		case s.r.try.call.Blocking(): // gRPC-Web over HTTP/1, which has no status in trailers
+			return nil, errHoldOver
+		}
+		s.hold = startHold()
+	}
+	return s.hold.next(s.Response, w)
 }
 
 // holds leaves out streams of HTTP, and clients that still send: they may wait for the head before they go on.
@@ -165,8 +188,6 @@ func (s *retryStage) decide() (wait time.Duration, again bool) {
 // obstacle returns why no retry of any kind can begin after a wait, or "".
 func (s *retryStage) obstacle(wait time.Duration) string {
 	switch {
-	case s.responded:
-		return whyResponded
 	case passed(s.r.times.first(), s.r.way.now.Add(wait)):
 		return whyDeadline
 	case s.replaying && !s.body.Hold():
@@ -209,7 +230,7 @@ func (s *retryStage) byRule() (wait time.Duration, why string) {
 		return 0, whyMethod
 	case r.try.retried:
 		return 0, whyRetried
-	case r.try.pushedBack && (wait < 0 || wait > maxPushback && r.times.first().IsZero()):
+	case r.try.pushedBack && (wait < 0 || wait > maxPushback && earlier(r.times.own, r.times.answer).IsZero()): // max_stream says nothing about patience
 		return 0, whyPushback
 	}
 	if why = s.obstacle(wait); why == "" && !r.way.to.breaker.mayRetry(r.way.now) {
@@ -235,7 +256,11 @@ func (s *retryStage) abandon(answered bool) {
 		answered = err == nil
 	}
 	s.link.Close()
-	s.held, s.first, s.firstErr = nil, nil, nil
+	s.hold.stop()
+	s.held, s.hold, s.first, s.firstErr = nil, nil, nil, nil
+	if s.continued { // some clients take a second 100 for the response
+		s.r.ex.ExpectContinue = false
+	}
 	if s.replaying {
 		s.body.Rewind()
 	}
@@ -258,6 +283,7 @@ func (s *retryStage) Next(limit int, w l7.Waker) ([]byte, error) {
 // Close implements l7.Response.
 func (s *retryStage) Close() {
 	s.pause.stop()
+	s.hold.stop()
 	s.link.Close()
 	if s.replaying {
 		s.body.End()

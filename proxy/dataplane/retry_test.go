@@ -285,3 +285,21 @@ func TestSlowConnectionIsToldInTime(t *testing.T) {
 		all.Go(func() { same(t, "answer", m.do("POST /", strings.NewReader("pay")).body, "pay") })
 	}
 }
+
+func TestRetryAfterInterimResponses(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		var s script
+		m := p.mesh(t, retryRules, s.app("a"), s.app("b"))
+		s.play(answers(503), func(w http.ResponseWriter, r *http.Request) {
+			same(t, "the retry expects", r.Header.Get("Expect"), "")
+			answers(103)(w, r)
+			w.WriteHeader(http.StatusServiceUnavailable)
+		})
+		m.do("PUT /", strings.NewReader(textOf(30_000)), "Expect", "100-continue").want(t, 200, textOf(30_000))
+	})
+}
+
+func TestMaxStreamIsNoReasonToWait(t *testing.T) {
+	m := pairing{}.mesh(t, retryRules+`, "timeouts": {"max_stream": "1h"}`, answers(503, "Retry-After", "120"))
+	m.do("GET /", nil).want(t, 503, "")
+}

@@ -193,3 +193,15 @@ func TestFaults(t *testing.T) {
 		same(t, "served", (<-waits).status == 200, false)
 	})
 }
+
+func TestOwnErrorsFitTheClient(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, `"rules": [{"to": [{"subset": "b"}], "response_headers": {"add": {"access-control-allow-origin": "*"}}}]`, says("a"))
+		for sent, want := range map[string]string{"text/xml": "text/plain; charset=utf-8", "application/grpc-web+proto": "application/grpc-web+proto"} {
+			got := m.do("POST /", nil, "Content-Type", sent).header
+			same(t, "error", got.Get("Mesh-Error"), "no-healthy-instance")
+			same(t, "content type", got.Get("Content-Type"), want)
+			same(t, "the rule's header", strings.Join(got.Values("Access-Control-Allow-Origin"), ","), "*")
+		}
+	})
+}

@@ -1,0 +1,70 @@
+package dataplane_test
+
+import (
+	"io"
+	"net/http"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// TestSubscriptionsOutlastTimeouts: the application goes on only when the client has the head, and the time-out has passed.
+func TestSubscriptionsOutlastTimeouts(t *testing.T) {
+	const retries = `"retry": {"on": ["unavailable"], "methods": ["POST"]}`
+	var all sync.WaitGroup // they all wait, so they do it together
+	defer all.Wait()
+	for _, tt := range []struct{ content, settings, first string }{
+		{"application/grpc", retries + `, "timeouts": {"per_try": "1500ms"}`, ""},
+		{"application/grpc-web-text", `"timeouts": {"request": "1500ms"}`, "AAAAAAF4AAAAAAF4"},
+	} {
+		for _, p := range []pairing{{}, {false, true}, {true, false}, {true, true}} {
+			goOn := make(chan struct{})
+			m := p.mesh(t, `"settings": {`+tt.settings+`}`, func(w http.ResponseWriter, r *http.Request) {
+				answers(200)(w, r)
+				flush(w, tt.first)
+				select {
+				case <-goOn:
+					flush(w, "event")
+				case <-r.Context().Done():
+				}
+			})
+			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+m.upstream, strings.NewReader("watch"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			req.Header.Set("Content-Type", tt.content)
+			all.Go(func() {
+				res, err := m.client.Do(req)
+				if err != nil {
+					t.Error(err)
+					return
+				}
+				defer func() { _ = res.Body.Close() }()
+				time.AfterFunc(1600*time.Millisecond, func() { close(goOn) })
+				body, _ := io.ReadAll(res.Body)
+				same(t, tt.content, string(body), tt.first+"event")
+			})
+		}
+	}
+}
+
+// TestLeavingStreamsIsNoFlood: to read the beginning of a stream and cancel it is how clients of gRPC unsubscribe.
+func TestLeavingStreamsIsNoFlood(t *testing.T) {
+	m := pairing{true, true}.mesh(t, "", func(w http.ResponseWriter, r *http.Request) {
+		flush(w, "event")
+		hangs(w, r)
+	})
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+m.upstream, http.NoBody)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 1200 {
+		res, err := m.client.Do(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = res.Body.Close()
+	}
+	same(t, "refusals", m.a.metric("mesh_http2_refusals_total"), 0)
+}
