@@ -222,7 +222,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
 	h.certificates = h.newCertificates()
 	h.exporter = h.newExporter()
-	h.feed = feed.NewServer(feed.ServerConfig{Log: log, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans})
+	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}

@@ -87,5 +87,6 @@ func sameNode(identity *join.Identity, cfg Config) error {
 	if identity.Node == cfg.NodeName {
 		return nil
 	}
-	return fmt.Errorf("%w: %s, node_name is %s: set it back, or remove %s to join anew", ErrNode, identity.Node, cfg.NodeName, cfg.DataDir)
+	return fmt.Errorf("%w: %s, and is now called %s: if it was renamed, write node_name = %q into agent.hcl; if it is a copy, remove %s to join anew",
+		ErrNode, identity.Node, cfg.NodeName, identity.Node, cfg.DataDir)
 }

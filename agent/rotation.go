@@ -169,8 +169,6 @@ func (p *planner) unfinished() string {
 	proxies, connections := 0, 0
 	for _, s := range h.feed.Status() {
 		switch {
-		case s.Proxy != h.cfg.Proxy.ID:
-			continue
 		case s.FeatureLevel < rotationLevel:
 			return "its mesh-proxy is too old: upgrade it, and run meshctl proxy restart there"
 		case s.Refused != "":

@@ -37,6 +37,9 @@ var ErrPeer = errors.New("peer may not use the feed")
 type ServerConfig struct {
 	// Log is required.
 	Log *slog.Logger
+	// Proxy, if set, is the only proxy: every process counts as one of it, whatever it calls itself. Both sides take the host name by
+	// default, which may change between their starts, and a process that nobody feeds would go on enforcing its last plan.
+	Proxy string
 	// AllowUID says which users may connect, besides root and our own. nil allows no others.
 	AllowUID func(uid uint32) bool
 	// Identify completes what a proxy knows of a process; nil answers no such question. It is called from many goroutines.

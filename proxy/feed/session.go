@@ -1,6 +1,7 @@
 package feed
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -127,7 +128,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 		conn: c, dirty: make(chan struct{}, 1), stateWanted: h.State, certificatesSent: h.Certificates, certificatesServed: h.Certificates,
 		parts: maps.Clone(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{},
 		status: ProxyStatus{
-			Proxy: h.Proxy, Session: h.Session, PID: h.PID, UID: uid, Version: h.Version, FeatureLevel: h.FeatureLevel,
+			Proxy: cmp.Or(s.cfg.Proxy, h.Proxy), Session: h.Session, PID: h.PID, UID: uid, Version: h.Version, FeatureLevel: h.FeatureLevel,
 			State: h.State, Since: time.Now(), Applied: h.Applied,
 		},
 	}
