@@ -30,6 +30,33 @@ func mayGive(who acl.Identity, patterns []string) error {
 	return nil
 }
 
+// mayAdmit demands for a join rule what join tokens for all of its nodes would need: a host that
+// joins under the name of an existing node runs the services of that node, and not those of the rule.
+func mayAdmit(tx *state.Tx, who acl.Identity, r catalog.JoinRule) error {
+	if mayGive(who, []string{"*"}) == nil {
+		return nil // no node has more
+	}
+	if err := mayGive(who, r.Patterns()); err != nil {
+		return err
+	}
+	names := r.Node
+	prefix, _, open := strings.Cut(r.Node, "{")
+	if open {
+		names = prefix + "*"
+	}
+	if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: acl.JoinTokens, Name: names}); err != nil {
+		return fmt.Errorf("node = %q admits hosts as %s, so begin it with a prefix of your own: %w", r.Node, names, err)
+	}
+	for name, node := range state.Nodes.All(tx.Snapshot()) {
+		if name == r.Node || open && strings.HasPrefix(name, prefix) {
+			if err := mayGive(who, node.Value.Services); err != nil {
+				return fmt.Errorf("node = %q admits a host as node %s: %w", r.Node, name, err)
+			}
+		}
+	}
+	return nil
+}
+
 // mayHold demands that the policies and roles of a token exist, and that the caller has all
 // permissions that they give.
 func mayHold(tx *state.Tx, who acl.Identity, t acl.Token) error {

@@ -254,7 +254,7 @@ func roles() collection {
 func joinRules() collection {
 	t := byName(client.KindJoinRule, state.JoinRules, func(r catalog.JoinRule) string { return r.Name })
 	t.beforeWrite = func(tx *state.Tx, who acl.Identity, _ string, r catalog.JoinRule) ([]string, error) {
-		return strangeNamespaces(tx, r.Patterns()), mayGive(who, r.Patterns())
+		return strangeNamespaces(tx, r.Patterns()), mayAdmit(tx, who, r)
 	}
 	return t
 }
