@@ -368,8 +368,8 @@ func (c *Client) call(ctx context.Context, method, path string, body, out any) e
 		if err == nil {
 			return c.read(resp, method, path, out)
 		}
-		// Unavailable says that nothing was done, so another server may be asked.
-		if CodeOf(err) != CodeUnavailable || left <= 1 || !c.targets.turn() {
+		// These say that nothing was done, so another server may be asked.
+		if code := CodeOf(err); code != CodeUnavailable && code != CodeDiskFull || left <= 1 || !c.targets.turn() {
 			return err
 		}
 		c.http.CloseIdleConnections()
@@ -382,6 +382,7 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 	if err != nil {
 		return nil, fmt.Errorf("%s %s: %w", method, path, err)
 	}
+	req.Header.Set("User-Agent", "meshd-client") // servers know older clients by Go's default
 	if contentType != "" {
 		req.Header.Set("Content-Type", contentType)
 	}

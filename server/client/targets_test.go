@@ -88,10 +88,11 @@ func TestSeveralServers(t *testing.T) {
 	}
 	dead := closedPort(t)
 	leaderless, asked := s.start(t, http.StatusServiceUnavailable, failure(client.CodeUnavailable))
+	full, _ := s.start(t, http.StatusInsufficientStorage, failure(client.CodeDiskFull))
 	good, answered := s.start(t, http.StatusOK, client.Status{Server: "good"})
 	unsure, unsureAsked := s.start(t, http.StatusGatewayTimeout, failure(client.CodeUnknown))
 
-	c, err := client.New(client.Config{Address: strings.Join([]string{dead, leaderless, good}, ","), Roots: s.roots})
+	c, err := client.New(client.Config{Address: strings.Join([]string{dead, leaderless, full, good}, ","), Roots: s.roots})
 	if err != nil {
 		t.Fatal(err)
 	}
