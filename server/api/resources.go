@@ -109,6 +109,9 @@ func (a *API) put(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := a.refuseBlindAdd(c, raw, demand); err != nil {
+		return nil, err
+	}
 	return a.write(c, []resource{r}, demand, false)
 }
 

@@ -101,7 +101,7 @@ func (q *Question) tokenAdvice(reason string) []string {
 }
 
 // tokenWarnings tells if a write lets calls pass without the token that they needed so far. That is
-// easy to miss, and an older meshctl drops the field when it adds a rule.
+// easy to miss.
 func tokenWarnings(s *state.Snapshot, k intentions.Key, i intentions.Intention) []string {
 	demands := func(i intentions.Intention) bool {
 		part, inForce := i.Enforced()

@@ -1,0 +1,48 @@
+package api
+
+import (
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/go-json-experiment/json"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+)
+
+// refuseBlindAdd stops "intention --add" of an early meshctl, which writes an intention back without the fields
+// that it doesn't know. It names no version, so it is known by its request. Later ones read strictly.
+func (a *API) refuseBlindAdd(c *call, raw []byte, demand precondition) error {
+	if c.kind.kind() != client.KindIntention || !demand.exact || demand.revision == 0 || !strings.HasPrefix(c.UserAgent(), "Go-http-client/") {
+		return nil
+	}
+	s, err := a.cfg.State.Fresh(c.Context())
+	if err != nil {
+		return err
+	}
+	item, err := c.kind.get(s, refOf(c.Request, client.KindIntention))
+	if err != nil || item == nil {
+		return err
+	}
+	var old, next intentions.Intention
+	if json.Unmarshal(item.Spec, &old) == nil && json.Unmarshal(raw, &next) == nil && addsBlindly(old, next) {
+		return &client.Error{
+			Code: client.CodeConflict, Message: fmt.Sprintf("intention %s has jwt, mode or observe, which this client would drop; nothing was changed", item.Name),
+			Next: "upgrade the client, or write the whole intention with meshctl apply",
+		}
+	}
+	return nil
+}
+
+// addsBlindly reports whether next adds something to old, and lacks all of its newer fields.
+func addsBlindly(old, next intentions.Intention) bool {
+	newer := func(i intentions.Intention) bool {
+		return i.Mode == intentions.ModeObserve || i.Observe != nil || len(i.Providers()) > 0
+	}
+	enforces := old.Observe != nil && reflect.DeepEqual(old.Observe.Rules, next.Rules)
+	adds := len(next.Rules) > len(old.Rules) || next.Reason != old.Reason || !reflect.DeepEqual(next.Expires, old.Expires) || !slices.Equal(next.Ports, old.Ports)
+	kept := len(old.Rules) > 0 && len(next.Rules) >= len(old.Rules)
+	return newer(old) && !newer(next) && kept && adds && (!enforces || old.JWT != nil)
+}
