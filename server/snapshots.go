@@ -139,7 +139,8 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	if err != nil {
 		return client.Restored{}, fmt.Errorf("restore: %w", err)
 	}
-	seen := &restoreCheck{authority: s.authority, now: now}
+	seen := &restoreCheck{authority: s.authority, now: now, rollouts: map[string]bool{}}
+	seen.keepRollouts(catalog.DefaultNamespace)
 	done, err := backup.Restore(ctx, r, s.engine, s.cluster, backup.Policy{
 		Check:   seen.check,
 		Keep:    seen.keep,
@@ -176,10 +177,13 @@ type restoreCheck struct {
 	same   bool // it is of this very cluster
 	level  int
 	serial uint64 // of its trust
+	// rollouts has the keys of the present rollouts in its namespaces, whose keys come earlier.
+	rollouts map[string]bool
 }
 
 // keep is backup.Policy's. A restore does not change which servers there are. Nor does it undo a rotation
 // or a revocation of the same cluster: no host would trust the servers, and a thief would be back in.
+// Rollouts, drills and drains follow what runs on the hosts, which no restore takes back.
 func (c *restoreCheck) keep(key string) bool {
 	kind, _, _ := strings.Cut(key, "/")
 	trust, rotated := state.Trusts.Get(c.now, state.Singleton{})
@@ -187,7 +191,11 @@ func (c *restoreCheck) keep(key string) bool {
 	case state.Servers.Kind():
 		return true
 	case state.Clusters.Kind():
-		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now) > 0)
+		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now)+state.Rollouts.Len(c.now)+state.Drills.Len(c.now) > 0)
+	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind():
+		return c.same && c.rollouts[key]
+	case state.Drills.Kind(), state.Injections.Kind(), state.NodeDrains.Kind(), state.InstanceDrains.Kind():
+		return c.same
 	case state.Trusts.Kind():
 		return c.same && rotated && trust.Err == nil && trust.Value.Serial >= c.serial
 	case state.Leaves.Kind(), state.Revocations.Kind():
@@ -199,8 +207,21 @@ func (c *restoreCheck) keep(key string) bool {
 	}
 }
 
+func (c *restoreCheck) keepRollouts(namespace string) {
+	for service := range state.Rollouts.All(c.now) {
+		if service.Namespace == namespace {
+			for _, key := range []string{state.Rollouts.Path(service), state.Progresses.Path(service), state.Shifts.Path(service)} {
+				c.rollouts[key] = true
+			}
+		}
+	}
+}
+
 // check is backup.Policy's.
 func (c *restoreCheck) check(pair store.Pair) error {
+	if namespace, ok := strings.CutPrefix(pair.Key, string(state.Namespaces.Kind())+"/"); ok {
+		c.keepRollouts(namespace)
+	}
 	switch pair.Key {
 	case state.Clusters.Path(state.Singleton{}):
 		c.known = true

@@ -159,8 +159,8 @@ func snapshotRestoreCommand(a *cli.App) *cobra.Command {
 		Use: "restore FILE", Short: "replace everything by what a file holds", Args: cli.Exactly(1, "the file to read"),
 		Long: `restore replaces the whole state in one step: agents see all of the old one or
 all of the new one, and follow it at once. Tokens and nodes that came after the
-snapshot are gone. It asks for the trust domain as a confirmation, on standard
-input.`,
+snapshot are gone. Rotations, revocations, rollouts, drills and drains of this
+cluster stay. It asks for the trust domain as a confirmation, on standard input.`,
 		RunE: func(cmd *cobra.Command, args []string) error { return restoreSnapshot(cmd.Context(), a, args[0], yes) },
 	}
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")

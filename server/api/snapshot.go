@@ -22,6 +22,9 @@ type Snapshots interface {
 // saveSnapshot streams the state. A failure half-way cuts the connection: the
 // snapshot then lacks its end, and cannot be restored.
 func (a *API) saveSnapshot(c *call) (any, error) {
+	if _, err := a.cfg.State.Fresh(c.Context()); err != nil { // while "no leader" can still be said
+		return nil, err
+	}
 	c.out.Header().Set("Content-Type", "application/octet-stream")
 	c.out.Header().Set("Cache-Control", "no-store")
 	if _, err := a.cfg.Snapshots.Export(c.Context(), c.out); err != nil {
