@@ -94,17 +94,21 @@ func (a *alerts) ofPeers(ctx context.Context, _ time.Time) []client.Alert {
 }
 
 func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
-	var flows [2][]flow.Flow
+	var flows [3][]flow.Flow
 	var group sync.WaitGroup
-	for i, by := range []flow.View{flow.ByService, flow.ByInstance} {
+	for i, window := range []flow.Window{
+		{By: flow.ByService, Since: now.Add(-alert.TrafficWindow)},
+		{By: flow.ByInstance, Since: now.Add(-alert.TrafficWindow)},
+		{By: flow.ByInstance, Since: now.Add(-alert.RecentWindow)},
+	} {
 		group.Go(func() {
-			report, err := a.m.flows.Report(ctx, flow.Window{By: by, Since: now.Add(-alert.TrafficWindow)})
+			report, err := a.m.flows.Report(ctx, window)
 			a.unseen(ctx, err)
 			flows[i] = report.Flows
 		})
 	}
 	group.Wait()
-	return alert.InTraffic(a.m.state.Snapshot(), flows[0], flows[1])
+	return alert.InTraffic(a.m.state.Snapshot(), flows[0], flows[1], flows[2])
 }
 
 func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Alert) {

@@ -19,6 +19,9 @@ import (
 const (
 	TrafficWindow = 30 * time.Second
 	DenialWindow  = 5 * time.Minute
+	// RecentWindow shows a version that has just turned slow. Balancers avoid it at once, so its quick calls from
+	// before outnumber the slow ones for as long as they are in a window.
+	RecentWindow = 4 * time.Second
 )
 
 const (
@@ -30,12 +33,10 @@ const (
 	leastForMedian, leastForTail = 3, 100
 )
 
-// InTraffic reports services that fail, are limited, or have a slow version. The flows are by service and by instance.
-func InTraffic(s *state.Snapshot, services, instances []flow.Flow) []client.Alert {
-	of := map[spiffe.ID][]flow.Flow{}
-	for _, one := range instances {
-		of[one.Destination] = append(of[one.Destination], one)
-	}
+// InTraffic reports services that fail, are limited, or have a slow version. The flows are those of TrafficWindow by service and by
+// instance, and those of RecentWindow by instance.
+func InTraffic(s *state.Snapshot, services, instances, recent []flow.Flow) []client.Alert {
+	of, lately := byDestination(instances), byDestination(recent)
 	var f diagnosis.Findings
 	for _, all := range services {
 		name := flow.Service(all.Destination)
@@ -57,9 +58,17 @@ func InTraffic(s *state.Snapshot, services, instances []flow.Flow) []client.Aler
 			a.Code, a.Remedy, a.Command = "rate_limited", "slow the caller down, or raise the limit", "meshctl denials --dst "+name.Short()
 			f.Add(a)
 		}
-		f = append(f, slow(name, groups)...)
+		f = append(f, slow(name, groups, groupsOf(s, name, lately[all.Destination]))...)
 	}
 	return f
+}
+
+func byDestination(flows []flow.Flow) map[spiffe.ID][]flow.Flow {
+	of := map[spiffe.ID][]flow.Flow{}
+	for _, one := range flows {
+		of[one.Destination] = append(of[one.Destination], one)
+	}
+	return of
 }
 
 func often(service catalog.Name, some, all uint64, verb string) (client.Alert, bool) {
@@ -112,22 +121,23 @@ func worst(groups map[string]flow.Counts) string {
 	}
 }
 
-// slow compares the slowest group with all others, by the median and then by the tail.
-func slow(service catalog.Name, groups map[string]flow.Counts) (f diagnosis.Findings) {
+// slow compares the slowest group with all others, by the median and then by the tail. The tail of a few seconds says too little.
+func slow(service catalog.Name, groups, recent map[string]flow.Counts) (f diagnosis.Findings) {
 	for _, by := range []struct {
 		name     string
 		quantile float64
 		least    uint64
-	}{{"median", 0.5, leastForMedian}, {"95th percentile", 0.95, leastForTail}} {
+		groups   map[string]flow.Counts
+	}{{"median", 0.5, leastForMedian, groups}, {"95th percentile", 0.95, leastForTail, groups}, {"recent median", 0.5, leastForMedian, recent}} {
 		var slowest string
 		var own time.Duration
 		var others flow.Sketch
-		for name, g := range groups {
+		for name, g := range by.groups {
 			if d := g.Latency.Quantile(by.quantile); g.Latency.Count() >= by.least && d > own {
 				slowest, own = name, d
 			}
 		}
-		for name, g := range groups {
+		for name, g := range by.groups {
 			if name != slowest && g.Errors*2 < g.Calls() { // failures are quick
 				others.Add(g.Latency)
 			}

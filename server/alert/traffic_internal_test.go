@@ -26,9 +26,19 @@ func TestSlow(t *testing.T) {
 		"slower, but quick":           {map[int]uint64{1: 900}, map[int]uint64{9: 900}, false},
 		"a path that is slow on both": {map[int]uint64{2: 60, 900: 40}, map[int]uint64{2: 40, 900: 60}, false},
 	} {
-		got := slow(catalog.Name{Namespace: "default", Name: "api"}, map[string]flow.Counts{"version 1": counts(row.v1), "version 2": counts(row.v2)})
+		got := slow(catalog.Name{Namespace: "default", Name: "api"}, map[string]flow.Counts{"version 1": counts(row.v1), "version 2": counts(row.v2)}, nil)
 		if len(got) > 0 != row.slow || row.slow && got[0].Summary != "service api: version 2 is slow" {
 			t.Errorf("%s: %+v", name, got)
 		}
+	}
+	with := func(v2 map[int]uint64) map[string]flow.Counts {
+		return map[string]flow.Counts{"version 1": counts(map[int]uint64{2: 900}), "version 2": counts(v2)}
+	}
+	whole := with(map[int]uint64{2: 800, 300: 12})
+	if got := slow(catalog.Name{}, whole, with(map[int]uint64{300: 12})); len(got) != 1 {
+		t.Errorf("it has just turned slow: %+v", got)
+	}
+	if got := slow(catalog.Name{}, whole, with(map[int]uint64{2: 100, 300: 12})); len(got) != 0 {
+		t.Errorf("it has paused once: %+v", got)
 	}
 }
