@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/outline"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -19,6 +20,9 @@ import (
 // settings are the fields of agent.hcl that a support bundle has. They are listed one by
 // one, so that a secret that is added to Config stays out.
 type settings struct {
+	// Outline has the other blocks too, without most of their texts.
+	Outline any `json:"outline"`
+
 	Version     string        `json:"version"`
 	Servers     []string      `json:"servers"`
 	NodeName    string        `json:"node_name"`
@@ -51,6 +55,7 @@ type proxySettings struct {
 
 func (c Config) settings() settings {
 	return settings{
+		Outline: outline.Of(c),
 		Version: c.Version, Servers: c.Servers, NodeName: c.NodeName, Advertise: c.Advertise, Zone: c.Zone, DataDir: c.DataDir,
 		ServicesDir: c.ServicesDir, Socket: c.Socket, Group: c.Group, TokenFile: c.Join.TokenFile, Metrics: c.Metrics.Address,
 		Proxy: proxySettings(c.Proxy),

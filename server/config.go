@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/outline"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/oidc"
@@ -122,6 +123,9 @@ type Autopilot struct {
 // settings is what a support bundle tells of server.hcl: these fields and no
 // others, so that a secret which is added to Config one day stays out by itself.
 type settings struct {
+	// Outline has the other blocks too, without most of their texts.
+	Outline any `json:"outline"`
+
 	Version            string   `json:"version"`
 	TrustDomain        string   `json:"trust_domain"`
 	Name               string   `json:"name"`
@@ -154,6 +158,7 @@ type settings struct {
 
 func (c Config) settings() settings {
 	return settings{
+		Outline: outline.Of(c),
 		Version: c.Version, TrustDomain: c.TrustDomain, Name: c.Name, DataDir: c.DataDir, ClusterKeyFile: c.ClusterKeyFile,
 		BootstrapTokenFile: c.BootstrapTokenFile, Bind: c.Bind, Port: c.Port, Advertise: c.Advertise, Names: c.Names, AdminSocket: c.AdminSocket,
 		VirtualAddresses: c.VirtualAddresses,

@@ -27,6 +27,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -58,6 +59,7 @@ func newSite(t *testing.T) *site {
 	srv, err := server.New(server.Config{
 		TrustDomain: "mesh.example.com", Name: "s1", DataDir: filepath.Join(dir, "server"), AdminSocket: s.adminSocket,
 		BootstrapTokenFile: filepath.Join(dir, "admin.token"), Listener: listener,
+		Alerts: alert.Config{Webhooks: []alert.Receiver{{URL: "http://" + listener.Addr().String() + "/" + canaryToken}}},
 	}, log)
 	if err != nil {
 		t.Fatal(err)
@@ -240,6 +242,11 @@ func TestDebugHoldsNoSecret(t *testing.T) {
 	}
 	if text := string(files["host/check.txt"]); !strings.Contains(text, " ! web may not call its upstream api: no intention allows web to call api → meshctl explain web api\n") {
 		t.Errorf("check says nothing of a denied upstream:\n%s", text)
+	}
+	for name, block := range map[string]string{"server/config.json": `"webhooks":[`, "host/config.json": `"join":{`} {
+		if !bytes.Contains(files[name], []byte(block)) {
+			t.Errorf("no %s in %s", block, files[name])
+		}
 	}
 	for what, forms := range s.canaries(t) {
 		for name, data := range files {
