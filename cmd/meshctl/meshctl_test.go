@@ -50,6 +50,9 @@ func TestScripts(t *testing.T) {
 	})
 }
 
+// alone runs its arguments where no server or agent of this machine can be found.
+const alone = `TMPDIR=$WORK exec unshare --map-root-user --mount sh -ec 'mount -t tmpfs none /run; mount -t tmpfs none /var/lib; exec "$@"' - "$@"`
+
 func startServer(env *testscript.Env) error {
 	// The socket's path must be short.
 	dir, err := os.MkdirTemp("", "msh")
@@ -97,6 +100,7 @@ func startServer(env *testscript.Env) error {
 	env.Values[followedKey{}] = &followed{}
 	env.Setenv("PATH", bin+string(os.PathListSeparator)+os.Getenv("PATH"))
 	env.Setenv("MESH_ADDR", "unix://"+socket)
+	env.Setenv("alone", alone)
 	env.Setenv("server", s.Address())
 	if err := setFingerprint(env, socket); err != nil {
 		return err

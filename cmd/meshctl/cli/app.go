@@ -117,6 +117,9 @@ func Exactly(n int, names string) cobra.PositionalArgs {
 		if len(args) != n {
 			return Usage("%s takes %s, got %d; see %s --help", CommandName(c), names, len(args), c.CommandPath())
 		}
+		if i := slices.Index(args, ""); i >= 0 {
+			return Usage("%s takes %s, and argument %d is empty", CommandName(c), names, i+1)
+		}
 		return nil
 	}
 }
@@ -138,6 +141,17 @@ func Exclusive(c *cobra.Command, flags ...string) {
 		}
 		return nil
 	}
+}
+
+// NotEmpty refuses flags that are given as nothing or 0, as by a variable that isn't set. They would
+// mean the default, which is often "all" or "for ever".
+func NotEmpty(c *cobra.Command, flags ...string) error {
+	for _, name := range flags {
+		if given := c.Flags().Lookup(name); given.Changed && slices.Contains([]string{"", "0", "[]"}, given.Value.String()) {
+			return Usage("--%s is empty or 0: write a value, or leave it out for the default", name)
+		}
+	}
+	return nil
 }
 
 // CommandName returns the path of a command without the program's name, which begins

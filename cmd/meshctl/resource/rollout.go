@@ -80,10 +80,8 @@ rollout has replaced it, and 8 after --timeout.`,
   meshctl rollout status api --wait`,
 	}
 	c.RunE = onService(a, func(ctx context.Context, api *client.Client, service catalog.Name) error {
-		for _, flag := range []string{"steps", "every", "guard", "min-requests", "ready-within", "from"} {
-			if given := c.Flags().Lookup(flag); given.Changed && slices.Contains([]string{"", "0", "[]"}, given.Value.String()) {
-				return cli.Usage("--%s is empty or 0: write a value, or leave it out for the default", flag)
-			}
+		if err := cli.NotEmpty(c, "steps", "every", "guard", "min-requests", "ready-within", "from"); err != nil {
+			return err
 		}
 		if err := f.read(ctx, api, service); err != nil {
 			return err
