@@ -116,6 +116,15 @@ func TestImpostor(t *testing.T) {
 	}
 }
 
+// TestEmptySocket: an address whose path came from an empty variable is not taken for a host.
+func TestEmptySocket(t *testing.T) {
+	t.Parallel()
+	out, err := exec.CommandContext(t.Context(), "/usr/bin/python3", "-c", asks, "../../ansible/plugins/module_utils", "unix://", "").CombinedOutput()
+	if err != nil || !strings.HasPrefix(string(out), "config addr 'unix://' names no socket") {
+		t.Errorf("the client says %s, %v", out, err)
+	}
+}
+
 // listen is a server with a certificate. What it is sent is told when it is closed.
 func listen(t *testing.T, leaf authority) (address string, heard func() string) {
 	t.Helper()

@@ -35,7 +35,7 @@ CONNECT_TIMEOUT = 2
 PAUSE = 0.5
 
 # These codes say that nothing was done, so that another server can be asked.
-NOT_DONE = ("unavailable", "unreachable")
+NOT_DONE = ("unavailable", "unreachable", "disk_full")
 
 # The root of another CA has its trust domain in a line above it.
 CERTIFICATE = re.compile(
@@ -171,6 +171,8 @@ class Client:
     """Calls the API at the first server that can answer."""
 
     def __init__(self, addresses: list[str], token: str = "", ca_cert: str = "", timeout: int = 10) -> None:
+        if "unix://" in addresses:
+            raise MeshError("config", "addr 'unix://' names no socket: write unix:///PATH")
         self.addresses, self.token, self.timeout = list(addresses), token, timeout
         # A write got no answer and was repeated: the last answer may not tell what was changed.
         self.repeated = False

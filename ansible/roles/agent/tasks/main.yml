@@ -12,7 +12,7 @@
   delegate_to: "{{ item }}"
   loop: "{{ groups[mesh_servers_group] | default([]) }}"
   ignore_unreachable: true
-  failed_when: mesh__node is failed and mesh__node.code | default('') not in ['config', 'no_server', 'unreachable', 'unavailable']
+  failed_when: mesh__node is failed and mesh__node.code | default('') not in ['config', 'no_server', 'unreachable', 'unavailable', 'disk_full']
   # Here, mesh__node is the result for the server before. With results, it is that of an earlier loop.
   when: mesh__node is not defined or mesh__node.results is defined or not (mesh__node is skipped or mesh__node.node is defined)
   register: mesh__node
