@@ -189,6 +189,7 @@ resource "mesh_service_policy" "full" {
   retry              = { attempts = 2, on = ["timeout", "5xx"], methods = ["POST", "GET"], backoff = "10ms..1000ms" }
   retry_budget       = { percent = 10, min_per_second = 5 }
   limits             = { requests = 100, requests_per_instance = 60 }
+  rate_limit         = { total = "6000/m", per_source = "100/s" }
   ejection           = { enabled = false }
   balance            = "maglev"
   hash_on            = { cookie = "session" }
@@ -225,6 +226,7 @@ resource "mesh_route" "full" {
   name      = "cart"
   rules = [
     { match = { path = "/old", query = [{ name = "a", present = true }] }, redirect = { path = "/new", status = 308 } },
+    { name = "search", match = { path = "/search" }, rate_limit = { per_header = { name = "x-api-key", rate = "10/s" } } },
     { match = { path_prefix = "/jobs/" }, to = [{ service = "batch/cron" }], rewrite = { path_prefix = "/" } },
     {
       to              = [{ subset = "v1", weight = 100 }, { subset = "v2", weight = 0 }]
