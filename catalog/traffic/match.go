@@ -1,6 +1,7 @@
 package traffic
 
 import (
+	"cmp"
 	"net/url"
 	"slices"
 	"strings"
@@ -8,6 +9,91 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 )
+
+// A Match is conditions that must all hold. A connection can meet only Sources.
+type Match struct {
+	// Hosts are names without a port; "*.example.com" is every name below that one.
+	Hosts []string `json:"hosts,omitempty"`
+	// Path, PathPrefix and PathRegex are as in an intentions.Rule.
+	Path       string   `json:"path,omitempty"`
+	PathPrefix string   `json:"path_prefix,omitempty"`
+	PathRegex  string   `json:"path_regex,omitempty"`
+	Methods    []string `json:"methods,omitempty"`
+	// Headers and Query hold if any value of that name meets the condition; with Invert, if
+	// none does. Parameters of the query are decoded first, and their case counts.
+	Headers []intentions.HeaderMatch `json:"headers,omitempty"`
+	Query   []intentions.HeaderMatch `json:"query,omitempty"`
+	Sources Sources                  `json:"sources,omitempty"`
+}
+
+// needsHTTP must count every field but Sources: mismatch looks at none unless it holds.
+func (m *Match) needsHTTP() bool {
+	return len(m.Hosts)+len(m.Path)+len(m.PathPrefix)+len(m.PathRegex)+len(m.Methods)+len(m.Headers)+len(m.Query) > 0
+}
+
+func (c *checker) match(at string, m *Match) {
+	c.Under(at, intentions.Rule{
+		Action: intentions.Allow, Methods: m.Methods, Path: m.Path, PathPrefix: m.PathPrefix, PathRegex: m.PathRegex, Headers: m.Headers,
+	}.Validate())
+	c.atMost(at+".hosts", len(m.Hosts), maxList)
+	for i, host := range m.Hosts {
+		name := strings.TrimPrefix(host, "*.")
+		if normal, err := intentions.NormalizeHost(name); err != nil || normal != name {
+			c.Add(index(at+".hosts", i), "%q: write a name in lower case and without a port, such as \"shop.example.com\" or \"*.example.com\"", host)
+		}
+	}
+	for i, h := range m.Headers {
+		if strings.EqualFold(h.Name, "host") {
+			c.Add(index(at+".headers", i), "the host is matched by hosts = [...]: write that")
+		}
+	}
+	c.atMost(at+".query", len(m.Query), intentions.MaxHeaders)
+	for i, q := range m.Query {
+		if q.Name == "" {
+			c.Add(index(at+".query", i)+".name", "missing: write the name of a parameter")
+		}
+		q.Name = "any" // that of a parameter need not be a token
+		c.Under(index(at+".query", i), q.Validate())
+	}
+	c.sources(at+".sources", m.Sources)
+}
+
+// text returns the conditions for people.
+func (m *Match) text() string {
+	conditions := words(
+		with("from ", strings.Join(m.Sources, ","), ""), strings.Join(m.Methods, ","),
+		strings.Join(m.Hosts, ","), m.Path, with("", m.PathPrefix, "*"), with("~", m.PathRegex, ""))
+	for _, h := range m.Headers {
+		conditions = words(conditions, "["+h.String()+"]")
+	}
+	for _, q := range m.Query {
+		conditions = words(conditions, "[?"+q.String()+"]")
+	}
+	return conditions
+}
+
+// covers reports whether m is sure to match all that o does.
+func (m *Match) covers(o *Match) bool {
+	source := func(list []string, one string) bool {
+		return slices.Contains(list, "*") || one != "*" && Sources(list).Has(splitName(one))
+	}
+	within := func(few, many []intentions.HeaderMatch) bool {
+		return !slices.ContainsFunc(few, func(h intentions.HeaderMatch) bool { return !slices.Contains(many, h) })
+	}
+	return m.coversPaths(o) && covers(m.Methods, o.Methods, slices.Contains) && covers(m.Hosts, o.Hosts, hasHost) &&
+		covers(m.Sources, o.Sources, source) && within(m.Headers, o.Headers) && within(m.Query, o.Query)
+}
+
+func (m *Match) coversPaths(o *Match) bool {
+	switch {
+	case m.Path != "":
+		return m.Path == o.Path
+	case m.PathRegex != "":
+		return m.PathRegex == o.PathRegex
+	default:
+		return strings.HasPrefix(cmp.Or(o.Path, o.PathPrefix, "/"), m.PathPrefix)
+	}
+}
 
 // A matcher is a Match that is ready for use. Its sources were looked at before.
 type matcher struct {

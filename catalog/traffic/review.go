@@ -4,11 +4,9 @@ import (
 	"cmp"
 	"reflect"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/intentions"
 )
 
 // Findings are what is wrong with a valid spec among the others, and what is probably not meant.
@@ -207,33 +205,12 @@ func (r *Rule) usesHTTP() bool {
 
 // shadows reports whether r is sure to match all that a later rule does.
 func (r *Rule) shadows(later *Rule) bool {
-	a, b := &r.Match, &later.Match
-	equal := func(list []string, one string) bool { return slices.Contains(list, one) }
-	source := func(list []string, one string) bool {
-		return slices.Contains(list, "*") || one != "*" && Sources(list).Has(splitName(one))
-	}
-	within := func(few, many []intentions.HeaderMatch) bool {
-		return !slices.ContainsFunc(few, func(h intentions.HeaderMatch) bool { return !slices.Contains(many, h) })
-	}
-	return (!r.matchesOnlyHTTP() || later.matchesOnlyHTTP()) && a.coversPaths(b) &&
-		covers(r.Ports, later.Ports, equal) && covers(a.Methods, b.Methods, equal) && covers(a.Hosts, b.Hosts, hasHost) &&
-		covers(a.Sources, b.Sources, source) && within(a.Headers, b.Headers) && within(a.Query, b.Query)
+	return (!r.matchesOnlyHTTP() || later.matchesOnlyHTTP()) && covers(r.Ports, later.Ports, slices.Contains) && r.Match.covers(&later.Match)
 }
 
 // covers reports whether wide has all of narrow. An empty list stands for everything.
 func covers(wide, narrow []string, has func([]string, string) bool) bool {
 	return len(wide) == 0 || len(narrow) > 0 && !slices.ContainsFunc(narrow, func(one string) bool { return !has(wide, one) })
-}
-
-func (m *Match) coversPaths(o *Match) bool {
-	switch {
-	case m.Path != "":
-		return m.Path == o.Path
-	case m.PathRegex != "":
-		return m.PathRegex == o.PathRegex
-	default:
-		return strings.HasPrefix(cmp.Or(o.Path, o.PathPrefix, "/"), m.PathPrefix)
-	}
 }
 
 // StatusAfter returns the status of a route that replaces the one in s. A fault that was

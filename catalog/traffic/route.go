@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/intentions"
 )
 
 // A Route says where the requests for a service go. The first rule that matches decides;
@@ -68,26 +67,6 @@ func (r *Rule) destinations() []Destination {
 		return []Destination{{}}
 	}
 	return r.To
-}
-
-// A Match is conditions that must all hold. A connection can meet only Sources.
-type Match struct {
-	// Hosts are names without a port; "*.example.com" is every name below that one.
-	Hosts []string `json:"hosts,omitempty"`
-	// Path, PathPrefix and PathRegex are as in an intentions.Rule.
-	Path       string   `json:"path,omitempty"`
-	PathPrefix string   `json:"path_prefix,omitempty"`
-	PathRegex  string   `json:"path_regex,omitempty"`
-	Methods    []string `json:"methods,omitempty"`
-	// Headers and Query hold if any value of that name meets the condition; with Invert, if
-	// none does. Parameters of the query are decoded first, and their case counts.
-	Headers []intentions.HeaderMatch `json:"headers,omitempty"`
-	Query   []intentions.HeaderMatch `json:"query,omitempty"`
-	Sources Sources                  `json:"sources,omitempty"`
-}
-
-func (m *Match) needsHTTP() bool {
-	return len(m.Hosts)+len(m.Path)+len(m.PathPrefix)+len(m.PathRegex)+len(m.Methods)+len(m.Headers)+len(m.Query) > 0
 }
 
 // Sources are services of this mesh: "web", "shop/web", "shop/*" or "*".

@@ -16,16 +16,7 @@ func (r *Router) Skipped(req *Request) (reasons []string) {
 
 // String returns the rule in a line, for people: "GET /v2/* → v1 95, v2 5".
 func (r *Rule) String() string {
-	m := &r.Match
-	conditions := words(
-		with("port ", strings.Join(r.Ports, ","), ""), with("from ", strings.Join(m.Sources, ","), ""), strings.Join(m.Methods, ","),
-		strings.Join(m.Hosts, ","), m.Path, with("", m.PathPrefix, "*"), with("~", m.PathRegex, ""))
-	for _, h := range m.Headers {
-		conditions = words(conditions, "["+h.String()+"]")
-	}
-	for _, q := range m.Query {
-		conditions = words(conditions, "[?"+q.String()+"]")
-	}
+	conditions := words(with("port ", strings.Join(r.Ports, ","), ""), r.Match.text())
 	var to []string
 	for _, d := range r.destinations() {
 		text := d.String()

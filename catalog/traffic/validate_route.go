@@ -69,33 +69,6 @@ func (c *checker) rule(at string, r *Rule) {
 	}
 }
 
-func (c *checker) match(at string, m *Match) {
-	c.Under(at, intentions.Rule{
-		Action: intentions.Allow, Methods: m.Methods, Path: m.Path, PathPrefix: m.PathPrefix, PathRegex: m.PathRegex, Headers: m.Headers,
-	}.Validate())
-	c.atMost(at+".hosts", len(m.Hosts), maxList)
-	for i, host := range m.Hosts {
-		name := strings.TrimPrefix(host, "*.")
-		if normal, err := intentions.NormalizeHost(name); err != nil || normal != name {
-			c.Add(index(at+".hosts", i), "%q: write a name in lower case and without a port, such as \"shop.example.com\" or \"*.example.com\"", host)
-		}
-	}
-	for i, h := range m.Headers {
-		if strings.EqualFold(h.Name, "host") {
-			c.Add(index(at+".headers", i), "the host is matched by hosts = [...]: write that")
-		}
-	}
-	c.atMost(at+".query", len(m.Query), intentions.MaxHeaders)
-	for i, q := range m.Query {
-		if q.Name == "" {
-			c.Add(index(at+".query", i)+".name", "missing: write the name of a parameter")
-		}
-		q.Name = "any" // that of a parameter need not be a token
-		c.Under(index(at+".query", i), q.Validate())
-	}
-	c.sources(at+".sources", m.Sources)
-}
-
 func (c *checker) sources(at string, all Sources) {
 	c.atMost(at, len(all), maxList)
 	for i, s := range all {

@@ -1,0 +1,23 @@
+package check
+
+import (
+	"reflect"
+	"testing"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// TestEveryTargetHasAProbe: a kind without one would be taken for ttl, and stay critical without a word about why.
+func TestEveryTargetHasAProbe(t *testing.T) {
+	t.Parallel()
+	for field := range reflect.TypeFor[catalog.Check]().Fields() {
+		if field.Type.Kind() != reflect.String {
+			continue
+		}
+		var c catalog.Check
+		reflect.ValueOf(&c).Elem().FieldByIndex(field.Index).SetString("target")
+		if kind := c.Kind(); kind != "" && probes()[kind] == nil {
+			t.Errorf("add the kind %s to probes", kind)
+		}
+	}
+}
