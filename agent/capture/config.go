@@ -1,0 +1,84 @@
+// Package capture sends the connections of unchanged applications to mesh-proxy, and closes
+// their ports to all but the mesh. It keeps one nftables table, and the routes of the virtual
+// addresses, in the host's network and in that of each container. See DESIGN.md.
+package capture
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"net/netip"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// DefaultFirstPort is below the ports that Linux and Nomad give out.
+	DefaultFirstPort = 15100
+	// maxCallers is how many users and containers a host captures, and so how many ports it may use.
+	maxCallers = 1024
+	// lowestPort is the first one that a proxy without an agent can open.
+	lowestPort = 1024
+)
+
+// Config is the block capture of agent.hcl. It turns nothing on.
+type Config struct {
+	// ExcludePorts are neither captured at the addresses of instances, nor protected.
+	ExcludePorts []uint16 `json:"exclude_ports,omitempty"`
+	// ExcludeAddresses, each an address or a CIDR, are not captured, and reach protected ports.
+	ExcludeAddresses []string `json:"exclude_addresses,omitempty"`
+	// ExcludeUsers, each a name or a number, are not captured, and reach protected ports.
+	ExcludeUsers []string `json:"exclude_users,omitempty"`
+	// FirstPort begins the loopback ports at which the proxy accepts, one for each caller.
+	FirstPort uint16 `json:"first_port,omitzero"`
+}
+
+func (c Config) firstPort() uint16 { return cmp.Or(c.FirstPort, DefaultFirstPort) }
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	for i, port := range c.ExcludePorts {
+		if port == 0 {
+			p.Add(fmt.Sprintf("exclude_ports[%d]", i), "0 is no port: write 1 to 65535")
+		}
+	}
+	for i, text := range c.ExcludeAddresses {
+		if !parsePrefix(text).IsValid() {
+			p.Add(fmt.Sprintf("exclude_addresses[%d]", i), "%q: write an IP address, or a network such as \"10.9.0.0/24\"", text)
+		}
+	}
+	for i, name := range c.ExcludeUsers {
+		if name == "" {
+			p.Add(fmt.Sprintf("exclude_users[%d]", i), "is empty: write the name or the number of a user")
+		}
+	}
+	if port, most := int(c.firstPort()), math.MaxUint16+1-maxCallers; port < lowestPort || port > most {
+		p.Add("first_port", "%d: write %d to %d", port, lowestPort, most)
+	}
+	return p.Err()
+}
+
+// parsePrefix reads a network or one address. It returns the zero Prefix for anything else.
+func parsePrefix(text string) netip.Prefix {
+	p, _ := netip.ParsePrefix(text)
+	if a, err := netip.ParseAddr(text); err == nil && a.Zone() == "" {
+		p = netip.PrefixFrom(a, a.BitLen())
+	}
+	if p.Addr().Is4In6() {
+		return netip.Prefix{}
+	}
+	return p.Masked()
+}
+
+// spared returns the addresses that no host captures.
+func spared() (all []netip.Prefix) {
+	for _, text := range []string{
+		"255.255.255.255",             // DHCP; it lies in 240.0.0.0/4
+		"169.254.0.0/16", "fe80::/10", // the metadata of most clouds
+		"168.63.129.16", "100.100.100.200", "fd00:ec2::/32", "fd20:ce::254", // of Azure, Alibaba, AWS and Google
+	} {
+		all = append(all, parsePrefix(text))
+	}
+	return all
+}

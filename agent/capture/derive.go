@@ -1,0 +1,232 @@
+package capture
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+)
+
+// Inputs are what the agent knows.
+type Inputs struct {
+	Config   Config
+	Services *source.Snapshot
+	// Ranges are zero until a server has told them.
+	Ranges catalog.VirtualRanges
+	// Instances are at addresses that the records of their nodes list.
+	Instances []netip.AddrPort
+	// Ports and Users are those of the mesh's own programs.
+	Ports []uint16
+	Users []uint32
+}
+
+// Problem says why a service is not captured or not protected.
+type Problem struct {
+	// Service is zero for the host.
+	Service catalog.Name `json:"service,omitzero"`
+	Text    string       `json:"text"`
+	// Harmless says that nothing shows that the operator wants it otherwise.
+	Harmless bool `json:"harmless,omitzero"`
+}
+
+var errNoWorkload = errors.New(`its definition does not say which processes are its own: add workload { user = "…" }`)
+
+// derivation makes the rules of all networks. Their callers have no ports yet.
+type derivation struct {
+	Inputs
+	facts    *facts
+	excluded map[uint16]string // why, by port
+	networks map[string]*Rules
+	problems []Problem
+}
+
+func derive(ctx context.Context, in Inputs, f *facts) *derivation {
+	f.refresh()
+	d := &derivation{Inputs: in, facts: f, networks: map[string]*Rules{}, excluded: map[uint16]string{}}
+	for _, e := range []struct {
+		why   string
+		ports []uint16
+	}{
+		{"exclude_ports", in.Config.ExcludePorts}, {"meshd", in.Ports}, {"DNS", []uint16{53}}, {"DHCP", []uint16{67, 68, 546, 547}}, {"sshd", f.ssh},
+	} {
+		for _, port := range e.ports {
+			d.excluded[port] = e.why
+		}
+	}
+	d.Instances = slices.DeleteFunc(slices.Clone(in.Instances), func(a netip.AddrPort) bool { return d.excluded[a.Port()] != "" })
+	host := d.network(netns.Namespace{})
+	host.SSH, host.Trusted = f.ssh, append([]uint32{0}, in.Users...)
+	for _, name := range in.Config.ExcludeUsers {
+		if uid, err := lookUpUser(name); err != nil {
+			d.problem(catalog.Name{}, "capture.exclude_users: %v", err)
+		} else {
+			host.ExcludedUsers = append(host.ExcludedUsers, uid)
+		}
+	}
+	for _, s := range in.Services.Services {
+		if s.Guest || s.Definition.External != "" {
+			continue
+		}
+		if !s.Drain { // of containers that share a network, one that is ending may not lead there any more
+			d.network(s.Network).Network = s.Network
+		}
+		if err := d.capture(ctx, s); err != nil && !s.Drain {
+			name := s.Definition.Ref()
+			d.report(Problem{Service: name, Text: fmt.Sprintf("%s is not captured: %v", name.Short(), err), Harmless: errors.Is(err, errNoWorkload)})
+		}
+		d.protect(s)
+	}
+	for _, name := range slices.Sorted(maps.Keys(d.networks)) {
+		d.settle(d.networks[name])
+	}
+	return d
+}
+
+func (d *derivation) problem(service catalog.Name, format string, args ...any) {
+	d.report(Problem{Service: service, Text: fmt.Sprintf(format, args...)})
+}
+
+func (d *derivation) report(p Problem) {
+	if !slices.Contains(d.problems, p) {
+		d.problems = append(d.problems, p)
+	}
+}
+
+func (d *derivation) network(n netns.Namespace) *Rules {
+	if d.networks[n.Name()] == nil {
+		r := &Rules{Network: n, Ranges: []netip.Prefix{d.Ranges.IPv4.Masked()}, Instances: d.Instances}
+		if d.Ranges.IPv6.IsValid() && d.facts.hasIPv6(n) {
+			r.Ranges = append(r.Ranges, d.Ranges.IPv6.Masked())
+		}
+		for _, text := range d.Config.ExcludeAddresses {
+			r.ExcludedAddresses = append(r.ExcludedAddresses, parsePrefix(text))
+		}
+		d.networks[n.Name()] = r
+	}
+	return d.networks[n.Name()]
+}
+
+// capture adds the callers of an instance.
+func (d *derivation) capture(ctx context.Context, s source.Service) error {
+	w, caller := s.Definition.Workload, Caller{Service: s.Definition.Ref(), Who: s.Origin}
+	switch {
+	case w.Path != "":
+		return errors.New("the kernel's rules can't tell a program by its path: remove path from its workload, or use upstream blocks")
+	case w != catalog.Workload{}:
+		return d.captureWorkload(ctx, s, caller)
+	case s.Workload != nil:
+		return d.addCgroups(s.Network, caller, s.Workload.Cgroups)
+	case s.Network.Name() != "":
+		d.add(s.Network, caller)
+		return nil
+	default:
+		return errNoWorkload
+	}
+}
+
+func (d *derivation) captureWorkload(ctx context.Context, s source.Service, caller Caller) (err error) {
+	w, host := s.Definition.Workload, d.networks[""]
+	users := []string{w.User}
+	if w.User == "" && w.Unit != "" {
+		u := d.facts.unit(ctx, w.Unit)
+		if users = u.Users; u.Problem != "" {
+			return fmt.Errorf("unit %s %s", w.Unit, u.Problem)
+		}
+	}
+	for _, name := range users {
+		if name != "" {
+			if caller.User, err = lookUpUser(name); err != nil {
+				return err
+			}
+			if slices.Contains(host.Trusted, caller.User) {
+				return fmt.Errorf("user %s also runs the system or the mesh: give the service a user of its own", name)
+			}
+			if slices.Contains(host.ExcludedUsers, caller.User) {
+				return fmt.Errorf("user %s is in capture.exclude_users", name)
+			}
+		}
+		if w.Container+w.ContainerLabel+w.NomadTask == "" {
+			caller.Who = "user " + name
+			d.add(s.Network, caller)
+			continue
+		}
+		for _, g := range d.Services.Groups {
+			caller.Who = "container " + g.Container
+			if g.NomadTask != "" {
+				caller.Who = "task " + g.NomadTask
+			}
+			if err := d.addCgroups(g.Network, caller, (&source.Snapshot{Groups: []source.Group{g}}).Cgroups(w)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// addCgroups adds a caller for each group of version 2 that exists. A task that has not begun has none.
+func (d *derivation) addCgroups(n netns.Namespace, c Caller, groups []string) error {
+	possible := len(groups) == 0
+	for _, group := range groups {
+		if path, ok := strings.CutPrefix(group, ":"); ok {
+			possible = true
+			if c.Cgroup, c.CgroupID = path, cgroupID(path); c.CgroupID != 0 {
+				d.add(n, c)
+			}
+		}
+	}
+	if !possible {
+		return fmt.Errorf("%s has no control group of version 2: give it a network of its own", c.Who)
+	}
+	return nil
+}
+
+func (d *derivation) add(n netns.Namespace, c Caller) {
+	r := d.network(n)
+	if !slices.ContainsFunc(r.Callers, func(o Caller) bool { return o.Service == c.Service && o.Match == c.Match }) {
+		r.Callers = append(r.Callers, c)
+	}
+}
+
+// settle drops the callers that can't be told apart, and puts the narrowest first.
+func (d *derivation) settle(r *Rules) {
+	all := slices.Clone(r.Callers)
+	r.Callers = slices.DeleteFunc(r.Callers, func(c Caller) bool {
+		i := slices.IndexFunc(all, func(o Caller) bool { return o.Service != c.Service && o.overlaps(c.Match) })
+		if i >= 0 {
+			d.problem(c.Service, "%s is not captured: it shares %s with %s, so their calls can't be told apart; give each its own",
+				c.Service.Short(), c.Who, all[i].Service.Short())
+		}
+		return i >= 0
+	})
+	slices.SortStableFunc(r.Callers, func(a, b Caller) int { return cmp.Compare(len(b.Cgroup), len(a.Cgroup)) })
+}
+
+func (d *derivation) protect(s source.Service) {
+	if !s.Definition.Protect {
+		return
+	}
+	def, r := s.Definition.WithDefaults(), d.network(s.Network)
+	if address, _ := netip.ParseAddr(def.Address); r.host() && !isLocal(address) {
+		d.problem(def.Ref(), "%s is not protected: %s is no address of this host", def.Ref().Short(), def.Address)
+		return
+	}
+	for _, port := range def.Ports {
+		p := Protected{Service: def.Ref(), Transport: "tcp", Port: port.Port, Permissive: def.Permissive.UTC()}
+		if port.Protocol == catalog.ProtocolUDP {
+			p.Transport = "udp"
+		}
+		if why := d.excluded[p.Port]; why != "" {
+			d.problem(p.Service, "port %d of %s is not protected: it is excluded (%s)", p.Port, p.Service.Short(), why)
+		} else if !slices.Contains(r.Protected, p) {
+			r.Protected = append(r.Protected, p)
+		}
+	}
+}

@@ -1,0 +1,187 @@
+package capture
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/procnet"
+)
+
+const (
+	// factsLife is how long it may take to notice what changes without a word: sshd's ports, a unit's user.
+	factsLife   = 5 * time.Second
+	cgroupMount = "/sys/fs/cgroup"
+)
+
+// facts are what the host was last asked.
+type facts struct {
+	at    time.Time
+	ssh   []uint16
+	ipv6  map[string]bool // by network
+	units map[string]unit
+	asked map[string]bool // the units that are up to date
+}
+
+// unit is what systemd says of the user of a unit.
+type unit struct {
+	Users   []string `json:"users,omitempty"`
+	Problem string   `json:"problem,omitempty"`
+}
+
+func (f *facts) refresh() {
+	if time.Since(f.at) >= factsLife {
+		f.at, f.ssh, f.ipv6, f.asked = time.Now(), sshPorts(), map[string]bool{}, map[string]bool{}
+	}
+}
+
+func (f *facts) hasIPv6(n netns.Namespace) bool {
+	has, known := f.ipv6[n.Name()]
+	if !known {
+		off, _ := netns.In(n, func() ([]byte, error) { return os.ReadFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6") })
+		has = string(off) == "0\n"
+		f.ipv6[n.Name()] = has
+	}
+	return has
+}
+
+// unit keeps its last answer while systemd gives none.
+func (f *facts) unit(ctx context.Context, name string) unit {
+	if f.asked[name] {
+		return f.units[name]
+	}
+	f.asked[name] = true
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	// A pattern finds only the instances that are loaded. Any name shows what the template says.
+	out, err := exec.CommandContext(ctx, "systemctl", "show", "--property=User,DynamicUser,LoadState", "--", //nolint:gosec // a valid name of a unit
+		name, strings.Replace(name, "@*.", "@"+anyInstance+".", 1)).Output()
+	if err == nil {
+		f.units[name] = parseUnit(string(out))
+	} else if _, known := f.units[name]; !known {
+		f.units[name] = unit{Problem: fmt.Sprintf("can't be looked up (systemctl: %v)", err)}
+	}
+	return f.units[name]
+}
+
+const anyInstance = "mesh-any"
+
+func parseUnit(shown string) (u unit) {
+	for block := range strings.SplitSeq(shown, "\n\n") {
+		values := map[string]string{}
+		for line := range strings.Lines(block) {
+			key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
+			values[key] = value
+		}
+		switch name := values["User"]; {
+		case values["LoadState"] != "loaded" || strings.Contains(name, anyInstance):
+		case values["DynamicUser"] == "yes":
+			return unit{Problem: "has DynamicUser=, whose number goes to other units later: give it a fixed User="}
+		case name == "":
+			return unit{Problem: "has no User=: give it one, or name in the workload the user that it switches to"}
+		case !slices.Contains(u.Users, name):
+			u.Users = append(u.Users, name)
+		}
+	}
+	if len(u.Users) == 0 {
+		u.Problem = "is not known to systemd"
+	}
+	return u
+}
+
+func lookUpUser(name string) (uint32, error) {
+	number := name
+	if found, err := user.Lookup(name); err == nil {
+		number = found.Uid
+	}
+	uid, err := strconv.ParseUint(number, 10, 32)
+	if err != nil || uid == math.MaxUint32 {
+		return 0, fmt.Errorf("/etc/passwd has no user %s: add the user, or write its number", name)
+	}
+	return uint32(uid), nil
+}
+
+// sshPorts returns where sshd listens, and where it will after a restart or by a socket of systemd.
+func sshPorts() []uint16 {
+	ports := append(procnet.RootPorts("sshd", "dropbear"), 22)
+	for _, pattern := range []string{
+		"/etc/ssh/sshd_config", "/etc/ssh/sshd_config.d/*.conf", "/etc/systemd/system/ssh*.socket", "/etc/systemd/system/ssh*.socket.d/*.conf",
+	} {
+		files, _ := filepath.Glob(pattern) // the pattern is valid
+		for _, file := range files {
+			text, _ := os.ReadFile(file) //nolint:gosec // fixed places
+			ports = append(ports, configuredPorts(string(text))...)
+		}
+	}
+	slices.Sort(ports)
+	return slices.Compact(ports)
+}
+
+func configuredPorts(text string) (ports []uint16) {
+	for line := range strings.Lines(strings.ToLower(text)) {
+		words := strings.FieldsFunc(line, func(r rune) bool { return r <= ' ' || r == '=' || r == '"' })
+		if len(words) < 2 || !slices.Contains([]string{"port", "listenaddress", "listenstream"}, words[0]) {
+			continue
+		}
+		if _, port, err := net.SplitHostPort(words[1]); err == nil {
+			words[1] = port
+		}
+		if port, err := strconv.ParseUint(words[1], 10, 16); err == nil && port != 0 {
+			ports = append(ports, uint16(port))
+		}
+	}
+	return ports
+}
+
+// cgroupFolder returns the folder of a control group of version 2.
+func cgroupFolder(path string) string {
+	var mount unix.Statfs_t
+	if unix.Statfs(cgroupMount, &mount) == nil && mount.Type == unix.CGROUP2_SUPER_MAGIC {
+		return cgroupMount + path
+	}
+	return cgroupMount + "/unified" + path
+}
+
+// cgroupID returns 0 for a group that doesn't exist, or whose name can't be written in a rule.
+func cgroupID(path string) uint64 {
+	var folder unix.Stat_t
+	if path == "/" || path != filepath.Clean(path) || strings.ContainsFunc(path, func(r rune) bool { return r < ' ' || r == '"' || r == '*' }) ||
+		unix.Stat(cgroupFolder(path), &folder) != nil {
+		return 0
+	}
+	return folder.Ino
+}
+
+// isLocal reports whether an address is one of the calling thread's network.
+func isLocal(a netip.Addr) bool {
+	if a.IsLoopback() {
+		return true
+	}
+	all, _ := net.InterfaceAddrs() // without a list, none is
+	return slices.ContainsFunc(all, func(own net.Addr) bool { return strings.HasPrefix(own.String(), a.String()+"/") })
+}
+
+// uptime is the clock by which the kernel ends a trial. Nobody can set it.
+func uptime() time.Duration {
+	var now unix.Timespec
+	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &now) // every Linux has this clock
+	return time.Duration(now.Nano())
+}
+
+func bootID() string {
+	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	return strings.TrimSpace(string(id))
+}

@@ -1,0 +1,68 @@
+package capture
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/procnet"
+)
+
+// assignPorts gives each caller the port that it has in before, or else the next one in turn, and
+// returns whose turn it is then. The kernel and the proxy learn of a change at different
+// moments: a port that went straight to another service would lend its identity.
+func (d *derivation) assignPorts(before map[string]*Rules, next uint16, lost []uint16) uint16 {
+	first, taken := d.Config.firstPort(), map[uint16]bool{}
+	for _, r := range before {
+		for _, c := range r.Callers {
+			taken[c.Port] = true
+		}
+	}
+	for _, def := range d.Services.Definitions {
+		for _, p := range def.WithDefaults().Ports {
+			lost = append(lost, p.Port)
+		}
+		for _, u := range def.Upstreams {
+			lost = append(lost, u.LocalPort)
+		}
+	}
+	usable := func(port uint16) bool {
+		return port >= first && port-first < maxCallers && d.excluded[port] == "" && !slices.Contains(lost, port)
+	}
+	for _, name := range slices.Sorted(maps.Keys(d.networks)) {
+		r := d.networks[name]
+		for i := range r.Callers {
+			c := &r.Callers[i]
+			if port := before[name].portOf(*c); usable(port) {
+				c.Port = port
+				continue
+			}
+			listening, _ := netns.In(r.Network, procnet.Scan) // if a port is taken after all, it is lost later
+			for tries := 0; c.Port == 0 && tries < maxCallers; tries++ {
+				port := first + next%maxCallers
+				next = (next + 1) % maxCallers
+				if usable(port) && !taken[port] && !slices.ContainsFunc(listening, func(s procnet.Socket) bool { return s.Address.Port() == port }) {
+					c.Port, taken[port] = port, true
+				}
+			}
+			if c.Port == 0 {
+				d.report(Problem{Service: c.Service, Text: fmt.Sprintf("%s is not captured: all %d ports from %d on are in use", c.Service.Short(), maxCallers, first)})
+			}
+		}
+		r.Callers = slices.DeleteFunc(r.Callers, func(c Caller) bool { return c.Port == 0 })
+	}
+	return next
+}
+
+// portOf returns 0 for a caller that is new. r may be nil.
+func (r *Rules) portOf(c Caller) uint16 {
+	if r != nil {
+		for _, o := range r.Callers {
+			if o.Service == c.Service && o.Match == c.Match {
+				return o.Port
+			}
+		}
+	}
+	return 0
+}

@@ -1,0 +1,145 @@
+package capture
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/proxy"
+)
+
+// Plan is what capture does on a host, or would do.
+type Plan struct {
+	Status
+	// Assumed says that no server has told the virtual ranges and the addresses of instances.
+	Assumed bool `json:"assumed,omitzero"`
+	// Rules are the tables, for nft(8).
+	Rules string `json:"rules"`
+	// ExcludedPorts has the reason for each.
+	ExcludedPorts map[uint16]string `json:"excluded_ports"`
+	Flows         []Flow            `json:"flows"`
+}
+
+// Flow is the open TCP connections between a local program and one peer.
+type Flow struct {
+	Network string `json:"network,omitempty"`
+	Program string `json:"program"`
+	User    uint32 `json:"user"`
+	// From is zero if the program has made the connections.
+	From        netip.Addr     `json:"from,omitzero"`
+	To          netip.AddrPort `json:"to"`
+	Connections int            `json:"connections"`
+	// Effect is what the rules do to such a connection; empty if nothing.
+	Effect string `json:"effect,omitempty"`
+}
+
+// Preview changes nothing. current are the rules in force, if there are any.
+func Preview(ctx context.Context, in Inputs, current []*Rules) (Plan, error) {
+	d, before := derive(ctx, in, &facts{units: map[string]unit{}}), map[string]*Rules{}
+	for _, r := range current {
+		before[r.Network.Name()] = r
+	}
+	d.assignPorts(before, 0, nil)
+	plan := Plan{Status: Status{Mode: Off, Problems: d.problems}, ExcludedPorts: d.excluded}
+	holders := procnet.Holders()
+	var text strings.Builder
+	for _, r := range inOrder(d.networks) {
+		plan.add(r)
+		fmt.Fprintf(&text, "# In the network of %s. Routing table %d leads %s to the loopback link. Times are UTC.\n%s",
+			cmp.Or(r.Network.Path, "the host"), routeTable, list(r.Ranges), r.Script(0))
+		err := enter(r.Network, func() error {
+			if err := r.checkRanges(); err != nil {
+				plan.Problems = append(plan.Problems, Problem{Text: err.Error()})
+			}
+			flows, err := r.flows(holders)
+			plan.Flows = append(plan.Flows, flows...)
+			return err
+		})
+		if err != nil && !errors.Is(err, netns.ErrGone) {
+			return plan, err
+		}
+	}
+	plan.Rules = text.String()
+	return plan, nil
+}
+
+// flows returns those of the calling thread's network, the touched ones first.
+func (r Rules) flows(holders map[string]procnet.Holder) ([]Flow, error) {
+	connections, err := procnet.Connections()
+	if err != nil {
+		return nil, err
+	}
+	listening, err := procnet.Scan()
+	if err != nil {
+		return nil, fmt.Errorf("list the listening sockets: %w", err)
+	}
+	ends, counts := map[netip.AddrPort]bool{}, map[Flow]int{}
+	for _, c := range connections {
+		ends[c.Local] = true
+	}
+	for _, c := range connections {
+		f := Flow{Network: r.Network.Name(), Program: holders[c.Inode].Name, User: c.User, To: c.Remote}
+		switch {
+		case !slices.ContainsFunc(listening, func(s procnet.Socket) bool { return s.Covers(c.Local) }):
+			f.Effect = r.outbound(c, holders[c.Inode].PID, ends[c.Remote])
+		case ends[c.Remote] || slices.Contains(r.Via(), c.Remote.Addr()):
+			continue // it is listed for its local client
+		default:
+			if f.From, f.To = c.Remote.Addr(), c.Local; !within(r.ExcludedAddresses, f.From) {
+				f.Effect = r.protection(c.Local.Port(), Caller{})
+			}
+		}
+		counts[f]++
+	}
+	flows := slices.SortedFunc(maps.Keys(counts), func(a, b Flow) int {
+		return cmp.Or(cmp.Compare(b.Effect, a.Effect), cmp.Compare(a.Program, b.Program), a.To.Compare(b.To), a.From.Compare(b.From), cmp.Compare(a.User, b.User))
+	})
+	for i, f := range flows {
+		flows[i].Connections = counts[f]
+	}
+	return flows, nil
+}
+
+func (r Rules) outbound(c procnet.Connection, pid int, local bool) string {
+	var caller Caller
+	excluded, to := slices.Contains(r.ExcludedUsers, c.User), c.Remote.Addr()
+	if i := slices.IndexFunc(r.Callers, func(o Caller) bool { return o.takes(c.User, pid) }); i >= 0 && !excluded {
+		caller = r.Callers[i]
+	}
+	switch {
+	case caller.Port != 0 && (r.virtual(to) || slices.Contains(r.Instances, c.Remote) && !within(r.untouched(), to)):
+		return "captured as " + caller.Service.Short()
+	case r.virtual(to):
+		return "refused: a virtual address, and the caller is no service"
+	case local && r.host() && !excluded && !slices.Contains(r.Trusted, c.User):
+		return r.protection(c.Remote.Port(), caller)
+	default:
+		return ""
+	}
+}
+
+func (m Match) takes(user uint32, pid int) bool {
+	return (m.User == 0 || m.User == user) &&
+		(m.Cgroup == "" || proxy.Workload{Cgroups: []string{":" + m.Cgroup}}.Admits(proxy.Process{Cgroups: procnet.Cgroups(pid)}))
+}
+
+func (r Rules) protection(port uint16, caller Caller) string {
+	for _, p := range r.Protected {
+		switch {
+		case p.Transport != "tcp" || p.Port != port || p.Service == caller.Service:
+		case p.Permissive.After(time.Now()):
+			return fmt.Sprintf("refused from %s on: %s is protected", p.Permissive.Format(time.RFC3339), p.Service.Short())
+		default:
+			return fmt.Sprintf("refused: %s is protected", p.Service.Short())
+		}
+	}
+	return ""
+}

@@ -1,0 +1,91 @@
+package capture
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/catalog"
+)
+
+// Rules are what the kernel does in one network. They are not changed once they are made.
+type Rules struct {
+	Network netns.Namespace `json:"network,omitzero"`
+	// Ranges are those of the virtual addresses, for each family that the network has.
+	Ranges []netip.Prefix `json:"ranges"`
+	// Instances are the other destinations that are captured.
+	Instances []netip.AddrPort `json:"instances,omitempty"`
+	// Callers are tried in order.
+	Callers   []Caller    `json:"callers,omitempty"`
+	Protected []Protected `json:"protected,omitempty"`
+	// SSH are the ports of sshd.
+	SSH []uint16 `json:"ssh,omitempty"`
+	// Trusted are the users of agent and proxy, and root.
+	Trusted           []uint32       `json:"trusted,omitempty"`
+	ExcludedUsers     []uint32       `json:"excluded_users,omitempty"`
+	ExcludedAddresses []netip.Prefix `json:"excluded_addresses,omitempty"`
+}
+
+// Match tells the sockets of a service from the others in its network. The zero Match takes all.
+type Match struct {
+	// User is 0 for any: root is never told by its user.
+	User uint32 `json:"user,omitzero"`
+	// Cgroup is the path of a control group of version 2, and CgroupID its inode. The kernel
+	// compares that, so a group that is made anew needs new rules.
+	Cgroup   string `json:"cgroup,omitempty"`
+	CgroupID uint64 `json:"cgroup_id,omitzero"`
+}
+
+// overlaps reports whether neither match is the narrower one for some socket.
+func (m Match) overlaps(o Match) bool {
+	return m.Cgroup == o.Cgroup && (m.User == o.User || m.User == 0 || o.User == 0)
+}
+
+// Caller is a user or a container whose connections have the identity of a service.
+type Caller struct {
+	Service catalog.Name `json:"service"`
+	Match
+	// Who names it for people.
+	Who string `json:"who"`
+	// Port is where the proxy accepts its connections, on loopback.
+	Port uint16 `json:"port"`
+}
+
+// Protected is a port of an application that only the mesh reaches.
+type Protected struct {
+	Service catalog.Name `json:"service"`
+	// Transport is "tcp" or "udp".
+	Transport string `json:"transport"`
+	Port      uint16 `json:"port"`
+	// Permissive is until when others are only counted.
+	Permissive time.Time `json:"permissive,omitzero"`
+}
+
+// Via returns, for each family, the address from which captured connections reach the proxy.
+// It is the first of the range: no service has it, and no process can connect from there.
+func (r Rules) Via() (all []netip.Addr) {
+	for _, p := range r.Ranges {
+		all = append(all, p.Addr())
+	}
+	return all
+}
+
+func (r Rules) host() bool { return r.Network.Name() == "" }
+
+// untouched returns the destinations that are left alone.
+func (r Rules) untouched() []netip.Prefix { return append(spared(), r.ExcludedAddresses...) }
+
+// virtual reports whether the rules take an address for a virtual one.
+func (r Rules) virtual(a netip.Addr) bool { return within(r.Ranges, a) && !within(r.untouched(), a) }
+
+func within(networks []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(networks, func(p netip.Prefix) bool { return p.Contains(a) })
+}
+
+func loopback(family netip.Addr) netip.Addr {
+	if family.Is4() {
+		return netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	}
+	return netip.IPv6Loopback()
+}

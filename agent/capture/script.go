@@ -1,0 +1,271 @@
+package capture
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	table = "inet meshd"
+	// dropTable and emptyTable begin a transaction, whether the table exists or not. The second
+	// keeps the counters, and the ports of datagrams that wait for an answer.
+	dropTable  = "add table " + table + "\ndelete table " + table + "\n"
+	emptyTable = "add table " + table + "\nflush table " + table + "\n"
+	// firstMark begins the marks that carry the caller of a datagram across the loopback link.
+	firstMark = 0x6d000000
+
+	opens   = "tcp flags & (syn | ack) == syn"
+	answers = "tcp flags & (syn | ack) == syn | ack"
+)
+
+// script writes Rules in the language of nft(8).
+type script struct {
+	Rules
+	text  strings.Builder
+	trial time.Duration
+	ports string // of all callers, as a set
+}
+
+// Script returns the table. With a trial above 0, the kernel ignores it after that time.
+func (r Rules) Script(trial time.Duration) string {
+	s := &script{Rules: r, trial: trial, ports: set(r.Callers, func(c Caller) any { return c.Port })}
+	s.text.WriteString("table " + table + " {\n")
+	s.declare()
+	s.chain("refuse", "", func() {
+		s.rule("meta l4proto tcp reject with tcp reset")
+		s.rule("reject")
+	})
+	s.chain("streams", "", s.streams)
+	s.chain("datagrams", "", s.datagrams)
+	s.chain("protect", "", s.protect)
+	s.chain("protect_local", "", s.protectLocal)
+	// The first chain that translates a connection decides, so these come before Docker's and firewalld's.
+	s.chain("capture", "nat hook output priority -110", s.capture)
+	s.chain("vouch", "nat hook postrouting priority 90", s.vouch)
+	s.chain("answer", "filter hook output priority -310", s.answer) // before connections are tracked
+	s.chain("output", "filter hook output priority -10", s.output)  // before a firewall drops in silence
+	s.chain("prerouting", "filter hook prerouting priority -160", s.prerouting)
+	s.chain("input", "filter hook input priority -10", s.input)
+	s.chain("forward", "filter hook forward priority -10", s.forward)
+	s.text.WriteString("}\n")
+	return s.text.String()
+}
+
+func (s *script) declare() {
+	if s.trial > 0 {
+		left := max(s.trial, 20*time.Millisecond) // less than a tick of the kernel might mean for ever
+		fmt.Fprintf(&s.text, "\tset trial { type nf_proto; flags timeout; elements = { ipv4 timeout %[1]ds%[2]dms, ipv6 timeout %[1]ds%[2]dms }; }\n",
+			int64(left.Seconds()), left.Milliseconds()%1000)
+	}
+	for _, p := range s.Ranges {
+		_, to := virtualParts(p)
+		fmt.Fprintf(&s.text, "\tmap ports_%s { typeof %s . udp sport : udp dport; flags dynamic, timeout; timeout 5m; size 262144; }\n", ip(p.Addr()), to)
+	}
+	for _, p := range s.Protected {
+		fmt.Fprintf(&s.text, "\tcounter %s { }\n", p.counter())
+	}
+}
+
+func (s *script) chain(name, hook string, rules func()) {
+	fmt.Fprintf(&s.text, "\tchain %s {\n", name)
+	if hook != "" {
+		s.rule("type %s; policy accept;", hook)
+		if s.trial > 0 {
+			s.rule("meta nfproto != @trial accept")
+		}
+	}
+	rules()
+	s.text.WriteString("\t}\n")
+}
+
+// rule leaves out a rule with an empty set, which would match nothing.
+func (s *script) rule(format string, args ...any) {
+	if !slices.Contains(args, any(emptySet)) {
+		fmt.Fprintf(&s.text, "\t\t"+format+"\n", args...)
+	}
+}
+
+// addresses writes a rule for each family. format gets the family's word and its networks.
+func (s *script) addresses(format string, networks []netip.Prefix) {
+	for _, family := range []string{"ip", "ip6"} {
+		own := slices.DeleteFunc(slices.Clone(networks), func(p netip.Prefix) bool {
+			return ip(p.Addr()) != family || slices.ContainsFunc(networks, func(o netip.Prefix) bool { return o.Bits() < p.Bits() && o.Overlaps(p) })
+		})
+		s.rule(format, family, list(own))
+	}
+}
+
+// capture takes only new connections: one that is open when capture begins goes on.
+func (s *script) capture() {
+	s.addresses("%s daddr %s accept", s.untouched())
+	s.addresses("%s daddr %s "+opens+" goto streams", s.Ranges)
+	for _, via := range s.Via() {
+		own := slices.DeleteFunc(slices.Clone(s.Instances), func(a netip.AddrPort) bool { return a.Addr().Is4() != via.Is4() })
+		s.rule("%s daddr . tcp dport %s %s goto streams", ip(via), set(own, func(a netip.AddrPort) any { return fmt.Sprint(a.Addr(), " . ", a.Port()) }), opens)
+	}
+}
+
+func (s *script) streams() {
+	s.rule("meta skuid %s accept", list(s.ExcludedUsers))
+	for _, c := range s.Callers {
+		s.rule("%smeta l4proto tcp redirect to :%d comment %q", c.expression(), c.Port, c.Service.Short())
+	}
+}
+
+// vouch gives captured connections the source by which the proxy knows them.
+func (s *script) vouch() {
+	for _, via := range s.Via() {
+		s.rule(`%[1]s daddr %[2]s tcp dport %[3]s ct status dnat fib saddr type local snat %[1]s to %[4]s`, ip(via), loopback(via), s.ports, via)
+	}
+}
+
+func (s *script) datagrams() {
+	s.rule("meta skuid %s goto refuse", list(s.ExcludedUsers))
+	for _, c := range s.Callers {
+		s.rule("%smeta mark set %#x accept comment %q", c.expression(), c.mark(), c.Service.Short())
+	}
+	s.rule("goto refuse")
+}
+
+// prerouting hands marked datagrams to the proxy, and notes the port that they were sent to.
+func (s *script) prerouting() {
+	s.rule(`iif != "lo" accept`)
+	s.rule("meta l4proto != udp accept")
+	for _, p := range s.Ranges {
+		family := ip(p.Addr())
+		_, to := virtualParts(p)
+		s.rule("%s daddr %s update @ports_%[1]s { %[3]s . udp sport : udp dport }", family, p, to)
+		for _, c := range s.Callers {
+			s.rule("meta mark %#x %s daddr %s meta l4proto udp tproxy %[2]s to %[4]s meta mark set 0 accept",
+				c.mark(), family, p, netip.AddrPortFrom(loopback(p.Addr()), c.Port))
+		}
+	}
+}
+
+// answer puts that port back. Without privileges, the proxy can choose only the address from which it answers.
+func (s *script) answer() {
+	for _, p := range s.Ranges {
+		from, _ := virtualParts(p)
+		s.rule("%s saddr %s udp sport %s udp sport set %s . udp dport map @ports_%[1]s", ip(p.Addr()), p, s.ports, from)
+	}
+}
+
+func (s *script) output() {
+	if s.host() { // another user who has taken the port of a dead proxy gets no connection
+		s.rule("%s ct direction reply ct status dnat ct reply proto-src %s fib daddr type local meta skuid != %s drop", answers, s.ports, list(s.Trusted))
+	}
+	for _, via := range s.Via() {
+		s.rule("%s daddr %s meta l4proto { tcp, udp } th dport %s ct direction original ct status & dnat == 0 goto refuse", ip(via), loopback(via), s.ports)
+	}
+	if s.host() && len(s.Protected) > 0 {
+		s.rule("jump protect_local")
+	}
+	s.addresses("%s daddr %s accept", s.untouched())
+	s.addresses(`%s daddr %s oif "lo" meta l4proto udp goto datagrams`, s.Ranges)
+	s.rule("ct direction reply accept")
+	s.rule("tcp sport %s accept", list(s.SSH))
+	s.addresses("%s daddr %s ct state invalid drop", s.Ranges) // a stray packet of a captured connection must not end it
+	s.addresses("%s daddr %s goto refuse", s.Ranges)
+}
+
+func (s *script) input() {
+	s.addresses(fmt.Sprintf("%%s daddr %%s meta mark %#x-%#x goto refuse", firstMark, firstMark+maxCallers-1), s.Ranges) // no proxy took it
+	if len(s.Protected) == 0 {
+		return
+	}
+	s.rule(`iif "lo" accept`)
+	s.rule("ct direction reply accept")
+	s.addresses("%s saddr %s accept", s.ExcludedAddresses)
+	s.rule("goto protect")
+}
+
+// forward is for containers that are not in the mesh, and for the ports that an engine publishes.
+func (s *script) forward() {
+	s.rule("ct direction reply accept")
+	s.addresses("%s saddr %s accept", s.ExcludedAddresses)
+	if len(s.Protected) > 0 {
+		s.rule("ct status dnat jump protect")
+	}
+	s.addresses("%s daddr %s accept", s.untouched())
+	s.addresses("%s daddr %s goto refuse", s.Ranges)
+}
+
+// protectLocal lets the mesh and the application itself pass. A packet without a user is the
+// rest of a closed connection.
+func (s *script) protectLocal() {
+	if !s.host() || len(s.Protected) == 0 {
+		return
+	}
+	s.rule("ct direction reply return")
+	for _, p := range s.Protected {
+		for _, c := range s.Callers {
+			if c.Service == p.Service {
+				s.rule("%s dport %d %sreturn", p.Transport, p.Port, c.expression())
+			}
+		}
+	}
+	s.addresses("%s daddr %s return", s.Ranges)
+	s.rule("meta skuid != %s jump protect", list(slices.Concat(s.Trusted, s.ExcludedUsers)))
+}
+
+func (s *script) protect() {
+	for _, p := range s.Protected {
+		for _, port := range []string{
+			fmt.Sprintf("%s dport %d fib daddr type local", p.Transport, p.Port),
+			fmt.Sprintf("meta l4proto %s ct status dnat ct original proto-dst %d fib daddr type != local", p.Transport, p.Port),
+		} {
+			s.rule("%s ct state new counter name %q", port, p.counter())
+			if p.Permissive.Unix() > 0 { // the kernel counts nanoseconds, which end in 2262
+				port += fmt.Sprintf(" meta time >= %q", time.Unix(min(p.Permissive.Unix(), 1<<33), 0).UTC().Format(time.DateTime))
+			}
+			s.rule("%s goto refuse comment %q", port, p.Service.Short())
+		}
+	}
+}
+
+func (p Protected) counter() string { return fmt.Sprintf("bypass_%s_%d", p.Transport, p.Port) }
+
+func (c Caller) mark() int { return firstMark + int(c.Port)%maxCallers }
+
+// expression ends with a space, unless it is empty.
+func (m Match) expression() (text string) {
+	if m.User != 0 {
+		text = fmt.Sprintf("meta skuid %d ", m.User)
+	}
+	if m.Cgroup != "" {
+		text += fmt.Sprintf(`socket cgroupv2 level %d "%s" `, strings.Count(m.Cgroup, "/"), strings.TrimPrefix(cgroupFolder(m.Cgroup), cgroupMount+"/"))
+	}
+	return text
+}
+
+// virtualParts returns the 32 bits of a packet's source and destination in which virtual
+// addresses differ. nft 1.0.6 can't set a port from a map with a longer key.
+func virtualParts(p netip.Prefix) (source, destination string) {
+	if p.Addr().Is4() {
+		return "ip saddr", "ip daddr"
+	}
+	return "@nh,160,32", "@nh,288,32"
+}
+
+func ip(a netip.Addr) string {
+	if a.Is4() {
+		return "ip"
+	}
+	return "ip6"
+}
+
+const emptySet = "{  }"
+
+func list[T any](all []T) string { return set(all, func(v T) any { return v }) }
+
+func set[T any](all []T, element func(T) any) string {
+	texts := make([]string, len(all))
+	for i, v := range all {
+		texts[i] = fmt.Sprint(element(v))
+	}
+	slices.Sort(texts)
+	return "{ " + strings.Join(slices.Compact(texts), ", ") + " }"
+}

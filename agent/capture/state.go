@@ -1,0 +1,132 @@
+package capture
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/statedir"
+)
+
+// stateFile exists from before the first rule is loaded until after the last is removed.
+const stateFile = "capture.json"
+
+// Mode says whether a host captures.
+type Mode string
+
+// The modes.
+const (
+	Off         Mode = "off"
+	Unconfirmed Mode = "unconfirmed"
+	On          Mode = "on"
+)
+
+// state is the content of stateFile. Its maps are replaced, never changed.
+type state struct {
+	Mode Mode   `json:"mode"`
+	Boot string `json:"boot"`
+	// Until is the uptime at which a trial ends.
+	Until time.Duration `json:"until,omitzero"`
+	// Networks are by name. When capture is off, they are those that still have to be cleaned.
+	Networks map[string]*Rules `json:"networks,omitempty"`
+	NextPort uint16            `json:"next_port"`
+	Units    map[string]unit   `json:"units,omitempty"`
+}
+
+// readState returns the state off together with any error.
+func readState(dir statedir.Dir) (state, error) {
+	var s state
+	data, err := dir.Read(stateFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return state{Mode: Off}, nil
+	}
+	if err == nil {
+		err = json.Unmarshal(data, &s)
+	}
+	if err == nil && s.Networks[""] == nil {
+		err = errors.New("it has no rules")
+	}
+	if err != nil {
+		return state{Mode: Off}, fmt.Errorf("read the state of capture: %w", err)
+	}
+	if s.Boot != bootID() {
+		s.Until, s.Networks = 0, map[string]*Rules{"": s.Networks[""]}
+	}
+	if s.expired() {
+		s.Mode = Off
+	}
+	return s, nil
+}
+
+func (s state) write(dir statedir.Dir) error {
+	s.Boot = bootID()
+	data, err := json.Marshal(s)
+	if err == nil {
+		err = dir.Write(stateFile, data)
+	}
+	if err != nil {
+		return fmt.Errorf("save the state of capture: %w", err)
+	}
+	return nil
+}
+
+func (s state) expired() bool { return s.Mode == Unconfirmed && uptime() >= s.Until }
+
+// trial returns what is left of it, and 0 only if there is none.
+func (s state) trial() time.Duration {
+	if s.Mode != Unconfirmed {
+		return 0
+	}
+	return max(s.Until-uptime(), 1)
+}
+
+// undo removes all rules, and then the file. It works on a full disk, too.
+func (s state) undo(ctx context.Context, dir statedir.Dir) error {
+	if s.Mode = Off; s.Networks[""] != nil {
+		_ = s.write(dir) // so that the next process goes on, if this one is killed
+	}
+	errs := []error{clean(ctx, netns.Namespace{})}
+	for _, r := range s.Networks {
+		if !r.host() {
+			errs = append(errs, clean(ctx, r.Network))
+		}
+	}
+	if err := errors.Join(errs...); err != nil {
+		return err
+	}
+	if err := dir.Remove(stateFile); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// Undo turns capture off while no agent runs.
+func Undo(ctx context.Context, dir statedir.Dir) error {
+	s, _ := readState(dir) // the host's own network is cleaned without it
+	return s.undo(ctx, dir)
+}
+
+// Restore loads the host's last rules if they were confirmed, while no agent runs. It needs
+// nothing of the network but the loopback link.
+func Restore(ctx context.Context, dir statedir.Dir) (Mode, error) {
+	s, err := readState(dir)
+	if err != nil {
+		return Off, err
+	}
+	if s.Mode != On { // a firewall may have saved our table with its own
+		return Off, s.undo(ctx, dir)
+	}
+	rules := s.Networks[""]
+	var f facts
+	if f.refresh(); !f.hasIPv6(rules.Network) {
+		rules.Ranges = rules.Ranges[:1]
+	}
+	rules.Protected = slices.DeleteFunc(rules.Protected, func(p Protected) bool { return slices.Contains(f.ssh, p.Port) })
+	_, err = (&network{rules: rules}).keep(ctx, rules, 0)
+	return On, err
+}

@@ -1,0 +1,83 @@
+package capture
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/agent/netns"
+)
+
+// Status is the state of capture on a host.
+type Status struct {
+	Mode Mode `json:"mode"`
+	// Until is when a trial undoes itself.
+	Until     time.Time    `json:"until,omitzero"`
+	Callers   []Caller     `json:"callers,omitempty"`
+	Protected []PortStatus `json:"protected,omitempty"`
+	Problems  []Problem    `json:"problems,omitempty"`
+	// Repairs is how often this agent has found its table changed by another program.
+	Repairs int `json:"repairs"`
+}
+
+// PortStatus is a protected port.
+type PortStatus struct {
+	Protected
+	Network netns.Namespace `json:"network,omitzero"`
+	// Bypasses counts the connections that did not come through the mesh, refused or not, since
+	// the table was made.
+	Bypasses uint64 `json:"bypasses"`
+}
+
+func (s *Status) add(r *Rules) {
+	s.Callers = append(s.Callers, r.Callers...)
+	for _, p := range r.Protected {
+		s.Protected = append(s.Protected, PortStatus{Protected: p, Network: r.Network})
+	}
+}
+
+// show publishes what the kernel has. mu is held.
+func (k *Keeper) show() {
+	s := &Status{Mode: k.state.Mode, Repairs: k.repairs}
+	if left := k.state.trial(); left > 0 {
+		s.Until = time.Now().Add(left)
+	}
+	if w := k.wanted.Load(); w != nil {
+		s.Problems = slices.Clone(w.problems)
+	}
+	if k.err != nil {
+		s.Problems = append(s.Problems, Problem{Text: k.err.Error()})
+	}
+	for _, name := range slices.Sorted(maps.Keys(k.networks)) {
+		n, where := k.networks[name], "this host"
+		if name != "" {
+			where = "network " + name
+		}
+		if n.err != nil && !errors.Is(n.err, netns.ErrGone) {
+			s.Problems = append(s.Problems, Problem{Text: fmt.Sprintf("the rules of capture for %s can't be loaded: %v", where, n.err)})
+		}
+		if n.current {
+			s.add(n.rules)
+		}
+	}
+	k.shown.Store(s)
+}
+
+// Status does not block, and has no Bypasses. It must not be changed.
+func (k *Keeper) Status() Status { return *k.shown.Load() }
+
+// Count returns the Status with the kernel's counters.
+func (k *Keeper) Count(ctx context.Context) Status {
+	s, read := k.Status(), map[netns.Namespace]map[string]uint64{}
+	s.Protected = slices.Clone(s.Protected)
+	for i, p := range s.Protected {
+		if read[p.Network] == nil { // without a table, nothing was counted
+			read[p.Network], _ = netns.In(p.Network, func() (map[string]uint64, error) { return counters(ctx) })
+		}
+		s.Protected[i].Bypasses = read[p.Network][p.counter()]
+	}
+	return s
+}

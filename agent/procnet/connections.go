@@ -1,0 +1,94 @@
+package procnet
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// tcpEstablished is a state in /proc/net/tcp, like tcpListen.
+const tcpEstablished = "01"
+
+// Connection is one end of an open TCP connection.
+type Connection struct {
+	Local, Remote netip.AddrPort
+	User          uint32
+	Inode         string
+}
+
+// Connections returns those of the calling thread's network.
+func Connections() (all []Connection, err error) {
+	for _, file := range []string{"/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"} {
+		f, err := os.Open(file) //nolint:gosec // one of two fixed paths
+		if errors.Is(err, fs.ErrNotExist) {
+			continue // a host without IPv6
+		}
+		if err != nil {
+			return nil, fmt.Errorf("list connections: %w", err)
+		}
+		lines := bufio.NewScanner(f)
+		for lines.Scan() {
+			if c, ok := parseConnection(strings.Fields(lines.Text())); ok {
+				all = append(all, c)
+			}
+		}
+		if err := errors.Join(lines.Err(), f.Close()); err != nil {
+			return nil, fmt.Errorf("list connections: %w", err)
+		}
+	}
+	return all, nil
+}
+
+func parseConnection(fields []string) (Connection, bool) {
+	if len(fields) < 10 || fields[3] != tcpEstablished {
+		return Connection{}, false
+	}
+	address := func(text string) netip.AddrPort {
+		a, _ := parseAddress(text)
+		return netip.AddrPortFrom(a.Addr().Unmap(), a.Port())
+	}
+	user, err := strconv.ParseUint(fields[7], 10, 32)
+	c := Connection{Local: address(fields[1]), Remote: address(fields[2]), User: uint32(user), Inode: fields[9]}
+	return c, err == nil && c.Local.IsValid() && c.Remote.IsValid()
+}
+
+// Holders returns a process for each socket of the host, by inode. It reads every descriptor.
+func Holders() map[string]Holder { return holders(append(processes(), os.Getpid())) }
+
+func holders(pids []int) map[string]Holder {
+	all := map[string]Holder{}
+	for _, pid := range pids {
+		holder := Holder{PID: pid, Name: read(pid, "comm")}
+		fds, _ := os.ReadDir(Path(pid, "fd")) // it ended, or is another user's
+		for _, fd := range fds {
+			target, _ := os.Readlink(Path(pid, "fd/"+fd.Name()))
+			if inode, ok := strings.CutPrefix(target, "socket:["); ok {
+				all[strings.TrimSuffix(inode, "]")] = holder
+			}
+		}
+	}
+	return all
+}
+
+// RootPorts returns the ports at which processes of root with one of some names listen.
+func RootPorts(names ...string) (ports []uint16) {
+	held := holders(slices.DeleteFunc(processes(), func(pid int) bool {
+		var folder unix.Stat_t
+		return unix.Stat(Path(pid, ""), &folder) != nil || folder.Uid != 0 || !slices.Contains(names, read(pid, "comm"))
+	}))
+	sockets, _ := Scan() // without a list there are none
+	for _, s := range sockets {
+		if _, ok := held[s.Inode]; ok {
+			ports = append(ports, s.Address.Port())
+		}
+	}
+	return ports
+}
