@@ -25,6 +25,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/certfile"
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/check"
@@ -176,6 +177,10 @@ type host struct {
 	exporter *otlp.Exporter // nil if tracing is off
 	flows    *flowstore.Store
 
+	capture  *capture.Keeper
+	listed   atomic.Pointer[view.Listing] // the last one that was read
+	previews atomic.Int32                 // how many plans of capture are being made
+
 	certificates *certfile.Keeper
 	bundles      bundleCache
 
@@ -218,11 +223,12 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress()}
 	}})
 	h.uses = uses.Load(dir, log)
+	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
 	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
 	h.certificates = h.newCertificates()
 	h.exporter = h.newExporter()
-	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans})
+	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans, Want: h.want})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}

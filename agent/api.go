@@ -79,6 +79,7 @@ func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
 	mux.HandleFunc("POST /v1/agent/proxies/{id}/restart", ownerOnly("restart a proxy", h.restartProxy))
 	mux.HandleFunc("POST /v1/agent/commands", h.runCommand)
 	h.debugRoutes(mux)
+	h.captureRoutes(mux)
 	h.watchRoutes(ctx, mux)
 	srv := &http.Server{
 		Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: 10 * time.Second,

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/containers"
 	"github.com/meshd/meshd/agent/dns"
@@ -77,6 +78,8 @@ type Config struct {
 	WorkloadAPI *workloadapi.Config `json:"workload_api,omitzero"`
 	// DNS, if not nil, answers for the names of the mesh.
 	DNS *dns.Config `json:"dns,omitzero"`
+	// Capture says what stays out of it, once an operator has turned it on.
+	Capture capture.Config `json:"capture,omitzero"`
 	// ConsulAPI, if not nil, serves Consul's clients.
 	ConsulAPI *consulapi.Config `json:"consul_api,omitzero"`
 	Catalog   Catalog           `json:"catalog,omitzero"`
@@ -213,6 +216,7 @@ func (c Config) Validate() error {
 		}
 	}
 	c.validateConsul(&p)
+	p.Under("capture", c.Capture.Validate())
 	p.Zone("zone", c.Zone)
 	if ip, err := netip.ParseAddr(c.Advertise); err == nil && (ip.IsUnspecified() || ip.IsMulticast()) {
 		p.Add("advertise", "%q cannot be connected to: write the address that other hosts use", c.Advertise)

@@ -251,6 +251,9 @@ func (h *host) leave(ctx context.Context) error {
 		h.syncer.Resume()
 		return fmt.Errorf("leave: %w", err)
 	}
+	if err := h.capture.Off(context.WithoutCancel(ctx)); err != nil { // nothing would reach a protected port any more
+		h.log.ErrorContext(ctx, "capture is still on: run meshctl capture off", slog.Any("error", err))
+	}
 	h.stop(errLeft)
 	return nil
 }

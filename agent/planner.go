@@ -47,6 +47,8 @@ type planner struct {
 	h       *host
 	sockets sockets
 	step    ca.Step
+	// proxyless is since when no proxy accepts; zero while one does.
+	proxyless time.Time
 
 	// The last inputs and results, to notice changes.
 	inputs   plan.Inputs
@@ -87,7 +89,7 @@ func (h *host) planProxy(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-time.After(planGap):
 		}
-	}, h.services.Changed, h.view.Changed, h.uses.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, h.certificates.Changed, retry.Next)(ctx)
+	}, h.services.Changed, h.view.Changed, h.uses.Changed, h.capture.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, h.certificates.Changed, retry.Next)(ctx)
 }
 
 // makePlan makes a new plan if an input changed.
@@ -99,7 +101,8 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 		Tracing: h.cfg.Tracing.Plan(),
 	}
 	in.Places, in.Uses = h.places(services), h.inUse(services)
-	if p.made && slices.Equal(in.Uses, p.inputs.Uses) &&
+	in.Captured, in.Listing = h.captured(), h.listing(in.View)
+	if p.made && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
 		reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
@@ -218,7 +221,8 @@ func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (f
 			h.log.ErrorContext(ctx, "sockets of the proxy can't be taken over", slog.Any("error", err))
 		}
 	}
-	failed = p.sockets.update(ctx, p.config.Listeners, offered, pids)
+	listeners, unsettled := p.servedListeners()
+	failed = p.sockets.update(ctx, listeners, offered, pids) || unsettled
 	if !maps.Equal(p.passed, p.sockets.open) {
 		if err := h.feed.SetSockets(h.cfg.Proxy.ID, p.sockets.open); err != nil {
 			h.log.ErrorContext(ctx, "sockets can't be passed to the proxy", slog.Any("error", err))

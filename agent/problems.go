@@ -157,6 +157,7 @@ func (h *host) findProblems() []catalog.Problem {
 	h.addDefinitions(&all)
 	h.addSources(&all)
 	h.addTelemetry(&all)
+	h.addCapture(&all)
 	return all
 }
 

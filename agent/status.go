@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/leaf"
 	"github.com/meshd/meshd/agent/netns"
@@ -53,6 +54,8 @@ type Status struct {
 	FolderError string `json:"folder_error,omitempty"`
 	// Sources are where the instances come from.
 	Sources []source.Status `json:"sources,omitempty"`
+	// Capture is nil while that is off.
+	Capture *capture.Status `json:"capture,omitempty"`
 	// Broken are the problems that are reported to the servers.
 	Broken []catalog.Problem `json:"broken,omitempty"`
 	// Findings are what an operator should change on this host.
@@ -94,6 +97,9 @@ func (h *host) status() Status {
 		seconds := age.Seconds()
 		s.PolicyAge = &seconds
 	}
+	if c := h.capture.Status(); c.Mode != capture.Off {
+		s.Capture = &c
+	}
 	s.Files, s.FolderError = h.registry.Files()
 	services := h.services.Snapshot()
 	s.Sources, s.Instances = services.Sources, make([]Instance, 0, len(services.Services))
@@ -108,7 +114,7 @@ func (h *host) status() Status {
 		}
 		s.Instances = append(s.Instances, i)
 	}
-	s.Findings = exposed(services.Services)
+	s.Findings = exposed(h.unprotected(services.Services))
 	return s
 }
 

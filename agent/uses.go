@@ -14,7 +14,7 @@ import (
 const maxTopics = 4096
 
 // virtual reports whether this host needs the virtual addresses.
-func (h *host) virtual() bool { return h.cfg.DNS != nil }
+func (h *host) virtual() bool { return h.cfg.DNS != nil || h.capture.Active() }
 
 // use notes that a service of this host calls a destination, which is subscribed to from then
 // on. A zero caller only looks it up. It does no I/O.
@@ -46,6 +46,9 @@ func (h *host) withUses(declared []view.Topic, services *source.Snapshot) []view
 	all := declared
 	if h.virtual() {
 		all = append(all, view.Addresses())
+	}
+	if h.capture.Active() || h.previews.Load() > 0 {
+		all = append(all, view.Listed())
 	}
 	for _, u := range h.inUse(services) {
 		if len(all) < maxTopics && !slices.Contains(declared, u.Topic()) {

@@ -37,3 +37,6 @@ func (d Definition) validateProtection(p *Problems) {
 		p.Add("protect", "has no effect without a port: add the port, or remove protect for a pure client")
 	}
 }
+
+// ProblemCapture says that a service is not captured or not protected, although it should be.
+const ProblemCapture ProblemCode = "capture"

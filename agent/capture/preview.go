@@ -19,7 +19,7 @@ import (
 // Plan is what capture does on a host, or would do.
 type Plan struct {
 	Status
-	// Assumed says that no server has told the virtual ranges and the addresses of instances.
+	// Assumed says that no server has told the virtual ranges: the plan has the default.
 	Assumed bool `json:"assumed,omitzero"`
 	// Rules are the tables, for nft(8).
 	Rules string `json:"rules"`

@@ -45,6 +45,9 @@ type Inputs struct {
 	View        *view.Snapshot
 	// Uses are the calls that were seen without an upstream, sorted.
 	Uses []uses.Use
+	// Captured are the callers that need no upstream. Listing, which is of View, has more destinations for them.
+	Captured []Captured
+	Listing  *view.Listing
 	// Places say where the instances run, by "namespace/service/id".
 	Places map[string]Place
 }
@@ -103,6 +106,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 			b.upstream(d, u)
 		}
 	}
+	b.captured()
 	if len(b.inbounds) > 0 {
 		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: in.MeshListen}
 	}

@@ -107,6 +107,8 @@ func (r *reader) read(value string) {
 		"default_port":   later,
 		"address":        func() { d.Address = r.loopback(value) },
 		"weight":         func() { d.Weight = r.number(value) },
+		"protect":        func() { d.Protect = r.flag(value) },
+		"permissive":     func() { d.Permissive = r.time(value) },
 		"drain":          func() { r.Drain = r.flag(value) || r.Drain },
 		"tags":           func() { d.Tags = strings.Fields(strings.ReplaceAll(value, ",", " ")) },
 		"check.http":     later,
@@ -144,6 +146,14 @@ func (r *reader) read(value string) {
 			r.fail("no such label: see docs/reference/labels.md")
 		}
 	}
+}
+
+func (r *reader) time(value string) time.Time {
+	t, err := time.Parse(time.RFC3339, value)
+	if err != nil {
+		r.fail("%q is no time: write one such as 2030-01-31T18:00:00Z", value)
+	}
+	return t.UTC()
 }
 
 func (r *reader) metrics() *catalog.AppMetrics {

@@ -3,7 +3,9 @@ package dataplane
 import (
 	"context"
 	"log/slog"
+	"strings"
 
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -31,4 +33,11 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 	p.log.LogAttrs(ctx, slog.LevelDebug, "connection refused", slog.String("listener", listener), slog.String("address", to.String()),
 		slog.String("reason", string(reason)), slog.Any("error", err))
 	reset(nc)
+}
+
+// uncaptured reports whether a connection was captured, and its caller is not any more. Without
+// the kernel's rules it would hang, and a user who is no longer the service must not go on as it.
+func (c *connection) uncaptured(s *snapshot) bool {
+	listener, _, picked := strings.Cut(c.listener, " ")
+	return picked && strings.HasPrefix(listener, string(proxy.ListenCaptured)) && s.directories[listener] == nil
 }

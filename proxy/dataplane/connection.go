@@ -325,6 +325,9 @@ func (c *connection) outlive(now time.Time, s *snapshot) bool {
 }
 
 func (c *connection) reviewOutbound(s *snapshot) Reason {
+	if c.uncaptured(s) {
+		return ReasonRemoved
+	}
 	cluster := c.cluster
 	route := c.routeOf(s)
 	if route != nil {

@@ -1349,6 +1349,7 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	bundles       -            -            TRUST_DOMAIN: svid.Bundle; the mesh's own has only JWT keys
 //	ca            -            -            step: ca.Step; revoked: ca.Keys
 //	addresses     -            -            ranges: catalog.VirtualRanges; NS/SERVICE: "IPv4 address"
+//	listed        -            -            NS/SERVICE/NODE/ID: {PORT: ["IP:port"]}, by Node.Addresses
 //	instances     ns/service   -            as upstream, if any service of the node may call it
 //	node          -            -            spec: catalog.Node, the caller's own
 //	intentions    ns/service   -            KEY: intentions.Intention, all that apply to the

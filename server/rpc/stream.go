@@ -371,7 +371,7 @@ func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) {
 			return visibilityOpen
 		}
-	case topicAddresses:
+	case topicListed, topicAddresses:
 		return visibilityOpen
 	case topicInstances:
 		if t.anyMayCall(sub, node) {

@@ -40,6 +40,7 @@ type topics struct {
 	roots      *itemset
 	servers    *itemset
 	directory  directory
+	listed     *itemset // nil without subscribers
 	ca         *itemset
 	bundles    *itemset
 	specs      map[string]*itemset       // topic node, by node
@@ -123,6 +124,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	for _, c := range changes {
 		t.touch(c)
 		t.touchOverlay(c)
+		t.touchListed(c)
 	}
 	t.touchFacts(changes)
 	if slices.ContainsFunc(changes, changesAddresses) {
@@ -141,6 +143,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
 	t.holdback = nil
+	t.fillListed()
 	t.fillAddresses()
 	t.fillCA()
 	t.fillBundles()
@@ -509,6 +512,8 @@ func (t *topics) acquire(sub *subscription) {
 		}
 	case topicAddresses:
 		sub.set = t.addresses()
+	case topicListed:
+		sub.set = t.listedSet()
 	case topicInstances:
 		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
 	case topicNode:
@@ -557,6 +562,8 @@ func (t *topics) release(sub *subscription) {
 		delete(t.gateways, sub.destination)
 	case topicAddresses:
 		t.directory.set = nil
+	case topicListed:
+		t.listed = nil
 	case topicUpstream, topicInstances:
 		delete(t.endpoints, sub.destination)
 		delete(t.policies, sub.destination)

@@ -15,6 +15,14 @@ func groupsLevel(groups []string) int {
 	return 1
 }
 
+// nodeLevel is the feature level of a node: the hosts of an older server would call its addresses past the mesh.
+func nodeLevel(n catalog.Node) int {
+	if len(n.Addresses) > 0 {
+		return 4
+	}
+	return 1
+}
+
 // needLevel raises the feature level of the cluster to what a write needs, if every member
 // knows it. It rises no earlier, so that an upgrade can be taken back until something new is used.
 func (tx *Tx) needLevel(need int, what string) error {

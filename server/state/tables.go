@@ -67,7 +67,7 @@ var (
 		kind: "namespace", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Namespace], level: namespaceLevel,
 	}
 	// Nodes holds what each node is permitted, by name.
-	Nodes = byName[catalog.Node]("node")
+	Nodes = &Table[string, catalog.Node]{kind: "node", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Node], level: nodeLevel}
 	// Services, by namespace and name.
 	Services = &Table[catalog.Name, catalog.Service]{
 		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service], level: serviceLevel,

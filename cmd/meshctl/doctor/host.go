@@ -38,7 +38,7 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 		}
 	}
 	for _, p := range st.Broken { // the others are told above
-		if p.Code == catalog.ProblemDisk || p.Code == catalog.ProblemCertificateFiles || p.Code == catalog.ProblemUnreachable {
+		if p.Code == catalog.ProblemDisk || p.Code == catalog.ProblemCapture || p.Code == catalog.ProblemCertificateFiles || p.Code == catalog.ProblemUnreachable {
 			r.add(diagnosis.Mark(p), "%s", p.Text)
 		}
 	}

@@ -7,6 +7,9 @@ case "$1" in
 remove | 0) ;;
 upgrade | 1 | failed-upgrade | deconfigure) exit 0 ;;
 esac
+if nft list table inet meshd >/dev/null 2>&1; then # nothing would reach a protected port any more
+	meshctl capture off || true
+fi
 if [ -d /run/systemd/system ]; then
 	systemctl --quiet disable --now meshd-agent.service mesh-proxy.service meshd-server.service || true
 fi

@@ -1,0 +1,91 @@
+package plan
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// httpPort picks the default port of a service, so that a URL needs no number.
+const httpPort = 80
+
+// known returns the services that a source has an upstream for or was seen to call, as far as
+// a server has told about them. They are sorted.
+func (b *builder) known(source catalog.Name) (all []catalog.Name) {
+	for _, u := range b.in.Uses {
+		if _, _, exists := b.in.View.Directory().Addresses(u.Destination); exists && u.Source == source {
+			all = append(all, u.Destination)
+		}
+	}
+	for _, d := range b.in.Definitions {
+		for _, u := range d.Upstreams {
+			if d.Ref() == source {
+				all = append(all, u.Ref())
+			}
+		}
+	}
+	slices.SortFunc(all, catalog.Name.Compare)
+	return slices.DeleteFunc(slices.Compact(all), func(n catalog.Name) bool { return !b.in.View.Has(view.Upstream(source, n)) })
+}
+
+// destinations returns the TCP or the UDP ports that a source can call by name or by virtual
+// address, and adds their clusters.
+func (b *builder) destinations(source catalog.Name, datagrams bool) (all []proxy.Destination) {
+	for _, service := range b.known(source) {
+		var addresses []netip.Addr
+		if v4, v6, ok := b.in.View.Directory().Addresses(service); ok {
+			addresses = []netip.Addr{v4, v6}
+		}
+		r := records{view: b.in.View, topic: view.Upstream(source, service)}
+		ports := slices.DeleteFunc(slices.Clone(b.specs(r).Service.Ports), func(p catalog.ServicePort) bool {
+			return (p.Protocol == catalog.ProtocolUDP) != datagrams
+		})
+		numbers := b.numbers(r, ports)
+		if len(ports) == 0 { // no number leads there, and callers learn that at once
+			ports = []catalog.ServicePort{{}}
+		}
+		for _, p := range ports {
+			all = append(all, proxy.Destination{Cluster: b.cluster(source, service, catalog.Upstream{Port: p.Name}), Addresses: addresses, Ports: numbers[p.Name]})
+		}
+	}
+	return all
+}
+
+// numbers returns which numbers pick each port. Only instances have numbers, and those may
+// differ: one that stands for two ports picks neither.
+func (b *builder) numbers(r records, ports []catalog.ServicePort) map[string][]uint16 {
+	var usual string
+	for i, p := range ports {
+		if i == 0 || p.Default {
+			usual = p.Name
+		}
+	}
+	if _, denied := r.get("denied"); len(ports) == 1 || denied {
+		return map[string][]uint16{usual: {proxy.AnyPort}}
+	}
+	names := map[uint16][]string{}
+	quiet := builder{} // the clusters report what can't be read
+	for _, e := range quiet.instances("", r) {
+		for _, p := range e.Instance.Ports {
+			if !slices.Contains(names[p.Port], p.Name) && slices.ContainsFunc(ports, func(o catalog.ServicePort) bool { return o.Name == p.Name }) {
+				names[p.Port] = append(names[p.Port], p.Name)
+			}
+		}
+	}
+	if names[httpPort] == nil && slices.ContainsFunc(ports, func(p catalog.ServicePort) bool { return p.Default }) {
+		names[httpPort] = []string{usual}
+	}
+	numbers := map[string][]uint16{}
+	for number, of := range names {
+		if len(of) == 1 {
+			numbers[of[0]] = append(numbers[of[0]], number)
+		}
+	}
+	for _, list := range numbers {
+		slices.Sort(list)
+	}
+	return numbers
+}
