@@ -65,6 +65,9 @@ type Config struct {
 	DataDir string `json:"data_dir,omitempty"`
 	// ServicesDir is the folder of service definitions.
 	ServicesDir string `json:"services_dir,omitempty"`
+	// GatewaysDir has the certificate files of each gateway under NAMESPACE/GATEWAY; by default
+	// it is gateways beside ServicesDir.
+	GatewaysDir string `json:"gateways_dir,omitempty"`
 	// Socket is the unix socket of the local API.
 	Socket string `json:"socket,omitempty"`
 	// Group may use the local API and, with it, read the host's state.
@@ -152,6 +155,7 @@ func (c Config) WithDefaults() Config {
 	c.Servers = servers
 	c.DataDir = cmp.Or(c.DataDir, DefaultDataDir)
 	c.ServicesDir = cmp.Or(c.ServicesDir, DefaultServicesDir)
+	c.GatewaysDir = cmp.Or(c.GatewaysDir, filepath.Join("/", c.ServicesDir, "..", "gateways"))
 	c.Socket = cmp.Or(c.Socket, DefaultSocket)
 	c.Group = cmp.Or(c.Group, DefaultGroup)
 	c.Join.TokenFile = cmp.Or(c.Join.TokenFile, DefaultTokenFile)
@@ -224,6 +228,7 @@ func (c Config) Validate() error {
 	for _, path := range []struct{ field, value string }{
 		{"data_dir", d.DataDir},
 		{"services_dir", d.ServicesDir},
+		{"gateways_dir", d.GatewaysDir},
 		{"socket", d.Socket},
 		{"join.token_file", d.Join.TokenFile},
 		{"proxy.socket", d.Proxy.Socket},

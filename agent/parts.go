@@ -54,6 +54,7 @@ func (h *host) joinedParts() []part {
 		h.view.Run,
 		h.leaves.Run,
 		h.certificates.Run,
+		h.keepGatewayCertificates,
 		changes.Follow(h.renewNameless(), h.services.Changed, h.leaves.Changed),
 		h.syncer.Run,
 		changes.Follow(h.updateServices, h.services.Changed, h.checks.Changed, h.uses.Changed, h.capture.Changed, h.addressChanged.Next),

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/acme"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -44,6 +45,7 @@ func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 		federation.Alerts(s, now),
 		pki.Alerts(s, now),
 		rollout.Alerts(s, now),
+		acme.Alerts(s, now),
 	)
 }
 

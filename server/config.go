@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/outline"
+	"github.com/meshd/meshd/server/acme"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/oidc"
@@ -93,6 +94,8 @@ type Config struct {
 	Audit     Audit     `json:"audit,omitzero"`
 	// OIDC is the provider at which people log in.
 	OIDC *oidc.Config `json:"oidc,omitempty"`
+	// ACMEIssuers are where the certificates of gateways are ordered.
+	ACMEIssuers acme.Issuers `json:"acme_issuers,omitempty"`
 	// Alerts says where alerts are sent.
 	Alerts alert.Config `json:"alerts,omitzero"`
 	// Nomad lists the clusters that join rules can name.
@@ -227,6 +230,7 @@ func (c Config) Validate() error {
 		p.Add("log_level", "%q is not known: write debug, info, warn or error", c.LogLevel)
 	}
 	c.UI.validate(&p)
+	p.Under("acme_issuers", c.ACMEIssuers.Validate())
 	p.Under("alerts", c.Alerts.Validate())
 	c.validateCluster(&p)
 	c.validateStores(&p)

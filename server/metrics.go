@@ -135,6 +135,7 @@ func (c memberCollector) Collect(out chan<- prometheus.Metric) {
 	counter("audit_suppressed_total", "Denials that came too fast to be recorded.", float64(account.Suppressed))
 
 	c.collectStreams(out, gauge)
+	collectGatewayCertificates(s, gauge)
 
 	if p := c.own.Load().now.Load(); p != nil && p.leaf != nil {
 		gauge("certificate_expiry_timestamp_seconds", "When this server's own certificate ends.", float64(p.leaf.NotAfter().Unix()), nil)

@@ -24,7 +24,7 @@ func Check(ctx context.Context, config Config) error {
 		return fmt.Errorf("configuration of the server: %w", err)
 	}
 	config = config.withDefaults()
-	problems := []error{checkPorts(ctx, config), config.CA.CheckFiles(), config.OIDC.CheckFiles(), config.UI.check(), config.Alerts.CheckFiles()}
+	problems := []error{checkPorts(ctx, config), config.CA.CheckFiles(), config.OIDC.CheckFiles(), config.UI.check(), config.Alerts.CheckFiles(), config.ACMEIssuers.CheckFiles()}
 	_, err := os.Stat(config.DataDir)
 	if fresh := errors.Is(err, fs.ErrNotExist); !fresh { // else it is made
 		problems = append(problems, privateDir(config.DataDir))

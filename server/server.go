@@ -248,7 +248,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
-	agentConfig.SignJWT = m.jwts.Sign
+	agentConfig.SignJWT, agentConfig.ClusterKey = m.jwts.Sign, m.authority.key
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)
 	m.flows = m.newFlows(agents)
 	m.agents.Store(agents)
@@ -339,6 +339,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return virtual.Lead(ctx, m.state, m.log) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		group.Go(func() error { return m.runRollouts(ctx) })
+		group.Go(func() error { return m.orderCertificates(ctx) })
 		group.Go(func() error { return jwks.Run(ctx, m.state, m.log) })
 		return group.Wait()
 	})

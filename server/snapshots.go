@@ -200,6 +200,8 @@ func (c *restoreCheck) keep(key string) bool {
 		return c.same && rotated && trust.Err == nil && trust.Value.Serial >= c.serial
 	case state.Leaves.Kind(), state.Revocations.Kind():
 		return c.same && c.now.Has(key)
+	case state.ACMEAccounts.Kind(), state.ACMECertificates.Kind(): // those of the snapshot may have expired
+		return c.same && c.now.Has(key)
 	case state.JWTKeys.Kind(), state.CARequests.Kind(): // an emergency has replaced the first, and a used request is not to come back
 		return c.same && rotated
 	default:

@@ -8,6 +8,7 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/authority"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/doctor"
+	"github.com/meshd/meshd/cmd/meshctl/ingress"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
 	"github.com/meshd/meshd/cmd/meshctl/traffic"
 	"github.com/meshd/meshd/server/client"
@@ -54,7 +55,7 @@ func commands(a *cli.App) []*cobra.Command {
 	return []*cobra.Command{
 		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a),
 		doctor.AlertsCommand(a), doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
-		resource.IntentionCommand(a), resource.RouteCommand(a), resource.RolloutCommand(a), resource.DrillCommand(a),
+		resource.IntentionCommand(a), resource.RouteCommand(a), resource.RolloutCommand(a), resource.DrillCommand(a), ingress.Command(a),
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a),
 		traffic.FlowsCommand(a), traffic.EdgesCommand(a), traffic.EventsCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),

@@ -55,7 +55,7 @@ func (s *Store) Set(bundles []tlscert.Bundle) error {
 }
 
 func (x *index) addPair(pair tlscert.Pair) error {
-	cert, err := Parse(pair)
+	cert, err := parse(pair)
 	if err != nil {
 		return err
 	}
@@ -69,8 +69,8 @@ func (x *index) addPair(pair tlscert.Pair) error {
 	return nil
 }
 
-// Parse returns a pair as crypto/tls wants it, if its key belongs to its leaf.
-func Parse(pair tlscert.Pair) (*tls.Certificate, error) {
+// parse returns a pair as crypto/tls wants it, if its key belongs to its leaf.
+func parse(pair tlscert.Pair) (*tls.Certificate, error) {
 	if len(pair.Chain) == 0 {
 		return nil, errors.New("the chain is empty")
 	}

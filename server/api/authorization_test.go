@@ -115,6 +115,9 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/gateways/{namespace}/{name}":    nobody,
 	"DELETE /v1/gateways/{namespace}/{name}": nobody,
 
+	"GET /v1/gateway-certificates":               readers,
+	"POST /v1/gateways/{namespace}/{name}/renew": nobody,
+
 	"GET /v1/rollouts":                             readers + " shop:SAO api:SAO",
 	"GET /v1/rollouts/{namespace}/{name}":          readers + " shop:S",
 	"PUT /v1/rollouts/{namespace}/{name}":          "shop:S",

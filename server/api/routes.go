@@ -286,6 +286,7 @@ func (a *API) routes() []route {
 		}},
 	}
 	rs = append(rs, a.caRoutes()...)
+	rs = append(rs, a.gatewayCertificateRoutes()...)
 	rs = append(rs, a.rolloutRoutes()...)
 	for _, k := range a.kinds {
 		rs = append(rs, a.kindRoutes(k)...)

@@ -569,6 +569,110 @@ func (x *SignJWTResponse) GetToken() string {
 	return ""
 }
 
+type GatewayCertificatesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reports       []byte                 `protobuf:"bytes,1,opt,name=reports,proto3" json:"reports,omitempty"` // JSON: a tlscert.Report for each gateway that is asked for, or null if none is known yet
+	Have          string                 `protobuf:"bytes,2,opt,name=have,proto3" json:"have,omitempty"`       // the version of the last response
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GatewayCertificatesRequest) Reset() {
+	*x = GatewayCertificatesRequest{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GatewayCertificatesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GatewayCertificatesRequest) ProtoMessage() {}
+
+func (x *GatewayCertificatesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GatewayCertificatesRequest.ProtoReflect.Descriptor instead.
+func (*GatewayCertificatesRequest) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *GatewayCertificatesRequest) GetReports() []byte {
+	if x != nil {
+		return x.Reports
+	}
+	return nil
+}
+
+func (x *GatewayCertificatesRequest) GetHave() string {
+	if x != nil {
+		return x.Have
+	}
+	return ""
+}
+
+type GatewayCertificatesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       string                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
+	Deliveries    []byte                 `protobuf:"bytes,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"` // JSON of tlscert.Deliveries, of the gateways that the node runs and may run; empty: no change
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GatewayCertificatesResponse) Reset() {
+	*x = GatewayCertificatesResponse{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GatewayCertificatesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GatewayCertificatesResponse) ProtoMessage() {}
+
+func (x *GatewayCertificatesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GatewayCertificatesResponse.ProtoReflect.Descriptor instead.
+func (*GatewayCertificatesResponse) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *GatewayCertificatesResponse) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *GatewayCertificatesResponse) GetDeliveries() []byte {
+	if x != nil {
+		return x.Deliveries
+	}
+	return nil
+}
+
 // Registration is one instance with the service that it belongs to.
 type Registration struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -581,7 +685,7 @@ type Registration struct {
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -593,7 +697,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[9]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -606,7 +710,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{9}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Registration) GetService() []byte {
@@ -643,7 +747,7 @@ type RegisterRequest struct {
 
 func (x *RegisterRequest) Reset() {
 	*x = RegisterRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -655,7 +759,7 @@ func (x *RegisterRequest) String() string {
 func (*RegisterRequest) ProtoMessage() {}
 
 func (x *RegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[10]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -668,7 +772,7 @@ func (x *RegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterRequest.ProtoReflect.Descriptor instead.
 func (*RegisterRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{10}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegisterRequest) GetRegistrations() []*Registration {
@@ -695,7 +799,7 @@ type RegisterResponse struct {
 
 func (x *RegisterResponse) Reset() {
 	*x = RegisterResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -707,7 +811,7 @@ func (x *RegisterResponse) String() string {
 func (*RegisterResponse) ProtoMessage() {}
 
 func (x *RegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[11]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -720,7 +824,7 @@ func (x *RegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterResponse.ProtoReflect.Descriptor instead.
 func (*RegisterResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{11}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RegisterResponse) GetPosition() *Position {
@@ -749,7 +853,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -761,7 +865,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[12]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -774,7 +878,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{12}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Refusal) GetService() string {
@@ -807,7 +911,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -819,7 +923,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[13]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -832,7 +936,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{13}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShareRequest) GetUsage() []byte {
@@ -851,7 +955,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -863,7 +967,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[14]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +980,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{14}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShareResponse) GetGrant() []byte {
@@ -896,7 +1000,7 @@ type AcknowledgeRequest struct {
 
 func (x *AcknowledgeRequest) Reset() {
 	*x = AcknowledgeRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +1012,7 @@ func (x *AcknowledgeRequest) String() string {
 func (*AcknowledgeRequest) ProtoMessage() {}
 
 func (x *AcknowledgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[15]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1025,7 @@ func (x *AcknowledgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{15}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AcknowledgeRequest) GetStep() string {
@@ -946,7 +1050,7 @@ type AcknowledgeResponse struct {
 
 func (x *AcknowledgeResponse) Reset() {
 	*x = AcknowledgeResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -958,7 +1062,7 @@ func (x *AcknowledgeResponse) String() string {
 func (*AcknowledgeResponse) ProtoMessage() {}
 
 func (x *AcknowledgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[16]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -971,7 +1075,7 @@ func (x *AcknowledgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{16}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
 }
 
 type LeaveRequest struct {
@@ -982,7 +1086,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -994,7 +1098,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[17]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1007,7 +1111,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{17}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
 }
 
 type LeaveResponse struct {
@@ -1019,7 +1123,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1135,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[18]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1148,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{18}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LeaveResponse) GetPosition() *Position {
@@ -1070,7 +1174,7 @@ type SyncRequest struct {
 
 func (x *SyncRequest) Reset() {
 	*x = SyncRequest{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1186,7 @@ func (x *SyncRequest) String() string {
 func (*SyncRequest) ProtoMessage() {}
 
 func (x *SyncRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[19]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1199,7 @@ func (x *SyncRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncRequest.ProtoReflect.Descriptor instead.
 func (*SyncRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{19}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SyncRequest) GetMessage() isSyncRequest_Message {
@@ -1197,7 +1301,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1313,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[20]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1326,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{20}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Hello) GetSession() string {
@@ -1268,7 +1372,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1280,7 +1384,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[21]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1293,7 +1397,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{21}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 // Subscribe replaces the set of topics.
@@ -1306,7 +1410,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1318,7 +1422,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[22]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1331,7 +1435,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{22}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Subscribe) GetTopics() []*Topic {
@@ -1378,7 +1482,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1390,7 +1494,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1403,7 +1507,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Topic) GetKind() string {
@@ -1441,7 +1545,7 @@ type Applied struct {
 
 func (x *Applied) Reset() {
 	*x = Applied{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1453,7 +1557,7 @@ func (x *Applied) String() string {
 func (*Applied) ProtoMessage() {}
 
 func (x *Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1466,7 +1570,7 @@ func (x *Applied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Applied.ProtoReflect.Descriptor instead.
 func (*Applied) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Applied) GetProxy() string {
@@ -1514,7 +1618,7 @@ type Problems struct {
 
 func (x *Problems) Reset() {
 	*x = Problems{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1526,7 +1630,7 @@ func (x *Problems) String() string {
 func (*Problems) ProtoMessage() {}
 
 func (x *Problems) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1539,7 +1643,7 @@ func (x *Problems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problems.ProtoReflect.Descriptor instead.
 func (*Problems) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Problems) GetList() []byte {
@@ -1563,7 +1667,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1679,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1692,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -1658,7 +1762,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1670,7 +1774,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1683,7 +1787,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Welcome) GetServer() string {
@@ -1719,7 +1823,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1835,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1848,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -1780,7 +1884,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1896,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1909,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -1847,7 +1951,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1859,7 +1963,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1872,7 +1976,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Alive) GetPosition() *Position {
@@ -1893,7 +1997,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1905,7 +2009,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1918,7 +2022,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{31}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -1946,7 +2050,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1958,7 +2062,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1971,7 +2075,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{32}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -2031,7 +2135,15 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\vttl_seconds\x18\x03 \x01(\rR\n" +
 	"ttlSeconds\"'\n" +
 	"\x0fSignJWTResponse\x12\x14\n" +
-	"\x05token\x18\x01 \x01(\tR\x05token\"\\\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"J\n" +
+	"\x1aGatewayCertificatesRequest\x12\x18\n" +
+	"\areports\x18\x01 \x01(\fR\areports\x12\x12\n" +
+	"\x04have\x18\x02 \x01(\tR\x04have\"W\n" +
+	"\x1bGatewayCertificatesResponse\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1e\n" +
+	"\n" +
+	"deliveries\x18\x02 \x01(\fR\n" +
+	"deliveries\"\\\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\fR\aservice\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\fR\binstance\x12\x16\n" +
@@ -2113,12 +2225,13 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x05query\x18\x02 \x01(\fR\x05query\"5\n" +
 	"\vWatchAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06answer\x18\x02 \x01(\fR\x06answer2\xac\x04\n" +
+	"\x06answer\x18\x02 \x01(\fR\x06answer2\x90\x05\n" +
 	"\x04Mesh\x125\n" +
 	"\x04Join\x12\x15.meshd.v1.JoinRequest\x1a\x16.meshd.v1.JoinResponse\x129\n" +
 	"\x04Sync\x12\x15.meshd.v1.SyncRequest\x1a\x16.meshd.v1.SyncResponse(\x010\x01\x125\n" +
 	"\x04Sign\x12\x15.meshd.v1.SignRequest\x1a\x16.meshd.v1.SignResponse\x12>\n" +
-	"\aSignJWT\x12\x18.meshd.v1.SignJWTRequest\x1a\x19.meshd.v1.SignJWTResponse\x12J\n" +
+	"\aSignJWT\x12\x18.meshd.v1.SignJWTRequest\x1a\x19.meshd.v1.SignJWTResponse\x12b\n" +
+	"\x13GatewayCertificates\x12$.meshd.v1.GatewayCertificatesRequest\x1a%.meshd.v1.GatewayCertificatesResponse\x12J\n" +
 	"\vAcknowledge\x12\x1c.meshd.v1.AcknowledgeRequest\x1a\x1d.meshd.v1.AcknowledgeResponse\x12A\n" +
 	"\bRegister\x12\x19.meshd.v1.RegisterRequest\x1a\x1a.meshd.v1.RegisterResponse\x128\n" +
 	"\x05Share\x12\x16.meshd.v1.ShareRequest\x1a\x17.meshd.v1.ShareResponse\x128\n" +
@@ -2137,85 +2250,89 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_server_meshpb_mesh_proto_goTypes = []any{
-	(*Position)(nil),            // 0: meshd.v1.Position
-	(*JoinRequest)(nil),         // 1: meshd.v1.JoinRequest
-	(*InstanceDocument)(nil),    // 2: meshd.v1.InstanceDocument
-	(*HostCertificate)(nil),     // 3: meshd.v1.HostCertificate
-	(*JoinResponse)(nil),        // 4: meshd.v1.JoinResponse
-	(*SignRequest)(nil),         // 5: meshd.v1.SignRequest
-	(*SignResponse)(nil),        // 6: meshd.v1.SignResponse
-	(*SignJWTRequest)(nil),      // 7: meshd.v1.SignJWTRequest
-	(*SignJWTResponse)(nil),     // 8: meshd.v1.SignJWTResponse
-	(*Registration)(nil),        // 9: meshd.v1.Registration
-	(*RegisterRequest)(nil),     // 10: meshd.v1.RegisterRequest
-	(*RegisterResponse)(nil),    // 11: meshd.v1.RegisterResponse
-	(*Refusal)(nil),             // 12: meshd.v1.Refusal
-	(*ShareRequest)(nil),        // 13: meshd.v1.ShareRequest
-	(*ShareResponse)(nil),       // 14: meshd.v1.ShareResponse
-	(*AcknowledgeRequest)(nil),  // 15: meshd.v1.AcknowledgeRequest
-	(*AcknowledgeResponse)(nil), // 16: meshd.v1.AcknowledgeResponse
-	(*LeaveRequest)(nil),        // 17: meshd.v1.LeaveRequest
-	(*LeaveResponse)(nil),       // 18: meshd.v1.LeaveResponse
-	(*SyncRequest)(nil),         // 19: meshd.v1.SyncRequest
-	(*Hello)(nil),               // 20: meshd.v1.Hello
-	(*Heartbeat)(nil),           // 21: meshd.v1.Heartbeat
-	(*Subscribe)(nil),           // 22: meshd.v1.Subscribe
-	(*Topic)(nil),               // 23: meshd.v1.Topic
-	(*Applied)(nil),             // 24: meshd.v1.Applied
-	(*Problems)(nil),            // 25: meshd.v1.Problems
-	(*SyncResponse)(nil),        // 26: meshd.v1.SyncResponse
-	(*Welcome)(nil),             // 27: meshd.v1.Welcome
-	(*Batch)(nil),               // 28: meshd.v1.Batch
-	(*Item)(nil),                // 29: meshd.v1.Item
-	(*Alive)(nil),               // 30: meshd.v1.Alive
-	(*WatchQuery)(nil),          // 31: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),         // 32: meshd.v1.WatchAnswer
+	(*Position)(nil),                    // 0: meshd.v1.Position
+	(*JoinRequest)(nil),                 // 1: meshd.v1.JoinRequest
+	(*InstanceDocument)(nil),            // 2: meshd.v1.InstanceDocument
+	(*HostCertificate)(nil),             // 3: meshd.v1.HostCertificate
+	(*JoinResponse)(nil),                // 4: meshd.v1.JoinResponse
+	(*SignRequest)(nil),                 // 5: meshd.v1.SignRequest
+	(*SignResponse)(nil),                // 6: meshd.v1.SignResponse
+	(*SignJWTRequest)(nil),              // 7: meshd.v1.SignJWTRequest
+	(*SignJWTResponse)(nil),             // 8: meshd.v1.SignJWTResponse
+	(*GatewayCertificatesRequest)(nil),  // 9: meshd.v1.GatewayCertificatesRequest
+	(*GatewayCertificatesResponse)(nil), // 10: meshd.v1.GatewayCertificatesResponse
+	(*Registration)(nil),                // 11: meshd.v1.Registration
+	(*RegisterRequest)(nil),             // 12: meshd.v1.RegisterRequest
+	(*RegisterResponse)(nil),            // 13: meshd.v1.RegisterResponse
+	(*Refusal)(nil),                     // 14: meshd.v1.Refusal
+	(*ShareRequest)(nil),                // 15: meshd.v1.ShareRequest
+	(*ShareResponse)(nil),               // 16: meshd.v1.ShareResponse
+	(*AcknowledgeRequest)(nil),          // 17: meshd.v1.AcknowledgeRequest
+	(*AcknowledgeResponse)(nil),         // 18: meshd.v1.AcknowledgeResponse
+	(*LeaveRequest)(nil),                // 19: meshd.v1.LeaveRequest
+	(*LeaveResponse)(nil),               // 20: meshd.v1.LeaveResponse
+	(*SyncRequest)(nil),                 // 21: meshd.v1.SyncRequest
+	(*Hello)(nil),                       // 22: meshd.v1.Hello
+	(*Heartbeat)(nil),                   // 23: meshd.v1.Heartbeat
+	(*Subscribe)(nil),                   // 24: meshd.v1.Subscribe
+	(*Topic)(nil),                       // 25: meshd.v1.Topic
+	(*Applied)(nil),                     // 26: meshd.v1.Applied
+	(*Problems)(nil),                    // 27: meshd.v1.Problems
+	(*SyncResponse)(nil),                // 28: meshd.v1.SyncResponse
+	(*Welcome)(nil),                     // 29: meshd.v1.Welcome
+	(*Batch)(nil),                       // 30: meshd.v1.Batch
+	(*Item)(nil),                        // 31: meshd.v1.Item
+	(*Alive)(nil),                       // 32: meshd.v1.Alive
+	(*WatchQuery)(nil),                  // 33: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),                 // 34: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
 	2,  // 1: meshd.v1.JoinRequest.instance:type_name -> meshd.v1.InstanceDocument
-	9,  // 2: meshd.v1.RegisterRequest.registrations:type_name -> meshd.v1.Registration
+	11, // 2: meshd.v1.RegisterRequest.registrations:type_name -> meshd.v1.Registration
 	0,  // 3: meshd.v1.RegisterResponse.position:type_name -> meshd.v1.Position
-	12, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
+	14, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
 	0,  // 5: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
-	20, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
-	21, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
-	22, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
-	24, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
-	25, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
-	23, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
+	22, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
+	23, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
+	24, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
+	26, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
+	27, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
+	25, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
 	0,  // 12: meshd.v1.Applied.position:type_name -> meshd.v1.Position
 	0,  // 13: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	27, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	28, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	30, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	29, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	30, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	32, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
 	0,  // 17: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	23, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	29, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	23, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	25, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	31, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	25, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
 	0,  // 21: meshd.v1.Alive.position:type_name -> meshd.v1.Position
 	1,  // 22: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	19, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	21, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
 	5,  // 24: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
 	7,  // 25: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
-	15, // 26: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
-	10, // 27: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	13, // 28: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
-	17, // 29: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	32, // 30: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 31: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	26, // 32: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 33: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	8,  // 34: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
-	16, // 35: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
-	11, // 36: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	14, // 37: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
-	18, // 38: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	31, // 39: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	31, // [31:40] is the sub-list for method output_type
-	22, // [22:31] is the sub-list for method input_type
+	9,  // 26: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
+	17, // 27: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
+	12, // 28: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	15, // 29: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	19, // 30: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	34, // 31: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 32: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	28, // 33: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 34: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	8,  // 35: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
+	10, // 36: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
+	18, // 37: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
+	13, // 38: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	16, // 39: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	20, // 40: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	33, // 41: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	32, // [32:42] is the sub-list for method output_type
+	22, // [22:32] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
 	22, // [22:22] is the sub-list for extension extendee
 	0,  // [0:22] is the sub-list for field type_name
@@ -2226,14 +2343,14 @@ func file_server_meshpb_mesh_proto_init() {
 	if File_server_meshpb_mesh_proto != nil {
 		return
 	}
-	file_server_meshpb_mesh_proto_msgTypes[19].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[21].OneofWrappers = []any{
 		(*SyncRequest_Hello)(nil),
 		(*SyncRequest_Heartbeat)(nil),
 		(*SyncRequest_Subscribe)(nil),
 		(*SyncRequest_Applied)(nil),
 		(*SyncRequest_Problems)(nil),
 	}
-	file_server_meshpb_mesh_proto_msgTypes[26].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[28].OneofWrappers = []any{
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
@@ -2244,7 +2361,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,15 +23,16 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Mesh_Join_FullMethodName        = "/meshd.v1.Mesh/Join"
-	Mesh_Sync_FullMethodName        = "/meshd.v1.Mesh/Sync"
-	Mesh_Sign_FullMethodName        = "/meshd.v1.Mesh/Sign"
-	Mesh_SignJWT_FullMethodName     = "/meshd.v1.Mesh/SignJWT"
-	Mesh_Acknowledge_FullMethodName = "/meshd.v1.Mesh/Acknowledge"
-	Mesh_Register_FullMethodName    = "/meshd.v1.Mesh/Register"
-	Mesh_Share_FullMethodName       = "/meshd.v1.Mesh/Share"
-	Mesh_Leave_FullMethodName       = "/meshd.v1.Mesh/Leave"
-	Mesh_Watch_FullMethodName       = "/meshd.v1.Mesh/Watch"
+	Mesh_Join_FullMethodName                = "/meshd.v1.Mesh/Join"
+	Mesh_Sync_FullMethodName                = "/meshd.v1.Mesh/Sync"
+	Mesh_Sign_FullMethodName                = "/meshd.v1.Mesh/Sign"
+	Mesh_SignJWT_FullMethodName             = "/meshd.v1.Mesh/SignJWT"
+	Mesh_GatewayCertificates_FullMethodName = "/meshd.v1.Mesh/GatewayCertificates"
+	Mesh_Acknowledge_FullMethodName         = "/meshd.v1.Mesh/Acknowledge"
+	Mesh_Register_FullMethodName            = "/meshd.v1.Mesh/Register"
+	Mesh_Share_FullMethodName               = "/meshd.v1.Mesh/Share"
+	Mesh_Leave_FullMethodName               = "/meshd.v1.Mesh/Leave"
+	Mesh_Watch_FullMethodName               = "/meshd.v1.Mesh/Watch"
 )
 
 // MeshClient is the client API for Mesh service.
@@ -52,6 +53,9 @@ type MeshClient interface {
 	Sign(ctx context.Context, in *SignRequest, opts ...grpc.CallOption) (*SignResponse, error)
 	// SignJWT issues a JWT-SVID for a service registered on the caller's node.
 	SignJWT(ctx context.Context, in *SignJWTRequest, opts ...grpc.CallOption) (*SignJWTResponse, error)
+	// GatewayCertificates reports what the caller's gateways serve, and returns what they
+	// should. It waits for some seconds while the caller has the newest.
+	GatewayCertificates(ctx context.Context, in *GatewayCertificatesRequest, opts ...grpc.CallOption) (*GatewayCertificatesResponse, error)
 	// Acknowledge says how far the caller's host is with a step of a rotation of the root.
 	Acknowledge(ctx context.Context, in *AcknowledgeRequest, opts ...grpc.CallOption) (*AcknowledgeResponse, error)
 	// Register replaces all that the caller's node has registered. It writes
@@ -113,6 +117,16 @@ func (c *meshClient) SignJWT(ctx context.Context, in *SignJWTRequest, opts ...gr
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SignJWTResponse)
 	err := c.cc.Invoke(ctx, Mesh_SignJWT_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *meshClient) GatewayCertificates(ctx context.Context, in *GatewayCertificatesRequest, opts ...grpc.CallOption) (*GatewayCertificatesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GatewayCertificatesResponse)
+	err := c.cc.Invoke(ctx, Mesh_GatewayCertificates_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -190,6 +204,9 @@ type MeshServer interface {
 	Sign(context.Context, *SignRequest) (*SignResponse, error)
 	// SignJWT issues a JWT-SVID for a service registered on the caller's node.
 	SignJWT(context.Context, *SignJWTRequest) (*SignJWTResponse, error)
+	// GatewayCertificates reports what the caller's gateways serve, and returns what they
+	// should. It waits for some seconds while the caller has the newest.
+	GatewayCertificates(context.Context, *GatewayCertificatesRequest) (*GatewayCertificatesResponse, error)
 	// Acknowledge says how far the caller's host is with a step of a rotation of the root.
 	Acknowledge(context.Context, *AcknowledgeRequest) (*AcknowledgeResponse, error)
 	// Register replaces all that the caller's node has registered. It writes
@@ -225,6 +242,9 @@ func (UnimplementedMeshServer) Sign(context.Context, *SignRequest) (*SignRespons
 }
 func (UnimplementedMeshServer) SignJWT(context.Context, *SignJWTRequest) (*SignJWTResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SignJWT not implemented")
+}
+func (UnimplementedMeshServer) GatewayCertificates(context.Context, *GatewayCertificatesRequest) (*GatewayCertificatesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GatewayCertificates not implemented")
 }
 func (UnimplementedMeshServer) Acknowledge(context.Context, *AcknowledgeRequest) (*AcknowledgeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Acknowledge not implemented")
@@ -319,6 +339,24 @@ func _Mesh_SignJWT_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MeshServer).SignJWT(ctx, req.(*SignJWTRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Mesh_GatewayCertificates_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GatewayCertificatesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MeshServer).GatewayCertificates(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Mesh_GatewayCertificates_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MeshServer).GatewayCertificates(ctx, req.(*GatewayCertificatesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -420,6 +458,10 @@ var Mesh_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SignJWT",
 			Handler:    _Mesh_SignJWT_Handler,
+		},
+		{
+			MethodName: "GatewayCertificates",
+			Handler:    _Mesh_GatewayCertificates_Handler,
 		},
 		{
 			MethodName: "Acknowledge",

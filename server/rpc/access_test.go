@@ -34,6 +34,10 @@ var accessRows = map[string]struct { //nolint:gochecknoglobals // a table
 		_, err := c.SignJWT(ctx, &meshpb.SignJWTRequest{})
 		return err
 	}},
+	"GatewayCertificates": {call: func(ctx context.Context, c meshpb.MeshClient) error {
+		_, err := c.GatewayCertificates(ctx, &meshpb.GatewayCertificatesRequest{})
+		return err
+	}},
 	"Register": {call: func(ctx context.Context, c meshpb.MeshClient) error {
 		_, err := c.Register(ctx, &meshpb.RegisterRequest{})
 		return err

@@ -42,4 +42,5 @@ func (l *limits) forget(node string) {
 	defer l.mu.Unlock()
 	delete(l.sign, node)
 	delete(l.sign, node+jwtLimit)
+	delete(l.sign, node+gatewayLimit)
 }

@@ -94,6 +94,8 @@ type Config struct {
 	JoinRate, SignRate float64
 	// SignJWT returns the token of a valid request. The call of that name needs it.
 	SignJWT func(svid.Request) (string, error)
+	// ClusterKey unwraps the keys of gateways' certificates.
+	ClusterKey ca.ClusterKey
 	// Nomad lists the clusters that join rules can name. Retired, unless nil, is told of
 	// each node that was "drained" or "deleted" with its allocation; it must not block.
 	Nomad   proof.Nomads

@@ -1,0 +1,85 @@
+package gatewaycert
+
+import (
+	"cmp"
+	"crypto/ecdsa"
+	"crypto/rsa"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/catalog/tlscert"
+)
+
+// stamp changes when the files of a certificate do, also behind links and with a preserved time of modification.
+type stamp [2]struct {
+	inode   uint64
+	size    int64
+	changed syscall.Timespec
+}
+
+func paths(folder string, spec tlscert.Spec) [2]string {
+	return [2]string{filepath.Join(folder, spec.CertFile), filepath.Join(folder, cmp.Or(spec.KeyFile, spec.CertFile))}
+}
+
+func stampOf(folder string, spec tlscert.Spec) (s stamp) {
+	for i, path := range paths(folder, spec) {
+		var info syscall.Stat_t
+		if syscall.Stat(path, &info) == nil { // else readPair says why
+			s[i].inode, s[i].size, s[i].changed = info.Ino, info.Size, info.Ctim
+		}
+	}
+	return s
+}
+
+// readPair reads the files of a certificate, and refuses what no client would accept.
+func readPair(folder string, spec tlscert.Spec, now time.Time) (*tlscert.Pair, error) {
+	if err := spec.Validate(); err != nil { // not even a server names a file outside the folder
+		return nil, err
+	}
+	files := paths(folder, spec)
+	certs, err := pemfile.Certificates(files[0])
+	if err != nil {
+		return nil, err
+	}
+	key, err := pemfile.Key(files[1])
+	if err != nil {
+		return nil, err
+	}
+	chain, leaf, err := tlscert.ChainFor(certs, key)
+	if err == nil {
+		err = checkLeaf(leaf, spec.Default, now)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", files[0], err)
+	}
+	der, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", files[1], err)
+	}
+	return &tlscert.Pair{Name: spec.Name, Chain: chain, Key: der}, nil
+}
+
+func checkLeaf(leaf *x509.Certificate, isDefault bool, now time.Time) error {
+	rsaKey, _ := leaf.PublicKey.(*rsa.PublicKey)
+	ecKey, _ := leaf.PublicKey.(*ecdsa.PublicKey)
+	switch uses := leaf.ExtKeyUsage; {
+	case now.After(leaf.NotAfter):
+		return fmt.Errorf("it expired at %s", leaf.NotAfter.Format(time.RFC3339))
+	case now.Before(leaf.NotBefore):
+		return fmt.Errorf("it is not valid before %s, and is used from then on", leaf.NotBefore.Format(time.RFC3339))
+	case len(uses) > 0 && !slices.Contains(uses, x509.ExtKeyUsageServerAuth) && !slices.Contains(uses, x509.ExtKeyUsageAny):
+		return errors.New("it is not for servers: its extended key usage lacks serverAuth")
+	case len(leaf.DNSNames) == 0 && !isDefault:
+		return errors.New("it has no DNS name in subjectAltName, so no client would get it: add one, or write default = true")
+	case rsaKey != nil && (rsaKey.N.BitLen() < 2048 || rsaKey.N.BitLen() > 8192), ecKey != nil && ecKey.Params().BitSize < 256:
+		return errors.New("clients refuse a key of this size: use P-256, or RSA of 2048 to 8192 bits")
+	default:
+		return nil
+	}
+}

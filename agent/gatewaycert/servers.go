@@ -1,0 +1,83 @@
+package gatewaycert
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+// callTimeout is well above the time for which a server holds a call.
+const callTimeout = time.Minute
+
+// follow keeps one call open while the host has a gateway and a server. It begins anew when there is more to report.
+func (k *Keeper) follow(ctx context.Context) error {
+	for ctx.Err() == nil {
+		news := k.newReports.Next()
+		client, moved := k.cfg.Client()
+		k.mu.Lock()
+		reports := k.reports
+		k.mu.Unlock()
+		asking, stop := context.WithCancel(ctx)
+		var calls sync.WaitGroup
+		if client != nil && len(reports) > 0 {
+			calls.Go(func() { k.ask(asking, client, reports) })
+		}
+		select {
+		case <-news:
+		case <-moved:
+		case <-ctx.Done():
+		}
+		stop()
+		calls.Wait()
+	}
+	return nil
+}
+
+// ask begins without a version: the gateways may be others than before.
+func (k *Keeper) ask(ctx context.Context, client meshpb.MeshClient, reports map[catalog.Name]tlscert.Report) {
+	for have, failing := "", false; ctx.Err() == nil; {
+		version, err := k.call(ctx, client, reports, have)
+		if err == nil {
+			have, failing = version, false
+			continue
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(interval):
+		}
+		if !failing {
+			k.cfg.Log.WarnContext(ctx, "the servers give no certificates of gateways; those in use stay", slog.Any("error", err))
+		}
+		failing = true
+	}
+}
+
+func (k *Keeper) call(ctx context.Context, client meshpb.MeshClient, reports map[catalog.Name]tlscert.Report, have string) (version string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	raw, err := json.Marshal(reports)
+	if err != nil {
+		return "", err
+	}
+	answer, err := client.GatewayCertificates(ctx, &meshpb.GatewayCertificatesRequest{Reports: raw, Have: have})
+	if err != nil || len(answer.GetDeliveries()) == 0 {
+		return have, err
+	}
+	var delivered tlscert.Deliveries
+	if err := json.Unmarshal(answer.GetDeliveries(), &delivered); err != nil {
+		return "", err
+	}
+	k.mu.Lock()
+	maps.Copy(k.delivered, delivered)
+	k.mu.Unlock()
+	k.wake.Announce()
+	return answer.GetVersion(), nil
+}

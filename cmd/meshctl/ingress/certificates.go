@@ -1,0 +1,133 @@
+// Package ingress has the commands about the ways into the mesh: the certificates of gateways, and the configuration of an nginx or
+// HAProxy that is there already.
+package ingress
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/server/client"
+)
+
+// Command returns the command ingress.
+func Command(a *cli.App) *cobra.Command {
+	return cli.Group(&cobra.Command{Use: "ingress", Short: "certificates of gateways; nginx or HAProxy as the way into the mesh"},
+		certificatesCommand(a), renewCommand(a), exportCommand(a))
+}
+
+func certificatesCommand(a *cli.App) *cobra.Command {
+	var wait catalog.Duration
+	c := &cobra.Command{
+		Use: "certificates [GATEWAY]", Aliases: []string{"certs"}, Short: "show the certificates of gateways; exit 3 unless all are valid",
+		Long: `certificates shows when each certificate ends, when it is ordered next, and how many
+hosts of its gateway serve the newest. The causes of failures follow the table.`,
+		Args: func(c *cobra.Command, args []string) error {
+			return cli.Exactly(min(len(args), 1), "one gateway, or none")(c, args)
+		},
+		ValidArgsFunction: cli.Complete(1, a.NamesOf(client.KindGateway)),
+		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) (err error) {
+			var gateway catalog.Name
+			if len(args) == 1 {
+				if gateway, err = a.Name(args[0]); err != nil {
+					return err
+				}
+			}
+			return show(ctx, a, api, gateway, "", wait.Std())
+		}),
+	}
+	cli.DurationVar(c, &wait, "wait", "wait at most this long while a certificate is pending")
+	return c
+}
+
+func renewCommand(a *cli.App) *cobra.Command {
+	var wait catalog.Duration
+	c := &cobra.Command{
+		Use: "renew GATEWAY CERTIFICATE", Short: "order a certificate by ACME now, with a new key",
+		Long: `renew does not wait for the time of the renewal, or for the pause after a failure.
+Each order counts against the rate limits of the issuer.`,
+		Args: cli.Exactly(2, "GATEWAY CERTIFICATE"), ValidArgsFunction: cli.Complete(1, a.NamesOf(client.KindGateway)),
+		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
+			gateway, err := a.Name(args[0])
+			if err != nil {
+				return err
+			}
+			result, err := api.RenewGatewayCertificate(ctx, gateway, args[1])
+			if err != nil {
+				return err
+			}
+			if wait > 0 {
+				return show(ctx, a, api, gateway, args[1], wait.Std())
+			}
+			table := cli.Table{Columns: []string{"GATEWAY", "NAME"}}
+			table.Add(args[1], gateway.Short(), args[1])
+			return a.ShowText(fmt.Sprintf("certificate %s is being ordered\n  → meshctl ingress certificates %s\n", args[1], args[0]), table, result)
+		}),
+	}
+	cli.DurationVar(c, &wait, "wait", "wait at most this long until all hosts serve it; exit 3 if they don't")
+	return c
+}
+
+const pollInterval = 250 * time.Millisecond
+
+// show prints the certificates of one gateway or all, and of one name or all.
+func show(ctx context.Context, a *cli.App, api *client.Client, gateway catalog.Name, name string, wait time.Duration) error {
+	for deadline := time.Now().Add(wait); ; {
+		answer, err := api.GatewayCertificates(ctx)
+		if err != nil {
+			return err
+		}
+		all := slices.DeleteFunc(answer.Certificates, func(c client.GatewayCertificate) bool {
+			return !gateway.IsZero() && c.Gateway != gateway.String() || name != "" && c.Name != name
+		})
+		if len(all) == 0 && !gateway.IsZero() {
+			return cli.Fail(cli.ExitNotFound, "there is no gateway %s with certificates that you may read\n  → meshctl get gateways", gateway.Short())
+		}
+		if time.Now().After(deadline) || !slices.ContainsFunc(all, underWay) {
+			return showTable(a, all)
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(pollInterval):
+		}
+	}
+}
+
+// underWay includes the order that replaces an expired certificate.
+func underWay(c client.GatewayCertificate) bool {
+	return c.State == client.CertificatePending || c.State != client.CertificateValid && c.Issuer != "" && c.Error == ""
+}
+
+func showTable(a *cli.App, all []client.GatewayCertificate) error {
+	table := cli.Table{Columns: []string{"GATEWAY", "NAME", "SOURCE", "STATE", "EXPIRES", "NEXT ORDER", "NODES", "HOSTS", "SERIAL", "BEHIND"}, Wide: 8}
+	valid := true
+	for _, c := range all {
+		source, behind := "files", []string{}
+		if c.Issuer != "" {
+			source = "acme:" + c.Issuer
+		}
+		for _, n := range c.Nodes {
+			if !n.Current {
+				behind = append(behind, n.Node)
+			}
+		}
+		table.Add(c.Gateway+"/"+c.Name, strings.TrimPrefix(c.Gateway, catalog.DefaultNamespace+"/"), c.Name, source, c.State,
+			a.Time(c.Leaf.NotAfter), a.Time(c.NextOrder), fmt.Sprintf("%d/%d", len(c.Nodes)-len(behind), len(c.Nodes)),
+			strings.Join(c.Hosts, ","), c.Leaf.Serial, strings.Join(behind, ","))
+		valid = valid && c.State == client.CertificateValid
+	}
+	err := a.Show(table, all)
+	for _, c := range all {
+		if c.Error != "" && a.Human() {
+			a.Note("%s of %s: %s", c.Name, c.Gateway, c.Error)
+		}
+	}
+	return cli.Verdict(valid, err)
+}

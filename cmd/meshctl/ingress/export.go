@@ -1,0 +1,198 @@
+package ingress
+
+import (
+	"cmp"
+	"embed"
+	"net"
+	"net/http"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"text/template"
+
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/proxy"
+)
+
+//go:embed *.tmpl
+var templates embed.FS
+
+// plainPath needs no quoting in either program.
+var plainPath = regexp.MustCompile(`^/[\w./@+-]+$`)
+
+// An edge is what the templates write.
+type edge struct {
+	Service catalog.Name
+	// Prefix begins every name, so that the files of several services can be loaded together.
+	Prefix            string
+	Listen, Cert, Key string
+	Backends          []backend
+	Sites             []site
+}
+
+// A backend is an upstream of the edge's service.
+type backend struct {
+	Name    string
+	Service catalog.Name
+	Port    string
+	// Address is host:port, or the path of a unix socket.
+	Address         string
+	Unix, TCP, GRPC bool
+}
+
+// A site sends a host, which may begin with "*.", to a backend.
+type site struct {
+	Host    string
+	Backend backend
+}
+
+// Suffix is ".example.com" for "*.example.com", and "" for an exact name.
+func (s site) Suffix() string {
+	if suffix, ok := strings.CutPrefix(s.Host, "*"); ok {
+		return suffix
+	}
+	return ""
+}
+
+func exportCommand(a *cli.App) *cobra.Command {
+	var (
+		e     edge
+		agent cli.Agent
+		hosts []string
+	)
+	c := &cobra.Command{
+		Use: "export nginx|haproxy SERVICE", Short: "print the configuration that lets an nginx or HAProxy of this host call the mesh",
+		Long: `export prints a backend for each upstream of SERVICE, which is the name of the nginx or
+HAProxy in the mesh, and a site for each --host. Run it on that host: it asks the agent.
+The backends are local ports, so the file stays right when instances come and go.`,
+		Example: "  meshctl ingress export nginx front --host shop.example.com=web --cert /etc/ssl/shop.pem",
+		Args:    cli.Exactly(2, "nginx or haproxy, and SERVICE"), ValidArgs: []string{"nginx", "haproxy"},
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if e.Service, err = a.Name(args[1]); err != nil {
+				return err
+			}
+			if err := e.checkFlags(args[0], len(hosts) > 0); err != nil {
+				return err
+			}
+			var plan proxy.Config
+			if err := agent.Call(cmd.Context(), http.MethodGet, "/v1/agent/debug/plan", &plan); err != nil {
+				return err
+			}
+			if err := e.addBackends(a, plan); err != nil {
+				return err
+			}
+			for _, host := range hosts {
+				if err := e.addSite(a, host); err != nil {
+					return err
+				}
+			}
+			// HAProxy takes the first that fits: exact names, then the longest wildcard, as nginx does.
+			rank := func(s site) int { return cmp.Or(len(s.Suffix()), 1<<10) }
+			slices.SortStableFunc(e.Sites, func(x, y site) int { return rank(y) - rank(x) })
+			return template.Must(template.ParseFS(templates, args[0]+".tmpl")).Execute(a.Out, e)
+		},
+	}
+	agent.Flag(c)
+	c.Flags().StringArrayVar(&hosts, "host", nil, "HOST=UPSTREAM[:PORT]: send the requests for a host to an upstream; may be repeated")
+	c.Flags().StringVar(&e.Listen, "listen", "", "PORT or IP:PORT of the sites (default 80, or 443 with --cert)")
+	c.Flags().StringVar(&e.Cert, "cert", "", "the file with the certificate of the sites, and its key")
+	c.Flags().StringVar(&e.Key, "key", "", "for nginx: the file with the key, if that is another")
+	return c
+}
+
+// checkFlags also fills in their defaults.
+func (e *edge) checkFlags(program string, sites bool) error {
+	switch {
+	case program != "nginx" && program != "haproxy":
+		return cli.Usage("%q: write nginx or haproxy", program)
+	case !sites && e.Listen+e.Cert+e.Key != "":
+		return cli.Usage("--listen, --cert and --key are for sites: add --host HOST=UPSTREAM")
+	case e.Key != "" && e.Cert == "":
+		return cli.Usage("--key needs --cert")
+	case e.Key != "" && program == "haproxy":
+		return cli.Usage("HAProxy reads the key from %[1]s or %[1]s.key: leave --key out", e.Cert)
+	case e.Cert != "":
+		e.Listen, e.Key = cmp.Or(e.Listen, "443"), cmp.Or(e.Key, e.Cert)
+		if !plainPath.MatchString(e.Cert) || !plainPath.MatchString(e.Key) {
+			return cli.Usage("--cert and --key take absolute paths of letters, digits and . / @ + - _")
+		}
+	}
+	if port, err := strconv.ParseUint(strings.TrimPrefix(cmp.Or(e.Listen, "80"), ":"), 10, 16); err == nil && port > 0 {
+		e.Listen = "*:" + strconv.FormatUint(port, 10)
+	} else if at, err := netip.ParseAddrPort(e.Listen); err != nil || at.Port() == 0 || at.Addr().Zone() != "" {
+		return cli.Usage("--listen %q: write PORT or IP:PORT", e.Listen)
+	}
+	return nil
+}
+
+// identifier is unique for a name, because labels have no "_".
+func identifier(n catalog.Name) string { return strings.ReplaceAll(n.String(), "/", "_") }
+
+func (e *edge) addBackends(a *cli.App, plan proxy.Config) error {
+	e.Prefix = "mesh_" + identifier(e.Service)
+	for _, l := range plan.Listeners {
+		at := slices.IndexFunc(plan.Clusters, func(c proxy.Cluster) bool { return c.Name == l.Cluster })
+		// Only declared upstreams have an address that stays.
+		if at < 0 || !strings.HasPrefix(l.Name, "upstream/"+e.Service.String()+"/") || plan.Clusters[at].Protocol == catalog.ProtocolUDP {
+			continue
+		}
+		cluster := plan.Clusters[at]
+		b := backend{
+			Service: catalog.Name{Namespace: cluster.Service.Namespace, Name: cluster.Service.Name}, Port: cluster.Port,
+			TCP: cluster.Protocol == catalog.ProtocolTCP, GRPC: cluster.Protocol == catalog.ProtocolGRPC,
+		}
+		b.Name = e.Prefix + "_" + identifier(b.Service) + "_" + b.Port
+		if b.Address, b.Unix = l.UnixPath(); b.Unix && !plainPath.MatchString(b.Address) {
+			return cli.Fail(cli.ExitError, "the socket %q of upstream %s would need quoting: give it a plainer path", b.Address, b.Service.Short())
+		}
+		if host, port, err := net.SplitHostPort(b.Address); err == nil && net.ParseIP(host).IsUnspecified() {
+			b.Address = net.JoinHostPort(catalog.DefaultAddress, port)
+		}
+		if cluster.Denied != "" {
+			a.Note("warning: calls of %s are refused now: %s\n  → meshctl explain %s %[1]s", b.Service.Short(), cluster.Denied, e.Service.Short())
+		}
+		if !slices.ContainsFunc(e.Backends, func(o backend) bool { return o.Name == b.Name }) {
+			e.Backends = append(e.Backends, b)
+		}
+	}
+	if len(e.Backends) == 0 {
+		return cli.Fail(cli.ExitNotFound, "no service %s with upstreams runs on this host: define it in services.d\n  → meshctl check --local", e.Service.Short())
+	}
+	slices.SortFunc(e.Backends, func(x, y backend) int { return strings.Compare(x.Name, y.Name) })
+	return nil
+}
+
+func (e *edge) addSite(a *cli.App, flag string) error {
+	host, upstream, _ := strings.Cut(flag, "=")
+	upstream, port, _ := strings.Cut(upstream, ":")
+	service, err := a.Name(upstream)
+	if err != nil || tlscert.CheckDomain(strings.TrimPrefix(host, "*.")) != nil {
+		return cli.Usage("--host %q: write a DNS name in lower case and an upstream, such as shop.example.com=web", flag)
+	}
+	var fitting []backend
+	var names []string
+	for _, b := range e.Backends {
+		names = append(names, b.Service.Short()+":"+b.Port)
+		if b.Service == service && cmp.Or(port, b.Port) == b.Port {
+			fitting = append(fitting, b)
+		}
+	}
+	switch {
+	case len(fitting) != 1:
+		return cli.Usage("--host %q: name one of the upstreams of %s: %s", flag, e.Service.Short(), strings.Join(names, ", "))
+	case fitting[0].TCP:
+		return cli.Usage("--host %q: the port of %s has protocol tcp, and a site needs HTTP", flag, service.Short())
+	case fitting[0].GRPC && e.Cert == "":
+		return cli.Usage("--host %q: gRPC needs HTTP/2, which the sites speak only with --cert", flag)
+	case slices.ContainsFunc(e.Sites, func(s site) bool { return s.Host == host }):
+		return cli.Usage("--host %s is given twice", host)
+	}
+	e.Sites = append(e.Sites, site{Host: host, Backend: fitting[0]})
+	return nil
+}

@@ -1,0 +1,116 @@
+package acme
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"syscall"
+	"time"
+
+	rfc8555 "github.com/mholt/acmez/v3/acme"
+
+	"github.com/meshd/meshd/catalog/tlscert"
+)
+
+const (
+	hookTimeout = 5 * time.Minute
+	// cleanupGrace is how long records are still removed after an order was broken off: the server may be stopping.
+	cleanupGrace = 5 * time.Second
+	keptOutput   = 512
+)
+
+// dnsSolver answers DNS-01 with the issuer's hook.
+type dnsSolver struct {
+	issuer  Issuer
+	log     *slog.Logger
+	records []rfc8555.Challenge
+	spread  time.Time // when the last record is everywhere
+}
+
+// Present implements acmez.Solver.
+func (d *dnsSolver) Present(ctx context.Context, c rfc8555.Challenge) error {
+	// The name is the issuer's word, and goes to a script that can write to zones.
+	if name := c.Identifier.Value; tlscert.CheckDomain(name) != nil || !d.issuer.covers(name) {
+		return solverError{fmt.Errorf("the issuer asks for a record of %q, which is not among its domains", name)}
+	}
+	d.records = append(d.records, c) // a hook that fails may have set it
+	if err := d.run(ctx, "present", c); err != nil {
+		return solverError{fmt.Errorf("the dns_hook of issuer %s has failed for %s: %w; see the log of the leading server", d.issuer.Name, c.Identifier.Value, err)}
+	}
+	d.spread = time.Now().Add(d.issuer.dnsWait())
+	return nil
+}
+
+// Wait implements acmez.Waiter.
+func (d *dnsSolver) Wait(ctx context.Context, _ rfc8555.Challenge) error {
+	select {
+	case <-time.After(time.Until(d.spread)):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// CleanUp implements acmez.Solver, and leaves the work to removeRecords: a name and its wildcard have two values in one record, and
+// many hooks remove all values at once.
+func (*dnsSolver) CleanUp(context.Context, rfc8555.Challenge) error { return nil }
+
+func (d *dnsSolver) removeRecords(order context.Context) {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(order))
+	defer cancel()
+	defer context.AfterFunc(order, func() { time.AfterFunc(cleanupGrace, cancel) })()
+	for _, c := range d.records {
+		_ = d.run(ctx, "cleanup", c) // it is logged, and a record that stays does no harm
+	}
+}
+
+// run logs what a failed hook has written to standard error. The error is without it: all who may read the gateway see that.
+func (d *dnsSolver) run(ctx context.Context, action string, c rfc8555.Challenge) error {
+	ctx, cancel := context.WithTimeout(ctx, hookTimeout)
+	defer cancel()
+	var output tail
+	cmd := exec.CommandContext(ctx, d.issuer.DNSHook, action, c.DNS01TXTRecordName()+".", c.DNS01KeyAuthorization()) //nolint:gosec // from server.hcl
+	cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = &output, time.Second, &syscall.SysProcAttr{Setpgid: true}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	err := checkHook(d.issuer.DNSHook)
+	if err == nil {
+		err = cmd.Run()
+	}
+	if err == nil || errors.Is(err, exec.ErrWaitDelay) {
+		return nil
+	}
+	err = errors.Join(ctx.Err(), err)
+	d.log.WarnContext(ctx, "a dns_hook has failed", slog.String("issuer", d.issuer.Name), slog.String("action", action),
+		slog.String("record", c.DNS01TXTRecordName()), slog.Any("error", err), slog.String("stderr", tlscert.ErrorText(string(output))))
+	return err
+}
+
+// checkHook refuses a program that others can change: it runs as the user who can read the cluster key.
+func checkHook(path string) error {
+	if path == "" {
+		return nil
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	if owner, ok := info.Sys().(*syscall.Stat_t); ok && owner.Uid != 0 && int(owner.Uid) != os.Geteuid() {
+		return fmt.Errorf("%s belongs to user %d: give it to root", path, owner.Uid)
+	}
+	if mode := info.Mode(); !mode.IsRegular() || mode&0o111 == 0 || mode&0o022 != 0 {
+		return fmt.Errorf("%s has mode %s: it must be a program that only its owner can change, as after chmod 0755", path, mode)
+	}
+	return nil
+}
+
+// tail keeps the end of what is written to it.
+type tail []byte
+
+func (t *tail) Write(p []byte) (int, error) {
+	*t = append(*t, p...)
+	*t = (*t)[max(0, len(*t)-keptOutput):]
+	return len(p), nil
+}

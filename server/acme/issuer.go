@@ -1,0 +1,174 @@
+package acme
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"net/mail"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
+)
+
+const (
+	defaultDNSWait = time.Minute
+	maxDNSWait     = 20 * time.Minute
+)
+
+// Issuers is acme_issuers of server.hcl. Nothing in the API can name an address that servers call or a program that they run.
+type Issuers []Issuer
+
+// Issuer is an account at an ACME server, and who may use it. Its files are read for each order.
+type Issuer struct {
+	Name string `json:"name"`
+	// Directory is the URL of the ACME server. It has no default.
+	Directory string `json:"directory"`
+	// CAFile has the roots of that URL, in place of the system's.
+	CAFile       string `json:"ca_file,omitempty"`
+	Email        string `json:"email,omitempty"`
+	AgreeToTerms bool   `json:"agree_to_terms,omitzero"`
+	// EABKeyID and EABKeyFile bind the account to one that the CA knows already (RFC 8555, section 7.3.4).
+	EABKeyID   string `json:"eab_key_id,omitempty"`
+	EABKeyFile string `json:"eab_key_file,omitempty"`
+	// Gateways are patterns, as for the services of a node.
+	Gateways []string `json:"gateways"`
+	// Domains, if there are any, are what they may order, each with the names below it.
+	Domains []string `json:"domains,omitempty"`
+	// DNSHook is the path of a program that sets TXT records. DNSWait is how long those take to spread; 1 min.
+	DNSHook string            `json:"dns_hook,omitempty"`
+	DNSWait *catalog.Duration `json:"dns_wait,omitempty"`
+}
+
+// Validate reports every problem as catalog.FieldErrors. It does no I/O.
+func (all Issuers) Validate() error {
+	var p catalog.Problems
+	for i, issuer := range all {
+		at := fmt.Sprintf("[%d]", i)
+		p.Under(at, issuer.validate())
+		if _, twice := all[:i].named(issuer.Name); twice {
+			p.Add(at+".name", "%q is used twice: rename one", issuer.Name)
+		}
+	}
+	return p.Err()
+}
+
+func (i Issuer) validate() error {
+	var p catalog.Problems
+	p.Under("name", catalog.CheckLabel(i.Name))
+	if u, err := url.Parse(i.Directory); err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil {
+		p.Add("directory", "write the URL of the ACME directory that your CA gives, with https:// and without a password")
+	}
+	if address, err := mail.ParseAddress(i.Email); i.Email != "" && (err != nil || address.Address != i.Email) {
+		p.Add("email", "%q: write one address, such as \"ops@example.com\"", i.Email)
+	}
+	if (i.EABKeyID == "") != (i.EABKeyFile == "") {
+		p.Add("eab_key_id", "write both eab_key_id and eab_key_file, or neither")
+	}
+	for _, file := range [][2]string{{"ca_file", i.CAFile}, {"eab_key_file", i.EABKeyFile}, {"dns_hook", i.DNSHook}} {
+		if file[1] != "" && !filepath.IsAbs(file[1]) {
+			p.Add(file[0], "is relative: write an absolute path")
+		}
+	}
+	if len(i.Gateways) == 0 {
+		p.Add("gateways", "missing: say which gateways may order here, such as [\"edge\"], [\"shop/*\"] or [\"*\"]")
+	}
+	for n, pattern := range i.Gateways {
+		p.Under(fmt.Sprintf("gateways[%d]", n), catalog.CheckPattern(pattern))
+	}
+	for n, domain := range i.Domains {
+		if err := tlscert.CheckDomain(domain); err != nil {
+			p.Add(fmt.Sprintf("domains[%d]", n), "%q: %v; it stands for the names below it, too", domain, err)
+		}
+	}
+	if i.DNSHook != "" && len(i.Domains) == 0 {
+		p.Add("domains", "missing: dns_hook proves any name of its zones, so list the domains that these gateways may have")
+	}
+	if d := i.dnsWait(); d < 0 || d > maxDNSWait {
+		p.Add("dns_wait", "%s is out of range: write 0s to %s", d, catalog.Duration(maxDNSWait))
+	}
+	return p.Err()
+}
+
+// CheckFiles reads the files of all issuers. It calls no one.
+func (all Issuers) CheckFiles() error {
+	var errs []error
+	for _, i := range all {
+		_, roots := pemfile.Pool(i.CAFile)
+		_, eab := i.eabKey()
+		if err := errors.Join(roots, eab, checkHook(i.DNSHook)); err != nil {
+			errs = append(errs, fmt.Errorf("acme_issuers: %s: %w", i.Name, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func (all Issuers) names() (names []string) {
+	for _, i := range all {
+		names = append(names, i.Name)
+	}
+	return names
+}
+
+func (all Issuers) named(name string) (Issuer, bool) {
+	if i := slices.IndexFunc(all, func(i Issuer) bool { return i.Name == name }); i >= 0 {
+		return all[i], true
+	}
+	return Issuer{}, false
+}
+
+// permit returns the issuer of a certificate, or why the gateway can't order it.
+func (all Issuers) permit(gateway catalog.Name, spec tlscert.ACME) (Issuer, error) {
+	i, ok := all.named(spec.Issuer)
+	switch {
+	case !ok:
+		return i, fmt.Errorf("the leading server has no issuer %q, only %q: add it to acme_issuers in server.hcl of every server, and restart them", spec.Issuer, all.names())
+	case !slices.ContainsFunc(i.Gateways, func(pattern string) bool { return catalog.Covers(pattern, gateway) }):
+		return i, fmt.Errorf("issuer %s is not for gateway %s: add that to its gateways in server.hcl", i.Name, gateway.Short())
+	case spec.Challenge == tlscert.DNS01 && i.DNSHook == "":
+		return i, fmt.Errorf("issuer %s can't answer %s: give it a dns_hook in server.hcl", i.Name, tlscert.DNS01)
+	}
+	for _, host := range spec.Hosts {
+		if !i.covers(host) {
+			return i, fmt.Errorf("issuer %s is not for %s: add that to its domains in server.hcl", i.Name, host)
+		}
+	}
+	return i, nil
+}
+
+func (i Issuer) covers(host string) bool {
+	return len(i.Domains) == 0 || slices.ContainsFunc(i.Domains, func(domain string) bool { return strings.HasSuffix("."+host, "."+domain) })
+}
+
+// account is its key in state.ACMEAccounts. Issuers never share an account, because a CA remembers what an account has proved.
+func (i Issuer) account() string {
+	return i.Name + "." + tlscert.Hash([]string{i.Directory, i.EABKeyID})
+}
+
+func (i Issuer) dnsWait() time.Duration {
+	if i.DNSWait == nil {
+		return defaultDNSWait
+	}
+	return i.DNSWait.Std()
+}
+
+// eabKey returns it in unpadded base64url; CAs hand out all four kinds of base64.
+func (i Issuer) eabKey() (string, error) {
+	if i.EABKeyFile == "" {
+		return "", nil
+	}
+	key, err := pemfile.Secret(i.EABKeyFile)
+	if err != nil {
+		return "", err
+	}
+	key = strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(key)
+	if _, err := base64.RawURLEncoding.DecodeString(key); err != nil {
+		return "", fmt.Errorf("%s does not hold a key in base64", i.EABKeyFile)
+	}
+	return key, nil
+}

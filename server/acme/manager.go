@@ -1,0 +1,267 @@
+// Package acme orders and renews the certificates of gateways, and says how all of them are, those from files too. The leader is the
+// one ACME client of a mesh. Accounts, certificates, challenges and back-off are in the state, so the next leader goes on with them.
+package acme
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// interval is how often the leader looks for work, and repeats a write that has failed.
+	interval = 500 * time.Millisecond
+	// maxJobs is how many run at a time for one issuer.
+	maxJobs = 4
+	// keepUnused saves a gateway that is deleted and made again from the rate limits of its issuer.
+	keepUnused = day
+)
+
+// Config configures a Manager. All but Issuers is required.
+type Config struct {
+	State   *state.State
+	Key     ca.ClusterKey
+	Issuers Issuers
+	// Notify is told of each new certificate, from any goroutine.
+	Notify func(client.TimelineEvent)
+	Log    *slog.Logger
+}
+
+// Manager is the leader's work on certificates.
+type Manager struct {
+	cfg     Config
+	logins  map[string]*sync.Mutex // by issuer
+	workers sync.WaitGroup
+	jobs    map[state.GatewayPart]job // only Run's goroutine uses it
+}
+
+// A job is an order, or a question about the time of the next one.
+type job struct {
+	wish wish
+	stop context.CancelFunc
+	done <-chan struct{}
+}
+
+// A wish is a certificate that a gateway asks for, with what there is of it.
+type wish struct {
+	id      state.GatewayPart
+	spec    tlscert.ACME // with its defaults
+	issuer  Issuer
+	refused error // why it can't be ordered now
+	have    state.ACMECertificate
+}
+
+// product identifies what is in a certificate. Another way to prove its names needs no new one.
+func product(spec tlscert.ACME) string {
+	spec = spec.WithDefaults()
+	return tlscert.Hash([]any{spec.Issuer, spec.Hosts, spec.Profile, spec.KeyType})
+}
+
+// settings identifies all that an operator can change to make an order succeed.
+func (w wish) settings() string { return tlscert.Hash([]any{w.spec, w.issuer}) }
+
+func (w wish) fulfilled() bool {
+	issued := w.have.Issued
+	return len(issued.Chain) > 0 && issued.For == product(w.spec) && issued.Account == w.issuer.account()
+}
+
+func (w wish) due(now time.Time) bool {
+	return !w.fulfilled() || !w.have.Requested.IsZero() || now.After(w.have.Issued.RenewAt)
+}
+
+// failed returns the failures that were with today's settings.
+func (w wish) failed() state.FailedOrders {
+	if w.have.Failed.With != w.settings() {
+		return state.FailedOrders{}
+	}
+	return w.have.Failed
+}
+
+// New returns a manager that does nothing until Run.
+func New(cfg Config) *Manager {
+	m := &Manager{cfg: cfg, logins: map[string]*sync.Mutex{}, jobs: map[state.GatewayPart]job{}}
+	for _, issuer := range cfg.Issuers {
+		m.logins[issuer.Name] = new(sync.Mutex)
+	}
+	return m
+}
+
+// Run works until ctx ends, and returns nil. The leader calls it, once.
+func (m *Manager) Run(ctx context.Context) error {
+	defer m.workers.Wait()
+	for pause(ctx) {
+		// Before the snapshot, which then has the results of these jobs.
+		for id, j := range m.jobs {
+			select {
+			case <-j.done:
+				delete(m.jobs, id)
+			default:
+			}
+		}
+		s, now := m.cfg.State.Snapshot(), time.Now()
+		wishes := m.wishes(s, now)
+		for id, j := range m.jobs {
+			if w, ok := wishes[id]; !ok || w.settings() != j.wish.settings() {
+				j.stop()
+			}
+		}
+		for id, w := range wishes {
+			if _, busy := m.jobs[id]; !busy {
+				m.advance(ctx, w, now)
+			}
+		}
+		m.prune(ctx, s, wishes, now)
+	}
+	return nil
+}
+
+func pause(ctx context.Context) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(interval):
+		return true
+	}
+}
+
+var errNoHost = errors.New("no host that is in touch runs the gateway, so none could answer the challenge")
+
+func (m *Manager) wishes(s *state.Snapshot, now time.Time) map[state.GatewayPart]wish {
+	all := map[state.GatewayPart]wish{}
+	for gateway, rec := range state.Gateways.All(s) {
+		for _, spec := range rec.Value.Certificates {
+			if spec.ACME == nil {
+				continue
+			}
+			w := wish{id: state.GatewayPart{Gateway: gateway, Name: spec.Name}, spec: spec.ACME.WithDefaults()}
+			have, _ := state.ACMECertificates.Get(s, w.id)
+			w.have = have.Value
+			w.issuer, w.refused = m.cfg.Issuers.permit(gateway, w.spec)
+			if w.refused == nil && w.spec.Challenge != tlscert.DNS01 && w.due(now) && len(nodesOf(s, gateway)) == 0 {
+				w.refused = errNoHost
+			}
+			all[w.id] = w
+		}
+	}
+	return all
+}
+
+// advance takes the next step of a certificate that has no job.
+func (m *Manager) advance(ctx context.Context, w wish, now time.Time) {
+	refused, outdated := "", w.have.Failed.Count > w.failed().Count
+	if w.refused != nil {
+		refused = tlscert.ErrorText(w.refused.Error())
+	}
+	// Challenges without a job are those of an order that was broken off.
+	if w.have.Refused != refused || outdated || !w.have.Unused.IsZero() || len(w.have.Challenges) > 0 {
+		m.record(ctx, w.id, func(c *state.ACMECertificate) {
+			if c.Refused, c.Unused, c.Challenges = refused, (time.Time{}), nil; outdated {
+				c.Failed = state.FailedOrders{}
+			}
+		})
+	}
+	switch {
+	case w.refused != nil || now.Before(w.failed().RetryAt):
+	case w.due(now):
+		m.start(ctx, w, m.order)
+	case now.After(w.have.Issued.AskAt):
+		m.start(ctx, w, m.askRenewal)
+	}
+}
+
+// start begins a job, unless it has to wait for others. Two orders of one name would get in each other's way: a host has one answer
+// to TLS-ALPN-01 for it, and DNS one record.
+func (m *Manager) start(ctx context.Context, w wish, work func(context.Context, wish)) {
+	running := 0
+	for _, j := range m.jobs {
+		if j.wish.issuer.Name == w.issuer.Name {
+			running++
+		}
+		if running == maxJobs || overlap(j.wish.spec.Hosts, w.spec.Hosts) {
+			return
+		}
+	}
+	ctx, stop := context.WithCancel(ctx)
+	done := make(chan struct{})
+	m.jobs[w.id] = job{wish: w, stop: stop, done: done}
+	m.workers.Go(func() {
+		defer close(done)
+		defer stop()
+		// A new leader may not have read the last result of the old one yet.
+		if s, err := m.cfg.State.Fresh(ctx); err == nil {
+			if now, _ := state.ACMECertificates.Get(s, w.id); tlscert.Hash(now.Value) == tlscert.Hash(w.have) {
+				work(ctx, w)
+			}
+		}
+	})
+}
+
+func overlap(a, b []string) bool {
+	return slices.ContainsFunc(a, func(host string) bool {
+		name := strings.TrimPrefix(host, "*.")
+		return slices.Contains(b, name) || slices.Contains(b, "*."+name)
+	})
+}
+
+// prune removes certificates that no gateway asks for, and the reports of hosts that have left a gateway.
+func (m *Manager) prune(ctx context.Context, s *state.Snapshot, wishes map[state.GatewayPart]wish, now time.Time) {
+	for id, rec := range state.ACMECertificates.All(s) {
+		_, wanted := wishes[id]
+		switch gateway, _ := state.Gateways.Get(s, id.Gateway); {
+		case wanted || gateway.Err != nil:
+		case rec.Value.Issued.Chain != nil && rec.Value.Unused.IsZero():
+			m.record(ctx, id, func(c *state.ACMECertificate) { c.Unused = now.UTC() })
+		case now.Sub(rec.Value.Unused) > keepUnused:
+			m.write(ctx, func(tx *state.Tx) error {
+				state.ACMECertificates.Delete(tx, id)
+				return nil
+			})
+		}
+	}
+	for id := range state.ServedCertificates.All(s) {
+		if _, exists := state.Gateways.Get(s, id.Gateway); !exists || !s.Runs(id.Name, id.Gateway) {
+			m.write(ctx, func(tx *state.Tx) error {
+				state.ServedCertificates.Delete(tx, id)
+				return nil
+			})
+		}
+	}
+}
+
+// record changes the record of a certificate, as write does.
+func (m *Manager) record(ctx context.Context, id state.GatewayPart, change func(*state.ACMECertificate)) bool {
+	return m.write(ctx, func(tx *state.Tx) error {
+		rec, _ := state.ACMECertificates.Get(tx, id)
+		change(&rec.Value)
+		return state.ACMECertificates.Put(tx, id, rec.Value)
+	})
+}
+
+// write tries until it succeeds, or returns false when ctx has ended. A result that was dropped would be ordered again and again.
+func (m *Manager) write(ctx context.Context, fn func(*state.Tx) error) bool {
+	for logged := false; ; logged = true {
+		_, err := m.cfg.State.Update(ctx, fn)
+		if err == nil || !pause(ctx) {
+			return err == nil
+		}
+		if !logged {
+			m.cfg.Log.WarnContext(ctx, "the state of a certificate can't be stored; it is tried again", slog.Any("error", err))
+		}
+	}
+}
+
+// Renew has the leader order a certificate now, whatever its back-off.
+func Renew(tx *state.Tx, id state.GatewayPart, now time.Time) error {
+	rec, _ := state.ACMECertificates.Get(tx, id)
+	rec.Value.Requested, rec.Value.Failed.RetryAt, rec.Value.Failed.Error = now.UTC(), time.Time{}, ""
+	return state.ACMECertificates.Put(tx, id, rec.Value)
+}

@@ -1,0 +1,147 @@
+package acme
+
+import (
+	"context"
+	"crypto"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+
+	rfc8555 "github.com/mholt/acmez/v3/acme"
+
+	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	requestTimeout = 30 * time.Second
+	maxResponse    = 1 << 20
+	pollInterval   = 500 * time.Millisecond
+)
+
+// A session is the conversation of one job with an issuer. It belongs to one goroutine.
+type session struct {
+	issuer    Issuer
+	client    *rfc8555.Client
+	transport *http.Transport
+	// retryAfter is how long the issuer has asked to be left alone.
+	retryAfter time.Duration
+}
+
+func newSession(issuer Issuer) (*session, error) {
+	roots, err := pemfile.Pool(issuer.CAFile)
+	if err != nil {
+		return nil, err
+	}
+	s := &session{issuer: issuer, transport: &http.Transport{
+		Proxy: http.ProxyFromEnvironment, TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12},
+	}}
+	s.client = &rfc8555.Client{
+		Directory: issuer.Directory, UserAgent: "meshd", PollInterval: pollInterval, HTTPClient: &http.Client{Transport: s, Timeout: requestTimeout},
+	}
+	return s, nil
+}
+
+func (s *session) close() { s.transport.CloseIdleConnections() }
+
+// RoundTrip adds what acmez leaves to its caller: HTTPS only, a bound on answers, and the Retry-After of refusals.
+func (s *session) RoundTrip(req *http.Request) (*http.Response, error) {
+	if req.URL.Scheme != "https" {
+		return nil, errors.New("the issuer names a URL without https")
+	}
+	resp, err := s.transport.RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
+	resp.Body = http.MaxBytesReader(nil, resp.Body, maxResponse)
+	if text := resp.Header.Get("Retry-After"); resp.StatusCode >= http.StatusBadRequest {
+		if seconds, err := strconv.ParseInt(text, 10, 32); err == nil {
+			s.retryAfter = time.Duration(seconds) * time.Second
+		} else if at, err := http.ParseTime(text); err == nil {
+			s.retryAfter = time.Until(at)
+		}
+	}
+	return resp, nil
+}
+
+// login finds the account of the issuer, or registers it.
+func (m *Manager) login(ctx context.Context, s *session, meta rfc8555.DirectoryMeta) (rfc8555.Account, error) {
+	// The binding of an external account is often good for one registration only.
+	turn := m.logins[s.issuer.Name]
+	turn.Lock()
+	defer turn.Unlock()
+	key, err := m.accountKey(ctx, s.issuer.account())
+	if err != nil {
+		return rfc8555.Account{}, err
+	}
+	wanted := rfc8555.Account{PrivateKey: key}
+	account, err := s.client.GetAccount(ctx, wanted)
+	if s.issuer.Email != "" {
+		wanted.Contact = []string{"mailto:" + s.issuer.Email}
+	}
+	if problem, _ := errors.AsType[rfc8555.Problem](err); problem.Type == rfc8555.ProblemTypeAccountDoesNotExist {
+		return s.register(ctx, wanted, meta)
+	}
+	if err == nil && wanted.Contact != nil && !slices.Equal(account.Contact, wanted.Contact) {
+		wanted.Location = account.Location
+		if _, err := s.client.UpdateAccount(ctx, wanted); err != nil { // no reason to let a certificate expire
+			m.cfg.Log.WarnContext(ctx, "an ACME account keeps its old email", slog.String("issuer", s.issuer.Name), slog.String("error", describe(err)))
+		}
+	}
+	return account, err
+}
+
+func (s *session) register(ctx context.Context, account rfc8555.Account, meta rfc8555.DirectoryMeta) (rfc8555.Account, error) {
+	i := s.issuer
+	account.TermsOfServiceAgreed = i.AgreeToTerms
+	switch {
+	case meta.TermsOfService != "" && !i.AgreeToTerms:
+		return account, fmt.Errorf("issuer %s has terms of service: read %s, and write agree_to_terms = true in server.hcl", i.Name, meta.TermsOfService)
+	case meta.ExternalAccountRequired && i.EABKeyID == "":
+		return account, fmt.Errorf("issuer %s serves only its customers: write eab_key_id and eab_key_file in server.hcl", i.Name)
+	case i.EABKeyID != "":
+		key, err := i.eabKey()
+		if err == nil {
+			err = account.SetExternalAccountBinding(ctx, s.client, rfc8555.EAB{KeyID: i.EABKeyID, MACKey: key})
+		}
+		if err != nil {
+			return account, err
+		}
+	}
+	return s.client.NewAccount(ctx, account)
+}
+
+// accountKey stores a new key before the issuer sees it, so that no crash loses an account.
+func (m *Manager) accountKey(ctx context.Context, name string) (crypto.Signer, error) {
+	purpose := state.ACMEAccounts.Path(name)
+	var wrapped []byte
+	_, err := m.cfg.State.Update(ctx, func(tx *state.Tx) (err error) {
+		if rec, ok := state.ACMEAccounts.Get(tx, name); ok {
+			wrapped = rec.Value.Wrapped
+			return rec.Err
+		}
+		if _, wrapped, err = newKey(tlscert.P256, m.cfg.Key, purpose); err != nil {
+			return err
+		}
+		return state.ACMEAccounts.Put(tx, name, state.ACMEAccount{Wrapped: wrapped})
+	})
+	if err != nil {
+		return nil, fmt.Errorf("keep the key of the account: %w", err)
+	}
+	der, err := m.cfg.Key.Unwrap(purpose, wrapped)
+	if err != nil {
+		return nil, err
+	}
+	key, err := x509.ParsePKCS8PrivateKey(der.Reveal())
+	if signer, ok := key.(crypto.Signer); ok {
+		return signer, nil
+	}
+	return nil, fmt.Errorf("read the key of the account: %w", err)
+}

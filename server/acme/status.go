@@ -1,0 +1,105 @@
+package acme
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Status returns the state of every certificate of every gateway.
+func Status(s *state.Snapshot, now time.Time) (all []client.GatewayCertificate) {
+	for gateway, rec := range state.Gateways.All(s) {
+		nodes := nodesOf(s, gateway)
+		for _, spec := range rec.Value.Certificates {
+			all = append(all, statusOf(s, state.GatewayPart{Gateway: gateway, Name: spec.Name}, spec, nodes, now))
+		}
+	}
+	return all
+}
+
+func statusOf(s *state.Snapshot, id state.GatewayPart, spec tlscert.Spec, nodes []string, now time.Time) client.GatewayCertificate {
+	c := client.GatewayCertificate{Gateway: id.Gateway.String(), Name: id.Name}
+	var pending, missing bool
+	if spec.ACME != nil {
+		rec, _ := state.ACMECertificates.Get(s, id)
+		have := rec.Value
+		c.Issuer, c.Hosts, c.Leaf = spec.ACME.Issuer, spec.ACME.Hosts, have.Issued.Leaf
+		c.Error, c.Failures = cmp.Or(have.Refused, have.Failed.Error), have.Failed.Count
+		pending, missing = have.Issued.For != product(*spec.ACME) || !have.Requested.IsZero(), c.Error != "" && c.Leaf.Serial == ""
+		if c.NextOrder = have.Failed.RetryAt; !pending && c.Error == "" {
+			c.NextOrder = have.Issued.RenewAt
+		}
+	}
+	newest := c.Leaf.Serial
+	for _, node := range nodes {
+		served := servedOn(s, node, id)
+		has := served.Leaf.Serial != ""
+		current := has && served.Error == "" && (spec.ACME == nil || served.Leaf.Serial == newest)
+		c.Nodes = append(c.Nodes, client.NodeCertificate{Node: node, Leaf: served.Leaf, Current: current, Error: served.Error})
+		if pending = pending || !current; served.Error != "" {
+			c.Error, missing = cmp.Or(c.Error, "on "+node+": "+served.Error), missing || !has
+		}
+		if has && (c.Leaf.Serial == "" || served.Leaf.NotAfter.Before(c.Leaf.NotAfter)) {
+			c.Leaf = served.Leaf
+		}
+	}
+	if spec.ACME == nil {
+		c.Hosts = c.Leaf.Hosts
+	}
+	switch left := c.Leaf.NotAfter.Sub(now); {
+	case missing:
+		c.State = client.CertificateMissing
+	case c.Leaf.Serial == "":
+		c.State = client.CertificatePending
+	case left <= 0:
+		c.State = client.CertificateExpired
+	case left < warningTime(c.Leaf):
+		c.State = client.CertificateExpiring
+	case c.Error != "":
+		c.State = client.CertificateFailing
+	case pending:
+		c.State = client.CertificatePending
+	default:
+		c.State = client.CertificateValid
+	}
+	return c
+}
+
+// warningTime is how long before its end a certificate counts as expiring: later than any renewal that is on time.
+func warningTime(leaf tlscert.Leaf) time.Duration { return min(leaf.Lifetime()/5, 30*day) }
+
+// Alerts returns the certificates that need an operator.
+func Alerts(s *state.Snapshot, now time.Time) []client.Alert {
+	var f diagnosis.Findings
+	for _, c := range Status(s, now) {
+		a := client.Alert{
+			Code: "gateway_certificate", Severity: client.FactFail, Service: c.Gateway, Cause: c.Error,
+			Remedy: "put good files on each host of the gateway", Command: "meshctl ingress certificates " + c.Gateway,
+		}
+		if c.Issuer != "" {
+			a.Remedy = fmt.Sprintf("remove the cause; to try again at once: meshctl ingress renew %s %s", c.Gateway, c.Name)
+		}
+		subject, end := fmt.Sprintf("gateway %s: certificate %s", c.Gateway, c.Name), c.Leaf.NotAfter.UTC().Format(time.RFC3339)
+		switch c.State {
+		case client.CertificateMissing:
+			a.Summary = subject + " is missing"
+		case client.CertificateExpired:
+			a.Summary = subject + " expired at " + end
+		case client.CertificateExpiring:
+			if a.Summary = subject + " expires at " + end; c.Leaf.NotAfter.Sub(now) > warningTime(c.Leaf)/4 {
+				a.Severity = client.FactWarn
+			}
+		case client.CertificateFailing:
+			a.Summary, a.Severity = subject+" can't be replaced; the one in use ends at "+end, client.FactWarn
+		default:
+			continue
+		}
+		f.Add(a, c.Name)
+	}
+	return f
+}

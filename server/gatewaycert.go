@@ -1,0 +1,34 @@
+package server
+
+import (
+	"context"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/server/acme"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// orderCertificates is the leader's work on the certificates of gateways.
+func (m *member) orderCertificates(ctx context.Context) error {
+	return acme.New(acme.Config{
+		State: m.state, Key: m.authority.key, Issuers: m.config.ACMEIssuers, Log: m.log,
+		Notify: func(e client.TimelineEvent) { m.timeline.Record(e) },
+	}).Run(ctx)
+}
+
+func collectGatewayCertificates(s *state.Snapshot, gauge func(name, help string, value float64, labels prometheus.Labels)) {
+	for _, c := range acme.Status(s, time.Now()) {
+		labels, failing := prometheus.Labels{"gateway": c.Gateway, "certificate": c.Name}, 0.0
+		if c.Error != "" {
+			failing = 1
+		}
+		gauge("gateway_certificate_failing", "1 if a gateway's certificate can't be ordered, or a host can't use its files.", failing, labels)
+		if c.Leaf.Serial != "" {
+			gauge("gateway_certificate_expiry_timestamp_seconds", "When a gateway's certificate ends, on the host where it does first.", float64(c.Leaf.NotAfter.Unix()), labels)
+			gauge("gateway_certificate_lifetime_seconds", "How long it lives in all.", c.Leaf.Lifetime().Seconds(), labels)
+		}
+	}
+}

@@ -1,0 +1,126 @@
+package rpc
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/acme"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// gatewayLimit is as jwtLimit, for the certificates of gateways.
+	gatewayLimit = "/gateway"
+	// certificateWait is how long a call waits for news. The next one proves the node anew, and repeats its report.
+	certificateWait = 15 * time.Second
+	// certificateGap is the least time between two looks at a state that changes all the time.
+	certificateGap = 50 * time.Millisecond
+	maxReports     = 4 << 20
+)
+
+// GatewayCertificates implements meshpb.MeshServer. A node gets the keys of the gateways whose identity it would get.
+func (s *Server) GatewayCertificates(ctx context.Context, req *meshpb.GatewayCertificatesRequest) (*meshpb.GatewayCertificatesResponse, error) {
+	c, err := s.authenticate(ctx, acl.Sign)
+	if err != nil {
+		return nil, err
+	}
+	if !s.limits.allowSign(c.node + gatewayLimit) {
+		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks too often for the certificates of gateways: try again in a second", c.node)
+	}
+	var reports map[catalog.Name]tlscert.Report
+	if raw := req.GetReports(); len(raw) > maxReports || json.Unmarshal(raw, &reports) != nil || len(reports) > maxRegistrations {
+		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the reports on gateways are malformed, or longer than %d bytes", maxReports)
+	}
+	snapshot, err := s.state.Fresh(ctx)
+	if err != nil {
+		return nil, s.storeError(err, "check which gateways node "+c.node+" may run")
+	}
+	asked := slices.Collect(maps.Keys(reports))
+	for gateway, specs := range gatewaysOn(snapshot, c.node, asked) {
+		if report := reports[gateway]; report != nil {
+			s.noteServed(ctx, state.GatewayPart{Gateway: gateway, Name: c.node}, report.Trim(specs))
+		}
+	}
+	waiting, cancel := context.WithTimeout(ctx, min(certificateWait, time.Until(c.until)))
+	defer cancel()
+	for ; ; snapshot = s.state.Snapshot() {
+		if err := s.admit(snapshot, c); err != nil {
+			return nil, err
+		}
+		gateways := gatewaysOn(snapshot, c.node, asked)
+		if version := certificatesVersion(snapshot, gateways); version != req.GetHave() {
+			raw, err := json.Marshal(s.deliveries(ctx, snapshot, gateways))
+			return &meshpb.GatewayCertificatesResponse{Version: version, Deliveries: raw}, err
+		}
+		gap := time.After(certificateGap)
+		select {
+		case <-s.state.Changed(snapshot):
+			<-gap
+		case <-waiting.Done():
+			return &meshpb.GatewayCertificatesResponse{Version: req.GetHave()}, nil
+		case <-s.stop:
+			return nil, s.refuse(codes.Unavailable, meshpb.ReasonStore, "the server is stopping")
+		}
+	}
+}
+
+// gatewaysOn returns the certificates of those gateways that a node runs, and may.
+func gatewaysOn(s *state.Snapshot, node string, among []catalog.Name) map[catalog.Name][]tlscert.Spec {
+	all := map[catalog.Name][]tlscert.Spec{}
+	record, _ := state.Nodes.Get(s, node)
+	for _, name := range among {
+		if gateway, ok := state.Gateways.Get(s, name); ok && gateway.Err == nil && record.Value.MayRun(name) && s.Runs(node, name) {
+			all[name] = gateway.Value.Certificates
+		}
+	}
+	return all
+}
+
+// certificatesVersion changes with the deliveries of gateways, and is the same on every server.
+func certificatesVersion(s *state.Snapshot, gateways map[catalog.Name][]tlscert.Spec) string {
+	revisions := map[catalog.Name]uint64{}
+	for name, specs := range gateways {
+		gateway, _ := state.Gateways.Get(s, name)
+		revisions[name] = gateway.Revision
+		for _, spec := range specs {
+			certificate, _ := state.ACMECertificates.Get(s, state.GatewayPart{Gateway: name, Name: spec.Name})
+			revisions[name] = max(revisions[name], certificate.Revision)
+		}
+	}
+	return tlscert.Hash([]any{s.Position().Generation, revisions})
+}
+
+func (s *Server) deliveries(ctx context.Context, snapshot *state.Snapshot, gateways map[catalog.Name][]tlscert.Spec) tlscert.Deliveries {
+	all := tlscert.Deliveries{}
+	for name, specs := range gateways {
+		all[name] = make([]tlscert.Delivery, len(specs))
+		for i, spec := range specs {
+			var err error
+			if all[name][i], err = acme.Deliver(snapshot, s.config.ClusterKey, state.GatewayPart{Gateway: name, Name: spec.Name}, spec); err != nil {
+				s.log.ErrorContext(ctx, "the key of a gateway's certificate can't be read: renew it", slog.Any("error", err))
+			}
+		}
+	}
+	return all
+}
+
+// noteServed stores a report if it is news. A store that takes no writes must not keep certificates from a host.
+func (s *Server) noteServed(ctx context.Context, id state.GatewayPart, report tlscert.Report) {
+	if old, ok := state.ServedCertificates.Get(s.state.Snapshot(), id); ok && tlscert.Hash(old.Value) == tlscert.Hash(report) {
+		return
+	}
+	_, err := s.state.Update(ctx, func(tx *state.Tx) error { return state.ServedCertificates.Put(tx, id, report) })
+	if err != nil && ctx.Err() == nil {
+		s.log.WarnContext(ctx, "which certificates a host serves can't be stored", slog.String("node", id.Name), slog.Any("error", err))
+	}
+}
