@@ -122,7 +122,7 @@ func worst(groups map[string]flow.Counts) string {
 }
 
 // slow compares the slowest group with all others, by the median and then by the tail. The tail of a few seconds says too little.
-func slow(service catalog.Name, groups, recent map[string]flow.Counts) (f diagnosis.Findings) {
+func slow(service catalog.Name, groups, recent map[string]flow.Counts) diagnosis.Findings {
 	for _, by := range []struct {
 		name     string
 		quantile float64
@@ -144,14 +144,44 @@ func slow(service catalog.Name, groups, recent map[string]flow.Counts) (f diagno
 		}
 		usual := others.Quantile(by.quantile)
 		if others.Count() >= by.least && own >= max(slowFactor*usual, usual+slowMargin, others.Quantile(0.9)) {
-			f.Add(client.Alert{
-				Code: "slow", Severity: client.FactWarn, Service: service.String(), Summary: fmt.Sprintf("service %s: %s is slow", service.Short(), slowest),
-				Cause:  fmt.Sprintf("its %s is %s, and that of the others %s", by.name, own.Round(time.Millisecond), usual.Round(100*time.Microsecond)),
-				Remedy: "compare the instances, and drain the slow ones", Command: "meshctl flows --by instance --since 5m --dst " + service.Short(),
-			})
-			break
+			return slowAlert(service, slowest, fmt.Sprintf("its %s is %s, and that of the others %s", by.name, own.Round(time.Millisecond), usual.Round(100*time.Microsecond)))
 		}
 	}
+	return avoided(service, groups, recent)
+}
+
+// avoided finds a group that gets too few calls for a recent median: some were far slower than the others' are, and it hasn't been quick lately.
+func avoided(service catalog.Name, groups, recent map[string]flow.Counts) diagnosis.Findings {
+	var slowest string
+	var own time.Duration
+	var others flow.Sketch
+	for name, g := range groups {
+		lately, n := recent[name].Latency, float64(g.Latency.Count())
+		if lately.Count() > 0 && lately.Quantile(0.5) < slowMargin || lately.Count() >= leastForMedian || n < leastForMedian {
+			continue
+		}
+		if d := g.Latency.Quantile(1 - (leastForMedian-0.5)/n); d > own {
+			slowest, own = name, d
+		}
+	}
+	for name, g := range groups {
+		if name != slowest && g.Errors*2 < g.Calls() {
+			others.Add(g.Latency)
+		}
+	}
+	tail := others.Quantile(0.999)
+	if others.Count() < leastForTail || own < max(slowFactor*tail, tail+slowMargin) {
+		return nil
+	}
+	return slowAlert(service, slowest, fmt.Sprintf("some of its calls took %s, those of the others up to %s, and it gets hardly any now",
+		own.Round(time.Millisecond), tail.Round(100*time.Microsecond)))
+}
+
+func slowAlert(service catalog.Name, group, cause string) (f diagnosis.Findings) {
+	f.Add(client.Alert{
+		Code: "slow", Severity: client.FactWarn, Service: service.String(), Summary: fmt.Sprintf("service %s: %s is slow", service.Short(), group), Cause: cause,
+		Remedy: "compare the instances, and drain the slow ones", Command: "meshctl flows --by instance --since 5m --dst " + service.Short(),
+	})
 	return f
 }
 

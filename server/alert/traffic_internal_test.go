@@ -38,6 +38,11 @@ func TestSlow(t *testing.T) {
 	if got := slow(catalog.Name{}, whole, with(map[int]uint64{300: 12})); len(got) != 1 {
 		t.Errorf("it has just turned slow: %+v", got)
 	}
+	for calls, want := range map[uint64]int{2: 0, 3: 1} {
+		if got := slow(catalog.Name{}, with(map[int]uint64{2: 800, 300: calls}), with(nil)); len(got) != want {
+			t.Errorf("it is avoided after %d slow calls: %+v", calls, got)
+		}
+	}
 	if got := slow(catalog.Name{}, whole, with(map[int]uint64{2: 100, 300: 12})); len(got) != 0 {
 		t.Errorf("it has paused once: %+v", got)
 	}
