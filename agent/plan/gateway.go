@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"cmp"
 	"net"
 	"slices"
 
@@ -9,6 +10,9 @@ import (
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/proxy"
 )
+
+// gatewayLimit replaces the default of what one caller sends to a service at a time: a gateway calls for many clients.
+const gatewayLimit = 4096
 
 // gateway adds the gateway of a definition, if it asks for one: its spec and its clusters.
 func (b *builder) gateway(d catalog.Definition) {
@@ -39,7 +43,9 @@ func (b *builder) gateway(d catalog.Definition) {
 		}
 		b.gateways[name.String()] = g
 		for _, u := range g.Spec.Upstreams() {
-			g.Clusters = append(g.Clusters, b.clusterFrom(r.about(u.Ref()), name, u.Ref(), u))
+			c := b.clusters[b.clusterFrom(r.about(u.Ref()), name, u.Ref(), u)]
+			c.Limits.Connections, c.Limits.Requests = cmp.Or(c.Limits.Connections, gatewayLimit), cmp.Or(c.Limits.Requests, gatewayLimit)
+			b.clusters[c.Name], g.Clusters = c, append(g.Clusters, c.Name)
 			b.gateways[name.String()] = g
 		}
 	}

@@ -24,6 +24,7 @@ const (
 	maxListeners = 64
 	maxUpstreams = 256
 	maxList      = 32
+	maxPrefix    = 256
 	maxHops      = 8
 	maxCount     = 1_000_000
 )
@@ -270,8 +271,8 @@ func (c *checker) access(at string, a *Access, http bool) {
 func (c *checker) paths(at string, prefixes []string) {
 	c.upTo(at, len(prefixes), maxList/2)
 	for i, prefix := range prefixes {
-		if prefix == "" || strings.Contains(prefix, "*") {
-			c.Add(index(at, i), `%q: write how the paths begin, such as "/admin", without a star`, prefix)
+		if prefix == "" || len(prefix) > maxPrefix || strings.Contains(prefix, "*") {
+			c.Add(index(at, i), `%q: write how the paths begin, such as "/admin", in at most %d bytes and without a star`, prefix, maxPrefix)
 			continue
 		}
 		for _, f := range catalog.FieldErrors(intentions.Rule{Action: intentions.Deny, PathPrefix: prefix}.Validate()) {

@@ -41,6 +41,9 @@ type connection struct {
 	started   time.Time
 	app       *sock.Conn // outbound: the application's side
 
+	// ingress is nil unless it is a client of a gateway.
+	ingress *ingressConn
+
 	// owner is the process at the other end of that.
 	owner owner
 	calls meter.Ref
@@ -255,6 +258,8 @@ func (c *connection) review(now time.Time, s *snapshot) (reason Reason, streams 
 	}
 	if c.direction == flow.Inbound {
 		reason, streams = c.reviewInbound(now, s)
+	} else if c.ingress != nil {
+		reason, streams = c.reviewIngress(s)
 	} else {
 		reason = c.reviewOutbound(s)
 	}

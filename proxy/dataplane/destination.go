@@ -59,6 +59,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot) error {
 	}
 	s.states = before.states.Next(keys, time.Now())
 	s.compileBreakers(before)
+	c.ingress()
 	for _, l := range s.config.Listeners {
 		if l.Cluster == "" && !l.Source.IsZero() {
 			if err := c.directory(l); err != nil {

@@ -31,6 +31,7 @@ type listenerKind struct {
 func listenerKinds() map[proxy.ListenerKind]listenerKind {
 	return map[proxy.ListenerKind]listenerKind{
 		proxy.ListenMesh:     {flow.Inbound, (*Plane).serveMesh},
+		proxy.ListenGateway:  {flow.Outbound, (*Plane).serveIngress},
 		proxy.ListenUpstream: {flow.Outbound, (*Plane).serveUpstream},
 		proxy.ListenGuarded:  {flow.Outbound, (*Plane).serveUpstream},
 		proxy.ListenCaptured: {flow.Outbound, (*Plane).serveCaptured},
@@ -164,7 +165,8 @@ func (p *Plane) accept(ctx context.Context, l *listener) {
 		p.serving.Go(func() {
 			defer p.accepted.Add(-1)
 			defer l.open.Add(-1)
-			if tc, ok := nc.(*net.TCPConn); ok {
+			// Clients of gateways keep the more patient probes of package net: a phone may be out of reach for a while.
+			if tc, ok := nc.(*net.TCPConn); ok && l.kind != proxy.ListenGateway {
 				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
 			}
 			l.serve(p, ctx, sock.New(s), l.name)

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/proxyproto"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
@@ -67,9 +68,9 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	}
 	var greeting []byte
 	if in.ProxyProtocol {
-		greeting = appendProxyHeader(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
+		greeting = proxyproto.Append(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
 		if in.ProxyProtocolSource {
-			greeting = addProxySource(greeting, c.sourceName)
+			greeting = proxyproto.AddSource(greeting, c.sourceName)
 		}
 	}
 	app, err := p.dialApp(ctx, in.app, 0, greeting)

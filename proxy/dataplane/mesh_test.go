@@ -28,6 +28,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
 )
 
@@ -123,14 +124,16 @@ type host struct {
 	sockets  map[string]*os.File
 	stop     func()
 	agent    *spanTaker
+
+	certificates *certstore.Store
 }
 
 func newHost(tb testing.TB, limits dataplane.Limits) *host {
 	tb.Helper()
 	registry := prometheus.NewRegistry()
-	agent := &spanTaker{}
-	plane := dataplane.New(dataplane.Config{Deliver: agent.take, Log: testLog(tb), Registerer: registry, Limits: limits})
-	h := &host{t: tb, agent: agent, plane: plane, registry: registry, sockets: map[string]*os.File{}}
+	agent, certificates := &spanTaker{}, new(certstore.Store)
+	plane := dataplane.New(dataplane.Config{Deliver: agent.take, Log: testLog(tb), Registerer: registry, Limits: limits, Certificates: certificates})
+	h := &host{t: tb, agent: agent, certificates: certificates, plane: plane, registry: registry, sockets: map[string]*os.File{}}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- plane.Run(ctx) }()

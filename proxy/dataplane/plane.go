@@ -66,6 +66,7 @@ type Plane struct {
 	serverTLS   *tls.Config
 	handshakes  *handshake.Limiter
 	pressure    pressure
+	ingress     *ingressShared
 	rateLimits  *rateLimits
 	sweeps      int
 	requests    sync.Pool
@@ -110,6 +111,7 @@ func New(cfg Config) *Plane {
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
 	p.outbox = newOutbox(cfg)
+	p.ingress = newIngressShared(cfg, p.limits)
 	p.rateLimits = newRateLimits(cfg.Registerer, p.metrics)
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	cfg.Registerer.MustRegister(newEjectedCollector(p.current), newLimitCollector(p.current))

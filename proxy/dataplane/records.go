@@ -106,6 +106,9 @@ func emitStacks(emit func(flow.Answer) error) error {
 
 // clientText returns the address of the side that opened the connection as text; empty for a unix socket.
 func (c *connection) clientText() string {
+	if c.ingress != nil {
+		return c.ingress.peer.Address.String()
+	}
 	tcp, ok := c.client().(*net.TCPAddr)
 	if !ok {
 		return ""
@@ -123,7 +126,7 @@ func (p *Plane) logRequest(direction flow.Direction, rec *l7.Record, r *request)
 	e.Decision.Rule = -1
 	if r != nil {
 		e.Observed = r.observed
-		e.Destination, e.Decision, e.Peer = r.target, r.decision, r.conn.clientText()
+		e.Destination, e.Decision, e.Peer = r.target, r.decision, r.clientText()
 		e.TraceID = r.traceID()
 		if r.grpc {
 			e.GRPCStatus = metrics.GRPCStatus(r.status)
@@ -167,6 +170,9 @@ func (p *Plane) recordRequest(direction flow.Direction, of *l7.Record, r *reques
 	}
 	if r != nil {
 		seen.Destination, seen.Observed = r.target, r.observation().Would != ""
+		if r.ingress.inUse() && r.ingress.stranger {
+			seen.Verdict = flow.Refused // a ring of its own, so that scanners push out no denial
+		}
 		if r.edge != nil {
 			r.edge.CountFailure(direction, of.Reason, seen.Verdict)
 		}
@@ -196,6 +202,7 @@ func (p *Plane) recordRequest(direction flow.Direction, of *l7.Record, r *reques
 			rec.GRPC = metrics.GRPCStatus(r.status)
 		}
 		p.complete(&rec, r.conn, &r.subject)
+		rec.Peer = r.clientText()
 		return rec
 	})
 }

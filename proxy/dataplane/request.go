@@ -32,7 +32,8 @@ type request struct {
 	way     way // inbound: only its time
 	local   localResponse
 	trace   trace
-	scratch []byte // memory for changes of the head; it is only appended to
+	ingress *ingressRequest // nil until it is first used at a gateway
+	scratch []byte          // memory for changes of the head; it is only appended to
 
 	// mu is for Cancel, which any goroutine may call.
 	mu       sync.Mutex
@@ -122,6 +123,9 @@ func (r *request) end() {
 
 // free gives the memory of a request back, after it was recorded.
 func (p *Plane) free(r *request) {
+	if r.ingress.inUse() {
+		r.ingress.end()
+	}
 	r.subject, r.conn = subject{}, nil
 	r.progress, r.scratch, r.refused, r.cut, r.canceled = progress{}, r.scratch[:0], false, false, l7.None
 	r.way.reset()

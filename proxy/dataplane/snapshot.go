@@ -38,6 +38,7 @@ type snapshot struct {
 	limits    Limits    // those of the plan, or else of the process
 	outbound  servers   // of new connections
 	inbound   servers
+	ingress   ingressPlan
 	leaves    map[spiffe.ID]*ca.Leaf
 	inbounds  map[string]*inboundRoute  // by server name
 	upstreams map[string]*upstreamRoute // by listener

@@ -144,12 +144,7 @@ func (p *Plane) serveAuto(ctx context.Context, c *connection, nc *sock.Conn, rou
 // serveDeclared serves a connection to a port that is declared to be HTTP. The client chooses the version. Bytes that are not HTTP go to
 // the server of the declared version, which refuses them.
 func (p *Plane) serveDeclared(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute) {
-	s := p.sniff(c, nc, route, func(found detect.Protocol) outcome {
-		if found == detect.Undecided {
-			return undecided
-		}
-		return speaksHTTP
-	})
+	s := p.sniff(c, nc, route, anyHTTP)
 	is := s.wait(p.limits.IdleTimeout)
 	s.end()
 	if is == isLeaving || is == undecided {
@@ -162,6 +157,14 @@ func (p *Plane) serveDeclared(ctx context.Context, c *connection, nc *sock.Conn,
 		v = v2 // RFC 9113 section 3.4: a wrong preface ends the connection, and is not answered over HTTP/1
 	}
 	p.serveUpstreamHTTP(ctx, c, nc, route, v)
+}
+
+// anyHTTP takes all bytes for HTTP.
+func anyHTTP(found detect.Protocol) outcome {
+	if found == detect.Undecided {
+		return undecided
+	}
+	return speaksHTTP
 }
 
 func (p *Plane) sniff(c *connection, nc *sock.Conn, route *upstreamRoute, sort func(detect.Protocol) outcome) *sniffedConn {

@@ -86,6 +86,9 @@ func (p *Plane) serveHTTP(ctx context.Context, c *connection, v httpVersion, nc 
 	if c.direction == flow.Inbound {
 		servers = &s.inbound
 	}
+	if c.ingress != nil {
+		servers = &c.ingress.servers
+	}
 	var conn httpConn
 	if v == v2 {
 		conn = servers.http2.NewConn(nc, info)
@@ -106,7 +109,11 @@ func (p *Plane) serveHTTP(ctx context.Context, c *connection, v httpVersion, nc 
 		conn.Drain()
 	}
 	started := time.Now()
-	if err := conn.Serve(ctx); err != nil && p.log.Enabled(ctx, slog.LevelDebug) {
+	err := conn.Serve(ctx)
+	if c.ingress != nil {
+		c.ingressBroke(err)
+	}
+	if err != nil && p.log.Enabled(ctx, slog.LevelDebug) {
 		p.log.LogAttrs(ctx, slog.LevelDebug, "HTTP connection broke", slog.String("source", c.source.String()),
 			slog.Duration("age", time.Since(started)), slog.Any("error", err))
 	}

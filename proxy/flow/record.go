@@ -50,7 +50,7 @@ const (
 	Passed Verdict = "passed"
 	// Denied: an intention denies it, or none allows it.
 	Denied Verdict = "denied"
-	// Refused: the caller did not prove its identity on the mesh port.
+	// Refused: the caller did not prove its identity on the mesh port, or a gateway did not admit it.
 	Refused Verdict = "refused"
 	// Failed: the proxy itself answered with another error, or reset.
 	Failed Verdict = "failed"

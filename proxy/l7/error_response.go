@@ -66,6 +66,10 @@ func (r *errorResponse) set(ex *Exchange, err *Error) {
 		text = append(text, err.Detail...)
 		text = append(text, ')')
 	}
+	if ex.isPublic() {
+		text = AppendPublicError(text[:0], err.StatusCode(), r.id[:])
+		defer r.conceal()
+	}
 	if ex.grpc {
 		r.setGRPC(cmp.Or(err.GRPC, err.Reason.GRPC()), err.Reason, text)
 		if ex.webType != nil { // its clients may refuse any other
@@ -152,6 +156,9 @@ func (ex *Exchange) ErrorTrailers(err *Error) (trailers http1.Fields, ok bool) {
 		return nil, false
 	}
 	ex.errorResponse.set(ex, err)
+	if ex.isPublic() {
+		return ex.errorResponse.head.Fields[1:], true
+	}
 	return ex.errorResponse.fields[1:5], true // all but the content type
 }
 

@@ -195,6 +195,8 @@ type ConnInfo struct {
 	// Authority replaces the host that a request of HTTP/1.0 may lack; empty refuses
 	// such a request.
 	Authority string
+	// Public says that the client is outside the mesh: an error tells it only a status and an id.
+	Public bool
 	// User is for the owner of the listener.
 	User any
 }

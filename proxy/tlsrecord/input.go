@@ -21,6 +21,7 @@ const (
 // input is the direction that a Conn reads. It belongs to the goroutine that reads.
 type input struct {
 	isClient bool
+	lenient  bool // the connection may end between two records, as in crypto/tls
 	keys     trafficKeys
 	buf      *sock.Buffer // nil while there is nothing in it
 	filled   bool         // the last read filled its buffer
@@ -149,7 +150,7 @@ func (c *Conn) readError(err error) error {
 	if err == nil || errors.Is(err, sock.ErrStale) || errors.Is(err, sock.ErrNotSent) {
 		return err
 	}
-	if errors.Is(err, io.EOF) {
+	if errors.Is(err, io.EOF) && (!c.in.lenient || c.in.buf != nil && len(c.in.buf.Unread()) > 0) {
 		err = io.ErrUnexpectedEOF // there was no close_notify
 	}
 	if timeout, ok := errors.AsType[net.Error](err); !ok || !timeout.Timeout() {

@@ -1,18 +1,21 @@
-package dataplane
+// Package proxyproto reads and writes the headers of PROXY protocol, by which a proxy tells whose connection it carries.
+package proxyproto
 
 import (
 	"encoding/binary"
 	"net/netip"
 )
 
-// proxySignature begins a header of PROXY protocol version 2 (haproxy.org,
+// signature begins a header of PROXY protocol version 2 (haproxy.org,
 // proxy-protocol.txt, section 2.2).
-const proxySignature = "\r\n\r\n\x00\r\nQUIT\n"
+const signature = "\r\n\r\n\x00\r\nQUIT\n"
 
-// appendProxyHeader appends the header that tells an application whose connection it gets: from, which called to.
-func appendProxyHeader(b []byte, from, to netip.AddrPort) []byte {
-	const proxied, local, tcp4, tcp6 = 0x21, 0x20, 0x11, 0x21
-	b = append(b, proxySignature...)
+// Its commands and families.
+const proxied, local, tcp4, tcp6 = 0x21, 0x20, 0x11, 0x21
+
+// Append appends the header that tells an application whose connection it gets: from, which called to.
+func Append(b []byte, from, to netip.AddrPort) []byte {
+	b = append(b, signature...)
 	if !from.IsValid() || !to.IsValid() {
 		return append(b, local, 0, 0, 0)
 	}
@@ -36,11 +39,11 @@ func appendProxyHeader(b []byte, from, to netip.AddrPort) []byte {
 // tlvSource is the type of the vector with the caller's service: the first of those that are left to applications (PP2_TYPE_MIN_CUSTOM).
 const tlvSource = 0xe0
 
-// addProxySource adds the caller's service to a whole header.
+// AddSource adds the caller's service to a whole header.
 //
 //nolint:gosec // an identity has at most 2 KiB
-func addProxySource(header []byte, source string) []byte {
-	const lengthAt = len(proxySignature) + 2
+func AddSource(header []byte, source string) []byte {
+	const lengthAt = len(signature) + 2
 	header = append(binary.BigEndian.AppendUint16(append(header, tlvSource), uint16(len(source))), source...)
 	binary.BigEndian.PutUint16(header[lengthAt:], uint16(len(header)-lengthAt-2))
 	return header

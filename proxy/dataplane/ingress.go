@@ -1,0 +1,276 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/proxy/certstore"
+	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/edge"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/proxyproto"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+const (
+	// floodPause is how long a client that floods waits for each refusal, and maxStalled how many refused connections are held for that.
+	floodPause = time.Second
+	maxStalled = 256
+	// maxServerName is the longest name of DNS.
+	maxServerName = 253
+)
+
+// ingressConn is what a connection from outside the mesh has besides. Reviews read it once the connection carries something.
+type ingressConn struct {
+	peer     edge.Peer
+	called   netip.AddrPort
+	protocol gateway.Protocol
+	alpn     string
+	servers  servers
+}
+
+// serveIngress serves one connection to a gateway.
+func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string) {
+	plan := &p.current().ingress
+	l := plan.listeners[listener]
+	if l == nil {
+		reset(nc)
+		return
+	}
+	c := p.newConnection(flow.Outbound)
+	c.listener, c.source = listener, l.of.Source
+	c.ingress = &ingressConn{peer: edge.NewPeer(addrPort(nc.RemoteAddr())), called: addrPort(nc.LocalAddr()), protocol: l.Protocol, servers: plan.servers}
+	c.hold(0, nc)
+	p.enter(c)
+	defer p.leave(c)
+	defer c.ingress.peer.Disconnect()
+
+	client, cause, err := p.greet(c, l, nc)
+	switch {
+	case errors.Is(err, io.EOF), p.ended.Load(): // a probe of the port, such as a load balancer's
+		_ = nc.Close()
+	case cause != "":
+		p.turnAwayClient(ctx, c, l, nil, cause, err)
+	case c.ingress.alpn == certstore.ALPN: // the handshake was the answer
+		_ = client.Close()
+	case l.Protocol.IsHTTP():
+		p.serveIngressHTTP(ctx, c, nc, client)
+	default:
+		p.serveIngressTCP(ctx, c, client)
+	}
+}
+
+// greet does all that comes before the client's data.
+func (p *Plane) greet(c *connection, l *ingressListener, nc *sock.Conn) (client stream, cause edge.Cause, err error) {
+	_ = nc.SetDeadline(c.started.Add(2 * p.limits.HandshakeTimeout)) // clients are further away than proxies
+	defer func() { _ = nc.SetDeadline(time.Time{}) }()
+	in := c.ingress
+	if l.Balancers.Has(in.peer.Address.Addr()) {
+		if err := in.readProxyHeader(nc); err != nil {
+			return nil, edge.BadProxyHeader, err
+		}
+	}
+	if cause := l.Connect(&in.peer); cause != "" { // before the handshake, which is what costs
+		return nil, cause, nil
+	}
+	name := ""
+	if client = nc; l.Protocol == gateway.Passthrough {
+		name, err = peekServerName(nc)
+	} else if l.Protocol.EndsTLS() {
+		during := &handshakeConn{Conn: nc, Turn: p.ingress.handshakes.Turn()}
+		session, state, failed := tlsrecord.Accept(during, l.tls)
+		during.End()
+		client, name, in.alpn, err = session, state.ServerName, state.NegotiatedProtocol, failed
+	}
+	switch c.serverName = strings.Clone(strings.ToLower(cut(name, maxServerName))); {
+	case errors.Is(err, certstore.ErrNoCertificate):
+		return nil, edge.NoCertificate, err
+	case err != nil:
+		return nil, edge.BadHandshake, err
+	default:
+		return client, "", nil
+	}
+}
+
+func (in *ingressConn) readProxyHeader(nc *sock.Conn) error {
+	var header proxyproto.Header
+	var size int
+	err := peekUntil(nc, func(b []byte) (whole bool, err error) {
+		header, size, err = proxyproto.Parse(b)
+		return size > 0, err
+	})
+	if err != nil {
+		return err
+	}
+	if header.From.IsValid() {
+		in.peer, in.called = edge.NewPeer(header.From), header.To
+	}
+	_, err = io.ReadFull(nc, make([]byte, size))
+	return err
+}
+
+var errNoHello = errors.New("the client does not speak TLS")
+
+// peekServerName returns the name in a client's first record, which may come in several packets; "" if it has none.
+func peekServerName(nc *sock.Conn) (name string, err error) {
+	const header, handshakeRecord = 5, 22
+	err = peekUntil(nc, func(b []byte) (bool, error) {
+		if b[0] != handshakeRecord {
+			return false, errNoHello
+		}
+		found, ok := detect.ServerName(b)
+		name = string(found)
+		return ok || len(b) >= header && len(b) >= header+int(binary.BigEndian.Uint16(b[header-2:])), nil
+	})
+	return name, err
+}
+
+// peekUntil shows enough the bytes that have come, without taking them, until it is content. It holds no buffer while it waits.
+func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
+	raw, err := nc.SyscallConn()
+	if err != nil {
+		return err
+	}
+	waited := raw.Read(func(fd uintptr) (done bool) {
+		buf, _ := pumpBuffers.Get().(*[pumpBuffer]byte)
+		defer pumpBuffers.Put(buf)
+		closed := closedByPeer(int(fd)) // first: bytes may come with the end
+		if n, _, _ := unix.Recvfrom(int(fd), buf[:], unix.MSG_PEEK|unix.MSG_DONTWAIT); n > 0 {
+			done, err = enough(buf[:n])
+		}
+		if !done && err == nil && closed {
+			err = io.EOF
+		}
+		return done || err != nil
+	})
+	return errors.Join(waited, err)
+}
+
+// turnAwayClient ends a connection that the gateway does not admit. site and err may be nil.
+func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressListener, site *edge.Site, cause edge.Cause, err error) {
+	p.countRefusal(l, site, cause)
+	p.logConnection(c, 0, 0, Reason(cause))
+	p.log.LogAttrs(ctx, slog.LevelDebug, "gateway refused a connection", slog.String("listener", c.listener),
+		slog.Any("client", c.ingress.peer.Address), slog.String("reason", string(cause)), slog.Any("error", err))
+	if l.Floods(&c.ingress.peer) {
+		if p.ingress.stalled.Add(1) <= maxStalled {
+			<-time.After(floodPause)
+		}
+		p.ingress.stalled.Add(-1)
+	}
+	if cause == edge.BadHandshake || cause == edge.NoCertificate {
+		_ = c.sides[0].Close() // a reset could overtake the alert
+		return
+	}
+	reset(c.sides[0])
+}
+
+func (p *Plane) countRefusal(l *ingressListener, site *edge.Site, cause edge.Cause) {
+	name := ""
+	if site != nil {
+		name = site.Name
+	}
+	p.ingress.refusals.WithLabelValues(l.of.name.String(), name, string(cause)).Inc()
+}
+
+func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Conn, client stream) {
+	in, v := c.ingress, v1
+	if in.alpn == alpnHTTP2 {
+		v = v2
+	} else if in.protocol == gateway.HTTP {
+		s := p.sniff(c, nc, nil, anyHTTP)
+		is := s.wait(min(p.limits.IdleTimeout, ingressSilence))
+		if s.end(); is == isLeaving || is == undecided {
+			_ = nc.Close()
+			return
+		}
+		v = s.version()
+	}
+	// Not our address for a request without a host: a redirect would show it.
+	p.serveHTTP(ctx, c, v, client, l7.ConnInfo{Source: c.source, Scheme: string(in.protocol), Authority: cmp.Or(c.serverName, "unknown.invalid"), Public: true, User: c})
+}
+
+// ingressBroke slows a client down whose connection was ended for a flood of frames. Otherwise it would go on with the next one.
+func (c *connection) ingressBroke(err error) {
+	if e, ok := errors.AsType[*http2.ConnError](err); ok && e.Code == http2.EnhanceYourCalm {
+		if l := c.ingressListener(c.plane.current()); l != nil {
+			l.Penalize(&c.ingress.peer)
+		}
+	}
+}
+
+func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client stream) {
+	in, l := c.ingress, c.ingressListener(p.current())
+	if l == nil {
+		reset(client)
+		return
+	}
+	site, cause := l.AdmitSession(&in.peer, c.serverName)
+	if cause != "" {
+		p.turnAwayClient(ctx, c, l, site, cause, nil)
+		return
+	}
+	route := l.of.sites[site.ID].choices[0].upstreamRoute
+	if c.follow(route); route.cluster.Denied != "" {
+		c.observeDenied(route, nil)
+	}
+	server, done, reason := p.connect(ctx, c, route)
+	if reason != "" {
+		p.refuse(ctx, c, reason)
+		reset(client)
+		return
+	}
+	defer done()
+	c.hold(1, server)
+	if site.SendProxyProtocol {
+		_, _ = server.Write(proxyproto.Append(nil, in.peer.Address, in.called)) // the session finds out if the connection is broken
+	}
+	p.splice(c, client, server)
+}
+
+// ingressListener returns nil if the listener is gone, or needs new connections.
+func (c *connection) ingressListener(s *snapshot) *ingressListener {
+	if l := s.ingress.listeners[c.listener]; l != nil && l.Protocol == c.ingress.protocol {
+		return l
+	}
+	return nil
+}
+
+// reviewIngress is review for a client of a gateway: address lists reach what is open. Intentions cut requests at the destination.
+func (c *connection) reviewIngress(s *snapshot) (reason Reason, streams int) {
+	l := c.ingressListener(s)
+	switch {
+	case s.denied[c.cluster]:
+		return ReasonPolicyChanged, 0
+	case l == nil:
+		c.drainLocked()
+		return "", 0
+	case c.cluster != "" && l.BarsSession(&c.ingress.peer, c.serverName):
+		return ReasonPolicyChanged, 0
+	}
+	for r := c.requests; r != nil; r = r.after {
+		if !r.passed.Load() || r.cut || !l.Bars(&r.ingress.edge) {
+			continue
+		}
+		if !c.shared {
+			return ReasonPolicyChanged, 0
+		}
+		r.Cancel(l7.PolicyChanged)
+		r.cut = true
+		streams++
+	}
+	return "", streams
+}

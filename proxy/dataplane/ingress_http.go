@@ -1,0 +1,207 @@
+package dataplane
+
+import (
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/proxy/certstore"
+	"github.com/meshd/meshd/proxy/edge"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// ingressHandler forwards the requests of clients outside the mesh.
+type ingressHandler struct{ p *Plane }
+
+// ingressRequest lies around a request at a gateway, and is used again with it. It is no stage: it changes the trailers too.
+type ingressRequest struct {
+	r    *request
+	edge edge.Request
+	head l7.ResponseHead // with the changes of the rule
+
+	listener *ingressListener // nil while the request is none of a gateway
+	edit     *edit
+	inner    interface {
+		Edit(http1.Fields) http1.Fields
+	} // of the service's own rule
+	deferred bool // it waits for its password in Head
+	stranger bool // the gateway did not admit it
+}
+
+// Handle implements l7.Handler.
+func (h ingressHandler) Handle(ex *l7.Exchange) l7.Response {
+	c, _ := ex.Conn.User.(*connection) // as serveIngressHTTP has set it
+	r := h.p.begin(c, ex, v1)
+	r.target = c.source // until a rule picks a service, the record is for those who may watch the gateway
+	l := c.ingressListener(h.p.current())
+	if l == nil {
+		c.drain()
+		return r.refuse(&l7.Error{Reason: l7.Draining, Detail: "the listener of the gateway was changed"})
+	}
+	if r.ingress == nil {
+		r.ingress = &ingressRequest{r: r}
+	}
+	in := r.ingress
+	in.listener, ex.ErrorEditor = l, in
+	in.edge.Begin(l.Listener, &c.ingress.peer, ex)
+	var refusal *edge.Refusal
+	if r.response = in.challenge(); r.response == nil {
+		r.response, refusal = in.edge.Admit()
+	}
+	if in.deferred = refusal == nil && in.edge.Unverified(); refusal == nil && r.response == nil && !in.deferred {
+		refusal = in.forward()
+	}
+	if refusal == nil {
+		return in
+	}
+	if l.Floods(&c.ingress.peer) {
+		// A handler must not block, as nothing is read from the connection meanwhile. Here that is the purpose.
+		<-time.After(floodPause)
+	}
+	return r.refuse(in.refused(refusal))
+}
+
+// challenge answers a question of ACME, whose servers have no password and no fixed address. It returns nil for other requests.
+func (in *ingressRequest) challenge() l7.Response {
+	if path := in.r.ex.Request.PolicyPath; strings.HasPrefix(path, certstore.ChallengePath) {
+		if text, ok := in.r.plane.ingress.certificates.HTTPChallenge(in.listener.of.name, in.edge.Host, path); ok {
+			return in.edge.Answer(200, text)
+		}
+	}
+	return nil
+}
+
+func (in *ingressRequest) refused(refusal *edge.Refusal) *l7.Error {
+	in.stranger = true
+	in.r.plane.countRefusal(in.listener, in.edge.Site, refusal.Cause)
+	return &refusal.Error
+}
+
+// forward applies the rules of the site. It sets the response, unless it returns a refusal.
+func (in *ingressRequest) forward() *edge.Refusal {
+	r, site := in.r, &in.listener.of.sites[in.edge.Site.ID]
+	choice, refusal := in.edge.Route(site)
+	if refusal != nil {
+		return refusal
+	}
+	head, action := &r.ex.Request, choice.Action
+	if in.edit = site.edits[action.ID].response; action.Redirect != nil {
+		r.response = r.filter.redirect(action)
+		return nil
+	}
+	if action.Rewrite != nil {
+		r.filter.rewrite(action)
+		if err := head.CutSlashes(0); err != nil { // the service's route reads the new path
+			return &edge.Refusal{Error: l7.Error{Reason: l7.BadRequest, Err: err}, Cause: edge.AmbiguousPath}
+		}
+	}
+	head.Fields = site.edits[action.ID].request.apply(head.Fields[:0], head.Fields)
+	r.response = in.call(site.choices[choice.ID])
+	return nil
+}
+
+// call sends the request to a service, as any caller would.
+func (in *ingressRequest) call(to *ingressBackend) l7.Response {
+	r, route := in.r, to.upstreamRoute
+	if to.counters.Load() == nil {
+		to.counters.Store(r.plane.metrics.Edge(metrics.EdgeKey{Direction: flow.Outbound, Source: route.source, Destination: route.destination}))
+	}
+	r.ex.Record.Destination, r.edge, r.target = route.destination, to.counters.Load(), route.cluster.Service
+	if route.cluster.Denied != "" {
+		r.conn.observeDenied(route, r)
+		return r.fail(r.conn.denied(route))
+	}
+	if err := r.plane.shed(); err != nil {
+		return r.fail(err)
+	}
+	// A port without a declared protocol gets this version. That a browser speaks HTTP/2 says nothing about the application.
+	if in.edge.NeedsHTTP2() {
+		r.version = v2
+	}
+	r.passed.Store(true)
+	r.way.route, r.ex.ErrorEditor = route, nil
+	response := r.outbound.forward()
+	in.inner, r.ex.ErrorEditor = r.ex.ErrorEditor, in
+	return response
+}
+
+// Head implements l7.Response.
+func (in *ingressRequest) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	if r := in.r; r.response == nil {
+		refusal := in.edge.Verify()
+		if refusal == nil {
+			refusal = in.forward()
+		}
+		if refusal != nil {
+			r.response = r.fail(in.refused(refusal))
+		}
+	}
+	head, err := in.r.Head(w)
+	if err != nil || !final(head) {
+		return head, err
+	}
+	if in.edit != nil {
+		fields := in.edit.apply(in.head.Fields[:0], head.Fields)
+		in.head = *head
+		in.head.Fields, head = fields, &in.head
+	}
+	return in.edge.Head(head), nil
+}
+
+// Edit is for l7.Exchange.ErrorEditor: without CORS, a page could not even read the status.
+func (in *ingressRequest) Edit(fields http1.Fields) http1.Fields {
+	if in.inner != nil {
+		fields = in.inner.Edit(fields)
+	}
+	return in.edge.Decorate(in.edit.apply(fields[:0], fields))
+}
+
+// Next implements l7.Body.
+func (in *ingressRequest) Next(limit int, w l7.Waker) ([]byte, error) {
+	return in.edge.Next(in.r, limit, w)
+}
+
+// Trailers implements l7.Body.
+func (in *ingressRequest) Trailers() http1.Fields { return in.edge.Trailers(in.r) }
+
+// Blocking implements l7.Body.
+func (in *ingressRequest) Blocking() bool { return in.deferred || in.r.Blocking() }
+
+// Cancel implements l7.Body.
+func (in *ingressRequest) Cancel(reason l7.Reason) { in.r.Cancel(reason) }
+
+// Close implements l7.Response.
+func (in *ingressRequest) Close() {
+	if r := in.r; r.response == nil { // nobody asked for the head
+		r.response = &r.local
+	}
+	in.r.Close()
+}
+
+// inUse may be called on nil.
+func (in *ingressRequest) inUse() bool { return in != nil && in.listener != nil }
+
+// end is called after the request was recorded.
+func (in *ingressRequest) end() {
+	in.edge.End()
+	clear(in.head.Fields)
+	in.head = l7.ResponseHead{Fields: in.head.Fields[:0]}
+	in.listener, in.edit, in.inner, in.deferred, in.stranger = nil, nil, nil, false, false
+}
+
+// outsiderGaveUp reports that an attempt has met the deadline of a client outside the mesh. That says nothing about the instance, which
+// anybody could have ejected otherwise.
+func (r *request) outsiderGaveUp(now time.Time) bool {
+	const early = 10 * time.Millisecond // the destination's copy of the deadline is rounded down
+	return r.ingress.inUse() && !r.times.own.IsZero() && passed(r.times.own, now.Add(early))
+}
+
+// clientText is that of the connection, unless a trusted proxy has named another client.
+func (r *request) clientText() string {
+	if in := r.ingress; in.inUse() && in.edge.Client.IsValid() && in.edge.Client != r.conn.ingress.peer.Address.Addr() {
+		return in.edge.Client.String()
+	}
+	return r.conn.clientText()
+}

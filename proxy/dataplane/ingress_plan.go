@@ -1,0 +1,210 @@
+package dataplane
+
+import (
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"reflect"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/ca/handshake"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/certstore"
+	"github.com/meshd/meshd/proxy/edge"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+const (
+	// ingressStreams is how many requests one connection from outside may have at a time, unless the host's limits say otherwise.
+	ingressStreams = 128
+	// ingressSilence is how long such a client may send nothing of a body, or take nothing of a response.
+	ingressSilence = time.Minute
+)
+
+// ingressShared is what the gateways of a process have in common.
+type ingressShared struct {
+	certificates *certstore.Store
+	handshakes   *handshake.Limiter // not that of the mesh port, which strangers must not keep waiting
+	refusals     *prometheus.CounterVec
+	stalled      atomic.Int32 // refused connections that are held
+}
+
+func newIngressShared(cfg Config, limits Limits) *ingressShared {
+	return &ingressShared{
+		certificates: cfg.Certificates, handshakes: handshake.NewLimiter(limits.Handshakes), refusals: metrics.NewGatewayRefusals(cfg.Registerer),
+	}
+}
+
+// ingressPlan is the part of a snapshot about gateways.
+type ingressPlan struct {
+	gateways  map[catalog.Name]*ingressGateway
+	listeners map[string]*ingressListener
+	servers   servers
+}
+
+// ingressGateway is a gateway under one plan.
+type ingressGateway struct {
+	proxy.Gateway
+	name    catalog.Name
+	edge    *edge.Gateway
+	tickets *tls.Config   // it has their keys, and replaces them daily
+	sites   []ingressSite // by Site.ID
+}
+
+type ingressListener struct {
+	*edge.Listener
+	of  *ingressGateway
+	tls *tls.Config
+}
+
+// ingressSite has where the router of a site leads. Entries for redirects, mirrors and "not found" are nil.
+type ingressSite struct {
+	choices []*ingressBackend // by Choice.ID
+	targets []*ingressBackend // by Choice.Target
+	edits   []edits           // by Action.ID
+}
+
+// ingressBackend is a service as a rule of a site calls it.
+type ingressBackend struct {
+	*upstreamRoute
+	counters atomic.Pointer[metrics.Edge] // made at the first use
+	behind   bool                         // its plan is one of traffic.Plan.Behind, whose rules take every request
+}
+
+// Usable implements traffic.Health.
+func (s *ingressSite) Usable(target int) bool {
+	to := s.targets[target]
+	w := way{route: to.upstreamRoute, now: time.Now()}
+	return slices.ContainsFunc(w.route.router.Choices, func(c *traffic.Choice) bool {
+		a := c.Action
+		return c != a.MirrorTo && a.Redirect == nil && (a.Index >= 0 || !to.behind) && w.Usable(c.Target)
+	})
+}
+
+// ingress compiles the gateways. One that can't run serves nobody, but does not keep the rest of the plan from its host.
+func (c *routeCompiler) ingress() {
+	if len(c.s.config.Gateways) == 0 {
+		return
+	}
+	plan := ingressPlan{map[catalog.Name]*ingressGateway{}, map[string]*ingressListener{}, c.before.ingress.servers}
+	if plan.servers.http1 == nil || c.before.config.Limits != c.s.config.Limits {
+		plan.servers = c.plane.newIngressServers(c.s.limits)
+	}
+	for _, spec := range c.s.config.Gateways {
+		g, err := c.ingressGateway(spec)
+		if err != nil {
+			c.plane.log.Error("a gateway serves nobody; is this proxy older than its agent?", slog.String("gateway", spec.Spec.Ref().String()), slog.Any("error", err))
+			continue
+		}
+		plan.gateways[g.name] = g
+		for _, l := range g.edge.Listeners {
+			plan.listeners[proxy.GatewayListener(g.name, l.Port)] = &ingressListener{Listener: l, of: g, tls: c.plane.ingress.tlsConfig(g.name, l, g.tickets)}
+		}
+	}
+	c.s.ingress = plan
+}
+
+func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, err error) {
+	if spec.Unreadable != "" {
+		return nil, errors.New(spec.Unreadable)
+	}
+	before := cmp.Or(c.before.ingress.gateways[spec.Spec.Ref()], &ingressGateway{tickets: new(tls.Config)})
+	g = &ingressGateway{Gateway: spec, name: spec.Spec.Ref(), edge: before.edge, tickets: before.tickets}
+	if !reflect.DeepEqual(before.Gateway, spec) {
+		if g.edge, err = edge.New(spec.Spec, spec.Issuers, before.edge); err != nil {
+			return nil, err
+		}
+	}
+	plain := map[traffic.Target]*ingressBackend{}
+	for i, u := range spec.Spec.Upstreams() {
+		route, err := c.route(spec.Source, c.clusters[spec.Clusters[i]])
+		if err != nil {
+			return nil, err
+		}
+		plain[traffic.Target{Service: u.Ref(), Port: u.Port}] = &ingressBackend{upstreamRoute: route}
+	}
+	for _, of := range g.edge.Sites {
+		site := ingressSite{choices: make([]*ingressBackend, len(of.Router.Choices)), targets: make([]*ingressBackend, len(of.Router.Targets))}
+		for _, action := range of.Router.Actions {
+			if site.edits = append(site.edits, compileEdits(action.Rule)); len(action.To) == 0 {
+				continue
+			}
+			for _, choice := range action.Split {
+				if site.choices[choice.ID], err = c.ingressBackend(plain, of.Router, choice); err != nil {
+					return nil, err
+				}
+				site.targets[choice.Target] = site.choices[choice.ID]
+			}
+		}
+		g.sites = append(g.sites, site)
+	}
+	return g, nil
+}
+
+// ingressBackend lays what a rule says over the route of its service.
+func (c *routeCompiler) ingressBackend(plain map[traffic.Target]*ingressBackend, router *traffic.Router, choice *traffic.Choice) (*ingressBackend, error) {
+	find := func(choice *traffic.Choice) *ingressBackend {
+		t := router.Targets[choice.Target]
+		return plain[traffic.Target{Service: t.Service, Port: t.Port}]
+	}
+	to, rule, subset := find(choice), *choice.Action.Rule, router.Targets[choice.Target].Subset
+	if subset == "" && rule.OnlyPicks() {
+		return to, nil
+	}
+	cl := to.cluster
+	cl.Traffic.Source = flow.Service(to.source)
+	if rule.Mirror != nil {
+		mirror := find(choice.Action.MirrorTo)
+		rule.Mirror = new(*rule.Mirror)
+		rule.Mirror.Port = mirror.cluster.Port
+		cl.Traffic.Others = append(slices.Clip(cl.Traffic.Others), traffic.Other{Service: mirror.destination, Port: mirror.cluster.Port, Settings: mirror.cluster.Traffic.Settings})
+	}
+	cl.Traffic = cl.Traffic.Behind(&rule, to.destination, subset)
+	route, err := c.route(to.source, &cl)
+	return &ingressBackend{upstreamRoute: route, behind: true}, err
+}
+
+func (p *Plane) newIngressServers(limits Limits) servers {
+	first := l7.ServerConfig{
+		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: min(limits.IdleTimeout, ingressSilence), Limits: limits.Head,
+		Crowded: func() bool { return true }, // a slow body holds a connection of the application, however many the gateway has left
+		Sink:    func(r *l7.Record) { p.requestEnded(flow.Outbound, r) }, Handler: ingressHandler{p},
+	}
+	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.HTTP2, Counters: &p.http2}
+	second.Bounds.Streams = cmp.Or(second.Bounds.Streams, ingressStreams)
+	return servers{http1: l7.NewServer(first), http2: http2.NewServer(second)}
+}
+
+func (s *ingressShared) tlsConfig(name catalog.Name, l *edge.Listener, tickets *tls.Config) *tls.Config {
+	config := &tls.Config{
+		MinVersion: tls.VersionTLS12,
+		CipherSuites: []uint16{ // of TLS 1.2: those with forward secrecy and AEAD
+			tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+			tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+		},
+		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+			return s.certificates.Certificate(name, hello)
+		},
+		WrapSession: tickets.EncryptTicket, UnwrapSession: tickets.DecryptTicket,
+
+		DynamicRecordSizingDisabled: true,
+	}
+	if l.MinTLS == "1.3" {
+		config.MinVersion = tls.VersionTLS13
+	}
+	if l.Protocol == gateway.HTTPS { // the others don't know what their applications speak
+		config.NextProtos = []string{alpnHTTP2, alpnHTTP1, "http/1.0", certstore.ALPN}
+	}
+	return config
+}

@@ -1,0 +1,33 @@
+package l7
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+
+	"github.com/meshd/meshd/proxy/http1"
+)
+
+// FieldPublicErrorID is FieldErrorID for a client outside the mesh.
+const FieldPublicErrorID = "X-Error-Id"
+
+var publicTexts = map[int]string{
+	400: "Bad Request", 401: "Unauthorized", 403: "Forbidden", 404: "Not Found", 405: "Method Not Allowed", 408: "Request Timeout",
+	413: "Content Too Large", 414: "URI Too Long", 429: "Too Many Requests", 431: "Request Header Fields Too Large",
+	501: "Not Implemented", 502: "Bad Gateway", 503: "Service Unavailable", 504: "Gateway Timeout",
+}
+
+// AppendPublicError appends all that a client outside the mesh is told of an error.
+func AppendPublicError(dst []byte, status int, id []byte) []byte {
+	status = cmp.Or(status, Internal.Status())
+	dst = append(append(strconv.AppendInt(dst, int64(status), 10), ' '), cmp.Or(publicTexts[status], "Error")...)
+	return append(append(append(dst, " (id:"...), id...), ')')
+}
+
+func (ex *Exchange) isPublic() bool { return ex.Conn != nil && ex.Conn.Public }
+
+// conceal replaces the fields of the mesh by FieldPublicErrorID.
+func (r *errorResponse) conceal() {
+	r.head.Fields = slices.DeleteFunc(r.head.Fields, func(f http1.Field) bool { return f.ID == http1.MeshHeader })
+	r.head.Fields.Add([]byte(FieldPublicErrorID), r.id[:])
+}

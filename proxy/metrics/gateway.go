@@ -1,0 +1,13 @@
+package metrics
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// NewGatewayRefusals registers the counter of what gateways turn away.
+func NewGatewayRefusals(r prometheus.Registerer) *prometheus.CounterVec {
+	return promauto.With(r).NewCounterVec(prometheus.CounterOpts{
+		Name: "mesh_gateway_refusals_total", Help: "Connections and requests that a gateway did not admit.",
+	}, []string{"gateway", "site", "reason"})
+}

@@ -1,0 +1,110 @@
+package tlsrecord
+
+import (
+	"crypto/tls"
+	"net"
+
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// A Session is TLS of any version whose handshake is over.
+type Session interface {
+	net.Conn
+	ReadPooled(b sock.BufferSource) (int, error)
+	CloseWrite() error
+}
+
+// Accept is [Server] for clients outside the mesh. They may resume sessions, leave without close_notify between two records, and speak
+// TLS 1.2, which stays with crypto/tls. The deadline of t ends the handshake. Each handshake has a copy of config, so tickets need its
+// WrapSession and UnwrapSession.
+func Accept(t Transport, config *tls.Config) (Session, tls.ConnectionState, error) {
+	var s secrets
+	config = config.Clone()
+	config.KeyLogWriter = &s
+	ahead := &aheadConn{Transport: t}
+	records := &recordConn{Transport: ahead}
+	conn := tls.Server(records, config)
+	err := conn.Handshake() //nolint:noctx // see above
+	state, written := conn.ConnectionState(), ahead.written
+	if ahead.written, ahead.done = nil, true; err != nil {
+		return nil, state, err
+	}
+	if state.Version != tls.VersionTLS13 {
+		return olderConn{conn, t}, state, nil
+	}
+	c, err := newConn(t, state, false, s.client, s.server)
+	if err != nil {
+		return nil, state, err
+	}
+	c.in.lenient = true
+	c.out.keys.skipOwn(written)
+	if len(ahead.unread) > 0 {
+		c.in.buf = readBuffers.Get()
+		c.in.buf.W = copy(c.in.buf.B, ahead.unread)
+	}
+	return c, state, nil
+}
+
+// skipOwn counts the records that crypto/tls has sealed with these keys, such as tickets, so that no nonce is used twice. They are those
+// that the keys open: nothing is assumed about how many there are. It overwrites written.
+func (k *trafficKeys) skipOwn(written []byte) {
+	for len(written) >= headerSize {
+		header, payload := written[:headerSize], written[headerSize:][:payloadSize(written)]
+		written = written[headerSize+len(payload):]
+		if _, err := k.aead.Open(payload[:0], k.nextNonce(), payload, header); err != nil {
+			k.seq--
+		}
+	}
+}
+
+// aheadConn reads a client's flight with one system call, and keeps what the handshake writes.
+type aheadConn struct {
+	Transport
+	unread  []byte
+	written []byte
+	done    bool
+	buf     [2000]byte // for a ClientHello with a post-quantum key
+}
+
+// Read implements [net.Conn].
+func (c *aheadConn) Read(p []byte) (int, error) {
+	if len(c.unread) == 0 {
+		if len(p) >= len(c.buf) {
+			return c.Transport.Read(p)
+		}
+		n, err := c.Transport.Read(c.buf[:])
+		if n == 0 {
+			return 0, err
+		}
+		c.unread = c.buf[:n]
+	}
+	n := copy(p, c.unread)
+	c.unread = c.unread[n:]
+	return n, nil
+}
+
+// Write implements [net.Conn].
+func (c *aheadConn) Write(p []byte) (int, error) {
+	if !c.done {
+		c.written = append(c.written, p...)
+	}
+	return c.Transport.Write(p)
+}
+
+// olderConn is a session of TLS 1.2. It keeps its buffers while it waits.
+type olderConn struct {
+	*tls.Conn
+	t Transport
+}
+
+// NetConn returns the connection that was given to Accept.
+func (c olderConn) NetConn() net.Conn { return c.t }
+
+// ReadPooled implements [Session].
+func (c olderConn) ReadPooled(b sock.BufferSource) (int, error) {
+	n, err := c.Read(b.GetBuffer())
+	if n == 0 {
+		b.PutBuffer()
+	}
+	return n, err
+}
