@@ -24,7 +24,7 @@ func TestVectors(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newStand(t, name, start)
-			for _, d := range []door{upstream, mesh} {
+			for _, d := range []door{upstream, mesh, ingress} {
 				// What is cut comes last: it may still reach the application
 				// when its client was answered.
 				all := vectors()
@@ -115,13 +115,14 @@ func TestMutations(t *testing.T) {
 					if name == "haproxy" && strings.Contains(raw, "websocket") {
 						continue // it takes a handshake without its key for no request at all
 					}
-					d := []door{upstream, mesh}[i%2]
-					t.Run(fmt.Sprintf("%d/%d/%s", seed, i, d), func(t *testing.T) {
-						s.try(t, d, raw, true)
-						if t.Failed() {
-							t.Logf("sent %q", raw)
-						}
-					})
+					for _, d := range []door{[]door{upstream, mesh}[i%2], ingress} {
+						t.Run(fmt.Sprintf("%d/%d/%s", seed, i, d), func(t *testing.T) {
+							s.try(t, d, raw, true)
+							if t.Failed() {
+								t.Logf("sent %q", raw)
+							}
+						})
+					}
 				}
 			}
 		})

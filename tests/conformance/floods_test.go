@@ -298,7 +298,7 @@ func TestFloods(t *testing.T) { //nolint:paralleltest // CPU and memory are meas
 		name string
 		pid  int
 		dial func(context.Context) (net.Conn, error)
-	}{{"a client", p.Caller.PID(), upstream}, {"a proxy", p.Callee.PID(), p.dialMesh}} {
+	}{{"a client", p.Caller.PID(), upstream}, {"a proxy", p.Callee.PID(), p.dialMesh}, {"ingress", p.Caller.PID(), p.dialGateway(1, "h2")}} {
 		for _, f := range floods() {
 			t.Run(side.name+"/"+f.name, func(t *testing.T) {
 				suffer(t, all, side.pid, func() (int, error) {

@@ -56,7 +56,7 @@ func pair(t *testing.T, address string, protocol catalog.Protocol) *proxies {
 		t.Fatal(err)
 	}
 	p, err := rig.NewPair(t.Context(), rig.Config{
-		Proxy: meshProxy, Dir: dir, Authority: authority, Source: source,
+		Proxy: meshProxy, Dir: dir, Authority: authority, Source: source, Gateway: gatewayLimits(),
 		Apps: []rig.App{{
 			Name: "app", Address: address, Protocol: protocol,
 			Intentions: []intentions.Intention{{Source: "web", Destination: "app", Action: intentions.Allow}},
@@ -123,8 +123,10 @@ func TestGRPCInterop(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "interop"), p.Upstreams["app"], name).CombinedOutput(); err != nil {
-				t.Errorf("%v\n%s", err, out)
+			for d, address := range map[door]string{upstream: p.Upstreams["app"], ingress: p.HTTP} {
+				if out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "interop"), address, name).CombinedOutput(); err != nil {
+					t.Errorf("%s: %v\n%s", d, err, out)
+				}
 			}
 		})
 	}

@@ -122,6 +122,10 @@ func TestH2spec(t *testing.T) {
 			t.Helper()
 			return pair(t, app, catalog.ProtocolGRPC).Upstreams["app"]
 		},
+		"ingress": func(t *testing.T) string {
+			t.Helper()
+			return inPlain(t, pair(t, app, catalog.ProtocolHTTP).dialGateway(1, "h2"))
+		},
 		"the mesh port": func(t *testing.T) string {
 			t.Helper()
 			return inPlain(t, pair(t, app, catalog.ProtocolHTTP2).dialMesh)

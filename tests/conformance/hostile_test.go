@@ -163,6 +163,7 @@ func TestSlowPeers(t *testing.T) {
 	t.Parallel()
 	s := newStand(t, "go", golang)
 	knock := func(door) (net.Conn, error) { return net.DialTimeout("tcp", s.pair.Mesh, patience) }
+	ring := func(door) (net.Conn, error) { return net.DialTimeout("tcp", s.pair.HTTPS, patience) }
 	const head = "GET /ok/x HTTP/1.1\r\nHost: app\r\nX-A: "
 	var peers sync.WaitGroup
 	for _, row := range []struct {
@@ -179,6 +180,8 @@ func TestSlowPeers(t *testing.T) {
 		{"a huge handshake", knock, mesh, "\x16\x03\x01\x40\x00\x01\xff\xff\xff", 0, 5 * time.Second},
 		{"a head byte by byte, upstream", s.dial, upstream, head, 200 * time.Millisecond, 10 * time.Second},
 		{"a head byte by byte, mesh", s.dial, mesh, head, 200 * time.Millisecond, 10 * time.Second},
+		{"a head byte by byte, ingress", s.dial, ingress, head, 200 * time.Millisecond, 10 * time.Second},
+		{"a handshake byte by byte, ingress", ring, ingress, "\x16\x03\x01\x02\x00\x01", 200 * time.Millisecond, 10 * time.Second},
 	} {
 		peers.Go(func() {
 			nc, err := row.dial(row.door)
@@ -252,7 +255,7 @@ func TestEndlessInput(t *testing.T) { //nolint:tparallel // one after the other:
 		"chunk extension": {chunked("5;" + long), []int{400, 431}},
 		"trailers":        {chunked("0\r\n" + strings.Repeat("X-A: bcdefghij\r\n", 1<<16)), []int{400, 431}},
 	} {
-		for _, d := range []door{upstream, mesh} {
+		for _, d := range []door{upstream, mesh, ingress} {
 			t.Run(string(d)+"/"+name, func(t *testing.T) {
 				var peers sync.WaitGroup
 				for range 32 {

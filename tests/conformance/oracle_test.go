@@ -177,7 +177,7 @@ func newStand(t *testing.T, name string, start application) *stand {
 		t.Fatal(err)
 	}
 	s.pair, err = rig.NewPair(t.Context(), rig.Config{
-		Proxy: meshProxy, Dir: dir, Authority: s.authority, Source: web, Args: []string{"--log-level", "debug"},
+		Proxy: meshProxy, Dir: dir, Authority: s.authority, Source: web, Args: []string{"--log-level", "debug"}, Gateway: gatewayLimits(),
 		Apps: []rig.App{{Name: name, Address: start(t, filepath.Join(dir, "app"), s.recorder), Intentions: rules()}},
 		Log: func(proxy, line string) {
 			if proxy == "callee" {
@@ -202,9 +202,13 @@ type door string
 const (
 	upstream door = "upstream" // the caller's plain listener: through both proxies
 	mesh     door = "mesh"     // the callee's mesh port: as a hostile proxy with a valid identity
+	ingress  door = "ingress"  // the caller as a gateway, by HTTPS: through both proxies
 )
 
 func (s *stand) dial(d door) (net.Conn, error) {
+	if d == ingress {
+		return tls.DialWithDialer(&net.Dialer{Timeout: patience}, "tcp", s.pair.HTTPS, s.pair.GatewayTLS("http/1.1"))
+	}
 	if d == upstream {
 		return net.DialTimeout("tcp", s.pair.Upstreams[s.app], patience)
 	}
@@ -309,6 +313,10 @@ func readResponse(r *bufio.Reader) (response, error) {
 			resp.seen = value
 		case "mesh-error":
 			resp.own = value
+		case "x-error-id": // a gateway tells no reason
+			if resp.own = "concealed"; slices.Contains([]int{400, 405, 414, 417, 431, 505}, resp.status) {
+				resp.own = "bad-request"
+			}
 		case "connection":
 			resp.closes = strings.EqualFold(value, "close")
 		}

@@ -134,6 +134,9 @@ func TestCombinations(t *testing.T) {
 				passed := 0
 				for _, p := range combinations() {
 					status, seen := ask(t, client, s.pair.Upstreams[name], p)
+					if outside, seenOutside := ask(t, client, s.pair.HTTP, p); outside != status || seenOutside != seen {
+						t.Errorf("HTTP/2 %v, %s: status %d and %q through the gateway, but %d and %q without", two, p, outside, seenOutside, status, seen)
+					}
 					switch err := permitted(http.MethodGet, p); {
 					case err == nil && status == http.StatusOK && seen == "GET "+p:
 						passed++

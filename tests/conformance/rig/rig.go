@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
@@ -58,6 +59,8 @@ type Config struct {
 	// Source is the identity of the caller.
 	Source spiffe.ID
 	Apps   []App
+	// Gateway, if not nil, makes the caller a gateway too, with these limits.
+	Gateway *gateway.PerClient
 	// Args are further arguments of both proxies.
 	Args []string
 	// Log, if not nil, gets every line that a proxy writes to its log, from
@@ -73,6 +76,8 @@ type Pair struct {
 	Mesh string
 	// Upstreams are the addresses of the caller's listeners, by application.
 	Upstreams map[string]string
+	// HTTP and HTTPS are the addresses of the gateway.
+	HTTP, HTTPS string
 
 	cfg     Config
 	feed    *feed.Server
@@ -175,6 +180,11 @@ func (p *Pair) plan() error {
 		}
 		p.Upstreams[app.Name] = up.address
 		callerSockets[up.name] = up.file
+	}
+	if p.cfg.Gateway != nil {
+		if err := p.planGateway(&caller, callerSockets); err != nil {
+			return err
+		}
 	}
 	return errors.Join(
 		p.feed.SetKeys(calleeID, leaves), p.feed.SetSockets(calleeID, calleeSockets), p.feed.SetPlan(calleeID, callee),
