@@ -29,6 +29,7 @@ func gatewayTexts(known map[string]string) map[string]string {
 		"listeners.proxy_protocol_from": "The addresses and networks whose connections begin with PROXY protocol.",
 		"listeners.trusted_proxies":     "The addresses and networks whose `X-Forwarded-For` and `X-Forwarded-Proto` count.",
 		"listeners.trusted_hops":        "How many proxies stand before the gateway, if `trusted_proxies` can't list them all.",
+		"listeners.keep_traces":         "Passes the trace headers of clients on.",
 		"certificates":                  "The certificates by their names. The server name of a client picks one.",
 		"certificates.cert_file":        "The certificate with its intermediates, relative to the gateway's folder on each host.",
 		"certificates.key_file":         "Its key. By default, that is in `cert_file`.",

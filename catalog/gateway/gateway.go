@@ -64,6 +64,8 @@ type Listener struct {
 	// TrustedHops is how many proxies stand before the gateway. With 0, the client is the
 	// last address that is not in TrustedProxies.
 	TrustedHops int `json:"trusted_hops,omitzero"`
+	// KeepTraces lets clients begin traces, and so decide what is sampled.
+	KeepTraces bool `json:"keep_traces,omitzero"`
 }
 
 // A Site is what is served under some host names.

@@ -118,6 +118,7 @@ func (c *checker) listener(at string, l *Listener, earlier []Listener) {
 	c.needs(at+".min_tls", l.MinTLS != "", l.Protocol.EndsTLS(), "the protocol https or tls")
 	c.needs(at+".public_port", l.PublicPort != 0, l.Protocol == HTTPS, "the protocol https")
 	c.needs(at+".trusted_proxies", len(l.TrustedProxies) > 0, l.Protocol.IsHTTP(), "the protocol http or https")
+	c.needs(at+".keep_traces", l.KeepTraces, l.Protocol.IsHTTP(), "the protocol http or https")
 	c.needs(at+".trusted_hops", l.TrustedHops != 0, len(l.TrustedProxies) > 0, "trusted_proxies, which names the nearest of them")
 	c.upTo(at+".trusted_hops", l.TrustedHops, maxHops)
 	c.networks(at+".proxy_protocol_from", l.ProxyProtocolFrom)

@@ -33,9 +33,12 @@ type ingressRequest struct {
 // Handle implements l7.Handler.
 func (h ingressHandler) Handle(ex *l7.Exchange) l7.Response {
 	c, _ := ex.Conn.User.(*connection) // as serveIngressHTTP has set it
+	l := c.ingressListener(h.p.current())
+	if l != nil {
+		l.DropTraces(&ex.Request)
+	}
 	r := h.p.begin(c, ex, v1)
 	r.target = c.source // until a rule picks a service, the record is for those who may watch the gateway
-	l := c.ingressListener(h.p.current())
 	if l == nil {
 		c.drain()
 		return r.refuse(&l7.Error{Reason: l7.Draining, Detail: "the listener of the gateway was changed"})

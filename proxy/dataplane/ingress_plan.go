@@ -88,7 +88,7 @@ func (s *ingressSite) Usable(target int) bool {
 	w := way{route: to.upstreamRoute, now: time.Now()}
 	return slices.ContainsFunc(w.route.router.Choices, func(c *traffic.Choice) bool {
 		a := c.Action
-		return c != a.MirrorTo && a.Redirect == nil && (a.Index >= 0 || !to.behind) && w.Usable(c.Target)
+		return slices.Contains(a.Split, c) && a.Redirect == nil && (a.Index >= 0 || !to.behind) && c.Usable(&w)
 	})
 }
 

@@ -99,3 +99,14 @@ func isClaim(name []byte) bool {
 		return strings.HasPrefix(s, "x-forwarded-") || strings.HasPrefix(s, "mesh-")
 	}
 }
+
+// DropTraces removes the fields by which a client could have all its requests recorded, unless the listener keeps them.
+func (l *Listener) DropTraces(head *l7.Head) {
+	if !l.KeepTraces {
+		head.Fields = slices.DeleteFunc(head.Fields, func(f http1.Field) bool {
+			name := f.Name
+			return http1.EqualFold(name, "traceparent") || http1.EqualFold(name, "tracestate") || http1.EqualFold(name, "b3") ||
+				http1.EqualFold(name[:min(len(name), len("x-b3-"))], "x-b3-")
+		})
+	}
+}
