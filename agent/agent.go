@@ -167,6 +167,7 @@ type host struct {
 	uses     *uses.Set
 	registry *registry.Registry
 	commands commands
+	egress   *egressRules
 	services *source.Set
 	checks   *check.Group
 	leaves   *leaf.Manager

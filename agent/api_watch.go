@@ -41,21 +41,8 @@ func (h *host) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 	mux.HandleFunc("GET /v1/tap", stream(flow.Records))
 	mux.HandleFunc("GET /v1/top", stream(flow.Edges))
 	mux.HandleFunc("GET /v1/flows", h.serveFlows)
-	mux.HandleFunc("GET /v1/denials", func(w http.ResponseWriter, r *http.Request) {
-		q, err := flow.ParseQuery(flow.Denials, r.URL.Query())
-		if q.Limit == 0 {
-			q.Limit = localDenials
-		}
-		var answer flow.Answer
-		if err == nil {
-			answer, err = h.collect(r.Context(), q)
-		}
-		if err != nil {
-			refuse(w, err)
-			return
-		}
-		reply(w, http.StatusOK, answer)
-	})
+	mux.HandleFunc("GET /v1/denials", h.serveKept(flow.Denials, localDenials))
+	mux.HandleFunc("GET /v1/outside", h.serveKept(flow.Outside, flow.MaxLimit))
 	mux.HandleFunc("GET /v1/explain/{id}", func(w http.ResponseWriter, r *http.Request) {
 		q := flow.Query{Want: flow.Find, ID: r.PathValue("id")}
 		answer, err := h.collect(r.Context(), q)
@@ -70,6 +57,25 @@ func (h *host) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 		explained.Records = answer.Records
 		reply(w, http.StatusOK, explained)
 	})
+}
+
+// serveKept answers with records of the past: limit of them, unless the caller says otherwise.
+func (h *host) serveKept(want flow.Want, limit int) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		q, err := flow.ParseQuery(want, r.URL.Query())
+		if q.Limit == 0 {
+			q.Limit = limit
+		}
+		var answer flow.Answer
+		if err == nil {
+			answer, err = h.collect(r.Context(), q)
+		}
+		if err != nil {
+			refuse(w, err)
+			return
+		}
+		reply(w, http.StatusOK, answer)
+	}
 }
 
 // collect returns the whole answer to a query that has an end.

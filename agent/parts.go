@@ -57,7 +57,7 @@ func (h *host) joinedParts() []part {
 		h.keepGatewayCertificates,
 		changes.Follow(h.renewNameless(), h.services.Changed, h.leaves.Changed),
 		h.syncer.Run,
-		changes.Follow(h.updateServices, h.services.Changed, h.checks.Changed, h.uses.Changed, h.capture.Changed, h.addressChanged.Next),
+		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.uses.Changed, h.capture.Changed, h.addressChanged.Next),
 		h.planProxy,
 		h.shareLimits,
 		changes.Every(holderInterval, h.findHolders),

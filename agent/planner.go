@@ -149,8 +149,15 @@ func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
 	for _, s := range services.Services {
 		d := s.Definition.WithDefaults()
 		ready := s.Lasting || p.h.canCall(d, p.inputs.View)
+		var names []string
 		for _, u := range d.Upstreams {
-			name := plan.ListenerName(d.Ref(), u, s.Network.Name())
+			names = append(names, plan.ListenerName(d.Ref(), u, s.Network.Name()))
+		}
+		if d.ForwardProxy != nil {
+			names = append(names, plan.ForwardName(d, s.Network.Name()))
+			ready = s.Lasting || ready && !slices.ContainsFunc(append(p.h.egressTopics(), view.Addresses()), func(t view.Topic) bool { return !p.inputs.View.Has(t) })
+		}
+		for _, name := range names {
 			if p.starting[name] = cmp.Or(p.starting[name], before[name], now.Add(startPatience)); ready {
 				p.starting[name] = now
 			}

@@ -39,7 +39,7 @@ func (h *host) updateServices(ctx context.Context) {
 		h.syncer.Set(registrations)
 	}
 	h.updateLeaves()
-	h.view.Subscribe(h.withUses(append(plan.Topics(services.Definitions), view.CA()), services))
+	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics()), view.CA()), services))
 }
 
 // updateChecks runs the checks of the definitions in force and watches their ports.
@@ -47,6 +47,9 @@ func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 	checks, ports := map[string][]catalog.Check{}, map[string][]netip.AddrPort{}
 	networks := map[string]netns.Namespace{}
 	for _, s := range services.Services {
+		if s.Egress {
+			continue
+		}
 		key, d := source.Key(s.Definition), s.Definition.WithDefaults()
 		checks[key], networks[key] = d.Checks, s.Network
 		address, err := netip.ParseAddr(d.Address)

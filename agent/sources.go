@@ -17,12 +17,13 @@ func (h *host) sources() []source.Source {
 	if h.cfg.Nomad != nil {
 		all = append(all, nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }))
 	}
-	return append(append(all, &h.commands), h.consulSources()...)
+	return append(append(all, &h.commands, h.egress), h.consulSources()...)
 }
 
 // loadServices puts in force what the last process had.
 func (h *host) loadServices() error {
 	err := h.registry.Load()
+	h.egress = &egressRules{node: h.cfg.NodeName, view: h.view}
 	h.services = source.NewSet(source.Config{Log: h.log, Dir: h.dir, Sources: h.sources(), HostClaims: h.cfg.claims()})
 	h.services.Load()
 	h.commands.update(h.services.Earlier(h.commands.Name()).Services...) // nothing else remembers them

@@ -14,7 +14,7 @@ import (
 const maxTopics = 4096
 
 // virtual reports whether this host needs the virtual addresses.
-func (h *host) virtual() bool { return h.cfg.DNS != nil || h.capture.Active() }
+func (h *host) virtual() bool { return h.cfg.DNS != nil || h.capture.Active() || h.callsOutside() }
 
 // use notes that a service of this host calls a destination, which is subscribed to from then
 // on. A zero caller only looks it up. It does no I/O.

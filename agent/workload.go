@@ -16,7 +16,7 @@ import (
 func (h *host) places(services *source.Snapshot) map[string]plan.Place {
 	all := make(map[string]plan.Place, len(services.Services))
 	for _, s := range services.Services {
-		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload}
+		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload, Egress: s.Egress}
 		if named := s.Definition.Workload; named != (catalog.Workload{}) {
 			workload, problem := h.resolve(named, services)
 			place.Workload, place.Problem = &workload, problem

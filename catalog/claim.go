@@ -50,6 +50,12 @@ func (d Definition) Claims() []Claim {
 		c.address = claimed(u.LocalAddress)
 		all = append(all, c.For(u.Protocol))
 	}
+	if f := d.ForwardProxy; f != nil {
+		all = append(all, Claim{
+			Field: "forward_proxy.port", kind: claimUpstream, instance: key, owner: "the forward proxy of service " + name,
+			at: strconv.Itoa(int(f.Port)), address: claimed(DefaultAddress), caller: d.Ref().String(),
+		})
+	}
 	if d.Certificate != nil {
 		all = append(all, d.Certificate.claims(key, name)...)
 	}

@@ -51,6 +51,8 @@ type Definition struct {
 	Meta      map[string]string `json:"meta,omitempty"`
 	Checks    []Check           `json:"checks,omitempty"`
 	Upstreams []Upstream        `json:"upstreams,omitempty"`
+	// ForwardProxy, if not nil, lets the application name its destinations itself.
+	ForwardProxy *ForwardProxy `json:"forward_proxy,omitempty"`
 	// Gateway, if not nil, makes the instance a gateway.
 	Gateway *GatewayHost `json:"gateway,omitempty"`
 	// Metrics, if not nil, are the application's own.
@@ -232,6 +234,7 @@ func (d Definition) Validate() error {
 	p.namespace("namespace", d.Namespace)
 	d.validatePorts(&p)
 	d.validateMetrics(&p)
+	d.validateForwardProxy(&p)
 	p.address("address", d.Address)
 	p.external("external", d.External)
 	switch {

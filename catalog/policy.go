@@ -86,6 +86,7 @@ func policyKinds() []policyKind {
 		{"join_token", scopeNamed},
 		{"join_rule", scopeNamed},
 		{"federation", scopeNamed},
+		{"egress", scopeSingle},
 		{"operator", scopeSingle},
 		{"snapshot", scopeSingle},
 		{"audit", scopeSingle},
@@ -131,7 +132,7 @@ func BuiltinPolicies() []Policy {
 			Rules: []PolicyRule{
 				{Kinds: []string{"service", "instance", "intention", "gateway"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
 				{Kinds: []string{"namespace", "node", "label", "jwt_provider", "set", "policy", "role", "join_rule", "federation"}, Name: "*", Verbs: []string{VerbRead}},
-				{Kinds: []string{"operator"}, Verbs: []string{VerbRead}},
+				{Kinds: []string{"operator", "egress"}, Verbs: []string{VerbRead}},
 			},
 		},
 	}

@@ -33,6 +33,8 @@ type Config struct {
 	Gateways  []Gateway  `json:"gateways,omitempty"`
 	Clusters  []Cluster  `json:"clusters,omitempty"`
 	Policies  []Policy   `json:"policies,omitempty"`
+	// Egress has the rules for names outside the mesh.
+	Egress []catalog.Egress `json:"egress,omitempty"`
 	// AccessLog is the target of the access log: the absolute path of a file, or
 	// AccessLogStdout. If it is empty, there is none. A proxy that can't write
 	// there still serves.
@@ -127,6 +129,8 @@ type Inbound struct {
 	// Outside is not nil if Local is a destination outside the mesh, rather than
 	// an application of this host.
 	Outside *Outside `json:"outside,omitempty"`
+	// Egress says that each call names a host of Config.Egress, in the place of Local.
+	Egress bool `json:"egress,omitzero"`
 }
 
 // Seeds returns the two listeners that a plan needs for an inbound in another network, and

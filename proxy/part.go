@@ -107,6 +107,9 @@ func Split(c Config) ([]Part, error) {
 	for _, in := range c.Inbounds {
 		add(PartInbound, in.ServerName, in)
 	}
+	for _, e := range c.Egress {
+		add(PartEgress, e.Name, e)
+	}
 	for _, cl := range c.Clusters {
 		cl.Endpoints = slices.SortedFunc(slices.Values(cl.Endpoints), func(a, b Endpoint) int {
 			return cmp.Or(cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.ServerName, b.ServerName), cmp.Compare(a.Address, b.Address))
@@ -203,6 +206,8 @@ func (c *Config) add(p Part, head *planPart) (err error) {
 		err = c.addGateway(p)
 	case PartCluster:
 		err = appendPart(&c.Clusters, p, func(cl Cluster) string { return cl.Name })
+	case PartEgress:
+		err = appendPart(&c.Egress, p, func(e catalog.Egress) string { return e.Name })
 	case PartPolicy:
 		var pol Policy
 		pol, err = decodePolicy(p)

@@ -30,6 +30,7 @@ func (c Config) Validate() error {
 	v.gateways()
 	v.inbounds()
 	v.policies()
+	v.egress()
 	return v.Err()
 }
 
@@ -57,7 +58,7 @@ func (v *validator) listeners() {
 			}
 		case ListenGateway:
 			v.gatewayListener(at, l)
-		case ListenCaptured:
+		case ListenForward, ListenCaptured:
 			v.destinations(at, l)
 		case ListenUpstream, ListenGuarded, ListenDatagram:
 			v.service(at+".source", l.Source, v.c.TrustDomain)

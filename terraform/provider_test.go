@@ -72,6 +72,7 @@ func TestShape(t *testing.T) {
 
 		client.KindFederation: `{"name":"other.example.com","profile":"https_web","refresh":"1m","url":"https://x"}`,
 
+		client.KindEgress:        `{"name":"*.example.com","ports":[443],"service":"out","tls":{}}`,
 		client.KindLabel:         `{"name":"pci","services":["shop/*","web"]}`,
 		client.KindJWTProvider:   `{"clock_skew":"0s","issuer":"https://x","jwks_url":"https://x/keys","name":"sso"}`,
 		client.KindServicePolicy: `{"name":"api","ports":[{"limits":{"requests":5},"name":"http"}],"subsets":{"all":{},"v1":{"version":"v1"}}}`,

@@ -71,6 +71,7 @@ func texts() map[string]string {
 	}
 	maps.Copy(all, policyTexts(all))
 	maps.Copy(all, joinRuleTexts())
+	maps.Copy(all, egressTexts())
 	maps.Copy(all, federationTexts())
 	maps.Copy(all, trafficTexts(all))
 	maps.Copy(all, rolloutTexts(all))

@@ -16,6 +16,8 @@ type Place struct {
 	Network string `json:"network,omitempty"`
 	// Workload, if not nil, are the only processes that may use the upstreams.
 	Workload *proxy.Workload `json:"workload,omitempty"`
+	// Egress says that the instance is a gateway to the hosts of egress rules.
+	Egress bool `json:"egress,omitzero"`
 	// Problem says why Workload admits no process, if that is a mistake.
 	Problem string `json:"problem,omitempty"`
 }
@@ -35,7 +37,7 @@ func (b *builder) inbound(d catalog.Definition) {
 		name := proxy.ServerName(p.Name, d.ID, ref.Name, ref.Namespace)
 		b.inbounds[name] = proxy.Inbound{
 			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
-			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network,
+			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network, Egress: b.place(d).Egress,
 		}
 		for _, seed := range b.inbounds[name].Seeds() {
 			b.listeners[seed.Name] = seed

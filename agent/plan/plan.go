@@ -107,6 +107,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 		}
 	}
 	b.captured()
+	rules := b.egress(definitions)
 	if len(b.inbounds) > 0 {
 		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: in.MeshListen}
 	}
@@ -114,7 +115,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	config := proxy.Config{
 		Position: in.View.Position(), Bundle: in.Bundle, TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,
 		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Tracing: in.Tracing,
-		Gateways: sorted(b.gateways),
+		Gateways: sorted(b.gateways), Egress: rules,
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])

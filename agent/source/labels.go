@@ -106,6 +106,7 @@ func (r *reader) read(value string) {
 		"protocol":       func() { d.Protocol = catalog.Protocol(value) },
 		"default_port":   later,
 		"address":        func() { d.Address = r.loopback(value) },
+		"forward_proxy":  func() { d.ForwardProxy = &catalog.ForwardProxy{Port: r.port(value)} },
 		"weight":         func() { d.Weight = r.number(value) },
 		"protect":        func() { d.Protect = r.flag(value) },
 		"permissive":     func() { d.Permissive = r.time(value) },

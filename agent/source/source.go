@@ -53,6 +53,8 @@ type Service struct {
 	Lasting bool `json:"-"`
 	// Guest says that it only borrows the identity: it doesn't define the service.
 	Guest bool `json:"guest,omitzero"`
+	// Egress says that it has no application: it is a gateway to the hosts of egress rules.
+	Egress bool `json:"egress,omitzero"`
 	// Network has the application's ports, and gets the listeners of its upstreams.
 	Network netns.Namespace `json:"network,omitzero"`
 	// Workload, if not nil, tells its processes from the others in the host's network.

@@ -37,6 +37,9 @@ func CA() Topic { return Topic{Kind: "ca"} }
 // Bundles is the topic of federated trust domains, and of the keys of JWT-SVIDs.
 func Bundles() Topic { return Topic{Kind: "bundles"} }
 
+// Egress is the topic of the rules for names outside the mesh.
+func Egress() Topic { return Topic{Kind: "egress"} }
+
 // Node is the topic of the caller's own node.
 func Node() Topic { return Topic{Kind: "node"} }
 

@@ -56,7 +56,7 @@ func commands(a *cli.App) []*cobra.Command {
 		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a),
 		doctor.AlertsCommand(a), doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
 		resource.IntentionCommand(a), resource.RouteCommand(a), resource.RolloutCommand(a), resource.DrillCommand(a), ingress.Command(a),
-		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a),
+		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a), traffic.EgressCommand(a),
 		traffic.FlowsCommand(a), traffic.EdgesCommand(a), traffic.EventsCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),
 		runCommand(a), waitCommand(), captureCommand(a), resource.DrainCommand(a), resource.UndrainCommand(a), doctor.ProxyCommand(a), doctor.DebugCommand(a),

@@ -30,6 +30,7 @@ type Entry struct {
 	Reason              string
 	Protocol            string // of a connection whose protocol was detected
 	ServerName          string // that a TLS client asked for
+	Authority           string // the host outside the mesh, of a TCP session
 
 	RouteRule        int // counted from 1
 	RoutedBy, Subset string
@@ -56,6 +57,7 @@ func (e *Entry) append(b []byte, now time.Time) []byte {
 	b = appendMember(b, "peer", e.Peer)
 	b = appendMember(b, "protocol", e.Protocol)
 	b = appendMember(b, "server_name", e.ServerName)
+	b = appendMember(b, "authority", e.Authority)
 	if r := e.Request; r != nil {
 		b = appendMember(b, "method", r.Method)
 		b = appendMember(b, "authority", r.Authority[:min(len(r.Authority), maxPath)])

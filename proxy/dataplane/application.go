@@ -27,6 +27,8 @@ type application struct {
 	local   string
 	seeds   [2]string // of its network; zero for the proxy's own
 	outside *outside  // nil for an application of this host
+	// connect, if not nil, is in the place of local.
+	connect func(context.Context) (*net.TCPConn, error)
 }
 
 func keyOfApp(in proxy.Inbound, limits proxy.Limits) appKey {

@@ -44,6 +44,11 @@ type connection struct {
 	// ingress is nil unless it is a client of a gateway.
 	ingress *ingressConn
 
+	forwarder *forwarder // nil unless each request names its destination
+	leaving   bool       // its calls go to hosts of egress rules
+	outside   string     // that of a TCP session; a gateway sets it under mu
+	cause     string     // of a refusal that its reason does not explain
+
 	// owner is the process at the other end of that.
 	owner owner
 	calls meter.Ref
@@ -288,7 +293,7 @@ func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, s
 	}
 	if !c.isHTTP {
 		d := in.policy.Decide(intentions.Request{Source: c.source, Destination: in.destination, Port: in.Port, Now: now})
-		if !d.Allowed {
+		if !d.Allowed || in.lost(c.outside) {
 			return ReasonPolicyChanged, 0
 		}
 		return "", 0

@@ -48,6 +48,7 @@ func (t target) anyPort() target {
 type directory struct {
 	source spiffe.ID
 	via    netip.Addr
+	guard  *guard // nil admits every process
 	// routes has keys of snapshot.upstreams. An empty one says that the service is known, and has no such port.
 	routes    map[target]string
 	reminded  map[string]*atomic.Int64 // by such a key, in unix seconds
@@ -76,6 +77,9 @@ func (d *directory) add(t target, ports []uint16, key string) {
 func (c *routeCompiler) directory(l proxy.Listener) error {
 	before := cmp.Or(c.before.directories[l.Name], &directory{questions: make(chan struct{}, maxQuestions)})
 	d := &directory{source: l.Source, via: l.Via, routes: map[target]string{}, reminded: map[string]*atomic.Int64{}, questions: before.questions}
+	if l.Guarded() {
+		d.guard = c.plane.newGuard(l.Workloads)
+	}
 	for _, to := range l.Destinations {
 		cluster := c.clusters[to.Cluster]
 		if cluster == nil {
@@ -85,7 +89,7 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 		if err != nil {
 			return fmt.Errorf("cluster %s: %w", to.Cluster, err)
 		}
-		if !l.Via.IsValid() { // otherwise the kernel has told the callers apart
+		if l.Guarded() {
 			c.plane.guard(route, l.Workloads)
 		}
 		key := l.Name + " " + to.Cluster

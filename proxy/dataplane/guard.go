@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
@@ -34,9 +35,17 @@ type owner struct {
 func (p *Plane) guard(r *upstreamRoute, workloads []proxy.Workload) {
 	others := *r
 	others.cluster.Endpoints, others.router, others.choices, others.targets = nil, nil, nil, nil
-	others.cluster.Denied = flow.MayNotCall + r.source.Name + ": it is not the workload of this service"
+	others.cluster.Denied = notWorkload(r.source)
 	others.strangers = true
-	r.guard, r.others = &guard{workloads: workloads, cgroups: &p.cgroups, identify: p.identify}, &others
+	r.guard, r.others = p.newGuard(workloads), &others
+}
+
+func (p *Plane) newGuard(workloads []proxy.Workload) *guard {
+	return &guard{workloads: workloads, cgroups: &p.cgroups, identify: p.identify}
+}
+
+func notWorkload(source spiffe.ID) string {
+	return flow.MayNotCall + source.Name + ": it is not the workload of this service"
 }
 
 // routeOf returns where an outbound connection goes under a snapshot, nil if its listener is gone.
@@ -81,15 +90,20 @@ func (c *connection) denial(route *upstreamRoute) string {
 	if !route.strangers {
 		return route.cluster.Denied
 	}
-	c.owner.mu.Lock()
-	defer c.owner.mu.Unlock()
+	return c.owner.denial(route.source)
+}
+
+// denial says why the process may not call as a service.
+func (o *owner) denial(source spiffe.ID) string {
+	o.mu.Lock()
+	defer o.mu.Unlock()
 	switch {
-	case c.owner.process == nil:
-		return fmt.Sprintf("an unknown process%s%s: %v", flow.MayNotCall, route.source.Name, c.owner.err)
-	case c.owner.err != nil:
-		return fmt.Sprintf("%s%s, as far as can be told without the agent", c.owner.process, route.cluster.Denied)
+	case o.process == nil:
+		return fmt.Sprintf("an unknown process%s%s: %v", flow.MayNotCall, source.Name, o.err)
+	case o.err != nil:
+		return fmt.Sprintf("%s%s, as far as can be told without the agent", o.process, notWorkload(source))
 	default:
-		return c.owner.process.String() + route.cluster.Denied
+		return o.process.String() + notWorkload(source)
 	}
 }
 

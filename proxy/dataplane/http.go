@@ -60,6 +60,9 @@ func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
 			return r.refuse(err)
 		}
 	}
+	if in.Egress {
+		return r.toOutside(in)
+	}
 	return r.toApp(in)
 }
 
@@ -77,6 +80,13 @@ type outboundHandler struct {
 // Handle implements l7.Handler.
 func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
 	c, _ := ex.Conn.User.(*connection) // as serveUpstreamHTTP has set it
+	if c.forwarder != nil {
+		return c.forwarder.handle(ex, h.v)
+	}
+	return h.route(c, ex)
+}
+
+func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	r := h.p.begin(c, ex, h.v)
 	route := c.routeOf(h.p.current())
 	if route == nil || !route.http && !route.auto || route.source != ex.Conn.Source {
@@ -106,13 +116,17 @@ func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
 
 // requestEnded counts and records a request that is over.
 func (p *Plane) requestEnded(direction flow.Direction, rec *l7.Record) {
+	r, ok := rec.User.(*request)
+	if ok && r.conn.leaving {
+		direction = r.conn.direction // the caller's proxy may have stood for the destination's
+		p.countOutsideRequest(rec, r)
+	}
 	if rec.Reason != l7.None {
 		p.metrics.Failures.WithLabelValues(string(direction), rec.Reason.String()).Inc()
 	}
 	if refused, isRefused := errors.AsType[*http1.Error](rec.Err); isRefused && refused.Limit != "" {
 		p.metrics.HTTP1Refusals.WithLabelValues(string(refused.Limit)).Inc()
 	}
-	r, ok := rec.User.(*request)
 	if ok {
 		r.completeStatus(rec)
 		defer p.free(r)

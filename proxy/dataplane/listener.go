@@ -33,6 +33,7 @@ func listenerKinds() map[proxy.ListenerKind]listenerKind {
 		proxy.ListenMesh:     {flow.Inbound, (*Plane).serveMesh},
 		proxy.ListenGateway:  {flow.Outbound, (*Plane).serveIngress},
 		proxy.ListenUpstream: {flow.Outbound, (*Plane).serveUpstream},
+		proxy.ListenForward:  {flow.Outbound, (*Plane).serveForward},
 		proxy.ListenGuarded:  {flow.Outbound, (*Plane).serveUpstream},
 		proxy.ListenCaptured: {flow.Outbound, (*Plane).serveCaptured},
 	}

@@ -66,6 +66,10 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 		})
 		return
 	}
+	if in.Egress {
+		p.serveEgress(ctx, c, in, conn, cs.NegotiatedProtocol)
+		return
+	}
 	var greeting []byte
 	if in.ProxyProtocol {
 		greeting = proxyproto.Append(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
@@ -134,7 +138,7 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 		if p.ended.Load() {
 			return nil, 0, ReasonDraining
 		}
-		c.target, c.endpoint, c.port = in.Service, in.Instance, in.Port
+		c.target, c.endpoint, c.port, c.leaving = in.Service, in.Instance, in.Port, in.Egress
 		var ok bool
 		if v, ok = in.http(alpn); !ok {
 			return nil, 0, ReasonProtocol

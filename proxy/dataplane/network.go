@@ -86,6 +86,9 @@ func (n *networks) export(sockets map[string]*os.File) error {
 
 // connectApp opens a TCP connection to an application, in the network that it is in.
 func (p *Plane) connectApp(ctx context.Context, app *application) (*net.TCPConn, error) {
+	if app.connect != nil {
+		return app.connect(ctx)
+	}
 	if app.seeds == [2]string{} {
 		return p.dialer.TCP(ctx, app.local)
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/accesslog"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
@@ -57,6 +58,9 @@ type Plane struct {
 	cgroups  sock.Cgroups
 	identify func(proxy.Process, bool) (proxy.Process, error)
 	want     func(context.Context, proxy.Want) error
+
+	exitDialer *dial.Dialer // for egress, whose callers choose the names
+	own        egress.Own
 
 	snapshot    atomic.Pointer[snapshot]
 	appliedAt   atomic.Int64 // unix nanoseconds, 0 before the first plan
@@ -107,6 +111,7 @@ func New(cfg Config) *Plane {
 	}
 	p.meter = meter.New(p.session, cfg.StateDir, time.Now())
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
+	p.exitDialer = &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true}
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
@@ -235,6 +240,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.tasks.Wait()
 	p.closeMeter(ctx)
 	p.dialer.Wait()
+	p.exitDialer.Wait()
 	p.networks.update(nil, nil)
 	p.current().retire(&snapshot{})
 	p.closeDialed()

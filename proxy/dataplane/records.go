@@ -157,7 +157,7 @@ func (p *Plane) logConnection(c *connection, sent, received int64, reason Reason
 		p.access.Add(&accesslog.Entry{
 			Kind: "tcp", Direction: string(c.direction), Source: c.source, Destination: c.target, Endpoint: c.endpoint, Peer: c.clientText(),
 			Sent: sent, Received: received, Duration: time.Since(c.started), Decision: c.decision, Reason: string(reason),
-			Protocol: c.protocol, ServerName: c.serverName, Subset: c.subset, Observed: c.observed,
+			Protocol: c.protocol, ServerName: c.serverName, Authority: c.outside, Subset: c.subset, Observed: c.observed,
 		})
 	}
 }
@@ -250,6 +250,7 @@ func (p *Plane) connectionRefused(c *connection, reason Reason) {
 		}
 	}
 	p.countSession(c, verdict)
+	p.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: verdict, Reason: string(reason), Cause: c.cause})
 	p.recordSession(c, verdict, reason, 0, 0, false)
 }
 
@@ -258,6 +259,9 @@ func (p *Plane) sessionOpened(c *connection) {
 	c.edge.Sessions.Inc()
 	c.edge.Open.Add(1)
 	p.countSession(c, flow.Passed)
+	if c.leaving {
+		p.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: flow.Passed})
+	}
 	if !p.recorder.Idle() {
 		p.recordSession(c, flow.Passed, "", 0, 0, true)
 	}
@@ -282,6 +286,7 @@ func (p *Plane) recordSession(c *connection, verdict flow.Verdict, reason Reason
 	p.recorder.Add(&seen, func() flow.Record {
 		rec := newRecord(flow.TCP, &seen, c.started, time.Since(c.started))
 		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.Opened = c.endpoint, sent, received, string(reason), opened
+		rec.Authority, rec.Cause = cut(c.outside, flow.MaxHost), cut(c.cause, flow.MaxCause)
 		if route := c.routeOf(p.current()); route != nil && reason == ReasonDenied {
 			rec.Cause = cut(c.denial(route), flow.MaxCause)
 		}

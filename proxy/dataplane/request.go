@@ -163,7 +163,7 @@ func (r *request) decide(in *inboundRoute, now time.Time) intentions.Decision {
 // stillAllowed reports whether a policy allows a request that was forwarded.
 func (r *request) stillAllowed(in *inboundRoute, now time.Time) bool {
 	d := r.decide(in, now)
-	return d.Allowed && d.Slashes == 0 // the slashes were forwarded
+	return d.Allowed && !in.lost(view(r.headers.host)) && d.Slashes == 0 // the slashes were forwarded
 }
 
 // cutSlashes removes the slashes from the start of the path that the decision doesn't let pass.

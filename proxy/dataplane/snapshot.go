@@ -39,6 +39,7 @@ type snapshot struct {
 	outbound  servers   // of new connections
 	inbound   servers
 	ingress   ingressPlan
+	exits     *exits
 	leaves    map[spiffe.ID]*ca.Leaf
 	inbounds  map[string]*inboundRoute  // by server name
 	upstreams map[string]*upstreamRoute // by listener
@@ -68,6 +69,7 @@ type inboundRoute struct {
 	calls       bool // the application has upstreams here, and so a use for baggage
 	traffic     traffic.Callee
 	limits      *portLimits // nil if there are none
+	exits       *exits      // of egress
 	leaf        *ca.Leaf    // nil if there is none
 }
 
@@ -143,6 +145,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 	s := &snapshot{
 		config:    cfg,
 		tracer:    compileTracer(cfg),
+		exits:     &exits{},
 		lasting:   cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
 		leaves:    map[spiffe.ID]*ca.Leaf{},
 		inbounds:  make(map[string]*inboundRoute, len(cfg.Inbounds)),
@@ -194,6 +197,7 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot) (
 		route.calls = callers[in.Service] && in.Outside == nil
 		s.inbounds[in.ServerName] = route
 	}
+	s.compileEgress(before)
 	if err := p.compileUpstreams(s, before); err != nil {
 		return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
 	}
@@ -247,6 +251,9 @@ func (s *snapshot) stale(now time.Time) bool {
 
 // retire closes the idle connections of the pools that the next snapshot does not have. Requests in progress end normally.
 func (s *snapshot) retire(next *snapshot) {
+	if s.exits != next.exits {
+		s.exits.retire()
+	}
 	for key, e := range s.endpoints {
 		if next.endpoints[key] != e {
 			e.retire()

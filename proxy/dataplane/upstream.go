@@ -18,7 +18,12 @@ func (p *Plane) serveUpstream(ctx context.Context, nc *sock.Conn, listener strin
 	c.hold(0, nc)
 	p.enter(c)
 	defer p.leave(c)
+	p.serveEntered(ctx, c)
+}
 
+// serveEntered is serveUpstream for a connection that is in the table.
+func (p *Plane) serveEntered(ctx context.Context, c *connection) {
+	nc := c.app
 	route, reason := p.route(c)
 	switch {
 	case reason != "":

@@ -33,6 +33,8 @@ type Dialer struct {
 	Timeout time.Duration
 	// Lookup returns the addresses of a host. If it is nil, the resolver of this host does.
 	Lookup func(ctx context.Context, host string) ([]netip.Addr, error)
+	// Unchecked makes Addresses return those of this host, too, for a caller that checks them itself.
+	Unchecked bool
 
 	tasks sync.WaitGroup
 	mu    sync.Mutex
@@ -101,6 +103,13 @@ func (d *Dialer) dialHost(ctx context.Context, host, port string) (*net.TCPConn,
 	if err != nil {
 		return nil, err
 	}
+	return d.First(ctx, host, port, addresses)
+}
+
+// First connects to the first one that answers of some addresses of a host.
+func (d *Dialer) First(ctx context.Context, host, port string, addresses []netip.Addr) (*net.TCPConn, error) {
+	ctx, cancel := context.WithTimeout(ctx, HostTimeout)
+	defer cancel()
 	type result struct {
 		conn *net.TCPConn
 		err  error

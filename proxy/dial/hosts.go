@@ -24,7 +24,7 @@ const (
 	lookupTimeout = 2 * time.Second
 	// maxAddresses is how many addresses of a host are used.
 	maxAddresses = 16
-	// maxHosts bounds the hosts that are remembered. Their names come from plans.
+	// maxHosts bounds the hosts that are remembered.
 	maxHosts = 1024
 )
 
@@ -90,7 +90,7 @@ func (d *Dialer) lookup(name string, h *host) {
 	}
 	found, err := lookup(ctx, name)
 	if err == nil {
-		found, err = usable(name, found)
+		found, err = d.usable(name, found)
 	}
 	if err != nil {
 		err = fmt.Errorf("look up %s: %w", name, err)
@@ -118,13 +118,13 @@ func (d *Dialer) lookup(name string, h *host) {
 
 // usable returns the addresses that may be connected to, sorted and without duplicates. Only a forged answer gives another host's name
 // an address of this host. On link-local addresses, clouds serve credentials.
-func usable(name string, found []netip.Addr) ([]netip.Addr, error) {
+func (d *Dialer) usable(name string, found []netip.Addr) ([]netip.Addr, error) {
 	name = strings.ToLower(name)
 	local := name == "localhost" || strings.HasSuffix(name, ".localhost")
 	var good []netip.Addr
 	for _, a := range found {
 		a = a.Unmap()
-		if a.IsUnspecified() || a.IsMulticast() || a.IsLinkLocalUnicast() || a.IsLoopback() && !local {
+		if !d.Unchecked && (a.IsUnspecified() || a.IsMulticast() || a.IsLinkLocalUnicast() || a.IsLoopback() && !local) {
 			continue
 		}
 		good = append(good, a)

@@ -42,6 +42,8 @@ const (
 	Stacks Want = "stacks"
 	// Unreachable are the instances that the proxy can't connect to now.
 	Unreachable Want = "unreachable"
+	// Outside are records that each sum up like calls to a name outside the mesh.
+	Outside Want = "outside"
 	// Batches are what a proxy has counted for its agent, and Memory is what an agent
 	// remembers of that. Package tally has the Detail of both.
 	Batches Want = "batches"
@@ -175,7 +177,7 @@ func (q Query) Filter() (*Filter, error) {
 	f.observed = q.Observed
 	var err error
 	switch q.Want {
-	case Records, Edges, Stacks, Unreachable, Batches, Memory:
+	case Records, Edges, Stacks, Unreachable, Outside, Batches, Memory:
 	case Denials:
 		f.denied = true
 	case Find:

@@ -78,6 +78,8 @@ type Record struct {
 	Verdict   Verdict   `json:"verdict"`
 	// Opened says that a TCP session begins. Another record follows at its end.
 	Opened bool `json:"opened,omitempty"`
+	// Calls is how many calls an answer to Outside stands for. Time is then that of the last.
+	Calls uint64 `json:"calls,omitempty"`
 	// Node is the host that made the record.
 	Node string `json:"node,omitempty"`
 	// Source and Destination are identities. A caller that did not prove its

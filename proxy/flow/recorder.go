@@ -27,6 +27,8 @@ type Recorder struct {
 
 	mu    sync.Mutex // guards the rings, and changes of taps
 	rings map[Verdict]*ring
+
+	outside outsideSums
 }
 
 // NewRecorder returns an empty Recorder.
@@ -93,7 +95,7 @@ func (r *Recorder) Add(seen *Seen, build func() Record) {
 	}
 }
 
-// Watch answers a query for Records, Denials or Find, whose filter is the Filter of q, piece by piece. It returns nil when the answer is complete or ctx ends, and the
+// Watch answers a query for Records, Denials, Outside or Find, whose filter is the Filter of q, piece by piece. It returns nil when the answer is complete or ctx ends, and the
 // error of emit if that fails.
 func (r *Recorder) Watch(ctx context.Context, q Query, filter *Filter, emit func(Answer) error) error {
 	if q.Want == Records {
@@ -107,22 +109,33 @@ func (r *Recorder) Watch(ctx context.Context, q Query, filter *Filter, emit func
 		}
 		return t.follow(ctx, emit)
 	}
-	var past []Record
-	r.mu.Lock()
-	for _, ring := range r.rings {
-		for i := range ring.records {
-			if rec := &ring.records[i]; filter.MatchRecord(rec) && !rec.Time.Before(q.Since) {
-				past = append(past, *rec)
-			}
-		}
+	each := r.each
+	if q.Want == Outside {
+		each = r.outside.each
 	}
-	r.mu.Unlock()
+	var past []Record
+	kept := each(func(rec *Record) {
+		if filter.MatchRecord(rec) && !rec.Time.Before(q.Since) {
+			past = append(past, *rec)
+		}
+	})
 	for chunk := range slices.Chunk(Newest(past, q.Limit), MaxRecords) {
 		if err := emit(Answer{Records: chunk}); err != nil {
 			return err
 		}
 	}
-	return emit(Answer{Caught: true, Kept: r.kept()})
+	return emit(Answer{Caught: true, Kept: kept})
+}
+
+func (r *Recorder) each(visit func(*Record)) Kept {
+	r.mu.Lock()
+	for _, ring := range r.rings {
+		for i := range ring.records {
+			visit(&ring.records[i])
+		}
+	}
+	r.mu.Unlock()
+	return r.kept()
 }
 
 // tap is a query for Records that is being answered.

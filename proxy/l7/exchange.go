@@ -135,6 +135,8 @@ type Exchange struct {
 	UpgradeBody []byte
 	// ExpectContinue says that the client waits for a 100 before it sends its body.
 	ExpectContinue bool
+	// HTTPS says that the target of an HTTP/1 request was an absolute https URL.
+	HTTPS bool
 	// Deadline, if not zero, ends the exchange with [Timeout]. The handler may set it.
 	Deadline time.Time
 	// ConnectBy, if not zero, is an earlier Deadline for the wait for a connection.

@@ -135,6 +135,7 @@ func (r *serverRequest) prepare() *Error {
 	r.bodyCancel.Store(0)
 
 	ex.ExpectContinue = p.ExpectContinue
+	ex.HTTPS = p.Absolute && p.Target[len("http")] != ':'
 	if !b.eof.Load() || len(p.Upgrade) > 0 {
 		ex.Body = r
 	}

@@ -129,6 +129,7 @@ const (
 	JoinTokens Resource = "join_token"
 	JoinRules  Resource = "join_rule"
 	Federation Resource = "federation"
+	Egress     Resource = "egress"
 	Operator   Resource = "operator" // the cluster itself: its members, leases held back
 	CA         Resource = "ca"       // for admins alone: who chooses the root can be anyone
 	Snapshot   Resource = "snapshot" // the whole state, with all that is secret in it

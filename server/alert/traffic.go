@@ -192,7 +192,7 @@ func InDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now
 	listed, policies := map[[2]spiffe.ID]int{}, map[catalog.Name]*intentions.Policy{}
 	for _, r := range records {
 		// A bad token is the fault of an end user, and no fault of the mesh.
-		if r.Verdict != flow.Denied || r.Source.Kind != spiffe.KindService || strings.HasPrefix(r.Decision, "jwt") {
+		if r.Verdict != flow.Denied || r.Source.Kind != spiffe.KindService || r.Destination.IsZero() || strings.HasPrefix(r.Decision, "jwt") {
 			continue
 		}
 		edge, to := [2]spiffe.ID{r.Source, r.Destination}, flow.Service(r.Destination)

@@ -204,7 +204,13 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"GET /v1/intentions/observed":     "shop:SAO",
 	"POST /v1/intentions/enforce":     "shop:SAO api:SAO", // the destination is in the body
 
-	"GET /v1/ca/bundle":             public,
+	"GET /v1/ca/bundle":          public,
+	"GET /v1/outside":            "shop:SAO",
+	"GET /v1/egresses":           readers,
+	"GET /v1/egresses/{name}":    readers,
+	"PUT /v1/egresses/{name}":    nobody,
+	"DELETE /v1/egresses/{name}": nobody,
+
 	"GET /v1/federations":           readers,
 	"GET /v1/federations/{name}":    readers,
 	"PUT /v1/federations/{name}":    nobody,

@@ -208,6 +208,9 @@ func (a *API) routes() []route {
 			summary: "What the proxies did not carry, the newest first", answer: flow.Answer{},
 			query: flowParameters("src", "dst", "status", "method", "path", "failed", "since", "limit", "trace_id"),
 		}},
+		{http.MethodGet, "/v1/outside", acl.Tap, acl.Service, tapped, a.outsideNames, operation{
+			summary: "The names outside the mesh that were called", answer: flow.Answer{}, query: flowParameters("src", "dst", "denied", "since", "limit"),
+		}},
 		{http.MethodGet, "/v1/explain/{id}", acl.Tap, acl.Service, some, a.explainID, operation{
 			summary: "Explain a denial or error by its mesh-error-id", answer: client.Explanation{}, errors: absent,
 		}},

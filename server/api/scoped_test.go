@@ -300,6 +300,9 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 func TestEveryWatchIsScoped(t *testing.T) {
 	t.Parallel()
 	for _, kind := range client.Kinds() {
+		if _, named := catalog.ScopeOfKind(string(kind)); !named {
+			continue // a rule covers all or none
+		}
 		row, ok := ranges[kind]
 		if !ok {
 			t.Errorf("%s has no row: say what there is to see", kind)

@@ -234,3 +234,9 @@ func HTTPFlag(rule intentions.Rule) string {
 	}
 	return fmt.Sprintf(" --http %q", text)
 }
+
+// OutsideNames returns what each proxy has counted of calls to names outside the mesh; see
+// flow.SumOutside.
+func (c *Client) OutsideNames(ctx context.Context, q flow.Query) (flow.Answer, error) {
+	return do[flow.Answer](ctx, c, http.MethodGet, "/v1/outside?"+q.Values().Encode(), nil)
+}

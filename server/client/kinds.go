@@ -29,6 +29,7 @@ const (
 
 	KindLabel       Kind = "label"
 	KindJWTProvider Kind = "jwt_provider"
+	KindEgress      Kind = "egress"
 
 	KindServicePolicy Kind = "service_policy"
 	KindRoute         Kind = "route"
@@ -47,6 +48,7 @@ var kinds = []struct {
 	{KindNode, []string{"name"}, named(func(n catalog.Node) string { return n.Name })},
 	{KindService, []string{"namespace", "name"}, serviceForm()},
 	{KindInstance, []string{"namespace", "service", "node", "id"}, nil},
+	{KindEgress, []string{"name"}, formOf([]string{"name"}, func(e catalog.Egress) (catalog.Egress, []string) { return e.WithDefaults(), []string{e.Name} })},
 	{KindLabel, []string{"name"}, named(func(l intentions.Label) string { return l.Name })},
 	{KindJWTProvider, []string{"name"}, providerForm()},
 	{KindIntention, []string{"namespace", "destination", "source_namespace", "source"}, intentionForm()},
@@ -86,6 +88,9 @@ func (k Kind) Parts() []string {
 func (k Kind) Collection() string {
 	if stem, ok := strings.CutSuffix(string(k), "policy"); ok {
 		return stem + "policies"
+	}
+	if k == KindEgress {
+		return "egresses"
 	}
 	return string(k) + "s"
 }

@@ -193,7 +193,9 @@ func (e *explanation) addDestination(routed bool) {
 		e.fact(client.FactWarn, "port %s of %s is declared %s: the proxies see connections, not requests", port.Name, name, port.Protocol)
 	}
 	st := ServiceStatus(e.State, e.Destination)
-	switch {
+	switch hosts := e.State.DirectEgress(e.Destination); {
+	case hosts != nil:
+		e.fact(client.FactOK, "service %s is outside the mesh, reached from the caller's host: %s", name, strings.Join(hosts, ", "))
 	case routed && st.Healthy+st.Stale == 0: // others may serve: addRouting tells
 	case st.Instances == 0:
 		e.fact(client.FactFail, "service %s has no instance", name)

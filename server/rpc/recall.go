@@ -163,11 +163,11 @@ func (s *Server) recollect(snapshot *state.Snapshot, node string, a *pendingQuer
 		}
 		return
 	}
-	mine, valid := s.speaksFor(snapshot, node), memoize(func(id spiffe.ID) bool { return id.Valid() == nil })
+	mine, valid := s.witnesses(snapshot, node), memoize(func(id spiffe.ID) bool { return id.Valid() == nil })
 	err := tally.Scan(piece.Table, func(k *tally.Key, v *tally.Value) {
 		nameless := k.Source.IsZero() && k.Destination.IsZero()
 		switch {
-		case !nameless && (!mine(k.Own()) || !valid(k.Source) || !valid(k.Destination) || k.Destination.Kind != spiffe.KindService):
+		case !nameless && (!mine(k.Own(), k.Source) || !valid(k.Source) || !valid(k.Destination) || k.Destination.Kind != spiffe.KindService):
 			remark.Inexact = "what it has counted for services that it may not run is left out"
 			return
 		case r.by == flow.ByTime:

@@ -361,14 +361,15 @@ func (t *topics) identity(service catalog.Name) spiffe.ID {
 // record, and what runs on it.
 func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
 	switch sub.topic.GetKind() {
-	case topicRoots, topicCA, topicNode, topicServers, topicBundles:
+	case topicRoots, topicCA, topicEgress, topicNode, topicServers, topicBundles:
 		return visibilityOpen
 	case topicGateway:
 		if node.MayRun(sub.source) {
 			return visibilityOpen
 		}
 	case topicIntentions, topicTraffic:
-		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) {
+		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.caller.node, sub.destination) ||
+			sub.topic.GetKind() == topicIntentions && t.direct[sub.destination] {
 			return visibilityOpen
 		}
 	case topicListed, topicAddresses:

@@ -39,6 +39,8 @@ type topics struct {
 	bundle     ca.Bundle
 	roots      *itemset
 	servers    *itemset
+	egress     *itemset
+	direct     map[catalog.Name]bool // see fillEgress
 	directory  directory
 	listed     *itemset // nil without subscribers
 	ca         *itemset
@@ -67,6 +69,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		snapshot:   st.Snapshot(),
 		roots:      newItemset(),
 		servers:    newItemset(),
+		egress:     newItemset(),
 		directory:  directory{asked: make(chan struct{})},
 		ca:         newItemset(),
 		bundles:    newItemset(),
@@ -131,6 +134,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 		t.fillAddresses()
 	}
 	t.touchCA(changes)
+	t.touchEgress(changes)
 	t.touchTraffic(from, changes)
 	if slices.ContainsFunc(changes, changesBundles) {
 		t.fillBundles()
@@ -144,6 +148,7 @@ func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
 	t.holdback = nil
 	t.fillListed()
+	t.fillEgress()
 	t.fillAddresses()
 	t.fillCA()
 	t.fillBundles()
@@ -516,6 +521,10 @@ func (t *topics) acquire(sub *subscription) {
 		sub.set = t.listedSet()
 	case topicInstances:
 		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
+	case topicEgress:
+		if sub.set = t.egress; len(sub.set.subs) == 0 {
+			t.fillEgress() // likewise
+		}
 	case topicNode:
 		sub.set = obtain(t.specs, sub.stream.caller.node, t.fillSpec)
 	case topicIntentions:

@@ -302,6 +302,7 @@ func (t *topics) calls(source, destination catalog.Name, nodes map[string]bool) 
 			}
 		}
 	}
+	t.addDirect(destination, nodes)
 	return called
 }
 
@@ -451,9 +452,9 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 // its own proxies saw on behalf of services that it may run. It returns how much it
 // has left out of the second kind.
 func (s *Server) vet(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
-	speaksFor := s.speaksFor(snapshot, w.caller.node)
-	mine := func(id spiffe.ID) bool {
-		may := speaksFor(id)
+	witnesses := s.witnesses(snapshot, w.caller.node)
+	mine := func(own, source spiffe.ID) bool {
+		may := witnesses(own, source)
 		if !may {
 			refused++
 		}
@@ -466,7 +467,7 @@ func (s *Server) vet(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piec
 				refused++
 				return true
 			}
-		} else if !mine(own) {
+		} else if !mine(own, r.Source) {
 			return true
 		}
 		return a.query.Want == flow.Edges || !a.filter.MatchRecord(&r) || r.Time.Before(a.query.Since)
@@ -481,7 +482,7 @@ func (s *Server) vet(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piec
 			// What is counted together, beyond the pairs that have counters of their own,
 			// names no service.
 			own := e.Own()
-			return !own.IsZero() && !mine(own) || !a.filter.Between(e.Source, e.Destination)
+			return !own.IsZero() && !mine(own, e.Source) || !a.filter.Between(e.Source, e.Destination)
 		})
 		if a.query.Want != flow.Edges {
 			piece.Sample = nil

@@ -177,6 +177,7 @@ var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
 	ACMEAccounts, ACMECertificates, ServedCertificates,
+	Egresses,
 	Federations, FetchedBundles, JWTKeys,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	WantedRanges, AddressPools, VirtualAddresses,

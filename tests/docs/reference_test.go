@@ -32,6 +32,7 @@ func TestReferenceHasEveryField(t *testing.T) {
 		{"configuration.md", reflect.TypeFor[agent.Config]()},
 		{"services.md", reflect.TypeFor[catalog.Definition]()},
 		{"manifests.md", reflect.TypeFor[catalog.Namespace]()},
+		{"manifests.md", reflect.TypeFor[catalog.Egress]()},
 		{"manifests.md", reflect.TypeFor[catalog.Federation]()},
 		{"manifests.md", reflect.TypeFor[catalog.Node]()},
 		{"manifests.md", reflect.TypeFor[catalog.Service]()},

@@ -135,7 +135,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 31 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 33 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})
@@ -235,6 +235,8 @@ func changeAll(t *testing.T, api *client.Client) {
 		{client.KindIntention, `{"source":"label:pci","destination":"api","action":"allow"}`},
 		{client.KindGateway, `{"name":"edge",` + otherGateway},
 		{client.KindGateway, `{"name":"front",` + otherGateway},
+		{client.KindEgress, `{"name":"*.example.com","service":"example","ports":[8443]}`},
+		{client.KindEgress, `{"name":"db.example.org","service":"example"}`},
 		{client.KindLabel, `{"name":"nobody","services":["web"]}`},
 		{client.KindLabel, `{"name":"pci"}`},
 		{client.KindJWTProvider, `{"name":"sso",` + otherIssuer},

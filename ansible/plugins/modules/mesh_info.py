@@ -41,6 +41,7 @@ options:
       - policies
       - roles
       - join_rules
+      - egresses
       - federations
       - tokens
       - members
@@ -106,6 +107,7 @@ RESOURCES = (
     "policies",
     "roles",
     "join_rules",
+    "egresses",
     "federations",
 )
 

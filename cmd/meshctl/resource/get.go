@@ -48,7 +48,7 @@ func GetCommand(a *cli.App) *cobra.Command {
 	var l getFlags
 	c := &cobra.Command{
 		Use:   "get KIND [NAME]",
-		Short: "show resources: namespaces, nodes, services, instances, labels, jwt_providers, intentions, service_policies, routes, sets, policies, roles, join_rules, federations, members",
+		Short: "show resources: namespaces, nodes, services, instances, egresses, labels, jwt_providers, intentions, service_policies, routes, sets, policies, roles, join_rules, federations, members",
 		Example: `  meshctl get services
   meshctl get nodes -l rack=r1 --watch
   meshctl get node vm-017 -o yaml

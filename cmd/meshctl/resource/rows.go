@@ -36,6 +36,7 @@ var views = map[client.Kind]view{
 	client.KindGateway:   {[]string{"NAME", "LISTENERS", "HOSTS", "SERVICES", "NODES", "REVISION"}, 5, rowOf(gatewayRow)},
 
 	client.KindLabel:         {[]string{"NAME", "SERVICES", "DESCRIPTION"}, 0, rowOf(labelRow)},
+	client.KindEgress:        {[]string{"NAME", "SERVICE", "PORTS", "GATEWAYS", "ADDRESSES"}, 0, rowOf(egressRow)},
 	client.KindJWTProvider:   {[]string{"NAME", "ISSUER", "KEYS", "STATE", "URL", "KEY IDS"}, 4, rowOf(providerRow)},
 	client.KindServicePolicy: {[]string{"NAME", "SUBSETS", "DEFAULT", "TIMEOUT", "RETRY ON", "BALANCE", "PORTS", "REVISION"}, 7, rowOf(servicePolicyRow)},
 }
@@ -192,6 +193,14 @@ func roleRow(_ *cli.App, i client.Item, spec catalog.Role, _ noStatus) []string 
 
 func joinRuleRow(_ *cli.App, i client.Item, spec catalog.JoinRule, _ noStatus) []string {
 	return []string{i.Name, spec.Node, strings.Join(spec.Services, ",")}
+}
+
+func egressRow(_ *cli.App, i client.Item, spec catalog.Egress, _ struct{}) []string {
+	var ports []string
+	for _, port := range spec.WithDefaults().Ports {
+		ports = append(ports, strconv.Itoa(int(port)))
+	}
+	return []string{i.Name, spec.Ref().Short(), strings.Join(ports, ","), strings.Join(spec.Gateways, ","), strings.Join(spec.Addresses, ",")}
 }
 
 func federationRow(a *cli.App, i client.Item, spec catalog.Federation, st catalog.FederationStatus) []string {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
 )
 
 // DenialsCommand returns the command denials.
@@ -57,11 +58,15 @@ that host's own proxies know.`,
 	return c
 }
 
-// denials asks, and asks the host's agent if no server answers.
-func (o *observer) denials(ctx context.Context, q flow.Query) ([]flow.Record, error) {
-	answer, err := o.Denials(ctx, q)
+// kept asks for denials or outside names, and asks the host's agent if no server answers.
+func (o *observer) kept(ctx context.Context, q flow.Query) ([]flow.Record, error) {
+	ask := (*client.Client).Denials
+	if q.Want == flow.Outside {
+		ask = (*client.Client).OutsideNames
+	}
+	answer, err := ask(o.Client, ctx, q)
 	if err != nil && o.fallBack(err) {
-		answer, err = o.Denials(ctx, q)
+		answer, err = ask(o.Client, ctx, q)
 	}
 	if err != nil {
 		return nil, err
@@ -76,7 +81,7 @@ func (o *observer) denials(ctx context.Context, q flow.Query) ([]flow.Record, er
 }
 
 func (o *observer) listDenials(ctx context.Context, q flow.Query) error {
-	records, err := o.denials(ctx, q)
+	records, err := o.kept(ctx, q)
 	if err != nil {
 		return err
 	}
@@ -103,7 +108,7 @@ func (o *observer) followDenials(ctx context.Context, q flow.Query) error {
 			return err
 		}
 	}
-	kept, err := o.denials(ctx, q)
+	kept, err := o.kept(ctx, q)
 	if err != nil {
 		return err
 	}

@@ -131,6 +131,21 @@ resource "mesh_join_rule" "full" {
 }
 data "mesh_ca_roots" "mesh" {}
 
+resource "mesh_egress" "bare" {
+  name    = "*.example.com"
+  service = "example"
+}
+
+resource "mesh_egress" "full" {
+  name      = "db.example.org"
+  service   = "example"
+  ports     = [6380]
+  protocol  = "tcp"
+  tls       = { ca_file = "/etc/db.pem" }
+  addresses = ["10.20.0.0/16"]
+  gateways  = ["vm-out"]
+}
+
 resource "mesh_federation" "bare" {
   name   = "static.example.org"
   bundle = data.mesh_ca_roots.mesh.pem

@@ -1,0 +1,65 @@
+package agent
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+// egressRules is the source of the services whose egress rules name this node as a gateway.
+// As instances, gateways are balanced, drained and watched like any other.
+type egressRules struct {
+	source.Latest
+	node  string
+	view  *view.View
+	moved changes.Signal // the rules have changed
+}
+
+// Name implements source.Source.
+func (*egressRules) Name() string { return "egress" }
+
+// Run implements source.Source.
+func (g *egressRules) Run(ctx context.Context) error {
+	var seen map[string][]byte
+	return changes.Follow(func(context.Context) {
+		now := g.view.Snapshot()
+		items := maps.Collect(now.Items(view.Egress()))
+		if seen != nil && maps.EqualFunc(seen, items, bytes.Equal) {
+			return
+		}
+		seen = items
+		defer g.moved.Announce()
+		var state source.State
+		gateways := catalog.EgressGateways(plan.EgressRules(now))
+		for _, name := range slices.SortedFunc(maps.Keys(gateways), catalog.Name.Compare) {
+			if slices.Contains(gateways[name], g.node) {
+				// Host and port are only shown: each call names its own.
+				d := catalog.Definition{Namespace: name.Namespace, Name: name.Name, External: "egress", Port: 443}
+				state.Services = append(state.Services, source.Service{Definition: d, Origin: "egress rules", Egress: true})
+			}
+		}
+		g.Publish(state)
+	}, g.view.Changed)(ctx)
+}
+
+func (h *host) callsOutside() bool {
+	return slices.ContainsFunc(h.services.Definitions(), catalog.Definition.CallsOutside)
+}
+
+// egressTopics returns the rules, and the intentions that this host enforces on calls that leave from it.
+func (h *host) egressTopics() []view.Topic {
+	all := []view.Topic{view.Egress()}
+	if h.callsOutside() {
+		for _, service := range plan.DirectEgress(plan.EgressRules(h.view.Snapshot())) {
+			all = append(all, view.Intentions(service))
+		}
+	}
+	return all
+}

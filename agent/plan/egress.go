@@ -1,0 +1,91 @@
+package plan
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strconv"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// EgressRules returns the rules of the view, sorted. If one can't be read, it returns none: a
+// wider rule would take over its hosts.
+func EgressRules(seen *view.Snapshot) []catalog.Egress {
+	rules, _ := readEgress(seen)
+	return rules
+}
+
+func readEgress(seen *view.Snapshot) (rules []catalog.Egress, unreadable string) {
+	for name, data := range seen.Items(view.Egress()) {
+		var e catalog.Egress
+		if decodeStrictly(data, &e) != nil || e.Validate() != nil {
+			return nil, name
+		}
+		rules = append(rules, e)
+	}
+	slices.SortFunc(rules, func(a, b catalog.Egress) int { return cmp.Compare(a.Name, b.Name) })
+	return rules, ""
+}
+
+// DirectEgress returns the services whose intentions a caller's own host enforces, sorted.
+func DirectEgress(rules []catalog.Egress) []catalog.Name {
+	gateways := catalog.EgressGateways(rules)
+	return slices.DeleteFunc(slices.SortedFunc(maps.Keys(gateways), catalog.Name.Compare), func(n catalog.Name) bool { return len(gateways[n]) > 0 })
+}
+
+// ForwardName returns the name of the listener of a definition's forward proxy.
+func ForwardName(d catalog.Definition, network string) string {
+	name := "forward/" + d.Ref().String() + "/" + strconv.Itoa(int(d.ForwardProxy.Port))
+	if network != "" {
+		name += "@" + network
+	}
+	return name
+}
+
+// egress adds the forward proxies, and returns the rules if this host needs them.
+func (b *builder) egress(definitions []catalog.Definition) []catalog.Egress {
+	calls, gateway := false, false
+	for _, d := range definitions {
+		if gateway = gateway || b.place(d).Egress; d.ForwardProxy != nil {
+			b.forward(d)
+		}
+		calls = calls || d.CallsOutside()
+	}
+	if !calls && !gateway {
+		return nil
+	}
+	rules, unreadable := readEgress(b.in.View)
+	if unreadable != "" {
+		b.problem("egress "+unreadable, "it can't be read: all outside names are refused; is this agent older than the servers?")
+	}
+	for _, service := range DirectEgress(rules) {
+		if _, done := b.policies[service]; calls && !done {
+			b.policies[service] = b.policy(service)
+		}
+	}
+	return rules
+}
+
+func (b *builder) forward(d catalog.Definition) {
+	place := b.place(d)
+	name := ForwardName(d, place.Network)
+	l, shared := b.listeners[name]
+	if !shared {
+		l = proxy.Listener{
+			Name: name, Kind: proxy.ListenForward, Address: join(catalog.DefaultAddress, d.ForwardProxy.Port), Network: place.Network,
+			Source: b.identity(d.Ref()), Destinations: b.destinations(d.Ref(), false),
+		}
+	}
+	if place.Workload != nil {
+		l.Workloads = append(l.Workloads, *place.Workload)
+	} else if place.Network == "" {
+		place.Problem = `it serves no process: say whose it is, for example with workload { user = "` + d.Name + `" }`
+	}
+	if place.Problem != "" {
+		b.problem(name, "%s", place.Problem)
+	}
+	b.listeners[name] = l
+}

@@ -1,0 +1,168 @@
+package catalog
+
+import (
+	"fmt"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// An Egress gives names outside the mesh the name of a service, so that intentions can allow
+// calls to them. It allows none by itself.
+type Egress struct {
+	// Name is a host, "*." and a domain for all hosts below it, "*" for every host, or an IP
+	// address. The most specific one counts.
+	Name string `json:"name"`
+	// Service is "service" or "namespace/service". Rules may share one.
+	Service string `json:"service"`
+	// Ports are those that callers may ask for; 80 and 443 when empty.
+	Ports []uint16 `json:"ports,omitempty"`
+	// Protocol is ProtocolAuto for HTTP and TLS, which must name the host that was asked for,
+	// or ProtocolTCP for anything.
+	Protocol Protocol `json:"protocol,omitempty"`
+	// TLS, if not nil, protects what the application sends in plain text.
+	TLS *EgressTLS `json:"tls,omitempty"`
+	// Addresses are those that the hosts may have although they are not public: single ones,
+	// or ranges.
+	Addresses []string `json:"addresses,omitempty"`
+	// Gateways are the nodes through which all calls to Service leave. If none of its rules
+	// has any, they leave from the caller's host.
+	Gateways []string `json:"gateways,omitempty"`
+}
+
+// EgressTLS is TLS that the proxy begins for the application.
+type EgressTLS struct {
+	// CAFile is as for ExternalTLS.
+	CAFile string `json:"ca_file,omitempty"`
+}
+
+// ForwardProxy is a local port for an application that knows of HTTP or SOCKS5 proxies.
+type ForwardProxy struct {
+	Port uint16 `json:"port"`
+}
+
+// maxEgressList bounds each list of an Egress.
+const maxEgressList = 32
+
+// Ref returns the name of Service; the zero Name if that is malformed.
+func (e Egress) Ref() Name {
+	n, _ := ParseName(e.Service)
+	return n
+}
+
+// WithDefaults returns a copy in which every default is written out.
+func (e Egress) WithDefaults() Egress {
+	if e.Protocol = e.Protocol.OrAuto(); len(e.Ports) == 0 {
+		e.Ports = []uint16{80, 443}
+	}
+	return e
+}
+
+// Ranges returns the valid ones of Addresses.
+func (e Egress) Ranges() (all []netip.Prefix) {
+	for _, text := range e.Addresses {
+		if r, ok := parseEgressRange(text); ok {
+			all = append(all, r)
+		}
+	}
+	return all
+}
+
+func parseEgressRange(text string) (netip.Prefix, bool) {
+	r, err := netip.ParsePrefix(text)
+	if a, single := netip.ParseAddr(text); single == nil && a.Zone() == "" {
+		r, err = a.Prefix(a.BitLen())
+	}
+	return r, err == nil && r == r.Masked() && !r.Addr().Is4In6()
+}
+
+// IsHostName reports whether a text is the name of a host. An IP address is none, in whichever spelling.
+func IsHostName(text string) bool {
+	var p Problems
+	p.external("", text)
+	top := text[strings.LastIndexByte(text, '.')+1:]
+	return p.Err() == nil && top != "" && (top[0] < '0' || top[0] > '9') && !strings.Contains(text, ":")
+}
+
+// CheckEgressName returns why a text can't be the Name of an Egress.
+func CheckEgressName(name string) error {
+	if a, err := netip.ParseAddr(name); err == nil {
+		if usual := a.Unmap().WithZone("").String(); usual != name {
+			return fmt.Errorf("%q: write %q", name, usual)
+		}
+		return nil
+	}
+	host := strings.TrimPrefix(name, "*.")
+	switch {
+	case name == "*":
+		return nil
+	case !IsHostName(host):
+		return fmt.Errorf(`%q is no host: write "api.example.com", "*.example.com", "*" or an IP address, without scheme, port and final dot`, name)
+	case name != strings.ToLower(name):
+		return fmt.Errorf("%q: write %q", name, strings.ToLower(name))
+	case strings.HasSuffix("."+host, ".mesh"):
+		return fmt.Errorf("%q is inside the mesh: an intention is all that it needs", name)
+	default:
+		return nil
+	}
+}
+
+// Validate reports every problem of the spec; see FieldErrors.
+func (e Egress) Validate() error {
+	var p Problems
+	if err := CheckEgressName(e.Name); err != nil {
+		p.Add("name", "%v", err)
+	}
+	if _, err := ParseName(e.Service); e.Service == "" {
+		p.Add("service", `missing: write the name by which intentions allow these hosts, such as "s3"`)
+	} else if err != nil {
+		p.Add("service", "%v", err)
+	}
+	p.atMost(maxEgressList, "ports", len(e.Ports), "ports")
+	if i := slices.Index(e.Ports, 0); i >= 0 {
+		p.Add(fmt.Sprintf("ports[%d]", i), "write 1 to 65535")
+	}
+	if protocol := e.Protocol.OrAuto(); protocol != ProtocolAuto && protocol != ProtocolTCP {
+		p.Add("protocol", `%q: write "auto" for HTTP, gRPC and TLS, or "tcp" for anything else`, protocol)
+	} else if protocol == ProtocolTCP && len(e.Ports) == 0 {
+		p.Add("ports", "missing: TCP has no usual port")
+	}
+	if e.TLS != nil && e.TLS.CAFile != "" && !filepath.IsAbs(e.TLS.CAFile) {
+		p.Add("tls.ca_file", "%q is relative: write an absolute path", e.TLS.CAFile)
+	}
+	p.atMost(maxEgressList, "addresses", len(e.Addresses), "addresses")
+	for i, text := range e.Addresses {
+		if _, ok := parseEgressRange(text); !ok {
+			p.Add(fmt.Sprintf("addresses[%d]", i), `%q: write an IP address, or a range by its first address, such as "10.20.0.0/16"`, text)
+		}
+	}
+	p.atMost(maxEgressList, "gateways", len(e.Gateways), "gateways")
+	for i, node := range e.Gateways {
+		p.label(fmt.Sprintf("gateways[%d]", i), node)
+	}
+	return p.Err()
+}
+
+// EgressGateways returns the gateways of each service that the rules name.
+func EgressGateways(rules []Egress) map[Name][]string {
+	all := map[Name][]string{}
+	for _, e := range rules {
+		all[e.Ref()] = append(all[e.Ref()], e.Gateways...)
+	}
+	return all
+}
+
+func (d Definition) validateForwardProxy(p *Problems) {
+	switch f := d.ForwardProxy; {
+	case f == nil:
+	case f.Port == 0:
+		p.Add("forward_proxy.port", "missing: write the local port that the application has in HTTP_PROXY, such as 3128")
+	case slices.ContainsFunc(d.Upstreams, func(u Upstream) bool { return u.LocalPort == f.Port }),
+		slices.ContainsFunc(d.allPorts(), func(own DefinitionPort) bool { return own.Port == f.Port }):
+		p.Add("forward_proxy.port", "%d is taken by the application or one of its upstreams: choose another", f.Port)
+	}
+}
+
+// CallsOutside reports whether the application can ask its proxy for hosts outside the mesh.
+func (d Definition) CallsOutside() bool { return d.ForwardProxy != nil }

@@ -1,0 +1,254 @@
+package dataplane
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"reflect"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/egress"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+const (
+	// maxExits bounds the outside hosts to which connections are kept.
+	maxExits = 1024
+	// helloPatience is how long a client may take for a request of a tunnel, and for the first record of TLS.
+	helloPatience = 10 * time.Second
+)
+
+// exits are the egress rules, and the outside hosts that were called under them. They last as long as the rules stay the same.
+type exits struct {
+	rules egress.Rules
+
+	mu   sync.Mutex
+	apps map[exitKey]*application
+}
+
+type exitKey struct {
+	egress.Target
+	tls bool
+}
+
+// directName is the key in snapshot.inbounds of a service whose calls leave from the caller's host.
+func directName(service catalog.Name) string { return "egress " + service.String() }
+
+// compileEgress gives each such service an inbound. So a call is decided, observed, cut and counted as a gateway would do it.
+func (s *snapshot) compileEgress(before *snapshot) {
+	if s.exits = before.exits; s.config.Limits != before.config.Limits || !reflect.DeepEqual(s.config.Egress, before.config.Egress) {
+		s.exits = &exits{rules: egress.Compile(s.config.Egress), apps: map[exitKey]*application{}}
+	}
+	for _, rule := range s.exits.rules {
+		if to := rule.Destination; rule.Direct {
+			s.inbounds[directName(to)] = &inboundRoute{destination: to, policy: s.policies[to].compiled, Inbound: proxy.Inbound{
+				Service: spiffe.Service(s.config.TrustDomain, to.Namespace, to.Name), Port: catalog.DefaultPort, Outside: &proxy.Outside{}, Egress: true,
+			}}
+		}
+	}
+	for _, in := range s.inbounds {
+		if in.Egress {
+			in.exits = s.exits
+		}
+	}
+}
+
+func (e *exits) retire() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, app := range e.apps {
+		app.retire()
+	}
+}
+
+// rule returns the rule of a host, if that makes it one of the inbound's service. A gateway doesn't take the caller's word for that.
+func (in *inboundRoute) rule(authority string) (egress.Target, *egress.Rule, error) {
+	t, err := egress.ParseTarget(authority, egress.PortHTTP)
+	if err != nil {
+		return t, nil, err
+	}
+	rule, err := in.exits.rules.Find(t)
+	if err == nil && rule.Destination != in.destination {
+		return t, nil, fmt.Errorf("%s is no host of %s", t.Host, in.destination.Short())
+	}
+	return t, rule, err
+}
+
+// lost reports whether a call goes to an outside host that is the inbound's no more.
+func (in *inboundRoute) lost(authority string) bool {
+	if in.exits == nil || authority == "" {
+		return false
+	}
+	_, _, err := in.rule(authority)
+	return err != nil
+}
+
+// exit returns the connections to an outside host.
+func (p *Plane) exit(e *exits, rule *egress.Rule, key exitKey) *application {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if app := e.apps[key]; app != nil {
+		return app
+	}
+	for other, app := range e.apps {
+		if len(e.apps) < maxExits {
+			break
+		}
+		app.retire()
+		delete(e.apps, other)
+	}
+	key.Host = strings.Clone(key.Host) // it may be a view of a head
+	to, how, usual := key.Target, &proxy.Outside{}, ":80"
+	if key.tls {
+		how.TLS, usual = &proxy.OutsideTLS{ServerName: to.Host, CAFile: cmp.Or(rule.TLS, &catalog.EgressTLS{}).CAFile}, ":443"
+		if to.Port == egress.PortHTTP {
+			to.Port = egress.PortHTTPS
+		}
+	}
+	how.Authority = strings.TrimSuffix(to.String(), usual)
+	app := &application{outside: newOutside(proxy.Inbound{Local: to.String(), Protocol: catalog.ProtocolHTTP, Outside: how})}
+	app.connect = func(ctx context.Context) (*net.TCPConn, error) {
+		addresses, err := p.exitAddresses(ctx, rule, to)
+		if l7.Resolved(ctx); err != nil {
+			return nil, err
+		}
+		return p.exitDialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
+	}
+	app.pools = p.newPools(p.current().limits.application(), catalog.ProtocolAuto, false, receiptTimeout, func(ctx context.Context, v httpVersion) (net.Conn, error) {
+		return p.dialApp(ctx, app, v, nil)
+	})
+	e.apps[key] = app
+	return app
+}
+
+// exitAddresses returns what to dial. Each connection is made to addresses that were checked for it, so a second answer of DNS can't
+// slip in between.
+func (p *Plane) exitAddresses(ctx context.Context, rule *egress.Rule, t egress.Target) ([]netip.Addr, error) {
+	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
+	defer cancel()
+	own, err := p.own.Addresses()
+	found := []netip.Addr{t.Addr()}
+	if name := t.Host; err == nil && !t.Addr().IsValid() {
+		if strings.Contains(name, ".") {
+			name += "." // a search domain would make it a name of another rule
+		}
+		found, err = p.exitDialer.Addresses(ctx, name)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return rule.Usable(found, own)
+}
+
+// toOutside forwards a request that the policy allows to the host that it names.
+func (r *request) toOutside(in *inboundRoute) l7.Response {
+	t, rule, err := in.rule(view(r.ex.Request.Authority))
+	if err != nil {
+		r.subject.withdraw()
+		return r.refuse(&l7.Error{Reason: l7.Denied, Detail: err.Error()})
+	}
+	to := *in
+	to.app = r.plane.exit(in.exits, rule, exitKey{t, rule.TLS != nil || t.Port == egress.PortHTTPS})
+	return r.toApp(&to)
+}
+
+// withdraw forgets the intention's consent to a call that is denied for another cause.
+func (s *subject) withdraw() {
+	*s = subject{edge: s.edge, target: s.target}
+	s.decision.Rule = -1
+}
+
+// serveEgress serves an admitted TCP session at a gateway.
+func (p *Plane) serveEgress(ctx context.Context, c *connection, in *inboundRoute, client stream, alpn string) {
+	if alpn == alpnReceipt {
+		_, _ = client.Write([]byte{receiptAccepted}) // the target follows it
+	}
+	_ = client.SetReadDeadline(time.Now().Add(helloPatience))
+	t, err := egress.ReadPreamble(client)
+	if err != nil {
+		p.refuseOutside(ctx, c, ReasonProtocol, err)
+		reset(client)
+		return
+	}
+	c.mu.Lock()
+	c.outside = t.String()
+	c.mu.Unlock()
+	p.spliceOutside(ctx, c, in, client, nil)
+}
+
+// spliceOutside carries an admitted TCP session to c.outside. hello is its first record of TLS, if that was read already.
+func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRoute, client stream, hello []byte) {
+	t, rule, err := in.rule(c.outside)
+	if err == nil && rule.Protocol != catalog.ProtocolTCP {
+		_ = client.SetReadDeadline(time.Now().Add(helloPatience))
+		if hello, c.serverName, err = egress.ReadHello(io.MultiReader(bytes.NewReader(hello), client)); err == nil {
+			err = t.CheckServerName(c.serverName)
+		}
+	}
+	_ = client.SetReadDeadline(time.Time{})
+	reason, far := ReasonDenied, net.Conn(nil)
+	if err == nil {
+		far, err = p.dialApp(ctx, p.exit(in.exits, rule, exitKey{t, rule.TLS != nil && hello == nil}), 0, hello)
+		reason = dialReason(err)
+	}
+	if err != nil {
+		p.refuseOutside(ctx, c, reason, err)
+		reset(client)
+		return
+	}
+	server, _ := far.(stream) // as it speaks no HTTP
+	c.hold(1, server)
+	p.splice(c, client, server)
+}
+
+func dialReason(err error) Reason {
+	if errors.Is(err, egress.ErrAddress) {
+		return ReasonDenied
+	}
+	return ReasonConnect
+}
+
+// refuseOutside is refuse for a cause that no intention explains.
+func (p *Plane) refuseOutside(ctx context.Context, c *connection, reason Reason, cause error) {
+	if c.cause = cause.Error(); reason == ReasonDenied {
+		c.withdraw()
+	}
+	p.refuse(ctx, c, reason)
+}
+
+// countOutside adds a call to the list of outside names. One that goes on to a gateway is counted there.
+func (p *Plane) countOutside(c *connection, of *subject, call flow.Record) {
+	if call.Authority == "" || c.direction == flow.Outbound && call.Verdict == flow.Passed {
+		return
+	}
+	call.Time, call.Direction, call.Source, call.Destination = time.Now().UTC(), c.direction, c.source, of.target
+	call.Observed, call.Cause = of.observation(), cut(call.Cause, flow.MaxCause)
+	p.recorder.CountOutside(&call)
+}
+
+// countOutsideRequest is countOutside for a request that is over.
+func (p *Plane) countOutsideRequest(rec *l7.Record, r *request) {
+	call := flow.Record{Kind: flow.HTTP, Verdict: verdictOf(rec.Reason)}
+	if t, err := egress.ParseTarget(view(rec.Authority), egress.PortHTTP); err == nil {
+		call.Authority = t.String()
+	}
+	if e, ok := errors.AsType[*l7.Error](rec.Err); ok && call.Verdict != flow.Passed {
+		if call.Reason, call.Cause = rec.Reason.String(), e.Detail; e.Err != nil {
+			call.Cause = e.Err.Error()
+		}
+	}
+	p.countOutside(r.conn, &r.subject, call)
+}

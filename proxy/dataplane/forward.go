@@ -1,0 +1,318 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/egress"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+const statusMisdirected = 421
+
+// forwarder serves a client that names its destinations itself. A connection of the table has one destination, so the forwarder puts
+// another one there whenever the client turns elsewhere. Only the goroutine that reads from the client uses it.
+type forwarder struct {
+	plane    *Plane
+	ctx      context.Context //nolint:containedctx // handlers of requests get none
+	client   *sock.Conn
+	listener string
+	source   spiffe.ID
+	owner    owner
+	port     uint16 // of a request that names none
+	conn     *connection
+	turn     turn
+}
+
+// turn is the way to a destination. The zero turn leads nowhere.
+type turn struct {
+	upstream string // a key of snapshot.upstreams: a service, or the gateways of one
+	direct   string // or a key of snapshot.inbounds
+	outside  bool
+}
+
+// serveForward serves a connection to a forward proxy.
+func (p *Plane) serveForward(ctx context.Context, nc *sock.Conn, listener string) {
+	p.forward(ctx, nc, listener, egress.PortHTTP, (*forwarder).serveAware)
+}
+
+// serveCapturedOutside serves a captured connection to an address outside the mesh. Of that, only the port counts.
+func (p *Plane) serveCapturedOutside(ctx context.Context, nc *sock.Conn, listener string, port uint16) {
+	p.forward(ctx, nc, listener, port, (*forwarder).serveUnaware)
+}
+
+func (p *Plane) forward(ctx context.Context, nc *sock.Conn, listener string, port uint16, serve func(*forwarder, detect.Protocol)) {
+	defer nc.Close() //nolint:errcheck // mostly it is closed already
+	d := p.current().directories[listener]
+	if d == nil {
+		return
+	}
+	f := &forwarder{plane: p, ctx: ctx, client: nc, listener: listener, source: d.source, port: port}
+	f.take(turn{}, "")
+	defer func() { p.leave(f.conn) }()
+	if spoken := f.listen(); spoken != detect.Undecided {
+		serve(f, spoken)
+	}
+}
+
+// listen waits for the client to speak, and reads nothing.
+func (f *forwarder) listen() detect.Protocol {
+	if f.plane.ended.Load() {
+		return detect.Undecided
+	}
+	s := f.plane.sniff(f.conn, f.client, nil, func(found detect.Protocol) outcome {
+		if found == detect.Undecided {
+			return undecided
+		}
+		return speaksOther
+	})
+	defer s.end()
+	s.wait(f.plane.limits.IdleTimeout)
+	return s.peeker.protocol
+}
+
+func (f *forwarder) serveAware(spoken detect.Protocol) {
+	first := make([]byte, egress.TunnelPrefix)
+	if raw, err := f.client.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { _, _, _ = unix.Recvfrom(int(fd), first, unix.MSG_PEEK|unix.MSG_DONTWAIT) })
+	}
+	if !egress.IsTunnel(first) {
+		f.serveHTTP(spoken)
+		return
+	}
+	_ = f.client.SetReadDeadline(time.Now().Add(helloPatience))
+	tunnel, err := egress.ReadTunnel(f.client)
+	if _ = f.client.SetReadDeadline(time.Time{}); err != nil {
+		f.plane.refuseOutside(f.ctx, f.conn, ReasonProtocol, err)
+		return
+	}
+	to, rule, reason := f.check(tunnel.Target)
+	if reason != "" {
+		tunnel.Refuse(reason == ReasonDenied, string(reason), f.conn.cause)
+		return
+	}
+	tunnel.Grant()
+	if f.port = tunnel.Port; rule != nil && rule.Protocol != catalog.ProtocolTCP {
+		if spoken = f.listen(); spoken.HTTP() { // then intentions can decide by request
+			f.serveHTTP(spoken)
+		}
+		if spoken.HTTP() || spoken == detect.Undecided {
+			return
+		}
+	}
+	f.carry(to, tunnel.Target, nil)
+}
+
+func (f *forwarder) serveUnaware(spoken detect.Protocol) {
+	if spoken.HTTP() {
+		f.serveHTTP(spoken)
+		return
+	}
+	_ = f.client.SetReadDeadline(time.Now().Add(helloPatience))
+	hello, name, _ := egress.ReadHello(f.client)
+	_ = f.client.SetReadDeadline(time.Time{})
+	t, err := egress.NewTarget(name, f.port)
+	if _, inside := t.Service(); err != nil || inside {
+		f.plane.refuseOutside(f.ctx, f.conn, ReasonDenied, fmt.Errorf("a connection to port %d names no outside host, by HTTP or by TLS", f.port))
+	} else if to, _, reason := f.check(t); reason == "" {
+		f.carry(to, t, hello)
+		return
+	}
+	reset(f.client)
+}
+
+// find returns the way to a target, with its rule if it is outside the mesh. It may wait for the first use of a service.
+func (f *forwarder) find(t egress.Target) (to turn, rule *egress.Rule, refusal *l7.Error) {
+	s := f.plane.current()
+	d := s.directories[f.listener]
+	if d == nil {
+		return to, nil, &l7.Error{Reason: l7.NoRoute, Detail: errNoListener.Error()}
+	}
+	if d.guard != nil && !d.guard.admits(&f.owner, f.client) {
+		return to, nil, &l7.Error{Reason: l7.Denied, Detail: f.owner.denial(f.source)}
+	}
+	var err error
+	service, inside := t.Service()
+	if to.outside = !inside; to.outside {
+		if rule, err = s.exits.rules.Find(t); err != nil {
+			return to, nil, &l7.Error{Reason: l7.Denied, Detail: err.Error()}
+		}
+		service = rule.Destination
+	}
+	switch leaf := s.leaves[f.source]; {
+	case service.IsZero():
+		err = errors.New("write SERVICE.service.mesh or SERVICE.NAMESPACE.service.mesh")
+	case inside || !rule.Direct:
+		to.upstream, err = f.plane.await(f.ctx, f.listener, target{service: service, port: t.Port})
+	case leaf == nil || time.Now().After(leaf.NotAfter()): // no handshake asks whether this host may run the service
+		err = fmt.Errorf("this host has no certificate of %s: run meshctl check", f.source.Name)
+	default:
+		to.direct = directName(service)
+	}
+	if err != nil {
+		return to, nil, &l7.Error{Reason: l7.NoRoute, Detail: err.Error()}
+	}
+	return to, rule, nil
+}
+
+// take replaces the connection in the table by one for another turn. outside is the target of a TCP session.
+func (f *forwarder) take(to turn, outside string) *connection {
+	c := f.plane.newConnection(flow.Outbound)
+	c.forwarder, c.source, c.listener, c.app, c.sides[0] = f, f.source, to.upstream, f.client, f.client
+	if c.leaving = to.outside; to.outside {
+		c.outside = outside
+	}
+	if to.direct != "" {
+		c.direction, c.name = flow.Inbound, to.direct
+	}
+	if f.owner.process != nil { // kernel and agent need not be asked again
+		c.owner.process, c.owner.asked = new(*f.owner.process), f.owner.asked
+	}
+	if before := f.conn; before != nil {
+		c.http, c.shared = before.http, before.shared
+		defer f.plane.leave(before)
+	}
+	f.plane.enter(c)
+	f.conn, f.turn = c, to
+	return c
+}
+
+// check finds out what can be told before a tunnel carries a byte. It records a refusal.
+func (f *forwarder) check(t egress.Target) (to turn, rule *egress.Rule, reason Reason) {
+	p := f.plane
+	to, rule, refusal := f.find(t)
+	s := p.current()
+	switch in, route := s.inbounds[to.direct], s.upstreams[to.upstream]; {
+	case refusal != nil:
+		if reason = ReasonDestination; refusal.Reason == l7.Denied {
+			reason = ReasonDenied
+		}
+		f.take(to, t.String()).cause = refusal.Detail
+	case route != nil && route.cluster.Denied != "":
+		c := f.take(to, t.String())
+		c.follow(route)
+		c.observeDenied(route, nil)
+		reason, c.cause = ReasonDenied, route.cluster.Denied
+	case in != nil:
+		d := in.policy.Decide(intentions.Request{Source: f.source, Destination: in.destination, Port: in.Port, Now: time.Now()})
+		if !d.Allowed && d.Reason != intentions.ReasonNotHTTP { // before the lookup: a name can carry data out, too
+			c := f.take(to, t.String())
+			c.target, c.port, c.decision = in.Service, in.Port, d
+			p.decided(f.ctx, c, in.destination, d)
+			c.observeInbound(&c.subject, in, nil)
+			reason, c.cause = ReasonDenied, d.Detail()
+		} else if !d.Allowed {
+			break
+		} else if _, err := p.exitAddresses(f.ctx, rule, t); err != nil {
+			c := f.take(to, t.String())
+			reason, c.cause, c.target, c.port = dialReason(err), err.Error(), in.Service, in.Port
+		}
+	}
+	if reason != "" {
+		p.refuse(f.ctx, f.conn, reason)
+	}
+	return to, rule, reason
+}
+
+// carry serves a tunnel to its end. hello is what was read of it.
+func (f *forwarder) carry(to turn, t egress.Target, hello []byte) {
+	p, c := f.plane, f.take(to, t.String())
+	var reason Reason
+	switch {
+	case !to.outside:
+		c.forwarder = nil // whatever its requests name, they go to this service
+		p.serveEntered(f.ctx, c)
+	case to.direct == "":
+		reason = f.toGateway(append(t.Preamble(), hello...))
+	default:
+		var in *inboundRoute
+		if in, _, reason = p.admit(f.ctx, c, p.current(), alpnTCP); reason == "" {
+			p.spliceOutside(f.ctx, c, in, f.client, hello)
+		}
+	}
+	if reason != "" {
+		p.refuse(f.ctx, c, reason)
+		reset(f.client)
+	}
+}
+
+func (f *forwarder) toGateway(first []byte) Reason {
+	route, reason := f.plane.route(f.conn)
+	if reason != "" || route.cluster.Denied != "" {
+		return cmp.Or(reason, ReasonDenied)
+	}
+	server, done, reason := f.plane.connect(f.ctx, f.conn, route)
+	if reason != "" {
+		return reason
+	}
+	defer done()
+	f.conn.hold(1, server)
+	_, _ = server.Write(first) // the session finds out if the connection is broken
+	f.plane.splice(f.conn, f.client, server)
+	return ""
+}
+
+func (f *forwarder) serveHTTP(spoken detect.Protocol) {
+	v := v1
+	if spoken == detect.HTTP2 {
+		v = v2
+	}
+	f.plane.serveHTTP(f.ctx, f.conn, v, f.client, l7.ConnInfo{Source: f.source, User: f.conn})
+}
+
+// handle sends a request to the host that it names. Unlike other handlers it may block, for the first use of a service: that delays no
+// other client.
+func (f *forwarder) handle(ex *l7.Exchange, v httpVersion) l7.Response {
+	p := f.plane
+	to, refusal := f.findRequest(ex)
+	switch {
+	case to == f.turn:
+	case v == v2 && f.turn.upstream+f.turn.direct != "": // its other streams must stay in the table
+		refusal = cmp.Or(refusal, &l7.Error{Reason: l7.NoRoute, Status: statusMisdirected, Detail: "this connection leads to another service"})
+	default:
+		if ex.Conn.User = f.take(to, ""); to.direct != "" {
+			if _, _, reason := p.admit(f.ctx, f.conn, p.current(), alpnHTTP1); reason != "" {
+				ex.Conn.User, refusal = f.take(turn{}, ""), &l7.Error{Reason: l7.NoRoute, Detail: string(reason)}
+			}
+		}
+	}
+	switch {
+	case refusal != nil:
+		return p.begin(f.conn, ex, v).refuse(refusal)
+	case to.direct != "":
+		ex.Mesh = l7.MeshFields{} // they are an application's, not a proxy's
+		return inboundHandler{p, v}.Handle(ex)
+	default:
+		return outboundHandler{p, v}.route(f.conn, ex)
+	}
+}
+
+func (f *forwarder) findRequest(ex *l7.Exchange) (turn, *l7.Error) {
+	usual := f.port
+	if ex.HTTPS {
+		usual = egress.PortHTTPS
+	}
+	t, err := egress.ParseTarget(string(ex.Request.Authority), usual)
+	if err != nil {
+		return turn{}, &l7.Error{Reason: l7.BadRequest, Detail: err.Error()}
+	}
+	to, rule, refusal := f.find(t)
+	if to.outside && usual != egress.PortHTTP {
+		ex.Request.Authority = []byte(t.String()) // that is all that a gateway learns
+	}
+	if rule != nil && ex.HTTPS && (t.Port == egress.PortHTTP || t.Port != egress.PortHTTPS && rule.TLS == nil) {
+		refusal = &l7.Error{Reason: l7.BadRequest, Detail: "an https URL with this port needs CONNECT"}
+	}
+	return to, refusal
+}

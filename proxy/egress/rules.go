@@ -1,0 +1,65 @@
+package egress
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Rule is a catalog.Egress with its defaults, ready for use.
+type Rule struct {
+	catalog.Egress
+	Destination catalog.Name
+	// Direct says that calls leave from the caller's host.
+	Direct bool
+	listed []netip.Prefix
+}
+
+// Rules are by name.
+type Rules map[string]*Rule
+
+// Compile makes valid rules ready.
+func Compile(specs []catalog.Egress) Rules {
+	rules, gateways := Rules{}, catalog.EgressGateways(specs)
+	for _, e := range specs {
+		r := &Rule{Egress: e.WithDefaults(), Destination: e.Ref(), Direct: len(gateways[e.Ref()]) == 0, listed: e.Ranges()}
+		if a, err := netip.ParseAddr(e.Name); err == nil {
+			r.listed = append(r.listed, netip.PrefixFrom(a, a.BitLen()))
+		}
+		rules[e.Name] = r
+	}
+	return rules
+}
+
+// Find returns the most specific rule for the host. If that lacks the port, no wider one is
+// asked: it must not open what the narrow one closes. The error is fit for the caller.
+func (rules Rules) Find(t Target) (*Rule, error) {
+	r := rules[t.Host]
+	if r == nil && t.Addr().IsValid() {
+		return nil, fmt.Errorf("no egress rule names the address %s; a SOCKS5 client sends names with socks5h://", t.Host)
+	}
+	for domain := t.Host; r == nil && domain != ""; {
+		_, domain, _ = strings.Cut(domain, ".")
+		r = rules[strings.TrimSuffix("*."+domain, ".")]
+	}
+	switch _, inside := t.Service(); {
+	case r == nil || inside:
+		return nil, fmt.Errorf("no egress rule covers %s", t.Host)
+	case !slices.Contains(r.Ports, t.Port):
+		return nil, fmt.Errorf("egress %q has no port %d", r.Name, t.Port)
+	default:
+		return r, nil
+	}
+}
+
+// CheckServerName returns an error unless TLS asks for the target's host. An address of a
+// CDN serves whichever name it is asked for.
+func (t Target) CheckServerName(name string) error {
+	if named, _ := NewTarget(name, t.Port); named != t && !t.Addr().IsValid() {
+		return fmt.Errorf("TLS asks for %.64q in a tunnel to %s", name, t.Host)
+	}
+	return nil
+}

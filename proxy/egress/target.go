@@ -1,0 +1,92 @@
+// Package egress has what a proxy needs for calls that name their own destination: the
+// handshakes of CONNECT and SOCKS5, the rule of a name, and the addresses that are never
+// dialed. It makes no connection.
+package egress
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"strconv"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// The usual ports.
+const (
+	PortHTTP  = 80
+	PortHTTPS = 443
+)
+
+// Target is what a caller asks for. Its Host has one spelling: a name in lower case without a
+// final dot, or an IP address as netip writes it.
+type Target struct {
+	Host string
+	Port uint16
+}
+
+// ParseTarget reads host:port, or a host alone if the usual port is not 0.
+func ParseTarget(authority string, usual uint16) (Target, error) {
+	host, port, err := net.SplitHostPort(authority)
+	if err != nil {
+		host, port, err = net.SplitHostPort(authority + ":")
+	}
+	number := uint64(usual)
+	if port != "" {
+		number, err = strconv.ParseUint(port, 10, 16)
+	}
+	if err != nil {
+		return Target{}, fmt.Errorf("%.64q is not host:port", authority)
+	}
+	return NewTarget(host, uint16(number))
+}
+
+// NewTarget checks a host and a port.
+func NewTarget(host string, port uint16) (Target, error) {
+	if port == 0 {
+		return Target{}, fmt.Errorf("%.64q has no port", host)
+	}
+	if a, err := netip.ParseAddr(host); err == nil && a.Zone() == "" {
+		return Target{a.Unmap().String(), port}, nil
+	}
+	if host = strings.TrimSuffix(host, "."); !catalog.IsHostName(host) {
+		return Target{}, fmt.Errorf("%.64q is no host", host)
+	}
+	return Target{strings.ToLower(host), port}, nil
+}
+
+func (t Target) String() string { return net.JoinHostPort(t.Host, strconv.Itoa(int(t.Port))) }
+
+// Addr returns the IP address that Host is; the zero one for a name.
+func (t Target) Addr() netip.Addr {
+	a, _ := netip.ParseAddr(t.Host)
+	return a
+}
+
+// Service reports whether the host is a name of the mesh, and returns the service that it
+// names: the zero Name if it names none.
+func (t Target) Service() (service catalog.Name, inside bool) {
+	rest, ok := strings.CutSuffix(t.Host, ".service.mesh")
+	if !ok {
+		rest, ok = strings.CutSuffix(t.Host, ".virtual.mesh")
+	}
+	if name, namespace, dotted := strings.Cut(rest, "."); dotted {
+		rest = namespace + "/" + name
+	}
+	if ok {
+		service, _ = catalog.ParseName(rest)
+	}
+	return service, strings.HasSuffix(t.Host, ".mesh")
+}
+
+// Preamble returns the bytes with which a TCP session tells a gateway its target: an address
+// of SOCKS5.
+func (t Target) Preamble() []byte {
+	b := append([]byte{socksName, byte(len(t.Host))}, t.Host...) //nolint:gosec // a host has at most 253 bytes
+	return append(b, byte(t.Port>>8), byte(t.Port))              //nolint:gosec // its two bytes
+}
+
+// ReadPreamble reads what Preamble returns, and no byte more.
+func ReadPreamble(r io.Reader) (Target, error) { return (&exact{r: r}).address() }

@@ -1,0 +1,85 @@
+package api
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// maxEgresses bounds what every host gets.
+	maxEgresses = 1000
+	// egressOwner owns the services that come and go with their rules.
+	egressOwner = "egress"
+)
+
+func egresses() collection {
+	t := byName(client.KindEgress, state.Egresses, func(e catalog.Egress) string { return e.Name })
+	t.key = func(parts []string) (string, error) { return parts[0], catalog.CheckEgressName(parts[0]) }
+	t.scope = func(string) acl.Request { return acl.Request{} } // one rule can take hosts from another
+	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k string, e catalog.Egress) (warnings []string, err error) {
+		old, had := state.Egresses.Get(tx, k)
+		if !had && state.Egresses.Pending(tx) >= maxEgresses {
+			return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d egress rules", maxEgresses), Next: "let a wildcard stand for several"}
+		}
+		if had && old.Value.Ref() != e.Ref() {
+			releaseEgressService(tx, old.Value)
+		}
+		for _, name := range e.Gateways {
+			if node, _ := state.Nodes.Get(tx.Peek(), name); !node.Value.MayRun(e.Ref()) {
+				warnings = append(warnings, fmt.Sprintf("node %s is no gateway until it may run the service: meshctl node allow %[1]s %s", name, e.Ref().Short()))
+			}
+		}
+		return warnings, claimEgressService(tx, e)
+	}
+	t.beforeRemove = func(tx *state.Tx, k string) error {
+		if old, had := state.Egresses.Get(tx, k); had {
+			releaseEgressService(tx, old.Value)
+		}
+		return nil
+	}
+	return t
+}
+
+// claimEgressService makes the service of a rule. It must not be an application's: all who
+// may call that would reach the outside, too.
+func claimEgressService(tx *state.Tx, e catalog.Egress) error {
+	ref := e.Ref()
+	if err := exists(tx, "service", ref.Namespace); err != nil {
+		return err
+	}
+	rec, ok := state.Services.Get(tx, ref)
+	switch {
+	case !ok:
+		return state.Services.Put(tx, ref, catalog.Service{Namespace: ref.Namespace, Name: ref.Name, Owner: egressOwner, Ports: []catalog.ServicePort{{Name: catalog.DefaultPort}}})
+	case rec.Value.Owner != egressOwner && !tx.HasEgress(ref, ""):
+		return badField("service", "%s is the name of another service: choose a new one for these hosts", ref.Short())
+	default:
+		return nil
+	}
+}
+
+// releaseEgressService removes the service with its last rule. One that gateways still have
+// instances of stays, like any service whose instances have gone.
+func releaseEgressService(tx *state.Tx, e catalog.Egress) {
+	for range tx.Snapshot().InstancesOf(e.Ref()) {
+		return
+	}
+	if rec, _ := state.Services.Get(tx, e.Ref()); rec.Value.Owner == egressOwner && !tx.HasEgress(e.Ref(), e.Name) {
+		state.Services.Delete(tx, e.Ref())
+	}
+}
+
+func (a *API) outsideNames(c *call) (any, error) {
+	q, err := flowQuery(c, flow.Outside)
+	if err != nil {
+		return nil, err
+	}
+	q.Limit = cmp.Or(q.Limit, flow.MaxLimit)
+	return a.collect(c, q)
+}

@@ -1,0 +1,1 @@
+terraform import mesh_egress.s3 '*.s3.amazonaws.com'
