@@ -160,6 +160,7 @@ func (r *request) toOutside(in *inboundRoute) l7.Response {
 		r.subject.withdraw()
 		return r.refuse(&l7.Error{Reason: l7.Denied, Detail: err.Error()})
 	}
+	r.outside = r.ex.Request.Authority
 	to := *in
 	to.app = r.plane.exit(in.exits, rule, exitKey{t, rule.TLS != nil || t.Port == egress.PortHTTPS})
 	return r.toApp(&to)
@@ -242,7 +243,7 @@ func (p *Plane) countOutside(c *connection, of *subject, call flow.Record) {
 // countOutsideRequest is countOutside for a request that is over.
 func (p *Plane) countOutsideRequest(rec *l7.Record, r *request) {
 	call := flow.Record{Kind: flow.HTTP, Verdict: verdictOf(rec.Reason)}
-	if t, err := egress.ParseTarget(view(rec.Authority), egress.PortHTTP); err == nil {
+	if t, err := egress.ParseTarget(cmp.Or(view(r.outside), view(rec.Authority)), egress.PortHTTP); err == nil {
 		call.Authority = t.String()
 	}
 	if e, ok := errors.AsType[*l7.Error](rec.Err); ok && call.Verdict != flow.Passed {

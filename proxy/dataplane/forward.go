@@ -206,14 +206,15 @@ func (f *forwarder) check(t egress.Target) (to turn, rule *egress.Rule, reason R
 		reason, c.cause = ReasonDenied, route.cluster.Denied
 	case in != nil:
 		d := in.policy.Decide(intentions.Request{Source: f.source, Destination: in.destination, Port: in.Port, Now: time.Now()})
-		if !d.Allowed && d.Reason != intentions.ReasonNotHTTP { // before the lookup: a name can carry data out, too
+		if d.Reason == intentions.ReasonNotHTTP {
+			break // the tunnel may carry requests
+		}
+		if !d.Allowed { // before the lookup: a name can carry data out, too
 			c := f.take(to, t.String())
 			c.target, c.port, c.decision = in.Service, in.Port, d
 			p.decided(f.ctx, c, in.destination, d)
 			c.observeInbound(&c.subject, in, nil)
 			reason, c.cause = ReasonDenied, d.Detail()
-		} else if !d.Allowed {
-			break
 		} else if _, err := p.exitAddresses(f.ctx, rule, t); err != nil {
 			c := f.take(to, t.String())
 			reason, c.cause, c.target, c.port = dialReason(err), err.Error(), in.Service, in.Port

@@ -60,6 +60,7 @@ type progress struct {
 	why      string // a failure was not retried
 	injected bool   // an attempt met a fault
 	mirrored bool   // it is a copy
+	outside  []byte // the authority that a call by egress came with
 }
 
 // canceler is what a request can wait for: a call or a pause.
