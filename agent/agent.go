@@ -199,6 +199,7 @@ type host struct {
 	joinError   string
 	diskError   string // why the state can't be saved
 	problems    []catalog.Problem
+	dnsProblems []catalog.Problem
 	unreachable []flow.Endpoint // what the proxies can't connect to
 	planned     planned
 	holders     map[string]string // the cause by listener that can't be opened

@@ -9,6 +9,7 @@ import (
 	"runtime/pprof"
 	"strings"
 
+	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog/gateway"
@@ -34,6 +35,7 @@ type settings struct {
 	Group       string        `json:"group"`
 	TokenFile   string        `json:"join_token_file"`
 	Metrics     string        `json:"metrics_address"`
+	DNS         *dns.Config   `json:"dns,omitempty"`
 	Proxy       proxySettings `json:"proxy"`
 }
 
@@ -58,7 +60,7 @@ func (c Config) settings() settings {
 		Outline: outline.Of(c),
 		Version: c.Version, Servers: c.Servers, NodeName: c.NodeName, Advertise: c.Advertise, Zone: c.Zone, DataDir: c.DataDir,
 		ServicesDir: c.ServicesDir, Socket: c.Socket, Group: c.Group, TokenFile: c.Join.TokenFile, Metrics: c.Metrics.Address,
-		Proxy: proxySettings(c.Proxy),
+		Proxy: proxySettings(c.Proxy), DNS: c.DNS,
 	}
 }
 
@@ -132,7 +134,7 @@ type topicContent struct {
 func (h *host) viewContent() []topicContent {
 	snapshot := h.view.Snapshot()
 	all := []topicContent{}
-	for _, topic := range plan.Topics(h.services.Definitions()) {
+	for _, topic := range h.withUses(plan.Topics(h.services.Definitions()), h.services.Snapshot()) {
 		one := topicContent{Topic: topic, Items: map[string]json.RawMessage{}}
 		for key, value := range snapshot.Items(topic) {
 			if !json.Valid(value) {

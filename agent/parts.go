@@ -36,6 +36,9 @@ func (h *host) parts(feed, api net.Listener) []part {
 	if h.cfg.WorkloadAPI != nil {
 		all = append(all, h.serveWorkloads)
 	}
+	if h.cfg.DNS != nil {
+		all = append(all, h.serveDNS)
+	}
 	if h.exporter != nil {
 		all = append(all, h.exporter.Run)
 	}

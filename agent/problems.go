@@ -153,6 +153,7 @@ func (h *host) findProblems() []catalog.Problem {
 	}
 	h.addUnreachable(&all)
 	h.addRefused(&all)
+	h.addDNS(&all)
 	h.addCertificateFiles(&all)
 	h.addDefinitions(&all)
 	h.addSources(&all)

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -50,6 +51,8 @@ type Status struct {
 	// Denied are the upstreams that no intention lets a service of this host call.
 	Denied []DeniedUpstream `json:"denied,omitempty"`
 	Files  []registry.File  `json:"files"`
+	// Uses are the services that were looked up or called without an upstream block.
+	Uses []uses.Use `json:"uses,omitempty"`
 	// FolderError is why the folder of definitions can't be read.
 	FolderError string `json:"folder_error,omitempty"`
 	// Sources are where the instances come from.
@@ -102,6 +105,7 @@ func (h *host) status() Status {
 	}
 	s.Files, s.FolderError = h.registry.Files()
 	services := h.services.Snapshot()
+	s.Uses = h.inUse(services)
 	s.Sources, s.Instances = services.Sources, make([]Instance, 0, len(services.Services))
 	for _, service := range services.Services {
 		d := service.Definition.WithDefaults()

@@ -39,6 +39,7 @@ const (
 	ProblemRegistration ProblemCode = "registration"  // the servers refuse an instance, or all
 	ProblemDefinition   ProblemCode = "definition"    // a file of services.d does not run as it is written
 	ProblemCertificate  ProblemCode = "certificate"   // one is missing, or is not renewed
+	ProblemDNS          ProblemCode = "dns"           // names of the mesh don't resolve
 	ProblemDisk         ProblemCode = "disk"          // the agent can't keep its state
 	ProblemUnreachable  ProblemCode = "unreachable"   // instances elsewhere can't be connected to from here
 	ProblemEjected      ProblemCode = "ejected"       // an instance fails far more requests from here than others do

@@ -1,6 +1,7 @@
 package dns
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -15,6 +16,9 @@ const DefaultAddress = "127.0.0.1:7453"
 type Config struct {
 	// Addresses are served by UDP and TCP, each as IP:PORT.
 	Addresses []string `json:"addresses,omitempty"`
+	// ContainerAddress is served in the network of each container and allocation, unless it is
+	// "off". The default has port 53, because resolv.conf can name no other.
+	ContainerAddress string `json:"container_address,omitempty"`
 }
 
 // WithDefaults returns a copy with all defaults.
@@ -22,6 +26,7 @@ func (c Config) WithDefaults() Config {
 	if len(c.Addresses) == 0 {
 		c.Addresses = []string{DefaultAddress}
 	}
+	c.ContainerAddress = cmp.Or(c.ContainerAddress, "127.0.0.1:53")
 	return c
 }
 
@@ -38,6 +43,9 @@ func (c Config) Validate() error {
 		case slices.Contains(c.Addresses[:i], text):
 			p.Add(at, "%q is listed twice: remove one", text)
 		}
+	}
+	if a, _ := netip.ParseAddrPort(c.WithDefaults().ContainerAddress); c.ContainerAddress != "off" && (!a.Addr().IsLoopback() || a.Port() == 0) {
+		p.Add("container_address", `%q: write a loopback address with a port, such as "127.0.0.1:53", or "off"`, c.ContainerAddress)
 	}
 	return p.Err()
 }

@@ -14,6 +14,7 @@ package view
 import (
 	"iter"
 	"maps"
+	"reflect"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
@@ -123,4 +124,9 @@ func (s *Snapshot) Items(topic Topic) iter.Seq2[string, []byte] {
 func (s *Snapshot) Get(topic Topic, key string) ([]byte, bool) {
 	data, ok := s.topics[topic].items[key]
 	return data, ok
+}
+
+// Shares reports whether no batch has touched a topic between two snapshots.
+func (s *Snapshot) Shares(other *Snapshot, topic Topic) bool {
+	return reflect.ValueOf(s.topics[topic].items).Pointer() == reflect.ValueOf(other.topics[topic].items).Pointer()
 }

@@ -1,0 +1,170 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/dns"
+	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+)
+
+// dnsAddress is an address in the host's network, or in that of a container.
+type dnsAddress struct{ network, address string }
+
+// dnsPlace is who lives at a dnsAddress.
+type dnsPlace struct {
+	network netns.Namespace
+	origin  string
+	callers []catalog.Name
+}
+
+// dnsListener is the state of a dnsAddress.
+type dnsListener struct {
+	place atomic.Pointer[dnsPlace]
+	since time.Time
+	stop  context.CancelFunc // nil until it is open
+}
+
+// dnsListeners belongs to the goroutine of serveDNS.
+type dnsListeners struct {
+	server  *dns.Server
+	all     map[dnsAddress]*dnsListener
+	serving sync.WaitGroup
+}
+
+// serveDNS answers on the host and in the networks of its containers, until ctx ends. An address
+// that can't be opened is a problem of the host, and is tried again.
+func (h *host) serveDNS(ctx context.Context) error {
+	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.use}), all: map[dnsAddress]*dnsListener{}}
+	defer d.serving.Wait()
+	if err := h.metrics.registry.Register(d.server.Metrics()); err != nil {
+		return fmt.Errorf("register the metrics of DNS: %w", err)
+	}
+	var retry changes.Signal
+	timer := time.AfterFunc(socketRetry, retry.Announce)
+	defer timer.Stop()
+	return changes.Follow(func(ctx context.Context) {
+		problems, again := d.update(ctx, dnsPlaces(h.cfg.DNS.WithDefaults(), h.services.Snapshot()))
+		if again > 0 {
+			timer.Reset(again)
+		}
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		for _, p := range problems {
+			if !slices.Contains(h.dnsProblems, p) {
+				h.log.ErrorContext(ctx, "an address for DNS can't be opened; it is tried again", slog.String("cause", p.Text))
+			}
+		}
+		h.dnsProblems = problems
+	}, h.services.Changed, retry.Next)(ctx)
+}
+
+// update opens the wanted addresses and closes the others. again is when to retry, or 0.
+func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPlace) (problems problemList, again time.Duration) {
+	for at, l := range d.all {
+		if wanted[at] == nil {
+			if delete(d.all, at); l.stop != nil {
+				l.stop()
+			}
+		}
+	}
+	for at, place := range wanted {
+		if d.all[at] == nil {
+			d.all[at] = &dnsListener{since: time.Now()}
+		}
+		l := d.all[at]
+		if l.place.Store(place); l.stop != nil {
+			continue
+		}
+		switch err := d.open(ctx, l, at.address); {
+		case err == nil, errors.Is(err, netns.ErrGone):
+		case time.Since(l.since) < socketRetry: // a new network gets its loopback in a moment
+			again = planGap
+		default:
+			problems.add(catalog.ProblemDNS, catalog.SeverityError, "", "%s gets no DNS at %s: %v", place.origin, at.address, err)
+			again = cmp.Or(again, socketRetry)
+		}
+	}
+	slices.SortFunc(problems, func(a, b catalog.Problem) int { return cmp.Compare(a.Text, b.Text) })
+	return problems, again
+}
+
+func (d *dnsListeners) open(ctx context.Context, l *dnsListener, address string) error {
+	sockets, err := netns.In(l.place.Load().network, func() (dns.Sockets, error) { return dns.Listen(ctx, address) })
+	if err != nil {
+		return err
+	}
+	serving, stop := context.WithCancel(ctx)
+	l.stop = stop
+	d.serving.Go(func() { d.server.Serve(serving, sockets, func() []catalog.Name { return l.place.Load().callers }) })
+	return nil
+}
+
+// dnsPlaces returns where to listen. A container that needs the port for itself keeps it.
+func dnsPlaces(cfg dns.Config, services *source.Snapshot) map[dnsAddress]*dnsPlace {
+	inside, _ := netip.ParseAddrPort(cfg.ContainerAddress)
+	places, taken := map[string]*dnsPlace{"": {origin: "the host"}}, map[string]bool{}
+	for _, s := range services.Services {
+		network, d := s.Network.Name(), s.Definition.WithDefaults()
+		if places[network] == nil {
+			places[network] = &dnsPlace{network: s.Network, origin: s.Origin}
+		}
+		place := places[network]
+		if !s.Drain {
+			place.network = s.Network // the path of one that is ending may lead nowhere
+		}
+		if !slices.Contains(place.callers, d.Ref()) {
+			place.callers = append(place.callers, d.Ref())
+		}
+		taken[network] = taken[network] ||
+			slices.ContainsFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Port == inside.Port() }) ||
+			slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return u.LocalPort == inside.Port() })
+	}
+	all := map[dnsAddress]*dnsPlace{}
+	for _, address := range cfg.Addresses {
+		all[dnsAddress{address: address}] = places[""]
+	}
+	for network, place := range places {
+		if network != "" && inside.IsValid() && !taken[network] {
+			all[dnsAddress{network, cfg.ContainerAddress}] = place
+		}
+	}
+	return all
+}
+
+// addDNS adds the addresses that can't be opened, and the services of this host that have no
+// virtual address although they are registered.
+func (h *host) addDNS(all *problemList) {
+	h.mu.Lock()
+	*all = append(*all, h.dnsProblems...)
+	h.mu.Unlock()
+	if connection, _ := h.view.Connection(); connection == nil || h.cfg.DNS == nil {
+		return
+	}
+	directory := h.view.Snapshot().Directory()
+	ranges, ok := directory.Ranges()
+	if !ok {
+		all.add(catalog.ProblemDNS, catalog.SeverityError, "", "no name of the mesh resolves, because the servers send no virtual addresses: upgrade them all")
+		return
+	}
+	if status := h.syncer.Status(); !status.Current || len(status.Refusals) > 0 {
+		return
+	}
+	for _, d := range h.services.Definitions() {
+		if _, _, ok := directory.Addresses(d.Ref()); !ok && len(d.Service().Ports) > 0 {
+			all.add(catalog.ProblemDNS, catalog.SeverityError, d.Ref().String(),
+				"%s has no virtual address, and so no name: if %s is full, set a larger virtual_addresses.ipv4 on the servers", d.Ref().Short(), ranges.IPv4)
+		}
+	}
+}

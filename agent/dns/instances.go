@@ -1,0 +1,161 @@
+package dns
+
+import (
+	"maps"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	wire "github.com/miekg/dns"
+
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+// maxInstances bounds an answer, so that its SRV records fit one message on TCP.
+const maxInstances = 512
+
+// selector is [[_PORT.]_TRANSPORT.][GROUP.]SERVICE[.NAMESPACE]. A group, which is a subset or a
+// tag, needs the namespace: else a new namespace could take over the name.
+type selector struct {
+	service                catalog.Name
+	group, port, transport string
+}
+
+func parseSelector(labels []string) (sel selector, ok bool) {
+	if len(labels) > 2 && labels[0][0] == '_' && len(labels[0]) > 1 && labels[1][0] == '_' {
+		sel.port, labels = labels[0][1:], labels[1:]
+	}
+	if len(labels) > 1 && (labels[0] == "_tcp" || labels[0] == "_udp") {
+		sel.transport, labels = labels[0][1:], labels[1:]
+	}
+	if len(labels) == 3 {
+		sel.group, labels = labels[0], labels[1:]
+	}
+	if sel.service = (catalog.Name{Namespace: catalog.DefaultNamespace, Name: labels[0]}); len(labels) == 2 {
+		sel.service.Namespace = labels[1]
+	}
+	return sel, len(labels) <= 2 && (sel.port == "" || sel.transport != "")
+}
+
+// instances answers with the usable instances of a service.
+func (s *Server) instances(q question, sel selector) answer {
+	err := s.host.Use(catalog.Name{}, sel.service)
+	found := s.find(q, sel.service)
+	switch {
+	case found == nil && err != nil:
+		return answer{code: wire.RcodeServerFailure}.because(wire.ExtendedErrorCodeOther, err.Error())
+	case found == nil:
+		return unknown("this host has not used the service before, and no server has sent its instances")
+	case found.Denied != "": // not REFUSED, upon which a resolver takes the name to an outside server
+		return empty(healthTTL).because(wire.ExtendedErrorCodeProhibited, found.Denied)
+	}
+	port, ok := found.Specs.Service.Port(sel.port)
+	switch {
+	case !ok || sel.port != "" && !port.Protocol.SameTransport(catalog.Protocol(sel.transport)):
+		return absent(absentTTL)
+	case sel.transport != "" && (sel.port == "" || q.Qtype != wire.TypeSRV):
+		return empty(absentTTL)
+	}
+	virtual, _, _ := q.view.Directory().Addresses(sel.service)
+	targets := targetsOf(found, port.Name, sel.group, virtual)
+	if len(targets) == 0 {
+		return empty(healthTTL).because(wire.ExtendedErrorCodeOther, "no usable instance")
+	}
+	if q.Qtype == wire.TypeSRV {
+		return q.locations(targets)
+	}
+	addresses := make([]netip.Addr, len(targets))
+	for i, t := range targets {
+		addresses[i] = t.Addr()
+	}
+	return q.addresses(healthTTL, addresses...)
+}
+
+type target struct {
+	netip.AddrPort
+	weight uint16
+}
+
+// targetsOf returns, in random order, the instances of a group that a proxy would use. A
+// destination outside the mesh listens on no host of it, and so gets the virtual address.
+func targetsOf(found *plan.Found, port, group string, virtual netip.Addr) (all []target) {
+	settings, best := found.Specs.Policy.For(port), catalog.TierStale
+	_, subset := settings.Subsets[group]
+	for _, e := range found.Endpoints {
+		i := e.Instance
+		at := slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Name == port })
+		host, err := netip.ParseAddrPort(i.MeshAddress)
+		switch {
+		case at < 0 || err != nil || e.Tier() < best,
+			subset && !slices.Contains(settings.SubsetsOf(i.Meta), group),
+			!subset && group != "" && !slices.ContainsFunc(i.Tags, func(tag string) bool { return strings.EqualFold(tag, group) }):
+			continue
+		case e.Tier() > best:
+			all, best = all[:0], e.Tier()
+		}
+		address := host.Addr().Unmap()
+		if i.External != "" {
+			address = virtual
+		}
+		all = append(all, target{netip.AddrPortFrom(address, i.Ports[at].Port), uint16(max(i.Weight, 1))}) //nolint:gosec // at most catalog.MaxWeight
+	}
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	return all[:min(len(all), maxInstances)]
+}
+
+// locations answers with SRV records, and the addresses of their targets.
+func (q question) locations(targets []target) (a answer) {
+	ports := map[netip.Addr][]uint16{}
+	for _, t := range targets {
+		name, seen := literalName(t.Addr()), ports[t.Addr()]
+		if len(seen) == 0 {
+			a.extra = append(a.extra, addressRecord(name, stableTTL, t.Addr()))
+		}
+		if !slices.Contains(seen, t.Port()) {
+			ports[t.Addr()] = append(seen, t.Port())
+			a.records = append(a.records, &wire.SRV{Hdr: header(q.Name, wire.TypeSRV, healthTTL), Priority: 1, Weight: t.weight, Port: t.Port(), Target: name})
+		}
+	}
+	return a
+}
+
+// find returns what the host knows of a service, or nil. Until the topic for look-ups is there,
+// that of an upstream will do: the servers may be down.
+func (s *Server) find(q question, service catalog.Name) *plan.Found {
+	if found := s.decoded.get(q.view, view.Instances(service)); found != nil {
+		return found
+	}
+	for _, caller := range q.callers {
+		if found := s.decoded.get(q.view, view.Upstream(caller, service)); found != nil && found.Denied == "" {
+			return found
+		}
+	}
+	return nil
+}
+
+// decoded keeps each topic that was asked for until it changes.
+type decoded struct {
+	mu     sync.Mutex
+	of     *view.Snapshot
+	topics map[view.Topic]*plan.Found
+}
+
+func (d *decoded) get(s *view.Snapshot, topic view.Topic) *plan.Found {
+	if _, ok := s.Get(topic, "service"); !ok {
+		return nil
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.of != s {
+		maps.DeleteFunc(d.topics, func(t view.Topic, _ *plan.Found) bool { return !s.Shares(d.of, t) })
+		d.of = s
+	}
+	if d.topics[topic] == nil {
+		d.topics[topic] = new(plan.Lookup(s, topic))
+	}
+	return d.topics[topic]
+}

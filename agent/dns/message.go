@@ -1,0 +1,92 @@
+package dns
+
+import (
+	"encoding/binary"
+
+	wire "github.com/miekg/dns"
+)
+
+const (
+	headerSize = 12
+	// maxDatagram fits every path without fragments (DNS Flag Day 2020). It bounds queries on
+	// TCP, too.
+	maxDatagram = 1232
+)
+
+// answer is what the zone says to a question.
+type answer struct {
+	code                      int
+	records, authority, extra []wire.RR
+	// why is for people who ask with dig (RFC 8914).
+	why *wire.EDNS0_EDE
+	// pending says that the servers are about to send what is missing.
+	pending bool
+}
+
+func (a answer) because(code uint16, text string) answer {
+	a.why = &wire.EDNS0_EDE{InfoCode: code, ExtraText: text}
+	return a
+}
+
+// parse returns a query, and the code with which it is refused, or 0. The query is nil if the
+// packet gets no answer: to answer a response could start a loop.
+func parse(packet []byte) (query *wire.Msg, code int) {
+	if len(packet) < headerSize || packet[2]&0x80 != 0 {
+		return nil, 0
+	}
+	field := func(i int) uint16 { return binary.BigEndian.Uint16(packet[2*i:]) }
+	bare := &wire.Msg{MsgHdr: wire.MsgHdr{Id: field(0), Opcode: int(packet[2] >> 3 & 0xf)}}
+	if bare.Opcode != wire.OpcodeQuery {
+		return bare, wire.RcodeRefused
+	}
+	query = &wire.Msg{}
+	// The one authority record is that of IXFR, which is refused below.
+	if len(packet) > maxDatagram || field(2) != 1 || field(3) != 0 || field(4) > 1 || field(5) > 1 || !plainQuestion(packet[headerSize:]) ||
+		query.Unpack(packet) != nil || len(query.Question) != 1 || len(query.Ns) != int(field(4)) || len(query.Extra) != int(field(5)) {
+		return bare, wire.RcodeFormatError
+	}
+	switch q, opt := query.Question[0], query.IsEdns0(); {
+	case len(query.Extra) > 0 && (opt == nil || opt.Hdr.Name != "."):
+		return bare, wire.RcodeFormatError
+	case opt != nil && opt.Version() != 0:
+		return query, wire.RcodeBadVers
+	case q.Qclass != wire.ClassINET || q.Qtype >= wire.TypeTKEY && q.Qtype <= wire.TypeANY: // with IXFR and AXFR
+		return query, wire.RcodeRefused
+	default:
+		return query, 0
+	}
+}
+
+// plainQuestion reports whether a question is whole, and has no compression pointer: no name
+// comes before it to which one could point.
+func plainQuestion(b []byte) bool {
+	for len(b) > 0 && b[0] < 64 && int(b[0]) < len(b) {
+		if b[0] == 0 {
+			return len(b) >= 5
+		}
+		b = b[1+b[0]:]
+	}
+	return false
+}
+
+// pack returns the response, cut to what the client takes.
+func pack(query *wire.Msg, a answer, stream bool) ([]byte, error) {
+	m := new(wire.Msg).SetRcode(query, a.code)
+	m.Authoritative = a.code == wire.RcodeSuccess || a.code == wire.RcodeNameError
+	// Nothing is ever forwarded, but nslookup passes over final answers without this bit.
+	m.RecursionAvailable = m.Authoritative
+	m.Answer, m.Ns, m.Extra = a.records, a.authority, a.extra
+	size := wire.MinMsgSize
+	if asked := query.IsEdns0(); asked != nil {
+		size = min(int(asked.UDPSize()), maxDatagram)
+		if opt := m.SetEdns0(maxDatagram, asked.Do()).IsEdns0(); a.why != nil {
+			opt.Option = append(opt.Option, a.why)
+		}
+	}
+	if stream {
+		size = wire.MaxMsgSize
+	}
+	m.Truncate(size)
+	m.Truncated = len(m.Answer) < len(a.records) // not for additional records: RFC 2181, section 9
+	return m.Pack()
+}

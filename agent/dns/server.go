@@ -1,0 +1,236 @@
+// Package dns answers for the names of the mesh, from what the host holds. It refuses every
+// other name and never sends a query, so the host's other names don't depend on it.
+package dns
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	wire "github.com/miekg/dns"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// patience is how long a first query waits for the servers. Stub resolvers wait 5 s.
+	patience = 2 * time.Second
+	// maxWaiting bounds such queries, and maxStreams the TCP connections, at each address.
+	maxWaiting = 256
+	maxStreams = 128
+	// streamIdle is how long a TCP client has for its next query and the answer.
+	streamIdle = 10 * time.Second
+	// errorPause follows an error such as "too many open files".
+	errorPause = 20 * time.Millisecond
+	// receiveBuffer holds the queries that come while the agent doesn't run.
+	receiveBuffer = 1 << 20
+)
+
+// View is what the servers sent; *view.View is one.
+type View interface {
+	Snapshot() *view.Snapshot
+	Changed() <-chan struct{}
+	Connection() (*view.Connection, <-chan struct{})
+}
+
+// Host is what a Server needs of its agent.
+type Host struct {
+	View View
+	// Use subscribes to a destination, for a caller or for none. It must not block.
+	Use func(caller, destination catalog.Name) error
+}
+
+// Server answers at any number of sockets. It is safe for concurrent use.
+type Server struct {
+	host    Host
+	decoded decoded
+	answers *prometheus.CounterVec
+}
+
+// New returns a Server without sockets.
+func New(host Host) *Server {
+	return &Server{
+		host: host, decoded: decoded{topics: map[view.Topic]*plan.Found{}},
+		answers: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "mesh_agent_dns_answers_total", Help: "DNS answers by their response code.",
+		}, []string{"code"}),
+	}
+}
+
+// Metrics returns the server's metrics.
+func (s *Server) Metrics() prometheus.Collector { return s.answers }
+
+// Sockets are those of one address.
+type Sockets struct {
+	UDP *net.UDPConn
+	TCP net.Listener
+}
+
+// Listen opens an address in the network of the calling thread.
+func Listen(ctx context.Context, address string) (Sockets, error) {
+	var lc net.ListenConfig
+	tcp, err := lc.Listen(ctx, "tcp", address)
+	if err != nil {
+		return Sockets{}, err
+	}
+	at, _ := tcp.Addr().(*net.TCPAddr)
+	udp, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at.AddrPort()))
+	if err != nil {
+		return Sockets{}, errors.Join(err, tcp.Close())
+	}
+	_ = udp.SetReadBuffer(receiveBuffer) // the default will do
+	return Sockets{UDP: udp, TCP: tcp}, nil
+}
+
+// Serve answers until ctx ends, and closes the sockets. callers returns the services in their
+// network.
+func (s *Server) Serve(ctx context.Context, at Sockets, callers func() []catalog.Name) {
+	d := &door{Server: s, callers: callers}
+	d.tasks.Go(func() { d.serveDatagrams(ctx, at.UDP) })
+	d.tasks.Go(func() { d.accept(ctx, at.TCP) })
+	<-ctx.Done()
+	_, _ = at.UDP.Close(), at.TCP.Close()
+	d.tasks.Wait()
+}
+
+// door is a Server at one address.
+type door struct {
+	*Server
+	callers func() []catalog.Name
+	tasks   sync.WaitGroup
+}
+
+// answer takes what parse returned, and doesn't wait.
+func (d *door) answer(query *wire.Msg, refused int) answer {
+	if refused != 0 {
+		return answer{code: refused}
+	}
+	return d.resolve(question{Question: query.Question[0], view: d.host.View.Snapshot(), callers: d.callers()})
+}
+
+// await returns the answer to a pending query. Without a server it returns at once.
+func (d *door) await(ctx context.Context, query *wire.Msg) answer {
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	for {
+		changed := d.host.View.Changed()
+		connection, lost := d.host.View.Connection()
+		if a := d.answer(query, 0); !a.pending || connection == nil || ctx.Err() != nil {
+			return a
+		}
+		select {
+		case <-changed:
+		case <-lost:
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (d *door) respond(query *wire.Msg, a answer, stream bool) []byte {
+	packet, err := pack(query, a, stream)
+	if err != nil {
+		a = answer{code: wire.RcodeFormatError}
+		packet, _ = pack(&wire.Msg{MsgHdr: query.MsgHdr}, a, stream) // a header alone can't fail
+	}
+	code := wire.RcodeToString[a.code]
+	if a.code == wire.RcodeBadVers {
+		code = "BADVERS" // its number is that of BADSIG, too
+	}
+	d.answers.WithLabelValues(code).Inc()
+	return packet
+}
+
+func (d *door) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
+	buffer, waiting := make([]byte, maxDatagram+1), make(chan struct{}, maxWaiting)
+	for ctx.Err() == nil {
+		n, from, err := conn.ReadFromUDPAddrPort(buffer)
+		if err != nil {
+			pause(ctx)
+			continue
+		}
+		query, refused := parse(buffer[:n])
+		if query == nil {
+			continue
+		}
+		send := func(a answer) { _, _ = conn.WriteToUDPAddrPort(d.respond(query, a, false), from) } // the client asks again
+		if a := d.answer(query, refused); !a.pending || !d.start(waiting, func() { send(d.await(ctx, query)) }) {
+			send(a)
+		}
+	}
+}
+
+// start runs f beside the caller, and reports false if all turns are taken.
+func (d *door) start(turns chan struct{}, f func()) bool {
+	select {
+	case turns <- struct{}{}:
+		d.tasks.Go(func() {
+			defer func() { <-turns }()
+			f()
+		})
+		return true
+	default:
+		return false
+	}
+}
+
+func (d *door) accept(ctx context.Context, listener net.Listener) {
+	streams := make(chan struct{}, maxStreams)
+	for ctx.Err() == nil {
+		if conn, err := listener.Accept(); err != nil {
+			pause(ctx)
+		} else if !d.start(streams, func() { d.serveStream(ctx, conn) }) {
+			_ = conn.Close()
+		}
+	}
+}
+
+// serveStream answers the queries of a connection in their order.
+func (d *door) serveStream(ctx context.Context, conn net.Conn) {
+	defer conn.Close() //nolint:errcheck // nothing to do about it
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	buffer := make([]byte, maxDatagram+1)
+	for conn.SetDeadline(time.Now().Add(streamIdle)) == nil {
+		query, refused := parse(readMessage(conn, buffer))
+		if query == nil {
+			return
+		}
+		a := d.answer(query, refused)
+		if a.pending {
+			a = d.await(ctx, query)
+		}
+		packet := d.respond(query, a, true)
+		if _, err := conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(packet))), packet...)); err != nil { //nolint:gosec // pack cuts it
+			return
+		}
+	}
+}
+
+// readMessage returns as much of the next message as fits the buffer, and nil at the end.
+func readMessage(r io.Reader, buffer []byte) []byte {
+	if _, err := io.ReadFull(r, buffer[:2]); err != nil {
+		return nil
+	}
+	size := int(binary.BigEndian.Uint16(buffer))
+	n, err := io.ReadFull(r, buffer[:min(size, len(buffer))])
+	if err == nil {
+		_, err = io.CopyN(io.Discard, r, int64(size-n))
+	}
+	if err != nil {
+		return nil
+	}
+	return buffer[:n]
+}
+
+func pause(ctx context.Context) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(errorPause):
+	}
+}

@@ -1,0 +1,175 @@
+package dns
+
+import (
+	"encoding/hex"
+	"net/netip"
+	"slices"
+	"strings"
+
+	wire "github.com/miekg/dns"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+const apex = "mesh."
+
+// How many seconds answers may be cached.
+const (
+	stableTTL = 60
+	// healthTTL is of all that follows health and intentions. With 0, some resolvers ask twice.
+	healthTTL = 1
+	// absentTTL is how long a new service may stay unknown to one who asked too early.
+	absentTTL = 5
+)
+
+// question is one question, with all that its answer depends on.
+type question struct {
+	wire.Question
+	view *view.Snapshot
+	// callers are the services in the network of the one who asks.
+	callers []catalog.Name
+}
+
+func (s *Server) resolve(q question) answer {
+	labels := wire.SplitDomainName(strings.ToLower(q.Name))
+	if address, ok := reversed(labels); ok {
+		return q.pointer(address)
+	}
+	n := len(labels)
+	switch {
+	case n == 0 || labels[n-1]+"." != apex:
+		return outside()
+	case n == 1 && q.Qtype == wire.TypeSOA:
+		return answer{records: soa(q.Name, absentTTL)}
+	case n == 1:
+		return empty(absentTTL)
+	}
+	kind, labels := labels[n-2], labels[:n-2]
+	_, known := q.view.Directory().Ranges()
+	switch {
+	case kind != "service" && kind != "virtual" && kind != "addr":
+		return absent(absentTTL)
+	case len(labels) == 0:
+		return empty(absentTTL)
+	case kind == "addr":
+		return q.literal(labels)
+	case !known:
+		return unknown("no server has sent the names of the services yet; older servers have none")
+	default:
+		return s.named(q, kind == "virtual", labels)
+	}
+}
+
+// named answers for [SELECTORS.]SERVICE[.NAMESPACE] below service.mesh or virtual.mesh.
+func (s *Server) named(q question, virtual bool, labels []string) answer {
+	sel, ok := parseSelector(labels)
+	if !ok || virtual && sel != (selector{service: sel.service}) {
+		return absent(absentTTL)
+	}
+	v4, v6, ok := q.view.Directory().Addresses(sel.service)
+	switch {
+	case !ok && len(labels) == 1 && q.view.Directory().HasNamespace(labels[0]):
+		return empty(absentTTL) // NXDOMAIN would deny the names below it, too: RFC 8020
+	case !ok:
+		return absent(absentTTL)
+	case !virtual:
+		return s.instances(q, sel)
+	}
+	if len(q.callers) == 1 {
+		_ = s.host.Use(q.callers[0], sel.service) // only a head start: the connection asks again
+	}
+	return q.addresses(stableTTL, v4, v6)
+}
+
+// literal answers for the target of an SRV record, which spells its address.
+func (q question) literal(labels []string) answer {
+	raw, err := hex.DecodeString(labels[0])
+	address, ok := netip.AddrFromSlice(raw)
+	if err != nil || !ok || len(labels) > 1 {
+		return absent(absentTTL)
+	}
+	return q.addresses(stableTTL, address.Unmap())
+}
+
+func literalName(a netip.Addr) string { return hex.EncodeToString(a.AsSlice()) + ".addr." + apex }
+
+// addresses answers with those of the family that was asked for.
+func (q question) addresses(ttl uint32, all ...netip.Addr) (a answer) {
+	for i, address := range all {
+		if (q.Qtype == wire.TypeA && address.Is4() || q.Qtype == wire.TypeAAAA && address.Is6()) && !slices.Contains(all[:i], address) {
+			a.records = append(a.records, addressRecord(q.Name, ttl, address))
+		}
+	}
+	if len(a.records) == 0 {
+		return empty(ttl)
+	}
+	return a
+}
+
+// pointer answers for the reverse name of an address.
+func (q question) pointer(address netip.Addr) answer {
+	if ranges, _ := q.view.Directory().Ranges(); !ranges.Contains(address) {
+		return outside()
+	}
+	_, zone, _ := strings.Cut(q.Name, ".")
+	switch name, ok := q.view.Directory().Service(address); {
+	case !ok:
+		return answer{code: wire.RcodeNameError, authority: soa(zone, absentTTL)}
+	case q.Qtype != wire.TypePTR:
+		return answer{authority: soa(zone, absentTTL)}
+	default:
+		target := name.Name + "." + name.Namespace + ".virtual." + apex
+		return answer{records: []wire.RR{&wire.PTR{Hdr: header(q.Name, wire.TypePTR, stableTTL), Ptr: target}}}
+	}
+}
+
+// reversed returns the address that a name below in-addr.arpa or ip6.arpa stands for.
+func reversed(labels []string) (netip.Addr, bool) {
+	n := len(labels)
+	if n < 2 || labels[n-1] != "arpa" {
+		return netip.Addr{}, false
+	}
+	parts := slices.Clone(labels[:n-2])
+	slices.Reverse(parts)
+	if labels[n-2] == "in-addr" {
+		address, _ := netip.ParseAddr(strings.Join(parts, "."))
+		return address, address.Is4()
+	}
+	raw, err := hex.DecodeString(strings.Join(parts, ""))
+	address, ok := netip.AddrFromSlice(raw)
+	return address, ok && err == nil && labels[n-2] == "ip6" && len(parts) == 32
+}
+
+func header(name string, kind uint16, ttl uint32) wire.RR_Header {
+	return wire.RR_Header{Name: name, Rrtype: kind, Class: wire.ClassINET, Ttl: ttl}
+}
+
+func addressRecord(name string, ttl uint32, a netip.Addr) wire.RR {
+	if a.Is4() {
+		return &wire.A{Hdr: header(name, wire.TypeA, ttl), A: a.AsSlice()}
+	}
+	return &wire.AAAA{Hdr: header(name, wire.TypeAAAA, ttl), AAAA: a.AsSlice()}
+}
+
+// soa tells resolvers how long a negative answer holds (RFC 2308). The zone is never transferred,
+// so its other times mean nothing.
+func soa(zone string, ttl uint32) []wire.RR {
+	return []wire.RR{&wire.SOA{
+		Hdr: header(zone, wire.TypeSOA, ttl), Ns: "localhost.", Mbox: "nobody.invalid.", Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400, Minttl: ttl,
+	}}
+}
+
+// empty says that the name exists, but has no such records.
+func empty(ttl uint32) answer { return answer{authority: soa(apex, ttl)} }
+
+func absent(ttl uint32) answer { return answer{code: wire.RcodeNameError, authority: soa(apex, ttl)} }
+
+func outside() answer {
+	return answer{code: wire.RcodeRefused}.because(wire.ExtendedErrorCodeNotAuthoritative, "only names below mesh")
+}
+
+// unknown is never NXDOMAIN, upon which clients drop the addresses that they have.
+func unknown(why string) answer {
+	return answer{code: wire.RcodeServerFailure, pending: true}.because(wire.ExtendedErrorCodeNotReady, why)
+}

@@ -1,0 +1,25 @@
+package plan
+
+import (
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
+// Found is what a topic says of its service.
+type Found struct {
+	Specs     traffic.Specs
+	Endpoints []catalog.Endpoint
+	// Denied, if not empty, is why the servers show no instances.
+	Denied string
+}
+
+// Lookup reads a topic with instances as Build does, so that DNS and proxy agree.
+func Lookup(s *view.Snapshot, topic view.Topic) Found {
+	b, r := &builder{in: Inputs{View: s}, read: map[records]traffic.Specs{}}, records{view: s, topic: topic}
+	found := Found{Specs: b.specs(r), Endpoints: b.instances(topic.Name, r)}
+	if data, ok := r.get("denied"); ok {
+		found.Denied = reason(data)
+	}
+	return found
+}
