@@ -116,7 +116,7 @@ func (s *sockets) listen(ctx context.Context, l proxy.Listener) (*os.File, error
 // taken port, because that takes long.
 func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 	st := ListenerStatus{Name: l.Name, Address: l.Address, Since: time.Now(), Waiting: err.Error()}
-	if address, perr := parseListen(l.Address); perr == nil && l.Network == "" && errors.Is(err, syscall.EADDRINUSE) {
+	if address, perr := parseListen(l.Address); perr == nil && !l.Kind.Datagrams() && l.Network == "" && errors.Is(err, syscall.EADDRINUSE) {
 		st.inUse = len(proxies) == 0 || procnet.HolderOf(address, proxies).PID == 0
 		if st.Held = !st.inUse; st.Held {
 			st.Waiting = ""

@@ -45,6 +45,7 @@ func (h *host) updateServices(ctx context.Context) {
 // updateChecks runs the checks of the definitions in force and watches their ports.
 func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 	checks, ports := map[string][]catalog.Check{}, map[string][]netip.AddrPort{}
+	var udp []string
 	networks := map[string]netns.Namespace{}
 	for _, s := range services.Services {
 		if s.Egress {
@@ -56,13 +57,20 @@ func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 		if err != nil {
 			continue // outside the mesh: it listens elsewhere
 		}
+		// One port shows that the application lives, so UDP is looked at only if it has no other.
+		onlyUDP := !slices.ContainsFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Protocol != catalog.ProtocolUDP })
+		if onlyUDP {
+			udp = append(udp, key)
+		}
 		for _, p := range d.Ports {
-			ports[key] = append(ports[key], netip.AddrPortFrom(address, p.Port))
+			if onlyUDP || p.Protocol != catalog.ProtocolUDP {
+				ports[key] = append(ports[key], netip.AddrPortFrom(address, p.Port))
+			}
 		}
 	}
 	h.checks.Place(networks)
 	h.checks.Set(checks)
-	h.checks.Watch(ctx, ports)
+	h.checks.Watch(ctx, ports, udp...)
 }
 
 // updateLeaves asks for the certificates of the node and of the definitions in force.

@@ -58,7 +58,7 @@ func (v *validator) listeners() {
 			}
 		case ListenGateway:
 			v.gatewayListener(at, l)
-		case ListenForward, ListenCaptured:
+		case ListenForward, ListenCaptured, ListenCapturedDatagram:
 			v.destinations(at, l)
 		case ListenUpstream, ListenGuarded, ListenDatagram:
 			v.service(at+".source", l.Source, v.c.TrustDomain)

@@ -33,10 +33,16 @@ const (
 	connectTimeout  = 250 * time.Millisecond
 )
 
+// table names a list of sockets that the kernel has.
+type table struct {
+	network netns.Namespace
+	udp     bool
+}
+
 // ports are those of one instance. Group.mu guards them.
 type ports struct {
 	addresses []netip.AddrPort
-	network   netns.Namespace
+	table
 	// The outputs that state can have: the application listens, takes connections
 	// although the kernel doesn't list it, has ended, or was never seen.
 	listens, answers, ended, never string
@@ -60,9 +66,10 @@ func (p *ports) set(health catalog.Health, output string) {
 
 // Watch replaces the ports of all instances. An instance whose ports are the same
 // keeps its state. Watch looks at new ports before it returns, for a quarter of a
-// second at most, so that a running application is never reported as critical.
-func (g *Group) Watch(ctx context.Context, instances map[string][]netip.AddrPort) {
-	if !g.setPorts(instances) {
+// second at most, so that a running application is never reported as critical. udp names
+// the instances whose ports are UDP.
+func (g *Group) Watch(ctx context.Context, instances map[string][]netip.AddrPort, udp ...string) {
+	if !g.setPorts(instances, udp) {
 		return
 	}
 	_ = g.scan(ctx, true) // watchPorts logs the error
@@ -71,7 +78,7 @@ func (g *Group) Watch(ctx context.Context, instances map[string][]netip.AddrPort
 }
 
 // setPorts reports whether there are new ports, or critical ones are gone.
-func (g *Group) setPorts(instances map[string][]netip.AddrPort) (changed bool) {
+func (g *Group) setPorts(instances map[string][]netip.AddrPort, udp []string) (changed bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	keep := make(map[string]*ports, len(instances))
@@ -79,11 +86,12 @@ func (g *Group) setPorts(instances map[string][]netip.AddrPort) (changed bool) {
 		if len(addresses) == 0 {
 			continue
 		}
-		if old := g.ports[instance]; old != nil && slices.Equal(old.addresses, addresses) {
+		if old := g.ports[instance]; old != nil && slices.Equal(old.addresses, addresses) && old.udp == slices.Contains(udp, instance) {
 			keep[instance] = old
 			continue
 		}
 		keep[instance] = g.newPorts(instance, addresses)
+		keep[instance].udp = slices.Contains(udp, instance)
 		changed = true
 	}
 	for instance, old := range g.ports {
@@ -102,7 +110,7 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort) *ports {
 	}
 	text := strings.Join(texts, ", ")
 	p := &ports{
-		addresses: slices.Clone(addresses), network: g.networks[instance], listens: "listens at " + text, answers: "takes connections at " + text,
+		addresses: slices.Clone(addresses), table: table{network: g.networks[instance]}, listens: "listens at " + text, answers: "takes connections at " + text,
 		ended: "nobody listens at " + text + " any more", never: "nobody has listened at " + text + " yet",
 	}
 	p.state = State{Name: listenName, Kind: KindListen, Health: catalog.HealthCritical, Since: time.Now(), Reason: p.never, Output: p.never}
@@ -153,24 +161,28 @@ func (g *Group) watchPorts(ctx context.Context) {
 // no translated ports, and looks at containers that listen already: their platform tells
 // of their end, and a host may have hundreds.
 func (g *Group) scan(ctx context.Context, thorough bool) (failed error) {
-	networks := map[netns.Namespace]bool{}
+	tables := map[table]bool{}
 	g.mu.Lock()
 	for _, p := range g.ports {
 		if thorough || p.network.Name() == "" || p.state.Health != catalog.HealthPassing {
-			networks[p.network] = true
+			tables[p.table] = true
 		}
 	}
 	g.mu.Unlock()
-	for network := range networks {
+	for t := range tables {
+		list := g.sockets
+		if t.udp {
+			list = procnet.ScanUDP
+		}
 		// The kernel builds the list in steps, and may leave out a socket when another one is
 		// closed meanwhile. So an application has ended only if a second list says the same.
 		for _, confirmed := range []bool{false, true} {
-			sockets, err := netns.In(network, g.sockets)
+			sockets, err := netns.In(t.network, list)
 			if err != nil && !errors.Is(err, netns.ErrGone) {
 				failed = cmp.Or(failed, err)
 				break
 			}
-			if !g.compare(network, sockets, confirmed) {
+			if !g.compare(t, sockets, confirmed) {
 				break
 			}
 		}
@@ -184,11 +196,11 @@ func (g *Group) scan(ctx context.Context, thorough bool) (failed error) {
 // compare updates the state of the ports in a network from its list of listening sockets. It reports
 // whether an application is missing that listened before; only with confirmed is that
 // its end.
-func (g *Group) compare(network netns.Namespace, sockets []procnet.Socket, confirmed bool) (missing bool) {
+func (g *Group) compare(t table, sockets []procnet.Socket, confirmed bool) (missing bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for instance, p := range g.ports {
-		if p.network != network {
+		if p.table != t {
 			continue
 		}
 		listens := slices.ContainsFunc(p.addresses, func(a netip.AddrPort) bool {
@@ -226,7 +238,7 @@ func (g *Group) connectUnseen(ctx context.Context) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, p := range g.ports {
-		if p.seen() || p.network.Name() != "" {
+		if p.seen() || p.udp || p.network.Name() != "" {
 			continue
 		}
 		for _, address := range p.addresses {

@@ -67,6 +67,9 @@ func ListenerName(source catalog.Name, u catalog.Upstream, network string) strin
 	if u.LocalAddress == catalog.DefaultAddress {
 		at = strconv.Itoa(int(u.LocalPort))
 	}
+	if u.Protocol == catalog.ProtocolUDP {
+		at += "/udp"
+	}
 	if network != "" {
 		at += "@" + network
 	}
@@ -88,6 +91,9 @@ func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 		Address: listenAddress(u), SocketMode: u.LocalSocketMode, Source: b.identity(source), Network: place.Network,
 	}
 	where := listener.Address + "@" + place.Network
+	if u.Protocol == catalog.ProtocolUDP {
+		where += "/udp"
+	}
 	if other, taken := b.bound[where]; !taken {
 		b.bound[where] = listener.Name
 		listener.Cluster = b.cluster(source, destination, u)
@@ -105,7 +111,11 @@ func (b *builder) upstream(d catalog.Definition, u catalog.Upstream) {
 	if place.Problem != "" {
 		b.problem(listener.Name, "%s", place.Problem)
 	}
-	b.listeners[listener.Name] = listener
+	if b.transport(&listener, u) {
+		b.listeners[listener.Name] = listener
+	} else {
+		delete(b.listeners, listener.Name)
+	}
 }
 
 func join(host string, port uint16) string {

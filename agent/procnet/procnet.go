@@ -28,17 +28,20 @@ type Socket struct {
 }
 
 // scanTables returns the listening sockets of /proc/net/tcp and tcp6.
-func scanTables() ([]Socket, error) {
+func scanTables() ([]Socket, error) { return readTables("/proc/net/tcp", tcpListen) }
+
+// readTables returns the sockets of both families that are in a state.
+func readTables(table, state string) ([]Socket, error) {
 	var all []Socket
-	for _, file := range []string{"/proc/net/tcp", "/proc/net/tcp6"} {
-		f, err := os.Open(file) //nolint:gosec // one of two fixed paths
-		if errors.Is(err, fs.ErrNotExist) && file == "/proc/net/tcp6" {
+	for _, file := range []string{table, table + "6"} {
+		f, err := os.Open(file) //nolint:gosec // a fixed path
+		if errors.Is(err, fs.ErrNotExist) && file != table {
 			continue // a host without IPv6
 		}
 		if err != nil {
 			return nil, err
 		}
-		found, err := Parse(f)
+		found, err := parseTable(f, state)
 		_ = f.Close()
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", file, err)
@@ -62,12 +65,14 @@ func (s Socket) Covers(address netip.AddrPort) bool {
 // Parse reads the table format of proc(5): fields 1, 3 and 9 are the local
 // address in hexadecimal, the state and the inode. Lines that don't fit are
 // left out.
-func Parse(r io.Reader) ([]Socket, error) {
+func Parse(r io.Reader) ([]Socket, error) { return parseTable(r, tcpListen) }
+
+func parseTable(r io.Reader, state string) ([]Socket, error) {
 	var all []Socket
 	lines := bufio.NewScanner(r)
 	for lines.Scan() {
 		fields := strings.Fields(lines.Text())
-		if len(fields) < 10 || fields[3] != tcpListen {
+		if len(fields) < 10 || fields[3] != state {
 			continue
 		}
 		address, err := parseAddress(fields[1])

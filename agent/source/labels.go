@@ -136,7 +136,8 @@ func (r *reader) read(value string) {
 	case group == "upstream" && name != "":
 		service, port, _ := strings.Cut(name, ".")
 		r.labels[fmt.Sprintf("upstreams[%d]", len(d.Upstreams))] = r.key
-		d.Upstreams = append(d.Upstreams, catalog.Upstream{Service: service, Port: port, LocalPort: r.port(value)})
+		number, protocol, _ := strings.Cut(value, "/")
+		d.Upstreams = append(d.Upstreams, catalog.Upstream{Service: service, Port: port, Protocol: catalog.Protocol(protocol), LocalPort: r.port(number)})
 	case strings.HasPrefix(group, "upstream"):
 		r.fail("no such label: write one for each upstream, such as %supstream.api=9191", Prefix)
 	default:

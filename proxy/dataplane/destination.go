@@ -66,7 +66,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot) error {
 				return err
 			}
 		}
-		if !l.Kind.Upstream() {
+		if !l.Kind.Upstream() && l.Kind != proxy.ListenDatagram {
 			continue
 		}
 		route, err := c.route(l.Source, c.clusters[l.Cluster])

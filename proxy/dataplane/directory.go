@@ -89,7 +89,7 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 		if err != nil {
 			return fmt.Errorf("cluster %s: %w", to.Cluster, err)
 		}
-		if l.Guarded() {
+		if l.Guarded() && !l.Kind.Datagrams() {
 			c.plane.guard(route, l.Workloads)
 		}
 		key := l.Name + " " + to.Cluster

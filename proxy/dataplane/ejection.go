@@ -45,7 +45,7 @@ func (p *Plane) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tl
 		}
 		return nil, err
 	}
-	p.changed(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP || alpn == alpnReceipt))
+	p.changed(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP || alpn == alpnReceipt || alpn == alpnUDP))
 	return conn, nil
 }
 

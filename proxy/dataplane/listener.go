@@ -121,7 +121,7 @@ func (p *Plane) listen(ctx context.Context, wanted []proxy.Listener, sockets map
 }
 
 func newListener(want proxy.Listener, file *os.File, cookie uint64) (*listener, error) {
-	ln, err := net.FileListener(file)
+	ln, err := fileListener(want.Kind, file)
 	if err != nil {
 		return nil, fmt.Errorf("listen on %s: %w", want.Address, err)
 	}
@@ -140,6 +140,10 @@ func (p *Plane) closeListeners() {
 }
 
 func (p *Plane) accept(ctx context.Context, l *listener) {
+	if udp, ok := l.ln.(datagramSocket); ok {
+		p.receive(ctx, l, udp.Socket)
+		return
+	}
 	overload := p.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
 	for {
 		nc, err := l.ln.Accept()

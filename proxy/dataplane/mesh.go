@@ -70,6 +70,10 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 		p.serveEgress(ctx, c, in, conn, cs.NegotiatedProtocol)
 		return
 	}
+	if in.Protocol == catalog.ProtocolUDP {
+		p.serveDatagrams(ctx, c, conn, in.app)
+		return
+	}
 	var greeting []byte
 	if in.ProxyProtocol {
 		greeting = proxyproto.Append(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))

@@ -44,7 +44,7 @@ func (n *networks) update(inbounds []proxy.Inbound, sockets map[string]*os.File)
 	for _, in := range inbounds {
 		names := seedNames(in)
 		switch {
-		case in.Network == "" || n.all[names] != nil:
+		case names[1] == "" || n.all[names] != nil:
 		case before[names] != nil:
 			n.all[names] = before[names]
 			delete(before, names)

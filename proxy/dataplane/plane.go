@@ -76,6 +76,7 @@ type Plane struct {
 	requests    sync.Pool
 	tokens      jwt.Cache
 	parents     parents
+	datagrams   datagrams
 	mirrors     set[*request]
 	http2       http2.Counters
 
@@ -115,6 +116,7 @@ func New(cfg Config) *Plane {
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
+	p.datagrams.Datagrams = metrics.NewDatagrams(cfg.Registerer)
 	p.outbox = newOutbox(cfg)
 	p.ingress = newIngressShared(cfg, p.limits)
 	p.rateLimits = newRateLimits(cfg.Registerer, p.metrics)
@@ -126,7 +128,7 @@ func New(cfg Config) *Plane {
 		Bundle: p.bundle,
 		// The intentions decide who may call what, after the connection is in the table.
 		Accept: ca.AcceptAny,
-		ALPN:   []string{alpnHTTP2, alpnHTTP1, alpnReceipt, alpnTCP}, // in the order of our preference
+		ALPN:   []string{alpnHTTP2, alpnHTTP1, alpnReceipt, alpnTCP, alpnUDP}, // in the order of our preference
 	})
 	// Short records at first would cost a system call for each 1,208 bytes.
 	p.serverTLS.DynamicRecordSizingDisabled = true

@@ -43,7 +43,7 @@ func awaitReceipt(ctx context.Context, conn net.Conn) error {
 
 // turnAway ends a connection from the mesh that carried nothing.
 func turnAway(conn net.Conn, alpn string, reason Reason) {
-	if alpn != alpnReceipt {
+	if alpn != alpnReceipt && alpn != alpnUDP {
 		reset(conn)
 		return
 	}

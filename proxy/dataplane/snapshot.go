@@ -83,6 +83,8 @@ func (in *inboundRoute) http(alpn string) (v httpVersion, ok bool) {
 		v = v2
 	}
 	switch in.Protocol.OrAuto() {
+	case catalog.ProtocolUDP:
+		return 0, alpn == alpnUDP
 	case catalog.ProtocolHTTP:
 		return v, v != 0
 	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:

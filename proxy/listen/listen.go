@@ -26,6 +26,9 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 	if l.Kind == proxy.ListenSeed {
 		return seed(l.Address)
 	}
+	if l.Kind.Datagrams() {
+		return openDatagrams(ctx, l)
+	}
 	path, ok := l.UnixPath()
 	if !ok {
 		return open(ctx, net.ListenConfig{}, "tcp", l.Address)
@@ -154,8 +157,8 @@ func BoundTo(f *os.File, address string) bool {
 // boundTo returns the path or the address of a listening socket. Both are zero if f is anything else.
 func boundTo(f *os.File) (path string, at netip.AddrPort) {
 	_ = Control(f, func(fd int) error { // a closed file is bound to nothing
-		if on, err := unix.GetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_ACCEPTCONN); err != nil || on == 0 {
-			return err
+		if !receives(fd) {
+			return nil
 		}
 		sa, err := unix.Getsockname(fd)
 		switch sa := sa.(type) {

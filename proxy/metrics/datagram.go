@@ -1,0 +1,23 @@
+package metrics
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// Datagrams are the metrics of UDP. Its links and bytes count as TCP sessions do.
+type Datagrams struct {
+	Carried, Dropped *prometheus.CounterVec
+}
+
+// NewDatagrams registers them.
+func NewDatagrams(r prometheus.Registerer) Datagrams {
+	return Datagrams{
+		Carried: promauto.With(r).NewCounterVec(prometheus.CounterOpts{
+			Name: "mesh_udp_datagrams_total", Help: "Datagrams on the links between proxies, by whether the caller or the service sent them.",
+		}, []string{"direction", "sender"}),
+		Dropped: promauto.With(r).NewCounterVec(prometheus.CounterOpts{
+			Name: "mesh_udp_dropped_total", Help: "Datagrams that were dropped, by reason.",
+		}, []string{"direction", "reason"}),
+	}
+}
