@@ -22,7 +22,8 @@ func newShipyard(t *testing.T, start func(*host) *engine) shipyard {
 	s.join(`containers {
   engines     = [{ host = "tcp://127.0.0.1:2375" }]
   registrator = true
-}`)
+}
+dns {}`)
 	says(t, "passing", f.server.output("meshctl instances db"))
 	return s
 }
@@ -44,7 +45,7 @@ func (s shipyard) clear() {
 func TestContainers(t *testing.T) {
 	t.Parallel()
 	s := newShipyard(t, docker)
-	for _, step := range []func(){s.lifeCycle, s.withoutAgent, s.firstCall, s.sharedNetwork, s.hostNetwork, s.mistakes, s.compose} {
+	for _, step := range []func(){s.lifeCycle, s.withoutAgent, s.firstCall, s.sharedNetwork, s.hostNetwork, s.mistakes, s.namesAndDatagrams, s.compose} {
 		step()
 		s.clear()
 	}

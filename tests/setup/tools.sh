@@ -124,12 +124,34 @@ keep_off() {
 
 # install_others installs what Debian has no package of.
 install_others() {
+	if [[ " $* " == *' test '* ]]; then
+		fetch_resolvers
+	fi
 	if [[ " $* " == *' bench '* ]]; then
 		install_envoy
 	fi
 	if [[ " $* " == *' fleet '* ]]; then
 		install_tofu
 	fi
+}
+
+# fetch_resolvers puts Debian's packages of three resolvers into bin/tools. A test unpacks them in
+# a machine of its own: installed here, they would take over /etc/resolv.conf.
+fetch_resolvers() {
+	local to
+	to=$(cd "$(dirname "$0")/../.." && pwd)/bin/tools/resolvers
+	if [[ -d $to || $(id -u) != 0 ]] || ! command -v apt-get >/dev/null; then
+		return 0
+	fi
+	mkdir -p "$to.part"
+	(
+		cd "$to.part"
+		apt-get -q -o Acquire::Retries=3 update
+		# With the libraries that they need, as far as those are missing or older here.
+		apt-get --simulate --reinstall --no-install-recommends install systemd-resolved dnsmasq-base unbound |
+			sed -n 's/^Inst \([^ ]*\).*/\1/p' | xargs apt-get -q -o Acquire::Retries=3 -o APT::Sandbox::User=root download
+	) </dev/null >&2
+	mv "$to.part" "$to"
 }
 
 # install_envoy puts Envoy into bin/tools. Debian has no package of it; its makers

@@ -11,5 +11,5 @@ if nft list table inet meshd >/dev/null 2>&1; then # nothing would reach a prote
 	meshctl capture off || true
 fi
 if [ -d /run/systemd/system ]; then
-	systemctl --quiet disable --now meshd-agent.service mesh-proxy.service meshd-server.service || true
+	systemctl --quiet disable --now meshd-agent.service mesh-proxy.service meshd-server.service meshd-resolved.service || true
 fi

@@ -3,6 +3,9 @@
 //
 //	app serve [FLAGS]     answers HTTP, gRPC and TCP on three ports in a row with its name
 //	app call KIND PORT    prints what a local port answers
+//	app lookup NAME       prints the addresses of a name
+//	app echo PORT         sends datagrams back
+//	app send PORT         prints the answers to two flows of UDP
 package main
 
 import (
@@ -38,6 +41,10 @@ func main() {
 	if len(os.Args) == 4 && os.Args[1] == "call" {
 		port, _ := strconv.Atoi(os.Args[3])
 		_, _ = io.WriteString(os.Stdout, call(context.Background(), os.Args[2], port))
+		return
+	}
+	if len(os.Args) == 3 && os.Args[1] != "serve" {
+		_, _ = io.WriteString(os.Stdout, overUDP(os.Args[1], os.Args[2]))
 		return
 	}
 	var a app

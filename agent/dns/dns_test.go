@@ -1,0 +1,348 @@
+package dns_test
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"net"
+	"os"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	wire "github.com/miekg/dns"
+
+	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/dns"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+type topics = map[view.Topic]map[string][]byte
+
+// host is a stand-in for the agent.
+type host struct {
+	snapshot atomic.Pointer[view.Snapshot]
+	changed  changes.Signal
+	online   atomic.Pointer[view.Connection]
+	used     chan catalog.Name
+	address  string
+}
+
+func (h *host) Snapshot() *view.Snapshot                        { return h.snapshot.Load() }
+func (h *host) Changed() <-chan struct{}                        { return h.changed.Next() }
+func (h *host) Connection() (*view.Connection, <-chan struct{}) { return h.online.Load(), nil }
+
+func (h *host) set(all topics) {
+	h.snapshot.Store(view.NewSnapshot(catalog.Position{}, all))
+	h.changed.Announce()
+}
+
+func name(s string) catalog.Name {
+	n, _ := catalog.ParseName(s)
+	return n
+}
+
+// service has instances at 10.0.0.1 and up. Each has a tag, the first is in a subset, the third is critical.
+func service(instances int) map[string][]byte {
+	items := map[string][]byte{
+		"service": []byte(`{"name":"api","ports":[{"name":"http","default":true},{"name":"stats","protocol":"udp"}]}`),
+		"policy":  []byte(`{"name":"api","subsets":{"new":{"version":"1"}}}`),
+	}
+	for i := 1; i <= instances; i++ {
+		key, health := fmt.Sprintf("n%d/api", i), "passing"
+		if i == 3 {
+			health = "critical"
+		}
+		items["status/"+key] = fmt.Appendf(nil, `{"health":%q}`, health)
+		items["instance/"+key] = fmt.Appendf(nil, `{"service":"api","id":"api","node":"n%[1]d","mesh_address":"10.0.0.%[1]d:7443","weight":%[2]d,
+			"tags":["Rack%[1]d"],"meta":{"version":"%[1]d"},"ports":[{"name":"http","port":8080},{"name":"stats","port":8125}]}`, i, min(i, 9))
+	}
+	return items
+}
+
+func mesh(more int) topics {
+	addresses := map[string][]byte{"ranges": []byte(`{"ipv4":"240.0.0.0/4","ipv6":"fd00::/96"}`)}
+	for i, s := range []string{"api", "shop/cart", "vault", "unused", "big", "declared"} {
+		addresses[name(s).String()] = fmt.Appendf(nil, `"240.0.0.%d"`, i+1)
+	}
+	for i := range more {
+		addresses[fmt.Sprint("payments/settlement-worker-", i)] = fmt.Appendf(nil, `"241.100.%d.%d"`, i/250, i%250+1)
+	}
+	return topics{
+		view.Addresses(): addresses, view.Instances(name("api")): service(3), view.Instances(name("big")): service(201),
+		view.Instances(name("vault")):                {"service": service(0)["service"], "denied": []byte(`{"reason":"no"}`)},
+		view.Upstream(name("web"), name("declared")): service(1),
+	}
+}
+
+func start(tb testing.TB) *host {
+	tb.Helper()
+	h := &host{used: make(chan catalog.Name, 1)}
+	h.set(mesh(0))
+	server := dns.New(dns.Host{View: h, Use: func(_, destination catalog.Name) error {
+		select {
+		case h.used <- destination:
+		default:
+		}
+		return nil
+	}})
+	sockets, err := dns.Listen(tb.Context(), "127.0.0.1:0")
+	if err != nil {
+		tb.Fatal(err)
+	}
+	h.address = sockets.TCP.Addr().String()
+	ctx, stop := context.WithCancel(context.WithoutCancel(tb.Context()))
+	var serving sync.WaitGroup
+	serving.Go(func() { server.Serve(ctx, sockets, func() []catalog.Name { return []catalog.Name{name("web")} }) })
+	tb.Cleanup(serving.Wait)
+	tb.Cleanup(stop)
+	return h
+}
+
+// query takes "NAME TYPE".
+func query(text string) *wire.Msg {
+	n, kind, _ := strings.Cut(text, " ")
+	return new(wire.Msg).SetQuestion(wire.Fqdn(n), wire.StringToType[kind])
+}
+
+func packed(m *wire.Msg) []byte {
+	packet, _ := m.Pack()
+	return packet
+}
+
+func (h *host) exchange(t *testing.T, network string, packets ...[]byte) *wire.Msg {
+	t.Helper()
+	conn, err := wire.Dial(network, h.address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close() //nolint:errcheck // the test is over
+	conn.UDPSize = 4096
+	_ = conn.SetDeadline(time.Now().Add(10 * time.Second))
+	for _, packet := range packets {
+		_, _ = conn.Write(packet)
+	}
+	m, err := conn.ReadMsg()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+// describe returns the records, or the code with how long it may be cached.
+func describe(m *wire.Msg) string {
+	var all []string
+	for _, rr := range m.Answer {
+		all = append(all, strings.TrimPrefix(rr.String(), rr.Header().String()))
+	}
+	if slices.Sort(all); len(all) == 0 {
+		all = []string{wire.RcodeToString[m.Rcode]}
+	}
+	for _, rr := range m.Ns {
+		all = append(all, fmt.Sprint(rr.Header().Ttl, "s"))
+	}
+	return strings.Join(all, ", ")
+}
+
+func TestNames(t *testing.T) {
+	t.Parallel()
+	h := start(t)
+	v6, _ := wire.ReverseAddr("fd00::f000:2")
+	for question, want := range map[string]string{
+		"api.service.mesh A":                           "10.0.0.1, 10.0.0.2",
+		"aPi.Default.SERVICE.mesh A":                   "10.0.0.1, 10.0.0.2",
+		"api.service.mesh AAAA":                        "NOERROR, 1s",
+		"api.service.mesh SRV":                         "1 1 8080 0a000001.addr.mesh., 1 2 8080 0a000002.addr.mesh.",
+		"_stats._udp.new.api.default.service.mesh SRV": "1 1 8125 0a000001.addr.mesh.",
+		"_stats._tcp.api.service.mesh SRV":             "NXDOMAIN, 5s",
+		"_grpclb._tcp.api.service.mesh SRV":            "NXDOMAIN, 5s",
+		"_tcp.api.service.mesh A":                      "NOERROR, 5s",
+		"0a000002.addr.mesh A":                         "10.0.0.2",
+		"rack2.api.default.service.mesh A":             "10.0.0.2",
+		"rack3.api.default.service.mesh A":             "NOERROR, 1s",
+		"rack2.api.service.mesh A":                     "NXDOMAIN, 5s",
+		"vault.service.mesh A":                         "NOERROR, 1s",
+		"declared.service.mesh A":                      "10.0.0.1",
+		"unused.service.mesh A":                        "SERVFAIL",
+		"cart.shop.virtual.mesh A":                     "240.0.0.2",
+		"cart.shop.virtual.mesh AAAA":                  "fd00::f000:2",
+		"cart.shop.virtual.mesh HTTPS":                 "NOERROR, 60s",
+		"new.api.default.virtual.mesh A":               "NXDOMAIN, 5s",
+		"cart.virtual.mesh A":                          "NXDOMAIN, 5s",
+		"shop.virtual.mesh A":                          "NOERROR, 5s",
+		"service.mesh NS":                              "NOERROR, 5s",
+		"api.mesh A":                                   "NXDOMAIN, 5s",
+		"2.0.0.240.in-addr.arpa PTR":                   "cart.shop.virtual.mesh.",
+		v6 + " PTR":                                    "cart.shop.virtual.mesh.",
+		"99.0.0.240.in-addr.arpa PTR":                  "NXDOMAIN, 5s",
+		"1.0.0.10.in-addr.arpa PTR":                    "REFUSED",
+		"api.service.mesh.example.com A":               "REFUSED",
+		". NS":                                         "REFUSED",
+	} {
+		for _, network := range []string{"udp", "tcp"} {
+			if got := describe(h.exchange(t, network, packed(query(question)))); got != want {
+				t.Errorf("%s by %s: %s, want %s", question, network, got, want)
+			}
+		}
+	}
+	h.set(nil)
+	if got := describe(h.exchange(t, "udp", packed(query("api.virtual.mesh A")))); got != "SERVFAIL" {
+		t.Errorf("before the first server: %s", got)
+	}
+}
+
+func TestFirstQueryWaits(t *testing.T) {
+	t.Parallel()
+	h := start(t)
+	h.online.Store(&view.Connection{})
+	go func() {
+		all := mesh(0)
+		all[view.Instances(<-h.used)] = service(1)
+		h.set(all)
+	}()
+	if got := describe(h.exchange(t, "udp", packed(query("unused.service.mesh A")))); got != "10.0.0.1" {
+		t.Errorf("the first query: %s", got)
+	}
+	if got := describe(h.exchange(t, "udp", packed(query("cart.shop.service.mesh A")), packed(query("api.virtual.mesh A")))); got != "240.0.0.1" {
+		t.Errorf("behind a query that waits: %s", got)
+	}
+}
+
+func TestLargeAnswers(t *testing.T) {
+	t.Parallel()
+	h := start(t)
+	for asked, limit := range map[uint16]int{0: 512, 1: 512, 900: 900, 4096: 1232} {
+		q := query("big.service.mesh SRV")
+		if asked > 0 {
+			q.SetEdns0(asked, false)
+		}
+		m := h.exchange(t, "udp", packed(q))
+		if m.Compress = true; !m.Truncated || m.Len() > limit || m.Len() < limit-100 || (m.IsEdns0() != nil) != (asked > 0) {
+			t.Errorf("with a buffer of %d: %d bytes\n%v", asked, m.Len(), m)
+		}
+	}
+	if m := h.exchange(t, "tcp", packed(query("big.service.mesh SRV"))); m.Truncated || len(m.Answer) != 200 || len(m.Extra) != 200 {
+		t.Errorf("by TCP: %d records, %d addresses", len(m.Answer), len(m.Extra))
+	}
+}
+
+// badInput has packets by "CODE: what".
+func badInput() map[string][]byte {
+	good := packed(query("api.service.mesh A"))
+	named := func(name string) []byte { return slices.Concat(good[:12], []byte(name), []byte{0, 1, 0, 1}) }
+	with := func(at int, b byte) []byte { return slices.Replace(slices.Clone(good), at, at+1, b) }
+	return map[string][]byte{
+		"FORMERR: a pointer to itself":       named("\xc0\x0c"),
+		"FORMERR: a loop through a label":    named("\x01a\xc0\x0c"),
+		"FORMERR: a pointer past the end":    named("\xff\xff"),
+		"FORMERR: a pointer into the header": named("\x04mesh\xc0\x04"),
+		"FORMERR: a loop in another record":  append(with(11, 1), 0xc0, byte(len(good)), 0, 41, 2, 0, 0, 0, 0, 0, 0, 0),
+		"FORMERR: a name of 400 bytes":       named(strings.Repeat("\x03abc", 100) + "\x00"),
+		"FORMERR: oversize":                  slices.Concat(good, make([]byte, 60_000)),
+		"FORMERR: a header alone":            good[:12],
+		"FORMERR: no class":                  good[:len(good)-2],
+		"FORMERR: two questions":             append(with(5, 2), good[12:]...),
+		"FORMERR: a missing record":          with(11, 1),
+		"REFUSED: ANY":                       packed(query("api.service.mesh ANY")),
+		"REFUSED: AXFR":                      packed(query("mesh AXFR")),
+		"REFUSED: IXFR":                      packed(new(wire.Msg).SetIxfr("mesh.", 1, "a.", "b.")),
+		"REFUSED: UPDATE":                    packed(new(wire.Msg).SetUpdate("mesh.")),
+		"REFUSED: class CHAOS":               with(len(good)-1, 3),
+	}
+}
+
+func TestBadInput(t *testing.T) {
+	t.Parallel()
+	h, all := start(t), badInput()
+	for _, what := range slices.Sorted(maps.Keys(all)) {
+		udp, tcp := describe(h.exchange(t, "udp", all[what])), describe(h.exchange(t, "tcp", all[what]))
+		if t.Log(what); !strings.HasPrefix(what, udp) || udp != tcp {
+			t.Errorf("%s by UDP, %s by TCP", udp, tcp)
+		}
+	}
+	future := query("api.virtual.mesh A").SetEdns0(1232, false)
+	future.IsEdns0().SetVersion(1)
+	response := packed(new(wire.Msg).SetReply(query("api.virtual.mesh A")))
+	if m := h.exchange(t, "udp", response, []byte{1}, packed(future)); m.Rcode != wire.RcodeBadVers {
+		t.Errorf("a response and a byte get no answer, and EDNS 1 gets BADVERS: %v", m)
+	}
+}
+
+func FuzzQuery(f *testing.F) {
+	for _, packet := range badInput() {
+		f.Add(packet[:min(len(packet), 1300)])
+	}
+	for _, text := range []string{"_http._tcp.new.api.default.service.mesh SRV", "1.0.0.240.in-addr.arpa PTR", "0a000001.addr.mesh A"} {
+		f.Add(packed(query(text).SetEdns0(4096, true)))
+	}
+	h := start(f)
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		if len(packet) < 12 || len(packet) > 60_000 || packet[2]&0x80 != 0 {
+			return
+		}
+		m := h.exchange(t, "udp", packet)
+		if m.Id != binary.BigEndian.Uint16(packet) || !m.Response ||
+			m.Authoritative && !wire.IsSubDomain("mesh.", m.Question[0].Name) && !wire.IsSubDomain("arpa.", m.Question[0].Name) {
+			t.Errorf("answer: %v", m)
+		}
+	})
+}
+
+func heap() float64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&m)
+	return float64(m.HeapAlloc) / (1 << 20)
+}
+
+// TestLoad prints the latency, and judges only memory and losses. DNS_SECONDS makes it longer.
+func TestLoad(t *testing.T) {
+	h := start(t)
+	before := heap()
+	h.set(mesh(10_000))
+	if got := describe(h.exchange(t, "udp", packed(query("250.39.100.241.in-addr.arpa PTR")))); got != "settlement-worker-9999.payments.virtual.mesh." {
+		t.Fatal(got)
+	}
+	more := heap() - before
+	if t.Logf("10,000 services: %.1f MiB more live heap", more); 2*more > 8 { // the collector lets it double
+		t.Error("that may need more than 8 MiB")
+	}
+	const rate = 5000
+	seconds, _ := strconv.Atoi(os.Getenv("DNS_SECONDS"))
+	conn, err := net.Dial("udp", h.address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close() //nolint:errcheck // the test is over
+	took, buffer, began := make([]time.Duration, rate*cmp.Or(seconds, 1)), make([]byte, 512), time.Now()
+	for i := range took {
+		packet := packed(query([]string{fmt.Sprintf("settlement-worker-%d.payments.virtual.mesh A", i%10_000), "api.service.mesh A", "api.service.mesh SRV"}[i%3]))
+		<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / rate)))
+		sent := time.Now()
+		_ = conn.SetDeadline(sent.Add(10 * time.Second))
+		_, _ = conn.Write(packet)
+		if _, err := conn.Read(buffer); err != nil || buffer[7] == 0 {
+			t.Fatalf("query %d got no records: %v", i, err)
+		}
+		took[i] = time.Since(sent)
+	}
+	slices.Sort(took)
+	t.Logf("%d queries, one at a time, at %.0f/s: p50 %v, p99 %v", len(took), float64(len(took))/time.Since(began).Seconds(), took[len(took)/2], took[len(took)*99/100])
+}
+
+func TestConfig(t *testing.T) {
+	t.Parallel()
+	for address, ok := range map[string]bool{"[::1]:53": true, "172.17.0.1:53": true, "0.0.0.0:53": false, "192.0.2.1:53": false, "localhost:53": false, "127.0.0.1": false} {
+		if err := (dns.Config{Addresses: []string{address}}).Validate(); (err == nil) != ok {
+			t.Errorf("%s: %v", address, err)
+		}
+	}
+}

@@ -1,0 +1,56 @@
+package uses_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path/filepath"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/uses"
+	"github.com/meshd/meshd/catalog"
+)
+
+// use has no source for 0.
+func use(source, destination int) uses.Use {
+	u := uses.Use{Destination: catalog.Name{Namespace: "to", Name: fmt.Sprint(destination)}}
+	if source > 0 {
+		u.Source = catalog.Name{Namespace: "from", Name: fmt.Sprint(source)}
+	}
+	return u
+}
+
+func TestBoundedAndKept(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		dir, err := statedir.Open(filepath.Join(t.TempDir(), "state"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		log := slog.New(slog.DiscardHandler)
+		s := uses.Load(dir, log)
+		for source := range 5 {
+			for i := range uses.MaxPerSource + 1 {
+				<-time.After(time.Second)
+				if err := s.Note(use(source, i)); errors.Is(err, uses.ErrFull) != (source == 4 || i == uses.MaxPerSource) {
+					t.Fatalf("use %d of source %d: %v", i, source, err)
+				}
+			}
+		}
+		ctx, stop := context.WithCancel(t.Context())
+		go s.Run(ctx) //nolint:errcheck // always nil
+		defer stop()
+		<-time.After(24 * time.Hour)
+		err = errors.Join(s.Note(use(0, 0)), s.Note(use(4, 0)))
+		synctest.Wait()
+		all := uses.Load(dir, log).All()
+		if err != nil || len(all) != uses.Max || !slices.Equal(all, s.All()) || all[0] != use(0, 0) || slices.Contains(all, use(0, 1)) {
+			t.Errorf("%d are on disk, and only the least recent one may have made room: %v", len(all), err)
+		}
+	})
+}

@@ -1,0 +1,209 @@
+package e2e_test
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/miekg/dns"
+
+	"github.com/meshd/meshd/tests/machines"
+)
+
+// dnsAsk returns the data of an answer's records, or else its code.
+func (h *host) dnsAsk(name string, kind uint16) string {
+	var m *dns.Msg
+	var err error
+	h.Inside(func() {
+		m, _, err = (&dns.Client{Timeout: 5 * time.Second}).Exchange(new(dns.Msg).SetQuestion(name+".", kind), "127.0.0.1:7453")
+	})
+	if err != nil {
+		return err.Error()
+	}
+	if len(m.Answer) == 0 {
+		return dns.RcodeToString[m.Rcode]
+	}
+	var all []string
+	for _, rr := range m.Answer {
+		all = append(all, strings.TrimPrefix(rr.String(), rr.Header().String()))
+	}
+	slices.Sort(all)
+	return strings.Join(all, " ")
+}
+
+func (h *host) dnsBecomes(name, want string) {
+	h.T.Helper()
+	eventually(h.T, 20*time.Second, name+" is "+want, func() string {
+		if got := h.dnsAsk(name, dns.TypeA); got != want {
+			return got
+		}
+		return ""
+	})
+}
+
+// dnsVirtual waits until a service has an address in a range.
+func (h *host) dnsVirtual(service, in string) (address string) {
+	h.T.Helper()
+	eventually(h.T, 20*time.Second, service+" has an address in "+in, func() string {
+		address = h.dnsAsk(service+".virtual.mesh", dns.TypeA)
+		if a, _ := netip.ParseAddr(address); !netip.MustParsePrefix(in).Contains(a) {
+			return address
+		}
+		return ""
+	})
+	return address
+}
+
+func (h *host) dnsAppend(file, settings string) {
+	h.T.Helper()
+	text, err := os.ReadFile(h.Path(file))
+	if err != nil {
+		h.T.Fatal(err)
+	}
+	h.Write(string(text)+settings+"\n", 0o600, file)
+}
+
+func TestDNS(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	a, b := c.prepare("vm-a"), c.join("vm-b", "api,db,late")
+	a.dnsAppend("agent.hcl", "dns {}")
+	a.define("web.hcl", `service "web" {}`)
+	a.Write(c.token("vm-a", "web"), 0o600, "join.token")
+	squatter := a.Listen("127.0.0.1:7453")
+	a.startAgent()
+	app := b.Listen("127.0.0.1:8080")
+	b.define("all.hcl", "service \"api\" { port = 8080 }\nservice \"db\" { port = 8080 }")
+	eventually(t, 20*time.Second, "the taken port is named", func() string {
+		if log := tail(a.agent.Log, 50); !strings.Contains(log, "the host gets no DNS at 127.0.0.1:7453") {
+			return "log: " + log
+		}
+		return ""
+	})
+	_ = squatter.Close()
+	api, db := a.dnsVirtual("api", "240.0.0.0/4"), a.dnsVirtual("db", "240.0.0.0/4")
+	if got := a.dnsAsk("api.service.mesh", dns.TypeA); got != "NOERROR" {
+		t.Errorf("the first query, without an intention: %s", got)
+	}
+	c.meshctl(0, "intention", "allow", "web", "api")
+	a.dnsBecomes("api.service.mesh", b.Address)
+	_ = app.Close()
+	a.dnsBecomes("api.service.mesh", "NOERROR")
+	b.Listen("127.0.0.1:8080")
+	a.dnsBecomes("api.service.mesh", b.Address)
+
+	c.meshctl(0, "snapshot", "save", c.server.Path("snapshot"))
+	b.define("late.hcl", `service "late" { port = 8080 }`)
+	late := a.dnsVirtual("late", "240.0.0.0/4")
+	c.meshctl(0, "snapshot", "restore", "--yes", c.server.Path("snapshot"))
+	c.meshctl(0, "intention", "allow", "web", "late")
+	a.dnsBecomes("late.service.mesh", b.Address)
+	a.dnsBecomes("late.virtual.mesh", late)
+
+	c.daemon.Kill(syscall.SIGKILL)
+	a.agent.Stop(t, 20*time.Second)
+	a.startAgent()
+	a.dnsBecomes("api.virtual.mesh", api)
+	for name, want := range map[string]string{
+		"api.service.mesh": b.Address, "db.virtual.mesh": db, "db.service.mesh": "SERVFAIL", "typo.service.mesh": "NXDOMAIN", "example.test": "REFUSED",
+	} {
+		got := a.dnsAsk(name, dns.TypeA)
+		if t.Logf("no server, agent restarted: %s is %s", name, got); got != want {
+			t.Errorf("want %s", want)
+		}
+	}
+
+	c.server.dnsAppend("server.hcl", `virtual_addresses { ipv4 = "198.18.0.0/15" }`)
+	c.startServer()
+	a.dnsVirtual("api", "198.18.0.0/15")
+	c.meshctl(0, "intention", "delete", "web", "api")
+	a.dnsBecomes("api.service.mesh", "NOERROR")
+}
+
+// dnsOutside is a stand-in for the resolver of the host's network. No name of the mesh may reach it.
+func dnsOutside(h *host) {
+	conn := h.udpListen(h.Address + ":53")
+	server := &dns.Server{PacketConn: conn, Handler: dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) {
+		m, name := new(dns.Msg).SetReply(q), q.Question[0].Name
+		if m.RecursionAvailable = true; strings.HasSuffix(name, "mesh.") {
+			h.T.Errorf("%s was asked outside", name)
+		} else if q.Question[0].Qtype == dns.TypeA {
+			m.Answer = []dns.RR{&dns.A{Hdr: dns.RR_Header{Name: name, Rrtype: dns.TypeA, Class: dns.ClassINET}, A: net.IPv4(192, 0, 3, 1)}}
+		}
+		_ = w.WriteMsg(m.SetEdns0(1232, false))
+	})}
+	go server.ActivateAndServe() //nolint:errcheck // it ends with its socket
+}
+
+// TestDNSResolvers: glibc finds the names through each real resolver, set up with the shipped files.
+func TestDNSResolvers(t *testing.T) {
+	t.Parallel()
+	packages, _ := filepath.Glob("../../bin/tools/resolvers/*.deb")
+	if len(packages) == 0 {
+		t.Fatal("the resolvers are missing: run tests/setup/tools.sh test")
+	}
+	c := newCluster(t)
+	dnsOutside(c.server)
+	vm := &host{Host: c.net.Host(t, "vm")}
+	vm.Listen("127.0.0.1:8080")
+	d := machines.Boot(vm.Host)
+	d.Share(t, append(packages, filepath.Join(bin, "meshd"), "../../cmd/meshd/systemd", "../../cmd/packaging/examples")...)
+	d.Must(fmt.Sprintf(`set -e
+for p in /mnt/*.deb; do dpkg-deb --fsys-tarfile $p | tar -x --keep-directory-symlink -C /; done
+cp /mnt/meshd /usr/local/bin/; cp /mnt/systemd/meshd-agent.service /mnt/systemd/meshd-resolved.service /etc/systemd/system/
+systemd-sysusers /mnt/systemd/meshd.sysusers systemd-resolve.conf
+mkdir -p /etc/meshd/services.d; cd /etc/meshd
+echo 'dns {}' >agent.hcl; echo 'service "api" { port = 8080 }' >services.d/api.hcl; (umask 077; echo %[1]s >join.token)
+printf '[Resolve]\nDNS=%[2]s\nFallbackDNS=\nLLMNR=no\nMulticastDNS=no\n' >/etc/systemd/resolved.conf
+cat >/etc/unbound/unbound.conf <<END
+include-toplevel: /mnt/examples/unbound.conf
+server: username: "" chroot: "" interface: 127.0.0.1 private-address: 10.0.0.0/8 domain-insecure: example
+  trust-anchor: ". DS 1 8 2 %[3]s"
+forward-zone: name: . forward-addr: %[2]s
+END
+systemctl daemon-reload; systemctl start meshd-agent`, strings.TrimSpace(c.token("vm", "api")), c.server.Address, strings.Repeat("ab", 32)))
+	virtual := vm.dnsVirtual("api", "240.0.0.0/4")
+	vm.dnsBecomes("api.service.mesh", vm.Address)
+	links := d.Must("ip -br address")
+	finds := func(question, want string) time.Duration {
+		t.Helper()
+		return eventually(t, 30*time.Second, question+" gives "+want, func() string {
+			if out, _ := d.Try("getent " + question + "; echo exit $?"); !strings.Contains(out, want) {
+				return out
+			}
+			return ""
+		})
+	}
+	for _, r := range []struct{ unit, address, start string }{
+		{"systemd-resolved", "127.0.0.53", "systemctl enable --now meshd-resolved && systemctl restart systemd-resolved && systemctl start meshd-resolved"},
+		{"own-dnsmasq", "127.0.0.1", "systemd-run -u own-dnsmasq dnsmasq -k -R -z -a 127.0.0.1 --stop-dns-rebind -C /mnt/examples/dnsmasq.conf -S " + c.server.Address},
+		{"own-unbound", "127.0.0.1", "systemd-run -u own-unbound unbound -d"},
+	} {
+		d.Must("rm -f /etc/resolv.conf && echo nameserver " + r.address + " >/etc/resolv.conf && " + r.start)
+		finds("ahostsv4 api.virtual.mesh", virtual)
+		finds("hosts api.virtual.mesh", vm.dnsAsk("api.virtual.mesh", dns.TypeAAAA))
+		finds("ahostsv4 api.service.mesh", vm.Address)
+		finds("hosts "+virtual, "api.default.virtual.mesh")
+		finds("hosts typo.service.mesh", "exit 2")
+		finds("ahostsv4 one.example", "192.0.3.1")
+		if metrics := d.Must("curl -s 127.0.0.1:7490/metrics | grep dns_answers"); strings.Contains(metrics, "REFUSED") {
+			t.Errorf("%s sends outside names to the agent:\n%s", r.unit, metrics)
+		}
+		d.Must("systemctl stop meshd-agent && ! timeout 0.3 getent ahostsv4 api.default.service.mesh")
+		outside := d.Must("getent ahostsv4 two.example")
+		d.Must("systemctl start meshd-agent")
+		back := finds("ahostsv4 api.default.virtual.mesh", virtual)
+		t.Logf("%s: api.virtual.mesh is %s; without the agent two.example is %s; mesh names are back after %v", r.unit, virtual, strings.Fields(outside)[0], back)
+		d.Must("systemctl stop " + r.unit)
+	}
+	if after := d.Must("ip -br address"); after != links {
+		t.Errorf("links before:\n%s\nand after:\n%s", links, after)
+	}
+}
