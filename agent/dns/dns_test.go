@@ -87,7 +87,7 @@ func start(tb testing.TB) *host {
 	tb.Helper()
 	h := &host{used: make(chan catalog.Name, 1)}
 	h.set(mesh(0))
-	server := dns.New(dns.Host{View: h, Use: func(_, destination catalog.Name) error {
+	server := dns.New(dns.Host{View: h, Captures: func() bool { return true }, Use: func(_, destination catalog.Name) error {
 		select {
 		case h.used <- destination:
 		default:

@@ -60,7 +60,10 @@ func (s *Server) instances(q question, sel selector) answer {
 	case sel.transport != "" && (sel.port == "" || q.Qtype != wire.TypeSRV):
 		return empty(absentTTL)
 	}
-	virtual, _, _ := q.view.Directory().Addresses(sel.service)
+	var virtual netip.Addr
+	if s.host.Captures() {
+		virtual, _, _ = q.view.Directory().Addresses(sel.service)
+	}
 	targets := targetsOf(found, port.Name, sel.group, virtual)
 	if len(targets) == 0 {
 		return empty(healthTTL).because(wire.ExtendedErrorCodeOther, "no usable instance")
@@ -90,7 +93,7 @@ func targetsOf(found *plan.Found, port, group string, virtual netip.Addr) (all [
 		at := slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Name == port })
 		host, err := netip.ParseAddrPort(i.MeshAddress)
 		switch {
-		case at < 0 || err != nil || e.Tier() < best,
+		case at < 0 || err != nil || e.Tier() < best || i.External != "" && !virtual.IsValid(),
 			subset && !slices.Contains(settings.SubsetsOf(i.Meta), group),
 			!subset && group != "" && !slices.ContainsFunc(i.Tags, func(tag string) bool { return strings.EqualFold(tag, group) }):
 			continue

@@ -45,6 +45,9 @@ type Host struct {
 	View View
 	// Use subscribes to a destination, for a caller or for none. It must not block.
 	Use func(caller, destination catalog.Name) error
+	// Captures reports whether virtual addresses lead anywhere on this host. Otherwise none is given
+	// out: a connection to it would go to the default gateway, and hang.
+	Captures func() bool
 }
 
 // Server answers at any number of sockets. It is safe for concurrent use.

@@ -75,6 +75,8 @@ func (s *Server) named(q question, virtual bool, labels []string) answer {
 		return absent(absentTTL)
 	case !virtual:
 		return s.instances(q, sel)
+	case !s.host.Captures():
+		return empty(healthTTL).because(wire.ExtendedErrorCodeNotSupported, "capture is off on this host: meshctl capture on")
 	}
 	if len(q.callers) == 1 {
 		_ = s.host.Use(q.callers[0], sel.service) // only a head start: the connection asks again

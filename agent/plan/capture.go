@@ -36,10 +36,11 @@ func (c Captured) Listeners() (all []proxy.Listener) {
 
 // captured adds the listeners of all captured callers.
 func (b *builder) captured() {
-	streams := map[catalog.Name][]proxy.Destination{}
+	streams, datagrams := map[catalog.Name][]proxy.Destination{}, map[catalog.Name][]proxy.Destination{}
 	for _, c := range b.in.Captured {
 		if _, done := streams[c.Source]; !done {
 			streams[c.Source] = append(b.destinations(c.Source, false), b.listed(c.Source)...)
+			datagrams[c.Source] = b.destinations(c.Source, true)
 		}
 		for _, l := range c.Listeners() {
 			if b.bound[l.Address+"@"+l.Network] != "" {
@@ -47,6 +48,10 @@ func (b *builder) captured() {
 			}
 			l.Source, l.Destinations = b.identity(c.Source), streams[c.Source]
 			b.listeners[l.Name] = l
+			if b.bound[l.Address+"@"+l.Network+"/udp"] == "" {
+				l.Name, l.Kind, l.Destinations = l.Name+"/udp", proxy.ListenCapturedDatagram, datagrams[c.Source]
+				b.listeners[l.Name] = l
+			}
 		}
 	}
 }

@@ -61,6 +61,14 @@ func (h *host) dnsVirtual(service, in string) (address string) {
 	return address
 }
 
+func (m *member) dnsCapture() {
+	m.T.Helper()
+	m.servingPID()
+	if r := m.Run("meshctl", "capture", "on", "--confirm", "0s", "--agent-socket", m.Path("agent.sock")); r.Code != 0 {
+		m.T.Fatal(r)
+	}
+}
+
 func (h *host) dnsAppend(file, settings string) {
 	h.T.Helper()
 	text, err := os.ReadFile(h.Path(file))
@@ -79,6 +87,7 @@ func TestDNS(t *testing.T) {
 	a.Write(c.token("vm-a", "web"), 0o600, "join.token")
 	squatter := a.Listen("127.0.0.1:7453")
 	a.startAgent()
+	a.startProxy()
 	app := b.Listen("127.0.0.1:8080")
 	b.define("all.hcl", "service \"api\" { port = 8080 }\nservice \"db\" { port = 8080 }")
 	eventually(t, 20*time.Second, "the taken port is named", func() string {
@@ -88,6 +97,8 @@ func TestDNS(t *testing.T) {
 		return ""
 	})
 	_ = squatter.Close()
+	a.dnsBecomes("api.virtual.mesh", "NOERROR") // it would lead nowhere
+	a.dnsCapture()
 	api, db := a.dnsVirtual("api", "240.0.0.0/4"), a.dnsVirtual("db", "240.0.0.0/4")
 	if got := a.dnsAsk("api.service.mesh", dns.TypeA); got != "NOERROR" {
 		t.Errorf("the first query, without an intention: %s", got)
@@ -154,11 +165,13 @@ func TestDNSResolvers(t *testing.T) {
 	vm := &host{Host: c.net.Host(t, "vm")}
 	vm.Listen("127.0.0.1:8080")
 	d := machines.Boot(vm.Host)
-	d.Share(t, append(packages, filepath.Join(bin, "meshd"), "../../cmd/meshd/systemd", "../../cmd/packaging/examples")...)
+	d.Share(t, append(packages, filepath.Join(bin, "meshd"), filepath.Join(bin, "meshctl"), filepath.Join(bin, "mesh-proxy"),
+		"../../cmd/meshd/systemd", "../../cmd/mesh-proxy/systemd", "../../cmd/packaging/examples")...)
 	d.Must(fmt.Sprintf(`set -e
 for p in /mnt/*.deb; do dpkg-deb --fsys-tarfile $p | tar -x --keep-directory-symlink -C /; done
-cp /mnt/meshd /usr/local/bin/; cp /mnt/systemd/meshd-agent.service /mnt/systemd/meshd-resolved.service /etc/systemd/system/
-systemd-sysusers /mnt/systemd/meshd.sysusers systemd-resolve.conf
+cp /mnt/mesh* /usr/local/bin/; cp /mnt/systemd/*.service /etc/systemd/system/
+install -D -m 644 -t /etc/systemd/system/meshd-agent.service.d /mnt/examples/capture.conf
+systemd-sysusers /mnt/systemd/*.sysusers systemd-resolve.conf
 mkdir -p /etc/meshd/services.d; cd /etc/meshd
 echo 'dns {}' >agent.hcl; echo 'service "api" { port = 8080 }' >services.d/api.hcl; (umask 077; echo %[1]s >join.token)
 printf '[Resolve]\nDNS=%[2]s\nFallbackDNS=\nLLMNR=no\nMulticastDNS=no\n' >/etc/systemd/resolved.conf
@@ -168,9 +181,10 @@ server: username: "" chroot: "" interface: 127.0.0.1 private-address: 10.0.0.0/8
   trust-anchor: ". DS 1 8 2 %[3]s"
 forward-zone: name: . forward-addr: %[2]s
 END
-systemctl daemon-reload; systemctl start meshd-agent`, strings.TrimSpace(c.token("vm", "api")), c.server.Address, strings.Repeat("ab", 32)))
-	virtual := vm.dnsVirtual("api", "240.0.0.0/4")
+systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSpace(c.token("vm", "api")), c.server.Address, strings.Repeat("ab", 32)))
 	vm.dnsBecomes("api.service.mesh", vm.Address)
+	d.Must("meshctl capture on --confirm 0s")
+	virtual := vm.dnsVirtual("api", "240.0.0.0/4")
 	links := d.Must("ip -br address")
 	finds := func(question, want string) time.Duration {
 		t.Helper()

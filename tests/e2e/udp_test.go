@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/miekg/dns"
 )
 
 func (h *host) udpSocket(open func() (*net.UDPConn, error)) (conn *net.UDPConn) {
@@ -188,7 +190,7 @@ func udpRestarts(t *testing.T, conn *net.UDPConn, members ...*member) {
 		done := make(chan result, 1)
 		go func() { done <- m.Run("meshctl", "proxy", "restart", "--agent-socket", m.Path("agent.sock")) }()
 		n := 0
-		for deadline := time.Now().Add(30 * time.Second); len(done) == 0 || m.proxy.Running(); n++ {
+		for deadline := time.Now().Add(30 * time.Second); len(done) == 0 || !strings.Contains(tail(m.proxy.Log, 20), "msg=drained"); n++ {
 			if got := udpAsk(conn, strconv.Itoa(n), 10*time.Second); got != strconv.Itoa(n) || time.Now().After(deadline) {
 				t.Fatalf("datagram %d during the restart on %s: %s", n, m.Name, got)
 			}
@@ -233,4 +235,53 @@ func udpOverflow(t *testing.T, a, b *member) {
 	})
 	t.Logf("of %d datagrams to a stopped proxy, %d were dropped as queue-full and %d as socket-full; the rest were carried",
 		sent, a.udpCount("queue-full"), a.udpCount("socket-full"))
+}
+
+// udpClient prints the answer to one datagram. Its socket takes only what comes from where that went.
+const udpClient = `import socket, sys
+s = socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET, socket.SOCK_DGRAM)
+s.settimeout(float(sys.argv[3]))
+s.connect((sys.argv[1], int(sys.argv[2])))
+s.send(b"who")
+print(s.recv(99).decode(), end="")`
+
+// TestUDPCaptured: without an upstream block, the very first datagram gets its answer.
+func TestUDPCaptured(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	a, b := c.prepare("vm-a"), c.join("vm-b", "radius")
+	a.dnsAppend("agent.hcl", "dns {}")
+	a.define("all.hcl", "service \"web\" {\n workload { user = \"2001\" }\n}\nservice \"job\" {\n workload { user = \"2002\" }\n}")
+	a.Write(c.token("vm-a", "web,job"), 0o600, "join.token")
+	a.startAgent()
+	a.startProxy()
+	auth := b.udpApp("127.0.0.1:1812", "auth")
+	b.udpApp("127.0.0.1:53", "dns")
+	b.define("radius.hcl", `service "radius" {
+  ports = [{ name = "auth", port = 1812, protocol = "udp", default = true }, { name = "dns", port = 53, protocol = "udp" }, { name = "dns-tcp", port = 53 }]
+}`)
+	b.Listen("127.0.0.1:53")
+	c.meshctl(0, "intention", "allow", "web", "radius")
+	a.dnsBecomes("radius.service.mesh", b.Address)
+	b.servingPID()
+	a.dnsCapture()
+	v4, v6 := a.dnsVirtual("radius", "240.0.0.0/4"), a.dnsAsk("radius.virtual.mesh", dns.TypeAAAA)
+	for _, row := range [][5]string{ // user, address, port, patience, result
+		{"2001", v4, "1812", "10", "auth"},
+		{"2001", v4, "53", "10", "dns"},
+		{"2001", v6, "1812", "10", "auth"},
+		{"2001", v4, "1", "0.1", "timed out"},
+		{"2002", v4, "1812", "0.1", "timed out"},
+		{"2003", v4, "1812", "10", "Errno"},
+	} {
+		r := a.Run("setpriv", "--reuid", row[0], "--regid", row[0], "--clear-groups", "/usr/bin/python3", "-Ic", udpClient, row[1], row[2], row[3])
+		lines := strings.Split(strings.TrimSpace(r.Stdout+r.Stderr), "\n")
+		got := lines[len(lines)-1]
+		if t.Logf("user %s to %s port %s: %s", row[0], row[1], row[2], got); !strings.Contains(got, row[4]) {
+			t.Errorf("want %s", row[4])
+		}
+	}
+	eventually(t, 10*time.Second, "the drops are counted", func() string {
+		return strings.TrimPrefix(fmt.Sprint(a.udpCount("denied"), a.udpCount("unknown-destination"), auth.got.Load()), "1 1 2")
+	})
 }
