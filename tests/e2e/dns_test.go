@@ -105,10 +105,12 @@ func TestDNS(t *testing.T) {
 	}
 	c.meshctl(0, "intention", "allow", "web", "api")
 	a.dnsBecomes("api.service.mesh", b.Address)
-	_ = app.Close()
-	a.dnsBecomes("api.service.mesh", "NOERROR")
-	b.Listen("127.0.0.1:8080")
-	a.dnsBecomes("api.service.mesh", b.Address)
+	for range 2 {
+		_ = app.Close()
+		a.dnsBecomes("api.service.mesh", "NOERROR")
+		app = b.Listen("127.0.0.1:8080")
+		a.dnsBecomes("api.service.mesh", b.Address)
+	}
 
 	c.meshctl(0, "snapshot", "save", c.server.Path("snapshot"))
 	b.define("late.hcl", `service "late" { port = 8080 }`)
@@ -169,7 +171,7 @@ func TestDNSResolvers(t *testing.T) {
 		"../../cmd/meshd/systemd", "../../cmd/mesh-proxy/systemd", "../../cmd/packaging/examples")...)
 	d.Must(fmt.Sprintf(`set -e
 for p in /mnt/*.deb; do dpkg-deb --fsys-tarfile $p | tar -x --keep-directory-symlink -C /; done
-cp /mnt/mesh* /usr/local/bin/; cp /mnt/systemd/*.service /etc/systemd/system/
+mv /mnt/mesh* /usr/local/bin/; cp /mnt/systemd/*.service /etc/systemd/system/
 install -D -m 644 -t /etc/systemd/system/meshd-agent.service.d /mnt/examples/capture.conf
 systemd-sysusers /mnt/systemd/*.sysusers systemd-resolve.conf
 mkdir -p /etc/meshd/services.d; cd /etc/meshd
