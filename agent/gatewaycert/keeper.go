@@ -137,13 +137,16 @@ func (k *Keeper) update(ctx context.Context) {
 }
 
 // take keeps the pair of a name that comes without one, so that a gateway goes from files to ACME, or back, without a gap.
+// Nor does an expired one replace it, which servers have after the restore of an old snapshot.
 func (k *Keeper) take(gateway catalog.Name, all []tlscert.Delivery) {
 	before, next := k.held[gateway], make([]*certificate, len(all))
 	for i, d := range all {
 		c := &certificate{Delivery: d}
 		if d.Pair != nil {
 			c.leaf = tlscert.Describe(d.Pair.Chain)
-		} else if at := slices.IndexFunc(before, func(old *certificate) bool { return old.Spec.Name == d.Spec.Name }); at >= 0 {
+		}
+		at := slices.IndexFunc(before, func(old *certificate) bool { return old.Spec.Name == d.Spec.Name })
+		if at >= 0 && time.Now().After(c.leaf.NotAfter) && before[at].leaf.NotAfter.After(c.leaf.NotAfter) {
 			c.Pair, c.leaf = before[at].Pair, before[at].leaf
 		}
 		next[i] = c

@@ -34,6 +34,7 @@ type standIn struct {
 	meshpb.MeshClient
 	sync.Mutex
 	spec     tlscert.Spec
+	pair     *tlscert.Pair
 	gateways []catalog.Name
 	bundles  []tlscert.Bundle
 	reports  map[catalog.Name]tlscert.Report
@@ -45,7 +46,7 @@ func (s *standIn) GatewayCertificates(_ context.Context, req *meshpb.GatewayCert
 	if err := json.Unmarshal(req.GetReports(), &s.reports); err != nil || req.GetHave() == tlscert.Hash(s.spec) {
 		return nil, errors.New("ask again")
 	}
-	raw, err := json.Marshal(tlscert.Deliveries{edge: {{Spec: s.spec}}})
+	raw, err := json.Marshal(tlscert.Deliveries{edge: {{Spec: s.spec, Pair: s.pair}}})
 	return &meshpb.GatewayCertificatesResponse{Version: tlscert.Hash(s.spec), Deliveries: raw}, err
 }
 
@@ -95,6 +96,10 @@ func TestTheLastGoodCertificateStays(t *testing.T) {
 				}
 			}
 		}
+		deliver := func(cert, _ string) func() {
+			block, _ := pem.Decode([]byte(cert))
+			return func() { s.pair, s.spec.Default = &tlscert.Pair{Chain: [][]byte{block.Bytes}}, !s.spec.Default }
+		}
 		cert, key := issue(2, 0, "a.test")
 		other, otherKey := issue(3, 0)
 		for i, step := range []struct {
@@ -112,6 +117,8 @@ func TestTheLastGoodCertificateStays(t *testing.T) {
 			{func() { _ = os.Remove(file) }, "2", "no such file"},
 			{func() { s.spec.CertFile = "../other/shop.pem" }, "2", "within the gateway's folder"},
 			{func() { s.spec = tlscert.Spec{Name: "shop", ACME: &tlscert.ACME{}} }, "2", ""},
+			{deliver(issue(5, -2*time.Hour)), "2", ""},
+			{deliver(issue(6, -time.Minute)), "6", ""},
 			{func() { s.gateways = nil }, "", ""},
 		} {
 			s.with(step.do)

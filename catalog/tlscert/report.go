@@ -13,8 +13,8 @@ import (
 const (
 	// MaxChain bounds the DER of one chain, so that all certificates of a gateway fit one frame of the proxy's feed.
 	MaxChain = 24 << 10
-	// shownHosts and maxError keep the Report of a full gateway within one transaction of the store.
-	shownHosts = 5
+	// ShownHosts and maxError keep the Report of a full gateway within one transaction of the store.
+	ShownHosts = 5
 	maxError   = 600
 )
 
@@ -68,7 +68,7 @@ func Describe(chain [][]byte) Leaf {
 func (l Leaf) Lifetime() time.Duration { return l.NotAfter.Sub(l.NotBefore) }
 
 func (l Leaf) trim() Leaf {
-	l.Serial, l.Hosts = line(l.Serial, 64), slices.Clone(l.Hosts[:min(len(l.Hosts), shownHosts)])
+	l.Serial, l.Hosts = line(l.Serial, 64), slices.Clone(l.Hosts[:min(len(l.Hosts), ShownHosts)])
 	for i, host := range l.Hosts {
 		l.Hosts[i] = line(host, maxHost)
 	}

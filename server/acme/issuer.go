@@ -147,7 +147,7 @@ func (i Issuer) covers(host string) bool {
 
 // account is its key in state.ACMEAccounts. Issuers never share an account, because a CA remembers what an account has proved.
 func (i Issuer) account() string {
-	return i.Name + "." + tlscert.Hash([]string{i.Directory, i.EABKeyID})
+	return i.Name + "." + tlscert.Hash(i.Directory)
 }
 
 func (i Issuer) dnsWait() time.Duration {

@@ -188,6 +188,21 @@ func TestAlertsGoByTheHostThatEndsFirst(t *testing.T) {
 	}
 }
 
+func TestASiteWithoutACertificate(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.update(func(tx *state.Tx) error {
+		return state.Gateways.Put(tx, shop.Gateway, gateway.Gateway{
+			Name: "edge", Listeners: []gateway.Listener{{Protocol: gateway.HTTPS}},
+			Sites:        []gateway.Site{{Hosts: []string{"a.test", "www.a.test", "b.test"}}},
+			Certificates: []tlscert.Spec{{Name: "a", ACME: &tlscert.ACME{Hosts: []string{"*.a.test", "b.test"}}}},
+		})
+	})
+	if all := acme.Alerts(w.Snapshot(), time.Now()); len(all) != 1 || !strings.HasSuffix(all[0].Summary, "no certificate for a.test") {
+		t.Errorf("%+v", all)
+	}
+}
+
 func TestIssuersAreChecked(t *testing.T) {
 	t.Parallel()
 	hook := filepath.Join(t.TempDir(), "hook")

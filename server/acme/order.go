@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -71,7 +72,7 @@ func (m *Manager) obtain(ctx context.Context, s *session, w wish) (none state.Is
 	if _, ok := meta.Profiles[w.spec.Profile]; !ok && w.spec.Profile != "" {
 		return none, fmt.Errorf("issuer %s has no profile %q, only %q", w.issuer.Name, w.spec.Profile, slices.Sorted(maps.Keys(meta.Profiles)))
 	}
-	account, err := m.login(ctx, s, meta)
+	account, err := m.login(ctx, s, meta, w.failed().Count > 0)
 	if err != nil {
 		return none, err
 	}
@@ -182,6 +183,9 @@ type solverError struct{ error }
 func describe(err error) string {
 	if own, ok := errors.AsType[solverError](err); ok {
 		err = own
+	}
+	if call, ok := errors.AsType[*url.Error](err); ok { // without the URL, in which some CAs have a secret
+		err = fmt.Errorf("the issuer can't be reached: %w", call.Err)
 	}
 	problem, ok := errors.AsType[rfc8555.Problem](err)
 	if !ok {

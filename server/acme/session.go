@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
-	"slices"
 	"strconv"
 	"time"
 
@@ -71,30 +70,41 @@ func (s *session) RoundTrip(req *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// login finds the account of the issuer, or registers it.
-func (m *Manager) login(ctx context.Context, s *session, meta rfc8555.DirectoryMeta) (rfc8555.Account, error) {
+// login returns the account of the issuer, and registers it the first time. Some CAs refuse to look accounts up, so a known one is
+// only asked for in doubt, and only a clear no counts.
+func (m *Manager) login(ctx context.Context, s *session, meta rfc8555.DirectoryMeta, doubt bool) (rfc8555.Account, error) {
 	// The binding of an external account is often good for one registration only.
 	turn := m.logins[s.issuer.Name]
 	turn.Lock()
 	defer turn.Unlock()
-	key, err := m.accountKey(ctx, s.issuer.account())
+	stored, key, err := m.loadAccount(ctx, s.issuer.account())
 	if err != nil {
 		return rfc8555.Account{}, err
 	}
-	wanted := rfc8555.Account{PrivateKey: key}
-	account, err := s.client.GetAccount(ctx, wanted)
-	if s.issuer.Email != "" {
-		wanted.Contact = []string{"mailto:" + s.issuer.Email}
+	account := rfc8555.Account{PrivateKey: key}
+	if stored.URL == "" || doubt {
+		found, err := s.client.GetAccount(ctx, account)
+		if problem, _ := errors.AsType[rfc8555.Problem](err); err == nil || problem.Type == rfc8555.ProblemTypeAccountDoesNotExist {
+			stored.URL = found.Location
+		}
 	}
-	if problem, _ := errors.AsType[rfc8555.Problem](err); problem.Type == rfc8555.ProblemTypeAccountDoesNotExist {
-		return s.register(ctx, wanted, meta)
+	if account.Location = stored.URL; s.issuer.Email != "" {
+		account.Contact = []string{"mailto:" + s.issuer.Email}
 	}
-	if err == nil && wanted.Contact != nil && !slices.Equal(account.Contact, wanted.Contact) {
-		wanted.Location = account.Location
-		if _, err := s.client.UpdateAccount(ctx, wanted); err != nil { // no reason to let a certificate expire
+	if stored.URL == "" {
+		if account, err = s.register(ctx, account, meta); err != nil {
+			return account, err
+		}
+		stored.URL, stored.Email = account.Location, s.issuer.Email
+	} else if stored.Email != s.issuer.Email {
+		if _, err := s.client.UpdateAccount(ctx, account); err == nil {
+			stored.Email = s.issuer.Email
+		} else { // no reason to let a certificate expire
 			m.cfg.Log.WarnContext(ctx, "an ACME account keeps its old email", slog.String("issuer", s.issuer.Name), slog.String("error", describe(err)))
 		}
 	}
+	account.Status = rfc8555.StatusValid // else the order says so
+	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) error { return state.ACMEAccounts.Put(tx, s.issuer.account(), stored) })
 	return account, err
 }
 
@@ -118,30 +128,30 @@ func (s *session) register(ctx context.Context, account rfc8555.Account, meta rf
 	return s.client.NewAccount(ctx, account)
 }
 
-// accountKey stores a new key before the issuer sees it, so that no crash loses an account.
-func (m *Manager) accountKey(ctx context.Context, name string) (crypto.Signer, error) {
+// loadAccount stores a new key before the issuer sees it, so that no crash loses an account.
+func (m *Manager) loadAccount(ctx context.Context, name string) (state.ACMEAccount, crypto.Signer, error) {
 	purpose := state.ACMEAccounts.Path(name)
-	var wrapped []byte
+	var account state.ACMEAccount
 	_, err := m.cfg.State.Update(ctx, func(tx *state.Tx) (err error) {
 		if rec, ok := state.ACMEAccounts.Get(tx, name); ok {
-			wrapped = rec.Value.Wrapped
+			account = rec.Value
 			return rec.Err
 		}
-		if _, wrapped, err = newKey(tlscert.P256, m.cfg.Key, purpose); err != nil {
+		if _, account.Wrapped, err = newKey(tlscert.P256, m.cfg.Key, purpose); err != nil {
 			return err
 		}
-		return state.ACMEAccounts.Put(tx, name, state.ACMEAccount{Wrapped: wrapped})
+		return state.ACMEAccounts.Put(tx, name, account)
 	})
 	if err != nil {
-		return nil, fmt.Errorf("keep the key of the account: %w", err)
+		return account, nil, fmt.Errorf("keep the key of the account: %w", err)
 	}
-	der, err := m.cfg.Key.Unwrap(purpose, wrapped)
+	der, err := m.cfg.Key.Unwrap(purpose, account.Wrapped)
 	if err != nil {
-		return nil, err
+		return account, nil, err
 	}
 	key, err := x509.ParsePKCS8PrivateKey(der.Reveal())
 	if signer, ok := key.(crypto.Signer); ok {
-		return signer, nil
+		return account, signer, nil
 	}
-	return nil, fmt.Errorf("read the key of the account: %w", err)
+	return account, nil, fmt.Errorf("read the key of the account: %w", err)
 }

@@ -3,8 +3,11 @@ package acme
 import (
 	"cmp"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -13,10 +16,10 @@ import (
 
 // Status returns the state of every certificate of every gateway.
 func Status(s *state.Snapshot, now time.Time) (all []client.GatewayCertificate) {
-	for gateway, rec := range state.Gateways.All(s) {
-		nodes := nodesOf(s, gateway)
+	for name, rec := range state.Gateways.All(s) {
+		nodes := nodesOf(s, name)
 		for _, spec := range rec.Value.Certificates {
-			all = append(all, statusOf(s, state.GatewayPart{Gateway: gateway, Name: spec.Name}, spec, nodes, now))
+			all = append(all, statusOf(s, state.GatewayPart{Gateway: name, Name: spec.Name}, spec, nodes, now))
 		}
 	}
 	return all
@@ -73,12 +76,41 @@ func statusOf(s *state.Snapshot, id state.GatewayPart, spec tlscert.Spec, nodes 
 // warningTime is how long before its end a certificate counts as expiring: later than any renewal that is on time.
 func warningTime(leaf tlscert.Leaf) time.Duration { return min(leaf.Lifetime()/5, 30*day) }
 
+// uncovered returns the exact hosts of sites whose handshakes must fail, and none if that can't be told.
+func uncovered(s *state.Snapshot, g gateway.Gateway) []string {
+	have, nodes := map[string]bool{}, nodesOf(s, g.Ref())
+	for _, spec := range g.Certificates {
+		hosts := statusOf(s, state.GatewayPart{Gateway: g.Ref(), Name: spec.Name}, spec, nodes, time.Time{}).Hosts
+		if spec.Default || spec.ACME == nil && (len(hosts) == 0 || len(hosts) == tlscert.ShownHosts) {
+			return nil
+		}
+		for _, host := range hosts {
+			have[strings.ToLower(host)] = true
+		}
+	}
+	return slices.DeleteFunc(g.TLSHosts(), func(host string) bool {
+		first, parent, _ := strings.Cut(host, ".")
+		return first == "*" || have[host] || have["*."+parent]
+	})
+}
+
+const alertCode = "gateway_certificate"
+
 // Alerts returns the certificates that need an operator.
 func Alerts(s *state.Snapshot, now time.Time) []client.Alert {
 	var f diagnosis.Findings
+	for name, rec := range state.Gateways.All(s) {
+		if hosts := uncovered(s, rec.Value); len(hosts) > 0 {
+			f.Add(client.Alert{
+				Code: alertCode, Severity: client.FactWarn, Service: name.String(), Command: "meshctl ingress certificates " + name.String(),
+				Summary: tlscert.ErrorText(fmt.Sprintf("gateway %s has no certificate for %s", name, strings.Join(hosts, ", "))),
+				Remedy:  "add the hosts of its sites to a certificate",
+			})
+		}
+	}
 	for _, c := range Status(s, now) {
 		a := client.Alert{
-			Code: "gateway_certificate", Severity: client.FactFail, Service: c.Gateway, Cause: c.Error,
+			Code: alertCode, Severity: client.FactFail, Service: c.Gateway, Cause: c.Error,
 			Remedy: "put good files on each host of the gateway", Command: "meshctl ingress certificates " + c.Gateway,
 		}
 		if c.Issuer != "" {

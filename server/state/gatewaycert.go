@@ -13,9 +13,13 @@ type GatewayPart struct {
 	Name    string
 }
 
-// ACMEAccount is the key of an account, as PKCS #8 under the cluster key. The issuer finds the account by it.
+// ACMEAccount is the account at one issuer.
 type ACMEAccount struct {
+	// Wrapped is its key: PKCS #8, under the cluster key.
 	Wrapped []byte `json:"wrapped"`
+	// URL is "" until it is registered. Email is what the issuer was told last.
+	URL   string `json:"url,omitempty"`
+	Email string `json:"email,omitempty"`
 }
 
 // ACMECertificate is how far the leader has come with one certificate.

@@ -42,7 +42,7 @@ hosts of its gateway serve the newest. The causes of failures follow the table.`
 			return show(ctx, a, api, gateway, "", wait.Std())
 		}),
 	}
-	cli.DurationVar(c, &wait, "wait", "wait at most this long while a certificate is pending")
+	cli.DurationVar(c, &wait, "wait", "wait at most this long until all are valid")
 	return c
 }
 
@@ -78,6 +78,10 @@ const pollInterval = 250 * time.Millisecond
 
 // show prints the certificates of one gateway or all, and of one name or all.
 func show(ctx context.Context, a *cli.App, api *client.Client, gateway catalog.Name, name string, wait time.Duration) error {
+	// The error after a renewal is its result. Any other may be from before what the caller has just mended.
+	underWay := func(c client.GatewayCertificate) bool {
+		return c.State != client.CertificateValid && (name == "" || c.Error == "")
+	}
 	for deadline := time.Now().Add(wait); ; {
 		answer, err := api.GatewayCertificates(ctx)
 		if err != nil {
@@ -98,11 +102,6 @@ func show(ctx context.Context, a *cli.App, api *client.Client, gateway catalog.N
 		case <-time.After(pollInterval):
 		}
 	}
-}
-
-// underWay includes the order that replaces an expired certificate.
-func underWay(c client.GatewayCertificate) bool {
-	return c.State == client.CertificatePending || c.State != client.CertificateValid && c.Issuer != "" && c.Error == ""
 }
 
 func showTable(a *cli.App, all []client.GatewayCertificate) error {
