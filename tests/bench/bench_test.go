@@ -152,6 +152,23 @@ func TestEveryCase(t *testing.T) {
 	}
 }
 
+func TestEdge(t *testing.T) {
+	dir, bench, mesh := programs(t)
+	out, err := command(dir, bench, mesh, "-rounds", "1", "-only", "edge", "-cpus", "unpinned").CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	left(t, dir)
+	table := strings.Join(strings.Fields(string(out)), " ")
+	for _, traffic := range []string{"HTTP/1.1", "HTTP/2", "for each request"} {
+		for _, name := range []string{"mesh-proxy", "HAProxy", "nginx"} {
+			if !strings.Contains(table, traffic+" "+name) {
+				t.Errorf("no row for %s, %s:\n%s", traffic, name, out)
+			}
+		}
+	}
+}
+
 func TestInterrupt(t *testing.T) {
 	dir, bench, mesh := programs(t)
 	cmd := command(dir, bench, mesh, "-rounds", "1000000", "-only", "two-hops", "-peers", "mesh-proxy,haproxy")

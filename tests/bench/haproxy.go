@@ -120,10 +120,6 @@ func (f *field) haproxyPair() error {
 	if err := os.WriteFile(list, []byte(ids.String()), 0o600); err != nil {
 		return err
 	}
-	tls := func(name, alpn string) string {
-		return fmt.Sprintf("ssl crt %s ca-file %s verify required ssl-min-ver TLSv1.3 ciphersuites %s alpn %s",
-			f.path(name+".pem"), f.path("ca.pem"), cipherSuite, alpn)
-	}
 	meshes, meshFiles, err := f.listen(3 * endpoints)
 	if err != nil {
 		return err
@@ -131,7 +127,7 @@ func (f *field) haproxyPair() error {
 	binds := func(first int, alpn string) string {
 		var out strings.Builder
 		for i := range endpoints {
-			fmt.Fprintf(&out, "  bind fd@%d %s\n", 4+first+i, tls("far", alpn))
+			fmt.Fprintf(&out, "  bind fd@%d %s\n", 4+first+i, f.haproxyTLS("far", alpn))
 		}
 		return out.String()
 	}
@@ -163,11 +159,17 @@ func (f *field) haproxyPair() error {
 		}
 		text.WriteString(haproxyFrontend(clusterName(c), fmt.Sprintf("  bind fd@%d%s\n", 4+c, proto), mode))
 		short, _, _ := strings.Cut(mode, "\n")
-		text.WriteString(haproxyBackend(clusterName(c)+"\n  "+short, fmt.Sprintf(" %s sni str(%s) verifyhost %[2]s", tls("near", alpn), peerName), to))
+		text.WriteString(haproxyBackend(clusterName(c)+"\n  "+short, fmt.Sprintf(" %s sni str(%s) verifyhost %[2]s", f.haproxyTLS("near", alpn), peerName), to))
 	}
 	near, err := f.haproxy("near", "near", text.String(), files)
 	parts := []part{near, far}
 	f.lanes = append(f.lanes, lane{scenario: mutual, name: haproxyName, address: addresses[httpCluster], parts: parts}, lane{scenario: stream, name: haproxyName, address: addresses[streamCluster], parts: parts},
 		lane{scenario: mutual2, name: haproxyName, address: addresses[http2Cluster], parts: parts})
 	return err
+}
+
+// haproxyTLS is one side of mutual TLS.
+func (f *field) haproxyTLS(name, alpn string) string {
+	return fmt.Sprintf("ssl crt %s ca-file %s verify required ssl-min-ver TLSv1.3 ciphersuites %s alpn %s",
+		f.path(name+".pem"), f.path("ca.pem"), cipherSuite, alpn)
 }

@@ -67,6 +67,11 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 	if err != nil {
 		return err
 	}
+	if name == edge {
+		if err := f.feedGatewayCertificate(server); err != nil {
+			return err
+		}
+	}
 	var parts []part
 	var processes []*rig.Process
 	for _, id := range []string{callerID, calleeID} {
@@ -229,13 +234,15 @@ func (f *field) callerPlan(server *feed.Server, meshes []string, change func(*pr
 			Source: web(), Cluster: cluster.Name,
 		}
 		plan.Listeners = append(plan.Listeners, listener)
-		sockets[listener.Name] = files[c]
 	}
 	leaf, err := f.authority.Leaf(web())
 	if err != nil {
 		return nil, err
 	}
 	change(&plan)
+	for c, file := range files {
+		sockets[plan.Listeners[c].Name] = file
+	}
 	return addresses, errors.Join(
 		server.SetKeys(callerID, []*ca.Leaf{leaf}), server.SetSockets(callerID, sockets), server.SetPlan(callerID, plan),
 	)

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"os"
 	"strings"
 
 	"github.com/meshd/meshd/proxy/l7"
@@ -19,8 +20,6 @@ func (f *field) nginxHop(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	cpus, _ := f.setting.cpus()
-	main := fmt.Sprintf("worker_processes %d;\nworker_rlimit_nofile 16384;\nevents { worker_connections 8192; }", len(cpus))
 	var http strings.Builder
 	fmt.Fprintf(&http, "  access_log off;\n  keepalive_requests 1000000000;\n  keepalive_timeout 5m;\n"+
 		"  proxy_connect_timeout 1s;\n  proxy_read_timeout 5m;\n  proxy_send_timeout 5m;\n"+
@@ -43,16 +42,24 @@ func (f *field) nginxHop(ctx context.Context) error {
   }
 `, addresses[1+c], "      allow "+strings.Join(hosts(), ";\n      allow ")+";\n", clusterName(c), l7.ForwardedClientCert(api(), web()))
 	}
-	f.note(nginxName, main+"\nhttp {\n"+http.String()+"}")
-	pid, err := f.started(rig.StartNginx(f.path(nginxName), main, http.String(), files, func(string) {}))
-	if err != nil {
-		return err
-	}
-	metrics := "http://" + addresses[0] + "/metrics"
-	if _, err := load.Scrape(ctx, metrics, ""); err != nil { // then the workers are there
-		return err
-	}
-	pids, err := rig.Family(pid)
+	pids, metrics, err := f.nginx(ctx, nginxName, http.String(), addresses[0], files)
 	f.lanes = append(f.lanes, lane{scenario: plain, name: nginxName, address: addresses[1+httpCluster], parts: []part{{role: "proxy", pids: pids, metrics: metrics}}})
 	return err
+}
+
+// nginx starts one that serves /metrics at the address status.
+func (f *field) nginx(ctx context.Context, name, http, status string, files []*os.File) (pids []int, metrics string, err error) {
+	cpus, _ := f.setting.cpus()
+	main := fmt.Sprintf("worker_processes %d;\nworker_rlimit_nofile 16384;\nevents { worker_connections 8192; }", len(cpus))
+	f.note(name, main+"\nhttp {\n"+http+"}")
+	pid, err := f.started(rig.StartNginx(f.path(name), main, http, files, func(string) {}))
+	if err != nil {
+		return nil, "", err
+	}
+	metrics = "http://" + status + "/metrics"
+	if _, err := load.Scrape(ctx, metrics, ""); err != nil { // then the workers are there
+		return nil, "", err
+	}
+	pids, err = rig.Family(pid)
+	return pids, metrics, err
 }

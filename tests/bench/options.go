@@ -22,6 +22,7 @@ const (
 	idle     = "idle"
 	mallocs  = "mallocs"
 	outliers = "outliers"
+	edge     = "edge"
 )
 
 // options are what the flags say.
@@ -57,7 +58,7 @@ func parse(ctx context.Context, args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.versus, "versus", "", "`path` of another build of mesh-proxy, to compare with: it takes part as \"versus\"")
 	fs.StringVar(&o.versusHop, "versus-hop", "", "`path` of another build of this benchmark: its plain hop takes part as \"versus\"")
 	fs.StringVar(&o.envoy, "envoy", "", "`path` of Envoy (default the one in PATH, or that of make bench)")
-	harness.Choice(fs, &o.only, "only", "what to measure", string(plain), string(mutual), string(stream), string(plain2), string(mutual2), idle, mallocs, outliers)
+	harness.Choice(fs, &o.only, "only", "what to measure", string(plain), string(mutual), string(stream), string(plain2), string(mutual2), idle, mallocs, outliers, edge)
 	harness.Choice(fs, &o.peers, "peers", "who takes part", meshName, routedName, tracedName, limitedName, roundRobinName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName)
 	harness.Choice(fs, &o.calls, "call", "what is called over HTTP/2", load.CallGet, load.CallUnary, load.CallStreaming)
 	harness.Choice(fs, &o.loads, "load", "which loads", saturation, steady)

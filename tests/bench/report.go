@@ -34,6 +34,7 @@ type report struct {
 	Idle     []memory        `json:"per_idle_connection,omitempty"`
 	Mallocs  []allocations   `json:"mallocs,omitempty"`
 	Outliers []outlierResult `json:"outliers,omitempty"`
+	Edges    []edgeResult    `json:"edges,omitempty"`
 	Configs  []config        `json:"configs"`
 	roles    map[key]string  // "near + far"
 }
@@ -228,7 +229,7 @@ func (r *report) sections() []harness.Table {
 	out := []harness.Table{
 		r.compared("Side by side", []string{haproxyName, envoyName}, func(t trial) bool { return !t.Scenario.http2() }),
 		r.compared("Side by side, HTTP/2 and gRPC", []string{nghttpxName, haproxyName, envoyName, goName}, func(t trial) bool { return t.Scenario.http2() }),
-		r.routedTable(), r.tracedTable(), r.limitedTable(), r.outlierTable(), r.slowed(),
+		r.routedTable(), r.tracedTable(), r.limitedTable(), r.edgeTable(), r.outlierTable(), r.slowed(),
 	}
 	for _, s := range []setting{unpinned, pinned} {
 		for _, sc := range []scenario{plain, mutual, stream, plain2, mutual2} {

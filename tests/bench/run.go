@@ -28,7 +28,7 @@ func run(ctx context.Context, o options) (err error) {
 			return err
 		}
 	}
-	if len(r.Samples)+len(r.Plans)+len(r.Outliers) == 0 {
+	if len(r.Samples)+len(r.Plans)+len(r.Outliers)+len(r.Edges) == 0 {
 		return err
 	}
 	// What was measured is worth telling, even if something failed.
@@ -61,6 +61,11 @@ func oneSetting(ctx context.Context, r *report, s setting, dir string, once bool
 		}
 		if slices.Contains(r.options.only, mallocs) {
 			if err := f.mallocs(ctx, r); err != nil {
+				return err
+			}
+		}
+		if slices.Contains(r.options.only, edge) {
+			if err := f.edges(ctx, r); err != nil {
 				return err
 			}
 		}

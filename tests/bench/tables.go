@@ -44,7 +44,7 @@ func (r *report) tables() []harness.Table {
 			r.table(title+": CPU time, s/GB", "", tcp, r.cpuCell),
 			r.table(title+": throughput, GB/s", "", tcp, r.medianCell(gigabytes, "%.2f")))
 	}
-	return append(out, r.routedTable(), r.tracedTable(), r.limitedTable(), r.outlierTable(), r.memoryTable())
+	return append(out, r.routedTable(), r.tracedTable(), r.limitedTable(), r.edgeTable(), r.outlierTable(), r.memoryTable())
 }
 
 // table has a row for each trial that of chooses.
