@@ -24,6 +24,8 @@ test  nft      nftables
 test  jq       jq
 test  pydoc3   python3
 test  openssl  openssl
+test  chromium chromium
+test  certutil libnss3-tools
 test  ps       procps
 test  unshare  util-linux
 test  promtool prometheus
