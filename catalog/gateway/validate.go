@@ -219,7 +219,9 @@ func (c *checker) rules(at string, own catalog.Name, s *Site, http bool) {
 		}
 	}
 	if s.Service != "" {
-		c.Under(at, catalog.Upstream{Service: s.Service, Port: s.Port, LocalPort: 1}.Validate())
+		_, err := catalog.ParseName(s.Service)
+		c.Under(at+".service", err)
+		c.Under(at+".port", catalog.CheckLabel(cmp.Or(s.Port, catalog.DefaultPort)))
 		backend(at+".service", traffic.Backend{Service: s.Service})
 	}
 	c.needs(at+".port", s.Port != "", s.Service != "", "service")

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -41,8 +40,8 @@ func (s *balanceStage) pick() *l7.Error {
 	switch {
 	case to.cluster.Denied != "":
 		return &l7.Error{Reason: l7.Denied, Detail: to.cluster.Denied}
-	case to.cluster.Protocol == catalog.ProtocolTCP:
-		return &l7.Error{Reason: l7.NoHealthyInstance, Detail: "the route leads to " + to.labels[1] + ", whose port is declared tcp"}
+	case to.cluster.Protocol.Opaque():
+		return &l7.Error{Reason: l7.NoHealthyInstance, Detail: "the route leads to " + to.labels[1] + ", whose port is declared " + string(to.cluster.Protocol)}
 	case plainUpgrade(r.ex.Upgrade) && to.shares(r.version) && !to.cluster.Upgrade:
 		return &l7.Error{Reason: l7.UpgradeRefused, Detail: "the destination speaks HTTP/2, which has no such upgrades"}
 	case passed(r.times.first(), r.way.now):

@@ -198,6 +198,16 @@ func TestIngressSites(t *testing.T) {
 	e.expectAll(denied)
 }
 
+func TestIngressToPortsWithoutHTTP(t *testing.T) {
+	t.Parallel()
+	e := newEntrance(t, shopSite(""), serveTCP(t, echo))
+	for _, protocol := range []catalog.Protocol{catalog.ProtocolTCP, catalog.ProtocolUDP} {
+		e.a.plan.Clusters[0].Protocol = protocol
+		e.a.apply()
+		e.expectAll([][]string{{"GET /", "^503"}})
+	}
+}
+
 // TestIngressThenRoute: the service's own route sees the request as the gateway's rule has left it.
 func TestIngressThenRoute(t *testing.T) {
 	t.Parallel()

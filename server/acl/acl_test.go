@@ -22,7 +22,7 @@ func policies() []catalog.Policy {
 		{Name: "watcher", Rules: []catalog.PolicyRule{{Kinds: list("service"), Namespace: "default", Name: "api", Verbs: list("tap")}}},
 		{Name: "joiner", Rules: []catalog.PolicyRule{{Kinds: list("node", "join_token"), Name: "vm-*", Verbs: list("write")}}},
 		{Name: "future", Rules: []catalog.PolicyRule{
-			{Kinds: list("service", "gateway"), Namespace: "*", Name: "*", Verbs: list("read")},
+			{Kinds: list("service", "of_the_future"), Namespace: "*", Name: "*", Verbs: list("read")},
 			{Kinds: list("node"), Name: "*", Verbs: list("read", "own")},
 		}},
 		{Name: "admin"}, // the built-in one stays as it is
@@ -270,7 +270,7 @@ func TestNobodyGivesWhatHeDoesNotHave(t *testing.T) {
 		{rule("node", "", "vm-a", "read,write"), []string{"admin", "local", "joiner"}},
 		{rule("node", "", "*", "read"), []string{"admin", "local", "read-only"}},
 		{rule("snapshot", "", "", "read"), []string{"admin", "local"}},
-		{rule("gateway", "*", "*", "read"), []string{"local"}}, // nobody can write it: it is refused before
+		{rule("of_the_future", "*", "*", "read"), []string{"local"}}, // nobody can write it: it is refused before
 	} {
 		for name, who := range all {
 			if got := who.Covers(row.rule); got != slices.Contains(row.givers, name) {

@@ -126,6 +126,12 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 			e.Next = append(e.Next, next)
 		}
 	case flow.Refused:
+		if r.Direction == flow.Outbound {
+			e.Verdict = "REFUSED by the gateway: " + r.Reason
+			fact(FactFail, "host %s: %s", r.Authority, reasonText(r))
+			e.Next = append(e.Next, "meshctl get gateway "+source+" -o yaml")
+			break
+		}
 		e.Verdict = "REFUSED on the mesh port: " + r.Reason
 		fact(FactFail, "%s", reasonText(r))
 		e.Next = append(e.Next, "call through a declared upstream of a host of this mesh; meshctl check on the caller's host")

@@ -105,7 +105,7 @@ type bundle struct {
 // secrets matches tokens, keys and credentials. No part of a bundle should hold one; if a
 // log or a message does, it is cut out.
 var secrets = regexp.MustCompile(`(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|$)` +
-	`|mesh(?:t_|key1\.|1\.)[A-Za-z0-9_-]{40,}|(?i:bearer|basic) [A-Za-z0-9+/=_.~-]{8,}`)
+	`|mesh(?:t_|key1\.|1\.)[A-Za-z0-9_-]{40,}|(?i:bearer|basic) [A-Za-z0-9+/=_.~-]{8,}|\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}`)
 
 // add adds a file, or says why there is none.
 func (b *bundle) add(name string, data []byte, err error) {

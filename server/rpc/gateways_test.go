@@ -1,0 +1,39 @@
+package rpc_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+func TestGatewayComesWithItsServices(t *testing.T) {
+	t.Parallel()
+	c, _, callee := startRouted(t)
+	topic := &meshpb.Topic{Kind: "gateway", Name: "default/web"}
+	host, stranger := c.connect(c.join("vm-c", "web"), "s3", topic), c.connect(c.join("vm-d", "cron"), "s4", topic)
+	host.reach(c.intention("cron", "api", intentions.Allow))
+	callee.applied(c.update(func(tx *state.Tx) error {
+		if err := state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel}); err != nil {
+			return err
+		}
+		return state.Gateways.PutRaw(tx, name("web"), []byte(`{"name":"web","sites":[{"service":"api","access":[{"jwt":{"provider":"sso"}}]}]}`))
+	}))
+	key := topicName(topic)
+	if host.await(t, key, "spec", "api"); host.held[key][apiInstance] == "" {
+		t.Errorf("the batch of the gateway has only %v", host.keys(key))
+	}
+	c.update(func(tx *state.Tx) error {
+		return state.JWTProviders.Put(tx, "sso", intentions.JWTProvider{Name: "sso", Issuer: "new issuer", JWKSURL: "https://sso.invalid"})
+	})
+	at := c.intention("web", "api", intentions.Deny)
+	if host.reach(at); host.held[key][apiInstance] != "" || !strings.Contains(host.held[key]["issuers"], "new issuer") {
+		t.Errorf("with a provider, and without an intention: %v", host.held[key])
+	}
+	if stranger.reach(at); len(stranger.held[key]) > 0 {
+		t.Errorf("a node that may not run it has %v", stranger.keys(key))
+	}
+}
