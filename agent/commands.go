@@ -132,7 +132,8 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer *unix.Uc
 		if d := file.Definition; file.Lasting && d.Ref() == name {
 			workload, _ := h.resolve(d.Workload, services)
 			if allowed = allowed || workload.Admits(caller); len(upstreams) == 0 {
-				upstreams = slices.Clone(d.Upstreams)
+				// A UDP port would be open to other processes than the command.
+				upstreams = slices.DeleteFunc(slices.Clone(d.Upstreams), func(u catalog.Upstream) bool { return u.Protocol == catalog.ProtocolUDP })
 				for i := range upstreams {
 					u := &upstreams[i]
 					u.LocalPort, u.LocalAddress, u.LocalSocket, u.LocalSocketMode = 0, "", "", ""

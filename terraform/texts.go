@@ -24,7 +24,7 @@ func texts() map[string]string {
 		"service.name":           name,
 		"service.owner":          "Whom to ask about the service.",
 		"service.ports":          "The ports of each instance by their names. A service that only calls others has none. The port numbers belong to the instances.",
-		"service.ports.protocol": "`auto` (the default), `http`, `http2`, `grpc` or `tcp`.",
+		"service.ports.protocol": "`auto` (the default), `http`, `http2`, `grpc`, `tcp` or `udp`.",
 		"service.ports.default":  "Callers get this port if they name none. If there are several ports, one must be the default.",
 		"service.ports.upgrade":  "With the protocol `http`, carries requests over HTTP/2 between the hosts.",
 		"service.ports.was":      "The protocol that service files may still name, after the protocol of a running service was corrected.",

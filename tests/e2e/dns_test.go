@@ -1,12 +1,14 @@
 package e2e_test
 
 import (
+	"cmp"
 	"fmt"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -140,6 +142,52 @@ func TestDNS(t *testing.T) {
 	a.dnsBecomes("api.service.mesh", "NOERROR")
 }
 
+// TestDNSManyServices prints what they cost a real agent. DNS_SERVICES=10000 is the full size.
+func TestDNSManyServices(t *testing.T) {
+	t.Parallel()
+	n, _ := strconv.Atoi(cmp.Or(os.Getenv("DNS_SERVICES"), "500"))
+	c := newCluster(t)
+	a := c.prepare("vm-a")
+	a.dnsAppend("agent.hcl", "dns {}")
+	a.define("api.hcl", `service "api" { port = 8080 }`)
+	a.Write(c.token("vm-a", "api"), 0o600, "join.token")
+	a.startAgent()
+	a.startProxy()
+	a.dnsCapture()
+	api := a.dnsVirtual("api", "240.0.0.0/4")
+	load := func(name func(int) string) (mebibytes float64) {
+		conn, took, began := &dns.Conn{Conn: a.udpDial("127.0.0.1:7453")}, make([]time.Duration, 2*n), time.Now()
+		for i := range took {
+			<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / 5000)))
+			m, rtt, err := (&dns.Client{Timeout: 10 * time.Second}).ExchangeWithConn(new(dns.Msg).SetQuestion(name(i%n)+".virtual.mesh.", dns.TypeA), conn)
+			if took[i] = rtt; err != nil || len(m.Answer) != 1 {
+				t.Fatal(m, err)
+			}
+		}
+		slices.Sort(took)
+		t.Logf("%d queries, one at a time, at %.0f/s: p50 %v, p99 %v", len(took), float64(len(took))/time.Since(began).Seconds(), took[n], took[len(took)*99/100])
+		_, rest, _ := strings.Cut(tail(fmt.Sprintf("/proc/%d/status", a.agent.PID()), 100), "RssAnon:")
+		kibibytes, _ := strconv.ParseFloat(strings.Fields(rest)[0], 64)
+		return kibibytes / 1024
+	}
+	before := load(func(int) string { return "api" })
+	name := func(i int) string { return fmt.Sprint("settlement-worker-", i) }
+	for first := 0; first < n; first += 1000 {
+		var file strings.Builder
+		for i := first; i < min(n, first+1000); i++ {
+			fmt.Fprintf(&file, "service %q { ports = [{ name = \"http\" }] }\n", name(i))
+		}
+		c.server.Write(file.String(), 0o600, "many", name(first)+".hcl")
+	}
+	c.meshctl(0, "apply", "-f", c.server.Path("many"))
+	last, _ := dns.ReverseAddr(a.dnsVirtual(name(n-1), "240.0.0.0/4"))
+	if got := a.dnsAsk(strings.TrimSuffix(last, "."), dns.TypePTR); got != name(n-1)+".default.virtual.mesh." {
+		t.Errorf("%s is %s", last, got)
+	}
+	a.dnsBecomes("api.virtual.mesh", api)
+	t.Logf("with %d services the agent has %.1f MiB more in memory than the %.1f MiB before", n, load(name)-before, before)
+}
+
 // dnsOutside is a stand-in for the resolver of the host's network. No name of the mesh may reach it.
 func dnsOutside(h *host) {
 	conn := h.udpListen(h.Address + ":53")
@@ -198,7 +246,8 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 		})
 	}
 	for _, r := range []struct{ unit, address, start string }{
-		{"systemd-resolved", "127.0.0.53", "systemctl enable --now meshd-resolved && systemctl restart systemd-resolved && systemctl start meshd-resolved"},
+		{"systemd-resolved", "127.0.0.53", "systemctl enable --now meshd-resolved && systemctl restart systemd-resolved && " +
+			"timeout 20 sh -c 'until systemctl -q is-active meshd-resolved; do sleep 0.05; done'"},
 		{"own-dnsmasq", "127.0.0.1", "systemd-run -u own-dnsmasq dnsmasq -k -R -z -a 127.0.0.1 --stop-dns-rebind -C /mnt/examples/dnsmasq.conf -S " + c.server.Address},
 		{"own-unbound", "127.0.0.1", "systemd-run -u own-unbound unbound -d"},
 	} {
