@@ -64,6 +64,7 @@ func (h *host) joinedParts() []part {
 		h.planProxy,
 		h.shareLimits,
 		changes.Every(holderInterval, h.findHolders),
+		changes.Follow(h.announceProxies(), h.feed.Changed),
 		changes.Follow(h.reportApplied, h.feed.Changed),
 		changes.Follow(h.updateRoots, h.view.Changed, h.rotation.retry.Next),
 		h.acknowledge,

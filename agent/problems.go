@@ -145,6 +145,8 @@ func (h *host) findProblems() []catalog.Problem {
 	for _, l := range h.listeners() {
 		switch {
 		case l.Waiting == "" || l.Held:
+		case strings.HasPrefix(l.Name, "relay/"):
+			all.add(catalog.ProblemPeer, catalog.SeverityError, sourceOf(l.Name), "%s can't be opened for the mesh gateway: %s", l.Address, l.Waiting)
 		case l.Name == plan.MeshListener:
 			all.add(catalog.ProblemMeshPort, catalog.SeverityDown, "", "the mesh port %s can't be opened: %s", l.Address, l.Waiting)
 		default:
@@ -183,7 +185,12 @@ func (h *host) addUnreachable(all *problemList) {
 	}
 	lost := h.lostNodes()
 	for _, e := range unreachable {
-		if !lost[e.Node] {
+		switch peer, node := catalog.CutPeer(e.Node); {
+		case peer != "" && node == "":
+			all.add(catalog.ProblemPeer, catalog.SeverityError, e.Service.String(), "the mesh gateway has no link to peer %s: %s", peer, e.Cause)
+		case peer != "": // it says nothing about a service of that name here
+			all.add(catalog.ProblemPeer, catalog.SeverityWarning, "", "%s is ejected: %s", catalog.WithPeer(peer, e.Service.Short()), e.Cause)
+		case !lost[e.Node]:
 			*all = append(*all, ejectionProblem(e))
 		}
 	}

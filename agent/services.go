@@ -32,14 +32,14 @@ const verdictsFile = "checks.json"
 func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services)
-	registrations, err := registry.Registrations(services.Services, h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.health)
+	registrations, err := registry.Registrations(h.withProxies(services.Services), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.health)
 	if err != nil {
 		h.log.ErrorContext(ctx, "the services can't be registered", slog.Any("error", err))
 	} else {
 		h.syncer.Set(registrations)
 	}
 	h.updateLeaves()
-	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics()), view.CA()), services))
+	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics()), view.CA(), view.Peers()), services))
 }
 
 // updateChecks runs the checks of the definitions in force and watches their ports.
@@ -104,7 +104,7 @@ func (h *host) checkStates(s source.Service) []check.State {
 // canCall reports whether the servers have sent all that a service needs for its upstreams.
 func (h *host) canCall(d catalog.Definition, seen *view.Snapshot) bool {
 	return h.leaves.Leaf(spiffe.Service(h.trustDomain(), d.Ref().Namespace, d.Name)) != nil &&
-		!slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return !seen.Has(view.Upstream(d.Ref(), u.Ref())) })
+		!slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return !seen.Has(view.UpstreamOf(d.Ref(), u)) })
 }
 
 // retryRefused returns a function that repeats refused requests once their cause may be

@@ -22,6 +22,17 @@ func (revokedError) Unwrap() error { return ErrUntrusted }
 // issuer, and anyone can change the bytes of an ECDSA signature, and so the hash of a whole certificate.
 func KeyOf(cert *x509.Certificate) Hash { return sha256.Sum256(cert.RawSubjectPublicKeyInfo) }
 
+// Within returns what revokes a key for the identities of one trust domain only. Public keys are no secret, so a peer whose
+// revocations counted everywhere could revoke ours.
+func (h Hash) Within(trustDomain string) Hash {
+	return sha256.Sum256(append([]byte("meshd revoked in "+trustDomain+"\n"), h[:]...))
+}
+
+// IsRevokedIn reports whether the key is revoked everywhere, or Within a trust domain.
+func (b Bundle) IsRevokedIn(trustDomain string, key Hash) bool {
+	return len(b.revoked) > 0 && (b.IsRevoked(key) || b.IsRevoked(key.Within(trustDomain)))
+}
+
 // Keys is a list of hashes of public keys. Its text is all of them in base64, at 43 bytes for each.
 type Keys []Hash
 
@@ -82,8 +93,8 @@ func (b Bundle) Without(trustDomain string, key Hash) Bundle {
 }
 
 // unrevoked returns the first of some verified chains without a revoked key, or nil.
-func (b Bundle) unrevoked(chains [][]*x509.Certificate) Chain {
-	revoked := func(cert *x509.Certificate) bool { return b.IsRevoked(KeyOf(cert)) }
+func (b Bundle) unrevoked(trustDomain string, chains [][]*x509.Certificate) Chain {
+	revoked := func(cert *x509.Certificate) bool { return b.IsRevokedIn(trustDomain, KeyOf(cert)) }
 	for _, chain := range chains {
 		if len(b.revoked) == 0 || !slices.ContainsFunc(chain[:len(chain)-1], revoked) {
 			return chain

@@ -93,7 +93,7 @@ func verifyChain(b Bundle, presented Chain, now time.Time, usage x509.ExtKeyUsag
 		}
 		return spiffe.ID{}, nil, fmt.Errorf("%w: %s: %w", ErrUntrusted, id, err)
 	}
-	verified := b.unrevoked(chains)
+	verified := b.unrevoked(id.TrustDomain, chains)
 	if verified == nil {
 		return spiffe.ID{}, nil, fmt.Errorf("%w: %s", ErrRevoked, id)
 	}

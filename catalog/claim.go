@@ -56,6 +56,11 @@ func (d Definition) Claims() []Claim {
 			at: strconv.Itoa(int(f.Port)), address: claimed(DefaultAddress), caller: d.Ref().String(),
 		})
 	}
+	if d.MeshGateway != nil {
+		c := HostClaim(d.MeshGateway.Address(""), "the mesh gateway "+name)
+		c.Field, c.kind, c.instance, c.caller = "mesh_gateway.port", claimUpstream, key, key // a listener that nothing shares
+		all = append(all, c)
+	}
 	if d.Certificate != nil {
 		all = append(all, d.Certificate.claims(key, name)...)
 	}

@@ -66,6 +66,8 @@ type Definition struct {
 	Permissive time.Time `json:"permissive,omitzero"`
 	// Certificate asks for the identity as files; nil: only the proxy has it.
 	Certificate *CertificateFiles `json:"certificate,omitempty"`
+	// MeshGateway, if not nil, makes the instance a gateway to peers.
+	MeshGateway *MeshGateway `json:"mesh_gateway,omitzero"`
 }
 
 // ExternalTLS is TLS with a destination outside the mesh.
@@ -125,7 +127,7 @@ func (d Definition) WithDefaults() Definition {
 	d.Upstreams = slices.Clone(d.Upstreams)
 	for i := range d.Upstreams {
 		if n := d.Upstreams[i].Ref(); !n.IsZero() {
-			d.Upstreams[i].Service = n.String()
+			d.Upstreams[i].Service = WithPeer(d.Upstreams[i].Peer(), n.String())
 		}
 		switch u := &d.Upstreams[i]; {
 		case u.LocalSocket != "" && u.LocalSocketMode == "":
@@ -212,7 +214,7 @@ func (d Definition) Instance(node, meshAddress string) Instance {
 	for _, p := range d.allPorts() {
 		i.Ports = append(i.Ports, InstancePort{Name: p.Name, Port: p.Port})
 	}
-	if len(i.Ports) > 0 {
+	if i.MeshGateway = d.MeshGateway; len(i.Ports) > 0 || i.MeshGateway != nil {
 		i.MeshAddress = meshAddress
 	}
 	return i
@@ -258,6 +260,7 @@ func (d Definition) Validate() error {
 	d.Gateway.validate(&p)
 	p.weight("weight", d.Weight)
 	d.Workload.validate(&p)
+	d.MeshGateway.validate(&p)
 	d.validateProtection(&p)
 	if d.Certificate != nil {
 		p.Under("certificate", d.Certificate.Validate())

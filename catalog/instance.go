@@ -32,6 +32,8 @@ type Instance struct {
 	// External is the host name or IP address outside the mesh that the instance
 	// stands for; empty: it is an application on Node.
 	External string `json:"external,omitempty"`
+	// MeshGateway is nil unless the instance is a gateway to peers.
+	MeshGateway *MeshGateway `json:"mesh_gateway,omitzero"`
 }
 
 // An InstancePort is a port of an instance.
@@ -80,7 +82,7 @@ func (i Instance) Validate() error {
 	p.label("service", i.Service)
 	p.instanceID("id", i.ID)
 	p.label("node", i.Node)
-	if len(i.Ports) > 0 || i.MeshAddress != "" {
+	if len(i.Ports) > 0 || i.MeshAddress != "" || i.MeshGateway != nil {
 		p.meshAddress("mesh_address", i.MeshAddress)
 	}
 	p.Zone("zone", i.Zone)
@@ -102,6 +104,7 @@ func (i Instance) Validate() error {
 	p.tags("tags", i.Tags)
 	p.meta("meta", i.Meta)
 	p.external("external", i.External)
+	i.MeshGateway.validate(&p)
 	return p.Err()
 }
 

@@ -87,6 +87,8 @@ func policyKinds() []policyKind {
 		{"join_rule", scopeNamed},
 		{"federation", scopeNamed},
 		{"egress", scopeSingle},
+		{"peer", scopeNamed},
+		{"export", scopeNamespaced},
 		{"operator", scopeSingle},
 		{"snapshot", scopeSingle},
 		{"audit", scopeSingle},
@@ -130,8 +132,8 @@ func BuiltinPolicies() []Policy {
 		{
 			Name: PolicyReadOnly, Description: "read all but tokens, snapshots, the audit log and others' requests (built in)",
 			Rules: []PolicyRule{
-				{Kinds: []string{"service", "instance", "intention", "gateway"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
-				{Kinds: []string{"namespace", "node", "label", "jwt_provider", "set", "policy", "role", "join_rule", "federation"}, Name: "*", Verbs: []string{VerbRead}},
+				{Kinds: []string{"service", "instance", "intention", "gateway", "export"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
+				{Kinds: []string{"namespace", "node", "label", "jwt_provider", "set", "policy", "role", "join_rule", "federation", "peer"}, Name: "*", Verbs: []string{VerbRead}},
 				{Kinds: []string{"operator", "egress"}, Verbs: []string{VerbRead}},
 			},
 		},

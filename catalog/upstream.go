@@ -5,7 +5,8 @@ import "time"
 // An Upstream is a service that the application calls: mesh-proxy listens on
 // the local address and port, and carries what arrives there to the service.
 type Upstream struct {
-	// Service is "service" (in DefaultNamespace) or "namespace/service".
+	// Service is "service" (in DefaultNamespace) or "namespace/service". That of a peer
+	// has "peer:" before it.
 	Service string `json:"service"`
 	// Port is the name of the service's port; its default port when empty.
 	Port string `json:"port,omitempty"`
@@ -128,14 +129,22 @@ func (l Limits) Lower(o Limits) Limits {
 // Ref returns the name of the service that is called; the zero Name when
 // Service is malformed, which Validate reports.
 func (u Upstream) Ref() Name {
-	n, _ := ParseName(u.Service)
+	_, service := CutPeer(u.Service)
+	n, _ := ParseName(service)
 	return n
+}
+
+// Peer returns the peer that has the service, "" for this mesh.
+func (u Upstream) Peer() string {
+	peer, _ := CutPeer(u.Service)
+	return peer
 }
 
 // Validate reports every problem of the upstream; see FieldErrors.
 func (u Upstream) Validate() error {
 	var p Problems
-	if _, err := ParseName(u.Service); err != nil {
+	_, service := CutPeer(u.Service)
+	if _, err := ParseName(service); err != nil {
 		p.Add("service", "%v; write \"service\" or \"namespace/service\"", err)
 	}
 	if u.Port != "" {

@@ -19,11 +19,13 @@ type Facts struct {
 	Issuers map[string]Issuer `json:"issuers,omitempty"`
 	// ObserveUntil is when the destination's namespace stops letting pass what no intention covers.
 	ObserveUntil time.Time `json:"observe_until,omitzero"`
+	// Peers has those that a source belongs to, by name.
+	Peers map[string]Peer `json:"peers,omitempty"`
 }
 
 // IsZero reports whether there are none.
 func (f Facts) IsZero() bool {
-	return len(f.Labels) == 0 && len(f.Issuers) == 0 && f.ObserveUntil.IsZero()
+	return len(f.Labels) == 0 && len(f.Issuers) == 0 && len(f.Peers) == 0 && f.ObserveUntil.IsZero()
 }
 
 // Compile makes the policy of one destination in the mesh of the trust domain
@@ -90,6 +92,10 @@ func (c *compiler) add(key Key, i Intention) error {
 
 func (c *compiler) addEntry(key Key, i Intention) (err error) {
 	e := &entry{key: key, rank: key.Rank(), action: i.Action, ports: i.Ports, spec: i, onlyDenies: i.onlyDenies()}
+	var open bool
+	if e.domain, open = c.facts.domain(key); !open {
+		return nil
+	}
 	if i.Expires != nil {
 		e.expires = *i.Expires
 	}
@@ -122,7 +128,7 @@ func (p *Policy) index(entries []*entry) {
 	p.namespaces = map[namespaceKey][]*entry{}
 	p.domains = map[string][]*entry{}
 	for _, e := range entries {
-		td := e.key.SourceTrustDomain
+		td := e.domain
 		for _, source := range e.sources {
 			switch {
 			case source.Namespace == wildcard:

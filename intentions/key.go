@@ -16,7 +16,8 @@ import (
 type Key struct {
 	DestinationNamespace string
 	Destination          string
-	// SourceTrustDomain is empty for the mesh's own trust domain.
+	// SourceTrustDomain is empty for the mesh's own trust domain. For a peer it is the
+	// name and a colon, see Peer.
 	SourceTrustDomain string
 	SourceNamespace   string
 	Source            string
@@ -63,8 +64,8 @@ func (k Key) SourceString() string {
 	if k.Label() != "" && k.SourceTrustDomain == "" {
 		return LabelPrefix + k.Source
 	}
-	if k.SourceTrustDomain == "" {
-		return side(k.SourceNamespace, k.Source)
+	if k.SourceTrustDomain == "" || k.Peer() != "" {
+		return k.SourceTrustDomain + side(k.SourceNamespace, k.Source)
 	}
 	if k.SourceNamespace == wildcard {
 		return "spiffe://" + k.SourceTrustDomain + "/*"
@@ -164,6 +165,10 @@ func parseSource(s string) (trustDomain, namespace, name string, err error) {
 		}
 		return "", LabelPrefix, label, nil
 	}
+	if peer, service := catalog.CutPeer(s); peer != "" {
+		n, err := parseName(service)
+		return peer + peerSuffix, n.Namespace, n.Name, err
+	}
 	rest, foreign := strings.CutPrefix(s, "spiffe://")
 	if !foreign {
 		n, err := parseName(s)
@@ -194,6 +199,9 @@ func parseSource(s string) (trustDomain, namespace, name string, err error) {
 
 // destinationHint explains why a destination has no trust domain and is no label.
 func destinationHint(s string, err error) error {
+	if peer, _ := catalog.CutPeer(s); peer != "" {
+		return fmt.Errorf("%q: the mesh that has a service decides who may call it: write this intention at %s", s, peer)
+	}
 	if strings.HasPrefix(s, "spiffe://") || strings.HasPrefix(s, LabelPrefix) {
 		return fmt.Errorf("%q: a destination is a service of this mesh: write \"service\" or \"ns/service\"", s)
 	}

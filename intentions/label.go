@@ -78,7 +78,9 @@ func (f Facts) Overlap(a, b Key) bool {
 	meet := func(x, y catalog.Name) bool {
 		return covers(x.Namespace, x.Name, y.Namespace, y.Name) || covers(y.Namespace, y.Name, x.Namespace, x.Name)
 	}
-	if a.SourceTrustDomain != b.SourceTrustDomain ||
+	domainA, _ := f.domain(a)
+	domainB, _ := f.domain(b)
+	if domainA != domainB ||
 		!meet(catalog.Name{Namespace: a.DestinationNamespace, Name: a.Destination}, catalog.Name{Namespace: b.DestinationNamespace, Name: b.Destination}) {
 		return false
 	}

@@ -165,6 +165,7 @@ type entry struct {
 	token   *tokenMatch // nil: it needs none
 	spec    Intention
 	sources []catalog.Name // patterns
+	domain  string         // of the sources; empty for the own one
 	name    string         // the key as text, if it is observed
 
 	onlyDenies bool // it has rules, and none allows

@@ -44,6 +44,8 @@ type Cluster struct {
 	// ZoneCallers is the part of them that is in this proxy's zone, up to 1. It is 0 if that
 	// is not known, or if zones are not traffic.ZonesProportional.
 	ZoneCallers float64 `json:"zone_callers,omitempty"`
+	// Failover names the clusters of the same port at peers, the preferred one first.
+	Failover []string `json:"failover,omitempty"`
 }
 
 // ClusterName returns the name of the cluster by which a source reaches a port.
@@ -89,6 +91,9 @@ type Endpoint struct {
 	// Subsets are the names of those that it is in, with commas between them: an Endpoint
 	// is comparable.
 	Subsets string `json:"subsets,omitempty"`
+	// Relayed says that it is at a peer, and reached through gateways only: Address means
+	// nothing here. The Node of any endpoint at a peer is "PEER:NODE".
+	Relayed bool `json:"relayed,omitzero"`
 }
 
 // In reports whether the endpoint is in a subset. All are in the one without a name.

@@ -39,6 +39,9 @@ type Config struct {
 	// AccessLogStdout. If it is empty, there is none. A proxy that can't write
 	// there still serves.
 	AccessLog string `json:"access_log,omitempty"`
+	// Peers are the other meshes. Exports are what this proxy lets them reach as a mesh gateway.
+	Peers   []Peer   `json:"peers,omitempty"`
+	Exports []Export `json:"exports,omitempty"`
 	// Tracing is nil if it is off.
 	Tracing *Tracing `json:"tracing,omitempty"`
 	// Limits bound what others can make the proxy hold and do.

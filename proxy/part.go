@@ -68,6 +68,7 @@ type planPart struct {
 	Tracing     *Tracing         `json:"tracing,omitempty"`
 	Limits      Limits           `json:"limits,omitzero"`
 	Leaving     ca.Hash          `json:"leaving,omitzero"`
+	Peers       []Peer           `json:"peers,omitempty"`
 	// Callees are the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
 	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
 	// Observing is here for the same reason.
@@ -92,7 +93,7 @@ func Split(c Config) ([]Part, error) {
 		Position: c.Position, TrustDomain: c.TrustDomain, Zone: c.Zone, AccessLog: c.AccessLog, Limits: c.Limits,
 		Callees: map[catalog.Name]map[string]traffic.Callee{}, Tracing: c.Tracing,
 	}
-	head.Leaving = c.Leaving
+	head.Leaving, head.Peers = c.Leaving, c.Peers
 	head.Observing = map[catalog.Name]observing{}
 	add(PartBundle, "", c.Bundle)
 	if revoked := c.Bundle.Revoked(); len(revoked) > 0 {
@@ -103,6 +104,9 @@ func Split(c Config) ([]Part, error) {
 	}
 	for _, g := range c.Gateways {
 		add(PartGateway, g.Spec.Ref().String(), g)
+	}
+	for _, e := range c.Exports {
+		add(PartExport, e.Service.String(), e)
 	}
 	for _, in := range c.Inbounds {
 		add(PartInbound, in.ServerName, in)
@@ -175,7 +179,7 @@ func Assemble(parts []Part) (Config, error) {
 	if err := errors.Join(errs...); err != nil {
 		return Config{}, err
 	}
-	c.Leaving = head.Leaving
+	c.Leaving, c.Peers = head.Leaving, head.Peers
 	for i, p := range c.Policies {
 		c.Policies[i].Traffic = head.Callees[p.Service]
 		if o, ok := head.Observing[p.Service]; ok {
@@ -200,6 +204,8 @@ func (c *Config) add(p Part, head *planPart) (err error) {
 		c.Bundle = c.Bundle.Revoke(revoked...)
 	case PartListener:
 		err = appendPart(&c.Listeners, p, func(l Listener) string { return l.Name })
+	case PartExport:
+		err = appendPart(&c.Exports, p, func(e Export) string { return e.Service.String() })
 	case PartInbound:
 		err = appendPart(&c.Inbounds, p, func(in Inbound) string { return in.ServerName })
 	case PartGateway:

@@ -41,7 +41,7 @@ type observing struct {
 // takeObserving removes that from the policy. It leaves all in place if an intention in force needs the facts: they make an older proxy
 // deny everything. A label alone would make it refuse the plan, and go on with the one before.
 func (p *Policy) takeObserving() (o observing, ok bool) {
-	if len(p.Observed) == 0 && p.Facts.IsZero() || slices.ContainsFunc(p.Intentions, func(i intentions.Intention) bool {
+	if len(p.Observed) == 0 && p.Facts.IsZero() || len(p.Facts.Peers) > 0 || slices.ContainsFunc(p.Intentions, func(i intentions.Intention) bool {
 		return strings.HasPrefix(i.Source, intentions.LabelPrefix) || len(i.Providers()) > 0
 	}) {
 		return o, false

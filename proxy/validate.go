@@ -26,6 +26,7 @@ func (c Config) Validate() error {
 	}
 	v.Under("limits", c.Limits.Validate())
 	v.clusters()
+	v.peers()
 	v.listeners()
 	v.gateways()
 	v.inbounds()
@@ -52,6 +53,8 @@ func (v *validator) listeners() {
 		v.unique(at+".name", l.Name, names)
 		v.listenAddress(at+".address", l, addresses)
 		switch l.Kind {
+		case ListenRelay:
+			v.service(at+".source", l.Source, v.c.TrustDomain)
 		case ListenMesh, ListenSeed, ListenDelivery:
 			if !l.Source.IsZero() || l.Cluster != "" {
 				v.Add(at, "a %s listener has neither source nor cluster", l.Kind)

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/federation"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/rollout"
 	"github.com/meshd/meshd/server/state"
@@ -43,6 +44,7 @@ func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 		alert.InState(s, now),
 		explain.PolicyAlerts(s, now),
 		federation.Alerts(s, now),
+		peering.Alerts(s, now),
 		pki.Alerts(s, now),
 		rollout.Alerts(s, now),
 		acme.Alerts(s, now),
@@ -106,7 +108,7 @@ func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
 		group.Go(func() {
 			report, err := a.m.flows.Report(ctx, window)
 			a.unseen(ctx, err)
-			flows[i] = report.Flows
+			flows[i] = slices.DeleteFunc(report.Flows, func(f flow.Flow) bool { return f.Destination.TrustDomain != a.m.config.TrustDomain })
 		})
 	}
 	group.Wait()
@@ -116,6 +118,7 @@ func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
 func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Alert) {
 	q := flow.Query{Want: flow.Denials, Since: now.Add(-alert.DenialWindow), Limit: flow.MaxLimit}
 	a.unseen(ctx, a.m.agents.Load().Ask(ctx, q, func(answer flow.Answer) error {
+		answer.Records = slices.DeleteFunc(answer.Records, func(r flow.Record) bool { return r.Destination.TrustDomain != a.m.config.TrustDomain })
 		all = alert.InDenials(a.m.state.Snapshot(), a.m.config.TrustDomain, answer.Records, now)
 		return nil
 	}))

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/handshake"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/tlsmux"
 )
 
@@ -37,6 +38,7 @@ type splitter struct {
 	log    *slog.Logger
 	grpc   *tlsmux.Listener
 	http   *tlsmux.Listener
+	meshes *tlsmux.Listener // the servers of peers
 	// handshakes has a slot for each processor.
 	handshakes *handshake.Limiter
 }
@@ -55,6 +57,7 @@ func newSplitter(inner net.Listener, l *leaf, bundle func() ca.Bundle, log *slog
 		log:        log,
 		grpc:       tlsmux.NewListener(inner.Addr()),
 		http:       tlsmux.NewListener(inner.Addr()),
+		meshes:     tlsmux.NewListener(inner.Addr()),
 		handshakes: handshake.NewLimiter(runtime.GOMAXPROCS(0)),
 	}
 }
@@ -122,6 +125,9 @@ func (s *splitter) handshake(ctx context.Context, conn net.Conn) {
 	}
 	state := secure.ConnectionState()
 	to := s.http
+	if peering.Owns(state.ServerName) {
+		to = s.meshes
+	}
 	if state.ServerName == meshpb.ServerName {
 		if state.NegotiatedProtocol != alpnHTTP2 {
 			_ = secure.Close() // gRPC is HTTP/2

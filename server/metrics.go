@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 )
@@ -21,6 +22,7 @@ func (m *member) metricsHandler(own memberCollector, requests *requestMetrics) (
 	registry := prometheus.NewRegistry()
 	all := []prometheus.Collector{
 		own, requests.count, requests.seconds, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+		peering.Collector(m.state),
 	}
 	if m.cluster != nil {
 		all = append(all, m.cluster)

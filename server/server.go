@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -212,6 +213,7 @@ type member struct {
 	pki       pki.PKI
 	keeper    *backup.Keeper
 	jwts      jwtsvid.Issuer
+	peering   *peering.Manager
 	audit     auditLog
 	web       *web
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
@@ -245,6 +247,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	own.start(ctx)
 	m.own.Store(own)
 	m.pki = m.newPKI(own)
+	m.peering = m.newPeering()
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
@@ -268,6 +271,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
 		PKI:     m.pki,
 		Metrics: metrics,
+		Peering: m.peering,
 		Observe: requests.observe,
 		Flows:   m.flows, Timeline: m.timeline,
 		Audit: m.audit.Note, Reserve: m.audit.Reserve, AuditLog: clusterAudit{m},
@@ -279,7 +283,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	})
 	front := newSplitter(inner, own, m.authority.Bundle, m.log)
 	m.web.reload(ctx)
-	front.config.GetConfigForClient = m.web.forBrowsers
+	front.config.GetConfigForClient = m.configFor
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return m.authority.run(ctx) })
 	group.Go(func() error { return m.pki.Run(ctx) })
@@ -305,6 +309,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error {
 		return m.serveHTTP(ctx, admin, m.web.before(handlers.Handler(true)), handlers.EndWatches) //nolint:contextcheck // handlers have the context of their request
 	})
+	group.Go(func() error { m.peering.Serve(ctx, front.meshes); return nil })
 	group.Go(func() error { return front.run(ctx) })
 	m.address.Store(&address)
 	where, _ := m.engine.Current()
@@ -334,6 +339,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.servers().Lead(ctx) })
 		group.Go(func() error { return m.agents.Load().LeadShares(ctx) })
 		group.Go(func() error { return m.jwts.Rotate(ctx) })
+		group.Go(func() error { return m.peering.Lead(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.alerts.lead(ctx) })
 		group.Go(func() error { return virtual.Lead(ctx, m.state, m.log) })

@@ -70,12 +70,14 @@ func TestShape(t *testing.T) {
 		client.KindRole:      `{"name":"r","policies":["p"]}`,
 		client.KindJoinRule:  `{"jwt":{"audience":"mesh","jwks_url":"https://x"},"match":{"a":"b"},"name":"n","node":"{a}","services":["web"]}`,
 
+		client.KindPeer:       `{"direct":["10.2.0.0/16"],"name":"site-b"}`,
+		client.KindExport:     `{"name":"api","to":["site-b"]}`,
 		client.KindFederation: `{"name":"other.example.com","profile":"https_web","refresh":"1m","url":"https://x"}`,
 
 		client.KindEgress:        `{"name":"*.example.com","ports":[443],"service":"out","tls":{}}`,
 		client.KindLabel:         `{"name":"pci","services":["shop/*","web"]}`,
 		client.KindJWTProvider:   `{"clock_skew":"0s","issuer":"https://x","jwks_url":"https://x/keys","name":"sso"}`,
-		client.KindServicePolicy: `{"name":"api","ports":[{"limits":{"requests":5},"name":"http"}],"subsets":{"all":{},"v1":{"version":"v1"}}}`,
+		client.KindServicePolicy: `{"name":"api","peer_failover":{"peers":["z","a"]},"ports":[{"limits":{"requests":5},"name":"http"}],"subsets":{"all":{},"v1":{"version":"v1"}}}`,
 		client.KindGateway:       `{"listeners":[{"name":"http","port":80,"protocol":"http"}],"name":"edge","sites":[{"compression":{},"hosts":["*"],"name":"all","service":"web"}]}`,
 		client.KindRollout:       `{"guards":["errors\u003c1%"],"name":"api","steps":[0.1,5,100],"to":{"version":"v2"}}`,
 		client.KindRoute:         `{"name":"api","rules":[{"mirror":{"percent":0.1,"subset":"v1"},"to":[{"subset":"v1","weight":0},{"weight":1}]}]}`,

@@ -59,7 +59,7 @@ func texts() map[string]string {
 		"policy.groups":          "Groups of the OIDC provider whose members have the policy.",
 		"policy.rules":           "What is allowed. Rules never take a permission away.",
 		"policy.rules.kinds":     "Kinds such as `service` or `intention`, or `*` alone for all.",
-		"policy.rules.namespace": "A namespace, or `*`. Only for kinds in namespaces: `service`, `instance`, `intention` and `gateway`.",
+		"policy.rules.namespace": "A namespace, or `*`. Only for kinds in namespaces: `service`, `instance`, `intention`, `export` and `gateway`.",
 		"policy.rules.name":      "`api`, `api-*` (names that begin with `api-`) or `*`. Not for the kinds `operator`, `snapshot` and `audit`.",
 		"policy.rules.verbs":     "`read`, `write` (includes `read`) or, for services, `tap`.",
 
@@ -73,6 +73,7 @@ func texts() map[string]string {
 	maps.Copy(all, joinRuleTexts())
 	maps.Copy(all, egressTexts())
 	maps.Copy(all, federationTexts())
+	maps.Copy(all, peerTexts())
 	maps.Copy(all, trafficTexts(all))
 	maps.Copy(all, rolloutTexts(all))
 	maps.Copy(all, gatewayTexts(all))

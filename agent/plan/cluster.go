@@ -15,6 +15,9 @@ import (
 // cluster adds one port of a destination as a source sees it, with those that its route
 // sends to, and returns its name.
 func (b *builder) cluster(source, destination catalog.Name, u catalog.Upstream) string {
+	if u.Peer() != "" {
+		return b.imported(source, u)
+	}
 	return b.clusterFrom(records{view: b.in.View, topic: view.Upstream(source, destination)}, source, destination, u)
 }
 
@@ -28,6 +31,7 @@ func (b *builder) clusterFrom(r records, source, destination catalog.Name, u cat
 		if !c.Traffic.Source.IsZero() {
 			c.Traffic.Node = b.node()
 		}
+		b.standIns(&c, r, destination)
 		for _, o := range c.Traffic.Others {
 			if name := proxy.ClusterName(source, o.Service, o.Port); b.called[name] && !b.ofGateway(source, name) && !b.in.View.Has(view.Upstream(source, o.Service)) {
 				delete(b.clusters, name) // a new upstream that still waits for its topic must not empty it

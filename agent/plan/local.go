@@ -73,7 +73,7 @@ func ListenerName(source catalog.Name, u catalog.Upstream, network string) strin
 	if network != "" {
 		at += "@" + network
 	}
-	return "upstream/" + source.String() + "/" + u.Ref().String() + "/" + at
+	return "upstream/" + source.String() + "/" + catalog.WithPeer(u.Peer(), u.Ref().String()) + "/" + at
 }
 
 func listenAddress(u catalog.Upstream) string {

@@ -73,7 +73,10 @@ func Topics(definitions []catalog.Definition) []view.Topic {
 			topics[view.Gateway(d.Ref())] = true
 		}
 		for _, u := range d.Upstreams {
-			topics[view.Upstream(d.Ref(), u.Ref())] = true
+			topics[view.UpstreamOf(d.Ref(), u)] = true
+		}
+		if d.MeshGateway != nil {
+			topics[view.Exports(d.Ref())] = true
 		}
 	}
 	return slices.SortedFunc(maps.Keys(topics), func(a, b view.Topic) int {
@@ -112,7 +115,9 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: in.MeshListen}
 	}
 	b.gatewayListeners(definitions)
+	others, exports := b.peering(definitions)
 	config := proxy.Config{
+		Peers: others, Exports: exports,
 		Position: in.View.Position(), Bundle: in.Bundle, TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,
 		Listeners: sorted(b.listeners), Inbounds: sorted(b.inbounds), Clusters: sorted(b.clusters), Tracing: in.Tracing,
 		Gateways: sorted(b.gateways), Egress: rules,

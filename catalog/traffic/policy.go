@@ -53,6 +53,8 @@ type Settings struct {
 	Ejection    Ejection    `json:"ejection,omitzero"`
 	// RateLimit is inherited as a whole. The ports that inherit it count together.
 	RateLimit *RateLimit `json:"rate_limit,omitempty"`
+	// PeerFailover comes after Failover, and is inherited as a whole.
+	PeerFailover *PeerFailover `json:"peer_failover,omitempty"`
 	// Balance is empty for the default of the protocol.
 	Balance Algorithm `json:"balance,omitempty"`
 	// HashOn is the key of RingHash and Maglev. It is inherited together with Balance.
@@ -248,6 +250,7 @@ func (s Settings) over(base Settings) Settings {
 		s.Balance, s.HashOn = base.Balance, base.HashOn
 	}
 	inherit(&s.RateLimit, base.RateLimit)
+	inherit(&s.PeerFailover, base.PeerFailover)
 	inherit(&s.Zones, base.Zones)
 	inherit(&s.SlowStart, base.SlowStart)
 	inherit(&s.MaxConnectionAge, base.MaxConnectionAge)

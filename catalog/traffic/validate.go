@@ -94,6 +94,7 @@ func (c *checker) settings(at string, s Settings) {
 	oneOf(c, at+"zones", s.Zones, ZonesProportional, ZonesPrefer, ZonesOff)
 	oneOf(c, at+"deadline", s.Deadline, DeadlineCheck, DeadlineFollow)
 	c.rateLimit(at+"rate_limit", s.RateLimit)
+	c.peerFailover(at+"peer_failover", s.PeerFailover)
 	c.key(at+"hash_on", s.HashOn)
 	switch keyed := s.HashOn != (Key{}); {
 	case s.Balance.Hashes() && !keyed:

@@ -53,7 +53,7 @@ failed · 4 not found · 5 permission · 6 unreachable, no leader · 7 conflict 
 // may call what, files, hosts at work, access, and the servers.
 func commands(a *cli.App) []*cobra.Command {
 	return []*cobra.Command{
-		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a),
+		doctor.CheckCommand(a), resource.ServicesCommand(a), resource.CollectionCommand(a, client.KindInstance), resource.NodesCommand(a), resource.PeersCommand(a),
 		doctor.AlertsCommand(a), doctor.MembersCommand(a), resource.GetCommand(a), uiCommand(a),
 		resource.IntentionCommand(a), resource.RouteCommand(a), resource.RolloutCommand(a), resource.DrillCommand(a), ingress.Command(a),
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a), traffic.EgressCommand(a),

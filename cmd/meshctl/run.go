@@ -72,8 +72,9 @@ func commandBody(a *cli.App, as string, upstreams []string) ([]byte, error) {
 	for _, text := range upstreams {
 		text, local, fixed := strings.Cut(text, "=")
 		service, port, _ := strings.Cut(text, ".")
+		peer, service := catalog.CutPeer(service)
 		destination, err := a.Name(service)
-		u := catalog.Upstream{Service: destination.String(), Port: port}
+		u := catalog.Upstream{Service: catalog.WithPeer(peer, destination.String()), Port: port}
 		if err == nil && fixed {
 			u.LocalPort, err = parsePort(local)
 		}
@@ -99,7 +100,7 @@ func environment(env []string, c agent.Command) []string {
 		env = append(slices.DeleteFunc(env, func(pair string) bool { return strings.HasPrefix(pair, name+"=") }), name+"="+value)
 	}
 	for _, u := range c.Upstreams {
-		name := "MESH_UPSTREAM_" + strings.ToUpper(strings.NewReplacer("/", "_", "-", "_").Replace(strings.TrimSuffix(u.Ref().Short()+"_"+u.Port, "_")))
+		name := "MESH_UPSTREAM_" + strings.ToUpper(strings.NewReplacer("/", "_", "-", "_", ":", "_").Replace(strings.TrimSuffix(catalog.WithPeer(u.Peer(), u.Ref().Short())+"_"+u.Port, "_")))
 		set(name, fmt.Sprintf("%s:%d", catalog.DefaultAddress, u.LocalPort))
 		set(name+"_PORT", strconv.Itoa(int(u.LocalPort)))
 	}

@@ -26,7 +26,7 @@ func (p *Plane) newBalancer(s *snapshot, of balancerKey, cl *proxy.Cluster, spec
 	b := &balancer{
 		plane: p, endpoints: endpoints,
 		breaker: s.breakers[balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name}],
-		labels:  [...]string{metrics.ServiceLabel(of.source), metrics.ServiceLabel(cl.Service), cl.Port},
+		labels:  [...]string{metrics.ServiceLabel(of.source), metrics.LabelIn(of.source.TrustDomain, cl.Service), cl.Port},
 	}
 	settings := cl.Traffic.Settings.WithDefaults()
 	candidates := make([]balance.Candidate, len(specs))

@@ -135,7 +135,7 @@ func (c *connection) follow(route *upstreamRoute) {
 	}
 	c.mu.Unlock()
 	c.destination, c.target = route.destination, route.cluster.Service
-	c.edge = c.plane.metrics.Edge(metrics.EdgeKey{Direction: flow.Outbound, Source: route.source, Destination: route.destination})
+	c.edge = c.plane.edge(flow.Outbound, route.source, route.cluster.Service)
 }
 
 func (c *connection) touch(now time.Time) { c.active.Store(now.UnixNano()) }

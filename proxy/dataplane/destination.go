@@ -29,6 +29,8 @@ type destination struct {
 	// edge is made at the first use, and only for another service than the one that was called.
 	edge atomic.Pointer[metrics.Edge]
 	told atomic.Bool // the log says that it stands in for another
+
+	failover *failover // nil without peers
 }
 
 // balancerKey names what destinations must have in common to share a balancer.
@@ -117,12 +119,17 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 			route.blocks[v] = route.blocks[v] || choice != choice.Action.MirrorTo && (!d.shares(v) || d.cluster.Upgrade)
 		}
 	}
+	c.addFailover(route)
 	return route, nil
 }
 
 func (c *routeCompiler) destination(route *upstreamRoute, choice *traffic.Choice) *destination {
-	target, defaults := route.router.Targets[choice.Target], traffic.Defaults().Timeouts
-	d := &destination{Choice: choice, cluster: c.clusters[route.cluster.ClusterOf(target)], subset: target.Subset}
+	target := route.router.Targets[choice.Target]
+	return c.destinationIn(route, choice, c.clusters[route.cluster.ClusterOf(target)], target.Subset)
+}
+
+func (c *routeCompiler) destinationIn(route *upstreamRoute, choice *traffic.Choice, cl *proxy.Cluster, subset string) *destination {
+	d, defaults := &destination{Choice: choice, cluster: cl, subset: subset}, traffic.Defaults().Timeouts
 	if idle := choice.Timeouts.Idle; idle != *defaults.Idle || cmp.Or(choice.Action.Timeouts.Idle, d.cluster.Traffic.Settings.Timeouts.Idle) != nil {
 		d.idle = cmp.Or(idle.Std(), -1)
 	}
@@ -151,7 +158,7 @@ func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
 		key := endpointKey{
 			Key: s.stateKey(cl, ep), address: ep.Address, serverName: ep.ServerName, protocol: cl.Protocol.OrAuto(), upgrade: cl.Upgrade,
 			service: cl.Service, source: of.source, serial: serial, roots: s.lasting.Hash(cl.Service.TrustDomain),
-			limits: s.config.Limits, connect: of.connect,
+			limits: s.config.Limits, connect: of.connect, passage: s.passage(cl, ep),
 		}
 		e := cmp.Or(s.endpoints[key], c.before.endpoints[key])
 		if e == nil || e.stale(time.Now()) {

@@ -98,5 +98,5 @@ func allEjected(endpoints []*endpoint) bool {
 
 // labels are the values of source, destination and port.
 func (e *endpoint) labels() []string {
-	return []string{metrics.ServiceLabel(e.key.source), metrics.ServiceLabel(e.key.service), e.port}
+	return []string{metrics.ServiceLabel(e.key.source), metrics.LabelIn(e.key.source.TrustDomain, e.key.service), e.port}
 }

@@ -43,6 +43,7 @@ func (e *endpoint) describe() flow.Endpoint {
 
 // ejections answers flow.Unreachable. Several services of this host may call one instance; it is listed once.
 func (p *Plane) ejections(now time.Time) (a flow.Answer) {
+	a.Unreachable = p.outages()
 	for _, e := range p.current().ejected() {
 		one, list, at := e.describe(), &a.Unreachable, now
 		if one.Reason != string(balance.ConnectFailed) {

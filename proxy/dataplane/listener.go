@@ -30,6 +30,7 @@ type listenerKind struct {
 // listenerKinds is the table of kinds. A new kind is a row here and a file with its serve function.
 func listenerKinds() map[proxy.ListenerKind]listenerKind {
 	return map[proxy.ListenerKind]listenerKind{
+		proxy.ListenRelay:    {flow.Inbound, (*Plane).serveRelay},
 		proxy.ListenMesh:     {flow.Inbound, (*Plane).serveMesh},
 		proxy.ListenGateway:  {flow.Outbound, (*Plane).serveIngress},
 		proxy.ListenUpstream: {flow.Outbound, (*Plane).serveUpstream},

@@ -26,18 +26,13 @@ import (
 func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	accepted := time.Now()
 	begun := p.current()
-	conn, cs, err := p.handshake(ctx, nc)
+	conn, cs, err := p.handshake(ctx, nc, p.serverTLS)
 	c := p.newConnection(flow.Inbound)
 	if err == nil {
 		c.source, err = ca.PeerID(cs)
 	}
 	if err != nil {
-		reason := handshakeReason(err)
-		p.metrics.HandshakeErrors.WithLabelValues(string(reason)).Inc()
-		p.log.LogAttrs(ctx, slog.LevelDebug, "handshake failed", slog.String("peer", nc.RemoteAddr().String()),
-			slog.String("reason", string(reason)), slog.Any("error", err))
-		p.handshakeFailed(nc.RemoteAddr(), time.Since(accepted), reason, err, cs.ServerName)
-		_ = nc.Close()
+		p.refuseHandshake(ctx, nc, accepted, err, cs.ServerName)
 		return
 	}
 	c.name, c.sourceKey = cs.ServerName, ratelimit.SourceKey(c.source)
@@ -96,13 +91,22 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	p.splice(c, conn, server)
 }
 
+func (p *Plane) refuseHandshake(ctx context.Context, nc *sock.Conn, accepted time.Time, err error, serverName string) {
+	reason := handshakeReason(err)
+	p.metrics.HandshakeErrors.WithLabelValues(string(reason)).Inc()
+	p.log.LogAttrs(ctx, slog.LevelDebug, "handshake failed", slog.String("peer", nc.RemoteAddr().String()),
+		slog.String("reason", string(reason)), slog.Any("error", err))
+	p.handshakeFailed(nc.RemoteAddr(), time.Since(accepted), reason, err, serverName)
+	_ = nc.Close()
+}
+
 // handshake proves who the peer is.
-func (p *Plane) handshake(ctx context.Context, nc *sock.Conn) (*tlsrecord.Conn, tls.ConnectionState, error) {
+func (p *Plane) handshake(ctx context.Context, nc *sock.Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.limits.HandshakeTimeout)
 	defer cancel()
 	during := &handshakeConn{Conn: nc, Turn: p.handshakes.Turn()}
 	defer during.End()
-	return tlsrecord.Server(ctx, during, p.serverTLS)
+	return tlsrecord.Server(ctx, during, config)
 }
 
 // handshakeConn is handshake.Conn over a socket, whose other methods the record layer needs.

@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"net"
 	"slices"
 	"time"
 
@@ -27,15 +28,18 @@ const (
 
 // peerProof is what made a TLS connection trusted. The zero value is that of a plain connection, which needs no proof.
 type peerProof struct {
-	raw   [][]byte // the peer's chain as it was presented
-	key   ca.Hash  // of its leaf
-	usage x509.ExtKeyUsage
-	until time.Time // the earliest end of a certificate of either side; zero is never
+	raw    [][]byte // the peer's chain as it was presented
+	key    ca.Hash  // of its leaf
+	usage  x509.ExtKeyUsage
+	domain string    // its trust domain
+	own    *ca.Leaf  // what this side has presented; may be nil
+	until  time.Time // the earliest end of a certificate of either side; zero is never
 }
 
 // newPeerProof keeps the proof of a finished handshake, in which this side presented own.
 func newPeerProof(cs tls.ConnectionState, own *ca.Leaf, usage x509.ExtKeyUsage) peerProof {
-	proof := peerProof{usage: usage, key: ca.KeyOf(cs.PeerCertificates[0])}
+	id, _ := ca.PeerID(cs) // the handshake has verified it
+	proof := peerProof{usage: usage, domain: id.TrustDomain, own: own, key: ca.KeyOf(cs.PeerCertificates[0])}
 	for _, cert := range cs.PeerCertificates {
 		proof.raw = append(proof.raw, cert.Raw)
 		if proof.until.IsZero() || cert.NotAfter.Before(proof.until) {
@@ -56,7 +60,7 @@ func (p peerProof) review(now time.Time, s *snapshot, rootsChanged bool, known v
 	switch {
 	case len(p.raw) == 0:
 		return ""
-	case s.config.Bundle.IsRevoked(p.key):
+	case s.config.Bundle.IsRevokedIn(p.domain, p.key):
 		return ReasonRevoked
 	case rootsChanged && !p.trusted(now, s.config.Bundle, known):
 		return ReasonUntrusted
@@ -105,6 +109,9 @@ func (p *Plane) Leaving() (n int) {
 	}
 	p.leaving = leavingCount{s.lasting, verdicts{}}
 	count := func(proof peerProof) {
+		if proof.own != nil && s.config.Peer(proof.domain) != nil { // a peer would cut it for our certificate
+			proof.raw = proof.own.Chain().DER()
+		}
 		if ok, asked := before.known[string(proof.raw[0])]; asked {
 			p.leaving.known[string(proof.raw[0])] = ok
 		}
@@ -149,13 +156,9 @@ func (p *Plane) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, know
 	}
 }
 
-// dialMesh connects to an endpoint with TLS. The peer proves that it is the endpoint's service, and agrees to speak the protocol alpn.
-func (p *Plane) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
+// secure begins TLS on a connection to an endpoint. The peer proves that it is the endpoint's service, and agrees to speak the protocol alpn.
+func (p *Plane) secure(ctx context.Context, tc *net.TCPConn, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
 	before := p.current()
-	tc, err := e.dialer.TCP(ctx, e.key.address)
-	if err != nil {
-		return nil, err
-	}
 	d := &dialedConn{Conn: sock.New(tc), set: &p.dialed}
 	offered := []string{alpn}
 	if alpn == alpnReceipt {
@@ -179,6 +182,7 @@ func (p *Plane) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrec
 	}
 	if err == nil {
 		d.proof = newPeerProof(cs, nil, x509.ExtKeyUsageServerAuth)
+		d.proof.own = before.leaves[e.key.source]
 		p.dialed.add(d)
 		e.expires.Store(min(d.proof.until.Unix(), cmp.Or(e.expires.Load(), d.proof.until.Unix())))
 		// The bundle may have changed after the handshake used it, and before the connection was in the set.

@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meter"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/relay"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tracing"
 )
@@ -80,6 +81,9 @@ type Plane struct {
 	mirrors     set[*request]
 	http2       http2.Counters
 
+	meshGateway *relay.Gateway
+	relays      relay.Caller
+
 	// mu is held by Apply, Drain, and the start and end of Run; never on the path of a connection.
 	mu        sync.Mutex
 	listeners map[string]*listener
@@ -113,6 +117,7 @@ func New(cfg Config) *Plane {
 	p.meter = meter.New(p.session, cfg.StateDir, time.Now())
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.exitDialer = &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true}
+	p.meshGateway = relay.New(p.log, cfg.Registerer, p.dialer)
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
@@ -181,6 +186,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 	p.outbox.Switch(plan.Tracing != nil)
 	p.metrics.PlanApplied(plan.TrustDomain, plan.Position.Revision, now, next.leaves)
 	p.networks.update(plan.Inbounds, sockets)
+	p.meshGateway.Apply(plan, next.certificate, next.limits.Connections)
 	closed := p.replace(ctx, now, before, next)
 	p.listen(ctx, plan.Listeners, sockets)
 	open := p.connections.len()
@@ -216,6 +222,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	stopLog := p.access.Start()
 	defer stopLog() // after the last connection
 	defer p.startOutbox(ctx)()
+	p.tasks.Go(func() { p.meshGateway.Run(ctx) })
 	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
@@ -330,6 +337,7 @@ func (p *Plane) Drain(ctx, patient context.Context) Drained {
 	gone := make(chan struct{})
 	go func() {
 		defer close(gone)
+		p.meshGateway.Drain()
 		p.serving.Wait()
 	}()
 	impatient := patient.Done()

@@ -70,7 +70,7 @@ func (p *Plane) sample(filter *flow.Filter) *flow.Sample {
 	for key, e := range p.metrics.Edges() {
 		one := flow.Edge{Direction: key.Direction, Source: key.Source}
 		if !key.Destination.IsZero() {
-			one.Destination = spiffe.Service(trustDomain, key.Destination.Namespace, key.Destination.Name)
+			one.Destination = spiffe.Service(cmp.Or(key.TrustDomain, trustDomain), key.Destination.Namespace, key.Destination.Name)
 		}
 		if filter.Between(one.Source, one.Destination) {
 			e.Read(&one)
@@ -245,8 +245,7 @@ func (p *Plane) connectionRefused(c *connection, reason Reason) {
 	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonRevoked || reason == ReasonNotHTTP {
 		verdict = flow.Denied
 		if !c.target.IsZero() {
-			key := metrics.EdgeKey{Direction: c.direction, Source: c.source, Destination: flow.Service(c.target)}
-			p.metrics.Edge(key).Denied.Inc()
+			p.edge(c.direction, c.source, c.target).Denied.Inc()
 		}
 	}
 	p.countSession(c, verdict)

@@ -13,7 +13,6 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/metrics"
 )
 
 // maxRefusals bounds the instances that may turn one request or session away. Limits.Attempts is for the costly ones among them:
@@ -47,17 +46,23 @@ func (w *way) Usable(target int) bool {
 // decide draws the destination. It reports false if only spent ones are left.
 func (w *way) decide() bool {
 	choice, why := w.route.router.Decide(&w.asked, w)
-	if slices.Contains(w.spent, choice.Target) {
+	to := w.route.choices[choice.ID]
+	if to.failover != nil && why != traffic.ByRedirect && why != traffic.ByOverride && !choice.Action.Strict {
+		if far, reason := to.failover.divert(w); far != nil {
+			to, why = far, reason
+		}
+	}
+	if slices.Contains(w.spent, to.Target) {
 		return false
 	}
-	w.to, w.why, w.hash = w.route.choices[choice.ID], why, 0
+	w.to, w.why, w.hash = to, why, 0
 	w.tried, w.refused, w.costly = w.tried[:0], w.refused[:0], 0
 	if choice.Balance.Hashes() {
 		if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
 			w.hash = max(hash, 1)
 		}
 	}
-	if why == traffic.BySpill || why == traffic.ByFailover {
+	if why == traffic.BySpill || why == traffic.ByFailover || to.Choice != choice {
 		w.diverted()
 	}
 	return true
@@ -124,8 +129,7 @@ func (w *way) credit(s *subject) {
 		return
 	}
 	if to.edge.Load() == nil {
-		key := metrics.EdgeKey{Direction: flow.Outbound, Source: w.route.source, Destination: flow.Service(to.cluster.Service)}
-		to.edge.Store(to.plane.metrics.Edge(key))
+		to.edge.Store(to.plane.edge(flow.Outbound, w.route.source, to.cluster.Service))
 	}
 	s.edge, s.target = to.edge.Load(), to.cluster.Service
 }

@@ -51,6 +51,8 @@ type snapshot struct {
 	breakers  map[balance.Key]circuitBreaker // of clusters; their keys name no instance
 	ports     map[portKey]*portMemory        // of destinations
 
+	priorities map[priorityKey]*balance.Priority
+
 	directories map[string]*directory // by listener
 	replaced    chan struct{}         // closed when another snapshot is in force
 }
@@ -118,6 +120,7 @@ type upstreamRoute struct {
 // endpointKey names all that a connection to an endpoint depends on. Where a new plan changes nothing of it, connections stay.
 type endpointKey struct {
 	balance.Key
+	passage
 	address, serverName string
 	protocol            catalog.Protocol
 	upgrade             bool
@@ -140,6 +143,8 @@ type endpoint struct {
 	meters endpointMeters
 	// expires is the earliest end of a peer's certificate in the pools, in unix seconds; 0 while there was none.
 	expires atomic.Int64
+	// detour is until when gateways are used in place of its address, in unix nanoseconds.
+	detour atomic.Int64
 }
 
 // newSnapshot returns a snapshot with limits and servers only. It shares those of before if that is not nil and has the same limits.
@@ -161,6 +166,7 @@ func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
 		directories: map[string]*directory{},
 		replaced:    make(chan struct{}),
 	}
+	s.priorities = map[priorityKey]*balance.Priority{}
 	if before != nil && before.config.Limits == cfg.Limits {
 		s.limits, s.outbound, s.inbound = before.limits, before.outbound, before.inbound
 		return s

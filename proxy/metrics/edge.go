@@ -18,6 +18,8 @@ type EdgeKey struct {
 	Direction   flow.Direction
 	Source      spiffe.ID
 	Destination catalog.Name
+	// TrustDomain is that of a destination at a peer.
+	TrustDomain string
 }
 
 // Edge has the series of one EdgeKey.
@@ -52,6 +54,9 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 		return e
 	}
 	source, destination, direction := m.SourceLabel(key.Source), key.Destination.String(), string(key.Direction)
+	if key.TrustDomain != "" {
+		destination = spiffe.Service(key.TrustDomain, key.Destination.Namespace, key.Destination.Name).String()
+	}
 	if len(m.edges) >= maxEdges {
 		key = EdgeKey{Direction: key.Direction}
 		if e := m.edges[key]; e != nil {
@@ -99,7 +104,13 @@ func (m *Metrics) CountGRPC(e *Edge, status int) {
 
 // SourceLabel is ServiceLabel for a caller. One of another trust domain has its SPIFFE ID, or it could pass for a service of this one.
 func (m *Metrics) SourceLabel(id spiffe.ID) string {
-	if own, _ := m.trustDomain.Load().(string); id.TrustDomain != own {
+	own, _ := m.trustDomain.Load().(string)
+	return LabelIn(own, id)
+}
+
+// LabelIn is ServiceLabel within a trust domain, and the SPIFFE ID outside of it.
+func LabelIn(own string, id spiffe.ID) string {
+	if id.TrustDomain != own {
 		return id.String()
 	}
 	return ServiceLabel(id)

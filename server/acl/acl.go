@@ -130,6 +130,8 @@ const (
 	JoinRules  Resource = "join_rule"
 	Federation Resource = "federation"
 	Egress     Resource = "egress"
+	Peer       Resource = "peer"
+	Export     Resource = "export"
 	Operator   Resource = "operator" // the cluster itself: its members, leases held back
 	CA         Resource = "ca"       // for admins alone: who chooses the root can be anyone
 	Snapshot   Resource = "snapshot" // the whole state, with all that is secret in it

@@ -236,7 +236,9 @@ func TestEveryKindOfPoliciesIsAResource(t *testing.T) {
 		string(acl.Namespace), string(acl.Node), string(acl.Service), string(acl.Instance), string(acl.Intention),
 		"gateway", "label", "jwt_provider", // the API takes these from the names of their kinds
 		string(acl.Set),
-		string(acl.Policies), string(acl.Roles), string(acl.Tokens), string(acl.JoinTokens), string(acl.JoinRules), string(acl.Federation), string(acl.Egress), string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
+		string(acl.Policies), string(acl.Roles), string(acl.Tokens), string(acl.JoinTokens), string(acl.JoinRules), string(acl.Federation),
+		string(acl.Egress), string(acl.Peer), string(acl.Export),
+		string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
 	}
 	if diff := cmp.Diff(want, catalog.PolicyKinds()); diff != "" {
 		t.Errorf("-resources +kinds\n%s", diff)

@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flows"
 	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/timeline"
@@ -61,6 +62,8 @@ type Cluster interface {
 
 // Config is what the API serves from. Every field is required, but for Now.
 type Config struct {
+	// Peering pairs with other meshes; nil: this server does not.
+	Peering   *peering.Manager
 	State     *state.State
 	Authority ca.Authority
 	PKI       pki.PKI

@@ -211,6 +211,18 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"PUT /v1/egresses/{name}":    nobody,
 	"DELETE /v1/egresses/{name}": nobody,
 
+	"GET /v1/peers":                         readers,
+	"GET /v1/peers/{name}":                  readers,
+	"PUT /v1/peers/{name}":                  nobody,
+	"DELETE /v1/peers/{name}":               nobody,
+	"GET /v1/exports":                       readers,
+	"GET /v1/exports/{namespace}/{name}":    readers,
+	"PUT /v1/exports/{namespace}/{name}":    nobody,
+	"DELETE /v1/exports/{namespace}/{name}": nobody,
+	"POST /v1/peers/{name}/token":           nobody,
+	"POST /v1/peers/{name}/join":            nobody,
+	"GET /v1/imports":                       readers + " shop:SAO api:SAO",
+
 	"GET /v1/federations":           readers,
 	"GET /v1/federations/{name}":    readers,
 	"PUT /v1/federations/{name}":    nobody,

@@ -23,8 +23,13 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	}
 	var p catalog.Problems
 	q := &explain.Question{TrustDomain: a.cfg.Info.TrustDomain, Request: intentions.Request{Port: req.Port, Now: a.cfg.Now()}}
-	if q.Source, err = sourceID(q.TrustDomain, req.Source); err != nil {
+	if req.Source, err = a.peerSource(req.Source); err != nil {
 		p.Add("source", "%v", err)
+	} else if q.Source, err = sourceID(q.TrustDomain, req.Source); err != nil {
+		p.Add("source", "%v", err)
+	}
+	if q.Peer, req.Destination = catalog.CutPeer(req.Destination); q.Peer != "" && q.Source.TrustDomain != q.TrustDomain {
+		p.Add("source", "only a service of this mesh calls a peer from here")
 	}
 	if q.Destination, err = catalog.ParseName(req.Destination); err != nil {
 		p.Add("destination", "%v", err)
@@ -51,7 +56,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	if q.State, err = a.fresh(c); err != nil {
 		return nil, err
 	}
-	if err := namespaceExists(q.State, q.Destination.Namespace); err != nil {
+	if err := namespaceExists(q.State, q.Destination.Namespace); err != nil && q.Peer == "" {
 		return nil, err
 	}
 	if q.Source.TrustDomain != q.TrustDomain {

@@ -47,6 +47,11 @@ func federations(trustDomain string) collection {
 		if k == trustDomain {
 			return nil, badField("name", "%s is this mesh's own trust domain, for which no other authority may vouch: write the other one", k)
 		}
+		for peer, domain := range state.PeerDomains(tx) {
+			if domain == k {
+				return nil, badField("name", "%s is the peer %s, which sends its roots itself", k, peer)
+			}
+		}
 		if f.EndpointDomain() == trustDomain {
 			return nil, badField("endpoint_id", "%s is of this mesh's own trust domain: write the identity of the other side's endpoint", f.EndpointID)
 		}

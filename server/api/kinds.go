@@ -16,7 +16,8 @@ import (
 // table in server/state, and its rules here.
 func collections(trustDomain string, callers func(catalog.Name) int) []collection {
 	return []collection{
-		namespaces(), nodes(), services(), instances(callers), egresses(), sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(), rollouts(),
+		namespaces(), nodes(), services(), instances(callers), egresses(), peerSpecs(), serviceExports(),
+		sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(), rollouts(),
 		gateways(), sets(), policies(), roles(), joinRules(), federations(trustDomain),
 	}
 }

@@ -17,7 +17,7 @@ func namespaces() collection {
 		if err := cmp.Or(
 			noneIn(tx, k, client.KindService, state.Services), noneIn(tx, k, client.KindRoute, state.Routes),
 			noneIn(tx, k, client.KindServicePolicy, state.ServicePolicies), noneIn(tx, k, client.KindRollout, state.Rollouts),
-			noneIn(tx, k, client.KindGateway, state.Gateways),
+			noneIn(tx, k, client.KindGateway, state.Gateways), noneIn(tx, k, client.KindExport, state.Exports),
 		); err != nil {
 			return err
 		}

@@ -290,6 +290,7 @@ func (a *API) routes() []route {
 	}
 	rs = append(rs, a.caRoutes()...)
 	rs = append(rs, a.gatewayCertificateRoutes()...)
+	rs = append(rs, a.peerRoutes()...)
 	rs = append(rs, a.rolloutRoutes()...)
 	for _, k := range a.kinds {
 		rs = append(rs, a.kindRoutes(k)...)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/acl"
@@ -287,6 +288,13 @@ var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
 	client.KindRole: {func(tx *state.Tx, name string) error {
 		return state.Roles.Put(tx, name, catalog.Role{Name: name, Policies: []string{"p"}})
 	}, "a"},
+	client.KindPeer: {func(tx *state.Tx, name string) error {
+		return state.Peers.Put(tx, name, peers.Peer{Name: name})
+	}, "a"},
+	client.KindExport: {func(tx *state.Tx, name string) error {
+		v := peers.Export{Name: name}
+		return state.Exports.Put(tx, v.Ref(), v)
+	}, "a"},
 	client.KindFederation: {func(tx *state.Tx, name string) error {
 		return state.Federations.Put(tx, name, catalog.Federation{Name: name})
 	}, "a"},
@@ -322,7 +330,7 @@ func TestEveryWatchIsScoped(t *testing.T) {
 			if namespaced, _ := catalog.ScopeOfKind(string(kind)); namespaced {
 				one.Namespace = "default"
 			}
-			if kind == client.KindFederation {
+			if kind == client.KindFederation || kind == client.KindPeer || kind == client.KindExport {
 				w.found(t)
 			}
 			w.policy(t, "watcher", one)

@@ -414,6 +414,7 @@ func (a *API) admin(tx *state.Tx, t acl.Token) bool {
 func (a *API) whoami(c *call) (any, error) {
 	out := client.Whoami{
 		Subject: c.who.Subject.String(), Server: a.cfg.Info.Server, TrustDomain: a.cfg.Info.TrustDomain, Rules: c.who.Rules(),
+		Peers: state.PeerDomains(a.cfg.State.Snapshot()),
 	}
 	if c.who.Subject != acl.Bearer {
 		return out, nil

@@ -49,6 +49,8 @@ var kinds = []struct {
 	{KindService, []string{"namespace", "name"}, serviceForm()},
 	{KindInstance, []string{"namespace", "service", "node", "id"}, nil},
 	{KindEgress, []string{"name"}, formOf([]string{"name"}, func(e catalog.Egress) (catalog.Egress, []string) { return e.WithDefaults(), []string{e.Name} })},
+	{KindPeer, []string{"name"}, peerForm()},
+	{KindExport, []string{"namespace", "name"}, exportForm()},
 	{KindLabel, []string{"name"}, named(func(l intentions.Label) string { return l.Name })},
 	{KindJWTProvider, []string{"name"}, providerForm()},
 	{KindIntention, []string{"namespace", "destination", "source_namespace", "source"}, intentionForm()},

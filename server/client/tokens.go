@@ -85,6 +85,8 @@ type Whoami struct {
 	TrustDomain string `json:"trust_domain"`
 	// Token is the caller's, if it has one.
 	Token *Token `json:"token,omitempty"`
+	// Peers has the trust domain of each peer, by name.
+	Peers map[string]string `json:"peers,omitempty"`
 	// Rules are all that the caller may do.
 	Rules []catalog.PolicyRule `json:"rules"`
 }

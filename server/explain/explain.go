@@ -25,6 +25,8 @@ type Question struct {
 
 	// Path and Query are those of an HTTP request as it was sent.
 	Path, Query string
+	// Peer has the destination; empty: this mesh.
+	Peer string
 	// State is what the question is answered from, TrustDomain that of the mesh.
 	State       *state.Snapshot
 	TrustDomain string
@@ -44,12 +46,18 @@ func (q *Question) source() string {
 	if name, ok := q.caller(); ok {
 		return name.Short()
 	}
+	if peer := q.sourcePeer(); peer != "" && q.Source.Kind == spiffe.KindService {
+		return catalog.WithPeer(peer, flow.Service(q.Source).Short())
+	}
 	return q.Source.String()
 }
 
 // Services returns the services of this mesh that the question is about.
 func (q *Question) Services() []catalog.Name {
-	services := []catalog.Name{q.Destination}
+	var services []catalog.Name
+	if q.Peer == "" {
+		services = append(services, q.Destination)
+	}
 	if name, ok := q.caller(); ok {
 		services = append(services, name)
 	}
@@ -58,6 +66,9 @@ func (q *Question) Services() []catalog.Name {
 
 // Decide answers as a proxy would, with the same evaluator and the same input.
 func (q *Question) Decide() client.Access {
+	if access, decided := q.decideAcross(); decided {
+		return access
+	}
 	if svc, ok := state.Services.Get(q.State, q.Destination); ok {
 		if p, ok := svc.Value.Port(q.Port); ok {
 			q.Port = p.Name
@@ -131,8 +142,15 @@ func (e *explanation) fact(mark, format string, args ...any) {
 func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 	e := &explanation{q, client.Explanation{Position: q.State.Position(), Works: true}}
 	e.addSource()
+	if access, decided := q.decideAcross(); decided {
+		return e.across(access)
+	}
 	routed := q.routing()
-	e.addDestination(routed != nil)
+	if e.addFailover() {
+		routed = nil
+	} else {
+		e.addDestination(routed != nil)
+	}
 	e.addHosts()
 	e.addPlans(rollout)
 	if routed != nil {
@@ -270,7 +288,7 @@ func (e *explanation) addPlans(r client.Rollout) {
 // Again adds to e, which explains a denial by its record, what would become of the same
 // request now.
 func Again(e *client.Explanation, r flow.Record, s *state.Snapshot, trustDomain string, now time.Time) {
-	if r.Source.Kind != spiffe.KindService || r.Destination.Kind != spiffe.KindService || len(r.Path) >= flow.MaxPath {
+	if r.Source.Kind != spiffe.KindService || r.Destination.Kind != spiffe.KindService || r.Destination.TrustDomain != trustDomain || len(r.Path) >= flow.MaxPath {
 		return
 	}
 	q := Question{Path: r.Path, State: s, TrustDomain: trustDomain, Request: intentions.Request{

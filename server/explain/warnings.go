@@ -16,7 +16,7 @@ import (
 // tcp can't be meant.
 func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (warnings []string, err error) {
 	s := tx.Snapshot()
-	warnings = append(i.Warnings(), tokenWarnings(s, k, i)...)
+	warnings = slices.Concat(i.Warnings(), tokenWarnings(s, k, i), peerWarnings(tx, k))
 	unregistered := func(side, namespace, name string) {
 		n := catalog.Name{Namespace: namespace, Name: name}
 		if _, ok := state.Services.Get(tx.Peek(), n); !ok && name != "*" {
@@ -102,6 +102,9 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 	var p catalog.Problems
 	if _, ok := state.Services.Get(tx, service); !ok {
 		p.Add("name", "service %s is not registered%s", service.Short(), didYouMean(tx.Snapshot(), service))
+	}
+	for _, text := range unknownPeers(tx, state.Specs(tx.Peek())(service).Policy.Peers()...) {
+		p.Add("peer_failover", "%s", text)
 	}
 	for _, other := range others {
 		var lacking []string

@@ -78,7 +78,7 @@ func (x *Terraform) Add(r client.Resource) error {
 func (x *Terraform) needs(kind client.Kind, tree map[string]any) []hclwrite.Tokens {
 	names := map[string]client.Kind{}
 	switch kind {
-	case client.KindService, client.KindServicePolicy, client.KindRoute, client.KindRollout, client.KindGateway:
+	case client.KindService, client.KindServicePolicy, client.KindRoute, client.KindRollout, client.KindGateway, client.KindExport:
 		namespace, _ := tree["namespace"].(string)
 		names[namespace] = client.KindNamespace
 	case client.KindIntention:

@@ -1468,6 +1468,10 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	traffic       ns/service   -            policy, route, route-status: of a service of the node
 //	gateway       ns/service   -            spec, issuers, and under other/NS/SERVICE/ the items of
 //	                                        upstream for each service that the gateway reaches
+//	peers         -            -            PEER: peers.Route
+//	import        peer:ns/svc  ns/service   service, denied, import: peers.Service. Upstream and
+//	                                        gateway have them under peer/PEER/NS/SERVICE/.
+//	exports       ns/service   -            NS/SERVICE: peers.Reach, for that mesh gateway
 //
 // An instance's ID is unique per service and node only. A topic that the caller
 // may not have stays without items, or becomes so by a reset.

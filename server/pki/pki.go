@@ -143,7 +143,7 @@ func members(s *state.Snapshot, away func(string) bool, now time.Time) (all []ro
 			all = append(all, rotation.Member{Name: name, Stale: lease.Value.Lost, Answer: answer.Value})
 		}
 	}
-	return all
+	return append(all, peerMembers(s)...)
 }
 
 // leftBehind returns a sentence about the nodes without a lease, which no phase waits for, or "".
@@ -163,6 +163,9 @@ func leftBehind(s *state.Snapshot) string {
 func kindOf(m rotation.Member) string {
 	if m.Server {
 		return "server"
+	}
+	if strings.HasPrefix(m.Name, peerPrefix) {
+		return "peer"
 	}
 	return "node"
 }

@@ -31,7 +31,7 @@ func (p PKI) Rotate(ctx context.Context, by string, req client.CARotateRequest) 
 		return client.CAStatus{}, err
 	}
 	for _, node := range req.Exclude {
-		if _, ok := state.Nodes.Get(s, node); !ok {
+		if _, ok := state.Nodes.Get(s, node); !ok && !isPeer(s, node) {
 			return client.CAStatus{}, noNode(s, node)
 		}
 	}

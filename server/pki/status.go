@@ -3,6 +3,7 @@ package pki
 import (
 	"crypto/x509"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -76,7 +77,7 @@ func describe(s *state.Snapshot, t rotation.Trust, away func(string) bool, now t
 	}
 	missing, hold := t.Waiting(members(s, away, now), now)
 	for _, m := range missing {
-		out.Waiting = append(out.Waiting, client.RotationWait{Kind: kindOf(m), Name: m.Name, Reason: m.Lacks(t.Step().ID)})
+		out.Waiting = append(out.Waiting, client.RotationWait{Kind: kindOf(m), Name: strings.TrimPrefix(m.Name, peerPrefix), Reason: m.Lacks(t.Step().ID)})
 	}
 	if hold != nil {
 		out.Waiting = append(out.Waiting, client.RotationWait{Kind: "hold", Reason: "until " + hold.Until.UTC().Format(time.RFC3339) + ", because " + hold.Why})
@@ -129,7 +130,7 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			all = append(all, client.Alert{
 				ID: "rotation_stuck", Code: "rotation_stuck", Severity: client.FactWarn, Since: r.Since.Add(patience),
 				Summary: fmt.Sprintf("the rotation of the root is stuck in the phase %s", r.Phase),
-				Cause:   fmt.Sprintf("it waits for %s %s: %s", kindOf(m), m.Name, m.Lacks(t.Step().ID)),
+				Cause:   fmt.Sprintf("it waits for %s %s: %s", kindOf(m), strings.TrimPrefix(m.Name, peerPrefix), m.Lacks(t.Step().ID)),
 				Remedy:  "mend what it waits for, exclude the node, or abort", Command: "meshctl ca status",
 			})
 		}

@@ -148,7 +148,7 @@ func addFlows(d *state.Drill, flows []flow.Flow, before bool) {
 	}
 	for _, f := range flows {
 		name := flow.Service(f.Source)
-		if name.IsZero() || !d.Covers(name) || f.Requests == 0 {
+		if name.IsZero() || !d.Covers(name) || f.Requests == 0 || f.Source.TrustDomain != cmp.Or(f.Destination.TrustDomain, f.Source.TrustDomain) {
 			continue
 		}
 		source := name.String()

@@ -13,7 +13,7 @@ import (
 const topicBundles = "bundles"
 
 func changesBundles(c state.Change) bool {
-	return c.Kind == state.Federations.Kind() || c.Kind == state.FetchedBundles.Kind() || c.Kind == state.JWTKeys.Kind()
+	return c.Kind == state.Federations.Kind() || c.Kind == state.FetchedBundles.Kind() || c.Kind == state.JWTKeys.Kind() || c.Kind == state.Pairings.Kind()
 }
 
 // fillBundles shows the bundles of other trust domains, and the mesh's own JWT keys. mu is held.
@@ -21,6 +21,12 @@ func (t *topics) fillBundles() {
 	all := svid.Bundles{}
 	for domain := range state.Federations.All(t.snapshot) {
 		all[domain] = federation.Bundle(t.snapshot, domain)
+	}
+	for _, pairing := range state.Pairings.All(t.snapshot) {
+		site := pairing.Value.Site
+		if roots, err := site.Bundle(); err == nil { // one that is not paired has none
+			all[site.TrustDomain] = svid.Bundle{Roots: roots.Roots(site.TrustDomain)}
+		}
 	}
 	all[t.trustDomain] = svid.Bundle{JWTKeys: jwtsvid.PublicKeys(t.snapshot)}
 	t.bundles.refill(t.revision(), func(put func(string, []byte, uint64)) {

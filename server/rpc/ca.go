@@ -54,7 +54,7 @@ func (t *topics) touchCA(changes []state.Change) {
 			_, revoked := state.Revocations.Get(t.snapshot, state.LeafKey{Node: key.Node})
 			return revoked
 		}
-		return c.Kind == state.Trusts.Kind() || c.Kind == state.Revocations.Kind() || c.Kind == state.CADrills.Kind()
+		return c.Kind == state.Trusts.Kind() || c.Kind == state.Revocations.Kind() || c.Kind == state.CADrills.Kind() || c.Kind == state.Pairings.Kind()
 	}) {
 		t.fillCA()
 	}
@@ -70,7 +70,7 @@ func (t *topics) fillCA() {
 		step.Roots = roots.Hash(t.trustDomain)
 		items["step"] = step
 	}
-	if revoked := t.snapshot.RevokedKeys(); len(revoked) > 0 {
+	if revoked := append(t.snapshot.RevokedKeys(), t.snapshot.RevokedByPeers()...); len(revoked) > 0 {
 		items["revoked"] = revoked
 	}
 	t.ca.refill(t.revision(), func(put func(string, []byte, uint64)) {

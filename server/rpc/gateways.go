@@ -56,7 +56,7 @@ func (t *topics) fillGateway(name catalog.Name) {
 func (t *topics) syncGateways() {
 	for name, set := range t.gateways {
 		t.fillGateway(name)
-		reach := reachOf(t.routed(), name)
+		reach := behind(t.routed(), name)
 		for sub := range set.subs {
 			if t.follow(sub, reach); sub.visibility == visibilityUnset {
 				sub.stream.mark(sub)

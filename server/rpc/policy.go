@@ -17,7 +17,7 @@ import (
 const itemFacts = "facts"
 
 func (t *topics) putFacts(destination catalog.Name, all []intentions.Intention, put func(string, []byte, uint64)) {
-	facts := state.Facts(t.snapshot, destination.Namespace, all...)
+	facts := state.FactsOf(t.snapshot, destination, all...)
 	if facts.IsZero() {
 		return
 	}
@@ -92,6 +92,9 @@ func (t *topics) mayCall(sub *subscription) bool {
 
 // denial returns the item that says why nothing that the source asks of the destination is allowed.
 func (t *topics) denial(sub *subscription) string {
+	if sub.kind() == topicImport {
+		return t.peerDenial(sub)
+	}
 	if !sub.calls() {
 		return `{"reason":"no intention allows a service of this host to call it"}`
 	}

@@ -79,7 +79,7 @@ func (t *topics) syncTraffic(name catalog.Name) {
 		return
 	}
 	t.trafficItems(name, t.syncTo(set))
-	others := othersOf(t.routed(), name)
+	others := standIns(t.routed(), name)
 	for sub := range set.subs {
 		t.follow(sub, others)
 	}
@@ -96,16 +96,20 @@ func othersOf(s *state.Snapshot, name catalog.Name) []catalog.Name {
 // follow makes an upstream topic carry the items of other services too. A route and the
 // instances that it names then arrive in one batch: no caller has one without the other.
 // mu is held.
-func (t *topics) follow(sub *subscription, others []catalog.Name) {
-	if sub.parent != nil || !sub.calls() || slices.EqualFunc(sub.others, others, func(o *subscription, n catalog.Name) bool { return o.destination == n }) {
+func (t *topics) follow(sub *subscription, others []state.ImportKey) {
+	if sub.parent != nil || !sub.calls() || slices.EqualFunc(sub.others, others, func(o *subscription, k state.ImportKey) bool { return o.imported() == k }) {
 		return
 	}
 	old := sub.others
 	sub.others, sub.visibility = nil, visibilityUnset
-	for _, name := range others {
+	for _, key := range others {
+		name := key.Service
 		other := &subscription{stream: sub.stream, topic: sub.topic, source: sub.source, destination: name, parent: sub, prefix: "other/" + name.String() + "/"}
 		if sub.topic.GetKind() == topicGateway {
 			other.topic = &meshpb.Topic{Kind: topicUpstream}
+		}
+		if other.peer = key.Peer; key.Peer != "" {
+			other.prefix = "peer/" + key.Peer + "/" + name.String() + "/"
 		}
 		t.acquire(other)
 		sub.others = append(sub.others, other)

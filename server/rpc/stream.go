@@ -208,6 +208,7 @@ type subscription struct {
 	topic       *meshpb.Topic
 	source      catalog.Name
 	destination catalog.Name
+	peer        string // that has the destination
 
 	set        *itemset
 	visibility visibility
@@ -230,9 +231,13 @@ func (sub *subscription) key() topicKey {
 func newSubscription(st *stream, topic *meshpb.Topic) (*subscription, error) {
 	sub := &subscription{stream: st, topic: topic}
 	var err error
+	name := topic.GetName()
+	if topic.GetKind() == topicImport {
+		sub.peer, name = catalog.CutPeer(name)
+	}
 	switch topic.GetKind() {
-	case topicGateway:
-		if sub.destination, err = catalog.ParseName(topic.GetName()); err != nil {
+	case topicImport, topicExports, topicGateway:
+		if sub.destination, err = catalog.ParseName(name); err != nil {
 			return nil, fmt.Errorf("name: %w", err)
 		}
 		sub.source = sub.destination
@@ -241,7 +246,7 @@ func newSubscription(st *stream, topic *meshpb.Topic) (*subscription, error) {
 			return nil, fmt.Errorf("name: %w", err)
 		}
 	}
-	if topic.GetKind() == topicUpstream {
+	if topic.GetKind() == topicUpstream || topic.GetKind() == topicImport {
 		if sub.source, err = catalog.ParseName(topic.GetSource()); err != nil {
 			return nil, fmt.Errorf("source: %w", err)
 		}
@@ -360,7 +365,9 @@ func (t *topics) identity(service catalog.Name) spiffe.ID {
 // visibility decides what the caller's node may see of a topic: the permissions of its
 // record, and what runs on it.
 func (t *topics) visibility(sub *subscription, node catalog.Node) visibility {
-	switch sub.topic.GetKind() {
+	switch sub.kind() {
+	case topicPeers, topicImport, topicExports:
+		return t.peerVisibility(sub, node)
 	case topicRoots, topicCA, topicEgress, topicNode, topicServers, topicBundles:
 		return visibilityOpen
 	case topicGateway:

@@ -51,6 +51,7 @@ type topics struct {
 	traffic    map[catalog.Name]*itemset
 	gateways   map[catalog.Name]*itemset
 	holdback   *holdback
+	peering    peerSets
 	heldBack   chan struct{} // has a token after each new holdback
 	census     Census
 	streams    map[string]map[*stream]struct{}
@@ -78,6 +79,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		endpoints:  make(map[catalog.Name]*itemset),
 		traffic:    make(map[catalog.Name]*itemset),
 		gateways:   make(map[catalog.Name]*itemset),
+		peering:    newPeerSets(st.Snapshot()),
 		heldBack:   make(chan struct{}, 1),
 		streams:    make(map[string]map[*stream]struct{}),
 		policies:   make(map[catalog.Name]*intentions.Policy),
@@ -135,6 +137,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	}
 	t.touchCA(changes)
 	t.touchEgress(changes)
+	t.touchPeering(changes)
 	t.touchTraffic(from, changes)
 	if slices.ContainsFunc(changes, changesBundles) {
 		t.fillBundles()
@@ -149,6 +152,7 @@ func (t *topics) rebuild(flip bool) {
 	t.holdback = nil
 	t.fillListed()
 	t.fillEgress()
+	t.fillPeering()
 	t.fillAddresses()
 	t.fillCA()
 	t.fillBundles()
@@ -501,7 +505,15 @@ func (t *topics) subscribe(st *stream, list []*meshpb.Topic) error {
 
 // acquire attaches the subscription to its set, which is made if it is the first.
 func (t *topics) acquire(sub *subscription) {
-	switch sub.topic.GetKind() {
+	switch sub.kind() {
+	case topicPeers:
+		if sub.set = t.peering.routes; len(sub.set.subs) == 0 {
+			t.fillPeers()
+		}
+	case topicImport:
+		sub.set = obtain(t.peering.imports, sub.imported(), t.fillImport)
+	case topicExports:
+		sub.set = obtain(t.peering.exports, sub.destination, t.fillExports)
 	case topicRoots:
 		sub.set = t.roots
 	case topicCA:
@@ -531,12 +543,12 @@ func (t *topics) acquire(sub *subscription) {
 		sub.set = obtain(t.intentions, sub.destination, t.fillIntentions)
 	case topicUpstream:
 		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
-		t.follow(sub, othersOf(t.routed(), sub.destination))
+		t.follow(sub, standIns(t.routed(), sub.destination))
 	case topicTraffic:
 		sub.set = obtain(t.traffic, sub.destination, t.fillTraffic)
 	case topicGateway:
 		sub.set = obtain(t.gateways, sub.destination, t.fillGateway)
-		t.follow(sub, reachOf(t.routed(), sub.destination))
+		t.follow(sub, behind(t.routed(), sub.destination))
 	default:
 		sub.set = newItemset() // of a newer agent: stays empty
 	}
@@ -560,7 +572,11 @@ func (t *topics) release(sub *subscription) {
 	if len(sub.set.subs) > 0 {
 		return
 	}
-	switch sub.topic.GetKind() {
+	switch sub.kind() {
+	case topicImport:
+		delete(t.peering.imports, sub.imported())
+	case topicExports:
+		delete(t.peering.exports, sub.destination)
 	case topicNode:
 		delete(t.specs, sub.stream.caller.node)
 	case topicIntentions:

@@ -43,6 +43,9 @@ type FetchedKey struct {
 }
 
 func intentionLevel(i intentions.Intention) int {
+	if peer, _ := catalog.CutPeer(i.Source); peer != "" {
+		return peeringLevel
+	}
 	if i.Mode != "" || i.Observe != nil || len(i.Providers()) > 0 || strings.HasPrefix(i.Source, intentions.LabelPrefix) {
 		return policyLevel
 	}
@@ -59,7 +62,7 @@ func namespaceLevel(n catalog.Namespace) int {
 // Facts returns what intentions to a namespace depend on. A label that doesn't exist has no
 // services. One that can't be read is left out, so that they don't compile.
 func Facts(r Reader, namespace string, all ...intentions.Intention) intentions.Facts {
-	facts := intentions.Facts{Labels: map[string][]string{}, Issuers: map[string]intentions.Issuer{}}
+	facts := intentions.Facts{Labels: map[string][]string{}, Issuers: map[string]intentions.Issuer{}, Peers: peersIn(r, all)}
 	if n, _ := Namespaces.Get(r, namespace); n.Value.Observe != nil {
 		facts.ObserveUntil = n.Value.Observe.Until.UTC()
 	}
@@ -92,5 +95,5 @@ func JWTIssuer(r Reader, name string) intentions.Issuer {
 
 // CompilePolicy is Policy for other intentions than the stored ones.
 func (s *Snapshot) CompilePolicy(trustDomain string, destination catalog.Name, all []intentions.Intention) (*intentions.Policy, error) {
-	return Facts(s, destination.Namespace, all...).Compile(trustDomain, destination, all)
+	return FactsOf(s, destination, all...).Compile(trustDomain, destination, all)
 }

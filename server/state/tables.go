@@ -179,6 +179,7 @@ var tables = []anyTable{
 	ACMEAccounts, ACMECertificates, ServedCertificates,
 	Egresses,
 	Federations, FetchedBundles, JWTKeys,
+	Peers, Pairings, PeerStreams, Exports, Imports,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
 	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,

@@ -49,6 +49,9 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 	return &Table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
 		level: func(v V) int {
+			if policy, ok := any(v).(traffic.ServicePolicy); ok && len(policy.Peers()) > 0 {
+				return peeringLevel
+			}
 			if len(v.RateLimits()) > 0 {
 				return rateLimitLevel
 			}

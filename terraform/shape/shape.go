@@ -105,7 +105,9 @@ func Struct(t reflect.Type) []Attribute {
 			continue
 		}
 		a := Attribute{Name: name, Required: options == ""}
-		a.is(f.Type)
+		if a.is(f.Type); f.Tag.Get("order") == "counts" {
+			a.Many = List
+		}
 		all = append(all, a)
 	}
 	return all
@@ -134,7 +136,7 @@ func (a *Attribute) is(t reflect.Type) {
 		a.is(t.Elem())
 		a.Many = List
 		if a.Type == String {
-			a.Many = Set // no list of names or patterns has an order that counts
+			a.Many = Set // the order of names or patterns counts only where a tag says so
 		}
 	case reflect.Int, reflect.Int8, reflect.Int16, reflect.Int32, reflect.Int64, reflect.Uint, reflect.Uint8, reflect.Uint16, reflect.Uint32, reflect.Uint64:
 		a.Type = Int

@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server"
@@ -34,6 +35,8 @@ func TestReferenceHasEveryField(t *testing.T) {
 		{"manifests.md", reflect.TypeFor[catalog.Namespace]()},
 		{"manifests.md", reflect.TypeFor[catalog.Egress]()},
 		{"manifests.md", reflect.TypeFor[catalog.Federation]()},
+		{"manifests.md", reflect.TypeFor[peers.Peer]()},
+		{"manifests.md", reflect.TypeFor[peers.Export]()},
 		{"manifests.md", reflect.TypeFor[catalog.Node]()},
 		{"manifests.md", reflect.TypeFor[catalog.Service]()},
 		{"rollouts.md", reflect.TypeFor[traffic.Rollout]()},

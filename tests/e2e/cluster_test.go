@@ -34,13 +34,19 @@ const adminToken = "e2e-admin-token-0123456789-0123456789"
 
 func newCluster(t *testing.T) *cluster {
 	t.Helper()
-	c := &cluster{t: t, net: newNetwork(t)}
-	c.server = c.net.host(t, "srv")
+	return newNetwork(t).cluster(t, "srv", "mesh.example.com")
+}
+
+// cluster starts a mesh of one server in the network.
+func (n *network) cluster(t *testing.T, server, trustDomain string) *cluster {
+	t.Helper()
+	c := &cluster{t: t, net: n, server: n.host(t, server)}
+	config := strings.Replace(serverConfig, "mesh.example.com", trustDomain, 1)
 	if r := c.server.Run("meshctl", "operator", "keygen", c.server.Path("cluster.key")); r.Code != 0 {
 		t.Fatalf("keygen: %s", r.Stderr)
 	}
 	c.server.Write(adminToken+"\n", 0o600, "bootstrap.token")
-	c.config = c.server.Write(fmt.Sprintf(serverConfig, c.server.Dir, c.server.Address), 0o600, "server.hcl")
+	c.config = c.server.Write(fmt.Sprintf(config, c.server.Dir, c.server.Address), 0o600, "server.hcl")
 	c.startServer()
 	return c
 }

@@ -43,6 +43,8 @@ options:
       - join_rules
       - egresses
       - federations
+      - peers
+      - exports
       - tokens
       - members
       - status
@@ -109,6 +111,8 @@ RESOURCES = (
     "join_rules",
     "egresses",
     "federations",
+    "peers",
+    "exports",
 )
 
 

@@ -124,6 +124,9 @@ func waiting(r *client.Rotation, all bool) string {
 			b.WriteString("  and for more: meshctl ca status -o wide\n")
 		}
 	}
+	if kinds["peer"] {
+		b.WriteString("  → to go on without a peer: meshctl ca rotate --exclude peer:NAME\n")
+	}
 	if kinds["hold"] {
 		b.WriteString("  → to end the hold: meshctl ca rotate --hold 0s\n")
 	}

@@ -20,6 +20,9 @@ import (
 // An App is one call of meshctl: its streams and environment, and the flags that every
 // command has.
 type App struct {
+	// Peers is empty before LearnPeers.
+	Peers Peers
+
 	In       io.Reader
 	Out, Err io.Writer
 	Env      func(string) string

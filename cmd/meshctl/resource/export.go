@@ -58,7 +58,7 @@ func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client
 		sel.Namespace = a.Namespace
 	}
 	found, err := api.List(ctx, form.Kind, sel)
-	if (form.Kind.IsTraffic() || form.Kind == client.KindGateway) && client.CodeOf(err) == client.CodeNotFound {
+	if (form.Kind.IsTraffic() || form.Kind == client.KindGateway || form.Kind == client.KindPeer || form.Kind == client.KindExport) && client.CodeOf(err) == client.CodeNotFound {
 		return nil // older servers have none
 	}
 	if err != nil {

@@ -48,7 +48,7 @@ func GetCommand(a *cli.App) *cobra.Command {
 	var l getFlags
 	c := &cobra.Command{
 		Use:   "get KIND [NAME]",
-		Short: "show resources: namespaces, nodes, services, instances, egresses, labels, jwt_providers, intentions, service_policies, routes, sets, policies, roles, join_rules, federations, members",
+		Short: "show resources: namespaces, nodes, services, instances, egresses, peers, exports, labels, jwt_providers, intentions, service_policies, routes, sets, policies, roles, join_rules, federations, members",
 		Example: `  meshctl get services
   meshctl get nodes -l rack=r1 --watch
   meshctl get node vm-017 -o yaml
@@ -135,6 +135,9 @@ func (l getFlags) get(ctx context.Context, a *cli.App, kind client.Kind, names [
 	items := slices.DeleteFunc(list.Items, func(i client.Item) bool { return !keep(i) })
 	if len(names) > 0 && len(items) == 0 {
 		return notFound(ctx, a, api, kind, names)
+	}
+	if kind == client.KindService && a.Human() {
+		items = append(items, importedServices(ctx, api, sel)...)
 	}
 	return showItems(a, kind, items)
 }

@@ -36,7 +36,7 @@ that host's own proxies know.`,
 				return err
 			}
 			q.Want = flow.Denials
-			q.Source, q.Destination = f.sides(a)
+			q.Source, q.Destination = f.sides(cmd.Context(), a)
 			if q.Since, err = cli.ParseSince(since, time.Now()); err != nil {
 				return err
 			}
@@ -87,7 +87,7 @@ func (o *observer) listDenials(ctx context.Context, q flow.Query) error {
 	}
 	t := cli.Table{Columns: recordColumns, Wide: recordWide}
 	for i := range records {
-		t.Add(recordName(&records[i]), recordRow(&records[i], o.app.Format == "csv")...)
+		t.Add(recordName(&records[i]), recordRow(o.app.Peers, &records[i], o.app.Format == "csv")...)
 	}
 	return o.app.Show(t, append([]flow.Record{}, records...))
 }

@@ -35,7 +35,7 @@ It needs the permission service:tap; for names without a rule, on all services.`
 			if err != nil {
 				return err
 			}
-			q.Source, q.Destination = f.sides(a)
+			q.Source, q.Destination = f.sides(cmd.Context(), a)
 			if q.Since, err = cli.ParseSince(since, time.Now()); err != nil {
 				return err
 			}

@@ -24,7 +24,7 @@ You see the events about what you may read.`,
 			if q.Since, q.Until, err = p.read(); err != nil {
 				return err
 			}
-			_, q.Service = (&observerFlags{dst: q.Service}).sides(a)
+			_, q.Service = (&observerFlags{dst: q.Service}).sides(cmd.Context(), a)
 			api, err := a.Client()
 			if err != nil {
 				return err

@@ -77,7 +77,7 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 		if err != nil {
 			return err
 		}
-		return a.Show(flowTable(report, cmp.Or(w.By, flow.ByEdge), a.Format == "csv"), report)
+		return a.Show(flowTable(a.Peers, report, cmp.Or(w.By, flow.ByEdge), a.Format == "csv"), report)
 	}
 	f.define(c)
 	p.define(c, since)
@@ -88,7 +88,7 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 
 // report asks for a window, and says what the answer lacks.
 func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p period) (report flow.Report, err error) {
-	w.Source, w.Destination = f.sides(a)
+	w.Source, w.Destination = f.sides(ctx, a)
 	if w.Since, w.Until, err = p.read(); err != nil {
 		return report, err
 	}
@@ -131,7 +131,7 @@ func NoteCoverage(a *cli.App, c flow.Coverage) {
 }
 
 // CallCells returns the source, destination, port and request of a call, for a table.
-func CallCells(c flow.Call) []string {
+func CallCells(names cli.Peers, c flow.Call) []string {
 	request := "TCP"
 	if c.Method != "" {
 		request = c.Method + " " + c.Path
@@ -142,7 +142,7 @@ func CallCells(c flow.Call) []string {
 	if c.Destination.IsZero() {
 		request = ""
 	}
-	name := func(id spiffe.ID) string { return other(flow.Short(id, c.Destination.TrustDomain)) }
+	name := func(id spiffe.ID) string { return other(names.Short(id, c.Destination.TrustDomain)) }
 	return []string{name(c.Source), name(c.Destination), cli.Printable(c.Port), cli.Printable(request)}
 }
 
@@ -158,7 +158,7 @@ func TimeCell(t time.Time, exact bool) string {
 	}
 }
 
-func flowTable(report flow.Report, by flow.View, exact bool) cli.Table {
+func flowTable(names cli.Peers, report flow.Report, by flow.View, exact bool) cli.Table {
 	figures := []string{"CALLS", "RATE", "ERRORS", "DENIED", "LIMITED", "P50", "P99"}
 	columns := map[flow.View][]string{
 		flow.ByCall:     {"SOURCE", "DESTINATION", "PORT", "REQUEST", "RESULT", "CALLS", "P50", "P99", "LAST"},
@@ -175,7 +175,7 @@ func flowTable(report flow.Report, by flow.View, exact bool) cli.Table {
 	}
 	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
 	for _, f := range report.Flows {
-		call := CallCells(f.Call)
+		call := CallCells(names, f.Call)
 		cells := map[string]string{
 			"SOURCE": call[0], "DESTINATION": call[1], "PORT": call[2], "REQUEST": call[3], "RESULT": flowResult(&f), "NODE": f.Node, "INSTANCE": f.Instance,
 			"CALLS": number(f.Calls()), "RATE": rate(f.Rate), "ERRORS": number(f.Errors), "DENIED": number(f.Denied), "LIMITED": number(f.Limited),

@@ -35,11 +35,14 @@ func (f *observerFlags) defineLocal(c *cobra.Command) {
 
 // sides returns source and destination with their namespaces. If neither is given, the
 // current namespace selects all of its destinations, as in lists.
-func (f *observerFlags) sides(a *cli.App) (source, destination string) {
+func (f *observerFlags) sides(ctx context.Context, a *cli.App) (source, destination string) {
+	if !f.local {
+		a.LearnPeers(ctx)
+	}
 	if ns := a.CurrentNamespace(); ns != "" && f.src == "" && f.dst == "" {
 		return "", ns + "/*"
 	}
-	return a.Qualify(f.src), a.Qualify(f.dst)
+	return a.Peers.Spell(a.Qualify(f.src)), a.Peers.Spell(a.Qualify(f.dst))
 }
 
 // An observer can tell what proxies see: the servers, or the agent of this host.

@@ -27,7 +27,7 @@ func newRecordStream(a *cli.App) *recordStream {
 }
 
 func (s *recordStream) print(r *flow.Record) error {
-	return s.Print(recordName(r), recordRow(r, s.Format == "csv"), r)
+	return s.Print(recordName(r), recordRow(s.Peers, r, s.Format == "csv"), r)
 }
 
 func recordName(r *flow.Record) string {
@@ -39,8 +39,8 @@ func recordName(r *flow.Record) string {
 
 // recordRow is a record as people read it; in CSV times are whole and identities
 // stay what they are.
-func recordRow(r *flow.Record, exact bool) []string {
-	source, destination, at := flow.Short(r.Source, ""), flow.Short(r.Destination, ""), r.Time.Local().Format("15:04:05.000")
+func recordRow(names cli.Peers, r *flow.Record, exact bool) []string {
+	source, destination, at := names.Short(r.Source, ""), names.Short(r.Destination, ""), r.Time.Local().Format("15:04:05.000")
 	if exact {
 		source, destination, at = r.Source.String(), r.Destination.String(), r.Time.UTC().Format(time.RFC3339Nano)
 	}

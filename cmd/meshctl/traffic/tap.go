@@ -34,7 +34,7 @@ see.`,
 			if err != nil {
 				return err
 			}
-			q.Source, q.Destination = f.sides(a)
+			q.Source, q.Destination = f.sides(cmd.Context(), a)
 			q.Want = flow.Records
 			if err := q.Validate(); err != nil {
 				return cli.Usage("%v", err)

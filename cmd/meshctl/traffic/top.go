@@ -58,7 +58,7 @@ as flows counts them. That table has no open sessions and no bytes.`,
 				return err
 			}
 			q := flow.Query{Want: flow.Edges, Interval: catalog.Duration(opt.interval)}
-			q.Source, q.Destination = f.sides(a)
+			q.Source, q.Destination = f.sides(cmd.Context(), a)
 			if err := q.Validate(); err != nil {
 				return cli.Usage("%v", err)
 			}
@@ -84,7 +84,7 @@ func (f *observerFlags) pastTop(ctx context.Context, a *cli.App, opt topOptions)
 		return err
 	}
 	rows := pastRows(report)
-	return a.Show(boardTable(rows, opt), rows)
+	return a.Show(boardTable(a.Peers, rows, opt), rows)
 }
 
 // top gathers samples, and shows the board once per interval.
@@ -139,7 +139,7 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 		return showBoard(a, board, opt)
 	}
 	shown := boardRows(board, opt)
-	more, ejections := "", ejectionLines(shown)
+	more, ejections := "", ejectionLines(a.Peers, shown)
 	if room := rows - 3; room > 0 && len(shown)+len(ejections) > room {
 		more = fmt.Sprintf(", %d more lines than fit", len(shown)+len(ejections)-room)
 		ejections = ejections[:min(len(ejections), max(room/2, room-len(shown)))]
@@ -147,7 +147,7 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "meshctl top, every %s, %s%s; Ctrl-C ends\n\n", opt.interval, time.Now().Format("15:04:05"), more)
-	if err := a.WriteTable(&b, boardTable(shown, opt)); err != nil {
+	if err := a.WriteTable(&b, boardTable(a.Peers, shown, opt)); err != nil {
 		return err
 	}
 	b.WriteString(strings.Join(ejections, ""))
@@ -164,10 +164,10 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 
 func showBoard(a *cli.App, board *flow.RateTable, opt topOptions) error {
 	rows := boardRows(board, opt)
-	if err := a.Show(boardTable(rows, opt), rows); err != nil || !a.Human() {
+	if err := a.Show(boardTable(a.Peers, rows, opt), rows); err != nil || !a.Human() {
 		return err
 	}
-	_, err := io.WriteString(a.Out, strings.Join(ejectionLines(rows), ""))
+	_, err := io.WriteString(a.Out, strings.Join(ejectionLines(a.Peers, rows), ""))
 	return err
 }
 
@@ -198,7 +198,7 @@ func boardRows(board *flow.RateTable, opt topOptions) []boardRow {
 const namedHosts = 3
 
 // ejectionLines returns the lines below the table, which say who has ejected whom.
-func ejectionLines(rows []boardRow) (lines []string) {
+func ejectionLines(names cli.Peers, rows []boardRow) (lines []string) {
 	for _, r := range rows {
 		for _, e := range r.Ejected {
 			if lines == nil {
@@ -209,13 +209,13 @@ func ejectionLines(rows []boardRow) (lines []string) {
 				hosts += ", …"
 			}
 			lines = append(lines, cli.Printable(fmt.Sprintf("%s: %s on %s is ejected (%s) by %d of %d hosts of %s: %s",
-				flow.Short(e.Destination, ""), e.Instance, e.Node, e.Reason, len(e.By), e.Callers, flow.Short(e.Source, ""), hosts))+"\n")
+				names.Short(e.Destination, ""), e.Instance, e.Node, e.Reason, len(e.By), e.Callers, names.Short(e.Source, ""), hosts))+"\n")
 		}
 	}
 	return lines
 }
 
-func boardTable(rows []boardRow, opt topOptions) cli.Table {
+func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 	t := cli.Table{Columns: []string{"DESTINATION", "RPS", "SUCCESS", "P50", "P95", "P99", "DENIED/S", "TCP OPEN", "TCP/S", "BYTES/S OUT", "BYTES/S IN", "LIMITED/S"}, Wide: 8}
 	if opt.edges {
 		t.Columns, t.Wide = append([]string{"SOURCE"}, t.Columns...), t.Wide+1
@@ -227,7 +227,7 @@ func boardTable(rows []boardRow, opt topOptions) cli.Table {
 		if r.Success != nil {
 			success = fmt.Sprintf("%.1f%%", *r.Success*100)
 		}
-		name := other(flow.Short(r.Destination, ""))
+		name := other(names.Short(r.Destination, ""))
 		cells := []string{
 			name, rate(r.Requests), success, millis(r.P50), millis(r.P95), millis(r.P99), rate(r.Denied),
 			strconv.FormatInt(r.Open, 10), rate(r.Sessions), bytesRate(r.Sent), bytesRate(r.Received), rate(r.Limited),
@@ -236,7 +236,7 @@ func boardTable(rows []boardRow, opt topOptions) cli.Table {
 			cells[7], cells[9], cells[10] = "", "", ""
 		}
 		if opt.edges {
-			source := other(flow.Short(r.Source, ""))
+			source := other(names.Short(r.Source, ""))
 			cells, name = append([]string{source}, cells...), source+" → "+name
 		}
 		for i := range cells {

@@ -4,6 +4,7 @@ export interface Whoami {
   subject: string;
   server: string;
   trust_domain: string;
+  peers?: Record<string, string>;
   token?: { accessor: string; description?: string };
   rules: { kinds: string[]; namespace?: string; name?: string; verbs: string[] }[];
 }
@@ -51,6 +52,21 @@ export type Instance = Item<
     ejected?: { by: Record<string, string>; callers: number };
   }
 >;
+
+export type Peer = Item<
+  unknown,
+  { state: string; error?: string; no_way?: string; round_trip_ms?: number; exported: number; gateways: number; peer_gateways: number }
+>;
+
+export interface Import {
+  peer: string;
+  trust_domain: string;
+  state: string;
+  service: { namespace: string; name: string };
+  instances: number;
+  healthy: number;
+  stale: number;
+}
 
 export interface Rule {
   action: "allow" | "deny";

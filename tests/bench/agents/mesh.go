@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
@@ -130,6 +131,33 @@ func (m *Mesh) topics(host int) []view.Topic {
 		out = append(out, view.Upstream(local[0], m.callee(host, n)))
 	}
 	return out
+}
+
+// Import makes each agent also follow its upstreams at a peer, and the first one be the mesh gateway.
+// It returns a function that counts the imports that have not arrived.
+func (m *Mesh) Import(f *Fleet, peer string) (missing func() int) {
+	imports := make([][]view.Topic, len(f.members))
+	for host, member := range f.members {
+		for n := range m.size.Upstreams {
+			service := m.service(host*m.size.Upstreams + n)
+			imports[host] = append(imports[host], view.UpstreamOf(m.service(host), catalog.Upstream{Service: catalog.WithPeer(peer, service.String())}))
+		}
+		more := []view.Topic{view.Peers(), view.Bundles()}
+		if host == 0 {
+			more = append(more, view.Exports(peers.Peer{}.GatewayRef()))
+		}
+		member.view.Subscribe(slices.Concat(member.Topics, imports[host], more))
+	}
+	return func() (n int) {
+		for host, topics := range imports {
+			for _, topic := range topics {
+				if _, ok := f.members[host].view.Snapshot().Get(topic, "import"); !ok {
+					n++
+				}
+			}
+		}
+		return n
+	}
 }
 
 // common is the topic of Common.

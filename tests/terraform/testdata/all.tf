@@ -146,6 +146,26 @@ resource "mesh_egress" "full" {
   gateways  = ["vm-out"]
 }
 
+resource "mesh_peer" "bare" {
+  name = "site-b"
+}
+resource "mesh_peer" "full" {
+  name         = "site-c"
+  trust_domain = "c.example.com"
+  gateway      = "edge-c"
+  direct       = ["10.3.0.0/16"]
+  advertise    = ["mesh.example.com:7400"]
+  servers      = ["mesh.c.example.com:7400"]
+}
+resource "mesh_export" "bare" {
+  name = "db"
+  to   = [mesh_peer.bare.name]
+}
+resource "mesh_export" "full" {
+  namespace = mesh_namespace.full.name
+  name      = "cart"
+  to        = [mesh_peer.bare.name, mesh_peer.full.name]
+}
 resource "mesh_federation" "bare" {
   name   = "static.example.org"
   bundle = data.mesh_ca_roots.mesh.pem

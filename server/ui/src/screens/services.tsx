@@ -3,10 +3,12 @@ import { count, flowTone, serviceTone, worstFirst } from "../format";
 import type { Service, Tone } from "../model";
 import { Filter, Gaps, Heading, Loaded, Mark, Panel, Problem, Rank, ServiceLink, Switch, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
+import { PeerServices, Peers } from "../parts/peers";
 import { Figures, figureHeads, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
 import { flows, list, serviceOf } from "../read";
 import { useParams } from "../route";
+import { session } from "../session";
 
 const gravity: Tone[] = ["fail", "warn", "ok", "idle"];
 
@@ -40,29 +42,35 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
     .sort((a, b) => a.grade - b.grade || worstFirst(a.flow, b.flow));
   const { rows, rank } = useSteady(ranked, (r) => r.service.name);
   const empty = services.data?.length ? "No service matches." : "There are no services yet. Define one in services.d on its host.";
+  const who = session.value?.who;
+  const readsPeers = who?.rules.some((r) => r.kinds.includes("peer") || r.kinds.includes("*"));
   return (
-    <Panel title={ready.data ? count(ranked.length, "service") : "Services"} tools={<Rank rank={rank} />}>
-      <Loaded query={ready}>
-        {() => (
-          <Table heads={["Service", "#Healthy", ...figureHeads, "#Definition"]} rows={rows} size={40} parameter="page" empty={empty}>
-            {({ key, gone, row: { service, flow, grade } }) => (
-              <tr key={key} class={gone ? "over" : undefined}>
-                <td class="wide">
-                  <Mark tone={gone ? "idle" : (gravity[grade] ?? "idle")} />
-                  <ServiceLink name={serviceOf(service)} />
-                </td>
-                <td class="n">{!gone && `${service.status.healthy} of ${service.status.instances}`}</td>
-                <Figures of={gone ? undefined : flow} />
-                <td class="n">
-                  <CopyAs name={`service ${key}`} resources={[service]} />
-                </td>
-              </tr>
-            )}
-          </Table>
-        )}
-      </Loaded>
-      {!services.error && <Problem error={traffic.error} />}
-      <Gaps of={traffic.data} />
-    </Panel>
+    <>
+      <Panel title={ready.data ? count(ranked.length, "service") : "Services"} tools={<Rank rank={rank} />}>
+        <Loaded query={ready}>
+          {() => (
+            <Table heads={["Service", "#Healthy", ...figureHeads, "#Definition"]} rows={rows} size={40} parameter="page" empty={empty}>
+              {({ key, gone, row: { service, flow, grade } }) => (
+                <tr key={key} class={gone ? "over" : undefined}>
+                  <td class="wide">
+                    <Mark tone={gone ? "idle" : (gravity[grade] ?? "idle")} />
+                    <ServiceLink name={serviceOf(service)} />
+                  </td>
+                  <td class="n">{!gone && `${service.status.healthy} of ${service.status.instances}`}</td>
+                  <Figures of={gone ? undefined : flow} />
+                  <td class="n">
+                    <CopyAs name={`service ${key}`} resources={[service]} />
+                  </td>
+                </tr>
+              )}
+            </Table>
+          )}
+        </Loaded>
+        {!services.error && <Problem error={traffic.error} />}
+        <Gaps of={traffic.data} />
+      </Panel>
+      {who?.peers && <PeerServices part={part} unhealthy={unhealthy} traffic={byName} />}
+      {who?.peers && readsPeers && <Peers />}
+    </>
   );
 }

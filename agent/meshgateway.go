@@ -1,0 +1,50 @@
+package agent
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+// activeProxies returns the process IDs of the proxies that take new connections.
+func (h *host) activeProxies() string {
+	var all []string
+	for _, s := range h.feed.Status() {
+		if s.Proxy == h.cfg.Proxy.ID && s.State == feed.Active {
+			all = append(all, strconv.Itoa(s.PID))
+		}
+	}
+	slices.Sort(all)
+	return strings.Join(all, ",")
+}
+
+// withProxies adds peers.ProxyMeta to the mesh gateways among some services.
+func (h *host) withProxies(services []source.Service) []source.Service {
+	services = slices.Clone(services)
+	for i := range services {
+		if d := &services[i].Definition; d.MeshGateway != nil {
+			d.Meta = maps.Collect(maps.All(d.Meta))
+			d.Meta[peers.ProxyMeta] = h.activeProxies()
+		}
+	}
+	return services
+}
+
+// announceProxies returns a function that has mesh gateways registered anew when their proxy is replaced.
+func (h *host) announceProxies() func(context.Context) {
+	var last string
+	return func(context.Context) {
+		now := h.activeProxies()
+		if now != last && slices.ContainsFunc(h.services.Definitions(), func(d catalog.Definition) bool { return d.MeshGateway != nil }) {
+			h.addressChanged.Announce()
+		}
+		last = now
+	}
+}

@@ -1,0 +1,163 @@
+package plan
+
+import (
+	"cmp"
+	"encoding/json"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+)
+
+// peerBackoff is the default length of ejections where peers take part. A link that was cut ejects all instances behind it, and
+// traffic must not stay away for minutes after that.
+func peerBackoff() traffic.Range { return traffic.Range{Min: time.Second, Max: 3 * time.Second} }
+
+// routeTo returns the way to a peer, and false if there is no such peer.
+func (b *builder) routeTo(peer string) (r peers.Route, ok bool) {
+	data, _ := b.in.View.Get(view.Peers(), peer)
+	ok = json.Unmarshal(data, &r) == nil && r.TrustDomain != ""
+	return r, ok
+}
+
+// imported adds the cluster of an upstream at a peer, and returns its name.
+func (b *builder) imported(source catalog.Name, u catalog.Upstream) string {
+	r := records{view: b.in.View, topic: view.UpstreamOf(source, u)}
+	port := b.specs(r).PortName(u.Port)
+	name := proxy.ClusterName(source, u.Ref(), port) + "@" + u.Peer()
+	c, done := b.clusters[name]
+	if !done {
+		c = b.peerCluster(name, r, u.Peer(), u.Ref(), port, traffic.Settings{})
+	}
+	c.Limits, c.Traffic.Timeouts, c.Traffic.Retry = c.Limits.Lower(u.Limits), c.Traffic.Timeouts.Lower(u.Timeouts), c.Traffic.Retry.Lower(u.Retry)
+	b.clusters[name] = c
+	return name
+}
+
+// standIns adds the clusters at the peers that a cluster fails over to.
+func (b *builder) standIns(c *proxy.Cluster, r records, destination catalog.Name) {
+	settings := &c.Traffic.Settings
+	if settings.PeerFailover == nil {
+		return
+	}
+	settings.Ejection.Backoff = cmp.Or(settings.Ejection.Backoff, peerBackoff())
+	known := b.specs(r).Service.Name != ""
+	for _, peer := range settings.PeerFailover.Peers {
+		r.prefix = "peer/" + peer + "/" + destination.String() + "/"
+		far := b.peerCluster(c.Name+">"+peer, r, peer, destination, c.Port, *settings)
+		if !known && len(far.Endpoints) > 0 { // it has never run here
+			c.Protocol, known = far.Protocol, true
+		}
+		switch {
+		case far.Denied != "":
+			b.problem(far.Name, "it can't fail over: %s", far.Denied)
+		case len(far.Endpoints) == 0:
+		case far.Protocol != c.Protocol:
+			b.problem(far.Name, "it can't fail over: the port is %s here and %s at %s", c.Protocol, far.Protocol, peer)
+		default:
+			far.Upgrade = c.Upgrade
+			b.clusters[far.Name], c.Failover = far, append(c.Failover, far.Name)
+		}
+	}
+}
+
+// peerCluster returns one port of a peer's service.
+func (b *builder) peerCluster(name string, r records, peer string, service catalog.Name, port string, settings traffic.Settings) proxy.Cluster {
+	route, paired := b.routeTo(peer)
+	var shared peers.Service
+	data, exported := r.get("import")
+	if exported {
+		if err := cmp.Or(json.Unmarshal(data, &shared), shared.Validate()); err != nil {
+			b.problem(name, "what %s says of it is not used: %v", peer, err)
+			shared = peers.Service{}
+		}
+	}
+	settings.Failover, settings.PeerFailover, settings.DefaultSubset = nil, nil, shared.DefaultSubsets[port]
+	settings.Zones, settings.Ejection.Backoff = traffic.ZonesOff, cmp.Or(settings.Ejection.Backoff, peerBackoff())
+	p, hasPort := b.specs(r).Service.Port(port)
+	c := proxy.Cluster{
+		// Without a peering it needs an identity all the same, which must be nobody's (RFC 2606).
+		Name: name, Service: spiffe.Service(cmp.Or(route.TrustDomain, peer+".invalid"), service.Namespace, service.Name),
+		Port: port, Protocol: p.Protocol.OrAuto(), Upgrade: p.Upgrade, Limits: settings.Limits.Limits, Traffic: traffic.Plan{Settings: settings},
+	}
+	switch denied, isDenied := r.get("denied"); {
+	case isDenied:
+		c.Denied = reason(denied)
+	case !paired || !exported:
+		b.waiting(name, "no server has told about %s yet", catalog.WithPeer(peer, service.Short()))
+	case !hasPort:
+		b.problem(name, "service %s has no port %q", catalog.WithPeer(peer, service.Short()), port)
+	default:
+		for _, i := range shared.Instances {
+			at := slices.IndexFunc(i.Ports, func(p peers.Port) bool { return p.Name == port })
+			if at < 0 || i.Tier != catalog.TierServing && i.Tier != catalog.TierStale {
+				continue
+			}
+			e := peerEndpoint(service, i, i.Ports[at])
+			e.Node, e.Tier, e.Relayed = catalog.WithPeer(peer, i.Node), int(catalog.TierServing-i.Tier), !route.IsDirect(i.Address)
+			c.Endpoints = append(c.Endpoints, e)
+		}
+	}
+	return c
+}
+
+func peerEndpoint(service catalog.Name, i peers.Instance, p peers.Port) proxy.Endpoint {
+	return proxy.Endpoint{
+		Instance: i.ID, Node: i.Node, Address: i.Address, Weight: i.Weight, Subsets: strings.Join(p.Subsets, ","),
+		ServerName: proxy.ServerName(p.Name, i.ID, service.Name, service.Namespace),
+	}
+}
+
+// peering returns the ways to all peers, and what the mesh gateways of this host let them reach. It adds their listeners.
+func (b *builder) peering(definitions []catalog.Definition) (all []proxy.Peer, exports []proxy.Export) {
+	gateways, byService := map[catalog.Name]bool{}, map[string]proxy.Export{}
+	for _, d := range definitions {
+		if d.MeshGateway != nil {
+			name := "relay/" + d.Ref().String() + "/" + d.ID
+			b.listeners[name] = proxy.Listener{Name: name, Kind: proxy.ListenRelay, Address: d.MeshGateway.Address(""), Source: b.identity(d.Ref())}
+			gateways[d.Ref()] = true
+			b.exports(d.Ref(), byService)
+		}
+	}
+	for name := range b.in.View.Items(view.Peers()) {
+		r, ok := b.routeTo(name)
+		if !ok {
+			continue
+		}
+		p := proxy.Peer{
+			Name: name, TrustDomain: r.TrustDomain, Gateway: b.identity(r.Near.Service), Gateways: r.Near.Addresses,
+			Epochs: [2]uint32{r.Near.Epoch, r.Far.Epoch}, Draining: r.Draining,
+		}
+		if far := r.Far.Service; gateways[r.Near.Service] {
+			p.Link = &proxy.Link{
+				Node: b.node(), Gateway: spiffe.Service(r.TrustDomain, far.Namespace, far.Name), Dial: r.Far.Addresses, Drained: slices.Contains(r.Drained, b.node()),
+			}
+		}
+		all = append(all, p)
+	}
+	return all, sorted(byService)
+}
+
+func (b *builder) exports(gateway catalog.Name, all map[string]proxy.Export) {
+	for key, data := range b.in.View.Items(view.Exports(gateway)) {
+		var reach peers.Reach
+		service, err := catalog.ParseName(key)
+		if err = cmp.Or(err, json.Unmarshal(data, &reach)); err != nil {
+			b.problem("export "+key, "it can't be read, so no peer reaches it: %v", err)
+			continue
+		}
+		e := proxy.Export{Service: service, To: reach.To}
+		for _, i := range reach.Instances {
+			for _, p := range i.Ports {
+				e.Endpoints = append(e.Endpoints, peerEndpoint(service, i, p))
+			}
+		}
+		all[key] = e
+	}
+}

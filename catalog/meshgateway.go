@@ -1,0 +1,87 @@
+package catalog
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// DefaultMeshGatewayPort is where a mesh gateway listens.
+const DefaultMeshGatewayPort = 7444
+
+// MeshGateway makes the proxy of an instance's host carry connections to and from peers.
+type MeshGateway struct {
+	// Port is for the proxies of this mesh and the gateways of peers; DefaultMeshGatewayPort when 0.
+	Port uint16 `json:"port,omitzero"`
+	// WANAddress is host:port under which peers reach that port. Without one, it only dials.
+	WANAddress string `json:"wan_address,omitempty"`
+}
+
+// Address returns the gateway's port on the host of a mesh address.
+func (g MeshGateway) Address(meshAddress string) string {
+	host, _, _ := net.SplitHostPort(meshAddress)
+	return net.JoinHostPort(host, strconv.Itoa(int(cmp.Or(g.Port, DefaultMeshGatewayPort))))
+}
+
+func (g *MeshGateway) validate(p *Problems) {
+	if g != nil && g.WANAddress != "" {
+		p.RemoteAddress("mesh_gateway.wan_address", g.WANAddress)
+	}
+}
+
+// RemoteAddress records why v at path is not host:port of a machine that may be connected to.
+func (p *Problems) RemoteAddress(path, v string) {
+	p.meshAddress(path, v)
+	host, port, err := net.SplitHostPort(v)
+	if err == nil && net.JoinHostPort(host, port) != v {
+		p.Add(path, "%q: only an IPv6 address has brackets", v)
+	}
+	p.external(path, host)
+}
+
+// CheckPeer reports why s can't be the name of a peer.
+func CheckPeer(s string) error {
+	if s == "label" || s == "spiffe" {
+		return fmt.Errorf("%w: %q means something else before a colon", ErrName, s)
+	}
+	return CheckLabel(s)
+}
+
+// CutPeer splits "peer:service". The peer is empty if s doesn't begin with the name of one.
+func CutPeer(s string) (peer, service string) {
+	if peer, service, ok := strings.Cut(s, ":"); ok && CheckPeer(peer) == nil {
+		return peer, service
+	}
+	return "", s
+}
+
+// WithPeer is the reverse of CutPeer.
+func WithPeer(peer, service string) string {
+	if peer == "" {
+		return service
+	}
+	return peer + ":" + service
+}
+
+// Peers records the problems of a list of peers at path.
+func (p *Problems) Peers(path string, names []string) {
+	if len(names) == 0 {
+		p.Add(path, "missing: write the names of peers, such as [\"site-b\"]")
+	}
+	p.atMost(MaxPeers, path, len(names), "peers")
+	for i, name := range names[:min(len(names), MaxPeers)] {
+		at := fmt.Sprintf("%s[%d]", path, i)
+		if p.Under(at, CheckPeer(name)); slices.Contains(names[:i], name) {
+			p.Add(at, "%q is listed twice: remove one", name)
+		}
+	}
+}
+
+// MaxPeers is how many peers a mesh can have.
+const MaxPeers = 16
+
+// ProblemPeer says that a host can't reach a peer, or a service there.
+const ProblemPeer ProblemCode = "peer"

@@ -1,0 +1,132 @@
+// Package peers has the nouns of peering: what operators write, what two meshes tell each other, and what servers pass on to hosts.
+package peers
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
+
+// DefaultGateway is the service whose instances are the mesh gateways.
+const DefaultGateway = "mesh-gateway"
+
+// MaxAddresses bounds each list of servers or gateways.
+const MaxAddresses = 16
+
+const maxRanges = 64
+
+// A Peer is another mesh under the name that this one gives it. The spec alone trusts nothing: a token does.
+type Peer struct {
+	Name string `json:"name"`
+	// TrustDomain, unless empty, is the only one that may become this peer.
+	TrustDomain string `json:"trust_domain,omitempty"`
+	// Gateway is the service of this mesh that carries the traffic; DefaultGateway when empty.
+	Gateway string `json:"gateway,omitempty"`
+	// Direct are the address ranges in which the peer's hosts are reached without gateways.
+	Direct []string `json:"direct,omitempty"`
+	// Advertise is where the peer reaches this mesh's servers; their own addresses when empty.
+	Advertise []string `json:"advertise,omitempty"`
+	// Servers replaces what the peer advertises.
+	Servers []string `json:"servers,omitempty"`
+}
+
+// GatewayRef returns the name of the gateways' service.
+func (p Peer) GatewayRef() catalog.Name {
+	name, _ := catalog.ParseName(cmp.Or(p.Gateway, DefaultGateway)) // Validate reports it
+	return name
+}
+
+// Validate reports every problem of the spec; see catalog.FieldErrors.
+func (p Peer) Validate() error {
+	var all catalog.Problems
+	all.Under("name", catalog.CheckPeer(p.Name))
+	if _, err := spiffe.ParseTrustDomain(p.TrustDomain); p.TrustDomain != "" && err != nil {
+		all.Add("trust_domain", "%q is no trust domain: write a lower-case name such as \"b.example.com\", without spiffe://", p.TrustDomain)
+	}
+	if p.GatewayRef().IsZero() {
+		all.Add("gateway", "%q: write the service of the mesh gateways, as \"service\" or \"namespace/service\"", p.Gateway)
+	}
+	for i, text := range atMost(&all, "direct", p.Direct, maxRanges) {
+		if _, err := netip.ParsePrefix(text); err != nil {
+			all.Add(fmt.Sprintf("direct[%d]", i), "%q is no address range: write one such as \"10.2.0.0/16\"", text)
+		}
+	}
+	addresses(&all, "advertise", p.Advertise)
+	addresses(&all, "servers", p.Servers)
+	return all.Err()
+}
+
+// atMost returns a list that is short enough to be checked, or records that it is not.
+func atMost[T any](p *catalog.Problems, path string, list []T, limit int) []T {
+	if len(list) > limit {
+		p.Add(path, "has %d entries, at most %d are allowed", len(list), limit)
+		return nil
+	}
+	return list
+}
+
+func addresses(p *catalog.Problems, path string, list []string) {
+	for i, address := range atMost(p, path, list, MaxAddresses) {
+		p.RemoteAddress(fmt.Sprintf("%s[%d]", path, i), address)
+	}
+}
+
+// A State is how far a peering is.
+type State string
+
+// The states.
+const (
+	Unpaired    State = "unpaired"    // no token is open, and none was used
+	Invited     State = "invited"     // a token waits to be used
+	Connected   State = "connected"   // the servers stream to each other
+	Unreachable State = "unreachable" // what the peer said last stays in force
+	Ended       State = "ended"       // the other side has removed it
+)
+
+// Status is what the servers know of a peer.
+type Status struct {
+	State       State     `json:"state"`
+	Since       time.Time `json:"since,omitzero"`
+	TrustDomain string    `json:"trust_domain,omitempty"`
+	// Error is why there is no stream.
+	Error string `json:"error,omitempty"`
+	// RoundTrip is that between the servers, in milliseconds.
+	RoundTrip float64 `json:"round_trip_ms,omitzero"`
+	// Imported and Exported count services.
+	Imported int `json:"imported"`
+	Exported int `json:"exported"`
+	// Gateways are those of this mesh.
+	Gateways     int `json:"gateways"`
+	PeerGateways int `json:"peer_gateways"`
+	// NoWay is why no call can reach the peer, as far as the configuration shows.
+	NoWay string `json:"no_way,omitempty"`
+}
+
+// An Export shows a service to peers. It allows no call: intentions do.
+type Export struct {
+	// Namespace is catalog.DefaultNamespace when empty.
+	Namespace string   `json:"namespace,omitempty"`
+	Name      string   `json:"name"`
+	To        []string `json:"to"`
+}
+
+// Ref returns the name of the service.
+func (e Export) Ref() catalog.Name { return e.service().Ref() }
+
+func (e Export) service() catalog.Service {
+	return catalog.Service{Namespace: e.Namespace, Name: e.Name}
+}
+
+// Validate reports every problem of the spec; see catalog.FieldErrors.
+func (e Export) Validate() error {
+	var p catalog.Problems
+	for _, f := range catalog.FieldErrors(e.service().Validate()) {
+		p.Add(f.Field, "%s", f.Problem)
+	}
+	p.Peers("to", e.To)
+	return p.Err()
+}

@@ -1,0 +1,153 @@
+package peers
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Bounds of what one peer exports.
+const (
+	MaxServices  = 10_000
+	MaxInstances = 500 // of one service
+	MaxCallers   = 500 // patterns of one service
+	maxNames     = 64  // ports of an instance, and subsets of a port
+)
+
+// A Service is all that a peer learns of an exported service.
+type Service struct {
+	Spec      catalog.Service `json:"spec"`
+	Instances []Instance      `json:"instances,omitempty"`
+	// DefaultSubsets has the default subset of each port that has one.
+	DefaultSubsets map[string]string `json:"default_subsets,omitempty"`
+	// Callers says whether the intentions may allow anything to "ns/web", "ns/*" and "*/*" of the importing mesh. It spares a
+	// denied call the way: the proxy of the instance decides all the same.
+	Callers map[string]bool `json:"callers,omitempty"`
+}
+
+// An Instance is one of an exported service.
+type Instance struct {
+	Node    string       `json:"node"`
+	ID      string       `json:"id"`
+	Address string       `json:"address"`
+	Weight  int          `json:"weight,omitzero"`
+	Tier    catalog.Tier `json:"tier,omitzero"`
+	Ports   []Port       `json:"ports"`
+}
+
+// A Port is one of an instance, with the subsets that the instance is in there.
+type Port struct {
+	Name    string   `json:"name"`
+	Subsets []string `json:"subsets,omitempty"`
+}
+
+// MayAllow reports whether some call of a source could be allowed.
+func (s Service) MayAllow(source catalog.Name) bool {
+	for _, pattern := range []string{source.String(), source.Namespace + "/*", "*/*"} {
+		if may, ok := s.Callers[pattern]; ok {
+			return may
+		}
+	}
+	return false
+}
+
+// Count returns how many instances are in a tier.
+func (s Service) Count(tier catalog.Tier) (n int) {
+	for _, i := range s.Instances {
+		if i.Tier == tier {
+			n++
+		}
+	}
+	return n
+}
+
+// Validate refuses all that could make the plan of a proxy invalid; see catalog.FieldErrors.
+func (s Service) Validate() error {
+	var p catalog.Problems
+	if len(s.Spec.Ports) > maxNames || len(s.DefaultSubsets) > maxNames || len(s.Callers) > MaxCallers {
+		p.Add("", "has too many ports or callers")
+		return p.Err()
+	}
+	p.Under("spec", s.Spec.Validate())
+	for _, subset := range s.DefaultSubsets {
+		p.Under("default_subsets", catalog.CheckLabel(subset))
+	}
+	seen := map[[2]string]bool{}
+	for n, i := range atMost(&p, "instances", s.Instances, MaxInstances) {
+		at, key := fmt.Sprintf("instances[%d]", n), [2]string{i.Node, i.ID}
+		if p.Under(at, i.Validate()); seen[key] {
+			p.Add(at, "is listed twice")
+		}
+		seen[key] = true
+	}
+	return p.Err()
+}
+
+// Validate is Service.Validate for one instance.
+func (i Instance) Validate() error {
+	if err := (catalog.Instance{Service: "any", Node: i.Node, ID: i.ID, Weight: i.Weight}).Validate(); err != nil {
+		return err
+	}
+	var p catalog.Problems
+	p.RemoteAddress("address", i.Address)
+	for _, port := range atMost(&p, "ports", i.Ports, maxNames) {
+		p.Under("ports", catalog.CheckLabel(port.Name))
+		for _, subset := range atMost(&p, "subsets", port.Subsets, maxNames) {
+			p.Under("subsets", catalog.CheckLabel(subset))
+		}
+	}
+	return p.Err()
+}
+
+// ProxyMeta is the key in the meta of a gateway under which its agent tells one proxy process from the next.
+const ProxyMeta = "mesh-proxy"
+
+// Gateways are the mesh gateways of one side.
+type Gateways struct {
+	Service catalog.Name `json:"service"`
+	// Count includes those without an address.
+	Count     int      `json:"count,omitzero"`
+	Addresses []string `json:"addresses,omitempty"`
+	// Epoch changes whenever a gateway comes, goes, or gets a new proxy.
+	Epoch uint32 `json:"epoch,omitzero"`
+}
+
+// Validate reports every problem; see catalog.FieldErrors.
+func (g Gateways) Validate() error {
+	var p catalog.Problems
+	if g.Service.IsZero() || g.Count < len(g.Addresses) {
+		p.Add("", "has no service, or a wrong count")
+	}
+	addresses(&p, "addresses", g.Addresses)
+	return p.Err()
+}
+
+// A Route is what a host needs to reach a peer.
+type Route struct {
+	TrustDomain string   `json:"trust_domain"`
+	Direct      []string `json:"direct,omitempty"`
+	// Near are the gateways of this mesh with their inner addresses, Far those of the peer with their outer ones.
+	Near Gateways `json:"near"`
+	Far  Gateways `json:"far"`
+	// Drained are the nodes whose gateways are to take no new connections.
+	Drained []string `json:"drained,omitempty"`
+	// Draining says that a root of the peer is about to leave.
+	Draining bool `json:"draining,omitzero"`
+}
+
+// IsDirect reports whether host:port is in one of the direct ranges.
+func (r Route) IsDirect(address string) bool {
+	at, err := netip.ParseAddrPort(address)
+	return err == nil && slices.ContainsFunc(r.Direct, func(text string) bool {
+		prefix, _ := netip.ParsePrefix(text) // the zero one contains nothing
+		return prefix.Contains(at.Addr().Unmap())
+	})
+}
+
+// Reach is what a gateway needs to know of an exported service. Its instances have no Tier.
+type Reach struct {
+	To        []string   `json:"to"`
+	Instances []Instance `json:"instances"`
+}

@@ -1,0 +1,36 @@
+package traffic
+
+import (
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// PeerFailover sends calls to the service of the same name in other meshes while the local instances can't serve them.
+type PeerFailover struct {
+	// Peers are tried in this order.
+	Peers []string `json:"peers" order:"counts"`
+	// MinHealthy is how many local instances can carry all traffic; 1 when 0. Fewer keep their part of it.
+	MinHealthy int `json:"min_healthy,omitzero"`
+	// MaxLatency moves requests away while most local answers take longer to begin; 0 is off.
+	MaxLatency catalog.Duration `json:"max_latency,omitzero"`
+}
+
+// Peers returns those that any port fails over to, sorted.
+func (p ServicePolicy) Peers() (all []string) {
+	for _, s := range p.scopes() {
+		if f := s.written.PeerFailover; f != nil {
+			all = append(all, f.Peers...)
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+func (c *checker) peerFailover(at string, f *PeerFailover) {
+	if f != nil {
+		c.Peers(at+".peers", f.Peers)
+		c.between(at+".min_healthy", f.MinHealthy, 1, maxCount)
+		c.Timeout(at+".max_latency", f.MaxLatency)
+	}
+}

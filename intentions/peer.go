@@ -1,0 +1,58 @@
+package intentions
+
+import (
+	"strings"
+
+	"github.com/meshd/meshd/ca/spiffe"
+)
+
+// peerSuffix follows the name of a peer in a source, and in Key.SourceTrustDomain. No trust domain has it.
+const peerSuffix = ":"
+
+// A Peer is another mesh, as the policy of one destination sees it. The zero value is one that is not paired.
+type Peer struct {
+	TrustDomain string `json:"trust_domain,omitempty"`
+	// Exported says that the destination is exported to it. Otherwise no intention covers its services.
+	Exported bool `json:"exported,omitzero"`
+}
+
+// Peer returns the peer in a source such as "site-b:web", or "" for other sources.
+func (k Key) Peer() string {
+	if name, ok := strings.CutSuffix(k.SourceTrustDomain, peerSuffix); ok {
+		return name
+	}
+	return ""
+}
+
+// domain returns the trust domain of a key's sources, and whether they can reach the destination at all.
+func (f Facts) domain(k Key) (trustDomain string, open bool) {
+	for name, peer := range f.Peers {
+		if peer.TrustDomain != "" && (name == k.Peer() || peer.TrustDomain == k.SourceTrustDomain) {
+			return peer.TrustDomain, peer.Exported
+		}
+	}
+	return k.SourceTrustDomain, k.Peer() == ""
+}
+
+// Callers returns MayAllow for each source of another trust domain that an intention names, as "ns/web", "ns/*" or "*/*".
+func (p *Policy) Callers(trustDomain string) map[string]bool {
+	all := map[string]bool{}
+	if p == nil {
+		return all
+	}
+	add := func(domain, namespace, name string) {
+		if domain == trustDomain {
+			all[namespace+"/"+name] = p.MayAllow(spiffe.Service(domain, namespace, name))
+		}
+	}
+	for k := range p.exact {
+		add(k.trustDomain, k.namespace, k.name)
+	}
+	for k := range p.namespaces {
+		add(k.trustDomain, k.namespace, wildcard)
+	}
+	for domain := range p.domains {
+		add(domain, wildcard, wildcard)
+	}
+	return all
+}

@@ -1,0 +1,97 @@
+package balance
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// Traffic comes back over returnRamp, after a hold. That doubles from minHold to maxHold with each relapse within calmAfter.
+	returnRamp = 4 * time.Second
+	minHold    = time.Second
+	maxHold    = time.Minute
+	calmAfter  = 2 * maxHold
+	// Latency is judged once there are minAnswers, and at most every judgeInterval.
+	judgeInterval = 500 * time.Millisecond
+	minAnswers    = 5
+	// Slow endpoints keep slowStep of their share at each judgment, but never less than probeShare, by which they are judged.
+	slowStep   = .75
+	probeShare = .05
+	// fastPercent of the bound is the latency below which traffic returns. Between the two nothing moves.
+	fastPercent = 80
+)
+
+// Priority decides how much traffic stays with preferred endpoints that others can stand in for. The share falls at once and rises
+// slowly, so that traffic does not swing. It is safe for concurrent use. The zero Priority keeps all.
+type Priority struct {
+	mu      sync.Mutex
+	missing float64   // the share that is away for lack of endpoints
+	rising  time.Time // from when on that gets less
+	fell    time.Time
+	hold    time.Duration
+	rose    bool // since it fell
+
+	shed                float64 // the share that is away for latency
+	judged              time.Time
+	answers, slow, fast int
+	sum                 time.Duration
+	standIn             time.Duration // smoothed latency of the others
+	standInAt           time.Time
+}
+
+// Share returns the part that stays, given the part of the needed capacity that is usable now. slow says that latency decides it.
+func (p *Priority) Share(now time.Time, usable float64) (share float64, slow bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	missing := 1 - min(usable, 1)
+	if missing > 0 && missing >= p.missing {
+		if now.Sub(p.fell) > calmAfter {
+			p.hold = minHold
+		} else if p.rose && missing > p.missing {
+			p.hold = min(2*p.hold, maxHold)
+		}
+		if missing > p.missing {
+			p.fell = now
+		}
+		p.missing, p.rising, p.rose = missing, now.Add(p.hold), false
+	} else if p.rose = true; now.After(p.rising) {
+		p.missing, p.rising = max(missing, p.missing-float64(now.Sub(p.rising))/float64(returnRamp)), now
+	}
+	return 1 - max(p.missing, p.shed), p.shed > p.missing
+}
+
+// Answered notes how long a preferred endpoint took.
+func (p *Priority) Answered(now time.Time, latency, bound time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.answers, p.sum = p.answers+1, p.sum+latency; latency > bound {
+		p.slow++
+	} else if latency < bound/100*fastPercent {
+		p.fast++
+	}
+	since := now.Sub(p.judged)
+	if p.answers < minAnswers || since < judgeInterval {
+		return
+	}
+	worse := now.Sub(p.standInAt) < decayTime && p.standIn > p.sum/time.Duration(p.answers)
+	switch {
+	case worse || 2*p.fast > p.answers:
+		p.shed = max(0, p.shed-min(float64(since)/float64(returnRamp), 1-slowStep))
+	case 2*p.slow > p.answers:
+		p.shed = 1 - max((1-p.shed)*slowStep, probeShare)
+	}
+	p.judged, p.answers, p.slow, p.fast, p.sum = now, 0, 0, 0, 0
+}
+
+// StoodIn notes an outcome of the others. Traffic does not move to where it fares worse.
+func (p *Priority) StoodIn(o Outcome) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if o.Result != Success {
+		o.Latency = max(o.Latency, failurePenalty)
+	}
+	if o.Now.Sub(p.standInAt) > decayTime {
+		p.standIn = o.Latency
+	}
+	p.standIn, p.standInAt = (7*p.standIn+o.Latency)/8, o.Now
+}

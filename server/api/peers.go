@@ -1,0 +1,122 @@
+package api
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/peering"
+	"github.com/meshd/meshd/server/state"
+)
+
+func (a *API) peerRoutes() []route {
+	peer := a.collection(client.KindPeer)
+	conflict := []client.Code{client.CodeConflict}
+	return []route{
+		{http.MethodPost, pattern(client.KindPeer) + "/token", acl.Write, acl.Peer, one(peer), a.peerToken, operation{
+			summary: "Make a one-time token with which another mesh becomes this peer", body: client.PeerTokenRequest{}, answer: client.JoinToken{}, errors: conflict,
+		}},
+		{http.MethodPost, pattern(client.KindPeer) + "/join", acl.Write, acl.Peer, one(peer), a.joinPeer, operation{
+			summary: "Pair with the mesh that made a token", body: client.PeerJoinRequest{}, answer: peers.Status{}, errors: conflict,
+		}},
+		{http.MethodGet, "/v1/imports", acl.Read, acl.Service, some, a.imports, operation{
+			summary: "The services that peers export to this mesh", answer: client.Imports{}, query: []parameter{stale, maxStale},
+		}},
+	}
+}
+
+func (a *API) peerToken(c *call) (any, error) {
+	req, err := body[client.PeerTokenRequest](c, "peering token")
+	if err = cmp.Or(err, a.canPeer()); err != nil {
+		return nil, err
+	}
+	return a.cfg.Peering.Token(c.Context(), c.PathValue("name"), req)
+}
+
+func (a *API) joinPeer(c *call) (any, error) {
+	req, err := body[client.PeerJoinRequest](c, "peering token")
+	if err = cmp.Or(err, a.canPeer()); err != nil {
+		return nil, err
+	}
+	if err := a.cfg.Peering.Join(c.Context(), c.PathValue("name"), req.Token); err != nil {
+		return nil, err
+	}
+	status := peering.Status(a.cfg.State.Snapshot(), c.PathValue("name"), a.cfg.Now())
+	c.detail = "paired with trust domain " + status.TrustDomain
+	return status, nil
+}
+
+func (a *API) canPeer() error {
+	if a.cfg.Peering == nil {
+		return &client.Error{Code: client.CodeConflict, Message: "this server pairs with no other mesh"}
+	}
+	return nil
+}
+
+// imports shows a peer's service to those who may read one of that name here.
+func (a *API) imports(c *call) (any, error) {
+	s, err := a.fresh(c)
+	if err != nil {
+		return nil, err
+	}
+	return client.Imports{Items: slices.DeleteFunc(peering.Imports(s, a.cfg.Now()), func(i client.Import) bool {
+		return !c.may(acl.Read, acl.Service, serviceScope(i.Service.Ref()))
+	})}, nil
+}
+
+func peerSpecs() collection {
+	t := byName(client.KindPeer, state.Peers, func(p peers.Peer) string { return p.Name })
+	t.status = func(s *state.Snapshot, k string) any { return peering.Status(s, k, time.Now()) }
+	t.unsettled = func(c state.Change) bool {
+		return slices.Contains([]state.Kind{state.Pairings.Kind(), state.PeerStreams.Kind(), state.Imports.Kind(), state.Exports.Kind()}, c.Kind)
+	}
+	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, _ string, p peers.Peer) ([]string, error) {
+		return nil, peering.CheckSpec(tx, p)
+	}
+	t.beforeRemove = func(tx *state.Tx, k string) error {
+		peering.Unpair(tx, k)
+		return nil
+	}
+	t.lost = func(tx *state.Tx, k string) []string {
+		if n := peering.Status(tx.Snapshot(), k, time.Now()).Exported; n > 0 {
+			return []string{fmt.Sprintf("exports to %s stay (%d), and so do intentions: they apply to the next peer of that name", k, n)}
+		}
+		return nil
+	}
+	return t
+}
+
+func serviceExports() collection {
+	return &table[catalog.Name, peers.Export]{
+		name: client.KindExport, table: state.Exports, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
+		keyOf: func(e peers.Export) (catalog.Name, error) { return e.Ref(), nil },
+		beforeWrite: func(tx *state.Tx, _ acl.Identity, k catalog.Name, e peers.Export) ([]string, error) {
+			if _, had := state.Exports.Get(tx, k); !had && state.Exports.Pending(tx) >= peers.MaxServices {
+				return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d exports", peers.MaxServices), Next: "delete one first"}
+			}
+			return explain.ExportWarnings(tx, e), exists(tx, "namespace", k.Namespace)
+		},
+	}
+}
+
+// peerSource spells "site-b:web" as a SPIFFE ID, and leaves other sources as they are.
+func (a *API) peerSource(source string) (string, error) {
+	peer, service := catalog.CutPeer(source)
+	if peer == "" {
+		return source, nil
+	}
+	domain := state.PeerDomains(a.cfg.State.Snapshot())[peer]
+	if domain == "" {
+		return "", fmt.Errorf("this mesh is not paired with a peer %s", peer)
+	}
+	name, err := catalog.ParseName(service)
+	return spiffe.Service(domain, name.Namespace, name.Name).String(), err
+}

@@ -1,0 +1,131 @@
+package explain
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/peering"
+	"github.com/meshd/meshd/server/state"
+)
+
+// unknownPeers warns of names that no peer has.
+func unknownPeers(tx *state.Tx, names ...string) (warnings []string) {
+	for _, name := range names {
+		if _, ok := state.Peers.Get(tx.Peek(), name); ok {
+			continue
+		}
+		text := "there is no peer " + name + " yet"
+		if near := catalog.Closest(name, state.Peers.Keys(tx)); near != "" {
+			text += "; did you mean " + near + "?"
+		}
+		warnings = append(warnings, text)
+	}
+	return warnings
+}
+
+// ExportWarnings returns what keeps an export from having an effect.
+func ExportWarnings(tx *state.Tx, e peers.Export) []string {
+	warnings := unknownPeers(tx, e.To...)
+	if _, ok := state.Services.Get(tx.Peek(), e.Ref()); !ok {
+		warnings = append(warnings, fmt.Sprintf("service %s is not registered yet%s", e.Ref().Short(), didYouMean(tx.Snapshot(), e.Ref())))
+	}
+	return warnings
+}
+
+func peerWarnings(tx *state.Tx, k intentions.Key) []string {
+	if k.Peer() == "" {
+		return nil
+	}
+	warnings, to := unknownPeers(tx, k.Peer()), catalog.Name{Namespace: k.DestinationNamespace, Name: k.Destination}
+	if to.Name != "*" && !state.Exported(tx.Peek(), to, k.Peer()) {
+		warnings = append(warnings, notExported(to, k.Peer()))
+	}
+	return warnings
+}
+
+func notExported(service catalog.Name, peer string) string {
+	return fmt.Sprintf("%s is not exported to %s, so no intention lets that peer in: apply an export", service.Short(), peer)
+}
+
+// sourcePeer returns the peer that the source belongs to, or "".
+func (q *Question) sourcePeer() string {
+	for name, domain := range state.PeerDomains(q.State) {
+		if domain == q.Source.TrustDomain {
+			return name
+		}
+	}
+	return ""
+}
+
+// decideAcross answers what no intention of this mesh decides: a call to a peer, and one from a peer to what it can't see.
+func (q *Question) decideAcross() (a client.Access, decided bool) {
+	a = client.Access{Rule: -1, Reason: string(intentions.ReasonNoIntention)}
+	if q.Peer != "" {
+		source, _ := q.caller()
+		if a.Text = peering.Denial(q.State, source, state.ImportKey{Peer: q.Peer, Service: q.Destination}); a.Text == "" {
+			a.Allowed, a.Reason = true, string(intentions.ReasonAction)
+			a.Text = fmt.Sprintf("an intention at %s lets %s in; only meshctl explain there knows its rules, ports and expiry", q.Peer, q.source())
+		}
+	} else if peer := q.sourcePeer(); peer != "" && !state.Exported(q.State, q.Destination, peer) {
+		a.Text = notExported(q.Destination, peer)
+	}
+	return a, a.Text != ""
+}
+
+// across completes the explanation of what decideAcross has decided.
+func (e *explanation) across(a client.Access) client.Explanation {
+	if e.Access = a; !a.Allowed {
+		e.Verdict = "DENIED by policy"
+		e.fact(client.FactFail, "%s", a.Text)
+		return e.Explanation
+	}
+	if e.Verdict = "ALLOWED"; !e.addPeer(e.Peer, "service", client.FactFail) {
+		e.Verdict = "ALLOWED, but it cannot be served now"
+	}
+	e.fact(client.FactOK, "%s", a.Text)
+	return e.Explanation
+}
+
+// addPeer tells whether the destination can be served at a peer, with the mark bad if not.
+func (e *explanation) addPeer(peer, as, bad string) bool {
+	source, _ := e.caller()
+	key, status := state.ImportKey{Peer: peer, Service: e.Destination}, peering.Status(e.State, peer, e.Now)
+	rec, _ := e.State.Import(key)
+	healthy, name := rec.Value.Count(catalog.TierServing), as+" "+catalog.WithPeer(peer, e.Destination.Short())
+	obstacle := cmp.Or(peering.Denial(e.State, source, key), status.NoWay)
+	if _, ok := rec.Value.Spec.Port(e.Port); !ok {
+		obstacle = cmp.Or(obstacle, "it has no such port")
+	} else if healthy+rec.Value.Count(catalog.TierStale) == 0 {
+		obstacle = cmp.Or(obstacle, "no instance is healthy")
+	}
+	switch {
+	case obstacle != "":
+		e.fact(bad, "%s: %s", name, obstacle)
+	case status.State != peers.Connected:
+		e.fact(client.FactWarn, "%s: %d of %d were healthy when the peer was last heard", name, healthy, len(rec.Value.Instances))
+	default:
+		e.fact(client.FactOK, "%s: %d of %d healthy", name, healthy, len(rec.Value.Instances))
+	}
+	return obstacle == ""
+}
+
+// addFailover tells of the peers that the destination fails over to, and reports whether one of them serves all its calls now.
+func (e *explanation) addFailover() (serves bool) {
+	specs := state.Specs(e.State)(e.Destination)
+	settings := specs.Policy.For(specs.PortName(e.Port))
+	if _, ours := e.caller(); !ours || settings.PeerFailover == nil {
+		return false
+	}
+	for _, peer := range settings.PeerFailover.Peers {
+		serves = e.addPeer(peer, "failover to", client.FactWarn) || serves
+	}
+	if !serves || ServiceStatus(e.State, e.Destination).Healthy > 0 || len(settings.Failover)+len(specs.Route.Rules) > 0 {
+		return false
+	}
+	e.fact(client.FactWarn, "service %s has no healthy instance here, so its calls go to a peer", e.Destination.Short())
+	return true
+}

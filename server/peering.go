@@ -1,0 +1,21 @@
+package server
+
+import (
+	"crypto/tls"
+
+	"github.com/meshd/meshd/server/peering"
+)
+
+func (m *member) newPeering() *peering.Manager {
+	return peering.New(peering.Config{
+		State: m.state, Key: m.authority.key, TrustDomain: m.config.TrustDomain, Roots: m.authority.Bundle, Age: m.age, Audit: m.audit.Note, Log: m.log,
+	})
+}
+
+// configFor returns the TLS of peers and of browsers, and nil for everybody else.
+func (m *member) configFor(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+	if peering.Owns(hello.ServerName) {
+		return m.peering.TLS(hello.ServerName)
+	}
+	return m.web.forBrowsers(hello)
+}

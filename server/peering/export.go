@@ -1,0 +1,171 @@
+package peering
+
+import (
+	"cmp"
+	"encoding/json"
+	"hash/crc32"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/server/state"
+)
+
+// maxService bounds the JSON of one exported service.
+const maxService = 128 << 10
+
+func advertised(s *state.Snapshot, spec peers.Peer) []string {
+	if len(spec.Advertise) > 0 {
+		return spec.Advertise
+	}
+	return atMost(s.Addresses(), peers.MaxAddresses)
+}
+
+func atMost[T any](all []T, n int) []T { return all[:min(len(all), n)] }
+
+// site returns what a peer is told of this mesh.
+func (m *Manager) site(s *state.Snapshot, peer string) state.Site {
+	spec, _ := state.Peers.Get(s, peer)
+	site := state.Site{TrustDomain: m.cfg.TrustDomain, Revoked: atMost(s.RevokedKeys(), maxRevoked), Draining: s.CAStep().Drain}
+	_, site.Gateways, _ = gateways(s, spec.Value.GatewayRef())
+	for _, root := range m.cfg.Roots().Roots(m.cfg.TrustDomain) {
+		site.Roots = append(site.Roots, root.Raw)
+	}
+	if pairing, _ := state.Pairings.Get(s, peer); !pairing.Value.Token.IsZero() {
+		site.Servers = advertised(s, spec.Value)
+	}
+	return site
+}
+
+func endpoints(s *state.Snapshot, service catalog.Name) (all []catalog.Endpoint) {
+	for key, rec := range s.InstancesOf(service) {
+		status, _ := state.InstanceStatuses.Get(s, key)
+		lease, _ := state.Leases.Get(s, key.Node)
+		_, _, drained := s.Drained(key)
+		status.Value.Drain = status.Value.Drain || drained
+		all = append(all, catalog.Endpoint{Instance: rec.Value, Status: status.Value, Stale: lease.Value.Lost})
+	}
+	return all
+}
+
+// gateways returns the usable ones as this mesh and as a peer reaches them, and the nodes of those that must not be used.
+func gateways(s *state.Snapshot, service catalog.Name) (inner, outer peers.Gateways, drained []string) {
+	all := slices.DeleteFunc(endpoints(s, service), func(e catalog.Endpoint) bool { return e.Instance.MeshGateway == nil })
+	for _, e := range all {
+		if e.Tier() == catalog.TierRefused {
+			drained = append(drained, e.Instance.Node)
+		}
+	}
+	use, _ := catalog.SelectEndpoints(all)
+	use = atMost(use, peers.MaxAddresses)
+	inner = peers.Gateways{Service: service, Count: len(use)}
+	for _, e := range use {
+		inner.Epoch = crc32.Update(inner.Epoch, crc32.IEEETable, []byte(e.Instance.Node+"/"+e.Instance.Meta[peers.ProxyMeta]))
+	}
+	outer = inner
+	for _, e := range use {
+		g := e.Instance.MeshGateway
+		if inner.Addresses = append(inner.Addresses, g.Address(e.Instance.MeshAddress)); g.WANAddress != "" {
+			outer.Addresses = append(outer.Addresses, g.WANAddress)
+		}
+	}
+	return inner, outer, drained
+}
+
+// Route returns what hosts need to reach a peer, and false if it is not paired.
+func Route(s *state.Snapshot, peer string) (peers.Route, bool) {
+	spec, _ := state.Peers.Get(s, peer)
+	pairing, _ := state.Pairings.Get(s, peer)
+	site := pairing.Value.Site
+	r := peers.Route{TrustDomain: site.TrustDomain, Direct: spec.Value.Direct, Far: site.Gateways, Draining: site.Draining}
+	r.Near, _, r.Drained = gateways(s, spec.Value.GatewayRef())
+	return r, pairing.Value.Paired()
+}
+
+// instances leaves out what a peer has no need of: tags, meta, checks and the applications' ports.
+func instances(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy) (all []peers.Instance) {
+	for _, e := range endpoints(s, service) {
+		i := peers.Instance{Node: e.Instance.Node, ID: e.Instance.ID, Address: e.Instance.MeshAddress, Weight: e.Instance.Weight, Tier: e.Tier()}
+		for _, p := range e.Instance.Ports {
+			i.Ports = append(i.Ports, peers.Port{Name: p.Name, Subsets: policy.For(p.Name).SubsetsOf(e.Instance.Meta)})
+		}
+		if len(i.Ports) > 0 && i.Validate() == nil { // or the peer would refuse the whole service
+			all = append(all, i)
+		}
+	}
+	return all
+}
+
+// Reach returns what a gateway needs of a service, and false if none of its peers may see that.
+func Reach(s *state.Snapshot, gateway, service catalog.Name) (peers.Reach, bool) {
+	export, _ := state.Exports.Get(s, service)
+	if !slices.ContainsFunc(export.Value.To, func(peer string) bool {
+		spec, ok := state.Peers.Get(s, peer)
+		return ok && spec.Value.GatewayRef() == gateway
+	}) {
+		return peers.Reach{}, false
+	}
+	r := peers.Reach{To: export.Value.To, Instances: instances(s, service, traffic.ServicePolicy{})}
+	for i := range r.Instances {
+		r.Instances[i].Tier = 0 // health would change the gateway's plan all the time
+	}
+	return r, true
+}
+
+// export returns the JSON of a peers.Service, or nil if the peer may not see it.
+func (st *stream) export(s *state.Snapshot, name catalog.Name) []byte {
+	specs := state.Specs(s)(name)
+	if specs.Service.Name == "" || !state.Exported(s, name, st.peer) {
+		return nil
+	}
+	policy, _ := s.Policy(st.cfg.TrustDomain, name) // nil has no callers
+	out := peers.Service{Spec: specs.Service, Instances: instances(s, name, specs.Policy), Callers: policy.Callers(st.domain), DefaultSubsets: map[string]string{}}
+	if out.Spec.Owner = ""; len(out.Callers) > peers.MaxCallers {
+		out.Callers = map[string]bool{"*/*": true}
+	}
+	for _, p := range out.Spec.Ports {
+		if subset := specs.Policy.For(p.Name).DefaultSubset; subset != "" {
+			out.DefaultSubsets[p.Name] = subset
+		}
+	}
+	slices.SortStableFunc(out.Instances, func(a, b peers.Instance) int { return cmp.Compare(b.Tier, a.Tier) })
+	for n := peers.MaxInstances; ; n /= 2 {
+		out.Instances = atMost(out.Instances, n)
+		if raw, _ := json.Marshal(out); len(raw) <= maxService || n == 0 { // texts and numbers always can be
+			return raw
+		}
+	}
+}
+
+// Touched returns the services whose export may look different after some changes.
+func Touched(s *state.Snapshot, changes []state.Change) map[catalog.Name]bool {
+	names := map[catalog.Name]bool{}
+	for _, c := range changes {
+		if name, ok := keyOf(c, state.Services.Key, state.Exports.Key, state.ServicePolicies.Key); ok {
+			names[name] = true
+		} else if key, ok := keyOf(c, state.Instances.Key, state.InstanceStatuses.Key, state.InstanceDrains.Key); ok {
+			names[key.Service] = true
+		} else if node, ok := keyOf(c, state.Leases.Key, state.NodeDrains.Key); ok {
+			for key := range s.InstancesOn(node) {
+				names[key.Service] = true
+			}
+		} else if key, ok := state.Intentions.Key(c); ok && key.SourceTrustDomain != "" {
+			for name := range state.Exports.All(s) {
+				if key.CoversDestination(name) {
+					names[name] = true
+				}
+			}
+		}
+	}
+	return names
+}
+
+func keyOf[K any](c state.Change, tables ...func(state.Change) (K, bool)) (key K, ok bool) {
+	for _, read := range tables {
+		if key, ok = read(c); ok {
+			break
+		}
+	}
+	return key, ok
+}

@@ -1,0 +1,34 @@
+package peering
+
+import (
+	"context"
+	"slices"
+
+	"github.com/meshd/meshd/server/state"
+)
+
+// Frame is for tests that play a peer with faults.
+type Frame = frame
+
+var (
+	ReadFrame = readFrame
+	Clean     = clean
+)
+
+// Say opens a stream, sends frames, and returns once the peer has dealt with all of them, or with its refusal.
+func (m *Manager) Say(ctx context.Context, peer string, frames ...Frame) error {
+	rec, _ := state.Pairings.Get(m.cfg.State.Snapshot(), peer)
+	w, err := m.dial(ctx, peer, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
+	if err != nil {
+		return err
+	}
+	defer w.close()
+	for _, f := range slices.Concat([]Frame{{}}, frames, []Frame{{Ping: 1}}) {
+		_ = w.write(f) // reading tells why it failed
+	}
+	for {
+		if f, err := w.read(); err != nil || f.Pong == 1 {
+			return err
+		}
+	}
+}

@@ -1,0 +1,258 @@
+package peering
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/svid"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// tokenPrefix stands before the text of a ca.JoinToken, whose hash is that of the pairing's key.
+	tokenPrefix = "peer."
+	defaultTTL  = time.Hour
+	maxTTL      = 7 * 24 * time.Hour
+
+	maxRootBytes = 32 << 10
+	maxRevoked   = 2048
+)
+
+func refusal(code client.Code, next, format string, args ...any) error {
+	return &client.Error{Code: code, Message: fmt.Sprintf(format, args...), Next: next}
+}
+
+// CheckSpec refuses a peer that does not fit the state.
+func CheckSpec(tx *state.Tx, spec peers.Peer) error {
+	if _, exists := state.Peers.Get(tx, spec.Name); !exists && state.Peers.Pending(tx) >= catalog.MaxPeers {
+		return refusal(client.CodeConflict, "remove one first", "a mesh has at most %d peers", catalog.MaxPeers)
+	}
+	if rec, _ := state.Pairings.Get(tx, spec.Name); rec.Value.Paired() && spec.TrustDomain != "" && spec.TrustDomain != rec.Value.Site.TrustDomain {
+		return pairedAlready(spec.Name, rec.Value)
+	}
+	return nil
+}
+
+func pairedAlready(name string, p state.Pairing) error {
+	return refusal(client.CodeConflict, "choose another name, or first run meshctl peer remove "+name, "peer %s is paired with %s already", name, p.Site.TrustDomain)
+}
+
+// Unpair ends all trust in a peer.
+func Unpair(tx *state.Tx, name string) {
+	state.Pairings.Delete(tx, name)
+	state.PeerStreams.Delete(tx, name)
+}
+
+// prepare returns the pairing of a peer. It creates what is missing of either.
+func (m *Manager) prepare(tx *state.Tx, spec peers.Peer) (p state.Pairing, created bool, err error) {
+	if err := spec.Validate(); err != nil {
+		return p, false, refusal(client.CodeInvalid, "", "peer: %v", err)
+	}
+	old, exists := state.Peers.Get(tx, spec.Name)
+	if !exists {
+		err = cmp.Or(CheckSpec(tx, spec), state.Peers.Put(tx, spec.Name, spec))
+	} else if len(spec.Advertise) > 0 && !slices.Equal(spec.Advertise, old.Value.Advertise) {
+		err = refusal(client.CodeConflict, "apply the peer with the new advertise, or remove it first", "peer %s exists, and advertises other addresses", spec.Name)
+	}
+	rec, _ := state.Pairings.Get(tx, spec.Name)
+	if p = rec.Value; err == nil && p.Own.IsZero() {
+		p, err = m.newPairing()
+	}
+	return p, !exists, err
+}
+
+// Token returns a token with which one mesh can become the peer of that name. It voids the one before.
+func (m *Manager) Token(ctx context.Context, name string, req client.PeerTokenRequest) (out client.JoinToken, err error) {
+	ttl, secret := cmp.Or(req.TTL.Std(), defaultTTL), []byte(rand.Text())
+	if ttl < 0 || ttl > maxTTL {
+		return out, refusal(client.CodeInvalid, "write up to 7d", "a token can't last for %s", req.TTL)
+	}
+	out.Expires = time.Now().Add(ttl).UTC()
+	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) error {
+		p, _, err := m.prepare(tx, peers.Peer{Name: name, Advertise: req.Advertise})
+		if err != nil {
+			return err
+		}
+		if p.Paired() {
+			return pairedAlready(name, p)
+		}
+		spec, _ := state.Peers.Get(tx, name)
+		text, err := ca.JoinToken{Servers: advertised(tx.Snapshot(), spec.Value), Roots: p.Own, Secret: ca.NewSecret(secret)}.Encode()
+		if err != nil {
+			return refusal(client.CodeUnavailable, "try again in a moment", "the servers have not announced their addresses: %v", err)
+		}
+		out.Token, p.Token, p.TokenEnds = tokenPrefix+text, sha256.Sum256(secret), out.Expires
+		return state.Pairings.Put(tx, name, p)
+	})
+	return out, err
+}
+
+// Join uses the token of another mesh. The key is stored first, so that a repetition is recognized there if an answer was lost.
+func (m *Manager) Join(ctx context.Context, name, text string) error {
+	text, ok := strings.CutPrefix(strings.TrimSpace(text), tokenPrefix)
+	token, err := ca.ParseJoinToken(text)
+	if !ok {
+		err = fmt.Errorf("it does not begin with %q", tokenPrefix)
+	}
+	if err = cmp.Or(err, peers.Peer{Name: "any", Servers: token.Servers}.Validate()); err != nil {
+		return refusal(client.CodeInvalid, "copy all that meshctl peer token prints in the other mesh", "this is no peering token: %v", err)
+	}
+	if own, _ := m.pairingFor(serverName(token.Roots)); own != "" {
+		return refusal(client.CodeConflict, "use it in the other mesh", "this mesh has made the token itself")
+	}
+	var p state.Pairing
+	var created bool
+	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) (err error) {
+		if p, created, err = m.prepare(tx, peers.Peer{Name: name}); err != nil {
+			return err
+		}
+		if p.Paired() && p.Theirs != token.Roots {
+			return pairedAlready(name, p)
+		}
+		return state.Pairings.Put(tx, name, p)
+	})
+	if err != nil || p.Paired() {
+		return err
+	}
+	confirmed, err := m.introduce(ctx, name, p, token)
+	if err != nil && created && !confirmed {
+		m.abandon(ctx, name, p.Own)
+	}
+	if _, ours := errors.AsType[*client.Error](err); err == nil || ours {
+		return err
+	} else if errors.Is(err, errRefused) {
+		return refusal(client.CodeConflict, "", "%s", describe(err))
+	}
+	return refusal(client.CodeConflict, "the servers of this mesh must reach the token's addresses; see meshctl peer token --advertise", "%s", describe(err))
+}
+
+// abandon removes what a failed Join has created.
+func (m *Manager) abandon(ctx context.Context, name string, own ca.Hash) {
+	_, _ = m.cfg.State.Update(ctx, func(tx *state.Tx) error { // else an unpaired peer stays, which trusts nothing
+		if rec, _ := state.Pairings.Get(tx, name); rec.Value.Own == own && !rec.Value.Paired() {
+			Unpair(tx, name)
+			state.Peers.Delete(tx, name)
+		}
+		return nil
+	})
+}
+
+// introduce is the other end of admit. Both sides check before either stores. confirmed says that the other one may have stored.
+func (m *Manager) introduce(ctx context.Context, name string, p state.Pairing, token ca.JoinToken) (confirmed bool, err error) {
+	w, err := m.dial(ctx, name, p, token.Roots, token.Servers)
+	if err != nil {
+		return false, err
+	}
+	defer w.close()
+	s := m.cfg.State.Snapshot()
+	answer, err := w.ask(frame{Secret: token.Secret.Reveal(), Site: new(m.site(s, name))})
+	if err != nil {
+		return false, err
+	}
+	site := *cmp.Or(answer.Site, &state.Site{})
+	if err := m.checkSite(s, name, site); err != nil {
+		return false, err
+	}
+	if _, err := w.ask(frame{Commit: true}); err != nil {
+		return true, err
+	}
+	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) error {
+		if rec, _ := state.Pairings.Get(tx, name); rec.Value.Own != p.Own || rec.Value.Paired() {
+			return refusal(client.CodeConflict, "try again", "peer %s was changed meanwhile", name)
+		}
+		return m.pair(tx, name, state.Pairing{Key: p.Key, Own: p.Own, Theirs: token.Roots, Dials: true, Site: site})
+	})
+	return true, err
+}
+
+// admit pairs with the mesh that shows a token.
+func (m *Manager) admit(ctx context.Context, w *wire, name string, first frame) error {
+	check := func(r state.Reader) (state.Pairing, error) {
+		rec, _ := state.Pairings.Get(r, name)
+		switch p := rec.Value; {
+		case p.Token != sha256.Sum256(first.Secret):
+			return p, errors.New("a newer token has replaced this one")
+		case p.Paired() && p.Theirs != w.key():
+			return p, errors.New("the token was used already: remove the peer there, and make a new one")
+		case !p.Paired() && time.Now().After(p.TokenEnds):
+			return p, errors.New("the token has expired: make a new one")
+		default:
+			return p, m.checkSite(r, name, *first.Site)
+		}
+	}
+	s := m.cfg.State.Snapshot()
+	if _, err := check(s); err != nil {
+		return err
+	}
+	if answer, err := w.ask(frame{Site: new(m.site(s, name))}); err != nil || !answer.Commit {
+		return err
+	}
+	var again bool
+	_, err := m.cfg.State.Update(ctx, func(tx *state.Tx) error {
+		p, err := check(tx)
+		if again = p.Paired(); err != nil || again {
+			return err
+		}
+		p.Theirs, p.Site = w.key(), *first.Site
+		return m.pair(tx, name, p)
+	})
+	if err != nil {
+		return err
+	}
+	if !again {
+		m.audit(w, name, "trust domain "+first.Site.TrustDomain+" has used the token")
+	}
+	return w.write(frame{Commit: true})
+}
+
+func (m *Manager) pair(tx *state.Tx, name string, p state.Pairing) error {
+	return cmp.Or(m.checkSite(tx, name, p.Site), state.Pairings.Put(tx, name, p), state.PeerStreams.Put(tx, name, state.PeerStream{Since: time.Now().UTC()}))
+}
+
+// checkSite refuses a peer that could speak for names that are not its own.
+func (m *Manager) checkSite(r state.Reader, name string, site state.Site) error {
+	refuse := func(format string, args ...any) error { return refusal(client.CodeConflict, "", format, args...) }
+	domain := site.TrustDomain
+	if len(slices.Concat(site.Roots...)) > maxRootBytes || len(site.Revoked) > maxRevoked {
+		return refuse("a mesh may show %d bytes of roots and %d revoked keys", maxRootBytes, maxRevoked)
+	}
+	bundle, err := site.Bundle()
+	if err == nil { // as hosts get it
+		_, err = svid.Bundle{Roots: bundle.Roots(domain)}.MarshalJSON()
+	}
+	if err = cmp.Or(err, site.Gateways.Validate(), peers.Peer{Name: name, Servers: site.Servers}.Validate()); err != nil {
+		return refuse("what the mesh says of itself can't be used: %s", describe(err))
+	}
+	spec, _ := state.Peers.Get(r, name)
+	domains := state.PeerDomains(r)
+	_, federated := state.Federations.Get(r, domain)
+	switch want := cmp.Or(domains[name], spec.Value.TrustDomain, domain); {
+	case domain == m.cfg.TrustDomain:
+		return refuse("both meshes have the trust domain %s, so each could issue the other's identities: peers need different ones", domain)
+	case domain != want:
+		return refuse("peer %s must have the trust domain %s, not %s", name, want, domain)
+	case federated:
+		return refuse("%s has a federation with %s: delete that first", m.cfg.TrustDomain, domain)
+	case domains[name] == "" && slices.Contains(slices.Collect(maps.Values(domains)), domain):
+		return refuse("%s is a peer of %s already, under another name", domain, m.cfg.TrustDomain)
+	}
+	for _, own := range m.cfg.Roots().Roots(m.cfg.TrustDomain) {
+		if slices.ContainsFunc(bundle.Roots(domain), func(root *x509.Certificate) bool { return ca.KeyOf(root) == ca.KeyOf(own) }) {
+			return refuse("both meshes have the same root, so each could issue the other's identities: run meshctl ca rotate in one of them")
+		}
+	}
+	return nil
+}

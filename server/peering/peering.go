@@ -1,0 +1,186 @@
+// Package peering pairs this mesh with others, streams the exported part of the catalog to each, and stores what they export.
+// DESIGN.md has the protocol, and what a peer can and can't do.
+package peering
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// The pause between two attempts to reach a peer doubles between these. A stream that has lasted resets it.
+	firstPause = 250 * time.Millisecond
+	maxPause   = 8 * time.Second
+	// maxGuests bounds the connections that have yet to show a token.
+	maxGuests = 32
+)
+
+// Config has the parts of a server that peering uses. All are required.
+type Config struct {
+	State       *state.State
+	Key         ca.ClusterKey
+	TrustDomain string
+	// Roots returns those of this mesh.
+	Roots func() ca.Bundle
+	// Age returns how far this server may be behind the others.
+	Age   func() time.Duration
+	Audit func(client.AuditRecord)
+	Log   *slog.Logger
+}
+
+// Manager is one server's part in all peerings. It is safe for concurrent use.
+type Manager struct {
+	cfg     Config
+	guests  chan struct{}
+	turn    atomic.Uint32 // of the addresses to dial
+	budgets sync.Map      // a *rate.Limiter for the writes of each peer
+}
+
+// New returns a Manager.
+func New(cfg Config) *Manager { return &Manager{cfg: cfg, guests: make(chan struct{}, maxGuests)} }
+
+// Serve serves the connections whose handshake was made under TLS, until ctx ends. Every server runs it.
+func (m *Manager) Serve(ctx context.Context, from net.Listener) {
+	var group sync.WaitGroup
+	defer group.Wait()
+	defer context.AfterFunc(ctx, func() { _ = from.Close() })()
+	for {
+		conn, err := from.Accept()
+		if err != nil {
+			return
+		}
+		if secure, ok := conn.(*tls.Conn); ok {
+			group.Go(func() { m.serve(ctx, &wire{conn: secure}) })
+		}
+	}
+}
+
+func (m *Manager) serve(ctx context.Context, w *wire) {
+	defer w.close()
+	defer context.AfterFunc(ctx, w.close)()
+	if w.conn.HandshakeContext(ctx) != nil { // the server's port has made it already
+		return
+	}
+	name, pairing := m.pairingFor(w.conn.ConnectionState().ServerName)
+	known := pairing.Theirs == w.key()
+	if !known {
+		select {
+		case m.guests <- struct{}{}:
+			defer func() { <-m.guests }()
+		default:
+			return
+		}
+	}
+	switch first, err := w.read(); {
+	case err != nil:
+	case first.Secret != nil && first.Site != nil:
+		w.refuse(m.admit(ctx, w, name, first))
+	case known:
+		m.stream(ctx, w, name, pairing)
+	default:
+		w.refuse(errors.New("it is not paired with this mesh"))
+	}
+}
+
+// Lead dials the peers whose tokens this mesh has used, and deletes the catalogs of former ones, until ctx ends.
+func (m *Manager) Lead(ctx context.Context) error {
+	var group sync.WaitGroup
+	defer group.Wait()
+	var dialing sync.Map
+	for {
+		s := m.cfg.State.Snapshot()
+		for name, rec := range state.Pairings.All(s) {
+			if !rec.Value.Dials {
+				continue
+			}
+			if _, runs := dialing.LoadOrStore(rec.Value.Own, true); !runs {
+				group.Go(func() {
+					defer dialing.Delete(rec.Value.Own)
+					m.follow(ctx, name, rec.Value.Own)
+				})
+			}
+		}
+		if err := m.sweep(ctx, s); err != nil && ctx.Err() == nil {
+			m.cfg.Log.WarnContext(ctx, "the catalog of a former peer is not deleted yet", slog.Any("error", err))
+		}
+		pause(ctx, firstPause)
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.cfg.State.Changed(s):
+		}
+	}
+}
+
+// follow keeps a stream to a peer for as long as one pairing lasts.
+func (m *Manager) follow(ctx context.Context, name string, own ca.Hash) {
+	for wait := firstPause; ctx.Err() == nil; wait = min(2*wait, maxPause) {
+		s := m.cfg.State.Snapshot()
+		rec, _ := state.Pairings.Get(s, name)
+		if rec.Value.Own != own {
+			return
+		}
+		w, err := m.dial(ctx, name, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
+		began := time.Now()
+		if err == nil {
+			_ = w.write(frame{}) // no token; the stream finds out if the connection is broken
+			m.stream(ctx, w, name, rec.Value)
+		} else if ctx.Err() == nil {
+			before, _ := state.PeerStreams.Get(s, name)
+			m.noteEnd(ctx, name, before.Value.ID, err)
+		}
+		if time.Since(began) > silenceLimit {
+			wait = firstPause
+		}
+		pause(ctx, wait-rand.N(wait/2)) //nolint:gosec // jitter needs no secrecy
+	}
+}
+
+// sweep deletes some imports of a peer that is not paired any more. They have not counted since.
+func (m *Manager) sweep(ctx context.Context, s *state.Snapshot) error {
+	paired := state.PeerDomains(s)
+	for first := range state.Imports.All(s) {
+		if paired[first.Peer] != "" {
+			continue
+		}
+		_, err := m.cfg.State.Update(ctx, func(tx *state.Tx) error {
+			rec, _ := state.Pairings.Get(tx, first.Peer)
+			for key := range tx.Snapshot().ImportsOf(first.Peer) {
+				if rec.Value.Paired() || tx.Size() > batchKeys {
+					break
+				}
+				state.Imports.Delete(tx, key)
+			}
+			return nil
+		})
+		return err
+	}
+	return nil
+}
+
+func (m *Manager) audit(w *wire, name, detail string) {
+	remote, _, _ := net.SplitHostPort(w.conn.RemoteAddr().String())
+	m.cfg.Audit(client.AuditRecord{
+		Time: time.Now().UTC(), Who: "peer:" + name, Remote: remote, Verb: catalog.VerbWrite, Resource: string(client.KindPeer), Name: name,
+		Detail: detail, Outcome: client.AuditAllowed,
+	})
+}
+
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}

@@ -1,0 +1,203 @@
+package peering
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// maxCatalog bounds the JSON of all that one peer exports.
+	maxCatalog = 16 << 20
+	// A transaction has up to batchKeys services. It takes no more after batchBytes, so one of maxService still fits.
+	batchKeys  = 56
+	batchBytes = 64 << 10
+)
+
+var errTooMuch = fmt.Errorf("a mesh may export %d services and %d MiB to one peer", peers.MaxServices, maxCatalog>>20)
+
+// receiver is the direction from the peer.
+type receiver struct {
+	*stream
+	have    map[catalog.Name]ca.Hash // nil once it is complete
+	staged  map[catalog.Name][]byte  // until the next commit; nil drops
+	bytes   int                      // of staged
+	invalid error                    // why a staged service is dropped instead
+
+	synced    bool
+	roundTrip time.Duration
+	trusts    ca.Hash
+}
+
+func (st *stream) receive(ctx context.Context) error {
+	r := &receiver{stream: st, have: map[catalog.Name]ca.Hash{}, staged: map[catalog.Name][]byte{}}
+	for {
+		f, err := st.wire.read()
+		if err != nil {
+			return err
+		}
+		if err := r.take(ctx, f); errors.Is(err, errReplaced) {
+			pause(ctx, dialTimeout) // the sender may have a removal to tell
+			return err
+		} else if err != nil {
+			st.wire.refuse(err)
+			return err
+		}
+	}
+}
+
+func (r *receiver) take(ctx context.Context, f frame) error {
+	if f.Ping != 0 {
+		select {
+		case r.pings <- f.Ping:
+		default:
+		}
+	}
+	switch {
+	case f.Removed:
+		return r.end(ctx)
+	case f.Site != nil:
+		return r.update(ctx, siteTokens, func(tx *state.Tx) error {
+			rec, _ := state.Pairings.Get(tx, r.peer)
+			rec.Value.Site = *f.Site
+			return cmp.Or(r.checkSite(tx, r.peer, *f.Site), state.Pairings.Put(tx, r.peer, rec.Value))
+		})
+	case r.have != nil && (f.Have != nil || f.Listed):
+		if maps.Copy(r.have, f.Have); len(r.have) > peers.MaxServices {
+			return errTooMuch
+		}
+		if f.Listed {
+			r.listed <- r.have
+			r.have = nil
+		}
+	case !f.Service.IsZero():
+		return r.stage(f.Service, f.Value)
+	case f.Commit:
+		return r.commit(ctx)
+	case f.Pong > 0:
+		r.roundTrip, r.trusts = max(time.Since(r.began)-f.Pong, 0), f.Trusts
+		return r.note(ctx)
+	}
+	return nil
+}
+
+func (r *receiver) end(ctx context.Context) error {
+	err := r.update(ctx, 1, func(tx *state.Tx) error {
+		Unpair(tx, r.peer)
+		return state.Pairings.Put(tx, r.peer, state.Pairing{Ended: time.Now().UTC()})
+	})
+	if err == nil {
+		r.audit(r.wire, r.peer, "trust domain "+r.domain+" has ended the peering")
+	}
+	return cmp.Or(err, io.EOF)
+}
+
+// stage keeps a change until its commit. A service that can't be used, as that of a newer version, must not hold up the others.
+func (r *receiver) stage(name catalog.Name, value []byte) error {
+	if value != nil {
+		var err error
+		if value, err = clean(name, value); err != nil {
+			r.invalid = fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	if r.staged[name], r.bytes = value, r.bytes+len(value); r.bytes > maxCatalog || len(r.staged) > 2*peers.MaxServices {
+		return errTooMuch
+	}
+	return nil
+}
+
+// clean returns a valid service with nothing in it that this version does not know.
+func clean(name catalog.Name, value []byte) ([]byte, error) {
+	var s peers.Service
+	if err := json.Unmarshal(value, &s); err != nil {
+		return nil, err
+	}
+	if err := s.Validate(); err != nil {
+		return nil, err
+	}
+	raw, _ := json.Marshal(s) // texts and numbers always can be
+	if s.Spec.Ref() != name || len(raw) > maxService {
+		return nil, errors.New("it is too large, or has another name inside")
+	}
+	return raw, nil
+}
+
+// commit stores what is staged.
+func (r *receiver) commit(ctx context.Context) error {
+	if !r.fits() {
+		return errTooMuch
+	}
+	// Deletions go first, so that the limits hold at every step.
+	names := slices.SortedFunc(maps.Keys(r.staged), func(a, b catalog.Name) int { return cmp.Compare(len(r.staged[a]), len(r.staged[b])) })
+	for last := false; !last; {
+		n, size := 0, 0
+		for ; n < min(len(names), batchKeys) && size < batchBytes; n++ {
+			size += len(r.staged[names[n]])
+		}
+		last = n == len(names)
+		if err := r.update(ctx, 1+size/tokenBytes, func(tx *state.Tx) error { return r.store(tx, names[:n], last) }); err != nil {
+			return err
+		}
+		names = names[n:]
+	}
+	if r.invalid != nil {
+		r.cfg.Log.WarnContext(ctx, "a service of a peer is left out", slog.String("peer", r.peer), slog.String("error", describe(r.invalid)))
+	}
+	r.staged, r.bytes, r.invalid, r.synced = map[catalog.Name][]byte{}, 0, nil, true
+	return r.note(ctx)
+}
+
+func (r *receiver) fits() bool {
+	count, size := 0, r.bytes
+	for _, value := range r.staged {
+		count += min(len(value), 1)
+	}
+	for key, rec := range r.cfg.State.Snapshot().ImportsOf(r.peer) {
+		if _, replaced := r.staged[key.Service]; !replaced {
+			count, size = count+1, size+len(rec.Raw)
+		}
+	}
+	return count <= peers.MaxServices && size <= maxCatalog
+}
+
+func (r *receiver) store(tx *state.Tx, names []catalog.Name, last bool) error {
+	for _, name := range names {
+		if key := (state.ImportKey{Peer: r.peer, Service: name}); r.staged[name] == nil {
+			state.Imports.Delete(tx, key)
+		} else if err := state.Imports.PutRaw(tx, key, r.staged[name]); err != nil {
+			return err
+		}
+	}
+	if rec, _ := state.Pairings.Get(tx, r.peer); last && !rec.Value.Complete {
+		rec.Value.Complete = true
+		return state.Pairings.Put(tx, r.peer, rec.Value)
+	}
+	return nil
+}
+
+// note records that the stream works, if that is news or was long ago.
+func (r *receiver) note(ctx context.Context) error {
+	rec, _ := state.PeerStreams.Get(r.cfg.State.Snapshot(), r.peer)
+	old, now := rec.Value, time.Now().UTC()
+	next := state.PeerStream{ID: r.id, Since: old.Since, Heard: now, RoundTrip: catalog.Duration(r.roundTrip), Trusts: cmp.Or(r.trusts, old.Trusts)}
+	if !r.synced || r.roundTrip == 0 || next.Trusts == old.Trusts && now.Sub(old.Heard).Abs() < heardInterval {
+		return nil
+	}
+	if old.Heard.IsZero() {
+		next.Since = now
+		r.cfg.Log.InfoContext(ctx, "a peer is connected", slog.String("peer", r.peer), slog.String("trust_domain", r.domain))
+	}
+	return r.update(ctx, 1, func(tx *state.Tx) error { return state.PeerStreams.Put(tx, r.peer, next) })
+}

@@ -1,0 +1,141 @@
+package peering
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// alertAfter is how long a peer may be out of reach before that is an alert.
+const alertAfter = time.Minute
+
+// Status returns how a peering is.
+func Status(s *state.Snapshot, name string, now time.Time) peers.Status {
+	pairing, _ := state.Pairings.Get(s, name)
+	rec, _ := state.PeerStreams.Get(s, name)
+	p, stream := pairing.Value, rec.Value
+	route, paired := Route(s, name)
+	out := peers.Status{TrustDomain: route.TrustDomain, Since: stream.Since, Error: stream.Error, Gateways: route.Near.Count, PeerGateways: route.Far.Count}
+	switch {
+	case !p.Ended.IsZero():
+		out.State, out.Since = peers.Ended, p.Ended
+	case !paired && now.Before(p.TokenEnds):
+		out.State = peers.Invited
+	case !paired:
+		out.State = peers.Unpaired
+	case now.Sub(stream.Heard) < 2*heardInterval:
+		out.State, out.RoundTrip = peers.Connected, float64(stream.RoundTrip.Std().Microseconds())/1000
+	default:
+		out.State, out.Since = peers.Unreachable, cmp.Or(stream.Heard, stream.Since)
+	}
+	for _, export := range state.Exports.All(s) {
+		if slices.Contains(export.Value.To, name) {
+			out.Exported++
+		}
+	}
+	if p.Complete {
+		for range s.ImportsOf(name) {
+			out.Imported++
+		}
+		out.NoWay = noWay(s, route)
+	}
+	return out
+}
+
+func noWay(s *state.Snapshot, r peers.Route) string {
+	switch _, outer, _ := gateways(s, r.Near.Service); {
+	case len(r.Direct) > 0:
+		return ""
+	case r.Near.Count == 0:
+		return "no healthy instance of " + r.Near.Service.Short() + " has a mesh_gateway block, and the peer has no direct ranges"
+	case r.Far.Count == 0:
+		return "the peer has no healthy mesh gateway"
+	case len(outer.Addresses)+len(r.Far.Addresses) == 0:
+		return "no mesh gateway of either side has a wan_address"
+	default:
+		return ""
+	}
+}
+
+// Imports returns the services of all peers.
+func Imports(s *state.Snapshot, now time.Time) []client.Import {
+	all := []client.Import{}
+	for name := range state.Peers.All(s) {
+		status := Status(s, name, now)
+		for key := range s.ImportsOf(name) {
+			if rec, ok := s.Import(key); ok {
+				v := rec.Value
+				all = append(all, client.Import{
+					Peer: name, TrustDomain: status.TrustDomain, State: status.State, Service: v.Spec.WithDefaults(),
+					Instances: len(v.Instances), Healthy: v.Count(catalog.TierServing), Stale: v.Count(catalog.TierStale),
+				})
+			}
+		}
+	}
+	return all
+}
+
+// Denial returns why a source can't call a service of a peer at all, or "".
+func Denial(s *state.Snapshot, source catalog.Name, key state.ImportKey) string {
+	pairing, _ := state.Pairings.Get(s, key.Peer)
+	switch rec, ok := s.Import(key); {
+	case !pairing.Value.Paired():
+		return "this mesh is not paired with a peer " + key.Peer
+	case !pairing.Value.Complete:
+		return "peer " + key.Peer + " has not sent its catalog yet"
+	case !ok:
+		return fmt.Sprintf("peer %s does not export %s to this mesh", key.Peer, key.Service.Short())
+	case !rec.Value.MayAllow(source):
+		return fmt.Sprintf("no intention at peer %s allows %s to call %s", key.Peer, source.Short(), key.Service.Short())
+	default:
+		return ""
+	}
+}
+
+// Alerts returns the peerings that don't work.
+func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
+	for name := range state.Peers.All(s) {
+		status := Status(s, name, now)
+		a := client.Alert{ID: "peer/" + name, Code: "peer", Severity: client.FactWarn, Command: "meshctl peers"}
+		switch {
+		case status.State == peers.Ended:
+			a.Summary, a.Since, a.Remedy = "peer "+name+" has ended the peering", status.Since, "remove the peer here too, or pair again with a new token"
+		case status.State == peers.Unreachable && now.Sub(status.Since) > alertAfter:
+			a.Summary, a.Since = "the servers of peer "+name+" are out of reach; its last catalog stays in force", status.Since
+			a.Cause, a.Remedy = status.Error, "check its servers, and the network between the sites"
+		case status.NoWay != "" && status.Imported > 0:
+			a.Severity, a.Summary = client.FactFail, "no call can reach peer "+name
+			a.Cause, a.Remedy = status.NoWay, "run a mesh gateway on each side, or write the peer's direct ranges"
+		default:
+			continue
+		}
+		all = append(all, a)
+	}
+	return all
+}
+
+// Collector returns the metrics of the peerings in a state.
+func Collector(st *state.State) prometheus.Collector {
+	connected := prometheus.NewDesc("mesh_server_peering_connected", "1 while the servers have a stream to the peer.", []string{"peer"}, nil)
+	services := prometheus.NewDesc("mesh_server_peering_services", "Services that are imported from the peer, or exported to it.", []string{"peer", "way"}, nil)
+	return prometheus.CollectorFunc(func(out chan<- prometheus.Metric) {
+		s := st.Snapshot()
+		for name := range state.Peers.All(s) {
+			status, up := Status(s, name, time.Now()), 0.0
+			if status.State == peers.Connected {
+				up = 1
+			}
+			out <- prometheus.MustNewConstMetric(connected, prometheus.GaugeValue, up, name)
+			out <- prometheus.MustNewConstMetric(services, prometheus.GaugeValue, float64(status.Imported), name, "imported")
+			out <- prometheus.MustNewConstMetric(services, prometheus.GaugeValue, float64(status.Exported), name, "exported")
+		}
+	})
+}

@@ -1,0 +1,266 @@
+package peering
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"errors"
+	"log/slog"
+	"maps"
+	"reflect"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	pingInterval = time.Second
+	// sendGap is the least time between two updates, so that changes in quick succession make one.
+	sendGap = 50 * time.Millisecond
+	// maxAge keeps a server that is cut off from its own cluster from speaking for it.
+	maxAge = 5 * time.Second
+	// rootsSettle is how long a peer's roots have been stored before it is told so. Connected hosts have them by then.
+	rootsSettle = 5 * time.Second
+	// heardInterval is how often a stream notes that it lives. A server that dies can't say so.
+	heardInterval = 30 * time.Second
+	listChunk     = 500
+
+	// A peer's writes cost a token, and one for each tokenBytes. Those that reach every host cost siteTokens.
+	tokensPerSecond = 30
+	tokenBurst      = 300
+	tokenBytes      = 16 << 10
+	siteTokens      = 15
+)
+
+var errReplaced = errors.New("another stream has taken over, or the state was replaced")
+
+// stream is one connection with a peer's servers, in both directions.
+type stream struct {
+	*Manager
+	wire         *wire
+	peer, domain string
+	own          ca.Hash
+	id           string
+	began        time.Time
+	base         *state.Snapshot // the first in which no other stream can write
+	listed       chan map[catalog.Name]ca.Hash
+	pings        chan time.Duration
+}
+
+// stream runs one until it fails or ctx ends, and closes the wire.
+func (m *Manager) stream(ctx context.Context, w *wire, peer string, p state.Pairing) {
+	defer w.close()
+	st := &stream{
+		Manager: m, wire: w, peer: peer, domain: p.Site.TrustDomain, own: p.Own, id: rand.Text(), began: time.Now(),
+		listed: make(chan map[catalog.Name]ca.Hash, 1), pings: make(chan time.Duration, 1),
+	}
+	err := st.run(ctx)
+	if ctx.Err() != nil {
+		err = errors.New("the server that had the stream has stopped, or no longer leads")
+	}
+	m.noteEnd(ctx, peer, st.id, err)
+}
+
+func (st *stream) run(ctx context.Context) error {
+	if !st.budget().AllowN(time.Now(), 1) {
+		return errors.New("the peer connects too often")
+	}
+	claim, cancel := context.WithTimeout(ctx, silenceLimit)
+	defer cancel()
+	_, err := st.cfg.State.Update(claim, func(tx *state.Tx) error {
+		if p, _ := state.Pairings.Get(tx, st.peer); p.Value.Own != st.own {
+			return errReplaced
+		}
+		rec, _ := state.PeerStreams.Get(tx, st.peer)
+		rec.Value.ID = st.id
+		return state.PeerStreams.Put(tx, st.peer, rec.Value)
+	})
+	if err != nil {
+		return err
+	}
+	st.base = st.cfg.State.Snapshot()
+	group, open := errgroup.WithContext(ctx)
+	defer context.AfterFunc(open, st.wire.close)()
+	group.Go(func() error { return st.receive(ctx) }) // it finishes a commit although the connection has broken
+	group.Go(func() error { return st.send(open) })
+	return group.Wait()
+}
+
+func (st *stream) budget() *rate.Limiter {
+	stored, _ := st.budgets.LoadOrStore(st.peer, rate.NewLimiter(tokensPerSecond, tokenBurst))
+	limiter, _ := stored.(*rate.Limiter)
+	return limiter
+}
+
+// update writes for the peer, within its budget, unless another stream has taken over.
+func (st *stream) update(ctx context.Context, tokens int, write func(*state.Tx) error) error {
+	ctx, cancel := context.WithTimeout(ctx, silenceLimit)
+	defer cancel()
+	if err := st.budget().WaitN(ctx, tokens); err != nil {
+		return err
+	}
+	_, err := st.cfg.State.Update(ctx, func(tx *state.Tx) error {
+		if !st.current(tx, tx.Snapshot()) {
+			return errReplaced
+		}
+		return write(tx)
+	})
+	return err
+}
+
+func (st *stream) current(r state.Reader, s *state.Snapshot) bool {
+	rec, _ := state.PeerStreams.Get(r, st.peer)
+	return rec.Value.ID == st.id && s.Position().Generation == st.base.Position().Generation
+}
+
+// noteEnd records why there is no stream after the one with the id. The same failure again writes nothing.
+func (m *Manager) noteEnd(ctx context.Context, peer, id string, cause error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+	defer cancel()
+	var news bool
+	_, _ = m.cfg.State.Update(ctx, func(tx *state.Tx) error { // else Heard tells, later
+		rec, ok := state.PeerStreams.Get(tx, peer)
+		if !ok || rec.Value.ID != id {
+			return nil
+		}
+		next := state.PeerStream{Since: rec.Value.Since, Trusts: rec.Value.Trusts, Error: describe(cause)}
+		if news = rec.Value.Error == ""; news {
+			next.Since = time.Now().UTC()
+		}
+		return state.PeerStreams.Put(tx, peer, next)
+	})
+	if news {
+		m.cfg.Log.WarnContext(ctx, "no stream to a peer; what it said last stays in force", slog.String("peer", peer), slog.String("error", describe(cause)))
+	}
+}
+
+// sender is the direction to the peer.
+type sender struct {
+	*stream
+	told     state.Site
+	has      map[catalog.Name]ca.Hash // the peer; nil until it has listed that
+	at       *state.Snapshot          // of the last update
+	roots    ca.Hash                  // of the peer
+	rootsNew time.Time
+}
+
+func (st *stream) send(ctx context.Context) error {
+	s := &sender{stream: st}
+	tick := time.NewTicker(pingInterval)
+	defer tick.Stop()
+	seen := st.base
+	err := s.tell(ctx, seen)
+	if err == nil {
+		err = s.list()
+	}
+	var gap <-chan time.Time
+	for changed := st.cfg.State.Changed(seen); err == nil; {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case ping := <-st.pings:
+			err = st.wire.write(frame{Pong: ping, Trusts: s.settled(seen)})
+			continue
+		case <-changed:
+			changed, gap = nil, time.After(sendGap)
+			continue
+		case <-tick.C:
+			err = st.wire.write(frame{Ping: time.Since(st.began)})
+		case s.has = <-st.listed:
+		case <-gap:
+		}
+		seen = st.cfg.State.Snapshot()
+		changed, err = st.cfg.State.Changed(seen), cmp.Or(err, s.tell(ctx, seen))
+	}
+	return err
+}
+
+// list says what is stored here, so that a new stream costs only the difference.
+func (s *sender) list() error {
+	have := map[catalog.Name]ca.Hash{}
+	for key, rec := range s.base.ImportsOf(s.peer) {
+		if have[key.Service] = sha256.Sum256(rec.Raw); len(have) == listChunk {
+			if err := s.wire.write(frame{Have: have}); err != nil {
+				return err
+			}
+			clear(have)
+		}
+	}
+	return s.wire.write(frame{Have: have, Listed: true, Ping: time.Since(s.began)})
+}
+
+// settled returns the hash of the peer's roots once the hosts here have had time to get them.
+func (s *sender) settled(at *state.Snapshot) ca.Hash {
+	pairing, _ := state.Pairings.Get(at, s.peer)
+	bundle, _ := pairing.Value.Site.Bundle() // it was checked
+	if hash := bundle.Hash(s.domain); hash != s.roots {
+		s.roots, s.rootsNew = hash, time.Now()
+	}
+	if time.Since(s.rootsNew) < rootsSettle {
+		return ca.Hash{}
+	}
+	return s.roots
+}
+
+// tell sends what is new.
+func (s *sender) tell(ctx context.Context, at *state.Snapshot) error {
+	switch pairing, _ := state.Pairings.Get(at, s.peer); {
+	case pairing.Value.Own != s.own && at.Position().Generation == s.base.Position().Generation: // a restore may be taken back
+		err := s.wire.write(frame{Removed: true})
+		pause(ctx, dialTimeout) // the peer closes; if we did, a reset could overtake the frame
+		return cmp.Or(err, errReplaced)
+	case !s.current(at, at):
+		return errReplaced
+	case s.cfg.Age() > maxAge:
+		return errors.New("the server that had the stream knows no leader")
+	}
+	if site := s.site(at, s.peer); !reflect.DeepEqual(site, s.told) {
+		s.told = site
+		if err := s.wire.write(frame{Site: &site}); err != nil {
+			return err
+		}
+	}
+	if s.has == nil {
+		return nil
+	}
+	return s.tellCatalog()
+}
+
+func (s *sender) tellCatalog() error {
+	commit := s.at == nil
+	at, changes, known := s.cfg.State.Changes(cmp.Or(s.at, s.base))
+	if !s.current(at, at) {
+		return nil // the next tell ends the stream
+	}
+	names := Touched(at, changes)
+	if s.at = at; commit || !known {
+		for _, name := range slices.AppendSeq(state.Exports.Keys(at), maps.Keys(s.has)) {
+			names[name] = true
+		}
+	}
+	for name := range names {
+		value := s.export(at, name)
+		before, had := s.has[name]
+		if s.has[name] = sha256.Sum256(value); value == nil {
+			delete(s.has, name)
+		}
+		if after, has := s.has[name]; has == had && after == before {
+			continue
+		}
+		if err := s.wire.write(frame{Service: name, Value: value}); err != nil {
+			return err
+		}
+		commit = true
+	}
+	if !commit {
+		return nil
+	}
+	return s.wire.write(frame{Commit: true})
+}

@@ -1,0 +1,217 @@
+package peering
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/binary"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	alpn = "mesh-peering/1"
+	// nameSuffix ends the TLS server name, whose beginning picks the pairing.
+	nameSuffix = ".peering.mesh"
+	keyPurpose = "key of a peering"
+
+	maxFrame     = 192 << 10
+	dialTimeout  = 3 * time.Second
+	silenceLimit = 10 * time.Second
+	// writeTimeout is longer than a peer takes to store the largest catalog.
+	writeTimeout = time.Minute
+)
+
+// frame is one message between the servers of two meshes.
+type frame struct {
+	// Secret is that of a token.
+	Secret []byte      `json:"secret,omitempty"`
+	Site   *state.Site `json:"site,omitempty"`
+	// Have are digests of what the sender has stored of the receiver's catalog. Listed follows the last of them.
+	Have   map[catalog.Name]ca.Hash `json:"have,omitempty"`
+	Listed bool                     `json:"listed,omitzero"`
+	// Service is replaced by Value, a peers.Service, or dropped without one. That takes effect at the next Commit.
+	Service catalog.Name    `json:"service,omitzero"`
+	Value   json.RawMessage `json:"value,omitempty"`
+	Commit  bool            `json:"commit,omitzero"`
+	// Ping comes back as Pong, with what becomes state.PeerStream.Trusts.
+	Ping   time.Duration `json:"ping,omitzero"`
+	Pong   time.Duration `json:"pong,omitzero"`
+	Trusts ca.Hash       `json:"trusts,omitzero"`
+	// Removed ends the peering, Error only the connection.
+	Removed bool   `json:"removed,omitzero"`
+	Error   string `json:"error,omitempty"`
+}
+
+var errRefused = errors.New("the other mesh refuses")
+
+// wire is a connection of frames. One goroutine may read, and any may write.
+type wire struct{ conn *tls.Conn }
+
+func (w *wire) close() { _ = w.conn.NetConn().Close() }
+
+// key returns the hash of the key that the other side has proved to own.
+func (w *wire) key() ca.Hash { return ca.KeyOf(w.conn.ConnectionState().PeerCertificates[0]) }
+
+func (w *wire) write(f frame) error {
+	text, err := json.Marshal(f)
+	if err == nil {
+		_ = w.conn.SetWriteDeadline(time.Now().Add(writeTimeout))
+		_, err = w.conn.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(text))), text...)) //nolint:gosec // see maxFrame
+	}
+	return err
+}
+
+// refuse tells the other side of an error, unless that is nil.
+func (w *wire) refuse(err error) {
+	if err != nil {
+		defer time.AfterFunc(time.Second, w.close).Stop()
+		_ = w.write(frame{Error: err.Error()}) // the connection ends anyway
+	}
+}
+
+func (w *wire) read() (frame, error) {
+	_ = w.conn.SetReadDeadline(time.Now().Add(silenceLimit))
+	return readFrame(w.conn)
+}
+
+func readFrame(r io.Reader) (f frame, err error) {
+	var n uint32
+	if err := binary.Read(r, binary.BigEndian, &n); err != nil {
+		return f, err
+	}
+	if n > maxFrame {
+		return f, fmt.Errorf("a message of %d bytes, at most %d are read", n, maxFrame)
+	}
+	text := make([]byte, n)
+	if _, err = io.ReadFull(r, text); err == nil {
+		err = json.Unmarshal(text, &f)
+	}
+	if err == nil && f.Error != "" {
+		err = fmt.Errorf("%w: %s", errRefused, f.Error)
+	}
+	return f, err
+}
+
+func (w *wire) ask(f frame) (frame, error) {
+	if err := w.write(f); err != nil {
+		return frame{}, err
+	}
+	return w.read()
+}
+
+// describe returns the text of an error for terminals, although the other side chooses parts of it. It leaves out ports, which
+// would make each attempt a new failure.
+func describe(err error) string {
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		err = op.Err
+	}
+	if errors.Is(err, io.EOF) {
+		return "the other side has closed the connection"
+	}
+	return strings.Map(func(r rune) rune {
+		if !unicode.IsPrint(r) {
+			return ' '
+		}
+		return r
+	}, fmt.Sprintf("%.400s", err))
+}
+
+// newPairing returns one with a key of its own.
+func (m *Manager) newPairing() (p state.Pairing, err error) {
+	seed := make([]byte, ed25519.SeedSize)
+	_, _ = rand.Read(seed) // never fails
+	public, err := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(seed).Public())
+	if err == nil {
+		p.Own = sha256.Sum256(public)
+		p.Key, err = m.cfg.Key.Wrap(keyPurpose, ca.NewSecret(seed))
+	}
+	return p, err
+}
+
+// config returns TLS for either side. Certificates are mere envelopes of keys, which the caller compares.
+func (m *Manager) config(p state.Pairing) (*tls.Config, error) {
+	seed, err := m.cfg.Key.Unwrap(keyPurpose, p.Key)
+	if err != nil {
+		return nil, err
+	}
+	key, template := ed25519.NewKeyFromSeed(seed.Reveal()), &x509.Certificate{}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	return &tls.Config{
+		MinVersion: tls.VersionTLS13, SessionTicketsDisabled: true, NextProtos: []string{alpn},
+		Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}},
+		ClientAuth:   tls.RequireAnyClientCert, InsecureSkipVerify: true, //nolint:gosec // see above
+	}, err
+}
+
+func serverName(key ca.Hash) string { return hex.EncodeToString(key[:16]) + nameSuffix }
+
+// Owns reports whether a TLS server name is for peering. Such a connection gets Manager.TLS, under which its certificate proves no
+// identity of the mesh: it must go to Manager.Serve, and nowhere else.
+func Owns(serverName string) bool { return strings.HasSuffix(serverName, nameSuffix) }
+
+// TLS returns the configuration for a server name that the package Owns.
+func (m *Manager) TLS(serverName string) (*tls.Config, error) {
+	name, pairing := m.pairingFor(serverName)
+	if name == "" {
+		return nil, errors.New("no peering has this server name")
+	}
+	return m.config(pairing)
+}
+
+func (m *Manager) pairingFor(asked string) (string, state.Pairing) {
+	for name, rec := range state.Pairings.All(m.cfg.State.Snapshot()) {
+		if !rec.Value.Token.IsZero() && serverName(rec.Value.Own) == asked {
+			return name, rec.Value
+		}
+	}
+	return "", state.Pairing{}
+}
+
+// dial returns a connection to any server that has the key theirs.
+func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs ca.Hash, addresses []string) (*wire, error) {
+	config, err := m.config(p)
+	if err != nil {
+		return nil, err
+	}
+	config.ServerName = serverName(theirs)
+	config.VerifyConnection = func(cs tls.ConnectionState) error {
+		if ca.KeyOf(cs.PeerCertificates[0]) != theirs {
+			return errors.New("it is not the mesh that made the token")
+		}
+		return nil
+	}
+	if spec, _ := state.Peers.Get(m.cfg.State.Snapshot(), name); len(spec.Value.Servers) > 0 {
+		addresses = spec.Value.Servers
+	}
+	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTimeout}, Config: config}
+	var failures []string
+	for i, first := 0, int(m.turn.Add(1)); i < len(addresses); i++ { // one that answers and has no leader must not be the first each time
+		address := addresses[(first+i)%len(addresses)]
+		conn, err := dialer.DialContext(ctx, "tcp", address)
+		if secure, ok := conn.(*tls.Conn); ok {
+			return &wire{conn: secure}, nil
+		}
+		if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
+			err = errors.New("it does not know this peering; was the peer removed there?")
+		}
+		failures = append(failures, address+": "+describe(err))
+	}
+	slices.Sort(failures)
+	return nil, fmt.Errorf("no server of the peer can be used: %s", strings.Join(failures, "; "))
+}

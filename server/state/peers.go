@@ -1,0 +1,173 @@
+package state
+
+import (
+	"crypto/x509"
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/intentions"
+)
+
+const peeringLevel = 4
+
+// A Pairing is the trust between this mesh and a peer, from the first token on.
+type Pairing struct {
+	// Key proves this side to the peer's servers, and is wrapped under the cluster key. Own and Theirs are hashes of public keys.
+	Key    []byte  `json:"key,omitempty"`
+	Own    ca.Hash `json:"own,omitzero"`
+	Theirs ca.Hash `json:"theirs,omitzero"`
+	// Token is the hash of the secret that admits a mesh, until TokenEnds.
+	Token     ca.Hash   `json:"token,omitzero"`
+	TokenEnds time.Time `json:"token_ends,omitzero"`
+	// Dials says that this side has used the token, and so makes the connections.
+	Dials bool `json:"dials,omitzero"`
+	// Site is what the peer last said of itself.
+	Site Site `json:"site,omitzero"`
+	// Complete says that a whole catalog has been stored. Before that, Imports don't count.
+	Complete bool `json:"complete,omitzero"`
+	// Ended is when the peer has removed this mesh. Nothing else is set then.
+	Ended time.Time `json:"ended,omitzero"`
+}
+
+// Paired reports whether the peer is trusted.
+func (p Pairing) Paired() bool { return !p.Theirs.IsZero() }
+
+// A Site is what a mesh tells a peer about itself.
+type Site struct {
+	TrustDomain string `json:"trust_domain"`
+	// Roots are DER. They and the Revoked keys count for TrustDomain only.
+	Roots   [][]byte `json:"roots"`
+	Revoked ca.Keys  `json:"revoked,omitzero"`
+	// Draining says that one of the roots is about to leave.
+	Draining bool           `json:"draining,omitzero"`
+	Gateways peers.Gateways `json:"gateways"`
+	// Servers is empty on the side that dials.
+	Servers []string `json:"servers,omitempty"`
+}
+
+// Bundle parses the roots.
+func (s Site) Bundle() (ca.Bundle, error) {
+	roots, err := x509.ParseCertificates(slices.Concat(s.Roots...))
+	if err != nil {
+		return ca.Bundle{}, fmt.Errorf("roots of %s: %w", s.TrustDomain, err)
+	}
+	return ca.NewBundle(s.TrustDomain, roots...)
+}
+
+// A PeerStream is how the connection to a peer's servers is.
+type PeerStream struct {
+	// ID names the one stream that may write what the peer says; empty: there is none.
+	ID        string           `json:"id,omitempty"`
+	Since     time.Time        `json:"since"`
+	Heard     time.Time        `json:"heard,omitzero"`
+	RoundTrip catalog.Duration `json:"round_trip,omitzero"`
+	Error     string           `json:"error,omitempty"`
+	// Trusts is the hash of this mesh's roots as the peer has given them to its hosts.
+	Trusts ca.Hash `json:"trusts,omitzero"`
+}
+
+// An ImportKey names a service of a peer.
+type ImportKey struct {
+	Peer    string
+	Service catalog.Name
+}
+
+// The tables of peering.
+var (
+	Peers = &Table[string, peers.Peer]{
+		kind: "peer", encode: encodeName, decode: decodeName,
+		read: named(func(p peers.Peer) string { return p.Name }), level: func(peers.Peer) int { return peeringLevel },
+	}
+	// Pairings and PeerStreams have the keys of Peers.
+	Pairings    = byName[Pairing]("pairing")
+	PeerStreams = byName[PeerStream]("peer-stream")
+	Exports     = &Table[catalog.Name, peers.Export]{
+		kind: "export", encode: encodeService, decode: decodeService,
+		read: lenient[catalog.Name, peers.Export], level: func(peers.Export) int { return peeringLevel },
+	}
+	// Imports is read through Snapshot.Import.
+	Imports = &Table[ImportKey, peers.Service]{
+		kind: "import", read: lenient[ImportKey, peers.Service],
+		encode: func(k ImportKey) []string { return append([]string{k.Peer}, encodeService(k.Service)...) },
+		decode: func(s []string) (ImportKey, error) {
+			service, err := decodeService(s[1:])
+			return ImportKey{s[0], service}, err
+		},
+	}
+)
+
+// Import returns a service of a peer whose catalog is complete.
+func (s *Snapshot) Import(key ImportKey) (Record[peers.Service], bool) {
+	pairing, _ := Pairings.Get(s, key.Peer)
+	if rec, ok := Imports.Get(s, key); ok && rec.Err == nil && pairing.Value.Complete {
+		return rec, true
+	}
+	return Record[peers.Service]{}, false
+}
+
+// ImportsOf yields all that is stored of a peer's catalog, complete or not.
+func (s *Snapshot) ImportsOf(peer string) iter.Seq2[ImportKey, Record[peers.Service]] {
+	return Imports.under(s, joinPath(string(Imports.kind), peer)+"/")
+}
+
+// PeerDomains returns the trust domain of each paired peer. A transaction comes to depend on all pairings.
+func PeerDomains(r Reader) map[string]string {
+	all := map[string]string{}
+	for name := range Pairings.All(r) {
+		if rec, _ := Pairings.Get(r, name); rec.Value.Paired() {
+			all[name] = rec.Value.Site.TrustDomain
+		}
+	}
+	return all
+}
+
+// Exported reports whether a peer may see a service.
+func Exported(r Reader, service catalog.Name, peer string) bool {
+	rec, _ := Exports.Get(r, service)
+	return slices.Contains(rec.Value.To, peer)
+}
+
+// RevokedByPeers returns what peers have revoked, each within its own trust domain.
+func (s *Snapshot) RevokedByPeers() (keys ca.Keys) {
+	for _, rec := range Pairings.All(s) {
+		for _, key := range rec.Value.Site.Revoked {
+			keys = append(keys, key.Within(rec.Value.Site.TrustDomain))
+		}
+	}
+	return keys
+}
+
+// FactsOf is Facts for one destination, which may be exported.
+func FactsOf(r Reader, destination catalog.Name, all ...intentions.Intention) intentions.Facts {
+	facts := Facts(r, destination.Namespace, all...)
+	for name, peer := range facts.Peers {
+		peer.Exported = Exported(r, destination, name)
+		facts.Peers[name] = peer
+	}
+	return facts
+}
+
+// peersIn returns the peers that intentions name, by name or by trust domain; nil if there are none.
+func peersIn(r Reader, all []intentions.Intention) map[string]intentions.Peer {
+	found, domains := map[string]intentions.Peer{}, PeerDomains(r.snapshot())
+	for _, i := range all {
+		if name, _ := catalog.CutPeer(i.Source); name != "" {
+			found[name] = intentions.Peer{TrustDomain: domains[name]}
+		}
+		for name, domain := range domains {
+			if strings.HasPrefix(i.Source, "spiffe://"+domain+"/") {
+				found[name] = intentions.Peer{TrustDomain: domain}
+			}
+		}
+	}
+	if len(found) == 0 {
+		return nil
+	}
+	return found
+}

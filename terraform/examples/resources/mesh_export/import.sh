@@ -1,0 +1,1 @@
+terraform import mesh_export.api default/api

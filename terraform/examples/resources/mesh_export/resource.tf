@@ -1,0 +1,4 @@
+resource "mesh_export" "api" {
+  name = "api"
+  to   = ["site-b"]
+}

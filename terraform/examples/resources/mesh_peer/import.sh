@@ -1,0 +1,1 @@
+terraform import mesh_peer.site_b site-b

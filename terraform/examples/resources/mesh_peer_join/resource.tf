@@ -1,0 +1,16 @@
+variable "peering_token" {
+  description = "The token of the other mesh, once there is one"
+  type        = string
+  default     = null
+  sensitive   = true
+}
+
+resource "mesh_peer" "racks" {
+  name = "racks"
+}
+
+resource "mesh_peer_join" "racks" {
+  count = var.peering_token == null ? 0 : 1
+  peer  = mesh_peer.racks.name
+  token = var.peering_token
+}

@@ -1,0 +1,112 @@
+package terraform
+
+import (
+	"context"
+	"encoding/json"
+
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/types"
+
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/server/client"
+)
+
+// A pairing is one of the two steps that make peers: the token, or its use. The token is not ephemeral, because a new one at each
+// plan would void the one that is on its way.
+type pairing struct {
+	mesh  *mesh
+	joins bool
+}
+
+func newPeerToken() resource.Resource { return &pairing{} }
+func newPeerJoin() resource.Resource  { return &pairing{joins: true} }
+
+func (r *pairing) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
+	if resp.TypeName = req.ProviderTypeName + "_peer_token"; r.joins {
+		resp.TypeName = req.ProviderTypeName + "_peer_join"
+	}
+}
+
+func (r *pairing) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
+	const lasts = " It is created again if the meshes are no longer paired. To end a peering, destroy the `mesh_peer`."
+	replace := []planmodifier.String{stringplanmodifier.RequiresReplace()}
+	all := map[string]schema.Attribute{
+		"peer": schema.StringAttribute{Required: true, PlanModifiers: replace, MarkdownDescription: "The name of the `mesh_peer`."},
+	}
+	if resp.Schema.Attributes = all; r.joins {
+		resp.Schema.MarkdownDescription = "Pairs this mesh with the one that made a token." + lasts
+		all["token"] = schema.StringAttribute{Required: true, Sensitive: true, PlanModifiers: replace, MarkdownDescription: "The token of the other mesh."}
+		return
+	}
+	resp.Schema.MarkdownDescription = "A one-time token with which another mesh becomes a peer." + lasts
+	all["ttl"] = schema.StringAttribute{Optional: true, MarkdownDescription: "How long the next token can be used, by default `1h`, at most `7d`."}
+	all["token"] = schema.StringAttribute{
+		Computed: true, Sensitive: true, PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()},
+		MarkdownDescription: "The token. It is in Terraform's state, and admits nobody once it is used.",
+	}
+}
+
+func (r *pairing) Configure(_ context.Context, req resource.ConfigureRequest, _ *resource.ConfigureResponse) {
+	r.mesh, _ = req.ProviderData.(*mesh)
+}
+
+func (r *pairing) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
+	text := func(name string) (v types.String) {
+		resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root(name), &v)...)
+		return v
+	}
+	peer, given := text("peer").ValueString(), text("token").ValueString()
+	var request client.PeerTokenRequest
+	if !r.joins {
+		var err error
+		if request.TTL, err = ttlOf(text("ttl")); err != nil {
+			resp.Diagnostics.AddAttributeError(path.Root("ttl"), "Invalid value", err.Error())
+			return
+		}
+	}
+	token, err := ask(ctx, r.mesh, func(api *client.Client) (string, error) {
+		if r.joins {
+			_, err := api.JoinPeer(ctx, peer, client.PeerJoinRequest{Token: given})
+			return given, err
+		}
+		made, err := api.PeerToken(ctx, peer, request)
+		return made.Token, err
+	})
+	if err != nil {
+		resp.Diagnostics.Append(failure("Could not pair with "+peer, err)...)
+		return
+	}
+	resp.State.Raw = req.Plan.Raw
+	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("token"), token)...)
+}
+
+func (r *pairing) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
+	var peer string
+	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("peer"), &peer)...); resp.Diagnostics.HasError() || r.mesh.settings.pending {
+		return
+	}
+	item, err := ask(ctx, r.mesh, func(api *client.Client) (client.Item, error) {
+		return api.Get(ctx, client.Ref{Kind: client.KindPeer, Parts: []string{peer}})
+	})
+	var status peers.Status
+	if err == nil {
+		err = json.Unmarshal(item.Status, &status)
+	}
+	switch {
+	case err != nil && client.CodeOf(err) != client.CodeNotFound:
+		resp.Diagnostics.Append(failure("Could not read peer "+peer, err)...)
+	case status.TrustDomain == "" && (r.joins || status.State != peers.Invited):
+		resp.State.RemoveResource(ctx)
+	}
+}
+
+func (r *pairing) Update(_ context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
+	resp.State.Raw = req.Plan.Raw
+}
+
+// Delete leaves the peering, which belongs to the peer.
+func (r *pairing) Delete(context.Context, resource.DeleteRequest, *resource.DeleteResponse) {}

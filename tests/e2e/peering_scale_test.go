@@ -1,0 +1,105 @@
+package e2e_test
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/bench/agents"
+)
+
+// peerServer is a real server on loopback, with simulated agents.
+type peerServer struct {
+	api   *client.Client
+	pid   int
+	mesh  *agents.Mesh
+	fleet *agents.Fleet
+}
+
+func newPeerServer(t *testing.T, trustDomain string, size agents.Size) *peerServer {
+	t.Helper()
+	dir, l := t.TempDir(), caMust(net.Listen("tcp", "127.0.0.1:0"))
+	address, config := l.Addr().String(), filepath.Join(dir, "server.hcl")
+	text := fmt.Sprintf("trust_domain = %q\ndata_dir = \"%[2]s/data\"\nadmin_socket = \"%[2]s/s\"\nbind = \"127.0.0.1\"\nadvertise = \"127.0.0.1\"\nport = %d\n",
+		trustDomain, dir, netip.MustParseAddrPort(address).Port())
+	cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "meshd"), "server", "--config", config)
+	if err := cmp.Or(os.WriteFile(config, []byte(text), 0o600), l.Close(), cmd.Start()); err != nil {
+		t.Fatal(err)
+	}
+	var group sync.WaitGroup
+	t.Cleanup(group.Wait)
+	group.Go(func() { _ = cmd.Wait() })
+	s := &peerServer{api: caMust(client.New(client.Config{Address: "unix://" + dir + "/s"})), pid: cmd.Process.Pid}
+	eventually(t, 30*time.Second, "the server answers", func() string {
+		if _, err := s.api.Status(t.Context()); err != nil {
+			return err.Error()
+		}
+		return ""
+	})
+	s.mesh = agents.NewMesh(size, s.api, []string{address})
+	if err := s.mesh.Join(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	s.fleet = s.mesh.Fleet()
+	group.Go(func() { _ = s.fleet.Run(t.Context()) })
+	if err := cmp.Or(s.fleet.AwaitConnected(t.Context()), s.mesh.Register(t.Context(), s.fleet), s.mesh.Allow(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+// mebibytes reads a line of the process's status.
+func (s *peerServer) mebibytes(t *testing.T, line string) float64 {
+	t.Helper()
+	_, rest, _ := strings.Cut(readFile(t, fmt.Sprintf("/proc/%d/status", s.pid)), line+":")
+	return caMust(strconv.ParseFloat(strings.Fields(rest)[0], 64)) / 1024
+}
+
+// TestPeeringScale: each side has 200 hosts, exports 1,000 services, and calls all that the other exports.
+func TestPeeringScale(t *testing.T) {
+	t.Parallel()
+	ctx, size := t.Context(), agents.Size{Agents: 200, Services: 1000, Instances: 3000, Intentions: 1000, Upstreams: 5}
+	servers := []*peerServer{newPeerServer(t, "a.example.com", size), newPeerServer(t, "b.example.com", size)}
+	var before []float64
+	var missing []func() int
+	for _, s := range servers {
+		before = append(before, s.mebibytes(t, "VmRSS"))
+		var all []client.Resource
+		for i := range size.Services {
+			all = append(all, client.Resource{Kind: client.KindExport, Spec: fmt.Appendf(nil, `{"name":"svc-%05d","to":["other"]}`, i)},
+				client.Resource{Kind: client.KindIntention, Spec: fmt.Appendf(nil, `{"source":"other:*","destination":"svc-%05d","action":"allow"}`, i)})
+		}
+		for some := range slices.Chunk(all, 40) {
+			caMust(s.api.Apply(ctx, client.ApplyRequest{Resources: some}))
+		}
+		missing = append(missing, s.mesh.Import(s.fleet, "other"))
+	}
+	token := caMust(servers[0].api.PeerToken(ctx, "other", client.PeerTokenRequest{}))
+	caMust(servers[1].api.JoinPeer(ctx, "other", client.PeerJoinRequest{Token: token.Token}))
+	took := eventually(t, time.Minute, "all hosts have their imports", func() string {
+		if n := len(caMust(servers[1].api.Imports(ctx)).Items); n != 0 && n != size.Services {
+			t.Errorf("%d services of %d are known", n, size.Services)
+		}
+		if n := missing[0]() + missing[1](); n > 0 {
+			return fmt.Sprint(n, " are missing")
+		}
+		return ""
+	})
+	for i, s := range servers {
+		more := s.mebibytes(t, "VmHWM") - before[i]
+		if t.Logf("server %d: %.0f MiB before, at most %.1f MiB more; all hosts had the catalog after %s", i, before[i], more, took); more > 50 {
+			t.Error("want at most 50 MiB more")
+		}
+	}
+}

@@ -1,0 +1,387 @@
+package e2e_test
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/machines"
+)
+
+// peerFull says that the link is cut for a whole minute, and that uploads are large.
+func peerFull() bool { return os.Getenv("MESH_PEERING_FULL") != "" }
+
+// TestPeeringCalls follows a peering from its token to its removal.
+func TestPeeringCalls(t *testing.T) {
+	t.Parallel()
+	a, b := newPeerSites(t, 2, peerCable)
+	both := []*peerSite{a, b}
+	for i, s := range both {
+		s.gets(peerURL, "does not export api")
+		both[1-i].export()
+		both[1-i].meshctl(0, "intention", "allow", "*", "api")
+		s.gets(peerURL, "no intention at peer")
+		if grpcErr, tcpErr := s.checks(), s.echoes(); status.Code(grpcErr) != codes.PermissionDenied || tcpErr == nil {
+			t.Errorf("without an intention: gRPC %v, TCP %v", grpcErr, tcpErr)
+		}
+		s.meshctl(3, "explain", "web", s.other+":api")
+	}
+	peerOpen(a, b)
+	for i, s := range both {
+		s.calls()
+		watchHealth(t, s.app.grpc(t, "127.0.0.1:9192"), both[1-i].health, "across")
+		s.meshctl(0, "explain", "web", s.other+":api")
+		s.meshctl(0, "explain", s.other+":web", "api")
+		s.shows(s.other+`:api +default:http +1 +1`, "services")
+	}
+	t.Logf("HTTP, gRPC and TCP were denied and then allowed, both ways\n%s", a.meshctl(0, "peers").Stdout)
+	a.meshctl(0, "intention", "allow", "b:web", "api", "--http", "GET /")
+	b.gets(peerURL+"admin", "403")
+	a.shows(`b:web +api`, "denials", "--src", "b:web")
+
+	peerFailover(t, a)
+	peerGateways(t, a, b)
+
+	a.daemon.Kill(syscall.SIGKILL)
+	for _, m := range []*member{a.app, a.gateways[0]} {
+		m.agent.Stop(t, 20*time.Second)
+		m.proxy.Kill(syscall.SIGKILL)
+		m.startAgent()
+		m.startProxy()
+	}
+	b.daemon.Kill(syscall.SIGKILL)
+	b.startServer()
+	b.shows(`a:api .*unreachable`, "peer", "services")
+	a.calls()
+	b.calls()
+	t.Log("calls pass both ways without the server of a, after restarts of its hosts and of the server of b")
+	a.startServer()
+	b.shows("connected", "peers")
+
+	sessions := []net.Conn{caMust(a.app.Dial(peerEcho)), caMust(b.app.Dial(peerEcho))}
+	if err := cmp.Or(caPing(sessions[0]), caPing(sessions[1])); err != nil {
+		t.Fatal(err)
+	}
+	began := time.Now()
+	a.meshctl(0, "peer", "remove", "b")
+	for i, s := range both {
+		s.gets(peerURL, "not paired")
+		_ = sessions[i].SetDeadline(time.Now().Add(5 * time.Second))
+		if _, err := sessions[i].Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
+			t.Errorf("the session from %s after the removal: %v", s.name, err)
+		}
+	}
+	t.Logf("peer remove ended calls and sessions on both sides in %s", time.Since(began))
+	b.shows("ended", "peers")
+}
+
+func peerFailover(t *testing.T, a *peerSite) {
+	t.Helper()
+	a.apply("service_policy \"api\" {\n peer_failover { peers = [\"b\"] }\n}\n")
+	a.meshctl(0, "intention", "allow", "web", "api", "--wait")
+	load := a.app.stream(peerLocalURL, 50)
+	defer load.stop()
+	if got := counts(load.more(t, 30)); got["b"] != 0 {
+		t.Errorf("with a healthy local instance: %v", got)
+	}
+	killed := time.Now()
+	a.app.server(8080).Kill(syscall.SIGKILL)
+	dead := time.Now()
+	a.shows(`web +b:api +[1-9]`, "top", "--edges", "--once", "--interval", "1s")
+	first := time.Hour
+	for _, r := range load.between(killed, time.Now()) {
+		if r.instance == "b" {
+			first = min(first, r.sent.Add(r.took).Sub(killed))
+		}
+	}
+	a.meshctl(0, "explain", "web", "api")
+	a.app.nginx(8080, "a")
+	started := time.Now()
+	eventually(t, 30*time.Second, "all traffic is back", func() string {
+		if got := counts(load.more(t, 50)); got["b"] != 0 {
+			return fmt.Sprint(got)
+		}
+		return ""
+	})
+	var back time.Duration
+	replies := load.between(dead, time.Now())
+	for _, r := range replies {
+		if r.instance == "b" {
+			back = max(back, r.sent.Sub(started))
+		}
+	}
+	lost(t, "failover and return", replies)
+	t.Logf("the peer answered %s after the last local instance died; all traffic was back %s after it; answers: %v", first, back, counts(replies))
+	if first > time.Second || back > 10*time.Second || peerMetric(a.app, `mesh_requests_total.*destination="spiffe://b.example.com/`) == 0 {
+		t.Error("want at most 1 s and 10 s, and the peer's requests in series of their own")
+	}
+}
+
+// peerGateways leaves the second gateway of a dead.
+func peerGateways(t *testing.T, a, b *peerSite) {
+	t.Helper()
+	sessions := func() {
+		for range 20 {
+			if err := cmp.Or(a.echoes(), b.echoes()); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	sessions()
+	for _, g := range a.gateways {
+		in, out := peerMetric(g, `mesh_peer_connections_total.*inbound.*carried`), peerMetric(g, `mesh_peer_connections_total.*outbound.*carried`)
+		if t.Logf("%s carried %v connections in and %v out", g.Name, in, out); in == 0 || out == 0 {
+			t.Error("the gateways don't share the load")
+		}
+	}
+	began, loads := time.Now(), []*stream{a.app.stream(peerURL, 30), b.app.stream(peerURL, 30)}
+	a.meshctl(0, "drain", a.gateways[0].Name)
+	eventually(t, 30*time.Second, "a drained gateway carries nothing", func() string {
+		loads[0].more(t, 10)
+		if n := peerMetric(a.gateways[0], `mesh_peer_(?:open_connections|gateways)`); n > 0 {
+			return fmt.Sprint(n)
+		}
+		return ""
+	})
+	a.meshctl(0, "undrain", a.gateways[0].Name)
+	eventually(t, 30*time.Second, "it has links again", func() string {
+		if loads[0].more(t, 10); peerMetric(a.gateways[0], `mesh_peer_gateways`) == 0 {
+			return "none"
+		}
+		return ""
+	})
+	only := b.gateways[0]
+	t.Cleanup(func() { _ = syscall.Kill(-only.proxy.PID(), syscall.SIGKILL) }) // its successor
+	only.proxy.Kill(syscall.SIGUSR2)
+	t.Logf("the only gateway of b handed over to a new proxy in %s", eventually(t, 25*time.Second, "the old proxy has nothing left to carry", func() string {
+		if only.proxy.Running() {
+			return tail(only.proxy.Log, 3)
+		}
+		return ""
+	}))
+	for _, l := range loads {
+		l.stop()
+		<-l.done
+		lost(t, "drain and restart of gateways", l.between(began, time.Now()))
+	}
+	a.gateways[1].proxy.Kill(syscall.SIGKILL)
+	sessions()
+}
+
+// TestPeeringLinkCut: the link drops everything for a while, and then flaps, while the catalog changes.
+func TestPeeringLinkCut(t *testing.T) {
+	t.Parallel()
+	const services = 150 // more than a transaction holds
+	a, b := newPeerSites(t, 1, peerCable)
+	peerOpen(a, b)
+	b.meshctl(0, "intention", "allow", "web", "api", "--wait")
+	api := caMust(client.New(client.Config{Address: b.admin()}))
+	imported := func() int { return len(caMust(api.Imports(t.Context())).Items) }
+	revision := func() uint64 { return caMust(api.Status(t.Context())).Position.Revision }
+	link := func(rule string, d time.Duration) {
+		a.onRouter("nft " + rule)
+		<-time.After(d) // the length of the fault
+	}
+	const cut, heal = "add rule ip site cut drop", "flush chain ip site cut"
+	outage, flaps := 14*time.Second, 2
+	if peerFull() {
+		outage, flaps = time.Minute, 10
+	}
+	began, local := time.Now(), b.app.stream(peerLocalURL, 10)
+	dials, writes := peerMetric(b.gateways[0], "mesh_peer_dials_total"), revision()
+	link(cut, 0)
+	var more strings.Builder
+	for i := range services {
+		fmt.Fprintf(&more, "service \"s%d\" {}\nexport \"s%[1]d\" { to = [\"b\"] }\n", i)
+	}
+	a.apply("%s", more.String())
+	link(cut, outage)
+	b.shows("unreachable", "peers")
+	t.Logf("a call over the cut link is refused in %s", b.gets(peerURL, "connect-failed"))
+	if peerFull() {
+		b.shows("peer a are out of reach", "alerts")
+	}
+	for range flaps {
+		link(heal, 700*time.Millisecond)
+		link(cut, 1300*time.Millisecond)
+		if n := imported(); n != 4 && n != 4+services {
+			t.Errorf("%d services of the peer are known, want 4 or %d", n, 4+services)
+		}
+	}
+	dials, writes = peerMetric(b.gateways[0], "mesh_peer_dials_total")-dials, revision()-writes
+	seconds := time.Since(began).Seconds()
+	link(heal, 0)
+	back := b.gets(peerURL, "instance=a") + a.gets(peerURL, "instance=b")
+	b.shows(fmt.Sprintf(`connected .* %d `, 4+services), "peers")
+	lost(t, "local calls", local.between(began, time.Now()))
+	t.Logf("in %.0f s of cut and flapping: %v dials of the gateway, %d writes of the server; calls passed %s after it", seconds, dials, writes, back)
+	if dials > 3*seconds || float64(writes) > 2*seconds {
+		t.Error("that is a storm")
+	}
+}
+
+// TestPeeringRotation replaces the roots of both sides at once, under load.
+func TestPeeringRotation(t *testing.T) {
+	t.Parallel()
+	a, b := newPeerSites(t, 1, peerCable)
+	peerOpen(a, b)
+	began, loads := time.Now(), []*stream{a.app.stream(peerURL, 20), b.app.stream(peerURL, 20)}
+	var sessions []net.Conn
+	for _, s := range []*peerSite{a, b} {
+		sessions = append(sessions, caMust(s.app.Dial(peerEcho)))
+		api := caMust(client.New(client.Config{Address: s.admin()}))
+		caMust(api.RotateCA(t.Context(), client.CARotateRequest{NoCrossSign: s == a, Hold: new(catalog.Duration(0))}))
+		s.shows("waits for peer "+s.other, "ca", "status")
+	}
+	for i, s := range []*peerSite{a, b} {
+		s.shows("connections under the leaving root are open", "ca", "status")
+		if err := caPing(sessions[i]); err != nil {
+			t.Errorf("a session from before the rotation: %v", err)
+		}
+	}
+	_, _ = sessions[0].Close(), sessions[1].Close()
+	for i, s := range []*peerSite{a, b} {
+		s.shows(`"phase": "done"`, "ca", "status", "-o", "json")
+		loads[i].more(t, 20)
+		s.calls()
+	}
+	replies := slices.Concat(loads[0].between(began, time.Now()), loads[1].between(began, time.Now()))
+	lost(t, "rotation", replies)
+	t.Logf("both roots were replaced in %s; answers: %v", time.Since(began), counts(replies))
+}
+
+// TestPeeringDirect: hosts that reach each other need no gateway, and take one when they no longer do.
+func TestPeeringDirect(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t)
+	a, b := newPeerSite(t, n, "a", "b"), newPeerSite(t, n, "b", "a")
+	a.pair(b)
+	a.shows("no healthy instance of mesh-gateway", "peers")
+	a.apply(`peer "b" { direct = ["10.77.0.0/24"] }`)
+	b.apply(`peer "a" { direct = ["10.77.0.0/24"] }`)
+	peerOpen(a, b)
+	b.calls()
+	g := a.addGateway(`wan_address = "10.77.0.14:7444"`)
+	b.addGateway("")
+	b.shows("1 here, 1 there", "peers")
+	if a.calls(); peerMetric(g, "mesh_peer_connections_total") != 0 {
+		t.Error("a gateway was used without need")
+	}
+	n.Cut(t, []*machines.Host{a.app.Host}, []*machines.Host{b.app.Host})
+	if err := a.echoes(); err != nil {
+		t.Errorf("through the gateways: %v", err)
+	}
+	n.Heal(t)
+
+	peerDegraded(t, a)
+
+	// Neither of these can rely on the caller's side.
+	session := caMust(b.app.Dial(peerEcho))
+	b.app.agent.Kill(syscall.SIGKILL)
+	a.meshctl(0, "delete", "export", "api")
+	b.gets(peerURL, "403")
+	if err := caPing(session); err != nil {
+		t.Fatal(err)
+	}
+	b.meshctl(0, "ca", "revoke", "node", b.app.Name)
+	t.Logf("a host that b has revoked was cut off by a in %s", eventually(t, 20*time.Second, "its sessions end", func() string {
+		if caPing(session) == nil || b.echoes() == nil {
+			return "they work"
+		}
+		return ""
+	}))
+}
+
+// peerDegraded: the peer gets a part of the traffic while local instances are too few, and most of it while they are slow.
+func peerDegraded(t *testing.T, a *peerSite) {
+	t.Helper()
+	var delay atomic.Int64
+	a.app.server(8080).Kill(syscall.SIGKILL)
+	eventually(t, 10*time.Second, "nginx has ended", func() string { return a.app.Run("ss", "-Hltn", "sport", "8080").Stdout })
+	app := &httptest.Server{Listener: a.app.Listen("127.0.0.1:8080"), Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		<-time.After(time.Duration(delay.Load()))
+		_, _ = io.WriteString(w, "instance=a uri=/")
+	})}}
+	app.Start()
+	a.meshctl(0, "intention", "allow", "web", "api", "--wait")
+	a.gets(peerLocalURL, "instance=a")
+	began, load := time.Now(), a.app.stream(peerLocalURL, 50)
+	defer load.stop()
+	across := func(what string, low, high int) {
+		t.Logf("%s after %s", what, eventually(t, 40*time.Second, what, func() string {
+			if got := counts(load.more(t, 50)); got["b"] < low || got["b"] > high {
+				return fmt.Sprint(got)
+			}
+			return ""
+		}))
+	}
+	const policy = "service_policy \"api\" { peer_failover = { peers = [\"missing\", \"b\"], %s } }"
+	a.apply(policy, "min_healthy = 2")
+	across("too few: half goes across", 18, 32)
+	delay.Store(int64(300 * time.Millisecond))
+	a.apply(policy, `max_latency = "200ms"`)
+	across("slow: most goes across", 40, 100)
+	delay.Store(0)
+	across("fast again: all is back", 0, 0)
+	lost(t, "degraded", load.between(began, time.Now()))
+}
+
+// TestPeeringUpload compares one upload through proxies and gateways with one over plain TLS, at a round trip of 40 ms.
+func TestPeeringUpload(t *testing.T) {
+	t.Parallel()
+	a, b := newPeerSites(t, 1, func(a, b *host) {
+		for _, h := range []*host{a, b} {
+			machines.IP(t, "-n", h.Namespace, "tuntap", "add", "wan", "mode", "tap")
+		}
+		a.Start("wire", caMust(exec.LookPath("dpipe")), "vde_plug", "tap://wan", "=", "wirefilter", "-d", "20", "=", "ip", "netns", "exec", b.Namespace, "vde_plug", "tap://wan")
+	})
+	count := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		n, _ := io.Copy(io.Discard, r.Body)
+		w.Header().Set("Got", fmt.Sprint(n))
+	})
+	plain := &httptest.Server{Listener: a.app.Listen("127.0.0.1:8083"), Config: &http.Server{Handler: count}}
+	secure := &httptest.Server{Listener: a.app.Listen(a.app.Address + ":9443"), Config: &http.Server{Handler: count}}
+	plain.Start()
+	secure.StartTLS()
+	peerOpen(a, b)
+	urls := []string{"https://" + peerWAN + ":9443/", "http://127.0.0.1:9194/"}
+	b.gets(urls[1], "200 OK")
+	body, rounds := make([]byte, 16<<20), 1
+	if peerFull() {
+		body, rounds = make([]byte, 96<<20), 3
+	}
+	var rates [2][]float64
+	for i := range 2 * rounds {
+		began := time.Now()
+		resp, err := peerClient(b.app.host).Post(urls[i%2], "", bytes.NewReader(body))
+		if err != nil || resp.Header.Get("Got") != fmt.Sprint(len(body)) {
+			t.Fatalf("%s: %v, %v", urls[i%2], resp, err)
+		}
+		_ = resp.Body.Close()
+		rates[i%2] = append(rates[i%2], float64(len(body))/1e6/time.Since(began).Seconds())
+		slices.Sort(rates[i%2])
+	}
+	roundTrip := 1000 * peerMetric(b.gateways[0], "mesh_peer_round_trip_seconds")
+	t.Logf("%d MiB at %.0f ms: TLS %.1f MB/s, mesh %.1f MB/s; medians %.2f ×", len(body)>>20, roundTrip, rates[0], rates[1], rates[1][rounds/2]/rates[0][rounds/2])
+	if roundTrip < 39 {
+		t.Error("the wire does not delay")
+	}
+}
