@@ -190,7 +190,12 @@ func (c *restoreCheck) keep(key string) bool {
 	switch state.Kind(kind) {
 	case state.Servers.Kind():
 		return true
+	case state.Peers.Kind(), state.Pairings.Kind(), state.PeerStreams.Kind(), state.Imports.Kind(): // a peer that was removed stays out
+		return c.same
 	case state.Clusters.Kind():
+		if c.same && c.level < c.now.FeatureLevel() && state.Peers.Len(c.now) > 0 {
+			return true
+		}
 		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now)+state.Rollouts.Len(c.now)+state.Drills.Len(c.now) > 0)
 	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind():
 		return c.same && c.rollouts[key]

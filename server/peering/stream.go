@@ -212,7 +212,7 @@ func (s *sender) settled(at *state.Snapshot) ca.Hash {
 // tell sends what is new.
 func (s *sender) tell(ctx context.Context, at *state.Snapshot) error {
 	switch pairing, _ := state.Pairings.Get(at, s.peer); {
-	case pairing.Value.Own != s.own && at.Position().Generation == s.base.Position().Generation: // a restore may be taken back
+	case pairing.Value.Own != s.own && at.ClusterID() == s.base.ClusterID(): // the restore of another cluster's state may be a mistake
 		err := s.wire.write(frame{Removed: true})
 		pause(ctx, dialTimeout) // the peer closes; if we did, a reset could overtake the frame
 		return cmp.Or(err, errReplaced)

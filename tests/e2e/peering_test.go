@@ -80,6 +80,7 @@ func TestPeeringCalls(t *testing.T) {
 	if err := cmp.Or(caPing(sessions[0]), caPing(sessions[1])); err != nil {
 		t.Fatal(err)
 	}
+	a.meshctl(0, "snapshot", "save", a.server.Path("paired.snap"))
 	began := time.Now()
 	a.meshctl(0, "peer", "remove", "b")
 	for i, s := range both {
@@ -91,6 +92,11 @@ func TestPeeringCalls(t *testing.T) {
 	}
 	t.Logf("peer remove ended calls and sessions on both sides in %s", time.Since(began))
 	b.shows("ended", "peers")
+	a.meshctl(0, "snapshot", "restore", a.server.Path("paired.snap"), "--yes")
+	a.meshctl(4, "get", "peer", "b")
+	a.pair(b, "--advertise", peerWAN+":7400")
+	a.calls()
+	b.calls()
 }
 
 func peerFailover(t *testing.T, a *peerSite) {

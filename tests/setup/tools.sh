@@ -18,8 +18,8 @@ test  curl     curl
 test  nginx    nginx-light
 test  haproxy  haproxy
 test  tcpdump  tcpdump
-test  vde-wirefilter  wirefilter
-test  vdeplug  vde_plug
+test  wirefilter vde-wirefilter
+test  vde_plug vdeplug
 test  ip       iproute2
 test  ss       iproute2
 test  nft      nftables
