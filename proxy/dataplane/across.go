@@ -13,7 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/metrics"
-	"github.com/meshd/meshd/proxy/relay"
+	peerrelay "github.com/meshd/meshd/proxy/relay"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -56,7 +56,7 @@ func (p *Plane) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrec
 	}
 	_, node := catalog.CutPeer(e.key.Node)
 	own := ca.ClientOptions{Leaf: func() (*tls.Certificate, error) { return p.current().certificate(e.key.source) }, Bundle: p.bundle}
-	tc, err := p.relays.Dial(ctx, e.dialer, via, own, relay.Target{TrustDomain: via.TrustDomain, Node: node, ServerName: e.key.serverName})
+	tc, err := p.relays.Dial(ctx, e.dialer, via, own, peerrelay.Target{TrustDomain: via.TrustDomain, Node: node, ServerName: e.key.serverName})
 	if err != nil {
 		e.detour.Store(0)
 		return nil, err

@@ -25,7 +25,7 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/meter"
 	"github.com/meshd/meshd/proxy/metrics"
-	"github.com/meshd/meshd/proxy/relay"
+	peerrelay "github.com/meshd/meshd/proxy/relay"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tracing"
 )
@@ -81,8 +81,8 @@ type Plane struct {
 	mirrors     set[*request]
 	http2       http2.Counters
 
-	meshGateway *relay.Gateway
-	relays      relay.Caller
+	meshGateway *peerrelay.Gateway
+	relays      peerrelay.Caller
 
 	// mu is held by Apply, Drain, and the start and end of Run; never on the path of a connection.
 	mu        sync.Mutex
@@ -117,7 +117,7 @@ func New(cfg Config) *Plane {
 	p.meter = meter.New(p.session, cfg.StateDir, time.Now())
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
 	p.exitDialer = &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true}
-	p.meshGateway = relay.New(p.log, cfg.Registerer, p.dialer)
+	p.meshGateway = peerrelay.New(p.log, cfg.Registerer, p.dialer)
 	p.handshakes = handshake.NewLimiter(p.limits.Handshakes)
 	p.metrics = metrics.New(cfg.Registerer, p.planAge)
 	p.traffic = metrics.NewTraffic(cfg.Registerer)
