@@ -183,6 +183,13 @@ func (in *ingressRequest) Close() {
 	in.r.Close()
 }
 
+func (p *Plane) ingressRequestEnded(rec *l7.Record) {
+	if r, ok := rec.User.(*request); ok && rec.Reason == l7.ClientGone && r.attempts > 0 {
+		r.ingress.listener.Abandon(&r.conn.ingress.peer)
+	}
+	p.requestEnded(flow.Outbound, rec)
+}
+
 // inUse may be called on nil.
 func (in *ingressRequest) inUse() bool { return in != nil && in.listener != nil }
 

@@ -179,7 +179,7 @@ func (p *Plane) newIngressServers(limits Limits) servers {
 	first := l7.ServerConfig{
 		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: min(limits.IdleTimeout, ingressSilence), Limits: limits.Head,
 		Crowded: func() bool { return true }, // a slow body holds a connection of the application, however many the gateway has left
-		Sink:    func(r *l7.Record) { p.requestEnded(flow.Outbound, r) }, Handler: ingressHandler{p},
+		Sink:    p.ingressRequestEnded, Handler: ingressHandler{p},
 	}
 	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.HTTP2, Counters: &p.http2}
 	second.Bounds.Streams = cmp.Or(second.Bounds.Streams, ingressStreams)

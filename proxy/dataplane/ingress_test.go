@@ -418,6 +418,22 @@ func TestIngressDeadlinesEjectNothing(t *testing.T) {
 	}
 }
 
+func TestIngressAbandonedRequests(t *testing.T) {
+	t.Parallel()
+	e := newEntrance(t, shopSite("")+`, "per_client": {"new_connections": "2/h"}`, l7test.App(t, func(w http.ResponseWriter, r *http.Request) {
+		_ = http.NewResponseController(w).Flush()
+		<-r.Context().Done()
+	}))
+	c := e.browser(2, 0)
+	for range 20 {
+		resp, err := c.Do(e.request("GET /", nil))
+		e.must(err)
+		e.must(resp.Body.Close())
+	}
+	eventually(t, "all have ended", func() bool { return e.a.metric("mesh_requests_total") == 20 })
+	wantRefused(t, e.ports["443"])
+}
+
 func TestIngressTCP(t *testing.T) {
 	t.Parallel()
 	const spec = `"per_client": {"connections": 1, "exempt": ["127.0.0.1"]}, "listeners": [{"name": "tcp", "port": 1, "protocol": "tcp", "proxy_protocol_from": ["127.0.0.0/8"]},

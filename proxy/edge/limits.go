@@ -141,7 +141,7 @@ func (l *Listener) limits(p *Peer) bool {
 func (l *Listener) Connect(p *Peer) Cause {
 	switch g := l.gateway; {
 	case !l.limits(p):
-	case g.rates.spend(p.penalties(), never) > 0,
+	case g.rates.spend(p.penalties(), never) > 0, g.rates.spend(g.abandoned(p), never) > 0,
 		g.rates.spend(allowance{p.key, "connections", g.limits.NewConnections}, ifAllowed) > 0, !g.connections.take(p.key, g.limits.Connections):
 		return Connections
 	default:
@@ -168,3 +168,17 @@ func (p *Peer) penalties() allowance {
 
 // Penalize notes that the peer has abused a connection. After a few of those, it has to wait for each new one.
 func (l *Listener) Penalize(p *Peer) { l.gateway.rates.spend(p.penalties(), ifAllowed) }
+
+// abandoned has the rate of new connections, with ten times their burst: a browser gives up many requests at once.
+func (g *Gateway) abandoned(p *Peer) allowance {
+	of := g.limits.NewConnections
+	return allowance{p.key, "abandoned", traffic.Rate{Count: 10 * of.Count, Period: 10 * of.Period}}
+}
+
+// Abandon notes that the peer has left a request that was forwarded. That can cost a handshake within the mesh, and one connection of
+// HTTP/2 can leave a hundred.
+func (l *Listener) Abandon(p *Peer) {
+	if l.limits(p) {
+		l.gateway.rates.spend(l.gateway.abandoned(p), always)
+	}
+}

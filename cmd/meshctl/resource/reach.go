@@ -48,8 +48,6 @@ func reach(ctx context.Context, api *client.Client, changes []client.Change) (se
 		}
 		_, _ = json.Unmarshal(c.Before, &spec), json.Unmarshal(c.After, &spec) // either may be absent
 		switch key, _ := intentions.ParseKey(spec.Source, spec.Destination); {
-		case c.Kind == client.KindGateway:
-			patterns = append(patterns, c.Name)
 		case c.Kind == client.KindLabel:
 			labels = append(labels, intentions.LabelPrefix+c.Name)
 		case c.Kind == client.KindJWTProvider:

@@ -111,7 +111,7 @@ func ejectedText(e *client.Ejected) string {
 // routedServices returns the services whose route or policy is among the changes.
 func routedServices(changes []client.Change) (names []catalog.Name) {
 	for _, c := range changes {
-		if name, err := catalog.ParseName(c.Name); err == nil && c.Kind.IsTraffic() {
+		if name, err := catalog.ParseName(c.Name); err == nil && (c.Kind.IsTraffic() || c.Kind == client.KindGateway) {
 			names = addNames(names, []catalog.Name{name})
 		}
 	}
