@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/agent/otlp"
 	"github.com/meshd/meshd/agent/workloadapi"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -311,4 +312,10 @@ func (c Config) claims() []catalog.Claim {
 		all = append(all, catalog.HostClaim(c.Metrics.Address, "the host's metrics"))
 	}
 	return all
+}
+
+// ValidateJSON refuses a list of services that is null. An empty one means none, and this would mean all.
+func (Config) ValidateJSON(raw []byte) error {
+	_, err := manifest.Limits{Refused: []string{"engines.services", "import.services"}}.Check(raw)
+	return err //nolint:wrapcheck // it names the fields
 }

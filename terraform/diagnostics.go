@@ -139,7 +139,7 @@ func located(at path.Path, all diag.Diagnostics) diag.Diagnostics {
 					to = to.AtMapKey(string(s))
 				}
 			}
-			out.AddAttributeError(to, d.Summary(), d.Detail())
+			out.Append(diag.WithPath(to, d))
 			continue
 		}
 		out.AddAttributeError(at, cmp.Or(d.Summary(), "Invalid value"), d.Detail())

@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/terraform/shape"
 )
@@ -75,7 +76,12 @@ func (r *kindResource) check(tree map[string]any) diag.Diagnostics {
 	if err == nil {
 		err = r.form.Validate(spec)
 	}
-	return problems(r.attributes, tree, err)
+	all := problems(r.attributes, tree, err)
+	empty, _ := manifest.LimitsOf(string(r.form.Kind)).Check(spec) // what it refuses is null, which Write leaves out
+	for _, f := range empty {
+		all.AddAttributeWarning(pathOf(r.attributes, tree, f.Field), "Empty value", f.Error())
+	}
+	return all
 }
 
 // full returns what a tree means: with all defaults written out, and the name of the

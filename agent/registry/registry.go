@@ -69,6 +69,8 @@ type File struct {
 	// Problems are why its newest version does not run, each as
 	// "file:line: field: problem"; the version before it does.
 	Problems []string `json:"problems,omitempty"`
+	// Warnings are about the version that runs, in the same form.
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // Registry is the source of the services in the folder. It is safe for concurrent use.
@@ -100,6 +102,7 @@ type version struct {
 	exists      bool
 	data        []byte
 	definitions []catalog.Definition
+	warnings    []string
 	err         error
 }
 
@@ -165,7 +168,7 @@ func (r *Registry) Files() ([]File, string) {
 	var all []File
 	for _, name := range slices.Sorted(maps.Keys(r.files)) {
 		f := r.files[name]
-		out := File{Name: name, Services: []string{}, Problems: slices.Clone(f.problems)}
+		out := File{Name: name, Services: []string{}, Problems: slices.Clone(f.problems), Warnings: slices.Clone(f.running.warnings)}
 		for _, d := range f.running.definitions {
 			out.Services = append(out.Services, source.Key(d))
 		}
@@ -346,10 +349,14 @@ func parse(name string, data []byte) version {
 	if err == nil {
 		err = new(manifest.HostClaims).Add(name, data, all)
 	}
+	var warnings []string
+	if err == nil {
+		warnings, err = manifest.CheckDefinitionLimits(name, data)
+	}
 	if err != nil {
 		all = nil
 	}
-	return version{exists: true, data: data, definitions: all, err: err}
+	return version{exists: true, data: data, definitions: all, warnings: warnings, err: err}
 }
 
 // describe returns a text that differs after every change of what is in force or

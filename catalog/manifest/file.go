@@ -47,6 +47,12 @@ func rename(name string) string {
 		if formatByName(stem) != formatNone {
 			return stem
 		}
+	case ".ymal", ".yalm", ".yam", ".yamll", ".ayml", ".ylm", ".yaml ", ".yml ":
+		return stem + ".yaml"
+	case ".hlc", ".chl", ".hc", ".hcll", ".hcl ":
+		return stem + ".hcl"
+	case ".jsno", ".josn", ".jsn", ".jso", ".jason", ".json ":
+		return stem + ".json"
 	case ".conf":
 		if stem != "" {
 			return stem + ".hcl, " + stem + ".yaml or " + stem + ".json, by what is in it"

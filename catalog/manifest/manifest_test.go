@@ -77,6 +77,7 @@ func TestAsSaved(t *testing.T) {
 			"UTF-16 without mark": {"web." + ext, utf16With(binary.LittleEndian, text), ": is UTF-16: save it as UTF-8"},
 			"Latin-1":             {"web." + ext, strings.Replace(text, "80", "80\n\xe9", 1), "is not UTF-8: save the file in that encoding"},
 			"hidden ending":       {"web." + ext + ".txt", text, ": the format is told by the ending of the name: rename it to web." + ext},
+			"mistyped ending":     {"web.ymal", text, "rename it to web.yaml"},
 			"another ending":      {"web.conf", text, ": the format is told by the ending of the name: rename it to web.hcl, web.yaml or web.json, by what is in it"},
 		} {
 			if !manifest.ShouldRead(row.file) {

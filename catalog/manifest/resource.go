@@ -37,6 +37,8 @@ type Resource struct {
 	Value any
 	// JSON is what the file says, without the kind.
 	JSON []byte
+	// Warnings name its empty Limits, as the servers also do.
+	Warnings []string
 
 	file string
 	doc  *document
@@ -66,6 +68,7 @@ func Load(filename string, data []byte, kinds []Kind) ([]Resource, error) {
 	for i := range docs {
 		d, before := &docs[i], len(p.errs)
 		value, name := byName[d.kind].decode(p, d)
+		warnings := d.checkLimits(p, LimitsOf(d.kind))
 		if len(p.errs) > before {
 			continue
 		}
@@ -75,7 +78,7 @@ func Load(filename string, data []byte, kinds []Kind) ([]Resource, error) {
 			continue
 		}
 		first[id] = d.line
-		all = append(all, Resource{Kind: d.kind, Name: name, Value: value, JSON: d.json, file: filename, doc: d})
+		all = append(all, Resource{Kind: d.kind, Name: name, Value: value, JSON: d.json, Warnings: warnings, file: filename, doc: d})
 	}
 	if err := p.err(); err != nil {
 		return nil, err

@@ -2,7 +2,9 @@ package api
 
 import (
 	"errors"
+	"fmt"
 
+	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -92,6 +94,13 @@ func (t *transaction) put(r resource, demand precondition) error {
 		if change, warnings, err = r.write(t.tx, t.call.who, revision); err != nil {
 			return err
 		}
+	}
+	empty, err := manifest.LimitsOf(string(change.Kind)).Check(change.After)
+	if err != nil && !same && !t.undoing { // what is or was stored has been accepted
+		return invalid(fmt.Sprintf("%s %s", change.Kind, change.Name), err)
+	}
+	for _, field := range empty {
+		warnings = append(warnings, fmt.Sprintf("%s %s: %v", change.Kind, change.Name, field))
 	}
 	t.add(r, change, warnings...)
 	return nil

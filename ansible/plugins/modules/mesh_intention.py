@@ -108,9 +108,9 @@ changes:
 
 from typing import Any
 
-from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.basic import AnsibleModule, _load_params
 
-from ansible_collections.meshd.mesh.plugins.module_utils.api import Client
+from ansible_collections.meshd.mesh.plugins.module_utils.api import Client, MeshError
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     CONNECTION_OPTIONS,
     apply,
@@ -130,6 +130,13 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
         del spec["mode"]  # as meshctl intention enforce leaves it, and as older servers know it
     if module.params["state"] == "absent":
         return delete(module, api, [ref_of("intention", spec)])
+    written = _load_params()  # in module.params, null looks like an option that was left out
+    for name in ("jwt", "ports", "expires"):
+        if name in written and written[name] is None:
+            problem = f"{name} is null, which would limit nothing: write a value, or use omit"
+            if name == "jwt":
+                raise MeshError("invalid", problem)
+            module.warn(problem)
     return apply(module, api, [{"kind": "intention", "spec": spec}])
 
 

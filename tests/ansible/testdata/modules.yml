@@ -27,6 +27,12 @@
       diff: true
       register: predicted
 
+    - name: Refuse a token condition from an empty variable
+      meshd.mesh.mesh_intention: {source: web, destination: api, action: allow, jwt: null}
+      check_mode: true
+      register: empty
+      failed_when: "'jwt is null' not in empty.msg | default('')"
+
     - name: See that nothing was written
       meshd.mesh.mesh_info: {kind: namespaces, prefix: shop}
       register: before

@@ -1,0 +1,102 @@
+package manifest
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Limits are fields that limit something, so that more is allowed without them. A template
+// with an unset variable writes them as null, "" or [], which decodes like their absence.
+//
+// A field is named by the end of its path, without indexes. "a.*" is each field of a.
+type Limits struct {
+	// Refused must not be null or "". An empty list may be meant, and is a warning.
+	Refused []string
+	// Warned have always been accepted.
+	Warned []string
+}
+
+// LimitsOf returns the limits of a kind of resource.
+func LimitsOf(kind string) Limits {
+	switch kind {
+	case "intention":
+		return Limits{
+			Refused: []string{"jwt", "claims"},
+			Warned:  []string{"ports", "expires", "methods", "path", "path_prefix", "path_regex", "headers"},
+		}
+	case "route":
+		return Limits{Warned: []string{"rules.ports", "rules.match", "match.*", "to.subset", "fault.percent", "mirror.percent", "rate_limit", "rate_limit.*"}}
+	case "service_policy":
+		return Limits{Warned: []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"}}
+	case "join_rule":
+		return Limits{Warned: []string{"match", "namespace", "issuer"}}
+	default:
+		return Limits{}
+	}
+}
+
+// Check finds the limits that are empty in a JSON object. The error has catalog.FieldErrors.
+func (l Limits) Check(raw []byte) (warnings []*catalog.FieldError, err error) {
+	if len(l.Refused)+len(l.Warned) == 0 {
+		return nil, nil
+	}
+	const problem = "is empty, which is like leaving it out: write a value, or remove the field"
+	var refused catalog.Problems
+	if root := readJSON(&problems{}, raw); root != nil { // decoding reports what can't be read
+		root.eachEmpty("", "", func(path, parent, name string, n *node) {
+			fits := func(pattern string) bool {
+				return strings.HasSuffix(parent+"."+name, "."+pattern) || strings.HasSuffix(parent+".*", "."+pattern)
+			}
+			switch strict := slices.ContainsFunc(l.Refused, fits); {
+			case strict && n.kind != nodeArray:
+				refused.Add(path, problem)
+			case strict || slices.ContainsFunc(l.Warned, fits):
+				warnings = append(warnings, &catalog.FieldError{Field: path, Problem: problem})
+			}
+		})
+	}
+	return warnings, refused.Err()
+}
+
+// eachEmpty visits the fields below n that are null, "" or []. Parent is path without indexes, after a dot.
+func (n *node) eachEmpty(path, parent string, visit func(path, parent, name string, n *node)) {
+	for i, item := range n.items {
+		switch at := join(path, n, i); {
+		case n.kind == nodeArray:
+			item.eachEmpty(at, parent, visit)
+		case item.kind != nodeObject && item.text == "" && len(item.items) == 0:
+			visit(at, parent, n.names[i], item)
+		default:
+			item.eachEmpty(at, parent+"."+n.names[i], visit)
+		}
+	}
+}
+
+// checkLimits records what l refuses, and returns its warnings with their places.
+func (d *document) checkLimits(p *problems, l Limits) (warnings []string) {
+	warned, err := l.Check(d.json)
+	for _, f := range catalog.FieldErrors(err) {
+		p.add(d.lineOf(f.Field), f.Field, "%s", f.Problem)
+	}
+	for _, f := range warned {
+		warnings = append(warnings, (&Error{File: p.file, Line: d.lineOf(f.Field), Field: f.Field, Problem: f.Problem}).Error())
+	}
+	return warnings
+}
+
+// CheckDefinitionLimits finds the empty limits in a file of services.d. It is no part of
+// Definitions, so that a file which an earlier version has put in force stays so.
+func CheckDefinitionLimits(filename string, data []byte) (warnings []string, err error) {
+	docs, err := parse(filename, data, definitionBlocks(), serviceKind)
+	if err != nil {
+		return nil, err
+	}
+	p := &problems{file: filename}
+	for _, d := range docs {
+		d.json = d.root.without("meta").without("checks").appendJSON(nil) // users choose keys there
+		warnings = append(warnings, d.checkLimits(p, Limits{Refused: []string{"workload", "workload.*"}, Warned: []string{"tls", "tls.*"}})...)
+	}
+	return warnings, p.err()
+}
