@@ -123,7 +123,14 @@ func TestFederationByWeb(t *testing.T) {
 	try("/bundle", 0, "unknown authority")
 	f.CAPEM = string(ca.Chain{web.Certificate()}.PEM())
 	try("/moved", 1, "")
+	snapshot := ours.snapshot(t)
 	bundle.AddX509Authority(web.Certificate())
+	ours.awaitPartner(t, 2, "")
+	// A restore does not bring back the roots that the other side had then.
+	var restored struct{ Changes []struct{ Kind string } }
+	if code := call(t, ours.local(), http.MethodPut, "http://x/v1/snapshot", "", snapshot, &restored); code != http.StatusOK || strings.Contains(fmt.Sprint(restored), "fetched-bundle") {
+		t.Errorf("restore: status %d, %v", code, restored)
+	}
 	ours.awaitPartner(t, 2, "")
 	try("/login", 2, "no SPIFFE bundle")
 	try("/large", 2, "more than")

@@ -139,7 +139,7 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	if err != nil {
 		return client.Restored{}, fmt.Errorf("restore: %w", err)
 	}
-	seen := &restoreCheck{authority: s.authority, now: now, rollouts: map[string]bool{}}
+	seen := &restoreCheck{authority: s.authority, now: now, following: map[string]bool{}}
 	seen.keepRollouts(catalog.DefaultNamespace)
 	done, err := backup.Restore(ctx, r, s.engine, s.cluster, backup.Policy{
 		Check:   seen.check,
@@ -177,8 +177,8 @@ type restoreCheck struct {
 	same   bool // it is of this very cluster
 	level  int
 	serial uint64 // of its trust
-	// rollouts has the keys of the present rollouts in its namespaces, whose keys come earlier.
-	rollouts map[string]bool
+	// following has the keys of present records that follow what check has seen: its namespaces, federations and issuers.
+	following map[string]bool
 }
 
 // keep is backup.Policy's. A restore does not change which servers there are. Nor does it undo a rotation
@@ -198,7 +198,9 @@ func (c *restoreCheck) keep(key string) bool {
 		}
 		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now)+state.Rollouts.Len(c.now)+state.Drills.Len(c.now) > 0)
 	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind():
-		return c.same && c.rollouts[key]
+		return c.same && c.following[key]
+	case state.FetchedBundles.Kind(), state.ProviderKeys.Kind(): // the other side may have withdrawn those of the snapshot
+		return c.following[key]
 	case state.Drills.Kind(), state.Injections.Kind(), state.NodeDrains.Kind(), state.InstanceDrains.Kind():
 		return c.same
 	case state.Trusts.Kind():
@@ -206,7 +208,7 @@ func (c *restoreCheck) keep(key string) bool {
 	case state.Leaves.Kind(), state.Revocations.Kind():
 		return c.same && c.now.Has(key)
 	case state.ACMEAccounts.Kind(), state.ACMECertificates.Kind(): // those of the snapshot may have expired
-		return c.same && c.now.Has(key)
+		return c.now.Has(key) // these keys come before that of the cluster, so same is not known yet
 	case state.JWTKeys.Kind(), state.CARequests.Kind(): // an emergency has replaced the first, and a used request is not to come back
 		return c.same && rotated
 	default:
@@ -218,7 +220,7 @@ func (c *restoreCheck) keepRollouts(namespace string) {
 	for service := range state.Rollouts.All(c.now) {
 		if service.Namespace == namespace {
 			for _, key := range []string{state.Rollouts.Path(service), state.Progresses.Path(service), state.Shifts.Path(service)} {
-				c.rollouts[key] = true
+				c.following[key] = true
 			}
 		}
 	}
@@ -228,6 +230,17 @@ func (c *restoreCheck) keepRollouts(namespace string) {
 func (c *restoreCheck) check(pair store.Pair) error {
 	if namespace, ok := strings.CutPrefix(pair.Key, string(state.Namespaces.Kind())+"/"); ok {
 		c.keepRollouts(namespace)
+	}
+	if name, ok := strings.CutPrefix(pair.Key, string(state.Federations.Kind())+"/"); ok {
+		now, _ := state.Federations.Get(c.now, name)
+		fetched, _ := state.FetchedBundles.Get(c.now, name)
+		then, _ := state.Federations.Read(name, pair.Value)
+		c.following[state.FetchedBundles.Path(name)] = then.URL == now.Value.URL && fetched.Value.Bundle != ""
+	}
+	if name, ok := strings.CutPrefix(pair.Key, string(state.ProviderKeys.Kind())+"/"); ok {
+		now, _ := state.ProviderKeys.Get(c.now, name)
+		then, _ := state.ProviderKeys.Read(name, pair.Value)
+		c.following[pair.Key] = then.Issuer == now.Value.Issuer && len(now.Value.Keys) > 0
 	}
 	switch pair.Key {
 	case state.Clusters.Path(state.Singleton{}):

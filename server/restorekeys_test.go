@@ -1,0 +1,42 @@
+package server_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"sync/atomic"
+	"testing"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server"
+)
+
+func TestRestoreKeepsFetchedKeys(t *testing.T) {
+	t.Parallel()
+	i := mustRun(t, server.Config{DataDir: privateDir(t)})
+	var id atomic.Int32 // of the issuer's key; it is away at 0
+	issuer := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if n := id.Load(); n != 0 {
+			_, _ = fmt.Fprintf(w, `{"keys":[{"kid":"%d","kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}`, n)
+		}
+	}))
+	defer issuer.Close()
+	const url = "http://x/v1/jwt_providers/sso"
+	keys := func() []string {
+		var item struct{ Status struct{ Keys []string } }
+		call(t, i.local(), http.MethodGet, url, "", "", &item)
+		return item.Status.Keys
+	}
+	id.Store(1)
+	call(t, i.local(), http.MethodPut, url, "",
+		fmt.Sprintf(`{"name":"sso","issuer":"sso","refresh":"1s","key_grace":"0s","jwks_url":%q,"ca_pem":%q}`, issuer.URL, ca.Chain{issuer.Certificate()}.PEM()), nil)
+	until(t, "the first key", func() bool { return slices.Equal(keys(), []string{"1"}) })
+	snapshot := i.snapshot(t)
+	id.Store(2)
+	until(t, "only the second key", func() bool { return slices.Equal(keys(), []string{"2"}) })
+	id.Store(0)
+	if code := call(t, i.local(), http.MethodPut, "http://x/v1/snapshot", "", snapshot, nil); code != http.StatusOK || !slices.Equal(keys(), []string{"2"}) {
+		t.Errorf("status %d, keys %v", code, keys())
+	}
+}
