@@ -194,6 +194,8 @@ type JoinToken struct {
 	// Machine is the cloud instance or the allocation whose proof this record stands for.
 	// Created is then when its platform made that proof.
 	Machine string `json:"machine,omitempty"`
+	// Sponsor is nil if its maker could write all services.
+	Sponsor *Sponsor `json:"sponsor,omitempty"`
 }
 
 // NewJoinToken returns a record that expires after ttl (0: DefaultJoinTTL), and

@@ -15,25 +15,19 @@ import (
 // the host can then act as any of them.
 func mayGive(who acl.Identity, patterns []string) error {
 	for _, p := range patterns {
-		what := acl.Request{Verb: acl.Write, Resource: acl.Service}
-		if p != "*" {
-			ns, name, has := strings.Cut(p, "/")
-			if !has {
-				ns, name = catalog.DefaultNamespace, p
-			}
-			what.Namespace, what.Name = ns, name
-		}
-		if err := acl.Authorize(who, what); err != nil {
+		if err := acl.Authorize(who, acl.WriteServices(p)); err != nil {
 			return fmt.Errorf("a host that may run %s can act as it: %w", p, err)
 		}
 	}
 	return nil
 }
 
-// mayAdmit demands for a join rule what join tokens for all of its nodes would need: a host that
+// sponsorRule demands for a join rule what join tokens for its nodes would need, and records its sponsor: a host that
 // joins under the name of an existing node runs the services of that node, and not those of the rule.
-func mayAdmit(tx *state.Tx, who acl.Identity, r catalog.JoinRule) error {
-	if mayGive(who, []string{"*"}) == nil {
+func sponsorRule(tx *state.Tx, who acl.Identity, r catalog.JoinRule) error {
+	sponsor := who.Sponsor()
+	if sponsor == nil {
+		state.JoinRuleSponsors.Delete(tx, r.Name)
 		return nil // no node has more
 	}
 	if err := mayGive(who, r.Patterns()); err != nil {
@@ -54,7 +48,7 @@ func mayAdmit(tx *state.Tx, who acl.Identity, r catalog.JoinRule) error {
 			}
 		}
 	}
-	return nil
+	return state.JoinRuleSponsors.Put(tx, r.Name, *sponsor)
 }
 
 // mayHold demands that the policies and roles of a token exist, and that the caller has all

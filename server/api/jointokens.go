@@ -37,6 +37,7 @@ func (a *API) createJoinToken(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	rec.Sponsor = c.who.Sponsor()
 	token := ca.JoinToken{Servers: a.cfg.Addresses(), Roots: bundle.Hash(a.cfg.Info.TrustDomain), Secret: ca.NewSecret(secret)}
 	text, err := token.Encode()
 	if err != nil {

@@ -255,7 +255,11 @@ func roles() collection {
 func joinRules() collection {
 	t := byName(client.KindJoinRule, state.JoinRules, func(r catalog.JoinRule) string { return r.Name })
 	t.beforeWrite = func(tx *state.Tx, who acl.Identity, _ string, r catalog.JoinRule) ([]string, error) {
-		return strangeNamespaces(tx, r.Patterns()), mayAdmit(tx, who, r)
+		return strangeNamespaces(tx, r.Patterns()), sponsorRule(tx, who, r)
+	}
+	t.beforeRemove = func(tx *state.Tx, k string) error {
+		state.JoinRuleSponsors.Delete(tx, k)
+		return nil
 	}
 	return t
 }

@@ -107,7 +107,12 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 		// The key that has used the token is admitted again, unless the name was taken from it.
 		return s.admit(tx, caller{node: n.node, key: n.key})
 	}
-	_, exists := state.Nodes.Get(tx, n.node)
+	node, exists := state.Nodes.Get(tx, n.node)
+	if service := token.Sponsor.Lacks(node.Value.Services); service != "" {
+		return s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted,
+			"node %s may run %s, which %s could not write when it made the join token or rule: give this host another node_name, or a join token of someone who can",
+			n.node, service, token.Sponsor.Name)
+	}
 	status, joined := state.NodeStatuses.Get(tx, n.node)
 	if exists && joined && !token.Replace {
 		todo := "use a token of meshctl token join --node " + n.node + " --replace"

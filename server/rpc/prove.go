@@ -133,6 +133,9 @@ func (s *Server) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error)
 	if rule, _ := state.JoinRules.Get(tx, n.req.GetRule()); rule.Revision != n.proved.rule {
 		return shown, s.refuse(codes.Unavailable, meshpb.ReasonStore, "join rule %s has changed just now: try again", n.req.GetRule())
 	}
+	if sponsor, ok := state.JoinRuleSponsors.Get(tx, n.req.GetRule()); ok {
+		shown.Sponsor = &sponsor.Value
+	}
 	record, used := state.JoinTokens.Get(tx, n.token)
 	if !used {
 		return shown, nil

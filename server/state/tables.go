@@ -157,6 +157,9 @@ var (
 		read:  named(func(r catalog.Role) string { return r.Name }),
 		level: func(r catalog.Role) int { return groupsLevel(r.Groups) },
 	}
+	// JoinRuleSponsors has the last writers of JoinRules that could not write all services. It needs
+	// no feature level: an older server admits hosts as it always did.
+	JoinRuleSponsors = byName[acl.Sponsor]("join-rule-sponsor")
 	// JoinRules says which hosts are admitted without a join token, by name.
 	JoinRules = &Table[string, catalog.JoinRule]{
 		kind: "join-rule", encode: encodeName, decode: decodeName,
@@ -184,7 +187,7 @@ var tables = []anyTable{
 	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
-	Policies, Roles, JoinRules, ServicePolicies, Routes, Gateways, RouteStatuses, TrafficEdits, HoldbackEnds,
+	Policies, Roles, JoinRules, JoinRuleSponsors, ServicePolicies, Routes, Gateways, RouteStatuses, TrafficEdits, HoldbackEnds,
 }
 
 func tableOf(kind Kind) (anyTable, int) {

@@ -1,0 +1,55 @@
+package acl
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// A Sponsor is who has made a join token or a join rule, with the rights of that moment. The
+// record of a node may be written later, and must not give the host more than its sponsor had.
+type Sponsor struct {
+	Name string `json:"name"`
+	// Services are what it could write, as "NAMESPACE/NAME" with the patterns of a policy.
+	Services []string `json:"services,omitempty"`
+}
+
+// Sponsor returns nil if the caller may write all services.
+func (i Identity) Sponsor() *Sponsor {
+	if May(i, WriteServices(anything)) {
+		return nil
+	}
+	s := &Sponsor{Name: i.String()}
+	for _, r := range i.Rules() {
+		if slices.Contains(r.Verbs, string(Write)) && (slices.Contains(r.Kinds, string(Service)) || slices.Contains(r.Kinds, anything)) {
+			s.Services = append(s.Services, r.Namespace+"/"+r.Name)
+		}
+	}
+	return s
+}
+
+// Lacks returns the first of a node's services that the sponsor could not write, or "". A nil Sponsor lacks none.
+func (s *Sponsor) Lacks(patterns []string) string {
+	for _, p := range patterns {
+		what := WriteServices(p)
+		if s != nil && !slices.ContainsFunc(s.Services, func(had string) bool {
+			namespace, name, _ := strings.Cut(had, "/")
+			return match(namespace, what.Namespace) && match(name, what.Name)
+		}) {
+			return p
+		}
+	}
+	return ""
+}
+
+// WriteServices asks to write all services that a pattern of a node covers.
+func WriteServices(pattern string) Request {
+	what := Request{Verb: Write, Resource: Service}
+	if namespace, name, has := strings.Cut(pattern, "/"); has {
+		what.Namespace, what.Name = namespace, name
+	} else if pattern != anything {
+		what.Namespace, what.Name = catalog.DefaultNamespace, pattern
+	}
+	return what
+}
