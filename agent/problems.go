@@ -153,6 +153,7 @@ func (h *host) findProblems() []catalog.Problem {
 			all.add(catalog.ProblemUpstreamPort, catalog.SeverityError, sourceOf(l.Name), "%s can't be opened for an upstream: %s", l.Address, l.Waiting)
 		}
 	}
+	h.addStuckProxies(&all)
 	h.addUnreachable(&all)
 	h.addRefused(&all)
 	h.addDNS(&all)
@@ -162,6 +163,17 @@ func (h *host) findProblems() []catalog.Problem {
 	h.addTelemetry(&all)
 	h.addCapture(&all)
 	return all
+}
+
+// addStuckProxies adds the proxies that owe the answer to a plan. The text has the plan that they
+// run, so the problem only lasts for problemAge if they take none in that time.
+func (h *host) addStuckProxies(all *problemList) {
+	for _, p := range h.feed.Status() {
+		if p.State == feed.Active && !p.Current && p.Refused == "" {
+			all.add(catalog.ProblemPlan, catalog.SeverityError, "",
+				"mesh-proxy takes no new plan: process %d stays at plan %d → systemctl restart mesh-proxy", p.PID, p.Applied.Revision)
+		}
+	}
 }
 
 // sourceOf returns the service whose upstream a listener is for, by its name
@@ -265,6 +277,9 @@ func (h *host) addDefinitions(all *problemList) {
 		service := ""
 		if len(f.Services) == 1 {
 			service = f.Services[0][:strings.LastIndexByte(f.Services[0], '/')]
+		}
+		for _, w := range f.Warnings {
+			all.add(catalog.ProblemDefinition, catalog.SeverityWarning, service, "%s", w)
 		}
 		for _, p := range f.Problems {
 			all.add(catalog.ProblemDefinition, catalog.SeverityError, service, "%s", p)

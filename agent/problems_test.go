@@ -11,6 +11,8 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -84,5 +86,35 @@ func TestFullDiskIsTold(t *testing.T) {
 	b.start()
 	if p := b.complaint(catalog.ProblemDisk, false); !strings.Contains(p.Text, b.cfg.DataDir) {
 		t.Errorf("%+v", p)
+	}
+}
+
+func TestStuckProxyAndEmptyLimitsAreTold(t *testing.T) {
+	t.Parallel()
+	b := newBench(t)
+	b.write("services.d/db.yaml", "{name: db, tls: null}")
+	b.start()
+	r, _ := b.proxy()
+	r.until(b, "a plan", func(u feed.Update) bool { return !u.Config.Bundle.IsZero() })
+	func() {
+		r.mu.Lock() // it hangs in the next plan
+		defer r.mu.Unlock()
+		b.upstreamAPI()
+		b.write("services.d/web.hcl", webDefinition(b.app, freePort(t)))
+		b.write("services.d/cron.yaml", "{name: cron, workload: null}")
+		for _, text := range []string{"takes no new plan", "tls: is empty", "workload: is empty"} {
+			b.seen(text, func(s agenttest.Seen) bool { return strings.Contains(string(s.Problems), text) })
+		}
+	}()
+	b.seen("that it goes on", func(s agenttest.Seen) bool { return !strings.Contains(string(s.Problems), "takes no new plan") })
+}
+
+func TestEngineWithNullServices(t *testing.T) {
+	t.Parallel()
+	for list, refused := range map[string]bool{"null": true, "[]": false} {
+		err := manifest.DecodeConfig("agent.yaml", []byte(`containers: {engines: [{host: "unix:///x", services: `+list+`}]}`), &agent.Config{})
+		if strings.Contains(fmt.Sprint(err), "services: is empty") != refused {
+			t.Errorf("%s: %v", list, err)
+		}
 	}
 }

@@ -37,8 +37,8 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 			r.add(client.FactFail, "%s cannot listen on %s: %s", l.Name, l.Address, l.Waiting)
 		}
 	}
-	for _, p := range st.Broken { // the others are told above
-		if p.Code == catalog.ProblemDisk || p.Code == catalog.ProblemCapture || p.Code == catalog.ProblemCertificateFiles || p.Code == catalog.ProblemUnreachable {
+	for _, p := range st.Broken {
+		if !toldInDetail(p) {
 			r.add(diagnosis.Mark(p), "%s", p.Text)
 		}
 	}
@@ -46,6 +46,16 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 		r.add(client.FactWarn, "%s", f)
 	}
 	return r, nil
+}
+
+// toldInDetail reports whether another part of the agent's status says the same as a problem.
+func toldInDetail(p catalog.Problem) bool {
+	switch p.Code {
+	case catalog.ProblemProxyDown, catalog.ProblemMeshPort, catalog.ProblemUpstreamPort, catalog.ProblemRegistration, catalog.ProblemDefinition, catalog.ProblemCertificate:
+		return true
+	default:
+		return p.Code == catalog.ProblemPlan && p.Severity == catalog.SeverityWarning
+	}
 }
 
 func (r *report) servers(st agent.Status) {
@@ -158,6 +168,9 @@ func (r *report) services(st agent.Status) {
 		r.add(client.FactFail, "the folder of definitions: %s", st.FolderError)
 	}
 	for _, f := range st.Files {
+		for _, w := range f.Warnings {
+			r.add(client.FactWarn, "%s", w)
+		}
 		kept := "nothing of this file runs"
 		if len(f.Services) > 0 {
 			kept = "its last good version stays in force"

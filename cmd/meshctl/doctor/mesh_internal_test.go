@@ -76,3 +76,13 @@ func begins(r report, want []string) bool {
 	}
 	return true
 }
+
+// The check of a host must not be green while its agent reports a problem to the servers.
+func TestHostHidesNoProblem(t *testing.T) {
+	t.Parallel()
+	for _, code := range []catalog.ProblemCode{catalog.ProblemPlan, catalog.ProblemTelemetry, "of_a_newer_agent"} {
+		if toldInDetail(catalog.Problem{Code: code, Severity: catalog.SeverityError}) {
+			t.Errorf("%s is left out", code)
+		}
+	}
+}
