@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
@@ -47,9 +48,19 @@ func (a *App) Flags(root *cobra.Command) {
 	f.StringVar(&a.ContextName, "context", "", "the context to use, see meshctl login (MESH_CONTEXT)")
 	f.StringVarP(&a.Namespace, "namespace", "n", "", "namespace of names written without one (MESH_NAMESPACE)")
 	f.StringVarP(&a.Format, "output", "o", "table", "table, wide, json, yaml, csv or name")
+	root.PersistentPreRun = func(c *cobra.Command, _ []string) { c.Flags().Visit(a.warnIfEmpty) }
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return Usage("%v%s; see %s --help", err, nearFlag(c, err.Error()), c.CommandPath())
 	})
+}
+
+// warnIfEmpty names a flag that is given as by a variable that isn't set. The command may then go
+// to another mesh, or allow more than was meant.
+func (a *App) warnIfEmpty(f *pflag.Flag) {
+	harmless := slices.Contains([]string{"reason", "description", "grace", "hold", "timeout"}, f.Name)
+	if value := f.Value.String(); !harmless && (value == "" || value == "[]") { // a duration of 0 is "", too
+		a.Note("warning: --%s is empty or 0: is a variable not set?", f.Name)
+	}
 }
 
 // Query returns the body of a command that shows what the servers answer.

@@ -36,10 +36,14 @@ func (a *App) Client() (*client.Client, error) {
 		return nil, err
 	}
 	cfg := client.Config{Address: address}
-	if cfg.Address == "" {
+	local := strings.HasPrefix(address, "unix://")
+	if a.TokenFile != "" && (address == "" || local) {
+		a.Note("warning: --token-file is not used without --addr HOST: a server's admin socket allows everything")
+	}
+	if address == "" {
 		return a.localClient()
 	}
-	if strings.HasPrefix(cfg.Address, "unix://") {
+	if local {
 		return client.New(cfg)
 	}
 	if cfg.Token, err = a.token(); err != nil {

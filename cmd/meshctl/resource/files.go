@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -26,10 +27,13 @@ func ValidateCommand(a *cli.App) *cobra.Command {
 		RunE: func(*cobra.Command, []string) error {
 			what, listed, check := "resources", isManifest, func(name string, data []byte) (int, error) {
 				resources, err := manifest.Load(name, data, Kinds())
+				for _, r := range resources {
+					a.Warn(r.Warnings)
+				}
 				return len(resources), err
 			}
 			if services {
-				what, listed, check = "service definitions", manifest.ShouldRead, definitionCheck()
+				what, listed, check = "service definitions", manifest.ShouldRead, definitionCheck(a)
 			}
 			n, err := eachFile(a, paths, listed, check)
 			if err != nil {
@@ -46,13 +50,18 @@ func ValidateCommand(a *cli.App) *cobra.Command {
 
 // definitionCheck reads service definitions as an agent does: the files of one folder
 // are on one host.
-func definitionCheck() func(name string, data []byte) (int, error) {
+func definitionCheck(a *cli.App) func(name string, data []byte) (int, error) {
 	hosts := map[string]*manifest.HostClaims{}
 	return func(name string, data []byte) (int, error) {
 		definitions, err := manifest.Definitions(name, data)
 		if err != nil {
 			return 0, err
 		}
+		warnings, err := manifest.CheckDefinitionLimits(name, data)
+		if err != nil {
+			return 0, err
+		}
+		a.Warn(warnings)
 		folder := filepath.Dir(name)
 		if hosts[folder] == nil {
 			hosts[folder] = &manifest.HostClaims{}
@@ -90,7 +99,7 @@ func eachFile(a *cli.App, paths []string, listed func(string) bool, check func(n
 	if len(paths) == 0 {
 		return 0, cli.Usage("which file? use -f FILE, -f FOLDER or -f -")
 	}
-	files, err := expand(paths, listed)
+	files, err := expand(a, paths, listed)
 	if err != nil {
 		return 0, cli.Usage("%v", err)
 	}
@@ -100,6 +109,9 @@ func eachFile(a *cli.App, paths []string, listed func(string) bool, check func(n
 		name, data, err := read(a, file)
 		if err != nil {
 			return 0, cli.Usage("%v", err)
+		}
+		if len(files) > 1 && len(bytes.TrimSpace(data)) == 0 {
+			a.Note("warning: %s is empty", name)
 		}
 		n, err := check(name, data)
 		total += n
@@ -126,7 +138,7 @@ func read(a *cli.App, file string) (name string, data []byte, err error) {
 }
 
 // expand replaces folders by the manifests in them, in order of their names.
-func expand(paths []string, listed func(string) bool) ([]string, error) {
+func expand(a *cli.App, paths []string, listed func(string) bool) ([]string, error) {
 	var files []string
 	for _, p := range paths {
 		if info, err := os.Stat(p); p == "-" || err == nil && !info.IsDir() {
@@ -137,8 +149,12 @@ func expand(paths []string, listed func(string) bool) ([]string, error) {
 		}
 		// With the slash the folder is walked even if p is a link to it.
 		err := filepath.WalkDir(p+string(filepath.Separator), func(path string, d fs.DirEntry, err error) error {
-			if err == nil && !d.IsDir() && listed(path) {
+			switch {
+			case err != nil || d.IsDir():
+			case listed(path):
 				files = append(files, path)
+			case manifest.ShouldRead(path) && filepath.Ext(path) != ".conf": // which other programs have
+				a.Note("warning: %s is not read: the name of a manifest ends in .hcl, .yaml or .json", path)
 			}
 			return err
 		})

@@ -61,7 +61,7 @@ The most specific intention decides alone, and what it does not allow is denied.
 then a path: /exact, /prefix/*, or ~regular-expression.`,
 		Example: fmt.Sprintf("  meshctl intention %s web api\n  meshctl intention %s web api --http \"GET,HEAD /v1/*\" --for 2h --reason OPS-77", action, action),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := cli.NotEmpty(cmd, "port", "for"); err != nil {
+			if err := cli.NotEmpty(cmd, "port", "for"); err != nil && f.observe { // without it, scripts rely on both and get a warning
 				return err
 			}
 			return f.write(cmd.Context(), a, action, args[0], args[1])

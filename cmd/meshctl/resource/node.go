@@ -141,6 +141,9 @@ The node may come back, and then registers anew; to keep it out, delete it.`,
 				_, err := fmt.Fprintf(a.Out, "node %s has left, its agent ends; instances taken out: %d\n", left.Node, left.Instances)
 				return err
 			}
+			if err := cli.Exactly(1, "a node")(cmd, args); err != nil {
+				return err
+			}
 			api, err := a.Client()
 			if err != nil {
 				return err
