@@ -1,14 +1,14 @@
 // The frame around the screens.
 import { render } from "preact";
 import { useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { asError, behind, goneSince } from "./api";
+import { asError, behind, goneSince, request } from "./api";
 import { clock } from "./format";
 import { useKeys } from "./keys";
 import type { Whoami } from "./model";
 import { Button, Choice, Dialog, Heading, Mark, Problem } from "./parts/basics";
 import { Receipt, receipt } from "./parts/change";
 import { Search } from "./parts/search";
-import { paused } from "./query";
+import { paused, useQuery } from "./query";
 import { link, route } from "./route";
 import { Edge, Request } from "./screens/edge";
 import { Edges } from "./screens/edges";
@@ -108,6 +108,7 @@ function Frame({ who }: { who: Whoami }) {
   const place = useStore(route);
   const [gone, stale, halted] = [useStore(goneSince), useStore(behind), useStore(paused)];
   const [dialog, open] = useState<"search" | "help">();
+  useQuery(5, request<Whoami>, "whoami"); // some screens ask only once, and would stay "Live" or "Offline" for ever
   const close = () => open(undefined);
   const pause = () => paused.set(!paused.value);
   useKeys({

@@ -1,5 +1,5 @@
 import { calls, edgeName } from "./format";
-import type { Flow } from "./model";
+import type { Coverage, Flow } from "./model";
 
 export interface Shift {
   what: "failing" | "slower" | "lost" | "new";
@@ -51,4 +51,10 @@ export function diff(before: string, after: string): [" " | "-" | "+", string][]
     else lines.push(["+", b[j++] ?? ""]);
   }
   return lines;
+}
+
+/** What figures leave out that are made of several reports. */
+export function gapsOf(...reports: Coverage[]): Coverage {
+  const all = (gap: "silent" | "inexact") => [...new Set(reports.flatMap((r) => r[gap] ?? []))];
+  return { silent: all("silent"), inexact: all("inexact") };
 }

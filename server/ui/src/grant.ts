@@ -19,6 +19,9 @@ interface Situation {
   expires: string;
 }
 
+/** Whether a grant is still in force after the time that was asked for. */
+export const outlasts = ({ spec }: Grant, asked: string) => !spec.expires || Date.parse(spec.expires) > Date.parse(asked);
+
 /** Records cut a path at this length. */
 const maxPath = 256;
 

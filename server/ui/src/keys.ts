@@ -2,7 +2,7 @@ import { useEffect } from "preact/hooks";
 
 /** Moves the focus to the first control of the next or the previous row. */
 function step(within: Element, by: number): void {
-  const control = (row?: Element) => row?.querySelector<HTMLElement>("a, button:enabled");
+  const control = (row?: Element) => row?.querySelector<HTMLElement>("a, button:not([aria-disabled])");
   const rows = [...within.querySelectorAll("tbody tr, .rows > li")].filter(control);
   const next = rows[rows.findIndex((row) => row.contains(document.activeElement)) + by];
   (control(next) ?? (by < 0 ? within.querySelector<HTMLElement>("[autofocus]") : null))?.focus();

@@ -1,5 +1,6 @@
 // The questions that several screens ask. Services are "namespace/name" in all answers.
 import { anyAge, type Parameters, request, withQuery } from "./api";
+import { gapsOf } from "./compare";
 import type { Call, Denial, Instance, Item, Report, Resource, Timeline } from "./model";
 import { fullName } from "./session";
 
@@ -37,7 +38,7 @@ export async function edgesOf(services: string | undefined, params: Parameters):
   const [to, from] = await Promise.all([flows({ ...params, dst: services }), flows({ ...params, src: services })]);
   const both = [...new Map([...to.flows, ...from.flows].map((f) => [`${f.source} ${f.destination}`, f])).values()];
   const cut = to.total - to.flows.length + from.total - from.flows.length;
-  return { ...to, flows: both, total: both.length + cut, silent: [...new Set([...(to.silent ?? []), ...(from.silent ?? [])])] };
+  return { ...to, flows: both, total: both.length + cut, ...gapsOf(to, from) };
 }
 
 export async function events(params: Parameters): Promise<Timeline> {

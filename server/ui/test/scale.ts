@@ -1,7 +1,7 @@
 // The page on the large mesh of TestScale.
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
-import { browse, env, home, inspect, logIn, open, panel, sees } from "./browser";
+import { browse, button, env, home, inspect, logIn, open, panel, sees } from "./browser";
 
 const hub = "team-00/svc-0000";
 const live = ["now?", "service?", `service?name=${hub}`, "edge?q=team-00/*"];
@@ -50,6 +50,15 @@ async function bounded(page: Page) {
   }
 }
 
+async function keyboard(page: Page) {
+  await open(page, "service?page=49");
+  await button(page, "Next").press("Enter");
+  await sees(page, "1961–2000 of 2000");
+  await page.keyboard.press("Enter");
+  assert.match(page.url(), /page=50/);
+  assert.deepEqual(await page.locator("button:enabled:focus").allInnerTexts(), ["Next"]);
+}
+
 /** Stays on each live screen, with timers that run 12 times as fast, and compares the heap after the first third with that at the end. */
 async function memory(page: Page) {
   await page.evaluate("{ const real = setTimeout; window.setTimeout = (f, ms) => real(f, ms === 15000 ? ms : ms / 12); }"); // but a request's deadline
@@ -77,5 +86,5 @@ async function memory(page: Page) {
 }
 
 await browse(async (page) => {
-  for (const part of [firstPaint, bounded, memory]) await part(page);
+  for (const part of [firstPaint, bounded, keyboard, memory]) await part(page);
 });

@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { diff, shifts } from "../src/compare";
+import { diff, gapsOf, shifts } from "../src/compare";
 import { percent } from "../src/format";
-import { type Grant, grants } from "../src/grant";
+import { type Grant, grants, outlasts } from "../src/grant";
 import type { Flow, Intention, Rule } from "../src/model";
 
 const pair = { source: "default/web", destination: "default/api" };
@@ -101,4 +101,16 @@ test("one failure in a million is neither none nor all", () => {
     [0, 1, 999_999, 1e6].map((n) => percent(n, 1e6)),
     ["0%", "<0.01%", "99.9%", "100%"],
   );
+});
+
+test("a rule that stays for more than 2 h is known as such", () => {
+  const lasting = (end?: string) => {
+    const own = { ...pair, rules: [get], expires: end };
+    return offered("no-rule-matched", own, own).filter((g) => outlasts(g, expires)).length;
+  };
+  assert.deepEqual([undefined, "2031-01-01T00:00:00Z", "2030-01-01T03:00:00+02:00"].map(lasting), [1, 1, 0]);
+});
+
+test("no report loses its gaps beside another", () => {
+  assert.deepEqual(gapsOf({ silent: ["a"] }, { silent: ["a"], inexact: ["b"] }), { silent: ["a"], inexact: ["b"] });
 });

@@ -76,6 +76,9 @@ async function existingIntention(page: Page) {
 
   const original = stored();
   await button(page, "Allow for 2 h…").click();
+  await sees(page, "For 1 of them, the record can't tell");
+  await page.getByLabel("Reason").press("Enter"); // in a hurry, and without the tick
+  await page.getByLabel("It does not end after 2 h").check();
   await page.getByLabel("Every call").check();
   await button(page, "Replace for 2 h").click(); // without the tick
   await inspect(page, "replace");
@@ -84,12 +87,14 @@ async function existingIntention(page: Page) {
   shell("meshctl intention allow web api --add --http 'HEAD /'"); // a colleague is quicker
   const changed = stored();
   await page.getByLabel("Only DELETE").check();
+  await page.getByLabel("It does not end after 2 h").check();
   await button(page, "Allow with no end").click();
   await sees(page, "read it again");
   assert.equal(stored(), changed);
 
   await page.keyboard.press("Escape");
   await button(page, "Allow for 2 h…").click();
+  await page.getByLabel("It does not end after 2 h").check();
   await button(page, "Allow with no end").click();
   await sees(page, "All proxies have it");
   assert.deepEqual([await stage("DELETE 9001/v1/orders/17"), await stage("GET 9001/v1/orders/1")], ["200", "200"]);
@@ -108,6 +113,7 @@ async function service(page: Page) {
   await panel(page, "Instances")
     .getByRole("row", { name: /vm-3.*v2.*eu-1a.* ms.* ago/ })
     .waitFor();
+  await sees(panel(page, "Configuration"), "Intentions with a wildcard");
   await inspect(page, "service");
 
   await button(page, "Copy as… intention web → api").click();
@@ -229,6 +235,7 @@ async function outageAndRights(page: Page) {
   await sees(page, "No answer from server s1");
   await sees(page, "service db: 1 of 2");
   await inspect(page, "gone");
+  await open(page, "policy?view=plan"); // which asks the server nothing
   await stage("start server for strangers");
   await sees(page, /^Live$/);
 

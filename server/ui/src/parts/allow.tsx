@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 import { now, orNull, request, withQuery } from "../api";
 import { callName, clock, edgeName, gist, iso } from "../format";
-import { type Grant, grants } from "../grant";
+import { type Grant, grants, outlasts } from "../grant";
 import type { Access, Call, Intention, Item, Result } from "../model";
 import { useAction, useQuery } from "../query";
 import { denials, path } from "../read";
@@ -65,6 +65,7 @@ function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<
     );
   }
   const end = (g: Grant) => (g.spec.expires === expires ? "for 2 h" : g.spec.expires ? `until ${clock(g.spec.expires)}` : "with no end");
+  const lasting = outlasts(way, expires);
   const save = async (reason?: string) => {
     const body = { ...way.spec, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
     // With the revision, the server refuses if the intention is no longer the one that was shown.
@@ -96,23 +97,27 @@ function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<
           </label>
         ))}
       </fieldset>
-      {way.spec.expires !== expires && (
-        <p class="notice warn">
-          This pair has an intention, and an intention can only expire as a whole. To keep it, the rule is added {end(way)}. Undo takes the
-          rule back.
-        </p>
-      )}
       {way.scope === "all" && !way.destroys && access.intention && access.intention.name !== own?.name && (
         <p class="notice warn">Meanwhile, the denies and rules of intention {access.intention.name} don't apply to this pair.</p>
       )}
       <Difference before={own?.spec} after={way.spec} />
       <Effects of={{ intentions: [way.spec] }} />
+      {/* The keys keep a tick for one risk from counting for the other. */}
+      {lasting && (
+        <label key="lasting" class="check notice fail">
+          <input type="checkbox" required />
+          <span>
+            Add the rule {end(way)}. <strong>It does not end after 2 h</strong>: this pair has an intention, which can only expire as a
+            whole. Undo takes the rule back.
+          </span>
+        </label>
+      )}
       {way.destroys && (
-        <label class="check notice fail">
+        <label key="destroys" class="check notice fail">
           <input type="checkbox" required />
           <span>
             Replace the intention that exists ({gist(own?.spec)}). <strong>It does not come back after 2 h</strong>: then a wildcard
-            decides, or all calls are denied. Only undo restores it.
+            decides, which may allow more for good, or all calls are denied. Only undo restores it.
           </span>
         </label>
       )}
@@ -120,7 +125,7 @@ function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<
       <div class="tools end">
         <input class="grow" name="reason" aria-label="Reason" placeholder="Reason, such as a ticket" maxLength={200} autocomplete="off" />
         <CopyAs name={`intention ${edgeName(call)}`} resources={[{ kind: "intention", spec: way.spec }]} />
-        <Button look={way.destroys ? "danger" : "primary"} disabled={busy}>
+        <Button look={way.destroys || lasting ? "danger" : "primary"} disabled={busy}>
           {way.destroys ? "Replace" : "Allow"} {end(way)}
         </Button>
       </div>

@@ -53,8 +53,15 @@ interface ButtonProps extends Children {
   label?: string;
 }
 
+/** A disabled one keeps the focus, which the attribute disabled would throw back to the top of the page. */
 export const Button = ({ onClick, look, disabled, label, children }: ButtonProps) => (
-  <button type={onClick ? "button" : "submit"} class={look} onClick={onClick} disabled={disabled} aria-label={label}>
+  <button
+    type={onClick ? "button" : "submit"}
+    class={look}
+    onClick={disabled ? (e) => e.preventDefault() : onClick}
+    aria-disabled={disabled || undefined}
+    aria-label={label}
+  >
     {children}
   </button>
 );

@@ -39,6 +39,7 @@ export const Effects = ({ of }: { of: PlanRequest }) => (
         <p>
           It would <strong class={impact.breaks?.length ? "fail" : ""}>break {impact.breaks?.length ?? 0}</strong> and{" "}
           <strong>open {impact.opens?.length ?? 0}</strong> of {count(impact.calls, "recorded call")}.
+          {!!impact.unsure?.length && <strong class="warn"> For {impact.unsure.length} of them, the record can't tell.</strong>}
         </p>
         <Table
           heads={["Effect", "Call", "#In 24 h", "#Last"]}

@@ -16,18 +16,24 @@ const alerts = async () => (await request<{ alerts: Alert[] | null }>("alerts"))
 
 const pageSize = 20;
 
+function sum(all: Alert[]): string {
+  const rest = all.find((a) => a.code === "more");
+  const listed = all.filter((a) => a !== rest);
+  const failing = listed.filter((a) => a.severity === "fail").length;
+  return `${count(failing, "failure")}, ${count(listed.length - failing, "warning")}${rest ? `; ${rest.summary}` : ""}`;
+}
+
 export function Now() {
   const query = useQuery(1, alerts);
   const steady = useSteady(query.data ?? [], (a) => a.id);
   const { rows, pager } = usePage(steady.rows, pageSize, "page");
   const later = new Set(steady.rows.slice(pageSize).map((r) => r.key));
   const buried = query.data?.slice(0, pageSize).filter((a) => later.has(a.id)).length;
-  const failing = query.data?.filter((a) => a.severity === "fail").length ?? 0;
   const changes = useQuery(5, events, { since: "1h", limit: 8 });
   const rollouts = useQuery(5, list<Rollout>, "rollouts").data?.filter(isActive) ?? [];
   return (
     <>
-      <Heading title="Now" note={query.data && `${count(failing, "failure")}, ${count(query.data.length - failing, "warning")}`} />
+      <Heading title="Now" note={query.data && sum(query.data)} />
       <div class="beside">
         <Panel
           title="What needs attention"

@@ -55,7 +55,7 @@ const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: strin
       const pair = named(r.spec);
       return (
         <tr key={edgeName(pair)}>
-          <td>{isService(pair.source) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}</td>
+          <td class="wide">{isService(pair.source) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}</td>
           <td>
             {gist(r.spec)}
             {Date.parse(r.spec.expires ?? "") <= now() && <span class="warn"> · expired</span>}

@@ -184,7 +184,11 @@ function Configuration({ name }: { name: string }) {
     <Panel title="Configuration" tools={<a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>}>
       <Loaded<unknown> query={rows.length ? { data: rows, error: own.error } : intentions}>
         {() => (
-          <Table heads={["Kind", "Name", "#Definition"]} rows={rows} empty="No intention, route or policy names this service.">
+          <Table
+            heads={["Kind", "Name", "#Definition"]}
+            rows={rows}
+            empty="It has no route or policy, and no intention has exactly this destination."
+          >
             {({ i, says }) => (
               <tr key={i.kind + i.name}>
                 <td>{i.kind}</td>
@@ -199,6 +203,9 @@ function Configuration({ name }: { name: string }) {
           </Table>
         )}
       </Loaded>
+      <p class="pad quiet small">
+        <a href={link("policy", { q: "*" })}>Intentions with a wildcard</a> may let others call it, too.
+      </p>
     </Panel>
   );
 }

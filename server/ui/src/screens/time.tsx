@@ -1,7 +1,7 @@
 // One slider: traffic above it, changes below it, and how the edges differ on its two sides.
 import { useState } from "preact/hooks";
 import { now } from "../api";
-import { shifts } from "../compare";
+import { gapsOf, shifts } from "../compare";
 import { calls, clock, count, duration, iso, latency, none, percent, perSecond } from "../format";
 import type { Flow, Timeline } from "../model";
 import { Button, EdgeLink, Filter, Gaps, Heading, Loaded, Panel, Table } from "../parts/basics";
@@ -163,7 +163,7 @@ async function compare({ service, since, at, until }: Windows) {
     rows: shifts(before.flows, after.flows),
     edges: after.total,
     border: after.since,
-    silent: [...new Set([before, after].flatMap((r) => r.silent ?? []))],
+    ...gapsOf(before, after),
   };
 }
 
@@ -177,7 +177,7 @@ const Side = ({ of }: { of?: Flow }) => (
 const Comparison = (windows: Windows) => (
   <Panel title="Edges that differ">
     <Loaded query={useQuery(0, compare, windows)}>
-      {({ rows, edges, border, silent }) => (
+      {({ rows, edges, border, silent, inexact }) => (
         <>
           <Table
             heads={["What", "Edge", `#Before ${clock(border)}`, "#After"]}
@@ -196,7 +196,7 @@ const Comparison = (windows: Windows) => (
               </tr>
             )}
           </Table>
-          <Gaps of={{ silent }} />
+          <Gaps of={{ silent, inexact }} />
         </>
       )}
     </Loaded>
