@@ -1,7 +1,9 @@
 package export_test
 
 import (
+	"fmt"
 	"os/exec"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -81,5 +83,23 @@ func TestShortCommandLosesNothing(t *testing.T) {
 		if got := paste(t, `printf '%s|' "$@"`, resources); got != want {
 			t.Errorf("%s: %s, want %s", body, got, want)
 		}
+	}
+}
+
+func TestTerraformKeepsOnlyItsText(t *testing.T) {
+	heap := func() int {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int(m.HeapAlloc)
+	}
+	before, x := heap(), export.NewTerraform(true)
+	for i := range 500 {
+		if err := x.Add(client.Resource{Kind: client.KindIntention, Spec: fmt.Appendf(nil, `{"source":"s%d","destination":"api","action":"allow"}`, i)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if held, text := heap()-before, len(x.Bytes()); held > 10*text {
+		t.Errorf("%d bytes are held for a text of %d", held, text)
 	}
 }

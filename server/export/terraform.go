@@ -16,7 +16,7 @@ import (
 
 // Terraform is a configuration in the making.
 type Terraform struct {
-	file      *hclwrite.File
+	text      []byte // a syntax tree takes a hundred times as much memory
 	imports   bool
 	labels    map[string]bool
 	addresses map[client.Kind]map[string]string // by kind and ID
@@ -25,11 +25,11 @@ type Terraform struct {
 // NewTerraform returns an empty configuration. With imports, each resource gets an import
 // block, which is right for those that exist.
 func NewTerraform(imports bool) *Terraform {
-	return &Terraform{file: hclwrite.NewEmptyFile(), imports: imports, labels: map[string]bool{}, addresses: map[client.Kind]map[string]string{}}
+	return &Terraform{imports: imports, labels: map[string]bool{}, addresses: map[client.Kind]map[string]string{}}
 }
 
 // Bytes returns the configuration as terraform fmt would leave it.
-func (x *Terraform) Bytes() []byte { return hclwrite.Format(x.file.Bytes()) }
+func (x *Terraform) Bytes() []byte { return x.text }
 
 // Add writes the blocks of a resource. What it depends on must have been added before.
 func (x *Terraform) Add(r client.Resource) error {
@@ -50,7 +50,8 @@ func (x *Terraform) Add(r client.Resource) error {
 	if err != nil {
 		return err
 	}
-	body, id := x.file.Body(), shape.ID(form, meaning)
+	file := hclwrite.NewEmptyFile()
+	body, id := file.Body(), shape.ID(form, meaning)
 	name := label(id, string(r.Kind), x.labels)
 	if len(x.labels) > 1 {
 		body.AppendNewline()
@@ -70,6 +71,7 @@ func (x *Terraform) Add(r client.Resource) error {
 	if needs := x.needs(r.Kind, meaning); len(needs) > 0 {
 		block.SetAttributeRaw("depends_on", hclwrite.TokensForTuple(needs))
 	}
+	x.text = append(x.text, hclwrite.Format(file.Bytes())...)
 	return nil
 }
 
