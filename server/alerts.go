@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"encoding/json"
-	"log/slog"
 	"slices"
 	"sync"
 	"time"
@@ -34,7 +33,8 @@ const ownAlerts = `{"alerts":true}`
 
 func newAlerts(m *member) *alerts {
 	a := &alerts{m: m, notifier: alert.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log)}
-	a.monitor = alert.NewMonitor(a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers, a.inTraffic, a.inDenials)
+	hosts := func() int { return state.Leases.Len(m.state.Snapshot()) }
+	a.monitor = alert.NewMonitor(a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers, alert.Paced(a.inTraffic, hosts), alert.Paced(a.inDenials, hosts))
 	return a
 }
 
@@ -99,6 +99,7 @@ func (a *alerts) ofPeers(ctx context.Context, _ time.Time) []client.Alert {
 
 func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
 	var flows [3][]flow.Flow
+	var unseen [3][]client.Alert
 	var group sync.WaitGroup
 	for i, window := range []flow.Window{
 		{By: flow.ByService, Since: now.Add(-alert.TrafficWindow)},
@@ -107,28 +108,22 @@ func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
 	} {
 		group.Go(func() {
 			report, err := a.m.flows.Report(ctx, window)
-			a.unseen(ctx, err)
+			unseen[i] = alert.InSilence(report.Silent, err)
 			flows[i] = slices.DeleteFunc(report.Flows, func(f flow.Flow) bool { return f.Destination.TrustDomain != a.m.config.TrustDomain })
 		})
 	}
 	group.Wait()
-	return alert.InTraffic(a.m.state.Snapshot(), flows[0], flows[1], flows[2])
+	return append(slices.Concat(unseen[:]...), alert.InTraffic(a.m.state.Snapshot(), flows[0], flows[1], flows[2])...)
 }
 
 func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Alert) {
 	q := flow.Query{Want: flow.Denials, Since: now.Add(-alert.DenialWindow), Limit: flow.MaxLimit}
-	a.unseen(ctx, a.m.agents.Load().Ask(ctx, q, func(answer flow.Answer) error {
+	err := a.m.agents.Load().Ask(ctx, q, func(answer flow.Answer) error {
 		answer.Records = slices.DeleteFunc(answer.Records, func(r flow.Record) bool { return r.Destination.TrustDomain != a.m.config.TrustDomain })
 		all = alert.InDenials(a.m.state.Snapshot(), a.m.config.TrustDomain, answer.Records, now)
 		return nil
-	}))
-	return all
-}
-
-func (a *alerts) unseen(ctx context.Context, err error) {
-	if err != nil {
-		a.m.log.WarnContext(ctx, "the hosts can't be asked, so alerts about traffic are missing", slog.Any("error", err))
-	}
+	})
+	return append(all, alert.InSilence(nil, err)...)
 }
 
 // lead sends all alerts.

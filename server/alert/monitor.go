@@ -24,9 +24,8 @@ const (
 	lookTimeout = 5 * time.Second
 	// forgetAfter is how long an alert may be away and keep its beginning.
 	forgetAfter = time.Minute
-	// maxAlerts bounds the list, maxText each text in it.
-	maxAlerts = 2000
-	maxText   = 400
+	// maxText bounds each text of an alert.
+	maxText = 400
 )
 
 // A Source returns what it finds wrong now. It may add findings without a code, which are dropped.
@@ -81,7 +80,7 @@ func (m *Monitor) look(ctx context.Context, now time.Time) (all []client.Alert) 
 	maps.DeleteFunc(before, func(_ string, s span) bool { return now.Sub(s.last) > forgetAfter })
 	maps.Copy(before, seen)
 	slices.SortFunc(all, compare)
-	return all[:min(len(all), maxAlerts)]
+	return all // whole: each reader and receiver first picks those that concern it
 }
 
 // complete makes the texts, parts of which come from hosts, fit for one line, and sees to it that there is a next step.

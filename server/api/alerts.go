@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"fmt"
 	"strings"
 
 	"github.com/meshd/meshd/server/acl"
@@ -17,6 +18,9 @@ type Alerts interface {
 	Test(ctx context.Context, who string) []client.Delivery
 }
 
+// maxAlerts bounds those that are listed for one caller.
+const maxAlerts = 2000
+
 // alerts answers from what this server has: it is needed most when there is no leader.
 func (a *API) alerts(c *call) (any, error) {
 	out := client.Alerts{Alerts: []client.Alert{}}
@@ -24,6 +28,13 @@ func (a *API) alerts(c *call) (any, error) {
 		if c.seesAlert(one) {
 			out.Alerts = append(out.Alerts, one)
 		}
+	}
+	if rest := len(out.Alerts) - maxAlerts; rest > 0 {
+		worst := out.Alerts[maxAlerts]
+		out.Alerts = append(out.Alerts[:maxAlerts], client.Alert{
+			ID: "more", Code: "more", Severity: worst.Severity, Since: worst.Since,
+			Summary: fmt.Sprintf("%d more alerts are not listed", rest), Cause: "the worst is: " + worst.Summary, Command: "meshctl check --all",
+		})
 	}
 	return out, nil
 }

@@ -4,26 +4,27 @@ import (
 	"context"
 	"encoding/json"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/server/client"
 )
 
-// standInAlerts has one alert for each kind of subject.
-type standInAlerts struct{}
+// standInAlerts has one alert for each kind of subject, after those that are worse.
+type standInAlerts struct{ worse []client.Alert }
 
 func (standInAlerts) Test(context.Context, string) []client.Delivery { return nil }
 
-func (standInAlerts) Alerts(context.Context) []client.Alert {
-	return []client.Alert{
+func (s standInAlerts) Alerts(context.Context) []client.Alert {
+	return slices.Concat(s.worse, []client.Alert{
 		{ID: "server", Server: "s1"},
 		{ID: "node", Node: "x1"},
 		{ID: "service", Service: "shop/cart", Node: "o1"},
 		{ID: "edge", Service: "default/api-1", Source: "shop/web"},
 		{ID: "foreign", Service: "other/db", Source: "spiffe://other.test/ns/shop/svc/web"},
 		{ID: "intention", Code: "intention", Service: "*/*"},
-	}
+	})
 }
 
 func TestAlertsAreScoped(t *testing.T) {

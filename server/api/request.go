@@ -1,12 +1,16 @@
 package api
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"net/url"
 
+	"github.com/go-json-experiment/json"
+
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/client"
 )
@@ -15,10 +19,28 @@ import (
 func body[T any](c *call, what string) (T, error) {
 	var v T
 	raw, err := readBody(c)
-	if err == nil {
+	switch {
+	case err != nil:
+	case len(raw) > manifest.MaxSize:
+		err = decodeLarge(what, raw, &v)
+	default:
 		err = decodeBody(what, raw, &v)
 	}
 	return v, err
+}
+
+// maxObjects bounds the memory of a large body: an empty object has two bytes, and its struct hundreds.
+const maxObjects = 200_000
+
+// decodeLarge is decodeBody for the routes that take what many files hold together.
+func decodeLarge(what string, raw []byte, v any) error {
+	if n := bytes.Count(raw, []byte("{")) + bytes.Count(raw, []byte("null")); n > maxObjects {
+		return invalid(what, &catalog.FieldError{Problem: fmt.Sprintf("%d objects, at most %d are allowed: send fewer resources at a time", n, maxObjects)})
+	}
+	if err := json.Unmarshal(raw, v, json.RejectUnknownMembers(true)); err != nil {
+		return invalid(what, &catalog.FieldError{Problem: err.Error()})
+	}
+	return nil
 }
 
 // optionalBody is body for requests that may have none.

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"encoding/json"
 	"fmt"
 
 	"github.com/meshd/meshd/catalog"
@@ -115,7 +116,9 @@ func (a *API) plannedChange(req client.PlanRequest) (flows.Change, error) {
 	}
 	for n, i := range req.Intentions {
 		at := fmt.Sprintf("intentions[%d]", n)
-		if err := i.Validate(); err != nil {
+		if raw, _ := json.Marshal(i); len(raw) > maxBody { // as in an apply; Validate names what can't be encoded
+			p.Add(at, "%d bytes, at most %d are allowed", len(raw), maxBody)
+		} else if err := i.Validate(); err != nil {
 			p.Under(at, err)
 		} else {
 			add(at, i.Source, i.Destination, &i)

@@ -20,7 +20,7 @@ func IntentionWarnings(tx *state.Tx, k intentions.Key, i intentions.Intention) (
 	unregistered := func(side, namespace, name string) {
 		n := catalog.Name{Namespace: namespace, Name: name}
 		if _, ok := state.Services.Get(tx.Peek(), n); !ok && name != "*" {
-			warnings = append(warnings, fmt.Sprintf("%s %s is not registered yet%s", side, n.Short(), didYouMean(s, n)))
+			warnings = append(warnings, fmt.Sprintf("%s %s is not registered yet%s", side, n.Short(), hint(tx, n)))
 		}
 	}
 	if k.SourceTrustDomain == "" && k.Label() == "" {
@@ -85,6 +85,14 @@ func portNames(s catalog.Service) string {
 	return strings.Join(names, ", ")
 }
 
+// hint is didYouMean for the first unknown names of a transaction.
+func hint(tx *state.Tx, n catalog.Name) string {
+	if !tx.MaySearch() {
+		return ""
+	}
+	return didYouMean(tx.Snapshot(), n)
+}
+
 func didYouMean(s *state.Snapshot, n catalog.Name) string {
 	var have []string
 	for name := range state.Services.All(s) {
@@ -101,17 +109,21 @@ func didYouMean(s *state.Snapshot, n catalog.Name) string {
 func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) []*catalog.FieldError {
 	var p catalog.Problems
 	if _, ok := state.Services.Get(tx, service); !ok {
-		p.Add("name", "service %s is not registered%s", service.Short(), didYouMean(tx.Snapshot(), service))
+		p.Add("name", "service %s is not registered%s", service.Short(), hint(tx, service))
 	}
 	for _, text := range unknownPeers(tx, state.Specs(tx.Peek())(service).Policy.Peers()...) {
 		p.Add("peer_failover", "%s", text)
 	}
 	for _, other := range others {
 		var lacking []string
+		labels := labelsTo(tx, other)
 		for key, rec := range tx.Snapshot().IntentionsFor(service) {
-			if key.SourceTrustDomain == "" && rec.Value.Action != intentions.Deny && rec.Value.Mode != intentions.ModeObserve && !admits(tx, key, other) {
+			if key.SourceTrustDomain == "" && rec.Value.Action != intentions.Deny && rec.Value.Mode != intentions.ModeObserve && !admits(tx, labels, key, other) {
 				lacking = append(lacking, key.SourceString())
 			}
+		}
+		if most := 10; len(lacking) > most {
+			lacking = append(lacking[:most], fmt.Sprintf("and %d more", len(lacking)-most))
 		}
 		if len(lacking) > 0 {
 			p.Add("", "no intention allows %s to call %s, so it gets none of those requests: meshctl intention allow %q %s",
@@ -121,19 +133,38 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 	return catalog.FieldErrors(p.Err())
 }
 
+// patternsOf returns the destinations that cover a service, the most specific first.
+func patternsOf(n catalog.Name) [][2]string {
+	return [][2]string{{n.Namespace, n.Name}, {n.Namespace, "*"}, {"*", "*"}}
+}
+
+// labelsTo returns the labels that have an intention to a destination, once the transaction is committed.
+func labelsTo(tx *state.Tx, to catalog.Name) (labels []intentions.Label) {
+	for name, label := range state.Labels.All(tx) {
+		if slices.ContainsFunc(patternsOf(to), func(d [2]string) bool {
+			key := intentions.Key{DestinationNamespace: d[0], Destination: d[1], SourceNamespace: intentions.LabelPrefix, Source: name}
+			_, ok := state.Intentions.Get(tx.Peek(), key)
+			return ok
+		}) {
+			labels = append(labels, label.Value)
+		}
+	}
+	return labels
+}
+
 // admits reports whether the most specific intention from the source of a key to a
 // destination may allow something, once the transaction is committed.
-func admits(tx *state.Tx, from intentions.Key, to catalog.Name) bool {
+func admits(tx *state.Tx, labels []intentions.Label, from intentions.Key, to catalog.Name) bool {
 	sources := [][2]string{{from.SourceNamespace, from.Source}}
-	for name, label := range state.Labels.All(tx) {
-		if slices.ContainsFunc(label.Value.Services, func(pattern string) bool {
+	for _, label := range labels {
+		if slices.ContainsFunc(label.Services, func(pattern string) bool {
 			return catalog.Covers(pattern, catalog.Name{Namespace: from.SourceNamespace, Name: from.Source})
 		}) {
-			sources = append(sources, [2]string{intentions.LabelPrefix, name})
+			sources = append(sources, [2]string{intentions.LabelPrefix, label.Name})
 		}
 	}
 	sources = append(sources, [2]string{from.SourceNamespace, "*"}, [2]string{"*", "*"})
-	for _, d := range [][2]string{{to.Namespace, to.Name}, {to.Namespace, "*"}, {"*", "*"}} {
+	for _, d := range patternsOf(to) {
 		for _, s := range sources {
 			key := intentions.Key{DestinationNamespace: d[0], Destination: d[1], SourceNamespace: s[0], Source: s[1]}
 			if rec, ok := state.Intentions.Get(tx.Peek(), key); ok && rec.Value.Mode != intentions.ModeObserve {

@@ -24,6 +24,8 @@ type Tx struct {
 	by   Author // see Sign
 	at   time.Time
 	note string
+
+	searches int // see MaySearch
 }
 
 type write struct {
@@ -51,6 +53,14 @@ func (p peek) lookup(key string) any {
 		return w.entry
 	}
 	return p.base.lookup(key)
+}
+
+// MaySearch reports whether a whole table may be searched once more for something that only helps,
+// such as a similar name. One search for each of thousands of writes would take minutes.
+func (tx *Tx) MaySearch() bool {
+	const most = 20
+	tx.searches++
+	return tx.searches <= most
 }
 
 // Size returns how many keys the transaction reads or writes so far; at most
