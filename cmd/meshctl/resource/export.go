@@ -32,7 +32,7 @@ it has every namespace. Tokens are left out, for their secrets are not known.`,
 			}
 			file := export.NewTerraform(true)
 			for _, form := range client.Forms() {
-				if len(wanted) > 0 && !wanted[form.Kind] {
+				if len(kinds) > 0 && !wanted[form.Kind] {
 					continue
 				}
 				if err := exportKind(ctx, a, api, form, file); err != nil {
