@@ -287,6 +287,7 @@ func (c hostCollector) Collect(out chan<- prometheus.Metric) {
 	}
 	gauge("info", "This host's agent; always 1.", 1, "node", h.cfg.NodeName, "version", cmp.Or(h.cfg.Version, "devel"))
 	gauge("joined", "1 once the host has an identity.", truth(h.identity.Load() != nil))
+	h.collectCapture(out)
 	server := h.view.Status()
 	gauge("connected", "1 while connected to a server.", truth(server.Server != ""))
 	if age, ok := h.view.Age(); ok {

@@ -142,6 +142,7 @@ func (k *Keeper) Update(ctx context.Context, lost ...uint16) {
 // Run loads and repairs the rules, and ends trials, until ctx ends.
 func (k *Keeper) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
+		k.endTrial(ctx)
 		changed := k.Changed()
 		var again <-chan time.Time
 		if wait, busy := k.step(ctx); busy {
@@ -156,15 +157,28 @@ func (k *Keeper) Run(ctx context.Context) error {
 	return nil
 }
 
+// endTrial removes the rules that the kernel has stopped using.
+func (k *Keeper) endTrial(ctx context.Context) {
+	if !k.switching.TryLock() {
+		return
+	}
+	defer k.switching.Unlock()
+	k.mu.Lock()
+	over := k.state.expired()
+	k.mu.Unlock()
+	if over {
+		k.agent.Log.WarnContext(ctx, "capture was not confirmed in time, and is undone")
+		_ = k.off(ctx) // the status has the error, and step tries again
+	}
+}
+
 func (k *Keeper) step(ctx context.Context) (wait time.Duration, busy bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	defer k.show()
 	switch {
 	case k.state.expired():
-		k.agent.Log.WarnContext(ctx, "capture was not confirmed in time, and is undone")
-		k.want(nil)
-		k.undo(ctx)
+		return hostInterval, true // see endTrial
 	case k.state.Mode != Off:
 		if !k.keep(ctx, time.Now().Add(hostInterval)) {
 			return 0, true
@@ -323,6 +337,10 @@ func (k *Keeper) outdate() {
 func (k *Keeper) Off(ctx context.Context) error {
 	k.switching.Lock()
 	defer k.switching.Unlock()
+	return k.off(ctx)
+}
+
+func (k *Keeper) off(ctx context.Context) error {
 	if k.Active() {
 		k.want(nil)
 		// The proxy resets captured connections while the rules still carry that to the applications.

@@ -3,8 +3,8 @@ package capture
 import (
 	"context"
 	"errors"
-	"reflect"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/agent/netns"
@@ -16,6 +16,7 @@ type network struct {
 	current    bool   // by this process, and for the present state of the trial
 	listing    string // as nft showed them then; empty if that is not known
 	generation uint32
+	oneWay     bool
 	next       time.Time // of the next look
 	err        error
 }
@@ -51,7 +52,7 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	if intact && trial == 0 {
 		begin = emptyTable
 	}
-	if _, err := nft(ctx, begin+want.living().Script(trial)); err != nil {
+	if err := n.load(ctx, begin, want.living(), trial); err != nil {
 		return false, err
 	}
 	n.rules, n.current, n.listing = want, true, listing(ctx)
@@ -61,9 +62,18 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 	return repaired, errors.Join(err, want.addRoutes())
 }
 
+func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Duration) error {
+	_, err := nft(ctx, begin+r.Script(trial))
+	if r.OneWay = err != nil && strings.Contains(err.Error(), "udp sport set"); r.OneWay { // nft quotes the rule that was refused
+		_, err = nft(ctx, begin+r.Script(trial))
+	}
+	n.oneWay = r.OneWay
+	return err
+}
+
 // moveRoutes makes room for the routes of other ranges.
 func (n *network) moveRoutes(want *Rules) error {
-	if n.rules != nil && slices.Equal(n.rules.Ranges, want.Ranges) && reflect.DeepEqual(n.rules.ExcludedAddresses, want.ExcludedAddresses) {
+	if n.rules != nil && slices.Equal(n.rules.Ranges, want.Ranges) && slices.Equal(n.rules.ExcludedAddresses, want.ExcludedAddresses) {
 		return nil
 	}
 	if err := want.checkRanges(); err != nil {

@@ -125,6 +125,11 @@ const widestNetwork = 8
 
 // checkRanges returns an error if this host reaches real machines at virtual addresses.
 func (r Rules) checkRanges() error {
+	for _, p := range r.Ranges {
+		if !r.virtual(p.Addr()) { // see Via
+			return fmt.Errorf("the virtual range %s begins with an address that is excluded: narrow capture.exclude_addresses, or give the servers another range", p)
+		}
+	}
 	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{}, netlink.RT_FILTER_TABLE)
 	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
 		return fmt.Errorf("list the routes: %w", err)
@@ -135,7 +140,7 @@ func (r Rules) checkRanges() error {
 		}
 		used := parsePrefix(route.Dst.String())
 		for _, p := range r.Ranges {
-			if used.Overlaps(p) && used.Bits() >= max(p.Bits(), widestNetwork) && (r.virtual(used.Addr()) || used.Addr() == p.Addr()) {
+			if used.Overlaps(p) && used.Bits() >= max(p.Bits(), widestNetwork) && r.virtual(used.Addr()) {
 				return fmt.Errorf("this host has a route to %s, within the virtual addresses %s: give the servers another range, "+
 					"or add it to capture.exclude_addresses", used, p)
 			}

@@ -25,6 +25,9 @@ type Rules struct {
 	Trusted           []uint32       `json:"trusted,omitempty"`
 	ExcludedUsers     []uint32       `json:"excluded_users,omitempty"`
 	ExcludedAddresses []netip.Prefix `json:"excluded_addresses,omitempty"`
+	// OneWay leaves out the answers to datagrams. Newer kernels let no rule change a packet in
+	// a network that a user namespace owns, such as that of a rootless container.
+	OneWay bool `json:"-"`
 }
 
 // Match tells the sockets of a service from the others in its network. The zero Match takes all.

@@ -147,6 +147,9 @@ func (s *script) prerouting() {
 
 // answer puts that port back. Without privileges, the proxy can choose only the address from which it answers.
 func (s *script) answer() {
+	if s.OneWay {
+		return
+	}
 	for _, p := range s.Ranges {
 		from, _ := virtualParts(p)
 		s.rule("%s saddr %s udp sport %s udp sport set %s . udp dport map @ports_%[1]s", ip(p.Addr()), p, s.ports, from)

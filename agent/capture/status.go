@@ -59,6 +59,9 @@ func (k *Keeper) show() {
 		if n.err != nil && !errors.Is(n.err, netns.ErrGone) {
 			s.Problems = append(s.Problems, Problem{Text: fmt.Sprintf("the rules of capture for %s can't be loaded: %v", where, n.err)})
 		}
+		if n.oneWay {
+			s.Problems = append(s.Problems, Problem{Harmless: true, Text: "captured UDP gets no answers in " + where + ": the kernel forbids that in a user namespace"})
+		}
 		if n.current {
 			s.add(n.rules)
 		}

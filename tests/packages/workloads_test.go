@@ -51,4 +51,5 @@ systemctl daemon-reload && systemctl restart meshd-agent`)
 systemctl daemon-reload && systemctl restart meshd-agent`)
 	prints("meshctl check --local --verbose", "runs plan")
 	output(t, "cmp", "../../cmd/packaging/examples/containers.conf", "../../ansible/roles/agent/files/containers.conf")
+	output(t, "cmp", "../../cmd/packaging/examples/capture.conf", "../../ansible/roles/agent/files/capture.conf")
 }

@@ -54,7 +54,9 @@ test  docker-compose     docker-compose
 fleet prometheus-alertmanager prometheus-alertmanager
 fleet podman   podman
 fleet sshd     openssh-server
+test  sshd     openssh-server
 fleet ssh      openssh-client
+test  ssh      openssh-client
 fleet ansible-playbook   ansible-core
 fleet rpm      rpm
 fleet busybox  busybox-static

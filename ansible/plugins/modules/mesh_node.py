@@ -33,6 +33,10 @@ options:
   labels:
     description: Names and values of your own.
     type: dict
+  addresses:
+    description: IP addresses of the node. Hosts that capture call its instances there through the mesh.
+    type: list
+    elements: str
   drained:
     description: Whether the node gets no new requests.
     type: bool
@@ -94,7 +98,7 @@ from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
 
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write, drain or delete the node."""
-    spec = without_empty({name: module.params[name] for name in ("name", "services", "labels")})
+    spec = without_empty({name: module.params[name] for name in ("name", "services", "labels", "addresses")})
     ref = ref_of("node", spec)
     if module.params["state"] == "absent":
         return delete(module, api, [ref])
@@ -133,6 +137,7 @@ def main() -> None:
             "name": {"type": "str", "required": True},
             "services": {"type": "list", "elements": "str"},
             "labels": {"type": "dict"},
+            "addresses": {"type": "list", "elements": "str"},
             "drained": {"type": "bool"},
             "reason": {"type": "str"},
             "state": {"type": "str", "choices": ["present", "absent"], "default": "present"},

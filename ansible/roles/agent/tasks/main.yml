@@ -63,13 +63,16 @@
         secrets: "{{ {mesh__token: mesh_join_token | default(mesh__join.token, true) | default('')} if mesh__joins else {} }}"
       register: mesh__config
 
-    - name: Let the agent enter the networks of containers
+    - name: Let the agent enter the networks of containers, and capture
       ansible.builtin.copy:
         dest: /etc/systemd/system/meshd-agent.service.d/
-        src: containers.conf
+        src: "{{ item.file }}"
         mode: "0644"
         directory_mode: "0755"
-      when: mesh_agent_settings.containers is defined or mesh_agent_settings.nomad is defined
+      loop:
+        - {file: containers.conf, blocks: [containers, nomad]}
+        - {file: capture.conf, blocks: [capture]}
+      when: item.blocks | select('in', mesh_agent_settings) | list | length > 0
       register: mesh__privilege
 
     - name: Start mesh-proxy and the agent

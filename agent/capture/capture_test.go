@@ -1,0 +1,148 @@
+package capture_test
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+)
+
+func preview(t *testing.T, current []*capture.Rules, definitions ...catalog.Definition) capture.Plan {
+	t.Helper()
+	in := capture.Inputs{
+		Config:   capture.Config{ExcludePorts: []uint16{9100}, ExcludeUsers: []string{"77"}},
+		Services: &source.Snapshot{Definitions: definitions}, Ranges: catalog.VirtualRanges{}.WithDefaults("mesh"), Users: []uint32{99}, Ports: []uint16{7443},
+	}
+	for _, port := range []uint16{22, 53, 5432, 7443, 9100} {
+		in.Instances = append(in.Instances, netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port))
+	}
+	for _, d := range definitions {
+		in.Services.Services = append(in.Services.Services, source.Service{Definition: d})
+	}
+	plan, err := capture.Preview(t.Context(), in, current)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return plan
+}
+
+func ofUser(name, user string) catalog.Definition {
+	return catalog.Definition{Name: name, Workload: catalog.Workload{User: user}}
+}
+
+func TestRefusals(t *testing.T) {
+	t.Parallel()
+	for want, definitions := range map[string][]catalog.Definition{
+		"a is not captured: it shares user 1000 with b": {ofUser("a", "1000"), ofUser("b", "01000")},
+		"user root also runs":                           {ofUser("a", "root")},
+		"user 99 also runs":                             {ofUser("a", "99")},
+		"is in capture.exclude_users":                   {ofUser("a", "77")},
+		"no user nobody-at-all":                         {ofUser("a", "nobody-at-all")},
+		"add workload":                                  {{Name: "a"}},
+		"by its path":                                   {{Name: "a", Workload: catalog.Workload{User: "1000", Path: "/bin/a"}}},
+		"excluded (sshd)":                               {{Name: "a", Port: 22, Protect: true}},
+		"excluded (exclude_ports)":                      {{Name: "a", Port: 9100, Protect: true}},
+		"no address of this host":                       {{Name: "a", Port: 80, Address: "203.0.113.77", Protect: true}},
+	} {
+		plan := preview(t, nil, definitions...)
+		if !strings.Contains(fmt.Sprint(plan.Problems), want) || len(plan.Callers)+len(plan.Protected) > 0 {
+			t.Errorf("want only the problem %q: %+v", want, plan.Status)
+		}
+		if !strings.Contains(plan.Rules, "{ 192.0.2.1 . 5432 }") {
+			t.Fatalf("excluded ports are captured:\n%s", plan.Rules)
+		}
+	}
+}
+
+func TestPortsStayWithTheirCallers(t *testing.T) {
+	t.Parallel()
+	before := preview(t, nil, ofUser("b", "1001"), ofUser("b", "1001"), ofUser("c", "1002")).Callers
+	after := preview(t, []*capture.Rules{{Callers: before}}, ofUser("a", "1000"), ofUser("c", "1002")).Callers
+	if len(before) != 2 || after[1] != before[1] || after[0].Port == before[0].Port {
+		t.Errorf("before %v, after %v", before, after)
+	}
+}
+
+// TestKernelTakesTheRules loads them in a network of their own, twice, and then what nft lists:
+// operators save that as their firewall, which must still load.
+func TestKernelTakesTheRules(t *testing.T) {
+	t.Parallel()
+	ranges := catalog.VirtualRanges{}.WithDefaults("mesh")
+	full := capture.Rules{
+		Ranges:    []netip.Prefix{ranges.IPv4, ranges.IPv6},
+		Instances: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:80"), netip.MustParseAddrPort("[2001:db8::1]:80")},
+		Callers:   []capture.Caller{{Service: catalog.Name{Namespace: strings.Repeat("n", 63), Name: strings.Repeat("s", 63)}, Port: 15100}},
+		Protected: []capture.Protected{
+			{Transport: "udp", Port: 80, Permissive: time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)},
+			{Transport: "udp", Port: 80, Permissive: time.Date(1900, 1, 1, 0, 0, 0, 0, time.UTC)},
+		},
+		SSH: []uint16{22}, Trusted: []uint32{0, 0}, ExcludedUsers: []uint32{77},
+	}
+	for _, text := range []string{"10.0.0.0/8", "10.0.0.0/8", "10.1.0.0/16", "11.0.0.0/8", "::/0"} {
+		full.ExcludedAddresses = append(full.ExcludedAddresses, netip.MustParsePrefix(text))
+	}
+	rootless := full
+	rootless.OneWay = true
+	cases := map[string]string{rootless.Script(24 * time.Hour): "-rn", capture.Rules{Ranges: full.Ranges[:1]}.Script(1): "-rn"}
+	if os.Geteuid() == 0 {
+		cases[full.Script(0)] = "-n"
+	}
+	for script, namespaces := range cases {
+		cmd := exec.CommandContext(t.Context(), "unshare", namespaces, "sh", "-ec",
+			"PATH=$PATH:/usr/sbin; cat >rules; nft -f rules; nft -f rules; nft list ruleset >saved; nft flush ruleset; nft -f saved")
+		cmd.Dir, cmd.Stdin = t.TempDir(), strings.NewReader(script)
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Errorf("%v\n%s", err, out)
+		}
+	}
+}
+
+func TestConfig(t *testing.T) {
+	t.Parallel()
+	err := capture.Config{
+		ExcludePorts: []uint16{0}, ExcludeUsers: []string{""}, FirstPort: 65000,
+		ExcludeAddresses: []string{"10.0.0.1/8", "::1", "db", "10.0.0.1:80", "fe80::1%eth0", "::ffff:10.0.0.1"},
+	}.Validate()
+	if got := catalog.FieldErrors(err); len(got) != 7 {
+		t.Errorf("want 7 problems: %v", err)
+	}
+}
+
+func TestConfiguredPorts(t *testing.T) {
+	t.Parallel()
+	got := capture.ConfiguredPorts("#Port 1\r\n\tport=2\r\nPort \"3\" # ours\nListenAddress ::4\nListenAddress [::1]:5\nListenStream=\nListenStream=0.0.0.0:6\nPort 70000")
+	if !slices.Equal(got, []uint16{2, 3, 5, 6}) {
+		t.Error(got)
+	}
+}
+
+func TestUnits(t *testing.T) {
+	t.Parallel()
+	for shown, want := range map[string]string{
+		"User=a\nLoadState=loaded\n\nUser=mesh-any\nLoadState=loaded\n": "{[a] }",
+		"User=a\nDynamicUser=yes\nLoadState=loaded\n":                   "{[] has DynamicUser=",
+		"User=\nLoadState=loaded\n":                                     "{[] has no User=",
+		"User=\nLoadState=not-found\n":                                  "{[] is not known",
+	} {
+		if got := fmt.Sprint(capture.ParseUnit(shown)); !strings.HasPrefix(got, want) {
+			t.Errorf("%q: %s", shown, got)
+		}
+	}
+}
+
+func FuzzHostTexts(f *testing.F) {
+	f.Add("Port 22\nUser=a\nLoadState=loaded")
+	f.Fuzz(func(t *testing.T, text string) {
+		if u := capture.ParseUnit(text); slices.Contains(capture.ConfiguredPorts(text), 0) || (u.Problem == "") == (len(u.Users) == 0) {
+			t.Fail()
+		}
+	})
+}
