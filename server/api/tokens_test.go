@@ -248,7 +248,7 @@ func TestTokensDoNotGrow(t *testing.T) {
 		{"a built-in policy", w.token, "PUT", "/v1/policies/admin", `{"name":"admin","rules":[]}`, 409, "built in"},
 		{"a policy in use", w.token, "DELETE", "/v1/policies/shop", ``, 409, "in use by token"},
 		{"a role in use", w.token, "DELETE", "/v1/roles/small", ``, 409, "in use by token"},
-		{"an unknown kind", w.token, "PUT", "/v1/policies/x", `{"name":"x","rules":[{"kinds":["gateway"],"namespace":"*","name":"*","verbs":["read"]}]}`, 400, "is no kind"},
+		{"an unknown kind", w.token, "PUT", "/v1/policies/x", `{"name":"x","rules":[{"kinds":["gadget"],"namespace":"*","name":"*","verbs":["read"]}]}`, 400, "is no kind"},
 		{"an unknown field", w.token, "PUT", "/v1/policies/x", `{"name":"x","rules":[{"kinds":["node"],"name":"*","verbs":["read"],"when":"never"}]}`, 400, "when"},
 	} {
 		if status, body := call(t, row.method, w.url+row.path, row.who, row.body); status != row.status || !strings.Contains(body, row.says) {
@@ -339,7 +339,7 @@ func TestCanI(t *testing.T) {
 		{"powerless", `{"verb":"read","kind":"node","name":"x"}`, 200, `"allowed":false`},
 		{"api", `{"verb":"read","kind":"node","name":"x9"}`, 200, `"allowed":true`},
 		{"shop", `{"verb":"own","kind":"service"}`, 400, "is no verb"},
-		{"shop", `{"verb":"read","kind":"gateway"}`, 400, "is no kind"},
+		{"shop", `{"verb":"read","kind":"gadget"}`, 400, "is no kind"},
 		{"shop", `{"verb":"tap","kind":"node"}`, 400, "only services"},
 		{"shop", `{"verb":"read","kind":"node","namespace":"shop"}`, 400, "in no namespace"},
 		{"auditor", `{"verb":"write","kind":"service","namespace":"shop","accessor":"` + shop + `"}`, 200, `"allowed":true`},

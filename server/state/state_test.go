@@ -236,8 +236,8 @@ func TestFeatureLevel(t *testing.T) {
 	if got := s.Snapshot().FeatureLevel(); got != 3 {
 		t.Errorf("level %d, want 3", got)
 	}
-	// A node with labels is of level 4 here.
-	nodes := state.WithLevel(state.Nodes, func(n catalog.Node) int { return 3 + min(1, len(n.Labels)) })
+	// A node with labels is of a level that no build knows yet.
+	nodes := state.WithLevel(state.Nodes, func(n catalog.Node) int { return 3 + catalog.FeatureLevel*len(n.Labels) })
 	for _, row := range []struct {
 		node catalog.Node
 		want error
