@@ -69,6 +69,11 @@ func TestPortsStayWithTheirCallers(t *testing.T) {
 	if len(before) != 2 || after[1] != before[1] || after[0].Port == before[0].Port {
 		t.Errorf("before %v, after %v", before, after)
 	}
+	c := ofUser("c", "1002")
+	c.ForwardProxy = &catalog.ForwardProxy{Port: before[1].Port}
+	if moved := preview(t, []*capture.Rules{{Callers: before}}, c).Callers; moved[0].Port == c.ForwardProxy.Port {
+		t.Errorf("%v keeps a port that a definition names", moved)
+	}
 }
 
 // TestKernelTakesTheRules loads them in a network of their own, twice, and then what nft lists:

@@ -23,6 +23,9 @@ func (d *derivation) assignPorts(before map[string]*Rules, next uint16, lost []u
 		for _, p := range def.WithDefaults().Ports {
 			lost = append(lost, p.Port)
 		}
+		if def.ForwardProxy != nil {
+			lost = append(lost, def.ForwardProxy.Port)
+		}
 		for _, u := range def.Upstreams {
 			lost = append(lost, u.LocalPort)
 		}
