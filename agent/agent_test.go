@@ -11,6 +11,7 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,6 +23,7 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
 	"go.uber.org/goleak"
 
 	"github.com/meshd/meshd/agent"
@@ -570,7 +572,7 @@ func TestPlanFollows(t *testing.T) {
 		return len(u.Config.Clusters) == 1 && u.Config.Clusters[0].Denied == "no intention"
 	})
 	listeners := func(u feed.Update) []proxy.Listener { return u.Config.Listeners }
-	if diff := cmp.Diff(listeners(before), listeners(u)); diff != "" || len(u.Sockets) != 2 || len(u.Keys) != 1 {
+	if diff := cmp.Diff(listeners(before), listeners(u), cmpopts.EquateComparable(netip.Addr{})); diff != "" || len(u.Sockets) != 2 || len(u.Keys) != 1 {
 		t.Errorf("after the restart: %d sockets, %d keys, %s", len(u.Sockets), len(u.Keys), diff)
 	}
 	b.status("every listener serves", func(s agent.Status) bool {
