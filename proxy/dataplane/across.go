@@ -36,6 +36,14 @@ func (s *snapshot) passage(cl *proxy.Cluster, ep proxy.Endpoint) passage {
 	return passage{ep.Relayed, via.Draining, via.Epochs}
 }
 
+// patience returns what gateways may add to the time of a connection.
+func (p passage) patience() time.Duration {
+	if p.relayed {
+		return peerrelay.OpenTimeout
+	}
+	return 0
+}
+
 // dialMesh connects to an endpoint with TLS: directly if it can, and else through gateways.
 func (p *Plane) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
 	via := p.current().config.Peer(e.key.service.TrustDomain)

@@ -217,7 +217,7 @@ func (p *Plane) newEndpoint(s *snapshot, key endpointKey, port string) *endpoint
 	if e.dialer = p.dialer; key.connect != p.dialer.Timeout {
 		e.dialer = &dial.Dialer{Log: p.log, Timeout: key.connect}
 	}
-	e.pools = p.newPools(s.limits, key.protocol, key.upgrade, key.connect+p.limits.HandshakeTimeout,
+	e.pools = p.newPools(s.limits, key.protocol, key.upgrade, key.connect+p.limits.HandshakeTimeout+key.patience(),
 		func(ctx context.Context, v httpVersion) (net.Conn, error) {
 			alpn := alpnHTTP1
 			if v == v2 {

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// gatewayTimeout is for the handshake with a gateway of the own mesh.
+	// gatewayTimeout is for the handshake with a gateway of the own mesh, while there is another to try.
 	gatewayTimeout = 2 * time.Second
 	// avoidFor is how long a gateway that has failed is tried last.
 	avoidFor = 10 * time.Second
@@ -35,10 +35,14 @@ type Caller struct {
 func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own ca.ClientOptions, target Target) (*net.TCPConn, error) {
 	own.Accept, own.ALPN = ca.Expect(via.Gateway), []string{alpnCaller}
 	failure := fmt.Errorf("no instance of the mesh gateway %s is healthy", via.Gateway.Name)
-	for _, address := range c.order(via) {
-		conn, answer, err := through(ctx, d, address, own, target)
+	for i, address := range c.order(via) {
+		patience := gatewayTimeout
+		if i == len(via.Gateways)-1 {
+			patience = OpenTimeout
+		}
+		conn, answer, err := through(ctx, d, address, patience, own, target)
 		if answer == draining { // its successor has the port by now
-			conn, answer, err = through(ctx, d, address, own, target)
+			conn, answer, err = through(ctx, d, address, patience, own, target)
 		}
 		if conn != nil {
 			return conn, nil
@@ -70,17 +74,17 @@ func (c *Caller) order(via *proxy.Peer) []string {
 }
 
 // through asks one gateway. Its TLS is left behind after the answer, because all that follows is encrypted already.
-func through(ctx context.Context, d *dial.Dialer, address string, own ca.ClientOptions, target Target) (*net.TCPConn, result, error) {
+func through(ctx context.Context, d *dial.Dialer, address string, patience time.Duration, own ca.ClientOptions, target Target) (*net.TCPConn, result, error) {
 	conn, err := d.TCP(ctx, address)
 	if err != nil {
 		return nil, "", err
 	}
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	secure := tls.Client(conn, ca.ClientConfig(own))
-	_ = conn.SetDeadline(time.Now().Add(gatewayTimeout))
+	_ = conn.SetDeadline(time.Now().Add(patience))
 	var answer message
 	if err = secure.HandshakeContext(ctx); err == nil {
-		answer, err = ask(secure, message{Target: target}, 3*linkTimeout)
+		answer, err = ask(secure, message{Target: target}, OpenTimeout+linkTimeout)
 	}
 	if !stop() {
 		err = ctx.Err()

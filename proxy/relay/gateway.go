@@ -25,6 +25,8 @@ const (
 	// pingInterval is the longest silence on an idle link, and linkTimeout how long an answer may take.
 	pingInterval = time.Second
 	linkTimeout  = 3 * time.Second
+	// OpenTimeout is how long a connection waits for a link while the peer's gateways answer.
+	OpenTimeout = 2 * linkTimeout
 	// lostAfter is how long a gateway may be silent before the connections through it are cut. The proxies at their ends can't
 	// find that out, as their own TCP connections are well.
 	lostAfter = 10 * time.Second
@@ -71,6 +73,8 @@ type peer struct {
 	closed    bool // it takes no new links
 	links     map[*link]struct{}
 	dialers   map[string]*dialer
+	hopeless  chan struct{} // see dismiss
+	gateways  int           // of the peer, with idle links
 	heard     time.Time
 	roundTrip time.Duration
 	down      bool   // as the log has it
@@ -117,7 +121,7 @@ func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle) {
 	if p == nil {
 		p = &peer{
 			name: spec.Name, own: spec.Gateway, theirs: spec.Link.Gateway, node: spec.Link.Node,
-			free: make(chan *link), links: map[*link]struct{}{}, heard: time.Now(),
+			free: make(chan *link), hopeless: make(chan struct{}), links: map[*link]struct{}{}, heard: time.Now(),
 		}
 		g.peers[spec.TrustDomain] = p
 	}
@@ -126,6 +130,7 @@ func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle) {
 		dialers[address] = cmp.Or(p.dialers[address], &dialer{address: address, down: true})
 	}
 	p.dialers, p.closed = dialers, g.draining || spec.Link.Drained
+	p.down = p.down || p.closed // when it opens again, callers take other gateways until it has a link
 	// Other roots cut no connection here: the proxies at its ends judge their own certificates.
 	p.cut(func(l *link) bool {
 		outdated := p.closed || l.roots != bundle.Hash(spec.TrustDomain) || l.dialer != nil && dialers[l.dialer.address] != l.dialer
@@ -135,6 +140,9 @@ func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle) {
 
 // cut resets some links, and what they carry. mu is held.
 func (p *peer) cut(which func(*link) bool) {
+	if p.closed {
+		p.dismiss()
+	}
 	for l := range p.links {
 		if which(l) {
 			l.cancel()
@@ -199,10 +207,12 @@ func (g *Gateway) sweep(ctx context.Context, p *peer, now time.Time) {
 	g.metrics.gateways.WithLabelValues(p.name).Set(float64(len(heard)))
 	g.metrics.open.WithLabelValues(p.name).Set(float64(busy))
 	g.metrics.roundTrip.WithLabelValues(p.name).Set(p.roundTrip.Seconds())
+	p.gateways = len(heard)
 	was := p.down
-	if p.down = !p.closed && p.silent(now); p.down && !was {
+	if p.down = p.closed || p.silent(now); p.down && !was && !p.closed {
+		p.dismiss()
 		g.log.WarnContext(ctx, "no link to the gateways of a peer", slog.String("peer", p.name), slog.String("error", p.cause()))
-	} else if was && !p.silent(now) {
+	} else if was && !p.down {
 		g.log.InfoContext(ctx, "the link to a peer is up", slog.String("peer", p.name))
 	}
 }
@@ -222,7 +232,7 @@ func (g *Gateway) Outages() (all []Outage) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, domain := range slices.Sorted(maps.Keys(g.peers)) {
-		if p := g.peers[domain]; p.down {
+		if p := g.peers[domain]; p.down && !p.closed {
 			all = append(all, Outage{p.own, p.name, p.cause()})
 		}
 	}
@@ -300,16 +310,21 @@ func (g *Gateway) relay(ctx context.Context, p *peer, socket *sock.Conn, conn *t
 
 // open asks for the target on one link after the other. Nothing of the caller's has been read, so that is safe.
 func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, result) {
-	for until := time.Now().Add(linkTimeout); ctx.Err() == nil && time.Now().Before(until); {
+	ctx, cancel := context.WithTimeout(ctx, OpenTimeout)
+	defer cancel()
+	for first := true; ctx.Err() == nil; first = false {
 		g.mu.Lock()
-		closed, silent, patience := p.closed, p.silent(time.Now()), min(pingInterval+4*p.roundTrip, linkTimeout)
+		closed, down, hopeless, patience := p.closed, p.down && p.silent(time.Now()), p.hopeless, linkTimeout
+		if first && p.gateways > 1 { // otherwise haste only wastes the links of a gateway that is busy
+			patience = min(pingInterval+4*p.roundTrip, linkTimeout)
+		}
 		g.mu.Unlock()
 		if closed {
 			return nil, draining
-		} else if silent {
+		} else if down {
 			break
 		}
-		if l := p.take(); l != nil {
+		if l := p.take(ctx, hopeless); l != nil {
 			if outcome, err := l.open(target, patience); err == nil {
 				return l, outcome
 			}
@@ -319,14 +334,20 @@ func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, resu
 	return nil, noLink
 }
 
-// take returns an idle link, or nil after a short while.
-func (p *peer) take() *link {
+// take returns an idle link, or nil. Who has waited longest gets the next one.
+func (p *peer) take(ctx context.Context, hopeless <-chan struct{}) (l *link) {
 	p.waiting.Add(1)
 	defer p.waiting.Add(-1)
 	select {
-	case l := <-p.free:
-		return l
-	case <-time.After(pingInterval / 4):
-		return nil
+	case l = <-p.free:
+	case <-hopeless:
+	case <-ctx.Done():
 	}
+	return l
+}
+
+// dismiss wakes all who wait for a link. mu is held.
+func (p *peer) dismiss() {
+	close(p.hopeless)
+	p.hopeless = make(chan struct{})
 }

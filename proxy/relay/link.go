@@ -205,7 +205,7 @@ func (l *link) deliver(ctx context.Context, target Target) {
 		return
 	}
 	// That port also serves the host's other services, which the peer must not even see.
-	_ = l.conn.SetReadDeadline(time.Now().Add(linkTimeout))
+	_ = l.conn.SetReadDeadline(time.Now().Add(OpenTimeout))
 	hello, err := readFramed(l.conn, recordHeader, maxRecord)
 	if err != nil {
 		return

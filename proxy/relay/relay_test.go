@@ -94,12 +94,40 @@ func newSite(t *testing.T, domain, other string) *site {
 	return s
 }
 
+// slowly passes on what it reads after a delay, as a long line does.
+func slowly(dst, src net.Conn, delay time.Duration) {
+	line := make(chan func(), 64)
+	go func() {
+		for deliver := range line {
+			deliver()
+		}
+		_ = dst.Close()
+	}()
+	defer close(line)
+	for {
+		b := make([]byte, 4<<10)
+		n, err := src.Read(b)
+		if err != nil {
+			return
+		}
+		due := time.After(delay)
+		line <- func() { <-due; _, _ = dst.Write(b[:n]) }
+	}
+}
+
 // newSites returns two of which only b dials.
-func newSites(t *testing.T) (a, b *site) {
+func newSites(t *testing.T, delay time.Duration) (a, b *site) {
 	t.Helper()
 	a, b = newSite(t, "a", "b"), newSite(t, "b", "a")
 	a.plan.Bundle = a.plan.Bundle.Merge(b.plan.Bundle)
-	b.plan.Bundle, b.plan.Peers[0].Link.Dial = a.plan.Bundle, a.plan.Peers[0].Gateways
+	port := a.plan.Peers[0].Gateways[0]
+	wan := serve(t, func(near *sock.Conn) {
+		if far, err := net.Dial("tcp", port); err == nil {
+			go slowly(near, far, delay)
+			slowly(far, near, delay)
+		}
+	})
+	b.plan.Bundle, b.plan.Peers[0].Link.Dial = a.plan.Bundle, []string{wan}
 	a.apply()
 	b.apply()
 	return a, b
@@ -121,7 +149,7 @@ func (s *site) call(ctx context.Context, as *tls.Certificate, asked, sent string
 
 func TestOnlyMembersReachOnlyExports(t *testing.T) {
 	t.Parallel()
-	a, b := newSites(t)
+	a, b := newSites(t, 0)
 	web := must(a.leaf(a.id("web")))
 	for name, row := range map[string]struct {
 		as          *tls.Certificate
@@ -148,10 +176,10 @@ func TestOnlyMembersReachOnlyExports(t *testing.T) {
 	}
 }
 
-// TestBurstAndRemoval needs many more links than are spare, from the side that can't dial them.
+// TestBurstAndRemoval needs many more links than are spare, from the side that can't dial them, and they are slow to come.
 func TestBurstAndRemoval(t *testing.T) {
 	t.Parallel()
-	a, b := newSites(t)
+	a, b := newSites(t, 450*time.Millisecond)
 	web, conns := must(a.leaf(a.id("web"))), make([]net.Conn, 40)
 	var group errgroup.Group
 	for i := range conns {

@@ -30,11 +30,12 @@ type peerServer struct {
 func newPeerServer(t *testing.T, trustDomain string, size agents.Size) *peerServer {
 	t.Helper()
 	dir, l := t.TempDir(), caMust(net.Listen("tcp", "127.0.0.1:0"))
+	raft := caMust(net.Listen("tcp", "127.0.0.1:0"))
 	address, config := l.Addr().String(), filepath.Join(dir, "server.hcl")
-	text := fmt.Sprintf("trust_domain = %q\ndata_dir = \"%[2]s/data\"\nadmin_socket = \"%[2]s/s\"\nbind = \"127.0.0.1\"\nadvertise = \"127.0.0.1\"\nport = %d\n",
-		trustDomain, dir, netip.MustParseAddrPort(address).Port())
+	text := fmt.Sprintf("trust_domain = %q\ndata_dir = \"%[2]s/data\"\nadmin_socket = \"%[2]s/s\"\nbind = \"127.0.0.1\"\nadvertise = \"127.0.0.1\"\nport = %d\npeer_port = %d\n",
+		trustDomain, dir, netip.MustParseAddrPort(address).Port(), netip.MustParseAddrPort(raft.Addr().String()).Port())
 	cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "meshd"), "server", "--config", config)
-	if err := cmp.Or(os.WriteFile(config, []byte(text), 0o600), l.Close(), cmd.Start()); err != nil {
+	if err := cmp.Or(os.WriteFile(config, []byte(text), 0o600), l.Close(), raft.Close(), cmd.Start()); err != nil {
 		t.Fatal(err)
 	}
 	var group sync.WaitGroup

@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -175,10 +176,9 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 		return ""
 	})
 	only := b.gateways[0]
-	t.Cleanup(func() { _ = syscall.Kill(-only.proxy.PID(), syscall.SIGKILL) }) // its successor
 	only.proxy.Kill(syscall.SIGUSR2)
 	t.Logf("the only gateway of b handed over to a new proxy in %s", eventually(t, 25*time.Second, "the old proxy has nothing left to carry", func() string {
-		if only.proxy.Running() {
+		if !regexp.MustCompile(`msg=drained open=\d+ cut=0`).MatchString(readFile(t, only.proxy.Log)) {
 			return tail(only.proxy.Log, 3)
 		}
 		return ""
@@ -187,6 +187,9 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 		l.stop()
 		<-l.done
 		lost(t, "drain and restart of gateways", l.between(began, time.Now()))
+	}
+	for _, g := range slices.Concat(a.gateways, b.gateways) {
+		t.Logf("%s had no link for %v connections", g.Name, peerMetric(g, `mesh_peer_connections_total.*no-link`))
 	}
 	a.gateways[1].proxy.Kill(syscall.SIGKILL)
 	sessions()
@@ -223,7 +226,9 @@ func TestPeeringLinkCut(t *testing.T) {
 	b.shows("unreachable", "peers")
 	t.Logf("a call over the cut link is refused in %s", b.gets(peerURL, "connect-failed"))
 	if peerFull() {
-		b.shows("peer a are out of reach", "alerts")
+		if out := b.meshctl(3, "alerts").Stdout; !strings.Contains(out, "no link to peer a") {
+			t.Errorf("no alert tells of the link:\n%s", out)
+		}
 	}
 	for range flaps {
 		link(heal, 700*time.Millisecond)

@@ -37,6 +37,11 @@ func TestProvider(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		pairing, err := os.ReadFile("testdata/pairing.tf") // it needs other meshes: see TestPairing
+		if err != nil {
+			t.Fatal(err)
+		}
+		config = append(config, pairing...)
 		for name := range schemas.Providers["registry.terraform.io/meshd/mesh"].Resources {
 			for _, variant := range []string{"bare", "full"} {
 				if !strings.Contains(string(config), fmt.Sprintf("resource %q %q", name, variant)) {
