@@ -21,6 +21,8 @@ const (
 	DefaultCheckTimeout = Duration(10 * time.Second)
 	// maxCheckCount bounds the counts before a transition.
 	maxCheckCount = 1000
+	// maxCheckBody bounds the body of a request.
+	maxCheckBody = 64 << 10
 	// maxCheckSpan bounds interval, timeout and ttl.
 	maxCheckSpan = Duration(24 * time.Hour)
 )
@@ -56,6 +58,10 @@ type Check struct {
 	// Method is GET when empty. Header is sent as it is; "Host" sets the host.
 	Method string              `json:"method,omitempty"`
 	Header map[string][]string `json:"header,omitempty"`
+	// Body is that of the request.
+	Body string `json:"body,omitempty"`
+	// TLS makes a tcp check complete a handshake, which is verified like that of an https URL.
+	TLS bool `json:"tls,omitzero"`
 	// CAFile is the absolute path of a PEM file with the roots that the certificate of
 	// an https URL must chain to; those of the host when empty.
 	CAFile string `json:"ca_file,omitempty"`
@@ -120,17 +126,19 @@ func (c Check) Validate() error {
 	switch c.Kind() {
 	case CheckHTTP:
 		p.checkURL("http", c.HTTP)
+		c.refuse(&p, "an http check, whose URL decides", "tls")
 		c.validateHTTP(&p)
 		c.validateTLS(&p)
 		c.validateRuns(&p)
 	case CheckTCP:
 		p.checkTarget("tcp", c.TCP)
-		c.refuse(&p, "a tcp check", slices.Concat([]string{"method", "header"}, tlsFields())...)
+		c.refuse(&p, "a tcp check", "method", "header", "body")
+		c.validateTLS(&p)
 		c.validateRuns(&p)
 	case CheckTTL:
 		p.span("ttl", c.TTL, MinCheckInterval)
 		c.refuse(&p, "a ttl check, which the application reports", slices.Concat([]string{
-			"interval", "timeout", "method", "header",
+			"interval", "timeout", "method", "header", "body", "tls",
 			"success_before_passing", "failures_before_warning", "failures_before_critical",
 		}, tlsFields())...)
 	default:
@@ -158,6 +166,9 @@ func (c Check) validateRuns(p *Problems) {
 }
 
 func (c Check) validateHTTP(p *Problems) {
+	if len(c.Body) > maxCheckBody {
+		p.Add("body", "has %d bytes: write at most %d", len(c.Body), maxCheckBody)
+	}
 	if c.Method != "" && (!isToken(c.Method) || strings.ToUpper(c.Method) != c.Method) {
 		p.Add("method", "%q is no HTTP method: write it in upper case, such as \"GET\"", c.Method)
 	}
@@ -177,7 +188,11 @@ func (c Check) validateHTTP(p *Problems) {
 func tlsFields() []string { return []string{"ca_file", "tls_server_name", "tls_skip_verify"} }
 
 func (c Check) validateTLS(p *Problems) {
-	if u, err := url.Parse(c.HTTP); err == nil && u.Scheme != "https" {
+	if c.TCP != "" && !c.TLS {
+		c.refuse(p, "a tcp check without tls", tlsFields()...)
+		return
+	}
+	if u, err := url.Parse(c.HTTP); c.HTTP != "" && err == nil && u.Scheme != "https" {
 		c.refuse(p, "a URL without https", tlsFields()...)
 		return
 	}
@@ -197,6 +212,7 @@ func (c Check) refuse(p *Problems, what string, names ...string) {
 		"success_before_passing": c.SuccessBeforePassing != 0, "failures_before_warning": c.FailuresBeforeWarning != 0,
 		"failures_before_critical": c.FailuresBeforeCritical != 0,
 		"ca_file":                  c.CAFile != "", "tls_server_name": c.TLSServerName != "", "tls_skip_verify": c.TLSSkipVerify,
+		"body": c.Body != "", "tls": c.TLS,
 	}
 	for _, name := range names {
 		if set[name] {

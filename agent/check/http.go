@@ -18,7 +18,7 @@ import (
 
 func probeHTTP(ctx context.Context, d *dialer, c catalog.Check) result {
 	what := "HTTP " + c.Method + " " + withoutQuery(c.HTTP) + ": "
-	req, err := http.NewRequestWithContext(ctx, c.Method, c.HTTP, http.NoBody)
+	req, err := http.NewRequestWithContext(ctx, c.Method, c.HTTP, strings.NewReader(c.Body))
 	if err != nil {
 		return critical("%s%v", what, err)
 	}
@@ -75,7 +75,7 @@ func withoutQuery(url string) string {
 	return url
 }
 
-// tlsConfig is how the server of an https check is verified. The roots are read for each
+// tlsConfig is how the server of a check with TLS is verified. The roots are read for each
 // run, as they are renewed in place.
 func tlsConfig(c catalog.Check) (*tls.Config, error) {
 	config := &tls.Config{

@@ -2,6 +2,8 @@ package check
 
 import (
 	"context"
+	"crypto/tls"
+	"net"
 
 	"github.com/meshd/meshd/catalog"
 )
@@ -11,6 +13,24 @@ func probeTCP(ctx context.Context, d *dialer, c catalog.Check) result {
 	if err != nil {
 		return critical("TCP connect %s: %s", c.TCP, cause(ctx, c, err))
 	}
-	_ = conn.Close()
+	defer func() { _ = conn.Close() }()
+	if c.TLS {
+		if err := handshake(ctx, conn, c); err != nil {
+			return critical("TLS handshake with %s: %s", c.TCP, cause(ctx, c, err))
+		}
+	}
 	return result{health: catalog.HealthPassing, output: "TCP connect " + c.TCP + ": success"}
+}
+
+func handshake(ctx context.Context, conn net.Conn, c catalog.Check) error {
+	config, err := tlsConfig(c)
+	if err != nil {
+		return err
+	}
+	if config.ServerName == "" {
+		config.ServerName, _, _ = net.SplitHostPort(c.TCP) // it is valid
+	}
+	client := tls.Client(conn, config)
+	defer func() { _ = client.Close() }() // servers log an end without close_notify
+	return client.HandshakeContext(ctx)
 }

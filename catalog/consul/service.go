@@ -204,6 +204,9 @@ func ReadCheck(o Object, id string) Check {
 	case catalog.CheckHTTP:
 		readRequest(o, k)
 	case catalog.CheckTCP:
+		if k.TLS = o.Bool("TCPUseTLS"); k.TLS {
+			k.TLSServerName, k.TLSSkipVerify = o.Text("TLSServerName"), o.Bool("TLSSkipVerify")
+		}
 	default:
 		o.Drop("", "check %q: the mesh runs http, tcp and ttl checks; a script can report to a ttl check", cmp.Or(c.Name, c.ID))
 		return c
@@ -223,7 +226,7 @@ func atLeastASecond(o Object, name string) catalog.Duration {
 }
 
 func readRequest(o Object, k *catalog.Check) {
-	k.Method = strings.ToUpper(o.Text("Method"))
+	k.Method, k.Body = strings.ToUpper(o.Text("Method")), o.Text("Body")
 	o.Skip("DisableRedirects", "TLSServerName", "TLSSkipVerify")
 	if strings.HasPrefix(k.HTTP, "https:") {
 		k.TLSServerName, k.TLSSkipVerify = o.Text("TLSServerName"), o.Bool("TLSSkipVerify")
