@@ -56,7 +56,7 @@ func (p Problem) String() string {
 		Several:       "the request has more than one token",
 		Malformed:     "the token is no signed JWT",
 		NoKeys:        "the mesh has no keys of the issuer",
-		UnknownKey:    "the token names a key that the issuer does not publish",
+		UnknownKey:    "the token names a key that is not among those last loaded for the issuer",
 		BadAlgorithm:  "the algorithm of the token is not that of the key",
 		BadSignature:  "the signature of the token is wrong",
 		WrongIssuer:   "the token is from another issuer",

@@ -217,3 +217,10 @@ func BenchmarkVerify(b *testing.B) {
 		})
 	}
 }
+
+// A proxy can't know what the issuer publishes now.
+func TestUnknownKeyDoesNotBlameTheIssuer(t *testing.T) {
+	if text := jwt.UnknownKey.String(); !strings.Contains(text, "last loaded") {
+		t.Error(text)
+	}
+}

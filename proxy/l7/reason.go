@@ -66,7 +66,7 @@ var reasons = [numReasons + 1]reasonInfo{
 	Superseded:        {"superseded", 0, 1, ""},
 	PolicyChanged:     {"policy-changed", 0, 7, ""},
 	NoLeaf:            {"no-leaf", 503, 14, "this host has no certificate of the calling service, which takes a second or two after its first registration; run: meshctl check"},
-	Injected:          {"injected", 503, 14, "a route makes this request fail on purpose; run: meshctl get route"},
+	Injected:          {"injected", 503, 14, "a route or a drill makes this request fail on purpose; run: meshctl explain SOURCE DESTINATION"},
 	RateLimited:       {"rate-limited", 429, 8, "the service gets more requests than its rate limit allows; wait, then try again"},
 	numReasons:        {"unknown", 0, 2, ""},
 }

@@ -59,8 +59,11 @@ func (c *Checker) payload(ctx context.Context, from source, token string) ([]byt
 	c.mu.Unlock()
 	// The ID doesn't tell whether a key is new: issuers leave it out, or use it again.
 	payload, unfit := signedBy(signed, have.keys)
-	if age := c.now().Sub(have.asked); unfit == nil && age < keepKeys || !from.direct && age < askAgain {
-		return payload, unfit
+	switch age := c.now().Sub(have.asked); {
+	case unfit == nil && age < keepKeys:
+		return payload, nil
+	case unfit != nil && !from.direct && age < askAgain:
+		return nil, fmt.Errorf("%w, as of the last fetch: if the key is new, try again in %s", unfit, askAgain)
 	}
 	keys, err := from.fetch(ctx)
 	switch {
