@@ -1,6 +1,7 @@
 package dataplane_test
 
 import (
+	"context"
 	"io"
 	"net/http"
 	"strings"
@@ -67,4 +68,40 @@ func TestLeavingStreamsIsNoFlood(t *testing.T) {
 		_ = res.Body.Close()
 	}
 	same(t, "refusals", m.a.metric("mesh_http2_refusals_total"), 0)
+}
+
+// TestTimeoutsAreNoFlood: a client gives up more requests than one connection may, and its subscription goes on.
+func TestTimeoutsAreNoFlood(t *testing.T) {
+	giveUp, goOn := make(chan context.CancelFunc, 1), make(chan struct{})
+	m := pairing{true, true}.mesh(t, "", func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/watch" {
+			flush(w, "first ")
+		} else {
+			(<-giveUp)()
+		}
+		select {
+		case <-r.Context().Done():
+		case <-goOn:
+			flush(w, "last")
+		}
+	})
+	get := func(ctx context.Context, path string) (*http.Response, error) {
+		req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+m.upstream+path, http.NoBody)
+		return m.client.Transport.RoundTrip(req)
+	}
+	watch, err := get(t.Context(), "/watch")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = watch.Body.Close() }()
+	for range 1200 {
+		ctx, cancel := context.WithCancel(t.Context())
+		giveUp <- cancel
+		if _, err := get(ctx, "/"); ctx.Err() == nil { //nolint:bodyclose // there is no response
+			t.Fatalf("the request ended before it was given up: %v", err)
+		}
+	}
+	close(goOn)
+	body, _ := io.ReadAll(watch.Body)
+	same(t, "the subscription", string(body), "first last")
 }

@@ -37,9 +37,14 @@ func (f *floodCounters) check(c *conn, now int64) error {
 // countReset counts a stream that we reset because of what came on it.
 func (c *conn) countReset() error { return c.countFlood(&c.floods.resets, c.limits.Resets) }
 
-// countPeerReset counts a stream that the peer reset.
+// countPeerReset counts a stream that the peer reset. A client whose requests keep timing out would
+// reach the limit and lose its other streams too, so halfway it is asked to connect anew.
 func (c *conn) countPeerReset() error {
-	return c.countFlood(&c.floods.peerResets, max(c.limits.Resets, c.limits.Streams))
+	most := max(c.limits.Resets, c.limits.Streams)
+	if server, ok := c.handler.(*ServerConn); ok && c.floods.peerResets == most/2 {
+		server.Drain()
+	}
+	return c.countFlood(&c.floods.peerResets, most)
 }
 
 func (c *conn) countFlood(n *int, most int) error {

@@ -40,3 +40,25 @@ func TestRefusedUploadMayFinish(t *testing.T) {
 		t.Errorf("got %v, want a reset of the silent stream", f)
 	}
 }
+
+// A drain waits for the rest of a refused upload. Here it never comes, so the reset does.
+func TestDrainWaitsForRefusedUpload(t *testing.T) {
+	t.Parallel()
+	s := serve(t, l7test.Handler(func(ex *l7.Exchange) l7.Response {
+		return ex.Fail(&l7.Error{Reason: l7.RateLimited})
+	}), nil)
+	r := dialRaw(t, s.Addr)
+	r.request(1, false, "POST", "/")
+	r.outcome(1)
+	s.conn().Drain()
+	reset := false
+	for f := r.next(); f != nil; f = r.next() {
+		if ping, ok := f.(*xhttp2.PingFrame); ok {
+			r.check(r.WritePing(true, ping.Data))
+		}
+		reset = reset || f.Header().Type == xhttp2.FrameRSTStream
+	}
+	if !reset {
+		t.Error("the connection was closed under the upload")
+	}
+}

@@ -187,6 +187,7 @@ func (c *ServerConn) onTick(now int64) (int64, error) {
 	}
 	c.resetLeftovers(now)
 	busy, refuseNew, drainedAt := len(c.streams) > 0, c.refuseNew, c.drainedAt
+	uploading := len(c.leftovers) > 0
 	if busy {
 		c.idleSince = now
 		late = c.findLate(now)
@@ -198,6 +199,8 @@ func (c *ServerConn) onTick(now int64) (int64, error) {
 	switch idle := int64(c.srv.cfg.IdleTimeout); {
 	case busy:
 		return 0, nil
+	case uploading: // the client reads its response afterwards
+		return now + tickInterval, nil
 	case refuseNew:
 		return 0, io.EOF
 	case drainedAt != 0:
