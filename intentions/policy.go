@@ -92,7 +92,8 @@ const (
 	ReasonSource Reason = "source-not-a-service"
 	// ReasonDestination: the policy is another destination's; denied.
 	ReasonDestination Reason = "wrong-destination"
-	// ReasonPath: the path of the request is not normalized; denied.
+	// ReasonPath: the path of the request is not normalized, or is OpaquePath
+	// where rules have paths; denied.
 	ReasonPath Reason = "path-not-normalized"
 	// ReasonObserved: no intention covers the pair, and the destination's namespace
 	// is observed; allowed.
@@ -309,6 +310,9 @@ func (e *entry) decide(r *Request) Decision {
 	}
 	if len(e.rules) == 0 {
 		return Decision{Allowed: e.action == Allow, Key: e.key, Rule: -1, Reason: ReasonAction, ByToken: byToken}
+	}
+	if r.HTTP.Path == OpaquePath && e.readsPaths() {
+		return Decision{Key: e.key, Rule: -1, Reason: ReasonPath}
 	}
 	var loose loosePath
 	lacking := jwt.None // why allows failed that a better token would have met

@@ -138,6 +138,15 @@ func (r *Router) Outcomes(req *Request, health Health) ([]*Choice, Reason) {
 // choice or the request has none.
 func (r *Router) Hash(c *Choice, req *Request) (uint64, bool) { return c.hashOn.hash(req, r.source) }
 
+// ReadsPaths reports whether a rule tells paths apart, or changes them. Then intentions.OpaquePath must be refused.
+func (r *Router) ReadsPaths() bool {
+	changes := func(w *Rewrite) bool { return w != nil && (w.Path != "" || w.PathPrefix != "") }
+	return slices.ContainsFunc(r.Actions, func(a *Action) bool {
+		m := &a.Match
+		return m.Path != "" || m.PathRegex != "" || len(m.PathPrefix) > len("/") || changes(a.Rewrite) || a.Redirect != nil && changes(&a.Redirect.Rewrite)
+	})
+}
+
 func (r *Router) match(req *Request) *Action {
 	last := len(r.Actions) - 1
 	for _, a := range r.Actions[:last] {

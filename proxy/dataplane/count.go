@@ -86,7 +86,11 @@ func (p *Plane) countRequest(direction flow.Direction, rec *l7.Record, r *reques
 	if o.Side == tally.Unsent && o.Decision == flow.Passed {
 		o.Decision = flow.Failed // such as a redirect of a route
 	}
-	counter := edge.Request(view(rec.Path), r.grpc, &o)
+	path := view(rec.Path)
+	if r.opaque {
+		path = "" // a rule that is made of a template would refuse it
+	}
+	counter := edge.Request(path, r.grpc, &o)
 	if r.mirrored { // it needs an intention, but the original was counted
 		counter.Use()
 		return
@@ -195,7 +199,7 @@ func (p *Plane) countOpen() {
 				continue
 			}
 			path := r.forPolicy.Path
-			if r.forPolicy.Readings != nil {
+			if r.forPolicy.Readings != nil || r.opaque {
 				path = "" // no template has them all
 			}
 			p.callsOn(c).Request(path, r.grpc, &meter.Outcome{

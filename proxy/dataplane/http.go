@@ -109,6 +109,9 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	if err := h.p.shed(); err != nil {
 		return r.refuse(err)
 	}
+	if r.opaque && route.router.ReadsPaths() {
+		return r.refuse(ex.Request.RefuseOpaque("the route has rules about paths"))
+	}
 	r.way.route = route
 	r.response = r.outbound.forward()
 	return r

@@ -57,7 +57,8 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	c.sourceName = p.metrics.SourceLabel(c.source)
 	if v != 0 {
 		p.serveHTTP(ctx, c, v, conn, l7.ConnInfo{
-			Source: c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
+			OpaquePaths: true,
+			Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
 		})
 		return
 	}

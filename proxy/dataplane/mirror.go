@@ -44,11 +44,11 @@ func (r *request) clone() *request {
 	head.Fields = route.edits[action.ID].mirror.apply(head.Fields[:0], head.Fields)
 	c := newRequest(r.plane)
 	c.ex, c.version, c.grpc, c.status, c.mirrored = &l7.Exchange{}, r.version, r.grpc, noStatus, true
-	c.ex.Begin(&l7.ConnInfo{}, nil, &head, sock.Nanotime())
+	c.ex.Begin(&l7.ConnInfo{OpaquePaths: true}, nil, &head, sock.Nanotime())
 	_ = c.ex.Normalize(bytes.Clone(from.Authority), nil) // the destination's proxy refuses what a rewrite has spoiled
 	c.ex.Request.Fields.Add(bytesOf(l7.FieldMirror), bytesOf("1"))
 	c.way = way{route: route, to: route.choices[action.MirrorTo.ID]}
-	c.times.own = r.times.own
+	c.times.own, c.opaque = r.times.own, r.opaque
 	return c
 }
 

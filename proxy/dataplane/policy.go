@@ -17,6 +17,8 @@ func (r *request) denial(in *inboundRoute) *l7.Error {
 	e := &l7.Error{Reason: l7.Denied, Detail: r.decision.Detail()}
 	challenge := func(more string) string { return `Bearer realm="` + in.destination.Short() + `"` + more }
 	switch r.decision.Reason {
+	case intentions.ReasonPath:
+		return r.ex.Request.RefuseOpaque("the intention has rules about paths")
 	case intentions.ReasonNoToken:
 		e.Status, e.GRPC, e.Challenge = statusUnauthorized, grpcUnauthenticated, challenge("")
 	case intentions.ReasonBadToken:

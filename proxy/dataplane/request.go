@@ -46,7 +46,8 @@ type progress struct {
 	response l7.Response // of the first stage
 	blocking bool        // it may be a source without a goroutine of its own
 	grpc     bool
-	status   int // of gRPC; noStatus until it is known
+	opaque   bool // its path is intentions.OpaquePath
+	status   int  // of gRPC; noStatus until it is known
 
 	in       *inboundRoute // nil towards the mesh
 	needs    needs
@@ -77,6 +78,7 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 	r.conn, r.ex, r.version = c, ex, v
 	r.decision = intentions.Decision{Rule: -1}
 	r.grpc, r.status = ex.IsGRPC(), noStatus
+	r.opaque = ex.Request.PolicyPath == intentions.OpaquePath
 	if r.grpc {
 		r.setDeadline()
 	}

@@ -205,3 +205,27 @@ func TestOwnErrorsFitTheClient(t *testing.T) {
 		}
 	})
 }
+
+func TestOpaquePathsPassWhereNoRuleReadsThem(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, "", func(w http.ResponseWriter, r *http.Request) { flush(w, r.RequestURI) })
+		for rule, passes := range map[string]bool{
+			``: true,
+			`{"match": {"path_prefix": "/"}, "rewrite": {"host": "b"}}`:          true,
+			`{"match": {"path_prefix": "/"}, "rewrite": {"path_prefix": "/b/"}}`: false,
+			`{"match": {"path_prefix": "/b"}}`:                                   false,
+			`{"match": {"path_regex": "/b"}}`:                                    false,
+			`{"match": {"path": "/b"}}`:                                          false,
+		} {
+			m.route(`"rules": [` + rule + `]`)
+			for _, path := range []string{"/caf%E9", "/a%252Fb", "/a%0Ab"} {
+				if got := m.do("GET "+path, nil); passes {
+					got.want(t, 200, path)
+				} else {
+					same(t, rule+path, got.header.Get("Mesh-Error"), "bad-request")
+				}
+			}
+			same(t, "a backslash", m.do("GET /a%5Cb", nil).header.Get("Mesh-Error"), "bad-request")
+		}
+	})
+}

@@ -44,7 +44,7 @@ func (p *Plane) serveUpstreamHTTP(ctx context.Context, c *connection, nc *sock.C
 	if address := addrPort(nc.LocalAddr()); address.IsValid() {
 		authority = address.String()
 	}
-	p.serveHTTP(ctx, c, v, nc, l7.ConnInfo{Source: route.source, Authority: authority, User: c})
+	p.serveHTTP(ctx, c, v, nc, l7.ConnInfo{Source: route.source, Authority: authority, OpaquePaths: true, User: c})
 }
 
 // serveTCP forwards a connection as it is.

@@ -199,6 +199,8 @@ type ConnInfo struct {
 	Authority string
 	// Public says that the client is outside the mesh: an error tells it only a status and an id.
 	Public bool
+	// OpaquePaths says that the handler knows [intentions.OpaquePath]. Otherwise such paths are refused.
+	OpaquePaths bool
 	// User is for the owner of the listener.
 	User any
 }

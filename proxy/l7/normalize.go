@@ -49,22 +49,25 @@ func (ex *Exchange) Normalize(host, xfcc []byte) *Error {
 		kept = append(kept, http1.Field{Name: nameXFCC, Value: xfcc, ID: http1.ForwardedClientCert})
 	}
 	ex.Request.Fields = kept
-	if err := ex.Request.normalizeTarget(host, ex.Conn.Authority); err != nil {
+	if err := ex.Request.normalizeTarget(host, ex.Conn); err != nil {
 		return err
 	}
 	return refused
 }
 
-func (h *Head) normalizeTarget(host []byte, fallback string) *Error {
+func (h *Head) normalizeTarget(host []byte, conn *ConnInfo) *Error {
 	var err error
 	if h.PolicyPath, h.Readings, err = intentions.ReadPath(view(h.Path)); err != nil {
-		return &Error{Reason: BadRequest, Detail: "the path is ambiguous: " + intentions.TargetProblem(err), Err: err}
+		if !conn.OpaquePaths || !intentions.Opaque(view(h.Path)) {
+			return ambiguous(err)
+		}
+		h.PolicyPath = intentions.OpaquePath
 	}
 	if len(host) == 0 {
-		if fallback == "" {
+		if conn.Authority == "" {
 			return &Error{Reason: BadRequest, Detail: "the request names no host"}
 		}
-		host = []byte(fallback)
+		host = []byte(conn.Authority)
 	}
 	normal, err := intentions.NormalizeHost(view(host))
 	if err != nil {
@@ -77,6 +80,18 @@ func (h *Head) normalizeTarget(host []byte, fallback string) *Error {
 	}
 	h.Authority = append([]byte(normal), port...)
 	return nil
+}
+
+func ambiguous(err error) *Error {
+	return &Error{Reason: BadRequest, Detail: "the path is ambiguous: " + intentions.TargetProblem(err), Err: err}
+}
+
+// RefuseOpaque returns the answer to a request with [intentions.OpaquePath] that may not pass.
+func (h *Head) RefuseOpaque(why string) *Error {
+	_, _, err := intentions.ReadPath(view(h.Path))
+	e := ambiguous(err)
+	e.Detail += ", and " + why
+	return e
 }
 
 // portOf returns the colon and the port at the end of a valid host, if any.

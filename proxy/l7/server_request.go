@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -290,6 +291,9 @@ func (r *serverRequest) sendResponse(head *ResponseHead, resp Response) *Error {
 // does.
 func (r *serverRequest) appendFraming(out []byte, head *ResponseHead, resp Response) []byte {
 	r.close = r.close || r.leavesBody(head) || !r.parser.KeepAlive || r.conn.closing()
+	if head.Status == 400 && r.ex.Request.PolicyPath == intentions.OpaquePath {
+		r.close = true // as after any refused path, though a handler or another proxy has refused this one
+	}
 	withLength := head.Length >= 0 && (!head.NoBody || !http1.NoBodyStatus(head.Status) || head.Status == 304)
 	if _, ok := head.Fields.Known(http1.Trailer); ok && !head.NoBody && !resp.Blocking() && r.parser.Minor > 0 {
 		withLength = false // over HTTP/2, trailers may follow a body of declared length

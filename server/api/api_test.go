@@ -535,3 +535,16 @@ func TestSnapshotRestores(t *testing.T) {
 		t.Errorf("the generation is still %s", now.Generation)
 	}
 }
+
+func TestCheckOfOpaquePath(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	const pair = `{"source":"web","destination":"api",`
+	for terms, status := range map[string]int{
+		`"action":"allow"}`: http.StatusOK,
+		`"rules":[{"action":"deny","path":"/admin"},{"action":"allow"}]}`: http.StatusBadRequest,
+	} {
+		w.do(t, http.MethodPut, "/v1/intentions/default/api/default/web", pair+terms, http.StatusOK, nil)
+		w.do(t, http.MethodPost, "/v1/intentions/check", pair+`"method":"GET","path":"/caf%E9"}`, status, nil)
+	}
+}

@@ -40,7 +40,9 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	case req.Path != "":
 		q.Path, q.Query, _ = strings.Cut(req.Path, "?")
 		first, readings, err := intentions.ReadPath(q.Path)
-		if err != nil {
+		if intentions.Opaque(q.Path) {
+			first = intentions.OpaquePath
+		} else if err != nil {
 			p.Add("path", "a proxy refuses it with status 400: %v", err)
 		}
 		q.HTTP = &intentions.HTTPRequest{Method: req.Method, Path: first, Readings: readings, Headers: explain.Headers(req.Headers), Bearer: &intentions.Bearer{}}
@@ -58,6 +60,9 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	}
 	if err := namespaceExists(q.State, q.Destination.Namespace); err != nil && q.Peer == "" {
 		return nil, err
+	}
+	if err := q.CheckOpaque(); err != nil {
+		return nil, invalid("request", err)
 	}
 	if q.Source.TrustDomain != q.TrustDomain {
 		return q, nil

@@ -62,6 +62,19 @@ func (q *Question) routing() *routing {
 	return r
 }
 
+// CheckOpaque refuses a question about intentions.OpaquePath unless the proxies let it pass.
+func (q *Question) CheckOpaque() error {
+	if q.HTTP == nil || q.HTTP.Path != intentions.OpaquePath {
+		return nil
+	}
+	var p catalog.Problems
+	if r := q.routing(); r != nil && r.ReadsPaths() || !q.Decide().Allowed {
+		_, _, err := intentions.ReadPath(q.Path)
+		p.Add("path", "%v: it needs an intention that allows all paths, and gets status 400 where an intention or a route has rules about paths", err)
+	}
+	return p.Err()
+}
+
 func (q *Question) mayCall(service catalog.Name) bool {
 	policy, err := q.State.Policy(q.TrustDomain, service)
 	return err == nil && policy.MayAllow(q.Source)
@@ -221,6 +234,9 @@ func (q *Question) forwarded(a *traffic.Action, t traffic.Target) *Question {
 	if a.Rewrite != nil {
 		there.Path = string(a.AppendPath(nil, a.Rewrite, q.Path, h.Path))
 		h.Path, h.Readings, _ = intentions.ReadPath(there.Path) // one that can't be read is denied
+		if intentions.Opaque(there.Path) {
+			h.Path = intentions.OpaquePath
+		}
 		if a.Rewrite.Host != "" {
 			headers = headers.changed(&traffic.HeaderChange{Set: map[string]string{"host": a.Rewrite.Host}})
 		}
