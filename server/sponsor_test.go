@@ -57,6 +57,14 @@ func TestJoinWithinTheRightsOfItsSponsor(t *testing.T) {
 			}
 		}
 	}
+	for _, node := range []string{"host-0", "vm-0"} { // the host came first
+		for service, warned := range map[string]bool{"shop/db": false, "pay/api": true} {
+			answer := write("", http.MethodPut, "nodes/"+node, fmt.Sprintf(`{"name":%q,"services":[%q]}`, node, service))
+			if strings.Contains(fmt.Sprint(answer["warnings"]), "has a host already") != warned {
+				t.Errorf("%s on %s: %v", service, node, answer["warnings"])
+			}
+		}
+	}
 	write("", http.MethodPut, "join_rules/nomad", rule+`,"replace":true}`) // an admin takes the rule over
 	a.ok(prove("vm-1"))
 }

@@ -22,6 +22,18 @@ func mayGive(who acl.Identity, patterns []string) error {
 	return nil
 }
 
+// foreignHost warns if a node gives a service to a host that another team has admitted. Teams may share a host on purpose.
+func foreignHost(tx *state.Tx, n catalog.Node) []string {
+	identity, _ := state.NodeIdentities.Get(tx.Peek(), n.Name)
+	sponsor := identity.Value.Sponsor
+	service := sponsor.Lacks(n.Services)
+	if service == "" {
+		return nil
+	}
+	return []string{fmt.Sprintf("node %s has a host already, admitted by %s, which could not write %s: with this, that host can act as it; if you meant another host, choose another name",
+		n.Name, sponsor.Name, service)}
+}
+
 // sponsorRule demands for a join rule what join tokens for its nodes would need, and records its sponsor: a host that
 // joins under the name of an existing node runs the services of that node, and not those of the rule.
 func sponsorRule(tx *state.Tx, who acl.Identity, r catalog.JoinRule) error {

@@ -38,7 +38,7 @@ func nodes() collection {
 		return nil
 	}
 	t.beforeWrite = func(tx *state.Tx, who acl.Identity, k string, n catalog.Node) ([]string, error) {
-		return slices.Concat(strangeNamespaces(tx, n.Services), withdrawn(tx, k, n.MayRun)), mayGive(who, n.Services)
+		return slices.Concat(foreignHost(tx, n), strangeNamespaces(tx, n.Services), withdrawn(tx, k, n.MayRun)), mayGive(who, n.Services)
 	}
 	t.lost = func(tx *state.Tx, k string) []string {
 		return withdrawn(tx, k, func(catalog.Name) bool { return false })

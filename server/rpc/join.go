@@ -132,7 +132,7 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 			return fmt.Errorf("create node %s: %w", n.node, err)
 		}
 	}
-	identity := state.NodeIdentity{Keys: []string{n.key}, Since: n.now}
+	identity := state.NodeIdentity{Keys: []string{n.key}, Since: n.now, Sponsor: token.Sponsor}
 	if n.proved != nil {
 		identity.Allocation = n.proved.allocation
 	}

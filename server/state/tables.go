@@ -50,6 +50,8 @@ type NodeIdentity struct {
 	Since time.Time `json:"since"`
 	// Allocation, unless zero, is what the node ends with.
 	Allocation Allocation `json:"allocation,omitzero"`
+	// Sponsor is that of the join token or rule that admitted the host.
+	Sponsor *acl.Sponsor `json:"sponsor,omitempty"`
 }
 
 // Allocation names an allocation of Nomad.
