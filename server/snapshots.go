@@ -144,7 +144,7 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	done, err := backup.Restore(ctx, r, s.engine, s.cluster, backup.Policy{
 		Check:   seen.check,
 		Keep:    seen.keep,
-		Rewrite: state.Carry,
+		Rewrite: seen.rewrite,
 	})
 	switch {
 	case errors.Is(err, backup.ErrForeign):
@@ -177,7 +177,7 @@ type restoreCheck struct {
 	same   bool // it is of this very cluster
 	level  int
 	serial uint64 // of its trust
-	// following has the keys of present records that follow what check has seen: its namespaces, federations and issuers.
+	// following has the keys of present records that follow what check has seen: its namespaces, nodes, federations and issuers.
 	following map[string]bool
 }
 
@@ -197,7 +197,7 @@ func (c *restoreCheck) keep(key string) bool {
 			return true
 		}
 		return c.same && c.level < state.CALevel && (rotated || state.Revocations.Len(c.now)+state.Rollouts.Len(c.now)+state.Drills.Len(c.now) > 0)
-	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind():
+	case state.Rollouts.Kind(), state.Progresses.Kind(), state.Shifts.Kind(), state.NodeIdentities.Kind(), state.NodeStatuses.Kind():
 		return c.same && c.following[key]
 	case state.FetchedBundles.Kind(), state.ProviderKeys.Kind(): // the other side may have withdrawn those of the snapshot
 		return c.following[key]
@@ -209,8 +209,10 @@ func (c *restoreCheck) keep(key string) bool {
 		return c.same && c.now.Has(key)
 	case state.ACMEAccounts.Kind(), state.ACMECertificates.Kind(): // those of the snapshot may have expired
 		return c.now.Has(key) // these keys come before that of the cluster, so same is not known yet
-	case state.JWTKeys.Kind(), state.CARequests.Kind(): // an emergency has replaced the first, and a used request is not to come back
-		return c.same && rotated
+	case state.JWTKeys.Kind(), state.CARequests.Kind(): // tokens and requests that were given out need them, and an emergency or a use has ended the old ones
+		return c.same && (rotated || c.now.Has(key))
+	case state.SentAlerts.Kind(): // the next leader has to end what receivers were told
+		return c.same
 	default:
 		return false
 	}
@@ -228,6 +230,7 @@ func (c *restoreCheck) keepRollouts(namespace string) {
 
 // check is backup.Policy's.
 func (c *restoreCheck) check(pair store.Pair) error {
+	c.keepSuccessor(pair)
 	if namespace, ok := strings.CutPrefix(pair.Key, string(state.Namespaces.Kind())+"/"); ok {
 		c.keepRollouts(namespace)
 	}

@@ -92,8 +92,8 @@ func (s *Server) knows(identity state.NodeIdentity, c caller) bool {
 	}
 	snapshot := s.state.Snapshot()
 	trust, rotated := state.Trusts.Get(snapshot, state.Singleton{})
-	if key, err := ca.ParseHash(c.key); err == nil && rotated { // a restore keeps the leaves, and not the identity
-		if leaf, ok := state.Leaves.Get(snapshot, state.LeafKey{Node: c.node, Key: key}); ok {
+	if key, err := ca.ParseHash(c.key); err == nil { // a restore keeps the leaves, and not the identity
+		if leaf, ok := state.Leaves.Get(snapshot, state.LeafKey{Node: c.node, Key: key}); ok && (rotated || leaf.Value.Joined.After(identity.Since)) {
 			return leaf.Value.ID.Kind == spiffe.KindNode && leaf.Value.Joined.Equal(identity.Since)
 		}
 	}

@@ -513,3 +513,25 @@ func TestRenewedAndReplacedHosts(t *testing.T) {
 		}
 	})
 }
+
+// A restore brings back the identity of a deleted node. A host that had the name in between is not that node.
+func TestLaterHostOfARestoredNode(t *testing.T) {
+	t.Parallel()
+	bubble(t, func(t *testing.T, c *cluster) { //nolint:thelper // the body of the test
+		c.join("vm-a", "web")
+		first, _ := state.NodeIdentities.Get(c.state.Snapshot(), "vm-a")
+		wait(time.Hour)
+		who := newIdentity(t)
+		res, err := c.rpc.Join(t.Context(), &meshpb.JoinRequest{Secret: c.token("vm-a", true, "web"), Csr: who.csr, Node: "vm-a"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := c.state.Update(t.Context(), func(tx *state.Tx) error { return state.NodeIdentities.Put(tx, "vm-a", first.Value) }); err != nil {
+			t.Fatal(err)
+		}
+		_, err = c.rpc.Register(as(t.Context(), who.leaf(t, res.GetChain())), &meshpb.RegisterRequest{})
+		if reason, _ := meshpb.ReasonOf(err); reason != meshpb.ReasonNodeReplaced {
+			t.Errorf("got %v", err)
+		}
+	})
+}

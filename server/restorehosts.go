@@ -1,0 +1,66 @@
+package server
+
+import (
+	"encoding/json"
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+// keepSuccessor leaves the name of a node with the host that has taken it over since the snapshot.
+// Otherwise the host before would be back in, or its revocation would hit the new one.
+func (c *restoreCheck) keepSuccessor(pair store.Pair) {
+	name, ok := strings.CutPrefix(pair.Key, string(state.NodeIdentities.Kind())+"/")
+	if !ok || !c.same || !c.now.Has(state.Nodes.Path(name)) {
+		return
+	}
+	then, _ := state.NodeIdentities.Read(name, pair.Value)
+	if now, joined := state.NodeIdentities.Get(c.now, name); joined && now.Err == nil && !now.Value.Since.Equal(then.Since) {
+		c.following[pair.Key], c.following[state.NodeStatuses.Path(name)] = true, true
+	}
+}
+
+// rewrite is backup.Policy's. The keys of identities come before those of their nodes.
+func (c *restoreCheck) rewrite(pairs iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error] {
+	return func(yield func(store.Pair, error) bool) {
+		for pair, err := range state.Carry(pairs) {
+			name, isNode := strings.CutPrefix(pair.Key, string(state.Nodes.Kind())+"/")
+			if err == nil && isNode && c.following[state.NodeIdentities.Path(name)] {
+				pair.Value, err = c.narrowed(name, pair.Value)
+			}
+			if !yield(pair, err) {
+				return
+			}
+		}
+	}
+}
+
+// narrowed returns a node of the snapshot without the services that its present host may not run:
+// that host may be another team's.
+func (c *restoreCheck) narrowed(name string, raw []byte) ([]byte, error) {
+	then, _ := state.Nodes.Read(name, raw)
+	now, _ := state.Nodes.Get(c.now, name)
+	both := coveredBy(now.Value, then.Services)
+	if len(both) == len(then.Services) {
+		return raw, nil
+	}
+	for _, p := range coveredBy(then, now.Value.Services) {
+		if !slices.Contains(both, p) {
+			both = append(both, p)
+		}
+	}
+	then.Services = both
+	return json.Marshal(then) //nolint:wrapcheck // a struct of our own
+}
+
+// coveredBy returns the patterns of which a node may run every service.
+func coveredBy(n catalog.Node, patterns []string) []string {
+	return slices.DeleteFunc(slices.Clone(patterns), func(p string) bool {
+		service, _ := catalog.ParseName(p) // no node may run a name with a star
+		return !slices.Contains(n.Services, "*") && !slices.Contains(n.Services, p) && !n.MayRun(service)
+	})
+}
