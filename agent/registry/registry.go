@@ -317,6 +317,9 @@ func (r *Registry) readFolder() (map[string]version, error) {
 }
 
 func read(path, name string) version {
+	if right := manifest.Mistyped(name); right != "" {
+		return version{exists: true, warnings: []string{name + " is not read: rename it to " + right}}
+	}
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return version{} // removed since the folder was listed, or a dangling link

@@ -47,18 +47,28 @@ func rename(name string) string {
 		if formatByName(stem) != formatNone {
 			return stem
 		}
+	case ".conf":
+		if stem != "" {
+			return stem + ".hcl, " + stem + ".yaml or " + stem + ".json, by what is in it"
+		}
+	}
+	return Mistyped(name)
+}
+
+// Mistyped returns the right name of a file whose ending has a typo, or "". Folders with such
+// files have always been accepted, so there it is only a warning.
+func Mistyped(name string) string {
+	ext := filepath.Ext(name)
+	switch stem := strings.TrimSuffix(name, ext); strings.ToLower(ext) {
 	case ".ymal", ".yalm", ".yam", ".yamll", ".ayml", ".ylm", ".yaml ", ".yml ":
 		return stem + ".yaml"
 	case ".hlc", ".chl", ".hc", ".hcll", ".hcl ":
 		return stem + ".hcl"
 	case ".jsno", ".josn", ".jsn", ".jso", ".jason", ".json ":
 		return stem + ".json"
-	case ".conf":
-		if stem != "" {
-			return stem + ".hcl, " + stem + ".yaml or " + stem + ".json, by what is in it"
-		}
+	default:
+		return ""
 	}
-	return ""
 }
 
 // formatOf returns the format of the file, and its text without a byte order mark. It

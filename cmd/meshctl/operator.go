@@ -95,7 +95,7 @@ so by itself.`,
 			},
 		},
 		&cobra.Command{
-			Use: "remove NAME", Short: "take a server out of the cluster for good", Args: cli.Exactly(1, "the name or ID of a server"),
+			Use: "remove NAME", Short: "take a server out of the cluster for good", Args: cli.Existing("the name or ID of a server"),
 			Long: `remove takes a server out of the cluster. It may not come back with the state that
 it has; stop it first. Dead servers are removed by themselves after a while, and
 let in again when they are back. What would leave no majority is refused.`,

@@ -32,7 +32,7 @@ output, and kept nowhere. On a server, root and the server's user need no token.
 			}),
 		},
 		&cobra.Command{
-			Use: "get ACCESSOR", Short: "show one token, without its secret", Args: cli.Exactly(1, "the accessor of a token"),
+			Use: "get ACCESSOR", Short: "show one token, without its secret", Args: cli.Existing("the accessor of a token"),
 			RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
 				t, err := api.Token(ctx, args[0])
 				if err != nil {
@@ -241,7 +241,7 @@ func tokenText(t client.Token) string {
 func tokenDeleteCommand(a *cli.App) *cobra.Command {
 	var force bool
 	c := &cobra.Command{
-		Use: "delete ACCESSOR", Short: "end a token at once", Args: cli.Exactly(1, "the accessor of a token"),
+		Use: "delete ACCESSOR", Short: "end a token at once", Args: cli.Existing("the accessor of a token"),
 		Long: `delete ends a token at once, and the watches that were made with it. The last one
 that may do everything takes --force: then only root and the server's user are
 admins, on the servers themselves.`,

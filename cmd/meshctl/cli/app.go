@@ -138,6 +138,17 @@ func Exactly(n int, names string) cobra.PositionalArgs {
 	}
 }
 
+// Existing demands one argument that is looked up. An empty one is not found: scripts rely on that exit code.
+func Existing(name string) cobra.PositionalArgs {
+	return func(c *cobra.Command, args []string) error {
+		err := Exactly(1, name)(c, args)
+		if err != nil && len(args) == 1 {
+			return &client.Error{Code: client.CodeNotFound, Message: err.Error()}
+		}
+		return err
+	}
+}
+
 // NoArgs demands that there are no arguments.
 func NoArgs(c *cobra.Command, args []string) error { return Exactly(0, "no arguments")(c, args) }
 

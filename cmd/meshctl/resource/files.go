@@ -151,7 +151,7 @@ func expand(a *cli.App, paths []string, listed func(string) bool) ([]string, err
 		err := filepath.WalkDir(p+string(filepath.Separator), func(path string, d fs.DirEntry, err error) error {
 			switch {
 			case err != nil || d.IsDir():
-			case listed(path):
+			case listed(path) && manifest.Mistyped(path) == "":
 				files = append(files, path)
 			case manifest.ShouldRead(path) && filepath.Ext(path) != ".conf": // which other programs have
 				a.Note("warning: %s is not read: the name of a manifest ends in .hcl, .yaml or .json", path)
