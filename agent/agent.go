@@ -190,6 +190,8 @@ type host struct {
 	pulled   atomic.Bool                   // the proxies have handed over their counts at least once
 	left     atomic.Bool                   // the node leaves, or has left: it opens no new connection to a server
 
+	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all answer
+
 	addressChanged changes.Signal
 	rootsChanged   changes.Signal // what roots returns, or the step of a rotation
 	rotation       rotation

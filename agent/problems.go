@@ -39,10 +39,18 @@ const (
 // reportProblems returns a function that reports the problems of this host to the servers.
 func (h *host) reportProblems() func(context.Context) {
 	since := map[catalog.Problem]time.Time{}
+	var reported []catalog.Problem
 	return func(ctx context.Context) {
 		now, before, lasting := time.Now(), since, []catalog.Problem{}
 		since = map[catalog.Problem]time.Time{}
-		for _, p := range h.findProblems() {
+		done := ifStuck(func() {
+			all := problemList(reported)
+			all.add(catalog.ProblemDisk, catalog.SeverityError, "", "the agent hangs, so what it says of this host is out of date → check the file systems of %s and %s", h.cfg.ServicesDir, h.cfg.DataDir)
+			h.tellProblems(ctx, all)
+		})
+		found := h.findProblems()
+		done()
+		for _, p := range found {
 			first, known := before[p]
 			if !known {
 				first = now
@@ -52,34 +60,46 @@ func (h *host) reportProblems() func(context.Context) {
 				lasting = append(lasting, p)
 			}
 		}
-		lasting = catalog.TrimProblems(lasting)
-		h.mu.Lock()
-		same := slices.Equal(h.problems, lasting)
-		h.problems = lasting
-		h.mu.Unlock()
-		if same {
-			return
-		}
-		data, err := json.Marshal(lasting)
-		if err != nil {
-			h.log.ErrorContext(ctx, "what is broken here can't be told to the servers", slog.Any("error", err))
-			return
-		}
-		if len(lasting) == 0 {
-			data = nil
-		}
-		h.view.ReportProblems(data)
+		reported = lasting
+		h.tellProblems(ctx, lasting)
 	}
+}
+
+// tellProblems sends the problems of this host to the servers, if they have changed.
+func (h *host) tellProblems(ctx context.Context, lasting []catalog.Problem) {
+	lasting = catalog.TrimProblems(lasting)
+	h.mu.Lock()
+	same := slices.Equal(h.problems, lasting)
+	h.problems = lasting
+	h.mu.Unlock()
+	if same {
+		return
+	}
+	data, err := json.Marshal(lasting)
+	if err != nil {
+		h.log.ErrorContext(ctx, "what is broken here can't be told to the servers", slog.Any("error", err))
+		return
+	}
+	if len(lasting) == 0 {
+		data = nil
+	}
+	h.view.ReportProblems(data)
 }
 
 // testDisk finds out whether the state of this host can be saved, before that is needed.
 func (h *host) testDisk(ctx context.Context) {
 	content := make([]byte, diskBytes)
 	_, _ = rand.Read(content) // never fails; a file system may compress zeros
+	done := ifStuck(func() {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		h.diskError = fmt.Sprintf("the agent can't write to %s: the file system has not answered for %s", h.dir.Path(""), stuckAge)
+	})
 	err := h.dir.Write(diskFile, content)
 	if err == nil {
 		err = h.dir.Remove(diskFile)
 	}
+	done()
 	text := ""
 	if err != nil {
 		cause := err
@@ -99,7 +119,7 @@ func (h *host) testDisk(ctx context.Context) {
 // findUnreachable asks the proxies which instances they have ejected. A proxy that is too old for
 // the question doesn't answer.
 func (h *host) findUnreachable(ctx context.Context) {
-	answers, err := h.askProxies(ctx, flow.Query{Want: flow.Unreachable})
+	answers, err := h.probeProxies(ctx, flow.Query{Want: flow.Unreachable})
 	if err != nil {
 		return // too many queries: it is asked again
 	}
@@ -154,6 +174,8 @@ func (h *host) findProblems() []catalog.Problem {
 		}
 	}
 	h.addStuckProxies(&all)
+	h.addSilentProxy(&all)
+	h.addLostSockets(&all)
 	h.addUnreachable(&all)
 	h.addRefused(&all)
 	h.addDNS(&all)

@@ -118,3 +118,19 @@ func TestEngineWithNullServices(t *testing.T) {
 		}
 	}
 }
+
+func TestLostSocketAndMistypedFileAreWarnings(t *testing.T) {
+	t.Parallel()
+	b := newBench(t)
+	b.write("services.d/db.ymal", "name: db")
+	b.start()
+	b.complaint(catalog.ProblemDefinition, false) // it has its sockets by then
+	if err := os.Remove(b.cfg.Proxy.Socket); err != nil {
+		t.Fatal(err)
+	}
+	for code, text := range map[catalog.ProblemCode]string{catalog.ProblemDisk: "is gone", catalog.ProblemDefinition: "rename it to db.yaml"} {
+		if p := b.complaint(code, false); p.Severity != catalog.SeverityWarning || !strings.Contains(p.Text, text) {
+			t.Errorf("%+v", p)
+		}
+	}
+}

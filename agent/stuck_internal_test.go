@@ -1,0 +1,74 @@
+package agent
+
+import (
+	"context"
+	"log/slog"
+	"path/filepath"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+func TestIfStuck(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		for _, took := range []time.Duration{stuckAge / 2, 2 * stuckAge} {
+			told := false
+			done := ifStuck(func() { told = true })
+			time.Sleep(took)
+			done()
+			time.Sleep(stuckAge)
+			if told != (took > stuckAge) {
+				t.Errorf("after %s: told is %t", took, told)
+			}
+		}
+	})
+}
+
+// frozenProxy answers no query until it is closed.
+type frozenProxy chan struct{}
+
+func (frozenProxy) Apply(context.Context, feed.Update) (feed.Result, error) {
+	return feed.Result{}, nil
+}
+func (frozenProxy) SetState(feed.State) {}
+
+func (p frozenProxy) Watch(ctx context.Context, _ flow.Query, _ func(flow.Answer) error) error {
+	select {
+	case <-p:
+	case <-ctx.Done():
+	}
+	return nil
+}
+
+func TestSilentProxy(t *testing.T) {
+	t.Parallel()
+	log, path, frozen := slog.New(slog.DiscardHandler), filepath.Join(t.TempDir(), "p"), make(frozenProxy)
+	h := &host{feed: feed.NewServer(feed.ServerConfig{Log: log, AllowUID: func(uint32) bool { return true }})}
+	listener, err := listenUnix(t.Context(), path, -1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	client := feed.NewClient(feed.ClientConfig{Socket: path, Proxy: "p", Log: log, Watcher: frozen, FeatureLevel: catalog.FeatureLevel})
+	attached := h.feed.Changed()
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	running.Go(func() { _ = h.feed.Run(t.Context(), listener) })
+	running.Go(func() { _ = client.Run(t.Context(), frozen) })
+	<-attached
+	problems := func() (all problemList) {
+		h.findUnreachable(t.Context())
+		h.addSilentProxy(&all)
+		return all
+	}
+	silent := problems()
+	close(frozen)
+	if thawed := problems(); len(silent) != 1 || len(thawed) != 0 {
+		t.Errorf("silent: %v; thawed: %v", silent, thawed)
+	}
+}
