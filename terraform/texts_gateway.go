@@ -43,7 +43,7 @@ func gatewayTexts(known map[string]string) map[string]string {
 		"sites":                         "What is served, by name.",
 		"per_client":                    "What one IPv4 address, or one /64 of IPv6, may ask of each host.",
 		"per_client.connections":        "Open connections, by default 256.",
-		"per_client.new_connections":    "The rate of new connections, by default `100/s`.",
+		"per_client.new_connections":    "The rate of new connections, by default `100/2s`.",
 		"per_client.requests":           "The rate of requests. By default, there is no limit.",
 		"per_client.concurrent":         "Requests in progress, by default 256.",
 		"per_client.exempt":             "Addresses and networks without these limits.",

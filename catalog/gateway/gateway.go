@@ -195,7 +195,7 @@ type Compression struct {
 type PerClient struct {
 	// Connections are those that are open; 256 when 0.
 	Connections int `json:"connections,omitzero"`
-	// NewConnections is 100/s when zero.
+	// NewConnections is 100/2s when zero.
 	NewConnections traffic.Rate `json:"new_connections,omitzero"`
 	// Requests has no limit when zero.
 	Requests traffic.Rate `json:"requests,omitzero"`

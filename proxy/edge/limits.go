@@ -14,7 +14,7 @@ import (
 
 func withDefaults(l gateway.PerClient) gateway.PerClient {
 	l.Connections, l.Concurrent = cmp.Or(l.Connections, 256), cmp.Or(l.Concurrent, 256)
-	l.NewConnections = cmp.Or(l.NewConnections, traffic.Rate{Count: 100, Period: time.Second})
+	l.NewConnections = cmp.Or(l.NewConnections, traffic.Rate{Count: 100, Period: 2 * time.Second})
 	return l
 }
 

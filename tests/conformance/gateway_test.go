@@ -106,7 +106,7 @@ func TestGatewayNeighbours(t *testing.T) { //nolint:paralleltest // CPU is measu
 				})
 			}
 			// The figure is for the time after the client's burst, when it has all its connections.
-			p.serveNeighbours(t, window+time.Duration(trouble.connections)*7*time.Millisecond)
+			p.serveNeighbours(t, window+time.Duration(trouble.connections)*11*time.Millisecond)
 			rate, cost := p.serveNeighbours(t, window)
 			stop()
 			running.Wait()
