@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"regexp"
 	"slices"
 	"strings"
@@ -55,6 +54,7 @@ func TestPeeringCalls(t *testing.T) {
 	}
 	t.Logf("HTTP, gRPC and TCP were denied and then allowed, both ways\n%s", a.meshctl(0, "peers").Stdout)
 	a.meshctl(0, "intention", "allow", "b:web", "api", "--http", "GET /")
+	a.shows(`b:web +api`, "intention", "list", "--src", "b:web")
 	b.gets(peerURL+"admin", "403")
 	a.shows(`b:web +api`, "denials", "--src", "b:web")
 
@@ -358,12 +358,7 @@ func peerDegraded(t *testing.T, a *peerSite) {
 // TestPeeringUpload compares one upload through proxies and gateways with one over plain TLS, at a round trip of 40 ms.
 func TestPeeringUpload(t *testing.T) {
 	t.Parallel()
-	a, b := newPeerSites(t, 1, func(a, b *host) {
-		for _, h := range []*host{a, b} {
-			machines.IP(t, "-n", h.Namespace, "tuntap", "add", "wan", "mode", "tap")
-		}
-		a.Start("wire", caMust(exec.LookPath("dpipe")), "vde_plug", "tap://wan", "=", "wirefilter", "-d", "20", "=", "ip", "netns", "exec", b.Namespace, "vde_plug", "tap://wan")
-	})
+	a, b := newPeerSites(t, 1, peerLongCable)
 	count := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		n, _ := io.Copy(io.Discard, r.Body)
 		w.Header().Set("Got", fmt.Sprint(n))

@@ -22,7 +22,7 @@ port                 = 750%[3]d
 peer_port            = 751%[3]d
 data_dir             = "%[1]s/%[2]s"
 admin_socket         = "%[1]s/%[2]s.sock"
-bootstrap_token_file = "%[1]s/token"
+bootstrap_token_file = "%[1]s/bootstrap.token"
 `
 
 // TestPairing pairs meshes in one run, and again after a peering was ended by hand. The peerings outlive each server of three.
@@ -30,7 +30,7 @@ func TestPairing(t *testing.T) {
 	c := cluster.New(t, cluster.Plan{Servers: 3})
 	w := newWorkspace(t, c)
 	w.copy("pairing.tf")
-	w.write("token", cluster.AdminToken)
+	w.write("bootstrap.token", cluster.AdminToken)
 	await := func(api *client.Client, peer, want string) {
 		machines.Eventually(t, 30*time.Second, "the peer is "+want, func() string {
 			item, err := api.Get(t.Context(), client.Ref{Kind: client.KindPeer, Parts: []string{peer}})

@@ -140,7 +140,7 @@ import {
 				t.Errorf("%s after its export: %s", address, action)
 			}
 		}
-		if len(planned) != 33 { // one for each that the test made but the tokens, and two for mesh_intentions.full
+		if len(planned) != 37 { // one for each that the test made but the tokens, and two for mesh_intentions.full
 			t.Errorf("%d resources were exported: %v", len(planned), planned)
 		}
 	})

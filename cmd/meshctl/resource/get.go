@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/doctor"
@@ -111,6 +112,9 @@ func (l getFlags) get(ctx context.Context, a *cli.App, kind client.Kind, names [
 	if len(names) > 0 {
 		if len(l.labels) > 0 || l.prefix != "" {
 			return cli.Usage("--selector and --prefix are for lists; %q names what to show", strings.Join(names, " "))
+		}
+		if peer, _ := catalog.CutPeer(names[0]); peer != "" && kind != client.KindIntention {
+			return cli.Usage("%s belongs to a peer: meshctl peer services shows what this mesh knows of it", names[0])
 		}
 		ref, group, err := parseRef(a, kind, names)
 		if err != nil {

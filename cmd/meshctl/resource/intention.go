@@ -242,6 +242,9 @@ func listIntentions(a *cli.App) *cobra.Command {
 				return want == "" || ns == namespace && n == name
 			}
 			items := slices.DeleteFunc(list.Items, func(i client.Item) bool {
+				if key, _ := intentions.ParseKey(source, "*"); key.SourceTrustDomain != "" || source != "" && len(i.Ref.Parts) > 4 { // of another mesh
+					return !matches(destination, i.Ref.Parts[0], i.Ref.Parts[1]) || !slices.Equal(i.Ref.Parts[2:], client.IntentionRef(key).Parts[2:])
+				}
 				return !matches(destination, i.Ref.Parts[0], i.Ref.Parts[1]) || !matches(source, i.Ref.Parts[2], i.Ref.Parts[3])
 			})
 			return showItems(a, client.KindIntention, items)
