@@ -177,3 +177,39 @@ func TestACMELeaderDiesDuringAnOrder(t *testing.T) {
 		t.Errorf("want one account and two certificates:\n%s", log)
 	}
 }
+
+// TestACMESurvivesARestore renews after the snapshot, so that nothing else has the first certificate and its key.
+func TestACMESurvivesARestore(t *testing.T) {
+	t.Parallel()
+	const name = "shop.example.test"
+	m := newACMEMesh(t, time.Minute)
+	m.apply(acmeCertificate("shop", "long", `hosts = ["`+name+`"]`))
+	serial := func() string { return m.await("shop", client.CertificateValid, "").Leaf.Serial }
+	first, snapshot := serial(), m.server.Path("snapshot")
+	m.meshctl(0, "snapshot", "save", snapshot)
+	if m.meshctl(0, "ingress", "renew", "edge", "shop", "--wait", "50s"); serial() == first {
+		t.Fatal("it was not renewed")
+	}
+	second := serial()
+	if m.meshctl(0, "snapshot", "restore", "--yes", snapshot); serial() != second {
+		t.Error("a restore in the same cluster has undone a renewal")
+	}
+
+	m.daemon.Kill(syscall.SIGKILL)
+	if err := os.RemoveAll(m.server.Path("data")); err != nil {
+		t.Fatal(err)
+	}
+	m.startServer()
+	m.meshctl(0, "snapshot", "restore", "--yes", snapshot)
+	for _, g := range m.gateways { // what the servers say of the hosts is from the snapshot, too
+		captureSays(t, strings.TrimLeft(strings.ToUpper(first), "0"), func() string {
+			return m.server.Run("sh", "-c", `openssl s_client -connect "$1:443" -servername "$2" | openssl x509 -noout -serial`, "-", g.Address, name).Stdout
+		})
+	}
+	m.reach(name, m.root)
+	// The CA knows that this certificate was replaced already.
+	m.meshctl(0, "ingress", "renew", "edge", "shop", "--wait", "50s")
+	if log := readFile(t, m.pebble.Log); strings.Count(log, "accounts in memory") != 1 || strings.Count(log, "Issued certificate") != 3 {
+		t.Errorf("want one account, and no order because of the restore:\n%s", log)
+	}
+}
