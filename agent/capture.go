@@ -82,7 +82,7 @@ func (h *host) updateCapture(ctx context.Context) {
 func (h *host) captured() (all []plan.Captured) {
 	for _, r := range h.capture.Rules() {
 		for _, c := range r.Callers {
-			all = append(all, plan.Captured{Source: c.Service, Network: r.Network.Name(), Port: c.Port, Via: r.Via()})
+			all = append(all, plan.Captured{Source: c.Service, Network: r.Network.Name(), Port: c.Port, Via: r.Via(), Egress: r.Egress(c)})
 		}
 	}
 	return all
@@ -179,6 +179,10 @@ func (h *host) addCapture(all *problemList) {
 		}
 	}
 	for _, d := range h.services.Definitions() {
+		if len(d.EgressPorts) > 0 && status.Mode == capture.Off {
+			all.add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
+				"egress_ports of %s has no effect, because capture is off on this host → meshctl capture on", d.Ref().Short())
+		}
 		if d.Protect && status.Mode == capture.Off {
 			all.add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
 				"%s is not protected, because capture is off on this host → meshctl capture on", d.Ref().Short())

@@ -41,7 +41,7 @@ func (g *egressRules) Run(ctx context.Context) error {
 		for _, name := range slices.SortedFunc(maps.Keys(gateways), catalog.Name.Compare) {
 			if slices.Contains(gateways[name], g.node) {
 				// Host and port are only shown: each call names its own.
-				d := catalog.Definition{Namespace: name.Namespace, Name: name.Name, External: "egress", Port: 443}
+				d := catalog.Definition{Namespace: name.Namespace, Name: name.Name, External: catalog.EgressHost, Port: 443}
 				state.Services = append(state.Services, source.Service{Definition: d, Origin: "egress rules", Egress: true})
 			}
 		}

@@ -53,6 +53,8 @@ type Definition struct {
 	Upstreams []Upstream        `json:"upstreams,omitempty"`
 	// ForwardProxy, if not nil, lets the application name its destinations itself.
 	ForwardProxy *ForwardProxy `json:"forward_proxy,omitempty"`
+	// EgressPorts are the TCP ports of other machines that a captured application reaches only by egress rules.
+	EgressPorts []uint16 `json:"egress_ports,omitempty"`
 	// Gateway, if not nil, makes the instance a gateway.
 	Gateway *GatewayHost `json:"gateway,omitempty"`
 	// Metrics, if not nil, are the application's own.
@@ -237,6 +239,7 @@ func (d Definition) Validate() error {
 	d.validatePorts(&p)
 	d.validateMetrics(&p)
 	d.validateForwardProxy(&p)
+	d.validateEgressPorts(&p)
 	p.address("address", d.Address)
 	p.external("external", d.External)
 	switch {

@@ -42,6 +42,9 @@ type ForwardProxy struct {
 	Port uint16 `json:"port"`
 }
 
+// EgressHost is the External of an instance that is a gateway of egress rules.
+const EgressHost = "egress"
+
 // maxEgressList bounds each list of an Egress.
 const maxEgressList = 32
 
@@ -119,10 +122,7 @@ func (e Egress) Validate() error {
 	} else if err != nil {
 		p.Add("service", "%v", err)
 	}
-	p.atMost(maxEgressList, "ports", len(e.Ports), "ports")
-	if i := slices.Index(e.Ports, 0); i >= 0 {
-		p.Add(fmt.Sprintf("ports[%d]", i), "write 1 to 65535")
-	}
+	p.egressPorts("ports", e.Ports)
 	if protocol := e.Protocol.OrAuto(); protocol != ProtocolAuto && protocol != ProtocolTCP {
 		p.Add("protocol", `%q: write "auto" for HTTP, gRPC and TLS, or "tcp" for anything else`, protocol)
 	} else if protocol == ProtocolTCP && len(e.Ports) == 0 {
@@ -164,5 +164,18 @@ func (d Definition) validateForwardProxy(p *Problems) {
 	}
 }
 
+func (d Definition) validateEgressPorts(p *Problems) {
+	if p.egressPorts("egress_ports", d.EgressPorts); len(d.EgressPorts) > 0 && d.External != "" {
+		p.Add("egress_ports", "excludes external: only an application of this host can be captured")
+	}
+}
+
+func (p *Problems) egressPorts(field string, ports []uint16) {
+	p.atMost(maxEgressList, field, len(ports), "ports")
+	if i := slices.Index(ports, 0); i >= 0 {
+		p.Add(fmt.Sprintf("%s[%d]", field, i), "write 1 to 65535")
+	}
+}
+
 // CallsOutside reports whether the application can ask its proxy for hosts outside the mesh.
-func (d Definition) CallsOutside() bool { return d.ForwardProxy != nil }
+func (d Definition) CallsOutside() bool { return d.ForwardProxy != nil || len(d.EgressPorts) > 0 }

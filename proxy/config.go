@@ -96,6 +96,8 @@ type Listener struct {
 	// Via is the address from which the kernel makes the connections of a captured listener
 	// come. No process can connect from there.
 	Via netip.Addr `json:"via,omitzero"`
+	// Egress says which connections of a captured listener are for the outside.
+	Egress CapturedEgress `json:"egress,omitzero"`
 	// Workloads are those whose processes a guarded listener serves. Without any, it serves none.
 	Workloads []Workload `json:"workloads,omitempty"`
 	// Network names the network namespace of a container, in which only the agent can open

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -66,7 +67,7 @@ func TestPortsStayWithTheirCallers(t *testing.T) {
 	t.Parallel()
 	before := preview(t, nil, ofUser("b", "1001"), ofUser("b", "1001"), ofUser("c", "1002")).Callers
 	after := preview(t, []*capture.Rules{{Callers: before}}, ofUser("a", "1000"), ofUser("c", "1002")).Callers
-	if len(before) != 2 || after[1] != before[1] || after[0].Port == before[0].Port {
+	if len(before) != 2 || !reflect.DeepEqual(after[1], before[1]) || after[0].Port == before[0].Port {
 		t.Errorf("before %v, after %v", before, after)
 	}
 	c := ofUser("c", "1002")
@@ -84,7 +85,7 @@ func TestKernelTakesTheRules(t *testing.T) {
 	full := capture.Rules{
 		Ranges:    []netip.Prefix{ranges.IPv4, ranges.IPv6},
 		Instances: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:80"), netip.MustParseAddrPort("[2001:db8::1]:80")},
-		Callers:   []capture.Caller{{Service: catalog.Name{Namespace: strings.Repeat("n", 63), Name: strings.Repeat("s", 63)}, Port: 15100}},
+		Callers:   []capture.Caller{{Service: catalog.Name{Namespace: strings.Repeat("n", 63), Name: strings.Repeat("s", 63)}, Port: 15100, EgressPorts: []uint16{80, 443}}},
 		Protected: []capture.Protected{
 			{Transport: "udp", Port: 80, Permissive: time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)},
 			{Transport: "udp", Port: 80, Permissive: time.Date(1900, 1, 1, 0, 0, 0, 0, time.UTC)},

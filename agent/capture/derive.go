@@ -80,7 +80,8 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 		}
 		if err := d.capture(ctx, s); err != nil && !s.Drain {
 			name := s.Definition.Ref()
-			d.report(Problem{Service: name, Text: fmt.Sprintf("%s is not captured: %v", name.Short(), err), Harmless: errors.Is(err, errNoWorkload)})
+			harmless := errors.Is(err, errNoWorkload) && len(s.Definition.EgressPorts) == 0
+			d.report(Problem{Service: name, Text: fmt.Sprintf("%s is not captured: %v", name.Short(), err), Harmless: harmless})
 		}
 		d.protect(s)
 	}
@@ -116,7 +117,7 @@ func (d *derivation) network(n netns.Namespace) *Rules {
 
 // capture adds the callers of an instance.
 func (d *derivation) capture(ctx context.Context, s source.Service) error {
-	w, caller := s.Definition.Workload, Caller{Service: s.Definition.Ref(), Who: s.Origin}
+	w, caller := s.Definition.Workload, Caller{Service: s.Definition.Ref(), Who: s.Origin, EgressPorts: d.egressPorts(s.Definition)}
 	switch {
 	case w.Path != "":
 		return errors.New("the kernel's rules can't tell a program by its path: remove path from its workload, or use upstream blocks")
@@ -190,9 +191,11 @@ func (d *derivation) addCgroups(n netns.Namespace, c Caller, groups []string) er
 
 func (d *derivation) add(n netns.Namespace, c Caller) {
 	r := d.network(n)
-	if !slices.ContainsFunc(r.Callers, func(o Caller) bool { return o.Service == c.Service && o.Match == c.Match }) {
-		r.Callers = append(r.Callers, c)
+	i := slices.IndexFunc(r.Callers, func(o Caller) bool { return o.Service == c.Service && o.Match == c.Match })
+	if i < 0 {
+		i, r.Callers = len(r.Callers), append(r.Callers, c)
 	}
+	r.Callers[i].EgressPorts = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Callers[i].EgressPorts, c.EgressPorts))))
 }
 
 // settle drops the callers that can't be told apart, and puts the narrowest first.

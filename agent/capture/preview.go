@@ -117,6 +117,8 @@ func (r Rules) outbound(c procnet.Connection, pid int, local bool) string {
 	switch {
 	case caller.Port != 0 && (r.virtual(to) || slices.Contains(r.Instances, c.Remote) && !within(r.untouched(), to)):
 		return "captured as " + caller.Service.Short()
+	case !local && r.leaves(caller, c.Remote):
+		return "captured as " + caller.Service.Short() + ": it needs an egress rule"
 	case r.virtual(to):
 		return "refused: a virtual address, and the caller is no service"
 	case local && r.host() && !excluded && !slices.Contains(r.Trusted, c.User):

@@ -53,6 +53,8 @@ type Caller struct {
 	Who string `json:"who"`
 	// Port is where the proxy accepts its connections, on loopback.
 	Port uint16 `json:"port"`
+	// EgressPorts are captured on all other machines.
+	EgressPorts []uint16 `json:"egress_ports,omitempty"`
 }
 
 // Protected is a port of an application that only the mesh reaches.

@@ -106,6 +106,7 @@ func (s *script) capture() {
 		own := slices.DeleteFunc(slices.Clone(s.Instances), func(a netip.AddrPort) bool { return a.Addr().Is4() != via.Is4() })
 		s.rule("%s daddr . tcp dport %s %s goto streams", ip(via), set(own, func(a netip.AddrPort) any { return fmt.Sprint(a.Addr(), " . ", a.Port()) }), opens)
 	}
+	s.egress()
 }
 
 func (s *script) streams() {

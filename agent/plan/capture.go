@@ -17,12 +17,14 @@ type Captured struct {
 	Network string       `json:"network,omitempty"`
 	Port    uint16       `json:"port"`
 	Via     []netip.Addr `json:"via"`
+	// Egress is that of its TCP listeners.
+	Egress proxy.CapturedEgress `json:"egress,omitzero"`
 }
 
 // Listeners returns its TCP listeners, without source and destinations.
 func (c Captured) Listeners() (all []proxy.Listener) {
 	for _, via := range c.Via {
-		l := proxy.Listener{Kind: proxy.ListenCaptured, Address: join(catalog.DefaultAddress, c.Port), Network: c.Network, Via: via}
+		l := proxy.Listener{Kind: proxy.ListenCaptured, Address: join(catalog.DefaultAddress, c.Port), Network: c.Network, Via: via, Egress: c.Egress}
 		if via.Is6() {
 			l.Address = join("::1", c.Port)
 		}
@@ -50,6 +52,7 @@ func (b *builder) captured() {
 			b.listeners[l.Name] = l
 			if b.bound[l.Address+"@"+l.Network+"/udp"] == "" {
 				l.Name, l.Kind, l.Destinations = l.Name+"/udp", proxy.ListenCapturedDatagram, datagrams[c.Source]
+				l.Egress = proxy.CapturedEgress{}
 				b.listeners[l.Name] = l
 			}
 		}

@@ -107,6 +107,7 @@ func (r *reader) read(value string) {
 		"default_port":   later,
 		"address":        func() { d.Address = r.loopback(value) },
 		"forward_proxy":  func() { d.ForwardProxy = &catalog.ForwardProxy{Port: r.port(value)} },
+		"egress_ports":   func() { d.EgressPorts = r.portList(value) },
 		"weight":         func() { d.Weight = r.number(value) },
 		"protect":        func() { d.Protect = r.flag(value) },
 		"permissive":     func() { d.Permissive = r.time(value) },
@@ -148,6 +149,13 @@ func (r *reader) read(value string) {
 			r.fail("no such label: see docs/reference/labels.md")
 		}
 	}
+}
+
+func (r *reader) portList(value string) (all []uint16) {
+	for number := range strings.SplitSeq(value, ",") {
+		all = append(all, r.port(strings.TrimSpace(number)))
+	}
+	return all
 }
 
 func (r *reader) time(value string) time.Time {

@@ -30,6 +30,8 @@ func LimitsOf(kind string) Limits {
 		return Limits{Warned: []string{"rules.ports", "rules.match", "match.*", "to.subset", "fault.percent", "mirror.percent", "rate_limit", "rate_limit.*"}}
 	case "service_policy":
 		return Limits{Warned: []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"}}
+	case "egress":
+		return Limits{Refused: []string{"ports", "gateways", "tls", "tls.*"}}
 	case "join_rule":
 		return Limits{Warned: []string{"match", "namespace", "issuer"}}
 	default:
@@ -96,7 +98,7 @@ func CheckDefinitionLimits(filename string, data []byte) (warnings []string, err
 	p := &problems{file: filename}
 	for _, d := range docs {
 		d.json = d.root.without("meta").without("checks").appendJSON(nil) // users choose keys there
-		warnings = append(warnings, d.checkLimits(p, Limits{Refused: []string{"workload", "workload.*"}, Warned: []string{"tls", "tls.*"}})...)
+		warnings = append(warnings, d.checkLimits(p, Limits{Refused: []string{"workload", "workload.*", "egress_ports"}, Warned: []string{"tls", "tls.*"}})...)
 	}
 	return warnings, p.err()
 }

@@ -165,7 +165,11 @@ func (c *capturer) show(s capture.Status) error {
 func (c *capturer) services(text *strings.Builder, s capture.Status, counted bool) cli.Table {
 	t := cli.Table{Columns: []string{"SERVICE", "WHAT", "STATE", "PAST THE MESH"}}
 	for _, caller := range s.Callers {
-		t.Add(caller.Service.Short(), caller.Service.Short(), caller.Who, "captured", "")
+		state := "captured"
+		if len(caller.EgressPorts) > 0 {
+			state += fmt.Sprint(", with egress ports ", caller.EgressPorts)
+		}
+		t.Add(caller.Service.Short(), caller.Service.Short(), caller.Who, state, "")
 	}
 	for _, p := range s.Protected {
 		state, count := "protected", ""

@@ -22,6 +22,10 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 	reason := ReasonNotCaptured
 	to, err := nc.OriginalDestination()
 	if d := p.current().directories[listener]; err == nil && d != nil && addrPort(nc.RemoteAddr()).Addr() == d.via {
+		if d.egress.Takes(to) {
+			p.serveCapturedOutside(ctx, nc, listener, to)
+			return
+		}
 		var key string
 		if key, err = p.await(ctx, listener, target{address: to}); err == nil {
 			p.serveUpstream(ctx, nc, key)
@@ -39,5 +43,8 @@ func (p *Plane) serveCaptured(ctx context.Context, nc *sock.Conn, listener strin
 // the kernel's rules it would hang, and a user who is no longer the service must not go on as it.
 func (c *connection) uncaptured(s *snapshot) bool {
 	listener, _, picked := strings.Cut(c.listener, " ")
+	if c.forwarder != nil {
+		listener, picked = c.forwarder.listener, true
+	}
 	return picked && strings.HasPrefix(listener, string(proxy.ListenCaptured)) && s.directories[listener] == nil
 }

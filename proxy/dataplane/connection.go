@@ -284,6 +284,8 @@ func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, s
 	switch {
 	case !c.admitted: // it is about to ask, and asks again if the plan changes meanwhile
 		return "", 0
+	case c.forwarder != nil && c.dismissed(s):
+		return ReasonPolicyChanged, 0
 	case in != nil:
 		c.inbound, c.left = in, time.Time{}
 	case !c.outlive(now, s):

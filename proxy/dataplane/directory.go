@@ -48,6 +48,7 @@ func (t target) anyPort() target {
 type directory struct {
 	source spiffe.ID
 	via    netip.Addr
+	egress proxy.CapturedEgress
 	guard  *guard // nil admits every process
 	// routes has keys of snapshot.upstreams. An empty one says that the service is known, and has no such port.
 	routes    map[target]string
@@ -76,7 +77,7 @@ func (d *directory) add(t target, ports []uint16, key string) {
 // directory makes a route of each destination of a listener.
 func (c *routeCompiler) directory(l proxy.Listener) error {
 	before := cmp.Or(c.before.directories[l.Name], &directory{questions: make(chan struct{}, maxQuestions)})
-	d := &directory{source: l.Source, via: l.Via, routes: map[target]string{}, reminded: map[string]*atomic.Int64{}, questions: before.questions}
+	d := &directory{source: l.Source, via: l.Via, egress: l.Egress, routes: map[target]string{}, reminded: map[string]*atomic.Int64{}, questions: before.questions}
 	if l.Guarded() {
 		d.guard = c.plane.newGuard(l.Workloads)
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/flow"
@@ -35,8 +36,9 @@ const (
 type exits struct {
 	rules egress.Rules
 
-	mu   sync.Mutex
-	apps map[exitKey]*application
+	mu    sync.Mutex
+	apps  map[exitKey]*application
+	roots map[string]*rootsFile // by path: the hosts of a wildcard must not each hold a copy
 }
 
 type exitKey struct {
@@ -50,7 +52,7 @@ func directName(service catalog.Name) string { return "egress " + service.String
 // compileEgress gives each such service an inbound. So a call is decided, observed, cut and counted as a gateway would do it.
 func (s *snapshot) compileEgress(before *snapshot) {
 	if s.exits = before.exits; s.config.Limits != before.config.Limits || !reflect.DeepEqual(s.config.Egress, before.config.Egress) {
-		s.exits = &exits{rules: egress.Compile(s.config.Egress), apps: map[exitKey]*application{}}
+		s.exits = &exits{rules: egress.Compile(s.config.Egress), apps: map[exitKey]*application{}, roots: map[string]*rootsFile{}}
 	}
 	for _, rule := range s.exits.rules {
 		if to := rule.Destination; rule.Direct {
@@ -120,6 +122,10 @@ func (p *Plane) exit(e *exits, rule *egress.Rule, key exitKey) *application {
 	}
 	how.Authority = strings.TrimSuffix(to.String(), usual)
 	app := &application{outside: newOutside(proxy.Inbound{Local: to.String(), Protocol: catalog.ProtocolHTTP, Outside: how})}
+	if own := app.outside.roots; own != nil {
+		e.roots[own.path] = cmp.Or(e.roots[own.path], own)
+		app.outside.roots = e.roots[own.path]
+	}
 	app.connect = func(ctx context.Context) (*net.TCPConn, error) {
 		addresses, err := p.exitAddresses(ctx, rule, to)
 		if l7.Resolved(ctx); err != nil {
@@ -142,7 +148,7 @@ func (p *Plane) exitAddresses(ctx context.Context, rule *egress.Rule, t egress.T
 	own, err := p.own.Addresses()
 	found := []netip.Addr{t.Addr()}
 	if name := t.Host; err == nil && !t.Addr().IsValid() {
-		if strings.Contains(name, ".") {
+		if strings.Contains(name, ".") || name != rule.Name {
 			name += "." // a search domain would make it a name of another rule
 		}
 		found, err = p.exitDialer.Addresses(ctx, name)
@@ -172,22 +178,51 @@ func (s *subject) withdraw() {
 	s.decision.Rule = -1
 }
 
-// serveEgress serves an admitted TCP session at a gateway.
-func (p *Plane) serveEgress(ctx context.Context, c *connection, in *inboundRoute, client stream, alpn string) {
+// failedOutside reports whether a failure may be that of an outside host. It is not held against the gateway, which serves other
+// hosts, too. One that is gone is noticed when it is dialed.
+func (r *request) failedOutside(result balance.Result) bool {
+	return result != balance.Success && r.conn != nil && r.conn.leaving // a mirror's copy has no connection
+}
+
+// readTarget reads to which host a TCP session at a gateway goes. The caller's proxy tells that after the receipt.
+func (c *connection) readTarget(client stream, alpn string, receipt byte) error {
 	if alpn == alpnReceipt {
-		_, _ = client.Write([]byte{receiptAccepted}) // the target follows it
+		_, _ = client.Write([]byte{receipt})
 	}
 	_ = client.SetReadDeadline(time.Now().Add(helloPatience))
 	t, err := egress.ReadPreamble(client)
-	if err != nil {
-		p.refuseOutside(ctx, c, ReasonProtocol, err)
-		reset(client)
+	if err == nil {
+		c.mu.Lock()
+		c.outside = t.String()
+		c.mu.Unlock()
+	}
+	return err
+}
+
+// serveEgress serves an admitted TCP session at a gateway.
+func (p *Plane) serveEgress(ctx context.Context, c *connection, client stream, alpn string) {
+	err := c.readTarget(client, alpn, receiptAccepted)
+	// A plan that came while the target was unknown had nothing to cut.
+	if in := p.current().inbounds[c.name]; err == nil && in != nil && in.Egress {
+		p.spliceOutside(ctx, c, in, client, nil)
 		return
 	}
-	c.mu.Lock()
-	c.outside = t.String()
-	c.mu.Unlock()
-	p.spliceOutside(ctx, c, in, client, nil)
+	p.refuseOutside(ctx, c, ReasonProtocol, cmp.Or(err, errUnknownName))
+	reset(client)
+}
+
+// refuseEgress turns a TCP session away at a gateway, and records the host that it was for.
+func (p *Plane) refuseEgress(ctx context.Context, c *connection, client stream, alpn string, reason Reason) {
+	_ = c.readTarget(client, alpn, receiptDenied) // it is refused without a name, too
+	p.refuseTunnel(ctx, c, client, reason)
+}
+
+func (p *Plane) refuseTunnel(ctx context.Context, c *connection, client stream, reason Reason) {
+	if reason == ReasonNotHTTP {
+		c.cause = "the intention has HTTP rules, and this tunnel shows no requests: call http://, with tls {} in the egress rule"
+	}
+	p.refuse(ctx, c, reason)
+	reset(client)
 }
 
 // spliceOutside carries an admitted TCP session to c.outside. hello is its first record of TLS, if that was read already.
@@ -249,6 +284,9 @@ func (p *Plane) countOutsideRequest(rec *l7.Record, r *request) {
 	if e, ok := errors.AsType[*l7.Error](rec.Err); ok && call.Verdict != flow.Passed {
 		if call.Reason, call.Cause = rec.Reason.String(), e.Detail; e.Err != nil {
 			call.Cause = e.Err.Error()
+		}
+		if errors.Is(e.Err, egress.ErrAddress) {
+			call.Verdict, call.Reason = flow.Denied, string(ReasonDenied)
 		}
 	}
 	p.countOutside(r.conn, &r.subject, call)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -20,6 +21,8 @@ import (
 )
 
 const statusMisdirected = 421
+
+var errSilent = errors.New(`the client has sent nothing; if the server speaks first, the egress rule needs protocol = "tcp"`)
 
 // forwarder serves a client that names its destinations itself. A connection of the table has one destination, so the forwarder puts
 // another one there whenever the client turns elsewhere. Only the goroutine that reads from the client uses it.
@@ -47,12 +50,12 @@ func (p *Plane) serveForward(ctx context.Context, nc *sock.Conn, listener string
 	p.forward(ctx, nc, listener, egress.PortHTTP, (*forwarder).serveAware)
 }
 
-// serveCapturedOutside serves a captured connection to an address outside the mesh. Of that, only the port counts.
-func (p *Plane) serveCapturedOutside(ctx context.Context, nc *sock.Conn, listener string, port uint16) {
-	p.forward(ctx, nc, listener, port, (*forwarder).serveUnaware)
+// serveCapturedOutside serves a captured connection that was meant for an address outside the mesh.
+func (p *Plane) serveCapturedOutside(ctx context.Context, nc *sock.Conn, listener string, meant netip.AddrPort) {
+	p.forward(ctx, nc, listener, meant.Port(), func(f *forwarder) { f.serveUnaware(egress.Target{Host: meant.Addr().String(), Port: meant.Port()}) })
 }
 
-func (p *Plane) forward(ctx context.Context, nc *sock.Conn, listener string, port uint16, serve func(*forwarder, detect.Protocol)) {
+func (p *Plane) forward(ctx context.Context, nc *sock.Conn, listener string, port uint16, serve func(*forwarder)) {
 	defer nc.Close() //nolint:errcheck // mostly it is closed already
 	d := p.current().directories[listener]
 	if d == nil {
@@ -61,13 +64,11 @@ func (p *Plane) forward(ctx context.Context, nc *sock.Conn, listener string, por
 	f := &forwarder{plane: p, ctx: ctx, client: nc, listener: listener, source: d.source, port: port}
 	f.take(turn{}, "")
 	defer func() { p.leave(f.conn) }()
-	if spoken := f.listen(); spoken != detect.Undecided {
-		serve(f, spoken)
-	}
+	serve(f)
 }
 
 // listen waits for the client to speak, and reads nothing.
-func (f *forwarder) listen() detect.Protocol {
+func (f *forwarder) listen(limit time.Duration) detect.Protocol {
 	if f.plane.ended.Load() {
 		return detect.Undecided
 	}
@@ -78,11 +79,33 @@ func (f *forwarder) listen() detect.Protocol {
 		return speaksOther
 	})
 	defer s.end()
-	s.wait(f.plane.limits.IdleTimeout)
+	s.wait(limit)
 	return s.peeker.protocol
 }
 
-func (f *forwarder) serveAware(spoken detect.Protocol) {
+// serveIfHTTP serves a client that has to speak first, so that intentions can decide by request. It returns false if the client
+// speaks something else. On the web's ports, clients connect ahead of need. Elsewhere a silent one waits for a greeting that never comes.
+func (f *forwarder) serveIfHTTP(t egress.Target) (done bool) {
+	limit, web := helloPatience, t.Port == egress.PortHTTP || t.Port == egress.PortHTTPS
+	if web {
+		limit = f.plane.limits.IdleTimeout
+	}
+	switch spoken := f.listen(limit); {
+	case spoken.HTTP():
+		f.serveHTTP(spoken)
+	case spoken != detect.Undecided:
+		return false
+	case !web:
+		f.plane.refuseOutside(f.ctx, f.take(turn{outside: true}, t.String()), ReasonProtocol, errSilent)
+	}
+	return true
+}
+
+func (f *forwarder) serveAware() {
+	spoken := f.listen(f.plane.limits.IdleTimeout)
+	if spoken == detect.Undecided {
+		return
+	}
 	first := make([]byte, egress.TunnelPrefix)
 	if raw, err := f.client.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) { _, _, _ = unix.Recvfrom(int(fd), first, unix.MSG_PEEK|unix.MSG_DONTWAIT) })
@@ -103,33 +126,51 @@ func (f *forwarder) serveAware(spoken detect.Protocol) {
 		return
 	}
 	tunnel.Grant()
-	if f.port = tunnel.Port; rule != nil && rule.Protocol != catalog.ProtocolTCP {
-		if spoken = f.listen(); spoken.HTTP() { // then intentions can decide by request
-			f.serveHTTP(spoken)
+	if f.port = tunnel.Port; rule == nil || rule.Protocol == catalog.ProtocolTCP || !f.serveIfHTTP(tunnel.Target) {
+		f.carry(to, tunnel.Target, nil)
+	}
+}
+
+// serveUnaware goes by the name that the client sends. Without one, a rule has to name the very address that it was meant for.
+func (f *forwarder) serveUnaware(t egress.Target) {
+	var hello []byte
+	if rule, _ := f.plane.current().exits.rules.Find(t); rule == nil || rule.Protocol != catalog.ProtocolTCP {
+		if f.serveIfHTTP(t) {
+			return
 		}
-		if spoken.HTTP() || spoken == detect.Undecided {
+		var err error
+		if hello, t, err = f.readHello(t); err != nil {
+			f.plane.refuseOutside(f.ctx, f.take(turn{outside: true}, t.String()), ReasonDenied, err)
+			reset(f.client)
 			return
 		}
 	}
-	f.carry(to, tunnel.Target, nil)
+	if to, _, reason := f.check(t); reason == "" {
+		f.carry(to, t, hello)
+	} else {
+		reset(f.client)
+	}
 }
 
-func (f *forwarder) serveUnaware(spoken detect.Protocol) {
-	if spoken.HTTP() {
-		f.serveHTTP(spoken)
-		return
-	}
+// readHello returns the first record of TLS with the outside host that it names, or else with meant.
+func (f *forwarder) readHello(meant egress.Target) ([]byte, egress.Target, error) {
 	_ = f.client.SetReadDeadline(time.Now().Add(helloPatience))
-	hello, name, _ := egress.ReadHello(f.client)
+	hello, name, err := egress.ReadHello(f.client)
 	_ = f.client.SetReadDeadline(time.Time{})
-	t, err := egress.NewTarget(name, f.port)
-	if _, inside := t.Service(); err != nil || inside {
-		f.plane.refuseOutside(f.ctx, f.conn, ReasonDenied, fmt.Errorf("a connection to port %d names no outside host, by HTTP or by TLS", f.port))
-	} else if to, _, reason := f.check(t); reason == "" {
-		f.carry(to, t, hello)
-		return
+	named, nameless := egress.NewTarget(name, meant.Port)
+	if _, inside := named.Service(); nameless != nil || inside {
+		named = meant
 	}
-	reset(f.client)
+	return hello, named, err
+}
+
+// dismissed reports whether the client of a call that leaves from this host may no longer call as its service. No other proxy is
+// there to notice that.
+func (c *connection) dismissed(s *snapshot) bool {
+	if d := s.directories[c.forwarder.listener]; d != nil {
+		return d.guard != nil && !d.guard.admits(&c.owner, c.app)
+	}
+	return true
 }
 
 // find returns the way to a target, with its rule if it is outside the mesh. It may wait for the first use of a service.
@@ -172,6 +213,8 @@ func (f *forwarder) take(to turn, outside string) *connection {
 	c.forwarder, c.source, c.listener, c.app, c.sides[0] = f, f.source, to.upstream, f.client, f.client
 	if c.leaving = to.outside; to.outside {
 		c.outside = outside
+	} else if outside != "" {
+		c.forwarder = nil // whatever the requests in this tunnel name, they go to its service
 	}
 	if to.direct != "" {
 		c.direction, c.name = flow.Inbound, to.direct
@@ -232,7 +275,6 @@ func (f *forwarder) carry(to turn, t egress.Target, hello []byte) {
 	var reason Reason
 	switch {
 	case !to.outside:
-		c.forwarder = nil // whatever its requests name, they go to this service
 		p.serveEntered(f.ctx, c)
 	case to.direct == "":
 		reason = f.toGateway(append(t.Preamble(), hello...))
@@ -243,8 +285,7 @@ func (f *forwarder) carry(to turn, t egress.Target, hello []byte) {
 		}
 	}
 	if reason != "" {
-		p.refuse(f.ctx, c, reason)
-		reset(f.client)
+		p.refuseTunnel(f.ctx, c, f.client, reason)
 	}
 }
 
@@ -269,7 +310,7 @@ func (f *forwarder) serveHTTP(spoken detect.Protocol) {
 	if spoken == detect.HTTP2 {
 		v = v2
 	}
-	f.plane.serveHTTP(f.ctx, f.conn, v, f.client, l7.ConnInfo{Source: f.source, User: f.conn})
+	f.plane.serveHTTP(f.ctx, f.conn, v, f.client, l7.ConnInfo{Source: f.source, OpaquePaths: true, User: f.conn})
 }
 
 // handle sends a request to the host that it names. Unlike other handlers it may block, for the first use of a service: that delays no
@@ -280,7 +321,10 @@ func (f *forwarder) handle(ex *l7.Exchange, v httpVersion) l7.Response {
 	switch {
 	case to == f.turn:
 	case v == v2 && f.turn.upstream+f.turn.direct != "": // its other streams must stay in the table
-		refusal = cmp.Or(refusal, &l7.Error{Reason: l7.NoRoute, Status: statusMisdirected, Detail: "this connection leads to another service"})
+		if refusal == nil {
+			refusal = &l7.Error{Reason: l7.NoRoute, Status: statusMisdirected, Detail: "this connection leads to another service; connect again"}
+			f.conn.drain() // a new rule may have moved its host, and a channel of gRPC would fail for ever
+		}
 	default:
 		if ex.Conn.User = f.take(to, ""); to.direct != "" {
 			if _, _, reason := p.admit(f.ctx, f.conn, p.current(), alpnHTTP1); reason != "" {

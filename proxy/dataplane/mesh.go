@@ -49,6 +49,10 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	if reason == "" && v == 0 && !p.rateLimits.admitConnection(c, in) {
 		reason = ReasonRateLimited
 	}
+	if c.leaving && (reason == ReasonDenied || reason == ReasonNotHTTP || reason == ReasonRateLimited) {
+		p.refuseEgress(ctx, c, conn, cs.NegotiatedProtocol, reason)
+		return
+	}
 	if reason != "" {
 		p.refuse(ctx, c, reason)
 		turnAway(conn, cs.NegotiatedProtocol, reason)
@@ -63,7 +67,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 		return
 	}
 	if in.Egress {
-		p.serveEgress(ctx, c, in, conn, cs.NegotiatedProtocol)
+		p.serveEgress(ctx, c, conn, cs.NegotiatedProtocol)
 		return
 	}
 	if in.Protocol == catalog.ProtocolUDP {

@@ -39,7 +39,7 @@ func Compile(specs []catalog.Egress) Rules {
 func (rules Rules) Find(t Target) (*Rule, error) {
 	r := rules[t.Host]
 	if r == nil && t.Addr().IsValid() {
-		return nil, fmt.Errorf("no egress rule names the address %s; a SOCKS5 client sends names with socks5h://", t.Host)
+		return nil, fmt.Errorf("no egress rule names the address %s; call the host by its name, which in SOCKS5 takes socks5h://", t.Host)
 	}
 	for domain := t.Host; r == nil && domain != ""; {
 		_, domain, _ = strings.Cut(domain, ".")

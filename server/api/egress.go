@@ -43,7 +43,23 @@ func egresses() collection {
 		}
 		return nil
 	}
+	t.lost = lostGateways
 	return t
+}
+
+// lostGateways warns if other rules have had their gateways only from one that is deleted.
+func lostGateways(tx *state.Tx, name string) []string {
+	old, _ := state.Egresses.Get(tx, name)
+	service := old.Value.Ref()
+	if len(old.Value.Gateways) == 0 || !tx.HasEgress(service, name) {
+		return nil
+	}
+	for other := range state.Egresses.All(tx) {
+		if rec, _ := state.Egresses.Get(tx.Peek(), other); other != name && rec.Value.Ref() == service && len(rec.Value.Gateways) > 0 {
+			return nil
+		}
+	}
+	return []string{"no other egress rule of " + service.Short() + " names gateways: calls by those that stay now leave from the caller's host"}
 }
 
 // claimEgressService makes the service of a rule. It must not be an application's: all who
@@ -57,11 +73,21 @@ func claimEgressService(tx *state.Tx, e catalog.Egress) error {
 	switch {
 	case !ok:
 		return state.Services.Put(tx, ref, catalog.Service{Namespace: ref.Namespace, Name: ref.Name, Owner: egressOwner, Ports: []catalog.ServicePort{{Name: catalog.DefaultPort}}})
-	case rec.Value.Owner != egressOwner && !tx.HasEgress(ref, ""):
+	case (rec.Value.Owner != egressOwner || hasApplication(tx, ref)) && !tx.HasEgress(ref, ""):
 		return badField("service", "%s is the name of another service: choose a new one for these hosts", ref.Short())
 	default:
 		return nil
 	}
+}
+
+// hasApplication looks at the instances, because anyone can write any owner.
+func hasApplication(tx *state.Tx, service catalog.Name) bool {
+	for _, rec := range tx.Snapshot().InstancesOf(service) {
+		if rec.Value.External != catalog.EgressHost {
+			return true
+		}
+	}
+	return false
 }
 
 // releaseEgressService removes the service with its last rule. One that gateways still have

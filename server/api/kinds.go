@@ -82,6 +82,9 @@ func services() collection {
 		unsettled:   changesReports,
 		beforeWrite: agreesWithInstances,
 		beforeRemove: func(tx *state.Tx, k catalog.Name) error {
+			if tx.HasEgress(k, "") {
+				return &client.Error{Code: client.CodeConflict, Message: "egress rules still name service " + k.Short(), Next: "delete them first: meshctl get egresses"}
+			}
 			for i := range tx.Snapshot().InstancesOf(k) {
 				return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("service %s still has an instance on node %s", k.Short(), i.Node), Next: "remove its definition there first"}
 			}

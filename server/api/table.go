@@ -290,6 +290,9 @@ func (t *table[K, V]) remove(tx *state.Tx, ref client.Ref, revision uint64) (cli
 		return change, nil, err
 	}
 	old, ok := t.table.Get(tx, k)
+	if !ok && t.name == client.KindService { // it may just have gone with its last egress rule
+		old, ok = t.table.Get(tx.Snapshot(), k)
+	}
 	if !ok {
 		var names []string
 		for other := range t.table.All(tx) {

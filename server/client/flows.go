@@ -215,6 +215,9 @@ func reasonText(r flow.Record) string {
 
 // failedNext says where to look.
 func failedNext(r flow.Record, destination string) []string {
+	if r.Direction == flow.Inbound && r.Endpoint == "" && r.Authority != "" && !r.Destination.IsZero() { // only egress has no instance
+		return []string{"meshctl egress observe --dst " + destination}
+	}
 	switch r.Reason {
 	case "no-healthy-instance", "connect-failed", "timeout":
 		return []string{"meshctl instances " + destination + " -o wide", "meshctl check, on the hosts of both sides"}

@@ -92,6 +92,8 @@ type ServiceStatus struct {
 	Stale   int `json:"stale,omitempty"`
 	// Down instances would be healthy, if their node could serve them.
 	Down int `json:"down,omitzero"`
+	// Egress says that it needs no instances: it stands for outside hosts that callers reach from their own.
+	Egress bool `json:"egress,omitzero"`
 	// Problems are what hosts report of the service, the worst first.
 	Problems []HostProblem `json:"problems,omitempty"`
 }

@@ -152,6 +152,8 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 	switch list := "meshctl instances " + name + " -o wide"; {
 	case len(spec.Ports) == 0:
 		a.Summary = fmt.Sprintf(": only calls others; instances: %d", s.Instances)
+	case s.Egress:
+		a.Summary = ": outside the mesh, by egress rules"
 	case s.Instances == 0:
 		a.Code, a.Severity, a.Summary = "service_empty", client.FactWarn, " has no instance"
 	case s.Healthy == 0:

@@ -71,6 +71,7 @@ func ServiceStatus(s *state.Snapshot, service catalog.Name) client.ServiceStatus
 			st.Healthy++
 		}
 	}
+	st.Egress = st.Instances == 0 && s.DirectEgress(service) != nil
 	st.Problems = problemsOf(s, service)
 	return st
 }

@@ -35,7 +35,7 @@ type egressWorld struct {
 	*host
 	roots  string
 	names  sync.Map     // first label → address; others have egressPublic
-	asked  sync.Map     // first labels
+	asked  sync.Map     // names, and their first labels
 	dialed atomic.Int32 // connections to addresses that must get none
 }
 
@@ -93,6 +93,7 @@ func (w *egressWorld) answer(socket net.PacketConn) {
 		q := m.Questions[0]
 		label, _, _ := strings.Cut(q.Name.String(), ".")
 		w.asked.Store(label, true)
+		w.asked.Store(q.Name.String(), true)
 		if address, _ := w.names.LoadOrStore(label, egressPublic); q.Type == dnsmessage.TypeA {
 			m.Answers = []dnsmessage.Resource{{
 				Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class}, Body: &dnsmessage.AResource{A: netip.MustParseAddr(fmt.Sprint(address)).As4()},
@@ -110,7 +111,7 @@ func (w *egressWorld) join(c *cluster, name, services string) *member {
 	m.hosts("")
 	config, err := os.ReadFile(m.agentConfig)
 	if err == nil {
-		err = os.WriteFile(filepath.Join("/etc/netns", m.Namespace, "resolv.conf"), []byte("nameserver "+w.Address+"\n"), 0o644)
+		err = os.WriteFile(filepath.Join("/etc/netns", m.Namespace, "resolv.conf"), []byte("search corp.example.com\nnameserver "+w.Address+"\n"), 0o644)
 	}
 	if err != nil {
 		c.t.Fatal(err)
@@ -224,6 +225,7 @@ func (r *egressRig) everyWayIn() {
 		"http://api.service.mesh", "http://c.example.com", "http://example.org", "http://api.service.mesh")
 	r.gets("connect-failed", "--request-target", "https://c.example.com/", "http://c.example.com")
 	r.listed("c.example.com:443 .*unknown authority") // it was not sent in plain text
+	r.gets(r.arrived("c.example.com", 80), "http://c.example.com/caf%E9%252F")
 	r.gets("has no port 25", "http://c.example.com:25")
 	r.gets("no service apl", "http://apl.service.mesh")
 	r.gets("no egress rule covers example.org", "--proxytunnel", "-H", "Host: example.org", "http://c.example.com")
@@ -244,13 +246,22 @@ func (r *egressRig) originatesTLS() {
 	r.rule("pay.example.com", "pay", fmt.Sprintf("tls { ca_file = %q }", r.world.roots))
 	r.gets(r.arrived("pay.example.com", 443), "http://pay.example.com/v1/a")
 	r.gets(r.arrived("pay.example.com", 443), "--proxytunnel", "--http2-prior-knowledge", "http://pay.example.com/v1/a")
+	r.gets("^bad-request", "http://pay.example.com/v1/..%252Fadmin")
 	r.gets("^denied", "http://pay.example.com/admin")
 	r.gets(`curl: \(35\)`, "https://pay.example.com/admin")
+	r.listed(`pay.example.com:443 +pay +not-http .*shows no requests`)
 }
 
 func (r *egressRig) carriesTCP() {
 	r.rule("mail.example.com", "mail", "protocol = \"tcp\"\nports = [25]")
 	r.meshctl(0, "intention", "allow", "web", "mail", "--wait")
+	session := r.mail()
+	r.rule("mail.example.com", "mail", "protocol = \"tcp\"\nports = [587]")
+	egressIsCut(r.t, session, "its port")
+}
+
+// mail returns an open tunnel to a server that speaks first.
+func (r *egressRig) mail() *bufio.Reader {
 	var session *bufio.Reader
 	r.until(`200 (?s:.*)220 ready\nearly!`, func() string {
 		conn, err := r.web.Dial(egressProxy)
@@ -264,10 +275,7 @@ func (r *egressRig) carriesTCP() {
 		got, _ := session.ReadString('!')
 		return got
 	})
-	r.rule("mail.example.com", "mail", "protocol = \"tcp\"\nports = [587]")
-	if _, err := session.ReadByte(); err == nil || os.IsTimeout(err) {
-		r.t.Errorf("the session outlives its port: %v", err)
-	}
+	return session
 }
 
 func (r *egressRig) neverDials() {
@@ -278,6 +286,7 @@ func (r *egressRig) neverDials() {
 		r.gets(`403|curl: \(35\)`, "https://"+label+".example.com")
 		r.gets("connect-failed", "http://"+label+".example.com")
 		r.listed(label + `.example.com:443 +store +denied .*refused address: ` + address)
+		r.listed(label + `.example.com:80 +store +denied .*refused address`)
 		r.gets("no egress rule names the address", "http://"+address)
 	}
 	r.t.Logf("%d names with refused addresses, one of them from its second look-up on: %d connections", len(refused), r.world.dialed.Load())

@@ -2,7 +2,9 @@ package resource
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -51,18 +53,35 @@ it has every namespace. Tokens are left out, for their secrets are not known.`,
 	return cli.Group(&cobra.Command{Use: "export", Short: "print what the mesh has, for other tools"}, terraform)
 }
 
+// withoutEgress leaves out the services that come and go with egress rules. Terraform would race with the servers for them.
+func withoutEgress(ctx context.Context, api *client.Client, services []client.Item) []client.Item {
+	rules, _ := api.List(ctx, client.KindEgress, client.Selection{}) // who can't read them exports none
+	made := map[catalog.Name]bool{}
+	for _, item := range rules.Items {
+		var rule catalog.Egress
+		if json.Unmarshal(item.Spec, &rule) == nil {
+			made[rule.Ref()] = true
+		}
+	}
+	return slices.DeleteFunc(services, func(item client.Item) bool { return made[serviceOf(item.Ref)] })
+}
+
 // exportKind adds all resources of a kind that users can write.
 func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client.Form, to *export.Terraform) error {
 	sel := client.Selection{}
 	if len(form.Kind.Parts()) > 1 {
 		sel.Namespace = a.Namespace
 	}
+	newer := []client.Kind{client.KindGateway, client.KindPeer, client.KindExport, client.KindEgress}
 	found, err := api.List(ctx, form.Kind, sel)
-	if (form.Kind.IsTraffic() || form.Kind == client.KindGateway || form.Kind == client.KindPeer || form.Kind == client.KindExport) && client.CodeOf(err) == client.CodeNotFound {
+	if (form.Kind.IsTraffic() || slices.Contains(newer, form.Kind)) && client.CodeOf(err) == client.CodeNotFound {
 		return nil // older servers have none
 	}
 	if err != nil {
 		return err
+	}
+	if form.Kind == client.KindService {
+		found.Items = withoutEgress(ctx, api, found.Items)
 	}
 	for _, item := range found.Items {
 		if item.Revision == 0 || form.Kind == client.KindNamespace && item.Name == catalog.DefaultNamespace {

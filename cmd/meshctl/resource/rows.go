@@ -94,6 +94,9 @@ func serviceRow(_ *cli.App, i client.Item, spec catalog.Service, st client.Servi
 	for _, p := range spec.WithDefaults().Ports {
 		ports = append(ports, p.Name+":"+string(p.Protocol))
 	}
+	if st.Egress {
+		ports = []string{"egress"}
+	}
 	return []string{i.Name, strings.Join(ports, ","), strconv.Itoa(st.Healthy), strconv.Itoa(st.Instances), strconv.Itoa(st.Stale)}
 }
 

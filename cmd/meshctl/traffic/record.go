@@ -41,6 +41,9 @@ func recordName(r *flow.Record) string {
 // stay what they are.
 func recordRow(names cli.Peers, r *flow.Record, exact bool) []string {
 	source, destination, at := names.Short(r.Source, ""), names.Short(r.Destination, ""), r.Time.Local().Format("15:04:05.000")
+	if r.Destination.IsZero() && r.Verdict == flow.Denied && r.Authority != "" { // an outside name without a rule
+		destination = r.Authority
+	}
 	if exact {
 		source, destination, at = r.Source.String(), r.Destination.String(), r.Time.UTC().Format(time.RFC3339Nano)
 	}

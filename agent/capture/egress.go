@@ -1,0 +1,53 @@
+package capture
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// egressPorts returns those of a definition that are not excluded.
+func (d *derivation) egressPorts(def catalog.Definition) (ports []uint16) {
+	for _, port := range def.EgressPorts {
+		if why := d.excluded[port]; why != "" {
+			d.problem(def.Ref(), "egress port %d of %s is not captured: it is excluded (%s)", port, def.Ref().Short(), why)
+		} else {
+			ports = append(ports, port)
+		}
+	}
+	return ports
+}
+
+// Egress returns which of a caller's captured connections are for the outside.
+func (r Rules) Egress(c Caller) (e proxy.CapturedEgress) {
+	if len(c.EgressPorts) == 0 {
+		return e
+	}
+	e.Ports, e.Virtual = c.EgressPorts, r.Ranges
+	for _, a := range r.Instances {
+		if slices.Contains(e.Ports, a.Port()) {
+			e.Instances = append(e.Instances, a)
+		}
+	}
+	return e
+}
+
+// leaves reports whether the rules take a connection to another machine for egress.
+func (r Rules) leaves(c Caller, to netip.AddrPort) bool {
+	return r.Egress(c).Takes(to) && !within(r.untouched(), to.Addr())
+}
+
+// egress ends the chain capture. The first caller that matches decides, as in streams: a
+// container must not get the ports of a service that has its user.
+func (s *script) egress() {
+	if !slices.ContainsFunc(s.Callers, func(c Caller) bool { return len(c.EgressPorts) > 0 }) {
+		return
+	}
+	s.rule("fib daddr type local accept")
+	for _, c := range s.Callers {
+		s.rule("%stcp dport %s %s goto streams", c.expression(), list(c.EgressPorts), opens)
+		s.rule("%saccept", c.expression())
+	}
+}
