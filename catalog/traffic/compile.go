@@ -173,8 +173,8 @@ func (a *Action) AppendPath(dst []byte, w *Rewrite, raw, normal string) []byte {
 		return append(dst, raw...)
 	}
 	// The rest keeps its spelling, unless that could climb out of the new prefix.
-	rest, ok := strings.CutPrefix(raw, a.Match.PathPrefix)
-	if !ok || strings.Contains(rest, "..") || strings.Contains(rest, "%2e") || strings.Contains(rest, "%2E") {
+	rest, ok := cutPathPrefix(raw, a.Match.PathPrefix)
+	if !ok || climbs(rest) {
 		rest = strings.TrimPrefix(normal, a.Match.PathPrefix)
 		if slashed := "/" + strings.ReplaceAll(rest, "%2F", "/"); strings.Contains(slashed+"/", "/../") {
 			rest = path.Clean(slashed)

@@ -137,6 +137,11 @@ func TestAppendPath(t *testing.T) {
 		{"/v2/", "/", "/v2//example.test", "/example.test"},
 		{"/v2", "/new/", "/v2../x", "/new/x"},
 		{"/v2", "/new/", "/v2..", "/new/"},
+		{"/v2/", "/new/", "/v2/lib%2Fa%2Erb", "/new/lib%2Fa%2Erb"},
+		{"/v2/", "/new/", "/v2/a...b//c", "/new/a...b//c"},
+		{"/v2/", "/new/", "/%762/a%2Fb", "/new/a%2Fb"},
+		{"/v2/", "/new/", "//v2/a%2Fb", "/new/a%2Fb"},
+		{"/v2/", "/new/", "/v2/a%2f%2E%2e%2fx", "/new/x"},
 	} {
 		a := compile(t, specs(t, "", fmt.Sprintf(`{ match = { path_prefix = %q }, rewrite = { path_prefix = %q } }`, row[0], row[1]))).Actions[0]
 		normal, _, err := intentions.ReadPath(row[2])
