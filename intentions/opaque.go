@@ -6,7 +6,7 @@ import (
 )
 
 // OpaquePath is HTTPRequest.Path for a path of which Opaque holds. No real path has a "?". An intention that tells paths apart denies it
-// with ReasonPath.
+// with ReasonPath, unless a rule for all paths decides before the path matters.
 const OpaquePath = "/?"
 
 // Opaque reports whether ReadPath refuses a path only for bytes that are encoded twice, encoded control bytes, or encoded text that is
@@ -49,7 +49,9 @@ func overlong(first, second byte) bool {
 
 // readsPaths reports whether a rule is about some paths and not about others.
 func (e *entry) readsPaths() bool {
-	return slices.ContainsFunc(e.rules, func(r rule) bool {
-		return r.path.kind != matchAny && (r.path.kind != matchPrefix || r.path.text != "/")
-	})
+	return slices.ContainsFunc(e.rules, func(r rule) bool { return r.readsPath() })
+}
+
+func (r *rule) readsPath() bool {
+	return r.path.kind != matchAny && (r.path.kind != matchPrefix || r.path.text != "/")
 }

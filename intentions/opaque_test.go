@@ -31,6 +31,8 @@ func TestOpaquePathNeedsRulesWithoutPaths(t *testing.T) {
 		{intentions.Rule{Action: intentions.Deny, PathPrefix: "/"}, false},
 		{intentions.Rule{Action: intentions.Deny, PathPrefix: "/admin"}, false},
 		{intentions.Rule{Action: intentions.Deny, Path: "/"}, false},
+		{intentions.Rule{Action: intentions.Deny, Methods: []string{"GET"}, Path: "/jobs"}, false},
+		{intentions.Rule{Action: intentions.Allow, Methods: []string{"POST"}, Path: "/jobs"}, true},
 		{intentions.Rule{Action: intentions.Allow, PathRegex: "/."}, false},
 	} {
 		p, err := intentions.Compile(r.Source.TrustDomain, r.Destination, []intentions.Intention{{

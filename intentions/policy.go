@@ -311,15 +311,16 @@ func (e *entry) decide(r *Request) Decision {
 	if len(e.rules) == 0 {
 		return Decision{Allowed: e.action == Allow, Key: e.key, Rule: -1, Reason: ReasonAction, ByToken: byToken}
 	}
-	if r.HTTP.Path == OpaquePath && e.readsPaths() {
-		return Decision{Key: e.key, Rule: -1, Reason: ReasonPath}
-	}
+	opaque := r.HTTP.Path == OpaquePath
 	var loose loosePath
 	lacking := jwt.None // why allows failed that a better token would have met
 	for i := range e.rules {
 		rule := &e.rules[i]
 		if rule.mismatch(r.HTTP, &loose) != condNone {
 			continue
+		}
+		if opaque && rule.readsPath() {
+			break // nobody can say whether this rule decides
 		}
 		if rule.token != nil {
 			byToken = true
@@ -338,6 +339,9 @@ func (e *entry) decide(r *Request) Decision {
 	}
 	if lacking != jwt.None {
 		return e.refuse(lacking)
+	}
+	if opaque && e.readsPaths() {
+		return Decision{Key: e.key, Rule: -1, Reason: ReasonPath}
 	}
 	return Decision{Key: e.key, Rule: -1, Reason: ReasonNoRule, OnlyDenies: e.onlyDenies, ByToken: byToken}
 }

@@ -1,6 +1,7 @@
 package intentions
 
 import (
+	"bytes"
 	"fmt"
 	"regexp"
 	"regexp/syntax"
@@ -171,6 +172,9 @@ func (r *rule) mismatch(h *HTTPRequest, loose *loosePath) condition {
 // matchesPath reports whether the rule is about the path, read so that doubt
 // denies.
 func (r *rule) matchesPath(h *HTTPRequest, loose *loosePath) bool {
+	if h.Path == OpaquePath {
+		return true // it may be, see entry.decide
+	}
 	strict := r.path.matches(h.Path)
 	if r.action == Deny {
 		return strict || h.reading != nil && r.path.matches(h.reading.literal) || r.path.matchesLoosely(h.Path, loose)
@@ -246,6 +250,9 @@ func (m *headerMatch) holdsWithLookalikes(headers HeaderLookup, deny bool) bool 
 	if m.holds(headers, deny) == deny {
 		return deny
 	}
+	if m.name == "host" && deny != m.invert && m.namesHost(headers) {
+		return deny
+	}
 	others, ok := headers.(LookalikeLookup)
 	for n := 0; ok; n++ {
 		var v []byte
@@ -254,6 +261,21 @@ func (m *headerMatch) holdsWithLookalikes(headers HeaderLookup, deny bool) bool 
 		}
 	}
 	return !deny
+}
+
+// namesHost compares as servers do when they pick a virtual host: they ignore case, and most ignore the port.
+func (m *headerMatch) namesHost(headers HeaderLookup) bool {
+	if headers == nil {
+		return false
+	}
+	host, ok := headers.HeaderValue(m.name, 0)
+	name := host
+	if colon := bytes.LastIndexByte(host, ':'); colon > bytes.LastIndexByte(host, ']') {
+		name = host[:colon]
+	}
+	lower := *m
+	lower.text = strings.ToLower(m.text) // as the host is
+	return ok && (lower.met(host) || lower.met(name))
 }
 
 func (m *headerMatch) met(v []byte) bool {

@@ -106,6 +106,8 @@ func (r *request) judge(direction flow.Direction, reason l7.Reason, o *meter.Out
 	}
 	verdict := verdictOf(reason)
 	switch {
+	case r.decision.Reason == intentions.ReasonPath: // its answer is that of a bad request
+		o.Decision = flow.Denied
 	case verdict == flow.Denied || verdict == flow.Limited:
 		o.Decision = verdict
 	case direction == flow.Outbound && r.try.reason != l7.None:

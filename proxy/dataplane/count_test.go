@@ -9,6 +9,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/tally"
 )
@@ -16,11 +17,16 @@ import (
 // counted waits until both proxies together report these counts, by instance or by path.
 func (m *routed) counted(by flow.View, want map[string]flow.Counts) {
 	m.t.Helper()
+	m.countedBy([]*host{m.a, m.b}, by, want)
+}
+
+func (m *routed) countedBy(hosts []*host, by flow.View, want map[string]flow.Counts) {
+	m.t.Helper()
 	q := tally.Ask(flow.Window{By: by}, time.Now())
 	selected, _ := q.Selector()
 	for deadline := time.After(10 * time.Second); ; {
 		table, got := tally.Table{}, map[string]flow.Counts{}
-		for _, h := range []*host{m.a, m.b} {
+		for _, h := range hosts {
 			err := h.plane.Watch(m.t.Context(), flow.Query{Want: flow.Batches, Detail: new(tally.Detail(tally.Pull{Open: true}))}, func(a flow.Answer) error {
 				var b tally.Batch
 				if err := json.Unmarshal(a.Detail, &b); err != nil {
@@ -95,4 +101,13 @@ func TestAnOpenRequestIsAUse(t *testing.T) {
 	m.counted(flow.ByCall, map[string]flow.Counts{"/watch/{n}": {}})
 	cancel()
 	m.counted(flow.ByInstance, map[string]flow.Counts{"api-a": {Requests: 1, Abandoned: 1}})
+}
+
+// Intentions are suggested for what has passed.
+func TestARefusedPathHasNotPassed(t *testing.T) {
+	m := pairing{true, true}.mesh(t, "", repeats)
+	m.b.plan.Policies[0].Intentions = []intentions.Intention{{Source: "web", Destination: "api", Rules: []intentions.Rule{{Action: intentions.Allow, Path: "/a"}}}}
+	m.b.apply()
+	same(t, "error", m.do("GET /caf%E9", nil).header.Get("Mesh-Error"), "bad-request")
+	m.countedBy([]*host{m.b}, flow.ByEdge, map[string]flow.Counts{"": {Requests: 1, Denied: 1}})
 }

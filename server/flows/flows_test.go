@@ -127,6 +127,8 @@ func TestPlan(t *testing.T) {
 		{"GET /a", allow, allow + `, "expires": "2001-01-01T00:00:00Z"`, "breaks: no intention"},
 		{"GET /a", allow, allow + `, "mode": "observe"`, "breaks: no intention"},
 		{"GET /a", allow, `"source": "*", "action": "deny"`, "nothing"},
+		{"GET ?", allow, `"rules": [{"action": "allow", "path": "/a"}, {"action": "allow"}]`, "unsure: template"},
+		{"GET ?", allow, `"rules": [{"action": "allow", "methods": ["PUT"], "path": "/a"}, {"action": "allow"}]`, "nothing"},
 		{"GET /a spdy", allow, `"rules": [{"action": "allow"}]`, "breaks: no rule"},
 		{"TCP", allow, `"rules": [{"action": "allow"}]`, "breaks: HTTP only"},
 	} {
