@@ -34,7 +34,7 @@ type Config struct {
 	Log *slog.Logger
 	Dir statedir.Dir
 	// Sources are in the order of their rank, which decides between two new services that
-	// collide. A service in force never loses against a new one.
+	// collide. A service in force never loses against a new one, except over a protected port.
 	Sources []Source
 	// HostClaims are the ports and sockets of the host's own programs.
 	HostClaims []catalog.Claim
@@ -192,11 +192,15 @@ func (s *Set) merge(origins map[string]string) {
 	}
 	before, next := s.Snapshot(), &Snapshot{}
 	var held, others []candidate
+	var files []Service
 	for i, one := range s.cfg.Sources {
 		state := s.stateOf(one)
 		next.Groups = append(next.Groups, state.Groups...)
 		next.Sources = append(next.Sources, Status{Name: one.Name(), Error: state.Error, Problems: slices.Clone(state.Problems)})
 		for _, service := range state.Services {
+			if service.Lasting {
+				files = append(files, service)
+			}
 			if origins[Key(service.Definition)] == service.Origin {
 				held = append(held, candidate{service, i})
 			} else {
@@ -207,7 +211,11 @@ func (s *Set) merge(origins map[string]string) {
 	taken := newClaims(s.cfg.HostClaims)
 	for _, c := range slices.Concat(held, others) {
 		status := &next.Sources[c.source]
-		if problem := taken.add(c.Service); problem != "" {
+		problem := c.trespass(files, next.Services)
+		if problem == "" {
+			problem = taken.add(c.Service)
+		}
+		if problem != "" {
 			status.Problems = append(status.Problems, c.Origin+": "+problem)
 			continue
 		}

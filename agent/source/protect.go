@@ -1,0 +1,95 @@
+package source
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"net/url"
+	"os"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// LeadsTo returns a port of a protected service at which the proxy would deliver the calls to s,
+// or 0. The kernel lets the proxy pass, so the intentions of s would decide who gets there.
+func (s Service) LeadsTo(protected Service) uint16 {
+	if !s.beside(protected) {
+		return 0
+	}
+	for _, p := range s.Definition.WithDefaults().Ports {
+		if protected.hasPort(strconv.Itoa(int(p.Port)), p.Protocol) && (s.Definition.External == "" || IsLocal(s.Definition.External)) {
+			return p.Port
+		}
+	}
+	return 0
+}
+
+// beside reports whether another service in the network of s is protected.
+func (s Service) beside(o Service) bool {
+	return o.Definition.Protect && o.Definition.Ref() != s.Definition.Ref() && o.Network.Name() == s.Network.Name()
+}
+
+func (s Service) hasPort(number string, protocol catalog.Protocol) bool {
+	return slices.ContainsFunc(s.Definition.WithDefaults().Ports, func(p catalog.DefinitionPort) bool {
+		return strconv.Itoa(int(p.Port)) == number && p.Protocol.SameTransport(protocol)
+	})
+}
+
+// asks reports whether the agent would send requests that s has chosen to a protected service.
+func (s Service) asks(protected Service) bool {
+	if !s.beside(protected) {
+		return false
+	}
+	d := s.Definition.WithDefaults()
+	return d.Metrics != nil && protected.hasPort(strconv.Itoa(int(d.Metrics.Port)), catalog.ProtocolTCP) ||
+		slices.ContainsFunc(d.Checks, func(c catalog.Check) bool {
+			u, err := url.Parse(c.HTTP)
+			if err != nil {
+				return false
+			}
+			port := u.Port()
+			if port == "" {
+				port = map[string]string{"http": "80", "https": "443"}[u.Scheme]
+			}
+			return protected.hasPort(port, catalog.ProtocolTCP) && IsLocal(u.Hostname())
+		})
+}
+
+// trespass says why a workload in the host's network can't be beside other services, or "". Its
+// author may have no rights on the host, so it neither opens nor closes the ports of others.
+func (s Service) trespass(others ...[]Service) string {
+	if s.Lasting || s.Network.Name() != "" {
+		return ""
+	}
+	for _, list := range others {
+		for _, o := range list {
+			switch {
+			case s.Workload != nil && reflect.DeepEqual(s.Workload, o.Workload): // two services of one task
+			case s.LeadsTo(o) != 0 || s.asks(o):
+				return fmt.Sprintf("it names a port that service %s protects, in %s: choose another port", o.Definition.Ref().Short(), o.Origin)
+			case o.LeadsTo(s) != 0:
+				return fmt.Sprintf("it would protect port %d of service %s, in %s: choose another port", o.LeadsTo(s), o.Definition.Ref().Short(), o.Origin)
+			}
+		}
+	}
+	return ""
+}
+
+// IsLocal reports whether an address or a name is one of the calling thread's network. It asks no resolver.
+func IsLocal(host string) bool {
+	a, err := netip.ParseAddr(host)
+	if err != nil {
+		own, _ := os.Hostname() // without one, there is only localhost
+		host = strings.ToLower(strings.TrimSuffix(host, "."))
+		return strings.HasSuffix("."+host, ".localhost") || strings.EqualFold(host, own)
+	}
+	if a = a.Unmap(); a.IsLoopback() || a.IsUnspecified() {
+		return true
+	}
+	all, _ := net.InterfaceAddrs() // without a list, none is
+	return slices.ContainsFunc(all, func(own net.Addr) bool { return strings.HasPrefix(own.String(), a.String()+"/") })
+}
