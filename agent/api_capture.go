@@ -81,8 +81,7 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 		return errors.New("this host has not joined a mesh → meshctl check --local")
 	case !slices.ContainsFunc(proxies, func(p feed.ProxyStatus) bool { return p.State == feed.Active }):
 		return errors.New("no mesh-proxy is attached → systemctl status mesh-proxy")
-	case slices.ContainsFunc(proxies, func(p feed.ProxyStatus) bool { return p.FeatureLevel < captureLevel }):
-		// It would refuse every plan from then on, and with them every new deny.
+	case h.olderProxy():
 		return errors.New("an older mesh-proxy still runs: upgrade it, and let it drain → meshctl proxy status --local")
 	default:
 		return h.capture.On(ctx, trial)

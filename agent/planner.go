@@ -102,7 +102,8 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	}
 	in.Places, in.Uses = h.places(services), h.inUse(services)
 	in.Captured, in.Listing = h.captured(), h.listing(in.View)
-	if p.made && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
+	in.OlderProxy = h.olderProxy()
+	if p.made && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
 		reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
@@ -130,6 +131,12 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 		p.logged = problems
 	}
 	h.planned.position, h.planned.problems = config.Position, problems
+}
+
+// olderProxy reports whether a proxy below feature level 4 has connections. One that only tries
+// to take over doesn't count: it fails, and what it doesn't know goes on.
+func (h *host) olderProxy() bool {
+	return slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.FeatureLevel < captureLevel && p.State != feed.Starting })
 }
 
 // refuse records why the newest plan is not in force, or that it is. h.mu is held.

@@ -48,6 +48,8 @@ type Inputs struct {
 	// Captured are the callers that need no upstream. Listing, which is of View, has more destinations for them.
 	Captured []Captured
 	Listing  *view.Listing
+	// OlderProxy says that a proxy below feature level 4 gets the plan.
+	OlderProxy bool
 	// Places say where the instances run, by "namespace/service/id".
 	Places map[string]Place
 }
@@ -124,6 +126,9 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	}
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		config.Policies = append(config.Policies, b.policies[name])
+	}
+	if in.OlderProxy {
+		b.withoutLevel4(&config)
 	}
 	return config, b.problems
 }
