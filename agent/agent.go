@@ -29,6 +29,7 @@ import (
 	"github.com/meshd/meshd/agent/certfile"
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/flowstore"
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/agent/leaf"
@@ -61,6 +62,8 @@ type Agent struct {
 	cfg   Config
 	log   *slog.Logger
 	bound chan struct{}
+
+	handover dns.Handover
 }
 
 // New returns an agent that does nothing yet. It completes the configuration with
@@ -95,6 +98,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	h.handover = a.handover
 	feedListener, err := listenUnix(ctx, a.cfg.Proxy.Socket, h.access.gid)
 	if err != nil {
 		return fmt.Errorf("open the proxy's feed: %w", err)
@@ -178,6 +182,7 @@ type host struct {
 	exporter *otlp.Exporter // nil if tracing is off
 	flows    *flowstore.Store
 
+	handover dns.Handover
 	capture  *capture.Keeper
 	listed   atomic.Pointer[view.Listing] // the last one that was read
 	previews atomic.Int32                 // how many plans of capture are being made

@@ -7,9 +7,11 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/agent/changes"
@@ -38,15 +40,23 @@ type dnsListener struct {
 
 // dnsListeners belongs to the goroutine of serveDNS.
 type dnsListeners struct {
-	server  *dns.Server
-	all     map[dnsAddress]*dnsListener
-	serving sync.WaitGroup
+	server   *dns.Server
+	handover dns.Handover
+	all      map[dnsAddress]*dnsListener
+	serving  sync.WaitGroup
+}
+
+// KeepSockets gives the agent the sockets that its last process passed to keep. Call it before Run.
+func (a *Agent) KeepSockets(kept []*os.File, keep func(syscall.Conn) error) {
+	a.handover.Keep = keep
+	a.handover.Adopt(kept, a.cfg.DNS)
 }
 
 // serveDNS answers on the host and in the networks of its containers, until ctx ends. An address
 // that can't be opened is a problem of the host, and is tried again.
 func (h *host) serveDNS(ctx context.Context) error {
 	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.use, Captures: h.capture.Active}), all: map[dnsAddress]*dnsListener{}}
+	d.handover = h.handover
 	defer d.serving.Wait()
 	if err := h.metrics.registry.Register(d.server.Metrics()); err != nil {
 		return fmt.Errorf("register the metrics of DNS: %w", err)
@@ -101,7 +111,11 @@ func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPla
 }
 
 func (d *dnsListeners) open(ctx context.Context, l *dnsListener, address string) error {
-	sockets, err := netns.In(l.place.Load().network, func() (dns.Sockets, error) { return dns.Listen(ctx, address) })
+	network, handover := l.place.Load().network, d.handover
+	if network.Name() != "" { // a container asks us for outside names, too, and those must not wait
+		handover = dns.Handover{}
+	}
+	sockets, err := netns.In(network, func() (dns.Sockets, error) { return dns.Listen(ctx, address, handover) })
 	if err != nil {
 		return err
 	}

@@ -94,7 +94,7 @@ func start(tb testing.TB) *host {
 		}
 		return nil
 	}})
-	sockets, err := dns.Listen(tb.Context(), "127.0.0.1:0")
+	sockets, err := dns.Listen(tb.Context(), "127.0.0.1:0", dns.Handover{})
 	if err != nil {
 		tb.Fatal(err)
 	}

@@ -77,14 +77,14 @@ type Sockets struct {
 }
 
 // Listen opens an address in the network of the calling thread.
-func Listen(ctx context.Context, address string) (Sockets, error) {
+func Listen(ctx context.Context, address string, handover Handover) (Sockets, error) {
 	var lc net.ListenConfig
 	tcp, err := lc.Listen(ctx, "tcp", address)
 	if err != nil {
 		return Sockets{}, err
 	}
 	at, _ := tcp.Addr().(*net.TCPAddr)
-	udp, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at.AddrPort()))
+	udp, err := handover.listen(at.AddrPort())
 	if err != nil {
 		return Sockets{}, errors.Join(err, tcp.Close())
 	}
@@ -99,8 +99,10 @@ func (s *Server) Serve(ctx context.Context, at Sockets, callers func() []catalog
 	d.tasks.Go(func() { d.serveDatagrams(ctx, at.UDP) })
 	d.tasks.Go(func() { d.accept(ctx, at.TCP) })
 	<-ctx.Done()
-	_, _ = at.UDP.Close(), at.TCP.Close()
-	d.tasks.Wait()
+	_, _ = at.UDP.SetReadDeadline(time.Now()), at.TCP.Close()
+	_ = at.UDP.SetWriteDeadline(time.Now().Add(patience))
+	d.tasks.Wait() // what was read is still answered
+	_ = at.UDP.Close()
 }
 
 // door is a Server at one address.

@@ -45,6 +45,9 @@ func agentCommand() *cobra.Command {
 			// No user sees an error of a service or a container.
 			config.AwaitToken = notify.Managed(os.Getenv) || os.Getpid() == 1
 			a, err := agent.New(config, log)
+			if manager := notify.New(os.Getenv); err == nil && notify.Managed(os.Getenv) {
+				a.KeepSockets(manager.Kept(os.Getenv), manager.Keep)
+			}
 			return agentService{a}, err
 		},
 		check: agent.Check, dir: func(c agent.Config) string { return c.WithDefaults().DataDir },

@@ -216,7 +216,7 @@ func TestDNSResolvers(t *testing.T) {
 	vm.Listen("127.0.0.1:8080")
 	d := machines.Boot(vm.Host)
 	d.Share(t, append(packages, filepath.Join(bin, "meshd"), filepath.Join(bin, "meshctl"), filepath.Join(bin, "mesh-proxy"),
-		"../../cmd/meshd/systemd", "../../cmd/mesh-proxy/systemd", "../../cmd/packaging/examples")...)
+		"../../cmd/meshd/systemd", "../../cmd/mesh-proxy/systemd", "../../cmd/packaging/examples", "../../cmd/packaging/scripts")...)
 	d.Must(fmt.Sprintf(`set -e
 for p in /mnt/*.deb; do dpkg-deb --fsys-tarfile $p | tar -x --keep-directory-symlink -C /; done
 mv /mnt/mesh* /usr/local/bin/; cp /mnt/systemd/*.service /etc/systemd/system/
@@ -235,6 +235,14 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 	vm.dnsBecomes("api.service.mesh", vm.Address)
 	d.Must("meshctl capture on --confirm 0s")
 	virtual := vm.dnsVirtual("api", "240.0.0.0/4")
+	// This query is sent once, while no agent runs.
+	d.Must("p=$(systemctl show -P MainPID meshd-agent); systemctl kill -s KILL meshd-agent; while test -e /proc/$p; do sleep 0.01; done")
+	vm.Inside(func() {
+		answer, _, err := (&dns.Client{Timeout: 30 * time.Second}).Exchange(new(dns.Msg).SetQuestion("api.virtual.mesh.", dns.TypeA), "127.0.0.1:7453")
+		if err != nil || !strings.Contains(answer.String(), virtual) {
+			t.Errorf("while the agent restarts: %v, %v", answer, err)
+		}
+	})
 	links := d.Must("ip -br address")
 	finds := func(question, want string) time.Duration {
 		t.Helper()
@@ -247,6 +255,7 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 	}
 	for _, r := range []struct{ unit, address, start string }{
 		{"systemd-resolved", "127.0.0.53", "systemctl enable --now meshd-resolved && systemctl restart systemd-resolved && " +
+			"systemctl stop systemd-resolved && systemctl start systemd-resolved && " +
 			"timeout 20 sh -c 'until systemctl -q is-active meshd-resolved; do sleep 0.05; done'"},
 		{"own-dnsmasq", "127.0.0.1", "systemd-run -u own-dnsmasq dnsmasq -k -R -z -a 127.0.0.1 --stop-dns-rebind -C /mnt/examples/dnsmasq.conf -S " + c.server.Address},
 		{"own-unbound", "127.0.0.1", "systemd-run -u own-unbound unbound -d"},
@@ -270,5 +279,8 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 	}
 	if after := d.Must("ip -br address"); after != links {
 		t.Errorf("links before:\n%s\nand after:\n%s", links, after)
+	}
+	if rules := d.Must("systemctl stop meshd-agent && nft flush ruleset && sh /mnt/scripts/preremove.sh remove && ip rule"); strings.Contains(rules, "7443") {
+		t.Errorf("the removal of the package leaves:\n%s", rules)
 	}
 }

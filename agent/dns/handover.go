@@ -1,0 +1,49 @@
+package dns
+
+import (
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"syscall"
+)
+
+// Handover carries the host's UDP sockets across a restart, so that queries wait in them. Each
+// captured call needs an answer, and systemd-resolved caches none that comes from loopback.
+// The zero value carries nothing.
+type Handover struct {
+	// Keep passes a socket to whoever starts the next process.
+	Keep func(syscall.Conn) error
+	kept map[netip.AddrPort]*net.UDPConn
+}
+
+// Adopt closes the files of the last process, and keeps the sockets that cfg, which may be nil, still has.
+func (h *Handover) Adopt(files []*os.File, cfg *Config) {
+	h.kept = map[netip.AddrPort]*net.UDPConn{}
+	for _, f := range files {
+		conn, err := net.FilePacketConn(f)
+		if _ = f.Close(); err != nil {
+			continue
+		}
+		at, _ := netip.ParseAddrPort(conn.LocalAddr().String())
+		if udp, ok := conn.(*net.UDPConn); ok && cfg != nil && slices.ContainsFunc(cfg.WithDefaults().Addresses, func(text string) bool {
+			wanted, _ := netip.ParseAddrPort(text)
+			return wanted == at
+		}) {
+			h.kept[at] = udp
+		} else {
+			_ = conn.Close()
+		}
+	}
+}
+
+func (h *Handover) listen(at netip.AddrPort) (conn *net.UDPConn, err error) {
+	at = netip.AddrPortFrom(at.Addr().Unmap(), at.Port())
+	if conn = h.kept[at]; conn == nil {
+		conn, err = net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
+	}
+	if delete(h.kept, at); err == nil && h.Keep != nil {
+		_ = h.Keep(conn) // otherwise the next process opens its own
+	}
+	return conn, err
+}

@@ -1,0 +1,53 @@
+package notify
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// storedName is what the manager calls our sockets, and firstStored where it puts them.
+	storedName  = "kept"
+	firstStored = 3
+)
+
+// Keep has the manager hold a socket for the next process, if the unit has FileDescriptorStoreMax.
+func (n Notifier) Keep(socket syscall.Conn) error {
+	if n.socket == "" {
+		return nil
+	}
+	raw, err := socket.SyscallConn()
+	if err != nil {
+		return fmt.Errorf("pass a socket to the service manager: %w", err)
+	}
+	sender, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
+	if err != nil {
+		return fmt.Errorf("pass a socket to the service manager: %w", err)
+	}
+	closed := raw.Control(func(fd uintptr) {
+		err = unix.Sendmsg(sender, []byte("FDSTORE=1\nFDNAME="+storedName), unix.UnixRights(int(fd)), &unix.SockaddrUnix{Name: n.socket}, 0)
+	})
+	return errors.Join(closed, err, unix.Close(sender))
+}
+
+// Kept returns the sockets that the last process gave to Keep, and has the manager let go of
+// them. Call it once, before any other program is started.
+func (n Notifier) Kept(env func(string) string) (all []*os.File) {
+	if env("LISTEN_PID") != strconv.Itoa(os.Getpid()) {
+		return nil
+	}
+	for i, name := range strings.Split(env("LISTEN_FDNAMES"), ":") {
+		if name == storedName {
+			unix.CloseOnExec(firstStored + i)
+			all = append(all, os.NewFile(uintptr(firstStored+i), name))
+		}
+	}
+	_ = n.Send("FDSTOREREMOVE=1", "FDNAME="+storedName) // otherwise it holds them until the unit stops
+	return all
+}
