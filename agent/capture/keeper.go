@@ -123,6 +123,9 @@ func (k *Keeper) Update(ctx context.Context, lost ...uint16) {
 		return
 	}
 	in := k.agent.Inputs()
+	if host := before.networks[""]; host != nil && !in.Ranges.IPv4.IsValid() {
+		in.recall(host)
+	}
 	if !in.Ranges.IPv4.IsValid() {
 		return
 	}
@@ -136,6 +139,19 @@ func (k *Keeper) Update(ctx context.Context, lost ...uint16) {
 	}
 	if ctx.Err() == nil && !reflect.DeepEqual(next, before) && k.wanted.CompareAndSwap(before, next) {
 		k.changed.Announce()
+	}
+}
+
+// recall takes from the last rules what no server has told since the host lost its view. Users,
+// protected ports and those of sshd change meanwhile, too.
+func (in *Inputs) recall(last *Rules) {
+	in.Instances = last.Instances
+	for _, p := range last.Ranges {
+		if p.Addr().Is4() {
+			in.Ranges.IPv4 = p
+		} else {
+			in.Ranges.IPv6 = p
+		}
 	}
 }
 
