@@ -102,6 +102,9 @@ func (c *capturer) change(cmd *cobra.Command, path string, body []byte) error {
 	if err := c.host.Send(cmd.Context(), http.MethodPost, capturePath+path, body, &s); err != nil {
 		return err
 	}
+	if path == "/on" && c.request.Confirm != 0 && s.Mode == capture.On {
+		c.app.Note("this is no trial: capture was confirmed before, and will not undo itself")
+	}
 	return c.show(s)
 }
 

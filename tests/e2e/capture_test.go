@@ -314,6 +314,10 @@ func TestCaptureRules(t *testing.T) {
 	r.near.Run("ip", "route", "del", "250.1.0.0/16")
 	captureHas(t, r.ctl("capture", "on"), "undoes itself in", "exit 0")
 	captureHas(t, r.ctl("capture", "confirm"), "exit 0")
+	captureHas(t, r.ctl("capture", "on"), "this is no trial", "exit 0")
+	if said := r.ctl("capture", "on", "--confirm", "0s"); strings.Contains(said, "warning") {
+		t.Errorf("the command for scripts says:\n%s", said)
+	}
 
 	r.instanceAddresses()
 	exchange(t, old, "a connection from before goes on")

@@ -57,7 +57,7 @@ func (a *App) Flags(root *cobra.Command) {
 // warnIfEmpty names a flag that is given as by a variable that isn't set. The command may then go
 // to another mesh, or allow more than was meant.
 func (a *App) warnIfEmpty(f *pflag.Flag) {
-	harmless := slices.Contains([]string{"reason", "description", "grace", "hold", "timeout"}, f.Name)
+	harmless := slices.Contains([]string{"reason", "description", "grace", "hold", "timeout", "confirm"}, f.Name)
 	if value := f.Value.String(); !harmless && (value == "" || value == "[]") { // a duration of 0 is "", too
 		a.Note("warning: --%s is empty or 0: is a variable not set?", f.Name)
 	}
