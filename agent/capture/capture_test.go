@@ -63,6 +63,17 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+func TestSecondWayIn(t *testing.T) {
+	t.Parallel()
+	for _, other := range []catalog.Definition{{Name: "open"}, {Name: "open", External: "localhost"}, {Name: "meant", Protect: true}, {Name: "far", External: "db.example"}} {
+		other.Port = 8080
+		plan := preview(t, nil, catalog.Definition{Name: "api", Port: 8080, Protect: true}, other)
+		if strings.Contains(fmt.Sprint(plan.Problems), "port 8080 of api is open to the callers of") != (other.Name == "open") {
+			t.Errorf("%+v: %v", other, plan.Problems)
+		}
+	}
+}
+
 func TestPortsStayWithTheirCallers(t *testing.T) {
 	t.Parallel()
 	before := preview(t, nil, ofUser("b", "1001"), ofUser("b", "1001"), ofUser("c", "1002")).Callers

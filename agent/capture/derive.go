@@ -217,9 +217,15 @@ func (d *derivation) protect(s source.Service) {
 		return
 	}
 	def, r := s.Definition.WithDefaults(), d.network(s.Network)
-	if address, _ := netip.ParseAddr(def.Address); r.host() && !isLocal(address) {
+	if r.host() && !source.IsLocal(def.Address) {
 		d.problem(def.Ref(), "%s is not protected: %s is no address of this host", def.Ref().Short(), def.Address)
 		return
+	}
+	for _, o := range d.Services.Services {
+		if port := o.LeadsTo(s); port != 0 && !o.Definition.Protect {
+			d.problem(def.Ref(), "port %d of %s is open to the callers of %s (%s), which names it too: choose another port, or protect both if you mean it",
+				port, def.Ref().Short(), o.Definition.Ref().Short(), o.Origin)
+		}
 	}
 	for _, port := range def.Ports {
 		p := Protected{Service: def.Ref(), Transport: "tcp", Port: port.Port, Permissive: def.Permissive.UTC()}

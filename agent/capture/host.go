@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 	"net"
-	"net/netip"
 	"os"
 	"os/exec"
 	"os/user"
@@ -163,15 +162,6 @@ func cgroupID(path string) uint64 {
 		return 0
 	}
 	return folder.Ino
-}
-
-// isLocal reports whether an address is one of the calling thread's network.
-func isLocal(a netip.Addr) bool {
-	if a.IsLoopback() {
-		return true
-	}
-	all, _ := net.InterfaceAddrs() // without a list, none is
-	return slices.ContainsFunc(all, func(own net.Addr) bool { return strings.HasPrefix(own.String(), a.String()+"/") })
 }
 
 // uptime is the clock by which the kernel ends a trial. Nobody can set it.

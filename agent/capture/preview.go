@@ -121,7 +121,7 @@ func (r Rules) outbound(c procnet.Connection, pid int, local bool) string {
 		return "captured as " + caller.Service.Short() + ": it needs an egress rule"
 	case r.virtual(to):
 		return "refused: a virtual address, and the caller is no service"
-	case local && r.host() && !excluded && !slices.Contains(r.Trusted, c.User):
+	case local && r.host() && !excluded && (caller.Cgroup != "" || !slices.Contains(r.Trusted, c.User)):
 		return r.protection(c.Remote.Port(), caller)
 	default:
 		return ""

@@ -212,7 +212,13 @@ func (s *script) protectLocal() {
 		}
 	}
 	s.addresses("%s daddr %s return", s.Ranges)
-	s.rule("meta skuid != %s jump protect", list(slices.Concat(s.Trusted, s.ExcludedUsers)))
+	s.rule("meta skuid %s return", list(s.ExcludedUsers))
+	for _, c := range s.Callers {
+		if c.Cgroup != "" { // most containers run as root
+			s.rule("%sgoto protect", c.expression())
+		}
+	}
+	s.rule("meta skuid != %s jump protect", list(s.Trusted))
 }
 
 func (s *script) protect() {

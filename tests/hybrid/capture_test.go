@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"net/http"
 	"strings"
 	"testing"
 )
@@ -45,6 +46,8 @@ func TestCapturedContainers(t *testing.T) {
 	becomes(t, "api", call("bridge"))
 	says(t, "(7)", e.output("curl -sS -m 3 %s", address))
 
+	e.protectedBesideContainers()
+
 	e.must("ip route add default via %s", f.server.Address)
 	run("plain", "-p 9090:8080")
 	says(t, "(7)", call("plain"))
@@ -59,4 +62,33 @@ func TestCapturedContainers(t *testing.T) {
 	if left := e.must(`nsenter -n -t $(docker container inspect -f '{{.State.Pid}}' bridge) sh -c 'nft list tables; ip rule'`); strings.Contains(left, "meshd") || strings.Contains(left, "7443") {
 		t.Errorf("after off, a container has:\n%s", left)
 	}
+}
+
+// protectedBesideContainers: those in the host's network get to a protected port neither as root, nor by a label.
+func (e *engine) protectedBesideContainers() {
+	e.serve("127.0.0.1:9300", http.NotFoundHandler())
+	direct := e.output("docker exec host /usr/bin/curl -sS -m 3 127.0.0.1:9300")
+	says(e.T, "404", direct)
+	e.define("service \"ledger\" {\n port = 9300\n protect = true\n}\n")
+	says(e.T, "(7)", direct)
+	says(e.T, "404", e.output("curl -sS -m 3 127.0.0.1:9300"))
+	e.must("docker run -d --network host -l mesh.service=typo -l mesh.port=9300 app:1 app echo 9301")
+	says(e.T, "a port that service ledger protects", func() string { return fmt.Sprint(e.status().Sources) })
+}
+
+// TestCapturedAllocation: a task resolves a name and calls it, without an upstream.
+func TestCapturedAllocation(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	h := f.host("nomad")
+	scheduler := h.scheduler()
+	h.join("nomad {}\ndns {}")
+	scheduler.run(job{name: "billing", count: 1, args: []string{"-name", "captured-task"}, tags: []string{"mesh.port=8080", "mesh.protect=true"}})
+	says(t, "port 8080/tcp", h.output("meshctl capture on --confirm 0s --agent-socket agent.sock"))
+	h.Write("nameserver 127.0.0.1\n", 0o644, "resolv.conf")
+	call := h.output(`nsenter -n -t "$(pgrep -nf 'name [c]aptured-task')" unshare -m sh -ec ` +
+		`'mount --bind resolv.conf /etc/resolv.conf; curl --noproxy "*" -fsS -m 3 billing.virtual.mesh'`)
+	says(t, "403", call)
+	f.allow("billing", "billing")
+	becomes(t, "captured-task", call)
 }
