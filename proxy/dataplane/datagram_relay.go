@@ -279,9 +279,9 @@ func (r *relay) refusal(key uplinkKey, now time.Time) Reason {
 	return ""
 }
 
-// record shows a refusal to those who watch, since the sender sees none.
+// record shows a refusal to those who watch, since the sender sees none. One reason hides no other.
 func (r *relay) record(ctx context.Context, w *way, key string, reason Reason) {
-	if whole := (uplinkKey{route: key}); r.refusal(whole, w.now) == "" {
+	if whole := (uplinkKey{route: key + " " + string(reason)}); r.refusal(whole, w.now) == "" {
 		r.refused[whole] = refusal{reason, w.now.Add(sweepInterval)}
 		c := r.newConnection(w, key)
 		if w.route.cluster.Denied != "" {

@@ -119,7 +119,10 @@ func TestUDP(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	a, b, other := c.join("vm-a", "web"), c.join("vm-b", "statsd"), c.join("vm-c", "statsd")
+	c.meshctl(0, "intention", "allow", "web", "statsd")
 	a.define("web.hcl", "service \"web\" {\n upstream \"statsd\" {\n local_port = 8125\n protocol = \"udp\"\n }\n}")
+	a.udpDrops(a.udpDial(udpLocal), "no-healthy-instance") // that must not hide the denial which follows
+	c.meshctl(0, "intention", "delete", "web", "statsd", "--wait")
 	b.define("statsd.hcl", udpService)
 	other.define("statsd.hcl", udpService)
 	app := b.udpApp(udpLocal, "b")
