@@ -168,6 +168,13 @@ interop-stores: $(TOOLS)/etcd ## three members of a current etcd fail, and a lar
 .PHONY: soak
 soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); nothing may grow (root)
 	SOAKTIME='$(SOAKTIME)' go test -count=1 -timeout 0 -v -run '^TestSoak$$' ./tests/e2e
+	@$(MAKE) --no-print-directory soak-edges
+
+.PHONY: soak-edges
+soak-edges: setup ## the tests of capture, DNS, gateways and peers at their full sizes; for a quiet machine (root)
+	CAPTURE_KILLS=100 CAPTURE_FIREWALLS=1 CAPTURE_CONNECTIONS=1000 DNS_SERVICES=10000 ACME_LIFETIME=1m MESH_PEERING_FULL=1 \
+		go test -count=1 -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
+	MESH_NEIGHBOURS_WINDOW=2s go test -count=1 -v -run '^TestGatewayNeighbours$$' ./tests/conformance
 
 .PHONY: test-docs
 test-docs: ## parse or run every snippet of the documentation

@@ -55,7 +55,8 @@ func TestKindsAreInPolicies(t *testing.T) {
 			ruled = client.KindService // they take the rights of their service
 		}
 		namespaced, named := catalog.ScopeOfKind(string(ruled))
-		if !slices.Contains(catalog.PolicyKinds(), string(ruled)) || !named || namespaced != (len(k.Parts()) > 1) {
+		// One egress rule can take hosts from another, so a right covers all of them.
+		if !slices.Contains(catalog.PolicyKinds(), string(ruled)) || named == (k == client.KindEgress) || namespaced != (len(k.Parts()) > 1) {
 			t.Errorf("%s: in catalog.PolicyKinds with the namespace %v", k, namespaced)
 		}
 	}

@@ -38,11 +38,11 @@ func kindCommand(a *cli.App, kind client.Kind, short, long string) *cobra.Comman
 			RunE: func(cmd *cobra.Command, _ []string) error { return getFlags{}.get(cmd.Context(), a, kind, nil) },
 		},
 		&cobra.Command{
-			Use: "get NAME", Short: "show one " + string(kind) + " (-o yaml: as apply reads it)", Args: cli.Existing("the name of a "+string(kind)),
+			Use: "get NAME", Short: "show one " + string(kind) + " (-o yaml: as apply reads it)", Args: cli.Existing("the name of a " + string(kind)),
 			RunE: func(cmd *cobra.Command, args []string) error { return getFlags{}.get(cmd.Context(), a, kind, args) },
 		},
 		&cobra.Command{
-			Use: "delete NAME", Short: "delete one that nothing has any more", Args: cli.Existing("the name of a "+string(kind)),
+			Use: "delete NAME", Short: "delete one that nothing has any more", Args: cli.Existing("the name of a " + string(kind)),
 			RunE: func(cmd *cobra.Command, args []string) error {
 				return remove(cmd.Context(), a, client.Ref{Kind: kind, Parts: args}, nil, waiter{})
 			},
