@@ -20,9 +20,9 @@ func TestIfStuck(t *testing.T) {
 		for _, took := range []time.Duration{stuckAge / 2, 2 * stuckAge} {
 			told := false
 			done := ifStuck(func() { told = true })
-			time.Sleep(took)
+			time.Sleep(took) //nolint:forbidigo // the clock is the bubble's
 			done()
-			time.Sleep(stuckAge)
+			time.Sleep(stuckAge) //nolint:forbidigo // the clock is the bubble's
 			if told != (took > stuckAge) {
 				t.Errorf("after %s: told is %t", took, told)
 			}

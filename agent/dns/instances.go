@@ -56,7 +56,7 @@ func (s *Server) instances(q question, sel selector) answer {
 	port, ok := found.Specs.Service.Port(sel.port)
 	switch {
 	case !ok || sel.port != "" && !port.Protocol.SameTransport(catalog.Protocol(sel.transport)):
-		return absent(absentTTL)
+		return absent()
 	case sel.transport != "" && (sel.port == "" || q.Qtype != wire.TypeSRV):
 		return empty(absentTTL)
 	}
@@ -106,7 +106,7 @@ func targetsOf(found *plan.Found, port, group string, virtual netip.Addr) (all [
 		}
 		all = append(all, target{netip.AddrPortFrom(address, i.Ports[at].Port), uint16(max(i.Weight, 1))}) //nolint:gosec // at most catalog.MaxWeight
 	}
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // it spreads load
 	return all[:min(len(all), maxInstances)]
 }
 

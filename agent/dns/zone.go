@@ -49,7 +49,7 @@ func (s *Server) resolve(q question) answer {
 	_, known := q.view.Directory().Ranges()
 	switch {
 	case kind != "service" && kind != "virtual" && kind != "addr":
-		return absent(absentTTL)
+		return absent()
 	case len(labels) == 0:
 		return empty(absentTTL)
 	case kind == "addr":
@@ -65,14 +65,14 @@ func (s *Server) resolve(q question) answer {
 func (s *Server) named(q question, virtual bool, labels []string) answer {
 	sel, ok := parseSelector(labels)
 	if !ok || virtual && sel != (selector{service: sel.service}) {
-		return absent(absentTTL)
+		return absent()
 	}
 	v4, v6, ok := q.view.Directory().Addresses(sel.service)
 	switch {
 	case !ok && len(labels) == 1 && q.view.Directory().HasNamespace(labels[0]):
 		return empty(absentTTL) // NXDOMAIN would deny the names below it, too: RFC 8020
 	case !ok:
-		return absent(absentTTL)
+		return absent()
 	case !virtual:
 		return s.instances(q, sel)
 	case !s.host.Captures():
@@ -89,7 +89,7 @@ func (q question) literal(labels []string) answer {
 	raw, err := hex.DecodeString(labels[0])
 	address, ok := netip.AddrFromSlice(raw)
 	if err != nil || !ok || len(labels) > 1 {
-		return absent(absentTTL)
+		return absent()
 	}
 	return q.addresses(stableTTL, address.Unmap())
 }
@@ -165,7 +165,7 @@ func soa(zone string, ttl uint32) []wire.RR {
 // empty says that the name exists, but has no such records.
 func empty(ttl uint32) answer { return answer{authority: soa(apex, ttl)} }
 
-func absent(ttl uint32) answer { return answer{code: wire.RcodeNameError, authority: soa(apex, ttl)} }
+func absent() answer { return answer{code: wire.RcodeNameError, authority: soa(apex, absentTTL)} }
 
 func outside() answer {
 	return answer{code: wire.RcodeRefused}.because(wire.ExtendedErrorCodeNotAuthoritative, "only names below mesh")

@@ -143,7 +143,7 @@ func (s *Set) Run(ctx context.Context) error {
 			changed, wait = nil, saveRetry
 		}
 		if ended {
-			return nil
+			return nil //nolint:nilerr // a part ends with nil
 		}
 		select {
 		case <-ctx.Done():

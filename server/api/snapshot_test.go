@@ -24,7 +24,11 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	engine, log := minority{store.NewMemory()}, slog.New(slog.DiscardHandler)
 	st, done := state.New(engine, log), make(chan error, 1)
 	go func() { done <- st.Run(t.Context()) }()
-	t.Cleanup(func() { <-done })
+	t.Cleanup(func() {
+		if err := <-done; err != nil {
+			t.Log(err)
+		}
+	})
 	<-st.Ready()
 	url := serve(t, api.New(api.Config{State: st, Snapshots: engineSnapshots{engine}, Log: log}).Handler(true))
 	if status, body := call(t, http.MethodGet, url+"/v1/snapshot", "", ""); status != http.StatusServiceUnavailable || !strings.Contains(body, "no leader") {

@@ -197,11 +197,11 @@ systemctl stop nftables network-pre.target && systemctl daemon-reload && systemc
 
 // killAtRandom kills agent and proxy, also while capture is being turned on or off.
 func (vm *captureVM) killAtRandom(kills int) {
-	pick := func(all ...string) string { return all[rand.N(len(all))] } //nolint:gosec // no secret
+	pick := func(all ...string) string { return all[rand.N(len(all))] }
 	for range kills {
 		vm.says("meshctl proxy status --local", "active")
 		vm.Must(fmt.Sprintf("meshctl capture %s >/dev/null 2>&1 & sleep 0.%03d; for u in %s; do systemctl kill --kill-who=main --signal KILL $u; done; wait",
-			pick("on", "on --confirm 0s", "confirm", "off"), rand.N(150), pick("meshd-agent", "mesh-proxy", "meshd-agent mesh-proxy"))) //nolint:gosec // likewise
+			pick("on", "on --confirm 0s", "confirm", "off"), rand.N(150), pick("meshd-agent", "mesh-proxy", "meshd-agent mesh-proxy")))
 	}
 	vm.says("meshctl capture on --confirm 0s", "capture is on")
 	vm.captures()

@@ -72,7 +72,7 @@ capture {
 func captureServe(h *host, address, name string) {
 	server := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		caller := r.Header.Get("X-Forwarded-Client-Cert")
-		_, _ = fmt.Fprintf(w, "%s sees <%s>", name, caller[strings.LastIndexByte(caller, '/')+1:]) //nolint:gosec // no browser reads it
+		_, _ = fmt.Fprintf(w, "%s sees <%s>", name, caller[strings.LastIndexByte(caller, '/')+1:])
 	})}
 	go server.Serve(h.Listen(address)) //nolint:errcheck // it ends with Close
 	h.T.Cleanup(func() { _ = server.Close() })
@@ -138,9 +138,9 @@ func (r *captureRig) dial(user int, address string) (c net.Conn, err error) {
 	return c, err
 }
 
-func (r *captureRig) connect(user int, address string) net.Conn {
+func (r *captureRig) connect(address string) net.Conn {
 	r.t.Helper()
-	c, err := r.dial(user, address)
+	c, err := r.dial(captureWeb, address)
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -227,7 +227,7 @@ setpriv --reuid postgres "$4/initdb" --no-sync --auth=trust --locale=C -D "$3"`,
 	r.refused(0, r.virtual("api"))
 
 	echo, began := r.virtual("echo"), time.Now()
-	exchange(t, r.connect(captureWeb, echo), "the first use waits, and does not fail")
+	exchange(t, r.connect(echo), "the first use waits, and does not fail")
 	t.Logf("a first use takes %s", time.Since(began))
 	r.severalPorts()
 	r.compareCPU()
@@ -253,7 +253,7 @@ func (r *captureRig) compareCPU() {
 	captureSays(r.t, "far sees <bench>", r.get(0, "127.0.0.1:9191"))
 	spent := func() time.Duration {
 		var client, proxy unix.Timespec
-		process := int32(^r.near.proxy.PID()<<3 | 2) //nolint:gosec // as clock_getcpuclockid(3) makes it
+		process := int32(^r.near.proxy.PID()<<3 | 2)
 		if err := errors.Join(unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &client), unix.ClockGettime(process, &proxy)); err != nil {
 			r.t.Error(err)
 		}
@@ -299,7 +299,7 @@ func TestCaptureRules(t *testing.T) {
 	captureServe(r.near.host, ":9000", "shop")
 	r.defineShop("")
 	r.far.connect(r.near.Address + ":9000")
-	old := r.connect(captureWeb, r.far.Address+":8070")
+	old := r.connect(r.far.Address+":8070")
 	captureHas(t, r.ctl("capture", "plan", "--config", r.near.agentConfig), "meta skuid 61001", "22 (sshd)", "exit 0",
 		r.far.Address+" "+r.near.Address+":9000 1 refused: shop is protected", "61001 here "+r.far.Address+":8070 1 untouched")
 	if fileExists(r.near.Path("agent")) {
@@ -326,7 +326,7 @@ func TestCaptureRules(t *testing.T) {
 	r.flush()
 	r.deadProxy()
 
-	open := r.connect(captureWeb, r.virtual("echo"))
+	open := r.connect(r.virtual("echo"))
 	exchange(t, open, "captured")
 	captureHas(t, r.ctl("capture", "off"), "capture is off", "exit 0")
 	_ = open.SetDeadline(time.Now().Add(capturePatience))
@@ -413,7 +413,7 @@ func (r *captureRig) sharedUser() {
 
 // flush: the rules come back, and while they are missing, the port of web serves nobody.
 func (r *captureRig) flush() {
-	t, port, open := r.t, r.portOf("web"), r.connect(captureWeb, r.virtual("echo"))
+	t, port, open := r.t, r.portOf("web"), r.connect(r.virtual("echo"))
 	exchange(t, open, "before")
 	r.refused(captureStranger, port)
 	r.refused(captureWeb, port)
@@ -448,7 +448,7 @@ func (r *captureRig) deadProxy() {
 	r.near.proxy.Kill(syscall.SIGKILL)
 	t.Logf("without a proxy, calls are refused after %s", captureSays(t, "refused", func() string { return captureRequest(r.dial(captureWeb, api)) }))
 	r.refused(captureWeb, r.far.Address+":8080")
-	r.connect(captureWeb, r.server.Address+":7400")
+	r.connect(r.server.Address+":7400")
 
 	// Another user's program happens to take the port.
 	r.within(captureStranger, func() {

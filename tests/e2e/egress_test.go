@@ -5,7 +5,7 @@ import (
 	"encoding/pem"
 	"fmt"
 	"io"
-	"log"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -44,12 +44,12 @@ func newEgressWorld(t *testing.T, c *cluster) *egressWorld {
 	w := &egressWorld{host: c.net.host(t, "world")}
 	machines.IP(t, "-n", w.Namespace, "addr", "add", egressPublic+"/32", "dev", "lo")
 	for port, start := range map[string]func(*httptest.Server){"80": (*httptest.Server).Start, "443": (*httptest.Server).StartTLS} {
-		s := &httptest.Server{Listener: w.Listen(egressPublic + ":" + port), EnableHTTP2: true, Config: &http.Server{ReadHeaderTimeout: time.Minute, ErrorLog: log.New(io.Discard, "", 0)}}
+		s := &httptest.Server{Listener: w.Listen(egressPublic + ":" + port), EnableHTTP2: true, Config: &http.Server{ReadHeaderTimeout: time.Minute, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, 0)}}
 		s.Config.Handler = http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) {
 			from, _, _ := net.SplitHostPort(r.RemoteAddr)
 			r.Header.Del("User-Agent")
 			r.Header.Del("Accept")
-			fmt.Fprintf(out, "%s port %s from %s %v\n", r.Host, port, from, r.Header)
+			_, _ = fmt.Fprintf(out, "%s port %s from %s %v\n", r.Host, port, from, r.Header)
 		})
 		if start(s); s.TLS != nil {
 			w.roots = w.Write(string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw})), 0o644, "roots.pem")
@@ -270,7 +270,7 @@ func (r *egressRig) mail() *bufio.Reader {
 		}
 		r.t.Cleanup(func() { _ = conn.Close() })
 		_ = conn.SetDeadline(time.Now().Add(20 * time.Second))
-		fmt.Fprint(conn, "CONNECT mail.example.com:25 HTTP/1.1\r\n\r\nearly!")
+		_, _ = fmt.Fprint(conn, "CONNECT mail.example.com:25 HTTP/1.1\r\n\r\nearly!")
 		session = bufio.NewReader(conn)
 		got, _ := session.ReadString('!')
 		return got
