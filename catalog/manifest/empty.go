@@ -32,6 +32,12 @@ func LimitsOf(kind string) Limits {
 		return Limits{Warned: []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"}}
 	case "egress":
 		return Limits{Refused: []string{"ports", "gateways", "tls", "tls.*"}}
+	case "gateway":
+		return Limits{Refused: []string{
+			"sites.listeners", "sites.access", "access.allow", "access.deny", "access.rate", "access.basic_auth", "access.jwt", "jwt.claims",
+			"rules.match", "match.*", "sites.hsts", "cors.methods", "cors.headers", "min_tls", "trusted_proxies", "proxy_protocol_from",
+			"per_client", "per_client.requests",
+		}, Warned: []string{"to.subset", "mirror.percent"}}
 	case "join_rule":
 		return Limits{Warned: []string{"match", "namespace", "issuer"}}
 	default:
