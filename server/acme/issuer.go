@@ -145,7 +145,7 @@ func (i Issuer) covers(host string) bool {
 	return len(i.Domains) == 0 || slices.ContainsFunc(i.Domains, func(domain string) bool { return strings.HasSuffix("."+host, "."+domain) })
 }
 
-// account is its key in state.ACMEAccounts. Issuers never share an account, because a CA remembers what an account has proved.
+// account is how its keys in state.ACMEAccounts begin. Issuers never share an account, because a CA remembers what an account has proved.
 func (i Issuer) account() string {
 	return i.Name + "." + tlscert.Hash(i.Directory)
 }

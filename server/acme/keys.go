@@ -48,7 +48,7 @@ func Deliver(s *state.Snapshot, key ca.ClusterKey, id state.GatewayPart, spec tl
 	}
 	rec, _ := state.ACMECertificates.Get(s, id)
 	d.Challenges = rec.Value.Challenges
-	if issued := rec.Value.Issued; issued.Chain != nil {
+	if issued := rec.Value.Issued; issued.Chain != nil && rec.Value.Unused.IsZero() { // the leader decides whether an unused one comes back
 		der, err := key.Unwrap(state.ACMECertificates.Path(id), issued.Wrapped)
 		if err != nil {
 			return d, err

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -74,6 +75,11 @@ func (w wish) fulfilled() bool {
 	return len(issued.Chain) > 0 && issued.For == product(w.spec) && issued.Account == w.issuer.account()
 }
 
+// inherits reports whether the gateway may have a certificate that was given up: it asks for the same, and may order that.
+func (w wish) inherits() bool {
+	return w.fulfilled() && (w.refused == nil || errors.Is(w.refused, errNoHost))
+}
+
 func (w wish) due(now time.Time) bool {
 	return !w.fulfilled() || !w.have.Requested.IsZero() || now.After(w.have.Issued.RenewAt)
 }
@@ -120,6 +126,7 @@ func (m *Manager) Run(ctx context.Context) error {
 			}
 		}
 		m.prune(ctx, s, wishes, now)
+		m.pruneAccounts(ctx, s)
 	}
 	return nil
 }
@@ -164,6 +171,9 @@ func (m *Manager) advance(ctx context.Context, w wish, now time.Time) {
 	// Challenges without a job are those of an order that was broken off.
 	if w.have.Refused != refused || outdated || !w.have.Unused.IsZero() || len(w.have.Challenges) > 0 {
 		m.record(ctx, w.id, func(c *state.ACMECertificate) {
+			if !c.Unused.IsZero() && !w.inherits() {
+				c.Issued = state.IssuedCertificate{}
+			}
 			if c.Refused, c.Unused, c.Challenges = refused, (time.Time{}), nil; outdated {
 				c.Failed = state.FailedOrders{}
 			}
@@ -216,11 +226,12 @@ func overlap(a, b []string) bool {
 func (m *Manager) prune(ctx context.Context, s *state.Snapshot, wishes map[state.GatewayPart]wish, now time.Time) {
 	for id, rec := range state.ACMECertificates.All(s) {
 		_, wanted := wishes[id]
+		_, team := state.Namespaces.Get(s, id.Gateway.Namespace) // the next one of this name may be another team's
 		switch gateway, _ := state.Gateways.Get(s, id.Gateway); {
 		case wanted || gateway.Err != nil:
 		case rec.Value.Issued.Chain != nil && rec.Value.Unused.IsZero():
 			m.record(ctx, id, func(c *state.ACMECertificate) { c.Unused = now.UTC() })
-		case now.Sub(rec.Value.Unused) > keepUnused:
+		case now.Sub(rec.Value.Unused) > keepUnused, !team && id.Gateway.Namespace != catalog.DefaultNamespace:
 			m.write(ctx, func(tx *state.Tx) error {
 				state.ACMECertificates.Delete(tx, id)
 				return nil
@@ -231,6 +242,25 @@ func (m *Manager) prune(ctx context.Context, s *state.Snapshot, wishes map[state
 		if _, exists := state.Gateways.Get(s, id.Gateway); !exists || !s.Runs(id.Name, id.Gateway) {
 			m.write(ctx, func(tx *state.Tx) error {
 				state.ServedCertificates.Delete(tx, id)
+				return nil
+			})
+		}
+	}
+}
+
+// pruneAccounts removes those of deleted gateways, once their certificates are gone.
+func (m *Manager) pruneAccounts(ctx context.Context, s *state.Snapshot) {
+	keep := map[catalog.Name]bool{{}: true}
+	for id := range state.ACMECertificates.All(s) {
+		keep[id.Gateway] = true
+	}
+	for name, rec := range state.ACMEAccounts.All(s) {
+		if keep[rec.Value.Gateway] {
+			continue
+		}
+		if _, exists := state.Gateways.Get(s, rec.Value.Gateway); !exists {
+			m.write(ctx, func(tx *state.Tx) error {
+				state.ACMEAccounts.Delete(tx, name)
 				return nil
 			})
 		}

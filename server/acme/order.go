@@ -72,7 +72,7 @@ func (m *Manager) obtain(ctx context.Context, s *session, w wish) (none state.Is
 	if _, ok := meta.Profiles[w.spec.Profile]; !ok && w.spec.Profile != "" {
 		return none, fmt.Errorf("issuer %s has no profile %q, only %q", w.issuer.Name, w.spec.Profile, slices.Sorted(maps.Keys(meta.Profiles)))
 	}
-	account, err := m.login(ctx, s, meta, w.failed().Count > 0)
+	account, err := m.login(ctx, s, w.id.Gateway, meta, w.failed().Count > 0)
 	if err != nil {
 		return none, err
 	}

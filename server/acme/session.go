@@ -15,6 +15,7 @@ import (
 	rfc8555 "github.com/mholt/acmez/v3/acme"
 
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/server/state"
 )
@@ -70,14 +71,15 @@ func (s *session) RoundTrip(req *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// login returns the account of the issuer, and registers it the first time. Some CAs refuse to look accounts up, so a known one is
+// login returns the account of a gateway, and registers it the first time. Some CAs refuse to look accounts up, so a known one is
 // only asked for in doubt, and only a clear no counts.
-func (m *Manager) login(ctx context.Context, s *session, meta rfc8555.DirectoryMeta, doubt bool) (rfc8555.Account, error) {
+func (m *Manager) login(ctx context.Context, s *session, gateway catalog.Name, meta rfc8555.DirectoryMeta, doubt bool) (rfc8555.Account, error) {
 	// The binding of an external account is often good for one registration only.
 	turn := m.logins[s.issuer.Name]
 	turn.Lock()
 	defer turn.Unlock()
-	stored, key, err := m.loadAccount(ctx, s.issuer.account())
+	name, owner := m.accountOf(s.issuer, gateway)
+	stored, key, err := m.loadAccount(ctx, name, owner)
 	if err != nil {
 		return rfc8555.Account{}, err
 	}
@@ -104,8 +106,17 @@ func (m *Manager) login(ctx context.Context, s *session, meta rfc8555.DirectoryM
 		}
 	}
 	account.Status = rfc8555.StatusValid // else the order says so
-	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) error { return state.ACMEAccounts.Put(tx, s.issuer.account(), stored) })
+	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) error { return state.ACMEAccounts.Put(tx, name, stored) })
 	return account, err
+}
+
+// accountOf gives each gateway its own account, because a CA asks for no proof of a name that the account has proved before. Only an
+// external account is shared, also after its binding has left the configuration.
+func (m *Manager) accountOf(i Issuer, gateway catalog.Name) (name string, owner catalog.Name) {
+	if shared, _ := state.ACMEAccounts.Get(m.cfg.State.Snapshot(), i.account()); i.EABKeyID != "" || shared.Value.URL != "" {
+		return i.account(), catalog.Name{}
+	}
+	return i.account() + "." + tlscert.Hash(gateway), gateway
 }
 
 func (s *session) register(ctx context.Context, account rfc8555.Account, meta rfc8555.DirectoryMeta) (rfc8555.Account, error) {
@@ -129,9 +140,9 @@ func (s *session) register(ctx context.Context, account rfc8555.Account, meta rf
 }
 
 // loadAccount stores a new key before the issuer sees it, so that no crash loses an account.
-func (m *Manager) loadAccount(ctx context.Context, name string) (state.ACMEAccount, crypto.Signer, error) {
+func (m *Manager) loadAccount(ctx context.Context, name string, owner catalog.Name) (state.ACMEAccount, crypto.Signer, error) {
 	purpose := state.ACMEAccounts.Path(name)
-	var account state.ACMEAccount
+	account := state.ACMEAccount{Gateway: owner}
 	_, err := m.cfg.State.Update(ctx, func(tx *state.Tx) (err error) {
 		if rec, ok := state.ACMEAccounts.Get(tx, name); ok {
 			account = rec.Value

@@ -13,8 +13,10 @@ type GatewayPart struct {
 	Name    string
 }
 
-// ACMEAccount is the account at one issuer.
+// ACMEAccount is an account at one issuer.
 type ACMEAccount struct {
+	// Gateway is zero if all gateways of the issuer share it.
+	Gateway catalog.Name `json:"gateway,omitzero"`
 	// Wrapped is its key: PKCS #8, under the cluster key.
 	Wrapped []byte `json:"wrapped"`
 	// URL is "" until it is registered. Email is what the issuer was told last.
@@ -39,7 +41,7 @@ type ACMECertificate struct {
 
 // IssuedCertificate is the result of an order.
 type IssuedCertificate struct {
-	// For is a hash of what was ordered, and Account is the key in ACMEAccounts of who did.
+	// For is a hash of what was ordered, and Account identifies the issuer and its directory.
 	For     string `json:"for"`
 	Account string `json:"account"`
 	// Chain is DER. Wrapped is PKCS #8, under the cluster key.
@@ -63,7 +65,7 @@ type FailedOrders struct {
 
 // The tables of the certificates of gateways. They need no feature level: a gateway has raised it before.
 var (
-	// ACMEAccounts, by issuer.
+	// ACMEAccounts, by issuer and a hash of the gateway.
 	ACMEAccounts = byName[ACMEAccount]("acme-account")
 	// ACMECertificates, by gateway and certificate.
 	ACMECertificates = byGatewayPart[ACMECertificate]("acme-certificate")
