@@ -200,7 +200,9 @@ func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Co
 		v = s.version()
 	}
 	// Not our address for a request without a host: a redirect would show it.
-	p.serveHTTP(ctx, c, v, client, l7.ConnInfo{Source: c.source, Scheme: string(in.protocol), Authority: cmp.Or(c.serverName, "unknown.invalid"), Public: true, User: c})
+	p.serveHTTP(ctx, c, v, client, l7.ConnInfo{
+		Source: c.source, Scheme: string(in.protocol), Authority: cmp.Or(c.serverName, "unknown.invalid"), Public: true, OpaquePaths: true, User: c,
+	})
 }
 
 // ingressBroke slows a client down whose connection was ended for a flood of frames. Otherwise it would go on with the next one.

@@ -96,7 +96,7 @@ func (in *ingressRequest) forward() *edge.Refusal {
 	}
 	if action.Rewrite != nil {
 		r.filter.rewrite(action)
-		if err := head.CutSlashes(0); err != nil { // the service's route reads the new path
+		if err := head.CutSlashes(0); err != nil && !r.opaque { // the service's route reads the new path; an opaque one is never changed
 			return &edge.Refusal{Error: l7.Error{Reason: l7.BadRequest, Err: err}, Cause: edge.AmbiguousPath}
 		}
 	}
@@ -118,6 +118,9 @@ func (in *ingressRequest) call(to *ingressBackend) l7.Response {
 	}
 	if err := r.plane.shed(); err != nil {
 		return r.fail(err)
+	}
+	if r.opaque && route.router.ReadsPaths() {
+		return r.fail(r.ex.Request.RefuseOpaque("the route has rules about paths"))
 	}
 	// A port without a declared protocol gets this version. That a browser speaks HTTP/2 says nothing about the application.
 	if in.edge.NeedsHTTP2() {

@@ -292,6 +292,66 @@ func TestIngressAccess(t *testing.T) {
 	}
 }
 
+func TestIngressAccessBesideSlashes(t *testing.T) {
+	t.Parallel()
+	e := newEntrance(t, shopSite(`, "rules": [{"match": {"path_prefix": "/api"}, "rewrite": {"path_prefix": "/"}}, {"match": {"path_prefix": "/v-"}, "rewrite": {"path_prefix": "/"}}],
+		"access": [{"paths": ["/api/admin", "/api/api/x", "/staff/", "/`+strings.Repeat("k", 254)+`/"], "allow": ["192.0.2.0/24"]}, {"paths": ["/"], "rate": "999/s"}]`), l7test.App(t, repeatsHead))
+	for status, paths := range map[string]string{
+		"^403": "/api/admin /staff /STAFF /staff;a /Staff/a", "^400": "/apiadmin /api./admin /%61piadmin /api/../api/x /api/%2e%2e%2Fapi/x", "^200": "/api /api/a /staffing /v-1",
+	} {
+		for path := range strings.FieldsSeq(paths) {
+			e.expectAll([][]string{{"GET " + path, status}})
+		}
+	}
+}
+
+func TestIngressOpaquePaths(t *testing.T) {
+	t.Parallel()
+	e := newEntrance(t, shopSite(""), l7test.App(t, repeatsHead))
+	const request, arrives = "GET /caf%E9/a%252Fb", " /caf%E9/a%252Fb$"
+	for _, row := range [][2]string{
+		{`, "access": [{"paths": ["/admin"], "rate": "9/s"}]`, "^400"},
+		{`, "access": [{"except": ["/caf"], "rate": "9/s"}]`, "^400"},
+		{`, "access": [{"deny": ["127.0.0.1"]}]`, "^403"},
+		{`, "access": [{"jwt": {"provider": "sso", "audiences": ["shop"]}}]`, "^401"},
+		{`, "rules": [{"match": {"path": "/a"}}]`, "^400"},
+		{`, "rules": [{"match": {"path_prefix": "/"}, "rewrite": {"host": "b.test"}}]`, "b.test" + arrives},
+		{"", arrives},
+	} {
+		e.configure(shopSite(row[0]))
+		e.expectAll([][]string{{request, row[1]}, {"GET /a%5Cb", "^400"}})
+	}
+	e.must(json.Unmarshal([]byte(`[{"match": {"path": "/beta"}}]`), &e.a.plan.Clusters[0].Traffic.Rules))
+	e.a.apply()
+	e.expectAll([][]string{{request, "^400", "!mesh|route"}})
+}
+
+func TestIngressConcealsBrokenStreams(t *testing.T) {
+	t.Parallel()
+	proceed := make(chan struct{})
+	app := func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/grpc")
+		_ = http.NewResponseController(w).Flush()
+		if <-proceed; r.URL.Path == "/broken" {
+			server, _ := r.Context().Value(http.ServerContextKey).(*http.Server)
+			_ = server.Close()
+		}
+		w.Header().Set(http.TrailerPrefix+"Grpc-Message", "denied: not yours")
+	}
+	for path, want := range map[string]string{"/broken": "the stream was broken off", "/own": "denied: not yours"} {
+		for _, format := range []string{"grpc", "grpc-web"} {
+			e := newEntrance(t, shopSite(`, "grpc_web": true`), l7test.App(t, app))
+			resp, err := e.browser(2, 0).Do(e.request("POST "+path+"|Content-Type: application/"+format, nil)) //nolint:bodyclose // ReadResponse does
+			e.must(err)
+			proceed <- struct{}{}
+			_, body := l7test.ReadResponse(t, resp)
+			if got := strings.ToLower(fmt.Sprint(body, resp.Trailer)); !strings.Contains(got, want) || strings.Contains(got, "mesh") {
+				t.Errorf("%s by %s: %q, want %q", path, format, got, want)
+			}
+		}
+	}
+}
+
 func TestIngressTLS(t *testing.T) {
 	t.Parallel()
 	e := newEntrance(t, shopSite(""), l7test.App(t, func(w http.ResponseWriter, r *http.Request) {

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"net/netip"
 	"regexp"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -67,13 +69,38 @@ func freePaths(a *gateway.Access) (rules []intentions.Rule) {
 		rules = append(rules, intentions.Rule{Action: intentions.Allow, PathPrefix: prefix})
 	}
 	for _, prefix := range a.Paths {
-		rules = append(rules, intentions.Rule{Action: intentions.Deny, PathPrefix: prefix},
-			intentions.Rule{Action: intentions.Deny, PathRegex: "(?is)" + regexp.QuoteMeta(prefix) + ".*"}) // Express and ASP.NET ignore case
+		// Express and ASP.NET ignore case, and a final slash.
+		pattern := regexp.QuoteMeta(prefix) + ".*"
+		if folder, ok := strings.CutSuffix(prefix, "/"); ok {
+			pattern = regexp.QuoteMeta(folder) + "(/.*)?"
+		}
+		rules = append(rules, intentions.Rule{Action: intentions.Deny, PathPrefix: prefix}, intentions.Rule{Action: intentions.Deny, PathRegex: "(?is)" + pattern})
 	}
 	if len(a.Paths) > 0 {
 		rules = append(rules, intentions.Rule{Action: intentions.Allow})
 	}
 	return rules
+}
+
+func (s *Site) readsPaths() bool {
+	return s.Router.ReadsPaths() || slices.ContainsFunc(s.access, func(a access) bool { return a.free != nil })
+}
+
+// slipsPast reports a path that a rewrite turns into the same as another one, which access may name. If /api becomes /, the application
+// can't tell /apiadmin from /api/admin, nor /api/../api/a from /api/api/a.
+func (s *Site) slipsPast(rule *traffic.Action, path string) bool {
+	if rule.Rewrite == nil || rule.Rewrite.PathPrefix == "" {
+		return false
+	}
+	prefix := strings.TrimSuffix(rule.Match.PathPrefix, "/")
+	rest := strings.TrimPrefix(path, prefix)
+	if splits := rest != "" && rest[0] != '/' && strings.HasSuffix(rule.Rewrite.PathPrefix, "/"); !splits && !strings.Contains(rest, "../") {
+		return false
+	}
+	below := func(p string) bool {
+		return len(p) > len(prefix) && p[len(prefix)] == '/' && strings.EqualFold(p[:len(prefix)], prefix)
+	}
+	return slices.ContainsFunc(s.Access, func(a gateway.Access) bool { return slices.ContainsFunc(a.Paths, below) })
 }
 
 // isFor reports whether any reading of a path falls under the conditions. r is nil for a TCP session.

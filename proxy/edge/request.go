@@ -21,6 +21,7 @@ type Request struct {
 	unverified []*access
 	answer     answer
 	head       l7.ResponseHead
+	trailers   [2]http1.Field
 }
 
 // progress is the part of a Request that begins as zero.
@@ -80,6 +81,9 @@ func (r *Request) Admit() (l7.Response, *Refusal) {
 	}
 	if r.Site.httpsOnly && !r.secure() { // before a password is asked for
 		return r.toHTTPS(), nil
+	}
+	if r.asked.Path == intentions.OpaquePath && r.Site.readsPaths() {
+		return nil, &Refusal{*r.ex.Request.RefuseOpaque("site " + r.Site.Name + " has rules about paths"), AmbiguousPath}
 	}
 	if refusal := r.Site.admit(r.gateway, r.Client, r.key, &r.asked); refusal != nil {
 		return nil, refusal
@@ -158,6 +162,9 @@ func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
 			return nil, refuse(AmbiguousPath, l7.BadRequest, "the path can be read as one that its rule does not match")
 		}
 	}
+	if s.slipsPast(choice.Action, r.asked.Path) {
+		return nil, refuse(AmbiguousPath, l7.BadRequest, "the rewrite could turn the path into one that access protects")
+	}
 	r.takesGzip = s.Compression != nil && takesGzip(head.Fields)
 	if s.GRPCWeb && r.ex.IsGRPC() && r.ex.Upgrade == "" {
 		r.fromWeb()
@@ -183,6 +190,7 @@ func (r *Request) End() {
 	r.bearer.Reset()
 	clear(r.scratch) // it may have a password
 	clear(r.unverified)
+	clear(r.trailers[:])
 	clear(r.head.Fields)
 	clear(r.answer.head.Fields)
 	r.progress, r.scratch, r.unverified = progress{}, r.scratch[:0], r.unverified[:0]

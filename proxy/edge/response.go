@@ -119,7 +119,7 @@ func (r *Request) Next(from l7.Body, limit int, w l7.Waker) ([]byte, error) {
 			b.gzip.write(b.out, part, b.ended)
 		case b.coding == webbed:
 			if r.web.write(b.out, part); b.ended {
-				r.web.write(b.out, trailerFrame(from.Trailers()))
+				r.web.write(b.out, trailerFrame(r.concealTrailers(from.Trailers())))
 			}
 		case b.ended:
 			b.out.Write(b.text)
@@ -137,5 +137,21 @@ func (r *Request) Trailers(from l7.Body) http1.Fields {
 	if r.body.coding == webbed {
 		return nil
 	}
-	return from.Trailers()
+	return r.concealTrailers(from.Trailers())
+}
+
+// concealTrailers is conceal for a stream of gRPC that the destination's proxy has broken off. Trailers lose the fields of the mesh on
+// their way, so only the message tells who wrote it.
+func (r *Request) concealTrailers(trailers http1.Fields) http1.Fields {
+	message, _ := trailers.Value("grpc-message", 0)
+	name, advice, found := strings.Cut(view(message), ": ")
+	if !found {
+		return trailers
+	}
+	if reason := l7.ParseReason(name); reason.String() != name || !strings.HasPrefix(advice, reason.Advice()) {
+		return trailers
+	}
+	status, _ := trailers.Value("grpc-status", 0)
+	r.trailers = [...]http1.Field{field("grpc-status", status), field("grpc-message", bytesOf("the stream was broken off"))}
+	return r.trailers[:]
 }
