@@ -54,7 +54,7 @@ func gatewayTexts(known map[string]string) map[string]string {
 }
 
 func siteTexts() map[string]string {
-	return map[string]string{
+	return map[string]string{ //nolint:gosec // descriptions of fields, no secrets
 		"hosts":                   "Names such as `shop.example.com` or `*.example.com`, or `*` for all others.",
 		"listeners":               "The names of listeners. By default, all for `http` and `https`.",
 		"service":                 "Gets what no rule sends elsewhere.",

@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"net/netip"
@@ -388,9 +389,7 @@ func TestIngressCompression(t *testing.T) {
 	text, proceed := strings.Repeat("a line of text\n", 20_000), make(chan struct{})
 	e := newEntrance(t, shopSite(`, "compression": {}`), l7test.App(t, func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("ETag", `"v1"`)
-		for name, values := range r.URL.Query() {
-			w.Header()[name] = values
-		}
+		maps.Copy(w.Header(), r.URL.Query())
 		if r.URL.Path != "/stream" {
 			http.ServeContent(w, r, "a.txt", time.Time{}, strings.NewReader(text[:2000/len(r.URL.Path)]))
 			return
