@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -185,13 +187,15 @@ type restoreCheck struct {
 // or a revocation of the same cluster: no host would trust the servers, and a thief would be back in.
 // Rollouts, drills and drains follow what runs on the hosts, which no restore takes back.
 func (c *restoreCheck) keep(key string) bool {
-	kind, _, _ := strings.Cut(key, "/")
+	kind, name, _ := strings.Cut(key, "/")
 	trust, rotated := state.Trusts.Get(c.now, state.Singleton{})
 	switch state.Kind(kind) {
 	case state.Servers.Kind():
 		return true
 	case state.Peers.Kind(), state.Pairings.Kind(), state.PeerStreams.Kind(), state.Imports.Kind(): // a peer that was removed stays out
 		return c.same
+	case state.Federations.Kind(): // one that a peering has replaced would stop its stream, and be trusted after its removal
+		return c.same && slices.Contains(slices.Collect(maps.Values(state.PeerDomains(c.now))), name)
 	case state.Clusters.Kind():
 		if c.same && c.level < c.now.FeatureLevel() && state.Peers.Len(c.now) > 0 {
 			return true
@@ -238,7 +242,7 @@ func (c *restoreCheck) check(pair store.Pair) error {
 		now, _ := state.Federations.Get(c.now, name)
 		fetched, _ := state.FetchedBundles.Get(c.now, name)
 		then, _ := state.Federations.Read(name, pair.Value)
-		c.following[state.FetchedBundles.Path(name)] = then.URL == now.Value.URL && fetched.Value.Bundle != ""
+		c.following[state.FetchedBundles.Path(name)] = then.URL == now.Value.URL && fetched.Value.Bundle != "" || c.keep(pair.Key)
 	}
 	if name, ok := strings.CutPrefix(pair.Key, string(state.ProviderKeys.Kind())+"/"); ok {
 		now, _ := state.ProviderKeys.Get(c.now, name)

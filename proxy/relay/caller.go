@@ -60,7 +60,7 @@ func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own 
 
 func (c *Caller) order(via *proxy.Peer) []string {
 	all := slices.Clone(via.Gateways)
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // load, not secrecy
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.failed == nil {

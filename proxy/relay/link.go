@@ -68,7 +68,7 @@ func (l *link) run(ctx context.Context, cs tls.ConnectionState) (err error) {
 		err = l.answer(ctx)
 	}
 	if ctx.Err() != nil {
-		return nil //nolint:nilerr // it was cut on purpose
+		return nil // it was cut on purpose
 	}
 	return err
 }

@@ -69,6 +69,9 @@ func claimEgressService(tx *state.Tx, e catalog.Egress) error {
 	if err := exists(tx, "service", ref.Namespace); err != nil {
 		return err
 	}
+	if _, exported := state.Exports.Get(tx, ref); exported {
+		return badField("service", "%s is exported, so peers could reach these hosts: choose another name, or delete the export", ref.Short())
+	}
 	rec, ok := state.Services.Get(tx, ref)
 	switch {
 	case !ok:

@@ -25,6 +25,9 @@ func TestEgressRulesAndTheirService(t *testing.T) {
 	}
 	rule("a.test", "out", `,"gateways":["a"]`, http.StatusOK)
 	rule("b.test", "out", "", http.StatusOK)
+	w.do(t, http.MethodPut, "/v1/exports/default/out", `{"name":"out","to":["b"]}`, http.StatusBadRequest, nil)
+	w.do(t, http.MethodPut, "/v1/exports/default/shown", `{"name":"shown","to":["b"]}`, http.StatusOK, nil)
+	rule("c.test", "shown", "", http.StatusBadRequest)
 	var deleted client.Result
 	if w.do(t, http.MethodDelete, "/v1/egresses/a.test", "", http.StatusOK, &deleted); len(deleted.Warnings) != 1 {
 		t.Errorf("b.test has lost its gateways: %q", deleted.Warnings)

@@ -32,3 +32,14 @@ func (m *Manager) Say(ctx context.Context, peer string, frames ...Frame) error {
 		}
 	}
 }
+
+// Linger connects to a peer, says nothing, and returns how that has ended.
+func (m *Manager) Linger(ctx context.Context, peer string) error {
+	rec, _ := state.Pairings.Get(m.cfg.State.Snapshot(), peer)
+	w, err := m.dial(ctx, peer, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
+	if err == nil {
+		defer w.close()
+		_, err = w.read()
+	}
+	return err
+}

@@ -173,7 +173,7 @@ func (m *Manager) introduce(ctx context.Context, name string, p state.Pairing, t
 		if rec, _ := state.Pairings.Get(tx, name); rec.Value.Own != p.Own || rec.Value.Paired() {
 			return refusal(client.CodeConflict, "try again", "peer %s was changed meanwhile", name)
 		}
-		return m.pair(tx, name, state.Pairing{Key: p.Key, Own: p.Own, Theirs: token.Roots, Dials: true, Site: site})
+		return m.pair(tx, name, state.Pairing{Key: p.Key, Own: p.Own, Theirs: token.Roots, Dials: true, Joined: token.Servers, Site: site})
 	})
 	return true, err
 }
@@ -249,10 +249,35 @@ func (m *Manager) checkSite(r state.Reader, name string, site state.Site) error 
 	case domains[name] == "" && slices.Contains(slices.Collect(maps.Values(domains)), domain):
 		return refuse("%s is a peer of %s already, under another name", domain, m.cfg.TrustDomain)
 	}
-	for _, own := range m.cfg.Roots().Roots(m.cfg.TrustDomain) {
-		if slices.ContainsFunc(bundle.Roots(domain), func(root *x509.Certificate) bool { return ca.KeyOf(root) == ca.KeyOf(own) }) {
-			return refuse("both meshes have the same root, so each could issue the other's identities: run meshctl ca rotate in one of them")
+	if shareKey(bundle.Roots(domain), m.cfg.Roots().Roots(m.cfg.TrustDomain)) {
+		return refuse("both meshes have the same root, so each could issue the other's identities: run meshctl ca rotate in one of them")
+	}
+	if domains[name] != "" {
+		return nil
+	}
+	return m.checkNewcomer(r, spec.Value, domain, bundle.Roots(domain))
+}
+
+// checkNewcomer refuses a mesh that would get what was meant for another. It is not for one that is paired: roots are public, so any
+// peer could then end the stream of any other.
+func (m *Manager) checkNewcomer(r state.Reader, spec peers.Peer, domain string, roots []*x509.Certificate) error {
+	for _, rec := range state.Pairings.All(r) {
+		if other, err := rec.Value.Site.Bundle(); err == nil && shareKey(roots, other.Roots(rec.Value.Site.TrustDomain)) {
+			return refusal(client.CodeConflict, "", "%s has the same root as another peer of %s, so each could issue the other's identities: give it a root of its own",
+				domain, m.cfg.TrustDomain)
+		}
+	}
+	for key := range state.Intentions.All(r) {
+		if key.SourceTrustDomain == domain && spec.TrustDomain == "" { // nothing proves a trust domain: each mesh chooses its own
+			return refusal(client.CodeConflict, "", "intentions of %s name the trust domain %s already: if they are meant for this peer, apply peer %q { trust_domain = %[2]q } in %[1]s",
+				m.cfg.TrustDomain, domain, spec.Name)
 		}
 	}
 	return nil
+}
+
+func shareKey(a, b []*x509.Certificate) bool {
+	return slices.ContainsFunc(a, func(x *x509.Certificate) bool {
+		return slices.ContainsFunc(b, func(y *x509.Certificate) bool { return ca.KeyOf(x) == ca.KeyOf(y) })
+	})
 }

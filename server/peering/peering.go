@@ -9,8 +9,8 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -23,8 +23,8 @@ const (
 	// The pause between two attempts to reach a peer doubles between these. A stream that has lasted resets it.
 	firstPause = 250 * time.Millisecond
 	maxPause   = 8 * time.Second
-	// maxGuests bounds the connections that have yet to show a token.
-	maxGuests = 32
+	// maxVisits bounds the connections of one visitor. That of a peer can hold a whole catalog that waits for its commit.
+	maxVisits = 4
 )
 
 // Config has the parts of a server that peering uses. All are required.
@@ -43,13 +43,20 @@ type Config struct {
 // Manager is one server's part in all peerings. It is safe for concurrent use.
 type Manager struct {
 	cfg     Config
-	guests  chan struct{}
-	turn    atomic.Uint32 // of the addresses to dial
-	budgets sync.Map      // a *rate.Limiter for the writes of each peer
+	budgets sync.Map // a *rate.Limiter for the writes of each peer
+
+	mu     sync.Mutex
+	visits map[visitor]int
+}
+
+// A visitor is a peer, or all who have yet to show the token for its name.
+type visitor struct {
+	peer  string
+	known bool
 }
 
 // New returns a Manager.
-func New(cfg Config) *Manager { return &Manager{cfg: cfg, guests: make(chan struct{}, maxGuests)} }
+func New(cfg Config) *Manager { return &Manager{cfg: cfg, visits: map[visitor]int{}} }
 
 // Serve serves the connections whose handshake was made under TLS, until ctx ends. Every server runs it.
 func (m *Manager) Serve(ctx context.Context, from net.Listener) {
@@ -75,13 +82,10 @@ func (m *Manager) serve(ctx context.Context, w *wire) {
 	}
 	name, pairing := m.pairingFor(w.conn.ConnectionState().ServerName)
 	known := pairing.Theirs == w.key()
-	if !known {
-		select {
-		case m.guests <- struct{}{}:
-			defer func() { <-m.guests }()
-		default:
-			return
-		}
+	defer m.count(visitor{name, known}, -1)
+	if m.count(visitor{name, known}, 1) > maxVisits {
+		w.refuse(errors.New("it has too many connections for this peering"))
+		return
 	}
 	switch first, err := w.read(); {
 	case err != nil:
@@ -92,6 +96,16 @@ func (m *Manager) serve(ctx context.Context, w *wire) {
 	default:
 		w.refuse(errors.New("it is not paired with this mesh"))
 	}
+}
+
+// count changes the number of a visitor's connections, and returns it.
+func (m *Manager) count(v visitor, by int) int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.visits[v] += by; m.visits[v] == 0 {
+		delete(m.visits, v)
+	}
+	return m.visits[v]
 }
 
 // Lead dials the peers whose tokens this mesh has used, and deletes the catalogs of former ones, until ctx ends.
@@ -133,6 +147,12 @@ func (m *Manager) follow(ctx context.Context, name string, own ca.Hash) {
 			return
 		}
 		w, err := m.dial(ctx, name, rec.Value, rec.Value.Theirs, rec.Value.Site.Servers)
+		if err != nil && len(rec.Value.Joined) > 0 && !slices.Equal(rec.Value.Joined, rec.Value.Site.Servers) {
+			// A peer that has advertised wrong addresses needs a stream to correct them.
+			if old, failed := m.dial(ctx, name, rec.Value, rec.Value.Theirs, rec.Value.Joined); failed == nil {
+				w, err = old, nil
+			}
+		}
 		began := time.Now()
 		if err == nil {
 			_ = w.write(frame{}) // no token; the stream finds out if the connection is broken

@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -18,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
@@ -116,6 +118,68 @@ func TestJoin(t *testing.T) {
 	})
 	if picky.Say(t.Context(), "other") == nil {
 		t.Error("a mesh with another key gets a stream")
+	}
+}
+
+func TestNewcomerInheritsNothing(t *testing.T) {
+	t.Parallel()
+	a, b, c := newMesh(t, "a", nil), newMesh(t, "b", nil), newMesh(t, "c", nil)
+	b.join(a.token("first", 0), "")
+	token := a.token("other", 0)
+	newMesh(t, "c", b.root).join(token, "same root as another peer")
+	left := intentions.Intention{Source: "spiffe://c/*", Destination: "api", Action: intentions.Allow}
+	a.write(func(tx *state.Tx) error { return state.Intentions.Put(tx, must(left.Key()), left) })
+	c.join(token, `apply peer "other" { trust_domain = "c" } in a`)
+	a.write(func(tx *state.Tx) error {
+		return state.Peers.Put(tx, "other", peers.Peer{Name: "other", TrustDomain: "c"})
+	})
+	c.join(token, "")
+}
+
+func TestAdvertiseIsLost(t *testing.T) {
+	t.Parallel()
+	a, b := newMesh(t, "a", nil), newMesh(t, "b", nil)
+	token := a.token("other", 0)
+	a.write(func(tx *state.Tx) error { return state.Peers.Put(tx, "other", peers.Peer{Name: "other"}) })
+	b.join(token, "")
+	go func() { _ = b.Lead(t.Context()) }()
+	late := time.After(20 * time.Second)
+	for s := b.state.Snapshot(); peering.Status(s, "other", time.Now()).State != peers.Connected; s = b.state.Snapshot() {
+		select {
+		case <-b.state.Changed(s):
+		case <-late:
+			t.Fatal("the addresses of the token are not tried")
+		}
+	}
+}
+
+func TestConnectionsOfAPeerAreBounded(t *testing.T) {
+	t.Parallel()
+	a, b := newMesh(t, "a", nil), newMesh(t, "b", nil)
+	b.join(a.token("other", 0), "")
+	ended := make(chan error, 5)
+	for range cap(ended) {
+		go func() { ended <- b.Linger(t.Context(), "other") }()
+	}
+	if err := <-ended; !strings.Contains(fmt.Sprint(err), "too many connections") {
+		t.Error(err)
+	}
+	newMesh(t, "c", nil).join(a.token("second", 0), "")
+}
+
+func TestPeersShareTheRoomForRevocations(t *testing.T) {
+	t.Parallel()
+	a := newMesh(t, "a", nil)
+	for name, n := range map[string]int{"b": 2048, "c": 2048, "d": 1} {
+		a.write(func(tx *state.Tx) error {
+			site := state.Site{TrustDomain: name, Revoked: make(ca.Keys, n), Gateways: peers.Gateways{Service: peers.Peer{}.GatewayRef()}}
+			return state.Pairings.Put(tx, name, state.Pairing{Site: site})
+		})
+	}
+	for room, want := range map[int]int{-1: 0, 1000: 1000, 5000: 4097} {
+		if keys := a.state.Snapshot().RevokedByPeers(room); len(keys) != want || want > 0 && !slices.Contains(keys, ca.Hash{}.Within("d")) {
+			t.Errorf("room for %d: %d keys, want %d with that of d", room, len(keys), want)
+		}
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	mathrand "math/rand/v2"
 	"net"
 	"slices"
 	"strings"
@@ -69,7 +70,7 @@ func (w *wire) close() { _ = w.conn.NetConn().Close() }
 func (w *wire) key() ca.Hash { return ca.KeyOf(w.conn.ConnectionState().PeerCertificates[0]) }
 
 func (w *wire) write(f frame) error {
-	text, err := json.Marshal(f)
+	text, err := json.Marshal(f) //nolint:gosec // the secret goes to the mesh that made it
 	if err == nil {
 		_ = w.conn.SetWriteDeadline(time.Now().Add(writeTimeout))
 		_, err = w.conn.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(text))), text...)) //nolint:gosec // see maxFrame
@@ -201,8 +202,8 @@ func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs
 	}
 	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTimeout}, Config: config}
 	var failures []string
-	for i, first := 0, int(m.turn.Add(1)); i < len(addresses); i++ { // one that answers and has no leader must not be the first each time
-		address := addresses[(first+i)%len(addresses)]
+	for _, i := range mathrand.Perm(len(addresses)) { //nolint:gosec // one that answers and has no leader must not be the first each time
+		address := addresses[i]
 		conn, err := dialer.DialContext(ctx, "tcp", address)
 		if secure, ok := conn.(*tls.Conn); ok {
 			return &wire{conn: secure}, nil

@@ -60,6 +60,9 @@ func (t *topics) touchCA(changes []state.Change) {
 	}
 }
 
+// maxRevoked keys fit one item. An agent that gets more than 1 MiB in one ends its stream.
+const maxRevoked = 24_000
+
 func (t *topics) fillCA() {
 	items := map[string]any{}
 	if step := t.snapshot.CAStep(); step.ID != "" {
@@ -70,7 +73,8 @@ func (t *topics) fillCA() {
 		step.Roots = roots.Hash(t.trustDomain)
 		items["step"] = step
 	}
-	if revoked := append(t.snapshot.RevokedKeys(), t.snapshot.RevokedByPeers()...); len(revoked) > 0 {
+	revoked := t.snapshot.RevokedKeys()
+	if revoked = append(revoked, t.snapshot.RevokedByPeers(maxRevoked-len(revoked))...); len(revoked) > 0 {
 		items["revoked"] = revoked
 	}
 	t.ca.refill(t.revision(), func(put func(string, []byte, uint64)) {

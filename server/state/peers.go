@@ -27,6 +27,8 @@ type Pairing struct {
 	TokenEnds time.Time `json:"token_ends,omitzero"`
 	// Dials says that this side has used the token, and so makes the connections.
 	Dials bool `json:"dials,omitzero"`
+	// Joined are the addresses of that token.
+	Joined []string `json:"joined,omitempty"`
 	// Site is what the peer last said of itself.
 	Site Site `json:"site,omitzero"`
 	// Complete says that a whole catalog has been stored. Before that, Imports don't count.
@@ -133,11 +135,18 @@ func Exported(r Reader, service catalog.Name, peer string) bool {
 	return slices.Contains(rec.Value.To, peer)
 }
 
-// RevokedByPeers returns what peers have revoked, each within its own trust domain.
-func (s *Snapshot) RevokedByPeers() (keys ca.Keys) {
+// RevokedByPeers returns what peers have revoked, each within its own trust domain. If that is more than there is room for, the
+// longest lists are cut, so that no peer can crowd out another.
+func (s *Snapshot) RevokedByPeers(room int) (keys ca.Keys) {
+	var sites []Site
 	for _, rec := range Pairings.All(s) {
-		for _, key := range rec.Value.Site.Revoked {
-			keys = append(keys, key.Within(rec.Value.Site.TrustDomain))
+		sites = append(sites, rec.Value.Site)
+	}
+	slices.SortStableFunc(sites, func(a, b Site) int { return len(a.Revoked) - len(b.Revoked) })
+	for i, site := range sites {
+		share := max(room-len(keys), 0) / (len(sites) - i)
+		for _, key := range site.Revoked[:min(len(site.Revoked), share)] {
+			keys = append(keys, key.Within(site.TrustDomain))
 		}
 	}
 	return keys
