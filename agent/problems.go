@@ -220,7 +220,7 @@ func (h *host) addUnreachable(all *problemList) {
 	lost := h.lostNodes()
 	for _, e := range unreachable {
 		switch peer, node := catalog.CutPeer(e.Node); {
-		case peer != "" && node == "":
+		case peer != "" && node == "": // servers find the peer in the text
 			all.add(catalog.ProblemPeer, catalog.SeverityError, e.Service.String(), "the mesh gateway has no link to peer %s: %s", peer, e.Cause)
 		case peer != "": // it says nothing about a service of that name here
 			all.add(catalog.ProblemPeer, catalog.SeverityWarning, "", "%s is ejected: %s", catalog.WithPeer(peer, e.Service.Short()), e.Cause)

@@ -84,6 +84,8 @@ type DeniedUpstream struct {
 	Source      spiffe.ID `json:"source"`
 	Destination spiffe.ID `json:"destination"`
 	Reason      string    `json:"reason"`
+	// Peer has the destination, unless it is empty.
+	Peer string `json:"peer,omitempty"`
 }
 
 // status returns the state of the host.
@@ -131,6 +133,7 @@ func deniedIn(config proxy.Config) []DeniedUpstream {
 				continue
 			}
 			one := DeniedUpstream{Source: l.Source, Destination: c.Service, Reason: c.Denied}
+			one.Peer = plan.PeerOf(c)
 			if !slices.Contains(out, one) {
 				out = append(out, one)
 			}

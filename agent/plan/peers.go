@@ -40,6 +40,14 @@ func (b *builder) imported(source catalog.Name, u catalog.Upstream) string {
 	return name
 }
 
+// PeerOf returns the peer that an upstream's cluster is at, paired or not, or "".
+func PeerOf(c proxy.Cluster) string {
+	if _, peer, _ := strings.Cut(c.Name, "@"); catalog.CheckPeer(peer) == nil { // and not "node/instance"
+		return peer
+	}
+	return ""
+}
+
 // standIns adds the clusters at the peers that a cluster fails over to.
 func (b *builder) standIns(c *proxy.Cluster, r records, destination catalog.Name) {
 	settings := &c.Traffic.Settings

@@ -102,7 +102,7 @@ type Status struct {
 	// Gateways are those of this mesh.
 	Gateways     int `json:"gateways"`
 	PeerGateways int `json:"peer_gateways"`
-	// NoWay is why no call can reach the peer, as far as the configuration shows.
+	// NoWay is why no call can reach the peer, as far as the servers know.
 	NoWay string `json:"no_way,omitempty"`
 }
 

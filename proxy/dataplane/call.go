@@ -98,6 +98,9 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		failure, r.try.local = &l7.Error{Reason: l7.NoLeaf, Err: err}, true
 	case failure.Reason == l7.ConnectFailed:
 		r.plane.unusable(context.Background(), r.try.endpoint, err)
+		if r.try.endpoint.key.relayed {
+			failure = &l7.Error{Reason: l7.ConnectFailed, Detail: "it is behind mesh gateways; run: meshctl peers", Err: failure.Err}
+		}
 	}
 	r.try.noteError(failure, r.grpc)
 	r.try.undelivered = !r.try.call.Sent()

@@ -76,7 +76,7 @@ func peerSpecs() collection {
 	t := byName(client.KindPeer, state.Peers, func(p peers.Peer) string { return p.Name })
 	t.status = func(s *state.Snapshot, k string) any { return peering.Status(s, k, time.Now()) }
 	t.unsettled = func(c state.Change) bool {
-		return slices.Contains([]state.Kind{state.Pairings.Kind(), state.PeerStreams.Kind(), state.Imports.Kind(), state.Exports.Kind()}, c.Kind)
+		return slices.Contains([]state.Kind{state.Pairings.Kind(), state.PeerStreams.Kind(), state.Imports.Kind(), state.Exports.Kind(), state.NodeStatuses.Kind()}, c.Kind)
 	}
 	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, _ string, p peers.Peer) ([]string, error) {
 		return nil, peering.CheckSpec(tx, p)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -45,12 +46,12 @@ func Status(s *state.Snapshot, name string, now time.Time) peers.Status {
 		for range s.ImportsOf(name) {
 			out.Imported++
 		}
-		out.NoWay = noWay(s, route)
+		out.NoWay = noWay(s, name, route)
 	}
 	return out
 }
 
-func noWay(s *state.Snapshot, r peers.Route) string {
+func noWay(s *state.Snapshot, peer string, r peers.Route) string {
 	switch _, outer, _ := gateways(s, r.Near.Service); {
 	case len(r.Direct) > 0:
 		return ""
@@ -61,8 +62,26 @@ func noWay(s *state.Snapshot, r peers.Route) string {
 	case len(outer.Addresses)+len(r.Far.Addresses) == 0:
 		return "no mesh gateway of either side has a wan_address"
 	default:
-		return ""
+		return noLink(s, peer, r.Near)
 	}
+}
+
+// noLink returns what the hosts of the gateways report, if each of them misses its link to a peer.
+func noLink(s *state.Snapshot, peer string, near peers.Gateways) (text string) {
+	for _, e := range endpoints(s, near.Service) {
+		if g := e.Instance.MeshGateway; g == nil || !slices.Contains(near.Addresses, g.Address(e.Instance.MeshAddress)) {
+			continue
+		}
+		node, _ := state.NodeStatuses.Get(s, e.Instance.Node)
+		at := slices.IndexFunc(node.Value.Problems, func(p catalog.Problem) bool {
+			return p.Code == catalog.ProblemPeer && strings.Contains(p.Text, "no link to peer "+peer+":")
+		})
+		if at < 0 {
+			return ""
+		}
+		text = node.Value.Problems[at].Text
+	}
+	return text
 }
 
 // Imports returns the services of all peers.
@@ -113,7 +132,7 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			a.Cause, a.Remedy = status.Error, "check its servers, and the network between the sites"
 		case status.NoWay != "" && status.Imported > 0:
 			a.Severity, a.Summary = client.FactFail, "no call can reach peer "+name
-			a.Cause, a.Remedy = status.NoWay, "run a mesh gateway on each side, or write the peer's direct ranges"
+			a.Cause, a.Remedy = status.NoWay, "run a mesh gateway on each side, with a wan_address that the other one reaches, or write the peer's direct ranges"
 		default:
 			continue
 		}

@@ -200,6 +200,10 @@ func TestPeeringLinkCut(t *testing.T) {
 	t.Parallel()
 	const services = 150 // more than a transaction holds
 	a, b := newPeerSites(t, 1, peerCable)
+	b.gets(peerURL, "does not export")
+	if out := b.app.Run("meshctl", "check", "--local", "--agent-socket", b.app.Path("agent.sock")).Stdout; !strings.Contains(out, "explain web a:api") {
+		t.Errorf("a denied upstream is named without its peer:\n%s", out)
+	}
 	peerOpen(a, b)
 	b.meshctl(0, "intention", "allow", "web", "api", "--wait")
 	api := caMust(client.New(client.Config{Address: b.admin()}))
@@ -225,6 +229,8 @@ func TestPeeringLinkCut(t *testing.T) {
 	link(cut, outage)
 	b.shows("unreachable", "peers")
 	t.Logf("a call over the cut link is refused in %s", b.gets(peerURL, "connect-failed"))
+	b.gets(peerURL, "behind mesh gateways")
+	b.shows("no link to peer a", "peers", "-o", "json")
 	if peerFull() {
 		if out := b.meshctl(3, "alerts").Stdout; !strings.Contains(out, "no link to peer a") {
 			t.Errorf("no alert tells of the link:\n%s", out)

@@ -112,7 +112,7 @@ func (r *report) proxies(st agent.Status) {
 	}
 	for _, d := range st.Denied {
 		source := catalog.Name{Namespace: d.Source.Namespace, Name: d.Source.Name}.Short()
-		destination := catalog.Name{Namespace: d.Destination.Namespace, Name: d.Destination.Name}.Short()
+		destination := catalog.WithPeer(d.Peer, catalog.Name{Namespace: d.Destination.Namespace, Name: d.Destination.Name}.Short())
 		r.add(client.FactWarn, "%s may not call its upstream %s: %s → meshctl explain %s %s", source, destination, d.Reason, source, destination)
 	}
 }
