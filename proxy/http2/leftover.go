@@ -76,3 +76,15 @@ func (c *conn) resetLeftovers(now int64) {
 		c.leftovers = nil
 	}
 }
+
+// abandonedTime is how long a response may take after the client has given up its request. The
+// application may be waiting for the rest.
+const abandonedTime = int64(2 * time.Second)
+
+// abandon drops a DATA frame that ends a declined request short of its declared length. curl sends
+// one as soon as it sees the status, and a reset would cost it the body of the response. The
+// consumer never sees an end, so the request can't pass for complete. c.mu must be held.
+func (c *conn) abandon(s *stream, size int) {
+	c.grant(nil, size)
+	s.abandonedAt = sock.Nanotime()
+}

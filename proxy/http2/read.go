@@ -178,10 +178,14 @@ func (c *conn) acceptData(h frameHeader, size int, end bool) (uint32, error) {
 			return 0, c.countControl()
 		}
 		return 0, c.refuse(h.stream, StreamClosed)
-	case s.ended:
+	case s.ended, s.abandonedAt != 0:
 		code = StreamClosed
 	case int64(h.length) > s.window.left:
 		code = FlowControlError
+	case end && s.declined && s.received+int64(size) < s.expected:
+		c.abandon(s, size)
+		c.mu.Unlock()
+		return 0, nil
 	default:
 		s.window.left -= int64(h.length)
 		s.received += int64(size)

@@ -231,6 +231,10 @@ func (c *ServerConn) findLate(now int64) (late []lateExchange) {
 	crowded := cfg.Crowded != nil && cfg.Crowded()
 	for id, s := range c.streams {
 		x, _ := s.owner.(*serverStream) // a server has no others
+		if s.abandonedAt != 0 && !s.reset && now-s.abandonedAt >= abandonedTime {
+			late = append(late, lateExchange{x, id, l7.ClientGone})
+			continue
+		}
 		if s.reset || s.readErr != nil {
 			continue
 		}

@@ -135,6 +135,11 @@ func (x *serverStream) writeFinalHead(head *l7.ResponseHead) bool {
 	if x.ex.Upgrade != "" && status/100 == 2 && !x.tunnel {
 		status = statusNotSwitched // a 2xx would mean that the protocol was switched
 	}
+	if status >= 300 && x.ex.Body != nil {
+		c.mu.Lock()
+		x.declined = true
+		c.mu.Unlock()
+	}
 	x.declared = -1
 	end := head.NoBody
 	if !end {

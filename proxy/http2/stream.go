@@ -54,6 +54,8 @@ type stream struct {
 	expected      int64 // the same at the end, -1 if unknown
 	ended         bool  // the end came
 	readToEnd     bool  // and Next returned it
+	declined      bool  // a status of 300 or more was sent: the client may give up its request
+	abandonedAt   int64 // when it did, 0 if not
 	readErr       *l7.Error
 	trailerFields http1.Fields
 	waker         l7.Waker
@@ -87,6 +89,7 @@ func (s *stream) begin(c *conn, o streamOwner) {
 	s.owner = o
 	s.id, s.firstChunk, s.lastChunk, s.queued, s.lent, s.window, s.received, s.expected = 0, nil, nil, 0, 0, window{}, 0, -1
 	s.ended, s.readToEnd, s.readErr, s.trailerFields, s.waker, s.waitingSince, s.waited, s.blocked = false, false, nil, nil, nil, 0, 0, false
+	s.declined, s.abandonedAt = false, 0
 	if s.wakeBlocked == nil {
 		s.wakeBlocked = make(chan struct{}, 1)
 	}

@@ -165,7 +165,7 @@ func (s *stream) endWriting() {
 func (c *conn) endStream(s *stream) {
 	if !c.isClient {
 		c.mu.Lock()
-		early := !s.ended && !s.reset
+		early := !s.ended && !s.reset && s.abandonedAt == 0
 		if early {
 			s.reset = true // RFC 9113 section 8.1: the rest of the request is not needed
 			c.resetUpTo = max(c.resetUpTo, s.id)
