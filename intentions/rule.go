@@ -263,7 +263,7 @@ func (m *headerMatch) holdsWithLookalikes(headers HeaderLookup, deny bool) bool 
 	return !deny
 }
 
-// namesHost compares as servers do when they pick a virtual host: they ignore case, and most ignore the port.
+// namesHost compares as servers do when they pick a virtual host: they ignore case and a last dot, and most ignore the port.
 func (m *headerMatch) namesHost(headers HeaderLookup) bool {
 	if headers == nil {
 		return false
@@ -275,6 +275,10 @@ func (m *headerMatch) namesHost(headers HeaderLookup) bool {
 	}
 	lower := *m
 	lower.text = strings.ToLower(m.text) // as the host is
+	lower.text = strings.Replace(lower.text, ".:", ":", 1)
+	if m.kind != matchPrefix && len(lower.text) > 1 {
+		lower.text = strings.TrimSuffix(lower.text, ".")
+	}
 	return ok && (lower.met(host) || lower.met(name))
 }
 
