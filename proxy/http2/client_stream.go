@@ -176,10 +176,20 @@ func (x *clientStream) Head(w l7.Waker) (*l7.ResponseHead, error) {
 			x.mu.Lock()
 			continue
 		}
+		if x.cancelledAtDeadline() {
+			x.failed = &l7.Error{Reason: l7.Timeout, Err: x.failed.Err}
+		}
 		err := x.failed
 		x.mu.Unlock()
 		return nil, err
 	}
+}
+
+// cancelledAtDeadline reports that the upstream's timer has overtaken ours: a server of gRPC resets
+// a call when its copy of the deadline ends, which is rounded down. x.mu must be held.
+func (x *clientStream) cancelledAtDeadline() bool {
+	reset, ok := errors.AsType[*ResetError](x.failed.Err)
+	return ok && reset.Code == Cancelled && x.deadline != 0 && sock.Nanotime()+int64(time.Millisecond) >= x.deadline
 }
 
 // Next implements [l7.Body].
