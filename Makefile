@@ -217,6 +217,7 @@ $(TOOLS)/etcd: $(ETCD_MODULE)/go.mod $(ETCD_MODULE)/go.sum $(ETCD_MODULE)/main.g
 lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(ANSIBLE) $(NODE_MODULES) ## linters and type checkers of Go, TypeScript, shell, Python and Ansible
 	@tests/setup/tools.sh lint
 	go mod tidy -diff
+	! git grep -n -E '^(<{7}|>{7}) ' # the rest of a merge
 	GOGC=400 GOMEMLIMIT=4GiB $< run $(PKGS)
 	cd server/ui && npm run --silent check
 	shellcheck .ci/run $$(git ls-files '*.sh' ':!terraform/examples')
