@@ -272,8 +272,8 @@ func TestTapThatDoesNotRead(t *testing.T) {
 	if took := time.Since(start); took > 2*time.Second {
 		t.Errorf("an intention took %s beside a tap that does not read", took)
 	}
+	tap.Kill(syscall.SIGCONT) // its queue has overflowed by now, and after 30 s the server would end the stream
 	l.none(t, "a tap did not read")
-	tap.Kill(syscall.SIGCONT)
 	tap.says(10*time.Second, "were not shown")
 	if r := s.meshctl(0, "nodes", "-o", "csv"); strings.Count(r.Stdout, "connected") != 2 {
 		t.Errorf("a node was lost:\n%s", r.Stdout)
