@@ -40,6 +40,7 @@ func (s *mirrorStage) forward() l7.Response {
 func (r *request) clone() *request {
 	from, route, action := &r.ex.Request, r.way.route, r.way.to.Action
 	head := l7.Head{Method: bytes.Clone(from.Method), Path: bytes.Clone(from.Path), RawQuery: bytes.Clone(from.RawQuery), HasQuery: from.HasQuery}
+	head.HasLength = from.HasLength
 	head.Fields = cloneFields(from.Fields)
 	head.Fields = route.edits[action.ID].mirror.apply(head.Fields[:0], head.Fields)
 	c := newRequest(r.plane)

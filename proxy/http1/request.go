@@ -28,6 +28,8 @@ type Request struct {
 	// 0 without Content-Length.
 	Chunked bool
 	Length  int64
+	// HasLength says that there is a Content-Length field.
+	HasLength bool
 	// KeepAlive says that the client wants to send more requests.
 	KeepAlive bool
 	// ExpectContinue says that the client waits for a 100 before its body.
@@ -255,7 +257,7 @@ func (r *Request) interpret() error {
 	if f.chunked && f.hasLength {
 		return errLengthAndTE
 	}
-	r.Chunked, r.Length = f.chunked, f.length
+	r.Chunked, r.Length, r.HasLength = f.chunked, f.length, f.hasLength
 	r.KeepAlive = !r.options.close && (r.Minor > 0 || r.options.keepAlive)
 	r.ExpectContinue = expects > 0 && r.Minor > 0 && (f.chunked || f.length > 0)
 	// RFC 9110 section 7.8: without the connection option, and in HTTP/1.0, it means nothing.

@@ -208,7 +208,7 @@ func appendRequest(e *hpack.Encoder, dst []byte, ex *l7.Exchange, scratch *[]byt
 	case ex.Upgrade != "":
 	case ex.Body != nil && h.Length >= 0:
 		dst = e.Length(dst, h.Length)
-	case ex.Body == nil && http1.ExpectsBody(h.Method):
+	case ex.Body == nil && (h.HasLength || http1.ExpectsBody(h.Method)):
 		dst = e.Length(dst, 0)
 	}
 	if ex.ExpectContinue {

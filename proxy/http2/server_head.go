@@ -199,7 +199,7 @@ func (r *requestHead) complete(h *l7.Head, end bool) (host []byte, ok bool) {
 	case end && r.length > 0:
 		return nil, false
 	}
-	*h = l7.Head{Method: r.pseudo[hpack.Method], Length: r.length}
+	*h = l7.Head{Method: r.pseudo[hpack.Method], Length: r.length, HasLength: r.length >= 0}
 	if end {
 		h.Length = 0
 	}

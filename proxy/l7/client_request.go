@@ -310,11 +310,11 @@ func (r *clientRequest) appendHead(out []byte) []byte {
 	switch {
 	case ex.Upgrade != "":
 		out = http1.AppendUpgrade(out, ex.Upgrade)
-		if len(ex.UpgradeBody) > 0 || http1.ExpectsBody(h.Method) {
+		if len(ex.UpgradeBody) > 0 || h.HasLength || http1.ExpectsBody(h.Method) {
 			out = http1.AppendLength(out, int64(len(ex.UpgradeBody)))
 		}
 	case ex.Body == nil:
-		if http1.ExpectsBody(h.Method) {
+		if h.HasLength || http1.ExpectsBody(h.Method) {
 			out = http1.AppendLength(out, 0)
 		}
 	case h.Length >= 0:

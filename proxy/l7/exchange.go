@@ -26,6 +26,8 @@ type Head struct {
 	Fields http1.Fields
 	// Length is the declared length of the body, -1 if unknown.
 	Length int64
+	// HasLength says that the client sent Content-Length. Even a 0 is passed on, as it may be signed.
+	HasLength bool
 	// PolicyPath and Readings are what rules are compared with, see
 	// [intentions.ReadPath].
 	PolicyPath string

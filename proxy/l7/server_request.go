@@ -125,7 +125,7 @@ func (r *serverRequest) prepare() *Error {
 		framing, length = http1.Chunked, -1
 	}
 	ex.Begin(&c.info, c, &Head{
-		Method: p.Method, Path: p.Path, RawQuery: p.RawQuery, HasQuery: p.HasQuery, Fields: p.EndToEnd(), Length: length,
+		Method: p.Method, Path: p.Path, RawQuery: p.RawQuery, HasQuery: p.HasQuery, Fields: p.EndToEnd(), Length: length, HasLength: p.HasLength,
 	}, r.began)
 
 	b.conn, b.ex, b.limits, b.deadline = c.conn, ex, &cfg.Limits, 0
