@@ -17,6 +17,30 @@ func missesHosts(h HeaderMatch) bool {
 	return err == nil && (hasCapital(parsed) || strings.HasSuffix(text, `\.`) || strings.HasSuffix(text, "[.]"))
 }
 
+// hostMistake says why a text for the host does not match what it seems to, or returns "".
+func hostMistake(h HeaderMatch, deny bool) string {
+	if !strings.EqualFold(h.Name, "host") {
+		return ""
+	}
+	text := h.Exact + h.Prefix + h.Suffix
+	normal, err := NormalizeHost(h.Exact)
+	_, port, _ := strings.Cut(text[strings.LastIndexByte(text, ']')+1:], ":")
+	switch {
+	case strings.Contains(text, "*"):
+		return `"*" is no wildcard here, so write suffix, prefix or regex without it`
+	case strings.Contains(text, "/"):
+		return "write the name alone, without a scheme or a path"
+	case h.Exact != "" && err != nil:
+		return "write one valid host (" + TargetProblem(err) + ")"
+	case !strings.HasPrefix(strings.ToLower(h.Exact), normal):
+		return "write the address as " + normal
+	case deny != h.Invert && isPort(port):
+		return "a client can name any port or none, so leave the port out"
+	default:
+		return ""
+	}
+}
+
 func hasCapital(e *syntax.Regexp) bool {
 	if e.Op == syntax.OpLiteral {
 		return e.Flags&syntax.FoldCase == 0 && slices.ContainsFunc(e.Rune, unicode.IsUpper)

@@ -20,3 +20,18 @@ func TestWarningOfHostExpressions(t *testing.T) {
 		}
 	}
 }
+
+func TestWarningOfHostTexts(t *testing.T) {
+	for host, want := range map[string]int{
+		"*.test": 1, "http://admin.test": 1, "a.test,b.test": 1, "[0:0::1]": 1, "admin.test:80": 1,
+		"admin.test": 0, "Admin.test.": 0, "[::1]": 0,
+	} {
+		i := intentions.Intention{Rules: []intentions.Rule{
+			{Action: intentions.Deny, Headers: []intentions.HeaderMatch{{Name: "Host", Exact: host}, {Name: "team", Exact: host}}},
+			{Action: intentions.Allow, Headers: []intentions.HeaderMatch{{Name: "Host", Exact: "shop.test:80"}, {Name: "Host", Suffix: ".test:80"}}},
+		}}
+		if got := i.Warnings(); len(got) != want {
+			t.Errorf("%s: got %q, want %d", host, got, want)
+		}
+	}
+}

@@ -28,6 +28,11 @@ func (i Intention) Warnings() []string {
 		if slices.ContainsFunc(r.Headers, missesHosts) {
 			out = append(out, at+" misses hosts: they are compared in lower case and without a dot at the end, so write the expression that way")
 		}
+		for _, h := range r.Headers {
+			if why := hostMistake(h, r.Action == Deny); why != "" {
+				out = append(out, at+" misses hosts: "+why)
+			}
+		}
 		earlier := slices.IndexFunc(i.Rules[:n], func(e Rule) bool { return e.covers(r) })
 		if earlier >= 0 && (i.Rules[earlier].Action != r.Action || r.JWT != nil) {
 			out = append(out, fmt.Sprintf("%s comes too late: rule %d %q decides all that it covers; put it before that one", at, earlier+1, i.Rules[earlier]))
