@@ -116,6 +116,7 @@ type View struct {
 	endStream  context.CancelCauseFunc
 	since      time.Time
 	failure    string
+	denial     string            // the last failure by which a server turned the node away
 	failures   map[string]string // by server, since the last connection
 	refused    meshpb.Reason
 	attempts   int
@@ -256,6 +257,7 @@ func (v *View) recordFailure(server string, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.refused, _ = meshpb.ReasonOf(err)
+	denied := v.refused == meshpb.ReasonNodeUnknown || v.refused == meshpb.ReasonNodeReplaced || v.refused == meshpb.ReasonNodeRevoked
 	if s, ok := status.FromError(err); ok {
 		err = fmt.Errorf("%s: %s", s.Code(), s.Message())
 	}
@@ -272,6 +274,12 @@ func (v *View) recordFailure(server string, err error) {
 			slog.Int("attempts", v.attempts))
 	}
 	v.failure, v.failures[server] = message, message
+	// A server that is down must not hide why the others turn this node away.
+	if denied {
+		v.denial = message
+	} else if v.denial != "" {
+		v.failure += "; before that, " + v.denial
+	}
 }
 
 func (v *View) setConnection(c *Connection) {
@@ -281,7 +289,7 @@ func (v *View) setConnection(c *Connection) {
 	if c == nil {
 		v.since = time.Now()
 	} else {
-		v.failure, v.refused, v.attempts = "", "", 0
+		v.failure, v.denial, v.refused, v.attempts = "", "", "", 0
 		clear(v.failures)
 	}
 	v.reconnection.Announce()
