@@ -1,6 +1,7 @@
 package e2e_test
 
 import (
+	"bufio"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -260,25 +261,52 @@ func (m *acmeMesh) load(ctx context.Context, callers *sync.WaitGroup, g *member,
 	roots, l := x509.NewCertPool(), new(acmeLoad)
 	pem, _ := os.ReadFile(m.root)
 	roots.AppendCertsFromPEM(pem)
-	for _, transport := range []*http.Transport{{DisableKeepAlives: true}, {}, {ForceAttemptHTTP2: true}} {
+	for way, transport := range map[string]*http.Transport{"new connections": {DisableKeepAlives: true}, "HTTP/1.1": {}, "HTTP/2": {ForceAttemptHTTP2: true}} {
 		var dialed atomic.Bool
-		transport.TLSClientConfig = &tls.Config{RootCAs: roots}
+		transport.TLSClientConfig = &tls.Config{RootCAs: roots, ServerName: name}
 		transport.DialContext = func(context.Context, string, string) (net.Conn, error) {
 			if dialed.Swap(true) && !transport.DisableKeepAlives {
 				return nil, errors.New("the gateway has closed a connection")
 			}
 			return m.server.Dial(g.Address + ":443")
 		}
+		c := &http.Client{Transport: transport, Timeout: 20 * time.Second}
+		if way == "HTTP/1.1" {
+			nc, err := transport.DialContext(ctx, "", "")
+			if err != nil {
+				m.t.Fatal(err)
+			}
+			m.t.Cleanup(func() { _ = nc.Close() })
+			conn := tls.Client(nc, transport.TLSClientConfig)
+			c.Transport = oneConnection{conn, bufio.NewReader(conn)}
+		}
 		callers.Go(func() {
 			defer transport.CloseIdleConnections()
 			for pace := time.Tick(20 * time.Millisecond); ctx.Err() == nil; <-pace {
-				if err := l.call(&http.Client{Transport: transport, Timeout: 20 * time.Second}, name); err != nil && l.failures.Add(1) == 1 {
-					m.t.Errorf("%s: %v", g.Name, err)
+				if err := l.call(c, name); err != nil && l.failures.Add(1) == 1 {
+					m.t.Errorf("%s, %s: %v", g.Name, way, err)
 				}
 			}
 		})
 	}
 	return l
+}
+
+// oneConnection never gives its connection up. http.Transport does, if its writer gets no CPU for 50 ms after a response.
+type oneConnection struct {
+	conn   *tls.Conn
+	reader *bufio.Reader
+}
+
+func (c oneConnection) RoundTrip(req *http.Request) (*http.Response, error) {
+	if err := errors.Join(c.conn.SetDeadline(time.Now().Add(20*time.Second)), req.Write(c.conn)); err != nil {
+		return nil, err
+	}
+	resp, err := http.ReadResponse(c.reader, req)
+	if err == nil {
+		resp.TLS = new(c.conn.ConnectionState())
+	}
+	return resp, err
 }
 
 func (l *acmeLoad) call(c *http.Client, name string) error {

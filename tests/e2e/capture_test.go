@@ -299,7 +299,7 @@ func TestCaptureRules(t *testing.T) {
 	captureServe(r.near.host, ":9000", "shop")
 	r.defineShop("")
 	r.far.connect(r.near.Address + ":9000")
-	old := r.connect(r.far.Address+":8070")
+	old := r.connect(r.far.Address + ":8070")
 	captureHas(t, r.ctl("capture", "plan", "--config", r.near.agentConfig), "meta skuid 61001", "22 (sshd)", "exit 0",
 		r.far.Address+" "+r.near.Address+":9000 1 refused: shop is protected", "61001 here "+r.far.Address+":8070 1 untouched")
 	if fileExists(r.near.Path("agent")) {
@@ -448,7 +448,7 @@ func (r *captureRig) deadProxy() {
 	r.near.proxy.Kill(syscall.SIGKILL)
 	t.Logf("without a proxy, calls are refused after %s", captureSays(t, "refused", func() string { return captureRequest(r.dial(captureWeb, api)) }))
 	r.refused(captureWeb, r.far.Address+":8080")
-	r.connect(r.server.Address+":7400")
+	r.connect(r.server.Address + ":7400")
 
 	// Another user's program happens to take the port.
 	r.within(captureStranger, func() {

@@ -180,7 +180,7 @@ func TestEgressCaptured(t *testing.T) {
 	r.listed(`web +example.org:443 .*denied`)
 	r.listed(`web +` + r.world.Address + `:443 .*denied`)
 
-	conn := c.connect(egressPublic+":25")
+	conn := c.connect(egressPublic + ":25")
 	_ = conn.SetDeadline(time.Now().Add(capturePatience))
 	session := bufio.NewReader(conn)
 	greeting, _ := session.ReadString('\n')
