@@ -214,7 +214,7 @@ func (p *Plane) countOpen() {
 
 // tickMeter follows each sweep.
 func (p *Plane) tickMeter() {
-	if p.sweeps%openEvery == 0 {
+	if p.sweeps.Load()%openEvery == 0 {
 		p.countOpen()
 	}
 	p.meter.Tick(time.Now())

@@ -73,7 +73,7 @@ type Plane struct {
 	pressure    pressure
 	ingress     *ingressShared
 	rateLimits  *rateLimits
-	sweeps      int
+	sweeps      atomic.Int64
 	requests    sync.Pool
 	tokens      jwt.Cache
 	parents     parents
@@ -285,7 +285,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 		crowded = crowded || l.open.Load()*5 >= int64(s.limits.Connections)*4
 	}
 	p.crowded.Store(crowded) // slow clients get less time then
-	if p.sweeps++; p.sweeps%lostEvery == 0 {
+	if p.sweeps.Add(1)%lostEvery == 0 {
 		p.cutLost(ctx)
 	}
 	if !s.stale(now) {
