@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"net/netip"
 	"time"
 
@@ -178,7 +177,7 @@ func (f *forwarder) find(t egress.Target) (to turn, rule *egress.Rule, refusal *
 	s := f.plane.current()
 	d := s.directories[f.listener]
 	if d == nil {
-		return to, nil, &l7.Error{Reason: l7.NoRoute, Detail: errNoListener.Error()}
+		return to, nil, &l7.Error{Reason: l7.Draining, Detail: errNoListener.Error()}
 	}
 	if d.guard != nil && !d.guard.admits(&f.owner, f.client) {
 		return to, nil, &l7.Error{Reason: l7.Denied, Detail: f.owner.denial(f.source)}
@@ -197,12 +196,12 @@ func (f *forwarder) find(t egress.Target) (to turn, rule *egress.Rule, refusal *
 	case inside || !rule.Direct:
 		to.upstream, err = f.plane.await(f.ctx, f.listener, target{service: service, port: t.Port})
 	case leaf == nil || time.Now().After(leaf.NotAfter()): // no handshake asks whether this host may run the service
-		err = fmt.Errorf("this host has no certificate of %s: run meshctl check", f.source.Name)
+		return to, nil, &l7.Error{Reason: l7.NoLeaf, Detail: "this host has no certificate of " + f.source.Name}
 	default:
 		to.direct = directName(service)
 	}
-	if err != nil {
-		return to, nil, &l7.Error{Reason: l7.NoRoute, Detail: err.Error()}
+	if err != nil { // never 404, which a client would take for the word of the destination
+		return to, nil, &l7.Error{Reason: l7.NoHealthyInstance, Detail: err.Error()}
 	}
 	return to, rule, nil
 }
@@ -328,7 +327,7 @@ func (f *forwarder) handle(ex *l7.Exchange, v httpVersion) l7.Response {
 	default:
 		if ex.Conn.User = f.take(to, ""); to.direct != "" {
 			if _, _, reason := p.admit(f.ctx, f.conn, p.current(), alpnHTTP1); reason != "" {
-				ex.Conn.User, refusal = f.take(turn{}, ""), &l7.Error{Reason: l7.NoRoute, Detail: string(reason)}
+				ex.Conn.User, refusal = f.take(turn{}, ""), &l7.Error{Reason: l7.Draining, Detail: string(reason)}
 			}
 		}
 	}

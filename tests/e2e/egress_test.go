@@ -227,7 +227,7 @@ func (r *egressRig) everyWayIn() {
 	r.listed("c.example.com:443 .*unknown authority") // it was not sent in plain text
 	r.gets(r.arrived("c.example.com", 80), "http://c.example.com/caf%E9%252F")
 	r.gets("has no port 25", "http://c.example.com:25")
-	r.gets("no service apl", "http://apl.service.mesh")
+	r.gets("(?s)no service apl.*<503>", "-w", "<%{http_code}>", "http://apl.service.mesh")
 	r.gets("no egress rule covers example.org", "--proxytunnel", "-H", "Host: example.org", "http://c.example.com")
 	r.gets(`curl: \(35\)`, "-k", "--connect-to", "::c.example.com:", "https://example.org")
 	r.listed(`denied .*TLS asks for "example.org" in a tunnel to c.example.com`)
