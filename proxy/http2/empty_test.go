@@ -24,7 +24,7 @@ func TestLengthOfZeroIsKept(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer nc.Close()
+	defer func() { _ = nc.Close() }()
 	for _, method := range []string{"GET", "DELETE"} {
 		for _, row := range []struct{ field, want string }{{"Content-Length: 0\r\n", "0"}, {}} {
 			_, _ = io.WriteString(nc, method+" / HTTP/1.1\r\nHost: a\r\n"+row.field+"\r\n")
