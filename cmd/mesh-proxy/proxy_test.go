@@ -122,7 +122,7 @@ func TestDependencies(t *testing.T) {
 		if !ok {
 			continue
 		}
-		if ours != "cmd/mesh-proxy" && strings.Contains(","+imports+",", ",net/http,") {
+		if ours != "cmd/meshproxy" && strings.Contains(","+imports+",", ",net/http,") {
 			t.Errorf("%s imports net/http: it does not belong in the data path", ours)
 		}
 		if strings.HasPrefix(ours, "server") || strings.HasPrefix(ours, "agent") {
@@ -134,7 +134,7 @@ func TestDependencies(t *testing.T) {
 // touchSources makes the test's result depend on the sources that the go command reads for it.
 func touchSources(t *testing.T) {
 	t.Helper()
-	for _, dir := range []string{".", "../../proxy", "../../ca", "../../catalog", "../../intentions", "../../go.mod"} {
+	for _, dir := range []string{".", "../meshproxy", "../../proxy", "../../ca", "../../catalog", "../../intentions", "../../go.mod"} {
 		err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 			if err == nil && !d.IsDir() {
 				_, err = os.Stat(path)

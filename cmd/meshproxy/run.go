@@ -1,4 +1,4 @@
-package main
+package meshproxy
 
 import (
 	"context"
@@ -20,7 +20,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
-	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
@@ -49,7 +48,7 @@ type process struct {
 }
 
 // run serves until it is told to end, or another process took over. Then it drains. It returns the exit code.
-func run(cfg config) (code int, err error) {
+func run(cfg config, version string) (code int, err error) {
 	p := &process{
 		cfg: cfg, log: logs.New(os.Stderr, os.Getenv, cfg.level), manager: notify.New(os.Getenv),
 		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan *feed.TakeoverConn, 1),
@@ -75,7 +74,7 @@ func run(cfg config) (code int, err error) {
 		return 0, err
 	}
 	client := feed.ClientConfig{
-		Socket: cfg.feed, Proxy: cfg.id, Version: release.Version(version), FeatureLevel: catalog.FeatureLevel, Log: p.log,
+		Socket: cfg.feed, Proxy: cfg.id, Version: version, FeatureLevel: catalog.FeatureLevel, Log: p.log,
 		Cache: cache, Watcher: p.plane, Restart: p.replaceLater, Leaving: p.plane.Leaving, RateLimits: p.plane.RateLimits(),
 		Certificates: certificates,
 	}

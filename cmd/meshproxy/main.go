@@ -1,0 +1,50 @@
+// Package meshproxy is the program mesh-proxy, for a main function to call: its flags, its metrics endpoint, its signals, and the
+// handover to a successor without losing a connection.
+package meshproxy
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+
+	"github.com/meshd/meshd/cmd/internal/logs"
+	"github.com/meshd/meshd/cmd/internal/notify"
+	"github.com/meshd/meshd/cmd/internal/release"
+)
+
+// Exit codes.
+const (
+	exitError = 1
+	exitUsage = 2
+)
+
+// Main runs mesh-proxy with the command line of the process, and then ends the process. version is what --version prints and the
+// agent is told; if it is empty, it is what Go noted about the main module.
+func Main(version string) { os.Exit(exitCode(release.Version(version))) }
+
+func exitCode(version string) int {
+	cfg, err := parse(os.Args[1:], os.Stderr)
+	switch {
+	case errors.Is(err, flag.ErrHelp):
+		return 0
+	case err != nil:
+		logs.Failure(os.Stderr, os.Getenv, "mesh-proxy", err)
+		return notify.BadConfig(os.Getenv, exitUsage)
+	case cfg.version:
+		fmt.Println("mesh-proxy", version)
+		return 0
+	case cfg.restart:
+		err = askRestart(cfg.state, os.Stdout)
+	default:
+		var code int
+		if code, err = run(cfg, version); err == nil {
+			return code
+		}
+	}
+	if err != nil {
+		logs.Failure(os.Stderr, os.Getenv, "mesh-proxy", err)
+		return exitError
+	}
+	return 0
+}
