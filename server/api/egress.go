@@ -28,18 +28,25 @@ func egresses() collection {
 			return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d egress rules", maxEgresses), Next: "let a wildcard stand for several"}
 		}
 		if had && old.Value.Ref() != e.Ref() {
-			releaseEgressService(tx, old.Value)
+			if err := releaseEgressService(tx, old.Value); err != nil {
+				return nil, err
+			}
 		}
 		for _, name := range e.Gateways {
 			if node, _ := state.Nodes.Get(tx.Peek(), name); !node.Value.MayRun(e.Ref()) {
 				warnings = append(warnings, fmt.Sprintf("node %s is no gateway until it may run the service: meshctl node allow %[1]s %s", name, e.Ref().Short()))
 			}
 		}
+		if !had || old.Value.Ref() != e.Ref() {
+			if err := tx.AddEgress(e.Ref()); err != nil {
+				return nil, err
+			}
+		}
 		return warnings, claimEgressService(tx, e)
 	}
 	t.beforeRemove = func(tx *state.Tx, k string) error {
 		if old, had := state.Egresses.Get(tx, k); had {
-			releaseEgressService(tx, old.Value)
+			return releaseEgressService(tx, old.Value)
 		}
 		return nil
 	}
@@ -95,13 +102,17 @@ func hasApplication(tx *state.Tx, service catalog.Name) bool {
 
 // releaseEgressService removes the service with its last rule. One that gateways still have
 // instances of stays, like any service whose instances have gone.
-func releaseEgressService(tx *state.Tx, e catalog.Egress) {
-	for range tx.Snapshot().InstancesOf(e.Ref()) {
-		return
+func releaseEgressService(tx *state.Tx, e catalog.Egress) error {
+	if last, err := tx.RemoveEgress(e); err != nil || !last {
+		return err
 	}
-	if rec, _ := state.Services.Get(tx, e.Ref()); rec.Value.Owner == egressOwner && !tx.HasEgress(e.Ref(), e.Name) {
+	for range tx.Snapshot().InstancesOf(e.Ref()) {
+		return nil
+	}
+	if rec, _ := state.Services.Get(tx, e.Ref()); rec.Value.Owner == egressOwner {
 		state.Services.Delete(tx, e.Ref())
 	}
+	return nil
 }
 
 func (a *API) outsideNames(c *call) (any, error) {

@@ -2,6 +2,7 @@ package api_test
 
 import (
 	"net/http"
+	"sync"
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
@@ -45,4 +46,36 @@ func TestEgressRulesAndTheirService(t *testing.T) {
 		return state.Instances.Put(tx, key, catalog.Instance{})
 	})
 	rule("a.test", "out", "", http.StatusBadRequest)
+}
+
+// Terraform writes and deletes the rules of one service side by side.
+func TestEgressRulesAtTheSameTime(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.update(t, func(tx *state.Tx) error {
+		return state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel})
+	})
+	together := func(requests ...[2]string) {
+		var all sync.WaitGroup
+		for _, r := range requests {
+			all.Go(func() {
+				body := ""
+				if r[0] == http.MethodPut {
+					body = `{"name":"` + r[1] + `","service":"out"}`
+				}
+				if status, text := call(t, r[0], w.url+"/v1/egresses/"+r[1], w.token, body); status != http.StatusOK {
+					t.Errorf("%v: %d %s", r, status, text)
+				}
+			})
+		}
+		all.Wait()
+	}
+	const out, put, remove = "/v1/services/default/out", http.MethodPut, http.MethodDelete
+	for range 100 {
+		together([2]string{put, "a.test"})
+		together([2]string{put, "b.test"}, [2]string{remove, "a.test"}, [2]string{put, "c.test"})
+		w.do(t, http.MethodGet, out, "", http.StatusOK, nil)
+		together([2]string{remove, "b.test"}, [2]string{remove, "c.test"})
+		w.do(t, http.MethodGet, out, "", http.StatusNotFound, nil)
+	}
 }
