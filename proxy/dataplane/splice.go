@@ -6,15 +6,20 @@ import (
 	"net"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
 // pumpBuffer is how much a direction of a TCP session borrows while there are bytes: four records, and the type of the last.
 const pumpBuffer = 64<<10 + 1
+
+// lastWords is how long a side may take to accept what the other one had sent before it broke.
+const lastWords = time.Second
 
 var pumpBuffers = sync.Pool{New: func() any { return new([pumpBuffer]byte) }} //nolint:gochecknoglobals // memory, not state
 
@@ -35,10 +40,23 @@ type pump struct {
 	buf      *[pumpBuffer]byte
 	// first, if not nil, gets the result of the first read, and reports whether to carry it.
 	first func(n int, err error) bool
+	// wasReset says that a write to src was told of a reset. The kernel tells that once, so a read finds a plain end instead.
+	wasReset atomic.Bool
 }
 
-// errUnwanted means that first reported false.
-var errUnwanted = errors.New("the direction is not wanted")
+var (
+	// errUnwanted means that first reported false.
+	errUnwanted = errors.New("the direction is not wanted")
+	// errNotTaken is wrapped if a pump can't write.
+	errNotTaken = errors.New("the other side takes no more")
+)
+
+func notTaken(err error) error {
+	if err == nil {
+		return nil
+	}
+	return errors.Join(errNotTaken, err)
+}
 
 // ended reports whether an error is the orderly end of a direction.
 func ended(err error) bool { return errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) }
@@ -73,17 +91,26 @@ func (p *pump) run() error {
 			_, failed := p.dst.Write(p.buf[:n])
 			p.PutBuffer()
 			if failed != nil {
-				return failed
+				return notTaken(failed)
 			}
 		}
 		switch {
 		case err == nil:
-		case ended(err):
-			return p.dst.CloseWrite()
+		case ended(err) && p.meantItsEnd():
+			return notTaken(p.dst.CloseWrite())
 		default:
 			return err
 		}
 	}
+}
+
+// meantItsEnd reports whether the end that was read from src is its own word.
+func (p *pump) meantItsEnd() bool {
+	if !p.wasReset.Load() {
+		return true
+	}
+	session, secured := p.src.(*tlsrecord.Conn)
+	return secured && session.NeedsCloseNotify()
 }
 
 func (p *pump) count(n int64) {
@@ -130,16 +157,35 @@ func (s *session) begin() {
 
 // finish carries one direction to its end.
 func (s *session) finish(p *pump) {
-	if err := p.run(); err != nil && !errors.Is(err, errUnwanted) {
+	switch err := p.run(); {
+	case err == nil, errors.Is(err, errUnwanted):
+	case errors.Is(err, errNotTaken):
+		// A server that hangs up in the middle of an upload has often said why. The other direction still carries that.
+		back := &s.up
+		if p.up {
+			back = &s.down
+		}
+		back.wasReset.Store(!errors.Is(err, syscall.EPIPE)) // EPIPE follows an orderly end
 		s.broken.Store(true)
-		reset(s.client)
-		reset(s.server)
+		by := time.Now().Add(lastWords)
+		_, _ = back.src.SetReadDeadline(by), back.dst.SetWriteDeadline(by) // they fail if it is closed
+	default:
+		s.broken.Store(true)
+		s.abort()
 	}
+}
+
+func (s *session) abort() {
+	reset(s.client)
+	reset(s.server)
 }
 
 // end waits for the other direction, and closes both sides.
 func (s *session) end(other <-chan struct{}) {
 	<-other
+	if s.broken.Load() {
+		s.abort()
+	}
 	_ = s.client.Close()
 	_ = s.server.Close()
 	s.conn.mu.Lock()

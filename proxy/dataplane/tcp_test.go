@@ -257,6 +257,45 @@ func TestAbortBecomesReset(t *testing.T) {
 	})
 }
 
+// TestLastWordsArrive: a server refuses an upload and hangs up. Its client learns why.
+func TestLastWordsArrive(t *testing.T) {
+	const why = "-ERR too large"
+	app := serveTCP(t, func(c *net.TCPConn) {
+		_, _ = io.CopyN(io.Discard, c, 1<<20)
+		_, _ = io.WriteString(c, why)
+		_ = c.SetLinger(0)
+	})
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app}, intention: allow()})
+	part := make([]byte, 256<<10)
+	for range 30 {
+		c := dial(t, m.upstream)
+		var err error
+		for err == nil {
+			_, err = c.Write(part)
+		}
+		if got, _ := io.ReadAll(c); string(got) != why || !errors.Is(err, syscall.ECONNRESET) && !errors.Is(err, syscall.EPIPE) {
+			t.Fatalf("the client read %q after %v", got, err)
+		}
+	}
+}
+
+// TestLastWordsDoNotHoldASession: the client only writes, so that what the server has sent can't be delivered.
+func TestLastWordsDoNotHoldASession(t *testing.T) {
+	part := make([]byte, 256<<10)
+	flood := func(c net.Conn, patience time.Duration) (err error) {
+		for err == nil {
+			_ = c.SetWriteDeadline(time.Now().Add(patience))
+			_, err = c.Write(part)
+		}
+		return err
+	}
+	app := serveTCP(t, func(c *net.TCPConn) { _, _ = flood(c, 200*time.Millisecond), c.SetLinger(0) })
+	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{app}, intention: allow()})
+	if err := flood(dial(t, m.upstream), time.Minute); !errors.Is(err, syscall.ECONNRESET) {
+		t.Errorf("the client saw %v, want a reset", err)
+	}
+}
+
 func TestEachInstanceIsReachedByItsName(t *testing.T) {
 	var apps []string
 	for i := range 3 {

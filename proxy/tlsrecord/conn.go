@@ -61,6 +61,9 @@ func (c *Conn) Close() error {
 	return c.t.Close()
 }
 
+// NeedsCloseNotify reports whether a read returns io.EOF only after the peer's close_notify.
+func (c *Conn) NeedsCloseNotify() bool { return !c.in.lenient }
+
 // CloseWrite sends close_notify. It leaves the other direction, and the connection under the session, open.
 func (c *Conn) CloseWrite() error { return c.out.closeNotify(c.t) }
 
