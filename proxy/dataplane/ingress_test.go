@@ -385,7 +385,7 @@ func TestIngressTLS(t *testing.T) {
 func TestIngressCompression(t *testing.T) {
 	t.Parallel()
 	text, proceed := strings.Repeat("a line of text\n", 20_000), make(chan struct{})
-	e := newEntrance(t, shopSite(`, "compression": {}`), l7test.App(t, func(w http.ResponseWriter, r *http.Request) {
+	e := newEntrance(t, shopSite(`, "compression": {}, "cors": {"origins": ["https://app.test"]}`), l7test.App(t, func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("ETag", `"v1"`)
 		maps.Copy(w.Header(), r.URL.Query())
 		if r.URL.Path != "/stream" {
@@ -403,7 +403,8 @@ func TestIngressCompression(t *testing.T) {
 		{"GET /|Accept-Encoding: gzip;q=0.0", "!gzip", "Vary: Accept-Encoding"},
 		{"GET /small" + takes, "!gzip"},
 		{"GET /|Range: bytes=0-1500" + takes, "^206", "!gzip"},
-		{`GET /|If-None-Match: W/"v1"` + takes, "^304"},
+		{`GET /|If-None-Match: W/"v1"` + takes, "^304", `ETag: W/"v1"`, "!Vary"}, // a cache keeps the one that it has
+		{`GET /?Vary=Cookie|If-None-Match: "v1"`, "^304", `ETag: "v1"`, "Vary: Cookie", "Vary: Origin", "Vary: Accept-Encoding"},
 		{"GET /?Content-Type=image/png" + takes, "!gzip"},
 		{"GET /?Content-Encoding=br" + takes, "!gzip"},
 		{"GET /?Cache-Control=no-transform" + takes, "!gzip"},

@@ -28,10 +28,29 @@ func (r *Request) Head(from *l7.ResponseHead) *l7.ResponseHead {
 	case r.body.coding != asItIs:
 	case r.web != "":
 		r.toWeb()
+	case from.Status == 304:
+		r.notModified(from.Fields)
 	case s.Compression != nil:
 		r.compress()
 	}
 	return &r.head
+}
+
+// notModified keeps a 304 from spoiling the response that a cache has stored: its fields replace those (RFC 9111, section 3.2). So it has
+// the whole Vary or none. It doesn't tell whether that response was compressed, but the client's tag does.
+func (r *Request) notModified(original http1.Fields) {
+	h, compresses := &r.head, r.Site.Compression != nil
+	if _, varies := original.Value("Vary", 0); !varies {
+		h.Fields = without(h.Fields, "Vary")
+	} else if compresses {
+		h.Fields = vary(h.Fields, "Accept-Encoding")
+	}
+	if tag, _ := h.Fields.Value("ETag", 0); compresses && len(tag) > 0 && tag[0] == '"' {
+		weak := r.join("W/", view(tag))
+		if stored, _ := r.ex.Request.Fields.Value("If-None-Match", 0); bytes.Contains(stored, weak) {
+			h.Fields.Set(bytesOf("ETag"), weak)
+		}
+	}
 }
 
 // Decorate adds what every response of the site has, errors too. It changes fields in place.
