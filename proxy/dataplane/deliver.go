@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -47,6 +48,14 @@ func (s *deliverStage) forward() l7.Response {
 	return s
 }
 
+// withCause tells a caller why an outside host can't be reached, as the refusal of a tunnel does. The usual advice is about instances.
+func withCause(err error) error {
+	if e := l7.AsError(err); e.Reason == l7.ConnectFailed && e.Err != nil {
+		return &l7.Error{Reason: e.Reason, Err: e.Err, Detail: cut(e.Err.Error(), flow.MaxCause)}
+	}
+	return err
+}
+
 // Head implements l7.Response.
 func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	head, err := s.Response.Head(w)
@@ -58,7 +67,9 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		r.try.answered = time.Now()
 	}
 	if err != nil {
-		r.ex.Undelivered = !r.try.call.Sent()
+		if r.ex.Undelivered = !r.try.call.Sent(); r.in.Egress {
+			err = withCause(err)
+		}
 		return nil, err
 	}
 	if _, marked := head.Fields.Known(http1.MeshHeader); marked { // the caller would take it for the word of this proxy

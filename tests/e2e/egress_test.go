@@ -241,7 +241,7 @@ func (r *egressRig) everyWayIn() {
 func (r *egressRig) originatesTLS() {
 	r.rule("pay.example.com", "pay", "tls {}")
 	r.meshctl(0, "intention", "allow", "web", "pay", "--http", "GET /v1/*", "--wait")
-	r.gets("connect-failed", "http://pay.example.com/v1/a")
+	r.gets("connect-failed.*unknown authority", "http://pay.example.com/v1/a")
 	r.listed("pay .*unknown authority")
 	r.rule("pay.example.com", "pay", fmt.Sprintf("tls { ca_file = %q }", r.world.roots))
 	r.gets(r.arrived("pay.example.com", 443), "http://pay.example.com/v1/a")
@@ -284,7 +284,7 @@ func (r *egressRig) neverDials() {
 	for label, address := range refused {
 		r.world.names.Store(label, address)
 		r.gets(`403|curl: \(35\)`, "https://"+label+".example.com")
-		r.gets("connect-failed", "http://"+label+".example.com")
+		r.gets("connect-failed.*refused address: "+address, "http://"+label+".example.com")
 		r.listed(label + `.example.com:443 +store +denied .*refused address: ` + address)
 		r.listed(label + `.example.com:80 +store +denied .*refused address`)
 		r.gets("no egress rule names the address", "http://"+address)
