@@ -41,6 +41,7 @@ type clientRequest struct {
 	head   ResponseHead
 	final  bool // head is the final one
 	keep   bool // the server lets the connection be used again
+	login  bool // the client has logged in on conn, now or earlier
 	writer bodyWriter
 
 	// A goroutine, sendBody, sends the rest of the body if that isn't there at once.
@@ -72,6 +73,7 @@ func (r *clientRequest) start(ex *Exchange) {
 	r.body.responseIdle, r.body.streamIdle = ex.IdleLimits(&r.pool.cfg)
 	r.reused, r.begun, r.unsent, r.sent, r.early, r.failed = false, false, false, false, nil, nil
 	r.final, r.keep, r.sending, r.wrote, r.dialed = false, false, false, false, Dialing{}
+	r.login = logsInConnection(ex.Request.Fields)
 	r.lastPart.Store(false)
 	r.sentLast.Store(false)
 	r.parser.Reset()
@@ -132,8 +134,10 @@ func (r *clientRequest) Head(w Waker) (*ResponseHead, error) {
 // and one works, or a new one.
 func (r *clientRequest) connect(reuse bool) error {
 	for reuse {
-		conn := r.pool.pop()
-		if conn == nil {
+		conn := r.pool.popPrivate(r.ex.owner())
+		if conn != nil {
+			r.login = true
+		} else if conn = r.pool.pop(); conn == nil {
 			break
 		}
 		if sent, err := r.sendOnIdle(conn); sent || err != nil {
@@ -537,10 +541,13 @@ func (r *clientRequest) Close() {
 	complete = complete && r.cancelled == None
 	r.mu.Unlock()
 	nothingLeft := r.body.buf == nil || r.body.buf.R == r.body.buf.W
+	reusable := complete && r.keep && nothingLeft && r.requestComplete()
 	switch {
 	case r.conn == nil:
-	case complete && r.keep && nothingLeft && r.requestComplete():
-		r.pool.push(r.conn)
+	case reusable && !r.login:
+		r.pool.push(r.conn, nil)
+	case reusable && r.ex.owner() != nil:
+		r.pool.push(r.conn, r.ex.owner())
 	case complete && r.ex.Upgrade == "":
 		r.conn.Close()
 	default:

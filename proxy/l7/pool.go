@@ -25,6 +25,8 @@ type Pool struct {
 type idleConn struct {
 	*sock.DeadlineConn
 	since int64
+	// owner, if not nil, has logged in on this connection, and nobody else may use it.
+	owner *ServerConn
 }
 
 // NewPool returns a Pool without connections. It panics without Dial.
@@ -68,35 +70,52 @@ func (p *Pool) CloseIdle() {
 	}
 }
 
-// pop returns the connection that was used last, or nil. It may have been closed by the
-// endpoint.
-func (p *Pool) pop() *sock.DeadlineConn {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	n := len(p.idle)
-	if n == 0 {
+// pop returns the shared connection that was used last, or nil. It may have been closed by
+// the endpoint.
+func (p *Pool) pop() *sock.DeadlineConn { return p.take(nil) }
+
+// popPrivate is pop for the connection that is kept for owner, which may be nil.
+func (p *Pool) popPrivate(owner *ServerConn) *sock.DeadlineConn {
+	if owner == nil || !owner.owns.Load() {
 		return nil
 	}
-	c := p.idle[n-1].DeadlineConn
-	p.idle[n-1] = idleConn{}
-	p.idle = p.idle[:n-1]
-	return c
+	return p.take(owner)
 }
 
-// push keeps c for a later exchange, or closes it.
-func (p *Pool) push(c *sock.DeadlineConn) {
-	now := sock.Nanotime()
+func (p *Pool) take(owner *ServerConn) *sock.DeadlineConn {
 	p.mu.Lock()
-	full := p.closed || len(p.idle) >= p.cfg.MaxIdle
-	if !full {
-		p.idle = append(p.idle, idleConn{c, now})
+	defer p.mu.Unlock()
+	for i := len(p.idle) - 1; i >= 0; i-- {
+		if c := p.idle[i]; c.owner == owner {
+			p.idle = slices.Delete(p.idle, i, i+1)
+			return c.DeadlineConn
+		}
+	}
+	return nil
+}
+
+// push keeps c for a later exchange of owner, or of anybody if that is nil. If the pool is
+// full, the connection that was unused for longest makes room.
+func (p *Pool) push(c *sock.DeadlineConn, owner *ServerConn) {
+	if owner != nil {
+		owner.ownsIn(p)
+	}
+	now, surplus := sock.Nanotime(), c
+	p.mu.Lock()
+	if !p.closed && p.cfg.MaxIdle > 0 {
+		surplus = nil
+		if len(p.idle) >= p.cfg.MaxIdle {
+			surplus = p.idle[0].DeadlineConn
+			p.idle = slices.Delete(p.idle, 0, 1)
+		}
+		p.idle = append(p.idle, idleConn{c, now, owner})
 		if p.timer == nil && p.cfg.IdleTimeout > 0 {
 			p.timer = time.AfterFunc(p.cfg.IdleTimeout, p.closeExpired)
 		}
 	}
 	p.mu.Unlock()
-	if full {
-		c.Close()
+	if surplus != nil {
+		surplus.Close()
 	}
 }
 

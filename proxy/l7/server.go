@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"sync/atomic"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/http1"
@@ -35,6 +36,7 @@ type ServerConn struct {
 	xfcc    []byte
 	yielder yielder
 	request *serverRequest // nil while idle
+	owns    atomic.Bool    // pools is not empty
 
 	mu       sync.Mutex
 	idle     bool
@@ -42,6 +44,7 @@ type ServerConn struct {
 	draining bool // the same, and an idle connection ends at once
 	aborted  Reason
 	response Response // of the exchange that runs
+	pools    []*Pool  // those that may keep a private connection for this one
 }
 
 // NewConn returns a connection to Serve. It does no I/O.
@@ -61,6 +64,7 @@ func (c *ServerConn) Serve(ctx context.Context) error {
 	defer stop()
 	defer c.conn.Close()
 	defer c.dropRequest()
+	defer c.closePrivate()
 	for {
 		err := c.waitRequest()
 		if err == nil {

@@ -1,0 +1,58 @@
+package l7
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/meshd/meshd/proxy/http1"
+)
+
+// logsInConnection reports whether a request has credentials of a scheme that authenticates the connection instead of the
+// request (RFC 4559, section 6). The server then takes all that follows on that connection for the same user.
+func logsInConnection(fields http1.Fields) bool {
+	for i := range fields {
+		if fields[i].ID != http1.Authorization {
+			continue
+		}
+		scheme := fields[i].Value
+		if end := bytes.IndexAny(scheme, " \t"); end >= 0 {
+			scheme = scheme[:end]
+		}
+		for _, name := range [...]string{"NTLM", "Negotiate", "Nego2", "Kerberos"} {
+			if http1.EqualFold(scheme, name) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// owner returns the connection for which a pool may keep a private one. It is nil for a stream of HTTP/2, whose connection can
+// carry the requests of many clients, and for a mirror.
+func (ex *Exchange) owner() *ServerConn {
+	c, _ := ex.Client.(*ServerConn)
+	return c
+}
+
+// ownsIn notes that p keeps a connection for c alone.
+func (c *ServerConn) ownsIn(p *Pool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !slices.Contains(c.pools, p) {
+		c.pools = append(c.pools, p)
+	}
+	c.owns.Store(true)
+}
+
+// closePrivate closes the connections that were kept for c.
+func (c *ServerConn) closePrivate() {
+	c.mu.Lock()
+	pools := c.pools
+	c.pools = nil
+	c.mu.Unlock()
+	for _, p := range pools {
+		if conn := p.popPrivate(c); conn != nil {
+			conn.Close()
+		}
+	}
+}
