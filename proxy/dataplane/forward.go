@@ -151,7 +151,7 @@ func (f *forwarder) serveUnaware(t egress.Target) {
 	}
 }
 
-// readHello returns the first record of TLS with the outside host that it names, or else with meant.
+// readHello returns the ClientHello with the outside host that it names, or else with meant.
 func (f *forwarder) readHello(meant egress.Target) ([]byte, egress.Target, error) {
 	_ = f.client.SetReadDeadline(time.Now().Add(helloPatience))
 	hello, name, err := egress.ReadHello(f.client)

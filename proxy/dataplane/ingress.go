@@ -3,7 +3,6 @@ package dataplane
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"io"
 	"log/slog"
@@ -124,16 +123,16 @@ func (in *ingressConn) readProxyHeader(nc *sock.Conn) error {
 
 var errNoHello = errors.New("the client does not speak TLS")
 
-// peekServerName returns the name in a client's first record, which may come in several packets; "" if it has none.
+// peekServerName returns the name in a client's ClientHello, which may come in several packets and records; "" if it has none.
 func peekServerName(nc *sock.Conn) (name string, err error) {
-	const header, handshakeRecord = 5, 22
+	const handshakeRecord = 22
 	err = peekUntil(nc, func(b []byte) (bool, error) {
 		if b[0] != handshakeRecord {
 			return false, errNoHello
 		}
 		found, ok := detect.ServerName(b)
 		name = string(found)
-		return ok || len(b) >= header && len(b) >= header+int(binary.BigEndian.Uint16(b[header-2:])), nil
+		return ok || detect.Missing(b) == 0, nil
 	})
 	return name, err
 }

@@ -3,9 +3,11 @@ package detect_test
 import (
 	"bytes"
 	"crypto/tls"
+	"encoding/binary"
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"testing"
 
@@ -123,6 +125,47 @@ func TestServerName(t *testing.T) {
 	}
 }
 
+func TestHelloInSeveralRecords(t *testing.T) {
+	whole := clientHello(t, "db.example.com")
+	split := func(size int) (records []byte) {
+		for part := range slices.Chunk(whole[5:], size) {
+			records = append(binary.BigEndian.AppendUint16(append(records, whole[:3]...), uint16(len(part))), part...) //nolint:gosec // small
+		}
+		return records
+	}
+	for size := len(whole)/64 + 1; size < len(whole); size += 7 {
+		records := split(size)
+		before := slices.Clone(records)
+		if got, _ := detect.ServerName(records); string(got) != "db.example.com" || !bytes.Equal(records, before) {
+			t.Fatalf("in records of %d bytes the name is %q, or they were changed", size, got)
+		}
+		read := 0
+		for n := detect.Missing(nil); n > 0 && read+n <= len(records); n = detect.Missing(records[:read]) {
+			read += n
+		}
+		if read != len(records) || detect.Missing(records) != 0 {
+			t.Fatalf("in records of %d bytes, %d of %d bytes were asked for", size, read, len(records))
+		}
+	}
+	for name, b := range map[string][]byte{
+		"too many records": split(1)[:64*6], "too long": {22, 3, 1, 0xff, 0xff, 1}, "an alert follows": append(split(50)[:55], 21),
+	} {
+		if n := detect.Missing(b); n != 0 {
+			t.Errorf("%s: waits for %d more bytes", name, n)
+		}
+	}
+}
+
+// spelledIn reports whether b has the bytes of name in their order. Headers of records may be between them.
+func spelledIn(b, name []byte) bool {
+	for _, c := range b {
+		if len(name) > 0 && c == name[0] {
+			name = name[1:]
+		}
+	}
+	return len(name) == 0
+}
+
 // FuzzOf checks that Of decides in time and for good, and that it recognizes everything that the HTTP/1 codec accepts.
 func FuzzOf(f *testing.F) {
 	for _, s := range []string{
@@ -145,7 +188,7 @@ func FuzzOf(f *testing.F) {
 				t.Fatalf("%d bytes, and no decision", i)
 			}
 		}
-		if name, ok := detect.ServerName(b); ok && (len(name) == 0 || !bytes.Contains(b, name)) {
+		if name, ok := detect.ServerName(b); ok && (len(name) == 0 || !spelledIn(b, name)) {
 			t.Fatalf("the name %q is not in %q", name, b)
 		}
 		var r http1.Request

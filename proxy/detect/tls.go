@@ -1,6 +1,9 @@
 package detect
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"slices"
+)
 
 // The types of RFC 8446: of a record with a handshake (section 5.1), and of a ClientHello (section 4). The types of RFC 6066, section 3: of the
 // extension with the server name, and of the only kind of name in it.
@@ -16,6 +19,9 @@ const (
 	messageHeader = 4
 	// maxName is the length of a DNS name in text form (RFC 1035, section 2.3.4).
 	maxName = 253
+	// A ClientHello with a post-quantum key has 2 KiB, and one with a large session ticket has 16.
+	maxHello   = 32 << 10
+	maxRecords = 64
 )
 
 // hello decides about bytes that begin like a record with a handshake.
@@ -32,14 +38,47 @@ func hello(b []byte) Protocol {
 	return TLS
 }
 
-// ServerName returns the server name that a TLS client asks for, as a view of b. It returns false if b has none: the client sent none, or
-// encrypted it, or b ends before it. ServerName looks at the first record only.
-func ServerName(b []byte) ([]byte, bool) {
-	if len(b) < recordHeader || b[0] != recordHandshake {
-		return nil, false
+// Missing returns how many more bytes the ClientHello that b begins with needs at least. It returns 0 if that is complete, and if
+// more bytes would not help: b has something else, or more than 64 records or 32 KiB.
+func Missing(b []byte) int {
+	_, missing := joinRecords(b)
+	return missing
+}
+
+// joinRecords returns what b has of the first message, which a client may spread over several records (RFC 8446, section 5.1).
+func joinRecords(b []byte) (message []byte, missing int) {
+	for at, records := 0, 0; records < maxRecords; records++ {
+		rest := b[at:]
+		if len(rest) > 0 && rest[0] != recordHandshake {
+			break
+		}
+		if len(rest) < recordHeader {
+			return message, recordHeader - len(rest)
+		}
+		size := recordHeader + int(binary.BigEndian.Uint16(rest[3:]))
+		if at += size; at > maxHello {
+			break
+		}
+		if part := slices.Clip(rest[recordHeader:min(len(rest), size)]); message == nil {
+			message = part
+		} else {
+			message = append(message, part...)
+		}
+		if len(rest) < size {
+			return message, size - len(rest)
+		}
+		if len(message) >= messageHeader && (message[0] != clientHello || len(message)-messageHeader >= int(binary.BigEndian.Uint32(message)&0xffffff)) {
+			break
+		}
 	}
-	length := int(binary.BigEndian.Uint16(b[3:]))
-	r := reader{b: b[recordHeader:min(len(b), recordHeader+length)]}
+	return message, 0
+}
+
+// ServerName returns the server name that a TLS client asks for, which may be a view of b. It returns false if b has none: the client
+// sent none, or encrypted it, or b ends before it.
+func ServerName(b []byte) ([]byte, bool) {
+	message, _ := joinRecords(b)
+	r := reader{b: message}
 	if typ := r.take(1); len(typ) != 1 || typ[0] != clientHello {
 		return nil, false
 	}
@@ -47,7 +86,7 @@ func ServerName(b []byte) ([]byte, bool) {
 	r.skip(r.number(1))                // session
 	r.skip(r.number(2))                // cipher suites
 	r.skip(r.number(1))                // compression
-	r.skip(2)                          // the length of all extensions; the record may not have all of them
+	r.skip(2)                          // the length of all extensions; b may not have all of them
 	for !r.short && len(r.b) > 0 {
 		typ := r.number(2)
 		data := r.take(r.number(2))

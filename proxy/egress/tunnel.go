@@ -27,7 +27,6 @@ const (
 	// TunnelPrefix is how many bytes IsTunnel needs at most.
 	TunnelPrefix = len(connectMethod)
 	maxHead      = 8 << 10
-	maxRecord    = 16 << 10
 )
 
 // IsTunnel reports whether a client that begins with these bytes asks for a tunnel.
@@ -106,18 +105,17 @@ func (t Tunnel) answer(status, reason, detail string) {
 
 func (t Tunnel) send(b []byte) { _, _ = t.client.Write(b) } // the next read finds a client that has gone
 
-// ReadHello reads the first record of TLS, and returns it with the server name in it, if any.
-func ReadHello(r io.Reader) (record []byte, serverName string, err error) {
+// ReadHello reads the records with the ClientHello of TLS and no more, and returns them with the server name in it, if any.
+func ReadHello(r io.Reader) (hello []byte, serverName string, err error) {
 	in := &exact{r: r}
-	record = in.take(5)
-	if n := int(binary.BigEndian.Uint16(record[3:])); n <= maxRecord && detect.Of(record) != detect.Opaque {
-		record = append(record, in.take(n)...)
+	for n := detect.Missing(nil); n > 0 && in.err == nil && detect.Of(hello) != detect.Opaque; n = detect.Missing(hello) {
+		hello = append(hello, in.take(n)...)
 	}
-	if in.err != nil || detect.Of(record) != detect.TLS {
+	if in.err != nil || detect.Of(hello) != detect.TLS {
 		return nil, "", errors.New(`the client begins with neither HTTP nor TLS; anything else needs protocol = "tcp" in the egress rule`)
 	}
-	name, _ := detect.ServerName(record)
-	return record, string(name), nil
+	name, _ := detect.ServerName(hello)
+	return hello, string(name), nil
 }
 
 // exact reads no more than it is asked for. After an error it yields zeros.
