@@ -28,7 +28,7 @@ import (
 const (
 	// maxExits bounds the outside hosts to which connections are kept.
 	maxExits = 1024
-	// helloPatience is how long a client may take for a request of a tunnel, and for the first record of TLS.
+	// helloPatience is how long a client may take for a request of a tunnel, and for its ClientHello.
 	helloPatience = 10 * time.Second
 )
 
@@ -133,9 +133,7 @@ func (p *Plane) exit(e *exits, rule *egress.Rule, key exitKey) *application {
 		}
 		return p.exitDialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
 	}
-	app.pools = p.newPools(p.current().limits.application(), catalog.ProtocolAuto, false, receiptTimeout, func(ctx context.Context, v httpVersion) (net.Conn, error) {
-		return p.dialApp(ctx, app, v, nil)
-	})
+	p.givePools(app, !to.Addr().IsValid(), p.current().limits, catalog.ProtocolAuto, receiptTimeout)
 	e.apps[key] = app
 	return app
 }
@@ -225,7 +223,7 @@ func (p *Plane) refuseTunnel(ctx context.Context, c *connection, client stream, 
 	reset(client)
 }
 
-// spliceOutside carries an admitted TCP session to c.outside. hello is its first record of TLS, if that was read already.
+// spliceOutside carries an admitted TCP session to c.outside. hello is its ClientHello, if that was read already.
 func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRoute, client stream, hello []byte) {
 	t, rule, err := in.rule(c.outside)
 	if err == nil && rule.Protocol != catalog.ProtocolTCP {

@@ -3,12 +3,14 @@ package dataplane_test
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
 	"net/http"
 	"net/netip"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dataplane"
@@ -78,6 +80,30 @@ func TestExternalByName(t *testing.T) {
 	defer d.mu.Unlock()
 	if d.asked != 1 {
 		t.Errorf("%d lookups", d.asked)
+	}
+}
+
+// Requests that never pause must not keep the proxy at an address that the name has left.
+func TestConnectionsToANameAreRenewed(t *testing.T) {
+	from := func(w http.ResponseWriter, r *http.Request) { _, _ = io.WriteString(w, r.RemoteAddr) }
+	for _, tt := range []struct {
+		protocol catalog.Protocol
+		app      string
+		host     string
+		renewed  bool
+	}{
+		{catalog.ProtocolHTTP, serveHTTP(t, from), "saas.localhost", true},
+		{catalog.ProtocolHTTP2, serveHTTP2(t, from), "saas.localhost", true},
+		{catalog.ProtocolHTTP, serveHTTP(t, from), "127.0.0.1", false},
+	} {
+		m, _ := external(t, tt.protocol, tt.host+":"+portOf(t, tt.app), map[string][]string{"saas.localhost": {"127.0.0.1"}})
+		c := client(t)
+		connection := func() string { return get(t, c, "GET", "http://"+m.upstream, "").body }
+		before := connection()
+		dataplane.Sweep(t.Context(), m.b.plane, time.Now().Add(time.Minute))
+		if after := connection(); !strings.HasPrefix(after, "127.") || (after != before) != tt.renewed {
+			t.Errorf("%s to %s: a request came from %s, and a minute later from %s", tt.protocol, tt.host, before, after)
+		}
 	}
 }
 

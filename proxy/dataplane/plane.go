@@ -280,6 +280,7 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	s := p.current()
 	p.review(ctx, now, s, false)
 	p.warnOfLimits(ctx, now)
+	s.renewNamed(now)
 	crowded := false
 	for _, l := range p.listeners {
 		crowded = crowded || l.open.Load()*5 >= int64(s.limits.Connections)*4

@@ -79,9 +79,9 @@ func (in *inboundRoute) upstream(v httpVersion) (up l7.Upstream, blocks bool) {
 	default:
 	}
 	if v == v2 {
-		return in.app.http2, false
+		return in.app.pools.Load().http2, false
 	}
-	return in.app.http1, true
+	return in.app.pools.Load().http1, true
 }
 
 // servers serve the connections of one direction, by version of HTTP.
