@@ -190,7 +190,7 @@ func (s *Server) parse(c *call) (err error) {
 	case cmp.Or(q.Get("dc"), q.Get("datacenter"), s.cfg.Datacenter) != s.cfg.Datacenter:
 		return fail(http.StatusInternalServerError, "No path to datacenter")
 	case cmp.Or(q.Get("partition"), "default") != "default" || q.Get("peer")+q.Get("sameness-group") != "":
-		return fail(http.StatusBadRequest, "the mesh has no partitions, peers or sameness groups")
+		return fail(http.StatusBadRequest, "this API has no partitions, peers or sameness groups")
 	case catalog.CheckLabel(c.namespace()) != nil:
 		return fail(http.StatusBadRequest, "Invalid namespace %q: name one namespace", c.namespace())
 	case q.Has("consistent") && (q.Has("stale") || q.Has("cached")):

@@ -120,7 +120,7 @@ func (s *Service) ReadProxy(o Object, name Namer) {
 	d.Protocol = ReadProtocol(o.Object("Config"))
 	for _, one := range o.Objects("Upstreams") {
 		if one.Text("DestinationType") == "prepared_query" || one.Has("DestinationPeer") || one.Elsewhere("DestinationPartition") {
-			one.Drop("", "the mesh has no prepared queries, peers or partitions: nothing listens for %s", one.Text("DestinationName"))
+			one.Drop("", "upstreams to prepared queries, peers and partitions are not taken over: nothing listens for %s", one.Text("DestinationName"))
 			continue
 		}
 		if !one.Has("DestinationName") {

@@ -28,7 +28,7 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 	}
 	for _, s := range sources {
 		if s.Has("Peer", "SamenessGroup") || s.Elsewhere("Partition") {
-			s.Drop("", "the mesh has no callers of other peers or partitions")
+			s.Drop("", "callers of peers and partitions are not imported: pair the meshes, and write the source as PEER:SERVICE")
 			continue
 		}
 		t.readIntention(s, pair{t.pattern(s, "Name", cmp.Or(s.Text("Namespace"), o.Text("Namespace"))), destination}, o)
@@ -38,7 +38,7 @@ func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) 
 // legacyIntention reads one as /v1/connect/intentions lists them.
 func (t *translator) legacyIntention(o consul.Object) {
 	if o.Has("SourcePeer", "SourceSamenessGroup") || o.Elsewhere("SourcePartition") || o.Elsewhere("DestinationPartition") {
-		o.Drop("", "the mesh has no peers or partitions")
+		o.Drop("", "peers and partitions are not imported: see docs/guide/peering.md")
 		return
 	}
 	o.Skip("JWT")

@@ -116,7 +116,7 @@ func (t *translator) failover(own catalog.Name, all consul.Object) (backends []t
 func isRemote(o consul.Object) bool {
 	remote := o.Has("Datacenter", "Datacenters", "Peer", "SamenessGroup") || o.Elsewhere("Partition")
 	if remote {
-		o.Drop("", "the mesh has no other datacenters, peers or partitions: hosts there can join it with a zone of their own")
+		o.Drop("", "other datacenters, peers and partitions are not imported: pair the meshes and write peer_failover, or let hosts there join with a zone of their own")
 	}
 	return remote
 }

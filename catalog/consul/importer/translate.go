@@ -21,8 +21,8 @@ type entryKind struct{ name, dropped string }
 
 func entryKinds() []entryKind {
 	const (
-		gateway = "gateways are not imported: run the ingress proxy as a service with upstreams"
-		peers   = "the mesh has no peers or partitions"
+		gateway = "gateways are not imported: write a gateway, as in docs/guide/ingress.md"
+		peers   = "peers and partitions are not imported: see docs/guide/peering.md"
 		limits  = "it limits calls to Consul's own servers"
 	)
 	return []entryKind{
