@@ -60,7 +60,23 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 		return r, err
 	}
 	r.rules(rules.Items)
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second) // alerts wait for silent hosts, which are in the report already
+	defer cancel()
+	if alerts, err := api.Alerts(ctx); err == nil { // older servers have none
+		r.elsewhere(alerts.Alerts)
+	}
 	return r, nil
+}
+
+// elsewhere warns of the failures of certificates, keys and peers that only alerts know of, so that the report never says that
+// nothing is wrong while clients fail for them. They leave the exit code alone, for which scripts wait.
+func (r *report) elsewhere(alerts []client.Alert) {
+	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "federation", "peer"}
+	for _, a := range alerts {
+		if a.Severity == client.FactFail && slices.Contains(codes, a.Code) {
+			r.add(client.FactWarn, "%s → meshctl alerts", a.Summary)
+		}
+	}
 }
 
 // rules reports probable mistakes in intentions.

@@ -65,6 +65,19 @@ func TestRulesInCheck(t *testing.T) {
 	}
 }
 
+func TestAlertsInCheck(t *testing.T) {
+	t.Parallel()
+	var r report
+	r.elsewhere([]client.Alert{
+		{Code: "gateway_certificate", Severity: client.FactFail, Summary: "gateway edge: certificate shop is missing"},
+		{Code: "gateway_certificate", Severity: client.FactWarn, Summary: "gateway edge: certificate blog expires"},
+		{Code: "service_down", Severity: client.FactFail, Summary: "the check finds this by itself"},
+	})
+	if !begins(r, []string{client.FactWarn + " gateway edge: certificate shop is missing → meshctl alerts"}) || r.Failed {
+		t.Errorf("check says\n%s", &r)
+	}
+}
+
 func begins(r report, want []string) bool {
 	if len(r.Facts) != len(want) {
 		return false
