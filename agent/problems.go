@@ -162,6 +162,7 @@ func (h *host) findProblems() []catalog.Problem {
 			}
 		}
 	}
+	h.addFullView(&all, planned.problems)
 	for _, l := range h.listeners() {
 		switch {
 		case l.Waiting == "" || l.Held:

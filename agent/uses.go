@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
@@ -55,5 +56,35 @@ func (h *host) withUses(declared []view.Topic, services *source.Snapshot) []view
 			all = append(all, u.Topic())
 		}
 	}
-	return all
+	return fitTopics(all, h.view.Snapshot().Has)
+}
+
+// fitTopics leaves out what a server would not accept: without a stream, no deny and no
+// revocation would reach the host. What works goes on, and new upstreams are the first to wait.
+func fitTopics(all []view.Topic, held func(view.Topic) bool) []view.Topic {
+	if len(all) <= maxTopics {
+		return all
+	}
+	var ofHost, working, ofServices, upstreams []view.Topic
+	for _, t := range all {
+		switch {
+		case t.Name == "":
+			ofHost = append(ofHost, t)
+		case held(t):
+			working = append(working, t)
+		case t.Source == "":
+			ofServices = append(ofServices, t)
+		default:
+			upstreams = append(upstreams, t)
+		}
+	}
+	return slices.Concat(ofHost, working, ofServices, upstreams)[:maxTopics]
+}
+
+// addFullView tells that the parts of the plan which wait for a server do so in vain.
+func (h *host) addFullView(all *problemList, planned []plan.Problem) {
+	if h.view.Snapshot().Len() >= maxTopics && slices.ContainsFunc(planned, func(p plan.Problem) bool { return p.Waiting }) {
+		all.add(catalog.ProblemPlan, catalog.SeverityError, "",
+			"new services and upstreams don't work: a host has room for %d, where a service with ports counts twice; remove some, or move them to another host", maxTopics)
+	}
 }

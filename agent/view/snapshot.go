@@ -107,6 +107,9 @@ func (s *Snapshot) Has(topic Topic) bool {
 	return ok
 }
 
+// Len returns how many topics it has.
+func (s *Snapshot) Len() int { return len(s.topics) }
+
 // Items yields a topic's keys, sorted, and the JSON that the server sent, byte
 // for byte. The bytes must not be changed.
 func (s *Snapshot) Items(topic Topic) iter.Seq2[string, []byte] {
