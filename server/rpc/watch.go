@@ -260,8 +260,7 @@ func (w *watchers) report(a *pendingQuery) {
 
 // concerned returns the nodes that may have seen what a query asks for.
 func (s *Server) concerned(q flow.Query) map[string]bool {
-	source, _ := flow.ParseServices(q.Source)           // Filter has seen to it
-	destination, _ := flow.ParseServices(q.Destination) // likewise
+	source, destination := s.ownServices(q.Source), s.ownServices(q.Destination)
 	nodes := map[string]bool{}
 	if source.IsZero() && destination.IsZero() {
 		for _, node := range s.Nodes() {
@@ -278,6 +277,17 @@ func (s *Server) concerned(q flow.Query) map[string]bool {
 		}
 	}
 	return nodes
+}
+
+// ownServices returns the services of this mesh that a valid side of a query names. It is zero for
+// a service of another mesh, which any host may have met, and which has nothing to do with its
+// namesake here.
+func (s *Server) ownServices(side string) catalog.Name {
+	if id, err := spiffe.Parse(side); err == nil && id.TrustDomain != s.config.TrustDomain {
+		return catalog.Name{}
+	}
+	name, _ := flow.ParseServices(side)
+	return name
 }
 
 // covers reports whether a pattern of a query covers a service; zero covers all.

@@ -249,6 +249,10 @@ func TestAskWhomItConcerns(t *testing.T) {
 		{flow.Query{Want: flow.Denials, Destination: "default/*"}, []*watched{a, b, other}, 0},
 		{flow.Query{Want: flow.Denials}, []*watched{a, b, other}, 0},
 		{flow.Query{Want: flow.Denials, Destination: "nobody"}, nil, 0},
+		{flow.Query{Want: flow.Denials, Destination: named("web").String()}, []*watched{a}, 0},
+		{flow.Query{Want: flow.Denials, Destination: "spiffe://peer.test/ns/default/svc/pay"}, []*watched{a, b, other}, 0},
+		{flow.Query{Want: flow.Denials, Source: "spiffe://peer.test/ns/default/svc/db"}, []*watched{a, b, other}, 0},
+		{flow.Query{Want: flow.Denials, Source: "db", Destination: "spiffe://peer.test/ns/default/svc/api"}, []*watched{other}, 0},
 	} {
 		q := c.ask(t, row.query)
 		for _, w := range row.nodes {
