@@ -1,6 +1,7 @@
 package alert
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -209,19 +210,19 @@ func InDenials(s *state.Snapshot, trustDomain string, records []flow.Record, now
 		}
 		if d := policies[to].Decide(req); !d.Allowed {
 			listed[edge] = len(f)
-			f.Add(denied(r, d, trustDomain))
+			f.Add(denied(s, r, d, trustDomain))
 		}
 	}
 	return f
 }
 
-func denied(r flow.Record, d intentions.Decision, trustDomain string) client.Alert {
+func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain string) client.Alert {
 	from, to := flow.Service(r.Source).Short(), flow.Service(r.Destination).Short()
 	a := client.Alert{
 		Code: "denied", Severity: client.FactWarn, Service: flow.Service(r.Destination).String(), Source: flow.Service(r.Source).String(), Since: r.Time,
 	}
 	if r.Source.TrustDomain != trustDomain {
-		from, a.Source = r.Source.String(), r.Source.String()
+		from, a.Source = cmp.Or(state.NameAtPeer(s, r.Source), r.Source.String()), r.Source.String()
 	}
 	a.Summary = "calls from " + from + " to " + to + " are denied"
 	a.Remedy, a.Command = "allow them if they are meant", "meshctl intention allow "+from+" "+to

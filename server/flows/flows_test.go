@@ -60,9 +60,11 @@ func stateWith(t *testing.T, members string) *state.State {
 }
 
 // seen has a stand-in host, whose real meter has counted calls: "TCP", or "METHOD PATH [denied|404|UPGRADE]".
-func seen(st *state.State, calls ...string) flows.Config {
+func seen(st *state.State, calls ...string) flows.Config { return seenFrom(st, web, calls...) }
+
+func seenFrom(st *state.State, source spiffe.ID, calls ...string) flows.Config {
 	m := meter.New("s", "", time.Now())
-	edge := m.Edge(meter.Link{Source: web, Destination: api, Port: "http"})
+	edge := m.Edge(meter.Link{Source: source, Destination: api, Port: "http"})
 	for _, call := range calls {
 		words := append(strings.Fields(call), "", "")
 		o := meter.Outcome{Method: words[0], Decision: flow.Passed, Class: 2}

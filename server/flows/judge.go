@@ -34,7 +34,7 @@ type judge struct {
 
 // terms is what decides about one pair.
 type terms struct {
-	// deciders all have to allow a call: there are several if labels tie.
+	// deciders all have to allow a call: there are several if labels tie, or the two spellings of a peer's service.
 	deciders []intentions.Intention
 	// lenient says that there is none, and that the namespace is observed.
 	lenient bool
@@ -59,7 +59,7 @@ func (j *judge) termsOf(p pair) terms {
 	switch {
 	case !decides(d):
 		return terms{lenient: d.Allowed}
-	case d.Key.Label() == "":
+	case d.Key.Label() == "" && d.Key.SourceTrustDomain == "":
 		return terms{deciders: []intentions.Intention{j.specs[d.Key]}}
 	}
 	var t terms

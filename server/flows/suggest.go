@@ -1,12 +1,14 @@
 package flows
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
@@ -70,6 +72,7 @@ func (a *adviser) propose(calls []recorded) {
 		return
 	}
 	now := a.judge.termsOf(p)
+	a.respell(p.source)
 	var closed []recorded // calls that the intentions in force deny
 	conditional := false  // their rules look at what is not recorded
 	for _, c := range calls {
@@ -85,7 +88,7 @@ func (a *adviser) propose(calls []recorded) {
 		}
 	}
 	if conditional && len(now.deciders) > 1 {
-		a.note("left out, as the intentions of several labels decide by what is not recorded")
+		a.note("left out, as several intentions decide together, by what is not recorded")
 		return
 	}
 	switch {
@@ -104,6 +107,18 @@ func (a *adviser) propose(calls []recorded) {
 	}
 	a.Intentions = append(a.Intentions, a.draft)
 	a.noteClosed(closed)
+}
+
+// respell names a peer's service by its peer, unless the pair's intention has the SPIFFE ID. One in
+// the other spelling would not replace that intention, and both would have to allow a call.
+func (a *adviser) respell(source spiffe.ID) {
+	if source.TrustDomain == a.judge.trustDomain {
+		return
+	}
+	key, _ := a.draft.Key() // Validate follows
+	if _, stored := a.judge.specs[key]; !stored {
+		a.draft.Source = cmp.Or(state.NameAtPeer(a.judge.state, source), a.draft.Source)
+	}
 }
 
 func (a *adviser) exists(namespace string) bool {

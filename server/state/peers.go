@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/intentions"
@@ -127,6 +128,16 @@ func PeerDomains(r Reader) map[string]string {
 		}
 	}
 	return all
+}
+
+// NameAtPeer returns a peer's service as people write it, such as "site-b:web", and "" for any other identity.
+func NameAtPeer(r Reader, id spiffe.ID) string {
+	for name, domain := range PeerDomains(r) {
+		if domain == id.TrustDomain && id.Kind == spiffe.KindService {
+			return catalog.WithPeer(name, catalog.Name{Namespace: id.Namespace, Name: id.Name}.Short())
+		}
+	}
+	return ""
 }
 
 // Exported reports whether a peer may see a service.
