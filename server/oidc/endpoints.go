@@ -97,6 +97,10 @@ func (p *Provider) post(ctx context.Context, e *endpoints, address string, form 
 		form.Set("client_secret", secret)
 	default: // both parts are escaped: RFC 6749, section 2.3.1
 		authorization = "Basic " + base64.StdEncoding.EncodeToString([]byte(url.QueryEscape(p.config.ClientID)+":"+url.QueryEscape(secret)))
+		// Okta takes an ID beside the header for a second set of credentials. At the start of the device flow, others need it.
+		if address == e.Token {
+			form.Del("client_id")
+		}
 	}
 	return e.call(ctx, address, authorization, form, out)
 }

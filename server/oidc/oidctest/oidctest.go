@@ -115,6 +115,8 @@ func (s *StandIn) redeem(r *http.Request, issuer string) object {
 	switch _, secret, _ := r.BasicAuth(); {
 	case secret != url.QueryEscape(clientSecret):
 		return object{"error": "invalid_client"}
+	case r.Form.Has("client_id"): // as strict providers do
+		return object{"error": "invalid_request", "error_description": "the client is named twice"}
 	case begun.Get("code_challenge") != client.CodeChallenge(r.Form.Get("code_verifier")), begun.Get("redirect_uri") != r.Form.Get("redirect_uri"):
 		return object{"error": "invalid_grant"}
 	case begun.Has("pending"):
