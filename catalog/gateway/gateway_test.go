@@ -36,6 +36,7 @@ func TestValidate(t *testing.T) {
 		{"", `,"access":[{"basic_auth":{"users":{"ann":"hunter2"}}}]`, "is no bcrypt hash"},
 		{"", `,"access":[{"jwt":{"provider":"sso"}}]`, "access[0].jwt.audiences"},
 		{"", `,"cors":{"origins":["*"],"credentials":true}`, "act as your users"},
+		{"", `,"cors":{"origins":["https://a.test"],"credentials":true,"expose":["*"]}`, "list the headers"},
 		{"", `,"cors":{"origins":["https://a.test/"]}`, "as browsers send it"},
 		{"", `,"hsts":{"preload":true}`, "include_subdomains"},
 	} {

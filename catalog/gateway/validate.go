@@ -323,6 +323,9 @@ func (c *checker) cors(at string, v *CORS) {
 			c.Add(at, `%q is no header name: write one such as "x-team"`, name)
 		}
 	}
+	if v.Credentials && slices.Contains(v.Expose, "*") {
+		c.Add(at+".expose", `with credentials, browsers take "*" for the name of a header: list the headers`)
+	}
 	c.Timeout(at+".max_age", v.MaxAge)
 }
 
