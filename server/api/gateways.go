@@ -3,6 +3,7 @@ package api
 import (
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -43,9 +44,10 @@ func gatewayNodes(s *state.Snapshot, name catalog.Name) (nodes []string) {
 
 // reviewGateways checks gateways against what the whole transaction leaves.
 func (t *transaction) reviewGateways() error {
+	policyOf := t.policiesAfter()
 	for n, c := range t.result.Changes {
 		if written, ok := t.written[n].(*spec[catalog.Name, gateway.Gateway]); ok {
-			if err := t.reviewGateway(written.value); err != nil {
+			if err := t.reviewGateway(written.value, policyOf); err != nil {
 				return err
 			}
 		}
@@ -64,7 +66,29 @@ func (t *transaction) reviewGateways() error {
 	return nil
 }
 
-func (t *transaction) reviewGateway(g gateway.Gateway) error {
+// policiesAfter returns a function that has the policy which the transaction leaves for a service, or nil if that
+// does not compile. It reads the intentions once, and only when it is first called.
+func (t *transaction) policiesAfter() func(catalog.Name) *intentions.Policy {
+	byDestination := sync.OnceValue(func() map[catalog.Name][]intentions.Intention {
+		all := map[catalog.Name][]intentions.Intention{}
+		for key, i := range t.intentionsAfter() {
+			to := catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
+			all[to] = append(all[to], i)
+		}
+		return all
+	})
+	compiled := map[catalog.Name]*intentions.Policy{}
+	return func(to catalog.Name) *intentions.Policy {
+		if _, ok := compiled[to]; !ok {
+			all := byDestination()
+			covering := slices.Concat(all[to], all[catalog.Name{Namespace: to.Namespace, Name: "*"}], all[catalog.Name{Namespace: "*", Name: "*"}])
+			compiled[to], _ = state.Facts(t.tx.Peek(), to.Namespace, covering...).Compile(t.api.cfg.Info.TrustDomain, to, covering)
+		}
+		return compiled[to]
+	}
+}
+
+func (t *transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Name) *intentions.Policy) error {
 	own := g.Ref()
 	warn := func(format string, args ...any) {
 		t.result.Warnings = append(t.result.Warnings, "gateway "+own.Short()+": "+fmt.Sprintf(format, args...))
@@ -87,16 +111,8 @@ func (t *transaction) reviewGateway(g gateway.Gateway) error {
 	for _, f := range g.Review(state.Specs(t.tx.Peek())) {
 		warn("%v", f)
 	}
-	all, domain := t.intentionsAfter(), t.api.cfg.Info.TrustDomain
 	for _, to := range services {
-		var covering []intentions.Intention
-		for key, i := range all {
-			if key.CoversDestination(to) {
-				covering = append(covering, i)
-			}
-		}
-		policy, err := state.Facts(t.tx.Peek(), to.Namespace, covering...).Compile(domain, to, covering)
-		if err == nil && !policy.MayAllow(spiffe.Service(domain, own.Namespace, own.Name)) {
+		if policy := policyOf(to); policy != nil && !policy.MayAllow(spiffe.Service(t.api.cfg.Info.TrustDomain, own.Namespace, own.Name)) {
 			warn("no intention lets it call %[2]s: run meshctl intention allow %[1]s %[2]s", own.Short(), to.Short())
 		}
 	}

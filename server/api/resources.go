@@ -84,11 +84,8 @@ func missing(c *call, k collection, s *state.Snapshot, ref client.Ref) error {
 		have[i] = item.Name
 	}
 	name := ref.Parts[len(ref.Parts)-1]
-	switch {
-	case k.kind() == client.KindIntention:
-		name = ref.Parts[3] + " → " + ref.Parts[1]
-	case len(ref.Parts) == 2:
-		name = catalog.Name{Namespace: ref.Parts[0], Name: ref.Parts[1]}.Short()
+	if k.kind() == client.KindIntention || len(ref.Parts) == 2 {
+		name = ref.Name()
 	}
 	return notFound(k.kind(), name, have)
 }

@@ -67,3 +67,31 @@ func TestWarningsOfALargeApplyAreBounded(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestExportsOfUnknownServicesAreBounded(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t).found(t)
+	w.do(t, "PUT", "/v1/services/default/billing", `{"name":"billing"}`, http.StatusOK, nil)
+	var applied client.Result
+	exports := numbered(30, `{"kind":"export","spec":{"name":"billing%d","to":["b"]}}`)
+	w.do(t, "POST", "/v1/apply", `{"dry_run":true,"resources":`+exports+`}`, http.StatusOK, &applied)
+	if hints := strings.Count(fmt.Sprint(applied.Warnings), "did you mean"); hints != 20 {
+		t.Errorf("%d warnings have searched all services", hints)
+	}
+}
+
+// TestGatewaysReadIntentionsOnce counts allocations, which don't depend on the load of the machine.
+func TestGatewaysReadIntentionsOnce(t *testing.T) {
+	w := newWorld(t).found(t)
+	cost := func(n int) float64 {
+		gateways := numbered(n, `{"kind":"gateway","spec":{"name":"g%d","listeners":[{"name":"h","port":80,"protocol":"http"}],
+			"sites":[{"name":"s","hosts":["a.test"],"service":"api"}]}}`)
+		return testing.AllocsPerRun(1, func() { w.do(t, "POST", "/v1/apply", `{"dry_run":true,"resources":`+gateways+`}`, http.StatusOK, nil) })
+	}
+	one, many := cost(1), cost(20)
+	callers := numbered(1000, `{"kind":"intention","spec":{"source":"caller%d","destination":"api","action":"allow"}}`)
+	w.do(t, "POST", "/v1/apply", `{"resources":`+callers+`}`, http.StatusOK, nil)
+	if one, many = cost(1)-one, cost(20)-many; many > 5*one {
+		t.Errorf("1,000 intentions cost %.0f allocations with one gateway, and %.0f with 20", one, many)
+	}
+}

@@ -31,7 +31,7 @@ func unknownPeers(tx *state.Tx, names ...string) (warnings []string) {
 func ExportWarnings(tx *state.Tx, e peers.Export) []string {
 	warnings := unknownPeers(tx, e.To...)
 	if _, ok := state.Services.Get(tx.Peek(), e.Ref()); !ok {
-		warnings = append(warnings, fmt.Sprintf("service %s is not registered yet%s", e.Ref().Short(), didYouMean(tx.Snapshot(), e.Ref())))
+		warnings = append(warnings, fmt.Sprintf("service %s is not registered yet%s", e.Ref().Short(), hint(tx, e.Ref())))
 	}
 	return warnings
 }
