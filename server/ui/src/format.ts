@@ -1,7 +1,7 @@
 import type { Call, Flow, Instance, Intention, Rule, Service, Tone } from "./model";
 
 export const none = "–";
-export const short = (name = "") => name.replace(/^default\/(?!\*)/, "") || "(no identity)";
+export const short = (name = "") => name.replace(/^([a-z0-9-]+:)?default\/(?!\*)/, "$1") || "(no identity)";
 export const edgeName = (c: Call) => `${short(c.source)} → ${short(c.destination)}`;
 export const callName = (c: Call) => (c.method ? `${c.method} ${c.path ?? ""}` : `TCP ${c.port ?? ""}`);
 export const pairs = (o: Record<string, string> = {}) =>
@@ -50,6 +50,8 @@ export function worstFirst(a?: Flow, b?: Flow): number {
   const trouble = (f?: Flow) => (f && calls(f) ? (f.errors + f.denied + f.limited) / calls(f) : 0);
   return trouble(b) - trouble(a) || (b?.rate ?? 0) - (a?.rate ?? 0);
 }
+
+export const healthText = ({ status: s }: Service) => (s.egress ? "outside" : `${s.healthy} of ${s.instances}`);
 
 export const serviceTone = ({ status: s }: Service): Tone =>
   !s.instances ? "idle" : !s.healthy ? "fail" : s.healthy < s.instances ? "warn" : "ok";

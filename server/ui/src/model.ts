@@ -38,7 +38,7 @@ export interface Item<Spec = unknown, Status = unknown> extends Resource<Spec> {
 
 export type Service = Item<
   { ports?: { name: string; protocol?: string }[] },
-  { instances: number; healthy: number; problems?: { on: string; text: string }[] }
+  { instances: number; healthy: number; egress?: boolean; problems?: { on: string; text: string }[] }
 >;
 
 export type Instance = Item<
@@ -52,6 +52,10 @@ export type Instance = Item<
     ejected?: { by: Record<string, string>; callers: number };
   }
 >;
+
+export type Gateway = Item<{ listeners?: { port: number; protocol: string }[] }>;
+
+export type Egress = Item<{ service: string }>;
 
 export type Peer = Item<
   unknown,

@@ -1,8 +1,8 @@
 // The questions that several screens ask. Services are "namespace/name" in all answers.
 import { anyAge, type Parameters, request, withQuery } from "./api";
 import { gapsOf } from "./compare";
-import type { Call, Denial, Instance, Item, Report, Resource, Timeline } from "./model";
-import { fullName } from "./session";
+import type { Call, Coverage, Denial, Instance, Intention, Item, Report, Resource, Timeline } from "./model";
+import { fullName, identityOf } from "./session";
 
 export const named = <C extends Call>(c: C): C => ({ ...c, source: fullName(c.source ?? ""), destination: fullName(c.destination ?? "") });
 
@@ -27,8 +27,14 @@ export async function belongingTo<I extends Item>(collection: string, service: s
 
 export const instancesOf = (service: string) => belongingTo<Instance>("instances", service);
 
+const atProxies = ({ src, dst, ...rest }: Parameters): Parameters => ({
+  ...rest,
+  src: src && identityOf(String(src)),
+  dst: dst && identityOf(String(dst)),
+});
+
 export async function flows(params: Parameters): Promise<Report> {
-  const report = await request<Report>(withQuery("flows", params));
+  const report = await request<Report>(withQuery("flows", atProxies(params)));
   return { ...report, flows: (report.flows ?? []).map(named) };
 }
 
@@ -47,7 +53,10 @@ export async function events(params: Parameters): Promise<Timeline> {
 }
 
 export const denials = async (params: Parameters) =>
-  ((await request<{ records?: Denial[] }>(withQuery("denials", params))).records ?? []).map(named);
+  ((await request<{ records?: Denial[] }>(withQuery("denials", atProxies(params)))).records ?? []).map(named);
+
+export const suggest = (params: Parameters) =>
+  request<Coverage & { intentions: Intention[] | null; calls: number }>(withQuery("intentions/suggest", atProxies(params)));
 
 export const exported = (resources: Resource[], exist = false) =>
   request<Record<string, string>>("export", { body: { resources: resources.map(({ kind, spec }) => ({ kind, spec })), import: exist } });

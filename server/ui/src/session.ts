@@ -1,6 +1,7 @@
 // Who is logged in. The token is in sessionStorage, never in a cookie: no other site can make the browser send it.
 import { ApiError, asError, rejected, request, token } from "./api";
 import type { Whoami } from "./model";
+import { identity, spell } from "./names";
 import { replace } from "./route";
 import { Store } from "./store";
 
@@ -112,18 +113,15 @@ async function finishOIDC(answer: URLSearchParams): Promise<Login> {
 }
 
 /** Whether to offer something for a service. The server decides; this only spares people a refusal. */
-export function may(verb: "write" | "tap", kind: string, service?: string): boolean {
+export function may(verb: "read" | "write" | "tap", kind: string, service?: string): boolean {
   const [namespace, name] = service?.split("/") ?? [];
   const covers = (pattern = "", text?: string) =>
     text === undefined || (pattern.endsWith("*") ? text.startsWith(pattern.slice(0, -1)) : pattern === text);
+  const includes = (v: string) => v === verb || (v === "write" && verb === "read");
   return (session.value?.who?.rules ?? []).some(
-    (r) => r.verbs.includes(verb) && r.kinds.some((k) => covers(k, kind)) && covers(r.namespace, namespace) && covers(r.name, name),
+    (r) => r.verbs.some(includes) && r.kinds.some((k) => covers(k, kind)) && covers(r.namespace, namespace) && covers(r.name, name),
   );
 }
 
-/** A service of this mesh as "namespace/name". Other identities stay as they are. */
-export function fullName(name: string): string {
-  const [, domain, namespace, service] = /^spiffe:\/\/([^/]+)\/ns\/([^/]+)\/svc\/([^/]+)$/.exec(name) ?? [];
-  if (domain && domain === session.value?.who?.trust_domain) return `${namespace}/${service}`;
-  return /^[^/:*]+$/.test(name) ? `default/${name}` : name;
-}
+export const fullName = (name: string) => spell(name, session.value?.who);
+export const identityOf = (name: string) => identity(name, session.value?.who);

@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { diff, gapsOf, shifts } from "../src/compare";
-import { percent } from "../src/format";
+import { percent, short } from "../src/format";
 import { type Grant, grants, outlasts } from "../src/grant";
 import type { Flow, Intention, Rule } from "../src/model";
+import { identity, spell } from "../src/names";
 
 const pair = { source: "default/web", destination: "default/api" };
 const expires = "2030-01-01T02:00:00Z";
@@ -113,4 +114,17 @@ test("a rule that stays for more than 2 h is known as such", () => {
 
 test("no report loses its gaps beside another", () => {
   assert.deepEqual(gapsOf({ silent: ["a"] }, { silent: ["a"], inexact: ["b"] }), { silent: ["a"], inexact: ["b"] });
+});
+
+test("a peer's service has one spelling, and proxies are asked for its SPIFFE ID", () => {
+  const mesh = { trust_domain: "a.test", peers: { b: "b.test" } };
+  const id = "spiffe://b.test/ns/default/svc/pay";
+  for (const name of [id, "b:pay", "b:default/pay"]) {
+    assert.deepEqual([spell(name, mesh), short(spell(name, mesh)), identity(name, mesh)], ["b:default/pay", "b:pay", id]);
+  }
+  assert.equal(spell("spiffe://a.test/ns/shop/svc/cart", mesh), "shop/cart");
+  assert.equal(spell("web", mesh), "default/web");
+  for (const name of ["*", "shop/*", "b:*", "b:default/*", "label:pci", "c:pay", "spiffe://c.test/ns/default/svc/pay"]) {
+    assert.deepEqual([spell(name, mesh), short(name), identity(name, mesh)], [name, name, name]);
+  }
 });

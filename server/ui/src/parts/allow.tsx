@@ -3,9 +3,10 @@ import { now, orNull, request, withQuery } from "../api";
 import { callName, clock, edgeName, gist, iso } from "../format";
 import { type Grant, grants, outlasts } from "../grant";
 import type { Access, Call, Intention, Item, Result } from "../model";
+import { partsAtPeer, partsOfID, peerOf } from "../names";
 import { useAction, useQuery } from "../query";
 import { denials, path } from "../read";
-import { may } from "../session";
+import { identityOf, may } from "../session";
 import { Button, Form, Loaded, Opener, Problem } from "./basics";
 import { announce, Difference, Effects } from "./change";
 import { CopyAs } from "./copy";
@@ -13,7 +14,9 @@ import { CopyAs } from "./copy";
 type Pair = Call & { source: string; destination: string };
 
 function intentionPath({ source, destination }: Pair): string {
-  const [, trust_domain, namespace, name] = /^spiffe:\/\/([^/]+)\/ns\/([^/]+)\/svc\/([^/]+)$/.exec(source) ?? [];
+  const peer = peerOf(source);
+  const [domain, namespace, name] = peer ? partsAtPeer(source) : partsOfID(source);
+  const trust_domain = peer ? `${peer}:` : domain;
   return withQuery(path("intentions", destination, trust_domain ? `${namespace}/${name}` : source), { trust_domain });
 }
 
@@ -33,16 +36,26 @@ async function meant(asked: Pair) {
   return decided.find((d) => !d.access.allowed) ?? decided[0] ?? decide(asked, asked);
 }
 
+/** The intention of a peer's service may name its SPIFFE ID. One more in the other spelling would not overrule it. */
+async function stored(pair: Pair) {
+  for (const source of new Set([pair.source, identityOf(pair.source)])) {
+    const address = intentionPath({ ...pair, source });
+    const own = await orNull(request<Item<Intention>>(address));
+    if (own) return { own, address };
+  }
+  return { address: intentionPath(pair) };
+}
+
 /** Reads the newest state, never a stale one. The intention comes first, so that its revision covers the decision. */
 async function situation(asked: Pair) {
-  const own = await orNull(request<Item<Intention>>(intentionPath(asked)));
+  const { own, address } = await stored(asked);
   const { call, access } = await meant(asked);
   const expires = iso(now() + 2 * 3_600_000);
-  return { call, own, access, expires, ways: grants({ call, access, own: own?.spec, now: now(), expires }) };
+  return { call, own, address, access, expires, ways: grants({ call, access, own: own?.spec, now: now(), expires }) };
 }
 
 export function Allow({ call, disabled }: { call: Pair; disabled?: boolean }) {
-  if (!may("write", "intention", call.destination)) return null;
+  if (peerOf(call.destination) || !may("write", "intention", call.destination)) return null;
   return (
     <Opener look="primary" text="Allow for 2 h…" title={`Allow ${edgeName(call)}`} disabled={disabled}>
       {(close) => <Prepare call={call} close={close} />}
@@ -54,7 +67,7 @@ const Prepare = ({ call, close }: { call: Pair; close: () => void }) => (
   <Loaded query={useQuery(0, situation, call)}>{(s) => <Decide {...s} close={close} />}</Loaded>
 );
 
-function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
+function Decide({ call, own, address, access, expires, ways, close }: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
   const [way, choose] = useState(ways[0]);
   const { run, busy, error } = useAction();
   if (!way) {
@@ -69,7 +82,7 @@ function Decide({ call, own, access, expires, ways, close }: Awaited<ReturnType<
   const save = async (reason?: string) => {
     const body = { ...way.spec, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
     // With the revision, the server refuses if the intention is no longer the one that was shown.
-    const result = await request<Result>(withQuery(intentionPath(call), { revision: own?.revision ?? 0 }), {
+    const result = await request<Result>(withQuery(address, { revision: own?.revision ?? 0 }), {
       method: "PUT",
       body,
       writes: true,

@@ -4,6 +4,7 @@ import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hook
 import { type ApiError, now } from "../api";
 import { count, duration, edgeName, none, short } from "../format";
 import type { Call, Coverage, Tone } from "../model";
+import { peerOf } from "../names";
 import type { Query } from "../query";
 import { link, setParams, useParams } from "../route";
 
@@ -119,8 +120,11 @@ export const Ago = ({ at }: { at?: string }) => (
 
 export const isService = (name = "") => /^[a-z0-9-]+\/[a-z0-9-]+$/.test(name);
 
-export const ServiceLink = ({ name }: { name?: string }) =>
-  isService(name) ? <a href={link("service", { name })}>{short(name)}</a> : <span>{short(name)}</span>;
+/** A peer's service has no screen of its own, so it leads to its edges. */
+export function ServiceLink({ name }: { name?: string }) {
+  if (peerOf(name)) return <a href={link("edge", { q: short(name), healthy: 1 })}>{short(name)}</a>;
+  return isService(name) ? <a href={link("service", { name })}>{short(name)}</a> : <span>{short(name)}</span>;
+}
 
 export const edgeLink = (c: Call) => link("edge", { src: c.source, dst: c.destination });
 

@@ -5,7 +5,8 @@ import { count } from "../format";
 import type { Flow, Import, Peer, Tone } from "../model";
 import { useQuery } from "../query";
 import { list } from "../read";
-import { Mark, Panel, Problem, Table } from "./basics";
+import { fullName } from "../session";
+import { Mark, Panel, Problem, ServiceLink, Table } from "./basics";
 import { Figures, figureHeads } from "./traffic";
 
 const imports = async () => (await request<{ items: Import[] }>(withQuery("imports", anyAge))).items;
@@ -28,10 +29,10 @@ export function PeerServices({ part, unhealthy, traffic }: { part: string; unhea
           <tr key={nameOf(i)}>
             <td class="wide">
               <Mark tone={importTone(i)} />
-              {nameOf(i)}
+              <ServiceLink name={fullName(nameOf(i))} />
             </td>
             <td class="n">{`${i.healthy} of ${i.instances}${i.state === "connected" ? "" : ", when last heard"}`}</td>
-            <Figures of={traffic.get(`spiffe://${i.trust_domain}/ns/${i.service.namespace}/svc/${i.service.name}`)} />
+            <Figures of={traffic.get(fullName(nameOf(i)))} />
           </tr>
         )}
       </Table>

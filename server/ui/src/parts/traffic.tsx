@@ -6,7 +6,7 @@ import type { Flow, Report, Timeline } from "../model";
 import { useQuery } from "../query";
 import { flows } from "../read";
 import { link, setParams, useParams } from "../route";
-import { Ago, Choice, Empty, Gaps, Loaded, Panel } from "./basics";
+import { Ago, Choice, Empty, Gaps, isService, Loaded, Panel } from "./basics";
 
 const minutes = new Map([
   ["5m", 5],
@@ -116,7 +116,10 @@ export function Traffic({ title, of }: { title: string; of: Parameters }) {
   const { since, every } = useWindow();
   const query = useQuery(every, flows, { by: "time", since, ...of });
   return (
-    <Panel title={title} tools={<a href={link("time", { service: of.dst ?? of.src })}>What changed?</a>}>
+    <Panel
+      title={title}
+      tools={<a href={link("time", { service: [of.dst, of.src].find((name) => isService(String(name))) })}>What changed?</a>}
+    >
       <div class="charts">
         <Loaded query={query}>{(report) => <Charts report={report} />}</Loaded>
       </div>

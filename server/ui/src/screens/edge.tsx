@@ -1,14 +1,15 @@
 // One edge: meshctl explain as a picture, what was denied, and who changed what.
-import { anyAge, request, withQuery } from "../api";
+import { anyAge, orNull, request, withQuery } from "../api";
 import { callName, clock, count, edgeName, gist, instanceState, none, number, short } from "../format";
-import type { Call, Explanation, Instance, Tone, Transaction } from "../model";
+import type { Call, Explanation, Instance, Service, Tone, Transaction } from "../model";
+import { peerOf } from "../names";
 import { Allow } from "../parts/allow";
 import { Ago, type Children, Empty, Filter, Heading, Loaded, Mark, Opener, Panel, ServiceLink, Table } from "../parts/basics";
 import { Review } from "../parts/change";
 import { Code, CopyAs } from "../parts/copy";
 import { Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
-import { denials, flows, instancesOf, named, path } from "../read";
+import { denials, flows, instancesOf, item, named, path } from "../read";
 import { link, useParams } from "../route";
 import { may } from "../session";
 
@@ -20,6 +21,19 @@ interface Ends {
 const explain = (body: Call) => request<Explanation>(withQuery("explain", anyAge), { body });
 const explainLink = (c: Call) => link("edge", { src: c.source, dst: c.destination, port: c.port, method: c.method, path: c.path });
 
+interface Destination {
+  instances?: Instance[];
+  /** Where it is, if it needs no instance in this mesh. */
+  elsewhere?: string;
+}
+
+async function find(name: string): Promise<Destination> {
+  if (peerOf(name)) return { elsewhere: `at peer ${peerOf(name)}` };
+  const instances = await instancesOf(name);
+  const service = instances.length || !may("read", "service", name) ? null : await orNull(item<Service>("services", name));
+  return service?.status.egress ? { elsewhere: "outside the mesh" } : { instances };
+}
+
 export function Edge({ src, dst }: Ends) {
   const { method, path, port } = useParams();
   const { picker } = useWindow();
@@ -30,7 +44,7 @@ export function Edge({ src, dst }: Ends) {
     ...(method || path ? { method: method?.toUpperCase() ?? "GET", path: path ?? "/" } : {}),
   };
   const query = useQuery(5, explain, call);
-  const instances = useQuery(5, instancesOf, dst);
+  const destination = useQuery(5, find, dst);
   const taps = may("tap", "service", dst);
   const forbidden = <Empty>To see single requests, log in with the verb tap on {short(dst)}.</Empty>;
   return (
@@ -54,15 +68,17 @@ export function Edge({ src, dst }: Ends) {
           {(e) => (
             <div class="pad stack">
               <Verdict of={e} />
-              <Stages of={e} dst={dst} instances={instances.data} />
+              <Stages of={e} dst={dst} {...destination.data} />
               <Facts of={e} />
             </div>
           )}
         </Loaded>
       </Panel>
-      <Panel title="Changes of its intention">
-        <History src={src} dst={dst} />
-      </Panel>
+      {!peerOf(dst) && (
+        <Panel title="Changes of its intention">
+          <History src={src} dst={dst} />
+        </Panel>
+      )}
       <Traffic title="Traffic" of={{ src, dst }} />
       <div class="halves">
         <Panel title="Calls">{taps ? <Calls src={src} dst={dst} /> : forbidden}</Panel>
@@ -110,7 +126,7 @@ const Stage = ({ name, tone, children }: { name: string; tone: Tone } & Children
 
 const maxNamed = 4;
 
-function Stages({ of, dst, instances }: { of: Explanation; dst: string; instances?: Instance[] }) {
+function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: string } & Destination) {
   const { access, routing } = of;
   const ways = routing?.ways ?? [];
   const usable = instances?.filter((i) => ["ok", "warn"].includes(instanceState(i)[0])).map((i) => `${i.spec.node}/${i.spec.id}`);
@@ -119,8 +135,8 @@ function Stages({ of, dst, instances }: { of: Explanation; dst: string; instance
   const reached = access.allowed || depends(of);
   return (
     <ol class="stages">
-      <Stage name="Discovery" tone={!instances ? "idle" : instances.length || serving?.length ? "ok" : "fail"}>
-        <p>{instances ? `${short(dst)} has ${count(instances.length, "instance")}.` : "Not known."}</p>
+      <Stage name="Discovery" tone={elsewhere || instances?.length || serving?.length ? "ok" : instances ? "fail" : "idle"}>
+        <p>{elsewhere ? `It is ${elsewhere}.` : instances ? `${short(dst)} has ${count(instances.length, "instance")}.` : "Not known."}</p>
       </Stage>
       <Stage name="Policy" tone={depends(of) ? "warn" : access.allowed ? "ok" : "fail"}>
         {access.intention ? (
@@ -136,7 +152,7 @@ function Stages({ of, dst, instances }: { of: Explanation; dst: string; instance
         )}
       </Stage>
       <Stage name="Route" tone={!reached ? "idle" : ways.some((w) => !w.instances?.length) ? "fail" : "ok"}>
-        {!routing && <p>None: any healthy instance.</p>}
+        {!routing && <p>{elsewhere ? "None." : "None: any healthy instance."}</p>}
         {routing?.redirect && <p>Redirect to {routing.redirect}</p>}
         {ways.map((w) => (
           <p>
@@ -146,7 +162,7 @@ function Stages({ of, dst, instances }: { of: Explanation; dst: string; instance
       </Stage>
       <Stage name="Instance" tone={!reached || !serving || routing?.redirect ? "idle" : !serving.length ? "fail" : unwell ? "warn" : "ok"}>
         <p>
-          {serving ? serving.slice(0, maxNamed).join(", ") || "None serves it." : "Not known."}
+          {serving ? serving.slice(0, maxNamed).join(", ") || "None serves it." : elsewhere ? `A host ${elsewhere}.` : "Not known."}
           {serving && serving.length > maxNamed && ` and ${serving.length - maxNamed} more`}
         </p>
         {!!unwell && <a href={link("service", { name: dst })}>{unwell} not healthy</a>}

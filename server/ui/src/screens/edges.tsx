@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks";
 import { count, edgeName, flowTone, short, worstFirst } from "../format";
 import type { Flow } from "../model";
+import { peerOf } from "../names";
 import { Ago, Button, EdgeLink, Filter, Gaps, Heading, isService, Loaded, Mark, Panel, Rank, Switch, Table } from "../parts/basics";
 import { Figures, figureHeads, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
@@ -77,11 +78,15 @@ function Selection({ services, healthy }: { services?: string; healthy: boolean 
 
 /** The lines of one side of the picture: each namespace, and under it its services. */
 function column(names: string[]): { text: string; service?: string }[] {
-  const namespaceOf = (name?: string) => (isService(name) ? (name?.split("/")[0] ?? "") : "elsewhere");
-  return [...new Set(names)].sort().flatMap((service, i, all) => {
-    const line = { service, text: isService(service) ? service.replace(/.*\//, "") : short(service) };
-    return i && namespaceOf(all[i - 1]) === namespaceOf(service) ? [line] : [{ text: namespaceOf(service) }, line];
-  });
+  const namespaceOf = (name?: string) => (isService(name) ? (name?.split("/")[0] ?? "") : peerOf(name) ? "peers" : "elsewhere");
+  const order = (a: string, b: string) => Number(isService(b)) - Number(isService(a)) || namespaceOf(a).localeCompare(namespaceOf(b));
+  return [...new Set(names)]
+    .sort()
+    .sort(order)
+    .flatMap((service, i, all) => {
+      const line = { service, text: isService(service) ? service.replace(/.*\//, "") : short(service) };
+      return i && namespaceOf(all[i - 1]) === namespaceOf(service) ? [line] : [{ text: namespaceOf(service) }, line];
+    });
 }
 
 /** Callers left, callees right. The colours are live; the layout changes only when asked. */

@@ -1,8 +1,9 @@
 // Intentions: those that exist, those that the traffic suggests, and what a change would do.
 import { useState } from "preact/hooks";
-import { ApiError, now, type Parameters, request, withQuery } from "../api";
+import { ApiError, now, request } from "../api";
 import { count, edgeName, gist, ruleGist } from "../format";
-import type { Coverage, Intention, Item, Resource } from "../model";
+import type { Intention, Item, Resource } from "../model";
+import { peerOf } from "../names";
 import {
   Button,
   Choice,
@@ -23,7 +24,7 @@ import {
 import { Effects, Review } from "../parts/change";
 import { CopyAs } from "../parts/copy";
 import { useAction, useQuery } from "../query";
-import { list, named } from "../read";
+import { list, named, suggest } from "../read";
 import { setParams, useParams } from "../route";
 import { may } from "../session";
 import { Store, useStore } from "../store";
@@ -55,7 +56,9 @@ const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: strin
       const pair = named(r.spec);
       return (
         <tr key={edgeName(pair)}>
-          <td class="wide">{isService(pair.source) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}</td>
+          <td class="wide">
+            {(isService(pair.source) || peerOf(pair.source)) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}
+          </td>
           <td>
             {gist(r.spec)}
             {Date.parse(r.spec.expires ?? "") <= now() && <span class="warn"> · expired</span>}
@@ -119,9 +122,6 @@ function Proposal({ resources }: { resources: Resource<Intention>[] }) {
     </div>
   );
 }
-
-const suggest = (params: Parameters) =>
-  request<Coverage & { intentions: Intention[] | null; calls: number }>(withQuery("intentions/suggest", params));
 
 function Suggest() {
   const { src, dst, denied, no_rules } = useParams();

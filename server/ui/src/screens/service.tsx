@@ -4,6 +4,7 @@ import {
   count,
   flowTone,
   gist,
+  healthText,
   instanceState,
   latency,
   none,
@@ -14,22 +15,42 @@ import {
   short,
   worstFirst,
 } from "../format";
-import type { Flow, Instance, Intention, Item, Service } from "../model";
-import { Ago, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Table } from "../parts/basics";
+import type { Egress, Flow, Gateway, Instance, Intention, Item, Service } from "../model";
+import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Changes, Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
-import { belongingTo, events, flows, instancesOf, item } from "../read";
+import { belongingTo, events, flows, instancesOf, item, list } from "../read";
 import { link } from "../route";
+import { fullName, may } from "../session";
+
+const ofKind = async <I extends Item>(kind: string, name: string) => (may("read", kind, name) ? belongingTo<I>(`${kind}s`, name) : []);
+
+/** What connects a service with the world outside the mesh, as far as the token may read it. */
+async function borders(name: string) {
+  const [gateways, exports, rules] = await Promise.all([
+    ofKind<Gateway>("gateway", name),
+    ofKind("export", name),
+    may("read", "egress") ? list<Egress>("egresses") : [],
+  ]);
+  return { gateway: gateways[0], all: [...gateways, ...exports, ...rules.filter((r) => fullName(r.spec.service) === name)] };
+}
+
+function describe({ spec, status }: Service, gateway?: Gateway): string {
+  if (status.egress) return "It stands for hosts outside the mesh, which callers reach from their own.";
+  const listeners = gateway?.spec.listeners?.map((l) => `${l.port} (${l.protocol})`).join(", ");
+  const ports = spec.ports?.map((p) => `port ${p.name} (${p.protocol ?? "auto"})`) ?? [];
+  return [...(listeners ? [`A gateway on ${listeners}`] : []), ...ports].join(", ") || "It has no ports, and only calls others.";
+}
 
 export function OneService({ name }: { name: string }) {
   const { since, picker } = useWindow();
   const query = useQuery(5, item<Service>, "services", name);
   const changes = useQuery(10, events, { service: name, since: "1h", limit: 6 });
-  const ports = query.data?.spec.ports?.map((p) => `port ${p.name} (${p.protocol ?? "auto"})`).join(", ");
+  const { gateway, all = [] } = useQuery(10, borders, name).data ?? {};
   return (
     <>
-      <Heading title={short(name)} note={query.data && (ports || "It has no ports, and only calls others.")}>
+      <Heading title={short(name)} note={query.data && describe(query.data, gateway)}>
         {query.data && <CopyAs name={`service ${short(name)}`} resources={[query.data]} />}
         {picker}
       </Heading>
@@ -37,19 +58,23 @@ export function OneService({ name }: { name: string }) {
         {(service) => (
           <>
             <div class="neighbours" key={since}>
-              <Neighbours name={name} side="source" />
+              <Neighbours name={name} side="source" empty={gateway && "Clients outside the mesh."} />
               <div class="hub">
                 <strong>{short(name)}</strong>
                 <span>
                   <Mark tone={serviceTone(service)} />
-                  {service.status.healthy} of {service.status.instances} healthy
+                  {healthText(service)} {service.status.egress ? "the mesh" : "healthy"}
                 </span>
               </div>
               <Neighbours name={name} side="destination" />
             </div>
-            {ports ? <Traffic title="Calls to it" of={{ dst: name }} /> : <Traffic title="Calls from it" of={{ src: name }} />}
+            {service.spec.ports?.length ? (
+              <Traffic title="Calls to it" of={{ dst: name }} />
+            ) : (
+              <Traffic title="Calls from it" of={{ src: name }} />
+            )}
             <Panel title="Instances">
-              <Instances name={name} />
+              {service.status.egress ? <Empty>It needs none.</Empty> : <Instances name={name} />}
               {service.status.problems?.slice(0, 5).map((p) => (
                 <p class="notice warn">
                   {p.on}: {p.text}
@@ -57,7 +82,7 @@ export function OneService({ name }: { name: string }) {
               ))}
             </Panel>
             <div class="beside">
-              <Configuration name={name} />
+              <Configuration name={name} borders={all} />
               <Panel title="Latest changes">
                 <Loaded query={changes}>{(timeline) => <Changes events={timeline.events} />}</Loaded>
               </Panel>
@@ -69,7 +94,7 @@ export function OneService({ name }: { name: string }) {
   );
 }
 
-function Neighbours({ name, side }: { name: string; side: "source" | "destination" }) {
+function Neighbours({ name, side, empty }: { name: string; side: "source" | "destination"; empty?: string }) {
   const { since, every } = useWindow();
   const [title, filter] = side === "source" ? ["Callers", "dst"] : ["Callees", "src"];
   const query = useQuery(every, flows, { [filter]: name, since });
@@ -78,7 +103,7 @@ function Neighbours({ name, side }: { name: string; side: "source" | "destinatio
     <Panel title={title} tools={<Rank rank={rank} />}>
       <Loaded query={query}>
         {() => (
-          <Table heads={["Edge", ...figureHeads]} rows={rows} parameter={title.toLowerCase()} empty={`None in the last ${since}.`}>
+          <Table heads={["Edge", ...figureHeads]} rows={rows} parameter={title.toLowerCase()} empty={empty ?? `None in the last ${since}.`}>
             {({ key, row, gone }) => (
               <tr key={key}>
                 <td class="wide">
@@ -176,10 +201,13 @@ function Details({ instance: { spec, status, ref } }: { instance: Instance }) {
 const routing = async (name: string) =>
   (await Promise.all(["rollouts", "routes", "service_policies"].map((kind) => belongingTo(kind, name)))).flat();
 
-function Configuration({ name }: { name: string }) {
+function Configuration({ name, borders }: { name: string; borders: Item[] }) {
   const own = useQuery(10, routing, name);
   const intentions = useQuery(10, belongingTo<Item<Intention>>, "intentions", name);
-  const rows = [...(own.data ?? []).map((i) => ({ i, says: "" })), ...(intentions.data ?? []).map((i) => ({ i, says: gist(i.spec) }))];
+  const rows = [
+    ...[...borders, ...(own.data ?? [])].map((i) => ({ i, says: "" })),
+    ...(intentions.data ?? []).map((i) => ({ i, says: gist(i.spec) })),
+  ];
   return (
     <Panel title="Configuration" tools={<a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>}>
       <Loaded<unknown> query={rows.length ? { data: rows, error: own.error } : intentions}>

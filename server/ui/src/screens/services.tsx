@@ -1,5 +1,5 @@
 // All services, the worst first.
-import { count, flowTone, serviceTone, worstFirst } from "../format";
+import { count, flowTone, healthText, serviceTone, worstFirst } from "../format";
 import type { Service, Tone } from "../model";
 import { Filter, Gaps, Heading, Loaded, Mark, Panel, Problem, Rank, ServiceLink, Switch, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
@@ -8,7 +8,7 @@ import { Figures, figureHeads, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
 import { flows, list, serviceOf } from "../read";
 import { useParams } from "../route";
-import { session } from "../session";
+import { may, session } from "../session";
 
 const gravity: Tone[] = ["fail", "warn", "ok", "idle"];
 
@@ -43,7 +43,6 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
   const { rows, rank } = useSteady(ranked, (r) => r.service.name);
   const empty = services.data?.length ? "No service matches." : "There are no services yet. Define one in services.d on its host.";
   const who = session.value?.who;
-  const readsPeers = who?.rules.some((r) => r.kinds.includes("peer") || r.kinds.includes("*"));
   return (
     <>
       <Panel title={ready.data ? count(ranked.length, "service") : "Services"} tools={<Rank rank={rank} />}>
@@ -56,7 +55,7 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
                     <Mark tone={gone ? "idle" : (gravity[grade] ?? "idle")} />
                     <ServiceLink name={serviceOf(service)} />
                   </td>
-                  <td class="n">{!gone && `${service.status.healthy} of ${service.status.instances}`}</td>
+                  <td class="n">{!gone && healthText(service)}</td>
                   <Figures of={gone ? undefined : flow} />
                   <td class="n">
                     <CopyAs name={`service ${key}`} resources={[service]} />
@@ -70,7 +69,7 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
         <Gaps of={traffic.data} />
       </Panel>
       {who?.peers && <PeerServices part={part} unhealthy={unhealthy} traffic={byName} />}
-      {who?.peers && readsPeers && <Peers />}
+      {who?.peers && may("read", "peer") && <Peers />}
     </>
   );
 }

@@ -1,0 +1,30 @@
+// The page has one spelling for each service: "namespace/name" in this mesh, and "peer:namespace/name" at a peer.
+import type { Whoami } from "./model";
+
+type Mesh = Pick<Whoami, "trust_domain" | "peers">;
+
+/** Returns the trust domain, the namespace and the name, or nothing. */
+export const partsOfID = (id: string) => /^spiffe:\/\/([^/]+)\/ns\/([^/]+)\/svc\/([^/]+)$/.exec(id)?.slice(1) ?? [];
+
+/** Returns the peer, the namespace and the name, or nothing. */
+export const partsAtPeer = (name = "") => /^([a-z0-9-]+):([a-z0-9-]+)\/([a-z0-9-]+)$/.exec(name)?.slice(1) ?? [];
+
+export const peerOf = (name?: string) => partsAtPeer(name)[0];
+
+/** Wildcards, labels and other identities stay as they are. */
+export function spell(name: string, mesh?: Mesh): string {
+  const [domain, namespace, service] = partsOfID(name);
+  if (domain && domain === mesh?.trust_domain) return `${namespace}/${service}`;
+  for (const [peer, its] of Object.entries(mesh?.peers ?? {})) {
+    if (domain === its) return `${peer}:${namespace}/${service}`;
+    if (name.startsWith(`${peer}:`) && !/[/*]/.test(name)) return name.replace(":", ":default/");
+  }
+  return /^[^/:*]+$/.test(name) ? `default/${name}` : name;
+}
+
+/** Proxies know a peer's service only by its SPIFFE ID. Other names stay as they are. */
+export function identity(name: string, mesh?: Mesh): string {
+  const [peer = "", namespace, service] = partsAtPeer(spell(name, mesh));
+  const domain = mesh?.peers?.[peer];
+  return domain ? `spiffe://${domain}/ns/${namespace}/svc/${service}` : name;
+}
