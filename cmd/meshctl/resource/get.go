@@ -49,7 +49,7 @@ func GetCommand(a *cli.App) *cobra.Command {
 	var l getFlags
 	c := &cobra.Command{
 		Use:   "get KIND [NAME]",
-		Short: "show resources: namespaces, nodes, services, instances, egresses, peers, exports, labels, jwt_providers, intentions, service_policies, routes, sets, policies, roles, join_rules, federations, members",
+		Short: "show resources: " + strings.Join(Collections(), ", "),
 		Example: `  meshctl get services
   meshctl get nodes -l rack=r1 --watch
   meshctl get node vm-017 -o yaml
