@@ -198,6 +198,7 @@ type host struct {
 	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all answer
 
 	addressChanged changes.Signal
+	remotesChanged changes.Signal // see remoteTopics
 	rootsChanged   changes.Signal // what roots returns, or the step of a rotation
 	rotation       rotation
 

@@ -134,7 +134,7 @@ type topicContent struct {
 func (h *host) viewContent() []topicContent {
 	snapshot := h.view.Snapshot()
 	all := []topicContent{}
-	for _, topic := range h.withUses(plan.Topics(h.services.Definitions()), h.services.Snapshot()) {
+	for _, topic := range h.withUses(append(plan.Topics(h.services.Definitions()), h.remoteTopics()...), h.services.Snapshot()) {
 		one := topicContent{Topic: topic, Items: map[string]json.RawMessage{}}
 		for key, value := range snapshot.Items(topic) {
 			if !json.Valid(value) {

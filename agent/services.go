@@ -39,7 +39,7 @@ func (h *host) updateServices(ctx context.Context) {
 		h.syncer.Set(registrations)
 	}
 	h.updateLeaves()
-	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics()), view.CA(), view.Peers()), services))
+	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics(), h.remoteTopics()), view.CA(), view.Peers()), services))
 }
 
 // updateChecks runs the checks of the definitions in force and watches their ports.

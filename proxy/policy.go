@@ -16,6 +16,9 @@ type Policy struct {
 	Intentions []intentions.Intention `json:"intentions"`
 	Observed   []intentions.Intention `json:"observed,omitempty"`
 	Facts      intentions.Facts       `json:"facts,omitzero"`
+	// Admission is what traffic has to pass after the intentions. A proxy that can't do all of it for a port denies that port's traffic;
+	// one that doesn't know the field finds the policy Unreadable.
+	Admission traffic.Admission `json:"admission,omitzero"`
 	// Traffic is what the service's policy and route ask of its own proxy, by port.
 	Traffic map[string]traffic.Callee `json:"traffic,omitempty"`
 	// Unreadable, if not empty, is what Assemble did not understand in it. Such a
@@ -30,6 +33,13 @@ func (p Policy) Compile(trustDomain string) (*intentions.Policy, error) {
 		return nil, nil
 	}
 	return p.Facts.Compile(trustDomain, p.Service, slices.Concat(p.Intentions, p.Observed))
+}
+
+// RemoteCluster returns the name of the cluster by which the proxy of a service reaches an authorizer or a rate limit service, and
+// false if that has a local address. If the plan has no such cluster, the server is unavailable.
+func RemoteCluster(service catalog.Name, r traffic.Remote) (string, bool) {
+	to, ok := r.Ref()
+	return ClusterName(service, to, r.Port), ok
 }
 
 // observing is what an older proxy can ignore of a Policy without allowing more.

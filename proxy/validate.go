@@ -137,6 +137,7 @@ func (v *validator) policies() {
 		if _, err := p.Compile(v.c.TrustDomain); err != nil {
 			v.Under(at+".intentions", err)
 		}
+		v.Under(at+".admission", p.Admission.Validate())
 	}
 }
 

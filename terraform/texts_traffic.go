@@ -22,6 +22,14 @@ func trafficTexts(intention map[string]string) map[string]string {
 	add(map[string]string{"namespace": "The namespace, by default `default`.", "name": "The name of the service."}, policy, "route")
 	add(settingTexts(), policy, port, rule)
 	add(ruleTexts(), rule)
+	add(admissionTexts(), policy)
+	add(map[string]string{
+		"service": "The server, if it is a service of the mesh. It is called with the identity of this service, which needs an intention to it.",
+		"port":    "A port of `service`. By default, its default port.",
+		"address": "The server, if it runs beside each instance: a loopback address such as `127.0.0.1:9191`.",
+	}, policy+".ext_authz", policy+".rate_limit_service")
+	add(map[string]string{"ports": "The ports of this service that it is for. By default, all."},
+		policy+".ext_authz", policy+".rate_limit_service", policy+".filters")
 	add(map[string]string{
 		"service": "Another service: `billing` (in the namespace `default`) or `ns/billing`. Callers need an intention to it.",
 		"port":    "By default, the port that was called, or the default port of another service.",
@@ -96,6 +104,29 @@ func settingTexts() map[string]string {
 		"slow_start":                   "How long a new instance takes to get its full share, by default `10s`.",
 		"max_connection_age":           "After this time, a connection is closed when it is idle. By default, `1h` for HTTP and off for TCP.",
 		"deadline":                     "`check` (the default) refuses expired requests. `follow` also cuts them off, and hands the deadline on.",
+	}
+}
+
+func admissionTexts() map[string]string {
+	const entry = "rate_limit_service.descriptors.entries"
+	return map[string]string{
+		"ext_authz":                      "Has each request decided by a server of Envoy's `ext_authz` v3 gRPC protocol, after the intentions. Without an answer, it gets 503.",
+		"ext_authz.timeout":              "By default, `200ms`.",
+		"ext_authz.paths":                "Paths such as `/login` or `/admin/*`, in every spelling. By default, all.",
+		"ext_authz.except_paths":         "Paths for which the server is not asked.",
+		"ext_authz.context":              "Sent as `context_extensions`.",
+		"rate_limit_service":             "Has each request counted by a server of Envoy's `rls` v3 protocol. Without an answer, it passes.",
+		"rate_limit_service.timeout":     "By default, `50ms`.",
+		"rate_limit_service.domain":      "The domain of the server's configuration.",
+		"rate_limit_service.descriptors": "The counters that a request counts for.",
+		entry:                            "Each has a key, and one of `value`, `header` and `from`.",
+		entry + ".key":                   "A key of the server's configuration.",
+		entry + ".value":                 "A fixed value.",
+		entry + ".header":                "The header that has the value. Without it, the value is `(none)`.",
+		entry + ".from":                  "`source`, `method` or `path`.",
+		"filters":                        "Filters that were built into the service's mesh-proxy, in the order in which they run. A proxy that lacks one denies.",
+		"filters.name":                   "The name that the filter has in the proxy.",
+		"filters.config":                 "Its settings. They are no place for secrets.",
 	}
 }
 

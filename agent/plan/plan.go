@@ -112,6 +112,9 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 		}
 	}
 	b.captured()
+	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
+		b.remotes(name)
+	}
 	rules := b.egress(definitions)
 	if len(b.inbounds) > 0 {
 		b.listeners[MeshListener] = proxy.Listener{Name: MeshListener, Kind: proxy.ListenMesh, Address: in.MeshListen}

@@ -10,7 +10,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// itemFacts is the one item among the intentions that is none.
+// itemFacts is an item among the intentions that is none.
 const itemFacts = "facts"
 
 // policy returns the policy of a local service. Until a server has sent its intentions,
@@ -30,8 +30,13 @@ func (b *builder) policy(ref catalog.Name) proxy.Policy {
 			return closed
 		}
 	}
+	var err error
+	if p.Admission, err = admission(b.in.View, ref); err != nil {
+		b.problem(where, "ext_authz or filters can't be read: everything is denied; is this agent older than the servers? %v", err)
+		return closed
+	}
 	for key, data := range b.in.View.Items(topic) {
-		if key == itemFacts {
+		if key == itemFacts || key == itemAdmission {
 			continue
 		}
 		one, err := readIntention(data)

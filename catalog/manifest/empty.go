@@ -29,7 +29,10 @@ func LimitsOf(kind string) Limits {
 	case "route":
 		return Limits{Warned: []string{"rules.ports", "rules.match", "match.*", "to.subset", "fault.percent", "mirror.percent", "rate_limit", "rate_limit.*"}}
 	case "service_policy":
-		return Limits{Warned: []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"}}
+		return Limits{
+			Refused: []string{"ext_authz", "filters", "rate_limit_service"},
+			Warned:  []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"},
+		}
 	case "egress":
 		return Limits{Refused: []string{"ports", "gateways", "tls", "tls.*"}}
 	case "gateway":

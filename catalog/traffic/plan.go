@@ -145,6 +145,8 @@ type Callee struct {
 	// MaxConnectionAge is nil for the default.
 	MaxConnectionAge *catalog.Duration `json:"max_connection_age,omitempty"`
 	RateLimits       []ScopedLimit     `json:"rate_limits,omitempty"`
+	// RateLimitService is nil unless one is for this port.
+	RateLimitService *RateLimitService `json:"rate_limit_service,omitempty"`
 }
 
 // Callee returns the callee's side of a port, and false if that is the zero one.
@@ -152,5 +154,8 @@ func (s Specs) Callee(port string) (Callee, bool) {
 	settings := s.Policy.For(port)
 	c := Callee{Follow: settings.Deadline == DeadlineFollow, OverrideFrom: s.Route.OverrideFrom, MaxConnectionAge: settings.MaxConnectionAge}
 	c.RateLimits = s.rateLimits(port)
-	return c, c.Follow || len(c.OverrideFrom)+len(c.RateLimits) > 0 || c.MaxConnectionAge != nil
+	if service := s.Policy.RateLimitService; service != nil && service.Ports.Has(port) {
+		c.RateLimitService = new(*service)
+	}
+	return c, c.Follow || len(c.OverrideFrom)+len(c.RateLimits) > 0 || c.MaxConnectionAge != nil || c.RateLimitService != nil
 }

@@ -29,6 +29,10 @@ type ServicePolicy struct {
 	Settings
 	// Ports have what is different for one port, field by field.
 	Ports []PortSettings `json:"ports,omitempty"`
+	// ExtAuthz, RateLimitService and Filters are for the service's own proxies, which run them in this order.
+	ExtAuthz         *ExtAuthz         `json:"ext_authz,omitempty"`
+	RateLimitService *RateLimitService `json:"rate_limit_service,omitempty"`
+	Filters          []Filter          `json:"filters,omitempty"`
 }
 
 // PortSettings are the settings of one port.

@@ -65,6 +65,7 @@ func (p ServicePolicy) Review(lookup func(catalog.Name) Specs) Findings {
 		}
 		v.tries(s.at, s.written, s.all)
 	}
+	v.admission(p)
 	return v.findings()
 }
 

@@ -29,6 +29,8 @@ func (p ServicePolicy) Validate() error {
 	var c checker
 	c.spec(p.Namespace, p.Name, p)
 	c.settings("", p.Settings)
+	c.admission(p.Admission())
+	c.rateLimitService(p.RateLimitService)
 	c.atMost("ports", len(p.Ports), maxList)
 	for i, port := range p.Ports {
 		at := index("ports", i) + "."

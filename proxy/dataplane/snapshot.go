@@ -194,6 +194,9 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot) (
 				return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
 			}
 		}
+		if !spec.Admission.IsZero() { // this proxy can't do what it asks
+			compiled = nil
+		}
 		s.policies[spec.Service] = policy{spec: spec, compiled: compiled}
 	}
 	callers := map[spiffe.ID]bool{}

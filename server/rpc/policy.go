@@ -32,6 +32,19 @@ func (t *topics) putFacts(destination catalog.Name, all []intentions.Intention, 
 	put(itemFacts, raw, revision)
 }
 
+// itemAdmission has the traffic.Admission in the topic intentions, if there is one. An older agent leaves out a service policy that it can't
+// read; for this item it denies everything.
+const itemAdmission = "admission"
+
+func (t *topics) putAdmission(destination catalog.Name, put func(string, []byte, uint64)) {
+	rec, _ := state.ServicePolicies.Get(t.snapshot, destination)
+	if rec.Err != nil && (bytes.Contains(rec.Raw, []byte(`"ext_authz"`)) || bytes.Contains(rec.Raw, []byte(`"filters"`))) {
+		put(itemAdmission, unreadable, rec.Revision)
+	} else if a := rec.Value.Admission(); !a.IsZero() {
+		put(t.derived(t.intentions[destination], itemAdmission, a))
+	}
+}
+
 // touchFacts applies changes of what intentions refer to, and the end of observed namespaces. mu is held.
 func (t *topics) touchFacts(changes []state.Change) {
 	var labels, providers []string

@@ -211,6 +211,9 @@ func (t *topics) touch(c state.Change) {
 	if c.Kind == state.Intentions.Kind() {
 		t.touchIntention(state.Intentions.Key(c))
 	}
+	if name, ok := state.ServicePolicies.Key(c); ok && t.intentions[name] != nil {
+		t.fillIntentions(name)
+	}
 	if node, ok := state.Nodes.Key(c); ok {
 		if t.specs[node] != nil {
 			t.fillSpec(node)
@@ -292,6 +295,7 @@ func (t *topics) fillIntentions(destination catalog.Name) {
 			all = append(all, rec.Value)
 		}
 		t.putFacts(destination, all, put)
+		t.putAdmission(destination, put)
 		for p := range t.snapshot.UnreadableIntentions(destination) {
 			put("unreadable/"+p.Key, unreadable, p.Revision)
 		}

@@ -14,6 +14,9 @@ const TrafficLevel = 2
 // rateLimitLevel is that of their field rate_limit.
 const rateLimitLevel = 3
 
+// admissionLevel is that of ext_authz, rate_limit_service and filters.
+const admissionLevel = 4
+
 const indexSenders = "\x00to-"
 
 // The tables about a service's traffic, by its name.
@@ -49,8 +52,12 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 	return &Table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
 		level: func(v V) int {
-			if policy, ok := any(v).(traffic.ServicePolicy); ok && len(policy.Peers()) > 0 {
+			policy, _ := any(v).(traffic.ServicePolicy)
+			if len(policy.Peers()) > 0 {
 				return peeringLevel
+			}
+			if len(policy.Remotes())+len(policy.Filters) > 0 {
+				return admissionLevel
 			}
 			if len(v.RateLimits()) > 0 {
 				return rateLimitLevel
@@ -58,7 +65,8 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 			return TrafficLevel
 		},
 		also: func(own catalog.Name, v V) (keys []string) {
-			for _, to := range v.Others() {
+			policy, _ := any(v).(traffic.ServicePolicy)
+			for _, to := range policy.WithAsked(v.Others()) {
 				keys = append(keys, joinPath(indexSenders+string(kind), to.Namespace, to.Name, own.Namespace, own.Name))
 			}
 			return keys
