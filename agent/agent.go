@@ -23,7 +23,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/certfile"
@@ -41,6 +40,7 @@ import (
 	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/meshpb"
@@ -94,16 +94,19 @@ func (a *Agent) Run(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
+	if err := CheckWriters(a.cfg.ServicesDir); err != nil {
+		return err
+	}
 	h, err := newHost(a.cfg, a.log, dir, stop)
 	if err != nil {
 		return err
 	}
 	h.handover = a.handover
-	feedListener, err := listenUnix(ctx, a.cfg.Proxy.Socket, h.access.gid)
+	feedListener, err := listenLocal(ctx, a.cfg.Proxy.Socket, h.access.gid)
 	if err != nil {
 		return fmt.Errorf("open the proxy's feed: %w", err)
 	}
-	apiListener, err := listenUnix(ctx, a.cfg.Socket, h.access.gid)
+	apiListener, err := listenLocal(ctx, a.cfg.Socket, h.access.gid)
 	if err != nil {
 		_ = feedListener.Close()
 		return fmt.Errorf("open the local API: %w", err)
@@ -147,9 +150,9 @@ func openDir(path string) (dir statedir.Dir, unlock func(), err error) {
 	if err != nil {
 		return dir, nil, fmt.Errorf("lock the data directory: %w", err)
 	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+	if err := system.Lock(f); err != nil {
 		_ = f.Close()
-		if errors.Is(err, unix.EWOULDBLOCK) {
+		if errors.Is(err, system.ErrLocked) {
 			err = ErrRunning
 		}
 		return dir, nil, fmt.Errorf("lock %s: %w", path, err)

@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -14,11 +13,11 @@ import (
 	"time"
 
 	strict "github.com/go-json-experiment/json"
-	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
@@ -63,9 +62,11 @@ type apiError struct {
 type callerKey struct{}
 
 // callerOf returns the process that made a request. If that is unknown, it is no user's.
-func callerOf(r *http.Request) *unix.Ucred {
-	peer, _ := r.Context().Value(callerKey{}).(*unix.Ucred)
-	return cmp.Or(peer, &unix.Ucred{Uid: math.MaxUint32})
+func callerOf(r *http.Request) system.Peer {
+	if peer, ok := r.Context().Value(callerKey{}).(system.Peer); ok {
+		return peer
+	}
+	return system.Peer{UID: math.MaxUint32}
 }
 
 // serveAPI answers on the local API's socket until ctx ends.
@@ -85,7 +86,7 @@ func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
 		Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: 10 * time.Second,
 		IdleTimeout: time.Minute, MaxHeaderBytes: 16 << 10,
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
-			peer, err := peerOf(c)
+			peer, err := system.PeerOf(c)
 			if err != nil {
 				return ctx
 			}

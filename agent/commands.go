@@ -15,13 +15,13 @@ import (
 	"time"
 
 	strict "github.com/go-json-experiment/json"
-	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
@@ -106,7 +106,7 @@ func (h *host) runCommand(w http.ResponseWriter, r *http.Request) {
 		err = h.awaitCommand(r.Context(), s)
 	}
 	if err != nil {
-		h.log.WarnContext(r.Context(), "a command is refused", slog.String("service", command.Service), slog.Any("user", peer.Uid), slog.Any("error", err))
+		h.log.WarnContext(r.Context(), "a command is refused", slog.String("service", command.Service), slog.Any("user", peer.UID), slog.Any("error", err))
 		reply(w, errorStatus(err, http.StatusBadRequest), apiError{Error: err.Error()})
 		return
 	}
@@ -115,9 +115,9 @@ func (h *host) runCommand(w http.ResponseWriter, r *http.Request) {
 
 // defineCommand lets root be every service of the node, and others the one whose workload
 // they are.
-func (h *host) defineCommand(ctx context.Context, command Command, peer *unix.Ucred) (s source.Service, err error) {
+func (h *host) defineCommand(ctx context.Context, command Command, peer system.Peer) (s source.Service, err error) {
 	name, err := catalog.ParseName(command.Service)
-	pid := int(peer.Pid)
+	pid := peer.PID
 	switch {
 	case err != nil:
 		return s, err
@@ -127,7 +127,7 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer *unix.Uc
 		return s, fmt.Errorf("%w: %d commands run on this host already", errCommandTaken, maxCommands)
 	}
 	allowed, services, upstreams := isOwner(peer), h.services.Snapshot(), command.Upstreams
-	caller := new(procnet.Callers).Identify(proxy.Process{User: peer.Uid, PID: pid})
+	caller := new(procnet.Callers).Identify(proxy.Process{User: peer.UID, PID: pid})
 	for _, file := range services.Services {
 		if d := file.Definition; file.Lasting && d.Ref() == name {
 			workload, _ := h.resolve(d.Workload, services)
@@ -142,7 +142,7 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer *unix.Uc
 		}
 	}
 	if !allowed {
-		return s, fmt.Errorf("%w: user %d may run as %s only if a service file of this host names the user in its workload", errCommandUser, peer.Uid, name.Short())
+		return s, fmt.Errorf("%w: user %d may run as %s only if a service file of this host names the user in its workload", errCommandUser, peer.UID, name.Short())
 	}
 	if len(upstreams) == 0 {
 		return s, fmt.Errorf("no service file of this host has upstreams of %s: name them with --upstream", name.Short())
@@ -152,9 +152,9 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer *unix.Uc
 	}
 	s = source.Service{
 		Definition: catalog.Definition{
-			Namespace: name.Namespace, Name: name.Name, ID: commandID(pid), Upstreams: upstreams, Meta: map[string]string{"user": strconv.Itoa(int(peer.Uid))},
+			Namespace: name.Namespace, Name: name.Name, ID: commandID(pid), Upstreams: upstreams, Meta: map[string]string{"user": strconv.Itoa(int(peer.UID))},
 		},
-		Origin: fmt.Sprintf("process %d of user %d", pid, peer.Uid), Workload: &proxy.Workload{Ancestor: pid},
+		Origin: fmt.Sprintf("process %d of user %d", pid, peer.UID), Workload: &proxy.Workload{Ancestor: pid},
 		Guest: true, Drain: true, // it must not count as an instance that serves
 	}
 	return s, s.Definition.Validate()

@@ -20,17 +20,18 @@ import (
 	"github.com/meshd/meshd/agent/workloadapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy"
 )
 
 // Defaults of Config.
 const (
-	DefaultDataDir     = "/var/lib/meshd/agent"
-	DefaultServicesDir = "/etc/meshd/services.d"
-	DefaultSocket      = "/run/meshd/agent.sock"
-	DefaultProxySocket = "/run/meshd/proxy.sock"
-	DefaultTokenFile   = "/etc/meshd/join.token" //nolint:gosec // a path, no secret
-	DefaultProxyState  = "/var/lib/mesh-proxy"
+	DefaultDataDir     = system.StateDir + "agent"
+	DefaultServicesDir = system.ConfigDir + "services.d"
+	DefaultSocket      = system.SocketDir + "agent.sock"
+	DefaultProxySocket = system.SocketDir + "proxy.sock"
+	DefaultTokenFile   = system.ConfigDir + "join.token"
+	DefaultProxyState  = system.ProxyStateDir
 	DefaultProxyUser   = "mesh-proxy"
 	DefaultGroup       = "mesh"
 	DefaultMeshPort    = 7443
@@ -156,7 +157,8 @@ func (c Config) WithDefaults() Config {
 	c.Servers = servers
 	c.DataDir = cmp.Or(c.DataDir, DefaultDataDir)
 	c.ServicesDir = cmp.Or(c.ServicesDir, DefaultServicesDir)
-	c.GatewaysDir = cmp.Or(c.GatewaysDir, filepath.Join("/", c.ServicesDir, "..", "gateways"))
+	services, _ := filepath.Abs(c.ServicesDir) // Validate reports a relative one, but not twice
+	c.GatewaysDir = cmp.Or(c.GatewaysDir, filepath.Join(services, "..", "gateways"))
 	c.Socket = cmp.Or(c.Socket, DefaultSocket)
 	c.Group = cmp.Or(c.Group, DefaultGroup)
 	c.Join.TokenFile = cmp.Or(c.Join.TokenFile, DefaultTokenFile)
@@ -186,6 +188,7 @@ func (c Config) Validate() error {
 	d := c.WithDefaults()
 	c.Join.validate(&p, len(c.Servers) > 0)
 	c.validateReady(&p)
+	c.validateSystem(&p)
 	for i, s := range d.Servers {
 		host, port, err := net.SplitHostPort(s)
 		n, perr := strconv.ParseUint(port, 10, 16)

@@ -27,6 +27,9 @@ const (
 	holderPatience = time.Second
 )
 
+// errProxyOpens is the state of every socket on Windows until mesh-proxy has it.
+var errProxyOpens = errors.New("mesh-proxy has not opened it: see whether it runs, and its log")
+
 // ListenerStatus is the state of one listening socket of the plan.
 type ListenerStatus struct {
 	Name    string `json:"name"`
@@ -105,6 +108,9 @@ func (s *sockets) update(ctx context.Context, listeners []proxy.Listener, offere
 }
 
 func (s *sockets) listen(ctx context.Context, l proxy.Listener) (*os.File, error) {
+	if !listen.Passable {
+		return nil, errProxyOpens
+	}
 	network := s.networks[l.Network]
 	if network.Name() != l.Network {
 		return nil, netns.ErrGone
@@ -116,10 +122,12 @@ func (s *sockets) listen(ctx context.Context, l proxy.Listener) (*os.File, error
 // taken port, because that takes long.
 func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 	st := ListenerStatus{Name: l.Name, Address: l.Address, Since: time.Now(), Waiting: err.Error()}
-	if address, perr := parseListen(l.Address); perr == nil && !l.Kind.Datagrams() && l.Network == "" && errors.Is(err, syscall.EADDRINUSE) {
+	if address, perr := parseListen(l.Address); perr == nil && !l.Kind.Datagrams() && l.Network == "" && (errors.Is(err, syscall.EADDRINUSE) || !listen.Passable) {
 		st.inUse = len(proxies) == 0 || procnet.HolderOf(address, proxies).PID == 0
 		if st.Held = !st.inUse; st.Held {
 			st.Waiting = ""
+		} else if !listen.Passable {
+			st.inUse = procnet.HolderOf(address, nil).PID != 0
 		}
 	}
 	if before, ok := s.status[l.Name]; !ok || before.Waiting != st.Waiting || before.Held != st.Held {
@@ -132,7 +140,7 @@ func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 // give up the port of a workload that has ended.
 func (s *sockets) early() bool {
 	return slices.ContainsFunc(s.list(), func(l ListenerStatus) bool {
-		return !l.Open && !l.inUse && time.Since(l.Since) < socketRetry
+		return !l.Open && (listen.Passable || !l.Held) && !l.inUse && time.Since(l.Since) < socketRetry
 	})
 }
 

@@ -50,7 +50,7 @@ func TestSilentProxy(t *testing.T) {
 	t.Parallel()
 	log, path, frozen := slog.New(slog.DiscardHandler), filepath.Join(t.TempDir(), "p"), make(frozenProxy)
 	h := &host{feed: feed.NewServer(feed.ServerConfig{Log: log, AllowUID: func(uint32) bool { return true }})}
-	listener, err := listenUnix(t.Context(), path, -1)
+	listener, err := listenLocal(t.Context(), path, -1)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -28,7 +28,7 @@ func (h *host) serveWorkloads(ctx context.Context) error {
 	if err := statedir.MakeProtected(filepath.Dir(cfg.Socket)); err != nil {
 		return fmt.Errorf("open the Workload API: %w: give workload_api.socket a folder that only root can change", err)
 	}
-	listener, err := listenUnix(ctx, cfg.Socket, -1)
+	listener, err := listenLocal(ctx, cfg.Socket, -1)
 	if err != nil {
 		return fmt.Errorf("open the Workload API: %w", err)
 	}

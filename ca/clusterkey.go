@@ -15,7 +15,8 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
+
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // clusterKeyPrefix starts a cluster key file: the version, and what makes a key recognizable where it does not belong.
@@ -68,8 +69,8 @@ func ReadClusterKey(path string) (ClusterKey, error) {
 	if !info.Mode().IsRegular() {
 		return ClusterKey{}, fmt.Errorf("%w: %s is not a regular file", ErrClusterKey, path)
 	}
-	if !SecretMode(info.Mode()) {
-		return ClusterKey{}, fmt.Errorf("%w: %s has mode %04o, others can reach it: run chmod 0600 on it", ErrClusterKey, path, info.Mode().Perm())
+	if mode := system.Perm(path, info); !SecretMode(mode) {
+		return ClusterKey{}, fmt.Errorf("%w: %s has mode %04o, others can reach it: run %s", ErrClusterKey, path, mode, system.Chmod(path, 0o600))
 	}
 	text, err := io.ReadAll(io.LimitReader(file, clusterKeyFileMax))
 	if err != nil {
@@ -99,7 +100,7 @@ func WriteClusterKey(path string, key ClusterKey) error {
 	_, err = file.WriteString(encodeClusterKey(key) + "\n")
 	err = errors.Join(err, giveToOwner(file), file.Sync(), file.Close())
 	if err == nil {
-		err = syncDir(filepath.Dir(path))
+		err = system.SyncDir(filepath.Dir(path))
 	}
 	if err != nil {
 		return fmt.Errorf("%w: write %s: %w", ErrClusterKey, path, errors.Join(err, os.Remove(path)))
@@ -113,19 +114,11 @@ func giveToOwner(file *os.File) error {
 	if err != nil {
 		return err
 	}
-	owner, ok := dir.Sys().(*syscall.Stat_t)
-	if !ok || os.Geteuid() != 0 || owner.Uid == 0 {
+	uid, gid, ok := system.Owner(dir)
+	if !ok || os.Geteuid() != 0 || uid == 0 {
 		return nil
 	}
-	return file.Chown(int(owner.Uid), int(owner.Gid))
-}
-
-func syncDir(path string) error {
-	dir, err := os.Open(path) //nolint:gosec // the directory of the operator's configuration
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
+	return file.Chown(uid, gid)
 }
 
 func encodeClusterKey(key ClusterKey) string {

@@ -3,7 +3,6 @@ package catalog
 import (
 	"fmt"
 	"net/netip"
-	"path/filepath"
 	"slices"
 	"strings"
 )
@@ -128,7 +127,7 @@ func (e Egress) Validate() error {
 	} else if protocol == ProtocolTCP && len(e.Ports) == 0 {
 		p.Add("ports", "missing: TCP has no usual port")
 	}
-	if e.TLS != nil && e.TLS.CAFile != "" && !filepath.IsAbs(e.TLS.CAFile) {
+	if e.TLS != nil && e.TLS.CAFile != "" && !strings.HasPrefix(e.TLS.CAFile, "/") {
 		p.Add("tls.ca_file", "%q is relative: write an absolute path", e.TLS.CAFile)
 	}
 	p.atMost(maxEgressList, "addresses", len(e.Addresses), "addresses")

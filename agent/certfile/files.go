@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 const (
@@ -133,8 +134,8 @@ func (f Files) reload(ctx context.Context) (output string, err error) {
 	cmd := exec.CommandContext(ctx, "/bin/sh", "-c", f.Reload) //nolint:gosec // from a file that only root can write
 	cmd.Env = []string{"PATH=" + cmp.Or(os.Getenv("PATH"), "/usr/sbin:/usr/bin:/sbin:/bin")}
 	cmd.Dir, cmd.Stdout, cmd.Stderr = "/", &said, &said
-	cmd.SysProcAttr, cmd.WaitDelay = &syscall.SysProcAttr{Setpgid: true}, time.Second
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	cmd.SysProcAttr, cmd.WaitDelay = system.OwnGroup(false), time.Second
+	cmd.Cancel = func() error { return system.KillGroup(cmd.Process) }
 	if err = cmd.Run(); errors.Is(err, exec.ErrWaitDelay) {
 		err = nil // it has started a daemon, which holds its output
 	} else if err != nil && ctx.Err() != nil {

@@ -14,6 +14,7 @@ import (
 	"syscall"
 
 	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 const (
@@ -138,7 +139,7 @@ func (f file) isIn(folder string) bool {
 	if err != nil || info.Mode() != f.mode {
 		return false
 	}
-	owner, ok := info.Sys().(*syscall.Stat_t)
+	uid, gid, ok := system.Owner(info)
 	content, err := io.ReadAll(io.LimitReader(in, int64(len(f.content))+1))
-	return ok && int(owner.Uid) == f.uid && int(owner.Gid) == f.gid && err == nil && bytes.Equal(content, f.content)
+	return ok && uid == f.uid && gid == f.gid && err == nil && bytes.Equal(content, f.content)
 }

@@ -10,8 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
@@ -140,8 +138,8 @@ func (c *container) health() []catalog.CheckState {
 // don't.
 func (c *container) endedBy(s signal) bool {
 	stop := strings.TrimPrefix(strings.ToUpper(cmp.Or(c.Config.StopSignal, "TERM")), "SIG")
-	if number := unix.SignalNum("SIG" + stop); number != 0 {
-		stop = strconv.Itoa(int(number))
+	if number := signalNumber("SIG" + stop); number != 0 {
+		stop = strconv.Itoa(number)
 	} else if stop == "RTMIN+3" { // of images with systemd
 		stop = "37"
 	}

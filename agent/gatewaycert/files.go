@@ -7,12 +7,13 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
-	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/catalog/tlscert"
 )
 
@@ -20,7 +21,7 @@ import (
 type stamp [2]struct {
 	inode   uint64
 	size    int64
-	changed syscall.Timespec
+	changed int64
 }
 
 func paths(folder string, spec tlscert.Spec) [2]string {
@@ -29,9 +30,9 @@ func paths(folder string, spec tlscert.Spec) [2]string {
 
 func stampOf(folder string, spec tlscert.Spec) (s stamp) {
 	for i, path := range paths(folder, spec) {
-		var info syscall.Stat_t
-		if syscall.Stat(path, &info) == nil { // else readPair says why
-			s[i].inode, s[i].size, s[i].changed = info.Ino, info.Size, info.Ctim
+		if info, err := os.Stat(path); err == nil { // else readPair says why
+			_, s[i].inode = system.Inode(info)
+			s[i].size, s[i].changed = info.Size(), system.Changed(info).UnixNano()
 		}
 	}
 	return s

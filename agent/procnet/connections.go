@@ -10,8 +10,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"golang.org/x/sys/unix"
 )
 
 // tcpEstablished is a state in /proc/net/tcp, like tcpListen.
@@ -81,8 +79,7 @@ func holders(pids []int) map[string]Holder {
 // RootPorts returns the ports at which processes of root with one of some names listen.
 func RootPorts(names ...string) (ports []uint16) {
 	held := holders(slices.DeleteFunc(processes(), func(pid int) bool {
-		var folder unix.Stat_t
-		return unix.Stat(Path(pid, ""), &folder) != nil || folder.Uid != 0 || !slices.Contains(names, read(pid, "comm"))
+		return !runsAs(pid, 0) || !slices.Contains(names, read(pid, "comm"))
 	}))
 	sockets, _ := Scan() // without a list there are none
 	for _, s := range sockets {

@@ -2,6 +2,7 @@ package procnet
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"path/filepath"
 	"slices"
@@ -9,13 +10,16 @@ import (
 	"strings"
 	"sync"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy"
 )
 
 // maxAncestors bounds the way from a process to the first one.
 const maxAncestors = 128
+
+// ErrEnded says that the process which opened a connection is gone. Its ID may be another's by
+// now, and the connection that of whoever has inherited it.
+var ErrEnded = errors.New("the process that opened this connection has ended")
 
 // Path returns the path of a file in the folder of a process.
 func Path(pid int, file string) string { return filepath.Join("/proc", strconv.Itoa(pid), file) }
@@ -101,27 +105,18 @@ func (c *Callers) holder(user, socket uint32) int {
 		return s.last
 	}
 	pids := slices.DeleteFunc(processes(), func(pid int) bool {
-		var folder unix.Stat_t
-		return unix.Stat(Path(pid, ""), &folder) != nil || folder.Uid != user
+		return !runsAs(pid, user)
 	})
 	slices.SortFunc(pids, func(a, b int) int { return b - a }) // young ones first
 	s.last = ownerOf(inode, pids).PID
 	return s.last
 }
 
-// program returns the path of a process's program, or "" if that path is another file on
-// the host: in a mount namespace of its own, a process can give any file any path. A
-// program that was replaced while it runs still counts, if its owner and its file system
-// are those of its successor.
-func program(pid int) string {
-	path, err := os.Readlink(Path(pid, "exe"))
-	path, replaced := strings.CutSuffix(path, " (deleted)")
-	var runs, there unix.Stat_t
-	if err != nil || unix.Stat(Path(pid, "exe"), &runs) != nil || unix.Stat(path, &there) != nil {
-		return ""
+func runsAs(pid int, user uint32) bool {
+	folder, err := os.Stat(Path(pid, ""))
+	if err != nil {
+		return false
 	}
-	if runs.Dev == there.Dev && (runs.Ino == there.Ino || replaced && runs.Nlink == 0 && runs.Uid == there.Uid) {
-		return path
-	}
-	return ""
+	owner, _, ok := system.Owner(folder)
+	return ok && int64(owner) == int64(user)
 }

@@ -12,7 +12,6 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 )
@@ -26,9 +25,6 @@ type Socket struct {
 	Address netip.AddrPort
 	Inode   string
 }
-
-// scanTables returns the listening sockets of /proc/net/tcp and tcp6.
-func scanTables() ([]Socket, error) { return readTables("/proc/net/tcp", tcpListen) }
 
 // readTables returns the sockets of both families that are in a state.
 func readTables(table, state string) ([]Socket, error) {
@@ -130,32 +126,6 @@ func HolderOf(address netip.AddrPort, pids []int) Holder {
 			if h := ownerOf(l.Inode, pids); h.PID != 0 {
 				return h
 			}
-		}
-	}
-	return Holder{}
-}
-
-// ownerOf finds a process with a descriptor of a socket's inode.
-func ownerOf(inode string, pids []int) Holder {
-	want := "socket:[" + inode + "]"
-	if pids == nil {
-		pids = processes()
-	}
-	for _, pid := range pids {
-		dir := filepath.Join("/proc", strconv.Itoa(pid))
-		fds, err := os.ReadDir(filepath.Join(dir, "fd"))
-		if err != nil {
-			continue // it ended, or is another user's
-		}
-		for _, fd := range fds {
-			if target, err := os.Readlink(filepath.Join(dir, "fd", fd.Name())); err != nil || target != want {
-				continue
-			}
-			name, err := os.ReadFile(filepath.Join(dir, "comm")) //nolint:gosec // a path of /proc
-			if err != nil {
-				name = []byte("?")
-			}
-			return Holder{PID: pid, Name: strings.TrimSpace(string(name))}
 		}
 	}
 	return Holder{}

@@ -211,7 +211,7 @@ func (s *Set) merge(origins map[string]string) {
 	taken := newClaims(s.cfg.HostClaims)
 	for _, c := range slices.Concat(held, others) {
 		status := &next.Sources[c.source]
-		problem := c.trespass(files, next.Services)
+		problem := cmp.Or(c.unsupported(), c.trespass(files, next.Services))
 		if problem == "" {
 			problem = taken.add(c.Service)
 		}

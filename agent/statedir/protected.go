@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // maxLinks is the kernel's own limit, see path_resolution(7).
@@ -34,7 +36,7 @@ func protect(path string, create bool) error {
 		if err != nil {
 			return err
 		}
-		if owner, ok := info.Sys().(*syscall.Stat_t); !ok || owner.Uid != 0 && int(owner.Uid) != os.Geteuid() {
+		if owner, _, ok := system.Owner(info); !ok || owner != 0 && owner != os.Geteuid() {
 			return fmt.Errorf("%s does not belong to root", next)
 		}
 		if info.Mode().Type() != fs.ModeSymlink {

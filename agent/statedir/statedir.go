@@ -12,9 +12,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
 
-	"github.com/google/renameio/v2"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 const (
@@ -45,7 +44,7 @@ func Open(path string) (Dir, error) {
 	if err != nil {
 		return Dir{}, fmt.Errorf("state directory %q: %w", path, err)
 	}
-	if err := os.MkdirAll(abs, dirMode); err != nil {
+	if err := system.MakePrivate(abs); err != nil {
 		return Dir{}, fmt.Errorf("make the state directory: %w", err)
 	}
 	info, err := os.Stat(abs)
@@ -55,11 +54,11 @@ func Open(path string) (Dir, error) {
 	if !info.IsDir() {
 		return Dir{}, fmt.Errorf("state directory %s is a file", abs)
 	}
-	if mode := info.Mode().Perm(); mode&^dirMode != 0 {
-		return Dir{}, fmt.Errorf("state directory %s has mode %04o, it holds private keys: %w; run chmod 0700 %s", abs, mode, ErrTooOpen, abs)
+	if mode := system.Perm(abs, info); mode&^dirMode != 0 {
+		return Dir{}, fmt.Errorf("state directory %s has mode %04o, it holds private keys: %w; run %s", abs, mode, ErrTooOpen, system.Chmod(abs, dirMode))
 	}
-	if owner, ok := info.Sys().(*syscall.Stat_t); ok && int(owner.Uid) != os.Geteuid() {
-		return Dir{}, fmt.Errorf("state directory %s belongs to uid %d, this process runs as uid %d: %w", abs, owner.Uid, os.Geteuid(), ErrTooOpen)
+	if owner, _, ok := system.Owner(info); ok && owner != os.Geteuid() {
+		return Dir{}, fmt.Errorf("state directory %s belongs to uid %d, this process runs as uid %d: %w", abs, owner, os.Geteuid(), ErrTooOpen)
 	}
 	return Dir{path: abs}, nil
 }
@@ -80,8 +79,7 @@ func (d Dir) Write(name string, data []byte) error {
 	sealed = hex.AppendEncode(sealed, sum[:])
 	sealed = append(sealed, '\n')
 	sealed = append(sealed, data...)
-	// Not in the folder for temporary files, where a crash would leave keys behind.
-	if err := renameio.WriteFile(d.Path(name), sealed, fileMode, renameio.IgnoreUmask(), renameio.WithTempDir(d.path)); err != nil {
+	if err := system.WriteFile(d.Path(name), sealed, fileMode); err != nil {
 		return fmt.Errorf("write %s: %w", d.Path(name), err)
 	}
 	return Sync(d.path)
@@ -95,8 +93,8 @@ func (d Dir) Read(name string) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read state: %w", err)
 	}
-	if mode := info.Mode().Perm(); mode&^fileMode != 0 {
-		return nil, fmt.Errorf("%s has mode %04o: %w; run chmod 0600 %s", path, mode, ErrTooOpen, path)
+	if mode := system.Perm(path, info); mode&^fileMode != 0 {
+		return nil, fmt.Errorf("%s has mode %04o: %w; run %s", path, mode, ErrTooOpen, system.Chmod(path, fileMode))
 	}
 	sealed, err := os.ReadFile(path) //nolint:gosec // the path is the agent's own state
 	if err != nil {
@@ -149,15 +147,7 @@ func (d Dir) Names(suffix string) ([]string, error) {
 
 // Sync returns when the entries of a folder are on disk.
 func Sync(path string) error {
-	f, err := os.Open(path) //nolint:gosec // nothing is read
-	if err != nil {
-		return fmt.Errorf("sync state directory: %w", err)
-	}
-	err = f.Sync()
-	if cerr := f.Close(); err == nil {
-		err = cerr
-	}
-	if err != nil {
+	if err := system.SyncDir(path); err != nil {
 		return fmt.Errorf("sync state directory: %w", err)
 	}
 	return nil

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // maxSize leaves room for the roots of a whole operating system.
@@ -27,8 +28,8 @@ func read(path string, secret bool) ([]byte, error) {
 		return nil, err
 	case !info.Mode().IsRegular() || info.Size() > maxSize:
 		return nil, fmt.Errorf("%s is no regular file of at most 1 MiB", path)
-	case secret && !ca.SecretMode(info.Mode()):
-		return nil, fmt.Errorf("%s has mode %04o and holds a secret: run chmod 0600 %s", path, info.Mode().Perm(), path)
+	case secret && !ca.SecretMode(system.Perm(path, info)):
+		return nil, fmt.Errorf("%s has mode %04o and holds a secret: run %s", path, system.Perm(path, info), system.Chmod(path, 0o600))
 	}
 	return os.ReadFile(path) //nolint:gosec // the operator's own path
 }

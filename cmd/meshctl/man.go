@@ -6,9 +6,9 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 )
 
@@ -33,7 +33,7 @@ func manCommand(a *cli.App) *cobra.Command {
 // writeManuals writes the page of a command and those of its subcommands.
 func writeManuals(c *cobra.Command, dir string) (int, error) {
 	path := filepath.Join(dir, manName(c)+".1")
-	if err := renameio.WriteFile(path, []byte(manual(c)), 0o644); err != nil {
+	if err := system.WriteFile(path, []byte(manual(c)), 0o644); err != nil {
 		return 0, err
 	}
 	n := 1

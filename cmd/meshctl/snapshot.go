@@ -12,11 +12,11 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
@@ -51,7 +51,7 @@ func saveSnapshot(ctx context.Context, a *cli.App, api *client.Client, path stri
 	if info, err := os.Stat(filepath.Dir(path)); err != nil || !info.IsDir() {
 		return cli.Usage("%s: there is no folder %s", path, filepath.Dir(path))
 	}
-	file, err := renameio.NewPendingFile(path, renameio.WithPermissions(0o600), renameio.WithExistingPermissions())
+	file, err := system.NewPendingFile(path, 0o600)
 	if err != nil {
 		return err
 	}

@@ -1,3 +1,5 @@
+//go:build linux
+
 package main
 
 import (
@@ -7,15 +9,14 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -71,7 +72,7 @@ func (a admission) admit(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	if err := renameio.WriteFile(a.file, []byte(token.Token+"\n"), 0o600, renameio.WithTempDir(filepath.Dir(a.file))); err != nil {
+	if err := system.WriteFile(a.file, []byte(token.Token+"\n"), 0o600); err != nil {
 		return fmt.Errorf("write the join token: %w", err)
 	}
 	_, err = fmt.Fprintf(out, "node %s may join until %s, with the token in %s\n", a.request.Node, token.Expires.Local().Format(time.TimeOnly), a.file)

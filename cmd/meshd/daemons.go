@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -13,30 +12,12 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/join"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
-	"github.com/meshd/meshd/server"
 )
 
-const (
-	serverFile = "/etc/meshd/server.hcl"
-	agentFile  = "/etc/meshd/agent.hcl"
-)
-
-func serverCommand() *cobra.Command {
-	c := daemonCommand("server", "run a server: catalog, intentions and CA", serverFile, daemon[server.Config]{
-		start: func(config server.Config, log *slog.Logger) (service[server.Config], error) {
-			config.Version = release.Version(version)
-			s, err := server.New(config, log)
-			return newServerService(s), err
-		},
-		check: server.Check, dir: func(c server.Config) string { return cmp.Or(c.DataDir, server.DefaultDataDir) },
-		level: func(c server.Config) string { return c.LogLevel },
-		live:  server.LiveKeys(), atStart: server.StartKeys(),
-	})
-	c.AddCommand(fingerprintCommand(), recoverCommand(), admitCommand())
-	return c
-}
+const agentFile = system.ConfigDir + "agent.hcl"
 
 func agentCommand() *cobra.Command {
 	return daemonCommand("agent", "run the agent of this host", agentFile, daemon[agent.Config]{
@@ -126,6 +107,9 @@ func readConfig(path string, into any) error {
 	}
 	if err != nil {
 		return fmt.Errorf("read the configuration: %w", err)
+	}
+	if err := agent.CheckWriters(path); err != nil {
+		return usageError{err}
 	}
 	if err := manifest.DecodeConfig(path, data, into); err != nil {
 		return fmt.Errorf("read the configuration: %w", err)

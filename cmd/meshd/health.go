@@ -10,15 +10,13 @@ import (
 	"io/fs"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 const (
@@ -65,12 +63,6 @@ their upstreams. Run it before an application that starts together with its agen
 	c.Flags().StringVar(&h.agent, "socket", agent.DefaultSocket, "ask only the agent with this socket")
 	c.Flags().DurationVar(&h.wait, "wait", 0, "wait this long until the agent's services can call their upstreams")
 	return c
-}
-
-// serverSockets are the admin sockets of a server with defaults, and of one that shares
-// only this socket, not its state, with other containers. meshctl looks there, too.
-func serverSockets() []string {
-	return []string{filepath.Join(server.DefaultDataDir, "admin.sock"), filepath.Join(filepath.Dir(agent.DefaultSocket), "server.sock")}
 }
 
 // check returns what works, or the first thing that doesn't.
@@ -142,9 +134,6 @@ func (h health) status(ctx context.Context) (status agent.Status, err error) {
 // get returns the answer of a unix socket to a request that succeeds. The error is
 // fs.ErrNotExist if there is no socket.
 func get(ctx context.Context, socket, path string) ([]byte, error) {
-	if _, err := os.Stat(socket); err != nil {
-		return nil, err
-	}
 	resp, err := request(ctx, socket, path)
 	if err != nil {
 		return nil, err
@@ -162,8 +151,7 @@ func request(ctx context.Context, socket, path string) (*http.Response, error) {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			var d net.Dialer
-			return d.DialContext(ctx, "unix", socket)
+			return system.Dial(ctx, socket)
 		},
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://local"+path, nil)

@@ -37,9 +37,11 @@ type usageError struct{ error }
 func (e usageError) Unwrap() error { return e.error }
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	os.Exit(run(ctx, os.Args[1:]))
+	os.Exit(notify.AsService("meshd-agent", func(ctx context.Context) int {
+		ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+		defer stop()
+		return run(ctx, os.Args[1:])
+	}))
 }
 
 func run(ctx context.Context, args []string) int {
@@ -61,8 +63,7 @@ func run(ctx context.Context, args []string) int {
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return usageError{fmt.Errorf("%w; see %s --help", err, c.CommandPath())}
 	})
-	root.AddCommand(serverCommand(), agentCommand(), devCommand(), healthCommand(), versionCommand(), //nolint:contextcheck // each command gets ctx from ExecuteContext below
-		programCommand("meshctl", "the command line of the mesh"), programCommand("mesh-proxy", "the data plane of a host"))
+	root.AddCommand(append(linuxCommands(), agentCommand(), healthCommand(), versionCommand())...) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
 	if err == nil {

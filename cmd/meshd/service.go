@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/signal"
 	"reflect"
-	"runtime"
 	"slices"
 	"strings"
 	"syscall"
@@ -21,7 +20,6 @@ import (
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
-	"github.com/meshd/meshd/server"
 )
 
 // service is a server or an agent.
@@ -36,44 +34,9 @@ type service[C any] interface {
 	Alive(context.Context) error
 }
 
-// ballastSize is how much memory a server claims and never touches, so that it
-// takes up address space and nothing else. Go lets the heap grow to twice what
-// lives before it collects: the few MiB of a small mesh would be collected several
-// times a second while it is written to. With this to count from, three servers
-// that share two CPUs take less CPU per write; a large mesh takes at most as much
-// more memory.
-const ballastSize = 32 << 20
-
 // othersTime is how long a server may wait for others before it counts as ready: they may
 // be started only then.
 const othersTime = 3 * time.Second
-
-// serverService is a server with what steadies its collector.
-type serverService struct {
-	*server.Server
-
-	ballast []byte
-}
-
-func newServerService(s *server.Server) serverService {
-	return serverService{Server: s, ballast: make([]byte, ballastSize)}
-}
-
-// Run implements service.
-func (s serverService) Run(ctx context.Context) error {
-	defer runtime.KeepAlive(s.ballast)
-	return s.Server.Run(ctx) //nolint:wrapcheck // the server's own words
-}
-
-// Alive implements service.
-func (s serverService) Alive(ctx context.Context) error {
-	select {
-	case <-s.Started():
-		return ask(ctx, s.AdminSocket(), "/v1/healthz")
-	default: // it may wait for others for as long as that takes
-		return nil
-	}
-}
 
 type agentService struct{ *agent.Agent }
 

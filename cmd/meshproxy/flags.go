@@ -10,6 +10,8 @@ import (
 	"net/netip"
 	"os"
 	"time"
+
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // config is the command line.
@@ -27,9 +29,9 @@ func parse(args []string, out io.Writer) (config, error) {
 	var cfg config
 	fs := flag.NewFlagSet("mesh-proxy", flag.ContinueOnError)
 	fs.SetOutput(io.Discard)
-	fs.StringVar(&cfg.feed, "feed", "/run/meshd/proxy.sock", "`path` of the agent's feed socket")
+	fs.StringVar(&cfg.feed, "feed", system.SocketDir+"proxy.sock", "`path` of the agent's feed socket")
 	fs.StringVar(&cfg.id, "id", "", "`name` of this proxy at the agent (default the host name)")
-	fs.StringVar(&cfg.state, "state", "/var/lib/mesh-proxy", "`directory` for the last plan and keys, mode 0700")
+	fs.StringVar(&cfg.state, "state", system.ProxyStateDir, "`directory` for the last plan and keys, mode 0700")
 	fs.StringVar(&cfg.metrics, "metrics", "127.0.0.1:7491", "loopback `address` for Prometheus; empty serves none")
 	fs.DurationVar(&cfg.drain, "drain-timeout", 30*time.Second, "how long open connections may go on after SIGTERM")
 	fs.DurationVar(&cfg.handover, "restart-drain-timeout", 10*time.Minute, "how long open connections may go on after another process took over; 0 is as long as they want")

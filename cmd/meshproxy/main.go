@@ -3,6 +3,7 @@
 package meshproxy
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -21,9 +22,11 @@ const (
 
 // Main runs mesh-proxy with the command line of the process, and then ends the process. version is what --version prints and the
 // agent is told; if it is empty, it is what Go noted about the main module.
-func Main(version string) { os.Exit(exitCode(release.Version(version))) }
+func Main(version string) {
+	os.Exit(notify.AsService("mesh-proxy", func(stop context.Context) int { return exitCode(stop, release.Version(version)) }))
+}
 
-func exitCode(version string) int {
+func exitCode(stop context.Context, version string) int {
 	cfg, err := parse(os.Args[1:], os.Stderr)
 	switch {
 	case errors.Is(err, flag.ErrHelp):
@@ -38,7 +41,7 @@ func exitCode(version string) int {
 		err = askRestart(cfg.state, os.Stdout)
 	default:
 		var code int
-		if code, err = run(cfg, version); err == nil {
+		if code, err = run(stop, cfg, version); err == nil {
 			return code
 		}
 	}

@@ -3,7 +3,6 @@ package meshproxy
 import (
 	"context"
 	"runtime/debug"
-	"syscall"
 	"time"
 )
 
@@ -62,13 +61,4 @@ func freeMemory(ctx context.Context) {
 			idle.done(cpuTime())
 		}
 	}
-}
-
-// cpuTime returns the CPU time that the process has used.
-func cpuTime() time.Duration {
-	var u syscall.Rusage
-	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {
-		return 0 // it can't fail; if it does, a collection is never due
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

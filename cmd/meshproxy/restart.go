@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
-	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/meshd/meshd/catalog/system"
 )
 
 const (
@@ -27,6 +27,9 @@ const (
 
 // askRestart asks the process that runs with a state directory to replace itself, and writes the result to out.
 func askRestart(state string, out io.Writer) error {
+	if !system.Linux {
+		return fmt.Errorf("%w: restart the service mesh-proxy", system.NeedsLinux("--restart"))
+	}
 	path := filepath.Join(state, restartSocket)
 	d := net.Dialer{Timeout: restartPatience}
 	conn, err := d.DialContext(context.Background(), "unix", path)
@@ -48,23 +51,6 @@ func askRestart(state string, out io.Writer) error {
 	}
 	_, err = fmt.Fprintln(out, "process", pid, "serves now")
 	return err
-}
-
-// listenRestart opens the restart socket of a state directory, in the place of an earlier process. If it can't, it returns nil: mesh-proxy
-// serves without it.
-func listenRestart(ctx context.Context, state string, log *slog.Logger) net.Listener {
-	path := filepath.Join(state, restartSocket)
-	_ = os.Remove(path)
-	var lc net.ListenConfig
-	l, err := lc.Listen(ctx, "unix", path)
-	if err != nil {
-		log.LogAttrs(ctx, slog.LevelWarn, "mesh-proxy --restart will not reach this process", slog.Any("error", err))
-		return nil
-	}
-	if ul, ok := l.(*net.UnixListener); ok {
-		ul.SetUnlinkOnClose(false) // it may be a successor's socket by then
-	}
-	return l
 }
 
 // serveRestart answers at the restart socket, if there is one, until ctx ends.

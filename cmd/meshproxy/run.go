@@ -7,10 +7,8 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"os/signal"
 	"runtime/debug"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -48,7 +46,7 @@ type process struct {
 }
 
 // run serves until it is told to end, or another process took over. Then it drains. It returns the exit code.
-func run(cfg config, version string) (code int, err error) {
+func run(stop context.Context, cfg config, version string) (code int, err error) {
 	p := &process{
 		cfg: cfg, log: logs.New(os.Stderr, os.Getenv, cfg.level), manager: notify.New(os.Getenv),
 		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan *feed.TakeoverConn, 1),
@@ -86,36 +84,13 @@ func run(cfg config, version string) (code int, err error) {
 	}
 	p.client = feed.NewClient(client)
 	p.respawner.whenOrphaned(p.end)
-	signals := make(chan os.Signal, 4)
-	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP, syscall.SIGUSR2)
-	go p.handleSignals(signals)
+	defer context.AfterFunc(stop, p.end)()
+	p.followSignals()
 	if err := p.serve(); err != nil && !errors.Is(err, context.Canceled) {
 		return 0, fmt.Errorf("stopped: %w", err)
 	}
 	debug.FreeOSMemory()
 	return p.respawner.wait(), nil
-}
-
-// handleSignals acts on signals. The first process of several passes them on.
-func (p *process) handleSignals(signals <-chan os.Signal) {
-	told := false
-	for s := range signals {
-		sig, _ := s.(syscall.Signal)
-		p.respawner.signal(sig)
-		switch sig {
-		case syscall.SIGHUP:
-			p.plane.ReopenAccessLog()
-		case syscall.SIGUSR2:
-			p.replaceLater(func(int, error) {})
-		default:
-			if told { // the second time it ends at once
-				signal.Reset(sig)
-				_ = syscall.Kill(os.Getpid(), sig)
-			}
-			told = true
-			p.end()
-		}
-	}
 }
 
 // end makes the process drain and end. It may be called again.

@@ -7,12 +7,12 @@ import (
 	"log/slog"
 	"net"
 	"slices"
-	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
@@ -51,10 +51,7 @@ func (p *Plane) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tl
 
 // isOurFault reports whether connecting failed because of this host, or because the caller gave up, and not because of the endpoint.
 func isOurFault(err error) bool {
-	return slices.ContainsFunc([]error{
-		context.Canceled, ca.ErrNoLeaf, errOverflow,
-		syscall.EMFILE, syscall.ENFILE, syscall.ENOBUFS, syscall.ENOMEM, syscall.EADDRNOTAVAIL,
-	}, func(ours error) bool { return errors.Is(err, ours) })
+	return errors.Is(err, context.Canceled) || errors.Is(err, ca.ErrNoLeaf) || errors.Is(err, errOverflow) || sock.Exhausted(err)
 }
 
 // causeOf returns the text of an error without ports, which differ each time.

@@ -7,8 +7,6 @@ import (
 	"net/netip"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -107,7 +105,7 @@ func (f *forwarder) serveAware() {
 	}
 	first := make([]byte, egress.TunnelPrefix)
 	if raw, err := f.client.SyscallConn(); err == nil {
-		_ = raw.Control(func(fd uintptr) { _, _, _ = unix.Recvfrom(int(fd), first, unix.MSG_PEEK|unix.MSG_DONTWAIT) })
+		_ = raw.Control(func(fd uintptr) { _, _ = sock.Look(fd, first) })
 	}
 	if !egress.IsTunnel(first) {
 		f.serveHTTP(spoken)

@@ -10,8 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/detect"
@@ -146,8 +144,8 @@ func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
 	waited := raw.Read(func(fd uintptr) (done bool) {
 		buf, _ := pumpBuffers.Get().(*[pumpBuffer]byte)
 		defer pumpBuffers.Put(buf)
-		closed := closedByPeer(int(fd)) // first: bytes may come with the end
-		if n, _, _ := unix.Recvfrom(int(fd), buf[:], unix.MSG_PEEK|unix.MSG_DONTWAIT); n > 0 {
+		closed := sock.ClosedByPeer(fd) // first: bytes may come with the end
+		if n, _ := sock.Look(fd, buf[:]); n > 0 {
 			done, err = enough(buf[:n])
 		}
 		if !done && err == nil && closed {

@@ -5,8 +5,6 @@ import (
 	"sync"
 	"syscall"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/meshd/meshd/proxy/detect"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -28,7 +26,7 @@ type peeker struct {
 
 func (p *peeker) init(nc *sock.Conn) {
 	p.raw, p.err = nc.SyscallConn()
-	p.peek = func(fd uintptr) bool { return p.look(int(fd)) }
+	p.peek = p.look
 }
 
 // wait blocks until there are more bytes than at the last look, or until no more will come. An error is that of the deadline or of the
@@ -44,21 +42,18 @@ func (p *peeker) wait() error {
 }
 
 // look reports false while there is nothing new.
-func (p *peeker) look(fd int) bool {
+func (p *peeker) look(fd uintptr) bool {
 	buf, _ := peekBuffers.Get().(*[detect.Most]byte)
 	defer peekBuffers.Put(buf)
-	n, _, err := unix.Recvfrom(fd, buf[:], unix.MSG_PEEK|unix.MSG_DONTWAIT)
-	for errors.Is(err, unix.EINTR) {
-		n, _, err = unix.Recvfrom(fd, buf[:], unix.MSG_PEEK|unix.MSG_DONTWAIT)
-	}
+	n, err := sock.Look(fd, buf[:])
 	switch {
-	case errors.Is(err, unix.EAGAIN):
+	case errors.Is(err, syscall.EAGAIN):
 		return false
 	case err != nil:
 		p.err = err
 		return true
 	case n <= p.seen:
-		p.ended = n == 0 || closedByPeer(fd)
+		p.ended = n == 0 || sock.ClosedByPeer(fd)
 		return p.ended
 	}
 	p.seen = n
@@ -68,11 +63,4 @@ func (p *peeker) look(fd int) bool {
 		}
 	}
 	return true
-}
-
-// closedByPeer reports whether the peer will send no more. A peek can't tell while there are bytes.
-func closedByPeer(fd int) bool {
-	one := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLRDHUP}} //nolint:gosec // a descriptor is small
-	n, err := unix.Poll(one, 0)
-	return err == nil && n == 1 && one[0].Revents&(unix.POLLRDHUP|unix.POLLHUP|unix.POLLERR) != 0
 }

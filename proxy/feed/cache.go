@@ -10,10 +10,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
 
-	"github.com/google/renameio/v2"
-
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -47,7 +45,7 @@ func NewDiskCache(dir string) *DiskCache { return &DiskCache{dir: dir} }
 
 // CheckMode makes the directory if there is none, and checks that only the owner can use it and its files. Errors about that wrap ErrMode.
 func (d *DiskCache) CheckMode() error {
-	if err := os.MkdirAll(d.dir, 0o700); err != nil {
+	if err := system.MakePrivate(d.dir); err != nil {
 		return fmt.Errorf("make the state directory: %w", err)
 	}
 	for _, path := range []string{d.dir, d.path(planFile), d.path(keysFile), d.path(certificatesFile)} {
@@ -69,8 +67,8 @@ func (d *DiskCache) CheckMode() error {
 		if info.IsDir() != isDir || !isDir && !info.Mode().IsRegular() {
 			return fmt.Errorf("%w: %s is of another kind than expected: %s", ErrMode, path, info.Mode())
 		}
-		if info.Mode().Perm()&^want != 0 {
-			return fmt.Errorf("%w: %s has %#o; its keys may be known to others: renew them, then chmod %#o", ErrMode, path, info.Mode().Perm(), want)
+		if mode := system.Perm(path, info); mode&^want != 0 {
+			return fmt.Errorf("%w: %s has %#o; its keys may be known to others: renew them, then %s", ErrMode, path, mode, system.Chmod(path, want))
 		}
 	}
 	return nil
@@ -101,8 +99,7 @@ func save[T any](d *DiskCache, name string, content []T) error {
 	data = hex.AppendEncode(data, sum[:])
 	data = append(data, '\n')
 	data = append(data, body...)
-	err = renameio.WriteFile(d.path(name), data, 0o600, renameio.WithTempDir(d.dir), renameio.WithStaticPermissions(0o600))
-	if err != nil {
+	if err := system.WriteFile(d.path(name), data, 0o600); err != nil {
 		return fmt.Errorf("save %s: %w", d.path(name), err)
 	}
 	d.giveToOwner(name)
@@ -116,19 +113,14 @@ func (d *DiskCache) giveToOwner(name string) {
 	if err != nil || os.Geteuid() != 0 {
 		return
 	}
-	if owner, ok := info.Sys().(*syscall.Stat_t); ok && owner.Uid != 0 {
-		_ = os.Lchown(d.path(name), int(owner.Uid), int(owner.Gid)) // see above
+	if uid, gid, ok := system.Owner(info); ok && uid != 0 {
+		_ = os.Lchown(d.path(name), uid, gid) // see above
 	}
 }
 
 // sync makes a rename durable.
 func (d *DiskCache) sync() error {
-	dir, err := os.Open(d.dir)
-	if err != nil {
-		return fmt.Errorf("sync the state directory: %w", err)
-	}
-	err = dir.Sync()
-	if err := errors.Join(err, dir.Close()); err != nil {
+	if err := system.SyncDir(d.dir); err != nil {
 		return fmt.Errorf("sync the state directory: %w", err)
 	}
 	return nil

@@ -10,7 +10,6 @@ import (
 	"log/slog"
 	"maps"
 	mathrand "math/rand/v2"
-	"net"
 	"os"
 	"slices"
 	"sync"
@@ -20,9 +19,11 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
+	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/ratelimit"
 )
 
@@ -262,7 +263,7 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 		case <-alone.C:
 			c.bootAlone(ctx, h)
 		case <-retry.C:
-			if c.alone && c.conn == nil && c.now() != Draining && c.openMissing(ctx) {
+			if (c.alone && c.conn == nil || !listen.Passable) && c.now() != Draining && c.openMissing(ctx, c.config) {
 				c.apply(ctx, h, c.config)
 			}
 			if c.said.Leaving > 0 && c.cfg.Leaving() != c.said.Leaving {
@@ -308,15 +309,9 @@ func (c *Client) connect(ctx context.Context, events chan<- event) error {
 }
 
 func (c *Client) readSession(ctx context.Context, events chan<- event) error {
-	var d net.Dialer
-	nc, err := d.DialContext(ctx, "unix", c.cfg.Socket)
+	uc, err := system.Dial(ctx, c.cfg.Socket)
 	if err != nil {
 		return fmt.Errorf("attach to the agent: %w", err)
-	}
-	uc, ok := nc.(*net.UnixConn)
-	if !ok {
-		_ = nc.Close()
-		return fmt.Errorf("attach to the agent: %s is no unix socket", c.cfg.Socket)
 	}
 	conn := newConn(uc)
 	defer conn.close()
@@ -479,6 +474,9 @@ func (c *Client) accept(ctx context.Context, h Handler, parts map[string]proxy.P
 	if err := cfg.Validate(); err != nil {
 		return Result{}, fmt.Errorf("plan %s: %w", cfg.Position, err)
 	}
+	if !listen.Passable && c.now() != Draining {
+		c.openMissing(ctx, cfg)
+	}
 	res, err := h.Apply(ctx, c.update(cfg))
 	if err != nil {
 		return Result{}, err
@@ -587,7 +585,7 @@ func (c *Client) bootAlone(ctx context.Context, h Handler) {
 		return
 	}
 	c.alone, c.config = true, cfg
-	c.openMissing(ctx)
+	c.openMissing(ctx, cfg)
 	if _, err := c.accept(ctx, h, parts); err != nil {
 		c.alone, c.config = false, proxy.Config{}
 		c.cfg.Log.LogAttrs(ctx, slog.LevelError, "plan on disk is not used", slog.Any("error", err))

@@ -2,18 +2,12 @@ package feed
 
 import (
 	"bufio"
-	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"net"
 	"os"
 	"slices"
 	"time"
-
-	"golang.org/x/sys/unix"
-
-	"github.com/meshd/meshd/proxy/listen"
 )
 
 // writeTimeout bounds how long the other side may leave a frame unread before the session is given up.
@@ -21,53 +15,16 @@ const writeTimeout = 30 * time.Second
 
 // conn is one end of a session. One goroutine reads, one writes.
 type conn struct {
-	uc *net.UnixConn
+	uc net.Conn
 	br *bufio.Reader
 	// received are descriptors that arrived before the frame that they belong to. Only the reader touches them.
 	received []*os.File
-	oob      []byte
 }
 
-func newConn(uc *net.UnixConn) *conn {
-	c := &conn{uc: uc, oob: make([]byte, unix.CmsgSpace(4*253))}
-	c.br = bufio.NewReaderSize((*socketReader)(c), 64<<10)
+func newConn(uc net.Conn) *conn {
+	c := &conn{uc: uc}
+	c.br = bufio.NewReaderSize(c.reader(), 64<<10)
 	return c
-}
-
-// socketReader reads bytes, and keeps the descriptors that come with them.
-type socketReader conn
-
-func (r *socketReader) Read(p []byte) (int, error) {
-	n, oobn, flags, _, err := r.uc.ReadMsgUnix(p, r.oob)
-	if oobn > 0 {
-		if ferr := r.claim(r.oob[:oobn]); ferr != nil {
-			return 0, ferr
-		}
-	}
-	if flags&unix.MSG_CTRUNC != 0 {
-		return 0, fmt.Errorf("%w: descriptors were lost, the limit of open files may be reached", ErrFrame)
-	}
-	if n <= 0 && err == nil {
-		err = io.EOF
-	}
-	return max(n, 0), err
-}
-
-func (r *socketReader) claim(oob []byte) error {
-	messages, err := unix.ParseSocketControlMessage(oob)
-	if err != nil {
-		return fmt.Errorf("%w: control message: %w", ErrFrame, err)
-	}
-	for i := range messages {
-		fds, err := unix.ParseUnixRights(&messages[i])
-		if err != nil {
-			continue // credentials or the like
-		}
-		for _, fd := range fds {
-			r.received = append(r.received, os.NewFile(uintptr(fd), "feed socket"))
-		}
-	}
-	return nil
 }
 
 // read returns the next frame and its descriptors, which the caller owns. Only "sockets" frames have any.
@@ -124,46 +81,11 @@ func (c *conn) writeSockets(sockets map[string]*os.File) error {
 	return nil
 }
 
-// writeWithFiles sends the first bytes of a frame with all its descriptors.
-func (c *conn) writeWithFiles(data []byte, files []*os.File) (int, error) {
-	fds := make([]int, len(files))
-	for i, f := range files {
-		dup, err := listen.Duplicate(f)
-		if err != nil {
-			return 0, err
-		}
-		defer dup.Close() //nolint:errcheck // a duplicate
-		fds[i] = int(dup.Fd())
-	}
-	n, _, err := c.uc.WriteMsgUnix(data, unix.UnixRights(fds...), nil)
-	if err != nil {
-		return n, fmt.Errorf("send %d sockets: %w", len(files), err)
-	}
-	return n, nil
-}
-
 // close ends the session, and closes descriptors that no frame came for. The reader calls it, or others after the reader has ended.
 func (c *conn) close() {
 	_ = c.uc.Close()
 	closeFiles(c.received)
 	c.received = nil
-}
-
-// peerUID returns the user at the other end (SO_PEERCRED).
-func (c *conn) peerUID() (uint32, error) {
-	raw, err := c.uc.SyscallConn()
-	if err != nil {
-		return 0, fmt.Errorf("peer credentials: %w", err)
-	}
-	var cred *unix.Ucred
-	var credErr error
-	err = raw.Control(func(fd uintptr) {
-		cred, credErr = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-	})
-	if err := errors.Join(err, credErr); err != nil {
-		return 0, fmt.Errorf("peer credentials: %w", err)
-	}
-	return cred.Uid, nil
 }
 
 func closeFiles(files []*os.File) {

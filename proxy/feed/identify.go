@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"time"
 
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -54,7 +54,7 @@ func askAgent(ctx context.Context, socket string, f Frame) (Frame, error) {
 	if err != nil {
 		return Frame{}, err
 	}
-	nc, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	nc, err := system.Dial(ctx, socket)
 	if err != nil {
 		return Frame{}, err
 	}

@@ -126,7 +126,7 @@ func NewServer(cfg ServerConfig) *Server {
 	}
 }
 
-// Run accepts sessions on l, a unix stream socket, and closes it at the end. It blocks until ctx ends, and returns nil when all sessions
+// Run accepts sessions on l, which system.Listen has opened, and closes it at the end. It blocks until ctx ends, and returns nil when all sessions
 // and goroutines have ended. The plans, keys and sockets stay, so Run may be called again.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	g, ctx := errgroup.WithContext(ctx)
@@ -144,13 +144,8 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 			if err != nil {
 				return fmt.Errorf("accept a proxy on %s: %w", l.Addr(), err)
 			}
-			uc, ok := nc.(*net.UnixConn)
-			if !ok {
-				_ = nc.Close()
-				return fmt.Errorf("accept a proxy on %s: not a unix socket", l.Addr())
-			}
 			g.Go(func() error {
-				s.serve(ctx, uc)
+				s.serve(ctx, nc)
 				return nil
 			})
 		}

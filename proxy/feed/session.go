@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/ratelimit"
@@ -57,7 +58,7 @@ func (s *session) wake() {
 }
 
 // serve runs one session to its end and logs how it ended.
-func (s *Server) serve(ctx context.Context, uc *net.UnixConn) {
+func (s *Server) serve(ctx context.Context, uc net.Conn) {
 	c := newConn(uc)
 	defer c.close()
 	sess, err := s.admit(c)
@@ -90,10 +91,11 @@ func (s *Server) serve(ctx context.Context, uc *net.UnixConn) {
 
 // admit checks who connected and reads its Hello.
 func (s *Server) admit(c *conn) (*session, error) {
-	uid, err := c.peerUID()
+	peer, err := system.PeerOf(c.uc)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("peer credentials: %w", err)
 	}
+	uid := peer.UID
 	if uid != 0 && int(uid) != os.Getuid() && (s.cfg.AllowUID == nil || !s.cfg.AllowUID(uid)) {
 		return nil, fmt.Errorf("%w: user %d", ErrPeer, uid)
 	}

@@ -17,7 +17,7 @@ func (c *Client) offer(ctx context.Context) {
 			own[name] = s.file
 		}
 	}
-	if c.conn != nil {
+	if c.conn != nil && listen.Passable {
 		c.wrote(ctx, c.conn.writeSockets(own))
 	}
 }
@@ -42,9 +42,13 @@ func (c *Client) takeSockets(s *Sockets, files []*os.File) {
 }
 
 // openMissing opens the sockets that the plan needs and that are not there, and reports whether it opened any.
-func (c *Client) openMissing(ctx context.Context) bool {
+func (c *Client) openMissing(ctx context.Context, cfg proxy.Config) bool {
 	opened := false
-	for _, l := range c.config.Listeners {
+	for _, l := range cfg.Listeners {
+		if s, ok := c.sockets[l.Name]; ok && !listen.Passable && !listen.BoundTo(s.file, l.Address) { // no agent replaces it
+			listen.Remove(s.file)
+			delete(c.sockets, l.Name)
+		}
 		if _, ok := c.sockets[l.Name]; ok || l.Network != "" { // only an agent can enter another network
 			continue
 		}

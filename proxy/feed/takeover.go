@@ -5,8 +5,6 @@ import (
 	"net"
 	"os"
 	"time"
-
-	"golang.org/x/sys/unix"
 )
 
 // TakeoverConn connects a mesh-proxy with the process that takes its place: a socket pair, of which the new process inherits one end.
@@ -45,20 +43,6 @@ type Counters struct {
 	More     bool   `json:"more,omitempty"`
 	// Generations is how many processes drain: this one, and those before it.
 	Generations int `json:"generations"`
-}
-
-// NewTakeoverPair returns this process's end of a new connection, and the other end for a process to inherit, which the caller closes.
-func NewTakeoverPair() (ours *TakeoverConn, theirs *os.File, err error) {
-	pair, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
-	if err != nil {
-		return nil, nil, fmt.Errorf("make a pair of sockets: %w", err)
-	}
-	theirs = os.NewFile(uintptr(pair[1]), "takeover")
-	if ours, err = NewTakeoverConn(os.NewFile(uintptr(pair[0]), "takeover")); err != nil {
-		_ = theirs.Close()
-		return nil, nil, err
-	}
-	return ours, theirs, nil
 }
 
 // NewTakeoverConn returns the connection of an inherited end, and takes over the file.

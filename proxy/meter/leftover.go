@@ -9,8 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/renameio/v2"
-
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy/tally"
 )
 
@@ -44,7 +43,7 @@ func (m *Meter) Close(now time.Time) error {
 		return err
 	}
 	name := fmt.Sprintf("%s%d-%s", leftoverPrefix, now.Unix(), m.session)
-	return renameio.WriteFile(filepath.Join(m.dir, name), data, 0o600, renameio.WithTempDir(m.dir))
+	return system.WriteFile(filepath.Join(m.dir, name), data, 0o600)
 }
 
 // leftovers returns the files of processes that have ended, the oldest first.

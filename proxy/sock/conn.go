@@ -79,6 +79,7 @@ var (
 func New(s Stream) *Conn {
 	c := &Conn{Stream: s}
 	c.raw, _ = s.SyscallConn() // it fails for a nil connection only
+	prepare(c.raw)
 	c.tryReadFunc, c.tryWriteFunc = c.tryRead, c.tryWrite
 	c.peekFunc = func(fd uintptr) { c.peeked, c.peekErr = peek(fd) }
 	return c
@@ -191,7 +192,7 @@ func (c *Conn) TryWrite(p []byte) (int, error) {
 
 func (c *Conn) write(parts [3][]byte, try func(fd uintptr) bool) (int64, error) {
 	c.parts, c.sent, c.writeErr = parts, 0, nil
-	err := c.raw.Write(try)
+	err := c.whenWritable(try)
 	c.parts, c.message = [3][]byte{}, message{}
 	if err == nil && c.writeErr != nil {
 		err = c.failure("write", c.writeErr)

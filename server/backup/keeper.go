@@ -14,9 +14,8 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/server/durable"
 	"github.com/meshd/meshd/server/store"
 )
@@ -192,12 +191,11 @@ func (k *Keeper) prepare() error {
 			return fmt.Errorf("remove an unfinished snapshot: %w", err)
 		}
 	}
-	var fs unix.Statfs_t
-	if err := unix.Statfs(k.dir, &fs); err != nil {
+	free, err := system.Room(k.dir)
+	if err != nil {
 		return fmt.Errorf("look for room in %s: %w", k.dir, err)
 	}
-	free, want := int64(fs.Bavail)*fs.Bsize, k.Stats().Size+reserve //nolint:gosec // a file system's size
-	if free < want {
+	if want := k.Stats().Size + reserve; free < want {
 		return fmt.Errorf("take a snapshot in %s: %w: %d MiB are free, and %d MiB are left to the log", k.dir, ErrRoom, free>>20, want>>20)
 	}
 	return nil

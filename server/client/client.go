@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // Config says where the API is and who calls it.
@@ -61,9 +62,8 @@ type Client struct {
 func New(cfg Config) (*Client, error) {
 	timeout := cmp.Or(cfg.Timeout, defaultTimeout)
 	if path, ok := strings.CutPrefix(cfg.Address, "unix://"); ok {
-		var d net.Dialer
 		transport := newTransport(timeout)
-		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return d.DialContext(ctx, "unix", path) }
+		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return system.Dial(ctx, path) }
 		return &Client{http: newHTTP(transport), base: "http://meshd", token: cfg.Token, timeout: timeout}, nil
 	}
 	t, err := parseTargets(cfg.Address)

@@ -10,7 +10,8 @@ import (
 	"os"
 	"strings"
 	"sync"
-	"syscall"
+
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // New returns a logger to file, which is often os.Stderr. If the journal reads it,
@@ -46,8 +47,8 @@ func journal(file *os.File, env func(string) string) bool {
 	if err != nil {
 		return false
 	}
-	stat, ok := info.Sys().(*syscall.Stat_t)
-	return ok && stream == fmt.Sprintf("%d:%d", stat.Dev, stat.Ino)
+	device, inode := system.Inode(info)
+	return stream == fmt.Sprintf("%d:%d", device, inode)
 }
 
 // priority returns the mark of a level: those of syslog(3), in angle brackets.

@@ -10,8 +10,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-
-	"golang.org/x/sys/unix"
 )
 
 // The states that a manager knows.
@@ -26,18 +24,14 @@ const socketVariable = "NOTIFY_SOCKET"
 // Status is a line about the process for people.
 func Status(text string) string { return "STATUS=" + strings.ReplaceAll(text, "\n", " ") }
 
-// Reloading says that the configuration is being read again; Ready ends it.
-func Reloading() string {
-	var now unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &now) // it is always there
-	return fmt.Sprintf("RELOADING=1\nMONOTONIC_USEC=%d", now.Nano()/int64(time.Microsecond))
-}
-
 // Managed reports whether a service manager that is to be notified started this
 // process itself: its children inherit the environment, and the first process of a
 // container may have that of its runtime. Managers before systemd 248 do not name the
 // process.
 func Managed(env func(string) string) bool {
+	if isService(env) {
+		return true
+	}
 	self := strconv.Itoa(os.Getpid())
 	meant := env("SYSTEMD_EXEC_PID")
 	return env(socketVariable) != "" && self != "1" && (meant == "" || meant == self)

@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/catalog/system"
 )
 
 // An Agent is the agent of this host. Calls need neither a token nor a server.
@@ -62,9 +63,8 @@ func (a *Agent) Raw(ctx context.Context, method, path string) ([]byte, error) {
 }
 
 func (a *Agent) raw(ctx context.Context, method, path string, body []byte) ([]byte, error) {
-	var d net.Dialer
 	c := &http.Client{Timeout: cmp.Or(a.Timeout, 10*time.Second), Transport: &http.Transport{
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return d.DialContext(ctx, "unix", a.Socket) },
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return system.Dial(ctx, a.Socket) },
 	}}
 	defer c.CloseIdleConnections()
 	req, err := http.NewRequestWithContext(ctx, method, "http://agent"+path, bytes.NewReader(body))

@@ -10,17 +10,18 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -49,6 +50,9 @@ func (a *App) configFile() string {
 	if dir := a.Env("XDG_CONFIG_HOME"); filepath.IsAbs(dir) {
 		return filepath.Join(dir, "meshctl", "config.hcl")
 	}
+	if dir := a.Env("APPDATA"); runtime.GOOS == "windows" && filepath.IsAbs(dir) {
+		return filepath.Join(dir, "meshctl", "config.hcl")
+	}
 	if home := a.Env("HOME"); filepath.IsAbs(home) {
 		return filepath.Join(home, ".config", "meshctl", "config.hcl")
 	}
@@ -66,8 +70,8 @@ func (a *App) readContexts() (contexts, error) {
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return c, nil
-	case err == nil && info.Mode().Perm()&0o077 != 0:
-		return c, Usage("%s has tokens and others may read it: chmod 600 %s", path, path)
+	case err == nil && system.Perm(path, info)&0o077 != 0:
+		return c, Usage("%s has tokens and others may read it: %s", path, system.Chmod(path, configMode))
 	}
 	data, err := os.ReadFile(path) //nolint:gosec // the user's own
 	if err == nil {
@@ -84,10 +88,10 @@ func (a *App) writeContexts(c contexts) error {
 	if path == "" {
 		return Usage("where is your configuration? set HOME")
 	}
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+	if err := system.MakePrivate(filepath.Dir(path)); err != nil {
 		return err
 	}
-	return renameio.WriteFile(path, []byte(c.hcl()), configMode, renameio.IgnoreUmask(), renameio.WithTempDir(filepath.Dir(path)))
+	return system.WriteFile(path, []byte(c.hcl()), configMode)
 }
 
 // hcl returns the file that readContexts reads.

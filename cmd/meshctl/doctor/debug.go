@@ -14,9 +14,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
 )
@@ -84,7 +84,7 @@ func debug(ctx context.Context, a *cli.App, out string, host cli.Agent) error {
 	if out == "" {
 		out = name + ".tar.gz"
 	}
-	if err := renameio.WriteFile(out, buffer.Bytes(), 0o600); err != nil {
+	if err := system.WriteFile(out, buffer.Bytes(), 0o600); err != nil {
 		return err
 	}
 	a.Note("%d files, %d KiB; %d could not be had, see skipped.txt in it", b.count, (buffer.Len()+1023)>>10, len(b.skipped))

@@ -13,10 +13,6 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-// ErrEnded says that the process which opened a connection is gone. Its ID may be another's by
-// now, and the connection that of whoever has inherited it.
-var ErrEnded = errors.New("the process that opened this connection has ended")
-
 // Peer is the process that has connected to a unix socket. It is safe for concurrent use.
 type Peer struct {
 	// User ran it then.

@@ -1,0 +1,5 @@
+package containers
+
+import "golang.org/x/sys/unix"
+
+func signalNumber(name string) int { return int(unix.SignalNum(name)) }

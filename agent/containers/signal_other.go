@@ -1,0 +1,5 @@
+//go:build !linux
+
+package containers
+
+func signalNumber(string) int { return 0 }

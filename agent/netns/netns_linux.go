@@ -1,0 +1,78 @@
+package netns
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"runtime"
+
+	"golang.org/x/sys/unix"
+)
+
+// own is the namespace of the calling thread.
+const own = "/proc/thread-self/ns/net"
+
+// At returns the namespace that a path leads to now.
+func At(path string) (Namespace, error) {
+	fd, inode, err := open(path)
+	if err != nil {
+		return Namespace{}, err
+	}
+	_ = unix.Close(fd)
+	var ours unix.Stat_t
+	if err := unix.Stat(own, &ours); err != nil || ours.Ino == inode {
+		return Namespace{}, err
+	}
+	return Namespace{Path: path, Inode: inode}, nil
+}
+
+func open(path string) (fd int, inode uint64, err error) {
+	fd, err = unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, unix.ESRCH) {
+		err = ErrGone
+	}
+	if err != nil {
+		return 0, 0, fmt.Errorf("open %s: %w", path, err)
+	}
+	var mount unix.Statfs_t
+	var file unix.Stat_t
+	if unix.Fstatfs(fd, &mount) != nil || mount.Type != unix.NSFS_MAGIC || unix.Fstat(fd, &file) != nil {
+		_ = unix.Close(fd)
+		return 0, 0, fmt.Errorf("open %s: %w", path, ErrGone) // the empty file below a mount
+	}
+	return fd, file.Ino, nil
+}
+
+// In returns what f returns in a namespace. Sockets that f opens in its own goroutine stay
+// there.
+func In[T any](n Namespace, f func() (T, error)) (result T, err error) {
+	if n.Inode == 0 {
+		return f()
+	}
+	back, _, err := open(own)
+	if err != nil {
+		return result, err
+	}
+	defer unix.Close(back) //nolint:errcheck // nothing was written
+	fd, inode, err := open(n.Path)
+	if err != nil {
+		return result, err
+	}
+	defer unix.Close(fd) //nolint:errcheck // likewise
+	if inode != n.Inode {
+		return result, fmt.Errorf("open %s: %w", n.Path, ErrGone)
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		runtime.LockOSThread()
+		if err = unix.Setns(fd, unix.CLONE_NEWNET); err != nil {
+			err = fmt.Errorf("enter the network of a container: %w; the agent needs CAP_SYS_ADMIN, see docs/guide/containers.md", err)
+		} else if result, err = f(); unix.Setns(back, unix.CLONE_NEWNET) != nil {
+			return // a thread that is locked ends with its goroutine
+		}
+		runtime.UnlockOSThread()
+	}()
+	<-done
+	return result, err
+}

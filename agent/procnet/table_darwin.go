@@ -1,0 +1,8 @@
+package procnet
+
+import "github.com/meshd/meshd/catalog/system"
+
+// Scan fails: on macOS there is no agent.
+func Scan() ([]Socket, error) { return nil, system.NeedsLinux("the list of listening sockets") }
+
+func ownerOf(string, []int) Holder { return Holder{} }

@@ -1,0 +1,39 @@
+package source
+
+import (
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
+)
+
+// unsupported says why a service can't run on this system, or returns "". To leave out such a
+// field would let more processes in than it names.
+func (s Service) unsupported() string {
+	if system.Linux {
+		return ""
+	}
+	d := s.Definition
+	udp := d.Protocol == catalog.ProtocolUDP ||
+		slices.ContainsFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Protocol == catalog.ProtocolUDP }) ||
+		slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return u.Protocol == catalog.ProtocolUDP })
+	for _, f := range []struct {
+		what string
+		set  bool
+	}{
+		{"workload", d.Workload != catalog.Workload{} || s.Workload != nil},
+		{"protect", d.Protect},
+		{"certificate", d.Certificate != nil},
+		{"gateway", d.Gateway != nil},
+		{"mesh_gateway", d.MeshGateway != nil},
+		{"forward_proxy", d.ForwardProxy != nil},
+		{"egress_ports", len(d.EgressPorts) > 0},
+		{"UDP", udp},
+		{"local_socket", slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return u.LocalSocket != "" })},
+	} {
+		if f.set {
+			return system.NeedsLinux(f.what).Error() + ": remove it"
+		}
+	}
+	return ""
+}

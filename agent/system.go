@@ -1,0 +1,61 @@
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
+)
+
+// validateSystem refuses what this system can't do.
+func (c Config) validateSystem(p *catalog.Problems) {
+	if system.Linux {
+		return
+	}
+	for _, f := range []struct {
+		field string
+		set   bool
+	}{
+		{"containers", c.Containers != nil},
+		{"nomad", c.Nomad != nil},
+		{"workload_api", c.WorkloadAPI != nil},
+		{"dns", c.DNS != nil},
+		{"proxy.supervise", c.Proxy.Supervise},
+	} {
+		if f.set {
+			p.Add(f.field, "%v: remove it", system.NeedsLinux("this"))
+		}
+	}
+}
+
+// CheckWriters returns an error on Windows if other users than administrators can write or create a
+// file or folder of the configuration. Unlike in /etc, they can by default in C:\ProgramData.
+func CheckWriters(path string) error {
+	if system.Linux {
+		return nil
+	}
+	at, err := filepath.Abs(path)
+	if err != nil {
+		return err
+	}
+	for {
+		info, err := os.Stat(at)
+		switch parent := filepath.Dir(at); {
+		case errors.Is(err, fs.ErrNotExist) && parent != at:
+			at = parent
+		case err != nil:
+			return err
+		case system.Perm(at, info)&0o022 != 0:
+			return fmt.Errorf("other users can write to %s, and so act as any service of this host: run %s", at, system.Chmod(at, info.Mode().Perm()&0o700))
+		case strings.HasPrefix(strings.ToLower(at), strings.ToLower(system.ConfigDir)):
+			at = parent // its owner could replace it
+		default:
+			return nil
+		}
+	}
+}

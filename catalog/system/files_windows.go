@@ -1,0 +1,218 @@
+package system
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/windows"
+)
+
+// Where the programs keep their files by default. Each ends so that a name can be appended.
+// Only administrators can make pipes with this prefix, so no user can pose as the agent.
+const (
+	ConfigDir     = `C:\ProgramData\meshd\`
+	StateDir      = ConfigDir
+	SocketDir     = pipes + `ProtectedPrefix\Administrators\meshd-`
+	ProxyStateDir = ConfigDir + "proxy"
+)
+
+const (
+	// A virus scanner that reads a file keeps it from being replaced for a moment.
+	renameTries = 20
+	renamePause = 50 * time.Millisecond
+
+	mayRead  = windows.FILE_READ_DATA | windows.GENERIC_READ | windows.GENERIC_ALL
+	mayWrite = windows.FILE_WRITE_DATA | windows.FILE_APPEND_DATA | deleteChild | windows.DELETE | windows.WRITE_DAC | windows.WRITE_OWNER |
+		windows.GENERIC_WRITE | windows.GENERIC_ALL
+	deleteChild = 0x40
+)
+
+// PendingFile takes the place of another file once it is whole.
+type PendingFile struct {
+	*os.File
+	path string
+	done bool
+}
+
+// NewPendingFile begins the replacement of a file. With a private mode it has its access list
+// from the start, and otherwise that of its folder.
+func NewPendingFile(path string, mode fs.FileMode) (*PendingFile, error) {
+	name := filepath.Join(filepath.Dir(path), "."+filepath.Base(path)+rand.Text())
+	wide, err := windows.UTF16PtrFromString(name)
+	var attributes *windows.SecurityAttributes
+	if err == nil && mode&0o077 == 0 {
+		attributes, err = private("")
+	}
+	var handle windows.Handle
+	if err == nil {
+		handle, err = windows.CreateFile(wide, windows.GENERIC_READ|windows.GENERIC_WRITE, 0, attributes, windows.CREATE_NEW, windows.FILE_ATTRIBUTE_NORMAL, 0)
+	}
+	if err != nil {
+		return nil, &fs.PathError{Op: "create", Path: name, Err: err}
+	}
+	return &PendingFile{File: os.NewFile(uintptr(handle), name), path: path}, nil
+}
+
+// Cleanup removes the file, unless it has taken its place.
+func (p *PendingFile) Cleanup() error {
+	if p.done {
+		return nil
+	}
+	_ = p.Close() // it may be closed already
+	return os.Remove(p.Name())
+}
+
+// CloseAtomicallyReplace returns when the file is on disk under its name.
+func (p *PendingFile) CloseAtomicallyReplace() error {
+	from, err := windows.UTF16PtrFromString(p.Name())
+	to, invalid := windows.UTF16PtrFromString(p.path)
+	if err := errors.Join(err, invalid, p.Sync(), p.Close()); err != nil {
+		return err
+	}
+	for range renameTries {
+		err = windows.MoveFileEx(from, to, windows.MOVEFILE_REPLACE_EXISTING|windows.MOVEFILE_WRITE_THROUGH)
+		if !errors.Is(err, windows.ERROR_ACCESS_DENIED) && !errors.Is(err, windows.ERROR_SHARING_VIOLATION) {
+			break
+		}
+		<-time.After(renamePause)
+	}
+	if err != nil {
+		return &fs.PathError{Op: "replace", Path: p.path, Err: err}
+	}
+	p.done = true
+	return nil
+}
+
+// SyncDir does nothing: a folder can't be synced, and PendingFile writes its name through.
+func SyncDir(string) error { return nil }
+
+// MakePrivate makes a folder, and those above it, that only this user and administrators can
+// enter. One that exists stays as it is.
+func MakePrivate(path string) error {
+	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) || filepath.Dir(path) == path {
+		return err
+	}
+	if err := MakePrivate(filepath.Dir(path)); err != nil {
+		return err
+	}
+	wide, err := windows.UTF16PtrFromString(path)
+	attributes, unknown := private("OICI")
+	if err = errors.Join(err, unknown); err == nil {
+		err = windows.CreateDirectory(wide, attributes)
+	}
+	if err != nil && !errors.Is(err, fs.ErrExist) {
+		return &fs.PathError{Op: "mkdir", Path: path, Err: err}
+	}
+	return nil
+}
+
+// self returns the user of this process.
+func self() (*windows.SID, error) {
+	user, err := windows.GetCurrentProcessToken().GetTokenUser()
+	if err != nil {
+		return nil, fmt.Errorf("ask for the user of this process: %w", err)
+	}
+	return user.User.Sid, nil
+}
+
+// privateList is, in SDDL, the access list for the system, administrators and this user. It
+// inherits nothing.
+func privateList(inheritance string) (string, error) {
+	user, err := self()
+	if err != nil {
+		return "", err
+	}
+	return fmt.Sprintf("D:P(A;%s;FA;;;SY)(A;%[1]s;FA;;;BA)(A;%[1]s;FA;;;%s)", inheritance, user), nil
+}
+
+func private(inheritance string) (*windows.SecurityAttributes, error) {
+	list, err := privateList(inheritance)
+	if err != nil {
+		return nil, err
+	}
+	descriptor, err := windows.SecurityDescriptorFromString(list)
+	return &windows.SecurityAttributes{Length: uint32(unsafe.Sizeof(windows.SecurityAttributes{})), SecurityDescriptor: descriptor}, err
+}
+
+// Perm returns the mode that stands for a file's access list. Others are all but the system,
+// administrators and this user. If the list can't be understood, they may do everything.
+func Perm(path string, info fs.FileInfo) fs.FileMode {
+	const read, write = 0o044, 0o022
+	mode := fs.FileMode(0o600)
+	if info.IsDir() {
+		mode = 0o700
+	}
+	user, unknown := self()
+	descriptor, err := windows.GetNamedSecurityInfo(path, windows.SE_FILE_OBJECT, windows.OWNER_SECURITY_INFORMATION|windows.DACL_SECURITY_INFORMATION)
+	if err != nil || unknown != nil || descriptor == nil {
+		return mode | read | write
+	}
+	ours := func(who *windows.SID) bool {
+		return who.Equals(user) || who.IsWellKnown(windows.WinLocalSystemSid) || who.IsWellKnown(windows.WinBuiltinAdministratorsSid)
+	}
+	owner, _, _ := descriptor.Owner()
+	list, _, _ := descriptor.DACL()
+	if owner == nil || !ours(owner) || list == nil { // an owner can change the list, and none allows everything
+		return mode | read | write
+	}
+	for i := range uint32(list.AceCount) {
+		var entry *windows.ACCESS_ALLOWED_ACE
+		switch err := windows.GetAce(list, i, &entry); {
+		case err == nil && entry.Header.AceType == windows.ACCESS_DENIED_ACE_TYPE:
+			continue
+		case err != nil || entry.Header.AceType != windows.ACCESS_ALLOWED_ACE_TYPE:
+			return mode | read | write
+		}
+		if who := (*windows.SID)(unsafe.Pointer(&entry.SidStart)); ours(who) || who.IsWellKnown(windows.WinCreatorOwnerSid) {
+			continue
+		}
+		if entry.Mask&mayRead != 0 {
+			mode |= read
+		}
+		if entry.Mask&mayWrite != 0 {
+			mode |= write
+		}
+	}
+	return mode
+}
+
+// Chmod returns the command that closes a file to other users.
+func Chmod(path string, mode fs.FileMode) string {
+	rights := "F"
+	if mode&0o100 != 0 {
+		rights = "(OI)(CI)F"
+	}
+	return fmt.Sprintf(`icacls "%s" /inheritance:r /grant:r "*S-1-5-18:%s" "*S-1-5-32-544:%[2]s", and see that no other user owns it or is in its list`, path, rights)
+}
+
+// Owner returns the user and the group of a file, where those are numbers.
+func Owner(fs.FileInfo) (uid, gid int, ok bool) { return 0, 0, false }
+
+// Inode returns what tells a file from the others of the host, where there is such a thing.
+func Inode(fs.FileInfo) (device, inode uint64) { return 0, 0 }
+
+// Lock keeps other processes from locking a file until it is closed, or returns ErrLocked.
+func Lock(f *os.File) error {
+	err := windows.LockFileEx(windows.Handle(f.Fd()), windows.LOCKFILE_EXCLUSIVE_LOCK|windows.LOCKFILE_FAIL_IMMEDIATELY, 0, 1, 0, new(windows.Overlapped))
+	if errors.Is(err, windows.ERROR_LOCK_VIOLATION) {
+		return ErrLocked
+	}
+	return err
+}
+
+// Room returns how many bytes are free in a folder's file system.
+func Room(dir string) (int64, error) {
+	wide, err := windows.UTF16PtrFromString(dir)
+	if err != nil {
+		return 0, err
+	}
+	var free uint64
+	err = windows.GetDiskFreeSpaceEx(wide, &free, nil, nil)
+	return int64(free), err
+}

@@ -1,0 +1,58 @@
+package system
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"strings"
+
+	"github.com/Microsoft/go-winio"
+	"golang.org/x/sys/windows"
+)
+
+const (
+	pipes      = `\\.\pipe\`
+	pipeBuffer = 64 << 10
+)
+
+func checkPipe(path string) error {
+	if !strings.HasPrefix(path, pipes) {
+		return fmt.Errorf(`%s is no named pipe: write a path such as %sagent.sock`, path, SocketDir)
+	}
+	return nil
+}
+
+// Dial connects to a pipe of Listen.
+func Dial(ctx context.Context, path string) (net.Conn, error) {
+	if err := checkPipe(path); err != nil {
+		return nil, err
+	}
+	return winio.DialPipeContext(ctx, path)
+}
+
+// Listen opens a named pipe for administrators and this user, on this host alone. If another
+// process has it, the error wraps ErrLocked.
+func Listen(_ context.Context, path string, _ int) (net.Listener, error) {
+	list, err := privateList("")
+	if err = errors.Join(err, checkPipe(path)); err != nil {
+		return nil, err
+	}
+	l, err := winio.ListenPipe(path, &winio.PipeConfig{SecurityDescriptor: list, InputBufferSize: pipeBuffer, OutputBufferSize: pipeBuffer})
+	if errors.Is(err, fs.ErrPermission) || errors.Is(err, fs.ErrExist) {
+		return nil, fmt.Errorf("%w, or this one runs without the rights of an administrator: %w", ErrLocked, err)
+	}
+	return l, err
+}
+
+// PeerOf returns who has connected to a pipe of Listen.
+func PeerOf(c net.Conn) (Peer, error) {
+	pipe, ok := c.(interface{ Fd() uintptr })
+	if !ok {
+		return Peer{}, errors.New("no named pipe")
+	}
+	var pid uint32
+	err := windows.GetNamedPipeClientProcessId(windows.Handle(pipe.Fd()), &pid)
+	return Peer{PID: int(pid)}, err
+}

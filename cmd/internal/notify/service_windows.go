@@ -1,0 +1,115 @@
+package notify
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"syscall"
+
+	"golang.org/x/sys/windows"
+	"golang.org/x/sys/windows/svc"
+	"golang.org/x/sys/windows/svc/eventlog"
+)
+
+const (
+	// stopHint is how many milliseconds the manager is told to wait for the end: longer than a drain.
+	stopHint = 40_000
+	// maxEvent is less than the event log takes in one message.
+	maxEvent = 16 << 10
+	eventID  = 1
+	// serviceVariable is set in a process that runs as a service.
+	serviceVariable = "MESH_WINDOWS_SERVICE"
+)
+
+// AsService runs a program, and returns its exit code. If the service manager has started it,
+// the context ends when the service is to stop, and standard error goes to the event log.
+func AsService(name string, run func(stop context.Context) int) int {
+	// svc.IsWindowsService guesses by the parent's session, which is wrong in containers.
+	s := &service{name: name, run: run}
+	if err := svc.Run(name, s); errors.Is(err, windows.ERROR_FAILED_SERVICE_CONTROLLER_CONNECT) {
+		return run(context.Background())
+	} else if err != nil {
+		fmt.Fprintf(os.Stderr, "%s: talk to the service manager: %v\n", name, err)
+		return 1
+	}
+	return s.code
+}
+
+func isService(env func(string) string) bool { return env(serviceVariable) != "" }
+
+type service struct {
+	name string
+	run  func(context.Context) int
+	code int
+}
+
+// Execute implements svc.Handler.
+func (s *service) Execute(_ []string, requests <-chan svc.ChangeRequest, status chan<- svc.Status) (ownCode bool, code uint32) {
+	defer logToEvents(s.name)()
+	_ = os.Setenv(serviceVariable, s.name) // both are valid
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	ended := make(chan int)
+	go func() { ended <- s.run(ctx) }()
+	status <- svc.Status{State: svc.Running, Accepts: svc.AcceptStop | svc.AcceptShutdown}
+	for {
+		select {
+		case s.code = <-ended:
+			return s.code != 0, uint32(s.code)
+		case r := <-requests:
+			if r.Cmd == svc.Stop || r.Cmd == svc.Shutdown {
+				stop()
+				r.CurrentStatus = svc.Status{State: svc.StopPending, WaitHint: stopHint}
+			}
+			status <- r.CurrentStatus
+		}
+	}
+}
+
+// logToEvents makes each line of standard error an event, until flush is called.
+func logToEvents(source string) (flush func()) {
+	// It fails if the source is there already. Without one, the viewer shows events with a complaint.
+	_ = eventlog.InstallAsEventCreate(source, eventlog.Error|eventlog.Warning|eventlog.Info)
+	events, err := eventlog.Open(source)
+	if err != nil {
+		return func() {}
+	}
+	lines, stderr, err := os.Pipe()
+	if err != nil {
+		return func() {}
+	}
+	os.Stderr = stderr
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		for in := bufio.NewReaderSize(lines, maxEvent); ; {
+			line, _, err := in.ReadLine()
+			if err != nil {
+				return
+			}
+			report := events.Error // also for the last words of a program, which have no level
+			if _, level, ok := bytes.Cut(line, []byte(" level=")); bytes.HasPrefix(level, []byte("WARN")) {
+				report = events.Warning
+			} else if ok && !bytes.HasPrefix(level, []byte("ERROR")) {
+				report = events.Info
+			}
+			_ = report(eventID, string(line)) // there is nowhere else to tell it
+		}
+	}()
+	return func() {
+		_ = stderr.Close()
+		<-done
+	}
+}
+
+// Reloading is for systemd.
+func Reloading() string { return "RELOADING=1" }
+
+// Keep does nothing: the service manager holds no sockets.
+func (Notifier) Keep(syscall.Conn) error { return nil }
+
+// Kept returns no sockets.
+func (Notifier) Kept(func(string) string) []*os.File { return nil }

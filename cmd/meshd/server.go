@@ -1,0 +1,84 @@
+//go:build linux
+
+package main
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"path/filepath"
+	"runtime"
+
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/server"
+)
+
+const serverFile = system.ConfigDir + "server.hcl"
+
+// linuxCommands are those that other systems lack.
+func linuxCommands() []*cobra.Command {
+	return []*cobra.Command{
+		serverCommand(), devCommand(),
+		programCommand("meshctl", "the command line of the mesh"), programCommand("mesh-proxy", "the data plane of a host"),
+	}
+}
+
+func serverCommand() *cobra.Command {
+	c := daemonCommand("server", "run a server: catalog, intentions and CA", serverFile, daemon[server.Config]{
+		start: func(config server.Config, log *slog.Logger) (service[server.Config], error) {
+			config.Version = release.Version(version)
+			s, err := server.New(config, log)
+			return newServerService(s), err
+		},
+		check: server.Check, dir: func(c server.Config) string { return cmp.Or(c.DataDir, server.DefaultDataDir) },
+		level: func(c server.Config) string { return c.LogLevel },
+		live:  server.LiveKeys(), atStart: server.StartKeys(),
+	})
+	c.AddCommand(fingerprintCommand(), recoverCommand(), admitCommand())
+	return c
+}
+
+// serverSockets are the admin sockets of a server with defaults, and of one that shares
+// only this socket, not its state, with other containers. meshctl looks there, too.
+func serverSockets() []string {
+	return []string{filepath.Join(server.DefaultDataDir, "admin.sock"), filepath.Join(filepath.Dir(agent.DefaultSocket), "server.sock")}
+}
+
+// ballastSize is how much memory a server claims and never touches, so that it
+// takes up address space and nothing else. Go lets the heap grow to twice what
+// lives before it collects: the few MiB of a small mesh would be collected several
+// times a second while it is written to. With this to count from, three servers
+// that share two CPUs take less CPU per write; a large mesh takes at most as much
+// more memory.
+const ballastSize = 32 << 20
+
+// serverService is a server with what steadies its collector.
+type serverService struct {
+	*server.Server
+
+	ballast []byte
+}
+
+func newServerService(s *server.Server) serverService {
+	return serverService{Server: s, ballast: make([]byte, ballastSize)}
+}
+
+// Run implements service.
+func (s serverService) Run(ctx context.Context) error {
+	defer runtime.KeepAlive(s.ballast)
+	return s.Server.Run(ctx) //nolint:wrapcheck // the server's own words
+}
+
+// Alive implements service.
+func (s serverService) Alive(ctx context.Context) error {
+	select {
+	case <-s.Started():
+		return ask(ctx, s.AdminSocket(), "/v1/healthz")
+	default: // it may wait for others for as long as that takes
+		return nil
+	}
+}

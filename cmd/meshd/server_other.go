@@ -1,0 +1,25 @@
+//go:build !linux
+
+package main
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/meshd/meshd/catalog/system"
+)
+
+// linuxCommands say why they don't run.
+func linuxCommands() (all []*cobra.Command) {
+	for _, name := range []string{"server", "dev"} {
+		all = append(all, &cobra.Command{
+			Use: name, Hidden: true, DisableFlagParsing: true,
+			RunE: func(*cobra.Command, []string) error { return usageError{system.NeedsLinux("meshd " + name)} },
+		})
+	}
+	return all
+}
+
+func serverSockets() []string { return nil }
+
+// actAsOwner does nothing: administrators and the service can use the same files.
+func actAsOwner(string) error { return nil }

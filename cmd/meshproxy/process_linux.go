@@ -1,0 +1,67 @@
+package meshproxy
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"syscall"
+	"time"
+)
+
+// followSignals takes over the signals of the process.
+func (p *process) followSignals() {
+	signals := make(chan os.Signal, 4)
+	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP, syscall.SIGUSR2)
+	go p.handleSignals(signals)
+}
+
+// handleSignals acts on signals. The first process of several passes them on.
+func (p *process) handleSignals(signals <-chan os.Signal) {
+	told := false
+	for s := range signals {
+		sig, _ := s.(syscall.Signal)
+		p.respawner.signal(sig)
+		switch sig {
+		case syscall.SIGHUP:
+			p.plane.ReopenAccessLog()
+		case syscall.SIGUSR2:
+			p.replaceLater(func(int, error) {})
+		default:
+			if told { // the second time it ends at once
+				signal.Reset(sig)
+				_ = syscall.Kill(os.Getpid(), sig)
+			}
+			told = true
+			p.end()
+		}
+	}
+}
+
+// cpuTime returns the CPU time that the process has used.
+func cpuTime() time.Duration {
+	var u syscall.Rusage
+	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {
+		return 0 // it can't fail; if it does, a collection is never due
+	}
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+}
+
+// listenRestart opens the restart socket of a state directory, in the place of an earlier process. If it can't, it returns nil: mesh-proxy
+// serves without it.
+func listenRestart(ctx context.Context, state string, log *slog.Logger) net.Listener {
+	path := filepath.Join(state, restartSocket)
+	_ = os.Remove(path)
+	var lc net.ListenConfig
+	l, err := lc.Listen(ctx, "unix", path)
+	if err != nil {
+		log.LogAttrs(ctx, slog.LevelWarn, "mesh-proxy --restart will not reach this process", slog.Any("error", err))
+		return nil
+	}
+	if ul, ok := l.(*net.UnixListener); ok {
+		ul.SetUnlinkOnClose(false) // it may be a successor's socket by then
+	}
+	return l
+}

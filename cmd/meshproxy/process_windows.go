@@ -1,0 +1,53 @@
+package meshproxy
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"os"
+	"os/signal"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/windows"
+)
+
+// respawner starts nothing: feed.NewTakeoverPair refuses before it is asked to.
+type respawner struct {
+	systemd    bool
+	handedOver atomic.Bool
+	over       chan struct{}
+}
+
+func newRespawner(bool, []string, func(string) string) (*respawner, error) { return &respawner{}, nil }
+
+func (*respawner) start(*os.File) (*os.Process, error) { return nil, errors.ErrUnsupported }
+func (*respawner) serves()                             {}
+func (*respawner) whenOrphaned(func())                 {}
+func (*respawner) wait() int                           { return 0 }
+
+func listenRestart(context.Context, string, *slog.Logger) net.Listener { return nil }
+
+// followSignals drains at Ctrl-C. A second one ends the process at once.
+func (p *process) followSignals() {
+	ctx, reset := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	context.AfterFunc(ctx, func() {
+		reset()
+		p.end()
+	})
+}
+
+// cpuTime returns the CPU time that the process has used.
+func cpuTime() time.Duration {
+	var began, ended, kernel, user windows.Filetime
+	if windows.GetProcessTimes(windows.CurrentProcess(), &began, &ended, &kernel, &user) != nil {
+		return 0 // then a collection is never due
+	}
+	ticks := (int64(kernel.HighDateTime)+int64(user.HighDateTime))<<32 + int64(kernel.LowDateTime) + int64(user.LowDateTime)
+	return time.Duration(ticks) * 100
+}
+
+// takeoverFD is never open here.
+const takeoverFD = 3
