@@ -63,6 +63,23 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+func TestExcludedFromTheStart(t *testing.T) {
+	t.Parallel()
+	web := ofUser("web", "1000")
+	web.EgressPorts = []uint16{22, 53, 67, 80, 7443}
+	plan := preview(t, nil, web)
+	if got := plan.Callers[0].EgressPorts; !slices.Equal(got, []uint16{80}) {
+		t.Errorf("the ports %v are captured", got)
+	}
+	_, chain, _ := strings.Cut(plan.Rules, "chain capture {")
+	first, _, _ := strings.Cut(chain, "goto streams")
+	for _, metadata := range []string{"169.254.0.0/16", "168.63.129.16", "100.100.100.200", "fd00:ec2::/32", "fd20:ce::254"} {
+		if !strings.Contains(first, metadata) {
+			t.Errorf("%s is not spared before anything is captured:%s", metadata, first)
+		}
+	}
+}
+
 func TestSecondWayIn(t *testing.T) {
 	t.Parallel()
 	for _, other := range []catalog.Definition{{Name: "open"}, {Name: "open", External: "localhost"}, {Name: "meant", Protect: true}, {Name: "far", External: "db.example"}} {
@@ -95,13 +112,16 @@ func TestKernelTakesTheRules(t *testing.T) {
 	ranges := catalog.VirtualRanges{}.WithDefaults("mesh")
 	full := capture.Rules{
 		Ranges:    []netip.Prefix{ranges.IPv4, ranges.IPv6},
-		Instances: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:80"), netip.MustParseAddrPort("[2001:db8::1]:80")},
-		Callers:   []capture.Caller{{Service: catalog.Name{Namespace: strings.Repeat("n", 63), Name: strings.Repeat("s", 63)}, Port: 15100, EgressPorts: []uint16{80, 443}}},
+		Instances: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:80"), netip.MustParseAddrPort("192.0.2.2:80"), netip.MustParseAddrPort("[2001:db8::1]:80")},
+		Callers: []capture.Caller{ // nft lists a set of one as a plain value
+			{Service: catalog.Name{Namespace: strings.Repeat("n", 63), Name: strings.Repeat("s", 63)}, Port: 15100, EgressPorts: []uint16{80, 443}},
+			{Match: capture.Match{User: 1000}, Port: 15101},
+		},
 		Protected: []capture.Protected{
 			{Transport: "udp", Port: 80, Permissive: time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)},
 			{Transport: "udp", Port: 80, Permissive: time.Date(1900, 1, 1, 0, 0, 0, 0, time.UTC)},
 		},
-		SSH: []uint16{22}, Trusted: []uint32{0, 0}, ExcludedUsers: []uint32{77},
+		SSH: []uint16{22, 2222}, Trusted: []uint32{0, 0, 99}, ExcludedUsers: []uint32{77, 78},
 	}
 	for _, text := range []string{"10.0.0.0/8", "10.0.0.0/8", "10.1.0.0/16", "11.0.0.0/8", "::/0"} {
 		full.ExcludedAddresses = append(full.ExcludedAddresses, netip.MustParsePrefix(text))

@@ -159,7 +159,8 @@ func (s *script) answer() {
 
 func (s *script) output() {
 	if s.host() { // another user who has taken the port of a dead proxy gets no connection
-		s.rule("%s ct direction reply ct status dnat ct reply proto-src %s fib daddr type local meta skuid != %s drop", answers, s.ports, list(s.Trusted))
+		// The answer gets its translated port only after this hook. nft 1.0.6 can't read its own listing of a set after "ct reply proto-src".
+		s.rule("%s tcp sport %s ct direction reply ct status dnat fib daddr type local meta skuid != %s drop", answers, s.ports, list(s.Trusted))
 	}
 	for _, via := range s.Via() {
 		s.rule("%s daddr %s meta l4proto { tcp, udp } th dport %s ct direction original ct status & dnat == 0 goto refuse", ip(via), loopback(via), s.ports)
