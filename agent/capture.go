@@ -33,7 +33,7 @@ const (
 // captureInputs returns those that need no server.
 func (c Config) captureInputs(a access, services *source.Snapshot) capture.Inputs {
 	in := capture.Inputs{
-		Config: c.Capture, Services: services, Ports: []uint16{DefaultServerPort, DefaultServerPort + 1, DefaultMeshPort, c.Proxy.MeshPort},
+		Config: c.Capture, Services: services, Servers: c.Servers, Ports: []uint16{DefaultServerPort, DefaultServerPort + 1, DefaultMeshPort, c.Proxy.MeshPort},
 		Users: []uint32{uint32(os.Geteuid()), uint32(max(a.proxyUID, 0))}, //nolint:gosec // numbers of users
 	}
 	addresses := append([]string{c.Metrics.Address, c.Proxy.Metrics, c.ReadyAddress}, c.Servers...)
@@ -51,6 +51,7 @@ func (c Config) captureInputs(a access, services *source.Snapshot) capture.Input
 
 func (h *host) captureInputs() capture.Inputs {
 	in, seen := h.cfg.captureInputs(h.access, h.services.Snapshot()), h.view.Snapshot()
+	in.Servers = append(seen.AnnouncedServers(), h.servers()...)
 	if seen.Has(view.Listed()) { // a host that has lost its view keeps the addresses that it has
 		in.Ranges, _ = seen.Directory().Ranges()
 		in.Instances = h.listing(seen).Addresses
@@ -114,6 +115,9 @@ func (h *host) awaitCaptured(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, capturePatience)
 	defer cancel()
 	for {
+		if err := h.capture.Objection(); err != nil {
+			return err
+		}
 		err := h.servesCaptured()
 		if err == nil {
 			return nil

@@ -55,7 +55,7 @@ func (a *Agent) KeepSockets(kept []*os.File, keep func(syscall.Conn) error) {
 // serveDNS answers on the host and in the networks of its containers, until ctx ends. An address
 // that can't be opened is a problem of the host, and is tried again.
 func (h *host) serveDNS(ctx context.Context) error {
-	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.use, Captures: h.capture.Active}), all: map[dnsAddress]*dnsListener{}}
+	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.use, Uncaptured: h.capture.Uncaptured}), all: map[dnsAddress]*dnsListener{}}
 	d.handover = h.handover
 	defer d.serving.Wait()
 	if err := h.metrics.registry.Register(d.server.Metrics()); err != nil {

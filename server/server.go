@@ -3,6 +3,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -239,7 +240,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		return err
 	}
 	host, port, err := m.config.advertised(ctx, inner.Addr())
-	if err != nil {
+	if err = cmp.Or(err, m.config.VirtualAddresses.Spares(host)); err != nil {
 		return err
 	}
 	address := net.JoinHostPort(host, port)

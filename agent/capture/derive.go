@@ -23,6 +23,8 @@ type Inputs struct {
 	Ranges catalog.VirtualRanges
 	// Instances are at addresses that the records of their nodes list.
 	Instances []netip.AddrPort
+	// Servers are the agent's, as host:port.
+	Servers []string
 	// Ports and Users are those of the mesh's own programs.
 	Ports []uint16
 	Users []uint32

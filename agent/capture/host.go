@@ -1,6 +1,7 @@
 package capture
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -33,6 +34,8 @@ type facts struct {
 	ipv6  map[string]bool // by network
 	units map[string]unit
 	asked map[string]bool // the units that are up to date
+	// objections are why the host can't have some ranges and exclusions, or empty.
+	objections map[string]string
 }
 
 // unit is what systemd says of the user of a unit.
@@ -44,7 +47,20 @@ type unit struct {
 func (f *facts) refresh() {
 	if time.Since(f.at) >= factsLife {
 		f.at, f.ssh, f.ipv6, f.asked = time.Now(), sshPorts(), map[string]bool{}, map[string]bool{}
+		f.objections = map[string]string{}
 	}
+}
+
+// objection returns why the host's rules would cut it off from real machines, or "".
+func (f *facts) objection(ctx context.Context, host *Rules, servers []string) string {
+	key := fmt.Sprint(host.Ranges, host.ExcludedAddresses)
+	if _, known := f.objections[key]; !known {
+		f.objections[key] = ""
+		if err := cmp.Or(host.checkRanges(), host.checkServers(ctx, servers)); err != nil {
+			f.objections[key] = err.Error()
+		}
+	}
+	return f.objections[key]
 }
 
 func (f *facts) hasIPv6(n netns.Namespace) bool {

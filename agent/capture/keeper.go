@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net/netip"
 	"reflect"
 	"slices"
 	"sync"
@@ -15,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/catalog"
 )
 
 const (
@@ -47,6 +49,7 @@ type Keeper struct {
 	changed changes.Signal
 	wanted  atomic.Pointer[wanted] // nil while capture is off
 	shown   atomic.Pointer[Status]
+	loaded  atomic.Pointer[Rules] // the host's, or nil
 
 	// The locks are taken in this order. A slow answer of systemd delays no repair.
 	switching sync.Mutex
@@ -67,6 +70,8 @@ type wanted struct {
 	nextPort uint16
 	units    map[string]unit
 	problems []Problem
+	// objection is why there are no networks although the ranges are known.
+	objection string
 }
 
 // Open returns a Keeper with the state of the last process. If that is damaged, the kernel's
@@ -89,6 +94,26 @@ func Open(agent Agent) *Keeper {
 
 // Active reports whether capture is on, or is being turned on. It does not block.
 func (k *Keeper) Active() bool { return k.wanted.Load() != nil }
+
+// Objection returns why capture can't be turned on with the ranges that the servers have told, or nil.
+func (k *Keeper) Objection() error {
+	if w := k.wanted.Load(); w != nil && w.objection != "" {
+		return errors.New(w.objection)
+	}
+	return nil
+}
+
+// Uncaptured returns why a virtual address leads nowhere on this host, or "". It does not block.
+func (k *Keeper) Uncaptured(a netip.Addr) string {
+	switch r := k.loaded.Load(); {
+	case r == nil || !k.Active():
+		return "capture is off on this host: meshctl capture on"
+	case r.virtual(a), a.Is6() && !r.ranges().IPv6.IsValid(): // containers may have IPv6 all the same
+		return ""
+	default:
+		return "this host does not capture " + a.String() + ": meshctl capture status"
+	}
+}
 
 // Rules returns those whose callers need listeners, the host's first. It does not block.
 func (k *Keeper) Rules() []*Rules {
@@ -123,13 +148,25 @@ func (k *Keeper) Update(ctx context.Context, lost ...uint16) {
 		return
 	}
 	in := k.agent.Inputs()
-	if host := before.networks[""]; host != nil && !in.Ranges.IPv4.IsValid() {
-		in.recall(host)
+	last := before.networks[""]
+	if last != nil && !in.Ranges.IPv4.IsValid() {
+		in.Instances, in.Ranges = last.Instances, last.ranges() // no server has told them since the host lost its view
 	}
 	if !in.Ranges.IPv4.IsValid() {
 		return
 	}
-	d := derive(ctx, in, &k.facts)
+	d, objection := derive(ctx, in, &k.facts), ""
+	if host := d.networks[""]; !host.routesLike(last) {
+		objection = k.facts.objection(ctx, host, in.Servers)
+	}
+	if objection != "" && last == nil {
+		k.wanted.CompareAndSwap(before, &wanted{nextPort: before.nextPort, objection: objection})
+		return
+	}
+	if objection != "" { // users, protected ports and those of sshd still follow the host
+		d = derive(ctx, in.routedLike(last), &k.facts)
+		d.problem(catalog.Name{}, "capture keeps the virtual addresses %s, because %s", list(last.Ranges), objection)
+	}
 	next := &wanted{networks: d.networks, nextPort: d.assignPorts(before.networks, before.nextPort, lost), units: maps.Clone(k.facts.units)}
 	next.problems = d.problems
 	for name, r := range next.networks {
@@ -142,17 +179,13 @@ func (k *Keeper) Update(ctx context.Context, lost ...uint16) {
 	}
 }
 
-// recall takes from the last rules what no server has told since the host lost its view. Users,
-// protected ports and those of sshd change meanwhile, too.
-func (in *Inputs) recall(last *Rules) {
-	in.Instances = last.Instances
-	for _, p := range last.Ranges {
-		if p.Addr().Is4() {
-			in.Ranges.IPv4 = p
-		} else {
-			in.Ranges.IPv6 = p
-		}
+// routedLike returns the inputs with the ranges and excluded addresses of some rules.
+func (in Inputs) routedLike(r *Rules) Inputs {
+	in.Ranges, in.Config.ExcludeAddresses = r.ranges(), nil
+	for _, p := range r.ExcludedAddresses {
+		in.Config.ExcludeAddresses = append(in.Config.ExcludeAddresses, p.String())
 	}
+	return in
 }
 
 // Run loads and repairs the rules, and ends trials, until ctx ends.

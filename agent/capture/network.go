@@ -73,7 +73,7 @@ func (n *network) load(ctx context.Context, begin string, r Rules, trial time.Du
 
 // moveRoutes makes room for the routes of other ranges.
 func (n *network) moveRoutes(want *Rules) error {
-	if n.rules != nil && slices.Equal(n.rules.Ranges, want.Ranges) && slices.Equal(n.rules.ExcludedAddresses, want.ExcludedAddresses) {
+	if want.routesLike(n.rules) {
 		return nil
 	}
 	if err := want.checkRanges(); err != nil {

@@ -49,6 +49,9 @@ func Preview(ctx context.Context, in Inputs, current []*Rules) (Plan, error) {
 	}
 	d.assignPorts(before, 0, nil)
 	plan := Plan{Status: Status{Mode: Off, Problems: d.problems}, ExcludedPorts: d.excluded}
+	if err := d.networks[""].checkServers(ctx, in.Servers); err != nil {
+		plan.Problems = append(plan.Problems, Problem{Text: err.Error()})
+	}
 	holders := procnet.Holders()
 	var text strings.Builder
 	for _, r := range inOrder(d.networks) {

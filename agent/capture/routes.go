@@ -1,14 +1,18 @@
 package capture
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/catalog"
 )
 
 const (
@@ -147,4 +151,38 @@ func (r Rules) checkRanges() error {
 		}
 	}
 	return nil
+}
+
+// checkServers returns an error if a server has a virtual address. Most are behind the default
+// route, and a host that has lost them would never learn of the correction.
+func (r Rules) checkServers(ctx context.Context, servers []string) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	for _, server := range servers {
+		name, _, _ := net.SplitHostPort(server)
+		addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", name) // the agent can't use such a name either
+		for _, a := range addresses {
+			if a = a.Unmap(); r.virtual(a) {
+				return fmt.Errorf("the server %s is within the virtual addresses %s: give the servers another range, or add it to capture.exclude_addresses",
+					a, list(r.Ranges))
+			}
+		}
+	}
+	return nil
+}
+
+func (r Rules) ranges() (v catalog.VirtualRanges) {
+	for _, p := range r.Ranges {
+		if p.Addr().Is4() {
+			v.IPv4 = p
+		} else {
+			v.IPv6 = p
+		}
+	}
+	return v
+}
+
+// routesLike reports whether two Rules take the same addresses for virtual ones.
+func (r Rules) routesLike(o *Rules) bool {
+	return o != nil && slices.Equal(r.Ranges, o.Ranges) && slices.Equal(r.ExcludedAddresses, o.ExcludedAddresses)
 }

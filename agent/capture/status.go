@@ -1,6 +1,7 @@
 package capture
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -67,14 +68,18 @@ func (k *Keeper) show() {
 		}
 	}
 	k.shown.Store(s)
+	k.loaded.Store(cmp.Or(k.networks[""], &network{}).rules)
 }
 
 // Status does not block, and has no Bypasses. It must not be changed.
 func (k *Keeper) Status() Status { return *k.shown.Load() }
 
-// Count returns the Status with the kernel's counters.
+// Count returns the Status with what only the kernel knows.
 func (k *Keeper) Count(ctx context.Context) Status {
 	s, read := k.Status(), map[netns.Namespace]map[string]uint64{}
+	if s.Mode == Off && listing(ctx) != "" { // from a saved firewall, or the state was deleted
+		s.Problems = append(slices.Clone(s.Problems), Problem{Text: "the kernel has rules of capture that this agent does not keep → meshctl capture on, or off"})
+	}
 	s.Protected = slices.Clone(s.Protected)
 	for i, p := range s.Protected {
 		if read[p.Network] == nil { // without a table, nothing was counted

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"net/netip"
 	"os"
 	"runtime"
 	"slices"
@@ -83,11 +84,19 @@ func mesh(more int) topics {
 	}
 }
 
+// uncaptured: the host excludes the address of the service "unused".
+func uncaptured(a netip.Addr) string {
+	if a.String() == "240.0.0.4" {
+		return "excluded"
+	}
+	return ""
+}
+
 func start(tb testing.TB) *host {
 	tb.Helper()
 	h := &host{used: make(chan catalog.Name, 1)}
 	h.set(mesh(0))
-	server := dns.New(dns.Host{View: h, Captures: func() bool { return true }, Use: func(_, destination catalog.Name) error {
+	server := dns.New(dns.Host{View: h, Uncaptured: uncaptured, Use: func(_, destination catalog.Name) error {
 		select {
 		case h.used <- destination:
 		default:
@@ -172,6 +181,8 @@ func TestNames(t *testing.T) {
 		"vault.service.mesh A":                         "NOERROR, 1s",
 		"declared.service.mesh A":                      "10.0.0.1",
 		"unused.service.mesh A":                        "SERVFAIL",
+		"unused.virtual.mesh A":                        "NOERROR, 1s",
+		"unused.virtual.mesh AAAA":                     "fd00::f000:4",
 		"cart.shop.virtual.mesh A":                     "240.0.0.2",
 		"cart.shop.virtual.mesh AAAA":                  "fd00::f000:2",
 		"cart.shop.virtual.mesh HTTPS":                 "NOERROR, 60s",
@@ -196,6 +207,24 @@ func TestNames(t *testing.T) {
 	h.set(nil)
 	if got := describe(h.exchange(t, "udp", packed(query("api.virtual.mesh A")))); got != "SERVFAIL" {
 		t.Errorf("before the first server: %s", got)
+	}
+}
+
+// TestReasons: dig shows why there is no address.
+func TestReasons(t *testing.T) {
+	t.Parallel()
+	h := start(t)
+	for question, want := range map[string]string{
+		"apii.virtual.mesh A":              "no service default/apii with ports",
+		"new.api.service.mesh A":           "no service api/new with ports",
+		"api.mesh A":                       "SERVICE[.NAMESPACE].virtual.mesh",
+		"_web._tcp.api.service.mesh SRV":   "api has no such port",
+		"rack9.api.default.service.mesh A": "this subset or tag",
+		"unused.virtual.mesh A":            "excluded",
+	} {
+		if m := h.exchange(t, "udp", packed(query(question).SetEdns0(1232, false))); !strings.Contains(m.String(), want) {
+			t.Errorf("want %q in:\n%v", want, m)
+		}
 	}
 }
 

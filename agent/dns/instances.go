@@ -56,19 +56,21 @@ func (s *Server) instances(q question, sel selector) answer {
 	port, ok := found.Specs.Service.Port(sel.port)
 	switch {
 	case !ok || sel.port != "" && !port.Protocol.SameTransport(catalog.Protocol(sel.transport)):
-		return absent()
+		return absent(sel.service.Short() + " has no such port: meshctl services")
 	case sel.transport != "" && (sel.port == "" || q.Qtype != wire.TypeSRV):
 		return empty(absentTTL)
 	}
-	var virtual netip.Addr
-	if s.host.Captures() {
-		virtual, _, _ = q.view.Directory().Addresses(sel.service)
+	virtual, _, _ := q.view.Directory().Addresses(sel.service)
+	if s.host.Uncaptured(virtual) != "" {
+		virtual = netip.Addr{}
 	}
 	targets := targetsOf(found, port.Name, sel.group, virtual)
-	if len(targets) == 0 {
+	switch {
+	case len(targets) == 0 && sel.group != "":
+		return empty(healthTTL).because(wire.ExtendedErrorCodeOther, "no usable instance has this subset or tag")
+	case len(targets) == 0:
 		return empty(healthTTL).because(wire.ExtendedErrorCodeOther, "no usable instance")
-	}
-	if q.Qtype == wire.TypeSRV {
+	case q.Qtype == wire.TypeSRV:
 		return q.locations(targets)
 	}
 	addresses := make([]netip.Addr, len(targets))

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -45,9 +46,9 @@ type Host struct {
 	View View
 	// Use subscribes to a destination, for a caller or for none. It must not block.
 	Use func(caller, destination catalog.Name) error
-	// Captures reports whether virtual addresses lead anywhere on this host. Otherwise none is given
-	// out: a connection to it would go to the default gateway, and hang.
-	Captures func() bool
+	// Uncaptured returns why a virtual address leads nowhere on this host, or "". Such an address is
+	// not given out: a connection to it would leave the host in plain text.
+	Uncaptured func(netip.Addr) string
 }
 
 // Server answers at any number of sockets. It is safe for concurrent use.

@@ -12,7 +12,11 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-const apex = "mesh."
+const (
+	apex = "mesh."
+	// forms is for one who asks for a name that can't exist.
+	forms = "write SERVICE[.NAMESPACE].virtual.mesh, or the same below service.mesh"
+)
 
 // How many seconds answers may be cached.
 const (
@@ -49,7 +53,7 @@ func (s *Server) resolve(q question) answer {
 	_, known := q.view.Directory().Ranges()
 	switch {
 	case kind != "service" && kind != "virtual" && kind != "addr":
-		return absent()
+		return absent(forms)
 	case len(labels) == 0:
 		return empty(absentTTL)
 	case kind == "addr":
@@ -65,23 +69,28 @@ func (s *Server) resolve(q question) answer {
 func (s *Server) named(q question, virtual bool, labels []string) answer {
 	sel, ok := parseSelector(labels)
 	if !ok || virtual && sel != (selector{service: sel.service}) {
-		return absent()
+		return absent(forms)
 	}
 	v4, v6, ok := q.view.Directory().Addresses(sel.service)
 	switch {
 	case !ok && len(labels) == 1 && q.view.Directory().HasNamespace(labels[0]):
 		return empty(absentTTL) // NXDOMAIN would deny the names below it, too: RFC 8020
 	case !ok:
-		return absent()
+		return absent("there is no service " + sel.service.String() + " with ports")
 	case !virtual:
 		return s.instances(q, sel)
-	case !s.host.Captures():
-		return empty(healthTTL).because(wire.ExtendedErrorCodeNotSupported, "capture is off on this host: meshctl capture on")
+	}
+	address := v4
+	if q.Qtype == wire.TypeAAAA {
+		address = v6
+	}
+	if why := s.host.Uncaptured(address); why != "" {
+		return empty(healthTTL).because(wire.ExtendedErrorCodeNotSupported, why)
 	}
 	if len(q.callers) == 1 {
 		_ = s.host.Use(q.callers[0], sel.service) // only a head start: the connection asks again
 	}
-	return q.addresses(stableTTL, v4, v6)
+	return q.addresses(stableTTL, address)
 }
 
 // literal answers for the target of an SRV record, which spells its address.
@@ -89,7 +98,7 @@ func (q question) literal(labels []string) answer {
 	raw, err := hex.DecodeString(labels[0])
 	address, ok := netip.AddrFromSlice(raw)
 	if err != nil || !ok || len(labels) > 1 {
-		return absent()
+		return absent(forms)
 	}
 	return q.addresses(stableTTL, address.Unmap())
 }
@@ -165,7 +174,9 @@ func soa(zone string, ttl uint32) []wire.RR {
 // empty says that the name exists, but has no such records.
 func empty(ttl uint32) answer { return answer{authority: soa(apex, ttl)} }
 
-func absent() answer { return answer{code: wire.RcodeNameError, authority: soa(apex, absentTTL)} }
+func absent(why string) answer {
+	return answer{code: wire.RcodeNameError, authority: soa(apex, absentTTL)}.because(wire.ExtendedErrorCodeOther, why)
+}
 
 func outside() answer {
 	return answer{code: wire.RcodeRefused}.because(wire.ExtendedErrorCodeNotAuthoritative, "only names below mesh")

@@ -66,9 +66,9 @@ func (p *serverPicker) Fail(server string, wasConnected bool, now time.Time) {
 	p.tried[server], p.failed[server] = true, now
 }
 
-// announcedServers returns the addresses that the servers announce. Malformed
+// AnnouncedServers returns the addresses that the servers announce. Malformed
 // ones are left out.
-func announcedServers(s *Snapshot) []string {
+func (s *Snapshot) AnnouncedServers() []string {
 	var out []string
 	for _, data := range s.Items(Servers()) {
 		var server struct {

@@ -219,7 +219,7 @@ func (v *View) Run(ctx context.Context) error {
 	var servers serverPicker
 	backoff, first := minBackoff, true
 	for ctx.Err() == nil {
-		server, again := servers.Pick(announcedServers(v.Snapshot()), v.cfg.Servers(), time.Now())
+		server, again := servers.Pick(v.Snapshot().AnnouncedServers(), v.cfg.Servers(), time.Now())
 		if server == "" {
 			v.recordFailure("", errors.New("no server is known"))
 		}

@@ -2,6 +2,7 @@ package virtual
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"net/netip"
 	"time"
@@ -43,6 +44,15 @@ func checkRange(p *catalog.Problems, field, text, example string, largest, small
 			}
 		}
 	}
+}
+
+// Spares returns an error if a range holds an address of this server, such as the one that it
+// advertises. Hosts refuse such a range, and would have no virtual addresses.
+func (c Config) Spares(host string) error {
+	if a, err := netip.ParseAddr(host); err == nil && c.over(catalog.VirtualRanges{}).Contains(a) {
+		return fmt.Errorf("virtual_addresses: this server's address %s is within them: write a range that no machine uses", a)
+	}
+	return nil
 }
 
 // over returns the ranges with those that c names.

@@ -164,3 +164,13 @@ func TestConfig(t *testing.T) {
 		}
 	}
 }
+
+func TestRangesSpareTheServer(t *testing.T) {
+	t.Parallel()
+	c := virtual.Config{IPv4: "10.0.0.0/24", IPv6: "fd00::/64"}
+	for host, spared := range map[string]bool{"10.0.0.5": false, "fd00::5": false, "10.0.1.5": true, "fd00::1:0:5": true, "srv.example.com": true} {
+		if err := c.Spares(host); (err == nil) != spared {
+			t.Errorf("%s: %v", host, err)
+		}
+	}
+}

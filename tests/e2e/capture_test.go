@@ -326,6 +326,7 @@ func TestCaptureRules(t *testing.T) {
 	r.flush()
 	r.deadProxy()
 
+	saved := r.near.Write(r.near.Run("nft", "list", "ruleset").Stdout, 0o600, "saved.nft")
 	open := r.connect(r.virtual("echo"))
 	exchange(t, open, "captured")
 	captureHas(t, r.ctl("capture", "off"), "capture is off", "exit 0")
@@ -333,6 +334,11 @@ func TestCaptureRules(t *testing.T) {
 	if _, err := open.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 		t.Errorf("a captured connection after off: %v, want a reset", err)
 	}
+	if loaded := r.near.Run("nft", "-f", saved); loaded.Code != 0 {
+		t.Errorf("a firewall that was saved with our table does not load: %s", loaded.Stderr)
+	}
+	captureHas(t, r.status(), "rules of capture that this agent does not keep", "exit 3")
+	captureHas(t, r.ctl("capture", "off"), "exit 0")
 	if after := r.near.Run("sh", "-c", captureState); after != before {
 		t.Errorf("before:\n%v\nafter:\n%v", before, after)
 	}

@@ -3,6 +3,7 @@ package e2e_test
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"net"
 	"net/netip"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -135,11 +137,66 @@ func TestDNS(t *testing.T) {
 		}
 	}
 
-	c.server.dnsAppend("server.hcl", `virtual_addresses { ipv4 = "198.18.0.0/15" }`)
-	c.startServer()
-	a.dnsVirtual("api", "198.18.0.0/15")
+	dnsNewRange(c, a)
 	c.meshctl(0, "intention", "delete", "web", "api")
 	a.dnsBecomes("api.service.mesh", "NOERROR")
+}
+
+// dnsNewRange: a range with real machines cuts no host off, and no name leads there. The server is down before.
+func dnsNewRange(c *cluster, a *member) {
+	t, good := c.t, readFile(c.t, c.config)
+	c.server.dnsAppend("server.hcl", `virtual_addresses { ipv4 = "10.77.0.0/24" }`)
+	captureHas(t, c.server.Run("meshd", "server", "--config", c.config).Stderr, c.server.Address+" is within them")
+
+	machines.IP(t, "-n", a.Namespace, "route", "add", "198.18.7.0/24", "dev", "eth0")
+	c.server.Write(good+`virtual_addresses { ipv4 = "198.18.0.0/15" }`, 0o600, "server.hcl")
+	c.startServer()
+	keeps := func() {
+		captureSays(t, "capture keeps the virtual addresses { 240.0.0.0/4", func() string {
+			return a.Run("meshctl", "capture", "status", "--agent-socket", a.Path("agent.sock")).Stdout
+		})
+		a.dnsBecomes("api.virtual.mesh", "NOERROR")
+		a.Run("nft", "flush", "ruleset")
+		captureSays(t, "240.0.0.0/4", func() string { return a.Run("nft", "list", "ruleset").Stdout })
+	}
+	keeps()
+	a.agent.Stop(t, 20*time.Second)
+	a.startAgent()
+	keeps()
+	machines.IP(t, "-n", a.Namespace, "route", "del", "198.18.7.0/24")
+	a.dnsVirtual("api", "198.18.0.0/15")
+}
+
+// dnsLoad sends 5,000 queries a second without waiting for their answers, and prints how long those took.
+func dnsLoad(h *host, queries int, name func(int) string) {
+	const rate, window = 5000, 100 // more could overflow a socket while the machine is busy
+	conn, took, open := &dns.Conn{Conn: h.udpDial("127.0.0.1:7453")}, make([]time.Duration, queries), make(chan struct{}, window)
+	began, sent := time.Now(), make([]atomic.Int64, queries)
+	go func() {
+		for i := range queries {
+			<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / rate)))
+			select {
+			case open <- struct{}{}:
+			case <-h.T.Context().Done():
+				return
+			}
+			m := new(dns.Msg).SetQuestion(name(i)+".virtual.mesh.", dns.TypeA)
+			m.Id = uint16(i)
+			sent[i].Store(int64(time.Since(began)))
+			_ = conn.WriteMsg(m) // its answer will be missed
+		}
+	}()
+	for i := range took {
+		_ = conn.SetReadDeadline(time.Now().Add(10 * time.Second))
+		m, err := conn.ReadMsg()
+		if err != nil || len(m.Answer) != 1 {
+			h.T.Fatal(m, err)
+		}
+		took[i] = time.Since(began) - time.Duration(sent[m.Id].Load())
+		<-open
+	}
+	slices.Sort(took)
+	h.T.Logf("%d queries at %.0f/s: p50 %v, p99 %v", queries, float64(queries)/time.Since(began).Seconds(), took[queries/2], took[queries*99/100])
 }
 
 // TestDNSManyServices prints what they cost a real agent. DNS_SERVICES=10000 is the full size.
@@ -156,16 +213,7 @@ func TestDNSManyServices(t *testing.T) {
 	a.dnsCapture()
 	api := a.dnsVirtual("api", "240.0.0.0/4")
 	load := func(name func(int) string) (mebibytes float64) {
-		conn, took, began := &dns.Conn{Conn: a.udpDial("127.0.0.1:7453")}, make([]time.Duration, 2*n), time.Now()
-		for i := range took {
-			<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / 5000)))
-			m, rtt, err := (&dns.Client{Timeout: 10 * time.Second}).ExchangeWithConn(new(dns.Msg).SetQuestion(name(i%n)+".virtual.mesh.", dns.TypeA), conn)
-			if took[i] = rtt; err != nil || len(m.Answer) != 1 {
-				t.Fatal(m, err)
-			}
-		}
-		slices.Sort(took)
-		t.Logf("%d queries, one at a time, at %.0f/s: p50 %v, p99 %v", len(took), float64(len(took))/time.Since(began).Seconds(), took[n], took[len(took)*99/100])
+		dnsLoad(a.host, min(5*n, math.MaxUint16), func(i int) string { return name(i % n) }) // each query has an ID of its own
 		_, rest, _ := strings.Cut(tail(fmt.Sprintf("/proc/%d/status", a.agent.PID()), 100), "RssAnon:")
 		kibibytes, _ := strconv.ParseFloat(strings.Fields(rest)[0], 64)
 		return kibibytes / 1024
