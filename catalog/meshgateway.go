@@ -66,6 +66,10 @@ func WithPeer(peer, service string) string {
 	return peer + ":" + service
 }
 
+// UnpairedSuffix makes a trust domain of the name of a peer that is not paired. Calls to it need a
+// destination all the same, which must be nobody's (RFC 2606).
+const UnpairedSuffix = ".unpaired.invalid"
+
 // Peers records the problems of a list of peers at path.
 func (p *Problems) Peers(path string, names []string) {
 	if len(names) == 0 {

@@ -90,8 +90,7 @@ func (b *builder) peerCluster(name string, r records, peer string, service catal
 	settings.Zones, settings.Ejection.Backoff = traffic.ZonesOff, cmp.Or(settings.Ejection.Backoff, peerBackoff())
 	p, hasPort := b.specs(r).Service.Port(port)
 	c := proxy.Cluster{
-		// Without a peering it needs an identity all the same, which must be nobody's (RFC 2606).
-		Name: name, Service: spiffe.Service(cmp.Or(route.TrustDomain, peer+".invalid"), service.Namespace, service.Name),
+		Name: name, Service: spiffe.Service(cmp.Or(route.TrustDomain, peer+catalog.UnpairedSuffix), service.Namespace, service.Name),
 		Port: port, Protocol: p.Protocol.OrAuto(), Upgrade: p.Upgrade, Limits: settings.Limits.Limits, Traffic: traffic.Plan{Settings: settings},
 	}
 	switch denied, isDenied := r.get("denied"); {

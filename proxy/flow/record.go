@@ -188,11 +188,13 @@ func Service(id spiffe.ID) catalog.Name {
 }
 
 // Short returns an identity as users write it: the name of a service of the trust
-// domain, the SPIFFE ID of any other identity, and "?" for none.
+// domain or of an unpaired peer, the SPIFFE ID of any other identity, and "?" for none.
 func Short(id spiffe.ID, trustDomain string) string {
-	switch {
+	switch peer, unpaired := strings.CutSuffix(id.TrustDomain, catalog.UnpairedSuffix); {
 	case id.IsZero():
 		return "?"
+	case unpaired:
+		return catalog.WithPeer(peer, Service(id).Short())
 	case id.Kind == spiffe.KindService && (trustDomain == "" || id.TrustDomain == trustDomain):
 		return Service(id).Short()
 	default:

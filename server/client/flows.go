@@ -112,12 +112,16 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 		node = " on node " + r.Node
 	}
 	fact(FactOK, "seen by %s%s, under plan %d", where, node, r.Plan.Revision)
+	// No intention of this mesh opens a service of a peer, and no server here knows its denials.
+	across := r.Direction == flow.Outbound && !r.Source.IsZero() && !r.Destination.IsZero() && r.Destination.TrustDomain != r.Source.TrustDomain
 	switch r.Verdict {
 	case flow.Denied:
 		e.Verdict = "DENIED by policy"
 		e.Access.Text = deniedText(r, source, destination)
 		fact(FactFail, "%s", e.Access.Text)
-		if !r.Source.IsZero() && !r.Destination.IsZero() {
+		if across {
+			e.Next = append(e.Next, "meshctl peers; the other mesh must export the service, and have an intention for the call")
+		} else if !r.Source.IsZero() && !r.Destination.IsZero() {
 			next := fmt.Sprintf("meshctl explain %s %s", source, destination)
 			// A bad token is no reason to widen an intention.
 			if flag, ok := httpFlag(r); ok && !strings.HasPrefix(r.Decision, "jwt-") {
@@ -138,7 +142,11 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 	case flow.Passed:
 		e.Verdict = "ANSWERED by the destination's proxy: " + r.Reason
 		fact(FactFail, "the proxy of instance %s of %s answered with %d, %s; it knows why", r.Endpoint, destination, r.Status, r.Reason)
-		e.Next = append(e.Next, "meshctl explain id:"+r.ErrorID+", through a server, or with --local on the host of instance "+r.Endpoint)
+		ask := ", through a server, or with --local on the host of instance " + r.Endpoint
+		if across {
+			ask = ", in the other mesh"
+		}
+		e.Next = append(e.Next, "meshctl explain id:"+r.ErrorID+ask)
 	default:
 		e.Verdict = "FAILED: " + r.Reason
 		fact(FactFail, "%s", reasonText(r))

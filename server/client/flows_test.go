@@ -58,6 +58,18 @@ func TestRecount(t *testing.T) {
 		"no certificate":       {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "no-leaf" }, "FAILED: no-leaf", "no-leaf", "meshctl check, on node vm-b"},
 		"something else":       {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "draining" }, "FAILED: draining", "draining", "docs/reference/errors.md"},
 		"the far proxy":        {func(r *flow.Record) { r.Verdict, r.Status, r.Reason = flow.Passed, 403, "denied" }, "ANSWERED by the destination's proxy: denied", "answered with 403, denied; it knows why", "meshctl explain id:7f3a91"},
+		"a peer that is not paired": {
+			func(r *flow.Record) {
+				r.Direction, r.Destination.TrustDomain = flow.Outbound, "site-b"+catalog.UnpairedSuffix
+			},
+			"DENIED by policy", "web → site-b:shop/api", "the other mesh must export",
+		},
+		"the proxy of a peer": {
+			func(r *flow.Record) {
+				r.Direction, r.Destination.TrustDomain, r.Verdict, r.Reason = flow.Outbound, "b.example.com", flow.Passed, "denied"
+			},
+			"ANSWERED by the destination's proxy: denied", "it knows why", "in the other mesh",
+		},
 		"a path that was cut": {
 			func(r *flow.Record) { r.Decision, r.Path = "no-intention", "/"+strings.Repeat("x", flow.MaxPath-1) },
 			"DENIED by policy", "no intention", "meshctl explain web shop/api",

@@ -209,7 +209,7 @@ func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs
 			return &wire{conn: secure}, nil
 		}
 		if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
-			err = errors.New("it does not know this peering; was the peer removed there?")
+			err = errors.New("it does not know this peering: it is a server of another mesh, or the peer was removed there")
 		}
 		failures = append(failures, address+": "+describe(err))
 	}

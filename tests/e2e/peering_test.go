@@ -93,6 +93,8 @@ func TestPeeringCalls(t *testing.T) {
 	}
 	t.Logf("peer remove ended calls and sessions on both sides in %s", time.Since(began))
 	b.shows("ended", "peers")
+	a.shows(`web +b:api +GET / +403`, "denials") // and not the local api
+	a.shows(`web +spiffe://b.example.com/ns/default/svc/api `, "flows")
 	a.meshctl(0, "snapshot", "restore", a.server.Path("paired.snap"), "--yes")
 	a.meshctl(4, "get", "peer", "b")
 	a.pair(b, "--advertise", peerWAN+":7400")

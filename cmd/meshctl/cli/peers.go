@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -9,8 +10,11 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 )
 
-// Peers has the trust domain of each peer, by name. The nil one knows none.
-type Peers map[string]string
+// Peers tells the services of this mesh from those of others. The zero Peers knows no mesh.
+type Peers struct {
+	own     string
+	domains map[string]string // by the name of the peer
+}
 
 // LearnPeers fills a.Peers if a server answers soon. The command's own request tells why none does.
 func (a *App) LearnPeers(ctx context.Context) {
@@ -18,28 +22,26 @@ func (a *App) LearnPeers(ctx context.Context) {
 	defer cancel()
 	if api, err := a.Client(); err == nil {
 		who, _ := api.Whoami(ctx)
-		a.Peers = who.Peers
+		a.Peers = Peers{own: who.TrustDomain, domains: who.Peers}
 	}
 }
 
-// Short is flow.Short, with "site-b:api" for the service of a peer.
+// Short is flow.Short, with "site-b:api" for the service of a peer. trustDomain is a guess at this
+// mesh's, for when no server has told it.
 func (p Peers) Short(id spiffe.ID, trustDomain string) string {
-	for name, domain := range p {
+	for name, domain := range p.domains {
 		if id.TrustDomain == domain && id.Kind == spiffe.KindService {
 			return catalog.WithPeer(name, flow.Service(id).Short())
 		}
-		if trustDomain == domain {
-			trustDomain = "" // who calls a peer is of this mesh
-		}
 	}
-	return flow.Short(id, trustDomain)
+	return flow.Short(id, cmp.Or(p.own, trustDomain))
 }
 
 // Spell returns "site-b:api" as a SPIFFE ID, and other text as it is.
 func (p Peers) Spell(text string) string {
 	peer, service := catalog.CutPeer(text)
-	if name, err := catalog.ParseName(service); err == nil && p[peer] != "" {
-		return spiffe.Service(p[peer], name.Namespace, name.Name).String()
+	if name, err := catalog.ParseName(service); err == nil && p.domains[peer] != "" {
+		return spiffe.Service(p.domains[peer], name.Namespace, name.Name).String()
 	}
 	return text
 }

@@ -186,7 +186,7 @@ func showImpact(a *cli.App, impact client.Impact) error {
 	t := cli.Table{Columns: []string{"EFFECT", "SOURCE", "DESTINATION", "PORT", "REQUEST", "IN 24H", "LAST", "WHY"}}
 	add := func(effect string, calls []client.AffectedCall) {
 		for _, c := range calls {
-			cells := append([]string{effect}, traffic.CallCells(nil, c.Call)...)
+			cells := append([]string{effect}, traffic.CallCells(a.Peers, c.Call)...)
 			name := strings.Join(cells, " ")
 			t.Add(name, append(cells, strconv.FormatUint(c.Count, 10), traffic.TimeCell(c.Last, a.Format == "csv"), cli.Printable(c.Why))...)
 		}
