@@ -1,10 +1,13 @@
 package machines
 
 import (
+	"bytes"
 	"context"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -107,8 +110,25 @@ func (p *Process) Kill(sig syscall.Signal) {
 	_ = p.cmd.Process.Signal(sig)
 	if sig == syscall.SIGKILL {
 		<-p.done
-		_ = syscall.Kill(-p.cmd.Process.Pid, syscall.SIGKILL) // its workers, such as nginx's
+		if group := p.cmd.Process.Pid; syscall.Kill(-group, syscall.SIGKILL) == nil { // its workers, such as nginx's
+			for late := time.Now().Add(5 * time.Second); groupLives(group) && time.Now().Before(late); {
+				<-time.After(time.Millisecond)
+			}
+		}
 	}
+}
+
+// groupLives reports whether a process of a group may still have sockets. A zombie has none.
+func groupLives(group int) bool {
+	all, _ := filepath.Glob("/proc/[0-9]*/stat") // the pattern is valid
+	for _, path := range all {
+		stat, _ := os.ReadFile(path) //nolint:gosec // see above
+		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
+		if len(fields) > 2 && fields[0] != "Z" && fields[2] == strconv.Itoa(group) {
+			return true
+		}
+	}
+	return false
 }
 
 // Stop asks the process to end and returns when it has.
