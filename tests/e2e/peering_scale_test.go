@@ -81,8 +81,14 @@ func TestPeeringScale(t *testing.T) {
 			all = append(all, client.Resource{Kind: client.KindExport, Spec: fmt.Appendf(nil, `{"name":"svc-%05d","to":["other"]}`, i)},
 				client.Resource{Kind: client.KindIntention, Spec: fmt.Appendf(nil, `{"source":"other:*","destination":"svc-%05d","action":"allow"}`, i)})
 		}
-		for some := range slices.Chunk(all, 40) {
-			caMust(s.api.Apply(ctx, client.ApplyRequest{Resources: some}))
+		generation := caMust(s.api.Status(ctx)).Position.Generation
+		for some := range slices.Chunk(all, 24) {
+			if _, err := s.api.Apply(ctx, client.ApplyRequest{Resources: some}); err != nil {
+				t.Fatal(err)
+			}
+			if caMust(s.api.Status(ctx)).Position.Generation != generation {
+				t.Fatal("the exports don't fit a transaction: that copies the state, which is not what is measured here")
+			}
 		}
 		missing = append(missing, s.mesh.Import(s.fleet, "other"))
 	}
