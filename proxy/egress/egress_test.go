@@ -77,9 +77,13 @@ func TestReadTunnel(t *testing.T) {
 		{"CONNECT a.example:443 HTTP/1.1\r\nX: " + strings.Repeat("x", 9000) + "\r\n\r\n", "", "HTTP/1.1 400"},
 		{"\x05\x02\x02\x00\x05\x01\x00\x03\x09a.example\x01\xbb", "a.example:443", "\x05\x00"},
 		{"\x05\x01\x00\x05\x01\x00\x01\xc0\x00\x02\x01\x00\x50", "192.0.2.1:80", "\x05\x00"},
+		{"\x04\x01\x00\x50\x00\x00\x00\x01\x00a.example\x00", "", "\x00\x5b"},
 		{"\x05\x01\x02", "", "\x05\xff"},
 		{"\x05\x01\x00\x05\x03\x00\x01\xc0\x00\x02\x01\x00\x50", "", "\x05\x00\x05\x07"},
 	} {
+		if !egress.IsTunnel([]byte(row.request)) {
+			t.Errorf("%.60q is taken for a plain request", row.request)
+		}
 		in, out := bytes.NewBufferString(row.request+"early"), &bytes.Buffer{}
 		tunnel, err := egress.ReadTunnel(client{in, out})
 		if (err != nil) != (row.target == "") || err == nil && (tunnel.String() != row.target || in.String() != "early") || !strings.HasPrefix(out.String(), row.answer) {

@@ -22,6 +22,9 @@ const (
 	socksUnreachable, socksUnsupported = 4, 7
 )
 
+// SOCKS4 is only refused. As HTTP, its request would never end, and the client would wait.
+const socks4Version, socks4Rejected = 4, 91
+
 const (
 	connectMethod = "CONNECT "
 	// TunnelPrefix is how many bytes IsTunnel needs at most.
@@ -31,7 +34,7 @@ const (
 
 // IsTunnel reports whether a client that begins with these bytes asks for a tunnel.
 func IsTunnel(first []byte) bool {
-	return bytes.HasPrefix(first, []byte{socksVersion}) || bytes.HasPrefix(first, []byte(connectMethod))
+	return len(first) > 0 && (first[0] == socksVersion || first[0] == socks4Version) || bytes.HasPrefix(first, []byte(connectMethod))
 }
 
 // Tunnel is a request by CONNECT or SOCKS5 that waits for its answer.
@@ -46,7 +49,11 @@ type Tunnel struct {
 func ReadTunnel(client io.ReadWriter) (t Tunnel, err error) {
 	in := &exact{r: client}
 	first := in.take(1)
-	if t = (Tunnel{client: client, socks: first[0] == socksVersion}); t.socks {
+	if t = (Tunnel{client: client, socks: first[0] == socksVersion}); first[0] == socks4Version {
+		t.send([]byte{0, socks4Rejected, 0, 0, 0, 0, 0, 0})
+		return t, errors.New("the client speaks SOCKS4: use socks5h://")
+	}
+	if t.socks {
 		t.Target, err = t.readSOCKS(in)
 	} else if t.Target, err = in.connect(first); err != nil {
 		t.answer("400 Bad Request", "bad-request", err.Error())
