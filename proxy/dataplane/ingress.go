@@ -3,6 +3,7 @@ package dataplane
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
 	"log/slog"
@@ -28,6 +29,8 @@ const (
 	maxStalled = 256
 	// maxServerName is the longest name of DNS.
 	maxServerName = 253
+	// needsTLS answers a plain request to a listener for HTTPS, which is mostly that of a load balancer with a wrong setting.
+	needsTLS = "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 22\r\nConnection: close\r\n\r\nThis port needs HTTPS\n"
 )
 
 // ingressConn is what a connection from outside the mesh has besides. Reviews read it once the connection carries something.
@@ -167,6 +170,9 @@ func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressLis
 			<-time.After(floodPause)
 		}
 		p.ingress.stalled.Add(-1)
+	}
+	if e, ok := errors.AsType[tls.RecordHeaderError](err); ok && e.Conn != nil && l.Protocol.IsHTTP() && detect.Of(e.RecordHeader[:]) != detect.Opaque {
+		_, _ = io.WriteString(c.sides[0], needsTLS) // it fits into the empty buffer of the socket
 	}
 	if cause == edge.BadHandshake || cause == edge.NoCertificate {
 		_ = c.sides[0].Close() // a reset could overtake the alert

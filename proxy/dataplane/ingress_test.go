@@ -373,6 +373,7 @@ func TestIngressTLS(t *testing.T) {
 			}
 		}
 	}
+	e.expect(e.browser(1, 0), "GET http://shop.example.com:443/", "^400", "needs HTTPS\n")
 	e.configure(strings.Replace(shopSite(""), `"port": 443`, `"port": 443, "min_tls": "1.3"`, 1))
 	for name, version := range map[string]uint16{"shop.example.com": tls.VersionTLS12, "other.test": tls.VersionTLS13} {
 		err := tls.Client(dial(t, e.ports["443"]), &tls.Config{ServerName: name, RootCAs: e.roots, MinVersion: tls.VersionTLS12, MaxVersion: version}).HandshakeContext(t.Context())
