@@ -52,8 +52,8 @@ func (s *Snapshot) DirectEgress(service catalog.Name) (hosts []string) {
 func (tx *Tx) HasEgress(service catalog.Name, except string) bool {
 	egressChanges.Get(tx, service)
 	names := func(e catalog.Egress) bool { return e.Name != except && e.Ref() == service }
-	for _, w := range tx.writes {
-		if e, ok := w.entry.(*entry[string, catalog.Egress]); ok && names(e.Value) {
+	for _, key := range tx.tables[Egresses.kind].keys {
+		if e, ok := tx.writes[key].entry.(*entry[string, catalog.Egress]); ok && names(e.Value) {
 			return true
 		}
 	}

@@ -105,19 +105,7 @@ func (t *Table[K, V]) Len(r Reader) int {
 }
 
 // Pending returns how many records the table has with the writes of a transaction so far.
-func (t *Table[K, V]) Pending(tx *Tx) int {
-	n := t.Len(tx)
-	for key, w := range tx.writes {
-		switch _, _, exists := tx.base.stored(key); {
-		case !strings.HasPrefix(key, t.prefix()):
-		case exists && w.delete:
-			n--
-		case !exists && !w.delete:
-			n++
-		}
-	}
-	return n
-}
+func (t *Table[K, V]) Pending(tx *Tx) int { return t.Len(tx) + tx.tables[t.kind].added }
 
 // Put writes value, encoded as JSON. It is for what machines write; what a user
 // wrote goes through PutRaw.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/server/store"
@@ -20,12 +21,19 @@ type Tx struct {
 	checks map[string]uint64
 	writes map[string]write
 	order  []string // of the first write of each key
+	tables map[Kind]tableWrites
 
 	by   Author // see Sign
 	at   time.Time
 	note string
 
 	searches int // see MaySearch
+}
+
+// tableWrites spares each of thousands of writes a look at all the others.
+type tableWrites struct {
+	keys  []string
+	added int // records, less those that are deleted
 }
 
 type write struct {
@@ -35,7 +43,7 @@ type write struct {
 }
 
 func newTx(base *Snapshot) *Tx {
-	return &Tx{base: base, checks: make(map[string]uint64), writes: make(map[string]write)}
+	return &Tx{base: base, checks: make(map[string]uint64), writes: make(map[string]write), tables: make(map[Kind]tableWrites)}
 }
 
 // Snapshot returns the state that the transaction reads. The transaction does
@@ -109,10 +117,21 @@ func (tx *Tx) delete(key string) { tx.write(key, write{delete: true}) }
 
 func (tx *Tx) write(key string, w write) {
 	tx.depend(key)
-	if _, again := tx.writes[key]; !again {
-		tx.order = append(tx.order, key)
+	kind, _, _ := strings.Cut(key, "/")
+	table := tx.tables[Kind(kind)]
+	before, again := tx.writes[key]
+	existed := !before.delete
+	if !again {
+		_, _, existed = tx.base.stored(key)
+		tx.order, table.keys = append(tx.order, key), append(table.keys, key)
 	}
-	tx.writes[key] = w
+	switch {
+	case existed && w.delete:
+		table.added--
+	case !existed && !w.delete:
+		table.added++
+	}
+	tx.writes[key], tx.tables[Kind(kind)] = w, table
 }
 
 // txn returns the store's form; checks and operations are in a fixed order.
