@@ -246,7 +246,7 @@ func (f *Filter) Match(s *Seen) bool {
 		return s.Told
 	case f.denied && (s.Verdict == Passed || s.Verdict == Failed && !f.failed):
 		return false
-	case !f.both && s.Direction == Outbound && s.Verdict == Passed:
+	case !f.both && s.Direction == Outbound && s.Verdict == Passed && !s.leavesMesh():
 		return false
 	case f.observed && !s.Observed:
 		return false
@@ -258,6 +258,11 @@ func (f *Filter) Match(s *Seen) bool {
 		return false
 	}
 	return f.source.match(s.Source) && f.destination.match(s.Destination)
+}
+
+// leavesMesh reports whether the destination's proxy belongs to a peer, and so can't be asked.
+func (s *Seen) leavesMesh() bool {
+	return !s.Source.IsZero() && !s.Destination.IsZero() && s.Destination.TrustDomain != s.Source.TrustDomain
 }
 
 // MatchRecord is Match for a Record. It also compares the ID of Find, and the trace.

@@ -28,6 +28,7 @@ func TestFilter(t *testing.T) {
 		return s
 	}
 	outbound := with(func(s *flow.Seen) { s.Direction = flow.Outbound })
+	toPeer := with(func(s *flow.Seen) { s.Direction, s.Destination.TrustDomain = flow.Outbound, "peer.test" })
 	denied := with(func(s *flow.Seen) { s.Direction, s.Verdict, s.Status = flow.Outbound, flow.Denied, 403 })
 	failed := with(func(s *flow.Seen) { s.Verdict, s.Status = flow.Failed, 503 })
 	refused := flow.Seen{Direction: flow.Inbound, Verdict: flow.Refused}
@@ -39,6 +40,7 @@ func TestFilter(t *testing.T) {
 	}{
 		"everything":                            {"", flow.Records, passed, true},
 		"the caller's side of what it sent on":  {"", flow.Records, outbound, false},
+		"what it sent on to a peer":             {"", flow.Records, toPeer, true},
 		"both sides":                            {"both=true", flow.Records, outbound, true},
 		"a denial by the caller's proxy":        {"", flow.Records, denied, true},
 		"source":                                {"src=web", flow.Records, passed, true},
