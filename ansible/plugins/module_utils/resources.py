@@ -106,11 +106,11 @@ def delete(module: AnsibleModule, api: Client, refs: list[dict[str, Any]], prune
 
 
 def exists(api: Client, ref: dict[str, Any]) -> bool:
-    """Ask whether there is a resource. Only "not_found" says no: a refusal is an error."""
+    """Ask whether there is a resource. Only "not_found" says no: a refusal is an error, and so is an unknown kind."""
     try:
         api.call("GET", path_of(ref))
     except MeshError as err:
-        if err.code == "not_found":
+        if err.code == "not_found" and not str(err).startswith("no route"):
             return False
         raise
     return True
@@ -121,7 +121,8 @@ def path_of(ref: dict[str, Any]) -> str:
     parts, query = ref["parts"], ""
     if ref["kind"] == "intention" and len(parts) == 5:
         query = "?trust_domain=" + quote(parts[4], safe="")
-    collection = ref["kind"][:-1] + "ies" if ref["kind"].endswith("policy") else ref["kind"] + "s"
+    kind = ref["kind"]
+    collection = kind[:-1] + "ies" if kind.endswith("policy") else kind + ("es" if kind.endswith("s") else "s")
     return "/v1/" + "/".join([quote(part, safe="") for part in [collection, *parts[:4]]]) + query
 
 
@@ -129,7 +130,7 @@ def ref_of(kind: str, spec: dict[str, Any]) -> dict[str, Any]:
     """Return what names a resource in the API."""
     if kind == "intention":
         parts = split_name(wanted(kind, spec, "destination")) + split_source(wanted(kind, spec, "source"))
-    elif kind in ("service", "service_policy", "route", "rollout", "gateway"):
+    elif kind in ("service", "service_policy", "route", "rollout", "gateway", "export"):
         parts = [spec.get("namespace") or "default", wanted(kind, spec, "name")]
     else:
         parts = [wanted(kind, spec, "name")]
@@ -152,11 +153,12 @@ def split_name(name: str) -> list[str]:
 
 
 def split_source(source: str) -> list[str]:
-    """Return the parts of a source, of which a SPIFFE ID has one more: its trust domain."""
+    """Return the parts of a source, of which one of another mesh has one more: its trust domain or its peer."""
     if source.startswith("label:"):
         return ["label:", source[len("label:") :]]
     if not source.startswith("spiffe://"):
-        return split_name(source)
+        peer, colon, name = source.rpartition(":")
+        return split_name(name) + ([peer + colon] if colon else [])
     domain, _slash, path = source[len("spiffe://") :].partition("/")
     if path == "*":
         return ["*", "*", domain]
