@@ -129,7 +129,7 @@ func TestHelloInSeveralRecords(t *testing.T) {
 	whole := clientHello(t, "db.example.com")
 	split := func(size int) (records []byte) {
 		for part := range slices.Chunk(whole[5:], size) {
-			records = append(binary.BigEndian.AppendUint16(append(records, whole[:3]...), uint16(len(part))), part...) //nolint:gosec // small
+			records = append(binary.BigEndian.AppendUint16(append(records, whole[:3]...), uint16(len(part))), part...)
 		}
 		return records
 	}

@@ -85,8 +85,8 @@ func (p *Pool) popPrivate(owner *ServerConn) *sock.DeadlineConn {
 func (p *Pool) take(owner *ServerConn) *sock.DeadlineConn {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for i := len(p.idle) - 1; i >= 0; i-- {
-		if c := p.idle[i]; c.owner == owner {
+	for i, c := range slices.Backward(p.idle) {
+		if c.owner == owner {
 			p.idle = slices.Delete(p.idle, i, i+1)
 			return c.DeadlineConn
 		}
