@@ -51,7 +51,7 @@ func (c *Cluster) Members(ctx context.Context, ask bool) []client.Member {
 	if i := slices.IndexFunc(servers, func(s raftstore.Server) bool { return s.Leader }); i >= 0 {
 		leader = answers[servers[i].ID].Value
 	}
-	out := []client.Member{}
+	out, clocks := []client.Member{}, []time.Time{}
 	for _, s := range servers {
 		m := memberOf(s)
 		if c.peer == nil {
@@ -63,8 +63,9 @@ func (c *Cluster) Members(ctx context.Context, ask bool) []client.Member {
 		if answer, asked := answers[s.ID]; asked {
 			addStatus(&m, answer, leader)
 		}
-		out = append(out, m)
+		out, clocks = append(out, m), append(clocks, answers[s.ID].Value.Now)
 	}
+	addClocks(out, clocks)
 	slices.SortFunc(out, func(a, b client.Member) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID)) })
 	return out
 }

@@ -82,7 +82,7 @@ func (r *Roster) Members(ctx context.Context, ask bool) []client.Member {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	servers, leader := r.servers()
-	out := make([]client.Member, len(servers))
+	out, clocks := make([]client.Member, len(servers)), make([]time.Time, len(servers))
 	var asking sync.WaitGroup
 	for i, s := range servers {
 		record, _ := state.Servers.Get(r.state.Snapshot(), s.Name)
@@ -94,10 +94,12 @@ func (r *Roster) Members(ctx context.Context, ask bool) []client.Member {
 			asking.Go(func() {
 				status, err := r.statusOf(ctx, s)
 				addStatus(&out[i], peer.Answer[peer.Status]{Value: status, Err: err}, peer.Status{})
+				clocks[i] = status.Now
 			})
 		}
 	}
 	asking.Wait()
+	addClocks(out, clocks)
 	return out
 }
 
@@ -135,7 +137,7 @@ func (r *Roster) status() peer.Status {
 // status is what a server says about itself with every store.
 func (c Config) status(at catalog.Position, contact time.Duration) peer.Status {
 	return peer.Status{
-		Version: c.Version, FeatureLevel: catalog.FeatureLevel, Started: c.Started, Agents: c.Agents(), Broken: c.Broken(),
+		Version: c.Version, FeatureLevel: catalog.FeatureLevel, Started: c.Started, Now: time.Now(), Agents: c.Agents(), Broken: c.Broken(),
 		Generation: at.Generation, Revision: at.Revision, ContactMS: contact.Milliseconds(),
 	}
 }

@@ -18,6 +18,8 @@ type Status struct {
 	FeatureLevel int    `json:"feature_level"`
 	// Started is when this process began.
 	Started time.Time `json:"started"`
+	// Now is the time by its clock. Older servers don't tell it.
+	Now time.Time `json:"now,omitzero"`
 	// Agents is how many are connected.
 	Agents int `json:"agents"`
 	// Generation and Revision are the position of its state, Applied is the newest entry of the

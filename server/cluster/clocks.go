@@ -1,0 +1,34 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/client"
+)
+
+// addClocks marks the members whose clocks are far from the middle one. Such a server still votes
+// and leads, but hosts refuse the certificates that it signs, and it ends tokens and intentions at
+// the wrong time. clocks has the time that each member has told, or zero.
+func addClocks(members []client.Member, clocks []time.Time) {
+	told := slices.DeleteFunc(slices.Clone(clocks), time.Time.IsZero)
+	if len(told) < 2 {
+		return
+	}
+	slices.SortFunc(told, time.Time.Compare)
+	middle := told[(len(told)-1)/2]
+	reference := members[slices.IndexFunc(clocks, middle.Equal)].Name
+	for i, clock := range clocks {
+		apart, side := clock.Sub(middle), "ahead of"
+		if clock.IsZero() || apart.Abs() <= ca.Backdate {
+			continue
+		}
+		if apart < 0 {
+			side = "behind"
+		}
+		members[i].Broken = append(slices.Clip(members[i].Broken),
+			fmt.Sprintf("its clock is %s %s that of %s → set the clocks of the servers by NTP", apart.Abs().Round(time.Minute), side, reference))
+	}
+}
