@@ -10,6 +10,7 @@ import (
 
 // Servers says how each server is. The one that was asked is left out if it is well.
 func Servers(asked string, members []client.Member) (f Findings) {
+	led := slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader })
 	for _, m := range members {
 		for _, text := range m.Broken {
 			f.addText(client.Alert{Code: "server_broken", Severity: client.FactFail, Server: m.Name}, "server "+m.Name, text)
@@ -17,18 +18,21 @@ func Servers(asked string, members []client.Member) (f Findings) {
 		if m.Store != "" {
 			f.onStore(m)
 		} else {
-			f.onRaft(m, asked)
+			f.onRaft(m, asked, led)
 		}
 	}
 	switch {
-	case len(members) == 0 || slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader }):
+	case len(members) == 0 || led:
 	case members[0].Store != "":
 		f.Add(client.Alert{
 			Code: "no_leader", Severity: client.FactWarn,
 			Summary: "no server leads: snapshots and clean-ups wait until one has the lock in " + members[0].Store,
 		})
 	default:
-		f.Add(client.Alert{Code: "no_leader", Severity: client.FactFail, Summary: "no server leads: changes wait", Remedy: "start enough servers for a majority"})
+		f.Add(client.Alert{
+			Code: "no_leader", Severity: client.FactFail, Summary: "no server leads: changes wait",
+			Remedy: "start enough servers for a majority; if they are lost for good, see meshd server recover --help",
+		})
 	}
 	return f
 }
@@ -37,9 +41,11 @@ func (f *Findings) failed(m client.Member, code, what, remedy string) {
 	f.Add(client.Alert{Code: code, Severity: client.FactFail, Server: m.Name, Summary: "server " + m.Name + " " + what, Cause: m.Problem, Remedy: remedy})
 }
 
-func (f *Findings) onRaft(m client.Member, asked string) {
+func (f *Findings) onRaft(m client.Member, asked string, led bool) {
 	const startAnew = "move the folder store in its data_dir away, and start it"
 	switch {
+	case m.Problem != "" && !led: // only a leader can remove it
+		f.failed(m, "server_down", "does not answer", "start it, or look at its log")
 	case m.Problem != "":
 		f.failed(m, "server_down", "does not answer", "its log; if it is gone for good, meshctl operator raft remove "+m.Name)
 	case m.State == client.StateDifferent:
