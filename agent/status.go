@@ -61,6 +61,8 @@ type Status struct {
 	Capture *capture.Status `json:"capture,omitempty"`
 	// Broken are the problems that are reported to the servers.
 	Broken []catalog.Problem `json:"broken,omitempty"`
+	// Recent are problems that have not lasted long enough for that.
+	Recent []catalog.Problem `json:"recent,omitempty"`
 	// Findings are what an operator should change on this host.
 	Findings []string `json:"findings,omitempty"`
 }
@@ -119,6 +121,9 @@ func (h *host) status() Status {
 			i.Identity = spiffe.Service(s.TrustDomain, d.Namespace, d.Name)
 		}
 		s.Instances = append(s.Instances, i)
+	}
+	if s.TrustDomain != "" {
+		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.findProblems()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
 	}
 	s.Findings = exposed(h.unprotected(services.Services))
 	return s

@@ -42,10 +42,27 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 			r.add(diagnosis.Mark(p), "%s", p.Text)
 		}
 	}
+	r.recent(st.Recent)
 	for _, f := range st.Findings {
 		r.add(client.FactWarn, "%s", f)
 	}
 	return r, nil
+}
+
+// recent adds problems that may be over in a moment. They are no failure yet, but --wait must
+// not end before that is known: after a restart of the agent, all problems are recent.
+func (r *report) recent(problems []catalog.Problem) {
+	for _, p := range problems {
+		switch p.Code {
+		case catalog.ProblemPlan, catalog.ProblemUnreachable, catalog.ProblemEjected, catalog.ProblemPeer:
+			// These come and go on a sound host.
+		default:
+			if !toldInDetail(p) && diagnosis.Mark(p) == client.FactFail {
+				r.add(client.FactWarn, "%s", p.Text)
+				r.passing = append(r.passing, p.Text)
+			}
+		}
+	}
 }
 
 // toldInDetail reports whether another part of the agent's status says the same as a problem.
