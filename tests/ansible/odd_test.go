@@ -70,6 +70,7 @@ sed -i '1i auth sufficient pam_wheel.so trust group=admin' /etc/pam.d/su`)
 	for _, tt := range []struct{ on, before, arguments, want string }{
 		{"two", "true", `--limit app_2.example.com -e '{"mesh_services": [{"name": "app", "prot": 8080}]}'`, `ansible.hcl:3: prot: no such field`},
 		{"two", "true", "--limit mesh_servers -e mesh_cluster_key=another", "A key is never replaced"},
+		{"two", "true", "--limit mesh_servers -e mesh_trust_domain=mesh.exmaple.com", "this server belongs to mesh.example.com"},
 		{"two", "systemctl stop meshd-agent && rm -r /var/lib/meshd/agent", "--limit app_2.example.com", "Another machine has joined the mesh as app-2"},
 		{"one", "systemctl stop meshd-server", "--limit app_2.example.com", "the server on this host does not run"},
 	} {
@@ -108,4 +109,31 @@ sed -i '1i auth sufficient pam_wheel.so trust group=admin' /etc/pam.d/su`)
 	if instances := f.hosts["one"].Must("meshctl instances -o name"); instances != "instance/app/app-2/app" {
 		t.Errorf("these run: %s", instances)
 	}
+}
+
+// TestJoiningAgain: a host joins servers that were installed anew, or that have revoked it, only if the operator says so.
+func TestJoiningAgain(t *testing.T) {
+	f := newFleet(t, current(t), build(t, "v1.0.0"), buildCollection(t, "v1.0.0"))
+	f.boot("one")
+	one := f.hosts["one"]
+	f.write("site.yml", oddPlaybook)
+	f.write("lost.yml", `all:
+  hosts: {one: {ansible_host: `+one.Address+`}}
+  vars: {mesh_trust_domain: mesh.example.com, mesh_package: "{{ lookup('ansible.builtin.fileglob', 'meshd_*.deb') }}"}
+  children: {mesh_servers: {hosts: {one: }}, mesh_hosts: {hosts: {one: }}}
+`)
+	f.must("ansible-galaxy collection install ./meshd-mesh-*.tar.gz")
+	f.play("--inventory lost.yml site.yml")
+	one.Must("meshctl snapshot save before.snapshot && systemctl stop meshd-server && rm -r /var/lib/meshd/server")
+	if out, err := f.try("ansible-playbook --inventory lost.yml site.yml"); err == nil || !strings.Contains(out, "restore a snapshot") {
+		t.Fatalf("with empty servers: %v\n%s", err, out)
+	}
+	one.Must("meshctl snapshot restore --yes before.snapshot && meshctl check --local --wait")
+
+	// A routine run does not undo a revocation, even if the node was deleted since.
+	one.Must("meshctl ca revoke node one --reason stolen && meshctl delete node one")
+	if out, err := f.try("ansible-playbook --inventory lost.yml site.yml -e mesh_check_timeout=5s"); err == nil || !strings.Contains(out, "revoked") {
+		t.Fatalf("with a revoked host: %v\n%s", err, out)
+	}
+	f.play("--inventory lost.yml site.yml -e mesh_node_replace=true")
 }

@@ -22,7 +22,7 @@ options:
   kind:
     description:
       - What to read.
-      - C(members) are the servers, and C(whoami) is the token that is used.
+      - C(members) are the servers, C(roots) the roots by trust domain, and C(whoami) is the token that is used.
     type: str
     required: true
     choices:
@@ -47,6 +47,7 @@ options:
       - exports
       - tokens
       - members
+      - roots
       - status
       - whoami
   namespace:
@@ -79,7 +80,7 @@ RETURN = r"""
 found:
   description:
     - The resources, each with its C(name), C(spec) and C(status). Tokens and members have their own fields.
-    - For C(status) and C(whoami), this is a list with one element.
+    - For C(roots), C(status) and C(whoami), this is a list with one element.
   returned: success
   type: list
   elements: dict
@@ -127,7 +128,7 @@ def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
             label=module.params["labels"] or [],
         )
     else:
-        answer = api.call("GET", "/v1/" + kind)
+        answer = api.call("GET", "/v1/ca/roots" if kind == "roots" else "/v1/" + kind)
         found = answer[kind] if kind in ("tokens", "members") else [answer]
     return {"changed": False, "found": found}
 
@@ -139,7 +140,7 @@ def main() -> None:
             "kind": {
                 "type": "str",
                 "required": True,
-                "choices": [*RESOURCES, "tokens", "members", "status", "whoami"],
+                "choices": [*RESOURCES, "tokens", "members", "roots", "status", "whoami"],
             },
             "namespace": {"type": "str"},
             "prefix": {"type": "str"},

@@ -26,7 +26,9 @@ argument_specs:
       mesh_node_replace:
         type: bool
         default: false
-        description: Lets a new machine take over the name of a node that has already joined.
+        description: >-
+          Lets a new machine take over the name of a node that has already joined, and a host join again that the servers refuse
+          or that belongs to another mesh.
       mesh_servers_group:
         type: str
         default: mesh_servers

@@ -18,9 +18,8 @@
   register: mesh__node
 
 - name: Find out whether the host has an identity
-  ansible.builtin.stat:
-    path: "{{ mesh_agent_settings.data_dir | default('/var/lib/meshd/agent') }}/identity.json"
-    get_checksum: false
+  meshd.mesh.mesh_identity_info:
+    data_dir: "{{ mesh_agent_settings.data_dir | default(omit) }}"
   register: mesh__identity
 
 - name: Stop if no server can be asked
@@ -39,13 +38,34 @@
       mesh_node_replace=true for this run. Otherwise, set another mesh_node_name.
   when:
     - mesh__joined
-    - not mesh__identity.stat.exists
-    - not mesh_node_replace
+    - not mesh__identity.exists
+    - not mesh_node_replace | bool
+
+# Servers that were installed anew know no host and allow no call. A host that joined them would stop serving.
+- name: Find out whether the servers are those of this host
+  when:
+    - mesh__joins
+    - mesh__identity.roots | length > 0
+    - not mesh_node_replace | bool
+  block:
+    - name: Read the roots of the servers
+      meshd.mesh.mesh_info:
+        kind: roots
+      delegate_to: "{{ mesh__answer.item }}"
+      register: mesh__roots
+
+    - name: Stop if the host belongs to another mesh
+      ansible.builtin.fail:
+        msg: >-
+          {{ mesh_node_name }} belongs to a mesh with another root than that of {{ mesh__answer.item }}, and goes on with what it has.
+          If the servers lost their data, restore a snapshot, and run this again. To move the host to these servers, set
+          mesh_node_replace=true for this run.
+      when: mesh__roots.found[0][mesh__identity.trust_domain] | default([]) | intersect(mesh__identity.roots) | length == 0
 
 - name: Create a join token
   meshd.mesh.mesh_join_token:
     node: "{{ mesh_node_name }}"
-    replace: "{{ mesh_node_replace or mesh__identity.stat.exists }}"
+    replace: "{{ mesh_node_replace | bool }}" # such a token also admits a host that was revoked
   delegate_to: "{{ mesh__answer.item | default(omit) }}"
   no_log: true
   when:

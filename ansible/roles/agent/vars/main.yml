@@ -8,8 +8,10 @@ mesh__names: >-
 # What a server said of the node, and what follows from that.
 mesh__answer: "{{ mesh__node.results | selectattr('node', 'defined') | first | default({}) }}"
 mesh__joined: "{{ mesh__answer.node.status.state | default('unknown') != 'unknown' }}"
-# A host that joins by a rule needs no token.
+mesh__connected: "{{ mesh__answer.node.status.state | default('unknown') == 'connected' }}"
+# A host that joins by a rule needs no token. One with an identity uses its token only if the servers refuse that.
 mesh__joins: >-
   {{ (mesh_agent_settings.join | default({})).rule is not defined
-  and (not mesh__identity.stat.exists or (mesh__answer.node is defined and not mesh__joined)) }}
+  and (not mesh__identity.exists
+  or (mesh__answer.node is defined and (not mesh__joined or (mesh_node_replace | bool and not mesh__connected)))) }}
 mesh__token: "{{ mesh_agent_settings.join.token_file | default('/etc/meshd/join.token') }}"

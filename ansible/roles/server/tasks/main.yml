@@ -13,6 +13,22 @@
 - name: Find or make the cluster key
   ansible.builtin.import_tasks: key.yml
 
+- name: Ask the server for its trust domain
+  meshd.mesh.mesh_info:
+    kind: status
+    addr: ["{{ mesh__socket }}"]
+    timeout: 2
+  failed_when: false # it may not run yet
+  register: mesh__before
+
+# With another name in its file, the server would not come back from its next restart.
+- name: Stop if the trust domain would change
+  ansible.builtin.fail:
+    msg: >-
+      The trust domain can't be changed: this server belongs to {{ mesh__before.found[0].trust_domain }}, and
+      mesh_trust_domain is {{ mesh_trust_domain }}.
+  when: mesh__before.found[0].trust_domain | default(mesh_trust_domain) != mesh_trust_domain
+
 - name: Configure the server
   meshd.mesh.mesh_config:
     program: server
@@ -50,6 +66,23 @@
       register: mesh__status
 
   rescue:
+    # The cluster has done without it for a minute, and the new file may correct what keeps it out.
+    - name: Restart a server that has no leader and a new configuration
+      ansible.builtin.systemd:
+        name: meshd-server
+        state: restarted
+      when: "'meshd-server' in mesh__config.outdated"
+      register: mesh__revived
+
+    - name: Wait again
+      meshd.mesh.mesh_info:
+        kind: status
+        addr: ["{{ mesh__socket }}"]
+        timeout: 60
+      when: mesh__revived is not skipped
+      failed_when: false
+      register: mesh__status
+
     - name: Read what the server waits for
       ansible.builtin.command:
         argv: [journalctl, --unit, meshd-server, --lines, "5", --output, cat, --no-pager]
@@ -59,6 +92,7 @@
     - name: Stop without a cluster
       ansible.builtin.fail:
         msg: "The server has no cluster with a leader yet. It says: {{ mesh__log.stdout }}"
+      when: mesh__status.found is not defined
 
 # The leader is the last one. Each restart waits until all servers are well again, and refuses if the cluster could not
 # do without this server. In check mode nothing is restarted, but the prediction is true.
@@ -73,6 +107,7 @@
     mesh__leads: "{{ mesh__status.found[0].members | selectattr('leader') | map(attribute='name') | first == mesh__status.found[0].server }}"
   when:
     - "'meshd-server' in mesh__config.outdated"
+    - mesh__revived is not defined
     - not mesh__leads
 
 - name: Restart the server that leads
@@ -84,4 +119,5 @@
   vars: *restart
   when:
     - "'meshd-server' in mesh__config.outdated"
+    - mesh__revived is not defined
     - mesh__leads
