@@ -1,11 +1,13 @@
 package server_test
 
 import (
+	"net/http"
 	"testing"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/proof/prooftest"
@@ -40,5 +42,34 @@ func TestProofsAfterRotationAndRevocation(t *testing.T) {
 	a.ok(err)
 	if reason, _ := meshpb.ReasonOf(join(time.Now())); reason != meshpb.ReasonNodeRevoked {
 		t.Errorf("a newer proof of the revoked host: %q", reason)
+	}
+}
+
+// The name of a revoked host needs a token that replaces, also after its node was deleted.
+func TestRevokedAndDeletedNode(t *testing.T) {
+	t.Parallel()
+	i := mustRun(t, server.Config{DataDir: privateDir(t)})
+	do := func(method, path, body string, into any) {
+		t.Helper()
+		if code := call(t, i.local(), method, "http://x/v1/"+path, "", body, into); code != http.StatusOK {
+			t.Fatalf("%s: status %d", path, code)
+		}
+	}
+	join := func(request string) error {
+		var made struct{ Token string }
+		do(http.MethodPost, "join-tokens", request, &made)
+		_, err := i.join(t, "vm-a", certain(ca.ParseJoinToken(made.Token)).Secret.Reveal())
+		return err
+	}
+	if err := join(`{"node":"vm-a"}`); err != nil {
+		t.Fatal(err)
+	}
+	do(http.MethodPost, "ca/revoke", `{"node":"vm-a"}`, nil)
+	do(http.MethodDelete, "nodes/vm-a", "", nil)
+	if reason, _ := meshpb.ReasonOf(join(`{"node":"vm-a"}`)); reason != meshpb.ReasonNodeRevoked {
+		t.Errorf("with a plain token: %q", reason)
+	}
+	if err := join(`{"node":"vm-a","replace":true}`); err != nil {
+		t.Errorf("with a token that replaces: %v", err)
 	}
 }

@@ -123,6 +123,9 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 			"the name %s is in use by a machine that joined at %s from %s; give this one another node_name, or, if it takes the other's place, %s",
 			n.node, status.Value.Joined.Format(time.RFC3339), cmp.Or(status.Value.Address, unknownAddress), todo)
 	}
+	if !token.Replace && state.NodeRevoked(tx, n.node) { // deleting the node does not take that back
+		return s.refuseRevoked(n.node)
+	}
 	token.Used, token.UsedBy = &n.now, n.key
 	if err := state.JoinTokens.Put(tx, n.token, token); err != nil {
 		return fmt.Errorf("consume the join token: %w", err)
