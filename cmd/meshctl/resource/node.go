@@ -129,14 +129,19 @@ still called where nothing better is left.
 
 With a name it asks the servers, who refuse it for a node that is connected.
 Without one it asks the agent of this host, which leaves and ends; that takes
-root, or the agent's user. The proxy stays and finishes what is under way.
+root, or the agent's user. The proxy stays and finishes what is under way, and
+capture is turned off.
 
 The node may come back, and then registers anew; to keep it out, delete it.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
+				before, _ := host.Status(cmd.Context()) // the next call fails in the same way
 				var left agent.Left
 				if err := host.Call(cmd.Context(), http.MethodPost, "/v1/agent/leave", &left); err != nil {
 					return err
+				}
+				if before.Capture != nil {
+					a.Note("warning: leaving turns capture off: protected ports are open, and egress rules don't apply; if the host comes back, run meshctl capture on")
 				}
 				_, err := fmt.Fprintf(a.Out, "node %s has left, its agent ends; instances taken out: %d\n", left.Node, left.Instances)
 				return err
