@@ -122,7 +122,7 @@ func (p *Process) Kill(sig syscall.Signal) {
 func groupLives(group int) bool {
 	all, _ := filepath.Glob("/proc/[0-9]*/stat") // the pattern is valid
 	for _, path := range all {
-		stat, _ := os.ReadFile(path) //nolint:gosec // see above
+		stat, _ := os.ReadFile(path) // it may have ended
 		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
 		if len(fields) > 2 && fields[0] != "Z" && fields[2] == strconv.Itoa(group) {
 			return true
