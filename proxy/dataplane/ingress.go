@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/meshd/meshd/catalog/gateway"
@@ -60,7 +61,7 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 
 	client, cause, err := p.greet(c, l, nc)
 	switch {
-	case errors.Is(err, io.EOF), p.ended.Load(): // a probe of the port, such as a load balancer's
+	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET), p.ended.Load(): // a probe of the port; HAProxy's end with a reset
 		_ = nc.Close()
 	case cause != "":
 		p.turnAwayClient(ctx, c, l, nil, cause, err)

@@ -73,3 +73,19 @@ func (c bytewise) Write(p []byte) (n int, err error) {
 	}
 	return n, err
 }
+
+// TestIngressProbesAreNoRefusals: a load balancer checks the port several times a second, which must not hide real failures of TLS.
+func TestIngressProbesAreNoRefusals(t *testing.T) {
+	t.Parallel()
+	e := newEntrance(t, shopSite(""), serveTCP(t, echo))
+	for _, linger := range []int{-1, 0, 0, 0} {
+		probe := dial(t, e.ports["443"])
+		e.must(probe.SetLinger(linger))
+		e.must(probe.Close())
+	}
+	e.expect(e.browser(1, 0), "GET http://shop.example.com:443/", "^400")
+	eventually(t, "all connections have ended", func() bool { return e.a.metric("mesh_connections_open", "direction", "outbound") == 0 })
+	if n := e.a.metric("mesh_gateway_refusals_total", "reason", "handshake"); n != 1 {
+		t.Errorf("%v handshakes were refused, want 1", n)
+	}
+}
