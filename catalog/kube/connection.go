@@ -1,0 +1,170 @@
+// Package kube reads the API of a Kubernetes cluster: single objects, and collections that
+// it keeps current by list and watch. It writes nothing.
+package kube
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	connectTimeout = 5 * time.Second
+	// pingAfter bounds how long a watch on a connection that died in silence goes unnoticed.
+	pingAfter = 15 * time.Second
+	// maxAnswer bounds an object, or a page of a list.
+	maxAnswer = 64 << 20
+)
+
+// Connection is the way to an API server. Its files are read for each request, so they can be
+// replaced at any time.
+type Connection struct {
+	// Address is the URL of the API.
+	Address string `json:"address"`
+	// TokenFile has the token of a service account.
+	TokenFile string `json:"token_file,omitempty"`
+	// CAFile has the roots of the API; by default those of the system.
+	CAFile string `json:"ca_file,omitempty"`
+	// CertificateFile and KeyFile are a client certificate, in place of a token.
+	CertificateFile string `json:"certificate_file,omitempty"`
+	KeyFile         string `json:"key_file,omitempty"`
+}
+
+// Validate reports every problem as catalog.FieldErrors. It does no I/O.
+func (c Connection) Validate() error {
+	var p catalog.Problems
+	if u, err := url.Parse(c.Address); err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || strings.ContainsAny(c.Address, "?#") {
+		p.Add("address", "write the https:// URL of the API server, as kubectl cluster-info shows it")
+	}
+	if c.TokenFile == "" && c.CertificateFile == "" {
+		p.Add("token_file", "missing: write the file with the token of a service account, or certificate_file and key_file")
+	}
+	if (c.CertificateFile == "") != (c.KeyFile == "") {
+		p.Add("key_file", "and certificate_file go together: write both or none")
+	}
+	for _, file := range [][2]string{{"token_file", c.TokenFile}, {"ca_file", c.CAFile}, {"certificate_file", c.CertificateFile}, {"key_file", c.KeyFile}} {
+		if file[1] != "" && !filepath.IsAbs(file[1]) {
+			p.Add(file[0], "write the absolute path of a file") // not what it is: that may be the token
+		}
+	}
+	return p.Err()
+}
+
+// Status is a refusal of the API.
+type Status struct {
+	Code    int
+	Message string
+	// Details name the object that is meant, if the API server itself has answered.
+	Details struct{ Kind, Name string }
+}
+
+func (s *Status) Error() string {
+	hint := map[int]string{
+		http.StatusUnauthorized: ": the token or certificate has expired, or is of another cluster",
+		http.StatusForbidden:    ": give it the role in docs/guide/kubernetes.md",
+	}[s.Code]
+	return fmt.Sprintf("%d %.300q%s", s.Code, s.Message, hint)
+}
+
+// Absent reports whether the API server has said that there is no object of a name. The 404 of
+// a load balancer in front of it doesn't say that.
+func Absent(err error, name string) bool {
+	s, ok := errors.AsType[*Status](err)
+	return ok && s.Code == http.StatusNotFound && s.Details.Name == name && name != ""
+}
+
+// Get reads the JSON at a path. Its errors are the same for the same cause, so that each is
+// logged once.
+func (c Connection) Get(ctx context.Context, path string, into any) error {
+	return c.call(ctx, path, nil, "application/json, */*", decodeInto(into))
+}
+
+func decodeInto(into any) func(io.Reader) error {
+	return func(body io.Reader) error { return json.NewDecoder(io.LimitReader(body, maxAnswer)).Decode(into) }
+}
+
+// call makes a request on a connection of its own, and follows no redirect.
+func (c Connection) call(ctx context.Context, path string, query url.Values, accept string, read func(io.Reader) error) (err error) {
+	defer func() {
+		if op, ok := errors.AsType[*net.OpError](err); ok {
+			err = fmt.Errorf("%s: %w", c.Address, op.Err) // without the local port
+		}
+		if err != nil {
+			err = fmt.Errorf("GET %s: %w", path, err)
+		}
+	}()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, strings.TrimRight(c.Address, "/")+path, http.NoBody)
+	if err != nil {
+		return err
+	}
+	req.URL.RawQuery = query.Encode()
+	req.Header.Set("Accept", accept)
+	req.Header.Set("User-Agent", "meshd")
+	secure, err := c.authenticate(req)
+	if err != nil {
+		return err
+	}
+	transport := &http.Transport{
+		DialContext: (&net.Dialer{Timeout: connectTimeout}).DialContext, TLSClientConfig: secure, TLSHandshakeTimeout: 2 * connectTimeout,
+		DisableKeepAlives: true, ForceAttemptHTTP2: true, HTTP2: &http.HTTP2Config{SendPingTimeout: pingAfter},
+	}
+	defer transport.CloseIdleConnections()
+	resp, err := transport.RoundTrip(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close() //nolint:errcheck // only read
+	if resp.StatusCode != http.StatusOK {
+		refusal := &Status{Message: http.StatusText(resp.StatusCode)}
+		_ = json.NewDecoder(io.LimitReader(resp.Body, 8<<10)).Decode(refusal) // not every answer is the API server's
+		refusal.Code = resp.StatusCode
+		return refusal
+	}
+	return read(resp.Body)
+}
+
+// authenticate puts the token into a request, and returns the certificates for it.
+func (c Connection) authenticate(req *http.Request) (*tls.Config, error) {
+	secure := &tls.Config{MinVersion: tls.VersionTLS12}
+	if c.TokenFile != "" {
+		data, err := os.ReadFile(c.TokenFile)
+		if err != nil {
+			return nil, fmt.Errorf("token_file: %w", err)
+		}
+		words := strings.Fields(string(data))
+		if len(words) != 1 {
+			return nil, fmt.Errorf("token_file: %s must have one token, and nothing else", c.TokenFile)
+		}
+		req.Header.Set("Authorization", "Bearer "+words[0])
+	}
+	if c.CAFile != "" {
+		secure.RootCAs = x509.NewCertPool()
+		if roots, err := os.ReadFile(c.CAFile); err != nil {
+			return nil, fmt.Errorf("ca_file: %w", err)
+		} else if !secure.RootCAs.AppendCertsFromPEM(roots) {
+			return nil, fmt.Errorf("ca_file: %s has no certificate in PEM; in a kubeconfig, it is encoded with base64", c.CAFile)
+		}
+	}
+	if c.CertificateFile == "" {
+		return secure, nil
+	}
+	pair, err := tls.LoadX509KeyPair(c.CertificateFile, c.KeyFile)
+	if err != nil {
+		return nil, fmt.Errorf("certificate_file and key_file: %w", err)
+	}
+	secure.Certificates = []tls.Certificate{pair}
+	return secure, nil
+}

@@ -1,0 +1,213 @@
+package kube
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"strconv"
+	"sync"
+	"time"
+)
+
+const (
+	pageSize    = 500
+	pageTimeout = time.Minute
+	// watchFor is how long the API server keeps a watch open. The next one shows the newest token.
+	watchFor = 5 * time.Minute
+	// minPause is the least time between two watches, and maxPause the longest after a failure.
+	minPause = 200 * time.Millisecond
+	maxPause = 10 * time.Second
+)
+
+// Collection names the objects of one kind.
+type Collection struct {
+	// Group is the path of the API group. Without a Namespace, all are meant.
+	Group, Namespace, Resource string
+	// Labels and Fields are selectors.
+	Labels, Fields string
+	// OnlyMetadata has the API server leave out the rest of each object.
+	OnlyMetadata bool
+}
+
+// Path is where the objects are.
+func (c Collection) Path() string {
+	if c.Namespace == "" {
+		return c.Group + "/" + c.Resource
+	}
+	return c.Group + "/namespaces/" + c.Namespace + "/" + c.Resource
+}
+
+func (c Collection) query(pairs ...string) url.Values {
+	query := url.Values{}
+	pairs = append(pairs, "labelSelector", c.Labels, "fieldSelector", c.Fields)
+	for i := 0; i < len(pairs); i += 2 {
+		if pairs[i+1] != "" {
+			query.Set(pairs[i], pairs[i+1])
+		}
+	}
+	return query
+}
+
+func (c Collection) accept(as string) string {
+	if c.OnlyMetadata {
+		return "application/json;as=" + as + ";g=meta.k8s.io;v=v1,application/json"
+	}
+	return "application/json"
+}
+
+// A Mirror is a copy of a collection. It loses an object only on the word of the API server: by
+// an event, or by a list that was read to its last page. It is safe for concurrent use.
+type Mirror[T Object] struct {
+	from    Connection
+	of      Collection
+	changed func()
+
+	mu      sync.Mutex
+	objects map[string]T // nil until the first list
+	failure error
+}
+
+// NewMirror returns a Mirror that knows nothing yet. changed is called after each change of
+// what Objects returns, and must not block.
+func NewMirror[T Object](from Connection, of Collection, changed func()) *Mirror[T] {
+	return &Mirror[T]{from: from, of: of, changed: changed}
+}
+
+// Objects returns the objects by "NAMESPACE/NAME", nil until they have been listed, and why
+// they may be out of date. The map is the caller's; its objects must not be changed.
+func (m *Mirror[T]) Objects() (map[string]T, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return maps.Clone(m.objects), m.failure
+}
+
+// Run follows the collection until ctx ends. It tries again after every failure.
+func (m *Mirror[T]) Run(ctx context.Context) {
+	version, pause := "", minPause
+	for {
+		var err error
+		listed := version == ""
+		if listed {
+			version, err = m.list(ctx)
+		}
+		if err == nil {
+			err = m.watch(ctx, &version)
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		if err == nil {
+			pause = minPause
+		} else {
+			// Not only after 410 Gone. An API server that was restored from a backup has lower
+			// versions, and a watch from a version in its future just stays silent.
+			version, pause = "", min(2*pause, maxPause)
+		}
+		if s, ok := errors.AsType[*Status](err); ok && s.Code == http.StatusGone && !listed {
+			pause = minPause // routine: the API server keeps only minutes of history
+		} else if err != nil {
+			m.update(func() { m.failure = err })
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pause/2 + rand.N(pause)): //nolint:gosec // spreads load, guards nothing
+		}
+	}
+}
+
+func (m *Mirror[T]) update(change func()) {
+	m.mu.Lock()
+	change()
+	m.mu.Unlock()
+	m.changed()
+}
+
+func keyOf(o Object) string { return o.Meta().Namespace + "/" + o.Meta().Name }
+
+// list replaces all objects, and returns their version. It names none, so the answer is never
+// that of an API server that lags.
+func (m *Mirror[T]) list(ctx context.Context) (version string, err error) {
+	objects := map[string]T{}
+	for next, more := "", true; more; more = next != "" {
+		var page struct {
+			Metadata struct{ ResourceVersion, Continue string }
+			Items    []T
+		}
+		call, cancel := context.WithTimeout(ctx, pageTimeout)
+		query := m.of.query("limit", strconv.Itoa(pageSize), "continue", next)
+		err := m.from.call(call, m.of.Path(), query, m.of.accept("PartialObjectMetadataList"), decodeInto(&page))
+		if cancel(); err != nil {
+			return "", err
+		}
+		if page.Metadata.ResourceVersion == "" || next != "" && page.Metadata.Continue == next {
+			return "", fmt.Errorf("GET %s: the answer is no list of Kubernetes", m.of.Path())
+		}
+		for _, o := range page.Items {
+			objects[keyOf(o)] = o
+		}
+		version, next = page.Metadata.ResourceVersion, page.Metadata.Continue
+	}
+	m.mu.Lock()
+	defer m.changed()
+	defer m.mu.Unlock()
+	m.objects = objects
+	return version, nil
+}
+
+// watch applies the events after a version, and advances that. It returns nil if the API
+// server ends the watch.
+func (m *Mirror[T]) watch(ctx context.Context, version *string) error {
+	ctx, cancel := context.WithTimeout(ctx, watchFor+pageTimeout)
+	defer cancel()
+	query := m.of.query("watch", "true", "allowWatchBookmarks", "true", "resourceVersion", *version, "timeoutSeconds", strconv.Itoa(int(watchFor.Seconds())))
+	return m.from.call(ctx, m.of.Path(), query, m.of.accept("PartialObjectMetadata"), func(body io.Reader) error {
+		m.update(func() { m.failure = nil }) // not after the list: the role may lack the verb watch
+		limited := &io.LimitedReader{R: body}
+		for events := json.NewDecoder(limited); ; {
+			var e event
+			limited.N = maxAnswer
+			if err := events.Decode(&e); errors.Is(err, io.EOF) {
+				return nil
+			} else if err != nil {
+				return err
+			}
+			if err := m.apply(e, version); err != nil {
+				return err
+			}
+		}
+	})
+}
+
+type event struct {
+	Type   string
+	Object json.RawMessage
+}
+
+func (m *Mirror[T]) apply(e event, version *string) error {
+	if e.Type == "ERROR" {
+		refusal := &Status{}
+		_ = json.Unmarshal(e.Object, refusal) // it is a failure in any case
+		return refusal
+	}
+	var o T
+	if err := json.Unmarshal(e.Object, &o); err != nil {
+		return fmt.Errorf("read an event: %w", err)
+	}
+	if o.Meta().ResourceVersion == "" {
+		return errors.New("the answer is no watch of Kubernetes")
+	}
+	switch *version = o.Meta().ResourceVersion; e.Type {
+	case "ADDED", "MODIFIED":
+		m.update(func() { m.objects[keyOf(o)] = o })
+	case "DELETED":
+		m.update(func() { delete(m.objects, keyOf(o)) })
+	}
+	return nil
+}
