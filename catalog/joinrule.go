@@ -23,6 +23,9 @@ type JoinRule struct {
 	AWS   *AWSProof   `json:"aws,omitempty"`
 	GCP   *GCPProof   `json:"gcp,omitempty"`
 	Azure *AzureProof `json:"azure,omitempty"`
+	// The nodes of these end with their pod or task.
+	Kubernetes *KubernetesProof `json:"kubernetes,omitempty"`
+	ECS        *ECSProof        `json:"ecs,omitempty"`
 	// Match are claims and the values that they must have, in which one "*" stands for
 	// anything. All must hold.
 	Match map[string]string `json:"match,omitempty"`

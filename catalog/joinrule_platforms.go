@@ -21,6 +21,22 @@ type NomadProof struct {
 	KeepNode bool `json:"keep_node,omitzero"`
 }
 
+// A KubernetesProof asks for the projected token of a pod that runs now.
+type KubernetesProof struct {
+	// Cluster is the name of an entry of kubernetes in the servers' configuration.
+	Cluster string `json:"cluster"`
+	// Audience is what must be in the claim aud.
+	Audience string `json:"audience"`
+	// Issuer is the claim iss that the token must have; empty: any.
+	Issuer string `json:"issuer,omitempty"`
+}
+
+// An ECSProof asks a task of ECS for a signature of its IAM role.
+type ECSProof struct {
+	// Accounts are the IDs of the accounts whose roles may join.
+	Accounts []string `json:"accounts"`
+}
+
 // An AWSProof asks for the instance identity document of EC2.
 type AWSProof struct {
 	// Accounts are the IDs of the accounts whose instances may join.
@@ -65,14 +81,14 @@ const maxOwners = 256
 // validateProof reports the problems of what the rule asks a host to show.
 func (r JoinRule) validateProof(p *Problems) {
 	proofs := 0
-	for _, set := range []bool{r.JWT != nil, r.X509 != nil, r.Nomad != nil, r.AWS != nil, r.GCP != nil, r.Azure != nil} {
+	for _, set := range []bool{r.JWT != nil, r.X509 != nil, r.Nomad != nil, r.AWS != nil, r.GCP != nil, r.Azure != nil, r.Kubernetes != nil, r.ECS != nil} {
 		if set {
 			proofs++
 		}
 	}
 	switch {
 	case proofs != 1:
-		p.Add("", "write one of jwt, x509, nomad, aws, gcp and azure: what a host has to show")
+		p.Add("", "write one of jwt, x509, nomad, kubernetes, ecs, aws, gcp and azure: what a host has to show")
 		return
 	case r.JWT != nil:
 		p.Under("jwt", r.JWT.validate())
@@ -86,6 +102,15 @@ func (r JoinRule) validateProof(p *Problems) {
 		if !r.Nomad.KeepNode && !strings.Contains(r.Node, "{nomad_allocation_id}") {
 			p.Add("node", "%q is deleted when the allocation ends: put {nomad_allocation_id} into the name, or set nomad.keep_node", r.Node)
 		}
+	case r.Kubernetes != nil:
+		p.label("kubernetes.cluster", r.Kubernetes.Cluster)
+		if r.Kubernetes.Audience == "" {
+			p.Add("kubernetes.audience", "missing: write the audience of the pod's serviceAccountToken, such as \"mesh\"")
+		}
+		r.endsWith(p, "pod", "pod_uid", "namespace")
+	case r.ECS != nil:
+		p.owners("ecs.accounts", r.ECS.Accounts, `[0-9]{12}`, "the 12 digits of an account")
+		r.endsWith(p, "task", "task_id", "role")
 	case r.AWS != nil:
 		p.owners("aws.accounts", r.AWS.Accounts, `[0-9]{12}`, "the 12 digits of an account")
 		p.Under("aws.ca_pem", checkPEM(r.AWS.CAPEM))
@@ -101,6 +126,17 @@ func (r JoinRule) validateProof(p *Problems) {
 	}
 	if (r.JWT != nil || r.Nomad != nil) && len(r.Match) == 0 {
 		p.Add("match", "missing: without it, whoever gets a token of this issuer joins; write the claims that tell your hosts apart")
+	}
+}
+
+// endsWith records the problems of a rule whose nodes end with a pod or task. id is the claim
+// that tells those apart, and scope the one without which strangers would join.
+func (r JoinRule) endsWith(p *Problems, what, id, scope string) {
+	if !strings.Contains(r.Node, "{"+id+"}") {
+		p.Add("node", "%q is deleted when the %s ends: write \"%s-{%s}\"", r.Node, what, what, id)
+	}
+	if r.Match[scope] == "" {
+		p.Add("match."+scope, "missing: without it, a %s of any %s joins", what, scope)
 	}
 }
 

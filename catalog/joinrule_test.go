@@ -87,6 +87,10 @@ func TestJoinRulePlatforms(t *testing.T) {
 		"azure.ca_pem":           {Azure: &catalog.AzureProof{}},
 		"match: missing":         {Nomad: &catalog.NomadProof{}},
 		"or set nomad.keep_node": {Nomad: &catalog.NomadProof{}, Node: "vm-a"},
+		`write "pod-{pod_uid}"`:  {Kubernetes: &catalog.KubernetesProof{}, Node: "{pod_name}"},
+		"match.namespace":        {Kubernetes: &catalog.KubernetesProof{}, Match: map[string]string{"service_account": "web"}},
+		"match.role":             {ECS: &catalog.ECSProof{}},
+		"ecs.accounts":           {ECS: &catalog.ECSProof{}},
 		"and so has the rule":    {Namespace: "shop", Services: []string{"batch/*"}},
 	} {
 		if err := rule.Validate(); err == nil || !strings.Contains(err.Error(), says) {

@@ -59,14 +59,14 @@ func (a agentCalls) unary(ctx context.Context, req any, info *grpc.UnaryServerIn
 	return answer, err
 }
 
-// retired records that a node was drained or deleted with its Nomad allocation.
-func (a agentCalls) retired(cluster, node, change string, revision uint64) {
+// retired records that a node was drained or deleted with its allocation, pod or task.
+func (a agentCalls) retired(platform, node, change string, revision uint64) {
 	keep, err := a.audit.Reserve()
 	if err != nil {
 		keep = a.audit.Note // counts it
 	}
 	keep(client.AuditRecord{
-		Time: time.Now().UTC(), Who: "nomad:" + cluster, Verb: string(acl.Write), Resource: string(client.KindNode), Name: node, Outcome: client.AuditAllowed,
+		Time: time.Now().UTC(), Who: platform, Verb: string(acl.Write), Resource: string(client.KindNode), Name: node, Outcome: client.AuditAllowed,
 		Revision: revision, Changes: []client.AuditChange{{Kind: client.KindNode, Name: node, Change: change}},
 	})
 }

@@ -100,6 +100,9 @@ type Config struct {
 	Alerts alert.Config `json:"alerts,omitzero"`
 	// Nomad lists the clusters that join rules can name.
 	Nomad proof.Nomads `json:"nomad,omitempty"`
+	// Kubernetes lists the clusters, and ECS the regions, whose pods and tasks join rules can admit.
+	Kubernetes proof.Clusters `json:"kubernetes,omitempty"`
+	ECS        proof.Regions  `json:"ecs,omitempty"`
 
 	// LogLevel is debug, info, warn or error; info by default.
 	LogLevel string `json:"log_level,omitempty"`
@@ -223,6 +226,8 @@ func (c Config) Validate() error {
 	}
 	p.Under("ca", c.CA.Validate())
 	c.Nomad.Validate(&p)
+	c.Kubernetes.Validate(&p)
+	c.ECS.Validate(&p)
 	if c.OIDC != nil {
 		p.Under("oidc", c.OIDC.Validate())
 	}

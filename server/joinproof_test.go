@@ -36,14 +36,18 @@ type admissions struct {
 	hosts     meshpb.MeshClient
 }
 
-func newAdmissions(t *testing.T) *admissions {
+func newAdmissions(t *testing.T, changes ...func(*server.Config)) *admissions {
 	t.Helper()
 	a := &admissions{t: t, nomad: prooftest.NewNomad(), tokenFile: filepath.Join(t.TempDir(), "nomad.token")}
 	a.nomad.Demand("first")
 	a.ok(os.WriteFile(a.tokenFile, []byte("first\n"), 0o600))
 	api := httptest.NewServer(a.nomad)
 	t.Cleanup(api.Close)
-	a.instance = mustRun(t, server.Config{DataDir: privateDir(t), Nomad: proof.Nomads{{Name: "prod", Address: api.URL, TokenFile: a.tokenFile}}})
+	config := server.Config{DataDir: privateDir(t), Nomad: proof.Nomads{{Name: "prod", Address: api.URL, TokenFile: a.tokenFile}}}
+	for _, change := range changes {
+		change(&config)
+	}
+	a.instance = mustRun(t, config)
 	pinned := credentials.NewTLS(ca.PinnedConfig(a.roots(t).Hash(trustDomain), meshpb.ServerName, []string{"h2"}))
 	conn, err := grpc.NewClient("passthrough:///"+a.Address(), grpc.WithTransportCredentials(pinned))
 	a.ok(err)
@@ -85,7 +89,7 @@ func (a *admissions) show(platform, node string, d document) (*ca.Leaf, error) {
 	challenge, err := ca.NewChallenge(a.roots(a.t).Hash(trustDomain), csr)
 	a.ok(err)
 	req := &meshpb.JoinRequest{Rule: platform, Node: node, Csr: csr}
-	if text := d(challenge); platform == "nomad" {
+	if text := d(challenge); platform == "nomad" || platform == "kubernetes" {
 		req.Jwt = text
 	} else if text != "" {
 		req.Instance = &meshpb.InstanceDocument{Cloud: platform, Document: []byte(text)}

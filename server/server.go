@@ -251,6 +251,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	m.peering = m.newPeering()
 	agentConfig := rpc.Config{Server: m.name, TrustDomain: m.config.TrustDomain, Advertise: []string{address}, Leads: m.leading, Peers: m.peers}
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
+	agentConfig.Kubernetes, agentConfig.ECS = m.config.Kubernetes, m.config.ECS
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
 	agentConfig.SignJWT, agentConfig.ClusterKey = m.jwts.Sign, m.authority.key
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)

@@ -22,6 +22,7 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/kube"
 )
 
 const (
@@ -70,7 +71,7 @@ func (c *Checker) payload(ctx context.Context, from source, token string) ([]byt
 	case err != nil && unfit == nil:
 		return payload, nil // an issuer that is away for a while keeps nobody out
 	case err != nil:
-		return nil, fmt.Errorf("%w: keys of %s: %w", ErrAway, cmp.Or(from.url, from.nomad.Address), err)
+		return nil, fmt.Errorf("%w: keys of %s: %w", ErrAway, cmp.Or(from.url, from.nomad.Address, from.cluster.Address), err)
 	}
 	c.mu.Lock()
 	c.keys[from] = keySet{keys: keys, asked: c.now()}
@@ -182,11 +183,12 @@ func flatten(claims catalog.Claims, at string, value any, depth int) {
 	}
 }
 
-// source is where keys come from: the rule itself, a URL, or Nomad.
+// source is where keys come from: the rule itself, a URL, Nomad, or Kubernetes.
 type source struct {
 	inline     string
 	url, roots string
 	nomad      Nomad
+	cluster    kube.Connection
 	// direct says that the tokens come from the issuer itself, so no stranger can cause a fetch.
 	direct bool
 }
@@ -198,9 +200,14 @@ type keySet struct {
 
 func (s source) fetch(ctx context.Context) (keys jose.JSONWebKeySet, err error) {
 	var data []byte
-	if s.url == "" {
+	switch {
+	case s.url == "" && s.cluster.Address != "":
+		ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+		defer cancel()
+		err = s.cluster.Get(ctx, "/openid/v1/jwks", (*json.RawMessage)(&data))
+	case s.url == "":
 		data, _, err = s.nomad.get(ctx, "/.well-known/jwks.json", maxKeys)
-	} else {
+	default:
 		config := &tls.Config{MinVersion: tls.VersionTLS12}
 		if s.roots != "" {
 			config.RootCAs = poolOf(certificatesOf(s.roots))

@@ -1,6 +1,6 @@
 // Package proof checks what a host shows in place of a join token: a token of an issuer
-// that a join rule trusts, the key of a certificate, the identity of a Nomad allocation, or a
-// cloud's document of an instance.
+// that a join rule trusts, the key of a certificate, the identity of a Nomad allocation, a
+// pod or an ECS task, or a cloud's document of an instance.
 package proof
 
 import (
@@ -30,7 +30,7 @@ const (
 	maxLife = 24 * time.Hour
 )
 
-// ErrAway is wrapped when the issuer's keys, or Nomad's word on an allocation, could not be
+// ErrAway is wrapped when the issuer's keys, or a platform's word on a workload, could not be
 // had: the host may try again.
 var ErrAway = errors.New("the issuer can't be asked")
 
@@ -43,7 +43,7 @@ type Verified struct {
 	Machine bool
 	// Issued is when the issuer made the proof, if it says so, and Expires when it ends.
 	Issued, Expires time.Time
-	// Namespace and Allocation are Nomad's, of a workload identity.
+	// Namespace and Allocation name an allocation, a pod or a task, as in state.Allocation.
 	Namespace, Allocation string
 }
 

@@ -23,25 +23,40 @@ const (
 
 // followAllocations drains the node of an allocation that is told to stop, and deletes it
 // when the allocation has ended, until ctx ends. It is the leader's work, because an agent
-// that was killed, or whose identity was copied, would not leave by itself.
+// that was killed, or whose identity was copied, would not leave by itself. Pods and tasks
+// count as allocations.
 func (s *Server) followAllocations(ctx context.Context) error {
 	var group errgroup.Group
+	group.Go(func() error { s.followTasks(ctx); return nil })
+	for _, cluster := range s.config.Kubernetes {
+		group.Go(func() error { s.followPods(ctx, cluster); return nil })
+	}
 	for _, cluster := range s.config.Nomad { // one that is away doesn't hold up the others
 		group.Go(func() error {
 			f := allocationFollower{s: s, cluster: cluster}
-			for {
-				select {
-				case <-ctx.Done():
-					return nil
-				case <-time.After(allocationInterval):
-				}
+			for rest(ctx, allocationInterval, nil) {
 				if s.config.leads() {
 					f.round(ctx)
 				}
 			}
+			return nil
 		})
 	}
 	return group.Wait() //nolint:wrapcheck // always nil
+}
+
+// nodesOf returns the allocations of a cluster that nodes end with, by namespace and node.
+func (s *Server) nodesOf(cluster string) map[string]map[string]state.Allocation {
+	all := map[string]map[string]state.Allocation{}
+	for node, identity := range state.NodeIdentities.All(s.state.Snapshot()) {
+		if a := identity.Value.Allocation; identity.Err == nil && a.Cluster == cluster {
+			if all[a.Namespace] == nil {
+				all[a.Namespace] = map[string]state.Allocation{}
+			}
+			all[a.Namespace][node] = a
+		}
+	}
+	return all
 }
 
 // allocationFollower follows one Nomad cluster.
@@ -62,15 +77,8 @@ type comparison struct {
 // allocation that Nomad doesn't list afterwards is gone, and not too new.
 func (f *allocationFollower) round(ctx context.Context) {
 	next := map[string]comparison{}
-	for node, identity := range state.NodeIdentities.All(f.s.state.Snapshot()) {
-		if a := identity.Value.Allocation; identity.Err == nil && a.Cluster == f.cluster.Name {
-			if _, ok := next[a.Namespace]; !ok {
-				next[a.Namespace] = comparison{nodes: map[string]state.Allocation{}}
-			}
-			next[a.Namespace].nodes[node] = a
-		}
-	}
-	for namespace, c := range next {
+	for namespace, nodes := range f.s.nodesOf(f.cluster.Name) {
+		c := comparison{nodes: nodes}
 		var err error
 		c.index, err = f.compare(ctx, namespace, c.nodes)
 		c.failed = err != nil
@@ -114,20 +122,26 @@ func (f *allocationFollower) compare(ctx context.Context, namespace string, node
 // retire drains or deletes a node, if it still is that of the allocation. prune removes what
 // a deleted node had.
 func (s *Server) retire(ctx context.Context, node string, of state.Allocation, ended bool) error {
+	return s.retireIf(ctx, node, of, ended, func(state.Reader) bool { return true })
+}
+
+// retireIf is retire with a condition that must hold in the transaction.
+func (s *Server) retireIf(ctx context.Context, node string, of state.Allocation, ended bool, holds func(state.Reader) bool) error {
 	var change string
+	platform, what := of.Platform()
 	at, err := s.state.Update(ctx, func(tx *state.Tx) error {
 		change = ""
 		identity, _ := state.NodeIdentities.Get(tx, node)
 		_, exists := state.Nodes.Get(tx, node)
 		_, drained := state.NodeDrains.Get(tx, node)
 		switch {
-		case !exists || identity.Value.Allocation != of:
+		case !exists || identity.Value.Allocation != of || !holds(tx):
 		case ended:
 			change = "deleted"
 			state.Nodes.Delete(tx, node)
 		case !drained:
 			change = "drained"
-			return state.NodeDrains.Put(tx, node, state.Drain{By: "nomad:" + of.Cluster, Since: time.Now().UTC(), Reason: "its allocation stops"})
+			return state.NodeDrains.Put(tx, node, state.Drain{By: platform, Since: time.Now().UTC(), Reason: "its " + what + " stops"})
 		}
 		return nil
 	})
@@ -135,7 +149,7 @@ func (s *Server) retire(ctx context.Context, node string, of state.Allocation, e
 		return fmt.Errorf("retire node %s: %w", node, err)
 	}
 	if change != "" && s.config.Retired != nil {
-		s.config.Retired(of.Cluster, node, change, at.Revision)
+		s.config.Retired(platform, node, change, at.Revision)
 	}
 	return nil
 }

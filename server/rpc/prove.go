@@ -45,7 +45,7 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	pins := s.pins()
 	shown, err := s.verify(ctx, rule, n, pins[0])
 	for _, pin := range pins[1:] { // these proofs name the roots, and the host may know those from before a rotation
-		if err != nil && !errors.Is(err, proof.ErrAway) && (rule.X509 != nil || rule.GCP != nil || rule.Azure != nil) {
+		if err != nil && !errors.Is(err, proof.ErrAway) && (rule.X509 != nil || rule.GCP != nil || rule.Azure != nil || rule.ECS != nil) {
 			if older, refused := s.verify(ctx, rule, n, pin); refused == nil {
 				shown, err = older, nil
 			}
@@ -73,10 +73,24 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	if shown.Machine {
 		p.token.Machine, p.token.Created = shown.ID, shown.Issued.UTC()
 	}
-	if rule.Nomad != nil && !rule.Nomad.KeepNode {
-		p.allocation = state.Allocation{Cluster: rule.Nomad.Cluster, Namespace: shown.Namespace, ID: shown.Allocation}
+	if cluster := endsIn(rule); cluster != "" {
+		p.allocation = state.Allocation{Cluster: cluster, Namespace: shown.Namespace, ID: shown.Allocation}
 	}
 	return p, nil
+}
+
+// endsIn returns the Cluster of the allocations that the nodes of a rule end with, or "".
+func endsIn(rule catalog.JoinRule) string {
+	switch {
+	case rule.Nomad != nil && !rule.Nomad.KeepNode:
+		return rule.Nomad.Cluster
+	case rule.Kubernetes != nil:
+		return state.OfKubernetes + rule.Kubernetes.Cluster
+	case rule.ECS != nil:
+		return state.OfECS
+	default:
+		return ""
+	}
 }
 
 // verify checks the sort of proof that the rule asks for.
@@ -94,6 +108,10 @@ func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinReques
 		return s.proofs.JWT(ctx, *rule.JWT, jwt)
 	case rule.Nomad != nil && jwt != "":
 		return s.proofs.Nomad(ctx, *rule.Nomad, s.config.Nomad, jwt)
+	case rule.Kubernetes != nil && jwt != "":
+		return s.proofs.Kubernetes(ctx, *rule.Kubernetes, s.config.Kubernetes, jwt)
+	case rule.ECS != nil && cloud == "ecs":
+		return s.proofs.ECS(ctx, *rule.ECS, s.config.ECS, document, challenge)
 	case rule.X509 != nil && cert != nil:
 		signed := ca.HostProof{Rule: rule.Name, Node: n.node, Roots: roots, CSR: n.req.GetCsr(), Time: time.Unix(cert.GetTime(), 0)}
 		return s.proofs.Certificate(*rule.X509, cert.GetChain(), signed, cert.GetSignature())
@@ -104,7 +122,7 @@ func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinReques
 	case rule.Azure != nil && cloud == "azure":
 		return s.proofs.Azure(*rule.Azure, document, challenge)
 	default:
-		return proof.Verified{}, fmt.Errorf("the rule asks for another proof: set %s", settingFor(rule))
+		return proof.Verified{}, fmt.Errorf("the rule asks for another proof: %s", settingFor(rule))
 	}
 }
 
@@ -112,15 +130,19 @@ func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinReques
 func settingFor(rule catalog.JoinRule) string {
 	switch {
 	case rule.X509 != nil:
-		return "join.certificate_file and join.key_file"
+		return "set join.certificate_file and join.key_file"
 	case rule.AWS != nil:
-		return `join.cloud = "aws"`
+		return `set join.cloud = "aws"`
 	case rule.GCP != nil:
-		return `join.cloud = "gcp"`
+		return `set join.cloud = "gcp"`
 	case rule.Azure != nil:
-		return `join.cloud = "azure"`
+		return `set join.cloud = "azure"`
+	case rule.Kubernetes != nil:
+		return "run meshd sidecar kubernetes"
+	case rule.ECS != nil:
+		return "run meshd sidecar ecs"
 	default:
-		return "join.jwt_file"
+		return "set join.jwt_file"
 	}
 }
 

@@ -96,10 +96,12 @@ type Config struct {
 	SignJWT func(svid.Request) (string, error)
 	// ClusterKey unwraps the keys of gateways' certificates.
 	ClusterKey ca.ClusterKey
-	// Nomad lists the clusters that join rules can name. Retired, unless nil, is told of
-	// each node that was "drained" or "deleted" with its allocation; it must not block.
-	Nomad   proof.Nomads
-	Retired func(cluster, node, change string, revision uint64)
+	// Nomad, Kubernetes and ECS list the platforms of join rules. Retired, unless nil, is told
+	// of each node that was "drained" or "deleted" with its allocation; it must not block.
+	Nomad      proof.Nomads
+	Kubernetes proof.Clusters
+	ECS        proof.Regions
+	Retired    func(platform, node, change string, revision uint64)
 }
 
 func (c Config) withDefaults() Config {

@@ -54,7 +54,7 @@ type NodeIdentity struct {
 	Sponsor *acl.Sponsor `json:"sponsor,omitempty"`
 }
 
-// Allocation names an allocation of Nomad.
+// Allocation names an allocation of Nomad, a pod or a task: see OfKubernetes.
 type Allocation struct {
 	Cluster   string `json:"cluster"`
 	Namespace string `json:"namespace"`
@@ -165,7 +165,7 @@ var (
 	// JoinRules says which hosts are admitted without a join token, by name.
 	JoinRules = &Table[string, catalog.JoinRule]{
 		kind: "join-rule", encode: encodeName, decode: decodeName,
-		read: named(func(r catalog.JoinRule) string { return r.Name }),
+		read: named(func(r catalog.JoinRule) string { return r.Name }), level: joinRuleLevel,
 	}
 )
 

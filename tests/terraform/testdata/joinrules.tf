@@ -6,6 +6,18 @@ resource "mesh_join_rule" "sidecars" {
   namespace = "{nomad_namespace}"
   services  = ["*"]
 }
+resource "mesh_join_rule" "pods" {
+  name       = "pods"
+  kubernetes = { cluster = "prod", audience = "mesh", issuer = "https://kubernetes.default.svc" }
+  match      = { namespace = "shop" }
+  node       = "pod-{pod_uid}"
+}
+resource "mesh_join_rule" "tasks" {
+  name  = "tasks"
+  ecs   = { accounts = ["123456789012"] }
+  match = { role = "web-task" }
+  node  = "task-{task_id}"
+}
 resource "mesh_join_rule" "aws" {
   name = "aws"
   aws  = { accounts = ["123456789012"], ca_pem = data.mesh_ca_roots.mesh.pem, max_age = "90m" }

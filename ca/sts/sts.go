@@ -1,0 +1,103 @@
+// Package sts is how a task of ECS proves its IAM role. The task signs the question "who am
+// I?" to AWS's Security Token Service, and a server of the mesh asks it in the task's place.
+//
+// Only the signature travels. The server builds the request itself, so a task can't make it
+// ask anything else, and the signature covers the task's key, so a copy is worth nothing.
+package sts
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"net/http"
+	"strings"
+	"time"
+)
+
+const (
+	question = "Action=GetCallerIdentity&Version=2011-06-15"
+	form     = "application/x-www-form-urlencoded"
+	signed   = "content-type;host;x-amz-date;x-amz-security-token;x-meshd-challenge"
+	// The names and layouts of Signature Version 4.
+	algorithm  = "AWS4-HMAC-SHA256"
+	timeLayout = "20060102T150405Z"
+	dayLayout  = "20060102"
+)
+
+// Credentials are those of a role, as ECS gives them to a task.
+type Credentials struct {
+	AccessKeyID     string
+	SecretAccessKey string
+	Token           string
+}
+
+// A Call is a signed GetCallerIdentity. It has no secret.
+type Call struct {
+	Region      string    `json:"region"`
+	Time        time.Time `json:"time"`
+	AccessKeyID string    `json:"access_key_id"`
+	Token       string    `json:"token"`
+	Signature   string    `json:"signature"`
+}
+
+// Sign returns a call that is good only together with the challenge.
+func Sign(c Credentials, region, challenge string, now time.Time) Call {
+	call := Call{Region: region, Time: now.UTC().Truncate(time.Second), AccessKeyID: c.AccessKeyID, Token: c.Token}
+	stamp := call.Time.Format(timeLayout)
+	canonical := strings.Join([]string{
+		http.MethodPost, "/", "",
+		"content-type:" + form, "host:" + call.host(), "x-amz-date:" + stamp, "x-amz-security-token:" + c.Token, "x-meshd-challenge:" + challenge, "",
+		signed, digest(question),
+	}, "\n")
+	key := []byte("AWS4" + c.SecretAccessKey)
+	for _, text := range append(strings.Split(call.scope(), "/"), strings.Join([]string{algorithm, stamp, call.scope(), digest(canonical)}, "\n")) {
+		mac := hmac.New(sha256.New, key)
+		mac.Write([]byte(text))
+		key = mac.Sum(nil)
+	}
+	call.Signature = hex.EncodeToString(key)
+	return call
+}
+
+// Request returns the call as a request to the address of its region's service.
+func (c Call) Request(ctx context.Context, address, challenge string) (*http.Request, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, strings.TrimRight(address, "/")+"/", strings.NewReader(question))
+	if err != nil {
+		return nil, fmt.Errorf("ask STS: %w", err)
+	}
+	req.Host = c.host()
+	req.Header.Set("Content-Type", form)
+	req.Header.Set("X-Amz-Date", c.Time.UTC().Format(timeLayout))
+	req.Header.Set("X-Amz-Security-Token", c.Token)
+	req.Header.Set("X-Meshd-Challenge", challenge)
+	req.Header.Set("Authorization", fmt.Sprintf("%s Credential=%s/%s, SignedHeaders=%s, Signature=%s", algorithm, c.AccessKeyID, c.scope(), signed, c.Signature))
+	return req, nil
+}
+
+// WellFormed reports whether each part stays in its place in the request.
+func (c Call) WellFormed() bool {
+	for _, part := range []string{c.Region, c.AccessKeyID, c.Token, c.Signature} {
+		if part == "" || strings.ContainsFunc(part, func(r rune) bool { return r <= ' ' || r > '~' || r == ',' }) {
+			return false
+		}
+	}
+	return !strings.Contains(c.Region+c.AccessKeyID, "/")
+}
+
+func (c Call) host() string {
+	if strings.HasPrefix(c.Region, "cn-") {
+		return "sts." + c.Region + ".amazonaws.com.cn"
+	}
+	return "sts." + c.Region + ".amazonaws.com"
+}
+
+func (c Call) scope() string {
+	return c.Time.UTC().Format(dayLayout) + "/" + c.Region + "/sts/aws4_request"
+}
+
+func digest(text string) string {
+	sum := sha256.Sum256([]byte(text))
+	return hex.EncodeToString(sum[:])
+}

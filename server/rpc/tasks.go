@@ -1,0 +1,47 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/meshd/meshd/server/state"
+)
+
+// defaultForgetAfter outlasts a short failure of the network. A task that is cut off for
+// longer joins again.
+const defaultForgetAfter = 10 * time.Minute
+
+// followTasks deletes the nodes of ECS tasks that have left or fallen silent, until ctx ends.
+// The servers have no credentials to ask ECS.
+func (s *Server) followTasks(ctx context.Context) {
+	for len(s.config.ECS) > 0 && rest(ctx, allocationInterval, nil) {
+		if !s.config.leads() {
+			continue
+		}
+		for name, nodes := range s.nodesOf(state.OfECS) {
+			region, _ := s.config.ECS.Named(name)
+			patience := cmp.Or(region.ForgetAfter.Std(), defaultForgetAfter)
+			for node, of := range nodes {
+				gone := func(r state.Reader) bool { return taskGone(r, node, patience) }
+				if !gone(s.state.Snapshot()) {
+					continue
+				}
+				if err := s.retireIf(ctx, node, of, true, gone); err != nil && ctx.Err() == nil {
+					s.log.WarnContext(ctx, "the node of a task could not be deleted; trying again", slog.Any("error", err))
+					break
+				}
+			}
+		}
+	}
+}
+
+func taskGone(r state.Reader, node string, patience time.Duration) bool {
+	if lease, ok := state.Leases.Get(r, node); ok {
+		return lease.Err == nil && lease.Value.Lost && time.Since(lease.Value.Since) > patience
+	}
+	// An agent tells its address when it takes its first lease: with one, it has left.
+	status, _ := state.NodeStatuses.Get(r, node)
+	return status.Err == nil && (status.Value.Address != "" || time.Since(status.Value.Joined) > max(patience, time.Minute))
+}
