@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/nomad"
 	"github.com/meshd/meshd/agent/otlp"
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/workloadapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
@@ -99,6 +100,8 @@ type Config struct {
 	// AwaitToken makes Run wait for a join token that doesn't exist yet. Otherwise Run
 	// fails.
 	AwaitToken bool `json:"-"`
+	// Sidecar, if not nil, is the pod or task that the agent runs in.
+	Sidecar source.Source `json:"-"`
 	// Version is the program's, for the servers and for status.
 	Version string `json:"-"`
 }
@@ -224,6 +227,9 @@ func (c Config) Validate() error {
 		}
 	}
 	c.validateConsul(&p)
+	if c.Catalog.Kubernetes != nil {
+		p.Under("catalog.kubernetes", c.Catalog.Kubernetes.Validate())
+	}
 	p.Under("capture", c.Capture.Validate())
 	p.Zone("zone", c.Zone)
 	if ip, err := netip.ParseAddr(c.Advertise); err == nil && (ip.IsUnspecified() || ip.IsMulticast()) {

@@ -31,6 +31,8 @@ type Join struct {
 	// Rejoin makes a host whose node was deleted show its proof again, for hosts to which
 	// nobody can bring a join token.
 	Rejoin bool `json:"rejoin,omitzero"`
+	// Task, if not nil, is the ECS task that vouches for the host.
+	Task join.Task `json:"-"`
 }
 
 // proof returns what the host shows in place of a token; nil: nothing.
@@ -39,7 +41,7 @@ func (j Join) proof() *join.Proof {
 		return nil
 	}
 	roots, _ := ca.ParseHash(j.Roots) // Validate has read it
-	return &join.Proof{Rule: j.Rule, Roots: roots, JWTFile: j.JWTFile, CertificateFile: j.CertificateFile, KeyFile: j.KeyFile, Cloud: j.Cloud, MetadataURL: j.MetadataURL}
+	return &join.Proof{Rule: j.Rule, Roots: roots, JWTFile: j.JWTFile, CertificateFile: j.CertificateFile, KeyFile: j.KeyFile, Cloud: j.Cloud, MetadataURL: j.MetadataURL, Task: j.Task}
 }
 
 // validate reports the problems of the block; servers says whether any are configured.
@@ -60,7 +62,7 @@ func (j Join) validate(p *catalog.Problems, servers bool) {
 		p.Add("servers", "missing: a join rule doesn't tell where the servers are")
 	}
 	proofs := slices.DeleteFunc([]string{j.JWTFile, j.CertificateFile, j.Cloud}, func(s string) bool { return s == "" })
-	if len(proofs) != 1 || (j.CertificateFile == "") != (j.KeyFile == "") {
+	if len(proofs) != 1 && j.Task == nil || (j.CertificateFile == "") != (j.KeyFile == "") {
 		p.Add("join", "write cloud, or jwt_file, or certificate_file and key_file: what the join rule asks for")
 	}
 	if !slices.Contains([]string{"", join.AWS, join.GCP, join.Azure}, j.Cloud) {

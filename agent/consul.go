@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/consulsync"
+	"github.com/meshd/meshd/agent/kubesync"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
@@ -14,7 +15,8 @@ import (
 
 // Catalog is the block catalog of agent.hcl: other catalogs that this host is the bridge to.
 type Catalog struct {
-	Consul *consulsync.Config `json:"consul,omitzero"`
+	Consul     *consulsync.Config `json:"consul,omitzero"`
+	Kubernetes *kubesync.Config   `json:"kubernetes,omitzero"`
 }
 
 func (c Config) validateConsul(p *catalog.Problems) {

@@ -46,13 +46,14 @@ func (h *host) updateServices(ctx context.Context) {
 func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 	checks, ports := map[string][]catalog.Check{}, map[string][]netip.AddrPort{}
 	var udp []string
+	vouched := map[string]bool{}
 	networks := map[string]netns.Namespace{}
 	for _, s := range services.Services {
 		if s.Egress {
 			continue
 		}
 		key, d := source.Key(s.Definition), s.Definition.WithDefaults()
-		checks[key], networks[key] = d.Checks, s.Network
+		checks[key], networks[key], vouched[key] = d.Checks, s.Network, s.Vouched
 		address, err := netip.ParseAddr(d.Address)
 		if err != nil {
 			continue // outside the mesh: it listens elsewhere
@@ -69,6 +70,7 @@ func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 		}
 	}
 	h.checks.Place(networks)
+	h.checks.Vouch(vouched)
 	h.checks.Set(checks)
 	h.checks.Watch(ctx, ports, udp...)
 }

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"github.com/meshd/meshd/agent/containers"
+	"github.com/meshd/meshd/agent/kubesync"
 	"github.com/meshd/meshd/agent/nomad"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
@@ -11,13 +12,20 @@ import (
 // earlier source wins: the one that takes more rights on the host to write to.
 func (h *host) sources() []source.Source {
 	all := []source.Source{h.registry}
+	if h.cfg.Sidecar != nil {
+		all = append(all, h.cfg.Sidecar)
+	}
 	if h.cfg.Containers != nil {
 		all = append(all, containers.New(*h.cfg.Containers)...)
 	}
 	if h.cfg.Nomad != nil {
 		all = append(all, nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }))
 	}
-	return append(append(all, &h.commands, h.egress), h.consulSources()...)
+	all = append(append(all, &h.commands, h.egress), h.consulSources()...)
+	if bridge := h.cfg.Catalog.Kubernetes; bridge != nil {
+		all = append(all, kubesync.NewImporter(*bridge, bridgeHost{h}))
+	}
+	return all
 }
 
 // loadServices puts in force what the last process had.

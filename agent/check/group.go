@@ -75,6 +75,7 @@ type Group struct {
 	order    map[string][]string        // check names per instance, as defined
 	ports    map[string]*ports          // per instance
 	networks map[string]netns.Namespace // per instance
+	vouched  map[string]bool            // per instance
 }
 
 type entryKey struct{ instance, check string }
@@ -130,6 +131,14 @@ func (g *Group) Place(networks map[string]netns.Namespace) {
 	g.networks = networks
 }
 
+// Vouch names the instances that somebody else has found ready. Their new checks pass until
+// their first result. Call it before Set.
+func (g *Group) Vouch(instances map[string]bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.vouched = instances
+}
+
 // Set replaces all checks of all instances. A check whose definition is the
 // same keeps running and keeps its state; a changed one starts anew from its
 // verdict, so that editing an interval does not take an instance out of use.
@@ -172,6 +181,9 @@ func (g *Group) newEntry(instance string, c catalog.Check, old *entry) *entry {
 		earlier = &g.earlier[instance][i]
 	}
 	now := time.Now()
+	if earlier == nil && g.vouched[instance] {
+		earlier = &State{Name: c.Name, Kind: c.Kind(), Health: catalog.HealthPassing, Since: now}
+	}
 	e := &entry{check: c, network: g.networks[instance], tracker: newTracker(c, earlier, now)}
 	if earlier != nil && c.Kind() == catalog.CheckTTL && e.tracker.state.Health.Usable() {
 		e.reported = now

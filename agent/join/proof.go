@@ -29,6 +29,13 @@ type Proof struct {
 	// Cloud, in place of files, is AWS, GCP or Azure. MetadataURL is its metadata service;
 	// empty: the usual address.
 	Cloud, MetadataURL string
+	// Task, in place of all these, is the ECS task that the host is.
+	Task Task
+}
+
+// A Task signs a challenge with its role.
+type Task interface {
+	Document(context.Context, ca.Challenge) (string, error)
 }
 
 // errHasToken ends the attempts with a proof: somebody has given the host a join token.
@@ -70,16 +77,20 @@ func joinByProof(ctx context.Context, cfg Config) (*Identity, error) {
 
 func (p *Proof) show(ctx context.Context, req *meshpb.JoinRequest) error {
 	req.Rule = p.Rule
-	if p.Cloud != "" {
+	cloud, ask := p.Cloud, p.document
+	if p.Task != nil {
+		cloud, ask = "ecs", p.Task.Document
+	}
+	if cloud != "" {
 		challenge, err := ca.NewChallenge(p.Roots, req.GetCsr())
 		if err != nil {
 			return fmt.Errorf("%w: %w", ErrState, err)
 		}
-		document, err := p.document(ctx, challenge)
+		document, err := ask(ctx, challenge)
 		if err != nil {
-			return fmt.Errorf("%w: metadata service of %s: %w", ErrNoProof, p.Cloud, err)
+			return fmt.Errorf("%w: metadata service of %s: %w", ErrNoProof, cloud, err)
 		}
-		req.Instance = &meshpb.InstanceDocument{Cloud: p.Cloud, Document: []byte(document)}
+		req.Instance = &meshpb.InstanceDocument{Cloud: cloud, Document: []byte(document)}
 		return nil
 	}
 	if p.JWTFile != "" {

@@ -127,8 +127,13 @@ func (s *Set) Load() {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		s.cfg.Log.Error("the kept services of containers and jobs are ignored", slog.Any("error", err))
 	}
-	if boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id"); err != nil || s.earlier.Boot != string(boot) {
+	if boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id"); err != nil {
 		s.earlier = kept{Boot: string(boot)}
+	} else if s.earlier.Boot != string(boot) {
+		s.earlier.Boot = string(boot)
+		for name, state := range s.earlier.States { // what runs on other machines is still there
+			s.earlier.States[name] = State{Services: slices.DeleteFunc(state.Services, func(s Service) bool { return s.Definition.External == "" })}
+		}
 	}
 	s.merge(s.earlier.Origins)
 }

@@ -122,15 +122,15 @@ func TestAwayAndGone(t *testing.T) {
 	})
 }
 
-func TestNothingSurvivesABoot(t *testing.T) {
+func TestOnlyWhatRunsElsewhereSurvivesABoot(t *testing.T) {
 	onHost(t, func(h *host) {
-		h.engine.has(caller("a", "a", 1, 7))
-		h.want("a")
+		h.engine.has(caller("a", "a", 1, 7), source.Service{Origin: "b", Definition: catalog.Definition{Name: "b", External: "10.1.0.1", Port: 80}})
+		h.want("a, b")
 		kept, err := h.dir.Read("sources.json")
 		if err = errors.Join(err, h.dir.Write("sources.json", []byte(strings.Replace(string(kept), `"boot":"`, `"boot":"before `, 1)))); err != nil {
 			h.t.Fatal(err)
 		}
 		h.restart()
-		h.want("")
+		h.want("b")
 	})
 }

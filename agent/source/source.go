@@ -64,6 +64,8 @@ type Service struct {
 	Cgroups []string `json:"cgroups,omitempty"`
 	// Checks are the verdicts of the platform's own checks. The Set fills in Since.
 	Checks []catalog.CheckState `json:"checks,omitempty"`
+	// Vouched says that its platform has just found it ready: its checks pass until they fail.
+	Vouched bool `json:"vouched,omitzero"`
 	// Drain says that it gets no new work. It can still call others.
 	Drain bool `json:"drain,omitzero"`
 }

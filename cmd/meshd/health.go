@@ -148,13 +148,17 @@ func get(ctx context.Context, socket, path string) ([]byte, error) {
 
 // request sends a GET request to a unix socket.
 func request(ctx context.Context, socket, path string) (*http.Response, error) {
+	return send(ctx, http.MethodGet, socket, path)
+}
+
+func send(ctx context.Context, method, socket, path string) (*http.Response, error) {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return system.Dial(ctx, socket)
 		},
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://local"+path, nil)
+	req, err := http.NewRequestWithContext(ctx, method, "http://local"+path, nil)
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,23 @@
+package agent
+
+import (
+	"encoding/json"
+
+	"github.com/meshd/meshd/agent/kubesync"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+// bridgeHost implements kubesync.Host.
+type bridgeHost struct{ h *host }
+
+func (b bridgeHost) Earlier() source.State { return b.h.services.Earlier(kubesync.Name) }
+
+func (b bridgeHost) Changed() <-chan struct{} { return b.h.view.Changed() }
+
+func (b bridgeHost) Node() (n catalog.Node, ok bool) {
+	data, _ := b.h.view.Snapshot().Get(view.Node(), "spec")
+	err := json.Unmarshal(data, &n)
+	return n, err == nil
+}
