@@ -146,10 +146,10 @@ func TestConfig(t *testing.T) {
 	t.Parallel()
 	err := capture.Config{
 		ExcludePorts: []uint16{0}, ExcludeUsers: []string{""}, FirstPort: 65000,
-		ExcludeAddresses: []string{"10.0.0.1/8", "::1", "db", "10.0.0.1:80", "fe80::1%eth0", "::ffff:10.0.0.1"},
+		ExcludeAddresses: []string{"10.0.0.0/8", "10.9.0.0/2", "::1", "db", "10.0.0.1:80", "fe80::1%eth0", "::ffff:10.0.0.1"},
 	}.Validate()
-	if got := catalog.FieldErrors(err); len(got) != 7 {
-		t.Errorf("want 7 problems: %v", err)
+	if got := catalog.FieldErrors(err); len(got) != 8 {
+		t.Errorf("want 8 problems: %v", err)
 	}
 }
 

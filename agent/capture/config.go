@@ -44,8 +44,12 @@ func (c Config) Validate() error {
 		}
 	}
 	for i, text := range c.ExcludeAddresses {
-		if !parsePrefix(text).IsValid() {
-			p.Add(fmt.Sprintf("exclude_addresses[%d]", i), "%q: write an IP address, or a network such as \"10.9.0.0/24\"", text)
+		field := fmt.Sprintf("exclude_addresses[%d]", i)
+		switch written, _ := netip.ParsePrefix(text); {
+		case !parsePrefix(text).IsValid():
+			p.Add(field, "%q: write an IP address, or a network such as \"10.9.0.0/24\"", text)
+		case written != written.Masked(): // "10.9.0.0/2" would open the protected ports to a quarter of all addresses
+			p.Add(field, "%q is ambiguous: write %q for the network, or %q for the one address", text, written.Masked(), written.Addr())
 		}
 	}
 	for i, name := range c.ExcludeUsers {
