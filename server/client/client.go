@@ -359,6 +359,7 @@ func (c *Client) call(ctx context.Context, method, path string, body, out any) e
 		}
 		contentType = "application/json"
 	}
+	var refusal error
 	for left := c.targets.count(); ; left-- {
 		var reader io.Reader
 		if body != nil {
@@ -368,10 +369,14 @@ func (c *Client) call(ctx context.Context, method, path string, body, out any) e
 		if err == nil {
 			return c.read(resp, method, path, out)
 		}
+		if refusal != nil && CodeOf(err) == CodeUnreachable {
+			return refusal // one server did answer, so the address is right, and its reason says more
+		}
 		// These say that nothing was done, so another server may be asked.
 		if code := CodeOf(err); code != CodeUnavailable && code != CodeDiskFull || left <= 1 || !c.targets.turn() {
 			return err
 		}
+		refusal = err
 		c.http.CloseIdleConnections()
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"net"
 	"strings"
 	"time"
 
@@ -57,7 +58,10 @@ func overTLS(t *targets, timeout time.Duration, config *tls.Config) *Client {
 	transport := newTransport(timeout)
 	transport.DialContext = t.dial
 	if len(t.hosts) > 1 {
-		transport.TLSHandshakeTimeout = min(timeout, otherServer)
+		config.ServerName, _, _ = net.SplitHostPort(t.hosts[0]) // as net/http does, for balancers that route by name
+		transport.DialTLSContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return t.dialTLS(ctx, config, min(timeout, otherServer))
+		}
 	}
 	transport.TLSClientConfig = config
 	c.http = newHTTP(transport)

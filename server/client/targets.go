@@ -1,7 +1,9 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"fmt"
 	"net"
 	"strings"
@@ -59,6 +61,29 @@ func (t *targets) dial(ctx context.Context, network, _ string) (net.Conn, error)
 		return nil, last //nolint:wrapcheck // net's own words, which name the address
 	}
 	return nil, &net.OpError{Op: "dial", Net: network, Err: fmt.Errorf("none of the servers answers: %s", strings.Join(errs, "; "))}
+}
+
+// dialTLS connects to the first server that shakes hands. One that waits for its cluster accepts
+// connections and closes them, and one with a wrong clock shows a certificate that is not valid.
+func (t *targets) dialTLS(ctx context.Context, config *tls.Config, patience time.Duration) (net.Conn, error) {
+	var failure error
+	for range t.hosts {
+		raw, err := t.dial(ctx, "tcp", "")
+		if err != nil {
+			return nil, cmp.Or(failure, err)
+		}
+		conn := tls.Client(raw, config)
+		limited, cancel := context.WithTimeout(ctx, patience)
+		err = conn.HandshakeContext(limited)
+		cancel()
+		if err == nil {
+			return conn, nil
+		}
+		_ = raw.Close() // nothing was sent
+		failure = cmp.Or[error](failure, &net.OpError{Op: "dial", Net: "tcp", Addr: raw.RemoteAddr(), Err: err})
+		t.turn()
+	}
+	return nil, failure
 }
 
 // turn makes the next server the first one, and reports whether there is another.

@@ -125,3 +125,47 @@ func TestSeveralServers(t *testing.T) {
 		t.Error("an empty address in the list was taken")
 	}
 }
+
+// A server that waits for its cluster closes connections. Reads and writes go to the next one.
+func TestServerThatShakesNoHands(t *testing.T) {
+	t.Parallel()
+	s := newServers(t)
+	waiting, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer waiting.Close() //nolint:errcheck // the test is over
+	go func() {
+		for conn, err := waiting.Accept(); err == nil; conn, err = waiting.Accept() {
+			_ = conn.Close()
+		}
+	}()
+	good, _ := s.start(t, http.StatusOK, client.Released{})
+	for address, want := range map[string]client.Code{good: "", closedPort(t): client.CodeUnreachable} {
+		c, err := client.New(client.Config{Address: waiting.Addr().String() + "," + address, Roots: s.roots})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := c.ReleaseNodes(t.Context()); (err == nil) != (want == "") || err != nil && client.CodeOf(err) != want {
+			t.Errorf("%v, want %q", err, want)
+		}
+	}
+}
+
+// After the loss of a majority, the one server that is left says why nothing works.
+func TestRefusalOutranksSilence(t *testing.T) {
+	t.Parallel()
+	s := newServers(t)
+	leaderless, _ := s.start(t, http.StatusServiceUnavailable, map[string]any{"error": client.Error{Code: client.CodeUnavailable, Message: "no leader"}})
+	silent := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
+	silent.TLS = s.tls
+	silent.StartTLS()
+	defer silent.Close()
+	c, err := client.New(client.Config{Address: leaderless + "," + silent.Listener.Addr().String(), Roots: s.roots})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := c.Status(t.Context()); client.CodeOf(err) != client.CodeUnavailable {
+		t.Errorf("%v, want the answer of the server without a leader", err)
+	}
+}
