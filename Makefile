@@ -25,6 +25,7 @@ RUFF               := 0.17.8
 MYPY               := 2.5.0
 ANSIBLE_CORE       := 2.19.15
 ANSIBLE_LINT       := 26.11.0
+KUBERNETES_VERSION := 1.34.3
 TOOLS := bin/tools
 # A current Ansible. Distributions have older ones.
 ANSIBLE := $(TOOLS)/ansible-$(ANSIBLE_CORE)-$(ANSIBLE_LINT)
@@ -158,6 +159,13 @@ interop-otel: ## the OpenTelemetry Collector and Python's SDK; HAPROXY names ver
 .PHONY: interop-consul
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
 	go test -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
+
+.PHONY: interop-kubernetes
+interop-kubernetes: export KUBERNETES ?= $(abspath $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)/bin)
+interop-kubernetes: setup ## pods and the bridge on a real API server; KUBERNETES=FOLDER with its programs, or micromamba (root)
+	[[ $$(id -u) == 0 ]] || { echo "network namespaces need root" >&2; exit 1; }
+	[[ -x $$KUBERNETES/kube-apiserver ]] || micromamba create -y -q -p $(TOOLS)/kubernetes-$(KUBERNETES_VERSION) -c conda-forge {kubernetes-server,kubernetes-client}=$(KUBERNETES_VERSION)
+	go test -count=1 -v -timeout 20m -run '^TestKubernetes$$' ./tests/e2e
 
 .PHONY: interop-stores
 interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
