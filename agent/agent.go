@@ -64,6 +64,7 @@ type Agent struct {
 	bound chan struct{}
 
 	handover dns.Handover
+	xds      XDS
 }
 
 // New returns an agent that does nothing yet. It completes the configuration with
@@ -101,7 +102,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	h.handover = a.handover
+	h.handover, h.xds = a.handover, a.xds
 	feedListener, err := listenLocal(ctx, a.cfg.Proxy.Socket, h.access.gid)
 	if err != nil {
 		return fmt.Errorf("open the proxy's feed: %w", err)
@@ -180,6 +181,7 @@ type host struct {
 	leaves   *leaf.Manager
 	syncer   *registry.Syncer
 	feed     *feed.Server
+	xds      XDS
 	metrics  *hostMetrics
 	scraped  atomic.Pointer[scrapeFailures]
 	exporter *otlp.Exporter // nil if tracing is off
@@ -233,7 +235,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims()})
 	h.checks = check.New(check.Config{Log: log, Earlier: h.loadVerdicts()})
 	h.view = view.New(view.Config{Log: log, Dir: dir, Dial: h.dial, Servers: h.servers, Hello: func() *meshpb.Hello {
-		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress()}
+		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(), Proxy: cfg.Proxy.program()}
 	}})
 	h.uses = uses.Load(dir, log)
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})

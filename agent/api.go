@@ -152,6 +152,10 @@ func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
 
 // restartProxy makes a proxy of this host start its program again and hand over to it.
 func (h *host) restartProxy(w http.ResponseWriter, r *http.Request) {
+	if h.cfg.Proxy.isEnvoy() {
+		reply(w, http.StatusConflict, apiError{Error: errEnvoy.Error()})
+		return
+	}
 	// The server's limits are for requests that are answered at once.
 	control := http.NewResponseController(w)
 	if err := errors.Join(control.SetReadDeadline(time.Time{}), control.SetWriteDeadline(time.Now().Add(restartTimeout+time.Second))); err != nil {

@@ -77,6 +77,8 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 	switch {
 	case h.capture.Status().Mode == capture.On:
 		return nil
+	case h.cfg.Proxy.isEnvoy():
+		return errEnvoy
 	case h.trustDomain() == "":
 		return errors.New("this host has not joined a mesh → meshctl check --local")
 	case !slices.ContainsFunc(proxies, func(p feed.ProxyStatus) bool { return p.State == feed.Active }):

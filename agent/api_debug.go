@@ -42,6 +42,7 @@ type settings struct {
 // proxySettings has the fields of Proxy with names of its own. If a field is added to
 // Proxy, the conversion no longer compiles: add it here, too, unless it is a secret.
 type proxySettings struct {
+	Program     string       `json:"program,omitempty"`
 	Socket      string       `json:"socket"`
 	ID          string       `json:"id"`
 	User        string       `json:"user"`

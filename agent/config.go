@@ -116,6 +116,8 @@ type Metrics struct {
 
 // Proxy is the block proxy of agent.hcl.
 type Proxy struct {
+	// Program carries the traffic: "mesh-proxy", the default, or "envoy", which gets xDS at Socket.
+	Program string `json:"program,omitempty"`
 	// Socket is the unix socket at which mesh-proxy gets its plan.
 	Socket string `json:"socket,omitempty"`
 	// ID is the ID of the host's proxy: the host name by default, as in mesh-proxy.
@@ -227,6 +229,7 @@ func (c Config) Validate() error {
 		}
 	}
 	c.validateConsul(&p)
+	c.Proxy.validateProgram(&p)
 	if c.Catalog.Kubernetes != nil {
 		p.Under("catalog.kubernetes", c.Catalog.Kubernetes.Validate())
 	}

@@ -18,7 +18,7 @@ type part = func(ctx context.Context) error
 // parts returns what runs from the start on, also on a host that can't join yet.
 func (h *host) parts(feed, api net.Listener) []part {
 	all := []part{
-		func(ctx context.Context) error { return h.feed.Run(ctx, feed) },
+		func(ctx context.Context) error { return h.serveProxy(ctx, feed) },
 		func(ctx context.Context) error { return h.serveAPI(ctx, api) },
 		h.serveMetrics,
 		h.serveReady,

@@ -109,6 +109,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	}
 	p.inputs = in
 	config, problems := plan.Build(in)
+	problems = append(problems, h.envoyGaps(config)...)
 	refused := ""
 	if err := config.Validate(); err != nil {
 		refused = err.Error()
@@ -217,6 +218,9 @@ func (p *planner) passKeys(ctx context.Context) {
 // changed. It reports whether one can't be opened.
 func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (failed bool) {
 	h := p.h
+	if h.cfg.Proxy.isEnvoy() {
+		return false // it opens its own
+	}
 	p.sockets.networks = map[string]netns.Namespace{}
 	for _, s := range services.Services {
 		// Of containers that share a network, one that is ending may not lead there any more.

@@ -150,7 +150,7 @@ func (h *host) findProblems() []catalog.Problem {
 	}
 	serves := slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active })
 	if !serves && len(h.services.Definitions()) > 0 {
-		all.add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "no mesh-proxy is attached to the agent → systemctl status mesh-proxy")
+		all.add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "%s", NoProxy(h.cfg.Proxy.Program))
 	}
 	if planned.refused != "" {
 		all.add(catalog.ProblemPlan, catalog.SeverityError, "", "the newest plan of the proxy can't be used, the one before stays in force: %s", planned.refused)
@@ -176,6 +176,7 @@ func (h *host) findProblems() []catalog.Problem {
 	}
 	h.addStuckProxies(&all)
 	h.addSilentProxy(&all)
+	h.addSlowEnvoy(&all)
 	h.addLostSockets(&all)
 	h.addUnreachable(&all)
 	h.addRefused(&all)
@@ -194,7 +195,7 @@ func (h *host) addStuckProxies(all *problemList) {
 	for _, p := range h.feed.Status() {
 		if p.State == feed.Active && !p.Current && p.Refused == "" {
 			all.add(catalog.ProblemPlan, catalog.SeverityError, "",
-				"mesh-proxy takes no new plan: process %d stays at plan %d → systemctl restart mesh-proxy", p.PID, p.Applied.Revision)
+				"%s takes no new plan: process %d stays at plan %d → systemctl restart %[1]s", cmp.Or(p.Program, "mesh-proxy"), p.PID, p.Applied.Revision)
 		}
 	}
 }

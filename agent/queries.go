@@ -56,6 +56,9 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 	if err := q.Validate(); err != nil {
 		return err
 	}
+	if h.cfg.Proxy.isEnvoy() { // no answer would look like no traffic
+		return errEnvoy
+	}
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if !q.Lasting() {

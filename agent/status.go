@@ -33,6 +33,9 @@ type Status struct {
 	Now         time.Time `json:"now"`
 	JoinError   string    `json:"join_error,omitempty"`
 	Address     string    `json:"address,omitempty"` // of the mesh port
+	// ProxyProgram is as in catalog.NodeStatus. ProxySocket is where the proxy connects.
+	ProxyProgram string `json:"proxy_program,omitempty"`
+	ProxySocket  string `json:"proxy_socket,omitempty"`
 	// Server is the connection to the servers.
 	Server view.Status `json:"server"`
 	// PolicyAge is how many seconds ago a server confirmed that this host has
@@ -95,6 +98,7 @@ func (h *host) status() Status {
 	s := Status{
 		Node: h.cfg.NodeName, TrustDomain: h.trustDomain(), Version: h.cfg.Version, Session: h.session, Started: h.started, Now: time.Now(),
 		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.leaves.Status(), Proxies: h.feed.Status(), Listeners: h.listeners(),
+		ProxyProgram: h.cfg.Proxy.program(), ProxySocket: h.cfg.Proxy.Socket,
 	}
 	h.mu.Lock()
 	s.JoinError, s.Address, s.Broken = h.joinError, h.address, slices.Clone(h.problems)

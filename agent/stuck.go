@@ -40,7 +40,7 @@ func (h *host) probeProxies(ctx context.Context, q flow.Query) (answers []flow.A
 	asked := time.Now()
 	for range silentQueries {
 		owed := len(slices.DeleteFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
-			return p.FeatureLevel < catalog.FeatureLevel
+			return p.FeatureLevel < catalog.FeatureLevel || p.Program != ""
 		}))
 		if answers, err = h.askProxies(ctx, q); err != nil {
 			return nil, err

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/statedir"
@@ -38,6 +39,9 @@ func (h *host) serveWorkloads(ctx context.Context) error {
 		return fmt.Errorf("open the Workload API: %w", err)
 	}
 	server := workloadapi.New(cfg, h.client, h.log)
+	if h.xds.Proxyless != nil {
+		server.Beside(func(with grpc.ServiceRegistrar) { h.xds.Proxyless(with, h.feed, server.Caller, h.log) })
+	}
 	var again changes.Signal
 	timer := time.AfterFunc(resolveInterval, again.Announce)
 	defer timer.Stop()

@@ -148,7 +148,12 @@ type NodeStatus struct {
 	Joined       time.Time `json:"joined"`
 	// Problems are what is broken on the host, the worst first.
 	Problems []Problem `json:"problems,omitempty"`
+	// Proxy is ProgramEnvoy, or empty for mesh-proxy.
+	Proxy string `json:"proxy,omitempty"`
 }
+
+// ProgramEnvoy says that Envoy carries the traffic of a host.
+const ProgramEnvoy = "envoy"
 
 // Limits of free-form metadata; Consul's figures, so that imports fit.
 const (

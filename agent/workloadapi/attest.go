@@ -159,6 +159,20 @@ func (s *Server) attest(ctx context.Context, now *State) ([]Workload, error) {
 	if !slices.Equal(metadata.ValueFromIncomingContext(ctx, securityHeader), []string{"true"}) {
 		return nil, status.Errorf(codes.InvalidArgument, "security header missing: send the metadata %s: true", securityHeader)
 	}
+	return s.identify(ctx, now)
+}
+
+// Caller returns the default identity of the process that calls a service of Beside, or an error
+// with a status. It doesn't ask for the security header, so that service must give out no secrets.
+func (s *Server) Caller(ctx context.Context) (spiffe.ID, error) {
+	own, err := s.identify(ctx, s.state.Load())
+	if err != nil {
+		return spiffe.ID{}, err
+	}
+	return own[0].ID, nil
+}
+
+func (s *Server) identify(ctx context.Context, now *State) ([]Workload, error) {
 	if now.TrustDomain == "" {
 		return nil, status.Error(codes.Unavailable, "this host has not joined a mesh yet")
 	}

@@ -94,6 +94,7 @@ type Server struct {
 	changed changes.Signal
 	tokens  tokens
 	places  quota
+	beside  func(grpc.ServiceRegistrar)
 }
 
 // New returns a Server for a valid configuration. It is unavailable until Set is called.
@@ -114,6 +115,9 @@ func (s *Server) Set(next State) {
 	}
 }
 
+// Beside lets Run serve another service on the same socket, which asks Caller who calls. Call it before Run.
+func (s *Server) Beside(register func(grpc.ServiceRegistrar)) { s.beside = register }
+
 // Run serves a unix socket until ctx ends. Clients keep what they have, and connect again.
 func (s *Server) Run(ctx context.Context, listener net.Listener) error {
 	server := grpc.NewServer(
@@ -124,6 +128,9 @@ func (s *Server) Run(ctx context.Context, listener net.Listener) error {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
 	)
 	workload.RegisterSpiffeWorkloadAPIServer(server, s)
+	if s.beside != nil {
+		s.beside(server)
+	}
 	defer server.Stop()
 	defer context.AfterFunc(ctx, server.Stop)()
 	if err := server.Serve(listener); err != nil && ctx.Err() == nil {

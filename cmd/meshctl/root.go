@@ -59,7 +59,7 @@ func commands(a *cli.App) []*cobra.Command {
 		traffic.ExplainCommand(a), traffic.DenialsCommand(a), traffic.TapCommand(a), traffic.TopCommand(a), traffic.EgressCommand(a),
 		traffic.FlowsCommand(a), traffic.EdgesCommand(a), traffic.EventsCommand(a),
 		resource.ValidateCommand(a), resource.DiffCommand(a), resource.ApplyCommand(a), resource.DeleteCommand(a), resource.ExportCommand(a), importCommand(a),
-		runCommand(a), waitCommand(), captureCommand(a), resource.DrainCommand(a), resource.UndrainCommand(a), doctor.ProxyCommand(a), doctor.DebugCommand(a),
+		runCommand(a), waitCommand(), captureCommand(a), resource.DrainCommand(a), resource.UndrainCommand(a), doctor.ProxyCommand(a), envoyCommand(a), doctor.DebugCommand(a),
 		a.LoginCommand(), a.LogoutCommand(), a.ContextCommand(), tokenCommand(a), resource.PolicyCommand(a), resource.RoleCommand(a), canCommand(a), whoamiCommand(a), auditCommand(a),
 		authority.Command(a), snapshotCommand(a), operatorCommand(a), manCommand(a), versionCommand(a),
 	}

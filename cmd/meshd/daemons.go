@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/proxy/xds"
 )
 
 const agentFile = system.ConfigDir + "agent.hcl"
@@ -26,10 +27,14 @@ func agentCommand() *cobra.Command {
 			// No user sees an error of a service or a container.
 			config.AwaitToken = notify.Managed(os.Getenv) || os.Getpid() == 1
 			a, err := agent.New(config, log)
-			if manager := notify.New(os.Getenv); err == nil && notify.Managed(os.Getenv) {
+			if err != nil {
+				return nil, err
+			}
+			a.UseXDS(agent.XDS{Envoy: xds.Serve, Proxyless: xds.Proxyless})
+			if manager := notify.New(os.Getenv); notify.Managed(os.Getenv) {
 				a.KeepSockets(manager.Kept(os.Getenv), manager.Keep)
 			}
-			return agentService{a}, err
+			return agentService{a}, nil
 		},
 		check: agent.Check, dir: func(c agent.Config) string { return c.WithDefaults().DataDir },
 		level: func(c agent.Config) string { return c.LogLevel },

@@ -57,6 +57,7 @@ type Server struct {
 	mu       sync.Mutex
 	wanted   map[string]*wanted
 	sessions map[*session]struct{}
+	guests   []*Guest
 	changed  chan struct{}
 	seq      uint64
 	queries  map[uint64]*openQuery
@@ -73,6 +74,8 @@ type wanted struct {
 	// passed are the sockets of SetSockets; offered are those that the proxy has opened itself and passed to the agent.
 	passed, offered map[string]heldSocket
 	certificates    bundleSet
+	// delivery is nil until Newest has made it of the plan and the keys.
+	delivery *Delivery
 }
 
 type heldKey struct {
@@ -97,6 +100,8 @@ type ProxyStatus struct {
 	Since        time.Time        `json:"since"`
 	Wanted       catalog.Position `json:"wanted"`  // of the plan that it should have
 	Applied      catalog.Position `json:"applied"` // of the plan in force
+	// Program is empty for mesh-proxy. Any other counts no connections, see Guest.
+	Program string `json:"program,omitempty"`
 	// Current says that it runs the newest plan. A change on this host alone leaves the position as it is.
 	Current bool `json:"-"`
 	// Refused, if not empty, is why it did not accept the plan of RefusedPosition. The next plan that it accepts clears it.
@@ -185,7 +190,7 @@ func (s *Server) SetPlan(proxyID string, cfg proxy.Config) error {
 	defer s.mu.Unlock()
 	s.seq++
 	w := s.want(proxyID)
-	w.planSeq, w.position, w.parts = s.seq, cfg.Position, parts
+	w.planSeq, w.position, w.parts, w.delivery = s.seq, cfg.Position, parts, nil
 	s.wake(proxyID)
 	s.announce()
 	return nil
@@ -204,8 +209,9 @@ func (s *Server) SetKeys(proxyID string, leaves []*ca.Leaf) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	w := s.want(proxyID)
-	w.keys, w.keysSet = keys, true
+	w.keys, w.keysSet, w.delivery = keys, true, nil
 	s.wake(proxyID)
+	s.announce()
 	return nil
 }
 
@@ -302,6 +308,7 @@ func (s *Server) Status() []ProxyStatus {
 		st.Sockets = slices.Compact(names)
 		out = append(out, st)
 	}
+	out = append(out, s.guestStatus()...)
 	slices.SortFunc(out, func(a, b ProxyStatus) int {
 		return cmp.Or(cmp.Compare(a.Proxy, b.Proxy), a.Since.Compare(b.Since), cmp.Compare(a.Session, b.Session))
 	})

@@ -96,7 +96,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 		return nil, fmt.Errorf("peer credentials: %w", err)
 	}
 	uid := peer.UID
-	if uid != 0 && int(uid) != os.Getuid() && (s.cfg.AllowUID == nil || !s.cfg.AllowUID(uid)) {
+	if !s.Admits(uid) {
 		return nil, fmt.Errorf("%w: user %d", ErrPeer, uid)
 	}
 	if err := c.uc.SetReadDeadline(time.Now().Add(helloTimeout)); err != nil {

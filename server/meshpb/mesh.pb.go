@@ -1295,6 +1295,7 @@ type Hello struct {
 	FeatureLevel  int32                  `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`   // where this node's mesh port is reached
 	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"` // as Problems.list
+	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`       // as catalog.NodeStatus.Proxy
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1362,6 +1363,13 @@ func (x *Hello) GetProblems() []byte {
 		return x.Problems
 	}
 	return nil
+}
+
+func (x *Hello) GetProxy() string {
+	if x != nil {
+		return x.Proxy
+	}
+	return ""
 }
 
 type Heartbeat struct {
@@ -2181,13 +2189,14 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\tsubscribe\x18\x03 \x01(\v2\x13.meshd.v1.SubscribeH\x00R\tsubscribe\x12-\n" +
 	"\aapplied\x18\x04 \x01(\v2\x11.meshd.v1.AppliedH\x00R\aapplied\x120\n" +
 	"\bproblems\x18\x05 \x01(\v2\x12.meshd.v1.ProblemsH\x00R\bproblemsB\t\n" +
-	"\amessage\"\x96\x01\n" +
+	"\amessage\"\xac\x01\n" +
 	"\x05Hello\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12#\n" +
 	"\rfeature_level\x18\x03 \x01(\x05R\ffeatureLevel\x12\x18\n" +
 	"\aaddress\x18\x04 \x01(\tR\aaddress\x12\x1a\n" +
-	"\bproblems\x18\x05 \x01(\fR\bproblems\"\v\n" +
+	"\bproblems\x18\x05 \x01(\fR\bproblems\x12\x14\n" +
+	"\x05proxy\x18\x06 \x01(\tR\x05proxy\"\v\n" +
 	"\tHeartbeat\"4\n" +
 	"\tSubscribe\x12'\n" +
 	"\x06topics\x18\x01 \x03(\v2\x0f.meshd.v1.TopicR\x06topics\"G\n" +

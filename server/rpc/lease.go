@@ -93,7 +93,10 @@ func (l *leases) connect(ctx context.Context, admit func(state.Reader) error, wh
 		status.Value.Address = hello.GetAddress()
 		status.Value.Version = hello.GetVersion()
 		status.Value.FeatureLevel = int(hello.GetFeatureLevel())
-		status.Value.Problems = problems
+		status.Value.Problems, status.Value.Proxy = problems, ""
+		if hello.GetProxy() == catalog.ProgramEnvoy {
+			status.Value.Proxy = catalog.ProgramEnvoy
+		}
 		return state.NodeStatuses.Put(tx, node, status.Value)
 	})
 	l.beat(node)

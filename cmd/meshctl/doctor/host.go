@@ -116,12 +116,16 @@ func (r *report) proxies(st agent.Status) {
 			r.add(client.FactFail, "proxy %s refuses its plan: %s", p.Proxy, p.Refused)
 		case p.Applied != p.Wanted:
 			r.add(client.FactWarn, "proxy %s runs plan %d, %d is on its way", p.Proxy, p.Applied.Revision, p.Wanted.Revision)
+		case p.Program != "":
+			r.add(client.FactOK, "proxy %s (%s) runs plan %d", p.Proxy, p.Version, p.Applied.Revision)
 		default:
 			r.add(client.FactOK, "proxy %s runs plan %d, %d connections are open", p.Proxy, p.Applied.Revision, p.Open)
 		}
 		active = true
 	}
-	if !active {
+	if !active && st.ProxyProgram != "" {
+		r.add(client.FactFail, "%s", agent.NoProxy(st.ProxyProgram))
+	} else if !active {
 		r.add(client.FactFail, "no mesh-proxy is attached → systemctl status mesh-proxy")
 	}
 	for _, p := range st.Problems {

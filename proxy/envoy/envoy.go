@@ -1,0 +1,105 @@
+// Package envoy says what an Envoy can do in the place of mesh-proxy, and how to start one.
+//
+// It imports nothing of Envoy's API, so that servers, agent and meshctl can all ask it. The
+// translation and the xDS server are in proxy/xds.
+package envoy
+
+import (
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	// AgentCluster is the cluster of the bootstrap that leads to the agent.
+	AgentCluster = "meshd-agent"
+	// MaxDrain is the longest --drain-time-s that the agent doesn't warn of. It is how long a
+	// connection outlives the deny that concerns it.
+	MaxDrain = 10 * time.Second
+	// defaultDrain is Envoy's own.
+	defaultDrain = 600 * time.Second
+)
+
+// bootstrap has the node, the socket of administration, and that of the agent.
+//
+// Without a time-out for the first fetch, Envoy opens no port before it has a policy. The size of
+// expressions is bounded where they are written. Routes of TCP are picked late, because the
+// policy does that after the handshake: see proxy/xds.
+const bootstrap = `{
+  "node": {"id": %s, "cluster": "meshd"},%s
+  "dynamic_resources": {
+    "ads_config": {
+      "api_type": "DELTA_GRPC",
+      "grpc_services": [{"envoy_grpc": {
+        "cluster_name": "` + AgentCluster + `",
+        "retry_policy": {"retry_back_off": {"base_interval": "0.1s", "max_interval": "1s"}}
+      }}],
+      "set_node_on_first_message_only": true
+    },
+    "cds_config": {"ads": {}, "initial_fetch_timeout": "0s"},
+    "lds_config": {"ads": {}, "initial_fetch_timeout": "0s"}
+  },
+  "static_resources": {
+    "clusters": [{
+      "name": "` + AgentCluster + `",
+      "connect_timeout": "1s",
+      "typed_extension_protocol_options": {
+        "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
+          "@type": "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions",
+          "explicit_http_config": {"http2_protocol_options": {}}
+        }
+      },
+      "load_assignment": {
+        "cluster_name": "` + AgentCluster + `",
+        "endpoints": [{"lb_endpoints": [{"endpoint": {"address": {"pipe": {"path": %s}}}}]}]
+      }
+    }]
+  },
+  "overload_manager": {
+    "resource_monitors": [{
+      "name": "envoy.resource_monitors.global_downstream_max_connections",
+      "typed_config": {
+        "@type": "type.googleapis.com/envoy.extensions.resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
+        "max_active_downstream_connections": 50000
+      }
+    }]
+  },
+  "layered_runtime": {
+    "layers": [{
+      "name": "meshd",
+      "static_layer": {
+        "re2.max_program_size.error_level": 1000000,
+        "envoy.reloadable_features.tcp_proxy_delay_route_selection": true
+      }
+    }]
+  }
+}
+`
+
+// Bootstrap returns the file with which an Envoy gets all else from the agent at socket. Unless
+// admin is empty, Envoy serves its administration on a unix socket there, for its own user: it
+// shows keys' certificates and can stop Envoy, so no other process of the host may reach it.
+func Bootstrap(node, socket, admin string) string {
+	quote := func(s string) string {
+		text, _ := json.Marshal(s) // a string always can be
+		return string(text)
+	}
+	if admin != "" {
+		admin = fmt.Sprintf("\n  \"admin\": {\"address\": {\"pipe\": {\"path\": %s, \"mode\": %d}}},", quote(admin), 0o600)
+	}
+	return fmt.Sprintf(bootstrap, quote(node), admin, quote(socket))
+}
+
+// DrainTime returns how long an Envoy with that command line keeps the connections that it drains.
+func DrainTime(args []string) time.Duration {
+	// Envoy also takes a flag and its value as one argument with a space.
+	words := strings.Fields(strings.Join(args, " "))
+	for i := 1; i < len(words); i++ {
+		if seconds, err := strconv.ParseUint(words[i], 10, 32); err == nil && words[i-1] == "--drain-time-s" {
+			return time.Duration(seconds) * time.Second
+		}
+	}
+	return defaultDrain
+}

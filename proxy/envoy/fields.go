@@ -1,0 +1,91 @@
+package envoy
+
+import (
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// accounted lists the fields of a plan for which somebody has decided what Envoy does: translate
+// them, deny for them, or ignore them because they allow nothing. Any other field that is set
+// closes the part of the plan that it is in. A "!" says that what is below a field doesn't matter.
+//
+// Whoever adds a field to a plan adds it here, after proxy/xds or Reduce has learned of it.
+var accounted = sync.OnceValue(func() map[string][]string { //nolint:gochecknoglobals // a constant
+	table := map[string][]string{}
+	for line := range strings.Lines(`
+proxy.Config            Position! Bundle! Leaving TrustDomain Zone Listeners Inbounds Gateways! Clusters Policies Egress! AccessLog Peers! Exports! Tracing! Limits
+proxy.Limits            Connections HeadBytes LineBytes Fields AllowUnderscore ResponseTimeout IdleTimeout HTTP2!
+proxy.Listener          Name Kind Address SocketMode Source! Cluster Destinations! Via! Egress! Workloads! Network
+proxy.Inbound           ServerName Service! Instance Port Protocol Local Network Delivery Outside! Egress
+catalog.Delivery        AcceptUpgrades Forwarded ProxyProtocol ProxyProtocolSource
+proxy.Policy            Service! Intentions Observed! Facts Traffic Admission Unreadable
+intentions.Facts        Labels Issuers! ObserveUntil! Peers
+intentions.Peer         TrustDomain Exported
+intentions.Intention    Source Destination Action Rules Ports Reason Expires! JWT! Mode Observe!
+intentions.Rule         Action Methods Path PathPrefix PathRegex Headers Upgrades JWT!
+intentions.HeaderMatch  Name Present Exact Prefix Suffix Regex Invert
+traffic.Callee          Follow OverrideFrom MaxConnectionAge RateLimits! RateLimitService
+traffic.Admission       ExtAuthz Filters!
+traffic.ExtAuthz        Remote Ports Paths ExceptPaths Context
+traffic.Remote          Service Port Address Timeout
+traffic.RateLimitService Remote Ports Domain Descriptors
+traffic.Descriptor      Entries
+traffic.DescriptorEntry Key Value Header From
+proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! ZoneWeight Limits! Endpoints Traffic SubsetZoneWeights Callers ZoneCallers Failover
+proxy.Endpoint          Instance Node Address ServerName Tier Zone Weight Subsets Relayed
+traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Others Timeouts! Retry!
+traffic.Overlay         Shift! Drill!
+traffic.Other           Service! Port Default Settings Overlay
+traffic.Settings        Subsets DefaultSubset Failover Timeouts! Retry! RetryBudget! Limits! Ejection! RateLimit! PeerFailover! Balance HashOn! Zones SlowStart MaxConnectionAge Deadline
+traffic.Rule            Name Ports Match To Sticky! Strict Rewrite Redirect RequestHeaders ResponseHeaders Timeouts! Retry! Balance HashOn! Mirror! Fault! RateLimit!
+traffic.Match           Hosts Path PathPrefix PathRegex Methods Headers Query Sources
+traffic.Destination     Backend Weight
+traffic.Backend         Service Port Subset
+traffic.Rewrite         Host Path PathPrefix
+traffic.Redirect        Rewrite Scheme Status
+traffic.HeaderChange    Set Add Remove
+`) {
+		if words := strings.Fields(line); len(words) > 0 {
+			table[words[0]] = words[1:]
+		}
+	}
+	return table
+})
+
+// unknownField returns the first field in or below a value that is set and not accounted for, or "".
+func unknownField(value any) string { return unknownIn(reflect.ValueOf(value)) }
+
+func unknownIn(v reflect.Value) string {
+	switch v.Kind() {
+	case reflect.Pointer, reflect.Interface:
+		return unknownIn(v.Elem())
+	case reflect.Slice, reflect.Map:
+		for _, element := range v.Seq2() {
+			if name := unknownIn(element); name != "" {
+				return name
+			}
+		}
+	case reflect.Struct:
+		return unknownOf(v)
+	default:
+	}
+	return ""
+}
+
+func unknownOf(v reflect.Value) string {
+	known := accounted()[v.Type().String()]
+	for f, value := range v.Fields() {
+		switch {
+		case value.IsZero() || slices.Contains(known, f.Name+"!"):
+		case !slices.Contains(known, f.Name):
+			return v.Type().String() + "." + f.Name
+		default:
+			if name := unknownIn(value); name != "" {
+				return name
+			}
+		}
+	}
+	return ""
+}

@@ -1,0 +1,115 @@
+package envoy
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+)
+
+// maxSeparators bounds the "-" and "_" in the name of a header: Envoy is given each name that an
+// application may take for it, and there are two to the power of that.
+const maxSeparators = 4
+
+// Sees reports whether Envoy's policy sees a header as mesh-proxy's does. Envoy adds, changes or
+// removes some before it decides.
+func Sees(header string) bool {
+	name := strings.ReplaceAll(strings.ToLower(header), "_", "-")
+	changed := []string{
+		"connection", "content-length", "expect", "http2-settings", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade",
+		"x-forwarded-client-cert", "x-forwarded-for", "x-forwarded-port", "x-forwarded-proto", "x-request-id",
+	}
+	return !slices.Contains(changed, name) && !strings.HasPrefix(name, "mesh-") && !strings.HasPrefix(name, "x-envoy-") &&
+		strings.Count(name, "-") <= maxSeparators
+}
+
+// IntentionGaps says where Envoy denies more than an intention does, beyond what it does with
+// every request.
+func IntentionGaps(i intentions.Intention) (gaps []string) {
+	i, decides := i.Enforced()
+	if !decides {
+		return []string{"Envoy doesn't count what an observed intention would do"}
+	}
+	if i.JWT != nil {
+		return []string{"Envoy checks no JWT, so it denies all of these calls"}
+	}
+	for n, r := range i.Rules {
+		result := "the rule allows nothing"
+		if r.Action == intentions.Deny {
+			result = "the rule denies without that condition"
+		}
+		if r.JWT != nil {
+			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy checks no JWT, so %s", n, result))
+		}
+		for _, h := range r.Headers {
+			if !Sees(h.Name) {
+				gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy can't decide by the header %s, so %s", n, h.Name, result))
+			}
+		}
+	}
+	return gaps
+}
+
+// Matches reports whether Envoy can tell which requests a rule of a route is for. If not, it
+// denies all that meet the other conditions.
+func Matches(r *traffic.Rule) bool {
+	return !slices.ContainsFunc(r.Match.Query, func(q intentions.HeaderMatch) bool { return q.Invert })
+}
+
+// RouteGaps says what a caller's Envoy does otherwise than the rules of a route say.
+func RouteGaps(rules []traffic.Rule, overrides bool) (gaps []string) {
+	for n := range rules {
+		r := &rules[n]
+		if !Matches(r) {
+			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy can't invert a condition on the query, so it denies what meets the other conditions", n))
+		}
+		for _, field := range named(
+			field{"mirror", r.Mirror != nil}, field{"fault", r.Fault != nil}, field{"sticky", !hashes(r.Sticky)}, field{"hash_on", !hashes(r.HashOn)},
+		) {
+			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy ignores this %s", n, field))
+		}
+	}
+	if overrides {
+		gaps = append(gaps, "Envoy ignores override_from")
+	}
+	return gaps
+}
+
+// SettingsGaps says which settings of a service policy a caller's Envoy ignores.
+func SettingsGaps(s traffic.Settings) (gaps []string) {
+	for _, field := range named(field{"peer_failover", s.PeerFailover != nil}, field{"this hash_on", !hashes(s.HashOn)}) {
+		gaps = append(gaps, "Envoy ignores "+field)
+	}
+	return gaps
+}
+
+// CalleeGaps says why a destination's Envoy keeps a port closed; nothing if it doesn't.
+func CalleeGaps(c traffic.Callee, a traffic.Admission) (gaps []string) {
+	if len(c.RateLimits) > 0 {
+		gaps = append(gaps, "Envoy can't share a rate_limit with other hosts, so it keeps the port closed")
+	}
+	for _, f := range a.Filters {
+		gaps = append(gaps, "Envoy doesn't have the filter "+f.Name+", so it keeps the port closed")
+	}
+	return gaps
+}
+
+// hashes reports whether Envoy can find a key, or there is none.
+func hashes(k traffic.Key) bool { return k.JWTClaim == "" && !k.Source }
+
+type field struct {
+	name string
+	set  bool
+}
+
+// named returns the names of the fields that are set.
+func named(fields ...field) (names []string) {
+	for _, f := range fields {
+		if f.set {
+			names = append(names, f.name)
+		}
+	}
+	return names
+}

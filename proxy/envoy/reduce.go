@@ -1,0 +1,122 @@
+package envoy
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// A Gap is something that a plan asks for and Envoy doesn't do.
+type Gap struct {
+	// Where is the name of the listener, port, cluster or policy.
+	Where string
+	What  string
+}
+
+// Reduce returns the part of a plan that an Envoy may be given, and what it lacks. It never allows
+// more than the plan: a port or listener is left out, and a cluster denied, if anything about it is
+// beyond Envoy, or is a field that this package doesn't know. The plan is not changed.
+func Reduce(c proxy.Config) (proxy.Config, []Gap) {
+	r := reducer{policies: map[catalog.Name]proxy.Policy{}}
+	out := c
+	out.Listeners, out.Inbounds, out.Clusters, out.Policies = nil, nil, nil, nil
+	out.Gateways, out.Exports, out.Egress, out.Peers = nil, nil, nil, nil
+	if !r.knows("plan", out) {
+		return out, r.gaps
+	}
+	for _, name := range named(field{"access_log", c.AccessLog != ""}, field{"tracing", c.Tracing != nil}) {
+		r.add("plan", "Envoy ignores "+name)
+	}
+	for _, p := range c.Policies {
+		out.Policies = append(out.Policies, r.policy(p))
+	}
+	out.Inbounds = slices.DeleteFunc(slices.Clone(c.Inbounds), func(in proxy.Inbound) bool { return !r.inbound(in) })
+	out.Listeners = slices.DeleteFunc(slices.Clone(c.Listeners), func(l proxy.Listener) bool { return !r.listener(l) })
+	for _, cl := range c.Clusters {
+		out.Clusters = append(out.Clusters, r.cluster(cl))
+	}
+	return out, r.gaps
+}
+
+type reducer struct {
+	gaps     []Gap
+	policies map[catalog.Name]proxy.Policy
+}
+
+// add notes gaps, and reports whether there are none.
+func (r *reducer) add(where string, gaps ...string) bool {
+	for _, what := range gaps {
+		r.gaps = append(r.gaps, Gap{where, what})
+	}
+	return len(gaps) == 0
+}
+
+// knows reports whether a part of the plan has only fields that are accounted for.
+func (r *reducer) knows(where string, part any) bool {
+	name := unknownField(part)
+	return name == "" || r.add(where, "the translation for Envoy doesn't know "+name+", so all of it is denied")
+}
+
+func (r *reducer) policy(p proxy.Policy) proxy.Policy {
+	where := "policy " + p.Service.String()
+	r.policies[p.Service] = p
+	p.Traffic = nil // it closes single ports, see inbound
+	if !r.knows(where, p) {
+		return proxy.Policy{Service: p.Service}
+	}
+	for _, i := range p.Intentions {
+		r.add("intention "+i.Source+" → "+i.Destination, IntentionGaps(i)...)
+	}
+	return r.policies[p.Service]
+}
+
+func (r *reducer) inbound(in proxy.Inbound) bool {
+	service := catalog.Name{Namespace: in.Service.Namespace, Name: in.Service.Name}
+	where, callee := "port "+in.Port+" of "+service.Short(), r.policies[service].Traffic[in.Port]
+	_, err := netip.ParseAddrPort(in.Local)
+	beyond := named(
+		field{"UDP", in.Protocol == catalog.ProtocolUDP}, field{"egress", in.Egress}, field{"a destination outside the mesh", in.Outside != nil},
+		field{"the network of a container", in.Network != ""}, field{"proxy_protocol_source", in.ProxyProtocolSource},
+		field{"an application at a host name", err != nil},
+	)
+	if len(beyond) > 0 {
+		return r.add(where, "Envoy keeps it closed: "+beyond[0]+" needs mesh-proxy")
+	}
+	return r.knows(where, in) && r.knows(where, callee) && r.add(where, CalleeGaps(callee, r.policies[service].Admission.For(in.Port))...)
+}
+
+func (r *reducer) listener(l proxy.Listener) bool {
+	switch {
+	case l.Kind == proxy.ListenSeed || l.Kind == proxy.ListenDelivery:
+		return false // the port that it is for has said why
+	case l.Kind == proxy.ListenGuarded:
+		return r.add(l.Name, "Envoy keeps it closed: it can't tell the processes of a workload from others")
+	case l.Kind != proxy.ListenMesh && l.Kind != proxy.ListenUpstream:
+		return r.add(l.Name, "Envoy keeps it closed: a "+string(l.Kind)+" listener needs mesh-proxy")
+	case l.Network != "":
+		return r.add(l.Name, "Envoy keeps it closed: the network of a container needs mesh-proxy")
+	default:
+		return r.knows(l.Name, l)
+	}
+}
+
+func (r *reducer) cluster(c proxy.Cluster) proxy.Cluster {
+	if !r.knows(c.Name, c) {
+		return proxy.Cluster{Name: c.Name, Service: c.Service, Port: c.Port, Protocol: c.Protocol, Denied: r.gaps[len(r.gaps)-1].What}
+	}
+	r.add(c.Name, slices.Concat(RouteGaps(c.Traffic.Rules, c.Traffic.Override), SettingsGaps(c.Traffic.Settings))...)
+	if c.Traffic.Drill != nil {
+		r.add(c.Name, "Envoy ignores the drill")
+	}
+	direct := slices.DeleteFunc(slices.Clone(c.Endpoints), func(e proxy.Endpoint) bool {
+		_, err := netip.ParseAddrPort(e.Address)
+		return e.Relayed || err != nil
+	})
+	if len(direct) < len(c.Endpoints) {
+		r.add(c.Name, "Envoy uses no instance behind a mesh gateway or at a host name")
+	}
+	c.Endpoints = direct
+	return c
+}

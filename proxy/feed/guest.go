@@ -1,0 +1,107 @@
+package feed
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// A Delivery is the plan and the keys that the proxy should have. It is never changed, and the
+// next one is another pointer.
+type Delivery struct {
+	Plan   proxy.Config
+	Leaves []*ca.Leaf
+
+	seq uint64
+}
+
+// Newest returns what mesh-proxy would be given, for those who speak another protocol; nil before
+// the first plan. Changed tells of the next. The server needs ServerConfig.Proxy.
+func (s *Server) Newest() (*Delivery, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	w := s.want(s.cfg.Proxy)
+	if w.delivery != nil || w.planSeq == 0 {
+		return w.delivery, nil
+	}
+	plan, err := proxy.Assemble(w.parts)
+	if err != nil {
+		return nil, fmt.Errorf("read the newest plan: %w", err)
+	}
+	d := &Delivery{Plan: plan, seq: w.planSeq}
+	for _, held := range w.keys {
+		leaf, err := held.key.leaf()
+		if err != nil {
+			return nil, err
+		}
+		d.Leaves = append(d.Leaves, leaf)
+	}
+	w.delivery = d
+	return d, nil
+}
+
+// Admits reports whether a user may have the plan and the keys.
+func (s *Server) Admits(uid uint32) bool {
+	return uid == 0 || int(uid) == os.Getuid() || s.cfg.AllowUID != nil && s.cfg.AllowUID(uid)
+}
+
+// A Guest is a process of another program that carries the traffic. It is in Status like one of
+// mesh-proxy, but gets no frames, and so answers no query. Its methods are safe for concurrent use.
+type Guest struct {
+	server   *Server
+	status   ProxyStatus
+	answered uint64
+}
+
+// Attach enters a process, of which st has Program, Session, PID, UID and Version. Call Detach when it is gone.
+func (s *Server) Attach(st ProxyStatus) (*Guest, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.guests) >= maxSessions {
+		return nil, fmt.Errorf("%w: %d are connected already", ErrPeer, maxSessions)
+	}
+	st.Proxy, st.State, st.Since, st.FeatureLevel = s.cfg.Proxy, Active, time.Now(), catalog.FeatureLevel
+	g := &Guest{server: s, status: st}
+	s.guests = append(s.guests, g)
+	s.announce()
+	return g, nil
+}
+
+// Answer says that the process runs a delivery or, with a reason, that it refuses it.
+func (g *Guest) Answer(d *Delivery, refused string) {
+	g.server.mu.Lock()
+	defer g.server.mu.Unlock()
+	if g.answered == d.seq && g.status.Refused == refused {
+		return
+	}
+	if g.answered, g.status.Refused = d.seq, refused; refused == "" {
+		g.status.Applied, g.status.RefusedPosition = d.Plan.Position, catalog.Position{}
+	} else {
+		g.status.RefusedPosition = d.Plan.Position
+	}
+	g.server.announce()
+}
+
+// Detach takes the process out of Status.
+func (g *Guest) Detach() {
+	s := g.server
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.guests = slices.DeleteFunc(s.guests, func(other *Guest) bool { return other == g })
+	s.announce()
+}
+
+// guestStatus returns the status of all guests. s.mu is held.
+func (s *Server) guestStatus() (all []ProxyStatus) {
+	for _, g := range s.guests {
+		st, w := g.status, s.want(g.status.Proxy)
+		st.Wanted, st.Current = w.position, g.answered == w.planSeq && st.Refused == ""
+		all = append(all, st)
+	}
+	return all
+}

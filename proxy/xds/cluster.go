@@ -1,0 +1,248 @@
+package xds
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	clusterpb "github.com/envoyproxy/go-control-plane/envoy/config/cluster/v3"
+	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
+	endpointpb "github.com/envoyproxy/go-control-plane/envoy/config/endpoint/v3"
+	httppb "github.com/envoyproxy/go-control-plane/envoy/extensions/upstreams/http/v3"
+	typepb "github.com/envoyproxy/go-control-plane/envoy/type/v3"
+	"google.golang.org/protobuf/types/known/anypb"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+)
+
+// A wire is what Envoy speaks to the endpoints of a cluster.
+type wire string
+
+const (
+	wireTCP   wire = "tcp"
+	wireHTTP1 wire = "http1"
+	wireHTTP2 wire = "http2"
+	// wireAuto is the version of HTTP that the client speaks.
+	wireAuto wire = "http"
+)
+
+// defaultCap is each of a cluster's limits in mesh-proxy.
+const defaultCap = 1024
+
+func wireOf(p catalog.Protocol) wire {
+	switch p.OrAuto() {
+	case catalog.ProtocolHTTP:
+		return wireHTTP1
+	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
+		return wireHTTP2
+	case catalog.ProtocolAuto:
+		return wireAuto
+	default:
+		return wireTCP
+	}
+}
+
+// An upstream is one port of a destination, as one source calls it.
+type upstream struct {
+	*translator
+	source spiffe.ID
+	called *proxy.Cluster
+	router *traffic.Router
+}
+
+// upstream returns nil if the cluster's route is not valid.
+func (t *translator) upstream(l proxy.Listener) *upstream {
+	called := t.clusters[l.Cluster]
+	router, err := called.Router()
+	if t.check(err); err != nil {
+		return nil
+	}
+	return &upstream{t, l.Source, called, router}
+}
+
+// instances returns those of a target of the router that can be called, and their cluster in the plan.
+func (u *upstream) instances(target int) (*proxy.Cluster, []proxy.Endpoint) {
+	to := u.router.Targets[target]
+	c := u.clusters[u.called.ClusterOf(to)]
+	if c == nil || c.Denied != "" || len(u.plan.Bundle.Roots(c.Service.TrustDomain)) == 0 {
+		return nil, nil
+	}
+	return c, slices.DeleteFunc(slices.Clone(c.Endpoints), func(e proxy.Endpoint) bool { return !e.In(to.Subset) })
+}
+
+// Usable implements traffic.Health, by the catalog: the agent doesn't know what Envoy has ejected.
+func (u *upstream) Usable(target int) bool {
+	_, instances := u.instances(target)
+	return len(instances) > 0
+}
+
+// A share is a cluster of Envoy's, and its part of some traffic.
+type share struct {
+	cluster string
+	weight  uint32
+}
+
+// shares adds the clusters to which an action sends. It returns at least one, and the first choice.
+func (u *upstream) shares(a *traffic.Action, http bool) (all []share, first *traffic.Choice) {
+	const perPercent = 10_000
+	spread, weights := u.router.Spread(a, u), map[string]float64{}
+	for _, s := range spread {
+		for name, part := range u.slots(s.Choice, http) {
+			weights[name] += s.Percent * perPercent * part
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(weights)) {
+		all = append(all, share{name, uint32(max(1, math.Round(weights[name])))})
+	}
+	return all, spread[0].Choice
+}
+
+// slots adds the clusters of a choice, and returns the part that each gets. Envoy and gRPC tell
+// endpoints apart by their address, which the instances of one host share. So the second instance
+// of each host is in a second cluster, and so on.
+func (u *upstream) slots(choice *traffic.Choice, http bool) map[string]float64 {
+	c, instances := u.instances(choice.Target)
+	if len(instances) == 0 {
+		if u.proxyless { // gRPC would wait for a cluster that doesn't come, before it uses any route
+			u.out.Resources.add(Clusters, nowhere, u.discoveredCluster(nowhere))
+			u.out.Resources.add(Endpoints, nowhere, u.assignment(nowhere, nil, nil))
+		}
+		return map[string]float64{nowhere: 1}
+	}
+	rank := func(e proxy.Endpoint) int {
+		if c.Traffic.Settings.Zones == traffic.ZonesPrefer && u.plan.Zone != "" && e.Zone != u.plan.Zone {
+			return 2*e.Tier + 1
+		}
+		return 2 * e.Tier
+	}
+	slices.SortFunc(instances, func(a, b proxy.Endpoint) int {
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Address, b.Address), cmp.Compare(a.ServerName, b.ServerName))
+	})
+	var slots [][]proxy.Endpoint
+	taken, weights, total := map[string]int{}, map[int]int{}, 0
+	for _, e := range instances {
+		slot := taken[e.Address]
+		if taken[e.Address]++; slot == len(slots) {
+			slots = append(slots, nil)
+		}
+		slots[slot] = append(slots[slot], e)
+		if rank(e) == rank(instances[0]) {
+			weights[slot] += max(e.Weight, 1)
+			total += max(e.Weight, 1)
+		}
+	}
+	w, parts := wireTCP, map[string]float64{}
+	if http {
+		w = wireOf(c.Protocol)
+	}
+	for slot, weight := range weights {
+		name := fmt.Sprintf("out/%s/%s/%s/%s/%s/%d", w, serviceOf(u.source), c.Name, u.router.Targets[choice.Target].Subset, choice.Balance, slot)
+		u.out.Resources.add(Clusters, name, u.cluster(name, c, choice, w))
+		u.out.Resources.add(Endpoints, name, u.assignment(name, slots[slot], rank))
+		parts[name] = float64(weight) / float64(total)
+	}
+	return parts
+}
+
+// assignment gives each endpoint a locality of its own. That is where gRPC reads weights, and a new
+// locality makes Envoy notice another instance at an address that it knows.
+func (t *translator) assignment(name string, sorted []proxy.Endpoint, rank func(proxy.Endpoint) int) *endpointpb.ClusterLoadAssignment {
+	out, priority := &endpointpb.ClusterLoadAssignment{ClusterName: name}, uint32(0)
+	for i, e := range sorted {
+		if i > 0 && rank(e) != rank(sorted[i-1]) {
+			priority++
+		}
+		weight := count(max(e.Weight, 1))
+		out.Endpoints = append(out.Endpoints, &endpointpb.LocalityLbEndpoints{
+			Locality: &corepb.Locality{Zone: e.Zone, SubZone: e.Node + "/" + e.Instance}, Priority: priority, LoadBalancingWeight: weight,
+			LbEndpoints: []*endpointpb.LbEndpoint{{
+				HostIdentifier:      &endpointpb.LbEndpoint_Endpoint{Endpoint: &endpointpb.Endpoint{Address: t.address(e.Address), Hostname: e.ServerName}},
+				LoadBalancingWeight: weight,
+			}},
+		})
+	}
+	return out
+}
+
+// discoveredCluster gets its endpoints as a resource of their own.
+func (t *translator) discoveredCluster(name string) *clusterpb.Cluster {
+	return &clusterpb.Cluster{
+		Name: name, ClusterDiscoveryType: &clusterpb.Cluster_Type{Type: clusterpb.Cluster_EDS}, EdsClusterConfig: &clusterpb.Cluster_EdsClusterConfig{EdsConfig: t.ads()},
+	}
+}
+
+func (u *upstream) cluster(name string, c *proxy.Cluster, choice *traffic.Choice, w wire) *clusterpb.Cluster {
+	settings := c.Traffic.Settings.WithDefaults()
+	// Without ALPN of its own, Envoy offers that of the version of HTTP that it is about to speak.
+	alpn := map[wire][]string{wireTCP: {alpnTCP}, wireHTTP1: {alpnHTTP1}, wireHTTP2: {alpnHTTP2}}[w]
+	caps := &clusterpb.CircuitBreakers_Thresholds{MaxRequests: count(cmp.Or(c.Limits.Requests, defaultCap))}
+	out := u.discoveredCluster(name)
+	out.TransportSocket = u.clientTLS(u.source, c.Service, alpn)
+	out.CircuitBreakers = &clusterpb.CircuitBreakers{Thresholds: []*clusterpb.CircuitBreakers_Thresholds{caps}}
+	if u.proxyless {
+		if choice.Balance == traffic.RingHash || choice.Balance == traffic.Maglev {
+			out.LbPolicy = clusterpb.Cluster_RING_HASH
+		}
+		return out
+	}
+	out.LbPolicy = map[traffic.Algorithm]clusterpb.Cluster_LbPolicy{
+		"": clusterpb.Cluster_LEAST_REQUEST, traffic.PeakEWMA: clusterpb.Cluster_LEAST_REQUEST, traffic.LeastRequest: clusterpb.Cluster_LEAST_REQUEST,
+		traffic.Random: clusterpb.Cluster_RANDOM, traffic.RingHash: clusterpb.Cluster_RING_HASH, traffic.Maglev: clusterpb.Cluster_MAGLEV,
+	}[choice.Balance]
+	// Envoy's time to connect includes the handshake.
+	out.ConnectTimeout = durationpb.New(choice.Timeouts.Connect.Std() + handshakeTimeout)
+	out.UpstreamConnectionOptions = &clusterpb.UpstreamConnectionOptions{TcpKeepalive: keepalive()}
+	out.OutlierDetection = ejection(settings.Ejection)
+	caps.MaxConnections, caps.MaxPendingRequests = count(cmp.Or(c.Limits.Connections, defaultCap)), count(cmp.Or(c.Limits.Pending, defaultCap))
+	caps.RetryBudget = &clusterpb.CircuitBreakers_Thresholds_RetryBudget{
+		BudgetPercent: &typepb.Percent{Value: min(100, float64(settings.RetryBudget.Percent))}, MinRetryConcurrency: count(settings.RetryBudget.MinPerSecond),
+	}
+	if w != wireTCP {
+		out.TypedExtensionProtocolOptions = u.protocolOptions(w, unlessOff(settings.MaxConnectionAge.Std()))
+	}
+	// A cluster that changes gets new connections. Those under roots that leave must not stay in its pools.
+	out.Metadata = &corepb.Metadata{FilterMetadata: map[string]*structpb.Struct{"meshd": {Fields: map[string]*structpb.Value{
+		"trust": structpb.NewStringValue(digest(fmt.Append(nil, u.plan.Bundle.Hash(c.Service.TrustDomain), u.plan.Leaving, u.plan.Bundle.Revoked()))),
+	}}}}
+	return out
+}
+
+// ejection goes by failures in a row. Envoy's rates are relative to the mean, and so not ours.
+func ejection(e traffic.Ejection) *clusterpb.OutlierDetection {
+	byAnswers := 100
+	if !*e.Enabled {
+		byAnswers = 0
+	}
+	return &clusterpb.OutlierDetection{
+		Consecutive_5Xx: count(e.Failures), EnforcingConsecutive_5Xx: count(byAnswers), EnforcingSuccessRate: count(0),
+		SplitExternalLocalOriginErrors: true, ConsecutiveLocalOriginFailure: count(e.Failures), EnforcingLocalOriginSuccessRate: count(0),
+		MaxEjectionPercent: count(e.MaxPercent), Interval: durationpb.New(time.Second),
+		BaseEjectionTime: unlessOff(e.Backoff.Min), MaxEjectionTime: unlessOff(e.Backoff.Max),
+	}
+}
+
+func (t *translator) protocolOptions(w wire, maxAge *durationpb.Duration) map[string]*anypb.Any {
+	first, second := &corepb.Http1ProtocolOptions{EnableTrailers: true}, &corepb.Http2ProtocolOptions{}
+	options := &httppb.HttpProtocolOptions{CommonHttpProtocolOptions: &corepb.HttpProtocolOptions{MaxConnectionDuration: maxAge}}
+	explicit := &httppb.HttpProtocolOptions_ExplicitHttpConfig{}
+	options.UpstreamProtocolOptions = &httppb.HttpProtocolOptions_ExplicitHttpConfig_{ExplicitHttpConfig: explicit}
+	switch w {
+	case wireHTTP1:
+		explicit.ProtocolConfig = &httppb.HttpProtocolOptions_ExplicitHttpConfig_HttpProtocolOptions{HttpProtocolOptions: first}
+	case wireHTTP2:
+		explicit.ProtocolConfig = &httppb.HttpProtocolOptions_ExplicitHttpConfig_Http2ProtocolOptions{Http2ProtocolOptions: second}
+	default:
+		options.UpstreamProtocolOptions = &httppb.HttpProtocolOptions_UseDownstreamProtocolConfig{
+			UseDownstreamProtocolConfig: &httppb.HttpProtocolOptions_UseDownstreamHttpConfig{HttpProtocolOptions: first, Http2ProtocolOptions: second},
+		}
+	}
+	return map[string]*anypb.Any{string(options.ProtoReflect().Descriptor().FullName()): t.pack(options)}
+}

@@ -1,0 +1,121 @@
+package xds_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"flag"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"go.yaml.in/yaml/v3"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/envoy"
+	"github.com/meshd/meshd/proxy/xds"
+)
+
+var update = flag.Bool("update", false, "write the golden files from the code") //nolint:gochecknoglobals // a flag
+
+// readPlan reads one of testdata, and gives it roots.
+func readPlan(t *testing.T, file string, own, strange authority) (plan proxy.Config) {
+	t.Helper()
+	d := json.NewDecoder(bytes.NewReader(must(os.ReadFile(file))))
+	d.DisallowUnknownFields()
+	if err := d.Decode(&plan); err != nil {
+		t.Fatal(err)
+	}
+	plan.TrustDomain, plan.Bundle = domain, must(ca.NewBundle(domain, own.root)).Merge(must(ca.NewBundle(foreign, strange.root)))
+	if strings.Contains(file, "revoked") {
+		plan.Bundle = plan.Bundle.Revoke(ca.Hash{1})
+	}
+	if err := plan.Validate(); err != nil {
+		t.Fatal(err)
+	}
+	return plan
+}
+
+// render writes resources as YAML, without what depends on keys. Each must pass the checks of Envoy's API.
+func render(t *testing.T, all xds.Resources) string {
+	t.Helper()
+	var text bytes.Buffer
+	random := regexp.MustCompile(`-----BEGIN [^"]*|"trust": *"\w+`)
+	for _, kind := range slices.Sorted(maps.Keys(all)) {
+		for _, name := range slices.Sorted(maps.Keys(all[kind])) {
+			if m, ok := all[kind][name].(interface{ ValidateAll() error }); !ok || m.ValidateAll() != nil {
+				t.Errorf("%s: %v", name, m.ValidateAll())
+			}
+			var tree any
+			data := random.ReplaceAllFunc(must(protojson.MarshalOptions{UseProtoNames: true}.Marshal(all[kind][name])), func(found []byte) []byte {
+				return map[byte][]byte{'-': []byte("PEM"), '"': []byte(`"trust": "HASH`)}[found[0]]
+			})
+			if err := json.Unmarshal(data, &tree); err != nil {
+				t.Fatal(err)
+			}
+			text.WriteString("--- # " + string(kind[strings.LastIndexByte(string(kind), '.')+1:]) + "\n")
+			e := yaml.NewEncoder(&text)
+			if e.SetIndent(2); e.Encode(tree) != nil {
+				t.Fatalf("%s can't be written", name)
+			}
+		}
+	}
+	return text.String()
+}
+
+func TestGolden(t *testing.T) {
+	t.Parallel()
+	own, strange := newAuthority(domain), newAuthority(foreign)
+	for _, file := range must(filepath.Glob("testdata/*.json")) {
+		t.Run(filepath.Base(file), func(t *testing.T) {
+			t.Parallel()
+			plan, got := readPlan(t, file, own, strange), ""
+			_, gaps := envoy.Reduce(plan)
+			for _, gap := range gaps {
+				got += "# " + gap.Where + ": " + gap.What + "\n"
+			}
+			if strings.Contains(file, "proxyless") {
+				got = render(t, must(xds.TranslateGRPC(plan, service("web"))))
+			} else {
+				leaves := []*ca.Leaf{own.leaf(service("api")), own.leaf(service("web"))}
+				got += render(t, must(xds.Translate(xds.Input{Plan: plan, Leaves: leaves, Now: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)})).Resources)
+			}
+			golden := strings.TrimSuffix(file, "json") + "golden"
+			if *update && os.WriteFile(golden, []byte(got), 0o644) != nil {
+				t.Fatal("can't write " + golden)
+			}
+			if diff := cmp.Diff(string(must(os.ReadFile(golden))), got); diff != "" {
+				t.Errorf("-%s +translation; if that is meant: go test ./proxy/xds -run Golden -update\n%s", golden, diff)
+			}
+		})
+	}
+}
+
+// TestEnvoyTakesTheGoldenPlans goes from each to the next, on ports of the kernel's choice.
+func TestEnvoyTakesTheGoldenPlans(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	r.leaves = append(r.leaves, r.own.leaf(service("web")))
+	for _, file := range must(filepath.Glob("testdata/*.json")) {
+		plan := readPlan(t, file, r.own, r.strange)
+		for i, l := range plan.Listeners {
+			if _, unix := l.UnixPath(); unix {
+				plan.Listeners[i].Address = proxy.UnixAddress(r.socket + "-upstream")
+			} else {
+				plan.Listeners[i].Address = "127.0.0.1:0"
+			}
+		}
+		plan.Position = r.plan.Position
+		r.plan = plan
+		if st := r.offer(); st.Refused != "" {
+			t.Errorf("%s: %s", file, st.Refused)
+		}
+	}
+}

@@ -1,0 +1,259 @@
+package xds
+
+import (
+	"cmp"
+	"math"
+	"regexp"
+	"slices"
+	"time"
+
+	accesslogpb "github.com/envoyproxy/go-control-plane/envoy/config/accesslog/v3"
+	clusterpb "github.com/envoyproxy/go-control-plane/envoy/config/cluster/v3"
+	mutationpb "github.com/envoyproxy/go-control-plane/envoy/config/common/mutation_rules/v3"
+	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
+	endpointpb "github.com/envoyproxy/go-control-plane/envoy/config/endpoint/v3"
+	listenerpb "github.com/envoyproxy/go-control-plane/envoy/config/listener/v3"
+	rbacpb "github.com/envoyproxy/go-control-plane/envoy/config/rbac/v3"
+	routepb "github.com/envoyproxy/go-control-plane/envoy/config/route/v3"
+	statepb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/common/set_filter_state/v3"
+	headerspb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/header_mutation/v3"
+	metadatapb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/header_to_metadata/v3"
+	httprbacpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/rbac/v3"
+	routerpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/router/v3"
+	codecpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/upstream_codec/v3"
+	inspectorpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/listener/tls_inspector/v3"
+	authzpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/ext_authz/v3"
+	hcmpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/http_connection_manager/v3"
+	setstatepb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/set_filter_state/v3"
+	tcppb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/tcp_proxy/v3"
+	proxyprotopb "github.com/envoyproxy/go-control-plane/envoy/extensions/transport_sockets/proxy_protocol/v3"
+	rawpb "github.com/envoyproxy/go-control-plane/envoy/extensions/transport_sockets/raw_buffer/v3"
+	matcherpb "github.com/envoyproxy/go-control-plane/envoy/type/matcher/v3"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/envoy"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+const (
+	// meshPort is the name of the listener for other proxies.
+	meshPort = "mesh"
+	// nowhere is the name of no cluster. Envoy closes a connection that it routes there.
+	nowhere = "nowhere"
+	// metadataSpace has what filters tell each other of a request.
+	metadataSpace = "meshd"
+
+	handshakeTimeout = 5 * time.Second
+	// earlyBytes is how much of a TCP session Envoy reads before it has reached the application.
+	earlyBytes = 64 << 10
+)
+
+// meshListener has a filter chain for each port and each of HTTP and TCP that it accepts. SNI and
+// ALPN pick it; a caller for which there is none gets no handshake.
+func (t *translator) meshListener(l proxy.Listener) {
+	out := t.listener(meshPort, l)
+	out.ListenerFilters = t.listenerFilter("tls_inspector", &inspectorpb.TlsInspector{})
+	out.ListenerFiltersTimeout, out.TcpKeepalive = durationpb.New(handshakeTimeout), keepalive()
+	for _, in := range t.plan.Inbounds {
+		if t.leaves[in.Service] == nil {
+			continue
+		}
+		var spec proxy.Policy
+		var policy *intentions.Policy // nil denies
+		if i := slices.IndexFunc(t.plan.Policies, func(p proxy.Policy) bool { return p.Service == serviceOf(in.Service) }); i >= 0 {
+			var err error
+			spec = t.plan.Policies[i]
+			policy, err = spec.Compile(t.plan.TrustDomain)
+			t.check(err)
+		}
+		asked := callouts{spec.Admission.For(in.Port).ExtAuthz, spec.Traffic[in.Port].RateLimitService}
+		out.FilterChains = append(out.FilterChains, t.requestChain(in, t.accessOf(policy, in.Port, true), spec.Traffic[in.Port], asked))
+		if w := wireOf(in.Protocol); (w == wireAuto || w == wireTCP) && asked.authorizer == nil {
+			out.FilterChains = append(out.FilterChains, t.sessionChain(in, t.accessOf(policy, in.Port, false)))
+		}
+	}
+	if len(out.GetFilterChains()) > 0 {
+		t.out.Resources.add(Listeners, meshPort, out)
+	}
+}
+
+// listener shares its port with nobody, so that Envoy refuses the plan while a mesh-proxy still serves there.
+func (t *translator) listener(name string, l proxy.Listener) *listenerpb.Listener {
+	out := &listenerpb.Listener{Name: name, EnableReusePort: wrapperspb.Bool(false)}
+	if path, ok := l.UnixPath(); ok {
+		mode, err := catalog.ParseSocketMode(l.SocketMode)
+		t.check(err)
+		out.Address = &corepb.Address{Address: &corepb.Address_Pipe{Pipe: &corepb.Pipe{Path: path, Mode: uint32(mode)}}}
+	} else {
+		out.Address = t.address(l.Address)
+	}
+	return out
+}
+
+func (t *translator) chain(name string, in proxy.Inbound, a access, alpn []string, filters ...*listenerpb.Filter) *listenerpb.FilterChain {
+	t.out.access[name] = a
+	if len(t.plan.Bundle.Revoked()) > 0 { // Envoy can't refuse a key by its hash, so it asks the agent
+		filters = slices.Insert(filters, 0, t.networkFilter("revoked-keys", &authzpb.ExtAuthz{
+			StatPrefix: "revoked_keys", IncludePeerCertificate: true,
+			GrpcService: &corepb.GrpcService{
+				TargetSpecifier: &corepb.GrpcService_EnvoyGrpc_{EnvoyGrpc: &corepb.GrpcService_EnvoyGrpc{ClusterName: envoy.AgentCluster}},
+				Timeout:         durationpb.New(handshakeTimeout),
+			},
+		}))
+	}
+	return &listenerpb.FilterChain{
+		Name: name, Filters: filters, TransportSocket: t.serverTLS(in.Service, alpn), TransportSocketConnectTimeout: durationpb.New(handshakeTimeout),
+		FilterChainMatch: &listenerpb.FilterChainMatch{ServerNames: []string{in.ServerName}, TransportProtocol: "tls", ApplicationProtocols: alpn},
+	}
+}
+
+func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Callee, asked callouts) *listenerpb.FilterChain {
+	name, alpn, w := "in/http/"+in.ServerName, []string{alpnHTTP2, alpnHTTP1}, wireOf(in.Protocol)
+	if w == wireHTTP2 {
+		alpn = alpn[:1]
+	} else if w == wireTCP {
+		w = wireAuto // the service may be HTTP by now, and be called so
+	}
+	app := t.application(name, in)
+	app.TypedExtensionProtocolOptions = t.protocolOptions(w, nil)
+	t.out.Resources.add(Routes, name, t.delivery(name, in, asked))
+
+	policy := &hcmpb.HttpFilter{Name: name, ConfigType: &hcmpb.HttpFilter_ConfigDiscovery{ConfigDiscovery: t.discovered(name, &httprbacpb.RBAC{Rules: a.rbac()})}}
+	m := t.manager(name, []*mutationpb.HeaderMutation{
+		removeFields(oneOf(lookalikes("x-forwarded-for")...)),
+		change(setField(fieldPeer, "%DOWNSTREAM_PEER_URI_SAN%")), change(setField(fieldPeerEnd, "%DOWNSTREAM_PEER_CERT_V_END%")),
+	}, t.admission(), policy, t.metadata(asked.limiter))
+	m.HttpFilters = append(append(m.HttpFilters, t.calloutFilters(in, asked)...), t.inboundRouter())
+	m.UpgradeConfigs = upgrades(append([]string{catalog.UpgradeWebSocket}, in.AcceptUpgrades...)...)
+	m.CommonHttpProtocolOptions.MaxConnectionDuration = unlessOff(cmp.Or(callee.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
+	m.StreamErrorOnInvalidHttpMessage = wrapperspb.Bool(true) // a connection has the requests of many clients
+	for _, mapper := range m.GetLocalReplyConfig().GetMappers() {
+		if mapper.GetHeadersToAdd()[0].GetHeader().GetValue() == l7.ConnectFailed.String() {
+			mapper.HeadersToAdd = append(mapper.HeadersToAdd, setField(l7.FieldDelivered, "0"))
+		}
+	}
+	denied := reply(l7.Denied, &accesslogpb.AccessLogFilter{FilterSpecifier: &accesslogpb.AccessLogFilter_StatusCodeFilter{
+		StatusCodeFilter: &accesslogpb.StatusCodeFilter{Comparison: &accesslogpb.ComparisonFilter{
+			Value: &corepb.RuntimeUInt32{DefaultValue: count(l7.Denied.Status()).GetValue()},
+		}},
+	}})
+	denied.Body = inline([]byte("denied: no intention allows this request, or the destination's Envoy can't tell; run: meshctl explain\n"))
+	m.LocalReplyConfig.Mappers = append(m.LocalReplyConfig.Mappers, &hcmpb.ResponseMapper{Filter: flagged("UAEX")}, denied) // an authorizer's answer stays
+	return t.chain(name, in, a, alpn, t.networkFilter("http", m))
+}
+
+// admission denies what no intention can allow: requests that mesh-proxy finds malformed, and those
+// on a connection that has outlived the caller's certificate.
+func (t *translator) admission() *hcmpb.HttpFilter {
+	return t.httpFilter("admission", &httprbacpb.RBAC{Rules: &rbacpb.RBAC{Policies: map[string]*rbacpb.Policy{"well-formed": {
+		Permissions: []*rbacpb.Permission{wellFormed()}, Principals: []*rbacpb.Principal{{Identifier: &rbacpb.Principal_Any{Any: true}}},
+		Condition: call("_<_", ofRequest("time"), call("timestamp", headerValue(fieldPeerEnd))),
+	}}}})
+}
+
+// metadata works out the value of mesh-source, which is "namespace/name" or the SPIFFE ID of a
+// stranger, and those that a rate limit service counts by.
+func (t *translator) metadata(limiter *traffic.RateLimitService) *hcmpb.HttpFilter {
+	config := &metadatapb.Config{}
+	add := func(header, key, pattern, substitution string) {
+		pair := &metadatapb.Config_KeyValuePair{MetadataNamespace: metadataSpace, Key: key}
+		if pattern != "" {
+			pair.RegexValueRewrite = &matcherpb.RegexMatchAndSubstitute{Pattern: &matcherpb.RegexMatcher{Regex: pattern}, Substitution: substitution}
+		}
+		config.RequestRules = append(config.RequestRules, &metadatapb.Config_Rule{Header: header, OnHeaderPresent: pair})
+	}
+	add(fieldPeer, l7.FieldSource, `^spiffe://`+regexp.QuoteMeta(t.plan.TrustDomain)+`/ns/([^/]+)/svc/`, `\1/`)
+	for _, d := range cmp.Or(limiter, &traffic.RateLimitService{}).Descriptors {
+		for _, e := range d.Entries {
+			switch name := countedHeader(e); {
+			case e.From == traffic.FromPath:
+				add(name, name, `\?.*`, "")
+			case e.Header != "": // Envoy joins its values, and a second one must not make a new counter
+				add(name, name, `,.*`, "")
+			case name != "":
+				add(name, name, "", "")
+			}
+		}
+	}
+	return t.httpFilter("metadata", config)
+}
+
+// inboundRouter removes the fields of the mesh from the application's responses, and not from Envoy's own.
+func (t *translator) inboundRouter() *hcmpb.HttpFilter {
+	return t.httpFilter("router", &routerpb.Router{SuppressEnvoyHeaders: true, UpstreamHttpFilters: []*hcmpb.HttpFilter{
+		t.httpFilter("mesh-fields", &headerspb.HeaderMutation{Mutations: &headerspb.Mutations{
+			ResponseMutations: []*mutationpb.HeaderMutation{removeFields(meshFields)},
+		}}),
+		t.httpFilter("codec", &codecpb.UpstreamCodec{}),
+	}})
+}
+
+// delivery sends every request to the application, and tells it who calls.
+func (t *translator) delivery(name string, in proxy.Inbound, asked callouts) *routepb.RouteConfiguration {
+	fields := []*corepb.HeaderValueOption{
+		setField("x-forwarded-client-cert", "By="+in.Service.String()+";URI=%DOWNSTREAM_PEER_URI_SAN%"),
+		setField(l7.FieldSource, "%DYNAMIC_METADATA("+metadataSpace+":"+l7.FieldSource+")%"),
+	}
+	if in.Forwarded != catalog.ForwardedOff && in.Forwarded != catalog.ForwardedStandard {
+		fields = append(fields, addField("x-forwarded-for", "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"))
+	}
+	if in.Forwarded == catalog.ForwardedStandard || in.Forwarded == catalog.ForwardedBoth {
+		fields = append(fields, addField("forwarded", `for="%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%"`))
+	}
+	out := routeTable(name, t.calloutRoutes(&routepb.Route{Match: everything(), Action: &routepb.Route_Route{Route: &routepb.RouteAction{
+		ClusterSpecifier: &routepb.RouteAction_Cluster{Cluster: name}, Timeout: durationpb.New(0), // the caller's proxy has the time-outs
+	}}}, asked)...)
+	out.RequestHeadersToAdd, out.RequestHeadersToRemove = fields, []string{fieldPeer, fieldPeerEnd}
+	return out
+}
+
+// sessionChain decides at the end of the handshake, by picking the cluster. Envoy's RBAC would wait
+// for the caller's first byte, and meanwhile pass on what the application says.
+func (t *translator) sessionChain(in proxy.Inbound, a access) *listenerpb.FilterChain {
+	name := "in/tcp/" + in.ServerName
+	app := t.application(name, in)
+	if in.ProxyProtocol {
+		app.TransportSocket = t.transport("upstream_proxy_protocol", &proxyprotopb.ProxyProtocolUpstreamTransport{
+			Config: &corepb.ProxyProtocolConfig{Version: corepb.ProxyProtocolConfig_V2}, TransportSocket: t.transport("raw_buffer", &rawpb.RawBuffer{}),
+		})
+	}
+	allowed, ok := a.connections()
+	if !ok {
+		allowed, a.classes = "false", nil
+	}
+	policy := &listenerpb.Filter{Name: name, ConfigType: &listenerpb.Filter_ConfigDiscovery{ConfigDiscovery: t.discovered(name, &setstatepb.Config{
+		OnDownstreamTlsHandshake: []*statepb.FilterStateValue{{
+			Key: &statepb.FilterStateValue_ObjectKey{ObjectKey: "envoy.tcp_proxy.cluster"},
+			Value: &statepb.FilterStateValue_FormatString{FormatString: &corepb.SubstitutionFormatString{Format: &corepb.SubstitutionFormatString_TextFormatSource{
+				TextFormatSource: inline([]byte("%CEL(" + allowed + " ? '" + name + "' : '" + nowhere + "')%")),
+			}}},
+		}},
+	})}}
+	session := &tcppb.TcpProxy{
+		StatPrefix: name, ClusterSpecifier: &tcppb.TcpProxy_Cluster{Cluster: nowhere}, IdleTimeout: durationpb.New(t.plan.Limits.IdleTimeout.Or(0)),
+		UpstreamConnectMode: tcppb.UpstreamConnectMode_ON_DOWNSTREAM_TLS_HANDSHAKE, MaxEarlyDataBytes: count(earlyBytes),
+	}
+	if len(t.plan.Bundle.Revoked()) > 0 { // the agent is asked at the first byte, and nothing may flow before
+		session.UpstreamConnectMode = tcppb.UpstreamConnectMode_ON_DOWNSTREAM_DATA
+	}
+	return t.chain(name, in, a, []string{alpnTCP}, policy, t.networkFilter("tcp", session))
+}
+
+// application adds the cluster of a local port. Limits on it are the callers' matter.
+func (t *translator) application(name string, in proxy.Inbound) *clusterpb.Cluster {
+	all := count(math.MaxInt32)
+	c := &clusterpb.Cluster{
+		Name: name, ConnectTimeout: durationpb.New(time.Second),
+		LoadAssignment: &endpointpb.ClusterLoadAssignment{ClusterName: name, Endpoints: []*endpointpb.LocalityLbEndpoints{{
+			LbEndpoints: []*endpointpb.LbEndpoint{{HostIdentifier: &endpointpb.LbEndpoint_Endpoint{Endpoint: &endpointpb.Endpoint{Address: t.address(in.Local)}}}},
+		}}},
+		CircuitBreakers: &clusterpb.CircuitBreakers{Thresholds: []*clusterpb.CircuitBreakers_Thresholds{{MaxConnections: all, MaxPendingRequests: all, MaxRequests: all}}},
+	}
+	t.out.Resources.add(Clusters, name, c)
+	return c
+}

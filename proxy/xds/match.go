@@ -1,0 +1,99 @@
+package xds
+
+import (
+	"regexp"
+	"regexp/syntax"
+	"slices"
+	"strings"
+	"unicode"
+
+	routepb "github.com/envoyproxy/go-control-plane/envoy/config/route/v3"
+	matcherpb "github.com/envoyproxy/go-control-plane/envoy/type/matcher/v3"
+
+	"github.com/meshd/meshd/intentions"
+)
+
+// anyPort is what may follow the name in a Host header.
+const anyPort = `(?::[0-9]*)?`
+
+func exact(text string) *matcherpb.StringMatcher {
+	return &matcherpb.StringMatcher{MatchPattern: &matcherpb.StringMatcher_Exact{Exact: text}}
+}
+
+func prefix(text string) *matcherpb.StringMatcher {
+	return &matcherpb.StringMatcher{MatchPattern: &matcherpb.StringMatcher_Prefix{Prefix: text}}
+}
+
+// regex matches whole texts, as the expressions of the mesh do.
+func regex(expression string) *matcherpb.StringMatcher {
+	return &matcherpb.StringMatcher{MatchPattern: &matcherpb.StringMatcher_SafeRegex{SafeRegex: &matcherpb.RegexMatcher{Regex: expression}}}
+}
+
+// oneOf returns the expression for some texts.
+func oneOf(texts ...string) string {
+	quoted := make([]string, len(texts))
+	for i, text := range texts {
+		quoted[i] = regexp.QuoteMeta(text)
+	}
+	return strings.Join(quoted, "|")
+}
+
+// valueMatcher returns nil for a condition that every value meets. It leaves out Invert.
+func (t *translator) valueMatcher(h intentions.HeaderMatch) *matcherpb.StringMatcher {
+	switch {
+	case h.Exact != "":
+		return exact(h.Exact)
+	case h.Prefix != "":
+		return prefix(h.Prefix)
+	case h.Suffix != "":
+		return &matcherpb.StringMatcher{MatchPattern: &matcherpb.StringMatcher_Suffix{Suffix: h.Suffix}}
+	case h.Regex != "":
+		return regex(t.expression(h.Regex).String())
+	default:
+		return nil
+	}
+}
+
+// header holds if the header is there, and its value matches unless that is nil.
+func header(name string, value *matcherpb.StringMatcher) *routepb.HeaderMatcher {
+	if value == nil {
+		return &routepb.HeaderMatcher{Name: name, HeaderMatchSpecifier: &routepb.HeaderMatcher_PresentMatch{PresentMatch: true}}
+	}
+	return &routepb.HeaderMatcher{Name: name, HeaderMatchSpecifier: &routepb.HeaderMatcher_StringMatch{StringMatch: value}}
+}
+
+// expression returns a user's expression in a form that Envoy takes for sure, and that means the
+// same for ASCII. It has no names of groups, and no classes of Unicode: their programs are so much
+// larger there that Envoy could refuse the policy, and go on with the one before.
+func (t *translator) expression(text string) *syntax.Regexp {
+	parsed, err := syntax.Parse(text, syntax.Perl)
+	if t.check(err); err != nil {
+		return &syntax.Regexp{Op: syntax.OpNoMatch}
+	}
+	clip(parsed)
+	return parsed
+}
+
+func clip(e *syntax.Regexp) {
+	e.Name = ""
+	if e.Op == syntax.OpCharClass {
+		var kept []rune
+		for pair := range slices.Chunk(e.Rune, 2) {
+			if pair[0] <= unicode.MaxASCII {
+				kept = append(kept, pair[0], min(pair[1], unicode.MaxASCII))
+			}
+		}
+		if e.Rune = kept; len(kept) == 0 {
+			e.Op = syntax.OpNoMatch
+		}
+	}
+	for _, sub := range e.Sub {
+		clip(sub)
+	}
+}
+
+// looksAhead reports whether an expression may stop matching because something follows the text.
+func looksAhead(e *syntax.Regexp) bool {
+	return slices.Contains([]syntax.Op{syntax.OpEndLine, syntax.OpEndText, syntax.OpWordBoundary, syntax.OpNoWordBoundary}, e.Op) ||
+		slices.ContainsFunc(e.Sub, looksAhead)
+}

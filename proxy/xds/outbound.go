@@ -1,0 +1,84 @@
+package xds
+
+import (
+	"slices"
+	"time"
+
+	listenerpb "github.com/envoyproxy/go-control-plane/envoy/config/listener/v3"
+	routerpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/router/v3"
+	inspectorpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/listener/http_inspector/v3"
+	tcppb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/tcp_proxy/v3"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+)
+
+const (
+	// detectTimeout is how long a silent client of an auto port waits until it counts as TCP.
+	detectTimeout = 250 * time.Millisecond
+	// connectAttempts is how many instances are tried for what has reached none.
+	connectAttempts = 3
+)
+
+// upstreamListener serves one upstream of a local service.
+func (t *translator) upstreamListener(l proxy.Listener) {
+	u := t.upstream(l)
+	if u == nil {
+		return
+	}
+	out, w := t.listener(l.Name, l), wireOf(u.called.Protocol)
+	switch w {
+	case wireTCP:
+		out.FilterChains = []*listenerpb.FilterChain{u.sessions(l.Name)}
+	case wireAuto:
+		out.ListenerFilters = t.listenerFilter("http_inspector", &inspectorpb.HttpInspector{})
+		out.ListenerFiltersTimeout, out.ContinueOnListenerFiltersTimeout = durationpb.New(detectTimeout), true
+		requests := u.requests(l.Name)
+		requests.FilterChainMatch = &listenerpb.FilterChainMatch{ApplicationProtocols: []string{"http/1.0", alpnHTTP1, "h2c"}}
+		out.FilterChains = []*listenerpb.FilterChain{requests, u.sessions(l.Name)}
+	default:
+		out.FilterChains = []*listenerpb.FilterChain{u.requests(l.Name)}
+	}
+	t.out.Resources.add(Listeners, l.Name, out)
+}
+
+func (u *upstream) requests(name string) *listenerpb.FilterChain {
+	u.out.Resources.add(Routes, name, u.routes(name))
+	m := u.manager(name, nil, u.httpFilter("router", &routerpb.Router{SuppressEnvoyHeaders: true}))
+	m.HttpProtocolOptions.AcceptHttp_10, m.HttpProtocolOptions.DefaultHostForHttp_10 = true, u.called.Service.Name
+	m.UpgradeConfigs = upgrades(catalog.UpgradeWebSocket)
+	return &listenerpb.FilterChain{Name: "http", Filters: []*listenerpb.Filter{u.networkFilter("http", m)}}
+}
+
+// sessions keeps the destinations out of the listener: a TCP session stays where it is when they change.
+func (u *upstream) sessions(name string) *listenerpb.FilterChain {
+	session := &tcppb.TcpProxy{
+		StatPrefix: name, ClusterSpecifier: &tcppb.TcpProxy_Cluster{Cluster: nowhere}, MaxConnectAttempts: count(connectAttempts),
+		IdleTimeout: durationpb.New(u.plan.Limits.IdleTimeout.Or(0)),
+	}
+	if _, refused := u.refusal(); !refused {
+		// The last action has no conditions.
+		a := u.router.Actions[slices.IndexFunc(u.router.Actions, func(a *traffic.Action) bool { return !a.NeedsHTTP() })]
+		shares, first := u.shares(a, false)
+		weighted := &tcppb.TcpProxy_WeightedCluster{}
+		for _, s := range shares {
+			weighted.Clusters = append(weighted.Clusters, &tcppb.TcpProxy_WeightedCluster_ClusterWeight{Name: s.cluster, Weight: s.weight})
+		}
+		session.ClusterSpecifier = &tcppb.TcpProxy_WeightedClusters{WeightedClusters: weighted}
+		if idle := u.idle(a, first); idle != nil {
+			session.IdleTimeout = idle
+		}
+	}
+	filter := &listenerpb.Filter{Name: name, ConfigType: &listenerpb.Filter_ConfigDiscovery{ConfigDiscovery: u.discovered(name, session)}}
+	return &listenerpb.FilterChain{Name: "tcp", Filters: []*listenerpb.Filter{filter}}
+}
+
+// idle returns the idle time-out if somebody has written one: the default doesn't end streams.
+func (u *upstream) idle(a *traffic.Action, c *traffic.Choice) *durationpb.Duration {
+	if a.Timeouts.Idle == nil && u.called.Traffic.Settings.Timeouts.Idle == nil && u.called.Traffic.Timeouts.Idle == 0 {
+		return nil
+	}
+	return durationpb.New(c.Timeouts.Idle.Std())
+}

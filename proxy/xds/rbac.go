@@ -1,0 +1,252 @@
+package xds
+
+import (
+	"cmp"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+
+	rbacpb "github.com/envoyproxy/go-control-plane/envoy/config/rbac/v3"
+	matcherpb "github.com/envoyproxy/go-control-plane/envoy/type/matcher/v3"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/envoy"
+)
+
+// The spellings about which Envoy decides. All others are denied.
+const (
+	// plainPath has one reading, and is spelled as rules are: no empty or dot segments, no
+	// parameters, and only encodings that intentions.NormalizePath keeps, of valid UTF-8.
+	plainPath    = `/|(?:/` + plainSegment + `)+/?`
+	plainSegment = `(?:\.?\.?` + plainByte + `|\.\.\.)(?:\.|` + plainByte + `)*`
+	plainByte    = `(?:[-A-Za-z0-9_~!$&'()*+,=:@]|%(?:2[0-46-9A-C]|3[AC-F]|40|5[BDE]|60|7[B-D])|` + encodedUTF8 + `)`
+	encodedUTF8  = `%(?:C[2-9A-F]|D[0-9A-F]|E0%[AB][0-9A-F]|ED%[89][0-9A-F]|(?:E[1-9A-CEF]|F0%[9AB][0-9A-F]|F4%8[0-9A-F]|F[1-3]` + more + `)` + more + `)` + more
+	more         = `%[89AB][0-9A-F]`
+
+	// A path that is loosePath and has no hazard is one that mesh-proxy passes where no rule tells
+	// paths apart. The hazards are what it refuses, and what could give too many readings.
+	loosePath  = `/(?:[!"$&-\[\]-~]|%[0-9A-Fa-f]{2})*`
+	pathHazard = `(?i).*(?:(?:/|%2f)(?:(?:\.|%2e){1,2}(?:$|/|%2f|;|%3b)|;|%3b)|%00|%5c|%c[01]|%e0%[89]|%f[08c]%8).*|/(?:/|%2f).*|[!-~]{1000}.+`
+	// A path that is not plain and has an oddByte may be one of which intentions.Opaque holds.
+	oddByte = `(?i).*%(?:25|7f|[0189a-f]).*`
+
+	plainTarget = `[!"$-~]+`
+	plainValue  = `[ -~]*`
+	validPort   = `(?::(?:[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]))?`
+	// plainHost is as intentions.NormalizeHost leaves it. validHost also has what that changes.
+	plainHost = `[-a-z0-9_]+(?:\.[-a-z0-9_]+)*` + validPort
+	validHost = `(?:[-A-Za-z0-9_]+(?:\.[-A-Za-z0-9_]+)*\.?|\[::1\])` + validPort
+	shortHost = `[!-~]{1,253}`
+)
+
+// A branch is one way for a request to be allowed. The zero value allows all.
+type branch struct {
+	// needs must all hold.
+	needs []*rbacpb.Permission
+	// single are the headers that must have one value at most, without a comma. Envoy joins the
+	// values of some headers, and is content with any one of the others.
+	single []string
+}
+
+func (b branch) and(o branch) branch {
+	return branch{slices.Concat(b.needs, o.needs), slices.Compact(slices.Sorted(slices.Values(slices.Concat(b.single, o.single))))}
+}
+
+// wellFormed is what every request needs, so that none passes that mesh-proxy answers with 400.
+func wellFormed() *rbacpb.Permission {
+	return allOf(
+		has(":path", regex(plainTarget)), has(":authority", regex(validHost)), has(":authority", regex(shortHost)),
+		anyOf(path(regex(plainPath)), allOf(path(regex(loosePath)), not(path(regex(pathHazard))))),
+		not(anyOf(has("content_length", nil), has("transfer_encoding", nil))),
+	)
+}
+
+// branches returns the ways to be allowed by all of some intentions.
+func (t *translator) branches(by []intentions.Intention) []branch {
+	if len(by) == 1 {
+		return t.branchesOf(by[0])
+	}
+	var tie branch
+	for _, i := range by {
+		var ways []*rbacpb.Permission
+		for _, b := range t.branchesOf(i) {
+			ways, tie = append(ways, allOf(b.needs...)), tie.and(branch{single: b.single})
+		}
+		if len(ways) == 0 {
+			return nil
+		}
+		if i.Action != intentions.Allow {
+			tie.needs = append(tie.needs, anyOf(ways...))
+		}
+	}
+	return []branch{tie}
+}
+
+// branchesOf has one branch for each rule that allows: it matches, and no deny before it may.
+func (t *translator) branchesOf(i intentions.Intention) (all []branch) {
+	if i.JWT != nil || i.Action == intentions.Deny {
+		return nil
+	}
+	if i.Action == intentions.Allow {
+		return []branch{{}}
+	}
+	var undenied branch
+	readsPaths := false
+	for _, r := range i.Rules {
+		conditions, premise, whole := t.rule(r)
+		if !readsPaths && t.pathCondition(r) != nil { // no later rule decides about a path that this one can't read
+			readsPaths, undenied = true, undenied.and(branch{needs: []*rbacpb.Permission{anyOf(path(regex(plainPath)), not(path(regex(oddByte))))}})
+		}
+		if r.Action == intentions.Deny {
+			undenied = undenied.and(premise).and(branch{needs: []*rbacpb.Permission{not(allOf(conditions...))}})
+		} else if whole {
+			all = append(all, undenied.and(premise).and(branch{needs: conditions}))
+		}
+	}
+	return all
+}
+
+// rule returns the conditions of a rule, and the premise under which they mean what they do in
+// mesh-proxy. whole is false if some are missing, because Envoy can't check them.
+func (t *translator) rule(r intentions.Rule) (conditions []*rbacpb.Permission, premise branch, whole bool) {
+	deny, whole := r.Action == intentions.Deny, r.JWT == nil
+	if len(r.Methods) > 0 {
+		conditions = append(conditions, has(":method", regex(oneOf(r.Methods...))))
+	}
+	if condition := t.pathCondition(r); condition != nil {
+		conditions, premise.needs = append(conditions, condition), append(premise.needs, path(regex(plainPath)))
+	}
+	for _, h := range r.Headers {
+		if !envoy.Sees(h.Name) {
+			whole = false
+			continue
+		}
+		condition, more := t.headerCondition(h, deny)
+		conditions, premise = append(conditions, condition), premise.and(more)
+	}
+	switch {
+	case !deny:
+		named := regex("(?i)" + oneOf(append([]string{catalog.UpgradeWebSocket}, r.Upgrades...)...))
+		conditions = append(conditions, anyOf(not(has("upgrade", nil)), has("upgrade", named)))
+	case len(r.Upgrades) > 0:
+		conditions = append(conditions, has("upgrade", regex("(?i).*(?:"+oneOf(r.Upgrades...)+").*")))
+	}
+	return conditions, premise, whole
+}
+
+// pathCondition is for plain paths. It is nil if the rule is about all.
+func (t *translator) pathCondition(r intentions.Rule) *rbacpb.Permission {
+	text, compare := cmp.Or(r.Path, r.PathPrefix), prefix
+	if r.Path != "" {
+		compare = exact
+	}
+	var strict *rbacpb.Permission
+	switch {
+	case r.PathRegex != "":
+		strict = path(regex(t.expression(r.PathRegex).String()))
+	case text == "" || r.PathPrefix == "/":
+		return nil
+	default:
+		strict = path(compare(text))
+	}
+	// A deny also covers the decoded path. That is another matter only if an encoding can stand for a byte of its text.
+	if r.Action != intentions.Deny || r.PathRegex == "" && !strings.ContainsAny(text, "%!$&'()*+,;=:@") {
+		return strict
+	}
+	ways := []*rbacpb.Permission{strict, path(regex(`.*%.*`))}
+	if decoded, err := url.PathUnescape(text); err == nil && decoded != text {
+		ways = append(ways, path(compare(decoded)))
+	}
+	return anyOf(ways...)
+}
+
+func (t *translator) headerCondition(h intentions.HeaderMatch, deny bool) (condition *rbacpb.Permission, premise branch) {
+	name := strings.ToLower(h.Name)
+	if name == "host" {
+		condition, premise.needs = has(":authority", t.valueMatcher(h)), []*rbacpb.Permission{has(":authority", regex(plainHost))}
+		if deny != h.Invert && !h.Present {
+			condition = anyOf(condition, has(":authority", regex(t.virtualHost(h))))
+		}
+	} else {
+		condition = has(name, t.valueMatcher(h))
+		for _, other := range lookalikes(name) {
+			premise.needs = append(premise.needs, not(has(other, nil)))
+		}
+		if !h.Present {
+			premise.needs, premise.single = append(premise.needs, anyOf(not(has(name, nil)), has(name, regex(plainValue)))), []string{name}
+		}
+	}
+	if h.Invert {
+		condition = not(condition)
+	}
+	return condition, premise
+}
+
+// virtualHost returns an expression for the hosts that a server takes for one that meets a
+// condition: it ignores case, a last dot and the port.
+func (t *translator) virtualHost(h intentions.HeaderMatch) string {
+	if h.Regex != "" {
+		e := t.expression(h.Regex)
+		if looksAhead(e) {
+			return `.*:.*`
+		}
+		return `(?:` + e.String() + `)` + anyPort
+	}
+	text := strings.Replace(strings.ToLower(h.Exact+h.Prefix+h.Suffix), ".:", ":", 1)
+	if h.Prefix != "" {
+		return regexp.QuoteMeta(text) + `.*`
+	}
+	if len(text) > 1 {
+		text = strings.TrimSuffix(text, ".")
+	}
+	if h.Suffix != "" {
+		return `.*` + regexp.QuoteMeta(text) + anyPort
+	}
+	return regexp.QuoteMeta(text) + anyPort
+}
+
+// lookalikes returns the other names that are the same if "_" counts as "-".
+func lookalikes(name string) []string {
+	all := []string{name}
+	for i := range len(name) {
+		if other, ok := map[byte]string{'-': "_", '_': "-"}[name[i]]; ok {
+			for _, known := range all {
+				all = append(all, known[:i]+other+known[i+1:])
+			}
+		}
+	}
+	return all[1:]
+}
+
+func has(name string, value *matcherpb.StringMatcher) *rbacpb.Permission {
+	return &rbacpb.Permission{Rule: &rbacpb.Permission_Header{Header: header(name, value)}}
+}
+
+func path(m *matcherpb.StringMatcher) *rbacpb.Permission {
+	return &rbacpb.Permission{Rule: &rbacpb.Permission_UrlPath{UrlPath: &matcherpb.PathMatcher{Rule: &matcherpb.PathMatcher_Path{Path: m}}}}
+}
+
+func not(p *rbacpb.Permission) *rbacpb.Permission {
+	return &rbacpb.Permission{Rule: &rbacpb.Permission_NotRule{NotRule: p}}
+}
+
+func allOf(all ...*rbacpb.Permission) *rbacpb.Permission {
+	switch len(all) {
+	case 0:
+		return &rbacpb.Permission{Rule: &rbacpb.Permission_Any{Any: true}}
+	case 1:
+		return all[0]
+	default:
+		return &rbacpb.Permission{Rule: &rbacpb.Permission_AndRules{AndRules: &rbacpb.Permission_Set{Rules: all}}}
+	}
+}
+
+// anyOf needs at least one.
+func anyOf(all ...*rbacpb.Permission) *rbacpb.Permission {
+	if len(all) == 1 {
+		return all[0]
+	}
+	return &rbacpb.Permission{Rule: &rbacpb.Permission_OrRules{OrRules: &rbacpb.Permission_Set{Rules: all}}}
+}

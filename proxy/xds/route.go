@@ -1,0 +1,275 @@
+package xds
+
+import (
+	"cmp"
+	"maps"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+
+	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
+	routepb "github.com/envoyproxy/go-control-plane/envoy/config/route/v3"
+	previouspb "github.com/envoyproxy/go-control-plane/envoy/extensions/retry/host/previous_hosts/v3"
+	matcherpb "github.com/envoyproxy/go-control-plane/envoy/type/matcher/v3"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/envoy"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+func routeTable(name string, routes ...*routepb.Route) *routepb.RouteConfiguration {
+	return &routepb.RouteConfiguration{Name: name, VirtualHosts: []*routepb.VirtualHost{{Name: "all", Domains: []string{"*"}, Routes: routes}}}
+}
+
+func everything() *routepb.RouteMatch {
+	return &routepb.RouteMatch{PathSpecifier: &routepb.RouteMatch_Prefix{Prefix: "/"}}
+}
+
+// refuse answers as mesh-proxy would. A client of gRPC fails the call by itself.
+func refuse(match *routepb.RouteMatch, reason l7.Reason, detail string) *routepb.Route {
+	return &routepb.Route{
+		Match: match, ResponseHeadersToAdd: []*corepb.HeaderValueOption{setField(l7.FieldError, reason.String())},
+		Action: &routepb.Route_DirectResponse{DirectResponse: &routepb.DirectResponseAction{
+			Status: count(reason.Status()).GetValue(), Body: inline([]byte(reason.String() + ": " + detail + "\n")),
+		}},
+	}
+}
+
+// refusal returns the answer to all calls, if none can be made.
+func (u *upstream) refusal() (*routepb.Route, bool) {
+	switch {
+	case u.called.Denied != "":
+		return refuse(everything(), l7.Denied, u.called.Denied+"; run: meshctl explain"), true
+	case !u.proxyless && u.leaves[u.source] == nil:
+		return refuse(everything(), l7.NoLeaf, l7.NoLeaf.Advice()), true
+	default:
+		return nil, false
+	}
+}
+
+func (u *upstream) routes(name string) *routepb.RouteConfiguration {
+	if all, refused := u.refusal(); refused {
+		return routeTable(name, all)
+	}
+	var routes []*routepb.Route
+	for _, a := range u.router.Actions {
+		routes = append(routes, u.routesOf(a)...)
+	}
+	out := routeTable(name, routes...)
+	out.ResponseHeadersToRemove = []string{l7.FieldDelivered, l7.FieldRetried}
+	return out
+}
+
+// routesOf returns the routes of an action: first those for requests that may be repeated.
+func (u *upstream) routesOf(a *traffic.Action) (all []*routepb.Route) {
+	match := u.match(&a.Match)
+	if !envoy.Matches(a.Rule) || u.proxyless && !grpcCan(a.Rule) {
+		return []*routepb.Route{refuse(match, l7.Denied, "a rule of the route needs mesh-proxy")}
+	}
+	route := &routepb.Route{Name: a.Name, Match: match}
+	route.ResponseHeadersToAdd, route.ResponseHeadersToRemove = headerChanges(a.ResponseHeaders)
+	if a.Redirect != nil {
+		route.Action = &routepb.Route_Redirect{Redirect: redirect(a)}
+		return []*routepb.Route{route}
+	}
+	route.RequestHeadersToAdd, route.RequestHeadersToRemove = headerChanges(a.RequestHeaders)
+	if a.RateLimit != nil { // the destination's mesh-proxy counts by it
+		route.RequestHeadersToAdd = append(route.RequestHeadersToAdd, setField(l7.FieldRule, verbatim(a.Name)))
+	}
+	action, choice := u.forward(a)
+	route.Action = &routepb.Route_Route{Route: action}
+	for _, condition := range u.repeatable(choice.Retries) {
+		repeated := proto.CloneOf(route)
+		repeated.Match.Headers = append(repeated.Match.Headers, condition...)
+		repeated.GetRoute().RetryPolicy = u.retries(choice, true)
+		all = append(all, repeated)
+	}
+	return append(all, route)
+}
+
+func (u *upstream) match(m *traffic.Match) *routepb.RouteMatch {
+	out := everything()
+	switch {
+	case m.Path != "":
+		out.PathSpecifier = &routepb.RouteMatch_Path{Path: m.Path}
+	case m.PathPrefix != "":
+		out.PathSpecifier = &routepb.RouteMatch_Prefix{Prefix: m.PathPrefix}
+	case m.PathRegex != "":
+		out.PathSpecifier = &routepb.RouteMatch_SafeRegex{SafeRegex: &matcherpb.RegexMatcher{Regex: u.expression(m.PathRegex).String()}}
+	}
+	// gRPC shows routes no method. Its calls are POST, and for others the condition never holds.
+	if len(m.Methods) > 0 && (!u.proxyless || !slices.Contains(m.Methods, http.MethodPost)) {
+		out.Headers = append(out.Headers, header(":method", regex(oneOf(m.Methods...))))
+	}
+	if len(m.Hosts) > 0 && !u.proxyless {
+		out.Headers = append(out.Headers, header(":authority", regex(`(?i)(?:`+strings.ReplaceAll(oneOf(m.Hosts...), `\*`, `.*`)+`)\.?`+anyPort)))
+	}
+	for _, h := range m.Headers {
+		condition := header(strings.ToLower(h.Name), u.valueMatcher(h))
+		condition.InvertMatch, condition.TreatMissingHeaderAsEmpty = h.Invert, h.Invert && !h.Present
+		out.Headers = append(out.Headers, condition)
+	}
+	for _, q := range m.Query {
+		if q.Invert || u.proxyless {
+			continue // the rule denies
+		}
+		condition := &routepb.QueryParameterMatcher{Name: q.Name, QueryParameterMatchSpecifier: &routepb.QueryParameterMatcher_PresentMatch{PresentMatch: true}}
+		if value := u.valueMatcher(q); value != nil {
+			condition.QueryParameterMatchSpecifier = &routepb.QueryParameterMatcher_StringMatch{StringMatch: value}
+		}
+		out.QueryParameters = append(out.QueryParameters, condition)
+	}
+	return out
+}
+
+func headerChanges(c *traffic.HeaderChange) (add []*corepb.HeaderValueOption, remove []string) {
+	if c == nil {
+		return nil, nil
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.Set)) {
+		add = append(add, setField(name, verbatim(c.Set[name])))
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.Add)) {
+		add = append(add, addField(name, verbatim(c.Add[name])))
+	}
+	for _, field := range add {
+		field.KeepEmptyValue = true
+	}
+	return add, c.Remove
+}
+
+// pathChange returns nil if the path stays. Old and new prefix are joined to the rest by one slash, if either ends in one.
+func pathChange(a *traffic.Action, w *traffic.Rewrite) *matcherpb.RegexMatchAndSubstitute {
+	old, text := `^`+regexp.QuoteMeta(a.Match.PathPrefix), w.PathPrefix
+	switch {
+	case w.Path != "":
+		old, text = `^.+$`, w.Path
+	case text == "":
+		return nil
+	case strings.HasSuffix(text, "/"):
+		old += `/*`
+	case strings.HasSuffix(a.Match.PathPrefix, "/"):
+		old, text = old+`/?`, text+"/"
+	}
+	return &matcherpb.RegexMatchAndSubstitute{Pattern: &matcherpb.RegexMatcher{Regex: old}, Substitution: text}
+}
+
+func redirect(a *traffic.Action) *routepb.RedirectAction {
+	r := a.Redirect
+	out := &routepb.RedirectAction{HostRedirect: r.Host, ResponseCode: map[int]routepb.RedirectAction_RedirectResponseCode{
+		http.StatusMovedPermanently: routepb.RedirectAction_MOVED_PERMANENTLY, http.StatusFound: routepb.RedirectAction_FOUND,
+		http.StatusSeeOther: routepb.RedirectAction_SEE_OTHER, http.StatusTemporaryRedirect: routepb.RedirectAction_TEMPORARY_REDIRECT,
+		http.StatusPermanentRedirect: routepb.RedirectAction_PERMANENT_REDIRECT,
+	}[cmp.Or(r.Status, http.StatusFound)]}
+	if r.Scheme != "" {
+		out.SchemeRewriteSpecifier = &routepb.RedirectAction_SchemeRedirect{SchemeRedirect: r.Scheme}
+	}
+	if change := pathChange(a, &r.Rewrite); change != nil {
+		out.PathRewriteSpecifier = &routepb.RedirectAction_RegexRewrite{RegexRewrite: change}
+	}
+	return out
+}
+
+// forward returns the way of an action, and the choice whose time-outs and retries hold for all of it.
+func (u *upstream) forward(a *traffic.Action) (*routepb.RouteAction, *traffic.Choice) {
+	shares, choice := u.shares(a, true)
+	out := &routepb.RouteAction{
+		ClusterSpecifier: &routepb.RouteAction_Cluster{Cluster: shares[0].cluster},
+		Timeout:          durationpb.New(choice.Timeouts.Request.Std()), IdleTimeout: u.idle(a, choice), RetryPolicy: u.retries(choice, false),
+	}
+	sticky, hashOn := a.Split[0].Keys()
+	out.HashPolicy = hashPolicy(cmp.Or(sticky, hashOn))
+	if len(shares) > 1 {
+		weighted := &routepb.WeightedCluster{}
+		for _, s := range shares {
+			weighted.Clusters = append(weighted.Clusters, &routepb.WeightedCluster_ClusterWeight{Name: s.cluster, Weight: wrapperspb.UInt32(s.weight)})
+		}
+		if len(out.GetHashPolicy()) > 0 {
+			weighted.RandomValueSpecifier = &routepb.WeightedCluster_UseHashPolicy{UseHashPolicy: wrapperspb.Bool(true)}
+		}
+		out.ClusterSpecifier = &routepb.RouteAction_WeightedClusters{WeightedClusters: weighted}
+	}
+	if limit := unlessOff(choice.Timeouts.MaxStream.Std()); limit != nil {
+		out.MaxStreamDuration = &routepb.RouteAction_MaxStreamDuration{MaxStreamDuration: limit}
+	}
+	if w := a.Rewrite; w != nil {
+		if out.RegexRewrite = pathChange(a, w); w.Host != "" {
+			out.HostRewriteSpecifier = &routepb.RouteAction_HostRewriteLiteral{HostRewriteLiteral: w.Host}
+		}
+	}
+	return out, choice
+}
+
+func hashPolicy(k traffic.Key) []*routepb.RouteAction_HashPolicy {
+	switch {
+	case k.Header != "":
+		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_Header_{Header: &routepb.RouteAction_HashPolicy_Header{HeaderName: k.Header}}}}
+	case k.Cookie != "":
+		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_Cookie_{Cookie: &routepb.RouteAction_HashPolicy_Cookie{Name: k.Cookie}}}}
+	default:
+		return nil
+	}
+}
+
+// repeatable returns the conditions, of which one is enough, under which a request may reach an application twice.
+func (u *upstream) repeatable(r traffic.Retries) [][]*routepb.HeaderMatcher {
+	methods, keyed := r.Methods, []*routepb.HeaderMatcher{header("idempotency-key", regex(`.+`))}
+	if len(methods) == 0 {
+		methods = []string{http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace, http.MethodPut, http.MethodDelete}
+	}
+	switch {
+	case r.Attempts < 2:
+		return nil
+	case !u.proxyless:
+		return [][]*routepb.HeaderMatcher{{header(":method", regex(oneOf(methods...)))}, keyed}
+	case slices.Contains(methods, http.MethodPost):
+		return [][]*routepb.HeaderMatcher{nil}
+	default:
+		return [][]*routepb.HeaderMatcher{keyed}
+	}
+}
+
+// retries repeats what has reached no application and, with ruled, what the policy names.
+func (u *upstream) retries(c *traffic.Choice, ruled bool) *routepb.RetryPolicy {
+	on := []string{"connect-failure", "refused-stream", "reset-before-request", "retriable-headers"}
+	out := &routepb.RetryPolicy{
+		NumRetries:       count(connectAttempts - 1),
+		RetriableHeaders: []*routepb.HeaderMatcher{header(l7.FieldError, regex(oneOf(l7.ConnectFailed.String(), l7.NoRoute.String())))},
+		PerTryTimeout:    unlessOff(c.Timeouts.PerTry.Std()), HostSelectionRetryMaxAttempts: connectAttempts,
+		RetryHostPredicate: []*routepb.RetryPolicy_RetryHostPredicate{{
+			Name: "previous_hosts", ConfigType: &routepb.RetryPolicy_RetryHostPredicate_TypedConfig{TypedConfig: u.pack(&previouspb.PreviousHostsPredicate{})},
+		}},
+	}
+	if ruled {
+		r := &c.Retries
+		out.NumRetries = count(r.Attempts - 1)
+		if r.Backoff.Min > 0 {
+			out.RetryBackOff = &routepb.RetryPolicy_RetryBackOff{BaseInterval: durationpb.New(r.Backoff.Min), MaxInterval: durationpb.New(r.Backoff.Max)}
+		}
+		for status := http.StatusBadRequest; status < 600; status++ {
+			if r.OnStatus(status) {
+				out.RetriableStatusCodes = append(out.RetriableStatusCodes, uint32(status))
+			}
+		}
+		on = append(on, retryConditions(r)...)
+	}
+	out.RetryOn = strings.Join(on, ",")
+	return out
+}
+
+func retryConditions(r *traffic.Retries) []string {
+	on := []string{"retriable-status-codes"}
+	if r.Reset || r.Timeout { // to Envoy, a try that took too long is a reset
+		on = append(on, "reset")
+	}
+	for code, name := range []string{1: "cancelled", 4: "deadline-exceeded", 8: "resource-exhausted", 13: "internal", 14: "unavailable"} { //nolint:misspell // Envoy's word
+		if name != "" && r.OnGRPC(code) {
+			on = append(on, name)
+		}
+	}
+	return on
+}

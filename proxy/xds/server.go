@@ -1,0 +1,171 @@
+package xds
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/url"
+	"os"
+
+	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
+	authpb "github.com/envoyproxy/go-control-plane/envoy/service/auth/v3"
+	discoverypb "github.com/envoyproxy/go-control-plane/envoy/service/discovery/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+// maxRequest has room for the versions of all resources of a large plan.
+const maxRequest = 16 << 20
+
+// Serve brings the plans and keys of a feed to the Envoys that connect to l, a unix socket, and
+// enters their answers there. It admits the users that the feed does. It blocks until ctx ends, and
+// then returns nil; Envoy goes on with what it has.
+func Serve(ctx context.Context, l net.Listener, from *feed.Server, log *slog.Logger) error {
+	_, err := os.Stat("/proc/net/if_inet6")
+	s := &server{feed: from, log: log, ipv4Only: err != nil}
+	rpc := grpc.NewServer(grpc.Creds(users{insecure.NewCredentials(), s}), grpc.MaxRecvMsgSize(maxRequest), grpc.WaitForHandlers(true))
+	discoverypb.RegisterAggregatedDiscoveryServiceServer(rpc, s)
+	authpb.RegisterAuthorizationServer(rpc, s)
+	defer rpc.Stop()
+	defer context.AfterFunc(ctx, rpc.Stop)()
+	if err := rpc.Serve(l); err != nil && ctx.Err() == nil {
+		return fmt.Errorf("serve Envoy on %s: %w", l.Addr(), err)
+	}
+	return nil
+}
+
+type server struct {
+	discoverypb.UnimplementedAggregatedDiscoveryServiceServer
+	authpb.UnimplementedAuthorizationServer
+
+	feed     *feed.Server
+	log      *slog.Logger
+	ipv4Only bool
+}
+
+// users asks the kernel who connects, in the place of a handshake.
+type users struct {
+	credentials.TransportCredentials
+	server *server
+}
+
+// process is the other end of a connection.
+type process struct{ system.Peer }
+
+// AuthType implements credentials.AuthInfo.
+func (process) AuthType() string { return "process" }
+
+// ServerHandshake implements credentials.TransportCredentials.
+func (u users) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	p, err := system.PeerOf(conn)
+	if err == nil && !u.server.feed.Admits(p.UID) {
+		err = fmt.Errorf("%w: user %d; if that is Envoy's, write it into proxy.user", feed.ErrPeer, p.UID)
+	}
+	if err != nil {
+		u.server.log.Warn("proxy was not admitted to the feed", slog.Any("error", err))
+		return nil, nil, err
+	}
+	return conn, process{p}, nil
+}
+
+// StreamAggregatedResources tells whoever has the wrong bootstrap what to do.
+func (*server) StreamAggregatedResources(discoverypb.AggregatedDiscoveryService_StreamAggregatedResourcesServer) error {
+	return status.Error(codes.Unimplemented, "this socket serves incremental xDS: start Envoy with the output of meshctl envoy bootstrap")
+}
+
+// DeltaAggregatedResources serves one Envoy.
+func (s *server) DeltaAggregatedResources(stream discoverypb.AggregatedDiscoveryService_DeltaAggregatedResourcesServer) error {
+	ctx := stream.Context()
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	st := feed.ProxyStatus{Program: catalog.ProgramEnvoy, Session: rand.Text(), Version: versionOf(first.GetNode())}
+	if from, ok := peer.FromContext(ctx); ok {
+		if p, ok := from.AuthInfo.(process); ok {
+			st.PID, st.UID = p.PID, p.UID
+		}
+	}
+	guest, err := s.feed.Attach(st)
+	if err != nil {
+		return status.Error(codes.ResourceExhausted, err.Error())
+	}
+	defer guest.Detach()
+	log := s.log.With(slog.String("session", st.Session))
+	log.InfoContext(ctx, "proxy attached", slog.Int("pid", st.PID), slog.String("version", st.Version))
+	err = newSession(s, guest, log, stream.Send).run(ctx, first, receive(ctx, stream.Recv))
+	log.InfoContext(ctx, "proxy detached", slog.Any("error", err))
+	return err
+}
+
+func versionOf(node *corepb.Node) string {
+	v := node.GetUserAgentBuildVersion().GetVersion()
+	return fmt.Sprintf("envoy-%d.%d.%d", v.GetMajorNumber(), v.GetMinorNumber(), v.GetPatch())
+}
+
+// receive returns the requests of a stream, and closes the channel at its end.
+func receive[T any](ctx context.Context, next func() (T, error)) <-chan T {
+	requests := make(chan T)
+	go func() {
+		defer close(requests)
+		for {
+			r, err := next()
+			if err != nil {
+				return
+			}
+			select {
+			case requests <- r:
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+	return requests
+}
+
+// Check tells Envoy whether the key of a caller, whose certificate it has verified, is revoked.
+func (s *server) Check(ctx context.Context, r *authpb.CheckRequest) (*authpb.CheckResponse, error) {
+	verdict := status.New(codes.OK, "")
+	if err := s.unrevoked(r.GetAttributes().GetSource().GetCertificate()); err != nil {
+		s.log.DebugContext(ctx, "connection refused", slog.Any("error", err))
+		verdict = status.New(codes.PermissionDenied, err.Error())
+	}
+	return &authpb.CheckResponse{Status: verdict.Proto()}, nil
+}
+
+// unrevoked takes a certificate as PEM, encoded as in a URL.
+func (s *server) unrevoked(encoded string) error {
+	d, err := s.feed.Newest()
+	if d == nil {
+		return errors.Join(errors.New("the agent has no plan yet"), err)
+	}
+	text, _ := url.PathUnescape(encoded) // empty after an error
+	block, _ := pem.Decode([]byte(text))
+	if block == nil {
+		return ca.ErrNoCertificate
+	}
+	cert, err := x509.ParseCertificate(block.Bytes)
+	if err != nil {
+		return fmt.Errorf("%w: %w", ca.ErrPeerChain, err)
+	}
+	id, err := spiffe.FromCert(cert)
+	if err == nil && d.Plan.Bundle.IsRevokedIn(id.TrustDomain, ca.KeyOf(cert)) {
+		return fmt.Errorf("%w: %s", ca.ErrRevoked, id)
+	}
+	return err
+}

@@ -1,0 +1,309 @@
+package xds
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	discoverypb "github.com/envoyproxy/go-control-plane/envoy/service/discovery/v3"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+// retryRefused is how long after a refusal the same resources are offered again. The usual cause is a port that is taken.
+const retryRefused = time.Second
+
+// A session brings one Envoy to the newest plan. It takes the next plan only when Envoy has
+// answered all about the one before, so changes in between make one step.
+type session struct {
+	server *server
+	guest  *feed.Guest
+	log    *slog.Logger
+	send   func(*discoverypb.DeltaDiscoveryResponse) error
+
+	watches map[Type]*watch
+	nonce   uint64
+	epochs  epochs
+	// resumed says that Envoy has a mesh port from an earlier stream, and so is about to ask for what that needs.
+	resumed bool
+
+	delivery *feed.Delivery
+	until    time.Time // of the translation
+	access   map[string]access
+	mesh     proto.Message // the listener, until it has got its epochs
+	target   map[Type]map[string]*discoverypb.Resource
+	refused  string    // why Envoy doesn't run the target
+	retry    time.Time // when it is asked again
+	logged   string
+}
+
+// A watch is what Envoy wants of one type, and has.
+type watch struct {
+	// names is nil if it wants all.
+	names map[string]bool
+	// held has the versions that were sent; an empty one stands for "some".
+	held map[string]string
+	// pending has the names in each response that is not answered yet, by its nonce.
+	pending map[string][]string
+	// refused are the names that are not offered again for now.
+	refused  map[string]bool
+	answered bool // at least once: Envoy waits for that, even if there is nothing
+}
+
+func newSession(s *server, guest *feed.Guest, log *slog.Logger, send func(*discoverypb.DeltaDiscoveryResponse) error) *session {
+	return &session{server: s, guest: guest, log: log, send: send, watches: map[Type]*watch{}, epochs: epochs{}}
+}
+
+func (s *session) run(ctx context.Context, first *discoverypb.DeltaDiscoveryRequest, requests <-chan *discoverypb.DeltaDiscoveryRequest) error {
+	s.take(ctx, first)
+	for {
+		changed := s.server.feed.Changed()
+		if err := s.step(); err != nil {
+			return err
+		}
+		var due <-chan time.Time
+		if at := s.due(); !at.IsZero() && !s.waits() {
+			due = time.After(min(time.Until(at), time.Minute)) // the clock may be set meanwhile
+		}
+		select {
+		case r, ok := <-requests:
+			if !ok {
+				return nil
+			}
+			s.take(ctx, r)
+		case <-changed:
+		case <-due:
+		}
+	}
+}
+
+// due returns when the target is outdated without a change of the plan; zero is never.
+func (s *session) due() time.Time {
+	if s.retry.IsZero() || !s.until.IsZero() && s.until.Before(s.retry) {
+		return s.until
+	}
+	return s.retry
+}
+
+// waits reports whether Envoy owes an answer.
+func (s *session) waits() bool {
+	for _, w := range s.watches {
+		if len(w.pending) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// take notes a subscription, an answer, or both.
+func (s *session) take(ctx context.Context, r *discoverypb.DeltaDiscoveryRequest) {
+	t := Type(r.GetTypeUrl())
+	w := s.watches[t]
+	if w == nil {
+		w = &watch{held: map[string]string{}, pending: map[string][]string{}, refused: map[string]bool{}}
+		if t != Clusters && t != Listeners {
+			w.names = map[string]bool{}
+		}
+		s.watches[t] = w
+	}
+	if w.names != nil {
+		for _, name := range r.GetResourceNamesSubscribe() {
+			w.names[name] = true
+			delete(w.held, name) // who asks again wants it again
+		}
+		for _, name := range r.GetResourceNamesUnsubscribe() {
+			delete(w.names, name)
+			delete(w.held, name)
+		}
+	}
+	maps.Copy(w.held, r.GetInitialResourceVersions())
+	if version, ok := r.GetInitialResourceVersions()[meshPort]; ok && t == Listeners {
+		s.epochs, s.resumed = parseEpochs(version), true
+	}
+	names, asked := w.pending[r.GetResponseNonce()]
+	delete(w.pending, r.GetResponseNonce())
+	if !asked || r.GetErrorDetail() == nil {
+		return
+	}
+	for _, name := range names { // Envoy may have taken some of them
+		w.held[name], w.refused[name] = "", true
+	}
+	s.refuse("Envoy: " + strings.Join(strings.Fields(r.GetErrorDetail().GetMessage()), " "))
+	if s.logged != s.refused {
+		s.logged = s.refused
+		s.log.ErrorContext(ctx, "Envoy refuses a part of its plan; it is offered again", slog.String("cause", s.refused))
+	}
+}
+
+func (s *session) refuse(cause string) {
+	s.refused, s.retry = cmp.Or(s.refused, cause), time.Now().Add(retryRefused)
+}
+
+// step sends what can be sent now, and goes on to the newest plan if nothing is under way.
+func (s *session) step() error {
+	if err := s.advance(); err != nil || s.waits() {
+		return err
+	}
+	newest, err := s.server.feed.Newest()
+	if newest == nil {
+		return err
+	}
+	if at := s.due(); newest == s.delivery && (at.IsZero() || time.Now().Before(at)) {
+		return nil
+	}
+	s.delivery, s.refused, s.retry, s.until = newest, "", time.Time{}, time.Time{}
+	for _, w := range s.watches {
+		clear(w.refused)
+	}
+	if err := s.aim(); err != nil {
+		s.target = nil
+		s.refuse(err.Error())
+		s.guest.Answer(s.delivery, s.refused)
+	}
+	return s.advance()
+}
+
+// aim makes the delivery the target.
+func (s *session) aim() error {
+	out, err := Translate(Input{Plan: s.delivery.Plan, Leaves: s.delivery.Leaves, Now: time.Now(), IPv4Only: s.server.ipv4Only})
+	if err != nil {
+		return err
+	}
+	s.until, s.access, s.mesh = out.Until, out.access, out.Resources[Listeners][meshPort]
+	s.target = map[Type]map[string]*discoverypb.Resource{}
+	for t, all := range out.Resources {
+		s.target[t] = make(map[string]*discoverypb.Resource, len(all))
+		for name, m := range all {
+			if s.target[t][name], err = resource(name, m); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func resource(name string, m proto.Message) (*discoverypb.Resource, error) {
+	packed, err := pack(m)
+	if err != nil {
+		return nil, fmt.Errorf("write %s for Envoy: %w", name, err)
+	}
+	return &discoverypb.Resource{Name: name, Version: digest(packed.GetValue()), Resource: packed}, nil
+}
+
+// advance makes before it breaks. Each stage waits for the answers to those before it, and Envoy
+// answers about a cluster only when that has its endpoints and keys. A refusal stops nothing:
+// a deny must not wait for a port that is taken.
+func (s *session) advance() error {
+	if s.target == nil {
+		return nil
+	}
+	for _, stage := range []func() error{
+		func() error { return s.put(Secrets, Clusters, Endpoints) },
+		func() error { return s.put(Filters) }, // before the listeners: a connection that outlasts their change has met the new policy
+		s.putListeners,
+		s.removeClusters,
+	} {
+		if err := stage(); err != nil || s.waits() {
+			return err
+		}
+	}
+	if s.refused != "" || s.complete() {
+		s.guest.Answer(s.delivery, s.refused)
+	}
+	return nil
+}
+
+// put sends what Envoy wants of some types, and lacks.
+func (s *session) put(types ...Type) error {
+	for _, t := range types {
+		w := s.watches[t]
+		if w == nil {
+			continue
+		}
+		response := &discoverypb.DeltaDiscoveryResponse{}
+		for _, name := range slices.Sorted(maps.Keys(s.target[t])) {
+			if r := s.target[t][name]; (w.names == nil || w.names[name]) && w.held[name] != r.GetVersion() && !w.refused[name] {
+				response.Resources = append(response.Resources, r)
+			}
+		}
+		if t == Listeners { // in one response, because a new one may need the port of an old one
+			response.RemovedResources = s.surplus(t)
+		}
+		if err := s.respond(t, response); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *session) putListeners() error {
+	if s.resumed && (s.watches[Filters] == nil || s.watches[Secrets] == nil) {
+		return nil
+	}
+	if s.mesh != nil && s.watches[Listeners] != nil {
+		// While the old policy stays, so do the connections. They are looked at when Envoy takes the new one.
+		if filters := s.watches[Filters]; filters == nil || len(filters.refused) == 0 {
+			s.epochs = s.epochs.next(s.access, time.Now())
+		}
+		stamped, err := s.epochs.stamp(s.mesh)
+		if err != nil {
+			return err
+		}
+		s.target[Listeners][meshPort], s.mesh = stamped, nil
+	}
+	return s.put(Listeners, Routes)
+}
+
+// removeClusters comes last, when no route leads to them. Envoy itself gives up what they and the listeners have needed.
+func (s *session) removeClusters() error {
+	if s.watches[Clusters] == nil || s.refused != "" || !s.complete() {
+		return nil
+	}
+	return s.respond(Clusters, &discoverypb.DeltaDiscoveryResponse{RemovedResources: s.surplus(Clusters)})
+}
+
+func (s *session) surplus(t Type) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.watches[t].held)), func(name string) bool {
+		return s.target[t][name] != nil || s.watches[t].refused[name]
+	})
+}
+
+// complete reports whether all of the target was sent.
+func (s *session) complete() bool {
+	for t, all := range s.target {
+		for name, r := range all {
+			if w := s.watches[t]; w == nil || w.held[name] != r.GetVersion() {
+				return false
+			}
+		}
+	}
+	return s.watches[Listeners] != nil && len(s.surplus(Listeners)) == 0
+}
+
+// respond sends a response, unless Envoy has no need of it.
+func (s *session) respond(t Type, response *discoverypb.DeltaDiscoveryResponse) error {
+	w, names := s.watches[t], slices.Clone(response.GetRemovedResources())
+	for _, name := range names {
+		delete(w.held, name)
+	}
+	for _, r := range response.GetResources() {
+		names, w.held[r.GetName()] = append(names, r.GetName()), r.GetVersion()
+		if endpoints := s.watches[Endpoints]; t == Clusters && endpoints != nil {
+			delete(endpoints.held, r.GetName()) // a changed cluster waits for them again
+		}
+	}
+	if len(names) == 0 && (w.answered || w.names != nil) {
+		return nil
+	}
+	s.nonce++
+	response.TypeUrl, response.Nonce = string(t), strconv.FormatUint(s.nonce, 10)
+	w.pending[response.GetNonce()], w.answered = names, true
+	return s.send(response)
+}

@@ -1,0 +1,96 @@
+package xds
+
+import (
+	"encoding/pem"
+
+	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
+	tlspb "github.com/envoyproxy/go-control-plane/envoy/extensions/transport_sockets/tls/v3"
+	matcherpb "github.com/envoyproxy/go-control-plane/envoy/type/matcher/v3"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/meshd/meshd/ca/spiffe"
+)
+
+// The application protocols between proxies. Envoy neither offers nor accepts the one with a
+// receipt, and mesh-proxy then does without.
+const (
+	alpnHTTP1 = "http/1.1"
+	alpnHTTP2 = "h2"
+	alpnTCP   = "mesh-tcp"
+)
+
+// certificateProvider is the name under which the bootstrap of a gRPC client has its files.
+const certificateProvider = "meshd"
+
+func inline(data []byte) *corepb.DataSource {
+	return &corepb.DataSource{Specifier: &corepb.DataSource_InlineString{InlineString: string(data)}}
+}
+
+func (t *translator) secret(s *tlspb.Secret) *tlspb.SdsSecretConfig {
+	t.out.Resources.add(Secrets, s.GetName(), s)
+	return &tlspb.SdsSecretConfig{Name: s.GetName(), SdsConfig: t.ads()}
+}
+
+// commonTLS proves an identity, of which the host has a leaf.
+func (t *translator) commonTLS(own spiffe.ID, alpn []string) *tlspb.CommonTlsContext {
+	leaf := t.leaves[own]
+	der, err := leaf.KeyDER()
+	t.check(err)
+	key := t.secret(&tlspb.Secret{Name: own.String(), Type: &tlspb.Secret_TlsCertificate{TlsCertificate: &tlspb.TlsCertificate{
+		CertificateChain: inline(leaf.Chain().PEM()), PrivateKey: inline(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der.Reveal()})),
+	}}})
+	return &tlspb.CommonTlsContext{
+		TlsParams:                      &tlspb.TlsParameters{TlsMinimumProtocolVersion: tlspb.TlsParameters_TLSv1_3, TlsMaximumProtocolVersion: tlspb.TlsParameters_TLSv1_3},
+		TlsCertificateSdsSecretConfigs: []*tlspb.SdsSecretConfig{key}, AlpnProtocols: alpn,
+	}
+}
+
+// serverTLS verifies a caller against the roots of its own trust domain alone. It resumes no
+// session, which would skip that.
+func (t *translator) serverTLS(own spiffe.ID, alpn []string) *corepb.TransportSocket {
+	domains := &tlspb.SPIFFECertValidatorConfig{}
+	for _, name := range t.plan.Bundle.TrustDomains() {
+		domains.TrustDomains = append(domains.TrustDomains, &tlspb.SPIFFECertValidatorConfig_TrustDomain{Name: name, TrustBundle: inline(t.plan.Bundle.PEM(name))})
+	}
+	common := t.commonTLS(own, alpn)
+	common.ValidationContextType = &tlspb.CommonTlsContext_ValidationContextSdsSecretConfig{ValidationContextSdsSecretConfig: t.secret(&tlspb.Secret{
+		Name: "roots", Type: &tlspb.Secret_ValidationContext{ValidationContext: &tlspb.CertificateValidationContext{
+			CustomValidatorConfig: t.extension("envoy.tls.cert_validator.spiffe", domains),
+		}},
+	})}
+	return t.transport("tls", &tlspb.DownstreamTlsContext{
+		CommonTlsContext: common, RequireClientCertificate: wrapperspb.Bool(true), DisableStatefulSessionResumption: true,
+		SessionTicketKeysType: &tlspb.DownstreamTlsContext_DisableStatelessSessionResumption{DisableStatelessSessionResumption: true},
+	})
+}
+
+// clientTLS accepts one service, by the roots of its trust domain. The host name of each endpoint
+// is the SNI that picks the instance.
+func (t *translator) clientTLS(own, peer spiffe.ID, alpn []string) *corepb.TransportSocket {
+	if t.proxyless {
+		files := &tlspb.CertificateProviderPluginInstance{InstanceName: certificateProvider}
+		return t.transport("tls", &tlspb.UpstreamTlsContext{AutoHostSni: true, CommonTlsContext: &tlspb.CommonTlsContext{
+			TlsCertificateProviderInstance: files,
+			ValidationContextType: &tlspb.CommonTlsContext_ValidationContext{ValidationContext: &tlspb.CertificateValidationContext{
+				CaCertificateProviderInstance: files,
+				MatchSubjectAltNames:          []*matcherpb.StringMatcher{exact(peer.String())}, //nolint:staticcheck // gRPC reads no other
+			}},
+		}})
+	}
+	common := t.commonTLS(own, alpn)
+	common.ValidationContextType = &tlspb.CommonTlsContext_CombinedValidationContext{CombinedValidationContext: &tlspb.CommonTlsContext_CombinedCertificateValidationContext{
+		DefaultValidationContext: &tlspb.CertificateValidationContext{
+			MatchTypedSubjectAltNames: []*tlspb.SubjectAltNameMatcher{{SanType: tlspb.SubjectAltNameMatcher_URI, Matcher: exact(peer.String())}},
+		},
+		ValidationContextSdsSecretConfig: t.secret(&tlspb.Secret{
+			Name: "roots/" + peer.TrustDomain,
+			Type: &tlspb.Secret_ValidationContext{ValidationContext: &tlspb.CertificateValidationContext{TrustedCa: inline(t.plan.Bundle.PEM(peer.TrustDomain))}},
+		}),
+	}}
+	return t.transport("tls", &tlspb.UpstreamTlsContext{CommonTlsContext: common, AutoHostSni: true, MaxSessionKeys: count(0)})
+}
+
+func (t *translator) transport(name string, m proto.Message) *corepb.TransportSocket {
+	return &corepb.TransportSocket{Name: "envoy.transport_sockets." + name, ConfigType: &corepb.TransportSocket_TypedConfig{TypedConfig: t.pack(m)}}
+}
