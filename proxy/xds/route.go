@@ -3,7 +3,7 @@ package xds
 import (
 	"cmp"
 	"maps"
-	"net/http"
+	"net/http" //nolint:depguard // this package runs in the agent
 	"regexp"
 	"slices"
 	"strings"
