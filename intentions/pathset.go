@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"unicode/utf8"
 )
 
 // A PathSet is the paths for which something more is asked of a request. Like a rule that denies, it has every path that an application may
@@ -52,7 +53,12 @@ func NewPathSet(paths, except []string) (*PathSet, error) {
 }
 
 // carelessly returns a path as an application reads it that also ignores case. Upper case comes first, which some make of "ſ" and "ı".
-func carelessly(path string) string { return strings.ToLower(strings.ToUpper(loosen(path))) }
+func carelessly(path string) string {
+	if path = loosen(path); strings.ContainsFunc(path, func(r rune) bool { return r >= utf8.RuneSelf }) {
+		path = strings.ToUpper(path)
+	}
+	return strings.ToLower(path)
+}
 
 // Has reports whether any way to read a path is in the set, whatever its case and with or without a last slash. An exception holds only
 // as it is written. path and readings are the results of ReadPath, or OpaquePath.
