@@ -153,6 +153,8 @@ func (e *Exporter) spanAttributes(s *tracing.Span) attributes {
 	a.truth("mesh.delivered", s.Delivered)
 	a.text("mesh.intention", s.Intention)
 	a.number("mesh.rule", s.Rule-1, 0) // as in the access log
+	a.text("mesh.authz.result", s.Authz)
+	a.number("mesh.authz.duration_us", int(s.AuthzDuration.Microseconds()), 1)
 	a.text("mesh.node", s.Node)
 	a.text("mesh.instance", s.Instance)
 	a.text("mesh.subset", s.Subset)

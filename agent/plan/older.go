@@ -27,5 +27,8 @@ func (b *builder) withoutLevel4(c *proxy.Config) {
 			c.Clusters[i].Protocol, c.Clusters[i].Endpoints = catalog.ProtocolTCP, nil
 		}
 	}
+	for _, p := range c.Policies { // they stay: it can't read them, and denies
+		leaveOut("ext_authz and filters of "+p.Service.String(), !p.Admission.IsZero())
+	}
 	c.Gateways, c.Exports, c.Egress = nil, nil, nil
 }

@@ -12,6 +12,8 @@ import (
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/proxy/filter"
+	"github.com/meshd/meshd/proxy/filterchain"
 )
 
 // Exit codes.
@@ -21,13 +23,16 @@ const (
 )
 
 // Main runs mesh-proxy with the command line of the process, and then ends the process. version is what --version prints and the
-// agent is told; if it is empty, it is what Go noted about the main module.
-func Main(version string) {
-	os.Exit(notify.AsService("mesh-proxy", func(stop context.Context) int { return exitCode(stop, release.Version(version)) }))
+// agent is told; if it is empty, it is what Go noted about the main module. filters are those that service policies can name.
+func Main(version string, filters ...filter.Type) {
+	os.Exit(notify.AsService("mesh-proxy", func(stop context.Context) int { return exitCode(stop, release.Version(version), filters) }))
 }
 
-func exitCode(stop context.Context, version string) int {
+func exitCode(stop context.Context, version string, filters []filter.Type) int {
 	cfg, err := parse(os.Args[1:], os.Stderr)
+	if err == nil {
+		err = filterchain.Check(filters)
+	}
 	switch {
 	case errors.Is(err, flag.ErrHelp):
 		return 0
@@ -36,12 +41,15 @@ func exitCode(stop context.Context, version string) int {
 		return notify.BadConfig(os.Getenv, exitUsage)
 	case cfg.version:
 		fmt.Println("mesh-proxy", version)
+		for _, f := range filters {
+			fmt.Println("filter", f.Name)
+		}
 		return 0
 	case cfg.restart:
 		err = askRestart(cfg.state, os.Stdout)
 	default:
 		var code int
-		if code, err = run(stop, cfg, version); err == nil {
+		if code, err = run(stop, cfg, version, filters); err == nil {
 			return code
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/filter"
 )
 
 // process is one mesh-proxy.
@@ -46,7 +47,7 @@ type process struct {
 }
 
 // run serves until it is told to end, or another process took over. Then it drains. It returns the exit code.
-func run(stop context.Context, cfg config, version string) (code int, err error) {
+func run(stop context.Context, cfg config, version string, filters []filter.Type) (code int, err error) {
 	p := &process{
 		cfg: cfg, log: logs.New(os.Stderr, os.Getenv, cfg.level), manager: notify.New(os.Getenv),
 		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan *feed.TakeoverConn, 1),
@@ -62,7 +63,7 @@ func run(stop context.Context, cfg config, version string) (code int, err error)
 	p.plane = dataplane.New(dataplane.Config{
 		Deliver: feed.Deliver(cfg.feed),
 		Log:     p.log, Registerer: registry, StateDir: cfg.state, Certificates: certificates,
-		Want: feed.Want(cfg.feed),
+		Want: feed.Want(cfg.feed), Filters: filters,
 		Identify: func(caller proxy.Process, patient bool) (proxy.Process, error) {
 			return feed.Identify(context.Background(), cfg.feed, caller, patient)
 		},

@@ -92,6 +92,16 @@ func (p *Plane) compileInbound(s, before *snapshot, in proxy.Inbound) *inboundRo
 		// The definition on this host may say TCP while the service is HTTP by now, and is called so. Then each request is decided.
 		in.Protocol = catalog.ProtocolAuto
 	}
+	app := p.compileApp(s, before, in, seedNames(in))
+	name := flow.Service(in.Service)
+	return &inboundRoute{
+		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
+		traffic: s.policies[name].spec.Traffic[in.Port],
+	}
+}
+
+// compileApp returns the connections to the local address of an inbound. seeds are those of its network.
+func (p *Plane) compileApp(s, before *snapshot, in proxy.Inbound, seeds [2]string) *application {
 	key := keyOfApp(in, s.config.Limits)
 	app := cmp.Or(s.apps[key], before.apps[key])
 	if app == nil {
@@ -100,13 +110,9 @@ func (p *Plane) compileInbound(s, before *snapshot, in proxy.Inbound) *inboundRo
 		if named || o != nil && o.tls != nil {
 			timeout = max(timeout, dial.HostTimeout)
 		}
-		app = &application{local: address, seeds: seedNames(in), outside: o}
+		app = &application{local: address, seeds: seeds, outside: o}
 		p.givePools(app, named, s.limits, in.Protocol, timeout)
 	}
 	s.apps[key] = app
-	name := flow.Service(in.Service)
-	return &inboundRoute{
-		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
-		traffic: s.policies[name].spec.Traffic[in.Port],
-	}
+	return app
 }

@@ -104,7 +104,7 @@ func parseRetryAfter(value string, now time.Time) (time.Duration, bool) {
 // elsewhere reports whether no application got the request, for a reason that another instance need not have.
 func (a *attempt) elsewhere() bool {
 	switch a.reason {
-	case l7.ConnectFailed, l7.NoRoute, l7.UpstreamReset, l7.Timeout, l7.Overload, l7.Draining:
+	case l7.ConnectFailed, l7.NoRoute, l7.UpstreamReset, l7.Timeout, l7.Overload, l7.Draining, l7.FilterMissing:
 		return a.undelivered && !a.local
 	default:
 		return false

@@ -23,9 +23,12 @@ type chain struct {
 	fault      faultStage
 	call       callStage
 
-	baggage    baggageStage
-	serverSpan spanStage
-	deliver    deliverStage
+	baggage     baggageStage
+	serverSpan  spanStage
+	authorizing authzStage
+	limiting    limitStage
+	filtering   filtersStage
+	deliver     deliverStage
 }
 
 func newRequest(p *Plane) *request {
@@ -43,9 +46,12 @@ func newRequest(p *Plane) *request {
 		step{&r.call, always},           // last: it sends what is left of the time
 	)
 	r.inbound = r.compose(
-		step{&r.baggage, always},       // first: it marks the response after the application's own marks are gone
-		step{&r.serverSpan, withSpans}, // above deliver: the application's span belongs below the proxy's
-		step{&r.deliver, always},       // last: only it knows whether the application got a byte
+		step{&r.baggage, always},             // first: it marks the response after the application's own marks are gone
+		step{&r.serverSpan, withSpans},       // above deliver: the application's span belongs below the proxy's
+		step{&r.authorizing, withAuthorizer}, // below span: its call and its time belong to the proxy's span
+		step{&r.limiting, withLimitService},  // below the authorizer: what that denies uses up no limit, and its headers can be counted
+		step{&r.filtering, withFilters},      // below both: filters see only what is allowed, and can't change what those decide by
+		step{&r.deliver, always},             // last: only it knows whether the application got a byte
 	)
 	return r
 }
@@ -67,6 +73,10 @@ const (
 	withRules    needs = 1
 	withTimeouts needs = 2
 	withSpans    needs = 4
+
+	withAuthorizer   needs = 8
+	withLimitService needs = 16
+	withFilters      needs = 32
 )
 
 // step is a stage, and when it runs.

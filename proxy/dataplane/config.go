@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
+	"github.com/meshd/meshd/proxy/filter"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/tracing"
@@ -33,6 +34,8 @@ type Config struct {
 	Deliver tracing.Deliver
 	// Certificates are those that gateways show; nil has none.
 	Certificates *certstore.Store
+	// Filters are those that plans can name. They have passed filterchain.Check.
+	Filters []filter.Type
 }
 
 // Limits bound what peers and applications can make the proxy hold. Zero fields take the defaults.

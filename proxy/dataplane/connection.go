@@ -90,6 +90,10 @@ type connection struct {
 	admitted bool          // inbound: the policy was asked
 	isHTTP   bool          // inbound: the policy is asked for each request
 	shared   bool          // HTTP/2: many requests run at a time, and each can be cut alone
+
+	// passed is what the port asked of a TCP session when it began. stopFilters is nil unless filters were asked about it.
+	passed      *admission
+	stopFilters func()
 }
 
 // httpConn is a connection of any version of HTTP.
@@ -168,6 +172,9 @@ func (c *connection) abort(ctx context.Context, reason Reason) bool {
 		return false
 	}
 	c.cut, c.reason = true, reason
+	if c.stopFilters != nil {
+		c.stopFilters()
+	}
 	if c.http != nil {
 		c.http.Abort(abortReason(reason))
 	}
@@ -295,7 +302,7 @@ func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, s
 	}
 	if !c.isHTTP {
 		d := in.policy.Decide(intentions.Request{Source: c.source, Destination: in.destination, Port: in.Port, Now: now})
-		if !d.Allowed || in.lost(c.outside) {
+		if !d.Allowed || in.lost(c.outside) || in.admission.outgrows(c.passed) {
 			return ReasonPolicyChanged, 0
 		}
 		return "", 0

@@ -23,6 +23,13 @@ func (r *request) toApp(in *inboundRoute) l7.Response {
 	if !in.traffic.Follow {
 		r.times.answer = time.Time{}
 	}
+	if in.admission != nil {
+		more, err := in.admission.needs(r)
+		if err != nil {
+			return r.refuse(err)
+		}
+		r.needs |= more
+	}
 	r.in, r.ex.Deadline = in, r.times.first()
 	r.response = r.inbound.forward()
 	return r

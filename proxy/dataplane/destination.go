@@ -80,7 +80,7 @@ func (p *Plane) compileUpstreams(s, before *snapshot) error {
 		}
 		s.upstreams[l.Name] = route
 	}
-	return nil
+	return c.admissions()
 }
 
 func (s *snapshot) stateKey(cl *proxy.Cluster, ep proxy.Endpoint) balance.Key {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/http1"
@@ -34,7 +33,7 @@ func compileEdit(change *traffic.HeaderChange) *edit {
 	}
 	e := &edit{}
 	for _, name := range slices.AppendSeq(slices.Clone(change.Remove), maps.Keys(change.Set)) {
-		e.remove = append(e.remove, []byte(strings.ReplaceAll(name, "_", "-")))
+		e.remove = append(e.remove, []byte(name))
 	}
 	for _, values := range []map[string]string{change.Set, change.Add} {
 		for _, name := range slices.Sorted(maps.Keys(values)) {
@@ -50,7 +49,7 @@ func (e *edit) apply(dst, fields http1.Fields) http1.Fields {
 		return fields
 	}
 	for i := range fields {
-		if !slices.ContainsFunc(e.remove, func(name []byte) bool { return sameVariable(fields[i].Name, name) }) {
+		if !slices.ContainsFunc(e.remove, func(name []byte) bool { return l7.SameVariable(fields[i].Name, name) }) {
 			dst = append(dst, fields[i])
 		}
 	}

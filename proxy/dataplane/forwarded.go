@@ -89,7 +89,7 @@ func (r *request) appendTo(name, value []byte) {
 	head := &r.ex.Request
 	from, kept := len(r.scratch), head.Fields[:0]
 	for i := range head.Fields {
-		if f := head.Fields[i]; !sameVariable(f.Name, name) {
+		if f := head.Fields[i]; !l7.SameVariable(f.Name, name) {
 			kept = append(kept, f)
 		} else if !r.conn.source.IsZero() && len(f.Value) > 0 { // what a stranger sends is worth nothing
 			r.scratch = append(append(r.scratch, f.Value...), ", "...)
@@ -100,23 +100,6 @@ func (r *request) appendTo(name, value []byte) {
 		value = r.scratch[from:]
 	}
 	head.Fields = append(kept, http1.Field{Name: name, Value: value})
-}
-
-// sameVariable reports whether two names of fields are the same for CGI and its successors, which can't tell "_" from "-".
-func sameVariable(b, name []byte) bool {
-	if len(b) != len(name) {
-		return false
-	}
-	for i, c := range b {
-		d := name[i]
-		if c == '_' {
-			c = '-'
-		}
-		if c != d && (c|0x20 != d|0x20 || c|0x20 < 'a' || c|0x20 > 'z') {
-			return false
-		}
-	}
-	return true
 }
 
 // addrPort returns the address of one side of a TCP connection, and the zero value for any other connection.

@@ -74,6 +74,18 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 		p.serveDatagrams(ctx, c, conn, in.app)
 		return
 	}
+	p.serveSession(ctx, c, in, nc, conn, cs.NegotiatedProtocol)
+}
+
+// serveSession carries an admitted TCP session to the application. conn is TLS over nc.
+func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRoute, nc *sock.Conn, conn stream, alpn string) {
+	filtered, stop, reason := p.filterSession(ctx, c, in)
+	defer stop()
+	if reason != "" {
+		p.refuse(ctx, c, reason)
+		turnAway(conn, alpn, reason)
+		return
+	}
 	var greeting []byte
 	if in.ProxyProtocol {
 		greeting = proxyproto.Append(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
@@ -85,15 +97,20 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	if err != nil {
 		p.log.LogAttrs(ctx, slog.LevelDebug, "application did not accept", slog.String("address", in.Local), slog.Any("error", err))
 		p.refuse(ctx, c, ReasonConnect)
-		turnAway(conn, cs.NegotiatedProtocol, ReasonConnect)
+		turnAway(conn, alpn, ReasonConnect)
 		return
 	}
 	server, _ := app.(stream) // as it speaks no HTTP
 	c.hold(1, server)
-	if cs.NegotiatedProtocol == alpnReceipt {
+	if alpn == alpnReceipt {
 		_, _ = conn.Write([]byte{receiptAccepted}) // the session finds out if the connection is broken
 	}
-	p.splice(c, conn, server)
+	s := p.newSession(c, conn)
+	if s.open(server); filtered != nil {
+		s.up.through(&filtered.FromCaller)
+		s.down.through(&filtered.FromService)
+	}
+	s.run()
 }
 
 func (p *Plane) refuseHandshake(ctx context.Context, nc *sock.Conn, accepted time.Time, err error, serverName string) {
@@ -175,9 +192,13 @@ func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn 
 			if !d.Allowed {
 				return nil, 0, ReasonDenied
 			}
+			if reason, c.cause = in.refusesSession(); reason != "" {
+				c.withdraw()
+				return nil, 0, reason
+			}
 		}
 		c.mu.Lock()
-		c.admitted, c.isHTTP, c.inbound = true, v != 0, in
+		c.admitted, c.isHTTP, c.inbound, c.passed = true, v != 0, in, in.admission
 		if c.isHTTP {
 			c.maxAge = jitter(cmp.Or(in.traffic.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
 		}

@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/proxy/filter"
 )
 
 var logs = flag.Bool("logs", false, "show what the data planes log, at debug level") //nolint:gochecknoglobals // a flag
@@ -128,11 +129,13 @@ type host struct {
 	certificates *certstore.Store
 }
 
-func newHost(tb testing.TB, limits dataplane.Limits) *host {
+func newHost(tb testing.TB, limits dataplane.Limits, filters ...filter.Type) *host {
 	tb.Helper()
 	registry := prometheus.NewRegistry()
 	agent, certificates := &spanTaker{}, new(certstore.Store)
-	plane := dataplane.New(dataplane.Config{Deliver: agent.take, Log: testLog(tb), Registerer: registry, Limits: limits, Certificates: certificates})
+	plane := dataplane.New(dataplane.Config{
+		Deliver: agent.take, Log: testLog(tb), Registerer: registry, Limits: limits, Certificates: certificates, Filters: filters,
+	})
 	h := &host{t: tb, agent: agent, certificates: certificates, plane: plane, registry: registry, sockets: map[string]*os.File{}}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -246,7 +249,7 @@ func deny() *intentions.Intention {
 
 func newMesh(tb testing.TB, o options) *mesh {
 	tb.Helper()
-	m := &mesh{ca: newAuthority(tb, trustDomain), a: newHost(tb, o.limits), b: newHost(tb, o.limits)}
+	m := &mesh{ca: newAuthority(tb, trustDomain), a: newHost(tb, o.limits), b: newHost(tb, o.limits, testFilters()...)}
 	m.port = m.b.socket("mesh")
 	m.upstream = m.a.socket("upstream/web/api/main")
 	position := catalog.Position{Generation: "g1", Revision: 1}

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy/accesslog"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/egress"
+	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
@@ -73,6 +74,8 @@ type Plane struct {
 	pressure    pressure
 	ingress     *ingressShared
 	rateLimits  *rateLimits
+	callouts    *metrics.Callouts
+	filters     *filterchain.Set // mu guards it
 	sweeps      atomic.Int64
 	requests    sync.Pool
 	tokens      jwt.Cache
@@ -125,6 +128,8 @@ func New(cfg Config) *Plane {
 	p.outbox = newOutbox(cfg)
 	p.ingress = newIngressShared(cfg, p.limits)
 	p.rateLimits = newRateLimits(cfg.Registerer, p.metrics)
+	p.callouts = metrics.NewCallouts(cfg.Registerer)
+	p.filters = filterchain.NewSet(cfg.Filters, p.log, cfg.Registerer)
 	newLimitMetrics(cfg.Registerer, &p.http2)
 	cfg.Registerer.MustRegister(newEjectedCollector(p.current), newLimitCollector(p.current))
 	p.snapshot.Store(p.newSnapshot(proxy.Config{}, nil))
@@ -202,6 +207,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 // replace puts a snapshot in force, and returns how many connections and streams that cut. p.mu is held.
 func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapshot) int {
 	p.rateLimits.attach(next)
+	p.attachFilters(next)
 	p.snapshot.Store(next)
 	close(before.replaced)
 	closed := p.review(ctx, now, next, !before.config.Bundle.SameRoots(next.config.Bundle))
@@ -238,6 +244,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.draining.Store(true)
 	p.ended.Store(true)
 	p.closeListeners()
+	p.filters.Commit() // of no plan
 	p.mu.Unlock()
 	p.abortAll(ctx)
 	p.closeDialed()

@@ -42,6 +42,9 @@ const (
 	ReasonPeerRefused      Reason = "refused-by-peer"     // the peer did not accept our certificate
 	ReasonLost             Reason = "lost"                // the peer acknowledges nothing any more: its host or the network is down
 	ReasonNotHTTP          Reason = "not-http"            // denied: an intention with HTTP rules decides, and this is not HTTP
+	ReasonFilterRefused    Reason = "filter-refused"      // a filter of the service turned it away
+	ReasonFilterFailed     Reason = "filter-failed"       // an error or a panic of a filter
+	ReasonFilterMissing    Reason = "filter-missing"      // the proxy can't run a filter of the service on it
 	ReasonReset            Reason = "reset"               // in the access log: one side cut a session
 	ReasonOther            Reason = "other"
 )

@@ -48,7 +48,7 @@ func turnAway(conn net.Conn, alpn string, reason Reason) {
 		return
 	}
 	receipt := byte(receiptDenied)
-	if reason == ReasonConnect || reason == ReasonUnknownName || reason == ReasonDraining {
+	if reason == ReasonConnect || reason == ReasonUnknownName || reason == ReasonDraining || reason == ReasonFilterMissing {
 		receipt = receiptRefused
 	}
 	_, _ = conn.Write([]byte{receipt}) // a caller that has gone needs none

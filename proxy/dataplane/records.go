@@ -224,7 +224,7 @@ func noteFar(r *l7.Record, head *l7.ResponseHead) {
 // verdictOf sorts a request by why it ended. One that failed after its response had begun has no error id.
 func verdictOf(reason l7.Reason) flow.Verdict {
 	switch reason {
-	case l7.Denied, l7.PolicyChanged:
+	case l7.Denied, l7.PolicyChanged, l7.AuthzDenied, l7.FilterRefused:
 		return flow.Denied
 	case l7.RateLimited:
 		return flow.Limited
@@ -242,7 +242,7 @@ func (p *Plane) connectionRefused(c *connection, reason Reason) {
 	if reason == ReasonRateLimited {
 		verdict = flow.Limited
 	}
-	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonRevoked || reason == ReasonNotHTTP {
+	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonRevoked || reason == ReasonNotHTTP || reason == ReasonFilterRefused {
 		verdict = flow.Denied
 		if !c.target.IsZero() {
 			p.edge(c.direction, c.source, c.target).Denied.Inc()

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
@@ -38,6 +39,7 @@ type request struct {
 	// mu is for Cancel, which any goroutine may call.
 	mu       sync.Mutex
 	awaited  canceler
+	filters  *filterchain.Run // nil unless the request has reached them
 	canceled l7.Reason
 }
 
@@ -62,6 +64,12 @@ type progress struct {
 	injected bool   // an attempt met a fault
 	mirrored bool   // it is a copy
 	outside  []byte // the authority that a call by egress came with
+
+	filtered l7.Body // of the response, if a filter has replaced it
+	authz    struct {
+		result string // empty if no authorizer was asked
+		took   time.Duration
+	}
 }
 
 // canceler is what a request can wait for: a call or a pause.
@@ -232,7 +240,11 @@ func (r *request) Trailers() http1.Fields {
 	if r.try.call == nil {
 		return nil
 	}
-	trailers := r.try.call.Trailers()
+	body := l7.Body(r.try.call)
+	if r.filtered != nil {
+		body = r.filtered
+	}
+	trailers := body.Trailers()
 	if r.grpc && r.status == noStatus {
 		r.status = statusOf(trailers)
 	}
@@ -246,7 +258,9 @@ func (r *request) Blocking() bool { return r.blocking }
 func (r *request) Cancel(reason l7.Reason) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.canceled = reason
+	if r.canceled = reason; r.filters != nil {
+		r.filters.Cancel(reason)
+	}
 	if r.awaited != nil {
 		r.awaited.Cancel(reason)
 	}

@@ -71,6 +71,7 @@ type inboundRoute struct {
 	calls       bool // the application has upstreams here, and so a use for baggage
 	traffic     traffic.Callee
 	limits      *portLimits // nil if there are none
+	admission   *admission  // nil if the intentions are all
 	exits       *exits      // of egress
 	leaf        *ca.Leaf    // nil if there is none
 }
@@ -193,9 +194,6 @@ func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot) (
 			if compiled, err = spec.Compile(cfg.TrustDomain); err != nil {
 				return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
 			}
-		}
-		if !spec.Admission.IsZero() { // this proxy can't do what it asks
-			compiled = nil
 		}
 		s.policies[spec.Service] = policy{spec: spec, compiled: compiled}
 	}

@@ -193,6 +193,7 @@ func (r *request) requestSpan(of *l7.Record, end ending) *tracing.Span {
 	}
 	if s.Server {
 		s.Peer, s.Instance = r.conn.clientText(), of.Endpoint
+		s.Authz, s.AuthzDuration = r.authz.result, r.authz.took
 		if !r.decision.Key.IsZero() {
 			s.Intention = r.decision.Key.String()
 		}

@@ -178,6 +178,9 @@ func (s *session) finish(p *pump) {
 func (s *session) abort() {
 	reset(s.client)
 	reset(s.server)
+	if stop := s.conn.stopFilters; stop != nil { // one may hold up the other direction
+		stop()
+	}
 }
 
 // end waits for the other direction, and closes both sides.
@@ -201,9 +204,14 @@ func (s *session) end(other <-chan struct{}) {
 func (p *Plane) splice(c *connection, client, server stream) {
 	s := p.newSession(c, client)
 	s.open(server)
+	s.run()
+}
+
+// run carries a session that is open to its end.
+func (s *session) run() {
 	s.begin()
 	done := make(chan struct{})
-	p.tasks.Go(func() {
+	s.plane.tasks.Go(func() {
 		defer close(done)
 		s.finish(&s.up)
 	})

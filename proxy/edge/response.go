@@ -77,6 +77,9 @@ func (r *Request) conceal() {
 		return
 	}
 	h.Fields = append(h.Fields, field(l7.FieldPublicErrorID, id))
+	if l7.ParseReason(view(reason)).Verbatim() { // an authorizer or a filter has written it for the client
+		return
+	}
 	if challenge, ok := h.Fields.Value("WWW-Authenticate", 0); ok { // its realm is the name of the service
 		_, rest, _ := strings.Cut(strings.TrimPrefix(view(challenge), `Bearer realm="`), `"`)
 		h.Fields.Set(bytesOf("WWW-Authenticate"), r.join(`Bearer realm="`, r.Site.Name, `"`, rest))

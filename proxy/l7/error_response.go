@@ -66,6 +66,10 @@ func (r *errorResponse) set(ex *Exchange, err *Error) {
 		text = append(text, err.Detail...)
 		text = append(text, ')')
 	}
+	verbatim := err.Reason.Verbatim()
+	if verbatim {
+		text = append(text[:0], err.Body...)
+	}
 	if ex.isPublic() {
 		text = AppendPublicError(text[:0], err.StatusCode(), r.id[:])
 		defer r.conceal()
@@ -76,10 +80,13 @@ func (r *errorResponse) set(ex *Exchange, err *Error) {
 			r.fields[0].Value = ex.webType
 		}
 		r.addWait(ex, err.RetryAfter)
+		r.addForeign(ex, err)
 		r.markUndelivered(ex)
 		return
 	}
-	r.text = append(text, '\n')
+	if r.text = text; !verbatim {
+		r.text = append(text, '\n')
+	}
 	r.fields = [errorFields]http1.Field{
 		{Name: nameContentType, Value: plainText, ID: http1.ContentType},
 		{Name: nameError, Value: []byte(err.Reason.String()), ID: http1.MeshHeader},
@@ -89,7 +96,7 @@ func (r *errorResponse) set(ex *Exchange, err *Error) {
 		Status: err.StatusCode(),
 		Fields: r.fields[:3],
 		Length: int64(len(r.text)),
-		NoBody: string(ex.Request.Method) == "HEAD",
+		NoBody: string(ex.Request.Method) == "HEAD" || verbatim && http1.NoBodyStatus(err.Status),
 	}
 	if err.Challenge != "" {
 		r.head.Fields.Add(nameChallenge, []byte(err.Challenge))
@@ -101,6 +108,7 @@ func (r *errorResponse) set(ex *Exchange, err *Error) {
 		r.body = nil
 	}
 	r.addWait(ex, err.RetryAfter)
+	r.addForeign(ex, err)
 	r.markUndelivered(ex)
 }
 

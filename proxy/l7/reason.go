@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"errors"
 	"time"
+
+	"github.com/meshd/meshd/proxy/http1"
 )
 
 // Reason says why an exchange, or one direction of it, ended early. The mesh-error header,
@@ -35,6 +37,11 @@ const (
 	NoLeaf                   // 503: this proxy has no certificate of the calling service
 	Injected                 // a fault of a route, which also has the status
 	RateLimited              // 429: a rate limit of the service
+	AuthzDenied              // 403, or what the authorizer says
+	AuthzUnavailable         // 503: the authorizer gave no decision
+	FilterRefused            // 403, or what the filter says
+	FilterFailed             // 500: an error or a panic of a filter
+	FilterMissing            // 503: this proxy can't run a filter that the service names
 	numReasons
 )
 
@@ -68,6 +75,11 @@ var reasons = [numReasons + 1]reasonInfo{
 	NoLeaf:            {"no-leaf", 503, 14, "this host has no certificate of the calling service, which takes a second or two after its first registration; run: meshctl check"},
 	Injected:          {"injected", 503, 14, "a route or a drill makes this request fail on purpose; run: meshctl explain SOURCE DESTINATION"},
 	RateLimited:       {"rate-limited", 429, 8, "the service gets more requests than its rate limit allows; wait, then try again"},
+	AuthzDenied:       {"authz-denied", 403, 7, "the service's authorizer denies this request; look at its log"},
+	AuthzUnavailable:  {"authz-unavailable", 503, 14, "the service's authorizer gave no decision, so the request is refused; check that it runs and may be called"},
+	FilterRefused:     {"filter-refused", 403, 7, "a filter of the service refuses this request"},
+	FilterFailed:      {"filter-failed", 500, 13, "a filter of the service failed; look at the log of the service's mesh-proxy"},
+	FilterMissing:     {"filter-missing", 503, 14, "the service's mesh-proxy can't run a filter that the service_policy names; install one that has it, or remove it there"},
 	numReasons:        {"unknown", 0, 2, ""},
 }
 
@@ -115,6 +127,10 @@ type Error struct {
 	Detail string
 	// RetryAfter, if not 0, tells the client how long to wait.
 	RetryAfter time.Duration
+	// Fields are added to the response. None is [Reserved].
+	Fields http1.Fields
+	// Body is that of the response if the reason is Verbatim, in the place of advice and detail.
+	Body []byte
 	// Err is the cause, for logs. It is never sent.
 	Err error
 }

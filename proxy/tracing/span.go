@@ -153,4 +153,7 @@ type Span struct {
 	Delivered bool   `json:"delivered,omitzero"`
 	Injected  bool   `json:"injected,omitzero"`
 	Mirror    bool   `json:"mirror,omitzero"`
+	// Authz is what came of the question to an authorizer, empty if none was asked. AuthzDuration is how long the request waited for that.
+	Authz         string        `json:"authz,omitempty"`
+	AuthzDuration time.Duration `json:"authz_duration,omitzero"`
 }

@@ -1,0 +1,46 @@
+// Package callout has the questions that mesh-proxy asks other servers about a request, in Envoy's protocols ext_authz and rls, and reads
+// their answers. It does no I/O: a question is the body of a unary gRPC call.
+package callout
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+)
+
+// The paths of the methods.
+const (
+	CheckMethod     = "/envoy.service.auth.v3.Authorization/Check"
+	RateLimitMethod = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit"
+)
+
+// MaxAnswer bounds the body of an answer, in bytes.
+const MaxAnswer = 64 << 10
+
+// prefix is what precedes a message: a flag for compression, and the length.
+const prefix = 5
+
+func encode(m proto.Message) ([]byte, error) {
+	body, err := proto.MarshalOptions{}.MarshalAppend(make([]byte, prefix, 1024), m)
+	if err != nil {
+		return nil, fmt.Errorf("write the question: %w", err)
+	}
+	binary.BigEndian.PutUint32(body[1:], uint32(len(body)-prefix)) //nolint:gosec // heads are bounded
+	return body, nil
+}
+
+func decode(body []byte, m proto.Message) error {
+	if len(body) < prefix || body[0] != 0 || int64(binary.BigEndian.Uint32(body[1:])) != int64(len(body)-prefix) {
+		return errors.New("its answer is not one uncompressed message")
+	}
+	if proto.Unmarshal(body[prefix:], m) != nil {
+		return errors.New("its answer is no message of this protocol")
+	}
+	return nil
+}
+
+// text returns bytes as a string of protobuf, which has to be UTF-8. Like Envoy, it writes "!" for what is not.
+func text[T string | []byte](b T) string { return strings.ToValidUTF8(string(b), "!") }

@@ -1,0 +1,171 @@
+package filterchain
+
+import (
+	"io"
+	"sync"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// partSize is how much is read from a filter at a time, and so all that the proxy holds of its body.
+const partSize = 16 << 10
+
+// source is a body of the exchange, as the first filter gets it. A filter may keep it for longer than the exchange lasts.
+type source struct {
+	cancel func(l7.Reason) // of body
+	reads  atomic.Int64
+	broken atomic.Pointer[l7.Error]
+	ended  atomic.Bool
+
+	mu   sync.Mutex // held during a read
+	body l7.Body    // nil once it was closed, or if there is none
+}
+
+// Read implements io.Reader.
+func (s *source) Read(b []byte) (int, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch broken := s.broken.Load(); {
+	case s.ended.Load():
+		return 0, io.EOF
+	case broken != nil:
+		return 0, &sourceError{broken}
+	case len(b) == 0:
+		return 0, nil
+	}
+	s.reads.Add(1)
+	part, err := s.body.Next(len(b), nil)
+	if err == io.EOF { //nolint:errorlint // as it is, by contract
+		s.ended.Store(true)
+	} else if err != nil {
+		s.broken.CompareAndSwap(nil, l7.AsError(err))
+		err = &sourceError{err}
+	}
+	return copy(b, part), err
+}
+
+// open makes it read from body, which is nil if there is none.
+func (s *source) open(body l7.Body, cancel func(l7.Reason)) {
+	s.body, s.cancel = body, cancel
+	s.ended.Store(body == nil)
+}
+
+// close returns when no filter uses the body any more.
+func (s *source) close(reason l7.Reason) {
+	s.broken.CompareAndSwap(nil, &l7.Error{Reason: reason})
+	if !s.mu.TryLock() {
+		if !s.ended.Load() {
+			s.cancel(reason)
+		}
+		s.mu.Lock()
+	}
+	s.body = nil
+	s.mu.Unlock()
+}
+
+// pipe makes an l7.Body of the reader that the filters have left. It reads on a goroutine of its own, so that a filter that hangs holds up
+// no Cancel or Close, and reads only when a consumer has asked, so that back-pressure reaches the sender.
+type pipe struct {
+	from    io.Reader
+	source  *source
+	explain func(error) *l7.Error
+
+	mu      sync.Mutex
+	changed sync.Cond
+	buf     []byte
+	part    []byte // read, and not yet returned
+	err     error  // follows part
+	asked   bool
+	waker   l7.Waker
+}
+
+func newPipe(from io.Reader, s *source, explain func(error) *l7.Error) *pipe {
+	p := &pipe{from: from, source: s, explain: explain}
+	p.changed.L = &p.mu
+	return p
+}
+
+// Next implements l7.Body.
+func (p *pipe) Next(limit int, w l7.Waker) ([]byte, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for len(p.part) == 0 && p.err == nil {
+		if !p.asked {
+			if p.asked = true; p.buf == nil {
+				p.buf = make([]byte, partSize)
+				go p.run()
+			}
+			p.changed.Broadcast()
+		}
+		if w != nil {
+			p.waker = w
+			return nil, l7.ErrPending
+		}
+		p.changed.Wait()
+	}
+	part := p.part[:min(len(p.part), limit)]
+	if p.part = p.part[len(part):]; len(p.part) > 0 {
+		return part, nil
+	}
+	return part, p.err
+}
+
+func (p *pipe) run() {
+	for p.awaitQuestion() {
+		n, err := p.from.Read(p.buf)
+		if broken := p.source.broken.Load(); err != nil && broken != nil { // whatever a filter has made of that
+			n, err = 0, broken
+		} else if err != nil && err != io.EOF { //nolint:errorlint // as it is, by contract
+			n, err = 0, p.explain(err)
+		}
+		p.deliver(p.buf[:n], err)
+	}
+}
+
+func (p *pipe) awaitQuestion() (asked bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for !p.asked && p.err == nil {
+		p.changed.Wait()
+	}
+	return p.err == nil
+}
+
+func (p *pipe) deliver(part []byte, err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.err != nil {
+		return
+	}
+	p.part, p.err, p.asked = part, err, false
+	p.changed.Broadcast()
+	if w := p.waker; w != nil {
+		p.waker = nil
+		w.Wake() // under the lock: after Cancel, it may belong to another request
+	}
+}
+
+// Cancel implements l7.Body. p may be nil.
+func (p *pipe) Cancel(reason l7.Reason) {
+	if p != nil && reason != l7.None {
+		p.deliver(nil, &l7.Error{Reason: reason})
+	}
+}
+
+// Trailers implements l7.Body. A body has them only if the filters have read all of the one that came.
+func (p *pipe) Trailers() http1.Fields {
+	if !p.source.ended.Load() {
+		return nil
+	}
+	p.source.mu.Lock()
+	defer p.source.mu.Unlock()
+	if p.source.body == nil {
+		return nil
+	}
+	return p.source.body.Trailers()
+}
+
+// Blocking implements l7.Body.
+func (*pipe) Blocking() bool { return false }

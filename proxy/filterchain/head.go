@@ -1,0 +1,70 @@
+package filterchain
+
+import (
+	"fmt"
+
+	"strings"
+	"unsafe"
+
+	"github.com/meshd/meshd/proxy/filter"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// room is for the fields that filters add.
+const room = 4
+
+// copyHeader returns the fields that filters see. Their strings share one allocation.
+func copyHeader(fields http1.Fields) filter.Header {
+	size := 0
+	for i := range fields {
+		size += len(fields[i].Name) + len(fields[i].Value)
+	}
+	var all strings.Builder
+	all.Grow(size)
+	own := func(b []byte) string {
+		all.Write(b)
+		return all.String()[all.Len()-len(b):]
+	}
+	header := make(filter.Header, 0, len(fields)+room)
+	for i := range fields {
+		if f := &fields[i]; !l7.Reserved(f.Name) {
+			header.Add(own(f.Name), own(f.Value))
+		}
+	}
+	return header
+}
+
+// checkHeader returns what is wrong with the fields that a filter has left.
+func checkHeader(header filter.Header) error {
+	for _, f := range header {
+		switch name := bytesOf(f.Name); {
+		case !http1.IsToken(name) || !l7.ValidValue(bytesOf(f.Value)):
+			return fmt.Errorf("its header %.40q has a name or a value that is not valid", f.Name)
+		case l7.Reserved(name):
+			return fmt.Errorf("it sets the header %s, which belongs to the connection or to the mesh", f.Name)
+		}
+	}
+	return nil
+}
+
+// merge returns a header as fields, with those of before that filters don't see.
+func merge(header filter.Header, before http1.Fields) http1.Fields {
+	fields := make(http1.Fields, 0, len(header)+room)
+	for _, f := range header {
+		fields.Add(bytesOf(f.Name), bytesOf(f.Value))
+	}
+	for _, old := range before {
+		if l7.Reserved(old.Name) {
+			fields = append(fields, old)
+		} else if old.Sensitive {
+			for i := range fields {
+				fields[i].Sensitive = fields[i].Sensitive || http1.EqualFold(fields[i].Name, old.Name)
+			}
+		}
+	}
+	return fields
+}
+
+// bytesOf returns a string as bytes that must not be changed.
+func bytesOf(s string) []byte { return unsafe.Slice(unsafe.StringData(s), len(s)) } //nolint:gosec // heads are only read

@@ -1,0 +1,84 @@
+package filterchain
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/proxy/filter"
+)
+
+// A Session is a TCP session that the filters have let begin.
+type Session struct{ FromCaller, FromService Direction }
+
+// A Direction is one of a session.
+type Direction struct {
+	source   streamSource
+	filtered io.Reader
+}
+
+// streamSource is the socket of a direction, as the first filter gets it.
+type streamSource struct {
+	socket atomic.Pointer[io.Reader] // nil until the session has begun
+	broken atomic.Pointer[sourceError]
+}
+
+// Read implements io.Reader.
+func (s *streamSource) Read(b []byte) (int, error) {
+	socket := s.socket.Load()
+	if socket == nil {
+		return 0, errors.New("a session can't be read before FilterSession has returned: replace the reader")
+	}
+	n, err := (*socket).Read(b)
+	if err == nil || errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
+		return n, err
+	}
+	broken := &sourceError{err}
+	s.broken.Store(broken)
+	return n, broken
+}
+
+// lateReader reads from what is known only later.
+type lateReader struct{ io.Reader }
+
+// Session asks the filters, for which LackForTCP must be empty. The error is a *filter.Refusal or a *Failure.
+func (c Chain) Session(ctx context.Context, call filter.Call) (*Session, error) {
+	s := &Session{}
+	up := io.Reader(&s.FromCaller.source)
+	given, left := make([]*lateReader, len(c)), make([]io.Reader, len(c))
+	for i, f := range c {
+		given[i] = &lateReader{&s.FromService.source}
+		seen := filter.Session{Call: call, FromCaller: up, FromService: given[i]}
+		if err := protect(func() error { return f.tcp.FilterSession(ctx, &seen) }); err != nil {
+			return nil, f.judge(ctx, err)
+		}
+		up, left[i] = f.adopt(ctx, up, seen.FromCaller, -1), f.adopt(ctx, given[i], seen.FromService, -1)
+	}
+	down := io.Reader(&s.FromService.source)
+	for i := len(c) - 1; i >= 0; i-- {
+		if given[i].Reader = down; left[i] != given[i] {
+			down = left[i]
+		}
+	}
+	s.FromCaller.filtered, s.FromService.filtered = up, down
+	return s, nil
+}
+
+// Open connects the direction to its socket, and reports whether it has to be read through Read: if not, no filter wants it.
+func (d *Direction) Open(socket io.Reader) (filtered bool) {
+	if d.filtered == &d.source {
+		return false
+	}
+	d.source.socket.Store(&socket)
+	return true
+}
+
+// Read implements io.Reader. A filter can't make an orderly end of a socket that broke.
+func (d *Direction) Read(b []byte) (int, error) {
+	n, err := d.filtered.Read(b)
+	if broken := d.source.broken.Load(); err != nil && broken != nil {
+		return n, broken.error
+	}
+	return n, err
+}

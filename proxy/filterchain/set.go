@@ -1,0 +1,238 @@
+// Package filterchain runs the filters of package filter, and keeps their faults from the proxy.
+package filterchain
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"runtime/debug"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/filter"
+)
+
+// logPause is the least time between two lines about the failures of one filter.
+const logPause = time.Second
+
+// Check returns what is wrong with the types that a proxy is built with.
+func Check(types []filter.Type) error {
+	seen := map[string]bool{}
+	for _, t := range types {
+		switch err := catalog.CheckLabel(t.Name); {
+		case err != nil:
+			return fmt.Errorf("the name of a filter: %w", err)
+		case seen[t.Name]:
+			return fmt.Errorf("two filters are called %q: rename one", t.Name)
+		case t.NewHTTP == nil && t.NewTCP == nil:
+			return fmt.Errorf("filter %s has neither NewHTTP nor NewTCP", t.Name)
+		}
+		seen[t.Name] = true
+	}
+	return nil
+}
+
+// A Set has the filters of the plan in force. One goroutine at a time may use it.
+type Set struct {
+	types    map[string]filter.Type
+	log      *slog.Logger
+	failures *prometheus.CounterVec
+	ready    *prometheus.GaugeVec
+
+	inForce, next map[instanceKey]*instance
+}
+
+type instanceKey struct {
+	service      catalog.Name
+	name, config string
+}
+
+// instance is a filter with one config, for one service.
+type instance struct {
+	instanceKey
+	http filter.HTTP
+	tcp  filter.TCP
+	stop context.CancelFunc
+	// lack is why there is no filter, for the caller; cause is the same for the log.
+	lack, cause string
+
+	log      *slog.Logger
+	logged   atomic.Int64 // when, in unix nanoseconds
+	failures *prometheus.CounterVec
+}
+
+// NewSet returns a set without filters. types have passed Check.
+func NewSet(types []filter.Type, log *slog.Logger, r prometheus.Registerer) *Set {
+	s := &Set{
+		types: map[string]filter.Type{}, log: log, next: map[instanceKey]*instance{},
+		failures: promauto.With(r).NewCounterVec(
+			prometheus.CounterOpts{Name: "mesh_filter_failures_total", Help: "Errors and panics of filters."}, []string{"destination", "filter", "cause"}),
+		ready: promauto.With(r).NewGaugeVec(
+			prometheus.GaugeOpts{Name: "mesh_filter_ready", Help: "1 if the proxy has a filter that a service names, else 0."}, []string{"destination", "filter"}),
+	}
+	for _, t := range types {
+		s.types[t.Name] = t
+	}
+	return s
+}
+
+// Chain returns the filters of one port under the next plan. It takes over those of the plan in force that have not changed.
+func (s *Set) Chain(service catalog.Name, specs []traffic.Filter) (c Chain) {
+	for _, spec := range specs {
+		key := instanceKey{service, spec.Name, fmt.Sprintf("%q", spec.Config)}
+		if s.next[key] == nil {
+			s.next[key] = s.obtain(key, spec.Config)
+		}
+		c = append(c, s.next[key])
+	}
+	return c
+}
+
+// Commit puts the next plan in force, and stops the filters that it has no Chain for.
+func (s *Set) Commit() {
+	for key, f := range s.inForce {
+		if s.next[key] != f {
+			f.stop()
+			s.ready.DeleteLabelValues(key.service.String(), key.name)
+		}
+	}
+	s.inForce, s.next = s.next, map[instanceKey]*instance{}
+	ready := map[[2]string]float64{}
+	for key, f := range s.inForce {
+		labels := [2]string{key.service.String(), key.name}
+		if _, known := ready[labels]; f.lack != "" { // of two configs, the one that fails shows
+			ready[labels] = 0
+		} else if !known {
+			ready[labels] = 1
+		}
+	}
+	for labels, value := range ready {
+		s.ready.WithLabelValues(labels[:]...).Set(value)
+	}
+}
+
+func (s *Set) obtain(key instanceKey, config map[string]string) *instance {
+	before := s.inForce[key]
+	if before != nil && before.lack == "" {
+		return before
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	f := &instance{instanceKey: key, stop: stop, failures: s.failures, log: s.log.With("filter", key.name, "service", key.service.String())}
+	if t, ok := s.types[key.name]; !ok {
+		f.lack = "this mesh-proxy was built without the filter " + key.name
+		f.cause = f.lack
+	} else if err := protect(func() error { return f.create(ctx, t, config) }); err != nil {
+		f.lack, f.cause = "the filter "+key.name+" did not start; the proxy's log says why", err.Error()
+		stop()
+	}
+	if f.lack != "" && (before == nil || before.cause != f.cause) {
+		f.log.Error("a filter is missing: the traffic that it is for is refused", slog.String("cause", f.cause))
+	}
+	return f
+}
+
+func (f *instance) create(ctx context.Context, t filter.Type, config map[string]string) (err error) {
+	setup := func() filter.Setup { return filter.Setup{Service: f.service, Config: maps.Clone(config), Log: f.log} }
+	if t.NewHTTP != nil {
+		f.http, err = t.NewHTTP(ctx, setup())
+	}
+	if t.NewTCP != nil && err == nil {
+		f.tcp, err = t.NewTCP(ctx, setup())
+	}
+	return err
+}
+
+// A Chain is the filters of one port, in order. It is immutable.
+type Chain []*instance
+
+// LackForHTTP returns why the chain can't take requests, or "".
+func (c Chain) LackForHTTP() string {
+	return c.lack("HTTP", func(f *instance) bool { return f.http != nil })
+}
+
+// LackForTCP returns why the chain can't take sessions, or "".
+func (c Chain) LackForTCP() string {
+	return c.lack("TCP", func(f *instance) bool { return f.tcp != nil })
+}
+
+func (c Chain) lack(protocol string, takes func(*instance) bool) string {
+	for _, f := range c {
+		if f.lack != "" {
+			return f.lack
+		}
+		if !takes(f) {
+			return "the filter " + f.name + " is not for " + protocol
+		}
+	}
+	return ""
+}
+
+// Within reports whether other has a filter of each name that c has.
+func (c Chain) Within(other Chain) bool {
+	for _, f := range c {
+		if !slices.ContainsFunc(other, func(o *instance) bool { return o.name == f.name }) {
+			return false
+		}
+	}
+	return true
+}
+
+// panicError is a panic of a filter.
+type panicError struct {
+	text  string
+	stack []byte
+}
+
+func (e *panicError) Error() string { return "panic: " + e.text }
+
+// protect runs code of a filter.
+func protect(run func() error) (err error) {
+	defer func() {
+		if v := recover(); v != nil {
+			err = &panicError{fmt.Sprint(v), debug.Stack()}
+		}
+	}()
+	return run()
+}
+
+// A Failure is an error or a panic of a filter, which was counted and logged.
+type Failure struct{ Filter string }
+
+// Error names the filter, and tells nothing of the cause.
+func (e *Failure) Error() string { return "the filter " + e.Filter + " failed" }
+
+// judge returns an error of the filter as a *filter.Refusal or a *Failure. One that only follows from the end of its request is not counted.
+func (f *instance) judge(ctx context.Context, err error) (judged error) {
+	judged = &Failure{f.name}
+	var panicked *panicError
+	err = protect(func() error { // even the methods of an error are a filter's code
+		if refusal, ok := errors.AsType[*filter.Refusal](err); ok {
+			judged = new(*refusal)
+		} else if earlier, ok := errors.AsType[*Failure](err); ok {
+			judged = earlier
+		} else if _, ofPeer := errors.AsType[*sourceError](err); errors.As(err, &panicked) || !ofPeer && ctx.Err() == nil {
+			return errors.New(err.Error())
+		}
+		return nil
+	})
+	if err == nil {
+		return judged
+	}
+	cause, attrs := "error", []slog.Attr{slog.String("error", err.Error())}
+	if panicked != nil || errors.As(err, &panicked) {
+		cause, attrs = "panic", append(attrs, slog.String("stack", string(panicked.stack)))
+	}
+	f.failures.WithLabelValues(f.service.String(), f.name, cause).Inc()
+	if now, last := time.Now().UnixNano(), f.logged.Load(); now-last > int64(logPause) && f.logged.CompareAndSwap(last, now) {
+		f.log.LogAttrs(ctx, slog.LevelError, "a filter failed", attrs...)
+	}
+	return judged
+}

@@ -1,0 +1,25 @@
+package metrics
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// Callouts are the metrics of the questions to authorizers and rate limit services.
+type Callouts struct {
+	Authz, RateLimit *prometheus.CounterVec // by destination and result
+	AuthzDuration    *prometheus.HistogramVec
+}
+
+// NewCallouts registers them.
+func NewCallouts(r prometheus.Registerer) *Callouts {
+	f, results := promauto.With(r), []string{"destination", "result"}
+	return &Callouts{
+		Authz: f.NewCounterVec(prometheus.CounterOpts{Name: "mesh_authz_requests_total", Help: "Requests that an authorizer was asked about."}, results),
+		RateLimit: f.NewCounterVec(
+			prometheus.CounterOpts{Name: "mesh_rate_limit_service_requests_total", Help: "Requests that a rate limit service was asked about."}, results),
+		AuthzDuration: f.NewHistogramVec(prometheus.HistogramOpts{
+			Name: "mesh_authz_duration_seconds", Help: "How long requests waited for their authorizer.", Buckets: DurationBuckets(),
+		}, []string{"destination"}),
+	}
+}
