@@ -112,6 +112,12 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 		node = " on node " + r.Node
 	}
 	fact(FactOK, "seen by %s%s, under plan %d", where, node, r.Plan.Revision)
+	if by := r.DeniedBy(); by != "" {
+		e.Verdict, e.Access.Text = "DENIED by the service's "+by, cmp.Or(r.Cause, "the intentions allow it, but the "+by+" does not")
+		fact(FactFail, "%s", e.Access.Text)
+		e.Next = append(e.Next, "meshctl get service_policy "+destination+" -o yaml")
+		return e
+	}
 	// No intention of this mesh opens a service of a peer, and no server here knows its denials.
 	across := r.Direction == flow.Outbound && !r.Source.IsZero() && !r.Destination.IsZero() && r.Destination.TrustDomain != r.Source.TrustDomain
 	switch r.Verdict {

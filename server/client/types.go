@@ -261,7 +261,8 @@ type Fact struct {
 type Explanation struct {
 	Position catalog.Position `json:"position"`
 	// Verdict is "ALLOWED", "DENIED by policy", "DEPENDS on the request", "REDIRECTED" or
-	// "ALLOWED, but it cannot be served now". Of an id it is what became of that
+	// "ALLOWED, but it cannot be served now". With ext_authz it may also be "ALLOWED, if the
+	// authorizer agrees", "DENIED by ext_authz" or "REFUSED for its path". Of an id it is what became of that
 	// request: "DENIED by policy", "REFUSED on the mesh port: …", "FAILED: …" or, on
 	// the caller's host alone, "ANSWERED by the destination's proxy: …".
 	Verdict string   `json:"verdict"`

@@ -178,6 +178,9 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 		e.Next = append(e.Next, q.advice(e.Access, changed)...)
 	}
 	e.fact(mark, "%s%s", e.Access.Text, changed.text)
+	if e.Access.Allowed {
+		e.addAdmission(q)
+	}
 	return e.Explanation
 }
 
@@ -294,6 +297,9 @@ func Again(e *client.Explanation, r flow.Record, s *state.Snapshot, trustDomain 
 	q := Question{Path: r.Path, State: s, TrustDomain: trustDomain, Request: intentions.Request{
 		Source: r.Source, Destination: catalog.Name{Namespace: r.Destination.Namespace, Name: r.Destination.Name}, Port: r.Port, Now: now,
 	}}
+	if r.DeniedBy() != "" { // the intentions have nothing to add
+		return
+	}
 	if byToken(r.Decision) { // records keep no token, so it can't be asked again
 		e.Next = q.tokenAdvice(r.Decision)
 		return

@@ -114,6 +114,7 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 	for _, text := range unknownPeers(tx, state.Specs(tx.Peek())(service).Policy.Peers()...) {
 		p.Add("peer_failover", "%s", text)
 	}
+	warnOfRemotes(&p, tx, service)
 	for _, other := range others {
 		var lacking []string
 		labels := labelsTo(tx, other)

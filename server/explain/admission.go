@@ -1,0 +1,93 @@
+package explain
+
+import (
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// addAdmission tells what stands between the intentions and the application, for a question that they allow. q is the question as the
+// destination's proxy is asked it.
+func (e *explanation) addAdmission(q *Question) {
+	specs := state.Specs(q.State)(q.Destination)
+	port := specs.PortName(q.Port)
+	a, asked := specs.Policy.Admission().For(port), false
+	if z := a.ExtAuthz; z != nil {
+		if !q.servesHTTP() {
+			e.Verdict = "DENIED by ext_authz"
+			e.fact(client.FactFail, "port %s has ext_authz, which denies all that is no HTTP", port)
+			return
+		}
+		asked = e.addAuthorizer(q, z)
+	}
+	if h := q.HTTP; h != nil && (asked || len(a.Filters) > 0) {
+		if _, one := intentions.OnePath(h.Path, h.Readings); !one {
+			e.Verdict = "REFUSED for its path"
+			e.fact(client.FactFail, "applications read this path in different ways, and an authorizer or a filter decides about it: it gets status 400")
+		}
+	}
+	if s := specs.Policy.RateLimitService; s != nil && s.Ports.Has(port) && q.servesHTTP() {
+		if why := q.unreachable(s.Remote); why != "" {
+			e.fact(client.FactWarn, "rate limit service %s can't be asked, so requests pass without its limits: %s", s.Where(), why)
+		} else {
+			e.fact(client.FactOK, "rate limit service %s counts each request, in the domain %s", s.Where(), s.Domain)
+		}
+	}
+	for _, f := range a.Filters {
+		e.fact(client.FactOK, "filter %s runs next, and may refuse; a mesh-proxy that lacks it refuses everything", f.Name)
+	}
+}
+
+// addAuthorizer reports whether the authorizer is asked.
+func (e *explanation) addAuthorizer(q *Question, z *traffic.ExtAuthz) bool {
+	paths, err := intentions.NewPathSet(z.Paths, z.ExceptPaths)
+	if h := q.HTTP; h != nil && err == nil && !paths.Has(h.Path, h.Readings) {
+		e.fact(client.FactOK, "authorizer %s is not asked about this path", z.Where())
+		return false
+	}
+	if why := q.unreachable(z.Remote); why != "" {
+		e.Verdict = "ALLOWED, but it cannot be served now"
+		e.fact(client.FactFail, "authorizer %s can't be asked, so requests get 503 authz-unavailable: %s", z.Where(), why)
+		return true
+	}
+	if e.Works {
+		e.Verdict = "ALLOWED, if the authorizer agrees"
+	}
+	e.fact(client.FactOK, "authorizer %s decides next, anew for each request; explain does not ask it", z.Where())
+	return true
+}
+
+// unreachable returns why the destination's proxies can't call a server, or "". Of a local address, the servers know nothing.
+func (q *Question) unreachable(r traffic.Remote) string {
+	service, ok := r.Ref()
+	if !ok {
+		return ""
+	}
+	call := Question{State: q.State, TrustDomain: q.TrustDomain}
+	call.Source = spiffe.Service(q.TrustDomain, q.Destination.Namespace, q.Destination.Name)
+	switch {
+	case !call.mayCall(service):
+		return lacksIntention(q.Destination, service)
+	case len(call.instancesOf(traffic.Target{Service: service, Port: state.Specs(q.State)(service).PortName(r.Port)})) == 0:
+		return "it has no healthy instance"
+	default:
+		return ""
+	}
+}
+
+func lacksIntention(from, to catalog.Name) string {
+	return "no intention allows " + from.Short() + " to call " + to.Short() + ": meshctl intention allow " + from.Short() + " " + to.Short()
+}
+
+// warnOfRemotes adds the servers of a service's policy that it may not call, once the transaction is committed.
+func warnOfRemotes(p *catalog.Problems, tx *state.Tx, service catalog.Name) {
+	from := intentions.Key{SourceNamespace: service.Namespace, Source: service.Name}
+	for _, to := range state.Specs(tx.Peek())(service).Policy.WithAsked(nil) {
+		if !admits(tx, labelsTo(tx, to), from, to) {
+			p.Add("", "%s", lacksIntention(service, to))
+		}
+	}
+}
