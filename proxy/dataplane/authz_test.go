@@ -209,6 +209,33 @@ func TestAuthorizerDecides(t *testing.T) {
 	})
 }
 
+// TestEachRequestHasItsOwnDecision, also among many at a time on one connection, with filters, and while plans change.
+func TestEachRequestHasItsOwnDecision(t *testing.T) {
+	eachPlace(t, repeats, func(t *testing.T, m *routed, _ *envoyServer, at traffic.Remote) { //nolint:thelper // it is the test
+		a := actors("1")
+		a.ExtAuthz = &traffic.ExtAuthz{Remote: at}
+		m.admit(a)
+		var clients sync.WaitGroup
+		for client := range 8 {
+			clients.Go(func() {
+				for i := range 20 {
+					body := fmt.Sprint(client, "-", i)
+					user, want := "ann", "200 "+body+"11"
+					if (client+i)%2 == 0 {
+						user, want = "guest", "302 log in"
+					}
+					got := m.do("POST /", strings.NewReader(body), "x-user", user, "x-do", "mark")
+					same(t, user, fmt.Sprint(got.status, " ", got.body), want)
+				}
+			})
+		}
+		for range 10 {
+			m.b.apply()
+		}
+		clients.Wait()
+	})
+}
+
 func TestAuthorizerIsSilent(t *testing.T) {
 	eachPlace(t, says("ok"), func(t *testing.T, m *routed, s *envoyServer, at traffic.Remote) { //nolint:thelper // it is the test
 		m.admit(traffic.Admission{ExtAuthz: &traffic.ExtAuthz{Remote: at}})

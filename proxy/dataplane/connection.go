@@ -64,6 +64,7 @@ type connection struct {
 	subject
 	destination catalog.Name
 	caller      callerAddress // of HTTP from the mesh; made for the first request
+	callerOnce  sync.Once     // a request with an admission gets there on a goroutine of its own
 	sourceName  string        // inbound: as applications are told it
 	endpoint    string        // of a TCP session
 	port        string        // of the destination, unless it is outbound HTTP

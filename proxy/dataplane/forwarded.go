@@ -70,9 +70,7 @@ func (r *request) addCaller(in *inboundRoute) {
 		return
 	}
 	c := r.conn
-	if c.caller.plain == nil {
-		c.caller = newCallerAddress(c.client())
-	}
+	c.callerOnce.Do(func() { c.caller = newCallerAddress(c.client()) })
 	if fields != catalog.ForwardedStandard {
 		r.appendTo(nameForwardedFor, c.caller.plain)
 	}

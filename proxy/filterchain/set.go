@@ -125,7 +125,8 @@ func (s *Set) obtain(key instanceKey, config map[string]string) *instance {
 		return before
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	f := &instance{instanceKey: key, stop: stop, failures: s.failures, log: s.log.With("filter", key.name, "service", key.service.String())}
+	log := s.log.With(slog.String("filter", key.name), slog.String("service", key.service.String()))
+	f := &instance{instanceKey: key, stop: stop, failures: s.failures, log: log}
 	if t, ok := s.types[key.name]; !ok {
 		f.lack = "this mesh-proxy was built without the filter " + key.name
 		f.cause = f.lack
