@@ -27,7 +27,7 @@ type Tree struct {
 	// Module is the module's path.
 	Module string
 	// Folders are all folders but those that hold no source: hidden ones,
-	// testdata, and what .gitignore names as built at the top level.
+	// testdata, other modules, and what .gitignore names as built at the top level.
 	Folders []string
 	// Packages are the folders that hold Go files which some build includes.
 	Packages map[string]*Package
@@ -75,6 +75,9 @@ func Load(fsys fs.FS) (*Tree, error) {
 			return nil
 		case d.IsDir():
 			if n := d.Name(); n == "testdata" || strings.HasPrefix(n, ".") || built[name] {
+				return fs.SkipDir
+			}
+			if _, err := fs.Stat(fsys, path.Join(name, "go.mod")); err == nil { // another module
 				return fs.SkipDir
 			}
 			t.Folders = append(t.Folders, name)
