@@ -295,7 +295,7 @@ func TestFiltersOfSessions(t *testing.T) {
 	if _, err := io.ReadAll(loud); err == nil {
 		t.Error("a session in which a filter panics ends in good order")
 	}
-	same(t, "cut", m.b.metric("mesh_connections_cut_total", "reason", "filter-failed"), 1)
+	eventually(t, "it is counted", func() bool { return m.b.metric("mesh_connections_cut_total", "reason", "filter-failed") == 1 })
 
 	for reason, a := range map[string]traffic.Admission{
 		"filter-refused": actors("refuse"), "filter-failed": actors("panic"), "filter-missing": {Filters: []traffic.Filter{{Name: "always"}}},
