@@ -58,6 +58,7 @@ linters:
             - "${config-path}/ca/spiffe/**"
             - "!${config-path}/catalog/manifest/**"
             - "!${config-path}/catalog/consul/**"
+            - "!${config-path}/catalog/system/**"
             - "!$test"
           allow:
             - "$gostd"
@@ -84,7 +85,7 @@ linters:
             - { pkg: "go.step.sm", desc: "only the authorities in ca's children know smallstep" }
         dataplane:
           list-mode: lax
-          files: ["${config-path}/proxy/**", "${config-path}/cmd/mesh-proxy/**", "${config-path}/cmd/meshproxy/**", "!$test"]
+          files: ["${config-path}/proxy/**", "${config-path}/cmd/mesh-proxy/**", "${config-path}/cmd/meshproxy/**", "!${config-path}/proxy/xds/**", "!$test"]
           deny:
             - { pkg: "google.golang.org/grpc", desc: "mesh-proxy speaks to no server; it is small" }
             - { pkg: "github.com/hashicorp/raft", desc: "mesh-proxy links no storage" }
@@ -97,7 +98,7 @@ linters:
             - { pkg: "github.com/spf13/cobra", desc: "mesh-proxy uses package flag" }
         datapath:
           list-mode: lax
-          files: ["${config-path}/proxy/**", "${config-path}/cmd/mesh-proxy/**", "${config-path}/cmd/meshproxy/**", "!**/metrics*.go", "!$test"]
+          files: ["${config-path}/proxy/**", "${config-path}/cmd/mesh-proxy/**", "${config-path}/cmd/meshproxy/**", "!**/metrics*.go", "!${config-path}/proxy/xds/**", "!$test"]
           deny:
             - { pkg: "net/http", desc: "the data path has its own codecs; only metrics*.go serves with net/http" }
         production:

@@ -39,6 +39,9 @@ BENCH ?= -write docs/benchmarks.md
 # bin/bench-server -help.
 BENCH_SERVER ?= -write docs/benchmarks-server.md
 
+# What `make cross` builds for.
+CROSS ?= windows_amd64 darwin_arm64
+
 # How long each fuzz target runs in `make fuzz`.
 FUZZTIME ?= 20s
 # How long `make soak` runs.
@@ -56,7 +59,7 @@ PKGS ?= ./...
 ROOT_TESTS := tests/e2e tests/hybrid tests/fault
 # What `make test` and `make test-fleet` run, in this order.
 SUITES := setup build test-arch test-unit test-conformance test-consultest test-e2e test-hybrid test-docs
-FLEET  := setup setup-fleet build test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-traffic test-ui test-fault
+FLEET  := setup setup-fleet build cross test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-traffic test-ui test-fault
 # Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
 # their own: they build programs, which go test's cache knows nothing of.
 UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible|ui)(/|$$)'
@@ -72,6 +75,13 @@ run: build ## run the whole mesh on this machine, with two demo applications
 .PHONY: build
 build: ## build the programs into bin/
 	go build $(BUILD) -o bin/ ./cmd/...
+
+.PHONY: cross
+cross: ## build for Windows and macOS into bin/SYSTEM_ARCH; CROSS names others, such as darwin_amd64
+	for target in $(CROSS); do \
+		programs=./cmd/meshctl; [[ $$target != windows_* ]] || programs+=' ./cmd/meshd ./cmd/mesh-proxy'; \
+		GOOS=$${target%_*} GOARCH=$${target#*_} go build $(BUILD) -o bin/$$target/ $$programs; \
+	done
 
 .PHONY: test
 test: ## install what is missing, then run the tests; says how long each suite took
@@ -167,6 +177,11 @@ interop-kubernetes: setup ## pods and the bridge on a real API server; KUBERNETE
 	[[ -x $$KUBERNETES/kube-apiserver ]] || micromamba create -y -q -p $(TOOLS)/kubernetes-$(KUBERNETES_VERSION) -c conda-forge {kubernetes-server,kubernetes-client}=$(KUBERNETES_VERSION)
 	go test -count=1 -v -timeout 20m -run '^TestKubernetes$$' ./tests/e2e
 
+.PHONY: interop-windows
+interop-windows: ## agent, proxy and meshctl for Windows in Wine, beside a Linux host (root)
+	@tests/setup/tools.sh windows
+	go test -count=1 -v -timeout 20m ./tests/interop/windows
+
 .PHONY: interop-stores
 interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
 interop-stores: $(TOOLS)/etcd ## three members of a current etcd fail, and a large state moves there and back (root)
@@ -227,6 +242,7 @@ lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/myp
 	go mod tidy -diff
 	! git grep -n -E '^(<{7}|>{7}) ' # the rest of a merge
 	GOGC=400 GOMEMLIMIT=4GiB $< run $(PKGS)
+	GOOS=windows GOGC=400 GOMEMLIMIT=4GiB $< run --tests=false --disable unused $$(git ls-files '*_windows.go' '*_other.go' | xargs dirname | sort -u | sed 's|^|./|')
 	cd server/ui && npm run --silent check
 	shellcheck .ci/run $$(git ls-files '*.sh' ':!terraform/examples')
 	$(TOOLS)/ruff-$(RUFF)/bin/ruff check --select E,F,I,B,UP,ANN --line-length 120 $$(git ls-files '*.py')

@@ -122,17 +122,31 @@ func (s *sockets) listen(ctx context.Context, l proxy.Listener) (*os.File, error
 // taken port, because that takes long.
 func (s *sockets) fail(l proxy.Listener, err error, proxies []int) {
 	st := ListenerStatus{Name: l.Name, Address: l.Address, Since: time.Now(), Waiting: err.Error()}
-	if address, perr := parseListen(l.Address); perr == nil && !l.Kind.Datagrams() && l.Network == "" && (errors.Is(err, syscall.EADDRINUSE) || !listen.Passable) {
+	switch address, perr := parseListen(l.Address); {
+	case perr != nil || l.Kind.Datagrams() || l.Network != "":
+	case !listen.Passable:
+		st.Held, st.inUse = openedBy(proxies, address)
+	case errors.Is(err, syscall.EADDRINUSE):
 		st.inUse = len(proxies) == 0 || procnet.HolderOf(address, proxies).PID == 0
-		if st.Held = !st.inUse; st.Held {
-			st.Waiting = ""
-		} else if !listen.Passable {
-			st.inUse = procnet.HolderOf(address, nil).PID != 0
-		}
+		st.Held = !st.inUse
+	}
+	if st.Held {
+		st.Waiting = ""
 	}
 	if before, ok := s.status[l.Name]; !ok || before.Waiting != st.Waiting || before.Held != st.Held {
 		s.status[l.Name] = st
 	}
+}
+
+// openedBy reports whether a proxy listens at an address, or another process does. A socket
+// whose process the system doesn't name counts as the proxy's.
+func openedBy(proxies []int, address netip.AddrPort) (ours, others bool) {
+	if pid := procnet.HolderOf(address, nil).PID; pid != 0 {
+		ours = slices.Contains(proxies, pid)
+		return ours, !ours
+	}
+	all, _ := procnet.Scan() // without a list nobody listens
+	return len(proxies) > 0 && slices.ContainsFunc(all, func(s procnet.Socket) bool { return s.Address.Port() == address.Port() }), false
 }
 
 // early reports whether a socket has only just failed. In a new network, the loopback

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -69,6 +70,9 @@ func (h *host) addSilentProxy(all *problemList) {
 
 // addLostSockets adds the agent's sockets that somebody has removed. Their listeners don't notice that.
 func (h *host) addLostSockets(all *problemList) {
+	if !system.Linux {
+		return // nobody can remove a pipe, and a look at one connects to it
+	}
 	look := func(path, who string, severity catalog.Severity) {
 		if _, err := os.Lstat(path); errors.Is(err, fs.ErrNotExist) {
 			all.add(catalog.ProblemDisk, severity, "", "the socket %s is gone: %s can't reach the agent → systemctl restart meshd-agent", path, who)

@@ -25,6 +25,7 @@ func (c Config) validateSystem(p *catalog.Problems) {
 		{"nomad", c.Nomad != nil},
 		{"workload_api", c.WorkloadAPI != nil},
 		{"dns", c.DNS != nil},
+		{"proxy.program", c.Proxy.isEnvoy()},
 		{"proxy.supervise", c.Proxy.Supervise},
 	} {
 		if f.set {

@@ -15,8 +15,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 )
@@ -159,32 +157,6 @@ func configuredPorts(text string) (ports []uint16) {
 		}
 	}
 	return ports
-}
-
-// cgroupFolder returns the folder of a control group of version 2.
-func cgroupFolder(path string) string {
-	var mount unix.Statfs_t
-	if unix.Statfs(cgroupMount, &mount) == nil && mount.Type == unix.CGROUP2_SUPER_MAGIC {
-		return cgroupMount + path
-	}
-	return cgroupMount + "/unified" + path
-}
-
-// cgroupID returns 0 for a group that doesn't exist, or whose name can't be written in a rule.
-func cgroupID(path string) uint64 {
-	var folder unix.Stat_t
-	if path == "/" || path != filepath.Clean(path) || strings.ContainsFunc(path, func(r rune) bool { return r < ' ' || r == '"' || r == '*' }) ||
-		unix.Stat(cgroupFolder(path), &folder) != nil {
-		return 0
-	}
-	return folder.Ino
-}
-
-// uptime is the clock by which the kernel ends a trial. Nobody can set it.
-func uptime() time.Duration {
-	var now unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_MONOTONIC, &now) // every Linux has this clock
-	return time.Duration(now.Nano())
 }
 
 func bootID() string {

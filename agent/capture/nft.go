@@ -4,18 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"regexp"
 	"strconv"
 	"strings"
 	"time"
-
-	"github.com/vishvananda/netlink/nl"
-	"golang.org/x/sys/unix"
 )
 
 // nftTimeout bounds one run of nft.
@@ -49,40 +44,10 @@ func nft(ctx context.Context, script string, flags ...string) (string, error) {
 	return string(out), nil
 }
 
-func memoryFile(content string) (*os.File, error) {
-	fd, err := unix.MemfdCreate("rules", unix.MFD_CLOEXEC)
-	if err != nil {
-		return nil, err
-	}
-	f := os.NewFile(uintptr(fd), "rules")
-	if _, err := f.WriteAt([]byte(content), 0); err != nil {
-		return nil, errors.Join(err, f.Close())
-	}
-	return f, nil
-}
-
 // listing returns the table without all that changes by itself, or "" if there is none.
 func listing(ctx context.Context) string {
 	text, _ := nft(ctx, "list table "+table+"\n", "--stateless", "--terse", "--numeric")
 	return text
-}
-
-// generation returns a number that grows by one with each transaction on any table.
-func generation() (uint32, error) {
-	req := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETGEN, 0)
-	req.AddData(&nl.Nfgenmsg{})
-	answer, err := req.Execute(unix.NETLINK_NETFILTER, 0)
-	const at = nl.SizeofNfgenmsg + unix.SizeofNlAttr // NFTA_GEN_ID is the first attribute
-	switch {
-	case errors.Is(err, unix.EPERM):
-		return 0, fmt.Errorf("%w: capture needs CAP_NET_ADMIN; copy /etc/meshd/examples/capture.conf to /etc/systemd/system/meshd-agent.service.d/, "+
-			"then: systemctl daemon-reload; systemctl restart meshd-agent", err)
-	case err != nil:
-		return 0, fmt.Errorf("this kernel has no nftables: %w", err)
-	case len(answer) == 0 || len(answer[0]) < at+4:
-		return 0, errors.New("the kernel does not tell the generation of its rules")
-	}
-	return binary.BigEndian.Uint32(answer[0][at:]), nil
 }
 
 var counterPattern = regexp.MustCompile(`counter (\w+) \{\s*packets (\d+)`)

@@ -2,15 +2,10 @@ package capture
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
-	"net/netip"
 	"slices"
 	"time"
-
-	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/catalog"
 )
@@ -25,133 +20,6 @@ const (
 	routeProtocol = 109
 	loopbackLink  = 1
 )
-
-// routing returns what keeps virtual addresses on the host, with or without a default route.
-//
-// A route can't expire as the table does. So none is for a socket that has an address of the
-// network: whatever the range is, those who have connected to this host get their answers.
-func (r Rules) routing() (routes []netlink.Route, rules []*netlink.Rule) {
-	for _, p := range r.Ranges {
-		route := func(table, kind int) {
-			routes = append(routes, netlink.Route{
-				Table: table, Type: kind, Protocol: routeProtocol, Dst: ipNet(p), LinkIndex: loopbackLink, Src: loopback(p.Addr()).AsSlice(),
-			})
-			for _, hole := range r.untouched() {
-				if hole.Overlaps(p) && hole.Bits() > p.Bits() {
-					routes = append(routes, netlink.Route{Table: table, Type: unix.RTN_THROW, Protocol: routeProtocol, Dst: ipNet(hole)})
-				}
-			}
-		}
-		rule := func(from string, transport, table int) {
-			rule := netlink.NewRule()
-			rule.Priority, rule.Protocol, rule.Table, rule.IPProto = firstPriority+len(rules), routeProtocol, table, transport
-			rule.Src, rule.Dst = ipNet(parsePrefix(from)), ipNet(p)
-			rules = append(rules, rule)
-		}
-		// By a local route, whatever listens here on all addresses would answer while the table is missing.
-		route(routeTable, unix.RTN_UNICAST)
-		if p.Addr().Is4() {
-			rule("0.0.0.0/32", 0, routeTable)
-			rule("127.0.0.0/8", 0, routeTable)
-			continue
-		}
-		route(datagramTable, unix.RTN_LOCAL)
-		rule("2000::/3", 0, unix.RT_TABLE_MAIN)
-		rule("fc00::/6", 0, unix.RT_TABLE_MAIN)
-		rule("", unix.IPPROTO_UDP, datagramTable)
-		rule("", 0, routeTable)
-	}
-	return routes, rules
-}
-
-func ipNet(p netip.Prefix) *net.IPNet {
-	if !p.IsValid() {
-		return nil
-	}
-	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
-}
-
-func (r Rules) addRoutes() error {
-	routes, rules := r.routing()
-	for _, route := range routes {
-		if err := netlink.RouteAdd(&route); err != nil && !errors.Is(err, unix.EEXIST) {
-			return fmt.Errorf("add the route of %s to table %d: %w", route.Dst, route.Table, err)
-		}
-	}
-	for _, rule := range rules {
-		if err := netlink.RuleAdd(rule); err != nil && !errors.Is(err, unix.EEXIST) {
-			return fmt.Errorf("add the ip rule of %s: %w", rule.Dst, err)
-		}
-	}
-	return nil
-}
-
-// routed reports whether the routes are in force. It lists no routes: a router has a million.
-func (r Rules) routed() bool {
-	_, want := r.routing()
-	if have, _ := ownRules(); len(have) < len(want) {
-		return false
-	}
-	return !slices.ContainsFunc(r.Via(), func(a netip.Addr) bool {
-		found, _ := netlink.RouteGet(a.AsSlice())
-		return len(found) == 0 || found[0].LinkIndex != loopbackLink
-	})
-}
-
-func ownRules() ([]netlink.Rule, error) {
-	all, err := netlink.RuleList(netlink.FAMILY_ALL)
-	return slices.DeleteFunc(all, func(r netlink.Rule) bool { return r.Protocol != routeProtocol }), err
-}
-
-// removeRoutes needs no record of what was added.
-func removeRoutes() error {
-	rules, err := ownRules()
-	errs := []error{err}
-	for _, found := range rules {
-		rule := netlink.NewRule()
-		rule.Priority, rule.Protocol, rule.Dst = found.Priority, routeProtocol, found.Dst
-		errs = append(errs, netlink.RuleDel(rule))
-	}
-	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{Protocol: routeProtocol}, netlink.RT_FILTER_PROTOCOL|netlink.RT_FILTER_TABLE)
-	for _, r := range routes {
-		if r.Table == routeTable || r.Table == datagramTable {
-			errs = append(errs, netlink.RouteDel(&netlink.Route{Table: r.Table, Type: r.Type, Protocol: routeProtocol, Dst: r.Dst, Scope: r.Scope}))
-		}
-	}
-	if err := errors.Join(append(errs, err)...); err != nil {
-		return fmt.Errorf("remove the routes of virtual addresses: %w", err)
-	}
-	return nil
-}
-
-// widestNetwork is the shortest prefix of a real network. VPNs write their default route as two halves.
-const widestNetwork = 8
-
-// checkRanges returns an error if this host reaches real machines at virtual addresses.
-func (r Rules) checkRanges() error {
-	for _, p := range r.Ranges {
-		if !r.virtual(p.Addr()) { // see Via
-			return fmt.Errorf("the virtual range %s begins with an address that is excluded: narrow capture.exclude_addresses, or give the servers another range", p)
-		}
-	}
-	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{}, netlink.RT_FILTER_TABLE)
-	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
-		return fmt.Errorf("list the routes: %w", err)
-	}
-	for _, route := range routes {
-		if route.Protocol == routeProtocol || route.Type != unix.RTN_UNICAST && route.Type != unix.RTN_LOCAL {
-			continue
-		}
-		used := parsePrefix(route.Dst.String())
-		for _, p := range r.Ranges {
-			if used.Overlaps(p) && used.Bits() >= max(p.Bits(), widestNetwork) && r.virtual(used.Addr()) {
-				return fmt.Errorf("this host has a route to %s, within the virtual addresses %s: give the servers another range, "+
-					"or add it to capture.exclude_addresses", used, p)
-			}
-		}
-	}
-	return nil
-}
 
 // checkServers returns an error if a server has a virtual address. Most are behind the default
 // route, and a host that has lost them would never learn of the correction.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
+	"os"
 	"strings"
 
 	"github.com/Microsoft/go-winio"
@@ -42,6 +43,10 @@ func Listen(_ context.Context, path string, _ int) (net.Listener, error) {
 	l, err := winio.ListenPipe(path, &winio.PipeConfig{SecurityDescriptor: list, InputBufferSize: pipeBuffer, OutputBufferSize: pipeBuffer})
 	if errors.Is(err, fs.ErrPermission) || errors.Is(err, fs.ErrExist) {
 		return nil, fmt.Errorf("%w, or this one runs without the rights of an administrator: %w", ErrLocked, err)
+	}
+	// Nobody serves the first instance of the pipe. Windows lets no client have it, but Wine does.
+	if first, err := os.Open(path); err == nil { //nolint:gosec // our own pipe
+		_ = first.Close()
 	}
 	return l, err
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 )
 
@@ -38,6 +39,9 @@ port alone in MESH_UPSTREAM_API_PORT.`,
 		Example: `  meshctl run --as batch/report --upstream db=5432 -- psql -h 127.0.0.1
   meshctl run --as web --upstream api -- sh -c 'curl http://$MESH_UPSTREAM_API/'`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if !system.Linux {
+				return cli.Usage("%v", system.NeedsLinux("meshctl run"))
+			}
 			if as == "" || len(args) == 0 {
 				return cli.Usage("write the service and the command: meshctl run --as SERVICE -- COMMAND")
 			}

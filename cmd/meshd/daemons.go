@@ -15,7 +15,6 @@ import (
 	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
-	"github.com/meshd/meshd/proxy/xds"
 )
 
 const agentFile = system.ConfigDir + "agent.hcl"
@@ -30,7 +29,7 @@ func agentCommand() *cobra.Command {
 			if err != nil {
 				return nil, err
 			}
-			a.UseXDS(agent.XDS{Envoy: xds.Serve, Proxyless: xds.Proxyless})
+			useXDS(a)
 			if manager := notify.New(os.Getenv); notify.Managed(os.Getenv) {
 				a.KeepSockets(manager.Kept(os.Getenv), manager.Keep)
 			}

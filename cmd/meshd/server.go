@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/proxy/xds"
 	"github.com/meshd/meshd/server"
 )
 
@@ -26,6 +27,8 @@ func linuxCommands() []*cobra.Command {
 		programCommand("meshctl", "the command line of the mesh"), programCommand("mesh-proxy", "the data plane of a host"),
 	}
 }
+
+func useXDS(a *agent.Agent) { a.UseXDS(agent.XDS{Envoy: xds.Serve, Proxyless: xds.Proxyless}) }
 
 func serverCommand() *cobra.Command {
 	c := daemonCommand("server", "run a server: catalog, intentions and CA", serverFile, daemon[server.Config]{

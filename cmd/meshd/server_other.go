@@ -5,6 +5,7 @@ package main
 import (
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog/system"
 )
 
@@ -18,6 +19,8 @@ func linuxCommands() (all []*cobra.Command) {
 	}
 	return all
 }
+
+func useXDS(*agent.Agent) {}
 
 func serverSockets() []string { return nil }
 

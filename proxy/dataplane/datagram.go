@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/metrics"
 )
 
@@ -59,7 +60,7 @@ func (s datagramSocket) Accept() (net.Conn, error) { return nil, net.ErrClosed }
 // fileListener is net.FileListener for every kind.
 func fileListener(kind proxy.ListenerKind, file *os.File) (net.Listener, error) {
 	if !kind.Datagrams() {
-		return net.FileListener(file)
+		return listen.Listener(file)
 	}
 	socket, err := datagram.NewSocket(file)
 	return datagramSocket{socket}, err

@@ -58,6 +58,9 @@ func Open(ctx context.Context, l proxy.Listener) (*os.File, error) {
 	return file, nil
 }
 
+// Listener accepts connections for a file of Open, which stays the caller's.
+func Listener(f *os.File) (net.Listener, error) { return net.FileListener(f) }
+
 // seed returns an idle TCP socket of the family of an address.
 func seed(address string) (*os.File, error) {
 	family := unix.AF_INET

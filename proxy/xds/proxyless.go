@@ -14,9 +14,9 @@ import (
 	routerpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/http/router/v3"
 	hcmpb "github.com/envoyproxy/go-control-plane/envoy/extensions/filters/network/http_connection_manager/v3"
 	discoverypb "github.com/envoyproxy/go-control-plane/envoy/service/discovery/v3"
-	"google.golang.org/grpc"        //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/codes"  //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/status" //nolint:depguard // this package runs in the agent
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/meshd/meshd/ca/spiffe"

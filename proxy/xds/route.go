@@ -3,7 +3,7 @@ package xds
 import (
 	"cmp"
 	"maps"
-	"net/http" //nolint:depguard // this package runs in the agent
+	"net/http"
 	"regexp"
 	"slices"
 	"strings"

@@ -15,12 +15,12 @@ import (
 	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
 	authpb "github.com/envoyproxy/go-control-plane/envoy/service/auth/v3"
 	discoverypb "github.com/envoyproxy/go-control-plane/envoy/service/discovery/v3"
-	"google.golang.org/grpc"                      //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/codes"                //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/credentials"          //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/credentials/insecure" //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/peer"                 //nolint:depguard // this package runs in the agent
-	"google.golang.org/grpc/status"               //nolint:depguard // this package runs in the agent
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"

@@ -102,7 +102,6 @@ func serviceExports() collection {
 			if _, had := state.Exports.Get(tx, k); !had && state.Exports.Pending(tx) >= peers.MaxServices {
 				return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d exports", peers.MaxServices), Next: "delete one first"}
 			}
-			state.Services.Get(tx, k) // to depend on it: a rule that is written meanwhile creates it
 			if tx.HasEgress(k, "") {
 				return nil, badField("name", "%s is the service of an egress rule, which can't be exported: for one fixed host, export a service with external", k.Short())
 			}

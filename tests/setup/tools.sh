@@ -3,7 +3,7 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, package, bench, gen, lint (see the table)
+#   tools.sh [--check] SET...      a set: test, fleet, package, bench, windows, gen, lint (see the table)
 #
 # Exit status: 0 all there, 3 something is missing and was not installed,
 # 1 the installation failed, 2 wrong usage.
@@ -70,6 +70,10 @@ bench nghttpx  nghttp2-proxy
 bench nginx    nginx-light
 bench haproxy  haproxy
 bench pip3     python3-pip
+windows curl   curl
+windows ip     iproute2
+windows wine   wine
+windows x86_64-w64-mingw32-gcc gcc-mingw-w64-x86-64-win32
 gen   protoc   protobuf-compiler
 lint  npm      npm
 lint  shellcheck         shellcheck
@@ -207,9 +211,9 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | package | bench | gen | lint) sets+=("$set") ;;
+		test | fleet | package | bench | windows | gen | lint) sets+=("$set") ;;
 		*)
-			echo "usage: ${0##*/} [--check] test|fleet|package|bench|gen|lint..." >&2
+			echo "usage: ${0##*/} [--check] test|fleet|package|bench|windows|gen|lint..." >&2
 			return 2
 			;;
 		esac

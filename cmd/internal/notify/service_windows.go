@@ -4,10 +4,11 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"syscall"
+	"unsafe"
 
 	"golang.org/x/sys/windows"
 	"golang.org/x/sys/windows/svc"
@@ -27,15 +28,31 @@ const (
 // AsService runs a program, and returns its exit code. If the service manager has started it,
 // the context ends when the service is to stop, and standard error goes to the event log.
 func AsService(name string, run func(stop context.Context) int) int {
-	// svc.IsWindowsService guesses by the parent's session, which is wrong in containers.
-	s := &service{name: name, run: run}
-	if err := svc.Run(name, s); errors.Is(err, windows.ERROR_FAILED_SERVICE_CONTROLLER_CONNECT) {
+	if !startedByManager() {
 		return run(context.Background())
-	} else if err != nil {
+	}
+	s := &service{name: name, run: run}
+	if err := svc.Run(name, s); err != nil {
 		fmt.Fprintf(os.Stderr, "%s: talk to the service manager: %v\n", name, err)
 		return 1
 	}
 	return s.code
+}
+
+// startedByManager is svc.IsWindowsService without its demand for session 0, which containers don't meet.
+func startedByManager() bool {
+	all, err := windows.CreateToolhelp32Snapshot(windows.TH32CS_SNAPPROCESS, 0)
+	if err != nil {
+		return false
+	}
+	defer windows.CloseHandle(all) //nolint:errcheck // only read
+	parent, process := os.Getppid(), windows.ProcessEntry32{Size: uint32(unsafe.Sizeof(windows.ProcessEntry32{}))}
+	for err = windows.Process32First(all, &process); err == nil; err = windows.Process32Next(all, &process) {
+		if int(process.ProcessID) == parent {
+			return strings.EqualFold(windows.UTF16ToString(process.ExeFile[:]), "services.exe")
+		}
+	}
+	return false
 }
 
 func isService(env func(string) string) bool { return env(serviceVariable) != "" }

@@ -1,0 +1,22 @@
+//go:build !linux
+
+package capture
+
+import (
+	"os"
+	"time"
+
+	"github.com/meshd/meshd/catalog/system"
+)
+
+// generation fails, and all that would change the host asks it first.
+func generation() (uint32, error) { return 0, system.NeedsLinux("capture") }
+
+func memoryFile(string) (*os.File, error) { return nil, system.NeedsLinux("capture") }
+func (Rules) checkRanges() error          { return system.NeedsLinux("capture") }
+func (Rules) addRoutes() error            { return system.NeedsLinux("capture") }
+func (Rules) routed() bool                { return false }
+func removeRoutes() error                 { return nil }
+func cgroupFolder(string) string          { return "" }
+func cgroupID(string) uint64              { return 0 }
+func uptime() time.Duration               { return 0 }
