@@ -37,9 +37,15 @@ type usageError struct{ error }
 func (e usageError) Unwrap() error { return e.error }
 
 func main() {
-	os.Exit(notify.AsService("meshd-agent", func(ctx context.Context) int {
-		ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	os.Exit(notify.AsService("meshd-agent", func(stopped <-chan struct{}) int {
+		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 		defer stop()
+		if stopped != nil {
+			go func() {
+				<-stopped
+				stop()
+			}()
+		}
 		return run(ctx, os.Args[1:])
 	}))
 }

@@ -3,7 +3,6 @@
 package meshproxy
 
 import (
-	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -25,10 +24,10 @@ const (
 // Main runs mesh-proxy with the command line of the process, and then ends the process. version is what --version prints and the
 // agent is told; if it is empty, it is what Go noted about the main module. filters are those that service policies can name.
 func Main(version string, filters ...filter.Type) {
-	os.Exit(notify.AsService("mesh-proxy", func(stop context.Context) int { return exitCode(stop, release.Version(version), filters) }))
+	os.Exit(notify.AsService("mesh-proxy", func(stop <-chan struct{}) int { return exitCode(stop, release.Version(version), filters) }))
 }
 
-func exitCode(stop context.Context, version string, filters []filter.Type) int {
+func exitCode(stop <-chan struct{}, version string, filters []filter.Type) int {
 	cfg, err := parse(os.Args[1:], os.Stderr)
 	if err == nil {
 		err = filterchain.Check(filters)

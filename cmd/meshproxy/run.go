@@ -46,8 +46,9 @@ type process struct {
 	replaced chan *feed.TakeoverConn
 }
 
-// run serves until it is told to end, or another process took over. Then it drains. It returns the exit code.
-func run(stop context.Context, cfg config, version string, filters []filter.Type) (code int, err error) {
+// run serves until it is told to end, or another process took over. Then it drains. It returns the exit code. stop is closed when
+// the service manager of Windows tells it to end.
+func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type) (code int, err error) {
 	p := &process{
 		cfg: cfg, log: logs.New(os.Stderr, os.Getenv, cfg.level), manager: notify.New(os.Getenv),
 		applied: make(chan struct{}), stop: make(chan struct{}), replaced: make(chan *feed.TakeoverConn, 1),
@@ -85,7 +86,12 @@ func run(stop context.Context, cfg config, version string, filters []filter.Type
 	}
 	p.client = feed.NewClient(client)
 	p.respawner.whenOrphaned(p.end)
-	defer context.AfterFunc(stop, p.end)()
+	if stop != nil {
+		go func() {
+			<-stop
+			p.end()
+		}()
+	}
 	p.followSignals()
 	if err := p.serve(); err != nil && !errors.Is(err, context.Canceled) {
 		return 0, fmt.Errorf("stopped: %w", err)

@@ -207,7 +207,7 @@ func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, s
 // replace puts a snapshot in force, and returns how many connections and streams that cut. p.mu is held.
 func (p *Plane) replace(ctx context.Context, now time.Time, before, next *snapshot) int {
 	p.rateLimits.attach(next)
-	p.attachFilters(next)
+	p.attachFilters(next) //nolint:contextcheck // a filter outlives the plan that starts it
 	p.snapshot.Store(next)
 	close(before.replaced)
 	closed := p.review(ctx, now, next, !before.config.Bundle.SameRoots(next.config.Bundle))

@@ -63,7 +63,7 @@ func (s *remote) unknown() bool {
 // warn logs that the server gave no answer.
 func (s *remote) warn(r *request, message string, cause error) {
 	if now, last := time.Now().UnixNano(), s.logged.Load(); now-last > int64(remoteLogPause) && s.logged.CompareAndSwap(last, now) {
-		r.plane.log.Warn(message, slog.String("service", r.in.destination.String()), slog.String("server", s.Where()), slog.Any("cause", cause))
+		r.plane.log.Warn(message, slog.String("service", r.in.destination.String()), slog.String("server", s.Where()), slog.Any("cause", cause)) //nolint:sloglint // each caller passes a constant
 	}
 }
 

@@ -2,7 +2,6 @@ package filterchain
 
 import (
 	"fmt"
-
 	"strings"
 	"unsafe"
 

@@ -58,7 +58,7 @@ func (g *guarded) read(b []byte) (n int, err error) {
 		return n, err
 	case int64(n) > g.left:
 		return 0, errors.New("its body is longer than Length: set that, to -1 if it is not known")
-	case err == io.EOF && int64(n) < g.left: //nolint:errorlint // as it is, by contract
+	case err == io.EOF && int64(n) < g.left:
 		return 0, errors.New("its body is shorter than Length: set that, to -1 if it is not known")
 	}
 	g.left -= int64(n)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"sync/atomic"
 
 	"github.com/meshd/meshd/proxy/filter"
@@ -56,8 +57,8 @@ func (c Chain) Session(ctx context.Context, call filter.Call) (*Session, error) 
 		up, left[i] = f.adopt(ctx, up, seen.FromCaller, -1), f.adopt(ctx, given[i], seen.FromService, -1)
 	}
 	down := io.Reader(&s.FromService.source)
-	for i := len(c) - 1; i >= 0; i-- {
-		if given[i].Reader = down; left[i] != given[i] {
+	for i, late := range slices.Backward(given) {
+		if late.Reader = down; left[i] != late {
 			down = left[i]
 		}
 	}

@@ -114,10 +114,12 @@ func (t *translator) chain(name string, in proxy.Inbound, a access, alpn []strin
 
 func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Callee, asked callouts) *listenerpb.FilterChain {
 	name, alpn, w := "in/http/"+in.ServerName, []string{alpnHTTP2, alpnHTTP1}, wireOf(in.Protocol)
-	if w == wireHTTP2 {
+	switch w {
+	case wireHTTP2:
 		alpn = alpn[:1]
-	} else if w == wireTCP {
+	case wireTCP:
 		w = wireAuto // the service may be HTTP by now, and be called so
+	default:
 	}
 	app := t.application(name, in)
 	app.TypedExtensionProtocolOptions = t.protocolOptions(w, nil)

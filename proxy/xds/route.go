@@ -266,7 +266,7 @@ func retryConditions(r *traffic.Retries) []string {
 	if r.Reset || r.Timeout { // to Envoy, a try that took too long is a reset
 		on = append(on, "reset")
 	}
-	for code, name := range []string{1: "cancelled", 4: "deadline-exceeded", 8: "resource-exhausted", 13: "internal", 14: "unavailable"} { //nolint:misspell // Envoy's word
+	for code, name := range []string{1: "cancelled", 4: "deadline-exceeded", 8: "resource-exhausted", 13: "internal", 14: "unavailable"} {
 		if name != "" && r.OnGRPC(code) {
 			on = append(on, name)
 		}

@@ -26,7 +26,7 @@ type Type string
 
 // The types.
 const (
-	Secrets   Type = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret" //nolint:gosec // a name
+	Secrets   Type = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
 	Clusters  Type = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 	Endpoints Type = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 	Filters   Type = "type.googleapis.com/envoy.config.core.v3.TypedExtensionConfig"

@@ -131,6 +131,7 @@ func TestEnvoy(t *testing.T) { //nolint:tparallel // the steps share two hosts
 
 // carries sends each protocol, and then denies it.
 func (p *sides) carries(t *testing.T, from *member, source, destination string) {
+	t.Helper()
 	p.meshctl(0, "intention", "allow", source, destination, "--wait")
 	seen := map[string]bool{}
 	eventually(t, 30*time.Second, "both instances answer", func() string {

@@ -1,15 +1,14 @@
 package notify
 
 import (
-	"context"
 	"fmt"
 	"time"
 
 	"golang.org/x/sys/unix"
 )
 
-// AsService runs a program, and returns its exit code. systemd stops it by a signal, so the context doesn't end.
-func AsService(_ string, run func(stop context.Context) int) int { return run(context.Background()) }
+// AsService runs a program, and returns its exit code. systemd stops it by a signal, so stop is nil.
+func AsService(_ string, run func(stop <-chan struct{}) int) int { return run(nil) }
 
 // Reloading says that the configuration is being read again; Ready ends it.
 func Reloading() string {

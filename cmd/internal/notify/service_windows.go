@@ -26,10 +26,10 @@ const (
 )
 
 // AsService runs a program, and returns its exit code. If the service manager has started it,
-// the context ends when the service is to stop, and standard error goes to the event log.
-func AsService(name string, run func(stop context.Context) int) int {
+// stop is closed when the service is to stop, and standard error goes to the event log.
+func AsService(name string, run func(stop <-chan struct{}) int) int {
 	if !startedByManager() {
-		return run(context.Background())
+		return run(nil)
 	}
 	s := &service{name: name, run: run}
 	if err := svc.Run(name, s); err != nil {
@@ -59,7 +59,7 @@ func isService(env func(string) string) bool { return env(serviceVariable) != ""
 
 type service struct {
 	name string
-	run  func(context.Context) int
+	run  func(<-chan struct{}) int
 	code int
 }
 
@@ -70,7 +70,7 @@ func (s *service) Execute(_ []string, requests <-chan svc.ChangeRequest, status 
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 	ended := make(chan int)
-	go func() { ended <- s.run(ctx) }()
+	go func() { ended <- s.run(ctx.Done()) }()
 	status <- svc.Status{State: svc.Running, Accepts: svc.AcceptStop | svc.AcceptShutdown}
 	for {
 		select {

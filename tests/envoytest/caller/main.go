@@ -22,7 +22,7 @@ import (
 
 func main() {
 	fmt.Fprintln(os.Stderr, run(os.Args[1]))
-	os.Exit(1)
+	os.Exit(1) //nolint:forbidigo // this is main
 }
 
 func run(target string) error {

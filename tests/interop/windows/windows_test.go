@@ -304,7 +304,7 @@ func post(h *machines.Host, http2 bool, body []byte) ([]byte, error) {
 	transport.Protocols.SetHTTP1(!http2)
 	transport.Protocols.SetUnencryptedHTTP2(http2)
 	defer transport.CloseIdleConnections()
-	resp, err := (&http.Client{Transport: transport, Timeout: patience}).Post("http://127.0.0.1:9001/", "", bytes.NewReader(body)) //nolint:noctx // it has a time-out
+	resp, err := (&http.Client{Transport: transport, Timeout: patience}).Post("http://127.0.0.1:9001/", "", bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
