@@ -33,6 +33,9 @@ func Reduce(c proxy.Config) (proxy.Config, []Gap) {
 		out.Policies = append(out.Policies, r.policy(p))
 	}
 	out.Inbounds = slices.DeleteFunc(slices.Clone(c.Inbounds), func(in proxy.Inbound) bool { return !r.inbound(in) })
+	if len(out.Inbounds) > 0 && len(c.Bundle.Revoked()) > 0 {
+		r.add("plan", "while a key is revoked, Envoy accepts no connection without the agent, and TCP callers that don't speak first (MySQL, SMTP) get no answer")
+	}
 	out.Listeners = slices.DeleteFunc(slices.Clone(c.Listeners), func(l proxy.Listener) bool { return !r.listener(l) })
 	for _, cl := range c.Clusters {
 		out.Clusters = append(out.Clusters, r.cluster(cl))

@@ -2,12 +2,14 @@ package xds
 
 import (
 	"cmp"
+	"fmt"
 	"net/url"
 	"regexp"
 	"slices"
 	"strings"
 	"time"
 
+	mutationpb "github.com/envoyproxy/go-control-plane/envoy/config/common/mutation_rules/v3"
 	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
 	rlsconfigpb "github.com/envoyproxy/go-control-plane/envoy/config/ratelimit/v3"
 	routepb "github.com/envoyproxy/go-control-plane/envoy/config/route/v3"
@@ -30,6 +32,9 @@ import (
 // authorizerFilter is the name by which routes switch the filter off.
 const authorizerFilter = "authorizer"
 
+// notTheAuthorizers are the headers whose changes are ignored: what the intentions have decided by, the framing, and the mesh's own.
+const notTheAuthorizers = `:.*|host|content-length|transfer-encoding|connection|keep-alive|proxy-connection|te|upgrade|` + meshFields
+
 // callouts are the servers that are asked about the requests to a port. Each may be nil.
 type callouts struct {
 	authorizer *traffic.ExtAuthz
@@ -37,7 +42,17 @@ type callouts struct {
 }
 
 // calloutFilters come after the intentions. Without an answer, the authorizer's denies and the other one passes.
+// The authorizer is first, so that a limit counts by the headers that it has set, and not by the caller's.
 func (t *translator) calloutFilters(in proxy.Inbound, c callouts) (all []*hcmpb.HttpFilter) {
+	if z := c.authorizer; z != nil {
+		all = append(all, t.httpFilter(authorizerFilter, &authzpb.ExtAuthz{
+			Services:      &authzpb.ExtAuthz_GrpcService{GrpcService: t.remote(in, z.Remote, traffic.AuthzTimeout)},
+			StatusOnError: &typepb.HttpStatus{Code: typepb.StatusCode_ServiceUnavailable}, ValidateMutations: true,
+			DisallowedHeaders:          &matcherpb.ListStringMatcher{Patterns: []*matcherpb.StringMatcher{prefix(fieldPeer)}},
+			DecoderHeaderMutationRules: &mutationpb.HeaderMutationRules{DisallowExpression: &matcherpb.RegexMatcher{Regex: notTheAuthorizers}},
+		}))
+	}
+	all = append(all, t.metadata(c.limiter))
 	if s := c.limiter; s != nil {
 		all = append(all, t.httpFilter("rate-limit-service", &limitpb.RateLimit{
 			Domain: s.Domain, Timeout: durationpb.New(cmp.Or(s.Timeout.Std(), traffic.RateLimitTimeout)),
@@ -45,14 +60,13 @@ func (t *translator) calloutFilters(in proxy.Inbound, c callouts) (all []*hcmpb.
 			RateLimitService: &rlsconfigpb.RateLimitServiceConfig{GrpcService: t.remote(in, s.Remote, traffic.RateLimitTimeout)},
 		}))
 	}
-	if z := c.authorizer; z != nil {
-		all = append(all, t.httpFilter(authorizerFilter, &authzpb.ExtAuthz{
-			Services:      &authzpb.ExtAuthz_GrpcService{GrpcService: t.remote(in, z.Remote, traffic.AuthzTimeout)},
-			StatusOnError: &typepb.HttpStatus{Code: typepb.StatusCode_ServiceUnavailable}, ValidateMutations: true,
-			DisallowedHeaders: &matcherpb.ListStringMatcher{Patterns: []*matcherpb.StringMatcher{prefix(fieldPeer)}},
-		}))
-	}
 	return all
+}
+
+// authorizerReply leaves an authorizer's answer as it is, and adds the reason. Envoy has one flag for a denial and for no decision.
+func authorizerReply() *hcmpb.ResponseMapper {
+	reason := fmt.Sprintf("%%CEL(response.code_details == 'ext_authz_denied' ? '%s' : '%s')%%", l7.AuthzDenied, l7.AuthzUnavailable)
+	return &hcmpb.ResponseMapper{Filter: flagged("UAEX"), HeadersToAdd: []*corepb.HeaderValueOption{setField(l7.FieldError, reason)}}
 }
 
 // remote adds the cluster of a server. Its name doesn't depend on the instances, because it is in the listener.

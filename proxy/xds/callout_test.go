@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	corepb "github.com/envoyproxy/go-control-plane/envoy/config/core/v3"
 	authpb "github.com/envoyproxy/go-control-plane/envoy/service/auth/v3"
 	limitpb "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 	"google.golang.org/grpc"
@@ -14,9 +15,10 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/l7"
 )
 
-// judge stands in for an authorizer that allows by a header, and for a rate limit service that refuses one counter.
+// judge stands in for an authorizer that allows by a header, and for a rate limit service that refuses two counters.
 type judge struct {
 	authpb.UnimplementedAuthorizationServer
 	limitpb.UnimplementedRateLimitServiceServer
@@ -27,7 +29,15 @@ func (judge) Check(_ context.Context, r *authpb.CheckRequest) (*authpb.CheckResp
 	if a.GetRequest().GetHttp().GetHeaders()["x-key"] == "open" && a.GetContextExtensions()["app"] == "api" && a.GetSource().GetPrincipal() == service("web").String() {
 		code = codes.OK
 	}
-	return &authpb.CheckResponse{Status: status.New(code, "").Proto()}, nil
+	answer := &authpb.CheckResponse{Status: status.New(code, "").Proto()}
+	if code == codes.OK {
+		ok := &authpb.OkHttpResponse{}
+		for name, value := range map[string]string{"x-user": "greedy", "Mesh-Other": "forged", ":path": "/forged", "host": "forged"} {
+			ok.Headers = append(ok.Headers, &corepb.HeaderValueOption{Header: &corepb.HeaderValue{Key: name, Value: value}})
+		}
+		answer.HttpResponse = &authpb.CheckResponse_OkResponse{OkResponse: ok}
+	}
+	return answer, nil
 }
 
 func (judge) ShouldRateLimit(_ context.Context, r *limitpb.RateLimitRequest) (*limitpb.RateLimitResponse, error) {
@@ -35,7 +45,7 @@ func (judge) ShouldRateLimit(_ context.Context, r *limitpb.RateLimitRequest) (*l
 	for _, e := range r.GetDescriptors()[0].GetEntries() {
 		values = append(values, e.GetValue())
 	}
-	if strings.Join(values, " ") == service("web").String()+" GET /busy "+traffic.NoValue {
+	if counter := strings.TrimPrefix(strings.Join(values, " "), service("web").String()+" GET "); counter == "/busy "+traffic.NoValue || counter == "/admin/busy greedy" {
 		return &limitpb.RateLimitResponse{OverallCode: limitpb.RateLimitResponse_OVER_LIMIT}, nil
 	}
 	return &limitpb.RateLimitResponse{OverallCode: limitpb.RateLimitResponse_OK}, nil
@@ -65,6 +75,13 @@ func TestEnvoyAsksOtherServers(t *testing.T) {
 			t.Errorf("%s with %q: %d %s, want %d", path, field, got, body, want)
 		}
 	}
+	expectReason := func(want l7.Reason, path, field string) {
+		t.Helper()
+		got, fields, _ := r.dial(web, "web", "http/1.1").ask("GET " + path + " HTTP/1.1\r\nHost: api\r\n" + field)
+		if reason := fields.Get(l7.FieldError); got != want.Status() || reason != want.String() {
+			t.Errorf("%s with %q: %d %q, want %s", path, field, got, reason, want)
+		}
+	}
 	const key = "X-Key: open\r\n"
 	for path, want := range map[string]int{
 		"/": 200, "/admin/login?x": 200, "/admin/x": 403, "/admin": 403, "/ADMIN/x": 403, "/admin/Login": 403, "/adm%C4%B1n/x": 403,
@@ -75,10 +92,16 @@ func TestEnvoyAsksOtherServers(t *testing.T) {
 	expect(http.StatusOK, "/admin/x", key)
 	expect(http.StatusBadRequest, "/%61dmin/x", key)
 	expect(http.StatusOK, "/busy", "X-User: ann\r\n")
+	expectReason(l7.AuthzDenied, "/admin/x", "")
+	expectReason(l7.RateLimited, "/admin/busy", key+"X-User: ann\r\n") // by the authorizer's user, and the caller's path
+	_, _, seen := r.dial(web, "web", "http/1.1").ask("GET /admin/x HTTP/1.1\r\nHost: api\r\n" + key)
+	if !strings.Contains(seen, "X-User: greedy") || strings.Contains(seen, "forged") {
+		t.Errorf("the application got:\n%s", seen)
+	}
 	if r.dial(web, "raw", "mesh-tcp").hears("", greeting) {
 		t.Error("TCP passes an authorizer")
 	}
 	server.Stop()
-	expect(http.StatusServiceUnavailable, "/admin/x", key)
+	expectReason(l7.AuthzUnavailable, "/admin/x", key)
 	expect(http.StatusOK, "/busy", "")
 }

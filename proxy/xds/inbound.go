@@ -129,7 +129,7 @@ func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Cal
 	m := t.manager(name, []*mutationpb.HeaderMutation{
 		removeFields(oneOf(lookalikes("x-forwarded-for")...)),
 		change(setField(fieldPeer, "%DOWNSTREAM_PEER_URI_SAN%")), change(setField(fieldPeerEnd, "%DOWNSTREAM_PEER_CERT_V_END%")),
-	}, t.admission(), policy, t.metadata(asked.limiter))
+	}, t.admission(), policy)
 	m.HttpFilters = append(append(m.HttpFilters, t.calloutFilters(in, asked)...), t.inboundRouter())
 	m.UpgradeConfigs = upgrades(append([]string{catalog.UpgradeWebSocket}, in.AcceptUpgrades...)...)
 	m.CommonHttpProtocolOptions.MaxConnectionDuration = unlessOff(cmp.Or(callee.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
@@ -145,7 +145,7 @@ func (t *translator) requestChain(in proxy.Inbound, a access, callee traffic.Cal
 		}},
 	}})
 	denied.Body = inline([]byte("denied: no intention allows this request, or the destination's Envoy can't tell; run: meshctl explain\n"))
-	m.LocalReplyConfig.Mappers = append(m.LocalReplyConfig.Mappers, &hcmpb.ResponseMapper{Filter: flagged("UAEX")}, denied) // an authorizer's answer stays
+	m.LocalReplyConfig.Mappers = append(m.LocalReplyConfig.Mappers, authorizerReply(), denied)
 	return t.chain(name, in, a, alpn, t.networkFilter("http", m))
 }
 
