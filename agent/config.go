@@ -35,7 +35,7 @@ const (
 	DefaultProxyState  = system.ProxyStateDir
 	DefaultProxyUser   = "mesh-proxy"
 	DefaultGroup       = "mesh"
-	DefaultMeshPort    = 7443
+	DefaultMeshPort    = catalog.DefaultMeshPort
 	DefaultServerPort  = 7400
 	// DefaultMetrics is the metrics endpoint of the whole host.
 	DefaultMetrics = "127.0.0.1:7490"

@@ -83,7 +83,7 @@ func (i Instance) Validate() error {
 	p.instanceID("id", i.ID)
 	p.label("node", i.Node)
 	if len(i.Ports) > 0 || i.MeshAddress != "" || i.MeshGateway != nil {
-		p.meshAddress("mesh_address", i.MeshAddress)
+		p.hostPort("mesh_address", i.MeshAddress, DefaultMeshPort)
 	}
 	p.Zone("zone", i.Zone)
 	p.weight("weight", i.Weight)
@@ -140,13 +140,16 @@ func (p *Problems) Zone(path, v string) {
 	}
 }
 
+// DefaultMeshPort is where the proxy of a host listens for other proxies.
+const DefaultMeshPort = 7443
+
 const instanceIDBytes = metaKeyBytes + ":"
 
-// meshAddress records a problem of the host:port v at path.
-func (p *Problems) meshAddress(path, v string) {
+// hostPort records a problem of the host:port v at path. Its example has the usual port.
+func (p *Problems) hostPort(path, v string, usual uint16) {
 	host, port, err := net.SplitHostPort(v)
 	if err != nil || host == "" || !printable(v) || strings.ContainsAny(v, " /@") {
-		p.Add(path, "%q: write host:port, such as \"10.0.0.17:7443\" or \"[fd00::17]:7443\"", v)
+		p.Add(path, "%q: write host:port, such as \"10.0.0.17:%d\" or \"[fd00::17]:%d\"", v, usual, usual)
 		return
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {

@@ -28,13 +28,14 @@ func (g MeshGateway) Address(meshAddress string) string {
 
 func (g *MeshGateway) validate(p *Problems) {
 	if g != nil && g.WANAddress != "" {
-		p.RemoteAddress("mesh_gateway.wan_address", g.WANAddress)
+		p.RemoteAddress("mesh_gateway.wan_address", g.WANAddress, DefaultMeshGatewayPort)
 	}
 }
 
 // RemoteAddress records why v at path is not host:port of a machine that may be connected to.
-func (p *Problems) RemoteAddress(path, v string) {
-	p.meshAddress(path, v)
+// The example in the message has the usual port.
+func (p *Problems) RemoteAddress(path, v string, usual uint16) {
+	p.hostPort(path, v, usual)
 	host, port, err := net.SplitHostPort(v)
 	if err == nil && net.JoinHostPort(host, port) != v {
 		p.Add(path, "%q: only an IPv6 address has brackets", v)

@@ -19,6 +19,9 @@ const MaxAddresses = 16
 
 const maxRanges = 64
 
+// serverPort is where servers listen by default.
+const serverPort = 7400
+
 // A Peer is another mesh under the name that this one gives it. The spec alone trusts nothing: a token does.
 type Peer struct {
 	Name string `json:"name"`
@@ -55,8 +58,8 @@ func (p Peer) Validate() error {
 			all.Add(fmt.Sprintf("direct[%d]", i), "%q is no address range: write one such as \"10.2.0.0/16\"", text)
 		}
 	}
-	addresses(&all, "advertise", p.Advertise)
-	addresses(&all, "servers", p.Servers)
+	addresses(&all, "advertise", p.Advertise, serverPort)
+	addresses(&all, "servers", p.Servers, serverPort)
 	return all.Err()
 }
 
@@ -69,9 +72,9 @@ func atMost[T any](p *catalog.Problems, path string, list []T, limit int) []T {
 	return list
 }
 
-func addresses(p *catalog.Problems, path string, list []string) {
+func addresses(p *catalog.Problems, path string, list []string, usual uint16) {
 	for i, address := range atMost(p, path, list, MaxAddresses) {
-		p.RemoteAddress(fmt.Sprintf("%s[%d]", path, i), address)
+		p.RemoteAddress(fmt.Sprintf("%s[%d]", path, i), address, usual)
 	}
 }
 

@@ -91,7 +91,7 @@ func (i Instance) Validate() error {
 		return err
 	}
 	var p catalog.Problems
-	p.RemoteAddress("address", i.Address)
+	p.RemoteAddress("address", i.Address, catalog.DefaultMeshPort)
 	for _, port := range atMost(&p, "ports", i.Ports, maxNames) {
 		p.Under("ports", catalog.CheckLabel(port.Name))
 		for _, subset := range atMost(&p, "subsets", port.Subsets, maxNames) {
@@ -120,7 +120,7 @@ func (g Gateways) Validate() error {
 	if g.Service.IsZero() || g.Count < len(g.Addresses) {
 		p.Add("", "has no service, or a wrong count")
 	}
-	addresses(&p, "addresses", g.Addresses)
+	addresses(&p, "addresses", g.Addresses, catalog.DefaultMeshGatewayPort)
 	return p.Err()
 }
 
