@@ -30,7 +30,7 @@ func Check(ctx context.Context, config Config) error {
 		problems = append(problems, privateDir(config.DataDir))
 	}
 	_, _, err = findName(config.Name, config.DataDir)
-	return errors.Join(append(problems, err, checkClusterKey(config), checkFirstToken(config), checkSnapshots(config), checkStores(config))...)
+	return errors.Join(append(problems, err, checkTrustDomain(config), checkClusterKey(config), checkFirstToken(config), checkSnapshots(config), checkStores(config))...)
 }
 
 // checkPorts binds the ports for a moment, unless this server already runs.

@@ -118,6 +118,9 @@ func (s *Server) run(ctx context.Context) error {
 	if err := privateDir(s.config.DataDir); err != nil {
 		return err
 	}
+	if err := checkTrustDomain(s.config); err != nil {
+		return err
+	}
 	name, err := serverName(s.config.Name, s.config.DataDir)
 	if err != nil {
 		return err
@@ -239,6 +242,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	if err := m.authority.open(m.state.Snapshot()); err != nil {
 		return err
 	}
+	m.noteTrustDomain(ctx)
 	host, port, err := m.config.advertised(ctx, inner.Addr())
 	if err = cmp.Or(err, m.config.VirtualAddresses.Spares(host)); err != nil {
 		return err
