@@ -41,7 +41,7 @@ func table(family, rowSize int) (rows []byte, err error) {
 	size := uint32(16 << 10)
 	for range 8 {
 		buffer := make([]byte, size)
-		code, _, _ := getTable.Call(uintptr(unsafe.Pointer(&buffer[0])), uintptr(unsafe.Pointer(&size)), 0, uintptr(family), tableOfListeners, 0)
+		code, _, _ := getTable.Call(uintptr(unsafe.Pointer(&buffer[0])), uintptr(unsafe.Pointer(&size)), 0, uintptr(family), tableOfListeners, 0) //nolint:gosec // both live for the call
 		switch err = windows.Errno(code); {
 		case code == 0:
 			return buffer[4:][:rowSize*int(binary.LittleEndian.Uint32(buffer))], nil
@@ -61,7 +61,7 @@ func ownerOf(inode string, pids []int) Holder {
 		return Holder{}
 	}
 	holder := Holder{PID: pid, Name: "a process"}
-	if process, err := windows.OpenProcess(windows.PROCESS_QUERY_LIMITED_INFORMATION, false, uint32(pid)); err == nil {
+	if process, err := windows.OpenProcess(windows.PROCESS_QUERY_LIMITED_INFORMATION, false, uint32(pid)); err == nil { //nolint:gosec // Scan made it of 32 bits
 		var name [windows.MAX_PATH]uint16
 		if size := uint32(len(name)); windows.QueryFullProcessImageName(process, 0, &name[0], &size) == nil {
 			holder.Name = filepath.Base(windows.UTF16ToString(name[:size]))

@@ -169,7 +169,7 @@ func Perm(path string, info fs.FileInfo) fs.FileMode {
 		case err != nil || entry.Header.AceType != windows.ACCESS_ALLOWED_ACE_TYPE:
 			return mode | read | write
 		}
-		if who := (*windows.SID)(unsafe.Pointer(&entry.SidStart)); ours(who) || who.IsWellKnown(windows.WinCreatorOwnerSid) {
+		if who := (*windows.SID)(unsafe.Pointer(&entry.SidStart)); ours(who) || who.IsWellKnown(windows.WinCreatorOwnerSid) { //nolint:gosec // the SID lies at the end of its entry
 			continue
 		}
 		if entry.Mask&mayRead != 0 {

@@ -29,7 +29,7 @@ var poll = windows.NewLazySystemDLL("ws2_32.dll").NewProc("WSAPoll")
 func prepare(raw syscall.RawConn) {
 	_ = raw.Control(func(fd uintptr) { // both fail only for a socket that is closed
 		on, none := uint32(1), uint32(0)
-		_ = windows.WSAIoctl(windows.Handle(fd), nonBlocking, (*byte)(unsafe.Pointer(&on)), 4, nil, 0, &none, nil, 0)
+		_ = windows.WSAIoctl(windows.Handle(fd), nonBlocking, (*byte)(unsafe.Pointer(&on)), 4, nil, 0, &none, nil, 0) //nolint:gosec // it lives for the call
 	})
 }
 
@@ -45,7 +45,7 @@ func result(n uint32, err error) (int, error) {
 }
 
 func bufferOf(p []byte) windows.WSABuf {
-	return windows.WSABuf{Len: uint32(min(len(p), math.MaxInt32)), Buf: unsafe.SliceData(p)}
+	return windows.WSABuf{Len: uint32(min(len(p), math.MaxInt32)), Buf: unsafe.SliceData(p)} //nolint:gosec // likewise
 }
 
 func receive(fd uintptr, p []byte, flags uint32) (int, error) {
@@ -100,8 +100,8 @@ func ClosedByPeer(fd uintptr) bool {
 		fd              uintptr
 		events, revents int16
 	}{fd: fd}
-	n, _, _ := poll.Call(uintptr(unsafe.Pointer(&one)), 1, lookPause)
-	return int32(n) == 1
+	n, _, _ := poll.Call(uintptr(unsafe.Pointer(&one)), 1, lookPause) //nolint:gosec // it lives for the call
+	return int32(n) == 1                                              //nolint:gosec // an int of C
 }
 
 // Exhausted reports whether connecting failed because this host has no descriptor, memory or port left.

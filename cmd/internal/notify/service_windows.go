@@ -75,7 +75,7 @@ func (s *service) Execute(_ []string, requests <-chan svc.ChangeRequest, status 
 	for {
 		select {
 		case s.code = <-ended:
-			return s.code != 0, uint32(s.code)
+			return s.code != 0, uint32(s.code) //nolint:gosec // a small number
 		case r := <-requests:
 			if r.Cmd == svc.Stop || r.Cmd == svc.Shutdown {
 				stop()
