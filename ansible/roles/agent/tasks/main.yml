@@ -115,7 +115,7 @@
       ansible.builtin.command:
         argv: [meshctl, check, --local, --wait, --timeout, "{{ mesh_check_timeout }}"]
       changed_when: false
-      when: mesh_check
+      when: mesh_check | bool
 
   always:
     - name: Leave no join token behind # the agent deletes it when it has joined

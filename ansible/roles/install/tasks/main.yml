@@ -3,7 +3,7 @@
   when: mesh_package | length > 0
   vars:
     # One file of this name is kept on the host, so that nothing is copied twice.
-    mesh__file: "{{ mesh_package if mesh_package_remote_src else '/var/cache/meshd' ~ (mesh_package | splitext | last) }}"
+    mesh__file: "{{ mesh_package if mesh_package_remote_src | bool else '/var/cache/meshd' ~ (mesh_package | splitext | last) }}"
   environment: # with su, root's PATH is that of the user, in which dpkg misses programs
     PATH: "{{ ansible_facts.env.PATH | default('/usr/bin:/bin') }}:/usr/local/sbin:/usr/sbin:/sbin"
   block:
@@ -14,7 +14,7 @@
         owner: root
         group: root
         mode: "0644"
-      when: not mesh_package_remote_src
+      when: not mesh_package_remote_src | bool
       register: mesh__copied
 
     - name: Install the package with apt
