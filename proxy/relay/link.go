@@ -122,14 +122,21 @@ func (l *link) alive(roundTrip time.Duration) bool {
 	return l.counted
 }
 
-// use takes the link out of the idle ones.
-func (l *link) use(waiting int) {
+// use takes the link out of the idle ones, unless it was cut as one of them. Its socket is reset only
+// a moment after that, which would end the connection that it has taken meanwhile.
+func (l *link) use(waiting int) error {
 	l.gateway.mu.Lock()
 	defer l.gateway.mu.Unlock()
+	select {
+	case <-l.canceled:
+		return context.Canceled
+	default:
+	}
 	if l.busy = true; l.dialer != nil {
 		l.stock().demand(waiting)
 		l.uncount()
 	}
+	return nil
 }
 
 // offer waits to be taken. It is not on offer while a ping is unanswered, so a silent gateway gets no connections.
@@ -153,7 +160,9 @@ func (l *link) offer() error {
 // open asks for a target. The other side answers twice, so that a dead link is told from a slow host.
 func (l *link) open(target Target, patience time.Duration) (result, error) {
 	waiting := int(l.peer.waiting.Load())
-	l.use(waiting)
+	if err := l.use(waiting); err != nil {
+		return "", err
+	}
 	if _, err := ask(l.conn, message{Target: target, Waiting: waiting}, patience); err != nil {
 		return "", err
 	}
@@ -169,11 +178,14 @@ func (l *link) open(target Target, patience time.Duration) (result, error) {
 func (l *link) answer(ctx context.Context) error {
 	for {
 		m, err := receive(l.conn, pingInterval+linkTimeout)
+		opened := err == nil && m.Target != (Target{})
+		if opened { // before the answer: a new plan cuts idle links, and the other end then takes the next one
+			err = l.use(m.Waiting)
+		}
 		if err == nil {
 			err = send(l.conn, message{})
 		}
-		if err == nil && m.Target != (Target{}) {
-			l.use(m.Waiting)
+		if err == nil && opened {
 			l.deliver(ctx, m.Target)
 			return nil
 		}
