@@ -163,8 +163,10 @@ func TestFlowMemory(t *testing.T) {
 	send()
 	counted("after both agents and a proxy were restarted")
 
+	s.api.agent.Kill(syscall.SIGSTOP) // or its check might take the instance out before the first call
 	s.api.server(8080).Stop(t, 10*time.Second)
 	s.web.curl("http://127.0.0.1:9191/dead/[1-10]")
+	s.api.agent.Kill(syscall.SIGCONT)
 	instances := flowsJSON[flow.Report](s, 0, "flows", "--by", "instance", "--dst", "api").Flows
 	if len(instances) != 1 || instances[0].Node != "vm-b" || instances[0].Errors == 0 || instances[0].Requests-instances[0].Errors < sent {
 		t.Errorf("instances: %+v", instances)
