@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/meshd/meshd/tests/bench/figure"
 	"github.com/meshd/meshd/tests/bench/server/drive"
@@ -96,5 +97,5 @@ func (r *report) bars() []bar {
 			busy.known, busy.value = true, float64(b.Elections)
 		}
 	}
-	return append(append(out, busy), r.loadBars()...)
+	return slices.Concat(out, []bar{busy}, r.loadBars(), r.idleBars())
 }

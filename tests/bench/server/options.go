@@ -43,6 +43,8 @@ type options struct {
 	fleet   agents.Size
 	changes int
 
+	idle idleOptions
+
 	files       harness.Files
 	quick, keep bool
 }
@@ -56,7 +58,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.versus, "versus", "", "`path` of another build of meshd, whose writes are compared: it takes part as \"versus\"")
 	fs.StringVar(&o.etcd, "etcd", "bin/tools/etcd", "`path` of etcd, 3.5 or newer")
 	fs.StringVar(&o.dir, "dir", "bin", "`directory` on the disk to measure on; what is made in it is removed, unless -keep says otherwise")
-	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad)
+	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad, partIdle)
 	harness.Choice(fs, &o.stores, "stores", "which stores take part", etcdName, meshName, versusName, bareName)
 	fs.StringVar(&o.on, "on", "", "keep meshd's state in a `store`, etcd or consul (from PATH), and measure only writes and load")
 	fs.IntVar(&o.servers, "servers", 3, "how many servers each store has")
@@ -77,18 +79,19 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.IntVar(&o.fleet.Intentions, "intentions", 10_000, "its intentions")
 	fs.IntVar(&o.fleet.Upstreams, "upstreams", 10, "services that each of its agents follows, besides one that all do")
 	fs.IntVar(&o.changes, "changes", 100, "changes whose way to the agents is measured")
+	o.idle.addFlags(fs)
 	o.files.AddFlags(fs, "bin/bench-server.json", "docs/benchmarks-server.md")
 	fs.BoolVar(&o.keep, "keep", false, "keep what is made in -dir: the stores with their logs")
 	fs.BoolVar(&o.quick, "quick", false, "about four minutes: fewer and shorter rounds; other flags win")
 	err := harness.Parse(fs, args, &o.quick, map[string]string{
-		"rounds": "3", "light-window": "1s", "window": "2s", "kills": "8", "stops": "3", "changes": "30", "busy-for": "15s",
+		"rounds": "3", "light-window": "1s", "window": "2s", "kills": "8", "stops": "3", "changes": "30", "busy-for": "15s", "idle-for": "10s",
 	})
 	if err != nil {
 		return o, err
 	}
 	if fs.NArg() > 0 || min(o.servers, o.rounds, o.clients, o.keys, o.killRuns, o.stopRuns, o.busyLoops, o.changes, o.fleet.Agents, o.fleet.Services, o.fleet.Upstreams) < 1 ||
 		o.fleet.Instances < o.fleet.Agents || o.bytes < minBytes || o.bytes > maxBytes ||
-		min(o.window, o.lightWindow, o.warmup, o.busyFor) <= 0 {
+		min(o.window, o.lightWindow, o.warmup, o.busyFor, o.idle.window) <= 0 {
 		return o, fmt.Errorf("there are no arguments, counts and lengths are positive, and values have %d to %d bytes; see -help", minBytes, maxBytes)
 	}
 	if o.on != "" {

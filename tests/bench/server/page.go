@@ -21,6 +21,7 @@ func (r *report) notes() []string {
 			tryPause, tryTimeout, raftHeartbeat, raftElection, raftLease),
 		"**Large mesh:** each agent joins with a token, registers its instances, and has its own certificate and TLS connection. All agents run in one process without proxies. Memory is measured with all agents connected, 15 s after the last change. A restart ends when the server answers a linearizable read. Each change affects every agent, and its time begins with the request to the API.",
 		"**Reconnection:** all agents are connected to one server, which isn't the leader. This server is killed, and a change is written immediately. The time ends when the last agent has the change.",
+		r.idleNote(),
 	}
 }
 
@@ -28,7 +29,7 @@ func (r *report) notes() []string {
 func (r *report) page() harness.Page {
 	return harness.Page{
 		Title: "Benchmarks of the servers",
-		Intro: "This page compares a cluster of meshd servers with etcd and with plain Raft, and shows how the servers handle a large mesh. Don't compare figures from\ndifferent machines or runs. The [method](#method) is below the tables.",
+		Intro: "This page compares a cluster of meshd servers with etcd and with plain Raft, and shows what a large mesh and an idle host cost. Don't compare figures from\ndifferent machines or runs. The [method](#method) is below the tables.",
 		Date:  r.Date, Facts: r.head(), Tables: r.tables(), Method: r.notes(),
 		Usage: "```sh\nmake bench-server                                       # about ten minutes; writes this page\nmake bench-server BENCH_SERVER=-quick                   # about four minutes, and writes nothing\nmake bench-server BENCH_SERVER='-only writes -rounds 3' # one part of it\n```\n\nAfter a run, `bin/bench-server.json` has every measurement. `-help` lists all flags.\n",
 	}

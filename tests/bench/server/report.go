@@ -30,6 +30,7 @@ type report struct {
 	Stops    []recovery    `json:"stops,omitempty"`
 	Busy     []overload    `json:"busy,omitempty"`
 	Load     *loaded       `json:"load,omitempty"`
+	Idle     []idled       `json:"idle,omitempty"`
 }
 
 // writes is one measurement of writes.
@@ -101,7 +102,7 @@ func (r *report) sections() []harness.Table {
 }
 
 func (r *report) tables() []harness.Table {
-	return []harness.Table{r.writesTable(), r.recoveryTable(), r.busyTable(), r.loadTable()}
+	return []harness.Table{r.writesTable(), r.recoveryTable(), r.busyTable(), r.loadTable(), r.idleTable()}
 }
 
 // values are one figure of a store's writes, by round.

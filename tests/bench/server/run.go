@@ -69,6 +69,7 @@ func (f *field) measure(ctx context.Context) error {
 			return o.busy(ctx, r, f.dir, clusters)
 		}},
 		{partLoad, []string{meshName}, o.load},
+		{partIdle, nil, func(ctx context.Context, r *report, _ []*cluster) error { return o.idleHosts(ctx, r, f.dir) }},
 	} {
 		if !o.has(part.name) {
 			continue

@@ -1,0 +1,161 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/tests/bench/harness"
+	"github.com/meshd/meshd/tests/bench/load"
+)
+
+const (
+	partIdle = "idle"
+	// idleSettle is how long mesh-proxy takes to give back the memory of its start.
+	idleSettle = 18 * time.Second
+)
+
+// idleOptions are the flags of the idle hosts.
+type idleOptions struct {
+	services []int // of each host
+	window   time.Duration
+}
+
+func (o *idleOptions) addFlags(fs *flag.FlagSet) {
+	o.services = []int{20, 200, 2000}
+	fs.DurationVar(&o.window, "idle-for", time.Minute, "how long the CPU time of idle hosts is measured")
+	fs.Func("idle-services", "`numbers` of services, one for each idle host (default 20,200,2000)", func(list string) error {
+		o.services = nil
+		for text := range strings.SplitSeq(list, ",") {
+			n, err := strconv.Atoi(text)
+			if err != nil || n < 1 || n > maxIdleServices {
+				return fmt.Errorf("write numbers from 1 to %d, with commas", maxIdleServices)
+			}
+			o.services = append(o.services, n)
+		}
+		slices.Sort(o.services)
+		o.services = slices.Compact(o.services)
+		return nil
+	})
+}
+
+// idled is what a host without traffic costs.
+type idled struct {
+	Services int `json:"services"`
+	// Up is from the start of agent and proxy until all services can be called.
+	Up    time.Duration `json:"up"`
+	Agent idleCost      `json:"agent"`
+	Proxy idleCost      `json:"proxy"`
+}
+
+// idleCost is that of one process.
+type idleCost struct {
+	// Start is the CPU time until the host was up.
+	Start time.Duration `json:"start"`
+	// Share is of one core, at rest.
+	Share float64 `json:"share"`
+	// Memory is private, in bytes.
+	Memory uint64 `json:"memory"`
+}
+
+func (i idled) percent() float64     { return 100 * (i.Agent.Share + i.Proxy.Share) }
+func (i idled) start() time.Duration { return i.Agent.Start + i.Proxy.Start }
+
+// idleHosts starts the hosts one after the other, and then watches all of them at rest.
+func (o options) idleHosts(ctx context.Context, r *report, dir string) (err error) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	var hosts []*idleHost
+	for _, n := range o.idle.services {
+		h := &idleHost{meshd: o.meshd, dir: filepath.Join(dir, fmt.Sprint("idle-", n)), out: idled{Services: n}}
+		up := make(chan error, 1)
+		running.Go(func() { h.run(ctx, up) })
+		if err := <-up; err != nil {
+			return fmt.Errorf("start a host with %d services: %w", n, err)
+		}
+		fmt.Fprintf(os.Stderr, "bench-server: idle host: %d services are up after %.1f s\n", n, h.out.Up.Seconds())
+		hosts = append(hosts, h)
+	}
+	if err := rest(ctx, idleSettle); err != nil {
+		return err
+	}
+	errs := make([]error, len(hosts))
+	var watching sync.WaitGroup
+	for i, h := range hosts {
+		watching.Go(func() { errs[i] = h.watch(ctx, o.idle.window) })
+	}
+	watching.Wait()
+	for i, h := range hosts {
+		if errs[i] == nil {
+			r.Idle = append(r.Idle, h.out)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// watch measures the host at rest. It must still be up afterwards.
+func (h *idleHost) watch(ctx context.Context, window time.Duration) error {
+	began := time.Now()
+	agent0, proxy0, err := h.cpu()
+	if err := errors.Join(err, rest(ctx, window)); err != nil {
+		return err
+	}
+	agent1, proxy1, err := h.cpu()
+	took := time.Since(began).Seconds()
+	agent, errAgent := load.MemoryOf([]int{h.agent.pid()})
+	proxy, errProxy := load.MemoryOf([]int{h.proxy.pid()})
+	h.out.Agent.Share, h.out.Agent.Memory = (agent1-agent0).Seconds()/took, agent.Private
+	h.out.Proxy.Share, h.out.Proxy.Memory = (proxy1-proxy0).Seconds()/took, proxy.Private
+	return errors.Join(err, errAgent, errProxy, h.alive(), h.serves(ctx))
+}
+
+func (r *report) idleTable() harness.Table {
+	out := harness.Table{
+		Title:   "An idle host",
+		Intro:   "Agent and mesh-proxy of a host without traffic. CPU is in percent of one core.",
+		Columns: []string{"services", "CPU of agent", "CPU of proxy", "memory of agent, MiB", "memory of proxy, MiB", "first start, s", "its CPU time, s"},
+	}
+	for _, i := range r.Idle {
+		out.Rows = append(out.Rows, []string{
+			fmt.Sprint(i.Services), fmt.Sprintf("%.2f", 100*i.Agent.Share), fmt.Sprintf("%.2f", 100*i.Proxy.Share),
+			fmt.Sprintf("%.0f", float64(i.Agent.Memory)/(1<<20)), fmt.Sprintf("%.0f", float64(i.Proxy.Memory)/(1<<20)),
+			fmt.Sprintf("%.1f", i.Up.Seconds()), fmt.Sprintf("%.2f", i.start().Seconds()),
+		})
+	}
+	return out
+}
+
+func (r *report) idleNote() string {
+	return fmt.Sprintf("**Idle host:** each host has a network namespace with one server, an agent and mesh-proxy, which needs root. Each service has its own file and one port that listens, and no checks but the agent's look at that port. "+
+		"The first start includes joining. It ends when the server has all instances as healthy, each has its certificate, and the proxy has the plan. CPU is measured for %s, beginning %s after the last host is up. Memory is private memory.",
+		r.options.idle.window, idleSettle)
+}
+
+// idleBars compare the largest host with the one before it: in the smallest, what every host needs would hide the growth.
+func (r *report) idleBars() []bar {
+	small := bar{what: "idle host: CPU with 20 services", format: "%.2f %%", limit: 0.2}
+	grows := bar{what: "idle host: growth of CPU ÷ growth of services", format: "%.2f ×", limit: 1}
+	start := bar{what: "idle host: growth of the start's CPU ÷ growth of services", format: "%.2f ×", limit: 1}
+	for _, i := range r.Idle {
+		if i.Services == 20 {
+			small.known, small.value = true, i.percent()
+		}
+	}
+	if n := len(r.Idle); n > 1 {
+		a, b := r.Idle[n-2], r.Idle[n-1]
+		more, note := float64(b.Services)/float64(a.Services), fmt.Sprintf("from %d to %d", a.Services, b.Services)
+		grows.known, grows.value, grows.note = true, b.percent()/a.percent()/more, note
+		start.known, start.value, start.note = true, b.start().Seconds()/a.start().Seconds()/more, note
+	}
+	return []bar{small, grows, start}
+}
