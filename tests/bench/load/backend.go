@@ -47,8 +47,9 @@ type backend struct {
 
 // Serve answers HTTP/1.1 GET requests on one listening socket, with responses
 // that are ready in memory, and writes zeros without end to whoever sends a
-// byte to the other; the third is for HTTP/2 with prior knowledge, and gRPC. It
-// blocks until something fails; clients that go are no failure.
+// zero to the other, which answers requests, too; the third is for HTTP/2 with
+// prior knowledge, and gRPC. It blocks until something fails; clients that go
+// are no failure.
 func Serve(http, stream, h2 *os.File) error {
 	poll, err := newPoller()
 	if err != nil {
@@ -134,9 +135,10 @@ func (b *backend) serve(fd int, events uint32) error {
 			return err
 		case n == 0:
 			return net.ErrClosed
-		case p.stream:
+		case p.stream && b.buf[0] == 0:
 			return b.poll.set(fd, fd, unix.EPOLLOUT)
 		}
+		p.stream = false
 		if err := b.answer(p, b.buf[:n]); err != nil {
 			return err
 		}

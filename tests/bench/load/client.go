@@ -36,8 +36,12 @@ type Job struct {
 	// Call is how it is asked for: over HTTP/1.1 if it is empty, else one of the
 	// kinds over HTTP/2.
 	Call string `json:"call,omitempty"`
-	// Connections are opened at first and kept.
-	Connections int `json:"connections"`
+	// Greeting is sent before a stream is asked for. Its answer counts as a part of the stream.
+	Greeting string `json:"greeting,omitempty"`
+	// Connections are opened at first and kept. With Reconnect, each is replaced
+	// after one request of HTTP/1.1.
+	Connections int  `json:"connections"`
+	Reconnect   bool `json:"reconnect,omitempty"`
 	// Streams are how many requests run at once on each connection of HTTP/2, and
 	// Slow how many streams besides whose answers stay without room.
 	Streams int `json:"streams,omitempty"`
@@ -194,7 +198,7 @@ func (c *client) connect() error {
 		}
 		switch {
 		case c.job.Path == "":
-			if _, err := write(fd, []byte{0}); err != nil {
+			if _, err := write(fd, append([]byte(c.job.Greeting), 0)); err != nil {
 				return fmt.Errorf("ask for a stream: %w", err)
 			}
 		case c.job.Rate > 0:
@@ -241,8 +245,14 @@ func (c *client) run(ctx context.Context) error {
 	}
 }
 
-// end is when the window ends, by the schedule.
-func (c *client) end() time.Duration { return c.job.Warmup + c.job.Window }
+// end is when the window ends: by the schedule, if there is one. Otherwise a
+// window that began late has its whole length.
+func (c *client) end() time.Duration {
+	if c.job.Rate == 0 {
+		return max(c.job.Warmup, c.started) + c.job.Window
+	}
+	return c.job.Warmup + c.job.Window
+}
 
 // turn begins and ends the window.
 func (c *client) turn(ctx context.Context, now time.Duration) (err error) {
@@ -252,6 +262,7 @@ func (c *client) turn(ctx context.Context, now time.Duration) (err error) {
 			return err
 		}
 		c.measuring, c.started = true, c.now()
+	case c.measuring && c.job.Reconnect && c.out.Requests == 0: // on a busy machine, a handshake can outlast a short window
 	case c.measuring && (now >= c.end() || c.job.Requests > 0 && c.out.Requests >= c.job.Requests):
 		c.measuring, c.done = false, true
 		c.out.Window = c.now() - c.started
@@ -390,7 +401,26 @@ func (c *client) answered(i int) error {
 	if c.done {
 		return nil
 	}
+	if c.job.Reconnect {
+		if err := c.reconnect(i); err != nil {
+			return err
+		}
+	}
 	return c.send(i, now)
+}
+
+// reconnect replaces a connection.
+func (c *client) reconnect(i int) error {
+	err := unix.Close(c.conns[i].fd)
+	if c.conns[i] = (conn{fd: -1}); err != nil {
+		return err
+	}
+	fd, err := dial(c.job.Address)
+	if err != nil {
+		return err
+	}
+	c.conns[i].fd = fd
+	return c.poll.add(fd, i)
 }
 
 // take takes bytes of a response whose body should have so many, and tells
