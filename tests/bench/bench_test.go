@@ -71,7 +71,7 @@ func left(t *testing.T, dir string) {
 func TestEveryCase(t *testing.T) {
 	dir, bench, mesh := programs(t)
 	page := filepath.Join(dir, "page.md")
-	out, err := command(dir, bench, mesh, "-rounds", "1", "-only", "plain,two-hops,tcp,h2,h2-two-hops,idle", "-idle-connections", "5",
+	out, err := command(dir, bench, mesh, "-rounds", "1", "-only", "plain,two-hops,tcp,h2,h2-two-hops,idle,tunnel,connect,connect-x25519", "-long", "-idle-connections", "5",
 		"-idle-for", "10ms", "-cpus", "unpinned", "-versus", mesh, "-versus-hop", bench, "-write", page).CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -107,12 +107,17 @@ func TestEveryCase(t *testing.T) {
 			what += " " + s.Call
 		}
 		seen[what]++
-		if s.Bytes == 0 || s.Scenario != "tcp" && s.Call == "" && s.Requests == 0 {
+		if s.Bytes == 0 || s.Scenario != "tcp" && s.Scenario != "tunnel" && s.Call == "" && s.Requests == 0 {
 			t.Errorf("nothing was measured: %+v", s)
 		}
 		cpu += slices.Max(s.CPU)
 	}
 	want := map[string]int{"tcp saturation  HAProxy": 1, "tcp saturation  mesh-proxy": 1, "tcp saturation  versus": 1, "tcp saturation  routed": 1, "tcp saturation  traced": 1, "tcp saturation  limited": 1}
+	for scenario, names := range map[string][]string{"tunnel": {"HAProxy"}, "connect": nil, "connect-x25519": {"HAProxy"}} {
+		for _, name := range append(names, "mesh-proxy", "versus") {
+			want[scenario+" saturation  "+name] = 1
+		}
+	}
 	for _, load := range []string{"saturation", "rate"} {
 		for _, body := range []string{"100", "10k"} {
 			for _, who := range []string{"plain mesh-proxy", "plain versus", "plain HAProxy", "plain nginx", "two-hops mesh-proxy", "two-hops routed", "two-hops traced", "two-hops limited", "two-hops versus", "two-hops HAProxy"} {
@@ -140,7 +145,8 @@ func TestEveryCase(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"## Two hops with mutual TLS: CPU time per request, µs", "## One hop without TLS: p99 latency, ms", "| traffic | mesh-proxy | versus | HAProxy |", "## Memory", "## Method"} {
+	for _, want := range []string{"## Two hops with mutual TLS: CPU time per request, µs", "## One hop without TLS: p99 latency, ms", "| traffic | mesh-proxy | versus | HAProxy |",
+		"| one hop without TLS | ", "| X25519MLKEM768 | ", "| X25519 | ", "| without a configuration | ", "| empty Go program |", "## Memory", "## Method"} {
 		if !bytes.Contains(text, []byte(want)) {
 			t.Errorf("the page has no %q", want)
 		}
@@ -241,6 +247,23 @@ func TestContenderDies(t *testing.T) {
 	}
 	if count["mesh-proxy"] != 6 || count["versus"] < 2 || count["versus"] > 5 {
 		t.Errorf("samples %v, want all six of mesh-proxy and a part of versus", count)
+	}
+}
+
+// Neither a contender that does not start nor the end of the time costs the page.
+func TestPartOfARun(t *testing.T) {
+	dir, bench, mesh := programs(t)
+	page := filepath.Join(dir, "page.md")
+	out, err := command(dir, bench, mesh, "-only", "tcp", "-peers", "mesh-proxy,versus", "-versus", "/bin/false", "-limit", "1ns", "-write", page).CombinedOutput()
+	if err == nil {
+		t.Error("it ended as if nothing had failed")
+	}
+	left(t, dir)
+	text, _ := os.ReadFile(page)
+	for _, want := range []string{"- failed: start versus: ", "only 1 of the rounds fitted", "| two hops with mutual TLS | "} {
+		if !bytes.Contains(text, []byte(want)) {
+			t.Errorf("the page has no %q:\n%s\n%s", want, text, out)
+		}
 	}
 }
 

@@ -114,9 +114,11 @@ func (f *field) envoyEdge(_ context.Context, far []string) (edgeProxy, error) {
 		},
 	})
 	manager := envoyManager("api", node{"codec_type": "AUTO", "http2_protocol_options": envoyWindows(), "use_remote_address": true})
+	classic := f.annex(f.dir) // the HAProxy behind it knows no other key exchange
+	classic.classic = true
 	p, err := f.envoy(edge, edge,
 		[]node{envoyListener("api", addresses, node{"filters": []node{manager}, "transport_socket": socket})},
-		[]node{envoyCluster("api", far, f.envoyTransport("UpstreamTlsContext", "near", http1ALPN, api(), node{"sni": peerName}))})
+		[]node{envoyCluster("api", far, classic.envoyTransport("UpstreamTlsContext", "near", http1ALPN, api(), node{"sni": peerName}))})
 	return edgeProxy{envoyName, addresses[0], p.pids}, err
 }
 

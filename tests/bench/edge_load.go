@@ -52,20 +52,18 @@ func (f *field) edges(ctx context.Context, r *report) error {
 		return fmt.Errorf("start the edges: %w", err)
 	}
 	r.Configs = f.configs
-	for _, e := range all {
-		if err := f.checkEdge(ctx, e); err != nil {
-			return fmt.Errorf("%s as an edge: %w", e.name, err)
-		}
-	}
+	all = slices.DeleteFunc(all, func(e edgeProxy) bool { return !f.try(ctx, e.name+" as an edge", f.checkEdge(ctx, e)) })
 	for round := range f.options.rounds {
 		for _, traffic := range []string{edgeHTTP1, edgeHTTP2, edgeNew} {
 			for i := range all {
 				e := all[(i+round)%len(all)]
 				out, err := e.measure(ctx, f.options, traffic)
-				if err != nil {
-					return fmt.Errorf("%s as an edge, %s: %w", e.name, traffic, err)
+				if f.try(ctx, fmt.Sprintf("round %d, %s as an edge, %s", round+1, e.name, traffic), err) {
+					r.Edges = append(r.Edges, out)
 				}
-				r.Edges = append(r.Edges, out)
+				if ctx.Err() != nil {
+					return ctx.Err()
+				}
 			}
 		}
 	}
@@ -178,7 +176,7 @@ func (r *report) edgeTable() harness.Table {
 				continue
 			}
 			ratio := ""
-			if len(base) == len(cpu) && name != haproxyName {
+			if len(base) == r.options.rounds && len(cpu) == len(base) && name != haproxyName {
 				ratio = figure.Of(figure.Ratios(cpu, base)).Text("%.2f")
 			}
 			out.Rows = append(out.Rows, []string{traffic, name, fmt.Sprintf("%.1f", figure.Of(cpu).Median), ratio, fmt.Sprintf("%.0f", figure.Of(rate).Median)})

@@ -156,19 +156,28 @@ func envoyCluster(name string, addresses []string, socket node) node {
 	return out
 }
 
-// envoyTransport is one side of mutual TLS.
+// envoyTransport is one side of mutual TLS. It exchanges keys as the mesh does, and resumes no session either.
 func (f *field) envoyTransport(kind, name, alpn string, peer spiffe.ID, more node) node {
 	file := func(name string) node { return node{"filename": f.path(name)} }
 	trust := node{"trusted_ca": file("ca.pem")}
 	if !peer.IsZero() {
 		trust["match_typed_subject_alt_names"] = []node{{"san_type": "URI", "matcher": node{"exact": peer.String()}}}
 	}
+	exchange := "X25519MLKEM768"
+	if f.classic {
+		exchange = "X25519"
+	}
 	config := node{"common_tls_context": node{
 		"alpn_protocols":     []string{alpn},
-		"tls_params":         node{"tls_minimum_protocol_version": "TLSv1_3", "tls_maximum_protocol_version": "TLSv1_3"},
+		"tls_params":         node{"tls_minimum_protocol_version": "TLSv1_3", "tls_maximum_protocol_version": "TLSv1_3", "ecdh_curves": []string{exchange}},
 		"tls_certificates":   []node{{"certificate_chain": file(name + ".pem"), "private_key": file(name + ".pem")}},
 		"validation_context": trust,
 	}}
+	if kind == "UpstreamTlsContext" {
+		config["max_session_keys"] = 0
+	} else {
+		config["disable_stateless_session_resumption"], config["disable_stateful_session_resumption"] = true, true
+	}
 	maps.Copy(config, more)
 	return envoyFilter("envoy.transport_sockets.tls", envoyTLS+kind, config)
 }

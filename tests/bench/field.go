@@ -89,7 +89,20 @@ const (
 	// The same over HTTP/2 from end to end: gRPC, too.
 	plain2  scenario = "h2"
 	mutual2 scenario = "h2-two-hops"
+	// TCP with a new connection for each request: with a post-quantum key exchange, and with X25519.
+	connect        scenario = "connect"
+	connectClassic scenario = "connect-x25519"
+	// tunnel is TCP through one proxy, without TLS.
+	tunnel scenario = "tunnel"
 )
+
+// scenarios are all, in the order of the report.
+func scenarios() []scenario {
+	return []scenario{plain, mutual, stream, tunnel, connect, connectClassic, plain2, mutual2}
+}
+
+// bytes tells whether bytes are counted instead of requests.
+func (s scenario) bytes() bool { return s == stream || s == tunnel }
 
 // http2 tells whether the ends speak HTTP/2.
 func (s scenario) http2() bool { return s == plain2 || s == mutual2 }
@@ -102,6 +115,8 @@ type lane struct {
 	parts    []part
 	// bare is that it enforces no access rules, for it knows none.
 	bare bool
+	// greeting is what a client sends first.
+	greeting string
 }
 
 // part is one process whose cost counts.
@@ -156,6 +171,10 @@ type field struct {
 	backend, stream, backend2 string
 	lanes                     []lane
 	configs                   []config // in the order in which they were written
+	// classic holds the key exchange of its pairs to X25519.
+	classic bool
+	// fail takes note of what could not be measured.
+	fail func(what string)
 
 	processes []*rig.Process
 	closers   []func() error
@@ -168,8 +187,8 @@ type config struct {
 }
 
 // newField starts everything. The caller must close it, also after an error.
-func newField(ctx context.Context, o options, s setting, dir string) (*field, error) {
-	f := &field{options: o, setting: s, dir: filepath.Join(dir, string(s[0]))}
+func newField(ctx context.Context, r *report, s setting, dir string) (*field, error) {
+	f := &field{options: r.options, fail: r.fail, setting: s, dir: filepath.Join(dir, string(s[0]))}
 	if err := os.Mkdir(f.dir, 0o700); err != nil {
 		return f, err
 	}
@@ -187,53 +206,88 @@ func newField(ctx context.Context, o options, s setting, dir string) (*field, er
 	return f, on(proxies, func() error { return f.startLanes(ctx) })
 }
 
-// startLanes starts the contenders that were asked for.
+// annex returns a field for more processes, with the same backend and authority.
+func (f *field) annex(dir string) *field {
+	return &field{
+		options: f.options, setting: f.setting, authority: f.authority, dir: dir, fail: f.fail,
+		backend: f.backend, stream: f.stream, backend2: f.backend2,
+	}
+}
+
+// startLanes starts the contenders that were asked for. One that fails is left out, and the report says so.
 func (f *field) startLanes(ctx context.Context) error {
 	hops := f.options.has(plain) || f.options.has(plain2)
-	pairs := f.options.has(mutual) || f.options.has(stream) || f.options.has(mutual2)
+	requests := f.options.has(mutual) || f.options.has(mutual2)
+	tunnels, classic := f.options.has(tunnel), f.options.has(connectClassic)
+	pairs := requests || classic || f.options.has(stream) || f.options.has(connect)
+	variants := requests || f.options.long && f.options.has(stream)
+	mesh := func(f *field) error { return f.meshPair(ctx, meshName, f.options.mesh, unchanged) }
+	versus := func(f *field) error { return f.meshPair(ctx, versusName, f.options.versus, unchanged) }
 	for _, c := range []struct {
-		peer  string
-		hop   bool
-		start func() error
+		peer   string
+		wanted bool
+		start  func() error
 	}{
-		{meshName, true, func() error { return f.meshHop(meshName, f.options.self) }},
-		{versusName, true, func() error { return f.meshHop(versusName, f.options.versusHop) }},
-		{haproxyName, true, f.haproxyHop},
-		{envoyName, true, f.envoyHop},
-		{nginxName, true, func() error { return f.nginxHop(ctx) }},
-		{nghttpxName, true, func() error { return f.nghttpxHop(ctx) }},
-		{goName, true, f.goHop},
-		{meshName, false, func() error { return f.meshPair(ctx, meshName, f.options.mesh, unchanged) }},
-		{routedName, false, func() error { return f.meshPair(ctx, routedName, f.options.mesh, addRoutes) }},
-		{tracedName, false, func() error { return f.meshPair(ctx, tracedName, f.options.mesh, addTracing) }},
-		{limitedName, false, func() error { return f.meshPair(ctx, limitedName, f.options.mesh, addLimits) }},
-		{versusName, false, func() error { return f.meshPair(ctx, versusName, f.options.versus, unchanged) }},
-		{haproxyName, false, f.haproxyPair},
-		{envoyName, false, f.envoyPair},
-		{nghttpxName, false, func() error { return f.nghttpxPair(ctx) }},
+		{meshName, hops, func() error { return f.meshHop(meshName, f.options.self) }},
+		{versusName, hops, func() error { return f.meshHop(versusName, f.options.versusHop) }},
+		{haproxyName, hops, f.haproxyHop},
+		{envoyName, hops, f.envoyHop},
+		{nginxName, hops, func() error { return f.nginxHop(ctx) }},
+		{nghttpxName, hops, func() error { return f.nghttpxHop(ctx) }},
+		{goName, hops, f.goHop},
+		{meshName, pairs, func() error { return mesh(f) }},
+		{routedName, variants, func() error { return f.meshPair(ctx, routedName, f.options.mesh, addRoutes) }},
+		{tracedName, variants, func() error { return f.meshPair(ctx, tracedName, f.options.mesh, addTracing) }},
+		{limitedName, variants, func() error { return f.meshPair(ctx, limitedName, f.options.mesh, addLimits) }},
+		{versusName, pairs, func() error { return versus(f) }},
+		{haproxyName, pairs, f.haproxyPair},
+		{envoyName, pairs, f.envoyPair},
+		{nghttpxName, f.options.has(mutual2), func() error { return f.nghttpxPair(ctx) }},
+		{meshName, classic, func() error { return f.classicPair(mesh) }},
+		{versusName, classic, func() error { return f.classicPair(versus) }},
+		{envoyName, classic, func() error { return f.classicPair((*field).envoyPair) }},
+		{meshName, tunnels, func() error { return f.meshTunnel(ctx, meshName, f.options.mesh) }},
+		{versusName, tunnels, func() error { return f.meshTunnel(ctx, versusName, f.options.versus) }},
+		{haproxyName, tunnels, f.haproxyTunnel},
+		{envoyName, tunnels, f.envoyTunnel},
 	} {
-		if !f.options.takes(c.peer) || c.hop && !hops || !c.hop && !pairs {
+		if !c.wanted || !f.options.takes(c.peer) {
 			continue
 		}
-		if err := c.start(); err != nil {
-			return fmt.Errorf("%s: %w", c.peer, err)
+		if before := len(f.lanes); !f.try(ctx, "start "+c.peer, c.start()) {
+			f.lanes = f.lanes[:before]
 		}
 	}
-	f.lanes = slices.DeleteFunc(f.lanes, func(l lane) bool { return !f.options.has(l.scenario) })
-	for _, l := range f.lanes {
-		if err := f.check(ctx, l); err != nil {
-			return fmt.Errorf("%s, %s: %w", l.scenario, l.name, err)
+	f.addConnects()
+	f.lanes = slices.DeleteFunc(f.lanes, func(l lane) bool {
+		return !f.options.has(l.scenario) || !f.try(ctx, fmt.Sprintf("%s, %s", l.scenario, l.name), f.ready(ctx, l))
+	})
+	return ctx.Err()
+}
+
+// ready checks a contender, and scrapes it once.
+func (f *field) ready(ctx context.Context, l lane) error {
+	if err := f.check(ctx, l); err != nil {
+		return err
+	}
+	for _, p := range l.parts {
+		if p.metrics == "" {
+			continue
 		}
-		for _, p := range l.parts {
-			if p.metrics == "" {
-				continue
-			}
-			if _, err := load.Scrape(ctx, p.metrics, ""); err != nil {
-				return err
-			}
+		if _, err := load.Scrape(ctx, p.metrics, ""); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+// try tells whether a part of the run has succeeded. If not, the report says so, and the other parts go on without the processes that have ended.
+func (f *field) try(ctx context.Context, what string, err error) bool {
+	if err != nil && ctx.Err() == nil {
+		f.fail(what + ": " + err.Error())
+		f.processes = slices.DeleteFunc(f.processes, hasEnded)
+	}
+	return err == nil
 }
 
 // close ends everything, the last started first.
@@ -354,14 +408,19 @@ func (f *field) started(p *rig.Process, err error) (int, error) {
 
 // alive fails if a process has ended. How it ended is told by close.
 func (f *field) alive() error {
-	for _, p := range f.processes {
-		select {
-		case <-p.Done():
-			return errEnded
-		default:
-		}
+	if slices.ContainsFunc(f.processes, hasEnded) {
+		return errEnded
 	}
 	return nil
+}
+
+func hasEnded(p *rig.Process) bool {
+	select {
+	case <-p.Done():
+		return true
+	default:
+		return false
+	}
 }
 
 var errEnded = errors.New("a process has ended")

@@ -23,6 +23,8 @@ const (
 // mesh has. Threads are HAProxy's default: one per CPU that it may use.
 const haproxyDefaults = `global
   maxconn 8000
+  maxpipes 100
+  tune.ssl.cachesize 0
 defaults
   mode http
   timeout connect 1s
@@ -32,7 +34,7 @@ defaults
   timeout http-keep-alive 5m
   http-reuse always
   balance random(2)
-  default-server pool-purge-delay 1m
+  default-server pool-purge-delay 2m no-ssl-reuse
 frontend metrics
   bind fd@3
   http-request use-service prometheus-exporter if { path /metrics }
@@ -168,8 +170,8 @@ func (f *field) haproxyPair() error {
 	return err
 }
 
-// haproxyTLS is one side of mutual TLS.
+// haproxyTLS is one side of mutual TLS. Like the mesh, it resumes no session.
 func (f *field) haproxyTLS(name, alpn string) string {
-	return fmt.Sprintf("ssl crt %s ca-file %s verify required ssl-min-ver TLSv1.3 ciphersuites %s alpn %s",
+	return fmt.Sprintf("ssl crt %s ca-file %s verify required no-tls-tickets ssl-min-ver TLSv1.3 ciphersuites %s alpn %s",
 		f.path(name+".pem"), f.path("ca.pem"), cipherSuite, alpn)
 }

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -48,12 +47,8 @@ func (f *field) idle(ctx context.Context, r *report) (err error) {
 		}
 	}
 	fmt.Fprintf(os.Stderr, "bench: %d connections to each are idle for %s\n", f.options.idleConns, f.options.idleFor)
-	timer := time.NewTimer(f.options.idleFor)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-	case <-ctx.Done():
-		return ctx.Err()
+	if err := f.settle(ctx); err != nil {
+		return err
 	}
 	for _, c := range crowds {
 		after, err := load.MemoryOf(c.pids)
@@ -77,40 +72,51 @@ func ignoreClosed(err error) error {
 	return err
 }
 
-// gather opens the connections, one after the other, each with one request.
-func (f *field) gather(ctx context.Context, c *crowd, address string) error {
+// meshDialer connects to the destination's proxy as the caller's does.
+func (f *field) meshDialer() (*tls.Dialer, error) {
 	cert, err := tls.LoadX509KeyPair(f.path("near.pem"), f.path("near.pem"))
-	if err != nil {
-		return err
-	}
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(f.authority.RootPEM())
-	d := tls.Dialer{Config: &tls.Config{
+	return &tls.Dialer{Config: &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{cert}, NextProtos: []string{"http/1.1"},
 		ServerName: proxy.ServerName(meshPort, instance(0), clusterName(httpCluster), catalog.DefaultNamespace),
 		// Peers are known by a URI. Whom this client talks to does not matter here.
 		InsecureSkipVerify: true,
-	}}
+	}}, err
+}
+
+// gather opens the connections, one after the other, each with one request.
+func (f *field) gather(ctx context.Context, c *crowd, address string) error {
+	d, err := f.meshDialer()
+	if err != nil {
+		return err
+	}
 	before, err := load.MemoryOf(c.pids)
 	if err != nil {
 		return err
 	}
 	c.before = before.Private
 	for range f.options.idleConns {
-		nc, err := d.DialContext(ctx, "tcp", address)
+		conn, err := askOnce(ctx, d, address)
 		if err != nil {
 			return err
 		}
-		conn, ok := nc.(*tls.Conn)
-		if !ok {
-			return errors.New("not TLS")
-		}
 		c.conns = append(c.conns, conn)
-		if err := once(conn); err != nil {
-			return err
-		}
 	}
 	return nil
+}
+
+// askOnce returns a new connection that has carried one request.
+func askOnce(ctx context.Context, d *tls.Dialer, address string) (*tls.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	nc, err := d.DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	conn, _ := nc.(*tls.Conn) // as its Dialer promises
+	if err := once(conn); err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return conn, nil
 }
 
 // once sends one request and reads the answer.

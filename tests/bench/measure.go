@@ -36,11 +36,11 @@ func (t trial) String() string {
 // trials are those of the options, in one setting.
 func (o options) trials(s setting) []trial {
 	var out []trial
-	for _, sc := range []scenario{plain, mutual, stream, plain2, mutual2} {
+	for _, sc := range scenarios() {
 		switch {
 		case !slices.Contains(o.only, string(sc)):
 			continue
-		case sc == stream:
+		case sc.bytes() || sc.connects():
 			out = append(out, trial{Setting: s, Scenario: sc, Load: saturation})
 			continue
 		case sc.http2():
@@ -109,8 +109,10 @@ func (o options) job(t trial, l lane) load.Job {
 		}
 	}
 	switch {
-	case t.Scenario == stream:
-		job.Path, job.Length, job.Connections = "", 0, streams
+	case t.Scenario.bytes():
+		job.Path, job.Length, job.Connections, job.Greeting, job.Window = "", 0, streams, l.greeting, 2*o.window
+	case t.Scenario.connects():
+		job.Connections, job.Reconnect, job.Window = connecting, true, 2*o.window
 	case t.Call != "":
 		job.Connections, job.Streams, job.Call = connections2, streams2, t.Call
 	}
@@ -148,14 +150,14 @@ func (f *field) rounds(ctx context.Context, r *report) error {
 	if err != nil {
 		return err
 	}
+	began := time.Now()
 	for round := range f.options.rounds {
+		if limit := f.options.limit; round > 0 && limit > 0 && time.Since(r.began)+time.Since(began)/time.Duration(round) > limit {
+			r.Absent = append(r.Absent, fmt.Sprintf("%s: only %d of the rounds fitted into %s, except for the edge", f.setting, round, limit))
+			break
+		}
 		for _, t := range trials {
-			var lanes []lane
-			for _, l := range f.lanes {
-				if l.scenario == t.Scenario {
-					lanes = append(lanes, l)
-				}
-			}
+			lanes := f.contenders(t)
 			for i := range lanes {
 				l := lanes[(i+round)%len(lanes)]
 				out, err := f.client(ctx, f.options.job(t, l))
@@ -181,16 +183,22 @@ func (f *field) rounds(ctx context.Context, r *report) error {
 	return nil
 }
 
+// contenders are those of a trial. What a feature costs shows most in small requests at full load, so only the long form measures it elsewhere.
+func (f *field) contenders(t trial) []lane {
+	small := t.Load == saturation && t.Body == "100" && t.Call != load.CallStreaming
+	return slices.DeleteFunc(slices.Clone(f.lanes), func(l lane) bool {
+		return l.scenario != t.Scenario || isVariant(l.name) && !small && !f.options.long
+	})
+}
+
 // estimate is how long the rounds take.
 func (f *field) estimate(trials []trial) time.Duration {
 	const start = 50 * time.Millisecond // of a client
 	var sum time.Duration
 	for _, t := range trials {
-		for _, l := range f.lanes {
-			if l.scenario == t.Scenario {
-				job := f.options.job(t, l)
-				sum += job.Warmup + job.Window + start
-			}
+		for _, l := range f.contenders(t) {
+			job := f.options.job(t, l)
+			sum += job.Warmup + job.Window + start
 		}
 	}
 	return sum * time.Duration(f.options.rounds)
@@ -201,9 +209,17 @@ func (f *field) estimate(trials []trial) time.Duration {
 func (f *field) check(ctx context.Context, l lane) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	if l.scenario == stream {
+	if l.scenario.connects() {
 		return harness.Retry(ctx, f.alive, func() error {
-			out, err := f.client(ctx, load.Job{Address: l.address, Connections: 1, Window: 20 * time.Millisecond})
+			if _, _, err := get(ctx, "http://"+l.address+load.SmallPath); err != nil {
+				return err
+			}
+			return f.checkHandshake(ctx, l)
+		})
+	}
+	if l.scenario.bytes() {
+		return harness.Retry(ctx, f.alive, func() error {
+			out, err := f.client(ctx, load.Job{Address: l.address, Greeting: l.greeting, Connections: 1, Window: 20 * time.Millisecond})
 			if err == nil && out.Bytes == 0 {
 				err = errors.New("no byte came")
 			}

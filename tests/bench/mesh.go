@@ -72,6 +72,10 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 			return err
 		}
 	}
+	var options rig.Options
+	if f.classic {
+		options.Env = []string{"GODEBUG=tlsmlkem=0"}
+	}
 	var parts []part
 	var processes []*rig.Process
 	for _, id := range []string{callerID, calleeID} {
@@ -81,7 +85,7 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 		}
 		p, err := rig.Start(program, []string{
 			"--feed", socket, "--id", id, "--state", filepath.Join(dir, id), "--metrics", metrics, "--drain-timeout", "1s",
-		}, rig.Options{})
+		}, options)
 		pid, err := f.started(p, err)
 		if err != nil {
 			return err
@@ -101,8 +105,11 @@ func (f *field) meshPair(ctx context.Context, name, program string, change func(
 func unchanged(*proxy.Config) {}
 
 // isMesh tells whether a contender is a mesh-proxy.
-func isMesh(name string) bool {
-	return name == meshName || name == routedName || name == tracedName || name == limitedName || name == versusName
+func isMesh(name string) bool { return name == meshName || name == versusName || isVariant(name) }
+
+// isVariant tells whether it is one with a feature whose cost is measured.
+func isVariant(name string) bool {
+	return name == routedName || name == tracedName || name == limitedName
 }
 
 // inForce waits until the processes run their plans.

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/harness"
@@ -27,20 +28,20 @@ const (
 
 // options are what the flags say.
 type options struct {
-	mesh, versus, envoy string
-	versusHop, self     string
-	only, peers         []string
-	loads               []string
-	bodies, calls       []string
-	settings            []string
-	rounds, connections int
-	rate, idleConns     int
-	window, paired      time.Duration
-	warmup, idleFor     time.Duration
-	troubledFor         time.Duration
-	files               harness.Files
-	verbose, quick      bool
-	absent              []string // peers that can't be had, with the reason
+	mesh, versus, envoy  string
+	versusHop, self      string
+	only, peers          []string
+	loads                []string
+	bodies, calls        []string
+	settings             []string
+	rounds, connections  int
+	rate, idleConns      int
+	window, paired       time.Duration
+	warmup, idleFor      time.Duration
+	troubledFor, limit   time.Duration
+	files                harness.Files
+	verbose, quick, long bool
+	absent               []string // peers that can't be had, with the reason
 }
 
 // The loads.
@@ -58,23 +59,28 @@ func parse(ctx context.Context, args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.versus, "versus", "", "`path` of another build of mesh-proxy, to compare with: it takes part as \"versus\"")
 	fs.StringVar(&o.versusHop, "versus-hop", "", "`path` of another build of this benchmark: its plain hop takes part as \"versus\"")
 	fs.StringVar(&o.envoy, "envoy", "", "`path` of Envoy (default the one in PATH, or that of make bench)")
-	harness.Choice(fs, &o.only, "only", "what to measure", string(plain), string(mutual), string(stream), string(plain2), string(mutual2), idle, mallocs, outliers, edge)
+	harness.Choice(fs, &o.only, "only", "what to measure", string(plain), string(mutual), string(stream), string(plain2), string(mutual2), idle, mallocs, outliers, edge,
+		string(connect), string(connectClassic), string(tunnel))
 	harness.Choice(fs, &o.peers, "peers", "who takes part", meshName, routedName, tracedName, limitedName, roundRobinName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName)
 	harness.Choice(fs, &o.calls, "call", "what is called over HTTP/2", load.CallGet, load.CallUnary, load.CallStreaming)
 	harness.Choice(fs, &o.loads, "load", "which loads", saturation, steady)
 	harness.Choice(fs, &o.bodies, "body", "which responses", "100", "10k")
 	harness.Choice(fs, &o.settings, "cpus", "which CPUs: each process all, or the proxies one and the ends another", string(unpinned), string(pinned))
-	fs.IntVar(&o.rounds, "rounds", 10, "how often each is measured, in turn")
+	cpus := fs.Lookup("cpus")
+	o.settings, cpus.Usage = []string{string(unpinned)}, strings.Replace(cpus.Usage, "default all", "default "+string(unpinned), 1)
+	fs.IntVar(&o.rounds, "rounds", 9, "how often each is measured, in turn")
 	fs.IntVar(&o.connections, "connections", 64, "keep-alive connections")
 	fs.IntVar(&o.rate, "rps", 1000, "requests per second of the constant rate")
 	fs.IntVar(&o.idleConns, "idle-connections", 1000, "connections whose memory is measured")
-	fs.DurationVar(&o.window, "window", 1500*time.Millisecond, "length of one measurement")
-	fs.DurationVar(&o.paired, "rate-window", 2500*time.Millisecond, "length of one measurement at the constant rate; that of two hops and 100 B is twice as long")
-	fs.DurationVar(&o.warmup, "warmup", 300*time.Millisecond, "before each measurement")
-	fs.DurationVar(&o.idleFor, "idle-for", time.Minute, "how long idle connections are idle before their memory is measured")
-	fs.DurationVar(&o.troubledFor, "outlier-window", 4*time.Second, "length of one measurement with slow or failing instances")
+	fs.DurationVar(&o.window, "window", 200*time.Millisecond, "length of one measurement")
+	fs.DurationVar(&o.paired, "rate-window", 500*time.Millisecond, "length of one measurement at the constant rate; that of two hops and 100 B is twice as long")
+	fs.DurationVar(&o.warmup, "warmup", 100*time.Millisecond, "before each measurement")
+	fs.DurationVar(&o.idleFor, "idle-for", 25*time.Second, "how long proxies, and then connections, are idle before their memory is measured")
+	fs.DurationVar(&o.troubledFor, "outlier-window", 3*time.Second, "length of one measurement with slow or failing instances")
+	fs.DurationVar(&o.limit, "limit", 12*time.Minute+30*time.Second, "no round begins that would end later than this after the start; 0 is no limit")
 	o.files.AddFlags(fs, "bin/bench.json", "docs/benchmarks.md")
-	fs.BoolVar(&o.quick, "quick", false, "about five minutes: fewer and shorter rounds of what matters most; other flags win")
+	fs.BoolVar(&o.quick, "quick", false, "about five minutes: a few longer rounds of what matters most; other flags win")
+	fs.BoolVar(&o.long, "long", false, "about two hours: longer measurements, pinned too, and all traffic with routes, tracing and limits; other flags win")
 	fs.BoolVar(&o.verbose, "v", false, "print the configurations too")
 	err := harness.Parse(fs, args, &o.quick, map[string]string{
 		"rounds": "6", "window": "1s", "rate-window": "1s", "warmup": "200ms", "cpus": "unpinned",
@@ -83,7 +89,14 @@ func parse(ctx context.Context, args []string, out io.Writer) (options, error) {
 	if err != nil {
 		return o, err
 	}
-	if fs.NArg() > 0 || o.rounds < 1 || o.connections < 1 || o.rate < 1 || o.idleConns < 1 || min(o.window, o.paired, o.warmup+1, o.idleFor, o.troubledFor) <= 0 {
+	err = harness.Parse(fs, args, &o.long, map[string]string{
+		"rounds": "10", "window": "1500ms", "rate-window": "2500ms", "warmup": "300ms", "cpus": "unpinned,pinned",
+		"idle-for": "1m", "outlier-window": "4s", "limit": "0",
+	})
+	if err != nil {
+		return o, err
+	}
+	if fs.NArg() > 0 || o.rounds < 1 || o.connections < 1 || o.rate < 1 || o.idleConns < 1 || min(o.window, o.paired, o.warmup+1, o.limit+1, o.idleFor, o.troubledFor) <= 0 {
 		return o, errors.New("there are no arguments, and counts and lengths are positive; see -help")
 	}
 	return o, o.find(ctx)

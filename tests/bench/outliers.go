@@ -56,7 +56,7 @@ type outlierResult struct {
 
 // outliers measures what bad instances do to callers.
 func (f *field) outliers(ctx context.Context, r *report) error {
-	for _, c := range []struct {
+	for i, c := range []struct {
 		trouble   trouble
 		instances int
 	}{{oneSlow, 3}, {oneSlow, 2}, {oneFails, 3}, {oneFails, 2}, {allFail, 3}} {
@@ -65,16 +65,15 @@ func (f *field) outliers(ctx context.Context, r *report) error {
 				continue
 			}
 			// Each measurement has new proxies, which remember nothing.
-			own := &field{
-				options: f.options, setting: f.setting, authority: f.authority, dir: f.path(strconv.Itoa(len(r.Outliers))),
-				backend: f.backend, stream: f.stream, backend2: f.backend2,
-			}
+			own := f.annex(f.path(name + strconv.Itoa(i)))
 			out, err := own.outlier(ctx, name, c.trouble, c.instances)
 			out.Name, out.Trouble = name, fmt.Sprintf(string(c.trouble), c.instances)
-			if err = errors.Join(err, own.close()); err != nil {
-				return fmt.Errorf("%s, %s: %w", out.Trouble, name, err)
+			if f.try(ctx, out.Trouble+", "+name, errors.Join(err, own.close())) {
+				r.Outliers = append(r.Outliers, out)
 			}
-			r.Outliers = append(r.Outliers, out)
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
 		}
 	}
 	return nil

@@ -18,6 +18,7 @@ import (
 // report is everything that was measured, as it is written as JSON.
 type report struct {
 	options options
+	began   time.Time
 	trials  []trial // in the order of their first sample
 
 	Date     string          `json:"date"`
@@ -82,7 +83,7 @@ type allocations struct {
 }
 
 func newReport(ctx context.Context, o options) *report {
-	r := &report{options: o, Date: time.Now().UTC().Format(time.DateOnly), Absent: o.absent, roles: map[key]string{}, Stalled: map[string]int{}}
+	r := &report{options: o, began: time.Now(), Date: time.Now().UTC().Format(time.DateOnly), Absent: o.absent, roles: map[key]string{}, Stalled: map[string]int{}}
 	r.Machine = harness.CPUs() + ", " + harness.FirstLine(ctx, "uname", "-sr")
 	r.Versions = []string{harness.FirstLine(ctx, o.mesh, "--version") + ", " + runtime.Version()}
 	if o.versus != "" && o.takes(versusName) {
@@ -99,8 +100,9 @@ func newReport(ctx context.Context, o options) *report {
 			r.Versions = append(r.Versions, strings.TrimSpace(strings.Replace(line, p.program+"  version", "Envoy", 1)))
 		}
 	}
-	r.Setup = fmt.Sprintf("%d rounds; each measurement takes %s, or %s at the constant rate of %d requests/s (%s for 100 B over two hops); %d connections for HTTP/1.1, %d for TCP, %d for HTTP/2",
-		o.rounds, o.window, o.paired, o.rate, 2*o.paired, o.connections, streams, connections2)
+	r.Setup = fmt.Sprintf("%d rounds; after a warm-up of %s, each measurement takes %s (%s for TCP), or %s at the constant rate of %d requests/s (%s for 100 B of HTTP/1.1 over two hops); "+
+		"%d connections for HTTP/1.1, %d for TCP, %d for HTTP/2, %d new ones at a time",
+		o.rounds, o.warmup, o.window, 2*o.window, o.paired, o.rate, 2*o.paired, o.connections, streams, connections2, connecting)
 	return r
 }
 
@@ -186,14 +188,14 @@ func (r *report) names(t trial) []string {
 }
 
 func (r *report) order() []string {
-	return []string{meshName, routedName, tracedName, limitedName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName}
+	return []string{meshName, routedName, tracedName, limitedName, versusName, haproxyName, envoyName, nginxName, nghttpxName, goName, emptyName}
 }
 
 // Figures of one measurement.
 
 // cpuPerUnit is microseconds per request, or seconds per GB of a stream.
 func cpuPerUnit(t trial) func(load.Result) float64 {
-	if t.Scenario == stream {
+	if t.Scenario.bytes() {
 		return func(r load.Result) float64 {
 			r.Requests = 1
 			return r.PerRequest().Seconds() / (float64(r.Bytes) / 1e9)
@@ -232,7 +234,7 @@ func (r *report) sections() []harness.Table {
 		r.routedTable(), r.tracedTable(), r.limitedTable(), r.edgeTable(), r.outlierTable(), r.slowed(),
 	}
 	for _, s := range []setting{unpinned, pinned} {
-		for _, sc := range []scenario{plain, mutual, stream, plain2, mutual2} {
+		for _, sc := range scenarios() {
 			if sec, ok := r.measured(s, sc); ok {
 				out = append(out, sec)
 			}
@@ -265,7 +267,7 @@ func (r *report) compared(title string, others []string, of func(trial) bool) ha
 			return figure.Of(figure.Ratios(r.pairs(t, meshName, name, cpuPerUnit(t)))).Text("%.2f")
 		}
 		tail := func(name string) string {
-			if t.Scenario == stream {
+			if t.Scenario.bytes() {
 				return ""
 			}
 			return figure.Of(figure.Differences(r.pairs(t, meshName, name, p99))).Text("%+.2f")
@@ -317,6 +319,7 @@ func (t trial) title() string {
 	name := map[scenario]string{
 		plain: "one plain hop", mutual: "two hops, mutual TLS", stream: "TCP over mutual TLS",
 		plain2: "one h2c hop", mutual2: "two hops, h2, mutual TLS",
+		tunnel: "TCP without TLS", connect: "new connections, X25519MLKEM768", connectClassic: "new connections, X25519",
 	}[t.Scenario]
 	if t.Call != "" {
 		name += ", " + callTitle(t.Call)
@@ -350,12 +353,13 @@ func (r *report) measured(s setting, sc scenario) (harness.Table, bool) {
 		plain: "One plain hop", mutual: "Two hops with mutual TLS between them",
 		stream: "TCP over mutual TLS, two hops",
 		plain2: "HTTP/2 and gRPC, one hop", mutual2: "HTTP/2 and gRPC, two hops with mutual TLS between them",
+		tunnel: "TCP without TLS, one hop", connect: "New connections, X25519MLKEM768", connectClassic: "New connections, X25519",
 	}
 	out := harness.Table{Title: titles[sc] + ", " + string(s)}
 	if sc == plain || sc == plain2 {
 		out.Intro = "mesh-proxy has no plain hop: in its place stands a program made of its HTTP engine, policy, balancer and counters (see below)."
 	}
-	if sc == stream {
+	if sc.bytes() {
 		out.Columns = []string{"proxy", "GB/s", "CPU s/GB", "near + far", "private MiB"}
 	} else {
 		out.Columns = []string{"load", "response", "proxy", "CPU µs/request", "near + far", "requests/s", "p50 ms", "p99 ms", "private MiB"}
@@ -365,12 +369,12 @@ func (r *report) measured(s setting, sc scenario) (harness.Table, bool) {
 			continue
 		}
 		for _, name := range r.names(t) {
-			cpu := figure.Of(r.values(t, name, cpuPerUnit(t))).Text(map[bool]string{true: "%.3f", false: "%.1f"}[sc == stream])
+			cpu := figure.Of(r.values(t, name, cpuPerUnit(t))).Text(map[bool]string{true: "%.3f", false: "%.1f"}[sc.bytes()])
 			median := func(of func(load.Result) float64, format string) string {
 				return fmt.Sprintf(format, figure.Of(r.values(t, name, of)).Median)
 			}
 			each, private := r.each(t, name)
-			if sc == stream {
+			if sc.bytes() {
 				out.Rows = append(out.Rows, []string{name, median(gigabytes, "%.2f"), cpu, each, private})
 				continue
 			}
@@ -394,7 +398,7 @@ func (r *report) each(t trial, name string) (cpu, private string) {
 	var cpus, privates []string
 	for i := range strings.Split(r.roles[key{t, name}], " + ") {
 		format := "%.1f"
-		if t.Scenario == stream {
+		if t.Scenario.bytes() {
 			format = "%.3f"
 		}
 		cpus = append(cpus, fmt.Sprintf(format, figure.Of(r.values(t, name, func(x load.Result) float64 {
@@ -412,7 +416,10 @@ func (r *report) each(t trial, name string) (cpu, private string) {
 func (r *report) memory() harness.Table {
 	out := harness.Table{Title: "Memory", Columns: []string{"what", "proxy", "process", "figure"}}
 	for _, m := range r.Plans {
-		where := fmt.Sprintf("with its plan, %s after one scrape, before any load", settle)
+		where := fmt.Sprintf("with its plan, %s after one scrape, before any load", r.options.idleFor)
+		if m.Role == bareRole {
+			where = "without a plan"
+		}
 		if m.Scenario == plain {
 			where += " (one plain hop)"
 		}

@@ -19,30 +19,33 @@ func run(ctx context.Context, o options) (err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	r := newReport(ctx, o)
-	began := time.Now()
 	for i, s := range []setting{unpinned, pinned} {
 		if !slices.Contains(o.settings, string(s)) {
 			continue
 		}
-		if err = errors.Join(err, oneSetting(ctx, r, s, dir, i == 0 || len(o.settings) == 1)); ctx.Err() != nil {
-			return err
+		err := oneSetting(ctx, r, s, dir, i == 0 || len(o.settings) == 1)
+		if ctx.Err() != nil {
+			return ctx.Err()
 		}
-	}
-	if len(r.Samples)+len(r.Plans)+len(r.Outliers)+len(r.Edges) == 0 {
-		return err
+		if err != nil {
+			r.fail(err.Error())
+		}
 	}
 	// What was measured is worth telling, even if something failed.
 	if n := len(r.Failed); n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d measurements failed, see above", n))
 	}
-	r.Took = time.Since(began).Round(time.Second)
+	if len(r.Samples)+len(r.Plans)+len(r.Mallocs)+len(r.Outliers)+len(r.Edges) == 0 {
+		return err
+	}
+	r.Took = time.Since(r.began).Round(time.Second)
 	return errors.Join(err, r.write(os.Stdout))
 }
 
 // oneSetting measures in one setting; once is true if what needs no second
 // setting is to be measured, too.
 func oneSetting(ctx context.Context, r *report, s setting, dir string, once bool) (err error) {
-	f, err := newField(ctx, r.options, s, dir)
+	f, err := newField(ctx, r, s, dir)
 	defer func() { err = errors.Join(err, f.close()) }()
 	if err != nil {
 		return err
@@ -50,53 +53,46 @@ func oneSetting(ctx context.Context, r *report, s setting, dir string, once bool
 	if len(r.Configs) == 0 {
 		r.Configs = f.configs
 	}
-	if once {
-		if err := f.private(ctx, r); err != nil {
-			return err
-		}
-		if slices.Contains(r.options.only, idle) {
-			if err := f.idle(ctx, r); err != nil {
-				return err
-			}
-		}
-		if slices.Contains(r.options.only, mallocs) {
-			if err := f.mallocs(ctx, r); err != nil {
-				return err
-			}
-		}
-		if slices.Contains(r.options.only, edge) {
-			if err := f.edges(ctx, r); err != nil {
-				return err
-			}
-		}
-		if slices.Contains(r.options.only, outliers) {
-			if err := f.outliers(ctx, r); err != nil {
-				return err
-			}
+	for _, part := range []struct {
+		only, what string
+		measure    func(context.Context, *report) error
+	}{
+		{idle, "memory", f.private}, // first: before any load
+		{idle, "idle connections", f.idle},
+		{mallocs, "allocations", f.mallocs},
+		{edge, "the edge", f.edges},
+		{outliers, "slow and failing instances", f.outliers},
+	} {
+		if once && ctx.Err() == nil && slices.Contains(r.options.only, part.only) {
+			f.try(ctx, part.what, part.measure(ctx, r))
+			fmt.Fprintf(os.Stderr, "bench: done after %s: %s\n", time.Since(r.began).Round(time.Second), part.what)
 		}
 	}
 	return f.rounds(ctx, r)
 }
 
-// settle is how long nothing is asked of anybody before memory is looked at: what
-// the start left is given back by then, where it is.
-const settle = 20 * time.Second
-
-// private notes the memory of every process with its plan, after one scrape
-// and before any load.
-func (f *field) private(ctx context.Context, r *report) error {
-	if len(f.lanes) == 0 {
-		return nil
-	}
+// settle asks nothing of anybody for a while: what was left is given back by then, where it is.
+func (f *field) settle(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
-	case <-time.After(settle):
+	case <-time.After(f.options.idleFor):
+		return nil
+	}
+}
+
+// private notes the memory of every process with its plan or without any, after
+// one scrape and before any load.
+func (f *field) private(ctx context.Context, r *report) error {
+	lanes, err := f.startBare(ctx)
+	f.try(ctx, "processes without a configuration", err)
+	if err := f.settle(ctx); err != nil {
+		return err
 	}
 	seen := map[int]bool{}
-	for _, l := range f.lanes {
+	for _, l := range append(lanes, f.lanes...) {
 		for _, p := range l.parts {
-			if seen[p.pids[0]] {
+			if seen[p.pids[0]] || l.scenario == tunnel || l.scenario.connects() {
 				continue
 			}
 			seen[p.pids[0]] = true
@@ -119,7 +115,7 @@ const mallocRequests = 100_000
 // connections are there.
 func (f *field) mallocs(ctx context.Context, r *report) error {
 	for _, l := range f.lanes {
-		if l.scenario != mutual && !l.scenario.http2() || !isMesh(l.name) {
+		if l.scenario != mutual && !l.scenario.http2() || !isMesh(l.name) || isVariant(l.name) && !f.options.long {
 			continue
 		}
 		t := trial{Setting: f.setting, Scenario: l.scenario, Load: saturation, Body: "100"}

@@ -35,14 +35,16 @@ func (r *report) tables() []harness.Table {
 				r.table(title+": p99 latency, ms", "", of, r.medianCell(p99, "%.2f")),
 				r.table(title+": requests per second at full load", "", full, r.medianCell(perSecond, "%.0f")))
 		}
-		tcp := func(t trial) bool { return t.Setting == s && t.Scenario == stream }
-		title := "TCP over mutual TLS"
-		if s == pinned {
-			title += ", pinned"
+		pin := map[setting]string{pinned: ", pinned"}[s]
+		in := func(all ...scenario) func(trial) bool {
+			return func(t trial) bool { return t.Setting == s && slices.Contains(all, t.Scenario) }
 		}
+		const connections = "New connections with mutual TLS"
 		out = append(out,
-			r.table(title+": CPU time, s/GB", "", tcp, r.cpuCell),
-			r.table(title+": throughput, GB/s", "", tcp, r.medianCell(gigabytes, "%.2f")))
+			r.table("TCP"+pin+": CPU time, s/GB", tunnelIntro, in(stream, tunnel), r.cpuCell),
+			r.table("TCP"+pin+": throughput, GB/s", "", in(stream, tunnel), r.medianCell(gigabytes, "%.2f")),
+			r.table(connections+pin+": CPU time of each, µs", connectIntro, in(connect, connectClassic), r.cpuCell),
+			r.table(connections+pin+": per second", "", in(connect, connectClassic), r.medianCell(perSecond, "%.0f")))
 	}
 	return append(out, r.routedTable(), r.tracedTable(), r.limitedTable(), r.edgeTable(), r.outlierTable(), r.memoryTable())
 }
@@ -59,7 +61,7 @@ func (r *report) table(title, intro string, of func(trial) bool, cell func(trial
 	}
 	out := harness.Table{Title: title, Intro: intro, Columns: []string{"traffic"}}
 	for _, name := range r.order() {
-		if slices.Contains(names, name) {
+		if slices.Contains(names, name) && !isVariant(name) { // those have sections of their own
 			out.Columns = append(out.Columns, name)
 		}
 	}
@@ -75,8 +77,13 @@ func (r *report) table(title, intro string, of func(trial) bool, cell func(trial
 
 // traffic names the requests of a trial for readers.
 func (t trial) traffic() string {
-	if t.Scenario == stream {
-		return "TCP"
+	switch {
+	case t.Scenario == stream:
+		return "two hops with mutual TLS"
+	case t.Scenario == tunnel:
+		return "one hop without TLS"
+	case t.Scenario.connects():
+		return t.Scenario.exchange().String()
 	}
 	what := "HTTP/1.1"
 	switch t.Call {
@@ -99,12 +106,12 @@ func (t trial) traffic() string {
 // cpuCell is a proxy's CPU time, and how mesh-proxy's compares with it.
 func (r *report) cpuCell(t trial, name string) string {
 	format := "%.1f"
-	if t.Scenario == stream {
+	if t.Scenario.bytes() {
 		format = "%.2f"
 	}
 	text := r.medianCell(cpuPerUnit(t), format)(t, name)
 	ratio := figure.Of(figure.Ratios(r.pairs(t, meshName, name, cpuPerUnit(t))))
-	if name == meshName || name == routedName || name == tracedName || name == limitedName || ratio.N == 0 || r.Stalled[name+", "+t.title()] > 0 {
+	if name == meshName || ratio.N == 0 || r.Stalled[name+", "+t.title()] > 0 {
 		return text
 	}
 	if ratio.Low > 1 {
@@ -140,8 +147,11 @@ func (r *report) memoryTable() harness.Table {
 		cells[row][name] = text
 	}
 	for _, m := range r.Plans {
-		if m.Scenario != plain && m.Scenario != plain2 {
-			add(roleTitle(m.Role)+", with its configuration", m.Name, fmt.Sprintf("%.1f MiB", m.Bytes/(1<<20)))
+		switch size := fmt.Sprintf("%.1f MiB", m.Bytes/(1<<20)); {
+		case m.Role == bareRole:
+			add("without a configuration", m.Name, size)
+		case m.Scenario != plain && m.Scenario != plain2:
+			add(roleTitle(m.Role)+", with its configuration", m.Name, size)
 		}
 	}
 	for _, m := range r.Idle {
