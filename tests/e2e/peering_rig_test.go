@@ -9,14 +9,12 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"regexp"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -108,22 +106,7 @@ func peerCable(a, b *host) {
 	machines.IP(a.T, "link", "add", "wan", "netns", a.Namespace, "type", "veth", "peer", "name", "wan", "netns", b.Namespace)
 }
 
-// peerLongCable delays each direction by 20 ms. The programs of vde block on a full pipe, so the pipes have room for all
-// acknowledgments: with both directions full, nothing would ever move again.
-func peerLongCable(a, b *host) {
-	for _, path := range []string{a.Path("in"), a.Path("out"), b.Path("in"), b.Path("out")} {
-		caMust(0, unix.Mkfifo(path, 0o600))
-		f := caMust(os.OpenFile(path, os.O_RDWR, 0))
-		a.T.Cleanup(func() { _ = f.Close() })
-		caMust(unix.FcntlInt(f.Fd(), unix.F_SETPIPE_SZ, 1<<20))
-	}
-	for from, to := range map[*host]*host{a: b, b: a} {
-		machines.IP(a.T, "-n", from.Namespace, "tuntap", "add", "wan", "mode", "tap")
-		machines.IP(a.T, "-n", from.Namespace, "link", "set", "wan", "txqueuelen", "10000")
-		from.Start("plug", "sh", "-c", `exec "$0" tap://wan <in >out`, caMust(exec.LookPath("vde_plug")))
-		from.Start("wire", "sh", "-c", `exec "$0" -d 20 <out >"$1"`, caMust(exec.LookPath("wirefilter")), to.Path("in"))
-	}
-}
+func peerLongCable(a, b *host) { machines.LongCable(a.Host, b.Host, "wan", 20*time.Millisecond) }
 
 func (s *peerSite) addGateway(settings string) *member {
 	g := s.join(fmt.Sprint("gw-", s.name, len(s.gateways)), "mesh-gateway")

@@ -395,6 +395,7 @@ func TestPeeringUpload(t *testing.T) {
 	}
 	roundTrip := 1000 * peerMetric(b.gateways[0], "mesh_peer_round_trip_seconds")
 	t.Logf("%d MiB at %.0f ms: TLS %.1f MB/s, mesh %.1f MB/s; medians %.2f ×", len(body)>>20, roundTrip, rates[0], rates[1], rates[1][rounds/2]/rates[0][rounds/2])
+	t.Logf("the gateway has sent again: %s", strings.Fields(b.gateways[0].Run("nstat", "-asz", "TcpRetransSegs").Stdout))
 	if roundTrip < 39 {
 		t.Error("the wire does not delay")
 	}

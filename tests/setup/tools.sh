@@ -19,7 +19,6 @@ test  nginx    nginx-light
 test  haproxy  haproxy
 test  tcpdump  tcpdump
 test  wirefilter vde-wirefilter
-test  vde_plug vdeplug
 test  ip       iproute2
 test  ss       iproute2
 test  nft      nftables
