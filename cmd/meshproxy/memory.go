@@ -4,6 +4,8 @@ import (
 	"context"
 	"runtime/debug"
 	"time"
+
+	"github.com/meshd/meshd/proxy/threads"
 )
 
 // An idle proxy gives memory back. The runtime's garbage collector would do so late: it runs after allocations, which the data path
@@ -56,9 +58,9 @@ func freeMemory(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
-		if idle.due(cpuTime()) {
+		if idle.due(threads.CPUTime()) {
 			debug.FreeOSMemory()
-			idle.done(cpuTime())
+			idle.done(threads.CPUTime())
 		}
 	}
 }

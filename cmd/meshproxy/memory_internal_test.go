@@ -48,13 +48,3 @@ func TestCollectOnlyWhenIdle(t *testing.T) {
 		})
 	}
 }
-
-func TestCPUTimeAdvances(t *testing.T) {
-	before := cpuTime()
-	spins := 0
-	for ; cpuTime() == before; spins++ {
-	}
-	if cpuTime() < before {
-		t.Errorf("CPU time went back after %d looks", spins)
-	}
-}

@@ -11,6 +11,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/meshd/meshd/proxy/threads"
 )
 
 const (
@@ -25,6 +27,7 @@ type scrapes struct {
 	address string
 	from    prometheus.Gatherer
 	log     *slog.Logger
+	threads *threads.Governor
 
 	mu       sync.Mutex
 	listener *net.TCPListener // that is served
@@ -64,7 +67,10 @@ func (s *scrapes) serve(ctx context.Context, l net.Listener) error {
 	for _, open := range []bool{false, true} {
 		formats[open] = promhttp.HandlerFor(s.from, promhttp.HandlerOpts{MaxRequestsInFlight: 4, EnableOpenMetrics: open})
 	}
-	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { formats[r.URL.Query().Has("exemplars")].ServeHTTP(w, r) })
+	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) {
+		s.threads.Widen()
+		formats[r.URL.Query().Has("exemplars")].ServeHTTP(w, r)
+	})
 	srv := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second, WriteTimeout: 30 * time.Second, MaxHeaderBytes: 8 << 10}
 	var open sync.WaitGroup
 	srv.ConnState = func(_ net.Conn, state http.ConnState) {

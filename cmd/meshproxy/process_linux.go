@@ -8,7 +8,6 @@ import (
 	"os/signal"
 	"path/filepath"
 	"syscall"
-	"time"
 )
 
 // followSignals takes over the signals of the process.
@@ -38,15 +37,6 @@ func (p *process) handleSignals(signals <-chan os.Signal) {
 			p.end()
 		}
 	}
-}
-
-// cpuTime returns the CPU time that the process has used.
-func cpuTime() time.Duration {
-	var u syscall.Rusage
-	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {
-		return 0 // it can't fail; if it does, a collection is never due
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
 // listenRestart opens the restart socket of a state directory, in the place of an earlier process. If it can't, it returns nil: mesh-proxy

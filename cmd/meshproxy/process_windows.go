@@ -9,9 +9,6 @@ import (
 	"os/signal"
 	"sync/atomic"
 	"syscall"
-	"time"
-
-	"golang.org/x/sys/windows"
 )
 
 // respawner starts nothing: feed.NewTakeoverPair refuses before it is asked to.
@@ -37,16 +34,6 @@ func (p *process) followSignals() {
 		reset()
 		p.end()
 	})
-}
-
-// cpuTime returns the CPU time that the process has used.
-func cpuTime() time.Duration {
-	var began, ended, kernel, user windows.Filetime
-	if windows.GetProcessTimes(windows.CurrentProcess(), &began, &ended, &kernel, &user) != nil {
-		return 0 // then a collection is never due
-	}
-	ticks := (int64(kernel.HighDateTime)+int64(user.HighDateTime))<<32 + int64(kernel.LowDateTime) + int64(user.LowDateTime)
-	return time.Duration(ticks) * 100
 }
 
 // takeoverFD is never open here.

@@ -23,6 +23,7 @@ import (
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/filter"
+	"github.com/meshd/meshd/proxy/threads"
 )
 
 // process is one mesh-proxy.
@@ -35,6 +36,7 @@ type process struct {
 	client      *feed.Client
 	counters    *counters
 	scrapes     *scrapes
+	threads     threads.Governor
 	predecessor *predecessor // whose place this process takes; nil if it is the first
 
 	// applied is closed once a plan is in force, stop once the process is to end.
@@ -56,7 +58,7 @@ func run(stop <-chan struct{}, cfg config, version string, filters []filter.Type
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	p.counters = &counters{own: registry}
-	p.scrapes = &scrapes{address: cfg.metrics, from: p.counters, log: p.log}
+	p.scrapes = &scrapes{address: cfg.metrics, from: p.counters, log: p.log, threads: &p.threads}
 	if p.respawner, err = newRespawner(cfg.successor, os.Args, os.Getenv); err != nil {
 		return 0, err
 	}
@@ -163,6 +165,10 @@ func (p *process) live(ctx context.Context, g *errgroup.Group) error {
 	// It is healthy as long as this goroutine runs: a proxy without an agent serves.
 	g.Go(func() error { return p.manager.Watch(serving, func(context.Context) error { return nil }) })
 	g.Go(func() error {
+		p.threads.Run(ctx)
+		return nil
+	})
+	g.Go(func() error {
 		freeMemory(ctx)
 		return nil
 	})
@@ -224,6 +230,7 @@ type handler process
 
 // Apply implements feed.Handler.
 func (h *handler) Apply(ctx context.Context, u feed.Update) (feed.Result, error) {
+	h.threads.Widen()
 	applied, err := h.plane.Apply(ctx, u.Config, u.Keys, u.Sockets)
 	if err != nil {
 		return feed.Result{}, err

@@ -236,6 +236,7 @@ func (c *conn) read() error {
 		now := sock.Nanotime()
 		c.nagle.afterRead(now - last)
 		if last = now; err != nil || now-c.lastTick >= tickInterval {
+			yields = runtime.GOMAXPROCS(0) == 1 // it follows the load
 			if err := c.tick(now); err != nil {
 				return err
 			}

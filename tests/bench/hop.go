@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/threads"
 	"github.com/meshd/meshd/tests/conformance/rig"
 )
 
@@ -201,6 +202,7 @@ func serveHop(backend, backend2 string) error {
 			return fmt.Errorf("take the listening socket %d: %w", i, err)
 		}
 	}
+	go new(threads.Governor).Run(context.Background())
 	d := net.Dialer{Timeout: time.Second}
 	dial := func(address string) func(ctx context.Context) (net.Conn, error) {
 		return func(ctx context.Context) (net.Conn, error) { return d.DialContext(ctx, "tcp", address) }

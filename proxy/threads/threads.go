@@ -1,0 +1,80 @@
+// Package threads runs a process on as few threads as its load needs, by setting GOMAXPROCS.
+//
+// With a thread to spare, Go's scheduler wakes it whenever a goroutine becomes ready. That thread looks for work, mostly finds none,
+// and sleeps again. For a proxy, whose goroutines run for microseconds, this can cost as much as the work. proxy/DESIGN.md has the figures.
+package threads
+
+import (
+	"context"
+	"os"
+	"runtime"
+	"sync"
+	"time"
+)
+
+// Governor sets the number of threads. The zero value is ready, and safe for concurrent use. A process needs at most one.
+type Governor struct {
+	mu      sync.Mutex
+	running bool
+	demand  demand
+}
+
+// Run follows the load until ctx ends, and then leaves all threads to the process. It returns at once if the environment sets
+// GOMAXPROCS: that is the operator's choice.
+func (g *Governor) Run(ctx context.Context) {
+	if os.Getenv("GOMAXPROCS") != "" {
+		return
+	}
+	g.setRunning(true)
+	defer g.setRunning(false)
+	var host hostMeter
+	last, used, wait := time.Now(), CPUTime(), busyInterval
+	for timer := time.NewTimer(wait); ; timer.Reset(wait) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-timer.C:
+		}
+		now, cpu := time.Now(), CPUTime()
+		s := sample{length: now.Sub(last), cpu: cpu - used, threads: runtime.GOMAXPROCS(0)}
+		s.late = s.length - wait
+		if s.busy() {
+			s.crowded = host.crowded(now)
+		}
+		wait = g.follow(s)
+		last, used = time.Now(), cpu
+	}
+}
+
+func (g *Governor) setRunning(running bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.running = running; !running {
+		runtime.SetDefaultGOMAXPROCS()
+	}
+}
+
+// follow acts on a sample, and returns when to take the next.
+func (g *Governor) follow(s sample) time.Duration {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	n, wait := g.demand.next(s)
+	switch {
+	case n == all:
+		runtime.SetDefaultGOMAXPROCS() // it reads the limits of the control group again
+	case n != s.threads:
+		runtime.GOMAXPROCS(n)
+	}
+	return wait
+}
+
+// Widen gives the process all threads, until it has been calm again. Call it before work that may compute for milliseconds: on a
+// single thread, every request would wait for that.
+func (g *Governor) Widen() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.running {
+		g.demand = demand{}
+		runtime.SetDefaultGOMAXPROCS()
+	}
+}
