@@ -12,7 +12,8 @@ BUILD    := -ldflags '-X main.version=$(VERSION)'
 # Binaries carry no libc, so that one build runs on every distribution.
 export CGO_ENABLED := 0
 # The same flags for programs and tests: what one compiled the other finds in the cache.
-export GOFLAGS := -trimpath -buildvcs=false
+# Tests don't run vet, which would analyze every dependency once more: lint has all its checks.
+export GOFLAGS := -trimpath -buildvcs=false -vet=off
 
 GOLANGCI_LINT      := v2.15.0
 GOVULNCHECK        := v1.9.0
@@ -203,9 +204,10 @@ soak-edges: setup ## the tests of capture, DNS, gateways and peers at their full
 test-docs: ## parse or run every snippet of the documentation
 	go test -count=1 ./tests/docs/...
 
+# The programs that tests build are those without cgo, which the cache has.
 .PHONY: race
 race: ## every package under the race detector
-	packages=$$($(UNIT)); CGO_ENABLED=1 go test -race -timeout 20m $$packages
+	packages=$$($(UNIT)); CGO_ENABLED=1 go test -race -exec 'env CGO_ENABLED=0' -timeout 20m $$packages
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (20s), one at a time
