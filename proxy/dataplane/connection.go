@@ -28,6 +28,9 @@ const agedSilence = 10 * time.Second
 // leaveGrace is how long requests may outlive the registration of their instance.
 const leaveGrace = 10 * time.Second
 
+// refusalGrace is how long a caller that was denied from the start may keep a connection of HTTP, to hear why.
+const refusalGrace = 10 * time.Second
+
 // connection is one live connection with an application or another proxy: a TCP session with both its sides, or the client's side of
 // HTTP. It is in Plane.connections from before its policy is asked until after its last byte. What does not change is set before that.
 type connection struct {
@@ -288,7 +291,7 @@ func (c *connection) review(now time.Time, s *snapshot) (reason Reason, streams 
 
 // reviewInbound asks the policy of the snapshot.
 func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, streams int) {
-	in := s.inbounds[c.name]
+	in, before := s.inbounds[c.name], c.inbound
 	switch {
 	case !c.admitted: // it is about to ask, and asks again if the plan changes meanwhile
 		return "", 0
@@ -309,7 +312,10 @@ func (c *connection) reviewInbound(now time.Time, s *snapshot) (reason Reason, s
 		return "", 0
 	}
 	if !in.policy.MayAllow(c.source) {
-		return ReasonPolicyChanged, 0
+		if before.policy.MayAllow(c.source) || now.Sub(c.started) > refusalGrace {
+			return ReasonPolicyChanged, 0
+		}
+		retire(c.http) // it has only been refused: a reset could turn its next 403 into a 502
 	}
 	for r := c.requests; r != nil; r = r.after {
 		if !r.passed.Load() || r.refused || r.stillAllowed(in, now) {
