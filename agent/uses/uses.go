@@ -32,6 +32,8 @@ const (
 
 	file      = "uses.json"
 	saveRetry = 5 * time.Second
+	// fullFor is how long a source that found no room is refused without a search.
+	fullFor = time.Second
 )
 
 // ErrFull is wrapped when there is no room for another use.
@@ -61,6 +63,9 @@ type Set struct {
 	mu      sync.Mutex
 	last    map[Use]time.Time
 	unsaved bool
+	// full has the sources that found no room since fullSince, with their error.
+	full      map[catalog.Name]error
+	fullSince time.Time
 }
 
 type record struct {
@@ -71,7 +76,7 @@ type record struct {
 // Load returns the set that an earlier process kept in dir. A damaged file is ignored with an
 // error in the log.
 func Load(dir statedir.Dir, log *slog.Logger) *Set {
-	s := &Set{dir: dir, log: log, last: map[Use]time.Time{}}
+	s := &Set{dir: dir, log: log, last: map[Use]time.Time{}, full: map[catalog.Name]error{}}
 	var records []record
 	data, err := dir.Read(file)
 	if err == nil {
@@ -92,13 +97,25 @@ func (s *Set) Note(u Use) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if _, known := s.last[u]; !known {
-		if !s.makeRoom(MaxPerSource, func(o Use) bool { return o.Source == u.Source }) || !s.makeRoom(Max, func(Use) bool { return true }) {
-			return fmt.Errorf("%w: at most %d by one caller and %d by one host within an hour", ErrFull, MaxPerSource, Max)
+		if err := s.admit(u.Source); err != nil {
+			return err
 		}
 		s.changed.Announce()
 	}
 	s.last[u], s.unsaved = time.Now(), true
 	return nil
+}
+
+// admit makes room for another use by a source. Each DNS query may bring one, so a refusal is kept for a moment.
+func (s *Set) admit(source catalog.Name) error {
+	if time.Since(s.fullSince) >= fullFor {
+		clear(s.full)
+		s.fullSince = time.Now()
+	}
+	if s.full[source] == nil && (!s.makeRoom(MaxPerSource, func(o Use) bool { return o.Source == source }) || !s.makeRoom(Max, func(Use) bool { return true })) {
+		s.full[source] = fmt.Errorf("%w: at most %d by one caller and %d by one host within an hour", ErrFull, MaxPerSource, Max)
+	}
+	return s.full[source]
 }
 
 // makeRoom reports whether some uses are fewer than limit, if need be without the oldest one.
