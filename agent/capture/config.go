@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math"
 	"net/netip"
+	"sync"
 
 	"github.com/meshd/meshd/catalog"
 )
@@ -75,8 +76,8 @@ func parsePrefix(text string) netip.Prefix {
 	return p.Masked()
 }
 
-// spared returns the addresses that no host captures.
-func spared() (all []netip.Prefix) {
+// spared returns the addresses that no host captures, which must not be changed. Each DNS query needs them.
+var spared = sync.OnceValue(func() (all []netip.Prefix) {
 	for _, text := range []string{
 		"255.255.255.255",             // DHCP; it lies in 240.0.0.0/4
 		"169.254.0.0/16", "fe80::/10", // the metadata of most clouds
@@ -85,4 +86,4 @@ func spared() (all []netip.Prefix) {
 		all = append(all, parsePrefix(text))
 	}
 	return all
-}
+})

@@ -79,10 +79,12 @@ func (r Rules) Via() (all []netip.Addr) {
 func (r Rules) host() bool { return r.Network.Name() == "" }
 
 // untouched returns the destinations that are left alone.
-func (r Rules) untouched() []netip.Prefix { return append(spared(), r.ExcludedAddresses...) }
+func (r Rules) untouched() []netip.Prefix { return slices.Concat(spared(), r.ExcludedAddresses) }
 
 // virtual reports whether the rules take an address for a virtual one.
-func (r Rules) virtual(a netip.Addr) bool { return within(r.Ranges, a) && !within(r.untouched(), a) }
+func (r Rules) virtual(a netip.Addr) bool {
+	return within(r.Ranges, a) && !within(spared(), a) && !within(r.ExcludedAddresses, a)
+}
 
 func within(networks []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(networks, func(p netip.Prefix) bool { return p.Contains(a) })
