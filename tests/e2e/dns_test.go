@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -167,39 +166,7 @@ func dnsNewRange(c *cluster, a *member) {
 	a.dnsVirtual("api", "198.18.0.0/15")
 }
 
-// dnsLoad sends 5,000 queries a second without waiting for their answers, and prints how long those took.
-func dnsLoad(h *host, queries int, name func(int) string) {
-	const rate, window = 5000, 100 // more could overflow a socket while the machine is busy
-	conn, took, open := &dns.Conn{Conn: h.udpDial("127.0.0.1:7453")}, make([]time.Duration, queries), make(chan struct{}, window)
-	began, sent := time.Now(), make([]atomic.Int64, queries)
-	go func() {
-		for i := range queries {
-			<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / rate)))
-			select {
-			case open <- struct{}{}:
-			case <-h.T.Context().Done():
-				return
-			}
-			m := new(dns.Msg).SetQuestion(name(i)+".virtual.mesh.", dns.TypeA)
-			m.Id = uint16(i)
-			sent[i].Store(int64(time.Since(began)))
-			_ = conn.WriteMsg(m) // its answer will be missed
-		}
-	}()
-	for i := range took {
-		_ = conn.SetReadDeadline(time.Now().Add(10 * time.Second))
-		m, err := conn.ReadMsg()
-		if err != nil || len(m.Answer) != 1 {
-			h.T.Fatal(m, err)
-		}
-		took[i] = time.Since(began) - time.Duration(sent[m.Id].Load())
-		<-open
-	}
-	slices.Sort(took)
-	h.T.Logf("%d queries at %.0f/s: p50 %v, p99 %v", queries, float64(queries)/time.Since(began).Seconds(), took[queries/2], took[queries*99/100])
-}
-
-// TestDNSManyServices prints what they cost a real agent. DNS_SERVICES=10000 is the full size.
+// TestDNSManyServices prints what they cost a real agent, beside what the machine needs for any answer. DNS_SERVICES=10000 is the full size.
 func TestDNSManyServices(t *testing.T) {
 	t.Parallel()
 	n, _ := strconv.Atoi(cmp.Or(os.Getenv("DNS_SERVICES"), "500"))
@@ -212,13 +179,16 @@ func TestDNSManyServices(t *testing.T) {
 	a.startProxy()
 	a.dnsCapture()
 	api := a.dnsVirtual("api", "240.0.0.0/4")
-	load := func(name func(int) string) (mebibytes float64) {
-		dnsLoad(a.host, min(5*n, math.MaxUint16), func(i int) string { return name(i % n) }) // each query has an ID of its own
+	queries := min(5*n, math.MaxUint16) // each has an ID of its own
+	a.udpApp("127.0.0.1:7", "echo")
+	dnsLoad(a.host, "a bare UDP echo", "127.0.0.1:7", 0, queries, func(int) string { return "api" })
+	load := func(what string, name func(int) string) (mebibytes float64) {
+		dnsLoad(a.host, what, "127.0.0.1:7453", 1, queries, func(i int) string { return name(i % n) })
 		_, rest, _ := strings.Cut(tail(fmt.Sprintf("/proc/%d/status", a.agent.PID()), 100), "RssAnon:")
 		kibibytes, _ := strconv.ParseFloat(strings.Fields(rest)[0], 64)
 		return kibibytes / 1024
 	}
-	before := load(func(int) string { return "api" })
+	before := load("one service", func(int) string { return "api" })
 	name := func(i int) string { return fmt.Sprint("settlement-worker-", i) }
 	for first := 0; first < n; first += 1000 {
 		var file strings.Builder
@@ -233,7 +203,7 @@ func TestDNSManyServices(t *testing.T) {
 		t.Errorf("%s is %s", last, got)
 	}
 	a.dnsBecomes("api.virtual.mesh", api)
-	t.Logf("with %d services the agent has %.1f MiB more in memory than the %.1f MiB before", n, load(name)-before, before)
+	t.Logf("with %d services the agent has %.1f MiB more in memory than the %.1f MiB before", n, load(fmt.Sprint(n, " services"), name)-before, before)
 }
 
 // dnsOutside is a stand-in for the resolver of the host's network. No name of the mesh may reach it.
