@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/tally"
 )
@@ -25,7 +26,7 @@ const (
 func (h *host) collectCounts(ctx context.Context) error {
 	for {
 		select {
-		case <-time.After(time.Until(time.Now().Truncate(time.Second).Add(time.Second))):
+		case <-changes.Beat(time.Second):
 			h.pullCounts(ctx, false)
 		case <-ctx.Done():
 			return nil

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -26,7 +27,7 @@ func (h *host) shareLimits(ctx context.Context) error {
 			}
 			due, applied = time.After(min(max(grant.Next, ratelimit.BusyInterval), ratelimit.IdleInterval)), nil
 		} else {
-			grant, due = ratelimit.Grant{}, time.After(ratelimit.IdleInterval)
+			grant, due = ratelimit.Grant{}, changes.Beat(ratelimit.IdleInterval)
 		}
 		select {
 		case <-due:

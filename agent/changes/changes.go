@@ -58,15 +58,31 @@ func Follow(react func(context.Context), sources ...Source) func(context.Context
 	}
 }
 
+// Beat returns a channel that gets a value after the interval, or less than a second earlier: at a whole second, or at a
+// multiple of a shorter interval. What waits for beats wakes the process together, and waking is most of an idle agent's cost.
+// All hosts have the same beats, so they are not for calls to the servers.
+func Beat(interval time.Duration) <-chan time.Time {
+	return time.After(time.Until(time.Now().Add(interval).Truncate(min(interval, time.Second))))
+}
+
+// Poll is Every for a look at this host: it waits for a Beat.
+func Poll(interval time.Duration, look func(context.Context)) func(context.Context) error {
+	return repeat(look, func() <-chan time.Time { return Beat(interval) })
+}
+
 // Every returns a function that calls act at once, and again an interval after each
 // call, until its context ends. Then it returns nil.
 func Every(interval time.Duration, act func(context.Context)) func(context.Context) error {
+	return repeat(act, func() <-chan time.Time { return time.After(interval) })
+}
+
+func repeat(act func(context.Context), due func() <-chan time.Time) func(context.Context) error {
 	return func(ctx context.Context) error {
 		for ctx.Err() == nil {
 			act(ctx)
 			select {
 			case <-ctx.Done():
-			case <-time.After(interval):
+			case <-due():
 			}
 		}
 		return nil

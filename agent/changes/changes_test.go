@@ -57,3 +57,19 @@ func TestEvery(t *testing.T) {
 		}
 	})
 }
+
+func TestPoll(t *testing.T) {
+	t.Parallel()
+	for interval, want := range map[time.Duration][]int64{200 * time.Millisecond: {130, 200, 400}, 2 * time.Second: {130, 2000, 4000}} {
+		synctest.Test(t, func(t *testing.T) {
+			start, calls := time.Now(), []int64{}
+			<-time.After(130 * time.Millisecond)
+			ctx, cancel := context.WithTimeout(t.Context(), 2*interval)
+			defer cancel()
+			err := changes.Poll(interval, func(context.Context) { calls = append(calls, time.Since(start).Milliseconds()) })(ctx)
+			if diff := cmp.Diff(want, calls); diff != "" || err != nil {
+				t.Error(diff, err)
+			}
+		})
+	}
+}

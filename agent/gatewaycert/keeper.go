@@ -85,7 +85,7 @@ func New(cfg Config) *Keeper {
 func (k *Keeper) Run(ctx context.Context) error {
 	k.load(ctx)
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return changes.Every(interval, func(context.Context) { k.wake.Announce() })(ctx) })
+	g.Go(func() error { return changes.Poll(interval, func(context.Context) { k.wake.Announce() })(ctx) })
 	g.Go(func() error { return changes.Follow(k.update, k.wake.Next, k.cfg.Proxy.Changed)(ctx) })
 	g.Go(func() error { return k.follow(ctx) })
 	return g.Wait()
