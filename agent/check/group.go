@@ -54,7 +54,7 @@ type Config struct {
 	Resolver Resolver
 	// Dial connects to an allowed IP:PORT, as a net.Dialer does when nil.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
-	// Sockets returns the listening sockets; procnet.Scan when nil.
+	// Sockets returns the listening TCP sockets; the kernel is asked when it is nil.
 	Sockets func() ([]procnet.Socket, error)
 }
 
@@ -101,9 +101,6 @@ func New(cfg Config) *Group {
 	}
 	if g.dialer.dial == nil {
 		g.dialer.dial = new(net.Dialer).DialContext
-	}
-	if g.sockets == nil {
-		g.sockets = procnet.Scan
 	}
 	return g
 }

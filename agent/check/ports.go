@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
@@ -31,6 +32,8 @@ const (
 	// has never listed, connectTimeout how long that may take for all of them.
 	connectInterval = time.Second
 	connectTimeout  = 250 * time.Millisecond
+	// maxProbed is about the number of instances from which a list of all sockets is cheaper than a question for each.
+	maxProbed = 128
 )
 
 // table names a list of sockets that the kernel has.
@@ -41,11 +44,14 @@ type table struct {
 
 // ports are those of one instance. Group.mu guards them.
 type ports struct {
+	instance  string
 	addresses []netip.AddrPort
 	table
 	// The outputs that state can have: the application listens, takes connections
 	// although the kernel doesn't list it, has ended, or was never seen.
 	listens, answers, ended, never string
+	// found is the address that the last list had, if any.
+	found netip.AddrPort
 	// state is passing while the application listens or takes connections, else
 	// critical.
 	state State
@@ -72,7 +78,7 @@ func (g *Group) Watch(ctx context.Context, instances map[string][]netip.AddrPort
 	if !g.setPorts(instances, udp) {
 		return
 	}
-	_ = g.scan(ctx, true) // watchPorts logs the error
+	_ = g.scan(ctx, true, nil) // watchPorts logs the error
 	g.changed.Announce()
 	g.portsChange.Announce()
 }
@@ -110,7 +116,8 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort) *ports {
 	}
 	text := strings.Join(texts, ", ")
 	p := &ports{
-		addresses: slices.Clone(addresses), table: table{network: g.networks[instance]}, listens: "listens at " + text, answers: "takes connections at " + text,
+		instance: instance, addresses: slices.Clone(addresses), table: table{network: g.networks[instance]},
+		listens: "listens at " + text, answers: "takes connections at " + text,
 		ended: "nobody listens at " + text + " any more", never: "nobody has listened at " + text + " yet",
 	}
 	p.state = State{Name: listenName, Kind: KindListen, Health: catalog.HealthCritical, Since: time.Now(), Reason: p.never, Output: p.never}
@@ -126,6 +133,8 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort) *ports {
 func (g *Group) watchPorts(ctx context.Context) {
 	failed := false
 	connected := time.Now()
+	var probe procnet.Probe
+	defer probe.Close()
 	for {
 		changed := g.portsChange.Next()
 		g.mu.Lock()
@@ -139,11 +148,11 @@ func (g *Group) watchPorts(ctx context.Context) {
 				continue
 			}
 		}
-		connect := time.Since(connected) >= connectInterval
+		connect := time.Since(connected) > connectInterval-scanInterval/2 // beats are not exact
 		if connect {
 			connected = time.Now()
 		}
-		err := g.scan(ctx, connect)
+		err := g.scan(ctx, connect, &probe)
 		if err != nil && !failed {
 			g.log.ErrorContext(ctx, "whether applications listen can't be seen: only checks tell when they end", slog.Any("error", err))
 		}
@@ -151,7 +160,7 @@ func (g *Group) watchPorts(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(scanInterval):
+		case <-changes.Beat(scanInterval):
 		}
 	}
 }
@@ -159,20 +168,25 @@ func (g *Group) watchPorts(ctx context.Context) {
 // scan updates the state of ports from the kernel's lists of listening sockets. With
 // thorough, it also connects to applications that were never seen, because the kernel lists
 // no translated ports, and looks at containers that listen already: their platform tells
-// of their end, and a host may have hundreds.
-func (g *Group) scan(ctx context.Context, thorough bool) (failed error) {
-	tables := map[table]bool{}
+// of their end, and a host may have hundreds. A probe may save it the list of the host.
+func (g *Group) scan(ctx context.Context, thorough bool, probe *procnet.Probe) (failed error) {
+	tables := map[table][]*ports{}
 	g.mu.Lock()
 	for _, p := range g.ports {
 		if thorough || p.network.Name() == "" || p.state.Health != catalog.HealthPassing {
-			tables[p.table] = true
+			tables[p.table] = append(tables[p.table], p)
 		}
 	}
 	g.mu.Unlock()
-	for t := range tables {
-		list := g.sockets
-		if t.udp {
+	for t, watched := range tables {
+		list := procnet.Scan
+		switch {
+		case t.udp:
 			list = procnet.ScanUDP
+		case g.sockets != nil:
+			list = g.sockets
+		case probe != nil && t.network.Name() == "" && g.stillListen(watched, probe):
+			continue
 		}
 		// The kernel builds the list in steps, and may leave out a socket when another one is
 		// closed meanwhile. So an application has ended only if a second list says the same.
@@ -182,7 +196,7 @@ func (g *Group) scan(ctx context.Context, thorough bool) (failed error) {
 				failed = cmp.Or(failed, err)
 				break
 			}
-			if !g.compare(t, sockets, confirmed) {
+			if !g.compare(watched, sockets, confirmed) {
 				break
 			}
 		}
@@ -193,19 +207,37 @@ func (g *Group) scan(ctx context.Context, thorough bool) (failed error) {
 	return failed
 }
 
+// stillListen reports whether all applications were in the last list, and the probe finds them at the same addresses.
+func (g *Group) stillListen(watched []*ports, probe *procnet.Probe) bool {
+	if len(watched) > maxProbed {
+		return false
+	}
+	found := make([]netip.AddrPort, len(watched))
+	g.mu.Lock()
+	for i, p := range watched {
+		found[i] = p.found
+	}
+	g.mu.Unlock()
+	return !slices.Contains(found, netip.AddrPort{}) && probe.AllListen(found)
+}
+
 // compare updates the state of the ports in a network from its list of listening sockets. It reports
 // whether an application is missing that listened before; only with confirmed is that
 // its end.
-func (g *Group) compare(t table, sockets []procnet.Socket, confirmed bool) (missing bool) {
+func (g *Group) compare(watched []*ports, sockets []procnet.Socket, confirmed bool) (missing bool) {
+	listening := procnet.NewIndex(sockets)
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	for instance, p := range g.ports {
-		if p.table != t {
-			continue
+	for _, p := range watched {
+		instance := p.instance
+		if g.ports[instance] != p {
+			continue // replaced meanwhile
 		}
-		listens := slices.ContainsFunc(p.addresses, func(a netip.AddrPort) bool {
-			return slices.ContainsFunc(sockets, func(s procnet.Socket) bool { return s.Covers(a) })
-		})
+		p.found = netip.AddrPort{}
+		if i := slices.IndexFunc(p.addresses, listening.Covers); i >= 0 {
+			p.found = p.addresses[i]
+		}
+		listens := p.found.IsValid()
 		passing := p.state.Health == catalog.HealthPassing
 		switch {
 		case listens && (!passing || !p.listed()):

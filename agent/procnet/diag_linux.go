@@ -16,6 +16,7 @@ const (
 	sockDiagByFamily = 20      // SOCK_DIAG_BY_FAMILY
 	stateListen      = 1 << 10 // TCPF_LISTEN
 	diagRequest      = 56      // sizeof(struct inet_diag_req_v2)
+	diagID           = 48      // sizeof(struct inet_diag_sockid), which ends the request
 	diagMessage      = 72      // sizeof(struct inet_diag_msg)
 	diagTimeout      = 2       // seconds that an answer of the kernel may take
 )
@@ -23,7 +24,7 @@ const (
 var errDiag = errors.New("unexpected answer of the kernel")
 
 // Scan returns the listening sockets: all of them, or an error. It asks the kernel for
-// these only (sock_diag(7)), which costs some ten microseconds on a host with any
+// these only (sock_diag(7)), which costs a fraction of a millisecond on a host with any
 // number of connections. The tables of /proc/net cost milliseconds even if they are
 // empty, because the kernel walks through its whole hash table of connections. Scan
 // reads them only where sock_diag is not allowed.
@@ -51,7 +52,7 @@ func scanDiag() ([]Socket, error) {
 	var all []Socket
 	buffer := make([]byte, 32<<10) // the most that a dump puts into one datagram
 	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
-		if err := unix.Sendto(fd, request(family), 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
+		if err := unix.Sendto(fd, appendRequest(nil, family, unix.NLM_F_REQUEST|unix.NLM_F_DUMP), 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 			return nil, fmt.Errorf("sock_diag: %w", err)
 		}
 		for done := false; !done; {
@@ -72,16 +73,18 @@ func scanDiag() ([]Socket, error) {
 	return all, nil
 }
 
-// request asks for all listening TCP sockets of a family.
-func request(family byte) []byte {
-	b := make([]byte, unix.SizeofNlMsghdr+diagRequest)
+// appendRequest appends a request for listening TCP sockets of a family.
+func appendRequest(all []byte, family byte, flags uint16) []byte {
+	at := len(all)
+	all = append(all, make([]byte, unix.SizeofNlMsghdr+diagRequest)...)
+	b := all[at:]
 	binary.NativeEndian.PutUint32(b[0:], uint32(len(b))) //nolint:gosec // 72
 	binary.NativeEndian.PutUint16(b[4:], sockDiagByFamily)
-	binary.NativeEndian.PutUint16(b[6:], unix.NLM_F_REQUEST|unix.NLM_F_DUMP)
+	binary.NativeEndian.PutUint16(b[6:], flags)
 	body := b[unix.SizeofNlMsghdr:]
 	body[0], body[1] = family, unix.IPPROTO_TCP
 	binary.NativeEndian.PutUint32(body[4:], stateListen)
-	return b
+	return all
 }
 
 // ParseDiag reads one datagram of a dump of sock_diag(7), and whether it is the

@@ -1,0 +1,82 @@
+package procnet
+
+import (
+	"encoding/binary"
+	"math"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+)
+
+// probeBatch is how many answers surely fit into the receive buffer of a socket.
+const probeBatch = 32
+
+// Probe asks the kernel for the sockets at some addresses. For a few addresses that is much cheaper than Scan, which has
+// the kernel walk through a table whose size follows the host's memory. It keeps a socket in the network of its first
+// use. The zero Probe is ready; it is not safe for concurrent use.
+type Probe struct {
+	fd       int
+	open     bool
+	requests []byte
+	answer   [512]byte
+}
+
+// AllListen reports whether a TCP socket listens at each address. If not, only Scan tells the truth: the kernel may
+// refuse the question, and leaves out sockets that are bound to a device.
+func (p *Probe) AllListen(addresses []netip.AddrPort) bool {
+	if !p.open {
+		fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_INET_DIAG)
+		if err != nil {
+			return false
+		}
+		p.fd, p.open = fd, true
+	}
+	for batch := range slices.Chunk(addresses, probeBatch) {
+		if !p.ask(batch) {
+			p.Close() // with the answers that are left
+			return false
+		}
+	}
+	return true
+}
+
+// ask never waits: the kernel answers while it takes the requests.
+func (p *Probe) ask(addresses []netip.AddrPort) bool {
+	p.requests = p.requests[:0]
+	for _, a := range addresses {
+		p.requests = appendLookup(p.requests, a)
+	}
+	if _, err := unix.Write(p.fd, p.requests); err != nil {
+		return false
+	}
+	for range addresses {
+		n, err := unix.Read(p.fd, p.answer[:])
+		if err != nil || n < unix.SizeofNlMsghdr+diagMessage ||
+			binary.NativeEndian.Uint16(p.answer[4:]) != sockDiagByFamily || 1<<p.answer[unix.SizeofNlMsghdr+1] != stateListen {
+			return false
+		}
+	}
+	return true
+}
+
+// Close frees the socket. The Probe may be used again.
+func (p *Probe) Close() {
+	if p.open {
+		_, p.open = unix.Close(p.fd), false
+	}
+}
+
+// appendLookup appends the request for the socket that a connection to the address would reach.
+func appendLookup(b []byte, address netip.AddrPort) []byte {
+	ip, family := address.Addr().Unmap(), byte(unix.AF_INET6)
+	if ip.Is4() {
+		family = unix.AF_INET
+	}
+	b = appendRequest(b, family, unix.NLM_F_REQUEST)
+	id := b[len(b)-diagID:]
+	binary.BigEndian.PutUint16(id, address.Port())
+	copy(id[4:], ip.AsSlice())
+	binary.NativeEndian.PutUint64(id[40:], math.MaxUint64) // INET_DIAG_NOCOOKIE
+	return b
+}

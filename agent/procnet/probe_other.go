@@ -1,0 +1,14 @@
+//go:build !linux
+
+package procnet
+
+import "net/netip"
+
+// Probe is a shortcut past Scan that only Linux has.
+type Probe struct{}
+
+// AllListen reports false: only Scan can tell.
+func (*Probe) AllListen([]netip.AddrPort) bool { return false }
+
+// Close does nothing.
+func (*Probe) Close() {}
