@@ -239,7 +239,10 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	}})
 	h.uses = uses.Load(dir, log)
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
-	h.leaves = leaf.New(leaf.Config{Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated})
+	h.leaves = leaf.New(leaf.Config{
+		Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated,
+		Registering: func() bool { return !h.syncer.Status().Current },
+	})
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
 	h.certificates = h.newCertificates()
 	h.exporter = h.newExporter()

@@ -276,13 +276,13 @@ func (h *host) addRefused(all *problemList) {
 	if synced.Error != "" && h.view.Status().Server != "" {
 		all.add(catalog.ProblemRegistration, catalog.SeverityError, "", "the servers do not register what runs here: %s", synced.Error)
 	}
-	for _, l := range h.leaves.Status() {
+	for _, l := range h.leaves.Faulty() {
 		service := ""
 		if l.ID.Namespace != "" {
 			service = catalog.Name{Namespace: l.ID.Namespace, Name: l.ID.Name}.String()
 		}
 		switch expired := time.Now().After(l.NotAfter); {
-		case unregistered[service] || !l.Alarm && !expired:
+		case unregistered[service]:
 		case expired && service != "":
 			all.add(catalog.ProblemCertificate, catalog.SeverityDown, service, "there is no valid certificate for %s: %s", l.ID, l.Error)
 		default:
@@ -293,7 +293,7 @@ func (h *host) addRefused(all *problemList) {
 
 // addDefinitions adds the files whose newest version is not in force.
 func (h *host) addDefinitions(all *problemList) {
-	files, folder := h.registry.Files()
+	files, folder := h.registry.Faulty()
 	if folder != "" {
 		all.add(catalog.ProblemDefinition, catalog.SeverityError, "", "the folder of definitions can't be read: %s", folder)
 	}

@@ -21,9 +21,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
@@ -35,6 +32,13 @@ const (
 	signTimeout = 10 * time.Second
 	minBackoff  = time.Second
 	maxBackoff  = time.Minute
+	// A host with many services asks for more leaves than the servers sign at once. Then it waits for
+	// pauseEach for each one that is left, from minBackoff to maxPause. The servers save up for longer than that.
+	pauseEach = 25 * time.Millisecond
+	maxPause  = 10 * time.Second
+	// gatherEach, times the number of identities, is how long new leaves are gathered while more are on their way.
+	// Each change costs agent and proxy time for all leaves.
+	gatherEach = time.Millisecond
 	// alarmShare is the part of a leaf's life that is left when the alarm is
 	// raised: renewal has failed for a quarter of it by then.
 	alarmShare = 4
@@ -59,6 +63,8 @@ type Config struct {
 	// Outdated, unless nil, reports whether a leaf must be replaced before its time: it is revoked,
 	// or its root is leaving. Call Review when the answers may have changed.
 	Outdated func(*ca.Leaf) bool
+	// Registering, unless nil, reports whether the servers have yet to learn of the newest services. Call Retry when they have.
+	Registering func() bool
 }
 
 // Status is the state of one identity's leaf.
@@ -86,8 +92,10 @@ type Manager struct {
 
 	mu      sync.Mutex
 	entries map[spiffe.ID]*entry
+	order   []spiffe.ID // of entries; nil if it must be sorted anew
 	wanted  map[spiffe.ID]bool
-	retries uint64 // calls of Retry
+	fresh   map[spiffe.ID]*ca.Leaf // on disk, and in use from the next publish on
+	retries uint64                 // calls of Retry
 }
 
 // entry is one identity.
@@ -106,7 +114,7 @@ type entry struct {
 
 // New returns a Manager without leaves.
 func New(cfg Config) *Manager {
-	return &Manager{cfg: cfg, entries: map[spiffe.ID]*entry{}, wanted: map[spiffe.ID]bool{}}
+	return &Manager{cfg: cfg, entries: map[spiffe.ID]*entry{}, wanted: map[spiffe.ID]bool{}, fresh: map[spiffe.ID]*ca.Leaf{}}
 }
 
 // Load reads the leaves on disk. It ignores damaged and expired ones, for which
@@ -179,7 +187,8 @@ func (m *Manager) use(l *ca.Leaf) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.entries[l.ID()] = m.newEntry(l)
+	m.entries[l.ID()], m.order = m.newEntry(l), nil
+	delete(m.fresh, l.ID())
 	m.changed.Announce()
 	m.wake.Announce()
 }
@@ -202,7 +211,7 @@ func (m *Manager) Want(ids []spiffe.ID) {
 	for _, id := range ids {
 		m.wanted[id] = true
 		if m.entries[id] == nil {
-			m.entries[id] = &entry{}
+			m.entries[id], m.order = &entry{}, nil
 		}
 	}
 	for id := range m.entries {
@@ -210,6 +219,8 @@ func (m *Manager) Want(ids []spiffe.ID) {
 			continue
 		}
 		delete(m.entries, id)
+		delete(m.fresh, id)
+		m.order = nil
 		if err := m.cfg.Dir.Remove(fileOf(id)); err != nil {
 			m.cfg.Log.Error("the certificate of a service that is gone stays on disk", slog.Any("error", err))
 		}
@@ -285,9 +296,12 @@ func (m *Manager) Services() []*ca.Leaf {
 
 // sorted returns the identities in order. m.mu is held.
 func (m *Manager) sorted() []spiffe.ID {
-	return slices.SortedFunc(maps.Keys(m.entries), func(a, b spiffe.ID) int {
-		return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(a.String(), b.String()))
-	})
+	if m.order == nil {
+		m.order = slices.SortedFunc(maps.Keys(m.entries), func(a, b spiffe.ID) int {
+			return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(a.String(), b.String()))
+		})
+	}
+	return m.order
 }
 
 // Changed returns a channel that is closed when a leaf comes or goes, or a
@@ -295,13 +309,21 @@ func (m *Manager) sorted() []spiffe.ID {
 func (m *Manager) Changed() <-chan struct{} { return m.changed.Next() }
 
 // Status returns the state of every wanted identity, services first.
-func (m *Manager) Status() []Status {
+func (m *Manager) Status() []Status { return m.list(func(*entry) bool { return true }) }
+
+// Faulty is Status for the identities that have an alarm, or whose leaf has expired.
+func (m *Manager) Faulty() []Status {
+	now := time.Now()
+	return m.list(func(e *entry) bool { return e.leaf == nil || e.alarmed || now.After(e.leaf.NotAfter()) })
+}
+
+func (m *Manager) list(wanted func(*entry) bool) []Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var all []Status
 	for _, id := range m.sorted() {
 		e := m.entries[id]
-		if !m.wanted[id] {
+		if !wanted(e) || !m.wanted[id] {
 			continue
 		}
 		s := Status{ID: id, Refused: e.refused, Error: e.err, Alarm: e.leaf == nil || e.alarmed}
@@ -321,9 +343,7 @@ func (m *Manager) Run(ctx context.Context) error {
 		client, reconnected := m.cfg.Client()
 		due, next := m.due(time.Now())
 		if client != nil {
-			for _, id := range due {
-				m.renew(ctx, client, id)
-			}
+			m.renewAll(ctx, client, due)
 			if len(due) > 0 && ctx.Err() == nil {
 				continue
 			}
@@ -394,100 +414,4 @@ func (m *Manager) expire(id spiffe.ID, e *entry, now time.Time) {
 func alarmAt(l *ca.Leaf) time.Time {
 	life := l.NotAfter().Sub(l.NotBefore().Add(ca.Backdate))
 	return l.NotAfter().Add(-max(0, life) / alarmShare)
-}
-
-// renew asks for one leaf, and records the result.
-func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe.ID) {
-	m.mu.Lock()
-	retries := m.retries
-	key, err := m.keyFor(id)
-	m.mu.Unlock()
-	var l *ca.Leaf
-	if err == nil {
-		l, err = m.request(ctx, client, id, key)
-	}
-	if ctx.Err() != nil {
-		return
-	}
-	if err == nil {
-		err = m.store(l)
-	}
-	if err == nil {
-		m.cfg.Log.InfoContext(ctx, "new certificate", slog.String("id", id.String()), slog.Time("not_after", l.NotAfter()))
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	e := m.entries[id]
-	if e == nil {
-		return // not wanted any more
-	}
-	defer m.changed.Announce()
-	if err != nil && l != nil && (e.leaf == nil || e.alarmed || e.outdated) {
-		// The disk fails, and the old leaf is about to expire: a leaf that a restart
-		// would lose is better than none. Run asks again until one is on disk.
-		e.leaf, e.alarmed = l, false
-	}
-	if err == nil {
-		next := m.newEntry(l)
-		if next.outdated || !next.renewAt.After(time.Now()) { // the next one would be no better
-			next.backoff = e.backoff
-			next.wait()
-		}
-		m.entries[id] = next
-		return
-	}
-	if errors.Is(err, ca.ErrRevoked) {
-		e.key = nil
-	}
-	reason, _ := meshpb.ReasonOf(err)
-	switch {
-	case e.err == status.Convert(err).Message():
-	case status.Code(err) == codes.Canceled: // the agent connects again, with the node's new leaf
-	case reason == meshpb.ReasonNotRegistered && e.leaf == nil:
-		// Retry is called once the service is registered.
-		m.cfg.Log.DebugContext(ctx, "no certificate before the service is registered", slog.String("id", id.String()))
-	default:
-		m.cfg.Log.WarnContext(ctx, "no new certificate; one that is there stays in use to its end", slog.String("id", id.String()),
-			slog.Any("error", err), slog.Bool("have_old", e.leaf != nil))
-	}
-	e.err, e.refused = status.Convert(err).Message(), reason == meshpb.ReasonNotPermitted
-	if m.retries != retries { // the cause may have gone since the request was sent
-		m.wake.Announce()
-		return
-	}
-	e.wait()
-}
-
-// wait puts off the next request, for longer each time.
-func (e *entry) wait() {
-	e.backoff = min(max(2*e.backoff, minBackoff), maxBackoff)
-	e.retryAt = time.Now().Add(e.backoff/2 + rand.N(e.backoff)) //nolint:gosec // spreads load, guards nothing
-}
-
-// keyFor returns the key for the next leaf of an identity. m.mu is held.
-func (m *Manager) keyFor(id spiffe.ID) (key *ecdsa.PrivateKey, err error) {
-	e := cmp.Or(m.entries[id], &entry{})
-	if e.key == nil {
-		e.key, err = ca.GenerateKey()
-	}
-	return e.key, err
-}
-
-// request gets a leaf for a key.
-func (m *Manager) request(ctx context.Context, client meshpb.MeshClient, id spiffe.ID, key *ecdsa.PrivateKey) (*ca.Leaf, error) {
-	ctx, cancel := context.WithTimeout(ctx, signTimeout)
-	defer cancel()
-	csr, err := ca.NewCSR(key)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := client.Sign(ctx, &meshpb.SignRequest{Id: id.String(), Csr: csr})
-	if err != nil {
-		return nil, err
-	}
-	l, err := ca.ParseIssued(m.cfg.Bundle(), resp.GetChain(), key, id)
-	if err != nil {
-		return nil, fmt.Errorf("%w for %s: %w", ErrIssued, id, err)
-	}
-	return l, nil
 }

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestCertificateBlock(t *testing.T) {
@@ -44,6 +45,31 @@ func TestCertificateBlock(t *testing.T) {
 		files, _ := f.open(0).Files()
 		if b := files[1]; !strings.Contains(strings.Join(b.Problems, "\n"), row.want) || (len(b.Services) == 1) != (row.want == "") {
 			t.Errorf("%s: %+v, want %q", row.fields, b, row.want)
+		}
+	}
+}
+
+// A file that is not parsed again is still checked again.
+func TestOnlyTheModeChanges(t *testing.T) {
+	t.Parallel()
+	f := newFolder(t)
+	if err := os.Chmod(filepath.Dir(f.path), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	f.write("a.hcl", "service \"a\" {\n certificate {\n ca = \"/c/ca.pem\"\n }\n}\n")
+	f.write("b.hcl", `service "b" {}`)
+	r := f.open(10 * time.Millisecond)
+	f.run(r)
+	for _, row := range []struct {
+		mode   os.FileMode
+		faulty int
+	}{{0o600, 0}, {0o666, 1}, {0o600, 0}} {
+		if err := os.Chmod(filepath.Join(f.path, "a.hcl"), row.mode); err != nil {
+			t.Fatal(err)
+		}
+		until(t, r, func(s state) bool { return len(s.problems) == row.faulty })
+		if files, _ := r.Faulty(); len(files) != row.faulty {
+			t.Errorf("mode %o: faulty are %v", row.mode, files)
 		}
 	}
 }

@@ -83,6 +83,9 @@ type Registry struct {
 	files    map[string]*file
 	readErr  string // why the folder can't be read
 	services []source.Service
+	// found is the folder as it was last read. calm says that the same again would change nothing.
+	found map[string]version
+	calm  bool
 }
 
 // file is the state of one file.
@@ -107,6 +110,9 @@ type version struct {
 }
 
 func (v version) equal(o version) bool { return v.exists == o.exists && bytes.Equal(v.data, o.data) }
+
+// same is equal, and also compares what depends on more than the content, such as the file's owner.
+func (v version) same(o version) bool { return v.equal(o) && fmt.Sprint(v.err) == fmt.Sprint(o.err) }
 
 // New returns a Registry that has read nothing.
 func New(cfg Config) *Registry {
@@ -162,11 +168,25 @@ func (r *Registry) Changed() <-chan struct{} { return r.changed.Next() }
 
 // Files returns the state of every file, sorted by name, and why the folder
 // itself can't be read, if it can't.
-func (r *Registry) Files() ([]File, string) {
+func (r *Registry) Files() ([]File, string) { return r.list(func(*file) bool { return true }) }
+
+// Faulty is Files without those that have neither problems nor warnings.
+func (r *Registry) Faulty() ([]File, string) {
+	return r.list(func(f *file) bool { return len(f.problems)+len(f.running.warnings) > 0 })
+}
+
+func (r *Registry) list(wanted func(*file) bool) ([]File, string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	var names []string
+	for name, f := range r.files {
+		if wanted(f) {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
 	var all []File
-	for _, name := range slices.Sorted(maps.Keys(r.files)) {
+	for _, name := range names {
 		f := r.files[name]
 		out := File{Name: name, Services: []string{}, Problems: slices.Clone(f.problems), Warnings: slices.Clone(f.running.warnings)}
 		for _, d := range f.running.definitions {
@@ -231,6 +251,10 @@ func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
 		}
 		return r.cfg.Poll
 	}
+	if r.calm && r.readErr == "" && maps.EqualFunc(found, r.found, version.same) {
+		return r.cfg.Poll
+	}
+	r.found, r.calm = maps.Clone(found), true
 	next := r.cfg.Poll
 	before := r.describe()
 	candidates := map[string]version{}
@@ -258,12 +282,13 @@ func (r *Registry) scan(now time.Time, settle time.Duration) time.Duration {
 		}
 		if left := settle - now.Sub(f.since); left > 0 {
 			next = min(next, left)
-			candidates[name], f.settling = f.running, true
+			candidates[name], f.settling, r.calm = f.running, true, false
 		}
 	}
 	r.decide(candidates)
 	r.readErr = ""
 	if after := r.describe(); after != before {
+		r.calm = false // a claim that was given up may let another file in
 		r.publish()
 		r.save()
 		r.changed.Announce()
@@ -311,12 +336,13 @@ func (r *Registry) readFolder() (map[string]version, error) {
 		if !manifest.ShouldRead(name) || strings.HasPrefix(name, ".") || e.IsDir() {
 			continue
 		}
-		found[name] = read(filepath.Join(r.cfg.Folder, name), name)
+		found[name] = read(filepath.Join(r.cfg.Folder, name), name, r.found[name])
 	}
 	return found, nil
 }
 
-func read(path, name string) version {
+// read parses a file unless it has the content of last. It doesn't trust times and sizes: NFS caches them until a file is opened.
+func read(path, name string, last version) version {
 	if right := manifest.Mistyped(name); right != "" {
 		return version{exists: true, warnings: []string{name + " is not read: rename it to " + right}}
 	}
@@ -337,7 +363,10 @@ func read(path, name string) version {
 	if err != nil {
 		return version{exists: true, data: []byte(err.Error()), err: fmt.Errorf("%s: %w", name, err)}
 	}
-	v := parse(name, data)
+	v := last
+	if !last.exists || last.err != nil || !bytes.Equal(last.data, data) {
+		v = parse(name, data)
+	}
 	if slices.ContainsFunc(v.definitions, func(d catalog.Definition) bool { return d.Certificate != nil }) {
 		if err := statedir.Protected(path); err != nil {
 			v.definitions = nil
