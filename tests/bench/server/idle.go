@@ -26,12 +26,14 @@ const (
 // idleOptions are the flags of the idle hosts.
 type idleOptions struct {
 	services []int // of each host
-	window   time.Duration
+	// settle and window are those of the last host.
+	settle, window time.Duration
 }
 
 func (o *idleOptions) addFlags(fs *flag.FlagSet) {
 	o.services = []int{20, 200, 2000}
-	fs.DurationVar(&o.window, "idle-for", time.Minute, "how long the CPU time of idle hosts is measured")
+	fs.DurationVar(&o.settle, "idle-after", 2*time.Second, "from when the largest idle host is up until its CPU time is measured")
+	fs.DurationVar(&o.window, "idle-for", 10*time.Second, "how long that is measured; smaller hosts are measured while it starts, too")
 	fs.Func("idle-services", "`numbers` of services, one for each idle host (default 20,200,2000)", func(list string) error {
 		o.services = nil
 		for text := range strings.SplitSeq(list, ",") {
@@ -51,9 +53,11 @@ func (o *idleOptions) addFlags(fs *flag.FlagSet) {
 type idled struct {
 	Services int `json:"services"`
 	// Up is from the start of agent and proxy until all services can be called.
-	Up    time.Duration `json:"up"`
-	Agent idleCost      `json:"agent"`
-	Proxy idleCost      `json:"proxy"`
+	Up time.Duration `json:"up"`
+	// Watched is how long it was measured at rest.
+	Watched time.Duration `json:"watched"`
+	Agent   idleCost      `json:"agent"`
+	Proxy   idleCost      `json:"proxy"`
 }
 
 // idleCost is that of one process.
@@ -69,14 +73,17 @@ type idleCost struct {
 func (i idled) percent() float64     { return 100 * (i.Agent.Share + i.Proxy.Share) }
 func (i idled) start() time.Duration { return i.Agent.Start + i.Proxy.Start }
 
-// idleHosts starts the hosts one after the other, and then watches all of them at rest.
-func (o options) idleHosts(ctx context.Context, r *report, dir string) (err error) {
-	var running sync.WaitGroup
+// idleHosts starts the hosts one after the other. Each is watched at rest until the last one has been.
+func (o options) idleHosts(ctx context.Context, r *report, dir string) error {
+	var running, watching sync.WaitGroup
 	defer running.Wait()
+	defer watching.Wait()
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	var hosts []*idleHost
-	for _, n := range o.idle.services {
+	watched, enough := context.WithCancel(ctx)
+	defer enough()
+	hosts, errs := make([]*idleHost, len(o.idle.services)), make([]error, len(o.idle.services))
+	for i, n := range o.idle.services {
 		h := &idleHost{meshd: o.meshd, dir: filepath.Join(dir, fmt.Sprint("idle-", n)), out: idled{Services: n}}
 		up := make(chan error, 1)
 		running.Go(func() { h.run(ctx, up) })
@@ -84,16 +91,13 @@ func (o options) idleHosts(ctx context.Context, r *report, dir string) (err erro
 			return fmt.Errorf("start a host with %d services: %w", n, err)
 		}
 		fmt.Fprintf(os.Stderr, "bench-server: idle host: %d services are up after %.1f s\n", n, h.out.Up.Seconds())
-		hosts = append(hosts, h)
+		if hosts[i] = h; i < len(hosts)-1 {
+			watching.Go(func() { errs[i] = h.watch(ctx, idleSettle, o.idle.window, watched.Done()) })
+		} else {
+			errs[i] = h.watch(ctx, o.idle.settle, o.idle.window, nil)
+		}
 	}
-	if err := rest(ctx, idleSettle); err != nil {
-		return err
-	}
-	errs := make([]error, len(hosts))
-	var watching sync.WaitGroup
-	for i, h := range hosts {
-		watching.Go(func() { errs[i] = h.watch(ctx, o.idle.window) })
-	}
+	enough()
 	watching.Wait()
 	for i, h := range hosts {
 		if errs[i] == nil {
@@ -103,19 +107,26 @@ func (o options) idleHosts(ctx context.Context, r *report, dir string) (err erro
 	return errors.Join(errs...)
 }
 
-// watch measures the host at rest. It must still be up afterwards.
-func (h *idleHost) watch(ctx context.Context, window time.Duration) error {
+// watch measures the host at rest for window, and on until end is closed, unless that is nil. The host must still be up then.
+func (h *idleHost) watch(ctx context.Context, settle, window time.Duration, end <-chan struct{}) error {
+	if err := rest(ctx, settle); err != nil {
+		return err
+	}
 	began := time.Now()
 	agent0, proxy0, err := h.cpu()
 	if err := errors.Join(err, rest(ctx, window)); err != nil {
 		return err
 	}
+	if end != nil {
+		<-end
+	}
 	agent1, proxy1, err := h.cpu()
-	took := time.Since(began).Seconds()
+	took := time.Since(began)
 	agent, errAgent := load.MemoryOf([]int{h.agent.pid()})
 	proxy, errProxy := load.MemoryOf([]int{h.proxy.pid()})
-	h.out.Agent.Share, h.out.Agent.Memory = (agent1-agent0).Seconds()/took, agent.Private
-	h.out.Proxy.Share, h.out.Proxy.Memory = (proxy1-proxy0).Seconds()/took, proxy.Private
+	h.out.Watched = took
+	h.out.Agent.Share, h.out.Agent.Memory = (agent1-agent0).Seconds()/took.Seconds(), agent.Private
+	h.out.Proxy.Share, h.out.Proxy.Memory = (proxy1-proxy0).Seconds()/took.Seconds(), proxy.Private
 	return errors.Join(err, errAgent, errProxy, h.alive(), h.serves(ctx))
 }
 
@@ -137,8 +148,9 @@ func (r *report) idleTable() harness.Table {
 
 func (r *report) idleNote() string {
 	return fmt.Sprintf("**Idle host:** each host has a network namespace with one server, an agent and mesh-proxy, which needs root. Each service has its own file and one port that listens, and no checks but the agent's look at that port. "+
-		"The first start includes joining. It ends when the server has all instances as healthy, each has its certificate, and the proxy has the plan. CPU is measured for %s, beginning %s after the last host is up. Memory is private memory.",
-		r.options.idle.window, idleSettle)
+		"The first start includes joining. It ends when the server has all instances as healthy, each has its certificate, and the proxy has the plan. Beyond the first 400, the server signs 20 certificates a second for one host. "+
+		"The largest host is measured for %s, beginning %s after it is up, so its proxy is still giving back memory. The others are measured from %s after they are up until the end. Memory is private memory.",
+		r.options.idle.window, r.options.idle.settle, idleSettle)
 }
 
 // idleBars compare the largest host with the one before it: in the smallest, what every host needs would hide the growth.
