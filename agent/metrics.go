@@ -126,7 +126,7 @@ func (h *host) newMetrics() (*hostMetrics, error) {
 	if err != nil {
 		return nil, fmt.Errorf("register metrics: %w", err)
 	}
-	client := &http.Client{Timeout: scrapeTimeout, Transport: &http.Transport{Proxy: nil, MaxIdleConns: 1}}
+	client := metricsClient(scrapeTimeout, &http.Transport{Proxy: nil, MaxIdleConns: 1})
 	return &hostMetrics{h: h, registry: registry, client: client, turns: make(chan struct{}, 2)}, nil
 }
 
@@ -199,6 +199,12 @@ func addGathered(all *scrape.Exposition, from prometheus.Gatherer) error {
 	return cmp.Or(err, all.Add(text.String(), nil))
 }
 
+// metricsClient follows no redirect. The agent passes protected ports, and those who answer it, such as
+// another node, must not choose where it goes.
+func metricsClient(timeout time.Duration, transport http.RoundTripper) *http.Client {
+	return &http.Client{Timeout: timeout, Transport: transport, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+}
+
 // fetch gets the metrics of a proxy or an agent, and their format.
 func fetch(ctx context.Context, client *http.Client, url string, header http.Header) (text, format string, err error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
@@ -251,7 +257,7 @@ func (h *host) relayMetrics(w http.ResponseWriter, r *http.Request) {
 		Accept: ca.Expect(spiffe.Node(h.trustDomain(), node)),
 	})}
 	header := http.Header{"Accept": r.Header["Accept"], "User-Agent": r.Header["User-Agent"], scrapeTimeoutHeader: r.Header[scrapeTimeoutHeader]}
-	body, format, err := fetch(r.Context(), &http.Client{Timeout: relayTimeout, Transport: transport}, "https://"+target+"/metrics", header)
+	body, format, err := fetch(r.Context(), metricsClient(relayTimeout, transport), "https://"+target+"/metrics", header)
 	if err != nil {
 		h.log.DebugContext(r.Context(), "metrics of another host can't be had", slog.String("node", node), slog.Any("error", err))
 		http.Error(w, "metrics of node "+node+": "+err.Error(), http.StatusBadGateway)

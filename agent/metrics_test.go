@@ -2,6 +2,7 @@ package agent_test
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net/http"
@@ -13,6 +14,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/ca/spiffe"
 )
 
 // scrape returns what an address answers, and its status.
@@ -109,6 +112,31 @@ func TestMetricsOfTheHost(t *testing.T) {
 	until(b.deadline(), t, url, "mesh_agent_proxy_scrape_success 0", "mesh_agent_joined 1")
 	b.stop()
 	until(b.deadline(), t, url, "mesh_agent_connected 0")
+}
+
+// TestMetricsFollowNoRedirect: neither another node nor whoever has the proxy's port chooses what the agent asks for.
+func TestMetricsFollowNoRedirect(t *testing.T) {
+	b := newBench(t)
+	inner := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("the agent has asked for %s", r.URL) }))
+	defer inner.Close()
+	proxy := httptest.NewServer(http.RedirectHandler(inner.URL+"/for-the-proxy", http.StatusFound))
+	defer proxy.Close()
+	leaf, err := b.server.Authority.Leaf(spiffe.Node(agenttest.TrustDomain, "vm-b"), time.Hour)
+	if err != nil {
+		t.Fatal(err)
+	}
+	node := httptest.NewUnstartedServer(http.RedirectHandler(inner.URL+"/for-the-node", http.StatusFound))
+	node.TLS = &tls.Config{Certificates: []tls.Certificate{*leaf.TLS()}}
+	node.StartTLS()
+	defer node.Close()
+	b.cfg.Metrics.Address = fmt.Sprintf("127.0.0.1:%d", freePort(t))
+	b.cfg.Proxy.Metrics = proxy.Listener.Addr().String()
+	b.start()
+	url := "http://" + b.cfg.Metrics.Address + "/metrics"
+	until(b.deadline(), t, url, "mesh_agent_joined 1", "mesh_agent_connected 1", "mesh_agent_proxy_scrape_success 0")
+	if code, body := scrape(t.Context(), t, url+"/node?node=vm-b&target="+node.Listener.Addr().String()); code != http.StatusBadGateway || !strings.Contains(body, "302 Found") {
+		t.Errorf("the relay answers %d: %s", code, body)
+	}
 }
 
 func TestMetricsAddressIsChecked(t *testing.T) {
