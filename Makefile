@@ -60,7 +60,7 @@ PKGS ?= ./...
 ROOT_TESTS := tests/e2e tests/hybrid tests/fault
 # What `make test` and `make test-fleet` run, in this order.
 SUITES := setup build test-arch test-unit test-conformance test-consultest test-e2e test-hybrid test-docs
-FLEET  := setup setup-fleet build cross test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-traffic test-ui test-fault
+FLEET  := setup setup-fleet build cross test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-reach test-traffic test-ui test-fault
 # Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
 # their own: they build programs, which go test's cache knows nothing of.
 UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible|ui)(/|$$)'
@@ -136,7 +136,7 @@ test-conformance:
 	go test -count=1 ./tests/conformance/... ./tests/bench/...
 
 .PHONY: test-e2e test-hybrid test-fault
-test-hybrid: SELECT := -skip '^Test(Fleet|JobFiles)'
+test-hybrid: SELECT := -skip '^Test(Fleet|JobFiles|Reach)'
 test-e2e test-hybrid test-fault: test-%:
 	@if [[ $$(id -u) != 0 ]]; then echo "test: left out, as network namespaces need root: tests/$*"; exit; fi; \
 	set -x; go test -count=1 -p 1 -timeout 20m $(SELECT) ./tests/$*/...
@@ -144,6 +144,10 @@ test-e2e test-hybrid test-fault: test-%:
 .PHONY: test-churn
 test-churn: ## containers and allocations come and go under load; CHURN=5m, AWAY=1m (root)
 	go test -count=1 -v -timeout 30m -run '^TestFleet' ./tests/hybrid
+
+.PHONY: test-reach
+test-reach: ## try every socket and route of docs/security.md as each stranger (root)
+	go test -count=1 -v -run '^TestReach$$' ./tests/hybrid
 
 .PHONY: test-nomad
 test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
