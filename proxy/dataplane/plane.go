@@ -71,6 +71,7 @@ type Plane struct {
 	external    set[*dialedConn] // to hosts outside the mesh
 	serverTLS   *tls.Config
 	handshakes  *handshake.Limiter
+	pipes       sock.Pipes
 	pressure    pressure
 	ingress     *ingressShared
 	rateLimits  *rateLimits
@@ -237,6 +238,7 @@ func (p *Plane) Run(ctx context.Context) error {
 		case now := <-ticker.C:
 			p.sweep(ctx, now)
 			p.tickMeter()
+			p.pipes.Trim()
 		}
 	}
 	p.mu.Lock()
@@ -254,6 +256,7 @@ func (p *Plane) Run(ctx context.Context) error {
 		r.Cancel(l7.Draining)
 	}
 	p.tasks.Wait()
+	p.pipes.Trim()
 	p.closeMeter(ctx)
 	p.dialer.Wait()
 	p.exitDialer.Wait()

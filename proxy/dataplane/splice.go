@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"net"
@@ -15,8 +16,14 @@ import (
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
 
-// pumpBuffer is how much a direction of a TCP session borrows while there are bytes: four records, and the type of the last.
-const pumpBuffer = 64<<10 + 1
+const (
+	// pumpSize is how much a direction of a TCP session carries at a time: four records.
+	pumpSize = 64 << 10
+	// pumpBuffer is what it borrows while there are bytes. The record layer also decrypts the type of the last record into it.
+	pumpBuffer = pumpSize + 1
+	// bulkSize is the least read after which the next bytes pass through a pipe, if neither side has TLS. Less is cheaper to copy.
+	bulkSize = 16 << 10
+)
 
 // lastWords is how long a side may take to accept what the other one had sent before it broke.
 const lastWords = time.Second
@@ -64,6 +71,9 @@ func ended(err error) bool { return errors.Is(err, io.EOF) && !errors.Is(err, io
 // GetBuffer implements sock.BufferSource.
 func (p *pump) GetBuffer() []byte {
 	p.buf, _ = pumpBuffers.Get().(*[pumpBuffer]byte)
+	if _, secured := p.dst.(*tlsrecord.Conn); secured {
+		return p.buf[:pumpSize] // one byte more would be a record and a system call of its own
+	}
 	return p.buf[:]
 }
 
@@ -94,6 +104,9 @@ func (p *pump) run() error {
 				return notTaken(failed)
 			}
 		}
+		if n >= bulkSize && err == nil {
+			err = p.bulk()
+		}
 		switch {
 		case err == nil:
 		case ended(err) && p.meantItsEnd():
@@ -102,6 +115,28 @@ func (p *pump) run() error {
 			return err
 		}
 	}
+}
+
+// bulk carries bytes without copying them, if both sides are plain sockets, until few come at a time.
+func (p *pump) bulk() error {
+	src, dst := plainSocket(p.src), plainSocket(p.dst)
+	if src == nil || dst == nil {
+		return nil
+	}
+	readErr, writeErr := p.conn.plane.pipes.Move(dst, src, func(n int) bool {
+		p.count(int64(n))
+		return n >= bulkSize
+	})
+	return cmp.Or(readErr, notTaken(writeErr))
+}
+
+// plainSocket returns the socket of a side, or nil if anything stands before it, such as TLS or a filter.
+func plainSocket(side stream) *sock.Conn {
+	if d, ok := side.(*dialedConn); ok {
+		return d.Conn
+	}
+	socket, _ := side.(*sock.Conn)
+	return socket
 }
 
 // meantItsEnd reports whether the end that was read from src is its own word.

@@ -1,0 +1,161 @@
+package sock
+
+import (
+	"sync"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// pipeSize is how much a pipe takes at a time, if the kernel lets it grow.
+	pipeSize = 256 << 10
+	// maxPipes bounds the descriptors and the kernel's memory that pipes take. Connections beyond it copy their bytes.
+	maxPipes = 16
+)
+
+// Pipes move bytes from one socket to another within the kernel, with splice(2). The zero value is ready. It is safe for concurrent use.
+type Pipes struct {
+	mu   sync.Mutex
+	free []pipe // all are empty
+	open int
+}
+
+// pipe is the end to read from, and the end to write to.
+type pipe [2]int
+
+func (p *Pipes) get() (one pipe, ok bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if n := len(p.free); n > 0 {
+		one, p.free = p.free[n-1], p.free[:n-1]
+		return one, true
+	}
+	if p.open == maxPipes || unix.Pipe2(one[:], unix.O_CLOEXEC|unix.O_NONBLOCK) != nil {
+		return one, false
+	}
+	p.open++
+	_, _ = unix.FcntlInt(uintptr(one[0]), unix.F_SETPIPE_SZ, pipeSize) //nolint:gosec // a descriptor; a smaller pipe works, too
+	return one, true
+}
+
+// put takes a pipe back. One that is not empty is closed, so that its bytes reach no other connection.
+func (p *Pipes) put(one pipe, empty bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if empty {
+		p.free = append(p.free, one)
+		return
+	}
+	p.close(one)
+}
+
+func (p *Pipes) close(one pipe) {
+	_, _ = unix.Close(one[0]), unix.Close(one[1])
+	p.open--
+}
+
+// Trim closes the pipes that are not in use.
+func (p *Pipes) Trim() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, one := range p.free {
+		p.close(one)
+	}
+	p.free = nil
+}
+
+// Move reads from src and writes to dst as long as took, which is told the size of each read, reports true. It holds no pipe while it waits
+// for src. It also returns, without an error, for what only a read can handle: the end of src, urgent data, or the lack of a pipe or of splice.
+func (p *Pipes) Move(dst, src *Conn, took func(n int) bool) (readErr, writeErr error) {
+	m := &move{pipes: p}
+	fill, drain := m.fill, m.drain
+	for more := true; more; {
+		if err := src.raw.Read(fill); err != nil {
+			return err, nil
+		}
+		if m.err != nil {
+			return src.failure("read", m.err), nil
+		}
+		if m.held == 0 {
+			break
+		}
+		more = took(m.held)
+		err := dst.raw.Write(drain)
+		p.put(m.pipe, m.held == 0)
+		if err != nil {
+			return nil, err
+		}
+		if m.err != nil {
+			return nil, dst.failure("write", m.err)
+		}
+	}
+	return nil, nil
+}
+
+// move is the state of a Move. It has a pipe while held is not 0.
+type move struct {
+	pipes *Pipes
+	pipe  pipe
+	held  int
+	err   error
+}
+
+// fill reports false if the poller is to wait until the socket is readable.
+func (m *move) fill(fd uintptr) bool {
+	var ok bool
+	if m.pipe, ok = m.pipes.get(); !ok {
+		return true
+	}
+	n, errno := splice(int(fd), m.pipe[1], pipeSize) //nolint:gosec // a descriptor
+	if m.held = n; n > 0 {
+		return true
+	}
+	m.pipes.put(m.pipe, true)
+	if errno == syscall.EPERM || errno == syscall.ENOSYS || errno == syscall.EINVAL { // a sandbox
+		return true
+	}
+	if errno != syscall.EAGAIN {
+		m.fail(errno)
+		return true
+	}
+	// splice finds nothing behind urgent data, however much has come. The kernel tells an error only once, also to a peek.
+	_, err := peek(fd)
+	if err == syscall.EAGAIN { //nolint:errorlint // an errno as the kernel returns it
+		return false
+	}
+	m.err = err
+	return true
+}
+
+// drain reports false if the poller is to wait until the socket is writable.
+func (m *move) drain(fd uintptr) bool {
+	for m.held > 0 && m.err == nil {
+		n, errno := splice(m.pipe[0], int(fd), m.held) //nolint:gosec // a descriptor
+		if errno == syscall.EAGAIN {
+			return false
+		}
+		m.held -= n
+		m.fail(errno)
+	}
+	return true
+}
+
+func (m *move) fail(errno syscall.Errno) {
+	if errno != 0 {
+		m.err = errno
+	}
+}
+
+// splice never blocks, so the scheduler needs no word of it.
+func splice(from, to, limit int) (int, syscall.Errno) {
+	for {
+		n, _, errno := syscall.RawSyscall6(unix.SYS_SPLICE, uintptr(from), 0, uintptr(to), 0, uintptr(limit), unix.SPLICE_F_NONBLOCK) //nolint:gosec // not negative
+		if errno == 0 {
+			return int(n), 0 //nolint:gosec // at most limit
+		}
+		if errno != syscall.EINTR {
+			return 0, errno
+		}
+	}
+}
