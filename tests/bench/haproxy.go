@@ -24,6 +24,7 @@ const (
 const haproxyDefaults = `global
   maxconn 8000
   maxpipes 100
+  tune.pipesize 262144
   tune.ssl.cachesize 0
 defaults
   mode http
