@@ -9,6 +9,7 @@ import (
 	"net"
 	"slices"
 	"time"
+	"unique"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/l7"
@@ -28,7 +29,7 @@ const (
 
 // peerProof is what made a TLS connection trusted. The zero value is that of a plain connection, which needs no proof.
 type peerProof struct {
-	raw    [][]byte // the peer's chain as it was presented
+	raw    rawChain // the peer's chain as it was presented
 	key    ca.Hash  // of its leaf
 	usage  x509.ExtKeyUsage
 	domain string    // its trust domain
@@ -36,12 +37,25 @@ type peerProof struct {
 	until  time.Time // the earliest end of a certificate of either side; zero is never
 }
 
+// rawChain is certificates in DER, the leaf first. All connections of a peer share their bytes.
+type rawChain []unique.Handle[string]
+
+func (c rawChain) with(der []byte) rawChain { return append(c, unique.Make(string(der))) }
+
+func (c rawChain) der() [][]byte {
+	out := make([][]byte, len(c))
+	for i, cert := range c {
+		out[i] = []byte(cert.Value())
+	}
+	return out
+}
+
 // newPeerProof keeps the proof of a finished handshake, in which this side presented own.
 func newPeerProof(cs tls.ConnectionState, own *ca.Leaf, usage x509.ExtKeyUsage) peerProof {
 	id, _ := ca.PeerID(cs) // the handshake has verified it
 	proof := peerProof{usage: usage, domain: id.TrustDomain, own: own, key: ca.KeyOf(cs.PeerCertificates[0])}
 	for _, cert := range cs.PeerCertificates {
-		proof.raw = append(proof.raw, cert.Raw)
+		proof.raw = proof.raw.with(cert.Raw)
 		if proof.until.IsZero() || cert.NotAfter.Before(proof.until) {
 			proof.until = cert.NotAfter
 		}
@@ -53,7 +67,7 @@ func newPeerProof(cs tls.ConnectionState, own *ca.Leaf, usage x509.ExtKeyUsage) 
 }
 
 // verdicts keeps by leaf whether one bundle trusts a peer, because many connections have the same peer.
-type verdicts map[string]bool
+type verdicts map[unique.Handle[string]]bool
 
 // review checks the peer against the revoked keys of a snapshot and, if they may have changed, against its roots.
 func (p peerProof) review(now time.Time, s *snapshot, rootsChanged bool, known verdicts) Reason {
@@ -71,14 +85,14 @@ func (p peerProof) review(now time.Time, s *snapshot, rootsChanged bool, known v
 
 // trusted reports whether the peer's chain leads to a root of the bundle. Expiry has its own rules, see connection.review.
 func (p peerProof) trusted(now time.Time, b ca.Bundle, known verdicts) bool {
-	ok, asked := known[string(p.raw[0])]
+	ok, asked := known[p.raw[0]]
 	if !asked {
 		if p.expired(now) {
 			now = p.until
 		}
-		_, _, err := ca.VerifyPeer(b, p.raw, now, p.usage, ca.AcceptAny)
+		_, _, err := ca.VerifyPeer(b, p.raw.der(), now, p.usage, ca.AcceptAny)
 		ok = err == nil
-		known[string(p.raw[0])] = ok
+		known[p.raw[0]] = ok
 	}
 	return ok
 }
@@ -110,10 +124,13 @@ func (p *Plane) Leaving() (n int) {
 	p.leaving = leavingCount{s.lasting, verdicts{}}
 	count := func(proof peerProof) {
 		if proof.own != nil && s.config.Peer(proof.domain) != nil { // a peer would cut it for our certificate
-			proof.raw = proof.own.Chain().DER()
+			proof.raw = nil
+			for _, cert := range proof.own.Chain() {
+				proof.raw = proof.raw.with(cert.Raw)
+			}
 		}
-		if ok, asked := before.known[string(proof.raw[0])]; asked {
-			p.leaving.known[string(proof.raw[0])] = ok
+		if ok, asked := before.known[proof.raw[0]]; asked {
+			p.leaving.known[proof.raw[0]] = ok
 		}
 		if !proof.trusted(time.Now(), s.lasting, p.leaving.known) {
 			n++
