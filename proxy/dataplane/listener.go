@@ -23,20 +23,31 @@ const acceptPause = 20 * time.Millisecond
 // listenerKind is what is done with the connections of a kind of listener.
 type listenerKind struct {
 	direction flow.Direction
-	// serve serves one connection until it is over, and closes it. listener is the name of the listener.
-	serve func(p *Plane, ctx context.Context, nc *sock.Conn, listener string)
+	serve     serveFunc
+}
+
+// A serveFunc serves one connection until it is over, closes it, and calls done. It may leave that to another goroutine. listener is the
+// name of the listener.
+type serveFunc func(p *Plane, ctx context.Context, nc *sock.Conn, listener string, done func())
+
+// blocking is the serveFunc of a function that returns when the connection is over.
+func blocking(serve func(*Plane, context.Context, *sock.Conn, string)) serveFunc {
+	return func(p *Plane, ctx context.Context, nc *sock.Conn, listener string, done func()) {
+		defer done()
+		serve(p, ctx, nc, listener)
+	}
 }
 
 // listenerKinds is the table of kinds. A new kind is a row here and a file with its serve function.
 func listenerKinds() map[proxy.ListenerKind]listenerKind {
 	return map[proxy.ListenerKind]listenerKind{
-		proxy.ListenRelay:    {flow.Inbound, (*Plane).serveRelay},
+		proxy.ListenRelay:    {flow.Inbound, blocking((*Plane).serveRelay)},
 		proxy.ListenMesh:     {flow.Inbound, (*Plane).serveMesh},
-		proxy.ListenGateway:  {flow.Outbound, (*Plane).serveIngress},
-		proxy.ListenUpstream: {flow.Outbound, (*Plane).serveUpstream},
-		proxy.ListenForward:  {flow.Outbound, (*Plane).serveForward},
-		proxy.ListenGuarded:  {flow.Outbound, (*Plane).serveUpstream},
-		proxy.ListenCaptured: {flow.Outbound, (*Plane).serveCaptured},
+		proxy.ListenGateway:  {flow.Outbound, blocking((*Plane).serveIngress)},
+		proxy.ListenUpstream: {flow.Outbound, blocking((*Plane).serveUpstream)},
+		proxy.ListenForward:  {flow.Outbound, blocking((*Plane).serveForward)},
+		proxy.ListenGuarded:  {flow.Outbound, blocking((*Plane).serveUpstream)},
+		proxy.ListenCaptured: {flow.Outbound, blocking((*Plane).serveCaptured)},
 	}
 }
 
@@ -146,6 +157,11 @@ func (p *Plane) accept(ctx context.Context, l *listener) {
 		return
 	}
 	overload := p.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
+	done := func() {
+		l.open.Add(-1)
+		p.accepted.Add(-1)
+		p.serving.Done()
+	}
 	for {
 		nc, err := l.ln.Accept()
 		if errors.Is(err, net.ErrClosed) {
@@ -168,15 +184,14 @@ func (p *Plane) accept(ctx context.Context, l *listener) {
 			continue
 		}
 		p.accepted.Add(1)
-		p.serving.Go(func() {
-			defer p.accepted.Add(-1)
-			defer l.open.Add(-1)
+		p.serving.Add(1)
+		go func() {
 			// Clients of gateways keep the more patient probes of package net: a phone may be out of reach for a while.
 			if tc, ok := nc.(*net.TCPConn); ok && l.kind != proxy.ListenGateway {
 				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
 			}
-			l.serve(p, ctx, sock.New(s), l.name)
-		})
+			l.serve(p, ctx, sock.New(s), l.name, done)
+		}()
 	}
 }
 

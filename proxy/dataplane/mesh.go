@@ -23,7 +23,7 @@ import (
 )
 
 // serveMesh serves one connection from another proxy. The order matters: identity, table, policy.
-func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
+func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string, done func()) {
 	accepted := time.Now()
 	begun := p.current()
 	conn, cs, err := p.handshake(ctx, nc, p.serverTLS)
@@ -33,6 +33,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	}
 	if err != nil {
 		p.refuseHandshake(ctx, nc, accepted, err, cs.ServerName)
+		done()
 		return
 	}
 	c.name, c.sourceKey = cs.ServerName, ratelimit.SourceKey(c.source)
@@ -43,38 +44,37 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string) {
 	c.peer = newPeerProof(cs, own, x509.ExtKeyUsageClientAuth)
 	c.hold(0, conn)
 	p.enter(c)
-	defer p.leave(c)
-
+	leave := func() {
+		p.leave(c)
+		done()
+	}
 	in, v, reason := p.admit(ctx, c, begun, cs.NegotiatedProtocol)
 	if reason == "" && v == 0 && !p.rateLimits.admitConnection(c, in) {
 		reason = ReasonRateLimited
 	}
-	if c.leaving && (reason == ReasonDenied || reason == ReasonNotHTTP || reason == ReasonRateLimited) {
-		p.refuseEgress(ctx, c, conn, cs.NegotiatedProtocol, reason)
-		return
+	if reason == "" {
+		c.sourceName = p.metrics.SourceLabel(c.source)
 	}
-	if reason != "" {
+	switch alpn := cs.NegotiatedProtocol; {
+	case c.leaving && (reason == ReasonDenied || reason == ReasonNotHTTP || reason == ReasonRateLimited):
+		p.refuseEgress(ctx, c, conn, alpn, reason)
+	case reason != "":
 		p.refuse(ctx, c, reason)
-		turnAway(conn, cs.NegotiatedProtocol, reason)
-		return
-	}
-	c.sourceName = p.metrics.SourceLabel(c.source)
-	if v != 0 {
-		p.serveHTTP(ctx, c, v, conn, l7.ConnInfo{
+		turnAway(conn, alpn, reason)
+	case v != 0:
+		p.goServeHTTP(ctx, c, v, conn, l7.ConnInfo{
 			OpaquePaths: true,
 			Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
-		})
+		}, leave)
 		return
-	}
-	if in.Egress {
-		p.serveEgress(ctx, c, conn, cs.NegotiatedProtocol)
-		return
-	}
-	if in.Protocol == catalog.ProtocolUDP {
+	case in.Egress:
+		p.serveEgress(ctx, c, conn, alpn)
+	case in.Protocol == catalog.ProtocolUDP:
 		p.serveDatagrams(ctx, c, conn, in.app)
-		return
+	default:
+		p.serveSession(ctx, c, in, nc, conn, alpn)
 	}
-	p.serveSession(ctx, c, in, nc, conn, cs.NegotiatedProtocol)
+	leave()
 }
 
 // serveSession carries an admitted TCP session to the application. conn is TLS over nc.

@@ -86,6 +86,24 @@ func (p *Plane) route(c *connection) (*upstreamRoute, Reason) {
 
 // serveHTTP serves a connection's requests until it ends.
 func (p *Plane) serveHTTP(ctx context.Context, c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo) {
+	p.httpEnded(ctx, c, p.newHTTPConn(c, v, nc, info).Serve(ctx))
+}
+
+// goServeHTTP is serveHTTP on a new goroutine, which calls done at the end. The runtime halves a stack of 8 KiB only if less than
+// 1,248 bytes of it are in use. HTTP/1 takes nearly all of them to wait for a request, so no other frame may lie below.
+func (p *Plane) goServeHTTP(ctx context.Context, c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo, done func()) {
+	conn := p.newHTTPConn(c, v, nc, info)
+	ended := func(err error) {
+		p.httpEnded(ctx, c, err)
+		done()
+	}
+	go serveThen(ctx, conn, ended)
+}
+
+func serveThen(ctx context.Context, conn httpConn, ended func(error)) { ended(conn.Serve(ctx)) }
+
+// newHTTPConn gives a connection its HTTP side, and tells that what it has missed.
+func (p *Plane) newHTTPConn(c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo) httpConn {
 	s := p.current()
 	servers := &s.outbound
 	if c.direction == flow.Inbound {
@@ -113,13 +131,15 @@ func (p *Plane) serveHTTP(ctx context.Context, c *connection, v httpVersion, nc 
 	if drained {
 		conn.Drain()
 	}
-	started := time.Now()
-	err := conn.Serve(ctx)
+	return conn
+}
+
+func (p *Plane) httpEnded(ctx context.Context, c *connection, err error) {
 	if c.ingress != nil {
 		c.ingressBroke(err)
 	}
 	if err != nil && p.log.Enabled(ctx, slog.LevelDebug) {
 		p.log.LogAttrs(ctx, slog.LevelDebug, "HTTP connection broke", slog.String("source", c.source.String()),
-			slog.Duration("age", time.Since(started)), slog.Any("error", err))
+			slog.Duration("age", time.Since(c.started)), slog.Any("error", err))
 	}
 }
