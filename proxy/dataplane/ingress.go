@@ -146,10 +146,11 @@ func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
 		return err
 	}
 	waited := raw.Read(func(fd uintptr) (done bool) {
-		buf, _ := pumpBuffers.Get().(*[pumpBuffer]byte)
-		defer pumpBuffers.Put(buf)
+		borrowed := pumpBuffers.Get()
+		defer borrowed.Release()
+		buf := borrowed.B
 		closed := sock.ClosedByPeer(fd) // first: bytes may come with the end
-		if n, _ := sock.Look(fd, buf[:]); n > 0 {
+		if n, _ := sock.Look(fd, buf); n > 0 {
 			done, err = enough(buf[:n])
 		}
 		if !done && err == nil && closed {

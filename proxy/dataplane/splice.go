@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"net"
-	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -17,10 +16,8 @@ import (
 )
 
 const (
-	// pumpSize is how much a direction of a TCP session carries at a time: four records.
+	// pumpSize is how much a direction of a TCP session carries at a time: four records. After a read of half of that, it is twice as much.
 	pumpSize = 64 << 10
-	// pumpBuffer is what it borrows while there are bytes. The record layer also decrypts the type of the last record into it.
-	pumpBuffer = pumpSize + 1
 	// bulkSize is the least read after which the next bytes pass through a pipe, if neither side has TLS. Less is cheaper to copy.
 	bulkSize = 16 << 10
 )
@@ -28,7 +25,13 @@ const (
 // lastWords is how long a side may take to accept what the other one had sent before it broke.
 const lastWords = time.Second
 
-var pumpBuffers = sync.Pool{New: func() any { return new([pumpBuffer]byte) }} //nolint:gochecknoglobals // memory, not state
+// The buffers have one byte more, as the record layer also decrypts the type of the last record into them.
+//
+//nolint:gochecknoglobals // memory, not state
+var (
+	pumpBuffers      = sock.BufferPool{Size: pumpSize + 1}
+	largePumpBuffers = sock.BufferPool{Size: 2*pumpSize + 1}
+)
 
 // stream is either side of a TCP session, plain or over TLS.
 type stream interface {
@@ -44,7 +47,8 @@ type pump struct {
 	bytes    prometheus.Counter
 	up       bool  // from the client
 	moved    int64 // bytes that were read
-	buf      *[pumpBuffer]byte
+	busy     bool  // the last read was large
+	buf      *sock.Buffer
 	// first, if not nil, gets the result of the first read, and reports whether to carry it.
 	first func(n int, err error) bool
 	// wasReset says that a write to src was told of a reset. The kernel tells that once, so a read finds a plain end instead.
@@ -70,16 +74,20 @@ func ended(err error) bool { return errors.Is(err, io.EOF) && !errors.Is(err, io
 
 // GetBuffer implements sock.BufferSource.
 func (p *pump) GetBuffer() []byte {
-	p.buf, _ = pumpBuffers.Get().(*[pumpBuffer]byte)
-	if _, secured := p.dst.(*tlsrecord.Conn); secured {
-		return p.buf[:pumpSize] // one byte more would be a record and a system call of its own
+	pool := &pumpBuffers
+	if _, filtered := p.src.(*filteredStream); p.busy && !filtered { // a filter keeps the buffer while it waits
+		pool = &largePumpBuffers
 	}
-	return p.buf[:]
+	p.buf = pool.Get()
+	if _, secured := p.dst.(*tlsrecord.Conn); secured {
+		return p.buf.B[:pool.Size-1] // one byte more would be a record and a system call of its own
+	}
+	return p.buf.B
 }
 
 // PutBuffer implements sock.BufferSource.
 func (p *pump) PutBuffer() {
-	pumpBuffers.Put(p.buf)
+	p.buf.Release()
 	p.buf = nil
 }
 
@@ -98,7 +106,8 @@ func (p *pump) run() error {
 		}
 		if n > 0 {
 			p.count(int64(n))
-			_, failed := p.dst.Write(p.buf[:n])
+			p.busy = n >= pumpSize/2
+			_, failed := p.dst.Write(p.buf.B[:n])
 			p.PutBuffer()
 			if failed != nil {
 				return notTaken(failed)

@@ -13,12 +13,16 @@ const (
 	overhead = headerSize + 1 + tagSize
 	// largeCount is how many records a large buffer holds: fewer system calls for much data.
 	largeCount = 4
+	// hugeCount is the same for a caller that itself reads or writes more than that at a time.
+	hugeCount = 8
 )
 
 //nolint:gochecknoglobals // memory, not state: a buffer belongs to no connection
 var (
 	readBuffers       = sock.BufferPool{Size: headerSize + maxPayload}
 	largeReadBuffers  = sock.BufferPool{Size: largeCount * (headerSize + maxPayload)}
+	hugeReadBuffers   = sock.BufferPool{Size: hugeCount * (headerSize + maxPayload)}
 	writeBuffers      = sock.BufferPool{Size: maxPlain + overhead}
 	largeWriteBuffers = sock.BufferPool{Size: largeCount * (maxPlain + overhead)}
+	hugeWriteBuffers  = sock.BufferPool{Size: hugeCount * (maxPlain + overhead)}
 )

@@ -176,7 +176,7 @@ func TestBulk(t *testing.T) {
 				})
 				g.Go(func() error {
 					sum := sha256.New()
-					_, err := io.CopyBuffer(struct{ io.Writer }{sum}, struct{ io.Reader }{end}, make([]byte, 1000+i*70_000))
+					_, err := io.CopyBuffer(struct{ io.Writer }{sum}, struct{ io.Reader }{end}, make([]byte, 1000+i*140_000))
 					sum.Sum(got[1-i][:0])
 					return err
 				})

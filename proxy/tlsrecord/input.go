@@ -25,6 +25,7 @@ type input struct {
 	keys     trafficKeys
 	buf      *sock.Buffer // nil while there is nothing in it
 	filled   bool         // the last read filled its buffer
+	huge     bool         // the reader last had room for a huge buffer
 	plain    []byte       // decrypted, in buf, and not read yet
 	message  []byte       // a handshake message that is not complete yet
 	empty    int          // records without data in a row
@@ -41,6 +42,7 @@ func (c *Conn) Read(p []byte) (int, error) {
 		return 0, nil
 	}
 	defer c.in.releaseBuffer()
+	c.in.huge = len(p) >= hugeCount*maxPlain
 	n := 0
 	for {
 		m := copy(p[n:], c.in.plain)
@@ -164,11 +166,7 @@ type source Conn
 
 // GetBuffer implements [sock.BufferSource].
 func (s *source) GetBuffer() []byte {
-	pool := &readBuffers
-	if s.in.filled {
-		pool = &largeReadBuffers
-	}
-	s.in.buf = pool.Get()
+	s.in.buf = s.in.pool().Get()
 	return s.in.buf.B
 }
 
@@ -181,14 +179,26 @@ func (s *source) PutBuffer() {
 // SendRequest implements [sock.Requester].
 func (s *source) SendRequest() bool { return s.in.request.SendRequest() }
 
+// pool has the buffers for the next read of the connection.
+func (in *input) pool() *sock.BufferPool {
+	switch {
+	case !in.filled:
+		return &readBuffers
+	case in.huge:
+		return &hugeReadBuffers
+	default:
+		return &largeReadBuffers
+	}
+}
+
 // makeRoom makes room for the rest of a record: what is in the buffer moves to its front, or to a larger buffer if much data comes.
 func (in *input) makeRoom() {
-	b := in.buf
-	if !in.filled || len(b.B) == largeReadBuffers.Size {
+	b, pool := in.buf, in.pool()
+	if len(b.B) >= pool.Size {
 		b.Compact(0)
 		return
 	}
-	in.buf = largeReadBuffers.Get()
+	in.buf = pool.Get()
 	in.buf.W = copy(in.buf.B, b.Unread())
 	b.Release()
 }

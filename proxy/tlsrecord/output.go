@@ -53,7 +53,10 @@ func (o *output) write(t Transport, parts [3][]byte) (written int64, err error) 
 			break
 		}
 		pool := &writeBuffers
-		if left > maxPlain {
+		switch {
+		case left > (largeCount+1)*maxPlain:
+			pool = &hugeWriteBuffers
+		case left > maxPlain:
 			pool = &largeWriteBuffers
 		}
 		b := pool.Get()
