@@ -28,6 +28,7 @@ const maxTombstones = 8192
 type Keyspace struct {
 	mu     sync.Mutex // held by changes
 	newest atomic.Pointer[version]
+	held   bool // see Hold
 }
 
 // version is one immutable state of a Keyspace.
@@ -104,10 +105,29 @@ func (k *Keyspace) update(change func(*version) bool) *version {
 	if !change(&v) {
 		return old
 	}
+	if k.held {
+		k.newest.Store(&v)
+		return &v
+	}
 	v.next = make(chan struct{})
 	k.newest.Store(&v)
 	close(old.next)
 	return &v
+}
+
+// Hold lets those who wait for a change sleep until release is called, so that they wake once for
+// several changes. Whoever looks meanwhile sees each of them. There is one holder at a time.
+func (k *Keyspace) Hold() (release func()) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.held = true
+	before := k.newest.Load()
+	return func() {
+		k.update(func(*version) bool {
+			k.held = false
+			return k.newest.Load() != before
+		})
+	}
 }
 
 // Position returns the position of the current generation; zero before Begin.

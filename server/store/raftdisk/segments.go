@@ -16,7 +16,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/server/durable"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -181,43 +180,13 @@ func (s *segments) Create(dir, name string, size uint64) (types.WritableFile, er
 
 // OpenWriter implements types.VFS.
 func (s *segments) OpenWriter(dir, name string) (types.WritableFile, error) {
-	opened, err := s.FS.OpenWriter(dir, name)
+	opened, err := os.OpenFile(filepath.Join(dir, name), os.O_RDWR, 0) //nolint:gosec // the log's own file
 	if err != nil {
 		return nil, err //nolint:wrapcheck // names the file
 	}
-	return &segmentFile{WritableFile: opened, segments: s}, nil
-}
-
-// segmentFile is the newest file of the log.
-type segmentFile struct {
-	types.WritableFile
-
-	segments *segments
-}
-
-// WriteAt implements io.WriterAt.
-func (f *segmentFile) WriteAt(b []byte, at int64) (int, error) {
-	n, err := f.WritableFile.WriteAt(b, at)
-	if err == nil {
-		f.segments.end.Store(uint64(at) + uint64(n)) //nolint:gosec // an offset
+	info, err := opened.Stat()
+	if err != nil {
+		return nil, errors.Join(err, opened.Close())
 	}
-	if errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) {
-		return n, fmt.Errorf("%w: %w", errNoRoom, err)
-	}
-	return n, err
-}
-
-// Sync implements types.WritableFile.
-func (f *segmentFile) Sync() error {
-	if err := fault.Err(fault.FsyncBefore); err != nil {
-		return err
-	}
-	begun := time.Now()
-	if err := f.WritableFile.Sync(); err != nil {
-		return err //nolint:wrapcheck // names the file
-	}
-	if f.segments.observeSync != nil {
-		f.segments.observeSync(time.Since(begun))
-	}
-	return fault.Err(fault.FsyncAfter)
+	return &segmentFile{WritableFile: dataFile{opened}, segments: s, size: info.Size()}, nil
 }

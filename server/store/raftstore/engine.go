@@ -72,6 +72,7 @@ type Engine struct {
 	applied     atomic.Uint64 // index of the newest entry that is part of the state
 	snapshots   snapshotStats
 	barriers    sharedBarriers
+	proposals   proposals
 	waiters     revisionWaiters
 	marked      atomic.Pointer[markedState]
 	fullDisk    transferBackoff // used by serve only
@@ -216,10 +217,7 @@ func (e *Engine) raftConfig(logger hclog.Logger) *raft.Config {
 	cfg.SnapshotThreshold = e.cfg.SnapshotEntries
 	cfg.SnapshotInterval = e.cfg.SnapshotInterval
 	cfg.TrailingLogs = e.cfg.TrailingEntries
-	// No BatchApplyCh: writes that wait during a sync share the next one without it too
-	// (measured: not slower), and what waits in its buffer at the shutdown is never
-	// answered.
-
+	cfg.BatchApplyCh = true // or the first command of a batch would be written alone
 	cfg.NoLegacyTelemetry = true
 	return cfg
 }

@@ -92,24 +92,28 @@ func (e *Engine) onLeader(ctx context.Context, local func() error, remote func(i
 	for {
 		changed := e.Changed()
 		err := store.ErrNoLeader
-		var retry <-chan time.Time
+		asked := true
 		r, leads, _ := e.current()
 		address, id := r.LeaderWithID()
 		switch {
 		case leads != nil:
 			err = local()
-			retry = time.After(retryInterval)
 		case id != "" && id != raft.ServerID(e.cfg.ID) && e.cfg.Forward != nil:
 			err = remote(string(id), string(address))
-			retry = time.After(retryInterval)
 		case id != "":
-			err = e.notLeading(r)
+			err, asked = e.notLeading(r), false
+		default:
+			asked = false
 		}
 		if err == nil || !errors.Is(err, store.ErrNoLeader) || errors.Is(err, store.ErrUnknownOutcome) || errors.Is(err, store.ErrClosed) {
 			return err
 		}
 		if timeout == nil {
 			timeout = time.After(e.leaderTimeout())
+		}
+		var retry <-chan time.Time
+		if asked {
+			retry = time.After(retryInterval)
 		}
 		select {
 		case <-changed:
@@ -201,8 +205,7 @@ func (e *Engine) Serve(ctx context.Context, request []byte) ([]byte, error) {
 		if err != nil || !c.forwardable() {
 			return nil, fmt.Errorf("%w: a command from another server: %w", store.ErrInvalid, errors.Join(err, errCommand))
 		}
-		o, err := e.apply(ctx, body)
-		e.notifyCommitted(o.index)
+		o, err := e.applyFor(ctx, body, true)
 		return encodeReply(o, err), nil
 	case askRemove:
 		return encodeReply(outcome{}, e.Remove(ctx, string(body))), nil

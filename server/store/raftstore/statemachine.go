@@ -35,6 +35,7 @@ func (m *stateMachine) Apply(entry *raft.Log) any { return m.ApplyBatch([]*raft.
 // ApplyBatch implements raft.BatchingFSM. Raft passes commands and lists of servers.
 func (m *stateMachine) ApplyBatch(entries []*raft.Log) []any {
 	outcomes := make([]any, len(entries))
+	release := m.engine.keyspace.Hold()
 	for i, entry := range entries {
 		if entry.Type == raft.LogConfiguration {
 			m.engine.serversCommitted(raft.DecodeConfiguration(entry.Data).Servers)
@@ -43,6 +44,7 @@ func (m *stateMachine) ApplyBatch(entries []*raft.Log) []any {
 		outcomes[i] = m.apply(entry)
 		m.engine.applied.Store(entry.Index)
 	}
+	release()
 	m.engine.wakeWaiters()
 	return outcomes
 }

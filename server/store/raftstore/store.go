@@ -112,6 +112,11 @@ func (e *Engine) notLeading(r *raft.Raft) error {
 // apply brings one encoded command through the log of this member, which leads. The error
 // is that of the command, or one of those that store.Engine.Commit lists. Data is kept.
 func (e *Engine) apply(ctx context.Context, data []byte) (outcome, error) {
+	return e.applyFor(ctx, data, false)
+}
+
+// applyFor is apply, for a command that a follower may have forwarded.
+func (e *Engine) applyFor(ctx context.Context, data []byte, forwarded bool) (outcome, error) {
 	r, leads, _ := e.current()
 	if leads == nil {
 		return outcome{}, e.notLeading(r)
@@ -125,28 +130,16 @@ func (e *Engine) apply(ctx context.Context, data []byte) (outcome, error) {
 			return outcome{}, err
 		}
 	}
-	type reply struct {
-		outcome outcome
-		err     error
-	}
-	done := make(chan reply, 1)
-	if !e.spawn(func() {
-		f := r.Apply(data, enqueueTimeout)
-		err := f.Error()
-		o, ok := f.Response().(outcome)
-		if err == nil && !ok {
-			err = fmt.Errorf("the log answered with a %T", f.Response())
-		}
-		done <- reply{o, err}
-	}) {
+	p := &proposal{data: data, forwarded: forwarded, done: make(chan struct{})}
+	if !e.propose(r, p) {
 		return outcome{}, store.ErrClosed
 	}
 	select {
-	case got := <-done:
-		if got.err != nil {
-			return outcome{}, e.translate(r, got.err)
+	case <-p.done:
+		if p.err != nil {
+			return outcome{}, e.translate(r, p.err)
 		}
-		return got.outcome, got.outcome.err
+		return p.outcome, p.outcome.err
 	case <-e.closing:
 		return outcome{}, fmt.Errorf("%w: %w", store.ErrUnknownOutcome, store.ErrClosed)
 	case <-ctx.Done():

@@ -1,0 +1,96 @@
+package raftdisk
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/hashicorp/raft-wal/types"
+	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/server/fault"
+)
+
+// zeroAhead is how much of a file is filled with zeros at a time, ahead of the log's end.
+const zeroAhead = 256 << 10
+
+// segmentFile is the newest file of the log. The log only appends to it.
+type segmentFile struct {
+	types.WritableFile
+
+	segments *segments
+	size     int64 // what is allocated; 0 if that is not known
+	filled   int64 // up to here, all blocks have been written
+}
+
+// WriteAt implements io.WriterAt.
+func (f *segmentFile) WriteAt(b []byte, at int64) (int, error) {
+	n, err := 0, f.fill(at+int64(len(b)))
+	if err == nil {
+		n, err = f.WritableFile.WriteAt(b, at)
+	}
+	if err == nil {
+		f.segments.end.Store(uint64(at) + uint64(n)) //nolint:gosec // an offset
+	}
+	if isFull(err) {
+		return n, fmt.Errorf("%w: %w", errNoRoom, err)
+	}
+	return n, err
+}
+
+func isFull(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
+
+// fill writes zeros behind end, once the log has used up the last ones. Allocated blocks read as
+// zeros anyway, but the first write to each changes the file's metadata, which a sync must then
+// write as well.
+func (f *segmentFile) fill(end int64) error {
+	if end <= f.filled || end >= f.size {
+		return nil
+	}
+	f.filled = min(end+zeroAhead, f.size)
+	if _, err := f.WritableFile.WriteAt(make([]byte, f.filled-end), end); !isFull(err) {
+		return err //nolint:wrapcheck // names the file
+	}
+	return nil // the entries may still fit
+}
+
+// Sync implements types.WritableFile.
+func (f *segmentFile) Sync() error {
+	if err := fault.Err(fault.FsyncBefore); err != nil {
+		return err
+	}
+	begun := time.Now()
+	if err := f.WritableFile.Sync(); err != nil {
+		return err //nolint:wrapcheck // names the file
+	}
+	if f.segments.observeSync != nil {
+		f.segments.observeSync(time.Since(begun))
+	}
+	return fault.Err(fault.FsyncAfter)
+}
+
+// dataFile is a file whose Sync leaves out what is not needed to read it back: the time of the
+// last change.
+type dataFile struct{ *os.File }
+
+// Sync implements types.WritableFile.
+func (f dataFile) Sync() error {
+	raw, err := f.SyscallConn()
+	if err != nil {
+		return &os.PathError{Op: "sync", Path: f.Name(), Err: err}
+	}
+	var failed error = unix.EINTR
+	err = raw.Control(func(fd uintptr) {
+		for errors.Is(failed, unix.EINTR) {
+			failed = unix.Fdatasync(int(fd))
+		}
+	})
+	if err == nil {
+		err = failed
+	}
+	if err != nil {
+		return &os.PathError{Op: "sync", Path: f.Name(), Err: err}
+	}
+	return nil
+}
