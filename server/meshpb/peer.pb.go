@@ -113,6 +113,223 @@ func (x *ForwardResponse) GetReply() []byte {
 	return nil
 }
 
+type ForwardCalls struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Calls         []*ForwardCall         `protobuf:"bytes,1,rep,name=calls,proto3" json:"calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardCalls) Reset() {
+	*x = ForwardCalls{}
+	mi := &file_server_meshpb_peer_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardCalls) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardCalls) ProtoMessage() {}
+
+func (x *ForwardCalls) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_peer_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardCalls.ProtoReflect.Descriptor instead.
+func (*ForwardCalls) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ForwardCalls) GetCalls() []*ForwardCall {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+type ForwardCall struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // unique in its stream
+	Request       []byte                 `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardCall) Reset() {
+	*x = ForwardCall{}
+	mi := &file_server_meshpb_peer_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardCall) ProtoMessage() {}
+
+func (x *ForwardCall) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_peer_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardCall.ProtoReflect.Descriptor instead.
+func (*ForwardCall) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ForwardCall) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ForwardCall) GetRequest() []byte {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+type ForwardAnswers struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Answers       []*ForwardAnswer       `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"` // in any order
+	Ending        bool                   `protobuf:"varint,2,opt,name=ending,proto3" json:"ending,omitempty"`  // the server stops: close the stream; what was sent is answered
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardAnswers) Reset() {
+	*x = ForwardAnswers{}
+	mi := &file_server_meshpb_peer_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardAnswers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardAnswers) ProtoMessage() {}
+
+func (x *ForwardAnswers) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_peer_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardAnswers.ProtoReflect.Descriptor instead.
+func (*ForwardAnswers) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ForwardAnswers) GetAnswers() []*ForwardAnswer {
+	if x != nil {
+		return x.Answers
+	}
+	return nil
+}
+
+func (x *ForwardAnswers) GetEnding() bool {
+	if x != nil {
+		return x.Ending
+	}
+	return false
+}
+
+// ForwardAnswer is what Forward would have returned.
+type ForwardAnswer struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Reply         []byte                 `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"`
+	Code          uint32                 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"` // of gRPC
+	Error         string                 `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardAnswer) Reset() {
+	*x = ForwardAnswer{}
+	mi := &file_server_meshpb_peer_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardAnswer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardAnswer) ProtoMessage() {}
+
+func (x *ForwardAnswer) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_peer_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardAnswer.ProtoReflect.Descriptor instead.
+func (*ForwardAnswer) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ForwardAnswer) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ForwardAnswer) GetReply() []byte {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
+}
+
+func (x *ForwardAnswer) GetCode() uint32 {
+	if x != nil {
+		return x.Code
+	}
+	return 0
+}
+
+func (x *ForwardAnswer) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 // KnownServer is a server of a cluster, or one that is known to exist.
 type KnownServer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -126,7 +343,7 @@ type KnownServer struct {
 
 func (x *KnownServer) Reset() {
 	*x = KnownServer{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[2]
+	mi := &file_server_meshpb_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -138,7 +355,7 @@ func (x *KnownServer) String() string {
 func (*KnownServer) ProtoMessage() {}
 
 func (x *KnownServer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[2]
+	mi := &file_server_meshpb_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -151,7 +368,7 @@ func (x *KnownServer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KnownServer.ProtoReflect.Descriptor instead.
 func (*KnownServer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{2}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KnownServer) GetId() string {
@@ -199,7 +416,7 @@ type Introduction struct {
 
 func (x *Introduction) Reset() {
 	*x = Introduction{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[3]
+	mi := &file_server_meshpb_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -211,7 +428,7 @@ func (x *Introduction) String() string {
 func (*Introduction) ProtoMessage() {}
 
 func (x *Introduction) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[3]
+	mi := &file_server_meshpb_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -224,7 +441,7 @@ func (x *Introduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Introduction.ProtoReflect.Descriptor instead.
 func (*Introduction) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{3}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Introduction) GetId() string {
@@ -296,7 +513,7 @@ type PromiseRequest struct {
 
 func (x *PromiseRequest) Reset() {
 	*x = PromiseRequest{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[4]
+	mi := &file_server_meshpb_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -308,7 +525,7 @@ func (x *PromiseRequest) String() string {
 func (*PromiseRequest) ProtoMessage() {}
 
 func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[4]
+	mi := &file_server_meshpb_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -321,7 +538,7 @@ func (x *PromiseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseRequest.ProtoReflect.Descriptor instead.
 func (*PromiseRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{4}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PromiseRequest) GetFounder() string {
@@ -364,7 +581,7 @@ type PromiseResponse struct {
 
 func (x *PromiseResponse) Reset() {
 	*x = PromiseResponse{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[5]
+	mi := &file_server_meshpb_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -376,7 +593,7 @@ func (x *PromiseResponse) String() string {
 func (*PromiseResponse) ProtoMessage() {}
 
 func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[5]
+	mi := &file_server_meshpb_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -389,7 +606,7 @@ func (x *PromiseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromiseResponse.ProtoReflect.Descriptor instead.
 func (*PromiseResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{5}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PromiseResponse) GetPromised() bool {
@@ -431,7 +648,7 @@ type PeerJoinRequest struct {
 
 func (x *PeerJoinRequest) Reset() {
 	*x = PeerJoinRequest{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[6]
+	mi := &file_server_meshpb_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -443,7 +660,7 @@ func (x *PeerJoinRequest) String() string {
 func (*PeerJoinRequest) ProtoMessage() {}
 
 func (x *PeerJoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[6]
+	mi := &file_server_meshpb_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -456,7 +673,7 @@ func (x *PeerJoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerJoinRequest.ProtoReflect.Descriptor instead.
 func (*PeerJoinRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{6}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PeerJoinRequest) GetId() string {
@@ -491,7 +708,7 @@ type PeerJoinResponse struct {
 
 func (x *PeerJoinResponse) Reset() {
 	*x = PeerJoinResponse{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[7]
+	mi := &file_server_meshpb_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -503,7 +720,7 @@ func (x *PeerJoinResponse) String() string {
 func (*PeerJoinResponse) ProtoMessage() {}
 
 func (x *PeerJoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[7]
+	mi := &file_server_meshpb_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -516,7 +733,7 @@ func (x *PeerJoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerJoinResponse.ProtoReflect.Descriptor instead.
 func (*PeerJoinResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{7}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PeerJoinResponse) GetRefused() string {
@@ -548,7 +765,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[8]
+	mi := &file_server_meshpb_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -560,7 +777,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[8]
+	mi := &file_server_meshpb_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -573,7 +790,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{8}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{12}
 }
 
 type StatusResponse struct {
@@ -586,7 +803,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[9]
+	mi := &file_server_meshpb_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -598,7 +815,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[9]
+	mi := &file_server_meshpb_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -611,7 +828,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{9}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StatusResponse) GetId() string {
@@ -637,7 +854,7 @@ type AskRequest struct {
 
 func (x *AskRequest) Reset() {
 	*x = AskRequest{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[10]
+	mi := &file_server_meshpb_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -649,7 +866,7 @@ func (x *AskRequest) String() string {
 func (*AskRequest) ProtoMessage() {}
 
 func (x *AskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[10]
+	mi := &file_server_meshpb_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -662,7 +879,7 @@ func (x *AskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AskRequest.ProtoReflect.Descriptor instead.
 func (*AskRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{10}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AskRequest) GetQuery() []byte {
@@ -681,7 +898,7 @@ type AskResponse struct {
 
 func (x *AskResponse) Reset() {
 	*x = AskResponse{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[11]
+	mi := &file_server_meshpb_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -693,7 +910,7 @@ func (x *AskResponse) String() string {
 func (*AskResponse) ProtoMessage() {}
 
 func (x *AskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[11]
+	mi := &file_server_meshpb_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -706,7 +923,7 @@ func (x *AskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AskResponse.ProtoReflect.Descriptor instead.
 func (*AskResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{11}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AskResponse) GetAnswer() []byte {
@@ -725,7 +942,7 @@ type FleetRequest struct {
 
 func (x *FleetRequest) Reset() {
 	*x = FleetRequest{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[12]
+	mi := &file_server_meshpb_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +954,7 @@ func (x *FleetRequest) String() string {
 func (*FleetRequest) ProtoMessage() {}
 
 func (x *FleetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[12]
+	mi := &file_server_meshpb_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +967,7 @@ func (x *FleetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FleetRequest.ProtoReflect.Descriptor instead.
 func (*FleetRequest) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{12}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FleetRequest) GetQuery() []byte {
@@ -769,7 +986,7 @@ type FleetResponse struct {
 
 func (x *FleetResponse) Reset() {
 	*x = FleetResponse{}
-	mi := &file_server_meshpb_peer_proto_msgTypes[13]
+	mi := &file_server_meshpb_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -781,7 +998,7 @@ func (x *FleetResponse) String() string {
 func (*FleetResponse) ProtoMessage() {}
 
 func (x *FleetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_peer_proto_msgTypes[13]
+	mi := &file_server_meshpb_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -794,7 +1011,7 @@ func (x *FleetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FleetResponse.ProtoReflect.Descriptor instead.
 func (*FleetResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{13}
+	return file_server_meshpb_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FleetResponse) GetAnswer() []byte {
@@ -812,7 +1029,20 @@ const file_server_meshpb_peer_proto_rawDesc = "" +
 	"\x0eForwardRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\fR\arequest\"'\n" +
 	"\x0fForwardResponse\x12\x14\n" +
-	"\x05reply\x18\x01 \x01(\fR\x05reply\"e\n" +
+	"\x05reply\x18\x01 \x01(\fR\x05reply\";\n" +
+	"\fForwardCalls\x12+\n" +
+	"\x05calls\x18\x01 \x03(\v2\x15.meshd.v1.ForwardCallR\x05calls\"7\n" +
+	"\vForwardCall\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
+	"\arequest\x18\x02 \x01(\fR\arequest\"[\n" +
+	"\x0eForwardAnswers\x121\n" +
+	"\aanswers\x18\x01 \x03(\v2\x17.meshd.v1.ForwardAnswerR\aanswers\x12\x16\n" +
+	"\x06ending\x18\x02 \x01(\bR\x06ending\"_\n" +
+	"\rForwardAnswer\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
+	"\x05reply\x18\x02 \x01(\fR\x05reply\x12\x12\n" +
+	"\x04code\x18\x03 \x01(\rR\x04code\x12\x14\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\"e\n" +
 	"\vKnownServer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x14\n" +
@@ -857,9 +1087,11 @@ const file_server_meshpb_peer_proto_rawDesc = "" +
 	"\fFleetRequest\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\fR\x05query\"'\n" +
 	"\rFleetResponse\x12\x16\n" +
-	"\x06answer\x18\x01 \x01(\fR\x06answer2\xab\x03\n" +
+	"\x06answer\x18\x01 \x01(\fR\x06answer2\xef\x03\n" +
 	"\x04Peer\x12>\n" +
-	"\aForward\x12\x18.meshd.v1.ForwardRequest\x1a\x19.meshd.v1.ForwardResponse\x127\n" +
+	"\aForward\x12\x18.meshd.v1.ForwardRequest\x1a\x19.meshd.v1.ForwardResponse\x12B\n" +
+	"\n" +
+	"ForwardAll\x12\x16.meshd.v1.ForwardCalls\x1a\x18.meshd.v1.ForwardAnswers(\x010\x01\x127\n" +
 	"\x05Hello\x12\x16.meshd.v1.Introduction\x1a\x16.meshd.v1.Introduction\x12>\n" +
 	"\aPromise\x12\x18.meshd.v1.PromiseRequest\x1a\x19.meshd.v1.PromiseResponse\x12=\n" +
 	"\x04Join\x12\x19.meshd.v1.PeerJoinRequest\x1a\x1a.meshd.v1.PeerJoinResponse\x12;\n" +
@@ -879,45 +1111,53 @@ func file_server_meshpb_peer_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_peer_proto_rawDescData
 }
 
-var file_server_meshpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_server_meshpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_server_meshpb_peer_proto_goTypes = []any{
 	(*ForwardRequest)(nil),   // 0: meshd.v1.ForwardRequest
 	(*ForwardResponse)(nil),  // 1: meshd.v1.ForwardResponse
-	(*KnownServer)(nil),      // 2: meshd.v1.KnownServer
-	(*Introduction)(nil),     // 3: meshd.v1.Introduction
-	(*PromiseRequest)(nil),   // 4: meshd.v1.PromiseRequest
-	(*PromiseResponse)(nil),  // 5: meshd.v1.PromiseResponse
-	(*PeerJoinRequest)(nil),  // 6: meshd.v1.PeerJoinRequest
-	(*PeerJoinResponse)(nil), // 7: meshd.v1.PeerJoinResponse
-	(*StatusRequest)(nil),    // 8: meshd.v1.StatusRequest
-	(*StatusResponse)(nil),   // 9: meshd.v1.StatusResponse
-	(*AskRequest)(nil),       // 10: meshd.v1.AskRequest
-	(*AskResponse)(nil),      // 11: meshd.v1.AskResponse
-	(*FleetRequest)(nil),     // 12: meshd.v1.FleetRequest
-	(*FleetResponse)(nil),    // 13: meshd.v1.FleetResponse
+	(*ForwardCalls)(nil),     // 2: meshd.v1.ForwardCalls
+	(*ForwardCall)(nil),      // 3: meshd.v1.ForwardCall
+	(*ForwardAnswers)(nil),   // 4: meshd.v1.ForwardAnswers
+	(*ForwardAnswer)(nil),    // 5: meshd.v1.ForwardAnswer
+	(*KnownServer)(nil),      // 6: meshd.v1.KnownServer
+	(*Introduction)(nil),     // 7: meshd.v1.Introduction
+	(*PromiseRequest)(nil),   // 8: meshd.v1.PromiseRequest
+	(*PromiseResponse)(nil),  // 9: meshd.v1.PromiseResponse
+	(*PeerJoinRequest)(nil),  // 10: meshd.v1.PeerJoinRequest
+	(*PeerJoinResponse)(nil), // 11: meshd.v1.PeerJoinResponse
+	(*StatusRequest)(nil),    // 12: meshd.v1.StatusRequest
+	(*StatusResponse)(nil),   // 13: meshd.v1.StatusResponse
+	(*AskRequest)(nil),       // 14: meshd.v1.AskRequest
+	(*AskResponse)(nil),      // 15: meshd.v1.AskResponse
+	(*FleetRequest)(nil),     // 16: meshd.v1.FleetRequest
+	(*FleetResponse)(nil),    // 17: meshd.v1.FleetResponse
 }
 var file_server_meshpb_peer_proto_depIdxs = []int32{
-	2,  // 0: meshd.v1.Introduction.servers:type_name -> meshd.v1.KnownServer
-	2,  // 1: meshd.v1.PromiseRequest.servers:type_name -> meshd.v1.KnownServer
-	0,  // 2: meshd.v1.Peer.Forward:input_type -> meshd.v1.ForwardRequest
-	3,  // 3: meshd.v1.Peer.Hello:input_type -> meshd.v1.Introduction
-	4,  // 4: meshd.v1.Peer.Promise:input_type -> meshd.v1.PromiseRequest
-	6,  // 5: meshd.v1.Peer.Join:input_type -> meshd.v1.PeerJoinRequest
-	8,  // 6: meshd.v1.Peer.Status:input_type -> meshd.v1.StatusRequest
-	10, // 7: meshd.v1.Peer.Ask:input_type -> meshd.v1.AskRequest
-	12, // 8: meshd.v1.Peer.Fleet:input_type -> meshd.v1.FleetRequest
-	1,  // 9: meshd.v1.Peer.Forward:output_type -> meshd.v1.ForwardResponse
-	3,  // 10: meshd.v1.Peer.Hello:output_type -> meshd.v1.Introduction
-	5,  // 11: meshd.v1.Peer.Promise:output_type -> meshd.v1.PromiseResponse
-	7,  // 12: meshd.v1.Peer.Join:output_type -> meshd.v1.PeerJoinResponse
-	9,  // 13: meshd.v1.Peer.Status:output_type -> meshd.v1.StatusResponse
-	11, // 14: meshd.v1.Peer.Ask:output_type -> meshd.v1.AskResponse
-	13, // 15: meshd.v1.Peer.Fleet:output_type -> meshd.v1.FleetResponse
-	9,  // [9:16] is the sub-list for method output_type
-	2,  // [2:9] is the sub-list for method input_type
-	2,  // [2:2] is the sub-list for extension type_name
-	2,  // [2:2] is the sub-list for extension extendee
-	0,  // [0:2] is the sub-list for field type_name
+	3,  // 0: meshd.v1.ForwardCalls.calls:type_name -> meshd.v1.ForwardCall
+	5,  // 1: meshd.v1.ForwardAnswers.answers:type_name -> meshd.v1.ForwardAnswer
+	6,  // 2: meshd.v1.Introduction.servers:type_name -> meshd.v1.KnownServer
+	6,  // 3: meshd.v1.PromiseRequest.servers:type_name -> meshd.v1.KnownServer
+	0,  // 4: meshd.v1.Peer.Forward:input_type -> meshd.v1.ForwardRequest
+	2,  // 5: meshd.v1.Peer.ForwardAll:input_type -> meshd.v1.ForwardCalls
+	7,  // 6: meshd.v1.Peer.Hello:input_type -> meshd.v1.Introduction
+	8,  // 7: meshd.v1.Peer.Promise:input_type -> meshd.v1.PromiseRequest
+	10, // 8: meshd.v1.Peer.Join:input_type -> meshd.v1.PeerJoinRequest
+	12, // 9: meshd.v1.Peer.Status:input_type -> meshd.v1.StatusRequest
+	14, // 10: meshd.v1.Peer.Ask:input_type -> meshd.v1.AskRequest
+	16, // 11: meshd.v1.Peer.Fleet:input_type -> meshd.v1.FleetRequest
+	1,  // 12: meshd.v1.Peer.Forward:output_type -> meshd.v1.ForwardResponse
+	4,  // 13: meshd.v1.Peer.ForwardAll:output_type -> meshd.v1.ForwardAnswers
+	7,  // 14: meshd.v1.Peer.Hello:output_type -> meshd.v1.Introduction
+	9,  // 15: meshd.v1.Peer.Promise:output_type -> meshd.v1.PromiseResponse
+	11, // 16: meshd.v1.Peer.Join:output_type -> meshd.v1.PeerJoinResponse
+	13, // 17: meshd.v1.Peer.Status:output_type -> meshd.v1.StatusResponse
+	15, // 18: meshd.v1.Peer.Ask:output_type -> meshd.v1.AskResponse
+	17, // 19: meshd.v1.Peer.Fleet:output_type -> meshd.v1.FleetResponse
+	12, // [12:20] is the sub-list for method output_type
+	4,  // [4:12] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_server_meshpb_peer_proto_init() }
@@ -931,7 +1171,7 @@ func file_server_meshpb_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_peer_proto_rawDesc), len(file_server_meshpb_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,13 +23,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peer_Forward_FullMethodName = "/meshd.v1.Peer/Forward"
-	Peer_Hello_FullMethodName   = "/meshd.v1.Peer/Hello"
-	Peer_Promise_FullMethodName = "/meshd.v1.Peer/Promise"
-	Peer_Join_FullMethodName    = "/meshd.v1.Peer/Join"
-	Peer_Status_FullMethodName  = "/meshd.v1.Peer/Status"
-	Peer_Ask_FullMethodName     = "/meshd.v1.Peer/Ask"
-	Peer_Fleet_FullMethodName   = "/meshd.v1.Peer/Fleet"
+	Peer_Forward_FullMethodName    = "/meshd.v1.Peer/Forward"
+	Peer_ForwardAll_FullMethodName = "/meshd.v1.Peer/ForwardAll"
+	Peer_Hello_FullMethodName      = "/meshd.v1.Peer/Hello"
+	Peer_Promise_FullMethodName    = "/meshd.v1.Peer/Promise"
+	Peer_Join_FullMethodName       = "/meshd.v1.Peer/Join"
+	Peer_Status_FullMethodName     = "/meshd.v1.Peer/Status"
+	Peer_Ask_FullMethodName        = "/meshd.v1.Peer/Ask"
+	Peer_Fleet_FullMethodName      = "/meshd.v1.Peer/Fleet"
 )
 
 // PeerClient is the client API for Peer service.
@@ -42,6 +43,10 @@ type PeerClient interface {
 	// FAILED_PRECONDITION says that this server does not lead, and that nothing
 	// was applied; after every other error the outcome is unknown.
 	Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (*ForwardResponse, error)
+	// ForwardAll is Forward for many requests, which are served at the same time.
+	// Its first answer is empty and comes at once. The caller sends nothing before
+	// that, as older servers lack this call.
+	ForwardAll(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardCalls, ForwardAnswers], error)
 	// Hello tells each of the two who the other is, and whom it knows.
 	Hello(ctx context.Context, in *Introduction, opts ...grpc.CallOption) (*Introduction, error)
 	// Promise asks a server without state to take part in one new cluster, and in
@@ -75,6 +80,19 @@ func (c *peerClient) Forward(ctx context.Context, in *ForwardRequest, opts ...gr
 	}
 	return out, nil
 }
+
+func (c *peerClient) ForwardAll(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardCalls, ForwardAnswers], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[0], Peer_ForwardAll_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ForwardCalls, ForwardAnswers]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_ForwardAllClient = grpc.BidiStreamingClient[ForwardCalls, ForwardAnswers]
 
 func (c *peerClient) Hello(ctx context.Context, in *Introduction, opts ...grpc.CallOption) (*Introduction, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -118,7 +136,7 @@ func (c *peerClient) Status(ctx context.Context, in *StatusRequest, opts ...grpc
 
 func (c *peerClient) Ask(ctx context.Context, in *AskRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[AskResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[0], Peer_Ask_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[1], Peer_Ask_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -155,6 +173,10 @@ type PeerServer interface {
 	// FAILED_PRECONDITION says that this server does not lead, and that nothing
 	// was applied; after every other error the outcome is unknown.
 	Forward(context.Context, *ForwardRequest) (*ForwardResponse, error)
+	// ForwardAll is Forward for many requests, which are served at the same time.
+	// Its first answer is empty and comes at once. The caller sends nothing before
+	// that, as older servers lack this call.
+	ForwardAll(grpc.BidiStreamingServer[ForwardCalls, ForwardAnswers]) error
 	// Hello tells each of the two who the other is, and whom it knows.
 	Hello(context.Context, *Introduction) (*Introduction, error)
 	// Promise asks a server without state to take part in one new cluster, and in
@@ -181,6 +203,9 @@ type UnimplementedPeerServer struct{}
 
 func (UnimplementedPeerServer) Forward(context.Context, *ForwardRequest) (*ForwardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Forward not implemented")
+}
+func (UnimplementedPeerServer) ForwardAll(grpc.BidiStreamingServer[ForwardCalls, ForwardAnswers]) error {
+	return status.Error(codes.Unimplemented, "method ForwardAll not implemented")
 }
 func (UnimplementedPeerServer) Hello(context.Context, *Introduction) (*Introduction, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hello not implemented")
@@ -238,6 +263,13 @@ func _Peer_Forward_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	return interceptor(ctx, in, info, handler)
 }
+
+func _Peer_ForwardAll_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(PeerServer).ForwardAll(&grpc.GenericServerStream[ForwardCalls, ForwardAnswers]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_ForwardAllServer = grpc.BidiStreamingServer[ForwardCalls, ForwardAnswers]
 
 func _Peer_Hello_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(Introduction)
@@ -373,6 +405,12 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "ForwardAll",
+			Handler:       _Peer_ForwardAll_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
 		{
 			StreamName:    "Ask",
 			Handler:       _Peer_Ask_Handler,

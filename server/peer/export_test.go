@@ -5,6 +5,8 @@ import (
 	"log/slog"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
@@ -98,3 +100,19 @@ var (
 
 // TuneConnection sets the options of every connection between servers.
 var TuneConnection = tuneConnection
+
+// HasLine reports whether requests for a server go on a line.
+func (p *Peer) HasLine(to Member) bool {
+	c, err := p.pool.get(to)
+	if err != nil {
+		return false
+	}
+	c.line.mu.Lock()
+	defer c.line.mu.Unlock()
+	return c.line.open
+}
+
+// ForwardOn returns what forwards requests on a connection.
+func ForwardOn(conn *grpc.ClientConn) func(context.Context, []byte) (reply []byte, sent bool, err error) {
+	return (&connection{conn: conn, client: meshpb.NewPeerClient(conn)}).forward
+}

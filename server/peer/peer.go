@@ -186,7 +186,7 @@ func (p *Peer) Run(ctx context.Context, cluster Cluster, local Local) error {
 	if !p.running.CompareAndSwap(nil, &running{cluster: cluster, local: local}) {
 		return errors.New("the connection of servers runs already")
 	}
-	svc := &service{questions: questions{local: local}, peer: p, cluster: cluster, promises: d}
+	svc := &service{questions: questions{local: local}, peer: p, cluster: cluster, promises: d, stopping: ctx.Done()}
 	return p.serve(ctx, svc, func(ctx context.Context) error { return p.newJoiner(cluster, svc).run(ctx, p.pool.prune) })
 }
 
@@ -216,6 +216,7 @@ func (p *Peer) serve(ctx context.Context, svc meshpb.PeerServer, keep func(conte
 		grpc.MaxRecvMsgSize(meshpb.MaxMessage),
 		grpc.MaxSendMsgSize(meshpb.MaxMessage),
 		grpc.MaxConcurrentStreams(maxStreams),
+		grpc.StaticStreamWindowSize(window), grpc.StaticConnWindowSize(window),
 	)
 	meshpb.RegisterPeerServer(server, svc)
 	drained := make(chan struct{})

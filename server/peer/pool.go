@@ -30,6 +30,8 @@ const (
 	// leader at that time.
 	forwardTimeout = 200 * time.Millisecond
 	maxStreams     = 4096
+	// window is that of HTTP/2. To find one by itself, gRPC follows nearly each message with a ping.
+	window = 4 << 20
 )
 
 // pool keeps one gRPC connection per server.
@@ -49,6 +51,7 @@ func newPool(admission *ca.Admission) *pool {
 type connection struct {
 	conn   *grpc.ClientConn
 	client meshpb.PeerClient
+	line   line
 	failed atomic.Pointer[error] // why the last attempt to connect failed
 }
 
@@ -80,6 +83,7 @@ func (p *pool) get(to Member) (*connection, error) {
 			MinConnectTimeout: dialTimeout,
 		}),
 		grpc.WithStatsHandler(sentHandler{}),
+		grpc.WithStaticStreamWindowSize(window), grpc.WithStaticConnWindowSize(window),
 		grpc.WithNoProxy(),
 	)
 	if err != nil {
@@ -155,7 +159,7 @@ func (c *connection) connectError(ctx context.Context) error {
 // is unknown.
 func (p *Peer) Forward(ctx context.Context, id, address string, request []byte) ([]byte, error) {
 	c, err := p.pool.get(Member{ID: id, Address: address})
-	if err == nil {
+	if err == nil && c.conn.GetState() != connectivity.Ready {
 		waiting, cancel := context.WithTimeout(ctx, forwardTimeout)
 		err = c.awaitReady(waiting, true)
 		cancel()
@@ -163,18 +167,28 @@ func (p *Peer) Forward(ctx context.Context, id, address string, request []byte) 
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s at %s can't be reached: %w", store.ErrNoLeader, id, address, err)
 	}
-	var sent sentFlag
-	reply, err := c.client.Forward(context.WithValue(ctx, sentKey{}, &sent), &meshpb.ForwardRequest{Request: request})
+	reply, sent, err := c.forward(ctx, request)
 	switch {
 	case err == nil:
-		return reply.GetReply(), nil
+		return reply, nil
 	case status.Code(err) == codes.FailedPrecondition:
 		return nil, fmt.Errorf("%w: %s at %s: %s", store.ErrNoLeader, id, address, status.Convert(err).Message())
-	case !sent.Load():
+	case !sent:
 		return nil, fmt.Errorf("%w: %s at %s was not asked: %w", store.ErrNoLeader, id, address, callError(ctx, err))
 	default:
 		return nil, fmt.Errorf("forwarded to %s at %s: %w", id, address, callError(ctx, err))
 	}
+}
+
+// forward sends a request on the line, or else as a call of its own. It reports whether the request
+// may have left this server.
+func (c *connection) forward(ctx context.Context, request []byte) (reply []byte, sent bool, err error) {
+	if reply, err := c.line.forward(ctx, c.client, request); !errors.Is(err, errNotSent) {
+		return reply, true, err
+	}
+	var flag sentFlag
+	r, err := c.client.Forward(context.WithValue(ctx, sentKey{}, &flag), &meshpb.ForwardRequest{Request: request})
+	return r.GetReply(), flag.Load(), err //nolint:wrapcheck // Forward tests its code
 }
 
 // sentFlag is set when a request was passed to a connection.

@@ -44,6 +44,7 @@ type service struct {
 	peer      *Peer
 	cluster   Cluster
 	promises  *promises
+	stopping  <-chan struct{}
 	admitting sync.Mutex // held while the leader adds a server
 }
 
