@@ -4,14 +4,17 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"time"
+
+	"github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/durable"
@@ -35,21 +38,47 @@ const (
 // Peer hands a message to Receive of another server, and calls reply with its result.
 type Peer = func(ctx context.Context, message []byte, reply func([]byte) error) error
 
-type message struct {
-	Want   string                 `json:"want"`
-	Events []client.TimelineEvent `json:"events"`
+// message returns what Receive takes.
+func message(entries []*entry) []byte {
+	texts := make([][]byte, len(entries))
+	for i, e := range entries {
+		texts[i] = e.text
+	}
+	return slices.Concat([]byte(`{"want":"`+Want+`","events":[`), bytes.Join(texts, []byte(",")), []byte("]}"))
 }
 
 // Receive records what another server sends, and returns the name of this process.
 func (t *Timeline) Receive(raw []byte) ([]byte, error) {
-	var m message
+	var m struct {
+		Events []jsontext.Value `json:"events"`
+	}
 	if err := json.Unmarshal(raw, &m); err != nil {
 		return nil, fmt.Errorf("read the events of another server: %w", err)
 	}
-	for _, e := range m.Events {
-		t.Record(e)
+	for _, text := range m.Events {
+		if t.has(text) {
+			continue
+		}
+		var e client.TimelineEvent
+		if err := json.Unmarshal(text, &e); err != nil {
+			return nil, fmt.Errorf("read an event of another server: %w", err)
+		}
+		if bytes.IndexByte(text, '\n') >= 0 {
+			text = nil
+		}
+		t.record(e, text)
 	}
 	return []byte(t.session), nil
+}
+
+// has reports whether an event is known, byte for byte. Most are: every server passes on all that
+// it learns.
+func (t *Timeline) has(text []byte) bool {
+	id, _, _ := bytes.Cut(bytes.TrimPrefix(text, []byte(`{"id":"`)), []byte(`"`))
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	known := t.byID[string(id)]
+	return known != nil && bytes.Equal(known.text, text)
 }
 
 // Run reads the file, and copies events to it and to the other servers, which peers returns by
@@ -114,8 +143,7 @@ func (t *Timeline) send(ctx context.Context, f *follower, peer Peer) {
 		}
 		more = !f.up || len(next) == maxMessage
 		session := ""
-		raw, err := json.Marshal(message{Want, events(next)})
-		f.up = err == nil && peer(ctx, raw, func(reply []byte) error { session = string(reply); return nil }) == nil
+		f.up = peer(ctx, message(next), func(reply []byte) error { session = string(reply); return nil }) == nil
 		switch {
 		case !f.up:
 			return
@@ -161,7 +189,8 @@ func (t *Timeline) save(ctx context.Context, f *file) {
 	}
 	var lines bytes.Buffer
 	for _, e := range next {
-		_ = json.NewEncoder(&lines).Encode(e.TimelineEvent) // texts and a time always can be
+		lines.Write(e.text)
+		lines.WriteByte('\n')
 		f.written = e.seq
 	}
 	if err := write(t.path, lines.Bytes()); err != nil {

@@ -6,6 +6,7 @@ package timeline
 import (
 	"cmp"
 	"crypto/rand"
+	"encoding/json"
 	"log/slog"
 	"slices"
 	"strings"
@@ -29,7 +30,8 @@ const (
 // entry is an event with its number in the order in which this process has learned them.
 type entry struct {
 	client.TimelineEvent
-	seq uint64
+	seq  uint64
+	text []byte // the event as JSON, for the file and for each other server
 }
 
 // Timeline is safe for concurrent use. Make it with New.
@@ -54,8 +56,11 @@ func New(path string, log *slog.Logger) *Timeline {
 
 // Record adds an event, and waits for neither disk nor network. Time and ID may be empty. Of
 // events with the same ID the earliest one stays, so all servers may record what all can see.
-func (t *Timeline) Record(e client.TimelineEvent) {
-	now := time.Now()
+func (t *Timeline) Record(e client.TimelineEvent) { t.record(e, nil) }
+
+// record is Record for an event that may have been decoded from one line of JSON, which is kept.
+func (t *Timeline) record(e client.TimelineEvent, text []byte) {
+	now, given := time.Now(), e
 	if e.ID == "" {
 		e.ID = rand.Text()
 	}
@@ -68,8 +73,14 @@ func (t *Timeline) Record(e client.TimelineEvent) {
 	if known := t.byID[e.ID]; known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[e.Kind]) {
 		return
 	}
+	if text == nil || e != given {
+		var err error
+		if text, err = json.Marshal(e); err != nil {
+			return // its year has five digits
+		}
+	}
 	t.seq++
-	one := &entry{e, t.seq}
+	one := &entry{e, t.seq, text}
 	t.entries, t.byID[e.ID] = append(t.entries, one), one
 	if t.seq-t.pruned >= slack {
 		t.prune(now)
