@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"slices"
 	"strings"
 
@@ -377,6 +378,21 @@ func (s *spec[K, V]) write(tx *state.Tx, who acl.Identity, revision uint64) (cha
 
 // sameJSON reports whether two texts are the same JSON value.
 func sameJSON(a, b []byte) bool {
+	if bytes.IndexByte(a, '\\') < 0 && bytes.IndexByte(b, '\\') < 0 && sumOfStrings(a) != sumOfStrings(b) {
+		return false // as for nearly every change, at a fraction of the cost
+	}
 	x, y := jsontext.Value(bytes.Clone(a)), jsontext.Value(bytes.Clone(b))
 	return x.Canonicalize() == nil && y.Canonicalize() == nil && bytes.Equal(x, y)
+}
+
+// sumOfStrings is a checksum of the strings of JSON without escapes, whatever their order.
+func sumOfStrings(text []byte) (sum uint32) {
+	inside := false
+	for part := range bytes.SplitSeq(text, []byte(`"`)) {
+		if inside {
+			sum += crc32.ChecksumIEEE(part)
+		}
+		inside = !inside
+	}
+	return sum
 }
