@@ -165,6 +165,11 @@ func (a *authority) open(snapshot *state.Snapshot) error {
 	return nil
 }
 
+// changed returns a channel that is closed when the CA may be another than that of a snapshot.
+func (a *authority) changed(after *state.Snapshot) <-chan struct{} {
+	return a.state.ChangedIn(after, state.Trusts.Kind(), state.Authorities.Kind())
+}
+
 // run follows the state until ctx ends, so that a CA that can't be used is logged before it is needed.
 func (a *authority) run(ctx context.Context) error {
 	for {
@@ -173,7 +178,7 @@ func (a *authority) run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-a.state.Changed(snapshot):
+		case <-a.changed(snapshot):
 		}
 	}
 }

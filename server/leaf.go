@@ -219,7 +219,7 @@ func (l *leaf) await(ctx context.Context, by *opened, wait time.Duration) {
 	for snapshot := st.Snapshot(); ctx.Err() == nil && l.authority.current() == by; snapshot = st.Snapshot() {
 		select {
 		case <-ctx.Done():
-		case <-st.Changed(snapshot):
+		case <-l.authority.changed(snapshot):
 		}
 	}
 }

@@ -22,7 +22,7 @@ func Announce(ctx context.Context, st *state.State, name string, record state.Se
 		var changed <-chan struct{}
 		var retry <-chan time.Time
 		if ok && (sameServer(have.Value, record) || slices.Contains(have.Value.Removed, record.ID)) {
-			changed, logged = st.Changed(snapshot), false
+			changed, logged = st.ChangedIn(snapshot, state.Servers.Kind()), false
 		} else {
 			_, err := st.Update(ctx, func(tx *state.Tx) error {
 				have, _ := state.Servers.Get(tx, name)

@@ -58,7 +58,7 @@ func Refresh(ctx context.Context, st *state.State, log *slog.Logger) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-st.Changed(snapshot):
+		case <-st.ChangedIn(snapshot, state.Federations.Kind()):
 		}
 	}
 }

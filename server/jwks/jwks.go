@@ -41,7 +41,7 @@ func Run(ctx context.Context, st *state.State, log *slog.Logger) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-st.Changed(s):
+		case <-st.ChangedIn(s, state.JWTProviders.Kind()):
 		}
 	}
 }

@@ -86,7 +86,7 @@ func (i Issuer) Sign(req svid.Request) (string, error) {
 func (i Issuer) Rotate(ctx context.Context) error {
 	for ctx.Err() == nil {
 		snapshot := i.State.Snapshot()
-		changed, wait := i.State.Changed(snapshot), checkInterval
+		changed, wait := i.State.ChangedIn(snapshot, state.JWTKeys.Kind()), checkInterval
 		keys, now := stored(snapshot), time.Now()
 		if len(needed(keys, now)) != len(keys) || len(since(keys, now)) < 2 {
 			if _, err := i.State.Update(ctx, i.rotate); err != nil && ctx.Err() == nil {

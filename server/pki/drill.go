@@ -101,7 +101,7 @@ func (p PKI) rehearse(ctx context.Context, next rotation.Authority) (step string
 	if err != nil {
 		return "", nil, err
 	}
-	s := p.await(ctx, drillPatience, func(s *state.Snapshot) bool {
+	s := p.await(ctx, drillPatience, p.State.Changed, func(s *state.Snapshot) bool {
 		return !slices.ContainsFunc(members(s, p.Away, time.Now()), func(m rotation.Member) bool { return !m.Stale && m.Step != step })
 	})
 	return step, members(s, p.Away, time.Now()), p.endDrill(ctx, step)

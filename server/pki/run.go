@@ -71,14 +71,19 @@ func (p PKI) repeat(ctx context.Context, name string, task func(context.Context,
 			p.Log.WarnContext(ctx, "a task of the CA has failed; trying again", slog.String("task", name), slog.Any("error", err))
 			wait = max(wait, retryInterval)
 		}
-		p.await(ctx, wait, func(s *state.Snapshot) bool {
+		p.await(ctx, wait, p.stepChanged, func(s *state.Snapshot) bool {
 			return s.CAStep() != began.CAStep() || s.Position().Generation != began.Position().Generation
 		})
 	}
 }
 
+// stepChanged returns a channel that is closed when CAStep may be another than that of a snapshot.
+func (p PKI) stepChanged(after *state.Snapshot) <-chan struct{} {
+	return p.State.ChangedIn(after, state.Trusts.Kind(), state.CADrills.Kind())
+}
+
 // await returns the first snapshot that is ok, or the newest one when the time is over.
-func (p PKI) await(ctx context.Context, limit time.Duration, ok func(*state.Snapshot) bool) *state.Snapshot {
+func (p PKI) await(ctx context.Context, limit time.Duration, changed func(*state.Snapshot) <-chan struct{}, ok func(*state.Snapshot) bool) *state.Snapshot {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
@@ -88,7 +93,7 @@ func (p PKI) await(ctx context.Context, limit time.Duration, ok func(*state.Snap
 		}
 		select {
 		case <-ctx.Done():
-		case <-p.State.Changed(s):
+		case <-changed(s):
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 //	for name, service := range state.Services.All(snapshot) { … }
 type Snapshot struct {
 	position   catalog.Position
+	serial     uint64            // how many this State has published before
 	tree       *iradix.Tree[any] // full key, or index key, to *entry
 	counts     []int             // records per table
 	access     *acl.Book         // of Policies and Roles
@@ -117,6 +118,7 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 	}
 	next := &Snapshot{
 		position:   catalog.Position(batch.To),
+		serial:     s.serial + 1,
 		counts:     append([]int(nil), base.counts...),
 		access:     base.access,
 		superseded: make(chan struct{}),

@@ -46,14 +46,20 @@ type State struct {
 	ready   chan struct{}
 	editing chan struct{} // held by the one whose change of intentions met another's
 
-	mu      sync.Mutex // guards history, past; held while a snapshot is published
+	mu      sync.Mutex // guards what follows; held while a snapshot is published
 	history history
 	past    map[string]bool // generations that were replaced
+	written map[Kind]uint64 // the serial of the snapshot that last changed each table
+	reset   uint64          // that of the last one which may have changed all
+	waiting []waiting
 }
 
 // New returns the state kept in engine, which stays the caller's to close.
 func New(engine store.Engine, log *slog.Logger) *State {
-	s := &State{engine: engine, log: log, ready: make(chan struct{}), editing: make(chan struct{}, 1), past: make(map[string]bool)}
+	s := &State{
+		engine: engine, log: log, ready: make(chan struct{}), editing: make(chan struct{}, 1),
+		past: make(map[string]bool), written: make(map[Kind]uint64),
+	}
 	s.current.Store(newSnapshot(store.Position{}))
 	return s
 }
@@ -82,8 +88,10 @@ func (s *State) publish(batch store.Batch) {
 		s.past[old.position.Generation] = true
 	}
 	delete(s.past, next.position.Generation)
-	s.history.add(step{from: old.position, to: next.position, changes: changes, reset: batch.Reset})
+	by := step{from: old.position, to: next.position, changes: changes, reset: batch.Reset}
+	s.history.add(by)
 	s.current.Store(next)
+	s.wake(next, by)
 	s.mu.Unlock()
 	close(old.superseded)
 	if old.position.IsZero() {

@@ -81,7 +81,7 @@ func Announce(ctx context.Context, st *state.State, c Config, trustDomain string
 		s := st.Snapshot()
 		if s.Position().Generation == done {
 			select {
-			case <-st.Changed(s):
+			case <-st.ChangedIn(s): // in no table, but in the generation
 			case <-ctx.Done():
 			}
 			continue

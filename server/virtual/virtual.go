@@ -50,22 +50,10 @@ func Lead(ctx context.Context, st *state.State, log *slog.Logger) error {
 
 // await returns when there may be work that a snapshot did not have.
 func (a *allocator) await(ctx context.Context, s *state.Snapshot) {
-	sweep := time.After(sweepInterval)
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-sweep:
-			return
-		case <-a.state.Changed(s):
-		}
-		next, changes, ok := a.state.Changes(s)
-		if !ok || slices.ContainsFunc(changes, func(c state.Change) bool {
-			return c.Kind == state.Services.Kind() || c.Kind == state.WantedRanges.Kind() || c.Kind == state.VirtualAddresses.Kind()
-		}) {
-			return
-		}
-		s = next
+	select {
+	case <-ctx.Done():
+	case <-time.After(sweepInterval):
+	case <-a.state.ChangedIn(s, state.Services.Kind(), state.WantedRanges.Kind(), state.VirtualAddresses.Kind()):
 	}
 }
 

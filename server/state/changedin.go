@@ -1,0 +1,48 @@
+package state
+
+import "slices"
+
+// waiting is those who wait for a change in the same tables.
+type waiting struct {
+	kinds   []Kind
+	changed chan struct{}
+}
+
+// ChangedIn is Changed for a reader of some tables, whom commits to the others need not wake.
+// The channel is closed as soon as one of these tables may differ from after, as all may in a
+// new generation.
+func (s *State) ChangedIn(after *Snapshot, kinds ...Kind) <-chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.reset > after.serial || slices.ContainsFunc(kinds, func(k Kind) bool { return s.written[k] > after.serial }) {
+		return closed()
+	}
+	i := slices.IndexFunc(s.waiting, func(w waiting) bool { return slices.Equal(w.kinds, kinds) })
+	if i < 0 {
+		i, s.waiting = len(s.waiting), append(s.waiting, waiting{slices.Clone(kinds), make(chan struct{})})
+	}
+	return s.waiting[i].changed
+}
+
+func closed() <-chan struct{} {
+	c := make(chan struct{})
+	close(c)
+	return c
+}
+
+// wake tells the callers of ChangedIn of a snapshot that has become the newest. mu is held.
+func (s *State) wake(newest *Snapshot, by step) {
+	if by.reset {
+		s.reset = newest.serial
+	}
+	for _, c := range by.changes {
+		s.written[c.Kind] = newest.serial
+	}
+	s.waiting = slices.DeleteFunc(s.waiting, func(w waiting) bool {
+		concerned := by.reset || slices.ContainsFunc(w.kinds, func(k Kind) bool { return s.written[k] == newest.serial })
+		if concerned {
+			close(w.changed)
+		}
+		return concerned
+	})
+}
