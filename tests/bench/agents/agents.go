@@ -256,31 +256,34 @@ func (f *Fleet) AwaitConnected(ctx context.Context) error {
 func (f *Fleet) AwaitSome(ctx context.Context, n int, at catalog.Position, since time.Time) ([]time.Duration, error) {
 	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
-	took := map[int]time.Duration{}
+	took, waiting := make([]time.Duration, 0, len(f.members)), slices.Clone(f.members)
 	for {
-		for i, m := range f.members {
-			if _, known := took[i]; known {
-				continue
+		// Looking takes the processors from the agents. So it ends once so many lack the
+		// position that the rest would not be enough.
+		spare := len(f.members) - n
+		waiting = slices.DeleteFunc(waiting, func(m *member) bool {
+			if spare < 0 {
+				return false
 			}
-			if when, ok := m.reached(at); ok {
-				took[i] = max(0, when.Sub(since))
+			when, ok := m.reached(at)
+			if ok {
+				took = append(took, max(0, when.Sub(since)))
+			} else {
+				spare--
 			}
-		}
+			return ok
+		})
 		if len(took) >= n {
-			break
+			slices.Sort(took)
+			return took, nil
 		}
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return nil, fmt.Errorf("%w: %d of %d have position %d", ErrIncomplete, len(took), n, at.Revision)
+			waiting = slices.DeleteFunc(waiting, func(m *member) bool { _, ok := m.reached(at); return ok })
+			return nil, fmt.Errorf("%w: %d of %d have position %d", ErrIncomplete, len(f.members)-len(waiting), n, at.Revision)
 		}
 	}
-	out := make([]time.Duration, 0, len(took))
-	for _, d := range took {
-		out = append(out, d)
-	}
-	slices.Sort(out)
-	return out, nil
 }
 
 // Cut breaks the connections of all agents at once.

@@ -68,7 +68,7 @@ func (r *report) bars() []bar {
 	slow := figure.Of(r.values(meshName, r.options.clients, p99))
 	out := []bar{
 		{
-			what: "acknowledged writes ÷ etcd's", format: "%.2f ×", value: rate.Median, known: rate.N > 0, limit: 1, least: true,
+			what: "acknowledged writes ÷ etcd's", format: "%.2f ×", value: rate.Median, known: rate.N > 0, limit: 1.6, least: true,
 			note: fmt.Sprintf("%.2f to %.2f", rate.Low, rate.High),
 		},
 		{what: "p99 of writes", format: "%.0f ms", value: slow.Median, known: slow.N > 0, limit: 50, note: fmt.Sprintf("%.0f to %.0f", slow.Low, slow.High)},
@@ -97,5 +97,5 @@ func (r *report) bars() []bar {
 			busy.known, busy.value = true, float64(b.Elections)
 		}
 	}
-	return slices.Concat(out, []bar{busy}, r.loadBars(), r.idleBars())
+	return slices.Concat(out, []bar{busy}, r.loadBars(), r.crowdBars(), r.idleBars())
 }

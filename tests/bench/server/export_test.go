@@ -12,6 +12,7 @@ type (
 	Writes   = writes
 	Recovery = recovery
 	Overload = overload
+	Loaded   = loaded
 )
 
 // Line is a bar as the table shows it.

@@ -21,6 +21,8 @@ type loaded struct {
 	Fill time.Duration `json:"fill"`
 	// Memory is what each server had written when it was at rest, in bytes.
 	Memory []uint64 `json:"memory"`
+	// Peak is the most that each has had resident until then.
+	Peak []uint64 `json:"peak"`
 	// Restarts are from the start of a killed server to its first linearizable
 	// answer; All is that of the slowest when all were killed.
 	Restarts []time.Duration `json:"restarts"`
@@ -50,17 +52,10 @@ const (
 // load fills the servers as agents and operators do, and measures what they cost
 // then.
 func (o options) load(ctx context.Context, r *report, clusters []*cluster) error {
-	c := clusters[0]
-	mesh, ok := c.store.(*meshStore)
-	if !ok {
-		return fmt.Errorf("a large mesh needs %s", meshName)
-	}
-	admin, err := mesh.admin(0)
+	l, err := newLargeMesh(clusters, o.fleet)
 	if err != nil {
 		return err
 	}
-	out := &loaded{Config: o.fleet, Agents: o.fleet.Agents}
-	l := &largeMesh{cluster: c, store: mesh, out: out, mesh: agents.NewMesh(o.fleet, admin, c.to.Addresses)}
 	for _, step := range []struct {
 		what string
 		do   func(context.Context) error
@@ -82,7 +77,7 @@ func (o options) load(ctx context.Context, r *report, clusters []*cluster) error
 		}
 		fmt.Fprintf(os.Stderr, "bench-server: large mesh: %s took %.1f s\n", step.what, time.Since(began).Seconds())
 	}
-	r.Load = out
+	r.Load = l.out
 	return nil
 }
 
@@ -92,6 +87,23 @@ type largeMesh struct {
 	store   *meshStore
 	mesh    *agents.Mesh
 	out     *loaded
+}
+
+// newLargeMesh returns a mesh whose nodes have yet to join the first cluster.
+func newLargeMesh(clusters []*cluster, size agents.Size) (*largeMesh, error) {
+	if len(clusters) == 0 {
+		return nil, fmt.Errorf("a large mesh needs %s", meshName)
+	}
+	c := clusters[0]
+	mesh, ok := c.store.(*meshStore)
+	if !ok {
+		return nil, fmt.Errorf("a large mesh needs %s", meshName)
+	}
+	admin, err := mesh.admin(0)
+	if err != nil {
+		return nil, err
+	}
+	return &largeMesh{cluster: c, store: mesh, out: &loaded{Config: size, Agents: size.Agents}, mesh: agents.NewMesh(size, admin, c.to.Addresses)}, nil
 }
 
 // connect runs all agents, which know nothing at first, while do runs.
@@ -190,13 +202,16 @@ func (l *largeMesh) settle(ctx context.Context) error {
 			return err
 		}
 	}
-	l.out.Memory = nil
 	for _, pid := range l.cluster.pids()[:len(l.cluster.servers)] {
 		m, err := load.MemoryOf([]int{pid})
 		if err != nil {
 			return err
 		}
-		l.out.Memory = append(l.out.Memory, m.Private)
+		peak, err := peakMemory(pid)
+		if err != nil {
+			return err
+		}
+		l.out.Memory, l.out.Peak = append(l.out.Memory, m.Private), append(l.out.Peak, peak)
 	}
 	return nil
 }
@@ -302,7 +317,6 @@ func (l *largeMesh) restart(ctx context.Context, numbers ...int) ([]time.Duratio
 
 // loadBars are those of a large mesh.
 func (r *report) loadBars() []bar {
-	const mib = 1 << 20
 	memory := bar{what: "large mesh: memory of a server", format: "%.0f MiB", limit: 512}
 	restart := bar{what: "large mesh: restart to serving", format: "%.1f s", limit: 3}
 	half := bar{what: "large mesh: change to the last agent, p50", format: "%.0f ms", limit: 200}
@@ -314,7 +328,7 @@ func (r *report) loadBars() []bar {
 	}
 	if l := r.Load; l != nil {
 		if len(l.Memory) > 0 {
-			memory.known, memory.value = true, float64(slices.Max(l.Memory))/mib
+			memory.known, memory.value = true, mebibytes(slices.Max(l.Memory))
 		}
 		if len(l.Restarts) > 0 {
 			restart.known, restart.value = true, max(slices.Max(l.Restarts), l.All).Seconds()

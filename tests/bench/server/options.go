@@ -42,6 +42,8 @@ type options struct {
 
 	fleet   agents.Size
 	changes int
+	// crowdAgents takes the place of fleet.Agents in partCrowd.
+	crowdAgents int
 
 	idle idleOptions
 
@@ -58,7 +60,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.StringVar(&o.versus, "versus", "", "`path` of another build of meshd, whose writes are compared: it takes part as \"versus\"")
 	fs.StringVar(&o.etcd, "etcd", "bin/tools/etcd", "`path` of etcd, 3.5 or newer")
 	fs.StringVar(&o.dir, "dir", "bin", "`directory` on the disk to measure on; what is made in it is removed, unless -keep says otherwise")
-	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad, partIdle)
+	harness.Choice(fs, &o.only, "only", "what to measure", partWrites, partFailover, partStop, partBusy, partLoad, partCrowd, partIdle)
 	harness.Choice(fs, &o.stores, "stores", "which stores take part", etcdName, meshName, versusName, bareName)
 	fs.StringVar(&o.on, "on", "", "keep meshd's state in a `store`, etcd or consul (from PATH), and measure only writes and load")
 	fs.IntVar(&o.servers, "servers", 3, "how many servers each store has")
@@ -66,30 +68,31 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.IntVar(&o.clients, "clients", 16, "clients that write at the same time")
 	fs.IntVar(&o.keys, "keys", 64, "keys of each client, to which it writes in turn")
 	fs.IntVar(&o.bytes, "bytes", 500, "length of a value")
-	fs.DurationVar(&o.warmup, "warmup", time.Second, "before each measurement of writes")
-	fs.DurationVar(&o.window, "window", 4*time.Second, "length of one measurement of writes")
-	fs.DurationVar(&o.lightWindow, "light-window", 1500*time.Millisecond, "length of one measurement of writes with one client for each server")
-	fs.IntVar(&o.killRuns, "kills", 50, "how often the leader is killed")
-	fs.IntVar(&o.stopRuns, "stops", 10, "how often the leader is stopped (SIGSTOP)")
-	fs.DurationVar(&o.busyFor, "busy-for", 45*time.Second, "how long busy loops take the CPUs")
+	fs.DurationVar(&o.warmup, "warmup", 500*time.Millisecond, "before each measurement of writes")
+	fs.DurationVar(&o.window, "window", 2500*time.Millisecond, "length of one measurement of writes")
+	fs.DurationVar(&o.lightWindow, "light-window", time.Second, "length of one measurement of writes with one client for each server")
+	fs.IntVar(&o.killRuns, "kills", 15, "how often the leader is killed")
+	fs.IntVar(&o.stopRuns, "stops", 5, "how often the leader is stopped (SIGSTOP)")
+	fs.DurationVar(&o.busyFor, "busy-for", 20*time.Second, "how long busy loops take the CPUs")
 	fs.IntVar(&o.busyLoops, "busy-loops", 8, "how many busy loops")
 	fs.IntVar(&o.fleet.Agents, "agents", 1000, "agents of the large mesh")
 	fs.IntVar(&o.fleet.Services, "services", 5000, "its services")
 	fs.IntVar(&o.fleet.Instances, "instances", 20_000, "its instances")
 	fs.IntVar(&o.fleet.Intentions, "intentions", 10_000, "its intentions")
 	fs.IntVar(&o.fleet.Upstreams, "upstreams", 10, "services that each of its agents follows, besides one that all do")
+	fs.IntVar(&o.crowdAgents, "crowd", 5000, "agents of the same mesh in the part crowd")
 	fs.IntVar(&o.changes, "changes", 100, "changes whose way to the agents is measured")
 	o.idle.addFlags(fs)
 	o.files.AddFlags(fs, "bin/bench-server.json", "docs/benchmarks-server.md")
 	fs.BoolVar(&o.keep, "keep", false, "keep what is made in -dir: the stores with their logs")
-	fs.BoolVar(&o.quick, "quick", false, "about four minutes: fewer and shorter rounds; other flags win")
+	fs.BoolVar(&o.quick, "quick", false, "fewer and shorter rounds; other flags win")
 	err := harness.Parse(fs, args, &o.quick, map[string]string{
-		"rounds": "3", "light-window": "1s", "window": "2s", "kills": "8", "stops": "3", "changes": "30", "busy-for": "15s", "idle-for": "10s",
+		"rounds": "3", "window": "2s", "kills": "4", "stops": "2", "changes": "30", "busy-for": "10s", "idle-for": "10s",
 	})
 	if err != nil {
 		return o, err
 	}
-	if fs.NArg() > 0 || min(o.servers, o.rounds, o.clients, o.keys, o.killRuns, o.stopRuns, o.busyLoops, o.changes, o.fleet.Agents, o.fleet.Services, o.fleet.Upstreams) < 1 ||
+	if fs.NArg() > 0 || min(o.servers, o.rounds, o.clients, o.keys, o.killRuns, o.stopRuns, o.busyLoops, o.changes, o.crowdAgents, o.fleet.Agents, o.fleet.Services, o.fleet.Upstreams) < 1 ||
 		o.fleet.Instances < o.fleet.Agents || o.bytes < minBytes || o.bytes > maxBytes ||
 		min(o.window, o.lightWindow, o.warmup, o.busyFor, o.idle.window) <= 0 {
 		return o, fmt.Errorf("there are no arguments, counts and lengths are positive, and values have %d to %d bytes; see -help", minBytes, maxBytes)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,6 +31,7 @@ type report struct {
 	Stops    []recovery    `json:"stops,omitempty"`
 	Busy     []overload    `json:"busy,omitempty"`
 	Load     *loaded       `json:"load,omitempty"`
+	Crowd    *loaded       `json:"crowd,omitempty"`
 	Idle     []idled       `json:"idle,omitempty"`
 }
 
@@ -223,42 +225,78 @@ func (r *report) busyTable() harness.Table {
 	return out
 }
 
+// loadTable has a column for each number of agents.
 func (r *report) loadTable() harness.Table {
-	l := r.Load
-	if l == nil {
+	meshes := slices.DeleteFunc([]*loaded{r.Load, r.Crowd}, func(l *loaded) bool { return l == nil })
+	if len(meshes) == 0 {
 		return harness.Table{}
 	}
+	size := meshes[0].Config
 	out := harness.Table{
 		Title: "A large mesh",
-		Intro: fmt.Sprintf("The mesh has %d services, %d instances on %d nodes, and %d intentions. Each agent follows %d topics.",
-			l.Config.Services, l.Config.Instances, l.Config.Agents, l.Config.Intentions, l.Config.Topics()),
-		Columns: []string{"measurement", "result"},
+		Intro: fmt.Sprintf("The mesh has %d services and %d intentions on %d servers. Its nodes have one agent each. The times of changes are from %d of them.",
+			size.Services, size.Intentions, r.options.servers, r.options.changes),
+		Columns: []string{"measurement"},
 	}
-	add := func(what, format string, values ...any) {
-		out.Rows = append(out.Rows, []string{what, fmt.Sprintf(format, values...)})
+	for _, l := range meshes {
+		out.Columns = append(out.Columns, fmt.Sprintf("%d agents", l.Agents))
 	}
-	add("create the mesh", "%.0f s", l.Fill.Seconds())
-	if len(l.Memory) > 0 {
-		add("private memory of the largest server", "%.0f MiB", float64(slices.Max(l.Memory))/(1<<20))
-	}
-	if len(l.Restarts) > 0 {
-		add("restart of one server (slowest)", "%.1f s", slices.Max(l.Restarts).Seconds())
-	}
-	if l.All > 0 {
-		add("restart of all servers at the same time", "%.1f s", l.All.Seconds())
-	}
-	for _, one := range []struct {
-		what  string
-		times []time.Duration
-	}{{"the change is acknowledged", l.Acked}, {"the first agent has the change", l.First}, {"the last agent has the change", l.Last}} {
-		if sorted := slices.Sorted(slices.Values(one.times)); len(sorted) > 0 {
-			add("time until "+one.what+" (p50, p99, max)", "%.0f, %.0f, %.0f ms",
-				millis(drive.Quantile(sorted, 0.5)), millis(drive.Quantile(sorted, 0.99)), millis(drive.Quantile(sorted, 1)))
+	for _, row := range loadRows() {
+		cells, measured := []string{row.what}, false
+		for _, l := range meshes {
+			text := row.of(l)
+			cells, measured = append(cells, cmp.Or(text, figure.Missing)), measured || text != ""
+		}
+		if measured {
+			out.Rows = append(out.Rows, cells)
 		}
 	}
-	if l.Reconnected > 0 {
-		add(fmt.Sprintf("time until %d agents are up to date after their server is killed", l.Agents), "%.1f s", l.Reconnected.Seconds())
-		add("elections during this time", "%d", l.Elections)
-	}
 	return out
+}
+
+// loadRow is one figure of a large mesh, which is "" if it was not measured.
+type loadRow struct {
+	what string
+	of   func(*loaded) string
+}
+
+func loadRows() []loadRow {
+	seconds := func(all ...time.Duration) string {
+		if len(all) == 0 || slices.Max(all) == 0 {
+			return ""
+		}
+		return fmt.Sprintf("%.1f s", slices.Max(all).Seconds())
+	}
+	largest := func(bytes []uint64) string {
+		if len(bytes) == 0 {
+			return ""
+		}
+		return fmt.Sprintf("%.0f MiB", mebibytes(slices.Max(bytes)))
+	}
+	spread := func(times []time.Duration) string {
+		if len(times) == 0 {
+			return ""
+		}
+		sorted := slices.Sorted(slices.Values(times))
+		return fmt.Sprintf("%.0f, %.0f, %.0f ms", millis(drive.Quantile(sorted, 0.5)), millis(drive.Quantile(sorted, 0.99)), millis(drive.Quantile(sorted, 1)))
+	}
+	return []loadRow{
+		{"instances", func(l *loaded) string { return fmt.Sprint(l.Config.Instances) }},
+		{"topics that each agent follows", func(l *loaded) string { return fmt.Sprint(l.Config.Topics()) }},
+		{"create the mesh", func(l *loaded) string { return seconds(l.Fill) }},
+		{"private memory of the largest server", func(l *loaded) string { return largest(l.Memory) }},
+		{"highest resident memory of any server until then", func(l *loaded) string { return largest(l.Peak) }},
+		{"time until the change is acknowledged (p50, p99, max)", func(l *loaded) string { return spread(l.Acked) }},
+		{"time until the first agent has the change (p50, p99, max)", func(l *loaded) string { return spread(l.First) }},
+		{"time until the last agent has the change (p50, p99, max)", func(l *loaded) string { return spread(l.Last) }},
+		{"restart of one server (slowest)", func(l *loaded) string { return seconds(l.Restarts...) }},
+		{"restart of all servers at the same time", func(l *loaded) string { return seconds(l.All) }},
+		{"time until all agents are up to date after their server is killed", func(l *loaded) string { return seconds(l.Reconnected) }},
+		{"elections during this time", func(l *loaded) string {
+			if l.Reconnected == 0 {
+				return ""
+			}
+			return fmt.Sprint(l.Elections)
+		}},
+	}
 }

@@ -69,6 +69,7 @@ func (f *field) measure(ctx context.Context) error {
 			return o.busy(ctx, r, f.dir, clusters)
 		}},
 		{partLoad, []string{meshName}, o.load},
+		{partCrowd, []string{meshName}, o.crowd},
 		{partIdle, nil, func(ctx context.Context, r *report, _ []*cluster) error { return o.idleHosts(ctx, r, f.dir) }},
 	} {
 		if !o.has(part.name) {
@@ -78,6 +79,11 @@ func (f *field) measure(ctx context.Context) error {
 		for _, name := range part.stores {
 			if slices.Contains(o.stores, name) {
 				takePart = append(takePart, name)
+			}
+		}
+		if part.name == partCrowd { // its nodes have the names of those before
+			if _, err := f.only(ctx, nil); err != nil {
+				f.report.fail(fmt.Sprintf("before %s: %v", part.name, err))
 			}
 		}
 		clusters, err := f.only(ctx, takePart)

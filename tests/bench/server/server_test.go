@@ -46,7 +46,7 @@ func TestBars(t *testing.T) {
 	}
 	got := lines(r)
 	want := map[string][3]string{
-		"acknowledged writes ÷ etcd's":     {"1.50 × (0.50 to 2.00)", "≥ 1.00 ×", "met"},
+		"acknowledged writes ÷ etcd's":     {"1.50 × (0.50 to 2.00)", "≥ 1.60 ×", "missed"},
 		"p99 of writes":                    {"50 ms (40 to 60)", "≤ 50 ms", "missed"}, // 50.5
 		"leader killed: p50 ÷ bare Raft's": {"1.24 × (1040 ms ÷ 840 ms)", "≤ 1.20 ×", "missed"},
 		"leader killed: p90 ÷ bare Raft's": {"1.23 × (1080 ms ÷ 880 ms)", "≤ 1.30 ×", "met"},
@@ -72,10 +72,17 @@ func TestPage(t *testing.T) {
 	r := server.Of(16)
 	r.Writes = []server.Writes{{Name: "meshd", Clients: 16, Result: result(2000, 40*time.Millisecond)}}
 	r.Kills = []server.Recovery{{Name: "meshd", Took: 900 * time.Millisecond}}
+	r.Load = &server.Loaded{Agents: 10, Last: []time.Duration{time.Millisecond}, All: time.Second}
+	r.Crowd = &server.Loaded{Agents: 50, Last: []time.Duration{9 * time.Millisecond, 3 * time.Millisecond}, Peak: []uint64{1 << 20, 3 << 20}}
+	r.Load.Config.Agents, r.Crowd.Config.Agents = 10, 50
 	page := r.Page()
 	for _, want := range []string{
 		"| 16 | meshd | 1000 (1000 to 1000) | 10.0 (10.0 to 10.0) | 40.0 (40.0 to 40.0) | 500 (500 to 500) |",
 		"| killed (SIGKILL) | meshd | 1 | 900 | 900 | 900 | 900 |",
+		"| measurement | 10 agents | 50 agents |",
+		"| time until the last agent has the change (p50, p99, max) | 1, 1, 1 ms | 3, 9, 9 ms |",
+		"| highest resident memory of any server until then | – | 3 MiB |",
+		"| restart of all servers at the same time | 1.0 s | – |",
 		"make bench-server",
 	} {
 		if !strings.Contains(page, want) {
