@@ -18,9 +18,9 @@ import (
 const joinsAtOnce = 16
 
 // How often, and how long apart, something is tried that a server may refuse because it
-// is asked too often.
+// is asked too often, or that fails while thousands of agents connect.
 const (
-	attempts     = 20
+	attempts     = 150
 	attemptPause = 200 * time.Millisecond
 )
 
@@ -33,7 +33,7 @@ func Enlist(ctx context.Context, nodes []string, token func(ctx context.Context,
 	group.SetLimit(joinsAtOnce)
 	for i, node := range nodes {
 		group.Go(func() error {
-			text, err := token(ctx, node)
+			text, err := again(ctx, func() (string, error) { return token(ctx, node) })
 			if err != nil {
 				return fmt.Errorf("token of node %s: %w", node, err)
 			}
