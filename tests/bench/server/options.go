@@ -87,7 +87,7 @@ func parse(args []string, out io.Writer) (options, error) {
 	fs.BoolVar(&o.keep, "keep", false, "keep what is made in -dir: the stores with their logs")
 	fs.BoolVar(&o.quick, "quick", false, "fewer and shorter rounds; other flags win")
 	err := harness.Parse(fs, args, &o.quick, map[string]string{
-		"rounds": "3", "window": "2s", "kills": "4", "stops": "2", "changes": "30", "busy-for": "10s", "idle-for": "10s",
+		"rounds": "3", "window": "2s", "kills": "4", "stops": "2", "changes": "30", "busy-for": "10s", "idle-services": "20,200",
 	})
 	if err != nil {
 		return o, err
