@@ -14,6 +14,9 @@ import (
 // partCrowd is the large mesh once more, on more nodes.
 const partCrowd = "crowd"
 
+// crowdTimeout ends the part on a machine that can't carry so many agents.
+const crowdTimeout = 4 * time.Minute
+
 // crowd measures the way of changes to more agents than load does, on servers of its own.
 func (o options) crowd(ctx context.Context, r *report, clusters []*cluster) error {
 	size := o.fleet
@@ -22,6 +25,8 @@ func (o options) crowd(ctx context.Context, r *report, clusters []*cluster) erro
 	if err != nil {
 		return err
 	}
+	ctx, cancel := context.WithTimeout(ctx, crowdTimeout)
+	defer cancel()
 	began := time.Now()
 	if err := l.fill(ctx); err != nil {
 		return err
