@@ -91,8 +91,9 @@ type fleet struct {
 
 type host struct {
 	*machines.Host
-	fleet        *fleet
-	agent, proxy *machines.Process
+	fleet                *fleet
+	programs             string // the folder that its daemons are started from
+	server, agent, proxy *machines.Process
 }
 
 func newFleet(t *testing.T, settings ...string) *fleet {
@@ -100,22 +101,32 @@ func newFleet(t *testing.T, settings ...string) *fleet {
 	f := &fleet{t: t, net: machines.NewNetwork(t, bin)}
 	f.server = f.host("server")
 	f.server.must("meshctl operator keygen cluster.key")
-	f.server.Start("server", "meshd", "server", "--config", f.server.Write(fmt.Sprintf(`
-trust_domain     = "mesh.example.com"
+	f.server.configureServer("mesh.example.com", settings...)
+	f.server.startServer()
+	says(t, "default", f.server.output("meshctl get namespaces"))
+	return f
+}
+
+func (h *host) configureServer(trustDomain string, settings ...string) {
+	h.Write(fmt.Sprintf(`
+trust_domain     = "%[3]s"
 cluster_key_file = "%[1]s/cluster.key"
 data_dir         = "%[1]s/data"
 admin_socket     = "%[1]s/server.sock"
 bind             = "%[2]s"
 advertise        = "%[2]s"
-%[3]s`, f.server.Dir, f.server.Address, strings.Join(settings, "\n")), 0o600, "server.hcl"))
-	f.server.Env = append(f.server.Env, "MESH_ADDR=unix://"+f.server.Path("server.sock"))
-	says(t, "default", f.server.output("meshctl get namespaces"))
-	return f
+%[4]s
+`, h.Dir, h.Address, trustDomain, strings.Join(settings, "\n")), 0o600, "server.hcl")
+	h.Env = append(h.Env, "MESH_ADDR=unix://"+h.Path("server.sock"))
+}
+
+func (h *host) startServer() {
+	h.server = h.Start("server", h.programs+"/meshd", "server", "--config", h.Path("server.hcl"))
 }
 
 // host adds a machine that is not in the mesh yet.
 func (f *fleet) host(name string) *host {
-	h := &host{Host: f.net.Host(f.t, name), fleet: f}
+	h := &host{Host: f.net.Host(f.t, name), fleet: f, programs: bin}
 	h.Cgroups, h.Env = true, []string{"PATH=" + bin + ":" + os.Getenv("PATH") + ":/usr/sbin:/sbin"}
 	check(f.t, os.Chmod(filepath.Dir(filepath.Dir(h.Dir)), 0o755))
 	return h
@@ -149,6 +160,14 @@ func (f *fleet) allow(source, destination string) {
 func (h *host) join(settings string) *host {
 	h.T.Helper()
 	h.Write(h.fleet.server.must("meshctl token join --node %s --services 'default/*,batch/*'", h.Name), 0o600, "join.token")
+	h.configureAgent(settings)
+	h.startAgent()
+	h.startProxy()
+	return h
+}
+
+func (h *host) configureAgent(settings string) {
+	h.T.Helper()
 	h.Write(fmt.Sprintf(`
 node_name    = "%[2]s"
 data_dir     = "%[1]s/agent"
@@ -163,19 +182,16 @@ proxy {
 }
 %[3]s`, h.Dir, h.Name, settings), 0o600, "agent.hcl")
 	h.must("mkdir -p services.d && install -d -m 700 -o nobody proxy")
-	h.startAgent()
-	h.startProxy()
-	return h
 }
 
 func (h *host) startAgent() {
-	h.agent = h.Start("agent", "meshd", "agent", "--config", h.Path("agent.hcl"))
+	h.agent = h.Start("agent", h.programs+"/meshd", "agent", "--config", h.Path("agent.hcl"))
 	says(h.T, "trust_domain", h.output("curl -s --unix-socket agent.sock agent/v1/agent/status"))
 }
 
 func (h *host) startProxy() {
 	h.proxy = h.Start("proxy", "setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "--bounding-set=-all",
-		bin+"/mesh-proxy", "--feed", h.Path("proxy.sock"), "--state", h.Path("proxy"))
+		h.programs+"/mesh-proxy", "--feed", h.Path("proxy.sock"), "--state", h.Path("proxy"))
 }
 
 func (h *host) define(services string) { h.Write(services, 0o644, "services.d", "services.hcl") }

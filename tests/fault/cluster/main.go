@@ -34,7 +34,7 @@ func Main(m *testing.M) int {
 // from OlderPrograms: those of the commit that a file names.
 func MainWithOlder(m *testing.M, file string) int {
 	flag.Parse()
-	return run(m, func(dir string) error { return buildOlder(file, dir) })
+	return run(m, func(dir string) error { return BuildOlder(file, filepath.Join(dir, folderOlder)) })
 }
 
 // Program returns the path of a program that was built from this tree, with the

@@ -11,9 +11,9 @@ import (
 // OlderPrograms is the folder of the programs that MainWithOlder built.
 func OlderPrograms() string { return filepath.Join(programs, folderOlder) }
 
-// buildOlder builds the programs of the commit that the file names into dir, from
+// BuildOlder builds the programs of the commit that the file names into dir, from
 // the repository's history.
-func buildOlder(file, dir string) error {
+func BuildOlder(file, dir string) error {
 	text, err := os.ReadFile(file)
 	if err != nil {
 		return fmt.Errorf("read which version is the older one: %w", err)
@@ -31,7 +31,7 @@ func buildOlder(file, dir string) error {
 	if out, err := exec.Command("sh", "-c", extract, commit, tree).CombinedOutput(); err != nil {
 		return fmt.Errorf("extract %s: %w\n%s", commit, err, out)
 	}
-	build := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=older", "-o", filepath.Join(dir, folderOlder)+"/", "./cmd/...")
+	build := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=older", "-o", dir+"/", "./cmd/...")
 	build.Dir = tree
 	if out, err := build.CombinedOutput(); err != nil {
 		return fmt.Errorf("build %s: %w\n%s", commit, err, out)

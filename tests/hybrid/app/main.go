@@ -35,6 +35,7 @@ type app struct {
 	name, address, journal string
 	port, next             int
 	work, grace            time.Duration
+	broken                 bool
 }
 
 func main() {
@@ -55,6 +56,7 @@ func main() {
 	flag.StringVar(&a.journal, "journal", os.DevNull, "a file for the path of each request")
 	flag.DurationVar(&a.work, "work", 0, "how long a request takes")
 	flag.DurationVar(&a.grace, "grace", 0, "how long it still accepts after SIGTERM")
+	flag.BoolVar(&a.broken, "broken", false, "it answers HTTP with its name and the status 500")
 	_ = flag.CommandLine.Parse(os.Args[min(len(os.Args), 2):]) // it exits
 	a.serve()
 }
@@ -81,6 +83,9 @@ func (a *app) serve() {
 		} else if r.URL.Path == "/metrics" {
 			_, _ = io.WriteString(w, "orders_total 7\n")
 		} else if r.URL.Path != "/healthz" {
+			if a.broken {
+				w.WriteHeader(http.StatusInternalServerError)
+			}
 			_, _ = io.WriteString(w, a.answer(r.Context(), "http", 0))
 		}
 	})}
