@@ -39,6 +39,7 @@ type planned struct {
 	problems  []plan.Problem
 	refused   string // why the newest plan is not in force
 	listeners []ListenerStatus
+	arrivals  arrivals // nil before the first plan; never modified
 }
 
 // planner makes the plan of the host's proxy, and passes it on with the certificates and
@@ -56,6 +57,7 @@ type planner struct {
 	made     bool                 // there is one
 	fed      *proxy.Config        // what the proxy got of it
 	starting map[string]time.Time // by listener: until when it is held back
+	arrivals arrivals
 	logged   []plan.Problem
 	leaves   []*ca.Leaf
 	passed   map[string]*os.File
@@ -74,15 +76,17 @@ func (h *host) planProxy(ctx context.Context) error {
 		p.step = h.step()
 		p.makePlan(ctx, services)
 		held := p.holdBack(services)
+		arrived, waits := p.arriving(services)
 		p.passKeys(ctx)
 		failed := p.passSockets(ctx, services)
 		p.passPlan(ctx, held)
+		p.announce(arrived)
 		p.reportStep()
 		// Users and links to programs change without a word.
 		named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
 		if failed && p.sockets.early() {
 			timer.Reset(planGap)
-		} else if failed || len(held) > 0 || named {
+		} else if failed || len(held) > 0 || waits || named {
 			timer.Reset(socketRetry)
 		}
 		select {

@@ -32,7 +32,7 @@ const verdictsFile = "checks.json"
 func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services)
-	registrations, err := registry.Registrations(h.withProxies(services.Services), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.health)
+	registrations, err := registry.Registrations(h.withProxies(services.Services), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.announcedHealth)
 	if err != nil {
 		h.log.ErrorContext(ctx, "the services can't be registered", slog.Any("error", err))
 	} else {
