@@ -136,7 +136,7 @@ test-conformance:
 	go test -count=1 ./tests/conformance/... ./tests/bench/...
 
 .PHONY: test-e2e test-hybrid test-fault
-test-hybrid: SELECT := -skip '^Test(Fleet|JobFiles|Reach)'
+test-hybrid: SELECT := -skip '^Test(Day|Fleet|JobFiles|Reach)'
 test-e2e test-hybrid test-fault: test-%:
 	@if [[ $$(id -u) != 0 ]]; then echo "test: left out, as network namespaces need root: tests/$*"; exit; fi; \
 	set -x; go test -count=1 -p 1 -timeout 20m $(SELECT) ./tests/$*/...
@@ -148,6 +148,10 @@ test-churn: ## containers and allocations come and go under load; CHURN=5m, AWAY
 .PHONY: test-reach
 test-reach: ## try every socket and route of docs/security.md as each stranger (root)
 	go test -count=1 -v -run '^TestReach$$' ./tests/hybrid
+
+.PHONY: test-day
+test-day: ## two sites with everything on, under load, and then all of it undone; DAY=10m (root)
+	go test -count=1 -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
 
 .PHONY: test-nomad
 test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
