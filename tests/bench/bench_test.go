@@ -200,6 +200,9 @@ func TestInterrupt(t *testing.T) {
 	if err := cmd.Wait(); err == nil || last != "bench: interrupted" {
 		t.Errorf("error %v, the last line is %q", err, last)
 	}
+	if kept, err := os.ReadFile(filepath.Join(dir, "bench.json")); err != nil || !bytes.Contains(kept, []byte(`"requests"`)) || !bytes.Contains(kept, []byte("was interrupted")) {
+		t.Errorf("what was measured is not kept, or not marked: %v", err)
+	}
 	left(t, dir)
 }
 

@@ -25,7 +25,8 @@ func run(ctx context.Context, o options) (err error) {
 		}
 		err := oneSetting(ctx, r, s, dir, i == 0 || len(o.settings) == 1)
 		if ctx.Err() != nil {
-			return ctx.Err()
+			r.fail("the run was interrupted, so rounds or sections are missing")
+			break
 		}
 		if err != nil {
 			r.fail(err.Error())
