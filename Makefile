@@ -60,7 +60,7 @@ PKGS ?= ./...
 ROOT_TESTS := tests/e2e tests/hybrid tests/fault
 # What `make test` and `make test-fleet` run, in this order.
 SUITES := setup build test-arch test-unit test-conformance test-consultest test-e2e test-hybrid test-docs
-FLEET  := setup setup-fleet build cross test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-reach test-traffic test-ui test-fault
+FLEET  := setup setup-fleet build cross test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-day test-reach test-traffic test-ui test-fault
 # Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
 # their own: they build programs, which go test's cache knows nothing of.
 UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible|ui)(/|$$)'
@@ -151,6 +151,10 @@ test-reach: ## try every socket and route of docs/security.md as each stranger (
 
 .PHONY: test-day
 test-day: ## two sites with everything on, under load, and then all of it undone; DAY=10m (root)
+	@# The test has no network, and builds pebble and the older programs.
+	go -C tests/interop/pebble mod download
+	older=$$(mktemp -d); trap 'rm -rf "$$older"' EXIT; \
+	git archive "$$(cat tests/e2e/older.commit)" go.mod go.sum | tar -x -C "$$older"; go -C "$$older" mod download
 	go test -count=1 -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
 
 .PHONY: test-nomad
