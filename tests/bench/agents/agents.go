@@ -174,9 +174,15 @@ func (s stalling) Read(p []byte) (int, error) {
 
 // Run connects all agents at once, and keeps them connected until ctx ends. It returns
 // nil. Call it once.
-func (f *Fleet) Run(ctx context.Context) error {
+func (f *Fleet) Run(ctx context.Context) error { return f.RunInTurns(ctx, len(f.members)) }
+
+// RunInTurns is Run with at most so many agents on their way to their first connection.
+func (f *Fleet) RunInTurns(ctx context.Context, atOnce int) error {
 	var group sync.WaitGroup
+	turns := make(chan struct{}, atOnce)
 	for _, m := range f.members {
+		turns <- struct{}{} // each is given back when ctx ends
+		group.Go(func() { m.awaitConnected(ctx); <-turns })
 		group.Go(func() { _ = m.view.Run(ctx) }) // nil
 		group.Go(func() { m.follow(ctx) })
 	}
@@ -235,19 +241,26 @@ func (f *Fleet) Connected() map[string]int {
 // AwaitConnected waits until every agent holds a stream.
 func (f *Fleet) AwaitConnected(ctx context.Context) error {
 	for _, m := range f.members {
-		for {
-			c, changed := m.view.Connection()
-			if c != nil {
-				break
-			}
-			select {
-			case <-changed:
-			case <-ctx.Done():
-				return fmt.Errorf("%w: a connection; %d agents, connected by server: %v", ErrIncomplete, len(f.members), f.Connected())
-			}
+		if !m.awaitConnected(ctx) {
+			return fmt.Errorf("%w: a connection; %d agents, connected by server: %v", ErrIncomplete, len(f.members), f.Connected())
 		}
 	}
 	return nil
+}
+
+// awaitConnected reports whether the member held a stream before ctx ended.
+func (m *member) awaitConnected(ctx context.Context) bool {
+	for {
+		c, changed := m.view.Connection()
+		if c != nil {
+			return true
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return false
+		}
+	}
 }
 
 // AwaitSome waits until as many agents as n have been told of a position, or a newer

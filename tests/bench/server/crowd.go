@@ -14,6 +14,10 @@ import (
 // partCrowd is the large mesh once more, on more nodes.
 const partCrowd = "crowd"
 
+// crowdAtOnce is how many agents connect at the same time. They share the processors with the
+// servers, so the handshakes of all would time out.
+const crowdAtOnce = 100
+
 // crowdTimeout ends the part on a machine that can't carry so many agents.
 const crowdTimeout = 4 * time.Minute
 
@@ -25,6 +29,7 @@ func (o options) crowd(ctx context.Context, r *report, clusters []*cluster) erro
 	if err != nil {
 		return err
 	}
+	l.atOnce = crowdAtOnce
 	ctx, cancel := context.WithTimeout(ctx, crowdTimeout)
 	defer cancel()
 	began := time.Now()

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -87,6 +88,7 @@ type largeMesh struct {
 	store   *meshStore
 	mesh    *agents.Mesh
 	out     *loaded
+	atOnce  int // agents that connect at the same time; 0: all
 }
 
 // newLargeMesh returns a mesh whose nodes have yet to join the first cluster.
@@ -111,7 +113,7 @@ func (l *largeMesh) connect(ctx context.Context, do func(context.Context, *agent
 	f := l.mesh.Fleet()
 	running, stop := context.WithCancel(ctx)
 	var work sync.WaitGroup
-	work.Go(func() { _ = f.Run(running) }) // nil
+	work.Go(func() { _ = f.RunInTurns(running, cmp.Or(l.atOnce, l.out.Agents)) }) // nil
 	defer work.Wait()
 	defer stop()
 	ctx, cancel := context.WithTimeout(ctx, fillTimeout)
