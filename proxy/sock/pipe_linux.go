@@ -35,7 +35,7 @@ func (p *Pipes) get() (one pipe, ok bool) {
 		return one, false
 	}
 	p.open++
-	_, _ = unix.FcntlInt(uintptr(one[0]), unix.F_SETPIPE_SZ, pipeSize) //nolint:gosec // a descriptor; a smaller pipe works, too
+	_, _ = unix.FcntlInt(uintptr(one[0]), unix.F_SETPIPE_SZ, pipeSize) // a smaller pipe works, too
 	return one, true
 }
 
@@ -107,7 +107,7 @@ func (m *move) fill(fd uintptr) bool {
 	if m.pipe, ok = m.pipes.get(); !ok {
 		return true
 	}
-	n, errno := splice(int(fd), m.pipe[1], pipeSize) //nolint:gosec // a descriptor
+	n, errno := splice(int(fd), m.pipe[1], pipeSize)
 	if m.held = n; n > 0 {
 		return true
 	}
@@ -131,7 +131,7 @@ func (m *move) fill(fd uintptr) bool {
 // drain reports false if the poller is to wait until the socket is writable.
 func (m *move) drain(fd uintptr) bool {
 	for m.held > 0 && m.err == nil {
-		n, errno := splice(m.pipe[0], int(fd), m.held) //nolint:gosec // a descriptor
+		n, errno := splice(m.pipe[0], int(fd), m.held)
 		if errno == syscall.EAGAIN {
 			return false
 		}
@@ -150,9 +150,9 @@ func (m *move) fail(errno syscall.Errno) {
 // splice never blocks, so the scheduler needs no word of it.
 func splice(from, to, limit int) (int, syscall.Errno) {
 	for {
-		n, _, errno := syscall.RawSyscall6(unix.SYS_SPLICE, uintptr(from), 0, uintptr(to), 0, uintptr(limit), unix.SPLICE_F_NONBLOCK) //nolint:gosec // not negative
+		n, _, errno := syscall.RawSyscall6(unix.SYS_SPLICE, uintptr(from), 0, uintptr(to), 0, uintptr(limit), unix.SPLICE_F_NONBLOCK)
 		if errno == 0 {
-			return int(n), 0 //nolint:gosec // at most limit
+			return int(n), 0
 		}
 		if errno != syscall.EINTR {
 			return 0, errno

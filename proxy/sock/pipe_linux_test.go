@@ -24,7 +24,7 @@ func newHop(t *testing.T) hop {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer l.Close()
+	defer func() { _ = l.Close() }()
 	address, _ := l.Addr().(*net.TCPAddr)
 	ends := func() (*net.TCPConn, *sock.Conn) {
 		outer, err := net.DialTCP("tcp", nil, address)

@@ -40,7 +40,7 @@ func (h *Host) tap(name string) *os.File {
 		h.T.Fatalf("make the interface %s of %s: %v", name, h.Name, err)
 	}
 	IP(h.T, "-n", h.Namespace, "link", "set", name, "txqueuelen", "10000")
-	return os.NewFile(uintptr(fd), name) //nolint:gosec // it was opened
+	return os.NewFile(uintptr(fd), name)
 }
 
 // delay carries the frames of one direction until the test ends. To wirefilter, a frame is its length in two bytes and then itself.
@@ -60,7 +60,7 @@ func (h *Host) delay(from, to *os.File, by time.Duration) {
 				return
 			}
 			n += n & 1
-			binary.BigEndian.PutUint16(frame, uint16(n)) //nolint:gosec // at most the MTU
+			binary.BigEndian.PutUint16(frame, uint16(n))
 			if _, err := in.Write(frame[:2+n]); err != nil {
 				return
 			}
