@@ -218,7 +218,7 @@ test-docs: ## parse or run every snippet of the documentation
 
 # The programs that tests build are those without cgo, which the cache has.
 .PHONY: race
-race: ## every package under the race detector
+race: setup ## every package under the race detector
 	packages=$$($(UNIT)); CGO_ENABLED=1 go test -race -exec 'env CGO_ENABLED=0' -timeout 20m $$packages
 
 .PHONY: fuzz

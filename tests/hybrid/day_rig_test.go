@@ -230,9 +230,9 @@ func (s *site) restartServers(change func(*host)) {
 }
 
 // local runs a command of meshctl that asks the host's agent.
-func (h *host) local(command string) string {
+func (h *host) local(command string) {
 	h.T.Helper()
-	return h.must("meshctl %s --agent-socket agent.sock", command)
+	h.must("meshctl %s --agent-socket agent.sock", command)
 }
 
 // reconfigure restarts the agent with other settings.
