@@ -222,6 +222,7 @@ func (h *host) dial(server string) (*grpc.ClientConn, error) {
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			return dialer.DialContext(ctx, "tcp", address)
 		}),
+		grpc.WithStaticStreamWindowSize(meshpb.Window), grpc.WithStaticConnWindowSize(meshpb.Window),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(meshpb.MaxMessage)))
 }
 

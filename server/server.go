@@ -377,6 +377,7 @@ func (m *member) serveGRPC(ctx context.Context, listener net.Listener, agents *r
 		grpc.MaxSendMsgSize(meshpb.MaxMessage),
 		grpc.MaxConcurrentStreams(maxStreams),
 		grpc.ReadBufferSize(readBuffer), // an agent says little
+		grpc.StaticStreamWindowSize(meshpb.Window), grpc.StaticConnWindowSize(meshpb.Window),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepaliveMinTime, PermitWithoutStream: true}),
 		grpc.UnaryInterceptor(agentCalls{m.audit}.unary),

@@ -14,3 +14,7 @@ const ServerName = "grpc.meshd"
 // one message, so that it can be applied at once; an agent has to raise
 // gRPC's limit of 4 MiB to this (grpc.MaxCallRecvMsgSize).
 const MaxMessage = 64 << 20
+
+// Window is that of HTTP/2 between an agent and a server, in both directions. To find one by itself, gRPC follows nearly each
+// message with a ping and its answer, which triples the packets of a change that goes to many agents.
+const Window = 1 << 20

@@ -119,6 +119,7 @@ func (f *Fleet) dial(m *member, server string) (*grpc.ClientConn, error) {
 	})
 	return grpc.NewClient("passthrough:///"+server,
 		grpc.WithTransportCredentials(limited{credentials.NewTLS(config), f.handshakes}),
+		grpc.WithStaticStreamWindowSize(meshpb.Window), grpc.WithStaticConnWindowSize(meshpb.Window),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(meshpb.MaxMessage)),
 		grpc.WithContextDialer(m.connect))
 }
