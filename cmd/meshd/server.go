@@ -10,6 +10,7 @@ import (
 	"runtime"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog/system"
@@ -67,7 +68,10 @@ type serverService struct {
 }
 
 func newServerService(s *server.Server) serverService {
-	return serverService{Server: s, ballast: make([]byte, ballastSize)}
+	ballast := make([]byte, ballastSize)
+	// If the heap has used any of these pages before, Go writes zeros to all of them. A failure only leaves them resident.
+	_ = unix.Madvise(ballast, unix.MADV_DONTNEED)
+	return serverService{Server: s, ballast: ballast}
 }
 
 // Run implements service.
