@@ -130,7 +130,11 @@ func (s *Server) edit(ctx context.Context, key string, change func(*registration
 		return err
 	}
 	if err := s.await(ctx, old, r); err != nil {
-		return errors.Join(err, s.store(before))
+		undone := s.store(before)
+		if undone == nil {
+			_ = s.await(ctx, r, old) // the caller may read it next; an error means that it was not in force before either
+		}
+		return errors.Join(err, undone)
 	}
 	for _, c := range r.Checks {
 		if c.Status.Usable() && !old.hasCheck(c.ID) {
