@@ -8,7 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -65,7 +67,7 @@ func (a *problemAges) lasting(found []catalog.Problem, now time.Time) []catalog.
 	a.since = map[catalog.Problem]time.Time{}
 	for _, p := range found {
 		key := p
-		if p.Code == catalog.ProblemMeshPort || p.Code == catalog.ProblemUpstreamPort {
+		if p.Code == catalog.ProblemMeshPort || p.Code == catalog.ProblemUpstreamPort || p.Port != 0 {
 			// The cause changes when the holder of the port is found, but it is the same problem.
 			key.Text, _, _ = strings.Cut(p.Text, ": ")
 		}
@@ -183,7 +185,7 @@ func (h *host) findProblems() []catalog.Problem {
 		switch {
 		case l.Waiting == "" || l.Held:
 		case strings.HasPrefix(l.Name, "relay/"):
-			all.add(catalog.ProblemPeer, catalog.SeverityError, sourceOf(l.Name), "%s can't be opened for the mesh gateway: %s", l.Address, l.Waiting)
+			all = append(all, closedRelay(sourceOf(l.Name), l.Address, l.Waiting))
 		case l.Name == plan.MeshListener:
 			all.add(catalog.ProblemMeshPort, catalog.SeverityDown, "", "the mesh port %s can't be opened: %s", l.Address, l.Waiting)
 		default:
@@ -204,6 +206,16 @@ func (h *host) findProblems() []catalog.Problem {
 	h.addTelemetry(&all)
 	h.addCapture(&all)
 	return all
+}
+
+// closedRelay is the problem of a mesh gateway that can't listen at an address.
+func closedRelay(service, address, cause string) catalog.Problem {
+	_, digits, _ := net.SplitHostPort(address)
+	port, _ := strconv.ParseUint(digits, 10, 16) // without one, the text still says it
+	return catalog.Problem{
+		Code: catalog.ProblemPeer, Severity: catalog.SeverityError, Service: service, Port: uint16(port),
+		Text: fmt.Sprintf("%s can't be opened for the mesh gateway: %s", address, cause),
+	}
 }
 
 // addStuckProxies adds the proxies that owe the answer to a plan. The text has the plan that they
@@ -261,8 +273,11 @@ func (h *host) addUnreachable(all *problemList) {
 	lost := h.lostNodes()
 	for _, e := range unreachable {
 		switch peer, node := catalog.CutPeer(e.Node); {
-		case peer != "" && node == "": // servers find the peer in the text
-			all.add(catalog.ProblemPeer, catalog.SeverityError, e.Service.String(), "the mesh gateway has no link to peer %s: %s", peer, e.Cause)
+		case peer != "" && node == "":
+			*all = append(*all, catalog.Problem{
+				Code: catalog.ProblemPeer, Severity: catalog.SeverityError, Service: e.Service.String(), Peer: peer,
+				Text: fmt.Sprintf("the mesh gateway has no link to peer %s: %s", peer, e.Cause),
+			})
 		case peer != "": // it says nothing about a service of that name here
 			all.add(catalog.ProblemPeer, catalog.SeverityWarning, "", "%s is ejected: %s", catalog.WithPeer(peer, e.Service.Short()), e.Cause)
 		case !lost[e.Node]:

@@ -22,6 +22,9 @@ type Problem struct {
 	// that. Reason is why: "connect-failed", "consecutive-failures" or "success-rate".
 	Instance string `json:"instance,omitempty"`
 	Reason   string `json:"reason,omitempty"`
+	// Peer is the one to which a mesh gateway has no link. Port is the one that it can't open.
+	Peer string `json:"peer,omitempty"`
+	Port uint16 `json:"port,omitzero"`
 	// Text says what is wrong, and what to do, in a sentence. It stays the same while
 	// the problem does.
 	Text string `json:"text"`
@@ -114,7 +117,7 @@ func TrimProblems(all []Problem) []Problem {
 			p.Severity = SeverityError
 		}
 		p.Instance, p.Reason = oneLine(p.Instance, maxProblemName), oneLine(p.Reason, maxProblemName)
-		p.Text = oneLine(p.Text, maxProblemText)
+		p.Peer, p.Text = oneLine(p.Peer, maxProblemName), oneLine(p.Text, maxProblemText)
 		if !slices.Contains(out, p) {
 			out = append(out, p)
 		}

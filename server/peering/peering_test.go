@@ -253,18 +253,14 @@ func TestAGatewayWithoutItsPortIsNoWay(t *testing.T) {
 	m := newMesh(t, "a", nil)
 	i := catalog.Instance{Namespace: "default", Service: "gw", ID: "gw", Node: "vm", MeshAddress: "10.0.0.1:7443", MeshGateway: &catalog.MeshGateway{}}
 	near := peers.Gateways{Service: i.Key().Service, Addresses: []string{"10.0.0.1:7444"}}
-	for text, counts := range map[string]bool{
-		":7444 can't be opened for the mesh gateway: it is taken": true,
-		":7445 can't be opened for the mesh gateway: it is taken": false,
-		"the mesh gateway has no link to peer other: refused":     true,
-		"the mesh gateway has no link to peer third: refused":     false,
-	} {
-		status := catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemPeer, Text: text}}}
+	for p, counts := range map[catalog.Problem]bool{{Port: 7444}: true, {Port: 7445}: false, {Peer: "other"}: true, {Peer: "third"}: false, {}: false} {
+		p.Code, p.Text = catalog.ProblemPeer, "what the host says"
+		status := catalog.NodeStatus{Problems: []catalog.Problem{p}}
 		m.write(func(tx *state.Tx) error {
 			return cmp.Or(state.Instances.Put(tx, i.Key(), i), state.NodeStatuses.Put(tx, i.Node, status))
 		})
-		if got := peering.NoLink(m.state.Snapshot(), "other", near); (got == text) != counts {
-			t.Errorf("the host says %q, and the peer's problem is %q", text, got)
+		if got := peering.NoLink(m.state.Snapshot(), "other", near); (got == p.Text) != counts {
+			t.Errorf("the host reports %+v, and the peer's problem is %q", p, got)
 		}
 	}
 }

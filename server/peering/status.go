@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -74,10 +73,9 @@ func noLink(s *state.Snapshot, peer string, near peers.Gateways) (text string) {
 		if g == nil || !slices.Contains(near.Addresses, g.Address(e.Instance.MeshAddress)) {
 			continue
 		}
-		closed := fmt.Sprintf(":%d can't be opened for the mesh gateway:", cmp.Or(g.Port, catalog.DefaultMeshGatewayPort))
 		node, _ := state.NodeStatuses.Get(s, e.Instance.Node)
 		at := slices.IndexFunc(node.Value.Problems, func(p catalog.Problem) bool {
-			return p.Code == catalog.ProblemPeer && (strings.Contains(p.Text, "no link to peer "+peer+":") || strings.Contains(p.Text, closed))
+			return p.Code == catalog.ProblemPeer && (p.Peer == peer || p.Port == cmp.Or(g.Port, catalog.DefaultMeshGatewayPort))
 		})
 		if at < 0 {
 			return ""
