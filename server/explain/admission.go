@@ -1,6 +1,8 @@
 package explain
 
 import (
+	"fmt"
+
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
@@ -76,6 +78,33 @@ func (q *Question) unreachable(r traffic.Remote) string {
 	default:
 		return ""
 	}
+}
+
+// AuthorizerAlerts returns the running services whose proxies can't ask their authorizer, before the first request fails for it.
+func AuthorizerAlerts(s *state.Snapshot, trustDomain string) (alerts []client.Alert) {
+	for name, rec := range state.ServicePolicies.All(s) {
+		z := rec.Value.ExtAuthz
+		if z == nil || !runs(s, name) {
+			continue
+		}
+		q := Question{State: s, TrustDomain: trustDomain}
+		q.Destination = name
+		if why := q.unreachable(z.Remote); why != "" {
+			alerts = append(alerts, client.Alert{
+				ID: "authorizer/" + name.String(), Code: "authorizer", Severity: client.FactFail, Service: name.String(), Cause: why,
+				Summary: fmt.Sprintf("service %s can't ask its authorizer %s, so requests get 503", name.Short(), z.Where()),
+				Remedy:  "run the authorizer, and allow the service to call it",
+			})
+		}
+	}
+	return alerts
+}
+
+func runs(s *state.Snapshot, service catalog.Name) bool {
+	for range s.InstancesOf(service) {
+		return true
+	}
+	return false
 }
 
 func lacksIntention(from, to catalog.Name) string {

@@ -68,14 +68,12 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	return r, nil
 }
 
-// elsewhere warns of the failures of certificates, keys and peers that only alerts know of, so that the report never says that
-// nothing is wrong while clients fail for them. They leave the exit code alone, for which scripts wait.
+// elsewhere warns of the faults of certificates, keys, authorizers and peers that only alerts know of, so that the report never
+// says that nothing is wrong while clients fail for them. They leave the exit code alone, for which scripts wait.
 func (r *report) elsewhere(alerts []client.Alert) {
-	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "federation", "peer"}
+	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "authorizer", "federation", "peer"}
 	for _, a := range alerts {
-		// A name without a certificate is only a warning among the alerts, but its handshakes fail.
-		uncovered := strings.Contains(a.Summary, " has no certificate for ")
-		if (a.Severity == client.FactFail || uncovered) && slices.Contains(codes, a.Code) {
+		if slices.Contains(codes, a.Code) {
 			r.add(client.FactWarn, "%s → meshctl alerts", a.Summary)
 		}
 	}

@@ -70,12 +70,13 @@ func TestAlertsInCheck(t *testing.T) {
 	var r report
 	r.elsewhere([]client.Alert{
 		{Code: "gateway_certificate", Severity: client.FactFail, Summary: "gateway edge: certificate shop is missing"},
-		{Code: "gateway_certificate", Severity: client.FactWarn, Summary: "gateway edge: certificate blog expires"},
+		{Code: "jwt_keys", Severity: client.FactWarn, Summary: "the keys of jwt_provider corp can't be fetched"},
 		{Code: "gateway_certificate", Severity: client.FactWarn, Summary: "gateway edge has no certificate for example.org"},
 		{Code: "service_down", Severity: client.FactFail, Summary: "the check finds this by itself"},
 	})
 	want := []string{
 		client.FactWarn + " gateway edge: certificate shop is missing → meshctl alerts",
+		client.FactWarn + " the keys of jwt_provider corp can't be fetched → meshctl alerts",
 		client.FactWarn + " gateway edge has no certificate for example.org → meshctl alerts",
 	}
 	if !begins(r, want) || r.Failed {
