@@ -52,6 +52,23 @@ func IntentionGaps(i intentions.Intention) (gaps []string) {
 	return gaps
 }
 
+// Rules returns the rules of an intention as Envoy enforces them, without the conditions that it
+// can't check: an allow with one is left out, a deny holds without it.
+func Rules(i intentions.Intention) (rules []intentions.Rule) {
+	if i.JWT != nil {
+		return nil
+	}
+	unseen := func(h intentions.HeaderMatch) bool { return !Sees(h.Name) }
+	for _, r := range i.Rules {
+		if r.Action == intentions.Allow && (r.JWT != nil || slices.ContainsFunc(r.Headers, unseen)) {
+			continue
+		}
+		r.JWT, r.Headers = nil, slices.DeleteFunc(slices.Clone(r.Headers), unseen)
+		rules = append(rules, r)
+	}
+	return rules
+}
+
 // Matches reports whether Envoy can tell which requests a rule of a route is for. If not, it
 // denies all that meet the other conditions.
 func Matches(r *traffic.Rule) bool {

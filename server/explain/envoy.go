@@ -70,20 +70,9 @@ func (e *explanation) addEnvoys(q *Question) {
 }
 
 // passesEnvoy reports whether an intention that allows the request still does so without the
-// conditions that Envoy can't check: an allow with one is left out, a deny holds without it.
+// conditions that Envoy can't check.
 func (q *Question) passesEnvoy(i intentions.Intention) bool {
-	if i.JWT != nil {
-		return false
-	}
-	unseen := func(h intentions.HeaderMatch) bool { return !envoy.Sees(h.Name) }
-	var rules []intentions.Rule
-	for _, r := range i.Rules {
-		if r.Action == intentions.Allow && (r.JWT != nil || slices.ContainsFunc(r.Headers, unseen)) {
-			continue
-		}
-		r.JWT, r.Headers = nil, slices.DeleteFunc(slices.Clone(r.Headers), unseen)
-		rules = append(rules, r)
-	}
+	rules := envoy.Rules(i)
 	if len(rules) == 0 {
 		return false
 	}
