@@ -18,8 +18,8 @@ import (
 	wal "github.com/hashicorp/raft-wal"
 	"github.com/hashicorp/raft-wal/segment"
 	"github.com/hashicorp/raft-wal/types"
-	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/server/durable"
 	"github.com/meshd/meshd/server/store"
 )
@@ -167,7 +167,7 @@ func lockDir(dir string) (*os.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open the lock of the state directory: %w", err)
 	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+	if err := system.Lock(f); err != nil {
 		_ = f.Close() // nothing was written
 		return nil, fmt.Errorf("%w: lock %s: %w", ErrInUse, path, err)
 	}
