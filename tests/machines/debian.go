@@ -47,6 +47,7 @@ printf '%s\n' "$2" >etc/hostname
 mkdir run/old
 pivot_root . run/old
 umount -l run/old
+rm -rf /etc/meshd /var/lib/meshd /var/lib/mesh-proxy # of a mesh that the host runs; only here no link leads out of the overlay
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --system --unit=vm.target --show-status=no </dev/null`
 
 // Debian is a host that runs a whole Debian: its own systemd, packages and files, and
