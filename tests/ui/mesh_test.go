@@ -192,26 +192,32 @@ func (m *mesh) join(h *machines.Host, services string) {
 	h.Start("proxy", "mesh-proxy", "--feed", h.Path("proxy.sock"), "--state", h.Path("proxy"))
 }
 
-// browse runs a script of server/ui/test. MESH_UI_SHOTS names a folder for screenshots.
+// browse runs a script against the mesh.
 func (m *mesh) browse(script string, env ...string) {
 	m.t.Helper()
+	pin := sha256.Sum256(must(x509.MarshalPKIXPublicKey(m.key.Public())))
+	runScript(m.t, script, append(env,
+		"SERVER="+m.servers[0].Address, "PIN="+base64.StdEncoding.EncodeToString(pin[:]), "TOKEN="+adminToken,
+		"MESH_ADDR="+m.admin(), "PATH="+bin+":"+os.Getenv("PATH"))...)
+}
+
+// runScript runs a script of server/ui/test. MESH_UI_SHOTS names a folder for screenshots.
+func runScript(t *testing.T, script string, env ...string) {
+	t.Helper()
 	built := filepath.Join("node_modules", ".cache", script+".mjs") // where node finds the packages
 	build := exec.Command("node_modules/.bin/esbuild", "test/"+script+".ts", "--bundle", "--platform=node", "--format=esm", "--packages=external", "--sourcemap", "--outfile="+built)
 	build.Dir = source
 	if out, err := build.CombinedOutput(); err != nil {
-		m.t.Fatalf("%v; has npm ci run in server/ui?\n%s", err, out)
+		t.Fatalf("%v; has npm ci run in server/ui?\n%s", err, out)
 	}
 	chromium, err := exec.LookPath(cmp.Or(os.Getenv("CHROMIUM"), "chromium"))
 	if err != nil {
-		m.t.Fatal(err)
+		t.Fatal(err)
 	}
-	pin := sha256.Sum256(must(x509.MarshalPKIXPublicKey(m.key.Public())))
-	node := exec.CommandContext(m.t.Context(), "node", "--enable-source-maps", built)
-	node.Dir, node.Stdout, node.Stderr = source, m.t.Output(), m.t.Output()
-	node.Env = append(append(os.Environ(), env...),
-		"CHROMIUM="+chromium, "SERVER="+m.servers[0].Address, "PIN="+base64.StdEncoding.EncodeToString(pin[:]), "TOKEN="+adminToken,
-		"MESH_ADDR="+m.admin(), "PATH="+bin+":"+os.Getenv("PATH"))
+	node := exec.CommandContext(t.Context(), "node", "--enable-source-maps", built)
+	node.Dir, node.Stdout, node.Stderr = source, t.Output(), t.Output()
+	node.Env = append(append(os.Environ(), env...), "CHROMIUM="+chromium)
 	if err := node.Run(); err != nil {
-		m.t.Fatalf("%s.ts: %v", script, err)
+		t.Fatalf("%s.ts: %v", script, err)
 	}
 }

@@ -1,0 +1,120 @@
+// The screens for gateways and peers. Fixed answers stand in for the server, so no mesh has to start.
+import assert from "node:assert/strict";
+import type { Locator, Page } from "playwright-core";
+import type { Denial, Explanation, Gateway, GatewayCertificate, Instance, Item, Service, Whoami } from "../src/model";
+import { browse, home, open, panel, sees } from "./browser";
+
+const who: Whoami = {
+  subject: "anonymous",
+  server: "s1",
+  trust_domain: "mesh.example.com",
+  peers: { "site-b": "b.example.com" },
+  rules: [{ kinds: ["*"], namespace: "*", name: "*", verbs: ["read"] }],
+};
+
+function item<Spec, Status>(kind: string, name: string, spec: Spec, status: Status): Item<Spec, Status> {
+  return { kind, name, ref: { parts: ["default", name] }, revision: 1, spec, status };
+}
+
+const service = (name: string, spec: Service["spec"] = {}): Service => item("service", name, spec, { instances: 1, healthy: 1 });
+const instance = (name: string, meta = {}): Instance => item("instance", name, { id: name, node: "vm-1", meta }, { health: "passing" });
+const gateway: Gateway = item("gateway", "edge", { listeners: [{ port: 443, protocol: "https" }] }, {});
+
+const certificates: GatewayCertificate[] = [
+  { gateway: "edge", name: "shop", state: "valid", leaf: { not_after: "2031-05-06T07:08:09Z" } },
+  { gateway: "edge", name: "blog", state: "missing", error: "the order failed" },
+  { gateway: "other", name: "wiki", state: "valid" },
+];
+
+const explained = (record: Omit<Denial, "time">): Explanation => ({
+  verdict: "It did not pass.",
+  works: false,
+  access: { allowed: false, reason: "", text: "", rule: 0 },
+  facts: [],
+  records: [{ time: "2030-01-01T00:00:00Z", ...record }],
+});
+
+/** By the path below /v1/. Any other path has an empty list. */
+const answers: Record<string, unknown> = {
+  whoami: who,
+  flows: { since: "2030-01-01T00:00:00Z", until: "2030-01-01T00:05:00Z", flows: [], total: 0 },
+  "services/default/api": service("api", { ports: [{ name: "http" }] }),
+  "services/default/cron": service("cron"),
+  "services/default/edge": service("edge"),
+  "services/default/bridge": service("bridge"),
+  instances: { items: [instance("api"), instance("cron"), instance("edge"), instance("bridge", { "mesh-proxy": "1" })] },
+  gateways: { items: [gateway] },
+  "gateway-certificates": { certificates },
+  "explain/denied": explained({ verdict: "denied", source: "edge", destination: "api" }),
+  "explain/unproven": explained({ verdict: "refused", source: "edge", destination: "api" }),
+  "explain/turned-away": explained({ verdict: "refused", source: "edge", destination: "edge" }),
+  "explain/no-rule": explained({ verdict: "denied", source: "api" }),
+};
+
+/** Goes by way of an empty screen, so that nothing of the screen before can satisfy a check. */
+async function show(page: Page, address: string) {
+  await open(page, "nowhere");
+  await sees(page, "No such page");
+  await open(page, address);
+}
+
+const row = (within: Locator, name: RegExp) => within.getByRole("row", { name }).waitFor();
+
+async function peersWithoutAnswer(page: Page) {
+  const empty = { Peers: "None.", "0 services of peers": "No peer exports such a service." };
+  await show(page, "service");
+  for (const [title, text] of Object.entries(empty)) await sees(panel(page, title), text);
+
+  await page.route(/\/v1\/(peers|imports)\b/, (route) => route.abort());
+  await show(page, "service");
+  for (const title of ["Peers", "Services of peers"]) {
+    await sees(panel(page, title), "The server does not answer.");
+    assert.doesNotMatch(await panel(page, title).innerText(), /None|No peer/);
+  }
+}
+
+async function lastCalled(page: Page) {
+  await show(page, "service?name=api");
+  await row(panel(page, "Instances"), /vm-1\/api.*not in 24 h$/);
+
+  // The instances come last, because the cell is also blank until the calls of the day are known.
+  const day = page.waitForResponse(/flows\?.*since=24h.*dst=default\/edge/).then((response) => response.finished());
+  await page.route(/\/v1\/instances\?.*prefix=edge/, (route) => day.then(() => route.fallback()));
+  await show(page, "service?name=edge");
+  await row(panel(page, "Instances"), /vm-1\/edge/);
+  assert.equal(await panel(page, "Instances").getByRole("cell").last().innerText(), "–");
+}
+
+async function meshGateway(page: Page) {
+  await show(page, "service?name=cron");
+  await sees(page, "It has no ports, and only calls others.");
+  await show(page, "service?name=bridge");
+  await sees(page, "It carries the calls to and from peers");
+  assert.equal(await page.getByText("only calls others").count(), 0);
+}
+
+async function refusedRequests(page: Page) {
+  const links = { denied: ["edge → api"], unproven: ["edge → api"], "turned-away": [], "no-rule": [] };
+  for (const [id, expected] of Object.entries(links)) {
+    await show(page, `request?id=${id}`);
+    await sees(page, "It did not pass.");
+    assert.deepEqual(await panel(page, "What became of it").getByRole("link").allInnerTexts(), expected, `the links of request ${id}`);
+  }
+}
+
+async function gatewayCertificates(page: Page) {
+  await show(page, "service?name=edge");
+  const table = panel(page, "Certificates");
+  await row(table, /^failing ?blog missing – the order failed$/);
+  await row(table, /^good ?shop valid 2031-05-06$/);
+  assert.deepEqual(await table.locator("td:first-child").allInnerTexts(), ["blog", "shop"]); // its own, the faulty one first
+}
+
+await browse(async (page) => {
+  await page.route("**/*", (route) => {
+    const { pathname } = new URL(route.request().url());
+    if (pathname.startsWith("/v1/")) return route.fulfill({ json: answers[pathname.slice("/v1/".length)] ?? { items: [] } });
+    return route.fulfill({ path: `dist/${pathname.slice(new URL(home).pathname.length) || "index.html"}` });
+  });
+  for (const part of [peersWithoutAnswer, lastCalled, meshGateway, refusedRequests, gatewayCertificates]) await part(page);
+});

@@ -1,0 +1,8 @@
+package ui_test
+
+import "testing"
+
+// TestBorders has no mesh: the script answers for the server, whose address is never dialed.
+func TestBorders(t *testing.T) {
+	runScript(t, "borders", "SERVER=127.0.0.1")
+}
