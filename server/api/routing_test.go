@@ -143,3 +143,42 @@ func TestExplainKeepsOthersIntentions(t *testing.T) {
 		w.as(t, w.grant(t, policy, policy), "POST", "/v1/explain", `{"source":"web","destination":"api"}`, want, nil)
 	}
 }
+
+// The call to an authorizer is routed and decided like any other.
+func TestExplainFollowsTheCallToAnAuthorizer(t *testing.T) {
+	t.Parallel()
+	const (
+		allow    = `"action":"allow"`
+		route    = `{"kind":"route","spec":{"name":"authz","rules":[{"to":[{"service":"spare"}]}]}}`
+		failover = `{"kind":"service_policy","spec":{"name":"authz","failover":[{"service":"spare"}]}}`
+		asked    = "authorizer authz decides next"
+	)
+	for name, c := range map[string]struct{ way, intention, want string }{
+		"route":          {route, allow, asked},
+		"failover":       {failover, allow, asked},
+		"spare denies":   {failover, `"action":"deny"`, "it has no healthy instance"},
+		"only the call":  {route, `"rules":[{"action":"allow","path_prefix":"/envoy.service.auth.v3.Authorization/"}]`, asked},
+		"only other use": {route, `"rules":[{"action":"allow","methods":["GET"]}]`, "Authorization/Check is denied"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t).found(t)
+			for _, name := range []string{"web", "api", "authz", "spare"} {
+				w.do(t, "PUT", "/v1/services/default/"+name, `{"name":"`+name+`","ports":[{"name":"rpc","protocol":"grpc"}]}`, http.StatusOK, nil)
+			}
+			w.do(t, "POST", "/v1/apply", `{"resources":[`+c.way+`,
+				{"kind":"service_policy","spec":{"name":"api","ext_authz":{"service":"authz"}}},
+				{"kind":"intention","spec":{"source":"web","destination":"api",`+allow+`}},
+				{"kind":"intention","spec":{"source":"api","destination":"authz",`+allow+`}},
+				{"kind":"intention","spec":{"source":"api","destination":"spare",`+c.intention+`}}]}`, http.StatusOK, nil)
+			spare := catalog.Instance{Service: "spare", Node: "vm-b", ID: "spare", Ports: []catalog.InstancePort{{Name: "rpc"}}}
+			w.update(t, func(tx *state.Tx) error {
+				return errors.Join(state.Instances.Put(tx, spare.Key(), spare),
+					state.InstanceStatuses.Put(tx, spare.Key(), catalog.InstanceStatus{Health: catalog.HealthPassing}))
+			})
+			if got := w.as(t, w.token, "POST", "/v1/explain", `{"source":"web","destination":"api"}`, http.StatusOK, nil); !strings.Contains(got, c.want) {
+				t.Errorf("explain lacks %q: %s", c.want, got)
+			}
+		})
+	}
+}

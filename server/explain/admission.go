@@ -2,6 +2,8 @@ package explain
 
 import (
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -9,6 +11,12 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
+)
+
+// What proxies call. Package callout has these too, but it would bring the proxy's HTTP into the server.
+const (
+	checkMethod     = "/envoy.service.auth.v3.Authorization/Check"
+	rateLimitMethod = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit"
 )
 
 // addAdmission tells what stands between the intentions and the application, for a question that they allow. q is the question as the
@@ -32,7 +40,7 @@ func (e *explanation) addAdmission(q *Question) {
 		}
 	}
 	if s := specs.Policy.RateLimitService; s != nil && s.Ports.Has(port) && q.servesHTTP() {
-		if why := q.unreachable(s.Remote); why != "" {
+		if why := q.unreachable(s.Remote, rateLimitMethod); why != "" {
 			e.fact(client.FactWarn, "rate limit service %s can't be asked, so requests pass without its limits: %s", s.Where(), why)
 		} else {
 			e.fact(client.FactOK, "rate limit service %s counts each request, in the domain %s", s.Where(), s.Domain)
@@ -50,7 +58,7 @@ func (e *explanation) addAuthorizer(q *Question, z *traffic.ExtAuthz) bool {
 		e.fact(client.FactOK, "authorizer %s is not asked about this path", z.Where())
 		return false
 	}
-	if why := q.unreachable(z.Remote); why != "" {
+	if why := q.unreachable(z.Remote, checkMethod); why != "" {
 		e.Verdict = "ALLOWED, but it cannot be served now"
 		e.fact(client.FactFail, "authorizer %s can't be asked, so requests get 503 authz-unavailable: %s", z.Where(), why)
 		return true
@@ -62,34 +70,75 @@ func (e *explanation) addAuthorizer(q *Question, z *traffic.ExtAuthz) bool {
 	return true
 }
 
-// unreachable returns why the destination's proxies can't call a server, or "". Of a local address, the servers know nothing.
-func (q *Question) unreachable(r traffic.Remote) string {
+// unreachable returns why the destination's proxies can't call a method of a server, or "". Of a local address, the servers know
+// nothing. The call is routed like any other, so another service or a peer may answer it.
+func (q *Question) unreachable(r traffic.Remote, method string) string {
 	service, ok := r.Ref()
 	if !ok {
 		return ""
 	}
-	call := Question{State: q.State, TrustDomain: q.TrustDomain}
+	call := &Question{State: q.State, TrustDomain: q.TrustDomain, Path: method}
 	call.Source = spiffe.Service(q.TrustDomain, q.Destination.Namespace, q.Destination.Name)
-	switch {
-	case !call.mayCall(service):
+	call.Destination, call.Port, call.Now = service, state.Specs(q.State)(service).PortName(r.Port), q.Now
+	call.HTTP = &intentions.HTTPRequest{
+		Method: "POST", Path: method, Headers: Headers{"host": {service.Name}, "content-type": {"application/grpc"}, "te": {"trailers"}},
+	}
+	if !call.mayCall(service) {
 		return lacksIntention(q.Destination, service)
-	case len(call.instancesOf(traffic.Target{Service: service, Port: state.Specs(q.State)(service).PortName(r.Port)})) == 0:
-		return "it has no healthy instance"
-	default:
+	}
+	why := "it has no healthy instance"
+	arrivals := call.arrivals()
+	for _, there := range arrivals {
+		access := there.Decide()
+		if access.Allowed {
+			return ""
+		}
+		why = "the call POST " + method + " is denied: " + access.Text
+	}
+	if len(arrivals) == 0 && call.peerStandsIn() {
 		return ""
 	}
+	return why
+}
+
+// arrivals returns the request as it arrives at each target that gets a share of it and has an instance.
+func (q *Question) arrivals() (arrivals []*Question) {
+	r := q.routing()
+	if r == nil {
+		if len(q.instancesOf(traffic.Target{Service: q.Destination, Port: q.Port})) == 0 {
+			return nil
+		}
+		return []*Question{q}
+	}
+	choices, _ := r.Outcomes(&r.request, r)
+	if choices[0].Action.Redirect != nil {
+		return nil
+	}
+	for _, c := range r.Shares(choices, &r.request, r) {
+		if r.Usable(c.Target) {
+			arrivals = append(arrivals, q.forwarded(choices[0].Action, r.Targets[c.Target]))
+		}
+	}
+	return arrivals
+}
+
+// peerStandsIn reports whether a peer that the destination fails over to can serve.
+func (q *Question) peerStandsIn() bool {
+	failover := state.Specs(q.State)(q.Destination).Policy.For(q.Port).PeerFailover
+	unread := explanation{Question: q}
+	return failover != nil && slices.ContainsFunc(failover.Peers, func(peer string) bool { return unread.addPeer(peer, "", client.FactWarn) })
 }
 
 // AuthorizerAlerts returns the running services whose proxies can't ask their authorizer, before the first request fails for it.
-func AuthorizerAlerts(s *state.Snapshot, trustDomain string) (alerts []client.Alert) {
+func AuthorizerAlerts(s *state.Snapshot, trustDomain string, now time.Time) (alerts []client.Alert) {
 	for name, rec := range state.ServicePolicies.All(s) {
 		z := rec.Value.ExtAuthz
 		if z == nil || !runs(s, name) {
 			continue
 		}
 		q := Question{State: s, TrustDomain: trustDomain}
-		q.Destination = name
-		if why := q.unreachable(z.Remote); why != "" {
+		q.Destination, q.Now = name, now
+		if why := q.unreachable(z.Remote, checkMethod); why != "" {
 			alerts = append(alerts, client.Alert{
 				ID: "authorizer/" + name.String(), Code: "authorizer", Severity: client.FactFail, Service: name.String(), Cause: why,
 				Summary: fmt.Sprintf("service %s can't ask its authorizer %s, so requests get 503", name.Short(), z.Where()),
