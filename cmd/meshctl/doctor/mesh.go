@@ -73,7 +73,8 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 func (r *report) elsewhere(alerts []client.Alert) {
 	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "authorizer", "federation", "peer"}
 	for _, a := range alerts {
-		if slices.Contains(codes, a.Code) {
+		listed := a.Code == string(catalog.ProblemPeer) && a.Node != "" // among the problems of its node
+		if slices.Contains(codes, a.Code) && !listed {
 			r.add(client.FactWarn, "%s → meshctl alerts", a.Summary)
 		}
 	}

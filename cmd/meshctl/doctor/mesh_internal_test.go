@@ -73,6 +73,7 @@ func TestAlertsInCheck(t *testing.T) {
 		{Code: "jwt_keys", Severity: client.FactWarn, Summary: "the keys of jwt_provider corp can't be fetched"},
 		{Code: "gateway_certificate", Severity: client.FactWarn, Summary: "gateway edge has no certificate for example.org"},
 		{Code: "service_down", Severity: client.FactFail, Summary: "the check finds this by itself"},
+		{Code: "peer", Severity: client.FactFail, Node: "vm-a", Summary: "the check has this among the problems of the node"},
 	})
 	want := []string{
 		client.FactWarn + " gateway edge: certificate shop is missing → meshctl alerts",
