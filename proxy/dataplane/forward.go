@@ -235,10 +235,7 @@ func (f *forwarder) check(t egress.Target) (to turn, rule *egress.Rule, reason R
 	s := p.current()
 	switch in, route := s.inbounds[to.direct], s.upstreams[to.upstream]; {
 	case refusal != nil:
-		if reason = ReasonDestination; refusal.Reason == l7.Denied {
-			reason = ReasonDenied
-		}
-		f.take(to, t.String()).cause = refusal.Detail
+		reason, f.take(to, t.String()).cause = tunnelReason(refusal.Reason), refusal.Detail
 	case route != nil && route.cluster.Denied != "":
 		c := f.take(to, t.String())
 		c.follow(route)
@@ -264,6 +261,20 @@ func (f *forwarder) check(t egress.Target) (to turn, rule *egress.Rule, reason R
 		p.refuse(f.ctx, f.conn, reason)
 	}
 	return to, rule, reason
+}
+
+// tunnelReason is a refusal of find as the reason of a connection.
+func tunnelReason(r l7.Reason) Reason {
+	switch r {
+	case l7.Denied:
+		return ReasonDenied
+	case l7.NoLeaf:
+		return ReasonNoLeaf
+	case l7.Draining:
+		return ReasonDraining
+	default:
+		return ReasonDestination
+	}
 }
 
 // carry serves a tunnel to its end. hello is what was read of it.

@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -34,14 +35,36 @@ func plainTunnel(t *testing.T, app string) (*host, *net.TCPConn, io.Reader) {
 		Policies: []proxy.Policy{{Service: rule.Ref(), Intentions: []intentions.Intention{*allow()}}},
 	}
 	h.apply()
-	c := dial(t, forward.Address)
-	_, _ = fmt.Fprintf(c, "CONNECT %s HTTP/1.1\r\n\r\n", app)
-	r := bufio.NewReader(c)
-	resp, err := http.ReadResponse(r, &http.Request{Method: http.MethodConnect}) //nolint:bodyclose // the rest is the tunnel
-	if err != nil || resp.StatusCode != http.StatusOK {
-		t.Fatalf("CONNECT: %v, %v", resp, err)
+	c, r, answer := askForTunnel(t, h, app)
+	if answer != "200" {
+		t.Fatalf("CONNECT: %s", answer)
 	}
 	return h, c, r
+}
+
+// askForTunnel returns the status of a host's forward proxy, with its mesh-error if it has one.
+func askForTunnel(t *testing.T, h *host, target string) (*net.TCPConn, io.Reader, string) {
+	t.Helper()
+	c := dial(t, h.plan.Listeners[0].Address)
+	_, _ = fmt.Fprintf(c, "CONNECT %s HTTP/1.1\r\n\r\n", target)
+	r := bufio.NewReader(c)
+	resp, err := http.ReadResponse(r, &http.Request{Method: http.MethodConnect}) //nolint:bodyclose // the rest is the tunnel
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c, r, strings.TrimSpace(fmt.Sprintf("%d %s", resp.StatusCode, resp.Header.Get("mesh-error")))
+}
+
+func TestARefusedTunnelHasItsOwnReason(t *testing.T) {
+	app := serveTCP(t, echo)
+	h, _, _ := plainTunnel(t, app)
+	h.keys = nil
+	h.apply()
+	for target, want := range map[string]string{app: "503 no-leaf", "a.example:443": "403 denied", "a.b.c.service.mesh:80": "503 unknown-destination"} {
+		if _, _, got := askForTunnel(t, h, target); got != want {
+			t.Errorf("CONNECT %s: %s, want %s", target, got, want)
+		}
+	}
 }
 
 func TestPlainBulkArrivesAndIsCounted(t *testing.T) {
