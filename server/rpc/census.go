@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"maps"
+	"sync"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -14,7 +15,9 @@ import (
 const (
 	// censusInterval is how often the servers add up who calls each service.
 	censusInterval = 5 * time.Second
-	itemCallers    = "callers"
+	// censusLife is how long one count answers all servers. It ends before this server asks again.
+	censusLife  = censusInterval - time.Second
+	itemCallers = "callers"
 )
 
 // A Census counts the callers of each service. It is not stored.
@@ -34,6 +37,23 @@ func (c Census) add(service catalog.Name, more Callers) {
 		sum.Zones[zone] += n
 	}
 	c[service] = sum
+}
+
+// sharedCensus is a server's last count. Each one walks all subscriptions, and commits wait for it.
+type sharedCensus struct {
+	mu     sync.Mutex
+	taken  time.Time
+	census Census
+}
+
+// get returns a count that nobody may change.
+func (c *sharedCensus) get(t *topics) Census {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if now := time.Now(); now.Sub(c.taken) >= censusLife {
+		c.taken, c.census = now, t.count()
+	}
+	return c.census
 }
 
 // count returns the callers whose agents are connected to this server.

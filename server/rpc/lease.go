@@ -255,8 +255,17 @@ func (l *leases) check(ctx context.Context) error {
 // overdue returns the leases to declare lost now. It is empty while they are held.
 func (l *leases) overdue(ctx context.Context, now time.Time) []expiredLease {
 	var over []expiredLease
+	snapshot := l.state.Snapshot()
+	for node, rec := range state.Leases.All(snapshot) {
+		if quiet, mine := l.silence(node, rec.Value.Server, now); rec.Err == nil && !rec.Value.Lost && mine && quiet > l.config.Lease {
+			over = append(over, expiredLease{node, rec.Value.Server, rec.Value.Epoch})
+		}
+	}
+	if len(over) == 0 { // as nearly always, so the tables of all nodes are saved
+		return l.hold(nil, 0, false)
+	}
 	live, silent := map[string]string{}, map[string]bool{} // by node; live has their servers
-	for node, rec := range state.Leases.All(l.state.Snapshot()) {
+	for node, rec := range state.Leases.All(snapshot) {
 		switch {
 		case rec.Err != nil:
 		case rec.Value.Lost:
@@ -267,9 +276,6 @@ func (l *leases) overdue(ctx context.Context, now time.Time) []expiredLease {
 			live[node] = rec.Value.Server
 			quiet, mine := l.silence(node, rec.Value.Server, now)
 			silent[node] = mine && quiet > l.config.Lease/2
-			if mine && quiet > l.config.Lease {
-				over = append(over, expiredLease{node, rec.Value.Server, rec.Value.Epoch})
-			}
 		}
 	}
 	many := func() bool {
@@ -281,7 +287,7 @@ func (l *leases) overdue(ctx context.Context, now time.Time) []expiredLease {
 		}
 		return len(live) > massLoss && 2*n > len(live)
 	}
-	if len(over) > 0 && len(live) > massLoss && !many() {
+	if len(live) > massLoss && !many() {
 		theirs, unasked := l.elsewhere(ctx)
 		for _, node := range theirs {
 			silent[node] = true

@@ -116,7 +116,7 @@ func (s *Server) localFleet(req FleetRequest) FleetReply {
 		out.Shares = s.grantShares(req.Shares)
 	}
 	if req.Census {
-		out.Census = s.topics.count()
+		out.Census = s.counted.get(s.topics)
 	}
 	if req.Proxies {
 		out.Proxies = s.Proxies()

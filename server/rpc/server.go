@@ -145,6 +145,7 @@ type Server struct {
 	turns     chan struct{} // see compute
 	reports   *problemReports
 	shares    shares
+	counted   sharedCensus
 	proofs    *proof.Checker
 	isolated  atomic.Bool // it has no majority behind it
 
