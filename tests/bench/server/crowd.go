@@ -19,7 +19,7 @@ const partCrowd = "crowd"
 const crowdAtOnce = 100
 
 // crowdTimeout ends the part on a machine that can't carry so many agents.
-const crowdTimeout = 4 * time.Minute
+const crowdTimeout = 8 * time.Minute
 
 // crowd measures the way of changes to more agents than load does, on servers of its own.
 func (o options) crowd(ctx context.Context, r *report, clusters []*cluster) error {

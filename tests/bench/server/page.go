@@ -19,7 +19,7 @@ func (r *report) notes() []string {
 		"**CPU** is the user and system time of the servers, divided by the number of acknowledged writes.",
 		fmt.Sprintf("**Leader failure:** one client for each of the other servers is already connected and writes new keys. It tries again %s after an error, or after %s without a response. The time is from the signal to the first acknowledged write. The failed server is back before the next run. Both stores have the same Raft timeouts: %s (heartbeat), %s (election) and %s (leader lease).",
 			tryPause, tryTimeout, raftHeartbeat, raftElection, raftLease),
-		"**Large mesh:** each agent joins with a token, registers its instances, and has its own certificate and TLS connection. All agents run in one process without proxies, and spread over the servers. The mesh with more agents has new servers, none of which is killed, and its agents connect 100 at a time. Memory is measured with all agents connected, 15 s after the last change. A restart ends when the server answers a linearizable read. Each change affects every agent, and its time begins with the request to the API.",
+		"**Large mesh:** each agent joins with a token, registers its instances, and has its own certificate and TLS connection. All agents run in one process without proxies, and spread over the servers. That process collects its garbage between changes; the servers do so when they like. The mesh with more agents has new servers, none of which is killed, and its agents connect 100 at a time. Memory is measured with all agents connected, 15 s after the last change. A restart ends when the server answers a linearizable read. Each change affects every agent, and its time begins with the request to the API.",
 		"**Reconnection:** all agents are connected to one server, which isn't the leader. This server is killed, and a change is written immediately. The time ends when the last agent has the change.",
 		r.idleNote(),
 	}
@@ -31,6 +31,6 @@ func (r *report) page() harness.Page {
 		Title: "Benchmarks of the servers",
 		Intro: "This page compares a cluster of meshd servers with etcd and with plain Raft, and shows what a large mesh and an idle host cost. Don't compare figures from\ndifferent machines or runs. The [method](#method) is below the tables.",
 		Date:  r.Date, Facts: r.head(), Tables: r.tables(), Method: r.notes(),
-		Usage: "```sh\nmake bench-server                                       # about ten minutes; writes this page\nmake bench-server BENCH_SERVER=-quick                   # about four minutes, and writes nothing\nmake bench-server BENCH_SERVER='-only writes -rounds 3' # one part of it\n```\n\nAfter a run, `bin/bench-server.json` has every measurement. `-help` lists all flags.\n",
+		Usage: "```sh\nmake bench-server                                       # about 13 minutes; writes this page\nmake bench-server BENCH_SERVER=-quick                   # about four minutes, and writes nothing\nmake bench-server BENCH_SERVER='-only writes -rounds 3' # one part of it\n```\n\nAfter a run, `bin/bench-server.json` has every measurement. `-help` lists all flags.\n",
 	}
 }
