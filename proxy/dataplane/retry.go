@@ -51,7 +51,7 @@ func (s *retryStage) forward() l7.Response {
 	r.way.to.breaker.budget.Deposit(r.way.now)
 	r.covered = r.way.to.Retries.Attempts > 1 && r.way.to.Retries.Covers(&r.way.asked)
 	if r.ex.Body != nil && r.ex.Upgrade == "" { // that of an upgrade is not read before the response
-		s.body.Begin(r.ex.Body)
+		s.body.Begin(r.ex.Body, r.ex.Request.Length)
 		r.ex.Body, s.replaying = &s.body, true
 	}
 	s.Response = s.pass()

@@ -21,6 +21,7 @@ type Replay struct {
 	last   []byte       // a view of src
 	err    error        // that came with last
 	at     int          // how much of copied and last this reader has got
+	left   int64        // of the declared length; negative without one
 
 	lost     atomic.Bool // the beginning is not needed or not there any more
 	complete atomic.Bool
@@ -35,9 +36,9 @@ type Replay struct {
 // Resumable is a source that blocks, and that has lost nothing by a Cancel.
 type Resumable interface{ Resume() }
 
-// Begin makes b the body of src.
-func (b *Replay) Begin(src Body) {
-	b.src = src
+// Begin makes b the body of src, whose declared length is -1 if unknown.
+func (b *Replay) Begin(src Body, length int64) {
+	b.src, b.left = src, length
 	b.complete.Store(false)
 	_, resumes := src.(Resumable)
 	b.lost.Store(src.Blocking() && !resumes)
@@ -49,7 +50,8 @@ func (b *Replay) Begin(src Body) {
 	}
 }
 
-// Complete reports whether the source was read to its end. Any goroutine may call it.
+// Complete reports whether the source was read to its end, or to its declared length: an upstream
+// may answer that before the reader has asked again and seen the end. Any goroutine may call it.
 func (b *Replay) Complete() bool { return b.complete.Load() }
 
 // Hold reports whether the body can be read again. If so, its reader gets no further than
@@ -161,7 +163,8 @@ func (b *Replay) pull(limit int, w Waker) error {
 		return err
 	}
 	b.last, b.err = view, err
-	b.complete.Store(err != nil)
+	b.left -= int64(len(view))
+	b.complete.Store(err != nil || b.left == 0)
 	return nil
 }
 
