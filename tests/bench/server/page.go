@@ -31,6 +31,6 @@ func (r *report) page() harness.Page {
 		Title: "Benchmarks of the servers",
 		Intro: "This page compares a cluster of meshd servers with etcd and with plain Raft, and shows what a large mesh and an idle host cost. Don't compare figures from\ndifferent machines or runs. The [method](#method) is below the tables.",
 		Date:  r.Date, Facts: r.head(), Tables: r.tables(), Method: r.notes(),
-		Usage: "```sh\nmake bench-server                                       # about 13 minutes; writes this page\nmake bench-server BENCH_SERVER=-quick                   # about four minutes, and writes nothing\nmake bench-server BENCH_SERVER='-only writes -rounds 3' # one part of it\n```\n\nAfter a run, `bin/bench-server.json` has every measurement. `-help` lists all flags.\n",
+		Usage: "```sh\nmake bench-server                                       # about ten minutes; writes this page\nmake bench-server BENCH_SERVER=-quick                   # about four minutes, and writes nothing\nmake bench-server BENCH_SERVER='-only writes -rounds 3' # one part of it\n```\n\nAfter a run, `bin/bench-server.json` has every measurement. `-help` lists all flags.\n",
 	}
 }
