@@ -164,7 +164,7 @@ func (b *Replay) pull(limit int, w Waker) error {
 	}
 	b.last, b.err = view, err
 	b.left -= int64(len(view))
-	b.complete.Store(err != nil || b.left == 0)
+	b.complete.Store(b.left == 0 || err != nil)
 	return nil
 }
 
