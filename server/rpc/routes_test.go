@@ -108,4 +108,11 @@ func TestCallersAreCounted(t *testing.T) {
 	if nodes := c.rpc.CountCallers(name("old")); nodes != 2 {
 		t.Errorf("%d nodes call it, want 2", nodes)
 	}
+
+	// A count that all servers share must not outlive its round.
+	c.connect(c.join("vm-e", "web", "cron"), "s5", topicUpstream("web", "old"), topicUpstream("cron", "old"))
+	caller.await(t, webToOld, "callers", `"count":8`) // 5
+	if nodes := c.rpc.CountCallers(name("old")); nodes != 3 {
+		t.Errorf("%d nodes call it after one has come, want 3", nodes)
+	}
 }
