@@ -3,6 +3,7 @@ package hpack
 import (
 	"hash/maphash"
 	"math/bits"
+	"slices"
 	"strconv"
 
 	"github.com/meshd/meshd/proxy/http1"
@@ -15,7 +16,8 @@ const (
 	shortCookie = 20
 	pairSlots   = 256
 	nameSlots   = 64
-	seenSlots   = 256
+	seenSets    = 64
+	seenWays    = 4
 	lastSlots   = 32
 
 	unchanged = 1<<32 - 1
@@ -45,10 +47,10 @@ type Encoder struct {
 // index finds entries by their bytes. If two share a slot, the older one is not found
 // any more, and is sent as a literal again.
 type index struct {
-	pairs [pairSlots]uint32 // hash of name and value to sequence number + 1
-	names [nameSlots]uint32 // hash of name to the same
-	seen  [seenSlots]uint16 // traces of pairs that were sent once
-	last  [lastSlots]uint32 // place in a block to the sequence number + 1 that was found there last
+	pairs [pairSlots]uint32          // hash of name and value to sequence number + 1
+	names [nameSlots]uint32          // hash of name to the same
+	seen  [seenSets][seenWays]uint16 // traces of pairs that were sent once, the newest first
+	last  [lastSlots]uint32          // place in a block to the sequence number + 1 that was found there last
 }
 
 // NewEncoder returns an Encoder whose table has at most bound bytes; 4096 is
@@ -238,15 +240,16 @@ func (e *Encoder) nameIndex(known uint32, hash uint64, name []byte) uint32 {
 	return 0
 }
 
-// seenBefore reports whether a pair was sent as a literal not long ago.
+// seenBefore reports whether a pair was sent as a literal not long ago. A set holds several
+// traces: with one, two fields of every request could push each other out for ever.
 func (e *Encoder) seenBefore(hash uint64) bool {
 	trace := uint16(hash>>48) | 1
-	slot := &e.index.seen[hash>>8%seenSlots]
-	if *slot == trace {
-		*slot = 0
+	set := &e.index.seen[hash>>8%seenSets]
+	if i := slices.Index(set[:], trace); i >= 0 {
+		set[i] = 0
 		return true
 	}
-	*slot = trace
+	*set = [seenWays]uint16{trace, set[0], set[1], set[2]}
 	return false
 }
 

@@ -35,16 +35,23 @@ func encodeLine(e *hpack.Encoder, b []byte, line string) []byte {
 }
 
 // What is sent once is sent as a literal, the second time it enters the table,
-// from the third time on it is a byte.
+// from the third time on it is a byte. Each encoder has its own seed: in one of 64
+// the two fields share a set of traces, and in one of two million the trace itself.
 func TestEncoderIndexesWhatRepeats(t *testing.T) {
 	t.Parallel()
-	e := hpack.NewEncoder(4096)
-	sizes := make([]int, 4)
-	for i := range sizes {
-		sizes[i] = len(encode(e, ":method: GET", ":scheme: https", ":path: /shop.Cart/Add", "user-agent: grpc-go/1.85.0"))
+	var others [][4]int
+	for range 5000 {
+		e := hpack.NewEncoder(4096)
+		var sizes [4]int
+		for i := range sizes {
+			sizes[i] = len(encode(e, ":method: GET", ":scheme: https", ":path: /shop.Cart/Add", "user-agent: grpc-go/1.85.0"))
+		}
+		if sizes[0] < 20 || sizes[1] < 20 || sizes[2] != 4 || sizes[3] != 4 {
+			others = append(others, sizes)
+		}
 	}
-	if sizes[0] < 20 || sizes[1] < 20 || sizes[2] != 4 || sizes[3] != 4 {
-		t.Errorf("blocks have %v bytes, want two long ones and then 4", sizes)
+	if len(others) > 2 {
+		t.Errorf("blocks have %v bytes, want two long ones and then 4", others)
 	}
 }
 
