@@ -285,9 +285,8 @@ func TestStrangers(t *testing.T) {
 		if id.Kind == spiffe.KindServer {
 			want = id.String() + " was not admitted by our cluster key"
 		}
-		if !strings.Contains(h.logs.String(), want) {
-			t.Errorf("it is not logged that %s", want)
-		}
+		// The stranger has its alert before the server has written the line.
+		until(t, "it is logged that "+want, func() bool { return strings.Contains(h.logs.String(), want) })
 	}
 	conn, err := net.Dial("tcp", h.address)
 	if err != nil {
