@@ -299,14 +299,17 @@ func TestReadDeadline(t *testing.T) {
 // TestBrokenWrite counts whole records only, and writes nothing behind half a one.
 func TestBrokenWrite(t *testing.T) {
 	server, client := sessions(t, true, true)
-	if err := server.SetWriteDeadline(time.Now().Add(500 * time.Millisecond)); err != nil {
-		t.Fatal(err)
-	}
+	// The time runs from the first byte that arrives, however late the write begins.
+	begun := make(chan error, 1)
+	go func() {
+		_, err := io.ReadFull(client, make([]byte, 1))
+		begun <- errors.Join(err, server.SetWriteDeadline(time.Now().Add(500*time.Millisecond)))
+	}()
 	n, err := server.Write(make([]byte, 64<<20))
 	if n == 0 || n == 64<<20 || !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatalf("Write is %d, %v", n, err)
 	}
-	if err := server.SetWriteDeadline(time.Time{}); err != nil {
+	if err := errors.Join(<-begun, server.SetWriteDeadline(time.Time{})); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := server.Write([]byte("more")); n != 0 || err == nil {
@@ -316,7 +319,7 @@ func TestBrokenWrite(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := io.Copy(io.Discard, client)
-	if got != int64(n) && !errors.Is(err, io.ErrUnexpectedEOF) || got == 0 {
+	if 1+got != int64(n) && !errors.Is(err, io.ErrUnexpectedEOF) || got == 0 {
 		t.Errorf("the peer got %d bytes, %v", got, err)
 	}
 }
