@@ -140,8 +140,10 @@ func TestNearSideVerifiesTheService(t *testing.T) {
 			m.a.apply()
 			if c, err := net.Dial("tcp", m.upstream); err == nil {
 				_ = c.SetDeadline(time.Now().Add(20 * time.Second))
-				_, _ = io.WriteString(c, "secret")
-				if _, err := io.Copy(io.Discard, c); !errors.Is(err, syscall.ECONNRESET) {
+				_, wrote := io.WriteString(c, "secret")
+				_, read := io.Copy(io.Discard, c)
+				// The kernel reports a reset once, to whichever call comes next.
+				if err := errors.Join(wrote, read); !errors.Is(err, syscall.ECONNRESET) {
 					t.Errorf("the application saw %v, want a reset", err)
 				}
 				_ = c.Close()
