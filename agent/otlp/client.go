@@ -22,10 +22,10 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -206,7 +206,9 @@ func (c *client) close() {
 
 func (c *client) invoke(ctx context.Context, headers map[string]string, data proto.Message) ([]byte, *failure) {
 	var answer emptypb.Empty
-	err := c.grpc.Invoke(metadata.NewOutgoingContext(ctx, metadata.New(headers)), c.method, data, &answer, grpc.MaxCallRecvMsgSize(maxAnswer))
+	var reached peer.Peer
+	err := c.grpc.Invoke(metadata.NewOutgoingContext(ctx, metadata.New(headers)), c.method, data, &answer,
+		grpc.MaxCallRecvMsgSize(maxAnswer), grpc.Peer(&reached))
 	if err == nil {
 		return answer.ProtoReflect().GetUnknown(), nil
 	}
@@ -216,7 +218,8 @@ func (c *client) invoke(ctx context.Context, headers map[string]string, data pro
 	case codes.DeadlineExceeded:
 		failed.cause = errSilent.Error()
 	case codes.Unavailable:
-		if c.grpc.GetState() != connectivity.Ready { // the message is our own
+		failed.cause += ", or ends the connection"
+		if reached.Addr == nil { // nothing was sent, so the message is our own
 			failed = unreachable(strings.Trim(strings.TrimPrefix(s.Message(), "connection error: desc = "), `"`))
 		}
 	case codes.Canceled, codes.Aborted, codes.OutOfRange, codes.DataLoss:

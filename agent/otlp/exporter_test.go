@@ -138,6 +138,7 @@ func TestCollectorThatFails(t *testing.T) {
 				return
 			}
 			_, _ = io.Copy(io.Discard, r.Body)
+			w.Header().Set("Connection", "close") // the text is the collector's, though the connection is gone
 			http.Error(w, "wrong key: hunter2", code)
 		})
 		e, stop := run(t, cfg)
