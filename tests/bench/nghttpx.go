@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -51,17 +52,21 @@ func (f *field) nghttpx(ctx context.Context, name, role, front, back string, to 
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	var d net.Dialer
-	err = harness.Retry(ctx, f.alive, func() error { // then the worker process is there
+	var pids []int
+	err = harness.Retry(ctx, f.alive, func() (err error) {
+		// The main process listens before it starts the worker, whose CPU time is what counts.
+		if pids, err = rig.Family(pid); err != nil {
+			return err
+		}
+		if len(pids) < 2 {
+			return errors.New("nghttpx has not started its worker")
+		}
 		nc, err := d.DialContext(ctx, "tcp", address)
 		if err != nil {
 			return err
 		}
 		return nc.Close()
 	})
-	if err != nil {
-		return "", part{}, err
-	}
-	pids, err := rig.Family(pid)
 	return address, part{role: role, pids: pids}, err
 }
 
