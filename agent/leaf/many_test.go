@@ -74,11 +74,11 @@ func TestManyLeavesComeTogether(t *testing.T) {
 	})
 }
 
-// The pauses have jitter, and a leaf that is unlucky twice waits long. So the median of five runs decides.
+// The pauses have jitter, and a leaf that is unlucky twice waits long. So the median of nine runs decides.
 func TestLimitOfTheServersIsAwaited(t *testing.T) {
 	var refusals []int
 	var times []time.Duration
-	for range 5 {
+	for range 9 {
 		b := newBench(t)
 		b.bubble(func() {
 			began, signed := time.Now(), 0
@@ -95,7 +95,7 @@ func TestLimitOfTheServersIsAwaited(t *testing.T) {
 	}
 	slices.Sort(refusals)
 	slices.Sort(times)
-	if refusals[2] > 8 || times[2] > 9*time.Second {
+	if refusals[4] > 7 || times[4] > 8*time.Second {
 		t.Errorf("%v refusals in %v; the limit allows all after 6 s", refusals, times)
 	}
 }
