@@ -1,11 +1,13 @@
 package xds_test
 
 import (
+	"bufio"
 	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"net/textproto"
 	"os"
 	"slices"
 	"strconv"
@@ -144,6 +146,16 @@ func (r request) Lookalike(name string, i int) ([]byte, bool) {
 	})
 }
 
+// arrived leaves out the empty fields that the application, which has echoed its own, didn't get.
+func (r request) arrived(echo string) request {
+	got := must(textproto.NewReader(bufio.NewReader(strings.NewReader(echo + "\r\n"))).ReadMIMEHeader())
+	r.fields = slices.DeleteFunc(slices.Clone(r.fields), func(f [2]string) bool {
+		values := got.Values(f[0])
+		return f[1] == "" && len(values) > 0 && !slices.Contains(values, "")
+	})
+	return r
+}
+
 // allowed reads the request as mesh-proxy does, and reports whether that forwards its path as it is.
 func (r request) allowed(p *intentions.Policy, q intentions.Request) bool {
 	path, readings, err := intentions.ReadPath(r.path)
@@ -194,15 +206,19 @@ func TestEnvoyIsNeverMoreOpen(t *testing.T) {
 			c := r.dial(certs[n], "web", "http/1.1")
 			for range 25 {
 				one := d.request()
-				status, _, _ := c.ask(one.head())
+				head := one.head()
+				status, _, echo := c.ask(head)
 				if status == 0 { // Envoy has closed it after the last answer
 					c = r.dial(certs[n], "web", "http/1.1")
-					status, _, _ = c.ask(one.head())
+					status, _, echo = c.ask(head)
+				}
+				if status == http.StatusOK { // see TestEnvoyDecidesByTheValuesThatArrive
+					one = one.arrived(echo)
 				}
 				if status == http.StatusBadRequest { // and would take a second to close this one
 					_ = c.Close()
 				}
-				compare(one.head()+"from "+source.String(), status == http.StatusOK, one.allowed(policy, q), one.plain && exact)
+				compare(head+"from "+source.String(), status == http.StatusOK, one.allowed(policy, q), one.plain && exact)
 			}
 			_, _ = session.Close(), c.Close()
 		}
@@ -211,5 +227,29 @@ func TestEnvoyIsNeverMoreOpen(t *testing.T) {
 	t.Logf("%d cases allowed by both, %d by neither, %d by mesh-proxy alone", both, neither, counts[[2]bool{false, true}])
 	if both == 0 || neither == 0 {
 		t.Error("the cases prove nothing")
+	}
+}
+
+// Envoy joins the values of the headers that it knows, and drops empty ones, before any filter runs.
+// mesh-proxy denies such a request. Envoy may pass it only if the application gets no empty value.
+func TestEnvoyDecidesByTheValuesThatArrive(t *testing.T) {
+	t.Parallel()
+	r := newRig(t)
+	for name, joined := range map[string]bool{"User-Agent": true, "Content-Type": true, "X-Team": false} {
+		r.enforce(intentions.Intention{Source: "web", Destination: "api", Rules: []intentions.Rule{
+			{Action: intentions.Allow, Headers: []intentions.HeaderMatch{{Name: name, Exact: "ops"}}},
+		}})
+		c := r.dial(r.own.cert(service("web")), "web", "http/1.1")
+		for _, values := range [][2]string{{"ops", ""}, {"", "ops"}} {
+			one := request{method: "GET", path: "/", host: "api", fields: [][2]string{{name, values[0]}, {name, values[1]}}}
+			status, _, echo := c.ask(one.head())
+			switch {
+			case !joined && status != http.StatusForbidden:
+				t.Errorf("%s %q: status %d, want 403", name, values, status)
+			case joined && (strings.Count(echo, name+":") != 1 || !strings.Contains(echo, name+": ops\r\n")):
+				t.Errorf("%s %q: status %d, and the application got %q, want only \"ops\"", name, values, status, echo)
+			}
+		}
+		_ = c.Close()
 	}
 }
