@@ -12,11 +12,13 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"os"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -237,13 +239,16 @@ func (c *client) invoke(ctx context.Context, headers map[string]string, data pro
 var errSilent = errors.New("it doesn't answer within " + exportTimeout.String())
 
 func (c *client) post(ctx context.Context, headers map[string]string, data proto.Message) ([]byte, *failure) {
-	req, err := c.newRequest(ctx, headers, data)
+	var answered atomic.Bool
+	req, err := c.newRequest(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotFirstResponseByte: func() { answered.Store(true) }}), headers, data)
 	if err != nil {
 		return nil, &failure{cause: err.Error(), final: true}
 	}
 	res, err := c.http.RoundTrip(req) // which follows no redirect: the headers are for this collector alone
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errSilent
+	} else if err != nil && answered.Load() { // the error would quote the answer
+		err = errors.New("its answer is not valid HTTP/1.1: check the port, and tracing.protocol")
 	}
 	if err != nil {
 		return nil, unreachable(err.Error())

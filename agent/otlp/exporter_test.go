@@ -167,6 +167,27 @@ func TestCollectorThatFails(t *testing.T) {
 	})
 }
 
+func TestMalformedAnswerIsNotQuoted(t *testing.T) {
+	for _, answer := range []string{"hunter2\r\n", "HTTP/1.1 hunter2\r\n", "HTTP/1.1 401 No\r\nhunter2\r\n", "HTTP/1.1 401 No\r\nContent-Length: hunter2\r\n"} {
+		e, stop := run(t, collector(t, "http", func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.Copy(io.Discard, r.Body)
+			conn, _, err := http.NewResponseController(w).Hijack()
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			_, _ = io.WriteString(conn, answer+"\r\n")
+			_ = conn.Close()
+		}))
+		e.Take(batch(1))
+		await(t, e, "spans can't be exported to https://")
+		if got := fmt.Sprint(e.Status().Problems); strings.Contains(got, "hunter2") || !strings.Contains(got, "not valid HTTP/1.1") {
+			t.Errorf("%q: %s", answer, got)
+		}
+		stop()
+	}
+}
+
 // TestLongOutage needs no network: a missing file fails each export before it connects.
 func TestLongOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
