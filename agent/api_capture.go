@@ -73,7 +73,6 @@ func (h *host) captureRoutes(mux *http.ServeMux) {
 }
 
 func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
-	proxies := h.feed.Status()
 	switch {
 	case h.capture.Status().Mode == capture.On:
 		return nil
@@ -81,12 +80,27 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 		return errEnvoy
 	case h.trustDomain() == "":
 		return errors.New("this host has not joined a mesh → meshctl check --local")
-	case !slices.ContainsFunc(proxies, func(p feed.ProxyStatus) bool { return p.State == feed.Active }):
+	case !h.awaitProxy():
 		return errors.New("no mesh-proxy is attached → systemctl status mesh-proxy")
 	case h.olderProxy():
 		return errors.New("an older mesh-proxy still runs: upgrade it, and let it drain → meshctl proxy status --local")
 	default:
 		return h.capture.On(ctx, trial)
+	}
+}
+
+// awaitProxy reports whether a proxy is at work. It gives one the time to attach to an agent that has just started.
+func (h *host) awaitProxy() bool {
+	for late := time.After(capturePatience); ; {
+		changed := h.feed.Changed()
+		if slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active }) {
+			return true
+		}
+		select {
+		case <-changed:
+		case <-late:
+			return false
+		}
 	}
 }
 

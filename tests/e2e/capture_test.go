@@ -469,3 +469,17 @@ func (r *captureRig) deadProxy() {
 	r.near.startProxy()
 	captureSays(t, "sees <web>", r.get(captureWeb, "--connect-timeout", "0.5", api))
 }
+
+// TestCaptureAfterARestart: the guide restarts the agent and turns capture on in the next line, before the proxy is back.
+func TestCaptureAfterARestart(t *testing.T) {
+	t.Parallel()
+	r := newCaptureRig(t)
+	r.start()
+	r.near.agent.Kill(syscall.SIGKILL)
+	r.near.proxy.Kill(syscall.SIGSTOP)
+	r.near.startAgent()
+	captureSays(t, "exit 0", r.status)
+	captureHas(t, r.ctl("capture", "on", "--confirm", "0s"), "no mesh-proxy is attached", "exit 1")
+	time.AfterFunc(time.Second, func() { _ = syscall.Kill(r.near.proxy.PID(), syscall.SIGCONT) }) // a proxy that is late
+	captureHas(t, r.ctl("capture", "on", "--confirm", "0s"), "capture is on", "exit 0")
+}

@@ -251,8 +251,7 @@ forward-zone: name: . forward-addr: %[2]s
 END
 systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSpace(c.token("vm", "api")), c.server.Address, strings.Repeat("ab", 32)))
 	vm.dnsBecomes("api.service.mesh", vm.Address)
-	// Names resolve before the proxy has attached, and capture is refused until then.
-	captureSays(t, "capture is on", func() string { return fmt.Sprint(d.Try("meshctl capture on --confirm 0s")) })
+	d.Must("meshctl capture on --confirm 0s") // waits for the proxy, which may attach after names resolve
 	virtual := vm.dnsVirtual("api", "240.0.0.0/4")
 	// This query is sent once, while no agent runs.
 	d.Must("p=$(systemctl show -P MainPID meshd-agent); systemctl kill -s KILL meshd-agent; while test -e /proc/$p; do sleep 0.01; done")
