@@ -65,6 +65,7 @@ linters:
             - "github.com/meshd/meshd/catalog"
             - "github.com/meshd/meshd/intentions"
             - "github.com/meshd/meshd/ca/spiffe"
+            - "github.com/meshd/meshd/internal"
           deny:
             - { pkg: "github.com/meshd/meshd/catalog/manifest", desc: "the nouns do not know the files that they are read from" }
         manifest:
@@ -73,6 +74,7 @@ linters:
           allow:
             - "$gostd"
             - "github.com/meshd/meshd/catalog"
+            - "github.com/meshd/meshd/internal"
             - "github.com/go-json-experiment/json"
             - "github.com/hashicorp/hcl/v2"
             - "github.com/zclconf/go-cty"

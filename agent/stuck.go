@@ -36,12 +36,15 @@ func ifStuck(tell func()) (done func()) {
 	}
 }
 
+// probeLevel is the first feature level whose proxies respond to every query.
+const probeLevel = 4
+
 // probeProxies is askProxies, and notes whether one of them stays silent. An older one may not know the query.
 func (h *host) probeProxies(ctx context.Context, q flow.Query) (answers []flow.Answer, err error) {
 	asked := time.Now()
 	for range silentQueries {
 		owed := len(slices.DeleteFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
-			return p.FeatureLevel < catalog.FeatureLevel || p.Program != ""
+			return p.FeatureLevel < probeLevel || p.Program != ""
 		}))
 		if answers, err = h.askProxies(ctx, q); err != nil {
 			return nil, err

@@ -25,4 +25,5 @@ package catalog
 // Level 2 has routes and service policies. Level 3 has rotation and revocation in the CA,
 // observed intentions and their further conditions, rollouts, drills and rate limits.
 // Level 4 has virtual addresses, capture, UDP, gateways, egress and peers.
-const FeatureLevel = 4
+// Level 5 has rotation of the cluster key, and namespace quotas.
+const FeatureLevel = 5

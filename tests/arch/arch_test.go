@@ -190,6 +190,14 @@ func TestCheck(t *testing.T) {
 			},
 			want: []string{"cmd/x imports tests/e2e: nobody imports tests"},
 		},
+		"shared code that imports the product": {
+			files: map[string]string{
+				"internal/text/text.go":  "// Package text quotes.\npackage text\n\nimport \"example.com/m/catalog\"\n",
+				"docs/ARCHITECTURE.md":   withRow("| `internal/text` | quotes |"),
+				"tests/arch/imports.txt": listWith("internal/text: catalog"),
+			},
+			want: []string{"internal/text imports catalog: shared code imports only other shared code"},
+		},
 		"vague folder": {
 			files: map[string]string{
 				"server/util/util.go":    "// Package util has all.\npackage util\n",
@@ -201,7 +209,7 @@ func TestCheck(t *testing.T) {
 		"folder at the top level": {
 			files: map[string]string{"scripts/install.sh": "exit 0\n"},
 			want: []string{"scripts: not a folder of the top level, which has " +
-				"agent ansible ca catalog cmd docs intentions nomad proxy server terraform tests"},
+				"agent ansible ca catalog cmd docs intentions internal nomad proxy server terraform tests"},
 		},
 		"init": {
 			files: map[string]string{"server/store/store.go": "// Package store keeps.\npackage store\n\nfunc init() {}\n"},

@@ -118,6 +118,8 @@ func forbidden(name, dep string) string {
 	switch {
 	case within(dep, "tests") && !within(name, "tests"):
 		return "nobody imports tests"
+	case within(name, "internal") && !within(dep, "internal"):
+		return "shared code imports only other shared code"
 	case within(name, "agent") && within(dep, "server") && dep != "server/meshpb" && dep != "server/client":
 		return "agent and server meet only through server/meshpb and server/client"
 	case within(name, "server") && within(dep, "agent"):
@@ -147,7 +149,7 @@ func (t *Tree) comments() []string {
 // for what it provides.
 func (t *Tree) folders() []string {
 	topLevel := []string{
-		"agent", "ansible", "ca", "catalog", "cmd", "docs", "intentions",
+		"agent", "ansible", "ca", "catalog", "cmd", "docs", "intentions", "internal",
 		"nomad", "proxy", "server", "terraform", "tests",
 	}
 	vague := []string{
