@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // Bounds of a bundle that comes from outside: far above any rotation, and low enough that a hostile one costs little.
@@ -120,6 +121,7 @@ const domainLine = "Trust domain: "
 // line that PEM writes above the root of another CA, or else in its own URI name (spiffe://<trust domain>), as the roots that
 // meshd makes carry it. Errors wrap ErrBundle.
 func ParseRootsPEM(data []byte) (Bundle, error) {
+	data = credential.Decode(data)
 	certs, err := parsePEM(data)
 	if err != nil {
 		return Bundle{}, fmt.Errorf("%w: %w", ErrBundle, err)

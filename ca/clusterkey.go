@@ -10,13 +10,13 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
 
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // clusterKeyPrefix starts a cluster key file: the version, and what makes a key recognizable where it does not belong.
@@ -25,7 +25,6 @@ const clusterKeyPrefix = "meshkey1."
 const (
 	clusterKeyBytes    = 32
 	clusterKeyIDBytes  = 8
-	clusterKeyFileMax  = 1 << 10
 	wrapVersion        = 1
 	wrapOverhead       = 1 + clusterKeyIDBytes
 	clusterKeyInfo     = "meshd cluster key v1 " // before every purpose, so that no other use of HKDF gives the same subkey
@@ -72,7 +71,7 @@ func ReadClusterKey(path string) (ClusterKey, error) {
 	if mode := system.Perm(path, info); !SecretMode(mode) {
 		return ClusterKey{}, fmt.Errorf("%w: %s has mode %04o, others can reach it: run %s", ErrClusterKey, path, mode, system.Chmod(path, 0o600))
 	}
-	text, err := io.ReadAll(io.LimitReader(file, clusterKeyFileMax))
+	text, err := credential.Read(file)
 	if err != nil {
 		return ClusterKey{}, fmt.Errorf("%w: %w", ErrClusterKey, err)
 	}
@@ -127,7 +126,7 @@ func encodeClusterKey(key ClusterKey) string {
 }
 
 func parseClusterKey(text string) (ClusterKey, error) {
-	encoded, ok := strings.CutPrefix(strings.TrimSpace(text), clusterKeyPrefix)
+	encoded, ok := strings.CutPrefix(credential.Clean(text), clusterKeyPrefix)
 	if !ok {
 		return ClusterKey{}, fmt.Errorf("%w: it does not start with %q", ErrClusterKey, clusterKeyPrefix)
 	}

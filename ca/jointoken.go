@@ -11,6 +11,8 @@ import (
 	"net"
 	"strconv"
 	"strings"
+
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // Bounds of a join token.
@@ -70,7 +72,7 @@ func (t JoinToken) Encode() (string, error) {
 // ParseJoinToken reads what Encode wrote; white space around it is ignored. The token's length and a checksum inside it tell a
 // damaged copy from a token that a server will not take. Errors wrap ErrJoinToken and never quote the token.
 func ParseJoinToken(s string) (JoinToken, error) {
-	s = strings.TrimSpace(s)
+	s = credential.Clean(s)
 	if len(s) > maxTokenLength {
 		return JoinToken{}, fmt.Errorf("%w: %d characters, at most %d are read", ErrJoinToken, len(s), maxTokenLength)
 	}

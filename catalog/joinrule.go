@@ -10,6 +10,8 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // A JoinRule admits hosts by what they have already, such as the identity that their
@@ -141,7 +143,7 @@ func checkPEM(text string) error {
 		return fmt.Errorf("%d bytes, at most %d are allowed", len(text), maxPEM)
 	}
 	found := false
-	for block, rest := pem.Decode([]byte(text)); block != nil; block, rest = pem.Decode(rest) {
+	for block, rest := pem.Decode(credential.Decode([]byte(text))); block != nil; block, rest = pem.Decode(rest) {
 		if block.Type != "CERTIFICATE" {
 			return fmt.Errorf("has a %s: write only certificates, for whoever may read the rule sees them", block.Type)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions/jwt"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // A JWTProvider is an issuer of end users' tokens. It is a resource of its own because it makes
@@ -86,7 +87,7 @@ func (j JWTProvider) validateURL(p *catalog.Problems) {
 	if u, err := url.Parse(j.JWKSURL); err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
 		p.Add("jwks_url", "write an https:// URL without a password; over plain HTTP, anybody on the way could answer with other keys")
 	}
-	if j.CAPEM != "" && (len(j.CAPEM) > maxDocument || strings.Contains(j.CAPEM, "PRIVATE KEY") || !x509.NewCertPool().AppendCertsFromPEM([]byte(j.CAPEM))) {
+	if j.CAPEM != "" && (len(j.CAPEM) > maxDocument || strings.Contains(j.CAPEM, "PRIVATE KEY") || !credential.AddRoots(x509.NewCertPool(), []byte(j.CAPEM))) {
 		p.Add("ca_pem", "write the certificates themselves, as PEM of at most %d bytes, and no private key", maxDocument)
 	}
 	j = j.WithDefaults()

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -202,14 +201,13 @@ var errEmptyToken = errors.New("it is empty")
 // readFirstToken reads the token that the operator has chosen. It wraps fs.ErrNotExist if there is no
 // file.
 func readFirstToken(path string, now time.Time) (*adminToken, error) {
-	data, err := readPrivate(path)
+	secret, err := readSecret(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("read the first admin token: %w; write a secret of your own into it, or remove bootstrap_token_file, and one is made", err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read the first admin token: %w", err)
 	}
-	secret := strings.TrimSpace(string(data))
 	record, err := acl.AdoptToken(secret, acl.PolicyAdmin, firstTokenText, now)
 	if err != nil {
 		if secret == "" {

@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // ErrMode is wrapped if others than its owner can use a directory or read a file.
@@ -45,16 +46,25 @@ func privateDir(path string) error {
 	return nil
 }
 
-// readPrivate reads a file that holds a secret, see ca.SecretMode.
-func readPrivate(path string) ([]byte, error) {
+// checkPrivate refuses a file whose mode is not fit for a secret, see ca.SecretMode.
+func checkPrivate(path string) error {
 	info, err := os.Stat(path)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // tells the path
+		return err //nolint:wrapcheck // tells the path
 	}
 	if !ca.SecretMode(info.Mode()) {
-		return nil, fmt.Errorf("%s has mode %04o: %w; run chmod 0600 %s", path, info.Mode().Perm(), ErrMode, path)
+		return fmt.Errorf("%s has mode %04o: %w; run chmod 0600 %s", path, info.Mode().Perm(), ErrMode, path)
 	}
-	return os.ReadFile(path) //nolint:gosec,wrapcheck // the operator's own path, which the error tells
+	return nil
+}
+
+// readSecret returns the token or password in a private file, "" if the file is empty.
+func readSecret(path string) (string, error) {
+	if err := checkPrivate(path); err != nil {
+		return "", err
+	}
+	data, err := credential.ReadFile(path)
+	return credential.Clean(data), err
 }
 
 // clusterKey reads the cluster key. It makes one only for a server that has never stored anything,

@@ -154,7 +154,10 @@ func (l *leaf) keep(made *ca.Leaf) error {
 
 // kept returns the certificate on disk, if hosts would still accept it.
 func (l *leaf) kept(roots ca.Bundle) (*ca.Leaf, error) {
-	wrapped, err := readPrivate(l.keptFile())
+	if err := checkPrivate(l.keptFile()); err != nil {
+		return nil, err
+	}
+	wrapped, err := os.ReadFile(l.keptFile())
 	if err != nil {
 		return nil, err
 	}

@@ -3,17 +3,16 @@ package server
 import (
 	"cmp"
 	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"math/rand/v2"
 	"net/url"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"sync/atomic"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/store/consulstore"
 	"github.com/meshd/meshd/server/store/etcdstore"
@@ -158,8 +157,7 @@ func (s *Store) secret() (func() string, error) {
 	}
 	var last atomic.Pointer[string]
 	read := func() error {
-		data, err := readPrivate(path)
-		secret := strings.TrimSpace(string(data))
+		secret, err := readSecret(path)
 		if secret == "" {
 			return cmp.Or(err, fmt.Errorf("%s is empty", path))
 		}
@@ -174,25 +172,20 @@ func (s *Store) secret() (func() string, error) {
 
 func (s *Store) tls() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: s.ServerName}
-	if s.CAFile != "" {
-		roots, err := os.ReadFile(s.CAFile)
-		if err != nil {
-			return nil, fmt.Errorf("ca_file: %w", err)
-		}
-		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(roots) {
-			return nil, fmt.Errorf("ca_file: %s has no certificate in PEM", s.CAFile)
-		}
+	var err error
+	if config.RootCAs, err = credential.Roots(s.CAFile); err != nil {
+		return nil, fmt.Errorf("ca_file: %w", err)
 	}
 	if s.CertificateFile == "" {
 		return config, nil
 	}
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-		pair, err := tls.LoadX509KeyPair(s.CertificateFile, s.KeyFile)
+		pair, err := credential.KeyPair(s.CertificateFile, s.KeyFile)
 		if err != nil {
 			return nil, fmt.Errorf("certificate_file and key_file: %w", err)
 		}
 		return &pair, nil
 	}
-	_, err := config.GetClientCertificate(nil)
+	_, err = config.GetClientCertificate(nil)
 	return config, err
 }

@@ -4,12 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -94,11 +94,11 @@ func (m *mesh) client(refused *client.Client) (*client.Client, error) {
 	s := m.settings
 	token := s.token
 	if token == "" && s.tokenFile != "" {
-		data, err := os.ReadFile(s.tokenFile)
+		data, err := credential.ReadFile(s.tokenFile)
 		if err != nil {
 			return nil, fmt.Errorf("read the token: %w", err)
 		}
-		token = strings.TrimSpace(string(data))
+		token = credential.Clean(data)
 	}
 	if m.api != nil && token == m.token {
 		return m.api, nil

@@ -6,7 +6,6 @@ package terraform
 import (
 	"context"
 	"fmt"
-	"os"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
@@ -19,6 +18,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -78,14 +78,14 @@ func (p *meshProvider) Configure(ctx context.Context, req provider.ConfigureRequ
 	}
 	switch {
 	case !c.Token.IsNull():
-		s.token = c.Token.ValueString()
+		s.token = credential.Clean(c.Token.ValueString())
 	case !c.TokenFile.IsNull():
 		s.tokenFile = c.TokenFile.ValueString()
 	default:
-		s.token, s.tokenFile = os.Getenv("MESH_TOKEN"), os.Getenv("MESH_TOKEN_FILE")
+		s.token, s.tokenFile = credential.Getenv("MESH_TOKEN"), credential.Getenv("MESH_TOKEN_FILE")
 	}
 	if file := or(c.CAFile, "MESH_CACERT"); s.roots == "" && file != "" && !s.pending {
-		data, err := os.ReadFile(file) //nolint:gosec // the user names it
+		data, err := credential.ReadFile(file)
 		if err != nil {
 			resp.Diagnostics.AddAttributeError(path.Root("ca_file"), "Could not read the CA roots", err.Error())
 			return
@@ -106,7 +106,7 @@ func (p *meshProvider) Configure(ctx context.Context, req provider.ConfigureRequ
 
 func or(v types.String, variable string) string {
 	if v.IsNull() {
-		return os.Getenv(variable)
+		return credential.Getenv(variable)
 	}
 	return v.ValueString()
 }

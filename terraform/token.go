@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -148,7 +149,7 @@ func (r *tokenResource) Create(ctx context.Context, req resource.CreateRequest, 
 	resp.Diagnostics.Append(req.Config.Get(ctx, &config)...)
 	ttl, _ := ttlOf(plan.TTL) // ValidateConfig has read it
 	request := client.TokenRequest{
-		Description: plan.Description.ValueString(), TTL: ttl, Secret: config.Secret.ValueString(),
+		Description: plan.Description.ValueString(), TTL: ttl, Secret: credential.Clean(config.Secret.ValueString()),
 		Policies: names(ctx, plan.Policies, &resp.Diagnostics), Roles: names(ctx, plan.Roles, &resp.Diagnostics),
 	}
 	if resp.Diagnostics.HasError() {
@@ -229,7 +230,7 @@ func (r *tokenResource) Update(ctx context.Context, req resource.UpdateRequest, 
 		return ask(ctx, r.mesh, func(api *client.Client) (client.Token, error) { return api.UpdateToken(ctx, accessor, update, false) })
 	})
 	if err == nil && !plan.SecretVersion.Equal(state.SecretVersion) && !plan.SecretVersion.IsNull() {
-		rotate := client.RotateRequest{Secret: config.Secret.ValueString()}
+		rotate := client.RotateRequest{Secret: credential.Clean(config.Secret.ValueString())}
 		var rotated client.NewToken
 		rotated, err = ask(ctx, r.mesh, func(api *client.Client) (client.NewToken, error) { return api.RotateToken(ctx, accessor, rotate) })
 		t = rotated.Token

@@ -3,17 +3,15 @@ package check
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
-	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 func probeHTTP(ctx context.Context, d *dialer, c catalog.Check) result {
@@ -82,21 +80,12 @@ func tlsConfig(c catalog.Check) (*tls.Config, error) {
 		MinVersion: tls.VersionTLS12, ServerName: c.TLSServerName,
 		InsecureSkipVerify: c.TLSSkipVerify, //nolint:gosec // the operator set it for this one check
 	}
-	if c.CAFile == "" {
-		return config, nil
-	}
-	data, err := os.ReadFile(c.CAFile)
-	if err != nil {
+	var err error
+	if config.RootCAs, err = credential.Roots(c.CAFile); err != nil {
 		return nil, fmt.Errorf("ca_file: %w", err)
-	}
-	config.RootCAs = x509.NewCertPool()
-	if !config.RootCAs.AppendCertsFromPEM(data) {
-		return nil, fmt.Errorf("ca_file %s: %w", c.CAFile, errNoRoots)
 	}
 	return config, nil
 }
-
-var errNoRoots = errors.New("no certificate in PEM")
 
 // httpHealth is Consul's reading of a status code.
 func httpHealth(code int) catalog.Health {

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -122,7 +123,7 @@ func (s *Server) serve(ctx context.Context) error {
 }
 
 func (s *Server) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-	pair, err := tls.LoadX509KeyPair(s.cfg.CertificateFile, s.cfg.KeyFile)
+	pair, err := credential.KeyPair(s.cfg.CertificateFile, s.cfg.KeyFile)
 	return &pair, err
 }
 

@@ -31,6 +31,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -252,7 +253,7 @@ func readToken(file string) (ca.JoinToken, error) {
 	}
 	var data []byte
 	if err == nil {
-		data, err = os.ReadFile(file) //nolint:gosec // the operator's own file
+		data, err = credential.ReadFile(file)
 	}
 	if err != nil {
 		return ca.JoinToken{}, fmt.Errorf("%w: file %s: %w", ErrBadToken, file, err)

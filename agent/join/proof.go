@@ -9,11 +9,11 @@ import (
 	"io/fs"
 	"log/slog"
 	"math/rand/v2"
-	"os"
 	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -94,11 +94,11 @@ func (p *Proof) show(ctx context.Context, req *meshpb.JoinRequest) error {
 		return nil
 	}
 	if p.JWTFile != "" {
-		data, err := os.ReadFile(p.JWTFile)
+		data, err := credential.ReadFile(p.JWTFile)
 		if err != nil {
 			return unreadable(err)
 		}
-		req.Jwt = strings.TrimSpace(string(data))
+		req.Jwt = credential.Clean(data)
 		if strings.Count(req.Jwt, ".") != 2 { // platforms write it in place
 			return fmt.Errorf("%w: %s holds no whole JWT yet", ErrNoProof, p.JWTFile)
 		}
@@ -125,7 +125,7 @@ func (p *Proof) show(ctx context.Context, req *meshpb.JoinRequest) error {
 func (p *Proof) pair() (tls.Certificate, error) {
 	var parts [2][]byte
 	for i, file := range []string{p.CertificateFile, p.KeyFile} {
-		data, err := os.ReadFile(file) //nolint:gosec // the operator's own file
+		data, err := credential.ReadFile(file)
 		if err != nil {
 			return tls.Certificate{}, unreadable(err)
 		}
@@ -139,7 +139,7 @@ func (p *Proof) pair() (tls.Certificate, error) {
 		}
 		parts[i] = data
 	}
-	pair, err := tls.X509KeyPair(parts[0], parts[1])
+	pair, err := credential.ParseKeyPair(parts[0], parts[1])
 	if err != nil {
 		return pair, fmt.Errorf("%w: %s must begin with the host's own certificate, and %s must have its key: %w", ErrRefused, p.CertificateFile, p.KeyFile, err)
 	}

@@ -6,19 +6,18 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"maps"
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const defaultAddress = "http://127.0.0.1:4646"
@@ -81,26 +80,19 @@ func (c Config) api() (source.API, error) {
 		}
 	}
 	if c.TokenFile != "" {
-		token, err := os.ReadFile(c.TokenFile)
+		// An empty file is an error: without a token, Nomad might leave out the allocations that only the token sees.
+		token, err := credential.Token(c.TokenFile)
 		if err != nil {
 			return api, fmt.Errorf("nomad.token_file: %w", err)
 		}
-		// Without a token, Nomad might leave out the allocations that only the token sees.
-		if api.Header.Set("X-Nomad-Token", strings.Trim(string(token), " \t\r\n\ufeff")); api.Header.Get("X-Nomad-Token") == "" {
-			return api, fmt.Errorf("nomad.token_file: %s is empty", c.TokenFile)
-		}
+		api.Header.Set("X-Nomad-Token", token)
 	}
-	if c.CAFile != "" {
-		roots, err := os.ReadFile(c.CAFile)
-		if err != nil {
-			return api, fmt.Errorf("nomad.ca_file: %w", err)
-		}
-		if secure.RootCAs = x509.NewCertPool(); !secure.RootCAs.AppendCertsFromPEM(roots) {
-			return api, fmt.Errorf("nomad.ca_file: %s has no certificate in PEM", c.CAFile)
-		}
+	var err error
+	if secure.RootCAs, err = credential.Roots(c.CAFile); err != nil {
+		return api, fmt.Errorf("nomad.ca_file: %w", err)
 	}
 	if c.CertificateFile != "" {
-		pair, err := tls.LoadX509KeyPair(c.CertificateFile, c.KeyFile)
+		pair, err := credential.KeyPair(c.CertificateFile, c.KeyFile)
 		if err != nil {
 			return api, fmt.Errorf("nomad.certificate_file: %w", err)
 		}

@@ -6,14 +6,12 @@ import (
 	"compress/gzip"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"net/http/httptrace"
-	"os"
 	"regexp"
 	"slices"
 	"strconv"
@@ -32,6 +30,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const (
@@ -135,11 +135,11 @@ func (c *client) headers() (map[string]string, error) {
 	if c.cfg.HeadersFile == "" {
 		return all, nil
 	}
-	data, err := os.ReadFile(c.cfg.HeadersFile)
+	data, err := credential.ReadFile(c.cfg.HeadersFile)
 	if err != nil {
 		return nil, fmt.Errorf("tracing.headers_file: %w", err)
 	}
-	for i, line := range strings.Split(strings.TrimPrefix(string(data), "\ufeff"), "\n") {
+	for i, line := range strings.Split(string(data), "\n") {
 		if line = strings.TrimSpace(line); line == "" || line[0] == '#' {
 			continue
 		}
@@ -154,17 +154,12 @@ func (c *client) headers() (map[string]string, error) {
 
 func (c *client) tlsConfig() (*tls.Config, error) {
 	secure := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: c.cfg.ServerName}
-	if c.cfg.CAFile != "" {
-		data, err := os.ReadFile(c.cfg.CAFile)
-		if err != nil {
-			return nil, fmt.Errorf("tracing.ca_file: %w", err)
-		}
-		if secure.RootCAs = x509.NewCertPool(); !secure.RootCAs.AppendCertsFromPEM(bytes.TrimPrefix(data, []byte("\ufeff"))) {
-			return nil, fmt.Errorf("tracing.ca_file: %s has no certificate in PEM", c.cfg.CAFile)
-		}
+	var err error
+	if secure.RootCAs, err = credential.Roots(c.cfg.CAFile); err != nil {
+		return nil, fmt.Errorf("tracing.ca_file: %w", err)
 	}
 	if c.cfg.CertFile != "" {
-		pair, err := tls.LoadX509KeyPair(c.cfg.CertFile, c.cfg.KeyFile)
+		pair, err := credential.KeyPair(c.cfg.CertFile, c.cfg.KeyFile)
 		if err != nil {
 			return nil, fmt.Errorf("tracing.cert_file and key_file: %w", err)
 		}

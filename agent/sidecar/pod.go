@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/kube"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // pollInterval is how often the platform's word is read again. Neither announces a change.
@@ -34,7 +35,7 @@ type Pod struct {
 // have a mistake, so that the application doesn't start without its upstreams.
 func OpenPod(dir string) (*Pod, error) {
 	p := &Pod{dir: dir}
-	token, err := os.ReadFile(p.TokenFile())
+	token, err := credential.ReadFile(p.TokenFile())
 	if err != nil {
 		return nil, fmt.Errorf("read the pod's token: %w; mount the projected volume of docs/guide/kubernetes.md", err)
 	}

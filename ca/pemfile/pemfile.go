@@ -1,5 +1,5 @@
-// Package pemfile reads the certificates, keys and credentials that operators bring, in the forms in which tools and editors save
-// them: with a byte order mark, CRLF, indentation, comments, or as DER.
+// Package pemfile parses the certificates and keys that operators supply, and refuses files with secrets that other users can
+// access. Package credential does the reading and decoding.
 package pemfile
 
 import (
@@ -10,16 +10,14 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"strings"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // maxSize leaves room for the roots of a whole operating system.
 const maxSize = 1 << 20
-
-const blank = " \t\r\n\ufeff"
 
 func read(path string, secret bool) ([]byte, error) {
 	info, err := os.Stat(path)
@@ -27,11 +25,11 @@ func read(path string, secret bool) ([]byte, error) {
 	case err != nil:
 		return nil, err
 	case !info.Mode().IsRegular() || info.Size() > maxSize:
-		return nil, fmt.Errorf("%s is no regular file of at most 1 MiB", path)
+		return nil, fmt.Errorf("%s is not a regular file of at most 1 MiB", path)
 	case secret && !ca.SecretMode(system.Perm(path, info)):
 		return nil, fmt.Errorf("%s has mode %04o and holds a secret: run %s", path, system.Perm(path, info), system.Chmod(path, 0o600))
 	}
-	return os.ReadFile(path) //nolint:gosec // the operator's own path
+	return credential.ReadFile(path)
 }
 
 // Secret reads a token or a password from a private file, without the white space around it.
@@ -40,7 +38,7 @@ func Secret(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	secret := strings.Trim(string(data), blank)
+	secret := credential.Clean(data)
 	if secret == "" {
 		return "", fmt.Errorf("%s is empty", path)
 	}
@@ -48,11 +46,7 @@ func Secret(path string) (string, error) {
 }
 
 func blocks(data []byte) ([]*pem.Block, error) {
-	var rest []byte
-	// A file without a final line break runs into the next one when they are concatenated.
-	for line := range bytes.Lines(bytes.ReplaceAll(data, []byte("----------"), []byte("-----\n-----"))) {
-		rest = append(append(rest, bytes.Trim(line, blank)...), '\n')
-	}
+	rest := credential.Decode(data)
 	var all []*pem.Block
 	for range bytes.Count(rest, []byte("-----BEGIN ")) {
 		var block *pem.Block
@@ -85,7 +79,7 @@ func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
 		certs = append(certs, cert)
 	}
 	if len(certs) == 0 {
-		return nil, errors.New("no certificate found: want DER, or PEM in UTF-8 with a line -----BEGIN CERTIFICATE-----")
+		return nil, errors.New("no certificate found: want DER, or PEM with a line -----BEGIN CERTIFICATE-----")
 	}
 	return certs, nil
 }

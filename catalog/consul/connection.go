@@ -10,7 +10,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const (
@@ -94,13 +94,9 @@ func CheckKeyPair(p *catalog.Problems, certificate, key string) {
 // ReadToken returns the token in a file. An empty file is an error: without a token, Consul
 // would answer that there are no services.
 func ReadToken(path string) (string, error) {
-	data, err := os.ReadFile(path) //nolint:gosec // the operator names it
+	token, err := credential.Token(path)
 	if err != nil {
 		return "", fmt.Errorf("read the token: %w", err)
-	}
-	token := strings.Trim(string(data), " \t\r\n\ufeff")
-	if token == "" {
-		return "", fmt.Errorf("read the token: %s is empty", path)
 	}
 	return token, nil
 }
@@ -123,13 +119,32 @@ func (c Connection) Transport() Transport {
 			return dialer.DialContext(ctx, network, address)
 		},
 		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-			config, err := api.SetupTLSConfig(&api.TLSConfig{Address: c.ServerName, CAFile: c.CAFile, CertFile: c.CertificateFile, KeyFile: c.KeyFile})
+			config, err := c.tlsConfig()
 			if err != nil {
 				return nil, err
 			}
 			return (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, network, address)
 		},
 	}}
+}
+
+func (c Connection) tlsConfig() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: c.ServerName}
+	if host, _, err := net.SplitHostPort(c.ServerName); err == nil { // the consul command accepts a port here
+		config.ServerName = host
+	}
+	var err error
+	if config.RootCAs, err = credential.Roots(c.CAFile); err != nil {
+		return nil, fmt.Errorf("ca_file: %w", err)
+	}
+	if c.CertificateFile != "" {
+		pair, err := credential.KeyPair(c.CertificateFile, c.KeyFile)
+		if err != nil {
+			return nil, fmt.Errorf("certificate_file and key_file: %w", err)
+		}
+		config.Certificates = []tls.Certificate{pair}
+	}
+	return config, nil
 }
 
 // RoundTrip implements http.RoundTripper.
@@ -139,7 +154,8 @@ func (t Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 		u = &url.URL{Scheme: "http", Host: "localhost"}
 	}
 	req.URL.Scheme, req.URL.Host, req.Host, req.URL.Path = u.Scheme, u.Host, u.Host, u.Path+req.URL.Path
-	token := string(t.to.Token.Reveal())
+	// Consul's client sets the header from the environment, without decoding it.
+	token := credential.Clean(cmp.Or(string(t.to.Token.Reveal()), req.Header.Get(TokenHeader)))
 	if t.to.TokenFile != "" {
 		var err error
 		if token, err = ReadToken(t.to.TokenFile); err != nil {

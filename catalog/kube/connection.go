@@ -5,7 +5,6 @@ package kube
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,12 +12,12 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 	"path/filepath"
 	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const (
@@ -140,28 +139,26 @@ func (c Connection) call(ctx context.Context, path string, query url.Values, acc
 func (c Connection) authenticate(req *http.Request) (*tls.Config, error) {
 	secure := &tls.Config{MinVersion: tls.VersionTLS12}
 	if c.TokenFile != "" {
-		data, err := os.ReadFile(c.TokenFile)
+		data, err := credential.ReadFile(c.TokenFile)
 		if err != nil {
 			return nil, fmt.Errorf("token_file: %w", err)
 		}
-		words := strings.Fields(string(data))
+		words := strings.Fields(credential.Clean(data))
 		if len(words) != 1 {
 			return nil, fmt.Errorf("token_file: %s must have one token, and nothing else", c.TokenFile)
 		}
 		req.Header.Set("Authorization", "Bearer "+words[0])
 	}
-	if c.CAFile != "" {
-		secure.RootCAs = x509.NewCertPool()
-		if roots, err := os.ReadFile(c.CAFile); err != nil {
-			return nil, fmt.Errorf("ca_file: %w", err)
-		} else if !secure.RootCAs.AppendCertsFromPEM(roots) {
-			return nil, fmt.Errorf("ca_file: %s has no certificate in PEM; in a kubeconfig, it is encoded with base64", c.CAFile)
-		}
+	var err error
+	if secure.RootCAs, err = credential.Roots(c.CAFile); errors.Is(err, credential.ErrNoCertificate) {
+		return nil, fmt.Errorf("ca_file: %w; in a kubeconfig, it is encoded with base64", err)
+	} else if err != nil {
+		return nil, fmt.Errorf("ca_file: %w", err)
 	}
 	if c.CertificateFile == "" {
 		return secure, nil
 	}
-	pair, err := tls.LoadX509KeyPair(c.CertificateFile, c.KeyFile)
+	pair, err := credential.KeyPair(c.CertificateFile, c.KeyFile)
 	if err != nil {
 		return nil, fmt.Errorf("certificate_file and key_file: %w", err)
 	}

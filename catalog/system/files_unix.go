@@ -12,6 +12,8 @@ import (
 
 	"github.com/google/renameio/v2"
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/internal/shell"
 )
 
 // Where the programs keep their files by default. Each ends so that a name can be appended.
@@ -49,7 +51,9 @@ func MakePrivate(path string) error { return os.MkdirAll(path, 0o700) }
 func Perm(_ string, info fs.FileInfo) fs.FileMode { return info.Mode().Perm() }
 
 // Chmod returns the command that closes a file to other users.
-func Chmod(path string, mode fs.FileMode) string { return fmt.Sprintf("chmod %04o %s", mode, path) }
+func Chmod(path string, mode fs.FileMode) string {
+	return fmt.Sprintf("chmod %04o %s", mode, shell.Path(path))
+}
 
 // Owner returns the user and the group of a file, where those are numbers.
 func Owner(info fs.FileInfo) (uid, gid int, ok bool) {

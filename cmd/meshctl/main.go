@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // version is set by the build; release.Version knows it without, too.
@@ -25,7 +26,7 @@ func main() {
 
 func run(ctx context.Context, args []string) int {
 	cobra.EnableCommandSorting = false // --help has the commands by their purpose
-	a := &cli.App{In: os.Stdin, Out: os.Stdout, Err: os.Stderr, Env: os.Getenv, Version: release.Version(version)}
+	a := &cli.App{In: os.Stdin, Out: os.Stdout, Err: os.Stderr, Env: credential.Getenv, Version: release.Version(version)}
 	root := rootCommand(a) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	takeNames(root, "")
 	root.SetArgs(args)

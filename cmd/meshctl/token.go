@@ -3,14 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
-	"io"
-	"os"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -184,17 +183,11 @@ func ownSecret(a *cli.App, path string) (string, error) {
 	if path == "" {
 		return "", nil
 	}
-	var data []byte
-	var err error
-	if path == "-" {
-		data, err = io.ReadAll(a.In)
-	} else {
-		data, err = os.ReadFile(path) //nolint:gosec // the file that the operator names
-	}
+	data, err := credential.ReadFileOrStdin(path, a.In)
 	if err != nil {
 		return "", fmt.Errorf("read the secret: %w", err)
 	}
-	secret := strings.TrimSpace(string(data))
+	secret := credential.Clean(data)
 	if secret == "" {
 		return "", cli.Usage("--secret-file %s: it is empty", path)
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http1"
@@ -35,7 +36,6 @@ type outside struct {
 }
 
 var (
-	errRoots   = errors.New("no certificate in it")
 	errNoHTTP2 = errors.New("it does not speak HTTP/2; is its port declared http2 or grpc by mistake?")
 )
 
@@ -200,13 +200,9 @@ func (r *rootsFile) read() (*x509.CertPool, error) {
 	if r.pool != nil && r.at.Equal(info.ModTime()) && r.size == info.Size() {
 		return r.pool, nil
 	}
-	pem, err := os.ReadFile(r.path)
+	pool, err := credential.Roots(r.path)
 	if err != nil {
 		return nil, err
-	}
-	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(pem) {
-		return nil, fmt.Errorf("%s: %w", r.path, errRoots)
 	}
 	r.pool, r.at, r.size = pool, info.ModTime(), info.Size()
 	return pool, nil

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -71,7 +72,7 @@ func endpointTLS(r state.Reader, f catalog.Federation) (*tls.Config, error) {
 		config := &tls.Config{MinVersion: tls.VersionTLS12}
 		if f.CAPEM != "" {
 			config.RootCAs = x509.NewCertPool()
-			config.RootCAs.AppendCertsFromPEM([]byte(f.CAPEM))
+			credential.AddRoots(config.RootCAs, []byte(f.CAPEM))
 		}
 		return config, nil
 	}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/intentions/jwt"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const (
@@ -38,7 +39,7 @@ func fetch(ctx context.Context, p intentions.JWTProvider) ([]jwt.Key, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if p.CAPEM != "" {
 		config.RootCAs = x509.NewCertPool()
-		config.RootCAs.AppendCertsFromPEM([]byte(p.CAPEM))
+		credential.AddRoots(config.RootCAs, []byte(p.CAPEM))
 	}
 	dialer := &net.Dialer{Timeout: fetchTimeout, Control: func(_, address string, _ syscall.RawConn) error { return checkAddress(address) }}
 	transport := &http.Transport{

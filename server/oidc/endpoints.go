@@ -14,6 +14,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const (
@@ -51,7 +53,7 @@ func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
 	trust := &tls.Config{MinVersion: tls.VersionTLS12}
 	if roots != nil {
 		trust.RootCAs = x509.NewCertPool()
-		trust.RootCAs.AppendCertsFromPEM(roots)
+		credential.AddRoots(trust.RootCAs, roots)
 	}
 	e := &endpoints{roots: roots, fetched: time.Now(), transport: &http.Transport{
 		Proxy: http.ProxyFromEnvironment, TLSClientConfig: trust, TLSHandshakeTimeout: callTimeout, DisableKeepAlives: true,

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -102,7 +103,7 @@ func (m *Manager) Token(ctx context.Context, name string, req client.PeerTokenRe
 
 // Join uses the token of another mesh. The key is stored first, so that a repetition is recognized there if an answer was lost.
 func (m *Manager) Join(ctx context.Context, name, text string) error {
-	text, ok := strings.CutPrefix(strings.TrimSpace(text), tokenPrefix)
+	text, ok := strings.CutPrefix(credential.Clean(text), tokenPrefix)
 	token, err := ca.ParseJoinToken(text)
 	if !ok {
 		err = fmt.Errorf("it does not begin with %q", tokenPrefix)

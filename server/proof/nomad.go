@@ -3,19 +3,18 @@ package proof
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"net/netip"
 	"net/url"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 // maxAllocations bounds the list of one namespace, in bytes: about 50,000 allocations.
@@ -162,23 +161,18 @@ func (n Nomad) Allocations(ctx context.Context, namespace, prefix string) (byID 
 func (n Nomad) get(ctx context.Context, path string, limit int64) ([]byte, http.Header, error) {
 	config, header := &tls.Config{MinVersion: tls.VersionTLS12}, http.Header{}
 	if n.TokenFile != "" {
-		token, err := os.ReadFile(n.TokenFile)
+		token, err := credential.ReadFile(n.TokenFile)
 		if err != nil {
 			return nil, nil, fmt.Errorf("token_file: %w", err)
 		}
-		header.Set("X-Nomad-Token", strings.TrimSpace(string(token)))
+		header.Set("X-Nomad-Token", credential.Clean(token))
 	}
-	if n.CAFile != "" {
-		roots, err := os.ReadFile(n.CAFile)
-		if err != nil {
-			return nil, nil, fmt.Errorf("ca_file: %w", err)
-		}
-		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(roots) {
-			return nil, nil, fmt.Errorf("ca_file: %s has no certificate", n.CAFile)
-		}
+	var err error
+	if config.RootCAs, err = credential.Roots(n.CAFile); err != nil {
+		return nil, nil, fmt.Errorf("ca_file: %w", err)
 	}
 	if n.CertificateFile != "" {
-		pair, err := tls.LoadX509KeyPair(n.CertificateFile, n.KeyFile)
+		pair, err := credential.KeyPair(n.CertificateFile, n.KeyFile)
 		if err != nil {
 			return nil, nil, fmt.Errorf("certificate_file and key_file: %w", err)
 		}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 )
 
 const (
@@ -69,7 +70,7 @@ func (c *Checker) Certificate(rule catalog.X509Proof, chain [][]byte, b ca.HostP
 		return Verified{}, fmt.Errorf("the host's certificate: %w", err)
 	}
 	options := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: c.now(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
-	if !options.Roots.AppendCertsFromPEM([]byte(rule.CAPEM)) {
+	if !credential.AddRoots(options.Roots, []byte(rule.CAPEM)) {
 		return Verified{}, errors.New("the rule has no root that can be read")
 	}
 	for _, der := range chain[1:] {

@@ -43,6 +43,10 @@ CERTIFICATE = re.compile(
 )
 SERVER_IDENTITY = re.compile(r"spiffe://([a-z0-9.-]+)/server/[^/]+")
 
+# The tokens and certificates of the mesh are ASCII, so dropping these bytes decodes UTF-16 in either byte order.
+MARKS_AND_ZEROS = re.compile(b"\xef\xbb\xbf|\xff\xfe|\xfe\xff|\x00")
+BLANK = " \t\r\n\v\f\x1a\u00a0\u200b"
+
 
 class MeshError(Exception):
     """A failure as the API reports it. Its text has the message, the fields and what to do."""
@@ -114,14 +118,31 @@ def uris(certificate: dict[str, Any]) -> list[str]:
     return [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
 
 
+def clean(value: str | bytes) -> str:
+    """Decode a token or PEM like internal/credential: accept a byte order mark, UTF-16, CRLF and indentation."""
+    data = value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value
+    text = MARKS_AND_ZEROS.sub(b"", data).decode("utf-8", "surrogateescape")
+    return "\n".join(line.strip(BLANK) for line in text.splitlines()).strip(BLANK)
+
+
+def read_credential(path: str) -> str:
+    """Return the cleaned content of a file with a token or certificates."""
+    with open(path, "rb") as file:
+        return clean(file.read())
+
+
+def getenv(name: str) -> str:
+    """Return the cleaned value of an environment variable, or an empty string."""
+    return clean(os.environ.get(name, ""))
+
+
 def load_roots(path: str) -> dict[str, ssl.SSLContext]:
     """Return what verifies the servers of each trust domain in a PEM file.
 
     They are kept apart, as the CA of one domain must not vouch for the servers of another.
     """
     try:
-        with open(path, encoding="utf-8") as file:
-            text = file.read()
+        text = read_credential(path)
     except (OSError, ValueError) as err:
         raise MeshError("config", f"ca_cert: {err}") from err
     return parse_roots(text, path)
@@ -134,7 +155,7 @@ def parse_roots(text: str, path: str) -> dict[str, ssl.SSLContext]:
         one = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             one.load_verify_locations(cadata=pem)
-        except ssl.SSLError as err:
+        except (ssl.SSLError, TypeError) as err:  # TypeError: it is not ASCII
             raise MeshError("config", f"ca_cert {path}: {err}") from err
         names = ["spiffe://" + stated] if stated else uris(one.get_ca_certs()[0])
         if len(names) != 1:
@@ -308,7 +329,7 @@ def connect(options: dict[str, Any]) -> Client:
     """Return a client by the options of a module or plugin, then the environment, then the server on this machine."""
     addresses = [a.strip() for given in options.get("addr") or [] for a in given.split(",") if a.strip()]
     if not addresses:
-        addresses = [a.strip() for a in os.environ.get("MESH_ADDR", "").split(",") if a.strip()]
+        addresses = [a.strip() for a in getenv("MESH_ADDR").split(",") if a.strip()]
     timeout = options.get("timeout") or 10
     if not addresses:
         if not os.path.exists(ADMIN_SOCKET):
@@ -326,7 +347,7 @@ def connect(options: dict[str, Any]) -> Client:
         return Client(["unix://" + ADMIN_SOCKET], timeout=timeout)
     if all(a.startswith("unix://") for a in addresses):
         return Client(addresses, timeout=timeout)
-    return Client(addresses, find_token(options), options.get("ca_cert") or os.environ.get("MESH_CACERT", ""), timeout)
+    return Client(addresses, find_token(options), options.get("ca_cert") or getenv("MESH_CACERT"), timeout)
 
 
 def find_token(options: dict[str, Any]) -> str:
@@ -334,14 +355,13 @@ def find_token(options: dict[str, Any]) -> str:
     path = options.get("token_file")
     token = options.get("token") or ""
     if not token and not path:
-        token, path = os.environ.get("MESH_TOKEN", ""), os.environ.get("MESH_TOKEN_FILE")
+        token, path = getenv("MESH_TOKEN"), getenv("MESH_TOKEN_FILE")
     if not token and path:
         try:
-            with open(path, encoding="utf-8") as file:
-                token = file.read()
+            token = read_credential(path)
         except (OSError, ValueError) as err:
             raise MeshError("config", f"token_file: {err}") from err
-    token = token.strip()
+    token = clean(token)
     if re.search(r"[^!-~]", token):
         raise MeshError("config", "the token has characters that no token has: is it the right file?")
     return str(token)

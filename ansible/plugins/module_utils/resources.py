@@ -5,13 +5,12 @@
 from __future__ import annotations
 
 import json
-import os
 from typing import Any, Callable, NoReturn
 from urllib.parse import quote
 
 from ansible.module_utils.basic import AnsibleModule
 
-from .api import LONG_TIMEOUT, MANY_RESOURCES, Client, MeshError, connect
+from .api import LONG_TIMEOUT, MANY_RESOURCES, Client, MeshError, connect, getenv
 
 CONNECTION_OPTIONS: dict[str, Any] = {
     "addr": {"type": "list", "elements": "str"},
@@ -32,7 +31,7 @@ def run(
     In check mode, a server that was never started is one that the playbook will install. The result is then the one
     for a mesh without anything: by default, that something would change.
     """
-    secret = os.environ.get("MESH_TOKEN")
+    secret = getenv("MESH_TOKEN")
     if secret:
         module.no_log_values.add(secret)
     try:

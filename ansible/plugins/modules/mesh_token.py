@@ -86,7 +86,7 @@ from urllib.parse import quote
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ansible_collections.meshd.mesh.plugins.module_utils.api import Client, MeshError
+from ansible_collections.meshd.mesh.plugins.module_utils.api import Client, MeshError, clean
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import (
     CONNECTION_OPTIONS,
     difference,
@@ -122,7 +122,9 @@ def shown(token: dict[str, Any]) -> dict[str, Any]:
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Write or delete the token."""
     options = module.params
-    secret, name = options["secret"], f"token {options['description']}"
+    secret, name = options["secret"] and clean(options["secret"]), f"token {options['description']}"
+    if secret:
+        module.no_log_values.add(secret)
     known = api.knows(secret) if secret else {}
     token = known or find(api, options["description"])
     path = "/v1/tokens/" + quote(token.get("accessor", ""), safe="")

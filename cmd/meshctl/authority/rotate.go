@@ -3,8 +3,6 @@ package authority
 import (
 	"bytes"
 	"context"
-	"io"
-	"os"
 	"strings"
 	"time"
 
@@ -14,14 +12,14 @@ import (
 	"github.com/meshd/meshd/ca/pemfile"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
 const (
 	pollInterval = 200 * time.Millisecond
 	// quietTime is how long a phase may take before --wait says what it waits for, and says so again.
-	quietTime       = 3 * time.Second
-	maxCertificates = 128 << 10
+	quietTime = 3 * time.Second
 )
 
 // target is the flags that name the next authority.
@@ -38,27 +36,18 @@ func (t *target) certificate(a *cli.App) (string, error) {
 	if t.file == "" {
 		return "", nil
 	}
-	in := a.In
-	if t.file != "-" {
-		f, err := os.Open(t.file)
-		if err != nil {
-			return "", cli.Usage("--certificate: %v", err)
-		}
-		defer func() { _ = f.Close() }()
-		in = f
+	data, err := credential.ReadFileOrStdin(t.file, a.In)
+	if err != nil {
+		return "", cli.Usage("--certificate: %v", err)
 	}
-	data, err := io.ReadAll(io.LimitReader(in, maxCertificates))
 	if bytes.Contains(data, []byte("PRIVATE KEY-----")) {
 		return "", cli.Usage("--certificate %s has a private key: pass certificates only; nothing was sent", t.file)
 	}
-	var chain ca.Chain
-	if err == nil {
-		chain, err = pemfile.ParseCertificates(data)
-	}
+	chain, err := pemfile.ParseCertificates(data)
 	if err != nil {
 		return "", cli.Usage("--certificate %s: %v", t.file, err)
 	}
-	return string(chain.PEM()), nil
+	return string(ca.Chain(chain).PEM()), nil
 }
 
 func rotateCommand(a *cli.App) *cobra.Command {

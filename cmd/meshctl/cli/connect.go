@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -111,7 +112,7 @@ func (a *App) rootsPEM() (string, error) {
 	if path == "" || a.CACert == "" && a.ContextName != "" && a.chosen.Roots != "" {
 		return a.chosen.Roots, nil
 	}
-	data, err := os.ReadFile(path) //nolint:gosec // the user names it
+	data, err := credential.ReadFile(path)
 	if err != nil {
 		return "", Usage("MESH_CACERT: %v", err)
 	}
@@ -163,11 +164,11 @@ func (a *App) token() (ca.Secret, error) {
 	default:
 		a.tokenFrom = "MESH_TOKEN_FILE, " + path
 	}
-	data, err := os.ReadFile(path) //nolint:gosec // the user names it
+	data, err := credential.ReadFile(path)
 	if err != nil {
 		return ca.Secret{}, Usage("token file: %v", err)
 	}
-	return ca.NewSecret([]byte(strings.TrimSpace(string(data)))), nil
+	return ca.NewSecret([]byte(credential.Clean(data))), nil
 }
 
 // WithTokenSource adds the source of the token to an error about a refused token.

@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -273,9 +274,6 @@ func (a *App) login(cmd *cobra.Command, address, name, fingerprint string, sso o
 	return nil
 }
 
-// maxToken is longer than any token.
-const maxToken = 4096
-
 // loginToken returns the token of flags or environment, or reads it from standard input.
 // On a terminal it asks for the token, and does not echo it.
 func (a *App) loginToken(ctx context.Context) (ca.Secret, error) {
@@ -283,7 +281,7 @@ func (a *App) loginToken(ctx context.Context) (ca.Secret, error) {
 	if err != nil || !token.IsZero() {
 		return token, err
 	}
-	read := func() ([]byte, error) { return io.ReadAll(io.LimitReader(a.In, maxToken)) }
+	read := func() ([]byte, error) { return credential.Read(a.In) }
 	if f, ok := a.In.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		fd := int(f.Fd())
 		before, err := term.GetState(fd)
@@ -303,7 +301,7 @@ func (a *App) loginToken(ctx context.Context) (ca.Secret, error) {
 	if err != nil && !errors.Is(err, io.EOF) {
 		return token, err
 	}
-	text := strings.TrimSpace(string(data))
+	text := credential.Clean(data)
 	if text == "" || strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return token, Usage("standard input holds no token; use --token-file, MESH_TOKEN_FILE or MESH_TOKEN")
 	}

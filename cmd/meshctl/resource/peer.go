@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,11 +15,9 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/server/client"
 )
-
-// maxTokenFile is more than the longest token needs as UTF-16.
-const maxTokenFile = 32 << 10
 
 // PeersCommand returns the command peers.
 func PeersCommand(a *cli.App) *cobra.Command {
@@ -80,17 +77,9 @@ func peerJoinCommand(a *cli.App) *cobra.Command {
 	return c
 }
 
-// readPeerToken drops what editors, shells and mail add to a token: line breaks, byte order marks, and the zeros of UTF-16.
-func readPeerToken(from io.Reader, file string) (string, error) {
-	if file != "-" {
-		f, err := os.Open(file) //nolint:gosec // the user names it
-		if err != nil {
-			return "", err
-		}
-		defer func() { _ = f.Close() }()
-		from = f
-	}
-	text, err := io.ReadAll(io.LimitReader(from, maxTokenFile))
+// readPeerToken also drops the line breaks that email puts into a token of this length.
+func readPeerToken(stdin io.Reader, file string) (string, error) {
+	text, err := credential.ReadFileOrStdin(file, stdin)
 	return string(slices.DeleteFunc(text, func(b byte) bool { return b <= ' ' || b > '~' })), err
 }
 
