@@ -11,12 +11,15 @@ import (
 
 	"github.com/hashicorp/hcl/hcl/ast"
 	"github.com/hashicorp/hcl/hcl/parser"
+	"github.com/hashicorp/hcl/hcl/scanner"
+	"github.com/hashicorp/hcl/hcl/token"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 )
 
-// maxBrackets bounds how deep the parser of HCL can recurse.
-const maxBrackets = 100_000
+// maxDepth bounds the nesting of blocks, lists and labels. Real files stay below 20, and the
+// parser's work grows with the square of the depth.
+const maxDepth = 64
 
 // Parse reads HCL 1, or JSON: an object, a list of objects, or several of these in a row.
 func Parse(data []byte) ([]Object, error) {
@@ -51,8 +54,8 @@ func Parse(data []byte) ([]Object, error) {
 }
 
 func parseHCL(data []byte) (all []Object, err error) {
-	if bytes.Count(data, []byte("{"))+bytes.Count(data, []byte("[")) > maxBrackets {
-		return nil, fmt.Errorf("more than %d blocks and lists: split the file", maxBrackets)
+	if err := checkDepth(data); err != nil {
+		return nil, err
 	}
 	defer func() { // the library panics on numbers and escapes that are out of range
 		if cause := recover(); cause != nil {
@@ -65,6 +68,33 @@ func parseHCL(data []byte) (all []Object, err error) {
 	}
 	fields, _ := fromHCL(file.Node).(map[string]any)
 	return []Object{NewObject(fields)}, nil
+}
+
+// checkDepth refuses deep nesting before the recursive parser sees it.
+func checkDepth(data []byte) error {
+	s := scanner.New(data)
+	s.Error = func(token.Pos, string) {} // the parser reports these
+	var open []int                       // the depth outside each open bracket
+	depth, labels := 0, 0
+	for t := s.Scan(); t.Type != token.EOF; t = s.Scan() {
+		switch t.Type {
+		case token.IDENT, token.STRING:
+			labels++
+		case token.LBRACE, token.LBRACK:
+			open, depth, labels = append(open, depth), depth+max(labels, 1), 0
+			if depth > maxDepth {
+				return fmt.Errorf("line %d: blocks and lists are nested more than %d deep: check for missing closing brackets", t.Pos.Line, maxDepth)
+			}
+		case token.RBRACE, token.RBRACK:
+			if labels = 0; len(open) > 0 {
+				open, depth = open[:len(open)-1], open[len(open)-1]
+			}
+		case token.COMMENT:
+		default:
+			labels = 0
+		}
+	}
+	return nil
 }
 
 // fromHCL returns what JSON would: labels nest, and a name that is repeated makes a list.
@@ -98,10 +128,13 @@ func fromHCL(node ast.Node) any {
 	}
 }
 
-// gather sets a field, or adds to it.
+// gather sets a field, or appends to it. It copies a list that it stores, so that later appends
+// don't write into the document.
 func gather(fields map[string]any, name string, value any) {
 	if earlier := list(fields[name]); earlier != nil {
-		value = append(slices.Clip(earlier), list(value)...)
+		value = append(earlier, list(value)...)
+	} else if values, ok := value.([]any); ok {
+		value = slices.Clone(values)
 	}
 	fields[name] = value
 }

@@ -30,6 +30,7 @@ type document struct {
 	read     map[string][]Object // by path: the objects in that field, if any
 	problems catalog.Problems
 	notes    []Note
+	noted    map[Note]bool
 }
 
 // A Note says what became of a setting.
@@ -43,7 +44,7 @@ type Note struct {
 
 // NewObject returns the top of a document, of the values that encoding/json makes.
 func NewObject(fields map[string]any) Object {
-	return Object{fields: fields, doc: &document{read: map[string][]Object{}}}
+	return Object{fields: fields, doc: &document{read: map[string][]Object{}, noted: map[Note]bool{}}}
 }
 
 // Err returns the problems of the whole document as catalog.FieldErrors.
@@ -71,8 +72,8 @@ func (o Object) Drop(name, format string, args ...any) {
 }
 
 func (o Object) note(n Note) {
-	if !slices.Contains(o.doc.notes, n) {
-		o.doc.notes = append(o.doc.notes, n)
+	if !o.doc.noted[n] {
+		o.doc.notes, o.doc.noted[n] = append(o.doc.notes, n), true
 	}
 }
 

@@ -2,6 +2,7 @@ package importer
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"strings"
 
@@ -97,14 +98,14 @@ func (t *translator) allow(resource string, grants []grant, rule catalog.PolicyR
 			}
 		}
 		renamedInto := func(name string) bool { return !g.covers(name) && g.covers(t.label(resource, name)) }
-		if catalog.CheckLabel(g.name+"x") != nil || slices.ContainsFunc(known, renamedInto) {
+		if catalog.CheckLabel(g.name+"x") != nil || slices.ContainsFunc(known.renamed, renamedInto) {
 			least = 0
 		}
 		if add(g.name+"*", least); least == g.level {
 			continue
 		}
 		g.from.Change("", "has exceptions, or names that were changed: it became rules for the %ss that are known now", resource)
-		for _, name := range known {
+		for _, name := range known.all {
 			if g.covers(name) && !slices.ContainsFunc(grants, func(o grant) bool { return o.within(g) && o.covers(name) }) {
 				add(t.label(resource, name), g.level)
 			}
@@ -113,16 +114,22 @@ func (t *translator) allow(resource string, grants []grant, rule catalog.PolicyR
 	return rules
 }
 
-// known returns Consul's names of services or of nodes.
-func (t *translator) known(kind string) (names []string) {
+// knownNames are Consul's names of services or of nodes, sorted, and those of them that change in the mesh.
+type knownNames struct{ all, renamed []string }
+
+func (t *translator) known(kind string) knownNames {
+	names, cached := t.knownNames[kind]
+	if cached {
+		return names
+	}
 	for key, spellings := range t.contested {
-		for name := range spellings {
-			if strings.HasPrefix(key, kind+" ") {
-				names = append(names, name)
-			}
+		if strings.HasPrefix(key, kind+" ") {
+			names.all = slices.AppendSeq(names.all, maps.Keys(spellings))
 		}
 	}
-	slices.Sort(names)
+	slices.Sort(names.all)
+	names.renamed = slices.DeleteFunc(slices.Clone(names.all), func(name string) bool { return consul.Label(name) == name })
+	t.knownNames[kind] = names
 	return names
 }
 

@@ -26,6 +26,12 @@ type instance struct {
 	from consul.Object
 }
 
+// A placement is an instance together with its node.
+type placement struct {
+	*instance
+	node *api.Node
+}
+
 func (t *translator) agentConfig(d document) {
 	h := t.hosts[d.folder]
 	if h == nil {
@@ -47,8 +53,8 @@ func (t *translator) agentConfig(d document) {
 	h.name = cmp.Or(d.Text("node_name"), h.name)
 	maps.Copy(h.meta, d.Map("node_meta"))
 	maps.DeleteFunc(h.meta, func(key, _ string) bool { return strings.HasPrefix(key, "consul-") })
-	h.services = slices.Concat(h.services, d.Objects("service"), d.Objects("services"))
-	h.checks = slices.Concat(h.checks, d.Objects("check"), d.Objects("checks"))
+	h.services = append(h.services, slices.Concat(d.Objects("service"), d.Objects("services"))...)
+	h.checks = append(h.checks, slices.Concat(d.Objects("check"), d.Objects("checks"))...)
 }
 
 // hostOf names a host for its folder: vm-1/etc/consul.d is vm-1.
@@ -77,10 +83,21 @@ func (t *translator) readHosts() {
 		byName[name] = h
 	}
 	t.hosts = byName
+	for name, h := range byName {
+		node := &api.Node{Node: cmp.Or(h.name, name), Meta: h.meta}
+		for _, i := range h.instances {
+			t.instances[i.Definition.Ref()] = append(t.instances[i.Definition.Ref()], placement{i, node})
+		}
+	}
 }
 
 func (t *translator) readHost(h *host) {
 	var proxies []consul.Object
+	byID, byName := map[string]*instance{}, map[string]*instance{} // the first instance with each
+	add := func(i *instance) *instance {
+		h.instances, byID[i.ID], byName[i.Name] = append(h.instances, i), cmp.Or(byID[i.ID], i), cmp.Or(byName[i.Name], i)
+		return i
+	}
 	for _, o := range h.services {
 		skipBookkeeping(o)
 		o.Object("TaggedAddresses").Skip("lan_ipv4", "wan_ipv4", "lan_ipv6", "wan_ipv6", "consul-virtual") // Consul's own
@@ -96,24 +113,26 @@ func (t *translator) readHost(h *host) {
 		case h.meta["external-node"] == "true":
 			o.Drop("", `no agent runs it: let catalog "consul" bring it in`)
 		default:
-			h.instances = append(h.instances, &instance{consul.ReadService(o, t.name), o})
+			add(&instance{consul.ReadService(o, t.name), o})
 		}
 	}
 	for _, o := range proxies {
 		proxy := o.Object("Proxy")
 		id, name := proxy.Text("DestinationServiceID"), proxy.Text("DestinationServiceName")
-		at := slices.IndexFunc(h.instances, func(i *instance) bool { return i.ID == id || id == "" && i.Name == name })
-		if at < 0 { // Consul needs only the proxy
-			alone := consul.ReadService(consul.NewObject(object{"Name": name, "ID": id, "Namespace": o.Text("Namespace")}), t.name)
-			at, h.instances = len(h.instances), append(h.instances, &instance{alone, o})
-			h.instances[at].Definition.Meta, h.instances[at].Definition.Tags = o.Map("Meta"), o.Texts("Tags")
+		i := byID[id]
+		if id == "" {
+			i = cmp.Or(byName[name], i)
+		}
+		if i == nil { // Consul needs only the proxy
+			i = add(&instance{consul.ReadService(consul.NewObject(object{"Name": name, "ID": id, "Namespace": o.Text("Namespace")}), t.name), o})
+			i.Definition.Meta, i.Definition.Tags = o.Map("Meta"), o.Texts("Tags")
 		}
 		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta", "Weights")
-		h.instances[at].ReadProxy(proxy, t.name)
+		i.ReadProxy(proxy, t.name)
 	}
 	for _, o := range h.checks {
-		if at := slices.IndexFunc(h.instances, func(i *instance) bool { return i.ID == o.Text("ServiceID") }); at >= 0 {
-			h.instances[at].Checks = append(h.instances[at].Checks, consul.ReadCheck(o, o.Text("Name")))
+		if i := byID[o.Text("ServiceID")]; i != nil {
+			i.Checks = append(i.Checks, consul.ReadCheck(o, o.Text("Name")))
 		} else {
 			o.Drop("", "check %q belongs to no service of its host, and the mesh has no checks of nodes", o.Text("Name"))
 		}
@@ -143,16 +162,18 @@ func (t *translator) writeServices() {
 		if err := node.Validate(); err != nil {
 			node.Labels, t.Notes = nil, append(t.Notes, Note{Where: "node " + name, Field: "node_meta", Effect: Dropped, Text: oneLine(err.Error())})
 		}
+		taken := claims{}
 		for _, i := range t.hosts[name].instances {
 			d := t.definition(i, protocolOf(i.Definition.Ref(), i.Definition.Protocol))
 			spec, known := specs[d.Ref()]
 			if !known {
 				spec = d.Service()
 			}
-			if err := cmp.Or(d.Validate(), spec.Agrees(d.Service()), clash(d, t.Definitions[name])); err != nil {
+			if err := cmp.Or(d.Validate(), spec.Agrees(d.Service()), taken.clash(d)); err != nil {
 				i.from.Drop("", "instance %q: %s", i.ID, oneLine(err.Error()))
 				continue
 			}
+			taken.add(d)
 			specs[d.Ref()], t.Definitions[name], node.Services = spec, append(t.Definitions[name], d), append(node.Services, d.Ref().Short())
 		}
 		slices.Sort(node.Services)
@@ -173,14 +194,20 @@ func (t *translator) writeServices() {
 	}
 }
 
-func clash(d catalog.Definition, others []catalog.Definition) error {
-	own := d.Claims()
-	for _, other := range others {
-		for _, theirs := range other.Claims() {
-			for _, c := range own {
-				if err := c.Clash(theirs, "its host's files"); err != nil {
-					return err
-				}
+// claims are the ports, sockets and names that a host's definitions have taken, by Claim.At.
+type claims map[string][]catalog.Claim
+
+func (taken claims) add(d catalog.Definition) {
+	for _, c := range d.Claims() {
+		taken[c.At()] = append(taken[c.At()], c)
+	}
+}
+
+func (taken claims) clash(d catalog.Definition) error {
+	for _, c := range d.Claims() {
+		for _, theirs := range taken[c.At()] {
+			if err := c.Clash(theirs, "its host's files"); err != nil {
+				return err
 			}
 		}
 	}

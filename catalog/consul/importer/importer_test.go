@@ -85,6 +85,8 @@ func TestRefusals(t *testing.T) {
 		{"deny", "{\n\"Kind\": 1,\n}", "a.hcl: line 3"},
 		{"deny", "service {\n name = web\n}", "a.hcl: At 2:9"},
 		{"deny", "", "no .hcl or .json file with settings"},
+		{"deny", "a = " + strings.Repeat("[", 100_000), "a.hcl: line 1: blocks and lists are nested more than 64 deep"},
+		{"deny", "a" + strings.Repeat(` "b"`, 100_000) + " {}", "nested more than 64 deep"},
 		{"deny", `port = 99999999999999999999`, "out of range"},
 		{"deny", "name = \"caf\xe9\"", "not UTF-8"},
 		{"deny", `service { name = "web", port = 70000 }`, "service[0].port"},

@@ -1,7 +1,6 @@
 package importer
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 
@@ -57,15 +56,13 @@ func (t *translator) subset(service catalog.Name, name string, o consul.Object) 
 		return nil
 	}
 	mark, marked := "subset-"+name, 0
-	for node, h := range t.hosts {
-		for _, i := range h.instances {
-			if d := &i.Definition; d.Ref() == service && member(&api.ServiceEntry{
-				Node:    &api.Node{Node: cmp.Or(h.name, node), Meta: h.meta},
-				Service: &api.AgentService{ID: i.ID, Service: i.Name, Address: i.Address, Port: int(d.Port), Tags: d.Tags, Meta: d.Meta},
-			}) {
-				d.Meta = maps.Collect(maps.All(d.Meta))
-				d.Meta[mark], marked = "true", marked+1
-			}
+	for _, i := range t.instances[service] {
+		if d := &i.Definition; member(&api.ServiceEntry{
+			Node:    i.node,
+			Service: &api.AgentService{ID: i.ID, Service: i.Name, Address: i.Address, Port: int(d.Port), Tags: d.Tags, Meta: d.Meta},
+		}) {
+			d.Meta = maps.Collect(maps.All(d.Meta))
+			d.Meta[mark], marked = "true", marked+1
 		}
 	}
 	o.Change("Filter", "subsets select by meta alone: %d imported instances got %s = \"true\", and all others that belong there need it too", marked, mark)

@@ -98,6 +98,12 @@ func (t *translator) resolve(to target, from consul.Object) target {
 	return to
 }
 
+// A splitStep is a splitter at one depth of a chain.
+type splitStep struct {
+	service catalog.Name
+	depth   int
+}
+
 // split follows splitters. through are the services whose splitters lead here.
 func (t *translator) split(to target, from consul.Object, through []catalog.Name) (all []share) {
 	splitter := t.lookup(api.ServiceSplitter, to.service)
@@ -107,6 +113,11 @@ func (t *translator) split(to target, from consul.Object, through []catalog.Name
 	case at >= 0 || len(through) == maxChain:
 		from.Fail("", "the splits of %s go round in a circle, or through more than %d splitters", to.service.Short(), maxChain)
 		return nil
+	}
+	// Splitters that share their targets would otherwise be walked once for each path to them.
+	step := splitStep{to.service, len(through)}
+	if shares, known := t.splits[step]; known {
+		return shares
 	}
 	sum := 0.0
 	for _, o := range splitter.Objects("Splits") {
@@ -123,6 +134,7 @@ func (t *translator) split(to target, from consul.Object, through []catalog.Name
 	if math.Abs(sum-100) > 0.011 {
 		splitter.Fail("Splits", "the weights add up to %v: make it 100", sum)
 	}
+	t.splits[step] = all
 	return all
 }
 

@@ -73,7 +73,10 @@ type translator struct {
 	defaults             map[string]map[string]bool // the values of the settings that make the default policy
 	// called are the services that need a port, needHTTP those that need HTTP on it.
 	called, needHTTP map[catalog.Name]bool
-	audiences        map[string][]string // of the JWT providers that were translated
+	audiences        map[string][]string          // of the JWT providers that were translated
+	instances        map[catalog.Name][]placement // by service
+	splits           map[splitStep][]share        // what split has returned
+	knownNames       map[string]knownNames        // what known has returned
 }
 
 // Translate is deterministic. Its error has all that Consul would refuse too, each with its file.
@@ -90,6 +93,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		spellings: map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
 		entries: map[string]map[catalog.Name]consul.Object{}, hosts: map[string]*host{}, defaults: map[string]map[string]bool{},
 		called: map[catalog.Name]bool{}, needHTTP: map[catalog.Name]bool{},
+		instances: map[catalog.Name][]placement{}, splits: map[splitStep][]share{}, knownNames: map[string]knownNames{},
 	}
 	for _, d := range in.documents {
 		d.Object = d.Anew()
@@ -104,11 +108,11 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	t.writeServices()
 	t.acls() // last: a prefix with exceptions becomes the names that are known
 	t.services = sortedNames(t.named)
+	reported := map[string]bool{}
 	for _, d := range t.documents {
 		for _, e := range catalog.FieldErrors(d.Err()) {
-			problem := fmt.Errorf("%s: %w", d.where, e)
-			if !slices.ContainsFunc(problems[1:], func(o error) bool { return o.Error() == problem.Error() }) {
-				problems = append(problems, problem)
+			if problem := fmt.Errorf("%s: %w", d.where, e); !reported[problem.Error()] {
+				problems, reported[problem.Error()] = append(problems, problem), true
 			}
 		}
 		t.report(d)

@@ -8,7 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/intentions"
@@ -144,79 +143,67 @@ type Verdict struct {
 	Differences []Decision `json:"differences"`
 }
 
-// Verify compares Consul's decisions with those of the mesh's intentions among specs.
+// Verify compares Consul's decisions with those of the mesh's intentions among specs. Its result
+// is the same as if it had gone through Decide, but it decides only one of the sources that are alike.
 func (r *Result) Verify(specs []any) (Verdict, error) {
-	v := Verdict{Differences: []Decision{}}
-	var last, different pair
-	err := r.Decide(specs, func(d Decision) {
-		now := pair{d.Source, d.Destination}
-		if v.Requests++; now != last {
-			v.Pairs, last = v.Pairs+1, now
-		}
-		switch {
-		case d.Consul == d.Mesh:
-		case now != different:
-			if v.Different, different = v.Different+1, now; v.Different <= maxDifferences {
-				v.Differences = append(v.Differences, d)
+	c, err := r.compare(specs)
+	if err != nil {
+		return Verdict{}, err
+	}
+	sources, err := c.partition()
+	if err != nil {
+		return Verdict{}, err
+	}
+	v := Verdict{Pairs: len(c.names) * len(c.names), Differences: []Decision{}}
+	for _, destination := range c.names {
+		weights := sources.representatives(destination)
+		var different []Decision // one for each source
+		err := c.decide(destination, sortedNames(weights), func(d Decision) {
+			v.Requests += weights[d.Source]
+			switch last := len(different) - 1; {
+			case d.Consul == d.Mesh:
+			case last < 0 || different[last].Source != d.Source:
+				v.Different, different = v.Different+weights[d.Source], append(different, d)
+			case d.Mesh == Allow && different[last].Mesh == Deny:
+				different[last] = d // the worse of the two
 			}
-		case d.Mesh == Allow && v.Different <= maxDifferences && v.Differences[v.Different-1].Mesh == Deny:
-			v.Differences[v.Different-1] = d // the worse of the two
+		})
+		if err != nil {
+			return v, err
 		}
-	})
-	return v, err
+		v.Differences = append(v.Differences, sources.expand(different, maxDifferences-len(v.Differences))...)
+	}
+	return v, nil
 }
 
-// Decide calls each for every pair of services: with a connection, and where a side has rules
-// about HTTP, with requests that meet and miss the conditions of both.
+// Decide calls each for every pair of services: with a connection, and where a side has HTTP
+// rules, with requests that meet and miss the conditions of both.
 func (r *Result) Decide(specs []any, each func(Decision)) error {
-	const trustDomain = "verify.invalid"
-	m, err := indexMesh(r.services, specs)
+	c, err := r.compare(specs)
 	if err != nil {
 		return err
 	}
-	names, now, connection := sortedNames(m.ports), time.Now(), []Request{{}}
-	for _, destination := range names {
-		var own []intentions.Intention
-		rules := map[catalog.Name][]intentions.Rule{}
-		for _, pattern := range covering(destination) {
-			for source, all := range m.intentions[pattern] {
-				for _, i := range all {
-					own, rules[source] = append(own, i), append(rules[source], i.Rules...)
-				}
-			}
-		}
-		policy, err := intentions.Facts{Labels: m.labels, ObserveUntil: m.observed[destination.Namespace]}.Compile(trustDomain, destination, own)
-		if err != nil {
+	for _, destination := range c.names {
+		if err := c.decide(destination, c.names, each); err != nil {
 			return err
-		}
-		for _, source := range names {
-			theirs, patterns, requests := r.rules.find(pair{source, destination}), covering(source), connection
-			if ours := slices.Concat(rules[patterns[0]], rules[patterns[1]], rules[patterns[2]]); len(ours) > 0 || theirs != nil && len(theirs.permissions) > 0 {
-				requests = probes(theirs, ours)
-			}
-			for _, port := range m.ports[destination] {
-				for _, req := range requests {
-					verdict := meshVerdict(policy, intentions.Request{
-						Source: spiffe.Service(trustDomain, source.Namespace, source.Name), Destination: destination, Port: port, Now: now, HTTP: req.http(),
-					})
-					each(Decision{source, destination, port, req, r.rules.decide(theirs, req), verdict})
-				}
-			}
 		}
 	}
 	return nil
 }
 
+// A membership is an entry in a label's list of services.
+type membership struct{ label, written string }
+
 // mesh is what manifests say.
 type mesh struct {
 	intentions map[catalog.Name]map[catalog.Name][]intentions.Intention // by destination and source
 	ports      map[catalog.Name][]string                                // of every service that a side names
-	labels     map[string][]string
-	observed   map[string]time.Time // by namespace
+	labels     map[catalog.Name][]membership                            // by service or pattern
+	observed   map[string]time.Time                                     // by namespace
 }
 
 func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
-	m := mesh{map[catalog.Name]map[catalog.Name][]intentions.Intention{}, map[catalog.Name][]string{}, map[string][]string{}, map[string]time.Time{}}
+	m := mesh{map[catalog.Name]map[catalog.Name][]intentions.Intention{}, map[catalog.Name][]string{}, map[catalog.Name][]membership{}, map[string]time.Time{}}
 	names = append(slices.Clone(names), catalog.Name{Namespace: catalog.DefaultNamespace, Name: Other})
 	for _, spec := range specs {
 		switch s := spec.(type) {
@@ -232,10 +219,10 @@ func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
 			put(m.intentions, destination, source, append(m.intentions[destination][source], s))
 			names = append(names, source, destination)
 		case intentions.Label:
-			m.labels[s.Name] = s.Services
 			for _, service := range s.Services {
 				if key, err := intentions.ParseKey(service, "*"); err == nil {
-					names = append(names, catalog.Name{Namespace: key.SourceNamespace, Name: key.Source})
+					member := catalog.Name{Namespace: key.SourceNamespace, Name: key.Source}
+					names, m.labels[member] = append(names, member), append(m.labels[member], membership{s.Name, service})
 				}
 			}
 		case catalog.Namespace:
