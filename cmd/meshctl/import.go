@@ -78,7 +78,7 @@ func (i *consulImport) run(ctx context.Context) error {
 	if i.verify != "" {
 		return i.compare(result)
 	}
-	return i.write(result)
+	return i.write(ctx, result)
 }
 
 func (i *consulImport) read(ctx context.Context) (*importer.Input, error) {
@@ -113,7 +113,7 @@ func (i *consulImport) read(ctx context.Context) (*importer.Input, error) {
 	}
 }
 
-func (i *consulImport) write(result *importer.Result) error {
+func (i *consulImport) write(ctx context.Context, result *importer.Result) error {
 	if present, err := os.ReadDir(i.out); len(present) > 0 || err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return cli.Fail(cli.ExitConflict, "%s is no empty folder, and may have your edits: remove it, or choose another --out", i.out)
 	}
@@ -125,7 +125,7 @@ func (i *consulImport) write(result *importer.Result) error {
 	if err != nil {
 		return err
 	}
-	if err := writeFolder(i.out, files); err != nil {
+	if err := i.Interrupts.Protect(func() error { return writeFolder(ctx, i.out, files) }); err != nil {
 		return err
 	}
 	table, count := cli.Table{Columns: []string{"EFFECT", "WHERE", "FIELD", "TEXT"}}, map[string]int{}
@@ -141,7 +141,7 @@ func (i *consulImport) write(result *importer.Result) error {
 
 // writeFolder fills an empty folder, or leaves it empty: half of the intentions could allow more
 // than all of them.
-func writeFolder(folder string, files map[string][]byte) error {
+func writeFolder(ctx context.Context, folder string, files map[string][]byte) error {
 	if err := os.MkdirAll(folder, 0o750); err != nil { // headers of checks may hold secrets
 		return err
 	}
@@ -152,7 +152,7 @@ func writeFolder(folder string, files map[string][]byte) error {
 	defer os.RemoveAll(staged) //nolint:errcheck // empty, or left after an error that is returned
 	for name, data := range files {
 		path := filepath.Join(staged, name)
-		if err := cmp.Or(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, data, 0o644)); err != nil { //nolint:gosec // an agent reads their copies
+		if err := cmp.Or(ctx.Err(), os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, data, 0o644)); err != nil { //nolint:gosec // an agent reads their copies
 			return err
 		}
 	}

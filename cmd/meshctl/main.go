@@ -30,7 +30,11 @@ func run(ctx context.Context, args []string) int {
 	root := rootCommand(a) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	takeNames(root, "")
 	root.SetArgs(args)
-	err := root.ExecuteContext(ctx)
+	abandoned, err := a.Interrupts.Run(ctx, func() error { return root.ExecuteContext(ctx) })
+	if abandoned { // the command still uses a
+		fmt.Fprintln(os.Stderr, "meshctl: interrupted")
+		return cli.ExitInterrupted
+	}
 	if cli.ExitCode(err) != cli.ExitUnreachable {
 		a.UpdateContext(ctx)
 	}

@@ -29,6 +29,8 @@ type App struct {
 	Env      func(string) string
 	// Version is that of meshctl.
 	Version string
+	// Interrupts protects work from being abandoned after Ctrl-C.
+	Interrupts Interrupts
 
 	Address, CACert, TokenFile, ContextName, Namespace, Format string
 

@@ -126,7 +126,11 @@ func followDrill(ctx context.Context, a *cli.App, api *client.Client, service ca
 	case ctx.Err() == nil:
 		return err
 	}
-	if _, err := api.StopDrill(context.WithoutCancel(ctx), service); err != nil {
+	err = a.Interrupts.Protect(func() error {
+		_, err := api.StopDrill(context.WithoutCancel(ctx), service)
+		return err
+	})
+	if err != nil {
 		return fmt.Errorf("the drill could not be stopped, and ends at its time: %w", err)
 	}
 	return cli.Fail(cli.ExitInterrupted, "the drill is stopped: meshctl drill report %s", service.Short())
