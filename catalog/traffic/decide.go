@@ -142,8 +142,8 @@ func (r *Router) Hash(c *Choice, req *Request) (uint64, bool) { return c.hashOn.
 func (r *Router) ReadsPaths() bool {
 	changes := func(w *Rewrite) bool { return w != nil && (w.Path != "" || w.PathPrefix != "") }
 	return slices.ContainsFunc(r.Actions, func(a *Action) bool {
-		m := &a.Match
-		return m.Path != "" || m.PathRegex != "" || len(m.PathPrefix) > len("/") || changes(a.Rewrite) || a.Redirect != nil && changes(&a.Redirect.Rewrite)
+		rule, ok := a.Match.PathRule()
+		return ok && rule.PathPrefix != "/" || changes(a.Rewrite) || a.Redirect != nil && changes(&a.Redirect.Rewrite)
 	})
 }
 

@@ -31,10 +31,17 @@ func (m *Match) needsHTTP() bool {
 	return len(m.Hosts)+len(m.Path)+len(m.PathPrefix)+len(m.PathRegex)+len(m.Methods)+len(m.Headers)+len(m.Query) > 0
 }
 
+// PathRule returns the conditions on the path as a rule that allows the same paths, and whether
+// there are any. Every guard against ambiguous paths is derived from it.
+func (m *Match) PathRule() (rule intentions.Rule, ok bool) {
+	rule = intentions.Rule{Action: intentions.Allow, Path: m.Path, PathPrefix: m.PathPrefix, PathRegex: m.PathRegex}
+	return rule, rule.Path != "" || rule.PathPrefix != "" || rule.PathRegex != ""
+}
+
 func (c *checker) match(at string, m *Match) {
-	c.Under(at, intentions.Rule{
-		Action: intentions.Allow, Methods: m.Methods, Path: m.Path, PathPrefix: m.PathPrefix, PathRegex: m.PathRegex, Headers: m.Headers,
-	}.Validate())
+	rule, _ := m.PathRule()
+	rule.Methods, rule.Headers = m.Methods, m.Headers
+	c.Under(at, rule.Validate())
 	c.atMost(at+".hosts", len(m.Hosts), maxList)
 	for i, host := range m.Hosts {
 		name := strings.TrimPrefix(host, "*.")

@@ -128,8 +128,7 @@ func (s *Site) compileRules(own catalog.Name, others []traffic.Other) (err error
 	}
 	s.confined = make([]*intentions.Policy, len(s.Router.Actions))
 	for i, a := range s.Router.Actions {
-		if m := &a.Match; m.Path+m.PathPrefix+m.PathRegex != "" {
-			rule := intentions.Rule{Action: intentions.Allow, Path: m.Path, PathPrefix: m.PathPrefix, PathRegex: m.PathRegex}
+		if rule, ok := a.Match.PathRule(); ok {
 			if s.confined[i], err = compilePolicy(nil, rule); err != nil {
 				return err
 			}
