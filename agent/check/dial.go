@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"slices"
 
 	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/internal/netguard"
 )
 
 // ErrForbiddenAddress is wrapped when a check's target is, or resolves to, an
@@ -18,19 +18,6 @@ var ErrForbiddenAddress = errors.New("checks must not reach this address")
 // Resolver finds the addresses of a host name.
 type Resolver interface {
 	LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error)
-}
-
-// metadataAddresses serve credentials to every program of the host and are outside
-// the link-local ranges: AWS and GCP over IPv6, Alibaba, Oracle, and Azure's wire
-// server.
-func metadataAddresses() []netip.Addr {
-	return []netip.Addr{
-		netip.MustParseAddr("fd00:ec2::254"),
-		netip.MustParseAddr("fd20:ce::254"),
-		netip.MustParseAddr("100.100.100.200"),
-		netip.MustParseAddr("192.0.0.192"),
-		netip.MustParseAddr("168.63.129.16"),
-	}
 }
 
 // dialer connects to the targets of checks.
@@ -79,17 +66,10 @@ func (d *dialer) resolve(ctx context.Context, host string) ([]netip.Addr, error)
 	}
 	for i, addr := range addrs {
 		addr = addr.Unmap()
-		if forbidden(addr) {
+		if netguard.Restricted(addr) {
 			return nil, fmt.Errorf("%s is %s: %w", host, addr, ErrForbiddenAddress)
 		}
 		addrs[i] = addr
 	}
 	return addrs, nil
-}
-
-// forbidden reports whether metadata or link-local services of other hosts may be at
-// an address. An IPv6 zone makes no difference.
-func forbidden(addr netip.Addr) bool {
-	addr = addr.WithZone("")
-	return addr.IsLinkLocalUnicast() || addr.IsMulticast() || slices.Contains(metadataAddresses(), addr)
 }

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/meshd/meshd/internal/netguard"
 )
 
 const (
@@ -117,14 +119,14 @@ func (d *Dialer) lookup(name string, h *host) {
 }
 
 // usable returns the addresses that may be connected to, sorted and without duplicates. Only a forged answer gives another host's name
-// an address of this host. On link-local addresses, clouds serve credentials.
+// an address of this host. A cloud's metadata service hands out credentials.
 func (d *Dialer) usable(name string, found []netip.Addr) ([]netip.Addr, error) {
 	name = strings.ToLower(name)
 	local := name == "localhost" || strings.HasSuffix(name, ".localhost")
 	var good []netip.Addr
 	for _, a := range found {
 		a = a.Unmap()
-		if !d.Unchecked && (a.IsUnspecified() || a.IsMulticast() || a.IsLinkLocalUnicast() || a.IsLoopback() && !local) {
+		if !d.Unchecked && (a.IsUnspecified() || netguard.Restricted(a) || a.IsLoopback() && !local) {
 			continue
 		}
 		good = append(good, a)
@@ -132,7 +134,7 @@ func (d *Dialer) usable(name string, found []netip.Addr) ([]netip.Addr, error) {
 	slices.SortFunc(good, netip.Addr.Compare)
 	good = slices.Compact(good)
 	if len(good) == 0 {
-		return nil, fmt.Errorf("%w among %v: addresses of this host, of a link or of a group are not used", errAddress, found)
+		return nil, fmt.Errorf("%w among %v: loopback, link-local, multicast and cloud metadata addresses are not used", errAddress, found)
 	}
 	return good[:min(len(good), maxAddresses)], nil
 }

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/meshd/meshd/internal/netguard"
 )
 
 // ErrAddress is wrapped if a host has no address that may be dialed.
@@ -15,12 +17,9 @@ var ErrAddress = errors.New("refused address")
 
 //nolint:gochecknoglobals // constants
 var (
-	// metadata has the clouds' services for credentials that are not link-local: Alibaba, Azure, Oracle, AWS, Google.
-	metadata = prefixes("100.100.100.200/32", "168.63.129.16/32", "192.0.0.192/32", "fd00:ec2::/32", "fd20:ce::254/128")
 	// reserved are neither private nor on the internet (RFC 6890), or hide an IPv4 address: Teredo and 6to4.
 	reserved = prefixes("0.0.0.0/8", "100.64.0.0/10", "192.0.0.0/24", "198.18.0.0/15", "240.0.0.0/4", "2001::/32", "2002::/16")
 	public6  = netip.MustParsePrefix("2000::/3")
-	nat64    = netip.MustParsePrefix("64:ff9b::/96")
 )
 
 func prefixes(texts ...string) (all []netip.Prefix) {
@@ -53,16 +52,14 @@ func (r *Rule) Usable(found, own []netip.Addr) (usable []netip.Addr, err error) 
 // objection says what is wrong with an address. A listed range opens private addresses only:
 // who lists 10.0.0.0/8 doesn't think of the host itself.
 func (r *Rule) objection(a netip.Addr, own []netip.Addr) string {
-	if a = a.Unmap().WithZone(""); nat64.Contains(a) {
-		a = netip.AddrFrom4([4]byte(a.AsSlice()[12:]))
-	}
+	a = netguard.Canonical(a)
 	switch {
 	case slices.Contains(r.listed, netip.PrefixFrom(a, a.BitLen())):
 		return ""
 	case a.IsLoopback() || a.IsUnspecified() || slices.Contains(own, a):
 		return "this host's own"
-	case !a.IsGlobalUnicast() || within(metadata, a):
-		return "of a link, a group or a metadata service"
+	case !a.IsGlobalUnicast() || netguard.Restricted(a):
+		return "link-local, multicast or a cloud metadata service"
 	case within(r.listed, a):
 		return ""
 	case a.IsPrivate() || within(reserved, a) || a.Is6() && !public6.Contains(a):

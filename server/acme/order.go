@@ -34,7 +34,6 @@ func (m *Manager) order(ctx context.Context, w wish) {
 	var retryAfter time.Duration
 	s, err := newSession(w.issuer)
 	if err == nil {
-		defer s.close()
 		issued, err = m.obtain(ctx, s, w)
 		retryAfter = s.retryAfter
 	}
@@ -173,7 +172,6 @@ func renewalInfo(ctx context.Context, w wish) (none rfc8555.RenewalInfo, _ error
 	if err != nil {
 		return none, err
 	}
-	defer s.close()
 	return s.client.GetRenewalInfo(ctx, leaf)
 }
 

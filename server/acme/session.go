@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca/pemfile"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -32,7 +33,7 @@ const (
 type session struct {
 	issuer    Issuer
 	client    *rfc8555.Client
-	transport *http.Transport
+	transport httpfetch.Transport
 	// retryAfter is how long the issuer has asked to be left alone.
 	retryAfter time.Duration
 }
@@ -42,17 +43,13 @@ func newSession(issuer Issuer) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &session{issuer: issuer, transport: &http.Transport{
-		Proxy: http.ProxyFromEnvironment, TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12},
-	}}
+	s := &session{issuer: issuer, transport: httpfetch.Transport{TLS: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}}}
 	s.client = &rfc8555.Client{
 		Directory: issuer.Directory, UserAgent: "meshd", PollInterval: pollInterval, PollTimeout: orderTimeout + maxDNSWait,
 		HTTPClient: &http.Client{Transport: s, Timeout: requestTimeout},
 	}
 	return s, nil
 }
-
-func (s *session) close() { s.transport.CloseIdleConnections() }
 
 // RoundTrip adds what acmez leaves to its caller: HTTPS only, bounds on answers and on the pauses between polls, and the
 // Retry-After of refusals.

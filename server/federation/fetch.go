@@ -18,13 +18,13 @@ import (
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/httpfetch"
 	"github.com/meshd/meshd/server/state"
 )
 
 const (
 	fetchTimeout = 10 * time.Second
 	maxRedirects = 3
-	maxHeader    = 32 << 10
 )
 
 // fetch returns the bundle of an endpoint, in the form in which hosts get it.
@@ -37,9 +37,7 @@ func fetch(ctx context.Context, r state.Reader, f catalog.Federation) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
-	web := http.Client{Timeout: fetchTimeout, CheckRedirect: checkRedirect, Transport: &http.Transport{
-		Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true, MaxResponseHeaderBytes: maxHeader,
-	}}
+	web := http.Client{Timeout: fetchTimeout, CheckRedirect: checkRedirect, Transport: httpfetch.Transport{TLS: config}}
 	resp, err := web.Do(req)
 	if err != nil {
 		return nil, err

@@ -7,17 +7,15 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
-	"net/netip"
 	"strings"
-	"syscall"
 	"time"
 	"unicode"
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/httpfetch"
 )
 
 const (
@@ -41,12 +39,7 @@ func fetch(ctx context.Context, p intentions.JWTProvider) ([]jwt.Key, error) {
 		config.RootCAs = x509.NewCertPool()
 		credential.AddRoots(config.RootCAs, []byte(p.CAPEM))
 	}
-	dialer := &net.Dialer{Timeout: fetchTimeout, Control: func(_, address string, _ syscall.RawConn) error { return checkAddress(address) }}
-	transport := &http.Transport{
-		Proxy: http.ProxyFromEnvironment, DialContext: dialer.DialContext, DisableKeepAlives: true,
-		TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, MaxResponseHeaderBytes: maxDocument,
-	}
-	resp, err := transport.RoundTrip(req)
+	resp, err := httpfetch.Transport{TLS: config}.RoundTrip(req)
 	if err != nil {
 		return nil, err
 	}
@@ -65,15 +58,6 @@ func fetch(ctx context.Context, p intentions.JWTProvider) ([]jwt.Key, error) {
 		return nil, fmt.Errorf("the answer has more than %d bytes", maxDocument)
 	}
 	return jwt.ParseKeys(document)
-}
-
-// checkAddress keeps away from where clouds serve a machine's credentials. It sees the address
-// after the name was resolved.
-func checkAddress(address string) error {
-	if to, err := netip.ParseAddrPort(address); err != nil || to.Addr().Unmap().IsLinkLocalUnicast() {
-		return errors.New("keys are not fetched from link-local addresses")
-	}
-	return nil
 }
 
 // describe returns a failure as one short line for the provider's status.

@@ -95,13 +95,3 @@ func TestBadAnswers(t *testing.T) {
 		}
 	}
 }
-
-// TestCheckAddress compares texts, and connects to nothing.
-func TestCheckAddress(t *testing.T) {
-	t.Parallel()
-	for address, want := range map[string]bool{"192.0.2.1:443": true, "169.254.7.7:443": false, "[::ffff:169.254.7.7]:443": false, "[fe80::7%x]:443": false} {
-		if err := checkAddress(address); (err == nil) != want {
-			t.Errorf("%s: %v", address, err)
-		}
-	}
-}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/httpfetch"
 )
 
 const (
@@ -37,7 +38,7 @@ type endpoints struct {
 	AuthMethods   []string `json:"token_endpoint_auth_methods_supported"`
 
 	roots     []byte // PEM
-	transport *http.Transport
+	transport httpfetch.Transport
 	fetched   time.Time
 }
 
@@ -55,9 +56,7 @@ func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
 		trust.RootCAs = x509.NewCertPool()
 		credential.AddRoots(trust.RootCAs, roots)
 	}
-	e := &endpoints{roots: roots, fetched: time.Now(), transport: &http.Transport{
-		Proxy: http.ProxyFromEnvironment, TLSClientConfig: trust, TLSHandshakeTimeout: callTimeout, DisableKeepAlives: true,
-	}}
+	e := &endpoints{roots: roots, fetched: time.Now(), transport: httpfetch.Transport{TLS: trust}}
 	if err := e.call(ctx, strings.TrimSuffix(p.config.Issuer, "/")+discoveryPath, "", nil, e); err != nil {
 		return nil, unavailable(err)
 	}

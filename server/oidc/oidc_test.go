@@ -78,3 +78,41 @@ func TestWithoutUserInfo(t *testing.T) {
 		}
 	}
 }
+
+// TestUnverifiedEmailGrantsNothing: at many providers, users can type in a colleague's address.
+func TestUnverifiedEmailGrantsNothing(t *testing.T) {
+	provider, err := oidctest.Start(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer provider.Close()
+	config := *provider.Config
+	config.GroupsClaim = "email"
+	p, verifier := oidc.New(&config), strings.Repeat("v", 43)
+	for _, row := range []struct {
+		inToken, inUserInfo any // email_verified; nil leaves it out
+		granted             bool
+	}{
+		{true, nil, true},
+		{"true", nil, true},
+		{nil, true, true},
+		{false, nil, false},
+		{"False", nil, false},
+		{0, nil, false},
+		{false, true, false},
+		{nil, false, false},
+		{nil, nil, false},
+	} {
+		provider.Issue(func(c prooftest.Claims) string { return provider.Signer.JWT(c.With("email_verified", row.inToken)) })
+		provider.SetUserInfo(prooftest.Claims{"email": oidctest.User}.With("email_verified", row.inUserInfo))
+		prompt, err := p.StartDevice(t.Context(), client.LoginStart{CodeChallenge: client.CodeChallenge(verifier)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		provider.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, prompt.URL, nil))
+		person, err := p.Finish(t.Context(), client.LoginGrant{DeviceCode: prompt.DeviceCode, CodeVerifier: verifier})
+		if granted := len(person.Groups) > 0; granted != row.granted || !granted && (err == nil || !strings.Contains(err.Error(), "email_verified")) {
+			t.Errorf("%+v: groups %q, error %v", row, person.Groups, err)
+		}
+	}
+}

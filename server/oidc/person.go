@@ -39,16 +39,24 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 	case single(claims, "sub") == "":
 		return Person{}, refused("the ID token has no subject")
 	}
-	groups := cmp.Or(p.config.GroupsClaim, "groups")
-	person := Person{Name: p.name(claims), Subject: single(claims, "sub"), Groups: claims[groups]}
+	person := Person{Name: p.name(claims), Subject: single(claims, "sub"), Groups: p.groups(claims)}
 	if (person.Name == "" || person.Groups == nil) && e.UserInfo != "" { // many providers keep their ID tokens small
 		more, err := e.userInfo(ctx, t.Access, person)
 		if err != nil {
 			return Person{}, err
 		}
-		if person.Name = cmp.Or(person.Name, p.name(more)); person.Groups == nil {
-			person.Groups = more[groups]
+		for _, name := range proof.VerifiableClaims() { // userinfo can't overrule the signed token
+			if verified, stated := proof.Verification(claims, name); stated && !verified {
+				delete(more, name)
+			}
 		}
+		if person.Name = cmp.Or(person.Name, p.name(more)); person.Groups == nil {
+			person.Groups = p.groups(more)
+		}
+	}
+	if claim := p.config.GroupsClaim; person.Groups == nil && slices.Contains(proof.VerifiableClaims(), claim) {
+		return Person{}, refused("oidc.groups_claim is %q, and the provider did not send that claim with %s_verified = true: "+
+			"verify it at the provider, or choose a claim that users can't edit", claim, claim)
 	}
 	if p.config.UserClaim == "" {
 		person.Name = cmp.Or(person.Name, person.Subject)
@@ -77,13 +85,18 @@ func (e *endpoints) userInfo(ctx context.Context, accessToken string, known Pers
 	return claims, nil
 }
 
-// name leaves out an address that the person has merely typed: it would put another's name into the audit log.
 func (p *Provider) name(claims catalog.Claims) string {
-	claim := cmp.Or(p.config.UserClaim, "email")
-	if claim == "email" && slices.Contains(claims["email_verified"], "false") {
-		return ""
+	return single(claims, cmp.Or(p.config.UserClaim, "email"))
+}
+
+// groups returns the values that grant permissions. An address that users can type in themselves
+// counts only if the provider states that it has verified it.
+func (p *Provider) groups(claims catalog.Claims) []string {
+	claim := cmp.Or(p.config.GroupsClaim, "groups")
+	if verified, _ := proof.Verification(claims, claim); !verified && slices.Contains(proof.VerifiableClaims(), claim) {
+		return nil
 	}
-	return single(claims, claim)
+	return claims[claim]
 }
 
 // single returns a claim if it is one short, printable text.

@@ -22,6 +22,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/netguard"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -200,7 +201,7 @@ func (m *Manager) dial(ctx context.Context, name string, p state.Pairing, theirs
 	if spec, _ := state.Peers.Get(m.cfg.State.Snapshot(), name); len(spec.Value.Servers) > 0 {
 		addresses = spec.Value.Servers
 	}
-	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTimeout}, Config: config}
+	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTimeout, Control: netguard.Control}, Config: config}
 	var failures []string
 	for _, i := range mathrand.Perm(len(addresses)) { //nolint:gosec // one that answers and has no leader must not be the first each time
 		address := addresses[i]

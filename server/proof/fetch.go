@@ -2,7 +2,6 @@ package proof
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -17,7 +16,7 @@ var errForbidden = errors.New("HTTP status 403 Forbidden")
 
 // get returns a successful answer of at most limit bytes. It follows no redirect: keys come
 // from, and tokens go to, the place that the operator has named.
-func get(ctx context.Context, url string, config *tls.Config, header http.Header, limit int64) ([]byte, http.Header, error) {
+func get(ctx context.Context, url string, transport http.RoundTripper, header http.Header, limit int64) ([]byte, http.Header, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
@@ -25,7 +24,6 @@ func get(ctx context.Context, url string, config *tls.Config, header http.Header
 		return nil, nil, err //nolint:wrapcheck // the caller says what it is
 	}
 	req.Header = header
-	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true}
 	resp, err := transport.RoundTrip(req)
 	if err != nil {
 		return nil, nil, err //nolint:wrapcheck // likewise

@@ -23,6 +23,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/kube"
+	"github.com/meshd/meshd/internal/httpfetch"
 )
 
 const (
@@ -151,7 +152,22 @@ func ParseClaims(payload []byte) (catalog.Claims, error) {
 	}
 	claims := catalog.Claims{}
 	flatten(claims, "", all, 0)
+	for _, name := range VerifiableClaims() {
+		if verified, stated := Verification(claims, name); stated && !verified {
+			delete(claims, name)
+		}
+	}
 	return claims, nil
+}
+
+// VerifiableClaims returns the claims that users can set themselves, and that an issuer marks as
+// verified or not (OpenID Connect Core, section 5.1). ParseClaims drops those marked as unverified.
+func VerifiableClaims() []string { return []string{"email", "phone_number"} }
+
+// Verification reports whether the issuer has verified one of VerifiableClaims, and whether it says either way.
+func Verification(claims catalog.Claims, name string) (verified, stated bool) {
+	flag := claims[name+"_verified"]
+	return len(flag) == 1 && strings.EqualFold(flag[0], "true"), len(flag) > 0
 }
 
 // flatten adds claims inside claims as "outer.inner".
@@ -212,7 +228,7 @@ func (s source) fetch(ctx context.Context) (keys jose.JSONWebKeySet, err error) 
 		if s.roots != "" {
 			config.RootCAs = poolOf(certificatesOf(s.roots))
 		}
-		data, _, err = get(ctx, s.url, config, http.Header{}, maxKeys)
+		data, _, err = get(ctx, s.url, httpfetch.Transport{TLS: config}, http.Header{}, maxKeys)
 	}
 	if err != nil {
 		return keys, err

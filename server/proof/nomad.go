@@ -178,5 +178,6 @@ func (n Nomad) get(ctx context.Context, path string, limit int64) ([]byte, http.
 		}
 		config.Certificates = []tls.Certificate{pair}
 	}
-	return get(ctx, strings.TrimSuffix(n.Address, "/")+path, config, header, limit)
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true}
+	return get(ctx, strings.TrimSuffix(n.Address, "/")+path, transport, header, limit)
 }

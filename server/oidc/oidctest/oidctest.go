@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"errors"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -35,6 +36,7 @@ type StandIn struct {
 	Signer prooftest.Signer
 
 	mu             sync.Mutex
+	userInfo       prooftest.Claims
 	userInfoStatus int
 	issue          func(prooftest.Claims) string
 	grants         map[string]url.Values // the parameters that began each open login
@@ -67,6 +69,13 @@ func (s *StandIn) FailUserInfo(status int) {
 	s.userInfoStatus = status
 }
 
+// SetUserInfo adds claims to the response of the userinfo endpoint.
+func (s *StandIn) SetUserInfo(claims prooftest.Claims) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.userInfo = claims
+}
+
 type object = prooftest.Claims
 
 func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -89,6 +98,7 @@ func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		answer = object{"sub": "u-1", "groups": []string{Group}}
+		maps.Copy(answer, s.userInfo)
 	case "/authorize":
 		s.grants[code] = r.Form
 		w.Header().Set("Location", r.Form.Get("redirect_uri")+"?"+url.Values{"code": {code}, "state": r.Form["state"]}.Encode())
