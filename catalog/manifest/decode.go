@@ -64,6 +64,8 @@ func mismatch(s *json.SemanticError, n *node) string {
 		return errText(s)
 	case t.Name() == "Duration" && isText(t):
 		return "want a duration such as \"10s\", not " + kind.String()
+	case isInt(t) && kind == nodeNumber && thousands.MatchString(text):
+		return fmt.Sprintf("%s is ambiguous: write %s or %s", text, strings.TrimSuffix(text, ".000"), strings.ReplaceAll(text, ".", ""))
 	case isInt(t) && kind == nodeNumber:
 		return fmt.Sprintf("%s does not fit: write a whole number, %s", text, rangeOf(t))
 	}

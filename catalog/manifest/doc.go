@@ -18,6 +18,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // Limits of one file.
@@ -52,7 +54,7 @@ func (e *Error) Error() string {
 	if e.Field != "" {
 		s += ": " + e.Field
 	}
-	return s + ": " + e.Problem
+	return terminal.Line(s + ": " + e.Problem)
 }
 
 // Is reports whether target is ErrInvalid.

@@ -8,6 +8,8 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // YAML returns the resource as a document that starts with its kind and that Load
@@ -19,7 +21,7 @@ func (r Resource) YAML() ([]byte, error) {
 	}
 	n.names = append([]string{"kind"}, n.names...)
 	n.items = append([]*node{{kind: nodeString, text: r.Kind}}, n.items...)
-	return yaml.Marshal(n.yaml())
+	return n.marshalYAML()
 }
 
 // YAML returns any value that encodes as JSON in YAML, its fields in the same
@@ -29,7 +31,13 @@ func YAML(v any) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return yaml.Marshal(n.yaml())
+	return n.marshalYAML()
+}
+
+// marshalYAML escapes what the encoder leaves raw, such as bidirectional overrides. yamlText has put those in double quotes.
+func (n *node) marshalYAML() ([]byte, error) {
+	text, err := yaml.Marshal(n.yaml())
+	return []byte(terminal.Text(string(text))), err
 }
 
 func valueNode(v any) (*node, error) {
@@ -56,7 +64,7 @@ var old = regexp.MustCompile(`^(?:(?i:y|yes|n|no|true|false|on|off|null)|~|=|<<|
 // something different.
 func yamlText(text string) *yaml.Node {
 	y := &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: text}
-	if old.MatchString(text) {
+	if old.MatchString(text) || terminal.Text(text) != text {
 		y.Style = yaml.DoubleQuotedStyle
 	}
 	return y

@@ -239,7 +239,9 @@ func (r *hclReader) value(expr hclsyntax.Expression) *node {
 	line := expr.Range().Start.Line
 	switch e := expr.(type) {
 	case *hclsyntax.LiteralValueExpr:
-		return r.literal(e.Val, line)
+		n := r.literal(e.Val, line)
+		n.text = keepThousands(string(e.Range().SliceBytes(r.data)), n.text)
+		return n
 	case *hclsyntax.ParenthesesExpr:
 		return r.value(e.Expression)
 	case *hclsyntax.TemplateExpr:

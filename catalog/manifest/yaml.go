@@ -78,7 +78,11 @@ func yamlNode(p *problems, y *yaml.Node, depth int) *node {
 
 func yamlScalar(p *problems, y *yaml.Node, n *node) {
 	n.kind, n.text = nodeString, y.Value
-	switch y.ShortTag() {
+	tag := y.ShortTag()
+	if tag == "!!float" && leadingZeros.MatchString(y.Value) { // the parser takes 095 for a float, as it is not octal
+		tag = "!!int"
+	}
+	switch tag {
 	case "!!str", "!!timestamp":
 	case "!!null":
 		n.kind = nodeNull
@@ -88,7 +92,7 @@ func yamlScalar(p *problems, y *yaml.Node, n *node) {
 			p.add(y.Line, "", "%q: write true or false, or a text in quotes", y.Value)
 		}
 	case "!!int":
-		v, ok := new(big.Int).SetString(strings.TrimPrefix(y.Value, "+"), 0)
+		v, ok := new(big.Int).SetString(TrimLeadingZeros(y.Value), 0)
 		if !ok || v.BitLen() > 64 {
 			p.add(y.Line, "", "%s: the number is out of range", y.Value)
 			return
@@ -101,7 +105,7 @@ func yamlScalar(p *problems, y *yaml.Node, n *node) {
 			p.add(y.Line, "", "%s: the number is out of range", y.Value)
 			return
 		}
-		n.kind, n.text = nodeNumber, text
+		n.kind, n.text = nodeNumber, keepThousands(y.Value, text)
 	default:
 		p.add(y.Line, "", "there are no tags: remove %s", y.Tag)
 	}

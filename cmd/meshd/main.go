@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // version is set by the build; release.Version knows it without, too.
@@ -70,6 +71,7 @@ func run(ctx context.Context, args []string) int {
 		return usageError{fmt.Errorf("%w; see %s --help", err, c.CommandPath())}
 	})
 	root.AddCommand(append(linuxCommands(), agentCommand(), healthCommand(), versionCommand())...) //nolint:contextcheck // each command gets ctx from ExecuteContext below
+	root.SetOut(terminal.NewWriter(os.Stdout))
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
 	if err == nil {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
@@ -161,7 +162,11 @@ func appendMember[T string | []byte](b []byte, name string, value T) []byte {
 		default:
 			var next [utf8.UTFMax]byte
 			r, n := utf8.DecodeRune(next[:copy(next[:], value[i:])])
-			b = utf8.AppendRune(b, r) // RuneError is U+FFFD
+			if terminal.Unsafe(r) { // people read the log in a terminal
+				b = append(b, terminal.Line(string(r))...)
+			} else {
+				b = utf8.AppendRune(b, r) // RuneError is U+FFFD
+			}
 			i += n
 			continue
 		}

@@ -2,8 +2,10 @@ package accesslog_test
 
 import (
 	"encoding/json"
+	"strings"
 	"testing"
 
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/accesslog"
 )
 
@@ -15,6 +17,7 @@ func TestEscapes(t *testing.T) {
 
 func FuzzMember(f *testing.F) {
 	f.Add("plain")
+	f.Add("\u009b2J\u202e")
 	f.Add("\xc3\"\\\n")
 	f.Fuzz(func(t *testing.T, s string) { checkMember(t, s) })
 }
@@ -23,6 +26,9 @@ func FuzzMember(f *testing.F) {
 func checkMember(t *testing.T, s string) {
 	t.Helper()
 	line := append(accesslog.AppendMember([]byte(`{"a":1`), "x", []byte(s)), '}')
+	if strings.ContainsFunc(string(line), terminal.Unsafe) {
+		t.Errorf("%q is not safe to print", line)
+	}
 	var got, want struct {
 		X string `json:"x"`
 	}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
@@ -139,6 +140,9 @@ func textOf(n client.Notice) string {
 	}
 	if len(lines) > maxLines {
 		lines = append(lines[:maxLines], fmt.Sprintf("and %d more: meshctl alerts", len(lines)-maxLines))
+	}
+	for i, line := range lines {
+		lines[i] = terminal.Line(line)
 	}
 	return strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace(n.TrustDomain + "\n" + strings.Join(lines, "\n"))
 }

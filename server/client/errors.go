@@ -2,8 +2,9 @@ package client
 
 import (
 	"errors"
-	"fmt"
 	"strings"
+
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // A Code says what kind of failure an Error is; it is part of the API.
@@ -47,19 +48,19 @@ type Error struct {
 	cause error
 }
 
-// Error returns the message, each field's problem and the next step.
+// Error returns the message, each field's problem and the next step, each on one line and safe to print.
 func (e *Error) Error() string {
 	var b strings.Builder
-	b.WriteString(e.Message)
+	b.WriteString(terminal.Line(strings.ReplaceAll(e.Message, "\n", "; ")))
 	for _, f := range e.Fields {
 		if f.Field == "" {
-			fmt.Fprintf(&b, "\n  %s", f.Problem)
+			terminal.Fprintf(&b, "\n  %s", f.Problem)
 		} else {
-			fmt.Fprintf(&b, "\n  %s: %s", f.Field, f.Problem)
+			terminal.Fprintf(&b, "\n  %s: %s", f.Field, f.Problem)
 		}
 	}
 	if e.Next != "" {
-		b.WriteString("\n  → " + e.Next)
+		b.WriteString("\n  → " + terminal.Line(e.Next))
 	}
 	return b.String()
 }

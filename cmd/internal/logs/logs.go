@@ -12,6 +12,7 @@ import (
 	"sync"
 
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // New returns a logger to file, which is often os.Stderr. If the journal reads it,
@@ -20,9 +21,9 @@ import (
 func New(file *os.File, env func(string) string, level slog.Leveler) *slog.Logger {
 	options := &slog.HandlerOptions{Level: level}
 	if !journal(file, env) {
-		return slog.New(slog.NewTextHandler(file, options))
+		return slog.New(slog.NewTextHandler(terminal.NewWriter(file), options))
 	}
-	out := &marked{out: file}
+	out := &marked{out: terminal.NewWriter(file)}
 	return slog.New(handler{Handler: slog.NewTextHandler(out, options), out: out})
 }
 
@@ -32,7 +33,7 @@ func Failure(file *os.File, env func(string) string, program string, err error) 
 	if journal(file, env) {
 		mark = priority(slog.LevelError)
 	}
-	lines := strings.ReplaceAll(strings.TrimRight(err.Error(), "\n"), "\n", "\n"+mark)
+	lines := strings.ReplaceAll(strings.TrimRight(terminal.Text(err.Error()), "\n"), "\n", "\n"+mark)
 	_, _ = fmt.Fprintf(file, "%s%s: %s\n", mark, program, lines) // there is nowhere else to tell it
 }
 
