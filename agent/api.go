@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
@@ -141,7 +142,7 @@ func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
 	switch err := h.leave(r.Context()); {
 	case errors.Is(err, ErrNotConnected):
 		reply(w, http.StatusServiceUnavailable, apiError{
-			Error: err.Error() + "; nothing has changed: try again when a server is there, or stop the agent and run on a server: meshctl node leave " + left.Node,
+			Error: err.Error() + "; nothing has changed: try again when a server is there, or stop the agent and run on a server: " + shell.Command("meshctl node leave %s", left.Node),
 		})
 	case err != nil:
 		reply(w, http.StatusInternalServerError, apiError{Error: err.Error()})

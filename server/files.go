@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/shell"
 )
 
 // ErrMode is wrapped if others than its owner can use a directory or read a file.
@@ -38,7 +39,7 @@ func privateDir(path string) error {
 		return fmt.Errorf("check the state directory: %s is no directory", path)
 	}
 	if info.Mode().Perm()&othersMode != 0 {
-		return fmt.Errorf("%s has mode %04o: %w; run chmod 0700 %s", path, info.Mode().Perm(), ErrMode, path)
+		return fmt.Errorf("%s has mode %04o: %w; run chmod 0700 %s", path, info.Mode().Perm(), ErrMode, shell.Path(path))
 	}
 	if owner, ok := info.Sys().(*syscall.Stat_t); ok && int(owner.Uid) != os.Geteuid() {
 		return fmt.Errorf("%s belongs to user %d, and this is user %d: %w", path, owner.Uid, os.Geteuid(), ErrMode)
@@ -53,7 +54,7 @@ func checkPrivate(path string) error {
 		return err //nolint:wrapcheck // tells the path
 	}
 	if !ca.SecretMode(info.Mode()) {
-		return fmt.Errorf("%s has mode %04o: %w; run chmod 0600 %s", path, info.Mode().Perm(), ErrMode, path)
+		return fmt.Errorf("%s has mode %04o: %w; run chmod 0600 %s", path, info.Mode().Perm(), ErrMode, shell.Path(path))
 	}
 	return nil
 }
@@ -106,7 +107,7 @@ func emptyFile(path string) bool {
 func unusableKey(path string, err error) error {
 	info, statErr := os.Stat(path)
 	if errors.Is(err, fs.ErrPermission) && statErr == nil && info.Mode().Perm()&othersMode == 0 {
-		return fmt.Errorf("%w; it must belong to the server's user: run chown %d %s", err, os.Geteuid(), path)
+		return fmt.Errorf("%w; it must belong to the server's user: run chown %d %s", err, os.Geteuid(), shell.Path(path))
 	}
 	if err == nil || statErr != nil || info.Mode().Perm()&othersMode != 0 || errors.Is(err, fs.ErrPermission) {
 		return err
@@ -123,5 +124,5 @@ func withOwner(err error, dir string) error {
 	if !ok || !errors.Is(denied, fs.ErrPermission) || !strings.HasPrefix(denied.Path, dir+string(os.PathSeparator)) {
 		return err
 	}
-	return fmt.Errorf("%w; all of %s must belong to the server's user: run chown -R %d %s", err, dir, os.Geteuid(), dir)
+	return fmt.Errorf("%w; all of %s must belong to the server's user: run chown -R %d %s", err, dir, os.Geteuid(), shell.Path(dir))
 }

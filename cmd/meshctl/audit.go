@@ -195,7 +195,7 @@ func auditRow(r *client.AuditRecord, exact bool) []string {
 		route = r.Method + " " + r.Route
 	}
 	return []string{
-		at, cli.Printable(who), cli.Printable(auditWhat(r)), outcome, revision, r.RequestID,
+		at, who, auditWhat(r), outcome, revision, r.RequestID,
 		r.Server, strconv.FormatUint(r.Seq, 10), r.Remote, route,
 	}
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 const (
@@ -153,10 +154,10 @@ func (c *capturer) status(cmd *cobra.Command) error {
 func (c *capturer) show(s capture.Status) error {
 	var text strings.Builder
 	if s.Mode == capture.Unconfirmed {
-		fmt.Fprintf(&text, "capture is on, and undoes itself in %s: open a new ssh session, and run there: meshctl capture confirm\n",
+		terminal.Fprintf(&text, "capture is on, and undoes itself in %s: open a new ssh session, and run there: meshctl capture confirm\n",
 			time.Until(s.Until).Round(time.Second))
 	} else {
-		fmt.Fprintf(&text, "capture is %s\n", s.Mode)
+		terminal.Fprintf(&text, "capture is %s\n", s.Mode)
 	}
 	if s.Repairs > 0 && s.Mode != capture.Off {
 		fmt.Fprintf(&text, "repairs after other programs changed the rules: %d\n", s.Repairs)
@@ -193,7 +194,7 @@ func (c *capturer) services(text *strings.Builder, s capture.Status, counted boo
 		if p.Harmless {
 			mark = "!"
 		}
-		fmt.Fprintf(text, " %s %s\n", mark, cli.Printable(p.Text))
+		terminal.Fprintf(text, " %s %s\n", mark, p.Text)
 	}
 	return t
 }
@@ -225,14 +226,14 @@ func (c *capturer) plan(cmd *cobra.Command) error {
 	for _, port := range slices.Sorted(maps.Keys(plan.ExcludedPorts)) {
 		excluded = append(excluded, fmt.Sprintf("%d (%s)", port, plan.ExcludedPorts[port]))
 	}
-	fmt.Fprintf(&text, "\nExcluded ports: %s\n\nOpen TCP connections:\n", strings.Join(excluded, ", "))
+	terminal.Fprintf(&text, "\nExcluded ports: %s\n\nOpen TCP connections:\n", strings.Join(excluded, ", "))
 	t := cli.Table{Columns: []string{"PROGRAM", "USER", "FROM", "TO", "OPEN", "WITH CAPTURE"}}
 	for _, f := range plan.Flows {
 		from := cmp.Or(f.Network, "here")
 		if f.From.IsValid() {
 			from = f.From.String()
 		}
-		t.Add(f.To.String(), cli.Printable(f.Program), fmt.Sprint(f.User), from, f.To.String(), strconv.Itoa(f.Connections), cmp.Or(f.Effect, "untouched"))
+		t.Add(f.To.String(), f.Program, fmt.Sprint(f.User), from, f.To.String(), strconv.Itoa(f.Connections), cmp.Or(f.Effect, "untouched"))
 	}
 	_ = c.app.WriteTable(&text, t) // a Builder takes everything
 	return c.app.ShowText(text.String(), t, plan)

@@ -3,7 +3,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"os/signal"
 	"syscall"
@@ -13,6 +12,7 @@ import (
 	"github.com/meshd/meshd/cmd/internal/release"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // version is set by the build; release.Version knows it without, too.
@@ -26,7 +26,10 @@ func main() {
 
 func run(ctx context.Context, args []string) int {
 	cobra.EnableCommandSorting = false // --help has the commands by their purpose
-	a := &cli.App{In: os.Stdin, Out: os.Stdout, Err: os.Stderr, Env: credential.Getenv, Version: release.Version(version)}
+	a := &cli.App{
+		In: os.Stdin, Out: terminal.NewWriter(os.Stdout), Err: terminal.NewWriter(os.Stderr),
+		Env: credential.Getenv, Version: release.Version(version),
+	}
 	root := rootCommand(a) //nolint:contextcheck // each command gets ctx from ExecuteContext below
 	takeNames(root, "")
 	root.SetArgs(args)
@@ -43,7 +46,7 @@ func run(ctx context.Context, args []string) int {
 	}
 	if err != nil {
 		if text := a.WithTokenSource(err).Error(); text != "" {
-			fmt.Fprintln(os.Stderr, "meshctl: "+text)
+			a.Note("meshctl: %s", terminal.Lines(text))
 		}
 	}
 	return cli.ExitCode(err)

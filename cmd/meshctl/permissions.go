@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -41,7 +42,7 @@ the kind are meant. It ends with 0 for yes and 3 for no.`,
 			word := map[bool]string{true: "yes", false: "no"}[can.Allowed]
 			t := cli.Table{Columns: []string{"ALLOWED", "POLICY", "TEXT"}}
 			t.Add(word, word, can.Policy, can.Text)
-			return cli.Verdict(can.Allowed, a.ShowText(word+": "+can.Text+"\n", t, can))
+			return cli.Verdict(can.Allowed, a.ShowText(word+": "+terminal.Line(can.Text)+"\n", t, can))
 		},
 	}
 	c.Flags().StringVar(&accessor, "token-accessor", "", "ask about this token; takes the right to read it")

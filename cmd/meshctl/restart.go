@@ -14,6 +14,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -142,7 +144,7 @@ func (r *restarter) makeWay(ctx context.Context, self string) error {
 		}
 		if why = obstacle(found.Members, self); why != "" {
 			if !r.wait {
-				return "", cli.Fail(cli.ExitDenied, "%s was not restarted: %s", self, why)
+				return "", cli.Fail(cli.ExitDenied, "%s was not restarted: %s", self, terminal.Lines(why))
 			}
 			return why, nil
 		}
@@ -160,7 +162,7 @@ func (r *restarter) makeWay(ctx context.Context, self string) error {
 		return "", nil
 	})
 	if err != nil && why != "" && ctx.Err() != nil {
-		return cli.Fail(cli.ExitDenied, "%s was not restarted: %s", self, why)
+		return cli.Fail(cli.ExitDenied, "%s was not restarted: %s", self, terminal.Lines(why))
 	}
 	return err
 }
@@ -208,7 +210,7 @@ func (r *restarter) until(ctx context.Context, look func() (awaited string, err 
 		}
 		if awaited != said {
 			said = awaited
-			r.app.Note("waiting: %s", awaited)
+			r.app.Note("waiting: %s", terminal.Lines(awaited))
 		}
 		select {
 		case <-tick.C:
@@ -236,7 +238,8 @@ func obstacle(members []client.Member, self string) string {
 			continue
 		}
 		if problem := failure(m); problem != "" {
-			return fmt.Sprintf("%s, which has a vote, %s\n  → repair it first, or if it is gone for good: meshctl operator raft remove %s", m.Name, problem, m.Name)
+			return fmt.Sprintf("%s, which has a vote, %s\n  → repair it first, or if it is gone for good: %s",
+				m.Name, problem, shell.Command("meshctl operator raft remove %s", m.Name))
 		}
 		well++
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
 )
@@ -39,7 +40,7 @@ restored. Keep the two apart.`,
 				return err
 			}
 			if args[0] == "-" {
-				_, err := api.SaveSnapshot(cmd.Context(), a.Out)
+				_, err := api.SaveSnapshot(cmd.Context(), terminal.Raw(a.Out))
 				return err
 			}
 			return saveSnapshot(cmd.Context(), a, api, args[0])
@@ -136,7 +137,7 @@ func inspectSnapshot(a *cli.App, path, keyFile string) error {
 		}
 	}
 	var text strings.Builder
-	fmt.Fprintf(&text, `file          %s, %d bytes
+	terminal.Fprintf(&text, `file          %s, %d bytes
 intact        %s
 trust domain  %s
 cluster key   %s

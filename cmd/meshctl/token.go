@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -128,7 +129,7 @@ rest stays, and so does the secret.`,
 			if err != nil {
 				return err
 			}
-			return a.ShowText(tokenText(is)+"\n", tokenTable(a, is), is)
+			return a.ShowText(terminal.Line(tokenText(is))+"\n", tokenTable(a, is), is)
 		},
 	}
 	f := c.Flags()
@@ -243,7 +244,7 @@ admins, on the servers themselves.`,
 			if err != nil {
 				return err
 			}
-			return a.ShowText(fmt.Sprintf("token %s: deleted\n", gone.Accessor), tokenTable(a, gone), gone)
+			return a.ShowText(terminal.Sprintf("token %s: deleted\n", gone.Accessor), tokenTable(a, gone), gone)
 		}),
 	}
 	c.Flags().BoolVar(&force, "force", false, "even if it is the last one that may do everything")

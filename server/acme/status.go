@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 	"github.com/meshd/meshd/server/state"
@@ -102,7 +103,7 @@ func Alerts(s *state.Snapshot, now time.Time) []client.Alert {
 	for name, rec := range state.Gateways.All(s) {
 		if hosts := uncovered(s, rec.Value); len(hosts) > 0 {
 			f.Add(client.Alert{
-				Code: alertCode, Severity: client.FactWarn, Service: name.String(), Command: "meshctl ingress certificates " + name.String(),
+				Code: alertCode, Severity: client.FactWarn, Service: name.String(), Command: shell.Command("meshctl ingress certificates %s", name.String()),
 				Summary: tlscert.ErrorText(fmt.Sprintf("gateway %s has no certificate for %s", name, strings.Join(hosts, ", "))),
 				Remedy:  "add the hosts of its sites to a certificate",
 			})
@@ -111,10 +112,11 @@ func Alerts(s *state.Snapshot, now time.Time) []client.Alert {
 	for _, c := range Status(s, now) {
 		a := client.Alert{
 			Code: alertCode, Severity: client.FactFail, Service: c.Gateway, Cause: c.Error,
-			Remedy: "put good files on each host of the gateway", Command: "meshctl ingress certificates " + c.Gateway,
+			Remedy: "put good files on each host of the gateway", Command: shell.Command("meshctl ingress certificates %s", c.Gateway),
 		}
 		if c.Issuer != "" {
-			a.Remedy = fmt.Sprintf("remove the cause; to try again at once: meshctl ingress renew %s %s", c.Gateway, c.Name)
+			a.Remedy = fmt.Sprintf("remove the cause; to try again at once: %s",
+				shell.Command("meshctl ingress renew %s %s", c.Gateway, c.Name))
 		}
 		subject, end := fmt.Sprintf("gateway %s: certificate %s", c.Gateway, c.Name), c.Leaf.NotAfter.UTC().Format(time.RFC3339)
 		switch c.State {

@@ -14,6 +14,7 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -94,7 +95,7 @@ func complete(a client.Alert) client.Alert {
 	switch {
 	case a.Command != "":
 	case a.Node != "":
-		a.Command = "meshctl check --node " + a.Node
+		a.Command = shell.Command("meshctl check --node %s", a.Node)
 	case a.Server != "":
 		a.Command = "meshctl members -o wide"
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -31,7 +32,7 @@ func InState(s *state.Snapshot, now time.Time) []client.Alert {
 		status := explain.ServiceStatus(s, name)
 		a := diagnosis.Service(service.Value.WithDefaults(), status)[0]
 		if status.Instances == 0 {
-			a.Remedy = "start it, or forget it: meshctl delete service " + name.Short()
+			a.Remedy = "start it, or forget it: " + shell.Command("meshctl delete service %s", name.Short())
 		}
 		// An operator who drains some instances knows.
 		if drained := explainHealth(s, name, &a); status.Healthy == 0 || status.Healthy+drained < status.Instances {
@@ -102,7 +103,7 @@ func ejections(s *state.Snapshot, service catalog.Name, problems []client.HostPr
 		f.Add(client.Alert{
 			Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: service.String(), Node: key.Node,
 			Summary: fmt.Sprintf("service %s: callers on %s avoid the instance %s on %s", service.Short(), who, key.ID, key.Node),
-			Cause:   cause, Remedy: remedy, Command: "meshctl instances " + service.Short() + " -o wide",
+			Cause:   cause, Remedy: remedy, Command: shell.Command("meshctl instances %s -o wide", service.Short()),
 		}, key.ID)
 	}
 	return f
@@ -116,7 +117,7 @@ func InShares(all []ratelimit.Stranded) []client.Alert {
 			Code: "rate_limit_stranded", Severity: client.FactWarn, Service: s.Service.String(),
 			Summary: fmt.Sprintf("service %s: %.0f%% of its rate limit (%s) can't be given to the hosts that need it", s.Service.Short(), 100*s.Share, s.Scope),
 			Cause:   "it stays taken by hosts that are out of touch: " + strings.Join(s.Hosts, ", "),
-			Remedy:  "if a host is gone, say so", Command: "meshctl node leave " + s.Hosts[0],
+			Remedy:  "if a host is gone, say so", Command: shell.Command("meshctl node leave %s", s.Hosts[0]),
 		}, s.Scope)
 	}
 	return f

@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -46,9 +47,9 @@ func InTraffic(s *state.Snapshot, services, instances, recent []flow.Flow) []cli
 		}
 		groups := groupsOf(s, name, of[all.Destination])
 		if a, ok := often(name, all.Errors, all.Calls(), "fail"); ok {
-			a.Code, a.Command = "errors", "meshctl flows --since 5m --dst "+name.Short()
+			a.Code, a.Command = "errors", shell.Command("meshctl flows --since 5m --dst %s", name.Short())
 			if a.Cause = worst(groups); a.Cause == "" {
-				a.Cause, a.Command = "no instance gets them", "meshctl denials --failed --dst "+name.Short()
+				a.Cause, a.Command = "no instance gets them", shell.Command("meshctl denials --failed --dst %s", name.Short())
 			}
 			if float64(all.Errors) >= failShare*float64(all.Calls()) {
 				a.Severity = client.FactFail
@@ -56,7 +57,7 @@ func InTraffic(s *state.Snapshot, services, instances, recent []flow.Flow) []cli
 			f.Add(a)
 		}
 		if a, ok := often(name, all.Limited, all.Calls(), "exceed its rate limit"); ok {
-			a.Code, a.Remedy, a.Command = "rate_limited", "slow the caller down, or raise the limit", "meshctl denials --dst "+name.Short()
+			a.Code, a.Remedy, a.Command = "rate_limited", "slow the caller down, or raise the limit", shell.Command("meshctl denials --dst %s", name.Short())
 			f.Add(a)
 		}
 		f = append(f, slow(name, groups, groupsOf(s, name, lately[all.Destination]))...)
@@ -181,7 +182,7 @@ func avoided(service catalog.Name, groups, recent map[string]flow.Counts) diagno
 func slowAlert(service catalog.Name, group, cause string) (f diagnosis.Findings) {
 	f.Add(client.Alert{
 		Code: "slow", Severity: client.FactWarn, Service: service.String(), Summary: fmt.Sprintf("service %s: %s is slow", service.Short(), group), Cause: cause,
-		Remedy: "compare the instances, and drain the slow ones", Command: "meshctl flows --by instance --since 5m --dst " + service.Short(),
+		Remedy: "compare the instances, and drain the slow ones", Command: shell.Command("meshctl flows --by instance --since 5m --dst %s", service.Short()),
 	})
 	return f
 }
@@ -225,14 +226,14 @@ func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain
 		from, a.Source = cmp.Or(state.NameAtPeer(s, r.Source), r.Source.String()), r.Source.String()
 	}
 	a.Summary = "calls from " + from + " to " + to + " are denied"
-	a.Remedy, a.Command = "allow them if they are meant", "meshctl intention allow "+from+" "+to
+	a.Remedy, a.Command = "allow them if they are meant", shell.Command("meshctl intention allow %s %s", from, to)
 	switch d.Reason {
 	case intentions.ReasonNoIntention:
 		a.Cause = "no intention allows them"
 	case intentions.ReasonExpired:
 		a.Cause = "their intention has expired"
 	default: // an intention says no, and is not to be replaced unseen
-		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "see which calls, and which rule decides", "meshctl denials --src "+from+" --dst "+to
+		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "see which calls, and which rule decides", shell.Command("meshctl denials --src %s --dst %s", from, to)
 	}
 	return a
 }

@@ -361,9 +361,9 @@ func TestExplainOpensNoMore(t *testing.T) {
 	}{
 		{"no rule for it", "", rules, "api", `"method":"POST","path":"/v1/jobs"`, `meshctl intention allow web api --http "POST /v1/jobs" --add`},
 		{"rules took it away", `"action":"allow"`, rules, "api", `"method":"POST","path":"/v1/jobs"`, `meshctl intention allow web api --http "POST /v1/jobs" --add`},
-		{"a method in lower case", `"action":"allow"`, rules, "api", `"method":"get","path":"/v1/jobs"`, `meshctl explain web api GET /v1/jobs, for methods are case-sensitive`},
+		{"a method in lower case", `"action":"allow"`, rules, "api", `"method":"get","path":"/v1/jobs"`, `meshctl explain web api GET /v1/jobs # methods are case-sensitive`},
 		{"a deny rule", "", rules, "api", `"method":"GET","path":"/v1/admin"`, "change intention web → api by hand (meshctl intention get web api): rule 1 denies it, and an allow has to stand before that one"},
-		{"a star in the path", "", rules, "api", `"method":"GET","path":"/v2/*"`, `meshctl intention allow web api --http "GET ~/v2/\\*" --add`},
+		{"a star in the path", "", rules, "api", `"method":"GET","path":"/v2/*"`, `meshctl intention allow web api --http 'GET ~/v2/\*' --add`},
 		{"an encoded slash", "", rules, "api", `"method":"GET","path":"/v2/a%2Fb"`, "allow it with a path_prefix in the rules of intention web → api: no other rule covers this path"},
 		{"an action denies one request", "", `"action":"deny"`, "api", `"method":"GET","path":"/v1/jobs"`, `meshctl intention allow web api --http "GET /v1/jobs" --replace`},
 		{"nothing covers one request", "", "", "api", `"method":"GET","path":"/v1/jobs"`, `meshctl intention allow web api --http "GET /v1/jobs"`},

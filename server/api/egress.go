@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -34,7 +35,8 @@ func egresses() collection {
 		}
 		for _, name := range e.Gateways {
 			if node, _ := state.Nodes.Get(tx.Peek(), name); !node.Value.MayRun(e.Ref()) {
-				warnings = append(warnings, fmt.Sprintf("node %s is no gateway until it may run the service: meshctl node allow %[1]s %s", name, e.Ref().Short()))
+				warnings = append(warnings, fmt.Sprintf("node %s is no gateway until it may run the service: %s",
+					name, shell.Command("meshctl node allow %s %s", name, e.Ref().Short())))
 			}
 		}
 		if !had || old.Value.Ref() != e.Ref() {

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/acme"
 	"github.com/meshd/meshd/server/client"
@@ -58,7 +59,7 @@ func (a *API) renewCertificate(c *call) (any, error) {
 		}
 		return &client.Error{
 			Code: client.CodeNotFound, Message: fmt.Sprintf("gateway %s has no certificate %.63q", name.Short(), req.Certificate),
-			Next: "meshctl ingress certificates " + name.Short(),
+			Next: shell.Command("meshctl ingress certificates %s", name.Short()),
 		}
 	})
 }

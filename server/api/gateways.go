@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -113,7 +114,8 @@ func (t *transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 	}
 	for _, to := range services {
 		if policy := policyOf(to); policy != nil && !policy.MayAllow(spiffe.Service(t.api.cfg.Info.TrustDomain, own.Namespace, own.Name)) {
-			warn("no intention lets it call %[2]s: run meshctl intention allow %[1]s %[2]s", own.Short(), to.Short())
+			warn("no intention lets it call %s: run %s",
+				to.Short(), shell.Command("meshctl intention allow %s %s", own.Short(), to.Short()))
 		}
 	}
 	return nil

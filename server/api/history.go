@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
@@ -61,7 +62,9 @@ func (j journal) about(e state.Edit) (client.Ref, acl.Request, error) {
 }
 
 // command returns a command of meshctl on the journal.
-func (j journal) command(verb string) string { return "meshctl " + string(j.kind) + " " + verb }
+func (j journal) command(verb string) string {
+	return shell.Command("meshctl %s %s", string(j.kind), verb)
+}
 
 // historyQuery is what a history is limited to; empty keys mean all.
 type historyQuery struct {
@@ -259,7 +262,7 @@ func (t *transaction) undo(j journal, edits []state.Edit, req client.UndoRequest
 			return err
 		}
 		if ref.Kind == client.KindRollout { // an earlier share would pass by the guards
-			text, next := fmt.Sprintf("what revision %d did to the rollout of %s is not undone here", req.Revision, ref.Name()), "meshctl rollout undo "+ref.Name()
+			text, next := fmt.Sprintf("what revision %d did to the rollout of %s is not undone here", req.Revision, ref.Name()), shell.Command("meshctl rollout undo %s", ref.Name())
 			if len(edits) == 1 {
 				return &client.Error{Code: client.CodeConflict, Message: text, Next: next}
 			}

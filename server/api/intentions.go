@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
@@ -283,7 +284,7 @@ func (t *transaction) enforce(key intentions.Key, others []intentions.Key) error
 				return &client.Error{
 					Code:    client.CodeConflict,
 					Message: fmt.Sprintf("intention %s was observed together with %s: alone, it may change calls that were not listed; nothing is written", key, t.nameIntention(other)),
-					Next:    fmt.Sprintf("meshctl intention enforce --all %q, or repeat with --alone", key.DestinationString()),
+					Next:    shell.Command("meshctl intention enforce %s --all", key.DestinationString()) + " # or repeat with --alone",
 				}
 			}
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
@@ -98,7 +99,7 @@ func asConflict(err error, kind client.Kind, service catalog.Name, next string) 
 	if !errors.Is(err, rollout.ErrRefused) {
 		return err
 	}
-	return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("%s %s: %v", kind, service.Short(), err), Next: "meshctl " + next + " " + service.Short()}
+	return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("%s %s: %v", kind, service.Short(), err), Next: shell.Command("meshctl "+next+" %s", service.Short())}
 }
 
 func (a *API) steer(action client.RolloutAction) func(*call) (any, error) {

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -91,7 +92,8 @@ func (t *transaction) join(set string, r client.Ref, name string) error {
 	if rec, is := state.SetMembers.Get(t.tx, m); is {
 		return &client.Error{
 			Code: client.CodeConflict, Message: fmt.Sprintf("%s %s belongs to set %s", r.Kind, name, rec.Value.Set),
-			Next: fmt.Sprintf("take it out of one of them; meshctl delete set %s forgets that one and keeps its resources", rec.Value.Set),
+			Next: fmt.Sprintf("take it out of one of them; %s forgets that one and keeps its resources",
+				shell.Command("meshctl delete set %s", rec.Value.Set)),
 		}
 	}
 	return state.SetMembers.Put(t.tx, m, state.Membership{Set: set})

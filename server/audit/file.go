@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -49,7 +50,7 @@ func (l *Log) open() (*writer, error) {
 		return nil, err //nolint:wrapcheck // the caller says what for
 	}
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm()&0o077 != 0 {
-		return nil, errors.Join(err, fmt.Errorf("%s is open to others: run chmod 0700 %s", dir, dir))
+		return nil, errors.Join(err, fmt.Errorf("%s is open to others: run chmod 0700 %s", dir, shell.Path(dir)))
 	}
 	w := &writer{log: l}
 	cut, err := w.findHead(dir)
@@ -94,7 +95,8 @@ func (w *writer) findHead(dir string) (cut int64, err error) {
 				return 0, err
 			}
 		} else if end < info.Size() {
-			return 0, fmt.Errorf("%s was finished, and does not end with a record: look at it with meshctl audit verify %s, and move the folder away to begin anew", path, dir)
+			return 0, fmt.Errorf("%s was finished, and does not end with a record: look at it with %s, and move the folder away to start a new log",
+				path, shell.Command("meshctl audit verify %s", dir))
 		}
 		if line != nil {
 			w.head = head{seq: record.Seq, sum: sha256.Sum256(line)}

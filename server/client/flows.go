@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -115,7 +117,7 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 	if by := r.DeniedBy(); by != "" {
 		e.Verdict, e.Access.Text = "DENIED by the service's "+by, cmp.Or(r.Cause, "the intentions allow it, but the "+by+" does not")
 		fact(FactFail, "%s", e.Access.Text)
-		e.Next = append(e.Next, "meshctl get service_policy "+destination+" -o yaml")
+		e.Next = append(e.Next, shell.Command("meshctl get service_policy %s -o yaml", destination))
 		return e
 	}
 	// No intention of this mesh opens a service of a peer, and no server here knows its denials.
@@ -126,12 +128,12 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 		e.Access.Text = deniedText(r, source, destination)
 		fact(FactFail, "%s", e.Access.Text)
 		if across {
-			e.Next = append(e.Next, "meshctl peers; the other mesh must export the service, and have an intention for the call")
+			e.Next = append(e.Next, "meshctl peers # the other mesh must export the service, and have an intention for the call")
 		} else if !r.Source.IsZero() && !r.Destination.IsZero() {
-			next := fmt.Sprintf("meshctl explain %s %s", source, destination)
+			next := shell.Command("meshctl explain %s %s", source, destination)
 			// A bad token is no reason to widen an intention.
 			if flag, ok := httpFlag(r); ok && !strings.HasPrefix(r.Decision, "jwt-") {
-				next = fmt.Sprintf("meshctl intention allow %s %s%s", source, destination, flag)
+				next = shell.Command("meshctl intention allow %s %s", source, destination) + flag
 			}
 			e.Next = append(e.Next, next)
 		}
@@ -139,7 +141,7 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 		if r.Direction == flow.Outbound {
 			e.Verdict = "REFUSED by the gateway: " + r.Reason
 			fact(FactFail, "host %s: %s", r.Authority, reasonText(r))
-			e.Next = append(e.Next, "meshctl get gateway "+source+" -o yaml")
+			e.Next = append(e.Next, shell.Command("meshctl get gateway %s -o yaml", source))
 			break
 		}
 		e.Verdict = "REFUSED on the mesh port: " + r.Reason
@@ -148,11 +150,11 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 	case flow.Passed:
 		e.Verdict = "ANSWERED by the destination's proxy: " + r.Reason
 		fact(FactFail, "the proxy of instance %s of %s answered with %d, %s; it knows why", r.Endpoint, destination, r.Status, r.Reason)
-		ask := ", through a server, or with --local on the host of instance " + r.Endpoint
+		ask := " # through a server, or with --local on the host of instance " + terminal.Line(r.Endpoint)
 		if across {
-			ask = ", in the other mesh"
+			ask = " # in the other mesh"
 		}
-		e.Next = append(e.Next, "meshctl explain id:"+r.ErrorID+ask)
+		e.Next = append(e.Next, shell.Command("meshctl explain id:%s", r.ErrorID)+ask)
 	default:
 		e.Verdict = "FAILED: " + r.Reason
 		fact(FactFail, "%s", reasonText(r))
@@ -230,19 +232,19 @@ func reasonText(r flow.Record) string {
 // failedNext says where to look.
 func failedNext(r flow.Record, destination string) []string {
 	if r.Direction == flow.Inbound && r.Endpoint == "" && r.Authority != "" && !r.Destination.IsZero() { // only egress has no instance
-		return []string{"meshctl egress observe --dst " + destination}
+		return []string{shell.Command("meshctl egress observe --dst %s", destination)}
 	}
 	switch r.Reason {
 	case "no-healthy-instance", "connect-failed", "timeout":
-		return []string{"meshctl instances " + destination + " -o wide", "meshctl check, on the hosts of both sides"}
+		return []string{shell.Command("meshctl instances %s -o wide", destination), "meshctl check # on the hosts of both sides"}
 	case "upstream-reset", "upstream-protocol":
 		return []string{"look into the log of " + destination + ", instance " + r.Endpoint}
 	case "bad-request", "request-timeout":
 		return []string{"correct the client: docs/reference/errors.md says what is refused as HTTP"}
 	case "overload":
-		return []string{"meshctl top --dst " + destination, "raise the limits of the upstream in services.d"}
+		return []string{shell.Command("meshctl top --dst %s", destination), "raise the limits of the upstream in services.d"}
 	case "no-leaf":
-		return []string{"meshctl check, on node " + r.Node}
+		return []string{"meshctl check # on node " + terminal.Line(r.Node)}
 	default:
 		page := "errors.md"
 		if r.Kind == flow.TCP {
@@ -253,14 +255,8 @@ func failedNext(r flow.Record, destination string) []string {
 }
 
 // HTTPFlag returns a rule as a flag of meshctl, after a space, for people to paste into a
-// shell. Its path may be a caller's choice, and a shell runs "$(…)" within double quotes.
-func HTTPFlag(rule intentions.Rule) string {
-	text := rule.HTTP()
-	if strings.ContainsAny(text, "$`!") {
-		return " --http '" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-	}
-	return fmt.Sprintf(" --http %q", text)
-}
+// shell.
+func HTTPFlag(rule intentions.Rule) string { return " --http " + shell.Quote(rule.HTTP()) }
 
 // OutsideNames returns what each proxy has counted of calls to names outside the mesh; see
 // flow.SumOutside.

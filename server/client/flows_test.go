@@ -55,7 +55,7 @@ func TestRecount(t *testing.T) {
 		"a broken application": {func(r *flow.Record) { r.Verdict, r.Reason, r.Endpoint = flow.Failed, "upstream-reset", "api-2" }, "FAILED: upstream-reset", "instance api-2", "log of shop/api, instance api-2"},
 		"a bad request":        {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "bad-request" }, "FAILED: bad-request", "bad-request", "correct the client"},
 		"a limit":              {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "overload" }, "FAILED: overload", "overload", "meshctl top --dst shop/api"},
-		"no certificate":       {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "no-leaf" }, "FAILED: no-leaf", "no-leaf", "meshctl check, on node vm-b"},
+		"no certificate":       {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "no-leaf" }, "FAILED: no-leaf", "no-leaf", "meshctl check # on node vm-b"},
 		"something else":       {func(r *flow.Record) { r.Verdict, r.Reason = flow.Failed, "draining" }, "FAILED: draining", "draining", "docs/reference/errors.md"},
 		"the far proxy":        {func(r *flow.Record) { r.Verdict, r.Status, r.Reason = flow.Passed, 403, "denied" }, "ANSWERED by the destination's proxy: denied", "answered with 403, denied; it knows why", "meshctl explain id:7f3a91"},
 		"a connection": {

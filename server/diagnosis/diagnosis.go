@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -81,15 +82,15 @@ func Node(name string, n client.NodeStatus, now time.Time) (f Findings) {
 	case "stale":
 		a.Code, a.Severity, a.Since = CodeNodeStale, client.FactFail, n.Since
 		a.Summary = fmt.Sprintf("node %s out of touch for %s; its instances are used last", name, now.Sub(n.Since).Round(time.Second))
-		a.Remedy, a.Command = "meshctl check on the node, or its agent's log", "meshctl check --node "+name
+		a.Remedy, a.Command = "meshctl check on the node, or its agent's log", shell.Command("meshctl check --node %s", name)
 		f.Add(a)
 	case "left":
 		a.Code, a.Summary = "node_left", "node "+name+" has left, or was out of touch for too long"
-		a.Command = "meshctl delete node " + name
+		a.Command = shell.Command("meshctl delete node %s", name)
 		a.Remedy = "start its agent, or forget it: " + a.Command
 		f.Add(a)
 	default:
-		a.Code, a.Summary, a.Command = "node_never_joined", "node "+name+" has never joined", "meshctl token join --node "+name
+		a.Code, a.Summary, a.Command = "node_never_joined", "node "+name+" has never joined", shell.Command("meshctl token join --node %s", name)
 		f.Add(a)
 	}
 	for _, p := range n.Problems {
@@ -149,7 +150,7 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 	if len(on) > 0 {
 		a.Severity, note = client.FactWarn, "; something is broken on "+strings.Join(on, ", ")
 	}
-	switch list := "meshctl instances " + name + " -o wide"; {
+	switch list := shell.Command("meshctl instances %s -o wide", name); {
 	case len(spec.Ports) == 0:
 		a.Summary = fmt.Sprintf(": only calls others; instances: %d", s.Instances)
 	case s.Egress:

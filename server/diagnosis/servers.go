@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -47,7 +48,7 @@ func (f *Findings) onRaft(m client.Member, asked string, led bool) {
 	case m.Problem != "" && !led: // only a leader can remove it
 		f.failed(m, "server_down", "does not answer", "start it, or look at its log")
 	case m.Problem != "":
-		f.failed(m, "server_down", "does not answer", "its log; if it is gone for good, meshctl operator raft remove "+m.Name)
+		f.failed(m, "server_down", "does not answer", "its log; if it is gone for good, "+shell.Command("meshctl operator raft remove %s", m.Name))
 	case m.State == client.StateDifferent:
 		f.failed(m, "server_state", "has another state than the leader", "stop it, "+startAnew)
 	case m.Contact > 0:

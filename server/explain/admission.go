@@ -9,6 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -157,7 +158,7 @@ func runs(s *state.Snapshot, service catalog.Name) bool {
 }
 
 func lacksIntention(from, to catalog.Name) string {
-	return "no intention allows " + from.Short() + " to call " + to.Short() + ": meshctl intention allow " + from.Short() + " " + to.Short()
+	return "no intention allows " + from.Short() + " to call " + to.Short() + ": " + shell.Command("meshctl intention allow %s %s", from.Short(), to.Short())
 }
 
 // warnOfRemotes adds the servers of a service's policy that it may not call, once the transaction is committed.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -17,20 +18,21 @@ import (
 // advice says what would let a denied request through, and nothing but it.
 func (q *Question) advice(access client.Access, changed change) []string {
 	if h := q.HTTP; h != nil && h.Method != strings.ToUpper(h.Method) {
-		return []string{fmt.Sprintf("meshctl explain %s %s %s %s, for methods are case-sensitive", q.source(), q.Destination.Short(), strings.ToUpper(h.Method), q.Path)}
+		command := shell.Command("meshctl explain %s %s %s %s", q.source(), q.Destination.Short(), strings.ToUpper(h.Method), q.Path)
+		return []string{command + " # methods are case-sensitive"}
 	}
 	if byToken(access.Reason) {
 		return q.tokenAdvice(access.Reason)
 	}
 	if source, destination, ok := strings.Cut(access.Observed.Intention, " → "); ok {
-		return []string{fmt.Sprintf("meshctl intention enforce %q %q", source, destination)}
+		return []string{shell.Command("meshctl intention enforce %s %s", source, destination)}
 	}
 	if access.Reason == string(intentions.ReasonNotHTTP) {
 		return []string{fmt.Sprintf("declare the port of %s as protocol http, which its rules need", q.Destination.Short())}
 	}
 	var next []string
 	if changed.undo > 0 {
-		next = append(next, "meshctl intention undo "+strconv.FormatUint(changed.undo, 10))
+		next = append(next, shell.Command("meshctl intention undo %s", strconv.FormatUint(changed.undo, 10)))
 	}
 	if _, ok := state.Services.Get(q.State, q.Destination); !ok {
 		return next
@@ -46,7 +48,7 @@ func (q *Question) advice(access client.Access, changed change) []string {
 func (q *Question) allowCommand(access client.Access) string {
 	source, destination := q.source(), q.Destination.Short()
 	want := intentions.Intention{Source: source, Destination: destination, Action: intentions.Allow, Ports: q.portOfSeveral()}
-	cmd := "meshctl intention allow " + source + " " + destination
+	cmd := shell.Command("meshctl intention allow %s %s", source, destination)
 	if q.HTTP != nil {
 		rule, ok := intentions.RuleFor(q.HTTP)
 		if !ok {
@@ -65,7 +67,7 @@ func (q *Question) allowCommand(access client.Access) string {
 		if old = rec.Value; rec.Err != nil {
 			return ""
 		}
-		byHand := fmt.Sprintf("change intention %s by hand (meshctl intention get %s %s)", key, source, destination)
+		byHand := fmt.Sprintf("change intention %s by hand (%s)", key, shell.Command("meshctl intention get %s %s", source, destination))
 		switch {
 		case old.Mode == intentions.ModeObserve:
 			return byHand + ": it is only observed"
@@ -85,7 +87,7 @@ func (q *Question) allowCommand(access client.Access) string {
 		return "change intention " + access.Intention.Name + " by hand: one for the pair would not demand its JWT"
 	}
 	if len(old.Rules) == 0 && len(want.Ports) > 0 {
-		cmd += " --port " + strings.Join(want.Ports, ",")
+		cmd += " --port " + shell.Quote(strings.Join(want.Ports, ","))
 	}
 	raw, err := json.Marshal(want)
 	if err != nil || !q.allowedWith(key, raw) {

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -172,7 +173,7 @@ func (q *Question) Explain(rollout client.Rollout) client.Explanation {
 		mark, e.Verdict = client.FactOK, "ALLOWED, but it cannot be served now"
 	case e.Access.Reason == client.ReasonDepends:
 		mark, e.Verdict = client.FactWarn, "DEPENDS on the request"
-		e.Next = append(e.Next, "meshctl explain "+q.source()+" "+e.Destination.Short()+" METHOD PATH")
+		e.Next = append(e.Next, shell.Command("meshctl explain %s %s METHOD PATH", q.source(), e.Destination.Short()))
 	default:
 		e.Verdict = "DENIED by policy"
 		e.Next = append(e.Next, q.advice(e.Access, changed)...)
@@ -242,9 +243,9 @@ func howToRun(s *state.Snapshot, service catalog.Name) string {
 	case !exists:
 		return "there is no node " + gateways[0] + ": correct the gateways of the egress rule, or let that host join"
 	case !node.Value.MayRun(service):
-		return "meshctl node allow " + gateways[0] + " " + service.Short()
+		return shell.Command("meshctl node allow %s %s", gateways[0], service.Short())
 	default:
-		return "meshctl check --node " + gateways[0]
+		return shell.Command("meshctl check --node %s", gateways[0])
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -43,7 +44,7 @@ func PolicyAlerts(s *state.Snapshot, now time.Time) (alerts []client.Alert) {
 		alerts = append(alerts, client.Alert{
 			ID: "jwt_keys/" + name, Code: "jwt_keys", Severity: severity, Since: st.Failing, Cause: st.Error,
 			Summary: fmt.Sprintf("the keys of jwt_provider %s can't be fetched: %s", name, effect),
-			Remedy:  "check that the servers can reach its jwks_url", Command: "meshctl get jwt_provider " + name + " -o yaml",
+			Remedy:  "check that the servers can reach its jwks_url", Command: shell.Command("meshctl get jwt_provider %s -o yaml", name),
 		})
 	}
 	for name, rec := range state.Namespaces.All(s) {
@@ -51,7 +52,7 @@ func PolicyAlerts(s *state.Snapshot, now time.Time) (alerts []client.Alert) {
 			alerts = append(alerts, client.Alert{
 				ID: "namespace_observed/" + name, Code: "namespace_observed", Severity: client.FactWarn, Cause: o.Reason,
 				Summary: fmt.Sprintf("namespace %s lets calls without an intention pass until %s", name, o.Until.UTC().Format(time.RFC3339)),
-				Remedy:  "write intentions for the calls that must go on", Command: "meshctl intention observed --dst '" + name + "/*'",
+				Remedy:  "write intentions for the calls that must go on", Command: shell.Command("meshctl intention observed --dst %s/*", name),
 			})
 		}
 	}
@@ -95,7 +96,7 @@ func byToken(reason string) bool {
 // tokenAdvice never proposes to allow a request that was denied for its token.
 func (q *Question) tokenAdvice(reason string) []string {
 	if reason == string(intentions.ReasonNoToken) {
-		return []string{fmt.Sprintf(`meshctl explain %s %s METHOD PATH -H "authorization=Bearer $TOKEN"`, q.source(), q.Destination.Short())}
+		return []string{shell.Command("meshctl explain %s %s METHOD PATH", q.source(), q.Destination.Short()) + ` -H "authorization=Bearer $TOKEN"`}
 	}
 	return []string{"compare the token with the intention, and with meshctl get jwt_providers"}
 }

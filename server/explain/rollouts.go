@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -24,10 +25,10 @@ func (e *explanation) addOverlays(r *routing, shares []traffic.Share) {
 			if p.State == traffic.Held || p.State == traffic.Returned {
 				mark = client.FactWarn
 			}
-			e.fact(mark, "rollout of %s from %s to %s: %s, %v%% → meshctl rollout status %[1]s", service.Short(), p.Old(), p.To, p.State, p.Percent)
+			e.fact(mark, "rollout of %s from %s to %s: %s, %v%% → %s", service.Short(), p.Old(), p.To, p.State, p.Percent, shell.Command("meshctl rollout status %s", service.Short()))
 		}
 		if d := share.Drill; d != nil && e.Now.Before(d.End) && e.servesHTTP() {
-			e.fact(client.FactWarn, "a drill injects %q until %s → meshctl drill stop %s", d.Fault, d.End.Format(time.RFC3339), service.Short())
+			e.fact(client.FactWarn, "a drill injects %q until %s → %s", d.Fault, d.End.Format(time.RFC3339), shell.Command("meshctl drill stop %s", service.Short()))
 		}
 	}
 }

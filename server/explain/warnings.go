@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -127,8 +128,8 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 			lacking = append(lacking[:most], fmt.Sprintf("and %d more", len(lacking)-most))
 		}
 		if len(lacking) > 0 {
-			p.Add("", "no intention allows %s to call %s, so it gets none of those requests: meshctl intention allow %q %s",
-				strings.Join(lacking, ", "), other.Short(), lacking[0], other.Short())
+			p.Add("", "no intention allows %s to call %s, so it gets none of those requests: %s",
+				strings.Join(lacking, ", "), other.Short(), shell.Command("meshctl intention allow %s %s", lacking[0], other.Short()))
 		}
 	}
 	return catalog.FieldErrors(p.Err())

@@ -3,12 +3,12 @@ package export
 import (
 	"encoding/json"
 	"reflect"
-	"regexp"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -42,29 +42,23 @@ func intentionCommand(spec json.RawMessage) (string, bool) {
 	if len(want.Rules) > 0 {
 		action = want.Rules[0].Action
 	}
-	words := []string{"meshctl", "intention", string(action), qualified(want.Source), qualified(want.Destination)}
+	template, values := "meshctl intention %s %s %s", []string{string(action), qualified(want.Source), qualified(want.Destination)}
 	for _, r := range want.Rules {
 		rule, err := intentions.ParseHTTPRule(action, r.HTTP())
 		if err != nil {
 			return "", false
 		}
-		said.Rules, words = append(said.Rules, rule), append(words, "--http", r.HTTP())
+		said.Rules = append(said.Rules, rule)
+		template, values = template+" --http %s", append(values, r.HTTP())
 	}
 	if len(want.Ports) > 0 {
-		words = append(words, "--port", strings.Join(want.Ports, ","))
+		template, values = template+" --port %s", append(values, strings.Join(want.Ports, ","))
 	}
 	if want.Reason != "" {
-		words = append(words, "--reason", want.Reason)
+		template, values = template+" --reason %s", append(values, want.Reason)
 	}
-	for i, word := range words {
-		if !plainWord.MatchString(word) {
-			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-		}
-	}
-	return strings.Join(words, " "), reflect.DeepEqual(said, want)
+	return shell.Command(template, values...), reflect.DeepEqual(said, want)
 }
-
-var plainWord = regexp.MustCompile(`^[A-Za-z0-9_,./:-]+$`)
 
 // qualified writes the default namespace out: meshctl would take that of its context.
 func qualified(name string) string {

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -48,7 +49,7 @@ func CheckSpec(tx *state.Tx, spec peers.Peer) error {
 }
 
 func pairedAlready(name string, p state.Pairing) error {
-	return refusal(client.CodeConflict, "choose another name, or first run meshctl peer remove "+name, "peer %s is paired with %s already", name, p.Site.TrustDomain)
+	return refusal(client.CodeConflict, "choose another name, or first run "+shell.Command("meshctl peer remove %s", name), "peer %s is paired with %s already", name, p.Site.TrustDomain)
 }
 
 // Unpair ends all trust in a peer.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -81,7 +82,7 @@ func findLeaf(s *state.Snapshot, serial string) (state.LeafKey, error) {
 		switch {
 		case leaf.Err != nil || leaf.Value.Serial != want:
 		case leaf.Value.ID.Kind == spiffe.KindNode:
-			return key, refusal(client.CodeConflict, "meshctl ca revoke node "+key.Node, "this is a certificate of node %s itself: whoever has it may have got others with it", key.Node)
+			return key, refusal(client.CodeConflict, shell.Command("meshctl ca revoke node %s", key.Node), "this is a certificate of node %s itself: whoever has it may have got others with it", key.Node)
 		default:
 			return key, nil
 		}

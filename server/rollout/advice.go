@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -22,7 +23,7 @@ const (
 func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 	add := func(service catalog.Name, a client.Alert) {
 		a.ID, a.Service, a.Severity = a.Code+"/"+service.String(), service.String(), client.FactWarn
-		a.Command = "meshctl " + a.Command + " " + service.Short()
+		a.Command = shell.Command("meshctl "+a.Command+" %s", service.Short())
 		all = append(all, a)
 	}
 	for service, rec := range state.Progresses.All(s) {
@@ -109,5 +110,6 @@ func (m *Machine) Review(specs traffic.Specs, instances []Instance) traffic.Find
 
 // StaysReturned is the warning for who applies a rollout again that has returned.
 func (m *Machine) StaysReturned() string {
-	return fmt.Sprintf("the rollout to %s has returned, and stays so; to begin it again: meshctl rollout resume %s", m.To, m.Spec.Ref().Short())
+	return fmt.Sprintf("the rollout to %s has returned, and stays so; to begin it again: %s",
+		m.To, shell.Command("meshctl rollout resume %s", m.Spec.Ref().Short()))
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rotation"
@@ -128,7 +129,8 @@ func (s *Server) rooted(c caller) error {
 
 func (s *Server) refuseRevoked(node string) error {
 	return s.refuse(codes.PermissionDenied, meshpb.ReasonNodeRevoked,
-		"node %s was revoked: only a token of meshctl token join --node %[1]s --replace admits a host under this name", node)
+		"node %s was revoked: only a token of %s admits a host under this name",
+		node, shell.Command("meshctl token join --node %s --replace", node))
 }
 
 // pins returns the hashes of the roots by which a host may know this mesh, the present one first.

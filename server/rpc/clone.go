@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
@@ -164,8 +165,8 @@ func (s *Server) refuseClone(ctx context.Context, who claimant, lease catalog.Le
 	node := who.caller.node
 	status, _ := state.NodeStatuses.Get(s.state.Snapshot(), node)
 	refusal := s.refuse(codes.AlreadyExists, meshpb.ReasonNodeCloned,
-		"node %s is the host at %s, and this one, at %s, has the same identity, as a copy of a disk has: give it a node_name of its own, remove its data directory and join it with a new token; if it is to take the other's place, join it with a token of meshctl token join --node %s --replace",
-		node, cmp.Or(status.Value.Address, unknownAddress), cmp.Or(who.address, unknownAddress), node)
+		"node %s is the host at %s, and this one, at %s, has the same identity, as a copy of a disk has: give it a node_name of its own, remove its data directory and join it with a new token; if it is to take the other's place, join it with a token of %s",
+		node, cmp.Or(status.Value.Address, unknownAddress), cmp.Or(who.address, unknownAddress), shell.Command("meshctl token join --node %s --replace", node))
 	now := time.Now()
 	known := slices.IndexFunc(lease.Rivals, func(r catalog.Rival) bool { return r.Session == who.hello.GetSession() })
 	if known >= 0 && now.Sub(lease.Rivals[known].Seen) <= rivalSeen {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -48,7 +49,8 @@ func (s *Server) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 	}
 	if room <= 0 {
 		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany,
-			"node %s has %d unexpired certificates, and gets more when some expire: see meshctl ca leaves --node %[1]s", c.node, maxLeaves)
+			"node %s has %d unexpired certificates, and gets more when some expire: see %s",
+			c.node, maxLeaves, shell.Command("meshctl ca leaves --node %s", c.node))
 	}
 	chain, err := s.sign(ctx, req)
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -115,7 +116,7 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 	}
 	status, joined := state.NodeStatuses.Get(tx, n.node)
 	if exists && joined && !token.Replace {
-		todo := "use a token of meshctl token join --node " + n.node + " --replace"
+		todo := "use a token of " + shell.Command("meshctl token join --node %s --replace", n.node)
 		if n.proved != nil {
 			todo = "set replace in join rule " + n.req.GetRule()
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -66,7 +67,7 @@ func showStatus(a *cli.App, st client.CAStatus) error {
 	if err := a.WriteTable(&b, t); err != nil {
 		return err
 	}
-	line := func(format string, args ...any) { b.WriteString(cli.Printable(fmt.Sprintf(format, args...)) + "\n") }
+	line := func(format string, args ...any) { b.WriteString(terminal.Sprintf(format, args...) + "\n") }
 	line("")
 	line("fingerprint: %s", st.Fingerprint)
 	if c := st.FirstExpiry; c != nil {
@@ -117,9 +118,9 @@ func waiting(r *client.Rotation, all bool) string {
 	for i, w := range r.Waiting {
 		switch kinds[w.Kind] = true; {
 		case w.Kind == "hold":
-			fmt.Fprintf(&b, "  holds %s\n", cli.Printable(w.Reason))
+			terminal.Fprintf(&b, "  holds %s\n", w.Reason)
 		case all || i < most:
-			fmt.Fprintf(&b, "  waits for %s %s: %s\n", w.Kind, w.Name, cli.Printable(w.Reason))
+			terminal.Fprintf(&b, "  waits for %s %s: %s\n", w.Kind, w.Name, w.Reason)
 		case i == most:
 			b.WriteString("  and for more: meshctl ca status -o wide\n")
 		}

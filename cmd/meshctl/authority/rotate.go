@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -157,7 +158,7 @@ func (w *waiter) follow(ctx context.Context, a *cli.App, api *client.Client, st 
 			}
 		}
 		if w.timeout > 0 && time.Since(began) > w.timeout.Std() {
-			return cli.Fail(cli.ExitUnknown, "the rotation has not ended within %s, and goes on\n%s", w.timeout, strings.TrimSuffix(waiting(r, false), "\n"))
+			return cli.Fail(cli.ExitUnknown, "the rotation has not ended within %s, and goes on\n%s", w.timeout, terminal.Lines(strings.TrimSuffix(waiting(r, false), "\n")))
 		}
 		if err := pause(ctx, min(pollInterval+time.Since(began)/20, quietTime)); err != nil {
 			return err
@@ -173,7 +174,7 @@ func (w *waiter) follow(ctx context.Context, a *cli.App, api *client.Client, st 
 			return err
 		}
 		if text != said && text != "" && time.Since(spoke) > quietTime {
-			a.Note("%s", strings.TrimSuffix(text, "\n"))
+			a.Note("%s", terminal.Lines(strings.TrimSuffix(text, "\n")))
 			said, spoke = text, time.Now()
 		}
 	}

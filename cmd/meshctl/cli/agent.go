@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/terminal"
 )
 
 // An Agent is the agent of this host. Calls need neither a token nor a server.
@@ -104,5 +105,5 @@ func (a *Agent) raw(ctx context.Context, method, path string, body []byte) ([]by
 	case http.StatusServiceUnavailable:
 		code = ExitUnreachable
 	}
-	return nil, Fail(code, "the agent refuses: %s", refusal.Error)
+	return nil, Fail(code, "the agent refuses: %s", terminal.Lines(refusal.Error))
 }

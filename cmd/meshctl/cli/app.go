@@ -24,7 +24,8 @@ type App struct {
 	// Peers is empty before LearnPeers.
 	Peers Peers
 
-	In       io.Reader
+	In io.Reader
+	// Out and Err escape what a terminal would act on. terminal.Raw bypasses that.
 	Out, Err io.Writer
 	Env      func(string) string
 	// Version is that of meshctl.
@@ -50,6 +51,7 @@ func (a *App) Flags(root *cobra.Command) {
 	f.StringVar(&a.ContextName, "context", "", "the context to use, see meshctl login (MESH_CONTEXT)")
 	f.StringVarP(&a.Namespace, "namespace", "n", "", "namespace of names written without one (MESH_NAMESPACE)")
 	f.StringVarP(&a.Format, "output", "o", "table", "table, wide, json, yaml, csv or name")
+	decimalFlags(root)
 	root.PersistentPreRun = func(c *cobra.Command, _ []string) { c.Flags().Visit(a.warnIfEmpty) }
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return Usage("%v%s; see %s --help", err, nearFlag(c, err.Error()), c.CommandPath())

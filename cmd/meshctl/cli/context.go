@@ -23,6 +23,7 @@ import (
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -156,7 +157,7 @@ func (c contexts) unknown(name string) error {
 	if near := catalog.Closest(name, names); near != "" {
 		return Usage("there is no context %q; did you mean %s?", name, near)
 	}
-	return Usage("there is no context %q; make it: meshctl login ADDRESS --name %s", name, name)
+	return Usage("there is no context %q; make it: %s", name, shell.Command("meshctl login ADDRESS --name %s", name))
 }
 
 // LoginCommand returns the command login.

@@ -3,9 +3,9 @@ package cli
 import (
 	"context"
 	"errors"
-	"fmt"
 
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
 )
@@ -32,9 +32,9 @@ type codeError struct {
 
 func (e *codeError) Error() string { return e.text }
 
-// Fail returns an error that ends meshctl with the exit code.
+// Fail returns an error that ends meshctl with the exit code. The text is formatted by terminal.Sprintf.
 func Fail(code int, format string, args ...any) error {
-	return &codeError{code: code, text: fmt.Sprintf(format, args...)}
+	return &codeError{code: code, text: terminal.Sprintf(format, args...)}
 }
 
 // Usage returns an error about what the user typed, or wrote in a file.

@@ -3,7 +3,6 @@ package cli
 import (
 	"bytes"
 	"cmp"
-	"encoding/csv"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -11,10 +10,10 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
-	"unicode"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -63,10 +62,10 @@ func (a *App) Show(t Table, value any) error {
 		_, err = a.Out.Write(data)
 		return err
 	case "csv":
-		return csv.NewWriter(a.Out).WriteAll(append([][]string{lower(t.Columns)}, t.Rows...))
+		return writeCSV(a.Out, append([][]string{lower(t.Columns)}, t.Rows...)...)
 	case "name":
 		for _, n := range t.Names {
-			if _, err := fmt.Fprintln(a.Out, n); err != nil {
+			if _, err := fmt.Fprintln(a.Out, terminal.Line(n)); err != nil {
 				return err
 			}
 		}
@@ -80,7 +79,8 @@ func (a *App) Show(t Table, value any) error {
 	}
 }
 
-// ShowText prints a text for people, and otherwise what Show does.
+// ShowText prints a text for people, and otherwise what Show does. Build the text with terminal.Sprintf, so that no value can
+// forge a line.
 func (a *App) ShowText(text string, t Table, value any) error {
 	if !a.Human() {
 		return a.Show(t, value)
@@ -113,7 +113,7 @@ func cell(s string) string {
 	if strings.ContainsAny(s, "\t\n\r\v\f") {
 		s = strings.Join(strings.Fields(s), " ")
 	}
-	return cmp.Or(s, "-")
+	return cmp.Or(terminal.Line(s), "-")
 }
 
 func lower(columns []string) []string {
@@ -144,12 +144,10 @@ func Compact(value any) string {
 	return strings.TrimSuffix(b.String(), "\n")
 }
 
-// Note prints lines for people on standard error. It ignores errors: there is no other
+// Note prints lines for people on standard error, formatted by terminal.Sprintf. It ignores errors: there is no other
 // place to report them.
 func (a *App) Note(format string, args ...any) {
-	for line := range strings.SplitSeq(fmt.Sprintf(format, args...), "\n") {
-		_, _ = fmt.Fprintln(a.Err, Printable(line))
-	}
+	_, _ = fmt.Fprintln(a.Err, terminal.Sprintf(format, args...))
 }
 
 // Warn passes on the warnings of a server.
@@ -157,17 +155,6 @@ func (a *App) Warn(warnings []string) {
 	for _, w := range warnings {
 		a.Note("warning: %s", w)
 	}
-}
-
-// Printable replaces characters that a terminal could read as a command. Use it for
-// text from the network, such as the path of a request.
-func Printable(s string) string {
-	return strings.Map(func(r rune) rune {
-		if unicode.IsGraphic(r) {
-			return r
-		}
-		return '\uFFFD'
-	}, s)
 }
 
 // Clock is the layout of a time with its time zone.
@@ -227,7 +214,7 @@ func Since(t time.Time) string {
 // FactLine is a fact as people read it.
 func FactLine(f client.Fact) string {
 	mark := map[string]string{client.FactOK: "✓", client.FactWarn: "!", client.FactFail: "✗"}[f.Mark]
-	return " " + mark + " " + f.Text + "\n"
+	return " " + mark + " " + terminal.Line(f.Text) + "\n"
 }
 
 // FactTable has a row for each fact.

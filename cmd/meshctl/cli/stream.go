@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"encoding/csv"
 	"fmt"
 	"maps"
 	"slices"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -54,7 +54,7 @@ func (s *Stream) Print(name string, row []string, value any) error {
 		}
 		return s.Show(Table{}, value)
 	case "name":
-		_, err := fmt.Fprintln(s.Out, name)
+		_, err := fmt.Fprintln(s.Out, terminal.Line(name))
 		return err
 	default:
 		return s.row(row)
@@ -63,7 +63,7 @@ func (s *Stream) Print(name string, row []string, value any) error {
 
 func (s *Stream) row(cells []string) error {
 	if s.Format == "csv" {
-		return csv.NewWriter(s.Out).WriteAll([][]string{cells})
+		return writeCSV(s.Out, cells)
 	}
 	if s.Wide > 0 && s.Format != "wide" {
 		cells = cells[:s.Wide]

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -43,7 +44,7 @@ func showAlerts(ctx context.Context, a *cli.App) error {
 		text.WriteString(cli.FactLine(client.Fact{Mark: one.Severity, Text: one.Summary + " (" + one.Code + ", " + a.Age(one.Since) + ")"}))
 		for _, line := range [][2]string{{"why: ", one.Cause}, {"do:  ", one.Remedy}, {"run: ", one.Command}} {
 			if line[1] != "" {
-				text.WriteString("     " + line[0] + line[1] + "\n")
+				text.WriteString("     " + line[0] + terminal.Line(line[1]) + "\n")
 			}
 		}
 	}

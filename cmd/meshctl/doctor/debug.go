@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -78,7 +79,7 @@ func debug(ctx context.Context, a *cli.App, out string, host cli.Agent) error {
 		return fmt.Errorf("make the bundle: %w", err)
 	}
 	if out == "-" {
-		_, err := a.Out.Write(buffer.Bytes())
+		_, err := terminal.Raw(a.Out).Write(buffer.Bytes())
 		return err
 	}
 	if out == "" {

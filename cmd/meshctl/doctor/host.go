@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -24,7 +25,7 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 		return r, err
 	}
 	if st.TrustDomain == "" {
-		r.add(client.FactFail, "node %s has not joined: %s → meshctl token join --node %s, on a server", st.Node, cmp.Or(st.JoinError, "-"), st.Node)
+		r.add(client.FactFail, "node %s has not joined: %s → %s, on a server", st.Node, cmp.Or(st.JoinError, "-"), shell.Command("meshctl token join --node %s", st.Node))
 		return r, nil
 	}
 	r.add(client.FactOK, "node %s of %s, mesh address %s", st.Node, st.TrustDomain, cmp.Or(st.Address, "-"))
@@ -91,7 +92,7 @@ func (r *report) servers(st agent.Status) {
 			text += ", the first certificate ends in " + time.Until(first).Round(time.Minute).String()
 		}
 		if st.Server.Refused == meshpb.ReasonNodeUnknown || st.Server.Refused == meshpb.ReasonNodeReplaced || st.Server.Refused == meshpb.ReasonNodeRevoked {
-			text += " → put a token of meshctl token join --node " + st.Node + " --replace into the agent's token file"
+			text += " → put a token of " + shell.Command("meshctl token join --node %s --replace", st.Node) + " into the agent's token file"
 		}
 		r.add(client.FactFail, "%s", text)
 	}
@@ -134,7 +135,7 @@ func (r *report) proxies(st agent.Status) {
 	for _, d := range st.Denied {
 		source := catalog.Name{Namespace: d.Source.Namespace, Name: d.Source.Name}.Short()
 		destination := catalog.WithPeer(d.Peer, catalog.Name{Namespace: d.Destination.Namespace, Name: d.Destination.Name}.Short())
-		r.add(client.FactWarn, "%s may not call its upstream %s: %s → meshctl explain %s %s", source, destination, d.Reason, source, destination)
+		r.add(client.FactWarn, "%s may not call its upstream %s: %s → %s", source, destination, d.Reason, shell.Command("meshctl explain %s %s", source, destination))
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
@@ -39,7 +40,7 @@ func Members(ctx context.Context, a *cli.App, watch bool) error {
 		st, err := api.Members(ctx)
 		if err == nil && len(st.Held) != told {
 			told = len(st.Held)
-			a.Note("%s", diagnosis.HeldText(st.Held))
+			a.Note("%s", terminal.Lines(diagnosis.HeldText(st.Held)))
 		}
 		for i := range st.Members {
 			if watch {

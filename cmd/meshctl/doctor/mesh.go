@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
 )
@@ -129,7 +130,7 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 		r.add(client.FactOK, "it may run %s", strings.Join(spec.Services, ", "))
 	}
 	if node.Drain {
-		r.add(client.FactWarn, "it is drained → meshctl undrain %s", name)
+		r.add(client.FactWarn, "it is drained → %s", shell.Command("meshctl undrain %s", name))
 	}
 	proxies := slices.DeleteFunc(st.Proxies, func(p client.ProxyStatus) bool { return p.Node != name })
 	for _, p := range proxies {

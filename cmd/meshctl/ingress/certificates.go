@@ -13,6 +13,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -67,7 +69,7 @@ Each order counts against the rate limits of the issuer.`,
 			}
 			table := cli.Table{Columns: []string{"GATEWAY", "NAME"}}
 			table.Add(args[1], gateway.Short(), args[1])
-			return a.ShowText(fmt.Sprintf("certificate %s is being ordered\n  → meshctl ingress certificates %s\n", args[1], args[0]), table, result)
+			return a.ShowText(terminal.Sprintf("certificate %s is being ordered\n  → %s\n", args[1], shell.Command("meshctl ingress certificates %s", args[0])), table, result)
 		}),
 	}
 	cli.DurationVar(c, &wait, "wait", "wait at most this long until all hosts serve it; exit 3 if they don't")

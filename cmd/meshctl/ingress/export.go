@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -155,7 +156,8 @@ func (e *edge) addBackends(a *cli.App, plan proxy.Config) error {
 			b.Address = net.JoinHostPort(catalog.DefaultAddress, port)
 		}
 		if cluster.Denied != "" {
-			a.Note("warning: calls of %s are refused now: %s\n  → meshctl explain %s %[1]s", b.Service.Short(), cluster.Denied, e.Service.Short())
+			a.Note("warning: calls of %s are refused now: %s\n  → %s",
+				b.Service.Short(), cluster.Denied, shell.Command("meshctl explain %s %s", e.Service.Short(), b.Service.Short()))
 		}
 		if !slices.ContainsFunc(e.Backends, func(o backend) bool { return o.Name == b.Name }) {
 			e.Backends = append(e.Backends, b)

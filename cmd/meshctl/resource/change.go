@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -138,7 +139,7 @@ func showResult(a *cli.App, r client.Result) error {
 		if r.DryRun {
 			note = " (dry run)"
 		}
-		fmt.Fprintf(&text, "%s %s: %s%s\n", c.Kind, c.Name, c.Change, note)
+		terminal.Fprintf(&text, "%s %s: %s%s\n", c.Kind, c.Name, c.Change, note)
 	}
 	return a.ShowText(text.String(), t, r)
 }

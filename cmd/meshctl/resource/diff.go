@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -63,7 +64,7 @@ func showDiff(a *cli.App, r client.Result) (changed bool, err error) {
 	var text strings.Builder
 	for _, c := range r.Changes {
 		t.Names = append(t.Names, string(c.Kind)+"/"+c.Name)
-		fmt.Fprintf(&text, "%s %s %s\n", changeMarks[c.Change], c.Kind, c.Name)
+		terminal.Fprintf(&text, "%s %s %s\n", changeMarks[c.Change], c.Kind, c.Name)
 		fields, err := fieldChanges(c.Before, c.After)
 		if err != nil {
 			return false, fmt.Errorf("%s %s: this version cannot read it: %w", c.Kind, c.Name, err)
@@ -86,11 +87,11 @@ type fieldChange struct{ path, before, after string }
 func (f fieldChange) String() string {
 	switch {
 	case f.before == "":
-		return fmt.Sprintf("    + %s: %s\n", f.path, f.after)
+		return terminal.Sprintf("    + %s: %s\n", f.path, f.after)
 	case f.after == "":
-		return fmt.Sprintf("    - %s: %s\n", f.path, f.before)
+		return terminal.Sprintf("    - %s: %s\n", f.path, f.before)
 	default:
-		return fmt.Sprintf("    ~ %s: %s → %s\n", f.path, f.before, f.after)
+		return terminal.Sprintf("    ~ %s: %s → %s\n", f.path, f.before, f.after)
 	}
 }
 

@@ -14,6 +14,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -122,7 +124,8 @@ func followDrill(ctx context.Context, a *cli.App, api *client.Client, service ca
 	case err == nil:
 		return showDrills(a, service, drills)
 	case errors.Is(err, errWaited):
-		return cli.Fail(cli.ExitUnknown, "the drill is over, but the servers have no report yet: meshctl drill report %s", service.Short())
+		return cli.Fail(cli.ExitUnknown, "the drill is over, but the servers have no report yet: %s",
+			shell.Command("meshctl drill report %s", service.Short()))
 	case ctx.Err() == nil:
 		return err
 	}
@@ -133,7 +136,7 @@ func followDrill(ctx context.Context, a *cli.App, api *client.Client, service ca
 	if err != nil {
 		return fmt.Errorf("the drill could not be stopped, and ends at its time: %w", err)
 	}
-	return cli.Fail(cli.ExitInterrupted, "the drill is stopped: meshctl drill report %s", service.Short())
+	return cli.Fail(cli.ExitInterrupted, "the drill is stopped: %s", shell.Command("meshctl drill report %s", service.Short()))
 }
 
 // showDrills shows the first drill beside the minute before it, and beside the second.
@@ -147,8 +150,8 @@ func showDrills(a *cli.App, service catalog.Name, all []traffic.DrillReport) err
 		} else if d.Stopped {
 			how = "stopped"
 		}
-		fmt.Fprintf(&text, "drill %d of %s: %s from %s for %s, %s by %s (%s)\n", d.Number, service.Short(), d.Fault, cmp.Or(strings.Join(d.From, ","), "all callers"),
-			catalog.Duration(d.End.Sub(d.Begun).Round(time.Second)), a.Time(d.Begun), cli.Printable(d.By), how)
+		terminal.Fprintf(&text, "drill %d of %s: %s from %s for %s, %s by %s (%s)\n", d.Number, service.Short(), d.Fault, cmp.Or(strings.Join(d.From, ","), "all callers"),
+			catalog.Duration(d.End.Sub(d.Begun).Round(time.Second)), a.Time(d.Begun), d.By, how)
 		for _, c := range d.Callers {
 			source := strings.TrimPrefix(c.Source, catalog.DefaultNamespace+"/")
 			if i == 0 {

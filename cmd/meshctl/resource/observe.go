@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -34,8 +35,8 @@ func (f *intentionFlags) combine(next *intentions.Intention, old intentions.Inte
 	observed, observing := old.Observed()
 	switch {
 	case !inForce && !f.observe && !f.replace:
-		return false, cli.Fail(cli.ExitConflict, "intention %s → %s is %s; nothing was changed\n  → repeat with --observe or --replace, or: meshctl intention enforce %q %q",
-			old.Source, old.Destination, describe(old), old.Source, old.Destination)
+		return false, cli.Fail(cli.ExitConflict, "intention %s → %s is %s; nothing was changed\n  → repeat with --observe or --replace, or: %s",
+			old.Source, old.Destination, describe(old), shell.Command("meshctl intention enforce %s %s", old.Source, old.Destination))
 	case !inForce:
 		return f.merge(next, old)
 	case !f.observe:

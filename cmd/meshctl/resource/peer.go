@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -70,7 +71,7 @@ func peerJoinCommand(a *cli.App) *cobra.Command {
 			}
 			t := cli.Table{Columns: []string{"NAME", "TRUST DOMAIN"}}
 			t.Add("peer/"+args[0], args[0], status.TrustDomain)
-			return a.ShowText(fmt.Sprintf("peer %s: paired with %s\n", args[0], status.TrustDomain), t, status)
+			return a.ShowText(terminal.Sprintf("peer %s: paired with %s\n", args[0], status.TrustDomain), t, status)
 		}),
 	}
 	c.Flags().StringVar(&file, "token-file", "", "the file with the token; - is standard input")

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -106,7 +107,8 @@ rollout has replaced it, and 8 after --timeout.`,
 // read completes the spec.
 func (f *rolloutFlags) read(ctx context.Context, api *client.Client, service catalog.Name) (err error) {
 	if f.to == "" {
-		return cli.Usage("to which version? Write --to version=v2, or see meshctl rollout status %s", service.Short())
+		return cli.Usage("to which version? Write --to version=v2, or see %s",
+			shell.Command("meshctl rollout status %s", service.Short()))
 	}
 	if f.Name = service.Name; service.Namespace != catalog.DefaultNamespace {
 		f.Namespace = service.Namespace

@@ -15,6 +15,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -57,9 +59,9 @@ func rolloutTable(a *cli.App, items ...client.Item) (cli.Table, error) {
 
 func (r rolloutItem) show(a *cli.App) error {
 	var text strings.Builder
-	fmt.Fprintf(&text, "rollout %s to %s: %s, %v%% (%s)\n", r.item.Name, r.To, r.State, r.Percent, cli.Printable(r.Reason))
+	terminal.Fprintf(&text, "rollout %s to %s: %s, %v%% (%s)\n", r.item.Name, r.To, r.State, r.Percent, r.Reason)
 	if r.Step > 0 && !r.State.Over() {
-		fmt.Fprintf(&text, "step %d of %d: watched for %s of %s\n", r.Step, r.Steps, catalog.Duration(r.Watched.Std().Truncate(time.Second)), r.spec.Every)
+		terminal.Fprintf(&text, "step %d of %d: watched for %s of %s\n", r.Step, r.Steps, catalog.Duration(r.Watched.Std().Truncate(time.Second)), r.spec.Every)
 	}
 	if len(r.Guards) > 0 {
 		versions := cli.Table{Columns: []string{"VERSION", "SHARE", "INSTANCES", "REQUESTS", "ERRORS", "P50", "P99"}}
@@ -133,7 +135,7 @@ func (f *follower) status(ctx context.Context, a *cli.App, api *client.Client, s
 	case errors.Is(err, errWaited):
 		return cli.Fail(cli.ExitUnknown, "after %s the rollout is %s at %v%% (%s); it goes on", f.limit, r.State, r.Percent, r.Reason)
 	case ctx.Err() != nil:
-		return cli.Fail(cli.ExitInterrupted, "the rollout goes on; to stop it: meshctl rollout undo %s", service.Short())
+		return cli.Fail(cli.ExitInterrupted, "the rollout goes on; to stop it: %s", shell.Command("meshctl rollout undo %s", service.Short()))
 	case err != nil:
 		return err
 	case !r.To.Equal(to):

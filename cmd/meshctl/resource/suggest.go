@@ -92,7 +92,7 @@ func showSuggestion(a *cli.App, s client.Suggestion) error {
 func noteEvidence(a *cli.App, e client.Evidence) {
 	traffic.NoteCoverage(a, e.Coverage)
 	for _, note := range e.Notes {
-		a.Note("%s", cli.Printable(note))
+		a.Note("%s", note)
 	}
 }
 
@@ -188,7 +188,7 @@ func showImpact(a *cli.App, impact client.Impact) error {
 		for _, c := range calls {
 			cells := append([]string{effect}, traffic.CallCells(a.Peers, c.Call)...)
 			name := strings.Join(cells, " ")
-			t.Add(name, append(cells, strconv.FormatUint(c.Count, 10), traffic.TimeCell(c.Last, a.Format == "csv"), cli.Printable(c.Why))...)
+			t.Add(name, append(cells, strconv.FormatUint(c.Count, 10), traffic.TimeCell(c.Last, a.Format == "csv"), c.Why)...)
 		}
 	}
 	add("breaks", impact.Breaks)

@@ -35,7 +35,7 @@ You see the events about what you may read.`,
 			}
 			t := cli.Table{Columns: []string{"TIME", "KIND", "EVENT", "BY", "REVISION"}, Wide: 4}
 			for _, e := range timeline.Events {
-				t.Add(e.ID, TimeCell(e.Time, a.Format == "csv"), e.Kind, cli.Printable(e.Summary), cli.Printable(e.By),
+				t.Add(e.ID, TimeCell(e.Time, a.Format == "csv"), e.Kind, e.Summary, e.By,
 					strings.TrimPrefix(strconv.FormatUint(e.Revision, 10), "0"))
 			}
 			if timeline.Total > len(timeline.Events) {

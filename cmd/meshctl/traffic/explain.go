@@ -2,13 +2,13 @@ package traffic
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 )
@@ -77,7 +77,7 @@ func CheckCommand(a *cli.App) *cobra.Command {
 			}
 			t := cli.Table{Columns: []string{"VERDICT", "WHY"}}
 			t.Add(verdict, verdict, access.Text)
-			return cli.Verdict(access.Allowed, a.ShowText(verdict+": "+access.Text+"\n", t, access))
+			return cli.Verdict(access.Allowed, a.ShowText(verdict+": "+terminal.Line(access.Text)+"\n", t, access))
 		},
 	}
 	q.flags(c)
@@ -140,12 +140,12 @@ func errorID(args []string) (id string, ok bool) {
 
 func showExplanation(a *cli.App, e client.Explanation) error {
 	var b strings.Builder
-	b.WriteString(e.Verdict + "\n")
+	b.WriteString(terminal.Line(e.Verdict) + "\n")
 	for _, f := range e.Facts {
 		b.WriteString(cli.FactLine(f))
 	}
 	for _, n := range e.Next {
-		fmt.Fprintf(&b, "   next: %s\n", n)
+		terminal.Fprintf(&b, "   next: %s\n", n)
 	}
 	t := cli.FactTable(e.Facts)
 	t.Names = []string{e.Verdict}
@@ -167,12 +167,6 @@ func (o *observer) explain(ctx context.Context, id string) error {
 	}
 	if err != nil {
 		return err
-	}
-	for i := range e.Facts {
-		e.Facts[i].Text = cli.Printable(e.Facts[i].Text)
-	}
-	for i := range e.Next {
-		e.Next[i] = cli.Printable(e.Next[i])
 	}
 	stopped := slices.DeleteFunc(slices.Clone(e.Records), func(r flow.Record) bool { return r.Verdict == flow.Passed })
 	if len(stopped) > 1 {

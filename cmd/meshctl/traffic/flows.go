@@ -120,7 +120,7 @@ func NoteCoverage(a *cli.App, c flow.Coverage) {
 	note := func(what string, hosts []string) {
 		const most = 10
 		for _, host := range hosts[:min(len(hosts), most)] {
-			a.Note("%s %s", what, cli.Printable(host))
+			a.Note("%s %s", what, host)
 		}
 		if len(hosts) > most {
 			a.Note("%s %d more hosts", what, len(hosts)-most)
@@ -143,7 +143,7 @@ func CallCells(names cli.Peers, c flow.Call) []string {
 		request = ""
 	}
 	name := func(id spiffe.ID) string { return other(names.Short(id, c.Destination.TrustDomain)) }
-	return []string{name(c.Source), name(c.Destination), cli.Printable(c.Port), cli.Printable(request)}
+	return []string{name(c.Source), name(c.Destination), c.Port, request}
 }
 
 // TimeCell returns a time for a table: local for people, and exact for programs.
@@ -184,7 +184,7 @@ func flowTable(names cli.Peers, report flow.Report, by flow.View, exact bool) cl
 		}
 		row := make([]string, len(t.Columns))
 		for i, column := range t.Columns {
-			row[i] = cli.Printable(cells[column])
+			row[i] = cells[column]
 		}
 		name := row[0]
 		if columns[0] == "SOURCE" {

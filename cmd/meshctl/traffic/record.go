@@ -54,14 +54,10 @@ func recordRow(names cli.Peers, r *flow.Record, exact bool) []string {
 			request = "HTTP"
 		}
 	}
-	cells := []string{
+	return []string{
 		at, source, destination, request, result(r), took(r), r.ErrorID, string(r.Direction), r.Node, r.Endpoint, r.Peer,
 		strconv.FormatInt(r.Sent, 10), strconv.FormatInt(r.Received, 10), r.Intention, r.Cause,
 	}
-	for i, cell := range cells {
-		cells[i] = cli.Printable(cell)
-	}
-	return cells
 }
 
 // result says in a word or two what became of it.

@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -134,8 +135,8 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 	if a.Format == "json" {
 		return a.ShowLine(boardRows(board, opt))
 	}
-	rows, columns, terminal := terminalSize(a.Out)
-	if !terminal || !a.Human() {
+	rows, columns, isTerminal := terminalSize(terminal.Raw(a.Out))
+	if !isTerminal || !a.Human() {
 		return showBoard(a, board, opt)
 	}
 	shown := boardRows(board, opt)
@@ -146,7 +147,7 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 		shown = shown[:room-len(ejections)]
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "meshctl top, every %s, %s%s; Ctrl-C ends\n\n", opt.interval, time.Now().Format("15:04:05"), more)
+	terminal.Fprintf(&b, "meshctl top, every %s, %s%s; Ctrl-C ends\n\n", opt.interval, time.Now().Format("15:04:05"), more)
 	if err := a.WriteTable(&b, boardTable(a.Peers, shown, opt)); err != nil {
 		return err
 	}
@@ -155,10 +156,10 @@ func refresh(a *cli.App, board *flow.RateTable, opt topOptions) error {
 	var screen strings.Builder
 	screen.WriteString("\x1b[H")
 	for line := range strings.Lines(b.String()) {
-		screen.WriteString(clip(strings.TrimRight(line, "\n"), columns) + "\x1b[K\n")
+		screen.WriteString(clip(terminal.Line(strings.TrimRight(line, "\n")), columns) + "\x1b[K\n")
 	}
 	screen.WriteString("\x1b[J")
-	_, err := fmt.Fprint(a.Out, screen.String())
+	_, err := fmt.Fprint(terminal.Raw(a.Out), screen.String())
 	return err
 }
 
@@ -208,7 +209,7 @@ func ejectionLines(names cli.Peers, rows []boardRow) (lines []string) {
 			if len(e.By) > namedHosts {
 				hosts += ", …"
 			}
-			lines = append(lines, cli.Printable(fmt.Sprintf("%s: %s on %s is ejected (%s) by %d of %d hosts of %s: %s",
+			lines = append(lines, terminal.Line(fmt.Sprintf("%s: %s on %s is ejected (%s) by %d of %d hosts of %s: %s",
 				names.Short(e.Destination, ""), e.Instance, e.Node, e.Reason, len(e.By), e.Callers, names.Short(e.Source, ""), hosts))+"\n")
 		}
 	}
@@ -239,10 +240,7 @@ func boardTable(names cli.Peers, rows []boardRow, opt topOptions) cli.Table {
 			source := other(names.Short(r.Source, ""))
 			cells, name = append([]string{source}, cells...), source+" → "+name
 		}
-		for i := range cells {
-			cells[i] = cli.Printable(cells[i])
-		}
-		t.Add(cli.Printable(name), cells...)
+		t.Add(name, cells...)
 	}
 	// People see the last column only if it says something. For programs the order stays.
 	if opt.human && slices.ContainsFunc(rows, func(r boardRow) bool { return r.Limited > 0 }) {
