@@ -158,16 +158,27 @@ func (h *host) servesCaptured() error {
 
 // want subscribes what a caller of the proxy waits for.
 func (h *host) want(w proxy.Want) error {
-	if w.Address.IsValid() {
-		seen, virtual := h.view.Snapshot(), false
-		if w.Service, virtual = seen.Directory().Service(w.Address.Addr()); !virtual {
-			w.Service = h.listing(seen).ByAddress[w.Address].Service
-		}
-		if w.Service.IsZero() {
-			return fmt.Errorf("no service has the address %s", w.Address)
+	if !w.Address.IsValid() {
+		return h.use(w.Source, w.Service)
+	}
+	seen := h.view.Snapshot()
+	if service, virtual := seen.Directory().Service(w.Address.Addr()); virtual {
+		return h.use(w.Source, service)
+	}
+	candidates := h.listing(seen).ByAddress[w.Address].Candidates
+	if len(candidates) == 0 {
+		return fmt.Errorf("no service has the address %s", w.Address)
+	}
+	var failed []error
+	for _, p := range candidates {
+		if err := h.use(w.Source, p.Service); err != nil {
+			failed = append(failed, err)
 		}
 	}
-	return h.use(w.Source, w.Service)
+	if len(failed) == len(candidates) {
+		return failed[0]
+	}
+	return nil
 }
 
 // addCapture adds what is not captured or protected although it should be.

@@ -27,6 +27,16 @@ func (n Node) validateAddresses(p *Problems) {
 	}
 }
 
+// IPs returns the valid entries of Addresses.
+func (n Node) IPs() (all []netip.Addr) {
+	for _, text := range n.Addresses {
+		if a, err := netip.ParseAddr(text); err == nil {
+			all = append(all, a)
+		}
+	}
+	return all
+}
+
 func (d Definition) validateProtection(p *Problems) {
 	switch {
 	case !d.Protect && !d.Permissive.IsZero():

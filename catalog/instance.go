@@ -29,6 +29,10 @@ type Instance struct {
 	Ports  []InstancePort    `json:"ports,omitempty"`
 	Tags   []string          `json:"tags,omitempty"`
 	Meta   map[string]string `json:"meta,omitempty"`
+	// Binding tells applications apart that use the same port number on one node. It is the
+	// address that the application listens on, or the name of its own network. Empty means
+	// DefaultAddress on the host.
+	Binding string `json:"binding,omitempty"`
 	// External is the host name or IP address outside the mesh that the instance
 	// stands for; empty: it is an application on Node.
 	External string `json:"external,omitempty"`

@@ -17,7 +17,7 @@ func texts() map[string]string {
 		"node.name":      name,
 		"node.services":  "The services that the host may run: `web` (in the namespace `default`), `ns/web`, `ns/*` or `*`. By default, none.",
 		"node.labels":    "Key-value pairs of your own.",
-		"node.addresses": "The IP addresses that belong to the host. Hosts that capture send connections to its instances at these addresses through the mesh.",
+		"node.addresses": "The IP addresses that belong to the host. Hosts that capture send connections to its instances at these addresses through the mesh. Adding one needs write permission on all services.",
 
 		"service":                "The ports and protocols of a service. Its first instance creates it, too. Use this resource to set them before, or to name an owner.",
 		"service.namespace":      "The namespace, by default `default`.",

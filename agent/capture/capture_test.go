@@ -57,8 +57,8 @@ func TestRefusals(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(plan.Problems), want) || len(plan.Callers)+len(plan.Protected) > 0 {
 			t.Errorf("want only the problem %q: %+v", want, plan.Status)
 		}
-		if !strings.Contains(plan.Rules, "{ 192.0.2.1 . 5432 }") {
-			t.Fatalf("excluded ports are captured:\n%s", plan.Rules)
+		if !strings.Contains(plan.Rules, "{ 192.0.2.1 . 5432 }") || !strings.Contains(fmt.Sprint(plan.Problems), "192.0.2.1:9100, bypass the mesh") {
+			t.Fatalf("excluded ports are captured, or not reported:\n%s", plan.Rules)
 		}
 	}
 }

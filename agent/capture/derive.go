@@ -65,7 +65,7 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 			d.excluded[port] = e.why
 		}
 	}
-	d.Instances = slices.DeleteFunc(slices.Clone(in.Instances), func(a netip.AddrPort) bool { return d.excluded[a.Port()] != "" })
+	bypassing := d.excludeInstances()
 	host := d.network(netns.Namespace{})
 	host.SSH, host.Trusted = f.ssh, append([]uint32{0}, in.Users...)
 	for _, name := range in.Config.ExcludeUsers {
@@ -93,7 +93,22 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 	for _, name := range slices.Sorted(maps.Keys(d.networks)) {
 		d.settle(d.networks[name])
 	}
+	d.problems = append(d.problems, bypassing...)
 	return d
+}
+
+// excludeInstances leaves out the instances on excluded ports, and returns a note for each such port.
+func (d *derivation) excludeInstances() (notes []Problem) {
+	reported := map[uint16]bool{}
+	d.Instances = slices.DeleteFunc(slices.Clone(d.Instances), func(a netip.AddrPort) bool {
+		why := d.excluded[a.Port()]
+		if why != "" && !reported[a.Port()] {
+			reported[a.Port()] = true
+			notes = append(notes, Problem{Harmless: true, Text: fmt.Sprintf("calls to instances on the excluded port %d (%s), such as %s, bypass the mesh", a.Port(), why, a)})
+		}
+		return why != ""
+	})
+	return notes
 }
 
 func (d *derivation) problem(service catalog.Name, format string, args ...any) {
@@ -211,6 +226,7 @@ func (d *derivation) settle(r *Rules) {
 		if i >= 0 {
 			d.problem(c.Service, "%s is not captured: it shares %s with %s, so their calls can't be told apart; give each its own",
 				c.Service.Short(), c.Who, all[i].Service.Short())
+			r.Refused = append(r.Refused, c)
 		}
 		return i >= 0
 	})

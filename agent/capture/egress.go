@@ -42,12 +42,15 @@ func (r Rules) leaves(c Caller, to netip.AddrPort) bool {
 // egress ends the chain capture. The first caller that matches decides, as in streams: a
 // container must not get the ports of a service that has its user.
 func (s *script) egress() {
-	if !slices.ContainsFunc(s.Callers, func(c Caller) bool { return len(c.EgressPorts) > 0 }) {
+	if !slices.ContainsFunc(slices.Concat(s.Callers, s.Refused), func(c Caller) bool { return len(c.EgressPorts) > 0 }) {
 		return
 	}
 	s.rule("fib daddr type local accept")
 	for _, c := range s.Callers {
 		s.rule("%stcp dport %s %s goto streams", c.expression(), list(c.EgressPorts), opens)
 		s.rule("%saccept", c.expression())
+	}
+	for _, c := range s.Refused {
+		s.rule("%stcp dport %s %s goto streams", c.expression(), list(c.EgressPorts), opens)
 	}
 }

@@ -84,7 +84,8 @@ func (n *network) moveRoutes(want *Rules) error {
 
 // living returns the rules without the control groups that have ended: nft would refuse all for one.
 func (r Rules) living() Rules {
-	r.Callers = slices.DeleteFunc(slices.Clone(r.Callers), func(c Caller) bool { return c.Cgroup != "" && cgroupID(c.Cgroup) != c.CgroupID })
+	ended := func(c Caller) bool { return c.Cgroup != "" && cgroupID(c.Cgroup) != c.CgroupID }
+	r.Callers, r.Refused = slices.DeleteFunc(slices.Clone(r.Callers), ended), slices.DeleteFunc(slices.Clone(r.Refused), ended)
 	return r
 }
 

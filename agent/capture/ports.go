@@ -55,6 +55,7 @@ func (d *derivation) assignPorts(before map[string]*Rules, next uint16, lost []u
 			}
 			if c.Port == 0 {
 				d.report(Problem{Service: c.Service, Text: fmt.Sprintf("%s is not captured: all %d ports from %d on are in use", c.Service.Short(), maxCallers, first)})
+				r.Refused = append(r.Refused, *c)
 			}
 		}
 		r.Callers = slices.DeleteFunc(r.Callers, func(c Caller) bool { return c.Port == 0 })

@@ -122,6 +122,8 @@ func (r Rules) outbound(c procnet.Connection, pid int, local bool) string {
 		return "captured as " + caller.Service.Short()
 	case !local && r.leaves(caller, c.Remote):
 		return "captured as " + caller.Service.Short() + ": it needs an egress rule"
+	case caller.Port == 0 && !excluded && r.refuses(c, pid, local):
+		return "refused: the caller's service is not captured"
 	case r.virtual(to):
 		return "refused: a virtual address, and the caller is no service"
 	case local && r.host() && !excluded && (caller.Cgroup != "" || !slices.Contains(r.Trusted, c.User)):
@@ -129,6 +131,12 @@ func (r Rules) outbound(c procnet.Connection, pid int, local bool) string {
 	default:
 		return ""
 	}
+}
+
+// refuses reports whether a connection would be captured if its caller were not one of Refused.
+func (r Rules) refuses(c procnet.Connection, pid int, local bool) bool {
+	listed := slices.Contains(r.Instances, c.Remote) && !within(r.untouched(), c.Remote.Addr())
+	return slices.ContainsFunc(r.Refused, func(o Caller) bool { return o.takes(c.User, pid) && (listed || !local && r.leaves(o, c.Remote)) })
 }
 
 func (m Match) takes(user uint32, pid int) bool {

@@ -17,7 +17,10 @@ type Rules struct {
 	// Instances are the other destinations that are captured.
 	Instances []netip.AddrPort `json:"instances,omitempty"`
 	// Callers are tried in order.
-	Callers   []Caller    `json:"callers,omitempty"`
+	Callers []Caller `json:"callers,omitempty"`
+	// Refused are callers without an identity or a port. The calls that would be captured are
+	// reset, because they would otherwise bypass intentions and egress rules.
+	Refused   []Caller    `json:"refused,omitempty"`
 	Protected []Protected `json:"protected,omitempty"`
 	// SSH are the ports of sshd.
 	SSH []uint16 `json:"ssh,omitempty"`

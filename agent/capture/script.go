@@ -114,6 +114,9 @@ func (s *script) streams() {
 	for _, c := range s.Callers {
 		s.rule("%smeta l4proto tcp redirect to :%d comment %q", c.expression(), c.Port, c.Service.Short())
 	}
+	for _, c := range s.Refused {
+		s.rule("%sgoto refuse comment %q", c.expression(), c.Service.Short())
+	}
 }
 
 // vouch gives captured connections the source by which the proxy knows them.

@@ -3,6 +3,7 @@ package plan
 import (
 	"encoding/json"
 	"net/netip"
+	"slices"
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
@@ -64,20 +65,68 @@ func (b *builder) listed(source catalog.Name) (all []proxy.Destination) {
 	if b.in.Listing == nil {
 		return nil
 	}
-	for _, service := range b.known(source) {
-		for _, p := range b.in.Listing.ByService[service] {
-			all = append(all, proxy.Destination{
-				Cluster: b.instance(source, p), Addresses: []netip.Addr{p.Address.Addr()}, Ports: []uint16{p.Address.Port()}, Instance: true,
-			})
+	known, done := b.known(source), map[netip.AddrPort]bool{}
+	for _, service := range known {
+		for _, a := range b.in.Listing.ByService[service] {
+			if done[a] {
+				continue
+			}
+			done[a] = true
+			if cluster := b.atAddress(source, b.in.Listing.ByAddress[a], known); cluster != "" {
+				all = append(all, proxy.Destination{Cluster: cluster, Addresses: []netip.Addr{a.Addr()}, Ports: []uint16{a.Port()}, Instance: true})
+			}
 		}
 	}
 	return all
 }
 
+// atAddress adds the cluster that a source reaches at an address: the instance that its intentions
+// allow. It returns "" while that depends on a service that the host is not subscribed to. The
+// proxy then holds the next call, and has the agent subscribe to all candidates.
+func (b *builder) atAddress(source catalog.Name, at view.ListedAddress, known []catalog.Name) string {
+	if at.Conflict != "" {
+		return b.refusedAt(source, at, at.Conflict)
+	}
+	var allowed []view.ListedPort
+	complete := true
+	for _, p := range at.Candidates {
+		if _, ok := slices.BinarySearchFunc(known, p.Service, catalog.Name.Compare); !ok {
+			complete = false
+		} else if b.whole(source, p).Denied == "" {
+			allowed = append(allowed, p)
+		}
+	}
+	switch {
+	case len(allowed) > 0 && view.OneApplication(at.Candidates):
+		return b.instance(source, allowed[0])
+	case !complete:
+		return ""
+	case len(allowed) == 0:
+		return b.instance(source, at.Candidates[0]) // denied, with the intention's reason
+	case view.OneApplication(allowed):
+		return b.instance(source, allowed[0])
+	default: // a guess could send writes to the wrong database
+		return b.refusedAt(source, at, "several applications have the address "+at.Address.String()+": call the service by its name")
+	}
+}
+
+// whole returns the cluster of all instances of a port's service.
+func (b *builder) whole(source catalog.Name, p view.ListedPort) proxy.Cluster {
+	return b.clusters[b.cluster(source, p.Service, catalog.Upstream{Port: p.Port})]
+}
+
+// refusedAt adds a cluster that denies the calls to an address.
+func (b *builder) refusedAt(source catalog.Name, at view.ListedAddress, why string) string {
+	whole := b.whole(source, at.Candidates[0])
+	c := proxy.Cluster{Name: whole.Name + "@" + at.Address.String(), Service: whole.Service, Port: whole.Port, Protocol: whole.Protocol, Denied: why}
+	b.clusters[c.Name] = c
+	return c.Name
+}
+
 // instance adds a cluster of one instance, whatever its health, and without the service's route.
 // A client that has chosen the primary of a database must not get a replica.
 func (b *builder) instance(source catalog.Name, p view.ListedPort) string {
-	whole := b.clusters[b.cluster(source, p.Service, catalog.Upstream{Port: p.Port})]
+	whole := b.whole(source, p)
 	c := proxy.Cluster{
 		Name: whole.Name + "@" + p.Node + "/" + p.ID, Service: whole.Service, Port: whole.Port, Protocol: whole.Protocol, Upgrade: whole.Upgrade,
 		Denied: whole.Denied, Observed: whole.Observed, Limits: whole.Limits,

@@ -35,7 +35,7 @@ func Registrations(services []source.Service, node, zone, meshAddress string, he
 	for _, s := range services {
 		d := s.Definition
 		instance := d.Instance(node, meshAddress)
-		instance.Zone = zone
+		instance.Zone, instance.Binding = zone, binding(s)
 		ref := instance.Ref()
 		for i := range instance.Ports {
 			instance.Ports[i].ServerName = proxy.ServerName(instance.Ports[i].Name, instance.ID, ref.Name, ref.Namespace)
@@ -57,6 +57,20 @@ func Registrations(services []source.Service, node, zone, meshAddress string, he
 		all = append(all, r)
 	}
 	return all, nil
+}
+
+// binding returns the value of catalog.Instance.Binding.
+func binding(s source.Service) string {
+	switch d := s.Definition; {
+	case len(d.Service().Ports) == 0:
+		return ""
+	case s.Network.Name() != "":
+		return s.Network.Name()
+	case d.Address == catalog.DefaultAddress:
+		return ""
+	default:
+		return d.Address
+	}
 }
 
 // SyncConfig is what a Syncer needs.

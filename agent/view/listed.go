@@ -1,6 +1,7 @@
 package view
 
 import (
+	"cmp"
 	"encoding/json"
 	"maps"
 	"net/netip"
@@ -11,23 +12,41 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
+// maxCandidates bounds the services that one call to an address subscribes a host to.
+const maxCandidates = 16
+
 // Listed is the topic of the instances at addresses that the records of their nodes list.
 func Listed() Topic { return Topic{Kind: "listed"} }
 
 // ListedPort is one port of such an instance.
 type ListedPort struct {
 	catalog.InstanceKey
-	Port    string
-	Address netip.AddrPort
+	Port string
+	// Binding is equal for the instances of a node that are the same application.
+	Binding string
 }
 
-// Listing is the content of the topic Listed, without the addresses that several instances
-// have, such as two containers of one host. It is immutable.
+// ListedAddress is an address and port at which calls are captured.
+type ListedAddress struct {
+	Address netip.AddrPort
+	// Candidates are the instances that a caller may mean, sorted. There is at least one.
+	Candidates []ListedPort
+	// Conflict, if not empty, is why all calls are denied.
+	Conflict string
+}
+
+// OneApplication reports whether all the ports lead to the same application.
+func OneApplication(ports []ListedPort) bool {
+	return !slices.ContainsFunc(ports, func(p ListedPort) bool { return p.Binding != ports[0].Binding })
+}
+
+// Listing is the content of the topic Listed. An ambiguous address stays in it: calls to an
+// address that is left out would bypass the mesh. It is immutable.
 type Listing struct {
 	// Addresses are sorted, and so are the lists of ByService.
 	Addresses []netip.AddrPort
-	ByAddress map[netip.AddrPort]ListedPort
-	ByService map[catalog.Name][]ListedPort
+	ByAddress map[netip.AddrPort]ListedAddress
+	ByService map[catalog.Name][]netip.AddrPort
 
 	items map[string][]byte
 }
@@ -38,26 +57,77 @@ func (s *Snapshot) Listing(before *Listing) *Listing {
 	if before != nil && reflect.ValueOf(items).Pointer() == reflect.ValueOf(before.items).Pointer() {
 		return before
 	}
-	claims := map[netip.AddrPort][]ListedPort{}
-	for key, data := range items {
-		var ports map[string][]netip.AddrPort
-		parts := strings.SplitN(key, "/", 4)
-		if len(parts) < 4 || json.Unmarshal(data, &ports) != nil {
+	ports, nodes := readListed(items)
+	l := &Listing{ByAddress: map[netip.AddrPort]ListedAddress{}, ByService: map[catalog.Name][]netip.AddrPort{}, items: items}
+	for _, a := range slices.SortedFunc(maps.Keys(ports), netip.AddrPort.Compare) {
+		// A zone is free text, and these addresses become text of the kernel's rules.
+		if !a.Addr().IsGlobalUnicast() || a.Addr().Zone() != "" || a.Port() == 0 {
 			continue
 		}
-		instance := catalog.InstanceKey{Service: catalog.Name{Namespace: parts[0], Name: parts[1]}, Node: parts[2], ID: parts[3]}
-		for port, addresses := range ports {
-			for _, a := range addresses {
-				claims[a] = append(claims[a], ListedPort{instance, port, a})
-			}
-		}
-	}
-	l := &Listing{ByAddress: map[netip.AddrPort]ListedPort{}, ByService: map[catalog.Name][]ListedPort{}, items: items}
-	for _, a := range slices.SortedFunc(maps.Keys(claims), netip.AddrPort.Compare) {
-		// A zone is free text, and these addresses become text of the kernel's rules.
-		if p := claims[a][0]; len(claims[a]) == 1 && a.Addr().IsGlobalUnicast() && a.Addr().Zone() == "" && a.Port() != 0 {
-			l.Addresses, l.ByAddress[a], l.ByService[p.Service] = append(l.Addresses, a), p, append(l.ByService[p.Service], p)
+		listed := resolveListed(a, ports[a], len(nodes[a.Addr()]) > 1)
+		l.Addresses, l.ByAddress[a] = append(l.Addresses, a), listed
+		for _, p := range listed.Candidates {
+			l.ByService[p.Service] = append(l.ByService[p.Service], a)
 		}
 	}
 	return l
+}
+
+// readListed returns the instances' ports at each address, and the nodes that list each IP address.
+func readListed(items map[string][]byte) (ports map[netip.AddrPort][]ListedPort, nodes map[netip.Addr]map[string]bool) {
+	ports, nodes = map[netip.AddrPort][]ListedPort{}, map[netip.Addr]map[string]bool{}
+	claim := func(a netip.Addr, node string) {
+		if nodes[a] == nil {
+			nodes[a] = map[string]bool{}
+		}
+		nodes[a][node] = true
+	}
+	for key, data := range items {
+		var ofNode []netip.Addr
+		var byName map[string][]netip.AddrPort
+		switch parts := strings.SplitN(key, "/", 4); {
+		case len(parts) == 2 && parts[0] == "node" && json.Unmarshal(data, &ofNode) == nil:
+			for _, a := range ofNode {
+				claim(a, parts[1])
+			}
+		case len(parts) == 4 && json.Unmarshal(data, &byName) == nil:
+			instance := catalog.InstanceKey{Service: catalog.Name{Namespace: parts[0], Name: parts[1]}, Node: parts[2], ID: parts[3]}
+			binding := bindingIn(byName)
+			for name, addresses := range byName {
+				for _, a := range addresses {
+					ports[a] = append(ports[a], ListedPort{instance, name, binding})
+					claim(a.Addr(), instance.Node) // older servers send no items for nodes
+				}
+			}
+		}
+	}
+	return ports, nodes
+}
+
+func bindingIn(item map[string][]netip.AddrPort) string {
+	for key := range item {
+		if binding, ok := strings.CutPrefix(key, "@"); ok {
+			return binding
+		}
+	}
+	return ""
+}
+
+// resolveListed narrows the instances at an address to those that a caller may mean. An
+// application that listens on exactly this address has the port, or else one of the host.
+func resolveListed(a netip.AddrPort, ports []ListedPort, disputed bool) ListedAddress {
+	slices.SortFunc(ports, func(p, o ListedPort) int { return cmp.Or(p.Compare(o.InstanceKey), cmp.Compare(p.Port, o.Port)) })
+	if disputed {
+		return ListedAddress{a, ports[:1], "several nodes list the address " + a.Addr().String()}
+	}
+	for _, binding := range []string{a.Addr().String(), ""} {
+		if bound := slices.DeleteFunc(slices.Clone(ports), func(p ListedPort) bool { return p.Binding != binding }); len(bound) > 0 {
+			ports = bound
+			break
+		}
+	}
+	if len(ports) > maxCandidates && !OneApplication(ports) {
+		return ListedAddress{a, ports[:1], "too many applications have the address " + a.String()}
+	}
+	return ListedAddress{Address: a, Candidates: ports[:min(len(ports), maxCandidates)]}
 }

@@ -29,6 +29,7 @@ func NodeStatus(s *state.Snapshot, node string) client.NodeStatus {
 	} else {
 		st.Problems = nil // of another day
 	}
+	st.Problems = slices.Concat(st.Problems, addressProblems(s, node))
 	for range s.InstancesOn(node) {
 		st.Instances++
 	}

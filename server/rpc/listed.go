@@ -11,7 +11,11 @@ import (
 
 // topicListed has the instances on nodes whose records list addresses. What a node advertises
 // plays no part in it: a host could name the database's address, and draw everybody's traffic.
+// It also has the addresses of each such node, so that agents find the ones that two nodes list.
 const topicListed = "listed"
+
+// maxBinding bounds the text from an agent that this topic sends to every host that captures.
+const maxBinding = 255
 
 // listedSet returns the set for a new subscriber. It is kept only while it has some. mu is held.
 func (t *topics) listedSet() *itemset {
@@ -24,11 +28,19 @@ func (t *topics) listedSet() *itemset {
 
 func listedItem(k catalog.InstanceKey) string { return k.Service.String() + "/" + k.Node + "/" + k.ID }
 
+// claimItem has two segments. Older agents skip keys with fewer than four.
+func claimItem(node string) string { return "node/" + node }
+
 func (t *topics) fillListed() {
 	if t.listed == nil {
 		return
 	}
 	t.listed.refill(t.revision(), func(put func(string, []byte, uint64)) {
+		for name := range state.Nodes.All(t.snapshot) {
+			if raw, revision := t.claim(name); raw != nil {
+				put(claimItem(name), raw, revision)
+			}
+		}
 		for key := range state.Instances.All(t.snapshot) {
 			if raw, revision := t.listing(key); raw != nil {
 				put(listedItem(key), raw, revision)
@@ -50,7 +62,13 @@ func (t *topics) touchListed(c state.Change) {
 	if key, ok := state.Instances.Key(c); ok {
 		sync(key)
 	}
+	if c.Kind == state.AddressPools.Kind() || c.Kind == state.WantedRanges.Kind() {
+		t.fillListed()
+	}
 	if node, ok := state.Nodes.Key(c); ok {
+		if raw, revision := t.claim(node); t.listed.sync(claimItem(node), raw, revision, raw != nil, t.revision()) {
+			t.listed.mark()
+		}
 		for key := range t.snapshot.InstancesOn(node) {
 			sync(key)
 		}
@@ -62,26 +80,46 @@ func (t *topics) touchListed(c state.Change) {
 	}
 }
 
-// listing returns the addresses of an instance by the name of their TCP port, or nil.
-func (t *topics) listing(key catalog.InstanceKey) (raw []byte, revision uint64) {
-	node, _ := state.Nodes.Get(t.snapshot, key.Node)
-	if len(node.Value.Addresses) == 0 || !node.Value.MayRun(key.Service) {
+// usableAddresses returns a node's addresses without virtual ones, which belong to other services.
+func (t *topics) usableAddresses(name string) (all []netip.Addr, revision uint64) {
+	node, _ := state.Nodes.Get(t.snapshot, name)
+	pool, _ := state.AddressPools.Get(t.snapshot, state.Singleton{})
+	wanted, _ := state.WantedRanges.Get(t.snapshot, state.Singleton{})
+	return slices.DeleteFunc(node.Value.IPs(), t.snapshot.IsVirtual), max(node.Revision, pool.Revision, wanted.Revision)
+}
+
+// claim returns the addresses of a node, or nil.
+func (t *topics) claim(node string) (raw []byte, revision uint64) {
+	addresses, revision := t.usableAddresses(node)
+	if len(addresses) == 0 {
 		return nil, 0
 	}
-	instance, _ := state.Instances.Get(t.snapshot, key)
-	service, _ := state.Services.Get(t.snapshot, key.Service)
+	raw, _ = json.Marshal(addresses) // addresses always encode
+	return raw, revision
+}
+
+// listing returns the addresses of an instance by the name of their TCP port, or nil. The
+// instance's binding is one more key, after "@" and without addresses, which older agents ignore.
+func (t *topics) listing(key catalog.InstanceKey) (raw []byte, revision uint64) {
+	captured := t.snapshot.CapturedPorts(key)
+	if len(captured) == 0 {
+		return nil, 0
+	}
+	addresses, revision := t.usableAddresses(key.Node)
+	if len(addresses) == 0 {
+		return nil, 0
+	}
 	ports := map[string][]netip.AddrPort{}
-	for _, p := range instance.Value.Ports {
-		tcp := slices.ContainsFunc(service.Value.Ports, func(o catalog.ServicePort) bool { return o.Name == p.Name && o.Protocol != catalog.ProtocolUDP })
-		for _, text := range node.Value.Addresses {
-			if a, err := netip.ParseAddr(text); err == nil && tcp {
-				ports[p.Name] = append(ports[p.Name], netip.AddrPortFrom(a, p.Port))
-			}
+	for _, p := range captured {
+		for _, a := range addresses {
+			ports[p.Name] = append(ports[p.Name], netip.AddrPortFrom(a, p.Port))
 		}
 	}
-	raw, err := json.Marshal(ports)
-	if err != nil || len(ports) == 0 || instance.Value.External != "" {
-		return nil, 0
+	instance, _ := state.Instances.Get(t.snapshot, key)
+	if binding := instance.Value.Binding; binding != "" {
+		ports["@"+binding[:min(len(binding), maxBinding)]] = nil
 	}
-	return raw, max(node.Revision, instance.Revision, service.Revision)
+	service, _ := state.Services.Get(t.snapshot, key.Service)
+	raw, _ = json.Marshal(ports) // strings and addresses always encode
+	return raw, max(revision, instance.Revision, service.Revision)
 }

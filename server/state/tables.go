@@ -69,7 +69,9 @@ var (
 		kind: "namespace", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Namespace], level: namespaceLevel,
 	}
 	// Nodes holds what each node is permitted, by name.
-	Nodes = &Table[string, catalog.Node]{kind: "node", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Node], level: nodeLevel}
+	Nodes = &Table[string, catalog.Node]{
+		kind: "node", encode: encodeName, decode: decodeName, read: lenient[string, catalog.Node], level: nodeLevel, also: listedKeys,
+	}
 	// Services, by namespace and name.
 	Services = &Table[catalog.Name, catalog.Service]{
 		kind: "service", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, catalog.Service], level: serviceLevel,
@@ -101,7 +103,7 @@ var (
 					keys = append(keys, joinPath(indexTrouble, n.Namespace, n.Name, node))
 				}
 			}
-			return keys
+			return append(keys, advertisedKeys(node, st)...)
 		},
 	}
 	// Leases, by node.

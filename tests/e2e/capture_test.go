@@ -382,6 +382,14 @@ func (r *captureRig) instanceAddresses() {
 	for range 20 {
 		captureHas(t, captureRequest(r.dial(captureWeb, r.far.Address+":8080")), "far sees <web>")
 	}
+
+	// A second service on the port, which sorts first and allows no caller, changes nothing.
+	r.meshctl(0, "intention", "deny", "web", "admin")
+	r.far.define("second.hcl", "service \"admin\" {\n port = 8080\n protocol = \"http\"\n}\n")
+	captureSays(t, "admin and api share port 8080", func() string { return r.server.Run("meshctl", "--addr", r.admin(), "check", "--all").Stdout })
+	captureSays(t, "403", r.get(captureWeb, "-f", "admin.virtual.mesh")) // the host has the new listing by now
+	captureHas(t, r.get(captureWeb, r.far.Address+":8080")(), "far sees <web>")
+	captureHas(t, r.get(captureCron, "-f", r.far.Address+":8080")(), "403")
 }
 
 func (r *captureRig) protection() {
@@ -415,6 +423,7 @@ func (r *captureRig) sharedUser() {
 	captureSays(r.t, "twin is not captured: it shares user 61002 with cron", r.status)
 	captureHas(r.t, r.status(), "cron is not captured", "exit 3")
 	r.refused(captureCron, r.virtual("api"))
+	r.refused(captureCron, r.far.Address+":8080")
 }
 
 // flush: the rules come back, and while they are missing, the port of web serves nobody.

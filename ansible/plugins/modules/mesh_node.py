@@ -34,7 +34,9 @@ options:
     description: Names and values of your own.
     type: dict
   addresses:
-    description: IP addresses of the node. Hosts that capture call its instances there through the mesh.
+    description:
+      - IP addresses of the node. Hosts that capture call its instances there through the mesh.
+      - Adding one needs write permission on all services.
     type: list
     elements: str
   drained:

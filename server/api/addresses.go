@@ -1,0 +1,67 @@
+package api
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// reviewAddresses checks the addresses that the transaction adds to nodes. It runs after all
+// writes, so that one apply can move an address. Addresses that a node already has pass: its
+// owner can still edit the node, and remove them.
+func (t *transaction) reviewAddresses() error {
+	before, added := t.tx.Snapshot(), map[netip.Addr]string{}
+	for _, written := range t.written {
+		node, ok := written.(*spec[string, catalog.Node])
+		if !ok {
+			continue
+		}
+		old, _ := state.Nodes.Get(before, node.key)
+		for _, a := range node.value.IPs() {
+			if slices.Contains(old.Value.IPs(), a) {
+				continue
+			}
+			if err := t.mayList(node.key, a); err != nil {
+				return err
+			}
+			if other := t.lister(a, added); other != "" {
+				return &client.Error{
+					Code: client.CodeConflict, Message: fmt.Sprintf("node %s can't list %s: node %s lists it, and an address belongs to one node", node.key, a, other),
+					Next: "remove it from the addresses of " + other + ", first or in the same apply",
+				}
+			}
+			added[a] = node.key
+		}
+	}
+	return nil
+}
+
+// mayList checks that the caller may add an address to a node. The servers can't verify who owns
+// a machine, so this takes a caller who can already act as any service.
+func (t *transaction) mayList(node string, a netip.Addr) error {
+	if err := acl.Authorize(t.call.who, acl.WriteServices("*")); err != nil {
+		return fmt.Errorf("adding %s to the addresses of node %s redirects calls from all namespaces, so ask an operator to add it: %w", a, node, err)
+	}
+	if t.tx.Snapshot().IsVirtual(a) {
+		return &client.Error{
+			Code: client.CodeInvalid, Message: fmt.Sprintf("node %s can't list %s: it is in the range of virtual addresses", node, a),
+			Next: "list the address of the machine, or change virtual_addresses on the servers",
+		}
+	}
+	return nil
+}
+
+// lister returns a node that still lists an address after the transaction, or "".
+func (t *transaction) lister(a netip.Addr, added map[netip.Addr]string) string {
+	for name := range t.tx.Snapshot().NodesListing(a) {
+		if after, _ := state.Nodes.Get(t.tx.Peek(), name); slices.Contains(after.Value.IPs(), a) {
+			return name
+		}
+	}
+	return added[a]
+}

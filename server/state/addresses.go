@@ -1,0 +1,66 @@
+package state
+
+import (
+	"iter"
+	"net/netip"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Prefixes of the indexes of nodes by IP address.
+const (
+	indexListed     = "\x00listed"
+	indexAdvertised = "\x00advertised"
+)
+
+func listedKeys(name string, n catalog.Node) (keys []string) {
+	for _, a := range n.IPs() {
+		keys = append(keys, joinPath(indexListed, a.String(), name))
+	}
+	return keys
+}
+
+func advertisedKeys(name string, status catalog.NodeStatus) []string {
+	a, err := netip.ParseAddrPort(status.Address)
+	if err != nil {
+		return nil
+	}
+	return []string{joinPath(indexAdvertised, a.Addr().String(), name)}
+}
+
+// NodesListing yields the nodes that have an IP address in their addresses, by name.
+func (s *Snapshot) NodesListing(a netip.Addr) iter.Seq2[string, Record[catalog.Node]] {
+	return Nodes.under(s, joinPath(indexListed, a.String())+"/")
+}
+
+// NodesAdvertising yields the nodes whose agents advertise an IP address, by name. An agent can
+// advertise any address, so this must never decide where traffic goes.
+func (s *Snapshot) NodesAdvertising(a netip.Addr) iter.Seq2[string, Record[catalog.NodeStatus]] {
+	return NodeStatuses.under(s, joinPath(indexAdvertised, a.String())+"/")
+}
+
+// IsVirtual reports whether an IP address is in the ranges of virtual addresses, current or configured.
+func (s *Snapshot) IsVirtual(a netip.Addr) bool {
+	pool, _ := AddressPools.Get(s, Singleton{})
+	wanted, _ := WantedRanges.Get(s, Singleton{})
+	return pool.Value.Ranges.Contains(a) || wanted.Value.Contains(a)
+}
+
+// CapturedPorts returns the ports of an instance that are captured at the addresses of its node.
+// A port counts as TCP unless its service says otherwise, so that a record that can't be read
+// opens no route around the mesh.
+func (s *Snapshot) CapturedPorts(key catalog.InstanceKey) (all []catalog.InstancePort) {
+	node, _ := Nodes.Get(s, key.Node)
+	instance, _ := Instances.Get(s, key)
+	if len(node.Value.Addresses) == 0 || !node.Value.MayRun(key.Service) || instance.Value.External != "" {
+		return nil
+	}
+	service, _ := Services.Get(s, key.Service)
+	for _, p := range instance.Value.Ports {
+		if !slices.ContainsFunc(service.Value.Ports, func(o catalog.ServicePort) bool { return o.Name == p.Name && o.Protocol == catalog.ProtocolUDP }) {
+			all = append(all, p)
+		}
+	}
+	return all
+}
