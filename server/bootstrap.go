@@ -103,15 +103,20 @@ func bootstrap(ctx context.Context, config Config, st *state.State, factory prov
 	if err != nil || token == nil {
 		return err //nolint:wrapcheck // says what was done
 	}
-	stored := false
+	stored, revoked := false, false
 	_, err = st.Update(ctx, func(tx *state.Tx) error {
-		if stored = state.Tokens.Len(tx) == 0; !stored {
+		_, revoked = state.RevokedSecrets.Get(tx, acl.Hash([]byte(token.secret)))
+		if stored = state.Tokens.Len(tx) == 0 && !revoked; !stored {
 			return nil
 		}
 		return state.Tokens.Put(tx, acl.Hash([]byte(token.secret)), token.record)
 	})
 	if err != nil {
 		return fmt.Errorf("store the first admin token: %w", err)
+	}
+	if revoked {
+		log.WarnContext(ctx, "there is no API token, and the bootstrap token was revoked; create one on this server with meshctl token create --policy admin",
+			slog.String("path", token.path))
 	}
 	if !stored {
 		return token.forget() // another server was first, and its token counts

@@ -215,6 +215,10 @@ func (c *restoreCheck) keep(key string) bool {
 		return c.now.Has(key) // these keys come before that of the cluster, so same is not known yet
 	case state.JWTKeys.Kind(), state.CARequests.Kind(): // tokens and requests that were given out need them, and an emergency or a use has ended the old ones
 		return c.same && (rotated || c.now.Has(key))
+	case state.Tokens.Kind(), state.JoinTokens.Kind(): // see keepRevoked
+		return c.following[key]
+	case state.RevokedSecrets.Kind(), state.RevokedProofs.Kind():
+		return c.now.Has(key)
 	case state.SentAlerts.Kind(): // the next leader has to end what receivers were told
 		return c.same
 	default:
@@ -235,6 +239,7 @@ func (c *restoreCheck) keepRollouts(namespace string) {
 // check is backup.Policy's.
 func (c *restoreCheck) check(pair store.Pair) error {
 	c.keepSuccessor(pair)
+	c.keepRevoked(pair)
 	if namespace, ok := strings.CutPrefix(pair.Key, string(state.Namespaces.Kind())+"/"); ok {
 		c.keepRollouts(namespace)
 	}

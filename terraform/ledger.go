@@ -1,6 +1,7 @@
 package terraform
 
 import (
+	"crypto/rand"
 	"slices"
 	"sync"
 
@@ -70,14 +71,25 @@ func (h *held) written(ref client.Ref) bool { return h.entries[ref.Path()].writt
 type tokenLedger struct {
 	mu   sync.Mutex
 	made map[string]bool // by accessor
+	// run lets this run give a new token the secret of one that it has deleted itself, as Terraform does to replace
+	// a token or rename its block. It is never stored, so for any later run the secret is revoked.
+	run string
+}
+
+// handover returns run. The caller holds mu.
+func (l *tokenLedger) handover() string {
+	if l.run == "" {
+		l.run = rand.Text()
+	}
+	return l.run
 }
 
 // create notes the token that a write makes, or finds: the same secret with the same rights
 // is the same token.
-func (l *tokenLedger) create(write func() (client.NewToken, error)) (client.NewToken, error) {
+func (l *tokenLedger) create(write func(handover string) (client.NewToken, error)) (client.NewToken, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	made, err := write()
+	made, err := write(l.handover())
 	if err == nil {
 		if l.made == nil {
 			l.made = map[string]bool{}
@@ -88,11 +100,11 @@ func (l *tokenLedger) create(write func() (client.NewToken, error)) (client.NewT
 }
 
 // delete calls remove, but for a token that another block of the configuration has now.
-func (l *tokenLedger) delete(accessor string, remove func() error) error {
+func (l *tokenLedger) delete(accessor string, remove func(handover string) error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.made[accessor] {
 		return nil
 	}
-	return remove()
+	return remove(l.handover())
 }

@@ -57,7 +57,8 @@ func (r *tokenResource) Schema(_ context.Context, _ resource.SchemaRequest, resp
 			},
 			"expires": schema.StringAttribute{Computed: true, MarkdownDescription: "When the token expires."},
 			"secret_wo": schema.StringAttribute{
-				Required: true, WriteOnly: true, Sensitive: true, MarkdownDescription: "The secret: 32 to 256 random printable characters, without spaces.",
+				Required: true, WriteOnly: true, Sensitive: true, MarkdownDescription: "The secret: 32 to 256 random printable characters, without spaces. " +
+					"Once its token was deleted, destroyed or rotated, a later run can't use it again.",
 			},
 			"secret_wo_version": schema.Int64Attribute{
 				Optional: true, MarkdownDescription: "Change this number to replace the secret by the present value of `secret_wo`. The old one stops working.",
@@ -158,8 +159,8 @@ func (r *tokenResource) Create(ctx context.Context, req resource.CreateRequest, 
 	made, err := patiently(ctx, r.mesh, client.CodeNotFound, dependencePatience, func() (client.NewToken, error) {
 		// The token that has this secret may be deleted by the same run.
 		return patiently(ctx, r.mesh, client.CodeConflict, conflictPatience, func() (client.NewToken, error) {
-			return r.mesh.tokens.create(func() (client.NewToken, error) {
-				return ask(ctx, r.mesh, func(api *client.Client) (client.NewToken, error) { return api.CreateToken(ctx, request) })
+			return r.mesh.tokens.create(func(handover string) (client.NewToken, error) {
+				return ask(ctx, r.mesh, func(api *client.Client) (client.NewToken, error) { return api.CreateTokenWith(ctx, request, handover) })
 			})
 		})
 	})
@@ -167,6 +168,7 @@ func (r *tokenResource) Create(ctx context.Context, req resource.CreateRequest, 
 		resp.Diagnostics.Append(failure("Could not create the token", hinted(err, client.CodeNotFound, createFirst))...)
 		return
 	}
+	resp.Diagnostics.Append(warnings(made.Warnings)...)
 	plan.show(made.Token)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	resp.Diagnostics.Append(identify(ctx, resp.Identity, "accessor", resp.State.Raw)...)
@@ -250,9 +252,9 @@ func (r *tokenResource) Delete(ctx context.Context, req resource.DeleteRequest, 
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	err := r.mesh.tokens.delete(state.Accessor.ValueString(), func() error {
-		_, err := ask(ctx, r.mesh, func(api *client.Client) (client.Token, error) {
-			return api.DeleteToken(ctx, state.Accessor.ValueString(), false)
+	err := r.mesh.tokens.delete(state.Accessor.ValueString(), func(handover string) error {
+		_, err := ask(ctx, r.mesh, func(api *client.Client) (client.DeletedToken, error) {
+			return api.DeleteTokenWith(ctx, state.Accessor.ValueString(), client.DeleteTokenOptions{Handover: handover})
 		})
 		return err
 	})

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -233,22 +234,42 @@ func tokenText(t client.Token) string {
 }
 
 func tokenDeleteCommand(a *cli.App) *cobra.Command {
-	var force bool
+	var options client.DeleteTokenOptions
 	c := &cobra.Command{
-		Use: "delete ACCESSOR", Short: "end a token at once", Args: cli.Existing("the accessor of a token"),
-		Long: `delete ends a token at once, and the watches that were made with it. The last one
-that may do everything takes --force: then only root and the server's user are
-admins, on the servers themselves.`,
+		Use: "delete ACCESSOR", Short: "revoke a token immediately", Args: cli.Existing("the accessor of a token"),
+		Long: `delete revokes a token immediately, closes its watches, and revokes the unused join
+and peering tokens that it created. Its secret can't be used again.
+
+API tokens that it created stay valid. If the secret has leaked, add --cascade, which
+also works after the token was deleted. Deleting the last token with all permissions
+needs --force: the admin socket of a server is then the only way in.`,
 		RunE: a.Query(func(ctx context.Context, api *client.Client, args []string) error {
-			gone, err := api.DeleteToken(ctx, args[0], force)
+			gone, err := api.DeleteTokenWith(ctx, args[0], options)
 			if err != nil {
 				return err
 			}
-			return a.ShowText(terminal.Sprintf("token %s: deleted\n", gone.Accessor), tokenTable(a, gone), gone)
+			a.Warn(gone.Warnings)
+			return a.ShowText(deletionText(gone), tokenTable(a, gone.Token), gone)
 		}),
 	}
-	c.Flags().BoolVar(&force, "force", false, "even if it is the last one that may do everything")
+	c.Flags().BoolVar(&options.Force, "force", false, "even if it is the last one that may do everything")
+	c.Flags().BoolVar(&options.Cascade, "cascade", false, "also delete the tokens that it created, directly or through others")
 	return c
+}
+
+func deletionText(gone client.DeletedToken) string {
+	var text strings.Builder
+	also := cmp.Or(gone.Revoked, &client.RevokedWithToken{})
+	for _, accessor := range append([]string{gone.Accessor}, also.Tokens...) {
+		terminal.Fprintf(&text, "token %s: deleted\n", accessor)
+	}
+	if also.JoinTokens > 0 {
+		terminal.Fprintf(&text, "unused join tokens revoked: %d\n", also.JoinTokens)
+	}
+	if also.PeeringTokens > 0 {
+		terminal.Fprintf(&text, "unused peering tokens revoked: %d\n", also.PeeringTokens)
+	}
+	return text.String()
 }
 
 func joinCommand(a *cli.App) *cobra.Command {
@@ -285,5 +306,6 @@ certificates of: nothing by default.`,
 	f.StringSliceVar(&req.Services, "services", nil, `services that the node may run: "web", "ns/web", "ns/*" or "*"`)
 	cli.DurationVar(c, &req.TTL, "ttl", "how long the token may be used (default 10m)")
 	f.BoolVar(&req.Replace, "replace", false, "admit a rebuilt host under a name that is in use")
+	c.AddCommand(joinListCommand(a), joinRevokeCommand(a))
 	return c
 }

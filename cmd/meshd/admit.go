@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -47,7 +48,8 @@ func admitCommand() *cobra.Command {
 		Long: `admit is for hosts that start together with their server and without a person, such
 as the containers of a Compose file. It waits for the server of this machine, makes a
 join token like "meshctl token join", and writes it where the agent of the node reads
-it. A node that has joined ignores the token; one that lost its state joins again.`,
+it. A node that has joined ignores the token; one that lost its state joins again.
+A revoked node is refused.`,
 		Example: "  meshd server admit web --services web --token-file /var/lib/meshd/join.token",
 		RunE: func(c *cobra.Command, args []string) error {
 			a.request.Node, a.request.Replace = args[0], true
@@ -108,5 +110,14 @@ func (a admission) ask(ctx context.Context, sockets []string) (client.JoinToken,
 	if err != nil {
 		return client.JoinToken{}, err
 	}
-	return api.JoinToken(ctx, a.request)
+	token, err := api.JoinToken(ctx, a.request)
+	if err != nil || !token.NodeRevoked {
+		return token, err
+	}
+	// This command runs unattended, at every start, so it must not undo a revocation.
+	_, _ = api.RevokeJoinToken(ctx, token.Accessor) // only tidies up: the secret never leaves this process
+	return client.JoinToken{}, &client.Error{
+		Code: client.CodeConflict, Message: "the node is revoked",
+		Next: "to admit a rebuilt host, put a token from " + shell.Command("meshctl token join --node %s --replace", a.request.Node) + " into its token file",
+	}
 }

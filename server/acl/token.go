@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -58,6 +59,10 @@ type Token struct {
 	// CreatedBy is the caller that made it, as Identity.String says it; "" for the
 	// first one.
 	CreatedBy string `json:"created_by,omitempty"`
+	// Parent is the accessor of the token or login that created it. Read it with ParentAccessor.
+	Parent string `json:"parent,omitempty"`
+	// Generated says that the servers generated this secret in response to a request.
+	Generated bool `json:"generated,omitempty"`
 	// Rotated is when it last got another secret.
 	Rotated *time.Time `json:"rotated,omitempty"`
 	// Superseded says that this is an old secret of a rotated token, good until
@@ -67,6 +72,14 @@ type Token struct {
 
 // Expired reports whether the token has ended.
 func (t Token) Expired(now time.Time) bool { return t.Expires != nil && !now.Before(*t.Expires) }
+
+// ParentAccessor returns the accessor of the token that created this one, or "". Older servers record only CreatedBy.
+func (t Token) ParentAccessor() string {
+	if accessor, ok := strings.CutPrefix(t.CreatedBy, Bearer.String()+":"); ok {
+		return accessor
+	}
+	return t.Parent
+}
 
 // Label names the token for people: "9f3a66f01b77c2d4 (ci deploys)".
 func (t Token) Label() string {
@@ -196,7 +209,18 @@ type JoinToken struct {
 	Machine string `json:"machine,omitempty"`
 	// Sponsor is nil if its maker could write all services.
 	Sponsor *Sponsor `json:"sponsor,omitempty"`
+	// CreatedBy and Parent are as in Token.
+	CreatedBy string `json:"created_by,omitempty"`
+	Parent    string `json:"parent,omitempty"`
+	// Rule is the join rule that accepted the proof which this record stands for.
+	Rule string `json:"rule,omitempty"`
 }
+
+// Pending reports whether the token could still admit a host.
+func (t JoinToken) Pending(now time.Time) bool { return t.Used == nil && now.Before(t.Expires) }
+
+// IsProof reports whether the record stands for a host's proof, and not for a token that a user created.
+func (t JoinToken) IsProof() bool { return t.Rule != "" || t.Machine != "" }
 
 // NewJoinToken returns a record that expires after ttl (0: DefaultJoinTTL), and
 // its secret. Node and services are the caller's to validate. Errors wrap ErrToken.

@@ -1,6 +1,7 @@
 package api_test
 
 import (
+	"encoding/json"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -57,6 +58,9 @@ func TestWhatIsAudited(t *testing.T) {
 			want = []client.AuditRecord{*row.want}
 		}
 		got := w.accounts()
+		if made := (client.JoinToken{}); json.Unmarshal([]byte(body), &made) == nil && made.Accessor != "" {
+			want[0].Detail = "created join token " + made.Accessor
+		}
 		if diff := cmp.Diff(want, got, cmpopts.IgnoreFields(client.AuditRecord{}, "Time", "RequestID", "Remote", "Revision")); diff != "" {
 			t.Errorf("%s (%d %s): -want +got\n%s", row.name, status, body, diff)
 		}

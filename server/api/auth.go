@@ -89,20 +89,22 @@ func (a *API) authenticate(req *http.Request, local bool) (acl.Identity, error) 
 	}
 	hash := acl.Hash([]byte(secret))
 	s := a.cfg.State.Snapshot()
-	rec, ok := state.Tokens.Get(s, hash)
+	token, ok := state.ValidToken(s, hash)
 	if !ok {
 		if s = a.newer(req.Context(), s); s != nil {
-			rec, ok = state.Tokens.Get(s, hash)
+			token, ok = state.ValidToken(s, hash)
 		}
 	}
-	if ok && rec.Err == nil {
-		if who := rec.Value.Identity(a.cfg.Now(), s.Access()); who.Subject == acl.Bearer {
+	if ok {
+		if who := token.Identity(a.cfg.Now(), s.Access()); who.Subject == acl.Bearer {
 			return who, nil
 		}
 	}
-	return acl.Identity{}, &client.Error{
-		Code: client.CodeUnauthorized, Message: "the token is unknown or expired", Next: "check MESH_TOKEN or MESH_TOKEN_FILE",
-	}
+	return acl.Identity{}, errUnknownToken()
+}
+
+func errUnknownToken() error {
+	return &client.Error{Code: client.CodeUnauthorized, Message: "the token is unknown or expired", Next: "check MESH_TOKEN or MESH_TOKEN_FILE"}
 }
 
 func errNotLoaded() error {

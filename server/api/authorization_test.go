@@ -164,6 +164,8 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 	"DELETE /v1/tokens/{accessor}":      nobody,
 	"POST /v1/tokens/{accessor}/rotate": nobody,
 	"POST /v1/join-tokens":              "api:SAO", // the node is in the body
+	"GET /v1/join-tokens":               "api:SAO", // see TestJoinTokensAreScoped
+	"DELETE /v1/join-tokens/{accessor}": "api:SAO", // likewise
 
 	"GET /v1/prometheus/sd":     readers + " api:SAO", // what they may see
 	"GET /v1/tap":               "shop:SAO",

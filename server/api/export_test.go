@@ -11,3 +11,6 @@ func (a *API) Routes() []Route {
 	}
 	return out
 }
+
+// MaxRevokedSecrets bounds the tombstones of secrets.
+const MaxRevokedSecrets = maxRevokedSecrets

@@ -43,6 +43,7 @@ func nodes() collection {
 	t.lost = func(tx *state.Tx, k string) []string {
 		return withdrawn(tx, k, func(catalog.Name) bool { return false })
 	}
+	revokeWithNode(t)
 	return t
 }
 

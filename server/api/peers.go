@@ -38,7 +38,7 @@ func (a *API) peerToken(c *call) (any, error) {
 	if err = cmp.Or(err, a.canPeer()); err != nil {
 		return nil, err
 	}
-	return a.cfg.Peering.Token(c.Context(), c.PathValue("name"), req)
+	return a.cfg.Peering.Token(c.Context(), c.PathValue("name"), req, peering.Issuer{Accessor: c.accessor(), Check: c.stillValid})
 }
 
 func (a *API) joinPeer(c *call) (any, error) {

@@ -133,6 +133,9 @@ func (a *API) delete(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if _, err := a.cfg.State.Fresh(c.Context()); err != nil { // the commit doesn't check what goes with the resource, such as a node's join tokens
+		return nil, err
+	}
 	ref := refOf(c.Request, c.kind.kind())
 	return a.transact(c, "", false, func(t *transaction) error {
 		revision := client.AnyRevision

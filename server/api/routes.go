@@ -127,6 +127,12 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/join-tokens", acl.Write, acl.JoinTokens, some, a.createJoinToken, operation{
 			summary: "Make a one-time token that admits a node", body: client.JoinTokenRequest{}, answer: client.JoinToken{},
 		}},
+		{http.MethodGet, "/v1/join-tokens", acl.Read, acl.JoinTokens, some, a.joinTokens, operation{
+			summary: "List join tokens, without their secrets", answer: client.JoinTokens{}, query: []parameter{{"node", "only the tokens for this node", text}, stale},
+		}},
+		{http.MethodDelete, "/v1/join-tokens/{accessor}", acl.Write, acl.JoinTokens, some, a.revokeJoinToken, operation{
+			summary: "Revoke an unused join token", answer: client.JoinTokenInfo{}, errors: conflicts,
+		}},
 		{http.MethodGet, "/v1/search", acl.Read, acl.Service, some, a.search, operation{
 			summary: "Find services by name, or by a tag, meta, node or address of an instance", answer: client.Matches{},
 			query: []parameter{{"q", "a part of the text, or ~ and a regular expression", text}, stale, maxStale},
@@ -237,6 +243,7 @@ func (a *API) routes() []route {
 		}},
 		{http.MethodPost, "/v1/tokens", acl.Write, acl.Tokens, nil, a.createToken, operation{
 			summary: "Make a token, that may do no more than the caller", body: client.TokenRequest{}, answer: client.NewToken{}, errors: conflicts,
+			query: []parameter{{"handover", "reuse the secret of a token that was deleted with this value", text}},
 		}},
 		{http.MethodGet, "/v1/tokens/{accessor}", acl.Read, acl.Tokens, token, a.token, operation{
 			summary: "One token", answer: client.Token{}, query: []parameter{stale}, errors: absent,
@@ -246,8 +253,12 @@ func (a *API) routes() []route {
 			query: []parameter{{"force", "even if nothing else may do everything after that", boolean}},
 		}},
 		{http.MethodDelete, "/v1/tokens/{accessor}", acl.Write, acl.Tokens, token, a.deleteToken, operation{
-			summary: "End a token at once", answer: client.Token{}, errors: conflicts,
-			query: []parameter{{"force", "even if it is the last that may do everything", boolean}},
+			summary: "Delete a token, and revoke its unused join and peering tokens", answer: client.DeletedToken{}, errors: conflicts,
+			query: []parameter{
+				{"force", "even if it is the last that may do everything", boolean},
+				{"cascade", "also delete the tokens that it created, directly or through others", boolean},
+				{"handover", "a random value with which the caller can reuse the secret for a new token", text},
+			},
 		}},
 		{http.MethodPost, "/v1/tokens/{accessor}/rotate", acl.Write, acl.Tokens, token, a.rotateToken, operation{
 			summary: "Give a token another secret", body: client.RotateRequest{}, answer: client.NewToken{}, errors: conflicts,

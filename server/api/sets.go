@@ -133,6 +133,9 @@ func (a *API) deleteSet(c *call) (any, error) {
 	if q.Has("revision") {
 		return nil, badField("revision", "a set is deleted whatever its revision")
 	}
+	if _, err := a.cfg.State.Fresh(c.Context()); err != nil { // as in delete
+		return nil, err
+	}
 	return a.transact(c, "delete set "+name, false, func(t *transaction) error { return t.removeSet(name, prune) })
 }
 

@@ -120,6 +120,7 @@ func (a *API) createToken(c *call) (any, error) {
 		return nil, err
 	}
 	t.Policies, t.Roles, t.CreatedBy = req.Policies, req.Roles, c.who.String()
+	t.Parent, t.Generated = c.accessor(), req.Secret == ""
 	if err := t.Validate(); err != nil {
 		return nil, invalid("token", err)
 	}
@@ -127,9 +128,13 @@ func (a *API) createToken(c *call) (any, error) {
 		return nil, err
 	}
 	fresh := t
-	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) error {
+	var warnings []string
+	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) (err error) {
 		t = fresh
-		if err := mayHold(tx, c.who, t); err != nil {
+		if err := cmp.Or(c.stillValid(tx), mayHold(tx, c.who, t)); err != nil {
+			return err
+		}
+		if warnings, err = claimSecret(tx, hash, c.URL.Query().Get("handover")); err != nil {
 			return err
 		}
 		if old, ok := state.Tokens.Get(tx, hash); ok {
@@ -138,14 +143,14 @@ func (a *API) createToken(c *call) (any, error) {
 			}
 			return taken()
 		}
-		forgetTokens(tx, now)
-		return state.Tokens.Put(tx, hash, t)
+		trimRevokedSecrets(tx)
+		return cmp.Or(forgetTokens(tx, now), state.Tokens.Put(tx, hash, t))
 	})
 	if err != nil {
 		return nil, err
 	}
 	c.what.Name, c.revision = t.Accessor, pos.Revision
-	return client.NewToken{Token: shape(t, now), Secret: secret}, nil
+	return client.NewToken{Token: shape(t, now), Secret: secret, Warnings: warnings}, nil
 }
 
 // maxSecret bounds a secret that a caller chose.
@@ -221,7 +226,7 @@ func (a *API) updateToken(c *call) (any, error) {
 		for hash, rec := range records(tx, t.Accessor) {
 			next := t
 			if rec.Superseded {
-				next.Superseded, next.Expires, next.Rotated = true, rec.Expires, rec.Rotated
+				next.Superseded, next.Expires, next.Rotated, next.Generated = true, rec.Expires, rec.Rotated, rec.Generated
 			}
 			if err := state.Tokens.Put(tx, hash, next); err != nil {
 				return err
@@ -282,18 +287,23 @@ func outlives(who acl.Identity, ends *time.Time) error {
 	return fmt.Errorf("%w: %s ends at %s, and may not make a token that goes on after that", acl.ErrDenied, who.Describe(), who.Expires.UTC().Format(time.RFC3339))
 }
 
-// forgetTokens removes some of what has ended long ago.
-func forgetTokens(tx *state.Tx, now time.Time) {
-	left := maxForgotten
+// forgetTokens removes some tokens that expired long ago. Expiry is not a revocation, so only a secret that was rotated away leaves a tombstone.
+func forgetTokens(tx *state.Tx, now time.Time) error {
+	limit := tx.Size() + maxForgotten
 	for hash, rec := range state.Tokens.All(tx) {
-		if left == 0 {
-			return
-		}
-		if rec.Err == nil && rec.Value.Expired(now.Add(-forgetExpired)) {
+		switch t := rec.Value; {
+		case tx.Size() >= limit:
+			return nil
+		case rec.Err != nil || !t.Expired(now.Add(-forgetExpired)):
+		case !t.Superseded:
 			state.Tokens.Delete(tx, hash)
-			left--
+		default:
+			if err := revokeSecret(tx, hash, t, *t.Expires, ""); err != nil {
+				return err
+			}
 		}
 	}
+	return nil
 }
 
 func (a *API) rotateToken(c *call) (any, error) {
@@ -311,7 +321,7 @@ func (a *API) rotateToken(c *call) (any, error) {
 		return nil, err
 	}
 	var out client.Token
-	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) error {
+	pos, err := a.cfg.State.UpdateAtAnySize(c.Context(), func(tx *state.Tx) error {
 		_, t, ok := a.show(tx, c.PathValue("accessor"))
 		if !ok {
 			return a.noToken(c, tx)
@@ -322,7 +332,10 @@ func (a *API) rotateToken(c *call) (any, error) {
 		if err := mayHold(tx, c.who, t); err != nil {
 			return err
 		}
-		if err := outlives(c.who, t.Expires); err != nil {
+		if err := cmp.Or(c.stillValid(tx), outlives(c.who, t.Expires)); err != nil {
+			return err
+		}
+		if _, err := claimSecret(tx, hash, ""); err != nil {
 			return err
 		}
 		if old, ok := state.Tokens.Get(tx, hash); ok {
@@ -335,7 +348,8 @@ func (a *API) rotateToken(c *call) (any, error) {
 		if err := retire(tx, t.Accessor, now, grace); err != nil {
 			return err
 		}
-		t.Rotated = &now
+		trimRevokedSecrets(tx)
+		t.Rotated, t.Generated = &now, req.Secret == ""
 		out = shape(t, now)
 		return state.Tokens.Put(tx, hash, t)
 	})
@@ -353,7 +367,9 @@ func (a *API) rotateToken(c *call) (any, error) {
 func retire(tx *state.Tx, accessor string, now time.Time, grace time.Duration) error {
 	for hash, old := range records(tx, accessor) {
 		if grace == 0 || old.Expired(now) {
-			state.Tokens.Delete(tx, hash)
+			if err := revokeSecret(tx, hash, old, now, ""); err != nil {
+				return err
+			}
 			continue
 		}
 		until := now.Add(grace)
@@ -366,30 +382,6 @@ func retire(tx *state.Tx, accessor string, now time.Time, grace time.Duration) e
 		}
 	}
 	return nil
-}
-
-func (a *API) deleteToken(c *call) (any, error) {
-	force, err := boolParameter(c.URL.Query(), "force")
-	if err != nil {
-		return nil, err
-	}
-	var out client.Token
-	pos, err := a.cfg.State.Update(c.Context(), func(tx *state.Tx) error {
-		shown, t, ok := a.show(tx, c.PathValue("accessor"))
-		if !ok {
-			return a.noToken(c, tx)
-		}
-		out = shown
-		if !force && a.lastAdmin(tx, t) {
-			return last(t)
-		}
-		for hash := range records(tx, t.Accessor) {
-			state.Tokens.Delete(tx, hash)
-		}
-		return nil
-	})
-	c.revision = pos.Revision
-	return out, err
 }
 
 // lastAdmin reports whether a token may do everything and no other one does.

@@ -117,7 +117,7 @@ type RevokeRequest struct {
 	Reason string `json:"reason,omitempty"`
 }
 
-// Revocation is in force until its certificates have expired.
+// Revocation is in force until its certificates have expired. A node's also lasts until another host is admitted under its name.
 type Revocation struct {
 	Node string `json:"node"`
 	// Serial is empty if the whole node is revoked.
@@ -132,6 +132,8 @@ type Revoked struct {
 	Position     catalog.Position `json:"position"`
 	Certificates []Certificate    `json:"certificates"`
 	Warnings     []string         `json:"warnings,omitempty"`
+	// JoinTokens counts the unused join tokens that were revoked with a node.
+	JoinTokens int `json:"join_tokens,omitempty"`
 }
 
 // authorityTimeout allows for the calls that a server makes to an external CA.

@@ -49,6 +49,7 @@ type TokenRequest struct {
 	TTL catalog.Duration `json:"ttl,omitzero"`
 	// Secret is one that the caller chose: 32 to 256 random characters. Empty: the
 	// servers make one. Repeating a request with a secret finds the token that it made.
+	// A secret that was deleted or rotated away is refused with CodeConflict.
 	Secret string `json:"secret,omitempty"`
 }
 
@@ -74,6 +75,8 @@ type NewToken struct {
 	Token Token `json:"token"`
 	// Secret is empty if the caller chose it.
 	Secret string `json:"secret"`
+	// Warnings say if the secret was handed over; see DeleteTokenOptions.
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // Whoami is what the servers take a caller for.

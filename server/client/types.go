@@ -292,6 +292,10 @@ type JoinTokenRequest struct {
 type JoinToken struct {
 	Token   string    `json:"token"`
 	Expires time.Time `json:"expires"`
+	// Accessor identifies the token in JoinTokens. A peering token has none.
+	Accessor string `json:"accessor,omitempty"`
+	// NodeRevoked says that the node is revoked. A token with Replace admits a host under its name again.
+	NodeRevoked bool `json:"node_revoked,omitempty"`
 	// Warnings tell what the token will not do.
 	Warnings []string `json:"warnings,omitempty"`
 }

@@ -76,8 +76,30 @@ func (m *Manager) prepare(tx *state.Tx, spec peers.Peer) (p state.Pairing, creat
 	return p, !exists, err
 }
 
+// Issuer is the caller that asks for a peering token. The zero Issuer is a local administrator.
+type Issuer struct {
+	// Accessor is that of its API token.
+	Accessor string
+	// Check, unless nil, can refuse the transaction that stores the peering token.
+	Check func(*state.Tx) error
+}
+
+// RevokeTokens voids up to limit unused peering tokens that the given API tokens created, and returns how many.
+func RevokeTokens(tx *state.Tx, accessors map[string]bool, limit int) (n int, err error) {
+	for name, rec := range state.Pairings.All(tx) {
+		if p := rec.Value; accessors[p.TokenParent] && !p.Paired() && n < limit {
+			p.Token, p.TokenEnds, p.TokenParent = ca.Hash{}, time.Time{}, ""
+			if err := state.Pairings.Put(tx, name, p); err != nil {
+				return 0, err
+			}
+			n++
+		}
+	}
+	return n, nil
+}
+
 // Token returns a token with which one mesh can become the peer of that name. It voids the one before.
-func (m *Manager) Token(ctx context.Context, name string, req client.PeerTokenRequest) (out client.JoinToken, err error) {
+func (m *Manager) Token(ctx context.Context, name string, req client.PeerTokenRequest, by Issuer) (out client.JoinToken, err error) {
 	ttl, secret := cmp.Or(req.TTL.Std(), defaultTTL), []byte(rand.Text())
 	if ttl < 0 || ttl > maxTTL {
 		return out, refusal(client.CodeInvalid, "write up to 7d", "a token can't last for %s", req.TTL)
@@ -85,6 +107,9 @@ func (m *Manager) Token(ctx context.Context, name string, req client.PeerTokenRe
 	out.Expires = time.Now().Add(ttl).UTC()
 	_, err = m.cfg.State.Update(ctx, func(tx *state.Tx) error {
 		p, _, err := m.prepare(tx, peers.Peer{Name: name, Advertise: req.Advertise})
+		if err == nil && by.Check != nil {
+			err = by.Check(tx)
+		}
 		if err != nil {
 			return err
 		}
@@ -96,7 +121,7 @@ func (m *Manager) Token(ctx context.Context, name string, req client.PeerTokenRe
 		if err != nil {
 			return refusal(client.CodeUnavailable, "try again in a moment", "the servers have not announced their addresses: %v", err)
 		}
-		out.Token, p.Token, p.TokenEnds = tokenPrefix+text, sha256.Sum256(secret), out.Expires
+		out.Token, p.Token, p.TokenEnds, p.TokenParent = tokenPrefix+text, sha256.Sum256(secret), out.Expires, by.Accessor
 		return state.Pairings.Put(tx, name, p)
 	})
 	return out, err
@@ -185,6 +210,8 @@ func (m *Manager) admit(ctx context.Context, w *wire, name string, first frame) 
 	check := func(r state.Reader) (state.Pairing, error) {
 		rec, _ := state.Pairings.Get(r, name)
 		switch p := rec.Value; {
+		case p.Token.IsZero():
+			return p, errors.New("the token was revoked: make a new one")
 		case p.Token != sha256.Sum256(first.Secret):
 			return p, errors.New("a newer token has replaced this one")
 		case p.Paired() && p.Theirs != w.key():

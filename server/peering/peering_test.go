@@ -66,7 +66,7 @@ func newMesh(t *testing.T, domain string, root *x509.Certificate) *mesh {
 func (m *mesh) write(f func(*state.Tx) error) { must(m.state.Update(m.t.Context(), f)) }
 
 func (m *mesh) token(peer string, ttl catalog.Duration) string {
-	return must(m.Token(m.t.Context(), peer, client.PeerTokenRequest{TTL: ttl, Advertise: []string{m.address}})).Token
+	return must(m.Token(m.t.Context(), peer, client.PeerTokenRequest{TTL: ttl, Advertise: []string{m.address}}, peering.Issuer{})).Token
 }
 
 func (m *mesh) join(token, failure string) {

@@ -35,7 +35,13 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 	case len(req.Reason) > maxReason || strings.ContainsFunc(req.Reason, unicode.IsControl):
 		return client.Revoked{}, refusal(client.CodeInvalid, "", "the reason must be one line of at most %d bytes", maxReason)
 	}
-	if _, err := p.State.Fresh(ctx); err != nil { // the commit does not check the leaves that were read
+	fresh, err := p.State.Fresh(ctx) // the commit does not check the leaves that were read
+	if err != nil {
+		return client.Revoked{}, err
+	}
+	// The tokens go first: the agent of a revoked host tries the one on its disk immediately.
+	tokens, err := p.revokeJoinTokens(ctx, fresh, req.Node)
+	if err != nil {
 		return client.Revoked{}, err
 	}
 	key := state.LeafKey{Node: req.Node}
@@ -45,8 +51,10 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 		r = state.Revocation{Time: time.Now().UTC(), By: by, Reason: req.Reason}
 		if req.Serial != "" {
 			key, err = findLeaf(s, req.Serial)
-		} else {
-			r.Joined, err = shutOut(tx, req.Node)
+		} else if r.Joined, err = shutOut(tx, req.Node); err == nil && len(r.Joined) == 0 {
+			return neverJoined(s, req.Node, tokens)
+		} else if err == nil {
+			err = revokeProof(tx, req.Node, r)
 		}
 		if before, again := state.Revocations.Get(tx, key); err != nil || again && len(before.Value.Joined) == len(r.Joined) {
 			return err
@@ -60,7 +68,11 @@ func (p PKI) Revoke(ctx context.Context, by string, req client.RevokeRequest) (c
 		return client.Revoked{}, err
 	}
 	s := p.State.Snapshot()
-	out := client.Revoked{Position: at, Certificates: []client.Certificate{}}
+	out := client.Revoked{Position: at, Certificates: []client.Certificate{}, JoinTokens: tokens}
+	if req.Node != "" && len(r.Joined) == 0 {
+		out.Warnings = []string{"no host has joined as node " + req.Node + ", so only its join tokens were revoked; join rules and new tokens still admit one"}
+		return out, nil
+	}
 	for _, k := range s.RevokedBy(key, r) {
 		leaf, _ := state.Leaves.Get(s, state.LeafKey{Node: key.Node, Key: k})
 		out.Certificates = append(out.Certificates, certificate(key.Node, leaf.Value, true))
@@ -104,14 +116,20 @@ func shutOut(tx *state.Tx, node string) ([]time.Time, error) {
 			return nil, err
 		}
 	}
-	if len(joined) > 0 {
-		slices.SortFunc(joined, time.Time.Compare)
-		return slices.CompactFunc(joined, time.Time.Equal), nil
+	slices.SortFunc(joined, time.Time.Compare)
+	return slices.CompactFunc(joined, time.Time.Equal), nil
+}
+
+// neverJoined refuses to revoke a node without a host, unless it had join tokens.
+func neverJoined(s *state.Snapshot, node string, tokens int) error {
+	switch _, exists := state.Nodes.Get(s, node); {
+	case tokens > 0:
+		return nil
+	case exists:
+		return refusal(client.CodeConflict, "", "no host has joined as node %s, and it has no unused join token, so there is nothing to revoke", node)
+	default:
+		return noNode(s, node)
 	}
-	if _, ok := state.Nodes.Get(tx, node); ok {
-		return nil, refusal(client.CodeConflict, "", "no host has joined as node %s, so there is nothing to revoke", node)
-	}
-	return nil, noNode(tx.Snapshot(), node)
 }
 
 // unrecorded warns if a node may have valid leaves from before the servers recorded them.
@@ -171,7 +189,12 @@ func (p PKI) sweep(ctx context.Context, s *state.Snapshot) (time.Duration, error
 		remove(ctx, p.State, s, state.Leaves, func(_ state.LeafKey, l state.Leaf) bool { return over(l.Expires) }),
 		remove(ctx, p.State, s, state.Revocations, func(key state.LeafKey, r state.Revocation) bool {
 			identity, joined := state.NodeIdentities.Get(s, key.Node)
-			return over(r.Time) && len(s.RevokedBy(key, r)) == 0 && (!joined || !r.Covers(identity.Value.Since))
+			// Deleting a revoked node doesn't reopen its name to join rules.
+			lifted := !key.Key.IsZero() || r.Readmitted
+			if joined {
+				lifted = !r.Covers(identity.Value.Since)
+			}
+			return over(r.Time) && len(s.RevokedBy(key, r)) == 0 && lifted
 		}),
 		// A restore brings the first CA back, with its keys.
 		remove(ctx, p.State, s, state.Authorities, func(string, json.RawMessage) bool { return state.Trusts.Len(s) > 0 }),

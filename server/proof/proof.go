@@ -42,6 +42,8 @@ type Verified struct {
 	ID string
 	// Machine says that ID names an instance or an allocation, and is the same in all its proofs.
 	Machine bool
+	// Key is a hash of the host's own key, if the proof is a certificate.
+	Key string
 	// Issued is when the issuer made the proof, if it says so, and Expires when it ends.
 	Issued, Expires time.Time
 	// Namespace and Allocation name an allocation, a pod or a task, as in state.Allocation.
@@ -92,7 +94,7 @@ func (c *Checker) Certificate(rule catalog.X509Proof, chain [][]byte, b ca.HostP
 		return Verified{}, errors.New("the host doesn't have the key of the certificate, or asks for something else than it signed")
 	}
 	id := sha256.Sum256(append(b.Text(), leaf.Raw...))
-	return Verified{Claims: claimsOf(leaf), ID: hex.EncodeToString(id[:]), Expires: b.Time.Add(fresh)}, nil
+	return Verified{Claims: claimsOf(leaf), ID: hex.EncodeToString(id[:]), Key: ca.KeyOf(leaf).String(), Expires: b.Time.Add(fresh)}, nil
 }
 
 // verify checks a chain, which may be newer than the server's clock. Its errors say what to

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/server/proof"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
 )
 
 const (
@@ -139,6 +140,8 @@ func (s *Server) retireIf(ctx context.Context, node string, of state.Allocation,
 		case ended:
 			change = "deleted"
 			state.Nodes.Delete(tx, node)
+			pending := tx.Snapshot().PendingJoinTokens(node, time.Now())
+			state.RevokeJoinTokens(tx, pending[:min(len(pending), store.MaxKeys/2)]) // more must not keep the node alive
 		case !drained:
 			change = "drained"
 			return state.NodeDrains.Put(tx, node, state.Drain{By: platform, Since: time.Now().UTC(), Reason: "its " + what + " stops"})

@@ -124,8 +124,8 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 			"the name %s is in use by a machine that joined at %s from %s; give this one another node_name, or, if it takes the other's place, %s",
 			n.node, status.Value.Joined.Format(time.RFC3339), cmp.Or(status.Value.Address, unknownAddress), todo)
 	}
-	if !token.Replace && state.NodeRevoked(tx, n.node) { // deleting the node does not take that back
-		return s.refuseRevoked(n.node)
+	if err := s.readmit(tx, n.node, token); err != nil {
+		return err
 	}
 	token.Used, token.UsedBy = &n.now, n.key
 	if err := state.JoinTokens.Put(tx, n.token, token); err != nil {
@@ -138,7 +138,7 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 	}
 	identity := state.NodeIdentity{Keys: []string{n.key}, Since: n.now, Sponsor: token.Sponsor}
 	if n.proved != nil {
-		identity.Allocation = n.proved.allocation
+		identity.Allocation, identity.Attested = n.proved.allocation, n.proved.attested
 	}
 	if err := state.NodeIdentities.Put(tx, n.node, identity); err != nil {
 		return fmt.Errorf("record the key of node %s: %w", n.node, err)
@@ -155,6 +155,23 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 	})
 }
 
+// readmit refuses a host under a revoked name, even if the node was deleted, unless its token replaces the node.
+func (s *Server) readmit(tx *state.Tx, node string, token acl.JoinToken) error {
+	if !state.NodeRevoked(tx, node) {
+		return nil
+	}
+	if !token.Replace {
+		return s.refuseRevoked(node)
+	}
+	key := state.LeafKey{Node: node}
+	revocation, _ := state.Revocations.Get(tx, key)
+	if revocation.Err != nil {
+		return nil //nolint:nilerr // a record that can't be read stays as it is
+	}
+	revocation.Value.Readmitted = true
+	return state.Revocations.Put(tx, key, revocation.Value)
+}
+
 // tokenOf returns the token that admits the host.
 func (s *Server) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
 	if n.proved != nil && state.NodeRevoked(tx, n.node) {
@@ -166,7 +183,7 @@ func (s *Server) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
 	record, ok := state.JoinTokens.Get(tx, n.token)
 	if !ok || record.Err != nil || record.Value.Machine != "" { // the name of a machine is no secret
 		return acl.JoinToken{}, s.refuse(codes.Unauthenticated, meshpb.ReasonTokenUnknown,
-			"the join token is not known here: it was deleted, or made by another cluster; make a new one with meshctl token join")
+			"the join token is not known here: it was revoked, alone or with its node or creator, or another cluster made it; make a new one with meshctl token join")
 	}
 	return record.Value, s.usable(record.Value, n)
 }
@@ -183,8 +200,8 @@ func (s *Server) usable(token acl.JoinToken, n joinRequest) error {
 			n.now.Format(time.RFC3339), token.Created.Format(time.RFC3339))
 	case token.Used != nil && token.UsedBy != n.key:
 		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenUsed,
-			"the join token was used at %s by another host: make a new one; if nobody should have used it, delete node %s",
-			token.Used.Format(time.RFC3339), n.node)
+			"the join token was used at %s by another host: make a new one; if nobody should have used it, run %s",
+			token.Used.Format(time.RFC3339), shell.Command("meshctl ca revoke node %s", n.node))
 	case !n.now.Before(token.Expires):
 		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenExpired,
 			"the join token expired at %s, now is %s: make a new one", token.Expires.Format(time.RFC3339), n.now.Format(time.RFC3339))

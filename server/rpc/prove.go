@@ -25,6 +25,8 @@ type proved struct {
 	rule  uint64 // revision of the rule
 	// allocation, unless zero, is what the node ends with.
 	allocation state.Allocation
+	// attested becomes state.NodeIdentity.Attested.
+	attested string
 }
 
 // prove checks what the host shows against the join rule that it names.
@@ -68,10 +70,13 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 		id: acl.Hash([]byte("proof " + shown.ID)), rule: record.Revision,
 		token: acl.JoinToken{
 			Accessor: acl.Hash([]byte(shown.ID))[:16], Node: node.Name, Services: node.Services, Replace: rule.Replace, Created: n.now, Expires: shown.Expires.UTC(),
+			Rule: name,
 		},
 	}
 	if shown.Machine {
-		p.token.Machine, p.token.Created = shown.ID, shown.Issued.UTC()
+		p.token.Machine, p.token.Created, p.attested = shown.ID, shown.Issued.UTC(), p.id
+	} else if shown.Key != "" {
+		p.attested = acl.Hash([]byte("key " + shown.Key))
 	}
 	if cluster := endsIn(rule); cluster != "" {
 		p.allocation = state.Allocation{Cluster: cluster, Namespace: shown.Namespace, ID: shown.Allocation}
@@ -154,6 +159,11 @@ func (s *Server) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error)
 	shown := n.proved.token
 	if rule, _ := state.JoinRules.Get(tx, n.req.GetRule()); rule.Revision != n.proved.rule {
 		return shown, s.refuse(codes.Unavailable, meshpb.ReasonStore, "join rule %s has changed just now: try again", n.req.GetRule())
+	}
+	if revoked, ok := state.RevokedProofs.Get(tx, n.proved.attested); ok {
+		return shown, s.refuse(codes.PermissionDenied, meshpb.ReasonNodeRevoked,
+			"this machine, or the key of its certificate, was revoked as node %s at %s, so no join rule admits it: use a join token, or a certificate with a new key",
+			revoked.Value.Node, revoked.Value.Time.Format(time.RFC3339))
 	}
 	if sponsor, ok := state.JoinRuleSponsors.Get(tx, n.req.GetRule()); ok {
 		shown.Sponsor = &sponsor.Value

@@ -38,6 +38,8 @@ type Revocation struct {
 	Time   time.Time   `json:"time"`
 	By     string      `json:"by"`
 	Reason string      `json:"reason,omitempty"`
+	// Readmitted says that an operator has since admitted another host under the name.
+	Readmitted bool `json:"readmitted,omitempty"`
 }
 
 // Covers reports whether the host that joined at a time is revoked.
@@ -63,7 +65,7 @@ var (
 	CARequests = singleton[json.RawMessage]("trust-request")
 	// Leaves has what was signed for hosts, until a while after it has expired.
 	Leaves = byLeaf[Leaf]("leaf")
-	// Revocations stay as long as what they revoke.
+	// Revocations stay as long as what they revoke, and a node's until another host is admitted under its name.
 	Revocations = atLevel(byLeaf[Revocation]("revocation"), CALevel)
 )
 

@@ -26,6 +26,8 @@ type Pairing struct {
 	// Token is the hash of the secret that admits a mesh, until TokenEnds.
 	Token     ca.Hash   `json:"token,omitzero"`
 	TokenEnds time.Time `json:"token_ends,omitzero"`
+	// TokenParent is the accessor of the API token that created Token.
+	TokenParent string `json:"token_parent,omitempty"`
 	// Dials says that this side has used the token, and so makes the connections.
 	Dials bool `json:"dials,omitzero"`
 	// Joined are the addresses of that token.

@@ -52,6 +52,8 @@ type NodeIdentity struct {
 	Allocation Allocation `json:"allocation,omitzero"`
 	// Sponsor is that of the join token or rule that admitted the host.
 	Sponsor *acl.Sponsor `json:"sponsor,omitempty"`
+	// Attested is a hash of the machine identity or host key that a join rule admitted, if it had one.
+	Attested string `json:"attested,omitempty"`
 }
 
 // Allocation names an allocation of Nomad, a pod or a task: see OfKubernetes.
@@ -111,7 +113,7 @@ var (
 	// Tokens, by acl.Hash of their secret.
 	Tokens = byName[acl.Token]("token")
 	// JoinTokens, by acl.Hash of their secret.
-	JoinTokens = byName[acl.JoinToken]("join-token")
+	JoinTokens = joinTokens()
 	// Authorities holds the first builtin CA of a cluster, under "builtin"; see
 	// Trusts. What is secret in it is wrapped under the cluster key.
 	Authorities = byName[json.RawMessage]("authority")
@@ -188,6 +190,7 @@ var tables = []anyTable{
 	Federations, FetchedBundles, JWTKeys,
 	Peers, Pairings, PeerStreams, Exports, Imports,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,
+	RevokedSecrets, RevokedProofs,
 	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,
 	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,

@@ -11,7 +11,7 @@ short_description: Manage API tokens of a meshd service mesh
 description:
   - Creates, changes and deletes tokens with which people and programs use the API.
   - With I(secret), you choose the secret yourself, for example in Ansible Vault. If you change it there, the token gets
-    the new secret.
+    the new secret. A secret that was deleted or replaced can't be used again, and the task fails.
   - Without I(secret), the token is found by its description. The servers make the secret of a new token, and only this
     one result contains it. Use C(no_log) for such a task.
 version_added: "1.0.0"

@@ -55,6 +55,9 @@ func revokeCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			a.Warn(revoked.Warnings)
+			if revoked.JoinTokens > 0 {
+				a.Note("unused join tokens revoked: %d", revoked.JoinTokens)
+			}
 			if err := a.Show(leafTable(a, revoked.Certificates), revoked); err != nil {
 				return err
 			}
@@ -65,9 +68,10 @@ func revokeCommand(a *cli.App) *cobra.Command {
 	return cli.Group(&cobra.Command{Use: "revoke", Short: "make every proxy refuse certificates, and cut their connections"},
 		takes(&req.Node, &cobra.Command{
 			Use: "node NAME", Short: "revoke a host and all its certificates, also if its node was deleted", Args: cli.Exactly(1, "the name of a node"),
-			Long: `node shuts a host out: proxies and servers refuse all its certificates, and its
-instances are removed. It can't be undone. A host comes back under the name with a
-token of "meshctl token join --node NAME --replace".`,
+			Long: `node shuts a host out: proxies and servers refuse all its certificates, its
+instances are removed, and its unused join tokens are revoked. It can't be undone. To
+admit a host under the name again, create a new token with
+"meshctl token join --node NAME --replace".`,
 		}),
 		takes(&req.Serial, &cobra.Command{
 			Use: "leaf SERIAL", Short: "revoke one certificate of a service; its host gets a new one", Args: cli.Exactly(1, "a serial number of meshctl ca leaves"),

@@ -1,0 +1,212 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/peering"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+// revokeBatch credentials fit one transaction, each with a tombstone.
+const revokeBatch = store.MaxKeys / 4
+
+// A tokenDeletion deletes a token and then what it issued. The token goes first, in a transaction of its own,
+// so that its holder can't delay the deletion by issuing more.
+type tokenDeletion struct {
+	api            *API
+	call           *call
+	accessor       string
+	force, cascade bool
+	now            time.Time
+	revoked        client.RevokedWithToken
+}
+
+func (a *API) deleteToken(c *call) (any, error) {
+	d := &tokenDeletion{api: a, call: c, accessor: c.PathValue("accessor"), now: a.cfg.Now()}
+	var err error
+	if d.force, err = boolParameter(c.URL.Query(), "force"); err != nil {
+		return nil, err
+	}
+	if d.cascade, err = boolParameter(c.URL.Query(), "cascade"); err != nil {
+		return nil, err
+	}
+	if _, err := a.cfg.State.Fresh(c.Context()); err != nil { // the commit doesn't check which secrets the token has
+		return nil, err
+	}
+	out := client.DeletedToken{Revoked: &d.revoked}
+	pos, err := a.cfg.State.UpdateAtAnySize(c.Context(), func(tx *state.Tx) (err error) {
+		out.Token, err = d.deleteOwn(tx)
+		return err
+	})
+	if c.revision = pos.Revision; err != nil {
+		return nil, err
+	}
+	if err := d.revokeIssued(c.Context()); err != nil {
+		cause := toError(err)
+		return nil, &client.Error{
+			Code: client.CodeUnknown, Message: fmt.Sprintf("token %s is deleted, but not everything that it issued is revoked: %s", d.accessor, cause.Message),
+			Next: "finish with " + d.cascadeCommand() + ", or see meshctl token join list",
+		}
+	}
+	if n := len(d.revoked.Tokens) + d.revoked.JoinTokens + d.revoked.PeeringTokens; n > 0 {
+		c.detail = fmt.Sprintf("also revoked: %d API tokens, %d join tokens, %d peering tokens", len(d.revoked.Tokens), d.revoked.JoinTokens, d.revoked.PeeringTokens)
+	}
+	out.Warnings = d.survivors(a.cfg.State.Snapshot())
+	return out, nil
+}
+
+// doomed returns the accessors of the tokens to delete.
+func (d *tokenDeletion) doomed(r state.Reader) map[string]bool {
+	if d.cascade {
+		return lineage(r, d.accessor)
+	}
+	return map[string]bool{d.accessor: true}
+}
+
+// deleteOwn checks the whole deletion, and revokes the secrets of the token itself.
+func (d *tokenDeletion) deleteOwn(tx *state.Tx) (client.Token, error) {
+	shown, _, exists := d.api.show(tx, d.accessor)
+	doomed := d.doomed(tx)
+	if !exists && (!d.cascade || len(doomed) == 1 && !wasRevoked(tx, d.accessor)) {
+		return shown, d.api.noToken(d.call, tx)
+	}
+	var admin *acl.Token
+	spared := false
+	for _, rec := range state.Tokens.All(tx) {
+		other := rec.Value
+		if rec.Err != nil || other.Superseded {
+			continue
+		}
+		if !doomed[other.Accessor] {
+			spared = spared || d.api.admin(tx, other)
+			continue
+		}
+		if err := d.call.authorize(acl.Write, acl.Tokens, named(other.Accessor)); err != nil {
+			return shown, err
+		}
+		if d.api.admin(tx, other) {
+			admin = &other
+		}
+	}
+	if admin != nil && !spared && !d.force {
+		return shown, last(*admin)
+	}
+	for hash, rec := range records(tx, d.accessor) {
+		if err := revokeSecret(tx, hash, rec, d.now, d.call.URL.Query().Get("handover")); err != nil {
+			return shown, err
+		}
+	}
+	shown.Accessor = d.accessor
+	return shown, nil
+}
+
+// revokeIssued revokes in batches, until nothing is left. Its own commits keep its view current: a credential
+// that a token issued was committed before that token's deletion.
+func (d *tokenDeletion) revokeIssued(ctx context.Context) error {
+	for {
+		var batch client.RevokedWithToken
+		more := false
+		_, err := d.api.cfg.State.Update(ctx, func(tx *state.Tx) (err error) {
+			batch, err = d.revokeSome(tx)
+			more = tx.Changes()
+			return err
+		})
+		if err != nil || !more {
+			return err
+		}
+		d.revoked.Tokens = append(d.revoked.Tokens, batch.Tokens...)
+		d.revoked.JoinTokens += batch.JoinTokens
+		d.revoked.PeeringTokens += batch.PeeringTokens
+	}
+}
+
+// revokeSome revokes one batch: of API tokens while there are any, then of join tokens, then of peering tokens.
+func (d *tokenDeletion) revokeSome(tx *state.Tx) (batch client.RevokedWithToken, err error) {
+	issuers := d.doomed(tx)
+	for hash, rec := range state.Tokens.All(tx) {
+		if t := rec.Value; issuers[t.Accessor] && tx.Size() < 2*revokeBatch {
+			if err := revokeSecret(tx, hash, t, d.now, ""); err != nil {
+				return batch, err
+			}
+			if !t.Superseded {
+				batch.Tokens = append(batch.Tokens, t.Accessor)
+			}
+		}
+	}
+	if tx.Changes() {
+		return batch, nil
+	}
+	var pending []string
+	for hash, rec := range state.JoinTokens.All(tx) {
+		if issuers[rec.Value.Parent] && rec.Value.Pending(d.now) && len(pending) < revokeBatch {
+			pending = append(pending, hash)
+		}
+	}
+	if batch.JoinTokens = state.RevokeJoinTokens(tx, pending); batch.JoinTokens > 0 {
+		return batch, nil
+	}
+	batch.PeeringTokens, err = peering.RevokeTokens(tx, issuers, revokeBatch)
+	return batch, err
+}
+
+// survivors warns of the API tokens that the deleted one created and that still work.
+func (d *tokenDeletion) survivors(s *state.Snapshot) []string {
+	family := lineage(s, d.accessor)
+	left := map[string]bool{}
+	for _, rec := range state.Tokens.All(s) {
+		if t := rec.Value; family[t.Accessor] && !t.Expired(d.now) {
+			label := t.Accessor
+			if d.call.may(acl.Read, acl.Tokens, named(t.Accessor)) {
+				label = t.Label()
+			}
+			left[label] = true
+		}
+	}
+	if len(left) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("tokens that it created are still valid: %s. If its secret has leaked, run %s",
+		someOf(slices.Sorted(maps.Keys(left))), d.cascadeCommand())}
+}
+
+func (d *tokenDeletion) cascadeCommand() string {
+	return shell.Command("meshctl token delete %s --cascade", d.accessor)
+}
+
+// lineage returns a token's accessor and the accessors of all its descendants. Tombstones connect those whose parent was deleted.
+func lineage(r state.Reader, accessor string) map[string]bool {
+	children := map[string][]string{}
+	for _, rec := range state.Tokens.All(r) {
+		parent := rec.Value.ParentAccessor()
+		children[parent] = append(children[parent], rec.Value.Accessor)
+	}
+	for _, rec := range state.RevokedSecrets.All(r) {
+		children[rec.Value.Parent] = append(children[rec.Value.Parent], rec.Value.Accessor)
+	}
+	found := map[string]bool{}
+	for queue := []string{accessor}; len(queue) > 0; queue = queue[1:] {
+		if next := queue[0]; next != "" && !found[next] {
+			found[next] = true
+			queue = append(queue, children[next]...)
+		}
+	}
+	return found
+}
+
+// wasRevoked reports whether a secret of a token has a tombstone.
+func wasRevoked(r state.Reader, accessor string) bool {
+	for _, rec := range state.RevokedSecrets.All(r) {
+		if rec.Value.Accessor == accessor {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,106 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// JoinTokenState says whether a join token can still be used.
+type JoinTokenState string
+
+// The states of a join token. A revoked token is deleted, so it has none.
+const (
+	JoinTokenUnused  JoinTokenState = "unused"
+	JoinTokenUsed    JoinTokenState = "used"
+	JoinTokenExpired JoinTokenState = "expired"
+)
+
+// JoinTokenInfo describes a join token, without its secret.
+type JoinTokenInfo struct {
+	Accessor string         `json:"accessor"`
+	State    JoinTokenState `json:"state"`
+	Node     string         `json:"node"`
+	Services []string       `json:"services,omitempty"`
+	Replace  bool           `json:"replace,omitempty"`
+	Created  time.Time      `json:"created"`
+	// CreatedBy is as in Token. It is empty if an older server created the token.
+	CreatedBy string     `json:"created_by,omitempty"`
+	Expires   time.Time  `json:"expires"`
+	Used      *time.Time `json:"used,omitempty"`
+}
+
+// JoinTokens lists join tokens by node, the oldest first. Each stays listed for a day after it expires.
+type JoinTokens struct {
+	Position catalog.Position `json:"position"`
+	Tokens   []JoinTokenInfo  `json:"tokens"`
+}
+
+// JoinTokens lists the join tokens of a node that the caller may see; of all nodes, if node is empty.
+func (c *Client) JoinTokens(ctx context.Context, node string) (JoinTokens, error) {
+	return do[JoinTokens](ctx, c, http.MethodGet, "/v1/join-tokens?node="+url.QueryEscape(node), nil)
+}
+
+// RevokeJoinToken deletes a join token. It fails with CodeConflict if a host has already used the token.
+func (c *Client) RevokeJoinToken(ctx context.Context, accessor string) (JoinTokenInfo, error) {
+	return do[JoinTokenInfo](ctx, c, http.MethodDelete, "/v1/join-tokens/"+url.PathEscape(accessor), nil)
+}
+
+// DeleteTokenOptions are the options of DeleteTokenWith.
+type DeleteTokenOptions struct {
+	// Force deletes even the last token that has all permissions.
+	Force bool
+	// Cascade also deletes the tokens that this token created, directly or through others. It works after the token itself was deleted, too.
+	Cascade bool
+	// Handover is for clients that replace a token by deleting it and creating another with the same secret. It is a random
+	// value that the client keeps only in memory. Passing it to CreateTokenWith allows the secret to be used again.
+	Handover string
+}
+
+// DeletedToken is the response to deleting a token.
+type DeletedToken struct {
+	Token
+
+	// Revoked is what went with the token. Older servers leave it out.
+	Revoked *RevokedWithToken `json:"revoked,omitempty"`
+	// Warnings name the tokens that it created and that are still valid.
+	Warnings []string `json:"warnings,omitempty"`
+}
+
+// RevokedWithToken lists the credentials that were revoked because a token was deleted.
+type RevokedWithToken struct {
+	// Tokens are the accessors of the tokens that a cascade deleted.
+	Tokens []string `json:"tokens,omitempty"`
+	// JoinTokens and PeeringTokens count unused tokens that the deleted tokens had created.
+	JoinTokens    int `json:"join_tokens"`
+	PeeringTokens int `json:"peering_tokens"`
+}
+
+// DeleteTokenWith is DeleteToken with more options and a fuller response.
+func (c *Client) DeleteTokenWith(ctx context.Context, accessor string, options DeleteTokenOptions) (DeletedToken, error) {
+	query := url.Values{}
+	for name, set := range map[string]bool{"force": options.Force, "cascade": options.Cascade} {
+		if set {
+			query.Set(name, "true")
+		}
+	}
+	if options.Handover != "" {
+		query.Set("handover", options.Handover)
+	}
+	out, err := do[DeletedToken](ctx, c, http.MethodDelete, tokenPath(accessor, false)+"?"+query.Encode(), nil)
+	if err == nil && options.Cascade && out.Revoked == nil {
+		err = &Error{
+			Code: CodeConflict, Message: "token " + accessor + " was deleted, but the tokens that it created were not: the server is too old to cascade",
+			Next: "delete them one by one; meshctl token list -o wide shows who created each",
+		}
+	}
+	return out, err
+}
+
+// CreateTokenWith is CreateToken for a secret that DeleteTokenWith may have released with the same DeleteTokenOptions.Handover.
+func (c *Client) CreateTokenWith(ctx context.Context, req TokenRequest, handover string) (NewToken, error) {
+	return do[NewToken](ctx, c, http.MethodPost, "/v1/tokens?handover="+url.QueryEscape(handover), req)
+}

@@ -1,0 +1,44 @@
+package pki
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+// joinTokenBatch leaves room in a transaction for the revocation itself.
+const joinTokenBatch = store.MaxKeys / 2
+
+// revokeJoinTokens revokes the join tokens that a node has in a snapshot, and returns how many there were. Terraform
+// creates one in every plan, so they may not fit one transaction.
+func (p PKI) revokeJoinTokens(ctx context.Context, s *state.Snapshot, node string) (total int, err error) {
+	for batch := range slices.Chunk(s.PendingJoinTokens(node, time.Now()), joinTokenBatch) {
+		n := 0
+		if _, err := p.State.Update(ctx, func(tx *state.Tx) error {
+			n = state.RevokeJoinTokens(tx, batch)
+			return nil
+		}); err != nil {
+			return total, err
+		}
+		total += n
+	}
+	return total, nil
+}
+
+// revokeProof keeps join rules from admitting the node's latest host again, under any name.
+func revokeProof(tx *state.Tx, node string, r state.Revocation) error {
+	identity, _ := state.NodeIdentities.Get(tx, node)
+	attested := identity.Value.Attested
+	for hash, rec := range tx.Snapshot().JoinTokensOf(node) { // the node may be deleted, or an older server may have admitted it
+		if t := rec.Value; attested == "" && t.Machine != "" && t.Used != nil && t.Used.Equal(r.Joined[len(r.Joined)-1]) {
+			attested = hash
+		}
+	}
+	if _, again := state.RevokedProofs.Get(tx.Peek(), attested); again || attested == "" {
+		return nil
+	}
+	return state.RevokedProofs.Put(tx, attested, state.RevokedProof{Node: node, Time: r.Time})
+}

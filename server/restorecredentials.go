@@ -1,0 +1,23 @@
+package server
+
+import (
+	"strings"
+
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+// keepRevoked keeps a restore from reviving a credential of the snapshot that has since been revoked, rotated or used.
+func (c *restoreCheck) keepRevoked(pair store.Pair) {
+	switch kind, hash, _ := strings.Cut(pair.Key, "/"); state.Kind(kind) {
+	case state.Tokens.Kind():
+		then, _ := state.Tokens.Read(hash, pair.Value)
+		now, exists := state.Tokens.Get(c.now, hash)
+		loggedOut := c.same && then.User != "" && !exists // a logout leaves no tombstone
+		c.following[pair.Key] = loggedOut || now.Value.Superseded || c.now.Has(state.RevokedSecrets.Path(hash))
+	case state.JoinTokens.Kind():
+		then, _ := state.JoinTokens.Read(hash, pair.Value)
+		c.following[pair.Key] = c.same && then.Used == nil
+	default:
+	}
+}
