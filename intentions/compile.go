@@ -48,7 +48,7 @@ func (f Facts) Compile(trustDomain string, destination catalog.Name, all []Inten
 	if _, err := catalog.ParseName(destination.String()); err != nil {
 		return nil, fmt.Errorf("%w: policy of %s: %w", ErrInvalid, destination, err)
 	}
-	c := compiler{facts: f, regexes: regexes{}, issuers: map[string]issuer{}, observed: map[Key]bool{}}
+	c := compiler{facts: f, issuers: map[string]issuer{}, observed: map[Key]bool{}}
 	for _, i := range all {
 		key, err := i.Key()
 		if err != nil {
@@ -73,7 +73,6 @@ func (f Facts) Compile(trustDomain string, destination catalog.Name, all []Inten
 // A compiler collects the entries of one policy, and what they share.
 type compiler struct {
 	facts    Facts
-	regexes  regexes
 	issuers  map[string]issuer
 	entries  []*entry
 	observed map[Key]bool
@@ -109,7 +108,7 @@ func (c *compiler) addEntry(key Key, i Intention) (err error) {
 		return fmt.Errorf("jwt: %w", err)
 	}
 	for n, r := range i.Rules {
-		one, err := compileRule(r, c.regexes)
+		one, err := compileRule(r)
 		if err == nil {
 			one.token, err = c.token(r.JWT)
 		}

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"unicode"
+
+	"github.com/meshd/meshd/internal/regex"
 )
 
 // missesHosts reports an expression for the host that asks for what NormalizeHost removes.
@@ -12,9 +14,9 @@ func missesHosts(h HeaderMatch) bool {
 	if !strings.EqualFold(h.Name, "host") {
 		return false
 	}
-	parsed, err := syntax.Parse(h.Regex, syntax.Perl)
+	parsed, err := regex.Parse(h.Regex)
 	text := strings.TrimSuffix(h.Regex, "$")
-	return err == nil && (hasCapital(parsed) || strings.HasSuffix(text, `\.`) || strings.HasSuffix(text, "[.]"))
+	return err == nil && (hasCapital(parsed.Tree) || strings.HasSuffix(text, `\.`) || strings.HasSuffix(text, "[.]"))
 }
 
 // hostMistake says why a text for the host does not match what it seems to, or returns "".

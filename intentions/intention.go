@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/regex"
 )
 
 // ErrInvalid is wrapped by every error about an intention, a key or a rule that
@@ -116,7 +117,7 @@ type HeaderMatch struct {
 // Limits of one intention.
 const (
 	// MaxRegex is the longest regular expression, in bytes.
-	MaxRegex = 1024
+	MaxRegex = regex.MaxLength
 	// MaxRules, MaxHeaders and MaxMethods bound what one request may cost.
 	MaxRules   = 128
 	MaxHeaders = 16
@@ -128,7 +129,7 @@ const (
 )
 
 // Validate reports every problem of the intention as catalog.FieldErrors. It
-// compiles the regular expressions.
+// parses the regular expressions.
 func (i Intention) Validate() error { return i.validate(true) }
 
 // ValidateStored is Validate for an intention that was stored already: "*" in a
@@ -244,7 +245,7 @@ func (r Rule) validatePath(p *catalog.Problems, fresh bool) {
 	checkPath(p, "path", r.Path, fresh)
 	checkPath(p, "path_prefix", r.PathPrefix, fresh)
 	if r.PathRegex != "" {
-		if _, err := compileRegex(r.PathRegex); err != nil {
+		if _, err := regex.Parse(r.PathRegex); err != nil {
 			p.Add("path_regex", "%v", err)
 		}
 	}
@@ -280,7 +281,7 @@ func (h HeaderMatch) checkValues(p *catalog.Problems) int {
 		set++
 		if v.at != "regex" {
 			checkText(p, v.at, v.text, maxValue)
-		} else if _, err := compileRegex(v.text); err != nil {
+		} else if _, err := regex.Parse(v.text); err != nil {
 			p.Add(v.at, "%v", err)
 		}
 	}

@@ -3,6 +3,11 @@ package intentions
 import (
 	"regexp"
 	"regexp/syntax"
+	"runtime"
+	"sync"
+	"weak"
+
+	"github.com/meshd/meshd/internal/regex"
 )
 
 // A pattern is an expression that must match a whole text.
@@ -39,6 +44,33 @@ func newPattern(parsed *syntax.Regexp, re *regexp.Regexp) *pattern {
 		p.row, p.runs = row, true
 	}
 	return p
+}
+
+// patterns maps the text of each pattern in use to a weak pointer to it. An intention for a whole
+// namespace is part of many policies, and a route of many callers' plans; private copies would multiply
+// its memory and compete for the CPU cache.
+var patterns sync.Map
+
+// compileRegex compiles an RE2 expression that must match a whole text.
+func compileRegex(text string) (*pattern, error) {
+	entry, _ := patterns.Load(text)
+	known, _ := entry.(weak.Pointer[pattern])
+	if p := known.Value(); p != nil {
+		return p, nil
+	}
+	parsed, err := regex.Parse(text)
+	if err != nil {
+		return nil, err
+	}
+	re, err := parsed.Whole()
+	if err != nil {
+		return nil, err
+	}
+	p := newPattern(parsed.Tree.Simplify(), re)
+	known = weak.Make(p)
+	patterns.Store(text, known)
+	runtime.AddCleanup(p, func(text string) { patterns.CompareAndDelete(text, known) }, text)
+	return p, nil
 }
 
 // CompileRegex returns a function that reports whether a whole text matches an RE2

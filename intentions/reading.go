@@ -293,7 +293,7 @@ func RuleFor(h *HTTPRequest) (r Rule, ok bool) {
 	if h.Readings == nil {
 		return r, true
 	}
-	c, err := compileRule(r, regexes{})
+	c, err := compileRule(r)
 	if err != nil {
 		return Rule{}, false
 	}

@@ -4,61 +4,10 @@ import (
 	"bytes"
 	"fmt"
 	"regexp"
-	"regexp/syntax"
 	"slices"
 	"strings"
 	"unsafe"
 )
-
-// maxProgram bounds the compiled size of an expression, for time to match is
-// that size times the length of the text: at 8 KiB, the longest path, at worst
-// a tenth of a second. A literal of MaxRegex bytes fits.
-const maxProgram = 2000
-
-// compileRegex compiles an RE2 expression that must match a whole text.
-func compileRegex(text string) (*pattern, error) {
-	if len(text) > MaxRegex {
-		return nil, fmt.Errorf("%d bytes, at most %d are allowed", len(text), MaxRegex)
-	}
-	// Parsed alone first, so that "a)|(b" and an open "\Q" cannot escape the
-	// anchors around the expression.
-	parsed, err := syntax.Parse(text, syntax.Perl)
-	if err != nil {
-		return nil, fmt.Errorf("%q is no RE2 expression: %w", text, err)
-	}
-	expr := text
-	if strings.Contains(text, `\Q`) { // only then, as printing a class such as [^/] takes milliseconds
-		expr = parsed.String()
-	}
-	program, err := syntax.Compile(parsed.Simplify())
-	if err != nil {
-		return nil, fmt.Errorf("%q is no RE2 expression: %w", text, err)
-	}
-	if n := len(program.Inst); n > maxProgram {
-		return nil, fmt.Errorf("%q is too large to match quickly (%d steps, at most %d): use smaller repetitions", text, n, maxProgram)
-	}
-	re, err := regexp.Compile(`\A(?:` + expr + `)\z`)
-	if err != nil {
-		return nil, fmt.Errorf("%q is no RE2 expression: %w", text, err)
-	}
-	return newPattern(parsed.Simplify(), re), nil
-}
-
-// regexes shares compiled expressions among the rules of one policy: many
-// intentions of one destination tend to use the same few, and each holds
-// kilobytes that would compete for the processor's cache.
-type regexes map[string]*pattern
-
-func (r regexes) get(text string) (*pattern, error) {
-	if re, ok := r[text]; ok {
-		return re, nil
-	}
-	re, err := compileRegex(text)
-	if err == nil {
-		r[text] = re
-	}
-	return re, err
-}
 
 // A condition is a part of a rule, as far as it can fail.
 type condition int
@@ -109,7 +58,7 @@ type headerMatch struct {
 	invert bool
 }
 
-func compileRule(r Rule, shared regexes) (rule, error) {
+func compileRule(r Rule) (rule, error) {
 	c := rule{action: r.Action, methods: r.Methods, upgrades: r.Upgrades}
 	switch {
 	case r.Path != "":
@@ -117,14 +66,14 @@ func compileRule(r Rule, shared regexes) (rule, error) {
 	case r.PathPrefix != "":
 		c.path = pathMatch{kind: matchPrefix, text: r.PathPrefix, loose: looseText(r.PathPrefix)}
 	case r.PathRegex != "":
-		re, err := shared.get(r.PathRegex)
+		re, err := compileRegex(r.PathRegex)
 		if err != nil {
 			return rule{}, err
 		}
 		c.path = pathMatch{kind: matchRegex, re: re}
 	}
 	for _, h := range r.Headers {
-		m, err := compileHeader(h, shared)
+		m, err := compileHeader(h)
 		if err != nil {
 			return rule{}, err
 		}
@@ -133,7 +82,7 @@ func compileRule(r Rule, shared regexes) (rule, error) {
 	return c, nil
 }
 
-func compileHeader(h HeaderMatch, shared regexes) (m headerMatch, err error) {
+func compileHeader(h HeaderMatch) (m headerMatch, err error) {
 	m = headerMatch{name: strings.ToLower(h.Name), invert: h.Invert}
 	switch {
 	case h.Exact != "":
@@ -144,7 +93,7 @@ func compileHeader(h HeaderMatch, shared regexes) (m headerMatch, err error) {
 		m.kind, m.text = matchSuffix, h.Suffix
 	case h.Regex != "":
 		m.kind = matchRegex
-		m.re, err = shared.get(h.Regex)
+		m.re, err = compileRegex(h.Regex)
 	}
 	return m, err
 }

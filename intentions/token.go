@@ -131,7 +131,7 @@ func (c *compiler) token(spec *JWTMatch) (*tokenMatch, error) {
 	}
 	m := &tokenMatch{issuer: c.issuers[spec.Provider], spec: spec}
 	for _, claim := range spec.Claims {
-		one, err := compileHeader(claim.asHeader(), c.regexes)
+		one, err := compileHeader(claim.asHeader())
 		if err != nil {
 			return nil, err
 		}

@@ -11,6 +11,7 @@ import (
 	matcherpb "github.com/envoyproxy/go-control-plane/envoy/type/matcher/v3"
 
 	"github.com/meshd/meshd/intentions"
+	userregex "github.com/meshd/meshd/internal/regex"
 )
 
 // anyPort is what may follow the name in a Host header.
@@ -66,12 +67,12 @@ func header(name string, value *matcherpb.StringMatcher) *routepb.HeaderMatcher 
 // same for ASCII. It has no names of groups, and no classes of Unicode: their programs are so much
 // larger there that Envoy could refuse the policy, and go on with the one before.
 func (t *translator) expression(text string) *syntax.Regexp {
-	parsed, err := syntax.Parse(text, syntax.Perl)
+	parsed, err := userregex.Parse(text)
 	if t.check(err); err != nil {
 		return &syntax.Regexp{Op: syntax.OpNoMatch}
 	}
-	clip(parsed)
-	return parsed
+	clip(parsed.Tree)
+	return parsed.Tree
 }
 
 func clip(e *syntax.Regexp) {

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/regex"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -62,11 +63,15 @@ func searchPattern(q string) (*regexp.Regexp, error) {
 	if !ok {
 		expression = regexp.QuoteMeta(q)
 	}
-	pattern, err := regexp.Compile("(?i)" + expression)
-	if err != nil {
-		return nil, badField("q", "%q is no regular expression (RE2)", expression)
+	expression = "(?i)" + expression
+	if _, _, err := regex.Check([]regex.Field{{Text: expression}}); err != nil {
+		return nil, badField("q", "%v", err)
 	}
-	return pattern, nil
+	parsed, err := regex.ParseTransient(expression)
+	if err != nil {
+		return nil, badField("q", "%q is no regular expression (RE2)", q[1:])
+	}
+	return parsed.Anywhere()
 }
 
 // matchInstance returns the first field that matches, "" if none does.

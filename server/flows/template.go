@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/regex"
 	"github.com/meshd/meshd/proxy/tally"
 )
 
@@ -107,14 +108,11 @@ type automaton struct {
 }
 
 func matchTemplate(expr, template string) extent {
-	parsed, err := syntax.Parse(expr, syntax.Perl)
+	parsed, err := regex.ParseTransient(expr) // it may be a quoted path, which can be longer than an expression
 	if err != nil {
 		return some
 	}
-	prog, err := syntax.Compile(parsed.Simplify())
-	if err != nil {
-		return some
-	}
+	prog := parsed.Program()
 	a := automaton{prog: prog, at: syntax.EmptyBeginText | syntax.EmptyBeginLine}
 	a.states = map[string][]uint32{"": {uint32(prog.Start)}} //nolint:gosec // an index
 	for _, segment := range strings.Split(template, "/")[1:] {

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/regex"
 )
 
 // pattern reads one side of an intention.
@@ -114,7 +115,9 @@ func readCondition(o consul.Object, prefix string) (c condition) {
 		}
 	}
 	if c.kind == "Regex" {
-		c.regex, _ = regexp.Compile(`^(?:` + c.text + `)$`) // Consul takes one that is malformed
+		if parsed, err := regex.ParseTransient(c.text); err == nil { // Consul takes one that is malformed
+			c.regex, _ = parsed.Whole()
+		}
 	}
 	return c
 }

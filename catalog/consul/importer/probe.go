@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/regex"
 )
 
 // A Request is one of HTTP; the zero value is a connection.
@@ -116,8 +117,8 @@ func meeting(conditions []intentions.HeaderMatch) map[string]string {
 // around returns a literal or what an expression matches, and then texts that are nearly that.
 func around(literal, expression string) (all []string) {
 	texts := []string{literal}
-	if tree, err := syntax.Parse(expression, syntax.Perl); err == nil && expression != "" {
-		texts = samples(tree.Simplify())
+	if parsed, err := regex.ParseTransient(expression); err == nil && expression != "" {
+		texts = samples(parsed.Tree.Simplify())
 	}
 	for _, text := range texts {
 		text = cmp.Or(text, "x")
