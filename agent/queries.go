@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -24,13 +25,14 @@ const (
 	// queryTimeout is how long the proxies of a host have to answer a query that has an
 	// end.
 	queryTimeout = 2 * time.Second
-	// maxServerQueries bounds the queries of the servers at a time.
-	maxServerQueries = 32
+	// maxServerQueries bounds the servers' queries in progress, which teams share fairly. The admin socket
+	// and the servers' own work each have queryReserve more. That leaves 16 of a proxy's 64 to this host.
+	maxServerQueries, queryReserve = 32, 8
 )
 
 var (
 	errProxyLate = errors.New("a proxy did not answer in time")
-	errCrowded   = errors.New("this host is asked too much at a time")
+	errCrowded   = errors.New("this host has too many queries in progress")
 )
 
 // askProxies returns the answers of all attached proxies to a query that has an end. After
@@ -131,6 +133,7 @@ type queryStream struct {
 	host   *host
 	stream grpc.BidiStreamingClient[meshpb.WatchAnswer, meshpb.WatchQuery]
 	send   sync.Mutex // one answer at a time
+	slots  *fair.Pool
 
 	mu      sync.Mutex
 	running map[uint64]context.CancelFunc
@@ -145,7 +148,7 @@ func (h *host) answerStream(ctx context.Context, client meshpb.MeshClient) error
 	if err != nil {
 		return err
 	}
-	s := &queryStream{host: h, stream: stream, running: map[uint64]context.CancelFunc{}}
+	s := &queryStream{host: h, stream: stream, slots: fair.NewPool(maxServerQueries, queryReserve), running: map[uint64]context.CancelFunc{}}
 	defer s.tasks.Wait()
 	defer cancel()
 	for {
@@ -170,12 +173,11 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 		return
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	crowded := len(s.running) >= maxServerQueries
 	s.running[id] = cancel
 	s.tasks.Go(func() {
 		defer cancel()
 		last := flow.Answer{Done: true}
-		if err := s.run(ctx, id, m.GetQuery(), crowded); err != nil {
+		if err := s.run(ctx, id, m.GetQuery()); err != nil {
 			last.Error = err.Error()
 		}
 		_ = s.answer(id, last) // fails only if the stream has ended
@@ -186,14 +188,20 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 }
 
 // run answers one query.
-func (s *queryStream) run(ctx context.Context, id uint64, query []byte, crowded bool) error {
-	if crowded {
-		return errCrowded
-	}
+func (s *queryStream) run(ctx context.Context, id uint64, query []byte) (err error) {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("the query can't be read: %w", err)
 	}
+	ctx, release, err := s.slots.Acquire(fair.WithOwner(ctx, q.Owner))
+	if err != nil {
+		return fmt.Errorf("%w: %w", errCrowded, err)
+	}
+	defer func() {
+		if release(); errors.Is(context.Cause(ctx), fair.ErrPreempted) {
+			err = fmt.Errorf("%w: %w", errCrowded, fair.ErrPreempted)
+		}
+	}()
 	emit := func(a flow.Answer) error { return s.answer(id, a) }
 	if q.Want == flow.Memory {
 		return s.host.answerMemory(ctx, q, emit)

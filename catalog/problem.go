@@ -6,6 +6,8 @@ import (
 	"strings"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/meshd/meshd/internal/fair"
 )
 
 // A Problem is something that a node's agent knows to be broken on its host.
@@ -96,7 +98,7 @@ const (
 )
 
 // TrimProblems returns what is kept of the problems that an agent reported: the worst
-// first, without what is malformed, and no more than a record holds.
+// first, without what is malformed, and no more than a record holds. Each namespace gets a fair share.
 func TrimProblems(all []Problem) []Problem {
 	out := make([]Problem, 0, min(len(all), maxProblems))
 	for _, p := range all {
@@ -123,7 +125,8 @@ func TrimProblems(all []Problem) []Problem {
 		}
 	}
 	slices.SortStableFunc(out, func(a, b Problem) int { return a.Severity.Compare(b.Severity) })
-	return slices.Clip(out[:min(len(out), maxProblems)])
+	out, _ = fair.Keep(out, maxProblems, func(p Problem) string { return fair.Namespace(p.Service) })
+	return slices.Clip(out)
 }
 
 // Compare orders severities as cmp.Compare does, the worst first.

@@ -3,7 +3,10 @@ package server
 import (
 	"context"
 	"encoding/json"
+	"maps"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -156,19 +159,58 @@ func (a *alerts) Test(ctx context.Context, who string) []client.Delivery {
 	return a.notifier.Test(ctx, who)
 }
 
+// alertsPerRecord is how many alerts fit one transaction of the store.
+const alertsPerRecord = 101
+
+// sentKey is the key of one part of a receiver's open alerts. Older servers read only the first.
+func sentKey(receiver string, part int) string {
+	if part == 0 {
+		return receiver
+	}
+	return receiver + "/" + strconv.Itoa(part)
+}
+
 // Told implements alert.Memory.
-func (a *alerts) Told(receiver string) []client.Alert {
-	var told client.Alerts
-	record, _ := state.SentAlerts.Get(a.m.state.Snapshot(), receiver)
-	_ = json.Unmarshal(record.Raw, &told) // else it is told again
-	return told.Alerts
+func (a *alerts) Told(receiver string) (all []client.Alert) {
+	for s, part := a.m.state.Snapshot(), 0; ; part++ {
+		record, ok := state.SentAlerts.Get(s, sentKey(receiver, part))
+		if !ok {
+			return all
+		}
+		var told client.Alerts
+		_ = json.Unmarshal(record.Raw, &told) // else it is told again
+		all = append(all, told.Alerts...)
+	}
 }
 
 // Remember implements alert.Memory.
 func (a *alerts) Remember(ctx context.Context, receiver string, open []client.Alert) error {
-	raw, err := json.Marshal(client.Alerts{Alerts: open})
-	if err == nil {
-		_, err = a.m.state.Update(ctx, func(tx *state.Tx) error { return state.SentAlerts.PutRaw(tx, receiver, raw) })
+	for part := 0; ; part++ {
+		key, n := sentKey(receiver, part), min(len(open), alertsPerRecord)
+		if _, stored := state.SentAlerts.Get(a.m.state.Snapshot(), key); n == 0 && !stored {
+			return nil
+		}
+		raw, err := json.Marshal(client.Alerts{Alerts: open[:n]})
+		if err == nil {
+			_, err = a.m.state.Update(ctx, func(tx *state.Tx) error { return state.SentAlerts.PutRaw(tx, key, raw) })
+		}
+		if err != nil {
+			return err //nolint:wrapcheck // says what was done
+		}
+		open = open[n:]
 	}
-	return err //nolint:wrapcheck // says what was done
+}
+
+// TeamOf implements alert.Memory. A node belongs to the namespaces whose services it may run.
+func (a *alerts) TeamOf(node string) string {
+	record, _ := state.Nodes.Get(a.m.state.Snapshot(), node)
+	namespaces := map[string]bool{}
+	for _, pattern := range record.Value.Services {
+		namespace, _, qualified := strings.Cut(pattern, "/")
+		if !qualified {
+			namespace = catalog.DefaultNamespace
+		}
+		namespaces[namespace] = true
+	}
+	return strings.Join(slices.Sorted(maps.Keys(namespaces)), " ")
 }

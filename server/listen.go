@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -14,6 +15,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/handshake"
 	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/tlsmux"
@@ -23,7 +25,7 @@ const (
 	handshakeTimeout = 5 * time.Second
 	// maxHandshakes bounds the connections whose handshake is not finished.
 	maxHandshakes = 256
-	// maxConnections bounds all open connections; more wait to be accepted.
+	// maxConnections bounds all open connections, which client addresses share fairly.
 	maxConnections = 8192
 	alpnHTTP2      = "h2"
 	alpnHTTP1      = "http/1.1"
@@ -68,19 +70,19 @@ func (s *splitter) run(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
 	pending := make(chan struct{}, maxHandshakes)
-	open := make(chan struct{}, maxConnections)
+	open := fair.NewPool(maxConnections, 0)                         // the admin socket has its own listener
 	return tlsmux.Accept(ctx, s.inner, s.log, func(conn net.Conn) { //nolint:wrapcheck // says which port has failed
-		for _, places := range []chan struct{}{open, pending} {
-			select {
-			case places <- struct{}{}:
-			case <-ctx.Done():
-				_ = conn.Close() // never served
-				return
-			}
+		select {
+		case pending <- struct{}{}:
+		case <-ctx.Done():
+			_ = conn.Close() // never served
+			return
 		}
 		group.Go(func() {
 			defer func() { <-pending }()
-			s.handshake(ctx, &counted{Conn: conn, open: open})
+			if admitted := admitConn(ctx, open, conn); admitted != nil {
+				s.handshake(ctx, admitted)
+			}
 		})
 	})
 }
@@ -139,16 +141,32 @@ func (s *splitter) handshake(ctx context.Context, conn net.Conn) {
 	}
 }
 
-// counted frees its place when it is closed.
+// admitConn gives a connection a slot of the pool, or closes it and returns nil. The connection is
+// closed if its slot goes to an address that has fewer.
+func admitConn(ctx context.Context, open *fair.Pool, conn net.Conn) net.Conn {
+	host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
+	held, release, err := open.Acquire(fair.WithOwner(context.WithoutCancel(ctx), fair.Owner{Group: host}))
+	if err != nil {
+		_ = conn.Close() // refused
+		return nil
+	}
+	context.AfterFunc(held, func() {
+		if errors.Is(context.Cause(held), fair.ErrPreempted) {
+			_ = conn.Close() // its server notices at the next read
+		}
+	})
+	return &counted{Conn: conn, release: release}
+}
+
+// counted frees its slot when it is closed.
 type counted struct {
 	net.Conn
-	open chan struct{}
-	once sync.Once
+	release func()
 }
 
 // Close implements net.Conn.
 func (c *counted) Close() error {
-	c.once.Do(func() { <-c.open })
+	c.release()
 	return c.Conn.Close() //nolint:wrapcheck // a connection's own words
 }
 

@@ -2,6 +2,7 @@ package consulapi
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"hash/crc32"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -71,6 +73,23 @@ type node struct {
 	created, modified uint64
 }
 
+// teammates counts the callers whose rules name the same namespaces as c's.
+func (c *caller) teammates(all []*caller) (n int) {
+	namespaces := func(c *caller) map[string]bool {
+		set := map[string]bool{}
+		for _, rule := range cmp.Or(c.rights.Load(), &rights{}).Rules {
+			set[rule.Namespace] = true
+		}
+		return set
+	}
+	for _, other := range all {
+		if maps.Equal(namespaces(c), namespaces(other)) {
+			n++
+		}
+	}
+	return n
+}
+
 // mirrorOf returns that of the caller, which it starts if need be.
 func (s *Server) mirrorOf(c *call) (*mirror, error) {
 	s.mu.Lock()
@@ -83,11 +102,13 @@ func (s *Server) mirrorOf(c *call) (*mirror, error) {
 	}
 	readers := slices.DeleteFunc(slices.Collect(maps.Values(s.callers)), func(c *caller) bool { return c.mirror == nil })
 	if len(readers) >= maxMirrors {
-		idle := slices.DeleteFunc(readers, func(c *caller) bool { return c.active > 0 })
-		if len(idle) == 0 {
-			return nil, fail(http.StatusTooManyRequests, "%d tokens read the catalog through this agent, which is the limit: let clients share a token", maxMirrors)
+		idle := slices.DeleteFunc(slices.Clone(readers), func(c *caller) bool { return c.active > 0 })
+		switch {
+		case len(idle) > 0:
+			slices.MinFunc(idle, func(a, b *caller) int { return a.used.Compare(b.used) }).end(errNoServer)
+		case !fair.Admits(c.who.teammates(readers), len(readers), maxMirrors):
+			return nil, fail(http.StatusTooManyRequests, "%d tokens read the catalog through this agent, which is the limit: let clients share a token", len(readers))
 		}
-		slices.MinFunc(idle, func(a, b *caller) int { return a.used.Compare(b.used) }).end(errNoServer)
 	}
 	ctx, stop := context.WithCancelCause(context.WithoutCancel(c.Context()))
 	m := &mirror{

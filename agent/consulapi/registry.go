@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/fair"
 )
 
 const (
@@ -157,8 +158,14 @@ func (s *Server) store(all map[string]registration) error {
 
 // admit refuses a registration that is not valid, or that would displace a service in force.
 func (s *Server) admit(r registration, others map[string]registration) error {
-	if len(others) >= maxRegistrations {
-		return fail(http.StatusTooManyRequests, "%d services are registered on this agent, which is the limit", maxRegistrations)
+	held := 0
+	for _, other := range others {
+		if other.Definition.Namespace == r.Definition.Namespace {
+			held++
+		}
+	}
+	if !fair.Admits(held, len(others), maxRegistrations) {
+		return fail(http.StatusTooManyRequests, "%d services are registered on this agent, which is the limit", len(others))
 	}
 	for _, c := range r.Checks {
 		if c.Check.Kind() == "" {

@@ -19,10 +19,11 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 )
 
 const (
-	// Max bounds the uses of a host.
+	// Max bounds the uses of a host, with headroom for other namespaces (fair.Admits).
 	Max = 1024
 	// MaxPerSource bounds those of one source, so that it can't crowd out the others.
 	MaxPerSource = 256
@@ -86,7 +87,7 @@ func Load(dir statedir.Dir, log *slog.Logger) *Set {
 		log.Error("the kept list of services in use is ignored: each needs a server at its next use", slog.Any("error", err))
 		return s
 	}
-	for _, r := range records[:min(len(records), Max)] {
+	for _, r := range records[:min(len(records), fair.Ceiling(Max))] {
 		s.last[r.Use] = r.Last
 	}
 	return s
@@ -112,10 +113,24 @@ func (s *Set) admit(source catalog.Name) error {
 		clear(s.full)
 		s.fullSince = time.Now()
 	}
-	if s.full[source] == nil && (!s.makeRoom(MaxPerSource, func(o Use) bool { return o.Source == source }) || !s.makeRoom(Max, func(Use) bool { return true })) {
+	if s.full[source] == nil && (!s.makeRoom(MaxPerSource, func(o Use) bool { return o.Source == source }) || !s.hostHasRoom(source.Namespace)) {
 		s.full[source] = fmt.Errorf("%w: at most %d by one caller and %d by one host within an hour", ErrFull, MaxPerSource, Max)
 	}
 	return s.full[source]
+}
+
+// hostHasRoom reports whether a caller in the namespace can add a use.
+func (s *Set) hostHasRoom(namespace string) bool {
+	if s.makeRoom(Max, func(Use) bool { return true }) {
+		return true
+	}
+	held := 0
+	for u := range s.last {
+		if u.Source.Namespace == namespace || u.Source.IsZero() { // a DNS query may be any namespace's
+			held++
+		}
+	}
+	return fair.Admits(held, len(s.last), Max)
 }
 
 // makeRoom reports whether some uses are fewer than limit, if need be without the oldest one.

@@ -54,3 +54,20 @@ func TestBoundedAndKept(t *testing.T) {
 		}
 	})
 }
+
+func TestOneNamespaceLeavesRoom(t *testing.T) {
+	t.Parallel()
+	dir, err := statedir.Open(filepath.Join(t.TempDir(), "state"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := uses.Load(dir, slog.New(slog.DiscardHandler))
+	for i := range uses.Max + 1 {
+		if err := s.Note(use(1+i%8, i)); (err != nil) != (i == uses.Max) {
+			t.Fatalf("use %d: %v", i, err)
+		}
+	}
+	if err := s.Note(uses.Use{Source: catalog.Name{Namespace: "other", Name: "web"}, Destination: use(0, 0).Destination}); err != nil {
+		t.Error(err)
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/fair"
 )
 
 // maxOutside bounds the sums of one proxy.
@@ -27,8 +28,8 @@ func (r *Record) outsideKey() outsideKey {
 type outsideSums struct {
 	mu     sync.Mutex
 	byKey  map[outsideKey]*list.Element
-	recent list.List // of *Record, the newest first
-	lost   time.Time // of the newest sum that had to go
+	recent map[string]*list.List // by the caller's namespace: its *Record, the newest first
+	lost   time.Time             // of the newest sum that had to go
 }
 
 // CountOutside adds a call to the sums that answer Outside. Its Authority may be a view.
@@ -36,33 +37,49 @@ func (r *Recorder) CountOutside(call *Record) {
 	o := &r.outside
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	at := o.byKey[call.outsideKey()]
+	at, namespace := o.byKey[call.outsideKey()], call.Source.Namespace
 	if at == nil {
 		if o.byKey == nil {
-			o.byKey = map[outsideKey]*list.Element{}
+			o.byKey, o.recent = map[outsideKey]*list.Element{}, map[string]*list.List{}
 		}
 		if len(o.byKey) == maxOutside {
-			oldest, _ := o.recent.Remove(o.recent.Back()).(*Record)
-			delete(o.byKey, oldest.outsideKey())
-			o.lost = oldest.Time
+			o.dropOne()
+		}
+		if o.recent[namespace] == nil {
+			o.recent[namespace] = list.New()
 		}
 		first := *call
 		first.Authority = strings.Clone(call.Authority)
-		at = o.recent.PushFront(&first)
+		at = o.recent[namespace].PushFront(&first)
 		o.byKey[first.outsideKey()] = at
 	}
-	o.recent.MoveToFront(at)
+	o.recent[namespace].MoveToFront(at)
 	sum, _ := at.Value.(*Record)
 	sum.Time, sum.Cause = call.Time, call.Cause
 	sum.Calls++
 }
 
+// dropOne drops the oldest sum of the namespace that has the most.
+func (o *outsideSums) dropOne() {
+	namespace, n := fair.Largest(o.recent, (*list.List).Len)
+	sums := o.recent[namespace]
+	oldest, _ := sums.Remove(sums.Back()).(*Record)
+	if delete(o.byKey, oldest.outsideKey()); n == 1 {
+		delete(o.recent, namespace)
+	}
+	if oldest.Time.After(o.lost) {
+		o.lost = oldest.Time
+	}
+}
+
 func (o *outsideSums) each(visit func(*Record)) Kept {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for at := o.recent.Front(); at != nil; at = at.Next() {
-		sum, _ := at.Value.(*Record)
-		visit(sum)
+	for _, sums := range o.recent {
+		for at := sums.Front(); at != nil; at = at.Next() {
+			sum, _ := at.Value.(*Record)
+			visit(sum)
+		}
 	}
 	return Kept{Records: maxOutside, Since: o.lost}
 }

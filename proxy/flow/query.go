@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 )
 
 // Bounds of a Query.
@@ -83,6 +84,8 @@ type Query struct {
 	Interval catalog.Duration `json:"interval,omitzero"`
 	// Detail is the rest of a query for Batches or Memory. The pointer keeps a Query comparable.
 	Detail *json.RawMessage `json:"detail,omitempty"`
+	// Owner is the party whose share of the servers' and agents' query slots the query uses. The first server sets it.
+	Owner fair.Owner `json:"owner,omitzero"`
 }
 
 // Validate returns an error, which wraps ErrQuery, if the query is invalid.

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/meshd/meshd/internal/fair"
 )
 
 const (
@@ -35,38 +37,28 @@ type Recorder struct {
 func NewRecorder() *Recorder {
 	return &Recorder{rings: map[Verdict]*ring{
 		// Each verdict has a ring of its own, so that a scan of the mesh port can't push out a denial that an operator looks for.
-		Denied:  {size: 1024},
-		Failed:  {size: 1024},
-		Refused: {size: 256},
-		Limited: {size: 256},
-		Passed:  {size: 256}, // answered by the destination's proxy
+		Denied:  {Size: 1024},
+		Failed:  {Size: 1024},
+		Refused: {Size: 256},
+		Limited: {Size: 256},
+		Passed:  {Size: 256}, // answered by the destination's proxy
 	}}
 }
 
-// ring holds the newest records. It grows to its size and then stays there.
-type ring struct {
-	size    int
-	records []Record
-	oldest  int // of a full ring
-}
+// A ring holds the newest records. Each pair of namespaces gets a fair share, so that one team's denied
+// calls push out neither another team's records nor those of the destination's other callers.
+type ring = fair.Ring[namespacePair, Record]
 
-func (r *ring) add(rec Record) {
-	if len(r.records) < r.size {
-		r.records = append(r.records, rec)
-		return
-	}
-	r.records[r.oldest] = rec
-	r.oldest = (r.oldest + 1) % r.size
-}
+type namespacePair struct{ source, destination string }
 
 // kept tells how far the denials reach back.
 func (r *Recorder) kept() Kept {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	denials := r.rings[Denied]
-	k := Kept{Records: denials.size}
-	if len(denials.records) == denials.size {
-		k.Since = denials.records[denials.oldest].Time
+	k := Kept{Records: denials.Size}
+	if denials.Full() {
+		k.Since = denials.Oldest().Time
 	}
 	return k
 }
@@ -80,7 +72,7 @@ func (r *Recorder) Add(seen *Seen, build func() Record) {
 	if seen.Verdict != Passed || seen.Told {
 		rec := build()
 		r.mu.Lock()
-		r.rings[seen.Verdict].add(rec)
+		r.rings[seen.Verdict].Add(namespacePair{rec.Source.Namespace, rec.Destination.Namespace}, rec)
 		r.mu.Unlock()
 		build = func() Record { return rec }
 	}
@@ -130,8 +122,8 @@ func (r *Recorder) Watch(ctx context.Context, q Query, filter *Filter, emit func
 func (r *Recorder) each(visit func(*Record)) Kept {
 	r.mu.Lock()
 	for _, ring := range r.rings {
-		for i := range ring.records {
-			visit(&ring.records[i])
+		for rec := range ring.All() {
+			visit(rec)
 		}
 	}
 	r.mu.Unlock()

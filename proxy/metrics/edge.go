@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -57,7 +58,13 @@ func (m *Metrics) Edge(key EdgeKey) *Edge {
 	if key.TrustDomain != "" {
 		destination = spiffe.Service(key.TrustDomain, key.Destination.Namespace, key.Destination.Name).String()
 	}
-	if len(m.edges) >= maxEdges {
+	namespace := key.Destination.Namespace // of the service on this host
+	if key.Direction == flow.Outbound {
+		namespace = key.Source.Namespace
+	}
+	if fair.Admits(m.edgesOf[namespace], len(m.edges), maxEdges) {
+		m.edgesOf[namespace]++
+	} else {
 		key = EdgeKey{Direction: key.Direction}
 		if e := m.edges[key]; e != nil {
 			return e

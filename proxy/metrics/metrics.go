@@ -16,7 +16,8 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 )
 
-// maxEdges bounds the pairs of source and destination that get series of their own. Further pairs are counted together as "other".
+// maxEdges bounds the pairs of source and destination that get series of their own, with headroom for other namespaces (fair.Admits).
+// Further pairs are counted together as "other".
 const maxEdges = 2000
 
 // DurationBuckets are in seconds, finer where a hop through the mesh lies.
@@ -57,8 +58,9 @@ type Metrics struct {
 	decisions map[verdict]prometheus.Counter
 	observed  *prometheus.CounterVec
 
-	mu    sync.RWMutex
-	edges map[EdgeKey]*Edge
+	mu      sync.RWMutex
+	edges   map[EdgeKey]*Edge
+	edgesOf map[string]int // by namespace
 
 	trustDomain atomic.Value // a string: that of the plan in force
 }
@@ -117,7 +119,7 @@ func New(r prometheus.Registerer, planAge func() float64) *Metrics {
 			"source", "destination", "port", "limit"),
 		HTTP1Refusals: vec("mesh_http1_refusals_total", "Requests and responses of HTTP/1 that a limit of heads refused.", "limit"),
 
-		decisions: map[verdict]prometheus.Counter{}, edges: map[EdgeKey]*Edge{},
+		decisions: map[verdict]prometheus.Counter{}, edges: map[EdgeKey]*Edge{}, edgesOf: map[string]int{},
 	}
 	m.observed = newObserved(f)
 	r.MustRegister(durations{m})

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -14,6 +15,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -21,7 +23,7 @@ import (
 const (
 	// interval is how often the leader looks for work, and repeats a write that has failed.
 	interval = 500 * time.Millisecond
-	// maxJobs is how many run at a time for one issuer.
+	// maxJobs is how many run at a time for one issuer, with headroom for another namespace (fair.Admits).
 	maxJobs = 4
 	// keepUnused saves a gateway that is deleted and made again from the rate limits of its issuer.
 	keepUnused = day
@@ -120,8 +122,8 @@ func (m *Manager) Run(ctx context.Context) error {
 				j.stop()
 			}
 		}
-		for id, w := range wishes {
-			if _, busy := m.jobs[id]; !busy {
+		for _, w := range m.inTurn(wishes) {
+			if _, busy := m.jobs[w.id]; !busy {
 				m.advance(ctx, w, now)
 			}
 		}
@@ -129,6 +131,17 @@ func (m *Manager) Run(ctx context.Context) error {
 		m.pruneAccounts(ctx, s)
 	}
 	return nil
+}
+
+// inTurn puts the wishes of the namespaces with the fewest running jobs first, so they get the next free slot.
+func (m *Manager) inTurn(wishes map[state.GatewayPart]wish) []wish {
+	running := map[string]int{}
+	for id := range m.jobs {
+		running[id.Gateway.Namespace]++
+	}
+	return slices.SortedStableFunc(maps.Values(wishes), func(a, b wish) int {
+		return running[a.id.Gateway.Namespace] - running[b.id.Gateway.Namespace]
+	})
 }
 
 func pause(ctx context.Context) bool {
@@ -191,14 +204,19 @@ func (m *Manager) advance(ctx context.Context, w wish, now time.Time) {
 // start begins a job, unless it has to wait for others. Two orders of one name would get in each other's way: a host has one answer
 // to TLS-ALPN-01 for it, and DNS one record.
 func (m *Manager) start(ctx context.Context, w wish, work func(context.Context, wish)) {
-	running := 0
-	for _, j := range m.jobs {
-		if j.wish.issuer.Name == w.issuer.Name {
-			running++
-		}
-		if running == maxJobs || overlap(j.wish.spec.Hosts, w.spec.Hosts) {
+	running, own := 0, 0
+	for id, j := range m.jobs {
+		if overlap(j.wish.spec.Hosts, w.spec.Hosts) {
 			return
 		}
+		if j.wish.issuer.Name == w.issuer.Name {
+			if running++; id.Gateway.Namespace == w.id.Gateway.Namespace {
+				own++
+			}
+		}
+	}
+	if !fair.Admits(own, running, maxJobs) {
+		return
 	}
 	ctx, stop := context.WithCancel(ctx)
 	done := make(chan struct{})

@@ -9,20 +9,19 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 )
 
-const (
-	// maxTold bounds the alerts that are open at one receiver. They must fit into one record of the store.
-	maxTold = 100
-	// maxEvents bounds those that wait for a webhook. The oldest go first.
-	maxEvents = 200
-)
+// maxEvents bounds the events that wait for a webhook. The oldest of the namespace with the most go first.
+const maxEvents = 200
 
 // Memory keeps what each receiver was told, for the server that leads next.
 type Memory interface {
 	Told(receiver string) []client.Alert
 	Remember(ctx context.Context, receiver string, open []client.Alert) error
+	// TeamOf returns the same name for all nodes of a team.
+	TeamOf(node string) string
 }
 
 // A Notifier tells receivers when an alert begins and when it is over, at least once each. It is safe for concurrent use.
@@ -59,13 +58,21 @@ func (n *Notifier) Event(e client.TimelineEvent) {
 			continue
 		}
 		o.mu.Lock()
-		o.events = append(o.events[max(0, len(o.events)+1-maxEvents):], e)
+		o.events = trimEvents(append(o.events, e))
 		o.mu.Unlock()
 		select {
 		case o.wake <- struct{}{}:
 		default:
 		}
 	}
+}
+
+// trimEvents returns at most maxEvents of the events, which are oldest first. It modifies them.
+func trimEvents(events []client.TimelineEvent) []client.TimelineEvent {
+	slices.Reverse(events)
+	events, _ = fair.Keep(events, maxEvents, func(e client.TimelineEvent) string { return fair.Namespace(e.Service) })
+	slices.Reverse(events)
+	return events
 }
 
 // Failures is the Source of the receivers that can't be reached.
@@ -114,10 +121,11 @@ func (n *Notifier) Run(ctx context.Context, m *Monitor, memory Memory) error {
 
 func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memory) {
 	var told []client.Alert
+	var teamOfNode func(string) string
 	if memory != nil {
-		told = memory.Told(o.key())
+		told, teamOfNode = memory.Told(o.key()), memory.TeamOf
 	}
-	steady, repeated := newDamper(n.patience, told, time.Now()), time.Time{}
+	steady, repeated := newDamper(n.patience, told, time.Now(), teamOfNode), time.Time{}
 	tick := time.NewTicker(min(max(n.patience/3, freshFor), 10*time.Second))
 	defer tick.Stop()
 	for ctx.Err() == nil {
@@ -147,8 +155,13 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memo
 // changes returns what the receiver does not know yet. For an Alertmanager, an alert with another severity is another alert.
 func (o *outbox) changes(told, open []client.Alert) client.Notice {
 	missing := func(some, among []client.Alert, exactly bool) []client.Alert {
+		severities := make(map[string]string, len(among))
+		for _, a := range among {
+			severities[a.ID] = a.Severity
+		}
 		return slices.DeleteFunc(slices.Clone(some), func(a client.Alert) bool {
-			return slices.ContainsFunc(among, func(b client.Alert) bool { return a.ID == b.ID && (!exactly || a.Severity == b.Severity) })
+			severity, found := severities[a.ID]
+			return found && (!exactly || a.Severity == severity)
 		})
 	}
 	return client.Notice{Firing: missing(open, told, true), Resolved: missing(told, open, o.alertmanager)}
@@ -167,7 +180,7 @@ func (n *Notifier) send(ctx context.Context, o *outbox, notice client.Notice) bo
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if err != nil {
-		o.events = slices.Concat(notice.Events, o.events)
+		o.events = trimEvents(slices.Concat(notice.Events, o.events))
 		if ctx.Err() != nil {
 			return false
 		}
@@ -181,8 +194,9 @@ func (n *Notifier) send(ctx context.Context, o *outbox, notice client.Notice) bo
 
 // A damper keeps alerts that come and go from being sent each time.
 type damper struct {
-	patience time.Duration
-	watched  map[string]*watched
+	patience   time.Duration
+	watched    map[string]*watched
+	teamOfNode func(string) string // may be nil
 }
 
 type watched struct {
@@ -191,8 +205,8 @@ type watched struct {
 	open bool
 }
 
-func newDamper(patience time.Duration, open []client.Alert, now time.Time) *damper {
-	d := &damper{patience: patience, watched: map[string]*watched{}}
+func newDamper(patience time.Duration, open []client.Alert, now time.Time, teamOfNode func(string) string) *damper {
+	d := &damper{patience: patience, watched: map[string]*watched{}, teamOfNode: teamOfNode}
 	for _, a := range open {
 		if a.ID != overflowID {
 			d.watched[a.ID] = &watched{a, span{now, now}, true}
@@ -228,10 +242,10 @@ func (d *damper) step(alerts []client.Alert, now time.Time) (open []client.Alert
 			due = append(due, w)
 		}
 	}
-	// An open alert keeps its place: it would look resolved otherwise.
 	slices.SortFunc(due, func(a, b *watched) int { return compare(a.Alert, b.Alert) })
-	for ; len(due) > 0 && len(open) < maxTold; due = due[1:] {
-		due[0].open, open = true, append(open, due[0].Alert)
+	fit, due := admit(open, due, d.teamOfNode)
+	for _, w := range fit {
+		w.open, open = true, append(open, w.Alert)
 	}
 	slices.SortFunc(open, compare)
 	if len(due) > 0 {

@@ -26,7 +26,7 @@ func TestDamper(t *testing.T) {
 		"wwwwffwfw....":   "...++.......-",
 	} {
 		now, got := time.Now(), ""
-		d := newDamper(30*time.Second, nil, now)
+		d := newDamper(30*time.Second, nil, now, nil)
 		var told []client.Alert
 		for _, c := range seen {
 			now = now.Add(10 * time.Second)
@@ -42,14 +42,48 @@ func TestDamper(t *testing.T) {
 
 func TestStormResolvesNothing(t *testing.T) {
 	now := time.Now()
-	d, all := newDamper(0, nil, now), []client.Alert{{ID: "mild", Severity: client.FactWarn}}
+	d, all := newDamper(0, nil, now, nil), []client.Alert{{ID: "mild", Severity: client.FactWarn}}
 	told := d.step(all, now)
 	for i := range 500 {
 		all = append(all, client.Alert{ID: fmt.Sprint(i), Severity: client.FactFail})
 	}
 	n := new(outbox).changes(told, d.step(all, now.Add(time.Second)))
-	if len(n.Resolved) > 0 || len(n.Firing) != maxTold || !strings.HasPrefix(n.Firing[maxTold-1].Summary, "401 more") {
+	if len(n.Resolved) > 0 || len(n.Firing) != maxPerShare+1 || !strings.HasPrefix(n.Firing[maxPerShare].Summary, "400 more") {
 		t.Errorf("%d resolved, %d firing", len(n.Resolved), len(n.Firing))
+	}
+}
+
+// TestStormsLeaveRoom fills a receiver with the alerts of many teams. Each other party must still get its own.
+func TestStormsLeaveRoom(t *testing.T) {
+	now := time.Now()
+	d := newDamper(0, nil, now, func(node string) string { return node[:1] })
+	var all []client.Alert
+	for i := range 150 {
+		all = append(all, client.Alert{ID: fmt.Sprint("node", i), Node: fmt.Sprint("a-", i), Severity: client.FactFail})
+		for team := range 20 {
+			service := fmt.Sprintf("team-%d/s%d", team, i)
+			all = append(all, client.Alert{ID: service, Service: service, Severity: client.FactWarn})
+		}
+	}
+	told := d.step(all, now)
+	all = append(all,
+		client.Alert{ID: "another team", Service: "b/api", Severity: client.FactFail},
+		client.Alert{ID: "a failure after warnings", Service: "team-0/api", Severity: client.FactFail},
+		client.Alert{ID: "another team's node", Node: "b-1", Severity: client.FactFail},
+		client.Alert{ID: "a server", Severity: client.FactFail}, client.Alert{ID: "another server", Severity: client.FactFail})
+	if n := new(outbox).changes(told, d.step(all, now)); len(n.Firing) != 5 || len(n.Resolved) > 0 || len(told) > 1300 {
+		t.Errorf("after %d alerts: firing %v, resolved %v", len(told), n.Firing, n.Resolved)
+	}
+}
+
+func TestEventsOfAQuietTeamAreKept(t *testing.T) {
+	n := NewNotifier(Config{Webhooks: []Receiver{{URL: "http://127.0.0.1/"}}}, "mesh.test", slog.New(slog.DiscardHandler))
+	n.Event(client.TimelineEvent{Service: "b/api"})
+	for i := range 2 * maxEvents {
+		n.Event(client.TimelineEvent{Service: "a/api", ID: fmt.Sprint(i)})
+	}
+	if events := n.outboxes[0].events; len(events) != maxEvents || events[0].Service != "b/api" || events[maxEvents-1].ID != fmt.Sprint(2*maxEvents-1) {
+		t.Errorf("%d events, from %v", len(events), events[0])
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/tally"
 	"github.com/meshd/meshd/server/client"
@@ -40,13 +41,13 @@ type Config struct {
 type Memory struct {
 	cfg       Config
 	ledger    ledger
-	detailed  chan struct{}
+	detailed  *fair.Queue
 	ejections atomic.Int64 // when they were last asked for, in unix seconds
 }
 
 // New returns a Memory that knows only what hosts tell it.
 func New(cfg Config) *Memory {
-	return &Memory{cfg: cfg, ledger: ledger{accounts: map[pair]*account{}}, detailed: make(chan struct{}, maxDetailedQuestions)}
+	return &Memory{cfg: cfg, ledger: ledger{accounts: map[pair]*account{}, held: map[string]int{}}, detailed: fair.NewQueue(maxDetailedQuestions)}
 }
 
 // Reader is what somebody may see. The zero Reader sees everything.
@@ -93,17 +94,16 @@ func (m *Memory) ReportTo(ctx context.Context, reader Reader, w flow.Window) (fl
 func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (tally.Table, flow.Coverage, error) {
 	detailed := q.By == flow.ByCall || q.By == tally.ByUse
 	if detailed && q.Until.Sub(q.Since) > 2*learnOverlap {
-		select {
-		case m.detailed <- struct{}{}:
-			defer func() { <-m.detailed }()
-			now := time.Now()
-			if q.Until.After(q.Now) {
-				q.Until = now.Add(time.Second).Truncate(time.Second)
-			}
-			q.Now = now // or hosts would take the wait for a wrong clock
-		case <-ctx.Done():
-			return nil, flow.Coverage{}, ctx.Err()
+		leave, err := m.detailed.Enter(ctx, fair.OwnerOf(ctx).Group)
+		if err != nil {
+			return nil, flow.Coverage{}, err
 		}
+		defer leave()
+		now := time.Now()
+		if q.Until.After(q.Now) {
+			q.Until = now.Add(time.Second).Truncate(time.Second)
+		}
+		q.Now = now // or hosts would take the wait for a wrong clock
 	}
 	got, err := m.cfg.Recall(ctx, q)
 	if err != nil {

@@ -6,11 +6,13 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/tally"
 )
 
-// The bounds of a ledger. Past that of a pair, calls are kept without method and path.
+// The bounds of a ledger. Past that of a pair, calls are kept without method and path. The first
+// two have headroom for other namespaces (fair.Admits).
 const (
 	maxEntries = 300_000
 	// maxDetailed leaves the rest to new pairs.
@@ -47,6 +49,14 @@ func outcomeOf(k *tally.Key) outcome {
 
 type pair struct{ source, destination spiffe.ID }
 
+// owner returns the namespace that a call is charged to: the destination's if it served the call.
+func (p pair) owner(o outcome) string {
+	if o == served {
+		return p.destination.Namespace
+	}
+	return p.source.Namespace
+}
+
 type entry struct {
 	port, method, path, upgrade string
 	outcome                     outcome
@@ -76,6 +86,7 @@ type ledger struct {
 	mu       sync.RWMutex
 	accounts map[pair]*account
 	size     int
+	held     map[string]int // entries by the namespace that they are charged to
 	// grown and changed say that there are new calls, or new uses, since the last save.
 	grown, changed bool
 }
@@ -99,15 +110,17 @@ func (l *ledger) add(k *tally.Key, use tally.Use, now time.Time) {
 		most = maxServed
 	}
 	known, ok := a.entries[e]
-	if !ok && e.method != "" && (a.sizes[e.outcome] >= most || l.size >= maxDetailed) {
+	owner := p.owner(e.outcome)
+	if !ok && e.method != "" && (a.sizes[e.outcome] >= most || !fair.Admits(l.held[owner], l.size, maxDetailed)) {
 		e.method, e.path = tally.Any, tally.AnyPath
 		known, ok = a.entries[e]
 	}
 	if !ok {
-		if l.size >= maxEntries || a.sizes[e.outcome] >= most+maxOthers {
+		if !fair.Admits(l.held[owner], l.size, maxEntries) || a.sizes[e.outcome] >= most+maxOthers {
 			return
 		}
 		a.sizes[e.outcome]++
+		l.held[owner]++
 		l.accounts[p], l.size, l.grown = a, l.size+1, true
 	}
 	a.use.Extend(use)
@@ -119,16 +132,18 @@ func (l *ledger) expire(now time.Time) {
 	oldest := now.Add(-flow.UsesKept).Unix()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	maps.DeleteFunc(l.accounts, func(_ pair, a *account) bool {
+	maps.DeleteFunc(l.accounts, func(p pair, a *account) bool {
 		for e, use := range a.entries {
 			if use.Last < oldest {
 				delete(a.entries, e)
 				a.sizes[e.outcome]--
+				l.held[p.owner(e.outcome)]--
 				l.size, l.changed = l.size-1, true
 			}
 		}
 		return len(a.entries) == 0
 	})
+	maps.DeleteFunc(l.held, func(_ string, n int) bool { return n == 0 })
 }
 
 // each visits the accounts that a filter selects, or all without one.

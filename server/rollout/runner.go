@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
@@ -29,7 +30,7 @@ const (
 	saveInterval = 5 * time.Second
 	// patience bounds one question to the hosts, and one write.
 	patience = 5 * time.Second
-	// maxAsking bounds the questions under way, so that users can still ask theirs.
+	// maxAsking bounds the questions under way, so that users can still ask theirs. Namespaces take turns.
 	maxAsking = 8
 	// shortWindow shows quickly what has just begun.
 	shortWindow = 10 * time.Second
@@ -55,11 +56,11 @@ type Config struct {
 // A Runner drives all rollouts and counts for all drills. Only the leader runs one.
 type Runner struct {
 	cfg    Config
-	asking chan struct{}
+	asking *fair.Queue
 }
 
 // New returns a Runner.
-func New(cfg Config) *Runner { return &Runner{cfg: cfg, asking: make(chan struct{}, maxAsking)} }
+func New(cfg Config) *Runner { return &Runner{cfg: cfg, asking: fair.NewQueue(maxAsking)} }
 
 // Run works until ctx ends. What fails is logged and tried again.
 func (r *Runner) Run(ctx context.Context) error {
@@ -104,8 +105,10 @@ func pause(ctx context.Context, d time.Duration) bool {
 
 // ask returns a report in which only those are Silent that may have called the service.
 func (r *Runner) ask(ctx context.Context, service catalog.Name, w flow.Window) flow.Report {
-	r.asking <- struct{}{}
-	defer func() { <-r.asking }()
+	// Without a turn, ctx has ended, and Report fails too.
+	if leave, err := r.asking.Enter(ctx, service.Namespace); err == nil {
+		defer leave()
+	}
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	w.Destination, w.Callers = service.String(), true

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -34,6 +35,7 @@ func (s *Server) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 	if len(s.config.peers()) == 0 {
 		return s.AskLocal(ctx, q, emit)
 	}
+	q.Owner = fair.OwnerOf(ctx)
 	query, err := json.Marshal(q)
 	if err != nil {
 		return fmt.Errorf("ask the hosts: %w", err)
@@ -62,6 +64,7 @@ func (s *Server) ServeAsk(ctx context.Context, query []byte, emit func(answer []
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("%w: what another server asks can't be read: %w", flow.ErrQuery, err)
 	}
+	ctx = fair.WithOwner(ctx, q.Owner)
 	if q.Want == flow.Memory {
 		return s.serveRecall(ctx, q, emit)
 	}

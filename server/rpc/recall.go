@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/tally"
 	"github.com/meshd/meshd/server/state"
@@ -47,7 +48,9 @@ func patienceFor(q tally.Question) time.Duration {
 // Recall puts a question to the memories of the hosts of all servers. Hosts that are not
 // connected, or whose server does not answer, are not named.
 func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
-	query, err := json.Marshal(q.Query())
+	owned := q.Query()
+	owned.Owner = fair.OwnerOf(ctx)
+	query, err := json.Marshal(owned)
 	if err != nil {
 		return Recalled{}, fmt.Errorf("ask the hosts: %w", err)
 	}
@@ -110,7 +113,7 @@ type recollection struct {
 }
 
 func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, error) {
-	a, err := newPendingQuery(q.Query())
+	a, err := newPendingQuery(ctx, q.Query())
 	if err != nil {
 		return Recalled{}, err
 	}
@@ -122,10 +125,12 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 	}
 	connected := s.Nodes() // first: one that connects meanwhile is not asked, and must not look spared
 	nodes := s.concerned(whom)
-	id, err := s.watchers.begin(a, nodes)
+	ctx, release, err := s.watchers.slots.Acquire(ctx)
 	if err != nil {
-		return Recalled{}, err
+		return Recalled{}, tooManyQueries(err)
 	}
+	defer release()
+	id := s.watchers.begin(a, nodes)
 	select {
 	case <-a.done:
 	case <-time.After(patienceFor(q)):
@@ -142,7 +147,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 			r.sum.Failed[node] = "no answer"
 		}
 	}
-	return r.sum, nil
+	return r.sum, preemption(ctx)
 }
 
 // recollect takes of a node's answer what it may tell, as vet does.

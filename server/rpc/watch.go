@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -17,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
@@ -24,8 +26,9 @@ import (
 )
 
 const (
-	// maxQueries bounds the questions under way at one server.
-	maxQueries = 256
+	// maxQueries bounds the queries in progress at one server, which teams share fairly. The admin
+	// socket has queryReserve more, and so have the servers' own queries for rollouts and alerts.
+	maxQueries, queryReserve = 256, 16
 	// answerPatience is how long hosts have to answer a question; those that did not
 	// are named then.
 	answerPatience = 3 * time.Second
@@ -43,12 +46,14 @@ const maxQueue = 4 * maxQueries
 var errStuck = status.Error(codes.ResourceExhausted, "the agent does not read what it is asked")
 
 // ErrTooManyQueries is wrapped when too many questions are under way.
-var ErrTooManyQueries = errors.New("too many watch already")
+var ErrTooManyQueries = errors.New("too many queries are in progress")
 
 type watchStream = grpc.BidiStreamingServer[meshpb.WatchAnswer, meshpb.WatchQuery]
 
 // watchers knows which nodes can be asked, and what they are asked.
 type watchers struct {
+	slots *fair.Pool
+
 	mu      sync.Mutex
 	nodes   map[string]*watcher
 	queries map[uint64]*pendingQuery
@@ -80,7 +85,7 @@ type pendingQuery struct {
 }
 
 func newWatchers() *watchers {
-	return &watchers{nodes: map[string]*watcher{}, queries: map[uint64]*pendingQuery{}}
+	return &watchers{slots: fair.NewPool(maxQueries, queryReserve), nodes: map[string]*watcher{}, queries: map[uint64]*pendingQuery{}}
 }
 
 // settle closes begun and done when it is time.
@@ -132,16 +137,16 @@ func (w *watcher) send(q *meshpb.WatchQuery) {
 // ends, or emit fails; the first piece that is Caught tells that the hosts have
 // begun. Errors wrap flow.ErrQuery, ErrTooManyQueries or emit's own.
 func (s *Server) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
-	a, err := newPendingQuery(q)
+	a, err := newPendingQuery(ctx, q)
 	if err != nil {
 		return err
 	}
-	id, err := s.watchers.begin(a, s.concerned(q))
+	ctx, release, err := s.watchers.slots.Acquire(ctx)
 	if err != nil {
-		return err
+		return tooManyQueries(err)
 	}
+	id := s.watchers.begin(a, s.concerned(q))
 	defer s.watchers.finish(id, a)
-	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan struct{})
 	var tending sync.WaitGroup
 	tending.Go(func() {
@@ -149,12 +154,25 @@ func (s *Server) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answ
 		s.tend(ctx, id, a)
 	})
 	err = a.box.Drain(ctx, ended, emit)
-	cancel()
+	release()
 	tending.Wait()
-	return err
+	return cmp.Or(preemption(ctx), err)
 }
 
-func newPendingQuery(q flow.Query) (*pendingQuery, error) {
+func tooManyQueries(reason error) error {
+	return fmt.Errorf("ask the hosts: %w: %w", ErrTooManyQueries, reason)
+}
+
+// preemption returns an error if the query of ctx has lost its slot.
+func preemption(ctx context.Context) error {
+	if cause := context.Cause(ctx); errors.Is(cause, fair.ErrPreempted) {
+		return tooManyQueries(cause)
+	}
+	return nil
+}
+
+func newPendingQuery(ctx context.Context, q flow.Query) (*pendingQuery, error) {
+	q.Owner = fair.OwnerOf(ctx)
 	filter, err := q.Filter()
 	if err != nil {
 		return nil, fmt.Errorf("ask the hosts: %w", err)
@@ -171,17 +189,14 @@ func newPendingQuery(q flow.Query) (*pendingQuery, error) {
 }
 
 // begin puts a question to nodes, and returns its ID for finish.
-func (w *watchers) begin(a *pendingQuery, nodes map[string]bool) (uint64, error) {
+func (w *watchers) begin(a *pendingQuery, nodes map[string]bool) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if len(w.queries) >= maxQueries {
-		return 0, fmt.Errorf("ask the hosts: %w: %d questions are under way", ErrTooManyQueries, maxQueries)
-	}
 	w.seq++
 	w.queries[w.seq] = a
 	w.put(w.seq, a, nodes)
 	a.settle()
-	return w.seq, nil
+	return w.seq
 }
 
 // finish takes a question back.

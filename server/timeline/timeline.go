@@ -8,11 +8,13 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -20,7 +22,7 @@ const (
 	// Kept is how long events are remembered.
 	Kept = 30 * 24 * time.Hour
 	// PerKind is how many are remembered of each kind, so that a flapping check pushes out
-	// no change of an intention.
+	// no change of an intention. Within a kind, each namespace gets a fair share.
 	PerKind = 4000
 	// slack is how many events come between two prunings.
 	slack      = 4000
@@ -34,6 +36,11 @@ type entry struct {
 	text []byte // the event as JSON, for the file and for each other server
 }
 
+// A share is the events that push each other out.
+type share struct{ kind, namespace string }
+
+func shareOf(e *client.TimelineEvent) share { return share{e.Kind, fair.Namespace(e.Service)} }
+
 // Timeline is safe for concurrent use. Make it with New.
 type Timeline struct {
 	path    string
@@ -44,14 +51,14 @@ type Timeline struct {
 	mu      sync.Mutex
 	entries []*entry // by seq; they never change
 	byID    map[string]*entry
-	floor   map[string]time.Time // by kind: events up to then found no room
+	floor   map[share]time.Time // events up to then found no room
 	seq     uint64
 	pruned  uint64 // seq at the last pruning
 }
 
 // New returns an empty timeline, which Run keeps in a file.
 func New(path string, log *slog.Logger) *Timeline {
-	return &Timeline{path: path, log: log, session: rand.Text(), wake: make(chan struct{}, 1), byID: map[string]*entry{}, floor: map[string]time.Time{}}
+	return &Timeline{path: path, log: log, session: rand.Text(), wake: make(chan struct{}, 1), byID: map[string]*entry{}, floor: map[share]time.Time{}}
 }
 
 // Record adds an event, and waits for neither disk nor network. Time and ID may be empty. Of
@@ -70,7 +77,7 @@ func (t *Timeline) record(e client.TimelineEvent, text []byte) {
 	e.Time, e.Summary = e.Time.UTC(), strings.ToValidUTF8(e.Summary[:min(len(e.Summary), maxSummary)], "")
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if known := t.byID[e.ID]; known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[e.Kind]) {
+	if known := t.byID[e.ID]; known != nil && !e.Time.Before(known.Time) || now.Sub(e.Time) > Kept || !e.Time.After(t.floor[shareOf(&e)]) {
 		return
 	}
 	if text == nil || e != given {
@@ -102,15 +109,24 @@ func (t *Timeline) replaced(e *entry) bool { return t.byID[e.ID] != e }
 
 func (t *Timeline) prune(now time.Time) {
 	t.entries = slices.DeleteFunc(t.entries, t.replaced)
-	seen := map[string]int{}
+	byKind := map[string][]*entry{}
 	for _, e := range slices.SortedFunc(slices.Values(t.entries), newestFirst) {
-		if seen[e.Kind]++; seen[e.Kind] == PerKind+1 && e.Time.Before(now) {
-			t.floor[e.Kind] = e.Time
-		}
-		if seen[e.Kind] > PerKind || now.Sub(e.Time) > Kept {
+		if now.Sub(e.Time) > Kept {
 			delete(t.byID, e.ID)
+		} else {
+			byKind[e.Kind] = append(byKind[e.Kind], e)
 		}
 	}
+	for _, all := range byKind {
+		_, dropped := fair.Keep(all, PerKind, func(e *entry) share { return shareOf(&e.TimelineEvent) })
+		for _, e := range dropped {
+			delete(t.byID, e.ID)
+			if s := shareOf(&e.TimelineEvent); e.Time.Before(now) && e.Time.After(t.floor[s]) {
+				t.floor[s] = e.Time
+			}
+		}
+	}
+	maps.DeleteFunc(t.floor, func(_ share, floor time.Time) bool { return now.Sub(floor) > Kept })
 	t.entries, t.pruned = slices.DeleteFunc(t.entries, t.replaced), t.seq
 }
 

@@ -58,3 +58,16 @@ func TestEventsOutliveFloodsAndServers(t *testing.T) {
 		}
 	})
 }
+
+func TestEventsOfAQuietNamespaceAreKept(t *testing.T) {
+	t.Parallel()
+	events, began := timeline.New("", slog.New(slog.DiscardHandler)), time.Now().Add(-time.Hour)
+	events.Record(client.TimelineEvent{Kind: client.TimelineHealth, Service: "quiet/api", Time: began})
+	for range 3 * timeline.PerKind {
+		events.Record(client.TimelineEvent{Kind: client.TimelineHealth, Service: "busy/api"})
+	}
+	events.Record(client.TimelineEvent{Kind: client.TimelineHealth, Service: "quiet/db", Time: began}) // late, from another server
+	if got := events.List(10, func(e *client.TimelineEvent) bool { return e.Service != "busy/api" }); got.Total != 2 {
+		t.Errorf("kept %+v", got)
+	}
+}

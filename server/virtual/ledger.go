@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -75,13 +76,15 @@ func (l *ledger) assign(services []catalog.Name, now time.Time) (without []catal
 			held[a.Service] = address
 		}
 	}
+	shares, exhausted := l.shares(), false
 	for _, name := range services {
 		if !waiting[name] {
 			continue
 		}
 		address, ok := held[name]
-		if !ok && len(without) == 0 {
+		if !ok && !exhausted && (unsure || shares.take(name.Namespace)) {
 			address, ok = l.free(name, unsure)
+			exhausted = !ok
 		}
 		if ok {
 			l.addresses[address] = state.VirtualAddress{Service: name}
@@ -90,6 +93,37 @@ func (l *ledger) assign(services []catalog.Name, now time.Time) (without []catal
 		}
 	}
 	return without
+}
+
+// addressShares keeps one namespace from using up the range by creating and deleting services. A quota
+// bounds the services that exist, but not the addresses that deleted ones still hold.
+type addressShares struct {
+	size, used int
+	held       map[string]int
+	churning   map[string]bool // the namespaces that hold released addresses
+}
+
+func (l *ledger) shares() *addressShares {
+	const usable, withoutHeadroom = 3, 4 // quarters of the range, and fifths of those
+	s := &addressShares{size: usable << (30 - l.pool.Ranges.IPv4.Bits()) * withoutHeadroom / 5, held: map[string]int{}, churning: map[string]bool{}}
+	for address, a := range l.addresses {
+		if l.pool.Ranges.IPv4.Contains(address) {
+			s.used++
+			s.held[a.Service.Namespace]++
+			s.churning[a.Service.Namespace] = s.churning[a.Service.Namespace] || !a.Released.IsZero()
+		}
+	}
+	return s
+}
+
+// take counts another address of a namespace, unless the rest is needed for other namespaces.
+func (s *addressShares) take(namespace string) bool {
+	if s.churning[namespace] && len(s.held) > 1 && !fair.Admits(s.held[namespace], s.used, s.size) {
+		return false
+	}
+	s.used++
+	s.held[namespace]++
+	return true
 }
 
 // free returns the first free address from the hash of a name on. The last quarter of the range

@@ -129,6 +129,24 @@ func TestHold(t *testing.T) {
 	}
 }
 
+func TestChurnLeavesAddressesForOthers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, small)
+		c.scale("quiet", 1)
+		c.scale("busy", 100)
+		c.scale("busy", 0)
+		for i := range 200 {
+			s := catalog.Service{Namespace: "busy", Name: fmt.Sprint("next-", i), Ports: []catalog.ServicePort{{Name: "http"}}}
+			c.update(func(tx *state.Tx) error { return state.Services.Put(tx, s.Ref(), s) })
+		}
+		<-time.After(time.Second)
+		if got := c.scale("quiet", 20); len(got) != 20 {
+			t.Errorf("%d of 20 services have an address", len(got))
+		}
+	})
+}
+
 func TestStable(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -1,0 +1,63 @@
+package fair
+
+import (
+	"context"
+	"sync"
+)
+
+// A Queue lets a fixed number of callers work at a time. However many callers of one group wait, only
+// that number of them are ahead of another group's caller. It is safe for concurrent use.
+type Queue struct {
+	working chan struct{}
+
+	mu    sync.Mutex
+	lanes map[string]*lane
+}
+
+// A lane admits the callers of one group to the common line.
+type lane struct {
+	admitted chan struct{}
+	callers  int
+}
+
+// NewQueue returns a queue for size callers at a time.
+func NewQueue(size int) *Queue {
+	return &Queue{working: make(chan struct{}, size), lanes: map[string]*lane{}}
+}
+
+// Enter waits for a turn of the group, and returns the function that ends it. It fails only with
+// the error of ctx.
+func (q *Queue) Enter(ctx context.Context, group string) (leave func(), err error) {
+	l := q.count(group, 1)
+	select {
+	case l.admitted <- struct{}{}:
+		select {
+		case q.working <- struct{}{}:
+			return func() {
+				<-q.working
+				<-l.admitted
+				q.count(group, -1)
+			}, nil
+		case <-ctx.Done():
+			<-l.admitted
+		}
+	case <-ctx.Done():
+	}
+	q.count(group, -1)
+	return nil, ctx.Err()
+}
+
+// count adds to the callers of a group's lane, which exists while it has any.
+func (q *Queue) count(group string, delta int) *lane {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	l := q.lanes[group]
+	if l == nil {
+		l = &lane{admitted: make(chan struct{}, cap(q.working))}
+		q.lanes[group] = l
+	}
+	if l.callers += delta; l.callers == 0 {
+		delete(q.lanes, group)
+	}
+	return l
+}

@@ -1,0 +1,54 @@
+package alert
+
+import (
+	"cmp"
+
+	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	// maxPerShare bounds the alerts of one share that are open at a receiver.
+	maxPerShare = 100
+	// maxOpen bounds those of all teams together, with the headroom of fair.Admits.
+	maxOpen = 1000
+)
+
+// A share is a set of alerts that compete for room at a receiver. An open alert is never displaced, as
+// it would look resolved. So each team has its own room, and its warnings take none from its failures.
+type share struct {
+	// team is empty for alerts about the servers, which no team can crowd out.
+	team     string
+	severity string
+}
+
+// shareOf returns the share of an alert. An alert about calls belongs to the caller, which can cause any
+// number of them. teamOfNode may be nil.
+func shareOf(a client.Alert, teamOfNode func(string) string) share {
+	s := share{fair.Namespace(cmp.Or(a.Source, a.Service)), a.Severity}
+	if s.team == "" && a.Node != "" {
+		if s.team = "nodes of "; teamOfNode != nil {
+			s.team += teamOfNode(a.Node)
+		}
+	}
+	return s
+}
+
+// admit returns the due alerts that fit next to the open ones, and the rest, both in the order of due.
+func admit(open []client.Alert, due []*watched, teamOfNode func(string) string) (fit, rest []*watched) {
+	held, used := map[share]int{}, len(open)
+	for _, a := range open {
+		held[shareOf(a, teamOfNode)]++
+	}
+	for _, w := range due {
+		s := shareOf(w.Alert, teamOfNode)
+		// However full the receiver is, a team gets one alert of its own for each severity.
+		if held[s] < maxPerShare && (held[s] == 0 || s.team == "" || fair.Admits(held[s], used, maxOpen)) {
+			fit, used = append(fit, w), used+1
+			held[s]++
+		} else {
+			rest = append(rest, w)
+		}
+	}
+	return fit, rest
+}
