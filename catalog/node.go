@@ -14,6 +14,8 @@ type Namespace struct {
 	Name string `json:"name"`
 	// Observe, if not nil, opens the namespace for a time.
 	Observe *Observation `json:"observe,omitempty"`
+	// Quota, if not nil, replaces default limits. Only operators can change it.
+	Quota *Quota `json:"quota,omitempty"`
 }
 
 // An Observation lets the services of this mesh make the calls into a namespace that no
@@ -35,6 +37,7 @@ func (n Namespace) Validate() error {
 		}
 		p.description("observe.reason", o.Reason)
 	}
+	n.Quota.validate(&p)
 	return p.Err()
 }
 

@@ -5,12 +5,23 @@ import (
 	"strings"
 )
 
-// policyTexts describes observing, labels and JWTs. It takes the texts that they repeat from known.
+// policyTexts describes observing, quotas, labels and JWTs. It takes the texts that they repeat from known.
 func policyTexts(known map[string]string) map[string]string {
 	all := map[string]string{
 		"namespace.observe":        "For a time, lets all services of the mesh make the calls into the namespace that no intention covers, and counts them.",
 		"namespace.observe.until":  "The end, such as `2030-01-31T18:00:00Z`. At most 90 days ahead.",
 		"namespace.observe.reason": known["intention.reason"],
+
+		"namespace.quota":                  "Limits on what the namespace can hold. Changing them needs the permission `operator:write`.",
+		"namespace.quota.services":         "The most services. The default is 20,000.",
+		"namespace.quota.instances":        "The most registered instances. The default is 200,000.",
+		"namespace.quota.intentions":       "The most intentions to the namespace, without those that only deny. The default is 200,000.",
+		"namespace.quota.routes":           "The most routes. The default is 20,000.",
+		"namespace.quota.service_policies": "The most service policies. The default is 20,000.",
+		"namespace.quota.rollouts":         "The most rollouts. The default is 20,000.",
+		"namespace.quota.gateways":         "The most gateways. The default is 2,000.",
+		"namespace.quota.exports":          "The most exports. The default is 20,000.",
+		"namespace.quota.regex_mib":        "The most memory for compiled regular expressions, in MiB. The default is 256.",
 
 		"intention.mode":    "`enforce` (the default) or `observe`. An observed intention decides nothing, and what it would change is counted.",
 		"intention.observe": "A change that is only observed while the rest stays in force. It stands for `action`, `rules`, `ports` and `jwt` together.",

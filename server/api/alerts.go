@@ -1,10 +1,12 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -18,7 +20,7 @@ type Alerts interface {
 	Test(ctx context.Context, who string) []client.Delivery
 }
 
-// maxAlerts bounds those that are listed for one caller.
+// maxAlerts bounds those that are listed for one caller. Each namespace gets a fair share.
 const maxAlerts = 2000
 
 // alerts answers from what this server has: it is needed most when there is no leader.
@@ -29,11 +31,14 @@ func (a *API) alerts(c *call) (any, error) {
 			out.Alerts = append(out.Alerts, one)
 		}
 	}
-	if rest := len(out.Alerts) - maxAlerts; rest > 0 {
-		worst := out.Alerts[maxAlerts]
-		out.Alerts = append(out.Alerts[:maxAlerts], client.Alert{
+	listed, rest := fair.Keep(out.Alerts, maxAlerts, func(one client.Alert) [2]string {
+		return [2]string{fair.Namespace(cmp.Or(one.Source, one.Service)), one.Severity}
+	})
+	if len(rest) > 0 {
+		worst := rest[0]
+		out.Alerts = append(listed, client.Alert{
 			ID: "more", Code: "more", Severity: worst.Severity, Since: worst.Since,
-			Summary: fmt.Sprintf("%d more alerts are not listed", rest), Cause: "the worst is: " + worst.Summary, Command: "meshctl check --all",
+			Summary: fmt.Sprintf("%d more alerts are not listed", len(rest)), Cause: "the worst is: " + worst.Summary, Command: "meshctl check --all",
 		})
 	}
 	return out, nil

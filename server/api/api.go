@@ -20,6 +20,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -122,7 +123,9 @@ type Config struct {
 type API struct {
 	cfg     Config
 	kinds   []collection
-	watches chan struct{} // a place for each
+	watches *fair.Pool
+	writes  *fair.Pool
+	teams   teams
 	lookup  atomic.Int64  // when an unknown token was looked for last, see newer
 	ending  chan struct{} // closed by EndWatches
 	end     sync.Once
@@ -155,7 +158,7 @@ func New(cfg Config) *API {
 	cfg.Heartbeat = cmp.Or(cfg.Heartbeat, defaultHeartbeat)
 	return &API{
 		cfg: cfg, kinds: collections(cfg.Info.TrustDomain, cfg.CountCallers),
-		watches: make(chan struct{}, maxWatches), ending: make(chan struct{}),
+		watches: fair.NewPool(maxWatches, adminReserve), writes: fair.NewPool(maxWrites, adminReserve), ending: make(chan struct{}),
 	}
 }
 
@@ -219,6 +222,7 @@ func (a *API) refuse(w http.ResponseWriter, e *client.Error) {
 
 func (a *API) serve(r route, local bool) http.Handler {
 	r.handle = a.accounted(r)
+	r.handle = a.limitWrites(r)
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		began, status := time.Now(), http.StatusInternalServerError // if the handler panics
 		defer func() { a.cfg.Observe(r.method, r.pattern, status, time.Since(began)) }()

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -34,6 +35,7 @@ func (a *API) answer(c *call, r route, local bool) (out any, err error) {
 	if err := unheeded(c.Request, r); err != nil {
 		return nil, err
 	}
+	c.Request = c.WithContext(fair.WithOwner(c.Context(), a.teams.ownerOf(a.cfg.State.Snapshot(), c, a.cfg.Now())))
 	return r.handle(c)
 }
 

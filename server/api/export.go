@@ -15,7 +15,7 @@ const (
 	maxExport   = 500
 )
 
-func exportResources(c *call) (any, error) {
+func (a *API) exportResources(c *call) (any, error) {
 	req, err := body[client.ExportRequest](c, "request")
 	if err != nil {
 		return nil, err
@@ -23,10 +23,11 @@ func exportResources(c *call) (any, error) {
 	if n := len(req.Resources); n == 0 || n > maxExport {
 		return nil, badField("resources", "there are %d: send 1 to %d", n, maxExport)
 	}
-	terraform := export.NewTerraform(req.Import)
+	terraform, guard := export.NewTerraform(req.Import), a.conversionGuard()
 	for i, r := range req.Resources {
+		err = guard(string(r.Kind), r.Spec)
 		for _, form := range client.Forms() {
-			if form.Kind == r.Kind {
+			if err == nil && form.Kind == r.Kind {
 				err = form.Validate(r.Spec)
 			}
 		}
@@ -42,12 +43,12 @@ func exportResources(c *call) (any, error) {
 	return client.Exported{Meshctl: command, HCL: hcl, Terraform: string(terraform.Bytes())}, errors.Join(hclErr, commandErr)
 }
 
-func parseManifest(c *call) (any, error) {
+func (a *API) parseManifest(c *call) (any, error) {
 	file, err := body[client.Manifest](c, "request")
 	if err != nil {
 		return nil, err
 	}
-	all, err := manifest.Load(file.Name, []byte(file.Text), export.Kinds())
+	all, err := manifest.Load(file.Name, []byte(file.Text), manifest.Guarded(export.Kinds(), a.conversionGuard()))
 	if err != nil {
 		return nil, &client.Error{Code: client.CodeInvalid, Message: err.Error()}
 	}

@@ -326,7 +326,7 @@ func (a *API) decodeStoredIntention(raw []byte) (resource, error) {
 	if err := decodeBody(string(client.KindIntention), raw, &stored); err != nil {
 		return nil, err
 	}
-	return intentionsOf(a.cfg.Info.TrustDomain).resource(intentions.Intention(stored), raw)
+	return intentionsOf(a.cfg.Info.TrustDomain).resource(intentions.Intention(stored), raw, expressions{})
 }
 
 // storedIntention is checked as one that was valid when it was written.

@@ -21,7 +21,7 @@ import (
 const (
 	// maxObserveDays is how far ahead the end of an observed namespace may be.
 	maxObserveDays = 90
-	// maxProviders bounds the URLs that the leader fetches.
+	// maxProviders bounds the URLs that the leader fetches, with the headroom of fair.Admits.
 	maxProviders = 256
 )
 
@@ -112,9 +112,8 @@ func (t *transaction) reviewIntentions() error {
 		case c.Change == client.ChangeDeleted && (c.Kind == client.KindLabel || c.Kind == client.KindJWTProvider):
 			err = t.checkUnused(c, all())
 		case c.Change == client.ChangeCreated && c.Kind == client.KindJWTProvider:
-			if providers++; providers > maxProviders {
-				err = &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d JWT providers", maxProviders), Next: "delete one first"}
-			}
+			err = t.checkProviderShare(providers)
+			providers++
 		}
 		if err != nil {
 			return err

@@ -161,7 +161,7 @@ func (a *API) apply(c *call) (any, error) {
 		return nil, invalid("apply request", &catalog.FieldError{Problem: err.Error()})
 	}
 	resources := make([]resource, 0, len(req.Resources))
-	seen := map[string]bool{}
+	seen, cost := map[string]bool{}, 0
 	var problems catalog.Problems
 	for i, one := range req.Resources {
 		at := fmt.Sprintf("resources[%d]", i)
@@ -169,6 +169,9 @@ func (a *API) apply(c *call) (any, error) {
 		if k == nil {
 			problems.Add(at+".kind", "%q is no kind", one.Kind)
 			continue
+		}
+		if cost += k.measure(one.Spec).cost; cost > maxRequestCost {
+			return nil, invalid("apply request", requestTooCostly(maxRequestCost))
 		}
 		r, err := k.decode(one.Spec)
 		if err != nil {

@@ -138,10 +138,10 @@ func (a *API) routes() []route {
 			query: []parameter{{"q", "a part of the text, or ~ and a regular expression", text}, stale, maxStale},
 		}},
 		// These two only translate what the caller sends.
-		{http.MethodPost, "/v1/export", acl.Read, acl.Self, nil, exportResources, operation{
+		{http.MethodPost, "/v1/export", acl.Read, acl.Self, nil, a.exportResources, operation{
 			summary: "Write resources as commands, as a manifest and for Terraform", body: client.ExportRequest{}, answer: client.Exported{},
 		}},
-		{http.MethodPost, "/v1/parse", acl.Read, acl.Each, nil, parseManifest, operation{
+		{http.MethodPost, "/v1/parse", acl.Read, acl.Each, nil, a.parseManifest, operation{
 			summary: "Read a manifest as meshctl apply does", body: client.Manifest{}, answer: client.ApplyRequest{}, limit: maxManifest,
 		}},
 		{http.MethodGet, "/v1/snapshot", acl.Read, acl.Snapshot, nil, a.saveSnapshot, operation{

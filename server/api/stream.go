@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -10,12 +11,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 )
 
 const (
 	defaultHeartbeat = 15 * time.Second
-	// maxWatches bounds the watches of one server.
+	// maxWatches bounds the watches of one server, which teams share fairly.
 	maxWatches = 512
 	// watchPatience is how long a reader may take to make room; then it is cut, and
 	// may come again for the newest state.
@@ -29,15 +31,10 @@ const (
 // ask emits. A caller that does not read is cut in the end; until then it costs only a
 // queue.
 func stream[T any](a *API, c *call, ask func(ctx context.Context, emit func(T) error) error, begin func(*events), send func(*events, T)) (any, error) {
-	select {
-	case a.watches <- struct{}{}:
-		defer func() { <-a.watches }()
-	default:
-		return nil, &client.Error{
-			Code: client.CodeUnavailable, Message: fmt.Sprintf("this server has %d watches already", maxWatches), Next: "end some, or list instead",
-		}
+	ctx, release, err := a.watches.Acquire(c.Context())
+	if err != nil {
+		return nil, tooManyWatches(err)
 	}
-	ctx, cancel := context.WithCancel(c.Context())
 	news, ended := make(chan T), make(chan error, 1)
 	var asking sync.WaitGroup
 	asking.Go(func() {
@@ -51,7 +48,7 @@ func stream[T any](a *API, c *call, ask func(ctx context.Context, emit func(T) e
 		})
 	})
 	defer asking.Wait()
-	defer cancel()
+	defer release()
 	e := newEvents(c.out)
 	defer e.release()
 	begin(e)
@@ -66,12 +63,10 @@ func stream[T any](a *API, c *call, ask func(ctx context.Context, emit func(T) e
 			e.buffer.WriteString(": alive\n\n")
 		case <-c.expired(a.cfg.Now()):
 		case err := <-ended:
-			if err == nil {
-				err = errors.New("the answers ended")
-			}
-			e.end(&client.Error{Code: client.CodeUnavailable, Message: err.Error(), Next: "try again in a moment"})
+			e.fail(ctx, cmp.Or(err, errors.New("the answers ended")))
 			return written{}, nil
-		case <-c.Context().Done():
+		case <-ctx.Done():
+			e.fail(ctx, ctx.Err())
 			return written{}, nil
 		case <-a.ending:
 			return written{}, nil
@@ -87,8 +82,25 @@ func stream[T any](a *API, c *call, ask func(ctx context.Context, emit func(T) e
 	return written{}, nil
 }
 
+func tooManyWatches(reason error) error {
+	return &client.Error{
+		Code: client.CodeUnavailable, Message: fmt.Sprintf("this server has %d watches already: %v", maxWatches, reason),
+		Next: "close some of your team's watches, or list instead",
+	}
+}
+
+// fail reports why the source of a stream has stopped, unless the caller has left.
+func (e *events) fail(ctx context.Context, err error) {
+	switch {
+	case preempted(ctx):
+		e.end(tooManyWatches(fair.ErrPreempted))
+	case ctx.Err() == nil:
+		e.end(&client.Error{Code: client.CodeUnavailable, Message: err.Error(), Next: "try again in a moment"})
+	}
+}
+
 // Watches returns how many watches are open.
-func (a *API) Watches() int { return len(a.watches) }
+func (a *API) Watches() int { return a.watches.Len() }
 
 // streamAnswers sends what ask emits, as far as the caller may see it when it is sent.
 func streamAnswers[T any](a *API, c *call, ask func(ctx context.Context, emit func(T) error) error, shown func(T) T) (any, error) {

@@ -100,6 +100,13 @@ func (a *API) planIntentions(c *call) (any, error) {
 	return impact, memoryError(err)
 }
 
+// storedIntention returns the intention that i would replace, or the zero one.
+func (a *API) storedIntention(i intentions.Intention) intentions.Intention {
+	key, _ := i.Key() // an invalid key finds nothing
+	rec, _ := state.Intentions.Get(a.cfg.State.Snapshot(), key.In(a.cfg.Info.TrustDomain))
+	return rec.Value
+}
+
 // plannedChange checks the intentions that a request names.
 func (a *API) plannedChange(req client.PlanRequest) (flows.Change, error) {
 	var p catalog.Problems
@@ -114,10 +121,16 @@ func (a *API) plannedChange(req client.PlanRequest) (flows.Change, error) {
 		}
 		change[key] = spec
 	}
+	cost := 0
 	for n, i := range req.Intentions {
-		at := fmt.Sprintf("intentions[%d]", n)
+		at, found := fmt.Sprintf("intentions[%d]", n), expressionsOf(i)
+		if cost += found.cost; cost > maxRequestCost {
+			return nil, invalid("request", requestTooCostly(maxRequestCost))
+		}
 		if raw, _ := json.Marshal(i); len(raw) > maxBody { // as in an apply; Validate names what can't be encoded
 			p.Add(at, "%d bytes, at most %d are allowed", len(raw), maxBody)
+		} else if found.overLimit != nil && !found.allIn(a.storedIntention(i)) {
+			p.Under(at, found.overLimit)
 		} else if err := i.Validate(); err != nil {
 			p.Under(at, err)
 		} else {

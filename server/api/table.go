@@ -33,6 +33,8 @@ type collection interface {
 	get(*state.Snapshot, client.Ref) (*client.Item, error)
 	// stored returns the bytes of a spec, nil if there is none.
 	stored(state.Reader, client.Ref) []byte
+	// measure returns the regular expressions of a spec that is not validated yet.
+	measure(raw []byte) expressions
 	// decode reads and validates a spec.
 	decode(raw []byte) (resource, error)
 	// scopeOf returns what authorization sees of a resource.
@@ -258,23 +260,31 @@ func (t *table[K, V]) selected(sel selection, k K, v V) bool {
 	return true
 }
 
+func (t *table[K, V]) measure(raw []byte) expressions {
+	_, found := peekExpressions[V](raw)
+	return found
+}
+
 func (t *table[K, V]) decode(raw []byte) (resource, error) {
 	if t.readOnly != "" {
 		return nil, &client.Error{Code: client.CodeInvalid, Message: fmt.Sprintf("%s cannot be written: %s", t.name.Collection(), t.readOnly)}
 	}
-	var v V
-	if err := decodeBody(string(t.name), raw, &v); err != nil { // Validate included
-		return nil, err
+	v, found := peekExpressions[V](raw)
+	if found.overLimit == nil { // otherwise write decides, which knows the stored spec
+		v = *new(V)
+		if err := decodeBody(string(t.name), raw, &v); err != nil { // Validate included
+			return nil, err
+		}
 	}
-	return t.resource(v, raw)
+	return t.resource(v, raw, found)
 }
 
-func (t *table[K, V]) resource(v V, raw []byte) (resource, error) {
+func (t *table[K, V]) resource(v V, raw []byte, found expressions) (resource, error) {
 	k, err := t.keyOf(v)
 	if err != nil {
 		return nil, invalid(string(t.name), err)
 	}
-	return &spec[K, V]{table: t, key: k, value: v, raw: bytes.Clone(raw)}, nil
+	return &spec[K, V]{table: t, key: k, value: v, raw: bytes.Clone(raw), expressions: found}, nil
 }
 
 func (t *table[K, V]) remove(tx *state.Tx, ref client.Ref, revision uint64) (client.Change, []string, error) {
@@ -327,6 +337,8 @@ type spec[K comparable, V interface{ Validate() error }] struct {
 	key   K
 	value V
 	raw   []byte
+	// If the expressions are over a limit, value has not been validated yet.
+	expressions expressions
 }
 
 func (s *spec[K, V]) ref() client.Ref    { return s.table.ref(s.key) }
@@ -367,6 +379,14 @@ func (s *spec[K, V]) write(tx *state.Tx, who acl.Identity, revision uint64) (cha
 	}
 	if err := s.table.notBuiltin(s.key); err != nil {
 		return change, nil, err
+	}
+	if err := s.expressions.overLimit; err != nil {
+		if !s.expressions.allIn(old.Value) {
+			return change, nil, invalid(fmt.Sprintf("%s %s", change.Kind, change.Name), err)
+		}
+		if err := decodeBody(string(change.Kind), s.raw, new(V)); err != nil {
+			return change, nil, err
+		}
 	}
 	if s.table.beforeWrite != nil {
 		if warnings, err = s.table.beforeWrite(tx, who, s.key, s.value); err != nil {

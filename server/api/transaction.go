@@ -48,6 +48,9 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*transaction) err
 		if err := t.reviewAddresses(); err != nil {
 			return err
 		}
+		if err := t.reviewQuotas(); err != nil {
+			return err
+		}
 		t.reviewEnvoys()
 		if err := t.reviewTraffic(); err != nil || !dry {
 			return err

@@ -227,8 +227,15 @@ func (s *Server) registerChunk(ctx context.Context, c caller, session string, ch
 			if refused[i] != nil {
 				continue
 			}
+			_, known := state.Instances.Get(tx, r.key)
 			if err := state.Instances.PutRaw(tx, r.key, r.raw.GetInstance()); err != nil {
 				return fmt.Errorf("instance %s: %w", r.key, err)
+			}
+			if !known {
+				if refused[i] = tx.CheckQuotas(); refused[i] != nil {
+					state.Instances.Delete(tx, r.key)
+					continue
+				}
 			}
 			if err := state.InstanceStatuses.PutRaw(tx, r.key, r.raw.GetStatus()); err != nil {
 				return fmt.Errorf("status of %s: %w", r.key, err)
@@ -263,6 +270,10 @@ func agree(tx *state.Tx, chunk []registration) []error {
 	if first := slices.IndexFunc(chunk, func(r registration) bool { return !r.guest() }); !exists && first >= 0 {
 		if err := state.Services.PutRaw(tx, name, chunk[first].raw.GetService()); err != nil {
 			return slices.Repeat([]error{fmt.Errorf("create the service: %w", err)}, len(chunk))
+		}
+		if err := tx.CheckQuotas(); err != nil {
+			state.Services.Delete(tx, name)
+			return slices.Repeat([]error{err}, len(chunk))
 		}
 		central.Value = chunk[first].service
 	}

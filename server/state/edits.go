@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	// KeptEdits is how many changes each History remembers at least. Older
-	// ones go, a few records with each change; the parts of a large transaction one
-	// after the other, the first one first.
+	// KeptEdits is how many changes each History remembers at least. Beyond that,
+	// each change removes a few of the oldest records of the namespace that has the most; the
+	// parts of a large transaction one after the other, the first one first.
 	KeptEdits = 2_000
 	// maxEditsPart bounds the bytes of one record.
 	maxEditsPart = 64 << 10
@@ -140,6 +140,7 @@ func (tx *Tx) record(h *History, forget int, editKey func(string) (string, bool)
 	if tx.by == (Author{}) {
 		tx.Sign(Author{ID: "server"}, time.Now(), "")
 	}
+	added := edits
 	for part := 0; len(edits) > 0; part++ {
 		n := inPart(edits)
 		total += uint64(n) //nolint:gosec // a length
@@ -149,13 +150,8 @@ func (tx *Tx) record(h *History, forget int, editKey func(string) (string, bool)
 		}
 		edits = edits[n:]
 	}
-	for key, rec := range h.All(tx.base) {
-		if forget == 0 || total < rec.Value.Total+KeptEdits {
-			break
-		}
-		if forget--; tx.Size() < store.MaxKeys || forget > maxForget {
-			h.Delete(tx, key)
-		}
+	if total > KeptEdits {
+		tx.forgetEdits(h, added, forget)
 	}
 	return nil
 }

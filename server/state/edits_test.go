@@ -3,6 +3,7 @@ package state_test
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -144,14 +145,10 @@ func TestOldEditsAreForgotten(t *testing.T) {
 	t.Parallel()
 	s, engine := start(t)
 	// Three old records, of which the last KeptEdits edits cover one.
-	for n, total := range []uint64{5, 10, 15} {
-		raw, err := json.Marshal(state.Edits{Total: total, Changes: []state.Edit{{Key: "default/api/_/default/web"}}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if n == 2 {
-			raw, err = json.Marshal(state.Edits{Total: state.KeptEdits + 10, Changes: []state.Edit{{Key: "default/api/_/default/web"}}})
-		}
+	total := 0
+	for n, size := range []int{5, 5, state.KeptEdits} {
+		total += size
+		raw, err := json.Marshal(state.Edits{Total: uint64(total), Changes: slices.Repeat([]state.Edit{{Key: "default/api/_/default/web"}}, size)})
 		if _, cerr := engine.Commit(t.Context(), store.Txn{Ops: []store.Op{{Key: state.IntentionEdits.Path(state.EditsKey{Number: uint64(n + 1)}), Value: raw}}}); err != nil || cerr != nil {
 			t.Fatal(err, cerr)
 		}

@@ -53,6 +53,9 @@ func intentionLevel(i intentions.Intention) int {
 }
 
 func namespaceLevel(n catalog.Namespace) int {
+	if n.Quota != nil {
+		return quotaLevel
+	}
 	if n.Observe != nil {
 		return policyLevel
 	}

@@ -126,7 +126,10 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 	txn := base.tree.Txn()
 	changes := make([]Change, 0, len(batch.Puts)+len(batch.Deletes))
 	var problems []Problem
+	var used usageDelta
 	for _, key := range batch.Deletes {
+		old, _ := txn.Get([]byte(key))
+		used.replace(key, old, nil)
 		changes = next.remove(txn, key, changes)
 	}
 	for _, pair := range batch.Puts {
@@ -147,7 +150,8 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 			changes = append(changes, Change{Kind: table.Kind()})
 			continue
 		}
-		if old, had := txn.Insert([]byte(pair.Key), value); had {
+		old, had := txn.Insert([]byte(pair.Key), value)
+		if used.replace(pair.Key, old, value); had {
 			for _, k := range table.indexes(old) {
 				txn.Delete([]byte(k))
 			}
@@ -159,6 +163,7 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 		}
 		changes = append(changes, Change{Kind: table.Kind(), key: key})
 	}
+	used.applyTo(txn)
 	next.tree = txn.Commit()
 	if slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Policies.kind || c.Kind == Roles.kind }) {
 		next.access = bookOf(next)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -40,11 +41,12 @@ const (
 // State follows a store and writes to it. It is safe for concurrent use. Nothing
 // is read before Run.
 type State struct {
-	engine  store.Engine
-	log     *slog.Logger
-	current atomic.Pointer[Snapshot]
-	ready   chan struct{}
-	editing chan struct{} // held by the one whose change of intentions met another's
+	engine   store.Engine
+	log      *slog.Logger
+	current  atomic.Pointer[Snapshot]
+	ready    chan struct{}
+	editing  chan struct{} // held by the one whose change of intentions met another's
+	claiming chan struct{} // the same for claims on a quota
 
 	mu      sync.Mutex // guards what follows; held while a snapshot is published
 	history history
@@ -57,7 +59,7 @@ type State struct {
 // New returns the state kept in engine, which stays the caller's to close.
 func New(engine store.Engine, log *slog.Logger) *State {
 	s := &State{
-		engine: engine, log: log, ready: make(chan struct{}), editing: make(chan struct{}, 1),
+		engine: engine, log: log, ready: make(chan struct{}), editing: make(chan struct{}, 1), claiming: make(chan struct{}, 1),
 		past: make(map[string]bool), written: make(map[Kind]uint64),
 	}
 	s.current.Store(newSnapshot(store.Position{}))
@@ -207,14 +209,12 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 			return catalog.Position{}, err
 		}
 		fresh = true
-		if !queued && isHistory(conflict.Key) {
-			// All writers of intentions, and those of routes, meet in their history. Here they queue, rather
-			// than find out again and again who is first.
+		if queue := s.queueFor(conflict.Key); !queued && queue != nil {
 			select {
-			case s.editing <- struct{}{}:
-				defer func() { <-s.editing }()
+			case queue <- struct{}{}:
+				defer func() { <-queue }()
 			case <-ctx.Done():
-				return catalog.Position{}, fmt.Errorf("wait for others who change intentions or routes: %w", ctx.Err())
+				return catalog.Position{}, fmt.Errorf("wait for other writers: %w", ctx.Err())
 			}
 			queued = true
 			continue
@@ -225,6 +225,20 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 		backoff = min(2*backoff, maxBackoff)
 	}
 	return catalog.Position{}, fmt.Errorf("update after %d attempts: %w", maxAttempts, ErrContention)
+}
+
+// queueFor returns the queue of the writers that conflict on a key, or nil. All writers of intentions
+// or routes meet in their history, and those under a quota in its claims. They take turns instead of
+// racing again and again.
+func (s *State) queueFor(key string) chan struct{} {
+	switch {
+	case isHistory(key):
+		return s.editing
+	case strings.HasPrefix(key, quotaClaims.prefix()):
+		return s.claiming
+	default:
+		return nil
+	}
 }
 
 func (s *State) commit(ctx context.Context, tx *Tx, txn store.Txn) (catalog.Position, error) {

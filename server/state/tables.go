@@ -186,7 +186,7 @@ var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
 	ACMEAccounts, ACMECertificates, ServedCertificates,
-	Egresses, egressChanges,
+	Egresses, egressChanges, quotaClaims,
 	Federations, FetchedBundles, JWTKeys,
 	Peers, Pairings, PeerStreams, Exports, Imports,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,

@@ -1,0 +1,43 @@
+package catalog
+
+// A Quota limits what a namespace can hold. A nil field means the default, which is far above normal
+// use, and 0 allows none. A quota only refuses growth: a namespace that is over it keeps what it has.
+type Quota struct {
+	Services  *int `json:"services,omitempty"`
+	Instances *int `json:"instances,omitempty"`
+	// Intentions counts those whose destination is in the namespace, except those that only deny.
+	Intentions      *int `json:"intentions,omitempty"`
+	Routes          *int `json:"routes,omitempty"`
+	ServicePolicies *int `json:"service_policies,omitempty"`
+	Rollouts        *int `json:"rollouts,omitempty"`
+	Gateways        *int `json:"gateways,omitempty"`
+	Exports         *int `json:"exports,omitempty"`
+	// RegexMiB limits the estimated memory of all compiled regular expressions, in MiB.
+	RegexMiB *int `json:"regex_mib,omitempty"`
+}
+
+const maxQuota = 1_000_000
+
+func (q *Quota) validate(p *Problems) {
+	if q == nil {
+		return
+	}
+	for _, field := range []struct {
+		name  string
+		limit *int
+	}{
+		{"services", q.Services},
+		{"instances", q.Instances},
+		{"intentions", q.Intentions},
+		{"routes", q.Routes},
+		{"service_policies", q.ServicePolicies},
+		{"rollouts", q.Rollouts},
+		{"gateways", q.Gateways},
+		{"exports", q.Exports},
+		{"regex_mib", q.RegexMiB},
+	} {
+		if field.limit != nil && (*field.limit < 0 || *field.limit > maxQuota) {
+			p.Add("quota."+field.name, "%d is out of range: write 0 to %d, or leave it out for the default", *field.limit, maxQuota)
+		}
+	}
+}

@@ -1,0 +1,62 @@
+package api
+
+import (
+	"errors"
+	"fmt"
+	"reflect"
+
+	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// reviewQuotas checks what the whole transaction leaves against the quotas of namespaces, and that only
+// an operator changes those. Deleting a namespace changes its quota too: it could be recreated without.
+func (t *transaction) reviewQuotas() error {
+	for _, c := range t.result.Changes {
+		if c.Kind != client.KindNamespace {
+			continue
+		}
+		before, _ := state.Namespaces.Get(t.tx.Snapshot(), c.Name)
+		after, exists := state.Namespaces.Get(t.tx.Peek(), c.Name)
+		if !exists {
+			t.tx.DropQuotaClaims(c.Name)
+		}
+		if reflect.DeepEqual(before.Value.Quota, after.Value.Quota) {
+			continue
+		}
+		if err := t.call.authorize(acl.Write, acl.Operator, acl.Request{}); err != nil {
+			return &client.Error{
+				Code: client.CodePermission, Message: fmt.Sprintf("can't change or remove the quota of namespace %s: %v", c.Name, err),
+				Next: "ask an operator, or keep the quota as it is: meshctl get namespace " + c.Name + " -o yaml",
+			}
+		}
+	}
+	err := t.tx.CheckQuotas()
+	if errors.Is(err, state.ErrQuota) {
+		return &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "delete what is unused, or ask an operator to raise the namespace's quota"}
+	}
+	return err
+}
+
+// checkProviderShare refuses another JWT provider if the mesh has used of them and the caller has its share.
+// Providers are in no namespace, so a caller's share is those that it can write.
+func (t *transaction) checkProviderShare(used int) error {
+	held := used
+	for name := range state.JWTProviders.All(t.tx) {
+		if !t.call.may(acl.Write, resourceOf(client.KindJWTProvider), named(name)) {
+			held--
+		}
+	}
+	if t.call.who.Subject == acl.Local {
+		held = 0
+	}
+	if fair.Admits(held, used, maxProviders) {
+		return nil
+	}
+	return &client.Error{
+		Code: client.CodeConflict, Next: "delete one first",
+		Message: fmt.Sprintf("the mesh has %d JWT providers, and past %d only a caller that has few of them can add one", used, maxProviders),
+	}
+}

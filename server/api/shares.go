@@ -1,0 +1,133 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// maxWrites bounds the writes in progress. Each holds a place in the audit log's queue, which agents need too.
+	maxWrites = 2048
+	// adminReserve is how many watches and writes the admin socket has for itself.
+	adminReserve = 32
+	// maxCreators bounds the chain of tokens that created each other.
+	maxCreators    = 32
+	maxCachedTeams = 4096
+)
+
+// teams finds the team that a caller's watches, queries and writes are charged to. The zero value is
+// ready to use, and it is safe for concurrent use.
+type teams struct {
+	mu     sync.Mutex
+	book   *acl.Book         // the policies that cached was computed from
+	cached map[string]string // by accessor
+}
+
+// ownerOf returns the owner of a request. Its names are hashed, because queries carry them to other teams' hosts.
+func (t *teams) ownerOf(s *state.Snapshot, c *call, now time.Time) fair.Owner {
+	switch c.who.Subject {
+	case acl.Local:
+		return fair.Owner{Group: fair.AdminGroup}
+	case acl.Bearer:
+		return fair.Owner{Group: t.of(s, c.who, now), Member: opaque(c.who.String())}
+	default:
+		host, _, _ := net.SplitHostPort(c.RemoteAddr)
+		return fair.Owner{Group: "anonymous", Member: opaque(host)}
+	}
+}
+
+func opaque(name string) string { return acl.Hash([]byte(name))[:16] }
+
+func (t *teams) of(s *state.Snapshot, who acl.Identity, now time.Time) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.book != s.Access() || len(t.cached) >= maxCachedTeams {
+		t.book, t.cached = s.Access(), map[string]string{}
+	}
+	if t.cached[who.Name] == "" {
+		t.cached[who.Name] = opaque(teamOf(s, who, now))
+	}
+	return t.cached[who.Name]
+}
+
+// teamOf names a token's team by the namespaces that it can write, or else by those that it can read. A
+// token belongs to the team of the token that created it, unless that one can write every namespace. So
+// a team gains nothing from more tokens, even with policies of their own.
+func teamOf(s *state.Snapshot, who acl.Identity, now time.Time) string {
+	tokens, own := map[string]acl.Token{}, acl.Token{}
+	for _, rec := range state.Tokens.All(s) {
+		name := acl.Identity{Subject: acl.Bearer, Name: rec.Value.Accessor, User: rec.Value.User}.String()
+		if tokens[name] = rec.Value; rec.Value.Accessor == who.Name {
+			own = rec.Value
+		}
+	}
+	for range maxCreators {
+		creator, exists := tokens[own.CreatedBy]
+		creator.Expires = nil // it still shows the team
+		rights := creator.Identity(now, s.Access())
+		if !exists || slices.Contains(namespacesOf(rights, catalog.VerbWrite), "*") {
+			break
+		}
+		own, who = creator, rights
+	}
+	if written := namespacesOf(who, catalog.VerbWrite); len(written) > 0 {
+		return "write " + strings.Join(written, " ")
+	}
+	return "read " + strings.Join(namespacesOf(who, catalog.VerbRead), " ")
+}
+
+// namespacesOf returns the sorted namespace patterns of a caller's rules with a verb.
+func namespacesOf(who acl.Identity, verb string) (patterns []string) {
+	for _, rule := range who.Rules() {
+		if rule.Namespace != "" && slices.Contains(rule.Verbs, verb) {
+			patterns = append(patterns, rule.Namespace)
+		}
+	}
+	slices.Sort(patterns)
+	return slices.Compact(patterns)
+}
+
+// limitWrites returns the handler of a route, for which a write first takes one of maxWrites slots.
+func (a *API) limitWrites(r route) func(*call) (any, error) {
+	if r.verb != acl.Write {
+		return r.handle
+	}
+	return func(c *call) (any, error) {
+		ctx, release, err := a.writes.Acquire(c.Context())
+		if err != nil {
+			return nil, &client.Error{
+				Code: client.CodeUnavailable, Message: fmt.Sprintf("this server has %d writes in progress: %v", maxWrites, err), Next: "send fewer at a time",
+			}
+		}
+		defer release()
+		interrupted := make(chan struct{})
+		stop := context.AfterFunc(ctx, func() {
+			defer close(interrupted)
+			if preempted(ctx) { // reading a body ignores the context
+				_ = http.NewResponseController(c.out).SetReadDeadline(time.Now())
+			}
+		})
+		defer func() {
+			if !stop() {
+				<-interrupted // c.out must not be used after the handler returns
+			}
+		}()
+		c.Request = c.WithContext(ctx)
+		return r.handle(c)
+	}
+}
+
+func preempted(ctx context.Context) bool { return errors.Is(context.Cause(ctx), fair.ErrPreempted) }

@@ -1,0 +1,89 @@
+package state
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// quotaLevel is the feature level of an explicit quota: an older server would not enforce it.
+const quotaLevel = 5
+
+// ErrQuota is wrapped when a write would take a namespace over a quota, or further over it.
+var ErrQuota = errors.New("quota exceeded")
+
+// A quota is one limit of a namespace.
+type quota struct {
+	// noun is what it counts, for messages.
+	noun         string
+	defaultLimit int
+	// field returns the explicit limit, or nil.
+	field func(*catalog.Quota) *int
+	// shift converts the unit of the limit to the counter's.
+	shift int
+}
+
+var (
+	tableQuotas = map[Kind]*quota{
+		Services.kind:        {noun: "services", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Services }},
+		Instances.kind:       {noun: "instances", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Instances }},
+		Intentions.kind:      {noun: "intentions that allow", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Intentions }},
+		Routes.kind:          {noun: "routes", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Routes }},
+		ServicePolicies.kind: {noun: "service policies", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.ServicePolicies }},
+		Rollouts.kind:        {noun: "rollouts", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Rollouts }},
+		Gateways.kind:        {noun: "gateways", defaultLimit: 2_000, field: func(q *catalog.Quota) *int { return q.Gateways }},
+		Exports.kind:         {noun: "exports", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Exports }},
+	}
+	// regexQuota counts KiB.
+	regexQuota = &quota{noun: "MiB of compiled regular expressions", defaultLimit: 256, shift: 10, field: func(q *catalog.Quota) *int { return q.RegexMiB }}
+	// denyQuota can't be lowered, so that no setting keeps a team from shutting off access.
+	denyQuota = &quota{noun: "intentions that only deny", defaultLimit: 1_000_000, field: func(*catalog.Quota) *int { return nil }}
+)
+
+// quotaClaims has a counter for each namespace. Transactions that grow under a quota increment it, so two
+// of them can't both take the last place. Older servers ignore it, so it needs no feature level.
+var quotaClaims = byName[uint64]("quota-claims")
+
+// CheckQuotas returns an error that wraps ErrQuota if the writes so far increase what a namespace uses
+// to more than its quota. Only their net effect counts, and what does not grow is never refused.
+func (tx *Tx) CheckQuotas() error {
+	var delta usageDelta
+	for key, w := range tx.writes {
+		delta.replace(key, tx.base.lookup(key), w.entry)
+	}
+	claims := map[string]bool{}
+	for _, c := range slices.SortedFunc(maps.Keys(delta.counters), func(a, b counter) int { return cmp.Compare(a.path(), b.path()) }) {
+		if delta.counters[c] <= 0 {
+			continue
+		}
+		namespace, _ := Namespaces.Get(tx.Peek(), c.namespace)
+		explicit := c.quota.field(cmp.Or(namespace.Value.Quota, &catalog.Quota{}))
+		limit, after := *cmp.Or(explicit, &c.quota.defaultLimit), tx.base.usage(c)+delta.counters[c]
+		if after > limit<<c.quota.shift {
+			return fmt.Errorf("%w: namespace %s would have %d %s, and its quota is %d",
+				ErrQuota, c.namespace, (after-1)>>c.quota.shift+1, c.quota.noun, limit)
+		}
+		// Far below a default, writers need not take turns: a whole fleet may be registering.
+		if explicit != nil || after > limit<<c.quota.shift/2 {
+			claims[c.namespace] = true
+		}
+	}
+	for _, namespace := range slices.Sorted(maps.Keys(claims)) {
+		rec, _ := quotaClaims.Get(tx, namespace)
+		if err := quotaClaims.Put(tx, namespace, rec.Value+1); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// DropQuotaClaims removes what CheckQuotas stored for a namespace that the transaction deletes.
+func (tx *Tx) DropQuotaClaims(namespace string) {
+	if _, stored := quotaClaims.Get(tx.base, namespace); stored {
+		quotaClaims.Delete(tx, namespace)
+	}
+}
