@@ -48,19 +48,22 @@ type planner struct {
 	h       *host
 	sockets sockets
 	step    ca.Step
+	revoked revokedKeys
 	// proxyless is since when no proxy accepts; zero while one does.
 	proxyless time.Time
 
 	// The last inputs and results, to notice changes.
-	inputs   plan.Inputs
-	config   proxy.Config         // the newest valid plan
-	made     bool                 // there is one
-	fed      *proxy.Config        // what the proxy got of it
-	starting map[string]time.Time // by listener: until when it is held back
-	arrivals arrivals
-	logged   []plan.Problem
-	leaves   []*ca.Leaf
-	passed   map[string]*os.File
+	inputs plan.Inputs
+	config proxy.Config  // the newest valid plan
+	made   bool          // there is one
+	fed    *proxy.Config // what the proxy got of it
+	// origin and fedOrigin identify the content that config and fed were built from.
+	origin, fedOrigin feed.Origin
+	starting          map[string]time.Time // by listener: until when it is held back
+	arrivals          arrivals
+	logged            []plan.Problem
+	leaves            []*ca.Leaf
+	passed            map[string]*os.File
 }
 
 // planProxy keeps the plan, the certificates and the sockets of the host's proxy up to
@@ -104,6 +107,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
 		Tracing: h.cfg.Tracing.Plan(),
 	}
+	in.Bundle = p.revoked.addTo(in.Bundle, in.View)
 	in.Places, in.Uses = h.places(services), h.inUse(services)
 	in.Captured, in.Listing = h.captured(), h.listing(in.View)
 	in.OlderProxy = h.olderProxy()
@@ -118,7 +122,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	if err := config.Validate(); err != nil {
 		refused = err.Error()
 	} else {
-		p.config, p.made = config, true
+		p.config, p.origin, p.made = config, feed.Origin(in.View.Confirmation()), true
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -190,17 +194,17 @@ func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
 	if p.step.Drain {
 		config.Leaving = p.step.Leaving
 	}
-	if !p.made || reflect.DeepEqual(&config, p.fed) {
+	if !p.made || p.origin == p.fedOrigin && reflect.DeepEqual(&config, p.fed) {
 		return
 	}
-	err := h.feed.SetPlan(h.cfg.Proxy.ID, config)
+	err := h.feed.SetPlanFrom(h.cfg.Proxy.ID, config, p.origin)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err != nil {
 		p.refuse(ctx, err.Error())
 		return
 	}
-	p.fed, h.planned.config = &config, config
+	p.fed, p.fedOrigin, h.planned.config = &config, p.origin, config
 }
 
 // passKeys passes the certificates on if they changed.
@@ -255,25 +259,4 @@ func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (f
 	defer h.mu.Unlock()
 	h.planned.listeners = p.sockets.list()
 	return failed
-}
-
-// reportApplied reports to the servers what the proxies run.
-func (h *host) reportApplied(context.Context) {
-	reports := map[string]view.Applied{}
-	for _, s := range h.feed.Status() {
-		if s.Applied.IsZero() && s.Refused == "" {
-			continue
-		}
-		// If a proxy has several processes, the newest active one counts. The closed
-		// connections are those of all.
-		a, seen := reports[s.Proxy]
-		if !seen || s.State == feed.Active {
-			a = view.Applied{Proxy: s.Proxy, Position: s.Applied, Refused: s.Refused, RefusedPosition: s.RefusedPosition, Closed: a.Closed}
-		}
-		a.Closed += s.Closed
-		reports[s.Proxy] = a
-	}
-	for _, a := range reports {
-		h.view.ReportApplied(a)
-	}
 }

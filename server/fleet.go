@@ -38,7 +38,12 @@ func (f fleet) Rollout(at catalog.Position, services []catalog.Name) (client.Rol
 		for _, p := range r.Refusals {
 			out.Refused = append(out.Refused, fmt.Sprintf("proxy %s of node %s: %s", p.ID, p.Node, p.Refused))
 		}
+		for _, p := range r.Mismatches {
+			out.Mismatched = append(out.Mismatched, fmt.Sprintf("proxy %s of node %s: %s", p.ID, p.Node, p.Mismatch))
+		}
 	}
+	slices.Sort(out.Mismatched)
+	out.Mismatched = slices.Compact(out.Mismatched) // a proxy can serve several of the services
 	return out, changed
 }
 
@@ -77,7 +82,7 @@ func (f fleet) Proxies() []client.ProxyStatus {
 	proxies := f.ask(rpc.FleetRequest{Proxies: true}).Proxies()
 	out := make([]client.ProxyStatus, 0, len(proxies))
 	for _, p := range proxies {
-		out = append(out, client.ProxyStatus{Node: p.Node, Proxy: p.ID, Position: p.Position, Refused: p.Refused, Closed: p.Closed})
+		out = append(out, client.ProxyStatus{Node: p.Node, Proxy: p.ID, Position: p.Position, Refused: p.Refused, Closed: p.Closed, Mismatch: p.Mismatch})
 	}
 	return slices.Clip(out)
 }

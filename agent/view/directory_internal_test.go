@@ -10,7 +10,7 @@ import (
 // TestDirectoryOutlivesAnEmptyTopic: an older server sends the topic without items.
 func TestDirectoryOutlivesAnEmptyTopic(t *testing.T) {
 	t.Parallel()
-	s, now, topic := &session{}, &Snapshot{}, Addresses().Wire()
+	s, now, topic := newSession(1), &Snapshot{}, Addresses().Wire()
 	s.subscribe([]Topic{Addresses()})
 	items := []*meshpb.Item{
 		{Topic: topic, Key: itemRanges, Json: []byte(`{"ipv4":"240.0.0.0/4","ipv6":"fd00::/96"}`)},

@@ -18,7 +18,7 @@ var ErrProtocol = errors.New("the server broke the protocol")
 func TooLarge(item []byte) bool { return string(item) == meshpb.TooLarge }
 
 // session is what one stream has subscribed to and received so far. It turns
-// messages of the server into snapshots. Its zero value is ready.
+// messages of the server into snapshots.
 type session struct {
 	mu         sync.Mutex // the stream's reader and its writer share the session
 	subscribed map[Topic]bool
@@ -29,6 +29,18 @@ type session struct {
 	// answers belong to heartbeats sent before the newest Subscribe: only a later
 	// one confirms the new set.
 	heartbeats, alives, unconfirmed uint64
+
+	// number is Confirmation.Stream, and subscriptions counts the Subscribe messages.
+	number, subscriptions uint64
+	// dropped are the live topics whose content the server sent at an older position
+	// than the one held. Their changes don't apply until the server resets them again.
+	dropped map[Topic]bool
+	// compared and differs are those of verdict.
+	compared, differs bool
+}
+
+func newSession(number uint64) *session {
+	return &session{number: number, dropped: map[Topic]bool{}}
 }
 
 // subscribe returns the message that subscribes to the topics. The session knows
@@ -45,7 +57,8 @@ func (s *session) subscribe(topics []Topic) *meshpb.SyncRequest {
 			live[t] = true
 		}
 	}
-	s.live = live
+	s.live, s.subscriptions = live, s.subscriptions+1
+	maps.DeleteFunc(s.dropped, func(t Topic, _ bool) bool { return !live[t] })
 	return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: m}}
 }
 
@@ -73,14 +86,16 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 		}
 		s.live[t] = true
 		if next.topics[t].position.After(at) {
-			continue // a server that lags: what is held is newer
+			s.dropped[t] = true // the server lags, or its store was restored: only the server can tell
+			continue
 		}
+		delete(s.dropped, t)
 		next.topics[t] = content{position: at, items: map[string][]byte{}}
 		fresh[t] = true
 	}
 	for _, item := range b.GetItems() {
 		t, key, data := TopicOf(item.GetTopic()), item.GetKey(), item.GetJson()
-		if !s.subscribed[t] {
+		if !s.subscribed[t] || s.dropped[t] {
 			continue
 		}
 		if len(data) > meshpb.MaxItem {
@@ -92,54 +107,54 @@ func (s *session) batch(now *Snapshot, b *meshpb.Batch) (next *Snapshot, changed
 			case !s.live[t] || !next.Has(t):
 				return nil, false, fmt.Errorf("%w: items of topic %v before its content", ErrProtocol, t)
 			case old.position.After(at):
+				s.dropped[t] = true
 				continue
 			case old.position.Generation != at.Generation:
 				return nil, false, fmt.Errorf("%w: topic %v changed its generation without a reset", ErrProtocol, t)
 			}
-			next.topics[t] = content{position: at, items: maps.Clone(old.items)}
+			next.topics[t] = content{position: at, items: maps.Clone(old.items), digest: old.digest}
 			fresh[t] = true
 		}
-		if len(data) == 0 {
-			delete(next.topics[t].items, key)
-		} else {
-			next.topics[t].items[key] = data
-		}
+		held := next.topics[t]
+		held.put(key, data)
+		next.topics[t] = held
 	}
 	if fresh[Addresses()] {
 		next.renewDirectory()
 	}
 	s.advanceLive(next, at)
-	return next, len(fresh) > 0, nil
+	return next, len(fresh) > 0, s.compare(next, at, b.GetContent())
 }
 
 // alive returns the snapshot after the answer to a heartbeat, and whether any
 // item changed. Once the server has confirmed the newest subscription, it has
 // sent everything that this host may have: other topics go. The roots and the
 // addresses of the servers stay, because a host without them is cut off.
-func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed bool) {
+func (s *session) alive(now *Snapshot, a *meshpb.Alive) (next *Snapshot, changed bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.alives++
 	at := positionOf(a.GetPosition())
 	next = now.copyAt(at)
 	s.advanceLive(next, at)
-	if s.alives <= s.unconfirmed {
-		return next, false
+	if err := s.compare(next, at, a.GetContent()); err != nil || s.alives <= s.unconfirmed {
+		return next, false, err
 	}
 	before := len(next.topics)
 	maps.DeleteFunc(next.topics, func(t Topic, _ content) bool { return !s.live[t] && t != Roots() && t != Servers() })
 	if !s.subscribed[Addresses()] {
 		next.directory = nil
 	}
-	return next, len(next.topics) < before || next.directory != now.directory
+	return next, len(next.topics) < before || next.directory != now.directory, nil
 }
 
 // advanceLive moves the topics that this stream keeps up to date to a newer
 // position.
 func (s *session) advanceLive(next *Snapshot, at catalog.Position) {
 	for t := range s.live {
-		if c, ok := next.topics[t]; ok && at.After(c.position) {
-			next.topics[t] = content{position: at, items: c.items}
+		if c, ok := next.topics[t]; ok && at.After(c.position) && !s.dropped[t] {
+			c.position = at
+			next.topics[t] = c
 		}
 	}
 }
@@ -147,7 +162,7 @@ func (s *session) advanceLive(next *Snapshot, at catalog.Position) {
 // copyAt returns a copy whose topics may be replaced. Its position is at, unless
 // that is older within the same generation.
 func (s *Snapshot) copyAt(at catalog.Position) *Snapshot {
-	next := &Snapshot{position: at, topics: make(map[Topic]content, len(s.topics)), directory: s.directory}
+	next := &Snapshot{position: at, topics: make(map[Topic]content, len(s.topics)), directory: s.directory, confirmation: s.confirmation}
 	if at.Generation == "" || s.position.After(at) {
 		next.position = s.position
 	}
@@ -157,4 +172,8 @@ func (s *Snapshot) copyAt(at catalog.Position) *Snapshot {
 
 func positionOf(p *meshpb.Position) catalog.Position {
 	return catalog.Position{Generation: p.GetGeneration(), Revision: p.GetRevision()}
+}
+
+func wirePosition(p catalog.Position) *meshpb.Position {
+	return &meshpb.Position{Generation: p.Generation, Revision: p.Revision}
 }

@@ -4,8 +4,11 @@
 // One stream to one server brings batches. Each batch becomes a new immutable
 // Snapshot, so a reader never sees half of it. Within one generation of the
 // store nothing goes back: if a server lags behind the one before it, its values
-// are ignored until it has caught up. A new generation (a restore, a migration)
-// replaces the content topic by topic as the server sends it.
+// are ignored, and the view asks for a resync. A new generation (a restore, a
+// migration) replaces the content topic by topic as the server sends it.
+//
+// Each message carries a digest of what this host should hold. A snapshot that
+// matches it has a Confirmation; one that doesn't makes the view ask for a resync.
 //
 // The newest snapshot is kept on disk, so a host that restarts without any
 // server still applies its last policy. Age tells how old that policy is.
@@ -76,6 +79,8 @@ type Snapshot struct {
 	position  catalog.Position
 	topics    map[Topic]content
 	directory *Directory
+
+	confirmation Confirmation
 }
 
 // content is the JSON of one topic's items by key. Its map is never changed once
@@ -83,6 +88,18 @@ type Snapshot struct {
 type content struct {
 	position catalog.Position
 	items    map[string][]byte
+	digest   meshpb.Digest // of items; only kept for topics that a stream has reset
+}
+
+// put replaces an item, or deletes it if data is empty.
+func (c *content) put(key string, data []byte) {
+	c.digest.Remove(key, c.items[key])
+	c.digest.Add(key, data)
+	if len(data) == 0 {
+		delete(c.items, key)
+	} else {
+		c.items[key] = data
+	}
 }
 
 // NewSnapshot returns a snapshot of the given items, which the caller must not

@@ -46,6 +46,8 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	v.mu.Lock()
 	v.endStream = cancel
 	problems := v.problems
+	v.streams++
+	state := newSession(v.streams)
 	v.mu.Unlock()
 	if err := awaitConnection(ctx, conn); err != nil {
 		return false, cause(ctx, err)
@@ -59,7 +61,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 		return false, cause(ctx, err)
 	}
 	hello := v.cfg.Hello()
-	hello.Problems = problems
+	hello.Problems, hello.Compares = problems, true
 	if err := s.Send(&meshpb.SyncRequest{Message: &meshpb.SyncRequest_Hello{Hello: hello}}); err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
 		return false, cause(ctx, err)
 	}
@@ -79,7 +81,6 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	v.cfg.Log.InfoContext(ctx, "connected to a server", slog.String("server", server), slog.String("server_id", welcome.GetServer()))
 	v.setConnection(&Connection{Client: client, Server: server, ID: welcome.GetServer(), Since: time.Now()})
 	defer v.setConnection(nil)
-	state := &session{}
 	var writer sync.WaitGroup
 	writer.Go(func() {
 		if err := v.write(ctx, s, state, heartbeat, problems); err != nil && !errors.Is(err, io.EOF) { // io.EOF: Recv has the reason
@@ -108,7 +109,7 @@ func awaitConnection(ctx context.Context, conn *grpc.ClientConn) error {
 // read applies what the server sends until the stream ends. It calls received
 // for every message.
 func (v *View) read(s syncStream, state *session, received func()) error {
-	generation := ""
+	generation, known := "", (*verdict)(nil)
 	for {
 		m, err := s.Recv()
 		if err != nil {
@@ -128,11 +129,36 @@ func (v *View) read(s syncStream, state *session, received func()) error {
 				return errRestored
 			}
 		case *meshpb.SyncResponse_Alive:
-			next, changed := state.alive(v.Snapshot(), m.Alive)
-			v.set(next, changed, time.Now())
+			next, changed, err := state.alive(v.Snapshot(), m.Alive)
+			if err != nil {
+				return err
+			}
+			confirmed := time.Now()
+			if state.verdict().needsResync() {
+				confirmed = time.Time{} // the policy ages until it is repaired
+			}
+			v.set(next, changed, confirmed)
 		default: // a message of a later version
 		}
+		if now := state.verdict(); known == nil || now != *known {
+			known = &now
+			v.noteVerdict(now)
+		}
 	}
+}
+
+// noteVerdict has the stream's writer act on a new verdict.
+func (v *View) noteVerdict(now verdict) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	switch {
+	case now.needsResync() && !v.resyncing:
+		v.cfg.Log.Warn("this host holds other content than the server; asking for a resync", slog.Bool("ahead_of_server", now.dropped))
+	case !now.needsResync() && v.resyncing:
+		v.cfg.Log.Info("this host holds the same content as the server again")
+	}
+	v.resyncing = now.needsResync()
+	v.outgoing.Announce()
 }
 
 // write sends heartbeats, and the topics, the state of the proxies and the problems
@@ -143,6 +169,7 @@ func (v *View) write(ctx context.Context, s syncStream, state *session, heartbea
 	defer ticker.Stop()
 	subscribed, topics, applied := false, []Topic(nil), map[string]Applied{}
 	var messages []*meshpb.SyncRequest
+	asked := false // for a resync, since the last heartbeat
 	for {
 		news := v.outgoing.Next()
 		v.mu.Lock()
@@ -150,8 +177,13 @@ func (v *View) write(ctx context.Context, s syncStream, state *session, heartbea
 			subscribed, topics = true, v.topics
 			messages = append(messages, state.subscribe(topics))
 		}
+		known := state.verdict()
+		if known.needsResync() && !asked {
+			messages = append(messages, resyncMessage(v.snapshot.position))
+		}
+		asked = known.needsResync()
 		for _, proxy := range slices.Sorted(maps.Keys(v.applied)) {
-			if a := v.applied[proxy]; a != applied[proxy] {
+			if a := known.qualify(v.applied[proxy], state.number); a != applied[proxy] {
 				applied[proxy] = a
 				messages = append(messages, a.message())
 			}
@@ -172,18 +204,15 @@ func (v *View) write(ctx context.Context, s syncStream, state *session, heartbea
 			return nil
 		case <-news:
 		case <-ticker.C:
-			messages = append(messages, state.heartbeat())
+			messages, asked = append(messages, state.heartbeat()), false
 		}
 	}
 }
 
 func (a Applied) message() *meshpb.SyncRequest {
 	return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{
-		Proxy:           a.Proxy,
-		Position:        &meshpb.Position{Generation: a.Position.Generation, Revision: a.Position.Revision},
-		Refused:         a.Refused,
-		RefusedPosition: &meshpb.Position{Generation: a.RefusedPosition.Generation, Revision: a.RefusedPosition.Revision},
-		Closed:          a.Closed,
+		Proxy: a.Proxy, Position: wirePosition(a.Position), Refused: a.Refused, RefusedPosition: wirePosition(a.RefusedPosition),
+		Closed: a.Closed, Confirmed: wirePosition(a.Confirmation.Position), Mismatch: a.Mismatch,
 	}}}
 }
 

@@ -70,6 +70,10 @@ type Applied struct {
 	Refused         string
 	RefusedPosition catalog.Position
 	Closed          uint64
+	// Confirmation is that of the Snapshot from which the plan in force was built.
+	Confirmation Confirmation
+	// Mismatch says why the proxy is known to run something else than its plan.
+	Mismatch string
 }
 
 // Status is the state of the connection, for people.
@@ -91,6 +95,8 @@ type Status struct {
 	Refused meshpb.Reason `json:"refused,omitempty"`
 	// SaveError is why the newest view is not on disk.
 	SaveError string `json:"save_error,omitempty"`
+	// Resyncing is set while the host waits for a server to replace content that differs from the server's.
+	Resyncing bool `json:"resyncing,omitempty"`
 }
 
 // View holds the newest values of the subscribed topics. It is safe for
@@ -121,6 +127,8 @@ type View struct {
 	refused    meshpb.Reason
 	attempts   int
 	saveError  string
+	streams    uint64 // how many were opened
+	resyncing  bool
 }
 
 // New returns a View that holds nothing and is not connected.
@@ -193,7 +201,7 @@ func (v *View) Status() Status {
 	defer v.mu.Unlock()
 	s := Status{
 		Since: v.since, Error: v.failure, Refused: v.refused, Attempts: v.attempts, Position: v.snapshot.Position(),
-		Alive: v.alive, SaveError: v.saveError,
+		Alive: v.alive, SaveError: v.saveError, Resyncing: v.resyncing,
 	}
 	if c := v.connection; c != nil {
 		s.Server, s.ServerID, s.Since = c.Server, c.ID, c.Since
@@ -241,7 +249,7 @@ func (v *View) Run(ctx context.Context) error {
 		if connected {
 			backoff = minBackoff
 		}
-		if connected && (errors.Is(err, errRenewed) || errors.Is(err, errRestored)) {
+		if connected && (errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp)) {
 			servers.Restart() // nothing is wrong with this one, and agents spread anew
 			continue
 		}
@@ -302,7 +310,7 @@ func (v *View) set(s *Snapshot, content bool, alive time.Time) {
 	// The first Alive is written at once, too: without it a restarted agent would not
 	// know how old the policy is.
 	first := v.alive.IsZero() && !alive.IsZero()
-	changed := content || first || s.position != v.snapshot.position
+	changed := content || first || s.position != v.snapshot.position || s.confirmation != v.snapshot.confirmation
 	v.snapshot, v.unsaved = s, v.unsaved || content
 	if !alive.IsZero() {
 		v.alive = alive

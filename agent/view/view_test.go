@@ -290,10 +290,10 @@ func TestNeverGoesBackWithinAGeneration(t *testing.T) {
 	if s.Position().Revision < 101 {
 		t.Errorf("position went back to %v", s.Position())
 	}
-	// It catches up: what it sends now counts.
+	// It catches up. Its changes don't apply to what the host has kept, so the host gets the whole topic again.
 	b.server.Rewind("g1", 200)
 	b.server.Put(topic, "later", []byte(`{}`))
-	b.until(v, "caught up", same(map[string]string{"deny": `{"new":true}`, "later": `{}`}, topic))
+	b.until(v, "caught up", same(map[string]string{"deny": `{"new":false}`, "other": `{}`, "later": `{}`}, topic))
 }
 
 func TestNewGenerationReplaces(t *testing.T) {

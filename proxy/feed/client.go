@@ -436,6 +436,9 @@ func (c *Client) plan(ctx context.Context, h Handler, p *Plan) {
 	if c.pending == nil || c.pending.seq != p.Seq {
 		c.pending = &pendingPlan{parts: maps.Clone(c.parts), seq: p.Seq}
 	}
+	if p.Whole {
+		clear(c.pending.parts)
+	}
 	for _, key := range p.Drop {
 		delete(c.pending.parts, key)
 	}
@@ -499,7 +502,7 @@ func (c *Client) apply(ctx context.Context, h Handler, cfg proxy.Config) {
 }
 
 func (c *Client) answer(ctx context.Context, a Applied) {
-	a.Position = c.config.Position
+	a.Position, a.Digest = c.config.Position, c.digest()
 	if c.cfg.Leaving != nil {
 		a.Leaving = c.cfg.Leaving()
 	}

@@ -99,6 +99,8 @@ type Applied struct {
 	Seq uint64 `json:"seq,omitempty"`
 	// Position is that of the plan in force.
 	Position catalog.Position `json:"position"`
+	// Digest is a hash over the parts of the plan in force. Older proxies send none.
+	Digest string `json:"digest,omitempty"`
 	// Refused, if not empty, is why the proxy did not accept the plan of RefusedPosition.
 	Refused         string           `json:"refused,omitempty"`
 	RefusedPosition catalog.Position `json:"refused_position,omitzero"`
@@ -120,6 +122,8 @@ type Plan struct {
 	Put      []proxy.Part     `json:"put,omitempty"`
 	Drop     []string         `json:"drop,omitempty"`
 	More     bool             `json:"more,omitempty"`
+	// Whole, in the first frame, drops all parts that the proxy has. It is only sent to proxies that report a Digest.
+	Whole bool `json:"whole,omitempty"`
 }
 
 // Keys is a change of the leaf certificates that the proxy has.

@@ -17,7 +17,8 @@ type Delivery struct {
 	Plan   proxy.Config
 	Leaves []*ca.Leaf
 
-	seq uint64
+	seq    uint64
+	origin Origin
 }
 
 // Newest returns what mesh-proxy would be given, for those who speak another protocol; nil before
@@ -33,7 +34,7 @@ func (s *Server) Newest() (*Delivery, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the newest plan: %w", err)
 	}
-	d := &Delivery{Plan: plan, seq: w.planSeq}
+	d := &Delivery{Plan: plan, seq: w.planSeq, origin: w.origin}
 	for _, held := range w.keys {
 		leaf, err := held.key.leaf()
 		if err != nil {
@@ -93,7 +94,7 @@ func (g *Guest) Answer(d *Delivery, refused string) {
 		return
 	}
 	if g.answered, g.status.Refused = d.seq, refused; refused == "" {
-		g.status.Applied, g.status.RefusedPosition = d.Plan.Position, catalog.Position{}
+		g.status.Applied, g.status.Origin, g.status.RefusedPosition = d.Plan.Position, d.origin, catalog.Position{}
 	} else {
 		g.status.RefusedPosition = d.Plan.Position
 	}

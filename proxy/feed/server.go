@@ -71,6 +71,7 @@ type Server struct {
 type wanted struct {
 	planSeq  uint64 // 0: no plan yet
 	position catalog.Position
+	origin   Origin
 	parts    []proxy.Part
 	keysSet  bool
 	keys     map[spiffe.ID]heldKey
@@ -107,6 +108,10 @@ type ProxyStatus struct {
 	Program string `json:"program,omitempty"`
 	// Current says that it runs the newest plan. A change on this host alone leaves the position as it is.
 	Current bool `json:"-"`
+	// Origin is that of the plan in force. It is zero until the process has accepted a plan in this session, and during a Mismatch.
+	Origin Origin `json:"-"`
+	// Mismatch, if not empty, is why the process doesn't run the plan that it has accepted.
+	Mismatch string `json:"mismatch,omitempty"`
 	// Refused, if not empty, is why it did not accept the plan of RefusedPosition. The next plan that it accepts clears it.
 	Refused         string           `json:"refused,omitempty"`
 	RefusedPosition catalog.Position `json:"refused_position,omitzero"`
@@ -180,6 +185,11 @@ func (s *Server) Close() error {
 // SetPlan sets the plan of every process of the proxy, whether it is connected now or later. It keeps no reference to cfg, and does not
 // validate it: the proxy does. If the plan can't be sent, SetPlan returns an error, and the old plan stays.
 func (s *Server) SetPlan(proxyID string, cfg proxy.Config) error {
+	return s.SetPlanFrom(proxyID, cfg, Origin{})
+}
+
+// SetPlanFrom is SetPlan for a plan with an Origin.
+func (s *Server) SetPlanFrom(proxyID string, cfg proxy.Config, origin Origin) error {
 	parts, err := proxy.Split(cfg)
 	if err != nil {
 		return fmt.Errorf("set the plan of proxy %s: %w", proxyID, err)
@@ -193,7 +203,7 @@ func (s *Server) SetPlan(proxyID string, cfg proxy.Config) error {
 	defer s.mu.Unlock()
 	s.seq++
 	w := s.want(proxyID)
-	w.planSeq, w.position, w.parts, w.delivery = s.seq, cfg.Position, parts, nil
+	w.planSeq, w.position, w.origin, w.parts, w.delivery = s.seq, cfg.Position, origin, parts, nil
 	s.wake(proxyID)
 	s.announce()
 	return nil

@@ -32,6 +32,7 @@ type session struct {
 	stateWanted State
 	// parts are the hashes of the parts that the process has; next are those that it will have if it accepts the plan that was sent.
 	parts, next map[string]string
+	nextOrigin  Origin // of the plan that was sent
 	// sent is the Seq of the plan that is not answered yet, 0 if there is none; answered is that of the last plan that was.
 	sent, answered uint64
 	// usage takes the answer to Shares; nil if none is due.
@@ -213,11 +214,11 @@ func (s *Server) applied(sess *session, a *Applied) {
 	st.Applied, st.Open, st.Leaving = a.Position, a.Open, a.Leaving
 	st.Closed += a.Closed
 	if a.Seq != 0 && a.Seq == sess.sent {
-		if a.Refused == "" {
-			sess.parts = sess.next
-			st.Refused, st.RefusedPosition = "", a.RefusedPosition
+		sess.answered = a.Seq
+		if a.Refused == "" && sess.accepted(a, s.cfg.Log) {
+			sess.answered = 0
 		}
-		sess.sent, sess.answered, sess.next = 0, a.Seq, nil
+		sess.sent, sess.next = 0, nil
 		sess.wake()
 	}
 	if a.Refused != "" {
@@ -324,14 +325,14 @@ func (s *Server) lacking(sess *session) (Frame, []*os.File, error) {
 // startPlan makes the frames of the newest plan, returns the first, and queues the others.
 func (s *Server) startPlan(sess *session, w *wanted) Frame {
 	put, drop := proxy.Diff(sess.parts, w.parts)
-	sess.sent = w.planSeq
+	sess.sent, sess.nextOrigin = w.planSeq, w.origin
 	sess.next = make(map[string]string, len(w.parts))
 	for _, p := range w.parts {
 		sess.next[p.Key()] = p.Hash
 	}
 	var frames []Frame
 	size := 0
-	plan := &Plan{Seq: w.planSeq, Position: w.position, Drop: drop}
+	plan := &Plan{Seq: w.planSeq, Position: w.position, Drop: drop, Whole: sess.status.Mismatch != ""}
 	for _, p := range put {
 		if n := len(p.JSON); size > 0 && size+n > maxPayload {
 			plan.More = true

@@ -73,6 +73,9 @@ func shownRollout(c *call, r client.Rollout) client.Rollout {
 	if len(r.Refused) > 0 && !c.may(acl.Read, acl.Operator, acl.Request{}) {
 		r.Refused = []string{"a proxy refused its plan; who may read operator sees which, and why"}
 	}
+	if len(r.Mismatched) > 0 && !c.may(acl.Read, acl.Operator, acl.Request{}) {
+		r.Mismatched = []string{"operator:read is required to see which proxy, and why"}
+	}
 	return r
 }
 

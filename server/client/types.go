@@ -311,6 +311,9 @@ type Rollout struct {
 	Closed uint64 `json:"closed"`
 	// Refused are the proxies that would not take the plan, with their reasons.
 	Refused []string `json:"refused,omitempty"`
+	// Mismatched are the proxies that enforce other content than the servers hold, with
+	// the reasons. They don't count as applied until they are repaired, which is automatic.
+	Mismatched []string `json:"mismatched,omitempty"`
 	// Unasked are the servers that could not be asked although agents are connected
 	// to them: what their proxies run is not known.
 	Unasked []string `json:"unasked,omitempty"`
@@ -360,4 +363,6 @@ type ProxyStatus struct {
 	Position catalog.Position `json:"position"`
 	Refused  string           `json:"refused,omitempty"`
 	Closed   uint64           `json:"closed"`
+	// Mismatch says why it enforces other content than the servers hold, whatever its Position.
+	Mismatch string `json:"mismatch,omitempty"`
 }

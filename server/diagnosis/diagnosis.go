@@ -123,13 +123,19 @@ func Held(nodes []string) (f Findings) {
 	return f
 }
 
-// Proxies reports those that refuse their plan.
+// Proxies reports those that refuse their plan, or enforce other content than the servers hold.
 func Proxies(all []client.ProxyStatus) (f Findings) {
 	for _, p := range all {
 		if p.Refused != "" {
 			f.Add(client.Alert{
 				Code: "plan_refused", Severity: client.FactFail, Node: p.Node,
 				Summary: fmt.Sprintf("proxy %s on node %s refuses its plan", p.Proxy, p.Node), Cause: p.Refused,
+			}, p.Proxy)
+		}
+		if p.Mismatch != "" {
+			f.Add(client.Alert{
+				Code: "out_of_sync", Severity: client.FactFail, Node: p.Node,
+				Summary: fmt.Sprintf("proxy %s on node %s is out of sync with the servers", p.Proxy, p.Node), Cause: p.Mismatch,
 			}, p.Proxy)
 		}
 	}

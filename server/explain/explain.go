@@ -314,6 +314,9 @@ func (e *explanation) addPlans(r client.Rollout) {
 	for _, text := range r.Refused {
 		e.fact(client.FactFail, "a proxy refused its plan: %s", text)
 	}
+	if n := len(r.Mismatched); n > 0 {
+		e.fact(client.FactFail, "this decision may not be enforced: %d of these proxies are out of sync with the servers → meshctl proxy status", n)
+	}
 }
 
 // Again adds to e, which explains a denial by its record, what would become of the same

@@ -1167,6 +1167,7 @@ type SyncRequest struct {
 	//	*SyncRequest_Subscribe
 	//	*SyncRequest_Applied
 	//	*SyncRequest_Problems
+	//	*SyncRequest_Resync
 	Message       isSyncRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1254,6 +1255,15 @@ func (x *SyncRequest) GetProblems() *Problems {
 	return nil
 }
 
+func (x *SyncRequest) GetResync() *Resync {
+	if x != nil {
+		if x, ok := x.Message.(*SyncRequest_Resync); ok {
+			return x.Resync
+		}
+	}
+	return nil
+}
+
 type isSyncRequest_Message interface {
 	isSyncRequest_Message()
 }
@@ -1278,6 +1288,10 @@ type SyncRequest_Problems struct {
 	Problems *Problems `protobuf:"bytes,5,opt,name=problems,proto3,oneof"`
 }
 
+type SyncRequest_Resync struct {
+	Resync *Resync `protobuf:"bytes,6,opt,name=resync,proto3,oneof"`
+}
+
 func (*SyncRequest_Hello) isSyncRequest_Message() {}
 
 func (*SyncRequest_Heartbeat) isSyncRequest_Message() {}
@@ -1288,14 +1302,17 @@ func (*SyncRequest_Applied) isSyncRequest_Message() {}
 
 func (*SyncRequest_Problems) isSyncRequest_Message() {}
 
+func (*SyncRequest_Resync) isSyncRequest_Message() {}
+
 type Hello struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Session       string                 `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"` // made anew by every agent process
 	Version       string                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
 	FeatureLevel  int32                  `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`   // where this node's mesh port is reached
-	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"` // as Problems.list
-	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`       // as catalog.NodeStatus.Proxy
+	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`    // where this node's mesh port is reached
+	Problems      []byte                 `protobuf:"bytes,5,opt,name=problems,proto3" json:"problems,omitempty"`  // as Problems.list
+	Proxy         string                 `protobuf:"bytes,6,opt,name=proxy,proto3" json:"proxy,omitempty"`        // as catalog.NodeStatus.Proxy
+	Compares      bool                   `protobuf:"varint,7,opt,name=compares,proto3" json:"compares,omitempty"` // the agent compares Content, sets Applied.confirmed, and sends Resync
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1372,6 +1389,112 @@ func (x *Hello) GetProxy() string {
 	return ""
 }
 
+func (x *Hello) GetCompares() bool {
+	if x != nil {
+		return x.Compares
+	}
+	return false
+}
+
+// Resync asks for all topics again: the agent has dropped a batch, or its digest differs
+// from the server's. The agent repeats it with each heartbeat until that is repaired.
+type Resync struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Held          *Position              `protobuf:"bytes,1,opt,name=held,proto3" json:"held,omitempty"` // the newest position that the agent holds
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Resync) Reset() {
+	*x = Resync{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Resync) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Resync) ProtoMessage() {}
+
+func (x *Resync) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Resync.ProtoReflect.Descriptor instead.
+func (*Resync) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Resync) GetHeld() *Position {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
+// Content summarizes all items that the agent should hold after a message.
+type Content struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subscription  uint64                 `protobuf:"varint,1,opt,name=subscription,proto3" json:"subscription,omitempty"` // how many Subscribe messages of this stream it accounts for
+	Digest        uint64                 `protobuf:"fixed64,2,opt,name=digest,proto3" json:"digest,omitempty"`            // see Digest in digest.go
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Content) Reset() {
+	*x = Content{}
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Content) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Content) ProtoMessage() {}
+
+func (x *Content) ProtoReflect() protoreflect.Message {
+	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Content.ProtoReflect.Descriptor instead.
+func (*Content) Descriptor() ([]byte, []int) {
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *Content) GetSubscription() uint64 {
+	if x != nil {
+		return x.Subscription
+	}
+	return 0
+}
+
+func (x *Content) GetDigest() uint64 {
+	if x != nil {
+		return x.Digest
+	}
+	return 0
+}
+
 type Heartbeat struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1380,7 +1503,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1515,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[23]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1528,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{23}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 // Subscribe replaces the set of topics.
@@ -1418,7 +1541,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1430,7 +1553,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[24]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1443,7 +1566,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{24}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Subscribe) GetTopics() []*Topic {
@@ -1494,7 +1617,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1506,7 +1629,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[25]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1519,7 +1642,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{25}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Topic) GetKind() string {
@@ -1551,13 +1674,17 @@ type Applied struct {
 	Refused         string                 `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`   // why a newer plan was not taken; empty: none was refused
 	RefusedPosition *Position              `protobuf:"bytes,4,opt,name=refused_position,json=refusedPosition,proto3" json:"refused_position,omitempty"`
 	Closed          uint64                 `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"` // connections closed by denies since the proxy started
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The position at which the content of the plan in force was equal to the server's, as
+	// compared on this stream; absent while that is unknown.
+	Confirmed     *Position `protobuf:"bytes,6,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	Mismatch      string    `protobuf:"bytes,7,opt,name=mismatch,proto3" json:"mismatch,omitempty"` // why the content is known to differ
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Applied) Reset() {
 	*x = Applied{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1696,7 @@ func (x *Applied) String() string {
 func (*Applied) ProtoMessage() {}
 
 func (x *Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[26]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1709,7 @@ func (x *Applied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Applied.ProtoReflect.Descriptor instead.
 func (*Applied) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{26}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Applied) GetProxy() string {
@@ -1620,6 +1747,20 @@ func (x *Applied) GetClosed() uint64 {
 	return 0
 }
 
+func (x *Applied) GetConfirmed() *Position {
+	if x != nil {
+		return x.Confirmed
+	}
+	return nil
+}
+
+func (x *Applied) GetMismatch() string {
+	if x != nil {
+		return x.Mismatch
+	}
+	return ""
+}
+
 // Problems replaces what the host was said to have broken.
 type Problems struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1630,7 +1771,7 @@ type Problems struct {
 
 func (x *Problems) Reset() {
 	*x = Problems{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1783,7 @@ func (x *Problems) String() string {
 func (*Problems) ProtoMessage() {}
 
 func (x *Problems) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[27]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1796,7 @@ func (x *Problems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problems.ProtoReflect.Descriptor instead.
 func (*Problems) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{27}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Problems) GetList() []byte {
@@ -1679,7 +1820,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1691,7 +1832,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[28]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1704,7 +1845,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{28}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -1774,7 +1915,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1927,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[29]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +1940,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{29}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Welcome) GetServer() string {
@@ -1829,13 +1970,14 @@ type Batch struct {
 	Position      *Position              `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
 	Reset_        []*Topic               `protobuf:"bytes,2,rep,name=reset,proto3" json:"reset,omitempty"` // what is held of these topics goes before items are applied
 	Items         []*Item                `protobuf:"bytes,3,rep,name=items,proto3" json:"items,omitempty"`
+	Content       *Content               `protobuf:"bytes,4,opt,name=content,proto3" json:"content,omitempty"` // only for agents that compare it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +1989,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[30]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +2002,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{30}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Batch) GetPosition() *Position {
@@ -1884,6 +2026,13 @@ func (x *Batch) GetItems() []*Item {
 	return nil
 }
 
+func (x *Batch) GetContent() *Content {
+	if x != nil {
+		return x.Content
+	}
+	return nil
+}
+
 type Item struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topic         *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -1896,7 +2045,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1908,7 +2057,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[31]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1921,7 +2070,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{31}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Item) GetTopic() *Topic {
@@ -1957,13 +2106,14 @@ func (x *Item) GetRevision() uint64 {
 type Alive struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Position      *Position              `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	Content       *Content               `protobuf:"bytes,2,opt,name=content,proto3" json:"content,omitempty"` // only for agents that compare it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1975,7 +2125,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[32]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1988,12 +2138,19 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{32}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Alive) GetPosition() *Position {
 	if x != nil {
 		return x.Position
+	}
+	return nil
+}
+
+func (x *Alive) GetContent() *Content {
+	if x != nil {
+		return x.Content
 	}
 	return nil
 }
@@ -2009,7 +2166,7 @@ type WatchQuery struct {
 
 func (x *WatchQuery) Reset() {
 	*x = WatchQuery{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[33]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2178,7 @@ func (x *WatchQuery) String() string {
 func (*WatchQuery) ProtoMessage() {}
 
 func (x *WatchQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[33]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2191,7 @@ func (x *WatchQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchQuery.ProtoReflect.Descriptor instead.
 func (*WatchQuery) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{33}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *WatchQuery) GetId() uint64 {
@@ -2062,7 +2219,7 @@ type WatchAnswer struct {
 
 func (x *WatchAnswer) Reset() {
 	*x = WatchAnswer{}
-	mi := &file_server_meshpb_mesh_proto_msgTypes[34]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +2231,7 @@ func (x *WatchAnswer) String() string {
 func (*WatchAnswer) ProtoMessage() {}
 
 func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_server_meshpb_mesh_proto_msgTypes[34]
+	mi := &file_server_meshpb_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +2244,7 @@ func (x *WatchAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAnswer.ProtoReflect.Descriptor instead.
 func (*WatchAnswer) Descriptor() ([]byte, []int) {
-	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{34}
+	return file_server_meshpb_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *WatchAnswer) GetId() uint64 {
@@ -2182,34 +2339,43 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\x13AcknowledgeResponse\"\x0e\n" +
 	"\fLeaveRequest\"?\n" +
 	"\rLeaveResponse\x12.\n" +
-	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\"\x8c\x02\n" +
+	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\"\xb8\x02\n" +
 	"\vSyncRequest\x12'\n" +
 	"\x05hello\x18\x01 \x01(\v2\x0f.meshd.v1.HelloH\x00R\x05hello\x123\n" +
 	"\theartbeat\x18\x02 \x01(\v2\x13.meshd.v1.HeartbeatH\x00R\theartbeat\x123\n" +
 	"\tsubscribe\x18\x03 \x01(\v2\x13.meshd.v1.SubscribeH\x00R\tsubscribe\x12-\n" +
 	"\aapplied\x18\x04 \x01(\v2\x11.meshd.v1.AppliedH\x00R\aapplied\x120\n" +
-	"\bproblems\x18\x05 \x01(\v2\x12.meshd.v1.ProblemsH\x00R\bproblemsB\t\n" +
-	"\amessage\"\xac\x01\n" +
+	"\bproblems\x18\x05 \x01(\v2\x12.meshd.v1.ProblemsH\x00R\bproblems\x12*\n" +
+	"\x06resync\x18\x06 \x01(\v2\x10.meshd.v1.ResyncH\x00R\x06resyncB\t\n" +
+	"\amessage\"\xc8\x01\n" +
 	"\x05Hello\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12#\n" +
 	"\rfeature_level\x18\x03 \x01(\x05R\ffeatureLevel\x12\x18\n" +
 	"\aaddress\x18\x04 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bproblems\x18\x05 \x01(\fR\bproblems\x12\x14\n" +
-	"\x05proxy\x18\x06 \x01(\tR\x05proxy\"\v\n" +
+	"\x05proxy\x18\x06 \x01(\tR\x05proxy\x12\x1a\n" +
+	"\bcompares\x18\a \x01(\bR\bcompares\"0\n" +
+	"\x06Resync\x12&\n" +
+	"\x04held\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\x04held\"E\n" +
+	"\aContent\x12\"\n" +
+	"\fsubscription\x18\x01 \x01(\x04R\fsubscription\x12\x16\n" +
+	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\v\n" +
 	"\tHeartbeat\"4\n" +
 	"\tSubscribe\x12'\n" +
 	"\x06topics\x18\x01 \x03(\v2\x0f.meshd.v1.TopicR\x06topics\"G\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
-	"\x06source\x18\x03 \x01(\tR\x06source\"\xc0\x01\n" +
+	"\x06source\x18\x03 \x01(\tR\x06source\"\x8e\x02\n" +
 	"\aApplied\x12\x14\n" +
 	"\x05proxy\x18\x01 \x01(\tR\x05proxy\x12.\n" +
 	"\bposition\x18\x02 \x01(\v2\x12.meshd.v1.PositionR\bposition\x12\x18\n" +
 	"\arefused\x18\x03 \x01(\tR\arefused\x12=\n" +
 	"\x10refused_position\x18\x04 \x01(\v2\x12.meshd.v1.PositionR\x0frefusedPosition\x12\x16\n" +
-	"\x06closed\x18\x05 \x01(\x04R\x06closed\"\x1e\n" +
+	"\x06closed\x18\x05 \x01(\x04R\x06closed\x120\n" +
+	"\tconfirmed\x18\x06 \x01(\v2\x12.meshd.v1.PositionR\tconfirmed\x12\x1a\n" +
+	"\bmismatch\x18\a \x01(\tR\bmismatch\"\x1e\n" +
 	"\bProblems\x12\x12\n" +
 	"\x04list\x18\x01 \x01(\fR\x04list\"\x9a\x01\n" +
 	"\fSyncResponse\x12-\n" +
@@ -2220,18 +2386,20 @@ const file_server_meshpb_mesh_proto_rawDesc = "" +
 	"\aWelcome\x12\x16\n" +
 	"\x06server\x18\x01 \x01(\tR\x06server\x12!\n" +
 	"\fheartbeat_ms\x18\x02 \x01(\x03R\vheartbeatMs\x12\x19\n" +
-	"\blease_ms\x18\x03 \x01(\x03R\aleaseMs\"\x84\x01\n" +
+	"\blease_ms\x18\x03 \x01(\x03R\aleaseMs\"\xb1\x01\n" +
 	"\x05Batch\x12.\n" +
 	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\x12%\n" +
 	"\x05reset\x18\x02 \x03(\v2\x0f.meshd.v1.TopicR\x05reset\x12$\n" +
-	"\x05items\x18\x03 \x03(\v2\x0e.meshd.v1.ItemR\x05items\"o\n" +
+	"\x05items\x18\x03 \x03(\v2\x0e.meshd.v1.ItemR\x05items\x12+\n" +
+	"\acontent\x18\x04 \x01(\v2\x11.meshd.v1.ContentR\acontent\"o\n" +
 	"\x04Item\x12%\n" +
 	"\x05topic\x18\x01 \x01(\v2\x0f.meshd.v1.TopicR\x05topic\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04json\x18\x03 \x01(\fR\x04json\x12\x1a\n" +
-	"\brevision\x18\x04 \x01(\x04R\brevision\"7\n" +
+	"\brevision\x18\x04 \x01(\x04R\brevision\"d\n" +
 	"\x05Alive\x12.\n" +
-	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\"2\n" +
+	"\bposition\x18\x01 \x01(\v2\x12.meshd.v1.PositionR\bposition\x12+\n" +
+	"\acontent\x18\x02 \x01(\v2\x11.meshd.v1.ContentR\acontent\"2\n" +
 	"\n" +
 	"WatchQuery\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
@@ -2263,7 +2431,7 @@ func file_server_meshpb_mesh_proto_rawDescGZIP() []byte {
 	return file_server_meshpb_mesh_proto_rawDescData
 }
 
-var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_server_meshpb_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*Position)(nil),                    // 0: meshd.v1.Position
 	(*JoinRequest)(nil),                 // 1: meshd.v1.JoinRequest
@@ -2288,18 +2456,20 @@ var file_server_meshpb_mesh_proto_goTypes = []any{
 	(*LeaveResponse)(nil),               // 20: meshd.v1.LeaveResponse
 	(*SyncRequest)(nil),                 // 21: meshd.v1.SyncRequest
 	(*Hello)(nil),                       // 22: meshd.v1.Hello
-	(*Heartbeat)(nil),                   // 23: meshd.v1.Heartbeat
-	(*Subscribe)(nil),                   // 24: meshd.v1.Subscribe
-	(*Topic)(nil),                       // 25: meshd.v1.Topic
-	(*Applied)(nil),                     // 26: meshd.v1.Applied
-	(*Problems)(nil),                    // 27: meshd.v1.Problems
-	(*SyncResponse)(nil),                // 28: meshd.v1.SyncResponse
-	(*Welcome)(nil),                     // 29: meshd.v1.Welcome
-	(*Batch)(nil),                       // 30: meshd.v1.Batch
-	(*Item)(nil),                        // 31: meshd.v1.Item
-	(*Alive)(nil),                       // 32: meshd.v1.Alive
-	(*WatchQuery)(nil),                  // 33: meshd.v1.WatchQuery
-	(*WatchAnswer)(nil),                 // 34: meshd.v1.WatchAnswer
+	(*Resync)(nil),                      // 23: meshd.v1.Resync
+	(*Content)(nil),                     // 24: meshd.v1.Content
+	(*Heartbeat)(nil),                   // 25: meshd.v1.Heartbeat
+	(*Subscribe)(nil),                   // 26: meshd.v1.Subscribe
+	(*Topic)(nil),                       // 27: meshd.v1.Topic
+	(*Applied)(nil),                     // 28: meshd.v1.Applied
+	(*Problems)(nil),                    // 29: meshd.v1.Problems
+	(*SyncResponse)(nil),                // 30: meshd.v1.SyncResponse
+	(*Welcome)(nil),                     // 31: meshd.v1.Welcome
+	(*Batch)(nil),                       // 32: meshd.v1.Batch
+	(*Item)(nil),                        // 33: meshd.v1.Item
+	(*Alive)(nil),                       // 34: meshd.v1.Alive
+	(*WatchQuery)(nil),                  // 35: meshd.v1.WatchQuery
+	(*WatchAnswer)(nil),                 // 36: meshd.v1.WatchAnswer
 }
 var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	3,  // 0: meshd.v1.JoinRequest.certificate:type_name -> meshd.v1.HostCertificate
@@ -2309,46 +2479,51 @@ var file_server_meshpb_mesh_proto_depIdxs = []int32{
 	14, // 4: meshd.v1.RegisterResponse.refusals:type_name -> meshd.v1.Refusal
 	0,  // 5: meshd.v1.LeaveResponse.position:type_name -> meshd.v1.Position
 	22, // 6: meshd.v1.SyncRequest.hello:type_name -> meshd.v1.Hello
-	23, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
-	24, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
-	26, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
-	27, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
-	25, // 11: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
-	0,  // 12: meshd.v1.Applied.position:type_name -> meshd.v1.Position
-	0,  // 13: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
-	29, // 14: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
-	30, // 15: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
-	32, // 16: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
-	0,  // 17: meshd.v1.Batch.position:type_name -> meshd.v1.Position
-	25, // 18: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
-	31, // 19: meshd.v1.Batch.items:type_name -> meshd.v1.Item
-	25, // 20: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
-	0,  // 21: meshd.v1.Alive.position:type_name -> meshd.v1.Position
-	1,  // 22: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
-	21, // 23: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
-	5,  // 24: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
-	7,  // 25: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
-	9,  // 26: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
-	17, // 27: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
-	12, // 28: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
-	15, // 29: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
-	19, // 30: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
-	34, // 31: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
-	4,  // 32: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
-	28, // 33: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
-	6,  // 34: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
-	8,  // 35: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
-	10, // 36: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
-	18, // 37: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
-	13, // 38: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
-	16, // 39: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
-	20, // 40: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
-	33, // 41: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
-	32, // [32:42] is the sub-list for method output_type
-	22, // [22:32] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	25, // 7: meshd.v1.SyncRequest.heartbeat:type_name -> meshd.v1.Heartbeat
+	26, // 8: meshd.v1.SyncRequest.subscribe:type_name -> meshd.v1.Subscribe
+	28, // 9: meshd.v1.SyncRequest.applied:type_name -> meshd.v1.Applied
+	29, // 10: meshd.v1.SyncRequest.problems:type_name -> meshd.v1.Problems
+	23, // 11: meshd.v1.SyncRequest.resync:type_name -> meshd.v1.Resync
+	0,  // 12: meshd.v1.Resync.held:type_name -> meshd.v1.Position
+	27, // 13: meshd.v1.Subscribe.topics:type_name -> meshd.v1.Topic
+	0,  // 14: meshd.v1.Applied.position:type_name -> meshd.v1.Position
+	0,  // 15: meshd.v1.Applied.refused_position:type_name -> meshd.v1.Position
+	0,  // 16: meshd.v1.Applied.confirmed:type_name -> meshd.v1.Position
+	31, // 17: meshd.v1.SyncResponse.welcome:type_name -> meshd.v1.Welcome
+	32, // 18: meshd.v1.SyncResponse.batch:type_name -> meshd.v1.Batch
+	34, // 19: meshd.v1.SyncResponse.alive:type_name -> meshd.v1.Alive
+	0,  // 20: meshd.v1.Batch.position:type_name -> meshd.v1.Position
+	27, // 21: meshd.v1.Batch.reset:type_name -> meshd.v1.Topic
+	33, // 22: meshd.v1.Batch.items:type_name -> meshd.v1.Item
+	24, // 23: meshd.v1.Batch.content:type_name -> meshd.v1.Content
+	27, // 24: meshd.v1.Item.topic:type_name -> meshd.v1.Topic
+	0,  // 25: meshd.v1.Alive.position:type_name -> meshd.v1.Position
+	24, // 26: meshd.v1.Alive.content:type_name -> meshd.v1.Content
+	1,  // 27: meshd.v1.Mesh.Join:input_type -> meshd.v1.JoinRequest
+	21, // 28: meshd.v1.Mesh.Sync:input_type -> meshd.v1.SyncRequest
+	5,  // 29: meshd.v1.Mesh.Sign:input_type -> meshd.v1.SignRequest
+	7,  // 30: meshd.v1.Mesh.SignJWT:input_type -> meshd.v1.SignJWTRequest
+	9,  // 31: meshd.v1.Mesh.GatewayCertificates:input_type -> meshd.v1.GatewayCertificatesRequest
+	17, // 32: meshd.v1.Mesh.Acknowledge:input_type -> meshd.v1.AcknowledgeRequest
+	12, // 33: meshd.v1.Mesh.Register:input_type -> meshd.v1.RegisterRequest
+	15, // 34: meshd.v1.Mesh.Share:input_type -> meshd.v1.ShareRequest
+	19, // 35: meshd.v1.Mesh.Leave:input_type -> meshd.v1.LeaveRequest
+	36, // 36: meshd.v1.Mesh.Watch:input_type -> meshd.v1.WatchAnswer
+	4,  // 37: meshd.v1.Mesh.Join:output_type -> meshd.v1.JoinResponse
+	30, // 38: meshd.v1.Mesh.Sync:output_type -> meshd.v1.SyncResponse
+	6,  // 39: meshd.v1.Mesh.Sign:output_type -> meshd.v1.SignResponse
+	8,  // 40: meshd.v1.Mesh.SignJWT:output_type -> meshd.v1.SignJWTResponse
+	10, // 41: meshd.v1.Mesh.GatewayCertificates:output_type -> meshd.v1.GatewayCertificatesResponse
+	18, // 42: meshd.v1.Mesh.Acknowledge:output_type -> meshd.v1.AcknowledgeResponse
+	13, // 43: meshd.v1.Mesh.Register:output_type -> meshd.v1.RegisterResponse
+	16, // 44: meshd.v1.Mesh.Share:output_type -> meshd.v1.ShareResponse
+	20, // 45: meshd.v1.Mesh.Leave:output_type -> meshd.v1.LeaveResponse
+	35, // 46: meshd.v1.Mesh.Watch:output_type -> meshd.v1.WatchQuery
+	37, // [37:47] is the sub-list for method output_type
+	27, // [27:37] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_server_meshpb_mesh_proto_init() }
@@ -2362,8 +2537,9 @@ func file_server_meshpb_mesh_proto_init() {
 		(*SyncRequest_Subscribe)(nil),
 		(*SyncRequest_Applied)(nil),
 		(*SyncRequest_Problems)(nil),
+		(*SyncRequest_Resync)(nil),
 	}
-	file_server_meshpb_mesh_proto_msgTypes[28].OneofWrappers = []any{
+	file_server_meshpb_mesh_proto_msgTypes[30].OneofWrappers = []any{
 		(*SyncResponse_Welcome)(nil),
 		(*SyncResponse_Batch)(nil),
 		(*SyncResponse_Alive)(nil),
@@ -2374,7 +2550,7 @@ func file_server_meshpb_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_server_meshpb_mesh_proto_rawDesc), len(file_server_meshpb_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

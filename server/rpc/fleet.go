@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -28,6 +27,8 @@ type Proxy struct {
 	// was refused.
 	Refused         string           `json:"refused,omitempty"`
 	RefusedPosition catalog.Position `json:"refused_position,omitzero"`
+	// Mismatch says why the proxy is known to enforce other content than the servers hold.
+	Mismatch string `json:"mismatch,omitempty"`
 	// Closed counts connections closed by denies since the proxy started.
 	Closed   uint64    `json:"closed,omitempty"`
 	Reported time.Time `json:"reported"`
@@ -44,6 +45,8 @@ type Rollout struct {
 	Applied, Refused, Offline int
 	// Refusals are the proxies that Refused counts.
 	Refusals []Proxy
+	// Mismatches are the proxies with a Mismatch. Applied doesn't count them.
+	Mismatches []Proxy
 	// Closed sums up the closed connections of these proxies: its growth over a
 	// change is what the change closed.
 	Closed uint64
@@ -62,7 +65,9 @@ type fleet struct {
 
 type member struct {
 	stream  *stream // nil while not connected
-	proxies map[string]Proxy
+	proxies map[string]report
+	// resynced is when the node last got a resync.
+	resynced time.Time
 }
 
 func newFleet() *fleet {
@@ -78,7 +83,7 @@ func (f *fleet) wake() {
 func (f *fleet) member(node string) *member {
 	m, ok := f.nodes[node]
 	if !ok {
-		m = &member{proxies: make(map[string]Proxy)}
+		m = &member{proxies: make(map[string]report)}
 		f.nodes[node] = m
 	}
 	return m
@@ -151,19 +156,35 @@ func (f *fleet) forget(node string, reason error) {
 }
 
 // applied records a report; a proxy too many is dropped.
-func (f *fleet) applied(node string, a *meshpb.Applied) bool {
+func (f *fleet) applied(r report) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	m := f.member(node)
-	if _, known := m.proxies[a.GetProxy()]; !known && len(m.proxies) >= maxProxies {
+	m := f.member(r.proxy.Node)
+	if _, known := m.proxies[r.proxy.ID]; !known && len(m.proxies) >= maxProxies {
 		return false
 	}
-	m.proxies[a.GetProxy()] = Proxy{
-		Node: node, ID: a.GetProxy(), Position: fromWire(a.GetPosition()), Refused: a.GetRefused(),
-		RefusedPosition: fromWire(a.GetRefusedPosition()), Closed: a.GetClosed(), Reported: time.Now(),
-	}
+	m.proxies[r.proxy.ID] = r
 	f.wake()
 	return true
+}
+
+// mayResync admits one resync of a node per interval, whichever stream asks for it.
+func (f *fleet) mayResync(node string, interval time.Duration) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	m, known := f.nodes[node]
+	if !known || time.Since(m.resynced) < interval {
+		return false
+	}
+	m.resynced = time.Now()
+	return true
+}
+
+// next returns a channel that is closed at the next change.
+func (f *fleet) next() <-chan struct{} {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.changed
 }
 
 // moved wakes those who wait for a rollout: the topics have come further.
@@ -175,11 +196,7 @@ func (f *fleet) moved() {
 
 // FleetChanged returns a channel that is closed at the next change of Nodes,
 // Proxies or Rollout. Take it before reading them.
-func (s *Server) FleetChanged() <-chan struct{} {
-	s.fleet.mu.Lock()
-	defer s.fleet.mu.Unlock()
-	return s.fleet.changed
-}
+func (s *Server) FleetChanged() <-chan struct{} { return s.fleet.next() }
 
 // Nodes returns the names of the nodes whose agents are connected to this server, in
 // order.
@@ -198,7 +215,9 @@ func (s *Server) Proxies() []Proxy {
 	defer s.fleet.mu.Unlock()
 	var out []Proxy
 	for _, m := range s.fleet.nodes {
-		for _, p := range m.proxies {
+		for _, r := range m.proxies {
+			p := r.proxy
+			_, p.Mismatch = r.enforced()
 			if m.stream != nil {
 				p.Connected, p.Epoch = true, m.stream.lease.Load().epoch
 			}
@@ -248,14 +267,19 @@ func (m *member) count(at, through catalog.Position) NodeRollout {
 		}
 		return n
 	}
-	for _, p := range m.proxies {
+	for _, r := range m.proxies {
+		p := r.proxy
+		enforced, mismatch := r.enforced()
+		if p.Mismatch = mismatch; mismatch != "" {
+			n.Mismatches = append(n.Mismatches, p)
+		}
 		n.Proxies++
 		n.Closed += p.Closed
 		if n.Reported.Before(p.Reported) {
 			n.Reported = p.Reported
 		}
 		switch {
-		case reached(p.Position, at), m.current(p, at, through):
+		case !enforced.IsZero() && (reached(enforced, at) || m.current(enforced, at, through)):
 			n.Applied++
 		case p.Refused != "" && reached(p.RefusedPosition, at):
 			n.Refused++
@@ -267,13 +291,13 @@ func (m *member) count(at, through catalog.Position) NodeRollout {
 	return n
 }
 
-// current reports whether the proxy runs all that concerns it up to at.
-func (m *member) current(p Proxy, at, through catalog.Position) bool {
+// current reports whether a proxy that enforces a position runs all that concerns it up to at.
+func (m *member) current(enforced, at, through catalog.Position) bool {
 	if m.stream == nil || !reached(through, at) {
 		return false
 	}
 	told, all := m.stream.settled()
-	return all && !told.IsZero() && reached(p.Position, told)
+	return all && !told.IsZero() && reached(enforced, told)
 }
 
 func reached(have, want catalog.Position) bool { return have == want || have.After(want) }

@@ -1,6 +1,10 @@
 package rpc
 
-import "bytes"
+import (
+	"bytes"
+
+	"github.com/meshd/meshd/server/meshpb"
+)
 
 // maxTombstones is how many deletions a set remembers. Who is further behind
 // gets the whole set anew.
@@ -26,6 +30,7 @@ type itemset struct {
 	floor      uint64  // changes up to here may be forgotten
 	tombstones []*item // oldest first
 	subs       map[*subscription]struct{}
+	digest     meshpb.Digest // of the values
 }
 
 func newItemset() *itemset {
@@ -72,7 +77,9 @@ func (s *itemset) drop(key string, revision uint64) bool {
 func (s *itemset) append(old, it *item) {
 	if old != nil {
 		unlink(old)
+		s.digest.Remove(old.key, old.json)
 	}
+	s.digest.Add(it.key, it.json)
 	s.seq++
 	it.seq = s.seq
 	it.prev, it.next = s.first.prev, &s.first

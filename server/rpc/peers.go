@@ -80,12 +80,13 @@ type NodeRollout struct {
 	Epoch    uint64    `json:"epoch,omitempty"`
 	Reported time.Time `json:"reported,omitzero"`
 	// The counts are those of Rollout.
-	Proxies  int     `json:"proxies"`
-	Applied  int     `json:"applied,omitempty"`
-	Refused  int     `json:"refused,omitempty"`
-	Offline  int     `json:"offline,omitempty"`
-	Closed   uint64  `json:"closed,omitempty"`
-	Refusals []Proxy `json:"refusals,omitempty"`
+	Proxies    int     `json:"proxies"`
+	Applied    int     `json:"applied,omitempty"`
+	Refused    int     `json:"refused,omitempty"`
+	Offline    int     `json:"offline,omitempty"`
+	Closed     uint64  `json:"closed,omitempty"`
+	Refusals   []Proxy `json:"refusals,omitempty"`
+	Mismatches []Proxy `json:"mismatches,omitempty"`
 }
 
 // better reports whether n says more of the node than o: connected by the newer
@@ -279,8 +280,10 @@ func (f Fleet) Rollout(services []catalog.Name, nodesOf func(catalog.Name) []str
 			r.Offline += n.Offline
 			r.Closed += n.Closed
 			r.Refusals = append(r.Refusals, n.Refusals...)
+			r.Mismatches = append(r.Mismatches, n.Mismatches...)
 		}
 		slices.SortFunc(r.Refusals, compareProxies)
+		slices.SortFunc(r.Mismatches, compareProxies)
 		out = append(out, r)
 	}
 	return out
@@ -290,8 +293,8 @@ func compareProxies(a, b Proxy) int {
 	return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.ID, b.ID))
 }
 
-// Rollout counts, for each service, how many of the proxies that serve it run a plan at
-// least as new as a position. For an intention ask for its destination and its source;
+// Rollout counts, for each service, how many of the proxies that serve it enforce the servers'
+// content of a position, or newer content. For an intention ask for its destination and its source;
 // FleetRequest.Callers tells the sources that a wildcard concerns. Servers that could not
 // be asked are named; the rollout is not done then, because the proxies of their agents are
 // not known.

@@ -81,7 +81,9 @@ func (t *topics) syncTraffic(name catalog.Name) {
 	t.trafficItems(name, t.syncTo(set))
 	others := standIns(t.routed(), name)
 	for sub := range set.subs {
-		t.follow(sub, others)
+		if t.follow(sub, others); sub.visibility == visibilityUnset {
+			sub.stream.mark(sub)
+		}
 	}
 }
 

@@ -140,6 +140,7 @@ type Server struct {
 	topics    *topics
 	leases    *leases
 	fleet     *fleet
+	resync    resyncer
 	watchers  *watchers
 	admission *admission
 	turns     chan struct{} // see compute
@@ -169,6 +170,7 @@ func New(config Config, st *state.State, authority Authority, log *slog.Logger) 
 	}
 	s.unrecorded = make(chan *issued, maxUnrecorded)
 	s.topics = newTopics(config, st, authority, log)
+	s.resync = resyncer{topics: s.topics, fleet: s.fleet, log: log, every: config.Lease}
 	s.leases = newLeases(config, st, log)
 	s.leases.lost = func(node string) { s.fleet.close(node, s.silent(node)) }
 	s.leases.elsewhere, s.leases.away = s.silentElsewhere, s.isolated.Load

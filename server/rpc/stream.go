@@ -43,6 +43,7 @@ type stream struct {
 	// subscribed says that the agent has told its topics: what comes now is their first
 	// content.
 	subscribed atomic.Bool
+	agreement  agreement
 
 	mu    sync.Mutex
 	dirty map[*subscription]struct{}
@@ -66,7 +67,7 @@ type stream struct {
 
 func newStream(c caller, hello *meshpb.Hello) *stream {
 	st := &stream{
-		caller: c, hello: hello,
+		caller: c, hello: hello, agreement: agreement{compares: hello.GetCompares()},
 		subs:  make(map[topicKey]*subscription),
 		dirty: make(map[*subscription]struct{}), spare: make(map[*subscription]struct{}),
 		work: make(chan struct{}, 1),
@@ -214,6 +215,7 @@ type subscription struct {
 	visibility visibility
 	denial     string // the item that says why, of visibilityDenied
 	cursor     uint64
+	path       meshpb.Path // computed by the sender at its first use
 	// open tells readers other than the sender whether visibility is visibilityOpen.
 	open atomic.Bool
 
@@ -254,27 +256,58 @@ func newSubscription(st *stream, topic *meshpb.Topic) (*subscription, error) {
 	return sub, nil
 }
 
-// collect returns what the stream has to send to be at the position that it
-// returns, which is nothing if batch is nil.
-func (t *topics) collect(st *stream) (batch *meshpb.Batch, at catalog.Position, alive bool, err error) {
+// update is what a stream has to send to be at a position. Either message may be nil.
+type update struct {
+	at    catalog.Position
+	batch *meshpb.Batch
+	alive *meshpb.Alive
+	// recount says that the host may count for a rollout now, without another report.
+	recount bool
+}
+
+func (u update) send(wire syncStream) error {
+	if u.batch != nil {
+		if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Batch{Batch: u.batch}}); err != nil {
+			return err //nolint:wrapcheck // gRPC's own
+		}
+	}
+	if u.alive == nil {
+		return nil
+	}
+	return wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Alive{Alive: u.alive}}) //nolint:wrapcheck // gRPC's own
+}
+
+// collect returns the stream's next update.
+func (t *topics) collect(st *stream) (next update, err error) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	dirty, all, alive := st.take()
-	defer func() { st.made(dirty, batch, at) }()
-	at = t.snapshot.Position()
+	defer func() { st.made(dirty, next.batch, next.at) }()
+	next.at = t.snapshot.Position()
 	if all {
 		// Not at t.snapshot: it may be older than the node itself.
 		if err := st.admitted(t.state.Snapshot()); err != nil {
-			return nil, at, alive, err
+			return next, err
 		}
 		for _, sub := range st.subs {
 			dirty[sub] = struct{}{}
 		}
 	}
-	if len(dirty) == 0 {
-		return nil, at, alive, nil
+	if owed := st.agreement.owesDigest(); len(dirty) > 0 || owed {
+		if out := t.batch(st, dirty); len(out.GetReset_()) > 0 || len(out.GetItems()) > 0 || owed {
+			out.Content, next.batch = st.content(), out
+			next.recount = st.agreement.batched(next.at)
+		}
 	}
-	out := &meshpb.Batch{Position: toWire(at)}
+	if alive {
+		next.alive = &meshpb.Alive{Position: toWire(next.at), Content: st.content()}
+	}
+	return next, nil
+}
+
+// batch returns what is new in some topics of a stream. mu is held for reading.
+func (t *topics) batch(st *stream, dirty map[*subscription]struct{}) *meshpb.Batch {
+	out := &meshpb.Batch{Position: toWire(t.snapshot.Position())}
 	node, known := state.Nodes.Get(t.snapshot, st.caller.node)
 	for sub := range dirty {
 		if st.subs[sub.key()] != sub {
@@ -286,10 +319,7 @@ func (t *topics) collect(st *stream) (batch *meshpb.Batch, at catalog.Position, 
 		}
 		t.add(out, sub, want, node.Value)
 	}
-	if len(out.GetReset_()) == 0 && len(out.GetItems()) == 0 {
-		return nil, at, alive, nil
-	}
-	return out, at, alive, nil
+	return out
 }
 
 // add puts what is new of one topic into a batch.

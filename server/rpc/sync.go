@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
@@ -152,9 +151,12 @@ func (s *Server) handle(st *stream, m *meshpb.SyncRequest) error {
 		st.subscribed.Store(true)
 		st.wake()
 	case *meshpb.SyncRequest_Applied:
-		if !s.fleet.applied(st.caller.node, m.Applied) {
+		if !s.resync.applied(st, m.Applied) {
 			s.log.Warn("node reports too many proxies; the rest are not counted", slog.String("node", st.caller.node))
 		}
+	case *meshpb.SyncRequest_Resync:
+		st.agreement.request(fromWire(m.Resync.GetHeld()))
+		st.wake()
 	case *meshpb.SyncRequest_Problems:
 		problems := m.Problems.GetList()
 		st.problems.Store(&problems)
@@ -181,28 +183,26 @@ func (s *Server) send(st *stream, wire syncStream, synced func()) error {
 			return s.refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
 		}
 		subscribed := st.subscribed.Load()
-		var batch *meshpb.Batch
-		var at catalog.Position
-		var alive bool
+		var next update
 		var err error
-		s.compute(func() { batch, at, alive, err = s.topics.collect(st) })
+		s.compute(func() { next, err = s.topics.collect(st) })
 		if err != nil {
 			return err
 		}
-		if batch != nil {
-			if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Batch{Batch: batch}}); err != nil {
-				return err //nolint:wrapcheck // gRPC's own
-			}
+		if err := next.send(wire); err != nil {
+			return err
+		}
+		if next.batch != nil {
 			st.delivered(s.topics.delays)
+		}
+		if next.recount {
+			s.fleet.moved()
 		}
 		if subscribed {
 			synced()
 		}
-		if alive {
-			answer := &meshpb.Alive{Position: toWire(at)}
-			if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Alive{Alive: answer}}); err != nil {
-				return err //nolint:wrapcheck // gRPC's own
-			}
+		if err := s.resync.serve(st, wire); err != nil {
+			return err
 		}
 	}
 }

@@ -88,7 +88,7 @@ func confirm(ctx context.Context, a *cli.App, api *client.Client, at catalog.Pos
 		}
 		applied, behind := 0, map[bool][]string{} // by whether they are connected
 		for _, p := range slices.DeleteFunc(st.Proxies, func(p client.ProxyStatus) bool { return p.Node == revoked }) {
-			if p.Position == at || p.Position.After(at) {
+			if p.Mismatch == "" && (p.Position == at || p.Position.After(at)) {
 				applied++
 			} else {
 				behind[p.Connected] = append(behind[p.Connected], p.Node)

@@ -115,6 +115,10 @@ func (r *report) proxies(st agent.Status) {
 			continue
 		case p.Refused != "":
 			r.add(client.FactFail, "proxy %s refuses its plan: %s", p.Proxy, p.Refused)
+		case p.Mismatch != "":
+			r.add(client.FactFail, "proxy %s is out of sync: %s → meshctl proxy restart", p.Proxy, p.Mismatch)
+		case st.Server.Resyncing:
+			r.add(client.FactFail, "proxy %s is out of sync: the agent holds other content than the servers, and has asked for a resync", p.Proxy)
 		case p.Applied != p.Wanted:
 			r.add(client.FactWarn, "proxy %s runs plan %d, %d is on its way", p.Proxy, p.Applied.Revision, p.Wanted.Revision)
 		case p.Program != "":

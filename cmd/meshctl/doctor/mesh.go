@@ -134,7 +134,7 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	}
 	proxies := slices.DeleteFunc(st.Proxies, func(p client.ProxyStatus) bool { return p.Node != name })
 	for _, p := range proxies {
-		if p.Refused == "" {
+		if p.Refused == "" && p.Mismatch == "" {
 			r.add(client.FactOK, "proxy %s runs plan %d", p.Proxy, p.Position.Revision)
 		}
 	}

@@ -27,10 +27,12 @@ func statusCommand(a *cli.App) *cobra.Command {
 	var watch, local bool
 	var host cli.Agent
 	c := &cobra.Command{
-		Use: "status", Short: "show what each proxy runs; exit 3 if one refuses its plan", Args: cli.NoArgs,
+		Use: "status", Short: "show what each proxy runs; exit 3 if one refuses its plan or is out of sync", Args: cli.NoArgs,
 		Long: `status shows what each proxy last reported to the server that answers: the
 revision of the newest input of the plan that it runs, which changes only when
-something that concerns it does, and whether it refused a newer one.
+something that concerns it does, and whether it refused a newer one. A proxy is
+"out of sync" while it enforces other content than the servers hold, whatever its
+revision. That is repaired automatically; meshctl check shows the cause.
 
 With --local it asks the agent of this host, and shows each process: after a
 restart one that serves, and those that drain, with the connections that they have
@@ -62,6 +64,8 @@ func showProxies(ctx context.Context, a *cli.App, watch bool) error {
 			switch {
 			case p.Refused != "":
 				state = "refused"
+			case p.Mismatch != "":
+				state = "out of sync"
 			case !p.Connected:
 				state = "out of touch"
 			}
@@ -69,7 +73,7 @@ func showProxies(ctx context.Context, a *cli.App, watch bool) error {
 		}
 		return st.Proxies, t, err
 	})
-	return cli.Verdict(!slices.ContainsFunc(proxies, func(p client.ProxyStatus) bool { return p.Refused != "" }), err)
+	return cli.Verdict(!slices.ContainsFunc(proxies, func(p client.ProxyStatus) bool { return p.Refused != "" || p.Mismatch != "" }), err)
 }
 
 // showProcesses shows the processes of this host's proxies.
@@ -90,7 +94,7 @@ func showProcesses(ctx context.Context, a *cli.App, host cli.Agent, watch bool) 
 		}
 		return st.Proxies, t, err
 	})
-	return cli.Verdict(!slices.ContainsFunc(processes, func(p feed.ProxyStatus) bool { return p.Refused != "" }), err)
+	return cli.Verdict(!slices.ContainsFunc(processes, func(p feed.ProxyStatus) bool { return p.Refused != "" || p.Mismatch != "" }), err)
 }
 
 // cutIn says how long a draining process waits for what it has.

@@ -122,6 +122,9 @@ func (w *waiter) wait(ctx context.Context, a *cli.App, api *client.Client, pos c
 	case len(r.Unasked) > 0:
 		return cli.Fail(cli.ExitUnknown, "server %s could not be asked what the proxies run that are connected to it; the change is stored, and they will apply it",
 			strings.Join(r.Unasked, ", "))
+	case len(r.Mismatched) > 0:
+		return cli.Fail(cli.ExitUnknown, "the change is stored, but not enforced: a proxy is out of sync with the servers (%s)\n  → meshctl proxy status",
+			strings.Join(r.Mismatched, "; "))
 	case !r.Done:
 		return cli.Fail(cli.ExitUnknown, "not all proxies have applied it within %s; the change is stored, and they will when they are in touch again", w.limit)
 	}

@@ -1,0 +1,73 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+// reportApplied reports to the servers what the proxies run.
+func (h *host) reportApplied(context.Context) {
+	for _, a := range appliedBy(h.feed.Status()) {
+		h.view.ReportApplied(a)
+	}
+}
+
+// appliedBy merges the status of processes into one report for each proxy.
+func appliedBy(processes []feed.ProxyStatus) map[string]view.Applied {
+	reports := map[string]view.Applied{}
+	for _, s := range processes {
+		if s.Applied.IsZero() && s.Refused == "" {
+			continue
+		}
+		// If a proxy has several processes, the newest active one counts. The closed
+		// connections are those of all.
+		a, seen := reports[s.Proxy]
+		if !seen || s.State == feed.Active {
+			a = view.Applied{
+				Proxy: s.Proxy, Position: s.Applied, Refused: s.Refused, RefusedPosition: s.RefusedPosition, Closed: a.Closed,
+				Confirmation: view.Confirmation(s.Origin), Mismatch: s.Mismatch,
+			}
+		}
+		a.Closed += s.Closed
+		reports[s.Proxy] = a
+	}
+	// A draining process still carries requests, so a change is only enforced once that process has it too.
+	for _, s := range processes {
+		a, reported := reports[s.Proxy]
+		if !reported || s.State != feed.Draining || s.Open == 0 {
+			continue
+		}
+		if s.Origin.Stream != a.Confirmation.Stream || a.Confirmation.Position.After(s.Origin.Position) {
+			a.Confirmation = view.Confirmation(s.Origin)
+		}
+		a.Mismatch = cmp.Or(a.Mismatch, s.Mismatch)
+		reports[s.Proxy] = a
+	}
+	return reports
+}
+
+// revokedKeys caches the revoked keys of a view. The host's roots get them too, but only after a write to disk, and a plan must not claim
+// the position of a revocation that it lacks.
+type revokedKeys struct {
+	from *view.Snapshot
+	keys ca.Keys
+}
+
+// addTo returns bundle with the keys that are revoked in seen.
+func (r *revokedKeys) addTo(bundle ca.Bundle, seen *view.Snapshot) ca.Bundle {
+	if r.from == nil || !seen.Shares(r.from, view.CA()) {
+		data, _ := seen.Get(view.CA(), "revoked")
+		if r.keys = nil; json.Unmarshal(data, &r.keys) != nil {
+			r.keys = nil // there are none, or updateRoots reports it
+		}
+	}
+	if r.from = seen; len(r.keys) == 0 {
+		return bundle
+	}
+	return bundle.Revoke(r.keys...)
+}

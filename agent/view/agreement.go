@@ -1,0 +1,82 @@
+package view
+
+import (
+	"errors"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+// mismatchView is reported while the digest of the topics differs from the server's.
+const mismatchView = "its agent holds other content than the servers"
+
+// errCaughtUp ends a stream to an older server, which ignores a request for a resync, once a new stream would succeed.
+var errCaughtUp = errors.New("the server has caught up with this host: reconnecting to get the topics that were dropped")
+
+// A Confirmation records that the content of a Snapshot was equal to a server's. The zero value confirms nothing.
+type Confirmation struct {
+	// Stream numbers the streams of a View. A confirmation only counts on its own stream: the store may have been restored since.
+	Stream   uint64
+	Position catalog.Position
+}
+
+// Confirmation returns the newest position at which the snapshot's content, or the content that it was derived from, matched the server's.
+func (s *Snapshot) Confirmation() Confirmation { return s.confirmation }
+
+// compare checks the live topics of next against the server's digest, and records the result in next. s.mu is held.
+func (s *session) compare(next *Snapshot, at catalog.Position, want *meshpb.Content) error {
+	s.compared = s.compared || want != nil
+	if len(s.dropped) > 0 {
+		next.confirmation = Confirmation{}
+		if !s.compared && !next.position.After(at) {
+			return errCaughtUp
+		}
+		return nil
+	}
+	if want == nil || want.GetSubscription() != s.subscriptions {
+		return nil // the server is older, or hasn't seen the newest Subscribe yet
+	}
+	var have uint64
+	for t := range s.live {
+		have += next.topics[t].digest.Under(meshpb.PathOf(t.Kind, t.Name, t.Source, ""))
+	}
+	next.confirmation = Confirmation{Stream: s.number, Position: at}
+	if s.differs = have != want.GetDigest(); s.differs {
+		next.confirmation = Confirmation{}
+	}
+	return nil
+}
+
+// verdict is what a session knows about the content of the host.
+type verdict struct {
+	dropped  bool // a batch was older than what the host holds
+	differs  bool // the digests differ
+	compared bool // the server sends digests
+}
+
+func (s *session) verdict() verdict {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return verdict{dropped: len(s.dropped) > 0, differs: s.differs, compared: s.compared}
+}
+
+func (v verdict) needsResync() bool { return v.dropped || v.differs }
+
+// qualify returns what may be reported of a proxy on a stream.
+func (v verdict) qualify(a Applied, stream uint64) Applied {
+	if a.Confirmation.Stream != stream || v.needsResync() {
+		a.Confirmation = Confirmation{}
+	}
+	if v.differs {
+		a.Mismatch = mismatchView
+	}
+	if v.dropped && !v.compared {
+		a.Position = catalog.Position{} // an older server would count the proxy as up to date
+	}
+	return a
+}
+
+// resyncMessage asks the server for all topics again.
+func resyncMessage(held catalog.Position) *meshpb.SyncRequest {
+	return &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Resync{Resync: &meshpb.Resync{Held: wirePosition(held)}}}
+}

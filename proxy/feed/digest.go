@@ -1,0 +1,58 @@
+package feed
+
+import (
+	"crypto/sha256"
+	"encoding/base64"
+	"log/slog"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+)
+
+// mismatchParts is ProxyStatus.Mismatch of a process that has accepted a plan, and runs other parts.
+const mismatchParts = "it runs other parts than the plan that its agent sent"
+
+// An Origin identifies the content that a plan was built from. The feed doesn't interpret it: it returns it in ProxyStatus once a process
+// runs exactly the parts of that plan.
+type Origin struct {
+	Stream   uint64
+	Position catalog.Position
+}
+
+// digestOf returns a hash over the hashes of all parts of a plan.
+func digestOf[T any](parts map[string]T, hashOf func(T) string) string {
+	hashes := make([]string, 0, len(parts))
+	for _, part := range parts {
+		hashes = append(hashes, hashOf(part))
+	}
+	slices.Sort(hashes)
+	sum := sha256.New()
+	for _, hash := range hashes {
+		sum.Write([]byte(hash))
+	}
+	return base64.RawURLEncoding.EncodeToString(sum.Sum(nil))
+}
+
+// digest is Applied.Digest.
+func (c *Client) digest() string {
+	return digestOf(c.parts, func(p proxy.Part) string { return p.Hash })
+}
+
+// accepted records that the process has accepted the plan that was sent, and compares what it runs with that plan. An older proxy sends
+// no digest, and is trusted. It reports whether the plan has to be sent again at once. Server.mu is held.
+func (s *session) accepted(a *Applied, log *slog.Logger) (again bool) {
+	st := &s.status
+	st.Refused, st.RefusedPosition = "", a.RefusedPosition
+	if a.Digest == "" || a.Digest == digestOf(s.next, func(hash string) string { return hash }) {
+		s.parts, st.Origin, st.Mismatch = s.next, s.nextOrigin, ""
+		return false
+	}
+	// If a whole plan doesn't repair it either, the next attempt waits for the next plan.
+	again = st.Mismatch == ""
+	if again {
+		log.Error("proxy runs other parts than it was sent; sending the whole plan", slog.String("proxy", st.Proxy), slog.Int("pid", st.PID))
+	}
+	s.parts, st.Origin, st.Mismatch = nil, Origin{}, mismatchParts
+	return again
+}

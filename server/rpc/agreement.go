@@ -1,0 +1,181 @@
+package rpc
+
+import (
+	"cmp"
+	"sync"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+const (
+	// mismatchAhead is reported for a host that holds revisions which the store doesn't have.
+	mismatchAhead = "it holds changes that the servers no longer have, as after a restore of the store"
+	// maxMismatch bounds the length of the reason that a host reports.
+	maxMismatch = 200
+)
+
+// agreement tracks whether the agent of one stream holds what the server has sent it.
+//
+// An agent that compares digests finds that out by itself: it confirms positions, and asks for a resync. For an older agent, the server
+// infers it from the positions that its proxies report.
+type agreement struct {
+	compares bool // Hello.compares
+
+	mu sync.Mutex
+	// subscriptions counts the Subscribe messages, and digested is the count at the last batch.
+	subscriptions, digested uint64
+	// syncing is set until a batch has reset all topics. synced is the position of that batch.
+	syncing bool
+	synced  catalog.Position
+	// reported is set once a proxy has reported.
+	reported bool
+	// requested is set while a resync is pending. held is the position that the host claims.
+	requested bool
+	held      catalog.Position
+}
+
+// subscribed records a Subscribe with n topics. topics.mu is held.
+func (a *agreement) subscribed(n int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.subscriptions++
+	a.syncing = n > 0 && (a.syncing || a.synced.IsZero())
+}
+
+// owesDigest reports whether the agent waits for the digest of its newest subscription. It needs one even if no item has changed.
+func (a *agreement) owesDigest() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.compares && a.digested != a.subscriptions
+}
+
+// resetting records that the next batch resets all n topics. topics.mu is held.
+func (a *agreement) resetting(n int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.syncing = n > 0
+}
+
+// batched records a batch at a position, and reports whether that changes what vouch returns. topics.mu is held for reading.
+func (a *agreement) batched(at catalog.Position) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.digested = a.subscriptions
+	if !a.syncing && a.synced.Generation == at.Generation {
+		return false
+	}
+	a.syncing, a.synced = false, at
+	return !a.compares && a.reported
+}
+
+// content returns the digest of all that the stream's agent should hold, or nil if it can't compare it. The digest comes from the sets,
+// not from the batches, so it also reveals a change that was never sent. topics.mu is held for reading.
+func (st *stream) content() *meshpb.Content {
+	a := &st.agreement
+	if !a.compares {
+		return nil
+	}
+	a.mu.Lock()
+	out := &meshpb.Content{Subscription: a.subscriptions}
+	a.mu.Unlock()
+	for _, sub := range st.subs {
+		out.Digest += sub.digest()
+		for _, other := range sub.others {
+			out.Digest += other.digest()
+		}
+	}
+	return out
+}
+
+// digest summarizes the items that topics.addAll sends.
+func (sub *subscription) digest() uint64 {
+	if sub.path == (meshpb.Path{}) {
+		topic := cmp.Or(sub.parent, sub).topic
+		sub.path = meshpb.PathOf(topic.GetKind(), topic.GetName(), topic.GetSource(), sub.prefix)
+	}
+	var visible meshpb.Digest
+	switch sub.visibility {
+	case visibilityOpen:
+		visible = sub.set.digest
+	case visibilityDenied:
+		if it := sub.set.get(itemService); it != nil {
+			visible.Add(it.key, it.json)
+		}
+		visible.Add(itemDenied, []byte(sub.denial))
+	case visibilityUnset, visibilityClosed:
+	}
+	return visible.Under(sub.path)
+}
+
+// request asks for a resync of a host that claims a position.
+func (a *agreement) request(held catalog.Position) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.requested, a.held = true, held
+}
+
+// fulfilled ends a pending request.
+func (a *agreement) fulfilled() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.requested = false
+}
+
+// pending returns the position of a host that waits for a resync.
+func (a *agreement) pending() (held catalog.Position, ok bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.held, a.requested
+}
+
+// infer evaluates a position that a proxy of an older agent reports while the state is at now. Such an agent silently drops a batch that is
+// older than what it holds. infer reports whether it may have done so, although the revisions have caught up since.
+func (a *agreement) infer(reported, now catalog.Position) (resend bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	first := !a.reported
+	a.reported = true
+	switch {
+	case reported.After(now):
+		a.requested, a.held = true, reported
+	case a.requested:
+		// Only a host that has gone back is in order again. One that was overtaken still lacks what it has dropped.
+		a.requested = reported == a.held || reported.After(a.held)
+	case first:
+		return reported.After(a.synced)
+	}
+	return false
+}
+
+// vouch returns how far a proxy of an older agent can be trusted to have come, or why it can't.
+func (a *agreement) vouch(reported catalog.Position) (enforced catalog.Position, mismatch string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case a.requested:
+		return catalog.Position{}, mismatchAhead
+	case a.syncing, !a.synced.IsZero() && !reached(reported, a.synced):
+		return catalog.Position{}, "" // the plan is from before this stream, and possibly from before a restore
+	}
+	return reported, ""
+}
+
+// report is the last Applied of a proxy.
+type report struct {
+	proxy     Proxy
+	confirmed catalog.Position
+	via       *agreement // of the stream that it came on
+}
+
+// enforced returns the position up to which the proxy is known to enforce the servers' content, or the reason why it doesn't. Both are
+// zero while that is unknown.
+func (r report) enforced() (at catalog.Position, mismatch string) {
+	switch {
+	case !r.via.compares:
+		return r.via.vouch(r.proxy.Position)
+	case r.proxy.Mismatch != "":
+		return catalog.Position{}, r.proxy.Mismatch
+	}
+	return r.confirmed, ""
+}

@@ -1,0 +1,131 @@
+package rpc
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+const (
+	// resyncTimeout bounds the barrier before a resync. The agent's heartbeats get no response meanwhile.
+	resyncTimeout = 2 * time.Second
+	// rewindSuffix makes the generation of a rewind from the real one.
+	rewindSuffix = "-rewind"
+)
+
+// resyncer repairs hosts whose content differs from the servers'. It only ever affects the host in question, writes nothing to the store,
+// and acts once per lease period and node. A host that lies about its position therefore costs no more than one that reconnects.
+type resyncer struct {
+	topics *topics
+	fleet  *fleet
+	log    *slog.Logger
+	every  time.Duration
+}
+
+// applied records what a proxy runs. It reports false for a proxy too many.
+func (r resyncer) applied(st *stream, a *meshpb.Applied) bool {
+	now := r.topics.state.Snapshot().Position()
+	one := report{via: &st.agreement, confirmed: fromWire(a.GetConfirmed()), proxy: Proxy{
+		Node: st.caller.node, ID: a.GetProxy(), Position: fromWire(a.GetPosition()), Refused: a.GetRefused(),
+		RefusedPosition: fromWire(a.GetRefusedPosition()), Closed: a.GetClosed(), Reported: time.Now(),
+	}}
+	switch mismatch := a.GetMismatch(); {
+	case !st.agreement.compares:
+		if st.agreement.infer(one.proxy.Position, now) {
+			r.topics.resend(st)
+		}
+		st.wake()
+	case mismatch != "":
+		one.proxy.Mismatch = strings.ToValidUTF8(mismatch[:min(len(mismatch), maxMismatch)], "")
+	case one.confirmed.After(now), one.confirmed.IsZero() && one.proxy.Position.After(now):
+		one.proxy.Mismatch = mismatchAhead
+	}
+	return r.fleet.applied(one)
+}
+
+// serve performs the stream's pending resync, if it is due. It runs on the stream's sender. An error ends the stream.
+func (r resyncer) serve(st *stream, wire syncStream) error {
+	held, pending := st.agreement.pending()
+	if !pending || !st.subscribed.Load() || !r.fleet.mayResync(st.caller.node, r.every) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(wire.Context(), resyncTimeout)
+	defer cancel()
+	node := slog.String("node", st.caller.node)
+	at, err := r.fresh(ctx)
+	if err != nil {
+		r.log.WarnContext(ctx, "can't resync a node without a fresh state; retrying later", node, slog.Any("error", err))
+		return nil
+	}
+	if !held.After(at) {
+		r.log.WarnContext(ctx, "node holds other content than the servers; sending all its topics again", node)
+		r.topics.resend(st)
+		st.agreement.fulfilled()
+		return nil
+	}
+	r.log.WarnContext(ctx, "node is ahead of the store, which must have been restored; rewinding the node to the restored state", node,
+		slog.Uint64("node_revision", held.Revision), slog.Uint64("store_revision", at.Revision))
+	return r.rewind(st, wire)
+}
+
+// fresh returns the position of the topics once they contain every acknowledged write. Only then does a host that is ahead prove that the
+// store has gone back, and not that this server lags.
+func (r resyncer) fresh(ctx context.Context) (catalog.Position, error) {
+	newest, err := r.topics.state.Fresh(ctx)
+	if err != nil {
+		return catalog.Position{}, err //nolint:wrapcheck // says what was tried
+	}
+	for {
+		changed := r.fleet.next()
+		if at := r.topics.position(); reached(at, newest.Position()) {
+			return at, nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return catalog.Position{}, ctx.Err()
+		}
+	}
+}
+
+// rewind moves a host back to the current state. Agents of every version refuse lower revisions within a generation, but accept any
+// revision of another one. So the host gets all its topics under a generation that exists for this one batch, and then reconnects.
+func (r resyncer) rewind(st *stream, wire syncStream) error {
+	// The first batch makes all subscribed topics live. An Alive then has the agent drop the others, which a rewind wouldn't reach.
+	for _, last := range []bool{false, true} {
+		r.topics.resend(st)
+		next, err := r.topics.collect(st)
+		if err != nil {
+			return err
+		}
+		if next.batch == nil {
+			next.batch = &meshpb.Batch{Position: toWire(next.at)}
+		}
+		if next.alive = nil; last {
+			next.batch.Position.Generation += rewindSuffix
+		} else {
+			next.alive = &meshpb.Alive{Position: toWire(next.at)}
+		}
+		if err := next.send(wire); err != nil {
+			return err
+		}
+	}
+	return meshpb.Refuse(codes.Aborted, meshpb.ReasonStore, "the store was restored to an earlier state: connect again", time.Now())
+}
+
+// resend makes the stream's next batch reset all its topics.
+func (t *topics) resend(st *stream) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, sub := range st.subs {
+		sub.visibility = visibilityUnset
+	}
+	st.agreement.resetting(len(st.subs))
+	st.markAll()
+}
