@@ -302,6 +302,9 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	})
 	group.Go(func() error { return m.noteHome(ctx) })
 	group.Go(func() error { return m.rescue(ctx) })
+	if len(m.external) > 0 {
+		group.Go(func() error { return positionFileOf(m.config).follow(ctx, m.state, m.log) })
+	}
 	group.Go(func() error { return m.remember(ctx) })
 	if m.cluster != nil {
 		group.Go(func() error { return m.cluster.Compare(ctx) })

@@ -51,7 +51,10 @@ func (m *member) compose(config cluster.Config, stores migrate.Config) error {
 		if err != nil {
 			return err
 		}
-		e := external.New(external.Config{Kind: kind, Endpoints: endpoints, Self: external.Server{Name: m.name, Address: m.peerAddress}}, m.log)
+		e := external.New(external.Config{
+			Kind: kind, Endpoints: endpoints, Self: external.Server{Name: m.name, Address: m.peerAddress},
+			Seen: positionFileOf(m.config).read(), Carry: state.Carry,
+		}, m.log)
 		m.external[kind], m.runs = e, append(m.runs, e.Run)
 		stores.Stores = append(stores.Stores, migrate.Store{Name: kind, Engine: e})
 	}

@@ -40,6 +40,14 @@ func newCluster(t *testing.T) *cluster {
 // cluster starts a mesh of one server in the network.
 func (n *network) cluster(t *testing.T, server, trustDomain string) *cluster {
 	t.Helper()
+	c := n.prepareCluster(t, server, trustDomain)
+	c.startServer()
+	return c
+}
+
+// prepareCluster writes the files of a server that is ready to start.
+func (n *network) prepareCluster(t *testing.T, server, trustDomain string) *cluster {
+	t.Helper()
 	c := &cluster{t: t, net: n, server: n.host(t, server)}
 	config := strings.Replace(serverConfig, "mesh.example.com", trustDomain, 1)
 	if r := c.server.Run("meshctl", "operator", "keygen", c.server.Path("cluster.key")); r.Code != 0 {
@@ -47,7 +55,6 @@ func (n *network) cluster(t *testing.T, server, trustDomain string) *cluster {
 	}
 	c.server.Write(adminToken+"\n", 0o600, "bootstrap.token")
 	c.config = c.server.Write(fmt.Sprintf(config, c.server.Dir, c.server.Address), 0o600, "server.hcl")
-	c.startServer()
 	return c
 }
 

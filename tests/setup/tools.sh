@@ -48,6 +48,7 @@ test  javac    default-jdk-headless
 test  node     nodejs
 test  python3:docker     python3-docker
 test  etcd     etcd-server
+test  etcdctl  etcd-client
 test  dockerd  docker.io
 test  tini     tini
 test  docker-compose     docker-compose

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -32,6 +33,10 @@ type Config struct {
 	Endpoints []Endpoint
 	// Self is registered in the store while the engine runs.
 	Self Server
+	// Seen is the newest position that this server has seen before it started, if it is known. A store that is behind it was restored.
+	Seen store.Position
+	// Carry, unless nil, rewrites the pairs of a restored store on their way into a new generation.
+	Carry func(iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error]
 }
 
 // Engine is a store.Engine on an external store. It serves while Run runs.
@@ -60,7 +65,7 @@ type Engine struct {
 type view struct {
 	link     *link
 	meta     *meta
-	identity string    // of the store, once the replica is loaded
+	identity string    // of the store, once it has been read
 	lease    *lease    // nil while this server is not registered
 	problem  error     // why the store can't be used; nil while it answers
 	answered time.Time // when it could be used last
@@ -91,7 +96,7 @@ func (e *Engine) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, e.end)()
 	var parts sync.WaitGroup
 	if e.open(e.life) { //nolint:contextcheck // it ends with ctx
-		for _, part := range []func(context.Context){e.probe, e.follow, e.register} {
+		for _, part := range []func(context.Context){e.probe, e.follow, e.register, e.watchForks} {
 			parts.Go(func() { part(e.life) })
 		}
 	}
@@ -190,7 +195,7 @@ func (e *Engine) Contact() time.Duration { return max(0, e.Age()-2*probeInterval
 
 // List implements store.Engine.
 func (e *Engine) List(ctx context.Context, prefix string) (store.Snapshot, error) {
-	if _, err := e.await(ctx, (*view).loaded); err != nil {
+	if _, err := e.await(ctx, func(v *view) bool { return v.loaded() && !e.replica.Position().IsZero() }); err != nil {
 		return store.Snapshot{}, err
 	}
 	return e.replica.List(prefix)

@@ -1,11 +1,13 @@
 package external
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -108,33 +110,53 @@ func (e *Engine) follow(ctx context.Context) {
 
 // load reads the current generation into the replica.
 func (e *Engine) load(ctx context.Context, l *link) error {
-	ctx, stop := within(ctx, l.reads, loadTimeout)
-	defer stop()
-	m, _, err := e.read(ctx, l)
+	all, m, err := e.readAll(ctx, l)
 	if err != nil {
 		return err
 	}
-	generation := m.position().Generation
-	if store.ValidateGeneration(generation) != nil || m.text(identityKey) == "" {
-		return fmt.Errorf("%w: another program has changed %s or %s", store.ErrCorrupt, HeadKey, identityKey)
+	held := e.held()
+	if forked(held, all) {
+		e.undone.Store(&all.Position.Generation)
 	}
-	m, pairs, err := e.read(ctx, l, pairsPrefix(generation))
-	if err != nil {
-		return err
-	}
-	all := store.Snapshot{Position: m.position(), Pairs: pairs}
-	if all.Position.Generation != generation {
-		return errReplaced
-	}
-	for i := range pairs {
-		pairs[i].Key = strings.TrimPrefix(pairs[i].Key, pairsPrefix(generation))
-	}
-	if e.wentBack(e.replica.Position(), all.Position) {
-		return e.regenerate(ctx, all, m.text(stageKey))
+	if from := cmp.Or(held.Position, e.config.Seen); e.wentBack(from, all.Position) {
+		ctx, stop := within(ctx, l.reads, loadTimeout)
+		defer stop()
+		e.update(func(v *view) { v.identity = m.text(identityKey) }) // writes wait for it
+		// A server that starts on a full store has to serve all the same. Then its hosts are rewound one by one.
+		if err := e.regenerate(ctx, from, all, m.text(stageKey)); !held.Position.IsZero() || !errors.Is(err, store.ErrDiskFull) {
+			return err
+		}
+		e.undone.Store(nil)
 	}
 	e.replica.Reset(all)
 	e.update(func(v *view) { v.identity, v.fresh = m.text(identityKey), m.asked })
 	return nil
+}
+
+// readAll reads the current generation, and the meta keys at its position.
+func (e *Engine) readAll(ctx context.Context, l *link) (store.Snapshot, *meta, error) {
+	ctx, stop := within(ctx, l.reads, loadTimeout)
+	defer stop()
+	m, _, err := e.read(ctx, l)
+	if err != nil {
+		return store.Snapshot{}, nil, err
+	}
+	generation := m.position().Generation
+	if store.ValidateGeneration(generation) != nil || m.text(identityKey) == "" {
+		return store.Snapshot{}, nil, fmt.Errorf("%w: another program has changed %s or %s", store.ErrCorrupt, HeadKey, identityKey)
+	}
+	m, pairs, err := e.read(ctx, l, pairsPrefix(generation))
+	if err != nil {
+		return store.Snapshot{}, nil, err
+	}
+	if m.position().Generation != generation {
+		return store.Snapshot{}, nil, errReplaced
+	}
+	for i := range pairs {
+		pairs[i].Key = strings.TrimPrefix(pairs[i].Key, pairsPrefix(generation))
+	}
+	slices.SortFunc(pairs, func(a, b store.Pair) int { return strings.Compare(a.Key, b.Key) })
+	return store.Snapshot{Position: m.position(), Pairs: pairs}, m, nil
 }
 
 // wentBack reports whether the store has lost commits of the generation that it is in, now or
@@ -148,8 +170,8 @@ func (e *Engine) wentBack(from, to store.Position) bool {
 }
 
 // regenerate copies a state that was restored from the store's own backup into a new generation.
-// Agents would ignore it in the old one, whose revisions they have seen.
-func (e *Engine) regenerate(ctx context.Context, all store.Snapshot, staged string) error {
+// In the old one, revisions that agents and API clients have seen would be used again for other changes.
+func (e *Engine) regenerate(ctx context.Context, from store.Position, all store.Snapshot, staged string) error {
 	if staged != "" { // probably by another server, which a second stage would displace
 		pause(ctx, rand.N(callTimeout)) //nolint:gosec // jitter
 		if e.view.Load().meta.position() != all.Position {
@@ -157,8 +179,12 @@ func (e *Engine) regenerate(ctx context.Context, all store.Snapshot, staged stri
 		}
 	}
 	e.log.WarnContext(ctx, "the store went back in time, as after a restore: its state becomes a new generation",
-		slog.Uint64("from", e.replica.Position().Revision), slog.Uint64("to", all.Position.Revision))
-	if _, err := store.Replace(ctx, detached{e}, all.Position, all.All()); err != nil {
+		slog.Uint64("from", from.Revision), slog.Uint64("to", all.Position.Revision))
+	pairs := all.All()
+	if e.config.Carry != nil {
+		pairs = e.config.Carry(pairs)
+	}
+	if _, err := store.Replace(ctx, detached{e}, all.Position, pairs); err != nil {
 		return err //nolint:wrapcheck // says what was done
 	}
 	return errReplaced

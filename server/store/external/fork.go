@@ -1,0 +1,82 @@
+package external
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// forked reports whether two states of one generation can't come from the same history: a value that the later one has held since before
+// the earlier one is missing or different there. That is what a restore looks like after new commits have overtaken the lost ones.
+func forked(earlier, later store.Snapshot) bool {
+	if earlier.Position.IsZero() || !later.Position.Covers(earlier.Position) {
+		return false
+	}
+	return slices.ContainsFunc(later.Pairs, func(p store.Pair) bool {
+		if p.ModRevision > earlier.Position.Revision {
+			return false
+		}
+		i, found := slices.BinarySearchFunc(earlier.Pairs, p.Key, func(q store.Pair, key string) int { return strings.Compare(q.Key, key) })
+		return !found || earlier.Pairs[i].ModRevision != p.ModRevision || !bytes.Equal(earlier.Pairs[i].Value, p.Value)
+	})
+}
+
+// held returns the content of the replica. It is empty before the first load.
+func (e *Engine) held() store.Snapshot {
+	all, _ := e.replica.List("") // the only error says that there is no generation yet
+	return all
+}
+
+// watchForks compares the replica with the store after each gap in the contact with it, until ctx ends. A watch resumes by revision, so
+// it doesn't notice a store that was restored in the gap. The replica keeps serving meanwhile: most gaps are only elections.
+func (e *Engine) watchForks(ctx context.Context) {
+	var answered time.Time
+	for due := false; ; {
+		v := e.view.Load()
+		if v.loaded() {
+			due = due || v.problem != nil || !answered.IsZero() && v.answered.Sub(answered) > probeTimeout
+			answered = v.answered
+		}
+		if due && v.usable() {
+			if due = e.compare(ctx, v.link) != nil; due {
+				pause(ctx, probeTimeout)
+			}
+			if now := e.view.Load(); now.usable() {
+				answered = now.answered // the time that a comparison takes is no gap
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-v.next:
+		}
+	}
+}
+
+// compare reads the whole store, and starts a new generation if the replica has another history.
+func (e *Engine) compare(ctx context.Context, l *link) error {
+	before := e.held()
+	stored, _, err := e.readAll(ctx, l)
+	if err == nil && !forked(before, stored) {
+		// Only a later replica reveals the keys that the restore has removed.
+		if err = e.reach(ctx, before.Position, stored.Position); err == nil && !forked(stored, e.held()) {
+			return nil
+		}
+	}
+	switch {
+	case errors.Is(err, errReplaced), errors.Is(err, errWentBack):
+		return nil // the replica is being loaded again
+	case err != nil:
+		return err
+	}
+	e.log.WarnContext(ctx, "the store's history differs from what this server has seen", slog.Uint64("revision", stored.Position.Revision))
+	e.undone.Store(&stored.Position.Generation)
+	e.distrust()
+	return nil
+}
