@@ -1,11 +1,14 @@
 package ca
 
 import (
+	"bytes"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/hex"
+	"errors"
 	"fmt"
 	"math/big"
 	"net/url"
@@ -30,55 +33,123 @@ const (
 	AdmissionBackdate = 12 * time.Hour
 )
 
+// MaxAdmissionKeys is how many of AdmissionKeys.Present another server checks.
+const MaxAdmissionKeys = 8
+
 // admissionPurpose names the subkey of the cluster key that signs.
 const admissionPurpose = "admission of servers"
 
 // Admission authenticates the servers of one cluster to each other. Each derives the same small CA from the cluster key, and issues
 // itself a certificate of spiffe.KindServer, so there is nothing to request and nothing to store. Every holder of the cluster key is
 // a server. Certificates of the mesh's own CA prove nothing here. An Admission is safe for concurrent use.
+//
+// While the cluster key rotates, a server presents one certificate per cluster key, all for the same TLS key. One that the other side
+// accepts is enough, so servers need not switch at the same moment.
 type Admission struct {
-	id   spiffe.ID
-	key  ed25519.PrivateKey
-	root *x509.Certificate
-	pool *x509.CertPool
+	id spiffe.ID
 
-	mu   sync.Mutex
-	leaf *tls.Certificate
+	mu      sync.Mutex
+	present []admissionCA
+	accept  []admissionCA
+	retired []string
+	changed chan struct{}
+	leaf    *tls.Certificate
+}
+
+// AdmissionKeys lists the cluster keys that an Admission uses.
+type AdmissionKeys struct {
+	// Present are the keys that this server proves. Servers that predate key rotation check only the first.
+	Present []ClusterKey
+	// Accept are the keys that admit other servers.
+	Accept []ClusterKey
+	// Retired are the IDs of former keys. They only make a refusal more precise.
+	Retired []string
+}
+
+// admissionCA is the CA that is derived from one cluster key.
+type admissionCA struct {
+	keyID string
+	key   ed25519.PrivateKey
+	root  *x509.Certificate
 }
 
 // NewAdmission returns the admission of the server with the given name. Errors wrap ErrClusterKey, or are those of
 // spiffe.ID.Valid.
 func NewAdmission(key ClusterKey, trustDomain, name string) (*Admission, error) {
-	a := &Admission{id: spiffe.Server(trustDomain, name), pool: x509.NewCertPool()}
+	a := &Admission{id: spiffe.Server(trustDomain, name), changed: make(chan struct{})}
 	if err := a.id.Valid(); err != nil {
 		return nil, fmt.Errorf("admission of %q: %w", name, err)
 	}
-	seed, err := key.Derive(admissionPurpose)
-	if err != nil {
+	if err := a.SetKeys(AdmissionKeys{Present: []ClusterKey{key}, Accept: []ClusterKey{key}}); err != nil {
 		return nil, err
 	}
-	a.key = ed25519.NewKeyFromSeed(seed.Reveal())
-	// Every server makes this root again. Only its name and key matter, and both come from the cluster key.
-	root := &x509.Certificate{
-		SerialNumber:          big.NewInt(1),
-		Subject:               pkix.Name{Organization: []string{"meshd"}, CommonName: admissionPurpose},
-		URIs:                  []*url.URL{{Scheme: "spiffe", Host: trustDomain}},
-		NotBefore:             time.Unix(0, 0),
-		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // RFC 5280, section 4.1.2.5: it ends with the key
-		KeyUsage:              x509.KeyUsageCertSign,
-		BasicConstraintsValid: true,
-		IsCA:                  true,
-		MaxPathLenZero:        true,
-	}
-	der, err := x509.CreateCertificate(rand.Reader, root, root, a.key.Public(), a.key)
-	if err != nil {
-		return nil, fmt.Errorf("%w: make the CA of admission: %w", ErrClusterKey, err)
-	}
-	if a.root, err = x509.ParseCertificate(der); err != nil {
-		return nil, fmt.Errorf("%w: read the CA of admission: %w", ErrClusterKey, err)
-	}
-	a.pool.AddCert(a.root)
 	return a, nil
+}
+
+// SetKeys replaces the keys for new handshakes. Owners of open connections wait for Changed, and then check Admits.
+func (a *Admission) SetKeys(keys AdmissionKeys) error {
+	present, err := admissionCAs(keys.Present, a.id.TrustDomain)
+	if err != nil {
+		return err
+	}
+	accept, err := admissionCAs(keys.Accept, a.id.TrustDomain)
+	if err != nil {
+		return err
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.present, a.accept, a.retired, a.leaf = present, accept, slices.Clone(keys.Retired), nil
+	close(a.changed)
+	a.changed = make(chan struct{})
+	return nil
+}
+
+// Changed returns a channel that is closed by the next SetKeys.
+func (a *Admission) Changed() <-chan struct{} {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.changed
+}
+
+// Admits reports whether the other side of an established connection proved a key that is still accepted.
+func (a *Admission) Admits(cs tls.ConnectionState) bool {
+	return len(cs.PeerCertificates) > 0 && a.verifyKey(cs.PeerCertificates) == nil
+}
+
+func admissionCAs(keys []ClusterKey, trustDomain string) ([]admissionCA, error) {
+	if len(keys) == 0 {
+		return nil, fmt.Errorf("%w: it is empty", ErrClusterKey)
+	}
+	all := make([]admissionCA, len(keys))
+	for i, key := range keys {
+		seed, err := key.Derive(admissionPurpose)
+		if err != nil {
+			return nil, err
+		}
+		c := &all[i]
+		c.keyID, _ = key.ID() // it fails only if Derive does
+		c.key = ed25519.NewKeyFromSeed(seed.Reveal())
+		// Every server makes this root again. Only its name and key matter, and both come from the cluster key.
+		root := &x509.Certificate{
+			SerialNumber:          big.NewInt(1),
+			Subject:               pkix.Name{Organization: []string{"meshd"}, CommonName: admissionPurpose},
+			URIs:                  []*url.URL{{Scheme: "spiffe", Host: trustDomain}},
+			NotBefore:             time.Unix(0, 0),
+			NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // RFC 5280, section 4.1.2.5: it ends with the key
+			KeyUsage:              x509.KeyUsageCertSign,
+			BasicConstraintsValid: true,
+			IsCA:                  true,
+			MaxPathLenZero:        true,
+		}
+		der, err := x509.CreateCertificate(rand.Reader, root, root, c.key.Public(), c.key)
+		if err != nil {
+			return nil, fmt.Errorf("%w: make the CA of admission: %w", ErrClusterKey, err)
+		}
+		if c.root, err = x509.ParseCertificate(der); err != nil {
+			return nil, fmt.Errorf("%w: read the CA of admission: %w", ErrClusterKey, err)
+		}
+	}
+	return all, nil
 }
 
 // ID returns the identity that this server proves.
@@ -123,16 +194,20 @@ func (a *Admission) certificate(now time.Time) (*tls.Certificate, error) {
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 		BasicConstraintsValid: true,
 	}
-	der, err := x509.CreateCertificate(rand.Reader, template, a.root, private.Public(), a.key)
-	if err != nil {
-		return nil, fmt.Errorf("issue the certificate of %s: %w", a.id, err)
+	made := &tls.Certificate{PrivateKey: private}
+	for _, c := range a.present {
+		template.Subject.SerialNumber = c.keyID // for the message of a server that lacks this key
+		der, err := x509.CreateCertificate(rand.Reader, template, c.root, private.Public(), c.key)
+		if err != nil {
+			return nil, fmt.Errorf("issue the certificate of %s: %w", a.id, err)
+		}
+		made.Certificate = append(made.Certificate, der)
 	}
-	leaf, err := x509.ParseCertificate(der)
-	if err != nil {
+	if made.Leaf, err = x509.ParseCertificate(made.Certificate[0]); err != nil {
 		return nil, fmt.Errorf("read the certificate of %s: %w", a.id, err)
 	}
-	a.leaf = &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private, Leaf: leaf}
-	return a.leaf, nil
+	a.leaf = made
+	return made, nil
 }
 
 // verify accepts servers of the trust domain that have a certificate of the admission, and with a name, only the one of that name.
@@ -159,11 +234,40 @@ func (a *Admission) verify(cs tls.ConnectionState, name string, usage x509.ExtKe
 	if leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 || !slices.Contains(leaf.ExtKeyUsage, usage) {
 		return fmt.Errorf("%w: %s", ErrUsage, peer)
 	}
-	if _, err := leaf.Verify(x509.VerifyOptions{Roots: a.pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
-		return fmt.Errorf("%w: %s was not admitted by our cluster key; its cluster_key_file is another one: %w", ErrUntrusted, peer, err)
+	if err := a.verifyKey(cs.PeerCertificates); err != nil {
+		return fmt.Errorf("%w: %s was not admitted by our cluster key: %w", ErrUntrusted, peer, err)
 	}
 	if name != "" && peer.Name != name {
 		return fmt.Errorf("%w: %s answers where %s was expected", ErrUnexpectedPeer, peer, spiffe.Server(a.id.TrustDomain, name))
 	}
 	return nil
+}
+
+// verifyKey returns nil if an accepted cluster key signed one of the certificates. The handshake proves only the key of the first
+// certificate, and the caller checks only its fields, so another one counts only if it says the same.
+func (a *Admission) verifyKey(certs []*x509.Certificate) error {
+	a.mu.Lock()
+	accept, retired := a.accept, a.retired
+	a.mu.Unlock()
+	for _, cert := range certs[:min(len(certs), MaxAdmissionKeys)] {
+		signed := func(c admissionCA) bool { return cert.CheckSignatureFrom(c.root) == nil }
+		if sameAdmission(cert, certs[0]) && slices.ContainsFunc(accept, signed) {
+			return nil
+		}
+	}
+	theirs := certs[0].Subject.SerialNumber
+	switch raw, err := hex.DecodeString(theirs); {
+	case err != nil || len(raw) != clusterKeyIDBytes:
+		return errors.New("its cluster_key_file is another one")
+	case slices.Contains(retired, theirs):
+		return fmt.Errorf("it uses key %s, which is retired; append the active key, %s, to its cluster_key_file", theirs, accept[0].keyID)
+	default:
+		return fmt.Errorf("it uses key %s, and this server uses %s; if the cluster key was rotated, append the new key to this server's cluster_key_file",
+			theirs, accept[0].keyID)
+	}
+}
+
+func sameAdmission(a, b *x509.Certificate) bool {
+	return bytes.Equal(a.RawSubjectPublicKeyInfo, b.RawSubjectPublicKeyInfo) && a.NotBefore.Equal(b.NotBefore) && a.NotAfter.Equal(b.NotAfter) &&
+		slices.EqualFunc(a.URIs, b.URIs, func(x, y *url.URL) bool { return x.String() == y.String() })
 }

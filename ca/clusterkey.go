@@ -53,33 +53,33 @@ func GenerateClusterKey() ClusterKey {
 	return ClusterKey{secret: NewSecret(key)}
 }
 
-// ReadClusterKey reads a file that WriteClusterKey wrote. It refuses a file whose SecretMode is false. Errors wrap
-// ErrClusterKey, and fs.ErrNotExist if there is no file.
-func ReadClusterKey(path string) (ClusterKey, error) {
+// ReadClusterKeys reads a file with one or more keys from WriteClusterKey, oldest first. It refuses a file whose SecretMode is false.
+// Errors wrap ErrClusterKey, and fs.ErrNotExist if there is no file.
+func ReadClusterKeys(path string) ([]ClusterKey, error) {
 	file, err := os.Open(path) //nolint:gosec // the path is the operator's configuration
 	if err != nil {
-		return ClusterKey{}, fmt.Errorf("%w: %w", ErrClusterKey, err)
+		return nil, fmt.Errorf("%w: %w", ErrClusterKey, err)
 	}
 	defer func() { _ = file.Close() }()
 	info, err := file.Stat()
 	if err != nil {
-		return ClusterKey{}, fmt.Errorf("%w: %w", ErrClusterKey, err)
+		return nil, fmt.Errorf("%w: %w", ErrClusterKey, err)
 	}
 	if !info.Mode().IsRegular() {
-		return ClusterKey{}, fmt.Errorf("%w: %s is not a regular file", ErrClusterKey, path)
+		return nil, fmt.Errorf("%w: %s is not a regular file", ErrClusterKey, path)
 	}
 	if mode := system.Perm(path, info); !SecretMode(mode) {
-		return ClusterKey{}, fmt.Errorf("%w: %s has mode %04o, others can reach it: run %s", ErrClusterKey, path, mode, system.Chmod(path, 0o600))
+		return nil, fmt.Errorf("%w: %s has mode %04o, others can reach it: run %s", ErrClusterKey, path, mode, system.Chmod(path, 0o600))
 	}
 	text, err := credential.Read(file)
 	if err != nil {
-		return ClusterKey{}, fmt.Errorf("%w: %w", ErrClusterKey, err)
+		return nil, fmt.Errorf("%w: %w", ErrClusterKey, err)
 	}
-	key, err := parseClusterKey(string(text))
+	keys, err := parseClusterKeys(string(text))
 	if err != nil {
-		return ClusterKey{}, fmt.Errorf("read %s: %w", path, err)
+		return nil, fmt.Errorf("read %s: %w", path, err)
 	}
-	return key, nil
+	return keys, nil
 }
 
 // WriteClusterKey writes key to a new file of mode 0600, and syncs it to disk. It never replaces a file, because a lost cluster key

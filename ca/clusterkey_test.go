@@ -87,7 +87,7 @@ func TestClusterKeyFileRefuses(t *testing.T) {
 	changed[20] = 'A' + (changed[20]-'A'+1)%26
 	for name, text := range map[string][]byte{
 		"empty": nil, "other text": []byte("hello\n"), "cut": good[:30], "changed": changed, "prefix alone": []byte("meshkey1."),
-		"newer": append([]byte("meshkey2."), good[9:]...), "long": bytes.Repeat(good, 100),
+		"newer": append([]byte("meshkey2."), good[9:]...), "long": append(bytes.TrimSpace(bytes.Clone(good)), "AAAA"...),
 	} {
 		file := filepath.Join(dir, strings.ReplaceAll(name, " ", "-"))
 		if err := os.WriteFile(file, text, 0o600); err != nil {

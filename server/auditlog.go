@@ -2,11 +2,9 @@ package server
 
 import (
 	"cmp"
-	"fmt"
 	"log/slog"
 	"path/filepath"
 
-	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/audit"
 )
@@ -35,14 +33,11 @@ func (c Audit) validate(p *catalog.Problems) {
 // auditLog is this server's audit log.
 type auditLog struct{ *audit.Log }
 
-// newAuditLog returns the log in the server's state directory.
-func newAuditLog(config Config, server string, key ca.ClusterKey, log *slog.Logger) (auditLog, error) {
-	secret, err := key.Derive("audit")
-	if err != nil {
-		return auditLog{}, fmt.Errorf("open the audit log: %w", err)
-	}
+func auditDir(config Config) string { return filepath.Join(config.DataDir, "audit") }
+
+// newAuditLog returns the log in the server's state directory. It gets its key from the keyring.
+func newAuditLog(config Config, server string, log *slog.Logger) auditLog {
 	return auditLog{audit.New(audit.Config{
-		Dir: filepath.Join(config.DataDir, "audit"), Server: server, Key: secret,
-		FileBytes: int64(config.Audit.FileMiB) << 20, Files: config.Audit.Retain,
-	}, log)}, nil
+		Dir: auditDir(config), Server: server, FileBytes: int64(config.Audit.FileMiB) << 20, Files: config.Audit.Retain,
+	}, log)}
 }

@@ -32,7 +32,7 @@ var errNoAuthority = errors.New("the certificate authority is not open yet")
 type authority struct {
 	config Config
 	state  *state.State
-	key    ca.ClusterKey
+	key    ca.Wrapper
 	log    *slog.Logger
 	now    atomic.Pointer[opened]
 
@@ -52,7 +52,7 @@ type opened struct {
 
 var _ ca.Authority = (*authority)(nil)
 
-func newAuthority(config Config, st *state.State, key ca.ClusterKey, log *slog.Logger) *authority {
+func newAuthority(config Config, st *state.State, key ca.Wrapper, log *slog.Logger) *authority {
 	return &authority{config: config, state: st, key: key, log: log}
 }
 
@@ -206,10 +206,7 @@ func (m *member) newPKI(own *leaf) pki.PKI {
 		},
 		// Hosts would not trust servers that are rebuilt from an earlier snapshot.
 		Switched: func(ctx context.Context) {
-			if m.live.now().Snapshots.schedule().Interval == 0 {
-				return
-			}
-			if _, err := m.keeper.Take(ctx, time.Now()); err != nil && ctx.Err() == nil {
+			if err := m.extraSnapshot(ctx); err != nil && ctx.Err() == nil {
 				m.log.ErrorContext(ctx, "no snapshot has the new root: run meshctl snapshot save", slog.Any("error", err))
 			}
 		},

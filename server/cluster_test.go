@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -20,7 +21,8 @@ import (
 
 // trio is three servers of one cluster, in this process, over loopback sockets.
 type trio struct {
-	key     string
+	key     string // the key file; "" for one in each directory
+	logs    [3]*buffer
 	peers   []string // addresses for each other
 	running [3]*instance
 	dirs    [3]string
@@ -73,7 +75,7 @@ func newTrio(t *testing.T) *trio {
 // config is that of one server, without its listeners.
 func (c *trio) config(i int) server.Config {
 	config := server.Config{
-		TrustDomain: trustDomain, Name: fmt.Sprintf("server-%d", i+1), DataDir: c.dirs[i], ClusterKeyFile: c.key,
+		TrustDomain: trustDomain, Name: fmt.Sprintf("server-%d", i+1), DataDir: c.dirs[i], ClusterKeyFile: cmp.Or(c.key, filepath.Join(c.dirs[i], "cluster.key")),
 		Advertise: strings.TrimSuffix(c.peers[i], ":7401"), BootstrapExpect: 3, RetryJoin: c.peers,
 	}
 	if c.alone {
@@ -114,7 +116,7 @@ func (c *trio) start(t *testing.T, i int) {
 		})
 	}
 	t.Cleanup(one.stop)
-	c.running[i] = one
+	c.running[i], c.logs[i] = one, log
 }
 
 func (c *trio) await(t *testing.T, i int) {

@@ -68,34 +68,29 @@ func readSecret(path string) (string, error) {
 	return credential.Clean(data), err
 }
 
-// clusterKey reads the cluster key. It makes one only for a server that has never stored anything,
+// ensureClusterKey checks that the key file can be read. It makes a key only for a server that has never stored anything,
 // in its own directory: without the old key, the CA would be lost.
-func clusterKey(config Config) (key ca.ClusterKey, made bool, err error) {
-	path := config.ClusterKeyFile
-	if path != "" {
-		key, err = ca.ReadClusterKey(path)
+func ensureClusterKey(config Config) (made bool, err error) {
+	path := config.keyFile()
+	_, err = ca.ReadClusterKeys(path)
+	if err == nil || config.ClusterKeyFile != "" {
 		if errors.Is(err, fs.ErrNotExist) {
-			return key, false, fmt.Errorf("%w; make it with meshctl operator keygen, or copy it from another server", err)
+			return false, fmt.Errorf("%w; make it with meshctl operator keygen, or copy it from another server", err)
 		}
-		return key, false, unusableKey(path, err)
-	}
-	path = filepath.Join(config.DataDir, "cluster.key")
-	if key, err = ca.ReadClusterKey(path); err == nil {
-		return key, false, nil
+		return false, unusableKey(path, err)
 	}
 	if _, statErr := os.Stat(storeDir(config)); errors.Is(err, fs.ErrNotExist) && statErr == nil {
-		return key, false, fmt.Errorf("%s is missing, and %s holds state that needs it: restore the key from your backup", path, storeDir(config))
+		return false, fmt.Errorf("%s is missing, and %s holds state that needs it: restore the key from your backup", path, storeDir(config))
 	} else if errors.Is(statErr, fs.ErrNotExist) && emptyFile(path) {
 		err = os.Remove(path) // a crash has interrupted the first start: nothing is encrypted with that key
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return key, false, unusableKey(path, err)
+		return false, unusableKey(path, err)
 	}
-	key = ca.GenerateClusterKey()
-	if err := ca.WriteClusterKey(path, key); err != nil {
-		return key, false, err //nolint:wrapcheck // tells the path
+	if err := ca.WriteClusterKey(path, ca.GenerateClusterKey()); err != nil {
+		return false, err //nolint:wrapcheck // tells the path
 	}
-	return key, true, nil
+	return true, nil
 }
 
 func emptyFile(path string) bool {

@@ -69,7 +69,10 @@ func checkClusterKey(config Config) error {
 			return nil // it is made at the first start
 		}
 	}
-	_, _, err := clusterKey(config)
+	if _, err := ensureClusterKey(config); err != nil {
+		return err
+	}
+	_, err := openKeys(config, "check") // the name is checked elsewhere
 	return err
 }
 

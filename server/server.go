@@ -26,6 +26,7 @@ import (
 	"github.com/meshd/meshd/server/flows"
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
+	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/peering"
@@ -125,7 +126,7 @@ func (s *Server) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	key, made, err := clusterKey(s.config)
+	made, err := ensureClusterKey(s.config)
 	if err != nil {
 		return err //nolint:wrapcheck // says what was read
 	}
@@ -135,17 +136,19 @@ func (s *Server) run(ctx context.Context) error {
 	}
 	s.warnOfReaders(ctx)
 	m := &member{Server: s, name: name, begun: time.Now().UTC(), web: &web{server: name, live: &s.live, log: s.log}}
-	m.timeline = m.newTimeline()
-	if err := m.openStores(ctx, key, inner.Addr()); err != nil {
+	if m.keys, err = openKeys(s.config, name); err != nil {
 		return err
 	}
-	m.authority = newAuthority(s.config, m.state, key, s.log)
+	m.timeline = m.newTimeline()
+	if err := m.openStores(ctx, inner.Addr()); err != nil {
+		return err
+	}
+	m.authority = newAuthority(s.config, m.state, m.keys, s.log)
 	m.alerts = newAlerts(m)
 	m.keeper = m.newKeeper(m.engine)
-	m.jwts = jwtsvid.Issuer{State: m.state, Key: key, Log: s.log}
-	if m.audit, err = newAuditLog(s.config, name, key, s.log); err != nil {
-		return err
-	}
+	m.jwts = jwtsvid.Issuer{State: m.state, Key: m.keys, Log: s.log}
+	m.audit = newAuditLog(s.config, name, s.log)
+	m.keyFollower = keyring.NewFollower(m.keys, m.state, m.audit.Log, s.log)
 
 	// The store ends after everything that writes to it.
 	backCtx, stopBack := context.WithCancel(context.WithoutCancel(ctx))
@@ -156,7 +159,8 @@ func (s *Server) run(ctx context.Context) error {
 		back.Go(func() error { return vital(failed, run(backCtx)) })
 	}
 	back.Go(func() error { return m.state.Run(backCtx) })
-	back.Go(func() error { return vital(failed, m.audit.Run(backCtx)) })
+	back.Go(func() error { return vital(failed, m.runAudit(backCtx)) })
+	back.Go(func() error { return m.keyFollower.Run(backCtx) })
 	frontCtx, stopFront := context.WithCancel(ctx)
 	defer stopFront()
 	defer context.AfterFunc(backCtx, stopFront)()
@@ -225,6 +229,9 @@ type member struct {
 	timeline  *timeline.Timeline
 	own       atomic.Pointer[leaf] // nil until the server serves
 
+	keys        *keyring.Ring
+	keyFollower *keyring.Follower
+
 	cluster     *cluster.Cluster      // nil if Raft doesn't run here
 	rosters     []*cluster.Roster     // one for each external store
 	memberships map[string]membership // both, by the name of their store
@@ -257,7 +264,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	agentConfig.Nomad, agentConfig.Retired = m.config.Nomad, agentCalls{m.audit}.retired
 	agentConfig.Kubernetes, agentConfig.ECS = m.config.Kubernetes, m.config.ECS
 	agentConfig.Alive, agentConfig.Quorum = m.alive, m.contact
-	agentConfig.SignJWT, agentConfig.ClusterKey = m.jwts.Sign, m.authority.key
+	agentConfig.SignJWT, agentConfig.ClusterKey = m.jwts.Sign, m.keys
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)
 	m.flows = m.newFlows(agents)
 	m.agents.Store(agents)
@@ -276,6 +283,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 		Snapshots: m.snapshots(), CountCallers: agents.CountCallers,
 		Cluster: m, Alerts: m.alerts, Migrate: m.migrate, OIDC: oidc.New(m.config.OIDC), AnonymousPolicy: m.web.anonymousPolicy,
 		PKI:     m.pki,
+		Keys:    m.rotator(),
 		Metrics: metrics,
 		Peering: m.peering,
 		Observe: requests.observe,
@@ -333,10 +341,17 @@ func (m *member) await(ctx context.Context, inner net.Listener) error {
 	defer turnAway(inner)()
 	select {
 	case <-m.state.Ready():
-		return m.awaitCluster(ctx)
 	case <-ctx.Done():
 		return nil
 	}
+	if err := m.awaitCluster(ctx); err != nil {
+		return err
+	}
+	select {
+	case <-m.keyFollower.Ready():
+	case <-ctx.Done():
+	}
+	return nil
 }
 
 // lead does what one server does for all.
@@ -348,6 +363,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.servers().Lead(ctx) })
 		group.Go(func() error { return m.agents.Load().LeadShares(ctx) })
 		group.Go(func() error { return m.jwts.Rotate(ctx) })
+		group.Go(func() error { return m.rotator().Lead(ctx) })
 		group.Go(func() error { return m.peering.Lead(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.alerts.lead(ctx) })

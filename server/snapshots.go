@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"log/slog"
 	"maps"
 	"path/filepath"
@@ -17,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/api"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/rotation"
 	"github.com/meshd/meshd/server/state"
@@ -76,7 +78,7 @@ func (c Snapshots) schedule() backup.Schedule {
 
 func (m *member) newKeeper(from store.Engine) *backup.Keeper {
 	schedule := func() backup.Schedule { return m.live.now().Snapshots.schedule() }
-	return backup.NewKeeper(m.config.Snapshots.Dir, schedule, m.live.next, from, m.backupCluster(), m.log)
+	return backup.NewKeeper(m.config.Snapshots.Dir, schedule, m.live.next, from, m.backupCluster, m.log)
 }
 
 // rescue takes a snapshot when an external store has lost the state. The only copies are in the
@@ -113,24 +115,25 @@ func (unconfirmed) Barrier(context.Context) (store.Position, error) { return sto
 // snapshots saves and replaces the whole store.
 type snapshots struct {
 	engine    store.Engine
-	cluster   backup.Cluster
+	cluster   func() backup.Cluster
+	keys      *keyring.Ring
 	authority *authority
 }
 
 var _ api.Snapshots = snapshots{}
 
 func (m *member) snapshots() snapshots {
-	return snapshots{engine: m.engine, cluster: m.backupCluster(), authority: m.authority}
+	return snapshots{engine: m.engine, cluster: m.backupCluster, keys: m.keys, authority: m.authority}
 }
 
 // backupCluster describes the cluster for its snapshots.
 func (m *member) backupCluster() backup.Cluster {
-	return backup.Cluster{TrustDomain: m.config.TrustDomain, Key: m.authority.key, Server: m.name, Version: m.config.Version}
+	return m.keys.Backup(backup.Cluster{TrustDomain: m.config.TrustDomain, Server: m.name, Version: m.config.Version})
 }
 
 // Export implements api.Snapshots.
 func (s snapshots) Export(ctx context.Context, w io.Writer) (catalog.Position, error) {
-	header, err := backup.Save(ctx, w, s.engine, s.cluster, time.Now())
+	header, err := backup.Save(ctx, w, s.engine, s.cluster(), time.Now())
 	return catalog.Position(header.Position), err //nolint:wrapcheck // says what was done
 }
 
@@ -141,16 +144,23 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	if err != nil {
 		return client.Restored{}, fmt.Errorf("restore: %w", err)
 	}
+	keys, err := s.keys.NewRestore(now)
+	if err != nil {
+		return client.Restored{}, fmt.Errorf("restore: %w", err)
+	}
 	seen := &restoreCheck{authority: s.authority, now: now, following: map[string]bool{}}
 	seen.keepRollouts(catalog.DefaultNamespace)
-	done, err := backup.Restore(ctx, r, s.engine, s.cluster, backup.Policy{
-		Check:   seen.check,
-		Keep:    seen.keep,
-		Rewrite: seen.rewrite,
+	done, err := backup.Restore(ctx, r, s.engine, s.cluster(), backup.Policy{
+		Header: keys.Header,
+		Check:  func(pair store.Pair) error { return cmp.Or(keys.Check(pair), seen.check(pair)) },
+		Keep:   seen.keep,
+		Rewrite: func(pairs iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error] {
+			return keys.Rewrite(seen.rewrite(pairs))
+		},
 	})
 	switch {
 	case errors.Is(err, backup.ErrForeign):
-		return client.Restored{}, &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "nothing was changed; restore it on a cluster with its own cluster key"}
+		return client.Restored{}, &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "nothing was changed; restore it on its own cluster; for a snapshot from before a key rotation, add its key at the top of this server's cluster_key_file"}
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, backup.ErrDamaged):
 		return client.Restored{}, &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "nothing was changed; look at the file with meshctl snapshot inspect"}
 	case err != nil:
@@ -190,7 +200,7 @@ func (c *restoreCheck) keep(key string) bool {
 	kind, name, _ := strings.Cut(key, "/")
 	trust, rotated := state.Trusts.Get(c.now, state.Singleton{})
 	switch state.Kind(kind) {
-	case state.Servers.Kind():
+	case state.Servers.Kind(), state.Keyrings.Kind():
 		return true
 	case state.Peers.Kind(), state.Pairings.Kind(), state.PeerStreams.Kind(), state.Imports.Kind(): // a peer that was removed stays out
 		return c.same

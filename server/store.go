@@ -7,7 +7,6 @@ import (
 	"net"
 	"time"
 
-	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
@@ -21,7 +20,7 @@ import (
 var errStarting = errors.New("the server is starting")
 
 // openStores makes the parts that hold the state and connect the servers, and starts none.
-func (m *member) openStores(ctx context.Context, key ca.ClusterKey, api net.Addr) (err error) {
+func (m *member) openStores(ctx context.Context, api net.Addr) (err error) {
 	var stores migrate.Config
 	if stores.Start, stores.Known, err = findHome(m.config); err != nil {
 		return err
@@ -32,7 +31,7 @@ func (m *member) openStores(ctx context.Context, key ca.ClusterKey, api net.Addr
 		Agents:          m.countAgents, Broken: m.broken, Ask: m.answerAsk, Fleet: m.answerFleet,
 	}
 	if !m.config.alone() {
-		if config.Network, err = m.openNetwork(ctx, key, api); err != nil {
+		if config.Network, err = m.openNetwork(ctx, api); err != nil {
 			return err
 		}
 	}
@@ -92,11 +91,7 @@ func (m *member) compose(config cluster.Config, stores migrate.Config) error {
 }
 
 // openNetwork listens for other servers. The peer closes the listener.
-func (m *member) openNetwork(ctx context.Context, key ca.ClusterKey, api net.Addr) (*cluster.Network, error) {
-	admission, err := ca.NewAdmission(key, m.config.TrustDomain, m.name)
-	if err != nil {
-		return nil, fmt.Errorf("connect to other servers: %w", err)
-	}
+func (m *member) openNetwork(ctx context.Context, api net.Addr) (*cluster.Network, error) {
 	host, _, err := m.config.advertised(ctx, api)
 	if err != nil {
 		return nil, err
@@ -114,7 +109,7 @@ func (m *member) openNetwork(ctx context.Context, key ca.ClusterKey, api net.Add
 		return nil, fmt.Errorf("listen for other servers: %w", err)
 	}
 	return &cluster.Network{
-		Admission: admission, Listener: listener, Advertise: net.JoinHostPort(host, port),
+		Admission: m.keys.Admission(), Listener: listener, Advertise: net.JoinHostPort(host, port),
 		Expect: m.config.BootstrapExpect, Join: m.config.RetryJoin,
 	}, nil
 }
@@ -153,6 +148,9 @@ func (m *member) broken() []string {
 	if err := m.keeper.Stats().Broken; err != nil && takes {
 		out = append(out, fmt.Sprintf("no snapshot can be taken: %v → see snapshots.dir in its server.hcl", err))
 	}
+	if err := m.keys.Problem(); err != nil {
+		out = append(out, fmt.Sprintf("it would not restart: %v → fix its cluster_key_file", err))
+	}
 	if err := m.audit.Stats().Broken; err != nil {
 		out = append(out, fmt.Sprintf("changes are refused, as the audit log can't be written: %v → look at its disk", err))
 	}
@@ -170,7 +168,7 @@ func (m *member) answerAsk(ctx context.Context, query []byte, emit func([]byte) 
 
 // answerFleet is cluster.Config.Fleet.
 func (m *member) answerFleet(ctx context.Context, request []byte) ([]byte, error) {
-	parts := []func(context.Context, []byte) ([]byte, bool, error){m.serveAudit, m.alerts.serveOwn, m.serveTarget}
+	parts := []func(context.Context, []byte) ([]byte, bool, error){m.serveAudit, m.alerts.serveOwn, m.serveTarget, m.keys.Answer}
 	for _, r := range m.rosters {
 		parts = append(parts, r.Answer)
 	}

@@ -57,7 +57,7 @@ type Issuer struct {
 }
 
 // Create makes a new CA for a trust domain: a root and an intermediate, valid from ca.Backdate before now.
-func Create(key ca.ClusterKey, trustDomain string, now time.Time) (State, error) {
+func Create(key ca.Wrapper, trustDomain string, now time.Time) (State, error) {
 	if _, err := spiffe.ParseTrustDomain(trustDomain); err != nil {
 		return State{}, fmt.Errorf("create a CA: %w", err)
 	}
@@ -76,7 +76,7 @@ func Create(key ca.ClusterKey, trustDomain string, now time.Time) (State, error)
 // at now, or if it has the name constraint that earlier versions gave it. Otherwise it returns the unchanged state, and false. The
 // leaves of the old intermediate stay valid. The leader of the servers calls Renew now and then, stores the new state with a
 // compare-and-set, and opens it. Without the root's key, nothing is renewed.
-func Renew(state State, key ca.ClusterKey, now time.Time) (State, bool, error) {
+func Renew(state State, key ca.Wrapper, now time.Time) (State, bool, error) {
 	if !state.HasRootKey() {
 		return state, false, nil
 	}
@@ -98,7 +98,7 @@ func Renew(state State, key ca.ClusterKey, now time.Time) (State, bool, error) {
 	return renewed, true, nil
 }
 
-func withIntermediate(state State, key ca.ClusterKey, root *x509.Certificate, rootKey crypto.Signer, now time.Time) (State, error) {
+func withIntermediate(state State, key ca.Wrapper, root *x509.Certificate, rootKey crypto.Signer, now time.Time) (State, error) {
 	cert, signer, err := createIssuer(state.TrustDomain, now, &apiv1.CreateCertificateAuthorityResponse{Certificate: root, Signer: rootKey})
 	if err != nil {
 		return State{}, err
@@ -200,7 +200,7 @@ type Authority struct {
 var _ ca.Authority = (*Authority)(nil)
 
 // Open unwraps the signing key and checks that the parts of state belong together. Errors wrap ErrState.
-func Open(state State, key ca.ClusterKey, config Config) (*Authority, error) {
+func Open(state State, key ca.Wrapper, config Config) (*Authority, error) {
 	if err := config.Validate(); err != nil {
 		return nil, err
 	}
@@ -322,12 +322,17 @@ func (r role) of(state State) Issuer {
 // purpose is bound to a wrapped key, so that one can't take the place of another.
 func (r role) purpose(trustDomain string) string { return "CA " + string(r) + " key of " + trustDomain }
 
-func seal(key ca.ClusterKey, trustDomain string, r role, cert *x509.Certificate, private crypto.Signer) (Issuer, error) {
+// Purposes returns the purposes for which the keys of a State or a Request are wrapped.
+func Purposes(trustDomain string) []string {
+	return []string{roleRoot.purpose(trustDomain), roleIntermediate.purpose(trustDomain)}
+}
+
+func seal(key ca.Wrapper, trustDomain string, r role, cert *x509.Certificate, private crypto.Signer) (Issuer, error) {
 	wrapped, err := wrapKey(key, r.purpose(trustDomain), private)
 	return Issuer{Certificate: cert.Raw, WrappedKey: wrapped}, err
 }
 
-func wrapKey(key ca.ClusterKey, purpose string, private crypto.Signer) ([]byte, error) {
+func wrapKey(key ca.Wrapper, purpose string, private crypto.Signer) ([]byte, error) {
 	der, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		return nil, fmt.Errorf("encode the %s: %w", purpose, err)
@@ -335,7 +340,7 @@ func wrapKey(key ca.ClusterKey, purpose string, private crypto.Signer) ([]byte, 
 	return key.Wrap(purpose, ca.NewSecret(der))
 }
 
-func unwrapKey(key ca.ClusterKey, purpose string, wrapped []byte) (crypto.Signer, error) {
+func unwrapKey(key ca.Wrapper, purpose string, wrapped []byte) (crypto.Signer, error) {
 	der, err := key.Unwrap(purpose, wrapped)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrState, err)
@@ -353,7 +358,7 @@ func belongsTo(private crypto.Signer, cert *x509.Certificate) bool {
 	return ok && public.Equal(cert.PublicKey)
 }
 
-func unseal(state State, key ca.ClusterKey, r role) (*x509.Certificate, crypto.Signer, error) {
+func unseal(state State, key ca.Wrapper, r role) (*x509.Certificate, crypto.Signer, error) {
 	cert, err := parseIssuer(state, r)
 	if err != nil {
 		return nil, nil, err

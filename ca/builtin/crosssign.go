@@ -22,7 +22,7 @@ func (s State) CanCrossSign() bool {
 
 // CrossSign certifies the name and key of successor under the root of state. With the result at the end of its chain, a leaf of
 // successor is accepted by peers that trust either root.
-func CrossSign(state State, key ca.ClusterKey, successor *x509.Certificate, now time.Time) (*x509.Certificate, error) {
+func CrossSign(state State, key ca.Wrapper, successor *x509.Certificate, now time.Time) (*x509.Certificate, error) {
 	if !state.CanCrossSign() {
 		return nil, fmt.Errorf("%w: that needs the key of a root without a path length", ErrCrossSign)
 	}

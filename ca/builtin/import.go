@@ -26,7 +26,7 @@ func (s State) HasRootKey() bool { return !s.Imported || len(s.Root.WrappedKey) 
 
 // Import makes a CA of a private key and of certs, which has the key's certificate and all above it, in any order. A root gets an
 // intermediate, which Renew replaces. An intermediate signs the leaves itself. Import proves with a leaf that the result works.
-func Import(key ca.ClusterKey, trustDomain string, private crypto.Signer, certs []*x509.Certificate, now time.Time) (State, error) {
+func Import(key ca.Wrapper, trustDomain string, private crypto.Signer, certs []*x509.Certificate, now time.Time) (State, error) {
 	path, err := pathOf(private, certs, now)
 	if err != nil {
 		return State{}, fmt.Errorf("%w: %w", ErrImport, err)
@@ -79,7 +79,7 @@ func pathOf(private crypto.Signer, certs []*x509.Certificate, now time.Time) (ca
 }
 
 // probe signs a leaf, whose verification finds path lengths, name constraints and key usages that exclude the mesh.
-func probe(state State, key ca.ClusterKey, now time.Time) error {
+func probe(state State, key ca.Wrapper, now time.Time) error {
 	authority, err := Open(state, key, Config{})
 	if err != nil {
 		return err
@@ -98,7 +98,7 @@ type Request struct {
 }
 
 // NewRequest makes the key of an intermediate, and a CSR with the extensions that its certificate needs.
-func NewRequest(key ca.ClusterKey, trustDomain string) (Request, error) {
+func NewRequest(key ca.Wrapper, trustDomain string) (Request, error) {
 	private, err := ca.GenerateKey()
 	if err != nil {
 		return Request{}, err
@@ -124,7 +124,7 @@ func (r Request) PEM() []byte {
 }
 
 // Complete is Import with the key of the request.
-func (r Request) Complete(key ca.ClusterKey, trustDomain string, certs []*x509.Certificate, now time.Time) (State, error) {
+func (r Request) Complete(key ca.Wrapper, trustDomain string, certs []*x509.Certificate, now time.Time) (State, error) {
 	private, err := unwrapKey(key, roleIntermediate.purpose(trustDomain), r.WrappedKey)
 	if err != nil {
 		return State{}, err

@@ -32,6 +32,11 @@ type State struct {
 // Name returns the provider.
 func (s State) Name() string { return cmp.Or(s.Provider, Builtin) }
 
+// ClusterKey returns the ID of the cluster key that the state is wrapped under, or "" if it is damaged.
+func (s State) ClusterKey() string {
+	return cmp.Or(ca.WrappedUnder(s.External), ca.WrappedUnder(s.Intermediate.WrappedKey))
+}
+
 // Request is an intermediate that waits for its certificate from an offline root.
 type Request = builtin.Request
 
@@ -39,7 +44,12 @@ type Request = builtin.Request
 type Factory struct {
 	Config      Config
 	TrustDomain string
-	Key         ca.ClusterKey
+	Key         ca.Wrapper
+}
+
+// Purposes returns the purposes for which the secrets of a State or a Request are wrapped.
+func (f Factory) Purposes() []string {
+	return append(builtin.Purposes(f.TrustDomain), f.purpose(StepCA), f.purpose(Vault))
 }
 
 // Create returns a new state of the named provider, or of the configured one for "". It reads files, and has an external CA sign

@@ -246,7 +246,10 @@ line that was edited, inserted, moved or removed; exit code 3.
 
 Without --cluster-key it can't tell a chain that was computed anew. What was cut
 off at the end does not show in the files: give --at-least a number that you know,
-such as the newest in another copy, or of the metric mesh_server_audit_sequence.`,
+such as the newest in another copy, or of the metric mesh_server_audit_sequence.
+
+After a key rotation, the key file must list the retired keys too, oldest first.
+The log must end under the last key, because an older one may have leaked.`,
 		Example: "  sudo meshctl audit verify --cluster-key /etc/meshd/cluster.key --at-least 10412",
 		RunE: func(_ *cobra.Command, args []string) error {
 			if err := a.CheckFormat(); err != nil {
@@ -266,17 +269,21 @@ such as the newest in another copy, or of the metric mesh_server_audit_sequence.
 }
 
 func verifyAudit(a *cli.App, dir, keyFile string, atLeast uint64) error {
-	var key ca.Secret
+	var keys []ca.Secret
 	if keyFile != "" {
-		cluster, err := ca.ReadClusterKey(keyFile)
+		cluster, err := ca.ReadClusterKeys(keyFile)
 		if err != nil {
 			return cli.Usage("--cluster-key: %v", err)
 		}
-		if key, err = cluster.Derive("audit"); err != nil {
-			return err
+		for _, k := range cluster {
+			key, err := audit.Key(k)
+			if err != nil {
+				return err
+			}
+			keys = append(keys, key)
 		}
 	}
-	report, err := audit.Verify(dir, key)
+	report, err := audit.Verify(dir, keys...)
 	switch {
 	case errors.Is(err, audit.ErrBroken):
 		return cli.Fail(cli.ExitDenied, "%v", err)

@@ -18,13 +18,16 @@ func operatorCommand(a *cli.App) *cobra.Command {
 		&cobra.Command{
 			Use: "keygen FILE", Short: "make a cluster key; every server gets the same one", Args: cli.Exactly(1, "the file to write"),
 			RunE: func(_ *cobra.Command, args []string) error {
-				if err := ca.WriteClusterKey(args[0], ca.GenerateClusterKey()); err != nil {
+				key := ca.GenerateClusterKey()
+				if err := ca.WriteClusterKey(args[0], key); err != nil {
 					return err
 				}
 				a.Note("wrote %s: copy it to every server (mode 0600), and keep a copy where backups do not go", args[0])
-				return nil
+				id, err := key.ID()
+				a.Note("its ID is %s", id)
+				return err
 			},
-		}, restartCommand(a), raftCommand(a), migrateCommand(a))
+		}, keyCommand(a), restartCommand(a), raftCommand(a), migrateCommand(a))
 }
 
 // withoutRaft reports whether the state is in an external store, and says so.

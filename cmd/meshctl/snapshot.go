@@ -64,7 +64,7 @@ func saveSnapshot(ctx context.Context, a *cli.App, api *client.Client, path stri
 	if _, err := file.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
-	report, err := backup.Inspect(file, ca.ClusterKey{})
+	report, err := backup.Inspect(file)
 	if err != nil {
 		return fmt.Errorf("what arrived of the snapshot: %w", err)
 	}
@@ -102,10 +102,10 @@ type inspection struct {
 }
 
 func inspectSnapshot(a *cli.App, path, keyFile string) error {
-	var key ca.ClusterKey
+	var keys []ca.ClusterKey
 	var err error
 	if keyFile != "" {
-		if key, err = ca.ReadClusterKey(keyFile); err != nil {
+		if keys, err = ca.ReadClusterKeys(keyFile); err != nil {
 			return cli.Usage("--cluster-key: %v", err)
 		}
 	}
@@ -118,7 +118,7 @@ func inspectSnapshot(a *cli.App, path, keyFile string) error {
 		defer file.Close() //nolint:errcheck // only read
 		in = file
 	}
-	report, err := backup.Inspect(in, key)
+	report, err := backup.Inspect(in, keys...)
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
@@ -174,7 +174,7 @@ func restoreSnapshot(ctx context.Context, a *cli.App, path string, yes bool) err
 		return cli.Usage("%v", err)
 	}
 	defer file.Close() //nolint:errcheck // only read
-	report, err := backup.Inspect(file, ca.ClusterKey{})
+	report, err := backup.Inspect(file)
 	if err != nil {
 		return fmt.Errorf("%s: %w; nothing was changed", path, err)
 	}

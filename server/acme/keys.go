@@ -16,7 +16,7 @@ import (
 
 // newKey returns a key, and its form for the state. The purpose is the path of its record: whoever can write to the store but lacks
 // the cluster key can't move a key to another gateway.
-func newKey(kind tlscert.KeyType, under ca.ClusterKey, purpose string) (key crypto.Signer, wrapped []byte, err error) {
+func newKey(kind tlscert.KeyType, under ca.Wrapper, purpose string) (key crypto.Signer, wrapped []byte, err error) {
 	switch kind {
 	case tlscert.P256:
 		key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -41,7 +41,7 @@ func newKey(kind tlscert.KeyType, under ca.ClusterKey, purpose string) (key cryp
 }
 
 // Deliver returns a certificate of a gateway for one of its hosts, with the private key in the clear.
-func Deliver(s *state.Snapshot, key ca.ClusterKey, id state.GatewayPart, spec tlscert.Spec) (tlscert.Delivery, error) {
+func Deliver(s *state.Snapshot, key ca.Wrapper, id state.GatewayPart, spec tlscert.Spec) (tlscert.Delivery, error) {
 	d := tlscert.Delivery{Spec: spec}
 	if spec.ACME == nil {
 		return d, nil

@@ -32,7 +32,7 @@ const (
 // Config configures a Manager. All but Issuers is required.
 type Config struct {
 	State   *state.State
-	Key     ca.ClusterKey
+	Key     ca.Wrapper
 	Issuers Issuers
 	// Notify is told of each new certificate, from any goroutine.
 	Notify func(client.TimelineEvent)

@@ -72,6 +72,7 @@ type Config struct {
 	// CountCallers returns how many nodes call a service; nil: that is not known.
 	CountCallers func(catalog.Name) int
 	Snapshots    Snapshots
+	Keys         Keys
 	Cluster      Cluster
 	Alerts       Alerts
 	// Migrate moves the state to one of client.Stores.

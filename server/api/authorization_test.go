@@ -154,6 +154,8 @@ var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
 
 	"GET /v1/members":                         readers,
 	"POST /v1/operator/migrate":               nobody,
+	"GET /v1/operator/keys":                   readers,
+	"POST /v1/operator/keys/rotate":           nobody,
 	"POST /v1/operator/raft/transfer":         nobody,
 	"DELETE /v1/operator/raft/servers/{name}": nobody,
 

@@ -292,6 +292,13 @@ func (a *API) routes() []route {
 		{http.MethodPost, "/v1/operator/migrate", acl.Write, acl.Operator, nil, a.migrate, operation{
 			summary: "Move the state to another store", body: client.MigrateRequest{}, answer: client.Migrated{}, errors: []client.Code{client.CodeConflict},
 		}},
+		{http.MethodGet, "/v1/operator/keys", acl.Read, acl.Operator, nil, a.clusterKeys, operation{
+			summary: "List the cluster keys by ID, and which servers have them", answer: client.ClusterKeys{}, query: staleness,
+		}},
+		{http.MethodPost, "/v1/operator/keys/rotate", acl.Write, acl.Operator, nil, a.rotateKey, operation{
+			summary: "Start a rotation to a cluster key that every server has", body: client.RotateKeyRequest{}, answer: client.ClusterKeys{},
+			errors: []client.Code{client.CodeConflict},
+		}},
 		{http.MethodPost, "/v1/operator/raft/transfer", acl.Write, acl.Operator, nil, a.transfer, operation{
 			summary: "Hand the leadership to another server", body: client.TransferRequest{}, answer: client.Transferred{}, errors: conflicts,
 		}},

@@ -7,6 +7,9 @@
 // cluster key. The end of the log can still be cut off. To detect that, compare the log with
 // something outside of the files, such as a sequence number that was scraped before.
 //
+// After a rotation of the cluster key, the chain continues under the new key. Its first record
+// pins all earlier ones by their hash, so a leaked retired key can neither change nor add any.
+//
 // A write of the API reserves a place in a bounded queue before it begins. It is refused if
 // there is none, or if the files can't be written, so that a slow or full disk leaves no
 // change without a record. Records reach the operating system at once, and the disk within

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -39,6 +40,7 @@ type writer struct {
 	size  int64
 	first uint64 // number of the first record of file
 	head  head
+	key   ca.Secret
 	held  int // records with a place that are written and not synced
 }
 
@@ -52,7 +54,7 @@ func (l *Log) open() (*writer, error) {
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm()&0o077 != 0 {
 		return nil, errors.Join(err, fmt.Errorf("%s is open to others: run chmod 0700 %s", dir, shell.Path(dir)))
 	}
-	w := &writer{log: l}
+	w := &writer{log: l, key: l.config.Key}
 	cut, err := w.findHead(dir)
 	if err != nil {
 		return nil, err
@@ -153,7 +155,11 @@ func (w *writer) append(records []client.AuditRecord) error {
 		}
 	}
 	var lines []byte
-	h, held := w.head, 0
+	h, held, key := w.head, 0, w.key
+	change := w.log.pendingKey()
+	if change != nil {
+		key, records = change.key, append(change.records(), records...)
+	}
 	for _, r := range records {
 		if r.Event == "" {
 			r.Event = client.AuditRequest
@@ -163,7 +169,7 @@ func (w *writer) append(records []client.AuditRecord) error {
 			r.Time = time.Now()
 		}
 		r.Time, r.Server = r.Time.UTC(), w.log.config.Server
-		line, after, err := h.next(r, w.log.config.Key)
+		line, after, err := h.next(r, key)
 		if err != nil {
 			return err
 		}
@@ -175,7 +181,15 @@ func (w *writer) append(records []client.AuditRecord) error {
 		}
 		return err //nolint:wrapcheck // tells the path
 	}
-	w.size, w.head, w.held = w.size+int64(len(lines)), h, w.held+held
+	first := w.head.seq + 1
+	w.size, w.head, w.held, w.key = w.size+int64(len(lines)), h, w.held+held, key
+	if change == nil {
+		return nil
+	}
+	if err := w.sync(); err != nil {
+		return err
+	}
+	w.log.keyChanged(change, first)
 	return nil
 }
 

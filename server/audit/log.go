@@ -38,7 +38,7 @@ type Config struct {
 	Dir string
 	// Server is told in each record.
 	Server string
-	// Key signs the records.
+	// Key signs the records, until Log.Rekey replaces it.
 	Key ca.Secret
 	// FileBytes is the size at which a new file is begun, Files how many finished
 	// ones are kept beside it.
@@ -53,13 +53,15 @@ type Log struct {
 
 	places  chan struct{} // one for each record that is not on the disk
 	entries chan client.AuditRecord
-	files   sync.RWMutex // held for writing while files change their names
+	rekeyed chan struct{} // wakes the writer for a new key
+	files   sync.RWMutex  // held for writing while files change their names
 
 	mu         sync.Mutex
 	broken     error
 	closed     bool
 	head       head
-	suppressed uint64 // since the last record that tells of it
+	nextKey    *keyChange // nil once the writer uses it
+	suppressed uint64     // since the last record that tells of it
 	stats      Stats
 	callers    map[string]*allowance
 	changed    chan struct{}
@@ -88,7 +90,7 @@ type Stats struct {
 func New(config Config, log *slog.Logger) *Log {
 	return &Log{
 		config: config, log: log, places: make(chan struct{}, queueSize), entries: make(chan client.AuditRecord, queueSize),
-		callers: map[string]*allowance{}, changed: make(chan struct{}),
+		callers: map[string]*allowance{}, changed: make(chan struct{}), rekeyed: make(chan struct{}, 1),
 	}
 }
 
@@ -235,6 +237,7 @@ func (l *Log) write(ctx context.Context, w *writer) error {
 				return err
 			}
 			continue
+		case <-l.rekeyed:
 		case <-second.C:
 			batch = l.tellSuppressed(batch)
 		case <-ctx.Done():
@@ -247,7 +250,7 @@ func (l *Log) write(ctx context.Context, w *writer) error {
 		if ending {
 			batch = append(l.tellSuppressed(batch), client.AuditRecord{Event: client.AuditClosed})
 		}
-		if len(batch) == 0 {
+		if len(batch) == 0 && l.pendingKey() == nil {
 			continue
 		}
 		if err := l.put(ctx, w, batch); err != nil {

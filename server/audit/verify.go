@@ -2,12 +2,14 @@ package audit
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -39,11 +41,12 @@ type Report struct {
 	Unfinished int `json:"unfinished,omitempty"`
 }
 
-// Verify follows the chain of a folder of files, or of one file. With a key it
-// proves that each record was written by who has it. The error wraps ErrBroken and
+// Verify follows the chain of a folder of files, or of one file. With keys, oldest first, it
+// proves that each record was written by a holder of one of them. Older keys may have leaked, so
+// their records count only if the chain continues under the last key. The error wraps ErrBroken and
 // names the file and line of the first record that is not as it was written, or
 // tells that the file can't be read.
-func Verify(path string, key ca.Secret) (Report, error) {
+func Verify(path string, keys ...ca.Secret) (Report, error) {
 	files := []string{path}
 	info, err := os.Stat(path)
 	if err != nil {
@@ -59,8 +62,8 @@ func Verify(path string, key ca.Secret) (Report, error) {
 			files = append(files, filepath.Join(path, name))
 		}
 	}
-	c := &chain{key: key}
-	c.report.Signed = !key.IsZero()
+	c := &chain{signers: signers{keys: slices.DeleteFunc(slices.Clone(keys), ca.Secret.IsZero)}}
+	c.report.Signed = len(c.signers.keys) > 0
 	for i, file := range files {
 		if err := c.file(file, i == len(files)-1); err != nil {
 			return c.report, err
@@ -69,12 +72,12 @@ func Verify(path string, key ca.Secret) (Report, error) {
 	if c.report.Last == 0 {
 		return c.report, fmt.Errorf("%s holds no audit log", path)
 	}
-	return c.report, c.begin(files[0])
+	return c.report, cmp.Or(c.begin(files[0]), c.signers.end(path))
 }
 
 // chain follows records.
 type chain struct {
-	key     ca.Secret
+	signers signers
 	head    head
 	report  Report
 	removed uint64 // the highest number that a record says was removed
@@ -110,8 +113,8 @@ func (c *chain) line(line []byte) error {
 	if err != nil {
 		return err
 	}
-	if !c.key.IsZero() && !authentic(line, c.key) {
-		return fmt.Errorf("record %d was changed, inserted, or signed with another key", r.Seq)
+	if err := c.signers.check(line, r); err != nil {
+		return err
 	}
 	known := c.report.Last > 0
 	switch {

@@ -28,7 +28,11 @@ import (
 // Cluster describes the cluster whose state is saved or restored.
 type Cluster struct {
 	TrustDomain string
-	Key         ca.ClusterKey
+	// Key encrypts new snapshots. Restore also accepts those of OtherKeys.
+	Key       ca.ClusterKey
+	OtherKeys []ca.ClusterKey
+	// Rewrap, unless nil, returns a record with its secrets wrapped under Key, so that a snapshot needs only one key.
+	Rewrap func(store.Pair) store.Pair
 	// Server and Version are those in the header of a new snapshot.
 	Server, Version string
 }
@@ -46,6 +50,12 @@ func Save(ctx context.Context, w io.Writer, e store.Engine, c Cluster, now time.
 	id, err := c.Key.ID()
 	if err != nil {
 		return Header{}, fmt.Errorf("save a snapshot: %w", err)
+	}
+	if c.Rewrap != nil {
+		all.Pairs = slices.Clone(all.Pairs)
+		for i, pair := range all.Pairs {
+			all.Pairs[i] = c.Rewrap(pair)
+		}
 	}
 	h := Header{
 		TrustDomain: c.TrustDomain, ClusterKey: id, Server: c.Server, Version: c.Version,
@@ -66,6 +76,8 @@ func Save(ctx context.Context, w io.Writer, e store.Engine, c Cluster, now time.
 
 // Policy controls a restore. Nil functions do nothing.
 type Policy struct {
+	// Header is called first.
+	Header func(Header)
 	// Check is called with each pair of the snapshot in order, and at the end with a zero Pair. An
 	// error refuses the snapshot.
 	Check func(store.Pair) error
@@ -89,17 +101,20 @@ type Change struct {
 	Added, Changed, Removed int
 }
 
-// Restore replaces the whole state by a snapshot that Save wrote under the same cluster key and trust
+// Restore replaces the whole state by a snapshot that Save wrote under one of the cluster's keys and its trust
 // domain, in one step: readers see either all of the old state or all of the new one, also after a
 // crash. After an error nothing has changed, unless it is store.ErrUnknownOutcome. ErrFormat,
 // ErrDamaged and ErrForeign say that the snapshot can't be used.
 func Restore(ctx context.Context, r io.Reader, e store.Engine, c Cluster, p Policy) (Restored, error) {
-	in, err := newReader(r, c.Key)
+	in, err := newReader(r, append([]ca.ClusterKey{c.Key}, c.OtherKeys...))
 	if err != nil {
 		return Restored{}, fmt.Errorf("restore: %w", err)
 	}
 	if in.header.TrustDomain != c.TrustDomain {
 		return Restored{}, fmt.Errorf("restore: %w: it is of trust domain %q, this cluster is %q", ErrForeign, in.header.TrustDomain, c.TrustDomain)
+	}
+	if p.Header != nil {
+		p.Header(in.header)
 	}
 	_, pairs, err := store.ReadDump(in)
 	if err != nil {

@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"hash"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -248,23 +249,28 @@ type reader struct {
 	err   error
 }
 
-func newReader(r io.Reader, key ca.ClusterKey) (*reader, error) {
+// newReader decrypts with the key that the header names.
+func newReader(r io.Reader, keys []ca.ClusterKey) (*reader, error) {
 	c, err := openChunks(r)
 	if err != nil {
 		return nil, err
 	}
-	id, err := key.ID()
-	if err != nil {
-		return nil, err //nolint:wrapcheck // says what was tried
+	var ids []string
+	for _, key := range keys {
+		id, err := key.ID()
+		if err != nil {
+			return nil, err //nolint:wrapcheck // says what was tried
+		}
+		if ids = append(ids, id); id != c.header.ClusterKey {
+			continue
+		}
+		aead, err := fileCipher(key, c.header.Salt, c.head)
+		if err != nil {
+			return nil, err
+		}
+		return &reader{chunks: c, aead: aead}, nil
 	}
-	if c.header.ClusterKey != id {
-		return nil, fmt.Errorf("%w: it is encrypted under cluster key %s, this one is %s", ErrForeign, c.header.ClusterKey, id)
-	}
-	aead, err := fileCipher(key, c.header.Salt, c.head)
-	if err != nil {
-		return nil, err
-	}
-	return &reader{chunks: c, aead: aead}, nil
+	return nil, fmt.Errorf("%w: it is encrypted under cluster key %s, this one is %s", ErrForeign, c.header.ClusterKey, strings.Join(ids, " or "))
 }
 
 // Read implements io.Reader. Its first error sticks.

@@ -29,14 +29,14 @@ type Count struct {
 	Records int
 }
 
-// Inspect reads a whole file and checks whether it is intact. With the zero key it checks format,
+// Inspect reads a whole file and checks whether it is intact. Without a key it checks format,
 // completeness and checksum. With the cluster key it decrypts every chunk and counts the records. If the
 // header could be read, the Report has it even with an error.
-func Inspect(r io.Reader, key ca.ClusterKey) (Report, error) {
-	if key.IsZero() {
+func Inspect(r io.Reader, keys ...ca.ClusterKey) (Report, error) {
+	if keys = slices.DeleteFunc(slices.Clone(keys), ca.ClusterKey.IsZero); len(keys) == 0 {
 		return skim(r)
 	}
-	in, err := newReader(r, key)
+	in, err := newReader(r, keys)
 	if err != nil {
 		return Report{}, err
 	}

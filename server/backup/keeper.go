@@ -50,7 +50,7 @@ type Keeper struct {
 	schedule func() Schedule
 	changed  func() <-chan struct{}
 	engine   store.Engine
-	cluster  Cluster
+	cluster  func() Cluster
 	log      *slog.Logger
 
 	mu    sync.Mutex
@@ -71,8 +71,8 @@ type Stats struct {
 }
 
 // NewKeeper returns a Keeper of dir. It asks for the schedule before each wait, and again when the channel
-// from changed is closed.
-func NewKeeper(dir string, schedule func() Schedule, changed func() <-chan struct{}, e store.Engine, c Cluster, log *slog.Logger) *Keeper {
+// from changed is closed. It asks for the cluster before each snapshot, because the key may rotate.
+func NewKeeper(dir string, schedule func() Schedule, changed func() <-chan struct{}, e store.Engine, c func() Cluster, log *slog.Logger) *Keeper {
 	return &Keeper{dir: dir, schedule: schedule, changed: changed, engine: e, cluster: c, log: log}
 }
 
@@ -157,14 +157,15 @@ func (k *Keeper) take(ctx context.Context, now time.Time) (path string, err erro
 			_ = os.Remove(file.Name()) // renamed, unless it failed
 		}
 	}()
-	header, err := Save(ctx, file, k.engine, k.cluster, now)
+	cluster := k.cluster()
+	header, err := Save(ctx, file, k.engine, cluster, now)
 	if err != nil {
 		return "", err
 	}
 	if err := errors.Join(file.Sync(), file.Close()); err != nil {
 		return "", fmt.Errorf("take a snapshot: %w", err)
 	}
-	if err := verify(file.Name(), k.cluster.Key); err != nil {
+	if err := verify(file.Name(), cluster.Key); err != nil {
 		return "", fmt.Errorf("read the snapshot back: %w", err)
 	}
 	path = filepath.Join(k.dir, fmt.Sprintf("%s-%d%s", header.Created.Format(timeForm), header.Position.Revision, suffix))

@@ -58,7 +58,7 @@ func TestTakeKeepsWhatTheScheduleSays(t *testing.T) {
 		"the newest anyway": {backup.Schedule{Retain: 10, MaxBytes: 1}, time.Hour, 2, []string{"20261101T013000Z"}},
 	} {
 		dir := filepath.Join(t.TempDir(), "snapshots")
-		k := backup.NewKeeper(dir, always(row.schedule), never, e, c, slog.New(slog.DiscardHandler))
+		k := backup.NewKeeper(dir, always(row.schedule), never, e, func() backup.Cluster { return c }, slog.New(slog.DiscardHandler))
 		for i := range row.takes {
 			if _, err := k.Take(t.Context(), start.Add(time.Duration(i)*row.every)); err != nil {
 				t.Fatalf("%s: %v", name, err)
@@ -89,7 +89,7 @@ func TestTakeIsPrivateAndTidy(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	k := backup.NewKeeper(dir, always(backup.Schedule{Retain: 1}), never, engine(t, 1, 10), c, slog.New(slog.DiscardHandler))
+	k := backup.NewKeeper(dir, always(backup.Schedule{Retain: 1}), never, engine(t, 1, 10), func() backup.Cluster { return c }, slog.New(slog.DiscardHandler))
 	path, err := k.Take(t.Context(), taken)
 	if err != nil {
 		t.Fatal(err)
@@ -135,7 +135,7 @@ func TestRunTakesOnTime(t *testing.T) {
 		first, second := make(chan struct{}), make(chan struct{})
 		changes.Store(&first)
 		begun := time.Now()
-		k := backup.NewKeeper(dir, func() backup.Schedule { return *schedule.Load() }, func() <-chan struct{} { return *changes.Load() }, e, cluster(), slog.New(slog.DiscardHandler))
+		k := backup.NewKeeper(dir, func() backup.Schedule { return *schedule.Load() }, func() <-chan struct{} { return *changes.Load() }, e, cluster, slog.New(slog.DiscardHandler))
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
 		go func() { done <- k.Run(ctx) }()
@@ -166,7 +166,7 @@ func TestRunTakesOnTime(t *testing.T) {
 			t.Errorf("left: %v", left)
 		}
 		// A new leader with a folder that has a fresh one takes none.
-		again := backup.NewKeeper(dir, always(backup.Schedule{Interval: time.Hour}), never, e, cluster(), slog.New(slog.DiscardHandler))
+		again := backup.NewKeeper(dir, always(backup.Schedule{Interval: time.Hour}), never, e, cluster, slog.New(slog.DiscardHandler))
 		ctx, cancel = context.WithCancel(t.Context())
 		go func() { done <- again.Run(ctx) }()
 		time.Sleep(time.Minute) //nolint:forbidigo // the clock of the bubble

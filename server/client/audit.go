@@ -25,6 +25,8 @@ const (
 	AuditRecovered AuditEvent = "recovered"
 	// AuditRemoved tells that old files were removed: all records up to Count.
 	AuditRemoved AuditEvent = "removed"
+	// AuditKeyRotated is the first record that a new cluster key signs.
+	AuditKeyRotated AuditEvent = "key-rotated"
 	// AuditSuppressed tells that Count denials came too fast to be recorded, or
 	// certificates were signed while the log took no record.
 	AuditSuppressed AuditEvent = "suppressed"

@@ -41,6 +41,14 @@ const (
 	CASignAfter           = "ca-sign-after"           //
 	KeyWriteBefore        = "key-write-before"        // a private key to the store or to a file
 	KeyWriteAfter         = "key-write-after"         //
+	KeyActivateBefore     = "key-activate-before"     // a rotation of the cluster key makes the new key active
+	KeyActivateAfter      = "key-activate-after"      //
+	KeyAdoptBefore        = "key-adopt-before"        // a server notes the new key on its disk
+	KeyAdoptAfter         = "key-adopt-after"         // its audit log still has the old key
+	KeyAuditAfter         = "key-audit-after"         // its audit log has the new key, which is not noted yet
+	KeyRewrapAfter        = "key-rewrap-after"        // one record is wrapped under the new key
+	KeyRetireBefore       = "key-retire-before"       // the old key is retired
+	KeyRetireAfter        = "key-retire-after"        //
 )
 
 // Points returns the names of all failpoints.
@@ -49,5 +57,6 @@ func Points() []string {
 		LogWriteBefore, LogWriteAfter, FsyncBefore, FsyncAfter, VoteBefore, VoteAfter, ApplyBefore, ApplyAfter,
 		SnapshotWriteBefore, SnapshotWriteMiddle, SnapshotWriteAfter, SnapshotInstallBefore, SnapshotInstallAfter,
 		TruncateBefore, TruncateAfter, CASignBefore, CASignAfter, KeyWriteBefore, KeyWriteAfter,
+		KeyActivateBefore, KeyActivateAfter, KeyAdoptBefore, KeyAdoptAfter, KeyAuditAfter, KeyRewrapAfter, KeyRetireBefore, KeyRetireAfter,
 	}
 }

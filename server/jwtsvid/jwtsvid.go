@@ -29,13 +29,15 @@ const (
 	// checkInterval is how often the leader looks at the clock, retryInterval how soon it writes again after a failure.
 	checkInterval = 10 * time.Minute
 	retryInterval = 5 * time.Second
-	purpose       = "jwt-svid key "
 )
+
+// Purpose is what a key is wrapped for, followed by its ID.
+const Purpose = "jwt-svid key "
 
 // Issuer signs with the keys of the newest state. It is safe for concurrent use.
 type Issuer struct {
 	State *state.State
-	Key   ca.ClusterKey
+	Key   ca.Wrapper
 	Log   *slog.Logger
 }
 
@@ -71,7 +73,7 @@ func (i Issuer) Sign(req svid.Request) (string, error) {
 	if len(keys) == 0 {
 		return "", errors.New("the leader has made no signing key yet: try again, and upgrade all servers if it lasts")
 	}
-	der, err := i.Key.Unwrap(purpose+keys[0].ID, keys[0].Wrapped)
+	der, err := i.Key.Unwrap(Purpose+keys[0].ID, keys[0].Wrapped)
 	if err != nil {
 		return "", err
 	}
@@ -141,6 +143,6 @@ func (i Issuer) newKey() (state.JWTKey, error) {
 	if err != nil {
 		return key, err
 	}
-	key.Wrapped, err = i.Key.Wrap(purpose+key.ID, ca.NewSecret(der))
+	key.Wrapped, err = i.Key.Wrap(Purpose+key.ID, ca.NewSecret(der))
 	return key, err
 }

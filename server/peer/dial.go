@@ -96,7 +96,7 @@ func repeatSteadily(fd int) {
 func dialError(ctx context.Context, err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		if op.Op == "remote error" { // an alert, which crypto/tls has no type for
-			return fmt.Errorf("it refused our certificate (%w): is its cluster_key_file or trust_domain another one?", op.Err)
+			return fmt.Errorf("it refused our certificate (%w): is its cluster_key_file or trust_domain another one, or was the cluster key rotated?", op.Err)
 		}
 		if op.Timeout() || ctx.Err() != nil {
 			return fmt.Errorf("no answer within %s", dialTimeout)

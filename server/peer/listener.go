@@ -28,12 +28,12 @@ const (
 
 // listener admits other servers, and passes their connections to Raft or to gRPC.
 type listener struct {
-	inner   net.Listener
-	config  *tls.Config
-	id      string
-	streams *raftStreams
-	grpc    *tlsmux.Listener
-	log     *slog.Logger
+	inner     net.Listener
+	admission *ca.Admission
+	id        string
+	streams   *raftStreams
+	grpc      *tlsmux.Listener
+	log       *slog.Logger
 
 	mu       sync.Mutex
 	pending  []net.Conn             // in the handshake, oldest first
@@ -42,9 +42,9 @@ type listener struct {
 	refusals map[string]time.Time // when each was logged last
 }
 
-func newListener(inner net.Listener, config *tls.Config, id string, s *raftStreams, log *slog.Logger) *listener {
+func newListener(inner net.Listener, admission *ca.Admission, id string, s *raftStreams, log *slog.Logger) *listener {
 	return &listener{
-		inner: inner, config: config, id: id, streams: s, grpc: tlsmux.NewListener(inner.Addr()), log: log,
+		inner: inner, admission: admission, id: id, streams: s, grpc: tlsmux.NewListener(inner.Addr()), log: log,
 		open: map[*admitted]struct{}{}, refusals: map[string]time.Time{},
 	}
 }
@@ -115,7 +115,7 @@ func (l *listener) end() {
 func (l *listener) handshake(ctx context.Context, conn net.Conn) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	secure := tls.Server(conn, l.config)
+	secure := tls.Server(conn, l.admission.ServerConfig())
 	err := secure.HandshakeContext(ctx)
 	state := secure.ConnectionState()
 	if err == nil && state.NegotiatedProtocol == ca.ALPNRaft {
@@ -141,8 +141,9 @@ func (l *listener) handshake(ctx context.Context, conn net.Conn) {
 	if state.NegotiatedProtocol == ca.ALPNRaft {
 		deliver = l.streams.deliver
 	}
-	if !deliver(ctx, entry) {
-		_ = entry.Close() // the server ends, or has no transport
+	// The key may have been retired during the handshake. From here on, followKeys finds the connection.
+	if !l.admission.Admits(state) || !deliver(ctx, entry) {
+		_ = entry.Close() // its key is retired, or the server stops, or has no transport
 	}
 }
 

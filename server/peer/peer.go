@@ -210,7 +210,7 @@ func (p *Peer) Serve(ctx context.Context, local Local, alive func(name string) b
 func (p *Peer) serve(ctx context.Context, svc meshpb.PeerServer, keep func(context.Context) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	defer p.pool.close()
-	l := newListener(p.cfg.Listener, p.cfg.Admission.ServerConfig(), p.cfg.ID, p.streams, p.log)
+	l := newListener(p.cfg.Listener, p.cfg.Admission, p.cfg.ID, p.streams, p.log)
 	server := grpc.NewServer(
 		grpc.Creds(tlsmux.Credentials{}),
 		grpc.MaxRecvMsgSize(meshpb.MaxMessage),
@@ -230,6 +230,7 @@ func (p *Peer) serve(ctx context.Context, svc meshpb.PeerServer, keep func(conte
 		return nil
 	})
 	group.Go(func() error { return keep(ctx) })
+	group.Go(func() error { p.followKeys(ctx, l); return nil })
 	return group.Wait() //nolint:wrapcheck // each says what failed
 }
 

@@ -2,6 +2,7 @@ package peer
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -40,11 +41,12 @@ type pool struct {
 
 	mu          sync.Mutex
 	connections map[Member]*connection
+	draining    map[*connection]struct{} // replaced by renew, and still open for their calls
 	closed      bool
 }
 
 func newPool(admission *ca.Admission) *pool {
-	return &pool{admission: admission, connections: map[Member]*connection{}}
+	return &pool{admission: admission, connections: map[Member]*connection{}, draining: map[*connection]struct{}{}}
 }
 
 // connection is a connection to one server, which gRPC renews when it breaks.
@@ -52,7 +54,8 @@ type connection struct {
 	conn   *grpc.ClientConn
 	client meshpb.PeerClient
 	line   line
-	failed atomic.Pointer[error] // why the last attempt to connect failed
+	dialed atomic.Pointer[tls.Conn] // the newest connection under conn
+	failed atomic.Pointer[error]    // why the last attempt to connect failed
 }
 
 // get returns the connection to a server. An empty ID means any server at the address.
@@ -70,6 +73,11 @@ func (p *pool) get(to Member) (*connection, error) {
 	conn, err := grpc.NewClient("passthrough:///"+to.Address,
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			conn, err := dial(ctx, p.admission, name, address, ca.ALPNPeer)
+			if err == nil {
+				if c.dialed.Store(conn); !p.admission.Admits(conn.ConnectionState()) {
+					_, err = closeAbruptly(conn), errKeyRetired
+				}
+			}
 			if err != nil {
 				c.failed.Store(&err)
 				return nil, err
@@ -111,6 +119,9 @@ func (p *pool) close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.closed = true
+	for c := range p.draining {
+		_ = c.conn.Close() // it is no longer used
+	}
 }
 
 // awaitReady waits until there is a connection. After an error nothing was sent. With retry it

@@ -187,7 +187,10 @@ func (s *raftStreams) dial(id, address string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := added.checkGreeting(id); err != nil {
+	if err = added.checkGreeting(id); err == nil && !s.admission.Admits(conn.ConnectionState()) {
+		err = errKeyRetired
+	}
+	if err != nil {
 		_ = added.Close() // of no use
 		return nil, fmt.Errorf("connect to server %s at %s: %w", id, address, err)
 	}

@@ -30,7 +30,7 @@ const (
 // Config has the parts of a server that peering uses. All are required.
 type Config struct {
 	State       *state.State
-	Key         ca.ClusterKey
+	Key         ca.Wrapper
 	TrustDomain string
 	// Roots returns those of this mesh.
 	Roots func() ca.Bundle

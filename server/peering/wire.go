@@ -30,7 +30,8 @@ const (
 	alpn = "mesh-peering/1"
 	// nameSuffix ends the TLS server name, whose beginning picks the pairing.
 	nameSuffix = ".peering.mesh"
-	keyPurpose = "key of a peering"
+	// KeyPurpose is what the key of a pairing is wrapped for.
+	KeyPurpose = "key of a peering"
 
 	maxFrame     = 192 << 10
 	dialTimeout  = 3 * time.Second
@@ -141,14 +142,14 @@ func (m *Manager) newPairing() (p state.Pairing, err error) {
 	public, err := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(seed).Public())
 	if err == nil {
 		p.Own = sha256.Sum256(public)
-		p.Key, err = m.cfg.Key.Wrap(keyPurpose, ca.NewSecret(seed))
+		p.Key, err = m.cfg.Key.Wrap(KeyPurpose, ca.NewSecret(seed))
 	}
 	return p, err
 }
 
 // config returns TLS for either side. Certificates are mere envelopes of keys, which the caller compares.
 func (m *Manager) config(p state.Pairing) (*tls.Config, error) {
-	seed, err := m.cfg.Key.Unwrap(keyPurpose, p.Key)
+	seed, err := m.cfg.Key.Unwrap(KeyPurpose, p.Key)
 	if err != nil {
 		return nil, err
 	}

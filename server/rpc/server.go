@@ -95,7 +95,7 @@ type Config struct {
 	// SignJWT returns the token of a valid request. The call of that name needs it.
 	SignJWT func(svid.Request) (string, error)
 	// ClusterKey unwraps the keys of gateways' certificates.
-	ClusterKey ca.ClusterKey
+	ClusterKey ca.Wrapper
 	// Nomad, Kubernetes and ECS list the platforms of join rules. Retired, unless nil, is told
 	// of each node that was "drained" or "deleted" with its allocation; it must not block.
 	Nomad      proof.Nomads

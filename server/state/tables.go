@@ -184,7 +184,7 @@ func byName[V any](kind Kind) *Table[string, V] {
 // tables lists all tables.
 var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
-	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations,
+	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations, Keyrings,
 	ACMEAccounts, ACMECertificates, ServedCertificates,
 	Egresses, egressChanges, quotaClaims,
 	Federations, FetchedBundles, JWTKeys,

@@ -100,6 +100,15 @@ sed -i '1i auth sufficient pam_wheel.so trust group=admin' /etc/pam.d/su`)
 		return ""
 	})
 
+	// A key that was appended to one server reaches all, even if the variable still has only the old key.
+	oldKey := f.hosts["one"].Must("cat /etc/meshd/cluster.key")
+	keys := f.hosts["one"].Must("meshctl operator keygen /root/new.key 2>/dev/null && cat /root/new.key >> /etc/meshd/cluster.key && cat /etc/meshd/cluster.key")
+	f.play("--inventory odd.yml site.yml --limit mesh_servers -e mesh_cluster_key=" + oldKey)
+	f.hosts["three"].Must("meshctl operator key rotate")
+	if got := f.hosts["three"].Must("cat /etc/meshd/cluster.key"); got != keys {
+		t.Error("the third server doesn't have both keys")
+	}
+
 	// A host whose services are defined by hand keeps them.
 	f.hosts["two"].Must("mv /etc/meshd/services.d/ansible.hcl /etc/meshd/services.d/app.hcl")
 	f.must("sed -i 's/, mesh_services: .*]}/}/' odd.yml && ! grep 'name: app' odd.yml")

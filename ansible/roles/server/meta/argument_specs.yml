@@ -26,6 +26,7 @@ argument_specs:
         default: ""
         description: >-
           The cluster key. By default, the role makes one, and copies it to servers that you add.
+          For a rotation, list the old and the new key, oldest first, separated by a space. The role never removes a key.
       mesh_bootstrap_token:
         type: str
         default: ""

@@ -1,6 +1,7 @@
 ---
 # All servers need the same key. It comes from mesh_cluster_key, or from a server that has one. Only if none has one,
 # and all were asked, the first server of the play makes it. A key that is there is never replaced: it opens the CA.
+# Keys can be added for a rotation, so a list passes if it is part of the longest one.
 - name: Read the cluster key of this server
   ansible.builtin.shell: &read
     cmd: cat /etc/meshd/cluster.key 2>/dev/null || cat /var/lib/meshd/server/cluster.key 2>/dev/null || true
@@ -24,8 +25,9 @@
   ansible.builtin.fail:
     msg: >-
       The servers have different cluster keys, or another one than mesh_cluster_key. A key is never replaced, as the CA
-      could no longer be opened. See "Two clusters meet" in docs/operations/cluster.md.
-  when: mesh__keys | length > 1
+      could no longer be opened. To rotate the key, or after a rotation, list the old and the new key in mesh_cluster_key,
+      oldest first; see docs/operations/cluster-key.md. Otherwise, see "Two clusters meet" in docs/operations/cluster.md.
+  when: mesh__key_lists | flatten | difference(mesh__keys) | length > 0
 
 - name: Stop if a server that may have the key does not answer
   ansible.builtin.fail:

@@ -38,9 +38,10 @@
       {'bootstrap_token_file': '/etc/meshd/bootstrap.token'} if mesh_bootstrap_token | length > 0 else {},
       {'advertise': mesh_address} if mesh_address is defined else {}, mesh_server_settings, recursive=True) }}
     secrets: >-
-      {{ {'/etc/meshd/cluster.key': mesh__keys | first | default('')}
+      {{ {'/etc/meshd/cluster.key': mesh__keys | join(mesh__newline)}
       | combine({'/etc/meshd/bootstrap.token': mesh_bootstrap_token} if mesh_bootstrap_token | length > 0 else {}) }}
   vars:
+    mesh__newline: "\n"
     # An even number never begins a cluster: while there are so many, one is being replaced.
     mesh__count: "{{ groups[mesh_servers_group] | length }}"
   register: mesh__config

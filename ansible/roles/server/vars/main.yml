@@ -7,7 +7,11 @@ mesh__socket: >-
 mesh__here: "{{ groups[mesh_servers_group] | intersect(ansible_play_hosts) }}"
 mesh__answers: "{{ mesh__asked.results | default([]) }}"
 mesh__silent: "{{ mesh__answers | selectattr('unreachable', 'defined') | map(attribute='item') | list }}"
-mesh__keys: >-
+mesh__key_files: >-
   {{ ([mesh_cluster_key | trim] + (mesh__here | map('extract', hostvars) | map(attribute='mesh__key.stdout', default='') | list)
   + (mesh__here | map('extract', hostvars) | map(attribute='mesh__made.stdout', default='') | list)
   + (mesh__answers | map(attribute='stdout', default='') | list)) | select | unique | list }}
+# A file lists several keys after a rotation, oldest first. All servers get the longest list.
+mesh__key_lists: "{{ mesh__key_files | map('replace', 'meshkey1.', ' meshkey1.') | map('split') | map('unique') | map('list') | list }}"
+mesh__key_counts: "{{ mesh__key_lists | map('length') | list }}"
+mesh__keys: "{{ mesh__key_lists[mesh__key_counts.index(mesh__key_counts | max)] if mesh__key_lists else [] }}"

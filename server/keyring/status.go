@@ -1,0 +1,145 @@
+package keyring
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+const (
+	// featureLevel is the first one whose servers can rotate the key.
+	featureLevel = 5
+	// askTimeout is how long a server has to report its keys.
+	askTimeout = 3 * time.Second
+	// settleTime is how long calls between servers get to leave the connections that prove only the old key.
+	settleTime = time.Second
+	// question asks another server for its report.
+	question = `{"cluster_keys":true}`
+)
+
+// Peer asks another server a question in JSON.
+type Peer func(ctx context.Context, request []byte) ([]byte, error)
+
+// report is a server's response to the question.
+type report struct {
+	client.ServerKeys
+	// Serial is that of the record that the server follows. Settled says that it has done so for settleTime.
+	Serial  uint64 `json:"serial"`
+	Settled bool   `json:"settled"`
+
+	tooOld bool
+}
+
+func (r *Ring) report() report {
+	r.reload()
+	out := report{ServerKeys: client.ServerKeys{Name: r.config.Server, Responded: true}}
+	if err := r.Problem(); err != nil {
+		out.Problem = err.Error()
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	out.Active, out.AuditKey, out.AuditSince = r.active.id, r.local.AuditKey, r.local.AuditSince
+	if r.fileErr == nil {
+		out.File, out.New = ids(r.file), ids(r.staged())
+	}
+	out.Serial, out.Settled = r.local.Serial, time.Since(r.since) >= settleTime
+	return out
+}
+
+// Answer responds to another server, if it asks about keys.
+func (r *Ring) Answer(_ context.Context, request []byte) (response []byte, asked bool, err error) {
+	if string(request) != question {
+		return nil, false, nil
+	}
+	response, err = json.Marshal(r.report())
+	return response, true, err //nolint:wrapcheck // our own type
+}
+
+// survey asks all servers. It includes those that are down, but still have a record.
+func (o Rotator) survey(ctx context.Context, s *state.Snapshot) []report {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	peers := o.Peers()
+	names := append(slices.Collect(maps.Keys(peers)), o.Ring.config.Server)
+	for name, server := range state.Servers.All(s) {
+		if server.Value.ID != "" {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	names = slices.Compact(names)
+	reports := make([]report, len(names))
+	var asking sync.WaitGroup
+	for i, name := range names {
+		asking.Go(func() {
+			if name == o.Ring.config.Server {
+				reports[i] = o.Ring.report()
+			} else {
+				reports[i] = ask(ctx, name, peers[name])
+			}
+		})
+	}
+	asking.Wait()
+	return reports
+}
+
+func ask(ctx context.Context, name string, peer Peer) (r report) {
+	failed := report{ServerKeys: client.ServerKeys{Name: name, Problem: "it is down"}}
+	if peer == nil {
+		return failed
+	}
+	response, err := peer(ctx, []byte(question))
+	if err != nil {
+		failed.Problem = err.Error()
+		return failed
+	}
+	if json.Unmarshal(response, &r) != nil || !r.Responded {
+		failed.Problem, failed.tooOld = fmt.Sprintf("its version is too old: key rotation needs feature level %d", featureLevel), true
+		return failed
+	}
+	r.Name = name
+	return r
+}
+
+// Status returns the keys of a state, and what the servers report about them.
+func (o Rotator) Status(ctx context.Context, s *state.Snapshot) client.ClusterKeys {
+	record, reports, secrets := storedIn(s), o.survey(ctx, s), o.Ring.countSecrets(s)
+	out := client.ClusterKeys{Active: record.Active, Rotating: record.Retiring != ""}
+	add := func(id string, keyState client.KeyState, since time.Time) {
+		if id == "" || slices.ContainsFunc(out.Keys, func(k client.ClusterKey) bool { return k.ID == id }) {
+			return
+		}
+		k := client.ClusterKey{ID: id, State: keyState, Since: since, Servers: []string{}, Secrets: secrets[id]}
+		for _, r := range reports {
+			if slices.Contains(r.File, id) {
+				k.Servers = append(k.Servers, r.Name)
+			}
+		}
+		out.Keys = append(out.Keys, k)
+	}
+	for _, retired := range record.Retired {
+		add(retired.ID, client.KeyRetired, retired.At)
+	}
+	add(record.Retiring, client.KeyRetiring, record.Since)
+	add(record.Active, client.KeyActive, record.Since)
+	for _, r := range reports {
+		out.Servers = append(out.Servers, r.ServerKeys)
+		out.Rotating = out.Rotating || r.Responded && r.Serial < record.Serial
+		for _, id := range r.New {
+			add(id, client.KeyNew, time.Time{})
+		}
+	}
+	for _, r := range reports {
+		for _, id := range r.File {
+			add(id, client.KeyUnused, time.Time{})
+		}
+	}
+	return out
+}
