@@ -33,7 +33,7 @@ const (
 type session struct {
 	issuer    Issuer
 	client    *rfc8555.Client
-	transport httpfetch.Transport
+	transport http.RoundTripper
 	// retryAfter is how long the issuer has asked to be left alone.
 	retryAfter time.Duration
 }

@@ -40,7 +40,7 @@ func (answer standIn) finalize(t *testing.T) error {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.transport.RegisterProtocol("https", answer)
+	s.transport = answer
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
