@@ -168,7 +168,10 @@ func (a *App) token() (ca.Secret, error) {
 	if err != nil {
 		return ca.Secret{}, Usage("token file: %v", err)
 	}
-	return ca.NewSecret([]byte(credential.Clean(data))), nil
+	if text = credential.Clean(data); text == "" {
+		a.tokenFrom += ", which is empty"
+	}
+	return ca.NewSecret([]byte(text)), nil
 }
 
 // WithTokenSource adds the source of the token to an error about a refused token.
