@@ -6,6 +6,7 @@ import (
 	"reflect"
 
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -29,7 +30,7 @@ func (t *transaction) reviewQuotas() error {
 		if err := t.call.authorize(acl.Write, acl.Operator, acl.Request{}); err != nil {
 			return &client.Error{
 				Code: client.CodePermission, Message: fmt.Sprintf("can't change or remove the quota of namespace %s: %v", c.Name, err),
-				Next: "ask an operator, or keep the quota as it is: meshctl get namespace " + c.Name + " -o yaml",
+				Next: "ask an operator, or keep the quota as it is: " + shell.Command("meshctl get namespace %s -o yaml", c.Name),
 			}
 		}
 	}
