@@ -83,7 +83,7 @@ on every server: keys are never sent over the network. rotate refuses until ever
 server has it. The servers then re-encrypt their secrets and retire the old key.
 
 They finish even if this command is interrupted or the leader fails. With KEY_ID,
-the command is safe to repeat. After a leak, also run meshctl ca rotate.`,
+the command is safe to repeat. After a leak, rotate the root next.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := a.CheckFormat(); err != nil {
 				return err
@@ -117,7 +117,7 @@ func rotateKey(ctx context.Context, a *cli.App, api *client.Client, req client.R
 	} else {
 		a.Note("key %s is active, and the previous key is retired\n"+
 			"back up the new key, and keep the old one for older snapshots and audit records\n"+
-			"if the old key leaked, now rotate the root too: meshctl ca rotate", req.Key)
+			"if the old key leaked, now rotate the root too: meshctl ca rotate --emergency", req.Key)
 	}
 	for _, s := range status.Servers {
 		if !s.Responded {

@@ -258,9 +258,9 @@ func TestStrangers(t *testing.T) {
 	w, key := newWorld(), ca.GenerateClusterKey()
 	h := start(t, w, setup{name: "srv-1", key: key, expect: 3})
 	other := start(t, newWorld(), setup{name: "srv-2", key: ca.GenerateClusterKey(), expect: 3, join: []string{h.address}})
-	until(t, "the stranger says why", func() bool { return strings.Contains(other.logs.Waiting(), "cluster_key_file is another one") })
+	until(t, "the stranger says why", func() bool { return strings.Contains(other.logs.Waiting(), "was not admitted by our cluster key") })
 	until(t, "and the server says so too", func() bool {
-		return strings.Contains(h.logs.String(), "is its cluster_key_file or trust_domain another one?")
+		return strings.Contains(h.logs.String(), "is its cluster_key_file or trust_domain another one")
 	})
 
 	admission, err := ca.NewAdmission(key, trustDomain, "srv-9")
