@@ -53,29 +53,27 @@ func opaque(name string) string { return acl.Hash([]byte(name))[:16] }
 
 func (t *teams) of(s *state.Snapshot, who acl.Identity, now time.Time) string {
 	t.mu.Lock()
-	defer t.mu.Unlock()
 	if t.book != s.Access() || len(t.cached) >= maxCachedTeams {
 		t.book, t.cached = s.Access(), map[string]string{}
 	}
-	if t.cached[who.Name] == "" {
-		t.cached[who.Name] = opaque(teamOf(s, who, now))
+	cached, team := t.cached, t.cached[who.Name]
+	t.mu.Unlock()
+	if team == "" {
+		team = opaque(teamOf(s, who, now)) // it scans the tokens, which must not delay other callers
+		t.mu.Lock()
+		cached[who.Name] = team
+		t.mu.Unlock()
 	}
-	return t.cached[who.Name]
+	return team
 }
 
 // teamOf names a token's team by the namespaces that it can write, or else by those that it can read. A
 // token belongs to the team of the token that created it, unless that one can write every namespace. So
 // a team gains nothing from more tokens, even with policies of their own.
 func teamOf(s *state.Snapshot, who acl.Identity, now time.Time) string {
-	tokens, own := map[string]acl.Token{}, acl.Token{}
-	for _, rec := range state.Tokens.All(s) {
-		name := acl.Identity{Subject: acl.Bearer, Name: rec.Value.Accessor, User: rec.Value.User}.String()
-		if tokens[name] = rec.Value; rec.Value.Accessor == who.Name {
-			own = rec.Value
-		}
-	}
+	own, _ := tokenOfCaller(s, who.String())
 	for range maxCreators {
-		creator, exists := tokens[own.CreatedBy]
+		creator, exists := tokenOfCaller(s, own.CreatedBy)
 		creator.Expires = nil // it still shows the team
 		rights := creator.Identity(now, s.Access())
 		if !exists || slices.Contains(namespacesOf(rights, catalog.VerbWrite), "*") {
@@ -87,6 +85,20 @@ func teamOf(s *state.Snapshot, who acl.Identity, now time.Time) string {
 		return "write " + strings.Join(written, " ")
 	}
 	return "read " + strings.Join(namespacesOf(who, catalog.VerbRead), " ")
+}
+
+// tokenOfCaller returns a token of the caller that acl.Identity.String has named.
+func tokenOfCaller(s *state.Snapshot, caller string) (acl.Token, bool) {
+	accessor, isToken := strings.CutPrefix(caller, "token:")
+	user, isUser := strings.CutPrefix(caller, "user:")
+	if isToken || isUser {
+		for _, rec := range state.Tokens.All(s) {
+			if isToken && rec.Value.Accessor == accessor || isUser && rec.Value.User == user {
+				return rec.Value, true
+			}
+		}
+	}
+	return acl.Token{}, false
 }
 
 // namespacesOf returns the sorted namespace patterns of a caller's rules with a verb.

@@ -3,6 +3,7 @@ package rpc_test
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 
@@ -86,4 +87,18 @@ func TestQueriesCarryTheirOwner(t *testing.T) {
 	if _, q := a.asked(); q.Owner != owner {
 		t.Errorf("the agent got a query of %+v", q.Owner)
 	}
+}
+
+func TestAHostThatPreemptsATapIsReported(t *testing.T) {
+	t.Parallel()
+	c, a, b := pair(t)
+	tap := c.untilAsked(t, flow.Query{Want: flow.Records}, 2)
+	id, _ := a.asked()
+	a.answer(id, flow.Answer{Caught: true})
+	b.answer(id, flow.Answer{Caught: true})
+	soon(t, "the tap starts", func() bool { return len(tap.all()) > 0 })
+	b.answer(id, flow.Answer{Done: true, Error: "preempted"})
+	soon(t, "the host is named", func() bool {
+		return slices.ContainsFunc(tap.all(), func(a flow.Answer) bool { return slices.Contains(a.Silent, "vm-b: preempted") })
+	})
 }

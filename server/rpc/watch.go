@@ -82,6 +82,7 @@ type pendingQuery struct {
 	problems                 map[string]string // by node
 	begun, done, found       chan struct{}
 	hasBegun, isDone, isHere bool
+	reported                 bool
 }
 
 func newWatchers() *watchers {
@@ -265,7 +266,12 @@ func (w *watchers) report(a *pendingQuery) {
 		}
 		a.problems[to.caller.node] = "no answer"
 	}
-	a.hasBegun = true
+	a.hasBegun, a.reported = true, true
+	a.putHosts()
+}
+
+// putHosts reports the hosts that were asked, and their problems. watchers.mu is held.
+func (a *pendingQuery) putHosts() {
 	var silent []string
 	for _, node := range slices.Sorted(maps.Keys(a.problems)) {
 		silent = append(silent, node+": "+a.problems[node])
@@ -458,6 +464,9 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 	defer w.mu.Unlock()
 	if piece.Error != "" {
 		a.problems[one.caller.node] = short(piece.Error)
+		if a.reported && a.query.Lasting() { // as when the host preempts a tap, which must not look like no traffic
+			a.putHosts()
+		}
 	}
 	if piece.Caught || piece.Done {
 		delete(a.starting, one)

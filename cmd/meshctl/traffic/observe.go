@@ -7,6 +7,7 @@ import (
 	"errors"
 	"iter"
 	"os"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -99,6 +100,7 @@ func (o *observer) fallBack(err error) bool {
 func (o *observer) follow(ctx context.Context, stream func() iter.Seq2[flow.Answer, error], take func(flow.Answer) error) error {
 	return o.app.Reconnect(ctx, func(up func() bool) error {
 		run := func() error {
+			var silent []string
 			for answer, err := range stream() {
 				if err != nil {
 					return err
@@ -106,6 +108,12 @@ func (o *observer) follow(ctx context.Context, stream func() iter.Seq2[flow.Answ
 				if answer.Caught && up() {
 					o.spare = nil // from now on, only these are asked
 					o.noteHosts(answer)
+				}
+				for _, host := range answer.Silent { // a host can also drop out later
+					if !slices.Contains(silent, host) {
+						silent = append(silent, host)
+						o.app.Note("not watched: %s", host)
+					}
 				}
 				if answer.Dropped > 0 {
 					o.app.Note("%d more were not shown: too many to show", answer.Dropped)
@@ -152,8 +160,5 @@ func (o *observer) noteHosts(answer flow.Answer) {
 		o.app.Note("watching 1 host")
 	default:
 		o.app.Note("watching %d hosts", answer.Hosts)
-	}
-	for _, host := range answer.Silent {
-		o.app.Note("not watched: %s", host)
 	}
 }
