@@ -21,7 +21,9 @@ func ExportCommand(a *cli.App) *cobra.Command {
 		Use: "terraform", Short: "print resources and import blocks for Terraform", Args: cli.NoArgs,
 		Long: `terraform prints a configuration with what the mesh has, and an import block for
 each resource. The first terraform plan with it then changes nothing. Without -n
-it has every namespace. Tokens are left out, for their secrets are not known.`,
+it has every namespace. With -n it has only the resources in that namespace, and
+the namespace itself if you may write it. Nodes, labels, policies and other kinds
+without a namespace are then left out. Tokens are never exported.`,
 		Example: "  meshctl export terraform > mesh.tf\n  meshctl export terraform --kind intention -n shop > shop.tf",
 		RunE: a.Query(func(ctx context.Context, api *client.Client, _ []string) error {
 			wanted := map[client.Kind]bool{}
@@ -30,17 +32,31 @@ it has every namespace. Tokens are left out, for their secrets are not known.`,
 				if err != nil {
 					return err
 				}
+				if a.Namespace != "" && !namespaced(kind) && kind != client.KindNamespace {
+					return cli.Usage("--kind %s can't be combined with -n, because %s have no namespace: remove one of the flags", kind, kind.Collection())
+				}
 				wanted[kind] = true
 			}
 			file := export.NewTerraform(true)
+			var denied []error
+			readable := false
 			for _, form := range client.Forms() {
 				if len(kinds) > 0 && !wanted[form.Kind] {
 					continue
 				}
-				if err := exportKind(ctx, a, api, form, file); err != nil {
-					return err
-				}
 				delete(wanted, form.Kind)
+				switch err := exportKind(ctx, a, api, form, file); {
+				case client.CodeOf(err) == client.CodePermission && a.Namespace != "" && len(kinds) == 0:
+					a.Note("warning: %s are not exported, because you may not read them", form.Kind.Collection())
+					denied = append(denied, err)
+				case err != nil:
+					return err
+				default:
+					readable = readable || namespaced(form.Kind)
+				}
+			}
+			if len(denied) > 0 && !readable {
+				return denied[0]
 			}
 			for kind := range wanted {
 				return cli.Usage("--kind %s: nobody writes %s; agents and the servers make them", kind, kind.Collection())
@@ -66,12 +82,32 @@ func withoutEgress(ctx context.Context, api *client.Client, services []client.It
 	return slices.DeleteFunc(services, func(item client.Item) bool { return made[serviceOf(item.Ref)] })
 }
 
-// exportKind adds all resources of a kind that users can write.
-func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client.Form, to *export.Terraform) error {
-	sel := client.Selection{}
-	if len(form.Kind.Parts()) > 1 {
-		sel.Namespace = a.Namespace
+func namespaced(kind client.Kind) bool { return len(kind.Parts()) > 1 }
+
+// exportNamespace adds the namespace of -n, if it belongs to the caller. Terraform would fail to destroy it otherwise.
+func exportNamespace(ctx context.Context, api *client.Client, name string, to *export.Terraform) error {
+	may, err := api.Can(ctx, client.CanRequest{Verb: catalog.VerbWrite, Kind: string(client.KindNamespace), Name: name})
+	if err != nil || !may.Allowed || name == catalog.DefaultNamespace {
+		return err
 	}
+	item, err := api.Get(ctx, client.Ref{Kind: client.KindNamespace, Parts: []string{name}})
+	if err != nil {
+		return err
+	}
+	return to.Add(client.Resource{Kind: client.KindNamespace, Spec: item.Spec})
+}
+
+// exportKind adds the resources of a kind that users can write. With -n, these are only the namespace's own:
+// the team that imports them will also destroy them.
+func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client.Form, to *export.Terraform) error {
+	switch {
+	case a.Namespace == "" || namespaced(form.Kind):
+	case form.Kind == client.KindNamespace:
+		return exportNamespace(ctx, api, a.Namespace, to)
+	default:
+		return nil
+	}
+	sel := client.Selection{Namespace: a.Namespace}
 	newer := []client.Kind{client.KindGateway, client.KindPeer, client.KindExport, client.KindEgress}
 	found, err := api.List(ctx, form.Kind, sel)
 	if (form.Kind.IsTraffic() || slices.Contains(newer, form.Kind)) && client.CodeOf(err) == client.CodeNotFound {
