@@ -10,7 +10,7 @@ import (
 // runRollouts is the leader's work on rollouts and drills.
 func (m *member) runRollouts(ctx context.Context) error {
 	return rollout.New(rollout.Config{
-		State: m.state, TrustDomain: m.config.TrustDomain, Report: m.flows.Report, CountCallers: m.agents.Load().CountCallers,
+		State: m.state, TrustDomain: m.config.TrustDomain, Report: m.flows.ReportAllowed, Callers: m.flows.Callers, CountCallers: m.agents.Load().CountCallers,
 		Notify: func(e client.TimelineEvent) {
 			m.timeline.Record(e)
 			m.alerts.notifier.Event(e)

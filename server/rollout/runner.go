@@ -45,6 +45,8 @@ type Config struct {
 	TrustDomain string
 	// Report asks the hosts for their traffic.
 	Report func(context.Context, flow.Window) (flow.Report, error)
+	// Callers returns the services that have called a service lately, or false if that is unknown.
+	Callers func(context.Context, catalog.Name) (map[catalog.Name]bool, bool)
 	// CountCallers returns how many hosts call a service.
 	CountCallers func(catalog.Name) int
 	// Notify gets each change after it was stored, from many goroutines, and must not block.
@@ -103,7 +105,7 @@ func pause(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// ask returns a report in which only those are Silent that may have called the service.
+// ask returns a report in which only the hosts of the service's callers are Silent.
 func (r *Runner) ask(ctx context.Context, service catalog.Name, w flow.Window) flow.Report {
 	// Without a turn, ctx has ended, and Report fails too.
 	if leave, err := r.asking.Enter(ctx, service.Namespace); err == nil {
@@ -116,21 +118,33 @@ func (r *Runner) ask(ctx context.Context, service catalog.Name, w flow.Window) f
 	if err != nil {
 		return flow.Report{Since: w.Since, Until: w.Until, Coverage: flow.Coverage{Silent: []string{"the hosts can't be asked: " + err.Error()}}}
 	}
+	s := r.cfg.State.Snapshot()
+	policy, err := s.Policy(r.cfg.TrustDomain, service)
+	if err != nil {
+		return report
+	}
+	callers := sync.OnceValues(func() (map[catalog.Name]bool, bool) { return r.cfg.Callers(ctx, service) })
+	calls := func(source catalog.Name) bool {
+		if source == service || !policy.MayAllow(spiffe.Service(r.cfg.TrustDomain, source.Namespace, source.Name)) {
+			return false
+		}
+		all, known := callers()
+		return all[source] || !known
+	}
 	report.Silent = slices.DeleteFunc(report.Silent, func(text string) bool {
 		name, _, _ := strings.Cut(text, ": ")
-		return !r.missed(r.cfg.State.Snapshot(), service, name)
+		return !missed(s, name, calls)
 	})
 	return report
 }
 
 // missed is false for a host without callers, such as one of the old version that was switched off.
-func (r *Runner) missed(s *state.Snapshot, service catalog.Name, name string) bool {
-	policy, err := s.Policy(r.cfg.TrustDomain, service)
-	if _, known := state.Nodes.Get(s, name); err != nil || !known {
+func missed(s *state.Snapshot, node string, calls func(catalog.Name) bool) bool {
+	if _, known := state.Nodes.Get(s, node); !known {
 		return true
 	}
-	for key := range s.InstancesOn(name) {
-		if key.Service != service && policy.MayAllow(spiffe.Service(r.cfg.TrustDomain, key.Service.Namespace, key.Service.Name)) {
+	for key := range s.InstancesOn(node) {
+		if calls(key.Service) {
 			return true
 		}
 	}

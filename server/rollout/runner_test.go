@@ -29,6 +29,8 @@ type leader struct {
 	*state.State
 	t      *testing.T
 	events chan client.TimelineEvent
+	// callersUnknown says that no host of api responds.
+	callersUnknown bool
 }
 
 func newLeader(t *testing.T, answer func(*leader, *flow.Report)) *leader {
@@ -37,6 +39,9 @@ func newLeader(t *testing.T, answer func(*leader, *flow.Report)) *leader {
 	l := &leader{State: state.New(store.NewMemory(), log), t: t, events: make(chan client.TimelineEvent, 100)}
 	runner := rollout.New(rollout.Config{
 		State: l.State, TrustDomain: "mesh.test", Log: log, CountCallers: func(catalog.Name) int { return 1 }, Notify: func(e client.TimelineEvent) { l.events <- e },
+		Callers: func(context.Context, catalog.Name) (map[catalog.Name]bool, bool) {
+			return map[catalog.Name]bool{{Namespace: "default", Name: "web"}: true}, !l.callersUnknown
+		},
 		Report: func(_ context.Context, w flow.Window) (flow.Report, error) {
 			r := flow.Report{Since: w.Since, Until: cmp.Or(w.Until, time.Now())}
 			for _, v := range []string{"v1", "v2"} {
@@ -57,6 +62,7 @@ func newLeader(t *testing.T, answer func(*leader, *flow.Report)) *leader {
 		return cmp.Or(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel}), state.Intentions.Put(tx, must(allow.Key()), allow))
 	})
 	l.deploy("web", "caller")
+	l.deploy("batch", "bystander")
 	l.deploy("api", "v1", "v2")
 	return l
 }
@@ -89,11 +95,15 @@ func TestRunner(t *testing.T) {
 		events int
 		alerts []string
 	}{
-		"a silent host without callers": {func(_ *leader, r *flow.Report) { r.Silent = []string{"v1: gone"} }, traffic.Done, 5, nil},
-		"a silent caller":               {func(_ *leader, r *flow.Report) { r.Silent = []string{"caller: gone"} }, traffic.Held, 2, []string{"rollout_held"}},
-		"errors":                        {func(_ *leader, r *flow.Report) { r.Flows[1].Errors = r.Flows[1].Requests }, traffic.Returned, 2, []string{"rollout_returned"}},
-		"denials prove nothing":         {func(_ *leader, r *flow.Report) { r.Flows[1].Denied = r.Flows[1].Requests }, traffic.Held, 2, []string{"rollout_held"}},
-		"later versions":                {func(l *leader, _ *flow.Report) { l.deploy("api", "v3", "v4") }, traffic.Done, 5, []string{"rollout_outdated"}},
+		"a silent host without callers":              {func(_ *leader, r *flow.Report) { r.Silent = []string{"v1: gone"} }, traffic.Done, 5, nil},
+		"a silent caller":                            {func(_ *leader, r *flow.Report) { r.Silent = []string{"caller: gone"} }, traffic.Held, 2, []string{"rollout_held"}},
+		"errors":                                     {func(_ *leader, r *flow.Report) { r.Flows[1].Errors = r.Flows[1].Requests }, traffic.Returned, 2, []string{"rollout_returned"}},
+		"denials prove nothing":                      {func(_ *leader, r *flow.Report) { r.Flows[1].Denied = r.Flows[1].Requests }, traffic.Held, 2, []string{"rollout_held"}},
+		"a silent host that may call, and never has": {func(_ *leader, r *flow.Report) { r.Silent = []string{"bystander: gone"} }, traffic.Done, 5, nil},
+		"a silent host while callers are unknown": {func(l *leader, r *flow.Report) {
+			l.callersUnknown, r.Silent = true, []string{"bystander: gone"}
+		}, traffic.Held, 2, []string{"rollout_held"}},
+		"later versions": {func(l *leader, _ *flow.Report) { l.deploy("api", "v3", "v4") }, traffic.Done, 5, []string{"rollout_outdated"}},
 		"long polls": {func(_ *leader, r *flow.Report) {
 			r.Flows[0].Abandoned, r.Flows[1].Abandoned = r.Flows[0].Requests/2, r.Flows[1].Requests/2
 		}, traffic.Done, 5, nil},
