@@ -46,6 +46,7 @@ func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 	return slices.Concat(
 		alert.InState(s, now),
 		explain.PolicyAlerts(s, now),
+		explain.ReferenceAlerts(s),
 		explain.AuthorizerAlerts(s, a.m.config.TrustDomain, now),
 		federation.Alerts(s, now),
 		peering.Alerts(s, now),

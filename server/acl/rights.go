@@ -79,6 +79,11 @@ func (r *Rights) add(policy string) {
 	}
 }
 
+// Includes reports whether a policy is among the rights, directly or through a role.
+func (r *Rights) Includes(policy string) bool {
+	return r != nil && slices.Contains(r.parts, r.book.policies[policy])
+}
+
 // SameBook reports whether both come from one book, so that, of one token, they
 // allow the same.
 func (r *Rights) SameBook(o *Rights) bool {

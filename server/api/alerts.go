@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
 )
 
 // Alerts knows what is wrong with the mesh.
@@ -51,6 +52,8 @@ func (c *call) seesAlert(a client.Alert) bool {
 		return ok && c.may(acl.Read, resource, acl.Request{Namespace: namespace, Name: name})
 	}
 	switch {
+	case a.Code == explain.CodeReference:
+		return c.seesReference(a)
 	case a.Code == diagnosis.CodeIntention:
 		return reads(acl.Intention, a.Service)
 	case a.Service == "" && a.Node == "":

@@ -46,21 +46,10 @@ func gatewayNodes(s *state.Snapshot, name catalog.Name) (nodes []string) {
 // reviewGateways checks gateways against what the whole transaction leaves.
 func (t *transaction) reviewGateways() error {
 	policyOf := t.policiesAfter()
-	for n, c := range t.result.Changes {
-		if written, ok := t.written[n].(*spec[catalog.Name, gateway.Gateway]); ok {
+	for _, r := range t.written {
+		if written, ok := r.(*spec[catalog.Name, gateway.Gateway]); ok {
 			if err := t.reviewGateway(written.value, policyOf); err != nil {
 				return err
-			}
-		}
-		if c.Kind != client.KindJWTProvider || c.Change != client.ChangeDeleted {
-			continue
-		}
-		for name := range state.Gateways.All(t.tx) {
-			if rec, _ := state.Gateways.Get(t.tx, name); slices.Contains(rec.Value.Providers(), c.Name) {
-				return &client.Error{
-					Code: client.CodeConflict, Message: fmt.Sprintf("%s %s is still used by a gateway", c.Kind, c.Name),
-					Next: "change that first, or in the same apply: see meshctl get gateways -A -o yaml",
-				}
 			}
 		}
 	}
@@ -95,7 +84,7 @@ func (t *transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 		t.result.Warnings = append(t.result.Warnings, "gateway "+own.Short()+": "+fmt.Sprintf(format, args...))
 	}
 	for _, name := range g.Providers() {
-		if _, ok := state.JWTProviders.Get(t.tx, name); !ok {
+		if _, ok := state.JWTProviders.Get(t.tx, name); !ok && !hadReference(t.tx, state.Gateways.Path(own), state.TargetProvider, name) {
 			return badField("jwt.provider", "gateway %s names the jwt_provider %s, which does not exist: create it first, or in the same apply", own.Short(), name)
 		}
 	}

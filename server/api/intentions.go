@@ -27,10 +27,11 @@ const (
 
 func sourceLabels() collection {
 	t := byName(client.KindLabel, state.Labels, func(l intentions.Label) string { return l.Name })
-	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, _ string, l intentions.Label) ([]string, error) {
+	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k string, l intentions.Label) ([]string, error) {
+		old, _ := state.ReferrerAt(tx.Snapshot(), state.Labels.Path(k))
 		for n, service := range l.Services {
 			// Peek: a transaction can depend on few records, and a label may name many namespaces.
-			if namespace, _, ok := strings.Cut(service, "/"); ok {
+			if namespace, _, ok := strings.Cut(service, "/"); ok && !slices.Contains(old.Targets, state.Target{Kind: state.TargetNamespace, Name: namespace}) {
 				if err := exists(tx.Peek(), fmt.Sprintf("services[%d]", n), namespace); err != nil {
 					return nil, err
 				}
@@ -109,8 +110,6 @@ func (t *transaction) reviewIntentions() error {
 			if err == nil && had && old.Value.Mode != intentions.ModeObserve && written.value.Mode == intentions.ModeObserve && !t.undoing {
 				err = t.checkRetreat(written.key, old.Value, all())
 			}
-		case c.Change == client.ChangeDeleted && (c.Kind == client.KindLabel || c.Kind == client.KindJWTProvider):
-			err = t.checkUnused(c, all())
 		case c.Change == client.ChangeCreated && c.Kind == client.KindJWTProvider:
 			err = t.checkProviderShare(providers)
 			providers++
@@ -147,16 +146,18 @@ func (t *transaction) checkReferences(key intentions.Key, i intentions.Intention
 		}
 		return e
 	}
+	path := state.Intentions.Path(key)
 	if name := key.Label(); name != "" {
-		if _, ok := state.Labels.Get(t.tx, name); !ok {
+		if _, ok := state.Labels.Get(t.tx, name); !ok && !hadReference(t.tx, path, state.TargetLabel, name) {
 			return missing(client.KindLabel, "source", name, state.Labels.Keys(t.tx))
 		}
 	}
 	for _, name := range i.Providers() {
-		if _, ok := state.JWTProviders.Get(t.tx, name); !ok {
+		_, ok := state.JWTProviders.Get(t.tx, name)
+		if !ok && !hadReference(t.tx, path, state.TargetProvider, name) {
 			return missing(client.KindJWTProvider, "jwt.provider", name, state.JWTProviders.Keys(t.tx))
 		}
-		if len(state.JWTIssuer(t.tx.Peek(), name).Keys) == 0 {
+		if ok && len(state.JWTIssuer(t.tx.Peek(), name).Keys) == 0 {
 			t.result.Warnings = append(t.result.Warnings, fmt.Sprintf(
 				"intention %s accepts no token of jwt_provider %s until its keys are fetched: see meshctl get jwt_providers", key, name))
 		}
@@ -170,22 +171,6 @@ func (t *transaction) nameIntention(key intentions.Key) string {
 		return "an intention that you may not read"
 	}
 	return "intention " + key.String()
-}
-
-func (t *transaction) checkUnused(c client.Change, all map[intentions.Key]intentions.Intention) error {
-	var users []string
-	for key, i := range all {
-		if c.Kind == client.KindLabel && key.Label() == c.Name || c.Kind == client.KindJWTProvider && slices.Contains(i.Providers(), c.Name) {
-			users = append(users, t.nameIntention(key))
-		}
-	}
-	if len(users) == 0 {
-		return nil
-	}
-	return &client.Error{
-		Code: client.CodeConflict, Message: fmt.Sprintf("%s %s is still used by %s", c.Kind, c.Name, slices.Max(users)),
-		Next: fmt.Sprintf("change or delete its intentions (%d) first, or in the same apply", len(users)),
-	}
 }
 
 // checkRetreat refuses to put an intention in force to mode "observe" if calls that it denies
@@ -276,7 +261,7 @@ func (a *API) enforce(c *call) (any, error) {
 func (t *transaction) enforce(key intentions.Key, others []intentions.Key) error {
 	rec, _ := state.Intentions.Get(t.tx, key)
 	raw := bytes.Clone(rec.Raw)
-	if next, observed := rec.Value.Observed(); observed {
+	if next, observed := writtenIntention(key, rec).Observed(); observed {
 		for _, other := range others {
 			facts := state.Facts(t.tx.Peek(), key.DestinationNamespace, next, intentions.Intention{Source: other.SourceString()})
 			if other.Rank() >= key.Rank() && facts.Overlap(key, other) {

@@ -197,7 +197,7 @@ func intentionsOf(trustDomain string) *table[intentions.Key, intentions.Intentio
 			if err := exists(tx, "destination", k.DestinationNamespace); err != nil {
 				return nil, err
 			}
-			if k.SourceTrustDomain == "" && k.Label() == "" {
+			if k.SourceTrustDomain == "" && k.Label() == "" && !hadReference(tx, state.Intentions.Path(k), state.TargetNamespace, k.SourceNamespace) {
 				if err := exists(tx, "source", k.SourceNamespace); err != nil {
 					return nil, err
 				}
@@ -228,21 +228,18 @@ func policies() collection {
 		return nil, mayAllow(who, p)
 	}
 	t.beforeRemove = func(tx *state.Tx, k string) error {
-		users := tokensWith(tx, func(t acl.Token) []string { return t.Policies }, k)
-		for name, rec := range state.Roles.All(tx) {
-			if _, still := state.Roles.Get(tx, name); still && slices.Contains(rec.Value.Policies, k) {
-				users = append(users, "role "+name)
-			}
-		}
-		return unused(client.KindPolicy, k, users)
+		return unused(client.KindPolicy, k, tokensWith(tx, func(t acl.Token) []string { return t.Policies }, k)) // for roles, see reviewReferences
 	}
 	return t
 }
 
 func roles() collection {
 	t := byName(client.KindRole, state.Roles, func(r catalog.Role) string { return r.Name })
-	t.beforeWrite = func(tx *state.Tx, who acl.Identity, _ string, r catalog.Role) ([]string, error) {
+	t.beforeWrite = func(tx *state.Tx, who acl.Identity, k string, r catalog.Role) ([]string, error) {
 		for i, name := range r.Policies {
+			if _, exists := state.Policies.Get(tx, name); !exists && tx.Snapshot().Broken(state.Roles.Path(k), state.Target{Kind: state.TargetPolicy, Name: name}) {
+				continue // it allows nothing, and stays broken
+			}
 			if err := mayName(tx, who, fmt.Sprintf("policies[%d]", i), name); err != nil {
 				return nil, err
 			}

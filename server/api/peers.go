@@ -85,12 +85,6 @@ func peerSpecs() collection {
 		peering.Unpair(tx, k)
 		return nil
 	}
-	t.lost = func(tx *state.Tx, k string) []string {
-		if n := peering.Status(tx.Snapshot(), k, time.Now()).Exported; n > 0 {
-			return []string{fmt.Sprintf("exports to %s stay (%d), and so do intentions: they apply to the next peer of that name", k, n)}
-		}
-		return nil
-	}
 	return t
 }
 

@@ -101,6 +101,9 @@ func review[V trafficSpec](t *transaction, refusal *client.Error, kind client.Ki
 	}
 	var old traffic.Findings
 	found, prefix := rec.Value.Review(state.Specs(t.tx.Peek())), fmt.Sprintf("%s %s: ", kind, name.Short())
+	if policy, ok := any(rec.Value).(traffic.ServicePolicy); ok {
+		t.excuseRemotes(policy, rec.Revision == 0, &found)
+	}
 	if written := rec.Revision == 0; written {
 		if len(found.Errors) > 0 {
 			refusal.Code, refusal.Message, refusal.Next = client.CodeInvalid, "invalid "+string(kind)+"; nothing is written", ""
@@ -108,13 +111,42 @@ func review[V trafficSpec](t *transaction, refusal *client.Error, kind client.Ki
 		found.Warnings = append(found.Warnings, explain.TrafficWarnings(t.tx, name, rec.Value.Others())...)
 	} else {
 		old = rec.Value.Review(state.Specs(t.tx.Snapshot()))
+		old.Warnings = append(old.Warnings, old.Errors...) // as excuseRemotes may have moved them
 	}
-	for _, f := range newIn(found.Warnings, old.Warnings) {
-		t.result.Warnings = append(t.result.Warnings, prefix+f.Error())
+	if t.call.may(acl.Read, acl.Service, serviceScope(name)) {
+		for _, f := range newIn(found.Warnings, old.Warnings) {
+			t.result.Warnings = append(t.result.Warnings, prefix+f.Error())
+		}
 	}
 	for _, f := range newIn(found.Errors, old.Errors) {
 		refusal.Fields = append(refusal.Fields, client.Field{Field: prefix + f.Field, Problem: f.Problem})
 	}
+}
+
+// excuseRemotes turns errors about an authorizer or a rate limit service into warnings, where they
+// would let one team block another. Anyone can name such a service, so that doesn't bind its owner.
+// And once the owner has changed or deleted it, the rest of the policy must still be editable.
+func (t *transaction) excuseRemotes(policy traffic.ServicePolicy, written bool, found *traffic.Findings) {
+	before := t.tx.Snapshot()
+	from, _ := state.ReferrerAt(t.tx.Peek(), state.ServicePolicies.Path(policy.Ref()))
+	stored, _ := state.ServicePolicies.Get(before, policy.Ref())
+	was, _ := state.ServicePolicies.Read(policy.Ref(), stored.Raw) // as written; the zero value if there is none
+	found.Errors = slices.DeleteFunc(found.Errors, func(f *catalog.FieldError) bool {
+		field, ok := explain.RemoteField(f)
+		if !ok {
+			return false
+		}
+		remote := policy.Remotes()[field]
+		service, _ := remote.Ref()
+		excused := !t.blocks(from, serviceTarget(service))
+		if written {
+			excused = was.Remotes()[field] == remote && slices.ContainsFunc(was.Review(state.Specs(before)).Errors, func(o *catalog.FieldError) bool { return *o == *f })
+		}
+		if excused {
+			found.Warnings = append(found.Warnings, f)
+		}
+		return excused
+	})
 }
 
 func newIn(found, old []*catalog.FieldError) []*catalog.FieldError {

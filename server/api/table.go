@@ -47,6 +47,8 @@ type collection interface {
 // A resource is one decoded spec that is about to be written.
 type resource interface {
 	ref() client.Ref
+	// path is its key in the store.
+	path() string
 	// scope is what authorization sees of it.
 	scope() acl.Request
 	// same returns what a write would answer that changes nothing, if s holds this very

@@ -39,6 +39,9 @@ func (a *API) transact(c *call, note string, dry bool, fn func(*transaction) err
 		if err := fn(t); err != nil {
 			return err
 		}
+		if err := t.reviewReferences(); err != nil {
+			return err
+		}
 		if err := t.reviewIntentions(); err != nil {
 			return err
 		}

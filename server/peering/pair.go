@@ -248,7 +248,10 @@ func (m *Manager) admit(ctx context.Context, w *wire, name string, first frame) 
 }
 
 func (m *Manager) pair(tx *state.Tx, name string, p state.Pairing) error {
-	return cmp.Or(m.checkSite(tx, name, p.Site), state.Pairings.Put(tx, name, p), state.PeerStreams.Put(tx, name, state.PeerStream{Since: time.Now().UTC()}))
+	return cmp.Or(
+		m.checkSite(tx, name, p.Site), state.Pairings.Put(tx, name, p), state.PeerStreams.Put(tx, name, state.PeerStream{Since: time.Now().UTC()}),
+		tx.RestorePeer(name, p.Site.TrustDomain),
+	)
 }
 
 // checkSite refuses a peer that could speak for names that are not its own.

@@ -33,7 +33,8 @@ func (t *topics) fillGateway(name catalog.Name) {
 		if !ok {
 			return
 		}
-		put(itemSpec, rec.Raw, rec.Revision)
+		spec, written := state.Gateways.Effective(t.routed(), name)
+		put(itemSpec, spec, written)
 		issuers := map[string]intentions.Issuer{}
 		for _, provider := range rec.Value.Providers() {
 			issuers[provider] = state.JWTIssuer(t.snapshot, provider)

@@ -20,10 +20,10 @@ const (
 // trafficItems passes each such item of a service to sync, with nil for one that is absent.
 func (t *topics) trafficItems(name catalog.Name, sync func(key string, json []byte, revision uint64)) {
 	s := t.routed()
-	policy, _ := state.ServicePolicies.Get(s, name)
+	policy, revision := state.ServicePolicies.Effective(s, name)
 	route, _ := state.Routes.Get(s, name)
 	status, _ := state.RouteStatuses.Get(s, name)
-	sync(itemPolicy, policy.Raw, policy.Revision)
+	sync(itemPolicy, policy, revision)
 	sync(itemRoute, route.Raw, route.Revision)
 	sync(itemRouteStatus, status.Raw, status.Revision)
 }

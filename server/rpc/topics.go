@@ -120,7 +120,8 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 	defer t.mu.Unlock()
 	t.snapshot = newest
 	t.refillRoots()
-	if !ok {
+	// A tombstone can change what any record means, and is rare.
+	if !ok || slices.ContainsFunc(changes, func(c state.Change) bool { return c.Kind == state.Tombstones.Kind() }) {
 		t.rebuild(from.Position().Generation != newest.Position().Generation)
 		return newest
 	}
@@ -277,8 +278,8 @@ func (t *topics) revision() uint64 { return t.snapshot.Position().Revision }
 
 func (t *topics) fillSpec(node string) {
 	t.specs[node].refill(t.revision(), func(put func(string, []byte, uint64)) {
-		if rec, ok := state.Nodes.Get(t.snapshot, node); ok {
-			put(itemSpec, rec.Raw, rec.Revision)
+		if raw, revision := state.Nodes.Effective(t.snapshot, node); raw != nil {
+			put(itemSpec, raw, revision)
 		}
 	})
 }

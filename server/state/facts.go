@@ -71,7 +71,9 @@ func Facts(r Reader, namespace string, all ...intentions.Intention) intentions.F
 	}
 	for _, i := range all {
 		if name, ok := strings.CutPrefix(i.Source, intentions.LabelPrefix); ok {
-			if label, _ := Labels.Get(r, name); label.Err == nil {
+			if services, ok := r.snapshot().aliasedServices(name); ok {
+				facts.Labels[name] = services
+			} else if label, _ := Labels.Get(r, name); label.Err == nil {
 				facts.Labels[name] = label.Value.Services
 			}
 		}

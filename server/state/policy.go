@@ -15,12 +15,17 @@ const anyName = "*"
 
 // IntentionsFor yields the intentions that may apply to a destination: its own,
 // those of its namespace, those of everything. Records that can't be read are
-// among them; see Policy for what follows from one.
+// among them; see Policy for what follows from one. It yields them as proxies
+// enforce them, which differs from what was written if a reference is broken.
 func (s *Snapshot) IntentionsFor(destination catalog.Name) iter.Seq2[intentions.Key, Record[intentions.Intention]] {
 	return func(yield func(intentions.Key, Record[intentions.Intention]) bool) {
 		for _, prefix := range intentionPrefixes(destination) {
 			for key, record := range Intentions.under(s, prefix) {
+				record = Intentions.effective(s, key, record)
 				if !yield(key, record) {
+					return
+				}
+				if key, deny, ok := s.residualDeny(key, record); ok && !yield(key, deny) {
 					return
 				}
 			}

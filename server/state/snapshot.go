@@ -23,6 +23,7 @@ type Snapshot struct {
 	tree       *iradix.Tree[any] // full key, or index key, to *entry
 	counts     []int             // records per table
 	access     *acl.Book         // of Policies and Roles
+	graveyard  graveyard         // of Tombstones
 	superseded chan struct{}     // closed when a newer snapshot was published
 }
 
@@ -121,6 +122,7 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 		serial:     s.serial + 1,
 		counts:     append([]int(nil), base.counts...),
 		access:     base.access,
+		graveyard:  base.graveyard,
 		superseded: make(chan struct{}),
 	}
 	txn := base.tree.Txn()
@@ -165,7 +167,11 @@ func (s *Snapshot) apply(batch store.Batch) (*Snapshot, []Change, []Problem) {
 	}
 	used.applyTo(txn)
 	next.tree = txn.Commit()
-	if slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Policies.kind || c.Kind == Roles.kind }) {
+	buried := slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Tombstones.kind })
+	if buried {
+		next.graveyard = graveyardOf(next)
+	}
+	if buried || slices.ContainsFunc(changes, func(c Change) bool { return c.Kind == Policies.kind || c.Kind == Roles.kind }) {
 		next.access = bookOf(next)
 	}
 	return next, changes, problems

@@ -14,7 +14,8 @@ type Kind string
 
 // Record is one stored value.
 type Record[V any] struct {
-	// Value is the decoded form of Raw, and the zero V when Err is set.
+	// Value is the decoded form of Raw, and the zero V when Err is set. References to deleted
+	// resources are disabled in it; see Tombstone.
 	Value V
 	// Raw is what was written, byte for byte. It is shared: never modify it.
 	Raw []byte
@@ -67,7 +68,7 @@ func (t *Table[K, V]) Get(r Reader, key K) (Record[V], bool) {
 	if !ok {
 		return Record[V]{}, false
 	}
-	return e.Record, true
+	return t.resolve(r.snapshot(), e), true
 }
 
 // All yields all records in the order of their keys. Within a transaction it
@@ -91,7 +92,7 @@ func (t *Table[K, V]) After(r Reader, key K) iter.Seq2[K, Record[V]] {
 		it := r.snapshot().tree.Root().Iterator()
 		it.SeekLowerBound([]byte(after))
 		for path, value, ok := it.Next(); ok && strings.HasPrefix(string(path), prefix); path, value, ok = it.Next() {
-			if e, is := value.(*entry[K, V]); is && string(path) != after && !yield(e.key, e.Record) {
+			if e, is := value.(*entry[K, V]); is && string(path) != after && !yield(e.key, t.resolve(r.snapshot(), e)) {
 				return
 			}
 		}
@@ -174,7 +175,7 @@ func (t *Table[K, V]) under(r Reader, prefix string) iter.Seq2[K, Record[V]] {
 		it := r.snapshot().tree.Root().Iterator()
 		it.SeekPrefix([]byte(prefix))
 		for _, value, ok := it.Next(); ok; _, value, ok = it.Next() {
-			if e, is := value.(*entry[K, V]); is && !yield(e.key, e.Record) {
+			if e, is := value.(*entry[K, V]); is && !yield(e.key, t.resolve(r.snapshot(), e)) {
 				return
 			}
 		}

@@ -187,6 +187,7 @@ var tables = []anyTable{
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations, Keyrings,
 	ACMEAccounts, ACMECertificates, ServedCertificates,
 	Egresses, egressChanges, quotaClaims,
+	Tombstones, ForeignReferences,
 	Federations, FetchedBundles, JWTKeys,
 	Peers, Pairings, PeerStreams, Exports, Imports,
 	NodeStatuses, Leases, Tokens, JoinTokens, Authorities, Clusters, NodeIdentities,

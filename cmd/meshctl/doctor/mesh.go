@@ -17,25 +17,30 @@ import (
 	"github.com/meshd/meshd/server/diagnosis"
 )
 
-// meshReport checks the whole mesh, as the servers know it.
+// meshReport checks the whole mesh, as the servers know it. A team's token checks the part that it may read.
 func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	r := report{}
 	st, err := api.Status(ctx)
-	if err != nil {
+	partial := client.CodeOf(err) == client.CodePermission
+	switch {
+	case partial:
+		r.add(client.FactWarn, "servers, proxies and other teams' resources are not checked, because your token may not read them")
+	case err != nil:
 		if servers, failed := api.Members(ctx); failed == nil { // it needs no leader
 			r.found(diagnosis.Servers("", servers.Members))
 		}
 		return r, err
+	default:
+		r.add(client.FactOK, "server %s %s, trust domain %s, revision %d", st.Server, st.Version, st.TrustDomain, st.Position.Revision)
+		members, err := api.Members(ctx)
+		if err != nil {
+			return r, err
+		}
+		r.found(diagnosis.Servers(st.Server, members.Members))
+		r.found(diagnosis.Held(st.Held))
 	}
-	r.add(client.FactOK, "server %s %s, trust domain %s, revision %d", st.Server, st.Version, st.TrustDomain, st.Position.Revision)
-	members, err := api.Members(ctx)
-	if err != nil {
-		return r, err
-	}
-	r.found(diagnosis.Servers(st.Server, members.Members))
-	r.found(diagnosis.Held(st.Held))
 	nodes, err := api.List(ctx, client.KindNode, client.Selection{})
-	if err != nil {
+	if err != nil && (!partial || client.CodeOf(err) != client.CodePermission) {
 		return r, err
 	}
 	for _, i := range nodes.Items {
@@ -69,10 +74,10 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 	return r, nil
 }
 
-// elsewhere warns of the faults of certificates, keys, authorizers and peers that only alerts know of, so that the report never
+// elsewhere warns of the faults of certificates, keys, authorizers, peers and references that only alerts know of, so that the report never
 // says that nothing is wrong while clients fail for them. They leave the exit code alone, for which scripts wait.
 func (r *report) elsewhere(alerts []client.Alert) {
-	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "authorizer", "federation", "peer"}
+	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "authorizer", "federation", "peer", "reference"}
 	for _, a := range alerts {
 		listed := a.Code == string(catalog.ProblemPeer) && a.Node != "" // among the problems of its node
 		if slices.Contains(codes, a.Code) && !listed {

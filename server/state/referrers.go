@@ -1,0 +1,125 @@
+package state
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/acl"
+)
+
+// A Referrer is a record with references to other resources, as it was written.
+type Referrer struct {
+	Kind Kind
+	// Path is the record's key in the store, and Name its name for people.
+	Path, Name string
+	// Scope is the namespace and name that access to the record is checked against. Kinds
+	// without a namespace have only the name.
+	Scope catalog.Name
+	// Targets has each target once.
+	Targets []Target
+}
+
+// String returns the kind and the name.
+func (r Referrer) String() string { return r.Kind.Public() + " " + r.Name }
+
+// Resource returns the kind that access policies name to allow access to the record.
+func (r Referrer) Resource() string {
+	if r.Kind == ServicePolicies.kind {
+		return string(Services.kind)
+	}
+	return r.Kind.Public()
+}
+
+// ForeignReferences lists, by the path of a referrer, the targets that its last writer had no write
+// access to. Such a reference never prevents a change to its target.
+var ForeignReferences = byName[[]Target]("foreign-references")
+
+// referringKinds lists the tables whose specs renamer.walk knows.
+func referringKinds() []Kind {
+	return []Kind{
+		Intentions.kind, Labels.kind, Nodes.kind, JoinTokens.kind, JoinRules.kind, Policies.kind, Roles.kind,
+		Exports.kind, ServicePolicies.kind, Gateways.kind,
+	}
+}
+
+// referring is an entry of any table.
+type referring interface {
+	referrer(path string) Referrer
+}
+
+func (e *entry[K, V]) referrer(path string) Referrer {
+	kind, _, _ := strings.Cut(path, "/")
+	r := Referrer{Kind: Kind(kind), Path: path}
+	switch key := any(e.key).(type) {
+	case intentions.Key:
+		r.Name, r.Scope = key.String(), catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
+	case catalog.Name:
+		r.Name, r.Scope = key.Short(), key
+	case string:
+		r.Name, r.Scope.Name = key, key
+	}
+	if token, ok := any(&e.Value).(*acl.JoinToken); ok {
+		r.Name, r.Scope.Name = token.Accessor, token.Node
+	}
+	if e.Err == nil {
+		renamer(func(t Target) string {
+			if !slices.Contains(r.Targets, t) {
+				r.Targets = append(r.Targets, t)
+			}
+			return t.Name
+		}).walk(e.key, &e.Value)
+	}
+	return r
+}
+
+// ReferrerAt returns the record under a key of the store. It reports false if there is none.
+func ReferrerAt(r Reader, path string) (Referrer, bool) {
+	e, ok := r.lookup(path).(referring)
+	if !ok {
+		return Referrer{}, false
+	}
+	return e.referrer(path), true
+}
+
+// Referrers yields all records that have references.
+func (s *Snapshot) Referrers() iter.Seq[Referrer] {
+	return func(yield func(Referrer) bool) {
+		for _, kind := range referringKinds() {
+			it := s.tree.Root().Iterator()
+			it.SeekPrefix([]byte(kind + "/"))
+			for path, value, ok := it.Next(); ok; path, value, ok = it.Next() {
+				if e, is := value.(referring); is {
+					if r := e.referrer(string(path)); len(r.Targets) > 0 && !yield(r) {
+						return
+					}
+				}
+			}
+		}
+	}
+}
+
+// ChangedReferrers returns the paths of the records that the transaction has written or deleted so
+// far, of the kinds that can have references.
+func (tx *Tx) ChangedReferrers() (paths []string) {
+	for _, kind := range referringKinds() {
+		paths = append(paths, tx.tables[kind].keys...)
+	}
+	return paths
+}
+
+// Exists reports whether the target's record exists.
+func (t Target) Exists(r Reader) bool { return r.lookup(joinPath(string(t.Kind), t.Name)) != nil }
+
+// DependOnIntentions makes the transaction run again if any intention changes before it commits.
+// Every such change writes the next record of the history.
+func (tx *Tx) DependOnIntentions() {
+	next := EditsKey{Number: 1}
+	for key := range tx.base.NewestEdits(IntentionEdits) {
+		next.Number = key.Number + 1
+		break
+	}
+	IntentionEdits.Get(tx, next)
+}
