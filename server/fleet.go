@@ -82,7 +82,7 @@ func (f fleet) Proxies() []client.ProxyStatus {
 	proxies := f.ask(rpc.FleetRequest{Proxies: true}).Proxies()
 	out := make([]client.ProxyStatus, 0, len(proxies))
 	for _, p := range proxies {
-		out = append(out, client.ProxyStatus{Node: p.Node, Proxy: p.ID, Position: p.Position, Refused: p.Refused, Closed: p.Closed, Mismatch: p.Mismatch})
+		out = append(out, client.ProxyStatus{Node: p.Node, Proxy: p.ID, Position: p.Position, Refused: p.Refused, Closed: p.Closed, Mismatch: p.Mismatch, Behind: p.Behind})
 	}
 	return slices.Clip(out)
 }

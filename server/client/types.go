@@ -365,4 +365,6 @@ type ProxyStatus struct {
 	Closed   uint64           `json:"closed"`
 	// Mismatch says why it enforces other content than the servers hold, whatever its Position.
 	Mismatch string `json:"mismatch,omitempty"`
+	// Behind says that it has applied none of its pending changes for several seconds.
+	Behind bool `json:"behind,omitempty"`
 }

@@ -3,6 +3,7 @@ package rpc
 import (
 	"cmp"
 	"sync"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
@@ -13,6 +14,8 @@ const (
 	mismatchAhead = "it holds changes that the servers no longer have, as after a restore of the store"
 	// maxMismatch bounds the length of the reason that a host reports.
 	maxMismatch = 200
+	// stallTime is how long a proxy may make no progress on what its agent was sent.
+	stallTime = 5 * time.Second
 )
 
 // agreement tracks whether the agent of one stream holds what the server has sent it.
@@ -33,6 +36,10 @@ type agreement struct {
 	// requested is set while a resync is pending. held is the position that the host claims.
 	requested bool
 	held      catalog.Position
+	// sent is the position of the last batch, and applied is what the last report confirmed. waiting is since when applied has been
+	// behind without moving; it is zero while applied isn't behind.
+	sent, applied catalog.Position
+	waiting       time.Time
 }
 
 // subscribed records a Subscribe with n topics. topics.mu is held.
@@ -61,12 +68,35 @@ func (a *agreement) resetting(n int) {
 func (a *agreement) batched(at catalog.Position) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.digested = a.subscriptions
+	a.digested, a.sent = a.subscriptions, at
+	if a.waiting.IsZero() && !reached(a.applied, at) {
+		a.waiting = time.Now()
+	}
 	if !a.syncing && a.synced.Generation == at.Generation {
 		return false
 	}
 	a.syncing, a.synced = false, at
 	return !a.compares && a.reported
+}
+
+// progressed records the position that a proxy is known to enforce.
+func (a *agreement) progressed(at catalog.Position) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case reached(at, a.sent):
+		a.waiting = time.Time{}
+	case a.waiting.IsZero(), !at.IsZero() && at != a.applied:
+		a.waiting = time.Now()
+	}
+	a.applied = at
+}
+
+// stalled reports whether the proxy has stopped applying what was sent. A proxy that follows a stream of changes at a distance hasn't.
+func (a *agreement) stalled() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return !a.sent.IsZero() && !a.waiting.IsZero() && time.Since(a.waiting) > stallTime
 }
 
 // content returns the digest of all that the stream's agent should hold, or nil if it can't compare it. The digest comes from the sets,

@@ -29,6 +29,8 @@ type Proxy struct {
 	RefusedPosition catalog.Position `json:"refused_position,omitzero"`
 	// Mismatch says why the proxy is known to enforce other content than the servers hold.
 	Mismatch string `json:"mismatch,omitempty"`
+	// Behind is set if its agent is connected, and it has stopped applying changes.
+	Behind bool `json:"behind,omitempty"`
 	// Closed counts connections closed by denies since the proxy started.
 	Closed   uint64    `json:"closed,omitempty"`
 	Reported time.Time `json:"reported"`
@@ -219,7 +221,7 @@ func (s *Server) Proxies() []Proxy {
 			p := r.proxy
 			_, p.Mismatch = r.enforced()
 			if m.stream != nil {
-				p.Connected, p.Epoch = true, m.stream.lease.Load().epoch
+				p.Connected, p.Epoch, p.Behind = true, m.stream.lease.Load().epoch, m.stream.agreement.stalled()
 			}
 			out = append(out, p)
 		}

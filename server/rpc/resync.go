@@ -46,6 +46,11 @@ func (r resyncer) applied(st *stream, a *meshpb.Applied) bool {
 	case one.confirmed.After(now), one.confirmed.IsZero() && one.proxy.Position.After(now):
 		one.proxy.Mismatch = mismatchAhead
 	}
+	if st.agreement.compares {
+		st.agreement.progressed(one.confirmed)
+	} else {
+		st.agreement.progressed(one.proxy.Position)
+	}
 	return r.fleet.applied(one)
 }
 

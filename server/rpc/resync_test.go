@@ -322,3 +322,33 @@ func TestDigestsAgreeUnderChurn(t *testing.T) {
 		t.Errorf("the host asked for %d resyncs", n)
 	}
 }
+
+// A proxy that lags under churn isn't behind. One that stops is, until it has caught up.
+func TestStalledProxyIsBehind(t *testing.T) {
+	t.Parallel()
+	bubble(t, func(t *testing.T, c *cluster) { //nolint:thelper // the body of the test
+		s := c.dialPipe(c.join("vm-b", "api"), "s")
+		defer s.hangUp()
+		s.beat(t.Context())
+		s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Subscribe{Subscribe: &meshpb.Subscribe{Topics: []*meshpb.Topic{topicIntentions("api")}}}}
+		behindAfter := func(at catalog.Position, d time.Duration) bool {
+			position := &meshpb.Position{Generation: at.Generation, Revision: at.Revision}
+			s.up <- &meshpb.SyncRequest{Message: &meshpb.SyncRequest_Applied{Applied: &meshpb.Applied{Proxy: "main", Position: position}}}
+			wait(d)
+			return c.rpc.Proxies()[0].Behind
+		}
+		applied, newest := catalog.Position{}, c.churn(2)
+		for range 5 {
+			applied, newest = newest, c.churn(2)
+			if wait(0); behindAfter(applied, 3*time.Second) {
+				t.Fatal("a proxy that makes progress is behind")
+			}
+		}
+		if !behindAfter(applied, 3*time.Second) {
+			t.Error("a proxy that has stopped is not behind")
+		}
+		if behindAfter(newest, time.Minute) {
+			t.Error("a proxy that has caught up is behind")
+		}
+	})
+}

@@ -139,7 +139,11 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	}
 	proxies := slices.DeleteFunc(st.Proxies, func(p client.ProxyStatus) bool { return p.Node != name })
 	for _, p := range proxies {
-		if p.Refused == "" && p.Mismatch == "" {
+		switch {
+		case p.Refused != "" || p.Mismatch != "": // diagnosis.Proxies reports it
+		case p.Behind:
+			r.add(client.FactWarn, "proxy %s is behind: it stays at plan %d", p.Proxy, p.Position.Revision)
+		default:
 			r.add(client.FactOK, "proxy %s runs plan %d", p.Proxy, p.Position.Revision)
 		}
 	}

@@ -32,7 +32,8 @@ func statusCommand(a *cli.App) *cobra.Command {
 revision of the newest input of the plan that it runs, which changes only when
 something that concerns it does, and whether it refused a newer one. A proxy is
 "out of sync" while it enforces other content than the servers hold, whatever its
-revision. That is repaired automatically; meshctl check shows the cause.
+revision. That is repaired automatically; meshctl check shows the cause. It is
+"behind" if it has applied none of its pending changes for 5 seconds.
 
 With --local it asks the agent of this host, and shows each process: after a
 restart one that serves, and those that drain, with the connections that they have
@@ -66,6 +67,8 @@ func showProxies(ctx context.Context, a *cli.App, watch bool) error {
 				state = "refused"
 			case p.Mismatch != "":
 				state = "out of sync"
+			case p.Behind:
+				state = "behind"
 			case !p.Connected:
 				state = "out of touch"
 			}
