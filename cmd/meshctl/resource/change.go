@@ -66,6 +66,16 @@ func (w *waiter) change(ctx context.Context, a *cli.App, api *client.Client, ser
 	return w.after(ctx, a, api, result, before)
 }
 
+// unchanged reports that a resource is already as it was asked for. --wait still waits, because the command may be the retry of one that
+// timed out. Writing the stored spec again changes nothing, and returns the position to wait for.
+func (w *waiter) unchanged(ctx context.Context, a *cli.App, api *client.Client, services []catalog.Name, item client.Item) error {
+	if !w.on {
+		_, err := fmt.Fprintf(a.Out, "%s %s: unchanged\n", item.Kind, item.Name)
+		return err
+	}
+	return w.change(ctx, a, api, services, func() (client.Result, error) { return api.Put(ctx, item.Ref, item.Spec, item.Revision) })
+}
+
 // after waits for the proxies that a result concerns: for a route or a policy, those of its
 // service and of the callers.
 func (w *waiter) after(ctx context.Context, a *cli.App, api *client.Client, result client.Result, before baseline) error {

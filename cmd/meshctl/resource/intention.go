@@ -112,8 +112,7 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 			a.Note("the observed change stays as it is, and replaces this when it is enforced")
 		}
 		if done {
-			_, err := fmt.Fprintf(a.Out, "intention %s: unchanged\n", key)
-			return err
+			return f.wait.unchanged(ctx, a, api, keyServices(key), item)
 		}
 	case client.CodeOf(err) == client.CodePermission: // who may write may read: the write says what is missing
 	case client.CodeOf(err) != client.CodeNotFound:

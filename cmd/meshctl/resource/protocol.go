@@ -67,8 +67,7 @@ func correctProtocol(ctx context.Context, a *cli.App, service string, next catal
 		return cli.Fail(cli.ExitNotFound, "service %s has no port %q; it has %s", name.Short(), portName, cmp.Or(strings.Join(names, ", "), "-"))
 	}
 	if port.Protocol == next {
-		_, err := fmt.Fprintf(a.Out, "service %s: unchanged\n", name.Short())
-		return err
+		return w.unchanged(ctx, a, api, []catalog.Name{name}, item)
 	}
 	if !(catalog.ServicePort{Protocol: next, Was: port.Protocol}).Corrects(port) {
 		return cli.Fail(cli.ExitConflict, "port %s of %s is %s: its hosts would refuse what is no HTTP; define the service anew under another name", port.Name, name.Short(), port.Protocol)

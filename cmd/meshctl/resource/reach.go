@@ -39,7 +39,7 @@ func (w *waiter) afterIndirect(ctx context.Context, a *cli.App, api *client.Clie
 }
 
 // reach returns the destinations of changed labels, JWT providers, observed namespaces, and
-// intentions whose source is a label, and the gateways that name a changed JWT provider.
+// intentions whose source is a label or whose destination is a wildcard, and the gateways that name a changed JWT provider.
 func reach(ctx context.Context, api *client.Client, changes []client.Change) (services []catalog.Name, err error) {
 	var patterns, labels, providers []string
 	for _, c := range changes {
@@ -55,7 +55,7 @@ func reach(ctx context.Context, api *client.Client, changes []client.Change) (se
 			providers = append(providers, c.Name)
 		case c.Kind == client.KindNamespace && spec.Observe != nil:
 			patterns = append(patterns, c.Name+"/*")
-		case key.Label() != "":
+		case key.Label() != "", key.Destination == "*":
 			patterns = append(patterns, spec.Destination)
 		}
 	}
