@@ -68,10 +68,13 @@ func newLeases(config Config, st *state.State, log *slog.Logger) *leases {
 type grant struct {
 	epoch uint64
 	at    catalog.Position
+	// deferred, unless nil, is the claim that a full store could not record yet. The stored lease
+	// is then still the previous one.
+	deferred *claimant
 }
 
-// connect records that the node's agent is connected here.
-func (l *leases) connect(ctx context.Context, admit func(state.Reader) error, who claimant) (grant, error) {
+// record writes that the node's agent is connected here.
+func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who claimant) (grant, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	node, hello, problems := who.caller.node, who.hello, readProblems(who.problems)
@@ -84,7 +87,7 @@ func (l *leases) connect(ctx context.Context, admit func(state.Reader) error, wh
 		old, _ := state.Leases.Get(tx, node)
 		var free bool
 		if lease, free = who.lease(l.config.Server, old.Value, time.Now()); !free {
-			return meshpb.Refuse(codes.Aborted, meshpb.ReasonSuperseded, "another agent of node "+node+" has connected at the same time", time.Now())
+			return overtaken(node)
 		}
 		if err := state.Leases.Put(tx, node, lease); err != nil {
 			return fmt.Errorf("lease of node %s: %w", node, err)
@@ -100,7 +103,11 @@ func (l *leases) connect(ctx context.Context, admit func(state.Reader) error, wh
 		return state.NodeStatuses.Put(tx, node, status.Value)
 	})
 	l.beat(node)
-	return grant{lease.Epoch, at}, err //nolint:wrapcheck // made into a gRPC status by the caller
+	return grant{epoch: lease.Epoch, at: at}, err //nolint:wrapcheck // made into a gRPC status by the caller
+}
+
+func overtaken(node string) error {
+	return meshpb.Refuse(codes.Aborted, meshpb.ReasonSuperseded, "another agent of node "+node+" has connected at the same time", time.Now())
 }
 
 // beat restarts the clock of a node.
@@ -477,6 +484,7 @@ func (s *Server) checkStream(st *stream, at *state.Snapshot) (claim bool) {
 	case rec.Err != nil:
 	case !ok && st.admitted(at) != nil:
 		st.end(st.admitted(at)) // deleted, its lease with it
+	case granted.awaits(lease, s.config.Server):
 	case !ok:
 		st.end(s.refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left", node))
 	case lease.Server != s.config.Server:

@@ -86,6 +86,7 @@ func (s *Server) holds(r state.Reader, node, session string) error {
 		return nil // an agent that does not say it yet
 	}
 	switch lease, ok := state.Leases.Get(r, node); {
+	case deferredFor(s.fleet.stream(node), session, lease.Value):
 	case !ok:
 		return s.refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left: open a stream to be in the mesh again", node)
 	case lease.Err == nil && lease.Value.Session != session:

@@ -210,6 +210,9 @@ func (s *Server) Run(ctx context.Context) error {
 	group.Go(func() error { return s.followLeases(ctx) })
 	group.Go(func() error { return s.prune(ctx) })
 	group.Go(func() error { return s.recordLate(ctx) })
+	group.Go(func() error {
+		return s.leases.recordDeferred(ctx, s.fleet, func(st *stream, err error) { st.end(s.storeError(err, "record the lease of node "+st.caller.node)) })
+	})
 	group.Go(func() error { return s.followProblems(ctx) })
 	group.Go(func() error { return s.followAllocations(ctx) })
 	return group.Wait() //nolint:wrapcheck // the parts wrap their own

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
 )
 
 // keptKeys is how many keys of a node are accepted: the newest, the one that asked
@@ -103,6 +104,9 @@ func (s *Server) renewNode(ctx context.Context, c caller, id spiffe.ID, pub any)
 		identity.Value.Keys = keys
 		return state.NodeIdentities.Put(tx, c.node, identity.Value)
 	})
+	if errors.Is(err, store.ErrDiskFull) && s.renewsUnrecorded(ctx, c, hash) {
+		return nil
+	}
 	return s.storeError(err, "renew node "+c.node)
 }
 
