@@ -136,9 +136,9 @@ func (a *alerts) lead(ctx context.Context) error {
 	return a.notifier.Run(ctx, a.monitor, a) //nolint:wrapcheck // it ends only with ctx
 }
 
-// run sends the one alert that no leader can.
+// run sends the alerts that no leader can.
 func (a *alerts) run(ctx context.Context) error {
-	isolated := alert.NewMonitor(func(context.Context, time.Time) []client.Alert {
+	isolated := alert.NewMonitor(func(ctx context.Context, _ time.Time) []client.Alert {
 		var f diagnosis.Findings
 		if away := a.m.contact().Round(time.Second); away > 0 {
 			f.Add(client.Alert{
@@ -146,10 +146,24 @@ func (a *alerts) run(ctx context.Context) error {
 				Summary: "server " + a.m.name + " has been unable to make changes for " + catalog.Duration(away).String(),
 				Cause:   "it reaches no leader, or no store; other alerts may not be sent meanwhile", Remedy: "see which servers are missing",
 			})
+		} else {
+			f = a.leaderless(ctx)
 		}
 		return f
 	})
 	return alert.NewNotifier(a.m.config.Alerts, a.m.config.TrustDomain, a.m.log).Run(ctx, isolated, nil) //nolint:wrapcheck // as above
+}
+
+// leaderless reports an external store that serves reads while no server leads. A full etcd grants no
+// lease, so a server that restarts then can't become the leader.
+func (a *alerts) leaderless(ctx context.Context) diagnosis.Findings {
+	members := a.m.Members(ctx, false)
+	self := slices.IndexFunc(members, func(m client.Member) bool { return m.Name == a.m.name && m.Store != "" })
+	if self < 0 || slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader }) {
+		return nil
+	}
+	members[self].Broken = a.m.broken()
+	return diagnosis.Servers("", members[self:self+1])
 }
 
 // Alerts implements api.Alerts.

@@ -175,5 +175,9 @@ func (t Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 // Client returns a client of Consul's SDK. If the Connection has no token, the SDK takes
 // that of CONSUL_HTTP_TOKEN.
 func (t Transport) Client() (*api.Client, error) {
-	return api.NewClient(&api.Config{Address: cmp.Or(t.to.URL().Host, "localhost"), HttpClient: &http.Client{Transport: t}})
+	config := &api.Config{Address: cmp.Or(t.to.URL().Host, "localhost"), HttpClient: &http.Client{Transport: t}}
+	if t.to.TokenFile != "" || len(t.to.Token.Reveal()) > 0 {
+		config.Token = "placeholder" // RoundTrip replaces it; it keeps the SDK from reading a stale CONSUL_HTTP_TOKEN_FILE
+	}
+	return api.NewClient(config)
 }

@@ -50,7 +50,7 @@ var rules = []rule{
 	{state.ErrContention, client.CodeUnavailable, "repeat it: others write at the same time"},
 	{state.ErrFeatureLevel, client.CodeConflict, ""},
 	{store.ErrTooLarge, client.CodeTooLarge, "split the change: one transaction holds 64 keys, 256 KiB"},
-	{store.ErrDiskFull, client.CodeDiskFull, "make room on that server's disk: writes are taken again by themselves, and reads go on"},
+	{store.ErrDiskFull, client.CodeDiskFull, "nothing was changed; free up space on that server's disk or in etcd, then repeat the command"},
 	{store.ErrExternal, client.CodeUnavailable, "proxies go on with what they have; try again when the store is back: meshctl check"},
 	{store.ErrNoLeader, client.CodeUnavailable, "try again in a few seconds; if it stays, most servers are down: meshctl members tells which, start those"},
 	{store.ErrClosed, client.CodeUnavailable, "the server is shutting down; try another one"},

@@ -147,6 +147,9 @@ func (r *Roster) Broken() []string {
 	if err := r.engine.Problem(); err != nil {
 		return []string{fmt.Sprintf("%v → look at %s, and at its block store in server.hcl", err, r.kind)}
 	}
+	if r.engine.Full() != nil {
+		return []string{fmt.Sprintf("changes are refused because %s is out of space: it has raised its NOSPACE alarm → compact and defragment it, then run etcdctl alarm disarm", r.kind)}
+	}
 	if err := r.engine.Unregistered(); err != nil {
 		return []string{fmt.Sprintf("it is not registered in %s, so it can't lead, and the others don't find it: %v", r.kind, err)}
 	}

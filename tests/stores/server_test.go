@@ -188,8 +188,9 @@ func (s site) securedConsul(t *testing.T) (url, token string) {
 		acl { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }`, s.path("roots.pem"), s.path("pair.pem")))...)
 	root, err := api.NewClient(&api.Config{Address: stores.URL(stores.Consul, s.host), Token: "root"})
 	check(t, err)
+	rules := fmt.Sprintf(`key_prefix "meshd/" { policy = "write" } session "m%s" { policy = "write" }`, strings.ReplaceAll(s.host, ".", "-"))
 	eventually(t, "Consul takes a policy", func(context.Context) error {
-		_, _, err := root.ACL().PolicyCreate(&api.ACLPolicy{Name: "meshd", Rules: `key_prefix "meshd/" { policy = "write" } session_prefix "" { policy = "write" }`}, nil)
+		_, _, err := root.ACL().PolicyCreate(&api.ACLPolicy{Name: "meshd", Rules: rules}, nil)
 		return err
 	})
 	made, _, err := root.ACL().TokenCreate(&api.ACLToken{Policies: []*api.ACLTokenPolicyLink{{Name: "meshd"}}}, nil)

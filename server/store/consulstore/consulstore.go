@@ -32,6 +32,9 @@ const (
 	maxBody = 512 << 10
 
 	tokenHeader = "X-Consul-Token" //nolint:gosec // its name
+	// placeholderToken is never sent. Without a token, Consul's client reads CONSUL_HTTP_TOKEN_FILE,
+	// and fails if that file is gone.
+	placeholderToken = "placeholder"
 )
 
 // Config says how to reach one agent or server of Consul.
@@ -63,7 +66,10 @@ func New(config Config) (*Endpoint, error) {
 	}}
 	scheme, address, _ := strings.Cut(config.URL, "://")
 	var err error
-	e.client, err = api.NewClient(&api.Config{Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: explainer{e.transport, config.Token}}})
+	e.client, err = api.NewClient(&api.Config{
+		Scheme: scheme, Address: address, HttpClient: &http.Client{Transport: explainer{e.transport, config.Token}},
+		Token: placeholderToken,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("make a client of Consul at %s: %w", config.URL, err)
 	}
@@ -94,7 +100,7 @@ func (x explainer) RoundTrip(r *http.Request) (*http.Response, error) {
 	var connected atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
 	r = r.Clone(httptrace.WithClientTrace(r.Context(), trace))
-	r.Header.Del(tokenHeader) // from the environment
+	r.Header.Del(tokenHeader) // the placeholder
 	if x.token != nil {
 		r.Header.Set(tokenHeader, x.token())
 	}
@@ -117,6 +123,8 @@ func (x explainer) RoundTrip(r *http.Request) (*http.Response, error) {
 	case answer.StatusCode == http.StatusRequestEntityTooLarge:
 		return nil, fmt.Errorf("%w: %s; use Consul 1.14 or newer, with limits.txn_max_req_len and kv_max_value_size at their defaults or above", store.ErrTooLarge, text)
 	case answer.StatusCode == http.StatusTooManyRequests, strings.HasSuffix(text, "No cluster leader"):
+		return nil, external.Unsent(err)
+	case strings.Contains(text, "rate limit exceeded"): // the leader's limiter responds with 503, before it applies anything
 		return nil, external.Unsent(err)
 	default:
 		return nil, err

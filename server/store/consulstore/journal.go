@@ -117,7 +117,7 @@ func (e *Endpoint) readJournal(ctx context.Context, prefixes ...string) (entries
 		if strings.HasPrefix(p.Key, openPrefix) {
 			newest = max(newest, segmentOf(p.Key))
 		} else {
-			entries = append(entries, p)
+			entries = append(entries, p.Pair)
 		}
 	}
 	e.segment.Store(newest)

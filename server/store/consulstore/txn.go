@@ -35,7 +35,7 @@ func (conflictError) Is(target error) bool { return target == store.ErrConflict 
 
 // txn runs a transaction, and returns the pairs that it has read or put. One that only reads is
 // confirmed by a majority: by default, a leader that was deposed would answer.
-func (e *Endpoint) txn(ctx context.Context, ops ...api.KVTxnOp) ([]store.Pair, error) {
+func (e *Endpoint) txn(ctx context.Context, ops ...api.KVTxnOp) ([]external.Pair, error) {
 	// A put that changes nothing keeps the key's old index. With new flags, each changes something.
 	flags := rand.Uint64N(1 << 53) //nolint:gosec // no secret
 	request := make(api.TxnOps, 0, len(ops))
@@ -59,17 +59,18 @@ func (e *Endpoint) txn(ctx context.Context, ops ...api.KVTxnOp) ([]store.Pair, e
 		}
 		return nil, failed
 	}
-	pairs := make([]store.Pair, 0, len(answer.Results))
+	pairs := make([]external.Pair, 0, len(answer.Results))
 	for _, r := range answer.Results {
 		if r.KV != nil {
-			pairs = append(pairs, store.Pair{Key: strings.TrimPrefix(r.KV.Key, e.config.Prefix), Value: r.KV.Value, ModRevision: r.KV.ModifyIndex})
+			pair := store.Pair{Key: strings.TrimPrefix(r.KV.Key, e.config.Prefix), Value: r.KV.Value, ModRevision: r.KV.ModifyIndex}
+			pairs = append(pairs, external.Pair{Pair: pair, Leased: r.KV.Session != ""})
 		}
 	}
 	return pairs, nil
 }
 
 // Read implements external.Endpoint.
-func (e *Endpoint) Read(ctx context.Context, prefixes ...string) ([]store.Pair, error) {
+func (e *Endpoint) Read(ctx context.Context, prefixes ...string) ([]external.Pair, error) {
 	var ops []api.KVTxnOp
 	for _, prefix := range prefixes {
 		ops = append(ops, api.KVTxnOp{Verb: api.KVGetTree, Key: prefix})

@@ -2,6 +2,7 @@
 package etcdstore
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -53,7 +54,10 @@ type Endpoint struct {
 	token  chan string // holds the token of the last login, except during a login
 }
 
-var _ external.Endpoint = (*Endpoint)(nil)
+var (
+	_ external.Endpoint = (*Endpoint)(nil)
+	_ external.Quota    = (*Endpoint)(nil)
+)
 
 // New returns an endpoint. It connects at its first use.
 func New(config Config) *Endpoint {
@@ -175,25 +179,36 @@ func explain(err error) error {
 	}
 }
 
-// Read implements external.Endpoint.
-func (e *Endpoint) Read(ctx context.Context, prefixes ...string) (pairs []store.Pair, err error) {
-	var gets []clientv3.Op
-	for _, prefix := range prefixes {
-		gets = append(gets, clientv3.OpGet(e.config.Prefix+prefix, clientv3.WithPrefix()))
-	}
+// Read implements external.Endpoint. The first range is linearizable, and the others are read at its
+// revision. A transaction would be simpler, but a full etcd before 3.4.20 and 3.5.7 refuses even one that only reads.
+func (e *Endpoint) Read(ctx context.Context, prefixes ...string) (pairs []external.Pair, err error) {
 	err = e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
-		answer, err := client.Txn(ctx).Then(gets...).Commit()
-		if err != nil {
-			return err
-		}
-		for _, r := range answer.Responses {
-			for _, kv := range r.GetResponseRange().GetKvs() {
-				pairs = append(pairs, store.Pair{Key: e.relative(kv.GetKey()), Value: kv.GetValue(), ModRevision: unsigned(kv.GetModRevision())})
+		pairs = nil
+		var revision int64 // 0 is the newest
+		for _, prefix := range prefixes {
+			answer, err := client.Get(ctx, e.config.Prefix+prefix, clientv3.WithPrefix(), clientv3.WithRev(revision))
+			if err != nil {
+				return err
+			}
+			revision = cmp.Or(revision, answer.Header.GetRevision())
+			for _, kv := range answer.Kvs {
+				pair := store.Pair{Key: e.relative(kv.GetKey()), Value: kv.GetValue(), ModRevision: unsigned(kv.GetModRevision())}
+				pairs = append(pairs, external.Pair{Pair: pair, Leased: kv.GetLease() != 0})
 			}
 		}
 		return nil
 	})
 	return pairs, err
+}
+
+// CheckQuota implements external.Quota with a put whose condition never holds: etcd checks the quota
+// first. Unlike the list of alarms, that needs no permission beyond the prefix.
+func (e *Endpoint) CheckQuota(ctx context.Context) error {
+	return e.do(ctx, func(ctx context.Context, client *clientv3.Client) error {
+		key := e.config.Prefix + "quota"
+		_, err := client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "<", 0)).Then(clientv3.OpPut(key, "")).Commit()
+		return err
+	})
 }
 
 func (e *Endpoint) relative(key []byte) string {

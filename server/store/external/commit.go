@@ -54,6 +54,9 @@ func (e *Engine) send(ctx context.Context, txn store.Txn, m *meta, claim uint64)
 	if e.wentBack(before, before) {
 		return store.Position{}, unavailable("%s: %w", e.config.Kind, errWentBack)
 	}
+	if err := e.Full(); err != nil {
+		return store.Position{}, err // the store's own refusal would leave the outcome unknown
+	}
 	revision, err := e.write(ctx, translate(txn, before.Generation, current.ModRevision, claim))
 	if err != nil {
 		return store.Position{}, err

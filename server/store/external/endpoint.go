@@ -6,6 +6,7 @@ package external
 import (
 	"context"
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/server/store"
@@ -27,7 +28,7 @@ type Endpoint interface {
 	Address() string
 	// Read returns the pairs under some prefixes, all at one revision that a majority has
 	// confirmed to be the newest.
-	Read(ctx context.Context, prefixes ...string) ([]store.Pair, error)
+	Read(ctx context.Context, prefixes ...string) ([]Pair, error)
 	// Write applies all of w or nothing, and returns the ModRevision of the keys that it has
 	// put. Nothing was applied after store.ErrConflict, store.ErrTooLarge, store.ErrUnusable and
 	// store.ErrNoLeader. After every other error the outcome is unknown.
@@ -46,6 +47,20 @@ type Endpoint interface {
 
 	// Close releases the connections.
 	Close() error
+}
+
+// Pair is a key as an Endpoint reads it.
+type Pair struct {
+	store.Pair
+
+	// Leased reports whether the store deletes the key when a lease ends.
+	Leased bool
+}
+
+// Quota is implemented by an Endpoint whose store refuses writes when it is full, and still serves reads.
+type Quota interface {
+	// CheckQuota returns an error that wraps store.ErrDiskFull if the store is full. It changes no key.
+	CheckQuota(ctx context.Context) error
 }
 
 // Write is a transaction of an Endpoint.
@@ -81,6 +96,18 @@ func put(key, value string) store.Op { return store.Op{Key: key, Value: []byte(v
 type meta struct {
 	asked time.Time
 	pairs map[string]store.Pair
+	// orphans are holders' keys without a lease, which pairs leaves out. Tools that copy a store
+	// leave them behind, and they never expire.
+	orphans []store.Check
+}
+
+// add files a pair under metaPrefix.
+func (m *meta) add(p Pair) {
+	if !p.Leased && (p.Key == leaderKey || strings.HasPrefix(p.Key, serversPrefix)) {
+		m.orphans = append(m.orphans, store.Check{Key: p.Key, ModRevision: p.ModRevision})
+	} else {
+		m.pairs[p.Key] = p.Pair
+	}
 }
 
 func (m *meta) text(key string) string { return string(m.pairs[key].Value) }

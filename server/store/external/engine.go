@@ -73,6 +73,7 @@ type view struct {
 	next     chan struct{}
 
 	unregistered error // why lease is nil
+	full         error // why the store refuses writes although it serves reads
 }
 
 var _ store.Engine = (*Engine)(nil)
@@ -96,7 +97,7 @@ func (e *Engine) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, e.end)()
 	var parts sync.WaitGroup
 	if e.open(e.life) { //nolint:contextcheck // it ends with ctx
-		for _, part := range []func(context.Context){e.probe, e.follow, e.register, e.watchForks} {
+		for _, part := range []func(context.Context){e.probe, e.follow, e.register, e.watchForks, e.removeOrphans, e.watchQuota} {
 			parts.Go(func() { part(e.life) })
 		}
 	}

@@ -1,9 +1,11 @@
 package external
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log/slog"
 	"maps"
 	"slices"
@@ -18,6 +20,9 @@ const (
 	renewInterval = time.Second
 	// leaveTimeout bounds the attempt to give up a key in order. The lease ends by itself.
 	leaveTimeout = 2 * time.Second
+	// conflictPatience is how long another lease may hold this server's key: Consul's TTL, which is
+	// longer than etcd's.
+	conflictPatience = 10 * time.Second
 )
 
 // Server is a server that uses the store.
@@ -70,13 +75,22 @@ func (e *Engine) Unregistered() error { return e.view.Load().unregistered }
 
 // register keeps this server registered, under one lease after the other.
 func (e *Engine) register(ctx context.Context) {
+	var blocked time.Time // since when each attempt has met a conflict
 	for ok := true; ok; ok = pause(ctx, probeInterval) {
 		v, err := e.await(ctx, (*view).usable)
 		if err != nil {
 			continue
 		}
-		if err = e.hold(ctx, v); ctx.Err() != nil || errors.Is(err, store.ErrConflict) {
-			continue // Consul delays the lock of a session that has ended
+		if err = e.hold(ctx, v); ctx.Err() != nil {
+			continue
+		}
+		if errors.Is(err, store.ErrConflict) {
+			if blocked = cmp.Or(blocked, time.Now()); time.Since(blocked) < conflictPatience {
+				continue // Consul delays the lock of a session that has ended
+			}
+			err = fmt.Errorf("another client holds the key %s under the cluster's prefix: stop that client, or delete the key", e.ownKey())
+		} else {
+			blocked = time.Time{}
 		}
 		if e.Unregistered() == nil {
 			e.log.WarnContext(ctx, "this server is not registered in the store; trying again", slog.Any("error", err))

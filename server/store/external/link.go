@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"time"
 
@@ -65,20 +64,21 @@ func within(ctx, other context.Context, limit time.Duration) (context.Context, c
 func (e *Engine) read(ctx context.Context, from Endpoint, more ...string) (*meta, []store.Pair, error) {
 	identity := e.view.Load().identity
 	m := &meta{asked: time.Now(), pairs: map[string]store.Pair{}}
-	pairs, err := from.Read(ctx, append(more, metaPrefix)...)
+	found, err := from.Read(ctx, append(more, metaPrefix)...)
 	if err != nil && ctx.Err() != nil {
 		err = errors.New("no answer in time")
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("%s: %w", from.Address(), err)
 	}
-	pairs = slices.DeleteFunc(pairs, func(p store.Pair) bool {
-		is := strings.HasPrefix(p.Key, metaPrefix)
-		if is {
-			m.pairs[p.Key] = p
+	pairs := make([]store.Pair, 0, len(found))
+	for _, p := range found {
+		if strings.HasPrefix(p.Key, metaPrefix) {
+			m.add(p)
+		} else {
+			pairs = append(pairs, p.Pair)
 		}
-		return is
-	})
+	}
 	// An empty state would tell all agents that their services are gone.
 	if identity != "" && (m.text(identityKey) != identity || m.position().IsZero()) {
 		return nil, nil, fmt.Errorf("%s: %w: %w", from.Address(), store.ErrUnusable, ErrGone)
@@ -262,6 +262,9 @@ func (e *Engine) write(ctx context.Context, w Write) (revision uint64, err error
 			return unavailable("write to %s at %s: %w", e.config.Kind, l.Address(), err)
 		}
 		signal(e.suspect)
+		if errors.Is(err, store.ErrDiskFull) {
+			e.noteQuota(ctx, err)
+		}
 		if end := e.ended(ctx); end != nil {
 			err = end
 		}

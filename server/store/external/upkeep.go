@@ -1,0 +1,70 @@
+package external
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/meshd/meshd/server/store"
+)
+
+// quotaInterval is how often a store with a quota is asked whether it is full.
+const quotaInterval = 2 * time.Second
+
+// removeOrphans deletes holders' keys that have no lease, until ctx ends. A server always creates
+// them under its lease, so they are copies, and would keep every server from leading.
+func (e *Engine) removeOrphans(ctx context.Context) {
+	for pause(ctx, probeInterval) {
+		v := e.view.Load()
+		if !v.usable() {
+			continue
+		}
+		for _, orphan := range v.meta.orphans {
+			deleting, stop := within(ctx, v.link.writes, callTimeout)
+			_, err := v.link.Write(deleting, Write{Checks: []store.Check{orphan}, Ops: []store.Op{{Key: orphan.Key, Delete: true}}})
+			stop()
+			if err == nil { // otherwise another server was first, or the next round tries again
+				e.log.WarnContext(ctx, "deleted a key that had no lease, as after a copy of the store", slog.String("key", orphan.Key))
+			}
+		}
+	}
+}
+
+// watchQuota keeps Full up to date until ctx ends, also while no client writes.
+func (e *Engine) watchQuota(ctx context.Context) {
+	for ok := true; ok; ok = pause(ctx, quotaInterval) {
+		l := e.view.Load().link
+		if quota, has := l.Endpoint.(Quota); has {
+			checking, stop := within(ctx, l.reads, probeTimeout)
+			if err := quota.CheckQuota(checking); err == nil || errors.Is(err, store.ErrDiskFull) {
+				e.noteQuota(ctx, err)
+			}
+			stop()
+		} else {
+			e.noteQuota(ctx, nil) // only the next write can tell
+		}
+	}
+}
+
+// noteQuota records that the store is full, or with a nil error that it isn't.
+func (e *Engine) noteQuota(ctx context.Context, full error) {
+	switch was := e.view.Load().full; {
+	case (was == nil) == (full == nil):
+		return
+	case full != nil:
+		e.log.ErrorContext(ctx, "the store is full: changes are refused", slog.Any("error", full))
+	default:
+		e.log.InfoContext(ctx, "the store accepts writes again")
+	}
+	e.update(func(v *view) { v.full = full })
+}
+
+// Full returns an error that wraps store.ErrDiskFull while the store refuses writes for lack of space.
+func (e *Engine) Full() error {
+	if full := e.view.Load().full; full != nil {
+		return fmt.Errorf("%s is out of space: %w", e.config.Kind, full)
+	}
+	return nil
+}
