@@ -94,6 +94,26 @@ func TestARevocationLastsAsLongAsItsLeaves(t *testing.T) {
 	})
 }
 
+func TestDeletingARevokedNodeDoesNotReopenItsName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := earlier(t, 0, state.CALevel)
+		must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"}))
+		for _, readmitted := range []bool{false, true} {
+			must(p.State.Update(t.Context(), func(tx *state.Tx) error {
+				state.Nodes.Delete(tx, "vm")
+				state.NodeIdentities.Delete(tx, "vm")
+				r, _ := state.Revocations.Get(tx, state.LeafKey{Node: "vm"})
+				r.Value.Readmitted = readmitted
+				return state.Revocations.Put(tx, state.LeafKey{Node: "vm"}, r.Value)
+			}))
+			<-time.After(day)
+			if revoked := state.NodeRevoked(p.State.Snapshot(), "vm"); revoked == readmitted {
+				t.Errorf("readmitted: %t, revoked a day later: %t", readmitted, revoked)
+			}
+		}
+	})
+}
+
 func TestAlerts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := earlier(t, 0, state.CALevel)

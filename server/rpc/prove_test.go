@@ -323,6 +323,18 @@ func TestJoinByCertificate(t *testing.T) {
 	if names := state.Nodes.Keys(c.state.Snapshot()); !slices.Equal(names, []string{"vm-a", "vm-c", "vm-d", "vm-ec", "vm-ed", "vm-rsa"}) {
 		t.Errorf("nodes %v", names)
 	}
+
+	// A revoked key is refused with any certificate, and other keys are not.
+	c.update(func(tx *state.Tx) error {
+		identity, _ := state.NodeIdentities.Get(tx, "vm-ec")
+		return state.RevokedProofs.Put(tx, identity.Value.Attested, state.RevokedProof{Node: "vm-ec"})
+	})
+	if reason, _ := meshpb.ReasonOf(show(issue("vm-x.fleet.example.com", ec), ec, "vm-x", nil)); reason != meshpb.ReasonNodeRevoked {
+		t.Errorf("a revoked key under another name: %q", reason)
+	}
+	if err := show(issue("vm-x.fleet.example.com", ed), ed, "vm-x", nil); err != nil {
+		t.Errorf("another key: %v", err)
+	}
 }
 
 // TestFirstUseIsKept: that a machine has joined is known as long as it has its node, or its

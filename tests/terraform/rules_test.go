@@ -182,6 +182,24 @@ resource "mesh_intentions" "y" {
 		if works(first) || !works(second) || w.ids()["mesh_token.ci"] != id {
 			t.Errorf("the secret did not change in place: %s, was %s", w.ids(), id)
 		}
+
+		// Only the run that deletes a token can reuse its secret.
+		if out := w.must("apply", "-auto-approve", "-replace=mesh_token.ci"); !works(second) || !strings.Contains(out, "same secret") {
+			t.Errorf("after a replacement, want the secret to work, and a warning:\n%s", out)
+		}
+		refused := func(secret, after string) {
+			if out, code := w.try("apply", "-auto-approve"); code == 0 || works(secret) || !strings.Contains(out, "generate a new secret") {
+				t.Errorf("after %s, apply exits with %d:\n%s", after, code, out)
+			}
+		}
+		if _, err := api.DeleteToken(t.Context(), w.ids()["mesh_token.ci"], false); err != nil {
+			t.Fatal(err)
+		}
+		refused(second, "a deletion outside Terraform")
+		w.write("main.tf", token("admin", second+"-new", 3))
+		w.must("apply", "-auto-approve")
+		w.must("destroy", "-auto-approve")
+		refused(second+"-new", "a destroy")
 	})
 
 	t.Run("an expired token is replaced, with the same secret", func(t *testing.T) {

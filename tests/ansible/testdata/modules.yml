@@ -227,6 +227,12 @@
       loop: [1, 2]
       register: deleted
 
+    - name: Try to bring back a rotated and a deleted secret
+      meshd.mesh.mesh_token: {description: ci, secret: "{{ item }}", policies: [shop]}
+      loop: ["{{ secret }}", "{{ secret }}-new"]
+      ignore_errors: true
+      register: revived
+
     - name: Find the intention where it was
       meshd.mesh.mesh_info: {kind: intentions, prefix: api}
       register: kept
@@ -240,6 +246,8 @@
           - mistake.code == 'invalid'
           - "'rules[0].action' in mistake.msg and 'allow' in mistake.msg"
           - deleted.results | map(attribute='changed') | list == [true, false]
+          - revived.results | map(attribute='code') | list == ['conflict', 'conflict']
+          - "'generate a new secret' in revived.results[1].msg"
           - "'web → api' in kept.found | map(attribute='name')"
 
 - name: Use the modules on a server, without a token
