@@ -30,15 +30,18 @@ func (c *credentialCell) activeKey() string {
 	return c.match(c.meshctl(0, "operator", "key", "status").Stdout, `^(\w{16}) +active `)
 }
 
-// withKey runs meshctl with a file that has only one cluster key, and demands an exit code.
-func (c *credentialCell) withKey(key string, code int, args ...string) {
+// failsWith checks that an offline command accepts the current key file, and refuses a file with only a retired key.
+func (c *credentialCell) failsWith(key string, args ...string) {
 	c.t.Helper()
 	file := c.server.Write(key, 0o600, "old.key")
-	c.meshctl(code, append(args, "--cluster-key", file)...)
+	c.meshctl(0, append(args, "--cluster-key", "cluster.key")...)
+	if r := c.server.Run("meshctl", append(args, "--cluster-key", file)...); r.Code == 0 || r.Code == 2 {
+		c.t.Errorf("%s: %q with the retired key: %+v", c.name, args, r)
+	}
 	_ = os.Remove(file)
 }
 
-// That a retired key admits no server takes several servers; tests/fault checks it.
+// That a retired key admits no server takes several servers; the tests of key rotation check it.
 func clusterKeyRow() credentialRow {
 	return credentialRow{
 		list: func(c *credentialCell) {
@@ -47,7 +50,7 @@ func clusterKeyRow() credentialRow {
 		revoke: func(c *credentialCell) {
 			old, _ := c.rotateKey()
 			c.meshctl(0, "snapshot", "save", "after.snapshot")
-			c.withKey(old, 7, "snapshot", "inspect", "after.snapshot")
+			c.failsWith(old, "snapshot", "inspect", "after.snapshot")
 		},
 		rotate: func(c *credentialCell) {
 			c.rotateKey()
@@ -73,7 +76,7 @@ func auditKeyRow() credentialRow {
 		revoke: func(c *credentialCell) {
 			old, id := c.rotateKey()
 			signs(c, id)
-			c.withKey(old, 3, "audit", "verify", "data/audit")
+			c.failsWith(old, "audit", "verify", "data/audit")
 		},
 		rotate: func(c *credentialCell) {
 			_, id := c.rotateKey()

@@ -146,7 +146,7 @@ func (c *credentialCell) login(args ...string) (accessor, secret string) {
 		if link := regexp.MustCompile(`https://\S+/confirm\S+\n`).FindString(readFile(c.t, p.Log)); link != "" {
 			c.provider.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(c.t.Context(), http.MethodGet, strings.TrimSpace(link), nil))
 		}
-		return tail(p.Log, 5)
+		return "it says: " + tail(p.Log, 5)
 	})
 	who := c.server.Run("env", c.asPerson("whoami")...)
 	return c.match(who.Stderr+tail(p.Log, 5), `^token ([0-9a-f]{16})`), c.match(c.server.Run("grep", "-rh", "mesht_", "person").Stdout, `mesht_[\w-]+`)

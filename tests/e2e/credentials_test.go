@@ -110,7 +110,7 @@ func nodeCertificateRow() credentialRow {
 			c.cuts(func() { c.run("NODE", "vm-a") })
 			eventually(c.t, time.Minute, "the agent's older token is refused", func() string {
 				if log := readFile(c.t, c.web.agent.Log); !strings.Contains(log, "the join token is not known here") {
-					return tail(c.web.agent.Log, 5)
+					return "it says: " + tail(c.web.agent.Log, 5)
 				}
 				return ""
 			})

@@ -166,6 +166,11 @@ import {
 
 	t.Run("what was deleted is created again", func(t *testing.T) {
 		deleteAll(t, api)
+		config, err := os.ReadFile("testdata/all.tf")
+		if err != nil {
+			t.Fatal(err)
+		}
+		w.write("all.tf", strings.ReplaceAll(string(config), "-secret-", "-new-secret-")) // the old secrets were revoked with their tokens
 		planned := w.planned()
 		for address := range all {
 			want := "create"

@@ -98,7 +98,7 @@ resource "mesh_intentions" "all" {
 `)
 		w.must("apply", "-auto-approve")
 		w.unchanged("after mesh_intention became mesh_intentions")
-		w.write("main.tf", blocks("back"))
+		w.write("main.tf", strings.ReplaceAll(blocks("back"), "-0123456789", "-9876543210")) // the old secrets were revoked with their tokens
 		w.must("apply", "-auto-approve")
 		w.unchanged("after mesh_intentions became mesh_intention")
 	})
