@@ -117,7 +117,7 @@ func (r resyncer) rewind(st *stream, wire syncStream) error {
 		} else {
 			next.alive = &meshpb.Alive{Position: toWire(next.at)}
 		}
-		if err := next.send(wire); err != nil {
+		if err := next.send(wire, func() {}); err != nil {
 			return err
 		}
 	}

@@ -265,13 +265,14 @@ type update struct {
 	recount bool
 }
 
-func (u update) send(wire syncStream) error {
+// send writes the batch, calls batched, and then writes the heartbeat response, which may block for longer.
+func (u update) send(wire syncStream, batched func()) error {
 	if u.batch != nil {
 		if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Batch{Batch: u.batch}}); err != nil {
 			return err //nolint:wrapcheck // gRPC's own
 		}
 	}
-	if u.alive == nil {
+	if batched(); u.alive == nil {
 		return nil
 	}
 	return wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Alive{Alive: u.alive}}) //nolint:wrapcheck // gRPC's own

@@ -189,17 +189,19 @@ func (s *Server) send(st *stream, wire syncStream, synced func()) error {
 		if err != nil {
 			return err
 		}
-		if err := next.send(wire); err != nil {
+		err = next.send(wire, func() {
+			if next.batch != nil {
+				st.delivered(s.topics.delays)
+			}
+			if next.recount {
+				s.fleet.moved()
+			}
+			if subscribed {
+				synced()
+			}
+		})
+		if err != nil {
 			return err
-		}
-		if next.batch != nil {
-			st.delivered(s.topics.delays)
-		}
-		if next.recount {
-			s.fleet.moved()
-		}
-		if subscribed {
-			synced()
 		}
 		if err := s.resync.serve(st, wire); err != nil {
 			return err
