@@ -37,7 +37,7 @@ func newTestKey(t *testing.T) testKey {
 }
 
 // placeKeys replaces the key file in a directory.
-func placeKeys(t *testing.T, dir string, keys ...testKey) string {
+func placeKeys(t *testing.T, dir string, keys ...testKey) {
 	t.Helper()
 	path, text := filepath.Join(dir, "cluster.key"), ""
 	for _, key := range keys {
@@ -46,7 +46,6 @@ func placeKeys(t *testing.T, dir string, keys ...testKey) string {
 	if err := errors.Join(os.WriteFile(path+".new", []byte(text), 0o600), os.Rename(path+".new", path)); err != nil {
 		t.Fatal(err)
 	}
-	return path
 }
 
 func (i *instance) sdk(t *testing.T) *client.Client {

@@ -102,59 +102,59 @@ func TestJoinTokensEndWithTheirNode(t *testing.T) {
 
 func TestJoinTokensAreScoped(t *testing.T) {
 	t.Parallel()
-	l, ctx := newLogins(t), t.Context()
+	l := newLogins(t)
 	team := func(name, nodes string) *client.Client {
 		l.do(http.MethodPut, "policies/"+name, fmt.Sprintf(`{"name":%q,"rules":[{"kinds":["join_token"],"name":%q,"verbs":["write"]},
 			{"kinds":["service"],"namespace":%[1]q,"name":"*","verbs":["write"]}]}`, name, nodes))
-		return l.as(certain(l.admin.CreateToken(ctx, client.TokenRequest{Policies: []string{name}})).Secret)
+		return l.as(certain(l.admin.CreateToken(t.Context(), client.TokenRequest{Policies: []string{name}})).Secret)
 	}
 	shop, pay := team("shop", "shop-*"), team("pay", "*")
 	cart := l.invite(l.admin, client.JoinTokenRequest{Node: "shop-1", Services: []string{"shop/cart"}})
 	bank := l.invite(pay, client.JoinTokenRequest{Node: "pay-1", Services: []string{"pay/*"}})
 	for api, want := range map[*client.Client][]issued{shop: {cart}, pay: {bank}, l.admin: {bank, cart}} {
-		got := certain(api.JoinTokens(ctx, "")).Tokens
+		got := certain(api.JoinTokens(t.Context(), "")).Tokens
 		if !slices.EqualFunc(got, want, func(g client.JoinTokenInfo, w issued) bool { return g.Accessor == w.accessor }) {
 			t.Errorf("listed %+v, want %d tokens", got, len(want))
 		}
 	}
-	_, err := pay.RevokeJoinToken(ctx, cart.accessor)
+	_, err := pay.RevokeJoinToken(t.Context(), cart.accessor)
 	l.want(err, client.CodeNotFound, "")
-	_, err = shop.RevokeJoinToken(ctx, bank.accessor)
+	_, err = shop.RevokeJoinToken(t.Context(), bank.accessor)
 	l.want(err, client.CodeNotFound, "")
-	certain(shop.RevokeJoinToken(ctx, cart.accessor))
+	certain(shop.RevokeJoinToken(t.Context(), cart.accessor))
 	l.joins(cart, meshpb.ReasonTokenUnknown)
 	l.joins(bank, "")
-	_, err = pay.RevokeJoinToken(ctx, bank.accessor)
+	_, err = pay.RevokeJoinToken(t.Context(), bank.accessor)
 	l.want(err, client.CodeConflict, "ca revoke node pay-1")
 }
 
 func TestRevokedSecretIsNeverReused(t *testing.T) {
 	t.Parallel()
-	l, ctx := newLogins(t), t.Context()
+	l := newLogins(t)
 	first, second, third := ownSecret(), ownSecret(), ownSecret()
-	token, other := certain(l.admin.CreateToken(ctx, adminWith(first))).Token, certain(l.admin.CreateToken(ctx, adminWith("")))
+	token, other := certain(l.admin.CreateToken(t.Context(), adminWith(first))).Token, certain(l.admin.CreateToken(t.Context(), adminWith("")))
 	refused := func(secret, handover string) {
 		t.Helper()
-		_, err := l.admin.CreateTokenWith(ctx, adminWith(secret), handover)
+		_, err := l.admin.CreateTokenWith(t.Context(), adminWith(secret), handover)
 		l.want(err, client.CodeConflict, "generate a new secret")
-		_, err = l.admin.RotateToken(ctx, other.Token.Accessor, client.RotateRequest{Secret: secret})
+		_, err = l.admin.RotateToken(t.Context(), other.Token.Accessor, client.RotateRequest{Secret: secret})
 		l.want(err, client.CodeConflict, "generate a new secret")
 		l.works(secret, false)
 	}
-	certain(l.admin.RotateToken(ctx, token.Accessor, client.RotateRequest{Secret: second}))
+	certain(l.admin.RotateToken(t.Context(), token.Accessor, client.RotateRequest{Secret: second}))
 	refused(first, "")
 
 	// A handover covers only the current secret, only with the same value, and only once.
-	certain(l.admin.RotateToken(ctx, token.Accessor, client.RotateRequest{Secret: third, Grace: catalog.Duration(time.Hour)}))
-	certain(l.admin.DeleteTokenWith(ctx, token.Accessor, client.DeleteTokenOptions{Handover: "run"}))
+	certain(l.admin.RotateToken(t.Context(), token.Accessor, client.RotateRequest{Secret: third, Grace: catalog.Duration(time.Hour)}))
+	certain(l.admin.DeleteTokenWith(t.Context(), token.Accessor, client.DeleteTokenOptions{Handover: "run"}))
 	refused(second, "run")
 	refused(third, "")
 	refused(third, "another run")
-	next := certain(l.admin.CreateTokenWith(ctx, adminWith(third), "run"))
+	next := certain(l.admin.CreateTokenWith(t.Context(), adminWith(third), "run"))
 	if l.works(third, true); len(next.Warnings) != 1 {
 		t.Errorf("warnings %q", next.Warnings)
 	}
-	certain(l.admin.DeleteToken(ctx, next.Token.Accessor, false))
+	certain(l.admin.DeleteToken(t.Context(), next.Token.Accessor, false))
 	refused(third, "run")
 }
 
@@ -173,34 +173,34 @@ func TestDeletedBootstrapTokenStaysDeleted(t *testing.T) {
 
 func TestDeletingATokenRevokesWhatItIssued(t *testing.T) {
 	t.Parallel()
-	l, ctx := newLogins(t), t.Context()
+	l := newLogins(t)
 	child := func(parent client.NewToken) client.NewToken {
-		return certain(l.as(parent.Secret).CreateToken(ctx, adminWith("")))
+		return certain(l.as(parent.Secret).CreateToken(t.Context(), adminWith("")))
 	}
-	bystander, stolen := certain(l.admin.CreateToken(ctx, adminWith(""))), certain(l.admin.CreateToken(ctx, adminWith("")))
+	bystander, stolen := certain(l.admin.CreateToken(t.Context(), adminWith(""))), certain(l.admin.CreateToken(t.Context(), adminWith("")))
 	middle := child(stolen)
 	var last client.NewToken
 	for range store.MaxKeys {
 		last = child(middle)
 	}
-	certain(l.admin.DeleteToken(ctx, middle.Token.Accessor, false))
+	certain(l.admin.DeleteToken(t.Context(), middle.Token.Accessor, false))
 	invite := func(by client.NewToken, node string) issued {
 		return l.invite(l.as(by.Secret), client.JoinTokenRequest{Node: node})
 	}
 	own, indirect, unrelated := invite(stolen, "a"), invite(last, "b"), invite(bystander, "c")
-	certain(l.as(stolen.Secret).PeerToken(ctx, "site-b", client.PeerTokenRequest{Advertise: []string{l.server.Address()}}))
+	certain(l.as(stolen.Secret).PeerToken(t.Context(), "site-b", client.PeerTokenRequest{Advertise: []string{l.server.Address()}}))
 
-	gone := certain(l.admin.DeleteTokenWith(ctx, stolen.Token.Accessor, client.DeleteTokenOptions{}))
+	gone := certain(l.admin.DeleteTokenWith(t.Context(), stolen.Token.Accessor, client.DeleteTokenOptions{}))
 	if r := gone.Revoked; r.JoinTokens != 1 || r.PeeringTokens != 1 || !strings.Contains(strings.Join(gone.Warnings, ""), "--cascade") {
 		t.Errorf("revoked %+v, warnings %q", r, gone.Warnings)
 	}
-	if peer := certain(l.admin.Get(ctx, client.Ref{Kind: client.KindPeer, Parts: []string{"site-b"}})); !bytes.Contains(peer.Status, []byte("unpaired")) {
+	if peer := certain(l.admin.Get(t.Context(), client.Ref{Kind: client.KindPeer, Parts: []string{"site-b"}})); !bytes.Contains(peer.Status, []byte("unpaired")) {
 		t.Errorf("the peer is %s", peer.Status)
 	}
 	l.joins(own, meshpb.ReasonTokenUnknown)
 	l.works(last.Secret, true)
 
-	gone = certain(l.admin.DeleteTokenWith(ctx, stolen.Token.Accessor, client.DeleteTokenOptions{Cascade: true}))
+	gone = certain(l.admin.DeleteTokenWith(t.Context(), stolen.Token.Accessor, client.DeleteTokenOptions{Cascade: true}))
 	if len(gone.Revoked.Tokens) != store.MaxKeys || len(gone.Warnings) > 0 {
 		t.Errorf("%d tokens deleted, warnings %q", len(gone.Revoked.Tokens), gone.Warnings)
 	}
@@ -209,28 +209,28 @@ func TestDeletingATokenRevokesWhatItIssued(t *testing.T) {
 	l.joins(unrelated, "")
 
 	// A cascade protects the last admin token, as a plain deletion does.
-	bootstrap := certain(l.as(adminToken(t, l.server.dir)).Whoami(ctx)).Token.Accessor
-	certain(l.admin.DeleteToken(ctx, bootstrap, false))
+	bootstrap := certain(l.as(adminToken(t, l.server.dir)).Whoami(t.Context())).Token.Accessor
+	certain(l.admin.DeleteToken(t.Context(), bootstrap, false))
 	child(bystander)
-	_, err := l.admin.DeleteTokenWith(ctx, bystander.Token.Accessor, client.DeleteTokenOptions{Cascade: true})
+	_, err := l.admin.DeleteTokenWith(t.Context(), bystander.Token.Accessor, client.DeleteTokenOptions{Cascade: true})
 	l.want(err, client.CodeConflict, "last one")
 	l.works(bystander.Secret, true)
 }
 
 func TestRestoreRevivesNoCredential(t *testing.T) {
 	t.Parallel()
-	l, ctx := newLogins(t), t.Context()
-	create := func() client.NewToken { return certain(l.admin.CreateToken(ctx, adminWith(""))) }
+	l := newLogins(t)
+	create := func() client.NewToken { return certain(l.admin.CreateToken(t.Context(), adminWith(""))) }
 	invite := func(node string) issued { return l.invite(l.admin, client.JoinTokenRequest{Node: node}) }
 	kept, deleted, rotated, graced, login := create(), create(), create(), create(), certain(l.login())
 	unused, revoked, used := invite("a"), invite("b"), invite("c")
 	snapshot := l.server.snapshot(t)
 
-	certain(l.admin.DeleteToken(ctx, deleted.Token.Accessor, false))
-	certain(l.admin.RotateToken(ctx, rotated.Token.Accessor, client.RotateRequest{}))
-	certain(l.admin.RotateToken(ctx, graced.Token.Accessor, client.RotateRequest{Grace: 1}))
-	certain(l.as(login.Secret).Logout(ctx))
-	certain(l.admin.RevokeJoinToken(ctx, revoked.accessor))
+	certain(l.admin.DeleteToken(t.Context(), deleted.Token.Accessor, false))
+	certain(l.admin.RotateToken(t.Context(), rotated.Token.Accessor, client.RotateRequest{}))
+	certain(l.admin.RotateToken(t.Context(), graced.Token.Accessor, client.RotateRequest{Grace: 1}))
+	certain(l.as(login.Secret).Logout(t.Context()))
+	certain(l.admin.RevokeJoinToken(t.Context(), revoked.accessor))
 	l.joins(used, "")
 	l.do(http.MethodPut, "snapshot", snapshot)
 
@@ -241,7 +241,7 @@ func TestRestoreRevivesNoCredential(t *testing.T) {
 	l.joins(revoked, meshpb.ReasonTokenUnknown)
 	l.joins(used, meshpb.ReasonTokenUsed)
 	l.joins(unused, "")
-	_, err := l.admin.CreateToken(ctx, adminWith(deleted.Secret))
+	_, err := l.admin.CreateToken(t.Context(), adminWith(deleted.Secret))
 	l.want(err, client.CodeConflict, "revoked")
 }
 

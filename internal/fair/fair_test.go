@@ -89,7 +89,7 @@ func TestQueue(t *testing.T) {
 func TestRing(t *testing.T) {
 	t.Parallel()
 	ring := fair.Ring[byte, string]{Size: 4}
-	for _, value := range strings.Fields("b1 a1 a2 a3 a4 a5 c1 a6 a7") {
+	for value := range strings.FieldsSeq("b1 a1 a2 a3 a4 a5 c1 a6 a7") {
 		ring.Add(value[0], value)
 	}
 	var got []string

@@ -152,7 +152,7 @@ func nextRunes(program *syntax.Prog, pc int, visited []int, walk int) int {
 	case syntax.InstMatch, syntax.InstFail:
 		return 0
 	default:
-		if syntax.Flags(inst.Arg)&syntax.FoldCase != 0 {
+		if inst.Arg&uint32(syntax.FoldCase) != 0 {
 			return len(inst.Rune) + 5 // a range for each case of a letter
 		}
 		return max(2, len(inst.Rune))

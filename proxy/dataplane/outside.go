@@ -35,9 +35,7 @@ type outside struct {
 	failing string // why the last handshake failed; "" if it did not
 }
 
-var (
-	errNoHTTP2 = errors.New("it does not speak HTTP/2; is its port declared http2 or grpc by mistake?")
-)
+var errNoHTTP2 = errors.New("it does not speak HTTP/2; is its port declared http2 or grpc by mistake?")
 
 // newOutside returns nil for an application of this host.
 func newOutside(in proxy.Inbound) *outside {

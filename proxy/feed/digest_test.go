@@ -17,7 +17,7 @@ func relay(t *testing.T, agent string, change func(*feed.Frame)) (path string) {
 	must(t, err)
 	t.Cleanup(func() { _ = l.Close() })
 	pass := func(from, to net.Conn, change func(*feed.Frame)) {
-		defer to.Close()
+		defer func() { _ = to.Close() }()
 		for {
 			f, err := feed.ReadFrame(from)
 			if err != nil {

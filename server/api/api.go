@@ -236,7 +236,7 @@ func (a *API) serve(r route, local bool) http.Handler {
 				a.audit(c, r, nil, errAborted, status)
 			}
 		}()
-		out, err := a.answer(c, r, local)
+		out, err := a.answer(c, r, local) //nolint:contextcheck // c carries the request's context
 		status = http.StatusOK
 		if err != nil {
 			status = statusOf(toError(err).Code)

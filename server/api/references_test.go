@@ -67,9 +67,9 @@ func (m *tenants) apply(who string, resources ...string) string {
 	return m.send(who, http.MethodPost, "/v1/apply", "{"+manifestOf(resources)+"}", http.StatusOK)
 }
 
-func (m *tenants) remove(who, path string) string {
+func (m *tenants) remove(who, path string) {
 	m.t.Helper()
-	return m.send(who, http.MethodDelete, "/v1/"+path, "", http.StatusOK)
+	m.send(who, http.MethodDelete, "/v1/"+path, "", http.StatusOK)
 }
 
 // expect checks whether a GET from source to destination is allowed.

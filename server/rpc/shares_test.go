@@ -92,7 +92,7 @@ func TestQueriesCarryTheirOwner(t *testing.T) {
 func TestAHostThatPreemptsATapIsReported(t *testing.T) {
 	t.Parallel()
 	c, a, b := pair(t)
-	tap := c.untilAsked(t, flow.Query{Want: flow.Records}, 2)
+	tap := c.untilAsked(t, flow.Query{Want: flow.Records})
 	id, _ := a.asked()
 	a.answer(id, flow.Answer{Caught: true})
 	b.answer(id, flow.Answer{Caught: true})

@@ -132,7 +132,7 @@ func pair(t *testing.T) (c *cluster, a, b *watched) {
 
 func TestAskOnce(t *testing.T) {
 	c, a, b := pair(t)
-	q := c.untilAsked(t, flow.Query{Want: flow.Denials, Destination: "api", Limit: 2}, 2)
+	q := c.untilAsked(t, flow.Query{Want: flow.Denials, Destination: "api", Limit: 2})
 	at := time.Now().UTC().Truncate(time.Second)
 	denied := func(second int, id string, change func(*flow.Record)) flow.Record {
 		r := flow.Record{
@@ -178,16 +178,16 @@ func TestAskOnce(t *testing.T) {
 	}
 }
 
-// untilAsked asks as often as it takes for the nodes to have opened their streams.
-func (c *cluster) untilAsked(t *testing.T, q flow.Query, hosts int) *question {
+// untilAsked waits until both nodes have opened their streams, and then asks.
+func (c *cluster) untilAsked(t *testing.T, q flow.Query) *question {
 	t.Helper()
-	soon(t, "the streams are open", func() bool { return c.rpc.Watchable() == hosts })
+	soon(t, "the streams are open", func() bool { return c.rpc.Watchable() == 2 })
 	return c.ask(t, q)
 }
 
 func TestAskOnAndOn(t *testing.T) {
 	c, a, b := pair(t)
-	q := c.untilAsked(t, flow.Query{Want: flow.Records, Source: "web"}, 2)
+	q := c.untilAsked(t, flow.Query{Want: flow.Records, Source: "web"})
 	idA, _ := a.asked()
 	idB, _ := b.asked()
 	a.answer(idA, flow.Answer{Caught: true})
@@ -274,7 +274,7 @@ func TestAskWhomItConcerns(t *testing.T) {
 // A host that does not answer is named, and holds up the others for a short while only.
 func TestAskASilentHost(t *testing.T) {
 	c, a, b := pair(t)
-	q := c.untilAsked(t, flow.Query{Want: flow.Find, ID: "7f3a91"}, 2)
+	q := c.untilAsked(t, flow.Query{Want: flow.Find, ID: "7f3a91"})
 	id, _ := a.asked()
 	a.answer(id, flow.Answer{Done: true})
 	b.asked()
