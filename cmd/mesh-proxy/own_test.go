@@ -45,7 +45,7 @@ func ownProxy(t *testing.T) string {
 	config := "[user]\nname = Test\nemail = test@example.com\n[url \"file://" + repository + "\"]\ninsteadOf = https://" + module + "\n"
 	must(t, os.WriteFile(filepath.Join(dir, "gitconfig"), []byte(config), 0o600))
 	run(dir, "git", "init", "--bare", repository)
-	for _, args := range [][]string{{"add", "go.mod", "go.sum", "ca", "catalog", "cmd", "intentions", "proxy"}, {"commit", "-m", "all"}, {"tag", version}} {
+	for _, args := range [][]string{{"add", "go.mod", "go.sum", "ca", "catalog", "cmd", "intentions", "internal", "proxy"}, {"commit", "-m", "all"}, {"tag", version}} {
 		run(root, "git", append([]string{"--git-dir", repository, "--work-tree", root}, args...)...)
 	}
 	// sh finds the go of that PATH.
