@@ -17,10 +17,10 @@ const (
 )
 
 // reachOf returns the services that a gateway names, and those that their routes name, sorted.
-func reachOf(s *state.Snapshot, name catalog.Name) (all []catalog.Name) {
-	rec, _ := state.Gateways.Get(s, name)
+func reachOf(in routing, name catalog.Name) (all []catalog.Name) {
+	rec, _ := state.Gateways.Get(in(name), name)
 	for _, service := range rec.Value.Services() {
-		all = append(append(all, service), othersOf(s, service)...)
+		all = append(append(all, service), othersOf(in(service), service)...)
 	}
 	slices.SortFunc(all, catalog.Name.Compare)
 	return slices.Compact(all)
@@ -29,11 +29,11 @@ func reachOf(s *state.Snapshot, name catalog.Name) (all []catalog.Name) {
 func (t *topics) fillGateway(name catalog.Name) {
 	set := t.gateways[name]
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
-		rec, ok := state.Gateways.Get(t.routed(), name)
+		rec, ok := state.Gateways.Get(t.routed(name), name)
 		if !ok {
 			return
 		}
-		spec, written := state.Gateways.Effective(t.routed(), name)
+		spec, written := state.Gateways.Effective(t.routed(name), name)
 		put(itemSpec, spec, written)
 		issuers := map[string]intentions.Issuer{}
 		for _, provider := range rec.Value.Providers() {
@@ -52,7 +52,7 @@ func (t *topics) fillGateway(name catalog.Name) {
 func (t *topics) syncGateways() {
 	for name, set := range t.gateways {
 		t.fillGateway(name)
-		reach := behind(t.routed(), name)
+		reach := behind(t.routed, name)
 		for sub := range set.subs {
 			if t.follow(sub, reach); sub.visibility == visibilityUnset {
 				sub.stream.mark(sub)
@@ -61,11 +61,11 @@ func (t *topics) syncGateways() {
 	}
 }
 
-// gatewayAdds returns the services that a running gateway reaches now, and didn't in old.
-func (t *topics) gatewayAdds(old *state.Snapshot, name catalog.Name) []catalog.Name {
+// gatewayAdds returns the services that a running gateway will reach, and doesn't yet.
+func (t *topics) gatewayAdds(name catalog.Name) []catalog.Name {
 	if t.gateways[name] == nil {
 		return nil
 	}
-	known := reachOf(old, name)
-	return slices.DeleteFunc(reachOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })
+	known := reachOf(t.routed, name)
+	return slices.DeleteFunc(reachOf(always(t.snapshot), name), func(n catalog.Name) bool { return slices.Contains(known, n) })
 }

@@ -18,25 +18,63 @@ const (
 	holdbackPoll = 50 * time.Millisecond
 )
 
-// A holdback keeps callers on the old routes and policies, until the proxies of the services
+// A holdback keeps callers on the old routes and policies until the proxies of the services
 // that the new ones add have caught up: the intention that admits the callers there may be
-// as new as the route. It holds all of them, for one may name the subsets of another. Only due
-// changes.
+// as new as the route. It covers whole namespaces, because a route may name the subsets of
+// another service, but only those that its changes connect. Once it is published, only due changes.
 type holdback struct {
-	old     *state.Snapshot
+	// old has the snapshot that stays in force for each namespace.
+	old     map[string]*state.Snapshot
 	changed map[catalog.Name]bool
 	added   []catalog.Name
-	// at is the position of the newest change that is held back.
-	at    catalog.Position
-	until time.Time
+	// The changes after since, up to at, are held back.
+	since, at catalog.Position
+	until     time.Time
 	// due says that it ends with the next revision.
 	due atomic.Bool
 }
 
-// routed returns the snapshot whose routes and policies are in force. mu is held.
-func (t *topics) routed() *state.Snapshot {
-	if t.holdback != nil {
-		return t.holdback.old
+// holdbacks has the holdback of each namespace that has one.
+type holdbacks map[string]*holdback
+
+// all returns each holdback once.
+func (hs holdbacks) all() []*holdback {
+	distinct := map[*holdback]bool{}
+	for _, h := range hs {
+		distinct[h] = true
+	}
+	return slices.Collect(maps.Keys(distinct))
+}
+
+// extend adds a namespace to h. If another holdback has it, h takes that one over.
+func (hs holdbacks) extend(h *holdback, namespace string, from *state.Snapshot) {
+	switch earlier := hs[namespace]; earlier {
+	case h:
+	case nil:
+		hs[namespace], h.old[namespace] = h, from
+	default:
+		for namespace, old := range earlier.old {
+			hs[namespace], h.old[namespace] = h, old
+		}
+		maps.Copy(h.changed, earlier.changed)
+		if h.since.After(earlier.since) {
+			h.since = earlier.since
+		}
+		if earlier.until.Before(h.until) {
+			h.until = earlier.until
+		}
+	}
+}
+
+// A routing returns the snapshot that has the route, service policy and gateway of a name.
+type routing func(catalog.Name) *state.Snapshot
+
+func always(s *state.Snapshot) routing { return func(catalog.Name) *state.Snapshot { return s } }
+
+// routed is the routing that is in force. mu is held.
+func (t *topics) routed(name catalog.Name) *state.Snapshot {
+	if h := t.holdbacks[name.Namespace]; h != nil {
+		return h.old[name.Namespace]
 	}
 	return t.snapshot
 }
@@ -44,8 +82,8 @@ func (t *topics) routed() *state.Snapshot {
 // touchTraffic applies the changes of routes and policies since from, or holds them back.
 // mu is held.
 func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
-	if h := t.holdback; h != nil && h.due.Load() && len(changes) > 0 {
-		defer t.letGo(h)
+	if len(changes) == 0 {
+		return
 	}
 	changed := map[catalog.Name]bool{}
 	for _, c := range changes {
@@ -55,41 +93,73 @@ func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
 			}
 		}
 	}
-	if len(changed) == 0 {
-		return
-	}
-	h := &holdback{old: from, changed: changed, at: t.snapshot.Position(), until: time.Now().Add(maxHoldback)}
-	if earlier := t.holdback; earlier != nil {
-		h.old, h.until = earlier.old, earlier.until
-		maps.Copy(changed, earlier.changed)
-	}
+	fresh := map[*holdback]bool{}
 	for name := range changed {
-		h.added = append(h.added, t.gatewayAdds(h.old, name)...)
-		if known := othersOf(h.old, name); t.endpoints[name] != nil {
-			h.added = append(h.added, slices.DeleteFunc(othersOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })...)
+		h := t.holdbacks[name.Namespace]
+		if !fresh[h] {
+			h = &holdback{
+				old: map[string]*state.Snapshot{}, changed: map[catalog.Name]bool{},
+				since: from.Position(), at: t.snapshot.Position(), until: time.Now().Add(maxHoldback),
+			}
+		}
+		fresh[h], h.changed[name] = true, true
+		t.holdbacks.extend(h, name.Namespace, from)
+		for _, s := range []*state.Snapshot{from, t.snapshot} {
+			for _, other := range append(othersOf(s, name), reachOf(always(s), name)...) {
+				t.holdbacks.extend(h, other.Namespace, from)
+			}
 		}
 	}
-	if t.holdback = h; len(h.added) == 0 {
-		t.letGo(h)
-		return
+	var over []*holdback
+	for _, h := range t.holdbacks.all() {
+		if fresh[h] {
+			h.added = t.addedBy(h)
+		}
+		if len(h.added) == 0 || h.due.Load() {
+			over = append(over, h)
+		} else if fresh[h] {
+			select {
+			case t.heldBack <- struct{}{}:
+			default:
+			}
+		}
 	}
-	select {
-	case t.heldBack <- struct{}{}:
-	default:
-	}
+	t.letGo(over...)
 }
 
-// letGo applies what h holds back, unless a newer one has replaced it. mu is held.
-func (t *topics) letGo(h *holdback) {
-	if t.holdback != h {
+// addedBy returns the services that callers and gateways will reach, and don't yet. mu is held.
+func (t *topics) addedBy(h *holdback) (added []catalog.Name) {
+	for name := range h.changed {
+		added = append(added, t.gatewayAdds(name)...)
+		if known := othersOf(t.routed(name), name); t.endpoints[name] != nil {
+			added = append(added, slices.DeleteFunc(othersOf(t.snapshot, name), func(n catalog.Name) bool { return slices.Contains(known, n) })...)
+		}
+	}
+	return added
+}
+
+// letGo applies what some holdbacks hold back, except those that a newer one has taken over. mu is held.
+func (t *topics) letGo(over ...*holdback) {
+	if len(over) == 0 {
 		return
 	}
-	t.holdback = nil
-	if len(h.added) > 0 {
-		t.heldAfter, t.heldUntil = h.old.Position(), t.snapshot.Position()
-	}
-	for name := range h.changed {
-		t.syncTraffic(name)
+	current := t.holdbacks.all()
+	for _, h := range over {
+		if !slices.Contains(current, h) {
+			continue
+		}
+		for namespace := range h.old {
+			delete(t.holdbacks, namespace)
+		}
+		if len(h.added) > 0 {
+			if !t.heldUntil.After(h.since) || t.heldAfter.After(h.since) { // else it continues the last range
+				t.heldAfter = h.since
+			}
+			t.heldUntil = t.snapshot.Position()
+		}
+		for name := range h.changed {
+			t.syncTraffic(name)
+		}
 	}
 	t.syncGateways()
 }
@@ -102,17 +172,19 @@ func (t *topics) waitingNodes(at catalog.Position) (map[string]bool, catalog.Pos
 	if at.After(t.heldAfter) && t.heldUntil.After(at) {
 		at = t.heldUntil
 	}
-	if t.holdback == nil || !at.After(t.holdback.old.Position()) {
-		return nil, at
-	}
 	nodes := map[string]bool{}
-	for name := range t.holdback.changed {
-		for _, set := range []*itemset{t.endpoints[name], t.gateways[name]} {
-			if set == nil {
-				continue
-			}
-			for sub := range set.subs {
-				nodes[sub.stream.caller.node] = true
+	for _, h := range t.holdbacks.all() {
+		if !at.After(h.since) {
+			continue
+		}
+		for name := range h.changed {
+			for _, set := range []*itemset{t.endpoints[name], t.gateways[name]} {
+				if set == nil {
+					continue
+				}
+				for sub := range set.subs {
+					nodes[sub.stream.caller.node] = true
+				}
 			}
 		}
 	}
@@ -131,14 +203,14 @@ func (s *Server) endHoldbacks(ctx context.Context) error {
 		case <-again:
 		}
 		t.mu.RLock()
-		h := t.holdback
+		all := t.holdbacks.all()
 		t.mu.RUnlock()
-		switch {
-		case h == nil:
-		case time.Now().Before(h.until) && !s.caughtUp(ctx, h):
-			again = time.After(holdbackPoll)
-		default:
-			s.endHoldback(ctx, h)
+		for _, h := range all {
+			if time.Now().Before(h.until) && !s.caughtUp(ctx, h) {
+				again = time.After(holdbackPoll)
+			} else {
+				s.endHoldback(ctx, h)
+			}
 		}
 	}
 }

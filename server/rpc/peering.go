@@ -158,12 +158,12 @@ func (t *topics) peerDenial(sub *subscription) string {
 }
 
 // withPeers returns services of this mesh, which have no Peer, and those at peers that the called ones fail over to.
-func withPeers(s *state.Snapshot, local []catalog.Name, called ...catalog.Name) (all []state.ImportKey) {
+func withPeers(in routing, local []catalog.Name, called ...catalog.Name) (all []state.ImportKey) {
 	for _, name := range local {
 		all = append(all, state.ImportKey{Service: name})
 	}
 	for _, name := range called {
-		policy, _ := state.ServicePolicies.Get(s, name)
+		policy, _ := state.ServicePolicies.Get(in(name), name)
 		for _, peer := range policy.Value.Peers() {
 			all = append(all, state.ImportKey{Peer: peer, Service: name})
 		}
@@ -172,12 +172,12 @@ func withPeers(s *state.Snapshot, local []catalog.Name, called ...catalog.Name) 
 }
 
 // standIns returns all that get the calls of a service in its place.
-func standIns(s *state.Snapshot, name catalog.Name) []state.ImportKey {
-	return withPeers(s, othersOf(s, name), name)
+func standIns(in routing, name catalog.Name) []state.ImportKey {
+	return withPeers(in, othersOf(in(name), name), name)
 }
 
 // behind returns all that get the requests of an ingress gateway.
-func behind(s *state.Snapshot, gateway catalog.Name) []state.ImportKey {
-	reach := reachOf(s, gateway)
-	return withPeers(s, reach, reach...)
+func behind(in routing, gateway catalog.Name) []state.ImportKey {
+	reach := reachOf(in, gateway)
+	return withPeers(in, reach, reach...)
 }

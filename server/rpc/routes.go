@@ -19,7 +19,7 @@ const (
 
 // trafficItems passes each such item of a service to sync, with nil for one that is absent.
 func (t *topics) trafficItems(name catalog.Name, sync func(key string, json []byte, revision uint64)) {
-	s := t.routed()
+	s := t.routed(name)
 	policy, revision := state.ServicePolicies.Effective(s, name)
 	route, _ := state.Routes.Get(s, name)
 	status, _ := state.RouteStatuses.Get(s, name)
@@ -79,7 +79,7 @@ func (t *topics) syncTraffic(name catalog.Name) {
 		return
 	}
 	t.trafficItems(name, t.syncTo(set))
-	others := standIns(t.routed(), name)
+	others := standIns(t.routed, name)
 	for sub := range set.subs {
 		if t.follow(sub, others); sub.visibility == visibilityUnset {
 			sub.stream.mark(sub)

@@ -1,6 +1,7 @@
 package rpc_test
 
 import (
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -96,6 +97,28 @@ func TestRouteDoesNotWaitForEver(t *testing.T) {
 	c, caller, _ := startRouted(t)
 	c.routeOld("api")
 	caller.await(t, webToOld, "route", "api")
+}
+
+// TestRouteDoesNotHoldOtherNamespaces: the proxy of api never catches up, and another team changes its route meanwhile.
+func TestRouteDoesNotHoldOtherNamespaces(t *testing.T) {
+	t.Parallel()
+	c, caller, _ := startRouted(t)
+	const topic = "upstream shop/cart default/web"
+	cart := catalog.Name{Namespace: "shop", Name: "cart"}
+	c.update(func(tx *state.Tx) error {
+		i := intentions.Intention{Source: "web", Destination: cart.String(), Action: intentions.Allow}
+		key, err := i.Key()
+		return errors.Join(err, state.Intentions.Put(tx, key, i))
+	})
+	other := c.connect(c.join("vm-c", "web"), "s3", &meshpb.Topic{Kind: "upstream", Name: cart.String(), Source: "default/web"})
+	c.routeOld("api")
+	at := c.update(func(tx *state.Tx) error {
+		return state.Routes.PutRaw(tx, cart, []byte(`{"namespace":"shop","name":"cart","rules":[{"match":{"path":"/new"}}]}`))
+	})
+	other.await(t, topic, "route", "/new")
+	if caller.reach(at); strings.Contains(caller.held[webToOld]["route"], "api") {
+		t.Error("the route of the other namespace came only with the one that was held back")
+	}
 }
 
 func TestCallersAreCounted(t *testing.T) {

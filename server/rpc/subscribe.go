@@ -75,12 +75,12 @@ func (t *topics) acquire(sub *subscription) {
 		sub.set = obtain(t.intentions, sub.destination, t.fillIntentions)
 	case topicUpstream:
 		sub.set = obtain(t.endpoints, sub.destination, t.fillEndpoints)
-		t.follow(sub, standIns(t.routed(), sub.destination))
+		t.follow(sub, standIns(t.routed, sub.destination))
 	case topicTraffic:
 		sub.set = obtain(t.traffic, sub.destination, t.fillTraffic)
 	case topicGateway:
 		sub.set = obtain(t.gateways, sub.destination, t.fillGateway)
-		t.follow(sub, behind(t.routed(), sub.destination))
+		t.follow(sub, behind(t.routed, sub.destination))
 	default:
 		sub.set = newItemset() // of a newer agent: stays empty
 	}

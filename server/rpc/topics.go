@@ -48,7 +48,7 @@ type topics struct {
 	endpoints  map[catalog.Name]*itemset // topic upstream, by destination
 	traffic    map[catalog.Name]*itemset
 	gateways   map[catalog.Name]*itemset
-	holdback   *holdback
+	holdbacks  holdbacks
 	peering    peerSets
 	heldBack   chan struct{} // has a token after each new holdback
 	census     Census
@@ -78,6 +78,7 @@ func newTopics(config Config, st *state.State, authority Authority, log *slog.Lo
 		traffic:    make(map[catalog.Name]*itemset),
 		gateways:   make(map[catalog.Name]*itemset),
 		peering:    newPeerSets(st.Snapshot()),
+		holdbacks:  holdbacks{},
 		heldBack:   make(chan struct{}, 1),
 		streams:    make(map[string]map[*stream]struct{}),
 		policies:   make(map[catalog.Name]*intentions.Policy),
@@ -148,7 +149,7 @@ func (t *topics) advance(from *state.Snapshot) *state.Snapshot {
 // every subscriber starts anew. mu is held.
 func (t *topics) rebuild(flip bool) {
 	clear(t.policies)
-	t.holdback = nil
+	clear(t.holdbacks)
 	t.fillListed()
 	t.fillEgress()
 	t.fillPeering()
