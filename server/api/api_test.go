@@ -124,6 +124,12 @@ func (w *world) accounts() []client.AuditRecord {
 
 func newWorld(t *testing.T) *world {
 	t.Helper()
+	return newWorldWith(t, 20*time.Millisecond)
+}
+
+// newWorldWith returns a world whose idle watches send heartbeats at an interval.
+func newWorldWith(t *testing.T, heartbeat time.Duration) *world {
+	t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	key := ca.GenerateClusterKey()
 	stored, err := builtin.Create(key, trustDomain, time.Now())
@@ -159,7 +165,7 @@ func newWorld(t *testing.T) *world {
 		PKI:     pki.PKI{State: st, Factory: provider.Factory{TrustDomain: trustDomain, Key: key}},
 		Flows:   remembered(st),
 		Metrics: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "stand_in 1\n") }),
-		Info:    client.Status{Server: "s1", TrustDomain: trustDomain}, Addresses: func() []string { return []string{"127.0.0.1:7400"} }, Heartbeat: 20 * time.Millisecond,
+		Info:    client.Status{Server: "s1", TrustDomain: trustDomain}, Addresses: func() []string { return []string{"127.0.0.1:7400"} }, Heartbeat: heartbeat,
 		Reserve: func() (func(client.AuditRecord), error) {
 			if reserve, ok := w.reserve.Load().(func() (func(client.AuditRecord), error)); ok {
 				return reserve()

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -129,7 +130,7 @@ func TestQuotas(t *testing.T) {
 
 func TestWatchesAreSharedFairly(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
+	w := newWorldWith(t, time.Hour) // heartbeats of 512 watches would take all the CPU
 	w.policy(t, "a", rule("service", "a", "*", "write"), rule("token", "", "*", "write"))
 	w.policy(t, "a-reader", rule("service", "a", "x*", "read"))
 	w.policy(t, "b", rule("service", "b", "*", "write"))

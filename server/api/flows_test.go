@@ -83,7 +83,7 @@ func TestDenialsAreListed(t *testing.T) {
 func TestTapStreams(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
-	left := make(chan struct{})
+	left, record := make(chan struct{}), seen()
 	w.hosts(func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
 		defer close(left)
 		if q.Want != flow.Records || q.Destination != "api" {
@@ -92,7 +92,7 @@ func TestTapStreams(t *testing.T) {
 		if err := emit(flow.Answer{Caught: true, Hosts: 2}); err != nil {
 			return err
 		}
-		if err := emit(flow.Answer{Records: []flow.Record{seen()}, Dropped: 3}); err != nil {
+		if err := emit(flow.Answer{Records: []flow.Record{record}, Dropped: 3}); err != nil {
 			return err
 		}
 		<-ctx.Done()
@@ -108,7 +108,7 @@ func TestTapStreams(t *testing.T) {
 			break
 		}
 	}
-	want := []flow.Answer{{Caught: true, Hosts: 2}, {Records: []flow.Record{seen()}, Dropped: 3}}
+	want := []flow.Answer{{Caught: true, Hosts: 2}, {Records: []flow.Record{record}, Dropped: 3}}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
