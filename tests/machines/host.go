@@ -107,7 +107,12 @@ func (h *Host) Inside(f func()) {
 	go func() {
 		defer close(done)
 		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
-		var fd int
+		// The main thread never ends, so it must return, or the test would count as a process of the host.
+		var home, fd int
+		if home, err = unix.Open("/proc/thread-self/ns/net", unix.O_RDONLY|unix.O_CLOEXEC, 0); err != nil {
+			return
+		}
+		defer func() { err = errors.Join(err, unix.Setns(home, unix.CLONE_NEWNET), unix.Close(home)) }()
 		fd, err = unix.Open("/run/netns/"+h.Namespace, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 		if err != nil {
 			return
