@@ -221,7 +221,7 @@ func (g generator) running() []catalog.Definition {
 	all := g.team.definitions()
 	for i, name := range []string{"db", "authz"} {
 		if g.IntN(2) == 0 {
-			all = append(all, catalog.Definition{Namespace: g.owner().namespace(), Name: name, Port: uint16(5000 + i), Protocol: catalog.ProtocolGRPC}) //nolint:gosec // i is 0 or 1
+			all = append(all, catalog.Definition{Namespace: g.owner().namespace(), Name: name, Port: uint16(5000 + i), Protocol: catalog.ProtocolGRPC})
 		}
 	}
 	return all

@@ -65,7 +65,7 @@ func seeds(t *testing.T) (first, last uint64) {
 // TestEveryKindIsGenerated fails for a new kind until it has a generator.
 func TestEveryKindIsGenerated(t *testing.T) {
 	t.Parallel()
-	g := generator{rand.New(rand.NewPCG(1, 1)), teamA} //nolint:gosec // a seeded test
+	g := generator{rand.New(rand.NewPCG(1, 1)), teamA}
 	for _, kind := range client.Kinds() {
 		if g.resources()[kind] == nil && !slices.ContainsFunc(g.operations(), func(s step) bool { return s.feature == string(kind) }) {
 			t.Errorf("kind %s has no generator: add one to generator.resources", kind)
@@ -74,14 +74,13 @@ func TestEveryKindIsGenerated(t *testing.T) {
 }
 
 func TestTeamsAreIsolated(t *testing.T) {
-	t.Parallel()
 	first, last := seeds(t)
 	succeeded := map[string]bool{}
 	for seed := first; seed <= last; seed++ {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			t.Logf("repeat with TENANCY_SEEDS=%d", seed)
 			r := &run{t: t, shared: newMesh(t, teamA, teamB), alone: newMesh(t, teamB), succeeded: succeeded}
-			r.play(rand.New(rand.NewPCG(seed, 0))) //nolint:gosec // a seeded test
+			r.play(rand.New(rand.NewPCG(seed, 0)))
 		})
 	}
 	// A generator whose writes are always refused tests nothing. With other seeds, that may be chance.
