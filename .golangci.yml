@@ -57,8 +57,6 @@ linters:
             - "${config-path}/intentions/**"
             - "${config-path}/ca/spiffe/**"
             - "!${config-path}/catalog/manifest/**"
-            - "!${config-path}/catalog/consul/**"
-            - "!${config-path}/catalog/system/**"
             - "!$test"
           allow:
             - "$gostd"

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // access are the users, besides root and the agent's own, that may use the agent's

@@ -25,22 +25,22 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/agent/capture"
-	"github.com/meshd/meshd/agent/certfile"
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/dns"
-	"github.com/meshd/meshd/agent/flowstore"
-	"github.com/meshd/meshd/agent/join"
-	"github.com/meshd/meshd/agent/leaf"
-	"github.com/meshd/meshd/agent/otlp"
+	"github.com/meshd/meshd/agent/identity/certfile"
+	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/identity/leaf"
+	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
-	"github.com/meshd/meshd/agent/uses"
+	"github.com/meshd/meshd/agent/telemetry/flowstore"
+	"github.com/meshd/meshd/agent/telemetry/otlp"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/meshpb"
@@ -172,7 +172,7 @@ type host struct {
 	stop    context.CancelCauseFunc
 
 	view     *view.View
-	uses     *uses.Set
+	uses     *ondemand.Set
 	registry *registry.Registry
 	commands commands
 	egress   *egressRules
@@ -237,7 +237,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.view = view.New(view.Config{Log: log, Dir: dir, Dial: h.dial, Servers: h.servers, Hello: func() *meshpb.Hello {
 		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(), Proxy: cfg.Proxy.program()}
 	}})
-	h.uses = uses.Load(dir, log)
+	h.uses = ondemand.Load(dir, log)
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
 	h.leaves = leaf.New(leaf.Config{
 		Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated,

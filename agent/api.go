@@ -17,8 +17,8 @@ import (
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
 )
 

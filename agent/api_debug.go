@@ -12,8 +12,9 @@ import (
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
-	"github.com/meshd/meshd/catalog/outline"
+	"github.com/meshd/meshd/internal/redact"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
 )
@@ -58,7 +59,7 @@ type proxySettings struct {
 
 func (c Config) settings() settings {
 	return settings{
-		Outline: outline.Of(c),
+		Outline: redact.Config(c, catalog.ParseDuration),
 		Version: c.Version, Servers: c.Servers, NodeName: c.NodeName, Advertise: c.Advertise, Zone: c.Zone, DataDir: c.DataDir,
 		ServicesDir: c.ServicesDir, Socket: c.Socket, Group: c.Group, TokenFile: c.Join.TokenFile, Metrics: c.Metrics.Address,
 		Proxy: proxySettings(c.Proxy), DNS: c.DNS,

@@ -5,11 +5,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/meshd/meshd/agent/certfile"
-	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/identity/certfile"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 // reloadSettle keeps a rotation, whose steps take milliseconds, from overtaking an application.

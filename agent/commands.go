@@ -16,12 +16,12 @@ import (
 
 	strict "github.com/go-json-experiment/json"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )

@@ -13,15 +13,15 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/consulapi"
-	"github.com/meshd/meshd/agent/containers"
 	"github.com/meshd/meshd/agent/dns"
-	"github.com/meshd/meshd/agent/nomad"
-	"github.com/meshd/meshd/agent/otlp"
+	"github.com/meshd/meshd/agent/identity/workloadapi"
 	"github.com/meshd/meshd/agent/source"
-	"github.com/meshd/meshd/agent/workloadapi"
+	"github.com/meshd/meshd/agent/source/containers"
+	"github.com/meshd/meshd/agent/source/nomad"
+	"github.com/meshd/meshd/agent/telemetry/otlp"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 )
 

@@ -5,18 +5,18 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/agent/consulapi"
-	"github.com/meshd/meshd/agent/consulsync"
-	"github.com/meshd/meshd/agent/kubesync"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/source/consul"
+	"github.com/meshd/meshd/agent/source/kube"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
 
 // Catalog is the block catalog of agent.hcl: other catalogs that this host is the bridge to.
 type Catalog struct {
-	Consul     *consulsync.Config `json:"consul,omitzero"`
-	Kubernetes *kubesync.Config   `json:"kubernetes,omitzero"`
+	Consul     *consul.Config `json:"consul,omitzero"`
+	Kubernetes *kube.Config   `json:"kubernetes,omitzero"`
 }
 
 func (c Config) validateConsul(p *catalog.Problems) {
@@ -43,7 +43,7 @@ func (h *host) consulSources() (all []source.Source) {
 		all = append(all, api)
 	}
 	if bridge := h.cfg.Catalog.Consul; bridge != nil {
-		all = append(all, consulsync.NewExporter(*bridge, h.cfg.NodeName, bridgeProxy{h}), consulsync.NewImporter(*bridge, h.meshAddress))
+		all = append(all, consul.NewExporter(*bridge, h.cfg.NodeName, bridgeProxy{h}), consul.NewImporter(*bridge, h.meshAddress))
 	}
 	return all
 }

@@ -14,11 +14,11 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 // dnsAddress is an address in the host's network, or in that of a container.

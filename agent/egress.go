@@ -6,11 +6,11 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 // egressRules is the source of the services whose egress rules name this node as a gateway.

@@ -8,9 +8,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/tally"
+	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
 const (

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/meshd/meshd/agent/join"
+	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"

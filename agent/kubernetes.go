@@ -3,8 +3,8 @@ package agent
 import (
 	"encoding/json"
 
-	"github.com/meshd/meshd/agent/kubesync"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/source/kube"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 )
@@ -12,7 +12,7 @@ import (
 // bridgeHost implements kubesync.Host.
 type bridgeHost struct{ h *host }
 
-func (b bridgeHost) Earlier() source.State { return b.h.services.Earlier(kubesync.Name) }
+func (b bridgeHost) Earlier() source.State { return b.h.services.Earlier(kube.Name) }
 
 func (b bridgeHost) Changed() <-chan struct{} { return b.h.view.Changed() }
 

@@ -21,7 +21,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/agent/scrape"
+	"github.com/meshd/meshd/agent/telemetry/scrape"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"

@@ -4,7 +4,7 @@ import (
 	"context"
 	"net"
 
-	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 // part is something that a running agent does beside everything else. It starts with

@@ -10,13 +10,13 @@ import (
 	"slices"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )

@@ -8,7 +8,7 @@ import (
 	"net/netip"
 	"os"
 
-	"github.com/meshd/meshd/agent/join"
+	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/statedir"
 )
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/agent/join"
+	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/statedir"
 )
 

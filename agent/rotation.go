@@ -11,9 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/meshpb"
 )
 

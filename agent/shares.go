@@ -6,7 +6,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/meshpb"
 )

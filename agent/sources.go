@@ -1,10 +1,10 @@
 package agent
 
 import (
-	"github.com/meshd/meshd/agent/containers"
-	"github.com/meshd/meshd/agent/kubesync"
-	"github.com/meshd/meshd/agent/nomad"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/source/containers"
+	"github.com/meshd/meshd/agent/source/kube"
+	"github.com/meshd/meshd/agent/source/nomad"
 	"github.com/meshd/meshd/catalog"
 )
 
@@ -23,7 +23,7 @@ func (h *host) sources() []source.Source {
 	}
 	all = append(append(all, &h.commands, h.egress), h.consulSources()...)
 	if bridge := h.cfg.Catalog.Kubernetes; bridge != nil {
-		all = append(all, kubesync.NewImporter(*bridge, bridgeHost{h}))
+		all = append(all, kube.NewImporter(*bridge, bridgeHost{h}))
 	}
 	return all
 }

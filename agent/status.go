@@ -8,13 +8,13 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/identity/leaf"
 	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
-	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
@@ -55,7 +55,7 @@ type Status struct {
 	Denied []DeniedUpstream `json:"denied,omitempty"`
 	Files  []registry.File  `json:"files"`
 	// Uses are the services that were looked up or called without an upstream block.
-	Uses []uses.Use `json:"uses,omitempty"`
+	Uses []ondemand.Use `json:"uses,omitempty"`
 	// FolderError is why the folder of definitions can't be read.
 	FolderError string `json:"folder_error,omitempty"`
 	// Sources are where the instances come from.

@@ -9,8 +9,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/meshd/meshd/agent/otlp"
-	"github.com/meshd/meshd/agent/scrape"
+	"github.com/meshd/meshd/agent/telemetry/otlp"
+	"github.com/meshd/meshd/agent/telemetry/scrape"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/tracing"
 )

@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
-	"github.com/meshd/meshd/agent/uses"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 )
@@ -26,12 +26,12 @@ func (h *host) use(caller, destination catalog.Name) error {
 	if _, _, ok := h.view.Snapshot().Directory().Addresses(destination); !ok {
 		return fmt.Errorf("there is no service %s with ports", destination.Short())
 	}
-	return h.uses.Note(uses.Use{Source: caller, Destination: destination})
+	return h.uses.Note(ondemand.Use{Source: caller, Destination: destination})
 }
 
 // inUse returns the uses of the services that run here now. The others are remembered, because
 // a container may only be restarting.
-func (h *host) inUse(services *source.Snapshot) []uses.Use {
+func (h *host) inUse(services *source.Snapshot) []ondemand.Use {
 	if !h.virtual() {
 		return nil
 	}
@@ -39,7 +39,7 @@ func (h *host) inUse(services *source.Snapshot) []uses.Use {
 	for _, d := range services.Definitions {
 		here[d.Ref()] = true
 	}
-	return slices.DeleteFunc(h.uses.All(), func(u uses.Use) bool { return !here[u.Source] })
+	return slices.DeleteFunc(h.uses.All(), func(u ondemand.Use) bool { return !here[u.Source] })
 }
 
 // withUses adds the virtual addresses and the services in use to the declared topics.

@@ -10,11 +10,11 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
-	"github.com/meshd/meshd/agent/changes"
+	"github.com/meshd/meshd/agent/identity/workloadapi"
 	"github.com/meshd/meshd/agent/statedir"
-	"github.com/meshd/meshd/agent/workloadapi"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy"
 )
 

@@ -15,8 +15,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // clusterKeyPrefix starts a cluster key file: the version, and what makes a key recognizable where it does not belong.

@@ -15,9 +15,9 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/pki"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -66,9 +66,9 @@ func (a *authority) Sign(ctx context.Context, req ca.SignRequest) (ca.Chain, err
 }
 
 func (o *opened) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
-	fault.Point(fault.CASignBefore)
+	failpoint.Point(failpoint.CASignBefore)
 	chain, err := o.signer.Sign(ctx, req)
-	fault.Point(fault.CASignAfter)
+	failpoint.Point(failpoint.CASignAfter)
 	// Connections end with the first certificate of their chain that does.
 	if r := o.trust.Rotation; err == nil && o.cross != nil && !o.cross.NotAfter.Before(chain[0].NotAfter) &&
 		(req.ID.Kind == spiffe.KindServer || r.Running() || time.Since(r.Since) < crossFor) {

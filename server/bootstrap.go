@@ -13,12 +13,12 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/failpoint"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/durable"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/server/pki"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -81,7 +81,7 @@ func bootstrap(ctx context.Context, config Config, st *state.State, factory prov
 	if err != nil {
 		return err
 	}
-	fault.Point(fault.KeyWriteBefore)
+	failpoint.Point(failpoint.KeyWriteBefore)
 	_, err = st.Update(ctx, func(tx *state.Tx) error {
 		cluster, exists := state.Clusters.Get(tx, state.Singleton{})
 		if exists {
@@ -99,7 +99,7 @@ func bootstrap(ctx context.Context, config Config, st *state.State, factory prov
 		}
 		return pki.Save(tx, rotation.Trust{Signer: first})
 	})
-	fault.Point(fault.KeyWriteAfter)
+	failpoint.Point(failpoint.KeyWriteAfter)
 	if err != nil || token == nil {
 		return err //nolint:wrapcheck // says what was done
 	}
@@ -192,7 +192,7 @@ func firstToken(config Config, st *state.State, now time.Time) (*adminToken, err
 		return token, err
 	}
 	record, secret := acl.NewToken(acl.PolicyAdmin, firstTokenText, now)
-	if err := durable.WriteFile(path, []byte(secret+"\n")); err != nil {
+	if err := system.WriteDurably(path, []byte(secret+"\n")); err != nil {
 		return nil, fmt.Errorf("keep the first admin token: write %s: %w", path, err)
 	}
 	return &adminToken{path: path, secret: secret, record: record, made: true}, nil

@@ -13,14 +13,14 @@ import (
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/outline"
+	"github.com/meshd/meshd/internal/redact"
 	"github.com/meshd/meshd/server/acme"
 	"github.com/meshd/meshd/server/alert"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/cluster"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/oidc"
-	"github.com/meshd/meshd/server/peer"
-	"github.com/meshd/meshd/server/proof"
-	"github.com/meshd/meshd/server/virtual"
+	"github.com/meshd/meshd/server/vip"
 )
 
 // Defaults of Config.
@@ -70,7 +70,7 @@ type Config struct {
 
 	UI UI `json:"ui,omitzero"`
 
-	VirtualAddresses virtual.Config `json:"virtual_addresses,omitzero"`
+	VirtualAddresses vip.Config `json:"virtual_addresses,omitzero"`
 
 	// Store has the external stores. With one, Raft runs only while it has the state, or if
 	// BootstrapExpect or RetryJoin is set.
@@ -99,10 +99,10 @@ type Config struct {
 	// Alerts says where alerts are sent.
 	Alerts alert.Config `json:"alerts,omitzero"`
 	// Nomad lists the clusters that join rules can name.
-	Nomad proof.Nomads `json:"nomad,omitempty"`
+	Nomad attest.Nomads `json:"nomad,omitempty"`
 	// Kubernetes lists the clusters, and ECS the regions, whose pods and tasks join rules can admit.
-	Kubernetes proof.Clusters `json:"kubernetes,omitempty"`
-	ECS        proof.Regions  `json:"ecs,omitempty"`
+	Kubernetes attest.Clusters `json:"kubernetes,omitempty"`
+	ECS        attest.Regions  `json:"ecs,omitempty"`
 
 	// LogLevel is debug, info, warn or error; info by default.
 	LogLevel string `json:"log_level,omitempty"`
@@ -149,7 +149,7 @@ type settings struct {
 
 	UI UI `json:"ui,omitzero"`
 
-	VirtualAddresses virtual.Config `json:"virtual_addresses,omitzero"`
+	VirtualAddresses vip.Config `json:"virtual_addresses,omitzero"`
 
 	BootstrapExpect int       `json:"bootstrap_expect"`
 	RetryJoin       []string  `json:"retry_join,omitempty"`
@@ -164,7 +164,7 @@ type settings struct {
 
 func (c Config) settings() settings {
 	return settings{
-		Outline: outline.Of(c),
+		Outline: redact.Config(c, catalog.ParseDuration),
 		Version: c.Version, TrustDomain: c.TrustDomain, Name: c.Name, DataDir: c.DataDir, ClusterKeyFile: c.ClusterKeyFile,
 		BootstrapTokenFile: c.BootstrapTokenFile, Bind: c.Bind, Port: c.Port, Advertise: c.Advertise, Names: c.Names, AdminSocket: c.AdminSocket,
 		VirtualAddresses: c.VirtualAddresses,
@@ -262,7 +262,7 @@ func (c Config) validateCluster(p *catalog.Problems) {
 		p.Add("retry_join", "missing: a server without a vote joins others")
 	}
 	for i, join := range c.RetryJoin {
-		if err := peer.CheckJoin(join); err != nil {
+		if err := transport.CheckJoin(join); err != nil {
 			p.Add(fmt.Sprintf("retry_join[%d]", i), "%v", err)
 		}
 	}

@@ -10,8 +10,8 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/durable"
 	"github.com/meshd/meshd/server/store/migrate"
 )
 
@@ -51,7 +51,7 @@ func (m *member) noteHome(ctx context.Context) error {
 		case client.StoreRaft:
 			err = os.RemoveAll(homeFile(m.config))
 		default:
-			err = durable.WriteFile(homeFile(m.config), []byte(name+"\n"))
+			err = system.WriteDurably(homeFile(m.config), []byte(name+"\n"))
 		}
 		if noted = name; err != nil {
 			m.log.WarnContext(ctx, "where the state is could not be noted", slog.Any("error", err))

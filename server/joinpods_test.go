@@ -15,13 +15,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/sts"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/kube/kubetest"
+	"github.com/meshd/meshd/internal/platform/kube/kubetest"
+	"github.com/meshd/meshd/internal/platform/sts"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/attest"
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/proof"
-	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 // later demands a refusal that the host tries again after.
@@ -37,17 +37,17 @@ type pods struct {
 	*admissions
 
 	api    *kubetest.API
-	signer prooftest.Signer
+	signer attesttest.Signer
 }
 
 func newPods(t *testing.T, jwksURL string) pods {
 	t.Helper()
-	p := pods{signer: prooftest.NewSigner("Kubernetes stand-in", nil)}
+	p := pods{signer: attesttest.NewSigner("Kubernetes stand-in", nil)}
 	p.api = kubetest.New(p.signer.JWKS())
 	to, stop, err := p.api.Serve(nil, t.TempDir())
 	t.Cleanup(stop)
 	p.admissions = newAdmissions(t, func(c *server.Config) {
-		c.Kubernetes = proof.Clusters{{Name: "prod", JWKSURL: jwksURL, Connection: to}}
+		c.Kubernetes = attest.Clusters{{Name: "prod", JWKSURL: jwksURL, Connection: to}}
 	})
 	p.ok(err)
 	p.put(catalog.JoinRule{
@@ -62,12 +62,12 @@ func (p pods) set(name, phase, metadata string) {
 	p.api.Put("pods/shop/"+name, fmt.Sprintf(`{"metadata":{"uid":%q%s},"spec":{"serviceAccountName":"web"},"status":{"phase":%q}}`, name, metadata, phase))
 }
 
-func (p pods) signed(claims prooftest.Claims) document {
+func (p pods) signed(claims attesttest.Claims) document {
 	return func(ca.Challenge) string { return p.signer.JWT(claims) }
 }
 
 func (p pods) token(name string) document {
-	return p.signed(prooftest.PodClaims("shop", "web", name, name, time.Now()))
+	return p.signed(attesttest.PodClaims("shop", "web", name, name, time.Now()))
 }
 
 const terminating = `,"deletionTimestamp":"2030-01-01T00:00:00Z"`
@@ -80,15 +80,15 @@ func TestProofOfPod(t *testing.T) {
 	p.set("done", "Succeeded", "")
 	p.set("again", "Running", `,"uid":"successor"`)
 	p.api.Put("pods/bank/a", `{"metadata":{"uid":"a"},"spec":{"serviceAccountName":"web"}}`)
-	good, stranger := prooftest.PodClaims("shop", "web", "a", "a", now), pods{signer: prooftest.NewSigner("Kubernetes stand-in", nil)}
+	good, stranger := attesttest.PodClaims("shop", "web", "a", "a", now), pods{signer: attesttest.NewSigner("Kubernetes stand-in", nil)}
 	for cause, d := range map[string]document{
 		"its audience is":            p.signed(good.With("aud", "https://kubernetes.default.svc")),
 		"its issuer is":              p.signed(good.With("iss", "other")),
-		"it expired at":              p.signed(prooftest.PodClaims("shop", "web", "a", "a", now.Add(-time.Hour))),
+		"it expired at":              p.signed(attesttest.PodClaims("shop", "web", "a", "a", now.Add(-time.Hour))),
 		"use one that ends within":   p.signed(good.With("exp", now.AddDate(1, 0, 0).Unix())),
-		"is not bound to a pod":      p.signed(prooftest.PodClaims("shop", "web", "", "", now)),
-		`claim namespace is "bank"`:  p.signed(prooftest.PodClaims("bank", "web", "a", "a", now)),
-		"and its pod runs as web":    p.signed(prooftest.PodClaims("shop", "db", "a", "a", now)),
+		"is not bound to a pod":      p.signed(attesttest.PodClaims("shop", "web", "", "", now)),
+		`claim namespace is "bank"`:  p.signed(attesttest.PodClaims("bank", "web", "a", "a", now)),
+		"and its pod runs as web":    p.signed(attesttest.PodClaims("shop", "db", "a", "a", now)),
 		"not of the issuer's keys":   stranger.signed(good),
 		"shop/ends is terminating":   p.token("ends"),
 		"(done) has ended":           p.token("done"),
@@ -108,7 +108,7 @@ func TestProofOfPod(t *testing.T) {
 // On EKS, tokens for other audiences are signed with keys that the API server doesn't publish.
 func TestKeysOfPodsElsewhere(t *testing.T) {
 	t.Parallel()
-	outside := prooftest.NewSigner("issuer stand-in", nil)
+	outside := attesttest.NewSigner("issuer stand-in", nil)
 	issuer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = fmt.Fprint(w, outside.JWKS()) }))
 	t.Cleanup(issuer.Close)
 	p := newPods(t, issuer.URL)
@@ -164,14 +164,14 @@ func TestProofOfTask(t *testing.T) {
 			http.Error(w, "<ErrorResponse><Error><Code>Throttling</Code></Error></ErrorResponse>", http.StatusBadRequest)
 			return
 		}
-		prooftest.STS(w, r)
+		attesttest.STS(w, r)
 	}))
 	t.Cleanup(api.Close)
-	a := newAdmissions(t, func(c *server.Config) { c.ECS = proof.Regions{{Region: prooftest.Region, STSAddress: api.URL}} })
-	a.put(catalog.JoinRule{Name: "ecs", ECS: &catalog.ECSProof{Accounts: []string{prooftest.Account}}, Match: map[string]string{"role": "web"}, Node: "task-{task_id}"})
+	a := newAdmissions(t, func(c *server.Config) { c.ECS = attest.Regions{{Region: attesttest.Region, STSAddress: api.URL}} })
+	a.put(catalog.JoinRule{Name: "ecs", ECS: &catalog.ECSProof{Accounts: []string{attesttest.Account}}, Match: map[string]string{"role": "web"}, Node: "task-{task_id}"})
 	signed := func(account, role, session string, change func(*sts.Call)) document {
 		return func(c ca.Challenge) string {
-			call := sts.Sign(prooftest.RoleCredentials(account, role, session), prooftest.Region, c.Audience(), time.Now())
+			call := sts.Sign(attesttest.RoleCredentials(account, role, session), attesttest.Region, c.Audience(), time.Now())
 			if change != nil {
 				change(&call)
 			}
@@ -180,12 +180,12 @@ func TestProofOfTask(t *testing.T) {
 			return string(text)
 		}
 	}
-	changed := func(change func(*sts.Call)) document { return signed(prooftest.Account, "web", task, change) }
+	changed := func(change func(*sts.Call)) document { return signed(attesttest.Account, "web", task, change) }
 	good, node := changed(nil), "task-"+task
 	for cause, d := range map[string]document{
 		`its account_id is "999999999999"`: signed("999999999999", "web", task, nil),
-		`claim role is "db"`:               signed(prooftest.Account, "db", task, nil),
-		"is not the role of a task":        signed(prooftest.Account, "web", "alice", nil),
+		`claim role is "db"`:               signed(attesttest.Account, "db", task, nil),
+		"is not the role of a task":        signed(attesttest.Account, "web", "alice", nil),
 		"SignatureDoesNotMatch":            func(ca.Challenge) string { return good(ca.Challenge{}) }, // made for another key
 		"set the clocks":                   changed(func(c *sts.Call) { c.Time = c.Time.Add(-time.Hour) }),
 		"it is no signed call":             changed(func(c *sts.Call) { c.Signature += ", SignedHeaders=host" }),

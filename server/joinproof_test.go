@@ -21,29 +21,29 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/attest"
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/proof"
-	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 // admissions is a server that knows a stand-in for Nomad, and a connection of hosts to it.
 type admissions struct {
 	*instance
 	t         *testing.T
-	nomad     *prooftest.Nomad
+	nomad     *attesttest.Nomad
 	tokenFile string
 	hosts     meshpb.MeshClient
 }
 
 func newAdmissions(t *testing.T, changes ...func(*server.Config)) *admissions {
 	t.Helper()
-	a := &admissions{t: t, nomad: prooftest.NewNomad(), tokenFile: filepath.Join(t.TempDir(), "nomad.token")}
+	a := &admissions{t: t, nomad: attesttest.NewNomad(), tokenFile: filepath.Join(t.TempDir(), "nomad.token")}
 	a.nomad.Demand("first")
 	a.ok(os.WriteFile(a.tokenFile, []byte("first\n"), 0o600))
 	api := httptest.NewServer(a.nomad)
 	t.Cleanup(api.Close)
-	config := server.Config{DataDir: privateDir(t), Nomad: proof.Nomads{{Name: "prod", Address: api.URL, TokenFile: a.tokenFile}}}
+	config := server.Config{DataDir: privateDir(t), Nomad: attest.Nomads{{Name: "prod", Address: api.URL, TokenFile: a.tokenFile}}}
 	for _, change := range changes {
 		change(&config)
 	}
@@ -144,9 +144,9 @@ func nomadRule() catalog.JoinRule {
 // A platform makes the proofs of its instances.
 type platform struct {
 	rule   catalog.JoinRule
-	signer prooftest.Signer
-	sign   func(prooftest.Signer, prooftest.Claims) string
-	claims func(instance string, c ca.Challenge, at time.Time) prooftest.Claims
+	signer attesttest.Signer
+	sign   func(attesttest.Signer, attesttest.Claims) string
+	claims func(instance string, c ca.Challenge, at time.Time) attesttest.Claims
 }
 
 func (p platform) of(instance string, at time.Time) document {
@@ -158,7 +158,7 @@ func (p platform) with(claim string, value any) document {
 	return func(c ca.Challenge) string { return p.sign(p.signer, p.claims("b", c, time.Now()).With(claim, value)) }
 }
 
-func (p platform) by(change func(*prooftest.Signer)) document {
+func (p platform) by(change func(*attesttest.Signer)) document {
 	change(&p.signer)
 	return p.of("b", time.Now())
 }
@@ -174,26 +174,26 @@ func (p platform) headed(header string) document {
 // with a cause of its own.
 func TestProofsOfPlatforms(t *testing.T) {
 	t.Parallel()
-	a, clouds, now := newAdmissions(t), prooftest.NewClouds(), time.Now()
+	a, clouds, now := newAdmissions(t), attesttest.NewClouds(), time.Now()
 	a.nomad.Set("a", "run", "pending")
 	a.nomad.Set("b", "run", "running")
 	a.nomad.Set("stopping", "stop", "running")
 	a.nomad.Set("failed", "run", "failed")
-	aws := platform{clouds.Rule("aws"), clouds.AWS, prooftest.Signer.PKCS7, func(id string, _ ca.Challenge, at time.Time) prooftest.Claims {
-		return prooftest.AWSClaims(id, at)
+	aws := platform{clouds.Rule("aws"), clouds.AWS, attesttest.Signer.PKCS7, func(id string, _ ca.Challenge, at time.Time) attesttest.Claims {
+		return attesttest.AWSClaims(id, at)
 	}}
-	gcp := platform{clouds.Rule("gcp"), clouds.GCP, prooftest.Signer.JWT, func(id string, c ca.Challenge, at time.Time) prooftest.Claims {
-		return prooftest.GCPClaims(id, c.Audience(), at)
+	gcp := platform{clouds.Rule("gcp"), clouds.GCP, attesttest.Signer.JWT, func(id string, c ca.Challenge, at time.Time) attesttest.Claims {
+		return attesttest.GCPClaims(id, c.Audience(), at)
 	}}
-	azure := platform{clouds.Rule("azure"), clouds.Azure, prooftest.Signer.PKCS7, func(id string, c ca.Challenge, at time.Time) prooftest.Claims {
-		return prooftest.AzureClaims(id, c.Nonce(), at)
+	azure := platform{clouds.Rule("azure"), clouds.Azure, attesttest.Signer.PKCS7, func(id string, c ca.Challenge, at time.Time) attesttest.Claims {
+		return attesttest.AzureClaims(id, c.Nonce(), at)
 	}}
-	nomad := platform{nomadRule(), a.nomad.Signer, prooftest.Signer.JWT, func(id string, _ ca.Challenge, at time.Time) prooftest.Claims {
-		return prooftest.NomadClaims(id, at)
+	nomad := platform{nomadRule(), a.nomad.Signer, attesttest.Signer.JWT, func(id string, _ ca.Challenge, at time.Time) attesttest.Claims {
+		return attesttest.NomadClaims(id, at)
 	}}
 	all := []platform{aws, gcp, azure, nomad}
-	stranger, customer := prooftest.NewSigner("metadata.azure.com", nil), prooftest.NewSigner("mymetadata.azure.com", &clouds.AzureCA)
-	otherKey, otherSigner := func(s *prooftest.Signer) { s.Key = stranger.Key }, func(s *prooftest.Signer) { *s = stranger }
+	stranger, customer := attesttest.NewSigner("metadata.azure.com", nil), attesttest.NewSigner("mymetadata.azure.com", &clouds.AzureCA)
+	otherKey, otherSigner := func(s *attesttest.Signer) { s.Key = stranger.Key }, func(s *attesttest.Signer) { *s = stranger }
 	yesterday := now.AddDate(0, 0, -1)
 	bad := func(p platform, d document, cause string) {
 		t.Helper()
@@ -217,19 +217,19 @@ func TestProofsOfPlatforms(t *testing.T) {
 	}
 	for _, p := range []platform{aws, azure} {
 		bad(p, func(ca.Challenge) string { return "\xff" }, "no PKCS #7 message")
-		bad(p, p.by(func(s *prooftest.Signer) { s.Digest = nil }), "has 0 signatures")
-		bad(p, p.by(func(s *prooftest.Signer) { s.Digest = pkcs7.OIDDigestAlgorithmSHA1 }), "want SHA-256")
+		bad(p, p.by(func(s *attesttest.Signer) { s.Digest = nil }), "has 0 signatures")
+		bad(p, p.by(func(s *attesttest.Signer) { s.Digest = pkcs7.OIDDigestAlgorithmSHA1 }), "want SHA-256")
 		bad(p, p.by(otherSigner), "is not in "+p.rule.Name+".ca_pem")
 		bad(p, p.by(otherKey), "the signature doesn't fit")
 	}
 	bad(aws, aws.with("accountId", "999999999999"), `its account_id is "999999999999"`)
 	bad(aws, aws.of("b", yesterday), "more than aws.max_age")
 	bad(gcp, gcp.with("google", nil), "names no instance")
-	bad(gcp, gcp.with("google", prooftest.Claims{"compute_engine": prooftest.Claims{"project_id": "other", "instance_id": "b"}}), `its project_id is "other"`)
+	bad(gcp, gcp.with("google", attesttest.Claims{"compute_engine": attesttest.Claims{"project_id": "other", "instance_id": "b"}}), `its project_id is "other"`)
 	bad(azure, azure.with("subscriptionId", "other"), `its subscription_id is "other"`)
 	bad(azure, azure.with("timeStamp", nil), "from when until when")
 	bad(azure, azure.of("b", yesterday), "it expired at")
-	bad(azure, azure.by(func(s *prooftest.Signer) { *s = customer }), "not by Azure's metadata service")
+	bad(azure, azure.by(func(s *attesttest.Signer) { *s = customer }), "not by Azure's metadata service")
 	bad(nomad, nomad.of("stopping", now), "is stopped (desired: stop")
 	bad(nomad, nomad.of("failed", now), "status: failed")
 	bad(nomad, nomad.of("purged", now), "no longer exists")
@@ -264,7 +264,7 @@ func TestNodeEndsWithAllocation(t *testing.T) {
 	a, rule := newAdmissions(t), nomadRule()
 	running := func(id string) document {
 		a.nomad.Set(id, "run", "running")
-		return func(ca.Challenge) string { return a.nomad.JWT(prooftest.NomadClaims(id, time.Now())) }
+		return func(ca.Challenge) string { return a.nomad.JWT(attesttest.NomadClaims(id, time.Now())) }
 	}
 	awaits := func(node, change string) {
 		t.Helper()

@@ -24,7 +24,7 @@ import (
 	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )

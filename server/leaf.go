@@ -19,7 +19,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 )
 
 const (
@@ -149,7 +149,7 @@ func (l *leaf) keep(made *ca.Leaf) error {
 	if err != nil {
 		return err
 	}
-	return durable.WriteFile(l.keptFile(), wrapped)
+	return system.WriteDurably(l.keptFile(), wrapped)
 }
 
 // kept returns the certificate on disk, if hosts would still accept it.

@@ -14,8 +14,8 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/handshake"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/tlsmux"

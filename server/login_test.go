@@ -19,9 +19,9 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc/oidctest"
-	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 // certain is for what only a mistake in the test makes fail.
@@ -136,14 +136,14 @@ func TestLogin(t *testing.T) {
 
 func TestLoginBadInputJWT(t *testing.T) {
 	l := newLogins(t)
-	type issue = func(prooftest.Claims) string
-	good, other := l.provider.Signer, prooftest.NewSigner("key-1", nil)
+	type issue = func(attesttest.Claims) string
+	good, other := l.provider.Signer, attesttest.NewSigner("key-1", nil)
 	with := func(name string, value any) issue {
-		return func(c prooftest.Claims) string { return good.JWT(c.With(name, value)) }
+		return func(c attesttest.Claims) string { return good.JWT(c.With(name, value)) }
 	}
 	signed := func(algorithm jose.SignatureAlgorithm, key any, header jose.HeaderKey, value any) issue {
 		signer := certain(jose.NewSigner(jose.SigningKey{Algorithm: algorithm, Key: key}, new(jose.SignerOptions).WithHeader(header, value)))
-		return func(c prooftest.Claims) string {
+		return func(c attesttest.Claims) string {
 			return certain(certain(signer.Sign(certain(json.Marshal(c)))).CompactSerialize())
 		}
 	}
@@ -151,14 +151,14 @@ func TestLoginBadInputJWT(t *testing.T) {
 		want  string
 		issue issue
 	}{
-		{`"none"`, func(c prooftest.Claims) string {
+		{`"none"`, func(c attesttest.Claims) string {
 			return base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"none"}`)) + "." + strings.Split(good.JWT(c), ".")[1] + "."
 		}},
 		{"HS256", signed(jose.HS256, certain(x509.MarshalPKIXPublicKey(good.Key.Public())), "kid", "key-1")},
 		{"signature", other.JWT},
 		{"signature", signed(jose.RS256, other.Key, "jwk", jose.JSONWebKey{Key: other.Key.Public()})},
 		{"doesn't publish", signed(jose.RS256, good.Key, "kid", "../key-1")},
-		{"no signed JWT", func(prooftest.Claims) string { return "" }},
+		{"no signed JWT", func(attesttest.Claims) string { return "" }},
 		{"at most", with("padding", strings.Repeat("x", 64<<10))},
 		{"audience", with("aud", "another")},
 		{"another client", with("aud", []string{"meshd", "another"})},
@@ -169,7 +169,7 @@ func TestLoginBadInputJWT(t *testing.T) {
 		{"not valid yet", with("nbf", time.Now().Add(time.Hour).Unix())},
 		{"nonce", with("nonce", nil)},
 		{"no subject", with("sub", "a\nb")},
-		{"userinfo", func(c prooftest.Claims) string { return with("sub", "u-2")(c.With("groups", nil)) }},
+		{"userinfo", func(c attesttest.Claims) string { return with("sub", "u-2")(c.With("groups", nil)) }},
 	}
 	for _, row := range rows {
 		l.provider.Issue(row.issue)

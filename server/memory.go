@@ -7,7 +7,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/timeline"
 )
@@ -16,8 +16,8 @@ func (m *member) newTimeline() *timeline.Timeline {
 	return timeline.New(filepath.Join(m.config.DataDir, "events.jsonl"), m.log)
 }
 
-func (m *member) newFlows(agents *rpc.Server) *flows.Memory {
-	return flows.New(flows.Config{
+func (m *member) newFlows(agents *rpc.Server) *flowhistory.Memory {
+	return flowhistory.New(flowhistory.Config{
 		State: m.state, TrustDomain: m.config.TrustDomain, Recall: agents.Recall, Record: m.timeline.Record,
 		Path: filepath.Join(m.config.DataDir, "uses"), Peers: m.peers, Log: m.log,
 	})
@@ -47,7 +47,7 @@ func (m *member) answerPeer(ctx context.Context, agents *rpc.Server, query []byt
 	}
 	_ = json.Unmarshal(query, &q) // ServeAsk says what is wrong with it
 	switch q.Want {
-	case flows.Want:
+	case flowhistory.Want:
 		return emit(m.flows.Uses())
 	case timeline.Want:
 		reply, err := m.timeline.Receive(query)

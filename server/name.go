@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
 
@@ -20,7 +20,7 @@ func serverName(configured, dataDir string) (string, error) {
 	if err != nil || kept {
 		return name, err
 	}
-	if err := durable.WriteFile(filepath.Join(dataDir, nameFile), []byte(name+"\n")); err != nil {
+	if err := system.WriteDurably(filepath.Join(dataDir, nameFile), []byte(name+"\n")); err != nil {
 		return name, fmt.Errorf("write the server's name: %w", err)
 	}
 	return name, nil

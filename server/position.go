@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -46,7 +46,7 @@ func (f positionFile) follow(ctx context.Context, st *state.State, log *slog.Log
 		if at == written {
 			continue
 		}
-		err := durable.WriteFile(string(f), []byte(at.String()+"\n"))
+		err := system.WriteDurably(string(f), []byte(at.String()+"\n"))
 		if err == nil {
 			written = at
 		} else if !failing {

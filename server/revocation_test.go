@@ -13,9 +13,9 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/proof/prooftest"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -248,13 +248,13 @@ func TestRestoreRevivesNoCredential(t *testing.T) {
 // The operator admits a rebuilt host by token. The stolen machine must not take the name back by a rule with replace.
 func TestRevokedMachineStaysOut(t *testing.T) {
 	t.Parallel()
-	a, clouds := newAdmissions(t), prooftest.NewClouds()
+	a, clouds := newAdmissions(t), attesttest.NewClouds()
 	rule := clouds.Rule("gcp")
 	rule.Replace = true
 	a.put(rule)
 	l := logins{T: t, server: a.instance, admin: certain(client.New(client.Config{Address: "unix://" + a.AdminSocket()}))}
 	machine := func(id string, at time.Time) document {
-		return func(c ca.Challenge) string { return clouds.GCP.JWT(prooftest.GCPClaims(id, c.Audience(), at)) }
+		return func(c ca.Challenge) string { return clouds.GCP.JWT(attesttest.GCPClaims(id, c.Audience(), at)) }
 	}
 	for _, id := range []string{"a", "deleted"} {
 		node := "gcp-" + id

@@ -8,15 +8,15 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 // An image from before a rotation still joins by its proof, and a revoked host does not.
 func TestProofsAfterRotationAndRevocation(t *testing.T) {
 	t.Parallel()
-	a, clouds := newAdmissions(t), prooftest.NewClouds()
+	a, clouds := newAdmissions(t), attesttest.NewClouds()
 	rule, pin := clouds.Rule("gcp"), a.roots(t).Hash(trustDomain)
 	rule.Replace = true
 	a.put(rule)
@@ -33,7 +33,7 @@ func TestProofsAfterRotationAndRevocation(t *testing.T) {
 		a.ok(err)
 		challenge, err := ca.NewChallenge(pin, req.CSR)
 		a.ok(err)
-		shown := &meshpb.InstanceDocument{Cloud: "gcp", Document: []byte(clouds.GCP.JWT(prooftest.GCPClaims("a", challenge.Audience(), at)))}
+		shown := &meshpb.InstanceDocument{Cloud: "gcp", Document: []byte(clouds.GCP.JWT(attesttest.GCPClaims("a", challenge.Audience(), at)))}
 		_, err = a.hosts.Join(t.Context(), &meshpb.JoinRequest{Rule: "gcp", Node: "gcp-a", Csr: req.CSR, Instance: shown})
 		return err
 	}

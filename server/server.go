@@ -23,7 +23,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
 	"github.com/meshd/meshd/server/federation"
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/jwks"
 	"github.com/meshd/meshd/server/jwtsvid"
 	"github.com/meshd/meshd/server/keyring"
@@ -37,7 +37,7 @@ import (
 	"github.com/meshd/meshd/server/store/migrate"
 	"github.com/meshd/meshd/server/timeline"
 	"github.com/meshd/meshd/server/tlsmux"
-	"github.com/meshd/meshd/server/virtual"
+	"github.com/meshd/meshd/server/vip"
 )
 
 // drainTime is how long running requests may take when the server stops.
@@ -225,7 +225,7 @@ type member struct {
 	audit     auditLog
 	web       *web
 	agents    atomic.Pointer[rpc.Server] // nil until the server serves
-	flows     *flows.Memory              // is set before agents
+	flows     *flowhistory.Memory        // is set before agents
 	timeline  *timeline.Timeline
 	own       atomic.Pointer[leaf] // nil until the server serves
 
@@ -306,7 +306,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	group.Go(func() error { return m.lead(ctx) })
 	group.Go(func() error { return m.alerts.run(ctx) })
 	group.Go(func() error {
-		return virtual.Announce(ctx, m.state, m.config.VirtualAddresses, m.config.TrustDomain, agents.AddressesAsked(), m.log)
+		return vip.Announce(ctx, m.state, m.config.VirtualAddresses, m.config.TrustDomain, agents.AddressesAsked(), m.log)
 	})
 	group.Go(func() error { return m.noteHome(ctx) })
 	group.Go(func() error { return m.rescue(ctx) })
@@ -367,7 +367,7 @@ func (m *member) lead(ctx context.Context) error {
 		group.Go(func() error { return m.peering.Lead(ctx) })
 		group.Go(func() error { return federation.Refresh(ctx, m.state, m.log) })
 		group.Go(func() error { return m.alerts.lead(ctx) })
-		group.Go(func() error { return virtual.Lead(ctx, m.state, m.log) })
+		group.Go(func() error { return vip.Lead(ctx, m.state, m.log) })
 		group.Go(func() error { return m.keeper.Run(ctx) })
 		group.Go(func() error { return m.runRollouts(ctx) })
 		group.Go(func() error { return m.orderCertificates(ctx) })

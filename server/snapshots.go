@@ -20,7 +20,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/keyring"
 	"github.com/meshd/meshd/server/pki"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"

@@ -10,7 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/cluster"
-	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
@@ -64,7 +64,7 @@ func (m *member) compose(config cluster.Config, stores migrate.Config) error {
 		m.runs = append(m.runs, func(ctx context.Context) error { return storeAdvice(m.config, m.engine.Run(ctx)) })
 		return m.state
 	}
-	var others *peer.Peer
+	var others *transport.Peer
 	if stores.Start == client.StoreRaft || m.config.BootstrapExpect > 0 || len(m.config.RetryJoin) > 0 {
 		c, err := cluster.New(config, func(e store.Engine) *state.State { return newState(migrate.Store{Name: client.StoreRaft, Engine: e}) }, m.log)
 		if err != nil {
@@ -79,7 +79,7 @@ func (m *member) compose(config cluster.Config, stores migrate.Config) error {
 		}
 		if others != nil {
 			m.runs = append(m.runs, func(ctx context.Context) error {
-				return others.Serve(ctx, peer.Local{Ask: config.Ask, Fleet: config.Fleet}, m.alive) //nolint:wrapcheck // says what failed
+				return others.Serve(ctx, transport.Local{Ask: config.Ask, Fleet: config.Fleet}, m.alive) //nolint:wrapcheck // says what failed
 			})
 		}
 	}

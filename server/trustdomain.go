@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // trustDomainFile repeats the trust domain of the state. A member of a cluster reads the state only
@@ -44,7 +44,7 @@ func (m *member) noteTrustDomain(ctx context.Context) {
 	if m.cluster == nil || notedTrustDomain(m.config) == m.config.TrustDomain {
 		return
 	}
-	if err := durable.WriteFile(trustDomainFile(m.config), []byte(m.config.TrustDomain+"\n")); err != nil {
+	if err := system.WriteDurably(trustDomainFile(m.config), []byte(m.config.TrustDomain+"\n")); err != nil {
 		m.log.WarnContext(ctx, "the trust domain could not be noted", slog.Any("error", err))
 	}
 }

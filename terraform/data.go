@@ -13,13 +13,13 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/terraform/shape"
+	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // A listing is the data source of everything of one sort, by name.
 type listing struct {
 	name, text string
-	item       []shape.Attribute
+	item       []tfshape.Attribute
 	// filters are those of client.Selection that apply: "namespace", "prefix", "labels".
 	filters []string
 	list    func(context.Context, *mesh, client.Selection) (map[string]any, error)
@@ -52,24 +52,24 @@ func listings() []*listing {
 				return i.Name
 			}
 		} else {
-			l.item = shape.Struct(others()[kind])
+			l.item = tfshape.Struct(others()[kind])
 		}
 		if status, has := statuses()[kind]; has {
-			l.item = append(l.item, shape.Attribute{Name: "status", Type: shape.Object, Fields: shape.Struct(status)})
+			l.item = append(l.item, tfshape.Attribute{Name: "status", Type: tfshape.Object, Fields: tfshape.Struct(status)})
 		}
 		l.list = l.ofKind(kind, key)
 		all = append(all, l)
 	}
 	return append(all,
 		&listing{
-			name: "tokens", text: "All tokens that the token may read, by accessor and without their secrets.", item: shape.Struct(reflect.TypeFor[client.Token]()),
+			name: "tokens", text: "All tokens that the token may read, by accessor and without their secrets.", item: tfshape.Struct(reflect.TypeFor[client.Token]()),
 			list: func(ctx context.Context, m *mesh, _ client.Selection) (map[string]any, error) {
 				found, err := ask(ctx, m, func(api *client.Client) (client.Tokens, error) { return api.Tokens(ctx) })
 				return byKey(found.Tokens, func(t client.Token) string { return t.Accessor }, err)
 			},
 		},
 		&listing{
-			name: "members", text: "The servers of the mesh.", item: shape.Struct(reflect.TypeFor[client.Member]()),
+			name: "members", text: "The servers of the mesh.", item: tfshape.Struct(reflect.TypeFor[client.Member]()),
 			list: func(ctx context.Context, m *mesh, _ client.Selection) (map[string]any, error) {
 				found, err := ask(ctx, m, func(api *client.Client) (client.Members, error) { return api.Members(ctx) })
 				return byKey(found.Members, func(m client.Member) string { return m.Name }, err)
@@ -125,19 +125,19 @@ func (l *listing) ofKind(kind client.Kind, key func(client.Item) string) func(co
 	}
 }
 
-func readItem(attributes []shape.Attribute, item any) (map[string]any, error) {
+func readItem(attributes []tfshape.Attribute, item any) (map[string]any, error) {
 	raw, err := json.Marshal(item)
 	if err != nil {
 		return nil, fmt.Errorf("read the answer: %w", err)
 	}
-	return shape.Read(attributes, raw) //nolint:wrapcheck // it says all
+	return tfshape.Read(attributes, raw) //nolint:wrapcheck // it says all
 }
 
 func byKey[T any](items []T, key func(T) string, err error) (map[string]any, error) {
 	all := map[string]any{}
 	for _, item := range items {
 		if err == nil {
-			all[key(item)], err = readItem(shape.Struct(reflect.TypeFor[T]()), item)
+			all[key(item)], err = readItem(tfshape.Struct(reflect.TypeFor[T]()), item)
 		}
 	}
 	return all, err

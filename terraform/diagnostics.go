@@ -13,7 +13,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/terraform/shape"
+	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // failure returns an error as Terraform shows it: what was tried, and the error's own words.
@@ -66,7 +66,7 @@ func warnings(texts []string) diag.Diagnostics {
 }
 
 // problems returns what is wrong with a spec, each at its attribute.
-func problems(attributes []shape.Attribute, tree map[string]any, err error) diag.Diagnostics {
+func problems(attributes []tfshape.Attribute, tree map[string]any, err error) diag.Diagnostics {
 	var all diag.Diagnostics
 	for _, f := range catalog.FieldErrors(err) {
 		text := strings.ToUpper(f.Problem[:1]) + f.Problem[1:]
@@ -85,12 +85,12 @@ func problems(attributes []shape.Attribute, tree map[string]any, err error) diag
 
 // pathOf returns the attribute of a field such as "ports[1].protocol" of the spec that
 // shape.Write makes of the tree, as far as there is one.
-func pathOf(attributes []shape.Attribute, tree map[string]any, field string) path.Path {
+func pathOf(attributes []tfshape.Attribute, tree map[string]any, field string) path.Path {
 	at := path.Empty()
 	for field != "" {
 		segment, rest, _ := strings.Cut(field, ".")
 		name, index, _ := strings.Cut(segment, "[")
-		i := slices.IndexFunc(attributes, func(a shape.Attribute) bool { return a.Name == name })
+		i := slices.IndexFunc(attributes, func(a tfshape.Attribute) bool { return a.Name == name })
 		if i < 0 {
 			break
 		}
@@ -98,9 +98,9 @@ func pathOf(attributes []shape.Attribute, tree map[string]any, field string) pat
 		at = at.AtName(name)
 		n, err := strconv.Atoi(strings.TrimSuffix(index, "]"))
 		switch {
-		case a.Many == shape.Map && a.Key == "" && rest != "":
+		case a.Many == tfshape.Map && a.Key == "" && rest != "":
 			return at.AtMapKey(rest)
-		case err != nil || a.Many == shape.Set:
+		case err != nil || a.Many == tfshape.Set:
 			return at
 		case a.Key != "":
 			byName, _ := tree[name].(map[string]any)

@@ -16,14 +16,14 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/terraform/shape"
+	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // An intentionsResource owns all intentions of one destination: what it does not list is
 // deleted.
 type intentionsResource struct {
 	one    *kindResource // an intention
-	fields []shape.Attribute
+	fields []tfshape.Attribute
 	mesh   *mesh
 }
 
@@ -31,7 +31,7 @@ func newIntentionsResource() resource.Resource {
 	forms := client.Forms()
 	i := slices.IndexFunc(forms, func(f client.Form) bool { return f.Kind == client.KindIntention })
 	one := newKindResource(forms[i])
-	return &intentionsResource{one: one, fields: slices.DeleteFunc(slices.Clone(one.attributes), func(a shape.Attribute) bool { return a.Identity })}
+	return &intentionsResource{one: one, fields: slices.DeleteFunc(slices.Clone(one.attributes), func(a tfshape.Attribute) bool { return a.Identity })}
 }
 
 func (r *intentionsResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
@@ -212,7 +212,7 @@ func (r *intentionsResource) write(ctx context.Context, tree map[string]any, fre
 	var refs []client.Ref
 	for _, source := range slices.Sorted(maps.Keys(bySource(tree))) {
 		one := r.intention(tree, source)
-		spec, err := shape.Write(r.one.attributes, one)
+		spec, err := tfshape.Write(r.one.attributes, one)
 		if err != nil {
 			return failure(tried, err)
 		}
@@ -346,7 +346,7 @@ func (r *intentionsResource) read(ctx context.Context, tree map[string]any, t tf
 		}
 		source, _ := one["source"].(string)
 		if !full {
-			if one, err = shape.Read(r.fields, item.Spec); err != nil {
+			if one, err = tfshape.Read(r.fields, item.Spec); err != nil {
 				return tftypes.Value{}, err //nolint:wrapcheck // it says all
 			}
 		}

@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/export/tfshape"
 	"github.com/meshd/meshd/terraform"
-	"github.com/meshd/meshd/terraform/shape"
 )
 
 // TestEveryKind: a new kind is a resource by itself, and a new field needs a text.
@@ -83,12 +83,12 @@ func TestShape(t *testing.T) {
 		client.KindRoute:         `{"name":"api","rules":[{"mirror":{"percent":0.1,"subset":"v1"},"to":[{"subset":"v1","weight":0},{"weight":1}]}]}`,
 	}
 	for _, f := range client.Forms() {
-		attributes := shape.Of(f)
-		tree, err := shape.Read(attributes, json.RawMessage(specs[f.Kind]))
+		attributes := tfshape.Of(f)
+		tree, err := tfshape.Read(attributes, json.RawMessage(specs[f.Kind]))
 		if err != nil {
 			t.Fatalf("%s: %v", f.Kind, err)
 		}
-		back, err := shape.Write(attributes, tree)
+		back, err := tfshape.Write(attributes, tree)
 		if diff := cmp.Diff(specs[f.Kind], string(back)); diff != "" || err != nil {
 			t.Errorf("%s: %v\n-spec +back\n%s", f.Kind, err, diff)
 		}

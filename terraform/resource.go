@@ -19,19 +19,19 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/terraform/shape"
+	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // A kindResource is the resource of any kind that users write. All that it knows of the
 // kind comes from its form.
 type kindResource struct {
 	form       client.Form
-	attributes []shape.Attribute
+	attributes []tfshape.Attribute
 	mesh       *mesh
 }
 
 func newKindResource(f client.Form) *kindResource {
-	return &kindResource{form: f, attributes: shape.Of(f)}
+	return &kindResource{form: f, attributes: tfshape.Of(f)}
 }
 
 func (r *kindResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
@@ -54,8 +54,8 @@ func (r *kindResource) IdentitySchema(_ context.Context, _ resource.IdentitySche
 }
 
 // identity returns the attributes that name a resource.
-func (r *kindResource) identity() []shape.Attribute {
-	return slices.DeleteFunc(slices.Clone(r.attributes), func(a shape.Attribute) bool { return !a.Identity })
+func (r *kindResource) identity() []tfshape.Attribute {
+	return slices.DeleteFunc(slices.Clone(r.attributes), func(a tfshape.Attribute) bool { return !a.Identity })
 }
 
 func (r *kindResource) Configure(_ context.Context, req resource.ConfigureRequest, _ *resource.ConfigureResponse) {
@@ -72,7 +72,7 @@ func (r *kindResource) ValidateConfig(_ context.Context, req resource.ValidateCo
 }
 
 func (r *kindResource) check(tree map[string]any) diag.Diagnostics {
-	spec, err := shape.Write(r.attributes, tree)
+	spec, err := tfshape.Write(r.attributes, tree)
 	if err == nil {
 		err = r.form.Validate(spec)
 	}
@@ -87,7 +87,7 @@ func (r *kindResource) check(tree map[string]any) diag.Diagnostics {
 // full returns what a tree means: with all defaults written out, and the name of the
 // resource, which the tree must have.
 func (r *kindResource) full(tree map[string]any) (map[string]any, client.Ref, error) {
-	spec, err := shape.Write(r.attributes, tree)
+	spec, err := tfshape.Write(r.attributes, tree)
 	if err != nil {
 		return nil, client.Ref{}, err //nolint:wrapcheck // it says all
 	}
@@ -99,7 +99,7 @@ func (r *kindResource) fullSpec(spec json.RawMessage) (map[string]any, client.Re
 	if err != nil {
 		return nil, ref, err //nolint:wrapcheck // it says all
 	}
-	tree, err := shape.Read(r.attributes, full)
+	tree, err := tfshape.Read(r.attributes, full)
 	return tree, ref, err //nolint:wrapcheck // likewise
 }
 
@@ -162,7 +162,7 @@ func (r *kindResource) withID(v tftypes.Value) tftypes.Value {
 	return tftypes.NewValue(v.Type(), fields)
 }
 
-func (r *kindResource) idOf(full map[string]any) string { return shape.ID(r.form, full) }
+func (r *kindResource) idOf(full map[string]any) string { return tfshape.ID(r.form, full) }
 
 // parseID returns the attributes that an ID names.
 func (r *kindResource) parseID(id string) (map[string]any, error) {
@@ -226,7 +226,7 @@ func (r *kindResource) Create(ctx context.Context, req resource.CreateRequest, r
 // it would change or be lost: agents create services and nodes, too, and an answer may have
 // been lost.
 func (r *kindResource) create(ctx context.Context, ref client.Ref, tree, full map[string]any) (client.Result, error) {
-	spec, err := shape.Write(r.attributes, tree)
+	spec, err := tfshape.Write(r.attributes, tree)
 	if err != nil {
 		return client.Result{}, err //nolint:wrapcheck // it says all
 	}
@@ -330,7 +330,7 @@ func (r *kindResource) stored(spec json.RawMessage, t tftypes.Type) (tftypes.Val
 	if err != nil {
 		return tftypes.Value{}, err
 	}
-	tree, err := shape.Read(r.attributes, spec)
+	tree, err := tfshape.Read(r.attributes, spec)
 	if err != nil {
 		return tftypes.Value{}, err //nolint:wrapcheck // it says all
 	}
@@ -345,7 +345,7 @@ func (r *kindResource) Update(ctx context.Context, req resource.UpdateRequest, r
 		resp.Diagnostics.Append(problems(r.attributes, tree, err)...)
 		return
 	}
-	spec, err := shape.Write(r.attributes, tree)
+	spec, err := tfshape.Write(r.attributes, tree)
 	var result client.Result
 	if err == nil {
 		// A route that needs what this removes may be changed by the same run.

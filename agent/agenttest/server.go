@@ -17,10 +17,10 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/meshpb"
 )
 

@@ -6,7 +6,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // generation fails, and all that would change the host asks it first.

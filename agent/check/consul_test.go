@@ -8,7 +8,7 @@ import (
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 func TestBodyAndTLSOfConsulChecks(t *testing.T) {

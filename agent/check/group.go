@@ -30,10 +30,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 // Errors of Group.Report.

@@ -12,10 +12,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 // KindListen is the kind of the state that says whether an application listens on an

@@ -19,7 +19,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
 )
 

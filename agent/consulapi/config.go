@@ -5,7 +5,7 @@ import (
 	"net/netip"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // Config is the block consul_api of agent.hcl.

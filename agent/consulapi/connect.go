@@ -19,8 +19,8 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/consul"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // A version says since which index certificates are what they are.

@@ -14,8 +14,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
 )

@@ -15,12 +15,12 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 const (

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/server/client"
 )
 

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/net/netutil"
 
 	"github.com/meshd/meshd/agent/check"
-	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/identity/leaf"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/view"

@@ -20,10 +20,10 @@ import (
 
 	wire "github.com/miekg/dns"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 type topics = map[view.Topic]map[string][]byte

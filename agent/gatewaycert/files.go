@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/pemfile"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // stamp changes when the files of a certificate do, also behind links and with a preserved time of modification.

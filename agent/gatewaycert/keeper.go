@@ -16,10 +16,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/meshpb"
 )
 

@@ -13,7 +13,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/meshd/meshd/agent/uses"
+	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -44,7 +44,7 @@ type Inputs struct {
 	Definitions []catalog.Definition
 	View        *view.Snapshot
 	// Uses are the calls that were seen without an upstream, sorted.
-	Uses []uses.Use
+	Uses []ondemand.Use
 	// Captured are the callers that need no upstream. Listing, which is of View, has more destinations for them.
 	Captured []Captured
 	Listing  *view.Listing

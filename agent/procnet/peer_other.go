@@ -5,7 +5,7 @@ package procnet
 import (
 	"syscall"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 )
 

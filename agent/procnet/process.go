@@ -10,7 +10,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 )
 

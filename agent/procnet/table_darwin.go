@@ -1,6 +1,6 @@
 package procnet
 
-import "github.com/meshd/meshd/catalog/system"
+import "github.com/meshd/meshd/internal/system"
 
 // Scan fails: on macOS there is no agent.
 func Scan() ([]Socket, error) { return nil, system.NeedsLinux("the list of listening sockets") }

@@ -12,9 +12,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/meshpb"
 )

@@ -16,9 +16,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 )
 
 const (

@@ -11,9 +11,9 @@ import (
 	"reflect"
 	"sync"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy"
 )
 

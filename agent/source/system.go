@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // unsupported says why a service can't run on this system, or returns "". To leave out such a

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // maxLinks is the kernel's own limit, see path_resolution(7).

@@ -13,7 +13,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 const (

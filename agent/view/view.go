@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
-	"github.com/meshd/meshd/agent/changes"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/meshpb"
 )
 

@@ -12,8 +12,8 @@ import (
 	"os"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // maxSize leaves room for the roots of a whole operating system.

@@ -16,11 +16,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/catalog/consul"
-	"github.com/meshd/meshd/catalog/consul/importer"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 type consulImport struct {
@@ -60,7 +60,7 @@ func (i *consulImport) run(ctx context.Context) error {
 		return cli.Usage("use either --out FOLDER to translate, or --verify FOLDER to compare")
 	case i.files != "" && i.address+i.datacenter != "":
 		return cli.Usage("--files excludes --http-addr and --datacenter")
-	case i.defaultPolicy != "" && i.defaultPolicy != importer.Allow && i.defaultPolicy != importer.Deny:
+	case i.defaultPolicy != "" && i.defaultPolicy != consulimport.Allow && i.defaultPolicy != consulimport.Deny:
 		return cli.Usage("--default-policy %q: write allow or deny", i.defaultPolicy)
 	}
 	if err := i.CheckFormat(); err != nil {
@@ -71,7 +71,7 @@ func (i *consulImport) run(ctx context.Context) error {
 		return err
 	}
 	in.DefaultPolicy = intentions.Action(i.defaultPolicy)
-	result, err := importer.Translate(in)
+	result, err := consulimport.Translate(in)
 	if err != nil {
 		return cli.Usage("%v", err)
 	}
@@ -81,9 +81,9 @@ func (i *consulImport) run(ctx context.Context) error {
 	return i.write(ctx, result)
 }
 
-func (i *consulImport) read(ctx context.Context) (*importer.Input, error) {
+func (i *consulImport) read(ctx context.Context) (*consulimport.Input, error) {
 	if i.files != "" {
-		in, err := importer.ReadFiles(i.files)
+		in, err := consulimport.ReadFiles(i.files)
 		if err != nil {
 			return nil, cli.Usage("%v", err)
 		}
@@ -102,22 +102,22 @@ func (i *consulImport) read(ctx context.Context) (*importer.Input, error) {
 	from.Token, from.TokenFile = ca.NewSecret([]byte(i.Env(api.HTTPTokenEnvName))), i.Env(api.HTTPTokenFileEnvName)
 	from.CAFile, from.ServerName = i.Env(api.HTTPCAFile), i.Env(api.HTTPTLSServerName)
 	from.CertificateFile, from.KeyFile = i.Env(api.HTTPClientCert), i.Env(api.HTTPClientKey)
-	in, err := importer.Fetch(ctx, from)
+	in, err := consulimport.Fetch(ctx, from)
 	switch refusal, _ := errors.AsType[api.StatusError](err); {
 	case err == nil || ctx.Err() != nil:
 		return in, err
-	case refusal.Code == http.StatusForbidden || errors.Is(err, importer.ErrPartial):
+	case refusal.Code == http.StatusForbidden || errors.Is(err, consulimport.ErrPartial):
 		return nil, cli.Fail(cli.ExitPermission, "%v\n  → set CONSUL_HTTP_TOKEN to a token that may read everything", err)
 	default:
 		return nil, cli.Fail(cli.ExitUnreachable, "%v\n  → check --http-addr, and CONSUL_CACERT for https", err)
 	}
 }
 
-func (i *consulImport) write(ctx context.Context, result *importer.Result) error {
+func (i *consulImport) write(ctx context.Context, result *consulimport.Result) error {
 	if present, err := os.ReadDir(i.out); len(present) > 0 || err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return cli.Fail(cli.ExitConflict, "%s is no empty folder, and may have your edits: remove it, or choose another --out", i.out)
 	}
-	verdict, err := result.Verify(importer.Specs(result.Resources))
+	verdict, err := result.Verify(consulimport.Specs(result.Resources))
 	if err != nil {
 		return err
 	}
@@ -134,9 +134,9 @@ func (i *consulImport) write(ctx context.Context, result *importer.Result) error
 		count[n.Effect]++
 	}
 	text := fmt.Sprintf("resources: %d in %s\nhosts:     %d in %s\nreport:    %d dropped, %d changed in %s\n%s\n",
-		len(result.Resources), filepath.Join(i.out, importer.ManifestsFolder), len(result.Definitions), filepath.Join(i.out, importer.HostsFolder),
-		count[importer.Dropped], count[importer.Changed], filepath.Join(i.out, importer.ReportFile), verdictLine(verdict))
-	return i.ShowText(text, table, map[string]any{"notes": append([]importer.Note{}, result.Notes...), "verdict": verdict})
+		len(result.Resources), filepath.Join(i.out, consulimport.ManifestsFolder), len(result.Definitions), filepath.Join(i.out, consulimport.HostsFolder),
+		count[consulimport.Dropped], count[consulimport.Changed], filepath.Join(i.out, consulimport.ReportFile), verdictLine(verdict))
+	return i.ShowText(text, table, map[string]any{"notes": append([]consulimport.Note{}, result.Notes...), "verdict": verdict})
 }
 
 // writeFolder fills an empty folder, or leaves it empty: half of the intentions could allow more
@@ -163,15 +163,15 @@ func writeFolder(ctx context.Context, folder string, files map[string][]byte) er
 	return err
 }
 
-func verdictLine(v importer.Verdict) string {
+func verdictLine(v consulimport.Verdict) string {
 	if v.Different == 0 {
 		return fmt.Sprintf("all %d pairs of services decide the same", v.Pairs)
 	}
 	return fmt.Sprintf("%d of %d pairs of services decide differently", v.Different, v.Pairs)
 }
 
-func (i *consulImport) compare(result *importer.Result) error {
-	folder := filepath.Join(i.verify, importer.ManifestsFolder)
+func (i *consulImport) compare(result *consulimport.Result) error {
+	folder := filepath.Join(i.verify, consulimport.ManifestsFolder)
 	if _, err := os.Stat(folder); err != nil {
 		folder = i.verify
 	}
@@ -179,7 +179,7 @@ func (i *consulImport) compare(result *importer.Result) error {
 	if err != nil {
 		return err
 	}
-	verdict, err := result.Verify(importer.Specs(resources))
+	verdict, err := result.Verify(consulimport.Specs(resources))
 	if err != nil {
 		return err
 	}

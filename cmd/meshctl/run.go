@@ -19,8 +19,8 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/system"
 )
 
 func runCommand(a *cli.App) *cobra.Command {

@@ -16,8 +16,8 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"

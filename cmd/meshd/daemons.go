@@ -10,11 +10,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/agent/join"
+	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/internal/notify"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/internal/system"
 )
 
 const agentFile = system.ConfigDir + "agent.hcl"

@@ -15,7 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/agent/join"
+	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/internal/logs"
 	"github.com/meshd/meshd/cmd/internal/notify"

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/cmd/internal/release"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/xds"
 	"github.com/meshd/meshd/server"
 )

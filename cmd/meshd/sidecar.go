@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
-	"github.com/meshd/meshd/agent/sidecar"
+	"github.com/meshd/meshd/agent/source/sidecar"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/cmd/internal/release"
 )

@@ -11,7 +11,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // config is the command line.

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"net"
 	"net/netip"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // Package listen opens no UDP socket here, so nothing calls these.

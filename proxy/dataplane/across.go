@@ -12,8 +12,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/metrics"
-	peerrelay "github.com/meshd/meshd/proxy/relay"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )

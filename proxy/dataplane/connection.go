@@ -13,8 +13,8 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/meter"
 	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
 )

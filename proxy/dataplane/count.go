@@ -8,9 +8,9 @@ import (
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/meter"
-	"github.com/meshd/meshd/proxy/tally"
 )
 
 // openEvery is after how many sweeps the calls that are still open count as used.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/tally"
+	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
 // counted waits until both proxies together report these counts, by instance or by path.

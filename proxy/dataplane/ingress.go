@@ -15,9 +15,9 @@ import (
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/detect"
-	"github.com/meshd/meshd/proxy/edge"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/ingress"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/proxyproto"
 	"github.com/meshd/meshd/proxy/sock"
@@ -36,7 +36,7 @@ const (
 
 // ingressConn is what a connection from outside the mesh has besides. Reviews read it once the connection carries something.
 type ingressConn struct {
-	peer     edge.Peer
+	peer     ingress.Peer
 	called   netip.AddrPort
 	protocol gateway.Protocol
 	alpn     string
@@ -53,7 +53,7 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 	}
 	c := p.newConnection(flow.Outbound)
 	c.listener, c.source = listener, l.of.Source
-	c.ingress = &ingressConn{peer: edge.NewPeer(addrPort(nc.RemoteAddr())), called: addrPort(nc.LocalAddr()), protocol: l.Protocol, servers: plan.servers}
+	c.ingress = &ingressConn{peer: ingress.NewPeer(addrPort(nc.RemoteAddr())), called: addrPort(nc.LocalAddr()), protocol: l.Protocol, servers: plan.servers}
 	c.hold(0, nc)
 	p.enter(c)
 	defer p.leave(c)
@@ -75,13 +75,13 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 }
 
 // greet does all that comes before the client's data.
-func (p *Plane) greet(c *connection, l *ingressListener, nc *sock.Conn) (client stream, cause edge.Cause, err error) {
+func (p *Plane) greet(c *connection, l *ingressListener, nc *sock.Conn) (client stream, cause ingress.Cause, err error) {
 	_ = nc.SetDeadline(c.started.Add(2 * p.limits.HandshakeTimeout)) // clients are further away than proxies
 	defer func() { _ = nc.SetDeadline(time.Time{}) }()
 	in := c.ingress
 	if l.Balancers.Has(in.peer.Address.Addr()) {
 		if err := in.readProxyHeader(nc); err != nil {
-			return nil, edge.BadProxyHeader, err
+			return nil, ingress.BadProxyHeader, err
 		}
 	}
 	if cause := l.Connect(&in.peer); cause != "" { // before the handshake, which is what costs
@@ -98,9 +98,9 @@ func (p *Plane) greet(c *connection, l *ingressListener, nc *sock.Conn) (client 
 	}
 	switch c.serverName = strings.Clone(strings.ToLower(cut(name, maxServerName))); {
 	case errors.Is(err, certstore.ErrNoCertificate):
-		return nil, edge.NoCertificate, err
+		return nil, ingress.NoCertificate, err
 	case err != nil:
-		return nil, edge.BadHandshake, err
+		return nil, ingress.BadHandshake, err
 	default:
 		return client, "", nil
 	}
@@ -117,7 +117,7 @@ func (in *ingressConn) readProxyHeader(nc *sock.Conn) error {
 		return err
 	}
 	if header.From.IsValid() {
-		in.peer, in.called = edge.NewPeer(header.From), header.To
+		in.peer, in.called = ingress.NewPeer(header.From), header.To
 	}
 	_, err = io.ReadFull(nc, make([]byte, size))
 	return err
@@ -162,7 +162,7 @@ func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
 }
 
 // turnAwayClient ends a connection that the gateway does not admit. site and err may be nil.
-func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressListener, site *edge.Site, cause edge.Cause, err error) {
+func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressListener, site *ingress.Site, cause ingress.Cause, err error) {
 	p.countRefusal(l, site, cause)
 	p.logConnection(c, 0, 0, Reason(cause))
 	p.log.LogAttrs(ctx, slog.LevelDebug, "gateway refused a connection", slog.String("listener", c.listener),
@@ -176,14 +176,14 @@ func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressLis
 	if e, ok := errors.AsType[tls.RecordHeaderError](err); ok && e.Conn != nil && l.Protocol.IsHTTP() && detect.Of(e.RecordHeader[:]) != detect.Opaque {
 		_, _ = io.WriteString(c.sides[0], needsTLS) // it fits into the empty buffer of the socket
 	}
-	if cause == edge.BadHandshake || cause == edge.NoCertificate {
+	if cause == ingress.BadHandshake || cause == ingress.NoCertificate {
 		_ = c.sides[0].Close() // a reset could overtake the alert
 		return
 	}
 	reset(c.sides[0])
 }
 
-func (p *Plane) countRefusal(l *ingressListener, site *edge.Site, cause edge.Cause) {
+func (p *Plane) countRefusal(l *ingressListener, site *ingress.Site, cause ingress.Cause) {
 	name := ""
 	if site != nil {
 		name = site.Name

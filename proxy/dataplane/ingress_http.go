@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/certstore"
-	"github.com/meshd/meshd/proxy/edge"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/ingress"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 )
@@ -18,7 +18,7 @@ type ingressHandler struct{ p *Plane }
 // ingressRequest lies around a request at a gateway, and is used again with it. It is no stage: it changes the trailers too.
 type ingressRequest struct {
 	r    *request
-	edge edge.Request
+	edge ingress.Request
 	head l7.ResponseHead // with the changes of the rule
 
 	listener *ingressListener // nil while the request is none of a gateway
@@ -49,7 +49,7 @@ func (h ingressHandler) Handle(ex *l7.Exchange) l7.Response {
 	in := r.ingress
 	in.listener, ex.ErrorEditor = l, in
 	in.edge.Begin(l.Listener, &c.ingress.peer, ex)
-	var refusal *edge.Refusal
+	var refusal *ingress.Refusal
 	if r.response = in.challenge(); r.response == nil {
 		r.response, refusal = in.edge.Admit()
 	}
@@ -76,14 +76,14 @@ func (in *ingressRequest) challenge() l7.Response {
 	return nil
 }
 
-func (in *ingressRequest) refused(refusal *edge.Refusal) *l7.Error {
+func (in *ingressRequest) refused(refusal *ingress.Refusal) *l7.Error {
 	in.stranger = true
 	in.r.plane.countRefusal(in.listener, in.edge.Site, refusal.Cause)
 	return &refusal.Error
 }
 
 // forward applies the rules of the site. It sets the response, unless it returns a refusal.
-func (in *ingressRequest) forward() *edge.Refusal {
+func (in *ingressRequest) forward() *ingress.Refusal {
 	r, site := in.r, &in.listener.of.sites[in.edge.Site.ID]
 	choice, refusal := in.edge.Route(site)
 	if refusal != nil {
@@ -97,7 +97,7 @@ func (in *ingressRequest) forward() *edge.Refusal {
 	if action.Rewrite != nil {
 		r.filter.rewrite(action)
 		if err := head.CutSlashes(0); err != nil && !r.opaque { // the service's route reads the new path; an opaque one is never changed
-			return &edge.Refusal{Error: l7.Error{Reason: l7.BadRequest, Err: err}, Cause: edge.AmbiguousPath}
+			return &ingress.Refusal{Error: l7.Error{Reason: l7.BadRequest, Err: err}, Cause: ingress.AmbiguousPath}
 		}
 	}
 	head.Fields = site.edits[action.ID].request.apply(head.Fields[:0], head.Fields)

@@ -18,9 +18,9 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
-	"github.com/meshd/meshd/proxy/edge"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/ingress"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/metrics"
 )
@@ -57,13 +57,13 @@ type ingressPlan struct {
 type ingressGateway struct {
 	proxy.Gateway
 	name    catalog.Name
-	edge    *edge.Gateway
+	edge    *ingress.Gateway
 	tickets *tls.Config   // it has their keys, and replaces them daily
 	sites   []ingressSite // by Site.ID
 }
 
 type ingressListener struct {
-	*edge.Listener
+	*ingress.Listener
 	of  *ingressGateway
 	tls *tls.Config
 }
@@ -122,7 +122,7 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 	before := cmp.Or(c.before.ingress.gateways[spec.Spec.Ref()], &ingressGateway{tickets: new(tls.Config)})
 	g = &ingressGateway{Gateway: spec, name: spec.Spec.Ref(), edge: before.edge, tickets: before.tickets}
 	if !reflect.DeepEqual(before.Gateway, spec) {
-		if g.edge, err = edge.New(spec.Spec, spec.Issuers, before.edge); err != nil {
+		if g.edge, err = ingress.New(spec.Spec, spec.Issuers, before.edge); err != nil {
 			return nil, err
 		}
 	}
@@ -186,7 +186,7 @@ func (p *Plane) newIngressServers(limits Limits) servers {
 	return servers{http1: l7.NewServer(first), http2: http2.NewServer(second)}
 }
 
-func (s *ingressShared) tlsConfig(name catalog.Name, l *edge.Listener, tickets *tls.Config) *tls.Config {
+func (s *ingressShared) tlsConfig(name catalog.Name, l *ingress.Listener, tickets *tls.Config) *tls.Config {
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS12,
 		CipherSuites: []uint16{ // of TLS 1.2: those with forward secrecy and AEAD

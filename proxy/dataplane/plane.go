@@ -22,11 +22,11 @@ import (
 	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/meter"
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/proxy/meter"
+	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/metrics"
-	peerrelay "github.com/meshd/meshd/proxy/relay"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tracing"
 )

@@ -8,7 +8,7 @@ import (
 	"net/netip"
 	"os"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // Network is another network namespace. No plan names one here.

@@ -19,8 +19,8 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/listen"

@@ -7,7 +7,7 @@ import (
 	"io"
 	"os"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 )
 
 func (c *conn) reader() io.Reader { return c.uc }

@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/listen"
 	"github.com/meshd/meshd/proxy/ratelimit"

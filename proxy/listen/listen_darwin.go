@@ -5,7 +5,7 @@ import (
 	"net/netip"
 	"os"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 )
 

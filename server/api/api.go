@@ -24,7 +24,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/pki"
@@ -83,7 +83,7 @@ type Config struct {
 	// OIDC is the provider at which people log in; nil: there is none.
 	OIDC *oidc.Provider
 	// Flows knows the traffic of the past, and Timeline what else has happened.
-	Flows    *flows.Memory
+	Flows    *flowhistory.Memory
 	Timeline *timeline.Timeline
 	// Metrics answers GET /v1/metrics, for callers that may.
 	Metrics http.Handler

@@ -7,7 +7,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -59,8 +59,8 @@ func (a *API) report(c *call, w flow.Window) (flow.Report, error) {
 
 // flowReader follows top and tap: counts are for those who may read either side, and paths for
 // those who may tap the destination.
-func (a *API) flowReader(c *call, by flow.View) flows.Reader {
-	reader := flows.Reader{
+func (a *API) flowReader(c *call, by flow.View) flowhistory.Reader {
+	reader := flowhistory.Reader{
 		Node: func(name string) bool { return c.may(acl.Read, acl.Node, named(name)) },
 		Call: func(one *flow.Call) bool {
 			if by == flow.ByCall {

@@ -8,18 +8,18 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/tally"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 )
 
 // remembered is a memory with a stand-in for the hosts. One has seen 1 call into the shop, 10
 // out of it and 100 elsewhere, and another one does not answer.
-func remembered(st *state.State) *flows.Memory {
+func remembered(st *state.State) *flowhistory.Memory {
 	cart, web, bank := spiffe.Service(trustDomain, "shop", "cart"), spiffe.Service(trustDomain, "default", "web"), spiffe.Service(trustDomain, "default", "bank")
-	return flows.New(flows.Config{
+	return flowhistory.New(flowhistory.Config{
 		State: st, TrustDomain: trustDomain, Record: func(client.TimelineEvent) {},
 		Recall: func(_ context.Context, q tally.Question) (rpc.Recalled, error) {
 			got := rpc.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{"vm-a": {}}, Failed: map[string]string{"vm-b": "no answer"}}

@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -20,7 +20,7 @@ func suggestParameters() []parameter {
 }
 
 // policyReader is for answers that show both the paths and the intentions of a destination.
-func (a *API) policyReader(c *call) flows.Reader {
+func (a *API) policyReader(c *call) flowhistory.Reader {
 	reader := a.flowReader(c, flow.ByCall)
 	taps := reader.Call
 	reader.Call = func(one *flow.Call) bool {
@@ -108,9 +108,9 @@ func (a *API) storedIntention(i intentions.Intention) intentions.Intention {
 }
 
 // plannedChange checks the intentions that a request names.
-func (a *API) plannedChange(req client.PlanRequest) (flows.Change, error) {
+func (a *API) plannedChange(req client.PlanRequest) (flowhistory.Change, error) {
 	var p catalog.Problems
-	change := flows.Change{}
+	change := flowhistory.Change{}
 	add := func(at, source, destination string, spec *intentions.Intention) {
 		key, err := intentions.ParseKey(source, destination)
 		key = key.In(a.cfg.Info.TrustDomain)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -144,7 +145,7 @@ func (w *writer) create() error {
 		}
 		w.first = record.Seq
 	}
-	return syncDir(w.log.config.Dir)
+	return system.SyncDir(w.log.config.Dir)
 }
 
 // append writes records as one piece, or nothing.
@@ -311,12 +312,4 @@ func first(path string) (client.AuditRecord, error) {
 		return client.AuditRecord{}, errors.Join(lines.Err(), fmt.Errorf("%s holds no record", path))
 	}
 	return parse(lines.Bytes())
-}
-
-func syncDir(path string) error {
-	dir, err := os.Open(path) //nolint:gosec // the log's own folder
-	if err != nil {
-		return err //nolint:wrapcheck // tells the path
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }

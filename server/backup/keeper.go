@@ -15,8 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/catalog/system"
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -172,7 +171,7 @@ func (k *Keeper) take(ctx context.Context, now time.Time) (path string, err erro
 	if err := os.Rename(file.Name(), path); err != nil {
 		return "", fmt.Errorf("take a snapshot: %w", err)
 	}
-	if err := durable.SyncDir(k.dir); err != nil {
+	if err := system.SyncDir(k.dir); err != nil {
 		return "", fmt.Errorf("take a snapshot: %w", err)
 	}
 	return path, nil

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
 
@@ -87,9 +87,9 @@ func TestCompareStates(t *testing.T) {
 		{"x?", true, 0, nil},
 	} {
 		own := "aaaaaaaaaaaaaaaaaaaa"
-		var others []peer.Answer[peer.Status]
+		var others []transport.Answer[transport.Status]
 		for i, word := range c.others {
-			answer := peer.Answer[peer.Status]{Server: peer.Server{ID: fmt.Sprintf("s%d.0123abcd", i), Leader: i == 0 && !c.leads}}
+			answer := transport.Answer[transport.Status]{Server: transport.Server{ID: fmt.Sprintf("s%d.0123abcd", i), Leader: i == 0 && !c.leads}}
 			answer.Value.HashAt, answer.Value.Hash = 7, own
 			switch word {
 			case '!':
@@ -97,7 +97,7 @@ func TestCompareStates(t *testing.T) {
 			case '?':
 				answer.Value.HashAt, answer.Value.Hash = 6, "cccccccccccccccccccc"
 			case 'x':
-				answer.Value, answer.Err = peer.Status{}, errors.New("it did not answer")
+				answer.Value, answer.Err = transport.Status{}, errors.New("it did not answer")
 			}
 			others = append(others, answer)
 		}

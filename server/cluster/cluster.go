@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -76,7 +76,7 @@ type Cluster struct {
 	ID string
 
 	config    Config
-	peer      *peer.Peer // nil without a Network
+	peer      *transport.Peer // nil without a Network
 	log       *slog.Logger
 	syncs     prometheus.Histogram
 	different atomic.Int64 // servers whose state differs from this one's, while it leads
@@ -106,12 +106,12 @@ func New(config Config, newState func(store.Engine) *state.State, log *slog.Logg
 }
 
 // Connect returns this server's way to the others; nil without a Network.
-func (c Config) Connect(id string, log *slog.Logger) (*peer.Peer, error) {
+func (c Config) Connect(id string, log *slog.Logger) (*transport.Peer, error) {
 	n := c.Network
 	if n == nil {
 		return nil, nil //nolint:nilnil // it is alone
 	}
-	p, err := peer.New(peer.Config{Admission: n.Admission, ID: id, Listener: n.Listener, Advertise: n.Advertise, Dir: c.Dir, Expect: n.Expect, Join: n.Join}, log)
+	p, err := transport.New(transport.Config{Admission: n.Admission, ID: id, Listener: n.Listener, Advertise: n.Advertise, Dir: c.Dir, Expect: n.Expect, Join: n.Join}, log)
 	if err != nil {
 		return nil, fmt.Errorf("connect to other servers: %w", err)
 	}
@@ -119,7 +119,7 @@ func (c Config) Connect(id string, log *slog.Logger) (*peer.Peer, error) {
 }
 
 // Peer returns the way to the other servers, which Run serves; nil without a Network.
-func (c *Cluster) Peer() *peer.Peer { return c.peer }
+func (c *Cluster) Peer() *transport.Peer { return c.peer }
 
 // Leading reports whether this server leads.
 func (c *Cluster) Leading() bool { return c.Engine.Leading() }
@@ -140,7 +140,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	})
 	if c.peer != nil {
 		group.Go(func() error {
-			return c.peer.Run(ctx, c.Engine, peer.Local{ //nolint:wrapcheck // says what failed
+			return c.peer.Run(ctx, c.Engine, transport.Local{ //nolint:wrapcheck // says what failed
 				Cluster: func() string { return c.State.Snapshot().ClusterID() },
 				Status:  c.status, Ask: c.config.Ask, Fleet: c.answer, Refuse: c.refuse,
 			})
@@ -212,7 +212,7 @@ func (c *Cluster) Peers() []rpc.Peer {
 	return out
 }
 
-func reach(by *peer.Peer, other peer.Server) rpc.Peer {
+func reach(by *transport.Peer, other transport.Server) rpc.Peer {
 	return rpc.Peer{
 		Name: raftstore.Name(other.ID),
 		Fleet: func(ctx context.Context, request []byte) ([]byte, error) {
@@ -225,7 +225,7 @@ func reach(by *peer.Peer, other peer.Server) rpc.Peer {
 }
 
 // status is what this server tells the others about itself.
-func (c *Cluster) status() peer.Status {
+func (c *Cluster) status() transport.Status {
 	out, stats := c.config.status(c.State.Snapshot().Position(), c.Contact()), c.Engine.Stats()
 	out.Applied = stats.Applied
 	if stats.DiskFull {

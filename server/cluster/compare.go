@@ -8,7 +8,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
 
@@ -47,7 +47,7 @@ func (c *Cluster) Compare(ctx context.Context) error {
 // compareStates compares the hash of this server's state at an entry of the log with those of the
 // others. On the leader it returns the IDs of those that differ, elsewhere an error if the leader's
 // does. It ignores servers that are at another mark, or do not answer.
-func compareStates(at uint64, own string, leads bool, others []peer.Answer[peer.Status]) (different []string, err error) {
+func compareStates(at uint64, own string, leads bool, others []transport.Answer[transport.Status]) (different []string, err error) {
 	for _, other := range others {
 		if other.Err != nil || other.Value.HashAt != at || other.Value.Hash == own {
 			continue

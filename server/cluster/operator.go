@@ -12,7 +12,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
@@ -33,21 +33,21 @@ var errNotAsked = errors.New("the server is starting")
 // two seconds if one does not answer.
 func (c *Cluster) Members(ctx context.Context, ask bool) []client.Member {
 	servers := c.Engine.Servers()
-	answers := map[string]peer.Answer[peer.Status]{}
+	answers := map[string]transport.Answer[transport.Status]{}
 	switch {
 	case !ask:
 	case c.peer == nil:
-		answers[c.ID] = peer.Answer[peer.Status]{Value: c.status()}
+		answers[c.ID] = transport.Answer[transport.Status]{Value: c.status()}
 	default:
 		all, err := c.peer.Status(ctx)
 		for _, s := range servers {
-			answers[s.ID] = peer.Answer[peer.Status]{Err: cmp.Or(err, errNotAsked)}
+			answers[s.ID] = transport.Answer[transport.Status]{Err: cmp.Or(err, errNotAsked)}
 		}
 		for _, a := range all {
 			answers[a.Server.ID] = a
 		}
 	}
-	var leader peer.Status
+	var leader transport.Status
 	if i := slices.IndexFunc(servers, func(s raftstore.Server) bool { return s.Leader }); i >= 0 {
 		leader = answers[servers[i].ID].Value
 	}
@@ -75,7 +75,7 @@ func memberOf(s raftstore.Server) client.Member {
 }
 
 // addStatus adds what a server has answered.
-func addStatus(m *client.Member, answer peer.Answer[peer.Status], leader peer.Status) {
+func addStatus(m *client.Member, answer transport.Answer[transport.Status], leader transport.Status) {
 	if answer.Err != nil {
 		m.Problem = answer.Err.Error()
 		return
@@ -164,9 +164,9 @@ func (c *Cluster) change(ctx context.Context, change memberChange) error {
 	if err != nil {
 		return fmt.Errorf("ask the leader: %w", err)
 	}
-	reply, err := c.peer.Fleet(ctx, peer.Server{ID: leader, Address: address}, request)
+	reply, err := c.peer.Fleet(ctx, transport.Server{ID: leader, Address: address}, request)
 	switch {
-	case errors.Is(err, peer.ErrUnreachable):
+	case errors.Is(err, transport.ErrUnreachable):
 		return c.explain(fmt.Errorf("%w that answers: %s at %s: %w", store.ErrNoLeader, raftstore.Name(leader), address, err))
 	case err != nil:
 		return c.explain(fmt.Errorf("%w: asked the leader, %s at %s: %w", store.ErrUnknownOutcome, raftstore.Name(leader), address, err))

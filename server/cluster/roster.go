@@ -12,7 +12,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/peer"
+	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store/external"
@@ -27,13 +27,13 @@ type Roster struct {
 	kind   string
 	engine *external.Engine
 	state  *state.State
-	peer   *peer.Peer // nil without a Network
+	peer   *transport.Peer // nil without a Network
 	config Config
 	log    *slog.Logger
 }
 
 // NewRoster returns the roster in a store of a kind, such as "etcd".
-func NewRoster(kind string, engine *external.Engine, st *state.State, others *peer.Peer, config Config, log *slog.Logger) *Roster {
+func NewRoster(kind string, engine *external.Engine, st *state.State, others *transport.Peer, config Config, log *slog.Logger) *Roster {
 	return &Roster{kind: kind, engine: engine, state: st, peer: others, config: config, log: log}
 }
 
@@ -70,7 +70,7 @@ func (r *Roster) Peers() []rpc.Peer {
 	servers, _ := r.servers()
 	for _, s := range servers {
 		if s.Name != r.config.Name && r.peer != nil {
-			out = append(out, reach(r.peer, peer.Server{ID: s.Name, Address: s.Address}))
+			out = append(out, reach(r.peer, transport.Server{ID: s.Name, Address: s.Address}))
 		}
 	}
 	return out
@@ -93,7 +93,7 @@ func (r *Roster) Members(ctx context.Context, ask bool) []client.Member {
 		if ask {
 			asking.Go(func() {
 				status, err := r.statusOf(ctx, s)
-				addStatus(&out[i], peer.Answer[peer.Status]{Value: status, Err: err}, peer.Status{})
+				addStatus(&out[i], transport.Answer[transport.Status]{Value: status, Err: err}, transport.Status{})
 				clocks[i] = status.Now
 			})
 		}
@@ -116,27 +116,27 @@ func (r *Roster) Answer(_ context.Context, request []byte) (answer []byte, asked
 	return answer, true, err //nolint:wrapcheck // our own type
 }
 
-func (r *Roster) statusOf(ctx context.Context, s external.Server) (status peer.Status, err error) {
+func (r *Roster) statusOf(ctx context.Context, s external.Server) (status transport.Status, err error) {
 	if s.Name == r.config.Name {
 		return r.status(), nil
 	}
 	if r.peer == nil {
-		return status, peer.ErrUnreachable
+		return status, transport.ErrUnreachable
 	}
-	answer, err := r.peer.Fleet(ctx, peer.Server{ID: s.Name, Address: s.Address}, []byte(r.question()))
+	answer, err := r.peer.Fleet(ctx, transport.Server{ID: s.Name, Address: s.Address}, []byte(r.question()))
 	if err == nil {
 		err = json.Unmarshal(answer, &status)
 	}
 	return status, err
 }
 
-func (r *Roster) status() peer.Status {
+func (r *Roster) status() transport.Status {
 	return r.config.status(r.state.Snapshot().Position(), r.Contact())
 }
 
 // status is what a server says about itself with every store.
-func (c Config) status(at catalog.Position, contact time.Duration) peer.Status {
-	return peer.Status{
+func (c Config) status(at catalog.Position, contact time.Duration) transport.Status {
+	return transport.Status{
 		Version: c.Version, FeatureLevel: catalog.FeatureLevel, Started: c.Started, Now: time.Now(), Agents: c.Agents(), Broken: c.Broken(),
 		Generation: at.Generation, Revision: at.Revision, ContactMS: contact.Milliseconds(),
 	}

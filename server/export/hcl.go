@@ -14,7 +14,7 @@ import (
 
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/terraform/shape"
+	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // Kinds returns the kinds that a manifest may hold.
@@ -50,8 +50,8 @@ func HCL(resources []client.Resource) (string, error) {
 		if _, _, err := form.Full(r.Spec); err != nil { // an unknown field would be lost
 			return "", err
 		}
-		attributes := shape.Struct(form.Type)
-		tree, err := shape.Read(attributes, r.Spec)
+		attributes := tfshape.Struct(form.Type)
+		tree, err := tfshape.Read(attributes, r.Spec)
 		if err != nil {
 			return "", err
 		}
@@ -68,7 +68,7 @@ func HCL(resources []client.Resource) (string, error) {
 	return string(hclwrite.Format(file.Bytes())), nil
 }
 
-func setAttributes(block *hclwrite.Body, attributes []shape.Attribute, tree map[string]any) {
+func setAttributes(block *hclwrite.Body, attributes []tfshape.Attribute, tree map[string]any) {
 	for _, attribute := range attributes {
 		if v := tree[attribute.Name]; v != nil {
 			block.SetAttributeRaw(attribute.Name, tokensOf(v))

@@ -11,7 +11,7 @@ import (
 	"github.com/zclconf/go-cty/cty"
 
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/terraform/shape"
+	"github.com/meshd/meshd/server/export/tfshape"
 )
 
 // Terraform is a configuration in the making.
@@ -41,17 +41,17 @@ func (x *Terraform) Add(r client.Resource) error {
 	if err != nil {
 		return fmt.Errorf("this version cannot read it: %w", err)
 	}
-	attributes := shape.Of(form)
-	meaning, err := shape.Read(attributes, full)
+	attributes := tfshape.Of(form)
+	meaning, err := tfshape.Read(attributes, full)
 	if err != nil {
 		return err
 	}
-	written, err := shape.Read(attributes, r.Spec)
+	written, err := tfshape.Read(attributes, r.Spec)
 	if err != nil {
 		return err
 	}
 	file := hclwrite.NewEmptyFile()
-	body, id := file.Body(), shape.ID(form, meaning)
+	body, id := file.Body(), tfshape.ID(form, meaning)
 	name := label(id, string(r.Kind), x.labels)
 	if len(x.labels) > 1 {
 		body.AppendNewline()

@@ -9,9 +9,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/internal/failpoint"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/audit"
-	"github.com/meshd/meshd/server/durable"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
 )
@@ -142,7 +142,7 @@ func (f *Follower) Run(ctx context.Context) error {
 		case <-poll.C:
 		case <-f.state.ChangedIn(s, state.Keyrings.Kind(), state.Clusters.Kind()):
 		case first := <-f.switched:
-			fault.Point(fault.KeyAuditAfter)
+			failpoint.Point(failpoint.KeyAuditAfter)
 			f.ring.setAuditKey(f.auditKey, first)
 		}
 	}
@@ -183,7 +183,7 @@ func (f *Follower) reconcile(ctx context.Context, s *state.Snapshot) error {
 		}
 	}
 	if before != want.Active && f.confirmed {
-		fault.Point(fault.KeyAdoptBefore)
+		failpoint.Point(failpoint.KeyAdoptBefore)
 		f.log.InfoContext(ctx, "this server uses the new cluster key", slog.String("key", want.Active), slog.String("previous", before))
 	}
 	f.confirmed = true
@@ -230,7 +230,7 @@ func (f *Follower) sign(ctx context.Context) error {
 	if f.auditKey == "" && own.AuditKey == active.id {
 		f.audit.Rekey(secret, "")
 	} else {
-		fault.Point(fault.KeyAdoptAfter)
+		failpoint.Point(failpoint.KeyAdoptAfter)
 		f.switched = f.audit.Rekey(secret, fmt.Sprintf("cluster key %s replaces %s", active.id, own.AuditKey))
 	}
 	f.auditKey = active.id
@@ -245,7 +245,7 @@ func (f *Follower) save(ctx context.Context, own local) {
 		return
 	}
 	if err == nil {
-		err = durable.WriteFile(f.ring.config.Copy, append(slices.Clip(data), '\n'))
+		err = system.WriteDurably(f.ring.config.Copy, append(slices.Clip(data), '\n'))
 	}
 	if err != nil {
 		f.warn(ctx, "can't note the active cluster key on disk; retrying", err)

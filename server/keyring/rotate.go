@@ -8,9 +8,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -42,7 +42,7 @@ func (o Rotator) Rotate(ctx context.Context, req client.RotateKeyRequest) (clien
 	if err := checkRotation(before.Keyring, req, o.survey(ctx, s)); err != nil {
 		return client.ClusterKeys{}, err
 	}
-	fault.Point(fault.KeyActivateBefore)
+	failpoint.Point(failpoint.KeyActivateBefore)
 	_, err = o.State.Update(ctx, func(tx *state.Tx) error {
 		record, _ := state.Keyrings.Get(tx, state.Singleton{})
 		switch {
@@ -58,7 +58,7 @@ func (o Rotator) Rotate(ctx context.Context, req client.RotateKeyRequest) (clien
 	if err != nil {
 		return client.ClusterKeys{}, err //nolint:wrapcheck // says what was written
 	}
-	fault.Point(fault.KeyActivateAfter)
+	failpoint.Point(failpoint.KeyActivateAfter)
 	return o.Status(ctx, o.State.Snapshot()), nil
 }
 
@@ -153,7 +153,7 @@ func (o Rotator) step(ctx context.Context, s *state.Snapshot) (done bool, err er
 		if err != nil {
 			return false, fmt.Errorf("rewrap %s: %w", rec.path, err)
 		}
-		fault.Point(fault.KeyRewrapAfter)
+		failpoint.Point(failpoint.KeyRewrapAfter)
 	}
 	if record.Retiring == "" {
 		return true, nil
@@ -168,11 +168,11 @@ func (o Rotator) retire(ctx context.Context, record state.Keyring) error {
 	}
 	next := record.Retire(state.RetiredKey{ID: record.Retiring, At: time.Now().UTC()})
 	next.Serial, next.Retiring = record.Serial+1, ""
-	fault.Point(fault.KeyRetireBefore)
+	failpoint.Point(failpoint.KeyRetireBefore)
 	if err := o.update(ctx, record, func(tx *state.Tx) error { return state.Keyrings.Put(tx, state.Singleton{}, next) }); err != nil {
 		return fmt.Errorf("retire key %s: %w", record.Retiring, err)
 	}
-	fault.Point(fault.KeyRetireAfter)
+	failpoint.Point(failpoint.KeyRetireAfter)
 	o.Log.InfoContext(ctx, "the cluster key was rotated", slog.String("key", record.Active), slog.String("retired", record.Retiring))
 	return nil
 }

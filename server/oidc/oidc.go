@@ -18,8 +18,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/proof"
 )
 
 // Why a device has to ask again.
@@ -38,7 +38,7 @@ var (
 // Provider is safe for concurrent use.
 type Provider struct {
 	config  Config
-	checker *proof.Checker
+	checker *attest.Checker
 	known   atomic.Pointer[endpoints]
 	callers callers
 }
@@ -48,7 +48,7 @@ func New(config *Config) *Provider {
 	if config == nil {
 		return nil
 	}
-	return &Provider{config: *config, checker: proof.New()}
+	return &Provider{config: *config, checker: attest.New()}
 }
 
 // Issuer returns the provider's URL.

@@ -7,10 +7,10 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/oidc/oidctest"
-	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 func TestMistakesInTheConfiguration(t *testing.T) {
@@ -67,7 +67,7 @@ func TestWithoutUserInfo(t *testing.T) {
 		missing, name string
 	}{{401, "email", "u-1"}, {401, "groups", ""}, {503, "email", ""}} {
 		provider.FailUserInfo(row.status)
-		provider.Issue(func(c prooftest.Claims) string { return provider.Signer.JWT(c.With(row.missing, nil)) })
+		provider.Issue(func(c attesttest.Claims) string { return provider.Signer.JWT(c.With(row.missing, nil)) })
 		prompt, err := p.StartDevice(t.Context(), client.LoginStart{CodeChallenge: client.CodeChallenge(verifier)})
 		if err != nil {
 			t.Fatal(err)
@@ -103,8 +103,8 @@ func TestUnverifiedEmailGrantsNothing(t *testing.T) {
 		{nil, false, false},
 		{nil, nil, false},
 	} {
-		provider.Issue(func(c prooftest.Claims) string { return provider.Signer.JWT(c.With("email_verified", row.inToken)) })
-		provider.SetUserInfo(prooftest.Claims{"email": oidctest.User}.With("email_verified", row.inUserInfo))
+		provider.Issue(func(c attesttest.Claims) string { return provider.Signer.JWT(c.With("email_verified", row.inToken)) })
+		provider.SetUserInfo(attesttest.Claims{"email": oidctest.User}.With("email_verified", row.inUserInfo))
 		prompt, err := p.StartDevice(t.Context(), client.LoginStart{CodeChallenge: client.CodeChallenge(verifier)})
 		if err != nil {
 			t.Fatal(err)

@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/proof"
+	"github.com/meshd/meshd/server/attest"
 )
 
 // Person is whom the provider has vouched for.
@@ -28,7 +28,7 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 	rule := catalog.JWTProof{Issuer: p.config.Issuer, Audience: p.config.ClientID, JWKSURL: e.Keys, CAPEM: string(e.roots)}
 	claims, err := p.checker.IDToken(ctx, rule, t.ID)
 	switch {
-	case errors.Is(err, proof.ErrAway):
+	case errors.Is(err, attest.ErrAway):
 		return Person{}, unavailable(err)
 	case err != nil:
 		return Person{}, refused("the ID token: %.300s", err)
@@ -45,8 +45,8 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 		if err != nil {
 			return Person{}, err
 		}
-		for _, name := range proof.VerifiableClaims() { // userinfo can't overrule the signed token
-			if verified, stated := proof.Verification(claims, name); stated && !verified {
+		for _, name := range attest.VerifiableClaims() { // userinfo can't overrule the signed token
+			if verified, stated := attest.Verification(claims, name); stated && !verified {
 				delete(more, name)
 			}
 		}
@@ -54,7 +54,7 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 			person.Groups = p.groups(more)
 		}
 	}
-	if claim := p.config.GroupsClaim; person.Groups == nil && slices.Contains(proof.VerifiableClaims(), claim) {
+	if claim := p.config.GroupsClaim; person.Groups == nil && slices.Contains(attest.VerifiableClaims(), claim) {
 		return Person{}, refused("oidc.groups_claim is %q, and the provider did not send that claim with %s_verified = true: "+
 			"verify it at the provider, or choose a claim that users can't edit", claim, claim)
 	}
@@ -78,7 +78,7 @@ func (e *endpoints) userInfo(ctx context.Context, accessToken string, known Pers
 		}
 		return nil, unavailable(err)
 	}
-	claims, err := proof.ParseClaims(raw)
+	claims, err := attest.ParseClaims(raw)
 	if err != nil || single(claims, "sub") != known.Subject {
 		return nil, refused("the provider's userinfo is not about the subject of the ID token")
 	}
@@ -93,7 +93,7 @@ func (p *Provider) name(claims catalog.Claims) string {
 // counts only if the provider states that it has verified it.
 func (p *Provider) groups(claims catalog.Claims) []string {
 	claim := cmp.Or(p.config.GroupsClaim, "groups")
-	if verified, _ := proof.Verification(claims, claim); !verified && slices.Contains(proof.VerifiableClaims(), claim) {
+	if verified, _ := attest.Verification(claims, claim); !verified && slices.Contains(attest.VerifiableClaims(), claim) {
 		return nil
 	}
 	return claims[claim]

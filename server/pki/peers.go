@@ -3,7 +3,7 @@ package pki
 import (
 	"strings"
 
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 )
 

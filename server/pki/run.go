@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca/provider"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/server/proof"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -63,7 +63,7 @@ func (s *Server) nodesOf(cluster string) map[string]map[string]state.Allocation 
 // allocationFollower follows one Nomad cluster.
 type allocationFollower struct {
 	s       *Server
-	cluster proof.Nomad
+	cluster attest.Nomad
 	last    map[string]comparison // by Nomad's namespace
 }
 

@@ -18,7 +18,7 @@ import (
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/catalog/kube"
-	"github.com/meshd/meshd/server/proof"
+	"github.com/meshd/meshd/internal/platform/kube"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -21,7 +21,7 @@ const podGap = 100 * time.Millisecond
 // ended. It watches only the namespaces that have such nodes, and only while this server leads.
 type podFollower struct {
 	s       *Server
-	cluster proof.Cluster
+	cluster attest.Cluster
 	changed chan struct{}
 	running sync.WaitGroup
 	watches map[string]*podWatch // by namespace
@@ -34,7 +34,7 @@ type podWatch struct {
 	failed bool
 }
 
-func (s *Server) followPods(ctx context.Context, cluster proof.Cluster) {
+func (s *Server) followPods(ctx context.Context, cluster attest.Cluster) {
 	f := &podFollower{s: s, cluster: cluster, changed: make(chan struct{}, 1), watches: map[string]*podWatch{}}
 	defer f.running.Wait()
 	for rest(ctx, podGap, nil) && rest(ctx, allocationInterval, f.changed) {

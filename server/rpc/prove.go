@@ -12,8 +12,8 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/proof"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -47,13 +47,13 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	pins := s.pins()
 	shown, err := s.verify(ctx, rule, n, pins[0])
 	for _, pin := range pins[1:] { // these proofs name the roots, and the host may know those from before a rotation
-		if err != nil && !errors.Is(err, proof.ErrAway) && (rule.X509 != nil || rule.GCP != nil || rule.Azure != nil || rule.ECS != nil) {
+		if err != nil && !errors.Is(err, attest.ErrAway) && (rule.X509 != nil || rule.GCP != nil || rule.Azure != nil || rule.ECS != nil) {
 			if older, refused := s.verify(ctx, rule, n, pin); refused == nil {
 				shown, err = older, nil
 			}
 		}
 	}
-	if errors.Is(err, proof.ErrAway) {
+	if errors.Is(err, attest.ErrAway) {
 		return nil, s.refuse(codes.Unavailable, meshpb.ReasonIssuer, "join rule %s: %v", name, err)
 	}
 	if err != nil {
@@ -101,10 +101,10 @@ func endsIn(rule catalog.JoinRule) string {
 // verify checks the sort of proof that the rule asks for.
 //
 //nolint:wrapcheck // prove says which rule refuses
-func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest, roots ca.Hash) (proof.Verified, error) {
+func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest, roots ca.Hash) (attest.Verified, error) {
 	challenge, err := ca.NewChallenge(roots, n.req.GetCsr())
 	if err != nil {
-		return proof.Verified{}, err
+		return attest.Verified{}, err
 	}
 	jwt, cert := n.req.GetJwt(), n.req.GetCertificate()
 	cloud, document := n.req.GetInstance().GetCloud(), string(n.req.GetInstance().GetDocument())
@@ -127,7 +127,7 @@ func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinReques
 	case rule.Azure != nil && cloud == "azure":
 		return s.proofs.Azure(*rule.Azure, document, challenge)
 	default:
-		return proof.Verified{}, fmt.Errorf("the rule asks for another proof: %s", settingFor(rule))
+		return attest.Verified{}, fmt.Errorf("the rule asks for another proof: %s", settingFor(rule))
 	}
 }
 

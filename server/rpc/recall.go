@@ -12,7 +12,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/tally"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/state"
 )
 

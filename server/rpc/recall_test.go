@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/agent/flowstore"
+	"github.com/meshd/meshd/agent/telemetry/flowstore"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/tally"
-	"github.com/meshd/meshd/server/flows"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 )
@@ -41,7 +41,7 @@ func answerOf(t tally.Table) flow.Answer {
 // report asks until the answer is as complete as wanted, and returns how long that one took.
 func (c *cluster) report(t *testing.T, w flow.Window, complete func(flow.Report) bool) (flow.Report, time.Duration) {
 	t.Helper()
-	memory := flows.New(flows.Config{State: c.state, TrustDomain: trustDomain, Recall: c.rpc.Recall})
+	memory := flowhistory.New(flowhistory.Config{State: c.state, TrustDomain: trustDomain, Recall: c.rpc.Recall})
 	for first := time.Now(); ; {
 		began := time.Now()
 		report, err := memory.Report(t.Context(), w)

@@ -29,8 +29,8 @@ import (
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/meshpb"
-	"github.com/meshd/meshd/server/proof"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -98,9 +98,9 @@ type Config struct {
 	ClusterKey ca.Wrapper
 	// Nomad, Kubernetes and ECS list the platforms of join rules. Retired, unless nil, is told
 	// of each node that was "drained" or "deleted" with its allocation; it must not block.
-	Nomad      proof.Nomads
-	Kubernetes proof.Clusters
-	ECS        proof.Regions
+	Nomad      attest.Nomads
+	Kubernetes attest.Clusters
+	ECS        attest.Regions
 	Retired    func(platform, node, change string, revision uint64)
 }
 
@@ -147,7 +147,7 @@ type Server struct {
 	reports   *problemReports
 	shares    shares
 	counted   sharedCensus
-	proofs    *proof.Checker
+	proofs    *attest.Checker
 	isolated  atomic.Bool // it has no majority behind it
 
 	unrecorded chan *issued // see recordLate
@@ -165,7 +165,7 @@ func New(config Config, st *state.State, authority Authority, log *slog.Logger) 
 	s := &Server{
 		config: config, state: st, authority: authority, log: log,
 		limits: newLimits(config), fleet: newFleet(), watchers: newWatchers(),
-		admission: newAdmission(config.Syncs), turns: make(chan struct{}, runtime.GOMAXPROCS(0)), reports: newProblemReports(), proofs: proof.New(),
+		admission: newAdmission(config.Syncs), turns: make(chan struct{}, runtime.GOMAXPROCS(0)), reports: newProblemReports(), proofs: attest.New(),
 		stop: make(chan struct{}),
 	}
 	s.unrecorded = make(chan *issued, maxUnrecorded)

@@ -8,7 +8,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
-	"github.com/meshd/meshd/server/rotation"
+	"github.com/meshd/meshd/server/pki/rotation"
 )
 
 // CALevel is the feature level of rotations, revocations and authorities other than the builtin one.

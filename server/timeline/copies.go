@@ -16,8 +16,8 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
 
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/durable"
 )
 
 const (
@@ -185,7 +185,7 @@ func (t *Timeline) save(ctx context.Context, f *file) {
 		return
 	}
 	if f.appended += len(next); f.appended > rewriteAfter {
-		next, write, f.appended = t.after(0), durable.WriteFile, 0
+		next, write, f.appended = t.after(0), system.WriteDurably, 0
 	}
 	var lines bytes.Buffer
 	for _, e := range next {

@@ -118,7 +118,12 @@ func forbidden(name, dep string) string {
 	switch {
 	case within(dep, "tests") && !within(name, "tests"):
 		return "nobody imports tests"
-	case within(name, "internal") && !within(dep, "internal"):
+	case within(name, "internal/platform"):
+		if !within(dep, "internal") && !within(dep, "catalog") && !within(dep, "ca") {
+			return "clients of other systems import only shared code, catalog and ca"
+		}
+		return ""
+	case within(name, "internal") && (!within(dep, "internal") || within(dep, "internal/platform")):
 		return "shared code imports only other shared code"
 	case within(name, "agent") && within(dep, "server") && dep != "server/meshpb" && dep != "server/client":
 		return "agent and server meet only through server/meshpb and server/client"

@@ -18,8 +18,8 @@ func TestServersFetchThroughTheGuard(t *testing.T) {
 	fixed := []string{
 		"server/alert/",             // webhooks
 		"server/client/",            // the SDK, whose caller names the servers
-		"server/proof/ecs.go",       // sts_address
-		"server/proof/nomad.go",     // the Nomad API
+		"server/attest/ecs.go",      // sts_address
+		"server/attest/nomad.go",    // the Nomad API
 		"server/store/consulstore/", // the store
 	}
 	unguarded := regexp.MustCompile(`http\.(Transport\{|DefaultTransport|DefaultClient|Get\(|Post\(|Head\()`)

@@ -19,8 +19,8 @@ import (
 func TestOnlyOnePackageCompilesExpressions(t *testing.T) {
 	t.Parallel()
 	exempt := map[string]string{
-		"catalog/joinrule_platforms.go": "its callers pass literals",
-		"catalog/consul/filter.go":      "it measures a filter's expressions before bexpr compiles them",
+		"catalog/joinrule_platforms.go":      "its callers pass literals",
+		"internal/platform/consul/filter.go": "it measures a filter's expressions before bexpr compiles them",
 	}
 	compilers := map[string][]string{
 		`"regexp"`:                        {"Compile", "MustCompile", "Match"},

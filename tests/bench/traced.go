@@ -5,7 +5,7 @@ import (
 	"math"
 	"sync/atomic"
 
-	"github.com/meshd/meshd/agent/otlp"
+	"github.com/meshd/meshd/agent/telemetry/otlp"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/tracing"
 	"github.com/meshd/meshd/tests/bench/harness"

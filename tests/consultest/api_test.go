@@ -16,7 +16,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/platform/consul"
 	ct "github.com/meshd/meshd/tests/consultest"
 )
 

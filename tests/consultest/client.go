@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // Service starts an application that answers with its ID, and returns its registration, with a

@@ -8,7 +8,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/txtar"
 
-	"github.com/meshd/meshd/catalog/consul/importer"
+	"github.com/meshd/meshd/cmd/meshctl/consulimport"
 	"github.com/meshd/meshd/intentions"
 )
 
@@ -43,14 +43,14 @@ func Samples(tb testing.TB, folder string) (all []Sample) {
 }
 
 // Import writes the files into a new folder, and translates them.
-func (s Sample) Import(t *testing.T) (folder string, result *importer.Result, err error) {
+func (s Sample) Import(t *testing.T) (folder string, result *consulimport.Result, err error) {
 	t.Helper()
 	folder = filepath.Join(t.TempDir(), cmp.Or(s.Name, "host"))
 	Check(t, txtar.Write(s.Archive, folder))
-	in, err := importer.ReadFiles(folder)
+	in, err := consulimport.ReadFiles(folder)
 	if err == nil {
 		in.DefaultPolicy = intentions.Action(s.Facts["default"])
-		result, err = importer.Translate(in)
+		result, err = consulimport.Translate(in)
 	}
 	return folder, result, err
 }

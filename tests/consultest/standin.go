@@ -13,8 +13,8 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
-	"github.com/meshd/meshd/agent/changes"
-	"github.com/meshd/meshd/catalog/consul"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 // standIn is no Consul. It answers the calls of the sync and the import, in the tests that a

@@ -120,7 +120,7 @@ func TestImportFromConsul(t *testing.T) {
 func TestServersTakeEveryImport(t *testing.T) {
 	t.Parallel()
 	m := ct.NewMesh(t)
-	for _, s := range ct.Samples(t, "../../catalog/consul/importer/testdata") {
+	for _, s := range ct.Samples(t, "../../cmd/meshctl/consulimport/testdata") {
 		files, _, _ := s.Import(t)
 		out := t.TempDir()
 		_, err := m.Ctl("import", "consul", "--files", files, "--default-policy", s.Facts["default"], "--out", out)

@@ -17,9 +17,9 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/meshd/meshd/catalog/kube"
-	"github.com/meshd/meshd/catalog/kube/kubetest"
-	"github.com/meshd/meshd/server/proof/prooftest"
+	"github.com/meshd/meshd/internal/platform/kube"
+	"github.com/meshd/meshd/internal/platform/kube/kubetest"
+	"github.com/meshd/meshd/server/attest/attesttest"
 )
 
 const kubernetesGuide = "../../docs/guide/kubernetes"
@@ -137,11 +137,11 @@ func project(h *host, d deployment, token string) (flag string) {
 // kubernetesStandIn plays the API server and the controller of EndpointSlices.
 type kubernetesStandIn struct {
 	api    *kubetest.API
-	signer prooftest.Signer
+	signer attesttest.Signer
 }
 
 func newKubernetesStandIn(*cluster) controlPlane {
-	signer := prooftest.NewSigner("Kubernetes stand-in", nil)
+	signer := attesttest.NewSigner("Kubernetes stand-in", nil)
 	return kubernetesStandIn{kubetest.New(signer.JWKS()), signer}
 }
 
@@ -156,7 +156,7 @@ func (k kubernetesStandIn) reach(h *host, _ string) kube.Connection {
 func (k kubernetesStandIn) create(d deployment, name string) (uid, token string) {
 	namespace, account := d.Metadata.Namespace, d.Spec.Template.Spec.ServiceAccountName
 	k.api.Put("pods/"+namespace+"/"+name, fmt.Sprintf(`{"metadata":{"uid":%q},"spec":{"serviceAccountName":%q}}`, name, account))
-	return name, k.signer.JWT(prooftest.PodClaims(namespace, account, name, name, time.Now()))
+	return name, k.signer.JWT(attesttest.PodClaims(namespace, account, name, name, time.Now()))
 }
 
 func (k kubernetesStandIn) terminate(name string) {

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/server/proof/prooftest"
+	"github.com/meshd/meshd/server/attest/attesttest"
 )
 
 // platformLimit is long for an API server that starts on a busy machine.
@@ -130,7 +130,7 @@ func TestKubernetes(t *testing.T) {
 func TestECS(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	c.server.serveInside("127.0.0.1:8443", http.HandlerFunc(prooftest.STS))
+	c.server.serveInside("127.0.0.1:8443", http.HandlerFunc(attesttest.STS))
 	c.configure(`ecs = [{ region = "eu-west-1", sts_address = "http://127.0.0.1:8443", forget_after = "1s" }]`)
 	c.applyGuide("../../docs/guide/ecs.md")
 	vm := c.apiVM("web")
@@ -147,9 +147,9 @@ func TestECS(t *testing.T) {
 		t.Fatal(err)
 	}
 	mesh := definition.ContainerDefinitions[0]
-	run := func(name string) (*host, *prooftest.Task, *process) {
+	run := func(name string) (*host, *attesttest.Task, *process) {
 		h := c.net.host(t, name)
-		ecs := &prooftest.Task{ID: strings.Repeat(name, 32), Family: definition.Family, Role: "web-task", NetworkMode: definition.NetworkMode, Labels: mesh.DockerLabels}
+		ecs := &attesttest.Task{ID: strings.Repeat(name, 32), Family: definition.Family, Role: "web-task", NetworkMode: definition.NetworkMode, Labels: mesh.DockerLabels}
 		h.serveInside("127.0.0.1:8170", ecs)
 		for variable, value := range ecs.Environment("http://127.0.0.1:8170") {
 			h.Env = append(h.Env, variable+"="+value)

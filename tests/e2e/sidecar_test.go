@@ -12,7 +12,7 @@ import (
 	"text/template"
 	"time"
 
-	"github.com/meshd/meshd/server/proof/prooftest"
+	"github.com/meshd/meshd/server/attest/attesttest"
 )
 
 // serveInside serves HTTP in the host's network until the test ends.
@@ -40,7 +40,7 @@ func (c *cluster) fingerprint() string {
 // TestJoinInClouds: agents join with what a stand-in for each metadata service gives them.
 func TestJoinInClouds(t *testing.T) {
 	t.Parallel()
-	c, clouds := newCluster(t), prooftest.NewClouds()
+	c, clouds := newCluster(t), attesttest.NewClouds()
 	for _, cloud := range []string{"aws", "gcp", "azure"} {
 		rule, err := json.Marshal(clouds.Rule(cloud))
 		if err != nil {
@@ -84,7 +84,7 @@ func renderSidecar(t *testing.T, c *cluster, h *host, allocation string) {
 // page. Nomad is a stand-in.
 func TestNomadSidecar(t *testing.T) {
 	t.Parallel()
-	c, nomad := newCluster(t), prooftest.NewNomad()
+	c, nomad := newCluster(t), attesttest.NewNomad()
 	c.server.serveInside("127.0.0.1:4646", nomad)
 	c.daemon.Stop(t, 30*time.Second)
 	c.server.Write(readFile(t, c.config)+`nomad = [{ name = "prod", address = "http://127.0.0.1:4646" }]`, 0o600, "server.hcl")
@@ -111,7 +111,7 @@ func TestNomadSidecar(t *testing.T) {
 	wait := func(limit string) result {
 		return alloc.Run("meshd", "health", "--wait", limit, "--socket", alloc.Path("tmp", "agent.sock"))
 	}
-	identify := func(at time.Time) { alloc.Write(nomad.JWT(prooftest.NomadClaims("a1", at)), 0o600, "nomad_mesh.jwt") }
+	identify := func(at time.Time) { alloc.Write(nomad.JWT(attesttest.NomadClaims("a1", at)), 0o600, "nomad_mesh.jwt") }
 	const api, web, ready, limit = "http://127.0.0.1:9191/", "http://127.0.0.1:9100/", "http://127.0.0.1:7492/ready", 30 * time.Second
 	task := start()
 	eventually(t, limit, "the waiting task tells what is missing", func() string {

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
-	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/identity/leaf"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"

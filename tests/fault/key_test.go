@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
 )
@@ -56,7 +56,7 @@ func (r *keyRig) armLeader(s *cluster.Server, point string) {
 		s.Stop()
 	}
 	env := s.Env
-	s.Env = append(slices.Clone(env), fault.EnvPoints+"="+point+"=exit")
+	s.Env = append(slices.Clone(env), failpoint.EnvPoints+"="+point+"=exit")
 	s.Start()
 	s.Env = env
 	s.Ready(time.Minute)
@@ -134,8 +134,8 @@ func TestKeyRotation(t *testing.T) {
 		r := &keyRig{Cluster: cluster.New(run.T, cluster.Plan{Servers: 3, Faulty: true}), t: run.T}
 		traffic, load := r.Mesh(cluster.Programs()).Traffic(40), r.Load(run.Random, 4, 60)
 		points := []string{
-			fault.KeyRewrapAfter, fault.KeyActivateBefore, fault.KeyActivateAfter, fault.KeyAdoptBefore, fault.KeyAdoptAfter, fault.KeyAuditAfter,
-			fault.KeyRetireBefore, fault.KeyRetireAfter,
+			failpoint.KeyRewrapAfter, failpoint.KeyActivateBefore, failpoint.KeyActivateAfter, failpoint.KeyAdoptBefore, failpoint.KeyAdoptAfter, failpoint.KeyAuditAfter,
+			failpoint.KeyRetireBefore, failpoint.KeyRetireAfter,
 		}
 		var slowest time.Duration
 		for i, point := range points {
@@ -159,7 +159,7 @@ func TestKeyRotationInExternalStore(t *testing.T) {
 			r := &keyRig{Cluster: cluster.New(t, cluster.Plan{Servers: 3, Faulty: true, Store: kind}), t: t}
 			first, down := r.Servers[0], r.Servers[2]
 			says(first, 0, "snapshot save "+first.Path("old.snapshot"), "saved")
-			r.crash(down, fault.KeyRewrapAfter)
+			r.crash(down, failpoint.KeyRewrapAfter)
 
 			id := r.place(r.Others(down))
 			says(first, 7, "operator key rotate", "server s3 is unreachable")

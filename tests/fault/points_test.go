@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
@@ -20,7 +20,7 @@ func TestFailpoints(t *testing.T) {
 	cluster.Row(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Faulty: true})
 		l := c.Load(r.Random, 8, 200)
-		points := slices.DeleteFunc(fault.Points(), func(p string) bool {
+		points := slices.DeleteFunc(failpoint.Points(), func(p string) bool {
 			return strings.HasPrefix(p, "snapshot-") || strings.HasPrefix(p, "truncate-") || strings.HasPrefix(p, "key-")
 		})
 		r.Random.Shuffle(len(points), func(i, j int) { points[i], points[j] = points[j], points[i] })
@@ -46,7 +46,7 @@ func TestFirstStart(t *testing.T) {
 	cluster.Row(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Faulty: true})
 		s := c.Servers[0]
-		for _, point := range []string{fault.KeyWriteBefore, fault.KeyWriteAfter, fault.CASignBefore} {
+		for _, point := range []string{failpoint.KeyWriteBefore, failpoint.KeyWriteAfter, failpoint.CASignBefore} {
 			s.Kill()
 			if err := os.RemoveAll(s.Data()); err != nil {
 				r.Fatal(err)
@@ -69,14 +69,14 @@ func TestFirstStart(t *testing.T) {
 }
 
 // dies starts a server with a failpoint and waits until that has ended it.
-func dies(r *cluster.Run, s *cluster.Server, failpoint string) {
+func dies(r *cluster.Run, s *cluster.Server, setting string) {
 	r.Helper()
 	env := s.Env
-	s.Env = append(slices.Clone(env), fault.EnvPoints+"="+failpoint)
+	s.Env = append(slices.Clone(env), failpoint.EnvPoints+"="+setting)
 	s.Start()
 	s.Env = env
 	ends(r, s, 20*time.Second)
-	point, _, _ := strings.Cut(failpoint, "=")
+	point, _, _ := strings.Cut(setting, "=")
 	if log, err := os.ReadFile(s.Process.Log); err != nil || !strings.Contains(string(log), "failpoint "+point) {
 		r.Fatalf("%s ended, and not at %s: %v", s.Name, point, err)
 	}

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/client"
-	"github.com/meshd/meshd/server/fault"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
@@ -20,7 +20,7 @@ import (
 // state each 8192 entries, and keeps 10240. Here it looks for that every second, not
 // every half minute, so that the row is about the link and not about patience.
 const (
-	looks    = fault.EnvSnapshotInterval + "=1s"
+	looks    = failpoint.EnvSnapshotInterval + "=1s"
 	cuts     = 2
 	missed   = 1000   // entries between two looks at that
 	missable = 60_000 // entries at most

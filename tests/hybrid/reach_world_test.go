@@ -24,7 +24,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/agent/leaf"
+	"github.com/meshd/meshd/agent/identity/leaf"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"

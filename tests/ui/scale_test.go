@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/agent/flowstore"
+	"github.com/meshd/meshd/agent/telemetry/flowstore"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
-	"github.com/meshd/meshd/proxy/tally"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/tests/machines"
 )
 

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/meshd/meshd/catalog/system"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/internal/terminal"
 )
 

@@ -21,9 +21,9 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
-	"github.com/meshd/meshd/catalog/system"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/client"
 )
 

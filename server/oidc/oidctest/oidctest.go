@@ -16,9 +16,9 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
-	"github.com/meshd/meshd/server/proof/prooftest"
 )
 
 // The person.
@@ -33,18 +33,18 @@ const clientSecret = "a secret+with/signs"
 type StandIn struct {
 	*httptest.Server
 	Config *oidc.Config
-	Signer prooftest.Signer
+	Signer attesttest.Signer
 
 	mu             sync.Mutex
-	userInfo       prooftest.Claims
+	userInfo       attesttest.Claims
 	userInfoStatus int
-	issue          func(prooftest.Claims) string
+	issue          func(attesttest.Claims) string
 	grants         map[string]url.Values // the parameters that began each open login
 }
 
 // Start starts one, and writes the files of its Config to dir. Close it.
 func Start(dir string) (*StandIn, error) {
-	s := &StandIn{Signer: prooftest.NewSigner("key-1", nil), grants: map[string]url.Values{}}
+	s := &StandIn{Signer: attesttest.NewSigner("key-1", nil), grants: map[string]url.Values{}}
 	s.issue = s.Signer.JWT
 	s.Server = httptest.NewTLSServer(s)
 	s.Config = &oidc.Config{
@@ -56,7 +56,7 @@ func Start(dir string) (*StandIn, error) {
 }
 
 // Issue sets how the right claims become an ID token from now on.
-func (s *StandIn) Issue(issue func(prooftest.Claims) string) {
+func (s *StandIn) Issue(issue func(attesttest.Claims) string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.issue = issue
@@ -70,13 +70,13 @@ func (s *StandIn) FailUserInfo(status int) {
 }
 
 // SetUserInfo adds claims to the response of the userinfo endpoint.
-func (s *StandIn) SetUserInfo(claims prooftest.Claims) {
+func (s *StandIn) SetUserInfo(claims attesttest.Claims) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.userInfo = claims
 }
 
-type object = prooftest.Claims
+type object = attesttest.Claims
 
 func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()

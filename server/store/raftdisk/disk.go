@@ -19,8 +19,7 @@ import (
 	"github.com/hashicorp/raft-wal/segment"
 	"github.com/hashicorp/raft-wal/types"
 
-	"github.com/meshd/meshd/catalog/system"
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -100,7 +99,7 @@ func Open(cfg Config, logger hclog.Logger, fatal func(error), writes *Watchdog) 
 		return nil, err
 	}
 	// The names of the folders that were made, and that of the directory.
-	if err := errors.Join(durable.SyncDir(cfg.Dir), durable.SyncDir(filepath.Dir(cfg.Dir))); err != nil {
+	if err := errors.Join(system.SyncDir(cfg.Dir), system.SyncDir(filepath.Dir(cfg.Dir))); err != nil {
 		return nil, fmt.Errorf("sync the state directory: %w", err)
 	}
 	return d, d.verify()

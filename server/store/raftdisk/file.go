@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 	"golang.org/x/sys/unix"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 )
 
 // zeroAhead is how much of a file is filled with zeros at a time, ahead of the log's end.
@@ -57,7 +57,7 @@ func (f *segmentFile) fill(end int64) error {
 
 // Sync implements types.WritableFile.
 func (f *segmentFile) Sync() error {
-	if err := fault.Err(fault.FsyncBefore); err != nil {
+	if err := failpoint.Err(failpoint.FsyncBefore); err != nil {
 		return err
 	}
 	begun := time.Now()
@@ -67,7 +67,7 @@ func (f *segmentFile) Sync() error {
 	if f.segments.observeSync != nil {
 		f.segments.observeSync(time.Since(begun))
 	}
-	return fault.Err(fault.FsyncAfter)
+	return failpoint.Err(failpoint.FsyncAfter)
 }
 
 // dataFile is a file whose Sync leaves out what is not needed to read it back: the time of the

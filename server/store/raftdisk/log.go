@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 	wal "github.com/hashicorp/raft-wal"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -114,7 +114,7 @@ func (l *Log) StoreLogs(entries []*raft.Log) error {
 		}
 	}
 	return l.guard("write log entries", func() error {
-		if err := fault.Err(fault.LogWriteBefore); err != nil {
+		if err := failpoint.Err(failpoint.LogWriteBefore); err != nil {
 			return err
 		}
 		id, written := l.meta.newest()
@@ -126,7 +126,7 @@ func (l *Log) StoreLogs(entries []*raft.Log) error {
 				return err
 			}
 		}
-		return fault.Err(fault.LogWriteAfter)
+		return failpoint.Err(failpoint.LogWriteAfter)
 	})
 }
 
@@ -140,13 +140,13 @@ func (l *Log) DeleteRange(first, last uint64) error {
 		l.segments.allocate()
 	}
 	return l.guard("cut the log", func() error {
-		if err := fault.Err(fault.TruncateBefore); err != nil {
+		if err := failpoint.Err(failpoint.TruncateBefore); err != nil {
 			return err
 		}
 		if err := l.WAL.DeleteRange(first, last); err != nil {
 			return err //nolint:wrapcheck // guard does
 		}
-		return fault.Err(fault.TruncateAfter)
+		return failpoint.Err(failpoint.TruncateAfter)
 	})
 }
 
@@ -154,13 +154,13 @@ func (l *Log) DeleteRange(first, last uint64) error {
 // and the process ends anyway.
 func (l *Log) vote(write func() error) error {
 	err := l.guard("write Raft's term or vote", func() error {
-		if err := fault.Err(fault.VoteBefore); err != nil {
+		if err := failpoint.Err(failpoint.VoteBefore); err != nil {
 			return err
 		}
 		if err := write(); err != nil {
 			return err
 		}
-		return fault.Err(fault.VoteAfter)
+		return failpoint.Err(failpoint.VoteAfter)
 	})
 	if err != nil {
 		select {}

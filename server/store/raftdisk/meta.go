@@ -16,7 +16,7 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 	"golang.org/x/sys/unix"
 
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -58,7 +58,7 @@ func (m *metaFile) Load(dir string) (types.PersistentState, error) {
 	m.dir = dir
 	// A crash may have come between the exchange of the two names and its sync: the file
 	// that is overwritten next must not be the one that a power loss would bring back.
-	if err := durable.SyncDir(dir); err != nil {
+	if err := system.SyncDir(dir); err != nil {
 		return types.PersistentState{}, fmt.Errorf("sync the log's directory: %w", err)
 	}
 	data, err := os.ReadFile(filepath.Join(dir, metaName)) //nolint:gosec // a fixed name in the operator's directory
@@ -168,19 +168,19 @@ func (m *metaFile) replace(data []byte) error {
 	}
 	switch {
 	case err == nil:
-		return durable.SyncDir(m.dir)
+		return system.SyncDir(m.dir)
 	case !slices.ContainsFunc([]error{unix.ENOENT, unix.EINVAL, unix.ENOSYS, unix.ENOSPC, unix.EDQUOT}, func(is error) bool { return errors.Is(err, is) }):
 		return err
 	}
 	// The first time there is no file to exchange names with, some file systems can't do
 	// it, and a disk that was full from the beginning has only the reserve. Nothing has
 	// changed yet.
-	err = durable.WriteFile(path, data)
+	err = system.WriteDurably(path, data)
 	if errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) {
 		if err := os.Remove(filepath.Join(m.dir, reserveName)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("give up the reserve: %w", err)
 		}
-		err = durable.WriteFile(path, data)
+		err = system.WriteDurably(path, data)
 	}
 	return err
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 	"golang.org/x/sys/unix"
 
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -83,7 +83,7 @@ func (s *segments) allocate() {
 	s.free.Store(free)
 	path := filepath.Join(s.dir, reserveName)
 	if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-		_ = durable.WriteFile(path, make([]byte, reserveBytes))
+		_ = system.WriteDurably(path, make([]byte, reserveBytes))
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -164,7 +164,7 @@ func (s *segments) Create(dir, name string, size uint64) (types.WritableFile, er
 		// found as a spare file again.
 		err := os.Rename(filepath.Join(s.dir, spareName), filepath.Join(dir, name))
 		if err == nil {
-			err = durable.SyncDir(dir)
+			err = system.SyncDir(dir)
 		}
 		if err == nil {
 			return s.OpenWriter(dir, name)

@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -92,7 +92,7 @@ type sealedSink struct {
 // Close implements io.Closer. Both files exist since Create. After a Cancel neither does,
 // and there is nothing to close.
 func (s sealedSink) Close() error {
-	if err := durable.SyncDir(s.dir); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := system.SyncDir(s.dir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return errors.Join(err, s.Cancel())
 	}
 	return s.SnapshotSink.Close() //nolint:wrapcheck // Raft says what it was doing

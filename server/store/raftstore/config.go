@@ -9,7 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store/raftdisk"
 )
 
@@ -66,7 +66,7 @@ func (c Config) withDefaults() Config {
 	c.CommitInterval = cmp.Or(c.CommitInterval, 10*time.Millisecond)
 	c.SegmentBytes = cmp.Or(c.SegmentBytes, 64<<20)
 	c.SnapshotEntries = cmp.Or(c.SnapshotEntries, 8192)
-	c.SnapshotInterval = cmp.Or(c.SnapshotInterval, fault.SnapshotInterval(30*time.Second))
+	c.SnapshotInterval = cmp.Or(c.SnapshotInterval, failpoint.SnapshotInterval(30*time.Second))
 	c.TrailingEntries = cmp.Or(c.TrailingEntries, 10240)
 	return c
 }

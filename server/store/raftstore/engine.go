@@ -22,7 +22,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
 )
@@ -138,7 +138,7 @@ func (e *Engine) Run(ctx context.Context) error {
 	}
 	defer close(e.stopped)
 	defer e.endCalls()
-	if err := fault.Check(); err != nil {
+	if err := failpoint.Check(); err != nil {
 		return fmt.Errorf("run the store: %w", err)
 	}
 	logger := newLogger(e.log)

@@ -10,7 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
 )
@@ -116,7 +116,7 @@ func newInstance(dir, name string) (string, error) {
 	var random [instanceDigits / 2]byte
 	_, _ = rand.Read(random[:]) // never fails: crypto/rand.Read ends the process instead
 	instance := hex.EncodeToString(random[:])
-	if err := durable.WriteFile(filepath.Join(dir, instanceFile), []byte(instance+"\n")); err != nil {
+	if err := system.WriteDurably(filepath.Join(dir, instanceFile), []byte(instance+"\n")); err != nil {
 		return "", fmt.Errorf("write the instance of the state directory: %w", err)
 	}
 	return name + "." + instance, nil

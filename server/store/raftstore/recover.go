@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/server/durable"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
 )
@@ -131,7 +131,7 @@ func Recover(dir, id, address string) (err error) {
 	err = raft.RecoverCluster(e.raftConfig(hclog.NewNullLogger()), &stateMachine{engine: e}, d.Log, d.Log, d.Snapshots, transport,
 		configuration([]Member{{ID: next, Address: address}}))
 	if err != nil {
-		return errors.Join(err, durable.WriteFile(path, before))
+		return errors.Join(err, system.WriteDurably(path, before))
 	}
 	select {
 	case err := <-e.fatal:

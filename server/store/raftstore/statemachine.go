@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -53,7 +53,7 @@ func (m *stateMachine) apply(entry *raft.Log) outcome {
 	if m.broken != nil {
 		return outcome{err: m.broken}
 	}
-	fault.Point(fault.ApplyBefore)
+	failpoint.Point(failpoint.ApplyBefore)
 	c, err := decodeCommand(entry.Data)
 	if err != nil {
 		m.broken = fmt.Errorf("apply log entry %d: %w", entry.Index, err)
@@ -62,7 +62,7 @@ func (m *stateMachine) apply(entry *raft.Log) outcome {
 	}
 	o := m.change(c, entry.Index)
 	o.index = entry.Index
-	fault.Point(fault.ApplyAfter)
+	failpoint.Point(failpoint.ApplyAfter)
 	return o
 }
 
@@ -104,7 +104,7 @@ func (m *stateMachine) Snapshot() (raft.FSMSnapshot, error) {
 
 // Restore implements raft.FSM.
 func (m *stateMachine) Restore(r io.ReadCloser) error {
-	fault.Point(fault.SnapshotInstallBefore)
+	failpoint.Point(failpoint.SnapshotInstallBefore)
 	err := m.engine.keyspace.Load(r)
 	if closed := r.Close(); err == nil {
 		err = closed
@@ -114,7 +114,7 @@ func (m *stateMachine) Restore(r io.ReadCloser) error {
 		m.engine.checkClaim()
 		m.engine.wakeWaiters()
 	}
-	fault.Point(fault.SnapshotInstallAfter)
+	failpoint.Point(failpoint.SnapshotInstallAfter)
 	return err
 }
 
@@ -127,12 +127,12 @@ type savedState struct {
 // snapshot; a failed sync, which Close does, is fatal.
 func (s savedState) Persist(sink raft.SnapshotSink) error {
 	size := int64(0)
-	err := fault.Err(fault.SnapshotWriteBefore)
+	err := failpoint.Err(failpoint.SnapshotWriteBefore)
 	if err == nil {
 		size, err = s.saved.WriteTo(sink)
 	}
 	if err == nil {
-		err = fault.Err(fault.SnapshotWriteMiddle)
+		err = failpoint.Err(failpoint.SnapshotWriteMiddle)
 	}
 	if err != nil {
 		return errors.Join(fmt.Errorf("write snapshot %s: %w", sink.ID(), err), sink.Cancel())
@@ -144,7 +144,7 @@ func (s savedState) Persist(sink raft.SnapshotSink) error {
 	}
 	s.engine.snapshots.saved.Add(1)
 	s.engine.snapshots.bytes.Store(uint64(size))
-	fault.Point(fault.SnapshotWriteAfter)
+	failpoint.Point(failpoint.SnapshotWriteAfter)
 	return nil
 }
 

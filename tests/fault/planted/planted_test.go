@@ -15,7 +15,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/tests/fault/faultfs"
@@ -294,7 +294,7 @@ func voteTwice(t *testing.T, planted bug) error {
 // TestPlanted runs each scenario without its bug and with it. The checkers must find
 // nothing, and then a violation of the right kind.
 func TestPlanted(t *testing.T) {
-	if fault.Enabled {
+	if failpoint.Enabled {
 		t.Skip("this build is only for TestPoints")
 	}
 	for _, s := range scenarios() {

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/server/fault"
+	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/tests/fault/history"
@@ -100,7 +100,7 @@ func writeOn(ctx context.Context, e *raftstore.Engine, w int) error {
 // storePoints are the failpoints that a lone server comes by; the others are for
 // real servers, see TestFailpoints in tests/fault.
 func storePoints() []string {
-	return slices.DeleteFunc(fault.Points(), func(point string) bool {
+	return slices.DeleteFunc(failpoint.Points(), func(point string) bool {
 		return strings.HasPrefix(point, "ca-") || strings.HasPrefix(point, "key-")
 	})
 }
@@ -109,7 +109,7 @@ func storePoints() []string {
 // it is half done with something; once at the first time that it comes by, once
 // later. What it acknowledged is there when it starts again.
 func TestPoints(t *testing.T) {
-	if fault.Enabled {
+	if failpoint.Enabled {
 		t.Skip("the programs that this test starts are the ones that can fail")
 	}
 	built, log := program(t), history.New()
@@ -151,7 +151,7 @@ func writeUntil(t *testing.T, built, dir, points string, log *history.History, c
 	ctx, stop := context.WithTimeout(t.Context(), patience)
 	defer stop()
 	cmd := exec.CommandContext(ctx, built, "-test.run=^TestWriter$")
-	cmd.Env = append(os.Environ(), dirEnv+"="+dir, fault.EnvPoints+"="+points)
+	cmd.Env = append(os.Environ(), dirEnv+"="+dir, failpoint.EnvPoints+"="+points)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	out, err := cmd.StdoutPipe()

@@ -19,10 +19,10 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/catalog/consul"
-	"github.com/meshd/meshd/catalog/consul/importer"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/cmd/meshctl/consulimport"
+	"github.com/meshd/meshd/internal/platform/consul"
 	ct "github.com/meshd/meshd/tests/consultest"
 )
 
@@ -30,7 +30,7 @@ import (
 // and a real Envoy that it configures decides every request.
 func TestImportDecidesAsConsul(t *testing.T) {
 	var samples, connections, requests, reported int
-	for _, s := range ct.Samples(t, "../../../catalog/consul/importer/testdata") {
+	for _, s := range ct.Samples(t, "../../../cmd/meshctl/consulimport/testdata") {
 		if s.Facts["consul"] == "none" {
 			continue
 		}
@@ -41,23 +41,23 @@ func TestImportDecidesAsConsul(t *testing.T) {
 			compareRunning(t, j.Consul, result)
 			compareChains(t, j.Consul, result)
 			samples++
-			ct.Check(t, result.Decide(importer.Specs(result.Resources), func(d importer.Decision) {
+			ct.Check(t, result.Decide(consulimport.Specs(result.Resources), func(d consulimport.Decision) {
 				source, destination := original(result, d.Source.Name), original(result, d.Destination.Name)
-				allowed, withoutJWT := false, d.Consul == importer.Allow
+				allowed, withoutJWT := false, d.Consul == consulimport.Allow
 				if s.Facts["consul"] == "envoy" && d.Request.Method == "" {
-					d.Request = importer.Request{Method: http.MethodGet, Path: "/"}
+					d.Request = consulimport.Request{Method: http.MethodGet, Path: "/"}
 				}
 				if d.Request.Method == "" { // this check looks at no JWT
 					allowed, _, err = j.Connect().IntentionCheck(&api.IntentionCheck{Source: source, Destination: destination}, nil)
 					ct.Check(t, err)
-					connections, withoutJWT = connections+1, d.Consul != importer.Deny
+					connections, withoutJWT = connections+1, d.Consul != consulimport.Deny
 				} else {
 					allowed = j.send(t, source, destination, d.Request)
 					requests++
 				}
 				inReport := slices.Contains(strings.Split(s.Facts["differ"], ", "), d.Source.Name+" "+d.Destination.Name)
-				switch same := allowed == (d.Mesh == importer.Allow); {
-				case allowed != withoutJWT && d.Consul != importer.AllowWithJWT, !same && (!inReport || !allowed):
+				switch same := allowed == (d.Mesh == consulimport.Allow); {
+				case allowed != withoutJWT && d.Consul != consulimport.AllowWithJWT, !same && (!inReport || !allowed):
 					t.Errorf("Consul allows: %v, but %+v", allowed, d)
 				case !same:
 					reported++
@@ -69,7 +69,7 @@ func TestImportDecidesAsConsul(t *testing.T) {
 }
 
 // original returns Consul's name of a service, from the report.
-func original(r *importer.Result, name string) string {
+func original(r *consulimport.Result, name string) string {
 	for _, n := range r.Notes {
 		if was, ok := strings.CutPrefix(n.Where, "service "); ok && strings.HasPrefix(n.Text, "is called "+name+":") {
 			return was
@@ -121,18 +121,18 @@ func load(t *testing.T, s ct.Sample, folder string) *ct.Consul {
 }
 
 // compareRunning demands that the running Consul gives the same as its files.
-func compareRunning(t *testing.T, c *ct.Consul, fromFiles *importer.Result) {
+func compareRunning(t *testing.T, c *ct.Consul, fromFiles *consulimport.Result) {
 	t.Helper()
-	in, err := importer.Fetch(t.Context(), consul.Connection{Address: c.Address, Token: ca.NewSecret([]byte(ct.RootToken))})
+	in, err := consulimport.Fetch(t.Context(), consul.Connection{Address: c.Address, Token: ca.NewSecret([]byte(ct.RootToken))})
 	ct.Check(t, err)
-	running, err := importer.Translate(in)
+	running, err := consulimport.Translate(in)
 	ct.Check(t, err)
-	central := func(r *importer.Result) []manifest.Resource {
+	central := func(r *consulimport.Result) []manifest.Resource {
 		return slices.DeleteFunc(slices.Clone(r.Resources), func(r manifest.Resource) bool {
 			return !slices.Contains([]string{"intention", "route", "service_policy"}, r.Kind)
 		})
 	}
-	if diff := cmp.Diff(importer.Specs(central(fromFiles)), importer.Specs(central(running))); diff != "" {
+	if diff := cmp.Diff(consulimport.Specs(central(fromFiles)), consulimport.Specs(central(running))); diff != "" {
 		t.Errorf("(-files +running):\n%s", diff)
 	}
 	for _, r := range running.Resources {
@@ -143,7 +143,7 @@ func compareRunning(t *testing.T, c *ct.Consul, fromFiles *importer.Result) {
 }
 
 // compareChains demands that each rule ends where the chain that Consul compiles does.
-func compareChains(t *testing.T, c *ct.Consul, result *importer.Result) {
+func compareChains(t *testing.T, c *ct.Consul, result *consulimport.Result) {
 	t.Helper()
 	for _, r := range result.Resources {
 		route, ok := r.Value.(traffic.Route)
@@ -192,7 +192,7 @@ type judge struct {
 	callers  map[string]*http.Client
 }
 
-func (j judge) send(t *testing.T, source, destination string, r importer.Request) (allowed bool) {
+func (j judge) send(t *testing.T, source, destination string, r consulimport.Request) (allowed bool) {
 	t.Helper()
 	if j.sidecars[destination] == "" {
 		s, port, admin := ct.Service(t, destination, destination), ct.Port(), ct.At(ct.Port())

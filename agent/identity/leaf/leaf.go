@@ -1,0 +1,417 @@
+// Package leaf renews the certificates of a host: the node's, and one for each
+// service that runs here.
+//
+// Keys are made here and go nowhere but to the host's own proxy. A leaf is
+// renewed at half of its life. While that fails, the old one stays in use until
+// it expires, and when a quarter of its life is left there is an alarm. Leaves
+// are on disk before they are used, so that a restart needs no server.
+package leaf
+
+import (
+	"cmp"
+	"context"
+	"crypto/ecdsa"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+const (
+	signTimeout = 10 * time.Second
+	minBackoff  = time.Second
+	maxBackoff  = time.Minute
+	// A host with many services asks for more leaves than the servers sign at once. Then it waits for
+	// pauseEach for each one that is left, from minBackoff to maxPause. The servers save up for longer than that.
+	pauseEach = 25 * time.Millisecond
+	maxPause  = 10 * time.Second
+	// gatherEach, times the number of identities, is how long new leaves are gathered while more are on their way.
+	// Each change costs agent and proxy time for all leaves.
+	gatherEach = time.Millisecond
+	// alarmShare is the part of a leaf's life that is left when the alarm is
+	// raised: renewal has failed for a quarter of it by then.
+	alarmShare = 4
+	// suffix of the files; each holds a sealed PEM of chain and key.
+	suffix   = ".pem"
+	nodeFile = "node" + suffix
+)
+
+// ErrIssued is wrapped when a server issued another certificate than was asked for.
+var ErrIssued = errors.New("the server issued an unusable certificate")
+
+// Config is what a Manager needs.
+type Config struct {
+	Log *slog.Logger
+	// Dir is where leaves are kept; nothing else may be in it.
+	Dir statedir.Dir
+	// Client returns a client of the server to ask, nil while there is none, and
+	// a channel that is closed when that changes.
+	Client func() (meshpb.MeshClient, <-chan struct{})
+	// Bundle returns the roots that a new leaf must chain to.
+	Bundle func() ca.Bundle
+	// Outdated, unless nil, reports whether a leaf must be replaced before its time: it is revoked,
+	// or its root is leaving. Call Review when the answers may have changed.
+	Outdated func(*ca.Leaf) bool
+	// Registering, unless nil, reports whether the servers have yet to learn of the newest services. Call Retry when they have.
+	Registering func() bool
+}
+
+// Status is the state of one identity's leaf.
+type Status struct {
+	ID spiffe.ID `json:"id"`
+	// NotAfter is the end of the leaf in use; zero: there is none.
+	NotAfter time.Time `json:"not_after,omitzero"`
+	RenewAt  time.Time `json:"renew_at,omitzero"`
+	// Alarm says that renewal failed until three quarters of the leaf's life
+	// were over, or that there is no leaf.
+	Alarm bool `json:"alarm,omitzero"`
+	// Outdated says that the leaf is revoked, or that its root is leaving.
+	Outdated bool `json:"outdated,omitzero"`
+	// Refused says that the server does not allow this host the identity. An
+	// earlier leaf stays in use until it expires.
+	Refused bool   `json:"refused,omitzero"`
+	Error   string `json:"error,omitempty"`
+}
+
+// Manager holds the leaves of a host. It is safe for concurrent use.
+type Manager struct {
+	cfg     Config
+	changed changes.Signal
+	wake    changes.Signal // Run looks again
+
+	mu      sync.Mutex
+	entries map[spiffe.ID]*entry
+	order   []spiffe.ID // of entries; nil if it must be sorted anew
+	wanted  map[spiffe.ID]bool
+	fresh   map[spiffe.ID]*ca.Leaf // on disk, and in use from the next publish on
+	retries uint64                 // calls of Retry
+}
+
+// entry is one identity.
+type entry struct {
+	leaf     *ca.Leaf // nil: none that is valid
+	renewAt  time.Time
+	alarmed  bool
+	outdated bool
+	// After a failure:
+	key     *ecdsa.PrivateKey // the next request has the same one, as the servers record each key
+	err     string
+	refused bool
+	backoff time.Duration
+	retryAt time.Time
+}
+
+// New returns a Manager without leaves.
+func New(cfg Config) *Manager {
+	return &Manager{cfg: cfg, entries: map[spiffe.ID]*entry{}, wanted: map[spiffe.ID]bool{}, fresh: map[spiffe.ID]*ca.Leaf{}}
+}
+
+// Load reads the leaves on disk. It ignores damaged and expired ones, for which
+// Run gets new ones. An error means that the directory can't be read.
+func (m *Manager) Load() error {
+	names, err := m.cfg.Dir.Names(suffix)
+	if err != nil {
+		return fmt.Errorf("load leaves: %w", err)
+	}
+	for _, name := range names {
+		data, err := m.cfg.Dir.Read(name)
+		if errors.Is(err, statedir.ErrTooOpen) {
+			return fmt.Errorf("load leaves: %w", err)
+		}
+		var l *ca.Leaf
+		if err == nil {
+			l, err = ca.ParseLeafPEM(ca.NewSecret(data))
+		}
+		if err == nil && fileOf(l.ID()) != name {
+			err = fmt.Errorf("it belongs to %s", l.ID())
+		}
+		if err != nil {
+			m.cfg.Log.Error("a kept certificate is ignored, a new one will be asked for", slog.String("file", m.cfg.Dir.Path(name)), slog.Any("error", err))
+			continue
+		}
+		m.use(l)
+	}
+	return nil
+}
+
+// Adopt takes the leaf that the host got by joining and keeps it on disk, unless
+// the present one is the better one: not outdated, or else valid for longer.
+func (m *Manager) Adopt(l *ca.Leaf) error {
+	if held := m.Leaf(l.ID()); held != nil {
+		keep := !l.NotAfter().After(held.NotAfter())
+		if outdated := m.outdated(l); outdated != m.outdated(held) {
+			keep = outdated
+		}
+		if keep {
+			return nil
+		}
+	}
+	return m.Replace(l)
+}
+
+// Replace is Adopt whatever the present leaf is.
+func (m *Manager) Replace(l *ca.Leaf) error {
+	if err := m.store(l); err != nil {
+		return err
+	}
+	m.use(l)
+	return nil
+}
+
+func (m *Manager) store(l *ca.Leaf) error {
+	pem, err := l.PEM()
+	if err != nil {
+		return fmt.Errorf("keep the certificate of %s: %w", l.ID(), err)
+	}
+	if err := m.cfg.Dir.Write(fileOf(l.ID()), pem.Reveal()); err != nil {
+		return fmt.Errorf("keep the certificate of %s: %w", l.ID(), err)
+	}
+	return nil
+}
+
+// use puts a leaf in use unless it has expired.
+func (m *Manager) use(l *ca.Leaf) {
+	if !time.Now().Before(l.NotAfter()) {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.entries[l.ID()], m.order = m.newEntry(l), nil
+	delete(m.fresh, l.ID())
+	m.changed.Announce()
+	m.wake.Announce()
+}
+
+// fileOf returns the name of an identity's file. The parts are DNS labels, so a dot
+// separates them unambiguously.
+func fileOf(id spiffe.ID) string {
+	if id.Kind == spiffe.KindNode {
+		return nodeFile
+	}
+	return "service." + id.Namespace + "." + id.Name + suffix
+}
+
+// Want replaces the set of identities that need leaves. All other leaves are
+// dropped, from disk, too.
+func (m *Manager) Want(ids []spiffe.ID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.wanted = make(map[spiffe.ID]bool, len(ids))
+	for _, id := range ids {
+		m.wanted[id] = true
+		if m.entries[id] == nil {
+			m.entries[id], m.order = &entry{}, nil
+		}
+	}
+	for id := range m.entries {
+		if m.wanted[id] {
+			continue
+		}
+		delete(m.entries, id)
+		delete(m.fresh, id)
+		m.order = nil
+		if err := m.cfg.Dir.Remove(fileOf(id)); err != nil {
+			m.cfg.Log.Error("the certificate of a service that is gone stays on disk", slog.Any("error", err))
+		}
+	}
+	m.changed.Announce()
+	m.wake.Announce()
+}
+
+// Retry makes Run ask again at once for what failed, because something changed on
+// the servers.
+func (m *Manager) Retry() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.retries++
+	for _, e := range m.entries {
+		e.retryAt = time.Time{}
+	}
+	m.wake.Announce()
+}
+
+func (m *Manager) newEntry(l *ca.Leaf) *entry {
+	return &entry{leaf: l, outdated: m.outdated(l), renewAt: l.RenewAt(rand.Float64())} //nolint:gosec // spreads load, guards nothing
+}
+
+func (m *Manager) outdated(l *ca.Leaf) bool {
+	return l != nil && m.cfg.Outdated != nil && m.cfg.Outdated(l)
+}
+
+// Review makes Run replace the leaves that are outdated now. They stay in use until it has.
+func (m *Manager) Review() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, e := range m.entries {
+		e.outdated, e.retryAt = m.outdated(e.leaf), time.Time{}
+	}
+	m.changed.Announce()
+	m.wake.Announce()
+}
+
+// Renew makes Run replace the leaf of an identity now.
+func (m *Manager) Renew(id spiffe.ID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if e := m.entries[id]; e != nil {
+		e.renewAt = time.Now()
+		m.wake.Announce()
+	}
+}
+
+// Leaf returns the valid leaf of an identity, nil if there is none.
+func (m *Manager) Leaf(id spiffe.ID) *ca.Leaf {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if e := m.entries[id]; e != nil && e.leaf != nil && time.Now().Before(e.leaf.NotAfter()) {
+		return e.leaf
+	}
+	return nil
+}
+
+// Services returns the valid leaves of services, sorted by identity: what the
+// host's proxy presents.
+func (m *Manager) Services() []*ca.Leaf {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	var all []*ca.Leaf
+	for _, id := range m.sorted() {
+		if l := m.entries[id].leaf; l != nil && id.Kind == spiffe.KindService && m.wanted[id] && time.Now().Before(l.NotAfter()) {
+			all = append(all, l)
+		}
+	}
+	return all
+}
+
+// sorted returns the identities in order. m.mu is held.
+func (m *Manager) sorted() []spiffe.ID {
+	if m.order == nil {
+		m.order = slices.SortedFunc(maps.Keys(m.entries), func(a, b spiffe.ID) int {
+			return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(a.String(), b.String()))
+		})
+	}
+	return m.order
+}
+
+// Changed returns a channel that is closed when a leaf comes or goes, or a
+// Status changes. Get it before them.
+func (m *Manager) Changed() <-chan struct{} { return m.changed.Next() }
+
+// Status returns the state of every wanted identity, services first.
+func (m *Manager) Status() []Status { return m.list(func(*entry) bool { return true }) }
+
+// Faulty is Status for the identities that have an alarm, or whose leaf has expired.
+func (m *Manager) Faulty() []Status {
+	now := time.Now()
+	return m.list(func(e *entry) bool { return e.leaf == nil || e.alarmed || now.After(e.leaf.NotAfter()) })
+}
+
+func (m *Manager) list(wanted func(*entry) bool) []Status {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	var all []Status
+	for _, id := range m.sorted() {
+		e := m.entries[id]
+		if !wanted(e) || !m.wanted[id] {
+			continue
+		}
+		s := Status{ID: id, Refused: e.refused, Error: e.err, Alarm: e.leaf == nil || e.alarmed}
+		if e.leaf != nil {
+			s.NotAfter, s.RenewAt, s.Outdated = e.leaf.NotAfter(), e.renewAt, e.outdated
+		}
+		all = append(all, s)
+	}
+	return all
+}
+
+// Run renews leaves and gets missing ones until ctx ends. It returns nil. Call
+// it once.
+func (m *Manager) Run(ctx context.Context) error {
+	for {
+		wake := m.wake.Next()
+		client, reconnected := m.cfg.Client()
+		due, next := m.due(time.Now())
+		if client != nil {
+			m.renewAll(ctx, client, due)
+			if len(due) > 0 && ctx.Err() == nil {
+				continue
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-reconnected:
+			m.Retry()
+		case <-wake:
+		case <-time.After(next):
+		}
+	}
+}
+
+// due returns the identities to ask for now, node first, and when to look again.
+// It also drops expired leaves and raises alarms.
+func (m *Manager) due(now time.Time) ([]spiffe.ID, time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	next := now.Add(time.Hour)
+	sooner := func(t time.Time) {
+		if t.After(now) && t.Before(next) {
+			next = t
+		}
+	}
+	var due []spiffe.ID
+	for _, id := range m.sorted() {
+		e := m.entries[id]
+		if !m.wanted[id] {
+			continue
+		}
+		m.expire(id, e, now)
+		if e.leaf != nil {
+			sooner(e.leaf.NotAfter())
+			sooner(alarmAt(e.leaf))
+		}
+		if now.Before(e.renewAt) && !e.outdated || now.Before(e.retryAt) {
+			sooner(e.renewAt)
+			sooner(e.retryAt)
+			continue
+		}
+		due = append(due, id)
+	}
+	slices.Reverse(due)
+	return due, next.Sub(now)
+}
+
+// expire drops a leaf that has expired, and raises the alarm before that happens.
+// m.mu is held.
+func (m *Manager) expire(id spiffe.ID, e *entry, now time.Time) {
+	switch {
+	case e.leaf == nil:
+	case !now.Before(e.leaf.NotAfter()):
+		m.cfg.Log.Error("a certificate is over and could not be renewed: this identity can't be used", slog.String("id", id.String()),
+			slog.Time("not_after", e.leaf.NotAfter()), slog.String("error", e.err))
+		e.leaf, e.renewAt = nil, time.Time{}
+		m.changed.Announce()
+	case !e.alarmed && !now.Before(alarmAt(e.leaf)):
+		m.cfg.Log.Error("a certificate could not be renewed for a quarter of its life", slog.String("id", id.String()),
+			slog.Time("not_after", e.leaf.NotAfter()), slog.String("error", e.err))
+		e.alarmed = true
+		m.changed.Announce()
+	}
+}
+
+// alarmAt is when a quarter of the leaf's life is left.
+func alarmAt(l *ca.Leaf) time.Time {
+	life := l.NotAfter().Sub(l.NotBefore().Add(ca.Backdate))
+	return l.NotAfter().Add(-max(0, life) / alarmShare)
+}

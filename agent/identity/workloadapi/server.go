@@ -1,0 +1,174 @@
+// Package workloadapi serves the SPIFFE Workload API: the processes of a service get its X.509
+// and JWT SVIDs, and the bundles to verify those of others.
+//
+// Every user of the host can connect, and presents nothing. The kernel says who calls, and is
+// asked again before every answer, so a stream ends when its process or its entitlement does.
+package workloadapi
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"reflect"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/ca/svid"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+// Limits of one connection.
+const (
+	maxStreams       = 32
+	maxRequest       = 32 << 10
+	maxHeader        = 8 << 10
+	bufferSize       = 4 << 10
+	handshakeTimeout = 5 * time.Second
+	// startPatience is how long a new connection waits for its identity, within handshakeTimeout.
+	startPatience = 3 * time.Second
+	idleTimeout   = 5 * time.Minute
+)
+
+// State is all that the API gives out. It is never changed.
+type State struct {
+	// TrustDomain is empty until the host has joined.
+	TrustDomain string
+	// Workloads may have an identity several times. The first that admits a process is its default.
+	Workloads []Workload
+	// Bundles include that of TrustDomain.
+	Bundles svid.Bundles
+	// Lags says that processes can run before they are in Workloads, as those of a new container do.
+	Lags bool
+}
+
+// Workload gives an identity to processes.
+type Workload struct {
+	ID        spiffe.ID
+	Processes proxy.Workload
+	// Leaf is nil while the host has none.
+	Leaf *ca.Leaf
+}
+
+// hint lets a process with several identities choose one.
+func (w Workload) hint() string {
+	return catalog.Name{Namespace: w.ID.Namespace, Name: w.ID.Name}.Short()
+}
+
+// admitting returns the identities of a process, each once.
+func (s *State) admitting(p proxy.Process) (all []Workload) {
+	for _, w := range s.Workloads {
+		if w.Processes.Admits(p) && !slices.ContainsFunc(all, func(o Workload) bool { return o.ID == w.ID }) {
+			all = append(all, w)
+		}
+	}
+	return all
+}
+
+// Client returns a client of the server to ask, nil while there is none, and a channel that is
+// closed when that changes.
+type Client func() (meshpb.MeshClient, <-chan struct{})
+
+// Server implements the API. It is safe for concurrent use.
+type Server struct {
+	workload.UnimplementedSpiffeWorkloadAPIServer
+
+	log     *slog.Logger
+	logged  rate.Sometimes // any user can cause refusals
+	state   atomic.Pointer[State]
+	changed changes.Signal
+	tokens  tokens
+	places  quota
+	beside  func(grpc.ServiceRegistrar)
+}
+
+// New returns a Server for a valid configuration. It is unavailable until Set is called.
+func New(cfg Config, client Client, log *slog.Logger) *Server {
+	s := &Server{
+		log: log, logged: rate.Sometimes{Interval: 10 * time.Second}, places: quota{taken: map[any]int{}},
+		tokens: tokens{client: client, ttl: cfg.WithDefaults().JWTTTL.Std(), services: map[spiffe.ID]*serviceTokens{}},
+	}
+	s.state.Store(&State{})
+	return s
+}
+
+// Set replaces the state. Streams send what is new to their callers.
+func (s *Server) Set(next State) {
+	if before := s.state.Swap(&next); !reflect.DeepEqual(before, &next) {
+		s.tokens.keep(next.Workloads)
+		s.changed.Announce()
+	}
+}
+
+// Beside lets Run serve another service on the same socket, which asks Caller who calls. Call it before Run.
+func (s *Server) Beside(register func(grpc.ServiceRegistrar)) { s.beside = register }
+
+// Run serves a unix socket until ctx ends. Clients keep what they have, and connect again.
+func (s *Server) Run(ctx context.Context, listener net.Listener) error {
+	server := grpc.NewServer(
+		grpc.Creds(attestation{insecure.NewCredentials(), s}), grpc.ConnectionTimeout(handshakeTimeout),
+		grpc.MaxConcurrentStreams(maxStreams), grpc.MaxRecvMsgSize(maxRequest), grpc.MaxHeaderListSize(maxHeader),
+		grpc.ReadBufferSize(bufferSize), grpc.WriteBufferSize(bufferSize),
+		grpc.KeepaliveParams(keepalive.ServerParameters{MaxConnectionIdle: idleTimeout}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
+	)
+	workload.RegisterSpiffeWorkloadAPIServer(server, s)
+	if s.beside != nil {
+		s.beside(server)
+	}
+	defer server.Stop()
+	defer context.AfterFunc(ctx, server.Stop)()
+	if err := server.Serve(listener); err != nil && ctx.Err() == nil {
+		return fmt.Errorf("serve the Workload API: %w", err)
+	}
+	return nil
+}
+
+// follow sends an answer at once, and whenever it differs from the last one.
+func (s *Server) follow(stream grpc.ServerStream, answer func(*State, []Workload) (proto.Message, error)) error {
+	var sent proto.Message
+	for ctx := stream.Context(); ; {
+		changed, now := s.changed.Next(), s.state.Load()
+		own, err := s.attest(ctx, now)
+		if err != nil {
+			return err
+		}
+		next, err := answer(now, own)
+		if err == nil && !proto.Equal(sent, next) {
+			sent, err = next, stream.SendMsg(next)
+		}
+		if err != nil {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		case <-changed:
+		}
+	}
+}
+
+// certified returns those of a caller's identities for which the host has a certificate.
+func certified(own []Workload) ([]Workload, error) {
+	// Without the first, another identity would silently become the caller's default.
+	missing := func(w Workload) bool { return w.Leaf == nil || !time.Now().Before(w.Leaf.NotAfter()) }
+	if missing(own[0]) {
+		return nil, status.Errorf(codes.Unavailable, "this host has no valid certificate for %s now: see meshctl check --local", own[0].ID)
+	}
+	return slices.DeleteFunc(own, missing), nil
+}

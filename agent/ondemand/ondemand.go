@@ -1,0 +1,207 @@
+// Package ondemand remembers which services a host was seen to use without an upstream block. The
+// agent subscribes to them as to declared ones, also after a restart.
+package ondemand
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/fair"
+)
+
+const (
+	// Max bounds the uses of a host, with headroom for other namespaces (fair.Admits).
+	Max = 1024
+	// MaxPerSource bounds those of one source, so that it can't crowd out the others.
+	MaxPerSource = 256
+	// idle is how long a use keeps its place for sure. After that it goes only to make room: a
+	// monthly job must find its destination while the servers are down.
+	idle = time.Hour
+
+	file      = "uses.json"
+	saveRetry = 5 * time.Second
+	// fullFor is how long a source that found no room is refused without a search.
+	fullFor = time.Second
+)
+
+// ErrFull is wrapped when there is no room for another use.
+var ErrFull = errors.New("too many services are in use without an upstream block")
+
+// A Use says that a service of this host calls another one.
+type Use struct {
+	// Source is zero for a DNS query, which doesn't tell who asks.
+	Source      catalog.Name `json:"source,omitzero"`
+	Destination catalog.Name `json:"destination"`
+}
+
+// Topic returns the topic that has the destination's instances.
+func (u Use) Topic() view.Topic {
+	if u.Source.IsZero() {
+		return view.Instances(u.Destination)
+	}
+	return view.Upstream(u.Source, u.Destination)
+}
+
+// Set is the uses of a host. It is safe for concurrent use.
+type Set struct {
+	dir     statedir.Dir
+	log     *slog.Logger
+	changed changes.Signal
+
+	mu      sync.Mutex
+	last    map[Use]time.Time
+	unsaved bool
+	// full has the sources that found no room since fullSince, with their error.
+	full      map[catalog.Name]error
+	fullSince time.Time
+}
+
+type record struct {
+	Use
+	Last time.Time `json:"last"`
+}
+
+// Load returns the set that an earlier process kept in dir. A damaged file is ignored with an
+// error in the log.
+func Load(dir statedir.Dir, log *slog.Logger) *Set {
+	s := &Set{dir: dir, log: log, last: map[Use]time.Time{}, full: map[catalog.Name]error{}}
+	var records []record
+	data, err := dir.Read(file)
+	if err == nil {
+		err = json.Unmarshal(data, &records)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		log.Error("the kept list of services in use is ignored: each needs a server at its next use", slog.Any("error", err))
+		return s
+	}
+	for _, r := range records[:min(len(records), fair.Ceiling(Max))] {
+		s.last[r.Use] = r.Last
+	}
+	return s
+}
+
+// Note records a use. It does no I/O.
+func (s *Set) Note(u Use) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if _, known := s.last[u]; !known {
+		if err := s.admit(u.Source); err != nil {
+			return err
+		}
+		s.changed.Announce()
+	}
+	s.last[u], s.unsaved = time.Now(), true
+	return nil
+}
+
+// admit makes room for another use by a source. Each DNS query may bring one, so a refusal is kept for a moment.
+func (s *Set) admit(source catalog.Name) error {
+	if time.Since(s.fullSince) >= fullFor {
+		clear(s.full)
+		s.fullSince = time.Now()
+	}
+	if s.full[source] == nil && (!s.makeRoom(MaxPerSource, func(o Use) bool { return o.Source == source }) || !s.hostHasRoom(source.Namespace)) {
+		s.full[source] = fmt.Errorf("%w: at most %d by one caller and %d by one host within an hour", ErrFull, MaxPerSource, Max)
+	}
+	return s.full[source]
+}
+
+// hostHasRoom reports whether a caller in the namespace can add a use.
+func (s *Set) hostHasRoom(namespace string) bool {
+	if s.makeRoom(Max, func(Use) bool { return true }) {
+		return true
+	}
+	held := 0
+	for u := range s.last {
+		if u.Source.Namespace == namespace || u.Source.IsZero() { // a DNS query may be any namespace's
+			held++
+		}
+	}
+	return fair.Admits(held, len(s.last), Max)
+}
+
+// makeRoom reports whether some uses are fewer than limit, if need be without the oldest one.
+func (s *Set) makeRoom(limit int, counts func(Use) bool) bool {
+	n, oldest := 0, Use{}
+	for u, last := range s.last {
+		if !counts(u) {
+			continue
+		}
+		if n++; n == 1 || last.Before(s.last[oldest]) {
+			oldest = u
+		}
+	}
+	if n >= limit && time.Since(s.last[oldest]).Abs() > idle {
+		delete(s.last, oldest)
+		n--
+	}
+	return n < limit
+}
+
+// All returns the uses, sorted by source and destination.
+func (s *Set) All() []Use {
+	s.mu.Lock()
+	all := slices.Collect(maps.Keys(s.last))
+	s.mu.Unlock()
+	slices.SortFunc(all, func(a, b Use) int { return cmp.Or(a.Source.Compare(b.Source), a.Destination.Compare(b.Destination)) })
+	return all
+}
+
+// Changed returns a channel that is closed when All changes. Get it before All.
+func (s *Set) Changed() <-chan struct{} { return s.changed.Next() }
+
+// Run keeps the set on disk until ctx ends: new uses at once, their times now and then.
+func (s *Set) Run(ctx context.Context) error {
+	for failed := false; ; {
+		changed, wait, ended := s.Changed(), idle/2, ctx.Err() != nil
+		err := s.save()
+		if err != nil && !failed {
+			s.log.ErrorContext(ctx, "the services in use can't be kept for a restart", slog.Any("error", err))
+		}
+		if failed = err != nil; failed {
+			changed, wait = nil, saveRetry
+		}
+		if ended {
+			return nil //nolint:nilerr // a part ends with nil
+		}
+		select {
+		case <-ctx.Done():
+		case <-changed:
+		case <-time.After(wait):
+		}
+	}
+}
+
+func (s *Set) save() error {
+	s.mu.Lock()
+	unsaved, records := s.unsaved, make([]record, 0, len(s.last))
+	for u, last := range s.last {
+		records = append(records, record{u, last})
+	}
+	s.unsaved = false
+	s.mu.Unlock()
+	if !unsaved {
+		return nil
+	}
+	data, err := json.Marshal(records)
+	if err == nil {
+		err = s.dir.Write(file, data)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.unsaved = s.unsaved || err != nil
+	return err
+}

@@ -1,0 +1,130 @@
+// Package consul makes one host the bridge between the mesh and the catalog of a Consul.
+//
+// Consul's instances become external destinations of this host, so intentions decide who
+// calls them. Services of the mesh get a plain port on this host, which is registered with
+// Consul; what arrives there calls under one identity, so intentions decide that too.
+package consul
+
+import (
+	"cmp"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// Config is the block catalog "consul" of agent.hcl.
+type Config struct {
+	consul.Connection
+	Import Import `json:"import,omitzero"`
+	Export Export `json:"export,omitzero"`
+}
+
+// Import says which of Consul's services come into the mesh.
+type Import struct {
+	// Services and Exclude are Consul's names, in which "*" stands for any text. Without
+	// Services, all are imported.
+	Services []string `json:"services,omitempty"`
+	Exclude  []string `json:"exclude,omitempty"`
+	// Filter is an expression about instances, as for /v1/health/service.
+	Filter string `json:"filter,omitempty"`
+	// Namespace is where they are in the mesh.
+	Namespace string `json:"namespace,omitempty"`
+	// Protocols stand over what Consul's config entries say, by Consul's name.
+	Protocols map[string]catalog.Protocol `json:"protocols,omitempty"`
+	// CheckInterval is how often this host connects to each instance; 2 s when zero. A new
+	// instance waits for that.
+	CheckInterval catalog.Duration `json:"check_interval,omitzero"`
+}
+
+// reachable is this host's own check: Consul's run on the instance's host, and pass also for an
+// application that listens only on loopback.
+func (i Import) reachable(address string) catalog.Check {
+	return catalog.Check{Name: "reachable", TCP: address, Interval: cmp.Or(i.CheckInterval, catalog.Duration(2*time.Second)), FailuresBeforeCritical: 2}
+}
+
+func (i Import) wants(name string) bool {
+	covers := func(pattern string) bool {
+		match, _ := path.Match(pattern, strings.ReplaceAll(name, "/", "-"))
+		return match
+	}
+	// Consul's servers and sidecars take no calls of applications.
+	return name != "consul" && !strings.HasSuffix(name, "-sidecar-proxy") &&
+		(i.Services == nil || slices.ContainsFunc(i.Services, covers)) && !slices.ContainsFunc(i.Exclude, covers)
+}
+
+// Export says which services of the mesh are offered to Consul's side.
+type Export struct {
+	// Address is the IP address of this host at which they are.
+	Address string `json:"address,omitempty"`
+	// Source is the service that all callers there are in intentions; "consul" when empty.
+	Source   string     `json:"source,omitempty"`
+	Services []Exported `json:"services,omitempty"`
+}
+
+// Exported is one port of a service.
+type Exported struct {
+	// Service, Port and LocalPort are as in a catalog.Upstream.
+	Service   string `json:"service"`
+	Port      string `json:"port,omitempty"`
+	LocalPort uint16 `json:"local_port"`
+	// Name is that in Consul; the service's own without its namespace when empty.
+	Name string   `json:"name,omitempty"`
+	Tags []string `json:"tags,omitempty"`
+}
+
+// definition returns the client whose upstreams are the exported ports.
+func (e Export) definition() catalog.Definition {
+	name, _ := catalog.ParseName(cmp.Or(e.Source, "consul"))
+	d := catalog.Definition{Namespace: name.Namespace, Name: name.Name, ID: "consul-export"}
+	for _, s := range e.Services {
+		d.Upstreams = append(d.Upstreams, catalog.Upstream{Service: s.Service, Port: s.Port, LocalAddress: e.Address, LocalPort: s.LocalPort})
+	}
+	return d
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	for _, e := range catalog.FieldErrors(c.Connection.Validate()) {
+		p.Add(e.Field, "%s", e.Problem)
+	}
+	for _, pattern := range slices.Concat(c.Import.Services, c.Import.Exclude) {
+		if _, err := path.Match(pattern, ""); err != nil || pattern == "" {
+			p.Add("import", "%q is no pattern: write a name, in which * stands for any text", pattern)
+		}
+	}
+	_, err := consul.Filter[*api.ServiceEntry](c.Import.Filter)
+	p.Under("import.filter", err)
+	p.Under("import.namespace", catalog.CheckLabel(cmp.Or(c.Import.Namespace, catalog.DefaultNamespace)))
+	for _, name := range slices.Sorted(maps.Keys(c.Import.Protocols)) {
+		if !slices.Contains(catalog.Protocols(), c.Import.Protocols[name]) {
+			p.Add("import.protocols."+name, "write one of %v", catalog.Protocols())
+		}
+	}
+	for _, e := range catalog.FieldErrors(c.Import.reachable(consul.DefaultAddress).Validate()) {
+		p.Add("import.check_interval", "%s", e.Problem)
+	}
+	if len(c.Export.Services) > 0 && c.Export.Address == "" {
+		p.Add("export.address", "missing: write the IP address of this host that Consul's side can reach")
+	}
+	if _, err := catalog.ParseName(cmp.Or(c.Export.Source, "consul")); err != nil {
+		p.Under("export.source", err)
+		return p.Err()
+	}
+	ours := strings.NewReplacer("upstreams", "services")
+	for _, e := range catalog.FieldErrors(c.Export.definition().Validate()) {
+		if e.Field == "upstreams[0].local_address" {
+			p.Add("export.address", "%s", e.Problem)
+		} else if !strings.HasSuffix(e.Field, ".local_address") {
+			p.Add("export."+ours.Replace(e.Field), "%s", ours.Replace(e.Problem))
+		}
+	}
+	return p.Err()
+}

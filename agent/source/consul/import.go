@@ -1,0 +1,315 @@
+package consul
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"net"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+const (
+	// importedPrefix begins the IDs of the instances that came from Consul.
+	importedPrefix = "consul:"
+	// maxImported is below what a node may register.
+	maxImported = 2000
+	// maxBlocking queries are held open, each on a connection. Further services are asked for
+	// every pollInterval.
+	maxBlocking  = consul.MaxConnections - 22
+	pollInterval = 2 * time.Second
+	// queryWait bounds how long a connection that died in silence goes unnoticed.
+	queryWait   = time.Minute
+	callTimeout = 10 * time.Second
+	// gap is the least time between two answers of a query, and between two states.
+	gap = 100 * time.Millisecond
+)
+
+// Importer is the source of the instances that Consul has.
+type Importer struct {
+	source.Latest
+	cfg      Config
+	address  func() string
+	blocking chan struct{}
+	answered changes.Signal
+
+	mu        sync.Mutex
+	services  map[string]*followed                   // by Consul's name; nil until Consul has listed them
+	protocols map[string]map[string]catalog.Protocol // by the kind and name of the config entry
+	failures  map[*api.QueryOptions]error            // by query
+}
+
+type followed struct {
+	stop    context.CancelFunc
+	known   bool
+	entries []*api.ServiceEntry
+}
+
+// NewImporter returns one for a valid Config. address returns that of the host's mesh port.
+func NewImporter(cfg Config, address func() string) *Importer {
+	return &Importer{
+		cfg: cfg, address: address, blocking: make(chan struct{}, maxBlocking),
+		protocols: map[string]map[string]catalog.Protocol{}, failures: map[*api.QueryOptions]error{},
+	}
+}
+
+// Name implements source.Source.
+func (*Importer) Name() string { return "consul" }
+
+// Run implements source.Source.
+func (i *Importer) Run(ctx context.Context) error {
+	transport := i.cfg.Transport()
+	defer transport.CloseIdleConnections()
+	client, err := transport.Client()
+	if err != nil {
+		i.Fail(err)
+		return nil
+	}
+	var queries sync.WaitGroup
+	defer queries.Wait()
+	for _, kind := range []string{api.ServiceDefaults, api.ProxyDefaults} {
+		queries.Go(func() {
+			follow(ctx, i, func(q *api.QueryOptions) (entries []map[string]any, meta *api.QueryMeta, err error) {
+				meta, err = client.Raw().Query("/v1/config/"+kind, &entries, q)
+				return entries, meta, err
+			}, func(entries []map[string]any) { i.protocols[kind] = protocolsOf(entries) })
+		})
+	}
+	start := func(name string) *followed {
+		ctx, stop := context.WithCancel(ctx)
+		f := &followed{stop: stop}
+		queries.Go(func() {
+			follow(ctx, i, func(q *api.QueryOptions) ([]*api.ServiceEntry, *api.QueryMeta, error) {
+				q.Filter = i.cfg.Import.Filter
+				return client.Health().Service(name, "", false, q)
+			}, func(entries []*api.ServiceEntry) { f.entries, f.known = entries, true })
+		})
+		return f
+	}
+	queries.Go(func() {
+		follow(ctx, i, client.Catalog().Services, func(names map[string][]string) { i.list(names, start) })
+	})
+	return changes.Follow(func(ctx context.Context) {
+		for i.address() == "" && pause(ctx, gap) { // the host has not joined yet
+		}
+		i.publish()
+		pause(ctx, gap)
+	}, i.answered.Next)(ctx)
+}
+
+func protocolsOf(entries []map[string]any) map[string]catalog.Protocol {
+	all := map[string]catalog.Protocol{}
+	for _, entry := range entries {
+		o := consul.NewObject(entry)
+		all[o.Text("Name")] = cmp.Or(consul.ReadProtocol(o), consul.ReadProtocol(o.Object("Config")))
+	}
+	return all
+}
+
+// list follows the services that are new, and forgets those that are gone.
+func (i *Importer) list(names map[string][]string, start func(name string) *followed) {
+	before := i.services
+	i.services = map[string]*followed{}
+	for name := range names {
+		if f := before[name]; f != nil {
+			i.services[name] = f
+		} else if i.cfg.Import.wants(name) {
+			i.services[name] = start(name)
+		}
+	}
+	for name, f := range before {
+		if i.services[name] == nil {
+			f.stop()
+		}
+	}
+}
+
+// follow repeats a blocking query until ctx ends, and calls keep under the lock with each new
+// answer. It reads from Consul's leader: a server that was just wiped says that there is nothing.
+func follow[T any](ctx context.Context, i *Importer, ask func(*api.QueryOptions) (T, *api.QueryMeta, error), keep func(T)) {
+	q, blocks, backoff := &api.QueryOptions{WaitTime: queryWait}, false, gap
+	var index uint64
+	for ctx.Err() == nil {
+		if !blocks {
+			select {
+			case i.blocking <- struct{}{}:
+				blocks = true
+			default:
+			}
+		}
+		timeout, rest := callTimeout, pollInterval
+		if blocks {
+			q.WaitIndex, rest = index, gap
+		}
+		if q.WaitIndex > 0 {
+			timeout += queryWait
+		}
+		call, cancel := context.WithTimeout(ctx, timeout)
+		answer, meta, err := ask(q.WithContext(call))
+		cancel()
+		i.mu.Lock()
+		if delete(i.failures, q); err == nil {
+			keep(answer) // also at an equal index: the token's rights may have changed
+			index, backoff = max(1, meta.LastIndex), gap
+		} else if ctx.Err() == nil {
+			index, backoff = 0, min(2*backoff, 4*time.Second) // a restored Consul has lower indexes
+			i.failures[q], rest = steady(err), backoff
+		}
+		i.mu.Unlock()
+		i.answered.Announce()
+		pause(ctx, rest)
+	}
+	if blocks {
+		<-i.blocking
+	}
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	delete(i.failures, q)
+	i.answered.Announce()
+}
+
+// steady leaves out what differs from call to call, so that one cause is logged once.
+func steady(err error) error {
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		return fmt.Errorf("%v: %w", op.Addr, op.Err)
+	}
+	if call, ok := errors.AsType[*url.Error](err); ok {
+		return call.Err
+	}
+	return err
+}
+
+func pause(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+func (i *Importer) publish() {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	var state source.State
+	for _, err := range i.failures {
+		state.Error = max(state.Error, err.Error())
+	}
+	whole := i.services != nil && len(i.protocols) == 2
+	names := map[string]string{} // by label
+	for _, name := range slices.Sorted(maps.Keys(i.services)) {
+		f, label := i.services[name], consul.Label(name)
+		whole = whole && f.known
+		if i.services[label] != nil {
+			names[label] = label
+		}
+		if names[label] = cmp.Or(names[label], name); names[label] == name {
+			i.add(&state, name, f.entries)
+		} else if !strings.EqualFold(names[label], name) { // to Consul, that is one service
+			state.Problems = append(state.Problems, fmt.Sprintf("Consul's service %q: %q has the name %s in the mesh too: exclude one", name, names[label], label))
+		}
+	}
+	if n := len(state.Services); n > maxImported {
+		state.Services = state.Services[:maxImported]
+		state.Problems = append(state.Problems, fmt.Sprintf("Consul has %d instances, and one host imports %d: share them among hosts with import.services", n, maxImported))
+	}
+	// A first state that is not whole would remove what the last process had.
+	if whole || i.State().Known {
+		i.Publish(state)
+	} else if state.Error != "" {
+		i.Fail(errors.New(state.Error))
+	}
+}
+
+func (i *Importer) add(state *source.State, name string, entries []*api.ServiceEntry) {
+	protocol := cmp.Or(i.cfg.Import.Protocols[name], i.protocols[api.ServiceDefaults][name], i.protocols[api.ProxyDefaults][api.ProxyConfigGlobal], catalog.ProtocolTCP)
+	own, _, _ := net.SplitHostPort(i.address())
+	scale := weightScale(entries)
+	for _, e := range entries {
+		if e == nil || e.Node == nil || e.Service == nil || e.Service.Kind != api.ServiceKindTypical ||
+			e.Service.Port == 0 && len(e.Service.Ports) == 0 || e.Service.Meta[consul.MetaSource] == consul.Source {
+			continue
+		}
+		s := translate(e, consul.Name(i.cfg.Import.Namespace, name))
+		s.Definition.Weight = max(1, int(math.Round(float64(e.Service.Weights.Passing)*scale)))
+		consul.SetProtocol(&s.Definition, protocol)
+		for _, p := range s.Definition.WithDefaults().Ports {
+			if p.Default {
+				s.Definition.Checks = []catalog.Check{i.cfg.Import.reachable(net.JoinHostPort(s.Definition.External, fmt.Sprint(p.Port)))}
+			}
+		}
+		err := s.Definition.Validate()
+		if isLoopback(s.Definition.External) && !isLoopback(own) {
+			err = errors.New("its address is loopback, which here is the bridge's own: register it with an address that other hosts reach")
+		}
+		if err != nil {
+			state.Problems = append(state.Problems, s.Origin+": "+strings.ReplaceAll(err.Error(), "\n", "; "))
+			continue
+		}
+		state.Services = append(state.Services, s)
+	}
+}
+
+// weightScale returns the factor that fits Consul's weights to the mesh's, and keeps their ratio.
+func weightScale(entries []*api.ServiceEntry) float64 {
+	highest := catalog.MaxWeight
+	for _, e := range entries {
+		if e != nil && e.Service != nil {
+			highest = max(highest, e.Service.Weights.Passing)
+		}
+	}
+	return catalog.MaxWeight / float64(highest)
+}
+
+func isLoopback(host string) bool {
+	ip, _ := netip.ParseAddr(host)
+	return ip.IsLoopback() || strings.HasSuffix("."+strings.ToLower(host), ".localhost")
+}
+
+// translate keeps an unhealthy instance, as critical: to remove it would cut its connections.
+func translate(e *api.ServiceEntry, name catalog.Name) source.Service {
+	d := catalog.Definition{
+		Namespace: name.Namespace, Name: name.Name, ID: consul.InstanceID(importedPrefix + e.Node.Node + ":" + e.Service.ID),
+		External: strings.TrimSuffix(cmp.Or(e.Service.Address, e.Node.Address, "?"), "."), Port: port(e.Service.Port),
+		Meta: e.Service.Meta,
+	}
+	for _, p := range e.Service.Ports {
+		d.Port, d.Ports = 0, append(d.Ports, catalog.DefinitionPort{Name: consul.Label(p.Name), Port: port(p.Port), Default: p.Default})
+	}
+	d.Tags = consul.FitTags(e.Service.Tags)
+	s := source.Service{Definition: d, Origin: fmt.Sprintf("Consul's instance %q on %q", e.Service.ID, e.Node.Node)}
+	verdict := catalog.CheckState{Name: "consul", Health: catalog.HealthPassing}
+	for _, c := range e.Checks {
+		// Only the check's name: its output changes with each run.
+		if c == nil || c.Status == api.HealthPassing || verdict.Health == catalog.HealthCritical {
+			continue
+		}
+		if verdict.Health, verdict.Output = catalog.HealthCritical, fmt.Sprintf("%.100q is %.20s", c.Name, c.Status); c.Status == api.HealthWarning {
+			verdict.Health = catalog.HealthWarning
+		}
+	}
+	s.Checks = []catalog.CheckState{verdict}
+	return s
+}
+
+// port returns 0, which is refused later, for a number that is no port.
+func port(n int) uint16 {
+	if n < 0 || n > 65535 {
+		return 0
+	}
+	return uint16(n)
+}

@@ -1,0 +1,274 @@
+package containers
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/internal/changes"
+)
+
+const (
+	// retryPause is the wait for an engine that doesn't answer.
+	retryPause = 500 * time.Millisecond
+	// callTimeout bounds each call but the stream of events.
+	callTimeout = 15 * time.Second
+	// listInterval is how often everything is read again: engines drop events for a
+	// reader that is slow.
+	listInterval = 30 * time.Second
+	// stopPatience is how long a container may outlive its own time to stop. Then it has
+	// ignored the signal, and gets work again.
+	stopPatience = time.Minute
+	// maxInspections is how many containers are read at a time.
+	maxInspections = 8
+)
+
+// Watcher follows the containers of one engine. It implements source.Source.
+type Watcher struct {
+	source.Latest
+	cfg    Config
+	engine Engine
+	wake   changes.Signal // a container has changed, or was read
+
+	mu      sync.Mutex
+	running map[string]*container // by ID
+	listed  bool                  // running is complete
+	signals map[string][]signal   // that containers got lately
+	unread  map[string]bool       // containers that have changed
+}
+
+// signal is an event that may mean the end of a container.
+type signal struct {
+	number string // "" for the end itself
+	at     time.Time
+}
+
+// New returns a source for each engine of a valid configuration.
+func New(cfg Config) (all []source.Source) {
+	if len(cfg.Engines) == 0 {
+		cfg.Engines = []Engine{{}}
+	}
+	for _, e := range cfg.Engines {
+		all = append(all, &Watcher{cfg: cfg, engine: e, running: map[string]*container{}, signals: map[string][]signal{}, unread: map[string]bool{}})
+	}
+	return all
+}
+
+// Name implements source.Source.
+func (w *Watcher) Name() string { return strings.TrimSpace("containers " + w.engine.Host) }
+
+// errEvents is wrapped when the stream of events ends.
+var errEvents = errors.New("the stream of events has ended")
+
+// Run implements source.Source.
+func (w *Watcher) Run(ctx context.Context) error {
+	return changes.Every(retryPause, func(ctx context.Context) {
+		for ctx.Err() == nil {
+			began := time.Now()
+			// A proxy before the socket cuts a stream that is silent: that is no failure.
+			if err := w.follow(ctx); ctx.Err() == nil && (!errors.Is(err, errEvents) || time.Since(began) < retryPause) {
+				w.Fail(err)
+				return
+			}
+		}
+	})(ctx)
+}
+
+// follow subscribes first and lists then, so that it misses nothing in between.
+func (w *Watcher) follow(ctx context.Context) error {
+	network, address, err := w.engine.address()
+	if err != nil {
+		return err
+	}
+	api := source.API{URL: "http://engine", Transport: &http.Transport{
+		ResponseHeaderTimeout: callTimeout,
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return (&net.Dialer{Timeout: callTimeout}).DialContext(ctx, network, address)
+		},
+	}}
+	defer api.Transport.CloseIdleConnections()
+	header, err := get(ctx, api, "/_ping", nil)
+	if err != nil {
+		return err
+	}
+	if version := header.Get("Api-Version"); version != "" { // no one version suits old and new engines
+		api.URL += "/v" + url.PathEscape(version)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	g, ctx := errgroup.WithContext(ctx)
+	// Past events tell an agent that restarts which containers are stopping. podman's
+	// filter for actions knows other names than it sends.
+	events, err := api.Open(ctx, "/events", url.Values{
+		"filters": {`{"type":["container"]}`}, "since": {strconv.FormatInt(time.Now().Add(-stopPatience).Unix(), 10)},
+	})
+	if err != nil {
+		return err
+	}
+	defer events.Body.Close() //nolint:errcheck // only read
+	g.Go(func() error { return w.readEvents(json.NewDecoder(events.Body)) })
+	g.Go(func() error { return w.readContainers(ctx, api, g) })
+	return g.Wait()
+}
+
+func get(ctx context.Context, api source.API, path string, answer any) (http.Header, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	return api.Get(ctx, path, nil, answer)
+}
+
+// readEvents takes a container out at once when it is told to stop. It never asks the engine,
+// which may take seconds to answer about a container that it is working on.
+func (w *Watcher) readEvents(stream *json.Decoder) error {
+	for {
+		var e struct {
+			Action string
+			Actor  struct {
+				ID         string
+				Attributes map[string]string
+			}
+			TimeNano int64
+		}
+		if err := stream.Decode(&e); err != nil {
+			return fmt.Errorf("%w: %w", errEvents, err)
+		}
+		id := e.Actor.ID
+		if id == "" || e.Action == "create" || strings.HasPrefix(e.Action, "exec") {
+			continue
+		}
+		w.mu.Lock()
+		w.unread[id] = true
+		if number := e.Actor.Attributes["signal"]; e.Action == "kill" && number != "" {
+			w.signals[id] = append(w.signals[id], signal{number, time.Unix(0, e.TimeNano)})
+			w.publish()
+		} else if e.Action == "die" {
+			w.signals[id] = append(w.signals[id], signal{"", time.Unix(0, e.TimeNano)})
+			w.publish()
+		}
+		w.mu.Unlock()
+		w.wake.Announce()
+	}
+}
+
+// readContainers reads all containers, and then those that events name, each in a goroutine
+// of g: one that the engine hangs on delays no other.
+func (w *Watcher) readContainers(ctx context.Context, api source.API, g *errgroup.Group) error {
+	ticker := time.NewTicker(listInterval)
+	defer ticker.Stop()
+	busy := map[string]bool{} // being read; w.mu guards it
+	for err := w.list(ctx, api); ; {
+		if err != nil {
+			return err
+		}
+		wake := w.wake.Next()
+		w.mu.Lock()
+		for id := range w.unread {
+			if !busy[id] && len(busy) < maxInspections {
+				delete(w.unread, id)
+				busy[id] = true
+				g.Go(func() error { return w.inspect(ctx, api, id, busy) })
+			}
+		}
+		w.listed = w.listed || len(busy) == 0
+		w.publish()
+		w.mu.Unlock()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-wake:
+		case <-ticker.C:
+			err = w.list(ctx, api)
+		}
+	}
+}
+
+// list marks all containers as unread: those that run, and those that did.
+func (w *Watcher) list(ctx context.Context, api source.API) error {
+	var listed []struct{ ID string }
+	_, err := get(ctx, api, "/containers/json", &listed)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, c := range listed {
+		w.unread[c.ID] = true
+	}
+	for id := range w.running {
+		w.unread[id] = true
+	}
+	return err
+}
+
+// inspect reads one container, and takes it out of busy. If the engine answers, but not
+// about this container, it stays as it was until the next list.
+func (w *Watcher) inspect(ctx context.Context, api source.API, id string, busy map[string]bool) error {
+	c := &container{}
+	_, failed := get(ctx, api, "/containers/"+url.PathEscape(id)+"/json", &c.inspection)
+	known := failed == nil || errors.Is(failed, source.ErrNotFound)
+	if !known {
+		if _, err := get(ctx, api, "/_ping", nil); err != nil {
+			return failed
+		}
+	}
+	runs := known && c.locate()
+	if runs {
+		c.define(w.cfg, w.engine)
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch {
+	case runs:
+		w.running[id] = c
+	case known:
+		delete(w.running, id)
+	case w.running[id] == nil:
+		w.running[id] = &container{lost: failed, problems: []string{fmt.Sprintf("container %.12s: the engine does not say what it is: %v", id, failed)}}
+	}
+	delete(busy, id)
+	w.wake.Announce()
+	return nil
+}
+
+// publish tells what runs, once all of it is known. w.mu is held.
+func (w *Watcher) publish() {
+	if !w.listed {
+		return
+	}
+	for id, signals := range w.signals {
+		patience := stopPatience
+		if c := w.running[id]; c != nil {
+			patience += time.Duration(max(c.Config.StopTimeout, 0)) * time.Second
+		}
+		if w.signals[id] = slices.DeleteFunc(signals, func(s signal) bool { return time.Since(s.at) > patience }); len(w.signals[id]) == 0 {
+			delete(w.signals, id)
+		}
+	}
+	var state source.State
+	for _, id := range slices.Sorted(maps.Keys(w.running)) {
+		c := w.running[id]
+		ends := slices.ContainsFunc(w.signals[id], c.endedBy)
+		for _, s := range c.services {
+			s.Drain = s.Drain || ends
+			state.Services = append(state.Services, s)
+		}
+		if !ends { // its process may be gone before the engine says so
+			state.Problems = append(state.Problems, c.problems...)
+		}
+		// The user of a limited engine could give a container any name and label.
+		if c.lost == nil && w.engine.Services == nil {
+			state.Groups = append(state.Groups, c.group)
+		}
+	}
+	w.Publish(state)
+}

@@ -1,0 +1,67 @@
+// Package kube makes one host the bridge to the services of a Kubernetes cluster.
+//
+// The endpoints of each service that asks for it become external destinations of this host, so
+// intentions decide who calls them. Their pods need no sidecar.
+package kube
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/kube"
+)
+
+// Config is the block catalog "kubernetes" of agent.hcl.
+type Config struct {
+	kube.Connection
+	// Watch are the namespaces of the cluster that are read, or "*" alone for all.
+	Watch []string `json:"watch"`
+	// Namespaces are those of the mesh by those of the cluster, where their names differ.
+	Namespaces map[string]string `json:"namespaces,omitempty"`
+	// IPFamily is the one that is used of a service with both: IPv4 or IPv6. By default, it is
+	// the service's first.
+	IPFamily string `json:"ip_family,omitempty"`
+	// CheckInterval is how often this host connects to each instance; 5 s when zero.
+	CheckInterval catalog.Duration `json:"check_interval,omitzero"`
+}
+
+// connects is this host's own check. The kubelet's probes don't tell whether this host reaches
+// a pod, and while the API is away, nothing else tells that a pod has gone.
+func (c Config) connects(address string) catalog.Check {
+	return catalog.Check{Name: "connects", TCP: address, Interval: cmp.Or(c.CheckInterval, catalog.Duration(5*time.Second)), FailuresBeforeCritical: 2}
+}
+
+// Validate reports every problem as catalog.FieldErrors.
+func (c Config) Validate() error {
+	var p catalog.Problems
+	for _, e := range catalog.FieldErrors(c.Connection.Validate()) {
+		p.Add(e.Field, "%s", e.Problem)
+	}
+	if len(c.Watch) == 0 {
+		p.Add("watch", `missing: write the namespaces of the cluster to read, or ["*"] for all`)
+	}
+	for i, name := range c.Watch {
+		switch at := fmt.Sprintf("watch[%d]", i); {
+		case name == "*" && len(c.Watch) > 1:
+			p.Add(at, `"*" means all namespaces: write it alone`)
+		case slices.Contains(c.Watch[:i], name):
+			p.Add(at, "%q is there twice: remove one", name)
+		case name != "*":
+			p.Under(at, catalog.CheckLabel(name))
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.Namespaces)) {
+		p.Under("namespaces."+name, catalog.CheckLabel(c.Namespaces[name]))
+	}
+	if !slices.Contains([]string{"", "IPv4", "IPv6"}, c.IPFamily) {
+		p.Add("ip_family", "%q: write IPv4 or IPv6", c.IPFamily)
+	}
+	for _, e := range catalog.FieldErrors(c.connects("192.0.2.1:80").Validate()) {
+		p.Add("check_interval", "%s", e.Problem)
+	}
+	return p.Err()
+}

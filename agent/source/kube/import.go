@@ -1,0 +1,163 @@
+package kube
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/kube"
+)
+
+const (
+	// optIn is the label of the services that want to be in the mesh. The API server selects by it.
+	optIn = source.Prefix + "enable=true"
+	// maxImported is below what a node may register.
+	maxImported = 2000
+	// originPrefix and "NAMESPACE/NAME" are the origin of an instance.
+	originPrefix = "Kubernetes service "
+	// gap is the least time between two states.
+	gap = 100 * time.Millisecond
+)
+
+// Host is what the agent knows besides.
+type Host interface {
+	// Earlier returns what this source told the last process.
+	Earlier() source.State
+	// Node returns the node's record, and false while the servers have not sent that.
+	Node() (catalog.Node, bool)
+	// Changed returns a channel that is closed when the record may have changed.
+	Changed() <-chan struct{}
+}
+
+// Importer is the source of the instances that a cluster has. It implements source.Source.
+type Importer struct {
+	source.Latest
+	cfg      Config
+	host     Host
+	changed  changes.Signal
+	services []*kube.Mirror[kube.Service]
+	slices   []*kube.Mirror[kube.EndpointSlice]
+}
+
+// NewImporter returns one for a valid Config.
+func NewImporter(cfg Config, host Host) *Importer {
+	i := &Importer{cfg: cfg, host: host}
+	for _, name := range cfg.Watch {
+		namespace := strings.TrimPrefix(name, "*")
+		i.services = append(i.services, kube.NewMirror[kube.Service](cfg.Connection,
+			kube.Collection{Group: "/api/v1", Namespace: namespace, Resource: "services", Labels: optIn}, i.changed.Announce))
+		// Not by optIn: only the slices that Kubernetes makes have the labels of their service.
+		i.slices = append(i.slices, kube.NewMirror[kube.EndpointSlice](cfg.Connection,
+			kube.Collection{Group: "/apis/discovery.k8s.io/v1", Namespace: namespace, Resource: "endpointslices"}, i.changed.Announce))
+	}
+	return i
+}
+
+// Name is that of the source.
+const Name = "kubernetes"
+
+// Name implements source.Source.
+func (*Importer) Name() string { return Name }
+
+// Run implements source.Source.
+func (i *Importer) Run(ctx context.Context) error {
+	var running sync.WaitGroup
+	defer running.Wait()
+	for n := range i.services {
+		running.Go(func() { i.services[n].Run(ctx) })
+		running.Go(func() { i.slices[n].Run(ctx) })
+	}
+	running.Go(func() {
+		var mayRun []string
+		var had bool
+		_ = changes.Follow(func(context.Context) { // most changes of the host are about something else
+			if node, ok := i.host.Node(); ok != had || !slices.Equal(node.Services, mayRun) {
+				mayRun, had = node.Services, ok
+				i.changed.Announce()
+			}
+		}, i.host.Changed)(ctx)
+	})
+	return changes.Follow(func(ctx context.Context) {
+		i.publish()
+		select {
+		case <-ctx.Done():
+		case <-time.After(gap):
+		}
+	}, i.changed.Next)(ctx)
+}
+
+// gather returns the objects of the namespaces that have been read whole. Of the others, it
+// returns the instances that the last process had: a namespace that is gone or forbidden must
+// neither lose those, nor hold up the rest.
+func (i *Importer) gather() (services map[string]kube.Service, parts map[string]kube.EndpointSlice, kept []source.Service, failure error) {
+	services, parts = map[string]kube.Service{}, map[string]kube.EndpointSlice{}
+	for n, namespace := range i.cfg.Watch {
+		some, err := i.services[n].Objects()
+		theirs, other := i.slices[n].Objects()
+		failure = cmp.Or(failure, err, other)
+		if some != nil && theirs != nil {
+			maps.Copy(services, some)
+			maps.Copy(parts, theirs)
+			continue
+		}
+		for _, s := range i.host.Earlier().Services {
+			if namespace == "*" || strings.HasPrefix(s.Origin, originPrefix+namespace+"/") {
+				kept = append(kept, s)
+			}
+		}
+	}
+	return services, parts, kept, failure
+}
+
+func (i *Importer) publish() {
+	node, known := i.host.Node()
+	if !known {
+		return
+	}
+	services, parts, kept, failure := i.gather()
+	slicesOf := map[string][]kube.EndpointSlice{}
+	for _, key := range slices.Sorted(maps.Keys(parts)) {
+		of := parts[key].Metadata.Namespace + "/" + parts[key].Metadata.Labels.Service
+		slicesOf[of] = append(slicesOf[of], parts[key])
+	}
+	state := source.State{Services: kept}
+	if failure != nil {
+		state.Error = failure.Error()
+	}
+	owners := map[catalog.Name]string{}
+	for _, key := range byAge(services) {
+		t := translation{cfg: i.cfg, service: services[key], origin: originPrefix + key}
+		instances, problems := t.instances(slicesOf[key])
+		state.Problems = append(state.Problems, problems...)
+		switch name := t.name(); {
+		case len(instances) == 0:
+		case !node.MayRun(name):
+			state.Problems = append(state.Problems, fmt.Sprintf("%s: node %s may not run %s: add it to the services of the node", t.origin, node.Name, name.Short()))
+		case owners[name] != "":
+			state.Problems = append(state.Problems, fmt.Sprintf("%s: %s is %s in the mesh, too: give one of them the annotation %sservice", t.origin, owners[name], name.Short(), source.Prefix))
+		case len(state.Services)+len(instances) > maxImported:
+			state.Problems = append(state.Problems, fmt.Sprintf("%s: one host imports %d instances, and these don't fit: share the namespaces among hosts", t.origin, maxImported))
+		default:
+			state.Services, owners[name] = append(state.Services, instances...), key
+		}
+	}
+	slices.Sort(state.Problems)
+	slices.SortFunc(state.Services, func(a, b source.Service) int { return cmp.Compare(source.Key(a.Definition), source.Key(b.Definition)) })
+	i.Publish(state)
+}
+
+// byAge returns the keys of services, the oldest first: a new one takes neither the name nor
+// the room of another.
+func byAge(services map[string]kube.Service) []string {
+	return slices.SortedFunc(maps.Keys(services), func(a, b string) int {
+		return cmp.Or(cmp.Compare(services[a].Metadata.CreationTimestamp, services[b].Metadata.CreationTimestamp), cmp.Compare(a, b))
+	})
+}

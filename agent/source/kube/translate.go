@@ -1,0 +1,198 @@
+package kube
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/kube"
+)
+
+// translation makes instances of the endpoints of one service.
+type translation struct {
+	cfg     Config
+	service kube.Service
+	origin  string
+}
+
+// name is that in the mesh. The author of a service can't choose the namespace.
+func (t translation) name() catalog.Name {
+	meta := t.service.Metadata
+	return catalog.Name{Namespace: cmp.Or(t.cfg.Namespaces[meta.Namespace], meta.Namespace), Name: cmp.Or(source.AnnotationsOf(meta.Annotations)["service"], meta.Name)}
+}
+
+// endpoint is one of a slice, with that slice's ports.
+type endpoint struct {
+	kube.Endpoint
+
+	ports []kube.ServicePort
+}
+
+// Kubernetes asks to read an unknown condition as that of a healthy endpoint.
+func (e endpoint) terminating() bool { return *cmp.Or(e.Conditions.Terminating, new(false)) }
+
+func (e endpoint) serving() bool {
+	return *cmp.Or(e.Conditions.Serving, e.Conditions.Ready, new(true))
+}
+
+// ready is true also for one that doesn't serve, if the service has publishNotReadyAddresses.
+func (e endpoint) ready() bool { return *cmp.Or(e.Conditions.Ready, new(true)) && !e.terminating() }
+
+// instances returns those of the service, and what keeps any of them out.
+func (t translation) instances(parts []kube.EndpointSlice) (all []source.Service, problems []string) {
+	if source.AnnotationsOf(t.service.Metadata.Annotations).Off("enable") {
+		return nil, nil
+	}
+	labels, chosen, err := t.labels()
+	if err != nil {
+		return nil, []string{t.origin + ": " + err.Error()}
+	}
+	endpoints := t.endpoints(parts)
+	if len(endpoints) == 0 && slices.ContainsFunc(parts, func(s kube.EndpointSlice) bool { return s.AddressType == "FQDN" }) {
+		return nil, []string{t.origin + ": its endpoints are names: define it in a service file, with external"}
+	}
+	anyReady := slices.ContainsFunc(endpoints, endpoint.ready)
+	for _, e := range endpoints {
+		s, err := t.instance(e, labels, chosen)
+		if err != nil {
+			if !slices.Contains(problems, err.Error()) { // most hold for all endpoints
+				problems = append(problems, err.Error())
+			}
+			continue
+		}
+		// As with kube-proxy, those that end are better than none.
+		s.Drain = s.Drain || e.terminating() && anyReady
+		all = append(all, s)
+	}
+	return all, problems
+}
+
+// labels returns the annotations, in which each port is the name of one of the service, and
+// those ports by their labels. Without a label, only the first port counts: the ports of a
+// service in the mesh are fixed, so one more in Kubernetes must not change them.
+func (t translation) labels() (source.Labels, map[string]kube.ServicePort, error) {
+	labels, spec := source.AnnotationsOf(t.service.Metadata.Annotations), t.service.Spec
+	switch {
+	case spec.Type == "ExternalName":
+		return nil, nil, errors.New("it is an ExternalName, and has no endpoints: define it in a service file, with external")
+	case len(spec.Ports) == 0:
+		return nil, nil, errors.New("it has no port: add one")
+	}
+	chosen := map[string]kube.ServicePort{}
+	for _, key := range slices.Sorted(maps.Keys(labels)) {
+		switch group, _, _ := strings.Cut(key, "."); group {
+		case "service", "protocol", "default_port", "tags", "meta", "weight", "drain", "enable":
+		case "port":
+			wanted, _, _ := strings.Cut(labels[key], "/")
+			at := slices.IndexFunc(spec.Ports, func(p kube.ServicePort) bool { return p.Name == wanted || strconv.Itoa(p.Port) == wanted })
+			if at < 0 {
+				return nil, nil, fmt.Errorf("%s%s: the service has no port with the name or number %q", source.Prefix, key, wanted)
+			}
+			chosen[key] = spec.Ports[at]
+		default: // upstreams and checks would be this host's
+			return nil, nil, fmt.Errorf("%s%s: no annotation of a service: see docs/guide/kubernetes.md", source.Prefix, key)
+		}
+	}
+	if len(chosen) == 0 {
+		chosen["port"] = spec.Ports[0]
+	}
+	for _, key := range slices.Sorted(maps.Keys(chosen)) {
+		_, written, _ := strings.Cut(labels[key], "/")
+		if key == "port" {
+			written = cmp.Or(written, labels["protocol"])
+		}
+		p := chosen[key]
+		protocol := cmp.Or(catalog.Protocol(written), protocolOf(p))
+		if transport := cmp.Or(p.Protocol, "TCP"); transport == "SCTP" || (transport == "UDP") != (protocol == catalog.ProtocolUDP) {
+			return nil, nil, fmt.Errorf("its port %d is %s, which the mesh can't carry as %s: choose another with %sport", p.Port, transport, protocol, source.Prefix)
+		}
+		if labels[key] = key + "/" + string(protocol); key == "port" {
+			labels[key], labels["protocol"] = key, string(protocol)
+		}
+	}
+	return labels, chosen, nil
+}
+
+func protocolOf(p kube.ServicePort) catalog.Protocol {
+	if p.Protocol == "UDP" {
+		return catalog.ProtocolUDP
+	}
+	return cmp.Or(map[string]catalog.Protocol{
+		"http": catalog.ProtocolHTTP, "kubernetes.io/ws": catalog.ProtocolHTTP, "grpc": catalog.ProtocolGRPC,
+		"http2": catalog.ProtocolHTTP2, "kubernetes.io/h2c": catalog.ProtocolHTTP2,
+	}[strings.ToLower(p.AppProtocol)], catalog.ProtocolTCP)
+}
+
+// endpoints returns those of one family, so that a pod with two addresses is one instance.
+// While an endpoint moves from one slice to another it is in both: the better word counts.
+func (t translation) endpoints(parts []kube.EndpointSlice) []endpoint {
+	for _, family := range slices.Concat([]string{t.cfg.IPFamily}, t.service.Spec.IPFamilies, []string{"IPv4", "IPv6"}) {
+		byID := map[string]endpoint{}
+		for _, part := range parts {
+			for _, one := range part.Endpoints {
+				if part.AddressType != family || len(one.Addresses) == 0 {
+					continue
+				}
+				e := endpoint{one, part.Ports}
+				if other, twice := byID[e.id()]; !twice || e.ready() && !other.ready() || e.ready() == other.ready() && len(e.ports) > len(other.ports) {
+					byID[e.id()] = e
+				}
+			}
+		}
+		if len(byID) > 0 {
+			return slices.Collect(maps.Values(byID))
+		}
+	}
+	return nil
+}
+
+// id has the address, because a pod of a StatefulSet has the name of the one before it.
+func (e endpoint) id() string {
+	name := e.TargetRef.Name
+	if e.TargetRef.Kind != "Pod" || strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789.-") != "" {
+		name = ""
+	}
+	return cmp.Or(name[max(0, len(name)-80):], "kubernetes") + ":" + e.Addresses[0]
+}
+
+func (t translation) instance(e endpoint, labels source.Labels, chosen map[string]kube.ServicePort) (source.Service, error) {
+	// Those who write slices have no rights on this host, nor in its link.
+	ip, err := netip.ParseAddr(e.Addresses[0])
+	if ip = ip.Unmap(); err != nil || !ip.IsGlobalUnicast() || ip.Zone() != "" {
+		return source.Service{}, fmt.Errorf("%s: %.63q is no address of a pod", t.origin, e.Addresses[0])
+	}
+	numbers := map[string]uint16{} // a named target port may differ from pod to pod
+	for _, key := range slices.Sorted(maps.Keys(chosen)) {
+		at := slices.IndexFunc(e.ports, func(p kube.ServicePort) bool { return p.Name == chosen[key].Name && p.Port > 0 && p.Port < 1<<16 })
+		if at < 0 {
+			return source.Service{}, fmt.Errorf("%s: some endpoints lack its port %d: check its targetPort", t.origin, chosen[key].Port)
+		}
+		numbers[key] = uint16(e.ports[at].Port) //nolint:gosec // checked above
+	}
+	name := t.name()
+	d := catalog.Definition{Namespace: name.Namespace, Name: name.Name, ID: e.id(), External: ip.String(), Meta: map[string]string{"kubernetes.node": e.NodeName, "kubernetes.zone": e.Zone}}
+	maps.DeleteFunc(d.Meta, func(_, value string) bool { return value == "" })
+	s, err := labels.Apply(source.Service{Definition: d, Origin: t.origin}, numbers)
+	if err != nil {
+		return s, err //nolint:wrapcheck // names the service and the annotation
+	}
+	// One that is not ready stays, as critical: to remove it would cut its connections.
+	s.Checks = []catalog.CheckState{{Name: "kubernetes", Health: catalog.HealthCritical, Output: "the endpoint is not ready"}}
+	if s.Vouched = e.ready() || e.terminating() && e.serving(); !s.Vouched {
+		return s, nil
+	}
+	s.Checks[0].Health, s.Checks[0].Output = catalog.HealthPassing, ""
+	for _, p := range s.Definition.WithDefaults().Ports {
+		if p.Default && p.Protocol != catalog.ProtocolUDP {
+			s.Definition.Checks = []catalog.Check{t.cfg.connects(netip.AddrPortFrom(ip, p.Port).String())}
+		}
+	}
+	return s, nil
+}

@@ -1,0 +1,230 @@
+package nomad
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/internal/changes"
+)
+
+const (
+	retryPause  = time.Second
+	callTimeout = 10 * time.Second
+	// blockFor is how long Nomad may hold a query while nothing changes, and queryGap the
+	// least time between two.
+	blockFor = 30 * time.Second
+	queryGap = 20 * time.Millisecond
+	// checkInterval is how often the client is asked for the results of its checks, which
+	// have no blocking query.
+	checkInterval = time.Second
+	// networkInterval is how often the network of a new allocation is looked for. Nomad
+	// makes it before it starts the tasks, and says so only later.
+	networkInterval = 20 * time.Millisecond
+	networkPatience = time.Minute
+)
+
+// Host is what the agent knows besides: tasks of the Docker driver have their network from
+// the engine. *source.Set implements it.
+type Host interface {
+	Snapshot() *source.Snapshot
+	Changed() <-chan struct{}
+}
+
+// Watcher follows the allocations of a client. It implements source.Source.
+type Watcher struct {
+	source.Latest
+	cfg     Config
+	host    func() Host
+	changed changes.Signal
+
+	mu          sync.Mutex
+	allocations []allocation                      // nil until Nomad has answered
+	results     map[string]map[string]checkResult // by allocation and check
+	failed      [2]error                          // to read allocations, and results
+}
+
+// New returns the source of a valid configuration. Only Run calls host.
+func New(cfg Config, host func() Host) *Watcher { return &Watcher{cfg: cfg, host: host} }
+
+// Name implements source.Source.
+func (*Watcher) Name() string { return "nomad" }
+
+// Run implements source.Source.
+func (w *Watcher) Run(ctx context.Context) error {
+	again := time.AfterFunc(networkInterval, w.changed.Announce)
+	defer again.Stop()
+	var g errgroup.Group
+	for _, run := range []func(context.Context) error{
+		changes.Every(retryPause, func(ctx context.Context) {
+			err := w.followAllocations(ctx)
+			w.update(ctx, func() { w.failed[0] = err })
+		}),
+		changes.Every(checkInterval, func(ctx context.Context) {
+			w.mu.Lock()
+			all := w.allocations
+			w.mu.Unlock()
+			if all != nil {
+				w.readChecks(ctx, all)
+			}
+		}),
+		changes.Follow(func(context.Context) {
+			if w.publish() {
+				again.Reset(networkInterval)
+			}
+		}, w.changed.Next, w.host().Changed),
+	} {
+		g.Go(func() error { return run(ctx) })
+	}
+	return g.Wait()
+}
+
+// update changes what is known, unless the agent is ending: that makes every call fail.
+func (w *Watcher) update(ctx context.Context, change func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if ctx.Err() == nil {
+		change()
+		w.changed.Announce()
+	}
+}
+
+// get returns the index of the answer.
+func get(ctx context.Context, api source.API, path string, query url.Values, answer any) (uint64, error) {
+	timeout := callTimeout
+	if query.Has("wait") {
+		timeout += blockFor
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	header, err := api.Get(ctx, path, query, answer)
+	if errors.Is(err, source.ErrForbidden) {
+		err = fmt.Errorf("%w; the token in nomad.token_file must be allowed to read the agent, nodes and jobs, see docs/guide/nomad.md", err)
+	}
+	index, _ := strconv.ParseUint(header.Get("X-Nomad-Index"), 10, 64)
+	return index, err
+}
+
+// followAllocations asks Nomad's leader, which knows of a stop before the client does. It
+// returns at the first failure.
+func (w *Watcher) followAllocations(ctx context.Context) error {
+	node, index := "", uint64(0)
+	for ctx.Err() == nil {
+		api, err := w.cfg.api()
+		if err == nil && node == "" {
+			node, err = w.node(ctx, api)
+		}
+		var all []allocation
+		first := index == 0
+		if err == nil {
+			query := url.Values{"index": {strconv.FormatUint(index, 10)}, "wait": {blockFor.String()}}
+			index, err = get(ctx, api, "/v1/node/"+url.PathEscape(node)+"/allocations", query, &all)
+		}
+		if api.Transport.CloseIdleConnections(); err != nil {
+			return err
+		}
+		index = max(index, 1)
+		all = append([]allocation{}, slices.DeleteFunc(all, allocation.ended)...)
+		slices.SortFunc(all, func(a, b allocation) int { return cmp.Compare(a.ID, b.ID) })
+		if first {
+			w.readChecks(ctx, all) // or a restart of the agent would make instances critical
+		}
+		w.update(ctx, func() { w.allocations, w.failed[0] = all, nil })
+		select {
+		case <-ctx.Done():
+		case <-time.After(queryGap):
+		}
+	}
+	return nil
+}
+
+// node returns the ID of the client. Nomad must know it: of a node that it doesn't, it says
+// that it has no allocations.
+func (w *Watcher) node(ctx context.Context, api source.API) (string, error) {
+	var self struct {
+		Stats struct {
+			Client struct {
+				NodeID string `json:"node_id"`
+			}
+		}
+	}
+	if w.cfg.NodeID == "" {
+		if _, err := get(ctx, api, "/v1/agent/self", nil, &self); err != nil {
+			return "", err
+		}
+	}
+	id := cmp.Or(w.cfg.NodeID, self.Stats.Client.NodeID)
+	if id == "" {
+		return "", fmt.Errorf("%s is no client of Nomad: set nomad.address to the client on this host", api.URL)
+	}
+	_, err := get(ctx, api, "/v1/node/"+url.PathEscape(id), nil, nil)
+	return id, err
+}
+
+// readChecks reads the results of Nomad's checks. Those that it can't read stay as they were.
+func (w *Watcher) readChecks(ctx context.Context, all []allocation) {
+	w.mu.Lock()
+	before := w.results
+	w.mu.Unlock()
+	results := map[string]map[string]checkResult{}
+	api, err := w.cfg.api()
+	defer api.Transport.CloseIdleConnections()
+	silent := err != nil
+	for _, a := range all {
+		if results[a.ID] = before[a.ID]; silent || !a.checked() {
+			continue
+		}
+		var now map[string]checkResult
+		switch _, failed := get(ctx, api, "/v1/client/allocation/"+url.PathEscape(a.ID)+"/checks", url.Values{"namespace": {a.Namespace}}, &now); {
+		case errors.Is(failed, source.ErrNotFound): // it has just ended, or the client has not restored it yet
+		case failed != nil: // a refusal is about this allocation, and must not freeze the health of others
+			err, silent = cmp.Or(err, failed), errors.Is(failed, context.DeadlineExceeded)
+		case len(now) > 0:
+			for id, r := range now {
+				if was, ok := before[a.ID][id]; ok && r.Status == "pending" {
+					now[id] = was // a client that restarts begins its checks anew
+				}
+			}
+			results[a.ID] = now
+		}
+	}
+	w.update(ctx, func() { w.results, w.failed[1] = results, err })
+}
+
+// publish tells what runs, and reports whether a network is about to appear.
+func (w *Watcher) publish() (soon bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	failed := cmp.Or(w.failed[:]...)
+	if w.allocations == nil {
+		if failed != nil {
+			w.Fail(failed)
+		}
+		return false
+	}
+	var state source.State
+	if failed != nil {
+		state.Error = failed.Error()
+	}
+	containers := map[string]source.Group{}
+	for _, g := range w.host().Snapshot().Groups {
+		if g.NomadTask == "" {
+			containers[g.Container] = g
+		}
+	}
+	for _, a := range w.allocations {
+		p := placement{allocation: a, cfg: w.cfg, containers: containers, results: w.results[a.ID]}
+		soon = p.addTo(&state) && time.Since(time.Unix(0, a.CreateTime)) < networkPatience || soon
+	}
+	w.Publish(state)
+	return soon
+}

@@ -1,0 +1,109 @@
+// Package sidecar is the source of the one service of an agent that runs beside its
+// application: in a pod of Kubernetes, or in a task of ECS. The two share a network, and the
+// node ends with them.
+package sidecar
+
+import (
+	"context"
+	"encoding/base64"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/platform/kube"
+)
+
+// pollInterval is how often the platform's word is read again. Neither announces a change.
+const pollInterval = 500 * time.Millisecond
+
+// Pod is the pod that this process runs in. It implements source.Source, and asks no API: the
+// kubelet writes all that it needs into a projected volume.
+type Pod struct {
+	source.Latest
+	dir string
+	of  kube.Binding
+}
+
+// OpenPod reads the volume with the files token and annotations. It fails if the annotations
+// have a mistake, so that the application doesn't start without its upstreams.
+func OpenPod(dir string) (*Pod, error) {
+	p := &Pod{dir: dir}
+	token, err := credential.ReadFile(p.TokenFile())
+	if err != nil {
+		return nil, fmt.Errorf("read the pod's token: %w; mount the projected volume of docs/guide/kubernetes.md", err)
+	}
+	// The servers check the signature. Here the claims only give names.
+	_, rest, _ := strings.Cut(string(token), ".")
+	payload, _, _ := strings.Cut(rest, ".")
+	claims, _ := base64.RawURLEncoding.DecodeString(payload)
+	var ok bool
+	if p.of, ok = kube.BindingOf(claims); !ok {
+		return nil, fmt.Errorf("%s is no token of a pod: it must be a serviceAccountToken of a projected volume", p.TokenFile())
+	}
+	state, err := p.read()
+	if err != nil {
+		return nil, err
+	}
+	p.Publish(state)
+	return p, nil
+}
+
+// UID is the pod's. Unlike its name, it is never used again.
+func (p *Pod) UID() string { return p.of.Pod.UID }
+
+// TokenFile is what the pod shows to join. The kubelet renews it.
+func (p *Pod) TokenFile() string { return filepath.Join(p.dir, "token") }
+
+// Name implements source.Source.
+func (*Pod) Name() string { return "pod" }
+
+// Run implements source.Source. A mistake in a later annotation leaves the service as it was.
+func (p *Pod) Run(ctx context.Context) error {
+	return changes.Every(pollInterval, func(context.Context) {
+		state, err := p.read()
+		if err != nil {
+			state = source.State{Services: p.State().Services, Problems: []string{err.Error() + "; the earlier annotations stay in force"}}
+		}
+		p.Publish(state)
+	})(ctx)
+}
+
+func (p *Pod) read() (source.State, error) {
+	file := filepath.Join(p.dir, "annotations")
+	data, err := os.ReadFile(file) //nolint:gosec // the pod's own volume
+	if err != nil {
+		return source.State{}, fmt.Errorf("read the pod's annotations: %w; the projected volume needs metadata.annotations of the downward API", err)
+	}
+	annotations := map[string]string{}
+	for line := range strings.Lines(string(data)) {
+		key, quoted, _ := strings.Cut(strings.TrimSpace(line), "=")
+		if annotations[key], err = strconv.Unquote(quoted); err != nil && key != "" {
+			return source.State{}, fmt.Errorf("%s: the line of %.63q is not KEY=\"VALUE\", as the downward API writes it", file, key)
+		}
+	}
+	name := p.of.Pod.Name
+	return stateOf(source.AnnotationsOf(annotations), source.Service{
+		Origin:     "pod " + p.of.Namespace + "/" + name,
+		Definition: catalog.Definition{Namespace: p.of.Namespace, Name: p.of.ServiceAccount.Name, ID: name[max(0, len(name)-128):]},
+	})
+}
+
+// stateOf returns the service that labels make of what the platform knows. Whoever adds the
+// sidecar wants to be in the mesh, so that needs no label.
+func stateOf(labels source.Labels, s source.Service) (source.State, error) {
+	if labels.Off("enable") {
+		return source.State{}, nil
+	}
+	s, err := labels.Apply(s, nil)
+	if err != nil {
+		return source.State{}, err //nolint:wrapcheck // names the workload and the label
+	}
+	return source.State{Services: []source.Service{s}}, nil
+}

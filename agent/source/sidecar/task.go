@@ -1,0 +1,198 @@
+package sidecar
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/sts"
+)
+
+// What ECS puts into the environment of each container.
+const (
+	metadataVariable    = "ECS_CONTAINER_METADATA_URI_V4"
+	credentialsVariable = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI" //nolint:gosec // a name, no secret
+)
+
+const (
+	callTimeout = 5 * time.Second
+	// openAttempts outlast an endpoint that is not up yet, or limits its rate while many tasks start.
+	openAttempts = 40
+)
+
+// Task is the task of ECS that this process runs in. It implements source.Source. It asks
+// only the host that ECS names in the environment, and uses no proxy.
+type Task struct {
+	source.Latest
+	api                   source.API
+	metadata, credentials string // paths
+	watched               []string
+	region, id, zone      string
+	declared              source.State
+	labels                source.Labels
+	stopping              bool
+}
+
+// taskMetadata and container are the parts of version 4 of the metadata that matter here.
+type taskMetadata struct {
+	TaskARN, Family, Revision, DesiredStatus, AvailabilityZone string
+	Containers                                                 []container
+}
+
+type container struct {
+	Name, KnownStatus string
+	Labels            map[string]string
+	Health            struct{ Status string }
+	Networks          []struct{ NetworkMode string }
+}
+
+// OpenTask reads the task's metadata. The labels are those of this container: ECS shows the
+// application's only once that exists, and it waits for its upstreams. watched are the
+// containers whose state is the health of the service.
+func OpenTask(ctx context.Context, getenv func(string) string, watched []string) (*Task, error) {
+	u, err := url.Parse(getenv(metadataVariable))
+	if err != nil || u.Scheme != "http" || u.Host == "" {
+		return nil, fmt.Errorf("%s is %q: this is no container of an ECS task; on Fargate, it needs platform version 1.4", metadataVariable, getenv(metadataVariable))
+	}
+	t := &Task{
+		api:      source.API{URL: "http://" + u.Host, Transport: &http.Transport{DisableKeepAlives: true}},
+		metadata: strings.TrimRight(u.Path, "/"), credentials: getenv(credentialsVariable), watched: watched,
+	}
+	if !strings.HasPrefix(t.credentials, "/") {
+		return nil, errors.New("the task has no role, by which it would join: set taskRoleArn in its definition")
+	}
+	var self container
+	var task taskMetadata
+	for attempt := 1; ; attempt++ {
+		if err = t.get(ctx, t.metadata, &self); err == nil {
+			task, err = t.read(ctx)
+		}
+		if err == nil {
+			break
+		}
+		if attempt == openAttempts || ctx.Err() != nil {
+			return nil, fmt.Errorf("read the task's metadata: %w", err)
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(pollInterval):
+		}
+	}
+	if err := t.declare(self, task); err != nil {
+		return nil, err
+	}
+	t.publish(task)
+	return t, nil
+}
+
+func (t *Task) declare(self container, task taskMetadata) (err error) {
+	// arn:aws:ecs:REGION:ACCOUNT:task/CLUSTER/ID; old ones lack the cluster.
+	arn := strings.SplitN(task.TaskARN, ":", 6)
+	if len(arn) < 6 || !strings.HasPrefix(arn[5], "task/") {
+		return fmt.Errorf("the task's metadata: %.200q is no ARN of a task", task.TaskARN)
+	}
+	t.region, t.id, t.zone = arn[3], arn[5][strings.LastIndexByte(arn[5], '/')+1:], task.AvailabilityZone
+	for _, n := range self.Networks {
+		if n.NetworkMode != "awsvpc" {
+			return fmt.Errorf("the task's networkMode is %.32q: write awsvpc, in which its containers share a loopback that is theirs alone", n.NetworkMode)
+		}
+	}
+	t.labels = source.LabelsOf(self.Labels)
+	t.declared, err = stateOf(t.labels, source.Service{
+		Origin: "task " + t.id,
+		Definition: catalog.Definition{
+			Name: strings.ReplaceAll(strings.ToLower(task.Family), "_", "-"), ID: t.id, Meta: map[string]string{"ecs.revision": task.Revision},
+		},
+	})
+	return err
+}
+
+// ID is the task's.
+func (t *Task) ID() string { return t.id }
+
+// Zone is its availability zone, if ECS tells it.
+func (t *Task) Zone() string { return t.zone }
+
+// Name implements source.Source.
+func (*Task) Name() string { return "task" }
+
+// Run implements source.Source.
+func (t *Task) Run(ctx context.Context) error {
+	return changes.Every(pollInterval, func(ctx context.Context) {
+		if task, err := t.read(ctx); err == nil {
+			t.publish(task)
+		} else if ctx.Err() == nil {
+			t.Fail(err)
+		}
+	})(ctx)
+}
+
+func (t *Task) read(ctx context.Context) (task taskMetadata, err error) {
+	if err = t.get(ctx, t.metadata+"/task", &task); err == nil && task.TaskARN == "" {
+		err = errors.New("the answer names no task")
+	}
+	return task, err
+}
+
+func (t *Task) get(ctx context.Context, path string, into any) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	_, err := t.api.Get(ctx, path, nil, into)
+	return err //nolint:wrapcheck // says what was asked
+}
+
+// publish adds to the declared service how the task is. One that stops never comes back.
+func (t *Task) publish(task taskMetadata) {
+	t.stopping = t.stopping || task.DesiredStatus == "STOPPED"
+	services := slices.Clone(t.declared.Services)
+	for i := range services {
+		s := &services[i]
+		s.Drain = s.Drain || t.stopping
+		if len(t.watched) > 0 && !t.labels.Off("check.platform") {
+			s.Checks = []catalog.CheckState{t.verdict(task)}
+		}
+	}
+	t.Publish(source.State{Services: services})
+}
+
+func (t *Task) verdict(task taskMetadata) catalog.CheckState {
+	for _, name := range t.watched {
+		// After a restart in place, a name may be there twice.
+		at := slices.IndexFunc(task.Containers, func(c container) bool { return c.Name == name && c.KnownStatus == "RUNNING" })
+		problem := "doesn't run, or the task has none of this name"
+		if at >= 0 {
+			health := cmp.Or(task.Containers[at].Health.Status, "HEALTHY") // it has no health check
+			if health == "HEALTHY" {
+				continue
+			}
+			problem = fmt.Sprintf("has the health %.20q", health)
+		}
+		return catalog.CheckState{Name: "ecs", Health: catalog.HealthCritical, Output: fmt.Sprintf("container %q %s", name, problem)}
+	}
+	return catalog.CheckState{Name: "ecs", Health: catalog.HealthPassing}
+}
+
+// Document returns what the task shows to join: an sts.Call in JSON, signed with its role.
+func (t *Task) Document(ctx context.Context, challenge ca.Challenge) (string, error) {
+	var role sts.Credentials
+	if err := t.get(ctx, t.credentials, &role); err != nil {
+		// Whoever knows the path gets the credentials.
+		return "", errors.New(strings.ReplaceAll(err.Error(), t.credentials, "$"+credentialsVariable))
+	}
+	if role.AccessKeyID == "" || role.SecretAccessKey == "" || role.Token == "" {
+		return "", errors.New("its answer has no credentials of a role")
+	}
+	document, err := json.Marshal(sts.Sign(role, t.region, challenge.Audience(), time.Now()))
+	return string(document), err
+}

@@ -1,0 +1,152 @@
+package flowstore
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+// A bucket's file has a line with its header, and then its table.
+const fileFormat = "%d-%d.counts"
+
+type header struct {
+	Marks tally.Marks `json:"marks"`
+	// From is that of the tier.
+	From int64 `json:"from,omitempty"`
+}
+
+func (t *tier) file(start int64) string { return fmt.Sprintf(fileFormat, t.step, start) }
+
+// blocks returns the room that a file takes, with its seal.
+func blocks(size int) int {
+	const block, seal = 4096, 128
+	return (size + seal + block - 1) / block * block
+}
+
+// Open returns the store in a directory, which it makes if there is none.
+func Open(path string, log *slog.Logger, now time.Time) (*Store, error) {
+	dir, err := statedir.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	entries, err := os.ReadDir(path)
+	if err != nil {
+		return nil, fmt.Errorf("list the counts of traffic: %w", err)
+	}
+	s := &Store{dir: dir, log: log, tiers: newTiers(), have: tally.Marks{}, saved: tally.Marks{}, heard: map[string]int64{}}
+	for _, e := range entries {
+		var step, start int64
+		_, _ = fmt.Sscanf(e.Name(), fileFormat, &step, &start) // the name is compared below
+		i := slices.IndexFunc(s.tiers, func(t *tier) bool { return t.durable && t.file(start) == e.Name() })
+		if info, err := e.Info(); err == nil && i >= 0 {
+			s.tiers[i].buckets[start] = &bucket{disk: blocks(int(info.Size()))}
+		} else if strings.HasPrefix(e.Name(), ".") { // a write that a crash has cut short
+			s.expired = append(s.expired, e.Name())
+		}
+	}
+	var end int64 // of what earlier processes have counted
+	for _, t := range s.tiers {
+		if len(t.buckets) == 0 {
+			t.from = end
+			continue
+		}
+		starts := slices.Sorted(maps.Keys(t.buckets))
+		newest := starts[len(starts)-1]
+		h, _, err := s.read(t.file(newest))
+		if t.from = h.From; err != nil {
+			t.from = starts[0]
+		}
+		end = min(newest+t.step, now.Unix()+1)
+	}
+	return s, nil
+}
+
+func (s *Store) read(name string) (h header, table []byte, err error) {
+	data, err := s.dir.Read(name)
+	if err != nil {
+		return h, nil, err
+	}
+	line, table, _ := bytes.Cut(data, []byte{'\n'})
+	err = json.Unmarshal(line, &h)
+	return h, table, err
+}
+
+// load brings a bucket back into memory. One that can't be read begins anew.
+func (s *Store) load(t *tier, start int64, b *bucket) {
+	h, table, err := s.read(t.file(start))
+	if err != nil {
+		s.log.Warn("counts of traffic are lost", slog.Any("error", err))
+	}
+	b.chunks, b.marks = [][]byte{table}, tally.Marks{}
+	maps.Copy(b.marks, h.Marks)
+}
+
+// write is a file to be written.
+type write struct {
+	bucket *bucket
+	name   string
+	data   []byte
+}
+
+// Save writes what is new, and drops what is too old or too much. Add and Read don't wait for
+// it. After an error the counts stay in memory, within the budget of the disk.
+func (s *Store) Save(now time.Time) (err error) {
+	s.saving.Lock()
+	defer s.saving.Unlock()
+	s.mu.Lock()
+	writes := s.unsaved(now)
+	marks, expired := maps.Clone(s.have), s.expired
+	s.expired = nil
+	s.mu.Unlock()
+
+	for _, name := range expired {
+		_ = os.Remove(s.dir.Path(name)) // what stays expires again after the next start
+	}
+	for _, w := range writes {
+		failed := s.dir.Write(w.name, w.data)
+		err = cmp.Or(err, failed)
+		s.mu.Lock()
+		if w.bucket.dirty = w.bucket.dirty || failed != nil; !w.bucket.dirty {
+			w.bucket.chunks, w.bucket.marks = nil, nil
+		}
+		s.mu.Unlock()
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.saved = marks // also after an error, or a full disk would stop the proxies' batches
+	return err
+}
+
+func (s *Store) unsaved(now time.Time) (writes []write) {
+	const markSize = 64
+	for _, t := range s.tiers {
+		for _, b := range t.buckets {
+			if t.durable && b.dirty {
+				b.compact()
+				b.disk = blocks(len(b.chunks[0]) + markSize*(len(b.marks)+1))
+			} else if t.durable {
+				b.chunks, b.marks = nil, nil
+			}
+		}
+	}
+	s.expire(now)
+	for _, t := range s.tiers {
+		for start, b := range t.buckets {
+			if t.durable && b.dirty {
+				line, _ := json.Marshal(header{Marks: b.marks, From: t.from}) // it always can be
+				writes, b.dirty = append(writes, write{b, t.file(start), slices.Concat(line, []byte{'\n'}, b.chunks[0])}), false
+			}
+		}
+	}
+	return writes
+}

@@ -1,0 +1,188 @@
+// Package flowstore is a host's memory of its traffic: the counts of 24 hours in buckets of
+// four lengths, in bounded memory and disk. See proxy/flow/tally/DESIGN.md.
+package flowstore
+
+import (
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+const (
+	// diskBudget is shared by the tiers on disk. The rest of 20 MiB is for files being replaced.
+	diskBudget = 19 << 20
+	// maxChunks is from how many batches on a bucket adds them up.
+	maxChunks = 12
+	// kept is how long the tiers on disk reach back, in seconds: windows are rounded outwards.
+	kept = int64((flow.CountsKept + time.Hour) / time.Second)
+	// sessionKept is how long the mark of a process is remembered after its last batch.
+	sessionKept = 10 * time.Minute
+)
+
+// tier has all counts from some time on, in buckets of one length. Times are unix seconds.
+type tier struct {
+	step, keep int64
+	budget     int // in bytes
+	durable    bool
+
+	from    int64 // what is older was dropped, or is from before a restart
+	buckets map[int64]*bucket
+}
+
+// bucket is in memory, on disk, or both.
+type bucket struct {
+	// chunks are encoded tables, which never change. There are none while it is only on disk.
+	chunks [][]byte
+	// marks are saved with the counts, so that a batch that comes again after a crash is
+	// added to exactly those buckets that lack it.
+	marks tally.Marks
+	dirty bool
+	disk  int // the room that its file takes
+}
+
+func (b *bucket) size() (n int) {
+	for _, chunk := range b.chunks {
+		n += len(chunk)
+	}
+	return max(n, b.disk)
+}
+
+// compact adds the chunks up.
+func (b *bucket) compact() {
+	if len(b.chunks) > 1 {
+		sum := tally.Table{}
+		for _, chunk := range b.chunks {
+			_ = tally.Scan(chunk, sum.Add) // of a damaged one, what can be read
+		}
+		b.chunks = [][]byte{sum.Encode()}
+	}
+}
+
+// Store is safe for concurrent use. Make it with Open.
+type Store struct {
+	dir statedir.Dir
+	log *slog.Logger
+
+	saving sync.Mutex // is taken before mu
+
+	mu          sync.Mutex
+	tiers       []*tier // the longest buckets first
+	have, saved tally.Marks
+	heard       map[string]int64 // by session: the first Save after its last batch
+	expired     []string         // files to remove
+}
+
+func newTiers() []*tier {
+	all := []*tier{
+		{step: 600, keep: kept, budget: 16 << 20, durable: true},
+		{step: 60, keep: kept, budget: diskBudget, durable: true},
+		{step: 10, keep: 330, budget: 1280 << 10},
+		{step: 1, keep: 40, budget: 768 << 10},
+	}
+	for _, t := range all {
+		t.buckets = map[int64]*bucket{}
+	}
+	return all
+}
+
+// Pull returns what to ask the proxies for.
+func (s *Store) Pull() tally.Pull {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return tally.Pull{Have: maps.Clone(s.have), Saved: maps.Clone(s.saved)}
+}
+
+// Add adds a batch, unless it was added before, even by an earlier process. The batches of a
+// session must come in order.
+func (s *Store) Add(batch tally.Batch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.have.Has(batch) {
+		return
+	}
+	s.have[batch.Session] = batch.Seq
+	delete(s.heard, batch.Session)
+	for _, t := range s.tiers {
+		start := batch.Time - batch.Time%t.step
+		if start < t.from {
+			continue
+		}
+		b := t.buckets[start]
+		if b == nil {
+			b = &bucket{marks: tally.Marks{}}
+			t.buckets[start] = b
+			if before := t.buckets[start-t.step]; before != nil {
+				before.compact()
+			}
+		} else if b.chunks == nil {
+			s.load(t, start, b)
+		}
+		if !b.marks.Has(batch) {
+			b.marks[batch.Session], b.chunks, b.dirty = batch.Seq, append(b.chunks, batch.Table), true
+		}
+		if len(b.chunks) >= maxChunks {
+			b.compact()
+		}
+		if !t.durable {
+			s.trim(t, batch.Time, t.budget)
+		}
+	}
+}
+
+// trim drops the buckets that are too old or don't fit, and returns the size of the others.
+func (s *Store) trim(t *tier, now int64, budget int) (size int) {
+	for i, start := range slices.Backward(slices.Sorted(maps.Keys(t.buckets))) {
+		b := t.buckets[start]
+		if newest := i == len(t.buckets)-1; start >= t.from && start+t.step > now-t.keep && (size+b.size() <= budget || newest) {
+			size += b.size()
+			continue
+		}
+		t.from = max(t.from, start+t.step)
+		s.drop(t, start)
+	}
+	return size
+}
+
+func (s *Store) drop(t *tier, start int64) {
+	if t.buckets[start].disk > 0 {
+		s.expired = append(s.expired, t.file(start))
+	}
+	delete(t.buckets, start)
+}
+
+// expire trims all tiers, and forgets processes that have ended.
+func (s *Store) expire(now time.Time) {
+	disk := diskBudget
+	for _, t := range s.tiers {
+		whole := now.Unix() - now.Unix()%t.step
+		if t != s.tiers[0] { // which may have more of the present bucket
+			whole += t.step
+		}
+		if t.from > whole { // the clock was set back
+			for start := range t.buckets {
+				s.drop(t, start)
+			}
+			t.from = whole
+		}
+		if t.durable {
+			disk -= s.trim(t, now.Unix(), min(t.budget, disk))
+		} else {
+			s.trim(t, now.Unix(), t.budget)
+		}
+	}
+	for session := range s.saved {
+		if at, idle := s.heard[session]; !idle {
+			s.heard[session] = now.Unix()
+		} else if now.Sub(time.Unix(at, 0)) > sessionKept {
+			delete(s.heard, session)
+			delete(s.have, session)
+			delete(s.saved, session)
+		}
+	}
+}

@@ -1,0 +1,162 @@
+package consulimport
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+)
+
+// A comparison decides requests with both Consul's rules and the mesh's.
+type comparison struct {
+	consul ruleSet
+	mesh   mesh
+	names  []catalog.Name // sorted
+	now    time.Time
+}
+
+func (r *Result) compare(specs []any) (*comparison, error) {
+	m, err := indexMesh(r.services, specs)
+	return &comparison{consul: r.rules, mesh: m, names: sortedNames(m.ports), now: time.Now()}, err
+}
+
+// decide calls each for the requests from sources to destination, in the order of sources.
+func (c *comparison) decide(destination catalog.Name, sources []catalog.Name, each func(Decision)) error {
+	const trustDomain = "verify.invalid"
+	// Only the intentions that cover one of the sources are compiled: there may be thousands of others.
+	var own []intentions.Intention
+	rules, labels := map[catalog.Name][]intentions.Rule{}, map[string][]string{}
+	for _, source := range sources {
+		for _, pattern := range covering(source) {
+			if _, seen := rules[pattern]; seen {
+				continue
+			}
+			rules[pattern] = nil
+			for _, to := range covering(destination) {
+				for _, i := range c.mesh.intentions[to][pattern] {
+					own, rules[pattern] = append(own, i), append(rules[pattern], i.Rules...)
+				}
+			}
+			for _, m := range c.mesh.labels[pattern] {
+				labels[m.label] = append(labels[m.label], m.written)
+			}
+		}
+	}
+	policy, err := intentions.Facts{Labels: labels, ObserveUntil: c.mesh.observed[destination.Namespace]}.Compile(trustDomain, destination, own)
+	if err != nil {
+		return err
+	}
+	for _, source := range sources {
+		theirs, patterns, requests := c.consul.find(pair{source, destination}), covering(source), []Request{{}}
+		if ours := slices.Concat(rules[patterns[0]], rules[patterns[1]], rules[patterns[2]]); len(ours) > 0 || theirs != nil && len(theirs.permissions) > 0 {
+			requests = probes(theirs, ours)
+		}
+		for _, port := range c.mesh.ports[destination] {
+			for _, req := range requests {
+				verdict := meshVerdict(policy, intentions.Request{
+					Source: spiffe.Service(trustDomain, source.Namespace, source.Name), Destination: destination, Port: port, Now: c.now, HTTP: req.http(),
+				})
+				each(Decision{source, destination, port, req, c.consul.decide(theirs, req), verdict})
+			}
+		}
+	}
+	return nil
+}
+
+// A partition groups the sources that neither side can tell apart, so that one of them can be
+// decided for all. That keeps the work in proportion to the intentions, not to the pairs.
+type partition struct {
+	// classes hold the sources that share a namespace, their labels, and equal intentions to wildcard destinations.
+	classes [][]catalog.Name
+	classOf map[catalog.Name]int
+	// named holds, by destination, the sources that its own intentions name. They leave their class there.
+	named map[catalog.Name]map[catalog.Name]bool
+}
+
+func (c *comparison) partition() (*partition, error) {
+	p := &partition{classOf: map[catalog.Name]int{}, named: map[catalog.Name]map[catalog.Name]bool{}}
+	traits := map[catalog.Name][]string{}
+	for key, i := range c.consul.intentions {
+		if key.destination.Name != "*" {
+			put(p.named, key.destination, key.source, true)
+		} else { // such an intention has no permissions
+			traits[key.source] = append(traits[key.source], fmt.Sprintln("consul", key.destination, i.allow, i.jwt))
+		}
+	}
+	for destination, bySource := range c.mesh.intentions {
+		for source, all := range bySource {
+			if destination.Name != "*" {
+				put(p.named, destination, source, true)
+				continue
+			}
+			for _, i := range all {
+				i.Source, i.Reason = strings.TrimSuffix(i.Source, source.Name), ""
+				content, err := json.Marshal(i)
+				if err != nil {
+					return nil, err
+				}
+				traits[source] = append(traits[source], fmt.Sprintln("mesh", destination, string(content)))
+			}
+		}
+	}
+	index := map[string]int{}
+	for _, name := range c.names {
+		own := traits[name]
+		for _, m := range c.mesh.labels[name] {
+			own = append(own, fmt.Sprintln("label", m.label, strings.TrimSuffix(m.written, name.Name)))
+		}
+		slices.Sort(own)
+		key := name.Namespace + "\n" + strings.Join(own, "")
+		if _, known := index[key]; !known {
+			index[key], p.classes = len(p.classes), append(p.classes, nil)
+		}
+		p.classOf[name], p.classes[index[key]] = index[key], append(p.classes[index[key]], name)
+	}
+	return p, nil
+}
+
+// representatives returns the sources to decide for a destination, each with the number of sources that it stands for.
+func (p *partition) representatives(destination catalog.Name) map[catalog.Name]int {
+	weights, left := map[catalog.Name]int{}, map[int]int{}
+	for source := range p.named[destination] {
+		if class, known := p.classOf[source]; known { // not a wildcard
+			weights[source] = 1
+			left[class]++
+		}
+	}
+	for i, class := range p.classes {
+		if at := slices.IndexFunc(class, func(source catalog.Name) bool { return !p.named[destination][source] }); at >= 0 {
+			weights[class[at]] = len(class) - left[i]
+		}
+	}
+	return weights
+}
+
+// expand turns the decisions of representatives into those of the first limit sources that they stand for.
+func (p *partition) expand(decisions []Decision, limit int) []Decision {
+	bySource := map[catalog.Name]Decision{}
+	for _, d := range decisions {
+		named, count := p.named[d.Destination], 0
+		if bySource[d.Source] = d; named[d.Source] {
+			continue
+		}
+		for _, source := range p.classes[p.classOf[d.Source]] {
+			if count == limit {
+				break
+			}
+			if !named[source] {
+				d.Source = source
+				bySource[source] = d
+				count++
+			}
+		}
+	}
+	all := slices.SortedFunc(maps.Values(bySource), func(a, b Decision) int { return a.Source.Compare(b.Source) })
+	return all[:min(len(all), limit)]
+}

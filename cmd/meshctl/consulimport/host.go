@@ -1,0 +1,266 @@
+package consulimport
+
+import (
+	"cmp"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// A host is what the files of one agent say.
+type host struct {
+	name             string
+	meta             map[string]string
+	services, checks []consul.Object
+	instances        []*instance
+}
+
+type instance struct {
+	consul.Service
+	from consul.Object
+}
+
+// A placement is an instance together with its node.
+type placement struct {
+	*instance
+	node *api.Node
+}
+
+func (t *translator) agentConfig(d document) {
+	h := t.hosts[d.folder]
+	if h == nil {
+		h = &host{meta: map[string]string{}}
+		t.hosts[d.folder] = h
+	}
+	if d.Has("Name") { // the body of a registration
+		h.services = append(h.services, d.Object)
+		return
+	}
+	t.noteDefaults(d.Object)
+	for _, entry := range d.Object.Object("config_entries").Objects("bootstrap") {
+		t.entry(entry)
+	}
+	if name := d.Text("node_name"); name != "" && h.name != "" && name != h.name {
+		h = &host{meta: map[string]string{}} // a folder with one file for each host
+		t.hosts[d.folder+"/"+d.name] = h
+	}
+	h.name = cmp.Or(d.Text("node_name"), h.name)
+	maps.Copy(h.meta, d.Map("node_meta"))
+	maps.DeleteFunc(h.meta, func(key, _ string) bool { return strings.HasPrefix(key, "consul-") })
+	h.services = append(h.services, slices.Concat(d.Objects("service"), d.Objects("services"))...)
+	h.checks = append(h.checks, slices.Concat(d.Objects("check"), d.Objects("checks"))...)
+}
+
+// hostOf names a host for its folder: vm-1/etc/consul.d is vm-1.
+func hostOf(folder string) string {
+	for slices.Contains([]string{"consul.d", "consul", "etc", "config", "conf.d"}, filepath.Base(folder)) {
+		folder = filepath.Dir(folder)
+	}
+	return strings.Trim(filepath.Base(folder), "/")
+}
+
+// readHosts leaves in hosts those with services, by their name in the mesh.
+func (t *translator) readHosts() {
+	byName := map[string]*host{}
+	for _, folder := range slices.Sorted(maps.Keys(t.hosts)) {
+		h := t.hosts[folder]
+		if t.readHost(h); len(h.instances) == 0 {
+			continue
+		}
+		name := t.label("node", cmp.Or(h.name, hostOf(folder), "host"))
+		if h.name == "" {
+			h.instances[0].from.Change("", "no file beside it has a node_name, so its node is called %s", name)
+		}
+		if same := byName[name]; same != nil {
+			h.instances = append(same.instances, h.instances...)
+		}
+		byName[name] = h
+	}
+	t.hosts = byName
+	for name, h := range byName {
+		node := &api.Node{Node: cmp.Or(h.name, name), Meta: h.meta}
+		for _, i := range h.instances {
+			t.instances[i.Definition.Ref()] = append(t.instances[i.Definition.Ref()], placement{i, node})
+		}
+	}
+}
+
+func (t *translator) readHost(h *host) {
+	var proxies []consul.Object
+	byID, byName := map[string]*instance{}, map[string]*instance{} // the first instance with each
+	add := func(i *instance) *instance {
+		h.instances, byID[i.ID], byName[i.Name] = append(h.instances, i), cmp.Or(byID[i.ID], i), cmp.Or(byName[i.Name], i)
+		return i
+	}
+	for _, o := range h.services {
+		skipBookkeeping(o)
+		o.Object("TaggedAddresses").Skip("lan_ipv4", "wan_ipv4", "lan_ipv6", "wan_ipv6", "consul-virtual") // Consul's own
+		switch kind := api.ServiceKind(o.Text("Kind")); {
+		case o.Text("Service") == "consul":
+			o.Skip(o.Keys()...)
+		case kind == api.ServiceKindConnectProxy:
+			proxies = append(proxies, o)
+		case kind != api.ServiceKindTypical:
+			o.Drop("", "gateways are not imported")
+		case o.Map("Meta")[consul.MetaSource] == consul.Source:
+			o.Drop("", "the mesh has exported it")
+		case h.meta["external-node"] == "true":
+			o.Drop("", `no agent runs it: let catalog "consul" bring it in`)
+		default:
+			add(&instance{consul.ReadService(o, t.name), o})
+		}
+	}
+	for _, o := range proxies {
+		proxy := o.Object("Proxy")
+		id, name := proxy.Text("DestinationServiceID"), proxy.Text("DestinationServiceName")
+		i := byID[id]
+		if id == "" {
+			i = cmp.Or(byName[name], i)
+		}
+		if i == nil { // Consul needs only the proxy
+			i = add(&instance{consul.ReadService(consul.NewObject(object{"Name": name, "ID": id, "Namespace": o.Text("Namespace")}), t.name), o})
+			i.Definition.Meta, i.Definition.Tags = o.Map("Meta"), o.Texts("Tags")
+		}
+		o.Skip("Name", "Service", "Port", "Address", "Check", "Checks", "Tags", "Meta", "Weights")
+		i.ReadProxy(proxy, t.name)
+	}
+	for _, o := range h.checks {
+		if i := byID[o.Text("ServiceID")]; i != nil {
+			i.Checks = append(i.Checks, consul.ReadCheck(o, o.Text("Name")))
+		} else {
+			o.Drop("", "check %q belongs to no service of its host, and the mesh has no checks of nodes", o.Text("Name"))
+		}
+	}
+}
+
+// protocol is the one that Consul has for a service, or "".
+func (t *translator) protocol(name catalog.Name) catalog.Protocol {
+	return cmp.Or(consul.ReadProtocol(t.lookup(api.ServiceDefaults, name)), consul.ReadProtocol(t.lookup(api.ProxyDefaults, catalog.Name{}).Object("Config")))
+}
+
+// writeServices emits the definitions, and the nodes, services and namespaces that they need.
+func (t *translator) writeServices() {
+	protocols, specs := map[catalog.Name]catalog.Protocol{}, map[catalog.Name]catalog.Service{}
+	protocolOf := func(name catalog.Name, own catalog.Protocol) catalog.Protocol {
+		if protocols[name] == "" {
+			if protocols[name] = cmp.Or(own, t.protocol(name), catalog.ProtocolTCP); t.needHTTP[name] && !protocols[name].HTTP() {
+				protocols[name] = catalog.ProtocolHTTP
+				t.Notes = append(t.Notes, Note{Where: "service " + name.Short(), Effect: Changed, Text: "has rules about HTTP, but no config entry says that it speaks HTTP: its protocol became http"})
+			}
+		}
+		return protocols[name]
+	}
+	t.protocol(catalog.Name{}) // proxy-defaults count as read even without services
+	for _, name := range slices.Sorted(maps.Keys(t.hosts)) {
+		node := catalog.Node{Name: name, Labels: t.hosts[name].meta}
+		if err := node.Validate(); err != nil {
+			node.Labels, t.Notes = nil, append(t.Notes, Note{Where: "node " + name, Field: "node_meta", Effect: Dropped, Text: oneLine(err.Error())})
+		}
+		taken := claims{}
+		for _, i := range t.hosts[name].instances {
+			d := t.definition(i, protocolOf(i.Definition.Ref(), i.Definition.Protocol))
+			spec, known := specs[d.Ref()]
+			if !known {
+				spec = d.Service()
+			}
+			if err := cmp.Or(d.Validate(), spec.Agrees(d.Service()), taken.clash(d)); err != nil {
+				i.from.Drop("", "instance %q: %s", i.ID, oneLine(err.Error()))
+				continue
+			}
+			taken.add(d)
+			specs[d.Ref()], t.Definitions[name], node.Services = spec, append(t.Definitions[name], d), append(node.Services, d.Ref().Short())
+		}
+		slices.Sort(node.Services)
+		node.Services = slices.Compact(node.Services)
+		t.emit("node", catalog.Name{Name: name}, node)
+	}
+	for _, name := range sortedNames(t.named) {
+		spec, known := specs[name]
+		if !known && (t.called[name] || t.needHTTP[name] || t.lookup(api.ServiceDefaults, name).Has("Protocol")) {
+			spec, known = catalog.Definition{Namespace: ownNamespace(name), Name: name.Name, Port: 1, Protocol: protocolOf(name, "")}.Service(), true
+		}
+		if known {
+			t.emit("service", name, spec)
+		}
+	}
+	for _, name := range t.namespaces() {
+		t.emit("namespace", catalog.Name{Name: name}, catalog.Namespace{Name: name})
+	}
+}
+
+// claims are the ports, sockets and names that a host's definitions have taken, by Claim.At.
+type claims map[string][]catalog.Claim
+
+func (taken claims) add(d catalog.Definition) {
+	for _, c := range d.Claims() {
+		taken[c.At()] = append(taken[c.At()], c)
+	}
+}
+
+func (taken claims) clash(d catalog.Definition) error {
+	for _, c := range d.Claims() {
+		for _, theirs := range taken[c.At()] {
+			if err := c.Clash(theirs, "its host's files"); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// namespaces returns those that have to be created.
+func (t *translator) namespaces() []string {
+	all := map[string]bool{}
+	for name := range t.named {
+		all[name.Namespace] = true
+	}
+	for key := range t.rules.intentions {
+		all[key.source.Namespace], all[key.destination.Namespace] = true, true
+	}
+	delete(all, "*")
+	delete(all, catalog.DefaultNamespace)
+	return slices.Sorted(maps.Keys(all))
+}
+
+func (t *translator) definition(i *instance, protocol catalog.Protocol) catalog.Definition {
+	d := i.Definition
+	if d.Protocol != "" && d.Protocol != protocol {
+		i.from.Change("", "its protocol became %s: all instances of a service have one", protocol)
+	}
+	consul.SetProtocol(&d, protocol)
+	if d.Tags = consul.FitTags(d.Tags); len(d.Tags) < len(i.Definition.Tags) {
+		i.from.Change("Tags", "%d are left out: an instance has at most 64, of at most 128 characters", len(i.Definition.Tags)-len(d.Tags))
+	}
+	switch {
+	case i.Native:
+		i.from.Change("Connect", "%s is Connect-native: let it listen without TLS behind the host's proxy", i.Name)
+	case !i.Sidecar && len(d.Service().Ports) > 0:
+		i.from.Change("", "%s had no sidecar, so anyone could call it: through the mesh, its callers need an upstream and an intention", i.Name)
+	}
+	for _, c := range i.Checks {
+		if err := c.Check.Validate(); err == nil {
+			d.Checks = append(d.Checks, c.Check)
+		} else if c.Check.Kind() != "" {
+			i.from.Drop("Checks", "check %q: %s", c.ID, oneLine(err.Error()))
+		}
+		if c.DeregisterAfter != 0 || c.Status.Usable() {
+			i.from.Change("Checks", "check %q is critical until its first result, and never removes its service", c.ID)
+		}
+	}
+	for n := range d.Upstreams {
+		u, config := &d.Upstreams[n], t.lookup(api.ServiceDefaults, d.Ref()).Object("UpstreamConfig")
+		for _, o := range config.Objects("Overrides") {
+			if !o.Has("Peer") && t.name(cmp.Or(o.Text("Namespace"), d.Namespace), o.Text("Name")) == u.Ref() {
+				consul.ReadUpstreamConfig(o, u)
+			}
+		}
+		consul.ReadUpstreamConfig(config.Object("Defaults"), u)
+	}
+	return d
+}

@@ -1,0 +1,257 @@
+// Package consulimport translates what a Consul has, or the files that its users wrote, into
+// manifests and service definitions, and reports all that changes on the way.
+//
+// It never allows what Consul denies: what it can't translate of an intention or an ACL
+// policy takes rights away. Verify checks that with a model of Consul's decisions.
+package consulimport
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+	"github.com/hashicorp/hcl/hcl/parser"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+const (
+	maxFile     = 64 << 20
+	callTimeout = time.Minute
+)
+
+// ErrPartial is wrapped when Consul shows a token only a part: a deny could be among the rest.
+var ErrPartial = errors.New("the token may not read everything: use one with the policy builtin/global-read-only")
+
+// Input is a configuration of Consul.
+type Input struct {
+	// DefaultPolicy decides where no intention does. If it is empty, the documents must say it.
+	DefaultPolicy intentions.Action
+
+	documents []document
+	notes     []Note
+}
+
+// A document is a config entry, an agent's configuration, a service, a policy or a role.
+type document struct {
+	consul.Object
+	// where is its file or its URL. The documents of one folder are of one host.
+	where, folder string
+	// name is that of the file without its ending, which is all the name that ACL rules have.
+	name string
+}
+
+// ReadFiles reads the .hcl and .json files in and below a folder, or one file. The error has
+// the problems of all files.
+func ReadFiles(root string) (*Input, error) {
+	root, err := filepath.Abs(root)
+	if err == nil {
+		root, err = filepath.EvalSymlinks(root)
+	}
+	if err != nil {
+		return nil, err
+	}
+	in, problems := &Input{}, []error{}
+	err = filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		where := cmp.Or(strings.Trim(strings.TrimPrefix(path, root), "/"), entry.Name())
+		switch hidden, ext := path != root && strings.HasPrefix(entry.Name(), "."), strings.ToLower(filepath.Ext(path)); {
+		case hidden && entry.IsDir():
+			return fs.SkipDir
+		case hidden || entry.IsDir():
+		case ext != ".hcl" && ext != ".json":
+			in.notes = append(in.notes, Note{Where: where, Effect: Dropped, Text: "not read: only files that end in .hcl or .json are"})
+		default:
+			if err := in.readFile(path, where); err != nil {
+				problems = append(problems, fmt.Errorf("%s: %w", where, err))
+			}
+		}
+		return nil
+	})
+	if err == nil && len(in.documents)+len(problems) == 0 {
+		err = fmt.Errorf("%s has no .hcl or .json file with settings", root)
+	}
+	return in, errors.Join(append(problems, err)...)
+}
+
+func (in *Input) readFile(path, where string) error {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxFile {
+		return cmp.Or(err, fmt.Errorf("is no plain file of at most %d MiB", maxFile>>20))
+	}
+	data, err := os.ReadFile(path) //nolint:gosec // the user names it
+	if err != nil {
+		return err
+	}
+	objects, err := consul.Parse(data)
+	if _, asHCL := errors.AsType[*parser.PosError](err); asHCL && strings.EqualFold(filepath.Ext(path), ".json") {
+		return errors.New("does not begin with { or [: remove what is before the JSON, comments too")
+	}
+	if err == nil && !slices.ContainsFunc(objects, func(o consul.Object) bool { return len(o.Keys()) > 0 }) {
+		in.notes = append(in.notes, Note{Where: where, Effect: Dropped, Text: "has no settings: did the command that wrote it fail?"})
+		return nil
+	}
+	for i, o := range objects {
+		d := document{Object: o, where: where, folder: filepath.Dir(path), name: strings.TrimSuffix(filepath.Base(path), filepath.Ext(path))}
+		if len(objects) > 1 {
+			d.where += fmt.Sprintf("[%d]", i)
+		}
+		in.documents = append(in.documents, d)
+	}
+	return err
+}
+
+type object = map[string]any
+
+// A fetcher only reads.
+type fetcher struct {
+	*Input
+	client    *api.Client
+	anonymous bool
+}
+
+// Fetch reads one datacenter of a running Consul. Errors of Consul wrap an api.StatusError.
+func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
+	transport := from.Transport()
+	defer transport.CloseIdleConnections()
+	client, err := transport.Client()
+	if err != nil {
+		return nil, err
+	}
+	f := fetcher{&Input{}, client, len(from.Token.Reveal()) == 0 && from.TokenFile == ""}
+	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls} {
+		if err := step(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return f.Input, nil
+}
+
+func (f fetcher) get(ctx context.Context, path string, answer any) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	meta, err := f.client.Raw().Query(path, answer, (&api.QueryOptions{RequireConsistent: true}).WithContext(ctx))
+	if err == nil && meta.ResultsFilteredByACLs {
+		err = ErrPartial
+	}
+	if err != nil {
+		return fmt.Errorf("read %s of Consul: %w", path, err)
+	}
+	return nil
+}
+
+func (f fetcher) add(where string, fields object) {
+	f.documents = append(f.documents, document{Object: consul.NewObject(fields), where: where, folder: where})
+}
+
+// agent also stops a caller without a token, whom Consul would not tell that it hides things.
+func (f fetcher) agent(ctx context.Context) error {
+	var self object
+	if err := f.get(ctx, "/v1/agent/self", &self); err != nil {
+		return err
+	}
+	config := consul.NewObject(self).Object("DebugConfig")
+	if slices.Contains(config.Keys(), "ACLsEnabled") {
+		policy := cmp.Or(config.Object("ACLResolverSettings").Text("ACLDefaultPolicy"), config.Text("ACLDefaultPolicy"), "unknown")
+		if f.anonymous && config.Bool("ACLsEnabled") && policy != Allow {
+			return ErrPartial
+		}
+		f.add("agent", object{
+			"default_intention_policy": config.Text("DefaultIntentionPolicy"), "acl": object{"enabled": config.Bool("ACLsEnabled"), "default_policy": policy},
+		})
+	}
+	if strings.Contains(consul.NewObject(self).Object("Config").Text("Version"), "+ent") {
+		f.notes = append(f.notes, Note{Where: "agent", Effect: Dropped, Text: "only the token's own namespace and partition were read: import others from their files"})
+	}
+	return nil
+}
+
+func (f fetcher) entries(ctx context.Context) error {
+	for _, kind := range entryKinds() {
+		var entries []object
+		err := f.get(ctx, "/v1/config/"+kind.name, &entries)
+		if refusal, ok := errors.AsType[api.StatusError](err); ok && refusal.Code != http.StatusForbidden && isUnknownKind(refusal.Body) {
+			if err = nil; kind.name == api.ServiceIntentions { // before 1.9
+				err = f.get(ctx, "/v1/connect/intentions", &entries)
+			}
+		}
+		if err != nil {
+			return err
+		}
+		for _, entry := range entries {
+			f.add(fmt.Sprint(kind.name, "/", cmp.Or(entry["Name"], entry["DestinationName"], any(kind.name))), entry)
+		}
+	}
+	return nil
+}
+
+func isUnknownKind(text string) bool {
+	return strings.Contains(text, "invalid config entry kind") || strings.Contains(strings.ToLower(text), "enterprise")
+}
+
+// nodes turns what the catalog has of each into the configuration of its agent.
+func (f fetcher) nodes(ctx context.Context) error {
+	var nodes []struct {
+		Node, Address string
+		Meta          object
+	}
+	var checks []api.HealthCheck
+	if err := cmp.Or(f.get(ctx, "/v1/catalog/nodes", &nodes), f.get(ctx, "/v1/health/state/any", &checks)); err != nil {
+		return err
+	}
+	lists := make([]struct{ Services []any }, len(nodes))
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(8)
+	for i, n := range nodes {
+		g.Go(func() error { return f.get(ctx, "/v1/catalog/node-services/"+n.Node, &lists[i]) })
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	for i, n := range nodes {
+		f.add("node/"+n.Node, object{"node_name": n.Node, "node_meta": n.Meta, "services": lists[i].Services})
+	}
+	for _, c := range checks {
+		if c.CheckID != "serfHealth" && !strings.HasSuffix(c.ServiceID, "-sidecar-proxy") {
+			f.notes = append(f.notes, Note{Where: "node/" + c.Node, Field: "check " + c.CheckID, Effect: Dropped, Text: "the catalog does not say what a check does: import the host's own files with --files"})
+		}
+	}
+	return nil
+}
+
+func (f fetcher) acls(ctx context.Context) error {
+	var policies, roles []object
+	err := cmp.Or(f.get(ctx, "/v1/acl/policies", &policies), f.get(ctx, "/v1/acl/roles", &roles))
+	switch refusal, _ := errors.AsType[api.StatusError](err); {
+	case refusal.Code == http.StatusUnauthorized: // ACLs are off
+		return nil
+	case refusal.Code == http.StatusForbidden:
+		f.notes = append(f.notes, Note{Where: "acl", Effect: Dropped, Text: `policies and roles were not read: the token lacks acl = "read"`})
+		return nil
+	case err != nil:
+		return err
+	}
+	for _, policy := range policies {
+		if err := f.get(ctx, fmt.Sprint("/v1/acl/policy/", policy["ID"]), &policy); err != nil {
+			return err
+		}
+		f.add(fmt.Sprint("acl/policy/", policy["Name"]), policy)
+	}
+	for _, role := range roles {
+		f.add(fmt.Sprint("acl/role/", role["Name"]), role)
+	}
+	f.notes = append(f.notes, Note{Where: "acl", Effect: Dropped, Text: "tokens and auth methods are not read: see meshctl token create"})
+	return nil
+}

@@ -1,0 +1,235 @@
+package consulimport
+
+import (
+	"cmp"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/regex"
+)
+
+// pattern reads one side of an intention.
+func (t *translator) pattern(o consul.Object, field, namespace string) catalog.Name {
+	name := o.Text(field)
+	if name == "" || name != "*" && strings.Contains(name+namespace, "*") {
+		o.Fail(field, "%q: write the name of a service, or \"*\" alone", name)
+	}
+	return t.name(namespace, name)
+}
+
+func (t *translator) intentionsEntry(o consul.Object, destination catalog.Name) {
+	sources := o.Objects("Sources")
+	if o.Skip("JWT"); len(sources) == 0 {
+		o.Fail("Sources", "missing: write at least one")
+	}
+	for _, s := range sources {
+		if s.Has("Peer", "SamenessGroup") || s.Elsewhere("Partition") {
+			s.Drop("", "callers of peers and partitions are not imported: pair the meshes, and write the source as PEER:SERVICE")
+			continue
+		}
+		t.readIntention(s, pair{t.pattern(s, "Name", cmp.Or(s.Text("Namespace"), o.Text("Namespace"))), destination}, o)
+	}
+}
+
+// legacyIntention reads one as /v1/connect/intentions lists them.
+func (t *translator) legacyIntention(o consul.Object) {
+	if o.Has("SourcePeer", "SourceSamenessGroup") || o.Elsewhere("SourcePartition") || o.Elsewhere("DestinationPartition") {
+		o.Drop("", "peers and partitions are not imported: see docs/guide/peering.md")
+		return
+	}
+	o.Skip("JWT")
+	t.readIntention(o, pair{t.pattern(o, "SourceName", o.Text("SourceNS")), t.pattern(o, "DestinationName", o.Text("DestinationNS"))}, o)
+}
+
+func (t *translator) readIntention(o consul.Object, key pair, entry consul.Object) {
+	jwt := entry.Has("JWT")
+	skipBookkeeping(o)
+	o.Skip("Type", "SourceType", "Description", "Meta", "LegacyMeta")
+	i := &intention{from: o, entry: entry, jwt: jwt}
+	for _, p := range o.Objects("Permissions") {
+		p.Skip("JWT")
+		i.permissions = append(i.permissions, permission{from: p, allow: readAction(p), jwt: p.Has("JWT"), match: readMatch(p.Object("HTTP"))})
+	}
+	switch {
+	case len(i.permissions) == 0:
+		i.allow = readAction(o)
+	case o.Has("Action") || key.destination.Name == "*":
+		o.Fail("Permissions", "go neither with an Action nor with a wildcard destination")
+	}
+	if earlier := t.rules.intentions[key]; earlier != nil && (!earlier.from.Equal(o) || earlier.jwt != jwt) {
+		o.Fail("", "there is another intention from %s to %s, and Consul keeps only one: remove the other", key.source.Short(), key.destination.Short())
+	}
+	t.rules.intentions[key] = i
+}
+
+func readAction(o consul.Object) (allow bool) {
+	action := intentions.Action(o.Text("Action"))
+	if action != intentions.Allow && action != intentions.Deny {
+		o.Fail("Action", "%q: write allow or deny", action)
+	}
+	return action == intentions.Allow
+}
+
+func actionOf(allow bool) intentions.Action {
+	if allow {
+		return intentions.Allow
+	}
+	return intentions.Deny
+}
+
+func readMatch(o consul.Object) match {
+	m := match{path: readCondition(o, "Path"), headers: readConditions(o.Objects("Header"))}
+	m.path.fold = o.Bool("CaseInsensitive") && m.path.kind != "Regex"
+	for _, method := range o.Texts("Methods") {
+		if method = strings.ToUpper(method); !slices.Contains(m.methods, method) {
+			m.methods = append(m.methods, method)
+		}
+	}
+	return m
+}
+
+func readConditions(all []consul.Object) (conditions []condition) {
+	for _, o := range all {
+		c := readCondition(o, "")
+		if o.Bool("Present") == (c.kind != "") {
+			o.Fail("", "write one of Present, Exact, Prefix, Suffix, Contains and Regex")
+		}
+		c.name, c.invert, c.fold = o.Text("Name"), o.Bool("Invert"), o.Bool("IgnoreCase") && c.kind != "Regex"
+		conditions = append(conditions, c)
+	}
+	return conditions
+}
+
+func readCondition(o consul.Object, prefix string) (c condition) {
+	for _, kind := range []string{"Exact", "Prefix", "Suffix", "Contains", "Regex"} {
+		if text := o.Text(prefix + kind); text != "" {
+			if c.kind != "" {
+				o.Fail(prefix+kind, "excludes %s: keep one", prefix+c.kind)
+			}
+			c.kind, c.text = kind, text
+		}
+	}
+	if c.kind == "Regex" {
+		if parsed, err := regex.ParseTransient(c.text); err == nil { // Consul takes one that is malformed
+			c.regex, _ = parsed.Whole()
+		}
+	}
+	return c
+}
+
+// expression returns the condition as a regular expression for a whole text.
+func (c condition) expression() string {
+	text := regexp.QuoteMeta(c.text)
+	if c.fold {
+		text = "(?i:" + text + ")"
+	}
+	return map[string]string{"Exact": text, "Prefix": text + ".*", "Suffix": ".*" + text, "Contains": ".*" + text + ".*", "Regex": c.text}[c.kind]
+}
+
+// rule returns the conditions as the mesh writes them.
+func (m match) rule() intentions.Rule {
+	r := intentions.Rule{Methods: m.methods, Headers: headerMatches(m.headers)}
+	switch literal := !m.path.fold && !strings.Contains(m.path.text, "*"); {
+	case literal && m.path.kind == "Exact":
+		r.Path = m.path.text
+	case literal && m.path.kind == "Prefix":
+		r.PathPrefix = m.path.text
+	default:
+		r.PathRegex = m.path.expression()
+	}
+	return r
+}
+
+func headerMatches(conditions []condition) (all []intentions.HeaderMatch) {
+	for _, c := range conditions {
+		h := intentions.HeaderMatch{Name: c.name, Invert: c.invert, Present: c.kind == ""}
+		if field := map[string]*string{"Exact": &h.Exact, "Prefix": &h.Prefix, "Suffix": &h.Suffix}[c.kind]; field != nil && !c.fold {
+			*field = c.text
+		} else {
+			h.Regex = c.expression()
+		}
+		if c.invert && !h.Present { // in Envoy an absent header fails an inverted condition, here it meets it
+			all = append(all, intentions.HeaderMatch{Name: c.name, Present: true})
+		}
+		all = append(all, h)
+	}
+	return all
+}
+
+func written(pattern catalog.Name) string {
+	if pattern.Namespace == "*" {
+		return "*"
+	}
+	return pattern.Short()
+}
+
+// intentions keeps each under its key: both systems rank them alike.
+func (t *translator) intentions() {
+	for _, key := range slices.SortedFunc(maps.Keys(t.rules.intentions), pair.compare) {
+		i := t.rules.intentions[key]
+		out := intentions.Intention{Source: written(key.source), Destination: written(key.destination), Reason: oneLine(i.from.Text("Description"))}
+		if out.Rules = t.translatePermissions(i); len(out.Rules) == 0 {
+			out.Action = actionOf(i.allow)
+		}
+		if tokens := t.tokens(i.entry); len(tokens) == 1 && out.Action != intentions.Deny && key.destination.Name != "*" {
+			out.JWT = tokens[0]
+		}
+		doubt := ""
+		if err := out.Validate(); err != nil {
+			doubt = oneLine(err.Error())
+		} else if unknown := i.from.Unread(); len(unknown) > 0 {
+			doubt = strings.Join(unknown, ", ") + " is not known"
+		} else if i.jwt && out.JWT == nil && out.Action != intentions.Deny {
+			doubt = "it demands a JWT of a provider that was not imported, of several, or for a wildcard destination"
+		}
+		if doubt != "" {
+			out.Action, out.Rules, out.JWT = intentions.Deny, nil, nil
+			i.from.Change("", "%s → %s became a deny: %s", out.Source, out.Destination, doubt)
+		}
+		if i.from.Has("Meta", "LegacyMeta") {
+			i.from.Drop("Meta", "an intention of the mesh has only a reason")
+		}
+		if len(i.permissions) > 0 || out.JWT != nil {
+			t.needHTTP[key.destination] = true
+		}
+		t.emit("intention", key.destination, out)
+	}
+	// Without namespaces, Consul's "*" is "default/*". A wider default would let other
+	// namespaces of the mesh pass a deny of "*".
+	all := catalog.Name{Namespace: catalog.DefaultNamespace, Name: "*"}
+	if len(t.namespaces()) > 0 {
+		all.Namespace = "*"
+	}
+	if t.rules.allowByDefault && t.rules.find(pair{all, all}) == nil {
+		t.emit("intention", all, intentions.Intention{Source: written(all), Destination: written(all), Action: intentions.Allow, Reason: "Consul's default policy"})
+		t.Notes = append(t.Notes, Note{Where: "default policy", Effect: Changed, Text: "allow became an intention between wildcards, which also covers the services that the mesh has already"})
+	}
+}
+
+func (t *translator) translatePermissions(i *intention) (rules []intentions.Rule) {
+	for _, p := range i.permissions {
+		r := p.rule()
+		r.Action = actionOf(p.allow && !p.jwt)
+		switch tokens := t.tokens(p.from); {
+		case p.allow && len(tokens) > 0: // r follows them, so that no later rule lets it pass without a token
+			for _, token := range tokens {
+				with := r
+				with.Action, with.JWT = intentions.Allow, token
+				rules = append(rules, with)
+			}
+		case p.jwt:
+			p.from.Change("JWT", "the rule denies all that it matches: its condition on the JWT was not imported")
+		}
+		rules = append(rules, r)
+	}
+	if len(rules) > 0 && t.rules.allowByDefault {
+		rules = append(rules, intentions.Rule{Action: intentions.Allow})
+		i.from.Change("Permissions", "a last rule allows what no other matches, as Consul's default policy does")
+	}
+	return rules
+}

@@ -1,0 +1,107 @@
+package consulimport
+
+import (
+	"cmp"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// jwtProviders translates those that the mesh can follow, and notes their audiences, which here
+// belong to the intentions.
+func (t *translator) jwtProviders() {
+	t.audiences = map[string][]string{}
+	for _, name := range sortedNames(t.entries[api.JWTProvider]) {
+		o := t.entries[api.JWTProvider][name]
+		audiences := o.Texts("Audiences")
+		p, err := readProvider(o, name.Name)
+		if err != nil {
+			o.Drop("", "%s: %s", api.JWTProvider, oneLine(err.Error()))
+			continue
+		}
+		if len(audiences) == 0 {
+			audiences = []string{"*"}
+		}
+		o.Change("", "tokens need an expiry, are only read from the header %s, and reach the application", p.WithDefaults().Header)
+		t.audiences[name.Name] = audiences
+		t.emit("jwt_provider", name, p)
+	}
+}
+
+func readProvider(o consul.Object, name string) (intentions.JWTProvider, error) {
+	const consulSkew = 30 // seconds
+	keys := o.Object("JSONWebKeySet")
+	local, remote := keys.Object("Local"), keys.Object("Remote")
+	o.Skip("CacheConfig", "Meta", "Namespace")
+	remote.Skip("RequestTimeoutMs", "CacheDuration", "FetchAsynchronously", "RetryPolicy", "UseSNI")
+	cluster := remote.Object("JWKSCluster")
+	cluster.Skip("DiscoveryType", "ConnectTimeout")
+	inline, err := base64.StdEncoding.DecodeString(local.Text("JWKS"))
+	p := intentions.JWTProvider{
+		Name: name, Issuer: o.Text("Issuer"), JWKS: string(inline), JWKSURL: remote.Text("URI"),
+		CAPEM:     cluster.Object("TLSCertificates").Object("TrustedCA").Text("InlineString"),
+		ClockSkew: new(catalog.Duration(time.Duration(cmp.Or(o.Int("ClockSkewSeconds"), consulSkew)) * time.Second)),
+	}
+	for n, location := range o.Objects("Locations") {
+		header := location.Object("Header")
+		header.Skip("Forward")
+		p.Header = strings.ToLower(header.Text("Name"))
+		if prefix := strings.TrimSpace(header.Text("ValuePrefix")); n > 0 || p.Header == "" || prefix != "" && prefix != "Bearer" {
+			return p, errors.New("the mesh reads a token from one header, alone or behind Bearer")
+		}
+	}
+	switch unknown := o.Unread(); {
+	case err != nil:
+		return p, fmt.Errorf("JWKS: %w", err)
+	case o.Has("Forwarding"):
+		return p, errors.New("the mesh does not set the header of Forwarding, so callers could: let the application read the token")
+	case len(unknown) > 0:
+		return p, fmt.Errorf("%s can't be translated", strings.Join(unknown, ", "))
+	}
+	return p, p.Validate()
+}
+
+// tokens returns the conditions of which the field JWT of o demands one, or none if the mesh can't
+// check them all.
+func (t *translator) tokens(o consul.Object) (all []*intentions.JWTMatch) {
+	demand := o.Anew().Object("JWT")
+	for _, provider := range demand.Objects("Providers") {
+		m := &intentions.JWTMatch{Provider: t.label(api.JWTProvider, provider.Text("Name"))}
+		if m.Audiences = t.audiences[m.Provider]; m.Audiences == nil {
+			return nil
+		}
+		for _, claim := range provider.Objects("VerifyClaims") {
+			m.Claims = append(m.Claims, intentions.ClaimMatch{Name: strings.Join(claim.Texts("Path"), "."), Exact: claim.Text("Value")})
+			o.Change("JWT", "a claim also matches if it is a list, or a scope, that has the value")
+		}
+		all = append(all, m)
+	}
+	if len(demand.Unread()) > 0 || demand.Err() != nil {
+		return nil
+	}
+	return all
+}
+
+// meshVerdict is what a policy does with a request, with or without a token.
+func meshVerdict(policy *intentions.Policy, r intentions.Request) string {
+	d := policy.Decide(r)
+	switch {
+	case d.Allowed:
+		return Allow
+	case d.Reason == intentions.ReasonNotHTTP && len(policy.Explain(r).Intention.Rules) == 0:
+		return AllowWithJWT // the connection stands for all its requests
+	case d.ByToken:
+		if r.HTTP.AnyToken = true; policy.Decide(r).Allowed {
+			return AllowWithJWT
+		}
+	}
+	return Deny
+}

@@ -1,0 +1,138 @@
+package consulimport
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"unicode"
+
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// The effects of a Note.
+const (
+	Changed = "changed"
+	Dropped = "dropped"
+)
+
+// A Note is a line of the report. It has no value of a field that was not understood, which
+// could be a secret.
+type Note struct {
+	Effect string `json:"effect"`
+	Where  string `json:"where"`
+	Field  string `json:"field,omitempty"`
+	Text   string `json:"text"`
+}
+
+func (t *translator) report(d document) {
+	for _, n := range d.Notes() {
+		effect := Changed
+		if n.Dropped {
+			effect = Dropped
+		}
+		t.Notes = append(t.Notes, Note{effect, d.where, n.Field, n.Text})
+	}
+	if unread := d.Unread(); len(unread) > 0 {
+		t.Notes = append(t.Notes, Note{Dropped, d.where, strings.Join(unread, ", "), "not translated"})
+	}
+}
+
+func (t *translator) reportNames() {
+	for _, key := range slices.Sorted(maps.Keys(t.spellings)) {
+		kind, _, _ := strings.Cut(key, " ")
+		for _, name := range slices.Sorted(maps.Keys(t.spellings[key])) {
+			if label := t.label(kind, name); label != name {
+				t.Notes = append(t.Notes, Note{Effect: Changed, Where: kind + " " + name, Text: "is called " + label + ": names have only a-z, 0-9 and -"})
+			}
+		}
+	}
+}
+
+func printable(text string) string {
+	return strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }), " ")
+}
+
+// oneLine fits a text into a description.
+func oneLine(text string) string {
+	const limit = 256
+	if text = printable(text); len(text) > limit {
+		return strings.ToValidUTF8(text[:limit-len("…")], "") + "…"
+	}
+	return text
+}
+
+// Places in the output.
+const (
+	ManifestsFolder = "mesh"
+	HostsFolder     = "hosts"
+	ReportFile      = "report.md"
+)
+
+// Specs returns the values of resources.
+func Specs(resources []manifest.Resource) (all []any) {
+	for _, r := range resources {
+		all = append(all, r.Value)
+	}
+	return all
+}
+
+// Files returns manifests, service definitions and the report, by their relative paths.
+func (r *Result) Files(v Verdict) (map[string][]byte, error) {
+	files, parts := map[string][]byte{ReportFile: r.reportText(v)}, map[string]int{}
+	add := func(name string, document []byte) {
+		file := func() string { return strings.TrimSuffix(fmt.Sprint(name, ".", parts[name]), ".0") + ".yaml" }
+		if len(files[file()])+len(document) > manifest.MaxSize/2 {
+			parts[name]++
+		}
+		files[file()] = append(append(files[file()], "---\n"...), document...)
+	}
+	for _, resource := range r.Resources {
+		document, err := resource.YAML()
+		if err != nil {
+			return nil, err
+		}
+		add(path.Join(ManifestsFolder, resource.Kind), document)
+	}
+	for node, definitions := range r.Definitions {
+		for _, d := range definitions {
+			document, err := manifest.YAML(d)
+			if err != nil {
+				return nil, err
+			}
+			add(path.Join(HostsFolder, node, "services.d", consul.Label(d.Ref().Short())), document)
+		}
+	}
+	return files, nil
+}
+
+func (r *Result) reportText(v Verdict) []byte {
+	out := fmt.Appendf(nil, "# Import from Consul\n\nOf %d pairs of services, %d decide differently.\n", v.Pairs, v.Different)
+	table := func(title string, header []string, rows [][]string) {
+		if len(rows) == 0 {
+			return
+		}
+		out = fmt.Appendf(out, "\n## %s\n\n", title)
+		escape := strings.NewReplacer("|", `\|`, "*", `\*`, "<", `\<`)
+		for _, row := range slices.Concat([][]string{header, slices.Repeat([]string{"---"}, len(header))}, rows) {
+			for _, cell := range row {
+				out = fmt.Appendf(out, "| %s ", escape.Replace(printable(cell)))
+			}
+			out = append(out, "|\n"...)
+		}
+	}
+	rows := map[string][][]string{}
+	for _, d := range v.Differences {
+		rows[""] = append(rows[""], []string{d.Source.Short(), d.Destination.Short(), d.Request.String(), d.Consul, d.Mesh})
+	}
+	for _, n := range r.Notes {
+		rows[n.Effect] = append(rows[n.Effect], []string{n.Where, cmp.Or(n.Field, "-"), n.Text})
+	}
+	table("Decided differently", []string{"source", "destination", "request", "Consul", "mesh"}, rows[""])
+	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])
+	table("Changed", []string{"where", "field", "how"}, rows[Changed])
+	return append(out, "\nDefaults that differ in every import are in docs/guide/consul.md.\n"...)
+}

@@ -1,0 +1,142 @@
+package consulimport
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/hashicorp/consul/api"
+	"github.com/hashicorp/go-bexpr"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// servicePolicy translates a resolver, but for its redirect: that is in the routes.
+func (t *translator) servicePolicy(name catalog.Name, o consul.Object) {
+	p := traffic.ServicePolicy{Namespace: ownNamespace(name), Name: name.Name}
+	p.Timeouts.Connect, p.Timeouts.Request = timeout(o, "ConnectTimeout"), timeout(o, "RequestTimeout")
+	p.DefaultSubset, p.Subsets = o.Text("DefaultSubset"), map[string]map[string]string{}
+	subsets := o.Object("Subsets")
+	for _, subset := range subsets.Keys() {
+		p.Subsets[subset] = t.subset(name, subset, subsets.Object(subset))
+	}
+	p.Failover = t.failover(name, o.Object("Failover"))
+	balance(o.Object("LoadBalancer"), &p.Settings)
+	p.Zones = map[string]traffic.Zones{"failover": traffic.ZonesPrefer, "none": traffic.ZonesOff}[o.Object("PrioritizeByLocality").Text("Mode")]
+	if err := p.Validate(); err != nil { // routes may name its subsets, so it can't just be left out
+		o.Fail("", "as a service_policy: %s", oneLine(err.Error()))
+	}
+	if len(p.Subsets)+len(p.Failover) > 0 || p.Timeouts != (traffic.Timeouts{}) || p.Balance != "" || p.Zones != "" {
+		t.emit("service_policy", name, p)
+	}
+}
+
+// timeout returns nil for one that is not set. In Consul, a negative one is off.
+func timeout(o consul.Object, field string) *catalog.Duration {
+	if d := o.Duration(field); d != 0 {
+		return new(max(d, 0))
+	}
+	return nil
+}
+
+// subset returns the meta that its instances have. A filter that says more than that is
+// applied now, and the instances that pass get a mark.
+func (t *translator) subset(service catalog.Name, name string, o consul.Object) map[string]string {
+	if o.Bool("OnlyPassing") {
+		o.Drop("OnlyPassing", "instances with a warning get traffic too")
+	}
+	filter, meta := o.Text("Filter"), map[string]string{}
+	if tree, _ := consul.ParseFilter(filter); filter == "" || metaEquals(tree, meta) {
+		return meta
+	}
+	member, err := consul.Filter[*api.ServiceEntry](filter)
+	if err != nil {
+		o.Fail("Filter", "%v", err)
+		return nil
+	}
+	mark, marked := "subset-"+name, 0
+	for _, i := range t.instances[service] {
+		if d := &i.Definition; member(&api.ServiceEntry{
+			Node:    i.node,
+			Service: &api.AgentService{ID: i.ID, Service: i.Name, Address: i.Address, Port: int(d.Port), Tags: d.Tags, Meta: d.Meta},
+		}) {
+			d.Meta = maps.Collect(maps.All(d.Meta))
+			d.Meta[mark], marked = "true", marked+1
+		}
+	}
+	o.Change("Filter", "subsets select by meta alone: %d imported instances got %s = \"true\", and all others that belong there need it too", marked, mark)
+	return map[string]string{mark: "true"}
+}
+
+// metaEquals collects the terms of `Service.Meta.a == x and …`, and reports whether that is all.
+func metaEquals(tree any, into map[string]string) bool {
+	switch e := tree.(type) {
+	case *bexpr.BinaryExpression:
+		return e.Operator == bexpr.BinaryOpAnd && metaEquals(e.Left, into) && metaEquals(e.Right, into)
+	case *bexpr.MatchExpression:
+		if s := e.Selector; e.Operator == bexpr.MatchEqual && len(s) == 3 && s[0] == "Service" && s[1] == "Meta" && into[s[2]] == "" {
+			into[s[2]] = e.Value.Raw
+			return e.Value.Raw != ""
+		}
+	}
+	return false
+}
+
+func (t *translator) failover(own catalog.Name, all consul.Object) (backends []traffic.Backend) {
+	for i, subset := range all.Keys() { // "*" is first
+		o := all.Object(subset)
+		if i > 0 {
+			o.Drop("", "a service has one failover for all its subsets: that of %q", all.Keys()[0])
+			continue
+		}
+		if subset != "*" {
+			o.Change("", "is now the failover of all subsets")
+		}
+		targets := o.Objects("Targets")
+		if len(targets) == 0 {
+			targets = []consul.Object{o}
+		}
+		for _, one := range targets {
+			if isRemote(one) {
+				continue
+			}
+			if b := t.backend(own, t.resolve(t.target(one, own), one)); b != (traffic.Backend{}) && !slices.Contains(backends, b) {
+				backends = append(backends, b)
+			}
+		}
+	}
+	return backends
+}
+
+// isRemote drops a target that is in another mesh.
+func isRemote(o consul.Object) bool {
+	remote := o.Has("Datacenter", "Datacenters", "Peer", "SamenessGroup") || o.Elsewhere("Partition")
+	if remote {
+		o.Drop("", "other datacenters, peers and partitions are not imported: pair the meshes and write peer_failover, or let hosts there join with a zone of their own")
+	}
+	return remote
+}
+
+func balance(o consul.Object, s *traffic.Settings) {
+	s.Balance = traffic.Algorithm(o.Text("Policy"))
+	for _, policy := range o.Objects("HashPolicies") {
+		policy.Skip("Terminal")
+		switch field, value := policy.Text("Field"), policy.Text("FieldValue"); {
+		case s.HashOn != traffic.Key{}:
+			policy.Drop("", "the mesh hashes on one key: the first")
+		case field == "header":
+			s.HashOn.Header = value
+		case field == "cookie":
+			s.HashOn.Cookie = value
+		case policy.Bool("SourceIP"):
+			s.HashOn.Source = true
+		default:
+			policy.Drop("", "the mesh hashes on a header, a cookie or the caller")
+		}
+	}
+	if s.Balance.Hashes() && s.HashOn == (traffic.Key{}) {
+		s.Balance = traffic.Random
+		o.Change("Policy", "became random: there is no key to hash on")
+	}
+}

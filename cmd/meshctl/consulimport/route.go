@@ -1,0 +1,244 @@
+package consulimport
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// Consul follows a request from a router through splitters to redirects. The mesh follows
+// no other service's route, so each route here names where that chain ends.
+
+type target struct {
+	service catalog.Name
+	subset  string
+}
+
+type share struct {
+	target
+	part float64 // of 1
+}
+
+// maxChain bounds splitters that lead to splitters.
+const maxChain = 8
+
+func (t *translator) traffic() {
+	routed := map[catalog.Name]consul.Object{}
+	for _, kind := range []string{api.ServiceResolver, api.ServiceSplitter, api.ServiceRouter} {
+		maps.Copy(routed, t.entries[kind])
+	}
+	for _, name := range sortedNames(routed) {
+		router := t.lookup(api.ServiceRouter, name)
+		t.called[name] = true
+		t.servicePolicy(name, t.lookup(api.ServiceResolver, name))
+		route := traffic.Route{Namespace: ownNamespace(name), Name: name.Name}
+		add := func(o consul.Object, rule traffic.Rule) {
+			if route.Rules = append(route.Rules, rule); route.Validate() != nil {
+				o.Drop("", "the mesh can't route so: %s", oneLine(route.Validate().Error()))
+				route.Rules = route.Rules[:len(route.Rules)-1]
+			}
+		}
+		catchesAll := false
+		for _, o := range router.Objects("Routes") {
+			add(o, t.routeRule(name, o))
+			catchesAll = slices.ContainsFunc(route.Rules, func(r traffic.Rule) bool {
+				return reflect.DeepEqual(r.Match, traffic.Match{}) || reflect.DeepEqual(r.Match, traffic.Match{PathPrefix: "/"})
+			})
+		}
+		if to := t.destinations(name, target{service: name}, routed[name]); to != nil && !catchesAll {
+			add(routed[name], traffic.Rule{To: to})
+		}
+		if router.Exists() || t.lookup(api.ServiceSplitter, name).Exists() {
+			for _, one := range append(route.Others(), name) {
+				t.needHTTP[one] = true
+			}
+		}
+		if len(route.Rules) > 0 {
+			t.emit("route", name, route)
+		}
+	}
+}
+
+// target reads where a route, a split, a redirect or a failover of own points.
+func (t *translator) target(o consul.Object, own catalog.Name) target {
+	return target{t.name(cmp.Or(o.Text("Namespace"), own.Namespace), cmp.Or(o.Text("Service"), t.named[own])), o.Text("ServiceSubset")}
+}
+
+// resolve follows redirects. from is what names the target.
+func (t *translator) resolve(to target, from consul.Object) target {
+	for seen := map[target]bool{}; !seen[to]; {
+		seen[to] = true
+		resolver := t.lookup(api.ServiceResolver, to.service)
+		next := to
+		if redirect := resolver.Object("Redirect"); redirect.Exists() && !isRemote(redirect) {
+			if next = t.target(redirect, to.service); next.service == to.service {
+				next.subset = cmp.Or(next.subset, to.subset)
+			}
+		}
+		if next != to {
+			to = next
+			continue
+		}
+		if to.subset != "" && !slices.Contains(resolver.Object("Subsets").Keys(), to.subset) {
+			from.Fail("", "%s has no subset %q: add its service-resolver", to.service.Short(), to.subset)
+		}
+		return to
+	}
+	from.Fail("", "the redirects of %s go round in a circle", to.service.Short())
+	return to
+}
+
+// A splitStep is a splitter at one depth of a chain.
+type splitStep struct {
+	service catalog.Name
+	depth   int
+}
+
+// split follows splitters. through are the services whose splitters lead here.
+func (t *translator) split(to target, from consul.Object, through []catalog.Name) (all []share) {
+	splitter := t.lookup(api.ServiceSplitter, to.service)
+	switch at := slices.Index(through, to.service); {
+	case to.subset != "" || !splitter.Exists() || at >= 0 && at == len(through)-1:
+		return []share{{t.resolve(to, from), 1}}
+	case at >= 0 || len(through) == maxChain:
+		from.Fail("", "the splits of %s go round in a circle, or through more than %d splitters", to.service.Short(), maxChain)
+		return nil
+	}
+	// Splitters that share their targets would otherwise be walked once for each path to them.
+	step := splitStep{to.service, len(through)}
+	if shares, known := t.splits[step]; known {
+		return shares
+	}
+	sum := 0.0
+	for _, o := range splitter.Objects("Splits") {
+		weight := o.Number("Weight", 100)
+		sum += weight
+		for _, s := range t.split(t.target(o, to.service), o, append(slices.Clip(through), to.service)) {
+			if at := slices.IndexFunc(all, func(other share) bool { return other.target == s.target }); at >= 0 {
+				all[at].part += s.part * weight / 100
+			} else {
+				all = append(all, share{s.target, s.part * weight / 100})
+			}
+		}
+	}
+	if math.Abs(sum-100) > 0.011 {
+		splitter.Fail("Splits", "the weights add up to %v: make it 100", sum)
+	}
+	t.splits[step] = all
+	return all
+}
+
+// destinations returns nil if all goes to the service itself.
+func (t *translator) destinations(own catalog.Name, to target, from consul.Object) (all []traffic.Destination) {
+	shares, scale := t.split(to, from, nil), 100.0
+	if slices.ContainsFunc(shares, func(s share) bool { return math.Abs(s.part*100-math.Round(s.part*100)) > 0.004 }) {
+		scale = 10_000 // Consul's own resolution
+	}
+	for _, s := range shares {
+		d := traffic.Destination{Backend: t.backend(own, s.target)}
+		if len(shares) > 1 {
+			d.Weight = new(int(math.Round(s.part * scale)))
+		}
+		if s.service != own && t.lookup(api.ServiceResolver, s.service).Has("Failover") {
+			from.Change("", "calls for %s that go to %s do not use that service's failover", own.Short(), s.service.Short())
+		}
+		all = append(all, d)
+	}
+	if len(all) == 1 && all[0] == (traffic.Destination{}) {
+		return nil
+	}
+	return all
+}
+
+func (t *translator) backend(own catalog.Name, to target) traffic.Backend {
+	if t.called[to.service] = true; to.service == own {
+		return traffic.Backend{Subset: to.subset}
+	}
+	return traffic.Backend{Service: to.service.Short(), Subset: to.subset}
+}
+
+func (t *translator) routeRule(own catalog.Name, o consul.Object) traffic.Rule {
+	http, d := o.Object("Match").Object("HTTP"), o.Object("Destination")
+	m, hosts := readMatch(http), []string(nil)
+	if m.path.fold && d.Has("PrefixRewrite") {
+		m.path.fold = false
+		http.Drop("CaseInsensitive", "a prefix that is rewritten is matched as it is written")
+	}
+	m.headers = slices.DeleteFunc(m.headers, func(c condition) bool {
+		isHost := (strings.EqualFold(c.name, "host") || c.name == ":authority") && c.kind == "Exact" && !c.invert && hosts == nil
+		if isHost {
+			hosts = []string{c.text}
+		}
+		return isHost
+	})
+	r := m.rule()
+	rule := traffic.Rule{
+		Match: traffic.Match{
+			Hosts: hosts, Path: r.Path, PathPrefix: r.PathPrefix, PathRegex: r.PathRegex, Methods: r.Methods, Headers: r.Headers,
+			Query: headerMatches(readConditions(http.Objects("QueryParam"))),
+		},
+		To: t.destinations(own, t.target(d, own), d), Retry: retry(d),
+		Timeouts:       traffic.Timeouts{Request: timeout(d, "RequestTimeout"), Idle: timeout(d, "IdleTimeout")},
+		RequestHeaders: headerChange(d.Object("RequestHeaders")), ResponseHeaders: headerChange(d.Object("ResponseHeaders")),
+	}
+	if path := d.Text("PrefixRewrite"); path != "" && r.Path != "" {
+		rule.Rewrite = &traffic.Rewrite{Path: path}
+	} else if path != "" {
+		rule.Rewrite = &traffic.Rewrite{PathPrefix: path}
+	}
+	return rule
+}
+
+const maxAttempts = 10
+
+func retry(o consul.Object) traffic.Retry {
+	o.Skip("RetryOnConnectFailure") // what reached no application is always repeated
+	r := traffic.Retry{Attempts: max(1, o.Int("NumRetries")) + 1, On: o.Texts("RetryOnStatusCodes")}
+	for _, on := range o.Texts("RetryOn") {
+		switch on {
+		case "connect-failure", "refused-stream":
+		case "envoy-ratelimited":
+			o.Change("RetryOn", "%s is left out", on)
+		case "retriable-4xx":
+			r.On = append(r.On, "409")
+		case "5xx", "gateway-error": // in Envoy, both cover a try without an answer
+			r.On = append(r.On, strings.ReplaceAll(on, "-", "_"), "reset")
+		default:
+			r.On = append(r.On, strings.ReplaceAll(on, "-", "_"))
+		}
+	}
+	if slices.Sort(r.On); len(r.On) == 0 {
+		return traffic.Retry{}
+	}
+	r.On, r.Attempts = slices.Compact(r.On), min(r.Attempts, maxAttempts)
+	o.Change("NumRetries", "became %d attempts, for idempotent methods only: name others in retry.methods, POST for gRPC", r.Attempts)
+	return r
+}
+
+var envoyVariable = regexp.MustCompile(`%[A-Z_]+(\(.*\))?%`)
+
+func headerChange(o consul.Object) *traffic.HeaderChange {
+	h := &traffic.HeaderChange{Set: o.Map("Set"), Add: o.Map("Add"), Remove: o.Texts("Remove")}
+	for _, values := range []map[string]string{h.Set, h.Add} {
+		for _, name := range slices.Sorted(maps.Keys(values)) {
+			if envoyVariable.MatchString(values[name]) {
+				delete(values, name)
+				o.Change("", "%s is left out: its value has a variable of Envoy", name)
+			}
+		}
+	}
+	if len(h.Set)+len(h.Add)+len(h.Remove) == 0 {
+		return nil
+	}
+	return h
+}

@@ -1,0 +1,275 @@
+package consulimport
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// An entryKind is a kind of config entry. Those that are not translated say why.
+type entryKind struct{ name, dropped string }
+
+func entryKinds() []entryKind {
+	const (
+		gateway = "gateways are not imported: write a gateway, as in docs/guide/ingress.md"
+		peers   = "peers and partitions are not imported: see docs/guide/peering.md"
+		limits  = "it limits calls to Consul's own servers"
+	)
+	return []entryKind{
+		{api.ProxyDefaults, ""},
+		{api.ServiceDefaults, ""},
+		{api.ServiceResolver, ""},
+		{api.ServiceSplitter, ""},
+		{api.ServiceRouter, ""},
+		{api.ServiceIntentions, ""},
+		{api.TerminatingGateway, `define each of its services on a host with external = "HOST", or let catalog "consul" bring them in`},
+		{api.IngressGateway, gateway},
+		{api.APIGateway, gateway},
+		{api.HTTPRoute, gateway},
+		{api.TCPRoute, gateway},
+		{api.InlineCertificate, gateway},
+		{api.FileSystemCertificate, gateway},
+		{api.JWTProvider, ""},
+		{api.MeshConfig, "the mesh always uses TLS 1.3 and checks every reading of a path"},
+		{api.ExportedServices, peers},
+		{api.SamenessGroup, peers},
+		{api.RateLimitIPConfig, limits},
+		{api.RateLimit, limits},
+	}
+}
+
+// Result is a translation.
+type Result struct {
+	// Resources are each valid.
+	Resources []manifest.Resource
+	// Definitions are valid; by node.
+	Definitions map[string][]catalog.Definition
+	Notes       []Note
+
+	rules    ruleSet
+	services []catalog.Name
+}
+
+type translator struct {
+	Result
+	documents []document
+	// spellings are the names of Consul that have one label; contested are those of the
+	// first pass, and nil during it.
+	spellings, contested map[string]map[string]bool
+	named                map[catalog.Name]string // every service that is mentioned, with Consul's name
+	entries              map[string]map[catalog.Name]consul.Object
+	hosts                map[string]*host // by folder
+	policies, roles      []document
+	defaults             map[string]map[string]bool // the values of the settings that make the default policy
+	// called are the services that need a port, needHTTP those that need HTTP on it.
+	called, needHTTP map[catalog.Name]bool
+	audiences        map[string][]string          // of the JWT providers that were translated
+	instances        map[catalog.Name][]placement // by service
+	splits           map[splitStep][]share        // what split has returned
+	knownNames       map[string]knownNames        // what known has returned
+}
+
+// Translate is deterministic. Its error has all that Consul would refuse too, each with its file.
+func Translate(in *Input) (*Result, error) {
+	// Names can only be given out when all are known.
+	first, _ := translate(in, nil)
+	t, err := translate(in, first.spellings)
+	return &t.Result, err
+}
+
+func translate(in *Input, contested map[string]map[string]bool) (*translator, error) {
+	t := &translator{
+		Result:    Result{Definitions: map[string][]catalog.Definition{}, Notes: slices.Clone(in.notes), rules: ruleSet{intentions: map[pair]*intention{}}},
+		spellings: map[string]map[string]bool{}, contested: contested, named: map[catalog.Name]string{},
+		entries: map[string]map[catalog.Name]consul.Object{}, hosts: map[string]*host{}, defaults: map[string]map[string]bool{},
+		called: map[catalog.Name]bool{}, needHTTP: map[catalog.Name]bool{},
+		instances: map[catalog.Name][]placement{}, splits: map[splitStep][]share{}, knownNames: map[string]knownNames{},
+	}
+	for _, d := range in.documents {
+		d.Object = d.Anew()
+		t.documents = append(t.documents, d)
+		t.sort(d)
+	}
+	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
+	t.jwtProviders()
+	t.readHosts()  // before subsets, which mark instances
+	t.traffic()    // before services: it says which need HTTP
+	t.intentions() // likewise
+	t.writeServices()
+	t.acls() // last: a prefix with exceptions becomes the names that are known
+	t.services = sortedNames(t.named)
+	reported := map[string]bool{}
+	for _, d := range t.documents {
+		for _, e := range catalog.FieldErrors(d.Err()) {
+			if problem := fmt.Errorf("%s: %w", d.where, e); !reported[problem.Error()] {
+				problems, reported[problem.Error()] = append(problems, problem), true
+			}
+		}
+		t.report(d)
+	}
+	t.reportNames()
+	return t, errors.Join(problems...)
+}
+
+func sortedNames[V any](m map[catalog.Name]V) []catalog.Name {
+	return slices.SortedFunc(maps.Keys(m), catalog.Name.Compare)
+}
+
+func put[K, L comparable, V any](m map[K]map[L]V, outer K, inner L, value V) {
+	if m[outer] == nil {
+		m[outer] = map[L]V{}
+	}
+	m[outer][inner] = value
+}
+
+// label is consul.Label, but two names of one kind never get the same: that would give one
+// the rights of the other.
+func (t *translator) label(kind, name string) string {
+	label := consul.Label(name)
+	put(t.spellings, kind+" "+label, name, true)
+	if name != label && (t.contested == nil || len(t.contested[kind+" "+label]) > 1) {
+		return consul.Distinct(label, name)
+	}
+	return label
+}
+
+// name is a consul.Namer that keeps the wildcards of intentions.
+func (t *translator) name(namespace, service string) catalog.Name {
+	n := catalog.Name{Namespace: cmp.Or(namespace, catalog.DefaultNamespace), Name: service}
+	if n.Namespace != "*" {
+		n.Namespace = t.label("namespace", n.Namespace)
+	}
+	if service != "*" {
+		n.Name = t.label("service", service)
+		t.named[n] = service
+	}
+	return n
+}
+
+func (t *translator) emit(kind string, name catalog.Name, spec any) {
+	t.Resources = append(t.Resources, manifest.Resource{Kind: kind, Name: strings.TrimPrefix(name.Short(), "/"), Value: spec})
+}
+
+// ownNamespace leaves out the default one, as people do.
+func ownNamespace(n catalog.Name) string {
+	if n.Namespace == catalog.DefaultNamespace {
+		return ""
+	}
+	return n.Namespace
+}
+
+func skipBookkeeping(o consul.Object) {
+	o.Skip("ID", "Hash", "CreateIndex", "ModifyIndex", "CreatedAt", "UpdatedAt", "Precedence", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime")
+}
+
+// sort finds out what a document is.
+func (t *translator) sort(d document) {
+	skipBookkeeping(d.Object)
+	switch {
+	case d.Has("apiVersion"):
+		d.Drop("", "resources of Kubernetes are not read: import from the running Consul with --http-addr")
+	case d.Has("AccessorID", "SecretID"):
+		d.Drop("", "tokens are not imported: see meshctl token create")
+	case d.Has("Kind") && !d.Has("Port"):
+		t.entry(d.Object)
+	case d.Has("SourceName", "DestinationName"):
+		t.legacyIntention(d.Object)
+	case d.Has("Rules") || strings.HasPrefix(d.where, "acl/policy/") || isRules(d.Anew()):
+		t.policies = append(t.policies, d)
+	case d.Has("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies") || strings.HasPrefix(d.where, "acl/role/"):
+		t.roles = append(t.roles, d)
+	case d.Has("Sources", "Routes", "Splits", "Subsets", "Protocol"):
+		d.Fail("Kind", "missing: write the kind of this config entry")
+	case d.Has("Node"):
+		d.Drop("", `no agent runs what is registered in the catalog directly: let catalog "consul" bring it in`)
+	default:
+		t.agentConfig(d)
+	}
+}
+
+func (t *translator) entry(o consul.Object) {
+	kind, kinds := o.Text("Kind"), entryKinds()
+	at := slices.IndexFunc(kinds, func(k entryKind) bool { return k.name == kind })
+	switch {
+	case at < 0 && o.Has("Sources"): // to go on without it could lose a deny
+		o.Fail("Kind", "%q: did you mean %q?", kind, api.ServiceIntentions)
+	case at < 0:
+		o.Drop("", "%q is no kind of config entry that this version knows", kind)
+	case kinds[at].dropped != "":
+		o.Drop("", "%s: %s", kind, kinds[at].dropped)
+	case o.Elsewhere("Partition"):
+		o.Drop("", "only the default partition is imported")
+	case !o.Has("Name"):
+		o.Fail("Name", "missing: write what the %s is about", kind)
+	case kind == api.ServiceIntentions:
+		if destination := t.pattern(o, "Name", o.Text("Namespace")); t.keep(kind, destination, o) {
+			t.intentionsEntry(o, destination)
+		}
+	case strings.Contains(o.Text("Name")+o.Text("Namespace"), "*"):
+		o.Fail("Name", "only intentions can have a wildcard")
+	case kind == api.JWTProvider:
+		t.keep(kind, catalog.Name{Name: t.label(kind, o.Text("Name"))}, o)
+	case kind == api.ProxyDefaults:
+		t.keep(kind, catalog.Name{}, o)
+	default:
+		t.keep(kind, t.name(o.Text("Namespace"), o.Text("Name")), o)
+	}
+}
+
+// keep reports whether an entry is the first of its kind and name. Copies are fine: every
+// server has the same bootstrap entries.
+func (t *translator) keep(kind string, name catalog.Name, o consul.Object) bool {
+	earlier, twice := t.entries[kind][name]
+	if !twice {
+		put(t.entries, kind, name, o)
+	} else if o.Skip(o.Keys()...); !earlier.Equal(o) {
+		o.Fail("Name", "there is another %s for %q, and Consul keeps only one: remove the other", kind, o.Text("Name"))
+	}
+	return !twice
+}
+
+// lookup returns a config entry; one that does not exist reads as empty.
+func (t *translator) lookup(kind string, name catalog.Name) consul.Object {
+	if o, ok := t.entries[kind][name]; ok {
+		return o
+	}
+	return consul.NewObject(nil)
+}
+
+// noteDefaults keeps the settings that make the default policy. They may be in several files.
+func (t *translator) noteDefaults(o consul.Object) {
+	acl := o.Object("acl")
+	for setting, value := range map[string]string{
+		"intention": o.Text("default_intention_policy"), "enabled": acl.Text("enabled"), "acl": cmp.Or(acl.Text("default_policy"), o.Text("acl_default_policy")),
+	} {
+		if value != "" {
+			put(t.defaults, setting, value, true)
+		}
+	}
+}
+
+// defaultPolicy does not guess: Consul's own default is allow, and the file that says deny
+// may just not be among these.
+func (t *translator) defaultPolicy(given intentions.Action) error {
+	said := func(setting string) string { return strings.Join(slices.Sorted(maps.Keys(t.defaults[setting])), ",") }
+	byACLs := map[string]string{"true": said("acl"), "false": string(intentions.Allow)}[said("enabled")]
+	switch cmp.Or(given, intentions.Action(cmp.Or(said("intention"), byACLs))) {
+	case intentions.Allow:
+		t.rules.allowByDefault = true
+	case intentions.Deny:
+	default:
+		return errors.New("the configuration does not say, or not with one voice, what Consul does where no intention matches: " +
+			"add --default-policy deny if its ACLs deny by default, else --default-policy allow")
+	}
+	return nil
+}

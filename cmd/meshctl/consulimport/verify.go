@@ -1,0 +1,246 @@
+package consulimport
+
+import (
+	"cmp"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// A ruleSet decides as Consul and its Envoy do. It shares no code with package intentions.
+type ruleSet struct {
+	intentions     map[pair]*intention
+	allowByDefault bool
+}
+
+type pair struct{ source, destination catalog.Name }
+
+func (p pair) compare(o pair) int {
+	return cmp.Or(p.destination.Compare(o.destination), p.source.Compare(o.source))
+}
+
+type intention struct {
+	from, entry consul.Object // the entry has the field JWT
+	allow, jwt  bool
+	permissions []permission
+}
+
+type permission struct {
+	match
+	from       consul.Object
+	allow, jwt bool
+}
+
+type match struct {
+	methods []string
+	path    condition
+	headers []condition
+}
+
+// A condition is on a path, a header or a parameter. Without a kind, any value meets it.
+type condition struct {
+	name, kind, text string
+	fold, invert     bool
+	regex            *regexp.Regexp
+}
+
+func (c condition) meets(value string) bool {
+	text := c.text
+	if c.fold {
+		value, text = strings.ToLower(value), strings.ToLower(text)
+	}
+	switch c.kind {
+	case "Exact":
+		return value == text
+	case "Prefix":
+		return strings.HasPrefix(value, text)
+	case "Suffix":
+		return strings.HasSuffix(value, text)
+	case "Regex":
+		return c.regex != nil && c.regex.MatchString(value)
+	default:
+		return strings.Contains(value, text)
+	}
+}
+
+func (m match) matches(r Request) bool {
+	return (len(m.methods) == 0 || slices.Contains(m.methods, r.Method)) && m.path.meets(r.Path) &&
+		!slices.ContainsFunc(m.headers, func(c condition) bool {
+			if value, present := r.Headers[strings.ToLower(c.name)]; present {
+				return c.meets(value) == c.invert
+			}
+			return c.kind != "" || !c.invert
+		})
+}
+
+// covering returns the patterns that cover a name, the narrowest first.
+func covering(n catalog.Name) [3]catalog.Name {
+	return [3]catalog.Name{n, {Namespace: n.Namespace, Name: "*"}, {Namespace: "*", Name: "*"}}
+}
+
+// find returns the intention of the highest precedence, or nil. The destination counts first.
+func (s ruleSet) find(p pair) *intention {
+	for _, destination := range covering(p.destination) {
+		for _, source := range covering(p.source) {
+			if i := s.intentions[pair{source, destination}]; i != nil {
+				return i
+			}
+		}
+	}
+	return nil
+}
+
+// What a side does with a request.
+const (
+	Allow        = "allow"
+	Deny         = "deny"
+	AllowWithJWT = "allow with a JWT"
+)
+
+func (s ruleSet) decide(i *intention, r Request) string {
+	allow, jwt := s.allowByDefault, i != nil && i.jwt
+	if i != nil && (len(i.permissions) == 0 || r.Method == "") {
+		allow = i.allow
+	} else if i != nil {
+		if at := slices.IndexFunc(i.permissions, func(p permission) bool { return p.matches(r) }); at >= 0 {
+			allow, jwt = i.permissions[at].allow, jwt || i.permissions[at].jwt
+		}
+	}
+	if allow && jwt {
+		return AllowWithJWT
+	}
+	return string(actionOf(allow))
+}
+
+// A Decision is what both sides do with one request.
+type Decision struct {
+	Source      catalog.Name `json:"source"`
+	Destination catalog.Name `json:"destination"`
+	Port        string       `json:"port"`
+	Request     Request      `json:"request"`
+	Consul      string       `json:"consul"`
+	Mesh        string       `json:"mesh"`
+}
+
+// Other stands for the services of a namespace that neither side names.
+const Other = "any-other-service"
+
+// maxDifferences bounds the list: one wrong wildcard makes millions.
+const maxDifferences = 1000
+
+// A Verdict is the outcome of Verify.
+type Verdict struct {
+	Pairs    int `json:"pairs"`
+	Requests int `json:"requests"`
+	// Different counts pairs. Differences has one request for each of the first 1000.
+	Different   int        `json:"different"`
+	Differences []Decision `json:"differences"`
+}
+
+// Verify compares Consul's decisions with those of the mesh's intentions among specs. Its result
+// is the same as if it had gone through Decide, but it decides only one of the sources that are alike.
+func (r *Result) Verify(specs []any) (Verdict, error) {
+	c, err := r.compare(specs)
+	if err != nil {
+		return Verdict{}, err
+	}
+	sources, err := c.partition()
+	if err != nil {
+		return Verdict{}, err
+	}
+	v := Verdict{Pairs: len(c.names) * len(c.names), Differences: []Decision{}}
+	for _, destination := range c.names {
+		weights := sources.representatives(destination)
+		var different []Decision // one for each source
+		err := c.decide(destination, sortedNames(weights), func(d Decision) {
+			v.Requests += weights[d.Source]
+			switch last := len(different) - 1; {
+			case d.Consul == d.Mesh:
+			case last < 0 || different[last].Source != d.Source:
+				v.Different, different = v.Different+weights[d.Source], append(different, d)
+			case d.Mesh == Allow && different[last].Mesh == Deny:
+				different[last] = d // the worse of the two
+			}
+		})
+		if err != nil {
+			return v, err
+		}
+		v.Differences = append(v.Differences, sources.expand(different, maxDifferences-len(v.Differences))...)
+	}
+	return v, nil
+}
+
+// Decide calls each for every pair of services: with a connection, and where a side has HTTP
+// rules, with requests that meet and miss the conditions of both.
+func (r *Result) Decide(specs []any, each func(Decision)) error {
+	c, err := r.compare(specs)
+	if err != nil {
+		return err
+	}
+	for _, destination := range c.names {
+		if err := c.decide(destination, c.names, each); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// A membership is an entry in a label's list of services.
+type membership struct{ label, written string }
+
+// mesh is what manifests say.
+type mesh struct {
+	intentions map[catalog.Name]map[catalog.Name][]intentions.Intention // by destination and source
+	ports      map[catalog.Name][]string                                // of every service that a side names
+	labels     map[catalog.Name][]membership                            // by service or pattern
+	observed   map[string]time.Time                                     // by namespace
+}
+
+func indexMesh(names []catalog.Name, specs []any) (mesh, error) {
+	m := mesh{map[catalog.Name]map[catalog.Name][]intentions.Intention{}, map[catalog.Name][]string{}, map[catalog.Name][]membership{}, map[string]time.Time{}}
+	names = append(slices.Clone(names), catalog.Name{Namespace: catalog.DefaultNamespace, Name: Other})
+	for _, spec := range specs {
+		switch s := spec.(type) {
+		case intentions.Intention:
+			key, err := intentions.ParseKey(s.Source, s.Destination)
+			if err != nil {
+				return m, err
+			}
+			source, destination := catalog.Name{Namespace: key.SourceNamespace, Name: key.Source}, catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
+			if key.Label() != "" { // its rules are tried with every source
+				source = catalog.Name{Namespace: "*", Name: "*"}
+			}
+			put(m.intentions, destination, source, append(m.intentions[destination][source], s))
+			names = append(names, source, destination)
+		case intentions.Label:
+			for _, service := range s.Services {
+				if key, err := intentions.ParseKey(service, "*"); err == nil {
+					member := catalog.Name{Namespace: key.SourceNamespace, Name: key.Source}
+					names, m.labels[member] = append(names, member), append(m.labels[member], membership{s.Name, service})
+				}
+			}
+		case catalog.Namespace:
+			if s.Observe != nil {
+				m.observed[s.Name] = s.Observe.Until
+			}
+		case catalog.Service:
+			for _, p := range s.Ports {
+				m.ports[s.Ref()] = append(m.ports[s.Ref()], p.Name)
+			}
+		}
+	}
+	for _, n := range slices.AppendSeq(names, maps.Keys(m.ports)) {
+		for _, n := range []catalog.Name{n, {Namespace: n.Namespace, Name: Other}} {
+			if n.Namespace != "*" && n.Name != "*" && m.ports[n] == nil {
+				m.ports[n] = []string{catalog.DefaultPort}
+			}
+		}
+	}
+	return m, nil
+}

@@ -1,0 +1,89 @@
+package meter
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+// Counter counts one outcome of one template. It is safe for concurrent use.
+type Counter struct {
+	used    atomic.Bool // since the last batch
+	outcome Outcome
+
+	link     *Link
+	template string
+
+	sessions, retries, injected atomic.Uint32
+	bins                        [flow.Bins]atomic.Uint32 // their sum is the number of requests
+}
+
+// Request counts a request.
+func (c *Counter) Request(took time.Duration) {
+	c.bins[flow.Bin(took)].Add(1)
+	c.Use()
+}
+
+// Session counts a TCP session.
+func (c *Counter) Session() {
+	c.sessions.Add(1)
+	c.Use()
+}
+
+// Detours counts what a request has met on its way. Call it before Request.
+func (c *Counter) Detours(retries int, injected bool) {
+	if retries > 0 {
+		c.retries.Add(uint32(retries)) //nolint:gosec // a few
+	}
+	if injected {
+		c.injected.Add(1)
+	}
+}
+
+// Use notes a use without counting one.
+func (c *Counter) Use() {
+	// After the count, whereas take clears the flag before it reads: no count stays behind.
+	if !c.used.Load() {
+		c.used.Store(true)
+	}
+}
+
+// take moves what was counted into a row, if there is something. bins is memory for the sketch.
+func (c *Counter) take(k *tally.Key, counts *flow.Counts, bins *[flow.Bins]uint64) bool {
+	if !c.used.Load() {
+		return false
+	}
+	c.used.Store(false)
+	o, l := &c.outcome, c.link
+	*k = tally.Key{
+		Call: flow.Call{Source: l.Source, Destination: l.Destination, Port: l.Port, Method: o.Method, Path: c.template, Upgrade: o.Upgrade},
+		Side: o.Side, Class: o.Class, Decision: o.Decision, Observation: o.Observation, Reason: o.Reason, Node: l.Node, Instance: l.Instance,
+	}
+	*counts = flow.Counts{Sessions: uint64(c.sessions.Swap(0)), Retries: uint64(c.retries.Swap(0)), Injected: uint64(c.injected.Swap(0))}
+	first := flow.Bins
+	for i := range c.bins {
+		if bins[i] = 0; c.bins[i].Load() != 0 {
+			bins[i], first = uint64(c.bins[i].Swap(0)), min(first, i)
+			counts.Requests += bins[i]
+			counts.Latency = flow.Sketch{First: first, Counts: bins[first : i+1]}
+		}
+	}
+	switch {
+	case o.Decision == flow.Denied || o.Decision == flow.Refused:
+		counts.Denied, counts.Latency = counts.Calls(), flow.Sketch{}
+	case o.Decision == flow.Limited:
+		counts.Limited, counts.Latency = counts.Calls(), flow.Sketch{}
+	case o.Class == 5:
+		counts.Errors = counts.Calls()
+	case o.Class == 0 && o.Side == tally.Attempt:
+		counts.Abandoned = counts.Requests
+	case o.Class == 0:
+		counts.Errors = counts.Requests
+	}
+	if o.Decision == flow.Passed && o.Observation.Would == "deny" {
+		counts.Observed = counts.Calls()
+	}
+	return true
+}

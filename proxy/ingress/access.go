@@ -1,0 +1,186 @@
+package ingress
+
+import (
+	"cmp"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// Paths and tokens are judged by the code of intentions, which knows in how many ways applications read them. placeholder is the trust
+// domain, the source and the destination of those policies.
+const placeholder = "edge"
+
+func compilePolicy(issuers map[string]intentions.Issuer, rules ...intentions.Rule) (*intentions.Policy, error) {
+	return intentions.Facts{Issuers: issuers}.Compile(placeholder, catalog.Name{Namespace: catalog.DefaultNamespace, Name: placeholder},
+		[]intentions.Intention{{Source: placeholder, Destination: placeholder, Rules: rules}})
+}
+
+func decide(p *intentions.Policy, r *intentions.HTTPRequest, now time.Time) intentions.Decision {
+	return p.Decide(intentions.Request{
+		Source:      spiffe.Service(placeholder, catalog.DefaultNamespace, placeholder),
+		Destination: catalog.Name{Namespace: catalog.DefaultNamespace, Name: placeholder}, Now: now, HTTP: r,
+	})
+}
+
+// access is a gateway.Access that is ready to run.
+type access struct {
+	name        string
+	free        *intentions.Policy // allows the paths that it is not for; nil if there are none
+	allow, deny gateway.AddressSet
+	rate        traffic.Rate
+	users       *users
+	token       *intentions.Policy
+}
+
+func (s *Site) compileAccess(g, before *Gateway, issuers map[string]intentions.Issuer) (err error) {
+	for i, of := range s.Access {
+		a := access{name: "access[" + strconv.Itoa(i) + "] of site " + s.Name, allow: of.Allow.Set(), deny: of.Deny.Set(), rate: of.Rate}
+		if len(of.Paths)+len(of.Except) > 0 {
+			if a.free, err = compilePolicy(nil, freePaths(&of)...); err != nil {
+				return err
+			}
+		}
+		if of.JWT != nil {
+			if a.token, err = compilePolicy(issuers, intentions.Rule{Action: intentions.Allow, JWT: of.JWT}); err != nil {
+				return err
+			}
+		}
+		if b := of.BasicAuth; b != nil {
+			a.users = g.newUsers(cmp.Or(b.Realm, s.Name), b.Users, before)
+		}
+		s.access = append(s.access, a)
+	}
+	return nil
+}
+
+func freePaths(a *gateway.Access) (rules []intentions.Rule) {
+	for _, prefix := range a.Except {
+		rules = append(rules, intentions.Rule{Action: intentions.Allow, PathPrefix: prefix})
+	}
+	for _, prefix := range a.Paths {
+		// Express and ASP.NET ignore case, and a final slash.
+		pattern := regexp.QuoteMeta(prefix) + ".*"
+		if folder, ok := strings.CutSuffix(prefix, "/"); ok {
+			pattern = regexp.QuoteMeta(folder) + "(/.*)?"
+		}
+		rules = append(rules, intentions.Rule{Action: intentions.Deny, PathPrefix: prefix}, intentions.Rule{Action: intentions.Deny, PathRegex: "(?is)" + pattern})
+	}
+	if len(a.Paths) > 0 {
+		rules = append(rules, intentions.Rule{Action: intentions.Allow})
+	}
+	return rules
+}
+
+func (s *Site) readsPaths() bool {
+	return s.Router.ReadsPaths() || slices.ContainsFunc(s.access, func(a access) bool { return a.free != nil })
+}
+
+// slipsPast reports a path that a rewrite turns into the same as another one, which access may name. If /api becomes /, the application
+// can't tell /apiadmin from /api/admin, nor /api/../api/a from /api/api/a.
+func (s *Site) slipsPast(rule *traffic.Action, path string) bool {
+	if rule.Rewrite == nil || rule.Rewrite.PathPrefix == "" {
+		return false
+	}
+	prefix := strings.TrimSuffix(rule.Match.PathPrefix, "/")
+	rest := strings.TrimPrefix(path, prefix)
+	if splits := rest != "" && rest[0] != '/' && strings.HasSuffix(rule.Rewrite.PathPrefix, "/"); !splits && !strings.Contains(rest, "../") {
+		return false
+	}
+	below := func(p string) bool {
+		return len(p) > len(prefix) && p[len(prefix)] == '/' && strings.EqualFold(p[:len(prefix)], prefix)
+	}
+	return slices.ContainsFunc(s.Access, func(a gateway.Access) bool { return slices.ContainsFunc(a.Paths, below) })
+}
+
+// isFor reports whether any reading of a path falls under the conditions. r is nil for a TCP session.
+func (a *access) isFor(r *intentions.HTTPRequest) bool {
+	if a.free == nil {
+		return true
+	}
+	d := decide(a.free, r, time.Time{})
+	return !d.Allowed || d.Slashes > 0
+}
+
+func (a *access) bars(client netip.Addr) bool {
+	return a.deny.Has(client) || len(a.allow) > 0 && !a.allow.Has(client)
+}
+
+// admit checks addresses and rates.
+func (s *Site) admit(g *Gateway, client netip.Addr, key clientKey, r *intentions.HTTPRequest) *Refusal {
+	for i := range s.access {
+		a := &s.access[i]
+		if !a.isFor(r) {
+			continue
+		}
+		if a.bars(client) {
+			return refuse(Address, l7.Denied, a.name+" does not admit the client's address")
+		}
+		if wait := g.rates.spend(allowance{key, a.name, a.rate}, ifAllowed); wait > 0 {
+			return tooMany(Rate, wait, "the rate of "+a.name)
+		}
+	}
+	return nil
+}
+
+func (l *Listener) bars(host string, client netip.Addr, r *intentions.HTTPRequest) bool {
+	if s := l.Site(host); s != nil {
+		for i := range s.access {
+			if a := &s.access[i]; a.bars(client) && a.isFor(r) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// AdmitSession returns the site of a TCP session, and why the peer may not have it.
+func (l *Listener) AdmitSession(p *Peer, serverName string) (*Site, Cause) {
+	s := l.Site(serverName)
+	if s == nil {
+		return nil, NoSite
+	}
+	if refusal := s.admit(l.gateway, p.Address.Addr(), p.key, nil); refusal != nil {
+		return s, refusal.Cause
+	}
+	return s, ""
+}
+
+// BarsSession reports whether the address lists keep out a session that an earlier spec admitted.
+func (l *Listener) BarsSession(p *Peer, serverName string) bool {
+	return l.bars(serverName, p.Address.Addr(), nil)
+}
+
+// Bars is BarsSession for a request. Any goroutine may call it after Admit.
+func (l *Listener) Bars(r *Request) bool {
+	return l.bars(r.Host, r.Client, &intentions.HTTPRequest{Path: r.asked.Path, Readings: r.asked.Readings})
+}
+
+// checkToken answers as RFC 6750, section 3 says.
+func (r *Request) checkToken(a *access) *Refusal {
+	d := decide(a.token, &r.asked, time.Now())
+	if d.Allowed {
+		return nil
+	}
+	challenge, detail := `Bearer realm="`+r.Site.Name+`"`, a.name+": "+d.Token.String()
+	switch d.Reason {
+	case intentions.ReasonNoToken:
+		return unauthenticated(Token, challenge, detail)
+	case intentions.ReasonClaims:
+		refusal := refuse(Token, l7.Denied, detail)
+		refusal.Challenge = challenge + `, error="insufficient_scope"`
+		return refusal
+	default:
+		return unauthenticated(Token, challenge+`, error="invalid_token"`, detail)
+	}
+}

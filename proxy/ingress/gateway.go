@@ -1,0 +1,153 @@
+// Package ingress is what a gateway does with clients from outside the mesh: it finds out who they are and which site they want, admits or
+// refuses them, and makes responses fit for them. It has no sockets; proxy/dataplane carries what it admits.
+package ingress
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/intentions/jwt"
+)
+
+// A Gateway is a spec that is ready to run. It is safe for concurrent use.
+type Gateway struct {
+	// Listeners and Sites are in the order of the spec.
+	Listeners []*Listener
+	Sites     []*Site
+
+	*memory
+	limits    gateway.PerClient // with defaults
+	exempt    gateway.AddressSet
+	passwords map[string]*password // by hash
+}
+
+// memory is what outlives a change of the spec.
+type memory struct {
+	connections, requests counts
+	rates                 rates
+	tokens                jwt.Cache
+	hashing               hashing
+}
+
+// A Listener is one port of a gateway.
+type Listener struct {
+	gateway.Listener
+	// Balancers are the peers that speak PROXY protocol.
+	Balancers gateway.AddressSet
+
+	gateway *Gateway
+	trusted gateway.AddressSet
+	sites   map[string]*Site // by host; a wildcard is there without its star
+}
+
+// A Site is what is served under some host names.
+type Site struct {
+	*gateway.Site
+	// ID is its index in Gateway.Sites.
+	ID int
+	// Router has gateway.Site.AllRules. Its last action stands for "not found", and its targets have their ports as they were written.
+	Router *traffic.Router
+
+	confined  []*intentions.Policy // by Action.ID: allows the paths of the rule; nil for all
+	access    []access
+	httpsOnly bool
+	httpsPort string // as it follows a host
+	hsts      []byte
+	cors      *cors
+}
+
+// New compiles a valid spec. If before is not nil, the gateway takes over what that knows of clients.
+func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gateway) (*Gateway, error) {
+	if before == nil {
+		before = &Gateway{memory: &memory{}}
+	}
+	g := &Gateway{memory: before.memory, limits: withDefaults(spec.PerClient), exempt: spec.PerClient.Exempt.Set(), passwords: map[string]*password{}}
+	var others []traffic.Other
+	for _, u := range spec.Upstreams() {
+		others = append(others, traffic.Other{Service: u.Ref(), Port: u.Port})
+	}
+	for i := range spec.Sites {
+		s := newSite(&spec, i)
+		if err := cmp.Or(s.compileRules(spec.Ref(), others), s.compileAccess(g, before, issuers)); err != nil {
+			return nil, fmt.Errorf("site %s: %w", s.Name, err)
+		}
+		g.Sites = append(g.Sites, s)
+	}
+	for _, of := range spec.Listeners {
+		l := &Listener{Listener: of, Balancers: of.ProxyProtocolFrom.Set(), gateway: g, trusted: of.TrustedProxies.Set(), sites: map[string]*Site{}}
+		for _, s := range g.Sites {
+			for _, host := range s.Names() {
+				if s.On(&of) {
+					l.sites[strings.TrimPrefix(host, "*")] = s
+				}
+			}
+		}
+		g.Listeners = append(g.Listeners, l)
+	}
+	return g, nil
+}
+
+func newSite(spec *gateway.Gateway, i int) *Site {
+	const usualPort = 443
+	s := &Site{Site: &spec.Sites[i], ID: i}
+	var ports []uint16
+	for _, l := range spec.Listeners {
+		if l.Protocol == gateway.HTTPS && s.On(&l) {
+			ports = append(ports, cmp.Or(l.PublicPort, l.Port))
+		}
+	}
+	if s.httpsOnly = len(ports) > 0 && !s.AllowHTTP; s.httpsOnly && !slices.Contains(ports, usualPort) {
+		s.httpsPort = ":" + strconv.Itoa(int(slices.Min(ports)))
+	}
+	if h := s.HSTS; h != nil {
+		s.hsts = fmt.Appendf(nil, "max-age=%d", cmp.Or(h.MaxAge, new(gateway.Year)).Std()/time.Second)
+		if h.IncludeSubdomains {
+			s.hsts = append(s.hsts, "; includeSubDomains"...)
+		}
+		if h.Preload {
+			s.hsts = append(s.hsts, "; preload"...)
+		}
+	}
+	if s.CORS != nil {
+		s.cors = newCORS(s.CORS, s.GRPCWeb)
+	}
+	return s
+}
+
+func (s *Site) compileRules(own catalog.Name, others []traffic.Other) (err error) {
+	if s.Router, err = traffic.Compile(own, "", traffic.Plan{Source: own, Rules: s.AllRules(), Others: others}); err != nil {
+		return err
+	}
+	s.confined = make([]*intentions.Policy, len(s.Router.Actions))
+	for i, a := range s.Router.Actions {
+		if rule, ok := a.Match.PathRule(); ok {
+			if s.confined[i], err = compilePolicy(nil, rule); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// Site returns the site of a host in lower case, or nil.
+func (l *Listener) Site(host string) *Site {
+	for host != "" {
+		if s := l.sites[host]; s != nil {
+			return s
+		}
+		dot := strings.IndexByte(host[1:], '.')
+		if dot < 0 {
+			break
+		}
+		host = host[1+dot:]
+	}
+	return l.sites[""]
+}

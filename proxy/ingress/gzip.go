@@ -1,0 +1,88 @@
+package ingress
+
+import (
+	"bytes"
+	"cmp"
+	"compress/flate"
+	"encoding/binary"
+	"hash/crc32"
+	"strings"
+	"sync"
+
+	"github.com/meshd/meshd/proxy/http1"
+)
+
+// defaultMinBytes is about what fits into one packet anyway.
+const defaultMinBytes = 1024
+
+func takesGzip(fields http1.Fields) bool {
+	weight, named := member(fields, "Accept-Encoding", "gzip")
+	return named && !strings.EqualFold(strings.TrimRight(weight, "0."), "q=")
+}
+
+func compressible(types []string, contentType string) bool {
+	media, _, _ := strings.Cut(contentType, ";")
+	media = strings.ToLower(strings.TrimSpace(media))
+	if len(types) > 0 {
+		return containsFold(types, media)
+	}
+	switch media {
+	case "text/event-stream": // its parts are too small to gain anything
+		return false
+	case "application/json", "application/javascript", "application/xml", "application/wasm":
+		return true
+	default:
+		return strings.HasPrefix(media, "text/") || strings.HasSuffix(media, "+json") || strings.HasSuffix(media, "+xml")
+	}
+}
+
+// compress has the body compressed, if site, client and application agree.
+func (r *Request) compress() {
+	h, of := &r.head, r.Site.Compression
+	contentType, _ := h.Fields.Known(http1.ContentType)
+	_, encoded := h.Fields.Value("Content-Encoding", 0)
+	_, untouchable := member(h.Fields, "Cache-Control", "no-transform")
+	small := h.Length >= 0 && h.Length < int64(cmp.Or(of.MinBytes, defaultMinBytes))
+	if encoded || untouchable || small || h.Status == 101 || h.Status == 206 || r.ex.IsGRPC() || !compressible(of.Types, view(contentType)) {
+		return
+	}
+	if h.Fields = vary(h.Fields, "Accept-Encoding"); !r.takesGzip || h.NoBody {
+		return
+	}
+	// These are about the bytes, which change.
+	h.Fields = append(without(h.Fields, "Accept-Ranges", "Content-MD5", "Digest", "Content-Digest", "Repr-Digest"), field("Content-Encoding", bytesOf("gzip")))
+	if tag, _ := h.Fields.Value("ETag", 0); len(tag) > 0 && tag[0] == '"' {
+		h.Fields.Set(bytesOf("ETag"), r.join("W/", view(tag)))
+	}
+	h.Length, r.body.coding = -1, gzipped
+}
+
+var deflaters = sync.Pool{New: func() any {
+	w, _ := flate.NewWriter(nil, flate.BestSpeed) // it fails for an unknown level
+	return w
+}}
+
+// gzipStream writes RFC 1952. A gzip.Writer would hold more than 1 MiB for as long as a slow client takes. Blocks of deflate need not refer
+// to earlier ones, so here each part borrows a compressor, and goes out at once.
+type gzipStream struct {
+	begun     bool
+	sum, size uint32
+}
+
+func (g *gzipStream) write(out *bytes.Buffer, part []byte, last bool) {
+	if !g.begun {
+		g.begun = true
+		out.WriteString("\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff")
+	}
+	g.sum, g.size = crc32.Update(g.sum, crc32.IEEETable, part), g.size+uint32(len(part)) //nolint:gosec // it counts modulo 2^32
+	w, _ := deflaters.Get().(*flate.Writer)
+	defer deflaters.Put(w)
+	w.Reset(out)
+	_, _ = w.Write(part) // a buffer takes everything
+	if !last {
+		_ = w.Flush()
+		return
+	}
+	_ = w.Close()
+	out.Write(binary.LittleEndian.AppendUint32(binary.LittleEndian.AppendUint32(out.AvailableBuffer(), g.sum), g.size))
+}

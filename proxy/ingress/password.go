@@ -1,0 +1,127 @@
+package ingress
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"crypto/subtle"
+	"encoding/base64"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/crypto/bcrypt"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// maxHashing is how many requests may wait for bcrypt.
+const maxHashing = 256
+
+// hashing lets one request at a time compute bcrypt, so that guesses take one processor at most.
+type hashing struct {
+	mu      sync.Mutex
+	waiting atomic.Int32
+}
+
+// A password is a bcrypt hash, and a quick digest of what has matched it.
+type password struct {
+	hash    []byte
+	matched atomic.Pointer[[sha256.Size]byte]
+}
+
+func (p *password) digest(given []byte) [sha256.Size]byte {
+	var buf [160]byte
+	return sha256.Sum256(append(append(buf[:0], p.hash...), given...))
+}
+
+func (p *password) remembers(given []byte) bool {
+	digest, matched := p.digest(given), p.matched.Load()
+	return matched != nil && subtle.ConstantTimeCompare(digest[:], matched[:]) == 1
+}
+
+// users are those of one gateway.BasicAuth.
+type users struct {
+	challenge string
+	byName    map[string]*password
+	decoy     []byte // a hash for unknown names, so that they take as long
+}
+
+func (g *Gateway) newUsers(realm string, hashes map[string]string, before *Gateway) *users {
+	u := &users{challenge: `Basic realm="` + realm + `", charset="UTF-8"`, byName: map[string]*password{}}
+	for name, hash := range hashes {
+		p := cmp.Or(g.passwords[hash], before.passwords[hash], &password{hash: []byte(hash)})
+		g.passwords[hash], u.byName[name], u.decoy = p, p, p.hash
+	}
+	return u
+}
+
+func (r *Request) guesses() allowance {
+	return allowance{r.key, "guesses", traffic.Rate{Count: 30, Period: time.Minute}}
+}
+
+// mayGuess refuses the right password too. Otherwise the refusal would tell that a guess is wrong.
+func (r *Request) mayGuess() *Refusal {
+	if wait := r.gateway.rates.spend(r.guesses(), never); wait > 0 {
+		return tooMany(Password, wait, "the client has sent too many wrong passwords")
+	}
+	return nil
+}
+
+// checkPassword does what takes no time, and leaves the rest to Verify.
+func (r *Request) checkPassword(a *access) *Refusal {
+	value, _ := r.ex.Request.Fields.Known(http1.Authorization)
+	scheme, encoded, _ := bytes.Cut(value, []byte(" "))
+	from := len(r.scratch)
+	decoded, err := base64.StdEncoding.AppendDecode(r.scratch, bytes.TrimSpace(encoded))
+	var both bool
+	r.scratch = decoded
+	if r.user, r.password, both = bytes.Cut(decoded[from:], []byte(":")); err != nil || !both || !http1.EqualFold(scheme, "basic") {
+		return unauthenticated(Password, a.users.challenge, a.name+" needs a password")
+	}
+	if p := a.users.byName[string(r.user)]; p == nil || !p.remembers(r.password) {
+		r.unverified = append(r.unverified, a)
+	}
+	return r.mayGuess()
+}
+
+// Unverified reports whether a request that Admit has not refused needs Verify.
+func (r *Request) Unverified() bool { return len(r.unverified) > 0 }
+
+// Verify checks a password that is not known yet. It blocks.
+func (r *Request) Verify() *Refusal {
+	h := &r.gateway.hashing
+	defer h.waiting.Add(-1)
+	if h.waiting.Add(1) > maxHashing {
+		r.gateway.rates.spend(r.guesses(), always)
+		return refuse(Password, l7.Overload, "too many passwords wait to be checked")
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, a := range r.unverified {
+		refusal := r.mayGuess()
+		if refusal == nil && !a.users.verify(r.user, r.password) {
+			refusal = unauthenticated(Password, a.users.challenge, a.name+" does not know this user and password")
+		}
+		if refusal != nil {
+			r.gateway.rates.spend(r.guesses(), always)
+			return refusal
+		}
+	}
+	return nil
+}
+
+func (u *users) verify(name, given []byte) bool {
+	p := u.byName[string(name)]
+	if p == nil {
+		_ = bcrypt.CompareHashAndPassword(u.decoy, given)
+		return false
+	}
+	if !p.remembers(given) && bcrypt.CompareHashAndPassword(p.hash, given) != nil {
+		return false
+	}
+	p.matched.Store(new(p.digest(given)))
+	return true
+}

@@ -1,0 +1,47 @@
+package ingress
+
+import (
+	"time"
+
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// A Cause is why a gateway turns a client away. The texts are labels of a metric.
+type Cause string
+
+// The causes.
+const (
+	NoSite         Cause = "no-site"
+	NoRule         Cause = "no-rule"
+	AmbiguousPath  Cause = "ambiguous-path"
+	BadForwarding  Cause = "forwarded-for"
+	BadProxyHeader Cause = "proxy-protocol"
+	BadHandshake   Cause = "handshake"
+	NoCertificate  Cause = "no-certificate"
+	Address        Cause = "address"
+	Origin         Cause = "origin"
+	Password       Cause = "password"
+	Token          Cause = "token"
+	Rate           Cause = "rate"
+	Concurrent     Cause = "concurrent"
+	Connections    Cause = "connections"
+)
+
+// A Refusal is the answer to a request that the gateway does not admit. Its detail is for operators, and is not sent.
+type Refusal struct {
+	l7.Error
+	Cause Cause
+}
+
+func refuse(cause Cause, reason l7.Reason, detail string) *Refusal {
+	return &Refusal{l7.Error{Reason: reason, Detail: detail}, cause}
+}
+
+func tooMany(cause Cause, wait time.Duration, detail string) *Refusal {
+	return &Refusal{l7.Error{Reason: l7.RateLimited, RetryAfter: wait, Detail: detail}, cause}
+}
+
+func unauthenticated(cause Cause, challenge, detail string) *Refusal {
+	const status, code = 401, 16
+	return &Refusal{l7.Error{Reason: l7.Denied, Status: status, GRPC: code, Challenge: challenge, Detail: detail}, cause}
+}

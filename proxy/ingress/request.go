@@ -1,0 +1,198 @@
+package ingress
+
+import (
+	"math/rand/v2"
+	"net/netip"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// A Request is one exchange at a gateway. Call Begin, Admit, Verify if that is needed, and Route; pass the response through Head, Next and
+// Trailers; call End after its last byte. Then it can be used again, and so a request allocates nothing.
+type Request struct {
+	progress
+	bearer     intentions.Bearer
+	scratch    []byte // it is only appended to
+	unverified []*access
+	answer     answer
+	head       l7.ResponseHead
+	trailers   [2]http1.Field
+}
+
+// progress is the part of a Request that begins as zero.
+type progress struct {
+	// Client is who asks, behind all trusted proxies.
+	Client netip.Addr
+	// Host has no port.
+	Host string
+	// Site is nil if no site has the host.
+	Site *Site
+
+	ex             *l7.Exchange
+	gateway        *Gateway
+	key            clientKey
+	clientText     []byte
+	counted        bool
+	asked          intentions.HTTPRequest
+	routed         traffic.Request
+	user, password []byte
+	origin         []byte // that CORS allows
+	takesGzip      bool
+	web            webFormat
+	body           recoded
+}
+
+// Begin finds out who asks, and for which site.
+func (r *Request) Begin(l *Listener, p *Peer, ex *l7.Exchange) {
+	head := &ex.Request
+	r.ex, r.gateway, r.Client, r.key, r.clientText = ex, l.gateway, p.Address.Addr(), p.key, p.text
+	if l.trusted.Has(r.Client) {
+		r.Client = l.forwardedFor(head.Fields, r.Client)
+		r.scratch = r.Client.AppendTo(r.scratch)
+		r.key, r.clientText = keyOf(r.Client), r.scratch
+		takeScheme(head)
+	}
+	r.Host = view(head.Authority)
+	if colon := strings.LastIndexByte(r.Host, ':'); colon > strings.LastIndexByte(r.Host, ']') {
+		r.Host = r.Host[:colon]
+	}
+	if r.Site = l.Site(r.Host); r.Site != nil && r.Site.cors != nil {
+		r.origin = r.Site.cors.allowed(head.Fields)
+	}
+	r.bearer.Cache = &r.gateway.tokens
+	r.asked = intentions.HTTPRequest{Method: view(head.Method), Path: head.PolicyPath, Readings: head.Readings, Headers: (*headers)(ex), Bearer: &r.bearer}
+}
+
+// Admit returns the gateway's own answer, or a refusal, or neither if the request goes on. It does not block.
+func (r *Request) Admit() (l7.Response, *Refusal) {
+	if !r.Client.IsValid() {
+		return nil, refuse(BadForwarding, l7.BadRequest, "a trusted proxy wrote something into X-Forwarded-For that is no address")
+	}
+	if refusal := r.count(); refusal != nil { // first: all that follows is work
+		return nil, refusal
+	}
+	if r.Site == nil {
+		return nil, refuse(NoSite, l7.NoRoute, "no site of the listener has this host")
+	}
+	if r.Site.httpsOnly && !r.secure() { // before a password is asked for
+		return r.toHTTPS(), nil
+	}
+	if r.asked.Path == intentions.OpaquePath && r.Site.readsPaths() {
+		return nil, &Refusal{*r.ex.Request.RefuseOpaque("site " + r.Site.Name + " has rules about paths"), AmbiguousPath}
+	}
+	if refusal := r.Site.admit(r.gateway, r.Client, r.key, &r.asked); refusal != nil {
+		return nil, refusal
+	}
+	if response, refusal := r.preflight(); response != nil || refusal != nil { // it never has credentials
+		return response, refusal
+	}
+	return nil, r.authenticate()
+}
+
+func (r *Request) secure() bool { return string(r.ex.Request.Scheme) == "https" }
+
+func (r *Request) count() *Refusal {
+	g := r.gateway
+	if g.exempt.Has(r.Client) {
+		return nil
+	}
+	if wait := g.rates.spend(allowance{r.key, "requests", g.limits.Requests}, ifAllowed); wait > 0 {
+		return tooMany(Rate, wait, "per_client.requests of the gateway")
+	}
+	if r.counted = g.requests.take(r.key, g.limits.Concurrent); !r.counted {
+		return tooMany(Concurrent, time.Second, "per_client.concurrent of the gateway")
+	}
+	return nil
+}
+
+func (r *Request) authenticate() (refusal *Refusal) {
+	for i := 0; i < len(r.Site.access) && refusal == nil; i++ {
+		switch a := &r.Site.access[i]; {
+		case a.token != nil && a.isFor(&r.asked):
+			refusal = r.checkToken(a)
+		case a.users != nil && a.isFor(&r.asked):
+			refusal = r.checkPassword(a)
+		}
+	}
+	return refusal
+}
+
+func (r *Request) toHTTPS() l7.Response {
+	head, status := &r.ex.Request, 308
+	if method := view(head.Method); method == "GET" || method == "HEAD" {
+		status = 301 // old clients know no other
+	}
+	query := ""
+	if head.HasQuery {
+		query = "?"
+	}
+	location := r.join("https://", r.Host, r.Site.httpsPort, strings.TrimPrefix(view(head.Path), "*"), query, view(head.RawQuery))
+	return r.Answer(status, "", field("Location", location))
+}
+
+// join returns a value for a field, which is valid until End.
+func (r *Request) join(parts ...string) []byte {
+	from := len(r.scratch)
+	for _, part := range parts {
+		r.scratch = append(r.scratch, part...)
+	}
+	return r.scratch[from:]
+}
+
+// Route makes an admitted request one of the mesh, and returns its way among the choices of the site's router.
+func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
+	s, head := r.Site, &r.ex.Request
+	r.vouch()
+	r.routed = traffic.Request{Method: r.asked.Method, Host: r.Host, Path: r.asked.Path, Query: view(head.RawQuery), Headers: r.asked.Headers}
+	if len(s.Rules) > 0 {
+		r.routed.Random = rand.Uint64() //nolint:gosec // it shares traffic
+	}
+	choice, _ := s.Router.Decide(&r.routed, health)
+	if choice.Action.Index < 0 {
+		return nil, refuse(NoRule, l7.NoRoute, "no rule of site "+s.Name+" matches")
+	}
+	// A rule for /public/ must not open /public/../admin.
+	if paths := s.confined[choice.Action.ID]; paths != nil && head.Readings != nil {
+		if d := decide(paths, &r.asked, time.Time{}); !d.Allowed || head.CutSlashes(d.Slashes) != nil {
+			return nil, refuse(AmbiguousPath, l7.BadRequest, "the path can be read as one that its rule does not match")
+		}
+	}
+	if s.slipsPast(choice.Action, r.asked.Path) {
+		return nil, refuse(AmbiguousPath, l7.BadRequest, "the rewrite could turn the path into one that access protects")
+	}
+	r.takesGzip = s.Compression != nil && takesGzip(head.Fields)
+	if s.GRPCWeb && r.ex.IsGRPC() && r.ex.Upgrade == "" {
+		r.fromWeb()
+	}
+	return choice, nil
+}
+
+// NeedsHTTP2 reports a routed request of gRPC. Any other can do with HTTP/1.1, whatever its client speaks.
+func (r *Request) NeedsHTTP2() bool {
+	if !r.ex.IsGRPC() {
+		return false
+	}
+	value, _ := r.ex.Request.Fields.Known(http1.ContentType)
+	return !strings.HasPrefix(view(value), string(webBinary))
+}
+
+// End gives back what the request holds, and drops every reference.
+func (r *Request) End() {
+	if r.counted {
+		r.gateway.requests.give(r.key)
+	}
+	r.body.release()
+	r.bearer.Reset()
+	clear(r.scratch) // it may have a password
+	clear(r.unverified)
+	clear(r.trailers[:])
+	clear(r.head.Fields)
+	clear(r.answer.head.Fields)
+	r.progress, r.scratch, r.unverified = progress{}, r.scratch[:0], r.unverified[:0]
+	r.head, r.answer.head.Fields = l7.ResponseHead{Fields: r.head.Fields[:0]}, r.answer.head.Fields[:0]
+}

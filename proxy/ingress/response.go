@@ -1,0 +1,181 @@
+package ingress
+
+import (
+	"bytes"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// Head returns a final head as the client gets it, and decides what becomes of the body. It does not change from.
+func (r *Request) Head(from *l7.ResponseHead) *l7.ResponseHead {
+	_, marked := from.Fields.Known(http1.MeshHeader)
+	s := r.Site
+	if s == nil || !marked && s.hsts == nil && s.cors == nil && s.Compression == nil && r.web == "" {
+		return from
+	}
+	fields := append(r.head.Fields[:0], from.Fields...)
+	r.head = *from
+	r.head.Fields = r.Decorate(fields)
+	if marked {
+		r.conceal()
+	}
+	switch {
+	case r.body.coding != asItIs:
+	case r.web != "":
+		r.toWeb()
+	case from.Status == 304:
+		r.notModified(from.Fields)
+	case s.Compression != nil:
+		r.compress()
+	}
+	return &r.head
+}
+
+// notModified keeps a 304 from spoiling the response that a cache has stored: its fields replace those (RFC 9111, section 3.2). So it has
+// the whole Vary or none. It doesn't tell whether that response was compressed, but the client's tag does.
+func (r *Request) notModified(original http1.Fields) {
+	h, compresses := &r.head, r.Site.Compression != nil
+	if _, varies := original.Value("Vary", 0); !varies {
+		h.Fields = without(h.Fields, "Vary")
+	} else if compresses {
+		h.Fields = vary(h.Fields, "Accept-Encoding")
+	}
+	if tag, _ := h.Fields.Value("ETag", 0); compresses && len(tag) > 0 && tag[0] == '"' {
+		weak := r.join("W/", view(tag))
+		if stored, _ := r.ex.Request.Fields.Value("If-None-Match", 0); bytes.Contains(stored, weak) {
+			h.Fields.Set(bytesOf("ETag"), weak)
+		}
+	}
+}
+
+// Decorate adds what every response of the site has, errors too. It changes fields in place.
+func (r *Request) Decorate(fields http1.Fields) http1.Fields {
+	s := r.Site
+	if s == nil {
+		return fields
+	}
+	if s.hsts != nil && r.secure() {
+		fields.Set(bytesOf("Strict-Transport-Security"), s.hsts)
+	}
+	if s.cors != nil {
+		fields = s.cors.grant(fields, r.origin)
+	}
+	return fields
+}
+
+// conceal removes the fields of the mesh, and makes an error of the destination's proxy look like one of the gateway.
+func (r *Request) conceal() {
+	h := &r.head
+	reason, failed := h.Fields.Value(l7.FieldError, 0)
+	id, _ := h.Fields.Value(l7.FieldErrorID, 0)
+	if h.Fields = slices.DeleteFunc(h.Fields, func(f http1.Field) bool { return f.ID == http1.MeshHeader }); !failed {
+		return
+	}
+	if len(id) > 0 { // errors of Envoy have none
+		h.Fields = append(h.Fields, field(l7.FieldPublicErrorID, id))
+	}
+	if l7.ParseReason(view(reason)).Verbatim() { // an authorizer or a filter has written it for the client
+		return
+	}
+	if challenge, ok := h.Fields.Value("WWW-Authenticate", 0); ok { // its realm is the name of the service
+		_, rest, _ := strings.Cut(strings.TrimPrefix(view(challenge), `Bearer realm="`), `"`)
+		h.Fields.Set(bytesOf("WWW-Authenticate"), r.join(`Bearer realm="`, r.Site.Name, `"`, rest))
+	}
+	from := len(r.scratch)
+	if r.ex.IsGRPC() {
+		r.scratch = l7.AppendPublicError(r.scratch, l7.ParseReason(view(reason)).Status(), id)
+		h.Fields.Set(bytesOf("grpc-message"), r.scratch[from:])
+		return
+	}
+	r.scratch = append(l7.AppendPublicError(r.scratch, h.Status, id), '\n')
+	r.body.coding, r.body.text, h.Length = replaced, r.scratch[from:], int64(len(r.scratch)-from)
+}
+
+// A coding is what becomes of a body.
+type coding uint8
+
+const (
+	asItIs   coding = iota
+	replaced        // it is still read, so that its connection can be used again
+	gzipped
+	webbed
+)
+
+// recoded is a body on its way through a coding. It holds no buffer while it waits.
+type recoded struct {
+	coding coding
+	out    *bytes.Buffer
+	ended  bool
+	text   []byte // that replaces it
+	gzip   gzipStream
+}
+
+var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+
+func (b *recoded) release() {
+	if b.out != nil {
+		b.out.Reset()
+		buffers.Put(b.out)
+		b.out = nil
+	}
+}
+
+// Next is that of the body whose head has passed Head.
+func (r *Request) Next(from l7.Body, limit int, w l7.Waker) ([]byte, error) {
+	b := &r.body
+	if b.coding == asItIs {
+		return from.Next(limit, w)
+	}
+	for !b.ended && (b.out == nil || b.out.Len() == 0) {
+		b.release()
+		part, err := from.Next(l7.MaxReplay, w)
+		if b.ended = err == io.EOF; err != nil && !b.ended { //nolint:errorlint // as it is, by contract
+			return nil, err
+		}
+		b.out, _ = buffers.Get().(*bytes.Buffer)
+		switch {
+		case b.coding == gzipped:
+			b.gzip.write(b.out, part, b.ended)
+		case b.coding == webbed:
+			if r.web.write(b.out, part); b.ended {
+				r.web.write(b.out, trailerFrame(r.concealTrailers(from.Trailers())))
+			}
+		case b.ended:
+			b.out.Write(b.text)
+		}
+	}
+	part := b.out.Next(limit)
+	if b.ended && b.out.Len() == 0 {
+		return part, io.EOF
+	}
+	return part, nil
+}
+
+// Trailers is as Next.
+func (r *Request) Trailers(from l7.Body) http1.Fields {
+	if r.body.coding == webbed {
+		return nil
+	}
+	return r.concealTrailers(from.Trailers())
+}
+
+// concealTrailers is conceal for a stream of gRPC that the destination's proxy has broken off. Trailers lose the fields of the mesh on
+// their way, so only the message tells who wrote it.
+func (r *Request) concealTrailers(trailers http1.Fields) http1.Fields {
+	message, _ := trailers.Value("grpc-message", 0)
+	name, advice, found := strings.Cut(view(message), ": ")
+	if !found {
+		return trailers
+	}
+	if reason := l7.ParseReason(name); reason.String() != name || !strings.HasPrefix(advice, reason.Advice()) {
+		return trailers
+	}
+	status, _ := trailers.Value("grpc-status", 0)
+	r.trailers = [...]http1.Field{field("grpc-status", status), field("grpc-message", bytesOf("the stream was broken off"))}
+	return r.trailers[:]
+}

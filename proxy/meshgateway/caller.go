@@ -1,0 +1,98 @@
+package meshgateway
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+)
+
+const (
+	// gatewayTimeout is for the handshake with a gateway of the own mesh, while there is another to try.
+	gatewayTimeout = 2 * time.Second
+	// avoidFor is how long a gateway that has failed is tried last.
+	avoidFor = 10 * time.Second
+)
+
+// Caller connects through the gateways of its own mesh. It is safe for concurrent use, and its zero value is ready.
+type Caller struct {
+	mu     sync.Mutex
+	failed map[[2]string]time.Time // by peer and address
+}
+
+// Dial returns a connection whose other end is the target's proxy. own has the caller's Leaf and the Bundle.
+func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own ca.ClientOptions, target Target) (*net.TCPConn, error) {
+	own.Accept, own.ALPN = ca.Expect(via.Gateway), []string{alpnCaller}
+	failure := fmt.Errorf("no instance of the mesh gateway %s is healthy", via.Gateway.Name)
+	for i, address := range c.order(via) {
+		patience := gatewayTimeout
+		if i == len(via.Gateways)-1 {
+			patience = OpenTimeout
+		}
+		conn, answer, err := through(ctx, d, address, patience, own, target)
+		if answer == draining { // its successor has the port by now
+			conn, answer, err = through(ctx, d, address, patience, own, target)
+		}
+		if conn != nil {
+			return conn, nil
+		}
+		failure = fmt.Errorf("mesh gateway %s: %w", address, cmp.Or(err, errors.New(answer.describe())))
+		if answer == notExported || answer == unreachable || errors.Is(err, ca.ErrNoLeaf) || ctx.Err() != nil {
+			break
+		}
+		c.mu.Lock()
+		c.failed[[2]string{via.Name, address}] = time.Now()
+		c.mu.Unlock()
+	}
+	return nil, failure
+}
+
+func (c *Caller) order(via *proxy.Peer) []string {
+	all := slices.Clone(via.Gateways)
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // load, not secrecy
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.failed == nil {
+		c.failed = map[[2]string]time.Time{}
+	}
+	maps.DeleteFunc(c.failed, func(_ [2]string, at time.Time) bool { return time.Since(at) > avoidFor })
+	slices.SortStableFunc(all, func(a, b string) int {
+		return c.failed[[2]string{via.Name, a}].Compare(c.failed[[2]string{via.Name, b}])
+	})
+	return all
+}
+
+// through asks one gateway. Its TLS is left behind after the answer, because all that follows is encrypted already.
+func through(ctx context.Context, d *dial.Dialer, address string, patience time.Duration, own ca.ClientOptions, target Target) (*net.TCPConn, result, error) {
+	conn, err := d.TCP(ctx, address)
+	if err != nil {
+		return nil, "", err
+	}
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	secure := tls.Client(conn, ca.ClientConfig(own))
+	_ = conn.SetDeadline(time.Now().Add(patience))
+	var answer message
+	if err = secure.HandshakeContext(ctx); err == nil {
+		answer, err = ask(secure, message{Target: target}, OpenTimeout+linkTimeout)
+	}
+	if !stop() {
+		err = ctx.Err()
+	}
+	if err != nil || answer.Result != carried {
+		_ = conn.Close()
+		return nil, answer.Result, err
+	}
+	_ = conn.SetDeadline(time.Time{})
+	return conn, carried, nil
+}

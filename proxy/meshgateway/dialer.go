@@ -1,0 +1,133 @@
+package meshgateway
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+const (
+	// minSpare and maxSpare bound the idle links for each direction between two gateways.
+	minSpare = 4
+	maxSpare = 128
+	// shrinkAfter is how long links must have been enough before half of them go.
+	shrinkAfter = 30 * time.Second
+	// The pause after a failure doubles between these.
+	firstPause = 100 * time.Millisecond
+	maxPause   = 3 * time.Second
+)
+
+// dialer keeps idle links to one address, for the connections of both sides. Gateway.mu guards it.
+type dialer struct {
+	address      string
+	ours, theirs stock
+	dialing      int
+	down         bool // one attempt at a time
+	pause        time.Duration
+	notBefore    time.Time
+}
+
+// stock counts the links of one direction that are idle, or being dialed.
+type stock struct {
+	spare, wanted int
+	short         time.Time // when connections last had to wait
+}
+
+func (s *stock) demand(waiting int) {
+	if waiting > 0 {
+		s.wanted, s.short = min(max(s.wanted+1, waiting), maxSpare), time.Now()
+	}
+}
+
+func (l *link) stock() *stock {
+	if l.opens {
+		return &l.dialer.ours
+	}
+	return &l.dialer.theirs
+}
+
+// uncount has the link replaced. mu is held.
+func (l *link) uncount() {
+	if l.counted {
+		l.counted = false
+		l.stock().spare--
+		l.gateway.wake()
+	}
+}
+
+// refill dials what is missing. mu is held.
+func (g *Gateway) refill(ctx context.Context, p *peer, d *dialer, now time.Time) {
+	if p.closed || now.Before(d.notBefore) {
+		return
+	}
+	for _, s := range []*stock{&d.ours, &d.theirs} {
+		if now.Sub(s.short) > shrinkAfter {
+			s.wanted, s.short = max(s.wanted/2, minSpare), now
+		}
+		for ; s.spare < s.wanted && (!d.down || d.dialing == 0); s.spare++ {
+			d.dialing++
+			l := &link{gateway: g, peer: p, dialer: d, opens: s == &d.ours, counted: true}
+			g.tasks.Go(func() { l.dial(ctx) })
+		}
+	}
+}
+
+// dial makes a link, and runs it.
+func (l *link) dial(ctx context.Context) {
+	g, d := l.gateway, l.dialer
+	g.metrics.dials.WithLabelValues(l.peer.name).Inc()
+	cs, err := l.connect(ctx)
+	if l.socket != nil {
+		defer func() { _ = l.socket.Close() }()
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if d.dialing--; err == nil {
+		d.down, l.peer.failure = false, ""
+		g.wake()
+		g.mu.Unlock()
+		err = l.run(ctx, cs)
+		g.mu.Lock()
+	}
+	if l.uncount(); err == nil {
+		return
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		err = op.Err // without the own port, which differs each time
+	}
+	d.down, l.peer.failure = true, fmt.Sprintf("%s: %.200s", d.address, err)
+	if now := time.Now(); now.After(d.notBefore) { // links that fail together are one failure
+		d.pause = min(max(2*d.pause, firstPause), maxPause)
+		d.notBefore = now.Add(d.pause - rand.N(d.pause/2)) //nolint:gosec // no secrecy needed
+	}
+}
+
+func (l *link) connect(ctx context.Context) (cs tls.ConnectionState, err error) {
+	ctx, cancel := context.WithTimeout(ctx, 2*linkTimeout)
+	defer cancel()
+	conn, err := l.gateway.far.TCP(ctx, l.dialer.address)
+	if err != nil {
+		return cs, err
+	}
+	plan := l.gateway.plan.Load()
+	l.socket = sock.New(conn)
+	l.conn, cs, err = tlsrecord.Client(ctx, l.socket, ca.ClientConfig(ca.ClientOptions{
+		Leaf:   func() (*tls.Certificate, error) { return plan.leaf(l.peer.own) },
+		Bundle: func() ca.Bundle { return plan.bundle },
+		Accept: ca.Expect(l.peer.theirs), ALPN: []string{alpnLink},
+	}))
+	if err != nil {
+		return cs, err
+	}
+	hello, err := ask(l.conn, message{Node: l.peer.node, Opens: l.opens}, linkTimeout)
+	l.node = hello.Node
+	return cs, err
+}

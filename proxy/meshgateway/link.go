@@ -1,0 +1,258 @@
+package meshgateway
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+// The header of a TLS record, and the most that follows it before there are keys (RFC 8446, section 5.1).
+const (
+	recordHeader = 5
+	maxRecord    = 16 << 10
+)
+
+var errRefused = errors.New("the gateway takes no more links")
+
+// link is one connection between two gateways. It is idle until one side, the same for its whole life, opens a target. Then it
+// carries that one connection, and ends with it.
+type link struct {
+	gateway *Gateway
+	peer    *peer
+	dialer  *dialer // nil if it was accepted
+	socket  *sock.Conn
+	conn    *tlsrecord.Conn
+	opens   bool
+	node    string // at the other end
+
+	key, roots ca.Hash   // that the other end was trusted by
+	until      time.Time // when its certificate ends
+	cancel     context.CancelFunc
+	canceled   <-chan struct{}
+	returned   chan struct{} // closed by who took it from peer.free
+
+	// Under Gateway.mu.
+	busy    bool
+	counted bool // among its dialer's spare ones
+	heard   time.Time
+	suspect time.Time // when an idle link to the same node timed out
+}
+
+// run returns nil if the link was used, or ended by this side.
+func (l *link) run(ctx context.Context, cs tls.ConnectionState) (err error) {
+	ctx, l.cancel = context.WithCancel(ctx)
+	defer l.cancel()
+	defer context.AfterFunc(ctx, func() { reset(l.socket) })()
+	l.canceled, l.returned = ctx.Done(), make(chan struct{})
+	if err := l.enter(cs.PeerCertificates); err != nil {
+		return err
+	}
+	defer func() { l.leave(errors.Is(err, os.ErrDeadlineExceeded)) }()
+	if l.dialer == nil {
+		err = send(l.conn, message{Node: l.peer.node})
+	}
+	if err == nil && l.opens {
+		err = l.offer()
+	} else if err == nil {
+		err = l.answer(ctx)
+	}
+	if ctx.Err() != nil {
+		return nil // it was cut on purpose
+	}
+	return err
+}
+
+// enter registers the link and then verifies it again: the plan may have changed since its handshake.
+func (l *link) enter(chain ca.Chain) error {
+	g, p := l.gateway, l.peer
+	g.mu.Lock()
+	plan := g.plan.Load()
+	if p.closed || len(p.links) >= plan.links {
+		g.mu.Unlock()
+		return errRefused
+	}
+	l.key, l.until, l.roots = ca.KeyOf(chain[0]), chain[0].NotAfter, plan.bundle.Hash(p.theirs.TrustDomain)
+	p.links[l], l.heard, p.heard = struct{}{}, time.Now(), time.Now()
+	g.mu.Unlock()
+	_, _, err := ca.VerifyPeer(plan.bundle, chain.DER(), time.Now(), x509.ExtKeyUsageClientAuth, ca.Expect(p.theirs))
+	if err != nil {
+		l.leave(false)
+	}
+	return err
+}
+
+func (l *link) leave(timedOut bool) {
+	l.gateway.mu.Lock()
+	defer l.gateway.mu.Unlock()
+	if delete(l.peer.links, l); !timedOut {
+		return
+	}
+	for other := range l.peer.links {
+		if other.node == l.node && other.suspect.IsZero() {
+			other.suspect = time.Now()
+		}
+	}
+}
+
+// alive notes a word from the other end, and reports whether the link is still needed.
+func (l *link) alive(roundTrip time.Duration) bool {
+	l.gateway.mu.Lock()
+	defer l.gateway.mu.Unlock()
+	p := l.peer
+	if l.heard, p.heard = time.Now(), time.Now(); roundTrip > 0 {
+		p.roundTrip = (3*cmp.Or(p.roundTrip, roundTrip) + roundTrip) / 4
+	}
+	if l.dialer == nil {
+		return true
+	}
+	if l.dialer.pause = 0; l.stock().spare > l.stock().wanted {
+		l.uncount()
+	}
+	return l.counted
+}
+
+// use takes the link out of the idle ones, unless it was cut as one of them. Its socket is reset only
+// a moment after that, which would end the connection that it has taken meanwhile.
+func (l *link) use(waiting int) error {
+	l.gateway.mu.Lock()
+	defer l.gateway.mu.Unlock()
+	select {
+	case <-l.canceled:
+		return context.Canceled
+	default:
+	}
+	if l.busy = true; l.dialer != nil {
+		l.stock().demand(waiting)
+		l.uncount()
+	}
+	return nil
+}
+
+// offer waits to be taken. It is not on offer while a ping is unanswered, so a silent gateway gets no connections.
+func (l *link) offer() error {
+	for {
+		select {
+		case l.peer.free <- l:
+			<-l.returned
+			return nil
+		case <-l.canceled:
+			return nil
+		case <-time.After(pingInterval - rand.N(pingInterval/2)): //nolint:gosec // no secrecy needed
+		}
+		began := time.Now()
+		if _, err := ask(l.conn, message{}, linkTimeout); err != nil || !l.alive(time.Since(began)) {
+			return err
+		}
+	}
+}
+
+// open asks for a target. The other side answers twice, so that a dead link is told from a slow host.
+func (l *link) open(target Target, patience time.Duration) (result, error) {
+	waiting := int(l.peer.waiting.Load())
+	if err := l.use(waiting); err != nil {
+		return "", err
+	}
+	if _, err := ask(l.conn, message{Target: target, Waiting: waiting}, patience); err != nil {
+		return "", err
+	}
+	l.alive(0)
+	answer, err := receive(l.conn, linkTimeout)
+	if answer.Result != carried && answer.Result != notExported {
+		return unreachable, err
+	}
+	return answer.Result, err
+}
+
+// answer is the other end of offer and open.
+func (l *link) answer(ctx context.Context) error {
+	for {
+		m, err := receive(l.conn, pingInterval+linkTimeout)
+		opened := err == nil && m.Target != (Target{})
+		if opened { // before the answer: a new plan cuts idle links, and the other end then takes the next one
+			err = l.use(m.Waiting)
+		}
+		if err == nil {
+			err = send(l.conn, message{})
+		}
+		if err == nil && opened {
+			l.deliver(ctx, m.Target)
+			return nil
+		}
+		if err != nil || !l.alive(0) {
+			return err
+		}
+	}
+}
+
+// deliver connects the link to a proxy of this mesh.
+func (l *link) deliver(ctx context.Context, target Target) {
+	g := l.gateway
+	count := func(r result) message {
+		g.metrics.connections.WithLabelValues(l.peer.name, "inbound", string(r)).Inc()
+		return message{Result: r}
+	}
+	at := g.plan.Load().targets[target]
+	if !slices.Contains(at.to, l.peer.name) {
+		_ = send(l.conn, count(notExported))
+		return
+	}
+	conn, err := g.near.TCP(ctx, at.address)
+	if err != nil {
+		_ = send(l.conn, count(unreachable))
+		return
+	}
+	defer func() { _ = conn.Close() }()
+	if send(l.conn, message{Result: carried}) != nil {
+		return
+	}
+	// That port also serves the host's other services, which the peer must not even see.
+	_ = l.conn.SetReadDeadline(time.Now().Add(OpenTimeout))
+	hello, err := readFramed(l.conn, recordHeader, maxRecord)
+	if err != nil {
+		return
+	}
+	if name, _ := detect.ServerName(hello); string(name) != target.ServerName {
+		count(notExported)
+	} else if _, err := conn.Write(hello); err == nil {
+		count(carried)
+		l.carry(sock.New(conn))
+	}
+}
+
+// carry copies between the link and a connection inside this mesh, until both directions have ended.
+func (l *link) carry(inner *sock.Conn) {
+	_, _ = inner.SetDeadline(time.Time{}), l.conn.SetDeadline(time.Time{})
+	ended := make(chan struct{}, 2)
+	run := func(dst, src stream, way string) {
+		forward(dst, src, l.gateway.metrics.bytes.WithLabelValues(l.peer.name, way))
+		ended <- struct{}{}
+	}
+	go run(l.conn, inner, "sent")
+	go run(inner, l.conn, "received")
+	tick := time.NewTicker(lostAfter / 2)
+	defer tick.Stop()
+	for left, canceled := 2, l.canceled; left > 0; {
+		select {
+		case <-ended:
+			left--
+		case <-canceled:
+			canceled = nil
+			reset(inner)
+		case <-tick.C:
+			if inner.Unanswered() > lostAfter {
+				l.cancel()
+			}
+		}
+	}
+}

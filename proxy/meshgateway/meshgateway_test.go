@@ -1,0 +1,201 @@
+package meshgateway_test
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/meshgateway"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+const exportedName = "default.api.api.default.mesh"
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// site is one gateway, and a stand-in for the proxy behind it.
+type site struct {
+	*meshgateway.Gateway
+	authority *agenttest.Authority
+	plan      proxy.Config
+	dialer    *dial.Dialer
+	hellos    atomic.Int32 // that reached the proxy
+}
+
+func (s *site) id(service string) spiffe.ID {
+	return spiffe.Service(s.plan.TrustDomain, "default", service)
+}
+
+func (s *site) leaf(id spiffe.ID) (*tls.Certificate, error) {
+	return must(s.authority.Leaf(id, time.Hour)).TLS(), nil
+}
+
+func (s *site) apply() { s.Apply(s.plan, s.leaf, 1000) }
+
+func serve(t *testing.T, handle func(*sock.Conn)) string {
+	t.Helper()
+	l := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+	t.Cleanup(func() { _ = l.Close() })
+	go func() {
+		for conn, err := l.AcceptTCP(); err == nil; conn, err = l.AcceptTCP() {
+			go func(conn *sock.Conn) { handle(conn); _ = conn.Close() }(sock.New(conn))
+		}
+	}()
+	return l.Addr().String()
+}
+
+func newSite(t *testing.T, domain, other string) *site {
+	t.Helper()
+	log := slog.New(slog.DiscardHandler)
+	s := &site{authority: must(agenttest.NewAuthority()), dialer: &dial.Dialer{Log: log, Timeout: 5 * time.Second}, plan: proxy.Config{TrustDomain: domain}}
+	s.Gateway, s.plan.Bundle = meshgateway.New(log, prometheus.NewRegistry(), s.dialer), must(ca.NewBundle(domain, must(s.authority.Bundle()).Roots(agenttest.TrustDomain)...))
+	own, api := s.id("gateway"), must(s.leaf(s.id("api")))
+	inner := serve(t, func(socket *sock.Conn) {
+		conn := tls.Server(socket, &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { s.hellos.Add(1); return api, nil }})
+		_, _ = io.Copy(conn, conn)
+	})
+	port := serve(t, func(socket *sock.Conn) {
+		if conn, cs, err := tlsrecord.Server(t.Context(), socket, s.TLS(own)); err == nil {
+			s.Serve(t.Context(), own, socket, conn, cs)
+		}
+	})
+	s.plan.Exports = []proxy.Export{
+		{To: []string{other}, Endpoints: []proxy.Endpoint{{Node: "vm", ServerName: exportedName, Address: inner}}},
+		{To: []string{"third"}, Endpoints: []proxy.Endpoint{{Node: "vm", ServerName: "private", Address: inner}}},
+	}
+	s.plan.Peers = []proxy.Peer{{
+		Name: other, TrustDomain: other, Gateway: own, Gateways: []string{port}, Link: &proxy.Link{Node: "gw", Gateway: spiffe.Service(other, "default", "gateway")},
+	}}
+	var group sync.WaitGroup
+	group.Go(func() { s.Run(t.Context()) })
+	t.Cleanup(group.Wait)
+	return s
+}
+
+// slowly passes on what it reads after a delay, as a long line does.
+func slowly(dst, src net.Conn, delay time.Duration) {
+	line := make(chan func(), 64)
+	go func() {
+		for deliver := range line {
+			deliver()
+		}
+		_ = dst.Close()
+	}()
+	defer close(line)
+	for {
+		b := make([]byte, 4<<10)
+		n, err := src.Read(b)
+		if err != nil {
+			return
+		}
+		due := time.After(delay)
+		line <- func() { <-due; _, _ = dst.Write(b[:n]) }
+	}
+}
+
+// newSites returns two of which only b dials.
+func newSites(t *testing.T, delay time.Duration) (a, b *site) {
+	t.Helper()
+	a, b = newSite(t, "a", "b"), newSite(t, "b", "a")
+	a.plan.Bundle = a.plan.Bundle.Merge(b.plan.Bundle)
+	port := a.plan.Peers[0].Gateways[0]
+	wan := serve(t, func(near *sock.Conn) {
+		if far, err := net.Dial("tcp", port); err == nil {
+			go slowly(near, far, delay)
+			slowly(far, near, delay)
+		}
+	})
+	b.plan.Bundle, b.plan.Peers[0].Link.Dial = a.plan.Bundle, []string{wan}
+	a.apply()
+	b.apply()
+	return a, b
+}
+
+// call asks the site's gateway for one name, and begins TLS with another.
+func (s *site) call(ctx context.Context, as *tls.Certificate, asked, sent string) (net.Conn, error) {
+	via := &s.plan.Peers[0]
+	own := ca.ClientOptions{Leaf: func() (*tls.Certificate, error) { return as, nil }, Bundle: func() ca.Bundle { return s.plan.Bundle }}
+	plain, err := new(meshgateway.Caller).Dial(ctx, s.dialer, via, own, meshgateway.Target{TrustDomain: via.TrustDomain, Node: "vm", ServerName: asked})
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, func() { _ = plain.Close() })
+	_ = plain.SetDeadline(time.Now().Add(20 * time.Second))
+	conn := tls.Client(plain, &tls.Config{ServerName: sent, InsecureSkipVerify: true})
+	return conn, conn.Handshake()
+}
+
+func TestOnlyMembersReachOnlyExports(t *testing.T) {
+	t.Parallel()
+	a, b := newSites(t, 0)
+	web := must(a.leaf(a.id("web")))
+	for name, row := range map[string]struct {
+		as          *tls.Certificate
+		asked, sent string
+	}{
+		"no certificate":            {&tls.Certificate{}, exportedName, exportedName},
+		"our name by the peer's CA": {must(b.leaf(a.id("web"))), exportedName, exportedName},
+		"a service of the peer":     {must(b.leaf(b.id("web"))), exportedName, exportedName},
+		"the peer passing through":  {must(b.leaf(b.id("gateway"))), exportedName, exportedName},
+		"exported to another":       {web, "private", "private"},
+		"not exported":              {web, "unknown", "unknown"},
+		"another name inside":       {web, exportedName, "private"},
+	} {
+		if _, err := a.call(t.Context(), row.as, row.asked, row.sent); err == nil || b.hellos.Load() > 0 {
+			t.Errorf("%s reaches a proxy", name)
+		}
+	}
+	for _, revoker := range []string{"b", "a"} {
+		a.plan.Bundle = a.plan.Bundle.Revoke(ca.KeyOf(web.Leaf).Within(revoker))
+		a.apply()
+		if _, err := a.call(t.Context(), web, exportedName, exportedName); (err == nil) != (revoker == "b") {
+			t.Errorf("a key of a that %s has revoked: %v", revoker, err)
+		}
+	}
+}
+
+// TestBurstAndRemoval needs many more links than are spare, from the side that can't dial them, and they are slow to come.
+func TestBurstAndRemoval(t *testing.T) {
+	t.Parallel()
+	a, b := newSites(t, 450*time.Millisecond)
+	web, conns := must(a.leaf(a.id("web"))), make([]net.Conn, 40)
+	var group errgroup.Group
+	for i := range conns {
+		group.Go(func() (err error) {
+			conns[i], err = a.call(t.Context(), web, exportedName, exportedName)
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
+		t.Fatal(err)
+	}
+	b.plan.Peers = nil
+	b.apply()
+	for _, conn := range conns {
+		if _, err := conn.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Fatalf("a connection outlives its peering: %v", err)
+		}
+	}
+}

@@ -1,0 +1,169 @@
+// Package attest checks what a host shows in place of a join token: a token of an issuer
+// that a join rule trusts, the key of a certificate, the identity of a Nomad allocation, a
+// pod or an ECS task, or a cloud's document of an instance.
+package attest
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/rsa"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
+)
+
+const (
+	// leeway is how far clocks may be apart.
+	leeway = time.Minute
+	// fresh is how old the signature with a certificate's key may be.
+	fresh = 5 * time.Minute
+	// maxLife bounds tokens: one that is good for long is a secret like any other.
+	maxLife = 24 * time.Hour
+)
+
+// ErrAway is wrapped when the issuer's keys, or a platform's word on a workload, could not be
+// had: the host may try again.
+var ErrAway = errors.New("the issuer can't be asked")
+
+// Verified is what a proof has shown.
+type Verified struct {
+	Claims catalog.Claims
+	// ID is the proof's own: nobody can make another one of it.
+	ID string
+	// Machine says that ID names an instance or an allocation, and is the same in all its proofs.
+	Machine bool
+	// Key is a hash of the host's own key, if the proof is a certificate.
+	Key string
+	// Issued is when the issuer made the proof, if it says so, and Expires when it ends.
+	Issued, Expires time.Time
+	// Namespace and Allocation name an allocation, a pod or a task, as in state.Allocation.
+	Namespace, Allocation string
+}
+
+// Checker checks proofs. It keeps the keys of issuers. It is safe for concurrent use.
+type Checker struct {
+	mu   sync.Mutex
+	keys map[source]keySet
+	now  func() time.Time
+}
+
+// New returns a Checker.
+func New() *Checker {
+	return &Checker{keys: map[source]keySet{}, now: time.Now}
+}
+
+// Certificate checks that the bearer of a chain, DER and leaf first, signed the binding.
+func (c *Checker) Certificate(rule catalog.X509Proof, chain [][]byte, b ca.HostProof, signature []byte) (Verified, error) {
+	if len(chain) == 0 {
+		return Verified{}, errors.New("no certificate was shown")
+	}
+	leaf, err := x509.ParseCertificate(chain[0])
+	if err != nil {
+		return Verified{}, fmt.Errorf("the host's certificate: %w", err)
+	}
+	options := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: c.now(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
+	if !credential.AddRoots(options.Roots, []byte(rule.CAPEM)) {
+		return Verified{}, errors.New("the rule has no root that can be read")
+	}
+	for _, der := range chain[1:] {
+		if cert, err := x509.ParseCertificate(der); err == nil {
+			options.Intermediates.AddCert(cert)
+		}
+	}
+	if err := verify(leaf, options); err != nil {
+		return Verified{}, fmt.Errorf("the host's certificate (%s, by %s): %w", leaf.Subject, leaf.Issuer, err)
+	}
+	if off := c.now().Sub(b.Time); off.Abs() > fresh {
+		return Verified{}, fmt.Errorf("the proof was made at %s, and is good for %s: set the clocks", b.Time.UTC().Format(time.RFC3339), fresh)
+	}
+	algorithm, err := algorithmOf(leaf.PublicKey)
+	if err != nil {
+		return Verified{}, err
+	}
+	if err := leaf.CheckSignature(algorithm, b.Text(), signature); err != nil {
+		return Verified{}, errors.New("the host doesn't have the key of the certificate, or asks for something else than it signed")
+	}
+	id := sha256.Sum256(append(b.Text(), leaf.Raw...))
+	return Verified{Claims: claimsOf(leaf), ID: hex.EncodeToString(id[:]), Key: ca.KeyOf(leaf).String(), Expires: b.Time.Add(fresh)}, nil
+}
+
+// verify checks a chain, which may be newer than the server's clock. Its errors say what to
+// do about the most common flaws.
+func verify(leaf *x509.Certificate, options x509.VerifyOptions) error {
+	_, err := leaf.Verify(options)
+	var flaw x509.CertificateInvalidError
+	if errors.As(err, &flaw) && flaw.Reason == x509.Expired {
+		options.CurrentTime = options.CurrentTime.Add(leeway)
+		if _, later := leaf.Verify(options); later == nil {
+			return nil
+		}
+	}
+	switch {
+	case err == nil:
+		return nil
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return fmt.Errorf("%w: the host must show the intermediate certificates, too, and ca_pem of the rule must have the root", err)
+	case errors.As(err, &flaw) && flaw.Reason == x509.IncompatibleUsage:
+		return fmt.Errorf("%w: it must be issued for clients, with the extended key usage clientAuth", err)
+	default:
+		return err //nolint:wrapcheck // the caller says whose it is
+	}
+}
+
+func algorithmOf(key any) (x509.SignatureAlgorithm, error) {
+	switch key.(type) {
+	case *ecdsa.PublicKey:
+		return x509.ECDSAWithSHA256, nil
+	case *rsa.PublicKey:
+		return x509.SHA256WithRSA, nil
+	case ed25519.PublicKey:
+		return x509.PureEd25519, nil
+	default:
+		return 0, fmt.Errorf("a key of type %T can't prove a host", key)
+	}
+}
+
+// claimsOf returns the names in a certificate. Upper and lower case are the same in host
+// names. "host" is the host name without its domain: [catalog.JoinRule.Admit] takes it from
+// those DNS names that the rule wants, so it is here only for a certificate that has none.
+func claimsOf(leaf *x509.Certificate) catalog.Claims {
+	claims := catalog.Claims{
+		"organization": leaf.Subject.Organization, "organizational_unit": leaf.Subject.OrganizationalUnit,
+		"issuer_common_name": {leaf.Issuer.CommonName},
+	}
+	if leaf.Subject.CommonName != "" {
+		claims["common_name"] = []string{leaf.Subject.CommonName}
+	}
+	for _, u := range leaf.URIs {
+		claims["uri"] = append(claims["uri"], u.String())
+	}
+	for _, ip := range leaf.IPAddresses {
+		claims["ip"] = append(claims["ip"], ip.String())
+	}
+	for _, name := range leaf.DNSNames {
+		claims["dns"] = append(claims["dns"], strings.ToLower(name))
+	}
+	if host, _, _ := strings.Cut(leaf.Subject.CommonName, "."); host != "" && len(leaf.DNSNames) == 0 {
+		claims["host"] = []string{strings.ToLower(host)}
+	}
+	return claims
+}
+
+// JWT checks a token of an issuer.
+func (c *Checker) JWT(ctx context.Context, rule catalog.JWTProof, token string) (Verified, error) {
+	payload, err := c.payload(ctx, source{inline: rule.JWKS, url: rule.JWKSURL, roots: rule.CAPEM}, token)
+	if err != nil {
+		return Verified{}, err
+	}
+	return c.read(rule, token, payload, maxLife)
+}

@@ -1,0 +1,12 @@
+package attesttest
+
+import "time"
+
+// PodClaims are those of a projected token of a service account, for the audience "mesh".
+func PodClaims(namespace, account, pod, uid string, at time.Time) Claims {
+	return Claims{
+		"iss": "https://kubernetes.default.svc", "aud": []string{"mesh"}, "iat": at.Unix(), "exp": at.Add(10 * time.Minute).Unix(),
+		"sub":           "system:serviceaccount:" + namespace + ":" + account,
+		"kubernetes.io": Claims{"namespace": namespace, "pod": Claims{"name": pod, "uid": uid}, "serviceaccount": Claims{"name": account, "uid": "of-" + account}},
+	}
+}

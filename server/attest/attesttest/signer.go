@@ -1,0 +1,86 @@
+// Package attesttest has stand-ins for those who vouch for hosts: Nomad's API, and the
+// metadata services of AWS, Google Cloud and Azure. They follow the published formats, and
+// sign with keys of their own.
+package attesttest
+
+import (
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
+	"encoding/base64"
+	"encoding/json"
+	"encoding/pem"
+	"maps"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/smallstep/pkcs7"
+)
+
+// Claims are the content of a document.
+type Claims map[string]any
+
+// With returns a copy with one other claim.
+func (c Claims) With(name string, value any) Claims {
+	c = maps.Clone(c)
+	c[name] = value
+	return c
+}
+
+// A Signer is a key with its certificate. A copy with another field signs wrongly.
+type Signer struct {
+	Key   *rsa.PrivateKey
+	Cert  *x509.Certificate
+	KeyID string
+	// Digest is the hash of PKCS #7 messages; nil leaves them unsigned.
+	Digest asn1.ObjectIdentifier
+}
+
+// NewSigner returns a signer that issuer has certified, or, without one, itself.
+func NewSigner(name string, issuer *Signer) Signer {
+	s := Signer{Key: must(rsa.GenerateKey(rand.Reader, 2048)), KeyID: name, Digest: pkcs7.OIDDigestAlgorithmSHA256, Cert: &x509.Certificate{
+		Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(0, 1, 0),
+		IsCA: issuer == nil, BasicConstraintsValid: true,
+	}}
+	if issuer == nil {
+		issuer = &s
+	}
+	s.Cert = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, s.Cert, issuer.Cert, s.Key.Public(), issuer.Key))))
+	return s
+}
+
+// PEM returns the certificate.
+func (s Signer) PEM() string {
+	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Cert.Raw}))
+}
+
+// JWKS returns the public key as a JSON Web Key Set.
+func (s Signer) JWKS() string {
+	return string(must(json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: s.Key.Public(), KeyID: s.KeyID}}})))
+}
+
+// JWT signs claims with RS256.
+func (s Signer) JWT(claims Claims) string {
+	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: jose.JSONWebKey{Key: s.Key, KeyID: s.KeyID}}, nil))
+	return must(must(signer.Sign(must(json.Marshal(claims)))).CompactSerialize())
+}
+
+// PKCS7 returns a message with the claims, in base64.
+func (s Signer) PKCS7(claims Claims) string {
+	message := must(pkcs7.NewSignedData(must(json.Marshal(claims))))
+	if s.Digest != nil {
+		message.SetDigestAlgorithm(s.Digest)
+		must(message, message.AddSigner(s.Cert, s.Key, pkcs7.SignerInfoConfig{}))
+	}
+	return base64.StdEncoding.EncodeToString(must(message.Finish()))
+}
+
+// must is for what can only fail by a mistake in a test.
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}

@@ -1,0 +1,153 @@
+package attest
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+)
+
+const (
+	// forever is the life of a document without an end.
+	forever = 100 * 365 * 24 * time.Hour
+	// azureTime is the layout of the times in an attested document.
+	azureTime = "01/02/06 15:04:05 -0700"
+)
+
+var errSignature = errors.New("the signature doesn't fit its document")
+
+// AWS checks an instance identity document with its RSA-2048 signature. The document has
+// neither audience nor end, and stays the same until the instance is stopped.
+func (c *Checker) AWS(rule catalog.AWSProof, document string) (Verified, error) {
+	message, err := parseSigned(document)
+	if err != nil {
+		return Verified{}, err
+	}
+	message.Certificates = certificatesOf(rule.CAPEM) // never those that it brings
+	if message.GetOnlySigner() == nil {
+		return Verified{}, errors.New("its document is signed by a certificate that is not in aws.ca_pem: add the RSA-2048 certificate of the instance's region")
+	}
+	if message.Verify() != nil {
+		return Verified{}, errSignature
+	}
+	all, err := ParseClaims(message.Content)
+	if err != nil {
+		return Verified{}, err
+	}
+	v := Verified{Claims: renamed(all, map[string]string{
+		"accountId": "account_id", "instanceId": "instance_id", "region": "region", "availabilityZone": "zone",
+		"imageId": "image_id", "instanceType": "instance_type", "privateIp": "private_ip",
+	})}
+	if ip := only(all, "privateIp"); ip != "" {
+		v.Claims["host"] = []string{"ip-" + strings.ReplaceAll(ip, ".", "-")} // as EC2 names it
+	}
+	if v.Issued, err = time.Parse(time.RFC3339, only(all, "pendingTime")); err != nil {
+		return Verified{}, fmt.Errorf("its document doesn't say when the instance started: %w", err)
+	}
+	v.Expires = v.Issued.Add(forever)
+	if rule.MaxAge > 0 {
+		v.Expires = v.Issued.Add(rule.MaxAge.Std() + leeway)
+	}
+	if c.now().After(v.Expires) {
+		return Verified{}, fmt.Errorf("the instance started at %s, more than aws.max_age (%s) ago: stop and start it, or give it a join token", stamp(v.Issued), rule.MaxAge)
+	}
+	return v.ofInstance("aws", "account_id", rule.Accounts)
+}
+
+// GCP checks an instance identity token in the full format.
+func (c *Checker) GCP(ctx context.Context, rule catalog.GCPProof, token string, challenge ca.Challenge) (Verified, error) {
+	v, err := c.JWT(ctx, rule.JWT(challenge.Audience()), token)
+	if err != nil {
+		return Verified{}, err
+	}
+	const in = "google.compute_engine."
+	v.Claims = renamed(v.Claims, map[string]string{
+		in + "project_id": "project_id", in + "instance_id": "instance_id", in + "instance_name": "host", in + "zone": "zone", "email": "service_account",
+	})
+	return v.ofInstance("gcp", "project_id", rule.Projects)
+}
+
+// Azure checks the signature of an attested document, which contains the document.
+func (c *Checker) Azure(rule catalog.AzureProof, document string, challenge ca.Challenge) (Verified, error) {
+	message, err := parseSigned(document)
+	if err != nil {
+		return Verified{}, err
+	}
+	if message.Verify() != nil {
+		return Verified{}, errSignature
+	}
+	signer, now := message.GetOnlySigner(), c.now()
+	// The same CAs certify the web sites of Azure's customers.
+	if !slices.ContainsFunc(append([]string{signer.Subject.CommonName}, signer.DNSNames...), isAzureMetadata) {
+		return Verified{}, fmt.Errorf("its document is signed by %q, not by Azure's metadata service", signer.Subject.CommonName)
+	}
+	_, err = signer.Verify(x509.VerifyOptions{
+		Roots: poolOf(certificatesOf(rule.CAPEM)), Intermediates: poolOf(message.Certificates), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	})
+	switch {
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return Verified{}, fmt.Errorf("its signer was certified by %q, which is not in azure.ca_pem: add it if it is on Microsoft's list of CAs", signer.Issuer.CommonName)
+	case err != nil:
+		return Verified{}, fmt.Errorf("the certificate of its signer: %w", err)
+	}
+	all, err := ParseClaims(message.Content)
+	if err != nil {
+		return Verified{}, err
+	}
+	created, badStart := time.Parse(azureTime, only(all, "timeStamp.createdOn"))
+	expires, badEnd := time.Parse(azureTime, only(all, "timeStamp.expiresOn"))
+	switch {
+	case badStart != nil || badEnd != nil:
+		return Verified{}, errors.New("its document doesn't say from when until when it is valid")
+	case now.After(expires.Add(leeway)):
+		return Verified{}, fmt.Errorf("it expired at %s", stamp(expires))
+	case only(all, "nonce") != challenge.Nonce():
+		return Verified{}, fmt.Errorf("its nonce is %q, want %q: the document was made for another request", only(all, "nonce"), challenge.Nonce())
+	}
+	claims := renamed(all, map[string]string{"subscriptionId": "subscription_id", "vmId": "instance_id", "sku": "sku"})
+	return Verified{Claims: claims, Issued: created, Expires: expires.Add(leeway)}.ofInstance("azure", "subscription_id", rule.Subscriptions)
+}
+
+// isAzureMetadata reports whether a name is that of the metadata service of one of Azure's
+// clouds, or of a region there.
+func isAzureMetadata(name string) bool {
+	return slices.ContainsFunc([]string{"com", "us", "cn"}, func(top string) bool { return strings.HasSuffix("."+name, ".metadata.azure."+top) })
+}
+
+// ofInstance makes a proof that of the instance in its claims, if it has one of the owners.
+func (v Verified) ofInstance(cloud, ownerClaim string, owners []string) (Verified, error) {
+	instance, owner := only(v.Claims, "instance_id"), only(v.Claims, ownerClaim)
+	switch {
+	case instance == "":
+		return Verified{}, errors.New("its document names no instance")
+	case !slices.Contains(owners, owner):
+		return Verified{}, fmt.Errorf("its %s is %q, which the rule doesn't list", ownerClaim, owner)
+	}
+	v.ID, v.Machine = cloud+" instance "+owner+"/"+instance, true
+	return v, nil
+}
+
+// renamed returns some claims under other names.
+func renamed(all catalog.Claims, names map[string]string) catalog.Claims {
+	claims := catalog.Claims{}
+	for theirs, ours := range names {
+		claims[ours] = all[theirs]
+	}
+	return claims
+}
+
+// only returns the value of a claim, "" if it has none or several.
+func only(claims catalog.Claims, name string) string {
+	if len(claims[name]) != 1 {
+		return ""
+	}
+	return claims[name][0]
+}
+
+func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }

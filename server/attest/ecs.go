@@ -1,0 +1,122 @@
+package attest
+
+import (
+	"context"
+	"encoding/json"
+	"encoding/xml"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/sts"
+)
+
+var (
+	regionName = regexp.MustCompile(`^[a-z]+(-[a-z]+)+-[0-9]+$`)
+	// taskRole is who a task is to STS: ECS names the session of its role after the task.
+	taskRole = regexp.MustCompile(`^arn:aws[a-z-]*:sts::([0-9]{12}):assumed-role/([\w+=,.@-]+)/([0-9a-f]{32}|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})$`)
+)
+
+// Region is an entry of ecs in server.hcl: a region of AWS whose tasks may join.
+type Region struct {
+	Region string `json:"region"`
+	// STSAddress is the URL of the region's Security Token Service.
+	STSAddress string `json:"sts_address"`
+	// ForgetAfter is how long the node of a task stays after its agent has fallen silent.
+	ForgetAfter catalog.Duration `json:"forget_after,omitzero"`
+}
+
+// Regions are all that a server knows.
+type Regions []Region
+
+// Validate adds the problems of the entries. It does no I/O.
+func (all Regions) Validate(p *catalog.Problems) {
+	for i, r := range all {
+		at := fmt.Sprintf("ecs[%d].", i)
+		if !regionName.MatchString(r.Region) {
+			p.Add(at+"region", "%q: write a region of AWS, such as eu-west-1", r.Region)
+		} else if _, twice := all[:i].Named(r.Region); twice {
+			p.Add(at+"region", "%q is there twice: remove one", r.Region)
+		}
+		if !trustedURL(r.STSAddress) {
+			p.Add(at+"sts_address", "%q: write https://sts.REGION.amazonaws.com, or the https:// URL of a VPC endpoint", r.STSAddress)
+		}
+		if r.ForgetAfter < 0 {
+			p.Add(at+"forget_after", "%s is negative", r.ForgetAfter)
+		}
+	}
+}
+
+// Named returns the entry of a region.
+func (all Regions) Named(region string) (Region, bool) {
+	if i := slices.IndexFunc(all, func(r Region) bool { return r.Region == region }); i >= 0 {
+		return all[i], true
+	}
+	return Region{}, false
+}
+
+// ECS has STS say who has signed a call, which is an sts.Call in JSON.
+func (c *Checker) ECS(ctx context.Context, rule catalog.ECSProof, regions Regions, document string, challenge ca.Challenge) (Verified, error) {
+	var call sts.Call
+	if len(document) > maxDocument || json.Unmarshal([]byte(document), &call) != nil || !call.WellFormed() {
+		return Verified{}, errors.New("it is no signed call to STS")
+	}
+	region, ok := regions.Named(call.Region)
+	if !ok {
+		return Verified{}, fmt.Errorf("%w: ecs in the configuration of this server has no entry for the region %.32q", ErrAway, call.Region)
+	}
+	if c.now().Sub(call.Time).Abs() > fresh {
+		return Verified{}, fmt.Errorf("the proof was made at %s, and is good for %s: set the clocks", stamp(call.Time), fresh)
+	}
+	caller, err := region.caller(ctx, call, challenge)
+	if err != nil {
+		return Verified{}, err
+	}
+	parts := taskRole.FindStringSubmatch(caller)
+	if parts == nil {
+		return Verified{}, fmt.Errorf("it is %q, which is not the role of a task", caller)
+	}
+	account, role, task := parts[1], parts[2], parts[3]
+	if !slices.Contains(rule.Accounts, account) {
+		return Verified{}, fmt.Errorf("its account_id is %q, which the rule doesn't list", account)
+	}
+	return Verified{
+		Claims: catalog.Claims{"account_id": {account}, "role": {role}, "task_id": {task}},
+		ID:     "task " + account + "/" + role + "/" + task, Machine: true, Issued: call.Time, Expires: call.Time.Add(fresh),
+		Namespace: region.Region, Allocation: task,
+	}, nil
+}
+
+// caller returns the ARN of who has signed. It follows no redirect.
+func (r Region) caller(ctx context.Context, call sts.Call, challenge ca.Challenge) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	req, err := call.Request(ctx, r.STSAddress, challenge.Audience())
+	if err != nil {
+		return "", err //nolint:wrapcheck // says what was tried
+	}
+	resp, err := (&http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}).RoundTrip(req)
+	if err != nil {
+		return "", fmt.Errorf("%w: STS of %s: %w", ErrAway, r.Region, err)
+	}
+	defer resp.Body.Close() //nolint:errcheck // only read
+	var answer struct {
+		ARN  string `xml:"GetCallerIdentityResult>Arn"`
+		Code string `xml:"Error>Code"`
+	}
+	err = xml.NewDecoder(io.LimitReader(resp.Body, maxDocument)).Decode(&answer)
+	switch {
+	case err == nil && resp.StatusCode == http.StatusOK && answer.ARN != "":
+		return answer.ARN, nil
+	case resp.StatusCode/100 == 4 && answer.Code != "" && !strings.Contains(answer.Code, "Throttl"):
+		return "", fmt.Errorf("STS refuses its signature: %.64q; is join.roots the fingerprint of this mesh?", answer.Code) // STS's message repeats the request
+	default:
+		return "", fmt.Errorf("%w: STS of %s: HTTP status %s, and no identity", ErrAway, r.Region, resp.Status)
+	}
+}

@@ -1,0 +1,97 @@
+package attest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/kube"
+)
+
+// Cluster is an entry of kubernetes in server.hcl: a cluster whose pods may join.
+type Cluster struct {
+	// Name is what join rules call it.
+	Name string `json:"name"`
+	// JWKSURL is where the keys of its tokens are, if the API server doesn't publish them all, as on EKS.
+	JWKSURL string `json:"jwks_url,omitempty"`
+	kube.Connection
+}
+
+// Clusters are all that a server knows.
+type Clusters []Cluster
+
+// Validate adds the problems of the entries. It does no I/O.
+func (all Clusters) Validate(p *catalog.Problems) {
+	for i, c := range all {
+		at := fmt.Sprintf("kubernetes[%d]", i)
+		p.Under(at+".name", catalog.CheckLabel(c.Name))
+		if all[:i].index(c.Name) >= 0 {
+			p.Add(at+".name", "%q is there twice: rename one", c.Name)
+		}
+		p.Under(at, c.Connection.Validate())
+		if c.JWKSURL != "" && !trustedURL(c.JWKSURL) {
+			p.Add(at+".jwks_url", "%q: write the https:// URL of the issuer's keys", c.JWKSURL)
+		}
+	}
+}
+
+func (all Clusters) index(name string) int {
+	return slices.IndexFunc(all, func(c Cluster) bool { return c.Name == name })
+}
+
+// Kubernetes checks the token of a service account, and asks the cluster whether its pod
+// runs: the token itself is valid until it expires.
+func (c *Checker) Kubernetes(ctx context.Context, rule catalog.KubernetesProof, clusters Clusters, token string) (Verified, error) {
+	i := clusters.index(rule.Cluster)
+	if i < 0 {
+		return Verified{}, fmt.Errorf("%w: kubernetes in the configuration of this server has no entry named %q", ErrAway, rule.Cluster)
+	}
+	cluster := clusters[i]
+	payload, err := c.payload(ctx, source{url: cluster.JWKSURL, cluster: cluster.Connection}, token)
+	if err != nil {
+		return Verified{}, err
+	}
+	v, err := c.read(catalog.JWTProof{Audience: rule.Audience, Issuer: rule.Issuer}, token, payload, maxLife)
+	if err != nil {
+		return Verified{}, err
+	}
+	of, ok := kube.BindingOf(payload)
+	if !ok {
+		return Verified{}, errors.New("its token is not bound to a pod: take it from a projected volume")
+	}
+	pod, runs, err := cluster.Pod(ctx, of.Namespace, of.Pod.Name, of.Pod.UID)
+	switch {
+	case err != nil:
+		return Verified{}, err
+	case !runs:
+		return Verified{}, fmt.Errorf("its pod %s/%s (%s) has ended", of.Namespace, of.Pod.Name, of.Pod.UID)
+	case pod.Metadata.DeletionTimestamp != "":
+		return Verified{}, fmt.Errorf("its pod %s/%s is terminating", of.Namespace, of.Pod.Name)
+	case pod.Spec.ServiceAccountName != of.ServiceAccount.Name:
+		return Verified{}, fmt.Errorf("its token is of service account %s, and its pod runs as %s", of.ServiceAccount.Name, pod.Spec.ServiceAccountName)
+	}
+	v.Claims = catalog.Claims{
+		"namespace": {of.Namespace}, "service_account": {of.ServiceAccount.Name}, "pod_name": {of.Pod.Name}, "pod_uid": {of.Pod.UID}, "node_name": {pod.Spec.NodeName},
+	}
+	v.Namespace, v.Allocation = of.Namespace, of.Pod.Name+"/"+of.Pod.UID
+	v.ID, v.Machine = "pod "+cluster.Name+"/"+of.Namespace+"/"+v.Allocation, true
+	return v, nil
+}
+
+// Pod asks for a pod, and reports whether it runs or may still run. One with another UID
+// only has its name, as in a StatefulSet. Errors wrap ErrAway.
+func (c Cluster) Pod(ctx context.Context, namespace, name, uid string) (pod kube.Pod, runs bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	switch err = c.Get(ctx, kube.Pods(namespace).Path()+"/"+name, &pod); {
+	case kube.Absent(err, name):
+		return pod, false, nil
+	case err == nil && pod.Metadata.UID == "":
+		err = errors.New("the answer is no pod")
+	case err == nil:
+		return pod, pod.Metadata.UID == uid && !pod.Ended(), nil
+	}
+	return pod, false, fmt.Errorf("%w: Kubernetes %s: %w", ErrAway, c.Name, err)
+}

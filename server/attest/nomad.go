@@ -1,0 +1,183 @@
+package attest
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
+)
+
+// maxAllocations bounds the list of one namespace, in bytes: about 50,000 allocations.
+const maxAllocations = 64 << 20
+
+// Nomad is an entry of nomad in server.hcl: a region of Nomad whose allocations may join. Its
+// files are read for each request, so they can be renewed at any time.
+type Nomad struct {
+	// Name is what join rules call it.
+	Name string `json:"name"`
+	// Address is the URL of its API.
+	Address string `json:"address"`
+	// TokenFile has an ACL token with the capability read-job, if Nomad has ACLs.
+	TokenFile string `json:"token_file,omitempty"`
+	// CAFile has the roots of the API; by default those of the system.
+	CAFile string `json:"ca_file,omitempty"`
+	// CertificateFile and KeyFile are for an API that verifies its clients.
+	CertificateFile string `json:"certificate_file,omitempty"`
+	KeyFile         string `json:"key_file,omitempty"`
+}
+
+// Nomads are all that a server knows.
+type Nomads []Nomad
+
+// Validate adds the problems of the entries. It does no I/O.
+func (all Nomads) Validate(p *catalog.Problems) {
+	for i, n := range all {
+		at := fmt.Sprintf("nomad[%d].", i)
+		if err := catalog.CheckLabel(n.Name); err != nil {
+			p.Add(at+"name", "%v", err)
+		} else if _, err := all[:i].Named(n.Name); err == nil {
+			p.Add(at+"name", "%q is there twice: rename one", n.Name)
+		}
+		if !trustedURL(n.Address) {
+			p.Add(at+"address", "%q: write https://HOST:PORT, or http://127.0.0.1:PORT of a Nomad agent on this machine", n.Address)
+		}
+		if (n.CertificateFile == "") != (n.KeyFile == "") {
+			p.Add(at+"key_file", "write both certificate_file and key_file, or neither")
+		}
+		for _, f := range [][2]string{{"token_file", n.TokenFile}, {"ca_file", n.CAFile}, {"certificate_file", n.CertificateFile}, {"key_file", n.KeyFile}} {
+			if f[1] != "" && !filepath.IsAbs(f[1]) {
+				p.Add(at+f[0], "%q is relative: write an absolute path", f[1])
+			}
+		}
+	}
+}
+
+// trustedURL reports whether nobody on the way can answer in place of the server.
+func trustedURL(address string) bool {
+	u, err := url.Parse(address)
+	if err != nil || u.Host == "" || u.User != nil || strings.ContainsAny(address, "?#") {
+		return false
+	}
+	ip, _ := netip.ParseAddr(u.Hostname())
+	return u.Scheme == "https" || u.Scheme == "http" && ip.IsLoopback()
+}
+
+// Named returns an entry by its name.
+func (all Nomads) Named(name string) (Nomad, error) {
+	i := slices.IndexFunc(all, func(n Nomad) bool { return n.Name == name })
+	if i < 0 {
+		return Nomad{}, fmt.Errorf("%w: nomad in the configuration of this server has no entry named %q", ErrAway, name)
+	}
+	return all[i], nil
+}
+
+// An Allocation is what Nomad's list says of one.
+type Allocation struct {
+	ID, NodeID, NodeName, TaskGroup string
+	DesiredStatus, ClientStatus     string
+}
+
+// Stopping reports whether its tasks were told to stop. They may still run.
+func (a Allocation) Stopping() bool { return a.DesiredStatus == "stop" || a.DesiredStatus == "evict" }
+
+// Ended reports whether it will never run again. One whose client is only disconnected has
+// not ended.
+func (a Allocation) Ended() bool {
+	return slices.Contains([]string{"complete", "failed", "lost"}, a.ClientStatus)
+}
+
+// Nomad checks a workload identity, and asks Nomad whether its allocation runs: the
+// identity itself is valid until it expires.
+func (c *Checker) Nomad(ctx context.Context, rule catalog.NomadProof, clusters Nomads, token string) (Verified, error) {
+	cluster, err := clusters.Named(rule.Cluster)
+	if err != nil {
+		return Verified{}, err
+	}
+	payload, err := c.payload(ctx, source{nomad: cluster}, token)
+	if err != nil {
+		return Verified{}, err
+	}
+	v, err := c.read(catalog.JWTProof{Audience: rule.Audience, Issuer: rule.Issuer}, token, payload, maxLife)
+	if err != nil {
+		return Verified{}, err
+	}
+	v.Namespace, v.Allocation = only(v.Claims, "nomad_namespace"), only(v.Claims, "nomad_allocation_id")
+	if v.Namespace == "" || v.Allocation == "" {
+		return Verified{}, errors.New("it is no workload identity: it names no allocation")
+	}
+	found, _, err := cluster.Allocations(ctx, v.Namespace, v.Allocation)
+	a, known := found[v.Allocation]
+	switch {
+	case err != nil:
+		return Verified{}, err
+	case !known:
+		return Verified{}, fmt.Errorf("its allocation %s no longer exists in Nomad", v.Allocation)
+	case a.Stopping() || a.Ended():
+		return Verified{}, fmt.Errorf("its allocation %s is stopped (desired: %s, status: %s)", a.ID, a.DesiredStatus, a.ClientStatus)
+	}
+	v.Claims["nomad_node_id"], v.Claims["nomad_node_name"], v.Claims["nomad_group"] = []string{a.NodeID}, []string{a.NodeName}, []string{a.TaskGroup}
+	v.ID, v.Machine = "nomad allocation "+cluster.Name+"/"+a.ID, true
+	return v, nil
+}
+
+// Allocations returns those of a namespace whose ID has the prefix, by ID, and an index that
+// changes with any allocation. Errors wrap ErrAway.
+//
+// It lists even to find one: the route of a single allocation answers a token that lacks
+// the right as if the allocation were gone.
+func (n Nomad) Allocations(ctx context.Context, namespace, prefix string) (byID map[string]Allocation, index string, err error) {
+	query := url.Values{"namespace": {namespace}, "prefix": {prefix}, "task_states": {"false"}}
+	data, header, err := n.get(ctx, "/v1/allocations?"+query.Encode(), maxAllocations)
+	var list []Allocation
+	if err == nil {
+		err = json.Unmarshal(data, &list)
+	}
+	if index = header.Get("X-Nomad-Index"); err == nil && index == "" {
+		err = errors.New("the answer is not Nomad's: it has no X-Nomad-Index")
+	}
+	if errors.Is(err, errForbidden) {
+		err = fmt.Errorf("%w: its token_file in the server's configuration needs a token with read-job there", err)
+	}
+	if err != nil {
+		return nil, "", fmt.Errorf("%w: allocations of Nomad %s in namespace %s: %w", ErrAway, n.Name, namespace, err)
+	}
+	byID = make(map[string]Allocation, len(list))
+	for _, a := range list {
+		byID[a.ID] = a
+	}
+	return byID, index, nil
+}
+
+func (n Nomad) get(ctx context.Context, path string, limit int64) ([]byte, http.Header, error) {
+	config, header := &tls.Config{MinVersion: tls.VersionTLS12}, http.Header{}
+	if n.TokenFile != "" {
+		token, err := credential.ReadFile(n.TokenFile)
+		if err != nil {
+			return nil, nil, fmt.Errorf("token_file: %w", err)
+		}
+		header.Set("X-Nomad-Token", credential.Clean(token))
+	}
+	var err error
+	if config.RootCAs, err = credential.Roots(n.CAFile); err != nil {
+		return nil, nil, fmt.Errorf("ca_file: %w", err)
+	}
+	if n.CertificateFile != "" {
+		pair, err := credential.KeyPair(n.CertificateFile, n.KeyFile)
+		if err != nil {
+			return nil, nil, fmt.Errorf("certificate_file and key_file: %w", err)
+		}
+		config.Certificates = []tls.Certificate{pair}
+	}
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true}
+	return get(ctx, strings.TrimSuffix(n.Address, "/")+path, transport, header, limit)
+}

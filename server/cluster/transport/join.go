@@ -1,0 +1,430 @@
+package transport
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/store/raftstore"
+)
+
+const (
+	// minJoinWait and maxJoinWait bound the pause between two attempts to become a member. It
+	// doubles while nothing changes.
+	minJoinWait = 250 * time.Millisecond
+	maxJoinWait = 3 * time.Second
+	// lostAfter is how long a member is without a leader before it asks whether it was removed:
+	// a server that was down at the time does not learn that in any other way.
+	lostAfter = 5 * time.Second
+)
+
+// remote is what a joiner asks other servers: Peer, and a stand-in for tests.
+type remote interface {
+	hello(ctx context.Context, to Member, own *meshpb.Introduction) (*meshpb.Introduction, error)
+	promise(ctx context.Context, to Member, r *meshpb.PromiseRequest) (*meshpb.PromiseResponse, error)
+	join(ctx context.Context, to Member, r *meshpb.PeerJoinRequest) (*meshpb.PeerJoinResponse, error)
+}
+
+// joiner makes this server a member of a cluster, and keeps it one. One goroutine calls its
+// methods.
+type joiner struct {
+	id, address string
+	expect      int
+	cluster     Cluster
+	promises    *promises
+	known       *knownPeers
+	strangers   *strangers
+	remote      remote
+	each        func(n int, do func(i int)) // calls do for each i, concurrently, and waits
+	introduce   func() *meshpb.Introduction
+	find        func(ctx context.Context) (targets, problems []string)
+	log         *slog.Logger
+
+	leaderless time.Time // since when a member has had no leader; zero if it has one
+}
+
+func (p *Peer) newJoiner(cluster Cluster, s *service) *joiner {
+	r := &joinResolver{join: p.cfg.Join, resolver: cmp.Or(p.cfg.Resolver, net.DefaultResolver)}
+	return &joiner{
+		id: p.cfg.ID, address: p.cfg.Advertise, expect: p.cfg.Expect, cluster: cluster, promises: s.promises, known: p.known,
+		strangers: p.strangers, remote: p, each: concurrently, introduce: s.introduction, log: p.log,
+		find: func(ctx context.Context) ([]string, []string) { return r.find(ctx, time.Now()) },
+	}
+}
+
+func concurrently(n int, do func(i int)) {
+	var group sync.WaitGroup
+	for i := range n {
+		group.Go(func() { do(i) })
+	}
+	group.Wait()
+}
+
+// run returns nil when ctx ends, and an error if the disk can't keep a promise. It tells prune
+// which connections are still of use.
+func (j *joiner) run(ctx context.Context, prune func(keep func(Member) bool)) error {
+	select {
+	case <-j.cluster.Opened():
+	case <-ctx.Done():
+		return nil
+	}
+	waiting, wait := "", minJoinWait
+	surveyed := time.Now().Add(firstSurvey - surveyInterval)
+	var members []Server
+	var strangers []string
+	for {
+		changed := j.cluster.Changed()
+		now, err := j.step(ctx)
+		if err != nil {
+			return err
+		}
+		if ctx.Err() != nil {
+			return nil //nolint:nilerr // an error of the disk was returned
+		}
+		wait = min(2*wait, maxJoinWait)
+		if now != waiting {
+			waiting, wait = now, minJoinWait
+			j.report(ctx, waiting)
+		}
+		servers := j.cluster.Servers()
+		if now == "" && !slices.EqualFunc(servers, members, sameServer) {
+			members = servers
+			prune(func(m Member) bool {
+				return slices.ContainsFunc(servers, func(s Server) bool { return s.ID == m.ID && s.Address == m.Address })
+			})
+		}
+		if j.cluster.Member() && time.Since(surveyed) > surveyInterval {
+			asked := j.survey(ctx, servers)
+			prune(func(m Member) bool { return m.ID != "" || !slices.Contains(asked, m.Address) })
+			surveyed = time.Now()
+		}
+		strangers = j.warnOfStrangers(ctx, strangers)
+		timer := time.NewTimer(wait/2 + rand.N(wait)) //nolint:gosec // jitter
+		select {
+		case <-timer.C:
+		case <-changed:
+		case <-j.known.found:
+			wait = minJoinWait
+		case <-ctx.Done():
+		}
+		timer.Stop()
+	}
+}
+
+func sameServer(a, b Server) bool { return a.ID == b.ID && a.Address == b.Address }
+
+// report logs what this server waits for; "" says that it is a member.
+func (j *joiner) report(ctx context.Context, waiting string) {
+	if waiting == "" {
+		j.log.InfoContext(ctx, "this server is a member of the cluster", slog.String("id", j.id))
+		return
+	}
+	j.log.InfoContext(ctx, "this server is no member of a cluster yet", slog.String("waiting", waiting))
+}
+
+// step does what there is to do, and returns what this server waits for: "" if it is a member.
+// An error is the disk's.
+func (j *joiner) step(ctx context.Context) (waiting string, err error) {
+	if !j.cluster.Member() {
+		return j.tryJoin(ctx)
+	}
+	if err := j.promises.done(); err != nil {
+		return "", err
+	}
+	leader, address := j.cluster.Leader()
+	servers := j.cluster.Servers()
+	i := slices.IndexFunc(servers, func(m Server) bool { return m.ID == j.id })
+	moved := i >= 0 && servers[i].Address != j.address
+	if leader == "" {
+		if j.leaderless.IsZero() {
+			j.leaderless = time.Now()
+		}
+		if moved || time.Since(j.leaderless) > lostAfter {
+			return j.rejoin(ctx, servers), nil
+		}
+		return "", nil
+	}
+	j.leaderless = time.Time{}
+	if !moved || leader == j.id { // a leader corrects its own address
+		return "", nil
+	}
+	r, err := j.remote.join(ctx, Member{ID: leader, Address: address}, &meshpb.PeerJoinRequest{Id: j.id, Address: j.address})
+	if err == nil && r.GetRefused() != "" {
+		err = errors.New(r.GetRefused())
+	}
+	if err != nil && ctx.Err() == nil {
+		j.log.WarnContext(ctx, "the address of this server could not be changed", slog.String("from", servers[i].Address),
+			slog.String("to", j.address), slog.Any("error", err))
+	}
+	return "", nil
+}
+
+// rejoin is for a member without a leader. If the cluster has a leader, and does not have this
+// server or has it at another address, it asks to be added again. The hellos also tell the other
+// servers its address.
+func (j *joiner) rejoin(ctx context.Context, servers []Server) string {
+	replies, _ := j.helloAll(ctx, servers)
+	for _, r := range replies {
+		leads := slices.ContainsFunc(r.GetServers(), func(k *meshpb.KnownServer) bool { return k.GetLeader() })
+		knows := slices.ContainsFunc(r.GetServers(), func(k *meshpb.KnownServer) bool {
+			return k.GetId() == j.id && k.GetAddress() == j.address
+		})
+		if !r.GetMember() || !leads || knows || isStranger(servers, r) {
+			continue
+		}
+		return j.askToJoin(ctx, r, servers)
+	}
+	return ""
+}
+
+// helloAll says hello to all servers that this one knows. Missing names the entries of
+// retry_join that can't be reached, with the reason.
+func (j *joiner) helloAll(ctx context.Context, servers []Server) (replies []*meshpb.Introduction, missing []string) {
+	targets, missing := j.find(ctx)
+	targets = slices.Clone(targets)
+	missing = slices.Clone(missing)
+	extra := j.known.addresses()
+	for _, m := range servers {
+		extra = append(extra, m.Address)
+	}
+	configured := len(targets)
+	for _, address := range extra {
+		if !slices.Contains(targets, address) {
+			targets = append(targets, address)
+		}
+	}
+	own := j.introduce()
+	found := make([]*meshpb.Introduction, len(targets))
+	errs := make([]error, len(targets))
+	j.each(len(targets), func(i int) {
+		if targets[i] != j.address {
+			found[i], errs[i] = j.remote.hello(ctx, Member{Address: targets[i]}, own)
+		}
+	})
+	byID := map[string]*meshpb.Introduction{}
+	for i, target := range targets {
+		switch r := found[i]; {
+		case errs[i] != nil && i < configured:
+			missing = append(missing, target+": "+errs[i].Error())
+		case r == nil || r.GetId() == j.id:
+		default:
+			byID[r.GetId()] = r
+			j.known.add(Member{ID: r.GetId(), Address: r.GetAddress()}, true, time.Now())
+			for _, k := range r.GetServers() {
+				j.known.add(Member{ID: k.GetId(), Address: k.GetAddress()}, false, time.Now())
+			}
+		}
+	}
+	replies = slices.SortedFunc(maps.Values(byID), func(a, b *meshpb.Introduction) int { return strings.Compare(a.GetId(), b.GetId()) })
+	return replies, missing
+}
+
+// tryJoin is one attempt of a server that is no member.
+func (j *joiner) tryJoin(ctx context.Context) (waiting string, err error) {
+	servers := j.cluster.Servers()
+	held := j.promises.current()
+	if held.Complete && len(held.Joining) == 0 && len(servers) == 0 {
+		return j.found(ctx, held.Servers), nil
+	}
+	replies, missing := j.helloAll(ctx, servers)
+	if r, problem := chooseMember(servers, replies); problem != "" {
+		return problem, nil
+	} else if r != nil {
+		return j.join(ctx, r)
+	}
+	switch {
+	case len(servers) > 0:
+		return "the cluster that has removed it, to be taken again" + reasons(missing), nil
+	case j.expect == 0 || len(held.Joining) > 0:
+		return "a cluster to join" + reasons(missing), nil
+	default:
+		return j.tryFound(ctx, held, replies, missing)
+	}
+}
+
+// chooseMember returns a member of a cluster that this server can ask to join, or the problem
+// that prevents it. Servers are those of the state that this server may still have.
+func chooseMember(servers []Server, replies []*meshpb.Introduction) (member *meshpb.Introduction, problem string) {
+	for _, r := range replies {
+		switch {
+		case !r.GetMember() || len(r.GetServers()) == 0:
+		case len(servers) > 0 && isStranger(servers, r):
+			problem = fmt.Sprintf("its own cluster: %s has the state of another; %s", describeServer(r), remedy)
+		case member == nil:
+			member = r
+		case !slices.ContainsFunc(r.GetServers(), func(k *meshpb.KnownServer) bool {
+			return slices.ContainsFunc(member.GetServers(), func(other *meshpb.KnownServer) bool { return k.GetId() == other.GetId() })
+		}):
+			return nil, fmt.Sprintf("one cluster to join, and finds two: %s and %s; %s", describeServer(member), describeServer(r), remedy)
+		}
+	}
+	if member != nil {
+		return member, ""
+	}
+	return nil, problem
+}
+
+func reasons(missing []string) string {
+	if len(missing) == 0 {
+		return ""
+	}
+	return "; " + strings.Join(missing, "; ")
+}
+
+// join asks the cluster of a member to add this server.
+func (j *joiner) join(ctx context.Context, member *meshpb.Introduction) (waiting string, err error) {
+	var ids []string
+	for _, k := range member.GetServers() {
+		ids = append(ids, k.GetId())
+	}
+	if slices.Contains(ids, j.id) {
+		return fmt.Sprintf("the leader of the cluster of %s, which has it in its list", member.GetId()), nil
+	}
+	if err := j.promises.joining(ids); errors.Is(err, errPromised) {
+		return err.Error(), nil
+	} else if err != nil {
+		return "", err
+	}
+	return j.askToJoin(ctx, member, j.cluster.Servers()), nil
+}
+
+// askToJoin sends the request to join to a member, which passes it on to its leader. Servers are
+// those of the state that this server may still have.
+func (j *joiner) askToJoin(ctx context.Context, member *meshpb.Introduction, servers []Server) (waiting string) {
+	r, err := j.remote.join(ctx, Member{ID: member.GetId(), Address: member.GetAddress()}, &meshpb.PeerJoinRequest{Id: j.id, Address: j.address})
+	switch {
+	case err != nil:
+		return fmt.Sprintf("the cluster of %s: %v", member.GetId(), err)
+	case r.GetRefused() == "":
+		return fmt.Sprintf("the leader, %s, which takes it", r.GetLeader())
+	case r.GetRemoved() && len(servers) > 0:
+		j.cluster.Removed()
+	}
+	return fmt.Sprintf("the cluster of %s refuses it: %s", member.GetId(), r.GetRefused())
+}
+
+// tryFound checks whether there are enough servers to found a cluster, and whether this server
+// is to found it.
+func (j *joiner) tryFound(ctx context.Context, held promise, replies []*meshpb.Introduction, missing []string) (waiting string, err error) {
+	own := raftstore.Name(j.id)
+	blank := []Member{{ID: j.id, Address: j.address}}
+	for _, r := range replies {
+		switch {
+		case raftstore.Name(r.GetId()) == own:
+			return fmt.Sprintf("another name: the server at %s is called %s too", r.GetAddress(), own), nil
+		case held.Founder == r.GetId() && r.GetBlank() && r.GetAttempt() != held.Attempt:
+			// The founder says itself that it has given up, and it never uses that number again.
+			if err := j.promises.release(held.Founder, held.Attempt); err != nil {
+				return "", err
+			}
+			held = j.promises.current()
+		}
+		if r.GetBlank() {
+			blank = append(blank, Member{ID: r.GetId(), Address: r.GetAddress()})
+		}
+	}
+	slices.SortFunc(blank, func(a, b Member) int {
+		return cmp.Or(strings.Compare(raftstore.Name(a.ID), raftstore.Name(b.ID)), strings.Compare(a.ID, b.ID))
+	})
+	names := make([]string, len(blank))
+	for i, m := range blank {
+		names[i] = raftstore.Name(m.ID)
+		if i > 0 && names[i] == names[i-1] {
+			return fmt.Sprintf("one name for each: the servers at %s and %s are both called %s", blank[i-1].Address, m.Address, names[i]), nil
+		}
+	}
+	text := fmt.Sprintf("%d servers: have %s%s", j.expect, strings.Join(names, " "), reasons(missing))
+	switch {
+	case held.Founder != "" && held.Founder != j.id:
+		return fmt.Sprintf("%s, which it has promised to found a cluster with; %s", raftstore.Name(held.Founder), text), nil
+	case len(blank) < j.expect:
+		return text, nil
+	case len(blank)+len(missing) >= 2*j.expect && len(missing) > 0:
+		// The missing servers may be enough for a cluster of their own.
+		return fmt.Sprintf("all that retry_join names, as they are %d or more; %s", 2*j.expect, text), nil
+	}
+	list := blank[:j.expect]
+	if list[0].ID != j.id {
+		all := held.Founder == j.id && !slices.ContainsFunc(held.Servers, func(m Member) bool { return !slices.Contains(blank, m) })
+		if !all {
+			return fmt.Sprintf("%s, the lowest of their names, to found the cluster; %s", names[0], text), nil
+		}
+		list = held.Servers
+	}
+	return j.collectPromises(ctx, slices.Clone(list))
+}
+
+// collectPromises asks all other servers on the list for their promise, and founds the cluster
+// once it has them all.
+func (j *joiner) collectPromises(ctx context.Context, list []Member) (waiting string, err error) {
+	number, list, complete, err := j.promises.begin(list)
+	if errors.Is(err, errPromised) {
+		return "the founder that it has promised to", nil
+	}
+	if err != nil {
+		return "", err
+	}
+	if complete {
+		return j.found(ctx, list), nil
+	}
+	request := &meshpb.PromiseRequest{Founder: j.id, Attempt: number, Expect: int32(j.expect)} //nolint:gosec // a number of servers
+	for _, m := range list {
+		request.Servers = append(request.Servers, &meshpb.KnownServer{Id: m.ID, Address: m.Address, Voter: true})
+	}
+	answers := make([]*meshpb.PromiseResponse, len(list))
+	errs := make([]error, len(list))
+	j.each(len(list), func(i int) {
+		if list[i].ID != j.id {
+			answers[i], errs[i] = j.remote.promise(ctx, list[i], request)
+		}
+	})
+	var refusals []string
+	giveWay := false
+	for i, m := range list {
+		switch {
+		case m.ID == j.id || errs[i] == nil && answers[i].GetPromised():
+		case errs[i] != nil:
+			refusals = append(refusals, fmt.Sprintf("%s: %v", raftstore.Name(m.ID), errs[i]))
+		default:
+			refusals = append(refusals, fmt.Sprintf("%s: %s", raftstore.Name(m.ID), answers[i].GetReason()))
+			giveWay = giveWay || answers[i].GetFounder() != "" && answers[i].GetFounder() != j.id && lower(answers[i].GetFounder(), j.id)
+		}
+	}
+	if len(refusals) > 0 {
+		if giveWay {
+			if err := j.promises.yield(); err != nil {
+				return "", err
+			}
+		}
+		return "the promise to found a cluster together; " + strings.Join(refusals, "; "), nil
+	}
+	if err := j.promises.complete(number); errors.Is(err, errPromised) {
+		return "the founder that it has promised to", nil
+	} else if err != nil {
+		return "", err
+	}
+	return j.found(ctx, list), nil
+}
+
+// found begins the cluster. Afterwards this server has a state, so it happens only once.
+func (j *joiner) found(ctx context.Context, list []Member) (waiting string) {
+	if err := j.cluster.Found(ctx, list); err != nil {
+		return fmt.Sprintf("the store, which can't found the cluster: %v", err)
+	}
+	names := make([]string, 0, len(list))
+	for _, m := range list {
+		names = append(names, m.ID)
+	}
+	j.log.InfoContext(ctx, "the cluster is founded", slog.Any("servers", names))
+	return "the other servers of the new cluster"
+}

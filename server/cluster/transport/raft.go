@@ -1,0 +1,248 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/store/raftstore"
+)
+
+const (
+	// raftTimeout is for one exchange, and for every 256 KiB of a snapshot. A dead machine is
+	// noticed sooner, by silenceTimeout. This is for a process that stands still, and long
+	// enough for a disk that hangs or a line of 1 Mbit/s. Every server has its own goroutines
+	// in Raft, so none waits for another.
+	raftTimeout = 10 * time.Second
+	// raftPool is how many idle connections are kept per server: Raft uses one to replicate,
+	// one for heartbeats, and one for votes.
+	raftPool = 3
+)
+
+// raftTransport adds the ID of the server to the address that it passes on: Raft's own
+// transport only passes the address to raftStreams, and keeps connections by it.
+type raftTransport struct{ *raft.NetworkTransport }
+
+func newTransport(s *raftStreams) raft.Transport {
+	return raftTransport{raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+		Stream:          s,
+		MaxPool:         raftPool,
+		MaxRPCsInFlight: raft.DefaultMaxRPCsInFlight,
+		Timeout:         raftTimeout,
+		Logger:          hclog.NewNullLogger(), // the calls return what fails, and Raft logs that
+	})}
+}
+
+var (
+	_ raft.Transport   = raftTransport{}
+	_ raft.WithPreVote = raftTransport{}
+	_ raft.WithClose   = raftTransport{}
+)
+
+// withID returns an address for raftStreams.Dial.
+func withID(id raft.ServerID, target raft.ServerAddress) raft.ServerAddress {
+	return raft.ServerAddress(id) + "@" + target
+}
+
+// AppendEntriesPipeline implements raft.Transport.
+func (t raftTransport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
+	return t.NetworkTransport.AppendEntriesPipeline(id, withID(id, target))
+}
+
+// AppendEntries implements raft.Transport.
+func (t raftTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	return t.NetworkTransport.AppendEntries(id, withID(id, target), args, resp)
+}
+
+// RequestVote implements raft.Transport.
+func (t raftTransport) RequestVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+	return t.NetworkTransport.RequestVote(id, withID(id, target), args, resp)
+}
+
+// RequestPreVote implements raft.WithPreVote.
+func (t raftTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
+	return t.NetworkTransport.RequestPreVote(id, withID(id, target), args, resp)
+}
+
+// InstallSnapshot implements raft.Transport.
+func (t raftTransport) InstallSnapshot(
+	id raft.ServerID, target raft.ServerAddress, args *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
+) error {
+	return t.NetworkTransport.InstallSnapshot(id, withID(id, target), args, resp, data)
+}
+
+// TimeoutNow implements raft.Transport.
+func (t raftTransport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
+	return t.NetworkTransport.TimeoutNow(id, withID(id, target), args, resp)
+}
+
+// raftStreams is a raft.StreamLayer: the listener delivers accepted connections to it, and it
+// opens others. Closing it closes all of them.
+type raftStreams struct {
+	admission *ca.Admission
+	address   streamAddr
+	moved     func(id string) string // the address that a server has given as its own, or ""
+	accepted  chan net.Conn
+
+	mu     sync.Mutex
+	open   map[*raftStream]struct{}
+	ctx    context.Context //nolint:containedctx // ends the dialling at Close, which has no other way to be told
+	cancel context.CancelFunc
+}
+
+func newRaftStreams(admission *ca.Admission, advertise string, moved func(id string) string) *raftStreams {
+	ctx, cancel := context.WithCancel(context.Background())
+	return &raftStreams{
+		admission: admission, address: streamAddr(advertise), moved: moved, accepted: make(chan net.Conn),
+		open: map[*raftStream]struct{}{}, ctx: ctx, cancel: cancel,
+	}
+}
+
+// raftStream is a connection in raftStreams.open.
+type raftStream struct {
+	net.Conn
+	of *raftStreams
+}
+
+// Close implements net.Conn.
+func (s *raftStream) Close() error {
+	s.of.mu.Lock()
+	delete(s.of.open, s)
+	s.of.mu.Unlock()
+	return s.Conn.Close() //nolint:wrapcheck // a connection's own words
+}
+
+// add notes an open connection. After Close it closes conn instead.
+func (s *raftStreams) add(conn net.Conn) (*raftStream, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ctx.Err() != nil {
+		_ = conn.Close() // too late
+		return nil, net.ErrClosed
+	}
+	added := &raftStream{Conn: conn, of: s}
+	s.open[added] = struct{}{}
+	return added, nil
+}
+
+// deliver gives Raft an accepted connection, and reports whether Raft accepted it before ctx
+// ended. Raft accepts none before it has a transport.
+func (s *raftStreams) deliver(ctx context.Context, conn net.Conn) bool {
+	added, err := s.add(conn)
+	if err != nil {
+		return false
+	}
+	select {
+	case s.accepted <- added:
+		return true
+	case <-s.ctx.Done():
+	case <-ctx.Done():
+		_ = added.Close() // not accepted
+	}
+	return false
+}
+
+// Accept implements net.Listener.
+func (s *raftStreams) Accept() (net.Conn, error) {
+	select {
+	case conn := <-s.accepted:
+		return conn, nil
+	case <-s.ctx.Done():
+		return nil, net.ErrClosed
+	}
+}
+
+// Dial implements raft.StreamLayer. The target comes from withID; the time-out is for
+// exchanges, dialling has its own. An address that the server has lately given as its own goes
+// before the one on the cluster's list: servers that have all moved could not agree on another
+// list.
+func (s *raftStreams) Dial(target raft.ServerAddress, _ time.Duration) (net.Conn, error) {
+	id, address, ok := strings.Cut(string(target), "@")
+	if !ok {
+		return nil, fmt.Errorf("connect to %q: it does not say which server is meant", target)
+	}
+	if now := s.moved(id); now != "" && now != address {
+		if conn, err := s.dial(id, now); err == nil {
+			return conn, nil
+		}
+	}
+	return s.dial(id, address)
+}
+
+func (s *raftStreams) dial(id, address string) (net.Conn, error) {
+	conn, err := dial(s.ctx, s.admission, raftstore.Name(id), address, ca.ALPNRaft)
+	if err != nil {
+		return nil, fmt.Errorf("connect to server %s at %s: %w", id, address, err)
+	}
+	added, err := s.add(conn)
+	if err != nil {
+		return nil, err
+	}
+	if err = added.checkGreeting(id); err == nil && !s.admission.Admits(conn.ConnectionState()) {
+		err = errKeyRetired
+	}
+	if err != nil {
+		_ = added.Close() // of no use
+		return nil, fmt.Errorf("connect to server %s at %s: %w", id, address, err)
+	}
+	return added, nil
+}
+
+// checkGreeting returns an error if another server than id has accepted the connection.
+func (s *raftStream) checkGreeting(id string) error {
+	_ = s.SetReadDeadline(time.Now().Add(dialTimeout)) // a connection that has ended fails below
+	found, err := readGreeting(s)
+	if err != nil {
+		return dialError(context.Background(), err)
+	}
+	if found != id {
+		return fmt.Errorf("%w: %s; it lost its state, or has another's address", ErrOtherServer, found)
+	}
+	return s.SetReadDeadline(time.Time{}) //nolint:wrapcheck // a connection's own words
+}
+
+// Close implements net.Listener.
+func (s *raftStreams) Close() error {
+	s.mu.Lock()
+	s.cancel()
+	open := s.open
+	s.open = map[*raftStream]struct{}{}
+	s.mu.Unlock()
+	var errs []error
+	for conn := range open {
+		if err := closeAbruptly(conn.Conn); err != nil && !errors.Is(err, net.ErrClosed) {
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// closeAbruptly closes a connection without TLS's closing message, which would wait for a dead
+// peer.
+func closeAbruptly(conn net.Conn) error {
+	if secure, ok := conn.(interface{ NetConn() net.Conn }); ok {
+		return secure.NetConn().Close() //nolint:wrapcheck // a connection's own words
+	}
+	return conn.Close() //nolint:wrapcheck // a connection's own words
+}
+
+// Addr implements net.Listener: it is the address that other servers dial.
+func (s *raftStreams) Addr() net.Addr { return s.address }
+
+// streamAddr is a host:port, which other servers resolve.
+type streamAddr string
+
+// Network implements net.Addr.
+func (streamAddr) Network() string { return "tcp" }
+
+// String implements net.Addr.
+func (a streamAddr) String() string { return string(a) }

@@ -1,0 +1,273 @@
+package transport
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	gpeer "google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/store/raftstore"
+)
+
+// joinTimeout bounds what the leader does for one joining server.
+const joinTimeout = 10 * time.Second
+
+// questions answers what servers ask each other with every store.
+type questions struct {
+	meshpb.UnimplementedPeerServer
+
+	local Local
+}
+
+// Hello implements meshpb.PeerServer.
+func (*questions) Hello(context.Context, *meshpb.Introduction) (*meshpb.Introduction, error) {
+	return nil, status.Error(codes.FailedPrecondition, "it does not run Raft: it has an external store, and no retry_join")
+}
+
+// service answers the other servers of a Raft cluster.
+type service struct {
+	questions
+
+	peer      *Peer
+	cluster   Cluster
+	promises  *promises
+	stopping  <-chan struct{}
+	admitting sync.Mutex // held while the leader adds a server
+}
+
+// caller returns the name of the calling server.
+func caller(ctx context.Context) (string, error) {
+	from, ok := gpeer.FromContext(ctx)
+	if !ok {
+		return "", status.Error(codes.Unauthenticated, "who asks is not known")
+	}
+	info, ok := from.AuthInfo.(credentials.TLSInfo)
+	if !ok {
+		return "", status.Error(codes.Unauthenticated, "who asks is not known")
+	}
+	id, err := ca.PeerID(info.State)
+	if err != nil {
+		return "", status.Error(codes.Unauthenticated, err.Error())
+	}
+	return id.Name, nil
+}
+
+// Forward implements meshpb.PeerServer.
+func (s *service) Forward(ctx context.Context, r *meshpb.ForwardRequest) (*meshpb.ForwardResponse, error) {
+	reply, err := s.cluster.Serve(ctx, r.GetRequest())
+	switch {
+	case err == nil:
+		return &meshpb.ForwardResponse{Reply: reply}, nil
+	case errors.Is(err, store.ErrNoLeader) && !errors.Is(err, store.ErrUnknownOutcome):
+		return nil, status.Error(codes.FailedPrecondition, err.Error())
+	default:
+		return nil, status.Error(codes.Unknown, err.Error())
+	}
+}
+
+// ready returns an error before this server has read its state. Until then it would say that it
+// has none, and could become a member of a new cluster, whose leader replaces the state.
+func (s *service) ready() error {
+	select {
+	case <-s.cluster.Opened():
+		return nil
+	default:
+		return status.Error(codes.FailedPrecondition, "it is reading its state")
+	}
+}
+
+// introduction describes this server, once it is ready.
+func (s *service) introduction() *meshpb.Introduction {
+	held := s.promises.current()
+	i := &meshpb.Introduction{
+		Id: s.peer.cfg.ID, Address: s.peer.cfg.Advertise, Expect: int32(s.peer.cfg.Expect), //nolint:gosec // a number of servers
+	}
+	if held.Founder == s.peer.cfg.ID {
+		i.Attempt = held.Attempt
+	}
+	// Member last: it must not be older than the servers.
+	servers := s.cluster.Servers()
+	i.Blank, i.Member = len(servers) == 0, s.cluster.Member()
+	for _, m := range servers {
+		i.Servers = append(i.Servers, &meshpb.KnownServer{Id: m.ID, Address: m.Address, Voter: m.Voter, Leader: m.Leader})
+	}
+	if i.GetBlank() {
+		i.Servers = s.peer.known.servers()
+	} else {
+		i.Cluster = s.local.Cluster()
+	}
+	return i
+}
+
+// Hello implements meshpb.PeerServer.
+func (s *service) Hello(ctx context.Context, r *meshpb.Introduction) (*meshpb.Introduction, error) {
+	name, err := caller(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkIntroduction(r, name); err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	if err := s.ready(); err != nil {
+		return nil, err
+	}
+	s.peer.known.add(Member{ID: r.GetId(), Address: r.GetAddress()}, true, time.Now())
+	s.peer.strangers.note(s.cluster.Servers(), r, time.Now())
+	return s.introduction(), nil
+}
+
+// checkIntroduction returns an error if an introduction is not valid, or is not that of the
+// server called name, which has sent it.
+func checkIntroduction(i *meshpb.Introduction, name string) error {
+	if err := checkID(i.GetId()); err != nil {
+		return err
+	}
+	if raftstore.Name(i.GetId()) != name {
+		return fmt.Errorf("%w: %s has the certificate of %s", ErrOtherServer, i.GetId(), name)
+	}
+	if err := checkAddress(i.GetAddress()); err != nil {
+		return err
+	}
+	if len(i.GetServers()) > maxTargets {
+		return fmt.Errorf("it names %d servers, at most %d can be", len(i.GetServers()), maxTargets)
+	}
+	for _, m := range i.GetServers() {
+		if err := errors.Join(checkID(m.GetId()), checkAddress(m.GetAddress())); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Promise implements meshpb.PeerServer.
+func (s *service) Promise(ctx context.Context, r *meshpb.PromiseRequest) (*meshpb.PromiseResponse, error) {
+	name, err := caller(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if raftstore.Name(r.GetFounder()) != name {
+		return nil, status.Errorf(codes.PermissionDenied, "%s asks in the name of %s", name, truncate(r.GetFounder()))
+	}
+	if err := s.ready(); err != nil {
+		return nil, err
+	}
+	answer, err := s.promises.answer(r, len(s.cluster.Servers()) == 0)
+	if err != nil {
+		s.peer.log.ErrorContext(ctx, "a promise could not be kept on disk", slog.Any("error", err))
+		return nil, status.Error(codes.Internal, err.Error())
+	}
+	return answer, nil
+}
+
+// Join implements meshpb.PeerServer.
+func (s *service) Join(ctx context.Context, r *meshpb.PeerJoinRequest) (*meshpb.PeerJoinResponse, error) {
+	name, err := caller(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := errors.Join(checkID(r.GetId()), checkAddress(r.GetAddress())); err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	if !r.GetForwarded() && raftstore.Name(r.GetId()) != name {
+		return nil, status.Errorf(codes.PermissionDenied, "%s asks in the name of %s", name, r.GetId())
+	}
+	leader, address := s.cluster.Leader()
+	switch {
+	case leader == "":
+		return nil, status.Error(codes.Unavailable, "the cluster has no leader now")
+	case leader == s.peer.cfg.ID:
+		ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+		defer cancel()
+		return s.admit(ctx, Member{ID: r.GetId(), Address: r.GetAddress()})
+	case r.GetForwarded():
+		return nil, status.Errorf(codes.Unavailable, "%s leads now", leader)
+	}
+	c, err := s.peer.pool.get(Member{ID: leader, Address: address})
+	if err == nil {
+		err = c.awaitReady(ctx, true)
+	}
+	if err != nil {
+		return nil, status.Errorf(codes.Unavailable, "the leader, %s at %s, can't be reached: %v", leader, address, err)
+	}
+	return c.client.Join(ctx, &meshpb.PeerJoinRequest{Id: r.GetId(), Address: r.GetAddress(), Forwarded: true}) //nolint:wrapcheck // a status already
+}
+
+// admit makes a server a member, or changes its address; only the leader does. A new member has
+// no vote until it has caught up.
+func (s *service) admit(ctx context.Context, joining Member) (*meshpb.PeerJoinResponse, error) {
+	s.admitting.Lock()
+	defer s.admitting.Unlock()
+	refuse := func(format string, args ...any) (*meshpb.PeerJoinResponse, error) {
+		return &meshpb.PeerJoinResponse{Refused: fmt.Sprintf(format, args...), Leader: s.peer.cfg.ID}, nil
+	}
+	if err := s.local.Refuse(raftstore.Name(joining.ID), joining.ID); err != nil {
+		return &meshpb.PeerJoinResponse{Refused: err.Error(), Leader: s.peer.cfg.ID, Removed: true}, nil
+	}
+	servers := s.cluster.Servers()
+	voter := false
+	if i := slices.IndexFunc(servers, func(m Server) bool { return m.ID == joining.ID }); i >= 0 {
+		if servers[i].Address == joining.Address {
+			return &meshpb.PeerJoinResponse{Leader: s.peer.cfg.ID}, nil
+		}
+		voter = servers[i].Voter
+	}
+	// It must answer at its address, with its identity: no other server can prove that name, and
+	// no member has that address any more.
+	found, err := s.peer.hello(ctx, joining, s.introduction())
+	if err != nil {
+		return refuse("the leader, %s, can't reach it at %s: %v", s.peer.cfg.ID, joining.Address, err)
+	}
+	if found.GetId() != joining.ID {
+		return refuse("the leader, %s, finds %s at %s", s.peer.cfg.ID, found.GetId(), joining.Address)
+	}
+	if isStranger(servers, found) {
+		return refuse("%s has the state of another cluster; %s", describeServer(found), remedy)
+	}
+	if err := s.cluster.Add(ctx, joining.ID, joining.Address, voter); err != nil {
+		return nil, status.Errorf(codes.Unavailable, "add %s at %s: %v", joining.ID, joining.Address, err)
+	}
+	s.peer.log.InfoContext(ctx, "a server has joined", slog.String("id", joining.ID), slog.String("address", joining.Address), slog.Bool("voter", voter))
+	return &meshpb.PeerJoinResponse{Leader: s.peer.cfg.ID}, nil
+}
+
+// Status implements meshpb.PeerServer.
+func (s *service) Status(ctx context.Context, _ *meshpb.StatusRequest) (*meshpb.StatusResponse, error) {
+	if _, err := caller(ctx); err != nil {
+		return nil, err
+	}
+	text, err := json.Marshal(s.local.Status())
+	if err != nil {
+		return nil, status.Error(codes.Internal, err.Error())
+	}
+	return &meshpb.StatusResponse{Id: s.peer.cfg.ID, Status: text}, nil
+}
+
+// Ask implements meshpb.PeerServer.
+func (s *questions) Ask(r *meshpb.AskRequest, stream grpc.ServerStreamingServer[meshpb.AskResponse]) error {
+	err := s.local.Ask(stream.Context(), r.GetQuery(), func(answer []byte) error {
+		return stream.Send(&meshpb.AskResponse{Answer: answer})
+	})
+	return status.FromContextError(err).Err()
+}
+
+// Fleet implements meshpb.PeerServer.
+func (s *questions) Fleet(ctx context.Context, r *meshpb.FleetRequest) (*meshpb.FleetResponse, error) {
+	answer, err := s.local.Fleet(ctx, r.GetQuery())
+	if err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
+	return &meshpb.FleetResponse{Answer: answer}, nil
+}

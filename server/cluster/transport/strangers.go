@@ -1,0 +1,139 @@
+package transport
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/store/raftstore"
+)
+
+const (
+	// surveyInterval is how often a member checks whether the servers of its retry_join have
+	// become members, or have the state of another cluster.
+	surveyInterval = 5 * time.Second
+	// firstSurvey is when a server that starts does so first: it and the others may not know
+	// the identity of their clusters yet.
+	firstSurvey = 2 * time.Second
+	// strangerAfter is how long a server counts as a stranger after it was last heard of.
+	strangerAfter = time.Minute
+	// maxStrangers bounds how many are remembered.
+	maxStrangers = 16
+)
+
+// remedy is the advice for two clusters that meet.
+const remedy = "two clusters never become one: stop the server that is to give up its state, move the folder store in its data_dir away, and start it"
+
+// sameCluster reports whether two lists of servers are of one cluster, perhaps at different
+// times. Servers are on a list by their name and the instance of their state directory, and
+// they are replaced one by one. So two lists of one cluster share a server, unless all were
+// replaced in between, and lists of two clusters never do. After a recovery the remaining
+// server has a new instance, so it counts as another cluster.
+func sameCluster(own []Server, theirs []*meshpb.KnownServer) bool {
+	return slices.ContainsFunc(own, func(s Server) bool {
+		return slices.ContainsFunc(theirs, func(k *meshpb.KnownServer) bool { return k.GetId() == s.ID })
+	})
+}
+
+// isStranger reports whether a server has the state of another cluster than own, which is not
+// empty.
+func isStranger(own []Server, r *meshpb.Introduction) bool {
+	return !r.GetBlank() && len(r.GetServers()) > 0 && !sameCluster(own, r.GetServers())
+}
+
+// describeServer names a server and the cluster whose state it has.
+func describeServer(r *meshpb.Introduction) string {
+	names := make([]string, 0, len(r.GetServers()))
+	for _, k := range r.GetServers() {
+		names = append(names, raftstore.Name(k.GetId()))
+	}
+	of := "of " + strings.Join(names, ", ")
+	if id := r.GetCluster(); id != "" {
+		of = id + ", " + of
+	}
+	return fmt.Sprintf("%s at %s (cluster %s)", raftstore.Name(r.GetId()), r.GetAddress(), of)
+}
+
+// strangers are the servers with the state of another cluster that a member has met.
+type strangers struct {
+	mu        sync.Mutex
+	byAddress map[string]stranger
+}
+
+type stranger struct {
+	id, text string
+	at       time.Time
+}
+
+func newStrangers() *strangers { return &strangers{byAddress: map[string]stranger{}} }
+
+// note remembers whether the server that introduces itself is a stranger to own.
+func (s *strangers) note(own []Server, r *meshpb.Introduction, now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	before, known := s.byAddress[r.GetAddress()]
+	switch {
+	case len(own) == 0 || !isStranger(own, r):
+		delete(s.byAddress, r.GetAddress())
+	case known && before.id == r.GetId() && r.GetCluster() == "": // it has just started, and will know its cluster again
+		before.at = now
+		s.byAddress[r.GetAddress()] = before
+	case known || len(s.byAddress) < maxStrangers:
+		s.byAddress[r.GetAddress()] = stranger{id: r.GetId(), text: describeServer(r), at: now}
+	}
+}
+
+// current names them, sorted.
+func (s *strangers) current(now time.Time) []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var out []string
+	for address, one := range s.byAddress {
+		if now.Sub(one.at) > strangerAfter {
+			delete(s.byAddress, address)
+			continue
+		}
+		out = append(out, one.text)
+	}
+	slices.Sort(out)
+	return out
+}
+
+// Strangers names the servers that have the state of another cluster, and are in this server's
+// retry_join or have this one in theirs.
+func (p *Peer) Strangers() []string { return p.strangers.current(time.Now()) }
+
+// survey says hello to the servers of a member's retry_join that are no members, or do not
+// answer as the member that they were. It returns their addresses.
+func (j *joiner) survey(ctx context.Context, servers []Server) []string {
+	leader, _ := j.cluster.Leader()
+	targets, _ := j.find(ctx)
+	targets = slices.DeleteFunc(slices.Clone(targets), func(address string) bool {
+		return address == j.address || slices.ContainsFunc(servers, func(m Server) bool {
+			silent := leader == "" || leader == j.id && (m.Contact < 0 || m.Contact > surveyInterval)
+			return m.Address == address && !silent
+		})
+	})
+	own := j.introduce()
+	j.each(len(targets), func(i int) {
+		// A server that does not answer is no stranger yet.
+		if r, err := j.remote.hello(ctx, Member{Address: targets[i]}, own); err == nil && r.GetId() != j.id {
+			j.strangers.note(servers, r, time.Now())
+		}
+	})
+	return targets
+}
+
+// warnOfStrangers logs the strangers if they have changed, and returns them.
+func (j *joiner) warnOfStrangers(ctx context.Context, before []string) []string {
+	now := j.strangers.current(time.Now())
+	if len(now) > 0 && !slices.Equal(now, before) {
+		j.log.WarnContext(ctx, "another cluster's state is at a server that should be of this one; "+remedy, slog.Any("servers", now))
+	}
+	return now
+}

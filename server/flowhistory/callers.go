@@ -1,0 +1,58 @@
+package flowhistory
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+// unlearned is how far back calls may still be missing from the ledger. It is short enough that only
+// the hosts of a service and its callers are asked.
+const unlearned = learnInterval + 30*time.Second
+
+// Callers returns the services of this mesh that have called a service in the last day. The service's
+// own hosts know them even if the callers' hosts are unreachable. It reports false if none of those responds.
+func (m *Memory) Callers(ctx context.Context, service catalog.Name) (map[catalog.Name]bool, bool) {
+	now := time.Now()
+	q := tally.Ask(flow.Window{By: flow.ByEdge, Destination: service.String(), Since: now.Add(-unlearned)}, now)
+	got, err := m.cfg.Recall(ctx, q)
+	known := false
+	for key := range m.cfg.State.Snapshot().InstancesOf(service) {
+		remark, answered := got.Answered[key.Node]
+		known = known || answered && remark.Missing == ""
+	}
+	if err != nil || !known {
+		return nil, false
+	}
+	callers := map[catalog.Name]bool{}
+	note := func(p pair) {
+		if p.source.TrustDomain == m.cfg.TrustDomain {
+			callers[flow.Service(p.source)] = true
+		}
+	}
+	for k := range got.Table {
+		note(pair{k.Source, k.Destination})
+	}
+	filter, _ := q.Filter() // a service's name is valid
+	m.ledger.each(filter, func(p pair, a *account) {
+		if a.use.Last >= now.Add(-flow.CountsKept).Unix() {
+			note(p)
+		}
+	})
+	return callers, true
+}
+
+// ReportAllowed is Report for a window about one service, with only the sources that an intention may
+// allow. Any host can report errors for its own services, and that must not roll back another team's release.
+func (m *Memory) ReportAllowed(ctx context.Context, w flow.Window) (flow.Report, error) {
+	service, err := catalog.ParseName(w.Destination)
+	if err != nil {
+		return flow.Report{}, fmt.Errorf("%w: destination: %w", flow.ErrQuery, err)
+	}
+	policy, _ := m.cfg.State.Snapshot().Policy(m.cfg.TrustDomain, service) // nil allows no source
+	return m.ReportTo(ctx, Reader{Call: func(c *flow.Call) bool { return policy.MayAllow(c.Source) }}, w)
+}

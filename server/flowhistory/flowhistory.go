@@ -1,0 +1,234 @@
+// Package flowhistory is the servers' part of the flow memory. It adds up what the hosts remember,
+// keeps the first and last use of each call for 90 days, and derives from those which
+// intentions are needed and what a change would do. See proxy/flow/tally/DESIGN.md.
+package flowhistory
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/state"
+)
+
+// maxDetailedQuestions bounds the questions about single calls at a time, whose answers are large.
+const maxDetailedQuestions = 2
+
+// Config is what a Memory works with. Every field is required; Path, Peers and Log only for Run.
+type Config struct {
+	State       *state.State
+	TrustDomain string
+	// Recall asks the hosts of all servers.
+	Recall func(context.Context, tally.Question) (rpc.Recalled, error)
+	// Record gets ejections, each one any number of times.
+	Record func(client.TimelineEvent)
+	// Path is the file of the first and last uses.
+	Path  string
+	Peers func() []rpc.Peer
+	Log   *slog.Logger
+}
+
+// Memory answers questions about past traffic. It is safe for concurrent use.
+type Memory struct {
+	cfg       Config
+	ledger    ledger
+	detailed  *fair.Queue
+	ejections atomic.Int64 // when they were last asked for, in unix seconds
+}
+
+// New returns a Memory that knows only what hosts tell it.
+func New(cfg Config) *Memory {
+	return &Memory{cfg: cfg, ledger: ledger{accounts: map[pair]*account{}, held: map[string]int{}}, detailed: fair.NewQueue(maxDetailedQuestions)}
+}
+
+// Reader is what somebody may see. The zero Reader sees everything.
+type Reader struct {
+	// Call reports whether the traffic between the two sides of a call may be seen.
+	Call func(*flow.Call) bool
+	// Services is for a series, whose rows have no sides: see tally.Question.
+	Services []catalog.Name
+	// Node reports whether a host may be named.
+	Node func(string) bool
+}
+
+func (r Reader) sees(p pair) bool {
+	return r.Call == nil || r.Call(&flow.Call{Source: p.source, Destination: p.destination})
+}
+
+// Report returns all traffic of a window, up to this moment. Errors wrap flow.ErrQuery,
+// rpc.ErrTooManyQueries or that of ctx.
+func (m *Memory) Report(ctx context.Context, w flow.Window) (flow.Report, error) {
+	return m.ReportTo(ctx, Reader{}, w)
+}
+
+// ReportTo is Report for somebody who may not see everything.
+func (m *Memory) ReportTo(ctx context.Context, reader Reader, w flow.Window) (flow.Report, error) {
+	if err := w.Validate(); err != nil {
+		return flow.Report{}, err
+	}
+	q := tally.Ask(w, time.Now())
+	q.Services = reader.Services
+	table, coverage, err := m.recall(ctx, reader, q)
+	if err != nil {
+		return flow.Report{}, err
+	}
+	report := q.Report(table)
+	report.Coverage = coverage
+	if (q.By == flow.ByEdge || q.By == flow.ByCall) && !q.Observed {
+		m.addUses(&report, reader, q, w)
+	}
+	q.Rank(&report)
+	return report, nil
+}
+
+// recall asks the hosts, and returns what the reader may see.
+func (m *Memory) recall(ctx context.Context, reader Reader, q tally.Question) (tally.Table, flow.Coverage, error) {
+	detailed := q.By == flow.ByCall || q.By == tally.ByUse
+	if detailed && q.Until.Sub(q.Since) > 2*learnOverlap {
+		leave, err := m.detailed.Enter(ctx, fair.OwnerOf(ctx).Group)
+		if err != nil {
+			return nil, flow.Coverage{}, err
+		}
+		defer leave()
+		now := time.Now()
+		if q.Until.After(q.Now) {
+			q.Until = now.Add(time.Second).Truncate(time.Second)
+		}
+		q.Now = now // or hosts would take the wait for a wrong clock
+	}
+	got, err := m.cfg.Recall(ctx, q)
+	if err != nil {
+		return nil, flow.Coverage{}, err
+	}
+	coverage := m.coverage(reader, q, got)
+	for k, v := range got.Table {
+		if detailed {
+			m.ledger.add(&k, v.Use(), q.Now)
+		}
+		if q.By != flow.ByTime && !reader.sees(pair{k.Source, k.Destination}) {
+			delete(got.Table, k)
+		}
+	}
+	return got.Table, coverage, nil
+}
+
+// coverage names the hosts whose word is missing.
+func (m *Memory) coverage(reader Reader, q tally.Question, got rpc.Recalled) (c flow.Coverage) {
+	name := func(node string) string {
+		if reader.Node != nil && !reader.Node(node) {
+			return "a host"
+		}
+		return node
+	}
+	missing := m.concerned(q, got.Table)
+	for _, node := range got.Spared {
+		delete(missing, node)
+	}
+	for node, remark := range got.Answered {
+		remark.AddTo(&c, name(node))
+		delete(missing, node)
+	}
+	for node, why := range got.Failed {
+		c.Silent = append(c.Silent, name(node)+": "+why)
+		delete(missing, node)
+	}
+	for node := range missing {
+		c.Silent = append(c.Silent, name(node)+": not connected to a server that answers")
+	}
+	if got.Table.Full() {
+		c.Inexact = append(c.Inexact, fmt.Sprintf("the servers: they add up %d rows at most; ask for fewer services", tally.MaxRows))
+	}
+	slices.Sort(c.Silent)
+	slices.Sort(c.Inexact)
+	return c
+}
+
+// concerned returns the hosts, connected or not, that run a service which a question names, or
+// one that has lately been on the other side.
+func (m *Memory) concerned(q tally.Question, table tally.Table) map[string]bool {
+	s, nodes := m.cfg.State.Snapshot(), map[string]bool{}
+	source, _ := flow.ParseServices(q.Source) // the window is valid
+	destination, _ := flow.ParseServices(q.Destination)
+	if source.IsZero() && destination.IsZero() {
+		for _, node := range state.Leases.Keys(s) {
+			nodes[node] = true
+		}
+		return nodes
+	}
+	if q.Callers { // a host may have begun to call since the ledger heard of it last, and rollouts act on this answer
+		for node, lease := range state.Leases.All(s) {
+			if !lease.Value.Lost || time.Since(lease.Value.Since) < learnOverlap {
+				nodes[node] = true
+			}
+		}
+	}
+	services := map[catalog.Name]bool{source: true, destination: true}
+	note := func(p pair) { services[flow.Service(p.source)], services[flow.Service(p.destination)] = true, true }
+	for k := range table {
+		note(pair{k.Source, k.Destination})
+	}
+	filter, _ := q.Filter()
+	m.ledger.each(filter, func(p pair, a *account) {
+		if a.use.Last >= q.Since.Add(-flow.CountsKept).Unix() {
+			note(p)
+		}
+	})
+	for name := range state.Services.All(s) {
+		if services[name] || services[catalog.Name{Namespace: name.Namespace, Name: "*"}] {
+			for key := range s.InstancesOf(name) {
+				nodes[key.Node] = true
+			}
+		}
+	}
+	return nodes
+}
+
+// addUses gives edges and calls their first and last use. For a window that reaches beyond the
+// hosts' memory, it also adds those that have no counts.
+func (m *Memory) addUses(report *flow.Report, reader Reader, q tally.Question, w flow.Window) {
+	type name struct {
+		flow.Call
+		decision flow.Verdict
+	}
+	uses := map[name]tally.Use{}
+	filter, _ := q.Filter() // the window is valid
+	m.ledger.each(filter, func(p pair, a *account) {
+		switch {
+		case !reader.sees(p):
+		case q.By == flow.ByEdge:
+			uses[name{Call: flow.Call{Source: p.source, Destination: p.destination}}] = a.use
+		default:
+			for e, use := range a.entries {
+				k := e.key(p)
+				use.Extend(uses[name{k.Call, k.Decision}])
+				uses[name{k.Call, k.Decision}] = use
+			}
+		}
+	})
+	for i := range report.Flows {
+		f := &report.Flows[i]
+		use := uses[name{f.Call, f.Decision}]
+		use.Extend(tally.Use{First: f.First.Unix(), Last: f.Last.Unix()})
+		f.First, f.Last = tally.Time(use.First), tally.Time(use.Last)
+	}
+	if w.Since.IsZero() || q.Now.Sub(w.Since) < flow.CountsKept {
+		return
+	}
+	for i := range report.Flows {
+		delete(uses, name{report.Flows[i].Call, report.Flows[i].Decision})
+	}
+	for n, use := range uses {
+		if use.Last >= w.Since.Unix() && (w.Until.IsZero() || use.First < w.Until.Unix()) {
+			report.Flows = append(report.Flows, flow.Flow{Call: n.Call, Decision: n.decision, First: tally.Time(use.First), Last: tally.Time(use.Last)})
+		}
+	}
+}

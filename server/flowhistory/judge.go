@@ -1,0 +1,189 @@
+package flowhistory
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/state"
+)
+
+// judge decides recorded calls. A policy decides one request, whereas a call stands for many,
+// whose headers and ids are gone. So the policy is asked which intention decides, and its rules
+// are read here, with three results in place of two.
+type judge struct {
+	state       *state.Snapshot
+	trustDomain string
+	now         time.Time
+	// change, unless nil, edits the intentions of a destination.
+	change func(catalog.Name, map[intentions.Key]intentions.Intention)
+	paths  paths
+
+	// Those of the last pair, as pairs come by destination.
+	destination catalog.Name
+	specs       map[intentions.Key]intentions.Intention
+	policy      *intentions.Policy
+}
+
+// terms is what decides about one pair.
+type terms struct {
+	// deciders all have to allow a call: there are several if labels tie, or the two spellings of a peer's service.
+	deciders []intentions.Intention
+	// lenient says that there is none, and that the namespace is observed.
+	lenient bool
+}
+
+func (j *judge) termsOf(p pair) terms {
+	if to := flow.Service(p.destination); to != j.destination {
+		j.destination, j.specs = to, map[intentions.Key]intentions.Intention{}
+		for key, rec := range j.state.IntentionsFor(to) {
+			if j.specs[key] = rec.Value; rec.Err != nil {
+				j.specs[key] = intentions.Intention{} // it does not compile
+			}
+		}
+		if j.change != nil {
+			j.change(to, j.specs)
+		}
+		j.policy = j.compile(slices.Collect(maps.Values(j.specs))...)
+	}
+	request := intentions.Request{Source: p.source, Destination: j.destination, Now: j.now}
+	decides := func(d intentions.Decision) bool { return !d.Key.IsZero() && d.Reason != intentions.ReasonExpired }
+	d := j.policy.Decide(request)
+	switch {
+	case !decides(d):
+		return terms{lenient: d.Allowed}
+	case d.Key.Label() == "" && d.Key.SourceTrustDomain == "":
+		return terms{deciders: []intentions.Intention{j.specs[d.Key]}}
+	}
+	var t terms
+	for key, spec := range j.specs {
+		if key.Rank() == d.Key.Rank() && decides(j.compile(spec).Decide(request)) {
+			t.deciders = append(t.deciders, spec)
+		}
+	}
+	slices.SortFunc(t.deciders, func(a, b intentions.Intention) int { return cmp.Compare(a.Source, b.Source) })
+	return t
+}
+
+// compile returns nil, which denies everything, where a proxy would get that.
+func (j *judge) compile(specs ...intentions.Intention) *intentions.Policy {
+	policy, _ := j.state.CompilePolicy(j.trustDomain, j.destination, specs)
+	return policy
+}
+
+// ruling is what becomes of a call.
+type ruling struct {
+	allowed extent
+	why     string
+	// conditions are what it depends on. Two rulings with the same ones are the same for each request.
+	conditions []intentions.Rule
+}
+
+func (j *judge) rule(t terms, c *flow.Call) ruling {
+	switch {
+	case t.lenient:
+		return ruling{allowed: all, why: "the namespace is observed"}
+	case len(t.deciders) == 0:
+		return ruling{why: "no intention allows it"}
+	}
+	sum := ruling{allowed: all}
+	for _, i := range t.deciders {
+		one := j.ruleBy(&i, c)
+		if one.allowed <= sum.allowed {
+			sum.allowed, sum.why = one.allowed, "intention "+i.Source+" → "+i.Destination+" "+one.why
+		}
+		sum.conditions = append(append(sum.conditions, one.conditions...), intentions.Rule{JWT: i.JWT})
+	}
+	return sum
+}
+
+func (j *judge) ruleBy(i *intentions.Intention, c *flow.Call) ruling {
+	r := ruling{allowed: all, why: "allows it"}
+	switch {
+	case i.Action == intentions.Deny:
+		return ruling{why: "denies it"}
+	case len(i.Ports) > 0 && !slices.Contains(i.Ports, c.Port):
+		return ruling{why: "does not cover the port " + c.Port}
+	case c.Method == "" && (len(i.Rules) > 0 || i.JWT != nil):
+		return ruling{why: "is for HTTP only"}
+	case len(i.Rules) > 0:
+		r = j.firstMatch(i.Rules, c)
+	}
+	if r.allowed == all && i.JWT != nil {
+		return ruling{allowed: some, why: "needs a JWT, and tokens are not recorded"}
+	}
+	return r
+}
+
+// firstMatch follows the rules up to the first one that matches all requests of a call.
+func (j *judge) firstMatch(rules []intentions.Rule, c *flow.Call) ruling {
+	r, doubt := ruling{why: "has no rule that allows it"}, ""
+	for n, rule := range rules {
+		matches, unknown := j.matches(&rule, c)
+		if matches == all {
+			r.allowed, r.why = extentOf(rule.Action == intentions.Allow), fmt.Sprintf("decides by rule %d: %s", n+1, rule)
+			break
+		}
+		if matches == some {
+			r.conditions, doubt = append(r.conditions, rule), cmp.Or(doubt, fmt.Sprintf("may decide by rule %d (%s): %s", n+1, rule, unknown))
+			if c.Path == tally.AnyPath && (rule.Path != "" || rule.PathRegex != "" || len(rule.PathPrefix) > len("/")) {
+				rule.Action = intentions.Deny // to intentions.OpaquePath, which is counted under this template
+				r.conditions = append(r.conditions, rule)
+			}
+		}
+	}
+	last := intentions.Rule{Action: intentions.Deny}
+	if r.allowed == all {
+		last.Action = intentions.Allow
+	}
+	for _, rule := range r.conditions {
+		r.allowed = r.allowed.or(extentOf(rule.Action == intentions.Allow))
+	}
+	if r.allowed != some {
+		return ruling{allowed: r.allowed, why: r.why}
+	}
+	return ruling{allowed: some, why: doubt, conditions: append(r.conditions, last)}
+}
+
+// matches returns how many requests of a call a rule is about, and for some, what the record lacks.
+func (j *judge) matches(r *intentions.Rule, c *flow.Call) (extent, string) {
+	method := extentOf(len(r.Methods) == 0 || slices.Contains(r.Methods, c.Method))
+	if c.Method == tally.Any {
+		method = max(method, some)
+	}
+	upgrade := upgrades(r, c.Upgrade)
+	if min(method, upgrade) == none {
+		return none, ""
+	}
+	switch path := j.paths.match(r, c.Path); {
+	case path != all:
+		return path, "only the template of the path is recorded"
+	case min(method, upgrade) == some:
+		return some, "its method and upgrade were not recorded"
+	case len(r.Headers) > 0:
+		return some, "headers are not recorded"
+	case r.JWT != nil:
+		return some, "tokens are not recorded"
+	default:
+		return all, ""
+	}
+}
+
+// upgrades follows intentions.Rule.Upgrades.
+func upgrades(r *intentions.Rule, asked string) extent {
+	switch {
+	case r.Action == intentions.Deny && len(r.Upgrades) == 0, r.Action == intentions.Allow && (asked == "" || asked == catalog.UpgradeWebSocket):
+		return all
+	case asked == tally.Any:
+		return some
+	default:
+		return extentOf(slices.ContainsFunc(r.Upgrades, func(u string) bool { return strings.EqualFold(u, asked) }))
+	}
+}

@@ -1,0 +1,127 @@
+package flowhistory
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/system"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/timeline"
+)
+
+const (
+	// Want marks another server's question for Uses.
+	Want = "uses"
+	// learnInterval is how often hosts are asked what they have seen in the last learnOverlap.
+	learnInterval = time.Minute
+	learnOverlap  = 3 * time.Minute
+	// firstLesson gives agents the time to connect to a server that starts.
+	firstLesson = 10 * time.Second
+	// Every thoroughEvery rounds, hosts and servers are asked for all that they have: either
+	// may have been away. Every saveEvery rounds, uses are saved although no call is new.
+	thoroughEvery = 60
+	saveEvery     = 10
+	peerPatience  = 10 * time.Second
+	// ejectionPatience is how long a list of events waits for the hosts.
+	ejectionPatience = 500 * time.Millisecond
+)
+
+// Uses returns the first and last uses, for another server.
+func (m *Memory) Uses() []byte { return m.ledger.encode() }
+
+// Run keeps the first and last uses up to date, and in their file. It returns nil when ctx ends.
+func (m *Memory) Run(ctx context.Context) error {
+	if err := m.load(); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		m.cfg.Log.WarnContext(ctx, "the first and last uses of calls can't be read; hosts and other servers are asked for theirs",
+			slog.String("path", m.cfg.Path), slog.Any("error", err))
+	}
+	m.learnFromPeers(ctx)
+	wait, unsaved := firstLesson, false
+	for round := 0; ctx.Err() == nil; round++ {
+		select {
+		case <-time.After(wait):
+			m.learn(ctx, round%thoroughEvery == 0)
+		case <-ctx.Done():
+		}
+		if wait = learnInterval; m.ledger.due(round%saveEvery == 0 || ctx.Err() != nil) || unsaved {
+			table := m.Uses()
+			sum := sha256.Sum256(table)
+			err := system.WriteDurably(m.cfg.Path, append(sum[:], table...))
+			if err != nil && !unsaved {
+				m.cfg.Log.WarnContext(ctx, "the first and last uses of calls can't be saved", slog.Any("error", err))
+			}
+			unsaved = err != nil
+		}
+	}
+	return nil
+}
+
+func (m *Memory) load() error {
+	data, err := os.ReadFile(m.cfg.Path)
+	if err != nil {
+		return err
+	}
+	table := data[min(len(data), sha256.Size):]
+	if sum := sha256.Sum256(table); !bytes.HasPrefix(data, sum[:]) {
+		return tally.ErrDamaged
+	}
+	return m.ledger.merge(table, time.Now())
+}
+
+// learn is one round. What fails in it is made up for by the next ones.
+func (m *Memory) learn(ctx context.Context, thorough bool) {
+	back := learnOverlap
+	if thorough {
+		back = flow.CountsKept
+		m.ledger.expire(time.Now())
+		m.learnFromPeers(ctx)
+	}
+	now := time.Now()
+	_, _, _ = m.recall(ctx, Reader{}, tally.Ask(flow.Window{By: tally.ByUse, Since: now.Add(-back)}, now))
+	m.learnEjections(ctx, min(back, thoroughEvery*learnInterval+learnOverlap))
+}
+
+func (m *Memory) learnFromPeers(ctx context.Context) {
+	for _, p := range m.cfg.Peers() {
+		ctx, cancel := context.WithTimeout(ctx, peerPatience)
+		_ = p.Ask(ctx, []byte(`{"want":"`+Want+`"}`), func(table []byte) error { return m.ledger.merge(table, time.Now()) })
+		cancel()
+	}
+}
+
+// Ejections records the newest ones now, unless that was done in this second.
+func (m *Memory) Ejections(ctx context.Context) {
+	if now := time.Now().Unix(); m.ejections.Swap(now) != now {
+		ctx, cancel := context.WithTimeout(ctx, ejectionPatience)
+		defer cancel()
+		m.learnEjections(ctx, learnOverlap)
+	}
+}
+
+// learnEjections records one event for each instance, reason and minute, however many callers
+// have ejected it.
+func (m *Memory) learnEjections(ctx context.Context, back time.Duration) {
+	now := time.Now()
+	q := tally.Ask(flow.Window{By: tally.ByEjection, Since: now.Add(-back), Step: catalog.Duration(time.Minute)}, now)
+	got, _ := m.cfg.Recall(ctx, q) // with an error, it has the hosts that answered in time
+	s := m.cfg.State.Snapshot()
+	for k, v := range got.Table {
+		if _, known := state.Services.Get(s, flow.Service(k.Destination)); !known || k.Side != tally.Ejection || v.First > q.Until.Unix() {
+			continue
+		}
+		instance := catalog.InstanceKey{Service: flow.Service(k.Destination), Node: k.Node, ID: k.Instance}
+		e := timeline.About(client.TimelineEjection, instance, "was ejected by "+flow.Short(k.Source, m.cfg.TrustDomain)+": "+k.Reason)
+		e.ID, e.Time, e.Source = timeline.ID(instance, k.Reason, k.Time), tally.Time(v.First), flow.Service(k.Source).String()
+		m.cfg.Record(e)
+	}
+}

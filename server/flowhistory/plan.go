@@ -1,0 +1,95 @@
+package flowhistory
+
+import (
+	"context"
+	"fmt"
+	"reflect"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Change has the valid intentions that would be written, and nil for those that would be deleted.
+type Change map[intentions.Key]*intentions.Intention
+
+// editor returns judge.change.
+func (c Change) editor() func(catalog.Name, map[intentions.Key]intentions.Intention) {
+	byDestination := map[catalog.Name][]intentions.Key{}
+	for key := range c {
+		to := catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}
+		byDestination[to] = append(byDestination[to], key)
+	}
+	return func(to catalog.Name, specs map[intentions.Key]intentions.Intention) {
+		for _, pattern := range []catalog.Name{to, {Namespace: to.Namespace, Name: "*"}, {Namespace: "*", Name: "*"}} {
+			for _, key := range byDestination[pattern] {
+				if delete(specs, key); c[key] != nil {
+					specs[key] = *c[key]
+				}
+			}
+		}
+	}
+}
+
+// destination returns the one that all of the change is about, or "".
+func (c Change) destination() (one string) {
+	for key := range c {
+		if one != "" && one != key.DestinationString() {
+			return ""
+		}
+		one = key.DestinationString()
+	}
+	return one
+}
+
+// Plan tells which of the calls that were made since a time a change of s would decide otherwise.
+// Errors are those of Report.
+func (m *Memory) Plan(ctx context.Context, reader Reader, s *state.Snapshot, change Change, since time.Time) (client.Impact, error) {
+	pairs, evidence, err := m.record(ctx, reader, flow.Window{Since: since, Destination: change.destination()})
+	if err != nil {
+		return client.Impact{}, err
+	}
+	impact := client.Impact{Breaks: []client.AffectedCall{}, Opens: []client.AffectedCall{}, Unsure: []client.AffectedCall{}, Evidence: evidence}
+	before := judge{state: s, trustDomain: m.cfg.TrustDomain, now: time.Now()}
+	after := before
+	after.change = change.editor()
+	lenient := 0
+	for _, calls := range pairs {
+		was, would := before.termsOf(calls[0].pair()), after.termsOf(calls[0].pair())
+		if would.lenient {
+			lenient += len(calls)
+		}
+		if reflect.DeepEqual(was, would) {
+			continue
+		}
+		for _, c := range calls {
+			if ctx.Err() != nil {
+				return impact, ctx.Err()
+			}
+			weigh(&impact, &c, before.rule(was, &c.Call), after.rule(would, &c.Call))
+		}
+	}
+	if lenient > 0 {
+		impact.Notes = append(impact.Notes, fmt.Sprintf("%d calls have no intention, and pass only as long as their namespace is observed", lenient))
+	}
+	return impact, nil
+}
+
+// weigh lists a call if a change matters to it. One that never passed has nothing to break.
+func weigh(impact *client.Impact, c *recorded, was, would ruling) {
+	passes := was.allowed != none && c.passed()
+	fails := was.allowed == none || was.allowed == some && c.was[denied]
+	one := client.AffectedCall{Call: c.Call, Count: c.count, First: tally.Time(c.use.First), Last: tally.Time(c.use.Last), Why: would.why}
+	switch {
+	case would.allowed == none && passes:
+		impact.Breaks = append(impact.Breaks, one)
+	case would.allowed == all && fails:
+		impact.Opens = append(impact.Opens, one)
+	case would.allowed == some && (passes || fails) && (was.allowed != some || !reflect.DeepEqual(was.conditions, would.conditions)):
+		impact.Unsure = append(impact.Unsure, one)
+	}
+}

@@ -1,0 +1,88 @@
+package flowhistory
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/client"
+)
+
+// recorded is a call, with all that has become of it.
+type recorded struct {
+	flow.Call
+	was   [outcomes]bool
+	use   tally.Use
+	count uint64
+}
+
+func (r *recorded) passed() bool { return r.was[served] || r.was[rejected] }
+func (r *recorded) pair() pair   { return pair{r.Source, r.Destination} }
+
+// record returns the calls that were last made in a window, up to this moment. Each pair has a
+// list, and all are in order.
+func (m *Memory) record(ctx context.Context, reader Reader, w flow.Window) (pairs [][]recorded, e client.Evidence, err error) {
+	filter, err := w.Filter()
+	if err != nil {
+		return nil, e, err
+	}
+	now := time.Now()
+	day := flow.Window{By: tally.ByUse, Source: w.Source, Destination: w.Destination, Since: now.Add(-flow.CountsKept)}
+	table, coverage, err := m.recall(ctx, reader, tally.Ask(day, now))
+	if err != nil {
+		return nil, e, err
+	}
+	counts := map[flow.Call]uint64{}
+	for k, v := range table {
+		counts[k.Call] += v.Calls()
+	}
+	var span tally.Use
+	overflow := m.ledger.full()
+	m.ledger.each(nil, func(p pair, a *account) {
+		overflow = overflow || p == pair{} && a.use.Last >= w.Since.Unix()
+		if p.source.Kind != spiffe.KindService || p.destination.TrustDomain != m.cfg.TrustDomain || !filter.Between(p.source, p.destination) || !reader.sees(p) {
+			return
+		}
+		if calls := a.calls(p, w.Since, counts); len(calls) > 0 {
+			pairs, e.Calls = append(pairs, calls), e.Calls+len(calls)
+			span.Extend(a.use)
+		}
+	})
+	slices.SortFunc(pairs, func(a, b []recorded) int { return tally.Compare(a[0].Call, b[0].Call) })
+	if e.Coverage, e.Since = coverage, tally.Time(span.First); e.Calls > 0 && w.Since.After(e.Since) {
+		e.Since = w.Since.UTC()
+	}
+	const month = 32 * 24 * time.Hour
+	if e.Calls == 0 {
+		e.Notes = append(e.Notes, "no call was recorded")
+	} else if age := now.Sub(e.Since); age < month {
+		e.Notes = append(e.Notes, fmt.Sprintf("the record reaches back %s: a job that runs less often is not in it", age.Round(time.Second)))
+	}
+	if overflow {
+		e.Notes = append(e.Notes, "there were more different calls than the memory holds, so some are not in it")
+	}
+	return pairs, e, nil
+}
+
+func (a *account) calls(p pair, since time.Time, counts map[flow.Call]uint64) (calls []recorded) {
+	index := map[flow.Call]int{}
+	for e, use := range a.entries {
+		if use.Last < since.Unix() {
+			continue
+		}
+		call := e.key(p).Call
+		i, known := index[call]
+		if !known {
+			i = len(calls)
+			index[call], calls = i, append(calls, recorded{Call: call, count: counts[call]})
+		}
+		calls[i].was[e.outcome] = true
+		calls[i].use.Extend(use)
+	}
+	slices.SortFunc(calls, func(a, b recorded) int { return tally.Compare(a.Call, b.Call) })
+	return calls
+}

@@ -1,0 +1,243 @@
+package flowhistory
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// maxRejected is how many calls of a pair may have got nothing but 4xx before they are taken for a scan.
+const maxRejected = 16
+
+// Suggest proposes one intention for each pair of services, which allows its recorded calls and
+// as little else as rules can. Errors are those of Report.
+func (m *Memory) Suggest(ctx context.Context, reader Reader, s *state.Snapshot, q client.SuggestQuery) (client.Suggestion, error) {
+	pairs, evidence, err := m.record(ctx, reader, flow.Window{Source: q.Source, Destination: q.Destination, Since: q.Since})
+	if err != nil {
+		return client.Suggestion{}, err
+	}
+	a := adviser{
+		Suggestion: client.Suggestion{Intentions: []intentions.Intention{}, Evidence: evidence},
+		judge:      judge{state: s, trustDomain: m.cfg.TrustDomain, now: time.Now()}, query: q,
+	}
+	for _, calls := range pairs {
+		if ctx.Err() != nil {
+			return client.Suggestion{}, ctx.Err()
+		}
+		a.propose(calls)
+	}
+	if a.unpassed > 0 {
+		a.Notes = append(a.Notes, fmt.Sprintf("calls that never passed are left out: %d; --denied covers them, too", a.unpassed))
+	}
+	slices.Sort(a.wider)
+	for _, name := range slices.Compact(a.wider) {
+		a.Notes = append(a.Notes, "intention "+name+" goes on deciding about all other pairs until it is deleted")
+	}
+	return a.Suggestion, nil
+}
+
+// adviser makes a suggestion, pair by pair.
+type adviser struct {
+	client.Suggestion
+	judge    judge
+	query    client.SuggestQuery
+	draft    intentions.Intention
+	unpassed int
+	wider    []string
+}
+
+func (a *adviser) note(format string, args ...any) {
+	a.Notes = append(a.Notes, a.draft.Source+" → "+a.draft.Destination+": "+fmt.Sprintf(format, args...))
+}
+
+func (a *adviser) propose(calls []recorded) {
+	p, trustDomain := calls[0].pair(), a.judge.trustDomain
+	a.draft = intentions.Intention{Source: flow.Short(p.source, trustDomain), Destination: flow.Short(p.destination, trustDomain)}
+	if calls = a.wanted(calls); len(calls) == 0 {
+		return
+	}
+	if !a.exists(p.destination.Namespace) || p.source.TrustDomain == trustDomain && !a.exists(p.source.Namespace) {
+		a.note("left out, as its namespace is gone")
+		return
+	}
+	now := a.judge.termsOf(p)
+	a.respell(p.source)
+	var closed []recorded // calls that the intentions in force deny
+	conditional := false  // their rules look at what is not recorded
+	for _, c := range calls {
+		if !slices.Contains(a.draft.Ports, c.Port) {
+			a.draft.Ports = append(a.draft.Ports, c.Port)
+		}
+		switch r := a.judge.rule(now, &c.Call); r.allowed {
+		case none:
+			closed = append(closed, c)
+		case some:
+			conditional = conditional || len(now.deciders) > 1 || a.judge.firstMatch(now.deciders[0].Rules, &c.Call).allowed == some
+		case all:
+		}
+	}
+	if conditional && len(now.deciders) > 1 {
+		a.note("left out, as several intentions decide together, by what is not recorded")
+		return
+	}
+	switch {
+	case conditional: // rules from the record alone would drop their conditions
+		a.draft.Rules = slices.Concat(now.deciders[0].Rules, a.rulesFor(closed))
+		a.note("the rules in force are kept, as they decide by what is not recorded")
+	case a.query.NoRules || slices.ContainsFunc(calls, func(c recorded) bool { return c.Method == "" || c.Upgrade == tally.Any }):
+		a.draft.Action = intentions.Allow
+	default:
+		a.draft.Rules = a.rulesFor(calls)
+	}
+	a.inherit(now)
+	if err := a.draft.Validate(); err != nil {
+		a.note("left out, as no intention can say it: %v", err)
+		return
+	}
+	a.Intentions = append(a.Intentions, a.draft)
+	a.noteClosed(closed)
+}
+
+// respell names a peer's service by its peer, unless the pair's intention has the SPIFFE ID. One in
+// the other spelling would not replace that intention, and both would have to allow a call.
+func (a *adviser) respell(source spiffe.ID) {
+	if source.TrustDomain == a.judge.trustDomain {
+		return
+	}
+	key, _ := a.draft.Key() // Validate follows
+	if _, stored := a.judge.specs[key]; !stored {
+		a.draft.Source = cmp.Or(state.NameAtPeer(a.judge.state, source), a.draft.Source)
+	}
+}
+
+func (a *adviser) exists(namespace string) bool {
+	_, ok := state.Namespaces.Get(a.judge.state, namespace)
+	return ok || namespace == catalog.DefaultNamespace
+}
+
+// wanted returns the calls to cover.
+func (a *adviser) wanted(calls []recorded) []recorded {
+	seen := len(calls)
+	calls = slices.DeleteFunc(calls, func(c recorded) bool { return c.Port == "" || !c.passed() && !a.query.Denied })
+	a.unpassed += seen - len(calls)
+	useful := slices.DeleteFunc(slices.Clone(calls), func(c recorded) bool { return c.was[rejected] && !c.was[served] })
+	if n := len(calls) - len(useful); n > maxRejected {
+		a.note("%d calls that got nothing but 4xx look like a scan, and are left out", n)
+		return useful
+	}
+	return slices.DeleteFunc(calls, func(c recorded) bool {
+		stray := !c.was[served] && c.Path == tally.AnyPath && !a.query.NoRules
+		if stray {
+			a.note("%s %s was never served, and is left out, as it would open all paths", c.Method, c.Path)
+		}
+		return stray
+	})
+}
+
+// inherit keeps what the record knows nothing about.
+func (a *adviser) inherit(now terms) {
+	own, _ := a.draft.Key() // Validate follows
+	stored := a.judge.specs[own]
+	a.draft.Reason, a.draft.Observe = stored.Reason, stored.Observe
+	for _, i := range now.deciders {
+		if i.JWT != nil {
+			a.draft.JWT = i.JWT
+		}
+		if key, _ := i.Key(); key.In(a.judge.trustDomain) != own && i.Action != intentions.Deny {
+			a.wider = append(a.wider, key.String())
+		} else if i.Expires != nil {
+			a.note("the intention in force expires, and this one does not")
+		}
+	}
+}
+
+func (a *adviser) noteClosed(closed []recorded) {
+	opened := 0
+	for _, c := range closed {
+		if a.judge.ruleBy(&a.draft, &c.Call).allowed != none {
+			opened++
+		}
+	}
+	if opened > 0 {
+		a.note("it opens calls that are denied now: %d", opened)
+	}
+	if opened < len(closed) {
+		a.note("calls that stay denied by what was kept: %d", len(closed)-opened)
+	}
+}
+
+// rulesFor returns rules that allow the requests among calls. If there would be too many, the
+// longest paths become prefixes.
+func (a *adviser) rulesFor(calls []recorded) []intentions.Rule {
+	var requests []flow.Call
+	depth := 0
+	for _, c := range calls {
+		if c.Method != "" {
+			requests, depth = append(requests, flow.Call{Method: c.Method, Path: c.Path, Upgrade: c.Upgrade}), max(depth, strings.Count(c.Path, "/"))
+		}
+	}
+	rules := a.leastRules(requests)
+	for ; len(rules) > intentions.MaxRules && depth > 0; depth-- {
+		for i, r := range requests {
+			if segments := strings.Split(r.Path, "/"); len(segments) > depth {
+				requests[i].Path = strings.Join(append(segments[:depth], tally.Rest), "/")
+			}
+		}
+		rules = a.leastRules(requests)
+	}
+	for _, r := range rules {
+		if r.PathPrefix != "" {
+			a.note("%q is wider than the calls, whose paths were too many or too unusual to keep", r.HTTP())
+		}
+	}
+	return rules
+}
+
+// leastRules returns a rule for each template, without what a wider one allows anyway.
+func (a *adviser) leastRules(requests []flow.Call) (rules []intentions.Rule) {
+	slices.SortFunc(requests, tally.Compare)
+	single := make([]intentions.Rule, len(requests))
+	for i, c := range requests {
+		r := ruleFor(c.Path)
+		if r.Action = intentions.Allow; c.Method != tally.Any {
+			r.Methods = []string{c.Method}
+		}
+		if c.Upgrade != "" && c.Upgrade != catalog.UpgradeWebSocket {
+			r.Upgrades = []string{c.Upgrade}
+		}
+		single[i] = r
+	}
+	dropped := make([]bool, len(requests))
+	for i, r := range single {
+		for k := 0; k < len(single) && !dropped[i]; k++ {
+			if fixed, _, _ := strings.Cut(requests[k].Path, "{"); k != i && !dropped[k] && strings.HasPrefix(requests[i].Path, fixed) {
+				covered, _ := a.judge.matches(&single[k], &requests[i])
+				dropped[i] = covered == all
+			}
+		}
+		if dropped[i] {
+			continue
+		}
+		same := slices.IndexFunc(rules, func(o intentions.Rule) bool {
+			return o.Path == r.Path && o.PathPrefix == r.PathPrefix && o.PathRegex == r.PathRegex && slices.Equal(o.Upgrades, r.Upgrades) &&
+				len(o.Methods) < intentions.MaxMethods
+		})
+		if same < 0 {
+			rules = append(rules, r)
+		} else {
+			rules[same].Methods = append(rules[same].Methods, r.Methods...)
+		}
+	}
+	return rules
+}

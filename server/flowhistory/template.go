@@ -1,0 +1,230 @@
+package flowhistory
+
+import (
+	"encoding/binary"
+	"maps"
+	"regexp"
+	"regexp/syntax"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/regex"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+// extent is for how many of the requests behind a recorded call something holds.
+type extent uint8
+
+const (
+	none extent = iota
+	// some also stands for "not known".
+	some
+	all
+)
+
+func extentOf(holds bool) extent {
+	if holds {
+		return all
+	}
+	return none
+}
+
+// or returns the extent over two groups of requests together.
+func (e extent) or(o extent) extent {
+	if e == o {
+		return e
+	}
+	return some
+}
+
+// ruleFor returns the narrowest condition that all paths of a template meet.
+func ruleFor(template string) intentions.Rule {
+	fixed, _, open := strings.Cut(template, "{")
+	switch {
+	case !open:
+		return intentions.Rule{Path: template}
+	case !strings.HasSuffix(template, tally.Rest):
+		expr := regexp.QuoteMeta(template)
+		for placeholder, class := range map[string]string{tally.Number: "[0-9]+", tally.UUID: "[0-9a-fA-F-]{36}", tally.Segment: "[^/]+"} {
+			expr = strings.ReplaceAll(expr, regexp.QuoteMeta(placeholder), class)
+		}
+		return intentions.Rule{PathRegex: expr}
+	default: // only a prefix allows encoded slashes
+		return intentions.Rule{PathPrefix: fixed}
+	}
+}
+
+// paths compares rules with templates, and remembers the results. The zero value is ready.
+type paths struct{ known map[[2]string]extent }
+
+// match returns how many of the paths of a template meet a rule's condition on the path.
+func (p *paths) match(r *intentions.Rule, template string) extent {
+	fixed, _, open := strings.Cut(template, "{")
+	expr := r.PathRegex
+	if expr == "" {
+		text := r.Path + r.PathPrefix
+		switch {
+		case r.Action == intentions.Deny && strings.Contains(text, "%"): // it also covers its decoded form
+			before, _, _ := strings.Cut(text, "%")
+			return min(some, p.match(&intentions.Rule{PathPrefix: before}, template))
+		case r.Path == "" && strings.HasPrefix(fixed, text):
+			return all
+		case !open:
+			return extentOf(template == text)
+		case !strings.HasPrefix(text, fixed):
+			return none
+		}
+		if expr = regexp.QuoteMeta(text); r.Path == "" {
+			expr += ".*"
+		}
+	}
+	key := [2]string{expr, template}
+	result, ok := p.known[key]
+	if !ok {
+		const most = 10_000
+		if p.known == nil || len(p.known) >= most {
+			p.known = map[[2]string]extent{}
+		}
+		result = matchTemplate(expr, template)
+		p.known[key] = result
+	}
+	if r.Action == intentions.Allow && r.PathPrefix == "" && strings.HasSuffix(template, tally.Rest) {
+		return min(result, some) // the rest may have encoded slashes
+	}
+	return result
+}
+
+// maxWork bounds the instructions that one comparison visits. Past it the result is not known.
+const maxWork = 200_000
+
+// automaton runs an expression on all paths of a template at once, by the subset construction:
+// each state is the set of instructions that some beginning of a path leads to.
+type automaton struct {
+	prog   *syntax.Prog
+	states map[string][]uint32
+	at     syntax.EmptyOp
+	work   int
+}
+
+func matchTemplate(expr, template string) extent {
+	parsed, err := regex.ParseTransient(expr) // it may be a quoted path, which can be longer than an expression
+	if err != nil {
+		return some
+	}
+	prog := parsed.Program()
+	a := automaton{prog: prog, at: syntax.EmptyBeginText | syntax.EmptyBeginLine}
+	a.states = map[string][]uint32{"": {uint32(prog.Start)}} //nolint:gosec // an index
+	for _, segment := range strings.Split(template, "/")[1:] {
+		a.read("/")
+		a.segment(segment)
+		if _, dead := a.states[""]; dead && len(a.states) == 1 {
+			break
+		}
+	}
+	matched := 0
+	for _, state := range a.states {
+		if slices.ContainsFunc(a.closure(state, syntax.EmptyEndText|syntax.EmptyEndLine), func(i *syntax.Inst) bool { return i.Op == syntax.InstMatch }) {
+			matched++
+		}
+	}
+	if a.work >= maxWork || matched > 0 && matched < len(a.states) {
+		return some
+	}
+	return extentOf(matched > 0)
+}
+
+func (a *automaton) segment(text string) {
+	const (
+		digits = "0123456789"
+		hex    = digits + "abcdefABCDEF"
+		// A rule that denies also sees the path decoded, where "é" stands for all beyond ASCII.
+		inner = hex + "ghijklmnopqrstuvwxyzGHIJKLMNOPQRSTUVWXYZ !\"#$%&'()*+,-.:;<=>?@[]^_`{|}~é"
+	)
+	switch text {
+	case tally.Number:
+		a.read(digits)
+		a.repeat(digits)
+	case tally.Segment:
+		a.read(inner)
+		a.repeat(inner)
+	case tally.Rest:
+		a.repeat(inner + "/")
+	case tally.UUID:
+		for _, c := range "xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx" {
+			a.read(strings.Replace(string(c), "x", hex, 1))
+		}
+	default:
+		for _, c := range text {
+			a.read(string(c))
+		}
+	}
+}
+
+// read goes on by any one of some characters.
+func (a *automaton) read(choice string) {
+	next := map[string][]uint32{}
+	var to []uint32
+	var name []byte
+	for _, state := range a.states {
+		if a.work >= maxWork {
+			break
+		}
+		waiting := a.closure(state, a.at)
+		for _, c := range choice {
+			to, name = to[:0], name[:0]
+			for _, i := range waiting {
+				if a.work++; i.Op != syntax.InstMatch && i.MatchRune(c) {
+					to = append(to, i.Out)
+				}
+			}
+			slices.Sort(to)
+			to = slices.Compact(to)
+			for _, pc := range to {
+				name = binary.BigEndian.AppendUint32(name, pc)
+			}
+			if _, known := next[string(name)]; !known {
+				next[string(name)] = slices.Clone(to)
+			}
+		}
+	}
+	a.states, a.at = next, 0
+}
+
+// repeat goes on by any number of them.
+func (a *automaton) repeat(choice string) {
+	reached := map[string][]uint32{}
+	for len(a.states) > 0 {
+		maps.Copy(reached, a.states)
+		a.read(choice)
+		maps.DeleteFunc(a.states, func(name string, _ []uint32) bool { _, old := reached[name]; return old })
+	}
+	a.states = reached
+}
+
+// closure returns the instructions that read a character or match, which a state reaches without reading.
+func (a *automaton) closure(state []uint32, at syntax.EmptyOp) (waiting []*syntax.Inst) {
+	seen := make([]bool, len(a.prog.Inst))
+	for todo := slices.Clone(state); len(todo) > 0; todo = todo[1:] {
+		if a.work++; seen[todo[0]] {
+			continue
+		}
+		seen[todo[0]] = true
+		switch i := &a.prog.Inst[todo[0]]; i.Op {
+		case syntax.InstFail:
+		case syntax.InstAlt, syntax.InstAltMatch:
+			todo = append(todo, i.Out, i.Arg)
+		case syntax.InstCapture, syntax.InstNop:
+			todo = append(todo, i.Out)
+		case syntax.InstEmptyWidth:
+			if i.Arg&uint32(syntax.EmptyWordBoundary|syntax.EmptyNoWordBoundary) != 0 {
+				a.work = maxWork // a state does not know the character before it
+			} else if i.Arg&^uint32(at) == 0 {
+				todo = append(todo, i.Out)
+			}
+		default:
+			waiting = append(waiting, i)
+		}
+	}
+	return waiting
+}

@@ -1,0 +1,148 @@
+package vip
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Hold is how long no other service gets an address after its last use.
+const Hold = 72 * time.Hour
+
+// ledger is all that is known of a cluster's addresses.
+type ledger struct {
+	cluster   string
+	pool      state.AddressPool
+	addresses map[netip.Addr]state.VirtualAddress // one that can't be read has no service
+}
+
+func read(s *state.Snapshot) *ledger {
+	pool, _ := state.AddressPools.Get(s, state.Singleton{})
+	l := &ledger{cluster: s.ClusterID(), pool: pool.Value, addresses: map[netip.Addr]state.VirtualAddress{}}
+	for address, rec := range state.VirtualAddresses.All(s) {
+		l.addresses[address] = rec.Value
+	}
+	return l
+}
+
+// enter moves the ledger into a new generation of the store. before is what this server knew
+// until then, or nil.
+func (l *ledger) enter(generation string, before *ledger, now time.Time) {
+	switch {
+	case l.pool.Generation == generation:
+	case before != nil && before.cluster == l.cluster:
+		for address := range l.addresses {
+			l.release(address, now)
+		}
+		maps.Copy(l.addresses, before.addresses)
+		l.pool = before.pool
+	case l.pool.Generation != "":
+		l.pool.Restored = now
+	}
+	l.pool.Generation = generation
+}
+
+func (l *ledger) release(address netip.Addr, now time.Time) {
+	if a := l.addresses[address]; a.Released.IsZero() && !a.Service.IsZero() {
+		l.addresses[address] = state.VirtualAddress{Service: a.Service, Released: now}
+	}
+}
+
+// assign gives each of the services one address, and releases all others. It returns the
+// services for which none is free.
+func (l *ledger) assign(services []catalog.Name, now time.Time) (without []catalog.Name) {
+	unsure := now.Before(l.pool.Restored.Add(Hold))
+	waiting, held := make(map[catalog.Name]bool, len(services)), map[catalog.Name]netip.Addr{}
+	for _, name := range services {
+		waiting[name] = true
+	}
+	for _, address := range slices.SortedFunc(maps.Keys(l.addresses), netip.Addr.Compare) {
+		a, inside := l.addresses[address], l.pool.Ranges.IPv4.Contains(address)
+		switch {
+		case a.Released.IsZero() && inside && waiting[a.Service]:
+			delete(waiting, a.Service)
+		case a.Released.IsZero():
+			l.release(address, now)
+		case !unsure && now.Sub(a.Released) > Hold:
+			delete(l.addresses, address)
+		case inside:
+			held[a.Service] = address
+		}
+	}
+	shares, exhausted := l.shares(), false
+	for _, name := range services {
+		if !waiting[name] {
+			continue
+		}
+		address, ok := held[name]
+		if !ok && !exhausted && (unsure || shares.take(name.Namespace)) {
+			address, ok = l.free(name, unsure)
+			exhausted = !ok
+		}
+		if ok {
+			l.addresses[address] = state.VirtualAddress{Service: name}
+		} else {
+			without = append(without, name)
+		}
+	}
+	return without
+}
+
+// addressShares keeps one namespace from using up the range by creating and deleting services. A quota
+// bounds the services that exist, but not the addresses that deleted ones still hold.
+type addressShares struct {
+	size, used int
+	held       map[string]int
+	churning   map[string]bool // the namespaces that hold released addresses
+}
+
+func (l *ledger) shares() *addressShares {
+	const usable, withoutHeadroom = 3, 4 // quarters of the range, and fifths of those
+	s := &addressShares{size: usable << (30 - l.pool.Ranges.IPv4.Bits()) * withoutHeadroom / 5, held: map[string]int{}, churning: map[string]bool{}}
+	for address, a := range l.addresses {
+		if l.pool.Ranges.IPv4.Contains(address) {
+			s.used++
+			s.held[a.Service.Namespace]++
+			s.churning[a.Service.Namespace] = s.churning[a.Service.Namespace] || !a.Released.IsZero()
+		}
+	}
+	return s
+}
+
+// take counts another address of a namespace, unless the rest is needed for other namespaces.
+func (s *addressShares) take(namespace string) bool {
+	if s.churning[namespace] && len(s.held) > 1 && !fair.Admits(s.held[namespace], s.used, s.size) {
+		return false
+	}
+	s.used++
+	s.held[namespace]++
+	return true
+}
+
+// free returns the first free address from the hash of a name on. The last quarter of the range
+// is the reserve: what was given out and then lost in a restore is not in there.
+func (l *ledger) free(name catalog.Name, reserve bool) (netip.Addr, bool) {
+	quarter := uint32(1) << (30 - l.pool.Ranges.IPv4.Bits())
+	first, size := binary.BigEndian.Uint32(l.pool.Ranges.IPv4.Addr().AsSlice()), 3*quarter
+	if reserve {
+		first, size = first+size, quarter
+	}
+	sum := sha256.Sum256([]byte(name.String()))
+	start := binary.BigEndian.Uint32(sum[:]) % size
+	for i := range size {
+		var b [4]byte
+		binary.BigEndian.PutUint32(b[:], first+(start+i)%size)
+		// Some programs take addresses that end with 0 or 255 for networks and broadcasts.
+		if _, taken := l.addresses[netip.AddrFrom4(b)]; !taken && b[3] != 0 && b[3] != 255 {
+			return netip.AddrFrom4(b), true
+		}
+	}
+	return netip.Addr{}, false
+}

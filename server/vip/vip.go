@@ -1,0 +1,142 @@
+// Package vip gives each service with ports a virtual address, and keeps that address from
+// other services for 72 hours after its last use. docs/adr/0020-dns-and-virtual-addresses.md
+// says how that survives a restore.
+package vip
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+)
+
+const (
+	// roundGap is the least time between two rounds, each of which reads all services.
+	roundGap   = 50 * time.Millisecond
+	retryAfter = time.Second
+	// sweepInterval is how often addresses are freed whose hold has ended.
+	sweepInterval = 10 * time.Minute
+)
+
+var errOvertaken = errors.New("the state has changed meanwhile")
+
+// allocator belongs to one term of one leader.
+type allocator struct {
+	state   *state.State
+	log     *slog.Logger
+	known   *ledger // with every address that may have been written
+	without int     // services that have none
+}
+
+// Lead keeps the addresses in line with the services until ctx ends. One server runs it.
+func Lead(ctx context.Context, st *state.State, log *slog.Logger) error {
+	a := &allocator{state: st, log: log}
+	for pause(ctx, roundGap) {
+		s := st.Snapshot()
+		if err := a.round(ctx); err == nil {
+			a.await(ctx, s)
+		} else if !errors.Is(err, errOvertaken) && pause(ctx, retryAfter) {
+			log.WarnContext(ctx, "virtual addresses can't be stored; trying again", slog.Any("error", err))
+		}
+	}
+	return nil
+}
+
+// await returns when there may be work that a snapshot did not have.
+func (a *allocator) await(ctx context.Context, s *state.Snapshot) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(sweepInterval):
+	case <-a.state.ChangedIn(s, state.Services.Kind(), state.WantedRanges.Kind(), state.VirtualAddresses.Kind()):
+	}
+}
+
+func (a *allocator) round(ctx context.Context) error {
+	if state.WantedRanges.Len(a.state.Snapshot()) == 0 {
+		return nil
+	}
+	s, err := a.state.Fresh(ctx)
+	if err != nil {
+		return err
+	}
+	wanted, _ := state.WantedRanges.Get(s, state.Singleton{})
+	if err := (Config{IPv4: wanted.Value.IPv4.String(), IPv6: wanted.Value.IPv6.String()}).Validate(); err != nil {
+		return err
+	}
+	now, l := time.Now().UTC(), read(s)
+	l.enter(s.Position().Generation, a.known, now)
+	if old := l.pool.Ranges; old.IPv4.IsValid() && old != wanted.Value {
+		a.log.WarnContext(ctx, "the ranges of virtual addresses change; services outside of them get new addresses",
+			slog.Any("from", old), slog.Any("to", wanted.Value))
+	}
+	l.pool.Ranges = wanted.Value
+	var services []catalog.Name
+	for name, rec := range state.Services.All(s) {
+		if len(rec.Value.Ports) > 0 || rec.Err != nil {
+			services = append(services, name)
+		}
+	}
+	without := l.assign(services, now)
+	if len(without) > a.without {
+		a.log.ErrorContext(ctx, "no virtual address is free: set a larger range as virtual_addresses.ipv4",
+			slog.Any("range", l.pool.Ranges.IPv4), slog.Int("services", len(without)), slog.Any("first", without[0]))
+	}
+	a.known, a.without = l, len(without)
+	return a.write(ctx, s, l)
+}
+
+// write stores in what a ledger differs from a snapshot. The pool comes last: after a restore,
+// hosts are shown nothing before it.
+func (a *allocator) write(ctx context.Context, s *state.Snapshot, l *ledger) error {
+	var changed []netip.Addr
+	for address, rec := range state.VirtualAddresses.All(s) {
+		if now, ok := l.addresses[address]; !ok || now != rec.Value {
+			changed = append(changed, address)
+		}
+	}
+	for address := range l.addresses {
+		if _, ok := state.VirtualAddresses.Get(s, address); !ok {
+			changed = append(changed, address)
+		}
+	}
+	update := func(fill func(*state.Tx) error) error {
+		_, err := a.state.Update(ctx, func(tx *state.Tx) error {
+			if tx.Snapshot().Position().Generation != l.pool.Generation {
+				return errOvertaken
+			}
+			return fill(tx)
+		})
+		return err
+	}
+	for chunk := range slices.Chunk(changed, store.MaxKeys) {
+		if err := update(func(tx *state.Tx) error { return l.put(tx, s, chunk) }); err != nil {
+			return err
+		}
+	}
+	if pool, _ := state.AddressPools.Get(s, state.Singleton{}); pool.Value == l.pool {
+		return nil
+	}
+	return update(func(tx *state.Tx) error { return state.AddressPools.Put(tx, state.Singleton{}, l.pool) })
+}
+
+// put writes some addresses, unless another leader has changed one since the snapshot.
+func (l *ledger) put(tx *state.Tx, s *state.Snapshot, addresses []netip.Addr) error {
+	for _, address := range addresses {
+		old, _ := state.VirtualAddresses.Get(s, address)
+		if state.VirtualAddresses.Expect(tx, address, old.Revision) != nil {
+			return errOvertaken
+		}
+		if a, ok := l.addresses[address]; !ok {
+			state.VirtualAddresses.Delete(tx, address)
+		} else if err := state.VirtualAddresses.Put(tx, address, a); err != nil {
+			return err
+		}
+	}
+	return nil
+}
