@@ -329,5 +329,5 @@ func (c Config) claims() []catalog.Claim {
 // ValidateJSON refuses a list of services that is null. An empty one means none, and this would mean all.
 func (Config) ValidateJSON(raw []byte) error {
 	_, err := manifest.Limits{Refused: []string{"engines.services", "import.services"}}.Check(raw)
-	return err //nolint:wrapcheck // it names the fields
+	return err
 }

@@ -67,10 +67,10 @@ func (h *host) loadIdentity() (*join.Identity, error) {
 	identity, err := join.Load(h.dir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, nil //nolint:nilnil // none, and no error
+		return nil, nil
 	case errors.Is(err, statedir.ErrCorrupt):
 		h.log.Error("the kept identity is damaged: a new join token is needed, or a join rule with replace", slog.Any("error", err))
-		return nil, nil //nolint:nilnil // none, and no error
+		return nil, nil
 	case err != nil:
 		return nil, err
 	}
@@ -84,7 +84,7 @@ func (h *host) loadIdentity() (*join.Identity, error) {
 	if time.Now().After(newest.NotAfter()) {
 		h.log.Error("the node's certificate is over: a new join token is needed, of meshctl token join --replace, or a join rule with replace",
 			slog.String("node", h.cfg.NodeName), slog.Time("not_after", newest.NotAfter()))
-		return nil, nil //nolint:nilnil // none, and no error
+		return nil, nil
 	}
 	return identity, nil
 }

@@ -222,7 +222,7 @@ func (a *Admission) verify(cs tls.ConnectionState, name string, usage x509.ExtKe
 	leaf := cs.PeerCertificates[0]
 	peer, err := spiffe.FromCert(leaf)
 	if err != nil {
-		return err //nolint:wrapcheck // says what is wrong with the peer's certificate
+		return err
 	}
 	if peer.Kind != spiffe.KindServer || peer.TrustDomain != a.id.TrustDomain {
 		return fmt.Errorf("%w: %s is no server of %s", ErrUnexpectedPeer, peer, a.id.TrustDomain)

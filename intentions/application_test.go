@@ -16,7 +16,7 @@ import (
 // request may reach one that sees what policy denies.
 
 // habits are each used once at most: nothing decodes twice here, for that is refused.
-var habits = []func(string) string{ //nolint:gochecknoglobals // constants
+var habits = []func(string) string{
 	func(p string) string { return unescape(p, true) },
 	func(p string) string { return unescape(p, false) },
 	func(p string) string { return slashes.ReplaceAllString(p, "/") },
@@ -37,7 +37,6 @@ var habits = []func(string) string{ //nolint:gochecknoglobals // constants
 	},
 }
 
-//nolint:gochecknoglobals // constants
 var (
 	escapes    = regexp.MustCompile(`%[0-9A-Fa-f]{2}`)
 	letters    = regexp.MustCompile(`%(6[0-9A-Fa-f]|2[Ee])`)

@@ -136,7 +136,7 @@ func decode(s string, slashes bool) string {
 
 // steps lists what an application may do to a path before it looks at it: any of
 // them, in any order.
-var steps = [...]func(string) string{ //nolint:gochecknoglobals // a constant
+var steps = [...]func(string) string{
 	func(s string) string { return decode(s, true) },
 	func(s string) string { return decode(s, false) }, // some leave encoded slashes alone
 	mergeSlashes,

@@ -23,7 +23,7 @@ const (
 var ErrServerName = errors.New("no server name of the mesh")
 
 // hashEncoding gives 52 lower-case letters and digits for a SHA-256.
-var hashEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding) //nolint:gochecknoglobals // a constant
+var hashEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
 // hashedLength is the length of every hashed label.
 const hashedLength = len(hashedPrefix) + 52

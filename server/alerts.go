@@ -133,7 +133,7 @@ func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Ale
 
 // lead sends all alerts.
 func (a *alerts) lead(ctx context.Context) error {
-	return a.notifier.Run(ctx, a.monitor, a) //nolint:wrapcheck // it ends only with ctx
+	return a.notifier.Run(ctx, a.monitor, a)
 }
 
 // run sends the alerts that no leader can.
@@ -151,7 +151,7 @@ func (a *alerts) run(ctx context.Context) error {
 		}
 		return f
 	})
-	return alert.NewNotifier(a.m.config.Alerts, a.m.config.TrustDomain, a.m.log).Run(ctx, isolated, nil) //nolint:wrapcheck // as above
+	return alert.NewNotifier(a.m.config.Alerts, a.m.config.TrustDomain, a.m.log).Run(ctx, isolated, nil)
 }
 
 // leaderless reports an external store that serves reads while no server leads. A full etcd grants no
@@ -210,7 +210,7 @@ func (a *alerts) Remember(ctx context.Context, receiver string, open []client.Al
 			_, err = a.m.state.Update(ctx, func(tx *state.Tx) error { return state.SentAlerts.PutRaw(tx, key, raw) })
 		}
 		if err != nil {
-			return err //nolint:wrapcheck // says what was done
+			return err
 		}
 		open = open[n:]
 	}

@@ -47,7 +47,7 @@ type auditReader func(context.Context, client.AuditQuery) (auditPart, error)
 func (l auditLog) part(ctx context.Context, q client.AuditQuery) (auditPart, error) {
 	last := l.Stats().Seq // before the read, which may return more
 	records, err := l.Log.Read(ctx, q)
-	return auditPart{Records: records, Last: last}, err //nolint:wrapcheck // says what was read
+	return auditPart{Records: records, Last: last}, err
 }
 
 // serveAudit answers another server if it asks for the audit log.
@@ -61,7 +61,7 @@ func (m *member) serveAudit(ctx context.Context, query []byte) (answer []byte, a
 		return nil, true, err
 	}
 	answer, err = json.Marshal(part)
-	return answer, true, err //nolint:wrapcheck // our own type
+	return answer, true, err
 }
 
 // readers returns those of all servers by name, or of one server.
@@ -139,7 +139,7 @@ func (a clusterAudit) gather(ctx context.Context, q client.AuditQuery, after map
 		}
 		return a.Time.Compare(b.Time)
 	})
-	return out, ctx.Err() //nolint:wrapcheck // the caller's own
+	return out, ctx.Err()
 }
 
 // Read implements api.AuditLog.
@@ -186,7 +186,7 @@ func (a clusterAudit) Follow(ctx context.Context, q client.AuditQuery, emit func
 		}
 		select {
 		case <-ctx.Done():
-			return ctx.Err() //nolint:wrapcheck // the caller's own
+			return ctx.Err()
 		case <-tick.C:
 		}
 	}

@@ -74,7 +74,7 @@ func (o *opened) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error)
 		(req.ID.Kind == spiffe.KindServer || r.Running() || time.Since(r.Since) < crossFor) {
 		chain = append(slices.Clip(chain), o.cross)
 	}
-	return chain, err //nolint:wrapcheck // the authority's own words
+	return chain, err
 }
 
 // Roots implements ca.Authority.

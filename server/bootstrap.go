@@ -101,7 +101,7 @@ func bootstrap(ctx context.Context, config Config, st *state.State, factory prov
 	})
 	failpoint.Point(failpoint.KeyWriteAfter)
 	if err != nil || token == nil {
-		return err //nolint:wrapcheck // says what was done
+		return err
 	}
 	stored, revoked := false, false
 	_, err = st.Update(ctx, func(tx *state.Tx) error {
@@ -180,7 +180,7 @@ func (t *adminToken) forget() error {
 // so a crash in between loses nothing: the next start finds the file.
 func firstToken(config Config, st *state.State, now time.Time) (*adminToken, error) {
 	if state.Tokens.Len(st.Snapshot()) > 0 {
-		return nil, nil //nolint:nilnil // none is needed
+		return nil, nil
 	}
 	path := config.BootstrapTokenFile
 	if path == "" {

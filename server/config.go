@@ -241,7 +241,7 @@ func (c Config) Validate() error {
 	c.validateStores(&p)
 	c.Snapshots.validate(&p)
 	c.Audit.validate(&p)
-	return p.Err() //nolint:wrapcheck // field errors are the result
+	return p.Err()
 }
 
 func (c Config) validateCluster(p *catalog.Problems) {

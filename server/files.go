@@ -51,7 +51,7 @@ func privateDir(path string) error {
 func checkPrivate(path string) error {
 	info, err := os.Stat(path)
 	if err != nil {
-		return err //nolint:wrapcheck // tells the path
+		return err
 	}
 	if !ca.SecretMode(info.Mode()) {
 		return fmt.Errorf("%s has mode %04o: %w; run chmod 0600 %s", path, info.Mode().Perm(), ErrMode, shell.Path(path))
@@ -88,7 +88,7 @@ func ensureClusterKey(config Config) (made bool, err error) {
 		return false, unusableKey(path, err)
 	}
 	if err := ca.WriteClusterKey(path, ca.GenerateClusterKey()); err != nil {
-		return false, err //nolint:wrapcheck // tells the path
+		return false, err
 	}
 	return true, nil
 }

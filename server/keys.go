@@ -42,7 +42,7 @@ func (c Config) keyFile() string {
 
 // openKeys reads the cluster keys of a server whose key file exists.
 func openKeys(config Config, name string) (*keyring.Ring, error) {
-	return keyring.Open(keyring.Config{ //nolint:wrapcheck // names the file
+	return keyring.Open(keyring.Config{
 		TrustDomain: config.TrustDomain, Server: name, File: config.keyFile(), Copy: filepath.Join(config.DataDir, "keyring.json"),
 		AuditDir: auditDir(config), Uses: keyUses(config.TrustDomain),
 	})
@@ -68,14 +68,14 @@ func (m *member) extraSnapshot(ctx context.Context) error {
 		return nil
 	}
 	_, err := m.keeper.Take(ctx, time.Now())
-	return err //nolint:wrapcheck // says what was done
+	return err
 }
 
 // runAudit writes the audit log, once it is known which key signs it.
 func (m *member) runAudit(ctx context.Context) error {
 	select {
 	case <-m.keyFollower.Signing():
-		return m.audit.Run(ctx) //nolint:wrapcheck // says what failed
+		return m.audit.Run(ctx)
 	case <-ctx.Done():
 		return nil
 	}

@@ -70,8 +70,8 @@ func (s *splitter) run(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
 	pending := make(chan struct{}, maxHandshakes)
-	open := fair.NewPool(maxConnections, 0)                         // the admin socket has its own listener
-	return tlsmux.Accept(ctx, s.inner, s.log, func(conn net.Conn) { //nolint:wrapcheck // says which port has failed
+	open := fair.NewPool(maxConnections, 0) // the admin socket has its own listener
+	return tlsmux.Accept(ctx, s.inner, s.log, func(conn net.Conn) {
 		select {
 		case pending <- struct{}{}:
 		case <-ctx.Done():
@@ -167,7 +167,7 @@ type counted struct {
 // Close implements net.Conn.
 func (c *counted) Close() error {
 	c.release()
-	return c.Conn.Close() //nolint:wrapcheck // a connection's own words
+	return c.Conn.Close()
 }
 
 // adminListener accepts only connections of this process's user and of root.
@@ -204,7 +204,7 @@ func (l *adminListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := l.AcceptUnix()
 		if err != nil {
-			return nil, err //nolint:wrapcheck // http.Server tests its type
+			return nil, err
 		}
 		from, err := system.PeerOf(conn)
 		if err == nil && (from.UID == 0 || int64(from.UID) == int64(os.Geteuid())) {

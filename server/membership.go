@@ -25,7 +25,7 @@ type membership interface {
 }
 
 // servers returns the membership of the store that has the state now.
-func (m *member) servers() membership { //nolint:ireturn // there are two
+func (m *member) servers() membership {
 	name, _ := m.engine.Current()
 	return m.memberships[name]
 }
@@ -50,10 +50,10 @@ func (m *member) Members(ctx context.Context, ask bool) []client.Member {
 
 // Transfer implements api.Cluster.
 func (m *member) Transfer(ctx context.Context, name string) (string, error) {
-	return m.servers().Transfer(ctx, name) //nolint:wrapcheck // a *client.Error
+	return m.servers().Transfer(ctx, name)
 }
 
 // Remove implements api.Cluster.
 func (m *member) Remove(ctx context.Context, name string) (client.Member, error) {
-	return m.servers().Remove(ctx, name) //nolint:wrapcheck // a *client.Error
+	return m.servers().Remove(ctx, name)
 }

@@ -38,7 +38,7 @@ func (m *member) migrate(ctx context.Context, to string) (client.Migrated, error
 		Save: func(ctx context.Context) (err error) {
 			out.Server = m.name
 			out.Snapshot, err = m.keeper.Take(ctx, time.Now())
-			return err //nolint:wrapcheck // says what was done
+			return err
 		},
 	})
 	if err != nil {
@@ -99,7 +99,7 @@ func (m *member) confirm(ctx context.Context, to, generation string) error {
 		}
 	}
 	if roster, ok := m.servers().(*cluster.Roster); ok {
-		return roster.ForgetAbsent(ctx) //nolint:wrapcheck // Raft would never remove servers that it hasn't had
+		return roster.ForgetAbsent(ctx)
 	}
 	return nil
 }

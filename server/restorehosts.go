@@ -54,7 +54,7 @@ func (c *restoreCheck) narrowed(name string, raw []byte) ([]byte, error) {
 		}
 	}
 	then.Services = both
-	return json.Marshal(then) //nolint:wrapcheck // a struct of our own
+	return json.Marshal(then)
 }
 
 // coveredBy returns the patterns of which a node may run every service.

@@ -128,7 +128,7 @@ func (s *Server) run(ctx context.Context) error {
 	}
 	made, err := ensureClusterKey(s.config)
 	if err != nil {
-		return err //nolint:wrapcheck // says what was read
+		return err
 	}
 	if made {
 		s.log.WarnContext(ctx, "a cluster key was made: keep a copy where backups of the state do not go; without it the CA is lost",
@@ -333,7 +333,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	m.log.InfoContext(ctx, "server is up", slog.String("name", m.name), slog.String("address", address),
 		slog.String("trust_domain", m.config.TrustDomain), slog.String("admin_socket", m.config.AdminSocket), slog.String("store", where))
 	close(m.started)
-	return group.Wait() //nolint:wrapcheck // the parts wrap their own
+	return group.Wait()
 }
 
 // await returns once there is a state to serve, or ctx has ended.

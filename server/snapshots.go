@@ -134,7 +134,7 @@ func (m *member) backupCluster() backup.Cluster {
 // Export implements api.Snapshots.
 func (s snapshots) Export(ctx context.Context, w io.Writer) (catalog.Position, error) {
 	header, err := backup.Save(ctx, w, s.engine, s.cluster(), time.Now())
-	return catalog.Position(header.Position), err //nolint:wrapcheck // says what was done
+	return catalog.Position(header.Position), err
 }
 
 // Import implements api.Snapshots. A snapshot of another cluster, or of a newer
@@ -164,7 +164,7 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, backup.ErrDamaged):
 		return client.Restored{}, &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "nothing was changed; look at the file with meshctl snapshot inspect"}
 	case err != nil:
-		return client.Restored{}, err //nolint:wrapcheck // says what was done
+		return client.Restored{}, err
 	}
 	out := client.Restored{
 		Before: catalog.Position(done.Before), Position: catalog.Position(done.After), Changes: []client.RecordChange{},

@@ -68,18 +68,18 @@ func (m *member) compose(config cluster.Config, stores migrate.Config) error {
 	if stores.Start == client.StoreRaft || m.config.BootstrapExpect > 0 || len(m.config.RetryJoin) > 0 {
 		c, err := cluster.New(config, func(e store.Engine) *state.State { return newState(migrate.Store{Name: client.StoreRaft, Engine: e}) }, m.log)
 		if err != nil {
-			return err //nolint:wrapcheck // says what failed
+			return err
 		}
 		m.cluster, m.memberships[client.StoreRaft], m.runs, others = c, c, append(m.runs, c.Engine.Run, c.Run), c.Peer()
 	} else {
 		newState()
 		var err error
 		if others, err = config.Connect(m.name, m.log); err != nil {
-			return err //nolint:wrapcheck // says what failed
+			return err
 		}
 		if others != nil {
 			m.runs = append(m.runs, func(ctx context.Context) error {
-				return others.Serve(ctx, transport.Local{Ask: config.Ask, Fleet: config.Fleet}, m.alive) //nolint:wrapcheck // says what failed
+				return others.Serve(ctx, transport.Local{Ask: config.Ask, Fleet: config.Fleet}, m.alive)
 			})
 		}
 	}
@@ -181,5 +181,5 @@ func (m *member) answerFleet(ctx context.Context, request []byte) ([]byte, error
 	if agents == nil {
 		return nil, errStarting
 	}
-	return agents.ServeFleet(ctx, request) //nolint:wrapcheck // says what was asked
+	return agents.ServeFleet(ctx, request)
 }

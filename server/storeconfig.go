@@ -141,7 +141,7 @@ func (s *Store) open(kind string) ([]external.Endpoint, error) {
 		}
 		one, err := consulstore.New(consulstore.Config{URL: address, TLS: secure, Prefix: prefix, Token: secret})
 		if err != nil {
-			return nil, err //nolint:wrapcheck // names the endpoint
+			return nil, err
 		}
 		all = append(all, one)
 	}
@@ -153,7 +153,7 @@ func (s *Store) open(kind string) ([]external.Endpoint, error) {
 func (s *Store) secret() (func() string, error) {
 	path := cmp.Or(s.PasswordFile, s.TokenFile)
 	if path == "" {
-		return nil, nil //nolint:nilnil // none is needed
+		return nil, nil
 	}
 	var last atomic.Pointer[string]
 	read := func() error {

@@ -130,7 +130,7 @@ func readItem(attributes []tfshape.Attribute, item any) (map[string]any, error) 
 	if err != nil {
 		return nil, fmt.Errorf("read the answer: %w", err)
 	}
-	return tfshape.Read(attributes, raw) //nolint:wrapcheck // it says all
+	return tfshape.Read(attributes, raw)
 }
 
 func byKey[T any](items []T, key func(T) string, err error) (map[string]any, error) {

@@ -108,7 +108,7 @@ func (r *intentionsResource) meaning(tree map[string]any) (map[string]any, error
 	destination, _ := tree["destination"].(string)
 	key, err := intentions.ParseKey("*", destination)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // it says all
+		return nil, err
 	}
 	all := map[string]any{}
 	for source := range bySource(tree) {
@@ -326,7 +326,7 @@ func (r *intentionsResource) read(ctx context.Context, tree map[string]any, t tf
 	destination, _ := tree["destination"].(string)
 	key, err := intentions.ParseKey("*", destination)
 	if err != nil {
-		return tftypes.Value{}, err //nolint:wrapcheck // it says all
+		return tftypes.Value{}, err
 	}
 	found, err := r.stored(ctx, key)
 	if err != nil {
@@ -347,7 +347,7 @@ func (r *intentionsResource) read(ctx context.Context, tree map[string]any, t tf
 		source, _ := one["source"].(string)
 		if !full {
 			if one, err = tfshape.Read(r.fields, item.Spec); err != nil {
-				return tftypes.Value{}, err //nolint:wrapcheck // it says all
+				return tftypes.Value{}, err
 			}
 		}
 		if as, ok := written[at]; ok {

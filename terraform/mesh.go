@@ -117,7 +117,7 @@ func (m *mesh) client(refused *client.Client) (*client.Client, error) {
 	}
 	api, err := client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots})
 	if err != nil {
-		return nil, err //nolint:wrapcheck // it says all
+		return nil, err
 	}
 	m.api, m.token = api, token
 	return api, nil

@@ -89,7 +89,7 @@ func (r *kindResource) check(tree map[string]any) diag.Diagnostics {
 func (r *kindResource) full(tree map[string]any) (map[string]any, client.Ref, error) {
 	spec, err := tfshape.Write(r.attributes, tree)
 	if err != nil {
-		return nil, client.Ref{}, err //nolint:wrapcheck // it says all
+		return nil, client.Ref{}, err
 	}
 	return r.fullSpec(spec)
 }
@@ -97,10 +97,10 @@ func (r *kindResource) full(tree map[string]any) (map[string]any, client.Ref, er
 func (r *kindResource) fullSpec(spec json.RawMessage) (map[string]any, client.Ref, error) {
 	full, ref, err := r.form.Full(spec)
 	if err != nil {
-		return nil, ref, err //nolint:wrapcheck // it says all
+		return nil, ref, err
 	}
 	tree, err := tfshape.Read(r.attributes, full)
-	return tree, ref, err //nolint:wrapcheck // likewise
+	return tree, ref, err
 }
 
 // meant returns the meanings of two values that are to be compared. What is not known yet
@@ -228,7 +228,7 @@ func (r *kindResource) Create(ctx context.Context, req resource.CreateRequest, r
 func (r *kindResource) create(ctx context.Context, ref client.Ref, tree, full map[string]any) (client.Result, error) {
 	spec, err := tfshape.Write(r.attributes, tree)
 	if err != nil {
-		return client.Result{}, err //nolint:wrapcheck // it says all
+		return client.Result{}, err
 	}
 	result, err := r.put(ctx, ref, spec, 0)
 	if client.CodeOf(err) != client.CodeConflict {
@@ -332,7 +332,7 @@ func (r *kindResource) stored(spec json.RawMessage, t tftypes.Type) (tftypes.Val
 	}
 	tree, err := tfshape.Read(r.attributes, spec)
 	if err != nil {
-		return tftypes.Value{}, err //nolint:wrapcheck // it says all
+		return tftypes.Value{}, err
 	}
 	tree["id"] = r.idOf(full)
 	return valueOf(t, tree)

@@ -20,7 +20,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 )
 
-var update = flag.Bool("update", false, "write the golden files") //nolint:gochecknoglobals // a flag
+var update = flag.Bool("update", false, "write the golden files")
 
 // input is the JSON form of plan.Inputs.
 type input struct {

@@ -16,7 +16,6 @@ import (
 // tableOfListeners is TCP_TABLE_OWNER_PID_LISTENER.
 const tableOfListeners = 3
 
-//nolint:gochecknoglobals // it is loaded once
 var getTable = windows.NewLazySystemDLL("iphlpapi.dll").NewProc("GetExtendedTcpTable")
 
 // Scan returns the listening sockets. The Inode of each is the ID of its process.

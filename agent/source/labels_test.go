@@ -51,7 +51,7 @@ func TestLabels(t *testing.T) {
 		"port=80 check.http=/ check.interval=10ms": `mesh.check.interval: `,
 	} {
 		s, err := apply(labels)
-		got, _ := json.Marshal(s.Definition) //nolint:errchkjson // compared below
+		got, _ := json.Marshal(s.Definition)
 		if err != nil {
 			got = []byte(err.Error())
 		}

@@ -32,8 +32,8 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 var (
-	web = catalog.Name{Namespace: "default", Name: "web"} //nolint:gochecknoglobals // a constant
-	api = catalog.Name{Namespace: "default", Name: "api"} //nolint:gochecknoglobals // a constant
+	web = catalog.Name{Namespace: "default", Name: "web"}
+	api = catalog.Name{Namespace: "default", Name: "api"}
 )
 
 // bench is one view with its stand-in servers.

@@ -41,7 +41,7 @@ func (g Gateway) Validate() error {
 	for _, f := range catalog.FieldErrors(catalog.Service{Namespace: g.Namespace, Name: g.Name}.Validate()) {
 		c.Add(f.Field, "%s", f.Problem)
 	}
-	if raw, _ := json.Marshal(g); len(raw) > maxBytes { //nolint:errchkjson // what can't be written has a problem of its own
+	if raw, _ := json.Marshal(g); len(raw) > maxBytes {
 		c.Add("", "%d bytes as JSON, at most %d are allowed: share the sites among several gateways", len(raw), maxBytes)
 		return c.Err()
 	}

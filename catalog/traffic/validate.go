@@ -65,7 +65,7 @@ func (c *checker) spec(namespace, name string, whole any) {
 	for _, f := range catalog.FieldErrors(catalog.Service{Namespace: namespace, Name: name}.Validate()) {
 		c.Add(f.Field, "%s", f.Problem)
 	}
-	if raw, _ := json.Marshal(whole); len(raw) > maxBytes { //nolint:errchkjson // what can't be written has a problem of its own
+	if raw, _ := json.Marshal(whole); len(raw) > maxBytes {
 		c.Add("", "%d bytes as JSON, at most %d are allowed", len(raw), maxBytes)
 	}
 }

@@ -6,6 +6,6 @@ package main
 import "github.com/meshd/meshd/cmd/meshproxy"
 
 // version is set by the build.
-var version string //nolint:gochecknoglobals // the linker sets it
+var version string
 
 func main() { meshproxy.Main(version) }

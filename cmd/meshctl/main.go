@@ -17,7 +17,7 @@ import (
 )
 
 // version is set by the build; release.Version knows it without, too.
-var version string //nolint:gochecknoglobals // the linker sets it
+var version string
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

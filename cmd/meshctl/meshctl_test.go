@@ -17,7 +17,7 @@ import (
 )
 
 // bin is the folder of the meshctl under test.
-var bin string //nolint:gochecknoglobals // set once, by TestMain
+var bin string
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 

@@ -24,7 +24,7 @@ import (
 )
 
 // version is set by the build; release.Version knows it without, too.
-var version string //nolint:gochecknoglobals // the linker sets it
+var version string
 
 // Exit codes: those of meshctl, as far as they apply.
 const (

@@ -77,7 +77,7 @@ func newServerService(s *server.Server) serverService {
 // Run implements service.
 func (s serverService) Run(ctx context.Context) error {
 	defer runtime.KeepAlive(s.ballast)
-	return s.Server.Run(ctx) //nolint:wrapcheck // the server's own words
+	return s.Server.Run(ctx)
 }
 
 // Alive implements service.

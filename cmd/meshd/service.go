@@ -87,7 +87,7 @@ func (d daemon[C]) read(into *C) error {
 	if d.path != d.optional || !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	return manifest.DecodeConfig(d.path, nil, into) //nolint:wrapcheck // tells the file
+	return manifest.DecodeConfig(d.path, nil, into)
 }
 
 func (d daemon[C]) run(ctx context.Context, config C) error {

@@ -129,7 +129,7 @@ func (s taskService) Run(ctx context.Context) error {
 			s.log.WarnContext(ctx, "the task has not left the mesh; the servers delete its node later", slog.Any("error", err))
 		}
 	})()
-	return s.Agent.Run(running) //nolint:wrapcheck // the agent's own words
+	return s.Agent.Run(running)
 }
 
 func (s taskService) leave(ctx context.Context) error {

@@ -18,7 +18,7 @@ import (
 )
 
 // version is set by the build; release.Version knows it without, too.
-var version string //nolint:gochecknoglobals // the linker sets it
+var version string
 
 // gcPercent trades some megabytes for time: this process lives as long as one command.
 const gcPercent = 400

@@ -13,7 +13,6 @@ import (
 // ErrRestricted is wrapped when a connection to a restricted address is refused.
 var ErrRestricted = errors.New("link-local, multicast and cloud metadata addresses are not allowed")
 
-//nolint:gochecknoglobals // constants
 var (
 	// metadata lists the metadata services that are outside the link-local ranges.
 	metadata = []netip.Prefix{

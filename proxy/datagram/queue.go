@@ -33,7 +33,7 @@ var (
 	ErrClosed = errors.New("the queue of datagrams is closed")
 )
 
-var buffers = sync.Pool{New: func() any { return new([MaxSize]byte) }} //nolint:gochecknoglobals // memory, not state
+var buffers = sync.Pool{New: func() any { return new([MaxSize]byte) }}
 
 // Budget is the memory that queues share. The zero value is ready.
 type Budget struct{ used atomic.Int64 }

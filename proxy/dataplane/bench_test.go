@@ -42,7 +42,6 @@ func benchApp(tb testing.TB) string {
 	})
 }
 
-//nolint:gochecknoglobals // a constant
 var requestBytes = []byte(benchRequest)
 
 // benchClient sends one request and reads its response.

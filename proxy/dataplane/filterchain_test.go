@@ -40,7 +40,7 @@ func shouting(r io.Reader) io.Reader {
 // actor is a filter that does what a request's header x-do says. It puts its config "mark" around what passes.
 type actor struct{ mark string }
 
-var hanging atomic.Int64 //nolint:gochecknoglobals // the requests in which an actor waits
+var hanging atomic.Int64
 
 func (a actor) FilterRequest(ctx context.Context, r *filter.Request) error {
 	onResponse := func(do func(*filter.Response) error) {

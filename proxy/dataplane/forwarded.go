@@ -10,7 +10,6 @@ import (
 	"github.com/meshd/meshd/proxy/l7"
 )
 
-//nolint:gochecknoglobals // constants
 var (
 	nameForwardedFor = []byte("X-Forwarded-For")
 	nameForwarded    = []byte("Forwarded")

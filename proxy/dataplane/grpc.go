@@ -36,8 +36,6 @@ func (r *request) setDeadline() {
 }
 
 // units of time-outs, from the finest.
-//
-//nolint:gochecknoglobals // a constant table
 var units = [...]struct {
 	letter byte
 	length time.Duration

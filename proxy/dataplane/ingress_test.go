@@ -532,7 +532,7 @@ func TestIngressReload(t *testing.T) {
 	}
 }
 
-func TestIngressAllocations(t *testing.T) { //nolint:paralleltest // those of the process are counted
+func TestIngressAllocations(t *testing.T) {
 	e := newEntrance(t, webListeners+`, "per_client": {"requests": "1000000/s"}, "sites": [{"name": "all", "hosts": ["*"], "service": "api", "allow_http": true,
 		"cors": {"origins": ["*"]}, "compression": {}, "access": [{"paths": ["/admin"], "allow": ["10.0.0.0/8"]}]}]`, benchApp(t))
 	c := newBenchClient(t, e.ports["80"])

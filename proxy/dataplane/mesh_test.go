@@ -33,7 +33,7 @@ import (
 	"github.com/meshd/meshd/proxy/filter"
 )
 
-var logs = flag.Bool("logs", false, "show what the data planes log, at debug level") //nolint:gochecknoglobals // a flag
+var logs = flag.Bool("logs", false, "show what the data planes log, at debug level")
 
 const trustDomain = "mesh.example.com"
 

@@ -10,7 +10,7 @@ import (
 )
 
 // peekBuffers are what a client's first bytes are copied to. A connection that waits for them holds none.
-var peekBuffers = sync.Pool{New: func() any { return new([detect.Most]byte) }} //nolint:gochecknoglobals // memory, not state
+var peekBuffers = sync.Pool{New: func() any { return new([detect.Most]byte) }}
 
 // peeker looks at the first bytes of a connection without taking them (MSG_PEEK).
 type peeker struct {

@@ -116,7 +116,6 @@ func conventionalMethod(method []byte) string {
 	return tracing.Other
 }
 
-//nolint:gochecknoglobals // a constant table
 var conventionalMethods = []string{"GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "QUERY", "TRACE", "CONNECT"}
 
 // authorityPort returns the port of a valid authority.

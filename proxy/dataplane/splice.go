@@ -26,8 +26,6 @@ const (
 const lastWords = time.Second
 
 // The buffers have one byte more, as the record layer also decrypts the type of the last record into them.
-//
-//nolint:gochecknoglobals // memory, not state
 var (
 	pumpBuffers      = sock.BufferPool{Size: pumpSize + 1}
 	largePumpBuffers = sock.BufferPool{Size: 2*pumpSize + 1}

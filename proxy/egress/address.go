@@ -15,7 +15,6 @@ import (
 // ErrAddress is wrapped if a host has no address that may be dialed.
 var ErrAddress = errors.New("refused address")
 
-//nolint:gochecknoglobals // constants
 var (
 	// reserved are neither private nor on the internet (RFC 6890), or hide an IPv4 address: Teredo and 6to4.
 	reserved = prefixes("0.0.0.0/8", "100.64.0.0/10", "192.0.0.0/24", "198.18.0.0/15", "240.0.0.0/4", "2001::/32", "2002::/16")

@@ -291,7 +291,7 @@ func parsePattern(s string) (pattern, error) {
 	}
 	if strings.HasPrefix(s, "spiffe://") {
 		id, err := spiffe.Parse(s)
-		return pattern{id: id}, err //nolint:wrapcheck // the caller says which side
+		return pattern{id: id}, err
 	}
 	name, err := ParseServices(s)
 	return pattern{name: name}, err
@@ -306,12 +306,12 @@ func ParseServices(s string) (catalog.Name, error) {
 	}
 	if strings.HasPrefix(s, "spiffe://") {
 		id, err := spiffe.Parse(s)
-		return Service(id), err //nolint:wrapcheck // the caller says which side
+		return Service(id), err
 	}
 	if ns, ok := strings.CutSuffix(s, "/*"); ok {
-		return catalog.Name{Namespace: ns, Name: "*"}, catalog.CheckLabel(ns) //nolint:wrapcheck // the caller says which side
+		return catalog.Name{Namespace: ns, Name: "*"}, catalog.CheckLabel(ns)
 	}
-	return catalog.ParseName(s) //nolint:wrapcheck // the caller says which side
+	return catalog.ParseName(s)
 }
 
 func (p *pattern) match(id spiffe.ID) bool {

@@ -104,7 +104,6 @@ func (m meta) withValue(value []byte) meta {
 	return m
 }
 
-//nolint:gochecknoglobals // a constant table
 var pseudoNames = [PseudoUnknown]string{
 	Method: ":method", Path: ":path", Scheme: ":scheme",
 	Authority: ":authority", Status: ":status", Protocol: ":protocol",
@@ -112,8 +111,6 @@ var pseudoNames = [PseudoUnknown]string{
 
 // nameClass is 1 for a byte that a lower-case token may have, 2 for the
 // underscore, 0 for the rest.
-//
-//nolint:gochecknoglobals // a constant table
 var nameClass = nameClasses()
 
 func nameClasses() (t [256]uint8) {

@@ -11,8 +11,6 @@ const eos = 256
 // huffmanLengths has the number of bits of each symbol's code, from RFC 7541
 // appendix B. The code is canonical (codes of one length are consecutive, in
 // the order of their symbols), so the lengths are the code.
-//
-//nolint:gochecknoglobals // a constant table
 var huffmanLengths = [eos + 1]uint8{
 	13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28,
 	28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28,
@@ -47,7 +45,6 @@ type huffmanCode struct {
 	order               [eos + 1]uint16
 }
 
-//nolint:gochecknoglobals // a constant table
 var huffman = buildHuffman()
 
 func buildHuffman() *huffmanCode {

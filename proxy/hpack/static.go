@@ -18,7 +18,6 @@ type staticEntry struct {
 	same uint8
 }
 
-//nolint:gochecknoglobals // a constant table
 var static = staticTable()
 
 func staticTable() (t [staticLen + 1]staticEntry) {
@@ -113,14 +112,10 @@ const (
 )
 
 // staticPseudo has the same for pseudo-header fields; :protocol has none.
-//
-//nolint:gochecknoglobals // a constant table
 var staticPseudo = [PseudoUnknown]uint32{Authority: 1, Method: 2, Path: 4, Scheme: 6, Status: 8}
 
 // staticSlots maps the hash of a name to the first entry with it. The
 // multipliers of staticHash were searched for until no two names met.
-//
-//nolint:gochecknoglobals // a constant table
 var staticSlots = staticIndexes()
 
 func staticIndexes() (t [128]uint8) {

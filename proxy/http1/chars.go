@@ -14,7 +14,6 @@ const (
 	isValue // field-vchar, SP, HTAB
 )
 
-//nolint:gochecknoglobals // a constant table
 var chars = charTable()
 
 func charTable() (t [256]uint8) {

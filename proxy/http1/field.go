@@ -125,8 +125,6 @@ func (f *Fields) Set(name, value []byte) {
 }
 
 // knownNames has the lower-case spelling of each name.
-//
-//nolint:gochecknoglobals // a constant table
 var knownNames = [numKnown]string{
 	Host:                "host",
 	Connection:          "connection",
@@ -149,8 +147,6 @@ var knownNames = [numKnown]string{
 
 // byLength has the known names of each length, so that Lookup compares with two at
 // most.
-//
-//nolint:gochecknoglobals // a constant table
 var byLength = [24][2]Known{
 	2:  {TE},
 	4:  {Host, Date},

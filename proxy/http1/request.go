@@ -202,7 +202,6 @@ func encodeHigh(t []byte) []byte {
 	return out
 }
 
-//nolint:gochecknoglobals // a constant
 var slash = []byte("/")
 
 // interpret derives host, framing and connection handling from the fields.

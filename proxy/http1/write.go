@@ -102,8 +102,6 @@ func StatusText(status int) string {
 }
 
 // statusTexts is the registry that RFC 9110 section 16.2.1 makes.
-//
-//nolint:gochecknoglobals // a constant table
 var statusTexts = [512]string{
 	100: "Continue",
 	101: "Switching Protocols",

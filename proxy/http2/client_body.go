@@ -119,7 +119,6 @@ type asyncReader struct {
 	ended   chan struct{} // one token: it has ended
 }
 
-//nolint:gochecknoglobals // a pool is shared by design: a reader belongs to no connection
 var asyncReaders sync.Pool
 
 func newAsyncReader(body l7.Body) *asyncReader {

@@ -14,8 +14,6 @@ import (
 const maxInterim = 16
 
 // The responses that are refused. They are values, so that a flood of them allocates nothing.
-//
-//nolint:gochecknoglobals // constants
 var (
 	errResponseList    = upstreamError("the head is larger than the limit")
 	errResponseName    = upstreamError("a field name is not a token in lower case")
@@ -154,7 +152,6 @@ func (h *responseHead) completeSwitch(ex *l7.Exchange, end bool) *l7.Error {
 
 const websocketGUID = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
-//nolint:gochecknoglobals // constants
 var (
 	nameAccept     = []byte("Sec-WebSocket-Accept")
 	methodConnect  = []byte("CONNECT")

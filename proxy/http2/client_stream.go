@@ -519,7 +519,6 @@ func unprocessed(e *l7.Error) bool {
 	return e == errUnprocessed || ok && reset.Code == RefusedStream
 }
 
-//nolint:gochecknoglobals // constants
 var (
 	errClientGone  = &l7.Error{Reason: l7.ClientGone}
 	errClosed      = &l7.Error{Reason: l7.EarlyResponse}

@@ -213,7 +213,6 @@ func TestResponses(t *testing.T) {
 	}
 }
 
-//nolint:gochecknoglobals // a constant
 var refused = got{Reason: l7.UpstreamProtocol}
 
 // What is sent of a request.

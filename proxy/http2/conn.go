@@ -18,8 +18,6 @@ import (
 // A connection reads with a buffer of the first size, which has room for the longest
 // frame, and with one of the second while much data comes. It writes with the same two.
 // Data that waits for its consumer is in chunks.
-//
-//nolint:gochecknoglobals // pools are shared by design: a buffer belongs to no connection
 var (
 	buffers      = sock.BufferPool{Size: 18 << 10}
 	largeBuffers = sock.BufferPool{Size: 64 << 10}

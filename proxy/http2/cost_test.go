@@ -119,7 +119,7 @@ func pooled() l7.Handler {
 }
 
 // A stream allocates nothing once there were as many before.
-func TestStreamsAllocateNothing(t *testing.T) { //nolint:paralleltest // it counts the process's allocations
+func TestStreamsAllocateNothing(t *testing.T) {
 	if raceEnabled {
 		t.Log("under the race detector pools drop what they are given")
 		return
@@ -153,7 +153,7 @@ func mallocs() uint64 {
 }
 
 // A connection that waits holds next to nothing, whatever went over it before.
-func TestIdleConnectionsAreSmall(t *testing.T) { //nolint:paralleltest // memory is measured
+func TestIdleConnectionsAreSmall(t *testing.T) {
 	s := serve(t, pooled(), noRecords)
 	const conns = 200
 	before := heap()

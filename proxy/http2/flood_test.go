@@ -19,7 +19,7 @@ import (
 
 // Each flood ends its connection with ENHANCE_YOUR_CALM, in an error of its own
 // and a counter, and holds no memory to speak of.
-func TestFloods(t *testing.T) { //nolint:paralleltest // memory is measured
+func TestFloods(t *testing.T) {
 	const most = 20000
 	before := heap()
 	newStreams := func(each func(r *raw, id uint32)) func(r *raw) {

@@ -14,8 +14,6 @@ import (
 // and a 2xx response to an upgrade that was not accepted. These fields carry them. A proxy that
 // doesn't know them drops them from requests. It doesn't get them in responses either, as its
 // requests have no mesh-names.
-//
-//nolint:gochecknoglobals // constants
 var (
 	nameNames  = []byte("mesh-names")  // of the fields, in their order
 	nameReason = []byte("mesh-reason") // if it is not the registered one

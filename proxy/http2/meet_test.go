@@ -247,7 +247,7 @@ func TestThousandStreams(t *testing.T) {
 }
 
 // An exchange that waits for its response has no goroutine in a proxy.
-func TestStreamsNeedNoGoroutines(t *testing.T) { //nolint:paralleltest // it counts those of the process
+func TestStreamsNeedNoGoroutines(t *testing.T) {
 	const n = 500
 	arrived := make(chan struct{}, n)
 	app := serve(t, l7test.Handler(func(*l7.Exchange) l7.Response {

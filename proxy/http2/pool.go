@@ -64,7 +64,7 @@ type Pool struct {
 }
 
 // NewPool returns a Pool without connections. It panics without Dial.
-func NewPool(cfg PoolConfig) *Pool { //nolint:gocritic // made once per endpoint
+func NewPool(cfg PoolConfig) *Pool {
 	if cfg.Dial == nil {
 		panic("http2: NewPool without Dial")
 	}

@@ -44,7 +44,7 @@ type Server struct {
 }
 
 // NewServer returns a Server. It panics without a Handler.
-func NewServer(cfg ServerConfig) *Server { //nolint:gocritic // made once per listener
+func NewServer(cfg ServerConfig) *Server {
 	if cfg.Handler == nil {
 		panic("http2: NewServer without a Handler")
 	}

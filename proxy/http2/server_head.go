@@ -38,8 +38,6 @@ type requestHead struct {
 
 // The requests that are answered without a handler. They are values, so that a flood of them
 // allocates little.
-//
-//nolint:gochecknoglobals // constants
 var (
 	errHeadTooLarge = badRequest(431, "the head is larger than the limit")
 	errLineTooLong  = badRequest(431, "a field is longer than the limit")
@@ -52,7 +50,6 @@ var (
 	errProtocol     = &l7.Error{Reason: l7.UpgradeRefused}
 )
 
-//nolint:gochecknoglobals // constants
 var (
 	slash     = []byte("/")
 	methodGet = []byte("GET")

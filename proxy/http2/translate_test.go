@@ -24,8 +24,6 @@ import (
 
 // apart are fields that an end makes or takes away, or that net/http does not
 // show as they came.
-//
-//nolint:gochecknoglobals // a constant
 var apart = []string{"sec-websocket-key", "trailer", "pragma", "cache-control", "content-length", "upgrade", "connection", "expect"}
 
 // seen is a request's head as policy was shown it: one line per fact.

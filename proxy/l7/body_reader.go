@@ -18,7 +18,6 @@ const (
 	largeSize  = 64 << 10
 )
 
-//nolint:gochecknoglobals // pools are shared by design: a buffer belongs to no connection
 var (
 	buffers      = sock.BufferPool{Size: bufferSize}
 	largeBuffers = sock.BufferPool{Size: largeSize}

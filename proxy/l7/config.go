@@ -38,7 +38,7 @@ type ServerConfig struct {
 }
 
 // WithDefaults returns cfg with its zero values filled.
-func (cfg ServerConfig) WithDefaults() ServerConfig { //nolint:gocritic // made once per listener
+func (cfg ServerConfig) WithDefaults() ServerConfig {
 	SetDefault(&cfg.HeadTimeout, 10*time.Second)
 	SetDefault(&cfg.IdleTimeout, 5*time.Minute)
 	SetDefault(&cfg.StreamIdle, 5*time.Minute)
@@ -72,7 +72,7 @@ type PoolConfig struct {
 }
 
 // WithDefaults returns cfg with its zero values filled.
-func (cfg PoolConfig) WithDefaults() PoolConfig { //nolint:gocritic // made once per endpoint
+func (cfg PoolConfig) WithDefaults() PoolConfig {
 	SetDefault(&cfg.ConnectTimeout, time.Second)
 	SetDefault(&cfg.IdleTimeout, time.Minute)
 	SetDefault(&cfg.AnswerTimeout, time.Hour)

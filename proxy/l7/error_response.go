@@ -25,7 +25,6 @@ type errorResponse struct {
 	body   []byte // what Next returns next; a view of text
 }
 
-//nolint:gochecknoglobals // constants
 var (
 	nameContentType = []byte("Content-Type")
 	nameChallenge   = []byte("WWW-Authenticate")

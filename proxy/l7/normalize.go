@@ -8,7 +8,6 @@ import (
 	"github.com/meshd/meshd/proxy/http1"
 )
 
-//nolint:gochecknoglobals // a constant
 var nameXFCC = []byte("x-forwarded-client-cert")
 
 // Normalize prepares the request for the handler and the upstream: it normalizes the

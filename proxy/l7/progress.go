@@ -26,7 +26,6 @@ func (ex *Exchange) Begin(info *ConnInfo, client interface{ Gone() bool }, head 
 	ex.Record = Record{Source: info.Source, Rule: -1, Start: sock.TimeOf(began), Method: head.Method, Path: head.Path}
 }
 
-//nolint:gochecknoglobals // constants
 var (
 	httpScheme  = []byte("http")
 	httpsScheme = []byte("https")

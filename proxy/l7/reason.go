@@ -52,7 +52,6 @@ type reasonInfo struct {
 	advice string
 }
 
-//nolint:gochecknoglobals // a constant table
 var reasons = [numReasons + 1]reasonInfo{
 	None:              {"", 0, 0, ""},
 	BadRequest:        {"bad-request", 400, 13, "the request is not valid HTTP/1.1 as this mesh accepts it; correct the client"},

@@ -16,7 +16,7 @@ const linger = 5 * time.Second
 
 type buffer [64<<10 + 1]byte
 
-var buffers = sync.Pool{New: func() any { return new(buffer) }} //nolint:gochecknoglobals // memory, not state
+var buffers = sync.Pool{New: func() any { return new(buffer) }}
 
 type stream interface {
 	net.Conn

@@ -3,7 +3,6 @@ package metrics
 // GRPCStatuses is the number of statuses of gRPC. They are 0 and up.
 const GRPCStatuses = 17
 
-//nolint:gochecknoglobals // a constant table
 var grpcStatuses = [GRPCStatuses]string{
 	"OK", "CANCELLED", "UNKNOWN", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "NOT_FOUND", "ALREADY_EXISTS", "PERMISSION_DENIED",
 	"RESOURCE_EXHAUSTED", "FAILED_PRECONDITION", "ABORTED", "OUT_OF_RANGE", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS",

@@ -26,7 +26,7 @@ func DurationBuckets() []float64 {
 }
 
 // classes are the values of the label "class", by status / 100. 0 is a request that got no response.
-var classes = [flow.Classes]string{"none", "1xx", "2xx", "3xx", "4xx", "5xx"} //nolint:gochecknoglobals // a constant table
+var classes = [flow.Classes]string{"none", "1xx", "2xx", "3xx", "4xx", "5xx"}
 
 // Metrics has the metrics of a proxy. Those of a pair of services are in its [Edge]: look it up once
 // per connection, as a lookup of labels per request costs too much.

@@ -3,8 +3,6 @@ package sock
 import "time"
 
 // epoch is when [Nanotime] began to count.
-//
-//nolint:gochecknoglobals // a constant once the process runs
 var epoch = time.Now()
 
 // Nanotime is a monotonic clock in nanoseconds, never 0. It is cheaper to read, to

@@ -23,7 +23,6 @@ const (
 	lookPause = 5
 )
 
-//nolint:gochecknoglobals // it is loaded once
 var poll = windows.NewLazySystemDLL("ws2_32.dll").NewProc("WSAPoll")
 
 func prepare(raw syscall.RawConn) {

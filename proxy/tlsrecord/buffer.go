@@ -17,7 +17,6 @@ const (
 	hugeCount = 8
 )
 
-//nolint:gochecknoglobals // memory, not state: a buffer belongs to no connection
 var (
 	readBuffers       = sock.BufferPool{Size: headerSize + maxPayload}
 	largeReadBuffers  = sock.BufferPool{Size: largeCount * (headerSize + maxPayload)}

@@ -58,7 +58,6 @@ const (
 	noField
 )
 
-//nolint:gochecknoglobals // constant tables
 var (
 	nameState = []byte("tracestate")
 	known     = [noField]struct {

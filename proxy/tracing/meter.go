@@ -19,8 +19,6 @@ const (
 )
 
 // Bounds are the upper ends of the buckets that the conventions advise for HTTP and RPC.
-//
-//nolint:gochecknoglobals // a constant table
 var Bounds = [...]time.Duration{5e6, 10e6, 25e6, 50e6, 75e6, 100e6, 250e6, 500e6, 750e6, 1e9, 2.5e9, 5e9, 7.5e9, 10e9}
 
 // Bucket returns the index of the bucket for a duration.

@@ -23,7 +23,7 @@ import (
 	"github.com/meshd/meshd/proxy/xds"
 )
 
-var update = flag.Bool("update", false, "write the golden files from the code") //nolint:gochecknoglobals // a flag
+var update = flag.Bool("update", false, "write the golden files from the code")
 
 // readPlan reads one of testdata, and gives it roots.
 func readPlan(t *testing.T, file string, own, strange authority) (plan proxy.Config) {

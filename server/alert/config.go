@@ -62,7 +62,7 @@ func (c Config) Validate() error {
 			p.Add(t.name+".severity", "%q is not known: write %s or %s", t.Severity, client.FactWarn, client.FactFail)
 		}
 	}
-	return p.Err() //nolint:wrapcheck // field errors are the result
+	return p.Err()
 }
 
 // CheckFiles reads the files of all receivers.

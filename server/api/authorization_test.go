@@ -59,7 +59,7 @@ func (w *world) team(t *testing.T) map[string]string {
 }
 
 // The objects that routes are tried with: of the shop, of api, of neither.
-var objects = map[byte]*strings.Replacer{ //nolint:gochecknoglobals // a table
+var objects = map[byte]*strings.Replacer{
 	'S': strings.NewReplacer("{name}", "s", "{namespace}", "shop", "{service}", "cart", "{node}", "n", "{id}", "i", "{destination}", "cart",
 		"{source_namespace}", "shop", "{source}", "web", "{accessor}", "a", "{part}", "config"),
 	'A': strings.NewReplacer("{name}", "x", "{namespace}", "default", "{service}", "api-1", "{node}", "n", "{id}", "i", "{destination}", "api-1",
@@ -78,7 +78,7 @@ const (
 // routeRows says who may use each route, and with which objects. Admins, and the
 // admin socket, may use all of them. The names of services are: namespaces,
 // nodes and sets have no namespace, so that theirs are x for api, s and o.
-var routeRows = map[string]string{ //nolint:gochecknoglobals // a table
+var routeRows = map[string]string{
 	"GET /v1/healthz":      public,
 	"GET /v1/readyz":       public,
 	"GET /v1/openapi.json": public,

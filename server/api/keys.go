@@ -33,5 +33,5 @@ func (a *API) rotateKey(c *call) (any, error) {
 	if id, err := hex.DecodeString(req.Key); err != nil || len(id) != 8 || hex.EncodeToString(id) != req.Key {
 		return nil, badField("key", "not a key ID: write the 16 hexadecimal digits that meshctl operator key status shows")
 	}
-	return a.cfg.Keys.Rotate(c.Context(), req) //nolint:wrapcheck // as the interface says
+	return a.cfg.Keys.Rotate(c.Context(), req)
 }

@@ -110,7 +110,7 @@ func (a *API) transfer(c *call) (any, error) {
 	}
 	leader, err := a.cfg.Cluster.Transfer(c.Context(), req.To)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // as the interface says
+		return nil, err
 	}
 	return client.Transferred{Leader: leader}, nil
 }
@@ -118,7 +118,7 @@ func (a *API) transfer(c *call) (any, error) {
 func (a *API) removeServer(c *call) (any, error) {
 	removed, err := a.cfg.Cluster.Remove(c.Context(), c.PathValue("name"))
 	if err != nil {
-		return nil, err //nolint:wrapcheck // as the interface says
+		return nil, err
 	}
 	return removed, nil
 }

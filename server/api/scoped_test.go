@@ -231,7 +231,7 @@ func (w *world) events(t *testing.T, path, token string) <-chan string {
 
 // ranges puts two resources of each kind, of which a watcher may read the one that
 // is called a.
-var ranges = map[client.Kind]struct { //nolint:gochecknoglobals // a table
+var ranges = map[client.Kind]struct {
 	put   func(tx *state.Tx, name string) error
 	shown string
 }{

@@ -177,7 +177,7 @@ func (t *table[K, V]) get(s *state.Snapshot, ref client.Ref) (*client.Item, erro
 			return &i, nil
 		}
 	}
-	return nil, nil //nolint:nilnil // the contract of get: nil is none
+	return nil, nil
 }
 
 func (t *table[K, V]) stored(r state.Reader, ref client.Ref) []byte {

@@ -116,7 +116,7 @@ func verify(leaf *x509.Certificate, options x509.VerifyOptions) error {
 	case errors.As(err, &flaw) && flaw.Reason == x509.IncompatibleUsage:
 		return fmt.Errorf("%w: it must be issued for clients, with the extended key usage clientAuth", err)
 	default:
-		return err //nolint:wrapcheck // the caller says whose it is
+		return err
 	}
 }
 

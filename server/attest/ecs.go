@@ -99,7 +99,7 @@ func (r Region) caller(ctx context.Context, call sts.Call, challenge ca.Challeng
 	defer cancel()
 	req, err := call.Request(ctx, r.STSAddress, challenge.Audience())
 	if err != nil {
-		return "", err //nolint:wrapcheck // says what was tried
+		return "", err
 	}
 	resp, err := (&http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}).RoundTrip(req)
 	if err != nil {

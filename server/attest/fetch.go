@@ -21,12 +21,12 @@ func get(ctx context.Context, url string, transport http.RoundTripper, header ht
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
-		return nil, nil, err //nolint:wrapcheck // the caller says what it is
+		return nil, nil, err
 	}
 	req.Header = header
 	resp, err := transport.RoundTrip(req)
 	if err != nil {
-		return nil, nil, err //nolint:wrapcheck // likewise
+		return nil, nil, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // it is read as far as it is needed
 	switch resp.StatusCode {

@@ -36,7 +36,7 @@ const (
 )
 
 // algorithms are those of public keys: whoever can check such a token can't make one.
-var algorithms = []jose.SignatureAlgorithm{ //nolint:gochecknoglobals // never changed
+var algorithms = []jose.SignatureAlgorithm{
 	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
 }
 

@@ -50,7 +50,7 @@ type writer struct {
 func (l *Log) open() (*writer, error) {
 	dir := l.config.Dir
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, err //nolint:wrapcheck // the caller says what for
+		return nil, err
 	}
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm()&0o077 != 0 {
 		return nil, errors.Join(err, fmt.Errorf("%s is open to others: run chmod 0700 %s", dir, shell.Path(dir)))
@@ -91,7 +91,7 @@ func (w *writer) findHead(dir string) (cut int64, err error) {
 		}
 		info, err := os.Stat(path)
 		if err != nil {
-			return 0, err //nolint:wrapcheck // tells the path
+			return 0, err
 		}
 		if name == current && end < info.Size() {
 			if cut, err = putAside(path, end); err != nil {
@@ -113,11 +113,11 @@ func (w *writer) findHead(dir string) (cut int64, err error) {
 func putAside(path string, end int64) (int64, error) {
 	data, err := os.ReadFile(path) //nolint:gosec // the log's own file
 	if err != nil {
-		return 0, err //nolint:wrapcheck // tells the path
+		return 0, err
 	}
 	file, err := os.CreateTemp(filepath.Dir(path), torn) // mode 0600
 	if err != nil {
-		return 0, err //nolint:wrapcheck // tells the path
+		return 0, err
 	}
 	_, err = file.Write(data[end:])
 	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
@@ -131,7 +131,7 @@ func (w *writer) create() error {
 	path := filepath.Join(w.log.config.Dir, current)
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR|os.O_APPEND, 0o600) //nolint:gosec // the log's own file
 	if err != nil {
-		return err //nolint:wrapcheck // tells the path
+		return err
 	}
 	info, err := file.Stat()
 	if err != nil {
@@ -180,7 +180,7 @@ func (w *writer) append(records []client.AuditRecord) error {
 		if undo := w.file.Truncate(w.size); undo != nil {
 			return &fatalError{errors.Join(err, undo)}
 		}
-		return err //nolint:wrapcheck // tells the path
+		return err
 	}
 	first := w.head.seq + 1
 	w.size, w.head, w.held, w.key = w.size+int64(len(lines)), h, w.held+held, key
@@ -211,7 +211,7 @@ func (w *writer) rotate() error {
 	w.log.files.Lock()
 	defer w.log.files.Unlock()
 	if err := os.Rename(filepath.Join(dir, current), filepath.Join(dir, fmt.Sprintf("%s%020d%s", finished, w.first, ending))); err != nil {
-		return err //nolint:wrapcheck // tells the path
+		return err
 	}
 	if err := w.file.Close(); err != nil {
 		return &fatalError{err}
@@ -242,7 +242,7 @@ func (w *writer) prune(dir string) error {
 	}
 	for _, name := range names[:old] {
 		if err := os.Remove(filepath.Join(dir, name)); err != nil {
-			return err //nolint:wrapcheck // tells the path
+			return err
 		}
 	}
 	return nil
@@ -255,7 +255,7 @@ func list(dir string) ([]string, error) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, err //nolint:wrapcheck // tells the path
+		return nil, err
 	}
 	var out []string
 	for _, e := range entries {
@@ -268,7 +268,7 @@ func list(dir string) ([]string, error) {
 	case err == nil:
 		out = append(out, current)
 	case !errors.Is(err, fs.ErrNotExist):
-		return nil, err //nolint:wrapcheck // tells the path
+		return nil, err
 	}
 	return out, nil
 }
@@ -288,7 +288,7 @@ func numberOf(name string) uint64 {
 func last(path string) (record client.AuditRecord, line []byte, end int64, err error) {
 	file, err := os.Open(path) //nolint:gosec // the log's own file
 	if err != nil {
-		return record, nil, 0, err //nolint:wrapcheck // tells the path
+		return record, nil, 0, err
 	}
 	defer func() { _ = file.Close() }() // only read
 	for l, at := range backward(file, &err) {
@@ -303,7 +303,7 @@ func last(path string) (record client.AuditRecord, line []byte, end int64, err e
 func first(path string) (client.AuditRecord, error) {
 	file, err := os.Open(path) //nolint:gosec // the log's own file
 	if err != nil {
-		return client.AuditRecord{}, err //nolint:wrapcheck // tells the path
+		return client.AuditRecord{}, err
 	}
 	defer func() { _ = file.Close() }() // only read
 	lines := bufio.NewScanner(file)

@@ -11,7 +11,7 @@ import (
 
 // Key returns the audit key of a cluster key.
 func Key(cluster ca.ClusterKey) (ca.Secret, error) {
-	return cluster.Derive("audit") //nolint:wrapcheck // says what was tried
+	return cluster.Derive("audit")
 }
 
 // LastSigner returns the index of the cluster key that signed the newest record in a folder, or -1 if none of them did. It returns

@@ -194,7 +194,7 @@ func (l *Log) openWithRoom(ctx context.Context) (*writer, error) {
 			l.mu.Lock()
 			l.closed = true
 			l.mu.Unlock()
-			return nil, nil //nolint:nilnil // as Run says
+			return nil, nil
 		case <-time.After(retryTime):
 		}
 	}

@@ -23,7 +23,7 @@ const (
 // backward yields the finished lines of a file, the last first, each with where it
 // begins. A line is valid until the next one. An error ends it, and is put into
 // err.
-func backward(file *os.File, err *error) iter.Seq2[[]byte, int64] { //nolint:gocritic // the error of an iteration
+func backward(file *os.File, err *error) iter.Seq2[[]byte, int64] {
 	return func(yield func([]byte, int64) bool) {
 		info, bad := file.Stat()
 		if bad != nil {
@@ -92,7 +92,7 @@ func (l *Log) Read(ctx context.Context, q client.AuditQuery) ([]client.AuditReco
 				return nil, fmt.Errorf("read the audit log: %s: %w; see meshctl audit verify", file.Name(), bad)
 			}
 			if r.Seq <= q.After || !q.Since.IsZero() && r.Time.Before(q.Since) || q.After == 0 && len(found) == limit || ctx.Err() != nil {
-				return oldest(), ctx.Err() //nolint:wrapcheck // the caller's own
+				return oldest(), ctx.Err()
 			}
 			if matches(&r, q) {
 				if found = append(found, r); len(found) >= 2*limit {
@@ -130,7 +130,7 @@ func (l *Log) openAll() (out []*os.File, err error) {
 			for _, f := range out {
 				_ = f.Close() // only read
 			}
-			return nil, err //nolint:wrapcheck // tells the path
+			return nil, err
 		}
 		out = append(out, file)
 	}

@@ -50,7 +50,7 @@ func Verify(path string, keys ...ca.Secret) (Report, error) {
 	files := []string{path}
 	info, err := os.Stat(path)
 	if err != nil {
-		return Report{}, err //nolint:wrapcheck // tells the path
+		return Report{}, err
 	}
 	if info.IsDir() {
 		names, err := list(path)
@@ -86,7 +86,7 @@ type chain struct {
 func (c *chain) file(path string, newest bool) error {
 	data, err := os.ReadFile(path) //nolint:gosec // the caller names it
 	if err != nil {
-		return err //nolint:wrapcheck // tells the path
+		return err
 	}
 	c.report.Files++
 	number := 0

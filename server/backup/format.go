@@ -137,7 +137,7 @@ func nonce(aead cipher.AEAD, count uint64, last bool) []byte {
 func fileCipher(key ca.ClusterKey, salt, head []byte) (cipher.AEAD, error) {
 	secret, err := key.Derive("snapshot")
 	if err != nil {
-		return nil, err //nolint:wrapcheck // says what was tried
+		return nil, err
 	}
 	sum := sha256.Sum256(head)
 	subkey, err := hkdf.Key(sha256.New, secret.Reveal(), salt, "meshd snapshot 1 "+string(sum[:]), 32)
@@ -148,7 +148,7 @@ func fileCipher(key ca.ClusterKey, salt, head []byte) (cipher.AEAD, error) {
 	if err != nil {
 		return nil, fmt.Errorf("derive the key of a snapshot: %w", err)
 	}
-	return cipher.NewGCM(block) //nolint:wrapcheck // fails for no key of this length
+	return cipher.NewGCM(block)
 }
 
 // chunks reads the chunks of a file without decrypting them.
@@ -259,7 +259,7 @@ func newReader(r io.Reader, keys []ca.ClusterKey) (*reader, error) {
 	for _, key := range keys {
 		id, err := key.ID()
 		if err != nil {
-			return nil, err //nolint:wrapcheck // says what was tried
+			return nil, err
 		}
 		if ids = append(ids, id); id != c.header.ClusterKey {
 			continue

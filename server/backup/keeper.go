@@ -204,7 +204,7 @@ func (k *Keeper) prepare() error {
 func verify(path string, key ca.ClusterKey) error {
 	file, err := os.Open(path) //nolint:gosec // just written
 	if err != nil {
-		return err //nolint:wrapcheck // the caller says what for
+		return err
 	}
 	defer func() { _ = file.Close() }() // only read
 	_, err = Inspect(file, key)

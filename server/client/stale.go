@@ -35,7 +35,7 @@ func (s staleReads) RoundTrip(req *http.Request) (*http.Response, error) {
 	req.URL.RawQuery = q.Encode()
 	resp, err := s.next.RoundTrip(req)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // as the transport says it
+		return nil, err
 	}
 	if seconds, err := strconv.ParseFloat(resp.Header.Get("Mesh-Stale-Age"), 64); err == nil {
 		s.told(time.Duration(seconds * float64(time.Second)))

@@ -99,7 +99,7 @@ func readStream[T any](r io.Reader, alive func(), decode decoder[T]) iter.Seq2[T
 func decodeError(data string) error {
 	e := &Error{}
 	if err := json.Unmarshal([]byte(data), e); err != nil {
-		return err //nolint:wrapcheck // the caller says of which event
+		return err
 	}
 	return e
 }

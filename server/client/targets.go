@@ -58,7 +58,7 @@ func (t *targets) dial(ctx context.Context, network, _ string) (net.Conn, error)
 		}
 	}
 	if len(errs) == 1 {
-		return nil, last //nolint:wrapcheck // net's own words, which name the address
+		return nil, last
 	}
 	return nil, &net.OpError{Op: "dial", Net: network, Err: fmt.Errorf("none of the servers answers: %s", strings.Join(errs, "; "))}
 }

@@ -44,7 +44,7 @@ func (c *Cluster) Lead(ctx context.Context) error {
 	if c.peer != nil {
 		group.Go(func() error { return c.autopilot(ctx) })
 	}
-	return group.Wait() //nolint:wrapcheck // it never fails
+	return group.Wait()
 }
 
 func (c *Cluster) autopilot(ctx context.Context) error {
@@ -154,7 +154,7 @@ func (c *Cluster) removeServer(ctx context.Context, id string, forGood bool) err
 	if err := retract(ctx, c.State, id, forGood); err != nil {
 		return err
 	}
-	return c.Engine.Remove(ctx, id) //nolint:wrapcheck // says what was done
+	return c.Engine.Remove(ctx, id)
 }
 
 // retract removes what a server has announced.
@@ -178,7 +178,7 @@ func retract(ctx context.Context, st *state.State, id string, forGood bool) erro
 		}
 		return state.Servers.Put(tx, name, server)
 	})
-	return err //nolint:wrapcheck // says what was written
+	return err
 }
 
 // members is what nextAction decides from.

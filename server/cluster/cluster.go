@@ -109,7 +109,7 @@ func New(config Config, newState func(store.Engine) *state.State, log *slog.Logg
 func (c Config) Connect(id string, log *slog.Logger) (*transport.Peer, error) {
 	n := c.Network
 	if n == nil {
-		return nil, nil //nolint:nilnil // it is alone
+		return nil, nil
 	}
 	p, err := transport.New(transport.Config{Admission: n.Admission, ID: id, Listener: n.Listener, Advertise: n.Advertise, Dir: c.Dir, Expect: n.Expect, Join: n.Join}, log)
 	if err != nil {
@@ -140,13 +140,13 @@ func (c *Cluster) Run(ctx context.Context) error {
 	})
 	if c.peer != nil {
 		group.Go(func() error {
-			return c.peer.Run(ctx, c.Engine, transport.Local{ //nolint:wrapcheck // says what failed
+			return c.peer.Run(ctx, c.Engine, transport.Local{
 				Cluster: func() string { return c.State.Snapshot().ClusterID() },
 				Status:  c.status, Ask: c.config.Ask, Fleet: c.answer, Refuse: c.refuse,
 			})
 		})
 	}
-	return group.Wait() //nolint:wrapcheck // as above
+	return group.Wait()
 }
 
 // every calls do at an interval until ctx ends, when it returns nil, or do returns an error.
@@ -216,10 +216,10 @@ func reach(by *transport.Peer, other transport.Server) rpc.Peer {
 	return rpc.Peer{
 		Name: raftstore.Name(other.ID),
 		Fleet: func(ctx context.Context, request []byte) ([]byte, error) {
-			return by.Fleet(ctx, other, request) //nolint:wrapcheck // says what was asked
+			return by.Fleet(ctx, other, request)
 		},
 		Ask: func(ctx context.Context, query []byte, emit func([]byte) error) error {
-			return by.Ask(ctx, other, query, emit) //nolint:wrapcheck // says what was asked
+			return by.Ask(ctx, other, query, emit)
 		},
 	}
 }
@@ -252,7 +252,7 @@ func (c *Cluster) answer(ctx context.Context, request []byte) ([]byte, error) {
 	}
 	var result changeResult
 	_ = errors.As(c.explain(c.apply(ctx, change)), &result.Error) // always, if it is an error
-	return json.Marshal(result)                                   //nolint:wrapcheck // our own type
+	return json.Marshal(result)
 }
 
 // refuse returns why a server may not join: an operator has removed it.

@@ -184,7 +184,7 @@ func (c *Cluster) change(ctx context.Context, change memberChange) error {
 // apply makes a change on the leader.
 func (c *Cluster) apply(ctx context.Context, change memberChange) error {
 	if change.Transfer == anyServer {
-		return c.Engine.Transfer(ctx, "") //nolint:wrapcheck // says what was done
+		return c.Engine.Transfer(ctx, "")
 	}
 	name := change.Remove + change.Transfer
 	server, ok := c.named(name)
@@ -207,7 +207,7 @@ func (c *Cluster) apply(ctx context.Context, change memberChange) error {
 	case !answers(server):
 		return conflict("see meshctl members", "%s does not answer the leader and can't lead", name)
 	default:
-		return c.Engine.Transfer(ctx, server.ID) //nolint:wrapcheck // says what was done
+		return c.Engine.Transfer(ctx, server.ID)
 	}
 }
 

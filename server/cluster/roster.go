@@ -113,7 +113,7 @@ func (r *Roster) Answer(_ context.Context, request []byte) (answer []byte, asked
 		return nil, false, nil
 	}
 	answer, err = json.Marshal(r.status())
-	return answer, true, err //nolint:wrapcheck // our own type
+	return answer, true, err
 }
 
 func (r *Roster) statusOf(ctx context.Context, s external.Server) (status transport.Status, err error) {

@@ -157,7 +157,7 @@ func (q *Question) lastChange(access client.Access) change {
 // pair returns the key of the intention for exactly this source and destination.
 func (q *Question) pair() (intentions.Key, error) {
 	key, err := intentions.ParseKey(q.source(), q.Destination.String())
-	return key.In(q.TrustDomain), err //nolint:wrapcheck // only whether there is a key matters
+	return key.In(q.TrustDomain), err
 }
 
 func (q *Question) changeOf(key intentions.Key, access client.Access) change {

@@ -106,7 +106,7 @@ func (x *Terraform) needs(kind client.Kind, tree map[string]any) []hclwrite.Toke
 	return all
 }
 
-var notInLabels = regexp.MustCompile(`[^A-Za-z0-9_]+`) //nolint:gochecknoglobals // compiled once, never changed
+var notInLabels = regexp.MustCompile(`[^A-Za-z0-9_]+`)
 
 // label returns a name for a block that no other one of its kind has.
 func label(id, kind string, taken map[string]bool) string {

@@ -116,7 +116,7 @@ func readKeys(path string) ([]key, error) {
 		id, _ := k.ID() // a key that was read has one
 		keys[i] = key{k, id}
 	}
-	return keys, err //nolint:wrapcheck // names the file
+	return keys, err
 }
 
 func find(keys []key, id string) (key, bool) {
@@ -149,7 +149,7 @@ func (r *Ring) Wrap(purpose string, secret ca.Secret) ([]byte, error) {
 	if !slices.ContainsFunc(r.config.Uses, func(u Use) bool { return u.covers(purpose) }) {
 		return nil, fmt.Errorf("wrap %q: no keyring.Use covers this purpose, so key rotation would miss it; this is a bug in meshd", purpose)
 	}
-	return r.activeKey().Wrap(purpose, secret) //nolint:wrapcheck // says what was tried
+	return r.activeKey().Wrap(purpose, secret)
 }
 
 // Unwrap implements ca.Wrapper with the key that the secret names.
@@ -160,7 +160,7 @@ func (r *Ring) Unwrap(purpose string, wrapped []byte) (ca.Secret, error) {
 		k = r.active // for its error, which names both keys
 	}
 	r.mu.Unlock()
-	return k.Unwrap(purpose, wrapped) //nolint:wrapcheck // says what was tried
+	return k.Unwrap(purpose, wrapped)
 }
 
 func (r *Ring) activeKey() key {

@@ -56,7 +56,7 @@ func (o Rotator) Rotate(ctx context.Context, req client.RotateKeyRequest) (clien
 		})
 	})
 	if err != nil {
-		return client.ClusterKeys{}, err //nolint:wrapcheck // says what was written
+		return client.ClusterKeys{}, err
 	}
 	failpoint.Point(failpoint.KeyActivateAfter)
 	return o.Status(ctx, o.State.Snapshot()), nil
@@ -185,5 +185,5 @@ func (o Rotator) update(ctx context.Context, record state.Keyring, write func(*s
 		}
 		return write(tx)
 	})
-	return err //nolint:wrapcheck // says what was written
+	return err
 }

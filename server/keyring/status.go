@@ -59,7 +59,7 @@ func (r *Ring) Answer(_ context.Context, request []byte) (response []byte, asked
 		return nil, false, nil
 	}
 	response, err = json.Marshal(r.report())
-	return response, true, err //nolint:wrapcheck // our own type
+	return response, true, err
 }
 
 // survey asks all servers. It includes those that are down, but still have a record.

@@ -17,7 +17,7 @@ import (
 
 // accessRows are the calls of agents. All are for the certificate of a node that
 // is known, but for those that are open.
-var accessRows = map[string]struct { //nolint:gochecknoglobals // a table
+var accessRows = map[string]struct {
 	open bool
 	call func(context.Context, meshpb.MeshClient) error
 }{

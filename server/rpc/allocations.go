@@ -43,7 +43,7 @@ func (s *Server) followAllocations(ctx context.Context) error {
 			return nil
 		})
 	}
-	return group.Wait() //nolint:wrapcheck // always nil
+	return group.Wait()
 }
 
 // nodesOf returns the allocations of a cluster that nodes end with, by namespace and node.
@@ -99,12 +99,12 @@ func (f *allocationFollower) round(ctx context.Context) {
 func (f *allocationFollower) compare(ctx context.Context, namespace string, nodes map[string]state.Allocation) (string, error) {
 	if last := f.last[namespace]; maps.Equal(nodes, last.nodes) {
 		if _, index, err := f.cluster.Allocations(ctx, namespace, noAllocation); err != nil || index == last.index {
-			return index, err //nolint:wrapcheck // says what was asked
+			return index, err
 		}
 	}
 	all, index, err := f.cluster.Allocations(ctx, namespace, "")
 	if err != nil {
-		return "", err //nolint:wrapcheck // likewise
+		return "", err
 	}
 	var group errgroup.Group
 	group.SetLimit(maxRewrites)
@@ -115,7 +115,7 @@ func (f *allocationFollower) compare(ctx context.Context, namespace string, node
 		}
 	}
 	if err := group.Wait(); err != nil {
-		return "", err //nolint:wrapcheck // says which node
+		return "", err
 	}
 	return index, nil
 }

@@ -99,7 +99,7 @@ func (s *Server) claimLease(ctx context.Context, c caller, hello *meshpb.Hello) 
 	default:
 		who.before = lease.Session
 	}
-	return who, ctx.Err() //nolint:wrapcheck // the caller is gone
+	return who, ctx.Err()
 }
 
 // livenessOf asks the server that holds a lease whether its agent lives.

@@ -103,7 +103,7 @@ func (l *leases) record(ctx context.Context, admit func(state.Reader) error, who
 		return state.NodeStatuses.Put(tx, node, status.Value)
 	})
 	l.beat(node)
-	return grant{epoch: lease.Epoch, at: at}, err //nolint:wrapcheck // made into a gRPC status by the caller
+	return grant{epoch: lease.Epoch, at: at}, err
 }
 
 func overtaken(node string) error {
@@ -249,7 +249,7 @@ func (l *leases) check(ctx context.Context) error {
 			return nil
 		})
 		if err != nil {
-			return err //nolint:wrapcheck // says what was written
+			return err
 		}
 		for _, node := range lost {
 			l.log.WarnContext(ctx, "node is lost: its instances are used only while nothing better exists", slog.String("node", node))

@@ -109,7 +109,7 @@ func (f *podFollower) compare(ctx context.Context, nodes map[string]state.Alloca
 		case pod.UID != uid:
 			group.Go(func() error {
 				if _, runs, err := f.cluster.Pod(ctx, of.Namespace, name, uid); err != nil || runs {
-					return err //nolint:wrapcheck // says what was asked
+					return err
 				}
 				return f.s.retire(ctx, node, of, true)
 			})
@@ -117,7 +117,7 @@ func (f *podFollower) compare(ctx context.Context, nodes map[string]state.Alloca
 			group.Go(func() error { return f.s.retire(ctx, node, of, false) })
 		}
 	}
-	return group.Wait() //nolint:wrapcheck // says which pod or node
+	return group.Wait()
 }
 
 // maxPodQuestions bounds the requests to an API server at one time.

@@ -136,7 +136,7 @@ func (s *Server) writeProblems(ctx context.Context, all map[string]problemReport
 			return nil
 		})
 		if err != nil {
-			return err //nolint:wrapcheck // says what was written
+			return err
 		}
 	}
 	return nil

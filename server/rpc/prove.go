@@ -99,8 +99,6 @@ func endsIn(rule catalog.JoinRule) string {
 }
 
 // verify checks the sort of proof that the rule asks for.
-//
-//nolint:wrapcheck // prove says which rule refuses
 func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest, roots ca.Hash) (attest.Verified, error) {
 	challenge, err := ca.NewChallenge(roots, n.req.GetCsr())
 	if err != nil {

@@ -111,7 +111,7 @@ func (s *Server) pruneNode(ctx context.Context, node string) error {
 		return nil
 	})
 	if err != nil {
-		return err //nolint:wrapcheck // says what was written
+		return err
 	}
 	s.forgetNode(node)
 	return nil

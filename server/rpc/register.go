@@ -160,7 +160,7 @@ var errAmbiguous = errors.New("a field is there twice, or in another spelling th
 // here must be what other agents read.
 func unambiguous[V any](raw []byte, into *V) error {
 	if err := json.Unmarshal(raw, into); err != nil {
-		return err //nolint:wrapcheck // the caller says what was read
+		return err
 	}
 	var exact V
 	if err := strict.Unmarshal(raw, &exact); err != nil {
@@ -168,11 +168,11 @@ func unambiguous[V any](raw []byte, into *V) error {
 	}
 	folded, err := json.Marshal(into)
 	if err != nil {
-		return err //nolint:wrapcheck // the caller says what was read
+		return err
 	}
 	asWritten, err := json.Marshal(exact)
 	if err != nil {
-		return err //nolint:wrapcheck // the caller says what was read
+		return err
 	}
 	if !bytes.Equal(folded, asWritten) {
 		return errAmbiguous
@@ -245,7 +245,7 @@ func (s *Server) registerChunk(ctx context.Context, c caller, session string, ch
 		return nil
 	})
 	if err != nil {
-		return nil, err //nolint:wrapcheck // made into a gRPC status by the caller, or one already
+		return nil, err
 	}
 	var out []*meshpb.Refusal
 	for i, r := range chunk {

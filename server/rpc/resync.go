@@ -84,7 +84,7 @@ func (r resyncer) serve(st *stream, wire syncStream) error {
 func (r resyncer) fresh(ctx context.Context) (catalog.Position, error) {
 	newest, err := r.topics.state.Fresh(ctx)
 	if err != nil {
-		return catalog.Position{}, err //nolint:wrapcheck // says what was tried
+		return catalog.Position{}, err
 	}
 	for {
 		changed := r.fleet.next()

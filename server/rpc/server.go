@@ -215,7 +215,7 @@ func (s *Server) Run(ctx context.Context) error {
 	})
 	group.Go(func() error { return s.followProblems(ctx) })
 	group.Go(func() error { return s.followAllocations(ctx) })
-	return group.Wait() //nolint:wrapcheck // the parts wrap their own
+	return group.Wait()
 }
 
 // caller is an authenticated node.
@@ -317,7 +317,7 @@ func peerIdentity(ctx context.Context) (ca.Chain, spiffe.ID, error) {
 	}
 	id, err := ca.PeerID(info.State)
 	if err != nil {
-		return nil, spiffe.ID{}, err //nolint:wrapcheck // the caller says what was tried
+		return nil, spiffe.ID{}, err
 	}
 	return info.State.PeerCertificates, id, nil
 }

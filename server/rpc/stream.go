@@ -269,13 +269,13 @@ type update struct {
 func (u update) send(wire syncStream, batched func()) error {
 	if u.batch != nil {
 		if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Batch{Batch: u.batch}}); err != nil {
-			return err //nolint:wrapcheck // gRPC's own
+			return err
 		}
 	}
 	if batched(); u.alive == nil {
 		return nil
 	}
-	return wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Alive{Alive: u.alive}}) //nolint:wrapcheck // gRPC's own
+	return wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Alive{Alive: u.alive}})
 }
 
 // collect returns the stream's next update.

@@ -83,7 +83,7 @@ func (s *Server) Sync(wire syncStream) error {
 	st.markAll() // what changed while the stream was being opened
 	welcome := &meshpb.Welcome{Server: s.config.Server, HeartbeatMs: s.config.Heartbeat.Milliseconds(), LeaseMs: s.config.Lease.Milliseconds()}
 	if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Welcome{Welcome: welcome}}); err != nil {
-		return err //nolint:wrapcheck // gRPC's own
+		return err
 	}
 	go s.receive(st, received, failed)
 	return s.send(st, wire, leave)

@@ -362,15 +362,15 @@ func (s *Server) Watch(wire watchStream) error {
 		case <-w.work:
 		case <-ctx.Done():
 			if cause := context.Cause(ctx); status.Code(cause) != codes.Unknown {
-				return cause //nolint:wrapcheck // a status
+				return cause
 			}
-			return status.FromContextError(wire.Context().Err()).Err() //nolint:wrapcheck // a status
+			return status.FromContextError(wire.Context().Err()).Err()
 		case <-s.stop:
 			return s.refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
 		}
 		for _, q := range s.watchers.queued(w) {
 			if err := wire.Send(q); err != nil {
-				return err //nolint:wrapcheck // gRPC's own
+				return err
 			}
 		}
 	}
@@ -421,7 +421,7 @@ func (s *Server) receiveAnswers(w *watcher, wire watchStream) error {
 	for {
 		m, err := wire.Recv()
 		if err != nil {
-			return err //nolint:wrapcheck // gRPC's own
+			return err
 		}
 		snapshot := s.state.Snapshot()
 		if err := s.admit(snapshot, w.caller); err != nil {

@@ -260,7 +260,7 @@ func (t *Table[K, V]) effective(s *Snapshot, key K, rec Record[V]) Record[V] {
 		rec.Revision = max(rec.Revision, m.revision)
 	}
 	if slices.ContainsFunc(mentions, isBroken) {
-		rec.Raw, _ = json.Marshal(rec.Value) //nolint:errchkjson // it was read from JSON
+		rec.Raw, _ = json.Marshal(rec.Value)
 	}
 	return rec
 }
@@ -298,7 +298,7 @@ func (s *Snapshot) residualDeny(key intentions.Key, rec Record[intentions.Intent
 	key.Source = labelAlias(label, 0)
 	rec.Value = denyOf(rec.Value, Target{TargetNamespace, namespace})
 	rec.Value.Source, rec.Revision = key.SourceString(), max(rec.Revision, revision)
-	rec.Raw, _ = json.Marshal(rec.Value) //nolint:errchkjson // it was read from JSON
+	rec.Raw, _ = json.Marshal(rec.Value)
 	return key, rec, true
 }
 

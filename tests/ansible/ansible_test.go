@@ -32,7 +32,7 @@ func TestMain(m *testing.M) {
 }
 
 // packages is the folder of what build has built.
-var packages string //nolint:gochecknoglobals // set once, by TestMain
+var packages string
 
 // distribution is the folder of the distribution's Ansible.
 const distribution = "/usr/bin"

@@ -152,5 +152,5 @@ func (s *Searcher) Tree(root string, but func(path string) bool) ([]Find, error)
 		finds = append(finds, found...)
 		return err
 	})
-	return finds, err //nolint:wrapcheck // of the function above
+	return finds, err
 }

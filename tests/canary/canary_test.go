@@ -19,7 +19,7 @@ import (
 	"github.com/meshd/meshd/tests/canary"
 )
 
-var token = []byte("canary-token-0123456789-~~~???>>>") //nolint:gochecknoglobals // never changed
+var token = []byte("canary-token-0123456789-~~~???>>>")
 
 func searcher(t *testing.T) *canary.Searcher {
 	t.Helper()

@@ -14,7 +14,7 @@ import (
 
 // seeds is how many sequences TestMutations sends, of perSeed inputs each. The
 // default takes some seconds; a night takes more.
-var seeds = flag.Int("seeds", 6, "how many sequences of mutated requests to send") //nolint:gochecknoglobals // a flag
+var seeds = flag.Int("seeds", 6, "how many sequences of mutated requests to send")
 
 const perSeed = 60
 

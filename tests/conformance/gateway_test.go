@@ -85,7 +85,7 @@ func troubles() []trouble {
 // TestGatewayNeighbours: clients that ask as fast as they can lose no request beside trouble. What they keep of the gateway's capacity is
 // its CPU time for each of their requests alone, over that beside the trouble. Short windows are too noisy to judge that by, so it has to
 // be 80 % only with MESH_NEIGHBOURS_WINDOW=3s or the like.
-func TestGatewayNeighbours(t *testing.T) { //nolint:paralleltest // CPU is measured
+func TestGatewayNeighbours(t *testing.T) {
 	window, err := time.ParseDuration(os.Getenv("MESH_NEIGHBOURS_WINDOW"))
 	judged := err == nil
 	if !judged {

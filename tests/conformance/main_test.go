@@ -13,7 +13,7 @@ import (
 )
 
 // meshProxy is the path of the program under test, built from this tree.
-var meshProxy string //nolint:gochecknoglobals // set once, by TestMain
+var meshProxy string
 
 func TestMain(m *testing.M) {
 	flag.Parse()

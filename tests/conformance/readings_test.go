@@ -69,8 +69,6 @@ func underscores() []vector {
 }
 
 // The habits of applications with paths. Each has some, in an order of its own.
-//
-//nolint:gochecknoglobals // constants
 var (
 	slashes    = regexp.MustCompile("/+")
 	parameters = regexp.MustCompile(";[^/]*")

@@ -107,7 +107,7 @@ func TestGigabytes(t *testing.T) {
 		if _, err := io.Copy(down, newPattern(gib)); err != nil {
 			t.Error(err)
 		}
-		_ = down.(*net.TCPConn).CloseWrite() //nolint:errcheck,forcetypeassert // a TCP connection by its making
+		_ = down.(*net.TCPConn).CloseWrite() //nolint:errcheck // a TCP connection by its making
 		if got := <-up; got != sum+"<nil>" {
 			t.Errorf("the server got %s, want %s", got, sum)
 		}

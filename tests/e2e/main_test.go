@@ -12,7 +12,7 @@ import (
 )
 
 // bin is the folder of the binaries under test, built from this tree.
-var bin string //nolint:gochecknoglobals // set once, by TestMain
+var bin string
 
 func TestMain(m *testing.M) {
 	flag.Parse()

@@ -258,7 +258,7 @@ func (m *real) upgrade(t *testing.T) {
 	if !strings.HasPrefix(answer, "HTTP/1.1 101 ") {
 		t.Errorf("the answer: %q", answer)
 	}
-	if err := c.(*net.TCPConn).CloseWrite(); err != nil { //nolint:errcheck,forcetypeassert // a TCP connection by its making
+	if err := c.(*net.TCPConn).CloseWrite(); err != nil { //nolint:errcheck // a TCP connection by its making
 		t.Fatal(err)
 	}
 	if err := app.SetReadDeadline(time.Now().Add(10 * time.Second)); err != nil {

@@ -215,7 +215,7 @@ func (l *traffic) run(ctx context.Context, dial func(string) (net.Conn, error)) 
 		l.requests.Add(1)
 	})
 	h2 := &http.Client{Timeout: 10 * time.Second, Transport: prior()}
-	h2.Transport.(*http.Transport).DialContext = func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) } //nolint:errcheck,forcetypeassert // by its making
+	h2.Transport.(*http.Transport).DialContext = func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) } //nolint:errcheck // by its making
 	defer h2.CloseIdleConnections()
 	every(soakHTTP2, 8, func(i int) {
 		if problem := get(h2, "http://127.0.0.1:9193/"+strconv.Itoa(i)); problem != "" {
@@ -288,7 +288,7 @@ func session(dial func(string) (net.Conn, error), text string) error {
 	if _, err := io.WriteString(c, text); err != nil {
 		return err
 	}
-	if err := c.(*net.TCPConn).CloseWrite(); err != nil { //nolint:errcheck,forcetypeassert // a TCP connection by its making
+	if err := c.(*net.TCPConn).CloseWrite(); err != nil { //nolint:errcheck // a TCP connection by its making
 		return err
 	}
 	got, err := io.ReadAll(c)

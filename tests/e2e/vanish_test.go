@@ -205,7 +205,7 @@ func TestServerVanishes(t *testing.T) {
 			}
 		}
 		if c.reset {
-			_ = app.(*net.TCPConn).SetLinger(0) //nolint:errcheck,forcetypeassert // a TCP connection by its making
+			_ = app.(*net.TCPConn).SetLinger(0) //nolint:errcheck // a TCP connection by its making
 		}
 		_ = app.Close()
 		if rest, err := io.ReadAll(client); !errors.Is(err, syscall.ECONNRESET) {

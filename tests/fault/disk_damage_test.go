@@ -16,7 +16,7 @@ import (
 )
 
 // healing is the command that a damaged server prints.
-var healing = regexp.MustCompile(`run '([^']+)' and start this server`) //nolint:gochecknoglobals // compiled once, never changed
+var healing = regexp.MustCompile(`run '([^']+)' and start this server`)
 
 // TestDamageIsHealed is the part of F9 that needs other servers: a bit of what one
 // of three keeps is flipped while it is down. It refuses to start and says which

@@ -142,5 +142,5 @@ func save(t *testing.T, s *cluster.Server) []byte {
 func restore(ctx context.Context, s *cluster.Server, snapshot []byte) (client.Restored, error) {
 	ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
 	defer cancel()
-	return s.API().RestoreSnapshot(ctx, bytes.NewReader(snapshot)) //nolint:wrapcheck // it says what it did
+	return s.API().RestoreSnapshot(ctx, bytes.NewReader(snapshot))
 }

@@ -25,7 +25,7 @@ type Network struct {
 	next   int
 }
 
-var networks atomic.Int32 //nolint:gochecknoglobals // keeps the names of networks apart
+var networks atomic.Int32
 
 // NewNetwork makes a bridge in a namespace of its own. Programs are looked up in
 // bin first. All of it is gone when the test is.

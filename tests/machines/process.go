@@ -62,7 +62,7 @@ func (h *Host) Start(label, name string, args ...string) *Process {
 // spawns starts commands on one thread that lives as long as the tests: Linux
 // kills the children of a thread that ends (PR_SET_PDEATHSIG, prctl(2)), and
 // threads of Host.Inside do end.
-var spawns = sync.OnceValue(func() chan<- func() { //nolint:gochecknoglobals // there is one such thread
+var spawns = sync.OnceValue(func() chan<- func() {
 	work := make(chan func())
 	go func() {
 		runtime.LockOSThread()

@@ -14,7 +14,7 @@ import (
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
-var update = flag.Bool("update", false, "write the provider's reference in terraform/docs anew") //nolint:gochecknoglobals // a flag of the tests
+var update = flag.Bool("update", false, "write the provider's reference in terraform/docs anew")
 
 // TestReference holds terraform/docs to what the provider says of itself, and checks that
 // every example is one.

@@ -86,9 +86,9 @@ func (s *signer) take() []time.Time {
 }
 
 var (
-	node = spiffe.Node(agenttest.TrustDomain, "vm-a")                //nolint:gochecknoglobals // a constant
-	web  = spiffe.Service(agenttest.TrustDomain, "default", "web")   //nolint:gochecknoglobals // a constant
-	api  = spiffe.Service(agenttest.TrustDomain, "default", "api-2") //nolint:gochecknoglobals // a constant
+	node = spiffe.Node(agenttest.TrustDomain, "vm-a")
+	web  = spiffe.Service(agenttest.TrustDomain, "default", "web")
+	api  = spiffe.Service(agenttest.TrustDomain, "default", "api-2")
 )
 
 type bench struct {

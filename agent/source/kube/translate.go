@@ -181,7 +181,7 @@ func (t translation) instance(e endpoint, labels source.Labels, chosen map[strin
 	maps.DeleteFunc(d.Meta, func(_, value string) bool { return value == "" })
 	s, err := labels.Apply(source.Service{Definition: d, Origin: t.origin}, numbers)
 	if err != nil {
-		return s, err //nolint:wrapcheck // names the service and the annotation
+		return s, err
 	}
 	// One that is not ready stays, as critical: to remove it would cut its connections.
 	s.Checks = []catalog.CheckState{{Name: "kubernetes", Health: catalog.HealthCritical, Output: "the endpoint is not ready"}}

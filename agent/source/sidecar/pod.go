@@ -103,7 +103,7 @@ func stateOf(labels source.Labels, s source.Service) (source.State, error) {
 	}
 	s, err := labels.Apply(s, nil)
 	if err != nil {
-		return source.State{}, err //nolint:wrapcheck // names the workload and the label
+		return source.State{}, err
 	}
 	return source.State{Services: []source.Service{s}}, nil
 }

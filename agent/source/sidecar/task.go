@@ -149,7 +149,7 @@ func (t *Task) get(ctx context.Context, path string, into any) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	_, err := t.api.Get(ctx, path, nil, into)
-	return err //nolint:wrapcheck // says what was asked
+	return err
 }
 
 // publish adds to the declared service how the task is. One that stops never comes back.

@@ -155,7 +155,6 @@ func (s *sample) has(name string) bool {
 	return slices.ContainsFunc(s.labels, func(l label) bool { return l.name == name })
 }
 
-//nolint:gochecknoglobals // constant tables
 var (
 	withQuotes    = strings.NewReplacer(`\\`, `\\`, `\n`, `\n`, `\"`, `\"`, `\`, `\\`, `"`, `\"`, "\x00", "\ufffd")
 	withoutQuotes = strings.NewReplacer(`\\`, `\\`, `\n`, `\n`, `\"`, `"`, `\`, `\\`, "\x00", "\ufffd")
@@ -221,7 +220,6 @@ func (p *parser) add() {
 	p.out.add(name, m, append(line, '\n'))
 }
 
-//nolint:gochecknoglobals // a constant table
 var ofPrometheus = []string{
 	"up", "ALERTS", "ALERTS_FOR_STATE", "scrape_duration_seconds", "scrape_samples_scraped", "scrape_samples_post_metric_relabeling", "scrape_series_added",
 }

@@ -18,8 +18,6 @@ import (
 )
 
 // merges have the text of the proxy, that of an application, and the result. @ stands for the labels of the instance.
-//
-//nolint:gochecknoglobals // a constant table
 var merges = []struct{ proxy, app, want string }{
 	{"", "\ufeff# HELP a C:\\x\r\n#TYPE a gauge\r\n# TYPE a gauge\r\n a { b = \"}#\\\"\\x\xff\", } 0x1p4 17 ", "# HELP a C:\\\\x\n# TYPE a gauge\na{b=\"}#\\\"\\\\x\ufffd\",@} 16\n"},
 	{"# TYPE a gauge\na 1\nb 1", "# TYPE a gauge\na 2", "# TYPE a gauge\na 1\na{@} 2\nb 1\n"},

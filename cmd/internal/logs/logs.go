@@ -78,7 +78,7 @@ type marked struct {
 func (m *marked) Write(line []byte) (int, error) {
 	m.line = append(append(m.line[:0], priority(m.level)...), line...)
 	if _, err := m.out.Write(m.line); err != nil {
-		return 0, err //nolint:wrapcheck // the file's own
+		return 0, err
 	}
 	return len(line), nil
 }
@@ -95,7 +95,7 @@ func (h handler) Handle(ctx context.Context, r slog.Record) error {
 	h.out.mu.Lock()
 	defer h.out.mu.Unlock()
 	h.out.level = r.Level
-	return h.Handler.Handle(ctx, r) //nolint:wrapcheck // it is only passed on
+	return h.Handler.Handle(ctx, r)
 }
 
 // WithAttrs implements slog.Handler.

@@ -34,7 +34,6 @@ const (
 	rejected
 )
 
-//nolint:gochecknoglobals // a constant table
 var budgets = [...]budget{served: {words: 64, edge: 1024, proxy: 8192}, rejected: {words: 32, edge: 160, proxy: 1024}}
 
 // Link names an Edge. Only attempts and ejections have a Node and an Instance.

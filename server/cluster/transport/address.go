@@ -142,7 +142,7 @@ func (r *joinResolver) resolve(ctx context.Context, entry string) ([]string, err
 	}
 	_, records, err := r.resolver.LookupSRV(ctx, "", "", entry)
 	if err != nil && len(records) == 0 {
-		return nil, err //nolint:wrapcheck // the caller tells the name
+		return nil, err
 	}
 	var targets []string
 	var errs []error
@@ -160,7 +160,7 @@ func (r *joinResolver) addresses(ctx context.Context, host, port string) ([]stri
 	}
 	ips, err := r.resolver.LookupNetIP(ctx, "ip", host)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // the caller tells the name
+		return nil, err
 	}
 	targets := make([]string, 0, len(ips))
 	for _, ip := range ips {

@@ -60,7 +60,7 @@ func (p *Peer) hello(ctx context.Context, to Member, own *meshpb.Introduction) (
 	}
 	id, err := ca.PeerID(info.State)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // says what is wrong
+		return nil, err
 	}
 	if err := checkIntroduction(reply, id.Name); err != nil {
 		return nil, err
@@ -187,7 +187,7 @@ func callError(ctx context.Context, err error) error {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			return fmt.Errorf("it did not answer in time: %w", ctx.Err())
 		}
-		return context.Cause(ctx) //nolint:wrapcheck // the caller's
+		return context.Cause(ctx)
 	}
 	if status.Code(err) == codes.Unavailable {
 		return fmt.Errorf("the connection broke: %s", status.Convert(err).Message())

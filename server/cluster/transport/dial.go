@@ -125,14 +125,14 @@ func appendGreeting(b []byte, id string) []byte {
 func readGreeting(r io.Reader) (id string, err error) {
 	var head [2]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return "", err //nolint:wrapcheck // the connection's own words
+		return "", err
 	}
 	if head[0] != greetingVersion {
 		return "", fmt.Errorf("it greets in version %d, this program knows %d", head[0], greetingVersion)
 	}
 	name := make([]byte, head[1])
 	if _, err := io.ReadFull(r, name); err != nil {
-		return "", err //nolint:wrapcheck // the connection's own words
+		return "", err
 	}
 	if err := checkID(string(name)); err != nil {
 		return "", err

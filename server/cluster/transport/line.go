@@ -69,7 +69,7 @@ func (l *line) forward(ctx context.Context, client meshpb.PeerClient, request []
 		return nil, errNotSent
 	}
 	delete(l.sent, t.call.GetId())
-	return nil, ctx.Err() //nolint:wrapcheck // the caller's
+	return nil, ctx.Err()
 }
 
 // enter queues a request if the line is open. Otherwise it returns nil, and opens it for later ones.
@@ -180,7 +180,7 @@ func (l *line) receive(stream lineClient) error {
 	for {
 		m, err := stream.Recv()
 		if err != nil {
-			return err //nolint:wrapcheck // gRPC's own
+			return err
 		}
 		l.mu.Lock()
 		for _, a := range m.GetAnswers() {
@@ -206,7 +206,7 @@ func (s *service) ForwardAll(stream lineServer) error {
 	stopping := s.stopping
 	for m := new(meshpb.ForwardAnswers); ; {
 		if err := stream.Send(m); err != nil {
-			return err //nolint:wrapcheck // gRPC's own
+			return err
 		}
 		select {
 		case <-stopping:

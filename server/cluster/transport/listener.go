@@ -62,7 +62,7 @@ func (l *listener) run(ctx context.Context, drained <-chan struct{}) error {
 	}
 	l.end()
 	group.Wait()
-	return err //nolint:wrapcheck // says which port has failed
+	return err
 }
 
 // begin notes a connection that has proved nothing yet.
@@ -185,5 +185,5 @@ func (a *admitted) Close() error {
 	a.of.mu.Lock()
 	delete(a.of.open, a)
 	a.of.mu.Unlock()
-	return a.Conn.Close() //nolint:wrapcheck // a connection's own words
+	return a.Conn.Close()
 }

@@ -154,13 +154,13 @@ func (c *connection) awaitReady(ctx context.Context, retry bool) error {
 // connectError returns why there is no connection.
 func (c *connection) connectError(ctx context.Context) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
-		return ctx.Err() //nolint:wrapcheck // the caller's
+		return ctx.Err()
 	}
 	if err := c.failed.Load(); err != nil {
 		return *err
 	}
 	if ctx.Err() != nil {
-		return ctx.Err() //nolint:wrapcheck // the caller's
+		return ctx.Err()
 	}
 	return fmt.Errorf("no answer within %s", connectTimeout)
 }
@@ -199,7 +199,7 @@ func (c *connection) forward(ctx context.Context, request []byte) (reply []byte,
 	}
 	var flag sentFlag
 	r, err := c.client.Forward(context.WithValue(ctx, sentKey{}, &flag), &meshpb.ForwardRequest{Request: request})
-	return r.GetReply(), flag.Load(), err //nolint:wrapcheck // Forward tests its code
+	return r.GetReply(), flag.Load(), err
 }
 
 // sentFlag is set when a request was passed to a connection.

@@ -75,7 +75,7 @@ func openPromises(dir, id string, expect int) (*promises, error) {
 func parsePromise(data []byte) (promise, error) {
 	var p promise
 	if err := json.Unmarshal(data, &p); err != nil {
-		return promise{}, err //nolint:wrapcheck // the caller tells the file
+		return promise{}, err
 	}
 	if p.Founder == "" {
 		if p.Attempt != 0 || len(p.Servers) > 0 || p.Complete {

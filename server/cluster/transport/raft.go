@@ -118,7 +118,7 @@ func (s *raftStream) Close() error {
 	s.of.mu.Lock()
 	delete(s.of.open, s)
 	s.of.mu.Unlock()
-	return s.Conn.Close() //nolint:wrapcheck // a connection's own words
+	return s.Conn.Close()
 }
 
 // add notes an open connection. After Close it closes conn instead.
@@ -207,7 +207,7 @@ func (s *raftStream) checkGreeting(id string) error {
 	if found != id {
 		return fmt.Errorf("%w: %s; it lost its state, or has another's address", ErrOtherServer, found)
 	}
-	return s.SetReadDeadline(time.Time{}) //nolint:wrapcheck // a connection's own words
+	return s.SetReadDeadline(time.Time{})
 }
 
 // Close implements net.Listener.
@@ -230,9 +230,9 @@ func (s *raftStreams) Close() error {
 // peer.
 func closeAbruptly(conn net.Conn) error {
 	if secure, ok := conn.(interface{ NetConn() net.Conn }); ok {
-		return secure.NetConn().Close() //nolint:wrapcheck // a connection's own words
+		return secure.NetConn().Close()
 	}
-	return conn.Close() //nolint:wrapcheck // a connection's own words
+	return conn.Close()
 }
 
 // Addr implements net.Listener: it is the address that other servers dial.

@@ -202,7 +202,7 @@ func (s *service) Join(ctx context.Context, r *meshpb.PeerJoinRequest) (*meshpb.
 	if err != nil {
 		return nil, status.Errorf(codes.Unavailable, "the leader, %s at %s, can't be reached: %v", leader, address, err)
 	}
-	return c.client.Join(ctx, &meshpb.PeerJoinRequest{Id: r.GetId(), Address: r.GetAddress(), Forwarded: true}) //nolint:wrapcheck // a status already
+	return c.client.Join(ctx, &meshpb.PeerJoinRequest{Id: r.GetId(), Address: r.GetAddress(), Forwarded: true})
 }
 
 // admit makes a server a member, or changes its address; only the leader does. A new member has

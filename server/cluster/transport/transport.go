@@ -231,7 +231,7 @@ func (p *Peer) serve(ctx context.Context, svc meshpb.PeerServer, keep func(conte
 	})
 	group.Go(func() error { return keep(ctx) })
 	group.Go(func() error { p.followKeys(ctx, l); return nil })
-	return group.Wait() //nolint:wrapcheck // each says what failed
+	return group.Wait()
 }
 
 // hasCluster reports whether this server has the state of a cluster, once the store has read it.

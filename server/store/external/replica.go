@@ -185,7 +185,7 @@ func (e *Engine) regenerate(ctx context.Context, from store.Position, all store.
 		pairs = e.config.Carry(pairs)
 	}
 	if _, err := store.Replace(ctx, detached{e}, all.Position, pairs); err != nil {
-		return err //nolint:wrapcheck // says what was done
+		return err
 	}
 	return errReplaced
 }
@@ -231,7 +231,7 @@ func (e *Engine) watch(l *link) error {
 	if ctx.Err() != nil {
 		return nil // it was ended
 	}
-	return err //nolint:wrapcheck // the log names the store
+	return err
 }
 
 // reach waits until the replica covers a position that the store has told after the replica was at

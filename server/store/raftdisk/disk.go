@@ -123,7 +123,7 @@ func openLog(dir string, files *segments, meta *metaFile, logger hclog.Logger) (
 	if finished {
 		files.end.Store(0)
 	}
-	return wal.Open(dir, wal.WithMetaStore(meta), wal.WithSegmentFiler(segment.NewFiler(dir, files)), //nolint:wrapcheck // the caller says what failed
+	return wal.Open(dir, wal.WithMetaStore(meta), wal.WithSegmentFiler(segment.NewFiler(dir, files)),
 		wal.WithSegmentSize(int(files.size)), wal.WithLogger(logger)) //nolint:gosec // from an int
 }
 

@@ -50,7 +50,7 @@ func (f *segmentFile) fill(end int64) error {
 	}
 	f.filled = min(end+zeroAhead, f.size)
 	if _, err := f.WritableFile.WriteAt(make([]byte, f.filled-end), end); !isFull(err) {
-		return err //nolint:wrapcheck // names the file
+		return err
 	}
 	return nil // the entries may still fit
 }
@@ -62,7 +62,7 @@ func (f *segmentFile) Sync() error {
 	}
 	begun := time.Now()
 	if err := f.WritableFile.Sync(); err != nil {
-		return err //nolint:wrapcheck // names the file
+		return err
 	}
 	if f.segments.observeSync != nil {
 		f.segments.observeSync(time.Since(begun))

@@ -119,7 +119,7 @@ func (l *Log) StoreLogs(entries []*raft.Log) error {
 		}
 		id, written := l.meta.newest()
 		if err := l.WAL.StoreLogs(sealed); err != nil {
-			return err //nolint:wrapcheck // guard does
+			return err
 		}
 		if !written {
 			if err := l.meta.noteWritten(id); err != nil {
@@ -144,7 +144,7 @@ func (l *Log) DeleteRange(first, last uint64) error {
 			return err
 		}
 		if err := l.WAL.DeleteRange(first, last); err != nil {
-			return err //nolint:wrapcheck // guard does
+			return err
 		}
 		return failpoint.Err(failpoint.TruncateAfter)
 	})

@@ -189,7 +189,7 @@ func (m *metaFile) replace(data []byte) error {
 func overwrite(path string, data []byte) error {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600) //nolint:gosec // a fixed name in the operator's directory
 	if err != nil {
-		return err //nolint:wrapcheck // tells the path
+		return err
 	}
 	_, err = f.WriteAt(data, 0)
 	if err == nil {

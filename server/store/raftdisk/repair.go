@@ -186,7 +186,7 @@ func finishRotation(meta types.MetaStore, filer types.SegmentFiler, known types.
 	last := tail.LastIndex()
 	sealed, index, err := tail.Sealed()
 	if err := errors.Join(err, tail.Close()); err != nil || !sealed {
-		return false, err //nolint:wrapcheck // raft-wal's own words
+		return false, err
 	}
 	next := types.PersistentState{NextSegmentID: known.NextSegmentID + 1, Segments: slices.Clone(known.Segments)}
 	finished := &next.Segments[n-1]

@@ -173,7 +173,7 @@ func (s *segments) Create(dir, name string, size uint64) (types.WritableFile, er
 	}
 	made, err := s.FS.Create(dir, name, size)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // names the file
+		return nil, err
 	}
 	return &segmentFile{WritableFile: made, segments: s}, nil
 }
@@ -182,7 +182,7 @@ func (s *segments) Create(dir, name string, size uint64) (types.WritableFile, er
 func (s *segments) OpenWriter(dir, name string) (types.WritableFile, error) {
 	opened, err := os.OpenFile(filepath.Join(dir, name), os.O_RDWR, 0) //nolint:gosec // the log's own file
 	if err != nil {
-		return nil, err //nolint:wrapcheck // names the file
+		return nil, err
 	}
 	info, err := opened.Stat()
 	if err != nil {

@@ -75,7 +75,7 @@ func (s Snapshots) Create(version raft.SnapshotVersion, index, term uint64, memb
 	}
 	sink, err := s.FileSnapshotStore.Create(version, index, term, members, membersIndex, trans)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // Raft says what it was doing
+		return nil, err
 	}
 	if _, err := sink.Write(head); err != nil {
 		return nil, errors.Join(fmt.Errorf("begin snapshot %s: %w", sink.ID(), err), sink.Cancel())
@@ -95,7 +95,7 @@ func (s sealedSink) Close() error {
 	if err := system.SyncDir(s.dir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return errors.Join(err, s.Cancel())
 	}
-	return s.SnapshotSink.Close() //nolint:wrapcheck // Raft says what it was doing
+	return s.SnapshotSink.Close()
 }
 
 // Open implements raft.SnapshotStore. It returns store.ErrCorrupt if the state does not
@@ -103,7 +103,7 @@ func (s sealedSink) Close() error {
 func (s Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, file, err := s.FileSnapshotStore.Open(id)
 	if err != nil {
-		return nil, nil, err //nolint:wrapcheck // Raft says what it was doing
+		return nil, nil, err
 	}
 	length, err := checkSeal(file, meta)
 	if err != nil {

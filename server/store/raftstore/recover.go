@@ -74,7 +74,7 @@ func Inspect(dir, id string) (found Inspection, err error) {
 	}
 	last, err := d.Log.LastIndex()
 	if err != nil {
-		return found, err //nolint:wrapcheck // says what was read
+		return found, err
 	}
 	if last > found.Last {
 		var entry raft.Log

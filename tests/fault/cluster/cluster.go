@@ -265,7 +265,7 @@ type Election struct {
 	Term   uint64
 }
 
-var electionWon = regexp.MustCompile(`msg="election won" .*\bterm=(\d+)`) //nolint:gochecknoglobals // compiled once, never changed
+var electionWon = regexp.MustCompile(`msg="election won" .*\bterm=(\d+)`)
 
 // Elections returns those that were won so far, in the order of terms, by what the
 // servers' logs say. Two leaders of one term are the end of the test.
@@ -372,5 +372,5 @@ func copyFile(from, to string) error {
 	if _, err := io.Copy(out, in); err != nil {
 		return fmt.Errorf("keep a log: %w", err)
 	}
-	return out.Close() //nolint:wrapcheck // of os, with the path
+	return out.Close()
 }

@@ -24,8 +24,8 @@ const namespace = "load"
 // registers are the keys that clients compare and set; together are written in one
 // transaction with one value, toggle with few values over and over.
 var (
-	registers = []string{"r0", "r1", "r2", "r3", "r4", "r5", "r6", "r7"} //nolint:gochecknoglobals // never changed
-	together  = []string{"p0", "p1"}                                     //nolint:gochecknoglobals // never changed
+	registers = []string{"r0", "r1", "r2", "r3", "r4", "r5", "r6", "r7"}
+	together  = []string{"p0", "p1"}
 )
 
 const toggle = "t0"

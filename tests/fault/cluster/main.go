@@ -18,7 +18,7 @@ import (
 )
 
 // programs is the folder of the programs under test, built from this tree.
-var programs string //nolint:gochecknoglobals // set once, by Main
+var programs string
 
 // programsEnv hands the folder to the process that runs in the namespaces.
 const programsEnv = "MESHD_FAULT_PROGRAMS"
@@ -102,5 +102,5 @@ func begin(more func(dir string) error) error {
 	if err := os.Setenv(programsEnv, dir); err != nil {
 		return fmt.Errorf("name the programs: %w", err)
 	}
-	return machines.Isolate() //nolint:wrapcheck // it says what it did
+	return machines.Isolate()
 }

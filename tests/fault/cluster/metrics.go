@@ -18,7 +18,7 @@ func (s *Server) Metric(ctx context.Context, name string) (float64, error) {
 	}
 	for line := range bytes.Lines(text) {
 		if rest, ok := bytes.CutPrefix(line, []byte(name+" ")); ok {
-			return strconv.ParseFloat(string(bytes.TrimSpace(rest)), 64) //nolint:wrapcheck // it says what it read
+			return strconv.ParseFloat(string(bytes.TrimSpace(rest)), 64)
 		}
 	}
 	return 0, fmt.Errorf("%w: the metrics of %s lack %s", errAnswer, s.Name, name)
