@@ -118,36 +118,36 @@ setup-fleet:
 
 .PHONY: test-arch
 test-arch: ## hold the code and docs/ARCHITECTURE.md equal
-	go test -count=1 ./tests/arch/...
+	go test -tags integration -count=1 ./tests/arch/...
 
 .PHONY: test-unit
 test-unit: ## the tests of every package; needs no root
-	packages=$$($(UNIT)); go test -timeout 10m $$packages
+	packages=$$($(UNIT)); go test -tags integration -timeout 10m $$packages
 
 .PHONY: e2e
 e2e: setup build test-conformance test-e2e ## end to end: network namespaces, real programs (root)
 
 .PHONY: conformance
 conformance: ## h2spec, gRPC's interoperability suite, and what no client should send
-	go test -count=1 -v ./tests/conformance/...
+	go test -tags integration -count=1 -v ./tests/conformance/...
 
 .PHONY: test-conformance
 test-conformance:
-	go test -count=1 ./tests/conformance/... ./tests/bench/...
+	go test -tags integration -count=1 ./tests/conformance/... ./tests/bench/...
 
 .PHONY: test-e2e test-hybrid test-fault
 test-hybrid: SELECT := -skip '^Test(Day|Fleet|JobFiles|Reach)'
 test-e2e test-hybrid test-fault: test-%:
 	@if [[ $$(id -u) != 0 ]]; then echo "test: left out, as network namespaces need root: tests/$*"; exit; fi; \
-	set -x; go test -count=1 -p 1 -timeout 20m $(SELECT) ./tests/$*/...
+	set -x; go test -tags integration -count=1 -p 1 -timeout 20m $(SELECT) ./tests/$*/...
 
 .PHONY: test-churn
 test-churn: ## containers and allocations come and go under load; CHURN=5m, AWAY=1m (root)
-	go test -count=1 -v -timeout 30m -run '^TestFleet' ./tests/hybrid
+	go test -tags integration -count=1 -v -timeout 30m -run '^TestFleet' ./tests/hybrid
 
 .PHONY: test-reach
 test-reach: ## try every socket and route of docs/security.md as each stranger (root)
-	go test -count=1 -v -run '^TestReach$$' ./tests/hybrid
+	go test -tags integration -count=1 -v -run '^TestReach$$' ./tests/hybrid
 
 .PHONY: test-day
 test-day: ## two sites with everything on, under load, and then all of it undone; DAY=10m (root)
@@ -155,71 +155,71 @@ test-day: ## two sites with everything on, under load, and then all of it undone
 	go -C tests/interop/pebble mod download
 	older=$$(mktemp -d); trap 'rm -rf "$$older"' EXIT; \
 	git archive "$$(cat tests/e2e/older.commit)" go.mod go.sum | tar -x -C "$$older"; go -C "$$older" mod download
-	go test -count=1 -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
+	go test -tags integration -count=1 -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
 
 .PHONY: test-nomad
 test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
 	nomad version
-	go test -count=1 -v -timeout 30m -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
+	go test -tags integration -count=1 -v -timeout 30m -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
 
 .PHONY: fault
 fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
 	@mkdir -p bin/fault
-	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' go test -count=1 -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' ./tests/fault/...
+	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' go test -tags integration -count=1 -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' ./tests/fault/...
 
 .PHONY: interop
 interop: ## clients and servers of other languages, built from their registries (cargo, mvn, python3)
-	go test -count=1 -v -timeout 30m ./tests/interop
+	go test -tags integration -count=1 -v -timeout 30m ./tests/interop
 
 .PHONY: interop-identity
 interop-identity: ## step-ca, Vault, TLS stacks, OIDC and SPIFFE clients; needs vault and gnutls-cli, too (root)
-	go test -count=1 -v -p 1 -timeout 30m ./tests/interop/ca ./tests/interop/workload
+	go test -tags integration -count=1 -v -p 1 -timeout 30m ./tests/interop/ca ./tests/interop/workload
 
 .PHONY: interop-otel
 interop-otel: ## the OpenTelemetry Collector and Python's SDK; HAPROXY names version 2.9 or later (root)
-	go test -count=1 -v -timeout 30m ./tests/interop/otel
+	go test -tags integration -count=1 -v -timeout 30m ./tests/interop/otel
 
 .PHONY: interop-consul
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
-	go test -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
+	go test -tags integration -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
 
 .PHONY: interop-kubernetes
 interop-kubernetes: export KUBERNETES ?= $(abspath $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)/bin)
 interop-kubernetes: setup ## pods and the bridge on a real API server; KUBERNETES=FOLDER with its programs, or micromamba (root)
 	[[ $$(id -u) == 0 ]] || { echo "network namespaces need root" >&2; exit 1; }
 	[[ -x $$KUBERNETES/kube-apiserver ]] || micromamba create -y -q -p $(TOOLS)/kubernetes-$(KUBERNETES_VERSION) -c conda-forge {kubernetes-server,kubernetes-client}=$(KUBERNETES_VERSION)
-	go test -count=1 -v -timeout 20m -run '^TestKubernetes$$' ./tests/e2e
+	go test -tags integration -count=1 -v -timeout 20m -run '^TestKubernetes$$' ./tests/e2e
 
 .PHONY: interop-windows
 interop-windows: ## agent, proxy and meshctl for Windows in Wine, beside a Linux host (root)
 	@tests/setup/tools.sh windows
-	go test -count=1 -v -timeout 20m ./tests/interop/windows
+	go test -tags integration -count=1 -v -timeout 20m ./tests/interop/windows
 
 .PHONY: interop-stores
 interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
 interop-stores: $(TOOLS)/etcd ## three members of a current etcd fail, and a large state moves there and back (root)
-	STOREMEMBERS=3 go test -count=1 ./tests/stores
-	AGENTS=1000 go test -count=1 -v -timeout 20m ./tests/fault -run 'ExternalStore|Migration'
+	STOREMEMBERS=3 go test -tags integration -count=1 ./tests/stores
+	AGENTS=1000 go test -tags integration -count=1 -v -timeout 20m ./tests/fault -run 'ExternalStore|Migration'
 
 .PHONY: soak
 soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); nothing may grow (root)
-	SOAKTIME='$(SOAKTIME)' go test -count=1 -timeout 0 -v -run '^TestSoak$$' ./tests/e2e
+	SOAKTIME='$(SOAKTIME)' go test -tags integration -count=1 -timeout 0 -v -run '^TestSoak$$' ./tests/e2e
 	@$(MAKE) --no-print-directory soak-edges
 
 .PHONY: soak-edges
 soak-edges: setup ## the tests of capture, DNS, gateways and peers at their full sizes; for a quiet machine (root)
 	CAPTURE_KILLS=100 CAPTURE_FIREWALLS=1 CAPTURE_CONNECTIONS=1000 DNS_SERVICES=10000 ACME_LIFETIME=1m MESH_PEERING_FULL=1 \
-		go test -count=1 -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
-	MESH_NEIGHBOURS_WINDOW=2s go test -count=1 -v -run '^TestGatewayNeighbours$$' ./tests/conformance
+		go test -tags integration -count=1 -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
+	MESH_NEIGHBOURS_WINDOW=2s go test -tags integration -count=1 -v -run '^TestGatewayNeighbours$$' ./tests/conformance
 
 .PHONY: test-docs
 test-docs: ## parse or run every snippet of the documentation
-	go test -count=1 ./tests/docs/...
+	go test -tags integration -count=1 ./tests/docs/...
 
 # The programs that tests build are those without cgo, which the cache has.
 .PHONY: race
 race: setup ## every package under the race detector
-	packages=$$($(UNIT)); CGO_ENABLED=1 go test -race -exec 'env CGO_ENABLED=0' -timeout 20m $$packages
+	packages=$$($(UNIT)); CGO_ENABLED=1 go test -tags integration -race -exec 'env CGO_ENABLED=0' -timeout 20m $$packages
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (20s), one at a time
@@ -322,7 +322,7 @@ package: $(PACKAGERS) ## build deb, rpm, apk, tarballs and container images into
 
 .PHONY: test-packages
 test-packages: $(PACKAGERS)
-	go test -count=1 ./tests/packages
+	go test -tags integration -count=1 ./tests/packages
 
 # It makes packages, and runs the distribution's Ansible and a current one.
 test-ansible: $(PACKAGERS) $(ANSIBLE)
@@ -337,13 +337,13 @@ test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugi
 
 .PHONY: docs-terraform
 docs-terraform: ## write the Terraform provider's reference anew (root)
-	go test -count=1 -run TestReference ./tests/terraform -update
+	go test -tags integration -count=1 -run TestReference ./tests/terraform -update
 
 test-ui: $(NODE_MODULES)
 
 .PHONY: test-images test-terraform test-ansible test-traffic test-consultest test-ui
 test-images test-terraform test-ansible test-traffic test-consultest test-ui: test-%:
-	go test -count=1 -timeout 20m ./tests/$*
+	go test -tags integration -count=1 -timeout 20m ./tests/$*
 
 .PHONY: clean
 clean: ## remove what was built, the tools too

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package ansible_test runs the collection meshd.mesh with real Ansible, over real SSH, on
 // Debians with their own systemd.
 package ansible_test

@@ -1,3 +1,5 @@
+//go:build integration
+
 package ansible_test
 
 import (

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package conformance_test sends what no honest client sends through real
 // mesh-proxy processes to real servers, and holds what the servers saw against
 // what policy allows. It needs no privilege: everything is on loopback.

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package e2e_test runs the real binaries against real peers, each host in a
 // network namespace of its own on one bridge.
 package e2e_test

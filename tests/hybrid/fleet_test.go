@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package hybrid_test runs VMs, containers of a real engine and allocations of Nomad in one
 // mesh. If there is no program "nomad" in the PATH, a stand-in plays its API.
 package hybrid_test

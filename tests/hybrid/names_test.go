@@ -1,3 +1,5 @@
+//go:build integration
+
 package hybrid_test
 
 // namesAndDatagrams: a container without any network resolves names, and sends and receives UDP.

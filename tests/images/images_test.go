@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package images_test runs the container image and the Compose file of the documentation
 // on a real Docker engine.
 package images_test

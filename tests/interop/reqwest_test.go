@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package interop_test runs clients and servers of other languages against the real
 // programs. They are built from their own registries, which takes minutes the first
 // time: make interop.

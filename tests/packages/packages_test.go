@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package packages_test installs what `make package` builds, on a Debian with its own
 // systemd.
 package packages_test

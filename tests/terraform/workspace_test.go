@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package terraform_test runs the provider with the real Terraform, against real servers.
 package terraform_test
 

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package traffic_test sends steady traffic through real proxies to instances that go bad.
 package traffic_test
 

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package disk_test breaks what servers and agents keep on disk, and the disk.
 package disk_test
 

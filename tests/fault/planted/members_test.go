@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package planted_test proves that the checkers of the fault suite notice bugs. For
 // each bug that can be planted there is a scenario; a store without the bug passes
 // it, and one with it must be told from a correct one by what its clients saw.

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package skew_test lets programs of this tree and of an older commit serve
 // together.
 package skew_test

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package consul_test tries the mesh with real clients of Consul, and compares it with a real
 // Consul. It needs consul 1.18 or newer, envoy, prometheus and traefik on the PATH. Debian's
 // Prometheus is built without consul_sd.

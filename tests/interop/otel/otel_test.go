@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package otel_test runs the mesh with the real OpenTelemetry Collector, applications with OpenTelemetry's SDK for Python, and HAProxy.
 // It needs root, as all of them run in a network namespace.
 package otel_test

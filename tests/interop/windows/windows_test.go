@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package windows_test runs the programs for Windows in a mesh with a Linux host. Wine stands in
 // for Windows: it has the system's calls, pipes and services, but Linux's network and users.
 // It needs root.

@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package workload_test gives mesh identities to software of other languages. It needs root,
 // python3 and mvn.
 package workload_test
