@@ -1,0 +1,48 @@
+// Package retry has the waits between attempts: a sleep that a context interrupts, and exponential backoff.
+package retry
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+)
+
+// Sleep waits for d, or until ctx ends. It reports whether ctx is still alive.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+	case <-timer.C:
+	}
+	return ctx.Err() == nil
+}
+
+// Backoff produces delays that start at Min and double up to Max. It isn't safe for concurrent use.
+type Backoff struct {
+	Min, Max time.Duration
+	// Jitter, if set, randomizes each delay, so that clients that failed together don't retry together.
+	Jitter func(time.Duration) time.Duration
+
+	last time.Duration
+}
+
+// Next returns the next delay.
+func (b *Backoff) Next() time.Duration {
+	b.last = min(max(2*b.last, b.Min), b.Max)
+	if b.Jitter != nil {
+		return b.Jitter(b.last)
+	}
+	return b.last
+}
+
+// Wait sleeps for the next delay, and reports whether ctx is still alive.
+func (b *Backoff) Wait(ctx context.Context) bool { return Sleep(ctx, b.Next()) }
+
+// Reset makes the next delay Min again. Call it after a success.
+func (b *Backoff) Reset() { b.last = 0 }
+
+// EqualJitter returns a random duration between half of d and d.
+func EqualJitter(d time.Duration) time.Duration {
+	return d/2 + rand.N(d/2+1) //nolint:gosec // spreads retries, and is no secret
+}
