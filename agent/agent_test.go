@@ -35,6 +35,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -105,7 +106,7 @@ func newBench(t *testing.T) *bench {
 	b.cfg = agent.Config{
 		NodeName: "vm-a", Advertise: "127.0.0.1", DataDir: filepath.Join(dir, "data"), ServicesDir: filepath.Join(dir, "services.d"),
 		Socket: filepath.Join(dir, "agent.sock"), Join: agent.Join{TokenFile: filepath.Join(dir, "join.token")},
-		Proxy:   agent.Proxy{Socket: filepath.Join(dir, "proxy.sock"), ID: "p1", MeshAddress: "127.0.0.1", MeshPort: freePort(t)},
+		Proxy:   agent.Proxy{Socket: filepath.Join(dir, "proxy.sock"), ID: "p1", MeshAddress: "127.0.0.1", MeshPort: ports.Free(t)},
 		Metrics: agent.Metrics{Address: "off"},
 	}
 	return b
@@ -118,16 +119,6 @@ func mustJSON(t *testing.T, v any) []byte {
 		t.Fatal(err)
 	}
 	return data
-}
-
-// freePort returns a port that nobody listens on now.
-func freePort(t *testing.T) uint16 {
-	t.Helper()
-	l, port := occupy(t, "tcp", "127.0.0.1:0")
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
-	return port
 }
 
 func occupy(t *testing.T, network, address string) (net.Listener, uint16) {
@@ -326,7 +317,7 @@ func full(u feed.Update) bool {
 func TestFromTokenToPlan(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
-	local := freePort(t)
+	local := ports.Free(t)
 	b.write("services.d/web.hcl", webDefinition(b.app, local))
 	b.upstreamAPI()
 	stop := b.start()
@@ -511,7 +502,7 @@ func TestAnotherNodeName(t *testing.T) {
 func TestTakesOverFromAProxyAlone(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
-	b.write("services.d/web.hcl", webDefinition(b.app, freePort(t)))
+	b.write("services.d/web.hcl", webDefinition(b.app, ports.Free(t)))
 	b.upstreamAPI()
 	stop := b.start()
 	r, stopProxy := b.proxy()
@@ -558,7 +549,7 @@ func TestEndDeregistersNothing(t *testing.T) {
 func TestPlanFollows(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
-	b.write("services.d/web.hcl", webDefinition(b.app, freePort(t)))
+	b.write("services.d/web.hcl", webDefinition(b.app, ports.Free(t)))
 	b.upstreamAPI()
 	stop := b.start()
 	r, _ := b.proxy()

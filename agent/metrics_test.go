@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // scrape returns what an address answers, and its status.
@@ -70,7 +71,7 @@ func TestMetricsOfTheHost(t *testing.T) {
 		_, _ = io.WriteString(w, "# TYPE mesh_requests_total counter\nmesh_requests_total 7") // no final newline
 	}))
 	defer proxy.Close()
-	b.cfg.Metrics.Address = fmt.Sprintf("127.0.0.1:%d", freePort(t))
+	b.cfg.Metrics.Address = fmt.Sprintf("127.0.0.1:%d", ports.Free(t))
 	b.cfg.Proxy.Metrics = strings.TrimPrefix(proxy.URL, "http://")
 	b.write("services.d/web.hcl", fmt.Sprintf(`service "web" {
   port = %d
@@ -129,7 +130,7 @@ func TestMetricsFollowNoRedirect(t *testing.T) {
 	node.TLS = &tls.Config{Certificates: []tls.Certificate{*leaf.TLS()}}
 	node.StartTLS()
 	defer node.Close()
-	b.cfg.Metrics.Address = fmt.Sprintf("127.0.0.1:%d", freePort(t))
+	b.cfg.Metrics.Address = fmt.Sprintf("127.0.0.1:%d", ports.Free(t))
 	b.cfg.Proxy.Metrics = proxy.Listener.Addr().String()
 	b.start()
 	url := "http://" + b.cfg.Metrics.Address + "/metrics"

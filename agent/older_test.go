@@ -9,14 +9,15 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // TestOlderProxy: it gets a plan without what it would refuse, and its successor gets all.
 func TestOlderProxy(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
-	b.write("services.d/web.hcl", webDefinition(b.app, freePort(t)))
-	b.write("services.d/stats.hcl", fmt.Sprintf("service \"stats\" {\n port = 8125\n protocol = \"udp\"\n forward_proxy { port = %d }\n}\n", freePort(t)))
+	b.write("services.d/web.hcl", webDefinition(b.app, ports.Free(t)))
+	b.write("services.d/stats.hcl", fmt.Sprintf("service \"stats\" {\n port = 8125\n protocol = \"udp\"\n forward_proxy { port = %d }\n}\n", ports.Free(t)))
 	b.upstreamAPI()
 	b.server.Put(view.Upstream(web, api), "service", mustJSON(t, catalog.Service{Name: "api", Ports: []catalog.ServicePort{{Name: "http", Protocol: "udp"}}}))
 	b.start()

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // complaint waits until the server was told of a problem, or with gone, of none of that
@@ -100,7 +101,7 @@ func TestStuckProxyAndEmptyLimitsAreTold(t *testing.T) {
 		r.mu.Lock() // it hangs in the next plan
 		defer r.mu.Unlock()
 		b.upstreamAPI()
-		b.write("services.d/web.hcl", webDefinition(b.app, freePort(t)))
+		b.write("services.d/web.hcl", webDefinition(b.app, ports.Free(t)))
 		b.write("services.d/cron.yaml", "{name: cron, workload: null}")
 		for _, text := range []string{"takes no new plan", "tls: is empty", "workload: is empty"} {
 			b.seen(text, func(s agenttest.Seen) bool { return strings.Contains(string(s.Problems), text) })

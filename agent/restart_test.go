@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // TestRestartKeepsKeys: an agent that starts passes on the certificates that it has
@@ -16,7 +17,7 @@ import (
 func TestRestartKeepsKeys(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
-	b.write("services.d/web.hcl", webDefinition(b.app, freePort(t)))
+	b.write("services.d/web.hcl", webDefinition(b.app, ports.Free(t)))
 	b.upstreamAPI()
 	stop := b.start()
 	r, end := b.proxy()

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestAuditOfAgents: who was admitted, what was signed for whom, and who was
@@ -69,7 +70,7 @@ func TestAuditOfAgents(t *testing.T) {
 		"node:vm-a leave vm-a allowed  ",
 	}
 	var got []string
-	until(t, "the records", func() bool {
+	check.Eventually(t, "the records", func() bool {
 		log, err := api.Audit(t.Context(), client.AuditQuery{})
 		if err != nil {
 			t.Fatal(err)

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestAuditOfACluster: any server shows what all have recorded, and what comes.
@@ -23,7 +24,7 @@ func TestAuditOfACluster(t *testing.T) {
 	}
 	put := func(through int, name string) {
 		t.Helper()
-		until(t, "a write", func() bool {
+		check.Eventually(t, "a write", func() bool {
 			return call(t, c.running[through].local(), http.MethodPut, "http://x/v1/nodes/"+name, "", fmt.Sprintf(`{"name":%q}`, name), nil) == http.StatusOK
 		})
 	}
@@ -54,7 +55,7 @@ func TestAuditOfACluster(t *testing.T) {
 		"the newest": {client.AuditQuery{Limit: 1}, []string{"server-3 vm-2"}},
 		"of one":     {client.AuditQuery{Server: "server-2"}, []string{"server-2 vm-1"}},
 	} {
-		until(t, name, func() bool { // a record is written a moment after the answer
+		check.Eventually(t, name, func() bool { // a record is written a moment after the answer
 			got, silent := names(row.query)
 			return slices.Equal(got, row.want) && len(silent) == 0
 		})
@@ -87,7 +88,7 @@ func TestAuditOfACluster(t *testing.T) {
 	}
 
 	c.running[2].stop()
-	until(t, "what is missing is told", func() bool {
+	check.Eventually(t, "what is missing is told", func() bool {
 		_, silent := names(client.AuditQuery{})
 		return len(silent) == 1 && strings.HasPrefix(silent[0], "server-3: ")
 	})

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // trio is three servers of one cluster, in this process, over loopback sockets.
@@ -174,7 +175,7 @@ func TestThreeServers(t *testing.T) {
 				continue
 			}
 			name := fmt.Sprintf("vm-%d-%d", i, j)
-			until(t, "a write without server "+fmt.Sprint(i+1), func() bool { return put(j, name) == http.StatusOK })
+			check.Eventually(t, "a write without server "+fmt.Sprint(i+1), func() bool { return put(j, name) == http.StatusOK })
 		}
 		c.start(t, i)
 		c.await(t, i)
@@ -182,21 +183,6 @@ func TestThreeServers(t *testing.T) {
 			if name := fmt.Sprintf("vm-%d-%d", i, j); i != j && get(i, name) != http.StatusOK {
 				t.Errorf("server %d is back and does not know %s", i+1, name)
 			}
-		}
-	}
-}
-
-// until repeats what may fail while the servers elect.
-func until(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	deadline := time.After(15 * time.Second)
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("%s: not within 15 s", what)
 		}
 	}
 }

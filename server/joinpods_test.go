@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // later demands a refusal that the host tries again after.
@@ -138,7 +139,7 @@ func TestNodeEndsWithPod(t *testing.T) {
 	p.api.Refuse(func(*http.Request) int { refused.Add(1); return http.StatusNotFound })
 	p.set("new", "Pending", "")
 	p.later("kubernetes", "pod-new", p.token("new"), "404")
-	until(t, "a list has failed", func() bool { return refused.Load() > 2 })
+	check.Eventually(t, "a list has failed", func() bool { return refused.Load() > 2 })
 	p.set("evicted", "Failed", "")
 	p.set("again", "Running", `,"uid":"successor"`)
 	p.api.Delete("pods/shop/gone")

@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // admissions is a server that knows a stand-in for Nomad, and a connection of hosts to it.
@@ -125,7 +126,7 @@ func (a *admissions) refuses(platform, node string, d document, cause string) {
 
 func (a *admissions) audited(what string, fits func(client.AuditRecord) bool) {
 	a.t.Helper()
-	until(a.t, "the audit log has: "+what, func() bool {
+	check.Eventually(a.t, "the audit log has: "+what, func() bool {
 		var log struct {
 			Records []client.AuditRecord `json:"records"`
 		}
@@ -301,7 +302,7 @@ func TestNodeEndsWithAllocation(t *testing.T) {
 	a.nomad.Set("purged", "", "")
 	a.nomad.Set("lost", "stop", "lost")
 	a.nomad.Set("disconnected", "run", "unknown")
-	until(t, "a whole round has failed", func() bool { return a.nomad.Refused() > 2 })
+	check.Eventually(t, "a whole round has failed", func() bool { return a.nomad.Refused() > 2 })
 	if !a.node(http.MethodGet, "nomad-purged") {
 		t.Error("a node was deleted while Nomad gave no answer")
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/audit"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // testKey is a cluster key with its ID, and its line in a key file.
@@ -61,7 +62,7 @@ func (i *instance) sdk(t *testing.T) *client.Client {
 func (i *instance) awaitKeys(t *testing.T, active testKey, retired ...testKey) {
 	t.Helper()
 	api := i.sdk(t)
-	until(t, "key "+active.id+" has all secrets", func() bool {
+	check.Eventually(t, "key "+active.id+" has all secrets", func() bool {
 		status, err := api.ClusterKeys(t.Context())
 		ok := err == nil && !status.Rotating && status.Active == active.id && len(status.Keys) == len(retired)+1
 		for n := 0; ok && n < len(retired); n++ {
@@ -109,7 +110,7 @@ func TestClusterKeyRotation(t *testing.T) {
 	api, snapshot := first.sdk(t), first.snapshot(t)
 	refused := func(want string) {
 		t.Helper()
-		until(t, "a refusal that says "+want, func() bool {
+		check.Eventually(t, "a refusal that says "+want, func() bool {
 			_, err := api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: next.id})
 			return client.CodeOf(err) == client.CodeConflict && strings.Contains(err.Error(), want)
 		})
@@ -126,7 +127,7 @@ func TestClusterKeyRotation(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 2 { // repeating it is safe
-		until(t, "the rotation starts", func() bool {
+		check.Eventually(t, "the rotation starts", func() bool {
 			_, err := api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: next.id, SkipServers: []string{"server-3"}})
 			return err == nil
 		})
@@ -141,7 +142,7 @@ func TestClusterKeyRotation(t *testing.T) {
 
 	// The server that was down learns why it is refused, and rejoins without a restart.
 	c.start(t, 2)
-	until(t, "the log names the new key", func() bool {
+	check.Eventually(t, "the log names the new key", func() bool {
 		return strings.Contains(c.logs[2].String(), "it uses key "+next.id+", and this server uses "+old.id)
 	})
 	placeKeys(t, c.dirs[2], old, next)

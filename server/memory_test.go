@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestEventsSurviveTheLeader(t *testing.T) {
@@ -24,7 +25,7 @@ func TestEventsSurviveTheLeader(t *testing.T) {
 		return got.Events
 	}
 	leader := 0
-	until(t, "a leader is on the timeline", func() bool {
+	check.Eventually(t, "a leader is on the timeline", func() bool {
 		leader = (leader + 1) % 3
 		all := events(leader, client.TimelineLeader)
 		return len(all) > 0 && strings.HasSuffix(all[0].Summary, fmt.Sprint(leader+1, " leads"))
@@ -34,10 +35,10 @@ func TestEventsSurviveTheLeader(t *testing.T) {
 		t.Fatal(code)
 	}
 	c.running[leader].stop()
-	until(t, "another server knows the change and both leaders", func() bool {
+	check.Eventually(t, "another server knows the change and both leaders", func() bool {
 		return len(events(other, client.TimelineApply)) == 1 && len(events(other, client.TimelineLeader)) > terms
 	})
 	c.start(t, leader)
 	c.await(t, leader)
-	until(t, "the old leader learns what it has missed", func() bool { return len(events(leader, client.TimelineLeader)) > terms })
+	check.Eventually(t, "the old leader learns what it has missed", func() bool { return len(events(leader, client.TimelineLeader)) > terms })
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // members asks one server about all.
@@ -61,7 +62,7 @@ func TestOperators(t *testing.T) {
 		}
 	}
 	leader := -1
-	until(t, "all agree who leads", func() bool { leader = c.leader(t, 0, 1, 2); return leader >= 0 })
+	check.Eventually(t, "all agree who leads", func() bool { leader = c.leader(t, 0, 1, 2); return leader >= 0 })
 	next, third := (leader+1)%3, (leader+2)%3
 
 	name := func(i int) string { return fmt.Sprintf("server-%d", i+1) }
@@ -73,7 +74,7 @@ func TestOperators(t *testing.T) {
 	if code, who := transfer(third, name(next)); code != http.StatusOK || who != name(next) {
 		t.Fatalf("transfer to %s: %d, %s leads", name(next), code, who)
 	}
-	until(t, "all follow it", func() bool { return c.leader(t, 0, 1, 2) == next })
+	check.Eventually(t, "all follow it", func() bool { return c.leader(t, 0, 1, 2) == next })
 	if code, who := transfer(third, name(next)); code != http.StatusOK || who != name(next) {
 		t.Errorf("transfer to the leader: %d, %s leads", code, who)
 	}
@@ -82,7 +83,7 @@ func TestOperators(t *testing.T) {
 	}
 
 	c.running[leader].stop()
-	until(t, "it is known that the server is gone", func() bool { return c.members(t, third)[name(leader)].Problem != "" })
+	check.Eventually(t, "it is known that the server is gone", func() bool { return c.members(t, third)[name(leader)].Problem != "" })
 	remove := func(through, which int) int {
 		return call(t, c.running[through].local(), http.MethodDelete, "http://x/v1/operator/raft/servers/"+name(which), "", "", nil)
 	}
@@ -92,8 +93,8 @@ func TestOperators(t *testing.T) {
 	if code, _ := transfer(third, name(leader)); code != http.StatusConflict {
 		t.Errorf("transfer to a server that is gone: %d", code)
 	}
-	until(t, "the server that is gone is removed", func() bool { return remove(third, leader) == http.StatusOK })
-	until(t, "two servers are left", func() bool { return len(c.members(t, third)) == 2 && len(c.members(t, next)) == 2 })
+	check.Eventually(t, "the server that is gone is removed", func() bool { return remove(third, leader) == http.StatusOK })
+	check.Eventually(t, "two servers are left", func() bool { return len(c.members(t, third)) == 2 && len(c.members(t, next)) == 2 })
 	if code := remove(third, leader); code != http.StatusNotFound {
 		t.Errorf("remove it twice: %d", code)
 	}

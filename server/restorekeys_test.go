@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestRestoreKeepsFetchedKeys(t *testing.T) {
@@ -31,10 +32,10 @@ func TestRestoreKeepsFetchedKeys(t *testing.T) {
 	id.Store(1)
 	call(t, i.local(), http.MethodPut, url, "",
 		fmt.Sprintf(`{"name":"sso","issuer":"sso","refresh":"1s","key_grace":"0s","jwks_url":%q,"ca_pem":%q}`, issuer.URL, ca.Chain{issuer.Certificate()}.PEM()), nil)
-	until(t, "the first key", func() bool { return slices.Equal(keys(), []string{"1"}) })
+	check.Eventually(t, "the first key", func() bool { return slices.Equal(keys(), []string{"1"}) })
 	snapshot := i.snapshot(t)
 	id.Store(2)
-	until(t, "only the second key", func() bool { return slices.Equal(keys(), []string{"2"}) })
+	check.Eventually(t, "only the second key", func() bool { return slices.Equal(keys(), []string{"2"}) })
 	id.Store(0)
 	if code := call(t, i.local(), http.MethodPut, "http://x/v1/snapshot", "", snapshot, nil); code != http.StatusOK || !slices.Equal(keys(), []string{"2"}) {
 		t.Errorf("status %d, keys %v", code, keys())

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // An image from before a rotation still joins by its proof, and a revoked host does not.
@@ -24,7 +25,7 @@ func TestProofsAfterRotationAndRevocation(t *testing.T) {
 	a.ok(err)
 	_, err = api.RotateCA(t.Context(), client.CARotateRequest{})
 	a.ok(err)
-	until(t, "the end of the rotation", func() bool {
+	check.Eventually(t, "the end of the rotation", func() bool {
 		st, err := api.CAStatus(t.Context())
 		return err == nil && st.Rotation.Phase == "done"
 	})

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // The server that leads takes a snapshot by itself, encrypted under its own key,
@@ -74,11 +75,11 @@ func TestSnapshotOfACluster(t *testing.T) {
 	node := func(method string, through int, name, body string) int {
 		return call(t, c.running[through].local(), method, "http://x/v1/nodes/"+name, "", body, nil)
 	}
-	until(t, "a write", func() bool { return node(http.MethodPut, 0, "vm-a", `{"name":"vm-a"}`) == http.StatusOK })
+	check.Eventually(t, "a write", func() bool { return node(http.MethodPut, 0, "vm-a", `{"name":"vm-a"}`) == http.StatusOK })
 	for through := range c.dirs {
 		snapshot := c.running[through].snapshot(t)
 		other := (through + 1) % len(c.dirs)
-		until(t, "a deletion", func() bool {
+		check.Eventually(t, "a deletion", func() bool {
 			code := node(http.MethodDelete, other, "vm-a", "")
 			return code == http.StatusOK || code == http.StatusNotFound
 		})
@@ -120,7 +121,7 @@ func TestRestoredCertificate(t *testing.T) {
 		config := ca.ClientConfig(ca.ClientOptions{
 			Bundle: func() ca.Bundle { return roots[i%2] }, Accept: ca.ExpectKind(trustDomain, spiffe.KindServer),
 		})
-		until(t, "the certificate of the restored CA", func() bool {
+		check.Eventually(t, "the certificate of the restored CA", func() bool {
 			conn, err := tls.Dial("tcp", anew.Address(), config)
 			return err == nil && conn.Close() == nil
 		})
@@ -136,7 +137,7 @@ func TestSnapshotsThatFailAreTold(t *testing.T) {
 		t.Fatal(err)
 	}
 	i := mustRun(t, server.Config{DataDir: privateDir(t), Snapshots: server.Snapshots{Dir: filepath.Join(file, "dir")}})
-	until(t, "the failure is told", func() bool {
+	check.Eventually(t, "the failure is told", func() bool {
 		var out client.Members
 		call(t, i.local(), http.MethodGet, "http://x/v1/members", "", "", &out)
 		return len(out.Members) == 1 && len(out.Members[0].Broken) == 1 && strings.Contains(out.Members[0].Broken[0], file)

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestServersWithStateStayApart starts three servers alone, and tells them of each
@@ -41,7 +42,7 @@ func TestServersWithStateStayApart(t *testing.T) {
 		c.await(t, i)
 	}
 	for i := range c.dirs {
-		until(t, fmt.Sprintf("server %d names both others", i+1), func() bool {
+		check.Eventually(t, fmt.Sprintf("server %d names both others", i+1), func() bool {
 			var out client.Members
 			call(t, c.running[i].local(), http.MethodGet, "http://x/v1/members", "", "", &out)
 			if len(out.Members) != 1 {
@@ -106,7 +107,7 @@ func TestRecoveredServerStandsAlone(t *testing.T) {
 			continue
 		}
 		c.await(t, i)
-		until(t, fmt.Sprintf("server %d sees that the recovered one is of another cluster", i+1), func() bool {
+		check.Eventually(t, fmt.Sprintf("server %d sees that the recovered one is of another cluster", i+1), func() bool {
 			var out client.Members
 			call(t, c.running[i].local(), http.MethodGet, "http://x/v1/members", "", "", &out)
 			return slices.ContainsFunc(out.Members, func(m client.Member) bool { return len(m.Strangers) > 0 })
@@ -114,7 +115,7 @@ func TestRecoveredServerStandsAlone(t *testing.T) {
 	}
 	// So far, one of the two may have met it, and told the other.
 	var out client.Members
-	until(t, "the recovered server has met both", func() bool {
+	check.Eventually(t, "the recovered server has met both", func() bool {
 		out = client.Members{}
 		call(t, c.running[kept].local(), http.MethodGet, "http://x/v1/members", "", "", &out)
 		return len(out.Members) != 1 || len(out.Members[0].Strangers) == 2

@@ -20,7 +20,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/ui"
-	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // writeBrowserCertificate saves it as an editor on Windows would.
@@ -49,7 +49,7 @@ func TestWebCertificate(t *testing.T) {
 	i := mustRun(t, config) // although the files are missing
 	shows := func(want, name string, alpn ...string) {
 		t.Helper()
-		machines.Eventually(t, 10*time.Second, name+" gets certificate "+want, func() string {
+		check.Within(t, 10*time.Second, name+" gets certificate "+want, func() string {
 			conn, err := tls.Dial("tcp", i.Address(), &tls.Config{ServerName: name, NextProtos: alpn, InsecureSkipVerify: true})
 			if err != nil {
 				return err.Error()

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca/external"
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var (
@@ -26,16 +27,9 @@ var (
 	payments = spiffe.Service(catest.TrustDomain, "default", "payments")
 )
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 func request() ca.SignRequest {
 	req, _, err := ca.NewSignRequest(web)
-	return must(req, err)
+	return check.Must(req, err)
 }
 
 func TestStepCAStandIn(t *testing.T) {
@@ -83,7 +77,7 @@ func TestWrongAnswersAreNotPassedOn(t *testing.T) {
 
 // greedyRequests have valid CSRs that ask for more than a key.
 func greedyRequests() (all []ca.SignRequest) {
-	key := must(ca.GenerateKey())
+	key := check.Must(ca.GenerateKey())
 	for _, template := range []*x509.CertificateRequest{
 		{Subject: pkix.Name{CommonName: "payments"}},
 		{URIs: []*url.URL{payments.URL()}},
@@ -93,7 +87,7 @@ func greedyRequests() (all []ca.SignRequest) {
 		{ExtraExtensions: []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, 19}, Value: []byte{0x30, 3, 1, 1, 0xff}}}},
 		{Attributes: []pkix.AttributeTypeAndValueSET{{Type: asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 311, 2, 1, 14}}}},
 	} {
-		all = append(all, ca.SignRequest{ID: web, PublicKey: key.Public(), CSR: must(x509.CreateCertificateRequest(rand.Reader, template, key))})
+		all = append(all, ca.SignRequest{ID: web, PublicKey: key.Public(), CSR: check.Must(x509.CreateCertificateRequest(rand.Reader, template, key))})
 	}
 	return all
 }
@@ -102,7 +96,7 @@ func TestBadInputCSR(t *testing.T) {
 	local, _ := catest.Open(t, catest.NewFactory(provider.Config{}))
 	rows := greedyRequests()
 	for i, req := range rows {
-		if _, err := req.Verify(must(local.Roots(t.Context())), must(local.Sign(t.Context(), req)), time.Now()); err != nil {
+		if _, err := req.Verify(check.Must(local.Roots(t.Context())), check.Must(local.Sign(t.Context(), req)), time.Now()); err != nil {
 			t.Errorf("CSR %d has reached the leaf: %v", i, err)
 		}
 	}
@@ -125,10 +119,10 @@ func TestBadInputCSR(t *testing.T) {
 
 // FuzzCSR signs what the fuzzer makes of the request's content, or no change would get past the signature.
 func FuzzCSR(f *testing.F) {
-	key := must(ca.GenerateKey())
-	bare := must(x509.ParseCertificateRequest(must(ca.NewCSR(key))))
+	key := check.Must(ca.GenerateKey())
+	bare := check.Must(x509.ParseCertificateRequest(check.Must(ca.NewCSR(key))))
 	for _, req := range append(greedyRequests(), request()) {
-		csr := must(x509.ParseCertificateRequest(req.CSR))
+		csr := check.Must(x509.ParseCertificateRequest(req.CSR))
 		before, after, _ := bytes.Cut(csr.RawTBSCertificateRequest, csr.RawSubjectPublicKeyInfo)
 		f.Add(before, after)
 	}
@@ -146,19 +140,19 @@ func TestStoredSettings(t *testing.T) {
 	f := catest.NewFactory(old.Config)
 	_, state := catest.Open(t, f)
 	for _, f.Config = range []provider.Config{next.Config, {}} {
-		catest.Signs(t, must(f.Open(state))) // server.hcl describes the successor
+		catest.Signs(t, check.Must(f.Open(state))) // server.hcl describes the successor
 	}
 
 	f.Config = old.Config
 	f.Config.Vault.TokenFile = old.Write("moved", []byte(old.Tokens.Aged()))
 	old.Write("token", nil)
-	catest.Signs(t, must(f.Open(state)))
+	catest.Signs(t, check.Must(f.Open(state)))
 	state, changed, err := f.Renew(t.Context(), state, time.Now())
 	if !changed || err != nil {
 		t.Fatalf("new settings under the same root: changed %v, error %v", changed, err)
 	}
 	f.Config = provider.Config{}
-	catest.Signs(t, must(f.Open(state)))
+	catest.Signs(t, check.Must(f.Open(state)))
 
 	state.Root.Certificate = next.Root.Cert.Raw
 	if _, err := f.Open(state); !errors.Is(err, builtin.ErrState) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/catest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func template(flaw func(*x509.Certificate)) *x509.Certificate {
@@ -30,17 +31,17 @@ func template(flaw func(*x509.Certificate)) *x509.Certificate {
 }
 
 func issued(p *catest.PKI, flaw func(*x509.Certificate)) []tls.Certificate {
-	key := must(ca.GenerateKey())
+	key := check.Must(ca.GenerateKey())
 	return []tls.Certificate{{PrivateKey: key, Certificate: ca.Chain{p.Intermediate.Sign(template(flaw), key.Public()), p.Intermediate.Cert}.DER()}}
 }
 
 // shake returns the errors of both sides of a handshake over loopback. The client reads on, to get any session ticket.
 func shake(client, server *tls.Config) (clientErr, serverErr error) {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	listener := check.Must(net.Listen("tcp", "127.0.0.1:0"))
 	defer listener.Close() //nolint:errcheck // a test's
 	done := make(chan error)
 	go func() {
-		conn := tls.Server(must(listener.Accept()), server)
+		conn := tls.Server(check.Must(listener.Accept()), server)
 		err := conn.Handshake()
 		_ = conn.Close()
 		done <- err
@@ -57,7 +58,7 @@ func shake(client, server *tls.Config) (clientErr, serverErr error) {
 func TestBadInputTLS(t *testing.T) {
 	p := catest.NewPKI(t, catest.Options{})
 	good := issued(p, nil)
-	bundle := func() ca.Bundle { return must(ca.NewBundle(catest.TrustDomain, p.Root.Cert)) }
+	bundle := func() ca.Bundle { return check.Must(ca.NewBundle(catest.TrustDomain, p.Root.Cert)) }
 	server := ca.ServerConfig(ca.ServerOptions{Bundle: bundle, Accept: ca.Expect(web), Leaf: func(string) (*tls.Certificate, error) { return &good[0], nil }})
 	client := ca.ClientConfig(ca.ClientOptions{Bundle: bundle, Accept: ca.Expect(web)})
 	peers := map[string]*tls.Config{
@@ -66,7 +67,7 @@ func TestBadInputTLS(t *testing.T) {
 		"TLS 1.2":         {Certificates: good, MaxVersion: tls.VersionTLS12},
 		"wrong root":      {Certificates: issued(catest.NewPKI(t, catest.Options{}), nil)},
 		"no intermediate": {Certificates: []tls.Certificate{{Certificate: good[0].Certificate[:1], PrivateKey: good[0].PrivateKey}}},
-		"without its key": {Certificates: []tls.Certificate{{Certificate: good[0].Certificate, PrivateKey: must(ca.GenerateKey())}}},
+		"without its key": {Certificates: []tls.Certificate{{Certificate: good[0].Certificate, PrivateKey: check.Must(ca.GenerateKey())}}},
 	}
 	for name, flaw := range flaws {
 		peers[name] = &tls.Config{Certificates: issued(p, flaw)}
@@ -87,8 +88,8 @@ func TestBadInputTLS(t *testing.T) {
 
 // signed wraps content as a certificate or a CSR, with a valid signature of a P-256 key.
 func signed(key crypto.Signer, content []byte) []byte {
-	signature := must(crypto.SignMessage(key, rand.Reader, content, crypto.SHA256))
-	return must(asn1.Marshal([]any{
+	signature := check.Must(crypto.SignMessage(key, rand.Reader, content, crypto.SHA256))
+	return check.Must(asn1.Marshal([]any{
 		asn1.RawValue{FullBytes: content},
 		pkix.AlgorithmIdentifier{Algorithm: asn1.ObjectIdentifier{1, 2, 840, 10045, 4, 3, 2}},
 		asn1.BitString{Bytes: signature, BitLength: 8 * len(signature)},
@@ -100,7 +101,7 @@ func FuzzChain(f *testing.F) {
 	p := catest.NewPKI(f, catest.Options{Edit: func(_, c *x509.Certificate) {
 		c.Subject.CommonName, c.SubjectKeyId = "fuzz", []byte{1} // the same in each process of the fuzzer
 	}})
-	bundle := must(ca.NewBundle(catest.TrustDomain, p.Root.Cert))
+	bundle := check.Must(ca.NewBundle(catest.TrustDomain, p.Root.Cert))
 	for _, flaw := range append(slices.Collect(maps.Values(flaws)), nil) {
 		f.Add(p.Intermediate.Sign(template(flaw), request().PublicKey).RawTBSCertificate)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca/catest"
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func files(p *catest.PKI, issuer catest.Issuer) provider.Factory {
@@ -34,7 +35,7 @@ func TestRootFromFiles(t *testing.T) {
 		o.Edit = func(root, intermediate *x509.Certificate) { root.NotAfter = intermediate.NotAfter }
 		p := catest.NewPKI(t, o)
 		f := files(p, p.Root)
-		return must(f.Open(must(f.Create(t.Context(), "", earlier()))))
+		return check.Must(f.Open(check.Must(f.Create(t.Context(), "", earlier()))))
 	})
 }
 
@@ -44,7 +45,7 @@ func TestIntermediateFromFiles(t *testing.T) {
 		t.Helper()
 		p := catest.NewPKI(t, o)
 		f := files(p, p.Intermediate)
-		return must(f.Open(must(f.Create(t.Context(), "", earlier()))))
+		return check.Must(f.Open(check.Must(f.Create(t.Context(), "", earlier()))))
 	})
 }
 
@@ -54,18 +55,18 @@ func TestOfflineRoot(t *testing.T) {
 	catest.Run(t, func(t *testing.T, o catest.Options) ca.Authority {
 		t.Helper()
 		p, f := catest.NewPKI(t, catest.Options{}), catest.NewFactory(provider.Config{})
-		req := must(f.Request())
+		req := check.Must(f.Request())
 		answer := append(ca.Chain{p.Root.Cert}.PEM(), p.Intermediate.SignIntermediate(req.PEM(), cmp.Or(o.IssuerLife, 2*ca.MaxTTL))...)
-		if _, err := f.Import(must(f.Request()), answer, earlier()); !errors.Is(err, builtin.ErrImport) {
+		if _, err := f.Import(check.Must(f.Request()), answer, earlier()); !errors.Is(err, builtin.ErrImport) {
 			t.Errorf("the answer to another request: error %v", err)
 		}
-		return must(f.Open(must(f.Import(req, answer, earlier()))))
+		return check.Must(f.Open(check.Must(f.Import(req, answer, earlier()))))
 	})
 }
 
 func TestBuiltinKeepsItsStoredForm(t *testing.T) {
 	_, state := catest.Open(t, catest.NewFactory(provider.Config{}))
-	if got, want := must(json.Marshal(state)), must(json.Marshal(state.State)); !bytes.Equal(got, want) {
+	if got, want := check.Must(json.Marshal(state)), check.Must(json.Marshal(state.State)); !bytes.Equal(got, want) {
 		t.Errorf("stored as %s, want %s", got, want)
 	}
 }
@@ -103,7 +104,7 @@ func TestConstrainedNames(t *testing.T) {
 
 func TestFilesAsPeopleSaveThem(t *testing.T) {
 	p := catest.NewPKI(t, catest.Options{})
-	text := func(path string) string { return string(must(os.ReadFile(path))) }
+	text := func(path string) string { return string(check.Must(os.ReadFile(path))) }
 	cert, key, root := text(p.Intermediate.CertFile), text(p.Intermediate.KeyFile), text(p.Root.CertFile)
 	for i, row := range []struct{ certs, key, want string }{
 		{"\ufeff" + strings.ReplaceAll(cert+root, "\n", "\r\n"), "\ufeff" + key, ""},
@@ -142,7 +143,7 @@ func TestRenewFromFiles(t *testing.T) {
 		if changed != (months > 0) || err != nil {
 			t.Fatalf("a file that lasts %d months longer: changed %v, error %v", months, changed, err)
 		}
-		catest.Signs(t, must(f.Open(next)))
+		catest.Signs(t, check.Must(f.Open(next)))
 	}
 	f.Config.Files.KeyFile += ".deleted"
 	if _, changed, err := f.Renew(t.Context(), state, time.Now()); changed || err != nil {
@@ -157,9 +158,9 @@ func TestCrossSign(t *testing.T) {
 	f.Config = files(p, p.Intermediate).Config
 	next, keyless := catest.Open(t, f)
 	req := request()
-	chain := append(must(next.Sign(t.Context(), req)), must(f.CrossSign(state, next.Root(), time.Now())))
+	chain := append(check.Must(next.Sign(t.Context(), req)), check.Must(f.CrossSign(state, next.Root(), time.Now())))
 	for _, a := range []ca.Authority{old, next} {
-		if _, err := req.Verify(must(a.Roots(t.Context())), chain, time.Now()); err != nil {
+		if _, err := req.Verify(check.Must(a.Roots(t.Context())), chain, time.Now()); err != nil {
 			t.Error(err)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/tests/bench/load"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestSessionsFillTheMemory(t *testing.T) {
@@ -20,15 +21,15 @@ func TestSessionsFillTheMemory(t *testing.T) {
 		open = append(open, c)
 	}
 	used, err := load.Scrape(t.Context(), "http://"+w.metrics+"/metrics", "mesh_memory_used_bytes")
-	must(t, err)
+	check.NoError(t, err)
 	if t.Logf("%d sessions, %.1f MiB", len(open), used/(1<<20)); len(open) == 3000 || used < 16<<20 {
 		t.Fatal("want a refusal near the limit")
 	}
 	for _, c := range open {
-		must(t, echo(c))
-		must(t, c.Close())
+		check.NoError(t, echo(c))
+		check.NoError(t, c.Close())
 	}
-	eventually(t, "it accepts again", func() bool {
+	check.Eventually(t, "it accepts again", func() bool {
 		_, err := w.talk()
 		return err == nil
 	})

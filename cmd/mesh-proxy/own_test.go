@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // ownProxy builds the example of the guide as a stranger does: in a folder of its own, against a tag of a git repository. That has the
@@ -21,10 +22,10 @@ func ownProxy(t *testing.T) string {
 	const module, version = "github.com/meshd/meshd", "v0.0.1"
 	touchSources(t)
 	root, err := filepath.Abs("../..")
-	must(t, err)
+	check.NoError(t, err)
 	dir := t.TempDir()
 	repository, example := filepath.Join(dir, "meshd.git"), filepath.Join(dir, "example")
-	must(t, os.CopyFS(example, os.DirFS(filepath.Join(root, "docs/guide/own-proxy"))))
+	check.NoError(t, os.CopyFS(example, os.DirFS(filepath.Join(root, "docs/guide/own-proxy"))))
 	var env []string
 	run := func(in, name string, args ...string) string {
 		t.Helper()
@@ -43,7 +44,7 @@ func ownProxy(t *testing.T) string {
 		"GIT_ALLOW_PROTOCOL=file", "GIT_CONFIG_GLOBAL=" + filepath.Join(dir, "gitconfig"), "GIT_CONFIG_NOSYSTEM=1",
 	}
 	config := "[user]\nname = Test\nemail = test@example.com\n[url \"file://" + repository + "\"]\ninsteadOf = https://" + module + "\n"
-	must(t, os.WriteFile(filepath.Join(dir, "gitconfig"), []byte(config), 0o600))
+	check.NoError(t, os.WriteFile(filepath.Join(dir, "gitconfig"), []byte(config), 0o600))
 	run(dir, "git", "init", "--bare", repository)
 	for _, args := range [][]string{{"add", "go.mod", "go.sum", "ca", "catalog", "cmd", "intentions", "internal", "proxy"}, {"commit", "-m", "all"}, {"tag", version}} {
 		run(root, "git", append([]string{"--git-dir", repository, "--work-tree", root}, args...)...)
@@ -62,10 +63,10 @@ func (w *world) post(body io.Reader) string {
 	w.t.Helper()
 	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 	res, err := client.Post("http://"+w.upstream, "text/plain", body)
-	must(w.t, err)
+	check.NoError(w.t, err)
 	defer func() { _ = res.Body.Close() }()
 	text, err := io.ReadAll(res.Body)
-	must(w.t, err)
+	check.NoError(w.t, err)
 	return strings.Join(strings.Fields(res.Status[:3]+" "+res.Header.Get("Mesh-Error")+res.Header.Get("X-Max-Bytes")+" "+string(text)), " ")
 }
 
@@ -83,9 +84,9 @@ func TestOwnProxy(t *testing.T) {
 	w.program = filepath.Join(w.dir, "mesh-proxy")
 	install := func(from string) {
 		program, err := os.ReadFile(from)
-		must(t, err)
-		must(t, os.WriteFile(w.program+".new", program, 0o700))
-		must(t, os.Rename(w.program+".new", w.program))
+		check.NoError(t, err)
+		check.NoError(t, os.WriteFile(w.program+".new", program, 0o700))
+		check.NoError(t, os.Rename(w.program+".new", w.program))
 	}
 	install(binary)
 	srv, _ := w.agent()

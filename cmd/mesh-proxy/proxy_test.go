@@ -32,6 +32,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const trustDomain = "mesh.example.com"
@@ -171,30 +172,30 @@ func newWorld(t *testing.T, app string) *world {
 	w.metrics, spare = listen(t)
 	_ = spare.Close()
 	rootKey, err := ca.GenerateKey()
-	must(t, err)
+	check.NoError(t, err)
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, rootKey.Public(), rootKey)
-	must(t, err)
+	check.NoError(t, err)
 	root, err := x509.ParseCertificate(der)
-	must(t, err)
+	check.NoError(t, err)
 	bundle, err := ca.NewBundle(trustDomain, root)
-	must(t, err)
+	check.NoError(t, err)
 	for i, name := range []string{"web", "api"} {
 		key, err := ca.GenerateKey()
-		must(t, err)
+		check.NoError(t, err)
 		der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 			SerialNumber: big.NewInt(int64(i) + 2), NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
 			KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 			URIs: []*url.URL{service(name).URL()},
 		}, root, key.Public(), rootKey)
-		must(t, err)
+		check.NoError(t, err)
 		chain, err := ca.ParseChain([][]byte{der})
-		must(t, err)
+		check.NoError(t, err)
 		leaf, err := ca.NewLeaf(chain, key)
-		must(t, err)
+		check.NoError(t, err)
 		w.keys = append(w.keys, leaf)
 	}
 	sni := proxy.ServerName("main", "api", "api", "default")
@@ -219,20 +220,13 @@ func newWorld(t *testing.T, app string) *world {
 
 func service(name string) spiffe.ID { return spiffe.Service(trustDomain, "default", name) }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func listen(t *testing.T) (string, *os.File) {
 	t.Helper()
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	must(t, err)
+	check.NoError(t, err)
 	defer func() { _ = l.Close() }()
 	f, err := l.File()
-	must(t, err)
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = f.Close() })
 	return l.Addr().String(), f
 }
@@ -241,11 +235,11 @@ func listen(t *testing.T) (string, *os.File) {
 func (w *world) agent() (srv *feed.Server, stop func()) {
 	w.t.Helper()
 	l, err := net.Listen("unix", w.feedPath)
-	must(w.t, err)
+	check.NoError(w.t, err)
 	srv = feed.NewServer(feed.ServerConfig{Log: slog.New(slog.DiscardHandler)})
-	must(w.t, srv.SetKeys("vm", w.keys))
-	must(w.t, srv.SetSockets("vm", w.files))
-	must(w.t, srv.SetPlan("vm", w.plan))
+	check.NoError(w.t, srv.SetKeys("vm", w.keys))
+	check.NoError(w.t, srv.SetSockets("vm", w.files))
+	check.NoError(w.t, srv.SetPlan("vm", w.plan))
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- srv.Run(ctx, l) }()
@@ -276,9 +270,9 @@ func (w *world) proxy(more ...string) *exec.Cmd {
 	args := []string{"--feed", w.feedPath, "--id", "vm", "--state", w.state, "--metrics", w.metrics, "--drain-timeout", "2s", "--log-level", "debug"}
 	cmd := exec.Command(cmp.Or(w.program, binary), append(args, more...)...)
 	log, err := os.OpenFile(filepath.Join(w.dir, "log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	must(w.t, err)
+	check.NoError(w.t, err)
 	cmd.Stderr = log
-	must(w.t, cmd.Start())
+	check.NoError(w.t, cmd.Start())
 	_ = log.Close()
 	w.t.Cleanup(func() {
 		if cmd.ProcessState == nil { // gently, for the sake of those that it may have started
@@ -321,25 +315,10 @@ func echo(c net.Conn) error {
 	return nil
 }
 
-func eventually(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-	defer cancel()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-ctx.Done():
-			t.Fatalf("waited 20 s in vain: %s", what)
-		case <-tick.C:
-		}
-	}
-}
-
 func echoApp(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = l.Close() })
 	go func() {
 		for {
@@ -360,15 +339,15 @@ func TestFeedKillAndBootAlone(t *testing.T) {
 	w := newWorld(t, echoApp(t))
 	srv, stopAgent := w.agent()
 	first := w.proxy()
-	eventually(t, "the plan is applied", func() bool {
+	check.Eventually(t, "the plan is applied", func() bool {
 		s := srv.Status()
 		return len(s) == 1 && s[0].Applied == w.plan.Position
 	})
 	live, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 
 	// The plan must be on disk before the crash.
-	eventually(t, "the plan is on disk", func() bool {
+	check.Eventually(t, "the plan is on disk", func() bool {
 		_, err := feed.NewDiskCache(w.state).Plan()
 		return err == nil
 	})
@@ -376,16 +355,16 @@ func TestFeedKillAndBootAlone(t *testing.T) {
 	// The agent dies. That changes nothing for old and new connections.
 	stopAgent()
 	w.forget()
-	must(t, echo(live))
+	check.NoError(t, echo(live))
 	_, err = w.talk()
-	must(t, err)
+	check.NoError(t, err)
 
 	// The proxy dies, too. It starts without an agent, with the plan on its disk and sockets of its own.
-	must(t, first.Process.Kill())
+	check.NoError(t, first.Process.Kill())
 	_ = first.Wait()
 	second := w.proxy()
 	started := time.Now()
-	eventually(t, "it serves again", func() bool {
+	check.Eventually(t, "it serves again", func() bool {
 		c, err := w.talk()
 		if err == nil {
 			live = c
@@ -397,25 +376,25 @@ func TestFeedKillAndBootAlone(t *testing.T) {
 	// The agent comes back, takes over the sockets, and sends a newer plan. Connections go on.
 	w.plan.Position.Revision++
 	srv, _ = w.agent()
-	eventually(t, "the newer plan is applied", func() bool {
+	check.Eventually(t, "the newer plan is applied", func() bool {
 		s := srv.Status()
 		return len(s) == 1 && s[0].Applied == w.plan.Position && len(s[0].Sockets) == 2
 	})
-	must(t, echo(live))
+	check.NoError(t, echo(live))
 	_, err = w.talk()
-	must(t, err)
+	check.NoError(t, err)
 
 	// A deny also cuts connections that began without an agent.
 	w.plan.Position.Revision++
 	w.plan.Policies[0].Intentions[0].Action = intentions.Deny
-	must(t, srv.SetPlan("vm", w.plan))
+	check.NoError(t, srv.SetPlan("vm", w.plan))
 	if _, err := io.Copy(io.Discard, live); !errors.Is(err, syscall.ECONNRESET) {
 		t.Errorf("the denied connection ended with %v, want a reset", err)
 	}
 	w.plan.Position.Revision++
 	w.plan.Policies[0].Intentions[0].Action = intentions.Allow
-	must(t, srv.SetPlan("vm", w.plan))
-	eventually(t, "the proxy allows again", func() bool { return srv.Status()[0].Applied == w.plan.Position })
+	check.NoError(t, srv.SetPlan("vm", w.plan))
+	check.Eventually(t, "the proxy allows again", func() bool { return srv.Status()[0].Applied == w.plan.Position })
 
 	drains(t, w, srv, second)
 }
@@ -424,14 +403,14 @@ func TestFeedKillAndBootAlone(t *testing.T) {
 func drains(t *testing.T, w *world, srv *feed.Server, second *exec.Cmd) {
 	t.Helper()
 	live, err := w.talk()
-	must(t, err)
-	must(t, second.Process.Signal(syscall.SIGTERM))
-	eventually(t, "the agent knows that it drains", func() bool {
+	check.NoError(t, err)
+	check.NoError(t, second.Process.Signal(syscall.SIGTERM))
+	check.Eventually(t, "the agent knows that it drains", func() bool {
 		s := srv.Status()
 		return len(s) == 1 && s[0].State == feed.Draining
 	})
-	must(t, echo(live))
-	must(t, live.Close())
+	check.NoError(t, echo(live))
+	check.NoError(t, live.Close())
 	if err := second.Wait(); err != nil {
 		t.Errorf("exit: %v", err)
 	}
@@ -442,32 +421,32 @@ func TestConnectionsQueueOverACrash(t *testing.T) {
 	w := newWorld(t, echoApp(t))
 	srv, _ := w.agent()
 	first := w.proxy()
-	eventually(t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
+	check.Eventually(t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
 	_, err := w.talk()
-	must(t, err)
-	must(t, first.Process.Kill())
+	check.NoError(t, err)
+	check.NoError(t, first.Process.Kill())
 	_ = first.Wait()
 	waiting, err := net.Dial("tcp", w.upstream)
-	must(t, err)
+	check.NoError(t, err)
 	defer func() { _ = waiting.Close() }()
 	w.proxy()
-	must(t, echo(waiting))
+	check.NoError(t, echo(waiting))
 }
 
 func TestMetricsAndNoSecretInLogs(t *testing.T) {
 	w := newWorld(t, echoApp(t))
 	srv, _ := w.agent()
 	w.proxy()
-	eventually(t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
+	check.Eventually(t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
 	_, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+w.metrics+"/metrics", nil)
-	must(t, err)
+	check.NoError(t, err)
 	res, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Do(req)
-	must(t, err)
+	check.NoError(t, err)
 	defer func() { _ = res.Body.Close() }()
 	body, err := io.ReadAll(res.Body)
-	must(t, err)
+	check.NoError(t, err)
 	for _, want := range []string{
 		`mesh_tcp_connections_total{destination="default/api",direction="outbound",source="default/web"} 1`,
 		`mesh_plan_revision 1`, `mesh_certificate_expiry_timestamp_seconds{identity="spiffe://mesh.example.com/ns/default/svc/web"}`,
@@ -477,10 +456,10 @@ func TestMetricsAndNoSecretInLogs(t *testing.T) {
 		}
 	}
 	log, err := os.ReadFile(filepath.Join(w.dir, "log"))
-	must(t, err)
+	check.NoError(t, err)
 	for _, leaf := range w.keys {
 		key, err := leaf.KeyDER()
-		must(t, err)
+		check.NoError(t, err)
 		for _, text := range [][]byte{log, body} {
 			if bytes.Contains(text, key.Reveal()[40:60]) || bytes.Contains(text, fmt.Appendf(nil, "%x", key.Reveal()[40:60])) {
 				t.Error("a private key was printed")
@@ -496,24 +475,24 @@ func TestAccessLogFollowsHangups(t *testing.T) {
 	w.plan.AccessLog = path
 	srv, _ := w.agent()
 	cmd := w.proxy()
-	eventually(t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
+	check.Eventually(t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
 	for range 2 {
 		c, err := w.talk()
-		must(t, err)
-		must(t, c.Close())
-		eventually(t, "both sides of the connection are logged", func() bool {
+		check.NoError(t, err)
+		check.NoError(t, c.Close())
+		check.Eventually(t, "both sides of the connection are logged", func() bool {
 			log, err := os.ReadFile(path)
 			return err == nil && bytes.Count(log, []byte(`"kind":"tcp"`)) == 2
 		})
-		must(t, os.Remove(path))
-		must(t, cmd.Process.Signal(syscall.SIGHUP))
+		check.NoError(t, os.Remove(path))
+		check.NoError(t, cmd.Process.Signal(syscall.SIGHUP))
 	}
 }
 
 func TestTooWideAStateDirectoryIsRefused(t *testing.T) {
 	w := newWorld(t, "127.0.0.1:1")
-	must(t, os.Mkdir(w.state, 0o750))
-	must(t, os.Chmod(w.state, 0o750))
+	check.NoError(t, os.Mkdir(w.state, 0o750))
+	check.NoError(t, os.Chmod(w.state, 0o750))
 	out, err := exec.Command(binary, "--feed", w.feedPath, "--state", w.state, "--metrics", "").CombinedOutput()
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 1 || !bytes.Contains(out, []byte("too wide")) {

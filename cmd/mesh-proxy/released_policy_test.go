@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // releasedReadsNoPolicyMoreOpenly feeds today's policies to a released program. It applies each, is not disturbed by what is observed,
@@ -16,7 +17,7 @@ func releasedReadsNoPolicyMoreOpenly(t *testing.T, program []byte) {
 	t.Helper()
 	w := newWorld(t, echoApp(t))
 	w.program = filepath.Join(w.dir, "mesh-proxy")
-	must(t, os.WriteFile(w.program, program, 0o700))
+	check.NoError(t, os.WriteFile(w.program, program, 0o700))
 	srv, _ := w.agent()
 	w.proxy()
 	one := func(source string, action intentions.Action, mode intentions.Mode) []intentions.Intention {
@@ -41,7 +42,7 @@ func releasedReadsNoPolicyMoreOpenly(t *testing.T, program []byte) {
 		c.policy.Service = w.plan.Policies[0].Service
 		w.plan.Policies = []proxy.Policy{c.policy}
 		w.plan.Position.Revision++
-		must(t, srv.SetPlan("vm", w.plan))
+		check.NoError(t, srv.SetPlan("vm", w.plan))
 		w.ready(srv)
 		if _, err := w.talk(); (err == nil) != c.passes {
 			t.Errorf("%s: %v, want it to pass: %v", c.what, err, c.passes)

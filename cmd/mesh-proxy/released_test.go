@@ -9,13 +9,14 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // released builds mesh-proxy of the first released version, from the history of this repository.
 func released(t *testing.T) []byte {
 	t.Helper()
 	commit, err := os.ReadFile("../../tests/e2e/older.commit")
-	must(t, err)
+	check.NoError(t, err)
 	dir := t.TempDir()
 	archive := exec.Command("sh", "-c", `cd "$(git rev-parse --show-toplevel)" && git archive "$0" | tar -x -C "$1"`, strings.TrimSpace(string(commit)), dir)
 	if out, err := archive.CombinedOutput(); err != nil || len(out) > 0 {
@@ -27,7 +28,7 @@ func released(t *testing.T) []byte {
 		t.Fatalf("build %s: %v\n%s", commit, err, out)
 	}
 	program, err := os.ReadFile(filepath.Join(dir, "program"))
-	must(t, err)
+	check.NoError(t, err)
 	return program
 }
 
@@ -37,19 +38,19 @@ func TestHotRestartOfAReleasedVersion(t *testing.T) {
 	old := released(t)
 	t.Run("policies", func(t *testing.T) { releasedReadsNoPolicyMoreOpenly(t, old) }) // here, so that it is built once
 	today, err := os.ReadFile(binary)
-	must(t, err)
+	check.NoError(t, err)
 	w := newWorld(t, echoApp(t))
 	w.program = filepath.Join(w.dir, "mesh-proxy")
-	must(t, os.WriteFile(w.program, old, 0o700))
+	check.NoError(t, os.WriteFile(w.program, old, 0o700))
 	srv, _ := w.agent()
 	w.proxy()
 	w.ready(srv)
 	session, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	for i, program := range [][]byte{today, old, today} {
-		must(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, program, 0o700)))
+		check.NoError(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, program, 0o700)))
 		pid := w.mustRestart()
-		eventually(t, "the new process is active", func() bool {
+		check.Eventually(t, "the new process is active", func() bool {
 			for _, s := range srv.Status() {
 				if s.PID == pid && s.State == feed.Active {
 					if isOld := s.Version == "released"; isOld != (i == 1) {
@@ -60,9 +61,9 @@ func TestHotRestartOfAReleasedVersion(t *testing.T) {
 			}
 			return false
 		})
-		must(t, echo(session))
+		check.NoError(t, echo(session))
 		_, err := w.talk()
-		must(t, err)
+		check.NoError(t, err)
 		w.counts(float64(i + 2))
 	}
 }

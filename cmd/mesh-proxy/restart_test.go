@@ -23,6 +23,7 @@ import (
 
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // restart runs mesh-proxy --restart and returns the process that serves then.
@@ -49,7 +50,7 @@ func (w *world) mustRestart() int {
 // settled waits until one process is left, and it is active.
 func (w *world) settled(srv *feed.Server, pid int) {
 	w.t.Helper()
-	eventually(w.t, "one process is left", func() bool {
+	check.Eventually(w.t, "one process is left", func() bool {
 		s := srv.Status()
 		return len(s) == 1 && s[0].State == feed.Active && s[0].PID == pid
 	})
@@ -57,7 +58,7 @@ func (w *world) settled(srv *feed.Server, pid int) {
 
 func (w *world) ready(srv *feed.Server) {
 	w.t.Helper()
-	eventually(w.t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
+	check.Eventually(w.t, "the plan is applied", func() bool { s := srv.Status(); return len(s) == 1 && s[0].Applied == w.plan.Position })
 }
 
 func (w *world) scrape() ([]byte, error) {
@@ -85,9 +86,9 @@ func (w *world) sessions() (float64, error) {
 // counts waits until so many sessions are counted by all processes. A session is counted shortly after its first bytes.
 func (w *world) counts(want float64) {
 	w.t.Helper()
-	eventually(w.t, fmt.Sprintf("%v sessions are counted", want), func() bool {
+	check.Eventually(w.t, fmt.Sprintf("%v sessions are counted", want), func() bool {
 		n, err := w.sessions()
-		must(w.t, err)
+		check.NoError(w.t, err)
 		return n == want
 	})
 }
@@ -100,28 +101,28 @@ func TestHotRestart(t *testing.T) {
 	first := w.proxy("--restart-drain-timeout", "1m")
 	w.ready(srv)
 	old, err := w.talk()
-	must(t, err)
-	must(t, errors.Join(old.SetDeadline(time.Time{})))
+	check.NoError(t, err)
+	check.NoError(t, errors.Join(old.SetDeadline(time.Time{})))
 	denied, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	pid := w.mustRestart()
 	var status []feed.ProxyStatus
-	eventually(t, "one drains beside one that serves", func() bool {
+	check.Eventually(t, "one drains beside one that serves", func() bool {
 		status = srv.Status()
 		return len(status) == 2 && status[0].State == feed.Draining && status[1].State == feed.Active
 	})
 	if left := time.Until(status[0].Until); status[0].PID != first.Process.Pid || status[1].PID != pid || status[0].Open != 4 || left < 30*time.Second || left > time.Minute {
 		t.Errorf("status %+v, want 4 connections open until in a minute", status)
 	}
-	must(t, echo(old))
+	check.NoError(t, echo(old))
 	fresh, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	w.counts(3)
 
 	// Both processes enforce a plan.
 	w.plan.Position.Revision++
 	w.plan.Policies[0].Intentions[0].Action = intentions.Deny
-	must(t, srv.SetPlan("vm", w.plan))
+	check.NoError(t, srv.SetPlan("vm", w.plan))
 	for name, c := range map[string]net.Conn{"old": denied, "fresh": fresh} {
 		if _, err := io.Copy(io.Discard, c); !errors.Is(err, syscall.ECONNRESET) {
 			t.Errorf("the denied %s connection ended with %v, want a reset", name, err)
@@ -130,17 +131,17 @@ func TestHotRestart(t *testing.T) {
 	w.settled(srv, pid)
 	w.plan.Position.Revision++
 	w.plan.Policies[0].Intentions[0].Action = intentions.Allow
-	must(t, srv.SetPlan("vm", w.plan))
+	check.NoError(t, srv.SetPlan("vm", w.plan))
 	w.ready(srv)
 	live, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	w.counts(4)
 
 	// The first process waits, and ends with the other one.
-	must(t, first.Process.Signal(syscall.SIGTERM))
-	eventually(t, "the second process drains", func() bool { s := srv.Status(); return len(s) == 1 && s[0].State == feed.Draining })
-	must(t, echo(live))
-	must(t, live.Close())
+	check.NoError(t, first.Process.Signal(syscall.SIGTERM))
+	check.Eventually(t, "the second process drains", func() bool { s := srv.Status(); return len(s) == 1 && s[0].State == feed.Draining })
+	check.NoError(t, echo(live))
+	check.NoError(t, live.Close())
 	if err := first.Wait(); err != nil {
 		t.Errorf("exit: %v", err)
 	}
@@ -218,7 +219,7 @@ func TestHotRestartUnderLoad(t *testing.T) {
 	w.settled(srv, pid)
 	w.counts(float64(w.loaded.Load())) // the last counters of a process may be read after its end
 	n, err := w.sessions()
-	must(t, err)
+	check.NoError(t, err)
 	if exchanges < 100 || n < last {
 		t.Errorf("%d exchanges, %v sessions after %v: this proves nothing", exchanges, n, last)
 	}
@@ -226,8 +227,8 @@ func TestHotRestartUnderLoad(t *testing.T) {
 	before := n
 	for range 3 {
 		c, err := w.talk()
-		must(t, err)
-		must(t, c.Close())
+		check.NoError(t, err)
+		check.NoError(t, c.Close())
 	}
 	w.mustRestart()
 	w.counts(before + 3)
@@ -238,7 +239,7 @@ func manager(t *testing.T) (path string, told func() []string) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), "notify")
 	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Net: "unixgram", Name: path})
-	must(t, err)
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	var mu sync.Mutex
 	var all []string
@@ -272,11 +273,11 @@ func TestHotRestartUnderSystemd(t *testing.T) {
 	first := w.proxy()
 	w.ready(srv)
 	old, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	pid := w.mustRestart()
-	eventually(t, "the manager is told", func() bool { return slices.Contains(told(), "MAINPID="+strconv.Itoa(pid)) })
-	must(t, echo(old))
-	must(t, old.Close())
+	check.Eventually(t, "the manager is told", func() bool { return slices.Contains(told(), "MAINPID="+strconv.Itoa(pid)) })
+	check.NoError(t, echo(old))
+	check.NoError(t, old.Close())
 	if err := first.Wait(); err != nil {
 		t.Errorf("exit: %v", err)
 	}
@@ -287,7 +288,7 @@ func TestHotRestartUnderSystemd(t *testing.T) {
 		t.Errorf("process %d ended with %v: %v; want a child of this one that ends well", pid, status, err)
 	}
 	// The newest process is the one that is told to stop.
-	must(t, syscall.Kill(next, syscall.SIGTERM))
+	check.NoError(t, syscall.Kill(next, syscall.SIGTERM))
 	if ended, err := syscall.Wait4(next, &status, 0, nil); ended != next || err != nil || status.ExitStatus() != 0 {
 		t.Errorf("process %d ended with %v: %v", next, status, err)
 	}
@@ -308,7 +309,7 @@ func TestHotRestartBelowAService(t *testing.T) {
 	w.settled(srv, w.mustRestart())
 	pid := w.mustRestart()
 	w.settled(srv, pid)
-	must(t, first.Process.Signal(syscall.SIGTERM))
+	check.NoError(t, first.Process.Signal(syscall.SIGTERM))
 	if err := first.Wait(); err != nil {
 		t.Errorf("exit: %v", err)
 	}
@@ -331,26 +332,26 @@ func TestSuccessorFails(t *testing.T) {
 			w := newWorld(t, echoApp(t))
 			w.program = filepath.Join(w.dir, "mesh-proxy")
 			data, err := os.ReadFile(binary)
-			must(t, errors.Join(err, os.WriteFile(w.program, data, 0o700)))
+			check.NoError(t, errors.Join(err, os.WriteFile(w.program, data, 0o700)))
 			srv, _ := w.agent()
 			w.proxy()
 			w.ready(srv)
 			old, err := w.talk()
-			must(t, err)
-			must(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, []byte(script), 0o700)))
+			check.NoError(t, err)
+			check.NoError(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, []byte(script), 0o700)))
 			if pid, problem := w.restart(); pid != 0 || !strings.Contains(problem, "new process ended before") && !strings.Contains(problem, "start "+w.program) {
 				t.Errorf("process %d: %q", pid, problem)
 			}
-			must(t, echo(old))
+			check.NoError(t, echo(old))
 			_, err = w.talk()
-			must(t, err)
+			check.NoError(t, err)
 			if s := srv.Status(); len(s) != 1 || s[0].State != feed.Active {
 				t.Errorf("status %+v", s)
 			}
 			// And it can still be replaced.
-			must(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, data, 0o700)))
+			check.NoError(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, data, 0o700)))
 			w.mustRestart()
-			must(t, echo(old))
+			check.NoError(t, echo(old))
 		})
 	}
 }
@@ -381,7 +382,7 @@ func TestRestartsOneAtATime(t *testing.T) {
 		t.Errorf("got %q, want one of them done", both)
 	}
 	_, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 }
 
 // TestFirstProcessIsKilled: its manager starts another one. The successor, which the manager doesn't know, drains and ends.
@@ -393,20 +394,20 @@ func TestFirstProcessIsKilled(t *testing.T) {
 	pid := w.mustRestart()
 	w.settled(srv, pid)
 	live, err := w.talk()
-	must(t, err)
-	must(t, first.Process.Kill())
+	check.NoError(t, err)
+	check.NoError(t, first.Process.Kill())
 	_ = first.Wait()
 	second := w.proxy()
-	eventually(t, "the old successor drains", func() bool {
+	check.Eventually(t, "the old successor drains", func() bool {
 		s := srv.Status()
 		i := slices.IndexFunc(s, func(p feed.ProxyStatus) bool { return p.PID == pid })
 		return i < 0 || s[i].State == feed.Draining
 	})
-	must(t, echo(live))
-	must(t, live.Close())
+	check.NoError(t, echo(live))
+	check.NoError(t, live.Close())
 	w.settled(srv, second.Process.Pid)
 	_, err = w.talk()
-	must(t, err)
+	check.NoError(t, err)
 }
 
 // TestServingProcessIsKilled: the first process ends with the same exit code, so that its manager starts another one.
@@ -416,9 +417,9 @@ func TestServingProcessIsKilled(t *testing.T) {
 	first := w.proxy()
 	w.ready(srv)
 	live, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	pid := w.mustRestart()
-	must(t, syscall.Kill(pid, syscall.SIGKILL))
+	check.NoError(t, syscall.Kill(pid, syscall.SIGKILL))
 	var exit *exec.ExitError
 	if err := first.Wait(); !errors.As(err, &exit) || exit.ExitCode() != 128+int(syscall.SIGKILL) {
 		t.Errorf("exit: %v", err)
@@ -435,26 +436,26 @@ func TestRestartWithoutAnAgent(t *testing.T) {
 	w.proxy()
 	w.ready(srv)
 	live, err := w.talk()
-	must(t, err)
-	eventually(t, "the plan is on disk", func() bool {
+	check.NoError(t, err)
+	check.Eventually(t, "the plan is on disk", func() bool {
 		_, err := feed.NewDiskCache(w.state).Plan()
 		return err == nil
 	})
 	stopAgent()
 	w.forget()
 	pid := w.mustRestart()
-	must(t, echo(live))
+	check.NoError(t, echo(live))
 	_, err = w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	// The agent that comes back takes over the sockets of the new process.
 	w.plan.Position.Revision++
 	srv, _ = w.agent()
-	eventually(t, "the newer plan is applied", func() bool {
+	check.Eventually(t, "the newer plan is applied", func() bool {
 		s := srv.Status()
 		i := slices.IndexFunc(s, func(p feed.ProxyStatus) bool { return p.PID == pid })
 		return i >= 0 && s[i].Applied == w.plan.Position && s[i].State == feed.Active
 	})
-	must(t, echo(live))
+	check.NoError(t, echo(live))
 }
 
 // TestTheAgentDiesInTheMiddle of a restart, which still succeeds.
@@ -464,8 +465,8 @@ func TestTheAgentDiesInTheMiddle(t *testing.T) {
 	w.proxy()
 	w.ready(srv)
 	live, err := w.talk()
-	must(t, err)
-	eventually(t, "the plan is on disk", func() bool {
+	check.NoError(t, err)
+	check.Eventually(t, "the plan is on disk", func() bool {
 		_, err := feed.NewDiskCache(w.state).Plan()
 		return err == nil
 	})
@@ -474,15 +475,15 @@ func TestTheAgentDiesInTheMiddle(t *testing.T) {
 		_, problem := w.restart()
 		restarted <- problem
 	}()
-	eventually(t, "the new process is there", func() bool { return len(srv.Status()) != 1 })
+	check.Eventually(t, "the new process is there", func() bool { return len(srv.Status()) != 1 })
 	stopAgent()
 	w.forget()
 	if problem := <-restarted; problem != "" {
 		t.Errorf("restart: %s", problem)
 	}
-	must(t, echo(live))
+	check.NoError(t, echo(live))
 	_, err = w.talk()
-	must(t, err)
+	check.NoError(t, err)
 }
 
 // TestLeftSessionsAreAnnouncedAndCut at the deadline of a restart.
@@ -492,22 +493,22 @@ func TestLeftSessionsAreAnnouncedAndCut(t *testing.T) {
 	w.proxy("--restart-drain-timeout", "1s")
 	w.ready(srv)
 	live, err := w.talk()
-	must(t, err)
+	check.NoError(t, err)
 	pid := w.mustRestart()
-	must(t, live.SetDeadline(time.Now().Add(20*time.Second)))
+	check.NoError(t, live.SetDeadline(time.Now().Add(20*time.Second)))
 	if _, err := io.Copy(io.Discard, live); !errors.Is(err, syscall.ECONNRESET) {
 		t.Errorf("the session ended with %v, want a reset", err)
 	}
 	w.settled(srv, pid)
 	log, err := os.ReadFile(filepath.Join(w.dir, "log"))
-	must(t, err)
+	check.NoError(t, err)
 	for _, want := range []string{"connections from before the restart are left, and will be cut\" open=2", "drained open=2 cut=2"} {
 		if !bytes.Contains(log, []byte(want)) {
 			t.Errorf("the log lacks %q", want)
 		}
 	}
 	metrics, err := w.scrape()
-	must(t, err)
+	check.NoError(t, err)
 	if n := bytes.Count(metrics, []byte(`,reason="draining"} 1`)); n != 2 {
 		t.Errorf("%d directions have a cut connection in the metrics of the new process, want 2", n)
 	}

@@ -16,7 +16,6 @@ import (
 	"io"
 	"io/fs"
 	"log/slog"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -29,6 +28,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 const canaryToken = "canary-admin-token-0123456789abcdef-0123456789"
@@ -50,7 +50,7 @@ func newSite(t *testing.T) *site {
 	s := &site{dir: dir, adminSocket: filepath.Join(dir, "admin.sock"), agentSocket: filepath.Join(dir, "agent.sock")}
 	s.write(t, "admin.token", canaryToken+"\n")
 	s.write(t, "services.d/web.hcl", "service \"web\" {\n  check \"alive\" {\n    http   = \"http://127.0.0.1:1/\"\n    interval = \"1s\"\n    header = { authorization = [\"Bearer canary-of-a-check\"] }\n  }\n"+
-		fmt.Sprintf("  upstream \"api\" { local_port = %d }\n}\n", freePort(t)))
+		fmt.Sprintf("  upstream \"api\" { local_port = %d }\n}\n", ports.Free(t)))
 	listener, err := loopback(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -79,7 +79,7 @@ func newSite(t *testing.T) *site {
 	a, err := agent.New(agent.Config{
 		Servers: []string{srv.Address()}, NodeName: "vm-a", Advertise: "127.0.0.1", DataDir: filepath.Join(dir, "agent"),
 		ServicesDir: filepath.Join(dir, "services.d"), Socket: s.agentSocket, Join: agent.Join{TokenFile: filepath.Join(dir, "join.token")},
-		Proxy:   agent.Proxy{Socket: filepath.Join(dir, "proxy.sock"), MeshAddress: "127.0.0.1", MeshPort: freePort(t), Metrics: "127.0.0.1:1"},
+		Proxy:   agent.Proxy{Socket: filepath.Join(dir, "proxy.sock"), MeshAddress: "127.0.0.1", MeshPort: ports.Free(t), Metrics: "127.0.0.1:1"},
 		Metrics: agent.Metrics{Address: "off"},
 	}, log)
 	if err != nil {
@@ -116,20 +116,6 @@ func (s *site) write(t *testing.T, name, content string) {
 	if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(content), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-}
-
-func freePort(t *testing.T) uint16 {
-	t.Helper()
-	l, err := loopback(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close() //nolint:errcheck // only its number is wanted
-	addr, ok := l.Addr().(*net.TCPAddr)
-	if !ok {
-		t.Fatal(l.Addr())
-	}
-	return uint16(addr.Port)
 }
 
 // canaries are the secrets of the site, by what they are: each in every form in

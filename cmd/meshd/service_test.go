@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // output is what a process writes, which can be waited for.
@@ -75,7 +77,7 @@ func TestServiceManager(t *testing.T) {
 	write := func(more string) {
 		t.Helper()
 		text := fmt.Sprintf("trust_domain = %q\ndata_dir = %q\nbind = \"127.0.0.1\"\nport = %d\npeer_port = %d\n%s",
-			"mesh.example.com", filepath.Join(dir, "data"), freePort(t), freePort(t), more)
+			"mesh.example.com", filepath.Join(dir, "data"), ports.Free(t), ports.Free(t), more)
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -127,18 +129,4 @@ func TestServiceManager(t *testing.T) {
 	if exit, ok := err.(*exec.ExitError); !ok || exit.ExitCode() != 2 { //nolint:errorlint // Run returns it as it is
 		t.Errorf("a bad file: %v", err)
 	}
-}
-
-func freePort(t *testing.T) int {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = l.Close() }()
-	addr, ok := l.Addr().(*net.TCPAddr)
-	if !ok {
-		t.Fatalf("%v is no TCP address", l.Addr())
-	}
-	return addr.Port
 }

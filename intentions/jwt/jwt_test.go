@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/intentions/jwt/jwttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
@@ -32,13 +33,6 @@ var now = time.Unix(1000, 0)
 
 func verifier(keys ...jwt.Key) *jwt.Verifier {
 	return jwt.NewVerifier(jwttest.Issuer, keys, time.Minute)
-}
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
 }
 
 // signedCases all have a good signature.
@@ -124,9 +118,9 @@ func TestCache(t *testing.T) {
 
 // Tenants of one provider have the same keys. A check of an RSA signature shows in what it allocates.
 func TestTenantsShareTheCheckOfASignature(t *testing.T) {
-	private := must(rsa.GenerateKey(rand.Reader, 2048))
-	keys := must(jwt.ParseKeys(must(json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: private.Public()}}}))))
-	token := []byte(must(must(must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: private}, nil)).Sign([]byte(good))).CompactSerialize()))
+	private := check.Must(rsa.GenerateKey(rand.Reader, 2048))
+	keys := check.Must(jwt.ParseKeys(check.Must(json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: private.Public()}}}))))
+	token := []byte(check.Must(check.Must(check.Must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: private}, nil)).Sign([]byte(good))).CompactSerialize()))
 	cache, second := &jwt.Cache{}, jwt.NewVerifier("second", keys, 0)
 	check := func(v *jwt.Verifier, token []byte, cache *jwt.Cache, want jwt.Problem) {
 		if _, got := v.Verify(token, now, cache); got != want {
@@ -147,7 +141,7 @@ func TestTenantsShareTheCheckOfASignature(t *testing.T) {
 
 func TestParseKeys(t *testing.T) {
 	t.Parallel()
-	key := strings.TrimSuffix(string(must(json.Marshal(signer.Key()))), "}")
+	key := strings.TrimSuffix(string(check.Must(json.Marshal(signer.Key()))), "}")
 	for document, want := range map[string]string{
 		"\ufeff" + `{"keys":[{"kty":"new"},7,` + key + `,"x5c":["x"]}]}`: "<nil>",
 		`{"keys":[` + key + `,"use":"enc"}]}`:                            "none is for signatures",
@@ -170,20 +164,20 @@ func TestParseKeys(t *testing.T) {
 
 // FuzzVerify changes tokens that go-jose made. Whatever is accepted, go-jose accepts too.
 func FuzzVerify(f *testing.F) {
-	long := must(rsa.GenerateKey(rand.Reader, 2048))
-	curve := func(c elliptic.Curve) crypto.Signer { return must(ecdsa.GenerateKey(c, rand.Reader)) }
+	long := check.Must(rsa.GenerateKey(rand.Reader, 2048))
+	curve := func(c elliptic.Curve) crypto.Signer { return check.Must(ecdsa.GenerateKey(c, rand.Reader)) }
 	algorithms := []jose.SignatureAlgorithm{jose.RS256, jose.RS512, jose.PS384, jose.ES256, jose.ES384, jose.ES512}
 	var set jose.JSONWebKeySet
 	var tokens []string
 	for n, key := range []crypto.Signer{long, long, long, curve(elliptic.P256()), curve(elliptic.P384()), curve(elliptic.P521())} {
 		private := jose.JSONWebKey{Key: key, KeyID: string(algorithms[n])}
-		signed := must(must(jose.NewSigner(jose.SigningKey{Algorithm: algorithms[n], Key: private}, nil)).Sign([]byte(good)))
-		set.Keys, tokens = append(set.Keys, private.Public()), append(tokens, must(signed.CompactSerialize()))
+		signed := check.Must(check.Must(jose.NewSigner(jose.SigningKey{Algorithm: algorithms[n], Key: private}, nil)).Sign([]byte(good)))
+		set.Keys, tokens = append(set.Keys, private.Public()), append(tokens, check.Must(signed.CompactSerialize()))
 		f.Add(uint(n), uint(0), uint(0), "")
 		f.Add(uint(n), uint(7), uint(0), "\n")
 		f.Add(uint(n), uint(len(tokens[n])-1), uint(1), "B")
 	}
-	v, cache := verifier(must(jwt.ParseKeys(must(json.Marshal(set))))...), &jwt.Cache{}
+	v, cache := verifier(check.Must(jwt.ParseKeys(check.Must(json.Marshal(set))))...), &jwt.Cache{}
 	// Each process of the fuzzer has keys of its own, so an input is an edit and not a token.
 	f.Fuzz(func(t *testing.T, which, at, cut uint, insert string) {
 		original := tokens[which%uint(len(tokens))]
@@ -221,7 +215,7 @@ func FuzzSigned(f *testing.F) {
 }
 
 func FuzzParseKeys(f *testing.F) {
-	f.Add(`{"keys":[`+string(must(json.Marshal(signer.Key())))+`]}`, "EdDSA")
+	f.Add(`{"keys":[`+string(check.Must(json.Marshal(signer.Key())))+`]}`, "EdDSA")
 	f.Add(`{"keys":[{"kty":"RSA","e":"AQAB","n":"`+strings.Repeat("_", 344)+`"},{"kty":"EC","crv":"P-256","x":"AQ","y":"AQ"}]}`, "PS256")
 	f.Fuzz(func(t *testing.T, document, algorithm string) {
 		keys, err := jwt.ParseKeys([]byte(document))

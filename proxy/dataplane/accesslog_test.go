@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // accessLine is a line as docs/reference/access-log.md describes it.
@@ -81,7 +82,7 @@ func accessLines(t *testing.T, path string) []accessLine {
 func wantLines(t *testing.T, path string, want ...accessLine) []accessLine {
 	t.Helper()
 	var got []accessLine
-	eventually(t, "the log has all lines", func() bool {
+	check.Eventually(t, "the log has all lines", func() bool {
 		got = accessLines(t, path)
 		return len(got) >= len(want)
 	})
@@ -145,7 +146,7 @@ func TestAccessLogOfHTTP(t *testing.T) {
 		t.Errorf("the log has error id %q, the client was told %q", got[1].ErrorID, id)
 	}
 	outside := accessLines(t, path+".a")
-	eventually(t, "the caller's side has three lines", func() bool {
+	check.Eventually(t, "the caller's side has three lines", func() bool {
 		outside = accessLines(t, path+".a")
 		return len(outside) == 3
 	})
@@ -207,7 +208,7 @@ func TestAccessLogOfTCP(t *testing.T) {
 
 	outbound := line
 	outbound.Direction = "outbound"
-	eventually(t, "the caller's side tells of its sessions", func() bool { return len(accessLines(t, path+".a")) >= 2 })
+	check.Eventually(t, "the caller's side tells of its sessions", func() bool { return len(accessLines(t, path+".a")) >= 2 })
 	ignored := cmpopts.IgnoreFields(accessLine{}, "Time", "DurationMS", "Peer")
 	if diff := cmp.Diff(outbound, accessLines(t, path+".a")[0], ignored); diff != "" {
 		t.Errorf("outbound (-want +got):\n%s", diff)
@@ -222,7 +223,7 @@ func TestAccessLogIsRotated(t *testing.T) {
 	c := client(t)
 	send := func() { get(t, c, "GET", "http://"+m.upstream+"/", "") }
 	send()
-	eventually(t, "a line is written", func() bool { return len(accessLines(t, path+".b")) == 1 })
+	check.Eventually(t, "a line is written", func() bool { return len(accessLines(t, path+".b")) == 1 })
 	for _, move := range []struct {
 		to    string
 		hurry bool
@@ -234,7 +235,7 @@ func TestAccessLogIsRotated(t *testing.T) {
 			m.b.plane.ReopenAccessLog()
 			send()
 		}
-		eventually(t, "the file is there again", func() bool {
+		check.Eventually(t, "the file is there again", func() bool {
 			if !move.hurry {
 				send()
 			}
@@ -279,7 +280,7 @@ func TestAccessLogThatCantBeWrittenHoldsUpNothing(t *testing.T) {
 		}
 	}
 	for _, h := range []*host{m.a, m.b} {
-		eventually(t, "every line is written or counted as dropped", func() bool {
+		check.Eventually(t, "every line is written or counted as dropped", func() bool {
 			return h.metric("mesh_access_log_lines_total")+h.metric("mesh_access_log_dropped_total") == requests
 		})
 	}

@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/tracing"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // patient is a time-out that no test meets by chance.
@@ -246,12 +247,12 @@ func TestAuthorizerIsSilent(t *testing.T) {
 		asking.Go(func() {
 			same(t, "a request that is cut passes", m.do("GET /", nil, "x-user", "slow").status == 200, false)
 		})
-		eventually(t, "it is asked", func() bool { return s.waiting.Load() == 1 })
+		check.Eventually(t, "it is asked", func() bool { return s.waiting.Load() == 1 })
 		m.do("GET /", nil, "x-user", "ann").want(t, 200, "ok") // the other one holds up nothing
 		m.intend(deny())
 		m.b.apply()
 		asking.Wait()
-		eventually(t, "the question is withdrawn", func() bool { return s.waiting.Load() == 0 })
+		check.Eventually(t, "the question is withdrawn", func() bool { return s.waiting.Load() == 0 })
 
 		at.Timeout = catalog.Duration(20 * time.Millisecond)
 		m.intend(allow())

@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // numbered returns a mesh whose instances answer with their number. /hold is answered without end.
@@ -83,7 +84,7 @@ func TestBytesPerPairOfZones(t *testing.T) {
 		get(t, client(t), "POST", "http://"+m.upstream, "hello")
 	}
 	for _, zone := range []string{"a", "b"} {
-		eventually(t, "two requests and responses are counted for zone "+zone, func() bool {
+		check.Eventually(t, "two requests and responses are counted for zone "+zone, func() bool {
 			return m.a.metric("mesh_zone_bytes_total", "source_zone", "a", "destination_zone", zone, "way", "sent") == 10 &&
 				m.a.metric("mesh_zone_bytes_total", "destination_zone", zone, "way", "received") == 2
 		})

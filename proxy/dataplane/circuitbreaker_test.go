@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestLimitOfTCPSessions(t *testing.T) {
@@ -36,7 +37,7 @@ func TestLimitOfTCPSessions(t *testing.T) {
 		t.Errorf("%v refused connections are counted, want 2", n)
 	}
 	_ = open[0].Close()
-	eventually(t, "a session that ends makes room", func() bool { return m.a.metric("mesh_connections_open") == 1 })
+	check.Eventually(t, "a session that ends makes room", func() bool { return m.a.metric("mesh_connections_open") == 1 })
 	if got := exchange(t, dial(t, m.upstream), "x"); got != "x" {
 		t.Errorf("echoed %q", got)
 	}

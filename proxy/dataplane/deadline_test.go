@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestTimeouts(t *testing.T) {
@@ -146,7 +147,7 @@ func TestFourHopsEndAtTheDeadline(t *testing.T) {
 		h.do("GET /", nil).want(t, 504, "")
 		ended := time.Now()
 		for i := range slow + 1 {
-			eventually(t, "the hop has ended", func() bool { return h.done[i].Load() == 1 })
+			check.Eventually(t, "the hop has ended", func() bool { return h.done[i].Load() == 1 })
 			same(t, "requests", h.calls[i].Load(), 1)
 		}
 		t.Logf("all hops had ended %s after the answer", time.Since(ended))
@@ -180,7 +181,7 @@ func TestWhatIsInherited(t *testing.T) {
 		same(t, "another service with the id", h.next[1].do("GET /", nil, "Baggage", baggage).status, 200)
 		close(goOn)
 		(<-got).want(t, tt.status, "")
-		eventually(t, "the id is forgotten", func() bool { return h.next[0].do("GET /", nil, "Baggage", baggage).status == 200 })
+		check.Eventually(t, "the id is forgotten", func() bool { return h.next[0].do("GET /", nil, "Baggage", baggage).status == 200 })
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // A caller that is denied from the start always hears so: the review of each second resets its connection only when that stays unused.
@@ -35,7 +36,7 @@ func TestAReviewLeavesARefusalAlone(t *testing.T) {
 	// The real reviews may retire a connection before its first answer. Then another one is needed.
 	kept := func() (c net.Conn) {
 		t.Helper()
-		eventually(t, "a connection outlives a refusal", func() bool {
+		check.Eventually(t, "a connection outlives a refusal", func() bool {
 			c = tls.Client(dial(t, m.port), &tls.Config{
 				ServerName: m.b.plan.Inbounds[0].ServerName, NextProtos: []string{"http/1.1"}, InsecureSkipVerify: true,
 				MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*m.a.keys[0].TLS()},
@@ -52,7 +53,7 @@ func TestAReviewLeavesARefusalAlone(t *testing.T) {
 		t.Errorf("after the last answer: %d bytes and %v, want an orderly end", n, err)
 	}
 	_ = c.Close()
-	eventually(t, "no connection is open", func() bool { return m.b.metric("mesh_connections_open") == 0 })
+	check.Eventually(t, "no connection is open", func() bool { return m.b.metric("mesh_connections_open") == 0 })
 	same(t, "cut by a review", m.b.metric("mesh_connections_cut_total"), 0.0)
 
 	kept()

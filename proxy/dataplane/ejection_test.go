@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // ok answers 200.
@@ -130,7 +131,7 @@ func TestADeadEndpointIsEjectedAndComesBack(t *testing.T) {
 				t.Error("a change of plan brought the endpoint back")
 			}
 			d.open()
-			eventually(t, "a request brings it back", func() bool { once(); return !ejected() })
+			check.Eventually(t, "a request brings it back", func() bool { once(); return !ejected() })
 			if d.taken.Load() == 0 {
 				t.Error("it is back although nothing was sent there")
 			}

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy/filter"
+	"github.com/meshd/meshd/tests/check"
 )
 
 type readerFunc func([]byte) (int, error)
@@ -212,12 +213,12 @@ func TestFilterThatWaits(t *testing.T) {
 		asking.Go(func() {
 			same(t, "a request that is cut passes", m.do("GET /", nil, "x-do", "hang").status == 200, false)
 		})
-		eventually(t, "it waits", func() bool { return hanging.Load() == 1 })
+		check.Eventually(t, "it waits", func() bool { return hanging.Load() == 1 })
 		m.do("GET /", nil).want(t, 200, "ok")
 		m.intend(deny())
 		m.b.apply()
 		asking.Wait()
-		eventually(t, "its context has ended", func() bool { return hanging.Load() == 0 })
+		check.Eventually(t, "its context has ended", func() bool { return hanging.Load() == 0 })
 	})
 }
 
@@ -243,7 +244,7 @@ func TestFiltersKeepBackPressure(t *testing.T) {
 			}), "x-do", "shout")
 		})
 		last, still := int64(0), 0
-		eventually(t, "the client is held up", func() bool {
+		check.Eventually(t, "the client is held up", func() bool {
 			if now := sent.Load(); now != last || now < taken {
 				last, still = now, 0
 			}
@@ -273,7 +274,7 @@ func TestMissingFilterSendsCallersElsewhere(t *testing.T) {
 	m := pairing{}.mesh(t, "", says("a"), says("b"))
 	m.admit(traffic.Admission{Filters: []traffic.Filter{{Name: "nobody"}}})
 	m.do("POST /", strings.NewReader("hi")).wantError(t, 503, "filter-missing")
-	eventually(t, "both instances were tried", func() bool { return m.b.metric("mesh_request_duration_seconds") == 2 })
+	check.Eventually(t, "both instances were tried", func() bool { return m.b.metric("mesh_request_duration_seconds") == 2 })
 }
 
 func TestFiltersOfSessions(t *testing.T) {
@@ -295,7 +296,7 @@ func TestFiltersOfSessions(t *testing.T) {
 	if _, err := io.ReadAll(loud); err == nil {
 		t.Error("a session in which a filter panics ends in good order")
 	}
-	eventually(t, "it is counted", func() bool { return m.b.metric("mesh_connections_cut_total", "reason", "filter-failed") == 1 })
+	check.Eventually(t, "it is counted", func() bool { return m.b.metric("mesh_connections_cut_total", "reason", "filter-failed") == 1 })
 
 	for reason, a := range map[string]traffic.Admission{
 		"filter-refused": actors("refuse"), "filter-failed": actors("panic"), "filter-missing": {Filters: []traffic.Filter{{Name: "always"}}},

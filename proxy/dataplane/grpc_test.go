@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // grpcApp answers with the status in the method's name. It is in the trailers, or in the head if the name begins with "only".
@@ -105,7 +106,7 @@ func TestGRPC(t *testing.T) {
 			t.Errorf("%s: %+v", tt.method, got)
 		}
 		for _, h := range []*host{m.a, m.b} {
-			eventually(t, tt.method+" is counted", func() bool { return h.metric("mesh_grpc_requests_total", "grpc_status", tt.name) == 1 })
+			check.Eventually(t, tt.method+" is counted", func() bool { return h.metric("mesh_grpc_requests_total", "grpc_status", tt.name) == 1 })
 		}
 	}
 	denied := call(t, c, m.upstream, "secret", "")
@@ -116,9 +117,9 @@ func TestGRPC(t *testing.T) {
 		class string
 		want  float64
 	}{{"2xx", 1}, {"4xx", 3}, {"5xx", 2}} {
-		eventually(t, tt.class, func() bool { return m.a.metric("mesh_requests_total", "class", tt.class) == tt.want })
+		check.Eventually(t, tt.class, func() bool { return m.a.metric("mesh_requests_total", "class", tt.class) == tt.want })
 	}
-	eventually(t, "the access log tells", func() bool {
+	check.Eventually(t, "the access log tells", func() bool {
 		data, err := os.ReadFile(log)
 		return err == nil && bytes.Contains(data, []byte(`"grpc_status":"NOT_FOUND"`)) && bytes.Contains(data, []byte(`"grpc_status":"PERMISSION_DENIED"`))
 	})
@@ -195,7 +196,7 @@ func TestGRPCUnavailableEjects(t *testing.T) {
 		},
 	})
 	c := clientOf(t, true)
-	eventually(t, "it is ejected", func() bool {
+	check.Eventually(t, "it is ejected", func() bool {
 		call(t, c, m.upstream, "0", "")
 		return m.a.metric("mesh_endpoint_ejected", "instance", "api-a") == 1
 	})

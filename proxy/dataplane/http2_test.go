@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // protocols returns the version of HTTP for a net/http client or server, without TLS.
@@ -133,7 +134,7 @@ func TestVersionsOfHTTP(t *testing.T) {
 			if got := get(t, c, http.MethodPost, "http://"+m.upstream+"/admin", "body"); got.status != 403 || got.header.Get("Mesh-Error") != "denied" {
 				t.Errorf("what no rule allows got %d, %v", got.status, got.header)
 			}
-			eventually(t, "all are counted", func() bool { return m.b.metric("mesh_requests_total", "class", "2xx") == 3 })
+			check.Eventually(t, "all are counted", func() bool { return m.b.metric("mesh_requests_total", "class", "2xx") == 3 })
 		})
 	}
 }
@@ -206,7 +207,7 @@ func TestDenyCutsOneStream(t *testing.T) {
 	if n := m.b.metric("mesh_connections_cut_total"); n != 0 {
 		t.Errorf("%v connections were cut", n)
 	}
-	eventually(t, "it is counted", func() bool {
+	check.Eventually(t, "it is counted", func() bool {
 		return m.b.metric("mesh_request_failures_total", "reason", "policy-changed") == 1
 	})
 }
@@ -258,7 +259,7 @@ func TestHTTP2Drain(t *testing.T) {
 	<-started
 	drained := make(chan dataplane.Drained, 1)
 	go func() { drained <- m.a.plane.Drain(t.Context(), soon(t, 0)) }()
-	eventually(t, "nothing is accepted any more", func() bool {
+	check.Eventually(t, "nothing is accepted any more", func() bool {
 		listeners, err := m.a.plane.Listeners()
 		return err == nil && len(listeners) == 0
 	})

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // serveHTTP runs an application.
@@ -92,7 +93,7 @@ func TestHTTPAllowed(t *testing.T) {
 		}
 	}
 	for _, h := range []*host{m.a, m.b} {
-		eventually(t, "3 requests are counted", func() bool {
+		check.Eventually(t, "3 requests are counted", func() bool {
 			return h.metric("mesh_requests_total", "source", "default/web", "destination", "default/api", "class", "2xx") == 3 &&
 				h.metric("mesh_request_duration_seconds") == 3
 		})
@@ -204,7 +205,7 @@ func TestAListenerMayLeadElsewhere(t *testing.T) {
 	if got := get(t, c, "GET", "http://"+m.upstream+"/", ""); got.body != "db" {
 		t.Errorf("got %q", got.body)
 	}
-	eventually(t, "the request is counted for db", func() bool {
+	check.Eventually(t, "the request is counted for db", func() bool {
 		return m.a.metric("mesh_requests_total", "destination", "default/db") == 1 &&
 			m.a.metric("mesh_requests_total", "destination", "default/api") == 1
 	})
@@ -374,7 +375,7 @@ func TestDenyCutsIdleKeepAlive(t *testing.T) {
 		t.Errorf("the connection is still there: %v", err)
 	}
 	for _, h := range []*host{m.a, m.b} {
-		eventually(t, "no connection is open", func() bool { return h.metric("mesh_connections_open") == 0 })
+		check.Eventually(t, "no connection is open", func() bool { return h.metric("mesh_connections_open") == 0 })
 	}
 }
 
@@ -516,7 +517,7 @@ func TestDrain(t *testing.T) {
 		defer cancel()
 		drained <- m.a.plane.Drain(ctx, soon(t, 50*time.Millisecond)).Cut
 	}()
-	eventually(t, "the idle connection is closed", func() bool { return m.a.metric("mesh_connections_open", "direction", "outbound") == 1 })
+	check.Eventually(t, "the idle connection is closed", func() bool { return m.a.metric("mesh_connections_open", "direction", "outbound") == 1 })
 	close(release)
 	if got := <-slow; got.status != 200 || got.body != "done" {
 		t.Errorf("the request that ran got %d %q", got.status, got.body)
@@ -549,10 +550,10 @@ func TestDrainLosesNoRequest(t *testing.T) {
 	}
 	idle, fresh, silent := dial(t, m.upstream), dial(t, m.upstream), dial(t, m.upstream)
 	request(idle)
-	eventually(t, "all are accepted", func() bool { return m.a.plane.Left() == 3 })
+	check.Eventually(t, "all are accepted", func() bool { return m.a.plane.Left() == 3 })
 	drained := make(chan dataplane.Drained, 1)
 	go func() { drained <- m.a.plane.Drain(t.Context(), soon(t, 3*time.Second)) }()
-	eventually(t, "nothing is accepted any more", func() bool {
+	check.Eventually(t, "nothing is accepted any more", func() bool {
 		listeners, err := m.a.plane.Listeners()
 		return err == nil && len(listeners) == 0
 	})

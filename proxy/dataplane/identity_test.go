@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // reach opens a TLS connection to a mesh port as any client would, sends a line, and returns what comes back.
@@ -68,7 +69,7 @@ func TestMeshPortTakesOnlyProvenIdentities(t *testing.T) {
 			if got, err := reach(t, m.port, tt.sni, tt.alpn, tt.leaf); err == nil {
 				t.Errorf("it got %q", got)
 			}
-			eventually(t, tt.metric+" counts "+tt.reason, func() bool { return m.b.metric(tt.metric, "reason", tt.reason) == before+1 })
+			check.Eventually(t, tt.metric+" counts "+tt.reason, func() bool { return m.b.metric(tt.metric, "reason", tt.reason) == before+1 })
 		})
 	}
 	t.Run("plaintext", func(t *testing.T) {
@@ -80,7 +81,7 @@ func TestMeshPortTakesOnlyProvenIdentities(t *testing.T) {
 		if bytes.Contains(got, []byte("HTTP")) {
 			t.Errorf("it got %q", got)
 		}
-		eventually(t, "it is counted", func() bool { return m.b.metric("mesh_handshake_errors_total", "reason", "plaintext") == 1 })
+		check.Eventually(t, "it is counted", func() bool { return m.b.metric("mesh_handshake_errors_total", "reason", "plaintext") == 1 })
 	})
 	if n := len(reached); n != 0 {
 		t.Errorf("the application was reached %d times", n)
@@ -101,7 +102,7 @@ func TestAnHTTPPortTakesNoTCP(t *testing.T) {
 		if got, err := reach(t, m.port, m.b.plan.Inbounds[0].ServerName, wrong, m.ca.leaf(t, service("web"), time.Hour)); err == nil {
 			t.Errorf("%s: %q got %q", protocol, wrong, got)
 		}
-		eventually(t, "it is counted", func() bool {
+		check.Eventually(t, "it is counted", func() bool {
 			return m.b.metric("mesh_connections_refused_total", "reason", "protocol-mismatch") == 1
 		})
 	}

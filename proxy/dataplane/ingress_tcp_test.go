@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/proxy/proxyproto"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestIngressTCP(t *testing.T) {
@@ -113,7 +114,7 @@ func TestIngressProbesAreNoRefusals(t *testing.T) {
 		e.must(probe.Close())
 	}
 	e.expect(e.browser(1, 0), "GET http://shop.example.com:443/", "^400")
-	eventually(t, "all connections have ended", func() bool { return e.a.metric("mesh_connections_open", "direction", "outbound") == 0 })
+	check.Eventually(t, "all connections have ended", func() bool { return e.a.metric("mesh_connections_open", "direction", "outbound") == 0 })
 	if n := e.a.metric("mesh_gateway_refusals_total", "reason", "handshake"); n != 1 {
 		t.Errorf("%v handshakes were refused, want 1", n)
 	}

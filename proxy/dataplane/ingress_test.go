@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/intentions/jwt/jwttest"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -229,7 +230,7 @@ func TestIngressThenRoute(t *testing.T) {
 		{"match": {"path": "/slow"}, "timeouts": {"request": "20ms"}}, {"match": {"path": "/copy"}, "mirror": {"subset": "green"}},
 		{"match": {"path": "/spill"}, "to": [{"subset": "none", "weight": 99}, {"subset": "green", "weight": 1}]}]`))
 	e.expectAll([][]string{{"GET /|Mesh-Route: api=green", "^blue"}, {"GET /v1/beta", "^green"}, {"GET /spill", "^green"}, {"GET /copy", "^blue"}, {"GET /slow", "^504"}})
-	eventually(t, "both copies have arrived", func() bool { return copies.Load() == 2 })
+	check.Eventually(t, "both copies have arrived", func() bool { return copies.Load() == 2 })
 }
 
 func TestIngressAccess(t *testing.T) {
@@ -281,7 +282,7 @@ func TestIngressAccess(t *testing.T) {
 	c := e.browser(2, 0)
 	e.expect(c, from("2001:db9::2", "/login"), "^429", "^Retry-After: 1[78]")
 	e.expect(c, from("2001:db9:0:1::2", "/login"), "^200")
-	eventually(t, "guesses are limited, whether right or wrong", func() bool {
+	check.Eventually(t, "guesses are limited, whether right or wrong", func() bool {
 		e.expect(c, basic("ann:guess"), "^4(01|29)")
 		resp, _ := l7test.Do(t, c, e.request(basic("ann:s3:cret"), nil))
 		return resp.StatusCode == http.StatusTooManyRequests
@@ -468,7 +469,7 @@ func TestIngressDeadlinesEjectNothing(t *testing.T) {
 		<-r.Context().Done()
 	}))
 	c := e.browser(2, 0)
-	eventually(t, "many deadlines have passed", func() bool {
+	check.Eventually(t, "many deadlines have passed", func() bool {
 		e.expect(c, "POST /a.B/C|Content-Type: application/grpc|Grpc-Timeout: 20m")
 		return late.Load() > 12
 	})
@@ -489,7 +490,7 @@ func TestIngressAbandonedRequests(t *testing.T) {
 		e.must(err)
 		e.must(resp.Body.Close())
 	}
-	eventually(t, "all have ended", func() bool { return e.a.metric("mesh_requests_total") == 20 })
+	check.Eventually(t, "all have ended", func() bool { return e.a.metric("mesh_requests_total") == 20 })
 	wantRefused(t, e.ports["443"])
 }
 

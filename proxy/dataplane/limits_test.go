@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestEveryLimitHasACounter: a limit or a counter without a metric fails here.
@@ -167,12 +168,12 @@ func TestLimitsComeWithThePlan(t *testing.T) {
 	if got := large(); got != 431 {
 		t.Errorf("a line of 3,000 bytes got %d, want 431", got)
 	}
-	eventually(t, "the line is counted", func() bool { return m.a.metric("mesh_http1_refusals_total", "limit", "line-bytes") == 1 })
+	check.Eventually(t, "the line is counted", func() bool { return m.a.metric("mesh_http1_refusals_total", "limit", "line-bytes") == 1 })
 	c = clientOf(t, true)
 	if got := large(); got != 431 {
 		t.Errorf("a field of 3,000 bytes over HTTP/2 got %d, want 431", got)
 	}
-	eventually(t, "the field is counted", func() bool { return m.a.metric("mesh_http2_refusals_total", "limit", "head-size") == 1 })
+	check.Eventually(t, "the field is counted", func() bool { return m.a.metric("mesh_http2_refusals_total", "limit", "head-size") == 1 })
 
 	near := dial(t, m.upstream)
 	if _, err := io.WriteString(near, xhttp2.ClientPreface); err != nil {
@@ -199,7 +200,7 @@ func TestLimitsComeWithThePlan(t *testing.T) {
 			break
 		}
 	}
-	eventually(t, "it is counted", func() bool { return m.a.metric("mesh_http2_refusals_total", "limit", "control") == 1 })
+	check.Eventually(t, "it is counted", func() bool { return m.a.metric("mesh_http2_refusals_total", "limit", "control") == 1 })
 
 	m.a.plan.Limits = proxy.Limits{HTTP2: proxy.HTTP2Limits{Window: 1}}
 	if _, err := m.a.plane.Apply(t.Context(), m.a.plan, m.a.keys, m.a.sockets); err == nil || !strings.Contains(err.Error(), "limits.http2.window") {
@@ -231,7 +232,7 @@ func TestWhatIsNotHTTPIsRefused(t *testing.T) {
 				case protocol != catalog.ProtocolAuto && !strings.HasPrefix(string(answer), "HTTP/1.1 4") && !strings.Contains(string(answer), "preface of HTTP/2"):
 					t.Errorf("it was answered %q, want a refusal", answer)
 				}
-				eventually(t, "it is counted", func() bool {
+				check.Eventually(t, "it is counted", func() bool {
 					return m.b.metric("mesh_connections_refused_total", "reason", "not-http")+
 						m.a.metric("mesh_request_failures_total", "reason", "bad-request")+
 						m.a.metric("mesh_http2_refusals_total", "limit", "protocol") == 1

@@ -371,19 +371,3 @@ func exchange(tb testing.TB, c net.Conn, text string) string {
 	}
 	return string(buf)
 }
-
-// eventually waits until ok, which is asked every few milliseconds.
-func eventually(tb testing.TB, what string, ok func() bool) {
-	tb.Helper()
-	ctx, cancel := context.WithTimeout(tb.Context(), 10*time.Second)
-	defer cancel()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-ctx.Done():
-			tb.Fatalf("waited 10 s in vain: %s", what)
-		case <-tick.C:
-		}
-	}
-}

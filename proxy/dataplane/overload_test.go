@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestSheddingSparesWhatRuns(t *testing.T) {
@@ -45,7 +46,7 @@ func TestSheddingSparesWhatRuns(t *testing.T) {
 			t.Errorf("%s: a new request gets %d %s", side, got.status, got.body)
 		}
 		use(86, 2)
-		eventually(t, "only the stream is left", func() bool {
+		check.Eventually(t, "only the stream is left", func() bool {
 			use(76, 1)
 			return h.metric("mesh_connections_open") == 1
 		})

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // watcher collects what a plane answers.
@@ -41,7 +42,7 @@ func (h *host) watches(q flow.Query) *watcher {
 		cancel()
 		<-done
 	})
-	eventually(h.t, "the plane answers", func() bool {
+	check.Eventually(h.t, "the plane answers", func() bool {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		return w.answer.Caught || w.err != nil
@@ -72,7 +73,7 @@ func (w *watcher) all() flow.Answer {
 func (w *watcher) wantRecords(t *testing.T, want ...flow.Record) []flow.Record {
 	t.Helper()
 	var got []flow.Record
-	eventually(t, "all records are there", func() bool {
+	check.Eventually(t, "all records are there", func() bool {
 		got = w.all().Records
 		return len(got) >= len(want)
 	})
@@ -94,7 +95,7 @@ func TestWatchHTTP(t *testing.T) {
 	c := client(t)
 	get(t, c, "POST", "http://"+m.upstream+"/before", "") // before any query
 	for _, h := range []*host{m.a, m.b} {
-		eventually(t, "it is over", func() bool { return h.metric("mesh_requests_total") == 1 })
+		check.Eventually(t, "it is over", func() bool { return h.metric("mesh_requests_total") == 1 })
 	}
 	far, near := m.b.watches(flow.Query{Want: flow.Records}), m.a.watches(flow.Query{Want: flow.Records, Both: true, Path: "/v1"})
 	once := m.a.watches(flow.Query{Want: flow.Records})
@@ -153,7 +154,7 @@ func TestWatchACallerWithoutAnIntention(t *testing.T) {
 				wantRefused(t, m.upstream)
 			}
 			var w *watcher
-			eventually(t, "the denial is kept", func() bool {
+			check.Eventually(t, "the denial is kept", func() bool {
 				w = m.a.watches(flow.Query{Want: flow.Denials, Destination: "api"})
 				return len(w.all().Records) == 1
 			})
@@ -218,7 +219,7 @@ func TestWatchTCP(t *testing.T) {
 // wantEdge waits for a sample to have one edge, with these counters.
 func wantEdge(t *testing.T, w *watcher, want flow.Edge) {
 	t.Helper()
-	eventually(t, "a sample is there", func() bool { return w.all().Sample != nil })
+	check.Eventually(t, "a sample is there", func() bool { return w.all().Sample != nil })
 	if diff := cmp.Diff([]flow.Edge{want}, w.all().Sample.Edges); diff != "" {
 		t.Errorf("edges (-want +got):\n%s", diff)
 	}
@@ -236,7 +237,7 @@ func TestWatchEdgesOfHTTP(t *testing.T) {
 	if got := get(t, c, "GET", "http://"+m.upstream+"/", ""); got.status != 503 {
 		t.Fatalf("got %d", got.status)
 	}
-	eventually(t, "all requests are counted", func() bool { return m.a.metric("mesh_requests_total") == 4 })
+	check.Eventually(t, "all requests are counted", func() bool { return m.a.metric("mesh_requests_total") == 4 })
 	sample := m.a.watches(flow.Query{Want: flow.Edges}).all().Sample
 	if sample == nil || len(sample.Edges) != 1 || sample.Session == "" {
 		t.Fatalf("the sample is %+v", sample)
@@ -278,7 +279,7 @@ func TestWatchThatDoesNotRead(t *testing.T) {
 			t.Fatalf("got %d", got.status)
 		}
 	}
-	eventually(t, "all requests are over", func() bool { return m.b.metric("mesh_requests_total") == requests })
+	check.Eventually(t, "all requests are over", func() bool { return m.b.metric("mesh_requests_total") == requests })
 	close(read)
 	if err := <-done; !errors.Is(err, stuck) {
 		t.Error(err)
@@ -299,7 +300,7 @@ func TestDenialsAreBounded(t *testing.T) {
 		get(t, c, "GET", "http://"+m.upstream+"/", "")
 	}
 	var all flow.Answer
-	eventually(t, "all are counted", func() bool { return m.a.metric("mesh_denials_total") == 1025 })
+	check.Eventually(t, "all are counted", func() bool { return m.a.metric("mesh_denials_total") == 1025 })
 	all = m.a.watches(flow.Query{Want: flow.Denials}).all()
 	if len(all.Records) != 1024 || all.Kept.Records != 1024 || !all.Kept.Since.Equal(all.Records[1023].Time) {
 		t.Errorf("%d records are kept, of %+v", len(all.Records), all.Kept)

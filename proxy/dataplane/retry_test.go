@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
@@ -169,7 +170,7 @@ func TestRetriesStayInTheSubset(t *testing.T) {
 	m.do("GET /", nil).want(t, 503, "")
 	seen := s.play()
 	same(t, "instances", seen, strings.Repeat(seen[:1], 3))
-	eventually(t, "the line is written", func() bool { return len(accessLines(t, path+".a")) == 1 })
+	check.Eventually(t, "the line is written", func() bool { return len(accessLines(t, path+".a")) == 1 })
 	l := accessLines(t, path+".a")[0]
 	same(t, "line", fmt.Sprintln(*l.RouteRule, l.RoutedBy, l.Subset, l.Attempts, l.Why, l.WaitMS > 0), "0 weight "+seen[:1]+" 3 attempts true\n")
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestRoutes(t *testing.T) {
@@ -102,7 +103,7 @@ func TestAnotherService(t *testing.T) {
 		for range 8 {
 			m.do("POST /", strings.NewReader("body")).want(t, 200, "body")
 		}
-		eventually(t, "they count for spare", func() bool { return m.a.metric("mesh_requests_total", "destination", "default/spare") == 8 })
+		check.Eventually(t, "they count for spare", func() bool { return m.a.metric("mesh_requests_total", "destination", "default/spare") == 8 })
 		m.a.plan.Clusters[1].Denied, m.a.plan.Clusters[1].Endpoints = "no intention", nil
 		m.a.apply()
 		m.do("GET /spare", nil).want(t, 403, "denied")
@@ -147,7 +148,7 @@ func TestMirror(t *testing.T) {
 			same(t, "the copy is alike", <-copies == method+m.upstream+"/x?y1y"+body, true)
 		}
 		close(answer)
-		eventually(t, "the copies are counted", func() bool {
+		check.Eventually(t, "the copies are counted", func() bool {
 			return m.a.metric("mesh_mirror_requests_total", "class", "5xx") == 2 && m.b.metric("mesh_mirror_received_total") == 2
 		})
 		same(t, "dropped", m.a.metric("mesh_mirror_requests_total", "class", "dropped"), 1)
@@ -188,7 +189,7 @@ func TestFaults(t *testing.T) {
 		drill(`"fault": {"delay": "1h"}`, time.Hour)
 		before, waits := m.a.metric("mesh_faults_total"), make(chan answer)
 		go func() { waits <- m.do("POST /", nil) }()
-		eventually(t, "it waits", func() bool { return m.a.metric("mesh_faults_total") > before })
+		check.Eventually(t, "it waits", func() bool { return m.a.metric("mesh_faults_total") > before })
 		m.a.stop() // which the delay must not hold up
 		same(t, "served", (<-waits).status == 200, false)
 	})

@@ -6,13 +6,14 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestAutoDrain: a connection on which neither side has spoken does not delay the end of the process.
 func TestAutoDrain(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolAuto, apps: []string{serveTCP(t, echo)}, intention: allow()})
 	c := dial(t, m.upstream)
-	eventually(t, "the far side is open", func() bool { return m.b.metric("mesh_connections_open", "direction", "inbound") == 1 })
+	check.Eventually(t, "the far side is open", func() bool { return m.b.metric("mesh_connections_open", "direction", "inbound") == 1 })
 	if got := m.a.plane.Drain(t.Context(), soon(t, 0)); got.Cut != 0 || got.Begun != 1 {
 		t.Errorf("drained %+v", got)
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // greeting is like MySQL's, which speaks first: protocol 10, a version, and more.
@@ -156,7 +157,7 @@ func TestAutoOfManyKinds(t *testing.T) {
 			if n := detections(m.a, tt.found); n != 2 {
 				t.Errorf("%s was found %v times, want 2", tt.found, n)
 			}
-			eventually(t, "all is over", func() bool {
+			check.Eventually(t, "all is over", func() bool {
 				return m.a.metric("mesh_connections_open") == 0 && m.b.metric("mesh_connections_open") == 0
 			})
 		})
@@ -211,7 +212,7 @@ func TestAutoTellsTheNameThatTLSAsksFor(t *testing.T) {
 	c := dial(t, m.upstream)
 	exchange(t, c, helloFor(t, "db.example.com"))
 	_ = c.Close()
-	eventually(t, "it is in the access log", func() bool {
+	check.Eventually(t, "it is in the access log", func() bool {
 		log, err := os.ReadFile(path)
 		return err == nil && bytes.Contains(log, []byte(`"protocol":"tls","server_name":"db.example.com"`))
 	})
@@ -301,7 +302,7 @@ func TestAutoRefusesWhatRulesCanNotJudge(t *testing.T) {
 func TestAutoDenyCutsWhoIsSilent(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolAuto, apps: []string{serveTCP(t, echo)}, intention: allow()})
 	c := dial(t, m.upstream)
-	eventually(t, "the far side is open", func() bool { return m.b.metric("mesh_connections_open", "direction", "inbound") == 1 })
+	check.Eventually(t, "the far side is open", func() bool { return m.b.metric("mesh_connections_open", "direction", "inbound") == 1 })
 	m.a.plan.Clusters[0].Denied, m.a.plan.Clusters[0].Endpoints = "denied", nil
 	if got := m.a.apply(); got.Closed != 1 {
 		t.Errorf("Apply closed %d connections, want 1", got.Closed)

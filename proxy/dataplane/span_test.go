@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/tracing"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
@@ -51,7 +52,7 @@ func (m *mesh) trace(cfg proxy.Tracing) {
 // traced ends a host once it has counted so many requests, and returns all that it has handed over.
 func (h *host) traced(requests int) tracing.Batch {
 	h.t.Helper()
-	eventually(h.t, "all requests are over", func() bool { return h.metric("mesh_request_duration_seconds") == float64(requests) })
+	check.Eventually(h.t, "all requests are over", func() bool { return h.metric("mesh_request_duration_seconds") == float64(requests) })
 	h.stop()
 	return h.agent.all
 }

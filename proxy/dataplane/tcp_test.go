@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/dataplane"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestTCPAllowed(t *testing.T) {
@@ -36,7 +37,7 @@ func TestTCPAllowed(t *testing.T) {
 		{m.b, "mesh_connections_open", []string{"direction", "inbound"}, 1},
 		{m.b, "mesh_plan_revision", nil, 2},
 	} {
-		eventually(t, fmt.Sprint(want.name, want.labels, " is ", want.value), func() bool {
+		check.Eventually(t, fmt.Sprint(want.name, want.labels, " is ", want.value), func() bool {
 			return want.h.metric(want.name, want.labels...) == want.value
 		})
 	}
@@ -135,7 +136,7 @@ func TestDenyCutsManyAtOnce(t *testing.T) {
 		t.Errorf("it took %s", took)
 	}
 	for _, h := range []*host{m.a, m.b} {
-		eventually(t, "nothing is left", func() bool { return h.metric("mesh_connections_open") == 0 })
+		check.Eventually(t, "nothing is left", func() bool { return h.metric("mesh_connections_open") == 0 })
 	}
 }
 
@@ -248,7 +249,7 @@ func TestAbortBecomesReset(t *testing.T) {
 		if _, err := io.WriteString(c, "stay"); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, "the session is open", func() bool { return m.b.metric("mesh_tcp_bytes_total", "way", "sent") >= 8 })
+		check.Eventually(t, "the session is open", func() bool { return m.b.metric("mesh_tcp_bytes_total", "way", "sent") >= 8 })
 		_ = c.SetLinger(0)
 		_ = c.Close()
 		if err := <-seen; !errors.Is(err, syscall.ECONNRESET) {
@@ -372,7 +373,7 @@ func TestLimitOfConnections(t *testing.T) {
 	exchange(t, second, "2")
 	wantRefused(t, m.upstream)
 	_ = first.Close()
-	eventually(t, "a place is free again", func() bool { return m.a.metric("mesh_connections_open") == 1 })
+	check.Eventually(t, "a place is free again", func() bool { return m.a.metric("mesh_connections_open") == 1 })
 	exchange(t, dial(t, m.upstream), "3")
 	if n := m.a.metric("mesh_connections_refused_total", "reason", "overload"); n != 1 {
 		t.Errorf("%v were counted", n)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestUnreachableInstancesAreKnown: a query shows which hosts the proxy can't connect
@@ -27,7 +28,7 @@ func TestUnreachableInstancesAreKnown(t *testing.T) {
 	if got := unreachable(); len(got) != 0 {
 		t.Fatalf("before anything was tried: %+v", got)
 	}
-	eventually(t, "a closed port is noticed", func() bool {
+	check.Eventually(t, "a closed port is noticed", func() bool {
 		exchange(t, dial(t, m.upstream), "x")
 		return len(unreachable()) > 0
 	})
@@ -36,7 +37,7 @@ func TestUnreachableInstancesAreKnown(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 	d.open()
-	eventually(t, "it is back", func() bool {
+	check.Eventually(t, "it is back", func() bool {
 		exchange(t, dial(t, m.upstream), "x")
 		return len(unreachable()) == 0
 	})

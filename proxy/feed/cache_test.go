@@ -12,26 +12,27 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestADamagedCacheIsNotUsed(t *testing.T) {
 	s, path, dir := newSigner(t), socketPath(t), filepath.Join(t.TempDir(), "state")
 	cache := feed.NewDiskCache(dir)
-	must(t, cache.CheckMode())
+	check.NoError(t, cache.CheckMode())
 	parts, err := proxy.Split(s.plan(9, 2))
-	must(t, err)
-	must(t, cache.SavePlan(parts))
+	check.NoError(t, err)
+	check.NoError(t, cache.SavePlan(parts))
 	file := filepath.Join(dir, "plan")
 	data, err := os.ReadFile(file)
-	must(t, err)
+	check.NoError(t, err)
 	data[len(data)/2] ^= 0x20
-	must(t, os.WriteFile(file, data, 0o600))
+	check.NoError(t, os.WriteFile(file, data, 0o600))
 	if _, err := cache.Plan(); !errors.Is(err, feed.ErrCorrupt) {
 		t.Errorf("Plan = %v, want ErrCorrupt", err)
 	}
 	_, h, _ := startProxy(t, path, dir)
 	a := startAgent(t, path)
-	must(t, a.SetPlan("vm-a", s.plan(10, 1)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(10, 1)))
 	h.wait(t, "the agent's plan", at(10))
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -49,11 +50,11 @@ func TestRootWritesForTheOwner(t *testing.T) {
 	}
 	const owner = 7402
 	dir := t.TempDir()
-	must(t, os.Chmod(dir, 0o700))
-	must(t, os.Chown(dir, owner, owner))
-	must(t, feed.NewDiskCache(dir).SavePlan(nil))
+	check.NoError(t, os.Chmod(dir, 0o700))
+	check.NoError(t, os.Chown(dir, owner, owner))
+	check.NoError(t, feed.NewDiskCache(dir).SavePlan(nil))
 	info, err := os.Stat(filepath.Join(dir, "plan"))
-	must(t, err)
+	check.NoError(t, err)
 	if stat, ok := info.Sys().(*syscall.Stat_t); !ok || stat.Uid != owner {
 		t.Errorf("the plan belongs to %+v", info.Sys())
 	}
@@ -62,28 +63,28 @@ func TestRootWritesForTheOwner(t *testing.T) {
 func TestDiskCacheModes(t *testing.T) {
 	s := newSigner(t)
 	parts, err := proxy.Split(s.plan(1, 0))
-	must(t, err)
+	check.NoError(t, err)
 	dir := filepath.Join(t.TempDir(), "a", "state")
 	cache := feed.NewDiskCache(dir)
-	must(t, cache.CheckMode())
-	must(t, cache.SavePlan(parts))
-	must(t, cache.SaveKeys([]feed.Key{{ID: spiffe.Service(trustDomain, "default", "web"), Key: []byte("canary")}}))
+	check.NoError(t, cache.CheckMode())
+	check.NoError(t, cache.SavePlan(parts))
+	check.NoError(t, cache.SaveKeys([]feed.Key{{ID: spiffe.Service(trustDomain, "default", "web"), Key: []byte("canary")}}))
 	for name, want := range map[string]os.FileMode{"": 0o700, "plan": 0o600, "keys": 0o600} {
 		info, err := os.Stat(filepath.Join(dir, name))
-		must(t, err)
+		check.NoError(t, err)
 		if info.Mode().Perm() != want {
 			t.Errorf("%q has mode %#o, want %#o", name, info.Mode().Perm(), want)
 		}
 	}
-	must(t, cache.CheckMode())
+	check.NoError(t, cache.CheckMode())
 	for _, wider := range []struct {
 		name string
 		mode os.FileMode
 	}{{"", 0o750}, {"keys", 0o640}, {"plan", 0o604}} {
 		path := filepath.Join(dir, wider.name)
 		info, err := os.Stat(path)
-		must(t, err)
-		must(t, os.Chmod(path, wider.mode))
+		check.NoError(t, err)
+		check.NoError(t, os.Chmod(path, wider.mode))
 		if err := cache.CheckMode(); !errors.Is(err, feed.ErrMode) || !strings.Contains(err.Error(), path) {
 			t.Errorf("CheckMode with %q at %#o = %v, want ErrMode", wider.name, wider.mode, err)
 		}
@@ -91,10 +92,10 @@ func TestDiskCacheModes(t *testing.T) {
 		if err := c.Run(t.Context(), newHandler()); !errors.Is(err, feed.ErrMode) {
 			t.Errorf("Run = %v, want ErrMode", err)
 		}
-		must(t, os.Chmod(path, info.Mode().Perm()))
+		check.NoError(t, os.Chmod(path, info.Mode().Perm()))
 	}
 	entries, err := os.ReadDir(dir)
-	must(t, err)
+	check.NoError(t, err)
 	if len(entries) != 2 {
 		t.Errorf("saving left files behind: %v", entries)
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestCertificates(t *testing.T) {
@@ -26,7 +27,7 @@ func TestCertificates(t *testing.T) {
 	a := startAgent(t, socketPath(t))
 	served := func() bool { return a.ServesCertificates("vm-a") }
 	a.SetCertificates("vm-a", []tlscert.Bundle{{Gateway: edge, Challenges: []tlscert.Challenge{{Type: tlscert.HTTP01, Host: "a.test", Token: "t"}}}})
-	must(t, a.SetPlan("vm-a", newSigner(t).plan(1, 1)))
+	check.NoError(t, a.SetPlan("vm-a", newSigner(t).plan(1, 1)))
 
 	_, older, stop := startProxy(t, a.path, "")
 	if older.wait(t, "the plan", at(1)); served() {
@@ -35,18 +36,18 @@ func TestCertificates(t *testing.T) {
 	stop()
 
 	answers, stop := start(a.path)
-	if eventually(t, "they are confirmed", served); !answers() {
+	if check.Eventually(t, "they are confirmed", served); !answers() {
 		t.Error("they are confirmed before they are in force")
 	}
 	stop()
 
 	answers, stop = start(socketPath(t))
-	eventually(t, "they are read from the disk", answers)
+	check.Eventually(t, "they are read from the disk", answers)
 	stop()
 
 	a.SetCertificates("vm-a", nil)
 	answers, _ = start(a.path)
-	if eventually(t, "their end is confirmed", served); answers() {
+	if check.Eventually(t, "their end is confirmed", served); answers() {
 		t.Error("they stay")
 	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // relay passes frames between a proxy and its agent, and lets the test change those of the agent.
@@ -14,7 +15,7 @@ func relay(t *testing.T, agent string, change func(*feed.Frame)) (path string) {
 	t.Helper()
 	path = socketPath(t)
 	l, err := net.Listen("unix", path)
-	must(t, err)
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = l.Close() })
 	pass := func(from, to net.Conn, change func(*feed.Frame)) {
 		defer func() { _ = to.Close() }()
@@ -55,8 +56,8 @@ func TestProxyWithOtherParts(t *testing.T) {
 	}), "")
 	set := func(revision uint64, clusters int) (st feed.ProxyStatus, origin feed.Origin) {
 		origin = feed.Origin{Stream: 1, Position: catalog.Position{Generation: "g1", Revision: revision}}
-		must(t, a.SetPlanFrom("vm-a", s.plan(revision, clusters), origin))
-		eventually(t, "the proxy responds", func() bool {
+		check.NoError(t, a.SetPlanFrom("vm-a", s.plan(revision, clusters), origin))
+		check.Eventually(t, "the proxy responds", func() bool {
 			for _, st = range a.Status() {
 				return st.Current
 			}

@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const trustDomain = "mesh.example.com"
@@ -171,7 +172,7 @@ func (h *handler) set(change func()) {
 func (h *handler) wait(t *testing.T, what string, ok func(feed.Update, map[string]bool) bool) feed.Update {
 	t.Helper()
 	var got feed.Update
-	eventually(t, what, func() bool {
+	check.Eventually(t, what, func() bool {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		n := len(h.updates)
@@ -186,21 +187,6 @@ func (h *handler) wait(t *testing.T, what string, ok func(feed.Update, map[strin
 
 func at(revision uint64) func(feed.Update, map[string]bool) bool {
 	return func(u feed.Update, _ map[string]bool) bool { return u.Config.Position.Revision == revision }
-}
-
-func eventually(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-	defer cancel()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-ctx.Done():
-			t.Fatalf("waited 10 s in vain: %s", what)
-		case <-tick.C:
-		}
-	}
 }
 
 // run runs something until the test ends or the returned function is called.
@@ -281,26 +267,19 @@ func (a *agent) waitStatus(t *testing.T, what string, ok func([]feed.ProxyStatus
 	}
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func TestPlanKeysAndSocketsArrive(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
 	leaf := s.leaf(t, "web")
-	must(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
+	check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	must(t, err)
+	check.NoError(t, err)
 	defer func() { _ = l.Close() }()
 	file, err := l.File()
-	must(t, err)
-	must(t, a.SetSockets("vm-a", map[string]*os.File{"mesh": file}))
-	must(t, file.Close()) // the server has its own
-	must(t, a.SetPlan("vm-a", s.plan(1, 2)))
-	must(t, a.SetPlan("vm-b", s.plan(77, 0)))
+	check.NoError(t, err)
+	check.NoError(t, a.SetSockets("vm-a", map[string]*os.File{"mesh": file}))
+	check.NoError(t, file.Close()) // the server has its own
+	check.NoError(t, a.SetPlan("vm-a", s.plan(1, 2)))
+	check.NoError(t, a.SetPlan("vm-b", s.plan(77, 0)))
 
 	_, h, _ := startProxy(t, a.path, "")
 	u := h.wait(t, "the plan with its socket", func(u feed.Update, sockets map[string]bool) bool { return sockets["mesh"] })
@@ -322,20 +301,20 @@ func TestPlanKeysAndSocketsArrive(t *testing.T) {
 	}
 
 	// Removed keys and sockets go.
-	must(t, a.SetKeys("vm-a", nil))
-	must(t, a.SetSockets("vm-a", nil))
+	check.NoError(t, a.SetKeys("vm-a", nil))
+	check.NoError(t, a.SetSockets("vm-a", nil))
 	h.wait(t, "keys and sockets are gone", func(u feed.Update, sockets map[string]bool) bool { return len(u.Keys) == 0 && len(sockets) == 0 })
 }
 
 func TestASlowProxyGetsTheNewestPlan(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
-	must(t, a.SetPlan("vm-a", s.plan(1, 1)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(1, 1)))
 	_, h, _ := startProxy(t, a.path, "")
 	h.wait(t, "the first plan", at(1))
 	block := make(chan struct{})
 	h.set(func() { h.block = block })
 	for revision := uint64(2); revision <= 500; revision++ {
-		must(t, a.SetPlan("vm-a", s.plan(revision, int(revision%7))))
+		check.NoError(t, a.SetPlan("vm-a", s.plan(revision, int(revision%7))))
 	}
 	h.set(func() { h.block = nil })
 	close(block)
@@ -352,13 +331,13 @@ func TestASlowProxyGetsTheNewestPlan(t *testing.T) {
 
 func TestARefusedPlanIsReportedAndReplaced(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
-	must(t, a.SetPlan("vm-a", s.plan(1, 1)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(1, 1)))
 	_, h, _ := startProxy(t, a.path, "")
 	h.wait(t, "the first plan", at(1))
 	t.Run("by validation", func(t *testing.T) {
 		bad := s.plan(2, 1)
 		bad.Clusters[0].Service = spiffe.ID{}
-		must(t, a.SetPlan("vm-a", bad))
+		check.NoError(t, a.SetPlan("vm-a", bad))
 		st := a.waitStatus(t, "the refusal", func(s []feed.ProxyStatus) bool { return s[0].RefusedPosition.Revision == 2 })[0]
 		if !strings.Contains(st.Refused, "clusters[0].service") || st.Applied.Revision != 1 {
 			t.Errorf("status %+v", st)
@@ -366,7 +345,7 @@ func TestARefusedPlanIsReportedAndReplaced(t *testing.T) {
 	})
 	t.Run("by the handler", func(t *testing.T) {
 		h.set(func() { h.refuse = errors.New("not on Sundays") })
-		must(t, a.SetPlan("vm-a", s.plan(3, 2)))
+		check.NoError(t, a.SetPlan("vm-a", s.plan(3, 2)))
 		st := a.waitStatus(t, "the refusal", func(s []feed.ProxyStatus) bool { return s[0].RefusedPosition.Revision == 3 })[0]
 		if !strings.Contains(st.Refused, "not on Sundays") || st.Applied.Revision != 1 {
 			t.Errorf("status %+v", st)
@@ -374,7 +353,7 @@ func TestARefusedPlanIsReportedAndReplaced(t *testing.T) {
 	})
 	t.Run("then a good one", func(t *testing.T) {
 		h.set(func() { h.refuse = nil })
-		must(t, a.SetPlan("vm-a", s.plan(4, 3)))
+		check.NoError(t, a.SetPlan("vm-a", s.plan(4, 3)))
 		u := h.wait(t, "the good plan", at(4))
 		if len(u.Config.Clusters) != 3 {
 			t.Errorf("it has %d clusters", len(u.Config.Clusters))
@@ -398,7 +377,7 @@ func TestAPlanLargerThanAFrame(t *testing.T) {
 		}
 		c.Clusters = append(c.Clusters, cl)
 	}
-	must(t, a.SetPlan("vm-a", c))
+	check.NoError(t, a.SetPlan("vm-a", c))
 	_, h, _ := startProxy(t, a.path, "")
 	u := h.wait(t, "the plan", at(1))
 	if len(u.Config.Clusters) != 100 || len(u.Config.Clusters[99].Endpoints) != 600 {
@@ -413,18 +392,18 @@ func TestAPlanLargerThanAFrame(t *testing.T) {
 
 func TestTwoProcessesOfOneProxy(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
-	must(t, a.SetPlan("vm-a", s.plan(1, 1)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(1, 1)))
 	old, oldHandler, stopOld := startProxy(t, a.path, "")
 	oldHandler.wait(t, "the plan", at(1))
 	_, newHandler, _ := startProxy(t, a.path, "")
 	newHandler.wait(t, "the plan", at(1))
 	a.SetState("vm-a", old.Session(), feed.Draining)
-	eventually(t, "the old one is told", func() bool {
+	check.Eventually(t, "the old one is told", func() bool {
 		oldHandler.mu.Lock()
 		defer oldHandler.mu.Unlock()
 		return cmp.Equal(oldHandler.states, []feed.State{feed.Draining})
 	})
-	must(t, a.SetPlan("vm-a", s.plan(2, 2)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(2, 2)))
 	oldHandler.wait(t, "a draining proxy gets plans", at(2))
 	newHandler.wait(t, "and the new one", at(2))
 	status := a.waitStatus(t, "both are there", func(s []feed.ProxyStatus) bool { return len(s) == 2 })
@@ -443,7 +422,7 @@ func TestTwoProcessesOfOneProxy(t *testing.T) {
 
 func TestAProxyReportsThatItDrains(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
-	must(t, a.SetPlan("vm-a", s.plan(1, 0)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(1, 0)))
 	c, h, _ := startProxy(t, a.path, "")
 	h.wait(t, "the plan", at(1))
 	c.Report(feed.SetTo{To: feed.Draining})
@@ -453,18 +432,18 @@ func TestAProxyReportsThatItDrains(t *testing.T) {
 func TestAgentRestart(t *testing.T) {
 	s, path := newSigner(t), socketPath(t)
 	first := startAgent(t, path)
-	must(t, first.SetPlan("vm-a", s.plan(1, 1)))
-	must(t, first.SetKeys("vm-a", []*ca.Leaf{s.leaf(t, "web")}))
+	check.NoError(t, first.SetPlan("vm-a", s.plan(1, 1)))
+	check.NoError(t, first.SetKeys("vm-a", []*ca.Leaf{s.leaf(t, "web")}))
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	must(t, err)
+	check.NoError(t, err)
 	file, err := l.File()
-	must(t, errors.Join(err, first.SetSockets("vm-a", map[string]*os.File{"mesh": file})))
-	must(t, errors.Join(file.Close(), l.Close())) // the proxy's is the last one when the agent is gone
+	check.NoError(t, errors.Join(err, first.SetSockets("vm-a", map[string]*os.File{"mesh": file})))
+	check.NoError(t, errors.Join(file.Close(), l.Close())) // the proxy's is the last one when the agent is gone
 	_, h, _ := startProxy(t, path, "")
 	h.wait(t, "the plan", func(_ feed.Update, sockets map[string]bool) bool { return sockets["mesh"] })
 	first.stop()
 	second := startAgent(t, path)
-	must(t, second.SetPlan("vm-a", s.plan(2, 2)))
+	check.NoError(t, second.SetPlan("vm-a", s.plan(2, 2)))
 	u := h.wait(t, "the plan of the second agent", at(2))
 	if len(u.Keys) != 1 || u.Sockets["mesh"] == nil {
 		t.Errorf("keys %v, sockets %v, while the second agent has not set any", u.Keys, u.Sockets)
@@ -473,19 +452,19 @@ func TestAgentRestart(t *testing.T) {
 		return len(s) == 1 && cmp.Equal(s[0].Sockets, []string{"mesh"})
 	})
 	sockets, err := second.Sockets("vm-a")
-	must(t, err)
+	check.NoError(t, err)
 	taken, err := net.FileListener(sockets["mesh"])
-	must(t, errors.Join(err, second.SetSockets("vm-a", sockets), sockets["mesh"].Close()))
+	check.NoError(t, errors.Join(err, second.SetSockets("vm-a", sockets), sockets["mesh"].Close()))
 	if taken.Addr().String() != l.Addr().String() {
 		t.Errorf("it is bound to %s, want %s", taken.Addr(), l.Addr())
 	}
-	must(t, taken.Close())
+	check.NoError(t, taken.Close())
 	// The socket of a removed listener is closed everywhere, so that another program can use the port.
 	without := s.plan(3, 0)
 	without.Listeners = nil
-	must(t, second.SetSockets("vm-a", nil))
-	must(t, second.SetPlan("vm-a", without))
-	eventually(t, "the port is free", func() bool {
+	check.NoError(t, second.SetSockets("vm-a", nil))
+	check.NoError(t, second.SetPlan("vm-a", without))
+	check.Eventually(t, "the port is free", func() bool {
 		again, err := net.Listen("tcp", l.Addr().String())
 		if err == nil {
 			_ = again.Close()
@@ -498,12 +477,12 @@ func TestBootAloneAndAttachLater(t *testing.T) {
 	s, path, dir := newSigner(t), socketPath(t), filepath.Join(t.TempDir(), "state")
 	a := startAgent(t, path)
 	leaf := s.leaf(t, "web")
-	must(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
-	must(t, a.SetPlan("vm-a", s.plan(5, 3)))
+	check.NoError(t, a.SetKeys("vm-a", []*ca.Leaf{leaf}))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(5, 3)))
 	_, h, stop := startProxy(t, path, dir)
 	h.wait(t, "the plan", at(5))
 	a.waitStatus(t, "it is applied", func(s []feed.ProxyStatus) bool { return s[0].Applied.Revision == 5 })
-	eventually(t, "it is on disk", func() bool {
+	check.Eventually(t, "it is on disk", func() bool {
 		_, err := feed.NewDiskCache(dir).Plan()
 		return err == nil
 	})
@@ -520,13 +499,13 @@ func TestBootAloneAndAttachLater(t *testing.T) {
 	b := startAgent(t, path)
 	b.waitStatus(t, "the socket is offered", func(s []feed.ProxyStatus) bool { return len(s) == 1 && cmp.Equal(s[0].Sockets, []string{"mesh"}) })
 	sockets, err := b.Sockets("vm-a")
-	must(t, err)
+	check.NoError(t, err)
 	if sockets["mesh"] == nil {
 		t.Fatalf("got %v", sockets)
 	}
 	defer func() { _ = sockets["mesh"].Close() }()
-	must(t, b.SetSockets("vm-a", sockets))
-	must(t, b.SetPlan("vm-a", s.plan(6, 3)))
+	check.NoError(t, b.SetSockets("vm-a", sockets))
+	check.NoError(t, b.SetPlan("vm-a", s.plan(6, 3)))
 	u = alone.wait(t, "the agent's plan", at(6))
 	if u.Alone {
 		t.Error("it passes for alone")

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func frames() map[string]feed.Frame {
@@ -96,14 +97,14 @@ func TestReadFrameRefuses(t *testing.T) {
 // A frame out of place ends its session, but no other.
 func TestServerRefusesSessions(t *testing.T) {
 	s, a := newSigner(t), startAgent(t, socketPath(t))
-	must(t, a.SetPlan("vm-a", s.plan(1, 1)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(1, 1)))
 	_, h, _ := startProxy(t, a.path, "")
 	h.wait(t, "the plan", at(1))
 	hello, err := feed.AppendFrame(nil, feed.Frame{Hello: &feed.Hello{Proxy: "vm-x", Session: "s", State: feed.Active}})
-	must(t, err)
+	check.NoError(t, err)
 	with := func(f feed.Frame) []byte {
 		wire, err := feed.AppendFrame(bytes.Clone(hello), f)
-		must(t, err)
+		check.NoError(t, err)
 		return wire
 	}
 	tests := map[string][]byte{
@@ -119,18 +120,18 @@ func TestServerRefusesSessions(t *testing.T) {
 	for name, wire := range tests {
 		t.Run(name, func(t *testing.T) {
 			c, err := net.Dial("unix", a.path)
-			must(t, err)
+			check.NoError(t, err)
 			defer func() { _ = c.Close() }()
-			must(t, c.SetDeadline(time.Now().Add(10*time.Second)))
+			check.NoError(t, c.SetDeadline(time.Now().Add(10*time.Second)))
 			_, err = c.Write(wire)
-			must(t, err)
+			check.NoError(t, err)
 			if _, err := io.Copy(io.Discard, c); err != nil && !strings.Contains(err.Error(), "reset") {
 				t.Errorf("the session was not closed: %v", err)
 			}
 		})
 	}
 	a.waitStatus(t, "only the good session is left", func(s []feed.ProxyStatus) bool { return len(s) == 1 && s[0].Proxy == "vm-a" })
-	must(t, a.SetPlan("vm-a", s.plan(2, 1)))
+	check.NoError(t, a.SetPlan("vm-a", s.plan(2, 1)))
 	h.wait(t, "the good session goes on", at(2))
 }
 
@@ -163,19 +164,19 @@ func TestClientSurvivesDamagedFrames(t *testing.T) {
 	for round := range 20 {
 		for name, frame := range frames() {
 			wire, err := feed.AppendFrame(nil, frame)
-			must(t, err)
+			check.NoError(t, err)
 			for range round {
 				wire[random.IntN(len(wire))] ^= 1 << random.IntN(8)
 			}
 			l, err := net.ListenUnix("unix", &net.UnixAddr{Net: "unix", Name: filepath.Join(t.TempDir(), name)})
-			must(t, err)
+			check.NoError(t, err)
 			c := feed.NewClient(feed.ClientConfig{Socket: l.Addr().String(), Proxy: "p", Log: slog.New(slog.DiscardHandler)})
 			stop := run(t, "proxy", func(ctx context.Context) error { return c.Run(ctx, newHandler()) })
 			nc, err := l.AcceptUnix()
-			must(t, err)
+			check.NoError(t, err)
 			_, _ = nc.Write(wire)
-			must(t, nc.CloseWrite())
-			must(t, nc.SetDeadline(time.Now().Add(10*time.Second)))
+			check.NoError(t, nc.CloseWrite())
+			check.NoError(t, nc.SetDeadline(time.Now().Add(10*time.Second)))
 			if _, err := io.Copy(io.Discard, nc); err != nil && !strings.Contains(err.Error(), "reset") {
 				t.Errorf("after %q the session was not closed: %v", wire, err)
 			}

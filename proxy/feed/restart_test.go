@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // attach attaches a client whose process replaces itself by restart.
@@ -80,17 +81,17 @@ func TestRestart(t *testing.T) {
 func TestAProcessThatDrainsHoldsNoSocket(t *testing.T) {
 	s, path := newSigner(t), socketPath(t)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	check.NoError(t, err)
 	tcp, ok := l.(*net.TCPListener)
 	if !ok {
 		t.Fatal("no TCP")
 	}
 	file, err := tcp.File()
-	must(t, errors.Join(err, l.Close()))
+	check.NoError(t, errors.Join(err, l.Close()))
 	a := startAgent(t, path)
 	plan := s.plan(1, 0)
 	plan.Listeners[0].Address = l.Addr().String()
-	must(t, a.SetPlan("vm-a", plan))
+	check.NoError(t, a.SetPlan("vm-a", plan))
 	h := newHandler()
 	c := feed.NewClient(feed.ClientConfig{
 		Socket: path, Proxy: "vm-a", Log: slog.New(slog.DiscardHandler), Sockets: map[string]*os.File{"mesh": file},
@@ -101,7 +102,7 @@ func TestAProcessThatDrainsHoldsNoSocket(t *testing.T) {
 	c.Report(feed.SetTo{To: feed.Draining})
 	a.waitStatus(t, "the agent knows", func(s []feed.ProxyStatus) bool { return s[0].State == feed.Draining })
 	a.stop()
-	eventually(t, "who connects is refused", func() bool {
+	check.Eventually(t, "who connects is refused", func() bool {
 		c, err := net.Dial("tcp", l.Addr().String())
 		if err == nil {
 			_ = c.Close()
@@ -113,14 +114,14 @@ func TestAProcessThatDrainsHoldsNoSocket(t *testing.T) {
 // TestTakeoverConn: sockets, steps and counters of any size pass between two processes.
 func TestTakeoverConn(t *testing.T) {
 	ours, theirs, err := feed.NewTakeoverPair()
-	must(t, err)
+	check.NoError(t, err)
 	defer ours.Close()
 	other, err := feed.NewTakeoverConn(theirs)
-	must(t, err)
+	check.NoError(t, err)
 	sockets := map[string]*os.File{}
 	for i := range 100 {
 		r, w, err := os.Pipe()
-		must(t, errors.Join(err, w.Close()))
+		check.NoError(t, errors.Join(err, w.Close()))
 		sockets[fmt.Sprint(i)] = r
 		t.Cleanup(func() { _ = r.Close() })
 	}
@@ -138,7 +139,7 @@ func TestTakeoverConn(t *testing.T) {
 		if errors.Is(err, io.EOF) {
 			break
 		}
-		must(t, err)
+		check.NoError(t, err)
 		for _, file := range files {
 			passed++
 			_ = file.Close()
@@ -157,7 +158,7 @@ func TestTakeoverConn(t *testing.T) {
 		t.Errorf("%d sockets, %d steps, %d counters of %d bytes came", passed, steps, whole, len(got))
 	}
 	file, err := os.Open(os.DevNull)
-	must(t, err)
+	check.NoError(t, err)
 	if _, err := feed.NewTakeoverConn(file); err == nil {
 		t.Error("a file is taken for a connection")
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // eye is a Watcher that answers as its field says, and counts the queries in progress.
@@ -68,13 +69,13 @@ func TestAskOnce(t *testing.T) {
 	startWatched(t, a.path, e)
 	a.waitStatus(t, "it is attached", attached(1))
 	var h heard
-	must(t, a.Ask(t.Context(), flow.Query{Want: flow.Find, ID: "7f3a91"}, h.take))
+	check.NoError(t, a.Ask(t.Context(), flow.Query{Want: flow.Find, ID: "7f3a91"}, h.take))
 	if diff := cmp.Diff([]flow.Answer{{Records: records, Caught: true}, {Done: true}}, h.all()); diff != "" {
 		t.Error(diff)
 	}
 
 	h = heard{}
-	must(t, a.Ask(t.Context(), flow.Query{Want: flow.Denials}, h.take))
+	check.NoError(t, a.Ask(t.Context(), flow.Query{Want: flow.Denials}, h.take))
 	if diff := cmp.Diff([]flow.Answer{{Done: true, Error: "why not"}}, h.all()); diff != "" {
 		t.Error(diff)
 	}
@@ -85,7 +86,7 @@ func TestAskOnce(t *testing.T) {
 
 func TestAskWithoutProxies(t *testing.T) {
 	a := startAgent(t, socketPath(t))
-	must(t, a.Ask(t.Context(), flow.Query{Want: flow.Denials}, func(flow.Answer) { t.Error("an answer without a proxy") }))
+	check.NoError(t, a.Ask(t.Context(), flow.Query{Want: flow.Denials}, func(flow.Answer) { t.Error("an answer without a proxy") }))
 }
 
 // A query without an end reaches proxies that attach later, and ends there when it is canceled or the agent is gone.
@@ -99,16 +100,16 @@ func TestAskOnAndOn(t *testing.T) {
 	var h heard
 	stop := run(t, "ask", func(ctx context.Context) error { return a.Ask(ctx, flow.Query{Want: flow.Records}, h.take) })
 	startWatched(t, a.path, e)
-	eventually(t, "the proxy answers", func() bool { return len(h.all()) == 1 })
+	check.Eventually(t, "the proxy answers", func() bool { return len(h.all()) == 1 })
 	_, end := startWatched(t, a.path, e)
-	eventually(t, "the second does, too", func() bool { return len(h.all()) == 2 && e.watching.Load() == 2 })
+	check.Eventually(t, "the second does, too", func() bool { return len(h.all()) == 2 && e.watching.Load() == 2 })
 	end()
 	stop()
-	eventually(t, "the queries have ended", func() bool { return e.watching.Load() == 0 })
+	check.Eventually(t, "the queries have ended", func() bool { return e.watching.Load() == 0 })
 	run(t, "ask again", func(ctx context.Context) error { return a.Ask(ctx, flow.Query{Want: flow.Edges}, h.take) })
-	eventually(t, "the proxy answers again", func() bool { return e.watching.Load() == 1 })
+	check.Eventually(t, "the proxy answers again", func() bool { return e.watching.Load() == 1 })
 	a.stop()
-	eventually(t, "the queries end without an agent", func() bool { return e.watching.Load() == 0 })
+	check.Eventually(t, "the queries end without an agent", func() bool { return e.watching.Load() == 0 })
 }
 
 func TestAskIsBounded(t *testing.T) {
@@ -118,7 +119,7 @@ func TestAskIsBounded(t *testing.T) {
 			return a.Ask(ctx, flow.Query{Want: flow.Records}, func(flow.Answer) {})
 		})
 	}
-	eventually(t, "one more is refused", func() bool {
+	check.Eventually(t, "one more is refused", func() bool {
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		return errors.Is(a.Ask(ctx, flow.Query{Want: flow.Records}, func(flow.Answer) {}), feed.ErrQueries)
@@ -144,9 +145,9 @@ func TestAnswersDoNotHoldUpPlans(t *testing.T) {
 	run(t, "ask", func(ctx context.Context) error {
 		return a.Ask(ctx, flow.Query{Want: flow.Records}, func(flow.Answer) { pieces.Add(1) })
 	})
-	eventually(t, "the flood comes", func() bool { return pieces.Load() > 3 })
+	check.Eventually(t, "the flood comes", func() bool { return pieces.Load() > 3 })
 	for revision := uint64(1); revision <= 5; revision++ {
-		must(t, a.SetPlan("vm-a", s.plan(revision, 100)))
+		check.NoError(t, a.SetPlan("vm-a", s.plan(revision, 100)))
 		began := time.Now()
 		h.wait(t, "the plan", at(revision))
 		if took := time.Since(began); took > 2*time.Second {

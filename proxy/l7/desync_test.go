@@ -76,9 +76,9 @@ func (d *desync) send(tb testing.TB, vector string) (allowed, seen []string) {
 	return d.allowed, d.seen
 }
 
-// check requires that the application saw nothing but what was allowed, in
+// checkFraming requires that the application saw nothing but what was allowed, in
 // order. A request whose body broke off may be missing.
-func check(t *testing.T, vector string, allowed, seen []string) {
+func checkFraming(t *testing.T, vector string, allowed, seen []string) {
 	t.Helper()
 	i := 0
 	for _, line := range seen {
@@ -135,7 +135,7 @@ func TestDesync(t *testing.T) {
 	d := newDesync(t)
 	for _, vector := range vectors(t) {
 		allowed, seen := d.send(t, vector)
-		check(t, vector, allowed, seen)
+		checkFraming(t, vector, allowed, seen)
 	}
 	allowed, seen := d.send(t, "GET /first HTTP/1.1\r\nHost: a\r\n\r\n")
 	want := []string{"GET a /first", "GET canary /canary"}
@@ -151,6 +151,6 @@ func FuzzDesync(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, vector string) {
 		allowed, seen := d.send(t, vector)
-		check(t, vector, allowed, seen)
+		checkFraming(t, vector, allowed, seen)
 	})
 }

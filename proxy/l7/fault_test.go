@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -489,22 +490,6 @@ func TestTimeouts(t *testing.T) {
 		c.send(smallHead)
 		c.response("GET")
 		p.Next(t)
-		waitFor(t, "the unused connection to be closed", func() bool { return p.pool.Idle() == 0 })
+		check.Eventually(t, "the unused connection to be closed", func() bool { return p.pool.Idle() == 0 })
 	})
-}
-
-// waitFor polls, for want of an event, up to 10 s.
-func waitFor(t *testing.T, what string, done func() bool) {
-	t.Helper()
-	deadline := time.NewTimer(10 * time.Second)
-	defer deadline.Stop()
-	poll := time.NewTicker(5 * time.Millisecond)
-	defer poll.Stop()
-	for !done() {
-		select {
-		case <-deadline.C:
-			t.Fatalf("waited 10 s for %s", what)
-		case <-poll.C:
-		}
-	}
 }

@@ -24,16 +24,10 @@ import (
 	"github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const exportedName = "default.api.api.default.mesh"
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
 
 // site is one gateway, and a stand-in for the proxy behind it.
 type site struct {
@@ -49,14 +43,14 @@ func (s *site) id(service string) spiffe.ID {
 }
 
 func (s *site) leaf(id spiffe.ID) (*tls.Certificate, error) {
-	return must(s.authority.Leaf(id, time.Hour)).TLS(), nil
+	return check.Must(s.authority.Leaf(id, time.Hour)).TLS(), nil
 }
 
 func (s *site) apply() { s.Apply(s.plan, s.leaf, 1000) }
 
 func serve(t *testing.T, handle func(*sock.Conn)) string {
 	t.Helper()
-	l := must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+	l := check.Must(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))
 	t.Cleanup(func() { _ = l.Close() })
 	go func() {
 		for conn, err := l.AcceptTCP(); err == nil; conn, err = l.AcceptTCP() {
@@ -69,9 +63,9 @@ func serve(t *testing.T, handle func(*sock.Conn)) string {
 func newSite(t *testing.T, domain, other string) *site {
 	t.Helper()
 	log := slog.New(slog.DiscardHandler)
-	s := &site{authority: must(agenttest.NewAuthority()), dialer: &dial.Dialer{Log: log, Timeout: 5 * time.Second}, plan: proxy.Config{TrustDomain: domain}}
-	s.Gateway, s.plan.Bundle = meshgateway.New(log, prometheus.NewRegistry(), s.dialer), must(ca.NewBundle(domain, must(s.authority.Bundle()).Roots(agenttest.TrustDomain)...))
-	own, api := s.id("gateway"), must(s.leaf(s.id("api")))
+	s := &site{authority: check.Must(agenttest.NewAuthority()), dialer: &dial.Dialer{Log: log, Timeout: 5 * time.Second}, plan: proxy.Config{TrustDomain: domain}}
+	s.Gateway, s.plan.Bundle = meshgateway.New(log, prometheus.NewRegistry(), s.dialer), check.Must(ca.NewBundle(domain, check.Must(s.authority.Bundle()).Roots(agenttest.TrustDomain)...))
+	own, api := s.id("gateway"), check.Must(s.leaf(s.id("api")))
 	inner := serve(t, func(socket *sock.Conn) {
 		conn := tls.Server(socket, &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { s.hellos.Add(1); return api, nil }})
 		_, _ = io.Copy(conn, conn)
@@ -150,15 +144,15 @@ func (s *site) call(ctx context.Context, as *tls.Certificate, asked, sent string
 func TestOnlyMembersReachOnlyExports(t *testing.T) {
 	t.Parallel()
 	a, b := newSites(t, 0)
-	web := must(a.leaf(a.id("web")))
+	web := check.Must(a.leaf(a.id("web")))
 	for name, row := range map[string]struct {
 		as          *tls.Certificate
 		asked, sent string
 	}{
 		"no certificate":            {&tls.Certificate{}, exportedName, exportedName},
-		"our name by the peer's CA": {must(b.leaf(a.id("web"))), exportedName, exportedName},
-		"a service of the peer":     {must(b.leaf(b.id("web"))), exportedName, exportedName},
-		"the peer passing through":  {must(b.leaf(b.id("gateway"))), exportedName, exportedName},
+		"our name by the peer's CA": {check.Must(b.leaf(a.id("web"))), exportedName, exportedName},
+		"a service of the peer":     {check.Must(b.leaf(b.id("web"))), exportedName, exportedName},
+		"the peer passing through":  {check.Must(b.leaf(b.id("gateway"))), exportedName, exportedName},
 		"exported to another":       {web, "private", "private"},
 		"not exported":              {web, "unknown", "unknown"},
 		"another name inside":       {web, exportedName, "private"},
@@ -180,7 +174,7 @@ func TestOnlyMembersReachOnlyExports(t *testing.T) {
 func TestBurstAndRemoval(t *testing.T) {
 	t.Parallel()
 	a, b := newSites(t, 450*time.Millisecond)
-	web, conns := must(a.leaf(a.id("web"))), make([]net.Conn, 40)
+	web, conns := check.Must(a.leaf(a.id("web"))), make([]net.Conn, 40)
 	var group errgroup.Group
 	for i := range conns {
 		group.Go(func() (err error) {

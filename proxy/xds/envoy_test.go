@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/envoytest"
 )
 
@@ -82,7 +83,7 @@ func TestEnvoyCutsOnlyForLess(t *testing.T) {
 	r.stop()
 	r.startAgent()
 	r.enforce(allow("batch"))
-	eventually(t, "a deny that came while the agent was away cuts the session", func() bool { return !session.hears("a", "a") })
+	check.Eventually(t, "a deny that came while the agent was away cuts the session", func() bool { return !session.hears("a", "a") })
 
 	session = r.dial(r.own.cert(service("batch")), "raw", "mesh-tcp")
 	if !session.hears("", greeting) {
@@ -91,7 +92,7 @@ func TestEnvoyCutsOnlyForLess(t *testing.T) {
 	ending := allow("batch")
 	ending.Expires = new(time.Now().Add(time.Second))
 	r.enforce(ending)
-	eventually(t, "the end of its intention cuts the session", func() bool { return !session.hears("a", "a") })
+	check.Eventually(t, "the end of its intention cuts the session", func() bool { return !session.hears("a", "a") })
 }
 
 func TestEnvoyEndsIntentionsAndCertificatesAlone(t *testing.T) {
@@ -140,9 +141,9 @@ func TestEnvoyRefusesRevokedKeysAndRemovedRoots(t *testing.T) {
 		}
 		r.plan.Bundle = next
 		r.enforce(policy...)
-		eventually(t, what+" cuts a session", func() bool { return !session.hears("a", "a") })
+		check.Eventually(t, what+" cuts a session", func() bool { return !session.hears("a", "a") })
 	}
-	cuts("the removal of its root", r.dial(strange, "raw", "mesh-tcp"), must(ca.NewBundle(domain, r.own.root)))
+	cuts("the removal of its root", r.dial(strange, "raw", "mesh-tcp"), check.Must(ca.NewBundle(domain, r.own.root)))
 	cuts("a revocation", r.dial(stolen, "raw", "mesh-tcp"), r.plan.Bundle.Revoke(ca.KeyOf(stolen.Leaf)))
 	if r.passes(strange) || r.passes(stolen) || !r.passes(good) {
 		t.Errorf("passes: under a removed root %v, a revoked key %v, another key of that service %v", r.passes(strange), r.passes(stolen), r.passes(good))
@@ -169,7 +170,7 @@ func TestEnvoyReportsATakenPortAndStillDenies(t *testing.T) {
 	if st := r.offer(); !strings.Contains(st.Refused, taken.Addr().String()) || st.Applied.Revision != 1 {
 		t.Errorf("refused %q, at plan %d", st.Refused, st.Applied.Revision)
 	}
-	eventually(t, "the deny beside it is in force", func() bool {
+	check.Eventually(t, "the deny beside it is in force", func() bool {
 		return r.dial(r.own.cert(service("web")), "web", "http/1.1").get() == http.StatusForbidden
 	})
 	_ = taken.Close()

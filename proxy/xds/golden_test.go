@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/xds"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var update = flag.Bool("update", false, "write the golden files from the code")
@@ -28,12 +29,12 @@ var update = flag.Bool("update", false, "write the golden files from the code")
 // readPlan reads one of testdata, and gives it roots.
 func readPlan(t *testing.T, file string, own, strange authority) (plan proxy.Config) {
 	t.Helper()
-	d := json.NewDecoder(bytes.NewReader(must(os.ReadFile(file))))
+	d := json.NewDecoder(bytes.NewReader(check.Must(os.ReadFile(file))))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&plan); err != nil {
 		t.Fatal(err)
 	}
-	plan.TrustDomain, plan.Bundle = domain, must(ca.NewBundle(domain, own.root)).Merge(must(ca.NewBundle(foreign, strange.root)))
+	plan.TrustDomain, plan.Bundle = domain, check.Must(ca.NewBundle(domain, own.root)).Merge(check.Must(ca.NewBundle(foreign, strange.root)))
 	if strings.Contains(file, "revoked") {
 		plan.Bundle = plan.Bundle.Revoke(ca.Hash{1})
 	}
@@ -54,7 +55,7 @@ func render(t *testing.T, all xds.Resources) string {
 				t.Errorf("%s: %v", name, m.ValidateAll())
 			}
 			var tree any
-			data := random.ReplaceAllFunc(must(protojson.MarshalOptions{UseProtoNames: true}.Marshal(all[kind][name])), func(found []byte) []byte {
+			data := random.ReplaceAllFunc(check.Must(protojson.MarshalOptions{UseProtoNames: true}.Marshal(all[kind][name])), func(found []byte) []byte {
 				return map[byte][]byte{'-': []byte("PEM"), '"': []byte(`"trust": "HASH`)}[found[0]]
 			})
 			if err := json.Unmarshal(data, &tree); err != nil {
@@ -73,7 +74,7 @@ func render(t *testing.T, all xds.Resources) string {
 func TestGolden(t *testing.T) {
 	t.Parallel()
 	own, strange := newAuthority(domain), newAuthority(foreign)
-	for _, file := range must(filepath.Glob("testdata/*.json")) {
+	for _, file := range check.Must(filepath.Glob("testdata/*.json")) {
 		t.Run(filepath.Base(file), func(t *testing.T) {
 			t.Parallel()
 			plan, got := readPlan(t, file, own, strange), ""
@@ -82,16 +83,16 @@ func TestGolden(t *testing.T) {
 				got += "# " + gap.Where + ": " + gap.What + "\n"
 			}
 			if strings.Contains(file, "proxyless") {
-				got = render(t, must(xds.TranslateGRPC(plan, service("web"))))
+				got = render(t, check.Must(xds.TranslateGRPC(plan, service("web"))))
 			} else {
 				leaves := []*ca.Leaf{own.leaf(service("api")), own.leaf(service("web"))}
-				got += render(t, must(xds.Translate(xds.Input{Plan: plan, Leaves: leaves, Now: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)})).Resources)
+				got += render(t, check.Must(xds.Translate(xds.Input{Plan: plan, Leaves: leaves, Now: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)})).Resources)
 			}
 			golden := strings.TrimSuffix(file, "json") + "golden"
 			if *update && os.WriteFile(golden, []byte(got), 0o644) != nil {
 				t.Fatal("can't write " + golden)
 			}
-			if diff := cmp.Diff(string(must(os.ReadFile(golden))), got); diff != "" {
+			if diff := cmp.Diff(string(check.Must(os.ReadFile(golden))), got); diff != "" {
 				t.Errorf("-%s +translation; if that is meant: go test ./proxy/xds -run Golden -update\n%s", golden, diff)
 			}
 		})
@@ -103,7 +104,7 @@ func TestEnvoyTakesTheGoldenPlans(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 	r.leaves = append(r.leaves, r.own.leaf(service("web")))
-	for _, file := range must(filepath.Glob("testdata/*.json")) {
+	for _, file := range check.Must(filepath.Glob("testdata/*.json")) {
 		plan := readPlan(t, file, r.own, r.strange)
 		for i, l := range plan.Listeners {
 			if _, unix := l.UnixPath(); unix {

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/envoy"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // dice draw policies and requests from so few words that they often meet.
@@ -148,7 +149,7 @@ func (r request) Lookalike(name string, i int) ([]byte, bool) {
 
 // arrived leaves out the empty fields that the application, which has echoed its own, didn't get.
 func (r request) arrived(echo string) request {
-	got := must(textproto.NewReader(bufio.NewReader(strings.NewReader(echo + "\r\n"))).ReadMIMEHeader())
+	got := check.Must(textproto.NewReader(bufio.NewReader(strings.NewReader(echo + "\r\n"))).ReadMIMEHeader())
 	r.fields = slices.DeleteFunc(slices.Clone(r.fields), func(f [2]string) bool {
 		values := got.Values(f[0])
 		return f[1] == "" && len(values) > 0 && !slices.Contains(values, "")
@@ -177,10 +178,10 @@ func TestEnvoyIsNeverMoreOpen(t *testing.T) {
 	t.Parallel()
 	policies, seed := 30, rand.Uint64()
 	if text := os.Getenv("POLICIES"); text != "" {
-		policies = must(strconv.Atoi(text))
+		policies = check.Must(strconv.Atoi(text))
 	}
 	if text := os.Getenv("SEED"); text != "" {
-		seed = must(strconv.ParseUint(text, 10, 64))
+		seed = check.Must(strconv.ParseUint(text, 10, 64))
 	}
 	r, d := newRig(t), dice{rand.New(rand.NewPCG(seed, 0))}
 	callers := []spiffe.ID{service("web"), service("batch"), spiffe.Service(domain, "ops", "cron"), spiffe.Service(foreign, "default", "web")}
@@ -191,11 +192,11 @@ func TestEnvoyIsNeverMoreOpen(t *testing.T) {
 		spec.Service = r.plan.Policies[0].Service
 		r.plan.Policies[0] = spec
 		r.enforce(spec.Intentions...)
-		policy := must(spec.Compile(domain))
+		policy := check.Must(spec.Compile(domain))
 		exact := !slices.ContainsFunc(spec.Intentions, func(i intentions.Intention) bool { return len(envoy.IntentionGaps(i)) > 0 })
 		compare := func(what string, got, want, same bool) {
 			if counts[[2]bool{got, want}]++; got != want && (got || same) {
-				t.Fatalf("SEED=%d: Envoy allows: %v, mesh-proxy: %v\n%s\n%s", seed, got, want, what, must(json.Marshal(spec)))
+				t.Fatalf("SEED=%d: Envoy allows: %v, mesh-proxy: %v\n%s\n%s", seed, got, want, what, check.Must(json.Marshal(spec)))
 			}
 		}
 		for n, source := range callers {

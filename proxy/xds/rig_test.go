@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/xds"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/envoytest"
 )
 
@@ -40,13 +41,6 @@ const (
 	greeting = "hello"
 )
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 func service(name string) spiffe.ID { return spiffe.Service(domain, "default", name) }
 
 // authority signs whatever it is asked to.
@@ -56,25 +50,25 @@ type authority struct {
 }
 
 func newAuthority(name string) authority {
-	key := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
+	key := check.Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	root := &x509.Certificate{
 		Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
-	return authority{must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, root, root, &key.PublicKey, key)))), key}
+	return authority{check.Must(x509.ParseCertificate(check.Must(x509.CreateCertificate(rand.Reader, root, root, &key.PublicKey, key)))), key}
 }
 
 func (a authority) sign(until time.Time, ids ...string) *tls.Certificate {
-	key := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
+	key := check.Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	cert := &x509.Certificate{
 		NotBefore: a.root.NotBefore, NotAfter: until, KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
 	for _, id := range ids {
-		cert.URIs = append(cert.URIs, must(url.Parse(id)))
+		cert.URIs = append(cert.URIs, check.Must(url.Parse(id)))
 	}
-	der := must(x509.CreateCertificate(rand.Reader, cert, a.root, &key.PublicKey, a.key))
-	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: must(x509.ParseCertificate(der))}
+	der := check.Must(x509.CreateCertificate(rand.Reader, cert, a.root, &key.PublicKey, a.key))
+	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: check.Must(x509.ParseCertificate(der))}
 }
 
 func (a authority) cert(id spiffe.ID) *tls.Certificate { return a.sign(a.root.NotAfter, id.String()) }
@@ -82,7 +76,7 @@ func (a authority) cert(id spiffe.ID) *tls.Certificate { return a.sign(a.root.No
 func (a authority) leaf(id spiffe.ID) *ca.Leaf {
 	c := a.cert(id)
 	key, _ := c.PrivateKey.(*ecdsa.PrivateKey)
-	return must(ca.NewLeaf(ca.Chain{c.Leaf}, key))
+	return check.Must(ca.NewLeaf(ca.Chain{c.Leaf}, key))
 }
 
 // rig is a real Envoy before two applications of the service api: port web answers requests, and
@@ -99,7 +93,7 @@ type rig struct {
 
 func newRig(t *testing.T) *rig {
 	t.Helper()
-	dir := must(os.MkdirTemp("", "xds")) //nolint:usetesting // the path of a socket must be short
+	dir := check.Must(os.MkdirTemp("", "xds")) //nolint:usetesting // the path of a socket must be short
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	r := &rig{t: t, own: newAuthority(domain), strange: newAuthority(foreign), socket: filepath.Join(dir, "proxy.sock")}
 	web, raw, mesh := listen(t), listen(t), listen(t)
@@ -118,14 +112,14 @@ func newRig(t *testing.T) *rig {
 	}
 	r.leaves = []*ca.Leaf{r.own.leaf(service("api"))}
 	r.plan = proxy.Config{
-		TrustDomain: domain, Bundle: must(ca.NewBundle(domain, r.own.root)).Merge(must(ca.NewBundle(foreign, r.strange.root))),
+		TrustDomain: domain, Bundle: check.Must(ca.NewBundle(domain, r.own.root)).Merge(check.Must(ca.NewBundle(foreign, r.strange.root))),
 		Listeners: []proxy.Listener{{Name: "mesh", Kind: proxy.ListenMesh, Address: mesh.Addr().String()}},
 		Inbounds:  []proxy.Inbound{inbound("web", catalog.ProtocolHTTP, web), inbound("raw", catalog.ProtocolTCP, raw)},
 		Policies:  []proxy.Policy{{Service: catalog.Name{Namespace: "default", Name: "api"}}},
 	}
 	r.startAgent()
 
-	bootstrap, log := filepath.Join(dir, "envoy.json"), must(os.Create(filepath.Join(dir, "envoy.log")))
+	bootstrap, log := filepath.Join(dir, "envoy.json"), check.Must(os.Create(filepath.Join(dir, "envoy.log")))
 	if err := os.WriteFile(bootstrap, []byte(envoy.Bootstrap("test", r.socket, "")), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -137,7 +131,7 @@ func newRig(t *testing.T) *rig {
 	t.Cleanup(func() {
 		_, _ = cmd.Wait(), log.Close()
 		if t.Failed() {
-			t.Logf("Envoy said:\n%s", must(os.ReadFile(log.Name())))
+			t.Logf("Envoy said:\n%s", check.Must(os.ReadFile(log.Name())))
 		}
 	})
 	return r
@@ -145,7 +139,7 @@ func newRig(t *testing.T) *rig {
 
 func listen(t *testing.T) net.Listener {
 	t.Helper()
-	l := must(net.Listen("tcp", "127.0.0.1:0"))
+	l := check.Must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { _ = l.Close() })
 	return l
 }
@@ -169,7 +163,7 @@ func (r *rig) startAgent() {
 	log := slog.New(slog.NewTextHandler(r.t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
 	r.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: "test"})
 	ctx, cancel := context.WithCancel(r.t.Context())
-	l, done := must(net.Listen("unix", r.socket)), make(chan struct{})
+	l, done := check.Must(net.Listen("unix", r.socket)), make(chan struct{})
 	go func() {
 		defer close(done)
 		if err := xds.Serve(ctx, l, r.feed, log); err != nil {
@@ -230,7 +224,7 @@ type caller struct {
 func (r *rig) dial(cert *tls.Certificate, port, alpn string) caller {
 	r.t.Helper()
 	var raw net.Conn
-	eventually(r.t, "the mesh port is open", func() bool {
+	check.Eventually(r.t, "the mesh port is open", func() bool {
 		var err error
 		raw, err = net.Dial("tcp", r.plan.Listeners[0].Address)
 		return err == nil
@@ -282,17 +276,4 @@ func (r *rig) passes(cert *tls.Certificate) bool {
 		r.t.Fatalf("%s passes by HTTP: %v, by TCP: %v", cert.Leaf.URIs, byHTTP, byTCP)
 	}
 	return byHTTP
-}
-
-func eventually(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	tick, late := time.NewTicker(20*time.Millisecond), time.After(patience)
-	defer tick.Stop()
-	for !holds() {
-		select {
-		case <-tick.C:
-		case <-late:
-			t.Fatalf("not within %s: %s", patience, what)
-		}
-	}
 }

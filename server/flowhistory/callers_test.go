@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestOnlyAllowedCallersCount(t *testing.T) {
@@ -21,7 +22,7 @@ func TestOnlyAllowedCallersCount(t *testing.T) {
 	for source, want := range map[spiffe.ID]int{web: 1, spiffe.Service(trustDomain, "other", "web"): 0} {
 		w := flow.Window{By: flow.ByService, Destination: "default/api", Since: time.Now().Add(-time.Minute)}
 		report, err := flowhistory.New(seenFrom(st, source, "GET /")).ReportAllowed(t.Context(), w)
-		if must(t, err); len(report.Flows) != want {
+		if check.NoError(t, err); len(report.Flows) != want {
 			t.Errorf("calls from %s give %+v, want %d flows", source, report.Flows, want)
 		}
 	}
@@ -31,7 +32,7 @@ func TestCallersNeedAHostOfTheService(t *testing.T) {
 	t.Parallel()
 	st, instance := stateWith(t, `"action":"allow"`), catalog.Instance{Service: "api", ID: "api", Node: "vm-1"}
 	_, err := st.Update(t.Context(), func(tx *state.Tx) error { return state.Instances.Put(tx, instance.Key(), instance) })
-	must(t, err)
+	check.NoError(t, err)
 	for responding, want := range map[string]map[catalog.Name]bool{"vm-1": {flow.Service(web): true}, "vm-2": nil} {
 		cfg := seen(st, "GET /")
 		recall := cfg.Recall

@@ -22,26 +22,20 @@ import (
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const trustDomain = "mesh.example.com"
 
 var web, api = spiffe.Service(trustDomain, "default", "web"), spiffe.Service(trustDomain, "default", "api")
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // intention reads the members of one from web to api.
 func intention(t *testing.T, members string) (intentions.Key, intentions.Intention) {
 	t.Helper()
 	i := intentions.Intention{Source: "web", Destination: "api"}
-	must(t, json.Unmarshal([]byte("{"+members+"}"), &i))
+	check.NoError(t, json.Unmarshal([]byte("{"+members+"}"), &i))
 	key, err := i.Key()
-	must(t, err)
+	check.NoError(t, err)
 	return key, i
 }
 
@@ -55,7 +49,7 @@ func stateWith(t *testing.T, members string) *state.State {
 	<-st.Ready()
 	key, i := intention(t, members)
 	_, err := st.Update(t.Context(), func(tx *state.Tx) error { return state.Intentions.Put(tx, key, i) })
-	must(t, err)
+	check.NoError(t, err)
 	return st
 }
 
@@ -99,7 +93,7 @@ func effectOf(t *testing.T, st *state.State, call string, i intentions.Intention
 	t.Helper()
 	key, _ := i.Key()
 	impact, err := flowhistory.New(seen(st, call)).Plan(t.Context(), flowhistory.Reader{}, st.Snapshot(), flowhistory.Change{key: &i}, time.Time{})
-	must(t, err)
+	check.NoError(t, err)
 	for effect, calls := range map[string][]client.AffectedCall{"breaks": impact.Breaks, "opens": impact.Opens, "unsure": impact.Unsure} {
 		if len(calls) > 0 {
 			return effect + ": " + calls[0].Why
@@ -146,10 +140,10 @@ func TestPlan(t *testing.T) {
 func allows(t *testing.T, call string, all ...intentions.Intention) bool {
 	t.Helper()
 	policy, err := intentions.Compile(trustDomain, flow.Service(api), all)
-	must(t, err)
+	check.NoError(t, err)
 	method, raw, _ := strings.Cut(call, " ")
 	path, readings, err := intentions.ReadPath(raw)
-	must(t, err)
+	check.NoError(t, err)
 	return policy.Decide(intentions.Request{
 		Source: web, Destination: flow.Service(api), Port: "http", HTTP: &intentions.HTTPRequest{Method: method, Path: path, Readings: readings},
 	}).Allowed
@@ -174,7 +168,7 @@ func TestAgainstTheRealPolicy(t *testing.T) {
 	for range 400 {
 		calls := []string{newCall(), newCall(), newCall()}
 		s, err := flowhistory.New(seen(st, calls...)).Suggest(t.Context(), flowhistory.Reader{}, st.Snapshot(), client.SuggestQuery{})
-		must(t, err)
+		check.NoError(t, err)
 		for _, call := range calls {
 			if !allows(t, call, s.Intentions...) || effectOf(t, st, call, s.Intentions[0]) != "nothing" {
 				t.Errorf("%s breaks under %v", call, s.Intentions)
@@ -184,7 +178,7 @@ func TestAgainstTheRealPolicy(t *testing.T) {
 		for range 3 {
 			rule, err := intentions.ParseHTTPRule(intentions.Action(pick("allow allow deny")),
 				pick("* * GET")+" "+pick(`* /a /a/ /a* /a/* /a/7 /a/b/* /a%3Ab /a;x ~/a/\d+ ~/[^/]+ ~.*b ~/(?i:A)/.* ~.*\b7`))
-			must(t, err)
+			check.NoError(t, err)
 			after.Rules = append(after.Rules, rule)
 		}
 		effect, _, _ := strings.Cut(effectOf(t, st, calls[0], after), ":")
@@ -237,12 +231,12 @@ func TestAMonthlyJob(t *testing.T) {
 			defer cancel()
 			cfg.Path = dir + "/" + file
 			m := flowhistory.New(cfg)
-			must(t, m.Run(ctx))
+			check.NoError(t, m.Run(ctx))
 			return m
 		}
 		edges := func(m *flowhistory.Memory) []flow.Flow {
 			report, err := m.Report(t.Context(), flow.Window{Since: ran.Add(-time.Hour)})
-			must(t, err)
+			check.NoError(t, err)
 			return report.Flows
 		}
 		serve(seen(st, "POST /report"), "a")
@@ -258,7 +252,7 @@ func TestAMonthlyJob(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 26*time.Hour)
 		defer cancel()
-		if must(t, fresh.Run(ctx)); len(edges(fresh)) > 0 {
+		if check.NoError(t, fresh.Run(ctx)); len(edges(fresh)) > 0 {
 			t.Errorf("after 90 days: %+v", edges(fresh))
 		}
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var webAtPeer = spiffe.Service("b.test", "default", "web")
@@ -22,12 +23,12 @@ func stateWithPeer(t *testing.T, members string) *state.State {
 	key, i := intention(t, members)
 	site := state.Site{TrustDomain: webAtPeer.TrustDomain, Gateways: peers.Gateways{Service: catalog.Name{Namespace: "default", Name: "gateway"}}}
 	_, err := st.Update(t.Context(), func(tx *state.Tx) error {
-		must(t, state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: catalog.FeatureLevel}))
-		must(t, state.Pairings.Put(tx, "b", state.Pairing{Theirs: ca.Hash{1}, Site: site}))
-		must(t, state.Exports.Put(tx, catalog.Name{Namespace: "default", Name: "api"}, peers.Export{Name: "api", To: []string{"b"}}))
+		check.NoError(t, state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: trustDomain, FeatureLevel: catalog.FeatureLevel}))
+		check.NoError(t, state.Pairings.Put(tx, "b", state.Pairing{Theirs: ca.Hash{1}, Site: site}))
+		check.NoError(t, state.Exports.Put(tx, catalog.Name{Namespace: "default", Name: "api"}, peers.Export{Name: "api", To: []string{"b"}}))
 		return state.Intentions.Put(tx, key, i)
 	})
-	must(t, err)
+	check.NoError(t, err)
 	return st
 }
 

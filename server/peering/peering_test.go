@@ -24,14 +24,8 @@ import (
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 )
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
 
 // mesh calls its one peer "other".
 type mesh struct {
@@ -45,12 +39,12 @@ type mesh struct {
 func newMesh(t *testing.T, domain string, root *x509.Certificate) *mesh {
 	t.Helper()
 	log, ctx := slog.New(slog.DiscardHandler), t.Context()
-	m := &mesh{t: t, state: state.New(store.NewMemory(), log), root: cmp.Or(root, must(must(agenttest.NewAuthority()).Bundle()).Roots(agenttest.TrustDomain)[0])}
+	m := &mesh{t: t, state: state.New(store.NewMemory(), log), root: cmp.Or(root, check.Must(check.Must(agenttest.NewAuthority()).Bundle()).Roots(agenttest.TrustDomain)[0])}
 	m.Manager = peering.New(peering.Config{
-		State: m.state, Key: ca.GenerateClusterKey(), TrustDomain: domain, Roots: func() ca.Bundle { return must(ca.NewBundle(domain, m.root)) },
+		State: m.state, Key: ca.GenerateClusterKey(), TrustDomain: domain, Roots: func() ca.Bundle { return check.Must(ca.NewBundle(domain, m.root)) },
 		Age: func() time.Duration { return 0 }, Audit: func(client.AuditRecord) {}, Log: log,
 	})
-	l := must(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{GetConfigForClient: func(h *tls.ClientHelloInfo) (*tls.Config, error) { return m.TLS(h.ServerName) }}))
+	l := check.Must(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{GetConfigForClient: func(h *tls.ClientHelloInfo) (*tls.Config, error) { return m.TLS(h.ServerName) }}))
 	m.address = l.Addr().String()
 	var group sync.WaitGroup
 	t.Cleanup(group.Wait)
@@ -63,10 +57,10 @@ func newMesh(t *testing.T, domain string, root *x509.Certificate) *mesh {
 	return m
 }
 
-func (m *mesh) write(f func(*state.Tx) error) { must(m.state.Update(m.t.Context(), f)) }
+func (m *mesh) write(f func(*state.Tx) error) { check.Must(m.state.Update(m.t.Context(), f)) }
 
 func (m *mesh) token(peer string, ttl catalog.Duration) string {
-	return must(m.Token(m.t.Context(), peer, client.PeerTokenRequest{TTL: ttl, Advertise: []string{m.address}}, peering.Issuer{})).Token
+	return check.Must(m.Token(m.t.Context(), peer, client.PeerTokenRequest{TTL: ttl, Advertise: []string{m.address}}, peering.Issuer{})).Token
 }
 
 func (m *mesh) join(token, failure string) {
@@ -128,7 +122,7 @@ func TestNewcomerInheritsNothing(t *testing.T) {
 	token := a.token("other", 0)
 	newMesh(t, "c", b.root).join(token, "same root as another peer")
 	left := intentions.Intention{Source: "spiffe://c/*", Destination: "api", Action: intentions.Allow}
-	a.write(func(tx *state.Tx) error { return state.Intentions.Put(tx, must(left.Key()), left) })
+	a.write(func(tx *state.Tx) error { return state.Intentions.Put(tx, check.Must(left.Key()), left) })
 	c.join(token, `apply peer "other" { trust_domain = "c" } in a`)
 	a.write(func(tx *state.Tx) error {
 		return state.Peers.Put(tx, "other", peers.Peer{Name: "other", TrustDomain: "c"})
@@ -238,7 +232,7 @@ func TestWhatAPeerSays(t *testing.T) {
 }
 
 func FuzzFrame(f *testing.F) {
-	f.Add(must(json.Marshal(service("api", `{"node":"vm","id":"x","address":"10.0.0.1:7443","ports":[{"name":"http"}]}`))))
+	f.Add(check.Must(json.Marshal(service("api", `{"node":"vm","id":"x","address":"10.0.0.1:7443","ports":[{"name":"http"}]}`))))
 	f.Fuzz(func(t *testing.T, text []byte) {
 		frame, _ := peering.ReadFrame(bytes.NewReader(append(binary.BigEndian.AppendUint32(nil, uint32(len(text))), text...)))
 		if once, err := peering.Clean(frame.Service, frame.Value); err == nil {

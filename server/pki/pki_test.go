@@ -19,19 +19,13 @@ import (
 	"github.com/meshd/meshd/server/pki"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
 	td  = "mesh.test"
 	day = 24 * time.Hour
 )
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
 
 // earlier leads a cluster as earlier versions store it, with a CA of an age and a node vm of a feature level.
 func earlier(t *testing.T, age time.Duration, level int) pki.PKI {
@@ -42,8 +36,8 @@ func earlier(t *testing.T, age time.Duration, level int) pki.PKI {
 		Switched: func(context.Context) {},
 	}
 	go func() { _ = p.State.Run(t.Context()) }()
-	first := must(json.Marshal(must(builtin.Create(p.Factory.Key, td, time.Now().Add(-age)))))
-	must(p.State.Update(t.Context(), func(tx *state.Tx) error {
+	first := check.Must(json.Marshal(check.Must(builtin.Create(p.Factory.Key, td, time.Now().Add(-age)))))
+	check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error {
 		return errors.Join(
 			state.Clusters.Put(tx, state.Singleton{}, state.Cluster{TrustDomain: td, FeatureLevel: 1}), state.Authorities.PutRaw(tx, "builtin", first),
 			state.Nodes.Put(tx, "vm", catalog.Node{Name: "vm"}), state.Leases.Put(tx, "vm", catalog.Lease{}),
@@ -57,16 +51,16 @@ func earlier(t *testing.T, age time.Duration, level int) pki.PKI {
 func TestAnUpgradeCanBeTakenBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := earlier(t, 182*day, 2)
-		before := must(p.Status(p.State.Snapshot())).Roots[0]
+		before := check.Must(p.Status(p.State.Snapshot())).Roots[0]
 		if _, err := p.Rotate(t.Context(), "", client.CARotateRequest{}); !errors.Is(err, state.ErrFeatureLevel) {
 			t.Errorf("a rotation with an old host: %v", err)
 		}
-		if drill := must(p.Drill(t.Context(), client.CADrillRequest{})); drill.Passed || !strings.Contains(drill.Facts[0].Text, "node vm is too old") {
+		if drill := check.Must(p.Drill(t.Context(), client.CADrillRequest{})); drill.Passed || !strings.Contains(drill.Facts[0].Text, "node vm is too old") {
 			t.Errorf("%+v", drill)
 		}
 		<-time.After(2 * day)
 		s := p.State.Snapshot()
-		if now := must(p.Status(s)).Roots[0]; now.Fingerprint != before.Fingerprint || !now.IssuerExpires.After(before.IssuerExpires) {
+		if now := check.Must(p.Status(s)).Roots[0]; now.Fingerprint != before.Fingerprint || !now.IssuerExpires.After(before.IssuerExpires) {
 			t.Errorf("the intermediate was not renewed: %+v", now)
 		}
 		if s.FeatureLevel() != 1 || state.Authorities.Len(s) != 1 || state.Trusts.Len(s)+state.CADrills.Len(s) != 0 {
@@ -78,10 +72,10 @@ func TestAnUpgradeCanBeTakenBack(t *testing.T) {
 func TestARevocationLastsAsLongAsItsLeaves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := earlier(t, 0, state.CALevel)
-		if done := must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"})); len(done.Warnings) != 1 {
+		if done := check.Must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"})); len(done.Warnings) != 1 {
 			t.Errorf("no word of unrecorded leaves: %+v", done)
 		}
-		must(p.State.Update(t.Context(), func(tx *state.Tx) error { // it was being signed meanwhile
+		check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error { // it was being signed meanwhile
 			leaf := state.Leaf{ID: spiffe.Service(td, "default", "web"), Joined: time.Now(), Expires: time.Now().Add(day)}
 			return state.Leaves.Put(tx, state.LeafKey{Node: "vm", Key: ca.Hash{1}}, leaf)
 		}))
@@ -97,9 +91,9 @@ func TestARevocationLastsAsLongAsItsLeaves(t *testing.T) {
 func TestDeletingARevokedNodeDoesNotReopenItsName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := earlier(t, 0, state.CALevel)
-		must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"}))
+		check.Must(p.Revoke(t.Context(), "", client.RevokeRequest{Node: "vm"}))
 		for _, readmitted := range []bool{false, true} {
-			must(p.State.Update(t.Context(), func(tx *state.Tx) error {
+			check.Must(p.State.Update(t.Context(), func(tx *state.Tx) error {
 				state.Nodes.Delete(tx, "vm")
 				state.NodeIdentities.Delete(tx, "vm")
 				r, _ := state.Revocations.Get(tx, state.LeafKey{Node: "vm"})
@@ -117,7 +111,7 @@ func TestDeletingARevokedNodeDoesNotReopenItsName(t *testing.T) {
 func TestAlerts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := earlier(t, 0, state.CALevel)
-		must(p.Rotate(t.Context(), "", client.CARotateRequest{}))
+		check.Must(p.Rotate(t.Context(), "", client.CARotateRequest{}))
 		for later, want := range map[time.Duration]string{
 			0: "", time.Hour: "rotation_stuck", 300 * day: "rotation_stuck ca_expiring/intermediate", 3500 * day: "rotation_stuck ca_expiring/root",
 		} {

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/server/rollout"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var api = catalog.Name{Namespace: "default", Name: "api"}
@@ -59,7 +60,7 @@ func newLeader(t *testing.T, answer func(*leader, *flow.Report)) *leader {
 	<-l.Ready()
 	l.write(func(tx *state.Tx) error {
 		allow := intentions.Intention{Source: "*", Destination: "api", Action: intentions.Allow}
-		return cmp.Or(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel}), state.Intentions.Put(tx, must(allow.Key()), allow))
+		return cmp.Or(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel}), state.Intentions.Put(tx, check.Must(allow.Key()), allow))
 	})
 	l.deploy("web", "caller")
 	l.deploy("batch", "bystander")
@@ -67,7 +68,7 @@ func newLeader(t *testing.T, answer func(*leader, *flow.Report)) *leader {
 	return l
 }
 
-func (l *leader) write(fn func(*state.Tx) error) { must(l.Update(l.t.Context(), fn)) }
+func (l *leader) write(fn func(*state.Tx) error) { check.Must(l.Update(l.t.Context(), fn)) }
 
 func (l *leader) deploy(service string, versions ...string) {
 	for _, v := range versions {

@@ -20,16 +20,10 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/rollout"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var update = flag.Bool("update", false, "rewrite the outputs in testdata")
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
 
 // conduct is how a version answers.
 type conduct struct {
@@ -58,7 +52,7 @@ func newWorld(seed uint64) *world {
 
 func decode[T any](body string) (v T) {
 	err := manifest.DecodeConfig("x.hcl", []byte("name = \"api\"\n"+strings.ReplaceAll(body, ";", "\n")), &v)
-	return must(v, err)
+	return check.Must(v, err)
 }
 
 // do runs a command, and returns what it has caused.
@@ -76,9 +70,9 @@ func (w *world) do(line string) (out []string) {
 				rollout.Instance{Meta: map[string]string{"version": version}, Healthy: how != "down", Stale: how == "stale", Ejected: how == "ejected"})
 		}
 	case "old", "new":
-		w.conducts[command] = conduct{must(strconv.ParseFloat(strings.TrimSuffix(args[0], "%"), 64)), must(time.ParseDuration(args[1]))}
+		w.conducts[command] = conduct{check.Must(strconv.ParseFloat(strings.TrimSuffix(args[0], "%"), 64)), check.Must(time.ParseDuration(args[1]))}
 	case "rate":
-		w.rate = must(strconv.Atoi(rest))
+		w.rate = check.Must(strconv.Atoi(rest))
 	case "silent":
 		w.sight.Silent = args
 	case "route":
@@ -91,19 +85,19 @@ func (w *world) do(line string) (out []string) {
 			}
 		}
 	case "run":
-		for range must(time.ParseDuration(rest)) / time.Second {
+		for range check.Must(time.ParseDuration(rest)) / time.Second {
 			w.tick(time.Second)
 		}
 	case "outage":
-		stored := must(json.Marshal(w.Progress))
-		w.Progress = must(state.Progresses.Read(w.Spec.Ref(), stored))
-		w.tick(must(time.ParseDuration(rest)))
+		stored := check.Must(json.Marshal(w.Progress))
+		w.Progress = check.Must(state.Progresses.Read(w.Spec.Ref(), stored))
+		w.tick(check.Must(time.ParseDuration(rest)))
 	case "status":
 		out = append(out, fmt.Sprintf("%s, %v%%, step %d of %d, watched %s, from %s", w.State, w.Percent, w.Step, w.Steps, w.Watched, w.Old()))
 	case "pause", "resume", "promote", "undo":
 		req := client.SteerRequest{Full: rest == "full"}
 		if len(args) == 2 {
-			req.At = new(must(strconv.ParseFloat(args[1], 64)))
+			req.At = new(check.Must(strconv.ParseFloat(args[1], 64)))
 		}
 		err = w.Steer(client.RolloutAction(command), req, user)
 	default:
@@ -159,7 +153,7 @@ func (w *world) last(seconds int) (sum rollout.Window) {
 func TestScenarios(t *testing.T) {
 	t.Parallel()
 	const path = "testdata/scenarios.txtar"
-	archive := must(txtar.ParseFile(path))
+	archive := check.Must(txtar.ParseFile(path))
 	for i, f := range archive.Files {
 		w := newWorld(1)
 		var got []byte

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // oddInventory is one that grew: names with domains, capitals and underscores, a server that
@@ -94,7 +94,7 @@ sed -i '1i auth sufficient pam_wheel.so trust group=admin' /etc/pam.d/su`)
 	if now := f.hosts["one"].Must("systemctl show --value --property ExecMainStartTimestamp meshd-server"); now != started {
 		t.Errorf("the first server was restarted at %s for new ones", now)
 	}
-	machines.Eventually(t, 30*time.Second, "all servers have a vote", func() string {
+	check.Within(t, 30*time.Second, "all servers have a vote", func() string {
 		members := f.hosts["three"].Must("meshctl members")
 		if strings.Count(members, "voter")+strings.Count(members, "leader") != 3 || strings.Contains(members, "non-voter") {
 			return members

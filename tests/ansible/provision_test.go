@@ -16,8 +16,8 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/docs"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // app starts an application on a host that answers with the host's name.
@@ -49,7 +49,7 @@ func TestFleet(t *testing.T) {
 	}
 
 	f.must(steps[1].Command)
-	machines.Eventually(t, 10*time.Second, "web reaches api", func() string {
+	check.Within(t, 10*time.Second, "web reaches api", func() string {
 		out, err := f.hosts["vm-1"].Try("curl --silent --fail --max-time 2 http://127.0.0.1:9191/")
 		if err != nil || out != "vm-3" && out != "vm-4" {
 			return fmt.Sprintf("%v: %s", err, out)

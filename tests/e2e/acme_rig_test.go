@@ -28,6 +28,7 @@ import (
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/canary"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // acmeMesh is a gateway on two hosts, and pebble on the loopback of the server. Their network has no way out.
@@ -125,7 +126,7 @@ func newACMEMesh(t *testing.T, short time.Duration) *acmeMesh {
 		m.gateways = append(m.gateways, g)
 	}
 	go m.serveDNS(m.server.Listen("127.0.0.1:8053"))
-	eventually(t, 30*time.Second, "both hosts run the gateway", func() string {
+	check.Within(t, 30*time.Second, "both hosts run the gateway", func() string {
 		if out := m.meshctl(0, "get", "instances", "-o", "name").Stdout; strings.Count(out, "\n") != 4 {
 			return "instances: " + out
 		}
@@ -213,7 +214,7 @@ func (m *acmeMesh) apply(certificates ...string) {
 // await waits until a certificate is in a state, with a text in its error.
 func (m *acmeMesh) await(name, state, cause string) (found client.GatewayCertificate) {
 	m.t.Helper()
-	eventually(m.t, time.Minute, "certificate "+name+" is "+state, func() string {
+	check.Within(m.t, time.Minute, "certificate "+name+" is "+state, func() string {
 		var all []client.GatewayCertificate
 		r := m.server.Run("meshctl", "--addr", m.admin(), "ingress", "certificates", "-o", "json")
 		_ = json.Unmarshal([]byte(r.Stdout), &all)

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestACMERenewalUnderLoad goes on until the first certificate has expired. ACME_LIFETIME=1m is the full size.
@@ -39,7 +40,7 @@ func TestACMERenewalUnderLoad(t *testing.T) {
 	defer stop()
 	loads := []*acmeLoad{m.load(ctx, &callers, m.gateways[0], name), m.load(ctx, &callers, m.gateways[1], name)}
 	m.browse(name)
-	eventually(t, 3*lifetime, "both gateways have shown three certificates, and the first has expired", func() string {
+	check.Within(t, 3*lifetime, "both gateways have shown three certificates, and the first has expired", func() string {
 		if seen := min(loads[0].certificates.Load(), loads[1].certificates.Load()); seen < 3 || time.Now().Before(first.NotAfter) {
 			return fmt.Sprintf("%d certificates", seen)
 		}
@@ -156,7 +157,7 @@ func TestACMELeaderDiesDuringAnOrder(t *testing.T) {
 			fmt.Sprintf("name = %q\nport = %d\npeer_port = %d\nretry_join = [\"%s:7401\"]\n", name, 7410+i, 7420+i, m.server.Address)
 		m.server.Start(name, "meshd", "server", "--config", m.server.Write(config, 0o600, name+".hcl"))
 	}
-	eventually(t, time.Minute, "three servers vote", func() string {
+	check.Within(t, time.Minute, "three servers vote", func() string {
 		if r := m.server.Run("meshctl", "--addr", m.admin(), "members", "-o", "json"); strings.Count(r.Stdout, `"voter": true`) != 3 {
 			return r.Stdout + r.Stderr
 		}

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const nginxConfig = `
@@ -75,7 +77,7 @@ func (n *network) capture(t *testing.T, h *host) (stop func() string) {
 	}
 	done := make(chan struct{})
 	go func() { _ = cmd.Wait(); close(done) }()
-	eventually(t, 5*time.Second, "tcpdump listens", func() string {
+	check.Within(t, 5*time.Second, "tcpdump listens", func() string {
 		if info, err := os.Stat(file); err == nil && info.Size() >= 24 {
 			return ""
 		}

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/otlptest"
 )
 
@@ -56,7 +57,7 @@ func TestAuthorizer(t *testing.T) {
 	front.answers(30*time.Second, "200", url)
 	says := func(want string, args ...string) {
 		t.Helper()
-		eventually(t, 30*time.Second, strings.Join(args, " ")+" says "+want, func() string {
+		check.Within(t, 30*time.Second, strings.Join(args, " ")+" says "+want, func() string {
 			if r := c.server.Run("meshctl", append([]string{"--addr", c.admin()}, args...)...); !strings.Contains(r.Stdout+r.Stderr, want) {
 				return r.Stdout + r.Stderr
 			}
@@ -84,7 +85,7 @@ func TestAuthorizer(t *testing.T) {
 	gets("200", "http://127.0.0.1:9800/public")
 
 	gets("200", "-H", ann, "-H", "traceparent: 00-"+authzTrace+"-b7ad6b7169203331-01", url)
-	eventually(t, 40*time.Second, "the trace has the authorizer's time", func() string {
+	check.Within(t, 40*time.Second, "the trace has the authorizer's time", func() string {
 		for _, s := range collector.Spans() {
 			took, _ := strconv.Atoi(s.Values["mesh.authz.duration_us"])
 			if hex.EncodeToString(s.GetTraceId()) == authzTrace && s.Values["mesh.authz.result"] == "allowed" && took > 0 {

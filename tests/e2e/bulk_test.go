@@ -19,6 +19,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const gib = 1 << 30
@@ -168,7 +170,7 @@ func TestManyConnections(t *testing.T) {
 		for _, one := range all {
 			_ = one.Close()
 		}
-		eventually(t, 20*time.Second, "the connections are gone", func() string {
+		check.Within(t, 20*time.Second, "the connections are gone", func() string {
 			_, _, text := m.far.curl("http://127.0.0.1:7491/metrics")
 			for line := range strings.Lines(text) {
 				if n := 0; strings.HasPrefix(line, "mesh_connections_open{") {
@@ -302,7 +304,7 @@ func TestSlowPeers(t *testing.T) {
 	load.more(t, 200) // until the buffers between are full, the readers are not slow
 	// Peers that hold others up do so all the time; this machine is busy at times.
 	before := percentile(alone, 95)
-	eventually(t, time.Minute, "fast requests are as fast as alone", func() string {
+	check.Within(t, time.Minute, "fast requests are as fast as alone", func() string {
 		beside := load.more(t, 100)
 		lost(t, "beside slow ones", beside)
 		during := percentile(beside, 95)

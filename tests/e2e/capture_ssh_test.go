@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -139,7 +140,7 @@ func (vm *captureVM) captures() {
 
 func (vm *captureVM) isAs(before string) {
 	vm.T.Helper()
-	eventually(vm.T, capturePatience, "the host is as before:\n"+before, func() string {
+	check.Within(vm.T, capturePatience, "the host is as before:\n"+before, func() string {
 		if after := vm.Must(captureState); after != before {
 			return after
 		}

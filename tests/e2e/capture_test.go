@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
@@ -82,7 +83,7 @@ func captureServe(h *host, address, name string) {
 
 func captureSays(t *testing.T, want string, get func() string) time.Duration {
 	t.Helper()
-	return eventually(t, capturePatience, "want "+want, func() string {
+	return check.Within(t, capturePatience, "want "+want, func() string {
 		if got := get(); !strings.Contains(got, want) {
 			return "got " + got
 		}

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -88,7 +89,7 @@ func TestCertificateFiles(t *testing.T) {
 	vm.Share(t, bin+"/meshd", bin+"/meshctl", bin+"/mesh-proxy", "../../cmd/meshd/systemd", "../../cmd/mesh-proxy/systemd")
 	await := func(script string) {
 		t.Helper()
-		eventually(t, time.Minute, script, func() string {
+		check.Within(t, time.Minute, script, func() string {
 			if out, err := vm.Try(script); err != nil {
 				return out + " " + err.Error()
 			}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/canary"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // cluster is one server with the hosts that joined it.
@@ -65,7 +66,7 @@ func (c *cluster) startServer() {
 	c.t.Helper()
 	c.daemon = c.server.Start("server", "meshd", "server", "--config", c.config)
 	c.server.keepMetrics(c.daemon, "--unix-socket", c.server.Path("server.sock"), "http://server/v1/metrics")
-	eventually(c.t, 15*time.Second, "the server answers", func() string {
+	check.Within(c.t, 15*time.Second, "the server answers", func() string {
 		if r := c.server.Run("meshctl", "--addr", c.admin(), "get", "nodes"); r.Code != 0 {
 			return r.Stderr + tail(c.daemon.Log, 5)
 		}
@@ -186,7 +187,7 @@ func (h *host) curl(args ...string) (status string, headers map[string]string, b
 // answers waits until a URL gives a status from the host.
 func (h *host) answers(limit time.Duration, want string, args ...string) time.Duration {
 	h.T.Helper()
-	return eventually(h.T, limit, fmt.Sprintf("curl %v gives %s", args, want), func() string {
+	return check.Within(h.T, limit, fmt.Sprintf("curl %v gives %s", args, want), func() string {
 		if status, headers, _ := h.curl(args...); status != want {
 			return fmt.Sprintf("%s (mesh-error %q)", status, headers["mesh-error"])
 		}

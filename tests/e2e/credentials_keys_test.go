@@ -6,6 +6,8 @@ import (
 	"os"
 	"strings"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // rotateKey runs the cell's two commands, which create a key and activate it, and returns the old key and the ID of the new one.
@@ -16,7 +18,7 @@ func (c *credentialCell) rotateKey() (old, id string) {
 	c.run("FILE", file)
 	c.server.Write(keys+readFile(c.t, file), 0o600, "cluster.key")
 	_ = os.Remove(file)
-	eventually(c.t, time.Minute, "the server has read the new key", func() string {
+	check.Within(c.t, time.Minute, "the server has read the new key", func() string {
 		if out := c.meshctl(0, "operator", "key", "status").Stdout; !strings.Contains(out, " new ") {
 			return "it shows " + out
 		}
@@ -66,7 +68,7 @@ func clusterKeyRow() credentialRow {
 
 func auditKeyRow() credentialRow {
 	signs := func(c *credentialCell, id string) {
-		eventually(c.t, time.Minute, "the log continues under key "+id, func() string {
+		check.Within(c.t, time.Minute, "the log continues under key "+id, func() string {
 			if out := c.meshctl(0, "operator", "key", "status").Stdout; strings.Count(out, id) < 3 {
 				return "it shows " + out
 			}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/oidc/oidctest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const credentialsPage = "../../docs/operations/credentials.md"
@@ -141,7 +142,7 @@ func (c *credentialCell) login(args ...string) (accessor, secret string) {
 		args = []string{"login", c.server.Address, "--oidc", "--ca-cert", "roots.pem"}
 	}
 	p := c.server.Start("login-"+strings.Fields(c.name)[1]+fmt.Sprint(c.used), "env", c.asPerson(args...)...)
-	eventually(c.t, time.Minute, "the login ends", func() string {
+	check.Within(c.t, time.Minute, "the login ends", func() string {
 		if !p.Running() {
 			return ""
 		}
@@ -159,7 +160,7 @@ func (c *credentialCell) joins(h *member, token string, want bool) {
 	c.t.Helper()
 	h.Write(token, 0o600, "join.token")
 	h.startAgent()
-	eventually(c.t, time.Minute, c.name+": the servers decide on "+h.Name, func() string {
+	check.Within(c.t, time.Minute, c.name+": the servers decide on "+h.Name, func() string {
 		if log := tail(h.agent.Log, 5); want && fileExists(h.Path("join.token")) || !want && (h.agent.Running() || !strings.Contains(log, "revoked")) {
 			return "the agent says: " + log
 		}
@@ -179,7 +180,7 @@ func (c *credentialCell) pairs(token string, want bool) {
 func (c *credentialCell) serial(suffix string) (serial string) {
 	c.t.Helper()
 	valid := regexp.MustCompile(`(?m)^(\w+) +vm-a +\S+` + suffix + ` .* -$`)
-	eventually(c.t, time.Minute, c.name+": vm-a has a certificate for "+suffix, func() string {
+	check.Within(c.t, time.Minute, c.name+": vm-a has a certificate for "+suffix, func() string {
 		out := c.meshctl(0, "ca", "leaves", "--node", "vm-a").Stdout
 		if found := valid.FindStringSubmatch(out); found != nil {
 			serial = found[1]

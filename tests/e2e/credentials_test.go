@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/oidc/oidctest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestCredentials runs every cell of the table in docs/operations/credentials.md, from the top, on one mesh.
@@ -110,7 +111,7 @@ func nodeCertificateRow() credentialRow {
 			old := c.serial(node)
 			c.web.Write(c.meshctl(0, "token", "join", "--node", "vm-a", "--replace").Stdout, 0o600, "join.token") // lies on the stolen disk
 			c.cuts(func() { c.run("NODE", "vm-a") })
-			eventually(c.t, time.Minute, "the agent's older token is refused", func() string {
+			check.Within(c.t, time.Minute, "the agent's older token is refused", func() string {
 				if log := readFile(c.t, c.web.agent.Log); !strings.Contains(log, "the join token is not known here") {
 					return "it says: " + tail(c.web.agent.Log, 5)
 				}

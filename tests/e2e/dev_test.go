@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestDevDemo is what `make run` runs: one command, from denied to allowed, and
@@ -29,7 +31,7 @@ func TestDevDemo(t *testing.T) {
 	dev := h.Start("dev", "nsenter", within("env", "TMPDIR="+temp, filepath.Join(bin, "meshd"), "dev", "--demo")...)
 	saw := func(limit time.Duration, text string) {
 		t.Helper()
-		eventually(t, limit, "the demo says "+text, func() string {
+		check.Within(t, limit, "the demo says "+text, func() string {
 			if said := readFile(t, dev.Log); !strings.Contains(said, text) {
 				return "so far: " + tail(dev.Log, 10)
 			}
@@ -50,7 +52,7 @@ func TestDevDemo(t *testing.T) {
 		t.Errorf("meshctl without settings: %d %s%s", r.Code, r.Stdout, r.Stderr)
 	}
 	before := strings.Count(readFile(t, dev.Log), "403")
-	eventually(t, 5*time.Second, "the demo is denied again", func() string {
+	check.Within(t, 5*time.Second, "the demo is denied again", func() string {
 		if strings.Count(readFile(t, dev.Log), "403") > before-1 && strings.Contains(tail(dev.Log, 1), "403") {
 			return ""
 		}

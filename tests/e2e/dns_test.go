@@ -19,6 +19,7 @@ import (
 
 	"github.com/miekg/dns"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -45,7 +46,7 @@ func (h *host) dnsAsk(name string, kind uint16) string {
 
 func (h *host) dnsBecomes(name, want string) {
 	h.T.Helper()
-	eventually(h.T, 20*time.Second, name+" is "+want, func() string {
+	check.Within(h.T, 20*time.Second, name+" is "+want, func() string {
 		if got := h.dnsAsk(name, dns.TypeA); got != want {
 			return got
 		}
@@ -56,7 +57,7 @@ func (h *host) dnsBecomes(name, want string) {
 // dnsVirtual waits until a service has an address in a range.
 func (h *host) dnsVirtual(service, in string) (address string) {
 	h.T.Helper()
-	eventually(h.T, 20*time.Second, service+" has an address in "+in, func() string {
+	check.Within(h.T, 20*time.Second, service+" has an address in "+in, func() string {
 		address = h.dnsAsk(service+".virtual.mesh", dns.TypeA)
 		if a, _ := netip.ParseAddr(address); !netip.MustParsePrefix(in).Contains(a) {
 			return address
@@ -95,7 +96,7 @@ func TestDNS(t *testing.T) {
 	a.startProxy()
 	app := b.Listen("127.0.0.1:8080")
 	b.define("all.hcl", "service \"api\" { port = 8080 }\nservice \"db\" { port = 8080 }")
-	eventually(t, 20*time.Second, "the taken port is named", func() string {
+	check.Within(t, 20*time.Second, "the taken port is named", func() string {
 		if log := tail(a.agent.Log, 50); !strings.Contains(log, "the host gets no DNS at 127.0.0.1:7453") {
 			return "log: " + log
 		}
@@ -266,7 +267,7 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 	links := d.Must("ip -br address")
 	finds := func(question, want string) time.Duration {
 		t.Helper()
-		return eventually(t, 30*time.Second, question+" gives "+want, func() string {
+		return check.Within(t, 30*time.Second, question+" gives "+want, func() string {
 			if out, _ := d.Try("getent " + question + "; echo exit $?"); !strings.Contains(out, want) {
 				return out
 			}

@@ -24,6 +24,7 @@ import (
 
 	"golang.org/x/net/dns/dnsmessage"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -143,7 +144,7 @@ func (r *egressRig) rule(name, service, more string) {
 
 func (r *egressRig) until(pattern string, text func() string) {
 	r.t.Helper()
-	eventually(r.t, 30*time.Second, pattern, func() string {
+	check.Within(r.t, 30*time.Second, pattern, func() string {
 		if got := text(); !regexp.MustCompile(pattern).MatchString(got) {
 			return "got: " + got
 		}

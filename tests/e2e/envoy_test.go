@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/envoytest"
 )
 
@@ -103,7 +104,7 @@ func newSides(t *testing.T) *sides {
 	m.Write(strings.Replace(config, "proxy {", "proxy {\n  program = \"envoy\"", 1), 0o600, "agent.hcl")
 	m.startAgent()
 	var bootstrap result
-	eventually(t, 20*time.Second, "the agent gives a bootstrap", func() string {
+	check.Within(t, 20*time.Second, "the agent gives a bootstrap", func() string {
 		bootstrap = m.Run("meshctl", "envoy", "bootstrap", "--agent-socket", m.Path("agent.sock"))
 		return bootstrap.Stderr
 	})
@@ -136,7 +137,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 	t.Helper()
 	p.meshctl(0, "intention", "allow", source, destination, "--wait")
 	seen := map[string]bool{}
-	eventually(t, 30*time.Second, "both instances answer", func() string {
+	check.Within(t, 30*time.Second, "both instances answer", func() string {
 		_, _, body := from.curl("-H", "mesh-source: forged", "-H", "mesh-mirror: 1", "http://127.0.0.1:9180/a%2Fb//c?q=%2e")
 		seen[body] = true
 		if rest := " HTTP/1.1 /a%2Fb//c?q=%2e [default/" + source + "] [] []\n"; !seen["v1"+rest] || !seen["v2"+rest] {
@@ -244,7 +245,7 @@ func (p *sides) converges(t *testing.T) {
 			fmt.Sprintf(`{"name": "right", "rules": [{"ports": ["http"], "to": [{"subset": "v%d"}], "request_headers": {"set": {"x-step": "%d"}}}]}`, 1+n%2, n))
 	}
 	took := time.Since(start)
-	lag := eventually(t, 30*time.Second, "the last change is in force", func() string {
+	lag := check.Within(t, 30*time.Second, "the last change is in force", func() string {
 		if got := send(app, http.MethodGet, "http://127.0.0.1:9180/", ""); !strings.HasSuffix(got, fmt.Sprintf("[%d]\n", changes)) || !strings.HasPrefix(got, "v1 ") {
 			return got
 		}
@@ -280,7 +281,7 @@ func (p *sides) reports(t *testing.T) {
 	taken := p.left.Listen("127.0.0.1:9190")
 	p.left.define("more.hcl", "service \"left\" {\n id = \"v3\"\n"+p.left.side("v3", 8030, p.healthy)+"upstream \"right\" {\n port = \"http\"\n local_port = 9190\n}\n}\n")
 	proxies := func(code int, text string) {
-		eventually(t, 20*time.Second, "proxy status says "+text, func() string {
+		check.Within(t, 20*time.Second, "proxy status says "+text, func() string {
 			if r := p.server.Run("meshctl", "--addr", p.admin(), "proxy", "status"); r.Code != code || !strings.Contains(r.Stdout, text) {
 				return r.Stdout
 			}
@@ -349,14 +350,14 @@ func TestProxylessGRPC(t *testing.T) {
 	web.Env = []string{"GRPC_EXPERIMENTAL_XDS_SNI=true", "GRPC_XDS_BOOTSTRAP_CONFIG=" + fmt.Sprintf(proxylessBootstrap, protected)}
 	says := func(p *process, text string) {
 		t.Helper()
-		eventually(t, 40*time.Second, p.Name+" says "+text, func() string {
+		check.Within(t, 40*time.Second, p.Name+" says "+text, func() string {
 			if last := tail(p.Log, 20); strings.Count(last, text) < 20 {
 				return "its log: " + last // never empty, which would end the wait
 			}
 			return ""
 		})
 	}
-	eventually(t, 30*time.Second, "web has its files", func() string {
+	check.Within(t, 30*time.Second, "web has its files", func() string {
 		if !fileExists(protected+"/web.pem") || !fileExists(protected+"/ca.pem") {
 			return "the log of the agent: " + tail(web.agent.Log, 5)
 		}

@@ -19,6 +19,8 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const exportFront = `
@@ -46,7 +48,7 @@ func TestIngressExport(t *testing.T) {
 		return r.Stdout
 	}
 	m.answers(30*time.Second, "200", "http://127.0.0.1:9101/")
-	eventually(t, 30*time.Second, "all protocols are known", func() string {
+	check.Within(t, 30*time.Second, "all protocols are known", func() string {
 		if out := export(0, "haproxy", "front"); !strings.Contains(out, "proto h2") || !strings.Contains(out, "mode tcp") {
 			return out
 		}

@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // pair is a mesh in which web on one host calls services that two others run.
@@ -68,7 +70,7 @@ func newPair(t *testing.T) *pair {
 		m.define("api.hcl", pairDefinition)
 		p.apis[i] = m
 	}
-	eventually(t, 20*time.Second, "both instances of all services are there", func() string {
+	check.Within(t, 20*time.Second, "both instances of all services are there", func() string {
 		r := p.meshctl(0, "services", "-o", "csv")
 		// The application of slow comes with its test.
 		for _, line := range []string{"api,default:http,2,2,0", "plain,default:http,2,2,0", "slow,default:http,0,2,0", "echo,default:tcp,2,2,0"} {
@@ -202,7 +204,7 @@ func (s *stream) more(t *testing.T, n int) []reply {
 	t.Helper()
 	from := time.Now()
 	var some []reply
-	eventually(t, 30*time.Second, fmt.Sprintf("%d more requests", n), func() string {
+	check.Within(t, 30*time.Second, fmt.Sprintf("%d more requests", n), func() string {
 		if some = s.between(from, time.Now()); len(some) < n {
 			return fmt.Sprintf("%d came", len(some))
 		}
@@ -239,7 +241,7 @@ func lost(t *testing.T, what string, replies []reply) {
 func (m *member) planned(after time.Time) time.Time {
 	m.T.Helper()
 	var applied time.Time
-	eventually(m.T, 5*time.Second, m.Name+" has a new plan", func() string {
+	check.Within(m.T, 5*time.Second, m.Name+" has a new plan", func() string {
 		_, _, text := m.curl("http://127.0.0.1:7491/metrics")
 		seconds := value(m.T, text, "mesh_plan_applied_timestamp_seconds")
 		applied = time.UnixMicro(int64(seconds * 1e6))
@@ -294,7 +296,7 @@ func TestApplicationDies(t *testing.T) {
 			}
 		}
 		p.apis[1].nginx(service.port, "vm-c")
-		eventually(t, 20*time.Second, "vm-c is back", func() string {
+		check.Within(t, 20*time.Second, "vm-c is back", func() string {
 			if n := counts(load.more(t, 50))["vm-c"]; n == 0 {
 				return "no request reached it"
 			}
@@ -341,7 +343,7 @@ func TestDeathMeetsRequests(t *testing.T) {
 		MaxIdleConnsPerHost: 32, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 	}}
 	defer c.CloseIdleConnections()
-	eventually(t, 30*time.Second, "both serve", func() string {
+	check.Within(t, 30*time.Second, "both serve", func() string {
 		var all []reply
 		for range 20 {
 			all = append(all, ask(c, "http://127.0.0.1:9194/quick"))
@@ -364,7 +366,7 @@ func TestDeathMeetsRequests(t *testing.T) {
 	begun := func(log string) int {
 		return strings.Count(readFile(t, log), "/get/") + strings.Count(readFile(t, log), "/post/")
 	}
-	eventually(t, 10*time.Second, "all are begun", func() string {
+	check.Within(t, 10*time.Second, "all are begun", func() string {
 		if b, c := begun(logs[0]), begun(logs[1]); b+c < 2*each || c < 2 {
 			return fmt.Sprintf("%d and %d", b, c)
 		}
@@ -420,7 +422,7 @@ func TestDrainLosesNothing(t *testing.T) {
 		}
 		t.Logf("%v: the caller's plan changed after %s", args, known.Sub(told).Round(time.Millisecond))
 		p.meshctl(0, append([]string{"undrain"}, args[1:]...)...)
-		eventually(t, 20*time.Second, idle+" is back", func() string {
+		check.Within(t, 20*time.Second, idle+" is back", func() string {
 			if n := counts(load.more(t, 50))[idle]; n == 0 {
 				return "no request reached it"
 			}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestWorkloadAPIAndFederation: go-spiffe gets an identity that a proxy accepts, and a partner's
@@ -24,12 +25,6 @@ import (
 func TestWorkloadAPIAndFederation(t *testing.T) {
 	t.Parallel()
 	const home, partner = "mesh.example.com", "partner.example.org"
-	check := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	c := newCluster(t)
 	vm := c.prepare("vm")
 	vm.Write(readFile(t, vm.agentConfig)+fmt.Sprintf("workload_api { socket = %q }\n", vm.Path("api.sock")), 0o600, "agent.hcl")
@@ -39,22 +34,22 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	vm.startAgent()
 	vm.startProxy()
 	client, err := workloadapi.New(t.Context(), workloadapi.WithAddr("unix://"+vm.Path("api.sock")))
-	check(err)
+	check.NoError(t, err)
 	defer client.Close() //nolint:errcheck // the test's
-	eventually(t, 30*time.Second, "web has its identity, and no other", func() string {
+	check.Within(t, 30*time.Second, "web has its identity, and no other", func() string {
 		if all, err := client.FetchX509SVIDs(t.Context()); len(all) != 1 {
 			return fmt.Sprint(len(all), err)
 		}
 		return ""
 	})
 	own, err := workloadapi.NewX509Source(t.Context(), workloadapi.WithClient(client))
-	check(err)
+	check.NoError(t, err)
 	defer own.Close() //nolint:errcheck // the test's
 	theirs, err := agenttest.NewAuthority()
-	check(err)
+	check.NoError(t, err)
 	byPartner := func(id spiffe.ID) *tls.Config {
 		leaf, err := theirs.Leaf(id, time.Hour)
-		check(err)
+		check.NoError(t, err)
 		config := tlsconfig.TLSClientConfig(own, tlsconfig.AuthorizeAny())
 		config.Certificates = []tls.Certificate{*leaf.TLS()}
 		return config
@@ -62,7 +57,7 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	mesh := vm.Address + ":7443"
 	answers := func(want, address string, config *tls.Config) time.Duration {
 		t.Helper()
-		return eventually(t, 20*time.Second, address+" answers "+want, func() string {
+		return check.Within(t, 20*time.Second, address+" answers "+want, func() string {
 			if got := federationGet(vm.host, address, config); !strings.Contains(got, want) {
 				return got
 			}
@@ -77,7 +72,7 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	answers(refused, mesh, byPartner(guest))
 
 	roots, err := theirs.Bundle()
-	check(err)
+	check.NoError(t, err)
 	c.meshctl(0, "apply", "-f", c.server.Write(fmt.Sprintf("federation %q {\n bundle = <<-END\n%s END\n}\n", partner, roots.PEM(agenttest.TrustDomain)), 0o644, "partner.hcl"))
 	t.Logf("the partner's root reached the proxy in %s", answers(" 403 ", mesh, byPartner(guest)))
 	c.meshctl(0, "intention", "allow", guest.String(), "api")
@@ -89,7 +84,7 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	}
 	workloadTrusts := func(want bool) {
 		t.Helper()
-		eventually(t, 30*time.Second, "the workload's stream follows the federation", func() string {
+		check.Within(t, 30*time.Second, "the workload's stream follows the federation", func() string {
 			if _, err := own.GetX509BundleForTrustDomain(spiffeid.RequireTrustDomainFromString(partner)); want != (err == nil) {
 				return fmt.Sprint(err)
 			}
@@ -99,11 +94,11 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	workloadTrusts(true)
 
 	token, err := client.FetchJWTSVID(t.Context(), jwtsvid.Params{Audience: "api"})
-	check(err)
+	check.NoError(t, err)
 	c.daemon.Stop(t, 20*time.Second)
 	vm.agent.Stop(t, 20*time.Second)
 	vm.startAgent()
-	eventually(t, 30*time.Second, "tokens verify without a server", func() string {
+	check.Within(t, 30*time.Second, "tokens verify without a server", func() string {
 		if _, err := client.ValidateJWTSVID(t.Context(), token.Marshal(), "api"); err != nil {
 			return err.Error()
 		}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // flowsJSON runs meshctl on the server, and decodes what it prints.
@@ -137,7 +138,7 @@ func TestFlowMemory(t *testing.T) {
 	counted := func(when string) {
 		t.Helper()
 		for _, from := range [][]string{nil, {"--local", "--agent-socket", s.web.Path("agent.sock")}, {"--local", "--agent-socket", s.api.Path("agent.sock")}} {
-			eventually(t, 20*time.Second, fmt.Sprint(when, from), func() string {
+			check.Within(t, 20*time.Second, fmt.Sprint(when, from), func() string {
 				r := s.server.Run("meshctl", append([]string{"--addr", s.admin(), "flows", "-o", "json"}, from...)...)
 				var report flow.Report
 				if json.Unmarshal([]byte(r.Stdout), &report) != nil || len(report.Silent) > 0 ||

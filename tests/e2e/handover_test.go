@@ -18,6 +18,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // What passes two proxies while they are replaced, per second.
@@ -103,7 +105,7 @@ func TestHandOver(t *testing.T) {
 		t.Errorf("%d requests, %d sessions, %d WebSockets: this proves nothing", n, l.sessions.Load(), l.sockets.Load())
 	}
 	for _, m := range []*member{s.web, s.api} {
-		eventually(t, 60*time.Second, "one process is left on "+m.Name, func() string {
+		check.Within(t, 60*time.Second, "one process is left on "+m.Name, func() string {
 			r := m.Run("meshctl", "proxy", "status", "--local", "--agent-socket", m.Path("agent.sock"), "-o", "csv")
 			if strings.Count(r.Stdout, "\n") == 2 && strings.Contains(r.Stdout, ",active,") {
 				return ""
@@ -113,7 +115,7 @@ func TestHandOver(t *testing.T) {
 	}
 	// Each upgrade is a request, too.
 	want := before + float64(l.requests.Load()+l.sockets.Load()+l.calls.Load()+l.streams.Load())
-	eventually(t, 10*time.Second, "every request is counted, once", func() string {
+	check.Within(t, 10*time.Second, "every request is counted, once", func() string {
 		if now := s.counted(t); now != want {
 			return fmt.Sprintf("%v are, want %v", now, want)
 		}
@@ -124,7 +126,7 @@ func TestHandOver(t *testing.T) {
 // servingPID returns the process of the host's proxy that serves, as soon as there is one.
 func (m *member) servingPID() (pid int) {
 	m.T.Helper()
-	eventually(m.T, 10*time.Second, "a proxy serves on "+m.Name, func() string {
+	check.Within(m.T, 10*time.Second, "a proxy serves on "+m.Name, func() string {
 		r := m.Run("meshctl", "proxy", "status", "--local", "--agent-socket", m.Path("agent.sock"), "-o", "csv")
 		found := regexp.MustCompile(`(?m)^[^,]*,(\d+),active,`).FindStringSubmatch(r.Stdout)
 		if found == nil {
@@ -143,7 +145,7 @@ func (m *member) servingPID() (pid int) {
 func (s *spine) counted(t *testing.T) float64 {
 	t.Helper()
 	body := ""
-	eventually(t, 10*time.Second, "the proxy tells its metrics", func() string {
+	check.Within(t, 10*time.Second, "the proxy tells its metrics", func() string {
 		status, _, text := s.web.curl("http://127.0.0.1:7491/metrics")
 		if body = text; status != "200" {
 			return status
@@ -469,7 +471,7 @@ func TestHandOverAndKill(t *testing.T) {
 		if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 			t.Fatalf("kill the proxy %d of %s: %v", pid, m.Name, err)
 		}
-		took := eventually(t, 5*time.Second, "the mesh serves again", func() string {
+		took := check.Within(t, 5*time.Second, "the mesh serves again", func() string {
 			c := &http.Client{Timeout: 150 * time.Millisecond, Transport: &http.Transport{
 				DisableKeepAlives: true, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 			}}

@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const ingressManifest = `
@@ -77,7 +79,7 @@ func TestIngress(t *testing.T) {
 	for i, id := range []string{"api1", "pay1", "new1"} {
 		m.callee.define(id+".hcl", m.application(id, 8000+2*i))
 	}
-	eventually(t, time.Minute, "all instances are healthy", func() string {
+	check.Within(t, time.Minute, "all instances are healthy", func() string {
 		if out := m.meshctl(0, "instances").Stdout; strings.Count(out, "passing") < 4 {
 			return "not yet: " + out
 		}
@@ -114,7 +116,7 @@ func TestIngress(t *testing.T) {
 	edge.agent.Kill(syscall.SIGKILL)
 	edge.startAgent()
 	m.meshctl(0, "delete", "route", "pay")
-	eventually(t, time.Minute, "the new agent feeds the gateway", func() string {
+	check.Within(t, time.Minute, "the new agent feeds the gateway", func() string {
 		status, _, body := outsider.curl(url)
 		return strings.TrimPrefix(status+body, "200pay1 main")
 	})
@@ -127,7 +129,7 @@ func TestIngress(t *testing.T) {
 	m.meshctl(0, "intention", "deny", "edge", "pay", "--replace", "--wait")
 	outsider.answers(time.Second, "403", url)
 	m.meshctl(0, "delete", "gateway", "edge")
-	eventually(t, time.Minute, "the port is closed", func() string {
+	check.Within(t, time.Minute, "the port is closed", func() string {
 		if c, err := outsider.Dial(address); err == nil {
 			_ = c.Close()
 			return "it accepts"

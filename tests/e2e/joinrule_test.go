@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestJoinRule: hosts with certificates of the organisation's own CA join by them, as the
@@ -48,7 +50,7 @@ func TestJoinRule(t *testing.T) {
 	good := prepare("vm-a", "vm-a.fleet.example.com")
 	good.startProxy()
 	good.define("web.hcl", "service \"web\" {\n  port = 9002\n}\n")
-	eventually(t, 15*time.Second, "vm-a runs web", func() string {
+	check.Within(t, 15*time.Second, "vm-a runs web", func() string {
 		if r := c.meshctl(0, "get", "instances"); !strings.Contains(r.Stdout, "vm-a") {
 			return r.Stdout + tail(good.agent.Log, 5)
 		}
@@ -58,7 +60,7 @@ func TestJoinRule(t *testing.T) {
 		"vm-b": {"vm-c.fleet.example.com", "admits node vm-c, not vm-b"}, "vm-d": {"vm-d.example.com", "claim dns is"},
 	} {
 		bad := prepare(name, row.certified)
-		eventually(t, 10*time.Second, name+" is refused with its cause", func() string {
+		check.Within(t, 10*time.Second, name+" is refused with its cause", func() string {
 			if text := tail(bad.agent.Log, 20); !strings.Contains(text, row.says) {
 				return "it says: " + text
 			}

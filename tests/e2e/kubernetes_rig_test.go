@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/internal/platform/kube"
 	"github.com/meshd/meshd/internal/platform/kube/kubetest"
 	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const kubernetesGuide = "../../docs/guide/kubernetes"
@@ -117,7 +118,7 @@ func (c *cluster) startSidecar(h *host, args []string, config string, more ...st
 // passes runs the command of a probe until it succeeds.
 func (h *host) passes(command []string) {
 	h.T.Helper()
-	eventually(h.T, 2*time.Minute, fmt.Sprint(command), func() string {
+	check.Within(h.T, 2*time.Minute, fmt.Sprint(command), func() string {
 		r := h.Run("meshd", append(command[1:len(command):len(command)], "--socket", h.Path("agent.sock"))...)
 		if r.Code != 0 {
 			return r.Stderr + tail(h.Path("mesh.log"), 10)
@@ -215,7 +216,7 @@ func (k *realKubernetes) startAPI() {
 	k.apiServer = k.Start("apiserver", filepath.Join(k.programs, "kube-apiserver"), "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=.",
 		"--bind-address="+k.Address, "--advertise-address="+k.Address, "--service-cluster-ip-range=10.96.0.0/16", "--authorization-mode=RBAC", "--token-auth-file=tokens.csv",
 		"--service-account-issuer=https://kubernetes.default.svc", "--service-account-key-file=accounts.key", "--service-account-signing-key-file=accounts.key")
-	eventually(k.T, 3*time.Minute, "the API server is ready", func() string {
+	check.Within(k.T, 3*time.Minute, "the API server is ready", func() string {
 		if r := k.Run("curl", "-sSf", "-m", "10", "--cacert", "apiserver.crt", "-H", "Authorization: Bearer admin-of-the-test", "https://"+k.Address+":6443/readyz"); r.Code != 0 {
 			return r.Stderr + tail(k.apiServer.Log, 5)
 		}
@@ -240,7 +241,7 @@ func (k *realKubernetes) apply(manifest string) {
 func (k *realKubernetes) reach(h *host, account string) kube.Connection {
 	token, roots := k.kubectl("-n", "meshd", "create", "token", account), readFile(k.T, k.Path("apiserver.crt"))
 	if account == "servers" { // as in the guide
-		eventually(k.T, time.Minute, "the secret has a token", func() string {
+		check.Within(k.T, time.Minute, "the secret has a token", func() string {
 			if k.kubectl("-n", "meshd", "get", "secret", "servers", "-o", "jsonpath={.data.token}") == "" {
 				return "the controllers say: " + tail(k.Path("controllers.log"), 5)
 			}

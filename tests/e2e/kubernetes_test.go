@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // platformLimit is long for an API server that starts on a busy machine.
@@ -21,7 +22,7 @@ const platformLimit = 2 * time.Minute
 // calls waits until a URL answers with a text.
 func (h *host) calls(url, want string) {
 	h.T.Helper()
-	eventually(h.T, platformLimit, url+" answers "+want, func() string {
+	check.Within(h.T, platformLimit, url+" answers "+want, func() string {
 		if status, headers, body := h.curl(url); body != want {
 			return fmt.Sprint(status, " ", headers["mesh-error"], " ", body)
 		}
@@ -103,7 +104,7 @@ func TestKubernetes(t *testing.T) {
 		sidecar = c.startSidecar(pod, mesh.Args, "", project(pod, d, readFile(t, pod.Path("volume", "token"))))
 		bridging.Stop(t, platformLimit)
 		bridging = startBridge()
-		eventually(t, platformLimit, "the bridge says that the API is away, and has registered", func() string {
+		check.Within(t, platformLimit, "the bridge says that the API is away, and has registered", func() string {
 			status := bridge.Run("curl", "-sS", "--unix-socket", bridge.Path("agent.sock"), "http://agent/v1/agent/status").Stdout
 			if !strings.Contains(status, `"name":"kubernetes","instances":1,"error":"GET /api`) || !strings.Contains(status, `"current":true`) {
 				return status + "."

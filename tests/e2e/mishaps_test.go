@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -18,7 +19,7 @@ import (
 // the mesh is used.
 func (s *spine) sees(what string) {
 	s.t.Helper()
-	eventually(s.t, 60*time.Second, "check --all tells: "+what, func() string {
+	check.Within(s.t, 60*time.Second, "check --all tells: "+what, func() string {
 		_, _, _ = s.web.curl("--max-time", "3", "http://127.0.0.1:9191/hello")
 		r := s.server.Run("meshctl", "--addr", s.admin(), "check", "--all")
 		if r.Code == 3 && strings.Contains(r.Stdout, what) {
@@ -129,7 +130,7 @@ func (s *spine) moved() {
 	machines.IP(s.t, "-n", s.api.Namespace, "addr", "del", before+"/24", "dev", "eth0")
 	machines.IP(s.t, "-n", s.api.Namespace, "addr", "add", after+"/24", "dev", "eth0")
 	s.api.Address = after
-	eventually(s.t, 30*time.Second, "api is where its host is", func() string {
+	check.Within(s.t, 30*time.Second, "api is where its host is", func() string {
 		r := s.meshctl(0, "instances", "api", "-o", "wide")
 		if strings.Contains(r.Stdout, after+":7443") {
 			return ""

@@ -5,7 +5,6 @@ package e2e_test
 import (
 	"os"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/canary"
 	"github.com/meshd/meshd/tests/machines"
@@ -57,8 +56,3 @@ func fileExists(p string) bool {
 }
 
 func tail(path string, lines int) string { return machines.Tail(path, lines) }
-
-func eventually(t *testing.T, limit time.Duration, what string, f func() string) time.Duration {
-	t.Helper()
-	return machines.Eventually(t, limit, what, f)
-}

@@ -13,6 +13,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // observability is the folder of what is shipped for Prometheus and Grafana.
@@ -131,7 +133,7 @@ func TestPrometheus(t *testing.T) {
 		}
 	}
 	w.Start("prometheus", "prometheus", "--config.file", config, "--storage.tsdb.path", w.Path("tsdb"), "--web.listen-address", "127.0.0.1:9090")
-	eventually(t, 30*time.Second, "both hosts are scraped", func() string {
+	check.Within(t, 30*time.Second, "both hosts are scraped", func() string {
 		var up vector
 		if problem := w.prometheus("query", `up{job="mesh"} == 1`, &up); problem != "" {
 			return problem
@@ -149,7 +151,7 @@ func TestPrometheus(t *testing.T) {
 	})
 	var health vector
 	query := `mesh_agent_instance_health{service="default/api", instance="api", node="vm-b", host="vm-b", health="passing"}`
-	eventually(t, 10*time.Second, "the labels of an instance have their names", func() string {
+	check.Within(t, 10*time.Second, "the labels of an instance have their names", func() string {
 		if problem := w.prometheus("query", query, &health); problem != "" || len(health.Result) != 1 {
 			return fmt.Sprint(problem, health)
 		}
@@ -164,7 +166,7 @@ func TestPrometheus(t *testing.T) {
 	}
 	for _, name := range names {
 		var have vector
-		eventually(t, 10*time.Second, "the metric "+name+" exists", func() string {
+		check.Within(t, 10*time.Second, "the metric "+name+" exists", func() string {
 			if problem := w.prometheus("query", name, &have); problem != "" {
 				return problem
 			}
@@ -191,7 +193,7 @@ func TestPrometheus(t *testing.T) {
 func (s *spine) alerts(w *host) {
 	s.t.Helper()
 	s.api.proxy.Kill(9)
-	eventually(s.t, 20*time.Second, "the rule of a proxy that is down finds vm-b", func() string {
+	check.Within(s.t, 20*time.Second, "the rule of a proxy that is down finds vm-b", func() string {
 		var groups struct {
 			Groups []struct {
 				Rules []struct {

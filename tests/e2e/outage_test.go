@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // load is a bounded stream of requests from one host, at a constant rate, half
@@ -106,7 +108,7 @@ func (l *load) sentSoFar() int {
 func (l *load) await(t *testing.T, more int) {
 	t.Helper()
 	until := l.sentSoFar() + more
-	eventually(t, 2*time.Minute, "the load goes on", func() string {
+	check.Within(t, 2*time.Minute, "the load goes on", func() string {
 		if n := l.sentSoFar(); n < until {
 			return fmt.Sprintf("%d of %d requests", n, until)
 		}
@@ -135,7 +137,7 @@ func TestAgentDies(t *testing.T) {
 	l := s.web.startLoad(hello, 10_000, 60*time.Second)
 	l.await(t, 500)
 	s.api.agent.Kill(syscall.SIGKILL)
-	eventually(t, 20*time.Second, "vm-b is stale", func() string {
+	check.Within(t, 20*time.Second, "vm-b is stale", func() string {
 		if r := s.meshctl(0, "get", "node", "vm-b"); !strings.Contains(r.Stdout, "stale") {
 			return r.Stdout
 		}
@@ -163,7 +165,7 @@ func TestAgentRestarts(t *testing.T) {
 		m.agent.Kill(syscall.SIGKILL)
 		m.startAgent()
 	}
-	eventually(t, 10*time.Second, "both nodes are connected again", func() string {
+	check.Within(t, 10*time.Second, "both nodes are connected again", func() string {
 		if r := s.meshctl(0, "get", "nodes"); strings.Count(r.Stdout, "connected") != 2 {
 			return r.Stdout
 		}
@@ -191,7 +193,7 @@ func TestServersDie(t *testing.T) {
 	l.await(t, 200)
 	s.daemon.Kill(syscall.SIGKILL)
 	l.await(t, 500)
-	eventually(t, 5*time.Second, "the agent says that it serves from disk", func() string {
+	check.Within(t, 5*time.Second, "the agent says that it serves from disk", func() string {
 		r := s.web.checkLocal()
 		if r.Code == 3 && strings.Contains(r.Stdout, "✗ no server for") && strings.Contains(r.Stdout, "serving from disk, the first certificate ends in 2") {
 			return ""

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -86,7 +87,7 @@ func TestOutside(t *testing.T) {
 	third.Write("db3\n", 0o644, "www", "v1", "orders")
 	third.serve(8080, python, "-m", "http.server", "--directory", third.Path("www"), "8080")
 	egress.hosts(fmt.Sprintf("%s orders.example.com\n", third.Address))
-	eventually(t, 30*time.Second, "the third one answers", func() string {
+	check.Within(t, 30*time.Second, "the third one answers", func() string {
 		other.server(8080).Kill(syscall.SIGKILL)
 		status, headers, body := shop.curl(url)
 		if status == "200" && body == "db3\n" {
@@ -98,7 +99,7 @@ func TestOutside(t *testing.T) {
 	// Nobody is there: callers are told so.
 	third.server(8080).Kill(syscall.SIGKILL)
 	shop.answers(10*time.Second, "503", url)
-	eventually(t, 10*time.Second, "the check finds it", func() string {
+	check.Within(t, 10*time.Second, "the check finds it", func() string {
 		r := c.server.Run("meshctl", "--addr", c.admin(), "check", "--node", "vm-egress")
 		if r.Code == 3 && strings.Contains(r.Stdout, "orders is critical; check reachable: TCP connect orders.example.com:8080: ") {
 			return ""

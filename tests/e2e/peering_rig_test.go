@@ -22,6 +22,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/meshd/meshd/tests/canary"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -179,7 +180,7 @@ func peerOpen(sites ...*peerSite) {
 // shows waits until the output of meshctl matches.
 func (s *peerSite) shows(pattern string, args ...string) {
 	s.t.Helper()
-	eventually(s.t, time.Minute, fmt.Sprintf("meshctl %v at %s shows %s", args, s.name, pattern), func() string {
+	check.Within(s.t, time.Minute, fmt.Sprintf("meshctl %v at %s shows %s", args, s.name, pattern), func() string {
 		if out := s.meshctl(0, args...).Stdout; !regexp.MustCompile(pattern).MatchString(out) {
 			<-time.After(200 * time.Millisecond) // each look starts a program
 			return "it shows " + out
@@ -191,7 +192,7 @@ func (s *peerSite) shows(pattern string, args ...string) {
 // gets waits until the answer to web's request has a text.
 func (s *peerSite) gets(url, want string) time.Duration {
 	s.t.Helper()
-	return eventually(s.t, 40*time.Second, "web at "+s.name+" gets "+want, func() string {
+	return check.Within(s.t, 40*time.Second, "web at "+s.name+" gets "+want, func() string {
 		if got := peerFetch(s.app.host, url); !strings.Contains(got, want) {
 			<-time.After(40 * time.Millisecond)
 			return got
@@ -248,7 +249,7 @@ func (s *peerSite) echoes() error {
 func (s *peerSite) calls() {
 	s.t.Helper()
 	s.gets(peerURL, "URI=spiffe://"+s.name+".example.com/ns/default/svc/web")
-	eventually(s.t, 20*time.Second, "gRPC and TCP pass", func() string {
+	check.Within(s.t, 20*time.Second, "gRPC and TCP pass", func() string {
 		if err := cmp.Or(s.checks(), s.echoes()); err != nil {
 			return err.Error()
 		}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/bench/agents"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // peerServer is a real server on loopback, with simulated agents.
@@ -44,7 +45,7 @@ func newPeerServer(t *testing.T, trustDomain string, size agents.Size) *peerServ
 	t.Cleanup(group.Wait)
 	group.Go(func() { _ = cmd.Wait() })
 	s := &peerServer{api: caMust(client.New(client.Config{Address: "unix://" + dir + "/s"})), pid: cmd.Process.Pid}
-	eventually(t, 30*time.Second, "the server answers", func() string {
+	check.Within(t, 30*time.Second, "the server answers", func() string {
 		if _, err := s.api.Status(t.Context()); err != nil {
 			return err.Error()
 		}
@@ -96,7 +97,7 @@ func TestPeeringScale(t *testing.T) {
 	}
 	token := caMust(servers[0].api.PeerToken(ctx, "other", client.PeerTokenRequest{}))
 	caMust(servers[1].api.JoinPeer(ctx, "other", client.PeerJoinRequest{Token: token.Token}))
-	took := eventually(t, time.Minute, "all hosts have their imports", func() string {
+	took := check.Within(t, time.Minute, "all hosts have their imports", func() string {
 		if n := len(caMust(servers[1].api.Imports(ctx)).Items); n != 0 && n != size.Services {
 			t.Errorf("%d services of %d are known", n, size.Services)
 		}

@@ -25,6 +25,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -126,7 +127,7 @@ func peerFailover(t *testing.T, a *peerSite) {
 	a.meshctl(0, "explain", "web", "api")
 	a.app.nginx(8080, "a")
 	started := time.Now()
-	eventually(t, 30*time.Second, "all traffic is back", func() string {
+	check.Within(t, 30*time.Second, "all traffic is back", func() string {
 		if got := counts(load.more(t, 50)); got["b"] != 0 {
 			return fmt.Sprint(got)
 		}
@@ -165,7 +166,7 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 	}
 	began, loads := time.Now(), []*stream{a.app.stream(peerURL, 30), b.app.stream(peerURL, 30)}
 	a.meshctl(0, "drain", a.gateways[0].Name)
-	eventually(t, 30*time.Second, "a drained gateway carries nothing", func() string {
+	check.Within(t, 30*time.Second, "a drained gateway carries nothing", func() string {
 		loads[0].more(t, 10)
 		if n := peerMetric(a.gateways[0], `mesh_peer_(?:open_connections|gateways)`); n > 0 {
 			return fmt.Sprint(n)
@@ -173,7 +174,7 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 		return ""
 	})
 	a.meshctl(0, "undrain", a.gateways[0].Name)
-	eventually(t, 30*time.Second, "it has links again", func() string {
+	check.Within(t, 30*time.Second, "it has links again", func() string {
 		if loads[0].more(t, 10); peerMetric(a.gateways[0], `mesh_peer_gateways`) == 0 {
 			return "none"
 		}
@@ -181,7 +182,7 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 	})
 	only := b.gateways[0]
 	only.proxy.Kill(syscall.SIGUSR2)
-	t.Logf("the only gateway of b handed over to a new proxy in %s", eventually(t, 25*time.Second, "the old proxy has nothing left to carry", func() string {
+	t.Logf("the only gateway of b handed over to a new proxy in %s", check.Within(t, 25*time.Second, "the old proxy has nothing left to carry", func() string {
 		if !regexp.MustCompile(`msg=drained open=\d+ cut=0`).MatchString(readFile(t, only.proxy.Log)) {
 			return "the proxy says: " + tail(only.proxy.Log, 3)
 		}
@@ -323,7 +324,7 @@ func TestPeeringDirect(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.meshctl(0, "ca", "revoke", "node", b.app.Name)
-	t.Logf("a host that b has revoked was cut off by a in %s", eventually(t, 20*time.Second, "its sessions end", func() string {
+	t.Logf("a host that b has revoked was cut off by a in %s", check.Within(t, 20*time.Second, "its sessions end", func() string {
 		if caPing(session) == nil || b.echoes() == nil {
 			return "they work"
 		}
@@ -336,7 +337,7 @@ func peerDegraded(t *testing.T, a *peerSite) {
 	t.Helper()
 	var delay atomic.Int64
 	a.app.server(8080).Kill(syscall.SIGKILL)
-	eventually(t, 10*time.Second, "nginx has ended", func() string { return a.app.Run("ss", "-Hltn", "sport", "8080").Stdout })
+	check.Within(t, 10*time.Second, "nginx has ended", func() string { return a.app.Run("ss", "-Hltn", "sport", "8080").Stdout })
 	app := &httptest.Server{Listener: a.app.Listen("127.0.0.1:8080"), Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		<-time.After(time.Duration(delay.Load()))
 		_, _ = io.WriteString(w, "instance=a uri=/")
@@ -347,7 +348,7 @@ func peerDegraded(t *testing.T, a *peerSite) {
 	began, load := time.Now(), a.app.stream(peerLocalURL, 50)
 	defer load.stop()
 	across := func(what string, low, high int) {
-		t.Logf("%s after %s", what, eventually(t, 40*time.Second, what, func() string {
+		t.Logf("%s after %s", what, check.Within(t, 40*time.Second, what, func() string {
 			if got := counts(load.more(t, 50)); got["b"] < low || got["b"] > high {
 				return fmt.Sprint(got)
 			}

@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/intentions/jwt/jwttest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/canary"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func (s *spine) policyApply(format string, args ...any) {
@@ -174,7 +175,7 @@ func TestObservedNamespaceEnds(t *testing.T) {
 	}
 	s.meshctl(0, "intention", "delete", "web", "api", "--wait")
 	open(3 * time.Second)
-	eventually(t, 15*time.Second, "the caller loses the instances", func() string {
+	check.Within(t, 15*time.Second, "the caller loses the instances", func() string {
 		if _, _, body := s.web.curl(hello); !strings.Contains(body, "no intention allows web to call api") {
 			return "it gets " + body
 		}
@@ -251,7 +252,7 @@ func TestEndUserTokens(t *testing.T) {
 	s.web.answers(time.Second, "401", with(first)...)
 
 	published.Store(new(json.RawMessage("<html>maintenance</html>")))
-	eventually(t, 10*time.Second, "the failure shows", func() string {
+	check.Within(t, 10*time.Second, "the failure shows", func() string {
 		if out := s.meshctl(0, "get", "jwt_providers").Stdout; !strings.Contains(out, "no JSON Web Key Set") {
 			return out
 		}

@@ -17,6 +17,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // offer is a service of vm-b, and the port of vm-a at which it is called.
@@ -45,7 +47,7 @@ func newReal(t *testing.T, offers ...offer) *real {
 	r.web, r.far = r.join("vm-a", "web"), r.join("vm-b", strings.Join(names, ","))
 	r.far.define("services.hcl", services)
 	r.web.define("web.hcl", upstreams+"}\n")
-	eventually(t, 20*time.Second, "all services are there", func() string {
+	check.Within(t, 20*time.Second, "all services are there", func() string {
 		got := r.meshctl(0, "services", "-o", "csv").Stdout
 		for _, name := range names {
 			if !strings.Contains(got, "\n"+name+",") {
@@ -67,7 +69,7 @@ func newReal(t *testing.T, offers ...offer) *real {
 // listens waits until somebody listens at a port of the host, without connecting.
 func (h *host) listens(port int) {
 	h.T.Helper()
-	eventually(h.T, 20*time.Second, fmt.Sprintf("somebody listens at port %d of %s", port, h.Name), func() string {
+	check.Within(h.T, 20*time.Second, fmt.Sprintf("somebody listens at port %d of %s", port, h.Name), func() string {
 		if r := h.Run("ss", "-Hltn", fmt.Sprintf("sport = :%d", port)); r.Stdout == "" {
 			return "nobody does " + r.Stderr
 		}
@@ -83,7 +85,7 @@ func (h *host) serve(port int, name string, args ...string) {
 	h.T.Helper()
 	p := h.Start(fmt.Sprintf("%s-%d", name[strings.LastIndexByte(name, '/')+1:], port), name, args...)
 	h.keep(port, p)
-	eventually(h.T, 20*time.Second, fmt.Sprintf("%s listens on %d", name, port), func() string {
+	check.Within(h.T, 20*time.Second, fmt.Sprintf("%s listens on %d", name, port), func() string {
 		select {
 		case <-p.Done():
 			h.T.Fatalf("%s ended: %v\n%s", p.Name, p.Err(), tail(p.Log, 20))

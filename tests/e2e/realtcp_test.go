@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestTCPPeers: PostgreSQL, Redis and WebSocket, each with its own clients.
@@ -70,7 +72,7 @@ func (m *real) postgres(t *testing.T) {
 	args = asUser(t, "postgres", dir+"/postgres", "-D", data, "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories=", "-c", "fsync=off")
 	m.far.serve(5432, args[0], args[1:]...)
 	psql := []string{"-X", "-q", "-A", "-t", "-h", "127.0.0.1", "-p", "9501", "-U", "tester", "-d", "postgres"}
-	eventually(t, 20*time.Second, "PostgreSQL takes queries through the mesh", func() string {
+	check.Within(t, 20*time.Second, "PostgreSQL takes queries through the mesh", func() string {
 		if r := m.web.Run("psql", append(psql, "-c", "select 1")...); r.Stdout != "1\n" {
 			return r.Stdout + r.Stderr
 		}
@@ -89,7 +91,7 @@ func (m *real) postgres(t *testing.T) {
 	// A session that listens while another one speaks.
 	listener := m.web.Write("listen news;\n\\echo ready\n"+strings.Repeat("select pg_sleep(0.1);\n", 200), 0o644, "listen.sql")
 	p := m.web.Start("psql", "psql", append(psql, "-f", listener)...)
-	eventually(t, 10*time.Second, "psql listens", func() string {
+	check.Within(t, 10*time.Second, "psql listens", func() string {
 		if said := tail(p.Log, 5); !strings.Contains(said, "ready") {
 			return "it says: " + said
 		}
@@ -98,7 +100,7 @@ func (m *real) postgres(t *testing.T) {
 	if r := m.web.Run("psql", append(psql, "-c", "notify news, 'from afar'")...); r.Code != 0 {
 		t.Fatal(r.Stderr)
 	}
-	eventually(t, 10*time.Second, "the notification arrives", func() string {
+	check.Within(t, 10*time.Second, "the notification arrives", func() string {
 		if said := readFile(t, p.Log); !strings.Contains(said, "from afar") {
 			return "it says: " + said
 		}
@@ -149,7 +151,7 @@ func (m *real) redis(t *testing.T) {
 	}
 
 	subscriber := m.web.Start("subscriber", "redis-cli", "-p", "9502", "subscribe", "news")
-	eventually(t, 10*time.Second, "a message reaches the subscriber", func() string {
+	check.Within(t, 10*time.Second, "a message reaches the subscriber", func() string {
 		cli("publish", "news", "from afar")
 		if said := readFile(t, subscriber.Log); !strings.Contains(said, "from afar") {
 			return "it says: " + said

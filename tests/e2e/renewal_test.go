@@ -28,6 +28,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // stormSigner stands in for the servers, which sign nothing shorter than an hour.
@@ -105,7 +106,7 @@ func TestRenewalStorm(t *testing.T) {
 	for _, run := range []func(context.Context) error{plane.Run, leaves.Run, changes.Follow(apply, leaves.Changed)} {
 		group.Go(func() { _ = run(t.Context()) })
 	}
-	eventually(t, caLimit, "every service has a leaf", func() string {
+	check.Within(t, caLimit, "every service has a leaf", func() string {
 		if n := applied.Load(); n < int64(services) {
 			return fmt.Sprint(n)
 		}

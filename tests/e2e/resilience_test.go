@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -100,7 +101,7 @@ func echoed(ctx context.Context, client *http.Client, method, url, body string) 
 
 func awaitLedger(t *testing.T, what string, ok func() bool) time.Duration {
 	t.Helper()
-	return eventually(t, 30*time.Second, what, func() string {
+	return check.Within(t, 30*time.Second, what, func() string {
 		if ok() {
 			return ""
 		}

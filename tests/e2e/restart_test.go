@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // proxyPID returns the process of the host's proxy as its agent sees it, and when
@@ -93,7 +95,7 @@ func (s *spine) killProxies(t *testing.T, n int) {
 	for i := range n {
 		victim := []*member{s.web, s.api}[i%2]
 		pid := 0
-		eventually(t, 10*time.Second, "a proxy is attached at "+victim.Name, func() string {
+		check.Within(t, 10*time.Second, "a proxy is attached at "+victim.Name, func() string {
 			if pid = victim.proxyPID(); pid == 0 {
 				return "none is"
 			}
@@ -115,7 +117,7 @@ func (s *spine) killProxies(t *testing.T, n int) {
 			}
 			patient <- time.Since(killed)
 		}()
-		eventually(t, 5*time.Second, "the mesh serves again", func() string {
+		check.Within(t, 5*time.Second, "the mesh serves again", func() string {
 			c := &http.Client{Timeout: 150 * time.Millisecond, Transport: &http.Transport{
 				DisableKeepAlives: true, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 			}}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -91,7 +92,7 @@ func TestDenyAfterEtcdRestore(t *testing.T) {
 		}},
 		{"the server keeps running", func() {
 			restore()
-			eventually(t, time.Minute, "the server serves the restored state", func() string {
+			check.Within(t, time.Minute, "the server serves the restored state", func() string {
 				if r := srv.Run("meshctl", "--addr", c.admin(), "get", "intentions"); r.Code != 0 || strings.Contains(r.Stdout, "caller-") {
 					return r.Stdout + r.Stderr
 				}

@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	specs "github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // rolloutMesh has web and cron on vm-a, and two versions of each service on vm-b. The name of
@@ -69,7 +70,7 @@ func newRolloutMesh(t *testing.T, servers int, services ...string) *rolloutMesh 
 	for _, service := range services {
 		send := m.sender(service)
 		for _, version := range []string{"v1", "v2"} {
-			eventually(t, time.Minute, service+" answers", func() string {
+			check.Within(t, time.Minute, service+" answers", func() string {
 				for range 20 {
 					if send() == version || service == "absent" && version == "v2" {
 						return ""
@@ -196,7 +197,7 @@ func (m *rolloutMesh) load(service string, rate int) (stop func() map[string]int
 func (m *rolloutMesh) shares(service, answer string, least, most int) {
 	m.t.Helper()
 	send := m.sender(service)
-	eventually(m.t, time.Minute, fmt.Sprintf("%s answers %s %d to %d times", service, answer, least, most), func() string {
+	check.Within(m.t, time.Minute, fmt.Sprintf("%s answers %s %d to %d times", service, answer, least, most), func() string {
 		got := map[string]int{}
 		for range 200 {
 			got[send()]++
@@ -219,7 +220,7 @@ func (m *rolloutMesh) api() *client.Client {
 func (m *rolloutMesh) await(service string, is func(specs.RolloutStatus) bool) (st specs.RolloutStatus) {
 	m.t.Helper()
 	api := m.api()
-	eventually(m.t, time.Minute, "the rollout of "+service+" gets on", func() string {
+	check.Within(m.t, time.Minute, "the rollout of "+service+" gets on", func() string {
 		item, err := api.Get(m.t.Context(), client.RolloutRef(catalog.Name{Namespace: "default", Name: service}))
 		if st = (specs.RolloutStatus{}); err != nil || json.Unmarshal(item.Status, &st) != nil || !is(st) {
 			return fmt.Sprintf("%s %v", item.Status, err)
@@ -270,7 +271,7 @@ func TestRolloutReturns(t *testing.T) {
 	}
 	t.Log(m.meshctl(3, "rollout", "status", "slow", "--wait").Stdout)
 	m.prints("rollout of errors to version=v2: returned", "events", "--kind", "rollout")
-	eventually(t, 15*time.Second, "the webhook and the alerts tell of it", func() string {
+	check.Within(t, 15*time.Second, "the webhook and the alerts tell of it", func() string {
 		if out := m.server.Run("meshctl", "--addr", m.admin(), "alerts").Stdout; !m.hooked.Load() || !strings.Contains(out, "meshctl rollout status errors") {
 			return fmt.Sprint(m.hooked.Load(), out)
 		}
@@ -323,7 +324,7 @@ route "api" { rules = [{ to = [{ subset = "v1", weight = 100 }, { subset = "v2",
 
 	// The route still says v1, and v3 gets nothing before its own rollout.
 	m.deploy("api", 3)
-	eventually(t, 30*time.Second, "v3 is healthy", func() string {
+	check.Within(t, 30*time.Second, "v3 is healthy", func() string {
 		if out := m.meshctl(0, "instances", "api").Stdout; strings.Count(out, "passing") < 3 {
 			return out
 		}
@@ -346,7 +347,7 @@ route "api" { rules = [{ to = [{ subset = "v1", weight = 100 }, { subset = "v2",
 // leader returns its index, once all servers vote.
 func (m *rolloutMesh) leader() (index int) {
 	api := m.api()
-	eventually(m.t, time.Minute, "all servers vote", func() string {
+	check.Within(m.t, time.Minute, "all servers vote", func() string {
 		all, err := api.Members(m.t.Context())
 		i := slices.IndexFunc(all.Members, func(s client.Member) bool { return s.Leader })
 		if i < 0 || len(all.Members) < len(m.servers) || slices.ContainsFunc(all.Members, func(s client.Member) bool { return !s.Voter }) {
@@ -412,7 +413,7 @@ func TestDrill(t *testing.T) {
 	m.caller.proxy.Stop(t, 10*time.Second)
 	m.caller.startProxy()
 	var lastFault, firstGood time.Time
-	eventually(t, 30*time.Second, "the drill ends", func() string {
+	check.Within(t, 30*time.Second, "the drill ends", func() string {
 		sent, answer := time.Now(), send()
 		if firstGood = time.Now(); strings.HasSuffix(answer, "injected") {
 			lastFault = sent
@@ -429,7 +430,7 @@ func TestDrill(t *testing.T) {
 	m.startServer()
 	m.caller.startAgent()
 	m.callee.startAgent()
-	eventually(t, time.Minute, "the report is made up for", func() string {
+	check.Within(t, time.Minute, "the report is made up for", func() string {
 		if d := drills()[0]; !d.Final || !slices.ContainsFunc(d.Callers, func(c specs.Felt) bool { return c.Errors > 0 }) {
 			return fmt.Sprintf("%+v", d)
 		}

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/catest"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // caLimit bounds every wait of the tests of the CA. None judges by it.
@@ -164,7 +165,7 @@ func (m *caMesh) status() client.CAStatus {
 func (m *caMesh) await(what string, ok func(client.CAStatus) bool) (st client.CAStatus) {
 	m.t.Helper()
 	api := m.api()
-	eventually(m.t, caLimit, what, func() string {
+	check.Within(m.t, caLimit, what, func() string {
 		var err error
 		if st, err = api.CAStatus(m.t.Context()); err != nil || !ok(st) {
 			return fmt.Sprintf("%+v, %v", st.Rotation, err)
@@ -193,7 +194,7 @@ func (m *caMesh) finish(args ...string) client.CAStatus {
 func (m *caMesh) carries() {
 	m.t.Helper()
 	for _, h := range m.hosts {
-		eventually(m.t, caLimit, h.Name+" reaches the next host", func() string {
+		check.Within(m.t, caLimit, h.Name+" reaches the next host", func() string {
 			if err := caOnce(h); err != nil {
 				return err.Error()
 			}

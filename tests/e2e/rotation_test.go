@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/catest"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestRootRotation is F28. ROTATION=full breaks off every rotation, and not only the first.
@@ -207,7 +208,7 @@ func TestRevocation(t *testing.T) {
 		caMust(m.api().Revoke(t.Context(), req))
 		caWantCut(t, own...)
 		cut := time.Since(began)
-		eventually(t, caLimit, "every host refuses it", func() string { return strings.Repeat("accepted ", m.accepting(leaf, hosts...)) })
+		check.Within(t, caLimit, "every host refuses it", func() string { return strings.Repeat("accepted ", m.accepting(leaf, hosts...)) })
 		refused := time.Since(began)
 		for _, c := range others {
 			if err := caPing(c); err != nil {

@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/routes/reference"
 )
 
@@ -50,7 +51,7 @@ func newRoutedMesh(t *testing.T) *routedMesh {
 	}
 	t.Cleanup(m.client.CloseIdleConnections)
 	m.meshctl(0, "intention", "allow", "web", "api")
-	eventually(t, 30*time.Second, "all instances are healthy", func() string {
+	check.Within(t, 30*time.Second, "all instances are healthy", func() string {
 		if out := m.meshctl(0, "instances").Stdout; strings.Count(out, "passing") < len(m.instances)+1 {
 			return "not yet: " + out
 		}

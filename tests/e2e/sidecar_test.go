@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // serveInside serves HTTP in the host's network until the test ends.
@@ -27,7 +28,7 @@ func (h *host) serveInside(address string, handler http.Handler) {
 // awaitListed waits until a list of meshctl get has a text, or no longer has it.
 func (c *cluster) awaitListed(kind, text string, want bool) {
 	c.t.Helper()
-	eventually(c.t, 30*time.Second, fmt.Sprintf("%s have %s: %t", kind, text, want), func() string {
+	check.Within(c.t, 30*time.Second, fmt.Sprintf("%s have %s: %t", kind, text, want), func() string {
 		if list := c.meshctl(0, "get", kind).Stdout; strings.Contains(list, text) != want {
 			return "they are:\n" + list
 		}
@@ -116,7 +117,7 @@ func TestNomadSidecar(t *testing.T) {
 	identify := func(at time.Time) { alloc.Write(nomad.JWT(attesttest.NomadClaims("a1", at)), 0o600, "nomad_mesh.jwt") }
 	const api, web, ready, limit = "http://127.0.0.1:9191/", "http://127.0.0.1:9100/", "http://127.0.0.1:7492/ready", 30 * time.Second
 	task := start()
-	eventually(t, limit, "the waiting task tells what is missing", func() string {
+	check.Within(t, limit, "the waiting task tells what is missing", func() string {
 		if r := wait("300ms"); r.Code != 1 || !strings.Contains(r.Stderr, "nomad_mesh.jwt") {
 			return fmt.Sprint(r)
 		}

@@ -22,6 +22,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const webDefinition = `service "web" {
@@ -68,7 +70,7 @@ func (s *spine) serve() {
 	s.api.define("api.hcl", apiDefinition)
 	// The first answer is the mesh's own: it is up, and nothing is allowed.
 	s.web.answers(20*time.Second, "403", "http://127.0.0.1:9191/hello")
-	eventually(s.t, 10*time.Second, "api and echo are healthy", func() string {
+	check.Within(s.t, 10*time.Second, "api and echo are healthy", func() string {
 		r := s.meshctl(0, "services", "-o", "csv")
 		if strings.Contains(r.Stdout, "\napi,default:http,1,1,0\n") && strings.Contains(r.Stdout, "\necho,default:tcp,1,1,0\n") {
 			return ""
@@ -350,7 +352,7 @@ func TestNodeCannotBecomeAnotherService(t *testing.T) {
 	s.allowed()
 	s.web.nginx(8090, "thief")
 	s.web.define("thief.hcl", "service \"api\" {\n  port     = 8090\n  protocol = \"http\"\n}\n")
-	eventually(t, 5*time.Second, "the agent says why api is refused", func() string {
+	check.Within(t, 5*time.Second, "the agent says why api is refused", func() string {
 		text := tail(s.web.agent.Log, 50)
 		if strings.Contains(text, "vm-a may not run default/api") || strings.Contains(text, "may not register default/api") || strings.Contains(text, "may not run") {
 			return ""
@@ -388,7 +390,7 @@ func TestJoinTokenWorksOnce(t *testing.T) {
 	first := s.prepare("vm-c")
 	first.Write(token, 0o600, "join.token")
 	first.startAgent()
-	eventually(t, 10*time.Second, "vm-c is a node", func() string {
+	check.Within(t, 10*time.Second, "vm-c is a node", func() string {
 		if r := s.meshctl(0, "get", "nodes"); !strings.Contains(r.Stdout, "vm-c  connected") {
 			return r.Stdout + tail(first.agent.Log, 5)
 		}
@@ -401,7 +403,7 @@ func TestJoinTokenWorksOnce(t *testing.T) {
 	second.agentConfig = second.Write(strings.ReplaceAll(readFile(t, second.agentConfig), `"vm-d"`, `"vm-c"`), 0o600, "agent.hcl")
 	second.Write(token, 0o600, "join.token")
 	second.startAgent()
-	eventually(t, 10*time.Second, "the second use is refused with its cause", func() string {
+	check.Within(t, 10*time.Second, "the second use is refused with its cause", func() string {
 		if text := tail(second.agent.Log, 20); !strings.Contains(text, "used") {
 			return "it says: " + text
 		}
@@ -438,7 +440,7 @@ service "api" {
 `)
 	s.allowed()
 	seen := map[string]int{}
-	eventually(t, 15*time.Second, "all three instances answer", func() string {
+	check.Within(t, 15*time.Second, "all three instances answer", func() string {
 		_, _, body := s.web.curl("http://127.0.0.1:9191/count")
 		name, _, _ := strings.Cut(strings.TrimPrefix(body, "instance="), " ")
 		seen[name]++
@@ -483,14 +485,14 @@ func TestNodeIsEvictedAndComesBack(t *testing.T) {
 	s := newSpine(t)
 	s.allowed()
 	s.meshctl(0, "delete", "node", "vm-b")
-	eventually(t, 5*time.Second, "the instances of vm-b are gone", func() string {
+	check.Within(t, 5*time.Second, "the instances of vm-b are gone", func() string {
 		if r := s.meshctl(0, "get", "instances", "-o", "csv"); strings.Contains(r.Stdout, "vm-b") {
 			return r.Stdout
 		}
 		return ""
 	})
 	s.web.answers(5*time.Second, "503", hello)
-	eventually(t, 10*time.Second, "its agent says why", func() string {
+	check.Within(t, 10*time.Second, "its agent says why", func() string {
 		r := s.api.checkLocal()
 		if r.Code == 3 && strings.Contains(r.Stdout, "token") {
 			return ""

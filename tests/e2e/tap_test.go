@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // seen is what these tests read of a record.
@@ -52,7 +54,7 @@ func (c *cluster) tap(label string, args ...string) *tapped {
 // says waits until the output has a text.
 func (p *tapped) says(limit time.Duration, text string) {
 	p.t.Helper()
-	eventually(p.t, limit, fmt.Sprintf("%s says %q", p.Name, text), func() string {
+	check.Within(p.t, limit, fmt.Sprintf("%s says %q", p.Name, text), func() string {
 		if out := readFile(p.t, p.Log); !strings.Contains(out, text) {
 			return "it says: " + out
 		}
@@ -80,7 +82,7 @@ func (p *tapped) records() []seen {
 func (p *tapped) shows(want seen) seen {
 	p.t.Helper()
 	var found seen
-	took := eventually(p.t, 3*time.Second, fmt.Sprintf("%s shows %+v", p.Name, want), func() string {
+	took := check.Within(p.t, 3*time.Second, fmt.Sprintf("%s shows %+v", p.Name, want), func() string {
 		for _, r := range p.records() {
 			same := r
 			if same.ErrorID = ""; same == want {
@@ -187,7 +189,7 @@ func (s *spine) strangersAreListed() {
 		{Kind: "tcp", Direction: "outbound", Verdict: "denied", Node: "vm-a", Source: webIdentity, Destination: echoIdentity, Reason: "denied"},
 		{Kind: "tcp", Direction: "inbound", Verdict: "refused", Node: "vm-b", Reason: "plaintext"},
 	} {
-		eventually(s.t, 2*time.Second, fmt.Sprintf("denials list %+v", want), func() string {
+		check.Within(s.t, 2*time.Second, fmt.Sprintf("denials list %+v", want), func() string {
 			r := s.meshctl(0, "denials", "-o", "json")
 			var all []seen
 			if err := json.Unmarshal([]byte(r.Stdout), &all); err != nil {

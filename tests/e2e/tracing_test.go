@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/tests/canary"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/otlptest"
 )
 
@@ -164,7 +165,7 @@ func (m *tracedMesh) awaitTree(trace string, nameAndStatuses ...any) {
 
 func (m *tracedMesh) await(want string, get func() string) {
 	m.t.Helper()
-	eventually(m.t, 40*time.Second, want, func() string {
+	check.Within(m.t, 40*time.Second, want, func() string {
 		if got := get(); !strings.Contains(got, want) {
 			return "got " + got
 		}

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"github.com/miekg/dns"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 func (h *host) udpSocket(open func() (*net.UDPConn, error)) (conn *net.UDPConn) {
@@ -77,7 +79,7 @@ func udpAsk(conn *net.UDPConn, text string, patience time.Duration) string {
 // udpReaches waits until a new flow reaches an application, and returns the flow.
 func (h *host) udpReaches(address, name string) (conn *net.UDPConn) {
 	h.T.Helper()
-	eventually(h.T, 30*time.Second, address+" leads to "+name, func() string {
+	check.Within(h.T, 30*time.Second, address+" leads to "+name, func() string {
 		conn = h.udpDial(address)
 		if got := udpAsk(conn, "who", 300*time.Millisecond); got != name {
 			return got
@@ -104,7 +106,7 @@ func (h *host) udpCount(words ...string) (sum int) {
 func (h *host) udpDrops(conn *net.UDPConn, reason string) {
 	h.T.Helper()
 	before := h.udpCount(reason)
-	eventually(h.T, 30*time.Second, "a datagram is dropped as "+reason, func() string {
+	check.Within(h.T, 30*time.Second, "a datagram is dropped as "+reason, func() string {
 		if got := udpAsk(conn, "who", 50*time.Millisecond); h.udpCount(reason) == before {
 			return got
 		}
@@ -153,7 +155,7 @@ func TestUDP(t *testing.T) {
 		}
 	}
 	_ = second.Close()
-	t.Logf("a flow leaves an application that has ended after %v", eventually(t, 20*time.Second, "the flow moves", func() string {
+	t.Logf("a flow leaves an application that has ended after %v", check.Within(t, 20*time.Second, "the flow moves", func() string {
 		return strings.TrimPrefix(udpAsk(moving, "who", 200*time.Millisecond), "b")
 	}))
 
@@ -222,7 +224,7 @@ func udpOverflow(t *testing.T, a, b *member) {
 	defer syscall.Kill(pid, syscall.SIGCONT) //nolint:errcheck // after a failure
 	_ = conn.SetDeadline(time.Time{})
 	sent := 0
-	eventually(t, 10*time.Second, "the queue is full", func() string {
+	check.Within(t, 10*time.Second, "the queue is full", func() string {
 		for range total {
 			_, _ = conn.Write(make([]byte, 8000))
 		}
@@ -232,7 +234,7 @@ func udpOverflow(t *testing.T, a, b *member) {
 		return ""
 	})
 	_ = syscall.Kill(pid, syscall.SIGCONT)
-	eventually(t, 20*time.Second, "all datagrams are accounted for", func() string {
+	check.Within(t, 20*time.Second, "all datagrams are accounted for", func() string {
 		if n := a.udpCount(fates...) - before; n != sent {
 			return fmt.Sprintf("%d of %d", n, sent)
 		}
@@ -286,7 +288,7 @@ func TestUDPCaptured(t *testing.T) {
 			t.Errorf("want %s", row[4])
 		}
 	}
-	eventually(t, 10*time.Second, "the drops are counted", func() string {
+	check.Within(t, 10*time.Second, "the drops are counted", func() string {
 		return strings.TrimPrefix(fmt.Sprint(a.udpCount("denied"), a.udpCount("unknown-destination"), auth.got.Load()), "1 1 2")
 	})
 }

@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // ending is how a client vanishes.
@@ -40,7 +42,7 @@ func endings(reset bool) []ending {
 		{"its process is killed", func(t *testing.T, h *host, addr, first string, upload bool) func() {
 			t.Helper()
 			p := h.Start("vanishing", python, "-u", "-c", vanishing, addr[strings.LastIndexByte(addr, ':')+1:], first, fmt.Sprint(upload))
-			eventually(t, 10*time.Second, "the client is in the middle of it", func() string {
+			check.Within(t, 10*time.Second, "the client is in the middle of it", func() string {
 				if said := tail(p.Log, 1); said != "half way" {
 					return "it says " + said
 				}

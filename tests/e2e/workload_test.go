@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestWorkload: only the processes of the user that a service file names call as its
@@ -42,7 +44,7 @@ func TestWorkload(t *testing.T) {
 	}
 
 	s.web.define("web.hcl", strings.Replace(webDefinition, "{\n", "{\n  workload { user = \"no-such-user\" }\n", 1))
-	eventually(t, 10*time.Second, "nobody may call as web", func() string {
+	check.Within(t, 10*time.Second, "nobody may call as web", func() string {
 		if got := as("65534", "http://127.0.0.1:9191/hello"); !strings.HasSuffix(got, " 403") {
 			return got
 		}

@@ -10,8 +10,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/bench/agents"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // reconnecting is the mesh of TestReconnect.
@@ -108,7 +108,7 @@ func synced(r *cluster.Run, mesh *agents.Mesh, f *agents.Fleet, mark string, sin
 	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
 	defer cancel()
 	var at catalog.Position
-	machines.Eventually(r.T, 30*time.Second, "what all agents follow is written", func() string {
+	check.Within(r.T, 30*time.Second, "what all agents follow is written", func() string {
 		var err error
 		if at, err = mesh.Mark(ctx, mark); err != nil {
 			return err.Error()

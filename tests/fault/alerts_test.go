@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // pager is a webhook that notes "+CODE" for each alert that begins, and "-CODE" for each that ends.
@@ -38,7 +38,7 @@ func (p *pager) ServeHTTP(_ http.ResponseWriter, req *http.Request) {
 // await returns how often it has got an entry, once it has.
 func (p *pager) await(t *testing.T, entry string) (times int) {
 	t.Helper()
-	machines.Eventually(t, 30*time.Second, "the webhook gets "+entry, func() string {
+	check.Within(t, 30*time.Second, "the webhook gets "+entry, func() string {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if times = strings.Count(fmt.Sprint(p.got), entry); times == 0 {
@@ -60,7 +60,7 @@ func TestAlerts(t *testing.T) {
 		ops.Start("alertmanager", "prometheus-alertmanager", "--cluster.listen-address=", "--storage.path="+ops.Dir, "--web.listen-address="+ops.Address+":9093",
 			"--config.file="+ops.Write("route: {receiver: none}\nreceivers: [{name: none}]\n", 0o644, "alertmanager.yml"))
 		managed := func(code string, want bool) {
-			machines.Eventually(r.T, 30*time.Second, "Alertmanager knows how it is with "+code, func() string {
+			check.Within(r.T, 30*time.Second, "Alertmanager knows how it is with "+code, func() string {
 				out := ops.Run("curl", "-s", "http://"+ops.Address+":9093/api/v2/alerts").Stdout
 				if !strings.HasPrefix(out, "[") || strings.Contains(out, `"mesh_`+code+`"`) != want {
 					return "it has " + out
@@ -78,7 +78,7 @@ func TestAlerts(t *testing.T) {
 		m := c.Mesh(cluster.Programs())
 		get := m.Caller()
 		m.Put(client.KindIntention, `{"source": "web", "destination": "api", "action": "deny"}`)
-		machines.Eventually(r.T, 10*time.Second, "web is denied", func() string { return strings.TrimPrefix(fmt.Sprint(get("/")), "403") })
+		check.Within(r.T, 10*time.Second, "web is denied", func() string { return strings.TrimPrefix(fmt.Sprint(get("/")), "403") })
 		hook.await(r.T, "+denied")
 		managed("denied", true)
 		m.Put(client.KindIntention, `{"source": "web", "destination": "api", "action": "allow"}`)

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
 )
@@ -62,7 +63,7 @@ func TestDamageIsHealed(t *testing.T) {
 // answers and has a vote.
 func complete(r *cluster.Run, c *cluster.Cluster) time.Duration {
 	r.Helper()
-	return machines.Eventually(r.T, 90*time.Second, "the cluster is complete", func() string {
+	return check.Within(r.T, 90*time.Second, "the cluster is complete", func() string {
 		ctx, cancel := context.WithTimeout(r.Context(), 3*time.Second)
 		defer cancel()
 		all, err := c.Leader().API().Members(ctx)

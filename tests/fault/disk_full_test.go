@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // TestDiskFull is F8: the leader's disk is full, then those of all servers. Reads and
@@ -64,7 +64,7 @@ func TestDiskFull(t *testing.T) {
 func refused(r *cluster.Run, c *cluster.Cluster) {
 	r.Helper()
 	n := 0
-	machines.Eventually(r.T, 10*time.Second, "a write is refused as the disk is full", func() string {
+	check.Within(r.T, 10*time.Second, "a write is refused as the disk is full", func() string {
 		n++
 		spec := json.RawMessage(fmt.Sprintf(`{"name":"full-%d"}`, n))
 		_, err := c.Servers[n%len(c.Servers)].API().Put(r.Context(), client.Ref{Kind: client.KindNamespace, Parts: []string{fmt.Sprintf("full-%d", n)}},

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/fault/faultfs"
 	"github.com/meshd/meshd/tests/fault/history"
@@ -86,7 +87,7 @@ func ends(r *cluster.Run, s *cluster.Server, limit time.Duration) time.Duration 
 // already is no change, and needs no disk.
 func nextChange(r *cluster.Run, l *cluster.Load, after, limit time.Duration) (took time.Duration) {
 	r.Helper()
-	machines.Eventually(r.T, limit, "another change is acknowledged", func() string {
+	check.Within(r.T, limit, "another change is acknowledged", func() string {
 		for _, op := range l.Ops() {
 			if op.Kind == history.Write && op.Outcome == history.OK && !op.Any && op.Invoked > after {
 				took = op.Returned - after
@@ -222,7 +223,7 @@ func TestSyncFails(t *testing.T) {
 			}
 			failed := d[victim].Stats().Failed
 			d[victim].Set(faultfs.Faults{FailSyncs: 1})
-			machines.Eventually(r.T, 10*time.Second, "a sync fails", func() string {
+			check.Within(r.T, 10*time.Second, "a sync fails", func() string {
 				if d[victim].Stats().Failed == failed {
 					return "none did"
 				}

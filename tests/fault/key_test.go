@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
 )
@@ -67,7 +68,7 @@ func (r *keyRig) armLeader(s *cluster.Server, point string) {
 
 func (r *keyRig) elect(s *cluster.Server) {
 	r.t.Helper()
-	machines.Eventually(r.t, time.Minute, s.Name+" leads", func() string {
+	check.Within(r.t, time.Minute, s.Name+" leads", func() string {
 		leader := r.Leader()
 		switch {
 		case leader == s || !s.Process.Running():
@@ -88,7 +89,7 @@ func (r *keyRig) crash(victim *cluster.Server, point string) time.Duration {
 	r.t.Helper()
 	r.armLeader(victim, point)
 	id, began := r.place(r.Servers), time.Now()
-	machines.Eventually(r.t, time.Minute, victim.Name+" dies at "+point, func() string {
+	check.Within(r.t, time.Minute, victim.Name+" dies at "+point, func() string {
 		if !victim.Process.Running() {
 			return ""
 		}
@@ -112,7 +113,7 @@ func (r *keyRig) crash(victim *cluster.Server, point string) time.Duration {
 // check requires that all servers use only the last key, and that their audit logs verify.
 func (r *keyRig) check() {
 	r.t.Helper()
-	machines.Eventually(r.t, time.Minute, "all servers use the last key", func() string {
+	check.Within(r.t, time.Minute, "all servers use the last key", func() string {
 		status, err := r.Servers[0].API().ClusterKeys(r.t.Context())
 		if err != nil {
 			return err.Error()
@@ -167,7 +168,7 @@ func TestKeyRotationInExternalStore(t *testing.T) {
 			says(first, 7, "operator key rotate", "server s3 is unreachable")
 			says(first, 0, "operator key rotate --skip-server s3", "key "+id+" is")
 			down.Start()
-			machines.Eventually(t, time.Minute, "s3 stops, and names the key that it lacks", func() string {
+			check.Within(t, time.Minute, "s3 stops, and names the key that it lacks", func() string {
 				if down.Process.Running() || !strings.Contains(r.read(down.Process.Log), "needs key "+id) {
 					return machines.Tail(down.Process.Log, 5)
 				}

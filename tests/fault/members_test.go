@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // TestMembership is F16: servers are added, taken out and replaced under load, and
@@ -79,7 +79,7 @@ func TestMembership(t *testing.T) {
 func remove(t *testing.T, c *cluster.Cluster, s *cluster.Server) {
 	t.Helper()
 	s.Leave()
-	machines.Eventually(t, 20*time.Second, s.Name+" is taken out", func() string {
+	check.Within(t, 20*time.Second, s.Name+" is taken out", func() string {
 		if _, err := c.Leader().API().RemoveServer(t.Context(), s.Name); err != nil {
 			if _, listed := member(t, c, s.Name); listed {
 				return err.Error()
@@ -92,7 +92,7 @@ func remove(t *testing.T, c *cluster.Cluster, s *cluster.Server) {
 // votes waits until a server of that name has its vote.
 func votes(t *testing.T, c *cluster.Cluster, name string) {
 	t.Helper()
-	machines.Eventually(t, time.Minute, name+" has its vote", func() string {
+	check.Within(t, time.Minute, name+" has its vote", func() string {
 		if voter, listed := member(t, c, name); !voter {
 			return map[bool]string{true: "it has none yet", false: "it is not listed"}[listed]
 		}
@@ -103,7 +103,7 @@ func votes(t *testing.T, c *cluster.Cluster, name string) {
 // member tells what the leader says of a server.
 func member(t *testing.T, c *cluster.Cluster, name string) (voter, listed bool) {
 	t.Helper()
-	machines.Eventually(t, 20*time.Second, "members are listed", func() string {
+	check.Within(t, 20*time.Second, "members are listed", func() string {
 		all, err := c.Leader().API().Members(t.Context())
 		if err != nil {
 			return err.Error()

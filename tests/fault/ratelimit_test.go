@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
 )
@@ -70,7 +71,7 @@ func TestRateLimit(t *testing.T) {
 		serving := func() string {
 			return strings.TrimPrefix(fmt.Sprint(get("/0"), get("/1"), get("/2")), "201 202 203")
 		}
-		machines.Eventually(r.T, 30*time.Second, "all hosts serve", serving)
+		check.Within(r.T, 30*time.Second, "all hosts serve", serving)
 		load := func(what string, want int, rates ...int) [3]int {
 			each, sum := limitedLoad(r.T, get, rates...)
 			r.Count(fmt.Sprintf("rate limit, %s: asked %v, admitted %v = %d; away from %d by", what, rates, each, sum, want), max(sum-want, want-sum), want/10, want/3)
@@ -94,7 +95,7 @@ func TestRateLimit(t *testing.T) {
 		hosts[0].Agent.Kill(syscall.SIGKILL)
 		hosts[0].Proxy.Kill(syscall.SIGKILL)
 		hosts[0].StartProxy()
-		machines.Eventually(r.T, 30*time.Second, "all hosts serve", serving)
+		check.Within(r.T, 30*time.Second, "all hosts serve", serving)
 		// The three hosts in touch were idle, so each has a third of what is left.
 		after := load("no server, and a proxy starts without its agent", 300-(300-before[0])/3, 400, 400, 400)
 		for i, n := range after {

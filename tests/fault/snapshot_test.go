@@ -12,8 +12,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // TestBackup is F18: a snapshot is saved under load; then it is restored again and
@@ -97,7 +97,7 @@ func paint(t *testing.T, c *cluster.Cluster, colour string) {
 		}
 		req.Resources = append(req.Resources, client.Resource{Kind: client.KindService, Spec: spec})
 	}
-	machines.Eventually(t, 30*time.Second, "services are written", func() string {
+	check.Within(t, 30*time.Second, "services are written", func() string {
 		if _, err := c.Servers[0].API().Apply(t.Context(), req); err != nil {
 			return err.Error()
 		}
@@ -109,7 +109,7 @@ func paint(t *testing.T, c *cluster.Cluster, colour string) {
 func colour(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	var counts map[string]int
-	machines.Eventually(t, 20*time.Second, "services are listed", func() string {
+	check.Within(t, 20*time.Second, "services are listed", func() string {
 		all, err := s.API().List(t.Context(), client.KindService, client.Selection{Namespace: catalog.DefaultNamespace, Prefix: "painted-"})
 		if err != nil {
 			return err.Error()

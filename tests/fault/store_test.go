@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
 	"github.com/meshd/meshd/tests/stores"
@@ -26,7 +27,7 @@ func meshctl(s *cluster.Server, args ...string) machines.Result {
 // says waits until meshctl prints all of some texts, and ends with a code.
 func says(s *cluster.Server, code int, command string, texts ...string) {
 	s.T.Helper()
-	machines.Eventually(s.T, time.Minute, "meshctl "+command, func() string {
+	check.Within(s.T, time.Minute, "meshctl "+command, func() string {
 		r := meshctl(s, strings.Fields(command)...)
 		for _, text := range texts {
 			if r.Code != code || !strings.Contains(r.Stdout+r.Stderr, text) {
@@ -107,7 +108,7 @@ func reachAgents(c *cluster.Cluster) {
 		says(s, 0, "intention allow web api --wait --replace --reason "+s.Name, "api 1/1, web 1/1 proxies")
 		says(s, 0, "top --once", "watching 2 hosts", "api")
 		tap := s.Host.Start("tap", "env", "MESH_ADDR="+s.Socket(), cluster.Program("meshctl", false), "tap", "-o", "json")
-		machines.Eventually(s.T, time.Minute, "tap shows what the callee sees", func() string {
+		check.Within(s.T, time.Minute, "tap shows what the callee sees", func() string {
 			if text := machines.Tail(tap.Log, 3); !strings.Contains(text, `"vm-b"`) {
 				return "only: " + text
 			}

@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -62,7 +63,7 @@ func TestFleetChurn(t *testing.T) {
 	becomes(t, "50", s.vm.count)
 	s.clear()
 	for i, p := range []*machines.Process{s.agent, s.proxy} {
-		machines.Eventually(t, patience, p.Name+" holds nothing of containers", func() string {
+		check.Within(t, patience, p.Name+" holds nothing of containers", func() string {
 			// Idle connections to the engine, and the access log, may have come since.
 			if held := descriptors(t, p); held.foreign > 0 || held.all > before[i]+3 {
 				return fmt.Sprintf("%+v, and %d before the first", held, before[i])
@@ -86,7 +87,7 @@ func (s shipyard) judge(requests []request, deaths map[string]death) {
 	}
 	for line := range strings.Lines(s.must("cat proxy/access.log")) {
 		var entry struct{ Path, Endpoint string }
-		check(s.T, json.Unmarshal([]byte(line), &entry))
+		check.NoError(s.T, json.Unmarshal([]byte(line), &entry))
 		sentTo[entry.Path] = append(sentTo[entry.Path], entry.Endpoint)
 	}
 	var inside, unread int
@@ -120,9 +121,9 @@ func descriptors(t *testing.T, p *machines.Process) (h held) {
 	t.Helper()
 	dir := fmt.Sprintf("/proc/%d/", p.PID())
 	entries, err := os.ReadDir(dir + "fd")
-	check(t, err)
+	check.NoError(t, err)
 	process, err := unix.PidfdOpen(p.PID(), 0)
-	check(t, err)
+	check.NoError(t, err)
 	defer unix.Close(process) //nolint:errcheck // only read
 	own, _ := os.Readlink(dir + "ns/net")
 	for _, e := range entries {

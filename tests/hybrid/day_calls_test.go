@@ -24,6 +24,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -96,7 +97,7 @@ func grpcClient(t *testing.T, dial dialer, address string) client {
 	t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) { return dial(ctx, "tcp", address) }))
-	check(t, err)
+	check.NoError(t, err)
 	return client{"gRPC", func(ctx context.Context) (string, error) {
 		var trailer metadata.MD
 		_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.Trailer(&trailer))
@@ -169,7 +170,7 @@ func (tr *traffic) begin(name, want string, clients ...client) {
 	tr.t.Cleanup(f.stop)
 	tr.flows[name] = f
 	for i, c := range clients {
-		machines.Eventually(tr.t, patience, name+", "+c.kind, func() string {
+		check.Within(tr.t, patience, name+", "+c.kind, func() string {
 			if l, ok := try(c); !ok {
 				<-time.After(pace)
 				return fmt.Sprintf("%q, %v", l.answer, l.err)
@@ -216,7 +217,7 @@ func (tr *traffic) reaches(answer string, names ...string) {
 func (tr *traffic) more() {
 	tr.t.Helper()
 	before := map[string][]int{}
-	machines.Eventually(tr.t, 2*patience, "all clients go on", func() (waiting string) {
+	check.Within(tr.t, 2*patience, "all clients go on", func() (waiting string) {
 		tr.mu.Lock()
 		defer tr.mu.Unlock()
 		for name, f := range tr.flows {

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/consultest"
 	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
@@ -61,15 +62,15 @@ type day struct {
 // newDay makes the machines and starts their applications. None of them has seen meshd.
 func newDay(t *testing.T) *day {
 	t.Helper()
-	check(t, cluster.BuildOlder("../e2e/older.commit", firstRelease))
+	check.NoError(t, cluster.BuildOlder("../e2e/older.commit", firstRelease))
 	pebble, err := exec.Command("go", "-C", "../interop/pebble", "tool", "-n", "pebble").Output()
-	check(t, err)
+	check.NoError(t, err)
 	for _, dir := range []string{"/etc", "/var"} { // in the test's own mount namespace
 		upper, work := written+dir, "/run/overlay"+dir
-		check(t, os.MkdirAll(upper, 0o755))
-		check(t, os.MkdirAll(work, 0o755))
-		check(t, syscall.Mount("overlay", dir, "overlay", 0, fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", dir, upper, work)))
-		t.Cleanup(func() { check(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
+		check.NoError(t, os.MkdirAll(upper, 0o755))
+		check.NoError(t, os.MkdirAll(work, 0o755))
+		check.NoError(t, syscall.Mount("overlay", dir, "overlay", 0, fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", dir, upper, work)))
+		t.Cleanup(func() { check.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
 	}
 
 	network := machines.NewNetwork(t, bin)
@@ -80,7 +81,7 @@ func newDay(t *testing.T) *day {
 	d.outside = d.east.host("outside")
 	network.Cut(t, []*machines.Host{d.store.Host}, []*machines.Host{d.front.Host, d.back.Host, d.nomad.Host, d.docker.Host, d.edge.Host})
 	hosts := fmt.Sprintf("127.0.0.1 localhost\n%s shop.example.test\n%s supplier.example.test\n", d.edge.Address, d.outside.Address)
-	check(t, os.WriteFile("/etc/hosts", []byte(hosts), 0o644))
+	check.NoError(t, os.WriteFile("/etc/hosts", []byte(hosts), 0o644))
 
 	d.release, d.serving = 1, 1
 	d.back.Start("api", "app", "serve", "-name", "api-1")
@@ -99,7 +100,7 @@ func newDay(t *testing.T) *day {
 	d.edge.relay("127.0.0.1:8500", func() (net.Conn, error) { return net.Dial("tcp", d.consul.Address) }, func(*http.Request) {})
 	crm := consultest.Service(t, "crm", "crm-1")
 	crm.Address, crm.Port = d.outside.Address, 8080
-	check(t, d.consul.Agent().ServiceRegister(crm))
+	check.NoError(t, d.consul.Agent().ServiceRegister(crm))
 	return d
 }
 

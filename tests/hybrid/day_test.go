@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/consultest"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // TestDay runs one fleet with every feature on, as docs/operations/fleet-day.md tells it. Clients call all the time.
@@ -208,7 +208,7 @@ func (d *day) bridge(export string) {
 func (d *day) apiInConsul(passingOnly bool) func() string {
 	return func() (addresses string) {
 		entries, _, err := d.consul.Health().Service("api", "", passingOnly, nil)
-		check(d.t, err)
+		check.NoError(d.t, err)
 		for _, e := range entries {
 			addresses += fmt.Sprint(e.Service.Address, ":", e.Service.Port)
 		}
@@ -318,7 +318,7 @@ func (s *site) rotating() (finish func()) {
 	s.ctl("ca rotate")
 	return func() {
 		s.t.Helper()
-		machines.Eventually(s.t, 3*patience, s.name+" has rotated", seldom(func() string {
+		check.Within(s.t, 3*patience, s.name+" has rotated", seldom(func() string {
 			if roots := s.ctl("ca roots"); roots == old || strings.Count(roots, "BEGIN") > 1 || strings.Contains(s.ctl("ca status"), "removing") {
 				return s.ctl("ca status")
 			}

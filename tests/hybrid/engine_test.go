@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -47,7 +48,7 @@ func (h *host) podman() *engine {
 func (h *host) engine(command func(dir string) []string) *engine {
 	h.T.Helper()
 	dir, err := os.MkdirTemp("", "meshd-engine-") // that of t.TempDir is too long for sockets
-	check(h.T, err)
+	check.NoError(h.T, err)
 	e := &engine{host: h, dir: dir, command: command(dir)}
 	h.Env = append(h.Env, "DOCKER_HOST=unix://"+dir+"/engine.sock")
 	h.T.Cleanup(func() {

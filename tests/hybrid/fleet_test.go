@@ -20,6 +20,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -44,13 +45,6 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run()) //nolint:forbidigo // likewise
 }
 
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // duration returns the long form of a test if a variable asks for it.
 func duration(t *testing.T, variable string, short time.Duration) time.Duration {
 	t.Helper()
@@ -58,14 +52,14 @@ func duration(t *testing.T, variable string, short time.Duration) time.Duration 
 		return short
 	}
 	d, err := time.ParseDuration(os.Getenv(variable))
-	check(t, err)
+	check.NoError(t, err)
 	return d
 }
 
 // becomes waits until get returns want.
 func becomes(t *testing.T, want string, get func() string) {
 	t.Helper()
-	machines.Eventually(t, patience, fmt.Sprintf("want %q", want), func() string {
+	check.Within(t, patience, fmt.Sprintf("want %q", want), func() string {
 		if got := get(); got != want {
 			return fmt.Sprintf("got %q", got)
 		}
@@ -130,7 +124,7 @@ func (h *host) startServer() {
 func (f *fleet) host(name string) *host {
 	h := &host{Host: f.net.Host(f.t, name), fleet: f, programs: bin}
 	h.Cgroups, h.Env = true, []string{"PATH=" + bin + ":" + os.Getenv("PATH") + ":/usr/sbin:/sbin"}
-	check(f.t, os.Chmod(filepath.Dir(filepath.Dir(h.Dir)), 0o755))
+	check.NoError(f.t, os.Chmod(filepath.Dir(filepath.Dir(h.Dir)), 0o755))
 	return h
 }
 
@@ -224,7 +218,7 @@ func (h *host) status() (s agent.Status) {
 func (h *host) endpoints() string {
 	var plan proxy.Config
 	h.ask("debug/plan", &plan)
-	machines.Eventually(h.T, patience, "the proxy has the plan", func() string {
+	check.Within(h.T, patience, "the proxy has the plan", func() string {
 		for _, p := range h.status().Proxies {
 			if p.Applied.Revision >= plan.Position.Revision {
 				return ""

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -74,7 +75,7 @@ service "ledger" {
 
 	bridge.Stop(t, patience)
 	capture, err := os.ReadFile(f.server.Path("bridge.pcap"))
-	check(t, err)
+	check.NoError(t, err)
 	if n := onlyTLS13(t, capture); n < 9 || bytes.Contains(capture, []byte("in-plain-text")) || bytes.Contains(capture, []byte("on the VM")) {
 		t.Errorf("%d handshakes between proxies, want 9 or more, and no plain text", n)
 	}

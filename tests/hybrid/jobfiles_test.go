@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const clientsRule = `join_rule "nomad-clients" {
@@ -24,7 +26,7 @@ const clientsRule = `join_rule "nomad-clients" {
 // stand-in can: see "make test-nomad".
 func TestJobFiles(t *testing.T) {
 	files, err := filepath.Abs("../../nomad")
-	check(t, err)
+	check.NoError(t, err)
 	f := newFleet(t, `nomad = [{ name = "prod", address = "http://127.0.0.1:4646", token_file = "/run/nomad.token" }]`)
 	vm, client := f.caller(), f.host("nomad").docker()
 	client.must(`mkdir -p box/bin services.d && cp "$(command -v busybox)" box/bin/ && for name in sh sleep wget httpd; do ln -s busybox box/bin/$name; done

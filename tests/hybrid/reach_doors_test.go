@@ -25,6 +25,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/hybrid/knock"
 )
 
@@ -169,7 +170,7 @@ func (w *world) localDoors() []*door {
 // apiRoutes asks the server, whose description is made of the table that it serves.
 func (w *world) apiRoutes() (routes []string) {
 	var description struct{ Paths map[string]map[string]any }
-	check(w.t, json.Unmarshal([]byte(w.server.must("curl -sS --unix-socket server.sock server/v1/openapi.json")), &description))
+	check.NoError(w.t, json.Unmarshal([]byte(w.server.must("curl -sS --unix-socket server.sock server/v1/openapi.json")), &description))
 	for pattern, operations := range description.Paths {
 		for method := range operations {
 			routes = append(routes, strings.ToUpper(method)+" "+pattern)

@@ -16,8 +16,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/hybrid/knock"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 const reachPage = "../../docs/security.md"
@@ -40,7 +40,7 @@ func TestReach(t *testing.T) {
 	}
 
 	w.settle(entries...) // first, as a door that isn't there yet would refuse everybody
-	machines.Eventually(t, patience, "each socket has a row", func() string { return w.compareListeners(doors) })
+	check.Within(t, patience, "each socket has a row", func() string { return w.compareListeners(doors) })
 	w.checkDrops(entries)
 	w.settle(refusals...)
 	w.settle(entries...) // again, as a program that has ended would, too
@@ -63,7 +63,7 @@ func (w *world) settle(attempts ...attempt) {
 		return describe(attempts)
 	}
 	round() // the long one, which takes what the machine needs
-	machines.Eventually(w.t, 2*patience, "each attempt ends as its row says", round)
+	check.Within(w.t, 2*patience, "each attempt ends as its row says", round)
 }
 
 // A row is one of the page, without links and backticks.
@@ -77,7 +77,7 @@ type row struct {
 func readRows(t *testing.T) (rows []row) {
 	t.Helper()
 	page, err := os.ReadFile(reachPage)
-	check(t, err)
+	check.NoError(t, err)
 	code, link := regexp.MustCompile("`([^`]+)`"), regexp.MustCompile(`\[([^]]+)\]\([^)]+\)`)
 	var header []string
 	for line := range strings.Lines(link.ReplaceAllString(string(page), "$1")) {

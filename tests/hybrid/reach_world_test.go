@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/envoytest"
 	"github.com/meshd/meshd/tests/hybrid/knock"
 	"github.com/meshd/meshd/tests/machines"
@@ -121,7 +122,7 @@ func newWorld(t *testing.T) *world {
 	w := &world{fleet: newFleet(t), madeUp: makeUp()}
 	build := exec.Command("go", "build", "-ldflags=-s -w", "-o", bin+"/", "./knock/client")
 	build.Env, build.Stderr = append(os.Environ(), "CGO_ENABLED=0"), os.Stderr
-	check(t, build.Run())
+	check.NoError(t, build.Run())
 	site := &fleet{t: t, net: w.net}
 	site.server = site.host("peer-server")
 	site.server.must("meshctl operator keygen cluster.key")

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -122,7 +123,7 @@ func (n *nomad) start() {
 
 func (n *nomad) run(j job) {
 	data, err := json.Marshal(object{"Job": j.spec()})
-	check(n.T, err)
+	check.NoError(n.T, err)
 	says(n.T, "ready", n.output("nomad node status"))
 	n.must("nomad job run -json %s", n.Write(string(data), 0o600, "job.json"))
 }

@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // Process is a running daemon of a host. Its output is appended to a file.
@@ -152,31 +154,11 @@ func Tail(path string, lines int) string {
 	return strings.Join(all[max(0, len(all)-lines):], "\n")
 }
 
-// Eventually asks f until it is satisfied (it returns "") and reports how long
-// that took; after the limit it fails with f's last complaint.
-func Eventually(t *testing.T, limit time.Duration, what string, f func() string) time.Duration {
-	t.Helper()
-	start := time.Now()
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		complaint := f()
-		took := time.Since(start)
-		if complaint == "" {
-			return took
-		}
-		if took > limit {
-			t.Fatalf("%s: not within %s: %s", what, limit, complaint)
-		}
-		<-tick.C
-	}
-}
-
 // RemoveCgroups waits until the control groups of a name are empty, and removes them.
 func RemoveCgroups(t *testing.T, name string) {
 	t.Helper()
 	const remove = `find /sys/fs/cgroup -depth -type d -path "*/$1*" -exec rmdir {} + && ! find /sys/fs/cgroup -maxdepth 2 -name "$1" | grep .`
-	Eventually(t, 30*time.Second, "the control groups are empty", func() string {
+	check.Within(t, 30*time.Second, "the control groups are empty", func() string {
 		out, _ := exec.Command("sh", "-c", remove, "sh", name).CombinedOutput()
 		return string(out)
 	})

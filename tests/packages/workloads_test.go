@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -22,7 +23,7 @@ func workloads(t *testing.T, d *machines.Debian) {
 	t.Helper()
 	prints := func(script, want string) {
 		t.Helper()
-		machines.Eventually(t, 30*time.Second, script, func() string {
+		check.Within(t, 30*time.Second, script, func() string {
 			if out, _ := d.Try(script); !strings.Contains(out, want) {
 				return "it prints " + out
 			}

@@ -24,26 +24,20 @@ import (
 	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/routes/reference"
 )
 
 const trustDomain = "mesh.test"
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
-func name(service string) catalog.Name { return must(catalog.ParseName(service)) }
+func name(service string) catalog.Name { return check.Must(catalog.ParseName(service)) }
 
 // TestAgree decides random requests in ROUTES random meshes three times: by the router of
 // the plan that an agent makes, by explain, and by the reference. TestRoutesAgree of
 // tests/e2e does the same with real programs, less often.
 func TestAgree(t *testing.T) {
 	const each = 4
-	meshes := must(strconv.ParseUint(cmp.Or(os.Getenv("ROUTES"), "1000"), 10, 64))
+	meshes := check.Must(strconv.ParseUint(cmp.Or(os.Getenv("ROUTES"), "1000"), 10, 64))
 	st := state.New(store.NewMemory(), slog.New(slog.DiscardHandler))
 	var running sync.WaitGroup
 	running.Go(func() { _ = st.Run(t.Context()) })
@@ -53,19 +47,19 @@ func TestAgree(t *testing.T) {
 	for seed := range meshes {
 		dice := reference.NewDice(seed)
 		mesh, items := dice.Mesh(), map[string][]byte{}
-		must(st.Update(t.Context(), func(tx *state.Tx) error { return write(tx, mesh, items) }))
+		check.Must(st.Update(t.Context(), func(tx *state.Tx) error { return write(tx, mesh, items) }))
 		callers := callersOf(t, items)
 		for range each {
 			r := dice.Request()
 			want := mesh.Decide(r)
 			rule, ways := explained(st.Snapshot(), r)
 			if rule != want.Rule || !slices.Equal(ways, want.AnyHost) {
-				t.Fatalf("seed %d, %+v\nexplain: rule %d, %+v\nwant %+v\n%s", seed, r, rule, ways, want, must(json.Marshal(mesh)))
+				t.Fatalf("seed %d, %+v\nexplain: rule %d, %+v\nwant %+v\n%s", seed, r, rule, ways, want, check.Must(json.Marshal(mesh)))
 			}
 			rule, way, why := callers[r.Port].decide(r, dice.Uint64())
 			among := slices.ContainsFunc(want.Ways, func(w reference.Way) bool { w.Percent = 0; return w == way })
 			if rule != want.Rule || (why == traffic.ByRedirect) != (want.Ways == nil) || want.Ways != nil && !among {
-				t.Fatalf("seed %d, %+v\nproxy: rule %d, %+v by %s\nwant %+v\n%s", seed, r, rule, way, why, want, must(json.Marshal(mesh)))
+				t.Fatalf("seed %d, %+v\nproxy: rule %d, %+v by %s\nwant %+v\n%s", seed, r, rule, way, why, want, check.Must(json.Marshal(mesh)))
 			}
 			seen[why]++
 		}
@@ -79,7 +73,7 @@ func TestAgree(t *testing.T) {
 // write puts a mesh into the state, and into items, which stand in for the server's topic.
 func write(tx *state.Tx, m reference.Mesh, items map[string][]byte) error {
 	item := func(service, key string, v any) []byte {
-		raw := must(json.Marshal(v))
+		raw := check.Must(json.Marshal(v))
 		if service == "api" {
 			items[key] = raw
 		} else if !m.PayDenied || key == "service" {
@@ -95,7 +89,7 @@ func write(tx *state.Tx, m reference.Mesh, items map[string][]byte) error {
 			i.Action, items["other/default/pay/denied"] = intentions.Deny, []byte("{}")
 		}
 		spec := reference.Object{"name": service, "ports": []reference.Object{{"name": "admin"}, {"name": "main", "default": true}}}
-		err = errors.Join(err, state.Intentions.Put(tx, must(i.Key()), i), state.Services.PutRaw(tx, name(service), item(service, "service", spec)),
+		err = errors.Join(err, state.Intentions.Put(tx, check.Must(i.Key()), i), state.Services.PutRaw(tx, name(service), item(service, "service", spec)),
 			state.ServicePolicies.PutRaw(tx, name(service), item(service, "policy", policy)))
 	}
 	for key := range state.Instances.All(tx) {
@@ -128,7 +122,7 @@ func explained(s *state.Snapshot, r reference.Request) (rule int, ways []referen
 	q.Source, q.Destination, q.Port = spiffe.Service(trustDomain, "default", "web"), name("api"), r.Port
 	if r.Method != "" {
 		r.Header.Set("Host", r.Host)
-		q.HTTP = &intentions.HTTPRequest{Method: r.Method, Path: must(intentions.NormalizePath(r.Path)), Headers: explain.Headers(r.Header)}
+		q.HTTP = &intentions.HTTPRequest{Method: r.Method, Path: check.Must(intentions.NormalizePath(r.Path)), Headers: explain.Headers(r.Header)}
 	}
 	routing := q.Explain(client.Rollout{}).Routing
 	for _, w := range routing.Ways {
@@ -158,12 +152,12 @@ func callersOf(t *testing.T, items map[string][]byte) map[string]caller {
 		t.Fatal(problems)
 	}
 	clusters, callers := map[string]proxy.Cluster{}, map[string]caller{}
-	for _, c := range must(proxy.Assemble(must(proxy.Split(config)))).Clusters {
+	for _, c := range check.Must(proxy.Assemble(check.Must(proxy.Split(config)))).Clusters {
 		clusters[c.Name] = c
 	}
 	for _, l := range config.Listeners {
 		called := clusters[l.Cluster]
-		c := caller{must(called.Router()), map[int][]string{}}
+		c := caller{check.Must(called.Router()), map[int][]string{}}
 		for i, target := range c.router.Targets {
 			cluster, ok := clusters[called.ClusterOf(target)]
 			if !ok {

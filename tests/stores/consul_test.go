@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -18,7 +19,7 @@ import (
 func TestConsulCalls(t *testing.T) {
 	t.Parallel()
 	client, err := api.NewClient(&api.Config{Address: start(t, stores.Consul).urls[0]})
-	check(t, err)
+	check.NoError(t, err)
 	txn := func(want bool, ops ...*api.KVTxnOp) *api.KVTxnResponse {
 		t.Helper()
 		ok, answer, _, err := client.KV().Txn(ops, &api.QueryOptions{RequireConsistent: true})
@@ -48,10 +49,10 @@ func TestConsulCalls(t *testing.T) {
 	}
 	for _, free := range []bool{true, false} { // the second lock meets the delay of the first
 		id, _, err := client.Session().CreateNoChecks(&api.SessionEntry{TTL: "60s", LockDelay: time.Minute, Behavior: api.SessionBehaviorDelete}, nil)
-		check(t, err)
+		check.NoError(t, err)
 		txn(free, &api.KVTxnOp{Verb: api.KVLock, Key: "lock", Session: id})
 		_, err = client.Session().Destroy(id, nil)
-		check(t, err)
+		check.NoError(t, err)
 		txn(true, &api.KVTxnOp{Verb: api.KVCheckNotExists, Key: "lock"})
 		if session, _, err := client.Session().Renew(id, nil); session != nil || err != nil {
 			t.Errorf("renew a destroyed session: %v, %v", session, err)

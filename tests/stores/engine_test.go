@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
 	"github.com/meshd/meshd/server/store/storetest"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -45,7 +46,7 @@ func TestContract(t *testing.T) {
 			Peer: func(t *testing.T, e store.Engine) store.Engine { t.Helper(); return open(t, prefixes[e]) },
 			Reopen: func(t *testing.T, e store.Engine) store.Engine {
 				t.Helper()
-				check(t, e.Close())
+				check.NoError(t, e.Close())
 				return open(t, prefixes[e])
 			},
 		})
@@ -92,7 +93,7 @@ func etcdClient(t *testing.T, config clientv3.Config) *clientv3.Client {
 	t.Helper()
 	config.Logger = zap.NewNop()
 	client, err := clientv3.New(config)
-	check(t, err)
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = client.Close() })
 	return client
 }
@@ -102,9 +103,9 @@ func (r running) forget(t *testing.T, prefix string) {
 	t.Helper()
 	raw := r.endpoints(t, prefix)[0]
 	journal, err := raw.Read(t.Context(), "journal/")
-	check(t, err)
+	check.NoError(t, err)
 	head, err := raw.Read(t.Context(), external.HeadKey)
-	check(t, err)
+	check.NoError(t, err)
 	w := external.Write{Ops: []store.Op{{Key: "later"}}}
 	for _, entry := range journal {
 		if entry.ModRevision < head[0].ModRevision {
@@ -115,7 +116,7 @@ func (r running) forget(t *testing.T, prefix string) {
 	if err == nil && r.kind == stores.Etcd {
 		_, err = etcdClient(t, clientv3.Config{Endpoints: r.urls}).Compact(t.Context(), int64(revision), clientv3.WithCompactPhysical())
 	}
-	check(t, err)
+	check.NoError(t, err)
 }
 
 func same(t *testing.T, a, b store.Engine) {
@@ -193,17 +194,17 @@ func (r running) revoked(t *testing.T) {
 	endpoints := r.endpoints(t, newPrefix())
 	e, terms := serve(t, endpoints...), 0
 	write := store.Txn{Leader: true, Ops: []store.Op{{Key: "led"}}}
-	check(t, e.Lead(t.Context(), func(ctx context.Context) error {
+	check.NoError(t, e.Lead(t.Context(), func(ctx context.Context) error {
 		if terms++; terms > 1 {
 			_, err := e.Commit(ctx, write)
 			return err
 		}
 		pairs, err := endpoints[0].Read(ctx, "meta/leader")
-		check(t, err)
+		check.NoError(t, err)
 		var holder map[string]string
-		check(t, json.Unmarshal(pairs[0].Value, &holder))
+		check.NoError(t, json.Unmarshal(pairs[0].Value, &holder))
 		unaware := context.WithoutCancel(ctx)
-		check(t, endpoints[0].Revoke(unaware, holder["lease"]))
+		check.NoError(t, endpoints[0].Revoke(unaware, holder["lease"]))
 		if _, err := e.Commit(unaware, write); !errors.Is(err, store.ErrNotLeader) {
 			t.Errorf("a write after the lease: %v", err)
 		}
@@ -225,10 +226,10 @@ func expectProblem(t *testing.T, e *external.Engine, text string) {
 func (r running) namesakes(t *testing.T) {
 	prefix := newPrefix()
 	first := runAs(t, external.Server{Name: "s", Address: "first:7401"}, r.endpoints(t, prefix)...)
-	check(t, first.Lead(t.Context(), func(context.Context) error { return nil })) // so it is registered
+	check.NoError(t, first.Lead(t.Context(), func(context.Context) error { return nil })) // so it is registered
 	second := runAs(t, external.Server{Name: "s", Address: "second:7401"}, r.endpoints(t, prefix)...)
 	expectProblem(t, second, "s is registered at first:7401")
-	check(t, first.Close())
+	check.NoError(t, first.Close())
 	fresh(t, second)
 }
 
@@ -238,7 +239,7 @@ func (r running) wiped(t *testing.T) {
 	e := serve(t, r.endpoints(t, prefix)...)
 	at := commit(t, e, store.Op{Key: "precious"})
 	_, err := r.endpoints(t, "")[0].Write(t.Context(), external.Write{Drop: prefix})
-	check(t, err)
+	check.NoError(t, err)
 	other := serve(t, r.endpoints(t, prefix)...)
 	expectProblem(t, e, "the keys of this cluster are gone")
 	if all, err := e.List(t.Context(), ""); err != nil || all.Position != at || len(all.Pairs) != 1 || len(fresh(t, other).Pairs) != 0 {

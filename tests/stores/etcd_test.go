@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -30,8 +31,8 @@ func TestEtcdGoesBack(t *testing.T) {
 	e := serve(t, running{stores.Etcd, []string{stores.URL(stores.Etcd, host)}}.endpoints(t, newPrefix())...)
 	at := commit(t, e, store.Op{Key: "early"})
 	kill()
-	check(t, os.Mkdir(filepath.Join(dir, "backup"), 0o700))
-	check(t, os.CopyFS(filepath.Join(dir, "backup"), os.DirFS(filepath.Join(dir, "data"))))
+	check.NoError(t, os.Mkdir(filepath.Join(dir, "backup"), 0o700))
+	check.NoError(t, os.CopyFS(filepath.Join(dir, "backup"), os.DirFS(filepath.Join(dir, "data"))))
 	kill = on("data")
 	fresh(t, e)
 	for range 20 {

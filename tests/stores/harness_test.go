@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/server/store/consulstore"
 	"github.com/meshd/meshd/server/store/etcdstore"
 	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 	"github.com/meshd/meshd/tests/stores"
 )
@@ -36,7 +37,7 @@ func loopback() string {
 func launch(t *testing.T, command ...string) (kill func()) {
 	t.Helper()
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
-	check(t, err)
+	check.NoError(t, err)
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = log, log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
@@ -106,7 +107,7 @@ func (r running) endpoints(t *testing.T, prefix string) (all []external.Endpoint
 		} else {
 			var err error
 			e, err = consulstore.New(consulstore.Config{URL: r.urls[i], Prefix: prefix})
-			check(t, err)
+			check.NoError(t, err)
 		}
 		t.Cleanup(func() { _ = e.Close() })
 		all = append(all, e)
@@ -149,20 +150,13 @@ func fresh(t *testing.T, e store.Engine) (all store.Snapshot) {
 func commit(t *testing.T, e store.Engine, ops ...store.Op) store.Position {
 	t.Helper()
 	at, err := e.Commit(t.Context(), store.Txn{Ops: ops})
-	check(t, err)
+	check.NoError(t, err)
 	return at
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 func eventually(t *testing.T, what string, try func(context.Context) error) {
 	t.Helper()
-	machines.Eventually(t, time.Minute, what, func() string {
+	check.Within(t, time.Minute, what, func() string {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		if err := try(ctx); err != nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -77,7 +78,7 @@ func (b backedUp) expectRestored(t *testing.T, e store.Engine, want ...string) {
 func TestEtcdRestoredBeforeStart(t *testing.T) {
 	t.Parallel()
 	b := backUp(t)
-	check(t, b.engine.Close())
+	check.NoError(t, b.engine.Close())
 	b.kill()
 	launchEtcd(t, b.restored, b.host)
 	e := external.New(external.Config{Kind: stores.Etcd, Endpoints: b.endpoints(t, b.host), Self: external.Server{Name: "next"}, Seen: b.last}, slog.New(slog.DiscardHandler))
@@ -95,7 +96,7 @@ func TestEtcdRestoredAndOvertaken(t *testing.T) {
 	for b.last.Covers(commit(t, other, store.Op{Key: "new"})) {
 		continue
 	}
-	check(t, other.Close())
+	check.NoError(t, other.Close())
 	kill()
 	b.kill()
 	expectProblem(t, b.engine, "")

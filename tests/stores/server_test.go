@@ -24,6 +24,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/conformance/rig"
 	"github.com/meshd/meshd/tests/stores"
 )
@@ -37,15 +38,15 @@ type site struct {
 func newSite(t *testing.T) site {
 	t.Helper()
 	s := site{dir: t.TempDir(), host: loopback()}
-	check(t, ca.WriteClusterKey(s.path("cluster.key"), ca.GenerateClusterKey()))
+	check.NoError(t, ca.WriteClusterKey(s.path("cluster.key"), ca.GenerateClusterKey()))
 	authority, err := rig.NewAuthority("store.test")
-	check(t, err)
+	check.NoError(t, err)
 	template := rig.Template(spiffe.Server("store.test", "store"))
 	template.IPAddresses = []net.IP{net.ParseIP(s.host), net.IPv4(127, 0, 0, 1)}
 	cert, key, err := authority.Sign(template)
-	check(t, err)
+	check.NoError(t, err)
 	pair, err := rig.PEM(cert, key)
-	check(t, err)
+	check.NoError(t, err)
 	s.write(t, "pair.pem", string(pair))
 	s.write(t, "roots.pem", string(authority.RootPEM()))
 	roots := x509.NewCertPool()
@@ -61,7 +62,7 @@ func (s site) path(name string) string { return filepath.Join(s.dir, name) }
 
 func (s site) write(t *testing.T, name, text string) {
 	t.Helper()
-	check(t, os.WriteFile(s.path(name), []byte(text), 0o600))
+	check.NoError(t, os.WriteFile(s.path(name), []byte(text), 0o600))
 }
 
 func (s site) block(kind, url string, lines ...string) string {
@@ -78,7 +79,7 @@ func (s site) run(t *testing.T, block string, use func(*client.Client)) error {
 		return err
 	}
 	one, err := server.New(config, slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn})))
-	check(t, err)
+	check.NoError(t, err)
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
 	done := make(chan error, 1)
@@ -89,7 +90,7 @@ func (s site) run(t *testing.T, block string, use func(*client.Client)) error {
 	case <-one.Started():
 	}
 	admin, err := client.New(client.Config{Address: "unix://" + one.AdminSocket()})
-	check(t, err)
+	check.NoError(t, err)
 	use(admin)
 	stop()
 	return <-done
@@ -115,9 +116,9 @@ func works(t *testing.T, admin *client.Client) {
 	})
 	var snapshot strings.Builder
 	_, err := admin.SaveSnapshot(t.Context(), &snapshot)
-	check(t, err)
+	check.NoError(t, err)
 	_, err = admin.RestoreSnapshot(t.Context(), strings.NewReader(snapshot.String()))
-	check(t, err)
+	check.NoError(t, err)
 }
 
 // TestSecuredEtcd runs a server with TLS, and with no more rights than the documentation names.
@@ -128,7 +129,7 @@ func TestSecuredEtcd(t *testing.T) {
 	launch(t, append(stores.Command(stores.Etcd, s.path("etcd"), s.host, []string{s.host}), "--listen-client-urls", url, "--advertise-client-urls", url,
 		"--cert-file", s.path("pair.pem"), "--key-file", s.path("pair.pem"), "--trusted-ca-file", s.path("roots.pem"), "--client-cert-auth", "--bcrypt-cost", "4")...)
 	root := etcdClient(t, clientv3.Config{Endpoints: []string{url}, TLS: s.tls, Username: "root", Password: "root"})
-	must := func(_ any, err error) { t.Helper(); check(t, err) }
+	must := func(_ any, err error) { t.Helper(); check.NoError(t, err) }
 	for name, password := range map[string]string{"root": "root", "meshd": "hunter2"} {
 		must(root.UserAdd(ctx, name, password))
 		must(root.RoleAdd(ctx, name))
@@ -143,7 +144,7 @@ func TestSecuredEtcd(t *testing.T) {
 	s.refuses(t, s.block(stores.Etcd, url, login), "see user and password_file")
 	s.write(t, "password", "hunter2\n")
 	s.refuses(t, s.block(stores.Etcd, url, login, `prefix = "other"`), "needs readwrite on the prefix")
-	check(t, s.run(t, s.block(stores.Etcd, url, login), func(admin *client.Client) {
+	check.NoError(t, s.run(t, s.block(stores.Etcd, url, login), func(admin *client.Client) {
 		works(t, admin)
 		s.write(t, "password", "hunter3")
 		must(root.UserChangePassword(t.Context(), "meshd", "hunter3")) // ends its tokens
@@ -163,7 +164,7 @@ func TestSecuredConsul(t *testing.T) {
 	s.write(t, "token", "hunter2\n")
 	s.refuses(t, block, "the token in token_file")
 	s.write(t, "token", token+"\n")
-	check(t, s.run(t, block, func(admin *client.Client) { works(t, admin) }))
+	check.NoError(t, s.run(t, block, func(admin *client.Client) { works(t, admin) }))
 }
 
 func (s site) securedConsul(t *testing.T) (url, token string) {
@@ -187,14 +188,14 @@ func (s site) securedConsul(t *testing.T) (url, token string) {
 		tls { https { ca_file = %q, cert_file = %[2]q, key_file = %[2]q, verify_incoming = true } }
 		acl { enabled = true, default_policy = "deny", tokens { initial_management = "root" } }`, s.path("roots.pem"), s.path("pair.pem")))...)
 	root, err := api.NewClient(&api.Config{Address: stores.URL(stores.Consul, s.host), Token: "root"})
-	check(t, err)
+	check.NoError(t, err)
 	rules := fmt.Sprintf(`key_prefix "meshd/" { policy = "write" } session "m%s" { policy = "write" }`, strings.ReplaceAll(s.host, ".", "-"))
 	eventually(t, "Consul takes a policy", func(context.Context) error {
 		_, _, err := root.ACL().PolicyCreate(&api.ACLPolicy{Name: "meshd", Rules: rules}, nil)
 		return err
 	})
 	made, _, err := root.ACL().TokenCreate(&api.ACLToken{Policies: []*api.ACLTokenPolicyLink{{Name: "meshd"}}}, nil)
-	check(t, err)
+	check.NoError(t, err)
 	return "https://" + s.host + ":8501", made.SecretID
 }
 
@@ -207,18 +208,18 @@ func TestLoneServerMigrates(t *testing.T) {
 	}
 	clusters := map[string]bool{}
 	for _, step := range [][2]string{{"", "raft"}, {blocks, "etcd"}, {blocks, "consul"}, {blocks + "bootstrap_expect = 1", "raft"}, {"", "raft"}, {blocks, "consul"}} {
-		check(t, s.run(t, step[0], func(admin *client.Client) {
+		check.NoError(t, s.run(t, step[0], func(admin *client.Client) {
 			_, err := admin.Migrate(t.Context(), step[1])
-			check(t, err)
+			check.NoError(t, err)
 			works(t, admin)
 			status, err := admin.Status(t.Context())
-			check(t, err)
+			check.NoError(t, err)
 			if clusters[status.Cluster] = true; len(clusters) != 1 || status.Members[0].Store != strings.TrimPrefix(step[1], "raft") {
 				t.Errorf("in %s: %+v", step[1], status)
 			}
 		}))
 	}
-	check(t, os.Remove(s.path("data/external-store")))
+	check.NoError(t, os.Remove(s.path("data/external-store")))
 	s.refuses(t, "", `store "consul" is not in the configuration`)
 }
 
@@ -228,11 +229,11 @@ func TestStoreLosesTheState(t *testing.T) {
 	s, etcd := newSite(t), start(t, stores.Etcd)
 	block := fmt.Sprintf("store \"etcd\" { endpoints = [%q] }\nsnapshots { enabled = false }", etcd.urls[0])
 	ref, saved := client.Ref{Kind: client.KindNamespace, Parts: []string{"last"}}, []string{}
-	check(t, s.run(t, block, func(admin *client.Client) {
+	check.NoError(t, s.run(t, block, func(admin *client.Client) {
 		_, err := admin.Put(t.Context(), ref, []byte(`{"name":"last"}`), 0)
-		check(t, err)
+		check.NoError(t, err)
 		_, err = etcd.endpoints(t, "")[0].Write(t.Context(), external.Write{Drop: "meshd/"})
-		check(t, err)
+		check.NoError(t, err)
 		eventually(t, "a snapshot", func(context.Context) error {
 			if saved, _ = filepath.Glob(s.path("data/snapshots/2*")); len(saved) == 0 {
 				return os.ErrNotExist
@@ -241,14 +242,14 @@ func TestStoreLosesTheState(t *testing.T) {
 		})
 	}))
 	s.refuses(t, block, "restore a snapshot")
-	check(t, os.Remove(s.path("data/external-store")))
-	check(t, s.run(t, block, func(admin *client.Client) {
+	check.NoError(t, os.Remove(s.path("data/external-store")))
+	check.NoError(t, s.run(t, block, func(admin *client.Client) {
 		snapshot, err := os.ReadFile(saved[0])
-		check(t, err)
+		check.NoError(t, err)
 		_, err = admin.RestoreSnapshot(t.Context(), strings.NewReader(string(snapshot)))
-		check(t, err)
+		check.NoError(t, err)
 		_, err = admin.Get(t.Context(), ref)
-		check(t, err)
+		check.NoError(t, err)
 	}))
 }
 

@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -28,7 +29,7 @@ func TestKeysWithoutALease(t *testing.T) {
 			copied.Ops = append(copied.Ops, store.Op{Key: key, Value: fmt.Appendf(nil, `{"name":%q,"address":"old:7401","lease":"1234"}`, name)})
 		}
 		_, err := endpoints[0].Write(t.Context(), copied)
-		check(t, err)
+		check.NoError(t, err)
 		e := runAs(t, external.Server{Name: "s", Address: "new:7401"}, endpoints...)
 		fresh(t, e)
 		if servers, leader := e.Servers(); leader != "" || strings.Contains(fmt.Sprint(servers), "old:") {
@@ -49,9 +50,9 @@ func TestALastingConflictIsReported(t *testing.T) {
 	t.Parallel()
 	endpoints := start(t, stores.Consul).endpoints(t, newPrefix())
 	lease, _, err := endpoints[0].Grant(t.Context())
-	check(t, err)
+	check.NoError(t, err)
 	_, err = endpoints[0].Write(t.Context(), external.Write{Ops: []store.Op{{Key: "meta/servers/s", Value: []byte("of another program")}}, Lease: lease})
-	check(t, err)
+	check.NoError(t, err)
 	e := runAs(t, external.Server{Name: "s"}, endpoints...)
 	eventually(t, "the conflict is reported", func(ctx context.Context) error {
 		if err := e.Unregistered(); err != nil && strings.Contains(err.Error(), "holds the key meta/servers/s") {
@@ -67,13 +68,13 @@ func TestEtcdReadsUseNoTransaction(t *testing.T) {
 	r := start(t, stores.Etcd)
 	for _, e := range r.endpoints(t, newPrefix()) {
 		_, err := e.Read(t.Context(), "g/", "meta/")
-		check(t, err)
+		check.NoError(t, err)
 	}
 	response, err := http.Get(r.urls[0] + "/metrics")
-	check(t, err)
+	check.NoError(t, err)
 	defer response.Body.Close() //nolint:errcheck // only read
 	metrics, err := io.ReadAll(response.Body)
-	check(t, err)
+	check.NoError(t, err)
 	for method, want := range map[string]string{"Txn": "0", "Range": "2"} {
 		got := regexp.MustCompile(`grpc_server_started_total\{grpc_method="` + method + `".*\} (\d+)`).FindSubmatch(metrics)
 		if got == nil || string(got[1]) != want {
@@ -115,5 +116,5 @@ func TestConsulIgnoresTokensOfTheEnvironment(t *testing.T) {
 	}))
 	t.Cleanup(s.Close)
 	_, err := running{stores.Consul, []string{s.URL}}.endpoints(t, "p/")[0].Read(t.Context(), "meta/")
-	check(t, err)
+	check.NoError(t, err)
 }

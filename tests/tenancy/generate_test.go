@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // A team owns the namespace team-X, and the other names that begin with "X-".
@@ -50,7 +51,7 @@ func (t team) in(kind client.Kind, name, fields string) resource {
 }
 
 func intention(source, destination, terms string) resource {
-	return resource{Ref: client.IntentionRef(must(intentions.ParseKey(source, destination))), spec: object(fmt.Sprintf(`"source":%q,"destination":%q`, source, destination), terms)}
+	return resource{Ref: client.IntentionRef(check.Must(intentions.ParseKey(source, destination))), spec: object(fmt.Sprintf(`"source":%q,"destination":%q`, source, destination), terms)}
 }
 
 // onboarding is what the operator writes for a team. The policy is the one in docs/reference/access.md.
@@ -116,7 +117,7 @@ func (g generator) jwt() string {
 
 // keys is a JSON string with a key set. Its key is the base point of P-256.
 func keys(use string) string {
-	return string(must(json.Marshal(`{"keys":[{"kty":"EC","crv":"P-256","kid":"1","use":"` + use + `",` +
+	return string(check.Must(json.Marshal(`{"keys":[{"kty":"EC","crv":"P-256","kid":"1","use":"` + use + `",` +
 		`"x":"axfR8uEsQkf4vOblY6RA8ncDfYEt6zOg9KE5RdiYwpY","y":"T-NC4v4af5uO5-tKfA-eFivOM1drMV7Oy7ZAaDe_UfU"}]}`)))
 }
 
@@ -261,7 +262,7 @@ func (g generator) set() step {
 	}
 	req := request(all)
 	req.Set, req.Prune = string(g.owner())+"-main", true
-	return step{string(client.KindSet), "apply --prune " + string(must(json.Marshal(req))), func(m *mesh, n *tenant) error {
+	return step{string(client.KindSet), "apply --prune " + string(check.Must(json.Marshal(req))), func(m *mesh, n *tenant) error {
 		_, err := n.Apply(m.t.Context(), req)
 		return err
 	}}
@@ -283,7 +284,7 @@ func (g generator) operations() []step {
 	return []step{
 		g.set(),
 		g.set(),
-		{string(client.KindInstance), "register " + string(must(json.Marshal(running[5:]))), func(m *mesh, n *tenant) error { return m.register(n.team, running) }},
+		{string(client.KindInstance), "register " + string(check.Must(json.Marshal(running[5:]))), func(m *mesh, n *tenant) error { return m.register(n.team, running) }},
 		{"join token", "join token for " + node.Name(), func(m *mesh, n *tenant) error {
 			_, err := n.JoinToken(m.t.Context(), client.JoinTokenRequest{Node: node.Name(), Services: []string{api.String()}})
 			return err

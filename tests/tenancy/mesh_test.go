@@ -26,6 +26,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
@@ -54,19 +55,12 @@ type tenant struct {
 	definitions []catalog.Definition
 }
 
-func must[V any](v V, err error) V {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 // newMesh creates the namespaces of both teams, and gives those in active a token and a host.
 func newMesh(t *testing.T, active ...team) *mesh {
 	t.Helper()
-	listener := must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
+	listener := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
 	config := server.Config{TrustDomain: trustDomain, Name: "s1", Advertise: "127.0.0.1", DataDir: filepath.Join(t.TempDir(), "s"), Listener: listener}
-	s := must(server.New(config, slog.New(slog.DiscardHandler)))
+	s := check.Must(server.New(config, slog.New(slog.DiscardHandler)))
 	done := make(chan error, 1)
 	go func() { done <- s.Run(t.Context()) }()
 	select {
@@ -81,10 +75,10 @@ func newMesh(t *testing.T, active ...team) *mesh {
 	})
 	m := &mesh{t: t, address: s.Address(), tenants: map[team]*tenant{}}
 	m.operator = m.connect(client.Config{Address: "unix://" + s.AdminSocket()})
-	m.roots = must(m.operator.Roots(t.Context()))
+	m.roots = check.Must(m.operator.Roots(t.Context()))
 	m.check(m.apply(m.operator, slices.Concat(teamA.onboarding(), teamB.onboarding())...))
 	for _, one := range active {
-		token := must(m.operator.CreateToken(t.Context(), client.TokenRequest{Policies: []string{one.namespace()}}))
+		token := check.Must(m.operator.CreateToken(t.Context(), client.TokenRequest{Policies: []string{one.namespace()}}))
 		m.tenants[one] = &tenant{team: one, Client: m.connect(client.Config{Address: m.address, Roots: m.roots, Token: ca.NewSecret([]byte(token.Secret))})}
 		m.join(m.tenants[one])
 		m.check(m.register(one, one.definitions()))
@@ -101,7 +95,7 @@ func (m *mesh) check(err error) {
 
 func (m *mesh) connect(config client.Config) *client.Client {
 	config.Timeout = patience
-	c := must(client.New(config))
+	c := check.Must(client.New(config))
 	m.t.Cleanup(c.CloseIdleConnections)
 	return c
 }
@@ -124,19 +118,19 @@ func (m *mesh) join(n *tenant) {
 	dial := func(config *tls.Config) (*grpc.ClientConn, error) {
 		return grpc.NewClient("passthrough:///"+m.address, grpc.WithTransportCredentials(credentials.NewTLS(config)))
 	}
-	token := must(ca.ParseJoinToken(must(n.JoinToken(ctx, client.JoinTokenRequest{Node: node})).Token))
-	key := must(ca.GenerateKey())
-	first := must(dial(ca.PinnedConfig(token.Roots, meshpb.ServerName, []string{"h2"})))
-	joined := must(meshpb.NewMeshClient(first).Join(ctx, &meshpb.JoinRequest{
-		Secret: token.Secret.Reveal(), Csr: must(ca.NewCSR(key)), Node: node, FeatureLevel: catalog.FeatureLevel,
+	token := check.Must(ca.ParseJoinToken(check.Must(n.JoinToken(ctx, client.JoinTokenRequest{Node: node})).Token))
+	key := check.Must(ca.GenerateKey())
+	first := check.Must(dial(ca.PinnedConfig(token.Roots, meshpb.ServerName, []string{"h2"})))
+	joined := check.Must(meshpb.NewMeshClient(first).Join(ctx, &meshpb.JoinRequest{
+		Secret: token.Secret.Reveal(), Csr: check.Must(ca.NewCSR(key)), Node: node, FeatureLevel: catalog.FeatureLevel,
 	}))
 	m.check(first.Close())
-	leaf := must(ca.NewLeaf(must(ca.ParseChain(joined.GetChain())), key))
+	leaf := check.Must(ca.NewLeaf(check.Must(ca.ParseChain(joined.GetChain())), key))
 	identity := ca.ClientConfig(ca.ClientOptions{
 		Leaf: func() (*tls.Certificate, error) { return leaf.TLS(), nil }, Bundle: func() ca.Bundle { return m.roots },
 		Accept: ca.ExpectKind(trustDomain, spiffe.KindServer), ServerName: meshpb.ServerName, ALPN: []string{"h2"},
 	})
-	conn := must(dial(identity))
+	conn := check.Must(dial(identity))
 	n.agent = meshpb.NewMeshClient(conn)
 	n.view = view.New(view.Config{
 		Log: slog.New(slog.DiscardHandler), Servers: func() []string { return []string{m.address} },
@@ -172,10 +166,10 @@ func (m *mesh) register(one team, definitions []catalog.Definition) error {
 	for _, d := range definitions {
 		services = append(services, source.Service{Definition: d.WithDefaults()})
 	}
-	all := must(registry.Registrations(services, one.host(), "", one.meshAddress(), func(source.Service) catalog.InstanceStatus {
+	all := check.Must(registry.Registrations(services, one.host(), "", one.meshAddress(), func(source.Service) catalog.InstanceStatus {
 		return catalog.InstanceStatus{Health: catalog.HealthPassing}
 	}))
-	if refusals := must(n.agent.Register(m.t.Context(), &meshpb.RegisterRequest{Registrations: all})).GetRefusals(); len(refusals) > 0 {
+	if refusals := check.Must(n.agent.Register(m.t.Context(), &meshpb.RegisterRequest{Registrations: all})).GetRefusals(); len(refusals) > 0 {
 		return fmt.Errorf("refused: %s", refusals[0].GetReason())
 	}
 	return nil

@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // rounds is how often each team uses every feature.
@@ -187,7 +188,7 @@ func (r *run) replaceTeamA() {
 	for _, m := range []*mesh{r.shared, r.alone} {
 		all := []client.Ref{{Kind: client.KindNamespace, Parts: []string{teamA.namespace()}}}
 		for _, kind := range client.Kinds() {
-			for _, item := range must(m.operator.List(ctx, kind, client.Selection{})).Items {
+			for _, item := range check.Must(m.operator.List(ctx, kind, client.Selection{})).Items {
 				if parts := item.Ref.Parts; len(parts) > 1 && parts[0] == teamA.namespace() || kind == client.KindEgress && parts[0] == "a.example.com" {
 					all = append(all, item.Ref)
 				}
@@ -203,7 +204,7 @@ func (r *run) replaceTeamA() {
 	config, _ := r.shared.plan(r.shared.settled())
 	for _, p := range config.Policies {
 		for _, name := range []string{"web", "edge", "api"} {
-			d := must(p.Compile(trustDomain)).Decide(intentions.Request{
+			d := check.Must(p.Compile(trustDomain)).Decide(intentions.Request{
 				Source: spiffe.Service(trustDomain, teamA.namespace(), name), Destination: p.Service, Port: catalog.DefaultPort, Now: time.Now(),
 				HTTP: &intentions.HTTPRequest{Method: "GET", Path: "/v1/", AnyToken: true},
 			})
@@ -258,8 +259,8 @@ func (m *mesh) sight(seen *view.Snapshot) (out map[string]any) {
 	for key, item := range steady(seen).Items(view.Instances(teamB.service("api"))) {
 		instances[key] = string(item)
 	}
-	access := must(m.tenants[teamB].Check(m.t.Context(), client.AccessRequest{Source: "team-b/web", Destination: "team-b/api", Method: "GET", Path: "/v1/"}))
-	text := must(json.Marshal(map[string]any{"plan": config, "problems": problems, "dns": instances, "allowed": access.Allowed, "reason": access.Reason}))
+	access := check.Must(m.tenants[teamB].Check(m.t.Context(), client.AccessRequest{Source: "team-b/web", Destination: "team-b/api", Method: "GET", Path: "/v1/"}))
+	text := check.Must(json.Marshal(map[string]any{"plan": config, "problems": problems, "dns": instances, "allowed": access.Allowed, "reason": access.Reason}))
 	m.check(json.Unmarshal(timestamps.ReplaceAll(text, []byte("TIME")), &out))
 	withoutCallsToA(out)
 	return out

@@ -28,6 +28,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/oidc/oidctest"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -65,13 +66,6 @@ func run(m *testing.M) (err error) {
 	return nil
 }
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 type mesh struct {
 	t       *testing.T
 	net     *machines.Network
@@ -107,11 +101,11 @@ oidc {
 
 // provider offers a stand-in for an identity provider on the bridge, and returns its block of server.hcl.
 func (m *mesh) provider() string {
-	standIn := must(oidctest.Start(m.t.TempDir()))
+	standIn := check.Must(oidctest.Start(m.t.TempDir()))
 	standIn.Close() // no host can reach its own address
 	c := &x509.Certificate{SerialNumber: big.NewInt(1), IPAddresses: []net.IP{{10, 77, 0, 1}}, NotBefore: time.Now(), NotAfter: time.Now().Add(time.Hour)}
-	s := &httptest.Server{Listener: must(net.Listen("tcp", "10.77.0.1:0")), Config: &http.Server{Handler: standIn}, TLS: &tls.Config{
-		Certificates: []tls.Certificate{{Certificate: [][]byte{must(x509.CreateCertificate(rand.Reader, c, c, m.key.Public(), m.key))}, PrivateKey: m.key}},
+	s := &httptest.Server{Listener: check.Must(net.Listen("tcp", "10.77.0.1:0")), Config: &http.Server{Handler: standIn}, TLS: &tls.Config{
+		Certificates: []tls.Certificate{{Certificate: [][]byte{check.Must(x509.CreateCertificate(rand.Reader, c, c, m.key.Public(), m.key))}, PrivateKey: m.key}},
 	}}
 	s.StartTLS()
 	m.t.Cleanup(s.Close)
@@ -120,20 +114,20 @@ func (m *mesh) provider() string {
 
 func newMesh(t *testing.T, servers int) *mesh {
 	t.Helper()
-	m := &mesh{t: t, net: machines.NewLocalNetwork(t, bin), key: must(ca.GenerateKey())}
+	m := &mesh{t: t, net: machines.NewLocalNetwork(t, bin), key: check.Must(ca.GenerateKey())}
 	for i := range servers {
 		m.servers = append(m.servers, m.net.Host(t, fmt.Sprint("s", i+1)))
 	}
 	first, oidc := m.servers[0], m.provider()
 	m.meshctl("operator", "keygen", first.Path("cluster.key"))
 	first.Write(adminToken, 0o600, "bootstrap.token")
-	first.Write(string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: must(x509.MarshalPKCS8PrivateKey(m.key))})), 0o600, "ui.key")
+	first.Write(string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: check.Must(x509.MarshalPKCS8PrivateKey(m.key))})), 0o600, "ui.key")
 	for _, h := range m.servers {
 		m.certify(h, 60*24*time.Hour)
 		h.Write(fmt.Sprintf(serverConfig, first.Dir, h.Name, h.Dir, h.Address, servers, m.addresses())+oidc, 0o600, "server.hcl")
 		m.daemons = append(m.daemons, startServer(h))
 	}
-	machines.Eventually(t, time.Minute, "the servers answer", func() string {
+	check.Within(t, time.Minute, "the servers answer", func() string {
 		return first.Run("meshctl", "--addr", m.admin(), "get", "namespaces").Stderr
 	})
 	return m
@@ -156,7 +150,7 @@ func (m *mesh) addresses() string {
 // certify gives a server a certificate for browsers that has so much time left.
 func (m *mesh) certify(h *machines.Host, left time.Duration) {
 	c := &x509.Certificate{SerialNumber: big.NewInt(int64(left)), DNSNames: []string{domain}, NotBefore: time.Now().AddDate(0, -1, 0), NotAfter: time.Now().Add(left)}
-	der := must(x509.CreateCertificate(rand.Reader, c, c, m.key.Public(), m.key))
+	der := check.Must(x509.CreateCertificate(rand.Reader, c, c, m.key.Public(), m.key))
 	h.Write(string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})), 0o644, "ui.crt")
 }
 
@@ -197,7 +191,7 @@ func (m *mesh) join(h *machines.Host, services string) {
 // browse runs a script against the mesh.
 func (m *mesh) browse(script string, env ...string) {
 	m.t.Helper()
-	pin := sha256.Sum256(must(x509.MarshalPKIXPublicKey(m.key.Public())))
+	pin := sha256.Sum256(check.Must(x509.MarshalPKIXPublicKey(m.key.Public())))
 	runScript(m.t, script, append(env,
 		"SERVER="+m.servers[0].Address, "PIN="+base64.StdEncoding.EncodeToString(pin[:]), "TOKEN="+adminToken,
 		"MESH_ADDR="+m.admin(), "PATH="+bin+":"+os.Getenv("PATH"))...)

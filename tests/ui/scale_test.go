@@ -14,7 +14,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
-	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const services, namespaces, callees = 2000, 20, 5
@@ -42,7 +42,7 @@ func TestScale(t *testing.T) {
 	if err := os.Mkdir(h.Path("agent"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	store := must(flowstore.Open(h.Path("agent", "flows"), slog.New(slog.DiscardHandler), now))
+	store := check.Must(flowstore.Open(h.Path("agent", "flows"), slog.New(slog.DiscardHandler), now))
 	for round := range 3 {
 		at := now.Add(time.Duration(2*round-6) * time.Minute).Unix()
 		store.Add(tally.Batch{Session: "made-up", Seq: uint64(round + 1), Time: at, Table: edges(at, round).Encode()})
@@ -57,7 +57,7 @@ func TestScale(t *testing.T) {
     protocol = "http"
   }
 }`)
-	machines.Eventually(t, time.Minute, "the host has joined", func() string {
+	check.Within(t, time.Minute, "the host has joined", func() string {
 		if out := m.meshctl("instances", "-A"); !strings.Contains(out, "vm-1") {
 			return "no instance: " + out
 		}

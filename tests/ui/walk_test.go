@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -70,7 +71,7 @@ func caller(h *machines.Host) func(request string) string {
 	}}
 	return func(request string) string {
 		method, target, _ := strings.Cut(request, " ")
-		resp, err := c.Do(must(http.NewRequest(method, "http://127.0.0.1:"+target, nil)))
+		resp, err := c.Do(check.Must(http.NewRequest(method, "http://127.0.0.1:"+target, nil)))
 		if err != nil {
 			return err.Error()
 		}
@@ -82,7 +83,7 @@ func caller(h *machines.Host) func(request string) string {
 // keepCalling waits until a request passes, and then repeats it until the test ends.
 func keepCalling(t *testing.T, call func(string) string, request string, perSecond int) {
 	t.Helper()
-	machines.Eventually(t, time.Minute, request+" passes", func() string { return strings.TrimPrefix(call(request), "200") })
+	check.Within(t, time.Minute, request+" passes", func() string { return strings.TrimPrefix(call(request), "200") })
 	var calls sync.WaitGroup
 	t.Cleanup(calls.Wait)
 	calls.Go(func() {
@@ -103,7 +104,7 @@ func TestWalk(t *testing.T) {
 	_, replica := m.backend("vm-5", 0, fmt.Sprintf(backend, "db", "16", ""))
 	front := m.net.Host(t, "vm-1")
 	m.join(front, callers)
-	machines.Eventually(t, time.Minute, "all instances are healthy", func() string {
+	check.Within(t, time.Minute, "all instances are healthy", func() string {
 		if out := m.meshctl("instances", "-A"); strings.Count(out, "passing") < 6 {
 			return out
 		}

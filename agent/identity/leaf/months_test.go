@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca/builtin"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // servers stands in for the way to the servers. The authority behind it is the real one.
@@ -32,15 +33,8 @@ func (s *servers) Sign(ctx context.Context, req *meshpb.SignRequest, _ ...grpc.C
 		return nil, errors.New("away")
 	}
 	s.signed.Add(1)
-	chain, err := authority.Sign(ctx, ca.SignRequest{ID: must(spiffe.Parse(req.GetId())), PublicKey: must(ca.PublicKeyFromCSR(req.GetCsr()))})
+	chain, err := authority.Sign(ctx, ca.SignRequest{ID: check.Must(spiffe.Parse(req.GetId())), PublicKey: check.Must(ca.PublicKeyFromCSR(req.GetCsr()))})
 	return &meshpb.SignResponse{Chain: chain.DER()}, err
-}
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
 }
 
 // Every outage begins at the worst moment, just before a renewal, and the agent restarts in it.
@@ -50,9 +44,9 @@ func TestNinetyDays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const day = 24 * time.Hour
 		key, s, ids := ca.GenerateClusterKey(), &servers{}, []spiffe.ID{web, api, node}
-		stored := must(builtin.Create(key, web.TrustDomain, time.Now().Add(-150*day))) // its intermediate becomes due
-		authority := must(builtin.Open(stored, key, builtin.Config{}))
-		roots := must(authority.Roots(t.Context()))
+		stored := check.Must(builtin.Create(key, web.TrustDomain, time.Now().Add(-150*day))) // its intermediate becomes due
+		authority := check.Must(builtin.Open(stored, key, builtin.Config{}))
+		roots := check.Must(authority.Roots(t.Context()))
 		s.authority.Store(authority)
 		var m *leaf.Manager
 		stop := func() {}
@@ -62,7 +56,7 @@ func TestNinetyDays(t *testing.T) {
 				Log: slog.New(slog.DiscardHandler), Dir: dir, Bundle: func() ca.Bundle { return roots },
 				Client: func() (meshpb.MeshClient, <-chan struct{}) { return s, nil },
 			})
-			must(0, m.Load())
+			check.Must(0, m.Load())
 			m.Want(ids)
 			ctx, cancel := context.WithCancel(t.Context())
 			stop = cancel
@@ -97,8 +91,8 @@ func TestNinetyDays(t *testing.T) {
 			restart()
 			pass(5 * time.Hour)
 			renewed, _, err := builtin.Renew(stored, key, time.Now())
-			stored = must(renewed, err)
-			s.authority.Store(must(builtin.Open(stored, key, builtin.Config{})))
+			stored = check.Must(renewed, err)
+			s.authority.Store(check.Must(builtin.Open(stored, key, builtin.Config{})))
 		}
 		t.Logf("%d days, %d outages of 10 h, %d leaves of %d intermediates: no gap; the least life left was %s",
 			time.Since(began)/day, outages, s.signed.Load(), len(issuers), least.Round(time.Minute))

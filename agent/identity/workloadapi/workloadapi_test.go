@@ -37,6 +37,7 @@ import (
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const (
@@ -44,14 +45,6 @@ const (
 	foreign = "other.example.org"
 	webID   = "spiffe://" + home + "/ns/default/svc/web"
 )
-
-// must is for what fails only if the test itself is wrong.
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
 
 // host serves the API to the test's own process. It also stands in for the server that signs.
 type host struct {
@@ -67,22 +60,22 @@ type host struct {
 }
 
 func (h *host) SignJWT(_ context.Context, req *meshpb.SignJWTRequest, _ ...grpc.CallOption) (*meshpb.SignJWTResponse, error) {
-	r := svid.Request{ID: must(spiffe.Parse(req.GetId())), Audience: req.GetAudience(), TTL: time.Duration(req.GetTtlSeconds()) * time.Second}
-	return &meshpb.SignJWTResponse{Token: must(r.Sign(h.key, "ours", time.Now()))}, status.Error(codes.Code(h.refusal.Load()), "no")
+	r := svid.Request{ID: check.Must(spiffe.Parse(req.GetId())), Audience: req.GetAudience(), TTL: time.Duration(req.GetTtlSeconds()) * time.Second}
+	return &meshpb.SignJWTResponse{Token: check.Must(r.Sign(h.key, "ours", time.Now()))}, status.Error(codes.Code(h.refusal.Load()), "no")
 }
 
 func newHost(t *testing.T) *host {
 	t.Helper()
 	h := &host{
-		socket: filepath.Join(t.TempDir(), "s"), authority: must(agenttest.NewAuthority()),
-		key: must(ca.GenerateKey()), foreignKey: must(ca.GenerateKey()), keyID: "ours",
+		socket: filepath.Join(t.TempDir(), "s"), authority: check.Must(agenttest.NewAuthority()),
+		key: check.Must(ca.GenerateKey()), foreignKey: check.Must(ca.GenerateKey()), keyID: "ours",
 	}
 	h.server = workloadapi.New(workloadapi.Config{}, func() (meshpb.MeshClient, <-chan struct{}) { return h, nil }, slog.New(slog.DiscardHandler))
-	listener, done := must(net.Listen("unix", h.socket)), make(chan error, 1)
+	listener, done := check.Must(net.Listen("unix", h.socket)), make(chan error, 1)
 	go func() { done <- h.server.Run(t.Context(), listener) }()
 	h.set(h.workload("web", me()))
-	conn := must(grpc.NewClient("unix://"+h.socket, grpc.WithTransportCredentials(insecure.NewCredentials())))
-	h.client, h.raw = must(gospiffe.New(t.Context(), gospiffe.WithAddr("unix://"+h.socket))), workload.NewSpiffeWorkloadAPIClient(conn)
+	conn := check.Must(grpc.NewClient("unix://"+h.socket, grpc.WithTransportCredentials(insecure.NewCredentials())))
+	h.client, h.raw = check.Must(gospiffe.New(t.Context(), gospiffe.WithAddr("unix://"+h.socket))), workload.NewSpiffeWorkloadAPIClient(conn)
 	t.Cleanup(func() {
 		_, _ = h.client.Close(), conn.Close()
 		if err := <-done; err != nil {
@@ -100,12 +93,12 @@ func withHeader(ctx context.Context) context.Context {
 
 func (h *host) workload(name string, processes proxy.Workload) workloadapi.Workload {
 	id := spiffe.Service(home, "default", name)
-	return workloadapi.Workload{ID: id, Processes: processes, Leaf: must(h.authority.Leaf(id, time.Hour))}
+	return workloadapi.Workload{ID: id, Processes: processes, Leaf: check.Must(h.authority.Leaf(id, time.Hour))}
 }
 
 func (h *host) set(all ...workloadapi.Workload) {
 	h.server.Set(workloadapi.State{TrustDomain: home, Workloads: all, Bundles: svid.Bundles{
-		home:    {Roots: must(h.authority.Bundle()).Roots(home), JWTKeys: []jose.JSONWebKey{{Key: h.key.Public(), KeyID: h.keyID}}},
+		home:    {Roots: check.Must(h.authority.Bundle()).Roots(home), JWTKeys: []jose.JSONWebKey{{Key: h.key.Public(), KeyID: h.keyID}}},
 		foreign: {JWTKeys: []jose.JSONWebKey{{Key: h.foreignKey.Public(), KeyID: "theirs"}}},
 	}})
 }
@@ -113,7 +106,7 @@ func (h *host) set(all ...workloadapi.Workload) {
 func TestAttestation(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	stranger, program := new(uint32(os.Geteuid()+1)), must(os.Executable())
+	stranger, program := new(uint32(os.Geteuid()+1)), check.Must(os.Executable())
 	others := []workloadapi.Workload{
 		h.workload("undeclared", proxy.Workload{}),
 		h.workload("other-user", proxy.Workload{User: stranger, Path: program}),
@@ -123,7 +116,7 @@ func TestAttestation(t *testing.T) {
 	}
 	h.set(append(others, h.workload("user", me()), h.workload("user", me()), h.workload("path", proxy.Workload{Path: program}),
 		h.workload("container", proxy.Workload{Cgroups: procnet.Cgroups(os.Getpid())}))...)
-	got, hints := must(h.client.FetchX509Context(t.Context())), []string{}
+	got, hints := check.Must(h.client.FetchX509Context(t.Context())), []string{}
 	for _, one := range got.SVIDs {
 		if _, _, err := x509svid.Verify(one.Certificates, got.Bundles); err != nil {
 			t.Error(err)
@@ -154,11 +147,11 @@ func TestAttestation(t *testing.T) {
 func TestStream(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	stream := must(h.raw.FetchX509SVID(withHeader(t.Context()), &workload.X509SVIDRequest{}))
-	must(stream.Recv())
+	stream := check.Must(h.raw.FetchX509SVID(withHeader(t.Context()), &workload.X509SVIDRequest{}))
+	check.Must(stream.Recv())
 	renewed := h.workload("web", me())
 	h.set(renewed)
-	if got := must(stream.Recv()).GetSvids()[0].GetX509Svid(); string(got) != string(renewed.Leaf.Chain()[0].Raw) {
+	if got := check.Must(stream.Recv()).GetSvids()[0].GetX509Svid(); string(got) != string(renewed.Leaf.Chain()[0].Raw) {
 		t.Error("the stream has not sent the renewed leaf")
 	}
 	h.set(renewed, h.workload("news-for-others", proxy.Workload{}))
@@ -166,7 +159,7 @@ func TestStream(t *testing.T) {
 	if _, err := stream.Recv(); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("after its service has gone: %v", err)
 	}
-	renewed.Leaf = must(h.authority.Leaf(renewed.ID, -time.Second))
+	renewed.Leaf = check.Must(h.authority.Leaf(renewed.ID, -time.Second))
 	h.set(renewed, h.workload("second", me()))
 	if _, err := h.client.FetchX509SVID(t.Context()); status.Code(err) != codes.Unavailable {
 		t.Errorf("with an expired leaf: %v", err)
@@ -176,10 +169,10 @@ func TestStream(t *testing.T) {
 func TestStrangersLockNobodyOut(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	must(h.client.FetchX509SVID(t.Context())) // so that this connection is no stranger's
+	check.Must(h.client.FetchX509SVID(t.Context())) // so that this connection is no stranger's
 	h.set()
 	for i := range 65 {
-		c := must(net.Dial("unix", h.socket))
+		c := check.Must(net.Dial("unix", h.socket))
 		t.Cleanup(func() { _ = c.Close() })
 		_, _ = c.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"))
 		if _, err := c.Read(make([]byte, 1)); (err == nil) != (i < 64) {
@@ -195,7 +188,7 @@ func TestStrangersLockNobodyOut(t *testing.T) {
 func TestAContainerAsksBeforeItIsKnown(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	must(h.client.FetchX509SVID(t.Context())) // so that this connection is no stranger's
+	check.Must(h.client.FetchX509SVID(t.Context())) // so that this connection is no stranger's
 	web, answer := h.workload("web", me()), make(chan error, 1)
 	h.server.Set(workloadapi.State{TrustDomain: home, Lags: true})
 	go func() {
@@ -225,7 +218,7 @@ func TestTokens(t *testing.T) {
 		return got.Marshal()
 	}
 	first := fetch("api", codes.OK)
-	if got, err := jwtsvid.ParseAndValidate(first, must(h.client.FetchJWTBundles(t.Context())), []string{"api"}); err != nil || got.ID.String() != webID {
+	if got, err := jwtsvid.ParseAndValidate(first, check.Must(h.client.FetchJWTBundles(t.Context())), []string{"api"}); err != nil || got.ID.String() != webID {
 		t.Errorf("%v, %v", got, err)
 	}
 	for _, audience := range []string{"", "a\nb", strings.Repeat("a", 2000)} {
@@ -261,7 +254,7 @@ func TestBadJWTs(t *testing.T) {
 		for k, v := range header {
 			options.WithHeader(jose.HeaderKey(k), v)
 		}
-		return must(jwt.Signed(must(jose.NewSigner(jose.SigningKey{Algorithm: alg, Key: key}, options))).Claims(claims).Serialize())
+		return check.Must(jwt.Signed(check.Must(jose.NewSigner(jose.SigningKey{Algorithm: alg, Key: key}, options))).Claims(claims).Serialize())
 	}
 	kid := fields{"kid": "ours"}
 	ours := func(change fields) string { return sign(jose.ES256, h.key, kid, change) }
@@ -274,14 +267,14 @@ func TestBadJWTs(t *testing.T) {
 			t.Errorf("a good token of %s: %v, %v", id, got, err)
 		}
 	}
-	parts, stranger := strings.Split(ours(nil), "."), must(ca.GenerateKey())
+	parts, stranger := strings.Split(ours(nil), "."), check.Must(ca.GenerateKey())
 	bad := map[string]string{
 		"alg none":                        base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"none","kid":"ours"}`)) + "." + parts[1] + ".",
-		"HS256 under the public key":      sign(jose.HS256, must(x509.MarshalPKIXPublicKey(h.key.Public())), kid, nil),
+		"HS256 under the public key":      sign(jose.HS256, check.Must(x509.MarshalPKIXPublicKey(h.key.Public())), kid, nil),
 		"no signature":                    parts[0] + "." + parts[1] + ".",
 		"a signature of zeros":            parts[0] + "." + parts[1] + "." + strings.Repeat("A", 86),
 		"other claims":                    parts[0] + "." + strings.Split(ours(fields{"admin": true}), ".")[1] + "." + parts[2],
-		"JSON serialization":              must(jose.ParseSignedCompact(ours(nil), []jose.SignatureAlgorithm{jose.ES256})).FullSerialize(),
+		"JSON serialization":              check.Must(jose.ParseSignedCompact(ours(nil), []jose.SignatureAlgorithm{jose.ES256})).FullSerialize(),
 		"another audience":                ours(fields{"aud": "API"}),
 		"no audience":                     ours(fields{"aud": []string{}}),
 		"just expired":                    ours(fields{"exp": time.Now().Unix() - 1}),

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/cluster/transport"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestCheckJoin(t *testing.T) {
@@ -146,7 +147,7 @@ func TestFoundingByDNS(t *testing.T) {
 			name: fmt.Sprintf("srv-%d", i+1), key: key, expect: 3, join: []string{"_mesh._tcp.mesh.test"}, listener: l, resolver: resolver,
 		}))
 	}
-	until(t, "it says what it misses", func() bool {
+	check.Eventually(t, "it says what it misses", func() bool {
 		return hosts[0].logs.Waiting() == "3 servers: have srv-1; _mesh._tcp.mesh.test: no such name"
 	})
 	var found []int

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // pair is two servers of one cluster.
@@ -58,7 +59,7 @@ func TestForward(t *testing.T) {
 			return nil, fmt.Errorf("%w, it was wrapped: %w", store.ErrUnknownOutcome, store.ErrNoLeader)
 		}
 	}
-	until(t, "a write is forwarded", func() bool { // a busy machine may take longer to connect than a write waits
+	check.Eventually(t, "a write is forwarded", func() bool { // a busy machine may take longer to connect than a write waits
 		reply, err := b.Forward(t.Context(), a.id, a.address, []byte("write"))
 		if err != nil && !errors.Is(err, store.ErrNoLeader) || err == nil && string(reply) != "written" {
 			t.Fatalf("forward: %q, %v", reply, err)
@@ -148,7 +149,7 @@ func TestDrain(t *testing.T) {
 		a.stop()
 		close(stopped)
 	}()
-	until(t, "the port is closed", func() bool {
+	check.Eventually(t, "the port is closed", func() bool {
 		conn, err := net.Dial("tcp", a.address)
 		if err == nil {
 			_ = conn.Close()
@@ -258,8 +259,8 @@ func TestStrangers(t *testing.T) {
 	w, key := newWorld(), ca.GenerateClusterKey()
 	h := start(t, w, setup{name: "srv-1", key: key, expect: 3})
 	other := start(t, newWorld(), setup{name: "srv-2", key: ca.GenerateClusterKey(), expect: 3, join: []string{h.address}})
-	until(t, "the stranger says why", func() bool { return strings.Contains(other.logs.Waiting(), "was not admitted by our cluster key") })
-	until(t, "and the server says so too", func() bool {
+	check.Eventually(t, "the stranger says why", func() bool { return strings.Contains(other.logs.Waiting(), "was not admitted by our cluster key") })
+	check.Eventually(t, "and the server says so too", func() bool {
 		return strings.Contains(h.logs.String(), "is its cluster_key_file or trust_domain another one")
 	})
 
@@ -286,7 +287,7 @@ func TestStrangers(t *testing.T) {
 			want = id.String() + " was not admitted by our cluster key"
 		}
 		// The stranger has its alert before the server has written the line.
-		until(t, "it is logged that "+want, func() bool { return strings.Contains(h.logs.String(), want) })
+		check.Eventually(t, "it is logged that "+want, func() bool { return strings.Contains(h.logs.String(), want) })
 	}
 	conn, err := net.Dial("tcp", h.address)
 	if err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var _ transport.Cluster = (*raftstore.Engine)(nil)
@@ -140,7 +141,7 @@ func TestThreeRealServers(t *testing.T) {
 		}
 		return -1
 	}
-	until(t, "somebody leads", func() bool { return leader() >= 0 })
+	check.Eventually(t, "somebody leads", func() bool { return leader() >= 0 })
 
 	old := leader()
 	nodes[old].stop()
@@ -152,14 +153,14 @@ func TestThreeRealServers(t *testing.T) {
 	nodes[lost].stop()
 	before := nodes[lost].id
 	run(lost, fmt.Sprint("second-", lost)) // an empty directory
-	until(t, "the server without a state is taken: it waits for "+nodes[lost].logs.Waiting(), func() bool { return nodes[lost].engine.Member() })
+	check.Eventually(t, "the server without a state is taken: it waits for "+nodes[lost].logs.Waiting(), func() bool { return nodes[lost].engine.Member() })
 	if nodes[lost].id == before {
 		t.Fatal("a server that lost its state has the same ID")
 	}
 	writeAll(-1)
 
 	run(3, "first-3")
-	until(t, "the fourth is taken: it waits for "+nodes[3].logs.Waiting(), func() bool { return nodes[3].engine.Member() })
+	check.Eventually(t, "the fourth is taken: it waits for "+nodes[3].logs.Waiting(), func() bool { return nodes[3].engine.Member() })
 	writeAll(-1)
 	servers := nodes[3].engine.Servers()
 	if len(servers) != 4 {
@@ -197,7 +198,7 @@ func TestRemovedWhileAway(t *testing.T) {
 	}
 	at := nodes[0].write(t, "key-0")
 	for _, n := range nodes {
-		until(t, n.id+" has the first key", func() bool {
+		check.Eventually(t, n.id+" has the first key", func() bool {
 			p, err := n.engine.Barrier(t.Context())
 			return err == nil && p.Revision >= at.Revision
 		})
@@ -209,7 +210,7 @@ func TestRemovedWhileAway(t *testing.T) {
 		}
 	}
 	removed := map[string]bool{}
-	until(t, "both are removed", func() bool {
+	check.Eventually(t, "both are removed", func() bool {
 		for _, n := range nodes[:3] {
 			for _, gone := range nodes[3:] {
 				if n.engine.Leading() && n.engine.Remove(t.Context(), gone.id) == nil {
@@ -234,7 +235,7 @@ func TestRemovedWhileAway(t *testing.T) {
 	// the second has reached its log; a supervisor starts it again.
 	at = nodes[0].write(t, "key-1")
 	boots := 0
-	until(t, "the other one is back", func() bool {
+	check.Eventually(t, "the other one is back", func() bool {
 		select {
 		case err := <-nodes[3].over:
 			t.Logf("its store has ended: %v", err)
@@ -281,12 +282,12 @@ func TestMovedServers(t *testing.T) {
 		run(i, addresses[:3])
 	}
 	nodes[0].write(t, "key-0")
-	until(t, "all know the servers", settled(addresses[:3]))
+	check.Eventually(t, "all know the servers", settled(addresses[:3]))
 
 	nodes[2].stop()
 	now := []string{addresses[0], addresses[1], addresses[3]}
 	run(2, now)
-	until(t, "the others know where the third is", settled(now))
+	check.Eventually(t, "the others know where the third is", settled(now))
 	nodes[2].write(t, "key-1")
 
 	for _, n := range nodes {
@@ -296,5 +297,5 @@ func TestMovedServers(t *testing.T) {
 		run(i, addresses[4:])
 	}
 	nodes[0].write(t, "key-2")
-	until(t, "all know where all are", settled(addresses[4:]))
+	check.Eventually(t, "all know where all are", settled(addresses[4:]))
 }

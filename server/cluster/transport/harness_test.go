@@ -9,7 +9,6 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"time"
 
 	"go.uber.org/goleak"
 
@@ -17,6 +16,7 @@ import (
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const trustDomain = "mesh.example.com"
@@ -267,25 +267,9 @@ func complete(l transport.Local) transport.Local {
 	return l
 }
 
-// until waits for a condition, which changes or logs of any server may bring.
-func until(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.NewTimer(20 * time.Second)
-	defer deadline.Stop()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline.C:
-			t.Fatalf("not in 20 s: %s", what)
-		}
-	}
-}
-
 func (h *host) awaitMember(t *testing.T) {
 	t.Helper()
-	until(t, h.id+" is a member; it waits for "+h.logs.Waiting(), func() bool { return h.cluster.Member() && h.logs.Waiting() == "" })
+	check.Eventually(t, h.id+" is a member; it waits for "+h.logs.Waiting(), func() bool { return h.cluster.Member() && h.logs.Waiting() == "" })
 }
 
 // logs keeps the log of a server.

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // lined is a pair whose second server has an open line to the first. That one answers "hang" when
@@ -39,7 +40,7 @@ func lined(t *testing.T) (a, b *host, entered, finish chan struct{}) {
 		}
 		return request, nil
 	}
-	until(t, "the line is open", func() bool {
+	check.Eventually(t, "the line is open", func() bool {
 		_, _ = b.Forward(t.Context(), a.id, a.address, []byte("write"))
 		return b.HasLine(transport.Member{ID: a.id, Address: a.address})
 	})
@@ -92,7 +93,7 @@ func TestLineEnds(t *testing.T) {
 		<-entered
 		var stopping sync.WaitGroup
 		stopping.Go(a.stop)
-		until(t, "the line takes no more", func() bool { return !b.HasLine(transport.Member{ID: a.id, Address: a.address}) })
+		check.Eventually(t, "the line takes no more", func() bool { return !b.HasLine(transport.Member{ID: a.id, Address: a.address}) })
 		if inTime {
 			close(finish)
 		}

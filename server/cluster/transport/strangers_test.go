@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/cluster/transport"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // lone is the state of a server that has begun a cluster by itself.
@@ -32,14 +33,14 @@ func TestStateIsReadFirst(t *testing.T) {
 		hosts[i] = start(t, w, s)
 	}
 	for _, h := range hosts[1:] {
-		until(t, h.id+" knows that the first is not ready", func() bool {
+		check.Eventually(t, h.id+" knows that the first is not ready", func() bool {
 			return w.founded() > 0 || strings.Contains(h.logs.Waiting(), "it is reading its state")
 		})
 	}
 	close(reading)
 	for _, h := range hosts {
 		h.awaitMember(t)
-		until(t, h.id+" is in the cluster of the first", func() bool { return len(h.cluster.Servers()) == 3 })
+		check.Eventually(t, h.id+" is in the cluster of the first", func() bool { return len(h.cluster.Servers()) == 3 })
 	}
 	if n := w.founded(); n != 0 {
 		t.Errorf("%d clusters were founded beside the one that there was", n)
@@ -63,10 +64,10 @@ func TestTwoClustersMeet(t *testing.T) {
 	}
 	for i, h := range hosts[:2] {
 		want := []string{fmt.Sprintf("srv-%d at %s (cluster 0000000%d, of srv-%d)", 2-i, addresses[1-i], 2-i, 2-i)}
-		until(t, h.id+" names the other", func() bool { return slices.Equal(h.Strangers(), want) })
-		until(t, h.id+" logs it", func() bool { return strings.Contains(h.logs.String(), want[0]) })
+		check.Eventually(t, h.id+" names the other", func() bool { return slices.Equal(h.Strangers(), want) })
+		check.Eventually(t, h.id+" logs it", func() bool { return strings.Contains(h.logs.String(), want[0]) })
 	}
-	until(t, "the third finds two", func() bool {
+	check.Eventually(t, "the third finds two", func() bool {
 		return strings.Contains(hosts[2].logs.Waiting(), "one cluster to join, and finds two: srv-1 at")
 	})
 	refused, err := hosts[1].AskToJoin(t.Context(), transport.Member{ID: hosts[0].id, Address: addresses[0]})

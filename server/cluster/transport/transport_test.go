@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // listeners returns n of them, with their addresses.
@@ -39,7 +40,7 @@ func TestFounding(t *testing.T) {
 			for i, at := range order {
 				if i == n-1 && n > 1 {
 					last := hosts[order[0]]
-					until(t, "the others wait for "+addresses[at], func() bool {
+					check.Eventually(t, "the others wait for "+addresses[at], func() bool {
 						return strings.HasPrefix(last.logs.Waiting(), fmt.Sprintf("%d servers: have", n)) && strings.Count(last.logs.Waiting(), "srv-") == n-1 &&
 							strings.HasSuffix(last.logs.Waiting(), addresses[at]+": connect: connection refused")
 					})
@@ -119,7 +120,7 @@ func TestJoin(t *testing.T) {
 	hosts[1].stop()
 	moved := start(t, w, setup{name: "srv-2", key: key, expect: 3, join: addresses})
 	moved.cluster.restore(hosts[0].cluster) // it has kept its state
-	until(t, "srv-2 has its new address", func() bool { return find("srv-2").Address == moved.address })
+	check.Eventually(t, "srv-2 has its new address", func() bool { return find("srv-2").Address == moved.address })
 	if s := find("srv-2"); !s.Voter {
 		t.Errorf("it has lost its vote by moving: %+v", s)
 	}

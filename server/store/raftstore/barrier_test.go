@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // A follower may have in its state what the leader knows to be committed and has not
@@ -31,10 +32,10 @@ func TestBarrierCoversWhatIsCommitted(t *testing.T) {
 			written <- err
 		}()
 		if key == "applied" {
-			eventually(t, "the leader applies one entry more", func() bool { return has(t, leader, key) })
+			check.Eventually(t, "the leader applies one entry more", func() bool { return has(t, leader, key) })
 		}
 	}
-	eventually(t, "a follower applies what the leader has not", func() bool { return has(t, follower, "committed") })
+	check.Eventually(t, "a follower applies what the leader has not", func() bool { return has(t, follower, "committed") })
 	if has(t, leader, "committed") {
 		t.Fatal("the leader has applied it: nothing is tested")
 	}

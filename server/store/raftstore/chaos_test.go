@@ -14,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // event is one call of a client on the register of a key: a write, or a read
@@ -169,7 +170,7 @@ func TestChaos(t *testing.T) {
 	if writes < 50 || reads < 50 {
 		t.Error("too few calls succeeded")
 	}
-	eventually(t, "a write succeeds", func() bool {
+	check.Eventually(t, "a write succeeds", func() bool {
 		_, err := c.member(0).Commit(t.Context(), put("end"))
 		return err == nil
 	})

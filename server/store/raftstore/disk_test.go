@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func put(key string) store.Txn {
@@ -27,7 +28,7 @@ func TestFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	free.Store(0)
-	eventually(t, "a write is refused", func() bool {
+	check.Eventually(t, "a write is refused", func() bool {
 		_, err := m.Commit(t.Context(), put("meanwhile"))
 		if err != nil && (!errors.Is(err, store.ErrDiskFull) || errors.Is(err, store.ErrUnknownOutcome)) {
 			t.Fatalf("a write to a full disk: %v", err)
@@ -51,7 +52,7 @@ func TestFullDisk(t *testing.T) {
 	}
 	free.Store(1 << 40)
 	begun := time.Now()
-	eventually(t, "a write is taken", func() bool {
+	check.Eventually(t, "a write is taken", func() bool {
 		_, err := m.Commit(t.Context(), put("after"))
 		return err == nil
 	})
@@ -74,7 +75,7 @@ func TestFullDiskOfTheLeader(t *testing.T) {
 	})
 	old := c.pick(t, true)
 	full.Store(&old.cfg.Dir)
-	eventually(t, "another member leads", func() bool { return c.pick(t, true) != old })
+	check.Eventually(t, "another member leads", func() bool { return c.pick(t, true) != old })
 	for _, m := range c.members {
 		if _, err := m.Commit(t.Context(), put(m.cfg.ID)); err != nil {
 			t.Errorf("a write through %s: %v", m.cfg.ID, err)
@@ -100,7 +101,7 @@ func TestHungDisk(t *testing.T) {
 			begun := time.Now()
 			over := raftstore.Stall(old.Engine)
 			var next *member
-			eventually(t, "another member leads", func() bool {
+			check.Eventually(t, "another member leads", func() bool {
 				for _, m := range c.members {
 					if m != old && m.Leading() {
 						next = m

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func addressOf(m *member) string { return string(m.cfg.Transport.LocalAddr()) }
@@ -37,7 +38,7 @@ func list(m *member) []string {
 
 func expectList(t *testing.T, m *member, want ...string) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("%s knows %q", m.cfg.ID, want), func() bool { return cmp.Equal(list(m), want) })
+	check.Eventually(t, fmt.Sprintf("%s knows %q", m.cfg.ID, want), func() bool { return cmp.Equal(list(m), want) })
 }
 
 func (c *cluster) join(t *testing.T, id string) *member {
@@ -76,7 +77,7 @@ func TestMembership(t *testing.T) {
 	for _, m := range c.members {
 		expectList(t, m, "server-0 voter", "server-1 voter", "server-2 voter leader", "server-3")
 	}
-	eventually(t, "the new member has caught up", func() bool {
+	check.Eventually(t, "the new member has caught up", func() bool {
 		s := leader.Servers()[3]
 		return s.Contact >= 0 && s.Contact < time.Second && s.Last == leader.Stats().Last
 	})
@@ -100,7 +101,7 @@ func TestMembership(t *testing.T) {
 	if err := fresh.Remove(ctx, "server-3"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the rest agrees", func() bool {
+	check.Eventually(t, "the rest agrees", func() bool {
 		return len(list(c.members[0])) == 3 && len(list(c.members[1])) == 3 && len(list(c.members[2])) == 3
 	})
 	if _, err := c.pick(t, true).Commit(ctx, put("after")); err != nil {
@@ -117,7 +118,7 @@ func TestRemoved(t *testing.T) {
 	if err := leader.Remove(t.Context(), gone.cfg.ID); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "nobody leads the removed member", func() bool { return gone.Contact() > 2*time.Second || gone.closed() })
+	check.Eventually(t, "nobody leads the removed member", func() bool { return gone.Contact() > 2*time.Second || gone.closed() })
 	gone.Removed()
 	if err := <-gone.done; !errors.Is(err, raftstore.ErrRemoved) {
 		t.Errorf("run of a removed member: %v", err)
@@ -147,7 +148,7 @@ func TestWiped(t *testing.T) {
 	}
 	lost.done <- nil
 	fresh := c.join(t, lost.cfg.ID+".00000001")
-	eventually(t, "the lost server has been silent for long enough", func() bool {
+	check.Eventually(t, "the lost server has been silent for long enough", func() bool {
 		err := leader.Add(t.Context(), fresh.cfg.ID, addressOf(fresh), true)
 		if err != nil && !errors.Is(err, raftstore.ErrTaken) {
 			t.Fatal(err)
@@ -176,7 +177,7 @@ func TestVerify(t *testing.T) {
 			sum [32]byte
 		)
 		for _, m := range c.members {
-			eventually(t, "all have hashed the same mark", func() bool {
+			check.Eventually(t, "all have hashed the same mark", func() bool {
 				mark, hash, ok := m.Hash()
 				if ok && mark > last && at == 0 {
 					at, sum = mark, hash
@@ -230,7 +231,7 @@ func TestRecover(t *testing.T) {
 	if s, err := again.List(t.Context(), "kept"); err != nil || len(s.Pairs) != 1 || !s.Position.Covers(at) {
 		t.Fatalf("after the recovery: %v, %v", s, err)
 	}
-	eventually(t, "its address on the list is the new one", func() bool { return again.Servers()[0].Address == addressOf(again) })
+	check.Eventually(t, "its address on the list is the new one", func() bool { return again.Servers()[0].Address == addressOf(again) })
 	fresh := c.join(t, "server-7")
 	if err := again.Add(t.Context(), fresh.cfg.ID, addressOf(fresh), true); err != nil {
 		t.Fatal(err)

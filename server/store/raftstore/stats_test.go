@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // The figures of a member follow what it does.
@@ -31,13 +32,13 @@ func TestStats(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "a snapshot is saved", func() bool { return m.Stats().SnapshotsSaved > 0 && m.Stats().SnapshotBytes > 0 })
+	check.Eventually(t, "a snapshot is saved", func() bool { return m.Stats().SnapshotsSaved > 0 && m.Stats().SnapshotBytes > 0 })
 	now := m.Stats()
 	if syncs.Load() < earlier+200 || now.Applied < before.Applied+200 {
 		t.Errorf("after 200 commits, with %d syncs: %+v", syncs.Load()-earlier, now)
 	}
 	over := raftstore.Stall(m.Engine)
-	eventually(t, "the disk hangs", func() bool { return m.Stats().DiskHung })
+	check.Eventually(t, "the disk hangs", func() bool { return m.Stats().DiskHung })
 	over()
 	if err := errors.Join(m.Close(), <-m.done); err != nil {
 		t.Fatal(err)

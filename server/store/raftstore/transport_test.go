@@ -8,6 +8,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // A former leader has an entry that nobody else has. The next leader compares the
@@ -24,7 +25,7 @@ func TestCommitIsBoundedByWhatWasCompared(t *testing.T) {
 		_, err := old.Commit(t.Context(), store.Txn{Ops: []store.Op{{Key: "lost"}}})
 		lost <- err
 	}()
-	eventually(t, "the entry is in the log", func() bool { return old.Stats().Last > before.Last })
+	check.Eventually(t, "the entry is in the log", func() bool { return old.Stats().Last > before.Last })
 	_, stranger := raft.NewInmemTransport("")
 	stranger.Connect(old.cfg.Transport.LocalAddr(), c.transports[c.index(old)])
 	request := &raft.AppendEntriesRequest{
@@ -81,7 +82,7 @@ func TestVotesOnce(t *testing.T) {
 	}
 	c.restart(t, 2)
 	voter = c.members[2]
-	eventually(t, "the member is up", func() bool { return voter.Stats().Term >= term })
+	check.Eventually(t, "the member is up", func() bool { return voter.Stats().Term >= term })
 	if ask(c.members[1], term) {
 		t.Error("a second vote in one term, after a restart")
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -193,7 +194,7 @@ func (s *Server) Start() {
 func (s *Server) Ready(limit time.Duration) time.Duration {
 	s.T.Helper()
 	local := s.Dial(s.Socket())
-	return machines.Eventually(s.T, limit, s.Name+" answers", func() string {
+	return check.Within(s.T, limit, s.Name+" answers", func() string {
 		if !s.Process.Running() {
 			s.T.Fatalf("%s has ended: %v\n%s", s.Name, s.Process.Err(), machines.Tail(s.Process.Log, 20))
 		}
@@ -327,7 +328,7 @@ func (c *Cluster) Leader() *Server {
 // returns how long that took.
 func (c *Cluster) NewLeader(before int, limit time.Duration) time.Duration {
 	c.t.Helper()
-	return machines.Eventually(c.t, limit, "another leader", func() string {
+	return check.Within(c.t, limit, "another leader", func() string {
 		if n := len(c.Elections()); n <= before {
 			return fmt.Sprintf("%d elections, as before", n)
 		}

@@ -14,8 +14,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/history"
-	"github.com/meshd/meshd/tests/machines"
 )
 
 // namespace is where the clients' services are; a service's owner is its value.
@@ -313,7 +313,7 @@ func (l *Load) problem(err error) {
 func (l *Load) NextAck(t *testing.T, after, limit time.Duration) time.Duration {
 	t.Helper()
 	var took time.Duration
-	machines.Eventually(t, limit, "another write is acknowledged", func() string {
+	check.Within(t, limit, "another write is acknowledged", func() string {
 		op, ok := l.Acked(after)
 		if !ok {
 			return "none is"

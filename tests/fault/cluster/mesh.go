@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -79,7 +80,7 @@ func (c *Cluster) Mesh(programs string) *Mesh {
 		c.t.Fatal(err)
 	}
 	pooled := m.client(true)
-	machines.Eventually(c.t, 40*time.Second, "web calls api", func() string {
+	check.Within(c.t, 40*time.Second, "web calls api", func() string {
 		if err := call(pooled, "/first"); err != nil {
 			return err.Error()
 		}

@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/faultfs"
 )
 
@@ -37,44 +38,37 @@ func mounted(t *testing.T) (fs *faultfs.FS, dir string) {
 	return fs, dir
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // write writes a file, and syncs it if asked.
 func write(t *testing.T, path string, data []byte, sync bool) {
 	t.Helper()
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
-	must(t, err)
+	check.NoError(t, err)
 	_, err = f.WriteAt(data, 0)
-	must(t, err)
+	check.NoError(t, err)
 	if sync {
-		must(t, f.Sync())
+		check.NoError(t, f.Sync())
 	}
-	must(t, f.Close())
+	check.NoError(t, f.Close())
 }
 
 func syncDir(t *testing.T, path string) {
 	t.Helper()
 	d, err := os.Open(path)
-	must(t, err)
-	must(t, errors.Join(d.Sync(), d.Close()))
+	check.NoError(t, err)
+	check.NoError(t, errors.Join(d.Sync(), d.Close()))
 }
 
 func lose(t *testing.T, fs *faultfs.FS, loss faultfs.Loss, seed uint64) faultfs.Lost {
 	t.Helper()
 	lost, err := fs.PowerLoss(loss, rand.New(rand.NewPCG(seed, 0)))
-	must(t, err)
+	check.NoError(t, err)
 	return lost
 }
 
 func read(t *testing.T, path string) string {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	must(t, err)
+	check.NoError(t, err)
 	return string(b)
 }
 
@@ -100,7 +94,7 @@ two"; chmod 600 a/c/f; test "$(stat -c %a a/c/f)" = 600; : >a/c/f; test ! -s a/c
 func TestDrop(t *testing.T) {
 	fs, dir := mounted(t)
 	p := func(name string) string { return filepath.Join(dir, name) }
-	must(t, os.Mkdir(p("kept"), 0o700))
+	check.NoError(t, os.Mkdir(p("kept"), 0o700))
 	write(t, p("kept/synced"), []byte("synced"), true)
 	write(t, p("kept/renamed"), []byte("old name"), true)
 	write(t, p("kept/removed"), []byte("comes back"), true)
@@ -108,10 +102,10 @@ func TestDrop(t *testing.T) {
 	syncDir(t, dir)
 
 	write(t, p("kept/synced"), []byte("SYNCED and more"), false)
-	must(t, os.Rename(p("kept/renamed"), p("kept/new")))
-	must(t, os.Remove(p("kept/removed")))
+	check.NoError(t, os.Rename(p("kept/renamed"), p("kept/new")))
+	check.NoError(t, os.Remove(p("kept/removed")))
 	write(t, p("kept/no-dir-sync"), []byte("content is synced, its name is not"), true)
-	must(t, os.Mkdir(p("gone"), 0o700))
+	check.NoError(t, os.Mkdir(p("gone"), 0o700))
 	write(t, p("gone/file"), []byte("synced in a folder without a name"), true)
 	syncDir(t, p("gone"))
 
@@ -131,7 +125,7 @@ func TestDrop(t *testing.T) {
 	}
 	// A rename that is synced before the content leaves an empty file.
 	write(t, p("temporary"), []byte("never synced"), false)
-	must(t, os.Rename(p("temporary"), p("final")))
+	check.NoError(t, os.Rename(p("temporary"), p("final")))
 	syncDir(t, dir)
 	lose(t, fs, faultfs.Drop, 0)
 	if got := read(t, p("final")); got != "" {
@@ -185,7 +179,7 @@ func TestTear(t *testing.T) {
 				write(t, path, make([]byte, 2*size), false)
 				lose(t, fs, row.loss, seed)
 				sizes[len(read(t, path))] = true
-				must(t, os.Truncate(path, size))
+				check.NoError(t, os.Truncate(path, size))
 				write(t, path, []byte("x"), true)
 			}
 			if len(sizes) < 4 {
@@ -204,14 +198,14 @@ func TestFailedSync(t *testing.T) {
 	syncDir(t, dir)
 	fs.Set(faultfs.Faults{FailSyncs: 1})
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
-	must(t, err)
+	check.NoError(t, err)
 	_, err = f.WriteAt([]byte("new"), 0)
-	must(t, err)
+	check.NoError(t, err)
 	if err := f.Sync(); !errors.Is(err, unix.EIO) {
 		t.Errorf("the first sync: %v", err)
 	}
-	must(t, f.Sync())
-	must(t, f.Close())
+	check.NoError(t, f.Sync())
+	check.NoError(t, f.Close())
 	if got := read(t, path); got != "new" {
 		t.Errorf("programs see %q", got)
 	}
@@ -229,15 +223,15 @@ func TestDelay(t *testing.T) {
 	fs, dir := mounted(t)
 	fs.Set(faultfs.Faults{SyncDelay: delay})
 	f, err := os.Create(filepath.Join(dir, "file"))
-	must(t, err)
+	check.NoError(t, err)
 	begun := time.Now()
 	_, err = f.WriteString("x")
-	must(t, err)
+	check.NoError(t, err)
 	if took := time.Since(begun); took >= delay {
 		t.Errorf("a write took %v", took)
 	}
 	begun = time.Now()
-	must(t, errors.Join(f.Sync(), f.Close()))
+	check.NoError(t, errors.Join(f.Sync(), f.Close()))
 	if took := time.Since(begun); took < delay {
 		t.Errorf("a sync took %v", took)
 	}
@@ -257,7 +251,7 @@ func TestHang(t *testing.T) {
 			fs, dir := mounted(t)
 			start := func(script string) *exec.Cmd {
 				cmd := exec.CommandContext(t.Context(), "sh", "-c", `cd "$0"; `+script, dir)
-				must(t, cmd.Start())
+				check.NoError(t, cmd.Start())
 				return cmd
 			}
 			hanging := func(want int) {
@@ -276,18 +270,18 @@ func TestHang(t *testing.T) {
 			}
 			// The kernel lets one call at a time into a file.
 			const program = "exec dd if=/dev/zero bs=1k count=1 conv=fsync status=none of="
-			must(t, start(program+"file").Wait())
+			check.NoError(t, start(program+"file").Wait())
 			fs.Set(row.faults)
 			killed, patient := start(program+"one"), start(program+"two")
 			hanging(2)
-			must(t, start(row.other).Wait())
-			must(t, killed.Process.Signal(unix.SIGTERM)) // what ends a program is SIGKILL inside
+			check.NoError(t, start(row.other).Wait())
+			check.NoError(t, killed.Process.Signal(unix.SIGTERM)) // what ends a program is SIGKILL inside
 			if err := killed.Wait(); err == nil {
 				t.Error("the killed program ended well")
 			}
 			hanging(1)
 			fs.Set(faultfs.Faults{})
-			must(t, patient.Wait())
+			check.NoError(t, patient.Wait())
 			hanging(0)
 		})
 	}
@@ -309,13 +303,13 @@ func TestFull(t *testing.T) {
 	} else if err := unix.Fallocate(int(f.Fd()), 0, 0, 2<<20); !errors.Is(err, unix.ENOSPC) {
 		t.Errorf("reserve beyond the capacity: %v", err)
 	} else {
-		must(t, f.Close())
+		check.NoError(t, f.Close())
 	}
 	if s := fs.Stats(); s.Full == 0 || s.Used > 1<<20 {
 		t.Errorf("%+v", s)
 	}
-	must(t, os.Remove(first))
-	must(t, os.WriteFile(second, make([]byte, 900<<10), 0o600))
+	check.NoError(t, os.Remove(first))
+	check.NoError(t, os.WriteFile(second, make([]byte, 900<<10), 0o600))
 }
 
 func TestMountedTwice(t *testing.T) {

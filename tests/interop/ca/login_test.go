@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var (
@@ -32,10 +33,10 @@ var (
 // browse submits the provider's forms as the person ada, until a page has none.
 func browse(t *testing.T, address, roots string) {
 	t.Helper()
-	browser := http.Client{Jar: must(cookiejar.New(nil)), Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: must(pemfile.Pool(roots))}}}
+	browser := http.Client{Jar: check.Must(cookiejar.New(nil)), Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: check.Must(pemfile.Pool(roots))}}}
 	resp, err := browser.Get(address)
 	for range 10 {
-		page := string(must(must(io.ReadAll(must(resp, err).Body)), resp.Body.Close())) //nolint:bodyclose // it is
+		page := string(check.Must(check.Must(io.ReadAll(check.Must(resp, err).Body)), resp.Body.Close())) //nolint:bodyclose // it is
 		if resp.StatusCode != http.StatusOK {
 			t.Fatalf("%s: %s\n%s", resp.Request.URL, resp.Status, page)
 		}
@@ -47,7 +48,7 @@ func browse(t *testing.T, address, roots string) {
 		for _, field := range hiddenField.FindAllStringSubmatch(page, -1) {
 			form.Set(field[1], html.UnescapeString(field[2]))
 		}
-		resp, err = browser.PostForm(must(resp.Request.URL.Parse(html.UnescapeString(action[1]))).String(), form)
+		resp, err = browser.PostForm(check.Must(resp.Request.URL.Parse(html.UnescapeString(action[1]))).String(), form)
 	}
 	t.Fatal("the forms have no end")
 }
@@ -68,10 +69,10 @@ func TestLogin(t *testing.T) {
 		address, admin, roots := mesh(t, server.Config{OIDC: &oidc.Config{
 			Issuer: "https://" + issuer, ClientID: id, ClientSecretFile: secret, TLSCAFile: pki.Root.CertFile,
 		}})
-		must(admin.Put(t.Context(), client.Ref{Kind: client.KindRole, Parts: []string{"ops"}}, []byte(`{"name":"ops","policies":["admin"],"groups":["platform"]}`), 0))
+		check.Must(admin.Put(t.Context(), client.Ref{Kind: client.KindRole, Parts: []string{"ops"}}, []byte(`{"name":"ops","policies":["admin"],"groups":["platform"]}`), 0))
 		for _, flow := range []string{"--callback-port=0", "--device"} {
 			cmd := exec.CommandContext(t.Context(), meshctl, "login", address, "--ca-cert", roots, "--oidc", flow)
-			for lines := bufio.NewScanner(must(must(cmd.StderrPipe()), cmd.Start())); lines.Scan(); {
+			for lines := bufio.NewScanner(check.Must(check.Must(cmd.StderrPipe()), cmd.Start())); lines.Scan(); {
 				if line := strings.TrimSpace(lines.Text()); strings.HasPrefix(line, "https://"+issuer+"/") {
 					browse(t, line, pki.Root.CertFile)
 				} else if line != "" {

@@ -19,19 +19,13 @@ import (
 	"github.com/meshd/meshd/ca/catest"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 type object = map[string]any
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 // built returns a path below bin/interop, where builds are kept between runs.
-func built(name string) string { return must(filepath.Abs("../../../bin/interop/" + name)) }
+func built(name string) string { return check.Must(filepath.Abs("../../../bin/interop/" + name)) }
 
 func run(tb testing.TB, args ...string) string {
 	tb.Helper()
@@ -43,8 +37,8 @@ func run(tb testing.TB, args ...string) string {
 }
 
 func freeAddress() string {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	return must(listener.Addr().String(), listener.Close())
+	listener := check.Must(net.Listen("tcp", "127.0.0.1:0"))
+	return check.Must(listener.Addr().String(), listener.Close())
 }
 
 func portOf(address string) string { return strings.TrimPrefix(address, "127.0.0.1:") }
@@ -86,8 +80,8 @@ func daemon(tb testing.TB, address string, args ...string) (stop func()) {
 func mesh(t *testing.T, config server.Config) (address string, admin *client.Client, roots string) {
 	t.Helper()
 	config.TrustDomain, config.Name, config.DataDir = catest.TrustDomain, "s1", filepath.Join(t.TempDir(), "s")
-	config.Listener = must(net.Listen("tcp", "127.0.0.1:0"))
-	s := must(server.New(config, slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelError}))))
+	config.Listener = check.Must(net.Listen("tcp", "127.0.0.1:0"))
+	s := check.Must(server.New(config, slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelError}))))
 	ended, end := context.WithCancelCause(context.WithoutCancel(t.Context()))
 	go func() { end(s.Run(t.Context())) }()
 	t.Cleanup(func() { <-ended.Done() })
@@ -96,12 +90,12 @@ func mesh(t *testing.T, config server.Config) (address string, admin *client.Cli
 	case <-ended.Done():
 		t.Fatal(context.Cause(ended))
 	}
-	admin = must(client.New(client.Config{Address: "unix://" + s.AdminSocket()}))
-	return s.Address(), admin, write(t, must(admin.Roots(t.Context())).PEM(catest.TrustDomain))
+	admin = check.Must(client.New(client.Config{Address: "unix://" + s.AdminSocket()}))
+	return s.Address(), admin, write(t, check.Must(admin.Roots(t.Context())).PEM(catest.TrustDomain))
 }
 
 func write(tb testing.TB, data []byte) string {
 	tb.Helper()
 	path := filepath.Join(tb.TempDir(), "file")
-	return must(path, os.WriteFile(path, data, 0o600))
+	return check.Must(path, os.WriteFile(path, data, 0o600))
 }

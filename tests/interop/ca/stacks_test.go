@@ -23,6 +23,7 @@ import (
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const serverName = "meshd.example.com"
@@ -46,7 +47,7 @@ func handshakes(t *testing.T, address, name, roots string) map[string]error {
 		}
 	}
 	domain := spiffeid.RequireTrustDomainFromString(catest.TrustDomain)
-	conn, err := tls.Dial("tcp", address, tlsconfig.TLSClientConfig(must(x509bundle.Load(domain, roots)), tlsconfig.AuthorizeMemberOf(domain)))
+	conn, err := tls.Dial("tcp", address, tlsconfig.TLSClientConfig(check.Must(x509bundle.Load(domain, roots)), tlsconfig.AuthorizeMemberOf(domain)))
 	if errs["go-spiffe"] = err; err == nil {
 		_ = conn.Close()
 	}
@@ -57,12 +58,12 @@ func handshakes(t *testing.T, address, name, roots string) map[string]error {
 func serveLeaf(t *testing.T, a ca.Authority, further ca.Chain) string {
 	t.Helper()
 	req, key, err := ca.NewSignRequest(web)
-	req.DNSNames = must(web.DNSNames(), err)
-	leaf := must(ca.NewLeaf(append(must(a.Sign(t.Context(), req)), further...), key))
-	if _, err := x509svid.Parse(leaf.Chain().PEM(), must(leaf.PEM()).Reveal()); err != nil {
+	req.DNSNames = check.Must(web.DNSNames(), err)
+	leaf := check.Must(ca.NewLeaf(append(check.Must(a.Sign(t.Context(), req)), further...), key))
+	if _, err := x509svid.Parse(leaf.Chain().PEM(), check.Must(leaf.PEM()).Reveal()); err != nil {
 		t.Errorf("go-spiffe does not take the leaf as its own: %v", err)
 	}
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	listener := check.Must(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { _ = listener.Close() })
 	go func() {
 		for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
@@ -77,11 +78,11 @@ func serveLeaf(t *testing.T, a ca.Authority, further ca.Chain) string {
 // offline signs the servers' CSR with openssl, as the guide says.
 func offline(t *testing.T, f provider.Factory) *provider.Authority {
 	t.Helper()
-	root, request, cert := catest.NewPKI(t, catest.Options{Key: "RSA"}).Root, must(f.Request()), write(t, nil)
+	root, request, cert := catest.NewPKI(t, catest.Options{Key: "RSA"}).Root, check.Must(f.Request()), write(t, nil)
 	run(t, append(strings.Fields("openssl x509 -req -copy_extensions copy -days 730"),
 		"-extfile", write(t, []byte("subjectKeyIdentifier=hash\nauthorityKeyIdentifier=keyid\n")),
 		"-in", write(t, request.PEM()), "-CA", root.CertFile, "-CAkey", root.KeyFile, "-out", cert)...)
-	return must(f.Open(must(f.Import(request, append(must(os.ReadFile(cert)), ca.Chain{root.Cert}.PEM()...), time.Now()))))
+	return check.Must(f.Open(check.Must(f.Import(request, append(check.Must(os.ReadFile(cert)), ca.Chain{root.Cert}.PEM()...), time.Now()))))
 }
 
 func TestStacks(t *testing.T) {
@@ -98,7 +99,7 @@ func TestStacks(t *testing.T) {
 			}
 		}
 	}
-	rootsOf := func(a ca.Authority) string { return write(t, must(a.Roots(t.Context())).PEM(catest.TrustDomain)) }
+	rootsOf := func(a ca.Authority) string { return write(t, check.Must(a.Roots(t.Context())).PEM(catest.TrustDomain)) }
 	files := func(issuer, root catest.Issuer) provider.Config {
 		return provider.Config{Provider: provider.Files, Files: &provider.FilesConfig{CertFile: issuer.CertFile, KeyFile: issuer.KeyFile, RootFile: root.CertFile}}
 	}
@@ -116,7 +117,7 @@ func TestStacks(t *testing.T) {
 	f := catest.NewFactory(provider.Config{})
 	old, state := catest.Open(t, f)
 	next := offline(t, f)
-	plain, crossed := serveLeaf(t, next, nil), serveLeaf(t, next, ca.Chain{must(f.CrossSign(state, next.Root(), time.Now()))})
+	plain, crossed := serveLeaf(t, next, nil), serveLeaf(t, next, ca.Chain{check.Must(f.CrossSign(state, next.Root(), time.Now()))})
 	try("a leaf under an offline root", plain, name, rootsOf(next))
 	try("a cross-signed leaf, by the old root", crossed, name, rootsOf(old))
 	try("a cross-signed leaf, by the new root", crossed, name, rootsOf(next))

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/ca/catest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // stepTemplate is that of docs/operations/authorities.md.
@@ -35,7 +36,7 @@ func stepCA(tb testing.TB, o catest.Options) *catest.Server {
 	} else {
 		provisioner["options"] = object{"x509": object{"template": stepTemplate}}
 	}
-	config := s.Write("ca.json", must(json.Marshal(object{
+	config := s.Write("ca.json", check.Must(json.Marshal(object{
 		"root": s.Root.CertFile, "crt": s.Intermediate.CertFile, "key": s.Intermediate.KeyFile,
 		"address": address, "dnsNames": []string{"127.0.0.1"}, "authority": authority,
 	})))

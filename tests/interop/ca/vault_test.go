@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/ca/catest"
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/vault"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // realVault is one process. Each CA is a mount in it.
@@ -42,13 +43,13 @@ type vaultAnswer struct {
 
 func (v realVault) write(path string, body object) (answer vaultAnswer) {
 	v.Helper()
-	req := must(http.NewRequest(http.MethodPut, v.url+"/v1/"+path, bytes.NewReader(must(json.Marshal(body)))))
+	req := check.Must(http.NewRequest(http.MethodPut, v.url+"/v1/"+path, bytes.NewReader(check.Must(json.Marshal(body)))))
 	req.Header.Set("X-Vault-Token", v.rootToken)
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		v.Fatal(err)
 	}
-	data := must(must(io.ReadAll(resp.Body)), resp.Body.Close())
+	data := check.Must(check.Must(io.ReadAll(resp.Body)), resp.Body.Close())
 	if resp.StatusCode >= 300 || len(data) > 0 && json.Unmarshal(data, &answer) != nil {
 		v.Fatalf("%s: %s %s", path, resp.Status, data)
 	}
@@ -80,7 +81,7 @@ func (v realVault) newCA(tb testing.TB, o catest.Options) *catest.Server {
 	tb.Helper()
 	v.TB, v.mount, v.pki = tb, strings.ToLower(rand.Text()), catest.NewPKI(tb, o)
 	v.write("sys/mounts/"+v.mount, object{"type": "pki"})
-	bundle := append(must(os.ReadFile(v.pki.Intermediate.KeyFile)), ca.Chain{v.pki.Intermediate.Cert, v.pki.Root.Cert}.PEM()...)
+	bundle := append(check.Must(os.ReadFile(v.pki.Intermediate.KeyFile)), ca.Chain{v.pki.Intermediate.Cert, v.pki.Root.Cert}.PEM()...)
 	v.write(v.mount+"/config/ca", object{"pem_bundle": string(bundle)})
 	role := object{
 		"key_type": "ec", "require_cn": false, "use_csr_sans": o.Unfit, "allowed_uri_sans": "spiffe://" + catest.TrustDomain + "/*",

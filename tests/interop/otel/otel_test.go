@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 	"github.com/meshd/meshd/tests/otlptest"
 )
@@ -88,7 +89,7 @@ func build(t *testing.T, command ...string) {
 
 func await(t *testing.T, want string, get func() string) (got string) {
 	t.Helper()
-	machines.Eventually(t, time.Minute, want, func() string {
+	check.Within(t, time.Minute, want, func() string {
 		if got = get(); !strings.Contains(got, want) {
 			return "got " + got
 		}

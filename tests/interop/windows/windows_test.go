@@ -20,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -259,7 +260,7 @@ func (m mesh) admin(t *testing.T, args string) (out string) {
 
 func (mesh) await(t *testing.T, h *machines.Host, what string, f func() string) {
 	t.Helper()
-	machines.Eventually(t, patience, h.Name+": "+what, f)
+	check.Within(t, patience, h.Name+": "+what, f)
 }
 
 func build(t *testing.T, system, dir string) {

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -24,7 +25,7 @@ func prepare(t *testing.T, name string, args ...string) {
 // await repeats a script in the host's folder until it succeeds, and returns what it printed.
 func await(t *testing.T, h *machines.Host, script string) (out string) {
 	t.Helper()
-	machines.Eventually(t, 2*time.Minute, script, func() string {
+	check.Within(t, 2*time.Minute, script, func() string {
 		r := h.Run("sh", "-ec", "export MESH_ADDR=unix://$PWD/server/admin.sock PATH=$PWD:$PATH; { "+script+"; } || { sleep 1; exit 1; }")
 		if out = r.Stdout; r.Code != 0 {
 			return fmt.Sprint(r)

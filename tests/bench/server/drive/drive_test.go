@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"net"
 	"path/filepath"
 	"testing"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/bench/server/bareraft"
 	"github.com/meshd/meshd/tests/bench/server/drive"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 func TestQuantile(t *testing.T) {
@@ -92,7 +92,7 @@ func startRaft(t *testing.T) ([]string, []func()) {
 	cfg := bareraft.Config{Heartbeat: 100 * time.Millisecond, Election: 100 * time.Millisecond, Lease: 50 * time.Millisecond}
 	var addresses []string
 	for range 3 {
-		cfg.Members = append(cfg.Members, bareraft.Member{Peer: freeAddress(t), Client: freeAddress(t)})
+		cfg.Members = append(cfg.Members, bareraft.Member{Peer: ports.Address(t), Client: ports.Address(t)})
 	}
 	var ends []func()
 	dir := t.TempDir()
@@ -118,21 +118,6 @@ func startRaft(t *testing.T) ([]string, []func()) {
 		t.Cleanup(end)
 	}
 	return addresses, ends
-}
-
-func freeAddress(t *testing.T) string {
-	t.Helper()
-	var lc net.ListenConfig
-	l, err := lc.Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := l.Close(); err != nil {
-			t.Error(err)
-		}
-	}()
-	return l.Addr().String()
 }
 
 // eventually writes through any of the addresses until one acknowledges, and
@@ -195,7 +180,7 @@ func TestBareRaft(t *testing.T) {
 
 func TestNobodyAnswers(t *testing.T) {
 	job := drive.Job{
-		Target: drive.Target{System: drive.Raft, Addresses: []string{freeAddress(t)}}, Clients: 1, Keys: 1, Bytes: 200, Prefix: "x",
+		Target: drive.Target{System: drive.Raft, Addresses: []string{ports.Address(t)}}, Clients: 1, Keys: 1, Bytes: 200, Prefix: "x",
 		Warmup: time.Millisecond, Window: 50 * time.Millisecond,
 	}
 	if got, err := job.Do(t.Context()); err == nil {

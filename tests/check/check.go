@@ -1,0 +1,57 @@
+// Package check has the assertions that tests in many packages share.
+package check
+
+import (
+	"testing"
+	"time"
+)
+
+// Timeout bounds how long a test waits for something that must happen. It only ends a test
+// that hangs, so it is far longer than even a busy machine needs.
+const Timeout = 2 * time.Minute
+
+// Must returns v, and panics if err isn't nil. It is for fixtures that can't be expected to fail.
+func Must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// NoError ends the test if err isn't nil.
+func NoError(tb testing.TB, err error) {
+	tb.Helper()
+	if err != nil {
+		tb.Fatal(err)
+	}
+}
+
+// Eventually polls until ok returns true, and ends the test if that takes longer than [Timeout].
+func Eventually(tb testing.TB, what string, ok func() bool) {
+	tb.Helper()
+	Within(tb, Timeout, what, func() string {
+		if ok() {
+			return ""
+		}
+		return "the condition is still false"
+	})
+}
+
+// Within polls until problem returns "", and returns how long that took. After limit, it ends
+// the test with the last problem. It always polls once more after the limit has passed, so a
+// test that was merely descheduled doesn't fail.
+func Within(tb testing.TB, limit time.Duration, what string, problem func() string) time.Duration {
+	tb.Helper()
+	start := time.Now()
+	for interval := time.Millisecond; ; interval = min(2*interval, 20*time.Millisecond) {
+		late := time.Since(start) > limit
+		last := problem()
+		if last == "" {
+			return time.Since(start)
+		}
+		if late {
+			tb.Fatalf("%s: not within %s: %s", what, limit, last)
+		}
+		<-time.After(interval)
+	}
+}

@@ -1,0 +1,59 @@
+package programs
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+)
+
+// Release is a published version of meshd.
+type Release struct {
+	// Version is what the release's programs report, such as "v0.1.0".
+	Version string
+	Commit  string
+}
+
+// Releases returns every release, oldest first. The upgrade and version-skew tests start from each.
+func Releases() []Release {
+	return []Release{
+		{Version: "v0.1.0", Commit: "bcc48266d0127341c84110492900e6cf45bfc885"},
+		{Version: "v0.2.0", Commit: "67555692d7475e1f46c5700f75f81e6c4feb5fa0"},
+	}
+}
+
+// Latest returns the newest release.
+func Latest() Release {
+	all := Releases()
+	return all[len(all)-1]
+}
+
+// Install is like the function [Install], for the programs of this release. The first call
+// needs the commit, which a shallow clone lacks, and may download modules.
+func (r Release) Install(dir string, packages ...string) error {
+	root, err := Root()
+	if err != nil {
+		return err
+	}
+	return install(root, r.Commit, dir, packages, func(to, pkg string) error {
+		if _, err := os.Stat(to); err == nil {
+			return nil // a commit never changes
+		}
+		source, err := os.MkdirTemp("", "meshd-release-")
+		if err != nil {
+			return fmt.Errorf("create a directory for the source of %s: %w", r.Version, err)
+		}
+		defer os.RemoveAll(source) //nolint:errcheck // only leaves temporary files
+		archive := filepath.Join(source, "source.tar")
+		if _, err := run(root, "git", "archive", "--output", archive, r.Commit); err != nil {
+			return fmt.Errorf("read the source of %s (in a shallow clone, run git fetch --unshallow): %w", r.Version, err)
+		}
+		if _, err := run(source, "tar", "-xf", archive); err != nil {
+			return err
+		}
+		// Rename at the end, so that an interrupted build isn't taken for a finished one.
+		if err := build(source, to+".part", pkg, r.Version); err != nil {
+			return err
+		}
+		return os.Rename(to+".part", to)
+	})
+}
