@@ -19,6 +19,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
 )
 
@@ -185,14 +186,14 @@ func (l *leaf) certificate(string) (*tls.Certificate, error) {
 // run renews until ctx ends: at half of the certificate's life, and at once if the CA has changed.
 // After a restore, no client trusts the previous one.
 func (l *leaf) run(ctx context.Context) error {
-	for pause := time.Second; ctx.Err() == nil; {
+	backoff := retry.Backoff{Min: time.Second, Max: leafRetry}
+	for ctx.Err() == nil {
 		by := l.authority.current()
 		if l.report(ctx, l.refresh(ctx, by)) {
-			pause = time.Second
+			backoff.Reset()
 			l.await(ctx, by, min(time.Until(l.now.Load().renew), leafRetry))
 		} else {
-			l.await(ctx, by, pause)
-			pause = min(2*pause, leafRetry)
+			l.await(ctx, by, backoff.Next())
 		}
 	}
 	return nil

@@ -1,6 +1,10 @@
 package server
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/meshd/meshd/internal/changes"
+)
 
 // LiveKeys returns the keys of server.hcl that Apply changes while the server runs.
 func LiveKeys() []string {
@@ -18,20 +22,13 @@ func StartKeys() []string { return []string{"bootstrap_expect", "bootstrap_token
 type live struct {
 	mu      sync.Mutex
 	config  Config
-	changed chan struct{}
+	changed changes.Signal
 }
 
 func (l *live) now() Config {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.config
-}
-
-// next returns a channel that is closed at the next change.
-func (l *live) next() <-chan struct{} {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.changed
 }
 
 // Apply applies the LiveKeys of a valid configuration. The caller applies log_level. All other keys
@@ -44,6 +41,5 @@ func (s *Server) Apply(config Config) {
 	dir := s.live.config.Snapshots.Dir
 	s.live.config.Snapshots, s.live.config.Autopilot = config.Snapshots, config.Autopilot
 	s.live.config.Snapshots.Dir = dir
-	close(s.live.changed)
-	s.live.changed = make(chan struct{})
+	s.live.changed.Announce()
 }

@@ -77,7 +77,7 @@ func New(config Config, log *slog.Logger) (*Server, error) {
 	config = config.withDefaults()
 	return &Server{
 		config: config, log: log, bound: make(chan struct{}), started: make(chan struct{}),
-		live: live{config: config, changed: make(chan struct{})},
+		live: live{config: config},
 	}, nil
 }
 

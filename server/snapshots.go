@@ -78,7 +78,7 @@ func (c Snapshots) schedule() backup.Schedule {
 
 func (m *member) newKeeper(from store.Engine) *backup.Keeper {
 	schedule := func() backup.Schedule { return m.live.now().Snapshots.schedule() }
-	return backup.NewKeeper(m.config.Snapshots.Dir, schedule, m.live.next, from, m.backupCluster, m.log)
+	return backup.NewKeeper(m.config.Snapshots.Dir, schedule, m.live.changed.Next, from, m.backupCluster, m.log)
 }
 
 // rescue takes a snapshot when an external store has lost the state. The only copies are in the

@@ -149,7 +149,7 @@ func (w *web) forBrowsers(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 
 func (w *web) run(ctx context.Context) error {
 	for {
-		changed := w.live.next()
+		changed := w.live.changed.Next()
 		w.reload(ctx)
 		var again <-chan time.Time
 		if w.live.now().UI.CertFile != "" {

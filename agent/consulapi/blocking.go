@@ -108,7 +108,7 @@ func (s *Server) read(c *call, render func(listing) any) (any, error) {
 		switch {
 		case err != nil: // the agent may just be moving to another server
 			if over = nil; giveUp == nil {
-				giveUp = time.After(patience)
+				giveUp = time.After(timeout)
 			}
 		case wait.Err() != nil, last.body == nil && now.index > after, last.body != nil && !bytes.Equal(now.body, last.body):
 			c.stamp(now.index, now.lost)

@@ -26,8 +26,8 @@ import (
 const (
 	// rightsAge is how long the servers' word on a token is used before they are asked again.
 	rightsAge = time.Second
-	// rightsPatience is how long a request waits for a newer word if it has an old one.
-	rightsPatience = time.Second
+	// rightsTimeout is how long a request waits for a newer word if it has an old one.
+	rightsTimeout = time.Second
 	// callerIdle is how long a token is remembered after its last request.
 	callerIdle = 10 * time.Minute
 	// maxCallers bounds the tokens in use at a time, maxMirrors those that read the catalog.
@@ -158,7 +158,7 @@ func (c *caller) client() (api *client.Client, over <-chan struct{}, err error) 
 	}
 	if c.api == nil || c.over != over {
 		c.over = over
-		c.api, err = client.New(client.Config{Address: connection.Server, Token: c.token, Roots: c.host.Roots(), Timeout: patience})
+		c.api, err = client.New(client.Config{Address: connection.Server, Token: c.token, Roots: c.host.Roots(), Timeout: timeout})
 	}
 	return c.api, over, err
 }
@@ -193,9 +193,9 @@ func (c *caller) confirm(ctx context.Context, since time.Time, wait time.Duratio
 // recall is confirm that does with the last word while no server answers: applications
 // must be able to report to their checks then.
 func (c *caller) recall(ctx context.Context) error {
-	wait := patience
+	wait := timeout
 	if c.rights.Load() != nil {
-		wait = rightsPatience
+		wait = rightsTimeout
 	}
 	err := c.confirm(ctx, time.Now().Add(-rightsAge), wait)
 	switch r := c.rights.Load(); {
@@ -230,7 +230,7 @@ func (c *caller) owns(service catalog.Name) error {
 // mayBe refuses the identity of a service unless the token, as it is at this moment, the
 // node's record and the host's other sources all allow it.
 func (s *Server) mayBe(c *call, service catalog.Name) error {
-	if err := cmp.Or(c.who.confirm(c.Context(), time.Now(), patience), c.who.owns(service)); err != nil {
+	if err := cmp.Or(c.who.confirm(c.Context(), time.Now(), timeout), c.who.owns(service)); err != nil {
 		return err
 	}
 	var node catalog.Node

@@ -47,7 +47,7 @@ func (s *Server) awaitCertificates(c *call, name string, changed func() <-chan s
 		return version{}, err
 	}
 	defer cancel()
-	for giveUp := time.After(patience); ; {
+	for giveUp := time.After(timeout); ; {
 		next := changed()
 		now := s.versionOf(name, read)
 		if now.content != "" && (now.index > after || wait.Err() != nil) {

@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"hash/crc32"
 	"maps"
-	"math/rand/v2"
 	"net/http"
 	"slices"
 	"strings"
@@ -17,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -132,7 +132,8 @@ type batch struct {
 type applier func(context.Context, *client.Client, batch) error
 
 func (m *mirror) follow(ctx context.Context, kind client.Kind, apply applier) {
-	for backoff := 100 * time.Millisecond; ctx.Err() == nil; backoff = min(2*backoff, 4*time.Second) {
+	backoff := retry.Backoff{Min: 100 * time.Millisecond, Max: 4 * time.Second, Jitter: retry.Spread}
+	for ctx.Err() == nil {
 		began := time.Now()
 		servers, over, err := m.who.client()
 		if err == nil {
@@ -149,12 +150,12 @@ func (m *mirror) follow(ctx context.Context, kind client.Kind, apply applier) {
 			m.mark(kind, err)
 		}
 		if time.Since(began) > time.Minute {
-			backoff = 100 * time.Millisecond
+			backoff.Reset()
 		}
 		select {
 		case <-ctx.Done():
 		case <-over:
-		case <-time.After(backoff/2 + rand.N(backoff)): //nolint:gosec // spreads load
+		case <-time.After(backoff.Next()):
 		}
 	}
 }
@@ -162,7 +163,7 @@ func (m *mirror) follow(ctx context.Context, kind client.Kind, apply applier) {
 // awaitRight returns when the token has a rule about a kind. To try the watch again and
 // again would fill the audit log with refusals.
 func (m *mirror) awaitRight(ctx context.Context, kind client.Kind) {
-	for pause(ctx, 5*time.Second) && m.who.recall(ctx) == nil {
+	for retry.Sleep(ctx, 5*time.Second) && m.who.recall(ctx) == nil {
 		if r := m.who.rights.Load(); r == nil || slices.ContainsFunc(r.Rules, func(rule catalog.PolicyRule) bool {
 			return slices.Contains(rule.Kinds, string(kind)) || slices.Contains(rule.Kinds, "*")
 		}) {
@@ -384,7 +385,7 @@ func readNode(item client.Item) (node, bool) {
 // before the call; for the zero Name, of all instances. A watch says nothing while nothing
 // changes, so its position alone can't tell.
 func (m *mirror) catchUp(ctx context.Context, name catalog.Name) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		servers, _, err := m.who.client()

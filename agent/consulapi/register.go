@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -156,7 +157,8 @@ func (s *Server) settle(c *call, r registration, present bool) {
 	}
 	want := r.Definition.Instance(s.host.Node, "")
 	ref := client.Ref{Kind: client.KindInstance, Parts: []string{want.Ref().Namespace, want.Service, want.Node, want.ID}}
-	for wait := 2 * time.Millisecond; pause(ctx, wait); wait = min(2*wait, 100*time.Millisecond) {
+	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
+	for backoff.Wait(ctx) {
 		item, err := servers.Get(ctx, ref)
 		var got catalog.Instance
 		if !present && err != nil || present && json.Unmarshal(item.Spec, &got) == nil && slices.Equal(got.Tags, want.Tags) && maps.Equal(got.Meta, want.Meta) &&

@@ -209,7 +209,7 @@ func (s *Server) inForce(r registration) bool {
 // await waits for the rest of the agent: a client reports to a check right after it has
 // registered it.
 func (s *Server) await(ctx context.Context, old, r registration) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	services := s.host.Services()
 	var refused <-chan time.Time

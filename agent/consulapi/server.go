@@ -21,14 +21,15 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy"
 )
 
 const (
 	// maxConnections leaves room for Prometheus, which holds one for each service.
 	maxConnections = 8192
-	// patience is how long a request waits for the servers.
-	patience = 7 * time.Second
+	// timeout is how long a request waits for the servers.
+	timeout = 7 * time.Second
 	// ioTimeout is how long a client may take to send a request or to read an answer.
 	ioTimeout = 30 * time.Second
 )
@@ -82,11 +83,11 @@ func (*Server) Name() string { return "consul_api" }
 func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { s.reap(ctx) })
 	s.tasks.Go(func() {
-		for pause(ctx, callerIdle/2) {
+		for retry.Sleep(ctx, callerIdle/2) {
 			s.forgetIdle(callerIdle)
 		}
 	})
-	for again := true; again; again = pause(ctx, time.Second) {
+	for again := true; again; again = retry.Sleep(ctx, time.Second) {
 		if err := s.serve(ctx); ctx.Err() == nil {
 			s.Fail(fmt.Errorf("%w; stop Consul's agent on this host, or set consul_api.address", err))
 		}
@@ -125,14 +126,4 @@ func (s *Server) serve(ctx context.Context) error {
 func (s *Server) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	pair, err := credential.KeyPair(s.cfg.CertificateFile, s.cfg.KeyFile)
 	return &pair, err
-}
-
-// pause reports whether d has passed before ctx ended.
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }

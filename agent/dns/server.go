@@ -18,11 +18,12 @@ import (
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 )
 
 const (
-	// patience is how long a first query waits for the servers. Stub resolvers wait 5 s.
-	patience = 2 * time.Second
+	// timeout is how long a first query waits for the servers. Stub resolvers wait 5 s.
+	timeout = 2 * time.Second
 	// maxWaiting bounds such queries, and maxStreams the TCP connections, at each address.
 	maxWaiting = 256
 	maxStreams = 128
@@ -96,25 +97,25 @@ func Listen(ctx context.Context, address string, handover Handover) (Sockets, er
 // Serve answers until ctx ends, and closes the sockets. callers returns the services in their
 // network.
 func (s *Server) Serve(ctx context.Context, at Sockets, callers func() []catalog.Name) {
-	d := &door{Server: s, callers: callers}
+	d := &boundServer{Server: s, callers: callers}
 	d.tasks.Go(func() { d.serveDatagrams(ctx, at.UDP) })
 	d.tasks.Go(func() { d.accept(ctx, at.TCP) })
 	<-ctx.Done()
 	_, _ = at.UDP.SetReadDeadline(time.Now()), at.TCP.Close()
-	_ = at.UDP.SetWriteDeadline(time.Now().Add(patience))
+	_ = at.UDP.SetWriteDeadline(time.Now().Add(timeout))
 	d.tasks.Wait() // what was read is still answered
 	_ = at.UDP.Close()
 }
 
-// door is a Server at one address.
-type door struct {
+// boundServer is a Server that listens on one address.
+type boundServer struct {
 	*Server
 	callers func() []catalog.Name
 	tasks   sync.WaitGroup
 }
 
 // answer takes what parse returned, and doesn't wait.
-func (d *door) answer(query *wire.Msg, refused int) answer {
+func (d *boundServer) answer(query *wire.Msg, refused int) answer {
 	if refused != 0 {
 		return answer{code: refused}
 	}
@@ -122,8 +123,8 @@ func (d *door) answer(query *wire.Msg, refused int) answer {
 }
 
 // await returns the answer to a pending query. Without a server it returns at once.
-func (d *door) await(ctx context.Context, query *wire.Msg) answer {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func (d *boundServer) await(ctx context.Context, query *wire.Msg) answer {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		changed := d.host.View.Changed()
@@ -139,7 +140,7 @@ func (d *door) await(ctx context.Context, query *wire.Msg) answer {
 	}
 }
 
-func (d *door) respond(query *wire.Msg, a answer, stream bool) []byte {
+func (d *boundServer) respond(query *wire.Msg, a answer, stream bool) []byte {
 	packet, err := pack(query, a, stream)
 	if err != nil {
 		a = answer{code: wire.RcodeFormatError}
@@ -153,12 +154,12 @@ func (d *door) respond(query *wire.Msg, a answer, stream bool) []byte {
 	return packet
 }
 
-func (d *door) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
+func (d *boundServer) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
 	buffer, waiting := make([]byte, maxDatagram+1), make(chan struct{}, maxWaiting)
 	for ctx.Err() == nil {
 		n, from, err := conn.ReadFromUDPAddrPort(buffer)
 		if err != nil {
-			pause(ctx)
+			retry.Sleep(ctx, errorPause)
 			continue
 		}
 		query, refused := parse(buffer[:n])
@@ -173,7 +174,7 @@ func (d *door) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
 }
 
 // start runs f beside the caller, and reports false if all turns are taken.
-func (d *door) start(turns chan struct{}, f func()) bool {
+func (d *boundServer) start(turns chan struct{}, f func()) bool {
 	select {
 	case turns <- struct{}{}:
 		d.tasks.Go(func() {
@@ -186,11 +187,11 @@ func (d *door) start(turns chan struct{}, f func()) bool {
 	}
 }
 
-func (d *door) accept(ctx context.Context, listener net.Listener) {
+func (d *boundServer) accept(ctx context.Context, listener net.Listener) {
 	streams := make(chan struct{}, maxStreams)
 	for ctx.Err() == nil {
 		if conn, err := listener.Accept(); err != nil {
-			pause(ctx)
+			retry.Sleep(ctx, errorPause)
 		} else if !d.start(streams, func() { d.serveStream(ctx, conn) }) {
 			_ = conn.Close()
 		}
@@ -198,7 +199,7 @@ func (d *door) accept(ctx context.Context, listener net.Listener) {
 }
 
 // serveStream answers the queries of a connection in their order.
-func (d *door) serveStream(ctx context.Context, conn net.Conn) {
+func (d *boundServer) serveStream(ctx context.Context, conn net.Conn) {
 	defer conn.Close() //nolint:errcheck // nothing to do about it
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	buffer := make([]byte, maxDatagram+1)
@@ -232,11 +233,4 @@ func readMessage(r io.Reader, buffer []byte) []byte {
 		return nil
 	}
 	return buffer[:n]
-}
-
-func pause(ctx context.Context) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(errorPause):
-	}
 }

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -180,7 +180,7 @@ func (s *Syncer) Changed() <-chan struct{} { return s.changed.Next() }
 // failure or a refusal with growing and jittered pauses, until ctx ends. It
 // returns nil. Call it once.
 func (s *Syncer) Run(ctx context.Context) error {
-	backoff := minBackoff
+	backoff := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.Spread}
 	for {
 		wake := s.wake.Next()
 		client, reconnected := s.cfg.Client()
@@ -191,11 +191,10 @@ func (s *Syncer) Run(ctx context.Context) error {
 		var again <-chan time.Time
 		if send {
 			if s.send(ctx, client, set) {
-				backoff = minBackoff
-				again = time.After(jitter(repeat))
+				backoff.Reset()
+				again = time.After(retry.Spread(repeat))
 			} else {
-				again = time.After(jitter(backoff))
-				backoff = min(2*backoff, maxBackoff)
+				again = time.After(backoff.Next())
 			}
 		}
 		select {
@@ -206,11 +205,6 @@ func (s *Syncer) Run(ctx context.Context) error {
 		case <-again:
 		}
 	}
-}
-
-// jitter returns 0.5 to 1.5 times d, so that hosts don't all call at once.
-func jitter(d time.Duration) time.Duration {
-	return d/2 + rand.N(d) //nolint:gosec // spreads load, guards nothing
 }
 
 // send registers once; it reports whether everything was accepted.

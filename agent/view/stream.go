@@ -75,8 +75,8 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	}
 	heartbeat := millis(welcome.GetHeartbeatMs(), defaultHeartbeat)
 	// There has to be time to find another server before the lease is over.
-	patience := max(millis(welcome.GetLeaseMs(), defaultLease)*3/5, 2*heartbeat)
-	watchdog.Reset(patience)
+	timeout := max(millis(welcome.GetLeaseMs(), defaultLease)*3/5, 2*heartbeat)
+	watchdog.Reset(timeout)
 
 	v.cfg.Log.InfoContext(ctx, "connected to a server", slog.String("server", server), slog.String("server_id", welcome.GetServer()))
 	v.setConnection(&Connection{Client: client, Server: server, ID: welcome.GetServer(), Since: time.Now()})
@@ -89,7 +89,7 @@ func (v *View) stream(ctx context.Context, server string) (connected bool, err e
 	})
 	defer writer.Wait()
 	defer cancel(nil)
-	return true, cause(ctx, v.read(s, state, func() { watchdog.Reset(patience) }))
+	return true, cause(ctx, v.read(s, state, func() { watchdog.Reset(timeout) }))
 }
 
 // awaitConnection returns once there is a connection, or once the first call can

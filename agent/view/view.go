@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -16,6 +15,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -225,7 +225,7 @@ func (v *View) Run(ctx context.Context) error {
 	saver.Go(func() { v.keep(ctx) })
 	defer saver.Wait()
 	var servers serverPicker
-	backoff, first := minBackoff, true
+	backoff, first := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.EqualJitter}, true
 	for ctx.Err() == nil {
 		server, again := servers.Pick(v.Snapshot().AnnouncedServers(), v.cfg.Servers(), time.Now())
 		if server == "" {
@@ -233,10 +233,9 @@ func (v *View) Run(ctx context.Context) error {
 		}
 		switch {
 		case server == "" || again && !first:
-			pause(ctx, backoff/2+rand.N(backoff/2)) //nolint:gosec // spreads load, guards nothing
-			backoff = min(2*backoff, maxBackoff)
+			backoff.Wait(ctx)
 		case !first:
-			pause(ctx, rand.N(maxPause)) //nolint:gosec // spreads load, guards nothing
+			retry.Sleep(ctx, retry.FullJitter(maxPause))
 		}
 		if server == "" || ctx.Err() != nil {
 			continue
@@ -247,7 +246,7 @@ func (v *View) Run(ctx context.Context) error {
 			break
 		}
 		if connected {
-			backoff = minBackoff
+			backoff.Reset()
 		}
 		if connected && (errors.Is(err, errRenewed) || errors.Is(err, errRestored) || errors.Is(err, errCaughtUp)) {
 			servers.Restart() // nothing is wrong with this one, and agents spread anew
@@ -339,14 +338,5 @@ func (v *View) keep(ctx context.Context) {
 		case <-again:
 		case <-ticker.C:
 		}
-	}
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-	case <-timer.C:
 	}
 }

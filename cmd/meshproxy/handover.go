@@ -21,9 +21,9 @@ const (
 	serveTimeout = 5 * time.Second
 	// maxGenerations bounds the processes that drain at a time.
 	maxGenerations = 8
-	// idlePatience is how long connections that wait for a request may do so after the handover. A client that has sent none for so long
+	// idleTimeout is how long connections that wait for a request may do so after the handover. A client that has sent none for so long
 	// mostly sends none for as long again.
-	idlePatience = 30 * time.Second
+	idleTimeout = 30 * time.Second
 	// reportInterval is how often a process that drains reports what is left, and passes on its counters.
 	reportInterval = time.Second
 	// announceShare is the last part of a drain: a tenth. The log then announces that connections will be cut.
@@ -165,7 +165,7 @@ func (p *process) drain(ctx context.Context, conn *feed.TakeoverConn, finish fun
 	last := p.passCounters(ctx, conn, nil)
 	until, cut := context.WithCancel(ctx)
 	defer cut()
-	idle := idlePatience
+	idle := idleTimeout
 	if p.cfg.handover > 0 {
 		idle = min(idle, p.cfg.handover-p.cfg.handover/announceShare)
 	}

@@ -19,8 +19,8 @@ const (
 	// restartSocket is the socket at which a process that serves can be asked to replace itself. It is in the state directory, which only
 	// its own user and root can enter.
 	restartSocket = "restart.sock"
-	// restartPatience is longer than any replacement takes.
-	restartPatience = startTimeout + serveTimeout + 10*time.Second
+	// restartTimeout is longer than any replacement takes.
+	restartTimeout = startTimeout + serveTimeout + 10*time.Second
 	// replacedBy begins the answer if it worked; the PID follows.
 	replacedBy = "done "
 )
@@ -31,13 +31,13 @@ func askRestart(state string, out io.Writer) error {
 		return fmt.Errorf("%w: restart the service mesh-proxy", system.NeedsLinux("--restart"))
 	}
 	path := filepath.Join(state, restartSocket)
-	d := net.Dialer{Timeout: restartPatience}
+	d := net.Dialer{Timeout: restartTimeout}
 	conn, err := d.DialContext(context.Background(), "unix", path)
 	if err != nil {
 		return fmt.Errorf("ask mesh-proxy to restart: %w; does it run with --state %s?", err, state)
 	}
 	defer func() { _ = conn.Close() }()
-	if err := conn.SetDeadline(time.Now().Add(restartPatience)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(restartTimeout)); err != nil {
 		return fmt.Errorf("ask mesh-proxy to restart: %w", err)
 	}
 	answer, err := bufio.NewReader(conn).ReadString('\n')

@@ -1,6 +1,6 @@
-// Package changes tells the parts of an agent that something is new. A signal
-// carries no value. A part that it wakes reads the newest state, so a slow part
-// skips what is out of date.
+// Package changes notifies goroutines that shared state has changed. A signal
+// carries no value: the goroutine that it wakes reads the latest state, so a slow
+// reader skips outdated versions.
 package changes
 
 import (

@@ -29,7 +29,7 @@ type Backoff struct {
 
 // Next returns the next delay.
 func (b *Backoff) Next() time.Duration {
-	b.last = min(max(2*b.last, b.Min), b.Max)
+	b.last = Double(b.last, b.Min, b.Max)
 	if b.Jitter != nil {
 		return b.Jitter(b.last)
 	}
@@ -45,4 +45,20 @@ func (b *Backoff) Reset() { b.last = 0 }
 // EqualJitter returns a random duration between half of d and d.
 func EqualJitter(d time.Duration) time.Duration {
 	return d/2 + rand.N(d/2+1) //nolint:gosec // spreads retries, and is no secret
+}
+
+// Spread returns a random duration between half of d and one and a half times d, so that the mean is d.
+func Spread(d time.Duration) time.Duration {
+	return d/2 + rand.N(d+1) //nolint:gosec // spreads retries, and is no secret
+}
+
+// FullJitter returns a random duration between 0 and d.
+func FullJitter(d time.Duration) time.Duration {
+	return rand.N(d + 1) //nolint:gosec // spreads retries, and is no secret
+}
+
+// Double returns the delay that follows last: twice as long, but within the bounds. Pass 0 for the first delay.
+// It is for callers that store a delay in each of many records. Loops use Backoff.
+func Double(last, shortest, longest time.Duration) time.Duration {
+	return min(max(2*last, shortest), longest)
 }

@@ -9,7 +9,6 @@ import (
 	"io/fs"
 	"log/slog"
 	"maps"
-	mathrand "math/rand/v2"
 	"os"
 	"slices"
 	"sync"
@@ -20,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog/tlscert"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
@@ -250,8 +250,8 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 	alone := time.NewTimer(c.cfg.AloneAfter)
 	defer alone.Stop()
 	// Some sockets of a plan from disk may be in use by another process, which may close them later.
-	retry := time.NewTicker(maxRetry)
-	defer retry.Stop()
+	ticker := time.NewTicker(maxRetry)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
@@ -262,7 +262,7 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 			c.report(ctx)
 		case <-alone.C:
 			c.bootAlone(ctx, h)
-		case <-retry.C:
+		case <-ticker.C:
 			if (c.alone && c.conn == nil || !listen.Passable) && c.now() != Draining && c.openMissing(ctx, c.config) {
 				c.apply(ctx, h, c.config)
 			}
@@ -287,23 +287,19 @@ func (c *Client) loop(ctx context.Context, h Handler, events <-chan event) error
 
 // connect connects to the agent again and again, and passes the frames on. It closes every session.
 func (c *Client) connect(ctx context.Context, events chan<- event) error {
-	wait := minRetry
+	backoff := retry.Backoff{Min: minRetry, Max: maxRetry, Jitter: retry.Spread}
 	for ctx.Err() == nil {
 		started := time.Now()
 		err := c.readSession(ctx, events)
 		if time.Since(started) > maxRetry {
-			wait = minRetry
+			backoff.Reset()
 		}
 		select {
 		case events <- event{err: err}:
 		case <-ctx.Done():
 			return nil
 		}
-		select {
-		case <-time.After(wait/2 + mathrand.N(wait)): //nolint:gosec // jitter
-		case <-ctx.Done():
-		}
-		wait = min(2*wait, maxRetry)
+		backoff.Wait(ctx)
 	}
 	return nil
 }

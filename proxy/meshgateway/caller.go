@@ -36,13 +36,13 @@ func (c *Caller) Dial(ctx context.Context, d *dial.Dialer, via *proxy.Peer, own 
 	own.Accept, own.ALPN = ca.Expect(via.Gateway), []string{alpnCaller}
 	failure := fmt.Errorf("no instance of the mesh gateway %s is healthy", via.Gateway.Name)
 	for i, address := range c.order(via) {
-		patience := gatewayTimeout
+		timeout := gatewayTimeout
 		if i == len(via.Gateways)-1 {
-			patience = OpenTimeout
+			timeout = OpenTimeout
 		}
-		conn, answer, err := through(ctx, d, address, patience, own, target)
+		conn, answer, err := through(ctx, d, address, timeout, own, target)
 		if answer == draining { // its successor has the port by now
-			conn, answer, err = through(ctx, d, address, patience, own, target)
+			conn, answer, err = through(ctx, d, address, timeout, own, target)
 		}
 		if conn != nil {
 			return conn, nil
@@ -74,14 +74,14 @@ func (c *Caller) order(via *proxy.Peer) []string {
 }
 
 // through asks one gateway. Its TLS is left behind after the answer, because all that follows is encrypted already.
-func through(ctx context.Context, d *dial.Dialer, address string, patience time.Duration, own ca.ClientOptions, target Target) (*net.TCPConn, result, error) {
+func through(ctx context.Context, d *dial.Dialer, address string, timeout time.Duration, own ca.ClientOptions, target Target) (*net.TCPConn, result, error) {
 	conn, err := d.TCP(ctx, address)
 	if err != nil {
 		return nil, "", err
 	}
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	secure := tls.Client(conn, ca.ClientConfig(own))
-	_ = conn.SetDeadline(time.Now().Add(patience))
+	_ = conn.SetDeadline(time.Now().Add(timeout))
 	var answer message
 	if err = secure.HandshakeContext(ctx); err == nil {
 		answer, err = ask(secure, message{Target: target}, OpenTimeout+linkTimeout)

@@ -5,11 +5,11 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -105,8 +105,8 @@ func (l *link) dial(ctx context.Context) {
 	}
 	d.down, l.peer.failure = true, fmt.Sprintf("%s: %.200s", d.address, err)
 	if now := time.Now(); now.After(d.notBefore) { // links that fail together are one failure
-		d.pause = min(max(2*d.pause, firstPause), maxPause)
-		d.notBefore = now.Add(d.pause - rand.N(d.pause/2)) //nolint:gosec // no secrecy needed
+		d.pause = retry.Double(d.pause, firstPause, maxPause)
+		d.notBefore = now.Add(retry.EqualJitter(d.pause))
 	}
 }
 

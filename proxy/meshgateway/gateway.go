@@ -73,7 +73,7 @@ type peer struct {
 	closed    bool // it takes no new links
 	links     map[*link]struct{}
 	dialers   map[string]*dialer
-	hopeless  chan struct{} // see dismiss
+	giveUp    chan struct{} // see dismiss
 	gateways  int           // of the peer, with idle links
 	heard     time.Time
 	roundTrip time.Duration
@@ -121,7 +121,7 @@ func (g *Gateway) update(spec proxy.Peer, bundle ca.Bundle) {
 	if p == nil {
 		p = &peer{
 			name: spec.Name, own: spec.Gateway, theirs: spec.Link.Gateway, node: spec.Link.Node,
-			free: make(chan *link), hopeless: make(chan struct{}), links: map[*link]struct{}{}, heard: time.Now(),
+			free: make(chan *link), giveUp: make(chan struct{}), links: map[*link]struct{}{}, heard: time.Now(),
 		}
 		g.peers[spec.TrustDomain] = p
 	}
@@ -314,9 +314,9 @@ func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, resu
 	defer cancel()
 	for first := true; ctx.Err() == nil; first = false {
 		g.mu.Lock()
-		closed, down, hopeless, patience := p.closed, p.down && p.silent(time.Now()), p.hopeless, linkTimeout
+		closed, down, giveUp, timeout := p.closed, p.down && p.silent(time.Now()), p.giveUp, linkTimeout
 		if first && p.gateways > 1 { // otherwise haste only wastes the links of a gateway that is busy
-			patience = min(pingInterval+4*p.roundTrip, linkTimeout)
+			timeout = min(pingInterval+4*p.roundTrip, linkTimeout)
 		}
 		g.mu.Unlock()
 		if closed {
@@ -324,8 +324,8 @@ func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, resu
 		} else if down {
 			break
 		}
-		if l := p.take(ctx, hopeless); l != nil {
-			if outcome, err := l.open(target, patience); err == nil {
+		if l := p.take(ctx, giveUp); l != nil {
+			if outcome, err := l.open(target, timeout); err == nil {
 				return l, outcome
 			}
 			close(l.returned)
@@ -335,12 +335,12 @@ func (g *Gateway) open(ctx context.Context, p *peer, target Target) (*link, resu
 }
 
 // take returns an idle link, or nil. Who has waited longest gets the next one.
-func (p *peer) take(ctx context.Context, hopeless <-chan struct{}) (l *link) {
+func (p *peer) take(ctx context.Context, giveUp <-chan struct{}) (l *link) {
 	p.waiting.Add(1)
 	defer p.waiting.Add(-1)
 	select {
 	case l = <-p.free:
-	case <-hopeless:
+	case <-giveUp:
 	case <-ctx.Done():
 	}
 	return l
@@ -348,6 +348,6 @@ func (p *peer) take(ctx context.Context, hopeless <-chan struct{}) (l *link) {
 
 // dismiss wakes all who wait for a link. mu is held.
 func (p *peer) dismiss() {
-	close(p.hopeless)
-	p.hopeless = make(chan struct{})
+	close(p.giveUp)
+	p.giveUp = make(chan struct{})
 }

@@ -158,12 +158,12 @@ func (l *link) offer() error {
 }
 
 // open asks for a target. The other side answers twice, so that a dead link is told from a slow host.
-func (l *link) open(target Target, patience time.Duration) (result, error) {
+func (l *link) open(target Target, timeout time.Duration) (result, error) {
 	waiting := int(l.peer.waiting.Load())
 	if err := l.use(waiting); err != nil {
 		return "", err
 	}
-	if _, err := ask(l.conn, message{Target: target, Waiting: waiting}, patience); err != nil {
+	if _, err := ask(l.conn, message{Target: target, Waiting: waiting}, timeout); err != nil {
 		return "", err
 	}
 	l.alive(0)

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -106,7 +107,7 @@ func New(cfg Config) *Manager {
 // Run works until ctx ends, and returns nil. The leader calls it, once.
 func (m *Manager) Run(ctx context.Context) error {
 	defer m.workers.Wait()
-	for pause(ctx) {
+	for retry.Sleep(ctx, interval) {
 		// Before the snapshot, which then has the results of these jobs.
 		for id, j := range m.jobs {
 			select {
@@ -142,15 +143,6 @@ func (m *Manager) inTurn(wishes map[state.GatewayPart]wish) []wish {
 	return slices.SortedStableFunc(maps.Values(wishes), func(a, b wish) int {
 		return running[a.id.Gateway.Namespace] - running[b.id.Gateway.Namespace]
 	})
-}
-
-func pause(ctx context.Context) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(interval):
-		return true
-	}
 }
 
 var errNoHost = errors.New("no host that is in touch runs the gateway, so none could answer the challenge")
@@ -298,7 +290,7 @@ func (m *Manager) record(ctx context.Context, id state.GatewayPart, change func(
 func (m *Manager) write(ctx context.Context, fn func(*state.Tx) error) bool {
 	for logged := false; ; logged = true {
 		_, err := m.cfg.State.Update(ctx, fn)
-		if err == nil || !pause(ctx) {
+		if err == nil || !retry.Sleep(ctx, interval) {
 			return err == nil
 		}
 		if !logged {

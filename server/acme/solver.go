@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// hostPatience is how long an order waits for the last host of a gateway. One without a proxy must not stop renewals.
-	hostPatience = 20 * time.Second
-	maxToken     = 256
+	// hostTimeout is how long an order waits for the last host of a gateway. One without a proxy must not stop renewals.
+	hostTimeout = 20 * time.Second
+	maxToken    = 256
 )
 
 // gatewaySolver has HTTP-01 and TLS-ALPN-01 answered by all hosts of a gateway: the issuer may ask any of them.
@@ -52,7 +52,7 @@ func (g *gatewaySolver) Wait(ctx context.Context, _ rfc8555.Challenge) error {
 	if !g.manager.record(ctx, g.id, func(c *state.ACMECertificate) { c.Challenges = g.challenges }) {
 		return ctx.Err()
 	}
-	st, hash, patience := g.manager.cfg.State, tlscert.Hash(g.challenges), time.After(hostPatience)
+	st, hash, timeout := g.manager.cfg.State, tlscert.Hash(g.challenges), time.After(hostTimeout)
 	for {
 		s := st.Snapshot()
 		nodes := nodesOf(s, g.id.Gateway)
@@ -64,7 +64,7 @@ func (g *gatewaySolver) Wait(ctx context.Context, _ rfc8555.Challenge) error {
 		case <-st.Changed(s):
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-patience:
+		case <-timeout:
 			if len(late) == len(nodes) {
 				return ownError{fmt.Errorf("no host of the gateway has taken the challenge: see whether mesh-proxy runs on %q", late)}
 			}

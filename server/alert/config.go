@@ -34,7 +34,7 @@ type Receiver struct {
 	Ignore []string `json:"ignore,omitempty"`
 }
 
-func (c Config) patience() time.Duration {
+func (c Config) holdTime() time.Duration {
 	if c.For == nil {
 		return 30 * time.Second
 	}
@@ -44,7 +44,7 @@ func (c Config) patience() time.Duration {
 // Validate reports every problem as catalog.FieldErrors. It does no I/O.
 func (c Config) Validate() error {
 	var p catalog.Problems
-	if d := c.patience(); d < 0 || d > time.Hour {
+	if d := c.holdTime(); d < 0 || d > time.Hour {
 		p.Add("for", "%s is out of range: write 0s to 1h", d)
 	}
 	for _, t := range c.targets() {

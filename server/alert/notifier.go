@@ -27,7 +27,7 @@ type Memory interface {
 // A Notifier tells receivers when an alert begins and when it is over, at least once each. It is safe for concurrent use.
 type Notifier struct {
 	trustDomain string
-	patience    time.Duration
+	holdTime    time.Duration
 	log         *slog.Logger
 	outboxes    []*outbox
 }
@@ -44,7 +44,7 @@ type outbox struct {
 
 // NewNotifier returns one for a valid configuration.
 func NewNotifier(c Config, trustDomain string, log *slog.Logger) *Notifier {
-	n := &Notifier{trustDomain: trustDomain, patience: c.patience(), log: log}
+	n := &Notifier{trustDomain: trustDomain, holdTime: c.holdTime(), log: log}
 	for _, t := range c.targets() {
 		n.outboxes = append(n.outboxes, &outbox{target: t, wake: make(chan struct{}, 1)})
 	}
@@ -125,8 +125,8 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memo
 	if memory != nil {
 		told, teamOfNode = memory.Told(o.key()), memory.TeamOf
 	}
-	steady, repeated := newDamper(n.patience, told, time.Now(), teamOfNode), time.Time{}
-	tick := time.NewTicker(min(max(n.patience/3, freshFor), 10*time.Second))
+	steady, repeated := newDamper(n.holdTime, told, time.Now(), teamOfNode), time.Time{}
+	tick := time.NewTicker(min(max(n.holdTime/3, freshFor), 10*time.Second))
 	defer tick.Stop()
 	for ctx.Err() == nil {
 		open := steady.step(slices.DeleteFunc(slices.Clone(m.Alerts(ctx)), func(a client.Alert) bool {
@@ -194,7 +194,7 @@ func (n *Notifier) send(ctx context.Context, o *outbox, notice client.Notice) bo
 
 // A damper keeps alerts that come and go from being sent each time.
 type damper struct {
-	patience   time.Duration
+	holdTime   time.Duration
 	watched    map[string]*watched
 	teamOfNode func(string) string // may be nil
 }
@@ -205,8 +205,8 @@ type watched struct {
 	open bool
 }
 
-func newDamper(patience time.Duration, open []client.Alert, now time.Time, teamOfNode func(string) string) *damper {
-	d := &damper{patience: patience, watched: map[string]*watched{}, teamOfNode: teamOfNode}
+func newDamper(holdTime time.Duration, open []client.Alert, now time.Time, teamOfNode func(string) string) *damper {
+	d := &damper{holdTime: holdTime, watched: map[string]*watched{}, teamOfNode: teamOfNode}
 	for _, a := range open {
 		if a.ID != overflowID {
 			d.watched[a.ID] = &watched{a, span{now, now}, true}
@@ -233,12 +233,12 @@ func (d *damper) step(alerts []client.Alert, now time.Time) (open []client.Alert
 		}
 		w.Alert, w.last = a, now
 	}
-	maps.DeleteFunc(d.watched, func(_ string, w *watched) bool { return now.Sub(w.last) > d.patience })
+	maps.DeleteFunc(d.watched, func(_ string, w *watched) bool { return now.Sub(w.last) > d.holdTime })
 	var due []*watched
 	for _, w := range d.watched {
 		if w.open {
 			open = append(open, w.Alert)
-		} else if w.last.Sub(w.first) >= d.patience {
+		} else if w.last.Sub(w.first) >= d.holdTime {
 			due = append(due, w)
 		}
 	}

@@ -2,7 +2,6 @@ package attest
 
 import (
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -14,7 +13,8 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/httpfetch"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 // maxAllocations bounds the list of one namespace, in bytes: about 50,000 allocations.
@@ -54,7 +54,7 @@ func (all Nomads) Validate(p *catalog.Problems) {
 		if (n.CertificateFile == "") != (n.KeyFile == "") {
 			p.Add(at+"key_file", "write both certificate_file and key_file, or neither")
 		}
-		for _, f := range [][2]string{{"token_file", n.TokenFile}, {"ca_file", n.CAFile}, {"certificate_file", n.CertificateFile}, {"key_file", n.KeyFile}} {
+		for _, f := range n.credentials().Files() {
 			if f[1] != "" && !filepath.IsAbs(f[1]) {
 				p.Add(at+f[0], "%q is relative: write an absolute path", f[1])
 			}
@@ -145,7 +145,7 @@ func (n Nomad) Allocations(ctx context.Context, namespace, prefix string) (byID 
 	if index = header.Get("X-Nomad-Index"); err == nil && index == "" {
 		err = errors.New("the answer is not Nomad's: it has no X-Nomad-Index")
 	}
-	if errors.Is(err, errForbidden) {
+	if status, ok := errors.AsType[*httpfetch.StatusError](err); ok && status.Code == http.StatusForbidden {
 		err = fmt.Errorf("%w: its token_file in the server's configuration needs a token with read-job there", err)
 	}
 	if err != nil {
@@ -159,25 +159,14 @@ func (n Nomad) Allocations(ctx context.Context, namespace, prefix string) (byID 
 }
 
 func (n Nomad) get(ctx context.Context, path string, limit int64) ([]byte, http.Header, error) {
-	config, header := &tls.Config{MinVersion: tls.VersionTLS12}, http.Header{}
-	if n.TokenFile != "" {
-		token, err := credential.ReadFile(n.TokenFile)
-		if err != nil {
-			return nil, nil, fmt.Errorf("token_file: %w", err)
-		}
-		header.Set("X-Nomad-Token", credential.Clean(token))
-	}
-	var err error
-	if config.RootCAs, err = credential.Roots(n.CAFile); err != nil {
-		return nil, nil, fmt.Errorf("ca_file: %w", err)
-	}
-	if n.CertificateFile != "" {
-		pair, err := credential.KeyPair(n.CertificateFile, n.KeyFile)
-		if err != nil {
-			return nil, nil, fmt.Errorf("certificate_file and key_file: %w", err)
-		}
-		config.Certificates = []tls.Certificate{pair}
+	header, config, err := n.credentials().Load()
+	if err != nil {
+		return nil, nil, err
 	}
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: fetchTimeout, DisableKeepAlives: true}
 	return get(ctx, strings.TrimSuffix(n.Address, "/")+path, transport, header, limit)
+}
+
+func (n Nomad) credentials() nomad.Credentials {
+	return nomad.Credentials{TokenFile: n.TokenFile, CAFile: n.CAFile, CertificateFile: n.CertificateFile, KeyFile: n.KeyFile, AllowEmptyToken: true}
 }

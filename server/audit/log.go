@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -64,7 +65,7 @@ type Log struct {
 	suppressed uint64     // since the last record that tells of it
 	stats      Stats
 	callers    map[string]*allowance
-	changed    chan struct{}
+	changed    changes.Signal
 }
 
 // allowance is a token bucket.
@@ -90,7 +91,7 @@ type Stats struct {
 func New(config Config, log *slog.Logger) *Log {
 	return &Log{
 		config: config, log: log, places: make(chan struct{}, queueSize), entries: make(chan client.AuditRecord, queueSize),
-		callers: map[string]*allowance{}, changed: make(chan struct{}), rekeyed: make(chan struct{}, 1),
+		callers: map[string]*allowance{}, rekeyed: make(chan struct{}, 1),
 	}
 }
 
@@ -299,8 +300,7 @@ func (l *Log) put(ctx context.Context, w *writer, batch []client.AuditRecord) er
 	if err == nil {
 		l.mu.Lock()
 		l.head = w.head
-		close(l.changed)
-		l.changed = make(chan struct{})
+		l.changed.Announce()
 		l.mu.Unlock()
 	}
 	l.judge(ctx, err)
@@ -319,8 +319,4 @@ func (l *Log) sync(w *writer) error {
 }
 
 // Changed returns a channel that is closed when the next records are written.
-func (l *Log) Changed() <-chan struct{} {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.changed
-}
+func (l *Log) Changed() <-chan struct{} { return l.changed.Next() }

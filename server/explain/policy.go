@@ -12,8 +12,8 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// keysPatience is how long known keys may not be refreshed before that is an alert.
-const keysPatience = time.Minute
+// keysTimeout is how long known keys may not be refreshed before that is an alert.
+const keysTimeout = time.Minute
 
 // ProviderStatus returns the status of a JWT provider.
 func ProviderStatus(s *state.Snapshot, name string) client.JWTProviderStatus {
@@ -34,7 +34,7 @@ func ProviderStatus(s *state.Snapshot, name string) client.JWTProviderStatus {
 func PolicyAlerts(s *state.Snapshot, now time.Time) (alerts []client.Alert) {
 	for name := range state.ProviderKeys.All(s) {
 		st := ProviderStatus(s, name)
-		if st.Error == "" || len(st.Keys) > 0 && now.Sub(st.Failing) < keysPatience {
+		if st.Error == "" || len(st.Keys) > 0 && now.Sub(st.Failing) < keysTimeout {
 			continue
 		}
 		severity, effect := client.FactWarn, "tokens of new keys are refused"

@@ -18,8 +18,8 @@ import (
 const (
 	// RefreshHint is how often others should fetch the mesh's bundle, and how often it fetches one that has no hint.
 	RefreshHint = 5 * time.Minute
-	// patience is how long an endpoint that has worked may fail before that is an alert.
-	patience = 15 * time.Minute
+	// warnAfter is how long an endpoint that has worked may fail before that is an alert.
+	warnAfter = 15 * time.Minute
 )
 
 // Bundle returns what is believed for a trust domain: the last answer of its endpoint, else what the operator wrote. What can't
@@ -65,7 +65,7 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			continue
 		case status.Roots+status.JWTKeys == 0:
 			alert.Summary = "there is no bundle of trust domain " + domain
-		case status.Updated.IsZero() || now.Sub(status.FailingSince) >= patience:
+		case status.Updated.IsZero() || now.Sub(status.FailingSince) >= warnAfter:
 			alert.Severity, alert.Summary = client.FactWarn, fmt.Sprintf("the bundle of trust domain %s can't be refreshed; the last one stays in force", domain)
 		default:
 			continue

@@ -31,9 +31,9 @@ const (
 	// may have been away. Every saveEvery rounds, uses are saved although no call is new.
 	thoroughEvery = 60
 	saveEvery     = 10
-	peerPatience  = 10 * time.Second
-	// ejectionPatience is how long a list of events waits for the hosts.
-	ejectionPatience = 500 * time.Millisecond
+	peerTimeout   = 10 * time.Second
+	// ejectionTimeout is how long a list of events waits for the hosts.
+	ejectionTimeout = 500 * time.Millisecond
 )
 
 // Uses returns the first and last uses, for another server.
@@ -93,7 +93,7 @@ func (m *Memory) learn(ctx context.Context, thorough bool) {
 
 func (m *Memory) learnFromPeers(ctx context.Context) {
 	for _, p := range m.cfg.Peers() {
-		ctx, cancel := context.WithTimeout(ctx, peerPatience)
+		ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 		_ = p.Ask(ctx, []byte(`{"want":"`+Want+`"}`), func(table []byte) error { return m.ledger.merge(table, time.Now()) })
 		cancel()
 	}
@@ -102,7 +102,7 @@ func (m *Memory) learnFromPeers(ctx context.Context) {
 // Ejections records the newest ones now, unless that was done in this second.
 func (m *Memory) Ejections(ctx context.Context) {
 	if now := time.Now().Unix(); m.ejections.Swap(now) != now {
-		ctx, cancel := context.WithTimeout(ctx, ejectionPatience)
+		ctx, cancel := context.WithTimeout(ctx, ejectionTimeout)
 		defer cancel()
 		m.learnEjections(ctx, learnOverlap)
 	}

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"strings"
 	"time"
@@ -28,34 +27,20 @@ const (
 func fetch(ctx context.Context, p intentions.JWTProvider) ([]jwt.Key, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.JWKSURL, nil)
-	if err != nil {
-		return nil, err
-	}
-	req.Header.Set("Accept", "application/jwk-set+json, application/json")
-	req.Header.Set("User-Agent", "meshd")
+	header := http.Header{"Accept": {"application/jwk-set+json, application/json"}, "User-Agent": {"meshd"}}
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if p.CAPEM != "" {
 		config.RootCAs = x509.NewCertPool()
 		credential.AddRoots(config.RootCAs, []byte(p.CAPEM))
 	}
-	resp, err := httpfetch.Transport{TLS: config}.RoundTrip(req)
-	if err != nil {
+	document, _, err := httpfetch.Get(ctx, httpfetch.Transport{TLS: config}, p.JWKSURL, header, maxDocument)
+	switch status, ok := errors.AsType[*httpfetch.StatusError](err); {
+	case ok && status.Code/100 == 3:
+		return nil, fmt.Errorf("HTTP status %d: redirects are not followed, write the final URL", status.Code)
+	case ok:
+		return nil, fmt.Errorf("HTTP status %d", status.Code)
+	case err != nil:
 		return nil, err
-	}
-	defer resp.Body.Close() //nolint:errcheck // it is only read
-	switch {
-	case resp.StatusCode/100 == 3:
-		return nil, fmt.Errorf("HTTP status %d: redirects are not followed, write the final URL", resp.StatusCode)
-	case resp.StatusCode != http.StatusOK:
-		return nil, fmt.Errorf("HTTP status %d", resp.StatusCode)
-	}
-	document, err := io.ReadAll(io.LimitReader(resp.Body, maxDocument+1))
-	if err != nil {
-		return nil, fmt.Errorf("read the answer: %w", err)
-	}
-	if len(document) > maxDocument {
-		return nil, fmt.Errorf("the answer has more than %d bytes", maxDocument)
 	}
 	return jwt.ParseKeys(document)
 }

@@ -7,7 +7,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"log/slog"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"sync"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -129,7 +129,7 @@ func (m *Manager) Lead(ctx context.Context) error {
 		if err := m.sweep(ctx, s); err != nil && ctx.Err() == nil {
 			m.cfg.Log.WarnContext(ctx, "the catalog of a former peer is not deleted yet", slog.Any("error", err))
 		}
-		pause(ctx, firstPause)
+		retry.Sleep(ctx, firstPause)
 		select {
 		case <-ctx.Done():
 			return nil
@@ -140,7 +140,8 @@ func (m *Manager) Lead(ctx context.Context) error {
 
 // follow keeps a stream to a peer for as long as one pairing lasts.
 func (m *Manager) follow(ctx context.Context, name string, own ca.Hash) {
-	for wait := firstPause; ctx.Err() == nil; wait = min(2*wait, maxPause) {
+	backoff := retry.Backoff{Min: firstPause, Max: maxPause, Jitter: retry.EqualJitter}
+	for ctx.Err() == nil {
 		s := m.cfg.State.Snapshot()
 		rec, _ := state.Pairings.Get(s, name)
 		if rec.Value.Own != own {
@@ -162,9 +163,9 @@ func (m *Manager) follow(ctx context.Context, name string, own ca.Hash) {
 			m.noteEnd(ctx, name, before.Value.ID, err)
 		}
 		if time.Since(began) > silenceLimit {
-			wait = firstPause
+			backoff.Reset()
 		}
-		pause(ctx, wait-rand.N(wait/2)) //nolint:gosec // jitter needs no secrecy
+		backoff.Wait(ctx)
 	}
 }
 
@@ -196,11 +197,4 @@ func (m *Manager) audit(w *wire, name, detail string) {
 		Time: time.Now().UTC(), Who: "peer:" + name, Remote: remote, Verb: catalog.VerbWrite, Resource: string(client.KindPeer), Name: name,
 		Detail: detail, Outcome: client.AuditAllowed,
 	})
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

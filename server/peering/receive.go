@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -49,7 +50,7 @@ func (st *stream) receive(ctx context.Context) error {
 			return err
 		}
 		if err := r.take(ctx, f); errors.Is(err, errReplaced) {
-			pause(ctx, dialTimeout) // the sender may have a removal to tell
+			retry.Sleep(ctx, dialTimeout) // the sender may have a removal to tell
 			return err
 		} else if err != nil {
 			st.wire.refuse(err)

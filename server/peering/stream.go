@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -214,7 +215,7 @@ func (s *sender) tell(ctx context.Context, at *state.Snapshot) error {
 	switch pairing, _ := state.Pairings.Get(at, s.peer); {
 	case pairing.Value.Own != s.own && at.ClusterID() == s.base.ClusterID(): // the restore of another cluster's state may be a mistake
 		err := s.wire.write(frame{Removed: true})
-		pause(ctx, dialTimeout) // the peer closes; if we did, a reset could overtake the frame
+		retry.Sleep(ctx, dialTimeout) // the peer closes; if we did, a reset could overtake the frame
 		return cmp.Or(err, errReplaced)
 	case !s.current(at, at):
 		return errReplaced

@@ -13,8 +13,8 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// drillPatience is how long members have to answer: longer than a signature may take.
-const drillPatience = 12 * time.Second
+// drillTimeout is how long members have to answer: longer than a signature may take.
+const drillTimeout = 12 * time.Second
 
 type findings client.CADrill
 
@@ -93,7 +93,7 @@ func (p PKI) describeNext(f *findings, s *state.Snapshot, t rotation.Trust, next
 func (p PKI) rehearse(ctx context.Context, next rotation.Authority) (step string, all []rotation.Member, err error) {
 	step = "drill-" + rand.Text()
 	_, err = p.State.Update(ctx, func(tx *state.Tx) error {
-		if other, ok := state.CADrills.Get(tx, state.Singleton{}); ok && time.Since(other.Value.Started).Abs() < drillPatience {
+		if other, ok := state.CADrills.Get(tx, state.Singleton{}); ok && time.Since(other.Value.Started).Abs() < drillTimeout {
 			return refusal(client.CodeConflict, "try again in a few seconds", "another drill is running")
 		}
 		return state.CADrills.Put(tx, state.Singleton{}, state.CADrill{Step: step, Started: time.Now().UTC(), Next: next})
@@ -101,7 +101,7 @@ func (p PKI) rehearse(ctx context.Context, next rotation.Authority) (step string
 	if err != nil {
 		return "", nil, err
 	}
-	s := p.await(ctx, drillPatience, p.State.Changed, func(s *state.Snapshot) bool {
+	s := p.await(ctx, drillTimeout, p.State.Changed, func(s *state.Snapshot) bool {
 		return !slices.ContainsFunc(members(s, p.Away, time.Now()), func(m rotation.Member) bool { return !m.Stale && m.Step != step })
 	})
 	return step, members(s, p.Away, time.Now()), p.endDrill(ctx, step)

@@ -21,8 +21,8 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// joinPatience is how long a host that has joined counts as a member before its agent connects.
-const joinPatience = time.Minute
+// joinTimeout is how long a host that has joined counts as a member before its agent connects.
+const joinTimeout = time.Minute
 
 // PKI is one server's handle on the CA. It holds no state of its own, and is safe for concurrent use.
 // Every field is required. Errors that an operator can mend are *client.Error.
@@ -138,7 +138,7 @@ func members(s *state.Snapshot, away func(string) bool, now time.Time) (all []ro
 	}
 	for name, status := range state.NodeStatuses.All(s) {
 		lease, leased := state.Leases.Get(s, name)
-		joining := status.Value.Address == "" && now.Sub(status.Value.Joined) < joinPatience
+		joining := status.Value.Address == "" && now.Sub(status.Value.Joined) < joinTimeout
 		if answer, _ := state.NodeAnswers.Get(s, name); (leased || joining) && !state.NodeRevoked(s, name) {
 			all = append(all, rotation.Member{Name: name, Stale: lease.Value.Lost, Answer: answer.Value})
 		}

@@ -137,7 +137,7 @@ func (p PKI) unrecorded(s *state.Snapshot, node string) []string {
 	first := time.Now()
 	for key, rec := range state.Leaves.All(s) {
 		leaf := rec.Value
-		if key.Node == node && leaf.ID.Kind == spiffe.KindNode && leaf.Signed.Sub(leaf.Joined) < joinPatience {
+		if key.Node == node && leaf.ID.Kind == spiffe.KindNode && leaf.Signed.Sub(leaf.Joined) < joinTimeout {
 			return nil // its very first one is here
 		}
 		if leaf.Signed.Before(first) {

@@ -120,15 +120,15 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 	if err != nil {
 		return nil
 	}
-	patience := stuckAfter
+	threshold := stuckAfter
 	if t.Rotation.Phase == rotation.Draining {
-		patience = drainStuckAfter
+		threshold = drainStuckAfter
 	}
-	if r := t.Rotation; r.Running() && now.Sub(r.Since) > patience {
+	if r := t.Rotation; r.Running() && now.Sub(r.Since) > threshold {
 		if missing, _ := t.Waiting(members(s, func(string) bool { return false }, now), now); len(missing) > 0 {
 			m := missing[0]
 			all = append(all, client.Alert{
-				ID: "rotation_stuck", Code: "rotation_stuck", Severity: client.FactWarn, Since: r.Since.Add(patience),
+				ID: "rotation_stuck", Code: "rotation_stuck", Severity: client.FactWarn, Since: r.Since.Add(threshold),
 				Summary: fmt.Sprintf("the rotation of the root is stuck in the phase %s", r.Phase),
 				Cause:   fmt.Sprintf("it waits for %s %s: %s", kindOf(m), strings.TrimPrefix(m.Name, peerPrefix), m.Lacks(t.Step().ID)),
 				Remedy:  "mend what it waits for, exclude the node, or abort", Command: "meshctl ca status",

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
@@ -25,8 +26,8 @@ const (
 	// drillPiece is how much of a drill is counted at a time. Hosts know the single seconds
 	// only of the recent past, so one question at the end would blur the beginning.
 	drillPiece = 10 * time.Second
-	// silencePatience is how long a piece waits for a host that does not answer.
-	silencePatience = 15 * time.Second
+	// silenceTimeout is how long a piece waits for a host that does not answer.
+	silenceTimeout = 15 * time.Second
 )
 
 func unfinished(d state.Drill) bool { return !d.Final }
@@ -65,7 +66,7 @@ func StopDrill(tx *state.Tx, service catalog.Name, now time.Time) (bool, error) 
 
 // countDrills completes the reports of a service. No fault needs it to end.
 func (r *Runner) countDrills(ctx context.Context, service catalog.Name) {
-	for answered := time.Now(); ctx.Err() == nil; pause(ctx, scanInterval) {
+	for answered := time.Now(); ctx.Err() == nil; retry.Sleep(ctx, scanInterval) {
 		rec, _ := state.Drills.Get(r.cfg.State.Snapshot(), service)
 		drills, i := slices.Clone(rec.Value), -1
 		for n, d := range drills {
@@ -81,7 +82,7 @@ func (r *Runner) countDrills(ctx context.Context, service catalog.Name) {
 		if i+1 < len(drills) && drills[i+1].End.After(calm) {
 			calm = drills[i+1].End
 		}
-		if !r.count(ctx, service, d, calm, time.Since(answered) < silencePatience) {
+		if !r.count(ctx, service, d, calm, time.Since(answered) < silenceTimeout) {
 			continue
 		}
 		if answered = time.Now(); d.Counted.Equal(rec.Value[i].Counted) && !d.Final {

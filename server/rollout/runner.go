@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/explain"
@@ -28,8 +29,8 @@ const (
 	// saveInterval is how often figures are stored. All rollouts do that at about the same
 	// time, because a very large apply needs a moment without writes.
 	saveInterval = 5 * time.Second
-	// patience bounds one question to the hosts, and one write.
-	patience = 5 * time.Second
+	// queryTimeout bounds one question to the hosts, and one write.
+	queryTimeout = 5 * time.Second
 	// maxAsking bounds the questions under way, so that users can still ask theirs. Namespaces take turns.
 	maxAsking = 8
 	// shortWindow shows quickly what has just begun.
@@ -77,7 +78,7 @@ func (r *Runner) Run(ctx context.Context) error {
 			})
 		}
 	}
-	for pause(ctx, scanInterval) {
+	for retry.Sleep(ctx, scanInterval) {
 		s := r.cfg.State.Snapshot()
 		for service, rec := range state.Progresses.All(s) {
 			if m := (Machine{Progress: rec.Value}); rec.Err == nil && m.active() {
@@ -95,23 +96,13 @@ func (r *Runner) Run(ctx context.Context) error {
 
 func (m *Machine) active() bool { return !m.State.Over() || m.Told < m.Newest() }
 
-// pause reports false if ctx has ended first.
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
 // ask returns a report in which only the hosts of the service's callers are Silent.
 func (r *Runner) ask(ctx context.Context, service catalog.Name, w flow.Window) flow.Report {
 	// Without a turn, ctx has ended, and Report fails too.
 	if leave, err := r.asking.Enter(ctx, service.Namespace); err == nil {
 		defer leave()
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	w.Destination, w.Callers = service.String(), true
 	report, err := r.cfg.Report(ctx, w)
@@ -153,7 +144,7 @@ func missed(s *state.Snapshot, node string, calls func(catalog.Name) bool) bool 
 
 // update reports whether a write has succeeded.
 func (r *Runner) update(ctx context.Context, service catalog.Name, write func(*state.Tx) error) bool {
-	limited, cancel := context.WithTimeout(ctx, patience)
+	limited, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_, err := r.cfg.State.Update(limited, write)
 	if err != nil && ctx.Err() == nil && !errors.Is(err, errOvertaken) {
@@ -189,7 +180,7 @@ func (d *driver) records(r state.Reader) []byte {
 }
 
 func (d *driver) run(ctx context.Context) {
-	for m := &d.machine; ctx.Err() == nil; pause(ctx, min(m.Spec.Every.Std()/4, lookInterval)) {
+	for m := &d.machine; ctx.Err() == nil; retry.Sleep(ctx, min(m.Spec.Every.Std()/4, lookInterval)) {
 		if s := d.cfg.State.Snapshot(); d.stored == nil || !bytes.Equal(d.stored, d.records(s)) {
 			var ok bool
 			if *m, ok = Load(s, d.service); !ok {

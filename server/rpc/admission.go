@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// quorumPatience is for how long a server without a majority keeps its agents.
-	quorumPatience = 2 * time.Second
+	// quorumTimeout is for how long a server without a majority keeps its agents.
+	quorumTimeout  = 2 * time.Second
 	quorumInterval = 100 * time.Millisecond
 	// admissionWait is for how long an agent waits for its turn; then it had better
 	// ask another server.
@@ -64,7 +64,7 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 	told := false // a server that starts has sent no agent elsewhere
 	for {
 		away := s.config.Quorum()
-		switch isolated := away > quorumPatience; {
+		switch isolated := away > quorumTimeout; {
 		case isolated == s.isolated.Load():
 		case isolated:
 			s.isolated.Store(true)

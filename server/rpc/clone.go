@@ -113,7 +113,7 @@ func (s *Server) livenessOf(ctx context.Context, lease catalog.Lease, node strin
 	if i < 0 || !s.config.alive(lease.Server) {
 		return livenessUnknown
 	}
-	ctx, cancel := context.WithTimeout(ctx, maxMissed*s.config.Heartbeat+fleetPatience)
+	ctx, cancel := context.WithTimeout(ctx, maxMissed*s.config.Heartbeat+fleetTimeout)
 	defer cancel()
 	request, err := json.Marshal(FleetRequest{Liveness: &question})
 	if err != nil {

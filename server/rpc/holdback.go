@@ -221,7 +221,7 @@ func (s *Server) endHoldback(ctx context.Context, h *holdback) {
 	if h.due.Swap(true) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, fleetPatience)
+	ctx, cancel := context.WithTimeout(ctx, fleetTimeout)
 	defer cancel()
 	_, err := s.state.Update(ctx, func(tx *state.Tx) error { return state.HoldbackEnds.Put(tx, s.config.Server, h.at) })
 	if err == nil {

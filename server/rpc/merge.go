@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// peerPatience is how long the hosts of another server have to answer: its own
-	// patience, and the way.
-	peerPatience = answerPatience + time.Second
+	// peerTimeout is how long the hosts of another server have to answer: its own
+	// timeout, and the way.
+	peerTimeout = answerTimeout + time.Second
 	// peerInterval is how often servers that could not be asked, or are new, are asked
 	// a lasting question.
 	peerInterval = 2 * time.Second
@@ -114,12 +114,12 @@ func MergeAnswers(ctx context.Context, q flow.Query, own Asker, others func() []
 	defer cancel(nil)
 	away, stop := context.WithCancel(ctx) // of the other servers
 	defer stop()
-	patience := time.AfterFunc(time.Hour, stop)
-	defer patience.Stop()
+	timeout := time.AfterFunc(time.Hour, stop)
+	defer timeout.Stop()
 	m := &merger{box: flow.NewMailbox(q), q: q, parts: map[string]*part{}}
-	m.found = sync.OnceFunc(func() { patience.Reset(foundPatience) })
+	m.found = sync.OnceFunc(func() { timeout.Reset(foundTimeout) })
 	if !q.Lasting() {
-		patience.Reset(peerPatience)
+		timeout.Reset(peerTimeout)
 	}
 
 	var group sync.WaitGroup
@@ -156,7 +156,7 @@ func MergeAnswers(ctx context.Context, q flow.Query, own Asker, others func() []
 // keepAsking asks the servers that do not answer yet, until ctx ends. Those that have
 // said nothing after a while are told to be silent.
 func (m *merger) keepAsking(ctx context.Context, ask func()) {
-	late := time.NewTimer(peerPatience)
+	late := time.NewTimer(peerTimeout)
 	defer late.Stop()
 	again := time.NewTicker(peerInterval)
 	defer again.Stop()

@@ -15,8 +15,8 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// fleetPatience is how long another server has to tell what it knows of its agents.
-const fleetPatience = time.Second
+// fleetTimeout is how long another server has to tell what it knows of its agents.
+const fleetTimeout = time.Second
 
 // Peer is another server, as this one asks it. The bytes are those that ServeFleet
 // and ServeAsk take and give at the other end.
@@ -163,7 +163,7 @@ func (s *Server) AskFleet(ctx context.Context, req FleetRequest) Fleet {
 
 // askPeers asks the other servers all at once.
 func (s *Server) askPeers(ctx context.Context, peers []Peer, req FleetRequest) Fleet {
-	ctx, cancel := context.WithTimeout(ctx, fleetPatience)
+	ctx, cancel := context.WithTimeout(ctx, fleetTimeout)
 	defer cancel()
 	request, err := json.Marshal(req)
 	replies := make([]*FleetReply, len(peers))

@@ -20,10 +20,10 @@ const (
 	// recent is the age of a window up to which only the hosts are asked that run or call a
 	// service now. Older traffic may be on any host.
 	recent = 2 * time.Minute
-	// recentPatience is how long hosts have for such a window: guards and alerts wait for it.
-	recentPatience = 1500 * time.Millisecond
-	// wayPatience is what another server gets on top.
-	wayPatience = 700 * time.Millisecond
+	// recentTimeout is how long hosts have for such a window: guards and alerts wait for it.
+	recentTimeout = 1500 * time.Millisecond
+	// wayTimeout is what another server gets on top.
+	wayTimeout = 700 * time.Millisecond
 )
 
 // Recalled is the sum of what hosts remember.
@@ -38,11 +38,11 @@ type Recalled struct {
 
 func isRecent(q tally.Question) bool { return q.Now.Sub(q.Since) <= recent }
 
-func patienceFor(q tally.Question) time.Duration {
+func timeoutFor(q tally.Question) time.Duration {
 	if isRecent(q) {
-		return recentPatience
+		return recentTimeout
 	}
-	return answerPatience
+	return answerTimeout
 }
 
 // Recall puts a question to the memories of the hosts of all servers. Hosts that are not
@@ -54,7 +54,7 @@ func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error)
 	if err != nil {
 		return Recalled{}, fmt.Errorf("ask the hosts: %w", err)
 	}
-	away, cancel := context.WithTimeout(ctx, patienceFor(q)+wayPatience)
+	away, cancel := context.WithTimeout(ctx, timeoutFor(q)+wayTimeout)
 	defer cancel()
 	peers, busy := s.config.peers(), s.leaseholders()
 	answers := make([]flow.Answer, len(peers))
@@ -133,7 +133,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 	id := s.watchers.begin(a, nodes)
 	select {
 	case <-a.done:
-	case <-time.After(patienceFor(q)):
+	case <-time.After(timeoutFor(q)):
 	case <-ctx.Done():
 	}
 	s.watchers.finish(id, a)
@@ -150,7 +150,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 	return r.sum, preemption(ctx)
 }
 
-// recollect takes of a node's answer what it may tell, as vet does.
+// recollect takes of a node's answer what it may tell, as filterAnswer does.
 func (s *Server) recollect(snapshot *state.Snapshot, node string, a *pendingQuery, piece *flow.Answer) {
 	r := a.recollection
 	r.mu.Lock()

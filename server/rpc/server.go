@@ -174,7 +174,7 @@ func New(config Config, st *state.State, authority Authority, log *slog.Logger) 
 	s.leases = newLeases(config, st, log)
 	s.leases.lost = func(node string) { s.fleet.close(node, s.silent(node)) }
 	s.leases.elsewhere, s.leases.away = s.silentElsewhere, s.isolated.Load
-	s.isolated.Store(config.Quorum != nil && config.Quorum() > quorumPatience)
+	s.isolated.Store(config.Quorum != nil && config.Quorum() > quorumTimeout)
 	return s
 }
 

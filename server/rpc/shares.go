@@ -84,7 +84,7 @@ func (s *Server) grantShares(req *ShareRequest) *ratelimit.Grant {
 
 // askForShares asks the server that answered last or, if that has failed, all.
 func (s *Server) askForShares(ctx context.Context, req *ShareRequest) *ratelimit.Grant {
-	ctx, cancel := context.WithTimeout(ctx, fleetPatience)
+	ctx, cancel := context.WithTimeout(ctx, fleetTimeout)
 	defer cancel()
 	request, err := json.Marshal(FleetRequest{Shares: req})
 	if err != nil {

@@ -22,9 +22,9 @@ func (s *Server) followTasks(ctx context.Context) {
 		}
 		for name, nodes := range s.nodesOf(state.OfECS) {
 			region, _ := s.config.ECS.Named(name)
-			patience := cmp.Or(region.ForgetAfter.Std(), defaultForgetAfter)
+			timeout := cmp.Or(region.ForgetAfter.Std(), defaultForgetAfter)
 			for node, of := range nodes {
-				gone := func(r state.Reader) bool { return taskGone(r, node, patience) }
+				gone := func(r state.Reader) bool { return taskGone(r, node, timeout) }
 				if !gone(s.state.Snapshot()) {
 					continue
 				}
@@ -37,11 +37,11 @@ func (s *Server) followTasks(ctx context.Context) {
 	}
 }
 
-func taskGone(r state.Reader, node string, patience time.Duration) bool {
+func taskGone(r state.Reader, node string, timeout time.Duration) bool {
 	if lease, ok := state.Leases.Get(r, node); ok {
-		return lease.Err == nil && lease.Value.Lost && time.Since(lease.Value.Since) > patience
+		return lease.Err == nil && lease.Value.Lost && time.Since(lease.Value.Since) > timeout
 	}
 	// An agent tells its address when it takes its first lease: with one, it has left.
 	status, _ := state.NodeStatuses.Get(r, node)
-	return status.Err == nil && (status.Value.Address != "" || time.Since(status.Value.Joined) > max(patience, time.Minute))
+	return status.Err == nil && (status.Value.Address != "" || time.Since(status.Value.Joined) > max(timeout, time.Minute))
 }

@@ -29,15 +29,15 @@ const (
 	// maxQueries bounds the queries in progress at one server, which teams share fairly. The admin
 	// socket has queryReserve more, and so have the servers' own queries for rollouts and alerts.
 	maxQueries, queryReserve = 256, 16
-	// answerPatience is how long hosts have to answer a question; those that did not
+	// answerTimeout is how long hosts have to answer a question; those that did not
 	// are named then.
-	answerPatience = 3 * time.Second
+	answerTimeout = 3 * time.Second
 	// askInterval is how often hosts that a lasting question concerns by now are
 	// looked for.
 	askInterval = time.Second
-	// foundPatience is how long the others have once a host has found what one looks
+	// foundTimeout is how long the others have once a host has found what one looks
 	// for: they may know of it, too, but it is hardly missed.
-	foundPatience = 300 * time.Millisecond
+	foundTimeout = 300 * time.Millisecond
 )
 
 // maxQueue bounds what waits for an agent that does not read.
@@ -152,7 +152,7 @@ func (s *Server) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answ
 	var tending sync.WaitGroup
 	tending.Go(func() {
 		defer close(ended)
-		s.tend(ctx, id, a)
+		s.awaitAnswers(ctx, id, a)
 	})
 	err = a.box.Drain(ctx, ended, emit)
 	release()
@@ -210,11 +210,11 @@ func (w *watchers) finish(id uint64, a *pendingQuery) {
 	}
 }
 
-// tend waits for the hosts to begin, or to answer, and puts a lasting question to
+// awaitAnswers waits for the hosts to begin, or to answer, and puts a lasting question to
 // those that it concerns later. It returns when nothing more will come.
-func (s *Server) tend(ctx context.Context, id uint64, a *pendingQuery) {
-	patience := time.NewTimer(answerPatience)
-	defer patience.Stop()
+func (s *Server) awaitAnswers(ctx context.Context, id uint64, a *pendingQuery) {
+	timeout := time.NewTimer(answerTimeout)
+	defer timeout.Stop()
 	wait := a.begun
 	if !a.query.Lasting() {
 		wait = a.done
@@ -224,11 +224,11 @@ func (s *Server) tend(ctx context.Context, id uint64, a *pendingQuery) {
 		select {
 		case <-wait:
 			waiting = false
-		case <-patience.C:
+		case <-timeout.C:
 			waiting = false
 		case <-found:
 			found = nil
-			patience.Reset(foundPatience)
+			timeout.Reset(foundTimeout)
 		case <-ctx.Done():
 			return
 		}
@@ -438,7 +438,7 @@ func (s *Server) receiveAnswers(w *watcher, wire watchStream) error {
 		if a.recollection != nil {
 			s.recollect(snapshot, w.caller.node, a, &piece)
 		}
-		if refused := s.vet(snapshot, w, a, &piece); refused > 0 && !w.warned {
+		if refused := s.filterAnswer(snapshot, w, a, &piece); refused > 0 && !w.warned {
 			w.warned = true
 			s.log.Warn("node answers with what is not its own; that is left out", slog.String("node", w.caller.node), slog.Int("records", refused))
 		}
@@ -482,10 +482,10 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 	a.settle()
 }
 
-// vet leaves of an answer only what was asked for and what the node may tell: what
+// filterAnswer leaves of an answer only what was asked for and what the node may tell: what
 // its own proxies saw on behalf of services that it may run. It returns how much it
 // has left out of the second kind.
-func (s *Server) vet(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
+func (s *Server) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
 	witnesses := s.witnesses(snapshot, w.caller.node)
 	mine := func(own, source spiffe.ID) bool {
 		may := witnesses(own, source)

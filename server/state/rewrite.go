@@ -6,10 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"math/rand/v2"
 	"slices"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -33,10 +33,10 @@ func (s *State) UpdateAtAnySize(ctx context.Context, fn func(*Tx) error) (catalo
 		if !errors.Is(err, store.ErrConflict) && !errors.Is(err, store.ErrStageLost) {
 			return position, err
 		}
-		if err := pause(ctx, rand.N(backoff)); err != nil { //nolint:gosec // jitter needs no secrecy
-			return catalog.Position{}, err
+		if !retry.Sleep(ctx, retry.FullJitter(backoff)) {
+			return catalog.Position{}, fmt.Errorf("wait to retry a conflicting write: %w", ctx.Err())
 		}
-		backoff = min(4*backoff, maxBackoff)
+		backoff = min(4*backoff, maxBackoff) // grows faster than in Update: an attempt is expensive
 	}
 	return catalog.Position{}, fmt.Errorf("rewrite the state after %d attempts: %w", maxRewrites, ErrContention)
 }

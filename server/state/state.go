@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -184,7 +184,7 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 	case <-ctx.Done():
 		return catalog.Position{}, fmt.Errorf("wait for the first snapshot: %w", ctx.Err())
 	}
-	backoff, queued, fresh := firstBackoff, false, false
+	backoff, queued, fresh := retry.Backoff{Min: firstBackoff, Max: maxBackoff, Jitter: retry.FullJitter}, false, false
 	for range maxAttempts {
 		tx := newTx(s.Snapshot())
 		txn, err := tx.run(fn)
@@ -219,10 +219,9 @@ func (s *State) Update(ctx context.Context, fn func(*Tx) error) (catalog.Positio
 			queued = true
 			continue
 		}
-		if err := pause(ctx, rand.N(backoff)); err != nil { //nolint:gosec // jitter needs no secrecy
-			return catalog.Position{}, err
+		if !backoff.Wait(ctx) {
+			return catalog.Position{}, fmt.Errorf("wait to retry a conflicting write: %w", ctx.Err())
 		}
-		backoff = min(2*backoff, maxBackoff)
 	}
 	return catalog.Position{}, fmt.Errorf("update after %d attempts: %w", maxAttempts, ErrContention)
 }
@@ -266,15 +265,4 @@ func (s *State) resolve(ctx context.Context, tx *Tx, cause error) (catalog.Posit
 		return catalog.Position{}, unknown
 	}
 	return snapshot.position, nil
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return fmt.Errorf("wait to retry a conflicting write: %w", ctx.Err())
-	}
 }

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
-	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -92,19 +92,9 @@ func Announce(ctx context.Context, st *state.State, c Config, trustDomain string
 		})
 		if err == nil {
 			done = at.Generation
-		} else if pause(ctx, retryAfter) {
+		} else if retry.Sleep(ctx, retryAfter) {
 			log.WarnContext(ctx, "the ranges of virtual addresses can't be stored; trying again", slog.Any("error", err))
 		}
 	}
 	return nil
-}
-
-// pause waits, and reports whether ctx still lasts.
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -37,11 +38,11 @@ type allocator struct {
 // Lead keeps the addresses in line with the services until ctx ends. One server runs it.
 func Lead(ctx context.Context, st *state.State, log *slog.Logger) error {
 	a := &allocator{state: st, log: log}
-	for pause(ctx, roundGap) {
+	for retry.Sleep(ctx, roundGap) {
 		s := st.Snapshot()
 		if err := a.round(ctx); err == nil {
 			a.await(ctx, s)
-		} else if !errors.Is(err, errOvertaken) && pause(ctx, retryAfter) {
+		} else if !errors.Is(err, errOvertaken) && retry.Sleep(ctx, retryAfter) {
 			log.WarnContext(ctx, "virtual addresses can't be stored; trying again", slog.Any("error", err))
 		}
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/retry"
 )
 
 const (
@@ -193,7 +194,7 @@ func (k *Keeper) fail(ctx context.Context, key string, i instance, files Files, 
 		k.cfg.Log.ErrorContext(ctx, "certificate files are not in use; trying again", slog.String("problem", text), slog.String("output", output))
 	}
 	i.problem = catalog.Problem{Code: catalog.ProblemCertificateFiles, Severity: catalog.SeverityError, Service: files.Service.String(), Text: text}
-	i.backoff = min(max(2*i.backoff, minBackoff), maxBackoff)
+	i.backoff = retry.Double(i.backoff, minBackoff, maxBackoff)
 	i.reloading, i.failed, i.retryAt = false, files.digest(), time.Now().Add(i.backoff)
 	k.set(key, i)
 	k.wake.Announce()

@@ -18,7 +18,6 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"sync/atomic"
@@ -32,6 +31,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -193,7 +193,7 @@ func try(ctx context.Context, cfg Config, token ca.JoinToken, show shower) (*Ide
 	if err != nil {
 		return nil, err
 	}
-	backoff, last := minBackoff, ""
+	backoff, last := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.Spread}, ""
 	for {
 		identity, err := attempt(ctx, cfg, token, key, show)
 		if err == nil {
@@ -209,11 +209,7 @@ func try(ctx context.Context, cfg Config, token ca.JoinToken, show shower) (*Ide
 			last = err.Error()
 			cfg.Log.WarnContext(ctx, "not joined yet; trying again", slog.Any("error", err))
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(backoff/2 + rand.N(backoff)): //nolint:gosec // spreads load, guards nothing
-		}
-		backoff = min(2*backoff, maxBackoff)
+		backoff.Wait(ctx)
 	}
 }
 
@@ -227,10 +223,8 @@ func awaitToken(ctx context.Context, cfg Config) (ca.JoinToken, error) {
 		if !logged {
 			cfg.Log.WarnContext(ctx, "waiting for a join token", slog.Any("error", err))
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, tokenInterval) {
 			return token, err
-		case <-time.After(tokenInterval):
 		}
 	}
 }

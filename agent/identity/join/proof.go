@@ -8,12 +8,12 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"math/rand/v2"
 	"strings"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -60,17 +60,16 @@ func joinByProof(ctx context.Context, cfg Config) (*Identity, error) {
 		}
 		return cfg.Proof.show(ctx, req)
 	}
-	for wait := minRefused; ; wait = min(2*wait, maxRefused) {
+	backoff := retry.Backoff{Min: minRefused, Max: maxRefused, Jitter: retry.EqualJitter}
+	for {
 		identity, err := try(ctx, cfg, ca.JoinToken{Servers: cfg.Servers, Roots: cfg.Proof.Roots}, show)
 		if !NeedsToken(err) {
 			return identity, err
 		}
-		pause := wait/2 + rand.N(wait/2) //nolint:gosec // spreads load, guards nothing
+		pause := backoff.Next()
 		cfg.Log.WarnContext(ctx, "refused; trying again later", slog.Duration("in", pause.Round(time.Second)), slog.Any("error", err))
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, pause) {
 			return nil, err
-		case <-time.After(pause):
 		}
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -143,8 +143,8 @@ func (m *Manager) renew(ctx context.Context, client meshpb.MeshClient, id spiffe
 
 // wait puts off the next request, for longer each time.
 func (e *entry) wait() {
-	e.backoff = min(max(2*e.backoff, minBackoff), maxBackoff)
-	e.retryAt = time.Now().Add(e.backoff/2 + rand.N(e.backoff)) //nolint:gosec // spreads load, guards nothing
+	e.backoff = retry.Double(e.backoff, minBackoff, maxBackoff)
+	e.retryAt = time.Now().Add(retry.Spread(e.backoff))
 }
 
 // keyFor returns the key for the next leaf of an identity. m.mu is held.

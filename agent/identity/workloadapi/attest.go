@@ -117,7 +117,7 @@ func (s *Server) admit(p *procnet.Peer) (free func(), err error) {
 // awaitIdentity gives the agent time to learn of a process, and to get its certificate. Many
 // programs ask once at their start, and end if they are refused.
 func (s *Server) awaitIdentity(process proxy.Process) {
-	for enough := time.After(startPatience); ; {
+	for enough := time.After(startTimeout); ; {
 		changed := s.changed.Next()
 		if own := s.state.Load().admitting(process); len(own) > 0 && own[0].Leaf != nil {
 			return

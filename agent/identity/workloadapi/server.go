@@ -40,9 +40,9 @@ const (
 	maxHeader        = 8 << 10
 	bufferSize       = 4 << 10
 	handshakeTimeout = 5 * time.Second
-	// startPatience is how long a new connection waits for its identity, within handshakeTimeout.
-	startPatience = 3 * time.Second
-	idleTimeout   = 5 * time.Minute
+	// startTimeout is how long a new connection waits for its identity, within handshakeTimeout.
+	startTimeout = 3 * time.Second
+	idleTimeout  = 5 * time.Minute
 )
 
 // State is all that the API gives out. It is never changed.

@@ -26,8 +26,8 @@ const (
 	signBurst = 100
 
 	signTimeout = 5 * time.Second
-	// renewPatience is how long a caller waits for a new token while the old one is valid.
-	renewPatience = 500 * time.Millisecond
+	// renewTimeout is how long a caller waits for a new token while the old one is valid.
+	renewTimeout = 500 * time.Millisecond
 )
 
 // tokens gets JWT-SVIDs from the servers. It gives one out again for half of its life, and to
@@ -77,7 +77,7 @@ func (t *tokens) get(ctx context.Context, id spiffe.ID, audience []string, bundl
 		if time.Now().Before(old.renewAt) {
 			return old.text, nil
 		}
-		enough = time.After(renewPatience)
+		enough = time.After(renewTimeout)
 	}
 	// Others may wait for the same signature, so it does not end with this call.
 	signed := service.signing.DoChan(key, func() (any, error) { return t.sign(context.WithoutCancel(ctx), service, key, req) })

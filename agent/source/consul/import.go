@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/retry"
 )
 
 const (
@@ -104,10 +105,10 @@ func (i *Importer) Run(ctx context.Context) error {
 		follow(ctx, i, client.Catalog().Services, func(names map[string][]string) { i.list(names, start) })
 	})
 	return changes.Follow(func(ctx context.Context) {
-		for i.address() == "" && pause(ctx, gap) { // the host has not joined yet
+		for i.address() == "" && retry.Sleep(ctx, gap) { // the host has not joined yet
 		}
 		i.publish()
-		pause(ctx, gap)
+		retry.Sleep(ctx, gap)
 	}, i.answered.Next)(ctx)
 }
 
@@ -141,7 +142,7 @@ func (i *Importer) list(names map[string][]string, start func(name string) *foll
 // follow repeats a blocking query until ctx ends, and calls keep under the lock with each new
 // answer. It reads from Consul's leader: a server that was just wiped says that there is nothing.
 func follow[T any](ctx context.Context, i *Importer, ask func(*api.QueryOptions) (T, *api.QueryMeta, error), keep func(T)) {
-	q, blocks, backoff := &api.QueryOptions{WaitTime: queryWait}, false, gap
+	q, blocks, backoff := &api.QueryOptions{WaitTime: queryWait}, false, retry.Backoff{Min: 2 * gap, Max: 4 * time.Second}
 	var index uint64
 	for ctx.Err() == nil {
 		if !blocks {
@@ -164,14 +165,15 @@ func follow[T any](ctx context.Context, i *Importer, ask func(*api.QueryOptions)
 		i.mu.Lock()
 		if delete(i.failures, q); err == nil {
 			keep(answer) // also at an equal index: the token's rights may have changed
-			index, backoff = max(1, meta.LastIndex), gap
+			index = max(1, meta.LastIndex)
+			backoff.Reset()
 		} else if ctx.Err() == nil {
-			index, backoff = 0, min(2*backoff, 4*time.Second) // a restored Consul has lower indexes
-			i.failures[q], rest = steady(err), backoff
+			index = 0 // a restored Consul has lower indexes
+			i.failures[q], rest = steady(err), backoff.Next()
 		}
 		i.mu.Unlock()
 		i.answered.Announce()
-		pause(ctx, rest)
+		retry.Sleep(ctx, rest)
 	}
 	if blocks {
 		<-i.blocking
@@ -191,15 +193,6 @@ func steady(err error) error {
 		return call.Err
 	}
 	return err
-}
-
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }
 
 func (i *Importer) publish() {

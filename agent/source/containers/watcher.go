@@ -29,9 +29,9 @@ const (
 	// listInterval is how often everything is read again: engines drop events for a
 	// reader that is slow.
 	listInterval = 30 * time.Second
-	// stopPatience is how long a container may outlive its own time to stop. Then it has
+	// stopTimeout is how long a container may outlive its own time to stop. Then it has
 	// ignored the signal, and gets work again.
-	stopPatience = time.Minute
+	stopTimeout = time.Minute
 	// maxInspections is how many containers are read at a time.
 	maxInspections = 8
 )
@@ -113,7 +113,7 @@ func (w *Watcher) follow(ctx context.Context) error {
 	// Past events tell an agent that restarts which containers are stopping. podman's
 	// filter for actions knows other names than it sends.
 	events, err := api.Open(ctx, "/events", url.Values{
-		"filters": {`{"type":["container"]}`}, "since": {strconv.FormatInt(time.Now().Add(-stopPatience).Unix(), 10)},
+		"filters": {`{"type":["container"]}`}, "since": {strconv.FormatInt(time.Now().Add(-stopTimeout).Unix(), 10)},
 	})
 	if err != nil {
 		return err
@@ -246,11 +246,11 @@ func (w *Watcher) publish() {
 		return
 	}
 	for id, signals := range w.signals {
-		patience := stopPatience
+		timeout := stopTimeout
 		if c := w.running[id]; c != nil {
-			patience += time.Duration(max(c.Config.StopTimeout, 0)) * time.Second
+			timeout += time.Duration(max(c.Config.StopTimeout, 0)) * time.Second
 		}
-		if w.signals[id] = slices.DeleteFunc(signals, func(s signal) bool { return time.Since(s.at) > patience }); len(w.signals[id]) == 0 {
+		if w.signals[id] = slices.DeleteFunc(signals, func(s signal) bool { return time.Since(s.at) > timeout }); len(w.signals[id]) == 0 {
 			delete(w.signals, id)
 		}
 	}

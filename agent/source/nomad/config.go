@@ -5,7 +5,6 @@ package nomad
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"fmt"
 	"maps"
 	"net"
@@ -17,7 +16,7 @@ import (
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 const defaultAddress = "http://127.0.0.1:4646"
@@ -52,7 +51,7 @@ func (c Config) Validate() error {
 	case u.Scheme != "https" && c.CAFile+c.CertificateFile+c.ServerName != "":
 		p.Add("address", "is not https, so the certificates would not be used: write https://127.0.0.1:4646")
 	}
-	for _, file := range [][2]string{{"token_file", c.TokenFile}, {"ca_file", c.CAFile}, {"certificate_file", c.CertificateFile}, {"key_file", c.KeyFile}} {
+	for _, file := range c.credentials().Files() {
 		if file[1] != "" && !filepath.IsAbs(file[1]) {
 			p.Add(file[0], "write the absolute path of a file") // not what it is: that may be the token
 		}
@@ -66,11 +65,16 @@ func (c Config) Validate() error {
 	return p.Err()
 }
 
-// api reads the files anew, as they are renewed in place.
+// api rereads the files, because they are renewed in place.
 func (c Config) api() (source.API, error) {
-	dialer, secure := &net.Dialer{Timeout: callTimeout}, &tls.Config{MinVersion: tls.VersionTLS12, ServerName: c.ServerName}
+	header, secure, err := c.credentials().Load()
+	if err != nil {
+		return source.API{}, fmt.Errorf("nomad.%w", err)
+	}
+	secure.ServerName = c.ServerName
+	dialer := &net.Dialer{Timeout: callTimeout}
 	api := source.API{
-		URL: strings.TrimRight(cmp.Or(c.Address, defaultAddress), "/"), Header: http.Header{},
+		URL: strings.TrimRight(cmp.Or(c.Address, defaultAddress), "/"), Header: header,
 		Transport: &http.Transport{DialContext: dialer.DialContext, TLSClientConfig: secure},
 	}
 	if socket, ok := strings.CutPrefix(c.Address, "unix://"); ok {
@@ -79,24 +83,10 @@ func (c Config) api() (source.API, error) {
 			return dialer.DialContext(ctx, "unix", socket)
 		}
 	}
-	if c.TokenFile != "" {
-		// An empty file is an error: without a token, Nomad might leave out the allocations that only the token sees.
-		token, err := credential.Token(c.TokenFile)
-		if err != nil {
-			return api, fmt.Errorf("nomad.token_file: %w", err)
-		}
-		api.Header.Set("X-Nomad-Token", token)
-	}
-	var err error
-	if secure.RootCAs, err = credential.Roots(c.CAFile); err != nil {
-		return api, fmt.Errorf("nomad.ca_file: %w", err)
-	}
-	if c.CertificateFile != "" {
-		pair, err := credential.KeyPair(c.CertificateFile, c.KeyFile)
-		if err != nil {
-			return api, fmt.Errorf("nomad.certificate_file: %w", err)
-		}
-		secure.Certificates = []tls.Certificate{pair}
-	}
 	return api, nil
+}
+
+// credentials rejects an empty token file: without a token, Nomad might omit the allocations that only the token can read.
+func (c Config) credentials() nomad.Credentials {
+	return nomad.Credentials{TokenFile: c.TokenFile, CAFile: c.CAFile, CertificateFile: c.CertificateFile, KeyFile: c.KeyFile}
 }

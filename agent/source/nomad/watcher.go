@@ -30,7 +30,7 @@ const (
 	// networkInterval is how often the network of a new allocation is looked for. Nomad
 	// makes it before it starts the tasks, and says so only later.
 	networkInterval = 20 * time.Millisecond
-	networkPatience = time.Minute
+	networkTimeout  = time.Minute
 )
 
 // Host is what the agent knows besides: tasks of the Docker driver have their network from
@@ -223,7 +223,7 @@ func (w *Watcher) publish() (soon bool) {
 	}
 	for _, a := range w.allocations {
 		p := placement{allocation: a, cfg: w.cfg, containers: containers, results: w.results[a.ID]}
-		soon = p.addTo(&state) && time.Since(time.Unix(0, a.CreateTime)) < networkPatience || soon
+		soon = p.addTo(&state) && time.Since(time.Unix(0, a.CreateTime)) < networkTimeout || soon
 	}
 	w.Publish(state)
 	return soon

@@ -5,11 +5,11 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/tracing"
 )
 
@@ -179,7 +179,8 @@ func (e *Exporter) exportSpans(ctx context.Context, stop <-chan struct{}) {
 	c := e.newClient(traces())
 	defer c.close()
 	var since time.Time // the first of the queue is tried
-	for backoff, ending := minBackoff, false; ; {
+	backoff := retry.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: retry.EqualJitter}
+	for ending := false; ; {
 		e.mu.Lock()
 		batch := slices.Clone(e.queue[:min(len(e.queue), maxExport)])
 		e.mu.Unlock()
@@ -189,15 +190,15 @@ func (e *Exporter) exportSpans(ctx context.Context, stop <-chan struct{}) {
 			rejected, failed := c.export(ctx, e.tracesData(batch))
 			if e.note(ctx, c.signal, failed); failed == nil {
 				e.settle(len(batch), rejected)
-				backoff, since = minBackoff, time.Time{}
+				backoff.Reset()
+				since = time.Time{}
 				continue
 			}
 			if failed.final || time.Since(since) > giveUp {
 				e.settle(len(batch), uint64(len(batch)))
 				since = time.Time{}
 			}
-			wake, pause = nil, time.After(max(backoff/2+rand.N(backoff/2), min(failed.wait, maxWait))) //nolint:gosec // jitter
-			backoff = min(2*backoff, maxBackoff)
+			wake, pause = nil, time.After(max(backoff.Next(), min(failed.wait, maxWait)))
 		}
 		if ending {
 			return

@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -104,8 +105,8 @@ func confirm(ctx context.Context, a *cli.App, api *client.Client, at catalog.Pos
 		case time.Since(began) > confirmTime:
 			return cli.Fail(cli.ExitUnknown, "the revocation is stored, but the proxies of %s have not applied it\n  → meshctl proxy status", strings.Join(behind[true], ", "))
 		}
-		if err := pause(ctx, pollInterval/4); err != nil {
-			return err
+		if !retry.Sleep(ctx, pollInterval/4) {
+			return ctx.Err()
 		}
 	}
 }

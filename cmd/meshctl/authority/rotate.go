@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
@@ -160,8 +161,8 @@ func (w *waiter) follow(ctx context.Context, a *cli.App, api *client.Client, st 
 		if w.timeout > 0 && time.Since(began) > w.timeout.Std() {
 			return cli.Fail(cli.ExitUnknown, "the rotation has not ended within %s, and goes on\n%s", w.timeout, terminal.Lines(strings.TrimSuffix(waiting(r, false), "\n")))
 		}
-		if err := pause(ctx, min(pollInterval+time.Since(began)/20, quietTime)); err != nil {
-			return err
+		if !retry.Sleep(ctx, min(pollInterval+time.Since(began)/20, quietTime)) {
+			return ctx.Err()
 		}
 		next, err := api.CAStatus(ctx)
 		text := waiting(r, false)
@@ -188,13 +189,4 @@ func (w *waiter) follow(ctx context.Context, a *cli.App, api *client.Client, st 
 		a.Note("give clients the output of meshctl ca roots, and join.roots the fingerprint; login contexts follow when they are used")
 	}
 	return nil
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
 )
@@ -107,7 +108,7 @@ func (a *App) Reconnect(ctx context.Context, stream func(up func() bool) error) 
 			broken = true
 			a.Note("%s; trying again", FirstLine(err))
 		}
-		pause(ctx, retryInterval)
+		retry.Sleep(ctx, retryInterval)
 	}
 }
 
@@ -115,16 +116,6 @@ func (a *App) Reconnect(ctx context.Context, stream func(up func() bool) error) 
 func FirstLine(err error) string {
 	text, _, _ := strings.Cut(err.Error(), "\n")
 	return text
-}
-
-// pause waits for a time, or until ctx ends.
-func pause(ctx context.Context, d time.Duration) {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-	case <-ctx.Done():
-	}
 }
 
 // Changes prints a list, and then what changes in it.
@@ -252,7 +243,7 @@ func ShowList[T any](ctx context.Context, a *App, watch bool, read func() ([]T, 
 			if err := changes.Complete(); err != nil {
 				return err
 			}
-			pause(ctx, PollInterval)
+			retry.Sleep(ctx, PollInterval)
 		}
 		return nil
 	})

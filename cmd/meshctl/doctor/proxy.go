@@ -108,11 +108,11 @@ func cutIn(p feed.ProxyStatus) string {
 	return max(time.Until(p.Until), 0).Round(time.Second).String()
 }
 
-// restartPatience is more than an agent waits for its proxy.
-const restartPatience = 70 * time.Second
+// restartTimeout is more than an agent waits for its proxy.
+const restartTimeout = 70 * time.Second
 
 func restartCommand(a *cli.App) *cobra.Command {
-	host := cli.Agent{Timeout: restartPatience}
+	host := cli.Agent{Timeout: restartTimeout}
 	c := &cobra.Command{
 		Use: "restart [PROXY]", Short: "replace the mesh-proxy of this host by a new process, without loss", Args: cobra.MaximumNArgs(1),
 		Long: `restart asks the agent of this host, and by it mesh-proxy, to start its program

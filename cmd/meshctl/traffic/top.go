@@ -97,8 +97,8 @@ func (o *observer) top(ctx context.Context, q flow.Query, opt topOptions) error 
 	begun := time.Now()
 	tick := time.NewTicker(opt.interval)
 	defer tick.Stop()
-	// patience bounds the wait for late answers.
-	patience := 2*opt.interval + 4*time.Second
+	// timeout bounds the wait for late answers.
+	timeout := 2*opt.interval + 4*time.Second
 	caught, hosts := false, 0
 	for {
 		select {
@@ -115,7 +115,7 @@ func (o *observer) top(ctx context.Context, q flow.Query, opt topOptions) error 
 		case now := <-tick.C:
 			board.Forget(now.Add(-3*opt.interval - time.Second))
 			if opt.once {
-				if now.Sub(begun) > patience {
+				if now.Sub(begun) > timeout {
 					return showBoard(o.app, &board, opt)
 				}
 				continue

@@ -7,12 +7,13 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"math/rand/v2"
 	"net/http"
 	"net/url"
 	"strconv"
 	"sync"
 	"time"
+
+	"github.com/meshd/meshd/internal/retry"
 )
 
 const (
@@ -107,17 +108,15 @@ func (m *Mirror[T]) Run(ctx context.Context) {
 		} else {
 			// Not only after 410 Gone. An API server that was restored from a backup has lower
 			// versions, and a watch from a version in its future just stays silent.
-			version, pause = "", min(2*pause, maxPause)
+			version, pause = "", retry.Double(pause, minPause, maxPause)
 		}
 		if s, ok := errors.AsType[*Status](err); ok && s.Code == http.StatusGone && !listed {
 			pause = minPause // routine: the API server keeps only minutes of history
 		} else if err != nil {
 			m.update(func() { m.failure = err })
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, retry.Spread(pause)) {
 			return
-		case <-time.After(pause/2 + rand.N(pause)): //nolint:gosec // spreads load, guards nothing
 		}
 	}
 }

@@ -7,13 +7,13 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
@@ -91,7 +91,7 @@ func (j *joiner) run(ctx context.Context, prune func(keep func(Member) bool)) er
 		if ctx.Err() != nil {
 			return nil //nolint:nilerr // an error of the disk was returned
 		}
-		wait = min(2*wait, maxJoinWait)
+		wait = retry.Double(wait, minJoinWait, maxJoinWait)
 		if now != waiting {
 			waiting, wait = now, minJoinWait
 			j.report(ctx, waiting)
@@ -109,7 +109,7 @@ func (j *joiner) run(ctx context.Context, prune func(keep func(Member) bool)) er
 			surveyed = time.Now()
 		}
 		strangers = j.warnOfStrangers(ctx, strangers)
-		timer := time.NewTimer(wait/2 + rand.N(wait)) //nolint:gosec // jitter
+		timer := time.NewTimer(retry.Spread(wait))
 		select {
 		case <-timer.C:
 		case <-changed:

@@ -19,13 +19,13 @@ const (
 )
 
 const (
-	// EmergencyPatience is how long a phase of an emergency waits for a host that is connected.
-	EmergencyPatience = 30 * time.Second
-	// cutPatience is how long connections that may be cut have to end. Pools move within it.
-	cutPatience = 3 * time.Second
-	// serverPatience is how long a server may be silent: longer than a signature may take. A server
+	// EmergencyTimeout is how long a phase of an emergency waits for a host that is connected.
+	EmergencyTimeout = 30 * time.Second
+	// cutTimeout is how long connections that may be cut have to end. Pools move within it.
+	cutTimeout = 3 * time.Second
+	// serverTimeout is how long a server may be silent: longer than a signature may take. A server
 	// that is down needs nothing, as it reads the store when it starts.
-	serverPatience = 15 * time.Second
+	serverTimeout = 15 * time.Second
 )
 
 // Why a command does not fit the state.
@@ -171,7 +171,7 @@ func (m Member) Lacks(step string) string {
 func (t Trust) Waiting(members []Member, now time.Time) (missing []Member, hold *Hold) {
 	r, step := t.Rotation, t.Step().ID
 	age := now.Sub(r.Since)
-	if !r.Running() || r.Phase == Draining && (r.Cut || r.Emergency) && age >= cutPatience {
+	if !r.Running() || r.Phase == Draining && (r.Cut || r.Emergency) && age >= cutTimeout {
 		return nil, nil
 	}
 	done, late := 0, 0 // nodes
@@ -182,7 +182,7 @@ func (t Trust) Waiting(members []Member, now time.Time) (missing []Member, hold 
 			if !m.Server {
 				done++
 			}
-		case m.Server && (m.Stale || m.Step != step && age >= serverPatience):
+		case m.Server && (m.Stale || m.Step != step && age >= serverTimeout):
 		case m.Stale && r.Phase == Removing: // it has all that it needs to come back
 		default:
 			if missing = append(missing, m); !m.Server && !m.Stale {
@@ -192,7 +192,7 @@ func (t Trust) Waiting(members []Member, now time.Time) (missing []Member, hold 
 	}
 	// If most hosts fail, the fault is not theirs, and leaving them behind would end the mesh.
 	if r.Emergency && done > 0 && done >= late {
-		missing = slices.DeleteFunc(missing, func(m Member) bool { return m.Stale || age >= EmergencyPatience })
+		missing = slices.DeleteFunc(missing, func(m Member) bool { return m.Stale || age >= EmergencyTimeout })
 	}
 	if r.Phase == Distributing && !r.Emergency && r.Hold != nil && now.Before(r.Hold.Until) {
 		hold = r.Hold

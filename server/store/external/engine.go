@@ -207,15 +207,6 @@ func (e *Engine) Watch(ctx context.Context, prefix string, after store.Position)
 	return e.replica.Watch(ctx, e.life.Done(), prefix, after)
 }
 
-// pause waits, and reports whether ctx has not ended.
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}
-
 func signal(token chan<- struct{}) {
 	select {
 	case token <- struct{}{}:

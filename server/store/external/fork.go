@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -45,7 +46,7 @@ func (e *Engine) watchForks(ctx context.Context) {
 		}
 		if due && v.usable() {
 			if due = e.compare(ctx, v.link) != nil; due {
-				pause(ctx, probeTimeout)
+				retry.Sleep(ctx, probeTimeout)
 			}
 			if now := e.view.Load(); now.usable() {
 				answered = now.answered // the time that a comparison takes is no gap

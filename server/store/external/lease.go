@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -20,9 +21,9 @@ const (
 	renewInterval = time.Second
 	// leaveTimeout bounds the attempt to give up a key in order. The lease ends by itself.
 	leaveTimeout = 2 * time.Second
-	// conflictPatience is how long another lease may hold this server's key: Consul's TTL, which is
+	// conflictTimeout is how long another lease may hold this server's key: Consul's TTL, which is
 	// longer than etcd's.
-	conflictPatience = 10 * time.Second
+	conflictTimeout = 10 * time.Second
 )
 
 // Server is a server that uses the store.
@@ -76,7 +77,7 @@ func (e *Engine) Unregistered() error { return e.view.Load().unregistered }
 // register keeps this server registered, under one lease after the other.
 func (e *Engine) register(ctx context.Context) {
 	var blocked time.Time // since when each attempt has met a conflict
-	for ok := true; ok; ok = pause(ctx, probeInterval) {
+	for ok := true; ok; ok = retry.Sleep(ctx, probeInterval) {
 		v, err := e.await(ctx, (*view).usable)
 		if err != nil {
 			continue
@@ -85,7 +86,7 @@ func (e *Engine) register(ctx context.Context) {
 			continue
 		}
 		if errors.Is(err, store.ErrConflict) {
-			if blocked = cmp.Or(blocked, time.Now()); time.Since(blocked) < conflictPatience {
+			if blocked = cmp.Or(blocked, time.Now()); time.Since(blocked) < conflictTimeout {
 				continue // Consul delays the lock of a session that has ended
 			}
 			err = fmt.Errorf("another client holds the key %s under the cluster's prefix: stop that client, or delete the key", e.ownKey())
@@ -125,7 +126,7 @@ func (e *Engine) hold(ctx context.Context, v *view) error {
 	}
 	e.update(func(v *view) { v.lease, v.unregistered = &lease{id: id, valid: valid}, nil })
 	signal(e.suspect) // so that Servers has it soon
-	for since := time.Now(); pause(valid, renewInterval); {
+	for since := time.Now(); retry.Sleep(valid, renewInterval); {
 		v, asked := e.view.Load(), time.Now()
 		renewing, stop := within(valid, v.link.reads, probeTimeout)
 		err := v.link.Renew(renewing, id)
@@ -151,7 +152,7 @@ func (e *Engine) leave(ctx context.Context, id string, revision uint64) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
 	defer cancel()
 	for e.Leading() { // the next leader must not begin before this one's work has ended
-		if !pause(ctx, retryPause/10) {
+		if !retry.Sleep(ctx, retryPause/10) {
 			return
 		}
 	}
@@ -190,7 +191,7 @@ func (e *Engine) Lead(ctx context.Context, fn func(context.Context) error) error
 				return err
 			}
 		}
-		pause(ctx, retryPause)
+		retry.Sleep(ctx, retryPause)
 	}
 	if ctx.Err() != nil {
 		return nil // the caller has ended it

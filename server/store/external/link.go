@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -100,7 +101,7 @@ func (e *Engine) connect(ctx context.Context) (*meta, error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	used := e.view.Load().link
-	patience, hedge := context.WithTimeout(ctx, hedgeAfter)
+	hedgeDelay, hedge := context.WithTimeout(ctx, hedgeAfter)
 	defer hedge()
 	type answer struct {
 		from Endpoint
@@ -111,7 +112,7 @@ func (e *Engine) connect(ctx context.Context) (*meta, error) {
 	for _, endpoint := range e.config.Endpoints {
 		go func() {
 			if endpoint != used.Endpoint {
-				<-patience.Done()
+				<-hedgeDelay.Done()
 			}
 			a := answer{from: endpoint, err: ctx.Err()}
 			if a.err == nil {
@@ -165,7 +166,7 @@ func (e *Engine) report(ctx context.Context, problem error) {
 
 // probe keeps the link at an endpoint that answers, and the watch alive.
 func (e *Engine) probe(ctx context.Context) {
-	behind, patience := 0, 2
+	behind, maxBehind := 0, 2
 	var awaited *meta // the oldest answer that the replica has not reached
 	for ctx.Err() == nil {
 		before := e.replica.Position()
@@ -179,20 +180,20 @@ func (e *Engine) probe(ctx context.Context) {
 		switch {
 		case err != nil:
 		case e.catchUp(round, before, m) == nil:
-			behind, patience, awaited = 0, 2, nil
+			behind, maxBehind, awaited = 0, 2, nil
 		case e.replica.Position() != before:
-			behind, patience = 0, 2
+			behind, maxBehind = 0, 2
 			if awaited == nil || awaited.position().Generation != m.position().Generation {
 				awaited = m
 			}
 		default:
 			// A watch can fall silent without an error. It may also just have much to read.
-			if behind++; behind >= patience {
-				patience *= 3
+			if behind++; behind >= maxBehind {
+				maxBehind *= 3
 				signal(e.rewatch)
 			}
 		}
-		if pause(ctx, retryPause) && err == nil {
+		if retry.Sleep(ctx, retryPause) && err == nil {
 			select {
 			case <-round.Done():
 			case <-e.suspect:
@@ -231,7 +232,7 @@ func (e *Engine) persist(ctx context.Context, request func(*link) error) error {
 		if time.Since(began) > outageWait && e.ended(ctx) == nil {
 			return err
 		}
-		pause(ctx, retryPause)
+		retry.Sleep(ctx, retryPause)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -34,7 +35,7 @@ func (e *Engine) open(ctx context.Context) bool {
 		if errors.Is(err, store.ErrUnusable) {
 			wait = callTimeout
 		}
-		if !pause(ctx, wait) {
+		if !retry.Sleep(ctx, wait) {
 			return false
 		}
 	}
@@ -96,14 +97,14 @@ func (e *Engine) follow(ctx context.Context) {
 		case errors.Is(err, ErrCompacted):
 			e.log.WarnContext(ctx, "the store no longer has the changes that this server has missed: the whole state is read again")
 			e.reload.Store(true)
-			pause(ctx, retryPause)
+			retry.Sleep(ctx, retryPause)
 		default:
 			if v.problem == nil && ctx.Err() == nil && logged != err.Error() {
 				logged = err.Error()
 				e.log.WarnContext(ctx, "the store could not be followed; trying again", slog.Any("error", err))
 			}
 			signal(e.suspect)
-			pause(ctx, retryPause)
+			retry.Sleep(ctx, retryPause)
 		}
 	}
 }
@@ -173,7 +174,7 @@ func (e *Engine) wentBack(from, to store.Position) bool {
 // In the old one, revisions that agents and API clients have seen would be used again for other changes.
 func (e *Engine) regenerate(ctx context.Context, from store.Position, all store.Snapshot, staged string) error {
 	if staged != "" { // probably by another server, which a second stage would displace
-		pause(ctx, rand.N(callTimeout)) //nolint:gosec // jitter
+		retry.Sleep(ctx, rand.N(callTimeout)) //nolint:gosec // jitter
 		if e.view.Load().meta.position() != all.Position {
 			return errReplaced
 		}

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -16,7 +17,7 @@ const quotaInterval = 2 * time.Second
 // removeOrphans deletes holders' keys that have no lease, until ctx ends. A server always creates
 // them under its lease, so they are copies, and would keep every server from leading.
 func (e *Engine) removeOrphans(ctx context.Context) {
-	for pause(ctx, probeInterval) {
+	for retry.Sleep(ctx, probeInterval) {
 		v := e.view.Load()
 		if !v.usable() {
 			continue
@@ -34,7 +35,7 @@ func (e *Engine) removeOrphans(ctx context.Context) {
 
 // watchQuota keeps Full up to date until ctx ends, also while no client writes.
 func (e *Engine) watchQuota(ctx context.Context) {
-	for ok := true; ok; ok = pause(ctx, quotaInterval) {
+	for ok := true; ok; ok = retry.Sleep(ctx, quotaInterval) {
 		l := e.view.Load().link
 		if quota, has := l.Endpoint.(Quota); has {
 			checking, stop := within(ctx, l.reads, probeTimeout)

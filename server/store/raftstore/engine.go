@@ -22,6 +22,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
@@ -84,8 +85,8 @@ type Engine struct {
 	probes            map[raft.ServerID]chan struct{}
 	notifying         map[raft.ServerID]bool // members that are being told what is committed
 	leadership        *leadership            // nil while this member does not lead
-	leadershipChanged chan struct{}          // closed when leadership changes
-	changed           chan struct{}          // closed when the leader or the servers change
+	leadershipChanged changes.Signal         // announced when leadership changes
+	changed           changes.Signal         // announced when the leader or the servers change
 	lastLed           time.Time              // when this member stopped leading, or started
 	claim             *claim                 // nil while Lead's function does not run
 	requests          sync.WaitGroup         // goroutines that wait for Raft
@@ -110,20 +111,18 @@ func New(cfg Config, log *slog.Logger) (*Engine, error) {
 	}
 	life, endLife := context.WithCancel(context.Background())
 	return &Engine{
-		cfg:               cfg.withDefaults(),
-		log:               log,
-		keyspace:          store.NewKeyspace(),
-		life:              life,
-		endLife:           endLife,
-		closing:           make(chan struct{}),
-		stopped:           make(chan struct{}),
-		opened:            make(chan struct{}),
-		ready:             make(chan struct{}),
-		fatal:             make(chan error, 1),
-		probes:            make(map[raft.ServerID]chan struct{}),
-		notifying:         make(map[raft.ServerID]bool),
-		leadershipChanged: make(chan struct{}),
-		changed:           make(chan struct{}),
+		cfg:       cfg.withDefaults(),
+		log:       log,
+		keyspace:  store.NewKeyspace(),
+		life:      life,
+		endLife:   endLife,
+		closing:   make(chan struct{}),
+		stopped:   make(chan struct{}),
+		opened:    make(chan struct{}),
+		ready:     make(chan struct{}),
+		fatal:     make(chan error, 1),
+		probes:    make(map[raft.ServerID]chan struct{}),
+		notifying: make(map[raft.ServerID]bool),
 	}, nil
 }
 
@@ -252,7 +251,7 @@ func (e *Engine) start(d *raftdisk.Disk, t *transport, logger hclog.Logger) (*ra
 	e.snapshots.installed.Store(0) // the one from this disk does not count
 	e.mu.Lock()
 	e.raft, e.transport, e.disk, e.lastLed = r, t, d, time.Now()
-	e.notifyLocked()
+	e.changed.Announce()
 	e.mu.Unlock()
 	close(e.opened)
 	return r, nil
@@ -281,7 +280,7 @@ func (e *Engine) serve(ctx context.Context, r *raft.Raft) error {
 				e.beginLeadership(r)
 			}
 		case <-leaders:
-			e.notify()
+			e.changed.Announce()
 			e.catchUp(r) //nolint:contextcheck // as above
 		case <-tick.C:
 			e.checkHungDisk(r)
@@ -381,7 +380,7 @@ func (e *Engine) drain() {
 func (e *Engine) current() (*raft.Raft, *leadership, <-chan struct{}) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.raft, e.leadership, e.leadershipChanged
+	return e.raft, e.leadership, e.leadershipChanged.Next()
 }
 
 // awaitReady waits until calls are served.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/store"
 )
 
@@ -59,9 +60,8 @@ func (e *Engine) setLeadership(l *leadership) {
 		e.lastLed = time.Now()
 	}
 	e.leadership = l
-	close(e.leadershipChanged)
-	e.leadershipChanged = make(chan struct{})
-	e.notifyLocked()
+	e.leadershipChanged.Announce()
+	e.changed.Announce()
 }
 
 // startElection lets this member stand for election at once. If that fails, the heartbeat
@@ -138,7 +138,7 @@ func (e *Engine) checkFullDisk() {
 		return
 	}
 	e.fullDisk.next = time.Now().Add(e.fullDisk.wait)
-	e.fullDisk.wait = min(2*e.fullDisk.wait, maxTransferWait)
+	e.fullDisk.wait = retry.Double(e.fullDisk.wait, firstTransferWait, maxTransferWait)
 	e.spawn(func() { e.handOver(e.life) })
 }
 

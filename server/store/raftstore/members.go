@@ -101,7 +101,7 @@ func (e *Engine) Found(ctx context.Context, members []Member) error {
 		return err
 	}
 	e.startElection() // there can't be a leader yet
-	e.notify()
+	e.changed.Announce()
 	return nil
 }
 
@@ -182,23 +182,7 @@ func (e *Engine) Contact() time.Duration {
 
 // Changed returns a channel that is closed at the next change of the leader or of the
 // servers. Take the channel first, then look at them.
-func (e *Engine) Changed() <-chan struct{} {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.changed
-}
-
-// notify closes the channel that Changed has returned.
-func (e *Engine) notify() {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.notifyLocked()
-}
-
-func (e *Engine) notifyLocked() {
-	close(e.changed)
-	e.changed = make(chan struct{})
-}
+func (e *Engine) Changed() <-chan struct{} { return e.changed.Next() }
 
 // serversCommitted is called by the state machine with every committed list of servers. The
 // log also holds the lists from before this member joined, so this member was removed only
@@ -211,7 +195,7 @@ func (e *Engine) serversCommitted(list []raft.Server) {
 	case r != nil && e.wasMember.Load() && !e.isOn(servers(r)):
 		e.fail(fmt.Errorf("%w: %q is not on the list of servers any more", ErrRemoved, e.cfg.ID))
 	}
-	e.notify()
+	e.changed.Announce()
 }
 
 // Removed tells this member that another one, which belongs to the cluster, does not know it:
@@ -343,7 +327,7 @@ func (e *Engine) reconfigure(ctx context.Context, change func(*raft.Raft) raft.I
 	case err != nil:
 		return err
 	}
-	e.notify()
+	e.changed.Announce()
 	return nil
 }
 

@@ -24,7 +24,7 @@ func (s suite) model(t *testing.T) {
 		engines[1] = s.Peer(t, e)
 	}
 	rapid.Check(t, func(rt *rapid.T) {
-		ctx, stop := context.WithTimeout(t.Context(), patience)
+		ctx, stop := context.WithTimeout(t.Context(), waitTimeout)
 		defer stop()
 		m := &history{ctx: ctx, engines: engines, want: map[string]modelled{}}
 		m.replace(rt, nil)

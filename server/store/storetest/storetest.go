@@ -14,8 +14,8 @@ import (
 	"github.com/meshd/meshd/server/store"
 )
 
-// patience bounds every wait of the suite. An engine that works never reaches it.
-const patience = 60 * time.Second
+// waitTimeout bounds every wait of the suite. An engine that works never reaches it.
+const waitTimeout = 60 * time.Second
 
 // Factory makes the engines that are tested.
 type Factory struct {
@@ -74,7 +74,7 @@ func (s suite) elect(t *testing.T, e store.Engine) {
 // short returns a context that bounds one test.
 func short(t *testing.T) context.Context {
 	t.Helper()
-	ctx, stop := context.WithTimeout(t.Context(), patience)
+	ctx, stop := context.WithTimeout(t.Context(), waitTimeout)
 	t.Cleanup(stop)
 	return ctx
 }
