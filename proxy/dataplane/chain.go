@@ -12,7 +12,7 @@ import (
 type chain struct {
 	outbound, inbound stage // the first of each list
 
-	routing    routeStage
+	route      routeStage
 	filter     filterStage
 	mirror     mirrorStage
 	deadline   deadlineStage
@@ -34,7 +34,7 @@ type chain struct {
 func newRequest(p *Plane) *request {
 	r := &request{plane: p}
 	r.outbound = r.compose(
-		step{&r.routing, always},        // first: rules match the request as it came, and all later stages get their settings from the rule
+		step{&r.route, always},          // first: rules match the request as it came, and all later stages get their settings from the rule
 		step{&r.filter, withRules},      // above retry: a header is added once
 		step{&r.mirror, withRules},      // below filter: the copy looks like the original; above retry: it is sent once
 		step{&r.deadline, withTimeouts}, // above retry: it covers all attempts and the pauses between them

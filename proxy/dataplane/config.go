@@ -27,7 +27,7 @@ type Config struct {
 	// StateDir is where counts that no agent has saved wait for the next process; "" is nowhere.
 	StateDir string
 	// Identify completes what the kernel says of a process, as feed.Identify does. If it is nil, that has to be enough.
-	Identify func(p proxy.Process, patient bool) (proxy.Process, error)
+	Identify func(p proxy.Process, wait bool) (proxy.Process, error)
 	// Want tells the agent of a destination, as feed.Want does. If it is nil, callers reach only what the plan has.
 	Want func(context.Context, proxy.Want) error
 	// Deliver hands spans to the agent; required for plans with tracing.

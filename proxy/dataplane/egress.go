@@ -28,8 +28,8 @@ import (
 const (
 	// maxExits bounds the outside hosts to which connections are kept.
 	maxExits = 1024
-	// helloPatience is how long a client may take for a request of a tunnel, and for its ClientHello.
-	helloPatience = 10 * time.Second
+	// helloTimeout is how long a client may take for a request of a tunnel, and for its ClientHello.
+	helloTimeout = 10 * time.Second
 )
 
 // exits are the egress rules, and the outside hosts that were called under them. They last as long as the rules stay the same.
@@ -98,8 +98,18 @@ func (in *inboundRoute) lost(authority string) bool {
 	return err != nil
 }
 
+// egressDialer resolves and connects to the hosts of egress rules. Callers choose those names, so it has its own resolver cache,
+// and checks every address against the rule.
+type egressDialer struct {
+	plan      *activePlan
+	appDialer *appDialer
+
+	dialer *dial.Dialer
+	own    egress.Own
+}
+
 // exit returns the connections to an outside host.
-func (p *Plane) exit(e *exits, rule *egress.Rule, key exitKey) *application {
+func (d *egressDialer) exit(e *exits, rule *egress.Rule, key exitKey) *application {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if app := e.apps[key]; app != nil {
@@ -127,29 +137,29 @@ func (p *Plane) exit(e *exits, rule *egress.Rule, key exitKey) *application {
 		app.outside.roots = e.roots[own.path]
 	}
 	app.connect = func(ctx context.Context) (*net.TCPConn, error) {
-		addresses, err := p.exitAddresses(ctx, rule, to)
+		addresses, err := d.addresses(ctx, rule, to)
 		if l7.Resolved(ctx); err != nil {
 			return nil, err
 		}
-		return p.exitDialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
+		return d.dialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
 	}
-	p.givePools(app, !to.Addr().IsValid(), p.current().limits, catalog.ProtocolAuto, receiptTimeout)
+	d.appDialer.givePools(app, !to.Addr().IsValid(), d.plan.current().limits, catalog.ProtocolAuto, receiptTimeout)
 	e.apps[key] = app
 	return app
 }
 
-// exitAddresses returns what to dial. Each connection is made to addresses that were checked for it, so a second answer of DNS can't
+// addresses returns what to dial. Each connection is made to addresses that were checked for it, so a second answer of DNS can't
 // slip in between.
-func (p *Plane) exitAddresses(ctx context.Context, rule *egress.Rule, t egress.Target) ([]netip.Addr, error) {
+func (d *egressDialer) addresses(ctx context.Context, rule *egress.Rule, t egress.Target) ([]netip.Addr, error) {
 	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
 	defer cancel()
-	own, err := p.own.Addresses()
+	own, err := d.own.Addresses()
 	found := []netip.Addr{t.Addr()}
 	if name := t.Host; err == nil && !t.Addr().IsValid() {
 		if strings.Contains(name, ".") || name != rule.Name {
 			name += "." // a search domain would make it a name of another rule
 		}
-		found, err = p.exitDialer.Addresses(ctx, name)
+		found, err = d.dialer.Addresses(ctx, name)
 	}
 	if err != nil {
 		return nil, err
@@ -166,7 +176,7 @@ func (r *request) toOutside(in *inboundRoute) l7.Response {
 	}
 	r.outside = r.ex.Request.Authority
 	to := *in
-	to.app = r.plane.exit(in.exits, rule, exitKey{t, rule.TLS != nil || t.Port == egress.PortHTTPS})
+	to.app = r.plane.egressDialer.exit(in.exits, rule, exitKey{t, rule.TLS != nil || t.Port == egress.PortHTTPS})
 	return r.toApp(&to)
 }
 
@@ -187,7 +197,7 @@ func (c *connection) readTarget(client stream, alpn string, receipt byte) error 
 	if alpn == alpnReceipt {
 		_, _ = client.Write([]byte{receipt})
 	}
-	_ = client.SetReadDeadline(time.Now().Add(helloPatience))
+	_ = client.SetReadDeadline(time.Now().Add(helloTimeout))
 	t, err := egress.ReadPreamble(client)
 	if err == nil {
 		c.mu.Lock()
@@ -201,25 +211,25 @@ func (c *connection) readTarget(client stream, alpn string, receipt byte) error 
 func (p *Plane) serveEgress(ctx context.Context, c *connection, client stream, alpn string) {
 	err := c.readTarget(client, alpn, receiptAccepted)
 	// A plan that came while the target was unknown had nothing to cut.
-	if in := p.current().inbounds[c.name]; err == nil && in != nil && in.Egress {
+	if in := p.plan.current().inbounds[c.name]; err == nil && in != nil && in.Egress {
 		p.spliceOutside(ctx, c, in, client, nil)
 		return
 	}
-	p.refuseOutside(ctx, c, ReasonProtocol, cmp.Or(err, errUnknownName))
+	p.telemetry.refuseOutside(ctx, c, ReasonProtocol, cmp.Or(err, errUnknownName))
 	reset(client)
 }
 
 // refuseEgress turns a TCP session away at a gateway, and records the host that it was for.
 func (p *Plane) refuseEgress(ctx context.Context, c *connection, client stream, alpn string, reason Reason) {
 	_ = c.readTarget(client, alpn, receiptDenied) // it is refused without a name, too
-	p.refuseTunnel(ctx, c, client, reason)
+	p.telemetry.refuseTunnel(ctx, c, client, reason)
 }
 
-func (p *Plane) refuseTunnel(ctx context.Context, c *connection, client stream, reason Reason) {
+func (t *telemetry) refuseTunnel(ctx context.Context, c *connection, client stream, reason Reason) {
 	if reason == ReasonNotHTTP {
 		c.cause = "the intention has HTTP rules, and this tunnel shows no requests: call http://, with tls {} in the egress rule"
 	}
-	p.refuse(ctx, c, reason)
+	t.refuse(ctx, c, reason)
 	reset(client)
 }
 
@@ -227,7 +237,7 @@ func (p *Plane) refuseTunnel(ctx context.Context, c *connection, client stream, 
 func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRoute, client stream, hello []byte) {
 	t, rule, err := in.rule(c.outside)
 	if err == nil && rule.Protocol != catalog.ProtocolTCP {
-		_ = client.SetReadDeadline(time.Now().Add(helloPatience))
+		_ = client.SetReadDeadline(time.Now().Add(helloTimeout))
 		if hello, c.serverName, err = egress.ReadHello(io.MultiReader(bytes.NewReader(hello), client)); err == nil {
 			err = t.CheckServerName(c.serverName)
 		}
@@ -235,17 +245,17 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 	_ = client.SetReadDeadline(time.Time{})
 	reason, far := ReasonDenied, net.Conn(nil)
 	if err == nil {
-		far, err = p.dialApp(ctx, p.exit(in.exits, rule, exitKey{t, rule.TLS != nil && hello == nil}), 0, hello)
+		far, err = p.appDialer.dial(ctx, p.egressDialer.exit(in.exits, rule, exitKey{t, rule.TLS != nil && hello == nil}), 0, hello)
 		reason = dialReason(err)
 	}
 	if err != nil {
-		p.refuseOutside(ctx, c, reason, err)
+		p.telemetry.refuseOutside(ctx, c, reason, err)
 		reset(client)
 		return
 	}
 	server, _ := far.(stream) // as it speaks no HTTP
 	c.hold(1, server)
-	p.splice(c, client, server)
+	p.splicer.splice(c, client, server)
 }
 
 func dialReason(err error) Reason {
@@ -256,25 +266,25 @@ func dialReason(err error) Reason {
 }
 
 // refuseOutside is refuse for a cause that no intention explains.
-func (p *Plane) refuseOutside(ctx context.Context, c *connection, reason Reason, cause error) {
+func (t *telemetry) refuseOutside(ctx context.Context, c *connection, reason Reason, cause error) {
 	if c.cause = cause.Error(); reason == ReasonDenied {
 		c.withdraw()
 	}
-	p.refuse(ctx, c, reason)
+	t.refuse(ctx, c, reason)
 }
 
 // countOutside adds a call to the list of outside names. One that goes on to a gateway is counted there.
-func (p *Plane) countOutside(c *connection, of *subject, call flow.Record) {
+func (t *telemetry) countOutside(c *connection, of *subject, call flow.Record) {
 	if call.Authority == "" || c.direction == flow.Outbound && call.Verdict == flow.Passed {
 		return
 	}
 	call.Time, call.Direction, call.Source, call.Destination = time.Now().UTC(), c.direction, c.source, of.target
 	call.Observed, call.Cause = of.observation(), cut(call.Cause, flow.MaxCause)
-	p.recorder.CountOutside(&call)
+	t.recorder.CountOutside(&call)
 }
 
 // countOutsideRequest is countOutside for a request that is over.
-func (p *Plane) countOutsideRequest(rec *l7.Record, r *request) {
+func (t *telemetry) countOutsideRequest(rec *l7.Record, r *request) {
 	call := flow.Record{Kind: flow.HTTP, Verdict: verdictOf(rec.Reason)}
 	if t, err := egress.ParseTarget(cmp.Or(view(r.outside), view(rec.Authority)), egress.PortHTTP); err == nil {
 		call.Authority = t.String()
@@ -287,5 +297,5 @@ func (p *Plane) countOutsideRequest(rec *l7.Record, r *request) {
 			call.Verdict, call.Reason = flow.Denied, string(ReasonDenied)
 		}
 	}
-	p.countOutside(r.conn, &r.subject, call)
+	t.countOutside(r.conn, &r.subject, call)
 }

@@ -39,7 +39,7 @@ func Sweep(ctx context.Context, p *Plane, now time.Time) { p.sweep(ctx, now) }
 func ForApplications(l Limits) Limits { return l.application() }
 
 // Crowded reports whether connections run short.
-func Crowded(p *Plane) bool { return p.crowded.Load() }
+func Crowded(p *Plane) bool { return p.listeners.crowded.Load() }
 
 // CutID removes the mesh's member from a line of baggage.
 func CutID(line string) ([]byte, uint64) { return cutID(nil, line, 0) }

@@ -45,26 +45,26 @@ type ingressConn struct {
 
 // serveIngress serves one connection to a gateway.
 func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string) {
-	plan := &p.current().ingress
+	plan := &p.plan.current().ingress
 	l := plan.listeners[listener]
 	if l == nil {
 		reset(nc)
 		return
 	}
-	c := p.newConnection(flow.Outbound)
+	c := p.conns.newConnection(flow.Outbound)
 	c.listener, c.source = listener, l.of.Source
 	c.ingress = &ingressConn{peer: ingress.NewPeer(addrPort(nc.RemoteAddr())), called: addrPort(nc.LocalAddr()), protocol: l.Protocol, servers: plan.servers}
 	c.hold(0, nc)
-	p.enter(c)
-	defer p.leave(c)
+	p.conns.enter(c)
+	defer p.conns.leave(c)
 	defer c.ingress.peer.Disconnect()
 
-	client, cause, err := p.greet(c, l, nc)
+	client, cause, err := p.ingress.greet(c, l, nc)
 	switch {
-	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET), p.ended.Load(): // a probe of the port; HAProxy's end with a reset
+	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET), p.shutdown.ended.Load(): // a probe of the port; HAProxy's end with a reset
 		_ = nc.Close()
 	case cause != "":
-		p.turnAwayClient(ctx, c, l, nil, cause, err)
+		p.ingress.refuseClient(ctx, c, l, nil, cause, err)
 	case c.ingress.alpn == certstore.ALPN: // the handshake was the answer
 		_ = client.Close()
 	case l.Protocol.IsHTTP():
@@ -75,8 +75,8 @@ func (p *Plane) serveIngress(ctx context.Context, nc *sock.Conn, listener string
 }
 
 // greet does all that comes before the client's data.
-func (p *Plane) greet(c *connection, l *ingressListener, nc *sock.Conn) (client stream, cause ingress.Cause, err error) {
-	_ = nc.SetDeadline(c.started.Add(2 * p.limits.HandshakeTimeout)) // clients are further away than proxies
+func (s *ingressShared) greet(c *connection, l *ingressListener, nc *sock.Conn) (client stream, cause ingress.Cause, err error) {
+	_ = nc.SetDeadline(c.started.Add(s.timeout))
 	defer func() { _ = nc.SetDeadline(time.Time{}) }()
 	in := c.ingress
 	if l.Balancers.Has(in.peer.Address.Addr()) {
@@ -91,7 +91,7 @@ func (p *Plane) greet(c *connection, l *ingressListener, nc *sock.Conn) (client 
 	if client = nc; l.Protocol == gateway.Passthrough {
 		name, err = peekServerName(nc)
 	} else if l.Protocol.EndsTLS() {
-		during := &handshakeConn{Conn: nc, Turn: p.ingress.handshakes.Turn()}
+		during := &handshakeConn{Conn: nc, Turn: s.handshakes.Turn()}
 		session, state, failed := tlsrecord.Accept(during, l.tls)
 		during.End()
 		client, name, in.alpn, err = session, state.ServerName, state.NegotiatedProtocol, failed
@@ -161,17 +161,17 @@ func peekUntil(nc *sock.Conn, enough func([]byte) (bool, error)) error {
 	return errors.Join(waited, err)
 }
 
-// turnAwayClient ends a connection that the gateway does not admit. site and err may be nil.
-func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressListener, site *ingress.Site, cause ingress.Cause, err error) {
-	p.countRefusal(l, site, cause)
-	p.logConnection(c, 0, 0, Reason(cause))
-	p.log.LogAttrs(ctx, slog.LevelDebug, "gateway refused a connection", slog.String("listener", c.listener),
+// refuseClient ends a connection that the gateway does not admit. site and err may be nil.
+func (s *ingressShared) refuseClient(ctx context.Context, c *connection, l *ingressListener, site *ingress.Site, cause ingress.Cause, err error) {
+	s.countRefusal(l, site, cause)
+	s.telemetry.logConnection(c, 0, 0, Reason(cause))
+	s.log.LogAttrs(ctx, slog.LevelDebug, "gateway refused a connection", slog.String("listener", c.listener),
 		slog.Any("client", c.ingress.peer.Address), slog.String("reason", string(cause)), slog.Any("error", err))
 	if l.Floods(&c.ingress.peer) {
-		if p.ingress.stalled.Add(1) <= maxStalled {
+		if s.stalled.Add(1) <= maxStalled {
 			<-time.After(floodPause)
 		}
-		p.ingress.stalled.Add(-1)
+		s.stalled.Add(-1)
 	}
 	if e, ok := errors.AsType[tls.RecordHeaderError](err); ok && e.Conn != nil && l.Protocol.IsHTTP() && detect.Of(e.RecordHeader[:]) != detect.Opaque {
 		_, _ = io.WriteString(c.sides[0], needsTLS) // it fits into the empty buffer of the socket
@@ -183,12 +183,12 @@ func (p *Plane) turnAwayClient(ctx context.Context, c *connection, l *ingressLis
 	reset(c.sides[0])
 }
 
-func (p *Plane) countRefusal(l *ingressListener, site *ingress.Site, cause ingress.Cause) {
+func (s *ingressShared) countRefusal(l *ingressListener, site *ingress.Site, cause ingress.Cause) {
 	name := ""
 	if site != nil {
 		name = site.Name
 	}
-	p.ingress.refusals.WithLabelValues(l.of.name.String(), name, string(cause)).Inc()
+	s.refusals.WithLabelValues(l.of.name.String(), name, string(cause)).Inc()
 }
 
 func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Conn, client stream) {
@@ -211,32 +211,32 @@ func (p *Plane) serveIngressHTTP(ctx context.Context, c *connection, nc *sock.Co
 }
 
 // ingressBroke slows a client down whose connection was ended for a flood of frames. Otherwise it would go on with the next one.
-func (c *connection) ingressBroke(err error) {
+func (c *connection) ingressBroke(s *snapshot, err error) {
 	if e, ok := errors.AsType[*http2.ConnError](err); ok && e.Code == http2.EnhanceYourCalm {
-		if l := c.ingressListener(c.plane.current()); l != nil {
+		if l := c.ingressListener(s); l != nil {
 			l.Penalize(&c.ingress.peer)
 		}
 	}
 }
 
 func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client stream) {
-	in, l := c.ingress, c.ingressListener(p.current())
+	in, l := c.ingress, c.ingressListener(p.plan.current())
 	if l == nil {
 		reset(client)
 		return
 	}
 	site, cause := l.AdmitSession(&in.peer, c.serverName)
 	if cause != "" {
-		p.turnAwayClient(ctx, c, l, site, cause, nil)
+		p.ingress.refuseClient(ctx, c, l, site, cause, nil)
 		return
 	}
 	route := l.of.sites[site.ID].choices[0].upstreamRoute
 	if c.follow(route); route.cluster.Denied != "" {
 		c.observeDenied(route, nil)
 	}
-	server, done, reason := p.connect(ctx, c, route)
+	server, done, reason := p.meshDialer.connect(ctx, c, route)
 	if reason != "" {
-		p.refuse(ctx, c, reason)
+		p.telemetry.refuse(ctx, c, reason)
 		reset(client)
 		return
 	}
@@ -245,7 +245,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client strea
 	if site.SendProxyProtocol {
 		_, _ = server.Write(proxyproto.Append(nil, in.peer.Address, in.called)) // the session finds out if the connection is broken
 	}
-	p.splice(c, client, server)
+	p.splicer.splice(c, client, server)
 }
 
 // ingressListener returns nil if the listener is gone, or needs new connections.

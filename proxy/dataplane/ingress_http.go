@@ -33,7 +33,7 @@ type ingressRequest struct {
 // Handle implements l7.Handler.
 func (h ingressHandler) Handle(ex *l7.Exchange) l7.Response {
 	c, _ := ex.Conn.User.(*connection) // as serveIngressHTTP has set it
-	l := c.ingressListener(h.p.current())
+	l := c.ingressListener(h.p.plan.current())
 	if l != nil {
 		l.DropTraces(&ex.Request)
 	}
@@ -78,7 +78,7 @@ func (in *ingressRequest) challenge() l7.Response {
 
 func (in *ingressRequest) refused(refusal *ingress.Refusal) *l7.Error {
 	in.stranger = true
-	in.r.plane.countRefusal(in.listener, in.edge.Site, refusal.Cause)
+	in.r.plane.ingress.countRefusal(in.listener, in.edge.Site, refusal.Cause)
 	return &refusal.Error
 }
 
@@ -109,14 +109,14 @@ func (in *ingressRequest) forward() *ingress.Refusal {
 func (in *ingressRequest) call(to *ingressBackend) l7.Response {
 	r, route := in.r, to.upstreamRoute
 	if to.counters.Load() == nil {
-		to.counters.Store(r.plane.metrics.Edge(metrics.EdgeKey{Direction: flow.Outbound, Source: route.source, Destination: route.destination}))
+		to.counters.Store(r.plane.telemetry.metrics.Edge(metrics.EdgeKey{Direction: flow.Outbound, Source: route.source, Destination: route.destination}))
 	}
 	r.ex.Record.Destination, r.edge, r.target = route.destination, to.counters.Load(), route.cluster.Service
 	if route.cluster.Denied != "" {
 		r.conn.observeDenied(route, r)
 		return r.fail(r.conn.denied(route))
 	}
-	if err := r.plane.shed(); err != nil {
+	if err := r.plane.pressure.shed(); err != nil {
 		return r.fail(err)
 	}
 	if r.opaque && route.router.ReadsPaths() {
@@ -127,7 +127,7 @@ func (in *ingressRequest) call(to *ingressBackend) l7.Response {
 		r.version = v2
 	}
 	r.passed.Store(true)
-	r.way.route, r.ex.ErrorEditor = route, nil
+	r.routing.route, r.ex.ErrorEditor = route, nil
 	response := r.outbound.forward()
 	in.inner, r.ex.ErrorEditor = r.ex.ErrorEditor, in
 	return response
@@ -190,7 +190,7 @@ func (p *Plane) ingressRequestEnded(rec *l7.Record) {
 	if r, ok := rec.User.(*request); ok && rec.Reason == l7.ClientGone && r.attempts > 0 {
 		r.ingress.listener.Abandon(&r.conn.ingress.peer)
 	}
-	p.requestEnded(flow.Outbound, rec)
+	p.telemetry.requestEnded(flow.Outbound, rec)
 }
 
 // inUse may be called on nil.

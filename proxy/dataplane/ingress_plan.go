@@ -32,16 +32,22 @@ const (
 	ingressSilence = time.Minute
 )
 
-// ingressShared is what the gateways of a process have in common.
+// ingressShared is the state that the ingress gateways of a process share. It admits or refuses their clients' connections.
 type ingressShared struct {
+	log       *slog.Logger
+	telemetry *telemetry
+
 	certificates *certstore.Store
-	handshakes   *handshake.Limiter // not that of the mesh port, which strangers must not keep waiting
+	handshakes   *handshake.Limiter // separate from the mesh port's, so that outside clients can't starve it
+	timeout      time.Duration      // for the PROXY header and the handshake
 	refusals     *prometheus.CounterVec
-	stalled      atomic.Int32 // refused connections that are held
+	stalled      atomic.Int32 // refused connections that are held open
 }
 
-func newIngressShared(cfg Config, limits Limits) *ingressShared {
-	return &ingressShared{
+func newIngressShared(cfg Config, limits Limits, t *telemetry) ingressShared {
+	return ingressShared{
+		log: cfg.Log, telemetry: t,
+		timeout:      2 * limits.HandshakeTimeout, // clients are farther away than proxies
 		certificates: cfg.Certificates, handshakes: handshake.NewLimiter(limits.Handshakes), refusals: metrics.NewGatewayRefusals(cfg.Registerer),
 	}
 }
@@ -85,7 +91,7 @@ type ingressBackend struct {
 // Usable implements traffic.Health.
 func (s *ingressSite) Usable(target int) bool {
 	to := s.targets[target]
-	w := way{route: to.upstreamRoute, now: time.Now()}
+	w := routeState{route: to.upstreamRoute, now: time.Now()}
 	return slices.ContainsFunc(w.route.router.Choices, func(c *traffic.Choice) bool {
 		a := c.Action
 		return slices.Contains(a.Split, c) && a.Redirect == nil && (a.Index >= 0 || !to.behind) && c.Usable(&w)

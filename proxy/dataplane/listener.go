@@ -7,13 +7,16 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/datagram"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/metrics"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -28,27 +31,48 @@ type listenerKind struct {
 
 // A serveFunc serves one connection until it is over, closes it, and calls done. It may leave that to another goroutine. listener is the
 // name of the listener.
-type serveFunc func(p *Plane, ctx context.Context, nc *sock.Conn, listener string, done func())
+type serveFunc func(ctx context.Context, nc *sock.Conn, listener string, done func())
 
-// blocking is the serveFunc of a function that returns when the connection is over.
-func blocking(serve func(*Plane, context.Context, *sock.Conn, string)) serveFunc {
-	return func(p *Plane, ctx context.Context, nc *sock.Conn, listener string, done func()) {
+// blocking adapts a method that returns when the connection is closed. It takes a method expression because a method value would add
+// a frame to the stack of every connection.
+func blocking(p *Plane, serve func(*Plane, context.Context, *sock.Conn, string)) serveFunc {
+	return func(ctx context.Context, nc *sock.Conn, listener string, done func()) {
 		defer done()
 		serve(p, ctx, nc, listener)
 	}
 }
 
 // listenerKinds is the table of kinds. A new kind is a row here and a file with its serve function.
-func listenerKinds() map[proxy.ListenerKind]listenerKind {
+func (p *Plane) listenerKinds() map[proxy.ListenerKind]listenerKind {
 	return map[proxy.ListenerKind]listenerKind{
-		proxy.ListenRelay:    {flow.Inbound, blocking((*Plane).serveRelay)},
-		proxy.ListenMesh:     {flow.Inbound, (*Plane).serveMesh},
-		proxy.ListenGateway:  {flow.Outbound, blocking((*Plane).serveIngress)},
-		proxy.ListenUpstream: {flow.Outbound, blocking((*Plane).serveUpstream)},
-		proxy.ListenForward:  {flow.Outbound, blocking((*Plane).serveForward)},
-		proxy.ListenGuarded:  {flow.Outbound, blocking((*Plane).serveUpstream)},
-		proxy.ListenCaptured: {flow.Outbound, blocking((*Plane).serveCaptured)},
+		proxy.ListenRelay:    {flow.Inbound, blocking(p, (*Plane).serveRelay)},
+		proxy.ListenMesh:     {flow.Inbound, p.serveMesh},
+		proxy.ListenGateway:  {flow.Outbound, blocking(p, (*Plane).serveIngress)},
+		proxy.ListenUpstream: {flow.Outbound, blocking(p, (*Plane).serveUpstream)},
+		proxy.ListenForward:  {flow.Outbound, blocking(p, (*Plane).serveForward)},
+		proxy.ListenGuarded:  {flow.Outbound, blocking(p, (*Plane).serveUpstream)},
+		proxy.ListenCaptured: {flow.Outbound, blocking(p, (*Plane).serveCaptured)},
 	}
+}
+
+// listeners owns the listening sockets and their accept loops, and counts the connections that they accepted.
+type listeners struct {
+	log      *slog.Logger
+	metrics  *metrics.Metrics
+	plan     *activePlan
+	pressure *memoryPressure
+	kinds    map[proxy.ListenerKind]listenerKind
+	receive  func(context.Context, *listener, *datagram.Socket) // serves a UDP listener until it is closed
+
+	accepting sync.WaitGroup // the accept loops
+	serving   sync.WaitGroup // the accepted connections
+	accepted  atomic.Int64   // how many of them are still open
+	crowded   atomic.Bool    // some listener is close to its connection limit
+
+	mu     sync.Mutex // accept loops never take it
+	byName map[string]*listener
+	spawn  func(*listener) // starts an accept loop; nil before start
+	closed bool
 }
 
 // listener is one socket that connections are accepted from.
@@ -61,33 +85,21 @@ type listener struct {
 	open   atomic.Int64
 }
 
-// Listeners returns duplicates of the sockets of the plan, by listener name. The caller owns them.
-func (p *Plane) Listeners() (map[string]*os.File, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	out := make(map[string]*os.File, len(p.listeners))
-	failed := p.networks.export(out)
-	for name, l := range p.listeners {
-		err := errors.ErrUnsupported
-		if socket, ok := l.ln.(interface{ File() (*os.File, error) }); ok {
-			out[name], err = socket.File()
-		}
-		if err != nil {
-			failed = fmt.Errorf("duplicate the socket of listener %s: %w", name, err)
-		}
+// start begins accepting, on the current listeners and on those that later plans add.
+func (ls *listeners) start(ctx context.Context) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	ls.spawn = func(l *listener) { ls.accepting.Go(func() { ls.accept(ctx, l) }) }
+	for _, l := range ls.byName {
+		ls.spawn(l)
 	}
-	if failed != nil {
-		for _, f := range out {
-			_ = f.Close()
-		}
-		return nil, failed
-	}
-	return out, nil
 }
 
-// listen opens and closes listeners as a plan says. p.mu is held.
-func (p *Plane) listen(ctx context.Context, wanted []proxy.Listener, sockets map[string]*os.File) {
-	if p.draining.Load() {
+// update opens and closes listeners to match a plan. It does nothing after close.
+func (ls *listeners) update(ctx context.Context, wanted []proxy.Listener, sockets map[string]*os.File) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if ls.closed {
 		return
 	}
 	keep := make(map[string]bool, len(wanted))
@@ -97,10 +109,10 @@ func (p *Plane) listen(ctx context.Context, wanted []proxy.Listener, sockets map
 		}
 		keep[want.Name] = true
 		file := sockets[want.Name]
-		have := p.listeners[want.Name]
+		have := ls.byName[want.Name]
 		if file == nil {
 			if have == nil {
-				p.log.LogAttrs(ctx, slog.LevelWarn, "listener waits for its socket", slog.String("listener", want.Name))
+				ls.log.LogAttrs(ctx, slog.LevelWarn, "listener waits for its socket", slog.String("listener", want.Name))
 			}
 			continue
 		}
@@ -110,29 +122,29 @@ func (p *Plane) listen(ctx context.Context, wanted []proxy.Listener, sockets map
 		}
 		var l *listener
 		if err == nil {
-			l, err = newListener(want, file, cookie)
+			l, err = newListener(want, ls.kinds[want.Kind], file, cookie)
 		}
 		if err != nil {
-			p.log.LogAttrs(ctx, slog.LevelError, "socket can't be used", slog.String("listener", want.Name), slog.Any("error", err))
+			ls.log.LogAttrs(ctx, slog.LevelError, "socket can't be used", slog.String("listener", want.Name), slog.Any("error", err))
 			continue
 		}
 		if have != nil {
 			_ = have.ln.Close()
 		}
-		p.listeners[want.Name] = l
-		if p.spawn != nil {
-			p.spawn(l)
+		ls.byName[want.Name] = l
+		if ls.spawn != nil {
+			ls.spawn(l)
 		}
 	}
-	for name, l := range p.listeners {
+	for name, l := range ls.byName {
 		if !keep[name] {
 			_ = l.ln.Close()
-			delete(p.listeners, name)
+			delete(ls.byName, name)
 		}
 	}
 }
 
-func newListener(want proxy.Listener, file *os.File, cookie uint64) (*listener, error) {
+func newListener(want proxy.Listener, kind listenerKind, file *os.File, cookie uint64) (*listener, error) {
 	ln, err := fileListener(want.Kind, file)
 	if err != nil {
 		return nil, fmt.Errorf("listen on %s: %w", want.Address, err)
@@ -141,26 +153,57 @@ func newListener(want proxy.Listener, file *os.File, cookie uint64) (*listener, 
 		_ = ln.Close()
 		return nil, fmt.Errorf("listen on %s: the socket is bound to %s", want.Address, ln.Addr())
 	}
-	return &listener{listenerKind: listenerKinds()[want.Kind], name: want.Name, kind: want.Kind, cookie: cookie, ln: ln}, nil
+	return &listener{listenerKind: kind, name: want.Name, kind: want.Kind, cookie: cookie, ln: ln}, nil
 }
 
-func (p *Plane) closeListeners() {
-	for name, l := range p.listeners {
+// close closes all listeners permanently. Their connections stay open.
+func (ls *listeners) close() {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	ls.closed = true
+	for _, l := range ls.byName {
 		_ = l.ln.Close()
-		delete(p.listeners, name)
 	}
+	clear(ls.byName)
 }
 
-func (p *Plane) accept(ctx context.Context, l *listener) {
+// export adds a duplicate of each socket to out.
+func (ls *listeners) export(out map[string]*os.File) error {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	for name, l := range ls.byName {
+		err := errors.ErrUnsupported
+		if socket, ok := l.ln.(interface{ File() (*os.File, error) }); ok {
+			out[name], err = socket.File()
+		}
+		if err != nil {
+			return fmt.Errorf("duplicate the socket of listener %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+// checkCrowded records whether any listener has reached 80% of the limit. Slow clients then get shorter timeouts.
+func (ls *listeners) checkCrowded(limit int) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	crowded := false
+	for _, l := range ls.byName {
+		crowded = crowded || l.open.Load()*5 >= int64(limit)*4
+	}
+	ls.crowded.Store(crowded)
+}
+
+func (ls *listeners) accept(ctx context.Context, l *listener) {
 	if udp, ok := l.ln.(datagramSocket); ok {
-		p.receive(ctx, l, udp.Socket)
+		ls.receive(ctx, l, udp.Socket)
 		return
 	}
-	overload := p.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
+	overload := ls.metrics.Refused.WithLabelValues(string(l.direction), string(ReasonOverload))
 	done := func() {
 		l.open.Add(-1)
-		p.accepted.Add(-1)
-		p.serving.Done()
+		ls.accepted.Add(-1)
+		ls.serving.Done()
 	}
 	for {
 		nc, err := l.ln.Accept()
@@ -168,7 +211,7 @@ func (p *Plane) accept(ctx context.Context, l *listener) {
 			return
 		}
 		if err != nil {
-			p.log.LogAttrs(ctx, slog.LevelWarn, "accept failed", slog.String("listener", l.name), slog.Any("error", err))
+			ls.log.LogAttrs(ctx, slog.LevelWarn, "accept failed", slog.String("listener", l.name), slog.Any("error", err))
 			select {
 			case <-time.After(acceptPause):
 				continue
@@ -177,20 +220,20 @@ func (p *Plane) accept(ctx context.Context, l *listener) {
 			}
 		}
 		s, ok := nc.(sock.Stream)
-		if l.open.Add(1) > int64(p.current().limits.Connections) || p.pressure.level.Load() >= shedConnections || !ok { // TCP and unix sockets are streams
+		if l.open.Add(1) > int64(ls.plan.current().limits.Connections) || ls.pressure.level.Load() >= shedConnections || !ok { // TCP and unix sockets are streams
 			l.open.Add(-1)
 			overload.Inc()
 			reset(nc)
 			continue
 		}
-		p.accepted.Add(1)
-		p.serving.Add(1)
+		ls.accepted.Add(1)
+		ls.serving.Add(1)
 		go func() {
-			// Clients of gateways keep the more patient probes of package net: a phone may be out of reach for a while.
+			// Clients of gateways keep the slower keep-alive probes of package net: a phone may be unreachable for a while.
 			if tc, ok := nc.(*net.TCPConn); ok && l.kind != proxy.ListenGateway {
 				_ = tc.SetKeepAliveConfig(dial.KeepAlive()) // it fails if the connection is gone already
 			}
-			l.serve(p, ctx, sock.New(s), l.name, done)
+			l.serve(ctx, sock.New(s), l.name, done)
 		}()
 	}
 }

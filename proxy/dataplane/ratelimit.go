@@ -84,7 +84,7 @@ func (l *rateLimits) admitRequest(r *request, in *inboundRoute) *l7.Error {
 		return nil
 	}
 	refusal, ok := ratelimit.Admit(in.limits.rules[string(r.ex.Mesh.Rule)], in.limits.port,
-		&ratelimit.Request{Now: r.way.now, Source: r.conn.sourceKey, Headers: &r.headers})
+		&ratelimit.Request{Now: r.routing.now, Source: r.conn.sourceKey, Headers: &r.headers})
 	if ok {
 		return nil
 	}
@@ -99,8 +99,8 @@ func (l *rateLimits) count(c *connection, in *inboundRoute, r ratelimit.Refusal)
 // nameRule tells the destination's proxy which rule's limit an attempt counts against. That proxy can't match for itself, as the rule
 // may have changed the request. A failover to another service leaves the limit behind.
 func (r *request) nameRule() {
-	fields, to := &r.ex.Request.Fields, r.way.to
-	if to.cluster.Service == r.way.route.cluster.Service {
+	fields, to := &r.ex.Request.Fields, r.routing.to
+	if to.cluster.Service == r.routing.route.cluster.Service {
 		fields.Set(bytesOf(l7.FieldRule), bytesOf(to.Action.Name))
 	} else {
 		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldRule) })

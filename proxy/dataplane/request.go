@@ -6,11 +6,20 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 )
+
+// requestShared is the state that all HTTP requests of a process share.
+type requestShared struct {
+	pool    sync.Pool // of *request
+	tokens  jwt.Cache
+	parents parents
+	mirrors set[*request] // mirrored copies in progress
+}
 
 // request is one HTTP request on a connection, and the response to it. It lives until the request was recorded.
 type request struct {
@@ -30,7 +39,7 @@ type request struct {
 	progress
 	chain
 	plane   *Plane
-	way     way // inbound: only its time
+	routing routeState // inbound: only its time
 	local   localResponse
 	trace   trace
 	ingress *ingressRequest // nil until it is first used at a gateway
@@ -55,7 +64,7 @@ type progress struct {
 	needs    needs
 	tracer   *tracer // nil if tracing is off
 	load     *load   // in which it counts
-	parent   heritage
+	parent   inheritedContext
 	times    times
 	try      attempt
 	attempts int
@@ -77,10 +86,10 @@ type canceler interface{ Cancel(l7.Reason) }
 
 // begin puts a request in the connection's list, before its policy is asked: a change of plan in between must find it.
 func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
-	r, ok := p.requests.Get().(*request)
+	r, ok := p.requests.pool.Get().(*request)
 	if !ok {
 		r = newRequest(p)
-		r.bearer.Cache = &p.tokens
+		r.bearer.Cache = &p.requests.tokens
 	}
 	ex.Record.User, ex.Record.Rule = r, -1
 	r.conn, r.ex, r.version = c, ex, v
@@ -93,7 +102,7 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 	if c.direction == flow.Inbound { // only there is a policy to ask
 		r.headers.set(ex)
 	}
-	if t := p.current().tracer; t != nil {
+	if t := p.plan.current().tracer; t != nil {
 		r.beginTrace(t)
 	}
 	c.mu.Lock()
@@ -133,30 +142,30 @@ func (r *request) end() {
 }
 
 // free gives the memory of a request back, after it was recorded.
-func (p *Plane) free(r *request) {
+func (r *request) free() {
 	if r.ingress.inUse() {
 		r.ingress.end()
 	}
 	r.subject, r.conn = subject{}, nil
 	r.progress, r.scratch, r.refused, r.cut, r.canceled = progress{}, r.scratch[:0], false, false, l7.None
-	r.way.reset()
+	r.routing.reset()
 	r.passed.Store(false)
-	p.requests.Put(r)
+	r.plane.requests.pool.Put(r)
 }
 
 // ask lets the policy in force decide. It returns the port that the request is for, nil if the plan has it no more. A plan that comes
 // meanwhile reviews only requests that have passed, so that one that is about to be refused gets its answer. So ask looks at the new
 // plan itself.
 func (r *request) ask(p *Plane) *inboundRoute {
-	for s := p.current(); ; {
+	for s := p.plan.current(); ; {
 		in := s.inbounds[r.conn.name]
 		if in == nil {
 			return nil
 		}
-		r.way.now = time.Now()
-		r.decision = r.decide(in, r.way.now)
+		r.routing.now = time.Now()
+		r.decision = r.decide(in, r.routing.now)
 		r.passed.Store(r.decision.Allowed)
-		now := p.current()
+		now := p.plan.current()
 		if !r.decision.Allowed || now == s {
 			return in
 		}

@@ -17,8 +17,8 @@ const identifyTimeout = 3 * time.Second
 var errAnswered = errors.New("a question was answered")
 
 // Identify asks the agent at socket for the rest of what there is to know of a process. Each question has a connection of its own, so that
-// it waits for no plan. With patient, Identify waits for an agent that restarts.
-func Identify(ctx context.Context, socket string, p proxy.Process, patient bool) (proxy.Process, error) {
+// it waits for no plan. With wait, Identify waits for an agent that restarts.
+func Identify(ctx context.Context, socket string, p proxy.Process, wait bool) (proxy.Process, error) {
 	ctx, cancel := context.WithTimeout(ctx, identifyTimeout)
 	defer cancel()
 	for {
@@ -26,7 +26,7 @@ func Identify(ctx context.Context, socket string, p proxy.Process, patient bool)
 		if err == nil {
 			return found, nil
 		}
-		if patient {
+		if wait {
 			select {
 			case <-time.After(minRetry):
 				continue

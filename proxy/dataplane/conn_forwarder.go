@@ -1,0 +1,371 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/netip"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/egress"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+const statusMisdirected = 421
+
+var errSilent = errors.New(`the client has sent nothing; if the server speaks first, the egress rule needs protocol = "tcp"`)
+
+// forwarder serves a client that names its destinations itself. A connection of the table has one destination, so the forwarder puts
+// another one there whenever the client turns elsewhere. Only the goroutine that reads from the client uses it.
+type forwarder struct {
+	plane    *Plane
+	ctx      context.Context //nolint:containedctx // handlers of requests get none
+	client   *sock.Conn
+	listener string
+	source   spiffe.ID
+	owner    owner
+	port     uint16 // of a request that names none
+	conn     *connection
+	target   forwardTarget
+}
+
+// forwardTarget is the destination that routing chose. The zero value means none.
+type forwardTarget struct {
+	upstream string // a key of snapshot.upstreams: a service, or the gateways of one
+	direct   string // or a key of snapshot.inbounds
+	outside  bool
+}
+
+// serveForward serves a connection to a forward proxy.
+func (p *Plane) serveForward(ctx context.Context, nc *sock.Conn, listener string) {
+	p.forward(ctx, nc, listener, egress.PortHTTP, (*forwarder).serveAware)
+}
+
+// serveCapturedOutside serves a captured connection that was meant for an address outside the mesh.
+func (p *Plane) serveCapturedOutside(ctx context.Context, nc *sock.Conn, listener string, meant netip.AddrPort) {
+	p.forward(ctx, nc, listener, meant.Port(), func(f *forwarder) { f.serveUnaware(egress.Target{Host: meant.Addr().String(), Port: meant.Port()}) })
+}
+
+func (p *Plane) forward(ctx context.Context, nc *sock.Conn, listener string, port uint16, serve func(*forwarder)) {
+	defer nc.Close() //nolint:errcheck // mostly it is closed already
+	d := p.plan.current().directories[listener]
+	if d == nil {
+		return
+	}
+	f := &forwarder{plane: p, ctx: ctx, client: nc, listener: listener, source: d.source, port: port}
+	f.take(forwardTarget{}, "")
+	defer func() { p.conns.leave(f.conn) }()
+	serve(f)
+}
+
+// listen waits for the client to speak, and reads nothing.
+func (f *forwarder) listen(limit time.Duration) detect.Protocol {
+	if f.plane.shutdown.ended.Load() {
+		return detect.Undecided
+	}
+	s := f.plane.sniff(f.conn, f.client, nil, func(found detect.Protocol) outcome {
+		if found == detect.Undecided {
+			return undecided
+		}
+		return speaksOther
+	})
+	defer s.end()
+	s.wait(limit)
+	return s.peeker.protocol
+}
+
+// serveIfHTTP serves a client that has to speak first, so that intentions can decide by request. It returns false if the client
+// speaks something else. On the web's ports, clients connect ahead of need. Elsewhere a silent one waits for a greeting that never comes.
+func (f *forwarder) serveIfHTTP(t egress.Target) (done bool) {
+	limit, web := helloTimeout, t.Port == egress.PortHTTP || t.Port == egress.PortHTTPS
+	if web {
+		limit = f.plane.limits.IdleTimeout
+	}
+	switch spoken := f.listen(limit); {
+	case spoken.HTTP():
+		f.serveHTTP(spoken)
+	case spoken != detect.Undecided:
+		return false
+	case !web:
+		f.plane.telemetry.refuseOutside(f.ctx, f.take(forwardTarget{outside: true}, t.String()), ReasonProtocol, errSilent)
+	}
+	return true
+}
+
+func (f *forwarder) serveAware() {
+	spoken := f.listen(f.plane.limits.IdleTimeout)
+	if spoken == detect.Undecided {
+		return
+	}
+	first := make([]byte, egress.TunnelPrefix)
+	if raw, err := f.client.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { _, _ = sock.Look(fd, first) })
+	}
+	if !egress.IsTunnel(first) {
+		f.serveHTTP(spoken)
+		return
+	}
+	_ = f.client.SetReadDeadline(time.Now().Add(helloTimeout))
+	tunnel, err := egress.ReadTunnel(f.client)
+	if _ = f.client.SetReadDeadline(time.Time{}); err != nil {
+		f.plane.telemetry.refuseOutside(f.ctx, f.conn, ReasonProtocol, err)
+		return
+	}
+	to, rule, reason := f.check(tunnel.Target)
+	if reason != "" {
+		tunnel.Refuse(reason == ReasonDenied, string(reason), f.conn.cause)
+		return
+	}
+	tunnel.Grant()
+	if f.port = tunnel.Port; rule == nil || rule.Protocol == catalog.ProtocolTCP || !f.serveIfHTTP(tunnel.Target) {
+		f.carry(to, tunnel.Target, nil)
+	}
+}
+
+// serveUnaware goes by the name that the client sends. Without one, a rule has to name the very address that it was meant for.
+func (f *forwarder) serveUnaware(t egress.Target) {
+	var hello []byte
+	if rule, _ := f.plane.plan.current().exits.rules.Find(t); rule == nil || rule.Protocol != catalog.ProtocolTCP {
+		if f.serveIfHTTP(t) {
+			return
+		}
+		var err error
+		if hello, t, err = f.readHello(t); err != nil {
+			f.plane.telemetry.refuseOutside(f.ctx, f.take(forwardTarget{outside: true}, t.String()), ReasonDenied, err)
+			reset(f.client)
+			return
+		}
+	}
+	if to, _, reason := f.check(t); reason == "" {
+		f.carry(to, t, hello)
+	} else {
+		reset(f.client)
+	}
+}
+
+// readHello returns the ClientHello with the outside host that it names, or else with meant.
+func (f *forwarder) readHello(meant egress.Target) ([]byte, egress.Target, error) {
+	_ = f.client.SetReadDeadline(time.Now().Add(helloTimeout))
+	hello, name, err := egress.ReadHello(f.client)
+	_ = f.client.SetReadDeadline(time.Time{})
+	named, nameless := egress.NewTarget(name, meant.Port)
+	if _, inside := named.Service(); nameless != nil || inside {
+		named = meant
+	}
+	return hello, named, err
+}
+
+// dismissed reports whether the client of a call that leaves from this host may no longer call as its service. No other proxy is
+// there to notice that.
+func (c *connection) dismissed(s *snapshot) bool {
+	if d := s.directories[c.forwarder.listener]; d != nil {
+		return d.guard != nil && !d.guard.admits(&c.owner, c.app)
+	}
+	return true
+}
+
+// find returns the destination for a target, with its rule if it is outside the mesh. It may wait for the first use of a service.
+func (f *forwarder) find(t egress.Target) (to forwardTarget, rule *egress.Rule, refusal *l7.Error) {
+	s := f.plane.plan.current()
+	d := s.directories[f.listener]
+	if d == nil {
+		return to, nil, &l7.Error{Reason: l7.Draining, Detail: errNoListener.Error()}
+	}
+	if d.guard != nil && !d.guard.admits(&f.owner, f.client) {
+		return to, nil, &l7.Error{Reason: l7.Denied, Detail: f.owner.denial(f.source)}
+	}
+	var err error
+	service, inside := t.Service()
+	if to.outside = !inside; to.outside {
+		if rule, err = s.exits.rules.Find(t); err != nil {
+			return to, nil, &l7.Error{Reason: l7.Denied, Detail: err.Error()}
+		}
+		service = rule.Destination
+	}
+	switch leaf := s.leaves[f.source]; {
+	case service.IsZero():
+		err = errors.New("write SERVICE.service.mesh or SERVICE.NAMESPACE.service.mesh")
+	case inside || !rule.Direct:
+		to.upstream, err = f.plane.onDemand.await(f.ctx, f.listener, target{service: service, port: t.Port})
+	case leaf == nil || time.Now().After(leaf.NotAfter()): // no handshake asks whether this host may run the service
+		return to, nil, &l7.Error{Reason: l7.NoLeaf, Detail: "this host has no certificate of " + f.source.Name}
+	default:
+		to.direct = directName(service)
+	}
+	if err != nil { // never 404, which a client would take for the word of the destination
+		return to, nil, &l7.Error{Reason: l7.NoHealthyInstance, Detail: err.Error()}
+	}
+	return to, rule, nil
+}
+
+// take replaces the connection in the table with one for another destination. outside is the target of a TCP session.
+func (f *forwarder) take(to forwardTarget, outside string) *connection {
+	c := f.plane.conns.newConnection(flow.Outbound)
+	c.forwarder, c.source, c.listener, c.app, c.sides[0] = f, f.source, to.upstream, f.client, f.client
+	if c.leaving = to.outside; to.outside {
+		c.outside = outside
+	} else if outside != "" {
+		c.forwarder = nil // whatever the requests in this tunnel name, they go to its service
+	}
+	if to.direct != "" {
+		c.direction, c.name = flow.Inbound, to.direct
+	}
+	if f.owner.process != nil { // kernel and agent need not be asked again
+		c.owner.process, c.owner.asked = new(*f.owner.process), f.owner.asked
+	}
+	if before := f.conn; before != nil {
+		c.http, c.shared = before.http, before.shared
+		defer f.plane.conns.leave(before)
+	}
+	f.plane.conns.enter(c)
+	f.conn, f.target = c, to
+	return c
+}
+
+// check finds out what can be told before a tunnel carries a byte. It records a refusal.
+func (f *forwarder) check(t egress.Target) (to forwardTarget, rule *egress.Rule, reason Reason) {
+	p := f.plane
+	to, rule, refusal := f.find(t)
+	s := p.plan.current()
+	switch in, route := s.inbounds[to.direct], s.upstreams[to.upstream]; {
+	case refusal != nil:
+		reason, f.take(to, t.String()).cause = tunnelReason(refusal.Reason), refusal.Detail
+	case route != nil && route.cluster.Denied != "":
+		c := f.take(to, t.String())
+		c.follow(route)
+		c.observeDenied(route, nil)
+		reason, c.cause = ReasonDenied, route.cluster.Denied
+	case in != nil:
+		d := in.policy.Decide(intentions.Request{Source: f.source, Destination: in.destination, Port: in.Port, Now: time.Now()})
+		if d.Reason == intentions.ReasonNotHTTP {
+			break // the tunnel may carry requests
+		}
+		if !d.Allowed { // before the lookup: a name can carry data out, too
+			c := f.take(to, t.String())
+			c.target, c.port, c.decision = in.Service, in.Port, d
+			p.telemetry.decided(f.ctx, c, in.destination, d)
+			c.observeInbound(&c.subject, in, nil)
+			reason, c.cause = ReasonDenied, d.Detail()
+		} else if _, err := p.egressDialer.addresses(f.ctx, rule, t); err != nil {
+			c := f.take(to, t.String())
+			reason, c.cause, c.target, c.port = dialReason(err), err.Error(), in.Service, in.Port
+		}
+	}
+	if reason != "" {
+		p.telemetry.refuse(f.ctx, f.conn, reason)
+	}
+	return to, rule, reason
+}
+
+// tunnelReason is a refusal of find as the reason of a connection.
+func tunnelReason(r l7.Reason) Reason {
+	switch r {
+	case l7.Denied:
+		return ReasonDenied
+	case l7.NoLeaf:
+		return ReasonNoLeaf
+	case l7.Draining:
+		return ReasonDraining
+	default:
+		return ReasonDestination
+	}
+}
+
+// carry serves a tunnel to its end. hello is what was read of it.
+func (f *forwarder) carry(to forwardTarget, t egress.Target, hello []byte) {
+	p, c := f.plane, f.take(to, t.String())
+	var reason Reason
+	switch {
+	case !to.outside:
+		p.serveEntered(f.ctx, c)
+	case to.direct == "":
+		reason = f.toGateway(append(t.Preamble(), hello...))
+	default:
+		var in *inboundRoute
+		if in, _, reason = p.admit(f.ctx, c, p.plan.current(), alpnTCP); reason == "" {
+			p.spliceOutside(f.ctx, c, in, f.client, hello)
+		}
+	}
+	if reason != "" {
+		p.telemetry.refuseTunnel(f.ctx, c, f.client, reason)
+	}
+}
+
+func (f *forwarder) toGateway(first []byte) Reason {
+	route, reason := f.plane.route(f.conn)
+	if reason != "" || route.cluster.Denied != "" {
+		return cmp.Or(reason, ReasonDenied)
+	}
+	server, done, reason := f.plane.meshDialer.connect(f.ctx, f.conn, route)
+	if reason != "" {
+		return reason
+	}
+	defer done()
+	f.conn.hold(1, server)
+	_, _ = server.Write(first) // the session finds out if the connection is broken
+	f.plane.splicer.splice(f.conn, f.client, server)
+	return ""
+}
+
+func (f *forwarder) serveHTTP(spoken detect.Protocol) {
+	v := v1
+	if spoken == detect.HTTP2 {
+		v = v2
+	}
+	f.plane.serveHTTP(f.ctx, f.conn, v, f.client, l7.ConnInfo{Source: f.source, OpaquePaths: true, User: f.conn})
+}
+
+// handle sends a request to the host that it names. Unlike other handlers it may block, for the first use of a service: that delays no
+// other client.
+func (f *forwarder) handle(ex *l7.Exchange, v httpVersion) l7.Response {
+	p := f.plane
+	to, refusal := f.findRequest(ex)
+	switch {
+	case to == f.target:
+	case v == v2 && f.target.upstream+f.target.direct != "": // its other streams must stay in the table
+		if refusal == nil {
+			refusal = &l7.Error{Reason: l7.NoRoute, Status: statusMisdirected, Detail: "this connection leads to another service; connect again"}
+			f.conn.drain() // a new rule may have moved its host, and a channel of gRPC would fail for ever
+		}
+	default:
+		if ex.Conn.User = f.take(to, ""); to.direct != "" {
+			if _, _, reason := p.admit(f.ctx, f.conn, p.plan.current(), alpnHTTP1); reason != "" {
+				ex.Conn.User, refusal = f.take(forwardTarget{}, ""), &l7.Error{Reason: l7.Draining, Detail: string(reason)}
+			}
+		}
+	}
+	switch {
+	case refusal != nil:
+		return p.begin(f.conn, ex, v).refuse(refusal)
+	case to.direct != "":
+		ex.Mesh = l7.MeshFields{} // they are an application's, not a proxy's
+		return inboundHandler{p, v}.Handle(ex)
+	default:
+		return outboundHandler{p, v}.route(f.conn, ex)
+	}
+}
+
+func (f *forwarder) findRequest(ex *l7.Exchange) (forwardTarget, *l7.Error) {
+	usual := f.port
+	if ex.HTTPS {
+		usual = egress.PortHTTPS
+	}
+	t, err := egress.ParseTarget(string(ex.Request.Authority), usual)
+	if err != nil {
+		return forwardTarget{}, &l7.Error{Reason: l7.BadRequest, Detail: err.Error()}
+	}
+	to, rule, refusal := f.find(t)
+	if to.outside && usual != egress.PortHTTP {
+		ex.Request.Authority = []byte(t.String()) // that is all that a gateway learns
+	}
+	if rule != nil && ex.HTTPS && (t.Port == egress.PortHTTP || t.Port != egress.PortHTTPS && rule.TLS == nil) {
+		refusal = &l7.Error{Reason: l7.BadRequest, Detail: "an https URL with this port needs CONNECT"}
+	}
+	return to, refusal
+}

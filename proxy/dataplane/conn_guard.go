@@ -1,0 +1,123 @@
+package dataplane
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// guard admits the processes of some workloads to a listener.
+type guard struct {
+	workloads []proxy.Workload
+	cgroups   *sock.Cgroups
+	identify  func(p proxy.Process, wait bool) (proxy.Process, error)
+}
+
+// owner is the process that opened an outbound connection. Kernel and agent are asked once each, and only behind a guard.
+type owner struct {
+	admitted atomic.Pointer[guard] // the last one that did: a request costs one comparison
+
+	mu      sync.Mutex
+	process *proxy.Process // nil until the kernel has answered
+	asked   bool           // the agent, too
+	err     error          // of the last question
+}
+
+// guards creates the guards of listeners, which share its cgroup cache.
+type guards struct {
+	cgroups  sock.Cgroups
+	identify func(p proxy.Process, wait bool) (proxy.Process, error) // see Config.Identify
+}
+
+// protect restricts a route to the processes of some workloads. Other processes are denied, with an explanation.
+func (g *guards) protect(r *upstreamRoute, workloads []proxy.Workload) {
+	others := *r
+	others.cluster.Endpoints, others.router, others.choices, others.targets = nil, nil, nil, nil
+	others.cluster.Denied = notWorkload(r.source)
+	others.strangers = true
+	r.guard, r.others = g.newGuard(workloads), &others
+}
+
+func (g *guards) newGuard(workloads []proxy.Workload) *guard {
+	return &guard{workloads: workloads, cgroups: &g.cgroups, identify: g.identify}
+}
+
+func notWorkload(source spiffe.ID) string {
+	return flow.MayNotCall + source.Name + ": it is not the workload of this service"
+}
+
+// routeOf returns where an outbound connection goes under a snapshot, nil if its listener is gone.
+func (c *connection) routeOf(s *snapshot) *upstreamRoute {
+	route := s.upstreams[c.listener]
+	if route == nil || route.guard == nil || c.owner.admitted.Load() == route.guard {
+		return route
+	}
+	if route.guard.admits(&c.owner, c.app) {
+		c.owner.admitted.Store(route.guard)
+		return route
+	}
+	return route.others
+}
+
+// admits decides by what the kernel says if that is enough, so that users, units and containers need no agent.
+func (g *guard) admits(c *owner, conn *sock.Conn) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.process == nil {
+		var peer sock.Peer
+		if peer, c.err = conn.Peer(); c.err != nil {
+			return false
+		}
+		c.process = &proxy.Process{User: peer.User, Socket: peer.Inode, PID: peer.PID}
+		if path := g.cgroups.Path(peer.Cgroup); path != "" {
+			c.process.Cgroups = []string{":" + path}
+		}
+	}
+	admits := func(w proxy.Workload) bool { return w.Admits(*c.process) }
+	if !slices.ContainsFunc(g.workloads, admits) && !c.asked && g.identify != nil {
+		// Of another user, only the name is missing: that is not worth waiting for.
+		hope := slices.ContainsFunc(g.workloads, func(w proxy.Workload) bool { return w.User == nil || *w.User == c.process.User })
+		*c.process, c.err = g.identify(*c.process, hope)
+		c.asked = true
+	}
+	return slices.ContainsFunc(g.workloads, admits)
+}
+
+// denial says why a route leads nowhere.
+func (c *connection) denial(route *upstreamRoute) string {
+	if !route.strangers {
+		return route.cluster.Denied
+	}
+	return c.owner.denial(route.source)
+}
+
+// denial says why the process may not call as a service.
+func (o *owner) denial(source spiffe.ID) string {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	switch {
+	case o.process == nil:
+		return fmt.Sprintf("an unknown process%s%s: %v", flow.MayNotCall, source.Name, o.err)
+	case o.err != nil:
+		return fmt.Sprintf("%s%s, as far as can be told without the agent", o.process, notWorkload(source))
+	default:
+		return o.process.String() + notWorkload(source)
+	}
+}
+
+// denied returns the answer to a request on a route that leads nowhere.
+func (c *connection) denied(route *upstreamRoute) *l7.Error {
+	e := &l7.Error{Reason: l7.Denied, Detail: c.denial(route)}
+	if route.strangers {
+		e.Err = errors.New(e.Detail) // no intention explains it, so the record has to
+	}
+	return e
+}

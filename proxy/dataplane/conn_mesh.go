@@ -1,0 +1,240 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"log/slog"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/handshake"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/proxyproto"
+	"github.com/meshd/meshd/proxy/ratelimit"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+// serveMesh serves one connection from another proxy. The order matters: identity, table, policy.
+func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, _ string, done func()) {
+	accepted := time.Now()
+	begun := p.plan.current()
+	conn, cs, err := p.meshPort.handshake(ctx, nc, p.meshPort.tls)
+	c := p.conns.newConnection(flow.Inbound)
+	if err == nil {
+		c.source, err = ca.PeerID(cs)
+	}
+	if err != nil {
+		p.telemetry.refuseHandshake(ctx, nc, accepted, err, cs.ServerName)
+		done()
+		return
+	}
+	c.name, c.sourceKey = cs.ServerName, ratelimit.SourceKey(c.source)
+	var own *ca.Leaf
+	if in := begun.inbounds[c.name]; in != nil {
+		own = in.leaf
+	}
+	c.peer = newPeerProof(cs, own, x509.ExtKeyUsageClientAuth)
+	c.hold(0, conn)
+	p.conns.enter(c)
+	leave := func() {
+		p.conns.leave(c)
+		done()
+	}
+	in, v, reason := p.admit(ctx, c, begun, cs.NegotiatedProtocol)
+	if reason == "" && v == 0 && !p.rateLimits.admitConnection(c, in) {
+		reason = ReasonRateLimited
+	}
+	if reason == "" {
+		c.sourceName = p.telemetry.metrics.SourceLabel(c.source)
+	}
+	switch alpn := cs.NegotiatedProtocol; {
+	case c.leaving && (reason == ReasonDenied || reason == ReasonNotHTTP || reason == ReasonRateLimited):
+		p.refuseEgress(ctx, c, conn, alpn, reason)
+	case reason != "":
+		p.telemetry.refuse(ctx, c, reason)
+		turnAway(conn, alpn, reason)
+	case v != 0:
+		p.goServeHTTP(ctx, c, v, conn, l7.ConnInfo{
+			OpaquePaths: true,
+			Source:      c.source, ForwardedClientCert: l7.ForwardedClientCert(in.Service, c.source), Scheme: "http", Authority: in.Local, User: c,
+		}, leave)
+		return
+	case in.Egress:
+		p.serveEgress(ctx, c, conn, alpn)
+	case in.Protocol == catalog.ProtocolUDP:
+		p.udp.serveLink(ctx, c, conn, in.app)
+	default:
+		p.serveSession(ctx, c, in, nc, conn, alpn)
+	}
+	leave()
+}
+
+// serveSession carries an admitted TCP session to the application. conn is TLS over nc.
+func (p *Plane) serveSession(ctx context.Context, c *connection, in *inboundRoute, nc *sock.Conn, conn stream, alpn string) {
+	filtered, stop, reason := c.filterSession(ctx, in)
+	defer stop()
+	if reason != "" {
+		p.telemetry.refuse(ctx, c, reason)
+		turnAway(conn, alpn, reason)
+		return
+	}
+	var greeting []byte
+	if in.ProxyProtocol {
+		greeting = proxyproto.Append(nil, addrPort(nc.RemoteAddr()), addrPort(nc.LocalAddr()))
+		if in.ProxyProtocolSource {
+			greeting = proxyproto.AddSource(greeting, c.sourceName)
+		}
+	}
+	app, err := p.appDialer.dial(ctx, in.app, 0, greeting)
+	if err != nil {
+		p.log.LogAttrs(ctx, slog.LevelDebug, "application did not accept", slog.String("address", in.Local), slog.Any("error", err))
+		p.telemetry.refuse(ctx, c, ReasonConnect)
+		turnAway(conn, alpn, ReasonConnect)
+		return
+	}
+	server, _ := app.(stream) // as it speaks no HTTP
+	c.hold(1, server)
+	if alpn == alpnReceipt {
+		_, _ = conn.Write([]byte{receiptAccepted}) // the session finds out if the connection is broken
+	}
+	s := p.splicer.newSession(c, conn)
+	if s.open(server); filtered != nil {
+		s.up.through(&filtered.FromCaller)
+		s.down.through(&filtered.FromService)
+	}
+	s.run()
+}
+
+// meshPort runs the server side of TLS handshakes with other proxies, and limits how many compute at once.
+type meshPort struct {
+	tls        *tls.Config
+	handshakes *handshake.Limiter
+	timeout    time.Duration
+}
+
+func newMeshPort(plan *activePlan, limits Limits) meshPort {
+	config := ca.ServerConfig(ca.ServerOptions{
+		Leaf:   plan.inboundCertificate,
+		Bundle: plan.bundle,
+		// The intentions decide who may call what, after the connection is in the table.
+		Accept: ca.AcceptAny,
+		ALPN:   []string{alpnHTTP2, alpnHTTP1, alpnReceipt, alpnTCP, alpnUDP}, // in order of preference
+	})
+	// Short records at first would cost a system call for each 1,208 bytes.
+	config.DynamicRecordSizingDisabled = true
+	return meshPort{tls: config, handshakes: handshake.NewLimiter(limits.Handshakes), timeout: limits.HandshakeTimeout}
+}
+
+// handshake proves who the peer is.
+func (m *meshPort) handshake(ctx context.Context, nc *sock.Conn, config *tls.Config) (*tlsrecord.Conn, tls.ConnectionState, error) {
+	ctx, cancel := context.WithTimeout(ctx, m.timeout)
+	defer cancel()
+	during := &handshakeConn{Conn: nc, Turn: m.handshakes.Turn()}
+	defer during.End()
+	return tlsrecord.Server(ctx, during, config)
+}
+
+// handshakeConn is handshake.Conn over a socket, whose other methods the record layer needs.
+type handshakeConn struct {
+	*sock.Conn
+	handshake.Turn
+}
+
+// Read implements net.Conn.
+func (c *handshakeConn) Read(b []byte) (int, error) {
+	c.Release()
+	n, err := c.Conn.Read(b)
+	if err == nil {
+		c.Take()
+	}
+	return n, err
+}
+
+// Write implements net.Conn.
+func (c *handshakeConn) Write(b []byte) (int, error) {
+	c.Answer()
+	return c.Conn.Write(b)
+}
+
+// admit decides about a connection that is in the table, and decides again if the plan changes meanwhile. begun is the snapshot with
+// which the handshake began. v is 0 for TCP.
+func (p *Plane) admit(ctx context.Context, c *connection, begun *snapshot, alpn string) (in *inboundRoute, v httpVersion, reason Reason) {
+	for {
+		s := p.plan.current()
+		in = s.inbounds[c.name]
+		if in == nil && (alpn == alpnHTTP1 || alpn == alpnHTTP2) {
+			in = begun.inbounds[c.name] // a request is on its way, and needs an answer; see connection.outlive
+		}
+		if in == nil {
+			return nil, 0, ReasonUnknownName
+		}
+		if p.shutdown.ended.Load() {
+			return nil, 0, ReasonDraining
+		}
+		c.target, c.endpoint, c.port, c.leaving = in.Service, in.Instance, in.Port, in.Egress
+		var ok bool
+		if v, ok = in.http(alpn); !ok {
+			return nil, 0, ReasonProtocol
+		}
+		if s != begun { // the roots that the handshake trusted may be gone
+			if reason := c.peer.review(time.Now(), s, true, verdicts{}); reason != "" {
+				return nil, 0, reason
+			}
+		}
+		// HTTP is decided per request, so that the caller gets an answer with the reason.
+		if v == 0 {
+			d := in.policy.Decide(intentions.Request{
+				Source: c.source, Destination: in.destination, Port: in.Port, Now: time.Now(),
+			})
+			c.decision = d
+			p.telemetry.decided(ctx, c, in.destination, d)
+			c.observeInbound(&c.subject, in, nil)
+			if d.Reason == intentions.ReasonNotHTTP {
+				return nil, 0, ReasonNotHTTP
+			}
+			if !d.Allowed {
+				return nil, 0, ReasonDenied
+			}
+			if reason, c.cause = in.refusesSession(); reason != "" {
+				c.withdraw()
+				return nil, 0, reason
+			}
+		}
+		c.mu.Lock()
+		c.admitted, c.isHTTP, c.inbound, c.passed = true, v != 0, in, in.admission
+		if c.isHTTP {
+			c.maxAge = jitter(cmp.Or(in.traffic.MaxConnectionAge, traffic.Defaults().MaxConnectionAge).Std())
+		}
+		c.mu.Unlock()
+		if s == p.plan.current() {
+			c.edge = p.telemetry.metrics.Edge(metrics.EdgeKey{Direction: flow.Inbound, Source: c.source, Destination: in.destination})
+			return in, v, ""
+		}
+	}
+}
+
+// serveRelay serves one connection to the port of a mesh gateway.
+func (p *Plane) serveRelay(ctx context.Context, nc *sock.Conn, listener string) {
+	var own spiffe.ID
+	for _, l := range p.plan.current().config.Listeners {
+		if l.Name == listener {
+			own = l.Source
+		}
+	}
+	accepted := time.Now()
+	conn, cs, err := p.meshPort.handshake(ctx, nc, p.meshGateway.TLS(own))
+	if err != nil {
+		p.telemetry.refuseHandshake(ctx, nc, accepted, err, cs.ServerName)
+		return
+	}
+	p.meshGateway.Serve(ctx, own, nc, conn, cs)
+}

@@ -1,0 +1,362 @@
+package dataplane
+
+import (
+	"context"
+	"errors"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+const (
+	// headStart is how long the client of a port that is not known yet may take to speak before the far side is opened. Clients that
+	// speak first mostly have spoken by then, so that no connection is opened in vain.
+	headStart = 10 * time.Millisecond
+	// sniffTimeout bounds how long a connection waits: for the rest of something that began like HTTP; for a client that is silent where
+	// others spoke HTTP; and for a client whose far side can't be reached.
+	sniffTimeout = 2 * time.Second
+	// probeInterval is how often a silent client of a port that speaks HTTP makes the proxy check if that is still so.
+	probeInterval = 10 * time.Second
+)
+
+// portProtocol is what the clients of a port were seen to speak.
+type portProtocol uint32
+
+const (
+	portUnknown portProtocol = iota
+	portHTTP                 // the client speaks first
+	portOther                // the server may speak first, so the far side is opened at once
+)
+
+// portMemory is what was learnt about a port of a destination. It decides only when the far side is opened, never what a connection is,
+// so a port may change its protocol.
+type portMemory struct {
+	protocol atomic.Uint32
+	probed   atomic.Int64 // when it was last checked if it still speaks HTTP, in unix nanoseconds
+}
+
+func (m *portMemory) is() portProtocol { return portProtocol(m.protocol.Load()) }
+
+func (m *portMemory) learn(p portProtocol) {
+	if m.is() != p {
+		m.protocol.Store(uint32(p))
+	}
+}
+
+// probe reports whether it is time to check again.
+func (m *portMemory) probe(now time.Time) bool {
+	last := m.probed.Load()
+	return now.UnixNano()-last > int64(probeInterval) && m.probed.CompareAndSwap(last, now.UnixNano())
+}
+
+// portKey names a port of a destination.
+type portKey struct {
+	service spiffe.ID
+	port    string
+}
+
+// outcome is what a connection turned out to be.
+type outcome uint8
+
+const (
+	undecided   outcome = iota
+	speaksHTTP          // the client speaks HTTP
+	speaksOther         // the client speaks something else, or will not speak at all
+	serverFirst         // the server spoke first, or both had their time
+	isLeaving           // neither has spoken, and the process is stopping
+)
+
+// serverFirstLabel is the protocol of serverFirst in metrics and logs.
+const serverFirstLabel = "server-first"
+
+// sniffedConn is a connection of an application while its protocol is not known. Nothing is read from it: the proxy looks at the bytes
+// where the kernel holds them.
+type sniffedConn struct {
+	plane  *Plane
+	conn   *connection
+	client *sock.Conn
+	route  *upstreamRoute
+	sort   func(detect.Protocol) outcome // what the client's first bytes make of the connection
+	peeker peeker
+	began  time.Time // when the first bytes were seen
+	capped bool      // what began like HTTP did not go on in time
+
+	mu      sync.Mutex
+	outcome outcome
+	settled chan struct{} // closed with the outcome
+
+	// Of the far side. Read these fields only after ready is closed.
+	server stream
+	done   func()
+	reason Reason        // why the far side is not open
+	ready  chan struct{} // closed once it is open, or can't be opened
+	over   chan struct{} // closed once nothing comes from there any more
+}
+
+// serveAuto serves a connection to a port without a declared protocol.
+func (p *Plane) serveAuto(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute) {
+	s := p.sniff(c, nc, route, func(found detect.Protocol) outcome {
+		switch {
+		case found.HTTP():
+			return speaksHTTP
+		case found != detect.Undecided:
+			return speaksOther
+		default:
+			return undecided
+		}
+	})
+	denied := route.cluster.Denied != ""
+	wait := headStart
+	switch known := route.memory.is(); {
+	case known == portHTTP, denied && known == portUnknown: // an HTTP client can be told that it is denied
+		wait = sniffTimeout
+	case known == portOther && !denied:
+		wait = 0
+	default:
+	}
+	is := s.wait(wait)
+	for !denied && is == undecided && route.memory.is() == portHTTP && !route.memory.probe(time.Now()) {
+		is = s.wait(sniffTimeout)
+	}
+	switch {
+	case is == speaksHTTP:
+		s.serveHTTP(ctx)
+	case is == isLeaving:
+		_ = nc.Close()
+	case denied:
+		c.observeDenied(route, nil)
+		p.telemetry.refuse(ctx, c, ReasonDenied)
+		reset(nc)
+	case is == speaksOther:
+		s.learn(s.peeker.protocol.String())
+		p.serveTCP(ctx, c, nc, route)
+	default:
+		s.race(ctx)
+	}
+}
+
+// serveDeclared serves a connection to a port that is declared to be HTTP. The client chooses the version. Bytes that are not HTTP go to
+// the server of the declared version, which refuses them.
+func (p *Plane) serveDeclared(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute) {
+	s := p.sniff(c, nc, route, anyHTTP)
+	is := s.wait(p.limits.IdleTimeout)
+	s.end()
+	if is == isLeaving || is == undecided {
+		_ = nc.Close()
+		return
+	}
+	v := s.version()
+	declared, spoken := route.cluster.Protocol, s.peeker.protocol
+	if (spoken == detect.TLS || spoken == detect.Opaque) && (declared == catalog.ProtocolHTTP2 || declared == catalog.ProtocolGRPC) {
+		v = v2 // RFC 9113 section 3.4: a wrong preface ends the connection, and is not answered over HTTP/1
+	}
+	p.serveUpstreamHTTP(ctx, c, nc, route, v)
+}
+
+// anyHTTP takes all bytes for HTTP.
+func anyHTTP(found detect.Protocol) outcome {
+	if found == detect.Undecided {
+		return undecided
+	}
+	return speaksHTTP
+}
+
+func (p *Plane) sniff(c *connection, nc *sock.Conn, route *upstreamRoute, sort func(detect.Protocol) outcome) *sniffedConn {
+	s := &sniffedConn{plane: p, conn: c, client: nc, route: route, sort: sort, settled: make(chan struct{})}
+	s.peeker.init(nc)
+	c.mu.Lock()
+	c.sniffed, c.spliced = s, true // silence counts from now on
+	c.mu.Unlock()
+	c.touch(time.Now())
+	if p.shutdown.closeIdle.Load() {
+		s.settle(isLeaving)
+	}
+	return s
+}
+
+// end notes that the protocol is known.
+func (s *sniffedConn) end() {
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	s.conn.sniffed = nil
+}
+
+// version returns the version of HTTP that the client speaks.
+func (s *sniffedConn) version() httpVersion {
+	if s.peeker.protocol == detect.HTTP2 {
+		return v2
+	}
+	return v1
+}
+
+// learn counts what a connection turned out to be, and remembers it for the port.
+func (s *sniffedConn) learn(protocol string) {
+	s.end()
+	s.conn.protocol, s.conn.serverName = protocol, s.peeker.serverName
+	s.plane.telemetry.metrics.Detected.WithLabelValues(protocol).Inc()
+	switch {
+	case s.outcome == speaksHTTP:
+		s.route.memory.learn(portHTTP)
+	case protocol == serverFirstLabel, s.peeker.protocol != detect.Undecided && !s.capped:
+		s.route.memory.learn(portOther)
+	default: // the connection showed nothing
+	}
+}
+
+func (s *sniffedConn) serveHTTP(ctx context.Context) {
+	s.learn(s.peeker.protocol.String())
+	s.plane.serveUpstreamHTTP(ctx, s.conn, s.client, s.route, s.version())
+}
+
+// wait waits for the client, and settles the outcome if its bytes tell. A negative limit is none. A client that has sent a part of what
+// may be HTTP gets time to go on in any case.
+func (s *sniffedConn) wait(limit time.Duration) outcome {
+	var by time.Time
+	if limit >= 0 {
+		by = time.Now().Add(limit)
+	}
+	for {
+		_ = s.client.SetReadDeadline(by) // it fails for a closed connection, which the peeker finds, too
+		if s.is() != undecided {
+			break
+		}
+		err := s.peeker.wait()
+		late := errors.Is(err, os.ErrDeadlineExceeded)
+		switch is := s.sort(s.peeker.protocol); {
+		case is != undecided:
+			s.settle(is)
+		case s.peeker.ended, err != nil && !late:
+			s.settle(speaksOther) // whatever carries a broken connection finds out that it is broken
+		case err == nil: // a part of what may be HTTP
+			if s.began.IsZero() {
+				s.began = time.Now()
+			}
+			by = s.began.Add(sniffTimeout)
+			continue
+		case late && !s.began.IsZero() && time.Since(s.began) >= sniffTimeout:
+			s.capped = true
+			s.settle(speaksOther)
+		default:
+		}
+		break
+	}
+	is := s.is()
+	_ = s.client.SetReadDeadline(time.Time{}) // after the outcome, as settle sets a deadline, too
+	return is
+}
+
+func (s *sniffedConn) is() outcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.outcome
+}
+
+// settle decides what the connection is, unless that is decided already, and returns what it is. It interrupts wait.
+func (s *sniffedConn) settle(as outcome) outcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.outcome == undecided {
+		s.outcome = as
+		close(s.settled)
+		_ = s.client.SetReadDeadline(time.Unix(1, 0))
+	}
+	return s.outcome
+}
+
+// settleLate is settle after the client has had its time.
+func (s *sniffedConn) settleLate(ctx context.Context, as outcome) outcome {
+	select {
+	case <-time.After(sniffTimeout):
+	case <-s.settled:
+	case <-ctx.Done():
+	}
+	return s.settle(as)
+}
+
+// race opens the far side while the client is silent. The side that speaks first decides what the connection is.
+func (s *sniffedConn) race(ctx context.Context) {
+	dialing, cancel := context.WithCancel(ctx)
+	defer cancel()
+	s.ready, s.over = make(chan struct{}), make(chan struct{})
+	session := s.plane.splicer.newSession(s.conn, s.client)
+	s.plane.tasks.Go(func() {
+		defer close(s.over)
+		s.openServer(dialing, session)
+	})
+	is := s.wait(-1)
+	if is == speaksHTTP || is == isLeaving {
+		cancel()
+		s.closeServer()
+		if is == speaksHTTP {
+			s.serveHTTP(ctx)
+		} else {
+			_ = s.client.Close()
+		}
+		return
+	}
+	<-s.ready
+	if is == serverFirst && s.reason == "" {
+		s.learn(serverFirstLabel)
+	} else {
+		s.learn(s.peeker.protocol.String())
+	}
+	if s.reason != "" {
+		<-s.over
+		s.plane.telemetry.refuse(ctx, s.conn, s.reason)
+		reset(s.client)
+		return
+	}
+	defer s.done()
+	session.begin()
+	session.finish(&session.up)
+	session.end(s.over)
+}
+
+// closeServer gives up the far side, because the connection is HTTP. The application there sees an orderly end.
+func (s *sniffedConn) closeServer() {
+	<-s.ready
+	if s.server != nil {
+		_ = s.server.Close()
+	}
+	<-s.over
+	if s.done != nil {
+		s.done()
+	}
+	s.conn.hold(1, nil)
+	s.conn.mu.Lock()
+	s.conn.peer, s.conn.maxAge = peerProof{}, 0
+	s.conn.mu.Unlock()
+	s.conn.endpoint = ""
+	s.conn.follow(s.route) // the session may have been for another service
+}
+
+// openServer opens the far side, and carries what comes from there unless the client speaks HTTP first.
+func (s *sniffedConn) openServer(ctx context.Context, session *session) {
+	server, done, reason := s.plane.meshDialer.connect(ctx, s.conn, s.route)
+	if reason != "" {
+		s.reason = reason
+		close(s.ready)
+		s.settleLate(ctx, serverFirst)
+		return
+	}
+	s.conn.hold(1, server)
+	session.open(server)
+	s.server, s.done = server, done
+	session.down.first = func(n int, err error) bool {
+		var is outcome
+		if n > 0 || ended(err) {
+			is = s.settle(serverFirst)
+		} else { // It was cut, perhaps by a policy that wants HTTP. That says nothing about what the client will speak.
+			is = s.settleLate(ctx, serverFirst)
+		}
+		return is != speaksHTTP && is != isLeaving
+	}
+	close(s.ready)
+	session.finish(&session.down)
+}

@@ -1,0 +1,270 @@
+package dataplane
+
+import (
+	"cmp"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+const (
+	// pumpSize is how much a direction of a TCP session carries at a time: four records. After a read of half of that, it is twice as much.
+	pumpSize = 64 << 10
+	// bulkSize is the least read after which the next bytes pass through a pipe, if neither side has TLS. Less is cheaper to copy.
+	bulkSize = 16 << 10
+)
+
+// lastWords is how long a side may take to accept what the other one had sent before it broke.
+const lastWords = time.Second
+
+// The buffers have one byte more, as the record layer also decrypts the type of the last record into them.
+var (
+	pumpBuffers      = sock.BufferPool{Size: pumpSize + 1}
+	largePumpBuffers = sock.BufferPool{Size: 2*pumpSize + 1}
+)
+
+// stream is either side of a TCP session, plain or over TLS.
+type stream interface {
+	net.Conn
+	ReadPooled(l sock.BufferSource) (int, error)
+	CloseWrite() error
+}
+
+// pump carries one direction of a TCP session. It holds no buffer while there is nothing to carry.
+type pump struct {
+	conn     *connection
+	pipes    *sock.Pipes
+	src, dst stream
+	bytes    prometheus.Counter
+	up       bool  // from the client
+	moved    int64 // bytes that were read
+	busy     bool  // the last read was large
+	buf      *sock.Buffer
+	// first, if not nil, gets the result of the first read, and reports whether to carry it.
+	first func(n int, err error) bool
+	// wasReset says that a write to src was told of a reset. The kernel tells that once, so a read finds a plain end instead.
+	wasReset atomic.Bool
+}
+
+var (
+	// errUnwanted means that first reported false.
+	errUnwanted = errors.New("the direction is not wanted")
+	// errNotTaken is wrapped if a pump can't write.
+	errNotTaken = errors.New("the other side takes no more")
+)
+
+func notTaken(err error) error {
+	if err == nil {
+		return nil
+	}
+	return errors.Join(errNotTaken, err)
+}
+
+// ended reports whether an error is the orderly end of a direction.
+func ended(err error) bool { return errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) }
+
+// GetBuffer implements sock.BufferSource.
+func (p *pump) GetBuffer() []byte {
+	pool := &pumpBuffers
+	if _, filtered := p.src.(*filteredStream); p.busy && !filtered { // a filter keeps the buffer while it waits
+		pool = &largePumpBuffers
+	}
+	p.buf = pool.Get()
+	if _, secured := p.dst.(*tlsrecord.Conn); secured {
+		return p.buf.B[:pool.Size-1] // one byte more would be a record and a system call of its own
+	}
+	return p.buf.B
+}
+
+// PutBuffer implements sock.BufferSource.
+func (p *pump) PutBuffer() {
+	p.buf.Release()
+	p.buf = nil
+}
+
+// run copies until src ends, passes the end on, and returns nil. If it can't, it returns why.
+func (p *pump) run() error {
+	for {
+		n, err := p.src.ReadPooled(p)
+		if first := p.first; first != nil {
+			p.first = nil
+			if !first(n, err) {
+				if n > 0 {
+					p.PutBuffer()
+				}
+				return errUnwanted
+			}
+		}
+		if n > 0 {
+			p.count(int64(n))
+			p.busy = n >= pumpSize/2
+			_, failed := p.dst.Write(p.buf.B[:n])
+			p.PutBuffer()
+			if failed != nil {
+				return notTaken(failed)
+			}
+		}
+		if n >= bulkSize && err == nil {
+			err = p.bulk()
+		}
+		switch {
+		case err == nil:
+		case ended(err) && p.meantItsEnd():
+			return notTaken(p.dst.CloseWrite())
+		default:
+			return err
+		}
+	}
+}
+
+// bulk carries bytes without copying them, if both sides are plain sockets, until few come at a time.
+func (p *pump) bulk() error {
+	src, dst := plainSocket(p.src), plainSocket(p.dst)
+	if src == nil || dst == nil {
+		return nil
+	}
+	readErr, writeErr := p.pipes.Move(dst, src, func(n int) bool {
+		p.count(int64(n))
+		return n >= bulkSize
+	})
+	return cmp.Or(readErr, notTaken(writeErr))
+}
+
+// plainSocket returns the socket of a side, or nil if anything stands before it, such as TLS or a filter.
+func plainSocket(side stream) *sock.Conn {
+	if d, ok := side.(*dialedConn); ok {
+		return d.Conn
+	}
+	socket, _ := side.(*sock.Conn)
+	return socket
+}
+
+// meantItsEnd reports whether the end that was read from src is its own word.
+func (p *pump) meantItsEnd() bool {
+	if !p.wasReset.Load() {
+		return true
+	}
+	session, secured := p.src.(*tlsrecord.Conn)
+	return secured && session.NeedsCloseNotify()
+}
+
+func (p *pump) count(n int64) {
+	p.conn.touch(time.Now())
+	p.conn.asking.Store(p.up)
+	p.bytes.Add(float64(n))
+	if p.moved += n; p.up {
+		p.conn.zone.Add(n, 0)
+	} else {
+		p.conn.zone.Add(0, n)
+	}
+}
+
+// splicer starts TCP sessions, and owns the pipes that they share for zero-copy transfers.
+type splicer struct {
+	pipes sock.Pipes
+	tasks *sync.WaitGroup
+}
+
+// session carries a TCP connection between client and server until both directions have ended, each in its own time. If one breaks, both
+// sides are reset, so that neither can take what it has for the whole.
+type session struct {
+	splicer        *splicer
+	conn           *connection
+	client, server stream
+	up, down       pump
+	broken         atomic.Bool
+}
+
+func (sp *splicer) newSession(c *connection, client stream) *session {
+	return &session{splicer: sp, conn: c, client: client}
+}
+
+// open sets the far side.
+func (s *session) open(server stream) {
+	s.server = server
+	s.up = pump{conn: s.conn, pipes: &s.splicer.pipes, src: s.client, dst: server, bytes: s.conn.edge.BytesSent, up: true}
+	s.down = pump{conn: s.conn, pipes: &s.splicer.pipes, src: server, dst: s.client, bytes: s.conn.edge.BytesReceived}
+}
+
+// begin notes that bytes are carried from now on.
+func (s *session) begin() {
+	c := s.conn
+	c.mu.Lock()
+	c.spliced = true
+	c.mu.Unlock()
+	c.touch(time.Now())
+	c.telemetry.sessionOpened(c)
+}
+
+// finish carries one direction to its end.
+func (s *session) finish(p *pump) {
+	switch err := p.run(); {
+	case err == nil, errors.Is(err, errUnwanted):
+	case errors.Is(err, errNotTaken):
+		// A server that hangs up in the middle of an upload has often said why. The other direction still carries that.
+		back := &s.up
+		if p.up {
+			back = &s.down
+		}
+		back.wasReset.Store(!errors.Is(err, syscall.EPIPE)) // EPIPE follows an orderly end
+		s.broken.Store(true)
+		by := time.Now().Add(lastWords)
+		_, _ = back.src.SetReadDeadline(by), back.dst.SetWriteDeadline(by) // they fail if it is closed
+	default:
+		s.broken.Store(true)
+		s.abort()
+	}
+}
+
+func (s *session) abort() {
+	reset(s.client)
+	reset(s.server)
+	if stop := s.conn.stopFilters; stop != nil { // one may hold up the other direction
+		stop()
+	}
+}
+
+// end waits for the other direction, and closes both sides.
+func (s *session) end(other <-chan struct{}) {
+	<-other
+	if s.broken.Load() {
+		s.abort()
+	}
+	_ = s.client.Close()
+	_ = s.server.Close()
+	s.conn.mu.Lock()
+	reason := s.conn.reason
+	s.conn.mu.Unlock()
+	if reason == "" && s.broken.Load() {
+		reason = ReasonReset
+	}
+	s.conn.telemetry.sessionEnded(s.conn, s.up.moved, s.down.moved, reason)
+}
+
+// splice carries a TCP session to its end.
+func (sp *splicer) splice(c *connection, client, server stream) {
+	s := sp.newSession(c, client)
+	s.open(server)
+	s.run()
+}
+
+// run carries a session that is open to its end.
+func (s *session) run() {
+	s.begin()
+	done := make(chan struct{})
+	s.splicer.tasks.Go(func() {
+		defer close(done)
+		s.finish(&s.up)
+	})
+	s.finish(&s.down)
+	s.end(done)
+}

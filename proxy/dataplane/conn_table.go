@@ -1,0 +1,146 @@
+package dataplane
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// connTable tracks every open connection, so that a plan change or a sweep can review it. A connection must be entered before its
+// policy is checked: a plan that is applied in between then either decides about it, or finds it here.
+type connTable struct {
+	telemetry *telemetry
+
+	live     set[*connection] // accepted connections, and UDP links
+	dialed   set[*dialedConn] // to other proxies, including pooled connections
+	external set[*dialedConn] // to hosts outside the mesh
+}
+
+// newConnection returns a connection that is not in the table yet.
+func (t *connTable) newConnection(direction flow.Direction) *connection {
+	c := &connection{telemetry: t.telemetry, direction: direction, started: time.Now()}
+	c.touch(c.started)
+	c.decision.Rule = -1
+	return c
+}
+
+// enter puts a connection in the table. From then on, a change of plan finds it.
+func (t *connTable) enter(c *connection) {
+	t.live.add(c)
+	t.telemetry.metrics.Open[c.direction].Inc()
+}
+
+func (t *connTable) leave(c *connection) {
+	t.live.remove(c)
+	t.telemetry.metrics.Open[c.direction].Dec()
+}
+
+// review checks every live connection under a snapshot, and returns how many connections and streams it cut.
+func (t *connTable) review(ctx context.Context, now time.Time, s *snapshot, rootsChanged bool) int {
+	cut := 0
+	verdicts := verdicts{}
+	for _, c := range t.live.all() {
+		reason, streams := c.review(now, s)
+		cut += streams
+		if reason == "" && (rootsChanged || len(s.config.Bundle.Revoked()) > 0) {
+			reason = c.proof().review(now, s, rootsChanged, verdicts)
+		}
+		if reason != "" && c.abort(ctx, reason) {
+			cut++
+		}
+	}
+	t.reviewDialed(now, s, rootsChanged, verdicts)
+	return cut
+}
+
+// reviewDialed resets the connections to other proxies that are not trusted any more. A TCP session that is idle ends earlier, see
+// connection.review. Pools were replaced before their certificates ended, so a connection that is left long after is stuck.
+func (t *connTable) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, known verdicts) {
+	for _, d := range t.dialed.all() {
+		if now.After(d.proof.until.Add(expiryGrace)) || d.proof.review(now, s, rootsChanged, known) != "" {
+			reset(d)
+		}
+	}
+}
+
+// cutLost resets connections whose peer has gone while data was on its way to it.
+func (t *connTable) cutLost(ctx context.Context) {
+	for _, c := range t.live.all() {
+		if c.lost() {
+			c.abort(ctx, ReasonLost)
+		}
+	}
+	for _, d := range slices.Concat(t.dialed.all(), t.external.all()) {
+		if d.Unanswered() > lostAfter {
+			reset(d)
+		}
+	}
+}
+
+// abortAll cuts all connections because the process stops, and returns how many.
+func (t *connTable) abortAll(ctx context.Context) (cut int) {
+	for _, c := range t.live.all() {
+		if c.abort(ctx, ReasonDraining) {
+			cut++
+		}
+	}
+	return cut
+}
+
+func (t *connTable) closeDialed() {
+	for _, d := range slices.Concat(t.dialed.all(), t.external.all()) {
+		reset(d)
+	}
+}
+
+// endKeepAlive ends HTTP connections after their next response. Idle ones may be what holds the memory, so in the end it closes them.
+func (t *connTable) endKeepAlive(closeIdle bool) {
+	for _, c := range t.live.all() {
+		c.mu.Lock()
+		if closeIdle && c.http != nil {
+			c.drainLocked()
+		} else {
+			retire(c.http)
+		}
+		c.mu.Unlock()
+	}
+}
+
+// set is a set of live connections. It is safe for concurrent use, and takes its lock when a connection starts and ends, not per
+// request. The zero set is empty.
+type set[T comparable] struct {
+	mu    sync.Mutex
+	items map[T]struct{}
+}
+
+func (s *set[T]) add(item T) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.items == nil {
+		s.items = map[T]struct{}{}
+	}
+	s.items[item] = struct{}{}
+}
+
+func (s *set[T]) remove(item T) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.items, item)
+}
+
+func (s *set[T]) len() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.items)
+}
+
+// all returns a copy of what is in the set now.
+func (s *set[T]) all() []T {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Keys(s.items))
+}

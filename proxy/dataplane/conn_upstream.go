@@ -1,0 +1,145 @@
+package dataplane
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// serveUpstream serves one connection of a local application.
+func (p *Plane) serveUpstream(ctx context.Context, nc *sock.Conn, listener string) {
+	c := p.conns.newConnection(flow.Outbound)
+	c.listener, c.app = listener, nc
+	c.hold(0, nc)
+	p.conns.enter(c)
+	defer p.conns.leave(c)
+	p.serveEntered(ctx, c)
+}
+
+// serveEntered is serveUpstream for a connection that is in the table.
+func (p *Plane) serveEntered(ctx context.Context, c *connection) {
+	nc := c.app
+	route, reason := p.route(c)
+	switch {
+	case reason != "":
+		p.telemetry.refuse(ctx, c, reason)
+		reset(nc)
+	case route.auto:
+		p.serveAuto(ctx, c, nc, route)
+	case route.http:
+		p.serveDeclared(ctx, c, nc, route)
+	default:
+		p.serveTCP(ctx, c, nc, route)
+	}
+}
+
+// serveUpstreamHTTP serves a connection of a local application that speaks HTTP.
+func (p *Plane) serveUpstreamHTTP(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute, v httpVersion) {
+	authority := "localhost" // what a client calls us if it names no host: the address that it connected to (RFC 9112, section 3.3)
+	if address := addrPort(nc.LocalAddr()); address.IsValid() {
+		authority = address.String()
+	}
+	p.serveHTTP(ctx, c, v, nc, l7.ConnInfo{Source: route.source, Authority: authority, OpaquePaths: true, User: c})
+}
+
+// serveTCP forwards a connection as it is.
+func (p *Plane) serveTCP(ctx context.Context, c *connection, nc *sock.Conn, route *upstreamRoute) {
+	server, done, reason := p.meshDialer.connect(ctx, c, route)
+	if reason != "" {
+		p.telemetry.refuse(ctx, c, reason)
+		reset(nc)
+		return
+	}
+	defer done()
+	c.hold(1, server)
+	p.splicer.splice(c, nc, server)
+}
+
+// route finds out where a connection that is in the table goes. It refuses a denied TCP connection, but not one that is or may be HTTP:
+// that can get an answer.
+func (p *Plane) route(c *connection) (*upstreamRoute, Reason) {
+	for {
+		s := p.plan.current()
+		route := c.routeOf(s)
+		switch {
+		case route == nil:
+			return nil, ReasonRemoved
+		case p.shutdown.ended.Load():
+			return nil, ReasonDraining
+		}
+		c.follow(route)
+		if s != p.plan.current() {
+			continue
+		}
+		if route.cluster.Denied != "" && !route.http && !route.auto {
+			c.observeDenied(route, nil)
+			return nil, ReasonDenied
+		}
+		return route, ""
+	}
+}
+
+// serveHTTP serves a connection's requests until it ends.
+func (p *Plane) serveHTTP(ctx context.Context, c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo) {
+	p.httpEnded(ctx, c, p.newHTTPConn(c, v, nc, info).Serve(ctx))
+}
+
+// goServeHTTP is serveHTTP on a new goroutine, which calls done at the end. The runtime halves a stack of 8 KiB only if less than
+// 1,248 bytes of it are in use. HTTP/1 takes nearly all of them to wait for a request, so no other frame may lie below.
+func (p *Plane) goServeHTTP(ctx context.Context, c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo, done func()) {
+	conn := p.newHTTPConn(c, v, nc, info)
+	ended := func(err error) {
+		p.httpEnded(ctx, c, err)
+		done()
+	}
+	go serveThen(ctx, conn, ended)
+}
+
+func serveThen(ctx context.Context, conn httpConn, ended func(error)) { ended(conn.Serve(ctx)) }
+
+// newHTTPConn gives a connection its HTTP side, and tells that what it has missed.
+func (p *Plane) newHTTPConn(c *connection, v httpVersion, nc net.Conn, info l7.ConnInfo) httpConn {
+	s := p.plan.current()
+	servers := &s.outbound
+	if c.direction == flow.Inbound {
+		servers = &s.inbound
+	}
+	if c.ingress != nil {
+		servers = &c.ingress.servers
+	}
+	var conn httpConn
+	if v == v2 {
+		conn = servers.http2.NewConn(nc, info)
+	} else {
+		conn = servers.http1.NewConn(nc, info)
+	}
+	c.mu.Lock()
+	c.http, c.shared = conn, v == v2
+	cut, drained, retired := c.cut, c.drained || p.shutdown.closeIdle.Load(), p.shutdown.draining.Load()
+	c.mu.Unlock()
+	if cut {
+		conn.Abort(l7.PolicyChanged)
+	}
+	if retired {
+		retire(conn)
+	}
+	if drained {
+		conn.Drain()
+	}
+	return conn
+}
+
+func (p *Plane) httpEnded(ctx context.Context, c *connection, err error) {
+	if c.ingress != nil {
+		c.ingressBroke(p.plan.current(), err)
+	}
+	if err != nil && p.log.Enabled(ctx, slog.LevelDebug) {
+		p.log.LogAttrs(ctx, slog.LevelDebug, "HTTP connection broke", slog.String("source", c.source.String()),
+			slog.Duration("age", time.Since(c.started)), slog.Any("error", err))
+	}
+}

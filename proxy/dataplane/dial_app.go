@@ -1,0 +1,194 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"net"
+	"net/netip"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// appDialer opens connections to what inbounds stand for: local applications, containers, and hosts outside the mesh.
+type appDialer struct {
+	log      *slog.Logger
+	limits   *Limits
+	dialer   *dial.Dialer
+	http2    *http2.Counters
+	external *set[*dialedConn] // see connTable
+
+	networks networks
+}
+
+// appKey names all that a connection to an application depends on. Where a new plan changes nothing of it, connections stay.
+type appKey struct {
+	local     string
+	network   string
+	protocol  catalog.Protocol
+	authority string           // of a destination outside the mesh
+	tls       proxy.OutsideTLS // zero for a plain connection
+	limits    proxy.Limits
+}
+
+// application is what an inbound stands for, with the connections to it.
+type application struct {
+	pools atomic.Pointer[pools]
+	// newPools is nil unless the application is reached by a name. renewed belongs to Plane.mu.
+	newPools func() *pools
+	renewed  time.Time
+
+	local   string
+	seeds   [2]string // of its network; zero for the proxy's own
+	outside *outside  // nil for an application of this host
+	// connect, if not nil, is in the place of local.
+	connect func(context.Context) (*net.TCPConn, error)
+}
+
+// namedAge is how long the connections to a name get new requests. Under steady traffic they would never end, and so never follow the
+// name to other addresses. The first new connection starts a lookup, and those of the next period have its answer.
+const namedAge = 30 * time.Second
+
+// givePools completes a new application.
+func (d *appDialer) givePools(app *application, named bool, limits Limits, protocol catalog.Protocol, timeout time.Duration) {
+	build := func() *pools {
+		return new(newPools(d.http2, limits.application(), protocol, false, timeout, func(ctx context.Context, v httpVersion) (net.Conn, error) {
+			return d.dial(ctx, app, v, nil)
+		}))
+	}
+	app.pools.Store(build())
+	if named {
+		app.newPools, app.renewed = build, time.Now()
+	}
+}
+
+// renew replaces the pools of a name when that is due. Requests in progress end on the old connections.
+func (a *application) renew(now time.Time) {
+	if a.newPools != nil && now.Sub(a.renewed) >= namedAge {
+		a.renewed = now
+		a.pools.Swap(a.newPools()).retire()
+	}
+}
+
+func (a *application) retire() { a.pools.Load().retire() }
+
+// renewNamed renews the pools of all applications and outside hosts.
+func (s *snapshot) renewNamed(now time.Time) {
+	for _, app := range s.apps {
+		app.renew(now)
+	}
+	s.exits.mu.Lock()
+	defer s.exits.mu.Unlock()
+	for _, app := range s.exits.apps {
+		app.renew(now)
+	}
+}
+
+func keyOfApp(in proxy.Inbound, limits proxy.Limits) appKey {
+	key := appKey{local: in.Local, network: in.Network, protocol: in.Protocol.OrAuto(), limits: limits}
+	if in.Outside != nil {
+		key.authority = in.Outside.Authority
+		if in.Outside.TLS != nil {
+			key.tls = *in.Outside.TLS
+		}
+	}
+	return key
+}
+
+// compileApp returns the connections to the local address of an inbound. seeds are those of its network.
+func (d *appDialer) compileApp(s, before *snapshot, in proxy.Inbound, seeds [2]string) *application {
+	key := keyOfApp(in, s.config.Limits)
+	app := cmp.Or(s.apps[key], before.apps[key])
+	if app == nil {
+		address, timeout, o := in.Local, d.limits.ConnectTimeout, newOutside(in)
+		_, _, named := dial.SplitHost(address)
+		if named || o != nil && o.tls != nil {
+			timeout = max(timeout, dial.HostTimeout)
+		}
+		app = &application{local: address, seeds: seeds, outside: o}
+		d.givePools(app, named, s.limits, in.Protocol, timeout)
+	}
+	s.apps[key] = app
+	return app
+}
+
+// dial connects to what an inbound stands for, to speak a version of HTTP, or TCP if v is 0. Then the connection is a stream. greeting
+// is sent first, before TLS.
+func (d *appDialer) dial(ctx context.Context, app *application, v httpVersion, greeting []byte) (net.Conn, error) {
+	o := app.outside
+	if err := d.resolve(ctx, app); err != nil {
+		return nil, err
+	}
+	tc, err := d.connect(ctx, app)
+	if err != nil {
+		return nil, err // not a nil *net.TCPConn
+	}
+	if len(greeting) > 0 { // it fits into the empty buffer of the socket
+		if _, err := tc.Write(greeting); err != nil {
+			_ = tc.Close()
+			return nil, err
+		}
+	}
+	if o == nil {
+		return sock.New(tc), nil
+	}
+	nc := &dialedConn{Conn: sock.New(tc), set: d.external} // to notice a host that is gone
+	d.external.add(nc)
+	if o.tls == nil {
+		return nc, nil
+	}
+	l7.BeginTLS(ctx)
+	conn, err := o.handshake(ctx, nc, v)
+	o.logChange(d.log, err)
+	if err != nil {
+		_ = nc.Close()
+		return nil, err
+	}
+	if v == 0 {
+		return tlsStream{conn}, nil
+	}
+	return conn, nil
+}
+
+// resolve looks up the host of an application, if it has a name. The dialer would do that itself, but not tell how long it takes.
+func (d *appDialer) resolve(ctx context.Context, app *application) error {
+	host, _, named := dial.SplitHost(app.local)
+	if !named {
+		return nil
+	}
+	defer l7.Resolved(ctx)
+	limited, cancel := context.WithTimeout(ctx, dial.HostTimeout)
+	defer cancel()
+	_, err := d.dialer.Addresses(limited, host)
+	return err
+}
+
+// connect opens a TCP connection to an application, in the network that it is in.
+func (d *appDialer) connect(ctx context.Context, app *application) (*net.TCPConn, error) {
+	if app.connect != nil {
+		return app.connect(ctx)
+	}
+	if app.seeds == [2]string{} {
+		return d.dialer.TCP(ctx, app.local)
+	}
+	d.networks.mu.Lock()
+	inside := d.networks.all[app.seeds]
+	d.networks.mu.Unlock()
+	if inside == nil {
+		return nil, errNoSeeds
+	}
+	to, err := netip.ParseAddrPort(app.local)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, d.limits.ConnectTimeout)
+	defer cancel()
+	return inside.TCP(ctx, to)
+}

@@ -1,0 +1,153 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
+	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
+	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+// maxDials bounds the connections to one endpoint that are being made. More of them at a time would need as much CPU time on both
+// hosts, and with a round trip of 100 ms it still allows 600 a second.
+const maxDials = 128
+
+// meshDialer opens mutual TLS connections to the proxies of other instances, directly or through mesh gateways.
+type meshDialer struct {
+	log       *slog.Logger
+	limits    *Limits
+	dialer    *dial.Dialer
+	http2     *http2.Counters
+	plan      *activePlan
+	telemetry *telemetry
+	dialed    *set[*dialedConn] // see connTable
+
+	relays peerrelay.Caller
+}
+
+// dialEndpoint connects to an endpoint to speak the protocol alpn, and notes whether that worked.
+func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
+	// A cluster that the plan lost has no limit any more: its last requests end.
+	b := m.plan.current().breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
+	if b.load != nil {
+		if !b.take(&b.pending, b.limits.Pending, capPending) {
+			return nil, errOverflow
+		}
+		defer b.pending.Add(-1)
+	}
+	// If more handshakes ran than there is time for, all would time out together and start again.
+	select {
+	case e.dials <- struct{}{}:
+		defer func() { <-e.dials }()
+	case <-ctx.Done():
+		return nil, fmt.Errorf("%w: %d connections to %s are being made: %w", errOverflow, cap(e.dials), e.key.address, ctx.Err())
+	}
+	began := time.Now()
+	conn, err := m.dialMesh(ctx, e, alpn)
+	if err != nil {
+		if !isOurFault(err) {
+			m.telemetry.endpointChanged(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), causeOf(err), b.ejection))
+		}
+		return nil, err
+	}
+	m.telemetry.endpointChanged(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP || alpn == alpnReceipt || alpn == alpnUDP))
+	return conn, nil
+}
+
+// isOurFault reports whether connecting failed because of this host, or because the caller gave up, and not because of the endpoint.
+func isOurFault(err error) bool {
+	return errors.Is(err, context.Canceled) || errors.Is(err, ca.ErrNoLeaf) || errors.Is(err, errOverflow) || sock.Exhausted(err)
+}
+
+// causeOf returns the text of an error without ports, which differ each time.
+func causeOf(err error) string {
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		return op.Err.Error()
+	}
+	return err.Error()
+}
+
+func allEjected(endpoints []*endpoint) bool {
+	return len(endpoints) > 0 && !slices.ContainsFunc(endpoints, func(e *endpoint) bool { return !e.state.Ejected() })
+}
+
+// labels are the values of source, destination and port.
+func (e *endpoint) labels() []string {
+	return []string{metrics.ServiceLabel(e.key.source), metrics.LabelIn(e.key.source.TrustDomain, e.key.service), e.port}
+}
+
+func (m *meshDialer) newEndpoint(s *snapshot, key endpointKey, port string) *endpoint {
+	e := &endpoint{key: key, port: port, state: s.states.State(key.Key), made: time.Now(), dials: make(chan struct{}, maxDials)}
+	if e.dialer = m.dialer; key.connect != m.dialer.Timeout {
+		e.dialer = &dial.Dialer{Log: m.log, Timeout: key.connect}
+	}
+	e.pools = newPools(m.http2, s.limits, key.protocol, key.upgrade, key.connect+m.limits.HandshakeTimeout+key.extraTimeout(),
+		func(ctx context.Context, v httpVersion) (net.Conn, error) {
+			alpn := alpnHTTP1
+			if v == v2 {
+				alpn = alpnHTTP2
+			}
+			conn, err := m.dialEndpoint(ctx, e, alpn)
+			if err != nil {
+				return nil, err // not a nil *record.Conn
+			}
+			return conn, nil
+		})
+	return e
+}
+
+// secure begins TLS on a connection to an endpoint. The peer proves that it is the endpoint's service, and agrees to speak the protocol alpn.
+func (m *meshDialer) secure(ctx context.Context, tc *net.TCPConn, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
+	before := m.plan.current()
+	d := &dialedConn{Conn: sock.New(tc), set: m.dialed}
+	offered := []string{alpn}
+	if alpn == alpnReceipt {
+		offered = append(offered, alpnTCP) // an older proxy gives none
+	}
+	l7.BeginTLS(ctx)
+	limited, cancel := context.WithTimeout(ctx, m.limits.HandshakeTimeout)
+	defer cancel()
+	conn, cs, err := tlsrecord.Client(limited, d, ca.ClientConfig(ca.ClientOptions{
+		Leaf:       func() (*tls.Certificate, error) { return m.plan.current().certificate(e.key.source) },
+		Bundle:     m.plan.bundle,
+		Accept:     ca.Expect(e.key.service),
+		ServerName: e.key.serverName,
+		ALPN:       offered,
+	}))
+	if err == nil && !slices.Contains(offered, cs.NegotiatedProtocol) {
+		err = fmt.Errorf("the proxy there speaks %q, want %q", cs.NegotiatedProtocol, alpn)
+	}
+	if err == nil && cs.NegotiatedProtocol == alpnReceipt {
+		err = awaitReceipt(ctx, conn)
+	}
+	if err == nil {
+		d.proof = newPeerProof(cs, nil, x509.ExtKeyUsageServerAuth)
+		d.proof.own = before.leaves[e.key.source]
+		m.dialed.add(d)
+		e.expires.Store(min(d.proof.until.Unix(), cmp.Or(e.expires.Load(), d.proof.until.Unix())))
+		// The bundle may have changed after the handshake used it, and before the connection was in the set.
+		if s := m.plan.current(); s != before && d.proof.review(time.Now(), s, true, verdicts{}) != "" {
+			err = ca.ErrUntrusted
+		}
+	}
+	if err != nil {
+		reset(d)
+		return nil, fmt.Errorf("connect to %s (%s): %w", e.key.address, e.key.serverName, err)
+	}
+	return conn, nil
+}

@@ -1,0 +1,82 @@
+package dataplane
+
+import (
+	"errors"
+	"os"
+	"sync"
+
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/listen"
+)
+
+var errNoSeeds = errors.New("the agent has not passed the sockets of the application's network")
+
+// networks are the other network namespaces in which applications listen. The zero value has none.
+type networks struct {
+	mu  sync.Mutex
+	all map[[2]string]*network // by the names of the seeds
+}
+
+type network struct {
+	*dial.Network
+	seeds [2]*os.File
+}
+
+// seedNames returns the zero value for an application in the proxy's own network.
+func seedNames(in proxy.Inbound) (names [2]string) {
+	for i, l := range in.Seeds() {
+		names[i] = l.Name
+	}
+	return names
+}
+
+// update duplicates the seeds that inbounds need, and closes the others: they keep their namespace alive. For that reason, too, a
+// name never comes to mean another namespace while it is here.
+func (n *networks) update(inbounds []proxy.Inbound, sockets map[string]*os.File) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	before := n.all
+	n.all = map[[2]string]*network{}
+	for _, in := range inbounds {
+		names := seedNames(in)
+		switch {
+		case names[1] == "" || n.all[names] != nil:
+		case before[names] != nil:
+			n.all[names] = before[names]
+			delete(before, names)
+		default:
+			// Sockets that are missing come with a later update. Until then, each request says so.
+			if seeds, err := duplicates(sockets[names[0]], sockets[names[1]]); err == nil {
+				n.all[names] = &network{dial.NewNetwork(seeds[0], seeds[1]), seeds}
+			}
+		}
+	}
+	for _, gone := range before {
+		gone.Close()
+	}
+}
+
+func duplicates(a, b *os.File) (seeds [2]*os.File, err error) {
+	if seeds[0], err = listen.Duplicate(a); err != nil {
+		return seeds, err
+	}
+	if seeds[1], err = listen.Duplicate(b); err != nil {
+		_ = seeds[0].Close()
+	}
+	return seeds, err
+}
+
+// export adds duplicates of all seeds to sockets.
+func (n *networks) export(sockets map[string]*os.File) error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for names, one := range n.all {
+		seeds, err := duplicates(one.seeds[0], one.seeds[1])
+		if err != nil {
+			return err
+		}
+		sockets[names[0]], sockets[names[1]] = seeds[0], seeds[1]
+	}
+	return nil
+}

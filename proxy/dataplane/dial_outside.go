@@ -1,0 +1,168 @@
+package dataplane
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
+)
+
+// outside is a destination outside the mesh that an inbound stands for.
+type outside struct {
+	local     string
+	authority []byte      // of requests
+	http      bool        // it is declared to be HTTP/1
+	tls       *tls.Config // nil: plain
+	roots     *rootsFile  // nil: those of this host
+
+	mu      sync.Mutex
+	failing string // why the last handshake failed; "" if it did not
+}
+
+var errNoHTTP2 = errors.New("it does not speak HTTP/2; is its port declared http2 or grpc by mistake?")
+
+// newOutside returns nil for an application of this host.
+func newOutside(in proxy.Inbound) *outside {
+	if in.Outside == nil {
+		return nil
+	}
+	o := &outside{local: in.Local, authority: []byte(in.Outside.Authority), http: in.Protocol == catalog.ProtocolHTTP}
+	if in.Outside.TLS == nil {
+		return o
+	}
+	o.tls = &tls.Config{ServerName: in.Outside.TLS.ServerName, MinVersion: tls.VersionTLS12}
+	if in.Outside.TLS.CAFile != "" {
+		o.roots = &rootsFile{path: in.Outside.TLS.CAFile}
+	}
+	return o
+}
+
+// prepare changes a request for a destination outside the mesh: it gets the authority of the destination, and doesn't name the caller.
+func (o *outside) prepare(r *l7.Head) {
+	r.Authority = o.authority
+	r.Fields = slices.DeleteFunc(r.Fields, func(f http1.Field) bool { return f.ID == http1.ForwardedClientCert })
+}
+
+// errCut means that TLS ended without close_notify.
+var errCut = errors.New("the connection ended without a word of TLS")
+
+// wholeConn lets a body of HTTP/1 end with its connection. crypto/tls takes the end of TCP between two records for close_notify, and so
+// would take half a body for the whole.
+type wholeConn struct{ *dialedConn }
+
+// Read implements net.Conn.
+func (c wholeConn) Read(b []byte) (int, error) {
+	n, err := c.dialedConn.Read(b)
+	if errors.Is(err, io.EOF) {
+		err = errCut
+	}
+	return n, err
+}
+
+// handshake begins TLS with the name and the roots of the definition. The mesh's own certificates have no part in it.
+func (o *outside) handshake(ctx context.Context, nc *dialedConn, v httpVersion) (*tls.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
+	defer cancel()
+	config := o.tls.Clone()
+	switch {
+	case v == v2:
+		config.NextProtos = []string{alpnHTTP2}
+	case v == v1 && o.http:
+		config.NextProtos = []string{alpnHTTP1}
+	}
+	if o.roots != nil {
+		roots, err := o.roots.read()
+		if err != nil {
+			return nil, fmt.Errorf("roots of %s: %w", o.tls.ServerName, err)
+		}
+		config.RootCAs = roots
+	}
+	under := net.Conn(nc)
+	if v != 0 {
+		under = wholeConn{nc}
+	}
+	conn := tls.Client(under, config)
+	err := conn.HandshakeContext(ctx)
+	if err == nil && v == v2 && conn.ConnectionState().NegotiatedProtocol != alpnHTTP2 {
+		err = errNoHTTP2
+	}
+	if err != nil {
+		return nil, fmt.Errorf("TLS with %s: %w", o.tls.ServerName, err)
+	}
+	return conn, nil
+}
+
+// logChange logs when handshakes begin to fail, and when they succeed again.
+func (o *outside) logChange(log *slog.Logger, err error) {
+	text := ""
+	if err != nil {
+		text = err.Error()
+	}
+	o.mu.Lock()
+	changed := text != o.failing
+	o.failing = text
+	o.mu.Unlock()
+	switch {
+	case !changed:
+	case err != nil:
+		log.Warn("a destination outside the mesh can't be reached by TLS", slog.String("address", o.local), slog.Any("error", err))
+	default:
+		log.Info("a destination outside the mesh is reached by TLS", slog.String("address", o.local))
+	}
+}
+
+// rootsFile is a PEM file that is read again after it has changed.
+type rootsFile struct {
+	path string
+
+	mu   sync.Mutex
+	at   time.Time
+	size int64
+	pool *x509.CertPool
+}
+
+func (r *rootsFile) read() (*x509.CertPool, error) {
+	info, err := os.Stat(r.path)
+	if err != nil {
+		return nil, err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.pool != nil && r.at.Equal(info.ModTime()) && r.size == info.Size() {
+		return r.pool, nil
+	}
+	pool, err := credential.Roots(r.path)
+	if err != nil {
+		return nil, err
+	}
+	r.pool, r.at, r.size = pool, info.ModTime(), info.Size()
+	return pool, nil
+}
+
+// tlsStream is TLS with a host outside the mesh. It keeps its buffers while it waits, as crypto/tls does.
+type tlsStream struct{ *tls.Conn }
+
+// ReadPooled implements stream.
+func (s tlsStream) ReadPooled(l sock.BufferSource) (int, error) {
+	n, err := s.Read(l.GetBuffer())
+	if n == 0 {
+		l.PutBuffer()
+	}
+	return n, err
+}

@@ -1,0 +1,69 @@
+package dataplane
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+// detourFor is how long an endpoint at a peer is reached through gateways after a direct connection has failed.
+const detourFor = time.Minute
+
+// passage is what the connections to an endpoint at a peer depend on. When it changes, pools move to new ones: that empties a
+// gateway that is drained or restarted, and gives a new one its share.
+type passage struct {
+	relayed, draining bool
+	epochs            [2]uint32
+}
+
+func (s *snapshot) passage(cl *proxy.Cluster, ep proxy.Endpoint) passage {
+	via := s.config.Peer(cl.Service.TrustDomain)
+	if via == nil {
+		return passage{relayed: ep.Relayed}
+	}
+	return passage{ep.Relayed, via.Draining, via.Epochs}
+}
+
+// extraTimeout returns the time that mesh gateways may add to connection setup.
+func (p passage) extraTimeout() time.Duration {
+	if p.relayed {
+		return peerrelay.OpenTimeout
+	}
+	return 0
+}
+
+// dialMesh connects to an endpoint with TLS: directly if it can, and else through gateways.
+func (m *meshDialer) dialMesh(ctx context.Context, e *endpoint, alpn string) (*tlsrecord.Conn, error) {
+	via := m.plan.current().config.Peer(e.key.service.TrustDomain)
+	relays := via != nil && len(via.Gateways) > 0
+	if !e.key.relayed && (!relays || time.Now().UnixNano() > e.detour.Load()) {
+		var conn *tlsrecord.Conn
+		tc, err := e.dialer.TCP(ctx, e.key.address)
+		if err == nil {
+			conn, err = m.secure(ctx, tc, e, alpn)
+		}
+		if err == nil || !relays || isOurFault(err) || errors.Is(err, errTurnedAway) {
+			return conn, err
+		}
+		e.detour.Store(time.Now().Add(detourFor).UnixNano())
+	}
+	if via == nil {
+		return nil, fmt.Errorf("%w: %s", ca.ErrUnknownTrustDomain, e.key.service)
+	}
+	_, node := catalog.CutPeer(e.key.Node)
+	own := ca.ClientOptions{Leaf: func() (*tls.Certificate, error) { return m.plan.current().certificate(e.key.source) }, Bundle: m.plan.bundle}
+	tc, err := m.relays.Dial(ctx, e.dialer, via, own, peerrelay.Target{TrustDomain: via.TrustDomain, Node: node, ServerName: e.key.serverName})
+	if err != nil {
+		e.detour.Store(0)
+		return nil, err
+	}
+	return m.secure(ctx, tc, e, alpn)
+}

@@ -1,0 +1,105 @@
+package dataplane
+
+import (
+	"context"
+	"net"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// pools are the connections to one endpoint or application, by version of HTTP. A pool that its protocol never needs is nil.
+type pools struct {
+	http1 *l7.Pool
+	http2 *http2.Pool
+}
+
+// newPools makes the pools that a protocol needs. timeout is for dial. upgrade has HTTP/1 carried over HTTP/2.
+func newPools(counters *http2.Counters, limits Limits, protocol catalog.Protocol, upgrade bool, timeout time.Duration, dial func(context.Context, httpVersion) (net.Conn, error)) (ps pools) {
+	protocol = protocol.OrAuto()
+	config := func(v httpVersion) l7.PoolConfig {
+		return l7.PoolConfig{
+			Dial:           func(ctx context.Context) (net.Conn, error) { return dial(ctx, v) },
+			ConnectTimeout: timeout, AnswerTimeout: limits.ResponseTimeout, StreamIdle: limits.StreamIdle, Limits: limits.Head,
+		}
+	}
+	if protocol == catalog.ProtocolHTTP || protocol == catalog.ProtocolAuto {
+		ps.http1 = l7.NewPool(config(v1))
+	}
+	if protocol == catalog.ProtocolHTTP2 || protocol == catalog.ProtocolGRPC || protocol == catalog.ProtocolAuto || upgrade {
+		ps.http2 = http2.NewPool(http2.PoolConfig{
+			PoolConfig: config(v2), PingAfter: limits.PingAfter, HTTP2: limits.upstream(), HTTP1: upgrade, Counters: counters,
+		})
+	}
+	return ps
+}
+
+// retire closes idle connections now, and the others when they become idle.
+func (ps *pools) retire() {
+	if ps.http1 != nil {
+		ps.http1.CloseIdle()
+	}
+	if ps.http2 != nil {
+		ps.http2.CloseIdle()
+	}
+}
+
+// upstream returns the pool for a request that came by version v and asks for an upgrade, if that is not empty.
+func (e *endpoint) upstream(v httpVersion, upgrade string) l7.Upstream {
+	// Where HTTP/2 carries the requests of HTTP/1, it still can't carry all their upgrades, and to an Envoy not even WebSocket.
+	needsHTTP1 := plainUpgrade(upgrade) || upgrade != "" && e.key.upgrade
+	if e.http2 == nil || e.http1 != nil && (needsHTTP1 || v == v1 && !e.key.upgrade) {
+		return e.http1
+	}
+	return e.http2
+}
+
+// shares reports whether requests that come by version v travel on connections that carry many requests at a time.
+func (d *destination) shares(v httpVersion) bool {
+	switch d.cluster.Protocol.OrAuto() {
+	case catalog.ProtocolHTTP:
+		return d.cluster.Upgrade
+	case catalog.ProtocolAuto:
+		return v == v2
+	default:
+		return true
+	}
+}
+
+// upstream returns the pool of the application for requests that came by version v, and whether its responses block (HTTP/1). An
+// application is spoken to in the version that is declared, or else in that of its caller.
+func (in *inboundRoute) upstream(v httpVersion) (up l7.Upstream, blocks bool) {
+	switch in.Protocol.OrAuto() {
+	case catalog.ProtocolHTTP:
+		v = v1
+	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
+		v = v2
+	default:
+	}
+	if v == v2 {
+		return in.app.pools.Load().http2, false
+	}
+	return in.app.pools.Load().http1, true
+}
+
+// servers serve the connections of one direction, by version of HTTP.
+type servers struct {
+	http1 *l7.Server
+	http2 *http2.Server
+}
+
+func (p *Plane) newServers(limits Limits, direction flow.Direction, handler func(httpVersion) l7.Handler) servers {
+	first := l7.ServerConfig{
+		Log: p.log, IdleTimeout: limits.IdleTimeout, StreamIdle: limits.IdleTimeout, Crowded: p.listeners.crowded.Load, Limits: limits.Head,
+		Sink: func(r *l7.Record) { p.telemetry.requestEnded(direction, r) }, Handler: handler(v1),
+	}
+	second := http2.ServerConfig{ServerConfig: first, Bounds: limits.HTTP2, Counters: &p.http2}
+	second.Handler = handler(v2)
+	if direction == flow.Inbound {
+		second.Mesh, second.Bounds = true, limits.mesh()
+	}
+	return servers{http1: l7.NewServer(first), http2: http2.NewServer(second)}
+}

@@ -1,0 +1,123 @@
+package dataplane
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/tlsrecord"
+)
+
+// farSide is the far side of a TCP session while it is opened, and what it holds until the session is over.
+type farSide struct {
+	routeState
+	dialer   *meshDialer
+	conn     *connection
+	load     *load
+	endpoint *endpoint
+	server   stream
+}
+
+// connect opens the far side of a TCP session. Call done when the session is over.
+func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstreamRoute) (server stream, done func(), reason Reason) {
+	f := &farSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}
+	for _, step := range [...]func(context.Context) Reason{
+		f.choose, // first: the others need the destination
+		f.admit,  // before a connection is made: a cap is there to spare the instances
+		f.dial,   // last: it tries one instance after the other, which is safe until the client's first byte is read
+	} {
+		if reason := step(ctx); reason != "" {
+			f.release()
+			return nil, nil, reason
+		}
+	}
+	return f.server, f.release, ""
+}
+
+func (f *farSide) choose(context.Context) Reason {
+	switch f.decide(); {
+	case f.why == traffic.ByRedirect:
+		return ReasonProtocol
+	case f.to.cluster.Denied != "":
+		return ReasonDenied
+	default:
+		return ""
+	}
+}
+
+func (f *farSide) admit(context.Context) Reason {
+	if over := f.to.breaker.takeSession(); over != "" {
+		f.to.overflow(over)
+		return ReasonOverload
+	}
+	f.load = f.to.breaker.load
+	return ""
+}
+
+func (f *farSide) dial(ctx context.Context) Reason {
+	alpn := alpnTCP
+	if len(f.to.endpoints) > 1 || len(f.route.targets) > 1 { // a receipt costs a round trip
+		alpn = alpnReceipt
+	}
+	for {
+		e, i := f.pick(true)
+		if e == nil {
+			return ReasonNoInstance
+		}
+		f.conn.endpoint = e.key.Instance
+		conn, err := f.dialer.dialEndpoint(ctx, e, alpn)
+		f.conn.telemetry.flows.countDial(f.conn, e, err)
+		if err == nil {
+			f.endpoint, f.server = e, conn
+			f.opened(conn, f.to.zones[i])
+			return ""
+		}
+		e.state.End()
+		f.conn.telemetry.endpointFailed(ctx, e, err)
+		switch f.now = time.Now(); {
+		case errors.Is(err, errOverflow):
+			f.to.overflow(capPending)
+			return ReasonOverload
+		case errors.Is(err, ca.ErrNoLeaf):
+			return ReasonNoLeaf // it is our certificate, so another endpoint would not help
+		case ctx.Err() != nil || !f.moveOn(errors.Is(err, errTurnedAway), true):
+			return ReasonConnect
+		}
+		f.count(f.conn.telemetry.traffic.Retries, retryUndelivered)
+	}
+}
+
+func (f *farSide) opened(conn *tlsrecord.Conn, zone *metrics.ZoneBytes) {
+	c := f.conn
+	f.credit(&c.subject)
+	c.zone, c.subset, c.port = zone, f.to.subset, f.to.cluster.Port
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if d, ok := conn.NetConn().(*dialedConn); ok {
+		c.peer = d.proof
+	}
+	c.idle = f.to.idle
+	// Only where it was set: an idle session may hold a lock or a subscription.
+	if age := f.to.cluster.Traffic.Settings.MaxConnectionAge; age != nil {
+		c.maxAge = jitter(age.Std())
+	}
+	f.routeState = routeState{} // a session must not keep its plan in memory
+}
+
+func (f *farSide) release() {
+	if f.endpoint != nil {
+		f.endpoint.state.End()
+	}
+	if f.load != nil {
+		f.load.sessions.Add(-1)
+	}
+}
+
+// jitter changes an age by up to a tenth, so that connections that began together don't end together.
+func jitter(d time.Duration) time.Duration {
+	return d - d/10 + rand.N(d/5+1) //nolint:gosec // no secrecy needed
+}

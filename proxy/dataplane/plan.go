@@ -1,0 +1,267 @@
+package dataplane
+
+import (
+	"crypto/tls"
+	"fmt"
+	"reflect"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// The application protocols between proxies (ALPN). The far side detects nothing.
+const (
+	alpnTCP     = "mesh-tcp"
+	alpnReceipt = "mesh-tcp-receipt" // TCP that begins with a receipt, see awaitReceipt
+	alpnHTTP1   = "http/1.1"
+	alpnHTTP2   = "h2"
+)
+
+// snapshot is a plan made ready to run. It is immutable. What it points to may change, such as pools and states, and is shared with the
+// snapshots before and after it.
+type snapshot struct {
+	config    proxy.Config
+	tracer    *tracer
+	lasting   ca.Bundle // that of config, without the root that is leaving
+	limits    Limits    // those of the plan, or else of the process
+	outbound  servers   // of new connections
+	inbound   servers
+	ingress   ingressPlan
+	exits     *exits
+	leaves    map[spiffe.ID]*ca.Leaf
+	inbounds  map[string]*inboundRoute  // by server name
+	upstreams map[string]*upstreamRoute // by listener
+	denied    map[string]bool           // clusters that the source may not call
+	policies  map[catalog.Name]policy   // of local services
+	endpoints map[endpointKey]*endpoint // in use by upstreams
+	apps      map[appKey]*application
+	states    balance.Registry               // of endpoints
+	breakers  map[balance.Key]circuitBreaker // of clusters; their keys name no instance
+	ports     map[portKey]*portMemory        // of destinations
+
+	priorities map[priorityKey]*balance.Priority
+
+	directories map[string]*directory // by listener
+	replaced    chan struct{}         // closed when another snapshot is in force
+}
+
+type policy struct {
+	spec     proxy.Policy
+	compiled *intentions.Policy // nil denies
+}
+
+// inboundRoute is one port of one local instance.
+type inboundRoute struct {
+	proxy.Inbound
+	destination catalog.Name
+	policy      *intentions.Policy
+	app         *application
+	calls       bool // the application has upstreams here, and so a use for baggage
+	traffic     traffic.Callee
+	limits      *portLimits // nil if there are none
+	admission   *admission  // nil if the intentions are all
+	exits       *exits      // of egress
+	leaf        *ca.Leaf    // nil if there is none
+}
+
+// http returns the version of HTTP that connections with the ALPN speak, 0 for TCP, and whether the port accepts the ALPN. A caller must
+// not get around the rules and headers of an HTTP port by calling it TCP.
+func (in *inboundRoute) http(alpn string) (v httpVersion, ok bool) {
+	switch alpn {
+	case alpnHTTP1:
+		v = v1
+	case alpnHTTP2:
+		v = v2
+	}
+	switch in.Protocol.OrAuto() {
+	case catalog.ProtocolUDP:
+		return 0, alpn == alpnUDP
+	case catalog.ProtocolHTTP:
+		return v, v != 0
+	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
+		return v, v == v2
+	default:
+		return v, v != 0 || alpn == alpnTCP || alpn == alpnReceipt
+	}
+}
+
+// upstreamRoute is where the connections of one upstream listener go.
+type upstreamRoute struct {
+	source      spiffe.ID
+	cluster     proxy.Cluster
+	destination catalog.Name
+	http        bool        // it is declared to be HTTP, of any version
+	auto        bool        // no protocol is declared
+	memory      *portMemory // of auto
+	needs       needs
+	router      *traffic.Router
+	choices     []*destination // by Choice.ID
+	targets     []*balancer    // by Choice.Target
+	edits       []edits        // by Action.ID
+	blocks      [v2 + 1]bool   // by the client's version: some destination is reached over HTTP/1
+	guard       *guard         // nil admits every process
+	others      *upstreamRoute // for everybody else
+	strangers   bool           // it is such a one
+
+	hopes *intentions.Policy // of a denied cluster; nil if it observes nothing
+}
+
+// endpointKey names all that a connection to an endpoint depends on. Where a new plan changes nothing of it, connections stay.
+type endpointKey struct {
+	balance.Key
+	passage
+	address, serverName string
+	protocol            catalog.Protocol
+	upgrade             bool
+	service, source     spiffe.ID
+	limits              proxy.Limits
+	connect             time.Duration
+	serial              string  // of our certificate: a renewed one gets connections of its own
+	roots               ca.Hash // of the peer's trust domain
+}
+
+// endpoint is one instance of a destination, as one local service sees it.
+type endpoint struct {
+	pools
+	key    endpointKey
+	port   string
+	dialer *dial.Dialer
+	state  *balance.State
+	dials  chan struct{} // has an element for each connection that is being made
+	made   time.Time
+	meters endpointMeters
+	// expires is the earliest end of a peer's certificate in the pools, in unix seconds; 0 while there was none.
+	expires atomic.Int64
+	// detour is until when gateways are used in place of its address, in unix nanoseconds.
+	detour atomic.Int64
+}
+
+// newSnapshot returns a snapshot with limits and servers only. It shares those of before if that is not nil and has the same limits.
+func (p *Plane) newSnapshot(cfg proxy.Config, before *snapshot) *snapshot {
+	s := &snapshot{
+		config:    cfg,
+		tracer:    compileTracer(cfg),
+		exits:     &exits{},
+		lasting:   cfg.Bundle.Without(cfg.TrustDomain, cfg.Leaving),
+		leaves:    map[spiffe.ID]*ca.Leaf{},
+		inbounds:  make(map[string]*inboundRoute, len(cfg.Inbounds)),
+		upstreams: make(map[string]*upstreamRoute, len(cfg.Listeners)),
+		denied:    map[string]bool{},
+		policies:  make(map[catalog.Name]policy, len(cfg.Policies)),
+		endpoints: map[endpointKey]*endpoint{},
+		apps:      map[appKey]*application{},
+		ports:     map[portKey]*portMemory{},
+
+		directories: map[string]*directory{},
+		replaced:    make(chan struct{}),
+	}
+	s.priorities = map[priorityKey]*balance.Priority{}
+	if before != nil && before.config.Limits == cfg.Limits {
+		s.limits, s.outbound, s.inbound = before.limits, before.outbound, before.inbound
+		return s
+	}
+	s.limits = p.limits.with(cfg.Limits)
+	s.outbound = p.newServers(s.limits, flow.Outbound, func(v httpVersion) l7.Handler { return outboundHandler{p, v} })
+	s.inbound = p.newServers(s.limits, flow.Inbound, func(v httpVersion) l7.Handler { return inboundHandler{p, v} })
+	return s
+}
+
+// compile makes a plan ready. It takes over everything from the snapshot before that the plan leaves alone.
+func (p *Plane) compile(cfg proxy.Config, leaves []*ca.Leaf, before *snapshot) (*snapshot, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
+	}
+	s := p.newSnapshot(cfg, before)
+	for _, leaf := range leaves {
+		s.leaves[leaf.ID()] = leaf
+	}
+	for _, spec := range cfg.Policies {
+		compiled := before.policies[spec.Service].compiled
+		if before.config.TrustDomain != cfg.TrustDomain || !reflect.DeepEqual(before.policies[spec.Service].spec, spec) {
+			var err error
+			if compiled, err = spec.Compile(cfg.TrustDomain); err != nil {
+				return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
+			}
+		}
+		s.policies[spec.Service] = policy{spec: spec, compiled: compiled}
+	}
+	callers := map[spiffe.ID]bool{}
+	for _, l := range cfg.Listeners {
+		callers[l.Source] = true
+	}
+	for _, in := range cfg.Inbounds {
+		route := s.compileInbound(before, &p.appDialer, in)
+		route.calls = callers[in.Service] && in.Outside == nil
+		s.inbounds[in.ServerName] = route
+	}
+	s.compileEgress(before)
+	if err := p.compileUpstreams(s, before); err != nil {
+		return nil, fmt.Errorf("plan %s: %w", cfg.Position, err)
+	}
+	return s, nil
+}
+
+func (s *snapshot) compileInbound(before *snapshot, apps *appDialer, in proxy.Inbound) *inboundRoute {
+	if in.Protocol == catalog.ProtocolTCP {
+		// The definition on this host may say TCP while the service is HTTP by now, and is called so. Then each request is decided.
+		in.Protocol = catalog.ProtocolAuto
+	}
+	app := apps.compileApp(s, before, in, seedNames(in))
+	name := flow.Service(in.Service)
+	return &inboundRoute{
+		Inbound: in, destination: name, policy: s.policies[name].compiled, app: app, leaf: s.leaves[in.Service],
+		traffic: s.policies[name].spec.Traffic[in.Port],
+	}
+}
+
+// certificate returns the newest leaf of a local service for a handshake.
+func (s *snapshot) certificate(id spiffe.ID) (*tls.Certificate, error) {
+	leaf := s.leaves[id]
+	if leaf == nil {
+		return nil, fmt.Errorf("%w: of %s", ca.ErrNoLeaf, id)
+	}
+	return leaf.TLS(), nil
+}
+
+// stale reports whether the pools have connections whose peer's certificate ends soon.
+func (e *endpoint) stale(now time.Time) bool {
+	until := e.expires.Load()
+	return (e.http1 != nil || e.http2 != nil) && until != 0 && now.After(time.Unix(until, 0).Add(-renewMargin)) && now.Sub(e.made) > renewPause
+}
+
+// stale reports whether pools should be replaced although the plan is the same.
+func (s *snapshot) stale(now time.Time) bool {
+	for _, e := range s.endpoints {
+		if e.stale(now) {
+			return true
+		}
+	}
+	return false
+}
+
+// retire closes the idle connections of the pools that the next snapshot does not have. Requests in progress end normally.
+func (s *snapshot) retire(next *snapshot) {
+	if s.exits != next.exits {
+		s.exits.retire()
+	}
+	for key, e := range s.endpoints {
+		if next.endpoints[key] != e {
+			e.retire()
+		}
+	}
+	for key, app := range s.apps {
+		if next.apps[key] != app {
+			app.retire()
+		}
+	}
+}

@@ -1,0 +1,149 @@
+package dataplane
+
+import (
+	"errors"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/filterchain"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// admission is what the traffic of one port has to pass after the intentions. Each part may be missing.
+type admission struct {
+	authorizer *authorizer
+	limiter    *limitService
+	filters    filterchain.Chain
+	// noHTTP is why the filters can't take requests, or "".
+	noHTTP string
+}
+
+// authorizer is a traffic.ExtAuthz that is ready to run.
+type authorizer struct {
+	*remote
+	paths   *intentions.PathSet
+	context map[string]string
+	// since is when a plan first named the server, and replaced is closed when this plan is not in force any more.
+	since    time.Time
+	replaced <-chan struct{}
+	duration prometheus.Observer
+}
+
+// limitService is a traffic.RateLimitService that is ready to run.
+type limitService struct {
+	*remote
+	spec *traffic.RateLimitService
+}
+
+// admissions gives the ports their authorizers and rate limit services.
+func (c *routeCompiler) admissions() error {
+	for name, in := range c.s.inbounds {
+		spec, limit := c.s.policies[in.destination].spec.Admission.For(in.Port), in.traffic.RateLimitService
+		if spec.IsZero() && limit == nil {
+			continue
+		}
+		in.admission = &admission{}
+		if limit != nil {
+			server, err := c.remote(in, limit.Remote, traffic.RateLimitTimeout)
+			if err != nil {
+				return err
+			}
+			in.admission.limiter = &limitService{server, limit}
+		}
+		if spec.ExtAuthz != nil {
+			var err error
+			if in.admission.authorizer, err = c.authorizer(in, spec.ExtAuthz, c.before.inbounds[name].authorizer()); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (c *routeCompiler) authorizer(in *inboundRoute, spec *traffic.ExtAuthz, before *authorizer) (*authorizer, error) {
+	server, err := c.remote(in, spec.Remote, traffic.AuthzTimeout)
+	paths, badPaths := intentions.NewPathSet(spec.Paths, spec.ExceptPaths)
+	z := &authorizer{
+		remote: server, paths: paths, context: spec.Context, since: time.Now(), replaced: c.s.replaced,
+		duration: c.plane.telemetry.callouts.AuthzDuration.WithLabelValues(in.destination.String()),
+	}
+	if before != nil && before.Service == spec.Service {
+		z.since = before.since
+	}
+	return z, errors.Join(err, badPaths)
+}
+
+// authorizer returns that of a port, or nil. in may be nil.
+func (in *inboundRoute) authorizer() *authorizer {
+	if in == nil || in.admission == nil {
+		return nil
+	}
+	return in.admission.authorizer
+}
+
+// attachFilters gives the ports of a snapshot their filters. It stops those that are not needed any more, so the snapshot must not be
+// refused afterwards.
+func (s *snapshot) attachFilters(filters *filterchain.Set) {
+	for _, in := range s.inbounds {
+		if a := in.admission; a != nil {
+			a.filters = filters.Chain(in.destination, s.policies[in.destination].spec.Admission.For(in.Port).Filters)
+			a.noHTTP = a.filters.LackForHTTP()
+		}
+	}
+	filters.Commit()
+}
+
+// needs returns the stages that a request has to pass, or its answer if it can't.
+func (a *admission) needs(r *request) (n needs, _ *l7.Error) {
+	head := &r.ex.Request
+	if a.noHTTP != "" {
+		return 0, &l7.Error{Reason: l7.FilterMissing, Detail: a.noHTTP}
+	}
+	if a.authorizer != nil && a.authorizer.paths.Has(head.PolicyPath, head.Readings) {
+		n |= withAuthorizer
+	}
+	if len(a.filters) > 0 {
+		n |= withFilters
+	}
+	// They are told one path, and their word must hold for the one that the application sees.
+	if _, one := intentions.OnePath(head.PolicyPath, head.Readings); n != 0 && !one {
+		const why = "an authorizer or a filter decides about it"
+		if r.opaque {
+			return 0, head.RefuseOpaque(why)
+		}
+		return 0, &l7.Error{Reason: l7.BadRequest, Detail: "the path is ambiguous: applications read it in different ways, and " + why}
+	}
+	if a.limiter != nil && !r.ex.Mesh.Mirror { // a copy must not take the place of a real request
+		n |= withLimitService
+	}
+	return n, nil
+}
+
+// refusesSession returns why a port takes no traffic but HTTP, and the cause; "" if it does.
+func (in *inboundRoute) refusesSession() (reason Reason, cause string) {
+	switch a := in.admission; {
+	case a == nil:
+		return "", ""
+	case a.authorizer != nil:
+		return ReasonNotHTTP, "the port has ext_authz, which decides only requests"
+	case len(a.filters) > 0 && (in.Egress || in.Protocol == catalog.ProtocolUDP):
+		return ReasonFilterMissing, "the port has filters, which see neither UDP nor tunnels to the outside"
+	default:
+		if cause = a.filters.LackForTCP(); cause != "" {
+			reason = ReasonFilterMissing
+		}
+		return reason, cause
+	}
+}
+
+// outgrows reports whether a port asks more by now than a TCP session has passed. passed may be nil.
+func (a *admission) outgrows(passed *admission) bool {
+	if passed == nil {
+		passed = &admission{}
+	}
+	return a != nil && (a.authorizer != nil || !a.filters.Within(passed.filters))
+}

@@ -1,0 +1,171 @@
+package dataplane
+
+import (
+	"cmp"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// kernelConnectTimeout stands for none: Linux gives up after about that time.
+const kernelConnectTimeout = 2 * time.Minute
+
+// destination is a traffic.Choice that is ready to run: some instances, and how to treat them.
+type destination struct {
+	*traffic.Choice
+	*balancer
+	cluster *proxy.Cluster
+	subset  string
+	// idle is 0 unless somebody has set it, so that the limits of the host apply; less than 0 is no limit.
+	idle time.Duration
+	// edge is made at the first use, and only for another service than the one that was called.
+	edge atomic.Pointer[metrics.Edge]
+	told atomic.Bool // the log says that it stands in for another
+
+	failover *failover // nil without peers
+}
+
+// balancerKey names what destinations must have in common to share a balancer.
+type balancerKey struct {
+	source          spiffe.ID
+	cluster, subset string
+	algorithm       traffic.Algorithm
+	connect         time.Duration
+}
+
+// routeCompiler makes the upstream routes of the snapshot s.
+type routeCompiler struct {
+	plane     *Plane
+	s, before *snapshot
+	clusters  map[string]*proxy.Cluster
+	balancers map[balancerKey]*balancer
+}
+
+func (p *Plane) compileUpstreams(s, before *snapshot) error {
+	c := routeCompiler{plane: p, s: s, before: before, clusters: map[string]*proxy.Cluster{}, balancers: map[balancerKey]*balancer{}}
+	var keys []balance.Key
+	for _, cl := range s.config.Clusters {
+		c.clusters[cl.Name] = &cl
+		s.denied[cl.Name] = cl.Denied != ""
+		for _, ep := range cl.Endpoints {
+			keys = append(keys, s.stateKey(&cl, ep))
+		}
+	}
+	s.states = before.states.Next(keys, time.Now())
+	s.compileBreakers(before)
+	c.ingress()
+	for _, l := range s.config.Listeners {
+		if l.Cluster == "" && !l.Source.IsZero() {
+			if err := c.directory(l); err != nil {
+				return err
+			}
+		}
+		if !l.Kind.Upstream() && l.Kind != proxy.ListenDatagram {
+			continue
+		}
+		route, err := c.route(l.Source, c.clusters[l.Cluster])
+		if err != nil {
+			return fmt.Errorf("cluster %s: %w", l.Cluster, err)
+		}
+		if l.Kind == proxy.ListenGuarded {
+			p.guards.protect(route, l.Workloads)
+		}
+		s.upstreams[l.Name] = route
+	}
+	return c.admissions()
+}
+
+func (s *snapshot) stateKey(cl *proxy.Cluster, ep proxy.Endpoint) balance.Key {
+	return balance.Key{Generation: s.config.Position.Generation, Cluster: cl.Name, Node: ep.Node, Instance: ep.Instance}
+}
+
+func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRoute, error) {
+	router, err := cl.Router()
+	if err != nil {
+		return nil, err
+	}
+	route := &upstreamRoute{
+		source: source, cluster: *cl, destination: flow.Service(cl.Service),
+		http: cl.Protocol.HTTP(), auto: cl.Protocol.OrAuto() == catalog.ProtocolAuto,
+		router: router, targets: make([]*balancer, len(router.Targets)),
+	}
+	route.hopes = compileHopes(cl)
+	if route.auto {
+		key := portKey{cl.Service, cl.Port}
+		route.memory = cmp.Or(c.s.ports[key], c.before.ports[key], &portMemory{})
+		c.s.ports[key] = route.memory
+	}
+	if router.Draws() {
+		route.needs |= withRules
+	}
+	for _, action := range router.Actions {
+		route.edits = append(route.edits, compileEdits(action.Rule))
+	}
+	for _, choice := range router.Choices {
+		d := c.destination(route, choice)
+		route.choices, route.targets[choice.Target] = append(route.choices, d), d.balancer
+		if t := choice.Timeouts; cmp.Or(t.Request, t.PerTry, t.MaxStream) != 0 || d.idle != 0 {
+			route.needs |= withTimeouts
+		}
+		for _, v := range []httpVersion{v1, v2} {
+			route.blocks[v] = route.blocks[v] || choice != choice.Action.MirrorTo && (!d.shares(v) || d.cluster.Upgrade)
+		}
+	}
+	c.addFailover(route)
+	return route, nil
+}
+
+func (c *routeCompiler) destination(route *upstreamRoute, choice *traffic.Choice) *destination {
+	target := route.router.Targets[choice.Target]
+	return c.destinationIn(route, choice, c.clusters[route.cluster.ClusterOf(target)], target.Subset)
+}
+
+func (c *routeCompiler) destinationIn(route *upstreamRoute, choice *traffic.Choice, cl *proxy.Cluster, subset string) *destination {
+	d, defaults := &destination{Choice: choice, cluster: cl, subset: subset}, traffic.Defaults().Timeouts
+	if idle := choice.Timeouts.Idle; idle != *defaults.Idle || cmp.Or(choice.Action.Timeouts.Idle, d.cluster.Traffic.Settings.Timeouts.Idle) != nil {
+		d.idle = cmp.Or(idle.Std(), -1)
+	}
+	key := balancerKey{route.source, d.cluster.Name, d.subset, choice.Balance, c.plane.limits.ConnectTimeout}
+	if connect := choice.Timeouts.Connect; connect != *defaults.Connect {
+		key.connect = cmp.Or(connect.Std(), kernelConnectTimeout)
+	}
+	if c.balancers[key] == nil {
+		c.balancers[key] = c.balancer(d.cluster, key)
+	}
+	d.balancer = c.balancers[key]
+	return d
+}
+
+func (c *routeCompiler) balancer(cl *proxy.Cluster, of balancerKey) *balancer {
+	s, serial := c.s, ""
+	if leaf := s.leaves[of.source]; leaf != nil {
+		serial = leaf.Chain()[0].SerialNumber.String()
+	}
+	var specs []proxy.Endpoint
+	var endpoints []*endpoint
+	for _, ep := range cl.Endpoints {
+		if !ep.In(of.subset) {
+			continue
+		}
+		key := endpointKey{
+			Key: s.stateKey(cl, ep), address: ep.Address, serverName: ep.ServerName, protocol: cl.Protocol.OrAuto(), upgrade: cl.Upgrade,
+			service: cl.Service, source: of.source, serial: serial, roots: s.lasting.Hash(cl.Service.TrustDomain),
+			limits: s.config.Limits, connect: of.connect, passage: s.passage(cl, ep),
+		}
+		e := cmp.Or(s.endpoints[key], c.before.endpoints[key])
+		if e == nil || e.stale(time.Now()) {
+			e = c.plane.meshDialer.newEndpoint(s, key, cl.Port)
+		}
+		s.endpoints[key] = e
+		specs, endpoints = append(specs, ep), append(endpoints, e)
+	}
+	return newBalancer(&c.plane.telemetry, s, of, cl, specs, endpoints)
+}

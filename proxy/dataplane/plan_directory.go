@@ -1,0 +1,189 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+const (
+	// firstUseTimeout is how long a caller is held while the agent subscribes its destination.
+	firstUseTimeout = 5 * time.Second
+	// maxQuestions is how many callers of one listener ask the agent at a time. The others wait.
+	maxQuestions = 4
+	// remindEvery is how often the agent hears that a destination is still in use.
+	remindEvery = 10 * time.Minute
+	// httpPort picks the default port of a service, unless an instance has that number.
+	httpPort = 80
+)
+
+var (
+	errNoListener = errors.New("the plan has lost the listener")
+	errNoPort     = errors.New("the service has several ports, and none with this number")
+	errNotTold    = errors.New("no server has told about the destination in time")
+)
+
+// target is what a caller asks for: a service with the number of a port, or else an address.
+type target struct {
+	service catalog.Name
+	port    uint16
+	address netip.AddrPort
+}
+
+// anyPort returns the target without the number of its port.
+func (t target) anyPort() target {
+	return target{service: t.service, address: netip.AddrPortFrom(t.address.Addr(), proxy.AnyPort)}
+}
+
+// directory has the destinations of a listener whose callers pick one.
+type directory struct {
+	source spiffe.ID
+	via    netip.Addr
+	egress proxy.CapturedEgress
+	guard  *guard // nil admits every process
+	// routes has keys of snapshot.upstreams. An empty one says that the service is known, and has no such port.
+	routes    map[target]string
+	reminded  map[string]*atomic.Int64 // by such a key, in unix seconds
+	questions chan struct{}            // has an element for each that is being asked
+}
+
+func (d *directory) find(t target) (key string, known bool) {
+	if key, known = d.routes[t]; !known {
+		key, known = d.routes[t.anyPort()]
+	}
+	return key, known
+}
+
+func (d *directory) add(t target, ports []uint16, key string) {
+	for _, port := range ports {
+		if t.address.IsValid() {
+			t.address = netip.AddrPortFrom(t.address.Addr(), port)
+		} else {
+			t.port = port
+		}
+		d.routes[t] = key
+	}
+}
+
+// directory makes a route of each destination of a listener.
+func (c *routeCompiler) directory(l proxy.Listener) error {
+	before := cmp.Or(c.before.directories[l.Name], &directory{questions: make(chan struct{}, maxQuestions)})
+	d := &directory{source: l.Source, via: l.Via, egress: l.Egress, routes: map[target]string{}, reminded: map[string]*atomic.Int64{}, questions: before.questions}
+	if l.Guarded() {
+		d.guard = c.plane.guards.newGuard(l.Workloads)
+	}
+	for _, to := range l.Destinations {
+		cluster := c.clusters[to.Cluster]
+		if cluster == nil {
+			return fmt.Errorf("listener %s: there is no cluster %s", l.Name, to.Cluster)
+		}
+		route, err := c.route(l.Source, cluster)
+		if err != nil {
+			return fmt.Errorf("cluster %s: %w", to.Cluster, err)
+		}
+		if l.Guarded() && !l.Kind.Datagrams() {
+			c.plane.guards.protect(route, l.Workloads)
+		}
+		key := l.Name + " " + to.Cluster
+		c.s.upstreams[key], d.reminded[key] = route, cmp.Or(before.reminded[key], &atomic.Int64{})
+		var names []target
+		for _, address := range to.Addresses {
+			names = append(names, target{address: netip.AddrPortFrom(address, proxy.AnyPort)})
+		}
+		if !to.Instance {
+			names = append(names, target{service: route.destination})
+		}
+		for _, t := range names {
+			if _, known := d.routes[t]; !known && !to.Instance {
+				d.routes[t] = ""
+			}
+			d.add(t, to.Ports, key)
+		}
+	}
+	c.s.directories[l.Name] = d
+	return nil
+}
+
+// onDemand asks the agent for destinations that the plan doesn't have yet, and holds their callers until it does.
+type onDemand struct {
+	plan  *activePlan
+	want  func(context.Context, proxy.Want) error // see Config.Want
+	tasks *sync.WaitGroup
+}
+
+// await returns the key in snapshot.upstreams of the route from a listener to a target. At the first use of a destination it tells the
+// agent, and blocks until a plan has it, for firstUseTimeout at most. The errors are fit to be shown to the caller.
+func (o *onDemand) await(ctx context.Context, listener string, t target) (string, error) {
+	if !t.address.IsValid() {
+		t.port = cmp.Or(t.port, httpPort)
+	}
+	s := o.plan.current()
+	if d := s.directories[listener]; d != nil && s.leaves[d.source] != nil {
+		if key, _ := d.find(t); key != "" {
+			o.remind(ctx, d, key, t)
+			return key, nil
+		}
+	}
+	return o.awaitFirst(ctx, listener, t)
+}
+
+func (o *onDemand) awaitFirst(ctx context.Context, listener string, t target) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, firstUseTimeout)
+	defer cancel()
+	for asked := false; ; {
+		s := o.plan.current()
+		d := s.directories[listener]
+		if d == nil {
+			return "", errNoListener
+		}
+		var slot chan<- struct{}
+		switch key, known := d.find(t); {
+		case known && key == "":
+			return "", errNoPort
+		case known && (s.leaves[d.source] != nil || ctx.Err() != nil): // a workload may be quicker than its certificate
+			return key, nil
+		case ctx.Err() != nil || o.want == nil:
+			return "", errNotTold
+		case !known && !asked:
+			slot = d.questions
+		}
+		select {
+		case slot <- struct{}{}:
+			err := o.want(ctx, d.want(t))
+			if <-d.questions; err != nil {
+				return "", err
+			}
+			asked = true
+		case <-s.replaced:
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (d *directory) want(t target) proxy.Want {
+	return proxy.Want{Source: flow.Service(d.source), Service: t.service, Address: t.address}
+}
+
+// remind keeps the agent from giving up a destination in favor of new ones. It does not block.
+func (o *onDemand) remind(ctx context.Context, d *directory, key string, t target) {
+	at, now := d.reminded[key], time.Now().Unix()
+	if last := at.Load(); o.want == nil || now-last < int64(remindEvery/time.Second) || !at.CompareAndSwap(last, now) {
+		return
+	}
+	want := d.want(t)
+	o.tasks.Go(func() {
+		ctx, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		_ = o.want(ctx, want) // if the agent gives it up, the next use is a first one
+	})
+}

@@ -1,0 +1,112 @@
+package dataplane
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// httpVersion is the version of HTTP on a connection.
+type httpVersion uint8
+
+const (
+	v1 httpVersion = 1
+	v2 httpVersion = 2
+)
+
+// inboundHandler forwards the requests of other proxies to the local application, if the policy allows.
+type inboundHandler struct {
+	p *Plane
+	v httpVersion
+}
+
+// Handle implements l7.Handler.
+func (h inboundHandler) Handle(ex *l7.Exchange) l7.Response {
+	c, _ := ex.Conn.User.(*connection) // as serveMesh has set it
+	r := h.p.begin(c, ex, h.v)
+	in := r.ask(h.p)
+	if in == nil {
+		// With this reason, older proxies try another instance, too.
+		return r.refuse(&l7.Error{Reason: l7.ConnectFailed, Detail: "the instance has left", Err: errUnknownName})
+	}
+	r.edge, r.target = c.edge, in.Service
+	ex.Record.Destination, ex.Record.Endpoint = in.destination, in.Instance
+	ex.Record.Rule = r.decision.Rule
+	h.p.telemetry.decided(context.Background(), c, in.destination, r.decision)
+	c.observeInbound(&r.subject, in, &r.forPolicy)
+	if !r.decision.Allowed {
+		return r.refuse(r.denial(in))
+	}
+	if plainUpgrade(ex.Upgrade) && !slices.ContainsFunc(in.AcceptUpgrades, func(u string) bool { return strings.EqualFold(u, ex.Upgrade) }) {
+		return r.refuse(&l7.Error{Reason: l7.UpgradeRefused})
+	}
+	if err := r.cutSlashes(); err != nil {
+		return r.refuse(err)
+	}
+	if err := h.p.pressure.shed(); err != nil {
+		return r.refuse(err)
+	}
+	if in.limits != nil {
+		if err := h.p.rateLimits.admitRequest(r, in); err != nil {
+			return r.refuse(err)
+		}
+	}
+	if in.Egress {
+		return r.toOutside(in)
+	}
+	return r.toApp(in)
+}
+
+// plainUpgrade reports whether a protocol is one that only HTTP/1.1 can switch to, and that a port has to accept explicitly.
+func plainUpgrade(protocol string) bool {
+	return protocol != "" && protocol != catalog.UpgradeWebSocket
+}
+
+// outboundHandler forwards the requests of a local application to the mesh.
+type outboundHandler struct {
+	p *Plane
+	v httpVersion
+}
+
+// Handle implements l7.Handler.
+func (h outboundHandler) Handle(ex *l7.Exchange) l7.Response {
+	c, _ := ex.Conn.User.(*connection) // as serveUpstreamHTTP has set it
+	if c.forwarder != nil {
+		return c.forwarder.handle(ex, h.v)
+	}
+	return h.route(c, ex)
+}
+
+func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
+	r := h.p.begin(c, ex, h.v)
+	route := c.routeOf(h.p.plan.current())
+	if route == nil || !route.http && !route.auto || route.source != ex.Conn.Source {
+		// The listener has changed so much that it needs new connections.
+		c.drain()
+		return r.refuse(&l7.Error{Reason: l7.NoRoute, Detail: "the upstream was changed; connect again"})
+	}
+	ex.Record.Destination = route.destination
+	if c.destination != route.destination { // the listener leads elsewhere since this connection was accepted
+		c.follow(route)
+	}
+	r.edge, r.target = c.edge, c.target
+	if route.cluster.Denied != "" {
+		c.observeDenied(route, r)
+		return r.refuse(c.denied(route))
+	}
+	if c.cluster != route.cluster.Name { // it was refused until now
+		c.follow(route)
+	}
+	if err := h.p.pressure.shed(); err != nil {
+		return r.refuse(err)
+	}
+	if r.opaque && route.router.ReadsPaths() {
+		return r.refuse(ex.Request.RefuseOpaque("the route has rules about paths"))
+	}
+	r.routing.route = route
+	r.response = r.outbound.forward()
+	return r
+}

@@ -1,0 +1,106 @@
+package dataplane
+
+import (
+	"errors"
+	"time"
+
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// errNoEndpoint means that no endpoint is left to connect to.
+var errNoEndpoint = errors.New("no instance is left to try")
+
+// balanceStage picks the instance for one attempt, and tells the balancer how that went.
+type balanceStage struct {
+	link
+	from     *balancer
+	index    int
+	latency  time.Duration
+	reported bool
+	waited   bool // for the body: the time of the head is not the present any more
+}
+
+func (s *balanceStage) forward() l7.Response {
+	r := s.r
+	r.try = attempt{}
+	if err := s.pick(); err != nil {
+		r.try.noteError(err, r.grpc)
+		return r.fail(err)
+	}
+	r.attempts++
+	r.ex.Record.Endpoint = r.try.endpoint.key.Instance
+	r.ex.Deadline = earlier(r.times.first(), after(r.routing.now, r.routing.to.Timeouts.PerTry))
+	s.Response = s.pass()
+	return s
+}
+
+func (s *balanceStage) pick() *l7.Error {
+	r, to := s.r, s.r.routing.to
+	switch {
+	case to.cluster.Denied != "":
+		return &l7.Error{Reason: l7.Denied, Detail: to.cluster.Denied}
+	case to.cluster.Protocol.Opaque():
+		return &l7.Error{Reason: l7.NoHealthyInstance, Detail: "the route leads to " + to.labels[1] + ", whose port is declared " + string(to.cluster.Protocol)}
+	case plainUpgrade(r.ex.Upgrade) && to.shares(r.version) && !to.cluster.Upgrade:
+		return &l7.Error{Reason: l7.UpgradeRefused, Detail: "the destination speaks HTTP/2, which has no such upgrades"}
+	case passed(r.times.first(), r.routing.now):
+		return &l7.Error{Reason: l7.Timeout, Err: errTooLate}
+	}
+	switch r.try.endpoint, s.index = r.routing.pick(false); {
+	case s.index == balance.Full:
+		return to.overflowed(capPerInstance)
+	case s.index == balance.None && to.subset != "":
+		return &l7.Error{Reason: l7.NoHealthyInstance, Detail: "in the subset " + to.subset, Err: errNoEndpoint}
+	case s.index == balance.None:
+		return &l7.Error{Reason: l7.NoHealthyInstance, Err: errNoEndpoint}
+	}
+	s.from, s.reported, s.waited, r.try.zone = to.balancer, false, false, to.zones[s.index]
+	return nil
+}
+
+// Head implements l7.Response. A body of known length has to arrive before it is a success, and gRPC has its status at the end.
+func (s *balanceStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	head, err := s.Response.Head(w)
+	if pending(err) || err == nil && !final(head) {
+		return head, err
+	}
+	try := &s.r.try
+	s.latency = try.answered.Sub(s.r.routing.now)
+	if err != nil || try.failed() || head.NoBody || head.Length <= 0 && !s.r.grpc {
+		s.report(try.answered)
+	}
+	return head, err
+}
+
+// Next implements l7.Body. A stream of gRPC may go on for days, so its first message is a success. Time that is over in a body is no fault
+// of the instance: the client may be the slow one.
+func (s *balanceStage) Next(limit int, w l7.Waker) ([]byte, error) {
+	part, err := s.Response.Next(limit, w)
+	if broken(err) && s.r.try.reason != l7.Timeout || !s.reported && (complete(err) || err == nil && s.r.grpc) {
+		now := s.r.try.answered
+		if s.waited || w == nil {
+			now = time.Now()
+		}
+		s.report(now)
+	}
+	s.waited = true
+	return part, err
+}
+
+func (s *balanceStage) report(now time.Time) {
+	s.reported = true
+	if result, ok := s.r.try.result(); ok && !s.r.outsiderGaveUp(now) && !s.r.failedOutside(result) {
+		o := balance.Outcome{Result: result, Now: now, Latency: s.latency, RetryAfter: max(s.r.try.pushback, 0)}
+		s.from.report(s.index, o)
+		s.r.routing.to.failover.note(s.r.routing.to, o)
+	}
+}
+
+// Close implements l7.Response.
+func (s *balanceStage) Close() {
+	s.link.Close()
+	s.r.plane.telemetry.flows.countAttempt(s.r)
+	s.from.endpoints[s.index].state.End()
+	s.from = nil
+}

@@ -1,0 +1,119 @@
+package dataplane
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// sender is the last stage of either list: it has the call of a pool.
+type sender struct{ link }
+
+func (s *sender) send(up l7.Upstream) {
+	r := s.r
+	if !r.ex.Deadline.IsZero() {
+		r.announce(r.routing.now)
+		r.ex.Sender = s
+	}
+	r.try.call, r.try.began = up.Forward(r.ex), r.routing.now
+	s.Response = r.try.call
+	r.waitFor(r.try.call)
+}
+
+// Connected is for l7.Exchange.Sender: the time that a connection took is gone, too.
+func (s *sender) Connected() { s.r.announce(time.Now()) }
+
+// announce writes what is left of the deadlines into the head.
+func (r *request) announce(now time.Time) {
+	if !r.times.own.IsZero() { // the time-outs of the mesh stay out of it: they end when a stream begins, and this one would not
+		r.setTimeout(fieldTimeout, r.times.own.Sub(now))
+	}
+	if r.in == nil && !r.ex.Deadline.IsZero() {
+		r.setTimeout(l7.FieldTimeout, r.ex.Deadline.Sub(now))
+	}
+}
+
+func (r *request) setTimeout(name string, left time.Duration) {
+	from := len(r.scratch)
+	r.scratch = appendTimeout(r.scratch, max(left, 0))
+	r.ex.Request.Fields.Set(bytesOf(name), r.scratch[from:])
+}
+
+// Close implements l7.Response.
+func (s *sender) Close() {
+	r := s.r
+	if r.plane.telemetry.access.Enabled() {
+		r.try.dialed = r.try.call.Dialed()
+	}
+	r.try.call = nil
+	r.waitFor(nil)
+	s.link.Close()
+}
+
+// callStage sends one attempt to the destination's proxy, and notes what comes back.
+type callStage struct{ sender }
+
+func (s *callStage) forward() l7.Response {
+	r := s.r
+	fields := &r.ex.Request.Fields
+	if r.attempts > 1 { // this attempt may have another destination, without a time-out
+		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldTimeout) })
+	}
+	if r.covered || r.parent.retries {
+		fields.Set(bytesOf(l7.FieldRetry), bytesOf("1"))
+	}
+	if override := r.routing.asked.Override; override != "" {
+		fields.Set(bytesOf(l7.FieldRoute), bytesOf(override))
+	}
+	if r.needs&withRules != 0 && r.routing.to.Action.RateLimit != nil {
+		r.nameRule()
+	}
+	s.send(r.try.endpoint.upstream(r.version, r.ex.Upgrade))
+	return s
+}
+
+// Head implements l7.Response.
+func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	head, err := s.Response.Head(w)
+	if pending(err) || err == nil && !final(head) {
+		return head, err
+	}
+	r := s.r
+	r.try.answered = r.routing.now.Add(time.Since(r.routing.now)) // one clock, where time.Now reads two
+	if err == nil {
+		r.try.noteHead(head, r.grpc)
+		return head, nil
+	}
+	failure := l7.AsError(err)
+	switch {
+	case errors.Is(err, errOverflow):
+		failure, r.try.local = r.routing.to.overflowed(capPending), true
+	case errors.Is(err, ca.ErrNoLeaf):
+		failure, r.try.local = &l7.Error{Reason: l7.NoLeaf, Err: err}, true
+	case failure.Reason == l7.ConnectFailed:
+		r.plane.telemetry.endpointFailed(context.Background(), r.try.endpoint, err)
+		if r.try.endpoint.key.relayed {
+			failure = &l7.Error{Reason: l7.ConnectFailed, Detail: "it is behind mesh gateways; run: meshctl peers", Err: failure.Err}
+		}
+	}
+	r.try.noteError(failure, r.grpc)
+	r.try.undelivered = !r.try.call.Sent()
+	r.try.local = r.try.local || r.isCanceled()
+	return nil, failure
+}
+
+// Next implements l7.Body.
+func (s *callStage) Next(limit int, w l7.Waker) ([]byte, error) {
+	part, err := s.Response.Next(limit, w)
+	if broken(err) {
+		s.r.try.noteError(l7.AsError(err), s.r.grpc)
+	} else if s.r.grpc && complete(err) {
+		s.r.try.noteStatus(s.Trailers())
+	}
+	return part, err
+}

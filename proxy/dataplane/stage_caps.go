@@ -1,0 +1,23 @@
+package dataplane
+
+import (
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// capsStage counts a request against the caps of its destination, until the request is closed.
+type capsStage struct{ link }
+
+func (s *capsStage) forward() l7.Response {
+	to := s.r.routing.to
+	if over := to.breaker.takeRequest(to.shares(s.r.version)); over != "" {
+		return s.r.fail(to.overflowed(over))
+	}
+	s.r.load = to.breaker.load
+	return s.pass()
+}
+
+// overflowed counts a request that a cap refuses, and returns its answer.
+func (d *destination) overflowed(limit string) *l7.Error {
+	d.overflow(limit)
+	return &l7.Error{Reason: l7.Overload, Detail: "the upstream's limit of " + limit}
+}

@@ -1,0 +1,91 @@
+package dataplane
+
+import (
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/http1"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// toApp forwards a request that the policy allows.
+func (r *request) toApp(in *inboundRoute) l7.Response {
+	r.times.end = r.times.own
+	if left, ok := parseTimeout(r.ex.Mesh.Timeout); ok {
+		r.times.answer = r.ex.Record.Start.Add(left)
+		// Once the caller has given up, it can't learn any more that the request is safe to repeat.
+		r.ex.ConnectBy = earlier(r.times.own, r.times.answer.Add(-left/4))
+	}
+	if passed(r.times.first(), r.routing.now) {
+		return r.refuse(&l7.Error{Reason: l7.Timeout, Err: errTooLate})
+	}
+	if !in.traffic.Follow {
+		r.times.answer = time.Time{}
+	}
+	if in.admission != nil {
+		more, err := in.admission.needs(r)
+		if err != nil {
+			return r.refuse(err)
+		}
+		r.needs |= more
+	}
+	r.in, r.ex.Deadline = in, r.times.first()
+	r.response = r.inbound.forward()
+	return r
+}
+
+// deliverStage hands a request to the local application.
+type deliverStage struct{ sender }
+
+func (s *deliverStage) forward() l7.Response {
+	r := s.r
+	r.addCaller(r.in)
+	r.addSource(r.in)
+	if r.ex.Mesh.Mirror {
+		r.mirrored = true
+		r.ex.Request.Fields.Add(bytesOf(l7.FieldMirror), bytesOf("1"))
+	}
+	if r.in.app.outside != nil {
+		r.in.app.outside.prepare(&r.ex.Request)
+	}
+	var up l7.Upstream
+	up, r.blocking = r.in.upstream(r.version)
+	s.send(up)
+	return s
+}
+
+// withCause tells a caller why an outside host can't be reached, as the refusal of a tunnel does. The usual advice is about instances.
+func withCause(err error) error {
+	if e := l7.AsError(err); e.Reason == l7.ConnectFailed && e.Err != nil {
+		return &l7.Error{Reason: e.Reason, Err: e.Err, Detail: cut(e.Err.Error(), flow.MaxCause)}
+	}
+	return err
+}
+
+// Head implements l7.Response.
+func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	head, err := s.Response.Head(w)
+	if pending(err) {
+		return nil, err
+	}
+	r := s.r
+	if r.plane.telemetry.access.Enabled() {
+		r.try.answered = time.Now()
+	}
+	if err != nil {
+		if r.ex.Undelivered = !r.try.call.Sent(); r.in.Egress {
+			err = withCause(err)
+		}
+		return nil, err
+	}
+	if _, marked := head.Fields.Known(http1.MeshHeader); marked { // the caller would take it for the word of this proxy
+		all := len(head.Fields)
+		head.Fields = slices.DeleteFunc(head.Fields, func(f http1.Field) bool { return f.ID == http1.MeshHeader })
+		r.plane.telemetry.traffic.Stripped.WithLabelValues("response").Add(float64(all - len(head.Fields)))
+	}
+	if final(head) {
+		r.extend(r.times.end) // only the caller's proxy knows which of its time-outs still hold
+	}
+	return head, nil
+}

@@ -1,0 +1,292 @@
+package dataplane
+
+import (
+	"errors"
+	"math/rand/v2"
+	"time"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// maxPushback is the longest that a request without a deadline waits because an instance says so. Beyond it the client gets that answer.
+const maxPushback = 10 * time.Second
+
+// Why an attempt was repeated, and why a failure was not. The texts are in metrics and in the access log.
+const (
+	retryUndelivered = "undelivered"
+	retryByRule      = "rule"
+
+	whyAttempts  = "attempts"
+	whyBody      = "body-too-large"
+	whyBudget    = "budget"
+	whyDeadline  = "deadline"
+	whyInstances = "no-instance-left"
+	whyMethod    = "method"
+	whyPushback  = "pushback"
+	whyRetried   = "retried-below"
+)
+
+// retryStage repeats a request: always if no application got it, and otherwise by the rule of its destination.
+type retryStage struct {
+	link
+	retryState
+	body l7.Replay
+}
+
+type retryState struct {
+	replaying bool // the request's body is retryStage.body
+	delivered int  // attempts that an application may have got
+	continued bool // the client has got a 100
+	pause     *pause
+
+	held     *l7.ResponseHead // until the first of its body shows whether it is a failure
+	hold     *hold            // if that of gRPC has to wait
+	first    []byte
+	firstErr error
+}
+
+func (s *retryStage) forward() l7.Response {
+	r := s.r
+	r.routing.to.breaker.budget.Deposit(r.routing.now)
+	r.covered = r.routing.to.Retries.Attempts > 1 && r.routing.to.Retries.Covers(&r.routing.asked)
+	if r.ex.Body != nil && r.ex.Upgrade == "" { // that of an upgrade is not read before the response
+		s.body.Begin(r.ex.Body, r.ex.Request.Length)
+		r.ex.Body, s.replaying = &s.body, true
+	}
+	s.Response = s.pass()
+	return s
+}
+
+// Head implements l7.Response.
+func (s *retryStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	for {
+		if err := s.resume(w); err != nil {
+			return nil, err
+		}
+		head, err := s.outcome(w)
+		if pending(err) {
+			return nil, err
+		}
+		if err == nil && !final(head) {
+			s.continued = s.continued || head.Status == 100
+			return head, nil
+		}
+		wait, again := s.decide()
+		if !again {
+			if s.replaying {
+				s.body.Forget()
+			}
+			return head, err
+		}
+		s.abandon(err == nil)
+		if wait > 0 {
+			s.pause = s.r.pause(wait)
+		}
+	}
+}
+
+// resume begins the next attempt after its back-off, if none runs.
+func (s *retryStage) resume(w l7.Waker) error {
+	if s.pause != nil {
+		if err := s.pause.wait(w); err != nil {
+			return err
+		}
+		s.pause.stop()
+		s.pause = nil
+	}
+	if s.Response == nil {
+		s.r.routing.now = time.Now()
+		s.Response = s.pass()
+	}
+	return nil
+}
+
+// outcome is Head of the attempt, but it holds back a head that may yet turn out to be that of a failure.
+func (s *retryStage) outcome(w l7.Waker) (*l7.ResponseHead, error) {
+	if s.held == nil {
+		head, err := s.Response.Head(w)
+		if err != nil || !s.r.covered || !s.holds(head) {
+			return head, err
+		}
+		s.held = head
+		s.r.extend(s.r.times.first()) // per_try ends with the head
+	}
+	head := s.held
+	switch part, err := s.firstPart(w); {
+	case errors.Is(err, errHoldOver):
+		s.held = nil
+	case pending(err) || broken(err):
+		return nil, err
+	default:
+		s.first, s.firstErr = part, err
+	}
+	return head, nil
+}
+
+// firstPart is Next for a head that is held.
+func (s *retryStage) firstPart(w l7.Waker) ([]byte, error) {
+	if !s.r.grpc {
+		return s.Response.Next(l7.MaxReplay, w)
+	}
+	if s.hold == nil {
+		switch part, err := s.Response.Next(l7.MaxReplay, l7.DontWait{}); {
+		case !pending(err):
+			return part, err
+		case s.r.try.call.Blocking(): // gRPC-Web over HTTP/1, which has no status in trailers
+			return nil, errHoldOver
+		}
+		s.hold = startHold()
+	}
+	return s.hold.next(s.Response, w)
+}
+
+// holds leaves out streams of HTTP, and clients that still send: they may wait for the head before they go on.
+func (s *retryStage) holds(head *l7.ResponseHead) bool {
+	r := s.r
+	switch rule := &r.routing.to.Retries; {
+	case head.Status < 200 || head.NoBody || r.try.failed() || s.replaying && !s.body.Complete():
+		return false
+	case r.grpc:
+		return rule.AnyGRPC()
+	default:
+		return head.Length > 0 && (rule.Reset || rule.OnStatus(l7.UpstreamReset.Status()))
+	}
+}
+
+// decide reports whether the attempt that has ended is repeated, and after what time.
+func (s *retryStage) decide() (wait time.Duration, again bool) {
+	r := s.r
+	if !r.try.failed() {
+		return 0, false
+	}
+	r.routing.now = time.Now()
+	cause := retryUndelivered
+	switch {
+	case r.try.elsewhere():
+		r.why = s.moveOn()
+	case r.try.matches(&r.routing.to.Retries):
+		cause = retryByRule
+		wait, r.why = s.byRule()
+	default:
+		cause = ""
+	}
+	if cause != "" && r.why == "" {
+		r.routing.count(r.plane.telemetry.traffic.Retries, cause)
+		return wait, true
+	}
+	if r.why != "" {
+		r.routing.count(r.plane.telemetry.traffic.NotRetried, r.why)
+	}
+	// If callers above tried again where the budget says no, it would bound nothing.
+	if r.try.retried || s.delivered > 1 || r.why == whyBudget || r.why == whyPushback || r.why == whyInstances {
+		r.markParent()
+	}
+	return 0, false
+}
+
+// obstacle returns why no retry of any kind can begin after a wait, or "".
+func (s *retryStage) obstacle(wait time.Duration) string {
+	switch {
+	case passed(s.r.times.first(), s.r.routing.now.Add(wait)):
+		return whyDeadline
+	case s.replaying && !s.body.Hold():
+		return whyBody
+	default:
+		return ""
+	}
+}
+
+// moveOn decides about a request that no application got. That made no work for anybody, so it needs neither back-off nor budget, unless
+// the reason is that there is too much work.
+func (s *retryStage) moveOn() (why string) {
+	w, try := &s.r.routing, &s.r.try
+	switch why = s.obstacle(0); {
+	case why != "":
+		return why
+	case try.reason == l7.Overload && !w.to.breaker.mayRetry(w.now):
+		return whyBudget
+	case !w.moveOn(try.vouched, s.delivered == 0 && try.reason != l7.Overload):
+		return whyInstances
+	default:
+		s.r.covered = w.to.Retries.Covers(&w.asked)
+		return ""
+	}
+}
+
+// byRule decides about a failure that the rule names.
+func (s *retryStage) byRule() (wait time.Duration, why string) {
+	r := s.r
+	rule := &r.routing.to.Retries
+	s.delivered++
+	wait = backoff(rule.Backoff, s.delivered)
+	if r.try.pushedBack {
+		wait = r.try.pushback
+	}
+	switch {
+	case s.delivered >= rule.Attempts:
+		return 0, whyAttempts
+	case !r.covered:
+		return 0, whyMethod
+	case r.try.retried:
+		return 0, whyRetried
+	case r.try.pushedBack && (wait < 0 || wait > maxPushback && earlier(r.times.own, r.times.answer).IsZero()): // max_stream says nothing about patience
+		return 0, whyPushback
+	}
+	if why = s.obstacle(wait); why == "" && !r.routing.to.breaker.mayRetry(r.routing.now) {
+		why = whyBudget
+	}
+	return wait, why
+}
+
+// backoff returns a random wait before the n-th retry, in the upper half of a limit that doubles each time.
+func backoff(bounds traffic.Range, n int) time.Duration {
+	limit := bounds.Min
+	for ; n > 1 && limit < bounds.Max; n-- {
+		limit *= 2
+	}
+	limit = min(limit, bounds.Max)
+	return limit - rand.N(max(limit/2, 1)) //nolint:gosec // no secrecy needed
+}
+
+// abandon ends an attempt that another replaces.
+func (s *retryStage) abandon(answered bool) {
+	for n := 0; answered && n < 4; n++ { // if all of the answer is here, its connection can be used again
+		_, err := s.Response.Next(l7.MaxReplay, l7.DontWait{})
+		answered = err == nil
+	}
+	s.link.Close()
+	s.hold.stop()
+	s.held, s.hold, s.first, s.firstErr = nil, nil, nil, nil
+	if s.continued { // some clients take a second 100 for the response
+		s.r.ex.ExpectContinue = false
+	}
+	if s.replaying {
+		s.body.Rewind()
+	}
+	s.r.ex.Record.Retried = true
+}
+
+// Next implements l7.Body.
+func (s *retryStage) Next(limit int, w l7.Waker) ([]byte, error) {
+	if s.held == nil {
+		return s.Response.Next(limit, w)
+	}
+	part := s.first[:min(len(s.first), limit)]
+	if s.first = s.first[len(part):]; len(s.first) > 0 {
+		return part, nil
+	}
+	s.held = nil
+	return part, s.firstErr
+}
+
+// Close implements l7.Response.
+func (s *retryStage) Close() {
+	s.pause.stop()
+	s.hold.stop()
+	s.link.Close()
+	if s.replaying {
+		s.body.End()
+	}
+	s.retryState = retryState{}
+}

@@ -1,0 +1,170 @@
+package dataplane
+
+import (
+	"cmp"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// maxRefusals bounds the instances that may turn one request or session away. Limits.Attempts is for the costly ones among them:
+// a connection that fails takes time, and an application that went away under a request may have died of it.
+const maxRefusals = 8
+
+// routeState tracks the routing of one request or TCP session: its current destination, and the instances that were already tried.
+type routeState struct {
+	route *upstreamRoute
+	asked traffic.Request
+	now   time.Time // when the attempt began
+	to    *destination
+	why   traffic.Reason
+	hash  uint64
+
+	tried   []int // instances of to
+	refused []int // those of them that did not get it
+	costly  int   // see maxRefusals
+	spent   []int // targets whose instances have all refused
+}
+
+// reset drops every reference, but keeps the memory.
+func (w *routeState) reset() {
+	*w = routeState{tried: w.tried[:0], refused: w.refused[:0], spent: w.spent[:0]}
+}
+
+// Usable implements traffic.Health. An instance whose ejection is over counts, or nothing would ever probe it.
+func (w *routeState) Usable(target int) bool {
+	return !slices.Contains(w.spent, target) &&
+		slices.ContainsFunc(w.route.targets[target].endpoints, func(e *endpoint) bool { return !e.state.Out(w.now) })
+}
+
+// decide draws the destination. It reports false if only spent ones are left.
+func (w *routeState) decide() bool {
+	choice, why := w.route.router.Decide(&w.asked, w)
+	to := w.route.choices[choice.ID]
+	if to.failover != nil && why != traffic.ByRedirect && why != traffic.ByOverride && !choice.Action.Strict {
+		if far, reason := to.failover.divert(w); far != nil {
+			to, why = far, reason
+		}
+	}
+	if slices.Contains(w.spent, to.Target) {
+		return false
+	}
+	w.to, w.why, w.hash = to, why, 0
+	w.tried, w.refused, w.costly = w.tried[:0], w.refused[:0], 0
+	if choice.Balance.Hashes() {
+		if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
+			w.hash = max(hash, 1)
+		}
+	}
+	if why == traffic.BySpill || why == traffic.ByFailover || to.Choice != choice {
+		w.diverted()
+	}
+	return true
+}
+
+// diverted counts traffic that goes elsewhere than its route wants, and logs the first of it under each plan.
+func (w *routeState) diverted() {
+	t := w.to.telemetry
+	w.count(t.traffic.Diverted, string(w.why))
+	if !w.to.told.Swap(true) {
+		t.log.Warn("a destination of a route has no instance: another gets its traffic", slog.String("cluster", w.route.cluster.Name),
+			slog.String("to", w.to.cluster.Name), slog.String("subset", w.to.subset), slog.String("reason", string(w.why)))
+	}
+}
+
+// count counts an event of the destination.
+func (w *routeState) count(events *prometheus.CounterVec, what string) {
+	events.WithLabelValues(w.to.labels[0], w.to.labels[1], w.to.labels[2], what).Inc()
+}
+
+// pick is balancer.pick. It returns to an instance only after all others in use, and never to one that has refused.
+func (w *routeState) pick(session bool) (*endpoint, int) {
+	if len(w.tried) > len(w.refused) && !w.untried() {
+		last := w.tried[len(w.tried)-1]
+		if w.tried = append(append(w.tried[:0], w.refused...), last); !w.untried() {
+			w.tried = w.tried[:len(w.refused)]
+		}
+	}
+	e, i := w.to.pick(balance.Request{Now: w.now, Tried: w.tried, Hash: w.hash, Session: session})
+	if e != nil {
+		w.tried = append(w.tried, i)
+	}
+	return e, i
+}
+
+// untried reports whether an instance is left that is not ejected.
+func (w *routeState) untried() bool {
+	for i, e := range w.to.endpoints {
+		if !slices.Contains(w.tried, i) && !e.state.Out(w.now) {
+			return true
+		}
+	}
+	return false
+}
+
+// moveOn notes that the last instance did not get the request, and reports whether another can be picked. A destination whose instances
+// all refuse is as good as empty, so with mayLeave the route decides again without it.
+func (w *routeState) moveOn(cheap, mayLeave bool) bool {
+	w.refused = append(w.refused, w.tried[len(w.tried)-1])
+	if !cheap {
+		w.costly++
+	}
+	if len(w.refused) < min(len(w.to.endpoints), maxRefusals) && w.costly < w.to.attempts {
+		return true
+	}
+	w.spent = append(w.spent, w.to.Target)
+	return mayLeave && w.decide()
+}
+
+// credit makes the service that gets the traffic the one in metrics and records.
+func (w *routeState) credit(s *subject) {
+	to := w.to
+	if to.cluster.Service == s.target {
+		return
+	}
+	if to.edge.Load() == nil {
+		to.edge.Store(to.telemetry.edge(flow.Outbound, w.route.source, to.cluster.Service))
+	}
+	s.edge, s.target = to.edge.Load(), to.cluster.Service
+}
+
+// routeStage matches a request against the rules of its route, and chooses the destination.
+type routeStage struct{ link }
+
+func (s *routeStage) forward() l7.Response {
+	r := s.r
+	head, w := &r.ex.Request, &r.routing
+	r.inherit()
+	r.headers.set(r.ex)
+	w.now = time.Now()
+	w.asked = traffic.Request{
+		Method: view(head.Method), Host: view(head.Authority), Path: head.PolicyPath, Query: view(head.RawQuery), Headers: &r.headers,
+	}
+	if w.route.needs&withRules != 0 {
+		w.asked.Random = random()
+	}
+	stripped := r.ex.Mesh.Count
+	if w.route.cluster.Traffic.Override {
+		w.asked.Override = cmp.Or(view(r.ex.Mesh.Route), r.parent.override)
+		stripped -= min(len(r.ex.Mesh.Route), 1)
+	}
+	if stripped > 0 {
+		r.plane.telemetry.traffic.Stripped.WithLabelValues("request").Add(float64(stripped))
+	}
+	w.decide()
+	r.blocking, r.needs = w.route.blocks[r.version], r.needs|w.route.needs
+	if r.grpc || r.parent.id != 0 {
+		r.needs |= withTimeouts
+	}
+	return s.pass()
+}
+
+func random() uint64 { return rand.Uint64() } //nolint:gosec // ChaCha8, seeded by the kernel

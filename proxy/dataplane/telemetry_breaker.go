@@ -1,0 +1,78 @@
+package dataplane
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/meshd/meshd/proxy/balance"
+)
+
+// warnAgain is how long a limit that was nearly reached is not logged again.
+const warnAgain = time.Hour
+
+// warnOfLimits logs the limits of which 80 % were in use since the last call.
+func (t *telemetry) warnOfLimits(ctx context.Context, now time.Time) {
+	for key, b := range t.plan.current().breakers {
+		b.nearly.Range(func(limit, value any) bool {
+			if logged, ok := value.(time.Time); !ok {
+				b.nearly.Store(limit, now)
+				t.log.LogAttrs(ctx, slog.LevelWarn, "80 % of a limit are in use; above it, calls are refused",
+					slog.String("cluster", key.Cluster), slog.Any("limit", limit))
+			} else if now.Sub(logged) > warnAgain {
+				b.nearly.Delete(limit)
+			}
+			return true
+		})
+	}
+}
+
+// limitCollector makes the series of the limits of all clusters that have endpoints, and of their use.
+type limitCollector struct {
+	used, limit *prometheus.Desc
+	current     func() *snapshot
+}
+
+func newLimitCollector(current func() *snapshot) *limitCollector {
+	labels := []string{"source", "destination", "port", "limit"}
+	return &limitCollector{
+		current: current,
+		used:    prometheus.NewDesc("mesh_upstream_limit_used", "How much of a limit of an upstream is in use.", labels, nil),
+		limit:   prometheus.NewDesc("mesh_upstream_limit", "A limit of an upstream.", labels, nil),
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (c *limitCollector) Describe(out chan<- *prometheus.Desc) {
+	out <- c.used
+	out <- c.limit
+}
+
+// Collect implements prometheus.Collector.
+func (c *limitCollector) Collect(out chan<- prometheus.Metric) {
+	s, busiest := c.current(), map[[3]string]*endpoint{}
+	for _, e := range s.endpoints {
+		if labels := [3]string(e.labels()); busiest[labels] == nil || e.state.Outstanding() > busiest[labels].state.Outstanding() {
+			busiest[labels] = e
+		}
+	}
+	for labels, e := range busiest {
+		b := s.breakers[balance.Key{Generation: e.key.Generation, Cluster: e.key.Cluster}]
+		emit := func(name string, used int64, limit int) {
+			out <- prometheus.MustNewConstMetric(c.used, prometheus.GaugeValue, float64(used), labels[0], labels[1], labels[2], name)
+			out <- prometheus.MustNewConstMetric(c.limit, prometheus.GaugeValue, float64(limit), labels[0], labels[1], labels[2], name)
+		}
+		requests, connections := b.requests.Load(), b.sessions.Load()
+		if b.unshared.Load() {
+			connections = max(connections, requests)
+		}
+		retries, budget := b.budget.Use(time.Now(), b.allowance)
+		emit(capConnections, connections, b.limits.Connections)
+		emit(capPending, b.pending.Load(), b.limits.Pending)
+		emit(capRequests, requests, b.limits.Requests)
+		emit(capPerInstance, min(requests, e.state.Outstanding()), b.perInstance)
+		emit(capRetries, int64(retries), budget)
+	}
+}

@@ -1,0 +1,243 @@
+package dataplane
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/meter"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/proxy/l7"
+)
+
+// openEvery is after how many sweeps the calls that are still open count as used.
+const openEvery = 60
+
+// flowCounter counts requests, sessions and attempts for the traffic history.
+type flowCounter struct {
+	log   *slog.Logger
+	plan  *activePlan
+	meter *meter.Meter
+}
+
+// endpointMeters are where the traffic to an endpoint is counted.
+type endpointMeters struct{ calls, attempts meter.Ref }
+
+func (f *flowCounter) callsTo(e *endpoint) *meter.Edge {
+	if edge := e.meters.calls.Load(); edge != nil {
+		return edge
+	}
+	return e.meters.calls.Store(f.meter.Edge(meter.Link{Source: e.key.source, Destination: e.key.service, Port: e.port}))
+}
+
+func (f *flowCounter) attemptsAt(e *endpoint) *meter.Edge {
+	if edge := e.meters.attempts.Load(); edge != nil {
+		return edge
+	}
+	return e.meters.attempts.Store(f.meter.Edge(meter.Link{Source: e.key.source, Destination: e.key.service, Node: e.key.Node, Instance: e.key.Instance}))
+}
+
+// callsOn returns the counters of a connection whose destination and port stay the same: an inbound one, or a TCP session.
+func (f *flowCounter) callsOn(c *connection) *meter.Edge {
+	if edge := c.calls.Load(); edge != nil {
+		return edge
+	}
+	return c.calls.Store(f.meter.Edge(meter.Link{Source: c.source, Destination: c.target, Port: c.port}))
+}
+
+// unsent returns the counters of an outbound call for which no instance was picked. to may be nil.
+func (f *flowCounter) unsent(c *connection, to *destination, link meter.Link, o *meter.Outcome) *meter.Edge {
+	o.Side = tally.Unsent
+	if to != nil {
+		link.Destination, link.Port = to.cluster.Service, to.cluster.Port
+	} else if route := f.plan.current().upstreams[c.listener]; route != nil {
+		link.Port = route.cluster.Port
+		if o.Decision == flow.Denied && route.guard != nil && c.owner.admitted.Load() == nil {
+			o.Decision = flow.Refused // it was not the service that called, so no intention should follow from it
+		}
+	}
+	return f.meter.Edge(link)
+}
+
+// observation returns what an intention that is not enforced says.
+func (s *subject) observation() flow.Observation { return observationOf(s.observed) }
+
+func observationOf(o intentions.Observation) flow.Observation {
+	return flow.Observation{Would: string(o.Would), Intention: o.Intention, Reason: string(o.Reason), Version: o.Version}
+}
+
+// countRequest counts a request that is over, and had a destination.
+func (f *flowCounter) countRequest(direction flow.Direction, rec *l7.Record, r *request) {
+	o := meter.Outcome{Method: view(rec.Method), Upgrade: rec.Upgrade, Decision: flow.Passed}
+	if r.observed.Would != "" {
+		o.Observation = r.observation()
+	}
+	o.Class = uint8(r.class(rec.Status)) //nolint:gosec // below flow.Classes
+	if rec.Reason != l7.None || r.try.far {
+		r.judge(direction, rec.Reason, &o)
+	}
+	var edge *meter.Edge
+	switch {
+	case direction == flow.Inbound:
+		edge = f.callsOn(r.conn)
+	case r.try.endpoint == nil:
+		edge = f.unsent(r.conn, r.routing.to, meter.Link{Source: rec.Source, Destination: r.target}, &o)
+	case r.try.began.IsZero() || r.try.undelivered && !r.try.far:
+		edge, o.Side = f.callsTo(r.try.endpoint), tally.Unsent
+	default:
+		edge, o.Side = f.callsTo(r.try.endpoint), tally.Sent
+	}
+	if o.Side == tally.Unsent && o.Decision == flow.Passed {
+		o.Decision = flow.Failed // such as a redirect of a route
+	}
+	path := view(rec.Path)
+	if r.opaque {
+		path = "" // a rule that is made of a template would refuse it
+	}
+	counter := edge.Request(path, r.grpc, &o)
+	if r.mirrored { // it needs an intention, but the original was counted
+		counter.Use()
+		return
+	}
+	counter.Detours(r.attempts-1, r.injected)
+	counter.Request(rec.Duration)
+}
+
+// judge completes the outcome of a request that one of the two proxies has ended.
+func (r *request) judge(direction flow.Direction, reason l7.Reason, o *meter.Outcome) {
+	if reason == l7.None {
+		reason = r.try.reason
+	}
+	verdict := verdictOf(reason)
+	switch {
+	case r.decision.Reason == intentions.ReasonPath: // its answer is that of a bad request
+		o.Decision = flow.Denied
+	case verdict == flow.Denied || verdict == flow.Limited:
+		o.Decision = verdict
+	case direction == flow.Outbound && r.try.reason != l7.None:
+		o.Decision = flow.Failed // only the destination knows what its policy has said
+	}
+	if verdict == flow.Failed && o.Class > 1 && o.Class < 4 && reason.Status() >= 500 {
+		o.Class = 5 // it broke after a good head
+	}
+}
+
+// countAttempt holds an attempt that is over against its instance.
+func (f *flowCounter) countAttempt(r *request) {
+	try := &r.try
+	if try.began.IsZero() || r.mirrored { // an injected fault took its place, or it is a copy
+		return
+	}
+	o := meter.Outcome{Side: tally.Attempt, Class: 2, Decision: verdictOf(try.reason)}
+	switch {
+	case try.local && o.Decision == flow.Failed && try.reason != l7.Timeout:
+		return
+	case !try.headed && o.Decision == flow.Passed:
+		o.Class = 0 // the client has given up
+	case try.reason != l7.None && o.Decision != flow.Failed: // refused on purpose, or left by the client in its body
+	case try.status >= 500 || serverFault(try.code):
+		o.Class = 5
+	}
+	end := try.answered
+	if end.IsZero() {
+		end = time.Now()
+	}
+	f.attemptsAt(try.endpoint).Counter(&o).Request(end.Sub(try.began))
+}
+
+// countDial holds an attempt to open a TCP session against its instance.
+func (f *flowCounter) countDial(c *connection, e *endpoint, err error) {
+	c.turnedAway = errors.Is(err, errTurnedAway)
+	o := meter.Outcome{Side: tally.Attempt, Decision: flow.Passed}
+	if err != nil {
+		if isOurFault(err) {
+			return
+		}
+		o.Class = 5
+	}
+	f.attemptsAt(e).Counter(&o).Session()
+}
+
+// countSession counts a TCP session that opens, or a connection that is refused.
+func (f *flowCounter) countSession(c *connection, verdict flow.Verdict) {
+	if c.target.IsZero() {
+		return
+	}
+	o := meter.Outcome{Decision: verdict, Observation: c.observation()}
+	if verdict == flow.Failed {
+		if o.Class = 5; c.decision.Allowed {
+			o.Decision = flow.Passed
+		}
+	}
+	switch {
+	case c.direction == flow.Inbound:
+	case verdict == flow.Passed:
+		o.Side = tally.Sent
+	default:
+		edge := f.unsent(c, nil, meter.Link{Source: c.source, Destination: c.target}, &o)
+		if c.turnedAway {
+			o.Side = tally.Sent
+		}
+		edge.Counter(&o).Session()
+		return
+	}
+	f.callsOn(c).Counter(&o).Session()
+}
+
+func (f *flowCounter) countEjection(e *endpoint, reason string) {
+	f.attemptsAt(e).Counter(&meter.Outcome{Side: tally.Ejection, Reason: reason}).Use()
+}
+
+// countOpen notes the calls to this host that have not ended. A session or a stream may last for months, and needs its intention
+// all the time.
+func (f *flowCounter) countOpen(conns *connTable) {
+	for _, c := range conns.live.all() {
+		if c.direction != flow.Inbound {
+			continue
+		}
+		c.mu.Lock()
+		if c.spliced {
+			f.callsOn(c).Counter(&meter.Outcome{Decision: flow.Passed, Observation: observationOf(c.observeOpen(nil))}).Use()
+		}
+		for r := c.requests; r != nil; r = r.after {
+			// A young one will be counted soon, when it is known whether its path exists.
+			if !r.passed.Load() || r.refused || time.Since(r.ex.Record.Start) < time.Second {
+				continue
+			}
+			path := r.forPolicy.Path
+			if r.forPolicy.Readings != nil || r.opaque {
+				path = "" // no template has them all
+			}
+			f.callsOn(c).Request(path, r.grpc, &meter.Outcome{
+				Method: r.forPolicy.Method, Upgrade: r.headers.upgrade, Decision: flow.Passed, Observation: observationOf(c.observeOpen(&r.forPolicy)),
+			}).Use()
+		}
+		c.mu.Unlock()
+	}
+}
+
+func (f *flowCounter) close(ctx context.Context) {
+	if err := f.meter.Close(time.Now()); err != nil {
+		f.log.LogAttrs(ctx, slog.LevelWarn, "the last counts of traffic are lost", slog.Any("error", err))
+	}
+}
+
+// emitBatches answers flow.Batches.
+func (f *flowCounter) emitBatches(q flow.Query, conns *connTable, emit func(flow.Answer) error) error {
+	pull, err := tally.DetailOf[tally.Pull](q)
+	if err != nil {
+		return err
+	}
+	if pull.Open {
+		f.countOpen(conns)
+	}
+	for _, b := range f.meter.Pull(pull, time.Now()) {
+		if err := emit(flow.Answer{Detail: tally.Detail(b)}); err != nil {
+			return err
+		}
+	}
+	return nil
+}

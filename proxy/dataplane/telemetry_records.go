@@ -1,0 +1,366 @@
+package dataplane
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"runtime"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/accesslog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// sampleInterval is how often counters are sampled unless the query says otherwise.
+const sampleInterval = 2 * time.Second
+
+// Watch answers a query: it calls emit with what the plane has seen, and with what it will see until ctx ends or emit fails. It returns
+// nil when the query is answered, or ctx has ended. Traffic never waits for emit: records that don't fit into a queue are dropped and
+// counted in the answer.
+func (p *Plane) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
+	filter, err := q.Filter()
+	if err != nil {
+		return err
+	}
+	switch q.Want {
+	case flow.Edges:
+		return p.telemetry.watchEdges(ctx, q, filter, emit)
+	case flow.Batches:
+		return p.telemetry.flows.emitBatches(q, &p.conns, emit)
+	case flow.Stacks:
+		return emitStacks(emit)
+	case flow.Unreachable:
+		return emit(p.plan.current().ejections(p.meshGateway, time.Now()))
+	default:
+		return p.telemetry.recorder.Watch(ctx, q, filter, emit)
+	}
+}
+
+// watchEdges emits samples of the counters until ctx ends.
+func (t *telemetry) watchEdges(ctx context.Context, q flow.Query, filter *flow.Filter, emit func(flow.Answer) error) error {
+	tick := time.NewTicker(cmp.Or(time.Duration(q.Interval), sampleInterval))
+	defer tick.Stop()
+	for {
+		if err := emit(flow.Answer{Sample: t.sample(filter), Caught: true}); err != nil {
+			return err
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// sample reads the counters of the edges that a filter selects.
+func (t *telemetry) sample(filter *flow.Filter) *flow.Sample {
+	out := &flow.Sample{Time: time.Now().UTC(), Session: t.session, Bounds: metrics.DurationBuckets(), Edges: []flow.Edge{}}
+	trustDomain := t.plan.current().config.TrustDomain
+	for key, e := range t.metrics.Edges() {
+		one := flow.Edge{Direction: key.Direction, Source: key.Source}
+		if !key.Destination.IsZero() {
+			one.Destination = spiffe.Service(cmp.Or(key.TrustDomain, trustDomain), key.Destination.Namespace, key.Destination.Name)
+		}
+		if filter.Between(one.Source, one.Destination) {
+			e.Read(&one)
+			out.Edges = append(out.Edges, one)
+		}
+	}
+	t.addEjected(out, filter)
+	return out
+}
+
+const (
+	// maxStacks bounds the text about the goroutines. A connection has one or two, of about 1 KiB.
+	maxStacks = 16 << 20
+	// stacksPiece is how much of it travels at a time.
+	stacksPiece = 256 << 10
+)
+
+// emitStacks emits what all goroutines do: functions, lines and addresses, but no contents of memory.
+func emitStacks(emit func(flow.Answer) error) error {
+	buf := make([]byte, maxStacks/16)
+	n := runtime.Stack(buf, true)
+	for n == len(buf) && n < maxStacks { // it did not fit
+		buf = make([]byte, 4*len(buf))
+		n = runtime.Stack(buf, true)
+	}
+	for piece := range slices.Chunk(buf[:n], stacksPiece) {
+		if err := emit(flow.Answer{Stacks: strings.ToValidUTF8(string(piece), "?")}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// clientText returns the address of the side that opened the connection as text; empty for a unix socket.
+func (c *connection) clientText() string {
+	if c.ingress != nil {
+		return c.ingress.peer.Address.String()
+	}
+	tcp, ok := c.client().(*net.TCPAddr)
+	if !ok {
+		return ""
+	}
+	ap := tcp.AddrPort()
+	return netip.AddrPortFrom(ap.Addr().Unmap(), ap.Port()).String()
+}
+
+// logRequest writes a request to the access log. r is nil if it was refused before the handler was called.
+func (t *telemetry) logRequest(direction flow.Direction, rec *l7.Record, r *request) {
+	e := accesslog.Entry{
+		Kind: "http", Direction: string(direction), Source: rec.Source, Endpoint: rec.Endpoint, Request: rec,
+		Sent: rec.RequestBytes, Received: rec.ResponseBytes, Duration: rec.Duration, Reason: rec.Reason.String(),
+	}
+	e.Decision.Rule = -1
+	if r != nil {
+		e.Observed = r.observed
+		e.Destination, e.Decision, e.Peer = r.target, r.decision, r.clientText()
+		e.TraceID = r.traceID()
+		if r.grpc {
+			e.GRPCStatus = metrics.GRPCStatus(r.status)
+		}
+		r.describe(&e, rec.Start.Add(rec.Duration))
+	}
+	t.access.Add(&e)
+}
+
+// describe adds the way of a request to its line, and the phases of its last attempt.
+func (r *request) describe(e *accesslog.Entry, end time.Time) {
+	e.Attempts, e.Why, e.Injected, e.Mirror = r.attempts, r.why, r.injected, r.mirrored
+	if to := r.routing.to; to != nil {
+		e.Subset, e.RouteRule = to.subset, to.Action.Index+1
+		if to.Action.Index >= 0 || r.routing.why != traffic.ByWeight {
+			e.RoutedBy = string(r.routing.why)
+		}
+	}
+	if try := &r.try; !try.answered.IsZero() {
+		e.Dialing, e.Body = try.dialed, end.Sub(try.answered)
+		e.Wait = try.answered.Sub(try.began) - try.dialed.Resolve - try.dialed.Connect - try.dialed.TLS
+	}
+}
+
+// logConnection writes a TCP connection to the access log.
+func (t *telemetry) logConnection(c *connection, sent, received int64, reason Reason) {
+	if t.access.Enabled() {
+		t.access.Add(&accesslog.Entry{
+			Kind: "tcp", Direction: string(c.direction), Source: c.source, Destination: c.target, Endpoint: c.endpoint, Peer: c.clientText(),
+			Sent: sent, Received: received, Duration: time.Since(c.started), Decision: c.decision, Reason: string(reason),
+			Protocol: c.protocol, ServerName: c.serverName, Authority: c.outside, Subset: c.subset, Observed: c.observed,
+		})
+	}
+}
+
+// recordRequest records a request that failed, or that may be watched. r is nil if it was refused before the handler was called.
+func (t *telemetry) recordRequest(direction flow.Direction, of *l7.Record, r *request) {
+	seen := flow.Seen{
+		Direction: direction, Verdict: verdictOf(of.Reason), Source: of.Source, Method: of.Method, Path: of.Path, Status: of.Status,
+		Told: of.ErrorID != "",
+	}
+	if r != nil {
+		seen.Destination, seen.Observed = r.target, r.observation().Would != ""
+		if r.ingress.inUse() && r.ingress.stranger {
+			seen.Verdict = flow.Refused // a ring of its own, so that scanners push out no denial
+		}
+		if r.edge != nil {
+			r.edge.CountFailure(direction, of.Reason, seen.Verdict)
+		}
+	}
+	t.recorder.Add(&seen, func() flow.Record {
+		rec := newRecord(flow.HTTP, &seen, time.Now().Add(-of.Duration), of.Duration)
+		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.ErrorID = of.Endpoint, of.RequestBytes, of.ResponseBytes, of.Reason.String(), of.ErrorID
+		rec.Method, rec.Authority, rec.Path = cut(of.Method, flow.MaxMethod), cut(of.Authority, flow.MaxHost), cut(of.Path, flow.MaxPath)
+		rec.Upgrade = cut(of.Upgrade, flow.MaxMethod)
+		rec.TraceID = r.traceID()
+		if e, ok := errors.AsType[*l7.Error](of.Err); ok {
+			switch {
+			case e.Detail != "" && (e.Reason != l7.Denied || r != nil && r.decision.Reason == intentions.ReasonNone):
+				rec.Cause = cut(e.Detail, flow.MaxCause)
+			case e.Err != nil:
+				rec.Cause = cut(e.Err.Error(), flow.MaxCause)
+			}
+		}
+		if far, ok := errors.AsType[*farAnswer](of.Err); ok {
+			rec.Reason, rec.Cause = far.reason, far.Error()
+		}
+		if r == nil {
+			t.complete(&rec, nil, nil)
+			return rec
+		}
+		if r.grpc {
+			rec.GRPC = metrics.GRPCStatus(r.status)
+		}
+		t.complete(&rec, r.conn, &r.subject)
+		rec.Peer = r.clientText()
+		return rec
+	})
+}
+
+// farAnswer means that the destination's proxy answered, and not its application.
+type farAnswer struct{ reason string }
+
+// Error returns what the proxy answered.
+func (e *farAnswer) Error() string { return "answered by the destination's proxy: " + e.reason }
+
+// noteFar notes an answer of the destination's proxy, so that the caller's host knows the error id that its client gets.
+func noteFar(r *l7.Record, head *l7.ResponseHead) {
+	if id, ok := head.Fields.Value(l7.FieldErrorID, 0); ok && flow.ValidID(string(id)) {
+		reason, _ := head.Fields.Value(l7.FieldError, 0)
+		r.ErrorID, r.Err = string(id), &farAnswer{reason: cut(reason, flow.MaxMethod)}
+	}
+}
+
+// verdictOf sorts a request by why it ended. One that failed after its response had begun has no error id.
+func verdictOf(reason l7.Reason) flow.Verdict {
+	switch reason {
+	case l7.Denied, l7.PolicyChanged, l7.AuthzDenied, l7.FilterRefused:
+		return flow.Denied
+	case l7.RateLimited:
+		return flow.Limited
+	case l7.None, l7.ClientGone, l7.EarlyResponse, l7.Superseded:
+		return flow.Passed
+	default:
+		return flow.Failed
+	}
+}
+
+// connectionRefused records a connection that carried nothing.
+func (t *telemetry) connectionRefused(c *connection, reason Reason) {
+	t.logConnection(c, 0, 0, reason)
+	verdict := flow.Failed
+	if reason == ReasonRateLimited {
+		verdict = flow.Limited
+	}
+	if reason == ReasonDenied || reason == ReasonUntrusted || reason == ReasonRevoked || reason == ReasonNotHTTP || reason == ReasonFilterRefused {
+		verdict = flow.Denied
+		if !c.target.IsZero() {
+			t.edge(c.direction, c.source, c.target).Denied.Inc()
+		}
+	}
+	t.flows.countSession(c, verdict)
+	t.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: verdict, Reason: string(reason), Cause: c.cause})
+	t.recordSession(c, verdict, reason, 0, 0, false)
+}
+
+// sessionOpened records a TCP session that begins to carry bytes.
+func (t *telemetry) sessionOpened(c *connection) {
+	c.edge.Sessions.Inc()
+	c.edge.Open.Add(1)
+	t.flows.countSession(c, flow.Passed)
+	if c.leaving {
+		t.countOutside(c, &c.subject, flow.Record{Kind: flow.TCP, Authority: c.outside, Verdict: flow.Passed})
+	}
+	if !t.recorder.Idle() {
+		t.recordSession(c, flow.Passed, "", 0, 0, true)
+	}
+}
+
+// sessionEnded records a TCP session that carried bytes.
+func (t *telemetry) sessionEnded(c *connection, sent, received int64, reason Reason) {
+	c.edge.Open.Add(-1)
+	t.logConnection(c, sent, received, reason)
+	verdict := flow.Passed
+	if reason == ReasonPolicyChanged || reason == ReasonUntrusted || reason == ReasonRevoked {
+		verdict = flow.Denied
+		c.edge.Denied.Inc()
+	} else if t.recorder.Idle() {
+		return
+	}
+	t.recordSession(c, verdict, reason, sent, received, false)
+}
+
+func (t *telemetry) recordSession(c *connection, verdict flow.Verdict, reason Reason, sent, received int64, opened bool) {
+	seen := flow.Seen{Direction: c.direction, Verdict: verdict, Source: c.source, Destination: c.target, Observed: c.observation().Would != ""}
+	t.recorder.Add(&seen, func() flow.Record {
+		rec := newRecord(flow.TCP, &seen, c.started, time.Since(c.started))
+		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.Opened = c.endpoint, sent, received, string(reason), opened
+		rec.Authority, rec.Cause = cut(c.outside, flow.MaxHost), cut(c.cause, flow.MaxCause)
+		if route := c.routeOf(t.plan.current()); route != nil && reason == ReasonDenied {
+			rec.Cause = cut(c.denial(route), flow.MaxCause)
+		}
+		t.complete(&rec, c, &c.subject)
+		return rec
+	})
+}
+
+// handshakeFailed records a connection on the mesh port whose caller did not prove its identity. name is the server name that the caller
+// asked for, if it came that far.
+func (t *telemetry) handshakeFailed(peer net.Addr, took time.Duration, reason Reason, cause error, name string) {
+	if t.access.Enabled() {
+		t.access.Add(&accesslog.Entry{
+			Kind: "tcp", Direction: string(flow.Inbound), Peer: peer.String(), Duration: took, Reason: string(reason),
+			Decision: intentions.Decision{Rule: -1},
+		})
+	}
+	verdict := flow.Refused
+	switch reason {
+	case ReasonClosed: // a probe of the port, such as a load balancer's
+		return
+	case ReasonNoLeaf, ReasonHandshakeTimeout:
+		verdict = flow.Failed
+	default:
+	}
+	seen := flow.Seen{Direction: flow.Inbound, Verdict: verdict}
+	s := t.plan.current()
+	in := s.inbounds[name]
+	if in != nil {
+		seen.Destination = in.Service
+	}
+	t.recorder.Add(&seen, func() flow.Record {
+		rec := newRecord(flow.TCP, &seen, time.Now().Add(-took), took)
+		rec.Peer, rec.Reason, rec.Cause = peer.String(), string(reason), cut(cause.Error(), flow.MaxCause)
+		if in != nil {
+			rec.Endpoint, rec.Port = in.Instance, in.Port
+		}
+		t.complete(&rec, nil, nil)
+		return rec
+	})
+}
+
+func newRecord(kind flow.Kind, seen *flow.Seen, began time.Time, took time.Duration) flow.Record {
+	return flow.Record{
+		Time: began.UTC(), Kind: kind, Direction: seen.Direction, Verdict: seen.Verdict, Source: seen.Source, Destination: seen.Destination,
+		Status: seen.Status, DurationMS: float64(took.Microseconds()) / 1000,
+	}
+}
+
+// complete adds what the plan in force and the connection tell, if there is one.
+func (t *telemetry) complete(rec *flow.Record, c *connection, of *subject) {
+	s := t.plan.current()
+	rec.Plan = s.config.Position
+	if rec.ErrorID == "" && rec.Verdict != flow.Passed { // its client was told no error id
+		rec.ErrorID = fmt.Sprintf("%06x", rand.Uint32()>>8) //nolint:gosec // a name, not a secret
+	}
+	if c == nil {
+		return
+	}
+	rec.Peer = c.clientText()
+	if in := s.inbounds[c.name]; in != nil {
+		rec.Port = in.Port
+	} else if route := s.upstreams[c.listener]; route != nil {
+		rec.Port = route.cluster.Port
+	}
+	d := of.decision
+	rec.Decision, rec.Cause = string(d.Reason), cmp.Or(rec.Cause, d.Token.String())
+	rec.Observed = of.observation()
+	if !d.Key.IsZero() {
+		rec.Intention = d.Key.String()
+	}
+	if d.Reason == intentions.ReasonRule {
+		rule := d.Rule
+		rec.Rule = &rule
+	}
+}
+
+func cut[T string | []byte](s T, limit int) string { return string(s[:min(len(s), limit)]) }

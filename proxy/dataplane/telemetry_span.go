@@ -1,0 +1,204 @@
+package dataplane
+
+import (
+	"bytes"
+	"cmp"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/metrics"
+	"github.com/meshd/meshd/proxy/tracing"
+)
+
+const grpcUnimplemented = 12
+
+// ending is how a request or an attempt has ended.
+type ending struct {
+	status, code int // of HTTP, 0 for none; of gRPC, noStatus for none
+	reason       l7.Reason
+}
+
+// byProxy reports whether a proxy has failed it. A caller that goes away is no failure.
+func (e ending) byProxy() bool {
+	return e.reason != l7.None && e.reason != l7.ClientGone && e.reason != l7.EarlyResponse && e.reason != l7.Superseded
+}
+
+// served reports whether the application has a method of gRPC by this name.
+func (e ending) served() bool {
+	return !e.byProxy() && e.status == 200 && e.code != grpcUnimplemented
+}
+
+// remarkable reports whether it deserves a span without being sampled. An application's 4xx is everyday business.
+func (e ending) remarkable() bool { return e.status >= 500 || e.byProxy() || serverFault(e.code) }
+
+// failed reports whether OpenTelemetry's conventions make it an error: the caller's faults are none for a server.
+func (e ending) failed(server bool) bool {
+	switch {
+	case e.status >= 500:
+		return true
+	case e.reason == l7.ClientGone:
+		return false
+	case !server:
+		return e.status >= 400 || e.code > 0 || e.byProxy()
+	case e.code != noStatus:
+		return serverFault(e.code)
+	default:
+		return e.status < 400 && e.byProxy()
+	}
+}
+
+// template is what a rule says about paths.
+type template struct{ path, prefix string }
+
+// template returns that of the rule that matched: of the route on the caller's side, of the intention on the other.
+func (r *request) template() template {
+	if to := r.routing.to; to != nil && to.Action.Index >= 0 {
+		return template{to.Action.Match.Path, to.Action.Match.PathPrefix}
+	}
+	if r.decision.Rule < 0 || r.decision.Reason != intentions.ReasonRule {
+		return template{}
+	}
+	rules := r.conn.recent.rules.Load()
+	if rules == nil || rules.of != r.tracer.sampler || rules.key != r.decision.Key {
+		rules = r.tracer.routes[r.decision.Key]
+		r.conn.recent.rules.Store(rules)
+	}
+	if rules == nil || r.decision.Rule >= len(rules.routes) { // a newer plan has decided
+		return template{}
+	}
+	return rules.routes[r.decision.Rule]
+}
+
+func (r *request) localService() spiffe.ID {
+	if r.conn.direction == flow.Inbound {
+		return r.conn.target // the request has none if its instance has left
+	}
+	return r.conn.source
+}
+
+// describeCall fills a zero Call without allocating. Its Method of gRPC is a view of the head.
+func (r *request) describeCall(c *tracing.Call, end ending) {
+	head := &r.trace.ex.Request
+	c.Source, c.GRPC = r.conn.source, r.grpc
+	if c.Server = r.conn.direction == flow.Inbound; c.Server {
+		c.Destination = r.conn.target
+	} else {
+		c.Destination, c.Port = r.target, authorityPort(head.Authority)
+	}
+	if end.byProxy() || end.reason == l7.ClientGone {
+		c.Reason = end.reason.String()
+	}
+	if r.grpc {
+		if end.code == noStatus {
+			end.code = unknown
+		}
+		c.Method, c.Code = cmp.Or(strings.TrimPrefix(view(head.Path), "/"), tracing.Other), metrics.GRPCStatus(end.code)
+	} else {
+		c.Method, c.Status = conventionalMethod(head.Method), end.status
+		if t := r.template(); t.prefix != "/" && len(t.path)+len(t.prefix) <= tracing.MaxName {
+			c.Route, c.Prefix = cmp.Or(t.path, t.prefix), t.prefix != ""
+		}
+	}
+	c.Failed = end.failed(c.Server)
+}
+
+// conventionalMethod returns one of the methods that OpenTelemetry knows, as a constant.
+func conventionalMethod(method []byte) string {
+	for _, known := range conventionalMethods {
+		if string(method) == known {
+			return known
+		}
+	}
+	return tracing.Other
+}
+
+var conventionalMethods = []string{"GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "QUERY", "TRACE", "CONNECT"}
+
+// authorityPort returns the port of a valid authority.
+func authorityPort(authority []byte) (port uint16) {
+	if i := bytes.LastIndexByte(authority, ':'); i >= 0 && authority[len(authority)-1] != ']' {
+		for _, digit := range authority[i+1:] {
+			port = 10*port + uint16(digit-'0')
+		}
+	}
+	return cmp.Or(port, 80)
+}
+
+// newSpan returns what the spans of a request and of an attempt have in common.
+func (r *request) newSpan(end ending, began time.Time, took time.Duration, to *destination) *tracing.Span {
+	head, now := &r.trace.ex.Request, time.Now()
+	s := &tracing.Span{
+		// The times of a request follow the monotonic clock, and have missed every step of the wall clock since the process began.
+		Trace: r.trace.Trace, Start: now.Add(began.Sub(now)).UnixNano(), Duration: took, HTTP2: r.version == v2, Mirror: r.mirrored,
+		Authority: cut(head.Authority, tracing.MaxName), Path: cut(head.Path, tracing.MaxText), Query: cut(head.RawQuery, tracing.MaxText),
+	}
+	r.describeCall(&s.Call, end)
+	if to != nil {
+		s.Destination, s.Subset, s.Rule = to.cluster.Service, to.subset, to.Action.Index+1
+	}
+	if e := r.try.endpoint; e != nil {
+		s.Peer, s.Node, s.Instance = e.key.address, e.key.Node, e.key.Instance
+	}
+	original := view(head.Method)
+	if r.grpc {
+		original, s.Method = s.Method, tracing.Other
+		if _, ok := r.plane.telemetry.outbox.Method(s.Destination, original, end.served()); ok && end.code != grpcUnimplemented {
+			s.Method = strings.Clone(original)
+		}
+	}
+	if s.Method == tracing.Other {
+		s.Original = cut(bytesOf(original), tracing.MaxName)
+	}
+	return s
+}
+
+// reached reports whether an application may have got the attempt.
+func (a *attempt) reached() bool { return !a.began.IsZero() && !a.undelivered }
+
+// attemptSpan describes the attempt that has ended last, as one of several.
+func (r *request) attemptSpan() *tracing.Span {
+	rec, try := r.trace.recorded, &r.try
+	end := ending{status: try.status, code: noStatus, reason: try.reason}
+	if end.reason == l7.None && r.trace.ex.Record.Reason == l7.ClientGone && !try.failed() {
+		end.code, end.reason = r.status, l7.ClientGone
+	} else if r.grpc && (try.code > 0 || try.status == 200) {
+		end.code = try.code
+	}
+	if try.reason != l7.None && try.reason != l7.Injected && !try.far {
+		end.status = 0 // nobody has answered with it
+	}
+	s := r.newSpan(end, rec.began, rec.ended.Sub(rec.began), rec.to)
+	s.ID, s.Parent, s.State, s.Resends = rec.id, rec.enclosing, rec.state, rec.attempts-1
+	s.Delivered, s.Injected = try.reached(), try.injected
+	rec.delivered = rec.delivered || s.Delivered
+	return s
+}
+
+// requestSpan describes the whole request. That of a single attempt is the attempt's, too.
+func (r *request) requestSpan(of *l7.Record, end ending) *tracing.Span {
+	s := r.newSpan(end, of.Start, of.Duration, r.routing.to)
+	s.ID, s.Attempts, s.Why, s.ErrorID, s.Injected = tracing.NewSpanID(), r.attempts, r.why, of.ErrorID, r.injected
+	s.Delivered = r.try.reached() && !r.trace.ex.Undelivered
+	if rec := r.trace.recorded; rec != nil {
+		s.ID, s.Parent, s.State, s.Encloses = cmp.Or(rec.enclosing, rec.id, s.ID), r.trace.Parent, rec.state, rec.attempts > 1
+		s.Delivered = s.Delivered || rec.delivered
+	} else {
+		// It has no parent, as that was never exported. If a rule covers it, an earlier attempt may have arrived.
+		s.Unsampled, s.Delivered = true, s.Delivered || r.attempts > 1 && r.covered
+	}
+	if s.Server {
+		s.Peer, s.Instance = r.conn.clientText(), of.Endpoint
+		s.Authz, s.AuthzDuration = r.authz.result, r.authz.took
+		if !r.decision.Key.IsZero() {
+			s.Intention = r.decision.Key.String()
+		}
+		if r.decision.Reason == intentions.ReasonRule {
+			s.Rule = r.decision.Rule + 1
+		}
+	}
+	return s
+}

@@ -1,0 +1,236 @@
+package dataplane
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/datagram"
+	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/listen"
+	"github.com/meshd/meshd/proxy/metrics"
+)
+
+// alpnUDP is a link that begins with a receipt, and then carries the frames of package datagram.
+const alpnUDP = "mesh-udp"
+
+const (
+	// flowIdle is how long a silent flow gets answers, and a silent link stays (RFC 4787, REQ-5).
+	flowIdle = 2 * time.Minute
+	// lastAnswers is how long a link carries answers after the caller's last datagram.
+	lastAnswers = time.Second
+	// linkEnd is how long the other proxy may take to end a link.
+	linkEnd = 5 * time.Second
+)
+
+// The reasons for which only datagrams are dropped.
+const (
+	ReasonQueueFull  Reason = "queue-full"  // the link is slower than the sender
+	ReasonSocketFull Reason = "socket-full" // the proxy is slower than the sender
+)
+
+// udpShared is the state that all UDP traffic of a process shares. It also serves the links that other proxies open.
+type udpShared struct {
+	metrics.Datagrams
+	log       *slog.Logger
+	dialer    *dial.Dialer
+	plan      *activePlan
+	telemetry *telemetry
+	shutdown  *shutdownPhase
+	tasks     *sync.WaitGroup
+
+	budget     datagram.Budget
+	flows      atomic.Int64 // to applications
+	deliveries sync.Map     // *delivery by the name of its listener
+}
+
+func (u *udpShared) drop(direction flow.Direction, reason Reason, n int) {
+	if n > 0 {
+		u.Dropped.WithLabelValues(string(direction), string(reason)).Add(float64(n))
+	}
+}
+
+// datagramSocket stands in the table of listeners. Closing it only ends the reading: its last
+// flows still send by it, and then whoever reads closes the socket.
+type datagramSocket struct{ *datagram.Socket }
+
+func (s datagramSocket) Close() error              { return s.Stop() }
+func (s datagramSocket) Addr() net.Addr            { return s.LocalAddr() }
+func (s datagramSocket) Accept() (net.Conn, error) { return nil, net.ErrClosed }
+
+// fileListener is net.FileListener for every kind.
+func fileListener(kind proxy.ListenerKind, file *os.File) (net.Listener, error) {
+	if !kind.Datagrams() {
+		return listen.Listener(file)
+	}
+	socket, err := datagram.NewSocket(file)
+	return datagramSocket{socket}, err
+}
+
+// receive is accept for UDP.
+func (p *Plane) receive(ctx context.Context, l *listener, socket *datagram.Socket) {
+	if l.kind == proxy.ListenDelivery {
+		p.udp.serveDelivery(l.name, socket)
+	} else {
+		newRelay(p, l, socket).run(ctx)
+	}
+}
+
+// datagramLink is one end of a connection between proxies that carries all flows of one service to
+// one instance. Policy, metrics and records take it for a TCP session. But like HTTP it can be
+// asked to end, so it is an httpConn.
+type datagramLink struct {
+	udp   *udpShared
+	conn  *connection
+	peer  stream
+	queue *datagram.Queue
+	// take gets each datagram of the other end.
+	take func(id uint32, payload []byte)
+
+	written, read int64
+}
+
+// Drain implements httpConn. Only the caller's end can stop without a loss.
+func (l *datagramLink) Drain() {
+	if l.conn.direction == flow.Outbound {
+		l.queue.Close()
+	} else {
+		_ = l.queue.Push(datagram.Leave, nil) // or it is ending anyway
+	}
+}
+
+// Abort implements httpConn.
+func (l *datagramLink) Abort(l7.Reason) { l.queue.Close() }
+
+// carry runs an open link to its end, and records it.
+func (l *datagramLink) carry(ctx context.Context) {
+	c := l.conn
+	c.mu.Lock()
+	c.http = l
+	c.mu.Unlock()
+	if l.udp.shutdown.draining.Load() {
+		l.Drain()
+	}
+	c.telemetry.sessionOpened(c)
+	err := l.Serve(ctx)
+	c.mu.Lock()
+	reason := c.reason
+	c.mu.Unlock()
+	if reason == "" && err != nil {
+		reason = ReasonReset
+	}
+	left, _ := l.queue.Rest().Count()
+	l.udp.drop(c.direction, ReasonReset, left)
+	if c.direction == flow.Outbound {
+		c.telemetry.sessionEnded(c, l.written, l.read, reason)
+	} else {
+		c.telemetry.sessionEnded(c, l.read, l.written, reason)
+	}
+}
+
+// Serve implements httpConn.
+func (l *datagramLink) Serve(ctx context.Context) error {
+	var writer sync.WaitGroup
+	defer l.peer.Close() //nolint:errcheck // both directions have ended
+	defer writer.Wait()
+	defer l.queue.Close()
+	writer.Go(l.write)
+	inbound := l.conn.direction == flow.Inbound
+	count := l.counter(inbound, &l.read)
+	err := datagram.Read(l.peer, func(id uint32, payload []byte) {
+		if id != datagram.Leave {
+			count(1, len(payload))
+			l.take(id, payload)
+		} else if !inbound {
+			l.Drain()
+		}
+	})
+	if err != nil {
+		reset(l.peer)
+	} else if inbound {
+		select {
+		case <-ctx.Done():
+		case <-time.After(lastAnswers):
+		}
+	}
+	return err
+}
+
+func (l *datagramLink) write() {
+	count := l.counter(l.conn.direction == flow.Outbound, &l.written)
+	err := l.queue.Pour(func(frames datagram.Frames) error {
+		n, bytes := frames.Count()
+		_ = l.peer.SetWriteDeadline(time.Now().Add(lostAfter)) // Write fails, too
+		if _, err := l.peer.Write(frames); err != nil {
+			l.udp.drop(l.conn.direction, ReasonReset, n)
+			return err
+		}
+		count(n, bytes)
+		return nil
+	})
+	if err != nil || l.peer.SetDeadline(time.Now().Add(linkEnd)) != nil || l.peer.CloseWrite() != nil {
+		reset(l.peer)
+	}
+}
+
+// counter returns what counts the datagrams of the caller, or those of the service.
+func (l *datagramLink) counter(ofCaller bool, total *int64) func(n, bytes int) {
+	c, sender, size := l.conn, "service", l.conn.edge.BytesReceived
+	if ofCaller {
+		sender, size = "caller", c.edge.BytesSent
+	}
+	carried := l.udp.Carried.WithLabelValues(string(c.direction), sender)
+	return func(n, bytes int) {
+		c.touch(time.Now())
+		carried.Add(float64(n))
+		size.Add(float64(bytes))
+		if *total += int64(bytes); ofCaller {
+			c.zone.Add(int64(bytes), 0)
+		} else {
+			c.zone.Add(0, int64(bytes))
+		}
+	}
+}
+
+// readReceipt returns why the destination's proxy does not take a link, or "".
+func readReceipt(conn net.Conn) Reason {
+	var receipt [1]byte
+	_ = conn.SetReadDeadline(time.Now().Add(receiptTimeout)) // Read fails, too
+	_, err := io.ReadFull(conn, receipt[:])
+	switch {
+	case receipt[0] == receiptDenied:
+		return ReasonDenied
+	case err != nil || receipt[0] != receiptAccepted || conn.SetReadDeadline(time.Time{}) != nil:
+		return ReasonConnect
+	default:
+		return ""
+	}
+}
+
+// sweeping calls sweep now and then, until stop is called.
+func sweeping(sweep func(now time.Time)) (stop func()) {
+	var task sync.WaitGroup
+	done := make(chan struct{})
+	task.Go(func() {
+		for {
+			select {
+			case <-done:
+				return
+			case now := <-time.After(sweepInterval):
+				sweep(now)
+			}
+		}
+	})
+	return func() {
+		close(done)
+		task.Wait()
+	}
+}
