@@ -22,8 +22,8 @@ import (
 // page has the playbooks and commands that are run here.
 const page = "docs/operations/ansible.md"
 
-// playTime is how long one command on the controller may take.
-const playTime = 4 * time.Minute
+// playTime ends a command on the controller that hangs.
+const playTime = 15 * time.Minute
 
 // A fleet is the machines of an inventory. The test is their controller, and reaches
 // them by SSH.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -94,7 +93,7 @@ sed -i '1i auth sufficient pam_wheel.so trust group=admin' /etc/pam.d/su`)
 	if now := f.hosts["one"].Must("systemctl show --value --property ExecMainStartTimestamp meshd-server"); now != started {
 		t.Errorf("the first server was restarted at %s for new ones", now)
 	}
-	check.Within(t, 30*time.Second, "all servers have a vote", func() string {
+	check.Within(t, check.Timeout, "all servers have a vote", func() string {
 		members := f.hosts["three"].Must("meshctl members")
 		if strings.Count(members, "voter")+strings.Count(members, "leader") != 3 || strings.Contains(members, "non-voter") {
 			return members

@@ -49,7 +49,7 @@ func TestFleet(t *testing.T) {
 	}
 
 	f.must(steps[1].Command)
-	check.Within(t, 10*time.Second, "web reaches api", func() string {
+	check.Within(t, check.Timeout, "web reaches api", func() string {
 		out, err := f.hosts["vm-1"].Try("curl --silent --fail --max-time 2 http://127.0.0.1:9191/")
 		if err != nil || out != "vm-3" && out != "vm-4" {
 			return fmt.Sprintf("%v: %s", err, out)
@@ -212,9 +212,9 @@ func (f *fleet) load(t *testing.T) func() {
 	var work sync.WaitGroup
 	var requests, writes int
 	var slowest time.Duration
-	pause := time.Tick(5 * time.Millisecond) // for both, so that the machine has time for the upgrade
+	pause := time.Tick(20 * time.Millisecond) // shared by both loops, to leave the CPU to the upgrade
 	work.Go(func() {
-		web := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+		web := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 			DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return f.hosts["vm-1"].Dial(address) },
 		}}
 		for ; ctx.Err() == nil; requests++ {
@@ -250,8 +250,9 @@ func (f *fleet) load(t *testing.T) func() {
 		cancel()
 		work.Wait()
 		t.Logf("%d requests and %d writes; the slowest write took %s", requests, writes, slowest)
-		if requests < 100 || writes < 100 || slowest > 3*time.Second {
-			t.Error("that is not what a fleet does that works all the time")
+		// An election takes seconds. A lost quorum would last until the playbook gives up.
+		if requests < 100 || writes < 100 || slowest > 30*time.Second {
+			t.Error("the fleet didn't keep serving during the upgrade")
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // Main builds the programs of this tree, puts them first on the PATH, and runs the tests.
@@ -22,9 +23,8 @@ func Main(m *testing.M) {
 		panic(err)
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // a leftover in the temporary folder
-	const cmd = "github.com/meshd/meshd/cmd/"
-	if out, err := exec.Command("go", "build", "-ldflags=-w", "-o", dir+"/", cmd+"meshd", cmd+"mesh-proxy", cmd+"meshctl").CombinedOutput(); err != nil {
-		panic(string(out))
+	if err := programs.Install(dir, programs.Meshd, programs.MeshProxy, programs.Meshctl); err != nil {
+		panic(err)
 	}
 	_ = os.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 	m.Run()

@@ -62,7 +62,7 @@ func (e *engine) start() {
 		_ = cmd.Wait() // its log says why
 		close(ended)
 	}(e.cmd, e.ended)
-	check.Within(e.t, 30*time.Second, "the engine answers", func() string {
+	check.Within(e.t, check.Timeout, "the engine answers", func() string {
 		if out, err := e.run("docker version"); err != nil {
 			return out + "\n" + machines.Tail(filepath.Join(e.dir, "log"), 10)
 		}

@@ -128,7 +128,7 @@ func (e *engine) compose(args string) {
 // called waits until web reaches api, and returns how long that took.
 func (e *engine) called(when string) {
 	e.t.Helper()
-	took := check.Within(e.t, 30*time.Second, "web reaches api "+when, func() string {
+	took := check.Within(e.t, check.Timeout, "web reaches api "+when, func() string {
 		out, err := e.run("docker exec $(docker ps --quiet --filter label=com.docker.compose.service=web) wget -qO- http://127.0.0.1:9191")
 		if err != nil || out != "hello from api" {
 			return fmt.Sprintf("%v: %s", err, out)
@@ -271,7 +271,7 @@ func (e *engine) byHand() {
 
 	// Any user, no capability, nothing writable but the volume.
 	e.must("docker run --detach --name any --user 12345 --read-only --cap-drop ALL -v any:/var/lib/meshd -v $PWD/good.hcl:/etc/meshd/server.hcl meshd server")
-	check.Within(e.t, 20*time.Second, "the server is healthy", func() string {
+	check.Within(e.t, check.Timeout, "the server is healthy", func() string {
 		out, err := e.run("docker exec any meshd health && docker exec any meshctl members")
 		if err != nil {
 			return out

@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -35,7 +34,7 @@ func rpm(t *testing.T, first, second string) {
 	}
 	d.Must(`cp /etc/meshd/examples/server.hcl /etc/meshd/ && echo '# mine' >>/etc/meshd/examples/server.hcl && echo '# mine' >>/etc/logrotate.d/mesh-proxy
 systemctl enable --now meshd-server && meshctl token join --node vm --services web >/etc/meshd/join.token && systemctl enable --now mesh-proxy meshd-agent`)
-	check.Within(t, 30*time.Second, "the host has joined", func() string {
+	check.Within(t, check.Timeout, "the host has joined", func() string {
 		out, err := d.Try("meshctl get nodes -o json | grep v1.0.0")
 		if err != nil {
 			return out
@@ -44,7 +43,7 @@ systemctl enable --now meshd-server && meshctl token join --node vm --services w
 	})
 
 	said := d.Must(command + "--upgrade /mnt/" + filepath.Base(newer))
-	check.Within(t, 30*time.Second, "agent and proxy run the new version", func() string {
+	check.Within(t, check.Timeout, "agent and proxy run the new version", func() string {
 		return d.Must("meshctl get nodes -o json | grep -q 1.1.0-rc.1 || echo not yet")
 	})
 	if !strings.Contains(said, "one server at a time") || !strings.Contains(d.Must("meshctl members"), "v1.0.0") {

@@ -16,7 +16,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/docs"
@@ -108,7 +107,7 @@ func deb(t *testing.T, first, second string) {
 	d.Must(`printf 'service "api" {\n port = 8081\n protocol = "http"\n}\n' >/etc/meshd/services.d/api.hcl &&
 systemd-run --quiet --unit=api python3 -m http.server --bind 127.0.0.1 --directory /mnt/www 8081 &&
 meshctl intention allow web api`)
-	check.Within(t, 30*time.Second, "web reaches api", func() string {
+	check.Within(t, check.Timeout, "web reaches api", func() string {
 		out, err := d.Try("curl --silent --fail --max-time 2 http://127.0.0.1:9191/")
 		if err != nil || out != "v1.0.0 answers" {
 			return fmt.Sprintf("%v: %s", err, out)
@@ -122,7 +121,7 @@ meshctl intention allow web api`)
 	stop, lost, sent := make(chan struct{}), 0, 0
 	var load sync.WaitGroup
 	load.Go(func() {
-		client := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+		client := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 			DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return d.Dial(address) },
 		}}
 		for {
@@ -146,7 +145,7 @@ meshctl intention allow web api`)
 	d.Share(t, newer)
 	install := "dpkg --install /mnt/" + filepath.Base(newer)
 	said := d.Must(install)
-	check.Within(t, 30*time.Second, "agent and proxy run the new version", func() string {
+	check.Within(t, check.Timeout, "agent and proxy run the new version", func() string {
 		status := d.Must("meshctl get nodes -o json && meshctl members")
 		if !strings.Contains(status, "1.1.0-rc.1") {
 			return status

@@ -23,7 +23,7 @@ func workloads(t *testing.T, d *machines.Debian) {
 	t.Helper()
 	prints := func(script, want string) {
 		t.Helper()
-		check.Within(t, 30*time.Second, script, func() string {
+		check.Within(t, check.Timeout, script, func() string {
 			if out, _ := d.Try(script); !strings.Contains(out, want) {
 				return "it prints " + out
 			}

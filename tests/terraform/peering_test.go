@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/check"
@@ -34,7 +33,7 @@ func TestPairing(t *testing.T) {
 	w.copy("pairing.tf")
 	w.write("bootstrap.token", cluster.AdminToken)
 	await := func(api *client.Client, peer, want string) {
-		check.Within(t, 30*time.Second, "the peer is "+want, func() string {
+		check.Within(t, check.Timeout, "the peer is "+want, func() string {
 			item, err := api.Get(t.Context(), client.Ref{Kind: client.KindPeer, Parts: []string{peer}})
 			if !strings.Contains(string(item.Status)+string(client.CodeOf(err)), want) {
 				return fmt.Sprint(string(item.Status), err)

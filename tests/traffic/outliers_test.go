@@ -10,14 +10,16 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // TestOutliers runs the benchmark's cases of slow and failing instances, and judges its counts. Latencies depend on the machine: the
 // benchmark prints them, and the simulations of proxy/balance judge them.
 func TestOutliers(t *testing.T) {
 	dir := t.TempDir()
-	if out, err := exec.Command("go", "build", "-o", dir+"/", "../bench", "../../cmd/mesh-proxy").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
+	if err := programs.Install(dir, "tests/bench", programs.MeshProxy); err != nil {
+		t.Fatal(err)
 	}
 	file := filepath.Join(dir, "bench.json")
 	out, err := exec.Command(filepath.Join(dir, "bench"), "-mesh-proxy", filepath.Join(dir, "mesh-proxy"), "-json", file,

@@ -30,6 +30,7 @@ import (
 	"github.com/meshd/meshd/server/oidc/oidctest"
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 const (
@@ -59,8 +60,8 @@ func run(m *testing.M) (err error) {
 		return err
 	}
 	defer os.RemoveAll(bin) //nolint:errcheck // a leftover in the temporary folder
-	if out, err := exec.Command("go", "build", "-o", bin+"/", "../../cmd/meshd", "../../cmd/meshctl", "../../cmd/mesh-proxy").CombinedOutput(); err != nil {
-		return fmt.Errorf("go build: %w\n%s", err, out)
+	if err := programs.Install(bin, programs.Meshd, programs.Meshctl, programs.MeshProxy); err != nil {
+		return err
 	}
 	m.Run()
 	return nil
