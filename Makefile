@@ -1,6 +1,5 @@
-# Everything that is done with this repository goes through here; `make help`
-# lists it. Needs Go, make, gcc and git; the rest is installed where that is
-# possible (as root, on Debian and Ubuntu) and named where it is not.
+# `make help` lists the targets. `make build` and `make test` need only Go. The other
+# targets install what they need (as root, on Debian and Ubuntu), or say what is missing.
 
 SHELL       := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -11,9 +10,12 @@ BUILD    := -ldflags '-X main.version=$(VERSION)'
 
 # Binaries carry no libc, so that one build runs on every distribution.
 export CGO_ENABLED := 0
-# The same flags for programs and tests: what one compiled the other finds in the cache.
-# Tests don't run vet, which would analyze every dependency once more: lint has all its checks.
-export GOFLAGS := -trimpath -buildvcs=false -vet=off
+# Programs, tests, linters and tools use the same flags, so each package is compiled once.
+# Tests skip vet, because lint includes its checks. Skipping DWARF shortens every compile:
+# stack traces and profiles don't need it, and a debugger builds its own binary.
+export GOFLAGS := -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false
+# For commands that only compile or analyze: trade memory for time.
+FAST := GOGC=400 GOMEMLIMIT=4GiB
 
 GOLANGCI_LINT      := v2.15.0
 GOVULNCHECK        := v1.9.0
@@ -52,22 +54,27 @@ SOAKTIME ?= 30m
 FAULTRUNS ?= 1
 FAULTTIME ?=
 FAULT     ?= .
-# What `make test-unit`, `make race` and `make lint` look at.
+# What `make test`, `make race` and `make lint` look at.
 PKGS ?= ./...
 
-# Test packages that run real programs, one package at a time, in network
-# namespaces: they need root.
-ROOT_TESTS := tests/e2e tests/hybrid tests/fault
-# What `make test` and `make test-fleet` run, in this order.
-SUITES := setup build test-arch test-unit test-conformance test-consultest test-e2e test-hybrid test-docs
-FLEET  := setup setup-fleet build cross test-packages $(patsubst tests/%,test-%,$(wildcard tests/images tests/terraform tests/ansible)) test-churn test-day test-reach test-traffic test-ui test-fault
-# Lists the rest but tests/arch, tests/docs and tests/interop. Those have targets of
-# their own: they build programs, which go test's cache knows nothing of.
-UNIT = go list $(PKGS) | grep -v -E '/tests/(e2e|hybrid|traffic|consultest|conformance|fault|bench|arch|docs|interop|packages|images|terraform|ansible|ui)(/|$$)'
+# Most tests wait more than they compute, so run more of them at once than there are CPUs.
+JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+# go test's cache doesn't know the programs that a suite runs, hence -count=1.
+SUITE := go test -tags integration -count=1 -timeout 30m
+# The directories in tests/ that are integration suites with targets of their own.
+SUITE_DIRS := tests/(e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui)
+
+# The lanes of `make ci`: a niceness, then targets that run in order. The first two mostly
+# wait for timers, and get the CPU first. The third computes, and the last takes what is left.
+LANES = \
+	'0 test-e2e test-hybrid test-churn test-day test-reach test-traffic' \
+	'0 test-fault test-conformance test-tagged test-docs test-consultest test-ui' \
+	'5 test test-ansible test-terraform test-packages test-images' \
+	'15 gen-check $(LINTS) cross'
 
 .PHONY: help
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: run
 run: build ## run the whole mesh on this machine, with two demo applications
@@ -75,151 +82,150 @@ run: build ## run the whole mesh on this machine, with two demo applications
 
 .PHONY: build
 build: ## build the programs into bin/
-	go build $(BUILD) -o bin/ ./cmd/...
+	$(FAST) go build $(BUILD) -o bin/ ./cmd/...
 
 .PHONY: cross
 cross: ## build for Windows and macOS into bin/SYSTEM_ARCH; CROSS names others, such as darwin_amd64
 	for target in $(CROSS); do \
 		programs=./cmd/meshctl; [[ $$target != windows_* ]] || programs+=' ./cmd/meshd ./cmd/mesh-proxy'; \
-		GOOS=$${target%_*} GOARCH=$${target#*_} go build $(BUILD) -o bin/$$target/ $$programs; \
+		GOOS=$${target%_*} GOARCH=$${target#*_} $(FAST) go build $(BUILD) -o bin/$$target/ $$programs; \
 	done
 
 .PHONY: test
-test: ## install what is missing, then run the tests; says how long each suite took
-	@$(call run,$(SUITES))
+test: ## run the tests that need only Go
+	go test -p $(JOBS) $(PKGS)
 
-.PHONY: test-fleet
-test-fleet: ## the tests that need many hosts or heavy programs (root)
-	@$(call run,$(FLEET))
-
-# Runs suites one by one, and prints at the end how long each took.
-define run
-times=; trap 'printf "\n%s" "$$times"' EXIT; \
-for suite in $(1); do \
-	begun=$$SECONDS; status=0; \
-	$(MAKE) --no-print-directory "$$suite" || status=$$?; \
-	times+=$$(printf '$@: %-18s %2d min %2d s' "$$suite" $$(((SECONDS - begun) / 60)) $$(((SECONDS - begun) % 60)))$$'\n'; \
-	if ((status)); then times+="$@: $$suite failed"$$'\n'; exit $$status; fi; \
-done; \
-if [[ $$(id -u) == 0 ]]; then times+=$$'$@: everything passed\n'; \
-else times+=$$'$@: everything passed but what needs root, which was left out: $(wildcard $(ROOT_TESTS))\n'; fi
-endef
+.PHONY: ci
+ci: ## what CI runs: lint, gen-check, test and the integration suites, side by side (root)
+	@[[ $$(id -u) == 0 ]] || { echo "make ci: the integration suites need root; make test and make lint don't" >&2; exit 1; }
+	@tests/setup/lanes.sh '0 setup-ci' '0 prebuild'
+	@tests/setup/lanes.sh $(LANES)
 
 .PHONY: check
-check: lint gen-check test test-fleet race ## all that a change must pass
+check: ci race bench-guard ## everything that a change must pass: ci, race and bench-guard (root)
 
-.PHONY: setup
-setup: ## install the programs that the tests run (as root; else name them)
-	@tests/setup/tools.sh test || { status=$$?; [[ $$status == 3 && $$(id -u) != 0 ]] || exit $$status; }
-
-.PHONY: setup-fleet
+.PHONY: setup setup-fleet setup-ci
+setup: ## install the programs that the integration suites run (root)
+	@tests/setup/tools.sh test
 setup-fleet:
-	@tests/setup/tools.sh fleet
+	@tests/setup/tools.sh test fleet
+# Lanes must not install the same thing at once, so this installs all that they share.
+setup-ci:
+	@tests/setup/tools.sh test fleet lint gen
+	@$(MAKE) --no-print-directory $(ANSIBLE) $(NODE_MODULES)
 
-.PHONY: test-arch
-test-arch: ## hold the code and docs/ARCHITECTURE.md equal
-	go test -tags integration -count=1 ./tests/arch/...
+# Compiles what several lanes need, so that they don't all compile it at once.
+.PHONY: prebuild programs
+prebuild: build programs
+	$(FAST) go list -tags integration -test -export -f '' ./... >/dev/null
+# Some suites have no network, so they can't download the modules of older releases and of pebble.
+programs:
+	$(FAST) go run ./tests/programs/prebuild
+	$(FAST) go -C tests/interop/pebble tool -n pebble >/dev/null
 
-.PHONY: test-unit
-test-unit: ## the tests of every package; needs no root
-	packages=$$($(UNIT)); go test -tags integration -timeout 10m $$packages
+# Packages outside the suites keep tests that need root or other programs in files with the tag.
+TAGGED = $(shell grep -r -l --include='*_test.go' --exclude-dir={bin,node_modules} '^//go:build.*integration' . | grep -v -E '^./$(SUITE_DIRS)/')
+.PHONY: test-tagged
+test-tagged: setup ## the integration tests next to the code: real etcd, Envoy, OpenSSL, nftables (root)
+	@$(SUITE) -run "^($$(sed -n -E 's/^func (Test\w+)\(t .*/\1/p' $(TAGGED) | paste -sd'|'))$$" $(sort $(dir $(TAGGED)))
 
 .PHONY: e2e
-e2e: setup build test-conformance test-e2e ## end to end: network namespaces, real programs (root)
+e2e: test-conformance test-e2e ## test-conformance and test-e2e (root)
 
-.PHONY: conformance
-conformance: ## h2spec, gRPC's interoperability suite, and what no client should send
-	go test -tags integration -count=1 -v ./tests/conformance/...
+.PHONY: conformance test-conformance
+conformance: setup ## h2spec, gRPC's interoperability suite, and invalid requests, with details
+	$(SUITE) -v ./tests/conformance/...
+test-conformance: setup
+	$(SUITE) ./tests/conformance/...
 
-.PHONY: test-conformance
-test-conformance:
-	go test -tags integration -count=1 ./tests/conformance/... ./tests/bench/...
+.PHONY: test-e2e
+test-e2e: setup ## the real programs with real clients, in network namespaces (root)
+	$(SUITE) -parallel $(JOBS) ./tests/e2e
 
-.PHONY: test-e2e test-hybrid test-fault
-test-hybrid: SELECT := -skip '^Test(Day|Fleet|JobFiles|Reach)'
-test-e2e test-hybrid test-fault: test-%:
-	@if [[ $$(id -u) != 0 ]]; then echo "test: left out, as network namespaces need root: tests/$*"; exit; fi; \
-	set -x; go test -tags integration -count=1 -p 1 -timeout 20m $(SELECT) ./tests/$*/...
+.PHONY: test-hybrid
+test-hybrid: setup-fleet ## VMs, containers and Nomad allocations in one mesh (root)
+	$(SUITE) -skip '^Test(Day|Fleet|JobFiles|Reach)' ./tests/hybrid/...
+
+.PHONY: test-fault
+test-fault: setup programs ## servers, networks and disks fail while clients use them (root)
+	$(SUITE) -p 1 ./tests/fault/...
 
 .PHONY: test-churn
-test-churn: ## containers and allocations come and go under load; CHURN=5m, AWAY=1m (root)
-	go test -tags integration -count=1 -v -timeout 30m -run '^TestFleet' ./tests/hybrid
+test-churn: setup-fleet ## containers and allocations come and go under load (root)
+	$(SUITE) -v -run '^TestFleet' ./tests/hybrid
 
 .PHONY: test-reach
-test-reach: ## try every socket and route of docs/security.md as each stranger (root)
-	go test -tags integration -count=1 -v -run '^TestReach$$' ./tests/hybrid
+test-reach: setup-fleet ## try every socket and route of docs/security.md without authorization (root)
+	$(SUITE) -v -run '^TestReach$$' ./tests/hybrid
 
 .PHONY: test-day
-test-day: ## two sites with everything on, under load, and then all of it undone; DAY=10m (root)
-	@# The test has no network, and builds pebble and the older programs.
-	go -C tests/interop/pebble mod download
-	older=$$(mktemp -d); trap 'rm -rf "$$older"' EXIT; \
-	git archive "$$(cat tests/e2e/older.commit)" go.mod go.sum | tar -x -C "$$older"; go -C "$$older" mod download
-	go test -tags integration -count=1 -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
+test-day: setup-fleet programs ## two sites with every feature on, under load, then all of it undone; DAY=10m (root)
+	$(SUITE) -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
 
 .PHONY: test-nomad
 test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
 	nomad version
-	go test -tags integration -count=1 -v -timeout 30m -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
+	$(SUITE) -v -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
 
 .PHONY: fault
 fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
 	@mkdir -p bin/fault
-	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' go test -tags integration -count=1 -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' ./tests/fault/...
+	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' ./tests/fault/...
 
 .PHONY: interop
 interop: ## clients and servers of other languages, built from their registries (cargo, mvn, python3)
-	go test -tags integration -count=1 -v -timeout 30m ./tests/interop
+	$(SUITE) -v ./tests/interop
 
 .PHONY: interop-identity
 interop-identity: ## step-ca, Vault, TLS stacks, OIDC and SPIFFE clients; needs vault and gnutls-cli, too (root)
-	go test -tags integration -count=1 -v -p 1 -timeout 30m ./tests/interop/ca ./tests/interop/workload
+	$(SUITE) -v -p 1 ./tests/interop/ca ./tests/interop/workload
 
 .PHONY: interop-otel
 interop-otel: ## the OpenTelemetry Collector and Python's SDK; HAPROXY names version 2.9 or later (root)
-	go test -tags integration -count=1 -v -timeout 30m ./tests/interop/otel
+	$(SUITE) -v ./tests/interop/otel
 
 .PHONY: interop-consul
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
-	go test -tags integration -count=1 -v -p 1 -timeout 30m ./tests/consultest ./tests/interop/consul
+	$(SUITE) -v -p 1 ./tests/consultest ./tests/interop/consul
 
 .PHONY: interop-kubernetes
 interop-kubernetes: export KUBERNETES ?= $(abspath $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)/bin)
 interop-kubernetes: setup ## pods and the bridge on a real API server; KUBERNETES=FOLDER with its programs, or micromamba (root)
 	[[ $$(id -u) == 0 ]] || { echo "network namespaces need root" >&2; exit 1; }
 	[[ -x $$KUBERNETES/kube-apiserver ]] || micromamba create -y -q -p $(TOOLS)/kubernetes-$(KUBERNETES_VERSION) -c conda-forge {kubernetes-server,kubernetes-client}=$(KUBERNETES_VERSION)
-	go test -tags integration -count=1 -v -timeout 20m -run '^TestKubernetes$$' ./tests/e2e
+	$(SUITE) -v -run '^TestKubernetes$$' ./tests/e2e
 
 .PHONY: interop-windows
 interop-windows: ## agent, proxy and meshctl for Windows in Wine, beside a Linux host (root)
 	@tests/setup/tools.sh windows
-	go test -tags integration -count=1 -v -timeout 20m ./tests/interop/windows
+	$(SUITE) -v ./tests/interop/windows
 
 .PHONY: interop-stores
 interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
 interop-stores: $(TOOLS)/etcd ## three members of a current etcd fail, and a large state moves there and back (root)
-	STOREMEMBERS=3 go test -tags integration -count=1 ./tests/stores
-	AGENTS=1000 go test -tags integration -count=1 -v -timeout 20m ./tests/fault -run 'ExternalStore|Migration'
+	STOREMEMBERS=3 $(SUITE) ./tests/stores
+	AGENTS=1000 $(SUITE) -v ./tests/fault -run 'ExternalStore|Migration'
 
 .PHONY: soak
 soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); nothing may grow (root)
-	SOAKTIME='$(SOAKTIME)' go test -tags integration -count=1 -timeout 0 -v -run '^TestSoak$$' ./tests/e2e
+	SOAKTIME='$(SOAKTIME)' $(SUITE) -timeout 0 -v -run '^TestSoak$$' ./tests/e2e
 	@$(MAKE) --no-print-directory soak-edges
 
 .PHONY: soak-edges
 soak-edges: setup ## the tests of capture, DNS, gateways and peers at their full sizes; for a quiet machine (root)
 	CAPTURE_KILLS=100 CAPTURE_FIREWALLS=1 CAPTURE_CONNECTIONS=1000 DNS_SERVICES=10000 ACME_LIFETIME=1m MESH_PEERING_FULL=1 \
-		go test -tags integration -count=1 -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
-	MESH_NEIGHBOURS_WINDOW=2s go test -tags integration -count=1 -v -run '^TestGatewayNeighbours$$' ./tests/conformance
+		$(SUITE) -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
+	MESH_NEIGHBOURS_WINDOW=2s $(SUITE) -v -run '^TestGatewayNeighbours$$' ./tests/conformance
 
 .PHONY: test-docs
-test-docs: ## parse or run every snippet of the documentation
-	go test -tags integration -count=1 ./tests/docs/...
+test-docs: setup ## parse or run every snippet of the documentation
+	$(SUITE) ./tests/docs/...
 
-# The programs that tests build are those without cgo, which the cache has.
+# The programs that tests run are built without cgo, so they come from the cache.
 .PHONY: race
-race: setup ## every package under the race detector
-	packages=$$($(UNIT)); CGO_ENABLED=1 go test -tags integration -race -exec 'env CGO_ENABLED=0' -timeout 20m $$packages
+race: setup programs ## every package but the suites under the race detector (root)
+	packages=$$(go list -tags integration $(PKGS) | grep -v -E '/($(SUITE_DIRS)|tests/(bench|arch|docs))(/|$$)'); \
+	CGO_ENABLED=1 go test -tags integration -race -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m $$packages
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (20s), one at a time
@@ -250,18 +256,31 @@ $(TOOLS)/etcd: $(ETCD_MODULE)/go.mod $(ETCD_MODULE)/go.sum $(ETCD_MODULE)/main.g
 	@mkdir -p $(@D)
 	go -C $(ETCD_MODULE) build -trimpath -buildvcs=false -o $(CURDIR)/$@ .
 
-.PHONY: lint
-lint: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY) $(ANSIBLE) $(NODE_MODULES) ## linters and type checkers of Go, TypeScript, shell, Python and Ansible
-	@tests/setup/tools.sh lint
+LINTS := lint-go lint-windows lint-ui lint-shell lint-python lint-ansible
+.PHONY: lint $(LINTS)
+lint: $(LINTS) ## run the linters and type checkers for Go, TypeScript, shell, Python and Ansible
+
+lint-go: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT)
 	go mod tidy -diff
-	! git grep -n -E '^(<{7}|>{7}) ' # the rest of a merge
-	GOGC=400 GOMEMLIMIT=4GiB $< run $(PKGS)
-	GOOS=windows GOGC=400 GOMEMLIMIT=4GiB $< run --tests=false --disable unused $$(git ls-files '*_windows.go' '*_other.go' | xargs dirname | sort -u | sed 's|^|./|')
+	! git grep -n -E '^(<{7}|>{7}) ' # conflict markers
+	$(FAST) $< run $(PKGS)
+
+lint-windows: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT)
+	GOOS=windows $(FAST) $< run --tests=false --disable unused $$(git ls-files '*_windows.go' '*_other.go' | xargs dirname | sort -u | sed 's|^|./|')
+
+lint-ui: $(NODE_MODULES)
 	cd server/ui && npm run --silent check
+
+lint-shell:
+	@tests/setup/tools.sh lint
 	shellcheck .ci/run $$(git ls-files '*.sh' ':!terraform/examples')
+
+lint-python: $(TOOLS)/ruff-$(RUFF) $(TOOLS)/mypy-$(MYPY)
 	$(TOOLS)/ruff-$(RUFF)/bin/ruff check --select E,F,I,B,UP,ANN --line-length 120 $$(git ls-files '*.py')
 	$(TOOLS)/ruff-$(RUFF)/bin/ruff format --check --line-length 120 $$(git ls-files '*.py')
 	$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports $$(git ls-files '*.py' ':!ansible')
+
+lint-ansible: $(TOOLS)/mypy-$(MYPY) $(ANSIBLE)
 	@mkdir -p $(COLLECTION) && ln -sfn $(CURDIR)/ansible $(COLLECTION)/mesh
 	cd bin/lint && $(CURDIR)/$(TOOLS)/mypy-$(MYPY)/bin/python -m mypy --strict --ignore-missing-imports -p ansible_collections.meshd.mesh
 	cd $(COLLECTION)/mesh && PATH=$(CURDIR)/$(ANSIBLE)/bin:$$PATH ANSIBLE_COLLECTIONS_PATH=$(CURDIR)/bin/lint PYTHONWARNINGS=ignore ansible-lint --offline
@@ -297,19 +316,24 @@ fmt: $(TOOLS)/golangci-lint-$(GOLANGCI_LINT) ## format the code as lint wants it
 vuln: $(TOOLS)/govulncheck-$(GOVULNCHECK) ## look for known vulnerabilities (asks vuln.go.dev)
 	$< $(PKGS)
 
-.PHONY: gen
-gen: $(TOOLS)/protoc-gen-go-$(PROTOC_GEN_GO) $(TOOLS)/protoc-gen-go-grpc-$(PROTOC_GEN_GO_GRPC) ## generate code from the .proto files
-	@tests/setup/tools.sh gen
-	protoc \
-		--plugin=protoc-gen-go=$(TOOLS)/protoc-gen-go-$(PROTOC_GEN_GO) \
-		--plugin=protoc-gen-go-grpc=$(TOOLS)/protoc-gen-go-grpc-$(PROTOC_GEN_GO_GRPC) \
-		--go_out=. --go_opt=paths=source_relative \
-		--go-grpc_out=. --go-grpc_opt=paths=source_relative \
-		server/meshpb/*.proto proxy/callout/*.proto
+PLUGINS := $(TOOLS)/protoc-gen-go-$(PROTOC_GEN_GO) $(TOOLS)/protoc-gen-go-grpc-$(PROTOC_GEN_GO_GRPC)
+# $(call protoc,DIR) generates the code into DIR.
+protoc = protoc \
+	--plugin=protoc-gen-go=$(word 1,$(PLUGINS)) --go_out=$(1) --go_opt=paths=source_relative \
+	--plugin=protoc-gen-go-grpc=$(word 2,$(PLUGINS)) --go-grpc_out=$(1) --go-grpc_opt=paths=source_relative \
+	server/meshpb/*.proto proxy/callout/*.proto
 
+.PHONY: gen
+gen: $(PLUGINS) ## generate code from the .proto files
+	@tests/setup/tools.sh gen
+	$(call protoc,.)
+
+# Leaves the checkout alone, because other lanes are compiling it.
 .PHONY: gen-check
-gen-check: gen ## fail if generated code differs from what is committed
-	git diff --exit-code -- server/meshpb proxy/callout
+gen-check: $(PLUGINS) ## fail if the generated code is out of date
+	@tests/setup/tools.sh gen
+	out=$$(mktemp -d); trap 'rm -r "$$out"' EXIT; $(call protoc,"$$out"); \
+	find "$$out" -type f -printf '%P\n' | xargs -I {} diff -u {} "$$out/{}"
 
 PACKAGERS := $(TOOLS)/nfpm-$(NFPM) $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD)
 package test-packages: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
@@ -321,8 +345,8 @@ package: $(PACKAGERS) ## build deb, rpm, apk, tarballs and container images into
 	cmd/packaging/build.sh '$(VERSION)' bin/package
 
 .PHONY: test-packages
-test-packages: $(PACKAGERS)
-	go test -tags integration -count=1 ./tests/packages
+test-packages: setup-fleet $(PACKAGERS) ## install, upgrade and remove the packages on a Debian with systemd (root)
+	$(SUITE) ./tests/packages
 
 # It makes packages, and runs the distribution's Ansible and a current one.
 test-ansible: $(PACKAGERS) $(ANSIBLE)
@@ -330,20 +354,25 @@ test-ansible: export NFPM := $(abspath $(TOOLS)/nfpm-$(NFPM))
 test-ansible: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMOD))
 test-ansible: export ANSIBLE := $(abspath $(ANSIBLE))
 
-# Terraform, or the OpenTofu that setup-fleet installed in its place.
-test-terraform docs-terraform: export TERRAFORM ?= $(firstword $(shell type -P terraform) $(abspath $(wildcard $(TOOLS)/opentofu-*/bin/tofu)) terraform)
+# Terraform, or the OpenTofu that setup-fleet installs instead.
+test-terraform docs-terraform: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
 test-terraform docs-terraform: $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS)
 test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS))
 
 .PHONY: docs-terraform
-docs-terraform: ## write the Terraform provider's reference anew (root)
-	go test -tags integration -count=1 -run TestReference ./tests/terraform -update
+docs-terraform: ## regenerate the Terraform provider's reference (root)
+	$(SUITE) -run TestReference ./tests/terraform -update
 
-test-ui: $(NODE_MODULES)
+test-ansible: ## the Ansible collection, over SSH, with two versions of Ansible (root)
+test-terraform: ## the Terraform provider, with Terraform and real servers (root)
+test-images: ## the container image and the Compose quick start, on Docker (root)
+test-ui: $(NODE_MODULES) ## the web UI in Chromium (root)
+test-traffic: ## balancing and ejection with slow and failing instances
+test-consultest: ## Consul's API, the catalog bridge and the import
 
 .PHONY: test-images test-terraform test-ansible test-traffic test-consultest test-ui
-test-images test-terraform test-ansible test-traffic test-consultest test-ui: test-%:
-	go test -tags integration -count=1 -timeout 20m ./tests/$*
+test-images test-terraform test-ansible test-traffic test-consultest test-ui: test-%: setup-fleet
+	$(SUITE) ./tests/$*
 
 .PHONY: clean
 clean: ## remove what was built, the tools too
@@ -354,7 +383,7 @@ clean: ## remove what was built, the tools too
 define tool
 $(TOOLS)/$(1)-$(2):
 	@mkdir -p $(TOOLS)/$(1).tmp
-	GOBIN=$$(CURDIR)/$(TOOLS)/$(1).tmp GOFLAGS= go install $(3)@$(2)
+	GOBIN=$$(CURDIR)/$(TOOLS)/$(1).tmp $(FAST) go install -ldflags '-s -w' $(3)@$(2)
 	@mv $(TOOLS)/$(1).tmp/$(1) $$@
 	@rmdir $(TOOLS)/$(1).tmp
 endef
