@@ -220,6 +220,7 @@ func TestAutoTellsTheNameThatTLSAsksFor(t *testing.T) {
 
 // TestAutoLearnsAnew: the application behind a port may change its protocol.
 func TestAutoLearnsAnew(t *testing.T) {
+	t.Parallel()
 	web := serveHTTP(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "web") })
 	m := newMesh(t, options{protocol: catalog.ProtocolAuto, apps: []string{web}, intention: allow()})
 	if status, body := request(t, dial(t, m.upstream), false); status != 200 || body != "web" {
@@ -228,11 +229,12 @@ func TestAutoLearnsAnew(t *testing.T) {
 	m.b.plan.Inbounds[0].Local = serveTCP(t, greet)
 	m.b.apply()
 	wantGreeting(t, dial(t, m.upstream)) // the client is silent where others spoke HTTP: it is asked whether that is still so
-	started := time.Now()
-	wantGreeting(t, dial(t, m.upstream))
-	if took := time.Since(started); took > time.Second {
-		t.Errorf("once it was known that the server speaks first, a connection took %s", took)
-	}
+	// A busy machine can delay one connection, but waiting for the client's first bytes would delay all.
+	check.Eventually(t, "a connection doesn't wait for the client to speak", func() bool {
+		started := time.Now()
+		wantGreeting(t, dial(t, m.upstream))
+		return time.Since(started) < time.Second
+	})
 	m.b.plan.Inbounds[0].Local = web
 	m.b.apply()
 	for range 2 {
@@ -278,6 +280,7 @@ func TestAutoAnswersWhoSpeaksHTTP(t *testing.T) {
 
 // TestAutoRefusesWhatRulesCanNotJudge: bytes that are not HTTP never get past HTTP rules.
 func TestAutoRefusesWhatRulesCanNotJudge(t *testing.T) {
+	t.Parallel()
 	rules := allow()
 	rules.Action, rules.Rules = "", []intentions.Rule{{Action: intentions.Allow, PathPrefix: "/v1/"}}
 	reached := make(chan struct{}, 16)

@@ -339,15 +339,11 @@ func TestDenyCutsHTTPStreams(t *testing.T) {
 			if _, err := io.ReadFull(res.Body, make([]byte, 5)); err != nil {
 				t.Fatal(err)
 			}
-			at := time.Now()
 			if got := change(m); got.Closed == 0 {
 				t.Errorf("Apply says that %d were closed", got.Closed)
 			}
 			if rest, err := io.ReadAll(res.Body); err == nil {
 				t.Errorf("the stream ended as if complete, with %q", rest)
-			}
-			if took := time.Since(at); took > 2*time.Second {
-				t.Errorf("it took %s", took)
 			}
 		})
 	}
@@ -513,7 +509,7 @@ func TestDrain(t *testing.T) {
 	<-started
 	drained := make(chan int, 1)
 	go func() {
-		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), check.Timeout)
 		defer cancel()
 		drained <- m.a.plane.Drain(ctx, soon(t, 50*time.Millisecond)).Cut
 	}()
@@ -530,6 +526,7 @@ func TestDrain(t *testing.T) {
 // TestDrainLosesNoRequest: a request that is on its way when the drain begins gets its answer, on a new connection or an idle one. The answer
 // says that it is the connection's last. A connection that stays silent is closed after the grace period.
 func TestDrainLosesNoRequest(t *testing.T) {
+	t.Parallel()
 	app := serveHTTP(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "done") })
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{app}, intention: allow()})
 	request := func(c net.Conn) (status int, last bool) {

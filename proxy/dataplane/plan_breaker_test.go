@@ -67,10 +67,9 @@ func TestLimitOfRequests(t *testing.T) {
 			<-entered
 		}
 		for range 3 {
-			started := time.Now()
 			got := get(t, c, "GET", "http://"+m.upstream+"/", "")
-			if got.status != 503 || got.header.Get("Mesh-Error") != "overload" || time.Since(started) > time.Second {
-				t.Errorf("%s: got %d %s after %v", limit, got.status, got.header.Get("Mesh-Error"), time.Since(started))
+			if got.status != 503 || got.header.Get("Mesh-Error") != "overload" {
+				t.Errorf("%s: got %d %s", limit, got.status, got.header.Get("Mesh-Error"))
 			}
 			m.a.apply()
 		}

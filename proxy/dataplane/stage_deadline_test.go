@@ -20,6 +20,7 @@ import (
 )
 
 func TestTimeouts(t *testing.T) {
+	t.Parallel()
 	const message = "\x00\x00\x00\x00\x01x"
 	stalls := func(text string, header ...string) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
@@ -136,6 +137,7 @@ func TestFourHopsDoNotMultiply(t *testing.T) {
 
 // TestFourHopsEndAtTheDeadline: only the first hop has a time-out, and no application cancels its calls.
 func TestFourHopsEndAtTheDeadline(t *testing.T) {
+	t.Parallel()
 	for _, slow := range []int{3, 1} {
 		h := newHops(t, `"settings": {"retry": {"on": ["5xx"]}}`, traffic.Callee{Follow: true}, func(hop int, w http.ResponseWriter, r *http.Request) bool {
 			if hop == slow {

@@ -275,6 +275,7 @@ func FuzzRetryAfter(f *testing.F) {
 
 // TestSlowConnectionIsToldInTime: the destination's proxy would go on connecting for longer than the caller waits.
 func TestSlowConnectionIsToldInTime(t *testing.T) {
+	t.Parallel()
 	var all sync.WaitGroup
 	defer all.Wait()
 	for _, p := range []pairing{{}, {true, true}} {

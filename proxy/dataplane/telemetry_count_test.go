@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // counted waits until both proxies together report these counts, by instance or by path.
@@ -24,7 +25,7 @@ func (m *routed) countedBy(hosts []*host, by flow.View, want map[string]flow.Cou
 	m.t.Helper()
 	q := tally.Ask(flow.Window{By: by}, time.Now())
 	selected, _ := q.Selector()
-	for deadline := time.After(10 * time.Second); ; {
+	for deadline := time.After(check.Timeout); ; {
 		table, got := tally.Table{}, map[string]flow.Counts{}
 		for _, h := range hosts {
 			err := h.plane.Watch(m.t.Context(), flow.Query{Want: flow.Batches, Detail: new(tally.Detail(tally.Pull{Open: true}))}, func(a flow.Answer) error {
