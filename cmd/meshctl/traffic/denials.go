@@ -64,9 +64,9 @@ func (o *observer) kept(ctx context.Context, q flow.Query) ([]flow.Record, error
 	if q.Want == flow.Outside {
 		ask = (*client.Client).OutsideNames
 	}
-	answer, err := ask(o.Client, ctx, q)
+	answer, err := ask(o.api, ctx, q)
 	if err != nil && o.fallBack(err) {
-		answer, err = ask(o.Client, ctx, q)
+		answer, err = ask(o.api, ctx, q)
 	}
 	if err != nil {
 		return nil, err
@@ -98,7 +98,7 @@ func (o *observer) followDenials(ctx context.Context, q flow.Query) error {
 	tapped := flow.Query{Want: flow.Records, Source: q.Source, Destination: q.Destination, Denied: true, Failed: q.Failed, TraceID: q.TraceID}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] { return o.Tap(ctx, tapped) })
+	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] { return o.api.Tap(ctx, tapped) })
 	var live []flow.Record
 	for caught := false; !caught; {
 		select {

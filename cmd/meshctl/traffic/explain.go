@@ -158,7 +158,7 @@ func (o *observer) explain(ctx context.Context, id string) error {
 	if !flow.ValidID(id) && !flow.ValidTraceID(id) {
 		return cli.Usage("%q is no mesh-error-id: it has six hexadecimal digits, in lower case; a trace id has 32", id)
 	}
-	e, err := o.ExplainID(ctx, id)
+	e, err := o.api.ExplainID(ctx, id)
 	if here, unknown := o.spare, client.CodeOf(err) == client.CodeNotFound; here != nil && (unknown || err != nil && o.fallBack(err)) {
 		own, failed := here.ExplainID(ctx, id)
 		if failed == nil || !unknown {

@@ -99,8 +99,8 @@ func (f *observerFlags) report(ctx context.Context, a *cli.App, w flow.Window, p
 	if err != nil {
 		return report, err
 	}
-	if report, err = o.Flows(ctx, w); err != nil && o.fallBack(err) {
-		report, err = o.Flows(ctx, w)
+	if report, err = o.api.Flows(ctx, w); err != nil && o.fallBack(err) {
+		report, err = o.api.Flows(ctx, w)
 	}
 	if err != nil {
 		return report, err

@@ -48,7 +48,7 @@ func (f *observerFlags) sides(ctx context.Context, a *cli.App) (source, destinat
 
 // An observer can tell what proxies see: the servers, or the agent of this host.
 type observer struct {
-	*client.Client
+	api   *client.Client
 	app   *cli.App
 	local bool // it is the agent
 	// spare is the host's agent, for when no server answers; nil if there is none.
@@ -72,16 +72,16 @@ func (f *observerFlags) observe(a *cli.App) (*observer, error) {
 		here = nil
 	}
 	if f.local {
-		return &observer{Client: here, app: a, local: true}, nil
+		return &observer{api: here, app: a, local: true}, nil
 	}
 	api, err := a.Client()
 	if err != nil {
 		if cli.ExitCode(err) == cli.ExitUnreachable && here != nil {
-			return &observer{Client: here, app: a, local: true}, nil
+			return &observer{api: here, app: a, local: true}, nil
 		}
 		return nil, err
 	}
-	return &observer{Client: api, app: a, spare: here}, nil
+	return &observer{api: api, app: a, spare: here}, nil
 }
 
 // fallBack switches to the agent of this host, if there is one and err says that no
@@ -91,7 +91,7 @@ func (o *observer) fallBack(err error) bool {
 		return false
 	}
 	o.app.Note("%s; asking this host's agent, which knows its own proxies only", cli.FirstLine(err))
-	o.Client, o.local, o.spare = o.spare, true, nil
+	o.api, o.local, o.spare = o.spare, true, nil
 	return true
 }
 

@@ -64,7 +64,7 @@ func (o *observer) tap(ctx context.Context, q flow.Query, limit int) error {
 	err := o.follow(ctx, func() iter.Seq2[flow.Answer, error] {
 		asked := q
 		asked.Both = q.Both || o.local // a host alone sees but one side of most
-		return o.Tap(ctx, asked)
+		return o.api.Tap(ctx, asked)
 	}, func(answer flow.Answer) error {
 		if err := out.PrintHeader(); err != nil {
 			return err

@@ -92,7 +92,7 @@ func (f *observerFlags) pastTop(ctx context.Context, a *cli.App, opt topOptions)
 func (o *observer) top(ctx context.Context, q flow.Query, opt topOptions) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] { return o.Top(ctx, q) })
+	answers, ended := o.background(ctx, func() iter.Seq2[flow.Answer, error] { return o.api.Top(ctx, q) })
 	var board flow.RateTable
 	begun := time.Now()
 	tick := time.NewTicker(opt.interval)
