@@ -12,9 +12,9 @@ import (
 	"github.com/meshd/meshd/server/rpc"
 )
 
-// rolloutInterval is how often the other servers are asked about the progress of their proxies while a
+// propagationInterval is how often the other servers are asked about the progress of their proxies while a
 // client waits for it.
-const rolloutInterval = 250 * time.Millisecond
+const propagationInterval = 250 * time.Millisecond
 
 // fleet is the api.Fleet of all servers. A call takes at most a second if a server does not answer.
 type fleet struct {
@@ -26,12 +26,12 @@ var _ api.Fleet = fleet{}
 
 func (f fleet) ask(req rpc.FleetRequest) rpc.Fleet { return f.rpc.AskFleet(context.Background(), req) }
 
-// Rollout implements api.Fleet.
-func (f fleet) Rollout(at catalog.Position, services []catalog.Name) (client.Rollout, <-chan struct{}) {
+// Propagation implements api.Fleet.
+func (f fleet) Propagation(at catalog.Position, services []catalog.Name) (client.Propagation, <-chan struct{}) {
 	changed := f.changed()
-	rollouts, unasked := f.rpc.Rollout(context.Background(), at, services)
-	out := client.Rollout{Position: at, Done: len(unasked) == 0, Unasked: unasked}
-	for _, r := range rollouts {
+	progress, unasked := f.rpc.Propagation(context.Background(), at, services)
+	out := client.Propagation{Position: at, Done: len(unasked) == 0, Unasked: unasked}
+	for _, r := range progress {
 		out.Services = append(out.Services, client.RolloutService{Service: r.Service.Short(), Applied: r.Applied, Total: r.Proxies})
 		out.Done = out.Done && r.Applied == r.Proxies
 		out.Closed += r.Closed
@@ -54,7 +54,7 @@ func (f fleet) changed() <-chan struct{} {
 		return here
 	}
 	either := make(chan struct{})
-	timer := time.NewTimer(rolloutInterval)
+	timer := time.NewTimer(propagationInterval)
 	go func() {
 		defer close(either)
 		defer timer.Stop()

@@ -34,9 +34,9 @@ import (
 
 // Fleet is what the API asks of the streams that agents hold.
 type Fleet interface {
-	// Rollout tells how far the proxies concerned with the services are, and
+	// Propagation tells how far the proxies concerned with the services are, and
 	// returns a channel that is closed when that may have changed.
-	Rollout(pos catalog.Position, services []catalog.Name) (client.Rollout, <-chan struct{})
+	Propagation(pos catalog.Position, services []catalog.Name) (client.Propagation, <-chan struct{})
 	// Callers returns the services that call one of the services, in order, each
 	// once.
 	Callers(services []catalog.Name) []catalog.Name

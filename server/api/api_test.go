@@ -50,7 +50,7 @@ func (f *standInFleet) Ask(ctx context.Context, q flow.Query, emit func(flow.Ans
 	return emit(flow.Answer{Caught: true})
 }
 
-func (f *standInFleet) Rollout(pos catalog.Position, services []catalog.Name) (client.Rollout, <-chan struct{}) {
+func (f *standInFleet) Propagation(pos catalog.Position, services []catalog.Name) (client.Rollout, <-chan struct{}) {
 	r := f.rollout
 	r.Position = pos
 	for _, s := range services {

@@ -106,7 +106,7 @@ func (a *API) explain(c *call) (any, error) {
 	if err := known(c, q); err != nil {
 		return nil, err
 	}
-	rollout, _ := a.cfg.Fleet.Rollout(q.State.Position(), q.Services())
+	rollout, _ := a.cfg.Fleet.Propagation(q.State.Position(), q.Services())
 	e := q.Explain(rollout)
 	if e.Routing != nil {
 		for _, way := range e.Routing.Ways { // it shows their intentions

@@ -99,7 +99,7 @@ func (a *API) routes() []route {
 			query: []parameter{{"port", "where the hosts serve metrics, if not at 7490", text}, stale, maxStale},
 		}},
 		// It shows of each service to those who may see it.
-		{http.MethodGet, "/v1/rollout", acl.Read, acl.Self, nil, a.rollout, operation{
+		{http.MethodGet, "/v1/rollout", acl.Read, acl.Self, nil, a.propagation, operation{
 			summary: "Wait until proxies have applied a position", answer: client.Rollout{}, query: []parameter{
 				{"generation", "of the position", text},
 				{"revision", "of the position", integer(0, 0)},

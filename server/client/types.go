@@ -319,6 +319,9 @@ type Rollout struct {
 	Unasked []string `json:"unasked,omitempty"`
 }
 
+// Propagation is the preferred name for Rollout, which has nothing to do with canary releases.
+type Propagation = Rollout
+
 // RolloutService is one side of a Rollout.
 type RolloutService struct {
 	Service string `json:"service"`

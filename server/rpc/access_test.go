@@ -126,7 +126,7 @@ func TestEveryCallIsAuthorized(t *testing.T) {
 			continue
 		}
 		for _, who := range callers {
-			limit := 10 * time.Second // for a refusal
+			limit := time.Minute // for a refusal
 			if who.node || row.open {
 				limit = 500 * time.Millisecond // a stream that is let in waits for us
 			}

@@ -6,10 +6,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"google.golang.org/grpc/codes"
-
-	"github.com/meshd/meshd/server/meshpb"
 )
 
 const (
@@ -65,16 +61,16 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 	for {
 		away := s.config.Quorum()
 		switch isolated := away > quorumTimeout; {
-		case isolated == s.isolated.Load():
+		case isolated == s.auth.isolated.Load():
 		case isolated:
-			s.isolated.Store(true)
+			s.auth.isolated.Store(true)
 			s.log.WarnContext(ctx, "no majority of the servers is in reach: agents are sent to another server", slog.Duration("for", away))
-			s.fleet.closeAll(s.noQuorum())
-			s.watchers.closeAll(s.noQuorum())
+			s.fleet.closeAll(s.auth.noQuorum())
+			s.queries.watchers.closeAll(s.auth.noQuorum())
 			told = true
 		default:
 			s.leases.restart()
-			s.isolated.Store(false)
+			s.auth.isolated.Store(false)
 			if told {
 				s.log.InfoContext(ctx, "a majority of the servers is in reach again: agents are served")
 			}
@@ -87,15 +83,13 @@ func (s *Server) watchQuorum(ctx context.Context) error {
 	}
 }
 
-// quorate refuses agents while the server has no majority behind it.
-func (s *Server) quorate() error {
-	if s.isolated.Load() {
-		return s.noQuorum()
-	}
-	return nil
-}
+// cpuTurns limits how many goroutines do CPU-heavy work at a time. The others wait outside the scheduler's run queue, so urgent
+// work, such as heartbeats between servers, gets a processor within milliseconds while a whole fleet connects.
+type cpuTurns chan struct{}
 
-func (s *Server) noQuorum() error {
-	return s.refuse(codes.Unavailable, meshpb.ReasonNoQuorum,
-		"server %s does not reach a majority of the servers: use another one; what was told before stays in force", s.config.Server)
+// run calls f, which must not block, when a turn is free.
+func (c cpuTurns) run(f func()) {
+	c <- struct{}{}
+	defer func() { <-c }()
+	f()
 }

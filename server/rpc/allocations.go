@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -22,11 +23,18 @@ const (
 	noAllocation = "00000000-0000-0000-0000-000000000000"
 )
 
+// retirer drains and deletes the nodes of Nomad allocations, Kubernetes pods and ECS tasks that have stopped.
+type retirer struct {
+	config Config
+	state  *state.State
+	log    *slog.Logger
+}
+
 // followAllocations drains the node of an allocation that is told to stop, and deletes it
 // when the allocation has ended, until ctx ends. It is the leader's work, because an agent
 // that was killed, or whose identity was copied, would not leave by itself. Pods and tasks
 // count as allocations.
-func (s *Server) followAllocations(ctx context.Context) error {
+func (s *retirer) followAllocations(ctx context.Context) error {
 	var group errgroup.Group
 	group.Go(func() error { s.followTasks(ctx); return nil })
 	for _, cluster := range s.config.Kubernetes {
@@ -35,7 +43,7 @@ func (s *Server) followAllocations(ctx context.Context) error {
 	for _, cluster := range s.config.Nomad { // one that is away doesn't hold up the others
 		group.Go(func() error {
 			f := allocationFollower{s: s, cluster: cluster}
-			for rest(ctx, allocationInterval, nil) {
+			for retry.Sleep(ctx, allocationInterval) {
 				if s.config.leads() {
 					f.round(ctx)
 				}
@@ -47,7 +55,7 @@ func (s *Server) followAllocations(ctx context.Context) error {
 }
 
 // nodesOf returns the allocations of a cluster that nodes end with, by namespace and node.
-func (s *Server) nodesOf(cluster string) map[string]map[string]state.Allocation {
+func (s *retirer) nodesOf(cluster string) map[string]map[string]state.Allocation {
 	all := map[string]map[string]state.Allocation{}
 	for node, identity := range state.NodeIdentities.All(s.state.Snapshot()) {
 		if a := identity.Value.Allocation; identity.Err == nil && a.Cluster == cluster {
@@ -62,7 +70,7 @@ func (s *Server) nodesOf(cluster string) map[string]map[string]state.Allocation 
 
 // allocationFollower follows one Nomad cluster.
 type allocationFollower struct {
-	s       *Server
+	s       *retirer
 	cluster attest.Nomad
 	last    map[string]comparison // by Nomad's namespace
 }
@@ -122,12 +130,12 @@ func (f *allocationFollower) compare(ctx context.Context, namespace string, node
 
 // retire drains or deletes a node, if it still is that of the allocation. prune removes what
 // a deleted node had.
-func (s *Server) retire(ctx context.Context, node string, of state.Allocation, ended bool) error {
+func (s *retirer) retire(ctx context.Context, node string, of state.Allocation, ended bool) error {
 	return s.retireIf(ctx, node, of, ended, func(state.Reader) bool { return true })
 }
 
 // retireIf is retire with a condition that must hold in the transaction.
-func (s *Server) retireIf(ctx context.Context, node string, of state.Allocation, ended bool, holds func(state.Reader) bool) error {
+func (s *retirer) retireIf(ctx context.Context, node string, of state.Allocation, ended bool, holds func(state.Reader) bool) error {
 	var change string
 	platform, what := of.Platform()
 	at, err := s.state.Update(ctx, func(tx *state.Tx) error {

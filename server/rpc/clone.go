@@ -70,7 +70,7 @@ type claimant struct {
 }
 
 // claimLease decides whether an agent may have the lease of its node.
-func (s *Server) claimLease(ctx context.Context, c caller, hello *meshpb.Hello) (claimant, error) {
+func (s *leaseGuard) claimLease(ctx context.Context, c caller, hello *meshpb.Hello) (claimant, error) {
 	who := claimant{caller: c, hello: hello, address: remoteIP(ctx), problems: hello.GetProblems()}
 	rec, held := state.Leases.Get(s.state.Snapshot(), c.node)
 	lease := rec.Value
@@ -103,7 +103,7 @@ func (s *Server) claimLease(ctx context.Context, c caller, hello *meshpb.Hello) 
 }
 
 // livenessOf asks the server that holds a lease whether its agent lives.
-func (s *Server) livenessOf(ctx context.Context, lease catalog.Lease, node string) liveness {
+func (s *leaseGuard) livenessOf(ctx context.Context, lease catalog.Lease, node string) liveness {
 	question := LivenessRequest{Node: node, Session: lease.Session}
 	if lease.Server == s.config.Server {
 		return s.awaitLiveness(ctx, question)
@@ -128,7 +128,7 @@ func (s *Server) livenessOf(ctx context.Context, lease catalog.Lease, node strin
 }
 
 // awaitLiveness waits for the next word of an agent that is connected here.
-func (s *Server) awaitLiveness(ctx context.Context, q LivenessRequest) liveness {
+func (s *leaseGuard) awaitLiveness(ctx context.Context, q LivenessRequest) liveness {
 	st := s.fleet.stream(q.Node)
 	if st == nil || st.hello.GetSession() != q.Session {
 		return livenessAway
@@ -161,10 +161,10 @@ func (s *Server) awaitLiveness(ctx context.Context, q LivenessRequest) liveness 
 }
 
 // refuseClone refuses an agent whose node is another host, and leaves a note of it.
-func (s *Server) refuseClone(ctx context.Context, who claimant, lease catalog.Lease) error {
+func (s *leaseGuard) refuseClone(ctx context.Context, who claimant, lease catalog.Lease) error {
 	node := who.caller.node
 	status, _ := state.NodeStatuses.Get(s.state.Snapshot(), node)
-	refusal := s.refuse(codes.AlreadyExists, meshpb.ReasonNodeCloned,
+	refusal := refuse(codes.AlreadyExists, meshpb.ReasonNodeCloned,
 		"node %s is the host at %s, and this one, at %s, has the same identity, as a copy of a disk has: give it a node_name of its own, remove its data directory and join it with a new token; if it is to take the other's place, join it with a token of %s",
 		node, cmp.Or(status.Value.Address, unknownAddress), cmp.Or(who.address, unknownAddress), shell.Command("meshctl token join --node %s --replace", node))
 	now := time.Now()

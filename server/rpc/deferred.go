@@ -8,7 +8,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
@@ -91,14 +90,4 @@ func (l *leases) recordDeferred(ctx context.Context, f *fleet, failed func(*stre
 		}
 		_ = group.Wait() // the next round tries again
 	}
-}
-
-// renewsUnrecorded decides whether a node may get a certificate for a key that a full store can't
-// record. That takes a node that is still admitted, and a key that the servers will accept without the record.
-func (s *Server) renewsUnrecorded(ctx context.Context, c caller, key ca.Hash) bool {
-	if s.admitFresh(ctx, c) != nil {
-		return false
-	}
-	identity, _ := state.NodeIdentities.Get(s.state.Snapshot(), c.node)
-	return s.knows(identity.Value, caller{node: c.node, key: key.String(), signed: time.Now()})
 }

@@ -2,7 +2,7 @@ package rpc
 
 // Watchable returns how many nodes can be asked.
 func (s *Server) Watchable() int {
-	s.watchers.mu.Lock()
-	defer s.watchers.mu.Unlock()
-	return len(s.watchers.nodes)
+	s.queries.watchers.mu.Lock()
+	defer s.queries.watchers.mu.Unlock()
+	return len(s.queries.watchers.nodes)
 }

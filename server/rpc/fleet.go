@@ -1,13 +1,14 @@
 package rpc
 
 import (
-	"maps"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/topic"
 )
 
 // maxProxies bounds what one node may report of.
@@ -36,8 +37,8 @@ type Proxy struct {
 	Reported time.Time `json:"reported"`
 }
 
-// Rollout tells how far a position has come with the proxies of one service.
-type Rollout struct {
+// Propagation tells how far a position has come with the proxies of one service.
+type Propagation struct {
 	Service catalog.Name
 	// Proxies of the nodes with an instance of the service. A node whose agent
 	// never reported a proxy counts as one that has applied nothing.
@@ -56,13 +57,13 @@ type Rollout struct {
 
 // Done reports whether every proxy of the service runs the position or has
 // refused it.
-func (r Rollout) Done() bool { return r.Applied+r.Refused == r.Proxies }
+func (r Propagation) Done() bool { return r.Applied+r.Refused == r.Proxies }
 
 // fleet knows who is connected and what they run.
 type fleet struct {
 	mu      sync.Mutex
 	nodes   map[string]*member
-	changed chan struct{}
+	changed changes.Signal // also announced when the topics advance
 }
 
 type member struct {
@@ -73,13 +74,7 @@ type member struct {
 }
 
 func newFleet() *fleet {
-	return &fleet{nodes: make(map[string]*member), changed: make(chan struct{})}
-}
-
-// wake tells those who wait that something changed. mu is held.
-func (f *fleet) wake() {
-	close(f.changed)
-	f.changed = make(chan struct{})
+	return &fleet{nodes: make(map[string]*member)}
 }
 
 func (f *fleet) member(node string) *member {
@@ -97,7 +92,7 @@ func (f *fleet) connect(st *stream) (older *stream) {
 	defer f.mu.Unlock()
 	m := f.member(st.caller.node)
 	older, m.stream = m.stream, st
-	f.wake()
+	f.changed.Announce()
 	return older
 }
 
@@ -106,7 +101,7 @@ func (f *fleet) disconnect(st *stream) {
 	defer f.mu.Unlock()
 	if m, ok := f.nodes[st.caller.node]; ok && m.stream == st {
 		m.stream = nil
-		f.wake()
+		f.changed.Announce()
 	}
 }
 
@@ -154,7 +149,7 @@ func (f *fleet) forget(node string, reason error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	delete(f.nodes, node)
-	f.wake()
+	f.changed.Announce()
 }
 
 // applied records a report; a proxy too many is dropped.
@@ -166,7 +161,7 @@ func (f *fleet) applied(r report) bool {
 		return false
 	}
 	m.proxies[r.proxy.ID] = r
-	f.wake()
+	f.changed.Announce()
 	return true
 }
 
@@ -182,29 +177,17 @@ func (f *fleet) mayResync(node string, interval time.Duration) bool {
 	return true
 }
 
-// next returns a channel that is closed at the next change.
-func (f *fleet) next() <-chan struct{} {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.changed
-}
-
-// moved wakes those who wait for a rollout: the topics have come further.
-func (f *fleet) moved() {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.wake()
-}
-
 // FleetChanged returns a channel that is closed at the next change of Nodes,
-// Proxies or Rollout. Take it before reading them.
-func (s *Server) FleetChanged() <-chan struct{} { return s.fleet.next() }
+// Proxies or Propagation. Take it before reading them.
+func (s *Server) FleetChanged() <-chan struct{} { return s.fleet.changed.Next() }
 
 // Nodes returns the names of the nodes whose agents are connected to this server, in
 // order.
-func (s *Server) Nodes() []string {
+func (s *Server) Nodes() []string { return s.fleet.connected() }
+
+func (f *fleet) connected() []string {
 	var out []string
-	for _, st := range s.fleet.streams() {
+	for _, st := range f.streams() {
 		out = append(out, st.caller.node)
 	}
 	slices.Sort(out)
@@ -221,7 +204,7 @@ func (s *Server) Proxies() []Proxy {
 			p := r.proxy
 			_, p.Mismatch = r.enforced()
 			if m.stream != nil {
-				p.Connected, p.Epoch, p.Behind = true, m.stream.lease.Load().epoch, m.stream.agreement.stalled()
+				p.Connected, p.Epoch, p.Behind = true, m.stream.lease.Load().epoch, m.stream.agreement.Stalled()
 			}
 			out = append(out, p)
 		}
@@ -230,17 +213,17 @@ func (s *Server) Proxies() []Proxy {
 	return out
 }
 
-// rollout looks at the nodes of services, of which this server knows something.
-func (s *Server) rollout(req RolloutRequest) map[string]NodeRollout {
+// localPropagation looks at the nodes of services, of which this server knows something.
+func (s *Server) localPropagation(req PropagationRequest) map[string]NodePropagation {
 	snapshot := s.state.Snapshot()
-	through := s.topics.position()
+	through := s.topics.Position()
 	var waiting map[string]bool
 	if !req.Inbound {
-		waiting, req.Position = s.topics.waitingNodes(req.Position)
+		waiting, req.Position = s.topics.WaitingNodes(req.Position)
 	}
 	s.fleet.mu.Lock()
 	defer s.fleet.mu.Unlock()
-	out := map[string]NodeRollout{}
+	out := map[string]NodePropagation{}
 	for _, service := range req.Services {
 		for node := range nodesOf(snapshot, service) {
 			if m, known := s.fleet.nodes[node]; known {
@@ -257,8 +240,8 @@ func (s *Server) rollout(req RolloutRequest) map[string]NodeRollout {
 
 // count looks at the proxies of one node; through is how far the topics have come.
 // fleet.mu is held.
-func (m *member) count(at, through catalog.Position) NodeRollout {
-	var n NodeRollout
+func (m *member) count(at, through catalog.Position) NodePropagation {
+	var n NodePropagation
 	if m.stream != nil {
 		n.Epoch = m.stream.lease.Load().epoch
 	}
@@ -281,9 +264,9 @@ func (m *member) count(at, through catalog.Position) NodeRollout {
 			n.Reported = p.Reported
 		}
 		switch {
-		case !enforced.IsZero() && (reached(enforced, at) || m.current(enforced, at, through)):
+		case !enforced.IsZero() && (topic.Reached(enforced, at) || m.current(enforced, at, through)):
 			n.Applied++
-		case p.Refused != "" && reached(p.RefusedPosition, at):
+		case p.Refused != "" && topic.Reached(p.RefusedPosition, at):
 			n.Refused++
 			n.Refusals = append(n.Refusals, p)
 		case m.stream == nil:
@@ -295,19 +278,17 @@ func (m *member) count(at, through catalog.Position) NodeRollout {
 
 // current reports whether a proxy that enforces a position runs all that concerns it up to at.
 func (m *member) current(enforced, at, through catalog.Position) bool {
-	if m.stream == nil || !reached(through, at) {
+	if m.stream == nil || !topic.Reached(through, at) {
 		return false
 	}
-	told, all := m.stream.settled()
-	return all && !told.IsZero() && reached(enforced, told)
+	told, all := m.stream.subscriber.Settled()
+	return all && !told.IsZero() && topic.Reached(enforced, told)
 }
-
-func reached(have, want catalog.Position) bool { return have == want || have.After(want) }
 
 // Callers returns the services that are subscribed to destination as an upstream
 // by some connected agent, in order.
 func (s *Server) Callers(destination catalog.Name) []catalog.Name {
-	return slices.SortedFunc(maps.Keys(s.topics.callers(destination)), catalog.Name.Compare)
+	return s.topics.Callers(destination)
 }
 
 func nodesOf(snapshot *state.Snapshot, service catalog.Name) map[string]bool {

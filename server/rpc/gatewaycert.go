@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/tlscert"
 	"github.com/meshd/meshd/server/acl"
@@ -28,22 +29,32 @@ const (
 	maxReports     = 4 << 20
 )
 
-// GatewayCertificates implements meshpb.MeshServer. A node gets the keys of the gateways whose identity it would get.
-func (s *Server) GatewayCertificates(ctx context.Context, req *meshpb.GatewayCertificatesRequest) (*meshpb.GatewayCertificatesResponse, error) {
-	c, err := s.authenticate(ctx, acl.Sign)
+// gatewayCerts delivers the certificates of ingress gateways to the nodes that run them.
+type gatewayCerts struct {
+	clusterKey ca.Wrapper
+	state      *state.State
+	log        *slog.Logger
+	auth       *authenticator
+	limits     *limits
+	stop       <-chan struct{}
+}
+
+// GatewayCertificates handles the RPC of that name. A node gets the keys of the gateways whose identity it would get.
+func (s *gatewayCerts) GatewayCertificates(ctx context.Context, req *meshpb.GatewayCertificatesRequest) (*meshpb.GatewayCertificatesResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Sign)
 	if err != nil {
 		return nil, err
 	}
 	if !s.limits.allowSign(c.node + gatewayLimit) {
-		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks too often for the certificates of gateways: try again in a second", c.node)
+		return nil, refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks too often for the certificates of gateways: try again in a second", c.node)
 	}
 	var reports map[catalog.Name]tlscert.Report
 	if raw := req.GetReports(); len(raw) > maxReports || json.Unmarshal(raw, &reports) != nil || len(reports) > maxRegistrations {
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the reports on gateways are malformed, or longer than %d bytes", maxReports)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the reports on gateways are malformed, or longer than %d bytes", maxReports)
 	}
 	snapshot, err := s.state.Fresh(ctx)
 	if err != nil {
-		return nil, s.storeError(err, "check which gateways node "+c.node+" may run")
+		return nil, storeError(s.log, err, "check which gateways node "+c.node+" may run")
 	}
 	asked := slices.Collect(maps.Keys(reports))
 	for gateway, specs := range gatewaysOn(snapshot, c.node, asked) {
@@ -54,7 +65,7 @@ func (s *Server) GatewayCertificates(ctx context.Context, req *meshpb.GatewayCer
 	waiting, cancel := context.WithTimeout(ctx, min(certificateWait, time.Until(c.until)))
 	defer cancel()
 	for ; ; snapshot = s.state.Snapshot() {
-		if err := s.admit(snapshot, c); err != nil {
+		if err := s.auth.admit(snapshot, c); err != nil {
 			return nil, err
 		}
 		gateways := gatewaysOn(snapshot, c.node, asked)
@@ -69,7 +80,7 @@ func (s *Server) GatewayCertificates(ctx context.Context, req *meshpb.GatewayCer
 		case <-waiting.Done():
 			return &meshpb.GatewayCertificatesResponse{Version: req.GetHave()}, nil
 		case <-s.stop:
-			return nil, s.refuse(codes.Unavailable, meshpb.ReasonStore, "the server is stopping")
+			return nil, refuse(codes.Unavailable, meshpb.ReasonStore, "the server is stopping")
 		}
 	}
 }
@@ -100,13 +111,13 @@ func certificatesVersion(s *state.Snapshot, gateways map[catalog.Name][]tlscert.
 	return tlscert.Hash([]any{s.Position().Generation, revisions})
 }
 
-func (s *Server) deliveries(ctx context.Context, snapshot *state.Snapshot, gateways map[catalog.Name][]tlscert.Spec) tlscert.Deliveries {
+func (s *gatewayCerts) deliveries(ctx context.Context, snapshot *state.Snapshot, gateways map[catalog.Name][]tlscert.Spec) tlscert.Deliveries {
 	all := tlscert.Deliveries{}
 	for name, specs := range gateways {
 		all[name] = make([]tlscert.Delivery, len(specs))
 		for i, spec := range specs {
 			var err error
-			if all[name][i], err = acme.Deliver(snapshot, s.config.ClusterKey, state.GatewayPart{Gateway: name, Name: spec.Name}, spec); err != nil {
+			if all[name][i], err = acme.Deliver(snapshot, s.clusterKey, state.GatewayPart{Gateway: name, Name: spec.Name}, spec); err != nil {
 				s.log.ErrorContext(ctx, "the key of a gateway's certificate can't be read: renew it", slog.Any("error", err))
 			}
 		}
@@ -115,7 +126,7 @@ func (s *Server) deliveries(ctx context.Context, snapshot *state.Snapshot, gatew
 }
 
 // noteServed stores a report if it is news. A store that takes no writes must not keep certificates from a host.
-func (s *Server) noteServed(ctx context.Context, id state.GatewayPart, report tlscert.Report) {
+func (s *gatewayCerts) noteServed(ctx context.Context, id state.GatewayPart, report tlscert.Report) {
 	if old, ok := state.ServedCertificates.Get(s.state.Snapshot(), id); ok && tlscert.Hash(old.Value) == tlscert.Hash(report) {
 		return
 	}

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/builtin"
@@ -67,11 +68,16 @@ type cluster struct {
 	rpc       *rpc.Server
 	authority authority
 	address   string
+	memory    *bufconn.Listener // replaces the network, unless nil
 }
 
 // start runs a server on an in-memory store until the end of the test.
 func start(tb testing.TB, config rpc.Config) *cluster {
 	tb.Helper()
+	// Most agents of these tests send no heartbeats, and must not lose their leases on a slow machine.
+	if config.Lease == 0 {
+		config.Lease = time.Hour
+	}
 	ctx, cancel := context.WithCancel(context.Background())
 	c, wait := startIn(ctx, tb, config, store.NewMemory(), newAuthority(tb))
 	tb.Cleanup(func() {
@@ -107,6 +113,22 @@ func startIn(ctx context.Context, tb testing.TB, config rpc.Config, engine *stor
 // listen serves the cluster over TLS on loopback.
 func (c *cluster) listen() {
 	c.tb.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		c.tb.Fatal(err)
+	}
+	c.serve(listener)
+}
+
+// listenInMemory is listen for a synctest bubble, where the server's timeouts don't depend on the machine's load.
+func (c *cluster) listenInMemory() {
+	c.tb.Helper()
+	c.memory = bufconn.Listen(64 << 10)
+	c.serve(c.memory)
+}
+
+func (c *cluster) serve(listener net.Listener) {
+	c.tb.Helper()
 	server := newIdentity(c.tb)
 	chain, err := c.authority.Sign(context.Background(), ca.SignRequest{PublicKey: server.key.Public(), ID: spiffe.Server(trustDomain, "server-1")})
 	if err != nil {
@@ -120,10 +142,6 @@ func (c *cluster) listen() {
 		Leaf:   func(string) (*tls.Certificate, error) { return leaf.TLSWithRoots(c.authority.Bundle()), nil },
 		Bundle: c.authority.Bundle, Accept: ca.AcceptAny, ClientCertificate: ca.ClientCertificateOptional, ALPN: []string{"h2"},
 	})
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		c.tb.Fatal(err)
-	}
 	g := grpc.NewServer(grpc.Creds(credentials.NewTLS(config)))
 	c.rpc.Attach(g)
 	done := make(chan error, 1)
@@ -146,7 +164,11 @@ func (c *cluster) dial(leaf *ca.Leaf) meshpb.MeshClient {
 	if leaf != nil {
 		options.Leaf = func() (*tls.Certificate, error) { return leaf.TLS(), nil }
 	}
-	conn, err := grpc.NewClient("passthrough:///"+c.address, grpc.WithTransportCredentials(credentials.NewTLS(ca.ClientConfig(options))))
+	how := []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(ca.ClientConfig(options)))}
+	if c.memory != nil {
+		how = append(how, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return c.memory.DialContext(ctx) }))
+	}
+	conn, err := grpc.NewClient("passthrough:///"+c.address, how...)
 	if err != nil {
 		c.tb.Fatal(err)
 	}

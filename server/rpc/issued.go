@@ -32,9 +32,9 @@ type issued struct {
 }
 
 // issue signs a leaf for a host, and records it before the host gets it, so that it can be revoked.
-func (s *Server) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]byte, error) {
+func (s *issuer) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]byte, error) {
 	snapshot := s.state.Snapshot()
-	if err := s.admit(snapshot, c); err != nil {
+	if err := s.auth.admit(snapshot, c); err != nil {
 		return nil, err
 	}
 	identity, _ := state.NodeIdentities.Get(snapshot, c.node)
@@ -48,7 +48,7 @@ func (s *Server) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 		}
 	}
 	if room <= 0 {
-		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany,
+		return nil, refuse(codes.ResourceExhausted, meshpb.ReasonTooMany,
 			"node %s has %d unexpired certificates, and gets more when some expire: see %s",
 			c.node, maxLeaves, shell.Command("meshctl ca leaves --node %s", c.node))
 	}
@@ -68,12 +68,12 @@ func (s *Server) issue(ctx context.Context, c caller, req ca.SignRequest) ([][]b
 		}
 	}
 	if err != nil {
-		return nil, s.storeError(err, "record the certificate of "+req.ID.String())
+		return nil, storeError(s.log, err, "record the certificate of "+req.ID.String())
 	}
 	return chain.DER(), nil
 }
 
-func (s *Server) recordLeaf(ctx context.Context, one *issued) error {
+func (s *issuer) recordLeaf(ctx context.Context, one *issued) error {
 	_, err := s.state.Update(ctx, func(tx *state.Tx) error {
 		leaf := one.leaf
 		if before, again := state.Leaves.Get(tx, one.key); again { // a second certificate must not end a revocation of the key
@@ -88,7 +88,7 @@ func (s *Server) recordLeaf(ctx context.Context, one *issued) error {
 }
 
 // recordLate records the leaves that were handed out while the store took no write, until ctx ends.
-func (s *Server) recordLate(ctx context.Context) error {
+func (s *issuer) recordLate(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -15,9 +16,11 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/topic"
 )
 
 // joinRequest is one request to join, understood.
@@ -32,17 +35,29 @@ type joinRequest struct {
 	proved *proved
 }
 
-// Join implements meshpb.MeshServer. The token is consumed by the transaction that
+// joiner admits new nodes, by join token or by node attestation.
+type joiner struct {
+	config    Config
+	state     *state.State
+	authority Authority
+	log       *slog.Logger
+	auth      *authenticator
+	limits    *limits
+	proofs    *attest.Checker
+	issue     func(context.Context, caller, ca.SignRequest) ([][]byte, error)
+}
+
+// Join handles the RPC of that name. The token is consumed by the transaction that
 // makes the node; the certificate is signed after it. If the answer is lost, the
 // same key gets another certificate, until the token expires.
-func (s *Server) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.JoinResponse, error) {
+func (s *joiner) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.JoinResponse, error) {
 	if err := acl.Authorize(acl.Identity{}, acl.Request{Verb: acl.Write, Resource: acl.Join, Name: req.GetNode()}); err != nil {
-		return nil, s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%v", err)
+		return nil, refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%v", err)
 	}
 	if !s.limits.allowJoin() {
-		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "too many hosts join at once: try again in a second")
+		return nil, refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "too many hosts join at once: try again in a second")
 	}
-	if err := s.quorate(); err != nil {
+	if err := s.auth.quorate(); err != nil {
 		return nil, err
 	}
 	n, err := s.parseJoin(req)
@@ -58,11 +73,11 @@ func (s *Server) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.Joi
 	// A token that was made on another server a moment ago may not be here yet.
 	if _, known := state.JoinTokens.Get(s.state.Snapshot(), n.token); !known && n.proved == nil {
 		if _, err := s.state.Fresh(ctx); err != nil {
-			return nil, s.storeError(err, "look up the join token")
+			return nil, storeError(s.log, err, "look up the join token")
 		}
 	}
 	if _, err := s.state.Update(ctx, func(tx *state.Tx) error { return s.consume(tx, n) }); err != nil {
-		return nil, s.storeError(err, "join node "+n.node)
+		return nil, storeError(s.log, err, "join node "+n.node)
 	}
 	chain, err := s.issue(ctx, caller{node: n.node, key: n.key}, n.pub)
 	if err != nil {
@@ -70,22 +85,22 @@ func (s *Server) Join(ctx context.Context, req *meshpb.JoinRequest) (*meshpb.Joi
 	}
 	bundle, err := json.Marshal(s.authority.Bundle())
 	if err != nil {
-		return nil, s.refuse(codes.Internal, meshpb.ReasonStore, "encode the trust bundle: %v", err)
+		return nil, refuse(codes.Internal, meshpb.ReasonStore, "encode the trust bundle: %v", err)
 	}
-	return &meshpb.JoinResponse{Chain: chain, TrustDomain: s.config.TrustDomain, Bundle: bundle, Servers: announced(s.state.Snapshot(), s.config.Advertise)}, nil
+	return &meshpb.JoinResponse{Chain: chain, TrustDomain: s.config.TrustDomain, Bundle: bundle, Servers: topic.AnnouncedServers(s.state.Snapshot(), s.config.Advertise)}, nil
 }
 
-func (s *Server) parseJoin(req *meshpb.JoinRequest) (joinRequest, error) {
+func (s *joiner) parseJoin(req *meshpb.JoinRequest) (joinRequest, error) {
 	if err := catalog.CheckLabel(req.GetNode()); err != nil {
-		return joinRequest{}, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "node name: %v", err)
+		return joinRequest{}, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "node name: %v", err)
 	}
 	pub, err := ca.PublicKeyFromCSR(req.GetCsr())
 	if err != nil {
-		return joinRequest{}, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate request of node %s: %v", req.GetNode(), err)
+		return joinRequest{}, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate request of node %s: %v", req.GetNode(), err)
 	}
 	hash, err := ca.PublicKeyHash(pub)
 	if err != nil {
-		return joinRequest{}, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "public key of node %s: %v", req.GetNode(), err)
+		return joinRequest{}, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "public key of node %s: %v", req.GetNode(), err)
 	}
 	return joinRequest{
 		node:  req.GetNode(),
@@ -99,18 +114,18 @@ func (s *Server) parseJoin(req *meshpb.JoinRequest) (joinRequest, error) {
 
 // consume uses up the token and makes the node: one winner per token and, by the
 // records it reads, one per name.
-func (s *Server) consume(tx *state.Tx, n joinRequest) error {
+func (s *joiner) consume(tx *state.Tx, n joinRequest) error {
 	token, err := s.tokenOf(tx, n)
 	if err != nil {
 		return err
 	}
 	if token.UsedBy == n.key {
 		// The key that has used the token is admitted again, unless the name was taken from it.
-		return s.admit(tx, caller{node: n.node, key: n.key})
+		return s.auth.admit(tx, caller{node: n.node, key: n.key})
 	}
 	node, exists := state.Nodes.Get(tx, n.node)
 	if service := token.Sponsor.Lacks(node.Value.Services); service != "" {
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted,
+		return refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted,
 			"node %s may run %s, which %s could not write when it made the join token or rule: give this host another node_name, or a join token of someone who can",
 			n.node, service, token.Sponsor.Name)
 	}
@@ -120,11 +135,11 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 		if n.proved != nil {
 			todo = "set replace in join rule " + n.req.GetRule()
 		}
-		return s.refuse(codes.AlreadyExists, meshpb.ReasonNameInUse,
+		return refuse(codes.AlreadyExists, meshpb.ReasonNameInUse,
 			"the name %s is in use by a machine that joined at %s from %s; give this one another node_name, or, if it takes the other's place, %s",
 			n.node, status.Value.Joined.Format(time.RFC3339), cmp.Or(status.Value.Address, unknownAddress), todo)
 	}
-	if err := s.readmit(tx, n.node, token); err != nil {
+	if err := readmit(tx, n.node, token); err != nil {
 		return err
 	}
 	token.Used, token.UsedBy = &n.now, n.key
@@ -156,12 +171,12 @@ func (s *Server) consume(tx *state.Tx, n joinRequest) error {
 }
 
 // readmit refuses a host under a revoked name, even if the node was deleted, unless its token replaces the node.
-func (s *Server) readmit(tx *state.Tx, node string, token acl.JoinToken) error {
+func readmit(tx *state.Tx, node string, token acl.JoinToken) error {
 	if !state.NodeRevoked(tx, node) {
 		return nil
 	}
 	if !token.Replace {
-		return s.refuseRevoked(node)
+		return refuseRevoked(node)
 	}
 	key := state.LeafKey{Node: node}
 	revocation, _ := state.Revocations.Get(tx, key)
@@ -173,37 +188,37 @@ func (s *Server) readmit(tx *state.Tx, node string, token acl.JoinToken) error {
 }
 
 // tokenOf returns the token that admits the host.
-func (s *Server) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
+func (s *joiner) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
 	if n.proved != nil && state.NodeRevoked(tx, n.node) {
-		return acl.JoinToken{}, s.refuseRevoked(n.node) // the host has its proof still
+		return acl.JoinToken{}, refuseRevoked(n.node) // the host has its proof still
 	}
 	if n.proved != nil {
 		return s.provedToken(tx, n)
 	}
 	record, ok := state.JoinTokens.Get(tx, n.token)
 	if !ok || record.Err != nil || record.Value.Machine != "" { // the name of a machine is no secret
-		return acl.JoinToken{}, s.refuse(codes.Unauthenticated, meshpb.ReasonTokenUnknown,
+		return acl.JoinToken{}, refuse(codes.Unauthenticated, meshpb.ReasonTokenUnknown,
 			"the join token is not known here: it was revoked, alone or with its node or creator, or another cluster made it; make a new one with meshctl token join")
 	}
-	return record.Value, s.usable(record.Value, n)
+	return record.Value, usable(record.Value, n)
 }
 
 // usable refuses a token for one reason, the most telling first.
-func (s *Server) usable(token acl.JoinToken, n joinRequest) error {
+func usable(token acl.JoinToken, n joinRequest) error {
 	switch {
 	case token.Node != n.node:
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenNode,
+		return refuse(codes.PermissionDenied, meshpb.ReasonTokenNode,
 			"the join token admits node %s, not %s: set node_name, or make a token for %s", token.Node, n.node, n.node)
 	case n.now.Before(token.Created.Add(-ca.Backdate)):
-		return s.refuse(codes.FailedPrecondition, meshpb.ReasonClock,
+		return refuse(codes.FailedPrecondition, meshpb.ReasonClock,
 			"the server's clock (%s) is before the time at which the join token was made (%s): set the clocks of the servers",
 			n.now.Format(time.RFC3339), token.Created.Format(time.RFC3339))
 	case token.Used != nil && token.UsedBy != n.key:
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenUsed,
+		return refuse(codes.PermissionDenied, meshpb.ReasonTokenUsed,
 			"the join token was used at %s by another host: make a new one; if nobody should have used it, run %s",
 			token.Used.Format(time.RFC3339), shell.Command("meshctl ca revoke node %s", n.node))
 	case !n.now.Before(token.Expires):
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonTokenExpired,
+		return refuse(codes.PermissionDenied, meshpb.ReasonTokenExpired,
 			"the join token expired at %s, now is %s: make a new one", token.Expires.Format(time.RFC3339), n.now.Format(time.RFC3339))
 	default:
 		return nil

@@ -31,7 +31,7 @@ type Asker struct {
 
 // Ask is AskLocal for the hosts of all servers. A server that can't be asked is named
 // among the silent, and a lasting question reaches it when it can be.
-func (s *Server) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
+func (s *querier) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
 	if len(s.config.peers()) == 0 {
 		return s.AskLocal(ctx, q, emit)
 	}
@@ -59,7 +59,7 @@ func (s *Server) Ask(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 }
 
 // ServeAsk answers another server's Ask with what the hosts of this one say.
-func (s *Server) ServeAsk(ctx context.Context, query []byte, emit func(answer []byte) error) error {
+func (s *querier) ServeAsk(ctx context.Context, query []byte, emit func(answer []byte) error) error {
 	var q flow.Query
 	if err := json.Unmarshal(query, &q); err != nil {
 		return fmt.Errorf("%w: what another server asks can't be read: %w", flow.ErrQuery, err)

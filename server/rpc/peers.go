@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/topic"
 )
 
 // fleetTimeout is how long another server has to tell what it knows of its agents.
@@ -30,8 +31,8 @@ type Peer struct {
 
 // FleetRequest asks a server for what it knows of its agents.
 type FleetRequest struct {
-	// Rollout asks how far the proxies of services have come.
-	Rollout *RolloutRequest `json:"rollout,omitempty"`
+	// Propagation asks how far the proxies of services have come.
+	Propagation *PropagationRequest `json:"rollout,omitempty"`
 	// Callers asks for the services that call one of these.
 	Callers []catalog.Name `json:"callers,omitempty"`
 	// Proxies asks for all proxies, Held for the nodes that are not declared lost
@@ -50,8 +51,8 @@ type FleetRequest struct {
 	Liveness *LivenessRequest `json:"sign,omitempty"`
 }
 
-// RolloutRequest is part of a FleetRequest.
-type RolloutRequest struct {
+// PropagationRequest is part of a FleetRequest.
+type PropagationRequest struct {
 	Position catalog.Position `json:"position"`
 	Services []catalog.Name   `json:"services"`
 	// Inbound asks only about what the proxies accept, so routes that are held back don't count.
@@ -61,25 +62,25 @@ type RolloutRequest struct {
 // FleetReply is what one server knows, of what it was asked for.
 type FleetReply struct {
 	Server string `json:"server"`
-	// Rollout has the nodes, of those that run the services, of which the server
+	// Propagation has the nodes, of those that run the services, of which the server
 	// knows something.
-	Rollout  map[string]NodeRollout `json:"rollout,omitempty"`
-	Callers  []catalog.Name         `json:"callers,omitempty"`
-	Proxies  []Proxy                `json:"proxies,omitempty"`
-	Held     []string               `json:"held,omitempty"`
-	Silent   []string               `json:"silent,omitempty"`
-	Census   Census                 `json:"census,omitempty"`
-	Shares   *ratelimit.Grant       `json:"shares,omitempty"`
-	Liveness liveness               `json:"sign,omitempty"`
+	Propagation map[string]NodePropagation `json:"rollout,omitempty"`
+	Callers     []catalog.Name             `json:"callers,omitempty"`
+	Proxies     []Proxy                    `json:"proxies,omitempty"`
+	Held        []string                   `json:"held,omitempty"`
+	Silent      []string                   `json:"silent,omitempty"`
+	Census      topic.Census               `json:"census,omitempty"`
+	Shares      *ratelimit.Grant           `json:"shares,omitempty"`
+	Liveness    liveness                   `json:"sign,omitempty"`
 }
 
-// NodeRollout tells how far the proxies of one node have come, as one server knows.
-type NodeRollout struct {
+// NodePropagation tells how far the proxies of one node have come, as one server knows.
+type NodePropagation struct {
 	// Epoch is that of the node's lease if its agent is connected to the server, else
 	// 0; Reported is when a proxy last reported.
 	Epoch    uint64    `json:"epoch,omitempty"`
 	Reported time.Time `json:"reported,omitzero"`
-	// The counts are those of Rollout.
+	// The counts are those of Propagation.
 	Proxies    int     `json:"proxies"`
 	Applied    int     `json:"applied,omitempty"`
 	Refused    int     `json:"refused,omitempty"`
@@ -91,7 +92,7 @@ type NodeRollout struct {
 
 // better reports whether n says more of the node than o: connected by the newer
 // lease, or else heard last.
-func (n NodeRollout) better(o NodeRollout) bool {
+func (n NodePropagation) better(o NodePropagation) bool {
 	return cmp.Or(cmp.Compare(n.Epoch, o.Epoch), n.Reported.Compare(o.Reported)) > 0
 }
 
@@ -107,17 +108,17 @@ type Fleet struct {
 // localFleet returns what this server knows.
 func (s *Server) localFleet(req FleetRequest) FleetReply {
 	out := FleetReply{Server: s.config.Server}
-	if req.Rollout != nil {
-		out.Rollout = s.rollout(*req.Rollout)
+	if req.Propagation != nil {
+		out.Propagation = s.localPropagation(*req.Propagation)
 	}
 	for _, destination := range req.Callers {
 		out.Callers = append(out.Callers, s.Callers(destination)...)
 	}
 	if req.Shares != nil {
-		out.Shares = s.grantShares(req.Shares)
+		out.Shares = s.shares.grantShares(req.Shares)
 	}
 	if req.Census {
-		out.Census = s.counted.get(s.topics)
+		out.Census = s.topics.LocalCensus()
 	}
 	if req.Proxies {
 		out.Proxies = s.Proxies()
@@ -142,7 +143,7 @@ func (s *Server) ServeFleet(ctx context.Context, request []byte) ([]byte, error)
 	}
 	answer := s.localFleet(req)
 	if req.Liveness != nil {
-		answer.Liveness = s.awaitLiveness(ctx, *req.Liveness)
+		answer.Liveness = s.guard.awaitLiveness(ctx, *req.Liveness)
 	}
 	reply, err := json.Marshal(answer)
 	if err != nil {
@@ -183,7 +184,7 @@ func (s *Server) askPeers(ctx context.Context, peers []Peer, req FleetRequest) F
 	}
 	group.Wait()
 	var out Fleet
-	busy := s.leaseholders()
+	busy := leaseholders(s.state.Snapshot())
 	for i, p := range peers {
 		if replies[i] != nil {
 			out.Replies = append(out.Replies, *replies[i])
@@ -196,9 +197,9 @@ func (s *Server) askPeers(ctx context.Context, peers []Peer, req FleetRequest) F
 }
 
 // leaseholders returns the servers at which some node holds its lease.
-func (s *Server) leaseholders() map[string]bool {
+func leaseholders(snapshot *state.Snapshot) map[string]bool {
 	out := map[string]bool{}
-	for _, rec := range state.Leases.All(s.state.Snapshot()) {
+	for _, rec := range state.Leases.All(snapshot) {
 		if rec.Err == nil && !rec.Value.Lost {
 			out[rec.Value.Server] = true
 		}
@@ -255,24 +256,24 @@ func (f Fleet) Proxies() []Proxy {
 	return slices.SortedFunc(maps.Values(best), compareProxies)
 }
 
-// Rollout counts the proxies of each service; nodesOf tells on which nodes it runs. A
+// Propagation counts the proxies of each service; nodesOf tells on which nodes it runs. A
 // node of which no server knows anything counts as one proxy that is offline.
-func (f Fleet) Rollout(services []catalog.Name, nodesOf func(catalog.Name) []string) []Rollout {
-	best := map[string]NodeRollout{}
+func (f Fleet) Propagation(services []catalog.Name, nodesOf func(catalog.Name) []string) []Propagation {
+	best := map[string]NodePropagation{}
 	for _, reply := range f.Replies {
-		for node, n := range reply.Rollout {
+		for node, n := range reply.Propagation {
 			if b, known := best[node]; !known || n.better(b) {
 				best[node] = n
 			}
 		}
 	}
-	out := make([]Rollout, 0, len(services))
+	out := make([]Propagation, 0, len(services))
 	for _, service := range services {
-		r := Rollout{Service: service}
+		r := Propagation{Service: service}
 		for _, node := range nodesOf(service) {
 			n, known := best[node]
 			if !known {
-				n = NodeRollout{Proxies: 1, Offline: 1}
+				n = NodePropagation{Proxies: 1, Offline: 1}
 			}
 			r.Proxies += n.Proxies
 			r.Applied += n.Applied
@@ -293,21 +294,27 @@ func compareProxies(a, b Proxy) int {
 	return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.ID, b.ID))
 }
 
-// Rollout counts, for each service, how many of the proxies that serve it enforce the servers'
+// Propagation counts, for each service, how many of the proxies that serve it enforce the servers'
 // content of a position, or newer content. For an intention ask for its destination and its source;
 // FleetRequest.Callers tells the sources that a wildcard concerns. Servers that could not
-// be asked are named; the rollout is not done then, because the proxies of their agents are
+// be asked are named; propagation is not done then, because the proxies of their agents are
 // not known.
 //
 // A proxy also counts as running the position when its agent was told everything up to it
 // and the proxy runs the newest of that: most changes do not concern most nodes, and such
 // nodes are sent nothing.
-func (s *Server) Rollout(ctx context.Context, at catalog.Position, services []catalog.Name) (all []Rollout, unasked []string) {
-	return s.askRollout(ctx, RolloutRequest{Position: at, Services: services})
+func (s *Server) Propagation(ctx context.Context, at catalog.Position, services []catalog.Name) (all []Propagation, unasked []string) {
+	return s.askPropagation(ctx, PropagationRequest{Position: at, Services: services})
 }
 
-func (s *Server) askRollout(ctx context.Context, req RolloutRequest) (all []Rollout, unasked []string) {
-	f := s.AskFleet(ctx, FleetRequest{Rollout: &req})
+func (s *Server) askPropagation(ctx context.Context, req PropagationRequest) (all []Propagation, unasked []string) {
+	f := s.AskFleet(ctx, FleetRequest{Propagation: &req})
 	snapshot := s.state.Snapshot()
-	return f.Rollout(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) }), f.Unasked
+	return f.Propagation(req.Services, func(service catalog.Name) []string { return slices.Sorted(maps.Keys(nodesOf(snapshot, service))) }), f.Unasked
+}
+
+// caughtUp reports whether all connected proxies of the services enforce a position on inbound traffic.
+func (s *Server) caughtUp(ctx context.Context, at catalog.Position, services []catalog.Name) bool {
+	all, unasked := s.askPropagation(ctx, PropagationRequest{Position: at, Services: services, Inbound: true})
+	return len(unasked) == 0 && !slices.ContainsFunc(all, func(r Propagation) bool { return r.Applied+r.Refused+r.Offline < r.Proxies })
 }

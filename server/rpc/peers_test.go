@@ -25,25 +25,25 @@ func name(service string) catalog.Name {
 
 // The word of the server that a node is connected to counts, by the newest lease; of a
 // node that is connected nowhere, the newest word.
-func TestMergedRollout(t *testing.T) {
+func TestMergedPropagation(t *testing.T) {
 	t.Parallel()
 	t0 := time.Unix(1000, 0)
 	refusing := rpc.Proxy{Node: "b", ID: "p", Refused: "no key"}
 	f := rpc.Fleet{Replies: []rpc.FleetReply{
-		{Server: "s1", Rollout: map[string]rpc.NodeRollout{
+		{Server: "s1", Propagation: map[string]rpc.NodePropagation{
 			"a": {Epoch: 3, Proxies: 1, Closed: 1}, // half open: it has moved to s2
 			"b": {Epoch: 1, Proxies: 1, Refused: 1, Refusals: []rpc.Proxy{refusing}},
 			"c": {Proxies: 1, Offline: 1, Reported: t0},
 			"z": {Epoch: 1, Proxies: 1, Applied: 1}, // of another service
 		}},
-		{Server: "s2", Rollout: map[string]rpc.NodeRollout{
+		{Server: "s2", Propagation: map[string]rpc.NodePropagation{
 			"a": {Epoch: 4, Proxies: 2, Applied: 2, Closed: 5},
 			"b": {Proxies: 1, Applied: 1, Reported: t0},
 			"c": {Proxies: 2, Offline: 1, Applied: 1, Reported: t0.Add(time.Second)},
 		}},
 	}}
-	got := f.Rollout([]catalog.Name{name("web")}, func(catalog.Name) []string { return []string{"a", "b", "c", "d"} })
-	want := []rpc.Rollout{{
+	got := f.Propagation([]catalog.Name{name("web")}, func(catalog.Name) []string { return []string{"a", "b", "c", "d"} })
+	want := []rpc.Propagation{{
 		Service: name("web"), Proxies: 6, Applied: 3, Refused: 1, Offline: 2, Closed: 5, Refusals: []rpc.Proxy{refusing},
 	}}
 	if diff := cmp.Diff(want, got); diff != "" {
@@ -81,7 +81,7 @@ func TestMergedProxiesCallersAndHeld(t *testing.T) {
 
 // A rollout counts the proxies at all servers. One that can't be asked is named as long
 // as some node holds its lease there.
-func TestRolloutOverSeveralServers(t *testing.T) {
+func TestPropagationOverSeveralServers(t *testing.T) {
 	t.Parallel()
 	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
 		var sessions []*session
@@ -103,8 +103,8 @@ func TestRolloutOverSeveralServers(t *testing.T) {
 			wait(0)
 		}
 		report(sessions[0], at)
-		look := func() (rpc.Rollout, []string) {
-			all, unasked := c.servers["s1"].rpc.Rollout(t.Context(), at, []catalog.Name{name("api")})
+		look := func() (rpc.Propagation, []string) {
+			all, unasked := c.servers["s1"].rpc.Propagation(t.Context(), at, []catalog.Name{name("api")})
 			return all[0], unasked
 		}
 		if r, unasked := look(); r.Done() || r.Applied != 1 || r.Proxies != 2 || unasked != nil {

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/internal/platform/kube"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/state"
 )
@@ -20,7 +21,7 @@ const podGap = 100 * time.Millisecond
 // podFollower drains the node of a pod that is terminating, and deletes it when the pod has
 // ended. It watches only the namespaces that have such nodes, and only while this server leads.
 type podFollower struct {
-	s       *Server
+	s       *retirer
 	cluster attest.Cluster
 	changed chan struct{}
 	running sync.WaitGroup
@@ -34,22 +35,18 @@ type podWatch struct {
 	failed bool
 }
 
-func (s *Server) followPods(ctx context.Context, cluster attest.Cluster) {
+func (s *retirer) followPods(ctx context.Context, cluster attest.Cluster) {
 	f := &podFollower{s: s, cluster: cluster, changed: make(chan struct{}, 1), watches: map[string]*podWatch{}}
 	defer f.running.Wait()
-	for rest(ctx, podGap, nil) && rest(ctx, allocationInterval, f.changed) {
+	for retry.Sleep(ctx, podGap) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-f.changed:
+		case <-time.After(allocationInterval):
+		}
 		f.round(ctx)
 	}
-}
-
-// rest waits for a time or a signal, and reports whether ctx has not ended.
-func rest(ctx context.Context, d time.Duration, signal <-chan struct{}) bool {
-	select {
-	case <-ctx.Done():
-	case <-signal:
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
 }
 
 func (f *podFollower) round(ctx context.Context) {

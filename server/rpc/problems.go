@@ -33,6 +33,9 @@ const (
 // problemReports are what agents said is broken on their hosts, until it is written. Of each
 // node the newest counts.
 type problemReports struct {
+	state *state.State
+	log   *slog.Logger
+
 	mu     sync.Mutex
 	newest map[string]problemReport
 	some   chan struct{}
@@ -43,8 +46,8 @@ type problemReport struct {
 	problems []byte
 }
 
-func newProblemReports() *problemReports {
-	return &problemReports{newest: map[string]problemReport{}, some: make(chan struct{}, 1)}
+func newProblemReports(st *state.State, log *slog.Logger) *problemReports {
+	return &problemReports{state: st, log: log, newest: map[string]problemReport{}, some: make(chan struct{}, 1)}
 }
 
 func (r *problemReports) add(node, session string, problems []byte) {
@@ -88,7 +91,7 @@ func readProblems(raw []byte) []catalog.Problem {
 }
 
 // followProblems keeps what is broken on hosts in their records, until ctx ends.
-func (s *Server) followProblems(ctx context.Context) error {
+func (r *problemReports) followProblems(ctx context.Context) error {
 	gap := time.NewTimer(0)
 	defer gap.Stop()
 	for {
@@ -100,12 +103,12 @@ func (s *Server) followProblems(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-s.reports.some:
+		case <-r.some:
 		}
-		taken, wait := s.reports.take(), reportGap
-		if err := s.writeProblems(ctx, taken); err != nil && ctx.Err() == nil {
-			s.log.WarnContext(ctx, "what is broken on hosts could not be recorded; trying again", slog.Any("error", err))
-			s.reports.giveBack(taken)
+		taken, wait := r.take(), reportGap
+		if err := r.writeProblems(ctx, taken); err != nil && ctx.Err() == nil {
+			r.log.WarnContext(ctx, "what is broken on hosts could not be recorded; trying again", slog.Any("error", err))
+			r.giveBack(taken)
 			wait = reportRetry
 		}
 		gap.Reset(wait)
@@ -114,10 +117,10 @@ func (s *Server) followProblems(ctx context.Context) error {
 
 // writeProblems writes reports as far as they say something new, and come from the agent
 // that has the node's lease.
-func (s *Server) writeProblems(ctx context.Context, all map[string]problemReport) error {
+func (r *problemReports) writeProblems(ctx context.Context, all map[string]problemReport) error {
 	const most = min(store.MaxKeys/opsPerReport, store.MaxBytes/reportBytes)
 	for nodes := range slices.Chunk(slices.Sorted(maps.Keys(all)), most) {
-		_, err := s.state.Update(ctx, func(tx *state.Tx) error {
+		_, err := r.state.Update(ctx, func(tx *state.Tx) error {
 			for _, node := range nodes {
 				report := all[node]
 				lease, held := state.Leases.Get(tx, node)

@@ -30,19 +30,19 @@ type proved struct {
 }
 
 // prove checks what the host shows against the join rule that it names.
-func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
+func (s *joiner) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	name := n.req.GetRule()
 	record, ok := state.JoinRules.Get(s.state.Snapshot(), name)
 	if !ok { // it may have been written on another server a moment ago
 		snapshot, err := s.state.Fresh(ctx)
 		if err != nil {
-			return nil, s.storeError(err, "look up the join rule")
+			return nil, storeError(s.log, err, "look up the join rule")
 		}
 		record, ok = state.JoinRules.Get(snapshot, name)
 	}
 	rule := record.Value
 	if !ok || record.Err != nil {
-		return nil, s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "there is no join rule %.63q: see meshctl get join_rules", name)
+		return nil, refuse(codes.Unauthenticated, meshpb.ReasonProof, "there is no join rule %.63q: see meshctl get join_rules", name)
 	}
 	pins := s.pins()
 	shown, err := s.verify(ctx, rule, n, pins[0])
@@ -54,17 +54,17 @@ func (s *Server) prove(ctx context.Context, n joinRequest) (*proved, error) {
 		}
 	}
 	if errors.Is(err, attest.ErrAway) {
-		return nil, s.refuse(codes.Unavailable, meshpb.ReasonIssuer, "join rule %s: %v", name, err)
+		return nil, refuse(codes.Unavailable, meshpb.ReasonIssuer, "join rule %s: %v", name, err)
 	}
 	if err != nil {
-		return nil, s.refuseProof(n, "%v", err)
+		return nil, refuseProof(n, "%v", err)
 	}
 	node, err := rule.Admit(shown.Claims, n.node)
 	if err != nil {
-		return nil, s.refuseProof(n, "%v", err)
+		return nil, refuseProof(n, "%v", err)
 	}
 	if node.Name != n.node {
-		return nil, s.refuseProof(n, "its proof admits node %s, not %s: set node_name in the agent's configuration, or change node in the rule", node.Name, n.node)
+		return nil, refuseProof(n, "its proof admits node %s, not %s: set node_name in the agent's configuration, or change node in the rule", node.Name, n.node)
 	}
 	p := &proved{
 		id: acl.Hash([]byte("proof " + shown.ID)), rule: record.Revision,
@@ -99,7 +99,7 @@ func endsIn(rule catalog.JoinRule) string {
 }
 
 // verify checks the sort of proof that the rule asks for.
-func (s *Server) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest, roots ca.Hash) (attest.Verified, error) {
+func (s *joiner) verify(ctx context.Context, rule catalog.JoinRule, n joinRequest, roots ca.Hash) (attest.Verified, error) {
 	challenge, err := ca.NewChallenge(roots, n.req.GetCsr())
 	if err != nil {
 		return attest.Verified{}, err
@@ -153,13 +153,13 @@ func settingFor(rule catalog.JoinRule) string {
 // used. A proof belongs to the first key that shows it, and so do all proofs of an instance
 // or an allocation. Only a newer proof moves these to another key, and only if the first
 // host's node is gone or may be replaced.
-func (s *Server) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
+func (s *joiner) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
 	shown := n.proved.token
 	if rule, _ := state.JoinRules.Get(tx, n.req.GetRule()); rule.Revision != n.proved.rule {
-		return shown, s.refuse(codes.Unavailable, meshpb.ReasonStore, "join rule %s has changed just now: try again", n.req.GetRule())
+		return shown, refuse(codes.Unavailable, meshpb.ReasonStore, "join rule %s has changed just now: try again", n.req.GetRule())
 	}
 	if revoked, ok := state.RevokedProofs.Get(tx, n.proved.attested); ok {
-		return shown, s.refuse(codes.PermissionDenied, meshpb.ReasonNodeRevoked,
+		return shown, refuse(codes.PermissionDenied, meshpb.ReasonNodeRevoked,
 			"this machine, or the key of its certificate, was revoked as node %s at %s, so no join rule admits it: use a join token, or a certificate with a new key",
 			revoked.Value.Node, revoked.Value.Time.Format(time.RFC3339))
 	}
@@ -172,19 +172,19 @@ func (s *Server) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error)
 	}
 	first := record.Value
 	if record.Err != nil || first.Used == nil {
-		return shown, s.refuseProof(n, "the record of the proof's first use can't be read: give the host a join token")
+		return shown, refuseProof(n, "the record of the proof's first use can't be read: give the host a join token")
 	}
 	_, exists := state.Nodes.Get(tx, first.Node)
 	switch {
 	case first.UsedBy == n.key && first.Node == n.node && exists:
 		return first, nil
 	case first.Machine == "" || !shown.Created.After(first.Created):
-		return shown, s.refuseProof(n, "the proof was used at %s, or is no newer than the one used then: the host needs a new proof or a join token; if nobody should have used it, delete node %s",
+		return shown, refuseProof(n, "the proof was used at %s, or is no newer than the one used then: the host needs a new proof or a join token; if nobody should have used it, delete node %s",
 			first.Used.Format(time.RFC3339), first.Node)
 	case exists && first.Node != n.node:
-		return shown, s.refuseProof(n, "%s has joined as node %s: delete that node first", first.Machine, first.Node)
+		return shown, refuseProof(n, "%s has joined as node %s: delete that node first", first.Machine, first.Node)
 	case exists && !shown.Replace:
-		return shown, s.refuseProof(n, "%s has joined with another key: if it has lost its data_dir, delete node %s, or set replace in the rule", first.Machine, first.Node)
+		return shown, refuseProof(n, "%s has joined with another key: if it has lost its data_dir, delete node %s, or set replace in the rule", first.Machine, first.Node)
 	default:
 		return shown, nil
 	}
@@ -192,7 +192,19 @@ func (s *Server) provedToken(tx *state.Tx, n joinRequest) (acl.JoinToken, error)
 
 // refuseProof is the one answer to all proofs that admit nobody. The cause may quote what a
 // stranger sent, so it is bounded.
-func (s *Server) refuseProof(n joinRequest, format string, args ...any) error {
+func refuseProof(n joinRequest, format string, args ...any) error {
 	cause := strings.ToValidUTF8(fmt.Sprintf(format, args...), "?")
-	return s.refuse(codes.Unauthenticated, meshpb.ReasonProof, "join rule %s refuses this host: %.400s", n.req.GetRule(), cause)
+	return refuse(codes.Unauthenticated, meshpb.ReasonProof, "join rule %s refuses this host: %.400s", n.req.GetRule(), cause)
+}
+
+// pins returns the hashes of the roots by which a host may know this mesh, the present one first.
+func (s *joiner) pins() []ca.Hash {
+	all := []ca.Hash{s.authority.Bundle().Hash(s.config.TrustDomain)}
+	trust, _ := state.Trusts.Get(s.state.Snapshot(), state.Singleton{})
+	for _, roots := range trust.Value.Pins(s.config.TrustDomain) {
+		if pin := roots.Hash(s.config.TrustDomain); pin != all[0] {
+			all = append(all, pin)
+		}
+	}
+	return all
 }

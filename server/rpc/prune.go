@@ -122,5 +122,11 @@ func (s *Server) pruneNode(ctx context.Context, node string) error {
 func (s *Server) forgetNode(node string) {
 	s.limits.forget(node)
 	s.leases.forget(node)
-	s.fleet.forget(node, s.refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown, "node %s was deleted", node))
+	s.fleet.forget(node, refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown, "node %s was deleted", node))
+}
+
+// nodeLeft stops watching the lease of a node that has left, and ends its stream.
+func (s *Server) nodeLeft(node string) {
+	s.leases.forget(node)
+	s.fleet.close(node, refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left", node))
 }

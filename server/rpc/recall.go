@@ -47,7 +47,7 @@ func timeoutFor(q tally.Question) time.Duration {
 
 // Recall puts a question to the memories of the hosts of all servers. Hosts that are not
 // connected, or whose server does not answer, are not named.
-func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
+func (s *querier) Recall(ctx context.Context, q tally.Question) (Recalled, error) {
 	owned := q.Query()
 	owned.Owner = fair.OwnerOf(ctx)
 	query, err := json.Marshal(owned)
@@ -56,7 +56,7 @@ func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error)
 	}
 	away, cancel := context.WithTimeout(ctx, timeoutFor(q)+wayTimeout)
 	defer cancel()
-	peers, busy := s.config.peers(), s.leaseholders()
+	peers, busy := s.config.peers(), leaseholders(s.state.Snapshot())
 	answers := make([]flow.Answer, len(peers))
 	var group sync.WaitGroup
 	for i, p := range peers {
@@ -86,7 +86,7 @@ func (s *Server) Recall(ctx context.Context, q tally.Question) (Recalled, error)
 }
 
 // serveRecall answers another server's Recall.
-func (s *Server) serveRecall(ctx context.Context, query flow.Query, emit func([]byte) error) error {
+func (s *querier) serveRecall(ctx context.Context, query flow.Query, emit func([]byte) error) error {
 	q, err := tally.DetailOf[tally.Question](query)
 	if err != nil {
 		return err
@@ -112,7 +112,7 @@ type recollection struct {
 	closed bool
 }
 
-func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, error) {
+func (s *querier) recallLocal(ctx context.Context, q tally.Question) (Recalled, error) {
 	a, err := newPendingQuery(ctx, q.Query())
 	if err != nil {
 		return Recalled{}, err
@@ -123,7 +123,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 	if isRecent(q) {
 		whom = a.query
 	}
-	connected := s.Nodes() // first: one that connects meanwhile is not asked, and must not look spared
+	connected := s.connected() // first: one that connects meanwhile is not asked, and must not look spared
 	nodes := s.concerned(whom)
 	ctx, release, err := s.watchers.slots.Acquire(ctx)
 	if err != nil {
@@ -151,7 +151,7 @@ func (s *Server) recallLocal(ctx context.Context, q tally.Question) (Recalled, e
 }
 
 // recollect takes of a node's answer what it may tell, as filterAnswer does.
-func (s *Server) recollect(snapshot *state.Snapshot, node string, a *pendingQuery, piece *flow.Answer) {
+func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQuery, piece *flow.Answer) {
 	r := a.recollection
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -189,7 +189,7 @@ func (s *Server) recollect(snapshot *state.Snapshot, node string, a *pendingQuer
 }
 
 // speaksFor returns whether a node may tell what a service's proxy has seen.
-func (s *Server) speaksFor(snapshot *state.Snapshot, name string) func(spiffe.ID) bool {
+func (s *querier) speaksFor(snapshot *state.Snapshot, name string) func(spiffe.ID) bool {
 	node, ok := state.Nodes.Get(snapshot, name)
 	return memoize(func(id spiffe.ID) bool {
 		service := flow.Service(id)
@@ -211,3 +211,12 @@ func memoize(test func(spiffe.ID) bool) func(spiffe.ID) bool {
 }
 
 func short(text string) string { return text[:min(len(text), flow.MaxCause)] }
+
+// witnesses returns whether a node may tell what the proxy of own has seen of a source's calls.
+func (s *querier) witnesses(snapshot *state.Snapshot, node string) func(own, source spiffe.ID) bool {
+	speaksFor := s.speaksFor(snapshot, node)
+	direct := memoize(func(id spiffe.ID) bool {
+		return id.TrustDomain == s.config.TrustDomain && snapshot.DirectEgress(flow.Service(id)) != nil
+	})
+	return func(own, source spiffe.ID) bool { return speaksFor(own) || speaksFor(source) && direct(own) }
+}

@@ -4,10 +4,10 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
-	"os"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/agent/telemetry/flowstore"
@@ -38,105 +38,107 @@ func answerOf(t tally.Table) flow.Answer {
 	return flow.Answer{Table: t.Encode(), Detail: tally.Detail(tally.Remark{}), Done: true}
 }
 
-// report asks until the answer is as complete as wanted, and returns how long that one took.
-func (c *cluster) report(t *testing.T, w flow.Window, complete func(flow.Report) bool) (flow.Report, time.Duration) {
+// report asks until the answer is as complete as wanted.
+func (c *cluster) report(t *testing.T, w flow.Window, complete func(flow.Report) bool) flow.Report {
 	t.Helper()
 	memory := flowhistory.New(flowhistory.Config{State: c.state, TrustDomain: trustDomain, Recall: c.rpc.Recall})
 	for first := time.Now(); ; {
-		began := time.Now()
 		report, err := memory.Report(t.Context(), w)
 		if err == nil && complete(report) {
-			return report, time.Since(began)
+			return report
 		}
 		if time.Since(first) > time.Minute {
 			t.Fatal(err, report.Coverage)
 		}
+		wait(time.Second)
 	}
 }
 
 func TestRecallTakesOnlyWhatIsAHostsOwn(t *testing.T) {
-	c, a, b := pair(t)
-	call := flow.Call{Source: named("web"), Destination: named("api")}
-	go a.remember(func(tally.Question) flow.Answer {
-		return answerOf(tally.Table{
-			{Side: tally.Sent, Call: call}:     {Counts: flow.Counts{Requests: 1}},
-			{Side: tally.Received, Call: call}: {Counts: flow.Counts{Requests: 100}},
-			{Side: tally.Sent, Call: flow.Call{Source: named("web"), Destination: named("no name")}}: {},
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		call := flow.Call{Source: named("web"), Destination: named("api")}
+		go a.remember(func(tally.Question) flow.Answer {
+			return answerOf(tally.Table{
+				{Side: tally.Sent, Call: call}:     {Counts: flow.Counts{Requests: 1}},
+				{Side: tally.Received, Call: call}: {Counts: flow.Counts{Requests: 100}},
+				{Side: tally.Sent, Call: flow.Call{Source: named("web"), Destination: named("no name")}}: {},
+			})
 		})
+		go b.remember(func(tally.Question) flow.Answer {
+			return flow.Answer{Done: true, Error: `invalid query: nothing is known of "memory"`}
+		})
+		report := c.report(t, flow.Window{}, func(r flow.Report) bool {
+			return len(r.Silent) == 1 && strings.HasPrefix(r.Silent[0], "vm-b: its agent is of an older version")
+		})
+		if len(report.Flows) != 1 || report.Flows[0].Requests != 1 || len(report.Inexact) != 1 {
+			t.Errorf("%+v", report)
+		}
 	})
-	go b.remember(func(tally.Question) flow.Answer {
-		return flow.Answer{Done: true, Error: `invalid query: nothing is known of "memory"`}
-	})
-	report, _ := c.report(t, flow.Window{}, func(r flow.Report) bool {
-		return len(r.Silent) == 1 && strings.HasPrefix(r.Silent[0], "vm-b: its agent is of an older version")
-	})
-	if len(report.Flows) != 1 || report.Flows[0].Requests != 1 || len(report.Inexact) != 1 {
-		t.Errorf("%+v", report)
-	}
 }
 
 // TestAnHourOf100Hosts has a real server and gRPC streams. The stand-in agents read a real store with
-// 500 edges from disk. Hosts do that at the same time, so all wait for one reading; with
-// MESH_FLOWS_FULL this machine does the work of each.
+// 500 edges from disk. Hosts do that at the same time, so all wait for one reading.
 func TestAnHourOf100Hosts(t *testing.T) {
-	const hosts, edges, minutes = 100, 500, 60
-	since := time.Now().Add(-minutes * time.Minute).Truncate(time.Minute)
-	store, err := flowstore.Open(t.TempDir()+"/flows", slog.New(slog.DiscardHandler), since)
-	if err != nil {
-		t.Fatal(err)
-	}
-	var v tally.Value
-	for d := time.Millisecond; d < 200*time.Millisecond; d += d / 10 {
-		v.Latency.Observe(d, 10)
-	}
-	v.Requests = v.Latency.Count()
-	for minute := range minutes {
-		table := tally.Table{}
-		v.First = since.Unix() + 60*int64(minute)
-		v.Last = v.First + 59
-		for i := range edges {
-			call := flow.Call{Source: named(fmt.Sprint("caller-", i/5)), Destination: named("api"), Port: "http", Method: "GET", Path: fmt.Sprint("/v", i%5)}
-			table.Add(&tally.Key{Call: call, Decision: flow.Passed, Class: 2}, &v)
+	synctest.Test(t, func(t *testing.T) {
+		const hosts, edges, minutes = 100, 500, 60
+		since := time.Now().Add(-minutes * time.Minute).Truncate(time.Minute)
+		store, err := flowstore.Open(t.TempDir()+"/flows", slog.New(slog.DiscardHandler), since)
+		if err != nil {
+			t.Fatal(err)
 		}
-		store.Add(tally.Batch{Session: "proxy", Seq: uint64(minute + 1), Time: v.First, Table: table.Encode()})
-	}
-	if err := store.Save(time.Now()); err != nil {
-		t.Fatal(err)
-	}
-	var readings sync.Map
-	read := func(q tally.Question) tally.Table {
-		own := sync.OnceValue(func() tally.Table { table, _, _ := store.Read(q, q.Now); return table })
-		first, _ := readings.LoadOrStore(q.Now, own)
-		if shared, ok := first.(func() tally.Table); ok && os.Getenv("MESH_FLOWS_FULL") == "" {
-			return shared()
+		var v tally.Value
+		for d := time.Millisecond; d < 200*time.Millisecond; d += d / 10 {
+			v.Latency.Observe(d, 10)
 		}
-		return own()
-	}
-	c := start(t, rpc.Config{})
-	c.listen()
-	for i := range hosts {
-		service := fmt.Sprint("api-", i)
-		leaf := c.join(fmt.Sprint("vm-", i), service)
-		c.connect(leaf, "s")
-		go c.watch(t, leaf).remember(func(q tally.Question) flow.Answer {
-			own := tally.Table{}
-			for k, v := range read(q) {
-				k.Destination.Name = service
-				own[k] = v
+		v.Requests = v.Latency.Count()
+		for minute := range minutes {
+			table := tally.Table{}
+			v.First = since.Unix() + 60*int64(minute)
+			v.Last = v.First + 59
+			for i := range edges {
+				call := flow.Call{Source: named(fmt.Sprint("caller-", i/5)), Destination: named("api"), Port: "http", Method: "GET", Path: fmt.Sprint("/v", i%5)}
+				table.Add(&tally.Key{Call: call, Decision: flow.Passed, Class: 2}, &v)
 			}
-			return answerOf(own)
-		})
-	}
-	all := func(r flow.Report) bool { return r.Hosts == hosts }
-	c.report(t, flow.Window{Since: time.Now().Add(time.Hour)}, all)
-	report, took := c.report(t, flow.Window{Since: since}, all)
-	t.Logf("an hour of %d hosts with %d edges each: %d pairs in %s", hosts, edges, report.Total, took.Round(time.Millisecond))
-	if report.Total != hosts*edges/5 {
-		t.Errorf("%d pairs", report.Total)
-	}
-	for _, f := range report.Flows {
-		if f.Requests != 5*minutes*v.Requests {
-			t.Fatalf("%+v", f)
+			store.Add(tally.Batch{Session: "proxy", Seq: uint64(minute + 1), Time: v.First, Table: table.Encode()})
 		}
-	}
+		if err := store.Save(time.Now()); err != nil {
+			t.Fatal(err)
+		}
+		var readings sync.Map
+		read := func(q tally.Question) tally.Table {
+			own := sync.OnceValue(func() tally.Table { table, _, _ := store.Read(q, q.Now); return table })
+			first, _ := readings.LoadOrStore([2]time.Time{q.Since, q.Now}, own)
+			if shared, ok := first.(func() tally.Table); ok {
+				return shared()
+			}
+			return own()
+		}
+		c := start(t, rpc.Config{})
+		c.listenInMemory()
+		for i := range hosts {
+			service := fmt.Sprint("api-", i)
+			leaf := c.join(fmt.Sprint("vm-", i), service)
+			c.connect(leaf, "s")
+			go c.watch(t, leaf).remember(func(q tally.Question) flow.Answer {
+				own := tally.Table{}
+				for k, v := range read(q) {
+					k.Destination.Name = service
+					own[k] = v
+				}
+				return answerOf(own)
+			})
+		}
+		all := func(r flow.Report) bool { return r.Hosts == hosts }
+		c.report(t, flow.Window{Since: time.Now().Add(time.Hour)}, all)
+		report := c.report(t, flow.Window{Since: since}, all)
+		if report.Total != hosts*edges/5 {
+			t.Errorf("%d pairs", report.Total)
+		}
+		for _, f := range report.Flows {
+			if f.Requests != 5*minutes*v.Requests {
+				t.Fatalf("%+v", f)
+			}
+		}
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -19,6 +20,7 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/topic"
 )
 
 // Costs of a transaction: a record that is read is one check, one that is written
@@ -39,16 +41,27 @@ type registration struct {
 	raw      *meshpb.Registration
 }
 
-// Register implements meshpb.MeshServer. Each instance is written whole (service,
+// registrar writes the instances that nodes register, and removes them when a node leaves.
+type registrar struct {
+	state *state.State
+	log   *slog.Logger
+	auth  *authenticator
+	cpu   cpuTurns
+	// streamOf returns a node's stream, or nil. left is called after a node has left the mesh.
+	streamOf func(node string) *stream
+	left     func(node string)
+}
+
+// Register handles the RPC of that name. Each instance is written whole (service,
 // instance, status) or not at all, and only if it differs; the instances of one
 // service together, as far as a transaction can hold them.
-func (s *Server) Register(ctx context.Context, req *meshpb.RegisterRequest) (*meshpb.RegisterResponse, error) {
-	c, err := s.authenticate(ctx, acl.Register)
+func (s *registrar) Register(ctx context.Context, req *meshpb.RegisterRequest) (*meshpb.RegisterResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Register)
 	if err != nil {
 		return nil, err
 	}
 	if n := len(req.GetRegistrations()); n > maxRegistrations {
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "%d instances on node %s, at most %d can be registered", n, c.node, maxRegistrations)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "%d instances on node %s, at most %d can be registered", n, c.node, maxRegistrations)
 	}
 	if err := s.holds(s.state.Snapshot(), c.node, req.GetSession()); err != nil {
 		return nil, err
@@ -56,12 +69,12 @@ func (s *Server) Register(ctx context.Context, req *meshpb.RegisterRequest) (*me
 	response := &meshpb.RegisterResponse{}
 	var wanted map[catalog.Name][]registration
 	var keep map[catalog.InstanceKey]bool
-	s.compute(func() { wanted, keep, response.Refusals = understand(c.node, req.GetRegistrations()) })
+	s.cpu.run(func() { wanted, keep, response.Refusals = understand(c.node, req.GetRegistrations()) })
 	for _, service := range slices.SortedFunc(maps.Keys(wanted), catalog.Name.Compare) {
 		for chunk := range chunks(wanted[service]) {
 			refusals, err := s.registerChunk(ctx, c, req.GetSession(), chunk, keep)
 			if err != nil {
-				return nil, s.storeError(err, "register "+service.Short()+" of node "+c.node)
+				return nil, storeError(s.log, err, "register "+service.Short()+" of node "+c.node)
 			}
 			response.Refusals = append(response.Refusals, refusals...)
 		}
@@ -72,25 +85,25 @@ func (s *Server) Register(ctx context.Context, req *meshpb.RegisterRequest) (*me
 		return late == nil && !keep[key]
 	})
 	if err := cmp.Or(err, late); err != nil {
-		return nil, s.storeError(err, "remove old instances of node "+c.node)
+		return nil, storeError(s.log, err, "remove old instances of node "+c.node)
 	}
-	response.Position = toWire(s.state.Snapshot().Position())
+	response.Position = topic.WirePosition(s.state.Snapshot().Position())
 	return response, nil
 }
 
 // holds refuses a session that does not hold the lease of its node: what it had sent
 // before the node left, or before its successor connected, comes too late. r may be a
 // transaction, which then depends on the lease.
-func (s *Server) holds(r state.Reader, node, session string) error {
+func (s *registrar) holds(r state.Reader, node, session string) error {
 	if session == "" {
 		return nil // an agent that does not say it yet
 	}
 	switch lease, ok := state.Leases.Get(r, node); {
-	case deferredFor(s.fleet.stream(node), session, lease.Value):
+	case deferredFor(s.streamOf(node), session, lease.Value):
 	case !ok:
-		return s.refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left: open a stream to be in the mesh again", node)
+		return refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left: open a stream to be in the mesh again", node)
 	case lease.Err == nil && lease.Value.Session != session:
-		return s.refuse(codes.Aborted, meshpb.ReasonSuperseded, "another agent of node %s has connected since", node)
+		return refuse(codes.Aborted, meshpb.ReasonSuperseded, "another agent of node %s has connected since", node)
 	}
 	return nil
 }
@@ -207,11 +220,11 @@ func chunks(all []registration) func(yield func([]registration) bool) {
 // registerChunk writes instances of one service. What is refused for want of
 // permission is taken out of keep, so that an older registration goes too; what
 // is refused for another reason leaves the older one in force.
-func (s *Server) registerChunk(ctx context.Context, c caller, session string, chunk []registration, keep map[catalog.InstanceKey]bool) ([]*meshpb.Refusal, error) {
+func (s *registrar) registerChunk(ctx context.Context, c caller, session string, chunk []registration, keep map[catalog.InstanceKey]bool) ([]*meshpb.Refusal, error) {
 	var refused []error // in the order of chunk
 	permitted := true
 	_, err := s.state.Update(ctx, func(tx *state.Tx) error {
-		if err := s.admit(tx, c); err != nil {
+		if err := s.auth.admit(tx, c); err != nil {
 			return err
 		}
 		if err := s.holds(tx, c.node, session); err != nil {
@@ -341,21 +354,21 @@ func refusal(r registration, index int, err error) *meshpb.Refusal {
 	return out
 }
 
-// Leave implements meshpb.MeshServer.
-func (s *Server) Leave(ctx context.Context, _ *meshpb.LeaveRequest) (*meshpb.LeaveResponse, error) {
-	c, err := s.authenticate(ctx, acl.Leave)
+// Leave handles the RPC of that name.
+func (s *registrar) Leave(ctx context.Context, _ *meshpb.LeaveRequest) (*meshpb.LeaveResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Leave)
 	if err != nil {
 		return nil, err
 	}
 	if err := removeInstances(ctx, s.state, c.node, func(state.Reader, catalog.InstanceKey) bool { return true }); err != nil {
-		return nil, s.storeError(err, "remove the instances of node "+c.node)
+		return nil, storeError(s.log, err, "remove the instances of node "+c.node)
 	}
 	at, err := s.state.Update(ctx, func(tx *state.Tx) error {
 		state.Leases.Delete(tx, c.node)
 		return nil
 	})
 	if err != nil {
-		return nil, s.storeError(err, "end the lease of node "+c.node)
+		return nil, storeError(s.log, err, "end the lease of node "+c.node)
 	}
 	// What was registered between the two is there yet; nothing can be since.
 	err = removeInstances(ctx, s.state, c.node, func(r state.Reader, _ catalog.InstanceKey) bool {
@@ -363,9 +376,8 @@ func (s *Server) Leave(ctx context.Context, _ *meshpb.LeaveRequest) (*meshpb.Lea
 		return !back
 	})
 	if err != nil {
-		return nil, s.storeError(err, "remove the instances of node "+c.node)
+		return nil, storeError(s.log, err, "remove the instances of node "+c.node)
 	}
-	s.leases.forget(c.node)
-	s.fleet.close(c.node, s.refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left", c.node))
-	return &meshpb.LeaveResponse{Position: toWire(at)}, nil
+	s.left(c.node)
+	return &meshpb.LeaveResponse{Position: topic.WirePosition(at)}, nil
 }

@@ -10,6 +10,8 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/topic"
 )
 
 const (
@@ -17,12 +19,15 @@ const (
 	resyncTimeout = 2 * time.Second
 	// rewindSuffix makes the generation of a rewind from the real one.
 	rewindSuffix = "-rewind"
+	// maxMismatch bounds the length of the reason that a host reports.
+	maxMismatch = 200
 )
 
 // resyncer repairs hosts whose content differs from the servers'. It only ever affects the host in question, writes nothing to the store,
 // and acts once per lease period and node. A host that lies about its position therefore costs no more than one that reconnects.
 type resyncer struct {
-	topics *topics
+	state  *state.State
+	topics *topic.Hub
 	fleet  *fleet
 	log    *slog.Logger
 	every  time.Duration
@@ -30,33 +35,33 @@ type resyncer struct {
 
 // applied records what a proxy runs. It reports false for a proxy too many.
 func (r resyncer) applied(st *stream, a *meshpb.Applied) bool {
-	now := r.topics.state.Snapshot().Position()
-	one := report{via: &st.agreement, confirmed: fromWire(a.GetConfirmed()), proxy: Proxy{
+	now := r.state.Snapshot().Position()
+	one := report{via: st.agreement, confirmed: fromWire(a.GetConfirmed()), proxy: Proxy{
 		Node: st.caller.node, ID: a.GetProxy(), Position: fromWire(a.GetPosition()), Refused: a.GetRefused(),
 		RefusedPosition: fromWire(a.GetRefusedPosition()), Closed: a.GetClosed(), Reported: time.Now(),
 	}}
 	switch mismatch := a.GetMismatch(); {
-	case !st.agreement.compares:
-		if st.agreement.infer(one.proxy.Position, now) {
-			r.topics.resend(st)
+	case !st.agreement.Compares():
+		if st.agreement.Infer(one.proxy.Position, now) {
+			r.topics.Resend(st.subscriber)
 		}
-		st.wake()
+		st.subscriber.Wake()
 	case mismatch != "":
 		one.proxy.Mismatch = strings.ToValidUTF8(mismatch[:min(len(mismatch), maxMismatch)], "")
 	case one.confirmed.After(now), one.confirmed.IsZero() && one.proxy.Position.After(now):
-		one.proxy.Mismatch = mismatchAhead
+		one.proxy.Mismatch = topic.MismatchAhead
 	}
-	if st.agreement.compares {
-		st.agreement.progressed(one.confirmed)
+	if st.agreement.Compares() {
+		st.agreement.Progressed(one.confirmed)
 	} else {
-		st.agreement.progressed(one.proxy.Position)
+		st.agreement.Progressed(one.proxy.Position)
 	}
 	return r.fleet.applied(one)
 }
 
 // serve performs the stream's pending resync, if it is due. It runs on the stream's sender. An error ends the stream.
 func (r resyncer) serve(st *stream, wire syncStream) error {
-	held, pending := st.agreement.pending()
+	held, pending := st.agreement.Pending()
 	if !pending || !st.subscribed.Load() || !r.fleet.mayResync(st.caller.node, r.every) {
 		return nil
 	}
@@ -70,8 +75,8 @@ func (r resyncer) serve(st *stream, wire syncStream) error {
 	}
 	if !held.After(at) {
 		r.log.WarnContext(ctx, "node holds other content than the servers; sending all its topics again", node)
-		r.topics.resend(st)
-		st.agreement.fulfilled()
+		r.topics.Resend(st.subscriber)
+		st.agreement.Fulfilled()
 		return nil
 	}
 	r.log.WarnContext(ctx, "node is ahead of the store, which must have been restored; rewinding the node to the restored state", node,
@@ -82,13 +87,13 @@ func (r resyncer) serve(st *stream, wire syncStream) error {
 // fresh returns the position of the topics once they contain every acknowledged write. Only then does a host that is ahead prove that the
 // store has gone back, and not that this server lags.
 func (r resyncer) fresh(ctx context.Context) (catalog.Position, error) {
-	newest, err := r.topics.state.Fresh(ctx)
+	newest, err := r.state.Fresh(ctx)
 	if err != nil {
 		return catalog.Position{}, err
 	}
 	for {
-		changed := r.fleet.next()
-		if at := r.topics.position(); reached(at, newest.Position()) {
+		changed := r.fleet.changed.Next()
+		if at := r.topics.Position(); topic.Reached(at, newest.Position()) {
 			return at, nil
 		}
 		select {
@@ -104,33 +109,41 @@ func (r resyncer) fresh(ctx context.Context) (catalog.Position, error) {
 func (r resyncer) rewind(st *stream, wire syncStream) error {
 	// The first batch makes all subscribed topics live. An Alive then has the agent drop the others, which a rewind wouldn't reach.
 	for _, last := range []bool{false, true} {
-		r.topics.resend(st)
-		next, err := r.topics.collect(st)
+		r.topics.Resend(st.subscriber)
+		next, err := r.topics.Collect(st.subscriber)
 		if err != nil {
 			return err
 		}
-		if next.batch == nil {
-			next.batch = &meshpb.Batch{Position: toWire(next.at)}
+		if next.Batch == nil {
+			next.Batch = &meshpb.Batch{Position: topic.WirePosition(next.At)}
 		}
-		if next.alive = nil; last {
-			next.batch.Position.Generation += rewindSuffix
+		if next.Alive = nil; last {
+			next.Batch.Position.Generation += rewindSuffix
 		} else {
-			next.alive = &meshpb.Alive{Position: toWire(next.at)}
+			next.Alive = &meshpb.Alive{Position: topic.WirePosition(next.At)}
 		}
-		if err := next.send(wire, func() {}); err != nil {
+		if err := sendUpdate(wire, next, func() {}); err != nil {
 			return err
 		}
 	}
 	return meshpb.Refuse(codes.Aborted, meshpb.ReasonStore, "the store was restored to an earlier state: connect again", time.Now())
 }
 
-// resend makes the stream's next batch reset all its topics.
-func (t *topics) resend(st *stream) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, sub := range st.subs {
-		sub.visibility = visibilityUnset
+// report is the last Applied of a proxy.
+type report struct {
+	proxy     Proxy
+	confirmed catalog.Position
+	via       *topic.Agreement // of the stream that it came on
+}
+
+// enforced returns the position up to which the proxy is known to enforce the servers' content, or the reason why it doesn't. Both are
+// zero while that is unknown.
+func (r report) enforced() (at catalog.Position, mismatch string) {
+	switch {
+	case !r.via.Compares():
+		return r.via.Vouch(r.proxy.Position)
+	case r.proxy.Mismatch != "":
+		return catalog.Position{}, r.proxy.Mismatch
 	}
-	st.agreement.resetting(len(st.subs))
-	st.markAll()
+	return r.confirmed, ""
 }

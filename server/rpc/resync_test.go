@@ -103,12 +103,12 @@ func (h *host) enforces() string {
 	return strings.Join(all, "\n")
 }
 
-// awaitRollout returns the first rollout of api that satisfies done.
-func (c *cluster) awaitRollout(at catalog.Position, done func(rpc.Rollout) bool) rpc.Rollout {
+// awaitPropagation returns the first rollout of api that satisfies done.
+func (c *cluster) awaitPropagation(at catalog.Position, done func(rpc.Propagation) bool) rpc.Propagation {
 	c.tb.Helper()
 	for limit := time.After(time.Minute); ; {
 		changed := c.rpc.FleetChanged()
-		all, _ := c.rpc.Rollout(c.tb.Context(), at, []catalog.Name{name("api")})
+		all, _ := c.rpc.Propagation(c.tb.Context(), at, []catalog.Name{name("api")})
 		if done(all[0]) {
 			return all[0]
 		}
@@ -181,14 +181,14 @@ func TestDenyAfterRestore(t *testing.T) {
 			h := &host{}
 			h.run(t, c, leaf, view.Intentions(name("api")))
 			c.churn(200)
-			c.awaitRollout(c.intention("lost", "api", intentions.Allow), rpc.Rollout.Done)
+			c.awaitPropagation(c.intention("lost", "api", intentions.Allow), rpc.Propagation.Done)
 
 			restored := fromImage(t, c, image)
 			deny := restored.intention("web", "api", intentions.Deny)
 			restored.churn(writes)
 			h.server.Store(restored)
 			h.view.Reconnect()
-			restored.awaitRollout(deny, rpc.Rollout.Done)
+			restored.awaitPropagation(deny, rpc.Propagation.Done)
 			if got := h.enforces(); !strings.Contains(got, "deny") || strings.Contains(got, "lost") {
 				t.Errorf("the deny is confirmed, but the proxy enforces %s", got)
 			}
@@ -227,18 +227,20 @@ func TestOlderAgentAheadOfTheStore(t *testing.T) {
 		t.Errorf("the stream ended at %v with %v, want the deny under another generation", a.at, a.held)
 	}
 
-	mismatched := func(at catalog.Position) func(rpc.Rollout) bool {
-		return func(r rpc.Rollout) bool { return r.Done() || len(r.Mismatches) > 0 && r.Mismatches[0].Position == at }
+	mismatched := func(at catalog.Position) func(rpc.Propagation) bool {
+		return func(r rpc.Propagation) bool {
+			return r.Done() || len(r.Mismatches) > 0 && r.Mismatches[0].Position == at
+		}
 	}
 	future.Revision++
 	a = connect()
-	if r := c.awaitRollout(deny, mismatched(future)); r.Done() {
+	if r := c.awaitPropagation(deny, mismatched(future)); r.Done() {
 		t.Errorf("a host that is ahead counts: %+v", r)
 	}
 	overtaken := c.churn(40)
 	a.reach(overtaken)
 	a.applied(overtaken)
-	if r := c.awaitRollout(deny, mismatched(overtaken)); r.Done() {
+	if r := c.awaitPropagation(deny, mismatched(overtaken)); r.Done() {
 		t.Errorf("a host that has dropped a batch counts once the revisions have caught up: %+v", r)
 	}
 	if bystander.reach(overtaken); bystander.resets != 1 || overtaken.Generation != deny.Generation {
@@ -259,7 +261,7 @@ func TestOlderAgentReportsLate(t *testing.T) {
 	at := c.churn(2)
 	a.reach(at)
 	a.applied(at)
-	c.awaitRollout(at, rpc.Rollout.Done)
+	c.awaitPropagation(at, rpc.Propagation.Done)
 	if a.reach(c.churn(1)); a.resets != 2 {
 		t.Errorf("the topic was sent %d times, want 2", a.resets)
 	}
@@ -279,14 +281,16 @@ func TestLostChangeIsReportedAndRepaired(t *testing.T) {
 		},
 	}
 	h.run(t, c, leaf, view.Intentions(name("api")))
-	c.awaitRollout(c.intention("web", "api", intentions.Allow), rpc.Rollout.Done)
+	c.awaitPropagation(c.intention("web", "api", intentions.Allow), rpc.Propagation.Done)
 	deny := c.intention("web", "api", intentions.Deny)
-	r := c.awaitRollout(deny, func(r rpc.Rollout) bool { return r.Done() || len(r.Mismatches) > 0 && r.Mismatches[0].Position == deny })
+	r := c.awaitPropagation(deny, func(r rpc.Propagation) bool {
+		return r.Done() || len(r.Mismatches) > 0 && r.Mismatches[0].Position == deny
+	})
 	if r.Done() || c.rpc.Proxies()[0].Mismatch == "" {
 		t.Fatalf("the proxy enforces %s, but the rollout is %+v", h.enforces(), r)
 	}
 	repair.Store(true)
-	if r = c.awaitRollout(deny, rpc.Rollout.Done); len(r.Mismatches) > 0 || !strings.Contains(h.enforces(), "deny") {
+	if r = c.awaitPropagation(deny, rpc.Propagation.Done); len(r.Mismatches) > 0 || !strings.Contains(h.enforces(), "deny") {
 		t.Errorf("after the resync the proxy enforces %s, and the rollout is %+v", h.enforces(), r)
 	}
 }
@@ -315,7 +319,7 @@ func TestDigestsAgreeUnderChurn(t *testing.T) {
 		register(t, node, definition(t, "vm-b", api([]string{"one", "two"}[i%2]), catalog.HealthPassing))
 		h.view.Subscribe(topics[:2+i%(len(topics)-1)])
 		if i%10 == 9 {
-			c.awaitRollout(c.churn(1), rpc.Rollout.Done)
+			c.awaitPropagation(c.churn(1), rpc.Propagation.Done)
 		}
 	}
 	if n := resyncs.Load(); n > 0 {

@@ -9,30 +9,21 @@ package rpc
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
 	"runtime"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/peer"
-	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/ca/svid"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
-	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/server/topic"
 )
 
 // Defaults of Config.
@@ -128,29 +119,32 @@ func (c Config) peers() []Peer {
 	return c.Peers()
 }
 
-// Server implements meshpb.MeshServer. Its methods are safe for concurrent use.
+// Server implements meshpb.MeshServer. It serves the Sync streams and answers questions about the fleet itself, and delegates
+// everything else to its parts, none of which sees the Server. Its methods are safe for concurrent use.
 type Server struct {
 	meshpb.UnimplementedMeshServer
 
 	config    Config
 	state     *state.State
-	authority Authority
 	log       *slog.Logger
 	limits    *limits
-	topics    *topics
-	leases    *leases
-	fleet     *fleet
-	resync    resyncer
-	watchers  *watchers
 	admission *admission
-	turns     chan struct{} // see compute
-	reports   *problemReports
-	shares    shares
-	counted   sharedCensus
-	proofs    *attest.Checker
-	isolated  atomic.Bool // it has no majority behind it
+	cpu       cpuTurns
 
-	unrecorded chan *issued // see recordLate
+	auth      *authenticator
+	fleet     *fleet
+	topics    *topic.Hub
+	resync    resyncer
+	leases    *leases
+	guard     *leaseGuard
+	reports   *problemReports
+	issuer    *issuer
+	joiner    *joiner
+	gateways  *gatewayCerts
+	registrar *registrar
+	retirer   *retirer
+	queries   *querier
+	shares    *shares
 
 	stop     chan struct{} // closed when Run ends
 	stopOnce sync.Once
@@ -158,33 +152,33 @@ type Server struct {
 
 var _ meshpb.MeshServer = (*Server)(nil)
 
-// New returns a server that serves once Run runs; before, calls wait or are
-// refused as unavailable.
+// New returns a server that serves once Run runs. Until then, calls wait or are refused as unavailable.
 func New(config Config, st *state.State, authority Authority, log *slog.Logger) *Server {
 	config = config.withDefaults()
+	auth := &authenticator{config: config, state: st, authority: authority, log: log}
+	auth.isolated.Store(config.Quorum != nil && config.Quorum() > quorumTimeout)
 	s := &Server{
-		config: config, state: st, authority: authority, log: log,
-		limits: newLimits(config), fleet: newFleet(), watchers: newWatchers(),
-		admission: newAdmission(config.Syncs), turns: make(chan struct{}, runtime.GOMAXPROCS(0)), reports: newProblemReports(), proofs: attest.New(),
+		config: config, state: st, log: log, auth: auth, fleet: newFleet(), reports: newProblemReports(st, log),
+		limits: newLimits(config), admission: newAdmission(config.Syncs), cpu: make(cpuTurns, runtime.GOMAXPROCS(0)),
 		stop: make(chan struct{}),
 	}
-	s.unrecorded = make(chan *issued, maxUnrecorded)
-	s.topics = newTopics(config, st, authority, log)
-	s.resync = resyncer{topics: s.topics, fleet: s.fleet, log: log, every: config.Lease}
+	s.topics = topic.New(topic.Config{
+		Server: config.Server, TrustDomain: config.TrustDomain, Advertise: config.Advertise, State: st, Log: log,
+		Roots: authority.Bundle, Advanced: s.fleet.changed.Announce, CaughtUp: s.caughtUp,
+	})
+	s.resync = resyncer{state: st, topics: s.topics, fleet: s.fleet, log: log, every: config.Lease}
 	s.leases = newLeases(config, st, log)
-	s.leases.lost = func(node string) { s.fleet.close(node, s.silent(node)) }
-	s.leases.elsewhere, s.leases.away = s.silentElsewhere, s.isolated.Load
-	s.isolated.Store(config.Quorum != nil && config.Quorum() > quorumTimeout)
+	s.guard = &leaseGuard{config: config, state: st, log: log, leases: s.leases, fleet: s.fleet}
+	s.leases.lost = func(node string) { s.fleet.close(node, s.guard.silent(node)) }
+	s.leases.elsewhere, s.leases.away = s.silentElsewhere, auth.isolated.Load
+	s.issuer = &issuer{config: config, state: st, authority: authority, log: log, auth: auth, limits: s.limits, unrecorded: make(chan *issued, maxUnrecorded)}
+	s.joiner = &joiner{config: config, state: st, authority: authority, log: log, auth: auth, limits: s.limits, proofs: attest.New(), issue: s.issuer.issue}
+	s.gateways = &gatewayCerts{clusterKey: config.ClusterKey, state: st, log: log, auth: auth, limits: s.limits, stop: s.stop}
+	s.registrar = &registrar{state: st, log: log, auth: auth, cpu: s.cpu, streamOf: s.fleet.stream, left: s.nodeLeft}
+	s.retirer = &retirer{config: config, state: st, log: log}
+	s.queries = &querier{config: config, state: st, log: log, auth: auth, watchers: newWatchers(), stop: s.stop, connected: s.fleet.connected, calls: s.topics.Calls}
+	s.shares = &shares{state: st, log: log, auth: auth, peers: config.peers}
 	return s
-}
-
-// compute runs f, which must not block, on at most as many goroutines at a time as there are processors. The others don't wait in
-// the scheduler's queue, so that urgent work, such as the heartbeats between servers, gets a processor within milliseconds while a
-// whole fleet connects.
-func (s *Server) compute(f func()) {
-	s.turns <- struct{}{}
-	defer func() { <-s.turns }()
-	f()
 }
 
 // Attach adds the service to a gRPC server, which must present verified client
@@ -202,154 +196,22 @@ func (s *Server) Run(ctx context.Context) error {
 		return nil
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { return s.endHoldbacks(ctx) })
+	group.Go(func() error { return s.topics.EndHoldbacks(ctx) })
 	group.Go(func() error { return s.takeCensus(ctx) })
-	group.Go(func() error { return s.topics.run(ctx, s.fleet.moved) })
+	group.Go(func() error { return s.topics.Run(ctx) })
 	group.Go(func() error { return s.watchQuorum(ctx) })
 	group.Go(func() error { return s.leases.run(ctx) })
-	group.Go(func() error { return s.followLeases(ctx) })
+	group.Go(func() error { return s.guard.followLeases(ctx) })
 	group.Go(func() error { return s.prune(ctx) })
-	group.Go(func() error { return s.recordLate(ctx) })
+	group.Go(func() error { return s.issuer.recordLate(ctx) })
 	group.Go(func() error {
-		return s.leases.recordDeferred(ctx, s.fleet, func(st *stream, err error) { st.end(s.storeError(err, "record the lease of node "+st.caller.node)) })
+		return s.leases.recordDeferred(ctx, s.fleet, func(st *stream, err error) {
+			st.end(storeError(s.log, err, "record the lease of node "+st.caller.node))
+		})
 	})
-	group.Go(func() error { return s.followProblems(ctx) })
-	group.Go(func() error { return s.followAllocations(ctx) })
+	group.Go(func() error { return s.reports.followProblems(ctx) })
+	group.Go(func() error { return s.retirer.followAllocations(ctx) })
 	return group.Wait()
-}
-
-// caller is an authenticated node.
-type caller struct {
-	node string
-	key  string // ca.Hash of the public key of its certificate
-	// until is when the certificate ends: connections outlive handshakes.
-	until time.Time
-	// signed is when the certificate was signed; zero if there is none yet.
-	signed time.Time
-	// chain is what it has presented, and roots the hash of those that last verified it.
-	chain ca.Chain
-	roots *atomic.Pointer[ca.Hash]
-}
-
-// authenticate returns the node that calls and may do what it asks for.
-func (s *Server) authenticate(ctx context.Context, resource acl.Resource) (caller, error) {
-	select {
-	case <-s.state.Ready():
-	default:
-		return caller{}, s.refuse(codes.Unavailable, meshpb.ReasonStore, "the server is starting: its state is not read yet")
-	}
-	if err := s.quorate(); err != nil {
-		return caller{}, err
-	}
-	chain, id, err := peerIdentity(ctx)
-	if err != nil {
-		return caller{}, s.refuse(codes.Unauthenticated, meshpb.ReasonNoIdentity, "present the node's certificate: %v", err)
-	}
-	if id.Kind != spiffe.KindNode || id.TrustDomain != s.config.TrustDomain {
-		return caller{}, s.refuse(codes.PermissionDenied, meshpb.ReasonNoIdentity, "%s is no node of trust domain %s", id, s.config.TrustDomain)
-	}
-	c := caller{
-		node: id.Name, key: ca.KeyOf(chain[0]).String(), until: chain[0].NotAfter, signed: chain[0].NotBefore.Add(ca.Backdate),
-		chain: chain, roots: new(atomic.Pointer[ca.Hash]),
-	}
-	if err := s.expired(c); err != nil {
-		return caller{}, err
-	}
-	if err := s.admit(s.state.Snapshot(), c); err != nil {
-		// It may have joined, or renewed its key, at another server a moment ago.
-		if err := s.admitFresh(ctx, c); err != nil {
-			return caller{}, err
-		}
-	}
-	who := acl.Identity{Subject: acl.Host, Name: c.node}
-	if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: resource, Name: c.node}); err != nil {
-		return caller{}, s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%v", err)
-	}
-	return c, nil
-}
-
-// expired refuses a caller whose certificate has ended since the handshake.
-func (s *Server) expired(c caller) error {
-	if time.Now().Before(c.until) {
-		return nil
-	}
-	return s.refuse(codes.Unauthenticated, meshpb.ReasonNoIdentity,
-		"the certificate of node %s ended at %s: connect again with a newer one", c.node, c.until.UTC().Format(time.RFC3339))
-}
-
-// admit refuses a node that is revoked, whose record is gone, or whose name went to another host.
-// r may be a transaction, which then depends on both.
-func (s *Server) admit(r state.Reader, c caller) error {
-	if state.NodeRevoked(r, c.node) {
-		return s.refuseRevoked(c.node)
-	}
-	if _, ok := state.Nodes.Get(r, c.node); !ok {
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown,
-			"node %s has no record: it was deleted, or never joined; join it again with a new token", c.node)
-	}
-	if identity, ok := state.NodeIdentities.Get(r, c.node); ok && identity.Err == nil && s.knows(identity.Value, c) {
-		return s.rooted(c)
-	}
-	return s.refuse(codes.PermissionDenied, meshpb.ReasonNodeReplaced,
-		"this certificate of node %s is no longer good: another host has joined under the name", c.node)
-}
-
-// admitFresh is admit by what no server has newer.
-func (s *Server) admitFresh(ctx context.Context, c caller) error {
-	ctx, cancel := context.WithTimeout(ctx, freshTimeout)
-	defer cancel()
-	newest, err := s.state.Fresh(ctx)
-	if err != nil {
-		return s.storeError(err, "look up node "+c.node)
-	}
-	return s.admit(newest, c)
-}
-
-// peerIdentity returns the verified chain of the caller and whom it names.
-func peerIdentity(ctx context.Context) (ca.Chain, spiffe.ID, error) {
-	p, ok := peer.FromContext(ctx)
-	if !ok {
-		return nil, spiffe.ID{}, errors.New("the connection is not known")
-	}
-	info, ok := p.AuthInfo.(credentials.TLSInfo)
-	if !ok {
-		return nil, spiffe.ID{}, errors.New("the connection is not encrypted")
-	}
-	id, err := ca.PeerID(info.State)
-	if err != nil {
-		return nil, spiffe.ID{}, err
-	}
-	return info.State.PeerCertificates, id, nil
-}
-
-func (s *Server) refuse(code codes.Code, reason meshpb.Reason, format string, args ...any) error {
-	return meshpb.Refuse(code, reason, fmt.Sprintf(format, args...), time.Now())
-}
-
-// storeError turns an error of State into a gRPC status. It passes on what is one.
-func (s *Server) storeError(err error, doing string) error {
-	if _, is := status.FromError(err); is {
-		return err // nil, or a refusal from within the transaction
-	}
-	switch {
-	case errors.Is(err, context.Canceled):
-		return s.refuse(codes.Canceled, meshpb.ReasonStore, "%s: %v", doing, err)
-	case errors.Is(err, store.ErrUnknownOutcome), errors.Is(err, store.ErrNoLeader), errors.Is(err, store.ErrNotLeader), errors.Is(err, store.ErrDiskFull),
-		errors.Is(err, store.ErrClosed), errors.Is(err, context.DeadlineExceeded):
-		return s.refuse(codes.Unavailable, meshpb.ReasonStore, "%s: %v", doing, err)
-	case errors.Is(err, state.ErrContention):
-		return s.refuse(codes.Aborted, meshpb.ReasonStore, "%s: %v", doing, err)
-	case errors.Is(err, state.ErrFeatureLevel), errors.Is(err, store.ErrTooLarge), errors.Is(err, store.ErrInvalid):
-		return s.refuse(codes.FailedPrecondition, meshpb.ReasonStore, "%s: %v", doing, err)
-	default:
-		s.log.Error("store failed", slog.String("doing", doing), slog.Any("error", err))
-		return s.refuse(codes.Internal, meshpb.ReasonStore, "%s: the store failed, see the server's log", doing)
-	}
-}
-
-// toWire turns a position into the wire's form.
-func toWire(p catalog.Position) *meshpb.Position {
-	return &meshpb.Position{Generation: p.Generation, Revision: p.Revision}
 }
 
 func fromWire(p *meshpb.Position) catalog.Position {

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"encoding/json"
+	"log/slog"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -22,52 +23,57 @@ type ShareRequest struct {
 	Usage []ratelimit.Usage `json:"usage"`
 }
 
-// shares is who gives out the shares of rate limits.
+// shares hands out the shares of rate limits on the leader, and forwards requests for them on other servers.
 type shares struct {
+	state *state.State
+	log   *slog.Logger
+	auth  *authenticator
+	peers func() []Peer
+
 	ledger atomic.Pointer[ratelimit.Ledger] // while this server does
 	leader atomic.Pointer[Peer]             // the other server that did so last
 }
 
 // LeadShares gives out the shares of rate limits until ctx ends. One server at a time runs it.
-func (s *Server) LeadShares(ctx context.Context) error {
-	s.shares.ledger.Store(new(ratelimit.Ledger))
-	defer s.shares.ledger.Store(nil)
+func (s *shares) LeadShares(ctx context.Context) error {
+	s.ledger.Store(new(ratelimit.Ledger))
+	defer s.ledger.Store(nil)
 	<-ctx.Done()
 	return nil
 }
 
 // StrandedShares returns what hosts that are out of touch keep from others. Only the leader knows.
-func (s *Server) StrandedShares() []ratelimit.Stranded {
-	if ledger := s.shares.ledger.Load(); ledger != nil {
+func (s *shares) StrandedShares() []ratelimit.Stranded {
+	if ledger := s.ledger.Load(); ledger != nil {
 		return ledger.Stranded(time.Now())
 	}
 	return nil
 }
 
-// Share implements meshpb.MeshServer.
-func (s *Server) Share(ctx context.Context, req *meshpb.ShareRequest) (*meshpb.ShareResponse, error) {
-	c, err := s.authenticate(ctx, acl.Sync)
+// Share handles the RPC of that name.
+func (s *shares) Share(ctx context.Context, req *meshpb.ShareRequest) (*meshpb.ShareResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Sync)
 	if err != nil {
 		return nil, err
 	}
 	report := &ShareRequest{Node: c.node}
 	if err := json.Unmarshal(req.GetUsage(), &report.Usage); err != nil {
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "usage of rate limits: %v", err)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "usage of rate limits: %v", err)
 	}
 	grant := s.grantShares(report)
 	if grant == nil {
 		grant = s.askForShares(ctx, report)
 	}
 	if grant == nil {
-		return nil, s.refuse(codes.Unavailable, meshpb.ReasonStore, "no server gives out shares now: keep the last ones")
+		return nil, refuse(codes.Unavailable, meshpb.ReasonStore, "no server gives out shares now: keep the last ones")
 	}
 	raw, err := json.Marshal(grant)
-	return &meshpb.ShareResponse{Grant: raw}, s.storeError(err, "encode shares")
+	return &meshpb.ShareResponse{Grant: raw}, storeError(s.log, err, "encode shares")
 }
 
 // grantShares returns nil unless this server leads.
-func (s *Server) grantShares(req *ShareRequest) *ratelimit.Grant {
-	ledger := s.shares.ledger.Load()
+func (s *shares) grantShares(req *ShareRequest) *ratelimit.Grant {
+	ledger := s.ledger.Load()
 	if ledger == nil {
 		return nil
 	}
@@ -83,15 +89,15 @@ func (s *Server) grantShares(req *ShareRequest) *ratelimit.Grant {
 }
 
 // askForShares asks the server that answered last or, if that has failed, all.
-func (s *Server) askForShares(ctx context.Context, req *ShareRequest) *ratelimit.Grant {
+func (s *shares) askForShares(ctx context.Context, req *ShareRequest) *ratelimit.Grant {
 	ctx, cancel := context.WithTimeout(ctx, fleetTimeout)
 	defer cancel()
 	request, err := json.Marshal(FleetRequest{Shares: req})
 	if err != nil {
 		return nil
 	}
-	peers := s.config.peers()
-	if leader := s.shares.leader.Load(); leader != nil {
+	peers := s.peers()
+	if leader := s.leader.Load(); leader != nil {
 		peers = []Peer{*leader}
 	}
 	answers := make(chan *ratelimit.Grant, len(peers))
@@ -99,7 +105,7 @@ func (s *Server) askForShares(ctx context.Context, req *ShareRequest) *ratelimit
 		go func() {
 			var reply FleetReply
 			if raw, err := p.Fleet(ctx, request); err == nil && json.Unmarshal(raw, &reply) == nil && reply.Shares != nil {
-				s.shares.leader.Store(&p)
+				s.leader.Store(&p)
 			}
 			answers <- reply.Shares
 		}()
@@ -109,6 +115,6 @@ func (s *Server) askForShares(ctx context.Context, req *ShareRequest) *ratelimit
 			return grant
 		}
 	}
-	s.shares.leader.Store(nil)
+	s.leader.Store(nil)
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/fair"
@@ -80,25 +81,29 @@ func TestQueriesAreSharedFairly(t *testing.T) {
 
 func TestQueriesCarryTheirOwner(t *testing.T) {
 	t.Parallel()
-	c, a, _ := pair(t)
-	owner := fair.Owner{Group: "team", Member: "token"}
-	query := encode(t, flow.Query{Want: flow.Records, Owner: owner})
-	go func() { _ = c.rpc.ServeAsk(t.Context(), query, func([]byte) error { return nil }) }()
-	if _, q := a.asked(); q.Owner != owner {
-		t.Errorf("the agent got a query of %+v", q.Owner)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c, a, _ := pair(t)
+		owner := fair.Owner{Group: "team", Member: "token"}
+		query := encode(t, flow.Query{Want: flow.Records, Owner: owner})
+		go func() { _ = c.rpc.ServeAsk(t.Context(), query, func([]byte) error { return nil }) }()
+		if _, q := a.asked(); q.Owner != owner {
+			t.Errorf("the agent got a query of %+v", q.Owner)
+		}
+	})
 }
 
 func TestAHostThatPreemptsATapIsReported(t *testing.T) {
 	t.Parallel()
-	c, a, b := pair(t)
-	tap := c.untilAsked(t, flow.Query{Want: flow.Records})
-	id, _ := a.asked()
-	a.answer(id, flow.Answer{Caught: true})
-	b.answer(id, flow.Answer{Caught: true})
-	soon(t, "the tap starts", func() bool { return len(tap.all()) > 0 })
-	b.answer(id, flow.Answer{Done: true, Error: "preempted"})
-	soon(t, "the host is named", func() bool {
-		return slices.ContainsFunc(tap.all(), func(a flow.Answer) bool { return slices.Contains(a.Silent, "vm-b: preempted") })
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		tap := c.untilAsked(t, flow.Query{Want: flow.Records})
+		id, _ := a.asked()
+		a.answer(id, flow.Answer{Caught: true})
+		b.answer(id, flow.Answer{Caught: true})
+		soon(t, "the tap starts", func() bool { return len(tap.all()) > 0 })
+		b.answer(id, flow.Answer{Done: true, Error: "preempted"})
+		soon(t, "the host is named", func() bool {
+			return slices.ContainsFunc(tap.all(), func(a flow.Answer) bool { return slices.Contains(a.Silent, "vm-b: preempted") })
+		})
 	})
 }

@@ -3,8 +3,11 @@ package rpc
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
+	"unicode"
 
 	"google.golang.org/grpc/codes"
 
@@ -13,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/server/store"
 )
@@ -21,26 +25,37 @@ import (
 // for it, and one more for connections that are older than both.
 const keptKeys = 3
 
-// Sign implements meshpb.MeshServer. It decides on a linearizable read: what was
+// issuer signs certificates and JWT-SVIDs for nodes, and records the certificates so that they can be revoked.
+type issuer struct {
+	config     Config
+	state      *state.State
+	authority  Authority
+	log        *slog.Logger
+	auth       *authenticator
+	limits     *limits
+	unrecorded chan *issued // see recordLate
+}
+
+// Sign handles the RPC of that name. It decides on a linearizable read: what was
 // taken from a node before the call is refused to it.
-func (s *Server) Sign(ctx context.Context, req *meshpb.SignRequest) (*meshpb.SignResponse, error) {
-	c, err := s.authenticate(ctx, acl.Sign)
+func (s *issuer) Sign(ctx context.Context, req *meshpb.SignRequest) (*meshpb.SignResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Sign)
 	if err != nil {
 		return nil, err
 	}
 	if !s.limits.allowSign(c.node) {
-		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks for too many certificates: try again in a second", c.node)
+		return nil, refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks for too many certificates: try again in a second", c.node)
 	}
 	id, err := spiffe.Parse(req.GetId())
 	if err != nil {
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "identity: %v", err)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "identity: %v", err)
 	}
 	pub, err := ca.PublicKeyFromCSR(req.GetCsr())
 	if err != nil {
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate request for %s: %v", id, err)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate request for %s: %v", id, err)
 	}
 	if id.TrustDomain != s.config.TrustDomain {
-		return nil, s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%s is not of trust domain %s", id, s.config.TrustDomain)
+		return nil, refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%s is not of trust domain %s", id, s.config.TrustDomain)
 	}
 	switch id.Kind {
 	case spiffe.KindService:
@@ -48,7 +63,7 @@ func (s *Server) Sign(ctx context.Context, req *meshpb.SignRequest) (*meshpb.Sig
 	case spiffe.KindNode:
 		err = s.renewNode(ctx, c, id, pub)
 	default:
-		err = s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "a node can't become %s", id)
+		err = refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "a node can't become %s", id)
 	}
 	if err != nil {
 		return nil, err
@@ -61,20 +76,20 @@ func (s *Server) Sign(ctx context.Context, req *meshpb.SignRequest) (*meshpb.Sig
 }
 
 // mayBe refuses a service that the node must not be, or does not run.
-func (s *Server) mayBe(ctx context.Context, c caller, service catalog.Name) error {
+func (s *issuer) mayBe(ctx context.Context, c caller, service catalog.Name) error {
 	snapshot, err := s.state.Fresh(ctx)
 	if err != nil {
-		return s.storeError(err, "check what node "+c.node+" may be")
+		return storeError(s.log, err, "check what node "+c.node+" may be")
 	}
-	if err := s.admit(snapshot, c); err != nil {
+	if err := s.auth.admit(snapshot, c); err != nil {
 		return err
 	}
 	if node, _ := state.Nodes.Get(snapshot, c.node); node.Err != nil || !node.Value.MayRun(service) {
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted,
+		return refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted,
 			"node %s may not run %s: add it to the services of the node", c.node, service.Short())
 	}
 	if !snapshot.Runs(c.node, service) {
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonNotRegistered,
+		return refuse(codes.PermissionDenied, meshpb.ReasonNotRegistered,
 			"no instance of %s is registered on node %s: register it first", service.Short(), c.node)
 	}
 	return nil
@@ -82,16 +97,16 @@ func (s *Server) mayBe(ctx context.Context, c caller, service catalog.Name) erro
 
 // renewNode makes the new key one of the node's. The key that asks stays valid:
 // the answer may be lost.
-func (s *Server) renewNode(ctx context.Context, c caller, id spiffe.ID, pub any) error {
+func (s *issuer) renewNode(ctx context.Context, c caller, id spiffe.ID, pub any) error {
 	if id.Name != c.node {
-		return s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "node %s can't become %s", c.node, id)
+		return refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "node %s can't become %s", c.node, id)
 	}
 	hash, err := ca.PublicKeyHash(pub)
 	if err != nil {
-		return s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "public key of %s: %v", id, err)
+		return refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "public key of %s: %v", id, err)
 	}
 	_, err = s.state.Update(ctx, func(tx *state.Tx) error {
-		if err := s.admit(tx, c); err != nil {
+		if err := s.auth.admit(tx, c); err != nil {
 			return err
 		}
 		identity, _ := state.NodeIdentities.Get(tx, c.node)
@@ -104,13 +119,13 @@ func (s *Server) renewNode(ctx context.Context, c caller, id spiffe.ID, pub any)
 		identity.Value.Keys = keys
 		return state.NodeIdentities.Put(tx, c.node, identity.Value)
 	})
-	if errors.Is(err, store.ErrDiskFull) && s.renewsUnrecorded(ctx, c, hash) {
+	if errors.Is(err, store.ErrDiskFull) && s.auth.renewsUnrecorded(ctx, c, hash) {
 		return nil
 	}
-	return s.storeError(err, "renew node "+c.node)
+	return storeError(s.log, err, "renew node "+c.node)
 }
 
-func (s *Server) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
+func (s *issuer) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error) {
 	req.DNSNames = req.ID.DNSNames()
 	chain, err := s.authority.Sign(ctx, req)
 	if errors.Is(err, ca.ErrRequest) && req.DNSNames != nil {
@@ -122,11 +137,35 @@ func (s *Server) sign(ctx context.Context, req ca.SignRequest) (ca.Chain, error)
 	case err == nil:
 		return chain, nil
 	case errors.Is(err, ca.ErrRequest):
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate for %s: %v", req.ID, err)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "certificate for %s: %v", req.ID, err)
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
-		return nil, s.refuse(codes.Canceled, meshpb.ReasonStore, "certificate for %s: %v", req.ID, err)
+		return nil, refuse(codes.Canceled, meshpb.ReasonStore, "certificate for %s: %v", req.ID, err)
 	default:
 		s.log.ErrorContext(ctx, "certificate could not be signed", slog.String("id", req.ID.String()), slog.Any("error", err))
-		return nil, s.refuse(codes.Unavailable, meshpb.ReasonStore, "certificate for %s: %v", req.ID, err)
+		return nil, refuse(codes.Unavailable, meshpb.ReasonStore, "certificate for %s: %v", req.ID, err)
 	}
+}
+
+// Acknowledge handles the RPC of that name.
+func (s *issuer) Acknowledge(ctx context.Context, req *meshpb.AcknowledgeRequest) (*meshpb.AcknowledgeResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Sync)
+	if err != nil {
+		return nil, err
+	}
+	if !s.limits.allowSign(c.node) {
+		return nil, refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s calls too often: try again in a second", c.node)
+	}
+	answer := rotation.Answer{Step: req.GetStep(), Unfinished: strings.Map(func(r rune) rune {
+		if !unicode.IsPrint(r) {
+			return '?'
+		}
+		return r
+	}, fmt.Sprintf("%.400s", req.GetUnfinished()))}
+	_, err = s.state.Update(ctx, func(tx *state.Tx) error {
+		if err := s.auth.admit(tx, c); err != nil || answer.Step == "" || answer.Step != tx.Snapshot().CAStep().ID {
+			return err
+		}
+		return state.NodeAnswers.Put(tx, c.node, answer)
+	})
+	return &meshpb.AcknowledgeResponse{}, storeError(s.log, err, "record the answer of node "+c.node)
 }

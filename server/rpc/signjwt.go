@@ -17,14 +17,14 @@ import (
 // that their host needs for certificates.
 const jwtLimit = "/jwt"
 
-// SignJWT implements meshpb.MeshServer. A node gets tokens for the services whose certificates it would get.
-func (s *Server) SignJWT(ctx context.Context, req *meshpb.SignJWTRequest) (*meshpb.SignJWTResponse, error) {
-	c, err := s.authenticate(ctx, acl.Sign)
+// SignJWT handles the RPC of that name. A node gets tokens for the services whose certificates it would get.
+func (s *issuer) SignJWT(ctx context.Context, req *meshpb.SignJWTRequest) (*meshpb.SignJWTResponse, error) {
+	c, err := s.auth.authenticate(ctx, acl.Sign)
 	if err != nil {
 		return nil, err
 	}
 	if !s.limits.allowSign(c.node + jwtLimit) {
-		return nil, s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks for too many JWT-SVIDs: try again in a second", c.node)
+		return nil, refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "node %s asks for too many JWT-SVIDs: try again in a second", c.node)
 	}
 	id, err := spiffe.Parse(req.GetId())
 	wanted := svid.Request{ID: id, Audience: req.GetAudience(), TTL: time.Duration(req.GetTtlSeconds()) * time.Second}
@@ -32,17 +32,17 @@ func (s *Server) SignJWT(ctx context.Context, req *meshpb.SignJWTRequest) (*mesh
 		err = wanted.Validate()
 	}
 	if err != nil {
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "JWT-SVID: %v", err)
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "JWT-SVID: %v", err)
 	}
 	if id.TrustDomain != s.config.TrustDomain {
-		return nil, s.refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%s is not of trust domain %s", id, s.config.TrustDomain)
+		return nil, refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%s is not of trust domain %s", id, s.config.TrustDomain)
 	}
 	if err := s.mayBe(ctx, c, catalog.Name{Namespace: id.Namespace, Name: id.Name}); err != nil {
 		return nil, err
 	}
 	token, err := s.config.SignJWT(wanted)
 	if err != nil {
-		return nil, s.refuse(codes.Unavailable, meshpb.ReasonStore, "JWT-SVID for %s: %v", id, err)
+		return nil, refuse(codes.Unavailable, meshpb.ReasonStore, "JWT-SVID for %s: %v", id, err)
 	}
 	return &meshpb.SignJWTResponse{Token: token}, nil
 }

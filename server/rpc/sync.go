@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/topic"
 )
 
 type syncStream = grpc.BidiStreamingServer[meshpb.SyncRequest, meshpb.SyncResponse]
@@ -22,7 +23,7 @@ type syncStream = grpc.BidiStreamingServer[meshpb.SyncRequest, meshpb.SyncRespon
 // the stream, cleanly or not, ends nothing else: the node's lease runs on.
 func (s *Server) Sync(wire syncStream) error {
 	ctx := wire.Context()
-	c, err := s.authenticate(ctx, acl.Sync)
+	c, err := s.auth.authenticate(ctx, acl.Sync)
 	if err != nil {
 		return err
 	}
@@ -39,6 +40,7 @@ func (s *Server) Sync(wire syncStream) error {
 			select {
 			case received <- m:
 			case <-ctx.Done():
+				failed <- status.FromContextError(ctx.Err()).Err() // receive waits for it
 				return
 			}
 		}
@@ -47,24 +49,23 @@ func (s *Server) Sync(wire syncStream) error {
 	if err != nil {
 		return err
 	}
-	who, err := s.claimLease(ctx, c, hello)
+	who, err := s.guard.claimLease(ctx, c, hello)
 	if err != nil {
 		return err
 	}
 	leave, ok := s.admission.enter(ctx)
 	if !ok {
-		return s.refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "too many agents connect at once: use another server, or try again in a moment")
+		return refuse(codes.ResourceExhausted, meshpb.ReasonTooMany, "too many agents connect at once: use another server, or try again in a moment")
 	}
 	defer leave()
-	st := newStream(c, hello)
-	st.admitted = func(r state.Reader) error { return s.admit(r, c) }
+	st := newStream(c, hello, func(r state.Reader) error { return s.auth.admit(r, c) })
 	granted, err := s.leases.connect(ctx, st.admitted, who)
 	if err != nil {
-		return s.storeError(err, "record the lease of node "+c.node)
+		return storeError(s.log, err, "record the lease of node "+c.node)
 	}
 	st.lease.Store(&granted)
 	if older := s.fleet.connect(st); older != nil {
-		older.end(s.refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", c.node))
+		older.end(refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", c.node))
 		if older.hello.GetSession() != hello.GetSession() {
 			s.log.Warn("node has a second agent, or was restarted in a hurry: the older stream is closed",
 				slog.String("node", c.node), slog.String("session", hello.GetSession()), slog.String("older", older.hello.GetSession()))
@@ -72,15 +73,15 @@ func (s *Server) Sync(wire syncStream) error {
 	}
 	defer s.fleet.disconnect(st)
 	// Whatever was decided before the stream could be found is seen here.
-	if err := s.quorate(); err != nil {
+	if err := s.auth.quorate(); err != nil {
 		return err
 	}
-	if s.checkStream(st, s.state.Snapshot()) {
-		s.rewriteLease(ctx, st)
+	if s.guard.checkStream(st, s.state.Snapshot()) {
+		s.guard.rewriteLease(ctx, st)
 	}
-	s.topics.open(st)
-	defer s.topics.close(st)
-	st.markAll() // what changed while the stream was being opened
+	s.topics.Open(st.subscriber)
+	defer s.topics.Close(st.subscriber)
+	st.subscriber.MarkAll() // what changed while the stream was being opened
 	welcome := &meshpb.Welcome{Server: s.config.Server, HeartbeatMs: s.config.Heartbeat.Milliseconds(), LeaseMs: s.config.Lease.Milliseconds()}
 	if err := wire.Send(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Welcome{Welcome: welcome}}); err != nil {
 		return err
@@ -97,16 +98,16 @@ func (s *Server) awaitHello(received <-chan *meshpb.SyncRequest, failed <-chan e
 		if hello := m.GetHello(); hello != nil {
 			return hello, nil
 		}
-		return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the first message of a stream must be Hello")
+		return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the first message of a stream must be Hello")
 	case err := <-failed:
 		if errors.Is(err, io.EOF) {
-			return nil, s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the stream ended before Hello")
+			return nil, refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "the stream ended before Hello")
 		}
 		return nil, err
 	case <-timer.C:
-		return nil, s.refuse(codes.DeadlineExceeded, meshpb.ReasonSilent, "no Hello within %s", s.config.Lease)
+		return nil, refuse(codes.DeadlineExceeded, meshpb.ReasonSilent, "no Hello within %s", s.config.Lease)
 	case <-s.stop:
-		return nil, s.refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
+		return nil, refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
 	}
 }
 
@@ -137,32 +138,32 @@ func (s *Server) receive(st *stream, received <-chan *meshpb.SyncRequest, failed
 func (s *Server) handle(st *stream, m *meshpb.SyncRequest) error {
 	switch m := m.GetMessage().(type) {
 	case *meshpb.SyncRequest_Heartbeat:
-		if err := s.expired(st.caller); err != nil {
+		if err := expired(st.caller); err != nil {
 			return err
 		}
-		st.heartbeat()
+		st.subscriber.Heartbeat()
 	case *meshpb.SyncRequest_Subscribe:
 		if n := len(m.Subscribe.GetTopics()); n > maxTopics {
-			return s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "%d topics, at most %d", n, maxTopics)
+			return refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "%d topics, at most %d", n, maxTopics)
 		}
-		if err := s.topics.subscribe(st, m.Subscribe.GetTopics()); err != nil {
-			return s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "%v", err)
+		if err := s.topics.Subscribe(st.subscriber, m.Subscribe.GetTopics()); err != nil {
+			return refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "%v", err)
 		}
 		st.subscribed.Store(true)
-		st.wake()
+		st.subscriber.Wake()
 	case *meshpb.SyncRequest_Applied:
 		if !s.resync.applied(st, m.Applied) {
 			s.log.Warn("node reports too many proxies; the rest are not counted", slog.String("node", st.caller.node))
 		}
 	case *meshpb.SyncRequest_Resync:
-		st.agreement.request(fromWire(m.Resync.GetHeld()))
-		st.wake()
+		st.agreement.Request(fromWire(m.Resync.GetHeld()))
+		st.subscriber.Wake()
 	case *meshpb.SyncRequest_Problems:
 		problems := m.Problems.GetList()
 		st.problems.Store(&problems)
 		s.reports.add(st.caller.node, st.hello.GetSession(), problems)
 	case *meshpb.SyncRequest_Hello:
-		return s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "Hello comes once per stream")
+		return refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "Hello comes once per stream")
 	default: // of a newer agent
 	}
 	return nil
@@ -174,27 +175,27 @@ func (s *Server) handle(st *stream, m *meshpb.SyncRequest) error {
 func (s *Server) send(st *stream, wire syncStream, synced func()) error {
 	for {
 		select {
-		case <-st.work:
+		case <-st.subscriber.Work():
 		case <-st.done:
 			return st.why()
 		case <-wire.Context().Done():
 			return status.FromContextError(wire.Context().Err()).Err()
 		case <-s.stop:
-			return s.refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
+			return refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
 		}
 		subscribed := st.subscribed.Load()
-		var next update
+		var next topic.Update
 		var err error
-		s.compute(func() { next, err = s.topics.collect(st) })
+		s.cpu.run(func() { next, err = s.topics.Collect(st.subscriber) })
 		if err != nil {
 			return err
 		}
-		err = next.send(wire, func() {
-			if next.batch != nil {
-				st.delivered(s.topics.delays)
+		err = sendUpdate(wire, next, func() {
+			if next.Batch != nil {
+				s.topics.Delivered(st.subscriber)
 			}
-			if next.recount {
-				s.fleet.moved()
+			if next.Recount {
+				s.fleet.changed.Announce()
 			}
 			if subscribed {
 				synced()

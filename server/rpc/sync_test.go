@@ -364,7 +364,7 @@ func TestSyncEnds(t *testing.T) {
 	}
 }
 
-func TestRollout(t *testing.T) {
+func TestPropagation(t *testing.T) {
 	t.Parallel()
 	c := start(t, rpc.Config{})
 	c.listen()
@@ -391,33 +391,33 @@ func TestRollout(t *testing.T) {
 			<-changed
 		}
 	}
-	check := func(name string, api, web rpc.Rollout) {
+	check := func(name string, api, web rpc.Propagation) {
 		t.Helper()
 		api.Service, web.Service = names[0], names[1]
-		got, _ := c.rpc.Rollout(t.Context(), at, names)
+		got, _ := c.rpc.Propagation(t.Context(), at, names)
 		for i := range got {
 			got[i].Refusals = nil
 		}
-		if diff := cmp.Diff([]rpc.Rollout{api, web}, got); diff != "" {
+		if diff := cmp.Diff([]rpc.Propagation{api, web}, got); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)
 		}
 	}
-	check("nothing reported", rpc.Rollout{Proxies: 1}, rpc.Rollout{Proxies: 1})
+	check("nothing reported", rpc.Propagation{Proxies: 1}, rpc.Propagation{Proxies: 1})
 	report(a, catalog.Position{Generation: at.Generation, Revision: at.Revision - 1}, catalog.Position{}, "", 0)
-	check("an older one", rpc.Rollout{Proxies: 1}, rpc.Rollout{Proxies: 1})
+	check("an older one", rpc.Propagation{Proxies: 1}, rpc.Propagation{Proxies: 1})
 	report(a, at, catalog.Position{}, "", 3)
-	check("one", rpc.Rollout{Proxies: 1}, rpc.Rollout{Proxies: 1, Applied: 1, Closed: 3})
+	check("one", rpc.Propagation{Proxies: 1}, rpc.Propagation{Proxies: 1, Applied: 1, Closed: 3})
 	report(b, catalog.Position{Generation: at.Generation, Revision: 1}, at, "no such part", 0)
-	check("one refused", rpc.Rollout{Proxies: 1, Refused: 1}, rpc.Rollout{Proxies: 1, Applied: 1, Closed: 3})
+	check("one refused", rpc.Propagation{Proxies: 1, Refused: 1}, rpc.Propagation{Proxies: 1, Applied: 1, Closed: 3})
 	report(b, catalog.Position{Generation: "another", Revision: 1 << 40}, catalog.Position{}, "", 0)
-	check("another generation", rpc.Rollout{Proxies: 1}, rpc.Rollout{Proxies: 1, Applied: 1, Closed: 3})
+	check("another generation", rpc.Propagation{Proxies: 1}, rpc.Propagation{Proxies: 1, Applied: 1, Closed: 3})
 	// A change that concerns neither node is not sent to them, and yet both are
 	// as new as it.
 	before := at
 	at = c.intention("cron", "db", intentions.Allow)
 	for {
 		changed := c.rpc.FleetChanged()
-		if r, _ := c.rpc.Rollout(t.Context(), at, names[1:]); r[0].Applied == 1 {
+		if r, _ := c.rpc.Propagation(t.Context(), at, names[1:]); r[0].Applied == 1 {
 			break
 		}
 		<-changed

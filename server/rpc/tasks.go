@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -15,8 +16,8 @@ const defaultForgetAfter = 10 * time.Minute
 
 // followTasks deletes the nodes of ECS tasks that have left or fallen silent, until ctx ends.
 // The servers have no credentials to ask ECS.
-func (s *Server) followTasks(ctx context.Context) {
-	for len(s.config.ECS) > 0 && rest(ctx, allocationInterval, nil) {
+func (s *retirer) followTasks(ctx context.Context) {
+	for len(s.config.ECS) > 0 && retry.Sleep(ctx, allocationInterval) {
 		if !s.config.leads() {
 			continue
 		}

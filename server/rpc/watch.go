@@ -23,6 +23,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/topic"
 )
 
 const (
@@ -85,6 +86,19 @@ type pendingQuery struct {
 	reported                 bool
 }
 
+// querier sends traffic queries to the agents of all servers, and filters and merges their answers.
+type querier struct {
+	config   Config
+	state    *state.State
+	log      *slog.Logger
+	auth     *authenticator
+	watchers *watchers
+	stop     <-chan struct{}
+	// connected returns the nodes whose agents are connected to this server. calls is topic.Hub.Calls.
+	connected func() []string
+	calls     func(source, destination catalog.Name, nodes map[string]bool) map[catalog.Name]bool
+}
+
 func newWatchers() *watchers {
 	return &watchers{slots: fair.NewPool(maxQueries, queryReserve), nodes: map[string]*watcher{}, queries: map[uint64]*pendingQuery{}}
 }
@@ -137,7 +151,7 @@ func (w *watcher) send(q *meshpb.WatchQuery) {
 // are let through that the node may give. A question without an end lasts until ctx
 // ends, or emit fails; the first piece that is Caught tells that the hosts have
 // begun. Errors wrap flow.ErrQuery, ErrTooManyQueries or emit's own.
-func (s *Server) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
+func (s *querier) AskLocal(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
 	a, err := newPendingQuery(ctx, q)
 	if err != nil {
 		return err
@@ -212,7 +226,7 @@ func (w *watchers) finish(id uint64, a *pendingQuery) {
 
 // awaitAnswers waits for the hosts to begin, or to answer, and puts a lasting question to
 // those that it concerns later. It returns when nothing more will come.
-func (s *Server) awaitAnswers(ctx context.Context, id uint64, a *pendingQuery) {
+func (s *querier) awaitAnswers(ctx context.Context, id uint64, a *pendingQuery) {
 	timeout := time.NewTimer(answerTimeout)
 	defer timeout.Stop()
 	wait := a.begun
@@ -280,20 +294,20 @@ func (a *pendingQuery) putHosts() {
 }
 
 // concerned returns the nodes that may have seen what a query asks for.
-func (s *Server) concerned(q flow.Query) map[string]bool {
+func (s *querier) concerned(q flow.Query) map[string]bool {
 	source, destination := s.ownServices(q.Source), s.ownServices(q.Destination)
 	nodes := map[string]bool{}
 	if source.IsZero() && destination.IsZero() {
-		for _, node := range s.Nodes() {
+		for _, node := range s.connected() {
 			nodes[node] = true
 		}
 		return nodes
 	}
 	snapshot := s.state.Snapshot()
-	called := s.topics.calls(source, destination, nodes)
+	called := s.calls(source, destination, nodes)
 	for name := range state.Services.All(snapshot) {
-		serves := !destination.IsZero() && covers(destination, name) || called[name]
-		if serves || destination.IsZero() && covers(source, name) {
+		serves := !destination.IsZero() && topic.Covers(destination, name) || called[name]
+		if serves || destination.IsZero() && topic.Covers(source, name) {
 			maps.Copy(nodes, nodesOf(snapshot, name))
 		}
 	}
@@ -303,7 +317,7 @@ func (s *Server) concerned(q flow.Query) map[string]bool {
 // ownServices returns the services of this mesh that a valid side of a query names. It is zero for
 // a service of another mesh, which any host may have met, and which has nothing to do with its
 // namesake here.
-func (s *Server) ownServices(side string) catalog.Name {
+func (s *querier) ownServices(side string) catalog.Name {
 	if id, err := spiffe.Parse(side); err == nil && id.TrustDomain != s.config.TrustDomain {
 		return catalog.Name{}
 	}
@@ -311,36 +325,10 @@ func (s *Server) ownServices(side string) catalog.Name {
 	return name
 }
 
-// covers reports whether a pattern of a query covers a service; zero covers all.
-func covers(pattern, name catalog.Name) bool {
-	return pattern.IsZero() || pattern.Namespace == name.Namespace && (pattern.Name == "*" || pattern.Name == name.Name)
-}
-
-// calls adds the nodes that subscribe to a destination for a source, and returns
-// the destinations.
-func (t *topics) calls(source, destination catalog.Name, nodes map[string]bool) map[catalog.Name]bool {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	called := map[catalog.Name]bool{}
-	for name, set := range t.endpoints {
-		if !covers(destination, name) {
-			continue
-		}
-		for sub := range set.subs {
-			if sub.calls() && covers(source, sub.source) {
-				nodes[sub.stream.caller.node] = true
-				called[name] = true
-			}
-		}
-	}
-	t.addDirect(destination, nodes)
-	return called
-}
-
-// Watch implements meshpb.MeshServer. It holds no lease and knows no heartbeat: a
+// Watch handles the RPC of that name. It holds no lease and knows no heartbeat: a
 // node that can't be asked is as alive as ever.
-func (s *Server) Watch(wire watchStream) error {
-	c, err := s.authenticate(wire.Context(), acl.Watch)
+func (s *querier) Watch(wire watchStream) error {
+	c, err := s.auth.authenticate(wire.Context(), acl.Watch)
 	if err != nil {
 		return err
 	}
@@ -348,13 +336,13 @@ func (s *Server) Watch(wire watchStream) error {
 	defer end(nil)
 	w := &watcher{caller: c, work: make(chan struct{}, 1), end: end}
 	if older := s.watchers.connect(w); older != nil {
-		older.end(s.refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", c.node))
+		older.end(refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", c.node))
 	}
 	defer s.watchers.disconnect(w)
-	if err := s.quorate(); err != nil { // since it was authenticated
+	if err := s.auth.quorate(); err != nil { // since it was authenticated
 		return err
 	}
-	expiry := time.AfterFunc(time.Until(c.until), func() { end(s.expired(c)) })
+	expiry := time.AfterFunc(time.Until(c.until), func() { end(expired(c)) })
 	defer expiry.Stop()
 	go func() { end(s.receiveAnswers(w, wire)) }() // it ends with the stream, that is after this function has returned
 	for {
@@ -366,7 +354,7 @@ func (s *Server) Watch(wire watchStream) error {
 			}
 			return status.FromContextError(wire.Context().Err()).Err()
 		case <-s.stop:
-			return s.refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
+			return refuse(codes.Unavailable, meshpb.ReasonStopping, "the server is stopping: use another one")
 		}
 		for _, q := range s.watchers.queued(w) {
 			if err := wire.Send(q); err != nil {
@@ -417,14 +405,14 @@ func (w *watchers) queued(one *watcher) []*meshpb.WatchQuery {
 
 // receiveAnswers passes on what the node answers. It never waits for the one who
 // asked.
-func (s *Server) receiveAnswers(w *watcher, wire watchStream) error {
+func (s *querier) receiveAnswers(w *watcher, wire watchStream) error {
 	for {
 		m, err := wire.Recv()
 		if err != nil {
 			return err
 		}
 		snapshot := s.state.Snapshot()
-		if err := s.admit(snapshot, w.caller); err != nil {
+		if err := s.auth.admit(snapshot, w.caller); err != nil {
 			return err
 		}
 		a := s.watchers.find(w, m.GetId())
@@ -433,7 +421,7 @@ func (s *Server) receiveAnswers(w *watcher, wire watchStream) error {
 		}
 		var piece flow.Answer
 		if err := json.Unmarshal(m.GetAnswer(), &piece); err != nil {
-			return s.refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "an answer can't be read: %v", err)
+			return refuse(codes.InvalidArgument, meshpb.ReasonBadRequest, "an answer can't be read: %v", err)
 		}
 		if a.recollection != nil {
 			s.recollect(snapshot, w.caller.node, a, &piece)
@@ -485,7 +473,7 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 // filterAnswer leaves of an answer only what was asked for and what the node may tell: what
 // its own proxies saw on behalf of services that it may run. It returns how much it
 // has left out of the second kind.
-func (s *Server) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
+func (s *querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQuery, piece *flow.Answer) (refused int) {
 	witnesses := s.witnesses(snapshot, w.caller.node)
 	mine := func(own, source spiffe.ID) bool {
 		may := witnesses(own, source)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -102,7 +103,7 @@ func (q *question) records() (out []flow.Record) {
 
 func soon(t *testing.T, what string, ok func() bool) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	tick := time.NewTicker(2 * time.Millisecond)
 	defer tick.Stop()
@@ -110,18 +111,18 @@ func soon(t *testing.T, what string, ok func() bool) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			t.Fatalf("waited 10 s in vain: %s", what)
+			t.Fatalf("timed out: %s", what)
 		}
 	}
 }
 
 func named(name string) spiffe.ID { return spiffe.Service(trustDomain, catalog.DefaultNamespace, name) }
 
-// pair is a cluster in which web runs on vm-a and api on vm-b, and web calls api.
+// pair is a cluster in which web runs on vm-a and api on vm-b, and web calls api. It needs a synctest bubble.
 func pair(t *testing.T) (c *cluster, a, b *watched) {
 	t.Helper()
 	c = start(t, rpc.Config{})
-	c.listen()
+	c.listenInMemory()
 	leafA, leafB := c.join("vm-a", "web"), c.join("vm-b", "api")
 	register(t, c.dial(leafA), definition(t, "vm-a", web("web"), catalog.HealthPassing))
 	register(t, c.dial(leafB), definition(t, "vm-b", api("api"), catalog.HealthPassing))
@@ -131,51 +132,53 @@ func pair(t *testing.T) (c *cluster, a, b *watched) {
 }
 
 func TestAskOnce(t *testing.T) {
-	c, a, b := pair(t)
-	q := c.untilAsked(t, flow.Query{Want: flow.Denials, Destination: "api", Limit: 2})
-	at := time.Now().UTC().Truncate(time.Second)
-	denied := func(second int, id string, change func(*flow.Record)) flow.Record {
-		r := flow.Record{
-			Time: at.Add(time.Duration(second) * time.Second), Kind: flow.HTTP, Direction: flow.Inbound, Verdict: flow.Denied, Node: "forged",
-			Source: named("web"), Destination: named("api"), ErrorID: id,
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		q := c.untilAsked(t, flow.Query{Want: flow.Denials, Destination: "api", Limit: 2})
+		at := time.Now().UTC().Truncate(time.Second)
+		denied := func(second int, id string, change func(*flow.Record)) flow.Record {
+			r := flow.Record{
+				Time: at.Add(time.Duration(second) * time.Second), Kind: flow.HTTP, Direction: flow.Inbound, Verdict: flow.Denied, Node: "forged",
+				Source: named("web"), Destination: named("api"), ErrorID: id,
+			}
+			if change != nil {
+				change(&r)
+			}
+			return r
 		}
-		if change != nil {
-			change(&r)
+		id, _ := a.asked()
+		a.answer(id, flow.Answer{Records: []flow.Record{
+			denied(1, "a00001", func(r *flow.Record) { r.Direction = flow.Outbound }),
+			denied(9, "a00002", nil), // as if api were its own
+			denied(9, "a00003", func(r *flow.Record) { r.Direction, r.Source = flow.Outbound, named("payments") }),
+		}, Caught: true, Kept: flow.Kept{Records: 1024}})
+		a.answer(id, flow.Answer{Done: true})
+		id, asked := b.asked()
+		if asked.Destination != "api" || asked.Limit != 2 {
+			t.Errorf("the node was asked %+v", asked)
 		}
-		return r
-	}
-	id, _ := a.asked()
-	a.answer(id, flow.Answer{Records: []flow.Record{
-		denied(1, "a00001", func(r *flow.Record) { r.Direction = flow.Outbound }),
-		denied(9, "a00002", nil), // as if api were its own
-		denied(9, "a00003", func(r *flow.Record) { r.Direction, r.Source = flow.Outbound, named("payments") }),
-	}, Caught: true, Kept: flow.Kept{Records: 1024}})
-	a.answer(id, flow.Answer{Done: true})
-	id, asked := b.asked()
-	if asked.Destination != "api" || asked.Limit != 2 {
-		t.Errorf("the node was asked %+v", asked)
-	}
-	b.answer(id, flow.Answer{Records: []flow.Record{
-		denied(3, "b00001", nil), denied(2, "b00002", nil),
-		denied(9, "b00003", func(r *flow.Record) { r.Destination = named("web") }),                                     // not its own
-		denied(9, "b00004", func(r *flow.Record) { r.Verdict = flow.Passed }),                                          // not asked for
-		denied(9, "b00005", func(r *flow.Record) { r.Destination = spiffe.ID{} }),                                      // nobody's
-		denied(9, "b00006", func(r *flow.Record) { r.Destination.TrustDomain = "other.example.com" }),                  // another mesh's
-		denied(8, "b00007", func(r *flow.Record) { r.Path = string(make([]byte, 9000)); r.Time = at.Add(-time.Hour) }), // too long
-	}, Dropped: 4})
-	b.answer(id, flow.Answer{Done: true, Error: "tired"})
-	if err := <-q.done; err != nil {
-		t.Fatal(err)
-	}
-	want := []flow.Answer{{
-		Records: []flow.Record{
-			denied(3, "b00001", func(r *flow.Record) { r.Node = "vm-b" }), denied(2, "b00002", func(r *flow.Record) { r.Node = "vm-b" }),
-		},
-		Dropped: 4, Caught: true, Kept: flow.Kept{Records: 1024}, Hosts: 2, Silent: []string{"vm-b: tired"},
-	}}
-	if diff := cmp.Diff(want, q.all()); diff != "" {
-		t.Error(diff)
-	}
+		b.answer(id, flow.Answer{Records: []flow.Record{
+			denied(3, "b00001", nil), denied(2, "b00002", nil),
+			denied(9, "b00003", func(r *flow.Record) { r.Destination = named("web") }),                                     // not its own
+			denied(9, "b00004", func(r *flow.Record) { r.Verdict = flow.Passed }),                                          // not asked for
+			denied(9, "b00005", func(r *flow.Record) { r.Destination = spiffe.ID{} }),                                      // nobody's
+			denied(9, "b00006", func(r *flow.Record) { r.Destination.TrustDomain = "other.example.com" }),                  // another mesh's
+			denied(8, "b00007", func(r *flow.Record) { r.Path = string(make([]byte, 9000)); r.Time = at.Add(-time.Hour) }), // too long
+		}, Dropped: 4})
+		b.answer(id, flow.Answer{Done: true, Error: "tired"})
+		if err := <-q.done; err != nil {
+			t.Fatal(err)
+		}
+		want := []flow.Answer{{
+			Records: []flow.Record{
+				denied(3, "b00001", func(r *flow.Record) { r.Node = "vm-b" }), denied(2, "b00002", func(r *flow.Record) { r.Node = "vm-b" }),
+			},
+			Dropped: 4, Caught: true, Kept: flow.Kept{Records: 1024}, Hosts: 2, Silent: []string{"vm-b: tired"},
+		}}
+		if diff := cmp.Diff(want, q.all()); diff != "" {
+			t.Error(diff)
+		}
+	})
 }
 
 // untilAsked waits until both nodes have opened their streams, and then asks.
@@ -186,122 +189,128 @@ func (c *cluster) untilAsked(t *testing.T, q flow.Query) *question {
 }
 
 func TestAskOnAndOn(t *testing.T) {
-	c, a, b := pair(t)
-	q := c.untilAsked(t, flow.Query{Want: flow.Records, Source: "web"})
-	idA, _ := a.asked()
-	idB, _ := b.asked()
-	a.answer(idA, flow.Answer{Caught: true})
-	if got := q.all(); len(got) != 0 {
-		t.Errorf("it has begun before all have: %+v", got)
-	}
-	b.answer(idB, flow.Answer{Caught: true})
-	soon(t, "it has begun", func() bool { return len(q.all()) == 1 })
-	if diff := cmp.Diff([]flow.Answer{{Caught: true, Hosts: 2}}, q.all()); diff != "" {
-		t.Error(diff)
-	}
-	for range 3 {
-		b.answer(idB, flow.Answer{Records: []flow.Record{
-			{Kind: flow.HTTP, Direction: flow.Inbound, Verdict: flow.Passed, Source: named("web"), Destination: named("api"), Status: 200},
-			{Kind: flow.HTTP, Direction: flow.Inbound, Verdict: flow.Passed, Source: named("other"), Destination: named("api"), Status: 200},
-		}})
-	}
-	soon(t, "records come", func() bool { return len(q.records()) == 3 })
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		q := c.untilAsked(t, flow.Query{Want: flow.Records, Source: "web"})
+		idA, _ := a.asked()
+		idB, _ := b.asked()
+		a.answer(idA, flow.Answer{Caught: true})
+		if got := q.all(); len(got) != 0 {
+			t.Errorf("it has begun before all have: %+v", got)
+		}
+		b.answer(idB, flow.Answer{Caught: true})
+		soon(t, "it has begun", func() bool { return len(q.all()) == 1 })
+		if diff := cmp.Diff([]flow.Answer{{Caught: true, Hosts: 2}}, q.all()); diff != "" {
+			t.Error(diff)
+		}
+		for range 3 {
+			b.answer(idB, flow.Answer{Records: []flow.Record{
+				{Kind: flow.HTTP, Direction: flow.Inbound, Verdict: flow.Passed, Source: named("web"), Destination: named("api"), Status: 200},
+				{Kind: flow.HTTP, Direction: flow.Inbound, Verdict: flow.Passed, Source: named("other"), Destination: named("api"), Status: 200},
+			}})
+		}
+		soon(t, "records come", func() bool { return len(q.records()) == 3 })
 
-	// A node that is deleted is heard no more.
-	c.update(func(tx *state.Tx) error {
-		state.Nodes.Delete(tx, "vm-b")
-		return nil
+		// A node that is deleted is heard no more.
+		c.update(func(tx *state.Tx) error {
+			state.Nodes.Delete(tx, "vm-b")
+			return nil
+		})
+		b.answer(idB, flow.Answer{Records: []flow.Record{{Direction: flow.Inbound, Source: named("web"), Destination: named("api")}}})
+		if _, err := b.stream.Recv(); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("got %v, want PermissionDenied", err)
+		}
+		q.cancel()
+		if err := <-q.done; err != nil {
+			t.Error(err)
+		}
+		if id, taken := a.asked(); id != idA || taken.Want != "" {
+			t.Errorf("question %d, %+v, want %d to be taken back", id, taken, idA)
+		}
+		if n := len(q.records()); n != 3 {
+			t.Errorf("%d records, want 3", n)
+		}
 	})
-	b.answer(idB, flow.Answer{Records: []flow.Record{{Direction: flow.Inbound, Source: named("web"), Destination: named("api")}}})
-	if _, err := b.stream.Recv(); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("got %v, want PermissionDenied", err)
-	}
-	q.cancel()
-	if err := <-q.done; err != nil {
-		t.Error(err)
-	}
-	if id, taken := a.asked(); id != idA || taken.Want != "" {
-		t.Errorf("question %d, %+v, want %d to be taken back", id, taken, idA)
-	}
-	if n := len(q.records()); n != 3 {
-		t.Errorf("%d records, want 3", n)
-	}
 }
 
 // Nobody learns of questions that do not concern what he runs.
 func TestAskWhomItConcerns(t *testing.T) {
-	c, a, b := pair(t)
-	leaf := c.join("vm-c", "db")
-	register(t, c.dial(leaf), definition(t, "vm-c", catalog.Definition{Name: "db", Port: 5432}, catalog.HealthPassing))
-	c.connect(leaf, "c")
-	other := c.watch(t, leaf)
-	soon(t, "the streams are open", func() bool { return c.rpc.Watchable() == 3 })
-	for _, row := range []struct {
-		query  flow.Query
-		nodes  []*watched
-		silent int
-	}{
-		{flow.Query{Want: flow.Denials, Source: "web", Destination: "api"}, []*watched{a, b}, 0},
-		{flow.Query{Want: flow.Denials, Destination: "api"}, []*watched{a, b}, 0},
-		{flow.Query{Want: flow.Denials, Source: "web"}, []*watched{a, b}, 0},
-		{flow.Query{Want: flow.Denials, Destination: "web"}, []*watched{a}, 0},
-		{flow.Query{Want: flow.Denials, Source: "db"}, []*watched{other}, 0},
-		{flow.Query{Want: flow.Denials, Destination: "default/*"}, []*watched{a, b, other}, 0},
-		{flow.Query{Want: flow.Denials}, []*watched{a, b, other}, 0},
-		{flow.Query{Want: flow.Denials, Destination: "nobody"}, nil, 0},
-		{flow.Query{Want: flow.Denials, Destination: named("web").String()}, []*watched{a}, 0},
-		{flow.Query{Want: flow.Denials, Destination: "spiffe://peer.test/ns/default/svc/pay"}, []*watched{a, b, other}, 0},
-		{flow.Query{Want: flow.Denials, Source: "spiffe://peer.test/ns/default/svc/db"}, []*watched{a, b, other}, 0},
-		{flow.Query{Want: flow.Denials, Source: "db", Destination: "spiffe://peer.test/ns/default/svc/api"}, []*watched{other}, 0},
-	} {
-		q := c.ask(t, row.query)
-		for _, w := range row.nodes {
-			id, got := w.asked()
-			if diff := cmp.Diff(row.query, got, cmpopts.EquateEmpty()); diff != "" {
-				t.Errorf("%+v: a node was asked something else: %s", row.query, diff)
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		leaf := c.join("vm-c", "db")
+		register(t, c.dial(leaf), definition(t, "vm-c", catalog.Definition{Name: "db", Port: 5432}, catalog.HealthPassing))
+		c.connect(leaf, "c")
+		other := c.watch(t, leaf)
+		soon(t, "the streams are open", func() bool { return c.rpc.Watchable() == 3 })
+		for _, row := range []struct {
+			query  flow.Query
+			nodes  []*watched
+			silent int
+		}{
+			{flow.Query{Want: flow.Denials, Source: "web", Destination: "api"}, []*watched{a, b}, 0},
+			{flow.Query{Want: flow.Denials, Destination: "api"}, []*watched{a, b}, 0},
+			{flow.Query{Want: flow.Denials, Source: "web"}, []*watched{a, b}, 0},
+			{flow.Query{Want: flow.Denials, Destination: "web"}, []*watched{a}, 0},
+			{flow.Query{Want: flow.Denials, Source: "db"}, []*watched{other}, 0},
+			{flow.Query{Want: flow.Denials, Destination: "default/*"}, []*watched{a, b, other}, 0},
+			{flow.Query{Want: flow.Denials}, []*watched{a, b, other}, 0},
+			{flow.Query{Want: flow.Denials, Destination: "nobody"}, nil, 0},
+			{flow.Query{Want: flow.Denials, Destination: named("web").String()}, []*watched{a}, 0},
+			{flow.Query{Want: flow.Denials, Destination: "spiffe://peer.test/ns/default/svc/pay"}, []*watched{a, b, other}, 0},
+			{flow.Query{Want: flow.Denials, Source: "spiffe://peer.test/ns/default/svc/db"}, []*watched{a, b, other}, 0},
+			{flow.Query{Want: flow.Denials, Source: "db", Destination: "spiffe://peer.test/ns/default/svc/api"}, []*watched{other}, 0},
+		} {
+			q := c.ask(t, row.query)
+			for _, w := range row.nodes {
+				id, got := w.asked()
+				if diff := cmp.Diff(row.query, got, cmpopts.EquateEmpty()); diff != "" {
+					t.Errorf("%+v: a node was asked something else: %s", row.query, diff)
+				}
+				w.answer(id, flow.Answer{Done: true})
 			}
-			w.answer(id, flow.Answer{Done: true})
+			if err := <-q.done; err != nil {
+				t.Fatal(err)
+			}
+			if got := q.all(); len(got) != 1 || got[0].Hosts != len(row.nodes) || len(got[0].Silent) != 0 {
+				t.Errorf("%+v: %+v, want %d hosts", row.query, got, len(row.nodes))
+			}
 		}
-		if err := <-q.done; err != nil {
-			t.Fatal(err)
-		}
-		if got := q.all(); len(got) != 1 || got[0].Hosts != len(row.nodes) || len(got[0].Silent) != 0 {
-			t.Errorf("%+v: %+v, want %d hosts", row.query, got, len(row.nodes))
-		}
-	}
+	})
 }
 
 // A host that does not answer is named, and holds up the others for a short while only.
 func TestAskASilentHost(t *testing.T) {
-	c, a, b := pair(t)
-	q := c.untilAsked(t, flow.Query{Want: flow.Find, ID: "7f3a91"})
-	id, _ := a.asked()
-	a.answer(id, flow.Answer{Done: true})
-	b.asked()
-	if err := <-q.done; err != nil {
-		t.Fatal(err)
-	}
-	if diff := cmp.Diff([]flow.Answer{{Caught: true, Hosts: 2, Silent: []string{"vm-b: no answer"}}}, q.all()); diff != "" {
-		t.Error(diff)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c, a, b := pair(t)
+		q := c.untilAsked(t, flow.Query{Want: flow.Find, ID: "7f3a91"})
+		id, _ := a.asked()
+		a.answer(id, flow.Answer{Done: true})
+		b.asked()
+		if err := <-q.done; err != nil {
+			t.Fatal(err)
+		}
+		if diff := cmp.Diff([]flow.Answer{{Caught: true, Hosts: 2, Silent: []string{"vm-b: no answer"}}}, q.all()); diff != "" {
+			t.Error(diff)
+		}
 
-	// Once it is found nobody waits for him.
-	began := time.Now()
-	q = c.ask(t, flow.Query{Want: flow.Find, ID: "7f3a91"})
-	id, _ = a.asked()
-	b.asked()
-	found := flow.Record{Direction: flow.Outbound, Verdict: flow.Denied, Source: named("web"), Destination: named("api"), ErrorID: "7f3a91", Node: "vm-a"}
-	a.answer(id, flow.Answer{Records: []flow.Record{found}})
-	a.answer(id, flow.Answer{Done: true})
-	if err := <-q.done; err != nil {
-		t.Fatal(err)
-	}
-	if diff := cmp.Diff([]flow.Answer{{Records: []flow.Record{found}, Caught: true, Hosts: 2}}, q.all()); diff != "" {
-		t.Error(diff)
-	}
-	if took := time.Since(began); took > 2*time.Second {
-		t.Errorf("it took %s", took)
-	}
+		// Once it is found nobody waits for him.
+		began := time.Now()
+		q = c.ask(t, flow.Query{Want: flow.Find, ID: "7f3a91"})
+		id, _ = a.asked()
+		b.asked()
+		found := flow.Record{Direction: flow.Outbound, Verdict: flow.Denied, Source: named("web"), Destination: named("api"), ErrorID: "7f3a91", Node: "vm-a"}
+		a.answer(id, flow.Answer{Records: []flow.Record{found}})
+		a.answer(id, flow.Answer{Done: true})
+		if err := <-q.done; err != nil {
+			t.Fatal(err)
+		}
+		if diff := cmp.Diff([]flow.Answer{{Records: []flow.Record{found}, Caught: true, Hosts: 2}}, q.all()); diff != "" {
+			t.Error(diff)
+		}
+		if took := time.Since(began); took > 2*time.Second {
+			t.Errorf("it took %s", took)
+		}
+	})
 }
 
 func TestWatchNeedsANode(t *testing.T) {

@@ -1,4 +1,4 @@
-package rpc
+package topic
 
 import (
 	"bytes"
@@ -26,7 +26,7 @@ func reachOf(in routing, name catalog.Name) (all []catalog.Name) {
 	return slices.Compact(all)
 }
 
-func (t *topics) fillGateway(name catalog.Name) {
+func (t *serviceSets) fillGateway(name catalog.Name) {
 	set := t.gateways[name]
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		rec, ok := state.Gateways.Get(t.routed(name), name)
@@ -49,10 +49,10 @@ func (t *topics) fillGateway(name catalog.Name) {
 
 // syncGateways applies changes of gateways, of routes, and of JWT providers. A mesh has few
 // gateways, so all are compared. mu is held.
-func (t *topics) syncGateways() {
-	for name, set := range t.gateways {
-		t.fillGateway(name)
-		reach := behind(t.routed, name)
+func (t *Hub) syncGateways() {
+	for name, set := range t.services.gateways {
+		t.services.fillGateway(name)
+		reach := behind(t.services.routed, name)
 		for sub := range set.subs {
 			if t.follow(sub, reach); sub.visibility == visibilityUnset {
 				sub.stream.mark(sub)
@@ -62,7 +62,7 @@ func (t *topics) syncGateways() {
 }
 
 // gatewayAdds returns the services that a running gateway will reach, and doesn't yet.
-func (t *topics) gatewayAdds(name catalog.Name) []catalog.Name {
+func (t *serviceSets) gatewayAdds(name catalog.Name) []catalog.Name {
 	if t.gateways[name] == nil {
 		return nil
 	}

@@ -1,4 +1,4 @@
-package rpc
+package topic
 
 import (
 	"encoding/json"
@@ -17,8 +17,15 @@ const topicListed = "listed"
 // maxBinding bounds the text from an agent that this topic sends to every host that captures.
 const maxBinding = 255
 
+// listings is the topic listed. Hub.mu guards it.
+type listings struct {
+	*view
+
+	listed *itemset // nil without subscribers
+}
+
 // listedSet returns the set for a new subscriber. It is kept only while it has some. mu is held.
-func (t *topics) listedSet() *itemset {
+func (t *listings) listedSet() *itemset {
 	if t.listed == nil {
 		t.listed = newItemset()
 		t.fillListed()
@@ -31,7 +38,7 @@ func listedItem(k catalog.InstanceKey) string { return k.Service.String() + "/" 
 // claimItem has two segments. Older agents skip keys with fewer than four.
 func claimItem(node string) string { return "node/" + node }
 
-func (t *topics) fillListed() {
+func (t *listings) fillListed() {
 	if t.listed == nil {
 		return
 	}
@@ -50,7 +57,7 @@ func (t *topics) fillListed() {
 }
 
 // touchListed applies one change. mu is held.
-func (t *topics) touchListed(c state.Change) {
+func (t *listings) touchListed(c state.Change) {
 	if t.listed == nil {
 		return
 	}
@@ -81,7 +88,7 @@ func (t *topics) touchListed(c state.Change) {
 }
 
 // usableAddresses returns a node's addresses without virtual ones, which belong to other services.
-func (t *topics) usableAddresses(name string) (all []netip.Addr, revision uint64) {
+func (t *listings) usableAddresses(name string) (all []netip.Addr, revision uint64) {
 	node, _ := state.Nodes.Get(t.snapshot, name)
 	pool, _ := state.AddressPools.Get(t.snapshot, state.Singleton{})
 	wanted, _ := state.WantedRanges.Get(t.snapshot, state.Singleton{})
@@ -89,7 +96,7 @@ func (t *topics) usableAddresses(name string) (all []netip.Addr, revision uint64
 }
 
 // claim returns the addresses of a node, or nil.
-func (t *topics) claim(node string) (raw []byte, revision uint64) {
+func (t *listings) claim(node string) (raw []byte, revision uint64) {
 	addresses, revision := t.usableAddresses(node)
 	if len(addresses) == 0 {
 		return nil, 0
@@ -100,7 +107,7 @@ func (t *topics) claim(node string) (raw []byte, revision uint64) {
 
 // listing returns the addresses of an instance by the name of their TCP port, or nil. The
 // instance's binding is one more key, after "@" and without addresses, which older agents ignore.
-func (t *topics) listing(key catalog.InstanceKey) (raw []byte, revision uint64) {
+func (t *listings) listing(key catalog.InstanceKey) (raw []byte, revision uint64) {
 	captured := t.snapshot.CapturedPorts(key)
 	if len(captured) == 0 {
 		return nil, 0

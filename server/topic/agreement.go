@@ -1,4 +1,4 @@
-package rpc
+package topic
 
 import (
 	"cmp"
@@ -10,19 +10,17 @@ import (
 )
 
 const (
-	// mismatchAhead is reported for a host that holds revisions which the store doesn't have.
-	mismatchAhead = "it holds changes that the servers no longer have, as after a restore of the store"
-	// maxMismatch bounds the length of the reason that a host reports.
-	maxMismatch = 200
+	// MismatchAhead is reported for a host that holds revisions which the store doesn't have.
+	MismatchAhead = "it holds changes that the servers no longer have, as after a restore of the store"
 	// stallTime is how long a proxy may make no progress on what its agent was sent.
 	stallTime = 5 * time.Second
 )
 
-// agreement tracks whether the agent of one stream holds what the server has sent it.
+// Agreement tracks whether the agent of one stream holds what the server has sent it.
 //
 // An agent that compares digests finds that out by itself: it confirms positions, and asks for a resync. For an older agent, the server
 // infers it from the positions that its proxies report.
-type agreement struct {
+type Agreement struct {
 	compares bool // Hello.compares
 
 	mu sync.Mutex
@@ -42,8 +40,11 @@ type agreement struct {
 	waiting       time.Time
 }
 
-// subscribed records a Subscribe with n topics. topics.mu is held.
-func (a *agreement) subscribed(n int) {
+// Compares reports whether the agent compares digests.
+func (a *Agreement) Compares() bool { return a.compares }
+
+// subscribed records a Subscribe with n topics. Hub.mu is held.
+func (a *Agreement) subscribed(n int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.subscriptions++
@@ -51,25 +52,25 @@ func (a *agreement) subscribed(n int) {
 }
 
 // owesDigest reports whether the agent waits for the digest of its newest subscription. It needs one even if no item has changed.
-func (a *agreement) owesDigest() bool {
+func (a *Agreement) owesDigest() bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.compares && a.digested != a.subscriptions
 }
 
-// resetting records that the next batch resets all n topics. topics.mu is held.
-func (a *agreement) resetting(n int) {
+// resetting records that the next batch resets all n topics. Hub.mu is held.
+func (a *Agreement) resetting(n int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.syncing = n > 0
 }
 
-// batched records a batch at a position, and reports whether that changes what vouch returns. topics.mu is held for reading.
-func (a *agreement) batched(at catalog.Position) bool {
+// batched records a batch at a position, and reports whether that changes what Vouch returns. Hub.mu is held for reading.
+func (a *Agreement) batched(at catalog.Position) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.digested, a.sent = a.subscriptions, at
-	if a.waiting.IsZero() && !reached(a.applied, at) {
+	if a.waiting.IsZero() && !Reached(a.applied, at) {
 		a.waiting = time.Now()
 	}
 	if !a.syncing && a.synced.Generation == at.Generation {
@@ -79,12 +80,12 @@ func (a *agreement) batched(at catalog.Position) bool {
 	return !a.compares && a.reported
 }
 
-// progressed records the position that a proxy is known to enforce.
-func (a *agreement) progressed(at catalog.Position) {
+// Progressed records the position that a proxy is known to enforce.
+func (a *Agreement) Progressed(at catalog.Position) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	switch {
-	case reached(at, a.sent):
+	case Reached(at, a.sent):
 		a.waiting = time.Time{}
 	case a.waiting.IsZero(), !at.IsZero() && at != a.applied:
 		a.waiting = time.Now()
@@ -92,16 +93,16 @@ func (a *agreement) progressed(at catalog.Position) {
 	a.applied = at
 }
 
-// stalled reports whether the proxy has stopped applying what was sent. A proxy that follows a stream of changes at a distance hasn't.
-func (a *agreement) stalled() bool {
+// Stalled reports whether the proxy has stopped applying what was sent. A proxy that follows a stream of changes at a distance hasn't.
+func (a *Agreement) Stalled() bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return !a.sent.IsZero() && !a.waiting.IsZero() && time.Since(a.waiting) > stallTime
 }
 
 // content returns the digest of all that the stream's agent should hold, or nil if it can't compare it. The digest comes from the sets,
-// not from the batches, so it also reveals a change that was never sent. topics.mu is held for reading.
-func (st *stream) content() *meshpb.Content {
+// not from the batches, so it also reveals a change that was never sent. Hub.mu is held for reading.
+func (st *Subscriber) content() *meshpb.Content {
 	a := &st.agreement
 	if !a.compares {
 		return nil
@@ -118,7 +119,7 @@ func (st *stream) content() *meshpb.Content {
 	return out
 }
 
-// digest summarizes the items that topics.addAll sends.
+// digest summarizes the items that batcher.addAll sends.
 func (sub *subscription) digest() uint64 {
 	if sub.path == (meshpb.Path{}) {
 		topic := cmp.Or(sub.parent, sub).topic
@@ -138,30 +139,30 @@ func (sub *subscription) digest() uint64 {
 	return visible.Under(sub.path)
 }
 
-// request asks for a resync of a host that claims a position.
-func (a *agreement) request(held catalog.Position) {
+// Request asks for a resync of a host that claims a position.
+func (a *Agreement) Request(held catalog.Position) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.requested, a.held = true, held
 }
 
-// fulfilled ends a pending request.
-func (a *agreement) fulfilled() {
+// Fulfilled ends a pending request.
+func (a *Agreement) Fulfilled() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.requested = false
 }
 
-// pending returns the position of a host that waits for a resync.
-func (a *agreement) pending() (held catalog.Position, ok bool) {
+// Pending returns the position of a host that waits for a resync.
+func (a *Agreement) Pending() (held catalog.Position, ok bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.held, a.requested
 }
 
-// infer evaluates a position that a proxy of an older agent reports while the state is at now. Such an agent silently drops a batch that is
-// older than what it holds. infer reports whether it may have done so, although the revisions have caught up since.
-func (a *agreement) infer(reported, now catalog.Position) (resend bool) {
+// Infer evaluates a position that a proxy of an older agent reports while the state is at now. Such an agent silently drops a batch that is
+// older than what it holds. Infer reports whether it may have done so, although the revisions have caught up since.
+func (a *Agreement) Infer(reported, now catalog.Position) (resend bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	first := !a.reported
@@ -178,34 +179,15 @@ func (a *agreement) infer(reported, now catalog.Position) (resend bool) {
 	return false
 }
 
-// vouch returns how far a proxy of an older agent can be trusted to have come, or why it can't.
-func (a *agreement) vouch(reported catalog.Position) (enforced catalog.Position, mismatch string) {
+// Vouch returns how far a proxy of an older agent can be trusted to have come, or why it can't.
+func (a *Agreement) Vouch(reported catalog.Position) (enforced catalog.Position, mismatch string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	switch {
 	case a.requested:
-		return catalog.Position{}, mismatchAhead
-	case a.syncing, !a.synced.IsZero() && !reached(reported, a.synced):
+		return catalog.Position{}, MismatchAhead
+	case a.syncing, !a.synced.IsZero() && !Reached(reported, a.synced):
 		return catalog.Position{}, "" // the plan is from before this stream, and possibly from before a restore
 	}
 	return reported, ""
-}
-
-// report is the last Applied of a proxy.
-type report struct {
-	proxy     Proxy
-	confirmed catalog.Position
-	via       *agreement // of the stream that it came on
-}
-
-// enforced returns the position up to which the proxy is known to enforce the servers' content, or the reason why it doesn't. Both are
-// zero while that is unknown.
-func (r report) enforced() (at catalog.Position, mismatch string) {
-	switch {
-	case !r.via.compares:
-		return r.via.vouch(r.proxy.Position)
-	case r.proxy.Mismatch != "":
-		return catalog.Position{}, r.proxy.Mismatch
-	}
-	return r.confirmed, ""
 }

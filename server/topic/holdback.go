@@ -1,4 +1,4 @@
-package rpc
+package topic
 
 import (
 	"context"
@@ -16,6 +16,8 @@ const (
 	maxHoldback = 10 * time.Second
 	// holdbackPoll is how often the servers are asked about them meanwhile.
 	holdbackPoll = 50 * time.Millisecond
+	// releaseTimeout bounds the write that ends a holdback.
+	releaseTimeout = time.Second
 )
 
 // A holdback keeps callers on the old routes and policies until the proxies of the services
@@ -72,7 +74,7 @@ type routing func(catalog.Name) *state.Snapshot
 func always(s *state.Snapshot) routing { return func(catalog.Name) *state.Snapshot { return s } }
 
 // routed is the routing that is in force. mu is held.
-func (t *topics) routed(name catalog.Name) *state.Snapshot {
+func (t *serviceSets) routed(name catalog.Name) *state.Snapshot {
 	if h := t.holdbacks[name.Namespace]; h != nil {
 		return h.old[name.Namespace]
 	}
@@ -81,7 +83,7 @@ func (t *topics) routed(name catalog.Name) *state.Snapshot {
 
 // touchTraffic applies the changes of routes and policies since from, or holds them back.
 // mu is held.
-func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
+func (t *Hub) touchTraffic(from *state.Snapshot, changes []state.Change) {
 	if len(changes) == 0 {
 		return
 	}
@@ -95,7 +97,7 @@ func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
 	}
 	fresh := map[*holdback]bool{}
 	for name := range changed {
-		h := t.holdbacks[name.Namespace]
+		h := t.services.holdbacks[name.Namespace]
 		if !fresh[h] {
 			h = &holdback{
 				old: map[string]*state.Snapshot{}, changed: map[catalog.Name]bool{},
@@ -103,17 +105,17 @@ func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
 			}
 		}
 		fresh[h], h.changed[name] = true, true
-		t.holdbacks.extend(h, name.Namespace, from)
+		t.services.holdbacks.extend(h, name.Namespace, from)
 		for _, s := range []*state.Snapshot{from, t.snapshot} {
 			for _, other := range append(othersOf(s, name), reachOf(always(s), name)...) {
-				t.holdbacks.extend(h, other.Namespace, from)
+				t.services.holdbacks.extend(h, other.Namespace, from)
 			}
 		}
 	}
 	var over []*holdback
-	for _, h := range t.holdbacks.all() {
+	for _, h := range t.services.holdbacks.all() {
 		if fresh[h] {
-			h.added = t.addedBy(h)
+			h.added = t.services.addedBy(h)
 		}
 		if len(h.added) == 0 || h.due.Load() {
 			over = append(over, h)
@@ -128,7 +130,7 @@ func (t *topics) touchTraffic(from *state.Snapshot, changes []state.Change) {
 }
 
 // addedBy returns the services that callers and gateways will reach, and don't yet. mu is held.
-func (t *topics) addedBy(h *holdback) (added []catalog.Name) {
+func (t *serviceSets) addedBy(h *holdback) (added []catalog.Name) {
 	for name := range h.changed {
 		added = append(added, t.gatewayAdds(name)...)
 		if known := othersOf(t.routed(name), name); t.endpoints[name] != nil {
@@ -139,17 +141,17 @@ func (t *topics) addedBy(h *holdback) (added []catalog.Name) {
 }
 
 // letGo applies what some holdbacks hold back, except those that a newer one has taken over. mu is held.
-func (t *topics) letGo(over ...*holdback) {
+func (t *Hub) letGo(over ...*holdback) {
 	if len(over) == 0 {
 		return
 	}
-	current := t.holdbacks.all()
+	current := t.services.holdbacks.all()
 	for _, h := range over {
 		if !slices.Contains(current, h) {
 			continue
 		}
 		for namespace := range h.old {
-			delete(t.holdbacks, namespace)
+			delete(t.services.holdbacks, namespace)
 		}
 		if len(h.added) > 0 {
 			if !t.heldUntil.After(h.since) || t.heldAfter.After(h.since) { // else it continues the last range
@@ -164,26 +166,26 @@ func (t *topics) letGo(over ...*holdback) {
 	t.syncGateways()
 }
 
-// waitingNodes returns the nodes from which a change up to a position is held back, and the
+// WaitingNodes returns the nodes from which a change up to a position is held back, and the
 // position with which the others have all of it.
-func (t *topics) waitingNodes(at catalog.Position) (map[string]bool, catalog.Position) {
+func (t *Hub) WaitingNodes(at catalog.Position) (map[string]bool, catalog.Position) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	if at.After(t.heldAfter) && t.heldUntil.After(at) {
 		at = t.heldUntil
 	}
 	nodes := map[string]bool{}
-	for _, h := range t.holdbacks.all() {
+	for _, h := range t.services.holdbacks.all() {
 		if !at.After(h.since) {
 			continue
 		}
 		for name := range h.changed {
-			for _, set := range []*itemset{t.endpoints[name], t.gateways[name]} {
+			for _, set := range []*itemset{t.services.endpoints[name], t.services.gateways[name]} {
 				if set == nil {
 					continue
 				}
 				for sub := range set.subs {
-					nodes[sub.stream.caller.node] = true
+					nodes[sub.stream.node] = true
 				}
 			}
 		}
@@ -191,9 +193,8 @@ func (t *topics) waitingNodes(at catalog.Position) (map[string]bool, catalog.Pos
 	return nodes, at
 }
 
-// endHoldbacks lets routes go when their time has come, until ctx ends.
-func (s *Server) endHoldbacks(ctx context.Context) error {
-	t := s.topics
+// EndHoldbacks releases held-back routes once their destinations have caught up or the wait has timed out, until ctx ends. It returns nil.
+func (t *Hub) EndHoldbacks(ctx context.Context) error {
 	var again <-chan time.Time
 	for {
 		select {
@@ -203,38 +204,32 @@ func (s *Server) endHoldbacks(ctx context.Context) error {
 		case <-again:
 		}
 		t.mu.RLock()
-		all := t.holdbacks.all()
+		all := t.services.holdbacks.all()
 		t.mu.RUnlock()
 		for _, h := range all {
-			if time.Now().Before(h.until) && !s.caughtUp(ctx, h) {
+			if time.Now().Before(h.until) && !t.caughtUp(ctx, h.at, h.added) {
 				again = time.After(holdbackPoll)
 			} else {
-				s.endHoldback(ctx, h)
+				t.endHoldback(ctx, h)
 			}
 		}
 	}
 }
 
 // endHoldback lets go with a revision of its own. Callers may have acknowledged the route's
-// revision without it, and a rollout could not tell when they have it.
-func (s *Server) endHoldback(ctx context.Context, h *holdback) {
+// revision without it, and a wait for propagation could not tell when they have it.
+func (t *Hub) endHoldback(ctx context.Context, h *holdback) {
 	if h.due.Swap(true) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, fleetTimeout)
+	ctx, cancel := context.WithTimeout(ctx, releaseTimeout)
 	defer cancel()
-	_, err := s.state.Update(ctx, func(tx *state.Tx) error { return state.HoldbackEnds.Put(tx, s.config.Server, h.at) })
+	_, err := t.state.Update(ctx, func(tx *state.Tx) error { return state.HoldbackEnds.Put(tx, t.server, h.at) })
 	if err == nil {
 		return
 	}
-	s.topics.mu.Lock() // the route must not depend on the store
-	s.topics.letGo(h)
-	s.topics.mu.Unlock()
-	s.fleet.moved()
-}
-
-// caughtUp reports whether all connected proxies of the added services run the change.
-func (s *Server) caughtUp(ctx context.Context, h *holdback) bool {
-	all, unasked := s.askRollout(ctx, RolloutRequest{Position: h.at, Services: h.added, Inbound: true})
-	return len(unasked) == 0 && !slices.ContainsFunc(all, func(r Rollout) bool { return r.Applied+r.Refused+r.Offline < r.Proxies })
+	t.mu.Lock() // the route must not depend on the store
+	t.letGo(h)
+	t.mu.Unlock()
+	t.advanced()
 }

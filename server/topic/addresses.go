@@ -1,11 +1,10 @@
-package rpc
+package topic
 
 import (
 	"encoding/json"
 	"strconv"
 	"sync"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -18,23 +17,24 @@ const (
 
 // directory is the topic of virtual addresses. Its set is kept only while it has subscribers.
 type directory struct {
+	*view
+
 	set   *itemset
 	asked chan struct{}
 	once  sync.Once
 }
 
 // AddressesAsked returns a channel that is closed when an agent first asks for virtual addresses.
-func (s *Server) AddressesAsked() <-chan struct{} { return s.topics.directory.asked }
+func (t *Hub) AddressesAsked() <-chan struct{} { return t.directory.asked }
 
 // addresses returns the set for a new subscriber. mu is held.
-func (t *topics) addresses() *itemset {
-	d := &t.directory
-	d.once.Do(func() { close(d.asked) })
-	if d.set == nil {
-		d.set = newItemset()
+func (t *directory) addresses() *itemset {
+	t.once.Do(func() { close(t.asked) })
+	if t.set == nil {
+		t.set = newItemset()
 		t.fillAddresses()
 	}
-	return d.set
+	return t.set
 }
 
 func changesAddresses(c state.Change) bool {
@@ -43,11 +43,11 @@ func changesAddresses(c state.Change) bool {
 
 // fillAddresses shows the addresses in use. After a restore it shows nothing until the leader
 // has put them in order, and hosts keep what they have. mu is held.
-func (t *topics) fillAddresses() {
-	if t.directory.set == nil {
+func (t *directory) fillAddresses() {
+	if t.set == nil {
 		return
 	}
-	t.directory.set.refill(t.revision(), func(put func(string, []byte, uint64)) {
+	t.set.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		pool, _ := state.AddressPools.Get(t.snapshot, state.Singleton{})
 		ranges, err := json.Marshal(pool.Value.Ranges)
 		if err != nil || pool.Value.Generation != t.snapshot.Position().Generation {
@@ -61,18 +61,3 @@ func (t *topics) fillAddresses() {
 		}
 	})
 }
-
-// anyMayCall reports whether a service that runs on the subscriber's node may call the
-// destination, or is the destination: the members of a cluster find each other by DNS.
-func (t *topics) anyMayCall(sub *subscription, node catalog.Node) bool {
-	for key := range t.snapshot.InstancesOn(sub.stream.caller.node) {
-		if node.MayRun(key.Service) && (key.Service == sub.destination || t.mayCall(&subscription{source: key.Service, destination: sub.destination})) {
-			return true
-		}
-	}
-	return false
-}
-
-// calls reports whether a subscriber to the endpoints of a service sends traffic there, and
-// doesn't just look them up.
-func (sub *subscription) calls() bool { return sub.topic.GetKind() != topicInstances }

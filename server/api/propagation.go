@@ -12,9 +12,9 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// rollout waits until the proxies have applied a position, one refuses, or the
+// propagation waits until the proxies have applied a position, one refuses, or the
 // time asked for is over, and tells how far they are.
-func (a *API) rollout(c *call) (any, error) {
+func (a *API) propagation(c *call) (any, error) {
 	q := c.URL.Query()
 	revision, err := strconv.ParseUint(q.Get("revision"), 10, 64)
 	if err != nil {
@@ -35,7 +35,7 @@ func (a *API) rollout(c *call) (any, error) {
 	pos := catalog.Position{Generation: q.Get("generation"), Revision: revision}
 	ctx, cancel := context.WithTimeout(c.Context(), min(wait, maxWait))
 	defer cancel()
-	if !mayWatchRollout(c) {
+	if !mayWatchPropagation(c) {
 		return nil, c.authorize(acl.Read, acl.Service, acl.Request{Some: true})
 	}
 	for {
@@ -43,28 +43,28 @@ func (a *API) rollout(c *call) (any, error) {
 		if len(called) > 0 {
 			concerned = slices.Concat(services, a.cfg.Fleet.Callers(called))
 		}
-		r, changed := a.cfg.Fleet.Rollout(pos, concerned)
+		r, changed := a.cfg.Fleet.Propagation(pos, concerned)
 		if r.Done || len(r.Refused) > 0 {
-			return shownRollout(c, r), nil
+			return shownPropagation(c, r), nil
 		}
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return shownRollout(c, r), nil
+			return shownPropagation(c, r), nil
 		}
 	}
 }
 
-// mayWatchRollout: who sees services, or intentions, may wait for what becomes of
+// mayWatchPropagation: who sees services, or intentions, may wait for what becomes of
 // them.
-func mayWatchRollout(c *call) bool {
+func mayWatchPropagation(c *call) bool {
 	anything := acl.Request{Some: true}
 	return c.may(acl.Read, acl.Service, anything) || c.may(acl.Read, acl.Intention, anything)
 }
 
-// shownRollout leaves out what the caller may not see. What is left out counts: a
+// shownPropagation leaves out what the caller may not see. What is left out counts: a
 // change is done when all have it.
-func shownRollout(c *call, r client.Rollout) client.Rollout {
+func shownPropagation(c *call, r client.Propagation) client.Propagation {
 	r.Services = slices.DeleteFunc(slices.Clone(r.Services), func(one client.RolloutService) bool {
 		n, err := catalog.ParseName(one.Service)
 		what := acl.Request{Namespace: n.Namespace, Name: n.Name}

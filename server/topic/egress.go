@@ -1,11 +1,9 @@
-package rpc
+package topic
 
 import (
 	"slices"
 
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -13,7 +11,7 @@ const topicEgress = "egress"
 
 // fillEgress shows all rules, and finds the services whose intentions every host may see,
 // because it enforces them on its own callers. mu is held.
-func (t *topics) fillEgress() {
+func (t *policySets) fillEgress() {
 	var rules []catalog.Egress
 	t.egress.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		for name, rec := range state.Egresses.All(t.snapshot) {
@@ -33,7 +31,7 @@ func (t *topics) fillEgress() {
 	}
 }
 
-func (t *topics) touchEgress(changes []state.Change) {
+func (t *policySets) touchEgress(changes []state.Change) {
 	if slices.ContainsFunc(changes, func(c state.Change) bool { return c.Kind == state.Egresses.Kind() }) {
 		t.fillEgress()
 	}
@@ -41,21 +39,12 @@ func (t *topics) touchEgress(changes []state.Change) {
 
 // addDirect adds the nodes from which calls to a destination may leave the mesh directly. mu
 // is held for reading.
-func (t *topics) addDirect(destination catalog.Name, nodes map[string]bool) {
+func (t *policySets) addDirect(destination catalog.Name, nodes map[string]bool) {
 	for service, direct := range t.direct {
-		if set := t.intentions[service]; set != nil && direct && !destination.IsZero() && covers(destination, service) {
+		if set := t.intentions[service]; set != nil && direct && !destination.IsZero() && Covers(destination, service) {
 			for sub := range set.subs {
-				nodes[sub.stream.caller.node] = true
+				nodes[sub.stream.node] = true
 			}
 		}
 	}
-}
-
-// witnesses returns whether a node may tell what the proxy of own has seen of a source's calls.
-func (s *Server) witnesses(snapshot *state.Snapshot, node string) func(own, source spiffe.ID) bool {
-	speaksFor := s.speaksFor(snapshot, node)
-	direct := memoize(func(id spiffe.ID) bool {
-		return id.TrustDomain == s.config.TrustDomain && snapshot.DirectEgress(flow.Service(id)) != nil
-	})
-	return func(own, source spiffe.ID) bool { return speaksFor(own) || speaksFor(source) && direct(own) }
 }

@@ -1,8 +1,6 @@
-package rpc
+package topic
 
 import (
-	"bytes"
-	"encoding/json"
 	"maps"
 
 	"github.com/meshd/meshd/catalog"
@@ -19,54 +17,32 @@ const (
 	itemImport   = "import"
 )
 
-// peerSets are the sets of those topics. topics.mu guards them.
+// peerSets holds the topics of peering. Hub.mu guards it.
 type peerSets struct {
+	*view
+
 	routes  *itemset
 	imports map[state.ImportKey]*itemset
 	exports map[catalog.Name]*itemset // by gateway
 	domains map[string]string         // that the policies were made with
 }
 
-func newPeerSets(s *state.Snapshot) peerSets {
-	return peerSets{newItemset(), map[state.ImportKey]*itemset{}, map[catalog.Name]*itemset{}, state.PeerDomains(s)}
+func newPeerSets(v *view) *peerSets {
+	return &peerSets{v, newItemset(), map[state.ImportKey]*itemset{}, map[catalog.Name]*itemset{}, state.PeerDomains(v.snapshot)}
 }
 
-// kind is that of the topic, except for a peer's service that an upstream topic brings along.
-func (sub *subscription) kind() string {
-	if sub.peer != "" {
-		return topicImport
-	}
-	return sub.topic.GetKind()
-}
-
-func (sub *subscription) imported() state.ImportKey {
-	return state.ImportKey{Peer: sub.peer, Service: sub.destination}
-}
-
-// derived returns a value as an item. It keeps its revision while it stays the same.
-func (t *topics) derived(set *itemset, key string, value any) (string, []byte, uint64) {
-	raw, err := json.Marshal(value)
-	if err != nil {
-		raw = unreadable
-	}
-	if shown := set.get(key); shown != nil && bytes.Equal(shown.json, raw) {
-		return key, raw, min(shown.revision, t.revision())
-	}
-	return key, raw, t.revision()
-}
-
-func (t *topics) fillPeers() {
-	t.peering.routes.refill(t.revision(), func(put func(string, []byte, uint64)) {
+func (t *peerSets) fillPeers() {
+	t.routes.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		for name := range state.Pairings.All(t.snapshot) {
 			if route, ok := peering.Route(t.snapshot, name); ok {
-				put(t.derived(t.peering.routes, name, route))
+				put(t.derived(t.routes, name, route))
 			}
 		}
 	})
 }
 
-func (t *topics) fillImport(key state.ImportKey) {
-	set := t.peering.imports[key]
+func (t *peerSets) fillImport(key state.ImportKey) {
+	set := t.imports[key]
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		if rec, ok := t.snapshot.Import(key); ok {
 			rec.Value.Callers = nil // a host need not know who else may call
@@ -77,8 +53,8 @@ func (t *topics) fillImport(key state.ImportKey) {
 	set.mark() // the denial may be another
 }
 
-func (t *topics) fillExports(gateway catalog.Name) {
-	set := t.peering.exports[gateway]
+func (t *peerSets) fillExports(gateway catalog.Name) {
+	set := t.exports[gateway]
 	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
 		for name := range state.Exports.All(t.snapshot) {
 			if reach, ok := peering.Reach(t.snapshot, gateway, name); ok {
@@ -89,13 +65,13 @@ func (t *topics) fillExports(gateway catalog.Name) {
 }
 
 // fillPeering compares all that depends on a peer with the snapshot. mu is held.
-func (t *topics) fillPeering() {
-	t.fillPeers()
+func (t *Hub) fillPeering() {
+	t.peering.fillPeers()
 	for key := range t.peering.imports {
-		t.fillImport(key)
+		t.peering.fillImport(key)
 	}
 	for gateway := range t.peering.exports {
-		t.fillExports(gateway)
+		t.peering.fillExports(gateway)
 	}
 	if domains := state.PeerDomains(t.snapshot); !maps.Equal(domains, t.peering.domains) {
 		t.peering.domains = domains
@@ -104,11 +80,11 @@ func (t *topics) fillPeering() {
 }
 
 // touchPeering applies changes. mu is held.
-func (t *topics) touchPeering(changes []state.Change) {
+func (t *Hub) touchPeering(changes []state.Change) {
 	all := false
 	for _, c := range changes {
 		if key, ok := state.Imports.Key(c); ok && t.peering.imports[key] != nil {
-			t.fillImport(key)
+			t.peering.fillImport(key)
 		} else if name, ok := state.Exports.Key(c); ok {
 			t.touchIntention(intentions.Key{DestinationNamespace: name.Namespace, Destination: name.Name}, true)
 		}
@@ -123,7 +99,7 @@ func (t *topics) touchPeering(changes []state.Change) {
 	touched := peering.Touched(t.snapshot, changes)
 	for _, spec := range state.Peers.All(t.snapshot) {
 		if touched[spec.Value.GatewayRef()] {
-			t.fillPeers()
+			t.peering.fillPeers()
 			break
 		}
 	}
@@ -136,25 +112,6 @@ func (t *topics) touchPeering(changes []state.Change) {
 			}
 		}
 	}
-}
-
-// peerVisibility is visibility for the topics of peering.
-func (t *topics) peerVisibility(sub *subscription, node catalog.Node) visibility {
-	switch {
-	case sub.kind() == topicPeers, sub.kind() == topicExports && node.MayRun(sub.destination):
-		return visibilityOpen
-	case sub.kind() != topicImport || !node.MayRun(sub.source):
-		return visibilityClosed
-	case peering.Denial(t.snapshot, sub.source, sub.imported()) != "":
-		return visibilityDenied
-	default:
-		return visibilityOpen
-	}
-}
-
-func (t *topics) peerDenial(sub *subscription) string {
-	raw, _ := json.Marshal(map[string]string{"reason": peering.Denial(t.snapshot, sub.source, sub.imported())}) // texts always can be
-	return string(raw)
 }
 
 // withPeers returns services of this mesh, which have no Peer, and those at peers that the called ones fail over to.

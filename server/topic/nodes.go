@@ -1,4 +1,4 @@
-package rpc
+package topic
 
 import (
 	"encoding/json"
@@ -7,9 +7,18 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// announced returns host:port of all servers for agents, in order: what they say of
+// nodeSets holds each node's own record and the addresses of the servers. Hub.mu guards it.
+type nodeSets struct {
+	*view
+
+	advertise []string // used until a server has announced itself
+	servers   *itemset
+	specs     map[string]*itemset // topic node, by node
+}
+
+// AnnouncedServers returns host:port of all servers for agents, in order: what they say of
 // themselves, or what this one was configured with while none has.
-func announced(snapshot *state.Snapshot, advertise []string) []string {
+func AnnouncedServers(snapshot *state.Snapshot, advertise []string) []string {
 	if all := snapshot.Addresses(); len(all) > 0 {
 		return all
 	}
@@ -18,9 +27,9 @@ func announced(snapshot *state.Snapshot, advertise []string) []string {
 
 // fillServers shows where the servers are. A server that announces itself again at the same
 // address is no change.
-func (t *topics) fillServers() {
+func (t *nodeSets) fillServers() {
 	t.servers.refill(t.revision(), func(put func(string, []byte, uint64)) {
-		for _, address := range announced(t.snapshot, t.advertise) {
+		for _, address := range AnnouncedServers(t.snapshot, t.advertise) {
 			if shown := t.servers.get(address); shown != nil {
 				put(address, shown.json, shown.revision)
 				continue
@@ -31,6 +40,14 @@ func (t *topics) fillServers() {
 				continue
 			}
 			put(address, raw, t.revision())
+		}
+	})
+}
+
+func (t *nodeSets) fillSpec(node string) {
+	t.specs[node].refill(t.revision(), func(put func(string, []byte, uint64)) {
+		if raw, revision := state.Nodes.Effective(t.snapshot, node); raw != nil {
+			put(itemSpec, raw, revision)
 		}
 	})
 }

@@ -1,0 +1,201 @@
+package rpc
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+// authenticator identifies the node behind a call, and checks that it is still admitted to the mesh.
+type authenticator struct {
+	config    Config
+	state     *state.State
+	authority Authority
+	log       *slog.Logger
+	isolated  atomic.Bool // this server can't reach a quorum
+}
+
+// caller is an authenticated node.
+type caller struct {
+	node string
+	key  string // ca.Hash of the public key of its certificate
+	// until is when the certificate ends: connections outlive handshakes.
+	until time.Time
+	// signed is when the certificate was signed; zero if there is none yet.
+	signed time.Time
+	// chain is what it has presented, and roots the hash of those that last verified it.
+	chain ca.Chain
+	roots *atomic.Pointer[ca.Hash]
+}
+
+// authenticate returns the node that calls and may do what it asks for.
+func (s *authenticator) authenticate(ctx context.Context, resource acl.Resource) (caller, error) {
+	select {
+	case <-s.state.Ready():
+	default:
+		return caller{}, refuse(codes.Unavailable, meshpb.ReasonStore, "the server is starting: its state is not read yet")
+	}
+	if err := s.quorate(); err != nil {
+		return caller{}, err
+	}
+	chain, id, err := peerIdentity(ctx)
+	if err != nil {
+		return caller{}, refuse(codes.Unauthenticated, meshpb.ReasonNoIdentity, "present the node's certificate: %v", err)
+	}
+	if id.Kind != spiffe.KindNode || id.TrustDomain != s.config.TrustDomain {
+		return caller{}, refuse(codes.PermissionDenied, meshpb.ReasonNoIdentity, "%s is no node of trust domain %s", id, s.config.TrustDomain)
+	}
+	c := caller{
+		node: id.Name, key: ca.KeyOf(chain[0]).String(), until: chain[0].NotAfter, signed: chain[0].NotBefore.Add(ca.Backdate),
+		chain: chain, roots: new(atomic.Pointer[ca.Hash]),
+	}
+	if err := expired(c); err != nil {
+		return caller{}, err
+	}
+	if err := s.admit(s.state.Snapshot(), c); err != nil {
+		// It may have joined, or renewed its key, at another server a moment ago.
+		if err := s.admitFresh(ctx, c); err != nil {
+			return caller{}, err
+		}
+	}
+	who := acl.Identity{Subject: acl.Host, Name: c.node}
+	if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: resource, Name: c.node}); err != nil {
+		return caller{}, refuse(codes.PermissionDenied, meshpb.ReasonNotPermitted, "%v", err)
+	}
+	return c, nil
+}
+
+// expired refuses a caller whose certificate has ended since the handshake.
+func expired(c caller) error {
+	if time.Now().Before(c.until) {
+		return nil
+	}
+	return refuse(codes.Unauthenticated, meshpb.ReasonNoIdentity,
+		"the certificate of node %s ended at %s: connect again with a newer one", c.node, c.until.UTC().Format(time.RFC3339))
+}
+
+// admit refuses a node that is revoked, whose record is gone, or whose name went to another host.
+// r may be a transaction, which then depends on both.
+func (s *authenticator) admit(r state.Reader, c caller) error {
+	if state.NodeRevoked(r, c.node) {
+		return refuseRevoked(c.node)
+	}
+	if _, ok := state.Nodes.Get(r, c.node); !ok {
+		return refuse(codes.PermissionDenied, meshpb.ReasonNodeUnknown,
+			"node %s has no record: it was deleted, or never joined; join it again with a new token", c.node)
+	}
+	if identity, ok := state.NodeIdentities.Get(r, c.node); ok && identity.Err == nil && s.knows(identity.Value, c) {
+		return s.rooted(c)
+	}
+	return refuse(codes.PermissionDenied, meshpb.ReasonNodeReplaced,
+		"this certificate of node %s is no longer good: another host has joined under the name", c.node)
+}
+
+// admitFresh is admit by what no server has newer.
+func (s *authenticator) admitFresh(ctx context.Context, c caller) error {
+	ctx, cancel := context.WithTimeout(ctx, freshTimeout)
+	defer cancel()
+	newest, err := s.state.Fresh(ctx)
+	if err != nil {
+		return storeError(s.log, err, "look up node "+c.node)
+	}
+	return s.admit(newest, c)
+}
+
+// peerIdentity returns the verified chain of the caller and whom it names.
+func peerIdentity(ctx context.Context) (ca.Chain, spiffe.ID, error) {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return nil, spiffe.ID{}, errors.New("the connection is not known")
+	}
+	info, ok := p.AuthInfo.(credentials.TLSInfo)
+	if !ok {
+		return nil, spiffe.ID{}, errors.New("the connection is not encrypted")
+	}
+	id, err := ca.PeerID(info.State)
+	if err != nil {
+		return nil, spiffe.ID{}, err
+	}
+	return info.State.PeerCertificates, id, nil
+}
+
+// knows reports whether the caller's certificate belongs to the host that has its node's name.
+func (s *authenticator) knows(identity state.NodeIdentity, c caller) bool {
+	if slices.Contains(identity.Keys, c.key) {
+		return true
+	}
+	snapshot := s.state.Snapshot()
+	trust, rotated := state.Trusts.Get(snapshot, state.Singleton{})
+	if key, err := ca.ParseHash(c.key); err == nil { // a restore keeps the leaves, and not the identity
+		if leaf, ok := state.Leaves.Get(snapshot, state.LeafKey{Node: c.node, Key: key}); ok && (rotated || leaf.Value.Joined.After(identity.Since)) {
+			return leaf.Value.ID.Kind == spiffe.KindNode && leaf.Value.Joined.Equal(identity.Since)
+		}
+	}
+	if r := trust.Value.Rotation; r.Running() && r.Emergency {
+		return false // whoever has the old root can sign what it likes, and would trade it for a new certificate
+	}
+	// The host before was last signed for before this one joined, give or take
+	// the clocks of two servers, which is what Backdate allows for.
+	return c.signed.After(identity.Since.Add(ca.Backdate))
+}
+
+// rooted refuses a caller whose root has left since its handshake.
+func (s *authenticator) rooted(c caller) error {
+	if trust, _ := state.Trusts.Get(s.state.Snapshot(), state.Singleton{}); trust.Value.Serial == 0 || c.chain == nil {
+		return nil
+	}
+	roots := s.authority.Bundle()
+	hash := roots.Hash(s.config.TrustDomain)
+	if checked := c.roots.Load(); checked != nil && *checked == hash {
+		return nil
+	}
+	if _, _, err := ca.VerifyPeer(roots, c.chain.DER(), time.Now(), x509.ExtKeyUsageClientAuth, ca.AcceptAny); err != nil {
+		return refuse(codes.Unauthenticated, meshpb.ReasonNoIdentity, "node %s must connect again with a newer certificate: %v", c.node, err)
+	}
+	c.roots.Store(&hash)
+	return nil
+}
+
+func refuseRevoked(node string) error {
+	return refuse(codes.PermissionDenied, meshpb.ReasonNodeRevoked,
+		"node %s was revoked: only a token of %s admits a host under this name",
+		node, shell.Command("meshctl token join --node %s --replace", node))
+}
+
+// quorate refuses agents while the server has no majority behind it.
+func (s *authenticator) quorate() error {
+	if s.isolated.Load() {
+		return s.noQuorum()
+	}
+	return nil
+}
+
+func (s *authenticator) noQuorum() error {
+	return refuse(codes.Unavailable, meshpb.ReasonNoQuorum,
+		"server %s does not reach a majority of the servers: use another one; what was told before stays in force", s.config.Server)
+}
+
+// renewsUnrecorded decides whether a node may get a certificate for a key that a full store can't
+// record. That takes a node that is still admitted, and a key that the servers will accept without the record.
+func (s *authenticator) renewsUnrecorded(ctx context.Context, c caller, key ca.Hash) bool {
+	if s.admitFresh(ctx, c) != nil {
+		return false
+	}
+	identity, _ := state.NodeIdentities.Get(s.state.Snapshot(), c.node)
+	return s.knows(identity.Value, caller{node: c.node, key: key.String(), signed: time.Now()})
+}

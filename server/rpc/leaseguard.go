@@ -1,0 +1,117 @@
+package rpc
+
+import (
+	"context"
+	"log/slog"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+// leaseGuard decides which agent gets a node's lease, and ends the streams that have lost theirs.
+type leaseGuard struct {
+	config Config
+	state  *state.State
+	log    *slog.Logger
+	leases *leases
+	fleet  *fleet
+}
+
+// maxRewrites bounds the leases that are written at once when all of them have to be.
+const maxRewrites = 16
+
+// followLeases keeps this server's streams and the leases in the state in agreement,
+// until ctx ends: a stream whose node has connected elsewhere, or was declared lost,
+// ends. After a restore the leases are those of another day: those of the nodes that
+// are connected here are written anew.
+func (s *leaseGuard) followLeases(ctx context.Context) error {
+	at := s.state.Snapshot()
+	s.checkStreams(ctx, at)
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-s.state.Changed(at):
+		}
+		newest, changes, ok := s.state.Changes(at)
+		at = newest
+		if !ok {
+			s.checkStreams(ctx, at)
+			continue
+		}
+		for _, c := range changes {
+			node, is := state.Leases.Key(c)
+			if !is {
+				continue
+			}
+			if rec, ok := state.Leases.Get(at, node); ok && rec.Err == nil {
+				s.leases.observe(node, rec.Value)
+			}
+			if st := s.fleet.stream(node); st != nil && s.checkStream(st, at) {
+				s.rewriteLease(ctx, st)
+			}
+		}
+	}
+}
+
+// checkStreams is for when anything may have changed.
+func (s *leaseGuard) checkStreams(ctx context.Context, at *state.Snapshot) {
+	var group errgroup.Group
+	group.SetLimit(maxRewrites)
+	for _, st := range s.fleet.streams() {
+		if s.checkStream(st, at) {
+			group.Go(func() error { s.rewriteLease(ctx, st); return nil })
+		}
+	}
+	_ = group.Wait() // rewriteLease returns nothing
+}
+
+// checkStream ends a stream that the lease of its node does not name any more. It reports
+// whether the lease has to be written anew instead.
+func (s *leaseGuard) checkStream(st *stream, at *state.Snapshot) (claim bool) {
+	granted := st.lease.Load()
+	if now := at.Position(); now.Generation == granted.at.Generation && granted.at.After(now) {
+		return false // older than the stream
+	} else if now.Generation != granted.at.Generation {
+		return true
+	}
+	node := st.caller.node
+	rec, ok := state.Leases.Get(at, node)
+	lease := rec.Value
+	switch {
+	case rec.Err != nil:
+	case !ok && st.admitted(at) != nil:
+		st.end(st.admitted(at)) // deleted, its lease with it
+	case granted.awaits(lease, s.config.Server):
+	case !ok:
+		st.end(refuse(codes.Aborted, meshpb.ReasonLeft, "node %s has left", node))
+	case lease.Server != s.config.Server:
+		st.end(refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has connected to server %s", node, lease.Server))
+	case lease.Epoch != granted.epoch:
+		st.end(refuse(codes.Aborted, meshpb.ReasonSuperseded, "node %s has opened a newer stream", node))
+	case lease.Lost:
+		st.end(s.silent(node))
+	}
+	return false
+}
+
+// rewriteLease writes the lease of a stream that is older than the generation of the state.
+func (s *leaseGuard) rewriteLease(ctx context.Context, st *stream) {
+	granted, err := s.leases.connect(ctx, st.admitted, claimant{caller: st.caller, hello: st.hello, problems: *st.problems.Load(), always: true})
+	if err != nil {
+		if ctx.Err() == nil {
+			s.log.WarnContext(ctx, "the lease of a node could not be written anew: it has to connect again",
+				slog.String("node", st.caller.node), slog.Any("error", err))
+		}
+		st.end(storeError(s.log, err, "record the lease of node "+st.caller.node))
+		return
+	}
+	st.lease.Store(&granted)
+}
+
+func (s *leaseGuard) silent(node string) error {
+	return refuse(codes.DeadlineExceeded, meshpb.ReasonSilent, "node %s was silent for %s", node, s.config.Lease)
+}

@@ -1,0 +1,203 @@
+package topic
+
+import (
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/state"
+)
+
+// advance brings all sets to the newest snapshot.
+func (t *Hub) advance(from *state.Snapshot) *state.Snapshot {
+	newest, changes, ok := t.state.Changes(from)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.snapshot = newest
+	if t.trust.refillRoots() {
+		for node := range t.streams {
+			t.markNode(node) // its root may have been removed
+		}
+	}
+	// A tombstone can change what any record means, and is rare.
+	if !ok || slices.ContainsFunc(changes, func(c state.Change) bool { return c.Kind == state.Tombstones.Kind() }) {
+		t.rebuild(from.Position().Generation != newest.Position().Generation)
+		return newest
+	}
+	for _, c := range changes {
+		t.touch(c)
+		t.services.touchOverlay(c)
+		t.listings.touchListed(c)
+	}
+	t.touchFacts(changes)
+	if slices.ContainsFunc(changes, changesAddresses) {
+		t.directory.fillAddresses()
+	}
+	t.trust.touchCA(changes)
+	t.access.touchEgress(changes)
+	t.touchPeering(changes)
+	t.touchTraffic(from, changes)
+	if slices.ContainsFunc(changes, changesBundles) {
+		t.trust.fillBundles()
+	}
+	return newest
+}
+
+// rebuild compares everything with the snapshot; after a flip of the generation
+// every subscriber starts anew. mu is held.
+func (t *Hub) rebuild(flip bool) {
+	clear(t.access.policies)
+	clear(t.services.holdbacks)
+	t.listings.fillListed()
+	t.access.fillEgress()
+	t.fillPeering()
+	t.directory.fillAddresses()
+	t.trust.fillCA()
+	t.trust.fillBundles()
+	t.nodes.fillServers()
+	for destination := range t.access.intentions {
+		t.access.fillIntentions(destination)
+	}
+	for destination := range t.services.endpoints {
+		t.services.fillEndpoints(destination)
+		t.syncTraffic(destination)
+	}
+	for service := range t.services.traffic {
+		t.services.fillTraffic(service)
+	}
+	t.syncGateways()
+	for node := range t.nodes.specs {
+		t.nodes.fillSpec(node)
+	}
+	for _, streams := range t.streams {
+		for st := range streams {
+			if flip {
+				for _, sub := range st.subs {
+					sub.visibility = visibilityUnset
+				}
+			}
+			st.MarkAll()
+		}
+	}
+}
+
+// touch applies one change. mu is held.
+func (t *Hub) touch(c state.Change) {
+	if name, ok := state.Services.Key(c); ok {
+		t.services.syncService(name)
+	}
+	if key, ok := state.Instances.Key(c); ok {
+		t.services.syncInstance(key)
+		t.markNode(key.Node) // what runs there decides which intentions it may see
+	}
+	if key, ok := state.InstanceStatuses.Key(c); ok {
+		t.services.syncInstance(key)
+	}
+	if key, ok := state.InstanceDrains.Key(c); ok {
+		t.services.syncInstance(key)
+	}
+	if node, ok := state.NodeDrains.Key(c); ok {
+		for key := range t.snapshot.InstancesOn(node) {
+			t.services.syncInstance(key)
+		}
+	}
+	if node, ok := state.Leases.Key(c); ok {
+		for key := range t.snapshot.InstancesOn(node) {
+			t.services.syncLease(key.Service, node)
+		}
+	}
+	if c.Kind == state.Intentions.Kind() {
+		t.touchIntention(state.Intentions.Key(c))
+	}
+	if name, ok := state.ServicePolicies.Key(c); ok && t.access.intentions[name] != nil {
+		t.access.fillIntentions(name)
+	}
+	if node, ok := state.Nodes.Key(c); ok {
+		if t.nodes.specs[node] != nil {
+			t.nodes.fillSpec(node)
+		}
+		t.markNode(node)
+	}
+	if node, ok := state.NodeIdentities.Key(c); ok {
+		t.markNode(node)
+	}
+	if c.Kind == state.Servers.Kind() {
+		t.nodes.fillServers()
+	}
+}
+
+// touchIntention applies a change of an intention. One whose key can't be read may
+// concern any destination; one without a wildcard concerns one. mu is held.
+func (t *Hub) touchIntention(key intentions.Key, readable bool) {
+	touch := func(destination catalog.Name) {
+		if t.access.intentions[destination] != nil {
+			t.access.fillIntentions(destination)
+		}
+		if set := t.services.endpoints[destination]; set != nil {
+			set.mark()
+		}
+		delete(t.access.policies, destination)
+	}
+	if only := (catalog.Name{Namespace: key.DestinationNamespace, Name: key.Destination}); readable && only.Name != "*" && only.Namespace != "*" {
+		touch(only)
+		return
+	}
+	covers := func(destination catalog.Name) bool { return !readable || key.CoversDestination(destination) }
+	for destination := range t.access.intentions {
+		if covers(destination) {
+			touch(destination)
+		}
+	}
+	for destination := range t.services.endpoints {
+		if t.access.intentions[destination] == nil && covers(destination) {
+			touch(destination)
+		}
+	}
+}
+
+// markNode has the node's streams looked at again, permissions included.
+func (t *Hub) markNode(node string) {
+	for st := range t.streams[node] {
+		st.MarkAll()
+	}
+}
+
+// touchFacts applies changes of what intentions refer to, and the end of observed namespaces. mu is held.
+func (t *Hub) touchFacts(changes []state.Change) {
+	var labels, providers []string
+	namespaces := map[string]bool{}
+	for _, c := range changes {
+		if name, ok := state.Labels.Key(c); ok {
+			labels = append(labels, name)
+		} else if name, ok := state.JWTProviders.Key(c); ok {
+			providers = append(providers, name)
+		} else if name, ok := state.ProviderKeys.Key(c); ok {
+			providers = append(providers, name)
+		} else if name, ok := state.Namespaces.Key(c); ok {
+			namespaces[name] = true
+		}
+	}
+	for name, until := range t.access.observed {
+		if !time.Now().Before(until) {
+			namespaces[name] = true
+			delete(t.access.observed, name)
+		}
+	}
+	for name := range namespaces {
+		t.touchIntention(intentions.Key{DestinationNamespace: name, Destination: "*"}, true)
+	}
+	if len(labels)+len(providers) == 0 {
+		return
+	}
+	t.syncGateways()
+	var last intentions.Key // those of one destination are neighbors
+	for key, rec := range state.Intentions.All(t.snapshot) {
+		to := intentions.Key{DestinationNamespace: key.DestinationNamespace, Destination: key.Destination}
+		if to != last && (slices.Contains(labels, key.Label()) ||
+			slices.ContainsFunc(rec.Value.Providers(), func(name string) bool { return slices.Contains(providers, name) })) {
+			t.touchIntention(to, true)
+			last = to
+		}
+	}
+}

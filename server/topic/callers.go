@@ -1,0 +1,49 @@
+package topic
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// Callers returns the sources of the upstream topics of a destination, sorted.
+func (t *Hub) Callers(destination catalog.Name) []catalog.Name {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	out := make(map[catalog.Name]bool)
+	if set := t.services.endpoints[destination]; set != nil {
+		for sub := range set.subs {
+			if sub.calls() {
+				out[sub.source] = true
+			}
+		}
+	}
+	return slices.SortedFunc(maps.Keys(out), catalog.Name.Compare)
+}
+
+// Calls adds the nodes that subscribe to a destination for a source, and returns
+// the destinations.
+func (t *Hub) Calls(source, destination catalog.Name, nodes map[string]bool) map[catalog.Name]bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	called := map[catalog.Name]bool{}
+	for name, set := range t.services.endpoints {
+		if !Covers(destination, name) {
+			continue
+		}
+		for sub := range set.subs {
+			if sub.calls() && Covers(source, sub.source) {
+				nodes[sub.stream.node] = true
+				called[name] = true
+			}
+		}
+	}
+	t.access.addDirect(destination, nodes)
+	return called
+}
+
+// Covers reports whether a pattern of a query covers a service; zero covers all.
+func Covers(pattern, name catalog.Name) bool {
+	return pattern.IsZero() || pattern.Namespace == name.Namespace && (pattern.Name == "*" || pattern.Name == name.Name)
+}

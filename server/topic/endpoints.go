@@ -1,0 +1,140 @@
+package topic
+
+import (
+	"bytes"
+	"encoding/json"
+	"log/slog"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Keys of items within topics; meshpb.Topic lists them.
+const (
+	itemService = "service"
+	itemDenied  = "denied"
+	itemSpec    = "spec"
+)
+
+// serviceSets holds what callers need to reach services: endpoints, routes and gateways. Hub.mu guards it.
+type serviceSets struct {
+	*view
+
+	endpoints map[catalog.Name]*itemset // topics upstream and instances, by destination
+	traffic   map[catalog.Name]*itemset
+	gateways  map[catalog.Name]*itemset
+	census    Census // of all servers
+	holdbacks holdbacks
+}
+
+func newServiceSets(v *view) *serviceSets {
+	return &serviceSets{
+		view: v, holdbacks: holdbacks{},
+		endpoints: map[catalog.Name]*itemset{}, traffic: map[catalog.Name]*itemset{}, gateways: map[catalog.Name]*itemset{},
+	}
+}
+
+func instanceItem(k catalog.InstanceKey) string { return "instance/" + k.Node + "/" + k.ID }
+
+func statusItem(k catalog.InstanceKey) string { return "status/" + k.Node + "/" + k.ID }
+
+func leaseItem(node string) string { return "lease/" + node }
+
+func (t *serviceSets) fillEndpoints(destination catalog.Name) {
+	set := t.endpoints[destination]
+	set.refill(t.revision(), func(put func(string, []byte, uint64)) {
+		if rec, ok := state.Services.Get(t.snapshot, destination); ok {
+			put(itemService, rec.Raw, rec.Revision)
+		}
+		t.trafficItems(destination, ifPresent(put))
+		t.overlayItems(destination, ifPresent(put))
+		if raw := t.callersItem(destination); raw != nil {
+			put(itemCallers, raw, t.revision())
+		}
+		for key, rec := range t.snapshot.InstancesOf(destination) {
+			put(instanceItem(key), rec.Raw, rec.Revision)
+			if status, revision, ok := t.status(set, key); ok {
+				put(statusItem(key), status, revision)
+			}
+			if lease, ok := state.Leases.Get(t.snapshot, key.Node); ok {
+				put(leaseItem(key.Node), lease.Raw, lease.Revision)
+			}
+		}
+	})
+}
+
+func (t *serviceSets) syncService(name catalog.Name) {
+	set, ok := t.endpoints[name]
+	if !ok {
+		return
+	}
+	rec, exists := state.Services.Get(t.snapshot, name)
+	if set.sync(itemService, rec.Raw, rec.Revision, exists, t.revision()) {
+		set.mark()
+	}
+}
+
+func (t *serviceSets) syncInstance(key catalog.InstanceKey) {
+	set, ok := t.endpoints[key.Service]
+	if !ok {
+		return
+	}
+	rec, exists := state.Instances.Get(t.snapshot, key)
+	status, revision, has := t.status(set, key)
+	changed := set.sync(instanceItem(key), rec.Raw, rec.Revision, exists, t.revision())
+	changed = set.sync(statusItem(key), status, revision, exists && has, t.revision()) || changed
+	if changed {
+		set.mark()
+	}
+	t.syncLease(key.Service, key.Node)
+}
+
+// status is what callers are shown of an instance's state: what its agent observed,
+// and the drain of an operator in it. Its revision never falls while it is shown,
+// not even when a drain, which is newer than the rest, is taken back; one of another
+// generation may be above all of this one's.
+func (t *serviceSets) status(set *itemset, key catalog.InstanceKey) (raw []byte, revision uint64, ok bool) {
+	rec, ok := state.InstanceStatuses.Get(t.snapshot, key)
+	raw, revision = rec.Raw, rec.Revision
+	if _, at, drained := t.snapshot.Drained(key); drained {
+		shown := rec.Value
+		if !ok || rec.Err != nil {
+			shown = catalog.InstanceStatus{Health: catalog.HealthUnknown}
+		}
+		shown.Drain = true
+		merged, err := json.Marshal(shown)
+		if err != nil {
+			t.log.Error("status can't be encoded", slog.String("instance", instanceItem(key)), slog.Any("error", err))
+			return nil, 0, false
+		}
+		raw, revision, ok = merged, max(revision, at), true
+	}
+	if shown := set.get(statusItem(key)); ok && shown != nil && shown.revision > revision && shown.revision <= t.revision() {
+		revision = shown.revision
+		if !bytes.Equal(shown.json, raw) {
+			revision = t.revision()
+		}
+	}
+	return raw, revision, ok
+}
+
+// syncLease shows the lease of a node beside the instances on it. A lease that only moved to
+// another stream is not shown again: when a fleet reconnects, every agent would be told of
+// every other one.
+func (t *serviceSets) syncLease(service catalog.Name, node string) {
+	set, ok := t.endpoints[service]
+	if !ok {
+		return
+	}
+	lease, exists := state.Leases.Get(t.snapshot, node)
+	exists = exists && t.snapshot.Runs(node, service)
+	if shown := set.get(leaseItem(node)); shown != nil && exists && lease.Err == nil {
+		var before catalog.Lease
+		if json.Unmarshal(shown.json, &before) == nil && before.Lost == lease.Value.Lost {
+			return
+		}
+	}
+	if set.sync(leaseItem(node), lease.Raw, lease.Revision, exists, t.revision()) {
+		set.mark()
+	}
+}

@@ -1,0 +1,133 @@
+package topic
+
+import (
+	"bytes"
+	"encoding/json"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+// itemFacts has the intentions.Facts in the topic intentions, if there are any. An older agent
+// takes it for an intention that it can't read, and denies everything.
+const itemFacts = "facts"
+
+// policySets holds intentions and egress rules, and caches the compiled policies. Hub.mu guards it.
+type policySets struct {
+	*view
+
+	intentions map[catalog.Name]*itemset // by destination
+	egress     *itemset
+	direct     map[catalog.Name]bool // see fillEgress
+
+	// policyMu guards the caches between readers, which hold Hub.mu only for reading.
+	policyMu sync.Mutex
+	policies map[catalog.Name]*intentions.Policy // of the snapshot; nil denies
+	observed map[string]time.Time                // when observation ends, for each namespace that has admitted a caller by it
+}
+
+func newPolicySets(v *view) *policySets {
+	return &policySets{
+		view: v, intentions: map[catalog.Name]*itemset{}, egress: newItemset(),
+		policies: map[catalog.Name]*intentions.Policy{}, observed: map[string]time.Time{},
+	}
+}
+
+func (t *policySets) putFacts(destination catalog.Name, all []intentions.Intention, put func(string, []byte, uint64)) {
+	facts := state.FactsOf(t.snapshot, destination, all...)
+	if facts.IsZero() {
+		return
+	}
+	raw, revision := gathered(facts), t.revision()
+	if shown := t.intentions[destination].get(itemFacts); shown != nil && bytes.Equal(shown.json, raw) {
+		revision = min(revision, shown.revision)
+	}
+	put(itemFacts, raw, revision)
+}
+
+// gathered returns the JSON of an item that no check of a single resource bounds. One that is too
+// long would end each stream of its hosts, so that no deny and no revocation reached them.
+func gathered(value any) []byte {
+	raw, err := json.Marshal(value)
+	switch {
+	case err != nil:
+		return unreadable
+	case len(raw) > meshpb.MaxItem:
+		return []byte(meshpb.TooLarge)
+	default:
+		return raw
+	}
+}
+
+// itemAdmission has the traffic.Admission in the topic intentions, if there is one. An older agent leaves out a service policy that it can't
+// read; for this item it denies everything.
+const itemAdmission = "admission"
+
+func (t *policySets) putAdmission(destination catalog.Name, put func(string, []byte, uint64)) {
+	rec, _ := state.ServicePolicies.Get(t.snapshot, destination)
+	if rec.Err != nil && (bytes.Contains(rec.Raw, []byte(`"ext_authz"`)) || bytes.Contains(rec.Raw, []byte(`"filters"`))) {
+		put(itemAdmission, unreadable, rec.Revision)
+	} else if a := rec.Value.Admission(); !a.IsZero() {
+		put(t.derived(t.intentions[destination], itemAdmission, a))
+	}
+}
+
+// mayCall reports whether the source of an upstream gets the instances of its destination.
+func (t *policySets) mayCall(sub *subscription) bool {
+	policy, source := t.policy(sub.destination), t.identity(sub.source)
+	if !policy.MayAllow(source) {
+		return false
+	}
+	if !policy.Observes() {
+		return true
+	}
+	// MayAllow knows no time. Those whom only the observed namespace lets in lose the instances at its end.
+	reason := policy.Decide(intentions.Request{Source: source, Destination: sub.destination, Now: time.Now()}).Reason
+	if reason == intentions.ReasonObserved {
+		t.policyMu.Lock()
+		defer t.policyMu.Unlock()
+		t.observed[sub.destination.Namespace] = state.Facts(t.snapshot, sub.destination.Namespace).ObserveUntil
+	}
+	return reason != intentions.ReasonNoIntention
+}
+
+// fillIntentions includes what this server can't read: the agent can't either,
+// and then denies as this server does.
+func (t *policySets) fillIntentions(destination catalog.Name) {
+	t.intentions[destination].refill(t.revision(), func(put func(string, []byte, uint64)) {
+		var all []intentions.Intention
+		for key, rec := range t.snapshot.IntentionsFor(destination) {
+			put(state.FormatIntentionKey(key), rec.Raw, rec.Revision)
+			all = append(all, rec.Value)
+		}
+		t.putFacts(destination, all, put)
+		t.putAdmission(destination, put)
+		for p := range t.snapshot.UnreadableIntentions(destination) {
+			put("unreadable/"+p.Key, unreadable, p.Revision)
+		}
+	})
+}
+
+// unreadable replaces an intention that can't be read, and can't be read either.
+var unreadable = []byte(`"unreadable"`)
+
+// policy returns the compiled intentions of a destination at the snapshot. mu is
+// held for reading at least.
+func (t *policySets) policy(destination catalog.Name) *intentions.Policy {
+	t.policyMu.Lock()
+	defer t.policyMu.Unlock()
+	if p, ok := t.policies[destination]; ok {
+		return p
+	}
+	p, err := t.snapshot.Policy(t.trustDomain, destination)
+	if err != nil {
+		t.log.Error("destination is denied", slog.String("destination", destination.String()), slog.Any("error", err))
+	}
+	t.policies[destination] = p
+	return p
+}

@@ -1,0 +1,102 @@
+package topic
+
+import (
+	"fmt"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/server/state"
+)
+
+// Kinds of topics; meshpb.Topic describes them.
+const (
+	topicRoots      = "roots"
+	topicNode       = "node"
+	topicIntentions = "intentions"
+	topicUpstream   = "upstream"
+	topicServers    = "servers"
+	topicTraffic    = "traffic"
+)
+
+type topicKey struct{ kind, name, source string }
+
+// visibility is what a subscriber may see of a set.
+type visibility uint8
+
+const (
+	visibilityUnset  visibility = iota // nothing was sent yet
+	visibilityClosed                   // not the caller's to see
+	visibilityDenied                   // no intention allows it: the service, but no instances
+	visibilityOpen
+)
+
+// subscription is one topic of one stream. visibility and cursor are written by the
+// stream's sender under Hub.mu for reading, or by others under Hub.mu.
+type subscription struct {
+	stream      *Subscriber
+	topic       *meshpb.Topic
+	source      catalog.Name
+	destination catalog.Name
+	peer        string // that has the destination
+
+	set        *itemset
+	visibility visibility
+	denial     string // the item that says why, of visibilityDenied
+	cursor     uint64
+	path       meshpb.Path // computed by the sender at its first use
+	// open tells readers other than the sender whether visibility is visibilityOpen.
+	open atomic.Bool
+
+	// others bring the services that the destination sends to into an upstream topic; see
+	// Hub.follow. Each has a parent, and a prefix for its keys.
+	others []*subscription
+	parent *subscription
+	prefix string
+}
+
+func (sub *subscription) key() topicKey {
+	return topicKey{sub.topic.GetKind(), sub.topic.GetName(), sub.topic.GetSource()}
+}
+
+func newSubscription(st *Subscriber, topic *meshpb.Topic) (*subscription, error) {
+	sub := &subscription{stream: st, topic: topic}
+	var err error
+	name := topic.GetName()
+	if topic.GetKind() == topicImport {
+		sub.peer, name = catalog.CutPeer(name)
+	}
+	switch topic.GetKind() {
+	case topicImport, topicExports, topicGateway:
+		if sub.destination, err = catalog.ParseName(name); err != nil {
+			return nil, fmt.Errorf("name: %w", err)
+		}
+		sub.source = sub.destination
+	case topicIntentions, topicInstances, topicUpstream, topicTraffic:
+		if sub.destination, err = catalog.ParseName(topic.GetName()); err != nil {
+			return nil, fmt.Errorf("name: %w", err)
+		}
+	}
+	if topic.GetKind() == topicUpstream || topic.GetKind() == topicImport {
+		if sub.source, err = catalog.ParseName(topic.GetSource()); err != nil {
+			return nil, fmt.Errorf("source: %w", err)
+		}
+	}
+	return sub, nil
+}
+
+// kind is that of the topic, except for a peer's service that an upstream topic brings along.
+func (sub *subscription) kind() string {
+	if sub.peer != "" {
+		return topicImport
+	}
+	return sub.topic.GetKind()
+}
+
+func (sub *subscription) imported() state.ImportKey {
+	return state.ImportKey{Peer: sub.peer, Service: sub.destination}
+}
+
+// calls reports whether a subscriber to the endpoints of a service sends traffic there, and
+// doesn't just look them up.
+func (sub *subscription) calls() bool { return sub.topic.GetKind() != topicInstances }

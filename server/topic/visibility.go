@@ -1,0 +1,99 @@
+package topic
+
+import (
+	"encoding/json"
+	"fmt"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/server/peering"
+)
+
+// visibility decides what the caller's node may see of a topic: the permissions of its
+// record, and what runs on it.
+func (t *batcher) visibility(sub *subscription, node catalog.Node) visibility {
+	switch sub.kind() {
+	case topicPeers, topicImport, topicExports:
+		return t.peerVisibility(sub, node)
+	case topicRoots, topicCA, topicEgress, topicNode, topicServers, topicBundles:
+		return visibilityOpen
+	case topicGateway:
+		if node.MayRun(sub.source) {
+			return visibilityOpen
+		}
+	case topicIntentions, topicTraffic:
+		if node.MayRun(sub.destination) || t.snapshot.Runs(sub.stream.node, sub.destination) ||
+			sub.topic.GetKind() == topicIntentions && t.access.direct[sub.destination] {
+			return visibilityOpen
+		}
+	case topicListed, topicAddresses:
+		return visibilityOpen
+	case topicInstances:
+		if t.anyMayCall(sub, node) {
+			return visibilityOpen
+		}
+		return visibilityDenied
+	case topicUpstream:
+		if !node.MayRun(sub.source) {
+			return visibilityClosed
+		}
+		if !t.access.mayCall(sub) {
+			return visibilityDenied
+		}
+		return visibilityOpen
+	}
+	return visibilityClosed
+}
+
+// anyMayCall reports whether a service that runs on the subscriber's node may call the
+// destination, or is the destination: the members of a cluster find each other by DNS.
+func (t *batcher) anyMayCall(sub *subscription, node catalog.Node) bool {
+	for key := range t.snapshot.InstancesOn(sub.stream.node) {
+		if node.MayRun(key.Service) && (key.Service == sub.destination || t.access.mayCall(&subscription{source: key.Service, destination: sub.destination})) {
+			return true
+		}
+	}
+	return false
+}
+
+// peerVisibility is visibility for the topics of peering.
+func (t *batcher) peerVisibility(sub *subscription, node catalog.Node) visibility {
+	switch {
+	case sub.kind() == topicPeers, sub.kind() == topicExports && node.MayRun(sub.destination):
+		return visibilityOpen
+	case sub.kind() != topicImport || !node.MayRun(sub.source):
+		return visibilityClosed
+	case peering.Denial(t.snapshot, sub.source, sub.imported()) != "":
+		return visibilityDenied
+	default:
+		return visibilityOpen
+	}
+}
+
+// denial returns the item that says why nothing that the source asks of the destination is allowed.
+func (t *batcher) denial(sub *subscription) string {
+	if sub.kind() == topicImport {
+		return t.peerDenial(sub)
+	}
+	if !sub.calls() {
+		return `{"reason":"no intention allows a service of this host to call it"}`
+	}
+	policy, source := t.access.policy(sub.destination), t.identity(sub.source)
+	item := struct {
+		Reason   string              `json:"reason"`
+		Observed *intentions.Excerpt `json:"observed,omitempty"`
+	}{fmt.Sprintf("no intention allows %s to call %s", sub.source.Short(), sub.destination.Short()), policy.Hopes(source)}
+	if key, ok := policy.OnlyDenies(source); ok {
+		item.Reason = fmt.Sprintf("intention %s has only rules that deny, so it denies everything", key)
+	}
+	raw, err := json.Marshal(item)
+	if err != nil {
+		return `{}`
+	}
+	return string(raw)
+}
+
+func (t *batcher) peerDenial(sub *subscription) string {
+	raw, _ := json.Marshal(map[string]string{"reason": peering.Denial(t.snapshot, sub.source, sub.imported())}) // texts always can be
+	return string(raw)
+}
