@@ -172,6 +172,10 @@ fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, 
 	@mkdir -p bin/fault
 	FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -p 1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/fault" -run '$(FAULT)' ./tests/fault/...
 
+.PHONY: bench-fault
+bench-fault: setup ## the fault tests at full size, with their timing targets; for a quiet machine (root)
+	FULL=1 FAULTRUNS='$(FAULTRUNS)' FAULTTIME='$(FAULTTIME)' $(SUITE) -parallel 1 -timeout 0 -v -run '$(FAULT)' ./tests/fault
+
 .PHONY: interop
 interop: ## clients and servers of other languages, built from their registries (cargo, mvn, python3)
 	$(SUITE) -v ./tests/interop

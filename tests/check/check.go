@@ -45,6 +45,7 @@ func Within(tb testing.TB, limit time.Duration, what string, problem func() stri
 	start := time.Now()
 	for interval := time.Millisecond; ; interval = min(2*interval, 20*time.Millisecond) {
 		late := time.Since(start) > limit
+		polled := time.Now()
 		last := problem()
 		if last == "" {
 			return time.Since(start)
@@ -52,6 +53,7 @@ func Within(tb testing.TB, limit time.Duration, what string, problem func() stri
 		if late {
 			tb.Fatalf("%s: not within %s: %s", what, limit, last)
 		}
-		<-time.After(interval)
+		// A poll that starts a program is expensive, so it gets at most a fifth of a long wait.
+		<-time.After(max(interval, min(4*time.Since(polled), time.Since(start)/2, 250*time.Millisecond)))
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/conformance/rig"
 )
 
@@ -83,7 +84,7 @@ func TestClients(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 			defer cancel()
 			out, err := exec.CommandContext(ctx, tt.command[0], tt.command[1:]...).CombinedOutput()
 			if err != nil || string(out) != tt.want {
@@ -117,14 +118,12 @@ listen api
 				t.Fatal("no check reached the application")
 			}
 		}
-		res, err := http.Get("http://" + address)
-		if err != nil {
-			t.Fatal(err)
-		}
-		_ = res.Body.Close()
-		if res.StatusCode != http.StatusOK {
-			t.Errorf("got %s", res.Status)
-		}
+		check.Eventually(t, "HAProxy takes the port for healthy", func() bool { // a check may time out on a busy machine
+			res, err := http.Get("http://" + address)
+			check.NoError(t, err)
+			_ = res.Body.Close()
+			return res.StatusCode == http.StatusOK
+		})
 	})
 }
 

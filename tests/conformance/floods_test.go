@@ -272,7 +272,8 @@ func (s street) wait(n int) {
 // TestFloods: each flood ends its connections with ENHANCE_YOUR_CALM and costs little memory, while the neighbours
 // are served, none of them failing. Hostile are a client of the caller's proxy, and a proxy with a valid identity, which
 // may have more streams and resets. What it costs is printed, beside what clients cost that keep to the rules and are as busy.
-func TestFloods(t *testing.T) {
+func TestFloods(t *testing.T) { //nolint:tparallel // the floods share two proxies
+	t.Parallel()
 	p := pair(t, plainApp(t), catalog.ProtocolHTTP2)
 	address := p.Upstreams["app"]
 	var all street

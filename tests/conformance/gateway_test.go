@@ -8,7 +8,6 @@ import (
 	"crypto/tls"
 	"io"
 	"net"
-	"os"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -18,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/tests/bench/load"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // gatewayLimits are the defaults, and a rate of requests. The usual address of the tests stands for many clients.
@@ -86,13 +86,9 @@ func troubles() []trouble {
 
 // TestGatewayNeighbours: clients that ask as fast as they can lose no request beside trouble. What they keep of the gateway's capacity is
 // its CPU time for each of their requests alone, over that beside the trouble. Short windows are too noisy to judge that by, so it has to
-// be 80 % only with MESH_NEIGHBOURS_WINDOW=3s or the like.
+// be 80 % only with FULL=1.
 func TestGatewayNeighbours(t *testing.T) {
-	window, err := time.ParseDuration(os.Getenv("MESH_NEIGHBOURS_WINDOW"))
-	judged := err == nil
-	if !judged {
-		window = 400 * time.Millisecond
-	}
+	window := check.Size(100*time.Millisecond, 2*time.Second)
 	p := pair(t, plainApp(t), catalog.ProtocolHTTP)
 	p.serveNeighbours(t, window) // fills the pools
 	for i, trouble := range troubles() {
@@ -113,9 +109,8 @@ func TestGatewayNeighbours(t *testing.T) {
 			stop()
 			running.Wait()
 			kept := 100 * quietCost / cost
-			t.Logf("the neighbours keep %.0f %% of the gateway's capacity, and %.0f %% of %.0f requests a second", kept, 100*rate/quietRate, quietRate)
-			if judged && kept < 80 {
-				t.Error("want 80 % of the capacity")
+			if check.Full() && kept < 80 {
+				t.Errorf("the other clients keep %.0f %% of the gateway's capacity, want 80 %%; they keep %.0f %% of %.0f requests a second", kept, 100*rate/quietRate, quietRate)
 			}
 		})
 	}

@@ -5,6 +5,7 @@ package conformance_test
 import (
 	"context"
 	"crypto/tls"
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
@@ -17,6 +18,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/tests/conformance/rig"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // tool builds programs of a folder that is a module of its own, and returns where
@@ -24,7 +26,7 @@ import (
 func tool(t *testing.T, folder string, packages ...string) string {
 	t.Helper()
 	dir := t.TempDir()
-	build := exec.Command("go", append([]string{"build", "-o", dir + "/"}, packages...)...)
+	build := exec.Command("go", append([]string{"build", "-ldflags=-s -w", "-o", dir + "/"}, packages...)...)
 	build.Dir = folder
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", folder, err, out)
@@ -89,16 +91,8 @@ func (p *proxies) dialMesh(ctx context.Context) (net.Conn, error) {
 // free is a port for a program that opens it itself.
 func free(t *testing.T) (address, port string) {
 	t.Helper()
-	l, err := net.Listen("tcp4", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close() //nolint:errcheck // it is given away
-	_, port, err = net.SplitHostPort(l.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	return l.Addr().String(), port
+	port = fmt.Sprint(ports.Free(t))
+	return "127.0.0.1:" + port, port
 }
 
 // TestGRPCInterop: grpc-go's interoperability suite, client and server, through

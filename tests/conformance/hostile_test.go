@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/conformance/rig"
 )
 
@@ -156,7 +157,7 @@ func TestMeshPortRefuses(t *testing.T) { //nolint:tparallel // its rows share on
 // before it.
 func (s *stand) settle(t *testing.T) []sight {
 	t.Helper()
-	return s.fence(t, mesh).sights
+	return s.fence(t, mesh, straggle).sights
 }
 
 // TestSlowPeers holds the time that a peer may take, on both sides of the
@@ -192,9 +193,10 @@ func TestSlowPeers(t *testing.T) {
 				return
 			}
 			took, err := closedAfter(nc, row.first, row.drip)
-			if err != nil || took > row.within+3*time.Second {
-				t.Errorf("%s: closed after %s, want %s: %v", row.name, took, row.within, err)
+			if err != nil {
+				t.Errorf("%s: still open after %s, want it closed after %s: %v", row.name, took, row.within, err)
 			}
+			check.Target(t, row.name, took, row.within+3*time.Second)
 		})
 	}
 	peers.Wait()
@@ -205,7 +207,7 @@ func TestSlowPeers(t *testing.T) {
 func closedAfter(nc net.Conn, first string, drip time.Duration) (time.Duration, error) {
 	defer nc.Close() //nolint:errcheck // the other side has closed
 	began := time.Now()
-	if err := nc.SetDeadline(began.Add(30 * time.Second)); err != nil {
+	if err := nc.SetDeadline(began.Add(patience)); err != nil {
 		return 0, err
 	}
 	if _, err := io.WriteString(nc, first); err != nil {
@@ -321,7 +323,5 @@ func TestSilentCrowd(t *testing.T) {
 	if err != nil || len(got) != 1 || got[0].status != 200 {
 		t.Errorf("behind %d silent peers a good one got %+v, %v", crowd, got, err)
 	}
-	if took := time.Since(began); took > 2*time.Second {
-		t.Errorf("behind %d silent peers a good one waited %s", crowd, took)
-	}
+	check.Target(t, "a request behind silent peers", time.Since(began), 2*time.Second)
 }

@@ -9,9 +9,10 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // meshProxy is the path of the program under test, built from this tree.
@@ -30,8 +31,8 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // a leftover in the temporary folder
 	meshProxy = filepath.Join(dir, "mesh-proxy")
-	if out, err := exec.Command("go", "build", "-o", meshProxy, "../../cmd/mesh-proxy").CombinedOutput(); err != nil {
-		fmt.Fprintf(os.Stderr, "tests/conformance: go build: %v\n%s", err, out)
+	if err := programs.Install(dir, programs.MeshProxy); err != nil {
+		fmt.Fprintln(os.Stderr, "tests/conformance:", err)
 		return 1
 	}
 	return m.Run()

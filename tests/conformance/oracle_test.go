@@ -28,7 +28,7 @@ import (
 const (
 	trustDomain = "mesh.test"
 	// patience bounds every wait for what must come.
-	patience = 10 * time.Second
+	patience = time.Minute
 	// straggle bounds the wait for what may come.
 	straggle = 100 * time.Millisecond
 )
@@ -42,6 +42,7 @@ type stand struct {
 	recorder  *recorder
 	allowed   *tally
 	fences    int
+	unseen    int // allowed requests that the application had not seen at the last fence
 }
 
 // tally counts the decisions of the callee's proxy that allowed a request,
@@ -372,8 +373,12 @@ func (s *stand) try(t *testing.T, d door, raw string, half bool) outcome {
 	t.Helper()
 	var o outcome
 	o.responses, o.err = s.send(d, raw+canary, half)
-	after := s.fence(t, d)
+	late := s.unseen
+	after := s.fence(t, d, map[bool]time.Duration{false: patience, true: straggle}[half])
 	o.sights, o.allowed = after.sights, after.allowed
+	if half { // on a busy machine, a broken request from before the last fence may arrive only now
+		o.allowed += late
+	}
 	for _, problem := range s.problems(o, half) {
 		t.Error(problem)
 	}
@@ -382,7 +387,7 @@ func (s *stand) try(t *testing.T, d door, raw string, half bool) outcome {
 
 // fence sends a request of its own on another connection, and returns what the
 // application saw, and the proxy allowed, before it.
-func (s *stand) fence(t *testing.T, d door) outcome {
+func (s *stand) fence(t *testing.T, d door, wait time.Duration) outcome {
 	t.Helper()
 	var o outcome
 	var ok bool
@@ -401,8 +406,9 @@ func (s *stand) fence(t *testing.T, d door) outcome {
 	}
 	// The head of a request whose body broke may still be on its way, or have
 	// been dropped.
-	s.recorder.wait(straggle, func(all []sight) bool { return len(all) >= o.allowed+1 })
+	s.recorder.wait(wait, func(all []sight) bool { return len(all) >= o.allowed+1 })
 	o.sights = slices.DeleteFunc(s.recorder.take(), isFence)
+	s.unseen = max(o.allowed-len(o.sights), 0)
 	return o
 }
 

@@ -112,10 +112,10 @@ func newACMEMesh(t *testing.T, short time.Duration) *acmeMesh {
 	m.startPebble = func() {
 		m.pebble = m.server.Start("pebble", "env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_AUTHZREUSE=0", strings.TrimSpace(string(pebble)),
 			"-dnsserver", "127.0.0.1:8053", "-config", config)
-		m.server.answers(30*time.Second, "200", "--cacert", own, "-o", m.root, "https://127.0.0.1:15000/roots/0")
+		m.server.answers("200", "--cacert", own, "-o", m.root, "https://127.0.0.1:15000/roots/0")
 	}
 	m.startPebble()
-	m.daemon.Stop(t, 15*time.Second)
+	m.daemon.Stop(t, check.Timeout)
 	m.server.Write(fmt.Sprintf(serverConfig, m.server.Dir, m.server.Address)+fmt.Sprintf(acmeIssuerConfig, m.outside), 0o600, "server.hcl")
 	m.startServer()
 	for _, name := range []string{"gw-a", "gw-b"} {
@@ -126,7 +126,7 @@ func newACMEMesh(t *testing.T, short time.Duration) *acmeMesh {
 		m.gateways = append(m.gateways, g)
 	}
 	go m.serveDNS(m.server.Listen("127.0.0.1:8053"))
-	check.Within(t, 30*time.Second, "both hosts run the gateway", func() string {
+	check.Within(t, check.Timeout, "both hosts run the gateway", func() string {
 		if out := m.meshctl(0, "get", "instances", "-o", "name").Stdout; strings.Count(out, "\n") != 4 {
 			return "instances: " + out
 		}
@@ -214,7 +214,7 @@ func (m *acmeMesh) apply(certificates ...string) {
 // await waits until a certificate is in a state, with a text in its error.
 func (m *acmeMesh) await(name, state, cause string) (found client.GatewayCertificate) {
 	m.t.Helper()
-	check.Within(m.t, time.Minute, "certificate "+name+" is "+state, func() string {
+	check.Within(m.t, check.Timeout, "certificate "+name+" is "+state, func() string {
 		var all []client.GatewayCertificate
 		r := m.server.Run("meshctl", "--addr", m.admin(), "ingress", "certificates", "-o", "json")
 		_ = json.Unmarshal([]byte(r.Stdout), &all)
@@ -232,7 +232,7 @@ func (m *acmeMesh) await(name, state, cause string) (found client.GatewayCertifi
 func (m *acmeMesh) reach(name, roots string, more ...string) {
 	m.t.Helper()
 	for _, g := range m.gateways {
-		m.server.answers(30*time.Second, "200", append(more, "--cacert", roots, "--resolve", name+":443:"+g.Address, "https://"+name+"/")...)
+		m.server.answers("200", append(more, "--cacert", roots, "--resolve", name+":443:"+g.Address, "https://"+name+"/")...)
 	}
 }
 
@@ -273,7 +273,7 @@ func (m *acmeMesh) load(ctx context.Context, callers *sync.WaitGroup, g *member,
 			}
 			return m.server.Dial(g.Address + ":443")
 		}
-		c := &http.Client{Transport: transport, Timeout: 20 * time.Second}
+		c := &http.Client{Transport: transport, Timeout: check.Timeout}
 		if way == "HTTP/1.1" {
 			nc, err := transport.DialContext(ctx, "", "")
 			if err != nil {
@@ -285,7 +285,7 @@ func (m *acmeMesh) load(ctx context.Context, callers *sync.WaitGroup, g *member,
 		}
 		callers.Go(func() {
 			defer transport.CloseIdleConnections()
-			for pace := time.Tick(20 * time.Millisecond); ctx.Err() == nil; <-pace {
+			for pace := time.Tick(check.Size(250*time.Millisecond, 20*time.Millisecond)); ctx.Err() == nil; <-pace {
 				if err := l.call(c, name); err != nil && l.failures.Add(1) == 1 {
 					m.t.Errorf("%s, %s: %v", g.Name, way, err)
 				}
@@ -302,7 +302,7 @@ type oneConnection struct {
 }
 
 func (c oneConnection) RoundTrip(req *http.Request) (*http.Response, error) {
-	if err := errors.Join(c.conn.SetDeadline(time.Now().Add(20*time.Second)), req.Write(c.conn)); err != nil {
+	if err := errors.Join(c.conn.SetDeadline(time.Now().Add(check.Timeout)), req.Write(c.conn)); err != nil {
 		return nil, err
 	}
 	resp, err := http.ReadResponse(c.reader, req)

@@ -3,7 +3,6 @@
 package e2e_test
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,13 +18,11 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// TestACMERenewalUnderLoad goes on until the first certificate has expired. ACME_LIFETIME=1m is the full size.
+// TestACMERenewalUnderLoad runs until the first certificate has expired.
 func TestACMERenewalUnderLoad(t *testing.T) {
 	t.Parallel()
-	lifetime, err := time.ParseDuration(cmp.Or(os.Getenv("ACME_LIFETIME"), "20s"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	const lifetime = time.Minute // long enough that a busy machine renews in time
+	certificates := check.Size[int64](2, 3)
 	const name = "shop.example.test"
 	m := newACMEMesh(t, lifetime)
 	began := time.Now()
@@ -40,8 +37,8 @@ func TestACMERenewalUnderLoad(t *testing.T) {
 	defer stop()
 	loads := []*acmeLoad{m.load(ctx, &callers, m.gateways[0], name), m.load(ctx, &callers, m.gateways[1], name)}
 	m.browse(name)
-	check.Within(t, 3*lifetime, "both gateways have shown three certificates, and the first has expired", func() string {
-		if seen := min(loads[0].certificates.Load(), loads[1].certificates.Load()); seen < 3 || time.Now().Before(first.NotAfter) {
+	check.Within(t, lifetime+check.Timeout, "both gateways have presented renewed certificates, and the first has expired", func() string {
+		if seen := min(loads[0].certificates.Load(), loads[1].certificates.Load()); seen < certificates || time.Now().Before(first.NotAfter) {
 			return fmt.Sprintf("%d certificates", seen)
 		}
 		return ""
@@ -157,7 +154,7 @@ func TestACMELeaderDiesDuringAnOrder(t *testing.T) {
 			fmt.Sprintf("name = %q\nport = %d\npeer_port = %d\nretry_join = [\"%s:7401\"]\n", name, 7410+i, 7420+i, m.server.Address)
 		m.server.Start(name, "meshd", "server", "--config", m.server.Write(config, 0o600, name+".hcl"))
 	}
-	check.Within(t, time.Minute, "three servers vote", func() string {
+	check.Within(t, check.Timeout, "three servers vote", func() string {
 		if r := m.server.Run("meshctl", "--addr", m.admin(), "members", "-o", "json"); strings.Count(r.Stdout, `"voter": true`) != 3 {
 			return r.Stdout + r.Stderr
 		}
@@ -167,7 +164,7 @@ func TestACMELeaderDiesDuringAnOrder(t *testing.T) {
 	m.apply(fatal)
 	select {
 	case <-m.daemon.Done():
-	case <-time.After(time.Minute):
+	case <-time.After(check.Timeout):
 		t.Fatal("the leader has not run the hook")
 	}
 	began := time.Now()

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -43,7 +42,7 @@ func (h *host) nginx(port int, instance string) {
 	}
 	conf := h.Write(fmt.Sprintf(nginxConfig, h.Dir, "127.0.0.1", port, instance), 0o644, fmt.Sprintf("nginx-%d.conf", port))
 	h.keep(port, h.Start(fmt.Sprintf("nginx-%d", port), path, "-c", conf, "-p", h.Dir, "-e", h.Path("nginx.error.log")))
-	h.answers(5*time.Second, "200", fmt.Sprintf("http://127.0.0.1:%d/", port))
+	h.answers("200", fmt.Sprintf("http://127.0.0.1:%d/", port))
 }
 
 // keep remembers which process serves a port.
@@ -77,7 +76,7 @@ func (n *network) capture(t *testing.T, h *host) (stop func() string) {
 	}
 	done := make(chan struct{})
 	go func() { _ = cmd.Wait(); close(done) }()
-	check.Within(t, 5*time.Second, "tcpdump listens", func() string {
+	check.Within(t, check.Timeout, "tcpdump listens", func() string {
 		if info, err := os.Stat(file); err == nil && info.Size() >= 24 {
 			return ""
 		}

@@ -5,16 +5,15 @@ package e2e_test
 import (
 	"encoding/hex"
 	"fmt"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/otlptest"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 const (
@@ -27,7 +26,7 @@ service "web" {
 }
 `
 	authzPolicy = `service_policy "api" {
-  ext_authz = { service = "authz", paths = ["/admin/*"], timeout = "5s" }
+  ext_authz = { service = "authz", paths = ["/admin/*"], timeout = "10s" }
 }
 `
 	authzTrace = "0af7651916cd43dd8448eb211c80319c"
@@ -37,10 +36,9 @@ service "web" {
 func TestAuthorizer(t *testing.T) {
 	t.Parallel()
 	const url, ann = "http://127.0.0.1:9800/admin/users", "x-user: ann"
-	program := filepath.Join(t.TempDir(), "authorizer")
-	if out, err := exec.Command("go", "build", "-o", program, "./testdata/authorizer").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
-	}
+	dir := t.TempDir()
+	check.NoError(t, programs.Install(dir, "tests/e2e/testdata/authorizer"))
+	program := filepath.Join(dir, "authorizer")
 	c := newCluster(t)
 	var collector otlptest.Receiver
 	collector.Serve(t, c.server.Listen(c.server.Address+":4317"))
@@ -54,10 +52,10 @@ func TestAuthorizer(t *testing.T) {
 	authorizer := back.Start("authorizer", program, "127.0.0.1:9191")
 	back.define("authz.hcl", "service \"authz\" {\n  port = 9191\n  protocol = \"grpc\"\n}\n")
 	c.meshctl(0, "intention", "allow", "web", "api")
-	front.answers(30*time.Second, "200", url)
+	front.answers("200", url)
 	says := func(want string, args ...string) {
 		t.Helper()
-		check.Within(t, 30*time.Second, strings.Join(args, " ")+" says "+want, func() string {
+		check.Within(t, check.Timeout, strings.Join(args, " ")+" says "+want, func() string {
 			if r := c.server.Run("meshctl", append([]string{"--addr", c.admin()}, args...)...); !strings.Contains(r.Stdout+r.Stderr, want) {
 				return r.Stdout + r.Stderr
 			}
@@ -78,14 +76,14 @@ func TestAuthorizer(t *testing.T) {
 	says("no intention allows api to call authz", "explain", "web", "api", "GET", "/admin/users")
 	says("service api can't ask its authorizer authz", "check", "--all")
 	c.meshctl(0, "intention", "allow", "api", "authz")
-	front.answers(30*time.Second, "200", "-H", ann, url)
+	front.answers("200", "-H", ann, url)
 	says("ALLOWED, if the authorizer agrees", "explain", "web", "api", "GET", "/admin/users")
 	says("DENIED by the service's authorizer", "explain", "id:"+gets("403 authz-denied", url))
 	gets("403 authz-denied", "http://127.0.0.1:9800/%61dmin;x/users")
 	gets("200", "http://127.0.0.1:9800/public")
 
 	gets("200", "-H", ann, "-H", "traceparent: 00-"+authzTrace+"-b7ad6b7169203331-01", url)
-	check.Within(t, 40*time.Second, "the trace has the authorizer's time", func() string {
+	check.Within(t, check.Timeout, "the trace has the authorizer's time", func() string {
 		for _, s := range collector.Spans() {
 			took, _ := strconv.Atoi(s.Values["mesh.authz.duration_us"])
 			if hex.EncodeToString(s.GetTraceId()) == authzTrace && s.Values["mesh.authz.result"] == "allowed" && took > 0 {
@@ -103,7 +101,7 @@ func TestAuthorizer(t *testing.T) {
 	}
 	gets("200", "http://127.0.0.1:9800/public")
 	back.Start("authorizer", program, "127.0.0.1:9191")
-	front.answers(60*time.Second, "200", "-H", ann, url)
+	front.answers("200", "-H", ann, url)
 	c.meshctl(0, "delete", "service_policy", "api")
-	front.answers(30*time.Second, "200", url)
+	front.answers("200", url)
 }

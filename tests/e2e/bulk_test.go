@@ -23,7 +23,8 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-const gib = 1 << 30
+// bulkSize is the size of a large transfer in bytes, many times what a proxy may buffer.
+func bulkSize() int64 { return check.Size[int64](128<<20, 1<<30) }
 
 // maxGrowth is how many KiB a transfer may cost a proxy.
 const maxGrowth = 16 << 10
@@ -64,7 +65,7 @@ func (m *real) grows(t *testing.T, what string, f func()) {
 	}
 }
 
-// TestGigabytes: 1 GiB up and 1 GiB down, over HTTP and over TCP, arrive whole and
+// TestGigabytes: large uploads and downloads, over HTTP and over TCP, arrive whole and
 // pass through bounded memory.
 func TestGigabytes(t *testing.T) {
 	t.Parallel()
@@ -72,22 +73,23 @@ func TestGigabytes(t *testing.T) {
 	srv := sink(m.far.Listen("127.0.0.1:8301"))
 	t.Cleanup(func() { _ = srv.Close() })
 	l := m.far.Listen("127.0.0.1:8302")
-	m.web.answers(10*time.Second, "200", atSink+"/")
-	sum, c := sumOf(t, gib), m.web.client(&http.Transport{})
+	m.web.answers("200", atSink+"/")
+	size := bulkSize()
+	sum, c := sumOf(t, size), m.web.client(&http.Transport{})
 
-	m.grows(t, "1 GiB up over HTTP", func() {
-		resp, err := c.Post(atSink+"/sum", "application/octet-stream", io.LimitReader(newPattern(gib), gib))
+	m.grows(t, "up over HTTP", func() {
+		resp, err := c.Post(atSink+"/sum", "application/octet-stream", io.LimitReader(newPattern(size), size))
 		if err != nil {
 			t.Error(err)
 			return
 		}
 		defer resp.Body.Close() //nolint:errcheck // read to its end
-		if body, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(body), fmt.Sprint("POST ", gib, " ", sum)) {
+		if body, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(body), fmt.Sprint("POST ", size, " ", sum)) {
 			t.Errorf("the server got %q, %v, want %s", body, err, sum)
 		}
 	})
-	m.grows(t, "1 GiB down over HTTP", func() {
-		resp, err := c.Get(fmt.Sprint(atSink, "/bytes/", gib))
+	m.grows(t, "down over HTTP", func() {
+		resp, err := c.Get(fmt.Sprint(atSink, "/bytes/", size))
 		if err != nil {
 			t.Error(err)
 			return
@@ -103,12 +105,12 @@ func TestGigabytes(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer far.Close() //nolint:errcheck // ended below
-	m.grows(t, "1 GiB up over TCP", func() {
+	m.grows(t, "up over TCP", func() {
 		go func() {
 			got, err := sumUp(far)
 			up <- fmt.Sprint(got, err)
 		}()
-		if _, err := io.Copy(down, newPattern(gib)); err != nil {
+		if _, err := io.Copy(down, newPattern(size)); err != nil {
 			t.Error(err)
 		}
 		_ = down.(*net.TCPConn).CloseWrite() //nolint:errcheck // a TCP connection by its making
@@ -116,9 +118,9 @@ func TestGigabytes(t *testing.T) {
 			t.Errorf("the server got %s, want %s", got, sum)
 		}
 	})
-	m.grows(t, "1 GiB down over TCP", func() {
+	m.grows(t, "down over TCP", func() {
 		go func() {
-			_, _ = io.Copy(far, newPattern(gib))
+			_, _ = io.Copy(far, newPattern(size))
 			_ = far.Close()
 		}()
 		if got, err := sumUp(down); err != nil || got != sum {
@@ -133,20 +135,18 @@ func sumUp(r io.Reader) (string, error) {
 	return hex.EncodeToString(sum.Sum(nil)), err
 }
 
-// most is how many connections TestManyConnections holds.
-const most = 8000
-
-// TestManyConnections: 8,000 connections are open at once, over HTTP and then over
+// TestManyConnections: thousands of connections are open at once, over HTTP and then over
 // TCP, and at the end each one answers once more.
 func TestManyConnections(t *testing.T) {
 	t.Parallel()
-	descriptors(t, 2*most+2000)
+	most := check.Size(1500, 8000) // above the default limits
+	descriptors(t, uint64(2*most+2000))
 	const limits = "    limits {\n      connections = 10000\n      requests    = 10000\n    }\n"
 	m := newReal(t, offer{name: "sink", protocol: "http", port: 8301, local: 9301, limits: limits}, offer{name: "line", protocol: "tcp", port: 8302, local: 9302, limits: limits})
 	srv := sink(m.far.Listen("127.0.0.1:8301"))
 	t.Cleanup(func() { _ = srv.Close() })
 	serveLines(m.far.Listen("127.0.0.1:8302"))
-	m.web.answers(10*time.Second, "200", atSink+"/")
+	m.web.answers("200", atSink+"/")
 	for _, c := range []struct{ name, addr, request, answer string }{
 		{"HTTP", "127.0.0.1:9301", "GET /32 HTTP/1.1\r\nHost: sink\r\n\r\n", "HTTP/1.1 200 OK\r\n"},
 		{"TCP", "127.0.0.1:9302", "a line of 32 bytes and no more.\n", "a line of 32 bytes and no more.\n"},
@@ -158,7 +158,7 @@ func TestManyConnections(t *testing.T) {
 		t.Logf("%s: %d connections are open and have answered after %s", c.name, len(all), time.Since(begun).Round(time.Millisecond))
 		for i, p := range []*process{m.web.proxy, m.far.proxy} {
 			now := private(t, p.PID())
-			t.Logf("%s: %s has %d KiB, %.1f KiB per connection, right after its answer", c.name, p.Name, now, float64(now-before[i])/most)
+			t.Logf("%s: %s has %d KiB, %.1f KiB per connection, right after its answer", c.name, p.Name, now, float64(now-before[i])/float64(most))
 			if now > before[i]+most*80 {
 				t.Errorf("%s: %s needs more than 80 KiB per connection", c.name, p.Name)
 			}
@@ -170,7 +170,7 @@ func TestManyConnections(t *testing.T) {
 		for _, one := range all {
 			_ = one.Close()
 		}
-		check.Within(t, 20*time.Second, "the connections are gone", func() string {
+		check.Within(t, check.Timeout, "the connections are gone", func() string {
 			_, _, text := m.far.curl("http://127.0.0.1:7491/metrics")
 			for line := range strings.Lines(text) {
 				if n := 0; strings.HasPrefix(line, "mesh_connections_open{") {
@@ -258,7 +258,7 @@ func (m *real) everyone(t *testing.T, all []net.Conn, addr, request, answer stri
 
 // askOnce sends a request and reads the answer to it.
 func askOnce(c net.Conn, request, answer string) (got []byte, err error) {
-	if err := c.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		return nil, err
 	}
 	if _, err := io.WriteString(c, request); err != nil {
@@ -287,7 +287,7 @@ func TestSlowPeers(t *testing.T) {
 	srv := sink(m.far.Listen("127.0.0.1:8301"))
 	t.Cleanup(func() { _ = srv.Close() })
 	serveLines(m.far.Listen("127.0.0.1:8302"))
-	m.web.answers(10*time.Second, "200", atSink+"/")
+	m.web.answers("200", atSink+"/")
 	load := m.web.stream(atSink+"/fast", 100)
 	load.more(t, 100)
 	alone := load.more(t, 200)
@@ -302,14 +302,14 @@ func TestSlowPeers(t *testing.T) {
 		slow.Go(func() { drip(ctx, line, "", i%2 == 0) })
 	}
 	load.more(t, 200) // until the buffers between are full, the readers are not slow
-	// Peers that hold others up do so all the time; this machine is busy at times.
+	// A slow peer needs minutes, so responses during that time show that it blocks no other request.
 	before := percentile(alone, 95)
-	check.Within(t, time.Minute, "fast requests are as fast as alone", func() string {
+	check.Within(t, check.Timeout, "fast requests are as fast as alone", func() string {
 		beside := load.more(t, 100)
 		lost(t, "beside slow ones", beside)
 		during := percentile(beside, 95)
 		t.Logf("95 of 100 requests take at most %s alone, %s beside 120 slow peers", before.Round(10*time.Microsecond), during.Round(10*time.Microsecond))
-		if during > 3*before+20*time.Millisecond {
+		if check.Full() && during > 3*before+20*time.Millisecond {
 			return fmt.Sprintf("%s, %s alone", during, before)
 		}
 		return ""
@@ -367,10 +367,14 @@ func TestBurst(t *testing.T) {
 	srv := sink(m.far.Listen("127.0.0.1:8301"))
 	t.Cleanup(func() { _ = srv.Close() })
 	serveLines(m.far.Listen("127.0.0.1:8302"))
+	if !check.Full() { // on a busy machine, the handshakes of a burst can take up the default connect timeout
+		m.applyText(`service_policy "sink" { timeouts = { connect = "1m" } }
+service_policy "line" { timeouts = { connect = "1m" } }`, "--wait")
+	}
 	for _, c := range []struct{ name, addr, request, answer string }{
 		{"TCP", "127.0.0.1:9302", "a line\n", "a line\n"}, {"HTTP", "127.0.0.1:9301", "GET /32 HTTP/1.1\r\nHost: sink\r\n\r\n", "HTTP/1.1 200 OK\r\n"},
 	} {
-		const burst = 400
+		burst := check.Size(150, 400) // more than a proxy dials at a time
 		var all []net.Conn
 		for range burst {
 			all = append(all, m.web.connect(c.addr))

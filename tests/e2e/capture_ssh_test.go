@@ -76,7 +76,7 @@ func newCaptureVM(c *cluster, name string) *captureVM {
 func (vm *captureVM) ssh(command string) *exec.Cmd {
 	return vm.from.Command(context.Background(), "ssh", "-F", "/dev/null", "-i", "door/key", "-p", "2222", "-o", "BatchMode=yes", "-o", "LogLevel=ERROR",
 		"-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null", "-o", "KexAlgorithms=curve25519-sha256", "-o", "IdentityAgent=none",
-		"-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5", "root@"+vm.Address, command)
+		"-o", "ConnectTimeout=60", "-o", "ServerAliveInterval=20", "root@"+vm.Address, command)
 }
 
 func (vm *captureVM) login(command string) string {
@@ -109,8 +109,8 @@ func (vm *captureVM) keepLoggingIn() (stop func()) {
 			}
 		})
 	}
-	repeat("ssh logins", 250*time.Millisecond, func() string { return vm.login("echo here") })
-	repeat("lines in one ssh session", 10*time.Millisecond, func() string {
+	repeat("ssh logins", check.Size(time.Second, 250*time.Millisecond), func() string { return vm.login("echo here") })
+	repeat("lines in one ssh session", check.Size(100*time.Millisecond, 10*time.Millisecond), func() string {
 		_, _ = fmt.Fprintln(keys, "here") // reading fails, too
 		return fmt.Sprint(screen.ReadString('\n'))
 	})
@@ -140,7 +140,7 @@ func (vm *captureVM) captures() {
 
 func (vm *captureVM) isAs(before string) {
 	vm.T.Helper()
-	check.Within(vm.T, capturePatience, "the host is as before:\n"+before, func() string {
+	check.Within(vm.T, check.Timeout, "the host is as before:\n"+before, func() string {
 		if after := vm.Must(captureState); after != before {
 			return after
 		}
@@ -149,7 +149,7 @@ func (vm *captureVM) isAs(before string) {
 }
 
 // TestCaptureKeepsSSH: nothing that happens to capture locks an operator out, and off leaves
-// nothing behind. CAPTURE_KILLS=100 CAPTURE_FIREWALLS=1 is the long form.
+// nothing behind. With FULL=1, it also runs next to ufw and firewalld.
 func TestCaptureKeepsSSH(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -163,9 +163,9 @@ func TestCaptureKeepsSSH(t *testing.T) {
 	vm.says("meshctl capture on", "capture needs CAP_NET_ADMIN")
 	vm.Must(captureGrant + " && systemctl restart meshd-agent")
 
-	vm.says("meshctl capture on --confirm 3s && systemctl kill --signal STOP meshd-agent", "port 2222 of door is not protected: it is excluded (sshd)")
+	vm.says("meshctl capture on --confirm 15s && systemctl kill --signal STOP meshd-agent", "port 2222 of door is not protected: it is excluded (sshd)")
 	captureHas(t, vm.fromAfar(), "refused")
-	t.Logf("with the agent stopped, a trial of 3 s ends after %s", captureSays(t, "api sees <>", vm.fromAfar))
+	t.Logf("with the agent stopped, a trial of 15 s ends after %s", captureSays(t, "api sees <>", vm.fromAfar))
 	vm.Must("systemctl kill --signal KILL meshd-agent")
 	vm.says("meshctl capture confirm", "has undone itself")
 	vm.isAs(before)
@@ -173,7 +173,7 @@ func TestCaptureKeepsSSH(t *testing.T) {
 	vm.says("meshctl capture on", "undoes itself in")
 	vm.captures()
 	captureHas(t, vm.login("meshctl capture confirm"), "capture is on SERVICE")
-	vm.killAtRandom(countFromEnv(t, "CAPTURE_KILLS", "6"))
+	vm.killAtRandom(check.Size(6, 100))
 	vm.Must(`for p in meshd mesh-proxy; do cp /mnt/$p /mnt/new && mv /mnt/new /mnt/$p; done; systemctl reload mesh-proxy && systemctl restart meshd-agent`) // as an upgrade does
 	vm.captures()
 
@@ -192,7 +192,7 @@ systemctl stop nftables network-pre.target && systemctl daemon-reload && systemc
 	fresh.Must("meshctl capture off")
 	fresh.isAs(before)
 	t.Log("after off, the ruleset, ip rules, routes and sysctls are those from before")
-	if os.Getenv("CAPTURE_FIREWALLS") != "" {
+	if check.Full() {
 		fresh.hangUp() // a firewall drops new connections while it reloads
 		fresh.firewalls()
 	}

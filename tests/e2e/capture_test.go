@@ -27,9 +27,8 @@ import (
 const (
 	captureWeb, captureCron, captureStranger = 61001, 61002, 61003
 
-	capturePatience = 30 * time.Second
-	captureURL      = "http://api.virtual.mesh/"
-	captureCallers  = `
+	captureURL     = "http://api.virtual.mesh/"
+	captureCallers = `
 service "web" {
   workload { user = "61001" }
 }
@@ -83,7 +82,7 @@ func captureServe(h *host, address, name string) {
 
 func captureSays(t *testing.T, want string, get func() string) time.Duration {
 	t.Helper()
-	return check.Within(t, capturePatience, "want "+want, func() string {
+	return check.Within(t, check.Timeout, "want "+want, func() string {
 		if got := get(); !strings.Contains(got, want) {
 			return "got " + got
 		}
@@ -117,7 +116,7 @@ func (r *captureRig) status() string { return r.ctl("capture", "status") }
 // as runs a program as a user, with the agent as its resolver.
 func (r *captureRig) as(user int, args ...string) string {
 	out := r.near.Run("unshare", append([]string{"--mount", "sh", "-ec", `mount --bind resolv.conf /etc/resolv.conf; cd /; exec env -i PATH=/usr/bin:/bin "$@"`, "sh"},
-		asUser(r.t, strconv.Itoa(user), args...)...)...)
+		asUser(strconv.Itoa(user), args...)...)...)
 	return out.Stdout + out.Stderr
 }
 
@@ -134,7 +133,7 @@ func (r *captureRig) within(user int, f func()) {
 }
 
 func (r *captureRig) dial(user int, address string) (c net.Conn, err error) {
-	r.within(user, func() { c, err = net.DialTimeout("tcp", address, 5*time.Second) })
+	r.within(user, func() { c, err = net.DialTimeout("tcp", address, 30*time.Second) })
 	if err == nil {
 		r.t.Cleanup(func() { _ = c.Close() })
 	}
@@ -198,7 +197,7 @@ func TestCaptureApplications(t *testing.T) {
 setpriv --reuid postgres "$4/initdb" --no-sync --auth=trust --locale=C -D "$3"`, "sh", r.public, r.far.Write(captureJava, 0o644, "Call.java"), data, postgres); out.Code != 0 {
 		t.Fatal(out)
 	}
-	r.far.serve(5432, "setpriv", asUser(t, "postgres", postgres+"/postgres", "-D", data, "-c", "unix_socket_directories=")[1:]...)
+	r.far.serve(5432, "setpriv", asUser("postgres", postgres+"/postgres", "-D", data, "-c", "unix_socket_directories=")[1:]...)
 	captureSays(t, "db,default:tcp,1,1", func() string { return r.meshctl(0, "services", "-o", "csv").Stdout })
 	captureHas(t, r.ctl("capture", "on", "--confirm", "0s"), "capture is on", "web user 61001 captured", "cron user 61002 captured", "exit 0")
 	r.virtual("db")
@@ -262,7 +261,7 @@ func (r *captureRig) compareCPU() {
 		}
 		return time.Duration(client.Nano() + proxy.Nano())
 	}
-	n, virtual := countFromEnv(r.t, "CAPTURE_CONNECTIONS", "200"), r.virtual("api")
+	n, virtual := check.Size(5, 1000), r.virtual("api")
 	measure := func(address string) (each time.Duration) {
 		r.within(captureWeb, func() {
 			before := spent()
@@ -288,7 +287,7 @@ func captureRequest(c net.Conn, err error) string {
 		return err.Error()
 	}
 	defer c.Close() //nolint:errcheck // it is read to its end
-	_ = c.SetDeadline(time.Now().Add(capturePatience))
+	_ = c.SetDeadline(time.Now().Add(check.Timeout))
 	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: api\r\nConnection: close\r\n\r\n") // reading fails, too
 	answer, err := io.ReadAll(c)
 	return fmt.Sprint(string(answer), err)
@@ -333,7 +332,7 @@ func TestCaptureRules(t *testing.T) {
 	open := r.connect(r.virtual("echo"))
 	exchange(t, open, "captured")
 	captureHas(t, r.ctl("capture", "off"), "capture is off", "exit 0")
-	_ = open.SetDeadline(time.Now().Add(capturePatience))
+	_ = open.SetDeadline(time.Now().Add(check.Timeout))
 	if _, err := open.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 		t.Errorf("a captured connection after off: %v, want a reset", err)
 	}
@@ -414,7 +413,7 @@ func (r *captureRig) protection() {
 	captureSays(t, "shop sees <web>", r.get(captureWeb, "-6", "shop.virtual.mesh:9000"))
 	captureHas(t, r.status(), "port 9000/tcp protected 9")
 
-	r.defineShop(fmt.Sprintf("permissive = %q", time.Now().Add(4*time.Second).In(time.FixedZone("", -7*3600)).Format(time.RFC3339)))
+	r.defineShop(fmt.Sprintf("permissive = %q", time.Now().Add(15*time.Second).In(time.FixedZone("", -7*3600)).Format(time.RFC3339)))
 	captureSays(t, "shop sees <>", fromAfar)
 	r.near.agent.Kill(syscall.SIGSTOP) // the kernel ends it alone
 	captureSays(t, "refused", fromAfar)
@@ -440,9 +439,7 @@ func (r *captureRig) flush() {
 		took := captureSays(t, "whole", func() string {
 			return r.near.Run("sh", "-c", "nft list chain inet meshd streams | grep redirect && ip route get 240.0.0.1 && echo whole").Stdout
 		})
-		if t.Logf("%s: repaired in %s", damage, took); took > time.Second {
-			t.Error("want at most 1 s")
-		}
+		check.Target(t, "the repair after "+damage, took, time.Second)
 		exchange(t, open, "after")
 	}
 	r.near.agent.Kill(syscall.SIGKILL)

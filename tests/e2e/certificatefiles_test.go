@@ -5,7 +5,6 @@ package e2e_test
 import (
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
@@ -89,7 +88,7 @@ func TestCertificateFiles(t *testing.T) {
 	vm.Share(t, bin+"/meshd", bin+"/meshctl", bin+"/mesh-proxy", "../../cmd/meshd/systemd", "../../cmd/mesh-proxy/systemd")
 	await := func(script string) {
 		t.Helper()
-		check.Within(t, time.Minute, script, func() string {
+		check.Within(t, check.Timeout, script, func() string {
 			if out, err := vm.Try(script); err != nil {
 				return out + " " + err.Error()
 			}

@@ -66,7 +66,7 @@ func (c *cluster) startServer() {
 	c.t.Helper()
 	c.daemon = c.server.Start("server", "meshd", "server", "--config", c.config)
 	c.server.keepMetrics(c.daemon, "--unix-socket", c.server.Path("server.sock"), "http://server/v1/metrics")
-	check.Within(c.t, 15*time.Second, "the server answers", func() string {
+	check.Within(c.t, check.Timeout, "the server answers", func() string {
 		if r := c.server.Run("meshctl", "--addr", c.admin(), "get", "nodes"); r.Code != 0 {
 			return r.Stderr + tail(c.daemon.Log, 5)
 		}
@@ -164,7 +164,7 @@ func (m *member) define(file, content string) { m.Write(content, 0o644, "service
 func (h *host) curl(args ...string) (status string, headers map[string]string, body string) {
 	h.T.Helper()
 	head := h.Path("curl.head")
-	r := h.Run("curl", append([]string{"--silent", "--show-error", "--max-time", "10", "--path-as-is", "-D", head}, args...)...)
+	r := h.Run("curl", append([]string{"--silent", "--show-error", "--max-time", "60", "--path-as-is", "-D", head}, args...)...)
 	if r.Code != 0 {
 		return fmt.Sprintf("curl exit %d: %s", r.Code, strings.TrimSpace(r.Stderr)), nil, ""
 	}
@@ -185,10 +185,10 @@ func (h *host) curl(args ...string) (status string, headers map[string]string, b
 }
 
 // answers waits until a URL gives a status from the host.
-func (h *host) answers(limit time.Duration, want string, args ...string) time.Duration {
+func (h *host) answers(want string, args ...string) time.Duration {
 	h.T.Helper()
-	return check.Within(h.T, limit, fmt.Sprintf("curl %v gives %s", args, want), func() string {
-		if status, headers, _ := h.curl(args...); status != want {
+	return check.Within(h.T, check.Timeout, fmt.Sprintf("curl %v gives %s", args, want), func() string {
+		if status, headers, _ := h.curl(append([]string{"--max-time", "10"}, args...)...); status != want {
 			return fmt.Sprintf("%s (mesh-error %q)", status, headers["mesh-error"])
 		}
 		return ""

@@ -5,7 +5,6 @@ package e2e_test
 import (
 	"os"
 	"strings"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -18,7 +17,7 @@ func (c *credentialCell) rotateKey() (old, id string) {
 	c.run("FILE", file)
 	c.server.Write(keys+readFile(c.t, file), 0o600, "cluster.key")
 	_ = os.Remove(file)
-	check.Within(c.t, time.Minute, "the server has read the new key", func() string {
+	check.Within(c.t, check.Timeout, "the server has read the new key", func() string {
 		if out := c.meshctl(0, "operator", "key", "status").Stdout; !strings.Contains(out, " new ") {
 			return "it shows " + out
 		}
@@ -61,14 +60,14 @@ func clusterKeyRow() credentialRow {
 			leaf := c.serial("/svc/web") // signing its successor needs the CA's key, which was re-encrypted
 			c.meshctl(0, "ca", "revoke", "leaf", leaf)
 			c.serial("/svc/web")
-			c.web.answers(time.Minute, "200", "http://127.0.0.1:9191/hello")
+			c.web.answers("200", "http://127.0.0.1:9191/hello")
 		},
 	}
 }
 
 func auditKeyRow() credentialRow {
 	signs := func(c *credentialCell, id string) {
-		check.Within(c.t, time.Minute, "the log continues under key "+id, func() string {
+		check.Within(c.t, check.Timeout, "the log continues under key "+id, func() string {
 			if out := c.meshctl(0, "operator", "key", "status").Stdout; strings.Count(out, id) < 3 {
 				return "it shows " + out
 			}

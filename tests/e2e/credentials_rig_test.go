@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/server/oidc/oidctest"
 	"github.com/meshd/meshd/tests/check"
@@ -108,7 +107,7 @@ func newCredentialMesh(t *testing.T) *credentialMesh {
 	}
 	t.Cleanup(m.provider.Close)
 	t.Cleanup(func() { _ = os.RemoveAll(c.server.Path("person")) }) // it has the token of a login
-	c.daemon.Stop(t, 30*time.Second)
+	c.daemon.Stop(t, check.Timeout)
 	o := m.provider.Config
 	c.server.Write(readFile(t, c.config)+fmt.Sprintf("oidc {\nissuer = %q\nclient_id = %q\nclient_secret_file = %q\ntls_ca_file = %q\n}\n",
 		o.Issuer, o.ClientID, o.ClientSecretFile, o.TLSCAFile), 0o600, "server.hcl")
@@ -142,7 +141,7 @@ func (c *credentialCell) login(args ...string) (accessor, secret string) {
 		args = []string{"login", c.server.Address, "--oidc", "--ca-cert", "roots.pem"}
 	}
 	p := c.server.Start("login-"+strings.Fields(c.name)[1]+fmt.Sprint(c.used), "env", c.asPerson(args...)...)
-	check.Within(c.t, time.Minute, "the login ends", func() string {
+	check.Within(c.t, check.Timeout, "the login ends", func() string {
 		if !p.Running() {
 			return ""
 		}
@@ -160,7 +159,7 @@ func (c *credentialCell) joins(h *member, token string, want bool) {
 	c.t.Helper()
 	h.Write(token, 0o600, "join.token")
 	h.startAgent()
-	check.Within(c.t, time.Minute, c.name+": the servers decide on "+h.Name, func() string {
+	check.Within(c.t, check.Timeout, c.name+": the servers decide on "+h.Name, func() string {
 		if log := tail(h.agent.Log, 5); want && fileExists(h.Path("join.token")) || !want && (h.agent.Running() || !strings.Contains(log, "revoked")) {
 			return "the agent says: " + log
 		}
@@ -180,7 +179,7 @@ func (c *credentialCell) pairs(token string, want bool) {
 func (c *credentialCell) serial(suffix string) (serial string) {
 	c.t.Helper()
 	valid := regexp.MustCompile(`(?m)^(\w+) +vm-a +\S+` + suffix + ` .* -$`)
-	check.Within(c.t, time.Minute, c.name+": vm-a has a certificate for "+suffix, func() string {
+	check.Within(c.t, check.Timeout, c.name+": vm-a has a certificate for "+suffix, func() string {
 		out := c.meshctl(0, "ca", "leaves", "--node", "vm-a").Stdout
 		if found := valid.FindStringSubmatch(out); found != nil {
 			serial = found[1]
@@ -194,7 +193,7 @@ func (c *credentialCell) serial(suffix string) (serial string) {
 // cuts checks that revoke closes a connection that web has open.
 func (c *credentialCell) cuts(revoke func()) {
 	c.t.Helper()
-	c.web.answers(time.Minute, "200", "http://127.0.0.1:9191/hello")
+	c.web.answers("200", "http://127.0.0.1:9191/hello")
 	session := c.web.connect("127.0.0.1:9192")
 	exchange(c.t, session, "before")
 	revoke()

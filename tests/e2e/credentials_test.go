@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/server/oidc/oidctest"
 	"github.com/meshd/meshd/tests/check"
@@ -103,7 +102,7 @@ func nodeCertificateRow() credentialRow {
 		if c.serial(node) == old {
 			c.t.Errorf("%s: certificate %s is valid again", c.name, old)
 		}
-		c.web.answers(time.Minute, "200", "http://127.0.0.1:9191/hello")
+		c.web.answers("200", "http://127.0.0.1:9191/hello")
 	}
 	return credentialRow{
 		list: func(c *credentialCell) { c.match(c.run("NODE", "vm-a"), `^\w+ +vm-a +spiffe://\S+`+node) },
@@ -111,7 +110,7 @@ func nodeCertificateRow() credentialRow {
 			old := c.serial(node)
 			c.web.Write(c.meshctl(0, "token", "join", "--node", "vm-a", "--replace").Stdout, 0o600, "join.token") // lies on the stolen disk
 			c.cuts(func() { c.run("NODE", "vm-a") })
-			check.Within(c.t, time.Minute, "the agent's older token is refused", func() string {
+			check.Within(c.t, check.Timeout, "the agent's older token is refused", func() string {
 				if log := readFile(c.t, c.web.agent.Log); !strings.Contains(log, "the join token is not known here") {
 					return "it says: " + tail(c.web.agent.Log, 5)
 				}
@@ -143,7 +142,7 @@ func leafRow() credentialRow {
 			if c.run("SERIAL", old); c.serial(web) == old {
 				c.t.Errorf("%s: certificate %s is still valid", c.name, old)
 			}
-			c.web.answers(time.Minute, "200", "http://127.0.0.1:9191/hello")
+			c.web.answers("200", "http://127.0.0.1:9191/hello")
 		},
 	}
 }

@@ -29,30 +29,30 @@ func TestDevDemo(t *testing.T) {
 		t.Fatal(err)
 	}
 	dev := h.Start("dev", "nsenter", within("env", "TMPDIR="+temp, filepath.Join(bin, "meshd"), "dev", "--demo")...)
-	saw := func(limit time.Duration, text string) {
+	saw := func(text string) {
 		t.Helper()
-		check.Within(t, limit, "the demo says "+text, func() string {
+		check.Within(t, check.Timeout, "the demo says "+text, func() string {
 			if said := readFile(t, dev.Log); !strings.Contains(said, text) {
 				return "so far: " + tail(dev.Log, 10)
 			}
 			return ""
 		})
 	}
-	saw(30*time.Second, "GET /hello  403  mesh-error: denied")
-	saw(15*time.Second, "$ meshctl intention allow web api")
-	saw(5*time.Second, "GET /hello  200  api was called by By=spiffe://dev.mesh/ns/default/svc/api;URI=spiffe://dev.mesh/ns/default/svc/web")
+	saw("GET /hello  403  mesh-error: denied")
+	saw("$ meshctl intention allow web api")
+	saw("GET /hello  200  api was called by By=spiffe://dev.mesh/ns/default/svc/api;URI=spiffe://dev.mesh/ns/default/svc/web")
 	link := regexp.MustCompile(`(http://\S+)/ui/#key=(\w+)`).FindStringSubmatch(readFile(t, dev.Log))
 	if link == nil {
 		t.Fatal("it has printed no link to the web UI")
 	}
-	h.answers(5*time.Second, "200", link[1]+"/ui/")
-	h.answers(5*time.Second, "200", "--oauth2-bearer", link[2], link[1]+"/v1/services")
+	h.answers("200", link[1]+"/ui/")
+	h.answers("200", "--oauth2-bearer", link[2], link[1]+"/v1/services")
 	// meshctl finds it with no setting.
 	if r := h.Run("nsenter", within(filepath.Join(bin, "meshctl"), "intention", "deny", "web", "api", "--replace", "--wait")...); r.Code != 0 {
 		t.Errorf("meshctl without settings: %d %s%s", r.Code, r.Stdout, r.Stderr)
 	}
 	before := strings.Count(readFile(t, dev.Log), "403")
-	check.Within(t, 5*time.Second, "the demo is denied again", func() string {
+	check.Within(t, check.Timeout, "the demo is denied again", func() string {
 		if strings.Count(readFile(t, dev.Log), "403") > before-1 && strings.Contains(tail(dev.Log, 1), "403") {
 			return ""
 		}
@@ -69,8 +69,8 @@ func TestDevDemo(t *testing.T) {
 	dev.Kill(syscall.SIGINT)
 	select {
 	case <-dev.Done():
-	case <-time.After(10 * time.Second):
-		t.Fatalf("meshd dev has not ended 10 s after SIGINT:\n%s", tail(dev.Log, 20))
+	case <-time.After(check.Timeout):
+		t.Fatalf("meshd dev still runs after SIGINT:\n%s", tail(dev.Log, 20))
 	}
 	if dev.Err() != nil {
 		t.Errorf("meshd dev: %v", dev.Err())

@@ -3,7 +3,6 @@
 package e2e_test
 
 import (
-	"cmp"
 	"fmt"
 	"math"
 	"net"
@@ -28,7 +27,7 @@ func (h *host) dnsAsk(name string, kind uint16) string {
 	var m *dns.Msg
 	var err error
 	h.Inside(func() {
-		m, _, err = (&dns.Client{Timeout: 5 * time.Second}).Exchange(new(dns.Msg).SetQuestion(name+".", kind), "127.0.0.1:7453")
+		m, _, err = (&dns.Client{Timeout: 15 * time.Second}).Exchange(new(dns.Msg).SetQuestion(name+".", kind), "127.0.0.1:7453")
 	})
 	if err != nil {
 		return err.Error()
@@ -46,7 +45,7 @@ func (h *host) dnsAsk(name string, kind uint16) string {
 
 func (h *host) dnsBecomes(name, want string) {
 	h.T.Helper()
-	check.Within(h.T, 20*time.Second, name+" is "+want, func() string {
+	check.Within(h.T, check.Timeout, name+" is "+want, func() string {
 		if got := h.dnsAsk(name, dns.TypeA); got != want {
 			return got
 		}
@@ -57,7 +56,7 @@ func (h *host) dnsBecomes(name, want string) {
 // dnsVirtual waits until a service has an address in a range.
 func (h *host) dnsVirtual(service, in string) (address string) {
 	h.T.Helper()
-	check.Within(h.T, 20*time.Second, service+" has an address in "+in, func() string {
+	check.Within(h.T, check.Timeout, service+" has an address in "+in, func() string {
 		address = h.dnsAsk(service+".virtual.mesh", dns.TypeA)
 		if a, _ := netip.ParseAddr(address); !netip.MustParsePrefix(in).Contains(a) {
 			return address
@@ -96,7 +95,7 @@ func TestDNS(t *testing.T) {
 	a.startProxy()
 	app := b.Listen("127.0.0.1:8080")
 	b.define("all.hcl", "service \"api\" { port = 8080 }\nservice \"db\" { port = 8080 }")
-	check.Within(t, 20*time.Second, "the taken port is named", func() string {
+	check.Within(t, check.Timeout, "the taken port is named", func() string {
 		if log := tail(a.agent.Log, 50); !strings.Contains(log, "the host gets no DNS at 127.0.0.1:7453") {
 			return "log: " + log
 		}
@@ -127,7 +126,7 @@ func TestDNS(t *testing.T) {
 	a.dnsBecomes("late.virtual.mesh", late)
 
 	c.daemon.Kill(syscall.SIGKILL)
-	a.agent.Stop(t, 20*time.Second)
+	a.agent.Stop(t, check.Timeout)
 	a.startAgent()
 	a.dnsBecomes("api.virtual.mesh", api)
 	for name, want := range map[string]string{
@@ -162,17 +161,17 @@ func dnsNewRange(c *cluster, a *member) {
 		captureSays(t, "240.0.0.0/4", func() string { return a.Run("nft", "list", "ruleset").Stdout })
 	}
 	keeps()
-	a.agent.Stop(t, 20*time.Second)
+	a.agent.Stop(t, check.Timeout)
 	a.startAgent()
 	keeps()
 	machines.IP(t, "-n", a.Namespace, "route", "del", "198.18.7.0/24")
 	a.dnsVirtual("api", "198.18.0.0/15")
 }
 
-// TestDNSManyServices prints what they cost a real agent, beside what the machine needs for any answer. DNS_SERVICES=10000 is the full size.
+// TestDNSManyServices prints what they cost a real agent, beside what the machine needs for any answer.
 func TestDNSManyServices(t *testing.T) {
 	t.Parallel()
-	n, _ := strconv.Atoi(cmp.Or(os.Getenv("DNS_SERVICES"), "500"))
+	n := check.Size(500, 10_000)
 	c := newCluster(t)
 	a := c.prepare("vm-a")
 	a.dnsAppend("agent.hcl", "dns {}")
@@ -267,7 +266,7 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 	links := d.Must("ip -br address")
 	finds := func(question, want string) time.Duration {
 		t.Helper()
-		return check.Within(t, 30*time.Second, question+" gives "+want, func() string {
+		return check.Within(t, check.Timeout, question+" gives "+want, func() string {
 			if out, _ := d.Try("getent " + question + "; echo exit $?"); !strings.Contains(out, want) {
 				return out
 			}

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -121,7 +122,7 @@ func (r *egressRig) channel(host string) func() string {
 	transport.Protocols.SetUnencryptedHTTP2(true)
 	r.t.Cleanup(transport.CloseIdleConnections)
 	return func() string {
-		resp, err := (&http.Client{Transport: transport, Timeout: 10 * time.Second}).Get("http://" + host)
+		resp, err := (&http.Client{Transport: transport, Timeout: check.Timeout}).Get("http://" + host)
 		if err != nil {
 			return err.Error()
 		}
@@ -147,7 +148,7 @@ func TestEgressCaptured(t *testing.T) {
 	r.gateways = `"vm-out"`
 	r.rule("pay.example.com", "pay", "")
 
-	r.web.agent.Stop(t, capturePatience)
+	r.web.agent.Stop(t, check.Timeout)
 	r.web.Write(readFile(t, r.web.agentConfig)+"\ndns { addresses = [\"127.0.0.1:53\"] }\ncapture { exclude_addresses = [\""+excluded+"\"] }\n", 0o600, "agent.hcl")
 	r.web.Write("nameserver 127.0.0.1\n", 0o644, "resolv.conf")
 	r.web.define("web.hcl", strings.Replace(captureCallers, "{\n", "{\n egress_ports = [25, 80, 443, 8080]\n", 1))
@@ -183,7 +184,7 @@ func TestEgressCaptured(t *testing.T) {
 	r.listed(`web +` + r.world.Address + `:443 .*denied`)
 
 	conn := c.connect(egressPublic + ":25")
-	_ = conn.SetDeadline(time.Now().Add(capturePatience))
+	_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 	session := bufio.NewReader(conn)
 	greeting, _ := session.ReadString('\n')
 	captureHas(t, greeting+c.ctl("capture", "plan"), "220 ready", "it needs an egress rule")

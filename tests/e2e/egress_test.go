@@ -144,7 +144,7 @@ func (r *egressRig) rule(name, service, more string) {
 
 func (r *egressRig) until(pattern string, text func() string) {
 	r.t.Helper()
-	check.Within(r.t, 30*time.Second, pattern, func() string {
+	check.Within(r.t, check.Timeout, pattern, func() string {
 		if got := text(); !regexp.MustCompile(pattern).MatchString(got) {
 			return "got: " + got
 		}
@@ -276,6 +276,7 @@ func (r *egressRig) mail() *bufio.Reader {
 		_, _ = fmt.Fprint(conn, "CONNECT mail.example.com:25 HTTP/1.1\r\n\r\nearly!")
 		session = bufio.NewReader(conn)
 		got, _ := session.ReadString('!')
+		_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 		return got
 	})
 	return session

@@ -26,7 +26,7 @@ func TestEjectionIsSeen(t *testing.T) {
 	s.api.define("more.hcl", "service \"api\" {\n  id       = \"api-2\"\n  port     = 8081\n  protocol = \"http\"\n}\n")
 	shows := func(want string, look func() string) {
 		t.Helper()
-		check.Within(t, time.Minute, want, func() string {
+		check.Within(t, check.Timeout, want, func() string {
 			s.web.Run("curl", "-s", "http://127.0.0.1:9191/hello?[1-20]")
 			got := look()
 			if !strings.Contains(got, want) {

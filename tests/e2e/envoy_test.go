@@ -10,7 +10,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"strings"
 	"sync"
 	"syscall"
@@ -26,6 +25,7 @@ import (
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/envoytest"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // sideDefinition is the service of one host, which calls that of the other. Two instances share
@@ -104,7 +104,7 @@ func newSides(t *testing.T) *sides {
 	m.Write(strings.Replace(config, "proxy {", "proxy {\n  program = \"envoy\"", 1), 0o600, "agent.hcl")
 	m.startAgent()
 	var bootstrap result
-	check.Within(t, 20*time.Second, "the agent gives a bootstrap", func() string {
+	check.Within(t, check.Timeout, "the agent gives a bootstrap", func() string {
 		bootstrap = m.Run("meshctl", "envoy", "bootstrap", "--agent-socket", m.Path("agent.sock"))
 		return bootstrap.Stderr
 	})
@@ -113,7 +113,7 @@ func newSides(t *testing.T) *sides {
 	m = p.right
 	m.define("right.hcl", fmt.Sprintf(sideDefinition, "right", "left", m.side("v1", 8010, p.healthy), m.side("v2", 8020, p.healthy)))
 	for _, m := range []*member{p.left, p.right} {
-		m.answers(30*time.Second, "403", "http://127.0.0.1:9180/")
+		m.answers("403", "http://127.0.0.1:9180/")
 	}
 	return p
 }
@@ -137,7 +137,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 	t.Helper()
 	p.meshctl(0, "intention", "allow", source, destination, "--wait")
 	seen := map[string]bool{}
-	check.Within(t, 30*time.Second, "both instances answer", func() string {
+	check.Within(t, check.Timeout, "both instances answer", func() string {
 		_, _, body := from.curl("-H", "mesh-source: forged", "-H", "mesh-mirror: 1", "http://127.0.0.1:9180/a%2Fb//c?q=%2e")
 		seen[body] = true
 		if rest := " HTTP/1.1 /a%2Fb//c?q=%2e [default/" + source + "] [] []\n"; !seen["v1"+rest] || !seen["v2"+rest] {
@@ -151,7 +151,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 		}
 	}
 	cc := from.grpc(t, "127.0.0.1:9181")
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	watchHealth(t, cc, p.healthy, source)
 	watch, err := healthpb.NewHealthClient(cc).Watch(ctx, &healthpb.HealthCheckRequest{})
@@ -168,7 +168,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 			_ = tc.CloseWrite()
 		}
 	}()
-	_ = half.SetReadDeadline(time.Now().Add(20 * time.Second))
+	_ = half.SetReadDeadline(time.Now().Add(check.Timeout))
 	if got, err := io.ReadAll(half); err != nil || string(got) != text {
 		t.Errorf("after a half-close came %d of %d bytes, %v", len(got), len(text), err)
 	}
@@ -177,7 +177,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 	// Only the destination's proxy can tell that this denies the session and the stream.
 	p.meshctl(0, "intention", "allow", source, destination, "--port", "http", "--http", "GET /pub/*", "--replace", "--wait")
 	start := time.Now()
-	_ = session.SetReadDeadline(start.Add(envoytest.Drain + 10*time.Second))
+	_ = session.SetReadDeadline(start.Add(envoytest.Drain + check.Timeout))
 	if n, err := session.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("the session after the deny: %d bytes, %v", n, err)
 	}
@@ -185,7 +185,7 @@ func (p *sides) carries(t *testing.T, from *member, source, destination string) 
 		t.Errorf("the stream after the deny: %v", err)
 	}
 	t.Logf("session and stream were cut %s after --wait", time.Since(start).Round(time.Millisecond))
-	from.answers(10*time.Second, "200", "http://127.0.0.1:9180/pub/x")
+	from.answers("200", "http://127.0.0.1:9180/pub/x")
 	if code, headers, _ := from.curl("http://127.0.0.1:9180/pub/../admin"); code != "403" || headers["mesh-error"] != "denied" {
 		t.Errorf("a path beside the rule: %s %v", code, headers)
 	}
@@ -205,7 +205,7 @@ route "right" {
 // converges changes the route of Envoy's upstream a hundred times a second, each time to clusters
 // that it doesn't have, while requests and a session go on.
 func (p *sides) converges(t *testing.T) {
-	const changes = 300
+	changes := check.Size(60, 300)
 	p.meshctl(0, "intention", "allow", "left", "right", "--replace", "--wait")
 	p.applyText(fmt.Sprintf(stepRoute, 1), "--wait")
 	session := p.left.connect("127.0.0.1:9182")
@@ -234,7 +234,7 @@ func (p *sides) converges(t *testing.T) {
 	loaded, stop := context.WithCancel(t.Context())
 	requests, start := 0, time.Now()
 	load.Go(func() {
-		for tick := time.Tick(2 * time.Millisecond); loaded.Err() == nil && !t.Failed(); <-tick {
+		for tick := time.Tick(check.Size(10*time.Millisecond, 2*time.Millisecond)); loaded.Err() == nil && !t.Failed(); <-tick {
 			send(app, http.MethodGet, "http://127.0.0.1:9180/", "")
 			requests++
 		}
@@ -245,7 +245,7 @@ func (p *sides) converges(t *testing.T) {
 			fmt.Sprintf(`{"name": "right", "rules": [{"ports": ["http"], "to": [{"subset": "v%d"}], "request_headers": {"set": {"x-step": "%d"}}}]}`, 1+n%2, n))
 	}
 	took := time.Since(start)
-	lag := check.Within(t, 30*time.Second, "the last change is in force", func() string {
+	lag := check.Within(t, check.Timeout, "the last change is in force", func() string {
 		if got := send(app, http.MethodGet, "http://127.0.0.1:9180/", ""); !strings.HasSuffix(got, fmt.Sprintf("[%d]\n", changes)) || !strings.HasPrefix(got, "v1 ") {
 			return got
 		}
@@ -281,7 +281,7 @@ func (p *sides) reports(t *testing.T) {
 	taken := p.left.Listen("127.0.0.1:9190")
 	p.left.define("more.hcl", "service \"left\" {\n id = \"v3\"\n"+p.left.side("v3", 8030, p.healthy)+"upstream \"right\" {\n port = \"http\"\n local_port = 9190\n}\n}\n")
 	proxies := func(code int, text string) {
-		check.Within(t, 20*time.Second, "proxy status says "+text, func() string {
+		check.Within(t, check.Timeout, "proxy status says "+text, func() string {
 			if r := p.server.Run("meshctl", "--addr", p.admin(), "proxy", "status"); r.Code != code || !strings.Contains(r.Stdout, text) {
 				return r.Stdout
 			}
@@ -295,7 +295,7 @@ func (p *sides) reports(t *testing.T) {
 	_ = taken.Close()
 	proxies(0, "vm-a")
 	p.left.agent.Kill(syscall.SIGKILL)
-	p.left.answers(time.Second, "200", "http://127.0.0.1:9190/")
+	p.left.answers("200", "http://127.0.0.1:9190/")
 }
 
 const proxylessDefinition = `service "web" {
@@ -328,9 +328,7 @@ func TestProxylessGRPC(t *testing.T) {
 	c, healthy := newCluster(t), health.NewServer()
 	web, right := c.prepare("vm-a"), c.join("vm-b", "right")
 	right.define("right.hcl", fmt.Sprintf(sideDefinition, "right", "right", right.side("v1", 8010, healthy), right.side("v2", 8020, healthy)))
-	if out, err := exec.Command("go", "build", "-o", web.Path("caller"), "../envoytest/caller").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
-	}
+	check.NoError(t, programs.Install(web.Dir, "tests/envoytest/caller"))
 	for _, name := range []string{"other", "stranger"} {
 		web.Run("cp", "caller", name)
 	}
@@ -350,14 +348,14 @@ func TestProxylessGRPC(t *testing.T) {
 	web.Env = []string{"GRPC_EXPERIMENTAL_XDS_SNI=true", "GRPC_XDS_BOOTSTRAP_CONFIG=" + fmt.Sprintf(proxylessBootstrap, protected)}
 	says := func(p *process, text string) {
 		t.Helper()
-		check.Within(t, 40*time.Second, p.Name+" says "+text, func() string {
+		check.Within(t, check.Timeout, p.Name+" says "+text, func() string {
 			if last := tail(p.Log, 20); strings.Count(last, text) < 20 {
 				return "its log: " + last // never empty, which would end the wait
 			}
 			return ""
 		})
 	}
-	check.Within(t, 30*time.Second, "web has its files", func() string {
+	check.Within(t, check.Timeout, "web has its files", func() string {
 		if !fileExists(protected+"/web.pem") || !fileExists(protected+"/ca.pem") {
 			return "the log of the agent: " + tail(web.agent.Log, 5)
 		}

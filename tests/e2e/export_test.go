@@ -12,7 +12,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"golang.org/x/net/websocket"
 	"google.golang.org/grpc"
@@ -47,8 +46,8 @@ func TestIngressExport(t *testing.T) {
 		}
 		return r.Stdout
 	}
-	m.answers(30*time.Second, "200", "http://127.0.0.1:9101/")
-	check.Within(t, 30*time.Second, "all protocols are known", func() string {
+	m.answers("200", "http://127.0.0.1:9101/")
+	check.Within(t, check.Timeout, "all protocols are known", func() string {
 		if out := export(0, "haproxy", "front"); !strings.Contains(out, "proto h2") || !strings.Contains(out, "mode tcp") {
 			return out
 		}
@@ -72,7 +71,7 @@ func TestIngressExport(t *testing.T) {
 		_, file, _ := strings.Cut(string(page), "```text\n")
 		file, _, _ = strings.Cut(strings.ReplaceAll(file, "/etc/ssl/shop.pem", cert), "```")
 		m.define("more.hcl", "service \"front\" {\n  id = \"more\"\n  upstream \"rpc\" { local_port = 9102 }\n}\n")
-		m.answers(30*time.Second, "415", "--http2-prior-knowledge", "-d", "", "http://127.0.0.1:9102/")
+		m.answers("415", "--http2-prior-knowledge", "-d", "", "http://127.0.0.1:9102/")
 		programs["8443"] = []string{
 			traefik, "--global.checknewversion=false", "--entrypoints.websecure.address=:8443", "--providers.file.filename=" + m.Write(file, 0o600, "mesh.yml"),
 		}
@@ -107,7 +106,7 @@ func exportApplications(t *testing.T, m *member) *health.Server {
 func exportCheck(t *testing.T, from *host, address, cert string, healthy *health.Server) {
 	t.Helper()
 	to := []string{"--cacert", cert, "--connect-to", "::" + address}
-	from.answers(30*time.Second, "200", append(to, "https://shop.example.com/")...)
+	from.answers("200", append(to, "https://shop.example.com/")...)
 	for _, version := range []string{"--http1.1", "--http2"} {
 		_, _, head := from.curl(append(to, version, "-H", "X-Forwarded-For: forged", "-H", "X_Forwarded_For: forged", "-H", "Forwarded: for=forged",
 			"-H", "Baggage: a=forged", "-H", "Mesh-Route: web=forged", "https://shop.example.com/")...)

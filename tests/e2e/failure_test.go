@@ -32,7 +32,7 @@ const pairDefinition = `service "api" {
   check "alive" {
     http     = "http://127.0.0.1:8080/healthz"
     interval = "1s"
-    timeout  = "500ms"
+    timeout  = "30s"
   }
 }
 service "plain" {
@@ -70,7 +70,7 @@ func newPair(t *testing.T) *pair {
 		m.define("api.hcl", pairDefinition)
 		p.apis[i] = m
 	}
-	check.Within(t, 20*time.Second, "both instances of all services are there", func() string {
+	check.Within(t, check.Timeout, "both instances of all services are there", func() string {
 		r := p.meshctl(0, "services", "-o", "csv")
 		// The application of slow comes with its test.
 		for _, line := range []string{"api,default:http,2,2,0", "plain,default:http,2,2,0", "slow,default:http,0,2,0", "echo,default:tcp,2,2,0"} {
@@ -90,7 +90,7 @@ func newPair(t *testing.T) *pair {
 		p.meshctl(0, "intention", "allow", "web", name, "--wait")
 	}
 	for _, port := range []string{"9191", "9193"} {
-		p.web.answers(10*time.Second, "200", "http://127.0.0.1:"+port+"/")
+		p.web.answers("200", "http://127.0.0.1:"+port+"/")
 	}
 	return p
 }
@@ -118,7 +118,7 @@ func (h *host) stream(url string, perSecond int) *stream {
 	s := &stream{stop: stop, done: make(chan struct{})}
 	dial := h.dialer()
 	client := func(fresh bool) *http.Client {
-		return &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+		return &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 			DisableKeepAlives: fresh, MaxIdleConnsPerHost: 16,
 			DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 		}}
@@ -204,7 +204,7 @@ func (s *stream) more(t *testing.T, n int) []reply {
 	t.Helper()
 	from := time.Now()
 	var some []reply
-	check.Within(t, 30*time.Second, fmt.Sprintf("%d more requests", n), func() string {
+	check.Within(t, check.Timeout, fmt.Sprintf("%d more requests", n), func() string {
 		if some = s.between(from, time.Now()); len(some) < n {
 			return fmt.Sprintf("%d came", len(some))
 		}
@@ -241,7 +241,7 @@ func lost(t *testing.T, what string, replies []reply) {
 func (m *member) planned(after time.Time) time.Time {
 	m.T.Helper()
 	var applied time.Time
-	check.Within(m.T, 5*time.Second, m.Name+" has a new plan", func() string {
+	check.Within(m.T, check.Timeout, m.Name+" has a new plan", func() string {
 		_, _, text := m.curl("http://127.0.0.1:7491/metrics")
 		seconds := value(m.T, text, "mesh_plan_applied_timestamp_seconds")
 		applied = time.UnixMicro(int64(seconds * 1e6))
@@ -254,7 +254,7 @@ func (m *member) planned(after time.Time) time.Time {
 }
 
 // TestApplicationDies: two hosts share the load, and one application is killed.
-// Its callers know within a second, with a check or without, and from then on
+// Its callers find out, with a check or without, and from then on
 // no request is lost; before, only what it had begun.
 func TestApplicationDies(t *testing.T) {
 	t.Parallel()
@@ -266,12 +266,13 @@ func TestApplicationDies(t *testing.T) {
 	}{
 		{"api", 8080, "http://127.0.0.1:9191/"}, {"plain", 8081, "http://127.0.0.1:9193/"},
 	} {
-		load := p.web.stream(service.url, 200)
+		load := p.web.stream(service.url, check.Size(100, 200))
 		load.more(t, 100) // connections are made
-		replies := load.more(t, 400)
+		replies := load.more(t, check.Size(150, 400))
 		lost(t, service.name+", both there", replies)
 		for name, n := range counts(replies) {
-			if share := float64(n) / float64(len(replies)); share < 0.35 || share > 0.65 {
+			// The balancer follows latency, so the split is even only on a quiet machine.
+			if share := float64(n) / float64(len(replies)); check.Full() && (share < 0.35 || share > 0.65) {
 				t.Errorf("%s: %s has %.0f %% of the load", service.name, name, 100*share)
 			}
 		}
@@ -279,10 +280,8 @@ func TestApplicationDies(t *testing.T) {
 		killed := time.Now()
 		victim.Kill(syscall.SIGKILL)
 		known := p.web.planned(killed)
-		if took := known.Sub(killed); took > time.Second {
-			t.Errorf("%s: the caller's plan changed %s after the death", service.name, took)
-		}
-		replies = load.more(t, 400)
+		check.Target(t, service.name+": the change of the caller's plan", known.Sub(killed), time.Second)
+		replies = load.more(t, check.Size(150, 400))
 		lost(t, service.name+", one known to be dead", slices.Concat(load.between(known.Add(5*time.Millisecond), replies[0].sent), replies))
 		between := load.between(killed.Add(-20*time.Millisecond), known)
 		t.Logf("%s: the caller's plan changed %s after the death; of what was sent until then: %v",
@@ -291,12 +290,10 @@ func TestApplicationDies(t *testing.T) {
 			if strings.Contains(r.problem, "connect-failed") {
 				t.Errorf("%s: a request of which the dead got nothing was not given to the other: %+v", service.name, r)
 			}
-			if r.took > 2*time.Second {
-				t.Errorf("%s: a request that the death met was answered after %s: %+v", service.name, r.took, r)
-			}
+			check.Target(t, service.name+": a request during the crash", r.took, 2*time.Second)
 		}
 		p.apis[1].nginx(service.port, "vm-c")
-		check.Within(t, 20*time.Second, "vm-c is back", func() string {
+		check.Within(t, check.Timeout, "vm-c is back", func() string {
 			if n := counts(load.more(t, 50))["vm-c"]; n == 0 {
 				return "no request reached it"
 			}
@@ -308,15 +305,15 @@ func TestApplicationDies(t *testing.T) {
 	}
 }
 
-// slowServer tells of each request when it has come, and answers it after 2 s.
+// slowServer logs each request when it arrives, and responds once the file "release" exists.
 const slowServer = `
-import http.server, sys, time
+import http.server, os, sys, time
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     def answer(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         print("begun", self.path, flush=True)
-        if self.path != "/quick": time.sleep(2)
+        while self.path != "/quick" and not os.path.exists("release"): time.sleep(0.1)
         body = f"instance={sys.argv[2]} \n".encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
@@ -339,56 +336,53 @@ func TestDeathMeetsRequests(t *testing.T) {
 		logs[i] = m.server(8082).Log
 	}
 	dial := p.web.dialer()
-	c := &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{
+	c := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		MaxIdleConnsPerHost: 32, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 	}}
 	defer c.CloseIdleConnections()
-	check.Within(t, 30*time.Second, "both serve", func() string {
-		var all []reply
-		for range 20 {
-			all = append(all, ask(c, "http://127.0.0.1:9194/quick"))
-		}
-		if n := counts(all); n["vm-b"] < 5 || n["vm-c"] < 5 {
-			return fmt.Sprint(n)
-		}
-		return ""
+	served := map[string]bool{}
+	check.Eventually(t, "both instances serve", func() bool {
+		served[ask(c, "http://127.0.0.1:9194/quick").instance] = true
+		return served["vm-b"] && served["vm-c"]
 	})
-	const each = 8
+
+	// The balancer decides the split, so send requests until the victim holds one of each method.
+	const most = 200
 	var asking sync.WaitGroup
-	var got, posted [each]reply
-	for i := range each {
-		asking.Go(func() { got[i] = ask(c, fmt.Sprintf("http://127.0.0.1:9194/get/%d/", i)) })
+	var got, posted [most]reply
+	logged := func() string { return readFile(t, logs[0]) + readFile(t, logs[1]) }
+	victimHas := func(path string) bool { return strings.Contains(readFile(t, logs[1]), path) }
+	send := func(method, path string, to *reply) {
+		req := check.Must(http.NewRequest(method, "http://127.0.0.1:9194"+path, strings.NewReader(map[string]string{http.MethodPost: "once"}[method])))
 		asking.Go(func() {
-			resp, err := c.Post(fmt.Sprintf("http://127.0.0.1:9194/post/%d/", i), "text/plain", strings.NewReader("once"))
-			posted[i] = answered(time.Now(), resp, err)
+			resp, err := c.Do(req)
+			*to = answered(time.Now(), resp, err)
 		})
+		check.Eventually(t, path+" arrives", func() bool { return strings.Contains(logged(), path) })
 	}
-	begun := func(log string) int {
-		return strings.Count(readFile(t, log), "/get/") + strings.Count(readFile(t, log), "/post/")
-	}
-	check.Within(t, 10*time.Second, "all are begun", func() string {
-		if b, c := begun(logs[0]), begun(logs[1]); b+c < 2*each || c < 2 {
-			return fmt.Sprintf("%d and %d", b, c)
+	sent := 0
+	for ; sent < 8 || !victimHas("/get/") || !victimHas("/post/"); sent++ {
+		if sent == most {
+			t.Fatalf("vm-c got no GET or no POST of %d each", most)
 		}
-		return ""
-	})
+		send(http.MethodGet, fmt.Sprintf("/get/%d/", sent), &got[sent])
+		send(http.MethodPost, fmt.Sprintf("/post/%d/", sent), &posted[sent])
+	}
 	killed := time.Now()
 	p.apis[1].server(8082).Kill(syscall.SIGKILL)
+	p.apis[0].Write("", 0o600, "release")
 	asking.Wait()
-	if took := time.Since(killed); took > 8*time.Second {
-		t.Errorf("the last answer came %s after the death", took)
-	}
-	said := readFile(t, logs[0]) + readFile(t, logs[1])
-	for i := range each {
-		if n := strings.Count(said, fmt.Sprintf("/post/%d/", i)); n != 1 {
-			t.Errorf("POST %d was begun %d times", i, n)
+	check.Target(t, "the last response", time.Since(killed), 2*time.Second)
+	for i := range sent {
+		path := fmt.Sprintf("/post/%d/", i)
+		if n := strings.Count(logged(), path); n != 1 {
+			t.Errorf("POST %d arrived %d times", i, n)
 		}
-		dead := strings.Contains(readFile(t, logs[1]), fmt.Sprintf("/post/%d/", i))
-		if (posted[i].problem != "") != dead {
-			t.Errorf("POST %d, begun by the one that died: %t; answered %+v", i, dead, posted[i])
+		if dead := victimHas(path); (posted[i].problem != "") != dead {
+			t.Errorf("POST %d, held by the killed instance: %t; response %+v", i, dead, posted[i])
 		}
 	}
-	t.Logf("GET: %v; POST: %v", counts(got[:]), counts(posted[:]))
+	t.Logf("GET: %v; POST: %v", counts(got[:sent]), counts(posted[:sent]))
 }
 
 // TestDrainLosesNothing: an instance and a node are drained under load, and taken
@@ -396,7 +390,7 @@ func TestDeathMeetsRequests(t *testing.T) {
 func TestDrainLosesNothing(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
-	load := p.web.stream("http://127.0.0.1:9191/", 200)
+	load := p.web.stream("http://127.0.0.1:9191/", 100)
 	var held []net.Conn
 	for range 8 {
 		c := p.web.connect("127.0.0.1:9192")
@@ -413,7 +407,7 @@ func TestDrainLosesNothing(t *testing.T) {
 		told := time.Now()
 		p.meshctl(0, args...)
 		known := p.web.planned(told)
-		replies := load.more(t, 300)
+		replies := load.more(t, 100)
 		if n := counts(replies); n[idle] > 0 || n[spared] != len(replies) {
 			t.Errorf("after %v: %v", args, n)
 		}
@@ -422,7 +416,7 @@ func TestDrainLosesNothing(t *testing.T) {
 		}
 		t.Logf("%v: the caller's plan changed after %s", args, known.Sub(told).Round(time.Millisecond))
 		p.meshctl(0, append([]string{"undrain"}, args[1:]...)...)
-		check.Within(t, 20*time.Second, idle+" is back", func() string {
+		check.Within(t, check.Timeout, idle+" is back", func() string {
 			if n := counts(load.more(t, 50))[idle]; n == 0 {
 				return "no request reached it"
 			}

@@ -36,7 +36,7 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	client, err := workloadapi.New(t.Context(), workloadapi.WithAddr("unix://"+vm.Path("api.sock")))
 	check.NoError(t, err)
 	defer client.Close() //nolint:errcheck // the test's
-	check.Within(t, 30*time.Second, "web has its identity, and no other", func() string {
+	check.Within(t, check.Timeout, "web has its identity, and no other", func() string {
 		if all, err := client.FetchX509SVIDs(t.Context()); len(all) != 1 {
 			return fmt.Sprint(len(all), err)
 		}
@@ -57,7 +57,7 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	mesh := vm.Address + ":7443"
 	answers := func(want, address string, config *tls.Config) time.Duration {
 		t.Helper()
-		return check.Within(t, 20*time.Second, address+" answers "+want, func() string {
+		return check.Within(t, check.Timeout, address+" answers "+want, func() string {
 			if got := federationGet(vm.host, address, config); !strings.Contains(got, want) {
 				return got
 			}
@@ -84,7 +84,7 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 	}
 	workloadTrusts := func(want bool) {
 		t.Helper()
-		check.Within(t, 30*time.Second, "the workload's stream follows the federation", func() string {
+		check.Within(t, check.Timeout, "the workload's stream follows the federation", func() string {
 			if _, err := own.GetX509BundleForTrustDomain(spiffeid.RequireTrustDomainFromString(partner)); want != (err == nil) {
 				return fmt.Sprint(err)
 			}
@@ -95,10 +95,10 @@ func TestWorkloadAPIAndFederation(t *testing.T) {
 
 	token, err := client.FetchJWTSVID(t.Context(), jwtsvid.Params{Audience: "api"})
 	check.NoError(t, err)
-	c.daemon.Stop(t, 20*time.Second)
-	vm.agent.Stop(t, 20*time.Second)
+	c.daemon.Stop(t, check.Timeout)
+	vm.agent.Stop(t, check.Timeout)
 	vm.startAgent()
-	check.Within(t, 30*time.Second, "tokens verify without a server", func() string {
+	check.Within(t, check.Timeout, "tokens verify without a server", func() string {
 		if _, err := client.ValidateJWTSVID(t.Context(), token.Marshal(), "api"); err != nil {
 			return err.Error()
 		}
@@ -121,7 +121,7 @@ func federationGet(from *host, address string, config *tls.Config) string {
 		return err.Error()
 	}
 	defer plain.Close() //nolint:errcheck // the test's
-	_ = plain.SetDeadline(time.Now().Add(10 * time.Second))
+	_ = plain.SetDeadline(time.Now().Add(check.Timeout))
 	config.ServerName, config.NextProtos = "default.api.api.default.mesh", []string{"http/1.1"}
 	conn := tls.Client(plain, config)
 	_, _ = io.WriteString(conn, "GET /hello HTTP/1.1\r\nHost: api\r\nConnection: close\r\n\r\n") // reading tells why it failed

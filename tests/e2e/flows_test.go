@@ -43,7 +43,7 @@ func (s *spine) flowsPasses(call string) bool {
 		return false
 	}
 	defer conn.Close() //nolint:errcheck // it has said all
-	_ = conn.SetDeadline(time.Now().Add(10 * time.Second))
+	_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 	_, _ = conn.Write([]byte("x"))
 	_, err = io.ReadFull(conn, make([]byte, 1))
 	return err == nil
@@ -54,7 +54,7 @@ func TestPolicyFromTraffic(t *testing.T) {
 	t.Parallel()
 	s := newSpine(t) // GET /hello was denied
 	s.meshctl(0, "intention", "allow", "*", "*", "--wait")
-	s.web.answers(15*time.Second, "200", "http://127.0.0.1:9191/v1/jobs")
+	s.web.answers("200", "http://127.0.0.1:9191/v1/jobs")
 	run := map[string]string{ // with the template of each
 		"GET /v1/jobs?key=hunter2": "GET /v1/jobs", "POST /v1/jobs": "POST /v1/jobs", "TCP": "",
 		"GET /v1/jobs/17": "GET /v1/jobs/{n}", "GET /v1/jobs/4711": "GET /v1/jobs/{n}", "DELETE /v1/jobs/17": "DELETE /v1/jobs/{n}",
@@ -129,7 +129,7 @@ func TestFlowMemory(t *testing.T) {
 	sent := uint64(0)
 	send := func() {
 		t.Helper()
-		s.web.answers(15*time.Second, "200", "http://127.0.0.1:9191/hello")
+		s.web.answers("200", "http://127.0.0.1:9191/hello")
 		if _, _, body := s.web.curl("http://127.0.0.1:9191/items/[1-20]"); strings.Count(body, "instance=api") != 20 {
 			t.Fatal(body)
 		}
@@ -138,7 +138,7 @@ func TestFlowMemory(t *testing.T) {
 	counted := func(when string) {
 		t.Helper()
 		for _, from := range [][]string{nil, {"--local", "--agent-socket", s.web.Path("agent.sock")}, {"--local", "--agent-socket", s.api.Path("agent.sock")}} {
-			check.Within(t, 20*time.Second, fmt.Sprint(when, from), func() string {
+			check.Within(t, check.Timeout, fmt.Sprint(when, from), func() string {
 				r := s.server.Run("meshctl", append([]string{"--addr", s.admin(), "flows", "-o", "json"}, from...)...)
 				var report flow.Report
 				if json.Unmarshal([]byte(r.Stdout), &report) != nil || len(report.Silent) > 0 ||
@@ -152,14 +152,14 @@ func TestFlowMemory(t *testing.T) {
 	}
 	send()
 	counted("at first")
-	s.api.agent.Stop(t, 10*time.Second) // it has saved what the proxy will send again
-	s.web.agent.Kill(syscall.SIGKILL)   // it has saved nothing
+	s.api.agent.Stop(t, check.Timeout) // it has saved what the proxy will send again
+	s.web.agent.Kill(syscall.SIGKILL)  // it has saved nothing
 	<-s.web.agent.Done()
 	if r := s.meshctl(0, "flows", "--dst", "api"); !strings.Contains(r.Stderr, "missing of vm-a") || !strings.Contains(r.Stderr, "missing of vm-b") {
 		t.Errorf("without agents: %s", r.Stderr)
 	}
 	send()
-	s.api.proxy.Stop(t, 10*time.Second)
+	s.api.proxy.Stop(t, check.Timeout)
 	s.api.startProxy()
 	s.api.startAgent()
 	s.web.startAgent()
@@ -167,7 +167,7 @@ func TestFlowMemory(t *testing.T) {
 	counted("after both agents and a proxy were restarted")
 
 	s.api.agent.Kill(syscall.SIGSTOP) // or its check might take the instance out before the first call
-	s.api.server(8080).Stop(t, 10*time.Second)
+	s.api.server(8080).Stop(t, check.Timeout)
 	s.web.curl("http://127.0.0.1:9191/dead/[1-10]")
 	s.api.agent.Kill(syscall.SIGCONT)
 	instances := flowsJSON[flow.Report](s, 0, "flows", "--by", "instance", "--dst", "api").Flows
@@ -179,9 +179,9 @@ func TestFlowMemory(t *testing.T) {
 		t.Logf("meshctl %s\n%s%s", command, r.Stderr, r.Stdout)
 	}
 
-	s.web.agent.Stop(t, 10*time.Second)
-	s.api.agent.Stop(t, 10*time.Second)
-	s.daemon.Stop(t, 10*time.Second)
+	s.web.agent.Stop(t, check.Timeout)
+	s.api.agent.Stop(t, check.Timeout)
+	s.daemon.Stop(t, check.Timeout)
 	s.startServer()
 	if edges := flowsJSON[flow.Report](s, 0, "edges"); edges.Hosts != 0 || len(edges.Flows) != 1 || time.Since(edges.Flows[0].First) > time.Hour {
 		t.Errorf("a restarted server without hosts: %+v", edges)

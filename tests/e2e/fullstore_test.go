@@ -16,8 +16,6 @@ import (
 	"github.com/meshd/meshd/tests/stores"
 )
 
-const storePatience = time.Minute
-
 // storeRig is a mesh whose store is about to have an accident.
 type storeRig struct{ *spine }
 
@@ -37,7 +35,7 @@ func newStoreRig(t *testing.T, prepare func(server *host) string) storeRig {
 func runEtcd(h *host, address string, flags ...string) string {
 	command := append(stores.Command(stores.Etcd, h.Path("etcd-"+address), address, []string{address}), flags...)
 	h.Start("etcd-"+address, command[0], command[1:]...)
-	check.Within(h.T, storePatience, "etcd is healthy", func() string { return etcdctlAt(h, address, "endpoint", "health") })
+	check.Within(h.T, check.Timeout, "etcd is healthy", func() string { return etcdctlAt(h, address, "endpoint", "health") })
 	return stores.Block(stores.Etcd, []string{address})
 }
 
@@ -52,7 +50,7 @@ func etcdctlAt(h *host, address string, args ...string) string {
 // prints waits until the output of a meshctl command has a text.
 func (r storeRig) prints(want string, args ...string) {
 	r.t.Helper()
-	check.Within(r.t, storePatience, fmt.Sprint("meshctl ", args, " prints ", want), func() string {
+	check.Within(r.t, check.Timeout, fmt.Sprint("meshctl ", args, " prints ", want), func() string {
 		out := r.server.Run("meshctl", append([]string{"--addr", r.admin()}, args...)...)
 		if text := out.Stdout + out.Stderr; !strings.Contains(text, want) {
 			return fmt.Sprintf("exit %d: %s", out.Code, text)
@@ -64,7 +62,7 @@ func (r storeRig) prints(want string, args ...string) {
 // denies waits for a confirmed deny, and checks that the very next call is refused.
 func (r storeRig) denies() {
 	r.t.Helper()
-	check.Within(r.t, storePatience, "the deny is confirmed", func() string {
+	check.Within(r.t, check.Timeout, "the deny is confirmed", func() string {
 		if out := r.server.Run("meshctl", "--addr", r.admin(), "intention", "deny", "web", "api", "--replace", "--wait"); out.Code != 0 {
 			return out.Stdout + out.Stderr + "failed"
 		}
@@ -90,7 +88,7 @@ func restartWithoutLeaf(m *member, service string) string {
 func (r storeRig) renews(m *member, service string) {
 	r.t.Helper()
 	file := restartWithoutLeaf(m, service)
-	check.Within(r.t, storePatience, "the restarted agent gets a certificate", func() string {
+	check.Within(r.t, check.Timeout, "the restarted agent gets a certificate", func() string {
 		if !fileExists(file) {
 			return "its log says: " + tail(m.agent.Log, 3)
 		}
@@ -110,7 +108,7 @@ func TestEtcdMirror(t *testing.T) {
 	r.meshctl(0, "intention", "allow", "*", "api", "--wait")
 	runEtcd(r.server, to)
 	mirror := r.server.Start("mirror", "etcdctl", "--endpoints", stores.URL(stores.Etcd, from), "make-mirror", "--prefix", "meshd/", stores.URL(stores.Etcd, to))
-	check.Within(t, storePatience, "the last key is copied", func() string {
+	check.Within(t, check.Timeout, "the last key is copied", func() string {
 		if out := r.server.Run("etcdctl", "--endpoints", stores.URL(stores.Etcd, to), "get", "--prefix", "meshd/meta/servers/"); out.Stdout == "" {
 			return "not yet: " + tail(mirror.Log, 3)
 		}
@@ -121,7 +119,7 @@ func TestEtcdMirror(t *testing.T) {
 	r.server.Write(strings.ReplaceAll(readFile(t, r.config), from, to), 0o600, "server.hcl")
 	r.startServer()
 	r.denies()
-	check.Within(t, storePatience, "the leader's key has a lease", func() string {
+	check.Within(t, check.Timeout, "the leader's key has a lease", func() string {
 		out := r.server.Run("etcdctl", "--endpoints", stores.URL(stores.Etcd, to), "get", "meshd/meta/leader", "-w", "json")
 		if !strings.Contains(out.Stdout, `"lease":`) {
 			return "it is " + out.Stdout
@@ -145,7 +143,7 @@ func TestEtcdOutOfSpace(t *testing.T) {
 		t.Cleanup(func() { _ = hook.Close() })
 		return runEtcd(h, at, "--quota-backend-bytes", "4000000") + "alerts {\n for = \"1s\"\n webhooks = [{ url = \"http://127.0.0.1:9093/\" }]\n}\n"
 	})
-	check.Within(t, storePatience, "etcd is full", func() string {
+	check.Within(t, check.Timeout, "etcd is full", func() string {
 		out := r.server.Run("sh", "-c", "head -c 700000 /dev/zero | etcdctl --endpoints "+stores.URL(stores.Etcd, at)+" put ballast")
 		if !strings.Contains(out.Stderr, "database space exceeded") {
 			return "it takes more: " + out.Stderr
@@ -159,7 +157,7 @@ func TestEtcdOutOfSpace(t *testing.T) {
 
 	// A server that restarts now gets no lease, so no server leads.
 	r.daemon.Kill(syscall.SIGKILL)
-	check.Within(t, storePatience, "the lease ends", func() string {
+	check.Within(t, check.Timeout, "the lease ends", func() string {
 		return r.server.Run("etcdctl", "--endpoints", stores.URL(stores.Etcd, at), "get", "meshd/meta/leader").Stdout
 	})
 	for len(notices) > 0 {
@@ -167,11 +165,11 @@ func TestEtcdOutOfSpace(t *testing.T) {
 	}
 	r.startServer()
 	r.renews(r.api, "api")
-	r.web.answers(storePatience, "200", helloURL)
+	r.web.answers("200", helloURL)
 	for notice := ""; !strings.Contains(notice, "etcd is out of space"); {
 		select {
 		case notice = <-notices:
-		case <-time.After(storePatience):
+		case <-time.After(check.Timeout):
 			t.Fatal("without a leader, the webhook gets no alert")
 		}
 	}
@@ -206,7 +204,7 @@ func TestRaftOutOfSpace(t *testing.T) {
 	earlier := len(readFile(t, r.api.agent.Log))
 	revoked := restartWithoutLeaf(r.api, "api")
 	r.renews(r.web, "web")
-	check.Within(t, storePatience, "the revoked agent is refused", func() string {
+	check.Within(t, check.Timeout, "the revoked agent is refused", func() string {
 		if !strings.Contains(readFile(t, r.api.agent.Log)[earlier:], "was revoked") {
 			return "its log says: " + tail(r.api.agent.Log, 3)
 		}

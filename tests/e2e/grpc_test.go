@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -19,6 +18,8 @@ import (
 	"google.golang.org/grpc/reflection"
 	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 const grpcNginx = `
@@ -82,7 +83,7 @@ func (h *host) grpc(t *testing.T, addr string) *grpc.ClientConn {
 func watchHealth(t *testing.T, cc *grpc.ClientConn, server *health.Server, service string) {
 	t.Helper()
 	client := healthpb.NewHealthClient(cc)
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	if resp, err := client.Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true)); err != nil || resp.GetStatus() != healthpb.HealthCheckResponse_SERVING {
 		t.Errorf("check: %v, %v", resp, err)
@@ -109,7 +110,7 @@ func watchHealth(t *testing.T, cc *grpc.ClientConn, server *health.Server, servi
 // does.
 func reflect(t *testing.T, cc *grpc.ClientConn) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	stream, err := reflectionpb.NewServerReflectionClient(cc).ServerReflectionInfo(ctx, grpc.WaitForReady(true))
 	if err != nil {
@@ -146,7 +147,7 @@ func reflect(t *testing.T, cc *grpc.ClientConn) {
 func (m *real) deniedGRPC(t *testing.T) {
 	m.meshctl(0, "intention", "allow", "web", "greeter", "--http", "POST /grpc.health.v1.Health/Check", "--replace", "--wait")
 	client := healthpb.NewHealthClient(m.web.grpc(t, "127.0.0.1:9801"))
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	if _, err := client.Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true)); err != nil {
 		t.Errorf("the allowed method: %v", err)

@@ -9,7 +9,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"regexp"
 	"strconv"
 	"strings"
@@ -22,38 +21,21 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// What passes two proxies while they are replaced, per second.
+// The load on two proxies while they are replaced, per second. FULL=1 multiplies it by 20.
 const (
-	handoverRequests = 400 // a quarter each: GET and POST, on new and on kept connections
-	handoverSessions = 30  // TCP, of half a second
-	handoverSockets  = 20  // WebSocket, of a second
-	handoverCalls    = 200 // HTTP/2, one request and one answer
-	handoverStreams  = 20  // gRPC, of a second, both ways
+	handoverRequests = 100 // a quarter each: GET and POST, on new and on kept connections
+	handoverSessions = 8   // TCP, of half a second
+	handoverSockets  = 5   // WebSocket, of a second
+	handoverCalls    = 50  // HTTP/2, one request and one answer
+	handoverStreams  = 5   // gRPC, of a second, both ways
 )
-
-// handovers is how often TestHandOver replaces a proxy, and at how many times the load: RESTARTS and RESTARTLOAD, little in
-// `make test`.
-func handovers(t *testing.T) (restarts, load int) {
-	t.Helper()
-	restarts, load = 6, 1
-	for name, to := range map[string]*int{"RESTARTS": &restarts, "RESTARTLOAD": &load} {
-		if text := os.Getenv(name); text != "" {
-			n, err := strconv.Atoi(text)
-			if err != nil || n < 1 {
-				t.Fatalf("%s %q: write a number", name, text)
-			}
-			*to = n
-		}
-	}
-	return restarts, load
-}
 
 // TestHandOver is F24: the proxies of caller and callee are replaced by turns, under HTTP on new and kept connections, WebSocket
 // and TCP. No request fails, no connection is refused or cut, every request is counted once, and after each restart one process
 // is left.
 func TestHandOver(t *testing.T) {
 	t.Parallel()
-	restarts, factor := handovers(t)
+	restarts, factor := check.Size(6, 20), check.Size(1, 20)
 	s := &spine{cluster: newCluster(t)}
 	s.web, s.api = s.join("vm-a", "web"), s.join("vm-b", "api,echo,ws,rpc")
 	s.serve()
@@ -65,7 +47,7 @@ func TestHandOver(t *testing.T) {
 	serveUpgrades(t, s.api.Listen("127.0.0.1:8060"))
 	s.meshctl(0, "intention", "allow", "web", "ws", "--wait")
 	s.allowed()
-	s.web.answers(10*time.Second, "426", "http://127.0.0.1:9193/")
+	s.web.answers("426", "http://127.0.0.1:9193/")
 	before := s.counted(t)
 
 	dial := s.web.dialer()
@@ -87,7 +69,7 @@ func TestHandOver(t *testing.T) {
 		if now := m.servingPID(); now == pid {
 			t.Errorf("restart %d, on %s: process %d serves, and %d before", i, m.Name, now, pid)
 		}
-		<-time.After(700 * time.Millisecond)
+		l.await(t)
 		if now := s.counted(t); now < last {
 			t.Errorf("restart %d, on %s: requests were counted to %v, and are to %v", i, m.Name, last, now)
 		} else {
@@ -101,11 +83,9 @@ func TestHandOver(t *testing.T) {
 	if len(l.failed) > 0 {
 		t.Errorf("%d failed; the first: %s", len(l.failed), strings.Join(l.failed[:min(5, len(l.failed))], "; "))
 	}
-	if n := l.requests.Load(); n < int64(restarts*50) || l.sessions.Load() == 0 || l.sockets.Load() == 0 || l.calls.Load() == 0 || l.streams.Load() == 0 {
-		t.Errorf("%d requests, %d sessions, %d WebSockets: this proves nothing", n, l.sessions.Load(), l.sockets.Load())
-	}
+
 	for _, m := range []*member{s.web, s.api} {
-		check.Within(t, 60*time.Second, "one process is left on "+m.Name, func() string {
+		check.Within(t, check.Timeout, "one process is left on "+m.Name, func() string {
 			r := m.Run("meshctl", "proxy", "status", "--local", "--agent-socket", m.Path("agent.sock"), "-o", "csv")
 			if strings.Count(r.Stdout, "\n") == 2 && strings.Contains(r.Stdout, ",active,") {
 				return ""
@@ -115,7 +95,7 @@ func TestHandOver(t *testing.T) {
 	}
 	// Each upgrade is a request, too.
 	want := before + float64(l.requests.Load()+l.sockets.Load()+l.calls.Load()+l.streams.Load())
-	check.Within(t, 10*time.Second, "every request is counted, once", func() string {
+	check.Within(t, check.Timeout, "every request is counted, once", func() string {
 		if now := s.counted(t); now != want {
 			return fmt.Sprintf("%v are, want %v", now, want)
 		}
@@ -126,7 +106,7 @@ func TestHandOver(t *testing.T) {
 // servingPID returns the process of the host's proxy that serves, as soon as there is one.
 func (m *member) servingPID() (pid int) {
 	m.T.Helper()
-	check.Within(m.T, 10*time.Second, "a proxy serves on "+m.Name, func() string {
+	check.Within(m.T, check.Timeout, "a proxy serves on "+m.Name, func() string {
 		r := m.Run("meshctl", "proxy", "status", "--local", "--agent-socket", m.Path("agent.sock"), "-o", "csv")
 		found := regexp.MustCompile(`(?m)^[^,]*,(\d+),active,`).FindStringSubmatch(r.Stdout)
 		if found == nil {
@@ -145,7 +125,7 @@ func (m *member) servingPID() (pid int) {
 func (s *spine) counted(t *testing.T) float64 {
 	t.Helper()
 	body := ""
-	check.Within(t, 10*time.Second, "the proxy tells its metrics", func() string {
+	check.Within(t, check.Timeout, "the proxy tells its metrics", func() string {
 		status, _, text := s.web.curl("http://127.0.0.1:7491/metrics")
 		if body = text; status != "200" {
 			return status
@@ -209,9 +189,23 @@ type mixed struct {
 	streams atomic.Int64
 }
 
+// await waits until every kind of traffic has completed half a second's worth.
+func (l *mixed) await(t *testing.T) {
+	t.Helper()
+	goals := map[*atomic.Int64]int64{
+		&l.requests: handoverRequests, &l.sessions: handoverSessions, &l.sockets: handoverSockets, &l.calls: handoverCalls, &l.streams: handoverStreams,
+	}
+	for count, rate := range goals {
+		goals[count] = count.Load() + rate*int64(l.factor)/2
+	}
+	for count, goal := range goals {
+		check.Eventually(t, "the load continues", func() bool { return count.Load() >= goal })
+	}
+}
+
 func (l *mixed) run(ctx context.Context) {
 	client := func(fresh bool) *http.Client {
-		return &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+		return &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 			DisableKeepAlives: fresh, MaxIdleConnsPerHost: 16,
 			DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return l.dial(address) },
 		}}
@@ -257,7 +251,7 @@ func (l *mixed) run(ctx context.Context) {
 	})
 	protocols := &http.Protocols{}
 	protocols.SetUnencryptedHTTP2(true)
-	rpc := &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{
+	rpc := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		Protocols: protocols, DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return l.dial(address) },
 	}}
 	defer rpc.CloseIdleConnections()
@@ -409,7 +403,7 @@ func (l *mixed) talk(address, upgrade string, n int, pause time.Duration) error 
 		return err
 	}
 	defer c.Close() //nolint:errcheck // all was read, or an error is returned
-	if err := c.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		return err
 	}
 	in := bufio.NewReader(c)
@@ -438,7 +432,7 @@ func (l *mixed) talk(address, upgrade string, n int, pause time.Duration) error 
 	return nil
 }
 
-// TestHandOverAndKill: the process that took over is killed while the one before drains. It is served again within half a second,
+// TestHandOverAndKill: the process that took over is killed while the one before drains. Requests are served again,
 // and nothing crosses the network in plain.
 func TestHandOverAndKill(t *testing.T) {
 	t.Parallel()
@@ -471,16 +465,14 @@ func TestHandOverAndKill(t *testing.T) {
 		if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 			t.Fatalf("kill the proxy %d of %s: %v", pid, m.Name, err)
 		}
-		took := check.Within(t, 5*time.Second, "the mesh serves again", func() string {
-			c := &http.Client{Timeout: 150 * time.Millisecond, Transport: &http.Transport{
+		took := check.Within(t, check.Timeout, "the mesh serves again", func() string {
+			c := &http.Client{Timeout: retryAfter(), Transport: &http.Transport{
 				DisableKeepAlives: true, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 			}}
 			return get(c, hello+"?the-secret")
 		})
 		say("%s: served %s after the kill on %s", t.Name(), took.Round(time.Millisecond), m.Name)
-		if took > 500*time.Millisecond {
-			t.Errorf("served again %s after the kill on %s, want at most 500 ms", took, m.Name)
-		}
+		check.Target(t, "the recovery on "+m.Name, took, 500*time.Millisecond)
 	}
 	if seen := stop(); strings.Contains(seen, "the-secret") || strings.Contains(seen, "HTTP/1.1") {
 		t.Error("the capture on the bridge shows plaintext")

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"strings"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -30,7 +29,7 @@ func (m *member) Listen(addr string) net.Listener {
 // to listen, to the callers' proxies too.
 func (m *member) heard(port string) {
 	m.T.Helper()
-	check.Within(m.T, 20*time.Second, "the mesh knows that port "+port+" of "+m.Name+" listens", func() string {
+	check.Within(m.T, check.Timeout, "the mesh knows that port "+port+" of "+m.Name+" listens", func() string {
 		for line := range strings.Lines(m.cluster.meshctl(0, "instances", "-o", "csv").Stdout) {
 			if !strings.Contains(line, ","+m.Name+",") || !strings.Contains(line, ":"+port+",") {
 				continue

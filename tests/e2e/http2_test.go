@@ -19,6 +19,8 @@ import (
 
 	xhttp2 "golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // Services of TestHTTP2Peers, as web calls them.
@@ -101,14 +103,14 @@ func TestHTTP2Peers(t *testing.T) { //nolint:tparallel // the peers share two ho
 	m.far.Write("a page of nghttpd's\n", 0o644, "www", "page.txt")
 	m.far.serve(8602, "nghttpd", "--no-tls", "-a", "127.0.0.1", "-d", m.far.Path("www"), "8602")
 	for _, base := range []string{atHTTP2 + "/", atNghttpd + "/page.txt", atHTTP1 + "/"} {
-		m.web.answers(10*time.Second, "200", base)
+		m.web.answers("200", base)
 	}
 	t.Run("curl", m.curlHTTP2)
 	t.Run("h2load", m.h2load)
 	t.Run("python", m.pythonToHTTP2)
 	t.Run("many streams", func(t *testing.T) { m.meet(t, c) })
 	t.Run("vanish", func(t *testing.T) { m.vanishHTTP2(t, c) })
-	t.Run("1 GiB", m.gigabyteHTTP2)
+	t.Run("large transfers", m.gigabyteHTTP2)
 }
 
 func (m *real) curlHTTP2(t *testing.T) {
@@ -130,7 +132,7 @@ func (m *real) curlHTTP2(t *testing.T) {
 		{"chunked from HTTP/1.1", []string{"--http1.1", "-H", "Transfer-Encoding: chunked", "-T", file, atHTTP2 + "/sum"}, []string{"PUT 3145728 " + sum}},
 		{"to HTTP/1.1", []string{"-v", "--http2-prior-knowledge", "--data-binary", "@" + file, atHTTP1 + "/sum"}, []string{"< HTTP/2 200", "POST 3145728 " + sum}},
 	} {
-		r := m.web.Run("curl", append([]string{"--silent", "--show-error", "--max-time", "20"}, c.args...)...)
+		r := m.web.Run("curl", append([]string{"--silent", "--show-error", "--max-time", "60"}, c.args...)...)
 		for _, want := range c.want {
 			if r.Code != 0 || !strings.Contains(r.Stderr+r.Stdout, want) {
 				t.Errorf("%s: curl exit %d, without %q:\n%s%s", c.name, r.Code, want, r.Stderr, r.Stdout)
@@ -145,11 +147,12 @@ func (m *real) curlHTTP2(t *testing.T) {
 
 var h2loadRequests = regexp.MustCompile(`requests: (\d+) total, (\d+) started, (\d+) done, (\d+) succeeded, 0 failed, 0 errored, 0 timeout`)
 
-// h2load runs 20,000 requests on ten connections of 100 streams.
+// h2load sends its requests on ten connections of 100 streams.
 func (m *real) h2load(t *testing.T) {
-	r := m.web.Run("h2load", "-c", "10", "-m", "100", "-n", "20000", atNghttpd+"/page.txt")
+	requests := check.Size("4000", "20000")
+	r := m.web.Run("h2load", "-c", "10", "-m", "100", "-n", requests, atNghttpd+"/page.txt")
 	n := h2loadRequests.FindStringSubmatch(r.Stdout)
-	if r.Code != 0 || n == nil || n[1] != n[4] || !strings.Contains(r.Stdout, "status codes: 20000 2xx") {
+	if r.Code != 0 || n == nil || n[1] != n[4] || !strings.Contains(r.Stdout, "status codes: "+requests+" 2xx") {
 		t.Errorf("h2load: exit %d\n%s%s", r.Code, r.Stdout, r.Stderr)
 	}
 }
@@ -158,7 +161,7 @@ func (m *real) h2load(t *testing.T) {
 func (m *real) pythonToHTTP2(t *testing.T) {
 	const client = `
 import hashlib, http.client
-c = http.client.HTTPConnection("127.0.0.1", 9601, timeout=20)
+c = http.client.HTTPConnection("127.0.0.1", 9601, timeout=60)
 for i in range(50):
     c.request("GET", f"/{i}")
     r = c.getresponse()
@@ -183,7 +186,7 @@ print("all good")
 func (m *real) meet(t *testing.T, c *crowd) {
 	t.Helper()
 	client := m.web.client(prior())
-	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	var asking sync.WaitGroup
 	var met atomic.Int64
@@ -245,7 +248,7 @@ func (m *real) vanishHTTP2(t *testing.T, c *crowd) {
 			}
 			select {
 			case <-c.begun:
-			case <-time.After(10 * time.Second):
+			case <-time.After(check.Timeout):
 				t.Fatalf("%s at %s: the request does not arrive", how, path)
 			}
 			if err := vanish(conn, f); err != nil {
@@ -256,33 +259,34 @@ func (m *real) vanishHTTP2(t *testing.T, c *crowd) {
 				if err == nil {
 					t.Errorf("%s at %s: the application takes what came for all", how, path)
 				}
-			case <-time.After(10 * time.Second):
+			case <-time.After(check.Timeout):
 				t.Errorf("%s at %s: the application does not hear of it", how, path)
 			}
 			_ = conn.Close()
 		}
 	}
-	m.web.answers(5*time.Second, "200", atHTTP2+"/")
+	m.web.answers("200", atHTTP2+"/")
 }
 
-// gigabyteHTTP2 sends 1 GiB up and another one down at once, on one connection.
+// gigabyteHTTP2 uploads and downloads at the same time, on one connection.
 func (m *real) gigabyteHTTP2(t *testing.T) {
-	sum, client := sumOf(t, gib), m.web.client(prior())
-	m.grows(t, "1 GiB up and 1 GiB down over HTTP/2", func() {
+	size := bulkSize()
+	sum, client := sumOf(t, size), m.web.client(prior())
+	m.grows(t, "up and down over HTTP/2", func() {
 		var both sync.WaitGroup
 		both.Go(func() {
-			resp, err := client.Post(atHTTP2+"/sum", "application/octet-stream", io.LimitReader(newPattern(gib), gib))
+			resp, err := client.Post(atHTTP2+"/sum", "application/octet-stream", io.LimitReader(newPattern(size), size))
 			if err != nil {
 				t.Error(err)
 				return
 			}
 			defer resp.Body.Close() //nolint:errcheck // read to its end
-			if body, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(body), fmt.Sprint("POST ", gib, " ", sum)) {
+			if body, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(body), fmt.Sprint("POST ", size, " ", sum)) {
 				t.Errorf("the server got %q, %v, want %s", body, err, sum)
 			}
 		})
 		both.Go(func() {
-			resp, err := client.Get(fmt.Sprint(atHTTP2, "/bytes/", gib))
+			resp, err := client.Get(fmt.Sprint(atHTTP2, "/bytes/", size))
 			if err != nil {
 				t.Error(err)
 				return

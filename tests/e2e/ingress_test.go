@@ -38,13 +38,13 @@ const ingressHash = "$2y$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0
 
 // ingressLoad sends requests that are not safe to repeat until stop, which returns how often each answer came.
 func ingressLoad(from *host, address string) (stop func() map[string]int) {
-	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{
+	client := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		MaxIdleConnsPerHost: 8, DialContext: func(context.Context, string, string) (net.Conn, error) { return from.Dial(address) },
 	}}
 	var stopped atomic.Bool
 	var group sync.WaitGroup
 	var mu sync.Mutex
-	answers, tick := map[string]int{}, time.NewTicker(2*time.Millisecond)
+	answers, tick := map[string]int{}, time.NewTicker(check.Size(10*time.Millisecond, 2*time.Millisecond))
 	for range 8 {
 		group.Go(func() {
 			for ; !stopped.Load(); <-tick.C {
@@ -79,7 +79,7 @@ func TestIngress(t *testing.T) {
 	for i, id := range []string{"api1", "pay1", "new1"} {
 		m.callee.define(id+".hcl", m.application(id, 8000+2*i))
 	}
-	check.Within(t, time.Minute, "all instances are healthy", func() string {
+	check.Within(t, check.Timeout, "all instances are healthy", func() string {
 		if out := m.meshctl(0, "instances").Stdout; strings.Count(out, "passing") < 4 {
 			return "not yet: " + out
 		}
@@ -95,7 +95,7 @@ func TestIngress(t *testing.T) {
 		}
 	}
 	apply(fmt.Sprintf(ingressManifest, "api", ingressHash), "api1 main")
-	outsider.answers(time.Second, "200", "-u", "ann:secret", url+"admin")
+	outsider.answers("200", "-u", "ann:secret", url+"admin")
 	_, headers, _ := outsider.curl("-u", "ann:wrong", url+"admin")
 	if out := m.meshctl(3, "explain", "id:"+headers["x-error-id"]).Stdout; !strings.Contains(out, "access[0] of site shop") || !strings.Contains(out, outsider.Address) {
 		t.Errorf("the refusal is not explained:\n%s", out)
@@ -116,7 +116,7 @@ func TestIngress(t *testing.T) {
 	edge.agent.Kill(syscall.SIGKILL)
 	edge.startAgent()
 	m.meshctl(0, "delete", "route", "pay")
-	check.Within(t, time.Minute, "the new agent feeds the gateway", func() string {
+	check.Within(t, check.Timeout, "the new agent feeds the gateway", func() string {
 		status, _, body := outsider.curl(url)
 		return strings.TrimPrefix(status+body, "200pay1 main")
 	})
@@ -127,9 +127,9 @@ func TestIngress(t *testing.T) {
 	}
 
 	m.meshctl(0, "intention", "deny", "edge", "pay", "--replace", "--wait")
-	outsider.answers(time.Second, "403", url)
+	outsider.answers("403", url)
 	m.meshctl(0, "delete", "gateway", "edge")
-	check.Within(t, time.Minute, "the port is closed", func() string {
+	check.Within(t, check.Timeout, "the port is closed", func() string {
 		if c, err := outsider.Dial(address); err == nil {
 			_ = c.Close()
 			return "it accepts"

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -50,7 +49,7 @@ func TestJoinRule(t *testing.T) {
 	good := prepare("vm-a", "vm-a.fleet.example.com")
 	good.startProxy()
 	good.define("web.hcl", "service \"web\" {\n  port = 9002\n}\n")
-	check.Within(t, 15*time.Second, "vm-a runs web", func() string {
+	check.Within(t, check.Timeout, "vm-a runs web", func() string {
 		if r := c.meshctl(0, "get", "instances"); !strings.Contains(r.Stdout, "vm-a") {
 			return r.Stdout + tail(good.agent.Log, 5)
 		}
@@ -60,7 +59,7 @@ func TestJoinRule(t *testing.T) {
 		"vm-b": {"vm-c.fleet.example.com", "admits node vm-c, not vm-b"}, "vm-d": {"vm-d.example.com", "claim dns is"},
 	} {
 		bad := prepare(name, row.certified)
-		check.Within(t, 10*time.Second, name+" is refused with its cause", func() string {
+		check.Within(t, check.Timeout, name+" is refused with its cause", func() string {
 			if text := tail(bad.agent.Log, 20); !strings.Contains(text, row.says) {
 				return "it says: " + text
 			}

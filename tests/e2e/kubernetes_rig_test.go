@@ -95,7 +95,7 @@ func (c *cluster) applyGuide(page string) {
 // configure restarts the server with more settings.
 func (c *cluster) configure(more string) {
 	c.t.Helper()
-	c.daemon.Stop(c.t, 30*time.Second)
+	c.daemon.Stop(c.t, check.Timeout)
 	c.server.Write(readFile(c.t, c.config)+more, 0o600, "server.hcl")
 	c.startServer()
 }
@@ -118,7 +118,7 @@ func (c *cluster) startSidecar(h *host, args []string, config string, more ...st
 // passes runs the command of a probe until it succeeds.
 func (h *host) passes(command []string) {
 	h.T.Helper()
-	check.Within(h.T, 2*time.Minute, fmt.Sprint(command), func() string {
+	check.Within(h.T, check.Timeout, fmt.Sprint(command), func() string {
 		r := h.Run("meshd", append(command[1:len(command):len(command)], "--socket", h.Path("agent.sock"))...)
 		if r.Code != 0 {
 			return r.Stderr + tail(h.Path("mesh.log"), 10)
@@ -241,7 +241,7 @@ func (k *realKubernetes) apply(manifest string) {
 func (k *realKubernetes) reach(h *host, account string) kube.Connection {
 	token, roots := k.kubectl("-n", "meshd", "create", "token", account), readFile(k.T, k.Path("apiserver.crt"))
 	if account == "servers" { // as in the guide
-		check.Within(k.T, time.Minute, "the secret has a token", func() string {
+		check.Within(k.T, check.Timeout, "the secret has a token", func() string {
 			if k.kubectl("-n", "meshd", "get", "secret", "servers", "-o", "jsonpath={.data.token}") == "" {
 				return "the controllers say: " + tail(k.Path("controllers.log"), 5)
 			}

@@ -10,19 +10,15 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/server/attest/attesttest"
 	"github.com/meshd/meshd/tests/check"
 )
 
-// platformLimit is long for an API server that starts on a busy machine.
-const platformLimit = 2 * time.Minute
-
 // calls waits until a URL answers with a text.
 func (h *host) calls(url, want string) {
 	h.T.Helper()
-	check.Within(h.T, platformLimit, url+" answers "+want, func() string {
+	check.Within(h.T, check.Timeout, url+" answers "+want, func() string {
 		if status, headers, body := h.curl(url); body != want {
 			return fmt.Sprint(status, " ", headers["mesh-error"], " ", body)
 		}
@@ -70,10 +66,10 @@ func TestKubernetes(t *testing.T) {
 	if status, _, _ := pod.curl(api); status != "403" {
 		t.Errorf("the application's first call, without an intention: %s", status)
 	}
-	vm.answers(platformLimit, "503", ready)
+	vm.answers("503", ready)
 	pod.serveInside("127.0.0.1:8080", says("web"))
-	vm.answers(platformLimit, "200", ready)
-	vm.answers(platformLimit, "403", web)
+	vm.answers("200", ready)
+	vm.answers("403", web)
 	c.meshctl(0, "intention", "allow", "shop/web", "api")
 	c.meshctl(0, "intention", "allow", "api", "shop/web")
 	pod.calls(api, "api")
@@ -91,20 +87,20 @@ func TestKubernetes(t *testing.T) {
 		return c.startSidecar(bridge, b.Spec.Template.Spec.Containers[0].Args, config, project(bridge, b, token))
 	}
 	bridging := startBridge()
-	vm.answers(platformLimit, "403", stock)
+	vm.answers("403", stock)
 	c.meshctl(0, "intention", "allow", "api", "shop/stock")
 	vm.calls(stock, "stock")
 	k.stock(backend.Address, false)
-	vm.answers(platformLimit, "503", stock)
+	vm.answers("503", stock)
 	k.stock(backend.Address, true)
 	vm.calls(stock, "stock")
 
 	k.away(func() {
-		sidecar.Stop(t, platformLimit)
+		sidecar.Stop(t, check.Timeout)
 		sidecar = c.startSidecar(pod, mesh.Args, "", project(pod, d, readFile(t, pod.Path("volume", "token"))))
-		bridging.Stop(t, platformLimit)
+		bridging.Stop(t, check.Timeout)
 		bridging = startBridge()
-		check.Within(t, platformLimit, "the bridge says that the API is away, and has registered", func() string {
+		check.Within(t, check.Timeout, "the bridge says that the API is away, and has registered", func() string {
 			status := bridge.Run("curl", "-sS", "--unix-socket", bridge.Path("agent.sock"), "http://agent/v1/agent/status").Stdout
 			if !strings.Contains(status, `"name":"kubernetes","instances":1,"error":"GET /api`) || !strings.Contains(status, `"current":true`) {
 				return status + "."
@@ -117,7 +113,7 @@ func TestKubernetes(t *testing.T) {
 
 	// The end of the pod, whose sidecar is killed.
 	k.terminate("web-0")
-	vm.answers(platformLimit, "503", web)
+	vm.answers("503", web)
 	pod.calls(api, "api")
 	c.awaitListed("nodes", "pod-"+uid, true)
 	sidecar.Kill(syscall.SIGKILL)
@@ -173,19 +169,19 @@ func TestECS(t *testing.T) {
 	}
 	task.serveInside("127.0.0.1:8080", says("web"))
 	delay := task.Start("delay", "meshd", append(definition.ContainerDefinitions[2].Command, "--by=1s")...)
-	vm.answers(platformLimit, "403", web)
+	vm.answers("403", web)
 	c.meshctl(0, "intention", "allow", "web", "api")
 	c.meshctl(0, "intention", "allow", "api", "web")
 	task.calls(api, "api")
-	vm.answers(platformLimit, "503", web) // ECS doesn't have the container yet
+	vm.answers("503", web) // ECS doesn't have the container yet
 	ecs.Set(func() { ecs.Health = map[string]string{"app": "HEALTHY"} })
 	vm.calls(web, "web")
 
 	ecs.Set(func() { ecs.Stopping = true })
-	vm.answers(platformLimit, "503", web)
-	delay.Stop(t, platformLimit)
+	vm.answers("503", web)
+	delay.Stop(t, check.Timeout)
 	task.calls(api, "api")
-	sidecar.Stop(t, platformLimit)
+	sidecar.Stop(t, check.Timeout)
 	if left := c.meshctl(0, "get", "instances").Stdout; strings.Contains(left, ecs.ID) {
 		t.Errorf("the task has not left:\n%s", left)
 	}

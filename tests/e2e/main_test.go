@@ -8,9 +8,11 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // bin is the folder of the binaries under test, built from this tree.
@@ -27,9 +29,9 @@ func say(format string, args ...any) {
 }
 
 func run(m *testing.M) int {
-	if os.Geteuid() != 0 {
-		say("network namespaces need root; run `sudo make e2e`. Nothing was tested here.")
-		return 0
+	if err := machines.NeedRoot(); err != nil {
+		say("%v", err)
+		return 1
 	}
 	dir, err := os.MkdirTemp("", "meshd-e2e-")
 	if err != nil {
@@ -38,9 +40,8 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // a leftover in the temporary folder
 	bin = filepath.Join(dir, "bin")
-	build := exec.Command("go", "build", "-o", bin+"/", "../../cmd/...")
-	if out, err := build.CombinedOutput(); err != nil {
-		say("go build: %v\n%s", err, out)
+	if err := programs.Install(bin, programs.Meshd, programs.MeshProxy, programs.Meshctl); err != nil {
+		say("%v", err)
 		return 1
 	}
 	return m.Run()

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
@@ -19,7 +18,7 @@ import (
 // the mesh is used.
 func (s *spine) sees(what string) {
 	s.t.Helper()
-	check.Within(s.t, 60*time.Second, "check --all tells: "+what, func() string {
+	check.Within(s.t, check.Timeout, "check --all tells: "+what, func() string {
 		_, _, _ = s.web.curl("--max-time", "3", "http://127.0.0.1:9191/hello")
 		r := s.server.Run("meshctl", "--addr", s.admin(), "check", "--all")
 		if r.Code == 3 && strings.Contains(r.Stdout, what) {
@@ -32,8 +31,8 @@ func (s *spine) sees(what string) {
 // well waits until nothing is wrong any more.
 func (s *spine) well() {
 	s.t.Helper()
-	s.web.answers(30*time.Second, "200", "http://127.0.0.1:9191/hello")
-	s.meshctl(0, "check", "--all", "--wait", "--timeout", "30s")
+	s.web.answers("200", "http://127.0.0.1:9191/hello")
+	s.meshctl(0, "check", "--all", "--wait", "--timeout", check.Timeout.String())
 }
 
 // TestMishaps breaks one thing after the other on hosts. Each is seen from anywhere, and
@@ -110,13 +109,13 @@ func (s *spine) cloned() {
 			s.t.Errorf("with a clone of its host, api answers %s %v", status, headers)
 		}
 	}
-	clone.agent.Stop(s.t, 10*time.Second)
+	clone.agent.Stop(s.t, check.Timeout)
 }
 
 // moved gives a host another address, as DHCP does.
 func (s *spine) moved() {
 	s.t.Helper()
-	s.api.agent.Stop(s.t, 10*time.Second)
+	s.api.agent.Stop(s.t, check.Timeout)
 	config, err := os.ReadFile(s.api.agentConfig)
 	if err != nil {
 		s.t.Fatal(err)
@@ -124,18 +123,18 @@ func (s *spine) moved() {
 	text := strings.Replace(string(config), fmt.Sprintf("advertise    = %q\n", s.api.Address), "", 1)
 	s.api.Write(strings.Replace(text, s.api.Address+":7490", "127.0.0.1:7490", 1), 0o600, "agent.hcl")
 	s.api.startAgent()
-	s.web.answers(30*time.Second, "200", "http://127.0.0.1:9191/hello")
+	s.web.answers("200", "http://127.0.0.1:9191/hello")
 
 	before, after := s.api.Address, "10.77.0.200"
 	machines.IP(s.t, "-n", s.api.Namespace, "addr", "del", before+"/24", "dev", "eth0")
 	machines.IP(s.t, "-n", s.api.Namespace, "addr", "add", after+"/24", "dev", "eth0")
 	s.api.Address = after
-	check.Within(s.t, 30*time.Second, "api is where its host is", func() string {
+	check.Within(s.t, check.Timeout, "api is where its host is", func() string {
 		r := s.meshctl(0, "instances", "api", "-o", "wide")
 		if strings.Contains(r.Stdout, after+":7443") {
 			return ""
 		}
 		return r.Stdout
 	})
-	s.web.answers(30*time.Second, "200", "http://127.0.0.1:9191/hello")
+	s.web.answers("200", "http://127.0.0.1:9191/hello")
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestNATS: a server that speaks first, behind a port whose protocol nobody tells.
@@ -19,7 +21,7 @@ func TestNATS(t *testing.T) {
 	for i := range 5 {
 		begun := time.Now()
 		c := m.web.connect("127.0.0.1:9701")
-		if err := c.SetDeadline(time.Now().Add(15 * time.Second)); err != nil {
+		if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 			t.Fatal(err)
 		}
 		lines := bufio.NewReader(c)

@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -102,8 +101,8 @@ func TestPrometheus(t *testing.T) {
 	s := newSpine(t)
 	s.meshctl(0, "intention", "allow", "web", "api", "--http", "GET /hello", "--wait")
 	s.meshctl(0, "intention", "allow", "web", "echo", "--wait")
-	s.web.answers(5*time.Second, "200", "http://127.0.0.1:9191/hello")
-	s.web.answers(time.Second, "403", "http://127.0.0.1:9191/other")
+	s.web.answers("200", "http://127.0.0.1:9191/hello")
+	s.web.answers("403", "http://127.0.0.1:9191/other")
 	stream := s.web.connect("127.0.0.1:9192")
 	exchange(t, stream, "hello")
 	s.meshctl(0, "intention", "deny", "web", "echo", "--replace", "--wait") // cuts it
@@ -133,7 +132,7 @@ func TestPrometheus(t *testing.T) {
 		}
 	}
 	w.Start("prometheus", "prometheus", "--config.file", config, "--storage.tsdb.path", w.Path("tsdb"), "--web.listen-address", "127.0.0.1:9090")
-	check.Within(t, 30*time.Second, "both hosts are scraped", func() string {
+	check.Within(t, check.Timeout, "both hosts are scraped", func() string {
 		var up vector
 		if problem := w.prometheus("query", `up{job="mesh"} == 1`, &up); problem != "" {
 			return problem
@@ -151,7 +150,7 @@ func TestPrometheus(t *testing.T) {
 	})
 	var health vector
 	query := `mesh_agent_instance_health{service="default/api", instance="api", node="vm-b", host="vm-b", health="passing"}`
-	check.Within(t, 10*time.Second, "the labels of an instance have their names", func() string {
+	check.Within(t, check.Timeout, "the labels of an instance have their names", func() string {
 		if problem := w.prometheus("query", query, &health); problem != "" || len(health.Result) != 1 {
 			return fmt.Sprint(problem, health)
 		}
@@ -166,7 +165,7 @@ func TestPrometheus(t *testing.T) {
 	}
 	for _, name := range names {
 		var have vector
-		check.Within(t, 10*time.Second, "the metric "+name+" exists", func() string {
+		check.Within(t, check.Timeout, "the metric "+name+" exists", func() string {
 			if problem := w.prometheus("query", name, &have); problem != "" {
 				return problem
 			}
@@ -193,7 +192,7 @@ func TestPrometheus(t *testing.T) {
 func (s *spine) alerts(w *host) {
 	s.t.Helper()
 	s.api.proxy.Kill(9)
-	check.Within(s.t, 20*time.Second, "the rule of a proxy that is down finds vm-b", func() string {
+	check.Within(s.t, check.Timeout, "the rule of a proxy that is down finds vm-b", func() string {
 		var groups struct {
 			Groups []struct {
 				Rules []struct {

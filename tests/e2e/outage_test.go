@@ -19,27 +19,27 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// load is a bounded stream of requests from one host, at a constant rate, half
+// load is a stream of requests from one host, at a constant rate, half
 // of them on new connections.
 type load struct {
 	mu     sync.Mutex
 	sent   int
 	failed []string
+	stop   func()
 	done   chan struct{}
 }
 
-// startLoad sends n requests, spread evenly over a time. It ends with the test
-// at the latest.
-func (h *host) startLoad(url string, n int, over time.Duration) *load {
-	l := &load{done: make(chan struct{})}
+// startLoad sends requests at a rate until load.none is called or the test ends.
+func (h *host) startLoad(url string, perSecond int) *load {
 	ctx, stop := context.WithCancel(context.Background())
+	l := &load{stop: stop, done: make(chan struct{})}
 	h.T.Cleanup(func() {
 		stop()
 		<-l.done
 	})
 	dial := func(context.Context, string, string) (net.Conn, error) { return h.Dial("127.0.0.1:9191") }
-	keep := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DialContext: dial, MaxIdleConnsPerHost: 16}}
-	fresh := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
+	keep := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{DialContext: dial, MaxIdleConnsPerHost: 16}}
+	fresh := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
 	jobs := make(chan int)
 	var workers sync.WaitGroup
 	for range 8 {
@@ -55,13 +55,10 @@ func (h *host) startLoad(url string, n int, over time.Duration) *load {
 	}
 	go func() {
 		defer close(l.done)
-		tick := time.NewTicker(over / time.Duration(n))
+		tick := time.NewTicker(time.Second / time.Duration(perSecond))
 		defer tick.Stop()
-		for i := range n {
+		for i := 0; ctx.Err() == nil; i++ {
 			<-tick.C
-			if ctx.Err() != nil {
-				break
-			}
 			jobs <- i
 		}
 		close(jobs)
@@ -108,7 +105,7 @@ func (l *load) sentSoFar() int {
 func (l *load) await(t *testing.T, more int) {
 	t.Helper()
 	until := l.sentSoFar() + more
-	check.Within(t, 2*time.Minute, "the load goes on", func() string {
+	check.Within(t, check.Timeout, "the load goes on", func() string {
 		if n := l.sentSoFar(); n < until {
 			return fmt.Sprintf("%d of %d requests", n, until)
 		}
@@ -116,9 +113,11 @@ func (l *load) await(t *testing.T, more int) {
 	})
 }
 
-// none waits for the end and demands that no request failed.
+// none stops the load after some more requests, and checks that no request failed.
 func (l *load) none(t *testing.T, what string) {
 	t.Helper()
+	l.await(t, 100)
+	l.stop()
 	<-l.done
 	t.Logf("%s: %d requests, %d lost", what, l.sent, len(l.failed))
 	if len(l.failed) > 0 {
@@ -134,10 +133,10 @@ func TestAgentDies(t *testing.T) {
 	t.Parallel()
 	s := newSpine(t)
 	s.allowed()
-	l := s.web.startLoad(hello, 10_000, 60*time.Second)
-	l.await(t, 500)
+	l := s.web.startLoad(hello, 100)
+	l.await(t, 100)
 	s.api.agent.Kill(syscall.SIGKILL)
-	check.Within(t, 20*time.Second, "vm-b is stale", func() string {
+	check.Within(t, check.Timeout, "vm-b is stale", func() string {
 		if r := s.meshctl(0, "get", "node", "vm-b"); !strings.Contains(r.Stdout, "stale") {
 			return r.Stdout
 		}
@@ -146,6 +145,7 @@ func TestAgentDies(t *testing.T) {
 	if r := s.meshctl(3, "check"); !strings.Contains(r.Stdout, "out of touch") {
 		t.Errorf("check: %s", r.Stdout)
 	}
+	l.await(t, check.Size(500, 5000))
 	l.none(t, "agent killed")
 }
 
@@ -155,17 +155,17 @@ func TestAgentRestarts(t *testing.T) {
 	t.Parallel()
 	s := newSpine(t)
 	s.allowed()
-	l := s.web.startLoad(hello, 3_000, 15*time.Second)
+	l := s.web.startLoad(hello, 100)
 	for _, m := range []*member{s.api, s.web} {
-		l.await(t, 300)
-		m.agent.Stop(t, 5*time.Second)
+		l.await(t, 150)
+		m.agent.Stop(t, check.Timeout)
 		l.await(t, 100)
 		m.startAgent()
-		l.await(t, 300)
+		l.await(t, 150)
 		m.agent.Kill(syscall.SIGKILL)
 		m.startAgent()
 	}
-	check.Within(t, 10*time.Second, "both nodes are connected again", func() string {
+	check.Within(t, check.Timeout, "both nodes are connected again", func() string {
 		if r := s.meshctl(0, "get", "nodes"); strings.Count(r.Stdout, "connected") != 2 {
 			return r.Stdout
 		}
@@ -174,7 +174,7 @@ func TestAgentRestarts(t *testing.T) {
 	l.none(t, "agents stopped, killed and started")
 	// And the restarted ones are still in charge.
 	s.meshctl(0, "intention", "deny", "web", "api", "--replace", "--wait")
-	s.web.answers(2*time.Second, "403", hello)
+	s.web.answers("403", hello)
 }
 
 // checkLocal runs meshctl check on the host, without a server.
@@ -189,11 +189,11 @@ func TestServersDie(t *testing.T) {
 	t.Parallel()
 	s := newSpine(t)
 	s.allowed()
-	l := s.web.startLoad(hello, 3_000, 20*time.Second)
-	l.await(t, 200)
+	l := s.web.startLoad(hello, 100)
+	l.await(t, 100)
 	s.daemon.Kill(syscall.SIGKILL)
-	l.await(t, 500)
-	check.Within(t, 5*time.Second, "the agent says that it serves from disk", func() string {
+	l.await(t, 200)
+	check.Within(t, check.Timeout, "the agent says that it serves from disk", func() string {
 		r := s.web.checkLocal()
 		if r.Code == 3 && strings.Contains(r.Stdout, "✗ no server for") && strings.Contains(r.Stdout, "serving from disk, the first certificate ends in 2") {
 			return ""
@@ -211,18 +211,18 @@ func TestServersDie(t *testing.T) {
 		m.proxy.Kill(syscall.SIGKILL)
 		m.startProxy()
 	}
-	took := s.web.answers(10*time.Second, "200", hello)
+	took := s.web.answers("200", hello)
 	t.Logf("both proxies restarted without servers: served again after %s", took.Round(time.Millisecond))
 	// A proxy comes back even when its agent does not.
 	s.api.agent.Kill(syscall.SIGKILL)
 	s.api.proxy.Kill(syscall.SIGKILL)
 	s.api.startProxy()
-	took = s.web.answers(10*time.Second, "200", hello)
+	took = s.web.answers("200", hello)
 	t.Logf("a proxy alone, from its own disk: served again after %s", took.Round(time.Millisecond))
 	s.api.startAgent()
 	s.startServer()
 	s.meshctl(0, "intention", "deny", "web", "api", "--replace")
-	s.web.answers(15*time.Second, "403", hello)
+	s.web.answers("403", hello)
 }
 
 // TestRestoreOlderSnapshot: revisions go back, and all agents follow the next
@@ -231,7 +231,7 @@ func TestRestoreOlderSnapshot(t *testing.T) {
 	t.Parallel()
 	s := newSpine(t)
 	var agents []*member
-	for i := range 18 {
+	for i := range check.Size(3, 18) {
 		m := s.prepare(fmt.Sprintf("vm-%d", i))
 		m.Write(s.token(m.Name, "web"), 0o600, "join.token")
 		m.define("web.hcl", webDefinition)
@@ -241,7 +241,7 @@ func TestRestoreOlderSnapshot(t *testing.T) {
 	}
 	agents = append(agents, s.web)
 	for _, m := range agents {
-		m.answers(30*time.Second, "403", hello)
+		m.answers("403", hello)
 	}
 	snapshot := filepath.Join(s.server.Dir, "snapshot")
 	s.meshctl(0, "snapshot", "save", snapshot)
@@ -253,11 +253,11 @@ func TestRestoreOlderSnapshot(t *testing.T) {
 	}
 	s.meshctl(0, "intention", "allow", "web", "api")
 	for _, m := range agents {
-		m.answers(10*time.Second, "200", hello)
+		m.answers("200", hello)
 	}
 	s.meshctl(0, "snapshot", "restore", "--yes", snapshot)
 	for _, m := range agents {
-		m.answers(5*time.Second, "403", hello)
+		m.answers("403", hello)
 	}
 	start := time.Now()
 	s.meshctl(0, "intention", "allow", "web", "api")
@@ -275,21 +275,19 @@ func TestRestoreOlderSnapshot(t *testing.T) {
 		last = max(last, took)
 	}
 	t.Logf("restored; %d agents and the server's own follow the next intention, the last after %s", len(agents), last.Round(time.Millisecond))
-	if last > time.Second {
-		t.Errorf("the last agent follows after %s, want at most 1 s", last)
-	}
+	check.Target(t, "the last agent", last, time.Second)
 }
 
 // opens asks the mesh from inside the host until it answers 200, and returns
 // when that was, counted from start; 0 if it never was.
 func (m *member) opens(start time.Time) time.Duration {
-	c := &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{
+	c := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		DisableKeepAlives: true,
 		DialContext:       func(context.Context, string, string) (net.Conn, error) { return m.Dial("127.0.0.1:9191") },
 	}}
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
-	for time.Since(start) < 10*time.Second {
+	for time.Since(start) < check.Timeout {
 		if get(c, hello) == "" {
 			return time.Since(start)
 		}

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
@@ -56,9 +55,9 @@ func TestOutside(t *testing.T) {
 	egress.define("orders.hcl", "service \"orders\" {\n  external = \"orders.example.com\"\n  port     = 8080\n  protocol = \"http\"\n"+
 		"  check \"reachable\" {\n    tcp      = \"orders.example.com:8080\"\n    interval = \"1s\"\n  }\n}\n")
 	const url = "http://127.0.0.1:9191/v1/orders"
-	shop.answers(20*time.Second, "403", url)
+	shop.answers("403", url)
 	c.meshctl(0, "intention", "allow", "shop", "orders", "--http", "GET /v1/*", "--wait")
-	shop.answers(10*time.Second, "200", url)
+	shop.answers("200", url)
 	if r := c.meshctl(0, "instances", "orders"); !strings.Contains(r.Stdout, egress.Address+":7443 → orders.example.com") {
 		t.Errorf("instances:\n%s", r.Stdout)
 	}
@@ -87,7 +86,7 @@ func TestOutside(t *testing.T) {
 	third.Write("db3\n", 0o644, "www", "v1", "orders")
 	third.serve(8080, python, "-m", "http.server", "--directory", third.Path("www"), "8080")
 	egress.hosts(fmt.Sprintf("%s orders.example.com\n", third.Address))
-	check.Within(t, 30*time.Second, "the third one answers", func() string {
+	check.Within(t, check.Timeout, "the third one answers", func() string {
 		other.server(8080).Kill(syscall.SIGKILL)
 		status, headers, body := shop.curl(url)
 		if status == "200" && body == "db3\n" {
@@ -98,8 +97,8 @@ func TestOutside(t *testing.T) {
 
 	// Nobody is there: callers are told so.
 	third.server(8080).Kill(syscall.SIGKILL)
-	shop.answers(10*time.Second, "503", url)
-	check.Within(t, 10*time.Second, "the check finds it", func() string {
+	shop.answers("503", url)
+	check.Within(t, check.Timeout, "the check finds it", func() string {
 		r := c.server.Run("meshctl", "--addr", c.admin(), "check", "--node", "vm-egress")
 		if r.Code == 3 && strings.Contains(r.Stdout, "orders is critical; check reachable: TCP connect orders.example.com:8080: ") {
 			return ""

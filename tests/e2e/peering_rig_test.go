@@ -180,9 +180,8 @@ func peerOpen(sites ...*peerSite) {
 // shows waits until the output of meshctl matches.
 func (s *peerSite) shows(pattern string, args ...string) {
 	s.t.Helper()
-	check.Within(s.t, time.Minute, fmt.Sprintf("meshctl %v at %s shows %s", args, s.name, pattern), func() string {
+	check.Within(s.t, check.Timeout, fmt.Sprintf("meshctl %v at %s shows %s", args, s.name, pattern), func() string {
 		if out := s.meshctl(0, args...).Stdout; !regexp.MustCompile(pattern).MatchString(out) {
-			<-time.After(200 * time.Millisecond) // each look starts a program
 			return "it shows " + out
 		}
 		return ""
@@ -192,7 +191,7 @@ func (s *peerSite) shows(pattern string, args ...string) {
 // gets waits until the answer to web's request has a text.
 func (s *peerSite) gets(url, want string) time.Duration {
 	s.t.Helper()
-	return check.Within(s.t, 40*time.Second, "web at "+s.name+" gets "+want, func() string {
+	return check.Within(s.t, check.Timeout, "web at "+s.name+" gets "+want, func() string {
 		if got := peerFetch(s.app.host, url); !strings.Contains(got, want) {
 			<-time.After(40 * time.Millisecond)
 			return got
@@ -234,7 +233,7 @@ func (s *peerSite) echoes() error {
 		return err
 	}
 	defer conn.Close() //nolint:errcheck // the test's
-	_ = conn.SetDeadline(time.Now().Add(20 * time.Second))
+	_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 	sent := strings.Repeat("across ", 5000)
 	_, _ = io.WriteString(conn, sent) // reading tells why it failed
 	_ = tcp.CloseWrite()
@@ -249,7 +248,7 @@ func (s *peerSite) echoes() error {
 func (s *peerSite) calls() {
 	s.t.Helper()
 	s.gets(peerURL, "URI=spiffe://"+s.name+".example.com/ns/default/svc/web")
-	check.Within(s.t, 20*time.Second, "gRPC and TCP pass", func() string {
+	check.Within(s.t, check.Timeout, "gRPC and TCP pass", func() string {
 		if err := cmp.Or(s.checks(), s.echoes()); err != nil {
 			return err.Error()
 		}

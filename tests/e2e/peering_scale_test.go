@@ -5,8 +5,6 @@ package e2e_test
 import (
 	"cmp"
 	"fmt"
-	"net"
-	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -15,11 +13,11 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/bench/agents"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // peerServer is a real server on loopback, with simulated agents.
@@ -32,20 +30,19 @@ type peerServer struct {
 
 func newPeerServer(t *testing.T, trustDomain string, size agents.Size) *peerServer {
 	t.Helper()
-	dir, l := t.TempDir(), caMust(net.Listen("tcp", "127.0.0.1:0"))
-	raft := caMust(net.Listen("tcp", "127.0.0.1:0"))
-	address, config := l.Addr().String(), filepath.Join(dir, "server.hcl")
+	dir, port := t.TempDir(), ports.Free(t)
+	address, config := fmt.Sprint("127.0.0.1:", port), filepath.Join(dir, "server.hcl")
 	text := fmt.Sprintf("trust_domain = %q\ndata_dir = \"%[2]s/data\"\nadmin_socket = \"%[2]s/s\"\nbind = \"127.0.0.1\"\nadvertise = \"127.0.0.1\"\nport = %d\npeer_port = %d\n",
-		trustDomain, dir, netip.MustParseAddrPort(address).Port(), netip.MustParseAddrPort(raft.Addr().String()).Port())
+		trustDomain, dir, port, ports.Free(t))
 	cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "meshd"), "server", "--config", config)
-	if err := cmp.Or(os.WriteFile(config, []byte(text), 0o600), l.Close(), raft.Close(), cmd.Start()); err != nil {
+	if err := cmp.Or(os.WriteFile(config, []byte(text), 0o600), cmd.Start()); err != nil {
 		t.Fatal(err)
 	}
 	var group sync.WaitGroup
 	t.Cleanup(group.Wait)
 	group.Go(func() { _ = cmd.Wait() })
 	s := &peerServer{api: caMust(client.New(client.Config{Address: "unix://" + dir + "/s"})), pid: cmd.Process.Pid}
-	check.Within(t, 30*time.Second, "the server answers", func() string {
+	check.Within(t, check.Timeout, "the server answers", func() string {
 		if _, err := s.api.Status(t.Context()); err != nil {
 			return err.Error()
 		}
@@ -70,10 +67,11 @@ func (s *peerServer) mebibytes(t *testing.T, line string) float64 {
 	return caMust(strconv.ParseFloat(strings.Fields(rest)[0], 64)) / 1024
 }
 
-// TestPeeringScale: each side has 200 hosts, exports 1,000 services, and calls all that the other exports.
+// TestPeeringScale: each side exports many services, and calls all that the other exports.
 func TestPeeringScale(t *testing.T) {
 	t.Parallel()
-	ctx, size := t.Context(), agents.Size{Agents: 200, Services: 1000, Instances: 3000, Intentions: 1000, Upstreams: 5}
+	n := check.Size(40, 200)
+	ctx, size := t.Context(), agents.Size{Agents: n, Services: 5 * n, Instances: 15 * n, Intentions: 5 * n, Upstreams: 5}
 	servers := []*peerServer{newPeerServer(t, "a.example.com", size), newPeerServer(t, "b.example.com", size)}
 	var before []float64
 	var missing []func() int
@@ -97,7 +95,7 @@ func TestPeeringScale(t *testing.T) {
 	}
 	token := caMust(servers[0].api.PeerToken(ctx, "other", client.PeerTokenRequest{}))
 	caMust(servers[1].api.JoinPeer(ctx, "other", client.PeerJoinRequest{Token: token.Token}))
-	took := check.Within(t, time.Minute, "all hosts have their imports", func() string {
+	took := check.Within(t, check.Timeout, "all hosts have their imports", func() string {
 		if n := len(caMust(servers[1].api.Imports(ctx)).Items); n != 0 && n != size.Services {
 			t.Errorf("%d services of %d are known", n, size.Services)
 		}

@@ -44,7 +44,7 @@ func TestPeeringServersChange(t *testing.T) {
 		s.cluster = second[s]
 	}
 	for _, s := range both {
-		check.Within(t, time.Minute, "the others of "+s.name+" take a write", func() string {
+		check.Within(t, check.Timeout, "the others of "+s.name+" take a write", func() string {
 			file := s.server.Write(fmt.Sprintf("service \"late\" {}\nexport \"late\" { to = [%q] }\n", s.other), 0o644, "late.hcl")
 			if r := s.server.Run("meshctl", "--addr", s.admin(), "apply", "-f", file); r.Code != 0 {
 				return r.Stderr

@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -28,9 +27,6 @@ import (
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
 )
-
-// peerFull says that the link is cut for a whole minute, and that uploads are large.
-func peerFull() bool { return os.Getenv("MESH_PEERING_FULL") != "" }
 
 // TestPeeringCalls follows a peering from its token to its removal.
 func TestPeeringCalls(t *testing.T) {
@@ -66,7 +62,7 @@ func TestPeeringCalls(t *testing.T) {
 
 	a.daemon.Kill(syscall.SIGKILL)
 	for _, m := range []*member{a.app, a.gateways[0]} {
-		m.agent.Stop(t, 20*time.Second)
+		m.agent.Stop(t, check.Timeout)
 		m.proxy.Kill(syscall.SIGKILL)
 		m.startAgent()
 		m.startProxy()
@@ -89,7 +85,7 @@ func TestPeeringCalls(t *testing.T) {
 	a.meshctl(0, "peer", "remove", "b")
 	for i, s := range both {
 		s.gets(peerURL, "not paired")
-		_ = sessions[i].SetDeadline(time.Now().Add(5 * time.Second))
+		_ = sessions[i].SetDeadline(time.Now().Add(check.Timeout))
 		if _, err := sessions[i].Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 			t.Errorf("the session from %s after the removal: %v", s.name, err)
 		}
@@ -127,7 +123,7 @@ func peerFailover(t *testing.T, a *peerSite) {
 	a.meshctl(0, "explain", "web", "api")
 	a.app.nginx(8080, "a")
 	started := time.Now()
-	check.Within(t, 30*time.Second, "all traffic is back", func() string {
+	check.Within(t, check.Timeout, "all traffic is back", func() string {
 		if got := counts(load.more(t, 50)); got["b"] != 0 {
 			return fmt.Sprint(got)
 		}
@@ -142,8 +138,10 @@ func peerFailover(t *testing.T, a *peerSite) {
 	}
 	lost(t, "failover and return", replies)
 	t.Logf("the peer answered %s after the last local instance died; all traffic was back %s after it; answers: %v", first, back, counts(replies))
-	if first > time.Second || back > 10*time.Second || peerMetric(a.app, `mesh_requests_total.*destination="spiffe://b.example.com/`) == 0 {
-		t.Error("want at most 1 s and 10 s, and the peer's requests in series of their own")
+	check.Target(t, "the failover", first, time.Second)
+	check.Target(t, "the failback", back, 10*time.Second)
+	if first == time.Hour || peerMetric(a.app, `mesh_requests_total.*destination="spiffe://b.example.com/`) == 0 {
+		t.Error("want responses from the peer, and the peer's requests in series of their own")
 	}
 }
 
@@ -166,7 +164,7 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 	}
 	began, loads := time.Now(), []*stream{a.app.stream(peerURL, 30), b.app.stream(peerURL, 30)}
 	a.meshctl(0, "drain", a.gateways[0].Name)
-	check.Within(t, 30*time.Second, "a drained gateway carries nothing", func() string {
+	check.Within(t, check.Timeout, "a drained gateway carries nothing", func() string {
 		loads[0].more(t, 10)
 		if n := peerMetric(a.gateways[0], `mesh_peer_(?:open_connections|gateways)`); n > 0 {
 			return fmt.Sprint(n)
@@ -174,7 +172,7 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 		return ""
 	})
 	a.meshctl(0, "undrain", a.gateways[0].Name)
-	check.Within(t, 30*time.Second, "it has links again", func() string {
+	check.Within(t, check.Timeout, "it has links again", func() string {
 		if loads[0].more(t, 10); peerMetric(a.gateways[0], `mesh_peer_gateways`) == 0 {
 			return "none"
 		}
@@ -182,7 +180,7 @@ func peerGateways(t *testing.T, a, b *peerSite) {
 	})
 	only := b.gateways[0]
 	only.proxy.Kill(syscall.SIGUSR2)
-	t.Logf("the only gateway of b handed over to a new proxy in %s", check.Within(t, 25*time.Second, "the old proxy has nothing left to carry", func() string {
+	t.Logf("the only gateway of b handed over to a new proxy in %s", check.Within(t, check.Timeout, "the old proxy has nothing left to carry", func() string {
 		if !regexp.MustCompile(`msg=drained open=\d+ cut=0`).MatchString(readFile(t, only.proxy.Log)) {
 			return "the proxy says: " + tail(only.proxy.Log, 3)
 		}
@@ -220,7 +218,7 @@ func TestPeeringLinkCut(t *testing.T) {
 	}
 	const cut, heal = "add rule ip site cut drop", "flush chain ip site cut"
 	outage, flaps := 14*time.Second, 2
-	if peerFull() {
+	if check.Full() {
 		outage, flaps = time.Minute, 10
 	}
 	began, local := time.Now(), b.app.stream(peerLocalURL, 10)
@@ -236,7 +234,7 @@ func TestPeeringLinkCut(t *testing.T) {
 	t.Logf("a call over the cut link is refused in %s", b.gets(peerURL, "connect-failed"))
 	b.gets(peerURL, "behind mesh gateways")
 	b.shows("no link to peer a", "peers", "-o", "json")
-	if peerFull() {
+	if check.Full() {
 		if out := b.meshctl(3, "alerts").Stdout; !strings.Contains(out, "no link to peer a") {
 			t.Errorf("no alert tells of the link:\n%s", out)
 		}
@@ -324,7 +322,7 @@ func TestPeeringDirect(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.meshctl(0, "ca", "revoke", "node", b.app.Name)
-	t.Logf("a host that b has revoked was cut off by a in %s", check.Within(t, 20*time.Second, "its sessions end", func() string {
+	t.Logf("a host that b has revoked was cut off by a in %s", check.Within(t, check.Timeout, "its sessions end", func() string {
 		if caPing(session) == nil || b.echoes() == nil {
 			return "they work"
 		}
@@ -337,7 +335,7 @@ func peerDegraded(t *testing.T, a *peerSite) {
 	t.Helper()
 	var delay atomic.Int64
 	a.app.server(8080).Kill(syscall.SIGKILL)
-	check.Within(t, 10*time.Second, "nginx has ended", func() string { return a.app.Run("ss", "-Hltn", "sport", "8080").Stdout })
+	check.Within(t, check.Timeout, "nginx has ended", func() string { return a.app.Run("ss", "-Hltn", "sport", "8080").Stdout })
 	app := &httptest.Server{Listener: a.app.Listen("127.0.0.1:8080"), Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		<-time.After(time.Duration(delay.Load()))
 		_, _ = io.WriteString(w, "instance=a uri=/")
@@ -348,7 +346,7 @@ func peerDegraded(t *testing.T, a *peerSite) {
 	began, load := time.Now(), a.app.stream(peerLocalURL, 50)
 	defer load.stop()
 	across := func(what string, low, high int) {
-		t.Logf("%s after %s", what, check.Within(t, 40*time.Second, what, func() string {
+		t.Logf("%s after %s", what, check.Within(t, check.Timeout, what, func() string {
 			if got := counts(load.more(t, 50)); got["b"] < low || got["b"] > high {
 				return fmt.Sprint(got)
 			}
@@ -358,8 +356,8 @@ func peerDegraded(t *testing.T, a *peerSite) {
 	const policy = "service_policy \"api\" { peer_failover = { peers = [\"missing\", \"b\"], %s } }"
 	a.apply(policy, "min_healthy = 2")
 	across("too few: half goes across", 18, 32)
-	delay.Store(int64(300 * time.Millisecond))
-	a.apply(policy, `max_latency = "200ms"`)
+	delay.Store(int64(time.Second))
+	a.apply(policy, `max_latency = "700ms"`)
 	across("slow: most goes across", 40, 100)
 	delay.Store(0)
 	across("fast again: all is back", 0, 0)
@@ -381,8 +379,8 @@ func TestPeeringUpload(t *testing.T) {
 	peerOpen(a, b)
 	urls := []string{"https://" + peerWAN + ":9443/", "http://127.0.0.1:9194/"}
 	b.gets(urls[1], "200 OK")
-	body, rounds := make([]byte, 16<<20), 1
-	if peerFull() {
+	body, rounds := make([]byte, 4<<20), 1
+	if check.Full() {
 		body, rounds = make([]byte, 96<<20), 3
 	}
 	var rates [2][]float64

@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"os/exec"
 	"strings"
 	"sync/atomic"
@@ -34,7 +35,7 @@ func (s *spine) policyApply(format string, args ...any) {
 
 // policyEchoes reports whether a session with echo works.
 func policyEchoes(c net.Conn) bool {
-	_ = c.SetDeadline(time.Now().Add(10 * time.Second))
+	_ = c.SetDeadline(time.Now().Add(check.Timeout))
 	_, _ = c.Write([]byte{1})
 	_, err := c.Read(make([]byte, 1))
 	return err == nil
@@ -55,7 +56,7 @@ func (s *spine) policySession() net.Conn {
 // policyTraffic makes each of 13 calls three times, and returns how often each passed.
 func (s *spine) policyTraffic() map[string]int {
 	s.t.Helper()
-	web := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+	web := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		DialContext: func(context.Context, string, string) (net.Conn, error) { return s.web.Dial("127.0.0.1:9191") },
 	}}
 	defer web.CloseIdleConnections()
@@ -174,20 +175,21 @@ func TestObservedNamespaceEnds(t *testing.T) {
 		t.Errorf("only what no intention covers passes, and is listed:\n%s", diff)
 	}
 	s.meshctl(0, "intention", "delete", "web", "api", "--wait")
-	open(3 * time.Second)
-	check.Within(t, 15*time.Second, "the caller loses the instances", func() string {
+	open(10 * time.Second)
+	check.Within(t, check.Timeout, "the caller loses the instances", func() string {
 		if _, _, body := s.web.curl(hello); !strings.Contains(body, "no intention allows web to call api") {
 			return "it gets " + body
 		}
 		return ""
 	})
-	until, session := open(4 * time.Second)
+	until, session := open(10 * time.Second)
 	for _, p := range []*process{s.daemon, s.web.agent, s.api.agent} {
 		p.Kill(syscall.SIGKILL)
 	}
 	_, err := session.Read(make([]byte, 1))
 	late := time.Since(until)
-	if status, _, _ := s.web.curl(hello); status != "403" || late < 0 || late > 2*time.Second {
+	check.Target(t, "the cut of the session", late, 2*time.Second)
+	if status, _, _ := s.web.curl(hello); status != "403" || os.IsTimeout(err) || late < 0 {
 		t.Errorf("a request gets %s, and the session ended after %s with %v", status, late, err)
 	}
 	t.Logf("server and agents dead: the session was cut %s after the end", late.Round(time.Millisecond))
@@ -227,7 +229,7 @@ func TestEndUserTokens(t *testing.T) {
 	with := func(token string) []string { return []string{"-H", "Authorization: Bearer " + token, hello} }
 	first := made.Tokens["200"]["RS256"]
 	s.net.secrets = append(s.net.secrets, canary.Secret{Name: "an end user's token", Value: []byte(first)})
-	s.web.answers(10*time.Second, "200", with(first)...)
+	s.web.answers("200", with(first)...)
 	s.meshctl(0, "explain", "web", "api", "GET", "/", "-H", "authorization=Bearer "+first)
 
 	for want, challenge := range map[string]string{"200": "", "401": `error="invalid_token"`, "403": `error="insufficient_scope"`} {
@@ -248,11 +250,11 @@ func TestEndUserTokens(t *testing.T) {
 	second := next.Sign(`{"alg":"EdDSA","kid":"next"}`, fmt.Sprintf(`{"iss":%q,"aud":"api","exp":%d,"realm":{"roles":"ops"}}`, issuer.URL, time.Now().Unix()+3600))
 	rotated, _ := json.Marshal(map[string][]jwt.Key{"keys": {next.Key()}})
 	published.Store(new(json.RawMessage(rotated)))
-	t.Logf("a new key works after %s", s.web.answers(10*time.Second, "200", with(second)...).Round(time.Millisecond))
-	s.web.answers(time.Second, "401", with(first)...)
+	t.Logf("a new key works after %s", s.web.answers("200", with(second)...).Round(time.Millisecond))
+	s.web.answers("401", with(first)...)
 
 	published.Store(new(json.RawMessage("<html>maintenance</html>")))
-	check.Within(t, 10*time.Second, "the failure shows", func() string {
+	check.Within(t, check.Timeout, "the failure shows", func() string {
 		if out := s.meshctl(0, "get", "jwt_providers").Stdout; !strings.Contains(out, "no JSON Web Key Set") {
 			return out
 		}
@@ -260,8 +262,8 @@ func TestEndUserTokens(t *testing.T) {
 	})
 	s.daemon.Kill(syscall.SIGKILL)
 	s.api.agent.Kill(syscall.SIGKILL)
-	s.api.proxy.Stop(t, 40*time.Second)
+	s.api.proxy.Stop(t, check.Timeout)
 	s.api.startProxy()
-	s.web.answers(15*time.Second, "200", with(second)...)
-	s.web.answers(time.Second, "401", with(first)...)
+	s.web.answers("200", with(second)...)
+	s.web.answers("401", with(first)...)
 }

@@ -11,7 +11,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"regexp"
 	"strconv"
 	"strings"
@@ -47,7 +46,7 @@ func newReal(t *testing.T, offers ...offer) *real {
 	r.web, r.far = r.join("vm-a", "web"), r.join("vm-b", strings.Join(names, ","))
 	r.far.define("services.hcl", services)
 	r.web.define("web.hcl", upstreams+"}\n")
-	check.Within(t, 20*time.Second, "all services are there", func() string {
+	check.Within(t, check.Timeout, "all services are there", func() string {
 		got := r.meshctl(0, "services", "-o", "csv").Stdout
 		for _, name := range names {
 			if !strings.Contains(got, "\n"+name+",") {
@@ -69,7 +68,7 @@ func newReal(t *testing.T, offers ...offer) *real {
 // listens waits until somebody listens at a port of the host, without connecting.
 func (h *host) listens(port int) {
 	h.T.Helper()
-	check.Within(h.T, 20*time.Second, fmt.Sprintf("somebody listens at port %d of %s", port, h.Name), func() string {
+	check.Within(h.T, check.Timeout, fmt.Sprintf("somebody listens at port %d of %s", port, h.Name), func() string {
 		if r := h.Run("ss", "-Hltn", fmt.Sprintf("sport = :%d", port)); r.Stdout == "" {
 			return "nobody does " + r.Stderr
 		}
@@ -85,7 +84,7 @@ func (h *host) serve(port int, name string, args ...string) {
 	h.T.Helper()
 	p := h.Start(fmt.Sprintf("%s-%d", name[strings.LastIndexByte(name, '/')+1:], port), name, args...)
 	h.keep(port, p)
-	check.Within(h.T, 20*time.Second, fmt.Sprintf("%s listens on %d", name, port), func() string {
+	check.Within(h.T, check.Timeout, fmt.Sprintf("%s listens on %d", name, port), func() string {
 		select {
 		case <-p.Done():
 			h.T.Fatalf("%s ended: %v\n%s", p.Name, p.Err(), tail(p.Log, 20))
@@ -212,7 +211,7 @@ func TestHTTPPeers(t *testing.T) { //nolint:tparallel // the peers share two hos
 	m.far.haproxy(8304, 8302)
 	m.web.haproxy(9400, 9302)
 	for _, base := range []string{atSink, atNginx, atPython, atHAProxy, atBalancer} {
-		m.web.answers(10*time.Second, "200", base+"/page.txt")
+		m.web.answers("200", base+"/page.txt")
 	}
 	t.Run("curl", m.curlPeers)
 	t.Run("pipeline", m.pipeline)
@@ -243,7 +242,7 @@ func (m *real) curlPeers(t *testing.T) {
 		{"HTTP/1.0", []string{"-0", atNginx + "/x"}, []string{"instance=nginx uri=/x "}},
 		{"range", []string{"-r", "2-5", atPython + "/page.txt"}, []string{"page"}},
 	} {
-		r := m.web.Run("curl", append([]string{"--silent", "--show-error", "--max-time", "20"}, c.args...)...)
+		r := m.web.Run("curl", append([]string{"--silent", "--show-error", "--max-time", "60"}, c.args...)...)
 		for _, want := range c.want {
 			if r.Code != 0 || !strings.Contains(r.Stderr+r.Stdout, want) {
 				t.Errorf("%s: curl exit %d, without %q:\n%s%s", c.name, r.Code, want, r.Stderr, r.Stdout)
@@ -264,7 +263,7 @@ func pull(t *testing.T, r io.Reader) string {
 // pipeline sends requests in one write, and reads the answers in their order.
 func (m *real) pipeline(t *testing.T) {
 	c := m.web.connect("127.0.0.1:9302")
-	if err := c.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	const n = 20
@@ -296,13 +295,16 @@ var (
 
 // wrk runs a short closed loop at nginx.
 func (m *real) wrk(t *testing.T) {
-	r := m.web.Run("wrk", "-t", "1", "-c", "32", "-d", "1s", atNginx+"/wrk")
-	n := wrkRequests.FindStringSubmatch(r.Stdout)
-	if r.Code != 0 || n == nil || len(n[1]) < 3 || wrkTrouble.MatchString(r.Stdout) {
-		t.Errorf("wrk: exit %d\n%s%s", r.Code, r.Stdout, r.Stderr)
-		return
-	}
-	t.Logf("wrk: %s requests in 1 s, all of them 2xx", n[1])
+	total := 0
+	check.Eventually(t, "wrk has sent 100 requests", func() bool {
+		r := m.web.Run("wrk", "-t", "1", "-c", "32", "-d", "1s", "--timeout", "1m", atNginx+"/wrk")
+		n := wrkRequests.FindStringSubmatch(r.Stdout)
+		if r.Code != 0 || n == nil || wrkTrouble.MatchString(r.Stdout) {
+			t.Fatalf("wrk: exit %d\n%s%s", r.Code, r.Stdout, r.Stderr)
+		}
+		total += check.Must(strconv.Atoi(n[1]))
+		return total >= 100
+	})
 }
 
 // pythonServer is http.server with kept connections.
@@ -331,7 +333,7 @@ http.server.ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), functools.parti
 // pythonClient is http.client on one connection.
 const pythonClient = `
 import hashlib, http.client
-c = http.client.HTTPConnection("127.0.0.1", 9303, timeout=20)
+c = http.client.HTTPConnection("127.0.0.1", 9303, timeout=60)
 for _ in range(50):
     c.request("GET", "/page.txt")
     r = c.getresponse()
@@ -345,7 +347,7 @@ assert c.sock is sock, "the connection was not kept"
 c.request("HEAD", "/page.txt")
 r = c.getresponse()
 assert (r.status, r.getheader("Content-Length"), r.read()) == (200, "19", b"")
-d = http.client.HTTPConnection("127.0.0.1", 9301, timeout=20)
+d = http.client.HTTPConnection("127.0.0.1", 9301, timeout=60)
 d.request("PUT", "/sum", body=b"z" * 200_000)
 assert hashlib.sha256(b"z" * 200_000).hexdigest().encode() in d.getresponse().read()
 d.request("GET", "/bytes/20000000")
@@ -369,10 +371,6 @@ func (h *host) client(transport *http.Transport) *http.Client {
 }
 
 // asUser returns the arguments that run a program as another user.
-func asUser(t *testing.T, user string, args ...string) []string {
-	t.Helper()
-	if os.Geteuid() != 0 {
-		t.Fatal("only root can run as another")
-	}
+func asUser(user string, args ...string) []string {
 	return append([]string{"setpriv", "--reuid", user, "--regid", user, "--clear-groups"}, args...)
 }

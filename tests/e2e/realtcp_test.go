@@ -65,14 +65,14 @@ func (m *real) postgres(t *testing.T) {
 	if r := m.far.Run("chown", "postgres:postgres", data); r.Code != 0 {
 		t.Fatal(r.Stderr)
 	}
-	args := asUser(t, "postgres", dir+"/initdb", "--no-sync", "--auth=trust", "--username=tester", "--locale=C.UTF-8", "-D", data)
+	args := asUser("postgres", dir+"/initdb", "--no-sync", "--auth=trust", "--username=tester", "--locale=C.UTF-8", "-D", data)
 	if r := m.far.Run(args[0], args[1:]...); r.Code != 0 {
 		t.Fatalf("initdb: %s%s", r.Stdout, r.Stderr)
 	}
-	args = asUser(t, "postgres", dir+"/postgres", "-D", data, "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories=", "-c", "fsync=off")
+	args = asUser("postgres", dir+"/postgres", "-D", data, "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories=", "-c", "fsync=off")
 	m.far.serve(5432, args[0], args[1:]...)
 	psql := []string{"-X", "-q", "-A", "-t", "-h", "127.0.0.1", "-p", "9501", "-U", "tester", "-d", "postgres"}
-	check.Within(t, 20*time.Second, "PostgreSQL takes queries through the mesh", func() string {
+	check.Within(t, check.Timeout, "PostgreSQL takes queries through the mesh", func() string {
 		if r := m.web.Run("psql", append(psql, "-c", "select 1")...); r.Stdout != "1\n" {
 			return r.Stdout + r.Stderr
 		}
@@ -91,7 +91,7 @@ func (m *real) postgres(t *testing.T) {
 	// A session that listens while another one speaks.
 	listener := m.web.Write("listen news;\n\\echo ready\n"+strings.Repeat("select pg_sleep(0.1);\n", 200), 0o644, "listen.sql")
 	p := m.web.Start("psql", "psql", append(psql, "-f", listener)...)
-	check.Within(t, 10*time.Second, "psql listens", func() string {
+	check.Within(t, check.Timeout, "psql listens", func() string {
 		if said := tail(p.Log, 5); !strings.Contains(said, "ready") {
 			return "it says: " + said
 		}
@@ -100,7 +100,7 @@ func (m *real) postgres(t *testing.T) {
 	if r := m.web.Run("psql", append(psql, "-c", "notify news, 'from afar'")...); r.Code != 0 {
 		t.Fatal(r.Stderr)
 	}
-	check.Within(t, 10*time.Second, "the notification arrives", func() string {
+	check.Within(t, check.Timeout, "the notification arrives", func() string {
 		if said := readFile(t, p.Log); !strings.Contains(said, "from afar") {
 			return "it says: " + said
 		}
@@ -128,7 +128,7 @@ func (m *real) redis(t *testing.T) {
 
 	const n = 20_000
 	c := m.web.connect("127.0.0.1:9502")
-	if err := c.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	sent := make(chan error, 1)
@@ -151,7 +151,7 @@ func (m *real) redis(t *testing.T) {
 	}
 
 	subscriber := m.web.Start("subscriber", "redis-cli", "-p", "9502", "subscribe", "news")
-	check.Within(t, 10*time.Second, "a message reaches the subscriber", func() string {
+	check.Within(t, check.Timeout, "a message reaches the subscriber", func() string {
 		cli("publish", "news", "from afar")
 		if said := readFile(t, subscriber.Log); !strings.Contains(said, "from afar") {
 			return "it says: " + said
@@ -218,7 +218,7 @@ const upgradeRequest = "GET /up HTTP/1.1\r\nHost: upgrade\r\nConnection: Upgrade
 func (m *real) upgrade(t *testing.T) {
 	l := m.far.Listen("127.0.0.1:8502")
 	c := m.web.connect("127.0.0.1:9504")
-	if err := c.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := io.WriteString(c, upgradeRequest+"EARLY"); err != nil {
@@ -229,7 +229,7 @@ func (m *real) upgrade(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer app.Close() //nolint:errcheck // ended above
-	if err := app.SetReadDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := app.SetReadDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	fromClient := bufio.NewReader(app)
@@ -265,7 +265,7 @@ func (m *real) upgrade(t *testing.T) {
 	if err := c.(*net.TCPConn).CloseWrite(); err != nil { //nolint:errcheck // a TCP connection by its making
 		t.Fatal(err)
 	}
-	if err := app.SetReadDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := app.SetReadDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if rest, err := io.ReadAll(fromClient); string(rest) != "EARLY" || err != nil {

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // serverUser is the user and group of the servers, which the unit calls meshd.
@@ -71,7 +72,7 @@ func (c *disaster) kill(i int) {
 // the texts.
 func (c *disaster) meshctl(i int, command string, texts ...string) {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(c.Context(), check.Timeout)
 	defer cancel()
 	var out []byte
 	var err error
@@ -93,7 +94,7 @@ func (c *disaster) meshctl(i int, command string, texts ...string) {
 // voters waits until server i counts n servers with a vote.
 func (c *disaster) voters(i, n int) {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(c.Context(), check.Timeout)
 	defer cancel()
 	api, err := client.New(client.Config{Address: "unix://" + filepath.Join(c.data(i), "admin.sock")})
 	if err != nil {

@@ -77,12 +77,12 @@ func stormPlan(t *testing.T, services int, roots ca.Bundle) (plan proxy.Config, 
 	return plan, ids, sockets
 }
 
-// TestRenewalStorm is F27, with the agent's renewal and the data plane in this process. With ROTATION=full,
+// TestRenewalStorm is F27, with the agent's renewal and the data plane in this process. With FULL=1,
 // 200 services have leaves of a minute: those of an hour under a clock that is 60 times as fast.
 func TestRenewalStorm(t *testing.T) {
 	t.Parallel()
-	services, s := 20, &stormSigner{authority: caMust(agenttest.NewAuthority()), life: 8 * time.Second}
-	if os.Getenv("ROTATION") == "full" {
+	services, s := 20, &stormSigner{authority: caMust(agenttest.NewAuthority()), life: 30 * time.Second}
+	if check.Full() {
 		services, s.life = 200, time.Minute
 	}
 	log, roots := slog.New(slog.DiscardHandler), caMust(s.authority.Bundle())
@@ -106,14 +106,14 @@ func TestRenewalStorm(t *testing.T) {
 	for _, run := range []func(context.Context) error{plane.Run, leaves.Run, changes.Follow(apply, leaves.Changed)} {
 		group.Go(func() { _ = run(t.Context()) })
 	}
-	check.Within(t, caLimit, "every service has a leaf", func() string {
+	check.Within(t, check.Timeout, "every service has a leaf", func() string {
 		if n := applied.Load(); n < int64(services) {
 			return fmt.Sprint(n)
 		}
 		return ""
 	})
 	length, handshakes, failed := s.life*5/4, 0, 0 // beyond the end of every first leaf
-	tick := time.NewTicker(10 * time.Millisecond)
+	tick := time.NewTicker(check.Size(100*time.Millisecond, 10*time.Millisecond))
 	defer tick.Stop()
 	for end := time.Now().Add(length); (<-tick.C).Before(end); handshakes++ {
 		c, err := net.Dial("tcp", plan.Listeners[1+handshakes%services].Address)

@@ -34,7 +34,7 @@ const (
 }
 `
 	ledgerPolicy = `service_policy %q {
-  timeouts   = { per_try = "900ms" }
+  timeouts   = { per_try = %q }
   retry      = { attempts = 3, on = ["5xx", "reset", "timeout"] }
   slow_start = "0s"
 }
@@ -65,7 +65,7 @@ func (h *host) pay(name string, port int) *payments {
 	client := h.client(&http.Transport{MaxIdleConnsPerHost: ledgerClients})
 	for range ledgerClients {
 		clients.Go(func() {
-			for tick := time.Tick(30 * time.Millisecond); ctx.Err() == nil; <-tick {
+			for tick := time.Tick(check.Size(80*time.Millisecond, 30*time.Millisecond)); ctx.Err() == nil; <-tick {
 				n, method, body := p.sent.Add(1), http.MethodGet, ""
 				if n%2 == 0 {
 					method, body = http.MethodPost, strings.Repeat(fmt.Sprintf("%08d", n), []int{10, 500, 6000}[n%3])
@@ -101,7 +101,7 @@ func echoed(ctx context.Context, client *http.Client, method, url, body string) 
 
 func awaitLedger(t *testing.T, what string, ok func() bool) time.Duration {
 	t.Helper()
-	return check.Within(t, 30*time.Second, what, func() string {
+	return check.Within(t, check.Timeout, what, func() string {
 		if ok() {
 			return ""
 		}
@@ -112,13 +112,14 @@ func awaitLedger(t *testing.T, what string, ok func() bool) time.Duration {
 // TestNobodyPaysTwice: one of three instances fails under load. The applications log what they get, and tcpdump what was written to
 // their sockets.
 func TestNobodyPaysTwice(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	names := []string{"killed", "stopped", "reset", "deaf", "cut"}
 	web := c.join("vm-a", "web")
 	var apis []*member
 	for _, node := range []string{"vm-b", "vm-c", "vm-d"} {
 		m := c.join(node, strings.Join(names, ","))
-		dump := m.Start("tcpdump", "tcpdump", "-i", "lo", "-s", "160", "-U", "--immediate-mode", "-Z", "root", "-w", m.Path("wire"), "dst portrange 8080-8089")
+		dump := m.Start("tcpdump", "tcpdump", "-i", "lo", "-s", "160", "-B", "16384", "-U", "--immediate-mode", "-Z", "root", "-w", m.Path("wire"), "dst portrange 8080-8089")
 		awaitLedger(t, "tcpdump listens", func() bool { return strings.Contains(tail(dump.Log, 5), "listening") })
 		apis = append(apis, m)
 	}
@@ -149,9 +150,9 @@ func TestNobodyPaysTwice(t *testing.T) {
 		func() { c.net.Cut(t, []*machines.Host{web.Host}, []*machines.Host{victim.Host}) },
 	} {
 		name := names[i]
-		c.meshctl(0, "apply", "-f", c.server.Write(fmt.Sprintf(ledgerPolicy, name), 0o600, "policy.hcl"))
+		c.meshctl(0, "apply", "-f", c.server.Write(fmt.Sprintf(ledgerPolicy, name, check.Size("3s", "900ms")), 0o600, "policy.hcl"))
 		c.meshctl(0, "intention", "allow", "web", name, "--wait")
-		web.answers(10*time.Second, "200", fmt.Sprintf("http://127.0.0.1:%d/", 9190+i))
+		web.answers("200", fmt.Sprintf("http://127.0.0.1:%d/", 9190+i))
 		load := web.pay(name, 9190+i)
 		awaitLedger(t, "the victim serves", func() bool { return strings.Count(readFile(t, victim.Path("ids")), "/"+name+"/") >= 30 })
 		accident()
@@ -167,7 +168,8 @@ func TestNobodyPaysTwice(t *testing.T) {
 			apps[i].Kill(syscall.SIGCONT) // it logs what has waited in its sockets
 		}
 		unwritten := load.unwritten(t, apis)
-		t.Logf("%s: ejected after %s (target 2 s); %d of %d requests failed, %d of them unwritten", name, took, len(load.failed), load.sent.Load(), len(unwritten))
+		check.Target(t, name+": the ejection", took, 2*time.Second)
+		t.Logf("%s: ejected after %s; %d of %d requests failed, %d of them unwritten", name, took, len(load.failed), load.sent.Load(), len(unwritten))
 		for _, path := range unwritten {
 			// A host that has fallen silent can't tell whether it has delivered a POST.
 			if name != "cut" || !strings.Contains(path, "POST") {

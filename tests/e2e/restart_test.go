@@ -46,7 +46,7 @@ func (m *member) proxyPID() int {
 
 // TestProxyDies: mesh-proxy is killed again and again, on the caller's host and on
 // the callee's, under each kind of supervisor. Connections that come meanwhile wait
-// in the agent's sockets; half a second after the kill they are served; and at no
+// in the agent's sockets; the next proxy serves them; and at no
 // time does a byte of theirs cross the network in plain.
 func TestProxyDies(t *testing.T) {
 	t.Parallel()
@@ -77,7 +77,7 @@ func TestProxyDies(t *testing.T) {
 			s.serve()
 			s.allowed()
 			stop := s.net.capture(t, s.server)
-			s.killProxies(t, 10)
+			s.killProxies(t, check.Size(4, 10))
 			if seen := stop(); strings.Contains(seen, "the-secret") || strings.Contains(seen, "HTTP/1.1") {
 				t.Error("the capture on the bridge shows plaintext")
 			} else if !strings.Contains(seen, s.api.addrBytes()) {
@@ -87,6 +87,9 @@ func TestProxyDies(t *testing.T) {
 	}
 }
 
+// retryAfter is the timeout of a client that retries until a killed proxy is back.
+func retryAfter() time.Duration { return check.Size(5*time.Second, 150*time.Millisecond) }
+
 // killProxies kills the proxy n times, by turns on one host and the other.
 func (s *spine) killProxies(t *testing.T, n int) {
 	t.Helper()
@@ -95,7 +98,7 @@ func (s *spine) killProxies(t *testing.T, n int) {
 	for i := range n {
 		victim := []*member{s.web, s.api}[i%2]
 		pid := 0
-		check.Within(t, 10*time.Second, "a proxy is attached at "+victim.Name, func() string {
+		check.Within(t, check.Timeout, "a proxy is attached at "+victim.Name, func() string {
 			if pid = victim.proxyPID(); pid == 0 {
 				return "none is"
 			}
@@ -109,7 +112,7 @@ func (s *spine) killProxies(t *testing.T, n int) {
 		}
 		patient := make(chan time.Duration, 1)
 		go func() {
-			c := &http.Client{Timeout: 5 * time.Second, Transport: &http.Transport{
+			c := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 				DisableKeepAlives: true, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 			}}
 			if problem := get(c, hello+"?the-secret"); problem != "" {
@@ -117,8 +120,8 @@ func (s *spine) killProxies(t *testing.T, n int) {
 			}
 			patient <- time.Since(killed)
 		}()
-		check.Within(t, 5*time.Second, "the mesh serves again", func() string {
-			c := &http.Client{Timeout: 150 * time.Millisecond, Transport: &http.Transport{
+		check.Within(t, check.Timeout, "the mesh serves again", func() string {
+			c := &http.Client{Timeout: retryAfter(), Transport: &http.Transport{
 				DisableKeepAlives: true, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) },
 			}}
 			return get(c, hello+"?the-secret")
@@ -130,9 +133,7 @@ func (s *spine) killProxies(t *testing.T, n int) {
 	slices.Sort(waited)
 	t.Logf("%d kills: a client that retries is served after %s (median), %s (most); one that waits after %s, %s", n,
 		retried[n/2].Round(time.Millisecond), retried[n-1].Round(time.Millisecond), waited[n/2].Round(time.Millisecond), waited[n-1].Round(time.Millisecond))
-	if retried[n-1] > 500*time.Millisecond {
-		t.Errorf("served again after %s, want at most 500 ms", retried[n-1])
-	}
+	check.Target(t, "the slowest recovery", retried[n-1], 500*time.Millisecond)
 }
 
 // TestNoProxyNoBypass: without any proxy nothing gets through, in plain or
@@ -147,13 +148,13 @@ func TestNoProxyNoBypass(t *testing.T) {
 		t.Errorf("without a proxy at the caller: %s %s; want a connection that waits", status, body)
 	}
 	s.web.startProxy()
-	s.web.answers(5*time.Second, "200", hello+"?the-secret")
+	s.web.answers("200", hello+"?the-secret")
 	s.api.proxy.Kill(syscall.SIGKILL)
-	if status, _, body := s.web.curl("--max-time", "7", hello+"?the-secret"); status != "503" {
+	if status, _, body := s.web.curl(hello + "?the-secret"); status != "503" {
 		t.Errorf("without a proxy at the callee: %s %s, want 503", status, body)
 	}
 	s.api.startProxy()
-	s.web.answers(5*time.Second, "200", hello+"?the-secret")
+	s.web.answers("200", hello+"?the-secret")
 	if seen := stop(); strings.Contains(seen, "the-secret") || strings.Contains(seen, "HTTP/1.1") {
 		t.Error("the capture on the bridge shows plaintext")
 	} else if !strings.Contains(seen, s.api.addrBytes()) {

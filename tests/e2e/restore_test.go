@@ -8,7 +8,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/stores"
@@ -48,7 +47,7 @@ func (s *spine) deniesAfterRestore() {
 	}
 	s.meshctl(0, "proxy", "status")
 	s.meshctl(0, "intention", "allow", "web", "api", "--replace", "--wait")
-	s.web.answers(15*time.Second, "200", helloURL)
+	s.web.answers("200", helloURL)
 }
 
 // TestDenyAfterEtcdRestore restores etcd from its own snapshot, which takes its revisions back.
@@ -78,12 +77,12 @@ func TestDenyAfterEtcdRestore(t *testing.T) {
 		restore func()
 	}{
 		{"the server is stopped meanwhile", func() {
-			c.daemon.Stop(t, time.Minute)
+			c.daemon.Stop(t, check.Timeout)
 			restore()
 			c.startServer()
 		}},
 		{"the server is replaced, so only the hosts know the later revisions", func() {
-			c.daemon.Stop(t, time.Minute)
+			c.daemon.Stop(t, check.Timeout)
 			restore()
 			if err := os.RemoveAll(srv.Path("data")); err != nil {
 				t.Fatal(err)
@@ -92,7 +91,7 @@ func TestDenyAfterEtcdRestore(t *testing.T) {
 		}},
 		{"the server keeps running", func() {
 			restore()
-			check.Within(t, time.Minute, "the server serves the restored state", func() string {
+			check.Within(t, check.Timeout, "the server serves the restored state", func() string {
 				if r := srv.Run("meshctl", "--addr", c.admin(), "get", "intentions"); r.Code != 0 || strings.Contains(r.Stdout, "caller-") {
 					return r.Stdout + r.Stderr
 				}
@@ -114,11 +113,11 @@ func TestDenyAfterDiskImageRestore(t *testing.T) {
 	s := newSpine(t)
 	s.meshctl(0, "intention", "allow", "web", "api", "--wait")
 	data, image := s.server.Path("data"), s.server.Path("image")
-	s.daemon.Stop(t, time.Minute)
+	s.daemon.Stop(t, check.Timeout)
 	s.must("cp", "-a", data, image)
 	s.startServer()
 	s.runAhead()
-	s.daemon.Stop(t, time.Minute)
+	s.daemon.Stop(t, check.Timeout)
 	s.must("rm", "-r", data)
 	s.must("mv", image, data)
 	s.startServer()

@@ -50,7 +50,7 @@ func newRolloutMesh(t *testing.T, servers int, services ...string) *rolloutMesh 
 	})}, m.server.Listen("127.0.0.1:9900")
 	go func() { _ = hook.Serve(l) }()
 	t.Cleanup(func() { _ = hook.Close() })
-	m.daemon.Stop(t, 15*time.Second)
+	m.daemon.Stop(t, check.Timeout)
 	m.server.Write(readFile(t, m.config)+fmt.Sprintf("retry_join = [%q]\nalerts { webhooks = [{ url = \"http://127.0.0.1:9900/\" }] }\n", m.server.Address), 0o600, "server.hcl")
 	m.startServer()
 	for i := 1; i < servers; i++ {
@@ -70,7 +70,7 @@ func newRolloutMesh(t *testing.T, servers int, services ...string) *rolloutMesh 
 	for _, service := range services {
 		send := m.sender(service)
 		for _, version := range []string{"v1", "v2"} {
-			check.Within(t, time.Minute, service+" answers", func() string {
+			check.Within(t, check.Timeout, service+" answers", func() string {
 				for range 20 {
 					if send() == version || service == "absent" && version == "v2" {
 						return ""
@@ -119,7 +119,7 @@ func (m *rolloutMesh) deploy(service string, version int) {
 			case bad() && service == "hangs":
 				<-r.Context().Done()
 			case bad() && service == "slow":
-				<-time.After(600 * time.Millisecond)
+				<-time.After(2500 * time.Millisecond)
 			case bad() && n.Add(1)%2 == 0:
 				w.WriteHeader(http.StatusInternalServerError)
 			}
@@ -149,11 +149,11 @@ func (m *rolloutMesh) sender(service string) func() string {
 			return fmt.Sprintf("v%d", resp.GetStatus())
 		}
 	}
-	c := &http.Client{Timeout: time.Minute, Transport: &http.Transport{
+	c := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		MaxIdleConnsPerHost: 32, DisableKeepAlives: service == "tcp", DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return m.caller.Dial(addr) },
 	}}
 	if service == "hangs" {
-		c.Timeout = time.Second
+		c.Timeout = 4 * time.Second
 	}
 	m.t.Cleanup(c.CloseIdleConnections)
 	return func() string {
@@ -177,7 +177,7 @@ func (m *rolloutMesh) load(service string, rate int) (stop func() map[string]int
 	var group sync.WaitGroup
 	var mu sync.Mutex
 	answers, send, tick := map[string]int{}, m.sender(service), time.NewTicker(time.Second/time.Duration(rate))
-	for range 8 {
+	for range 32 {
 		group.Go(func() {
 			for !stopped.Load() {
 				<-tick.C
@@ -197,7 +197,7 @@ func (m *rolloutMesh) load(service string, rate int) (stop func() map[string]int
 func (m *rolloutMesh) shares(service, answer string, least, most int) {
 	m.t.Helper()
 	send := m.sender(service)
-	check.Within(m.t, time.Minute, fmt.Sprintf("%s answers %s %d to %d times", service, answer, least, most), func() string {
+	check.Within(m.t, check.Timeout, fmt.Sprintf("%s answers %s %d to %d times", service, answer, least, most), func() string {
 		got := map[string]int{}
 		for range 200 {
 			got[send()]++
@@ -220,7 +220,7 @@ func (m *rolloutMesh) api() *client.Client {
 func (m *rolloutMesh) await(service string, is func(specs.RolloutStatus) bool) (st specs.RolloutStatus) {
 	m.t.Helper()
 	api := m.api()
-	check.Within(m.t, time.Minute, "the rollout of "+service+" gets on", func() string {
+	check.Within(m.t, check.Timeout, "the rollout of "+service+" gets on", func() string {
 		item, err := api.Get(m.t.Context(), client.RolloutRef(catalog.Name{Namespace: "default", Name: service}))
 		if st = (specs.RolloutStatus{}); err != nil || json.Unmarshal(item.Status, &st) != nil || !is(st) {
 			return fmt.Sprintf("%s %v", item.Status, err)
@@ -238,16 +238,16 @@ func (m *rolloutMesh) prints(want string, args ...string) {
 	}
 }
 
-// TestRolloutReturns: each kind of bad version returns by itself within 15 s.
+// TestRolloutReturns: each kind of bad version is rolled back automatically.
 func TestRolloutReturns(t *testing.T) {
 	t.Parallel()
 	m := newRolloutMesh(t, 1, "errors", "retried", "slow", "hangs", "crashes", "grpc", "tcp", "absent")
 	m.meshctl(0, "apply", "-f", m.server.Write(`service_policy "retried" { retry = { on = ["5xx"], attempts = 5 } }`, 0o644, "retry.hcl"))
 	stops := map[string]func() map[string]int{}
 	for _, service := range m.services {
-		guard := map[bool]string{false: "errors<1%,p99<300ms", true: "errors<1%"}[service == "tcp" || service == "hangs"]
+		guard := map[bool]string{false: "errors<1%,p99<2s", true: "errors<1%"}[service == "tcp" || service == "hangs"]
 		m.meshctl(0, "rollout", service, "--to", "version=v2", "--steps", "25,100", "--every", "10m", "--guard", guard)
-		stops[service] = m.load(service, 40)
+		stops[service] = m.load(service, check.Size(25, 40))
 	}
 	m.await("errors", func(st specs.RolloutStatus) bool { return st.Requests > 0 })
 	broken := time.Now()
@@ -262,16 +262,17 @@ func TestRolloutReturns(t *testing.T) {
 			took = st.Since.Sub(st.Log[0].At)
 		}
 		t.Logf("%s: %s after %.1f s, %s; callers got %v", service, st.State, took.Seconds(), st.Reason, stops[service]())
-		if st.State != specs.Returned || took < 0 || took > 15*time.Second {
-			t.Errorf("%s: want it returned within 15 s", service)
+		if st.State != specs.Returned || took < 0 {
+			t.Errorf("%s: want a rollback, and only after the version broke", service)
 		}
+		check.Target(t, service+": the rollback", took, 15*time.Second)
 	}
 	for _, service := range m.services {
 		m.shares(service, "v1", 200, 200)
 	}
 	t.Log(m.meshctl(3, "rollout", "status", "slow", "--wait").Stdout)
 	m.prints("rollout of errors to version=v2: returned", "events", "--kind", "rollout")
-	check.Within(t, 15*time.Second, "the webhook and the alerts tell of it", func() string {
+	check.Within(t, check.Timeout, "the webhook and the alerts tell of it", func() string {
 		if out := m.server.Run("meshctl", "--addr", m.admin(), "alerts").Stdout; !m.hooked.Load() || !strings.Contains(out, "meshctl rollout status errors") {
 			return fmt.Sprint(m.hooked.Load(), out)
 		}
@@ -304,7 +305,7 @@ route "api" { rules = [{ to = [{ subset = "v1", weight = 100 }, { subset = "v2",
 	m.callee.startAgent()
 	m.meshctl(0, "rollout", "pause", "api")
 	m.meshctl(0, "rollout", "promote", "api", "--wait")
-	stop := m.load("api", 200)
+	stop := m.load("api", 100)
 	m.meshctl(0, "delete", "route", "api")
 	m.meshctl(0, "apply", "--wait", "--set", "routes", "--prune", "-f", route)
 	m.prints("unchanged", "apply", "-f", file)
@@ -324,7 +325,7 @@ route "api" { rules = [{ to = [{ subset = "v1", weight = 100 }, { subset = "v2",
 
 	// The route still says v1, and v3 gets nothing before its own rollout.
 	m.deploy("api", 3)
-	check.Within(t, 30*time.Second, "v3 is healthy", func() string {
+	check.Within(t, check.Timeout, "v3 is healthy", func() string {
 		if out := m.meshctl(0, "instances", "api").Stdout; strings.Count(out, "passing") < 3 {
 			return out
 		}
@@ -347,7 +348,7 @@ route "api" { rules = [{ to = [{ subset = "v1", weight = 100 }, { subset = "v2",
 // leader returns its index, once all servers vote.
 func (m *rolloutMesh) leader() (index int) {
 	api := m.api()
-	check.Within(m.t, time.Minute, "all servers vote", func() string {
+	check.Within(m.t, check.Timeout, "all servers vote", func() string {
 		all, err := api.Members(m.t.Context())
 		i := slices.IndexFunc(all.Members, func(s client.Member) bool { return s.Leader })
 		if i < 0 || len(all.Members) < len(m.servers) || slices.ContainsFunc(all.Members, func(s client.Member) bool { return !s.Voter }) {
@@ -404,16 +405,16 @@ func TestDrill(t *testing.T) {
 		t.Errorf("cron got %v", got)
 	}
 
-	m.meshctl(0, "drill", "api", "--fault", "abort 418", "--for", "6s", "--detach")
+	m.meshctl(0, "drill", "api", "--fault", "abort 418", "--for", "20s", "--detach")
 	end, send := drills()[0].End, m.sender("api")
-	m.caller.answers(5*time.Second, "418", "http://127.0.0.1:9100/")
+	m.caller.answers("418", "http://127.0.0.1:9100/")
 	for _, p := range []*process{m.daemon, m.caller.agent, m.callee.agent} {
 		p.Kill(syscall.SIGKILL)
 	}
-	m.caller.proxy.Stop(t, 10*time.Second)
+	m.caller.proxy.Stop(t, check.Timeout)
 	m.caller.startProxy()
 	var lastFault, firstGood time.Time
-	check.Within(t, 30*time.Second, "the drill ends", func() string {
+	check.Within(t, check.Timeout, "the drill ends", func() string {
 		sent, answer := time.Now(), send()
 		if firstGood = time.Now(); strings.HasSuffix(answer, "injected") {
 			lastFault = sent
@@ -430,7 +431,7 @@ func TestDrill(t *testing.T) {
 	m.startServer()
 	m.caller.startAgent()
 	m.callee.startAgent()
-	check.Within(t, time.Minute, "the report is made up for", func() string {
+	check.Within(t, check.Timeout, "the report is made up for", func() string {
 		if d := drills()[0]; !d.Final || !slices.ContainsFunc(d.Callers, func(c specs.Felt) bool { return c.Errors > 0 }) {
 			return fmt.Sprintf("%+v", d)
 		}

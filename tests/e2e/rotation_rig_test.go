@@ -23,9 +23,6 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// caLimit bounds every wait of the tests of the CA. None judges by it.
-const caLimit = 90 * time.Second
-
 // caMesh is servers, and hosts in a ring: each calls the next one. The embedded cluster is a server that runs.
 type caMesh struct {
 	*cluster
@@ -90,7 +87,7 @@ func caStep(t *testing.T, n *network) (block string, connect func(*host)) {
 			"authority": map[string]any{"provisioners": []any{s.StepProvisioner(catest.Options{})}},
 		}))))
 		s.Config.StepCA.Address = "https://" + address
-		h.answers(caLimit, "200", "--cacert", s.Root.CertFile, s.Config.StepCA.Address+"/health")
+		h.answers("200", "--cacert", s.Root.CertFile, s.Config.StepCA.Address+"/health")
 		t.Logf("step-ca is %s", program)
 	}
 	caForget(t, s.PKI)
@@ -165,7 +162,7 @@ func (m *caMesh) status() client.CAStatus {
 func (m *caMesh) await(what string, ok func(client.CAStatus) bool) (st client.CAStatus) {
 	m.t.Helper()
 	api := m.api()
-	check.Within(m.t, caLimit, what, func() string {
+	check.Within(m.t, check.Timeout, what, func() string {
 		var err error
 		if st, err = api.CAStatus(m.t.Context()); err != nil || !ok(st) {
 			return fmt.Sprintf("%+v, %v", st.Rotation, err)
@@ -194,18 +191,18 @@ func (m *caMesh) finish(args ...string) client.CAStatus {
 func (m *caMesh) carries() {
 	m.t.Helper()
 	for _, h := range m.hosts {
-		check.Within(m.t, caLimit, h.Name+" reaches the next host", func() string {
+		check.Within(m.t, check.Timeout, h.Name+" reaches the next host", func() string {
 			if err := caOnce(h); err != nil {
 				return err.Error()
 			}
 			return ""
 		})
-		h.answers(caLimit, "200", "http://"+caHTTP)
+		h.answers("200", "http://"+caHTTP)
 	}
 }
 
 func caPing(c net.Conn) error {
-	_ = c.SetDeadline(time.Now().Add(caLimit))
+	_ = c.SetDeadline(time.Now().Add(check.Timeout))
 	_, err := c.Write([]byte{1})
 	if err == nil {
 		_, err = io.ReadFull(c, make([]byte, 1))
@@ -234,7 +231,7 @@ func caSession(h *member) net.Conn {
 }
 
 func caClient(h *member) *http.Client {
-	return &http.Client{Timeout: caLimit, Transport: &http.Transport{
+	return &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return h.Dial(address) },
 	}}
 }
@@ -265,11 +262,11 @@ func (m *caMesh) count(series string) (sum float64) {
 	return sum
 }
 
-// underLoad runs f under 1,000 requests a second, every tenth with a handshake. None may fail, and no
+// underLoad runs f under load, every tenth request with a handshake. None may fail, and no
 // connection may be cut.
 func (m *caMesh) underLoad(name string, f func()) {
 	m.t.Helper()
-	const workers, rate = 60, 1000
+	workers, rate := check.Size(12, 60), check.Size[time.Duration](100, 1000)
 	handshakes, cuts := m.count("mesh_handshake_errors_total"), m.count("mesh_connections_cut_total")
 	ctx, stop := context.WithCancel(m.t.Context())
 	var sent, failed atomic.Int64

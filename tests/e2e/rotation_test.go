@@ -3,7 +3,6 @@
 package e2e_test
 
 import (
-	"cmp"
 	"crypto/tls"
 	"errors"
 	"net"
@@ -23,9 +22,10 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// TestRootRotation is F28. ROTATION=full breaks off every rotation, and not only the first.
+// TestRootRotation is F28. FULL=1 aborts every rotation, and not only the first.
 func TestRootRotation(t *testing.T) {
-	m := newCAMesh(t, "builtin", 3, 6)
+	t.Parallel()
+	m := newCAMesh(t, "builtin", 3, check.Size(3, 6))
 	for i, row := range []struct {
 		name, provider string
 		crossSigned    bool
@@ -36,7 +36,7 @@ func TestRootRotation(t *testing.T) {
 	} {
 		m.underLoad(row.name, func() {
 			before := m.status().Fingerprint
-			if i == 0 || os.Getenv("ROTATION") == "full" {
+			if i == 0 || check.Full() {
 				m.breakOff(row.provider)
 				m.meshctl(0, "ca", "drill", "--provider", row.provider)
 				if now := m.status().Fingerprint; now != before {
@@ -57,7 +57,7 @@ func (m *caMesh) breakOff(provider string) {
 	m.meshctl(0, "ca", "rotate", "--provider", provider, "--hold", "1h")
 	m.waitsFor("distributing", "hold")
 	late := m.hosts[0]
-	late.agent.Stop(m.t, caLimit)
+	late.agent.Stop(m.t, check.Timeout)
 	m.meshctl(0, "ca", "rotate", "--hold", "0s")
 	m.waitsFor("issuing", late.Name)
 	i := -1
@@ -86,7 +86,7 @@ func caSays(t *testing.T, r result, text string) {
 func caWantCut(t *testing.T, sessions ...net.Conn) {
 	t.Helper()
 	for _, c := range sessions {
-		_ = c.SetDeadline(time.Now().Add(caLimit))
+		_ = c.SetDeadline(time.Now().Add(check.Timeout))
 		if _, err := c.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
 			t.Fatalf("a session ended with %v, want a reset", err)
 		}
@@ -133,7 +133,7 @@ func TestRotationMishaps(t *testing.T) {
 	laptop.startAgent()
 	m.await("the token from before admits", func(client.CAStatus) bool { return !fileExists(laptop.Path("join.token")) })
 
-	off.agent.Stop(t, caLimit)
+	off.agent.Stop(t, check.Timeout)
 	root := catest.NewPKI(t, catest.Options{})
 	caForget(t, root)
 	answer := func() string {
@@ -186,7 +186,7 @@ func (m *caMesh) accepting(leaf *ca.Leaf, hosts ...int) (n int) {
 	return n
 }
 
-// TestRevocation has an external CA. The full size is REVOKE_CONNECTIONS=5000.
+// TestRevocation has an external CA.
 func TestRevocation(t *testing.T) {
 	t.Parallel()
 	m := newCAMesh(t, "step_ca", 1, 3)
@@ -197,7 +197,7 @@ func TestRevocation(t *testing.T) {
 		}
 		return all
 	}
-	others := sessions(1, caMust(strconv.Atoi(cmp.Or(os.Getenv("REVOKE_CONNECTIONS"), "200"))))
+	others := sessions(1, check.Size(200, 5000))
 	snapshot := m.server.Path("before.snapshot")
 	m.meshctl(0, "snapshot", "save", snapshot)
 	revoke := func(req client.RevokeRequest, leaf *ca.Leaf, own []net.Conn, hosts ...int) {
@@ -208,7 +208,7 @@ func TestRevocation(t *testing.T) {
 		caMust(m.api().Revoke(t.Context(), req))
 		caWantCut(t, own...)
 		cut := time.Since(began)
-		check.Within(t, caLimit, "every host refuses it", func() string { return strings.Repeat("accepted ", m.accepting(leaf, hosts...)) })
+		check.Within(t, check.Timeout, "every host refuses it", func() string { return strings.Repeat("accepted ", m.accepting(leaf, hosts...)) })
 		refused := time.Since(began)
 		for _, c := range others {
 			if err := caPing(c); err != nil {

@@ -46,18 +46,18 @@ func newRoutedMesh(t *testing.T) *routedMesh {
 		m.callee.define(id+".hcl", m.application(id, 8000+2*i))
 	}
 	m.client = &http.Client{
-		Timeout: time.Minute, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		Timeout: check.Timeout, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		Transport: &http.Transport{MaxIdleConnsPerHost: 100, DialContext: func(_ context.Context, _, addr string) (net.Conn, error) { return caller.Dial(addr) }},
 	}
 	t.Cleanup(m.client.CloseIdleConnections)
 	m.meshctl(0, "intention", "allow", "web", "api")
-	check.Within(t, 30*time.Second, "all instances are healthy", func() string {
+	check.Within(t, check.Timeout, "all instances are healthy", func() string {
 		if out := m.meshctl(0, "instances").Stdout; strings.Count(out, "passing") < len(m.instances)+1 {
 			return "not yet: " + out
 		}
 		return ""
 	})
-	caller.answers(30*time.Second, "200", "http://127.0.0.1:9191/")
+	caller.answers("200", "http://127.0.0.1:9191/")
 	return m
 }
 
@@ -101,9 +101,10 @@ func (m *routedMesh) send(r reference.Request) (rule, answer string) {
 	return resp.Header.Get("X-Rule"), string(body)
 }
 
-// load sends 1,000 requests a second until stop, which returns how often each answer came.
+// load sends requests until stop, which returns how often each answer came.
 func (m *routedMesh) load() (stop func() map[string]int) {
 	const workers = 50
+	pace := check.Size(10*time.Millisecond, time.Millisecond)
 	var stopped atomic.Bool
 	var group sync.WaitGroup
 	var mu sync.Mutex
@@ -111,7 +112,7 @@ func (m *routedMesh) load() (stop func() map[string]int) {
 	for worker := range workers {
 		group.Go(func() {
 			for n := worker; !stopped.Load(); n += workers {
-				<-time.After(time.Until(begun.Add(time.Duration(n) * time.Millisecond)))
+				<-time.After(time.Until(begun.Add(time.Duration(n) * pace)))
 				_, answer := m.send(reference.Request{Port: "main", Method: []string{"GET", "POST"}[n%2], Path: "/"})
 				mu.Lock()
 				answers[answer]++
@@ -122,21 +123,12 @@ func (m *routedMesh) load() (stop func() map[string]int) {
 	return func() map[string]int { stopped.Store(true); group.Wait(); return answers }
 }
 
-func countFromEnv(t *testing.T, variable, otherwise string) int {
-	t.Helper()
-	n, err := strconv.Atoi(cmp.Or(os.Getenv(variable), otherwise))
-	if err != nil {
-		t.Fatalf("%s: %v", variable, err)
-	}
-	return n
-}
-
-// TestRouteChanges replaces a route and all its subsets ROUTECHANGES times, once a second,
+// TestRouteChanges replaces a route and all its subsets repeatedly, once a second,
 // under load. Meanwhile an instance comes and goes, and another service becomes the
 // destination in the same step that allows it. No request may fail.
 func TestRouteChanges(t *testing.T) {
 	t.Parallel()
-	m, changes := newRoutedMesh(t), countFromEnv(t, "ROUTECHANGES", "12")
+	m, changes := newRoutedMesh(t), check.Size(12, 300)
 	third := m.application("api3", 8100)
 	const allowPay = `intention "web" "pay" { action = "allow" }`
 	steps := []struct{ to, more, served string }{
@@ -176,11 +168,11 @@ route "api" { rules = [{ to = [`+step.to+`], response_headers = { set = { x-rule
 	t.Logf("%d changes and %d requests in %.1f s: %v", changes, total, time.Since(begun).Seconds(), answers)
 }
 
-// TestRoutesAgree applies ROUTES random routes and policies, and holds what real proxies do
+// TestRoutesAgree applies random routes and policies, and holds what real proxies do
 // with 100 random requests each, and what the server explains, to the reference.
 func TestRoutesAgree(t *testing.T) {
 	t.Parallel()
-	m, meshes, total := newRoutedMesh(t), countFromEnv(t, "ROUTES", "15"), 0
+	m, meshes, total := newRoutedMesh(t), check.Size(15, 1000), 0
 	api, err := client.New(client.Config{Address: m.admin()})
 	if err != nil {
 		t.Fatal(err)

@@ -28,7 +28,7 @@ func (h *host) serveInside(address string, handler http.Handler) {
 // awaitListed waits until a list of meshctl get has a text, or no longer has it.
 func (c *cluster) awaitListed(kind, text string, want bool) {
 	c.t.Helper()
-	check.Within(c.t, 30*time.Second, fmt.Sprintf("%s have %s: %t", kind, text, want), func() string {
+	check.Within(c.t, check.Timeout, fmt.Sprintf("%s have %s: %t", kind, text, want), func() string {
 		if list := c.meshctl(0, "get", kind).Stdout; strings.Contains(list, text) != want {
 			return "they are:\n" + list
 		}
@@ -89,7 +89,7 @@ func TestNomadSidecar(t *testing.T) {
 	t.Parallel()
 	c, nomad := newCluster(t), attesttest.NewNomad()
 	c.server.serveInside("127.0.0.1:4646", nomad)
-	c.daemon.Stop(t, 30*time.Second)
+	c.daemon.Stop(t, check.Timeout)
 	c.server.Write(readFile(t, c.config)+`nomad = [{ name = "prod", address = "http://127.0.0.1:4646" }]`, 0o600, "server.hcl")
 	c.startServer()
 	rule := regexp.MustCompile(`(?s)join_rule "nomad-sidecars".*?\n}\n`).FindString(readFile(t, "../../docs/guide/nomad-sidecar.md"))
@@ -115,9 +115,9 @@ func TestNomadSidecar(t *testing.T) {
 		return alloc.Run("meshd", "health", "--wait", limit, "--socket", alloc.Path("tmp", "agent.sock"))
 	}
 	identify := func(at time.Time) { alloc.Write(nomad.JWT(attesttest.NomadClaims("a1", at)), 0o600, "nomad_mesh.jwt") }
-	const api, web, ready, limit = "http://127.0.0.1:9191/", "http://127.0.0.1:9100/", "http://127.0.0.1:7492/ready", 30 * time.Second
+	const api, web, ready = "http://127.0.0.1:9191/", "http://127.0.0.1:9100/", "http://127.0.0.1:7492/ready"
 	task := start()
-	check.Within(t, limit, "the waiting task tells what is missing", func() string {
+	check.Within(t, check.Timeout, "the waiting task tells what is missing", func() string {
 		if r := wait("300ms"); r.Code != 1 || !strings.Contains(r.Stderr, "nomad_mesh.jwt") {
 			return fmt.Sprint(r)
 		}
@@ -134,22 +134,22 @@ func TestNomadSidecar(t *testing.T) {
 		t.Errorf("/ready before the application listens: %s", status)
 	}
 	alloc.serveInside("127.0.0.1:8080", app)
-	alloc.answers(limit, "200", ready)
-	vm.answers(limit, "200", web)
+	alloc.answers("200", ready)
+	vm.answers("200", web)
 
-	task.Stop(t, limit)
+	task.Stop(t, check.Timeout)
 	task = start()
-	alloc.answers(limit, "200", ready)
-	vm.answers(limit, "200", web)
+	alloc.answers("200", ready)
+	vm.answers("200", web)
 
 	identify(time.Now())
 	c.meshctl(0, "delete", "node", "alloc-a1") // as a restored snapshot would
 	c.awaitListed("nodes", "alloc-a1", true)
-	vm.answers(limit, "200", web)
+	vm.answers("200", web)
 
 	nomad.Set("a1", "stop", "running")
-	vm.answers(limit, "503", web)
-	alloc.answers(limit, "200", api)
+	vm.answers("503", web)
+	alloc.answers("200", api)
 	task.Kill(syscall.SIGKILL)
 	nomad.Set("a1", "stop", "failed")
 	c.awaitListed("nodes", "alloc-a1", false)

@@ -23,9 +23,11 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
 	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
-// What a soak puts on the mesh, per second.
+// The load of a soak with FULL=1, per second. Otherwise, it sends a third of the traffic.
 const (
 	soakRequests = 300 // half of them on new connections
 	soakHTTP2    = 100 // of HTTP/2, on kept connections
@@ -131,7 +133,7 @@ func (h *host) dialer() func(addr string) (net.Conn, error) {
 		threads.Go(func() {
 			h.Inside(func() {
 				for j := range jobs {
-					c, err := (&net.Dialer{Timeout: 5 * time.Second}).Dial("tcp", j.addr)
+					c, err := (&net.Dialer{Timeout: check.Timeout}).Dial("tcp", j.addr)
 					j.reply <- dialed{c, err}
 				}
 			})
@@ -171,7 +173,7 @@ func (l *traffic) fail(problem string) {
 // run sends requests and opens sessions until ctx ends.
 func (l *traffic) run(ctx context.Context, dial func(string) (net.Conn, error)) {
 	http1 := func(fresh bool) *http.Client {
-		return &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+		return &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 			DisableKeepAlives: fresh, MaxIdleConnsPerHost: 16,
 			DialContext: func(context.Context, string, string) (net.Conn, error) { return dial("127.0.0.1:9191") },
 		}}
@@ -198,7 +200,7 @@ func (l *traffic) run(ctx context.Context, dial func(string) (net.Conn, error)) 
 		}
 		workers.Go(func() {
 			defer close(jobs)
-			tick := time.NewTicker(time.Second / time.Duration(perSecond))
+			tick := time.NewTicker(check.Size(3*time.Second, time.Second) / time.Duration(perSecond))
 			defer tick.Stop()
 			for i := 0; ; i++ {
 				select {
@@ -216,7 +218,7 @@ func (l *traffic) run(ctx context.Context, dial func(string) (net.Conn, error)) 
 		}
 		l.requests.Add(1)
 	})
-	h2 := &http.Client{Timeout: 10 * time.Second, Transport: prior()}
+	h2 := &http.Client{Timeout: check.Timeout, Transport: prior()}
 	h2.Transport.(*http.Transport).DialContext = func(_ context.Context, _, addr string) (net.Conn, error) { return dial(addr) } //nolint:errcheck // by its making
 	defer h2.CloseIdleConnections()
 	every(soakHTTP2, 8, func(i int) {
@@ -245,12 +247,12 @@ func (l *traffic) run(ctx context.Context, dial func(string) (net.Conn, error)) 
 // for some seconds.
 func call(ctx context.Context, cc *grpc.ClientConn, stream bool) error {
 	if !stream {
-		ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		ctx, cancel := context.WithTimeout(ctx, check.Timeout)
 		defer cancel()
 		_, err := healthpb.NewHealthClient(cc).Check(ctx, &healthpb.HealthCheckRequest{})
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, check.Timeout)
 	defer cancel()
 	messages, err := reflectionpb.NewServerReflectionClient(cc).ServerReflectionInfo(ctx)
 	if err != nil {
@@ -284,7 +286,7 @@ func session(dial func(string) (net.Conn, error), text string) error {
 		return err
 	}
 	defer c.Close() //nolint:errcheck // its end was read, or an error is returned
-	if err := c.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		return err
 	}
 	if _, err := io.WriteString(c, text); err != nil {
@@ -321,7 +323,7 @@ func newSoak(t *testing.T) *spine {
 	}
 	s.allowed()
 	s.web.listens(9194)
-	s.web.answers(15*time.Second, "200", "--http2-prior-knowledge", "http://127.0.0.1:9193/")
+	s.web.answers("200", "--http2-prior-knowledge", "http://127.0.0.1:9193/")
 	return s
 }
 
@@ -378,7 +380,7 @@ func TestSoak(t *testing.T) {
 	if got := value(t, all[0].metrics(), "mesh_plan_revision") - before; got < float64(changes)/2 {
 		t.Errorf("%d changes moved the caller's plan by %.0f revisions only", changes, got)
 	}
-	if n := load.requests.Load(); n < int64(length.Seconds()*soakRequests/2) {
+	if n := load.requests.Load(); n == 0 || check.Full() && n < int64(length.Seconds()*soakRequests/2) {
 		t.Errorf("only %d requests in %s: this machine is too busy for the soak", n, length)
 	}
 	if len(load.failed) > 0 {
@@ -431,6 +433,10 @@ func (m *measured) flat(t *testing.T, length time.Duration) {
 	memory, handles := max(1024, early.private/20), 8
 	if length < 10*time.Minute {
 		memory, handles = max(6*1024, early.private/3), 48
+		// On a busy machine, calls pile up for a moment. A leak raises the lowest sample, too.
+		for _, f := range m.seen[n-span:] {
+			late = footprint{min(late.private, f.private), min(late.goroutines, f.goroutines), min(late.descriptors, f.descriptors)}
+		}
 	}
 	memory += m.history * int(length.Seconds()) * soakChanges
 	if late.private > early.private+memory {

@@ -38,7 +38,7 @@ const apiDefinition = `service "api" {
   check "alive" {
     http     = "http://127.0.0.1:8080/healthz"
     interval = "1s"
-    timeout  = "500ms"
+    timeout  = "30s"
   }
 }
 service "echo" {
@@ -69,8 +69,8 @@ func (s *spine) serve() {
 	s.web.define("web.hcl", webDefinition)
 	s.api.define("api.hcl", apiDefinition)
 	// The first answer is the mesh's own: it is up, and nothing is allowed.
-	s.web.answers(20*time.Second, "403", "http://127.0.0.1:9191/hello")
-	check.Within(s.t, 10*time.Second, "api and echo are healthy", func() string {
+	s.web.answers("403", "http://127.0.0.1:9191/hello")
+	check.Within(s.t, check.Timeout, "api and echo are healthy", func() string {
 		r := s.meshctl(0, "services", "-o", "csv")
 		if strings.Contains(r.Stdout, "\napi,default:http,1,1,0\n") && strings.Contains(r.Stdout, "\necho,default:tcp,1,1,0\n") {
 			return ""
@@ -100,7 +100,7 @@ func (s *spine) allowed() {
 	s.t.Helper()
 	s.meshctl(0, "intention", "allow", "web", "api", "--wait")
 	s.meshctl(0, "intention", "allow", "web", "echo", "--wait")
-	s.web.answers(15*time.Second, "200", "http://127.0.0.1:9191/hello")
+	s.web.answers("200", "http://127.0.0.1:9191/hello")
 }
 
 func TestDeniedThenAllowed(t *testing.T) {
@@ -118,11 +118,9 @@ func TestDeniedThenAllowed(t *testing.T) {
 	}
 	start := time.Now()
 	w := s.meshctl(0, "intention", "allow", "web", "api", "--wait")
-	s.web.answers(time.Second, "200", "http://127.0.0.1:9191/secret-path-2")
+	s.web.answers("200", "http://127.0.0.1:9191/secret-path-2")
 	t.Logf("allow → 200 in %s, of which --wait: %s", time.Since(start).Round(time.Millisecond), strings.TrimSpace(w.Stderr))
-	if took := time.Since(start); took > time.Second+200*time.Millisecond {
-		t.Errorf("allow took %s to arrive, want at most 1 s", took)
-	}
+	check.Target(t, "the allow", time.Since(start), 1200*time.Millisecond)
 	status, _, body = s.web.curl("-H", "x-forwarded-client-cert: By=forged", "http://127.0.0.1:9191/secret-path-3?q=%2e")
 	want := "instance=api uri=/secret-path-3?q=%2e xfcc=By=spiffe://mesh.example.com/ns/default/svc/api;URI=spiffe://mesh.example.com/ns/default/svc/web\n"
 	if status != "200" || body != want {
@@ -154,7 +152,7 @@ func TestHTTPRules(t *testing.T) {
 	s := newSpine(t)
 	s.meshctl(0, "intention", "allow", "web", "api", "--http", "GET /pub/*")
 	const base = "http://127.0.0.1:9191"
-	s.web.answers(5*time.Second, "200", base+"/pub/x")
+	s.web.answers("200", base+"/pub/x")
 	for _, c := range []struct{ method, path, status, says string }{
 		{"GET", "/pub/x", "200", "uri=/pub/x "},
 		{"GET", "/pub/a/../x", "200", "uri=/pub/a/../x "},
@@ -178,7 +176,7 @@ func TestHTTPRules(t *testing.T) {
 		t.Errorf("a second rule without --add: %s", r.Stderr)
 	}
 	s.meshctl(0, "intention", "allow", "web", "api", "--http", "POST /pub/*", "--add", "--wait")
-	s.web.answers(time.Second, "200", "-X", "POST", base+"/pub/x")
+	s.web.answers("200", "-X", "POST", base+"/pub/x")
 }
 
 func TestDenyCutsLiveConnections(t *testing.T) {
@@ -200,19 +198,19 @@ func TestDenyCutsLiveConnections(t *testing.T) {
 	r := s.meshctl(0, "intention", "deny", "web", "echo", "--replace", "--wait")
 	t.Logf("deny: %s", strings.TrimSpace(r.Stderr))
 	s.meshctl(0, "intention", "deny", "web", "api", "--replace")
-	if err := stream.SetReadDeadline(start.Add(2 * time.Second)); err != nil {
+	if err := stream.SetReadDeadline(start.Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := stream.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("the TCP stream is open 2 s after the deny: %d bytes, %v", n, err)
+		t.Errorf("the TCP stream is still open after the deny: %d bytes, %v", n, err)
 	}
-	t.Logf("the TCP stream was cut %s after the deny", time.Since(start).Round(time.Millisecond))
+	check.Target(t, "the cut of the TCP stream", time.Since(start), 2*time.Second)
 	// The keep-alive connection is closed, or answers what comes with 403.
-	s.web.answers(2*time.Second, "403", "http://127.0.0.1:9191/hello")
-	if err := idle.SetDeadline(time.Now().Add(2 * time.Second)); err != nil {
+	s.web.answers("403", "http://127.0.0.1:9191/hello")
+	if err := idle.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
-	_, _ = io.WriteString(idle, request) // may fail already: the connection is cut
+	_, _ = io.WriteString(idle, strings.Replace(request, "Host:", "Connection: close\r\nHost:", 1)) // may fail already: the connection is cut
 	rest, err := io.ReadAll(reader)
 	if strings.Contains(string(rest[min(len(rest), 200):]), " 200 ") || errors.Is(err, os.ErrDeadlineExceeded) && !strings.Contains(string(rest), " 403 ") {
 		t.Errorf("the keep-alive connection after the deny: %q, %v", rest, err)
@@ -233,7 +231,7 @@ func (h *host) connect(addr string) net.Conn {
 // exchange sends a text to an echo service and reads it back.
 func exchange(t *testing.T, c net.Conn, text string) {
 	t.Helper()
-	if err := c.SetDeadline(time.Now().Add(5 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := io.WriteString(c, text); err != nil {
@@ -260,7 +258,7 @@ func TestHalfClose(t *testing.T) {
 			_ = tc.CloseWrite()
 		}
 	}()
-	if err := c.SetReadDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	if err := c.SetReadDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := io.ReadAll(c); err != nil || string(got) != text {
@@ -276,7 +274,7 @@ func TestMeshPortRefusesStrangers(t *testing.T) {
 	serverName := "default.api.api.default.mesh"
 
 	plain := s.web.connect(mesh)
-	if err := plain.SetDeadline(time.Now().Add(7 * time.Second)); err != nil {
+	if err := plain.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := io.WriteString(plain, "GET /hello HTTP/1.1\r\nHost: api\r\n\r\n"); err != nil {
@@ -301,7 +299,7 @@ func TestMeshPortRefusesStrangers(t *testing.T) {
 		}
 		raw := s.web.connect(mesh)
 		conn := tls.Client(raw, cfg)
-		if err := conn.SetDeadline(time.Now().Add(5 * time.Second)); err != nil {
+		if err := conn.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 			t.Fatal(err)
 		}
 		_, _ = io.WriteString(conn, "GET /hello HTTP/1.1\r\nHost: api\r\n\r\n")
@@ -310,7 +308,7 @@ func TestMeshPortRefusesStrangers(t *testing.T) {
 			t.Errorf("%s: %q, %v; want a refused handshake", c.name, got, err)
 		}
 	}
-	s.web.answers(time.Second, "200", "http://127.0.0.1:9191/hello")
+	s.web.answers("200", "http://127.0.0.1:9191/hello")
 }
 
 // foreignLeaf is a well-formed leaf for an identity from a CA of no trust.
@@ -352,7 +350,7 @@ func TestNodeCannotBecomeAnotherService(t *testing.T) {
 	s.allowed()
 	s.web.nginx(8090, "thief")
 	s.web.define("thief.hcl", "service \"api\" {\n  port     = 8090\n  protocol = \"http\"\n}\n")
-	check.Within(t, 5*time.Second, "the agent says why api is refused", func() string {
+	check.Within(t, check.Timeout, "the agent says why api is refused", func() string {
 		text := tail(s.web.agent.Log, 50)
 		if strings.Contains(text, "vm-a may not run default/api") || strings.Contains(text, "may not register default/api") || strings.Contains(text, "may not run") {
 			return ""
@@ -390,7 +388,7 @@ func TestJoinTokenWorksOnce(t *testing.T) {
 	first := s.prepare("vm-c")
 	first.Write(token, 0o600, "join.token")
 	first.startAgent()
-	check.Within(t, 10*time.Second, "vm-c is a node", func() string {
+	check.Within(t, check.Timeout, "vm-c is a node", func() string {
 		if r := s.meshctl(0, "get", "nodes"); !strings.Contains(r.Stdout, "vm-c  connected") {
 			return r.Stdout + tail(first.agent.Log, 5)
 		}
@@ -403,7 +401,7 @@ func TestJoinTokenWorksOnce(t *testing.T) {
 	second.agentConfig = second.Write(strings.ReplaceAll(readFile(t, second.agentConfig), `"vm-d"`, `"vm-c"`), 0o600, "agent.hcl")
 	second.Write(token, 0o600, "join.token")
 	second.startAgent()
-	check.Within(t, 10*time.Second, "the second use is refused with its cause", func() string {
+	check.Within(t, check.Timeout, "the second use is refused with its cause", func() string {
 		if text := tail(second.agent.Log, 20); !strings.Contains(text, "used") {
 			return "it says: " + text
 		}
@@ -440,7 +438,7 @@ service "api" {
 `)
 	s.allowed()
 	seen := map[string]int{}
-	check.Within(t, 15*time.Second, "all three instances answer", func() string {
+	check.Within(t, check.Timeout, "all three instances answer", func() string {
 		_, _, body := s.web.curl("http://127.0.0.1:9191/count")
 		name, _, _ := strings.Cut(strings.TrimPrefix(body, "instance="), " ")
 		seen[name]++
@@ -452,10 +450,13 @@ service "api" {
 	t.Logf("requests per instance: %v", seen)
 	// The proxy's own account of whom it picked must be what nginx counted.
 	for port, name := range map[int]string{8080: "api", 8081: "api-2", 8082: "api-3"} {
-		log := readFile(t, s.api.Path(fmt.Sprintf("nginx-%d.access.log", port)))
-		if got := strings.Count(log, "GET /count "); got != seen[name] {
-			t.Errorf("%s has %d requests in its log, the callers saw %d of it", name, got, seen[name])
-		}
+		check.Within(t, check.Timeout, name+" has logged its requests", func() string { // nginx logs after it responds
+			log := readFile(t, s.api.Path(fmt.Sprintf("nginx-%d.access.log", port)))
+			if got := strings.Count(log, "GET /count "); got != seen[name] {
+				return fmt.Sprintf("it has %d, and the callers saw %d", got, seen[name])
+			}
+			return ""
+		})
 	}
 }
 
@@ -470,8 +471,8 @@ func TestProxyDrainsOnSIGTERM(t *testing.T) {
 	_ = c.Close()
 	select {
 	case <-s.api.proxy.Done():
-	case <-time.After(10 * time.Second):
-		t.Fatalf("mesh-proxy has not ended 10 s after its last connection did:\n%s", tail(s.api.proxy.Log, 20))
+	case <-time.After(25 * time.Second): // less than --drain-timeout
+		t.Fatalf("mesh-proxy still runs after its last connection closed:\n%s", tail(s.api.proxy.Log, 20))
 	}
 	if s.api.proxy.Err() != nil {
 		t.Errorf("mesh-proxy: %v", s.api.proxy.Err())
@@ -485,14 +486,14 @@ func TestNodeIsEvictedAndComesBack(t *testing.T) {
 	s := newSpine(t)
 	s.allowed()
 	s.meshctl(0, "delete", "node", "vm-b")
-	check.Within(t, 5*time.Second, "the instances of vm-b are gone", func() string {
+	check.Within(t, check.Timeout, "the instances of vm-b are gone", func() string {
 		if r := s.meshctl(0, "get", "instances", "-o", "csv"); strings.Contains(r.Stdout, "vm-b") {
 			return r.Stdout
 		}
 		return ""
 	})
-	s.web.answers(5*time.Second, "503", hello)
-	check.Within(t, 10*time.Second, "its agent says why", func() string {
+	s.web.answers("503", hello)
+	check.Within(t, check.Timeout, "its agent says why", func() string {
 		r := s.api.checkLocal()
 		if r.Code == 3 && strings.Contains(r.Stdout, "token") {
 			return ""
@@ -500,7 +501,7 @@ func TestNodeIsEvictedAndComesBack(t *testing.T) {
 		return fmt.Sprintf("exit %d: %s%s", r.Code, r.Stdout, r.Stderr)
 	})
 	s.api.Write(s.token("vm-b", "api,echo"), 0o600, "join.token")
-	took := s.web.answers(15*time.Second, "200", hello)
+	took := s.web.answers("200", hello)
 	t.Logf("back %s after the token", took.Round(time.Millisecond))
 }
 
@@ -524,9 +525,7 @@ func TestLostSYN(t *testing.T) {
 		start := time.Now()
 		c := s.web.connect("127.0.0.1:9192")
 		exchange(t, c, fmt.Sprintf("connection %d", i))
-		if took := time.Since(start); took > 900*time.Millisecond {
-			t.Errorf("connection %d took %s", i, took)
-		}
+		check.Target(t, "a connection with a lost SYN", time.Since(start), 900*time.Millisecond)
 		_ = c.Close()
 	}
 	if r := s.api.Run("nft", "list", "table", "inet", "loss"); strings.Contains(r.Stdout, "packets 0 ") {

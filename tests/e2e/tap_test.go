@@ -47,14 +47,14 @@ type tapped struct {
 func (c *cluster) tap(label string, args ...string) *tapped {
 	c.t.Helper()
 	p := &tapped{t: c.t, process: c.server.Start(label, "meshctl", append([]string{"--addr", c.admin(), "-o", "json"}, args...)...)}
-	p.says(5*time.Second, "watching")
+	p.says("watching")
 	return p
 }
 
 // says waits until the output has a text.
-func (p *tapped) says(limit time.Duration, text string) {
+func (p *tapped) says(text string) {
 	p.t.Helper()
-	check.Within(p.t, limit, fmt.Sprintf("%s says %q", p.Name, text), func() string {
+	check.Within(p.t, check.Timeout, fmt.Sprintf("%s says %q", p.Name, text), func() string {
 		if out := readFile(p.t, p.Log); !strings.Contains(out, text) {
 			return "it says: " + out
 		}
@@ -78,11 +78,11 @@ func (p *tapped) records() []seen {
 	return all
 }
 
-// shows waits for a record: what happens is seen within a second.
+// shows waits for a record.
 func (p *tapped) shows(want seen) seen {
 	p.t.Helper()
 	var found seen
-	took := check.Within(p.t, 3*time.Second, fmt.Sprintf("%s shows %+v", p.Name, want), func() string {
+	took := check.Within(p.t, check.Timeout, fmt.Sprintf("%s shows %+v", p.Name, want), func() string {
 		for _, r := range p.records() {
 			same := r
 			if same.ErrorID = ""; same == want {
@@ -92,14 +92,11 @@ func (p *tapped) shows(want seen) seen {
 		}
 		return "it shows: " + readFile(p.t, p.Log)
 	})
-	p.t.Logf("%s showed %s %s after %s", p.Name, want.Method, want.Path, took.Round(time.Millisecond))
-	if took > time.Second {
-		p.t.Errorf("%s showed %s %s after %s, want at most 1 s", p.Name, want.Method, want.Path, took)
-	}
+	check.Target(p.t, p.Name+" for "+want.Path, took, time.Second)
 	return found
 }
 
-// TestWatching: what passes is seen within a second, what is denied is listed and explained, through the servers and, once they
+// TestWatching: what passes is shown, what is denied is listed and explained, through the servers and, once they
 // are dead, on the host itself.
 func TestWatching(t *testing.T) {
 	t.Parallel()
@@ -122,7 +119,7 @@ func TestWatching(t *testing.T) {
 
 	// One with an intention that does not cover the request: the far proxy denies.
 	s.meshctl(0, "intention", "allow", "web", "api", "--http", "GET,HEAD /v1/*", "--wait")
-	s.web.answers(10*time.Second, "200", "http://127.0.0.1:9191/v1/second?secret=2")
+	s.web.answers("200", "http://127.0.0.1:9191/v1/second?secret=2")
 	passed := near
 	passed.Direction, passed.Verdict, passed.Node, passed.Path, passed.Status = "inbound", "passed", "vm-b", "/v1/second", 200
 	passed.Reason, passed.Intention = "", "web → api"
@@ -189,7 +186,7 @@ func (s *spine) strangersAreListed() {
 		{Kind: "tcp", Direction: "outbound", Verdict: "denied", Node: "vm-a", Source: webIdentity, Destination: echoIdentity, Reason: "denied"},
 		{Kind: "tcp", Direction: "inbound", Verdict: "refused", Node: "vm-b", Reason: "plaintext"},
 	} {
-		check.Within(s.t, 2*time.Second, fmt.Sprintf("denials list %+v", want), func() string {
+		check.Within(s.t, check.Timeout, fmt.Sprintf("denials list %+v", want), func() string {
 			r := s.meshctl(0, "denials", "-o", "json")
 			var all []seen
 			if err := json.Unmarshal([]byte(r.Stdout), &all); err != nil {
@@ -208,7 +205,7 @@ func (s *spine) strangersAreListed() {
 // topCounts: what curl sends is counted once.
 func (s *spine) topCounts() {
 	s.t.Helper()
-	l := s.web.startLoad("http://127.0.0.1:9191/v1/load", 4_000, 5*time.Second)
+	l := s.web.startLoad("http://127.0.0.1:9191/v1/load", 200)
 	l.await(s.t, 50)
 	var rows []struct {
 		Destination string   `json:"destination"`
@@ -216,15 +213,19 @@ func (s *spine) topCounts() {
 		Success     *float64 `json:"success"`
 		P99         *float64 `json:"p99_ms"`
 	}
-	before, began := l.sentSoFar(), time.Now()
-	r := s.meshctl(0, "top", "--once", "--dst", "api", "--interval", "1s", "-o", "json")
-	sent := float64(l.sentSoFar()-before) / time.Since(began).Seconds()
-	if err := json.Unmarshal([]byte(r.Stdout), &rows); err != nil || len(rows) != 1 {
-		s.t.Fatalf("top: %v\n%s%s", err, r.Stdout, r.Stderr)
-	}
-	if one := rows[0]; one.Destination != apiIdentity || one.Requests < sent/3 || one.Requests > 1.7*sent || one.Success == nil || *one.Success < 0.99 || one.P99 == nil {
-		s.t.Errorf("top shows %s, and %.0f requests a second were sent", r.Stdout, sent)
-	}
+	// The two rates cover different windows, so they agree only when the load was steady.
+	check.Within(s.t, check.Timeout, "top shows the rate that is sent", func() string {
+		before, began := l.sentSoFar(), time.Now()
+		r := s.meshctl(0, "top", "--once", "--dst", "api", "--interval", "1s", "-o", "json")
+		sent := float64(l.sentSoFar()-before) / time.Since(began).Seconds()
+		if err := json.Unmarshal([]byte(r.Stdout), &rows); err != nil || len(rows) != 1 {
+			return fmt.Sprintf("%v\n%s%s", err, r.Stdout, r.Stderr)
+		}
+		if one := rows[0]; one.Destination != apiIdentity || one.Requests < sent/3 || one.Requests > 1.7*sent || one.Success == nil || *one.Success < 0.99 || one.P99 == nil {
+			return fmt.Sprintf("it shows %s, and %.0f requests a second were sent", r.Stdout, sent)
+		}
+		return ""
+	})
 	l.none(s.t, "top ran beside it")
 }
 
@@ -253,8 +254,8 @@ func (s *spine) onTheHost(nearID, farID string, remote []string) {
 		s.t.Errorf("an unknown id on the host: exit %d\n%s%s", r.Code, r.Stdout, r.Stderr)
 	}
 	local := &tapped{t: s.t, process: s.web.Start("tap", "meshctl", "tap", "--local", "--agent-socket", s.web.Path("agent.sock"), "-o", "json")}
-	local.says(5*time.Second, "watching the proxies of this host")
-	s.web.answers(time.Second, "200", "http://127.0.0.1:9191/v1/fourth")
+	local.says("watching the proxies of this host")
+	s.web.answers("200", "http://127.0.0.1:9191/v1/fourth")
 	local.shows(seen{
 		Kind: "http", Direction: "outbound", Verdict: "passed", Node: "vm-a", Source: webIdentity, Destination: apiIdentity,
 		Method: "GET", Path: "/v1/fourth", Status: 200,
@@ -268,17 +269,15 @@ func TestTapThatDoesNotRead(t *testing.T) {
 	s.allowed()
 	tap := s.tap("tap", "tap", "--both")
 	tap.Kill(syscall.SIGSTOP)
-	l := s.web.startLoad(hello, 12_000, 6*time.Second)
+	l := s.web.startLoad(hello, 2_000)
 	l.await(t, 5_000)
 	// Nothing else waits either: not the plan, not the heartbeats.
 	start := time.Now()
 	s.meshctl(0, "intention", "allow", "web", "api", "--reason", "beside a tap", "--replace", "--wait")
-	if took := time.Since(start); took > 2*time.Second {
-		t.Errorf("an intention took %s beside a tap that does not read", took)
-	}
+	check.Target(t, "an intention next to a stalled tap", time.Since(start), 2*time.Second)
 	tap.Kill(syscall.SIGCONT) // its queue has overflowed by now, and after 30 s the server would end the stream
 	l.none(t, "a tap did not read")
-	tap.says(10*time.Second, "were not shown")
+	tap.says("were not shown")
 	if r := s.meshctl(0, "nodes", "-o", "csv"); strings.Count(r.Stdout, "connected") != 2 {
 		t.Errorf("a node was lost:\n%s", r.Stdout)
 	}

@@ -9,7 +9,6 @@ import (
 	"net"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -21,6 +20,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // identity reads the certificate and key of the host's node from its disk, as
@@ -65,7 +65,7 @@ func TestStolenNodeKey(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = conn.Close() })
 	mesh := meshpb.NewMeshClient(conn)
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	key, err := ca.GenerateKey()
 	if err != nil {
@@ -115,7 +115,7 @@ func TestStolenNodeKey(t *testing.T) {
 	if m, err := stream.Recv(); status.Code(err) != codes.AlreadyExists {
 		t.Fatalf("beside the living agent the thief got %v, %v", m, err)
 	}
-	s.web.agent.Stop(t, 10*time.Second)
+	s.web.agent.Stop(t, check.Timeout)
 	if stream, err = mesh.Sync(ctx); err != nil {
 		t.Fatal(err)
 	}

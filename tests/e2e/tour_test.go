@@ -95,7 +95,7 @@ func (n *network) machine(t *testing.T, name, pids, work string) *machine {
 			}
 		}
 	})
-	check.Within(t, 10*time.Second, name+" is up", func() string {
+	check.Within(t, check.Timeout, name+" is up", func() string {
 		if said := tail(keeper.Log, 5); !strings.HasSuffix(said, "ready") {
 			return "it says " + said
 		}
@@ -140,7 +140,7 @@ func (m *machine) typed(command string) (printed string, status int) {
 func (m *machine) step(where string, s docs.Step) {
 	m.T.Helper()
 	background := strings.HasSuffix(s.Command, "&")
-	check.Within(m.T, 20*time.Second, fmt.Sprintf("%s, on %s: %s", where, m.Name, s.Command), func() string {
+	check.Within(m.T, check.Timeout, fmt.Sprintf("%s, on %s: %s", where, m.Name, s.Command), func() string {
 		printed, status := m.typed(s.Command)
 		if status != s.Status {
 			return fmt.Sprintf("exit %d, the page says %d; it printed:\n%s", status, s.Status, printed)

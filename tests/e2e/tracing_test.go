@@ -13,7 +13,6 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -113,7 +112,7 @@ func newTracedMesh(t *testing.T) *tracedMesh {
 	m.meshctl(0, "apply", "-f", m.server.Write(tracedPolicy, 0o600, "policy.hcl"))
 	m.meshctl(0, "intention", "allow", "web", "api")
 	m.meshctl(0, "intention", "allow", "api", "db")
-	m.web.answers(30*time.Second, "200", "http://127.0.0.1:9800/")
+	m.web.answers("200", "http://127.0.0.1:9800/")
 	return m
 }
 
@@ -165,7 +164,7 @@ func (m *tracedMesh) awaitTree(trace string, nameAndStatuses ...any) {
 
 func (m *tracedMesh) await(want string, get func() string) {
 	m.t.Helper()
-	check.Within(m.t, 40*time.Second, want, func() string {
+	check.Within(m.t, check.Timeout, want, func() string {
 		if got := get(); !strings.Contains(got, want) {
 			return "got " + got
 		}
@@ -212,7 +211,7 @@ func TestTraces(t *testing.T) {
 	// A denial is found by its trace, although that is not sampled.
 	const quiet = "0af7651916cd43dd8448eb211c80319c"
 	m.meshctl(0, "intention", "allow", "web", "api", "--http", "GET /other", "--replace", "--wait")
-	m.web.answers(5*time.Second, "403", "-H", "traceparent: 00-"+quiet+"-b7ad6b7169203331-00", "http://127.0.0.1:9800/")
+	m.web.answers("403", "-H", "traceparent: 00-"+quiet+"-b7ad6b7169203331-00", "http://127.0.0.1:9800/")
 	m.await(quiet, func() string { return m.meshctl(0, "denials", "-o", "json").Stdout })
 	m.await("web CLIENT GET 403 error\napi SERVER GET 403", func() string { return m.collector.Tree(quiet) })
 }

@@ -79,7 +79,7 @@ func udpAsk(conn *net.UDPConn, text string, patience time.Duration) string {
 // udpReaches waits until a new flow reaches an application, and returns the flow.
 func (h *host) udpReaches(address, name string) (conn *net.UDPConn) {
 	h.T.Helper()
-	check.Within(h.T, 30*time.Second, address+" leads to "+name, func() string {
+	check.Within(h.T, check.Timeout, address+" leads to "+name, func() string {
 		conn = h.udpDial(address)
 		if got := udpAsk(conn, "who", 300*time.Millisecond); got != name {
 			return got
@@ -106,7 +106,7 @@ func (h *host) udpCount(words ...string) (sum int) {
 func (h *host) udpDrops(conn *net.UDPConn, reason string) {
 	h.T.Helper()
 	before := h.udpCount(reason)
-	check.Within(h.T, 30*time.Second, "a datagram is dropped as "+reason, func() string {
+	check.Within(h.T, check.Timeout, "a datagram is dropped as "+reason, func() string {
 		if got := udpAsk(conn, "who", 50*time.Millisecond); h.udpCount(reason) == before {
 			return got
 		}
@@ -139,7 +139,7 @@ func TestUDP(t *testing.T) {
 	udpBulk(t, conn)
 	for i := range 1200 { // as DNS clients do, and more than a link keeps
 		one := a.udpDial(udpLocal)
-		if got := udpAsk(one, strconv.Itoa(i), 10*time.Second); got != strconv.Itoa(i) {
+		if got := udpAsk(one, strconv.Itoa(i), check.Timeout); got != strconv.Itoa(i) {
 			t.Fatalf("flow %d: %s", i, got)
 		}
 		_ = one.Close()
@@ -150,12 +150,12 @@ func TestUDP(t *testing.T) {
 	second := other.udpApp(udpLocal, "c")
 	moving := a.udpReaches(udpLocal, "c")
 	for range 20 {
-		if got := udpAsk(conn, "who", 10*time.Second) + udpAsk(moving, "who", 10*time.Second); got != "bc" {
+		if got := udpAsk(conn, "who", check.Timeout) + udpAsk(moving, "who", check.Timeout); got != "bc" {
 			t.Fatalf("flows don't stay with their instances: %s", got)
 		}
 	}
 	_ = second.Close()
-	t.Logf("a flow leaves an application that has ended after %v", check.Within(t, 20*time.Second, "the flow moves", func() string {
+	t.Logf("a flow leaves an application that has ended after %v", check.Within(t, check.Timeout, "the flow moves", func() string {
 		return strings.TrimPrefix(udpAsk(moving, "who", 200*time.Millisecond), "b")
 	}))
 
@@ -170,11 +170,12 @@ func TestUDP(t *testing.T) {
 
 func udpBulk(t *testing.T, conn *net.UDPConn) {
 	t.Helper()
-	const total, window = 100_000, 40
+	const window = 40
+	total := check.Size(6_000, 100_000)
 	payload := func(i int) []byte { return bytes.Repeat(binary.BigEndian.AppendUint32(nil, uint32(i)), 400)[:i%1473] }
 	began, buffer := time.Now(), make([]byte, 2048)
 	for first := 0; first < total; first += window {
-		_ = conn.SetDeadline(time.Now().Add(10 * time.Second))
+		_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 		for i := first; i < first+window; i++ {
 			_, _ = conn.Write(payload(i))
 		}
@@ -185,7 +186,7 @@ func udpBulk(t *testing.T, conn *net.UDPConn) {
 		}
 	}
 	t.Logf("%d datagrams of 0 to 1472 bytes went there and back in %v, %d at a time: none lost, changed or out of order", total, time.Since(began), window)
-	if largest := strings.Repeat("x", 65507); udpAsk(conn, largest, 10*time.Second) != largest {
+	if largest := strings.Repeat("x", 65507); udpAsk(conn, largest, check.Timeout) != largest {
 		t.Error("the largest datagram did not come back whole")
 	}
 }
@@ -197,11 +198,11 @@ func udpRestarts(t *testing.T, conn *net.UDPConn, members ...*member) {
 		done := make(chan result, 1)
 		go func() { done <- m.Run("meshctl", "proxy", "restart", "--agent-socket", m.Path("agent.sock")) }()
 		n := 0
-		for deadline := time.Now().Add(30 * time.Second); len(done) == 0 || !strings.Contains(tail(m.proxy.Log, 20), "msg=drained"); n++ {
-			if got := udpAsk(conn, strconv.Itoa(n), 10*time.Second); got != strconv.Itoa(n) || time.Now().After(deadline) {
+		for deadline := time.Now().Add(check.Timeout); len(done) == 0 || !strings.Contains(tail(m.proxy.Log, 20), "msg=drained"); n++ {
+			if got := udpAsk(conn, strconv.Itoa(n), check.Timeout); got != strconv.Itoa(n) || time.Now().After(deadline) {
 				t.Fatalf("datagram %d during the restart on %s: %s", n, m.Name, got)
 			}
-			<-time.After(time.Millisecond) // the pace of the flow
+			<-time.After(check.Size(5*time.Millisecond, time.Millisecond)) // the pace of the flow
 		}
 		if r := <-done; r.Code != 0 {
 			t.Fatal(r)
@@ -224,7 +225,7 @@ func udpOverflow(t *testing.T, a, b *member) {
 	defer syscall.Kill(pid, syscall.SIGCONT) //nolint:errcheck // after a failure
 	_ = conn.SetDeadline(time.Time{})
 	sent := 0
-	check.Within(t, 10*time.Second, "the queue is full", func() string {
+	check.Within(t, check.Timeout, "the queue is full", func() string {
 		for range total {
 			_, _ = conn.Write(make([]byte, 8000))
 		}
@@ -234,7 +235,7 @@ func udpOverflow(t *testing.T, a, b *member) {
 		return ""
 	})
 	_ = syscall.Kill(pid, syscall.SIGCONT)
-	check.Within(t, 20*time.Second, "all datagrams are accounted for", func() string {
+	check.Within(t, check.Timeout, "all datagrams are accounted for", func() string {
 		if n := a.udpCount(fates...) - before; n != sent {
 			return fmt.Sprintf("%d of %d", n, sent)
 		}
@@ -288,7 +289,7 @@ func TestUDPCaptured(t *testing.T) {
 			t.Errorf("want %s", row[4])
 		}
 	}
-	check.Within(t, 10*time.Second, "the drops are counted", func() string {
+	check.Within(t, check.Timeout, "the drops are counted", func() string {
 		return strings.TrimPrefix(fmt.Sprint(a.udpCount("denied"), a.udpCount("unknown-destination"), auth.got.Load()), "1 1 2")
 	})
 }

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/tests/check"
 )
@@ -128,7 +127,7 @@ shift
 exec unshare --cgroup --mount --pid --uts --ipc --fork --kill-child sh -c "$@"`, "sh", m.Namespace, managerScript, "sh", m.Dir, bin)
 	t.Cleanup(func() {
 		manager.Kill(9)
-		check.Within(t, 10*time.Second, "the control groups are empty", func() string {
+		check.Within(t, check.Timeout, "the control groups are empty", func() string {
 			out, _ := exec.Command("find", cgroup, "-depth", "-type", "d", "-exec", "rmdir", "{}", "+").CombinedOutput()
 			if fileExists(cgroup) {
 				return string(out)
@@ -139,7 +138,7 @@ exec unshare --cgroup --mount --pid --uts --ipc --fork --kill-child sh -c "$@"`,
 			t.Logf("the units said:\n%s", tail(m.Path("log", "units.log"), 60))
 		}
 	})
-	check.Within(t, 20*time.Second, "systemd is up", func() string {
+	check.Within(t, check.Timeout, "systemd is up", func() string {
 		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", manager.PID()))
 		if m.pid = strings.TrimSpace(string(children)); err != nil || m.pid == "" {
 			return "it has not begun: " + tail(manager.Log, 5)
@@ -181,7 +180,7 @@ func (m *managed) must(args ...string) string {
 // reaches waits until a unit is in a state: what systemctl show says of it.
 func (m *managed) reaches(unit string, want ...string) {
 	m.T.Helper()
-	check.Within(m.T, 30*time.Second, unit+" is "+strings.Join(want, " "), func() string {
+	check.Within(m.T, check.Timeout, unit+" is "+strings.Join(want, " "), func() string {
 		is := m.must("systemctl", "show", unit, "--property=ActiveState,SubState,NRestarts,ExecMainStatus,Result")
 		for _, w := range want {
 			if !strings.Contains(is+"\n", w+"\n") {
@@ -203,7 +202,7 @@ func TestServiceManager(t *testing.T) {
 	server := source(t, "cmd/meshd/systemd/meshd-server.service")
 	m := newManaged(t, map[string]string{
 		"meshd/server.hcl": "trust_domain = \"mesh.example.com\"\n",
-		"systemd/system/meshd-server.service.d/fast.conf": "[Service]\nWatchdogSec=2\n",
+		"systemd/system/meshd-server.service.d/fast.conf": "[Service]\nWatchdogSec=10\n",
 
 		"meshd/bad.hcl":                               "trust_domain = \"Mesh Example\"\n",
 		"systemd/system/bad-file.service":             server,
@@ -230,14 +229,14 @@ func TestServiceManager(t *testing.T) {
 
 	// A host joins when its token has come; nothing has to be started for it.
 	m.reaches("meshd-agent", "ActiveState=active", "NRestarts=0")
-	check.Within(t, 30*time.Second, "the server gives a token", func() string {
+	check.Within(t, check.Timeout, "the server gives a token", func() string {
 		out, err := m.inside("sh", "-c", "meshctl token join --node vm >/etc/meshd/join.token")
 		if err != nil {
 			return out
 		}
 		return ""
 	})
-	check.Within(t, 30*time.Second, "the host has joined", func() string {
+	check.Within(t, check.Timeout, "the host has joined", func() string {
 		out, err := m.inside("test", "-s", "/var/lib/meshd/agent/identity.json")
 		if err != nil {
 			return out + err.Error()
@@ -250,7 +249,7 @@ func TestServiceManager(t *testing.T) {
 	m.reaches("meshd-server", "ActiveState=active", "NRestarts=1")
 
 	// More often than systemd tries by itself, which is 5 times in 10 s.
-	check.Within(t, 30*time.Second, "the port is tried again and again", func() string {
+	check.Within(t, check.Timeout, "the port is tried again and again", func() string {
 		if n := m.must("systemctl", "show", "port-held", "--property=NRestarts", "--value"); len(n) < 2 {
 			return n + " times"
 		}

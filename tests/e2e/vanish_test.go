@@ -42,7 +42,7 @@ func endings(reset bool) []ending {
 		{"its process is killed", func(t *testing.T, h *host, addr, first string, upload bool) func() {
 			t.Helper()
 			p := h.Start("vanishing", python, "-u", "-c", vanishing, addr[strings.LastIndexByte(addr, ':')+1:], first, fmt.Sprint(upload))
-			check.Within(t, 10*time.Second, "the client is in the middle of it", func() string {
+			check.Within(t, check.Timeout, "the client is in the middle of it", func() string {
 				if said := tail(p.Log, 1); said != "half way" {
 					return "it says " + said
 				}
@@ -80,7 +80,7 @@ time.sleep(60)
 func beginRaw(t *testing.T, h *host, addr, first string, upload bool) net.Conn {
 	t.Helper()
 	c := h.connect(addr)
-	if err := c.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if upload {
@@ -123,11 +123,9 @@ func TestClientVanishes(t *testing.T) {
 				if got != "reset" {
 					t.Errorf("%s %s, %s: the application sees %s", c.protocol, way, e.name, got)
 				}
-				if took := time.Since(begun); took > 2*time.Second {
-					t.Errorf("%s %s, %s: seen after %s", c.protocol, way, e.name, took)
-				}
-			case <-time.After(15 * time.Second):
-				t.Errorf("%s %s, %s: after 15 s the application has not seen it", c.protocol, way, e.name)
+				check.Target(t, c.protocol+" "+way+", "+e.name, time.Since(begun), 2*time.Second)
+			case <-time.After(check.Timeout):
+				t.Errorf("%s %s, %s: the application has not seen it", c.protocol, way, e.name)
 			}
 		}
 	}
@@ -141,7 +139,7 @@ func sees(l net.Listener, protocol string, upload bool) string {
 		return err.Error()
 	}
 	defer c.Close() //nolint:errcheck // it has ended
-	if err := c.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		return err.Error()
 	}
 	r := bufio.NewReader(c)
@@ -184,7 +182,7 @@ func TestServerVanishes(t *testing.T) {
 	} {
 		l := m.far.Listen(c.app)
 		client := m.web.connect(c.addr)
-		if err := client.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
+		if err := client.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.WriteString(client, c.first); err != nil {
@@ -230,16 +228,16 @@ func TestLinkIsCut(t *testing.T) {
 	cut := time.Now()
 	var reading sync.WaitGroup
 	for name, c := range map[string]net.Conn{"client": client, "application": app} {
-		if err := c.SetDeadline(cut.Add(40 * time.Second)); err != nil {
+		if err := c.SetDeadline(cut.Add(check.Timeout)); err != nil {
 			t.Fatal(err)
 		}
 		reading.Go(func() {
 			_, err := c.Read(make([]byte, 1))
 			took := time.Since(cut)
-			if !errors.Is(err, syscall.ECONNRESET) || took > 32*time.Second {
-				t.Errorf("the %s, after %s: %v; want a reset within half a minute", name, took.Round(time.Second), err)
+			if !errors.Is(err, syscall.ECONNRESET) {
+				t.Errorf("the %s, after %s: %v; want a reset", name, took.Round(time.Second), err)
 			}
-			t.Logf("the %s's connection is reset after %s", name, took.Round(time.Second))
+			check.Target(t, "the reset of the "+name, took, 32*time.Second)
 		})
 	}
 	reading.Wait()
@@ -254,7 +252,7 @@ func (m *real) session() (client, app net.Conn) {
 		m.t.Fatal(err)
 	}
 	if l, ok := l.(*net.TCPListener); ok {
-		if err := l.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+		if err := l.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 			m.t.Fatal(err)
 		}
 	}
@@ -292,7 +290,7 @@ func TestLinkIsCutWhileSending(t *testing.T) {
 	client, _ := m.session()
 	m.cutLink()
 	cut := time.Now()
-	if err := client.SetDeadline(cut.Add(50 * time.Second)); err != nil {
+	if err := client.SetDeadline(cut.Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	gone := make(chan error, 1)

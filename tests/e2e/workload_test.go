@@ -24,7 +24,7 @@ func TestWorkload(t *testing.T) {
 	}
 
 	s.web.define("web.hcl", strings.Replace(webDefinition, "{\n", "{\n  workload { user = \"nobody\" }\n", 1))
-	s.web.answers(10*time.Second, "403", "http://127.0.0.1:9191/hello")
+	s.web.answers("403", "http://127.0.0.1:9191/hello")
 	status, headers, body := s.web.curl("http://127.0.0.1:9191/hello")
 	if status != "403" || headers["mesh-error"] != "denied" || !strings.Contains(body, "user 0 may not call as web") {
 		t.Errorf("root: %s %v %s", status, headers, body)
@@ -32,7 +32,7 @@ func TestWorkload(t *testing.T) {
 	if got := as("65534", "http://127.0.0.1:9191/hello"); !strings.HasSuffix(got, " 200") {
 		t.Errorf("nobody: %s", got)
 	}
-	if err := before.SetReadDeadline(time.Now().Add(5 * time.Second)); err != nil {
+	if err := before.SetReadDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := before.Read(make([]byte, 1)); err == nil || n > 0 || err == io.EOF { //nolint:errorlint // a clean end would look complete
@@ -44,7 +44,7 @@ func TestWorkload(t *testing.T) {
 	}
 
 	s.web.define("web.hcl", strings.Replace(webDefinition, "{\n", "{\n  workload { user = \"no-such-user\" }\n", 1))
-	check.Within(t, 10*time.Second, "nobody may call as web", func() string {
+	check.Within(t, check.Timeout, "nobody may call as web", func() string {
 		if got := as("65534", "http://127.0.0.1:9191/hello"); !strings.HasSuffix(got, " 403") {
 			return got
 		}

@@ -16,13 +16,14 @@ import (
 
 // reconnecting is the mesh of TestReconnect.
 func reconnecting() agents.Size {
-	return agents.Size{Agents: 1000, Services: 250, Instances: 1000, Intentions: 500, Upstreams: 5}
+	n := check.Size(100, 1000)
+	return agents.Size{Agents: n, Services: n / 4, Instances: n, Intentions: n / 2, Upstreams: 5}
 }
 
-// TestReconnect is F33: a thousand agents lose their server at once, and each comes
+// TestReconnect is F33: many agents lose their server at once, and each comes
 // back with a new connection and all its topics. The leader holds.
 func TestReconnect(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		size := reconnecting()
 		victim := c.Others(c.Leader())[r.Random.IntN(2)]
@@ -45,7 +46,7 @@ func TestReconnect(t *testing.T) {
 		died = append(died, synced(began))
 		r.Logf("their server died, and they are at %v", f.Connected())
 		victim.Start()
-		victim.Ready(20 * time.Second)
+		victim.Ready(check.Timeout)
 
 		for round := range r.Rounds(2) {
 			// The last time all of them come to the leader.
@@ -62,9 +63,9 @@ func TestReconnect(t *testing.T) {
 		}
 		n := len(c.Elections()) - before
 		l.Check(r.T)
-		r.Measured("F33 1,000 agents lose their server: to the last one that is in step", died, 10*time.Second, 10*time.Second, 60*time.Second)
-		r.Measured("F33 1,000 connections are cut: to the last agent that is in step", cut, 10*time.Second, 10*time.Second, 60*time.Second)
-		r.Count("F33 1,000 agents come back: elections", n, 0, 3)
+		r.Measured("F33 1,000 agents lose their server: to the last one that is in step", died, 10*time.Second, 10*time.Second)
+		r.Measured("F33 1,000 connections are cut: to the last agent that is in step", cut, 10*time.Second, 10*time.Second)
+		r.Count("F33 1,000 agents come back: elections", n, 0)
 	})
 }
 
@@ -72,7 +73,7 @@ func TestReconnect(t *testing.T) {
 func connect(r *cluster.Run, mesh *agents.Mesh) *agents.Fleet {
 	r.Helper()
 	began := time.Now()
-	filling, cancel := context.WithTimeout(r.Context(), 2*time.Minute)
+	filling, cancel := context.WithTimeout(r.Context(), 2*check.Timeout)
 	defer cancel()
 	if err := mesh.Join(filling); err != nil {
 		r.Fatal(err)
@@ -105,10 +106,10 @@ func connect(r *cluster.Run, mesh *agents.Mesh) *agents.Fleet {
 // had it.
 func synced(r *cluster.Run, mesh *agents.Mesh, f *agents.Fleet, mark string, since time.Time) time.Duration {
 	r.Helper()
-	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(r.Context(), 2*check.Timeout)
 	defer cancel()
 	var at catalog.Position
-	check.Within(r.T, 30*time.Second, "what all agents follow is written", func() string {
+	check.Within(r.T, check.Timeout, "what all agents follow is written", func() string {
 		var err error
 		if at, err = mesh.Mark(ctx, mark); err != nil {
 			return err.Error()

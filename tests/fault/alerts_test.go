@@ -38,7 +38,7 @@ func (p *pager) ServeHTTP(_ http.ResponseWriter, req *http.Request) {
 // await returns how often it has got an entry, once it has.
 func (p *pager) await(t *testing.T, entry string) (times int) {
 	t.Helper()
-	check.Within(t, 30*time.Second, "the webhook gets "+entry, func() string {
+	check.Within(t, check.Timeout, "the webhook gets "+entry, func() string {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if times = strings.Count(fmt.Sprint(p.got), entry); times == 0 {
@@ -51,7 +51,7 @@ func (p *pager) await(t *testing.T, entry string) (times int) {
 
 // TestAlerts sends to a webhook and a real Alertmanager, while one leader after the other dies.
 func TestAlerts(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		ops, hook := c.Net.Host(r.T, "ops"), new(pager)
 		server, l := &http.Server{ReadHeaderTimeout: time.Minute, Handler: hook}, ops.Listen(ops.Address+":8000")
@@ -60,7 +60,7 @@ func TestAlerts(t *testing.T) {
 		ops.Start("alertmanager", "prometheus-alertmanager", "--cluster.listen-address=", "--storage.path="+ops.Dir, "--web.listen-address="+ops.Address+":9093",
 			"--config.file="+ops.Write("route: {receiver: none}\nreceivers: [{name: none}]\n", 0o644, "alertmanager.yml"))
 		managed := func(code string, want bool) {
-			check.Within(r.T, 30*time.Second, "Alertmanager knows how it is with "+code, func() string {
+			check.Within(r.T, check.Timeout, "Alertmanager knows how it is with "+code, func() string {
 				out := ops.Run("curl", "-s", "http://"+ops.Address+":9093/api/v2/alerts").Stdout
 				if !strings.HasPrefix(out, "[") || strings.Contains(out, `"mesh_`+code+`"`) != want {
 					return "it has " + out
@@ -73,12 +73,12 @@ func TestAlerts(t *testing.T) {
 			s.Stop()
 			s.Configure(3, c.Addresses(s))
 			s.Start()
-			s.Ready(20 * time.Second)
+			s.Ready(check.Timeout)
 		}
 		m := c.Mesh(cluster.Programs())
 		get := m.Caller()
 		m.Put(client.KindIntention, `{"source": "web", "destination": "api", "action": "deny"}`)
-		check.Within(r.T, 10*time.Second, "web is denied", func() string { return strings.TrimPrefix(fmt.Sprint(get("/")), "403") })
+		check.Within(r.T, check.Timeout, "web is denied", func() string { return strings.TrimPrefix(fmt.Sprint(get("/")), "403") })
 		hook.await(r.T, "+denied")
 		managed("denied", true)
 		m.Put(client.KindIntention, `{"source": "web", "destination": "api", "action": "allow"}`)

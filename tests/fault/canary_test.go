@@ -14,6 +14,11 @@ import (
 // TestSweep plants each secret of a cluster where none may be, and wants the sweep
 // that follows every test to find it.
 func TestSweep(t *testing.T) {
+	cluster.ParallelRow(t, func(r *cluster.Run) { plantSecrets(r.T) })
+}
+
+func plantSecrets(t *testing.T) {
+	t.Helper()
 	c := cluster.New(t, cluster.Plan{})
 	s := c.Servers[0]
 	if finds := c.Sweep(); len(finds) > 0 {

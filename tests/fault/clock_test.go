@@ -8,39 +8,44 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
 // TestClocks is F19: wall clocks jump by an hour, forth and back, and differ between
 // servers. Nothing of what keeps the servers together goes by them.
 func TestClocks(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Clock: true})
 		l := c.Load(r.Random, 8, 200)
-		before := len(c.Elections())
+
 		offsets := []time.Duration{-time.Hour, 0, time.Hour}
-		for round := range r.Rounds(4) {
+		jump := func(round int) {
 			for i, s := range c.Servers {
 				s.SetClock(offsets[(i+round)%len(offsets)])
 			}
-			jumped := l.Now()
-			l.NextAck(r.T, jumped, 10*time.Second)
-			<-time.After(1500 * time.Millisecond)
+			l.NextAck(r.T, l.Now(), check.Timeout)
+			<-time.After(1500 * time.Millisecond) // three election timeouts
 		}
-		n := len(c.Elections()) - before
+		for round := range r.Rounds(2) {
+			c.NoElection("F19 clocks jump by an hour", func() {
+				jump(2 * round)
+				jump(2*round + 1)
+			})
+		}
 		// One that starts with a wrong clock is let in by the others all the same.
 		last := c.Others(c.Leader())[0]
 		for _, offset := range []time.Duration{time.Hour, 0} {
 			last.Stop()
 			last.SetClock(offset)
 			last.Start()
-			last.Ready(20 * time.Second)
+			last.Ready(check.Timeout)
 		}
 		for _, s := range c.Servers {
 			s.SetClock(0)
 		}
 		l.Check(r.T)
-		r.Count("F19 clocks jump by an hour: elections", n, 0, 0)
+
 		if behind, ahead := jumps(t, c); behind > -3500*time.Second || ahead < 3500*time.Second {
 			r.Errorf("the logs jump by %s and %s: the clocks were not moved, so this proves nothing", behind, ahead)
 		}

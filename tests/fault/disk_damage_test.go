@@ -26,10 +26,10 @@ var healing = regexp.MustCompile(`run '([^']+)' and start this server`)
 // command heals it; after exactly that command it comes back and has everything.
 // Which bits are noticed is tested in tests/fault/disk.
 func TestDamageIsHealed(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: diskServers})
 		l := c.Load(r.Random, 8, 200)
-		<-time.After(time.Second)
+		check.Eventually(r.T, "the log has enough entries to damage", func() bool { return len(l.Ops()) >= 300 })
 		damages := []string{"store/wal/*-*.wal", "store/wal/meta"}
 		var took, whole []time.Duration
 		for round := range r.Rounds(len(damages)) {
@@ -38,7 +38,7 @@ func TestDamageIsHealed(t *testing.T) {
 			victim.Kill()
 			where := flipIn(r, filepath.Join(victim.Data(), damage))
 			victim.Start()
-			ends(r, victim, 20*time.Second)
+			ends(r, victim)
 			said := machines.Tail(victim.Process.Log, 5)
 			command := healing.FindStringSubmatch(said)
 			if command == nil {
@@ -49,13 +49,13 @@ func TestDamageIsHealed(t *testing.T) {
 			}
 			began := time.Now()
 			victim.Start()
-			victim.Ready(30 * time.Second)
+			victim.Ready(check.Timeout)
 			took = append(took, time.Since(began))
 			whole = append(whole, complete(r, c))
 		}
 		l.Check(r.T)
-		r.Measured("F9 a damaged server is healed by the command that it prints: from start to serving", took, 5*time.Second, 5*time.Second, 30*time.Second)
-		r.Measured("F9 a damaged server is healed: until it has a vote, and its old self none", whole, 20*time.Second, 20*time.Second, time.Minute)
+		r.Measured("F9 a damaged server is healed by the command that it prints: from start to serving", took, 5*time.Second, 5*time.Second)
+		r.Measured("F9 a damaged server is healed: until it has a vote, and its old self none", whole, 20*time.Second, 20*time.Second)
 	})
 }
 
@@ -63,7 +63,7 @@ func TestDamageIsHealed(t *testing.T) {
 // answers and has a vote.
 func complete(r *cluster.Run, c *cluster.Cluster) time.Duration {
 	r.Helper()
-	return check.Within(r.T, 90*time.Second, "the cluster is complete", func() string {
+	return check.Within(r.T, check.Timeout, "the cluster is complete", func() string {
 		ctx, cancel := context.WithTimeout(r.Context(), 3*time.Second)
 		defer cancel()
 		all, err := c.Leader().API().Members(ctx)

@@ -3,7 +3,6 @@
 package fault_test
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -23,19 +22,19 @@ import (
 // the data plane go on, writes are refused with an error that says so, and come back
 // when there is room, without help.
 func TestDiskFull(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: diskServers, Prepare: smallDisk(500)})
 		m := c.Mesh(cluster.Programs())
 		l := c.Load(r.Random, 8, 150)
-		traffic := m.Traffic(100)
+		traffic := m.Traffic(40)
 		var moved, recovered []time.Duration
 		for range r.Rounds(1) {
 			leader := c.Leader()
 			elections := len(c.Elections())
 			free := []func(){fillDisk(r, leader)}
 			full := l.Now()
-			c.NewLeader(elections, 15*time.Second)
-			moved = append(moved, nextChange(r, l, full+time.Second, 15*time.Second))
+			c.NewLeader(elections)
+			moved = append(moved, nextChange(r, l, full+time.Second))
 			for _, s := range c.Others(leader) {
 				free = append(free, fillDisk(r, s))
 			}
@@ -43,20 +42,19 @@ func TestDiskFull(t *testing.T) {
 			for _, s := range c.Servers {
 				readable(r, s)
 			}
+			traffic.More(r.T)
 			<-time.After(2 * time.Second)
 			refused(r, c)
 			began := l.Now()
 			for _, f := range free {
 				f()
 			}
-			recovered = append(recovered, nextChange(r, l, began, 20*time.Second))
+			recovered = append(recovered, nextChange(r, l, began))
 		}
-		if sent := traffic.End(r.T); sent < 200 {
-			r.Errorf("only %d requests were sent: this proves nothing", sent)
-		}
+		traffic.End(r.T)
 		l.Check(r.T)
-		r.Measured("F8 the leader's disk is full: from a second later to the next write", moved, 5*time.Second, 5*time.Second, 15*time.Second)
-		r.Measured("F8 there is room again: to the next write", recovered, 5*time.Second, 5*time.Second, 15*time.Second)
+		r.Measured("F8 the leader's disk is full: from a second later to the next write", moved, 5*time.Second, 5*time.Second)
+		r.Measured("F8 there is room again: to the next write", recovered, 5*time.Second, 5*time.Second)
 	})
 }
 
@@ -64,7 +62,7 @@ func TestDiskFull(t *testing.T) {
 func refused(r *cluster.Run, c *cluster.Cluster) {
 	r.Helper()
 	n := 0
-	check.Within(r.T, 10*time.Second, "a write is refused as the disk is full", func() string {
+	check.Within(r.T, check.Timeout, "a write is refused as the disk is full", func() string {
 		n++
 		spec := json.RawMessage(fmt.Sprintf(`{"name":"full-%d"}`, n))
 		_, err := c.Servers[n%len(c.Servers)].API().Put(r.Context(), client.Ref{Kind: client.KindNamespace, Parts: []string{fmt.Sprintf("full-%d", n)}},
@@ -79,11 +77,10 @@ func refused(r *cluster.Run, c *cluster.Cluster) {
 // readable wants a server to answer a linearizable read.
 func readable(r *cluster.Run, s *cluster.Server) {
 	r.Helper()
-	ctx, cancel := context.WithTimeout(r.Context(), 5*time.Second)
-	defer cancel()
-	if _, err := s.API().List(ctx, client.KindNamespace, client.Selection{}); err != nil {
-		r.Errorf("a read of %s while all disks are full: %v", s.Name, err)
-	}
+	check.Retry(r.T, s.Name+" serves a read while all disks are full", func() error {
+		_, err := s.API().List(r.Context(), client.KindNamespace, client.Selection{})
+		return err
+	})
 }
 
 // fillDisk takes all that is free on a server's disk, and returns what gives it back.

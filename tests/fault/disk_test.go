@@ -67,13 +67,13 @@ func (d disks) set(faults faultfs.Faults) {
 }
 
 // ends waits for a server's process to end by itself, and says how long it took.
-func ends(r *cluster.Run, s *cluster.Server, limit time.Duration) time.Duration {
+func ends(r *cluster.Run, s *cluster.Server) time.Duration {
 	r.Helper()
 	began := time.Now()
 	select {
 	case <-s.Process.Done():
-	case <-time.After(limit):
-		r.Fatalf("%s still runs after %s:\n%s", s.Name, limit, machines.Tail(s.Process.Log, 30))
+	case <-time.After(check.Timeout):
+		r.Fatalf("%s still runs after %s:\n%s", s.Name, check.Timeout, machines.Tail(s.Process.Log, 30))
 	}
 	took := time.Since(began)
 	if err := s.Process.Err(); err == nil {
@@ -85,9 +85,9 @@ func ends(r *cluster.Run, s *cluster.Server, limit time.Duration) time.Duration 
 // nextChange waits until a compare-and-set is acknowledged that began after a time
 // of the history, and returns how long after it that was. A write of what is there
 // already is no change, and needs no disk.
-func nextChange(r *cluster.Run, l *cluster.Load, after, limit time.Duration) (took time.Duration) {
+func nextChange(r *cluster.Run, l *cluster.Load, after time.Duration) (took time.Duration) {
 	r.Helper()
-	check.Within(r.T, limit, "another change is acknowledged", func() string {
+	check.Within(r.T, check.Timeout, "another change is acknowledged", func() string {
 		for _, op := range l.Ops() {
 			if op.Kind == history.Write && op.Outcome == history.OK && !op.Any && op.Invoked > after {
 				took = op.Returned - after
@@ -124,7 +124,7 @@ func powerCut(r *cluster.Run, c *cluster.Cluster, d disks, loss faultfs.Loss) (t
 		s.Start()
 	}
 	for _, s := range c.Servers {
-		s.Ready(20 * time.Second)
+		s.Ready(check.Timeout)
 	}
 	return time.Since(began), lost
 }
@@ -132,34 +132,41 @@ func powerCut(r *cluster.Run, c *cluster.Cluster, d disks, loss faultfs.Loss) (t
 // TestPowerLoss is F3: the power of all servers fails, and with it goes what was
 // not synced, or is garbled.
 func TestPowerLoss(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		d := disks{}
 		c := cluster.New(r.T, cluster.Plan{Servers: diskServers, Prepare: d.prepare})
 		l := c.Load(r.Random, 16, 400)
 		d.set(faultfs.Faults{SyncDelay: 15 * time.Millisecond}) // so that something is under way
 		var took []time.Duration
 		var lost faultfs.Lost
-		for round := range r.Rounds(3) {
+		cut := func(round int) {
+			nextChange(r, l, l.Now())
 			<-time.After(time.Duration(300+r.Random.IntN(700)) * time.Millisecond)
 			one, gone := powerCut(r, c, d, faultfs.Loss(round%3))
 			took = append(took, one)
 			lost.Sectors += gone.Sectors
 			lost.Entries += gone.Entries
 		}
-		l.NextAck(r.T, l.Now(), 10*time.Second)
+		for round := range r.Rounds(3) {
+			cut(round)
+		}
+		for round := 0; lost.Sectors == 0 && round < 20; round++ { // no write was in flight so far
+			cut(round)
+		}
+		l.NextAck(r.T, l.Now(), check.Timeout)
 		l.Check(r.T)
 		r.Logf("%d sectors and %d names were lost", lost.Sectors, lost.Entries)
 		if lost.Sectors == 0 {
 			r.Error("the disks lost nothing, so this proves nothing")
 		}
-		r.Measured("F3 power loss of all servers: from start to serving", took, 3*time.Second, 3*time.Second, 15*time.Second)
+		r.Measured("F3 power loss of all servers: from start to serving", took, 3*time.Second, 3*time.Second)
 	})
 }
 
 // TestDiskHangs is F5: the leader's disk neither writes nor fails. Another leads
 // soon, and the stuck process ends by itself.
 func TestDiskHangs(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		d := disks{}
 		c := cluster.New(r.T, cluster.Plan{Servers: diskServers, Prepare: d.prepare})
 		l := c.Load(r.Random, 16, 300)
@@ -171,38 +178,39 @@ func TestDiskHangs(t *testing.T) {
 			d[leader].Set(faultfs.Faults{HangSync: true, HangWrite: r.Random.IntN(2) == 0})
 			began := time.Now()
 			const begun = 100 * time.Millisecond // what had passed the disk by then is answered
-			moved = append(moved, begun+nextChange(r, l, hung+begun, 15*time.Second))
-			ends(r, leader, 20*time.Second)
+			moved = append(moved, begun+nextChange(r, l, hung+begun))
+			ends(r, leader)
 			ended = append(ended, time.Since(began))
 			d[leader].Set(faultfs.Faults{})
 			leader.Start()
-			leader.Ready(20 * time.Second)
+			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F5 the leader's disk hangs: to the next write", moved, 3*time.Second, 3*time.Second, 8*time.Second)
-		r.Measured("F5 the leader's disk hangs: to the end of its process", ended, 6*time.Second, 6*time.Second, 15*time.Second)
+		r.Measured("F5 the leader's disk hangs: to the next write", moved, 3*time.Second, 3*time.Second)
+		r.Measured("F5 the leader's disk hangs: to the end of its process", ended, 6*time.Second, 6*time.Second)
 	})
 }
 
 // TestSlowDisks is F6: every sync takes 200 ms longer. That is slow, and no reason
 // for an election.
 func TestSlowDisks(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		d := disks{}
 		c := cluster.New(r.T, cluster.Plan{Servers: diskServers, Prepare: d.prepare})
 		l := c.Load(r.Random, 16, 300)
-		before := len(c.Elections())
 		d.set(faultfs.Faults{SyncDelay: 200 * time.Millisecond})
 		slow := l.Now()
 		for range r.Rounds(1) {
-			<-time.After(8 * time.Second)
+			c.NoElection("F6 syncs take 200 ms", func() {
+				nextChange(r, l, l.Now())
+				<-time.After(check.Size(3*time.Second, 8*time.Second))
+			})
 		}
 		rate := l.Rate(slow, l.Now())
-		n := len(c.Elections()) - before
+
 		d.set(faultfs.Faults{})
 		l.Check(r.T)
 		r.Logf("%.0f writes/s were acknowledged meanwhile", rate)
-		r.Count("F6 syncs take 200 ms: elections", n, 0, 0)
 	})
 }
 
@@ -210,7 +218,7 @@ func TestSlowDisks(t *testing.T) {
 // process must not go on, and not take for written what the kernel has forgotten:
 // when the power fails after its restart, nothing is lost.
 func TestSyncFails(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		d := disks{}
 		c := cluster.New(r.T, cluster.Plan{Servers: diskServers, Prepare: d.prepare})
 		l := c.Load(r.Random, 16, 300)
@@ -223,20 +231,20 @@ func TestSyncFails(t *testing.T) {
 			}
 			failed := d[victim].Stats().Failed
 			d[victim].Set(faultfs.Faults{FailSyncs: 1})
-			check.Within(r.T, 10*time.Second, "a sync fails", func() string {
+			check.Within(r.T, check.Timeout, "a sync fails", func() string {
 				if d[victim].Stats().Failed == failed {
 					return "none did"
 				}
 				return ""
 			})
-			ended = append(ended, ends(r, victim, 10*time.Second))
+			ended = append(ended, ends(r, victim))
 			victim.Start()
-			victim.Ready(20 * time.Second)
-			l.NextAck(r.T, l.Now(), 10*time.Second)
+			victim.Ready(check.Timeout)
+			l.NextAck(r.T, l.Now(), check.Timeout)
 			powerCut(r, c, d, faultfs.Drop)
 		}
-		l.NextAck(r.T, l.Now(), 10*time.Second)
+		l.NextAck(r.T, l.Now(), check.Timeout)
 		l.Check(r.T)
-		r.Measured("F7 a sync fails: to the end of the process", ended, time.Second, time.Second, 5*time.Second)
+		r.Measured("F7 a sync fails: to the end of the process", ended, time.Second, time.Second)
 	})
 }

@@ -62,13 +62,13 @@ func (r *keyRig) armLeader(s *cluster.Server, point string) {
 	s.Env = append(slices.Clone(env), failpoint.EnvPoints+"="+point+"=exit")
 	s.Start()
 	s.Env = env
-	s.Ready(time.Minute)
+	s.Ready(check.Timeout)
 	r.elect(s)
 }
 
 func (r *keyRig) elect(s *cluster.Server) {
 	r.t.Helper()
-	check.Within(r.t, time.Minute, s.Name+" leads", func() string {
+	check.Within(r.t, check.Timeout, s.Name+" leads", func() string {
 		leader := r.Leader()
 		switch {
 		case leader == s || !s.Process.Running():
@@ -78,7 +78,7 @@ func (r *keyRig) elect(s *cluster.Server) {
 		default: // whichever server is next takes the lock
 			leader.Stop()
 			leader.Start()
-			leader.Ready(time.Minute)
+			leader.Ready(check.Timeout)
 		}
 		return leader.Name + " leads"
 	})
@@ -89,7 +89,7 @@ func (r *keyRig) crash(victim *cluster.Server, point string) time.Duration {
 	r.t.Helper()
 	r.armLeader(victim, point)
 	id, began := r.place(r.Servers), time.Now()
-	check.Within(r.t, time.Minute, victim.Name+" dies at "+point, func() string {
+	check.Within(r.t, check.Timeout, victim.Name+" dies at "+point, func() string {
 		if !victim.Process.Running() {
 			return ""
 		}
@@ -113,7 +113,7 @@ func (r *keyRig) crash(victim *cluster.Server, point string) time.Duration {
 // check requires that all servers use only the last key, and that their audit logs verify.
 func (r *keyRig) check() {
 	r.t.Helper()
-	check.Within(r.t, time.Minute, "all servers use the last key", func() string {
+	check.Within(r.t, check.Timeout, "all servers use the last key", func() string {
 		status, err := r.Servers[0].API().ClusterKeys(r.t.Context())
 		if err != nil {
 			return err.Error()
@@ -133,7 +133,7 @@ func (r *keyRig) check() {
 // TestKeyRotation rotates the cluster key under writes and traffic, once for each step at which the leader can die. The first
 // kills it midway, with one record rewrapped. No acknowledged write and no request is lost.
 func TestKeyRotation(t *testing.T) {
-	cluster.Row(t, func(run *cluster.Run) {
+	cluster.ParallelRow(t, func(run *cluster.Run) {
 		r := &keyRig{Cluster: cluster.New(run.T, cluster.Plan{Servers: 3, Faulty: true}), t: run.T}
 		traffic, load := r.Mesh(cluster.Programs()).Traffic(40), r.Load(run.Random, 4, 60)
 		points := []string{
@@ -144,41 +144,47 @@ func TestKeyRotation(t *testing.T) {
 		for i, point := range points {
 			victim := r.Servers[i%3]
 			slowest = max(slowest, r.crash(victim, point))
-			load.NextAck(run.T, load.Now(), 20*time.Second)
+			load.NextAck(run.T, load.Now(), check.Timeout)
 			victim.Start()
-			victim.Ready(time.Minute)
+			victim.Ready(check.Timeout)
 			r.check()
 		}
 		writes, requests := load.Check(run.T), traffic.End(run.T)
-		run.Logf("MEASURED key rotation: %d rotations with the leader killed, the slowest in %s; %d writes and %d requests, none lost",
+		run.Logf("key rotation: %d rotations with the leader killed, the slowest in %s; %d writes and %d requests, none lost",
 			len(points), slowest.Round(100*time.Millisecond), writes, requests)
 	})
 }
 
 // TestKeyRotationInExternalStore kills the leader midway, and then rotates without a server that is down.
 func TestKeyRotationInExternalStore(t *testing.T) {
+	t.Parallel()
 	for _, kind := range storeKinds() {
 		t.Run(kind, func(t *testing.T) {
-			r := &keyRig{Cluster: cluster.New(t, cluster.Plan{Servers: 3, Faulty: true, Store: kind}), t: t}
-			first, down := r.Servers[0], r.Servers[2]
-			says(first, 0, "snapshot save "+first.Path("old.snapshot"), "saved")
-			r.crash(down, failpoint.KeyRewrapAfter)
-
-			id := r.place(r.Others(down))
-			says(first, 7, "operator key rotate", "server s3 is unreachable")
-			says(first, 0, "operator key rotate --skip-server s3", "key "+id+" is")
-			down.Start()
-			check.Within(t, time.Minute, "s3 stops, and names the key that it lacks", func() string {
-				if down.Process.Running() || !strings.Contains(r.read(down.Process.Log), "needs key "+id) {
-					return machines.Tail(down.Process.Log, 5)
-				}
-				return ""
-			})
-			down.Write(r.read(first.Path("cluster.key")), 0o600, "cluster.key")
-			down.Start()
-			down.Ready(time.Minute)
-			says(first, 0, "snapshot restore --yes "+first.Path("old.snapshot"), "restored")
-			r.check()
+			cluster.ParallelRow(t, func(run *cluster.Run) { rotateInStore(run.T, kind) })
 		})
 	}
+}
+
+func rotateInStore(t *testing.T, kind string) {
+	t.Helper()
+	r := &keyRig{Cluster: cluster.New(t, cluster.Plan{Servers: 3, Faulty: true, Store: kind}), t: t}
+	first, down := r.Servers[0], r.Servers[2]
+	says(first, 0, "snapshot save "+first.Path("old.snapshot"), "saved")
+	r.crash(down, failpoint.KeyRewrapAfter)
+
+	id := r.place(r.Others(down))
+	says(first, 7, "operator key rotate", "server s3 is unreachable")
+	says(first, 0, "operator key rotate --skip-server s3", "key "+id+" is")
+	down.Start()
+	check.Within(t, check.Timeout, "s3 stops, and names the key that it lacks", func() string {
+		if down.Process.Running() || !strings.Contains(r.read(down.Process.Log), "needs key "+id) {
+			return machines.Tail(down.Process.Log, 5)
+		}
+		return ""
+	})
+	down.Write(r.read(first.Path("cluster.key")), 0o600, "cluster.key")
+	down.Start()
+	down.Ready(check.Timeout)
+	says(first, 0, "snapshot restore --yes "+first.Path("old.snapshot"), "restored")
+	r.check()
 }

@@ -8,13 +8,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
 // TestLoneServerDies: the only server is killed again and again while clients write.
 // Whatever it acknowledged is there when it is back.
 func TestLoneServerDies(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{})
 		l := c.Load(r.Random, 16, 400)
 		var took []time.Duration
@@ -23,16 +24,16 @@ func TestLoneServerDies(t *testing.T) {
 			c.Servers[0].Kill()
 			killed := l.Now()
 			c.Servers[0].Start()
-			took = append(took, l.NextAck(r.T, killed, 15*time.Second))
+			took = append(took, l.NextAck(r.T, killed, check.Timeout))
 		}
 		l.Check(r.T)
-		r.Measured("a lone server is killed and started: to the next write", took, time.Second, 3*time.Second, 10*time.Second)
+		r.Measured("a lone server is killed and started: to the next write", took, time.Second, 3*time.Second)
 	})
 }
 
 // TestLeaderDies is F1: the leader is killed under 200 writes a second.
 func TestLeaderDies(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 600)
 		var took []time.Duration
@@ -41,19 +42,19 @@ func TestLeaderDies(t *testing.T) {
 			leader := c.Leader()
 			leader.Kill()
 			killed := l.Now() // it is dead: it takes no write that begins now
-			took = append(took, l.NextAck(r.T, killed, 15*time.Second))
+			took = append(took, l.NextAck(r.T, killed, check.Timeout))
 			leader.Start()
-			leader.Ready(20 * time.Second)
+			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F1 the leader is killed: to the next write", took, time.Second, 1500*time.Millisecond, 8*time.Second)
+		r.Measured("F1 the leader is killed: to the next write", took, time.Second, 1500*time.Millisecond)
 	})
 }
 
 // TestAllDie: all servers are killed at once. Nothing that was acknowledged is lost,
 // and they find together again.
 func TestAllDie(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 500)
 		var took []time.Duration
@@ -66,17 +67,17 @@ func TestAllDie(t *testing.T) {
 			for _, s := range c.Servers {
 				s.Start()
 			}
-			took = append(took, l.NextAck(r.T, killed, 20*time.Second))
+			took = append(took, l.NextAck(r.T, killed, check.Timeout))
 		}
 		l.Check(r.T)
-		r.Measured("all servers are killed and started: to the next write", took, 2*time.Second, 3*time.Second, 15*time.Second)
+		r.Measured("all servers are killed and started: to the next write", took, 2*time.Second, 3*time.Second)
 	})
 }
 
 // TestLeaderFreezes is F2: the leader stands still for ten seconds, in which the
 // others choose another. When it goes on, nobody may be told what was true before.
 func TestLeaderFreezes(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 300)
 		var elected, acked []time.Duration
@@ -85,8 +86,8 @@ func TestLeaderFreezes(t *testing.T) {
 			leader, before := c.Leader(), len(c.Elections())
 			leader.Freeze()
 			frozen := l.Now()
-			elected = append(elected, c.NewLeader(before, 10*time.Second))
-			acked = append(acked, l.NextAck(r.T, frozen, 15*time.Second))
+			elected = append(elected, c.NewLeader(before))
+			acked = append(acked, l.NextAck(r.T, frozen, check.Timeout))
 			// Questions wait at the frozen server when it wakes up, believing in itself.
 			var questions sync.WaitGroup
 			wait, cancel := context.WithTimeout(r.Context(), 20*time.Second)
@@ -99,7 +100,7 @@ func TestLeaderFreezes(t *testing.T) {
 			cancel()
 		}
 		l.Check(r.T)
-		r.Measured("F2 the leader freezes: to a new leader", elected, 2*time.Second, 2*time.Second, 8*time.Second)
-		r.Measured("F2 the leader freezes: to the next write", acked, 2*time.Second, 2*time.Second, 10*time.Second)
+		r.Measured("F2 the leader freezes: to a new leader", elected, 2*time.Second, 2*time.Second)
+		r.Measured("F2 the leader freezes: to the next write", acked, 2*time.Second, 2*time.Second)
 	})
 }

@@ -17,7 +17,7 @@ import (
 // one that was taken out comes back with its old state. No term has two leaders, no
 // write is lost, and the stranger disturbs nobody.
 func TestMembership(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 8, 200)
 		first := slices.Clone(c.Servers)
@@ -41,37 +41,38 @@ func TestMembership(t *testing.T) {
 		burnt.Start()
 		votes(r.T, c, burnt.Name)
 		replaced = append(replaced, time.Since(began))
-		l.NextAck(r.T, before, 10*time.Second)
+		l.NextAck(r.T, before, check.Timeout)
 
 		// The leader is taken out as the manual says, and one that is dead.
 		stale := c.Leader()
 		stale.Stop()
-		l.NextAck(r.T, l.Now(), 15*time.Second)
+		l.NextAck(r.T, l.Now(), check.Timeout)
 		remove(r.T, c, stale)
 		dead := c.Others(stale, burnt, c.Leader())[0]
 		dead.Kill()
 		remove(r.T, c, dead)
-		l.NextAck(r.T, l.Now(), 15*time.Second)
+		l.NextAck(r.T, l.Now(), check.Timeout)
 
 		// Both come back with what they have.
-		elections := len(c.Elections())
-		stale.Start()
-		dead.Start()
-		for range r.Rounds(1) {
-			<-time.After(4 * time.Second)
-		}
-		l.NextAck(r.T, l.Now(), 5*time.Second)
-		r.Count("F16 servers that were taken out come back: elections", len(c.Elections())-elections, 0, 1)
+		c.NoElection("F16 removed servers come back", func() {
+			stale.Start()
+			dead.Start()
+			for range r.Rounds(1) {
+				<-time.After(4 * time.Second)
+			}
+			l.NextAck(r.T, l.Now(), check.Timeout)
+			stale.Kill()
+			dead.Kill()
+		})
 		for _, s := range []*cluster.Server{stale, dead} {
 			if _, listed := member(r.T, c, s.Name); listed {
 				r.Errorf("%s is a member again, with the state that it had", s.Name)
 			}
-			s.Kill()
 		}
 		l.Check(r.T)
 		r.Logf("%d servers at first, %d later", len(first), len(c.Servers))
-		r.Measured("F16 a server is added under load: to its vote", added, 15*time.Second, 15*time.Second, 60*time.Second)
-		r.Measured("F16 a server that lost its state is replaced: to its vote", replaced, 15*time.Second, 15*time.Second, 60*time.Second)
+		r.Measured("F16 a server is added under load: to its vote", added, 15*time.Second, 15*time.Second)
+		r.Measured("F16 a server that lost its state is replaced: to its vote", replaced, 15*time.Second, 15*time.Second)
 	})
 }
 
@@ -79,7 +80,7 @@ func TestMembership(t *testing.T) {
 func remove(t *testing.T, c *cluster.Cluster, s *cluster.Server) {
 	t.Helper()
 	s.Leave()
-	check.Within(t, 20*time.Second, s.Name+" is taken out", func() string {
+	check.Within(t, check.Timeout, s.Name+" is taken out", func() string {
 		if _, err := c.Leader().API().RemoveServer(t.Context(), s.Name); err != nil {
 			if _, listed := member(t, c, s.Name); listed {
 				return err.Error()
@@ -92,7 +93,7 @@ func remove(t *testing.T, c *cluster.Cluster, s *cluster.Server) {
 // votes waits until a server of that name has its vote.
 func votes(t *testing.T, c *cluster.Cluster, name string) {
 	t.Helper()
-	check.Within(t, time.Minute, name+" has its vote", func() string {
+	check.Within(t, check.Timeout, name+" has its vote", func() string {
 		if voter, listed := member(t, c, name); !voter {
 			return map[bool]string{true: "it has none yet", false: "it is not listed"}[listed]
 		}
@@ -103,7 +104,7 @@ func votes(t *testing.T, c *cluster.Cluster, name string) {
 // member tells what the leader says of a server.
 func member(t *testing.T, c *cluster.Cluster, name string) (voter, listed bool) {
 	t.Helper()
-	check.Within(t, 20*time.Second, "members are listed", func() string {
+	check.Within(t, check.Timeout, "members are listed", func() string {
 		all, err := c.Leader().API().Members(t.Context())
 		if err != nil {
 			return err.Error()

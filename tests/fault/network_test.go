@@ -7,13 +7,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
 // TestLeaderIsCutOff is F10: the leader is parted from all others, and clients still
 // reach it. It may not answer as if it led.
 func TestLeaderIsCutOff(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 300)
 		var took []time.Duration
@@ -22,23 +23,23 @@ func TestLeaderIsCutOff(t *testing.T) {
 			leader := c.Leader()
 			c.Net.Cut(r.T, cluster.Hosts(leader), cluster.Hosts(c.Others(leader)...))
 			cut := l.Now()
-			took = append(took, l.NextAck(r.T, cut, 15*time.Second))
+			took = append(took, l.NextAck(r.T, cut, check.Timeout))
 			for range 3 { // it answers nobody, or the truth
 				ctx, cancel := context.WithTimeout(r.Context(), 2*time.Second)
 				l.Ask(ctx, leader)
 				cancel()
 			}
 			c.Net.Heal(r.T)
-			leader.Ready(20 * time.Second)
+			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F10 the leader is cut off: to the next write", took, 1500*time.Millisecond, 3*time.Second, 10*time.Second)
+		r.Measured("F10 the leader is cut off: to the next write", took, 1500*time.Millisecond, 3*time.Second)
 	})
 }
 
 // TestOneWay is F11: what the leader sends does not arrive, or what it is sent.
 func TestOneWay(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 300)
 		var took []time.Duration
@@ -54,35 +55,34 @@ func TestOneWay(t *testing.T) {
 				}
 			}
 			cut := l.Now()
-			took = append(took, l.NextAck(r.T, cut, 15*time.Second))
+			took = append(took, l.NextAck(r.T, cut, check.Timeout))
 			<-time.After(time.Second)
 			c.Net.Heal(r.T)
-			leader.Ready(20 * time.Second)
+			leader.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Measured("F11 one way to or from the leader is cut: to the next write", took, 1500*time.Millisecond, 3*time.Second, 10*time.Second)
+		r.Measured("F11 one way to or from the leader is cut: to the next write", took, 1500*time.Millisecond, 3*time.Second)
 	})
 }
 
 // TestBridge is F12: two servers reach a third one and not each other.
 func TestBridge(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 16, 200)
 		for range r.Rounds(1) {
 			<-time.After(2 * time.Second)
-			leader, before := c.Leader(), len(c.Elections())
-			far := c.Others(leader)[r.Random.IntN(2)]
-			cut := l.Now()
-			c.Net.Cut(r.T, cluster.Hosts(leader), cluster.Hosts(far))
-			l.NextAck(r.T, cut, 10*time.Second)
-			<-time.After(15 * time.Second)
-			n := len(c.Elections()) - before
-			healed := l.Now()
-			r.Share("F12 A–B–C: acknowledged writes in a second, beside before", l.Rate(cut, healed), l.Rate(cut-time.Second, cut), 30, 5)
-			c.Net.Heal(r.T)
-			r.Count("F12 A–B–C: elections in 15 s", n, 0, 3)
-			far.Ready(20 * time.Second)
+			c.NoElection("F12 A–B–C", func() {
+				leader := c.Leader()
+				far := c.Others(leader)[r.Random.IntN(2)]
+				cut := l.Now()
+				c.Net.Cut(r.T, cluster.Hosts(leader), cluster.Hosts(far))
+				<-time.After(check.Size(4*time.Second, 15*time.Second))
+				l.NextAck(r.T, l.Now(), check.Timeout)
+				r.Share("F12 A–B–C: the rate of acknowledged writes", l.Rate(cut, l.Now()), l.Rate(cut-time.Second, cut), 30)
+				c.Net.Heal(r.T)
+				far.Ready(check.Timeout)
+			})
 		}
 		l.Check(r.T)
 	})
@@ -90,7 +90,7 @@ func TestBridge(t *testing.T) {
 
 // TestLoss is F13: every third packet between servers is lost.
 func TestLoss(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 32, 200)
 		<-time.After(3 * time.Second)
@@ -101,14 +101,15 @@ func TestLoss(t *testing.T) {
 			}
 		}
 		for range r.Rounds(1) {
-			<-time.After(12 * time.Second)
+			<-time.After(check.Size(5*time.Second, 12*time.Second))
+			l.NextAck(r.T, l.Now(), check.Timeout)
 		}
 		ended := l.Now()
 		c.Net.Heal(r.T)
 		for _, s := range c.Servers {
-			s.Ready(20 * time.Second)
+			s.Ready(check.Timeout)
 		}
 		l.Check(r.T)
-		r.Share("F13 30 % of packets are lost: acknowledged writes", l.Rate(began, ended), l.Rate(began-2*time.Second, began), 50, 1)
+		r.Share("F13 30 % of packets are lost: acknowledged writes", l.Rate(began, ended), l.Rate(began-2*time.Second, began), 50)
 	})
 }

@@ -7,11 +7,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
@@ -19,7 +19,7 @@ import (
 // panics in the middle of something and is started again. What lies in the way of a
 // lone store's whole life, such as its snapshots, is in tests/fault/planted.
 func TestFailpoints(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Faulty: true})
 		l := c.Load(r.Random, 8, 200)
 		points := slices.DeleteFunc(failpoint.Points(), func(p string) bool {
@@ -34,18 +34,18 @@ func TestFailpoints(t *testing.T) {
 			victim.Kill()
 			dies(r, victim, point+"=panic")
 			victim.Start()
-			victim.Ready(20 * time.Second)
-			l.NextAck(r.T, l.Now(), 10*time.Second)
+			victim.Ready(check.Timeout)
+			l.NextAck(r.T, l.Now(), check.Timeout)
 		}
 		l.Check(r.T)
-		r.Logf("MEASURED F4 panics under load: %d of %d points hit, 0 acknowledged writes lost", len(points), len(points))
+		r.Logf("F4 panics under load: %d of %d points hit, 0 acknowledged writes lost", len(points), len(points))
 	})
 }
 
 // TestFirstStart is F4 for what happens once: a server dies before or after the key
 // of its certificate authority is stored. The next start makes or finds one cluster.
 func TestFirstStart(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Faulty: true})
 		s := c.Servers[0]
 		for _, point := range []string{failpoint.KeyWriteBefore, failpoint.KeyWriteAfter, failpoint.CASignBefore} {
@@ -56,13 +56,13 @@ func TestFirstStart(t *testing.T) {
 			dies(r, s, point+"=exit")
 			c.Roots = ca.Bundle{}
 			s.Start()
-			s.Ready(20 * time.Second)
+			s.Ready(check.Timeout)
 			if n := len(c.Roots.Roots("mesh.example.com")); n != 1 {
 				r.Errorf("%s: %d roots", point, n)
 			}
 			s.Kill()
 			s.Start()
-			s.Ready(20 * time.Second)
+			s.Ready(check.Timeout)
 			if _, err := s.API().List(r.Context(), client.KindNamespace, client.Selection{}); err != nil {
 				r.Errorf("%s: the certificate authority is another one after a restart: %v", point, err)
 			}
@@ -77,7 +77,7 @@ func dies(r *cluster.Run, s *cluster.Server, setting string) {
 	s.Env = append(slices.Clone(env), failpoint.EnvPoints+"="+setting)
 	s.Start()
 	s.Env = env
-	ends(r, s, 20*time.Second)
+	ends(r, s)
 	point, _, _ := strings.Cut(setting, "=")
 	if log, err := os.ReadFile(s.Process.Log); err != nil || !strings.Contains(string(log), "failpoint "+point) {
 		r.Fatalf("%s ended, and not at %s: %v", s.Name, point, err)

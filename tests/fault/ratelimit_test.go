@@ -21,11 +21,12 @@ import (
 // statusOfHost is what the first host answers. The others count on from it.
 const statusOfHost = 201
 
-// limitedLoad sends each of three hosts its rate for three seconds, and returns what each admitted of the third second's requests.
-func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]int, sum int) {
+// limitedLoad sends each of three hosts its rate for three seconds. It returns what each host admitted
+// in the third second, the sum of that, and what each admitted in all.
+func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]int, sum int, total [3]int) {
 	t.Helper()
 	const workers, seconds = 4, 3
-	var counts [3]atomic.Int32
+	var counts, totals [3]atomic.Int32
 	var group sync.WaitGroup
 	begun := time.Now()
 	for host, rate := range rates {
@@ -33,7 +34,11 @@ func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]
 			group.Go(func() {
 				for n := worker; n < seconds*rate; n += workers {
 					<-time.After(time.Until(begun.Add(time.Duration(n) * time.Second / time.Duration(rate))))
-					switch status := get(fmt.Sprint("/", host)); {
+					status := get(fmt.Sprint("/", host))
+					if status == statusOfHost+host {
+						totals[host].Add(1)
+					}
+					switch {
 					case status == statusOfHost+host && time.Since(begun)/time.Second == seconds-1:
 						counts[host].Add(1)
 					case status != statusOfHost+host && status != http.StatusTooManyRequests:
@@ -46,15 +51,19 @@ func limitedLoad(t *testing.T, get func(string) int, rates ...int) (admitted [3]
 	}
 	group.Wait()
 	for i := range counts {
-		admitted[i] = int(counts[i].Load())
+		admitted[i], total[i] = int(counts[i].Load()), int(totals[i].Load())
 		sum += admitted[i]
 	}
-	return admitted, sum
+	// A busy machine sends less, and later, but the limit holds for the time that it took. One second is for the burst.
+	if all, most := total[0]+total[1]+total[2], 300*4/3*(time.Since(begun).Seconds()+1); float64(all) > most {
+		t.Errorf("the hosts admitted %v requests, want at most %.0f in all", total, most)
+	}
+	return admitted, sum, total
 }
 
 // TestRateLimit holds three hosts to 300 requests a second while the load shifts, a host is cut off, and servers die.
 func TestRateLimit(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		m := c.Mesh(cluster.Programs()) // its own instance stays idle
 		var hosts []*cluster.Member
@@ -71,20 +80,20 @@ func TestRateLimit(t *testing.T) {
 		serving := func() string {
 			return strings.TrimPrefix(fmt.Sprint(get("/0"), get("/1"), get("/2")), "201 202 203")
 		}
-		check.Within(r.T, 30*time.Second, "all hosts serve", serving)
-		load := func(what string, want int, rates ...int) [3]int {
-			each, sum := limitedLoad(r.T, get, rates...)
-			r.Count(fmt.Sprintf("rate limit, %s: asked %v, admitted %v = %d; away from %d by", what, rates, each, sum, want), max(sum-want, want-sum), want/10, want/3)
-			return each
+		check.Within(r.T, check.Timeout, "all hosts serve", serving)
+		load := func(what string, want int, rates ...int) (settled, total [3]int) {
+			each, sum, total := limitedLoad(r.T, get, rates...)
+			r.Count(fmt.Sprintf("rate limit, %s: asked %v, admitted %v = %d; away from %d by", what, rates, each, sum, want), max(sum-want, want-sum), want/10)
+			return each, total
 		}
 		load("uneven", 300, 600, 100, 20)
 		load("shifted", 300, 20, 0, 700)
-		before := load("even", 300, 250, 250, 250)
+		before, _ := load("even", 300, 250, 250, 250)
 
 		c.Net.Cut(r.T, []*machines.Host{hosts[0].Host}, cluster.Hosts(c.Servers...))
 		leader, elections := c.Leader(), len(c.Elections())
 		leader.Kill()
-		c.NewLeader(elections, 15*time.Second)
+		c.NewLeader(elections)
 		// The others get nothing of an idle host's share, as nobody can know that it is idle.
 		load("one host is cut off and idle, under a new leader", 300-before[0], 0, 400, 400)
 		load("only the host that is cut off", before[0], 500, 0, 0)
@@ -95,9 +104,9 @@ func TestRateLimit(t *testing.T) {
 		hosts[0].Agent.Kill(syscall.SIGKILL)
 		hosts[0].Proxy.Kill(syscall.SIGKILL)
 		hosts[0].StartProxy()
-		check.Within(r.T, 30*time.Second, "all hosts serve", serving)
+		check.Within(r.T, check.Timeout, "all hosts serve", serving)
 		// The three hosts in touch were idle, so each has a third of what is left.
-		after := load("no server, and a proxy starts without its agent", 300-(300-before[0])/3, 400, 400, 400)
+		_, after := load("no server, and a proxy starts without its agent", 300-(300-before[0])/3, 400, 400, 400)
 		for i, n := range after {
 			if n == 0 {
 				r.Errorf("host %d has stopped", i)

@@ -12,13 +12,17 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
 // TestBusyMachine: eight programs that never rest share the machine with the
 // servers. A leader that is slow is still the leader.
 func TestBusyMachine(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	if !check.Full() {
+		t.Skip("a benchmark that needs the whole machine: run make bench-fault")
+	}
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		l := c.Load(r.Random, 8, 50)
 		<-time.After(time.Second)
@@ -43,14 +47,14 @@ func TestBusyMachine(t *testing.T) {
 			_ = cmd.Wait()
 		}
 		l.Check(r.T)
-		r.Count("8 busy loops for "+lasted.String()+": elections", n, 0, 3)
+		r.Count("8 busy loops for "+lasted.String()+": elections", n, 0)
 	})
 }
 
 // TestScarce is F20: 64 descriptors, little memory, one processor. What is too much
 // is refused, nothing panics, and all is well five seconds after it ends.
 func TestScarce(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Prepare: func(s *cluster.Server) {
 			s.Wrap = []string{"prlimit", "--nofile=64"}
 			s.Env = append(s.Env, "GOMAXPROCS=1", "GOMEMLIMIT=48MiB")
@@ -69,9 +73,9 @@ func TestScarce(t *testing.T) {
 			close(stop)
 			crowd.Wait()
 			over := l.Now()
-			took = append(took, l.NextAck(r.T, over, 15*time.Second))
+			took = append(took, l.NextAck(r.T, over, check.Timeout))
 			for _, s := range c.Servers {
-				took = append(took, s.Ready(20*time.Second))
+				took = append(took, s.Ready(check.Timeout))
 			}
 		}
 		l.Check(r.T)
@@ -80,7 +84,7 @@ func TestScarce(t *testing.T) {
 				r.Errorf("%s has panicked or ended (%v)", s.Name, err)
 			}
 		}
-		r.Measured("F20 64 descriptors: to service after the crowd has gone", took, 5*time.Second, 5*time.Second, 15*time.Second)
+		r.Measured("F20 64 descriptors: to service after the crowd has gone", took, 5*time.Second, 5*time.Second)
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
@@ -41,7 +42,7 @@ const (
 // whole state, over a link of 1 Mbit/s. That does not keep the leader's heartbeats
 // from it, or from others.
 func TestSlowLink(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Faulty: true, Prepare: func(s *cluster.Server) { s.Env = append(s.Env, looks) }})
 		away := c.Others(c.Leader())[r.Random.IntN(2)]
 		away.Stop()
@@ -55,7 +56,7 @@ func TestSlowLink(t *testing.T) {
 		c.Net.Limit(r.T, away.Host, "1mbit")
 		began := time.Now()
 		away.Start()
-		away.Ready(90 * time.Second)
+		away.Ready(check.Timeout)
 		took := []time.Duration{time.Since(began)}
 		for range r.Rounds(1) { // the link stays as it is
 			<-time.After(3 * time.Second)
@@ -68,8 +69,8 @@ func TestSlowLink(t *testing.T) {
 			r.Errorf("%s has caught up, and was sent no state", away.Name)
 		}
 		r.Logf("the leader has saved a state of %.0f bytes (%.0f in all), and %s was sent %.0f", size, saved, away.Name, installed)
-		r.Count("F14 a server is sent the state over 1 Mbit/s: elections", n, 0, 0)
-		r.Measured("F14 a server is sent the state over 1 Mbit/s: to service", took, 30*time.Second, 30*time.Second, 90*time.Second)
+		r.Count("F14 a server is sent the state over 1 Mbit/s: elections", n, 0)
+		r.Measured("F14 a server is sent the state over 1 Mbit/s: to service", took, 30*time.Second, 30*time.Second)
 	})
 }
 
@@ -97,7 +98,7 @@ func outgrow(r *cluster.Run, c *cluster.Cluster) {
 // write writes entries, each about one service.
 func write(r *cluster.Run, c *cluster.Cluster, from, to int) {
 	r.Helper()
-	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(r.Context(), 2*check.Timeout)
 	defer cancel()
 	var group errgroup.Group
 	group.SetLimit(32)

@@ -20,7 +20,7 @@ import (
 // again, and servers are killed in the middle of that. What is there then is all of
 // the snapshot, or all of what was there before.
 func TestBackup(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3})
 		paint(r.T, c, saved)
 		l := c.Load(r.Random, 8, 200)
@@ -28,18 +28,20 @@ func TestBackup(t *testing.T) {
 		snapshot := save(r.T, c.Servers[r.Random.IntN(len(c.Servers))])
 		l.Check(r.T)
 
-		began := time.Now()
-		restored, err := restore(r.Context(), c.Servers[0], snapshot)
-		if err != nil {
-			r.Fatalf("restore: %v", err)
-		}
+		var began time.Time
+		var restored client.Restored
+		check.Retry(r.T, "the snapshot is restored", func() (err error) {
+			began = time.Now()
+			restored, err = restore(r.Context(), c.Servers[0], snapshot)
+			return err
+		})
 		whole := time.Since(began)
 		r.Logf("a snapshot of %d bytes, taken under load, is restored in %s, to %v", len(snapshot), whole.Round(time.Millisecond), restored.Position)
 		if got := colour(r.T, c.Servers[0]); got != saved {
 			r.Fatalf("after the restore the state is %s, want %s", got, saved)
 		}
-		outcomes, torn := map[string]int{}, 0
-		for range r.Rounds(8) {
+		outcomes := map[string]int{}
+		for range r.Rounds(check.Size(4, 8)) {
 			paint(r.T, c, present)
 			victims := c.Servers
 			if r.Random.IntN(2) == 0 {
@@ -60,20 +62,20 @@ func TestBackup(t *testing.T) {
 				s.Start()
 			}
 			for _, s := range c.Servers {
-				s.Ready(20 * time.Second)
+				s.Ready(check.Timeout)
 			}
 			is := colour(r.T, through)
 			outcomes[is]++
 			switch {
 			case is != saved && is != present:
-				torn++
+
 				r.Errorf("a kill in the middle of a restore left a mixture: %s", is)
 			case err == nil && is != saved:
 				r.Error("a restore was acknowledged, and is not there")
 			}
 			c.Agree(r.T)
 		}
-		r.Count(fmt.Sprintf("F18 kills in the middle of a restore (%d left the snapshot, %d what was there before): mixtures", outcomes[saved], outcomes[present]), torn, 0, 0)
+		r.Logf("%d kills left the snapshot, and %d the state before it", outcomes[saved], outcomes[present])
 	})
 }
 
@@ -97,7 +99,7 @@ func paint(t *testing.T, c *cluster.Cluster, colour string) {
 		}
 		req.Resources = append(req.Resources, client.Resource{Kind: client.KindService, Spec: spec})
 	}
-	check.Within(t, 30*time.Second, "services are written", func() string {
+	check.Within(t, check.Timeout, "services are written", func() string {
 		if _, err := c.Servers[0].API().Apply(t.Context(), req); err != nil {
 			return err.Error()
 		}
@@ -109,7 +111,7 @@ func paint(t *testing.T, c *cluster.Cluster, colour string) {
 func colour(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	var counts map[string]int
-	check.Within(t, 20*time.Second, "services are listed", func() string {
+	check.Within(t, check.Timeout, "services are listed", func() string {
 		all, err := s.API().List(t.Context(), client.KindService, client.Selection{Namespace: catalog.DefaultNamespace, Prefix: "painted-"})
 		if err != nil {
 			return err.Error()
@@ -135,9 +137,11 @@ func colour(t *testing.T, s *cluster.Server) string {
 func save(t *testing.T, s *cluster.Server) []byte {
 	t.Helper()
 	var out bytes.Buffer
-	if _, err := s.API().SaveSnapshot(t.Context(), &out); err != nil {
-		t.Fatal(err)
-	}
+	check.Retry(t, "a snapshot is saved", func() error {
+		out.Reset()
+		_, err := s.API().SaveSnapshot(t.Context(), &out)
+		return err
+	})
 	return out.Bytes()
 }
 

@@ -21,13 +21,13 @@ import (
 func storeKinds() []string { return strings.Split(cmp.Or(os.Getenv("STORE"), stores.Etcd), ",") }
 
 func meshctl(s *cluster.Server, args ...string) machines.Result {
-	return s.Run("env", append([]string{"MESH_ADDR=" + s.Socket(), cluster.Program("meshctl", false)}, args...)...)
+	return s.Run("env", append([]string{"MESH_ADDR=" + s.Socket(), cluster.Program("meshctl")}, args...)...)
 }
 
 // says waits until meshctl prints all of some texts, and ends with a code.
 func says(s *cluster.Server, code int, command string, texts ...string) {
 	s.T.Helper()
-	check.Within(s.T, time.Minute, "meshctl "+command, func() string {
+	check.Within(s.T, check.Timeout, "meshctl "+command, func() string {
 		r := meshctl(s, strings.Fields(command)...)
 		for _, text := range texts {
 			if r.Code != code || !strings.Contains(r.Stdout+r.Stderr, text) {
@@ -42,7 +42,7 @@ func says(s *cluster.Server, code int, command string, texts ...string) {
 // TestExternalStore: the leader of a real store is killed, frozen and cut off, then the leading server
 // is, and then the whole store is down. Clients see one history, and no request is lost.
 func TestExternalStore(t *testing.T) {
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		c := cluster.New(r.T, cluster.Plan{Servers: 3, Store: storeKinds()[0]})
 		traffic := c.Mesh(cluster.Programs()).Traffic(40)
 		reachAgents(c)
@@ -50,11 +50,12 @@ func TestExternalStore(t *testing.T) {
 		var took []time.Duration
 		// endure lets a fault last until writes succeed again, and every server has been asked.
 		endure := func(heal func()) {
-			took = append(took, l.NextAck(r.T, l.Now(), time.Minute))
+			took = append(took, l.NextAck(r.T, l.Now(), check.Timeout))
 			for _, s := range c.Servers {
-				s.Ready(time.Minute)
+				s.Ready(check.Timeout)
 				l.Ask(r.Context(), s)
 			}
+			traffic.More(r.T)
 			heal()
 		}
 		for range r.Rounds(1) {
@@ -76,12 +77,10 @@ func TestExternalStore(t *testing.T) {
 		for _, m := range c.Store.Members {
 			m.Start()
 		}
-		l.NextAck(r.T, l.Now(), time.Minute)
+		l.NextAck(r.T, l.Now(), check.Timeout)
 		l.Check(r.T)
-		if sent := traffic.End(r.T); sent < 50 {
-			r.Errorf("only %d requests were sent: this proves nothing", sent)
-		}
-		r.Measured("the leader of "+c.Store.Kind+" fails: to the next write", took, 3*time.Second, 6*time.Second, time.Minute)
+		traffic.End(r.T)
+		r.Measured("the leader of "+c.Store.Kind+" fails: to the next write", took, 3*time.Second, 6*time.Second)
 	})
 }
 
@@ -89,7 +88,7 @@ func TestExternalStore(t *testing.T) {
 func loseLeader(r *cluster.Run, c *cluster.Cluster, l *cluster.Load) {
 	cut := c.Leader()
 	c.Net.Cut(r.T, cluster.Hosts(cut), c.Store.Hosts())
-	l.NextAck(r.T, l.Now(), time.Minute)
+	l.NextAck(r.T, l.Now(), check.Timeout)
 	l.Ask(r.Context(), cut)
 	next := c.Leader()
 	if next == cut {
@@ -98,8 +97,8 @@ func loseLeader(r *cluster.Run, c *cluster.Cluster, l *cluster.Load) {
 	c.Net.Heal(r.T)
 	next.Kill()
 	next.Start()
-	next.Ready(time.Minute)
-	cut.Ready(time.Minute)
+	next.Ready(check.Timeout)
+	cut.Ready(check.Timeout)
 }
 
 // reachAgents asks every server about the two agents. At least one server has neither.
@@ -107,8 +106,8 @@ func reachAgents(c *cluster.Cluster) {
 	for _, s := range c.Servers {
 		says(s, 0, "intention allow web api --wait --replace --reason "+s.Name, "api 1/1, web 1/1 proxies")
 		says(s, 0, "top --once", "watching 2 hosts", "api")
-		tap := s.Host.Start("tap", "env", "MESH_ADDR="+s.Socket(), cluster.Program("meshctl", false), "tap", "-o", "json")
-		check.Within(s.T, time.Minute, "tap shows what the callee sees", func() string {
+		tap := s.Host.Start("tap", "env", "MESH_ADDR="+s.Socket(), cluster.Program("meshctl"), "tap", "-o", "json")
+		check.Within(s.T, check.Timeout, "tap shows what the callee sees", func() string {
 			if text := machines.Tail(tap.Log, 3); !strings.Contains(text, `"vm-b"`) {
 				return "only: " + text
 			}

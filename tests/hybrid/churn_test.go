@@ -27,8 +27,9 @@ func (h *host) count() string { return strconv.Itoa(len(strings.Fields(h.endpoin
 // death is the end of one container: when it was killed, and when its caller knew.
 type death struct{ killed, seen time.Time }
 
-// TestFleetChurn kills and replaces random ones of 50 containers under load, for CHURN.
+// TestFleetChurn kills and replaces random containers under load.
 func TestFleetChurn(t *testing.T) {
+	t.Parallel()
 	s := newShipyard(t, docker)
 	s.must("meshctl check --local --wait --agent-socket agent.sock") // the proxy has begun
 	before := [2]int{descriptors(t, s.agent).all, descriptors(t, s.proxy).all}
@@ -39,17 +40,17 @@ func TestFleetChurn(t *testing.T) {
 		s.api(name, "--network none -l mesh.upstream.db=9191 -v "+journal+":/journal", "-journal /journal -work 15ms")
 		return name
 	}
-	running := make([]string, 50)
+	running := make([]string, check.Size(12, 50))
 	for i := range running {
 		running[i] = start()
 	}
-	becomes(t, "50", s.vm.count)
-	if held := descriptors(t, s.proxy); held.foreign < 50 {
-		t.Fatalf("the proxy has %+v with 50 containers: the count at the end would prove nothing", held)
+	becomes(t, strconv.Itoa(len(running)), s.vm.count)
+	if held := descriptors(t, s.proxy); held.foreign < len(running) {
+		t.Fatalf("the proxy has %+v with %d containers: the count at the end would prove nothing", held, len(running))
 	}
 
 	l, deaths := s.vm.load("GET", "POST"), map[string]death{}
-	for end := time.Now().Add(duration(t, "CHURN", 20*time.Second)); time.Now().Before(end); {
+	for end := time.Now().Add(check.Size(0, 5*time.Minute)); len(deaths) < 15 || time.Now().Before(end); {
 		i, killed := rand.N(len(running)), time.Now()
 		s.must("docker kill %s", running[i])
 		becomes(t, "false", func() string {
@@ -60,7 +61,7 @@ func TestFleetChurn(t *testing.T) {
 		running[i] = start()
 	}
 	requests := l.stop()
-	becomes(t, "50", s.vm.count)
+	becomes(t, strconv.Itoa(len(running)), s.vm.count)
 	s.clear()
 	for i, p := range []*machines.Process{s.agent, s.proxy} {
 		check.Within(t, patience, p.Name+" holds nothing of containers", func() string {
@@ -148,13 +149,13 @@ func descriptors(t *testing.T, p *machines.Process) (h held) {
 func TestFleetStop(t *testing.T) {
 	t.Parallel()
 	s := newShipyard(t, docker)
-	for flags, methods := range map[string][]string{"-grace 0s": {"GET"}, "-grace 1s": {"GET", "POST"}} {
+	for flags, methods := range map[string][]string{"-grace 0s": {"GET"}, "-grace 5s": {"GET", "POST"}} {
 		for _, name := range []string{"c1", "c2", "c3"} {
 			s.api(name, "", "-work 5ms "+flags)
 		}
 		becomes(t, "c1 c2 c3", s.vm.endpoints)
 		l := s.vm.load(methods...)
-		for _, name := range "123123" {
+		for _, name := range check.Size("123", "123123") {
 			s.must("docker stop c%c && docker start c%[1]c", name)
 			becomes(t, "c1 c2 c3", s.vm.endpoints)
 			l.more()
@@ -164,10 +165,10 @@ func TestFleetStop(t *testing.T) {
 	}
 }
 
-// stays fails if the endpoints of a host are ever others, for AWAY.
+// stays fails if the endpoints of a host change within some time.
 func (h *host) stays(want string) {
 	h.T.Helper()
-	end := time.Now().Add(duration(h.T, "AWAY", 5*time.Second))
+	end := time.Now().Add(check.Size(5*time.Second, time.Minute))
 	for tick := time.Tick(100 * time.Millisecond); time.Now().Before(end); <-tick {
 		if got := h.endpoints(); got != want {
 			h.T.Fatalf("endpoints %q, want %q", got, want)

@@ -35,7 +35,7 @@ func TestDay(t *testing.T) {
 	d.during("egress is opened", d.egressOn)
 	d.during("ingress gets a certificate by ACME", d.ingressOn)
 
-	for end := time.Now().Add(duration(t, "DAY", 0)); ; {
+	for end := time.Now().Add(check.Size(0, 10*time.Minute)); ; {
 		d.during("the proxy of a VM is killed", d.killProxy)
 		d.during("a canary takes all traffic", d.goodCanary)
 		d.during("a bad canary is taken back", d.badCanary)
@@ -295,7 +295,7 @@ func (d *day) retire(version int) {
 
 func (d *day) goodCanary() {
 	d.canary("")
-	d.east.ctl("rollout status api --wait --timeout 50s")
+	d.east.ctl("rollout status api --wait --timeout 2m")
 	d.reaches(fmt.Sprint("api-", d.release), toAPI()...)
 	if d.serving > 1 {
 		d.retire(d.serving)

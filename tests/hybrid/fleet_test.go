@@ -7,53 +7,41 @@ package hybrid_test
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 const (
 	// bin is in the test's own /run.
 	bin = "/run/bin"
-	// patience is for what takes milliseconds on an idle machine.
-	patience = 30 * time.Second
+	// patience bounds the wait for something that must happen.
+	patience = check.Timeout
 )
 
 func TestMain(m *testing.M) {
 	err := machines.IsolateProcesses()
 	if err == nil {
-		build := exec.Command("go", "build", "-ldflags=-s -w", "-o", bin+"/", "../../cmd/meshd", "../../cmd/mesh-proxy", "../../cmd/meshctl", "./app")
-		build.Env, build.Stderr = append(os.Environ(), "CGO_ENABLED=0"), os.Stderr
-		err = build.Run()
+		// The containers have no libc.
+		err = errors.Join(os.Setenv("CGO_ENABLED", "0"), programs.Install(bin, programs.Meshd, programs.MeshProxy, programs.Meshctl, "tests/hybrid/app"))
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "tests/hybrid:", err)
 		os.Exit(1) //nolint:forbidigo // TestMain is the main of a test
 	}
 	os.Exit(m.Run()) //nolint:forbidigo // likewise
-}
-
-// duration returns the long form of a test if a variable asks for it.
-func duration(t *testing.T, variable string, short time.Duration) time.Duration {
-	t.Helper()
-	if os.Getenv(variable) == "" {
-		return short
-	}
-	d, err := time.ParseDuration(os.Getenv(variable))
-	check.NoError(t, err)
-	return d
 }
 
 // becomes waits until get returns want.

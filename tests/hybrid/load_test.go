@@ -13,6 +13,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // request is one of a load.
@@ -23,7 +25,7 @@ type request struct {
 	failure      string
 }
 
-// load calls port 9191 of a host 400 times a second, on 8 kept connections. Each request has
+// load calls port 9191 of a host 100 times a second (400 with FULL=1), on 8 kept connections. Each request has
 // a path of its own.
 type load struct {
 	*host
@@ -44,7 +46,7 @@ func (h *host) load(methods ...string) *load {
 		}}
 		l.workers.Go(func() {
 			defer client.CloseIdleConnections()
-			for tick := time.Tick(20 * time.Millisecond); ctx.Err() == nil; <-tick {
+			for tick := time.Tick(check.Size(80*time.Millisecond, 20*time.Millisecond)); ctx.Err() == nil; <-tick {
 				l.send(client, methods[i%len(methods)])
 			}
 		})

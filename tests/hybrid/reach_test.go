@@ -24,6 +24,7 @@ const reachPage = "../../docs/security.md"
 
 // TestReach holds the tables of "Who can connect to what" against a mesh that has everything on.
 func TestReach(t *testing.T) {
+	t.Parallel()
 	rows := readRows(t)
 	w := newWorld(t)
 	doors := w.doors()

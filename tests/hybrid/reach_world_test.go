@@ -16,8 +16,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -34,6 +32,7 @@ import (
 	"github.com/meshd/meshd/tests/envoytest"
 	"github.com/meshd/meshd/tests/hybrid/knock"
 	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 const (
@@ -120,9 +119,7 @@ func need[T any](value T, err error) T {
 func newWorld(t *testing.T) *world {
 	t.Helper()
 	w := &world{fleet: newFleet(t), madeUp: makeUp()}
-	build := exec.Command("go", "build", "-ldflags=-s -w", "-o", bin+"/", "./knock/client")
-	build.Env, build.Stderr = append(os.Environ(), "CGO_ENABLED=0"), os.Stderr
-	check.NoError(t, build.Run())
+	check.NoError(t, programs.Install(bin, "tests/hybrid/knock/client"))
 	site := &fleet{t: t, net: w.net}
 	site.server = site.host("peer-server")
 	site.server.must("meshctl operator keygen cluster.key")

@@ -19,8 +19,8 @@ import (
 	"github.com/meshd/meshd/tests/machines"
 )
 
-// shutdownDelay is that of every job.
-const shutdownDelay = 2 * time.Second
+// shutdownDelay is every job's. Within it, even a busy machine takes an instance out of service.
+const shutdownDelay = 5 * time.Second
 
 // job is one group in the mode bridge, with one task and one service of the job's name.
 type job struct {

@@ -80,7 +80,7 @@ shift
 exec unshare --cgroup --mount --pid --uts --ipc --fork --kill-child sh -c "$@"`, "sh", h.Namespace, bootScript, "sh", h.Dir, h.Name)
 	h.T.Cleanup(func() {
 		manager.Kill(syscall.SIGKILL)
-		check.Within(h.T, 10*time.Second, "the control groups are empty", func() string {
+		check.Within(h.T, check.Timeout, "the control groups are empty", func() string {
 			out, _ := exec.Command("find", cgroup, "-depth", "-type", "d", "-exec", "rmdir", "{}", "+").CombinedOutput()
 			if _, err := os.Stat(cgroup); err == nil {
 				return string(out)
@@ -95,7 +95,7 @@ exec unshare --cgroup --mount --pid --uts --ipc --fork --kill-child sh -c "$@"`,
 			h.T.Logf("the journal of %s:\n%s", h.Name, said)
 		}
 	})
-	check.Within(h.T, 30*time.Second, "systemd is up", func() string {
+	check.Within(h.T, check.Timeout, "systemd is up", func() string {
 		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", manager.PID()))
 		if d.pid = strings.TrimSpace(string(children)); err != nil || d.pid == "" {
 			return "it has not begun: " + Tail(manager.Log, 5)

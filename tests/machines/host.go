@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // Host is one machine: a namespace, an address and a folder.
@@ -80,10 +82,10 @@ type Result struct {
 	Code           int
 }
 
-// Run runs a command to its end, 60 s at most.
+// Run runs a command until it exits, and kills one that hangs.
 func (h *Host) Run(name string, args ...string) Result {
 	h.T.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*check.Timeout)
 	defer cancel()
 	cmd := h.Command(ctx, name, args...)
 	var out, errOut strings.Builder
@@ -132,7 +134,7 @@ func (h *Host) Inside(f func()) {
 func (h *Host) Dial(addr string) (net.Conn, error) {
 	var c net.Conn
 	var err error
-	h.Inside(func() { c, err = (&net.Dialer{Timeout: 5 * time.Second}).Dial("tcp", addr) })
+	h.Inside(func() { c, err = (&net.Dialer{Timeout: 30 * time.Second}).Dial("tcp", addr) })
 	return c, err
 }
 

@@ -158,7 +158,7 @@ func Tail(path string, lines int) string {
 func RemoveCgroups(t *testing.T, name string) {
 	t.Helper()
 	const remove = `find /sys/fs/cgroup -depth -type d -path "*/$1*" -exec rmdir {} + && ! find /sys/fs/cgroup -maxdepth 2 -name "$1" | grep .`
-	check.Within(t, 30*time.Second, "the control groups are empty", func() string {
+	check.Within(t, check.Timeout, "the control groups are empty", func() string {
 		out, _ := exec.Command("sh", "-c", remove, "sh", name).CombinedOutput()
 		return string(out)
 	})

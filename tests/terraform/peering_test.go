@@ -44,7 +44,7 @@ func TestPairing(t *testing.T) {
 	var other *client.Client
 	for i, name := range []string{"bare", "full"} {
 		w.write(name+".hcl", fmt.Sprintf(otherMesh, w.dir, name, i)) // the tests have a network of their own
-		server := exec.CommandContext(t.Context(), cluster.Program("meshd", false), "server", "--config", filepath.Join(w.dir, name+".hcl"))
+		server := exec.CommandContext(t.Context(), cluster.Program("meshd"), "server", "--config", filepath.Join(w.dir, name+".hcl"))
 		var err error
 		other, err = client.New(client.Config{Address: "unix://" + filepath.Join(w.dir, name+".sock")})
 		if err := cmp.Or(err, server.Start()); err != nil {

@@ -128,7 +128,7 @@ import {
 	t.Run("an exported mesh has no difference", func(t *testing.T) {
 		other := newWorkspace(t, c)
 		other.env = append(other.env, "MESH_NAMESPACE=")
-		cmd := exec.CommandContext(t.Context(), cluster.Program("meshctl", false), "export", "terraform")
+		cmd := exec.CommandContext(t.Context(), cluster.Program("meshctl"), "export", "terraform")
 		cmd.Env = other.env
 		exported, err := cmd.Output()
 		if err != nil {

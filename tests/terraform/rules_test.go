@@ -237,7 +237,7 @@ resource "mesh_node" "two" {
   name       = "two"
   depends_on = [terraform_data.renewed]
 }
-`, cluster.AdminToken, cluster.Program("meshctl", false), made.Token.Accessor))
+`, cluster.AdminToken, cluster.Program("meshctl"), made.Token.Accessor))
 		w.must("apply", "-auto-approve")
 	})
 }
@@ -252,7 +252,7 @@ func TestPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	w.env = append(w.env, "TF_CLI_CONFIG_FILE=", "PATH="+filepath.Dir(cluster.Program("meshctl", false))+":"+os.Getenv("PATH"))
+	w.env = append(w.env, "TF_CLI_CONFIG_FILE=", "PATH="+filepath.Dir(cluster.Program("meshctl"))+":"+os.Getenv("PATH"))
 	mirror(t, filepath.Join(w.dir, "terraform-provider-mesh_1.0.0_linux_"+runtime.GOARCH+".zip"))
 
 	text, err := os.ReadFile(filepath.Join("../..", page))
@@ -297,7 +297,7 @@ func mirror(t *testing.T, to string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	program, err := os.Open(cluster.Program("terraform-provider-mesh", false))
+	program, err := os.Open(cluster.Program("terraform-provider-mesh"))
 	if err != nil {
 		t.Fatal(err)
 	}

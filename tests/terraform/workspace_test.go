@@ -22,7 +22,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.Main(m)) //nolint:forbidigo // TestMain is the main of a test
+	os.Exit(cluster.Main(m, "cmd/terraform-provider-mesh")) //nolint:forbidigo // TestMain is the main of a test
 }
 
 // A workspace is a folder with a configuration and its state.
@@ -42,7 +42,7 @@ const required = `terraform {
 func newWorkspace(t *testing.T, c *cluster.Cluster) *workspace {
 	t.Helper()
 	w := &workspace{t: t, dir: t.TempDir()}
-	bin := filepath.Dir(cluster.Program("terraform-provider-mesh", false))
+	bin := filepath.Dir(cluster.Program("terraform-provider-mesh"))
 	w.write("cli.tfrc", fmt.Sprintf("provider_installation {\n  dev_overrides { \"registry.terraform.io/meshd/mesh\" = %q }\n  direct {}\n}\n", bin))
 	w.write("versions.tf", required)
 	var roots strings.Builder

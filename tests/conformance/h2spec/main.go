@@ -27,7 +27,7 @@ func main() {
 		os.Exit(2)
 	}
 	passed, err := h2spec.Run(&config.Config{
-		Host: address.Addr().String(), Port: int(address.Port()), Path: "/", Timeout: 2 * time.Second,
+		Host: address.Addr().String(), Port: int(address.Port()), Path: "/", Timeout: 10 * time.Second,
 		MaxHeaderLen: maxHeader, Strict: true, Sections: os.Args[2:],
 	})
 	if err != nil {

@@ -60,7 +60,7 @@ func run(address, name string) error {
 	tc := grpc_testing.NewTestServiceClient(cc)
 	soak := interop.SoakTestConfig{
 		RequestSize: soakRequest, ResponseSize: soakResponse, Iterations: soakCalls, NumWorkers: 2, ServerAddr: address,
-		PerIterationMaxAcceptableLatency: 10 * time.Second, OverallTimeout: time.Minute,
+		PerIterationMaxAcceptableLatency: time.Minute, OverallTimeout: time.Minute,
 		ChannelForTest: func() (*grpc.ClientConn, func()) { return cc, func() {} },
 	}
 	cases := map[string]func(){

@@ -16,7 +16,7 @@ import (
 
 const (
 	// stopTimeout is how long a process may take to end after SIGTERM.
-	stopTimeout = 5 * time.Second
+	stopTimeout = time.Minute
 	// maxLine is the longest line of output that is passed on whole.
 	maxLine = 1 << 20
 	// tailLines is how many of the last lines an error shows.

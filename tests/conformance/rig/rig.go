@@ -29,7 +29,7 @@ const (
 	port     = "http"
 	instance = "one"
 	// startTimeout is how long the proxies may take to run their plan.
-	startTimeout = 20 * time.Second
+	startTimeout = 2 * time.Minute
 )
 
 // App is an application behind the callee's proxy.

@@ -98,7 +98,7 @@ func (w *tracer) holds(state map[string]history.Version) bool {
 }
 
 // checkTime is how long the search for an order of the operations may take.
-const checkTime = 90 * time.Second
+const checkTime = 5 * time.Minute
 
 // Check ends the clients, waits until all servers and watches agree, and holds
 // everything that was seen against what a correct cluster can answer. All faults
@@ -165,7 +165,7 @@ func (l *Load) keep(t *testing.T, ops []history.Op) {
 func (l *Load) settle(t *testing.T) map[string]history.Version {
 	t.Helper()
 	var final map[string]history.Version
-	check.Within(t, 30*time.Second, "the servers answer", func() string {
+	check.Within(t, check.Timeout, "the servers answer", func() string {
 		all, err := l.cluster.Leader().API().List(t.Context(), client.KindService, client.Selection{Namespace: namespace})
 		if err != nil {
 			return err.Error()
@@ -177,7 +177,7 @@ func (l *Load) settle(t *testing.T) map[string]history.Version {
 		if w.server.left {
 			continue
 		}
-		check.Within(t, 30*time.Second, "the watch of "+w.trace.Name+" comes to the end", func() string {
+		check.Within(t, check.Timeout, "the watch of "+w.trace.Name+" comes to the end", func() string {
 			if !w.holds(final) {
 				return fmt.Sprintf("it is at %v, the state is %v", w.now(), final)
 			}
@@ -190,7 +190,7 @@ func (l *Load) settle(t *testing.T) map[string]history.Version {
 // Agree waits until all servers that run hold the same state.
 func (c *Cluster) Agree(t *testing.T) {
 	t.Helper()
-	check.Within(t, 30*time.Second, "all servers hold the same state", func() string {
+	check.Within(t, check.Timeout, "all servers hold the same state", func() string {
 		first := ""
 		for i, s := range c.Servers {
 			if s.left || s.Process == nil || !s.Process.Running() {

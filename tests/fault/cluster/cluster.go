@@ -103,7 +103,9 @@ func New(t *testing.T, p Plan) *Cluster {
 	t.Helper()
 	p.Servers = max(p.Servers, 1)
 	if p.Clock {
-		buildSkewed(t)
+		buildOnce(t, folderSkewed, func(to string) { buildSkewed(t, to) })
+	} else if p.Faulty {
+		buildOnce(t, folderFaulty, func(to string) { goCommand(t, "build", "-tags", "fault", "-ldflags", "-s -w", "-o", to, meshdPackage) })
 	}
 	c := &Cluster{t: t, Net: machines.NewLocalNetwork(t, filepath.Join(programs, p.folder())), plan: p}
 	for i := range p.Servers {
@@ -126,7 +128,7 @@ func New(t *testing.T, p Plan) *Cluster {
 	t.Cleanup(c.sweep)
 	t.Cleanup(c.keepLogs)
 	for _, s := range c.Servers {
-		s.Ready(30 * time.Second)
+		s.Ready(check.Timeout)
 	}
 	return c
 }
@@ -138,7 +140,7 @@ func (c *Cluster) Add(name string) *Server {
 	c.Servers = append(c.Servers, s)
 	if c.key == "" {
 		c.key = s.Path("cluster.key")
-		if r := s.Run(Program("meshctl", false), "operator", "keygen", c.key); r.Code != 0 {
+		if r := s.Run(Program("meshctl"), "operator", "keygen", c.key); r.Code != 0 {
 			c.t.Fatalf("keygen: %s", r.Stderr)
 		}
 	} else {
@@ -151,7 +153,6 @@ func (c *Cluster) Add(name string) *Server {
 	s.Write(AdminToken+"\n", 0o600, "bootstrap.token")
 	if c.plan.Clock {
 		s.SetClock(0)
-		s.Env = append(s.Env, clockEnv+"="+s.clockPath())
 	}
 	return s
 }
@@ -198,7 +199,7 @@ func (s *Server) Ready(limit time.Duration) time.Duration {
 		if !s.Process.Running() {
 			s.T.Fatalf("%s has ended: %v\n%s", s.Name, s.Process.Err(), machines.Tail(s.Process.Log, 20))
 		}
-		ctx, cancel := context.WithTimeout(s.T.Context(), 2*time.Second)
+		ctx, cancel := context.WithTimeout(s.T.Context(), 5*time.Second)
 		defer cancel()
 		if _, err := local.List(ctx, client.KindNamespace, client.Selection{}); err != nil {
 			return err.Error()
@@ -230,7 +231,7 @@ func (s *Server) Leave() { s.left = true }
 // Stop asks the server to end, and waits until it has.
 func (s *Server) Stop() {
 	s.T.Helper()
-	s.Process.Stop(s.T, 20*time.Second)
+	s.Process.Stop(s.T, check.Timeout)
 }
 
 // API returns a client of the server over HTTPS, with the admin's token.
@@ -326,9 +327,9 @@ func (c *Cluster) Leader() *Server {
 
 // NewLeader waits until there was another election after the given ones, and
 // returns how long that took.
-func (c *Cluster) NewLeader(before int, limit time.Duration) time.Duration {
+func (c *Cluster) NewLeader(before int) time.Duration {
 	c.t.Helper()
-	return check.Within(c.t, limit, "another leader", func() string {
+	return check.Within(c.t, check.Timeout, "another leader", func() string {
 		if n := len(c.Elections()); n <= before {
 			return fmt.Sprintf("%d elections, as before", n)
 		}

@@ -61,16 +61,18 @@ type loader struct {
 const operationTimeout = 6 * time.Second
 
 // Load starts clients that together do rate operations in a second, as far as the
-// servers let them; they end with the test at the latest.
+// servers let them; they end with the test at the latest. Without FULL=1, the rate is at most 100.
 func (c *Cluster) Load(random *rand.Rand, clients, rate int) *Load {
 	c.t.Helper()
+	rate = check.Size(min(rate, 100), rate)
 	c.t.Logf("%d clients, %d operations/s", clients, rate)
 	l := &Load{History: history.New(), cluster: c}
 	admin := c.Servers[0].API()
-	if _, err := admin.Put(c.t.Context(), client.Ref{Kind: client.KindNamespace, Parts: []string{namespace}},
-		json.RawMessage(`{"name":"`+namespace+`"}`), client.AnyRevision); err != nil {
-		c.t.Fatal(err)
-	}
+	check.Retry(c.t, "the namespace is created", func() error {
+		_, err := admin.Put(c.t.Context(), client.Ref{Kind: client.KindNamespace, Parts: []string{namespace}},
+			json.RawMessage(`{"name":"`+namespace+`"}`), client.AnyRevision)
+		return err
+	})
 	var ctx, watching context.Context
 	ctx, l.stopClients = context.WithCancel(c.t.Context())
 	watching, l.stopWatches = context.WithCancel(c.t.Context())

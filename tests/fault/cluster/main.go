@@ -3,18 +3,24 @@
 //
 // Tests call Main in their TestMain. Row runs a test once with each seed that
 // failed before, which the package's file seeds keeps, and FAULTRUNS times (1) with
-// a new one; Run.Rounds goes on breaking things for FAULTTIME.
+// a new one; Run.Rounds goes on breaking things for FAULTTIME. ParallelRow does
+// the same in a child process. Timing targets are asserted only with FULL=1.
 package cluster
 
 import (
+	"errors"
 	"flag"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
+	"syscall"
 	"testing"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
+	shared "github.com/meshd/meshd/tests/programs"
 )
 
 // programs is the folder of the programs under test, built from this tree.
@@ -25,9 +31,15 @@ const programsEnv = "MESHD_FAULT_PROGRAMS"
 
 // Main is the TestMain of a package that breaks clusters: it builds the programs,
 // and runs the tests in a network namespace of their own. It returns the exit code.
-func Main(m *testing.M) int {
+// Packages are further programs to build, by their paths from the module root.
+func Main(m *testing.M, packages ...string) int {
 	flag.Parse()
-	return run(m, func(string) error { return nil })
+	return run(m, func(string) error {
+		if len(packages) == 0 {
+			return nil
+		}
+		return shared.Install(Programs(), packages...)
+	})
 }
 
 // MainWithOlder is Main for a package that also takes programs of an older version,
@@ -37,14 +49,8 @@ func MainWithOlder(m *testing.M, file string) int {
 	return run(m, func(dir string) error { return BuildOlder(file, filepath.Join(dir, folderOlder)) })
 }
 
-// Program returns the path of a program that was built from this tree, with the
-// build tag fault if faulty.
-func Program(name string, faulty bool) string {
-	if faulty {
-		return filepath.Join(programs, folderFaulty, name)
-	}
-	return filepath.Join(programs, folderNormal, name)
-}
+// Program returns the path of a program that was built from this tree.
+func Program(name string) string { return filepath.Join(programs, folderNormal, name) }
 
 // Folders of programs.
 const (
@@ -60,47 +66,59 @@ func say(format string, args ...any) {
 }
 
 func run(m *testing.M, more func(dir string) error) int {
-	if os.Geteuid() != 0 {
-		say("network namespaces need root; run `sudo make fault`. Nothing was tested here.")
-		return 0
-	}
-	programs = os.Getenv(programsEnv)
-	if programs == "" {
-		if err := begin(more); err != nil {
-			say("%v", err)
-		}
-		return 1
-	}
-	if err := machines.Isolate(); err != nil { // it does nothing: this is inside
+	if err := machines.NeedRoot(); err != nil {
 		say("%v", err)
 		return 1
 	}
-	defer os.RemoveAll(programs) //nolint:errcheck // a leftover in the temporary folder
+	if programs = os.Getenv(programsEnv); programs == "" {
+		var err error
+		if programs, err = os.MkdirTemp("", "meshd-fault-"); err != nil {
+			say("create a directory for the programs: %v", err)
+			return 1
+		}
+		defer os.RemoveAll(programs) //nolint:errcheck // only leaves temporary files
+		if err = shared.Install(Programs(), shared.Meshd, shared.MeshProxy, shared.Meshctl); err == nil {
+			err = errors.Join(more(programs), os.Setenv(programsEnv, programs))
+		}
+		if err == nil {
+			err = machines.Isolate() // returns only if it fails
+		}
+		say("%v", err)
+		return 1
+	}
+	if os.Getenv(childEnv) == "" {
+		defer os.RemoveAll(programs) //nolint:errcheck // only leaves temporary files
+	} else if err := machines.Isolate(); err != nil {
+		say("%v", err)
+		return 1
+	}
 	return m.Run()
 }
 
-// begin builds the programs and goes on in namespaces; it returns only if that
-// fails.
-func begin(more func(dir string) error) error {
-	dir, err := os.MkdirTemp("", "meshd-fault-")
+// buildOnce builds the meshd of a folder, unless another test has done so.
+func buildOnce(t *testing.T, folder string, build func(to string)) {
+	t.Helper()
+	lock, err := os.Create(filepath.Join(programs, folder+".lock"))
+	check.NoError(t, err)
+	defer lock.Close() //nolint:errcheck // nothing was written
+	check.NoError(t, syscall.Flock(int(lock.Fd()), syscall.LOCK_EX))
+	to := filepath.Join(programs, folder, "meshd")
+	if _, err := os.Stat(to); err != nil {
+		check.NoError(t, os.MkdirAll(filepath.Dir(to), 0o755))
+		build(to)
+	}
+}
+
+const meshdPackage = "github.com/meshd/meshd/cmd/meshd"
+
+// goCommand runs the go command and returns its output.
+func goCommand(t *testing.T, args ...string) string {
+	t.Helper()
+	cmd := exec.Command("go", args...)
+	cmd.Stderr = t.Output()
+	out, err := cmd.Output()
 	if err != nil {
-		return fmt.Errorf("make a folder for the programs: %w", err)
+		t.Fatalf("go %v: %v", args, err)
 	}
-	for _, build := range [][]string{
-		{"build", "-o", filepath.Join(dir, folderNormal) + "/", "github.com/meshd/meshd/cmd/..."},
-		{"build", "-tags", "fault", "-o", filepath.Join(dir, folderFaulty) + "/", "github.com/meshd/meshd/cmd/..."},
-	} {
-		if out, err := exec.Command("go", build...).CombinedOutput(); err != nil {
-			_ = os.RemoveAll(dir)
-			return fmt.Errorf("go %v: %w\n%s", build, err, out)
-		}
-	}
-	if err := more(dir); err != nil {
-		_ = os.RemoveAll(dir)
-		return err
-	}
-	if err := os.Setenv(programsEnv, dir); err != nil {
-		return fmt.Errorf("name the programs: %w", err)
-	}
-	return machines.Isolate()
+	return strings.TrimSpace(string(out))
 }

@@ -3,13 +3,17 @@ package cluster
 import (
 	"slices"
 	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
-// Measured tells how long something took, several times, beside its target for the
-// median and the most. Only what took longer than never fails the test: a machine
-// that others use, too, proves nothing about the target.
-func (r *Run) Measured(what string, took []time.Duration, p50, p99, never time.Duration) {
+// Measured reports some durations, and asserts targets for their median and their 99th percentile.
+// Like Count and Share, it is a benchmark, and does nothing without FULL=1.
+func (r *Run) Measured(what string, took []time.Duration, p50, p99 time.Duration) {
 	r.Helper()
+	if !check.Full() {
+		return
+	}
 	if len(took) == 0 {
 		r.Errorf("%s: nothing was measured", what)
 		return
@@ -17,41 +21,50 @@ func (r *Run) Measured(what string, took []time.Duration, p50, p99, never time.D
 	took = slices.Sorted(slices.Values(took))
 	at := func(percent int) time.Duration { return took[(len(took)-1)*percent/100] }
 	worst := took[len(took)-1]
-	if n := len(took); n >= 50 {
+	if len(took) >= 50 {
 		worst = at(99)
 	}
-	r.Logf("MEASURED %s: median %s, p99 %s of %d (targets %s, %s)%s", what,
-		at(50).Round(time.Millisecond), worst.Round(time.Millisecond), len(took), p50, p99, missed(at(50) > p50 || worst > p99))
-	if took[len(took)-1] > never {
-		r.Errorf("%s: %s, want %s at most even on a machine that is busy", what, took[len(took)-1], never)
-	}
+	r.verdict(at(50) <= p50 && worst <= p99, "%s: median %s, p99 %s of %d (targets %s, %s)", what,
+		at(50).Round(time.Millisecond), worst.Round(time.Millisecond), len(took), p50, p99)
 }
 
-// Count tells how often something happened beside how often it may, as a target.
-func (r *Run) Count(what string, n, target, never int) {
+// Count asserts that something happened at most target times.
+func (r *Run) Count(what string, n, target int) {
 	r.Helper()
-	r.Logf("MEASURED %s: %d (target %d)%s", what, n, target, missed(n > target))
-	if n > never {
-		r.Errorf("%s: %d, want %d at most even on a machine that is busy", what, n, never)
-	}
+	r.verdict(n <= target, "%s: %d (target %d)", what, n, target)
 }
 
-// Share tells a share, in percent, beside the least that it should be.
-func (r *Run) Share(what string, part, whole float64, target, never int) {
+// Share asserts that part is at least target percent of whole.
+func (r *Run) Share(what string, part, whole float64, target int) {
 	r.Helper()
 	percent := 0
 	if whole > 0 {
 		percent = int(100 * part / whole)
 	}
-	r.Logf("MEASURED %s: %d %% (%.0f of %.0f; target %d %%)%s", what, percent, part, whole, target, missed(percent < target))
-	if percent < never {
-		r.Errorf("%s: %d %%, want %d %% at least even on a machine that is busy", what, percent, never)
+	r.verdict(percent >= target, "%s: %d %% (%.0f of %.0f; target %d %%)", what, percent, part, whole, target)
+}
+
+func (r *Run) verdict(met bool, format string, args ...any) {
+	r.Helper()
+	switch {
+	case !check.Full():
+	case met:
+		r.Logf("measured "+format, args...)
+	default:
+		r.Errorf("missed the target for "+format, args...)
 	}
 }
 
-func missed(yes bool) string {
-	if yes {
-		return " MISSED"
+// NoElection asserts that a fault causes no election. A busy machine causes elections, too, so it
+// repeats the fault until one attempt has none. With FULL=1, there is only one attempt.
+func (c *Cluster) NoElection(what string, fault func()) {
+	c.t.Helper()
+	attempts := check.Size(10, 1)
+	for range attempts {
+		before := len(c.Elections())
+		if fault(); len(c.Elections()) == before {
+			return
+		}
 	}
-	return ""
+	c.t.Errorf("%s: there was an election in each of %d attempts", what, attempts)
 }

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -75,12 +74,9 @@ func (c *Cluster) Mesh(programs string) *Mesh {
 	l := m.API.Listen("127.0.0.1:8080")
 	go func() { _ = app.Serve(l) }() // until the listener is closed
 	c.t.Cleanup(func() { _ = app.Close() })
-	intention := json.RawMessage(`{"source":"web","destination":"api","action":"allow"}`)
-	if _, err := c.Servers[0].API().Apply(c.t.Context(), client.ApplyRequest{Resources: []client.Resource{{Kind: client.KindIntention, Spec: intention}}}); err != nil {
-		c.t.Fatal(err)
-	}
+	m.Put(client.KindIntention, `{"source":"web","destination":"api","action":"allow"}`)
 	pooled := m.client(true)
-	check.Within(c.t, 40*time.Second, "web calls api", func() string {
+	check.Within(c.t, check.Timeout, "web calls api", func() string {
 		if err := call(pooled, "/first"); err != nil {
 			return err.Error()
 		}
@@ -92,11 +88,13 @@ func (c *Cluster) Mesh(programs string) *Mesh {
 func (c *Cluster) member(name, service, definition, programs string) *Member {
 	c.t.Helper()
 	m := &Member{Host: c.Net.Host(c.t, name), Programs: programs}
-	token, err := c.Servers[0].API().JoinToken(c.t.Context(), client.JoinTokenRequest{Node: name, Services: []string{service}})
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	m.Write(token.Token, 0o600, "join.token")
+	check.Retry(c.t, "a join token is created", func() error {
+		token, err := c.Servers[0].API().JoinToken(c.t.Context(), client.JoinTokenRequest{Node: name, Services: []string{service}})
+		if err == nil {
+			m.Write(token.Token, 0o600, "join.token")
+		}
+		return err
+	})
 	m.Write(definition, 0o644, "services.d", service+".hcl")
 	var servers []string
 	for _, s := range c.Servers {
@@ -129,7 +127,7 @@ func (m *Member) StartProxy() {
 
 // client is one of the application web.
 func (m *Mesh) client(pooled bool) *http.Client {
-	return &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+	return &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 		DisableKeepAlives: !pooled, MaxIdleConnsPerHost: 16,
 		DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return m.Web.Dial(address) },
 	}}
@@ -211,6 +209,18 @@ func (m *Mesh) Traffic(rate int) *Traffic {
 // unanswered reports whether the connection ended before a byte of an answer came.
 func unanswered(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+}
+
+// More waits until 20 more requests have completed.
+func (tr *Traffic) More(t *testing.T) {
+	t.Helper()
+	sent := func() int {
+		tr.mu.Lock()
+		defer tr.mu.Unlock()
+		return tr.sent
+	}
+	goal := sent() + 20
+	check.Eventually(t, "the traffic continues", func() bool { return sent() >= goal })
 }
 
 // End stops the requests; each that was not answered is an error of the test.

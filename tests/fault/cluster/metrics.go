@@ -5,12 +5,13 @@ import (
 	"context"
 	"fmt"
 	"strconv"
-	"time"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // Metric reads one figure without labels of what the server tells Prometheus.
 func (s *Server) Metric(ctx context.Context, name string) (float64, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, check.Timeout)
 	defer cancel()
 	text, err := s.Dial(s.Socket()).Metrics(ctx)
 	if err != nil {

@@ -53,7 +53,7 @@ func (c *Cluster) AddStore(kind string) *Store {
 // Leader waits until all members answer, and exactly one says that it leads.
 func (s *Store) Leader() *StoreMember {
 	var leaders []*StoreMember
-	check.Within(s.Members[0].T, time.Minute, s.Kind+" has a leader", func() string {
+	check.Within(s.Members[0].T, check.Timeout, s.Kind+" has a leader", func() string {
 		leaders = nil
 		for _, m := range s.Members {
 			path, sign := "/metrics", "\netcd_server_is_leader 1"
@@ -95,7 +95,7 @@ func (c *Cluster) SetConfig(text string) { c.plan.Config = text }
 // lockHolder waits until a server says of itself that it leads in the external store.
 func (c *Cluster) lockHolder() (leader *Server) {
 	c.t.Helper()
-	check.Within(c.t, time.Minute, "a server leads", func() string {
+	check.Within(c.t, check.Timeout, "a server leads", func() string {
 		for _, leader = range c.Servers {
 			status, _ := leader.API().Status(c.t.Context()) // else it has no members
 			for _, m := range status.Members {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // AddAPI starts another host with an instance of api that has a version. Close the server to kill the application.
@@ -26,9 +27,10 @@ func (m *Mesh) AddAPI(node, version string, app http.HandlerFunc) (*Member, *htt
 func (m *Mesh) Put(kind client.Kind, spec string) {
 	c := m.cluster
 	c.t.Helper()
-	if _, err := c.Leader().API().Apply(c.t.Context(), client.ApplyRequest{Resources: []client.Resource{{Kind: kind, Spec: json.RawMessage(spec)}}}); err != nil {
-		c.t.Fatal(err)
-	}
+	check.Retry(c.t, "the leader applies "+spec, func() error {
+		_, err := c.Leader().API().Apply(c.t.Context(), client.ApplyRequest{Resources: []client.Resource{{Kind: kind, Spec: json.RawMessage(spec)}}})
+		return err
+	})
 }
 
 // Caller returns a function by which web gets a path of api. Its result is the status, 0 if there is none.

@@ -21,6 +21,7 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // openEnv names a state directory to open. It makes TestOpen a program of its
@@ -69,7 +70,7 @@ func TestOpen(t *testing.T) {
 		t.Skip("run by the tests of damage")
 	}
 	e, stop := engine(t, small(dir))
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	if _, err := e.Barrier(ctx); err != nil {
 		err = errors.Join(stop(), err)
@@ -155,16 +156,10 @@ func makeSample(t *testing.T) sample {
 // of them.
 func awaitSnapshot(t *testing.T, dir string, older int) {
 	t.Helper()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for range 2000 {
+	check.Eventually(t, "a snapshot is saved", func() bool {
 		found, err := filepath.Glob(dir + "/snapshots/*/state.bin")
-		if err == nil && len(found) > min(older, 1) && !strings.Contains(strings.Join(found, ""), ".tmp") {
-			return
-		}
-		<-tick.C
-	}
-	t.Fatal("no state was saved within 10 s")
+		return err == nil && len(found) > min(older, 1) && !strings.Contains(strings.Join(found, ""), ".tmp")
+	})
 }
 
 func clone(t *testing.T, dir string) string {

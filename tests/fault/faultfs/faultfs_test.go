@@ -23,7 +23,7 @@ import (
 func mounted(t *testing.T) (fs *faultfs.FS, dir string) {
 	t.Helper()
 	if os.Geteuid() != 0 {
-		t.Skip("mounting needs root; make e2e runs this as root")
+		t.Fatal("mounting a file system needs root: run this test with sudo")
 	}
 	fs, dir = faultfs.New(), t.TempDir()
 	if err := fs.Mount(dir); err != nil {

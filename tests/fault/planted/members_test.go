@@ -20,11 +20,12 @@ import (
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/history"
 )
 
 // patience bounds whatever is waited for.
-const patience = 15 * time.Second
+const patience = check.Timeout
 
 // member is one of a cluster, in this process.
 type member struct {

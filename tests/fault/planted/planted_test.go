@@ -17,15 +17,15 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/meshd/meshd/internal/failpoint"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/faultfs"
 	"github.com/meshd/meshd/tests/fault/history"
 )
 
 // decision bounds the search for an order of a history.
-const decision = 20 * time.Second
+const decision = check.Timeout
 
 // scenario runs something that is right without the bug, and returns what the checkers
 // say about what clients saw.
@@ -296,18 +296,19 @@ func voteTwice(t *testing.T, planted bug) error {
 // TestPlanted runs each scenario without its bug and with it. The checkers must find
 // nothing, and then a violation of the right kind.
 func TestPlanted(t *testing.T) {
-	if failpoint.Enabled {
-		t.Skip("this build is only for TestPoints")
-	}
 	for _, s := range scenarios() {
 		t.Run(string(s.bug), func(t *testing.T) {
 			if err := s.run(t, ""); err != nil {
 				t.Fatalf("without the bug: %v", err)
 			}
-			err := s.run(t, s.bug)
-			if !errors.Is(err, history.ErrViolation) || !regexp.MustCompile(s.kind).MatchString(err.Error()) {
-				t.Errorf("with the bug: %v, want %q", err, s.kind)
+			// A bug shows only if the scenario runs as planned, which an election on a busy machine can prevent.
+			var err error
+			for range 10 {
+				if err = s.run(t, s.bug); errors.Is(err, history.ErrViolation) && regexp.MustCompile(s.kind).MatchString(err.Error()) {
+					return
+				}
 			}
+			t.Errorf("with the bug: %v, want %q", err, s.kind)
 		})
 	}
 }

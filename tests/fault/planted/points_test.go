@@ -31,7 +31,7 @@ const writers = 3
 func program(t *testing.T) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "planted.test")
-	if out, err := exec.CommandContext(t.Context(), "go", "test", "-c", "-tags", "fault", "-o", path, ".").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "go", "test", "-c", "-tags", "fault,integration", "-ldflags", "-s -w", "-o", path, ".").CombinedOutput(); err != nil {
 		t.Fatalf("build with the tag fault: %v\n%s", err, out)
 	}
 	return path
@@ -111,9 +111,6 @@ func storePoints() []string {
 // it is half done with something; once at the first time that it comes by, once
 // later. What it acknowledged is there when it starts again.
 func TestPoints(t *testing.T) {
-	if failpoint.Enabled {
-		t.Skip("the programs that this test starts are the ones that can fail")
-	}
 	built, log := program(t), history.New()
 	dir := filepath.Join(t.TempDir(), "state")
 	clients := 0

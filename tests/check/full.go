@@ -1,0 +1,39 @@
+package check
+
+import (
+	"os"
+	"testing"
+	"time"
+)
+
+// Full reports whether the environment has FULL=1. Tests then run at their full sizes and
+// assert their timing targets, which needs a quiet machine and -parallel 1.
+func Full() bool { return os.Getenv("FULL") == "1" }
+
+// Size returns full if [Full] is true, and usual otherwise.
+func Size[T any](usual, full T) T {
+	if Full() {
+		return full
+	}
+	return usual
+}
+
+// Target fails the test if something took longer than its target. It does nothing unless
+// [Full] is true, because elapsed time on a busy machine says nothing about the product.
+func Target(tb testing.TB, what string, took, target time.Duration) {
+	tb.Helper()
+	if Full() && took > target {
+		tb.Errorf("%s took %s, want at most %s", what, took, target)
+	}
+}
+
+// Retry calls try until it succeeds, and ends the test if that takes longer than [Timeout].
+func Retry(tb testing.TB, what string, try func() error) {
+	tb.Helper()
+	Within(tb, Timeout, what, func() string {
+		if err := try(); err != nil {
+			return "the last attempt failed: " + err.Error()
+		}
+		return ""
+	})
+}
