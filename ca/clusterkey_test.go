@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/meshd/meshd/ca"
@@ -47,20 +46,6 @@ func TestClusterKeyFile(t *testing.T) {
 	}
 	if err := ca.WriteClusterKey(filepath.Join(t.TempDir(), "no", "folder"), key); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("writing into no folder: %v", err)
-	}
-	if os.Geteuid() != 0 {
-		return // only root can write for others
-	}
-	dir := t.TempDir()
-	if err := errors.Join(os.Chown(dir, 7401, 7401), ca.WriteClusterKey(filepath.Join(dir, "cluster.key"), key)); err != nil {
-		t.Fatal(err)
-	}
-	info, err = os.Stat(filepath.Join(dir, "cluster.key"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if stat, ok := info.Sys().(*syscall.Stat_t); !ok || stat.Uid != 7401 {
-		t.Errorf("in a folder of user 7401: %+v", info.Sys())
 	}
 }
 

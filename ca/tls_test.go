@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // outcome is what both sides of one connection saw. In TLS 1.3 the client is done before the server has judged it, so each side
@@ -56,7 +57,7 @@ func handshake(tb testing.TB, server, client *tls.Config) outcome {
 
 func exchange(conn *tls.Conn) error {
 	defer func() { _ = conn.Close() }()
-	if err := conn.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		return err
 	}
 	if err := conn.Handshake(); err != nil {

@@ -124,7 +124,7 @@ func (c *trio) await(t *testing.T, i int) {
 	t.Helper()
 	select {
 	case <-c.running[i].Started():
-	case <-time.After(30 * time.Second):
+	case <-time.After(check.Timeout):
 		t.Fatalf("server %d does not serve", i+1)
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const partnerDomain = "partner.example.org"
@@ -31,17 +32,15 @@ func (i *instance) federate(t *testing.T, f catalog.Federation, want int) {
 // awaitPartner waits until so many roots are in force, with an error that has a text, or with none.
 func (i *instance) awaitPartner(t *testing.T, roots int, failure string) {
 	t.Helper()
-	for end := time.Now().Add(20 * time.Second); ; <-time.After(10 * time.Millisecond) {
+	check.Within(t, check.Timeout, "the federation's status", func() string {
 		var item struct{ Status catalog.FederationStatus }
 		call(t, i.local(), http.MethodGet, "http://x/v1/federations/"+partnerDomain, "", "", &item)
 		s := item.Status
 		if s.Roots == roots && strings.Contains(s.Error, failure) && (failure != "" || s.Error == "" && !s.Updated.IsZero()) {
-			return
+			return ""
 		}
-		if time.Now().After(end) {
-			t.Fatalf("%+v, want %d roots and the error %q", s, roots, failure)
-		}
-	}
+		return fmt.Sprintf("%+v, want %d roots and the error %q", s, roots, failure)
+	})
 }
 
 func TestFederationBySPIFFE(t *testing.T) {

@@ -1,13 +1,14 @@
 package server_test
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestDamagedFiles empties, cuts and removes every file that a lone server keeps, as a
@@ -42,9 +44,7 @@ func TestDamagedFiles(t *testing.T) {
 		rel := strings.TrimPrefix(path, whole+"/")
 		for damage, size := range damages {
 			dir := filepath.Join(privateDir(t), "copy")
-			if out, err := exec.Command("cp", "-a", "--sparse=always", whole, dir).CombinedOutput(); err != nil {
-				t.Fatalf("%v: %s", err, out)
-			}
+			copyTree(t, whole, dir)
 			if err := harm(filepath.Join(dir, rel), size); err != nil {
 				t.Fatal(err)
 			}
@@ -67,6 +67,26 @@ func TestDamagedFiles(t *testing.T) {
 	if err != nil || tried < 30 || refused < 5 {
 		t.Errorf("%d damages were tried and %d refused, %v", tried, refused, err)
 	}
+}
+
+// copyTree copies a data directory with private modes. The log's preallocated zeros become a hole.
+func copyTree(t *testing.T, from, to string) {
+	t.Helper()
+	check.NoError(t, fs.WalkDir(os.DirFS(from), ".", func(name string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		target := filepath.Join(to, name)
+		if d.IsDir() {
+			return os.Mkdir(target, 0o700)
+		}
+		data := check.Must(os.ReadFile(filepath.Join(from, name)))
+		used, zeros := data, make([]byte, 4096)
+		for bytes.HasSuffix(used, zeros) {
+			used = used[:len(used)-len(zeros)]
+		}
+		return errors.Join(os.WriteFile(target, used, 0o600), os.Truncate(target, int64(len(data))))
+	}))
 }
 
 func harm(path string, size int64) error {
@@ -94,7 +114,7 @@ func damagedStart(t *testing.T, dir, method string) string {
 	select {
 	case err := <-done:
 		return fmt.Sprint(err)
-	case <-time.After(30 * time.Second):
+	case <-time.After(check.Timeout):
 		t.Fatalf("it neither serves nor ends:\n%s", log)
 	case <-s.Started():
 	}

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -25,20 +24,11 @@ func TestScheduledSnapshot(t *testing.T) {
 	off := false
 	quiet := mustRun(t, server.Config{DataDir: privateDir(t), Snapshots: server.Snapshots{Enabled: &off}})
 	i := mustRun(t, server.Config{DataDir: privateDir(t)})
-	deadline, tick := time.After(20*time.Second), time.NewTicker(20*time.Millisecond)
-	defer tick.Stop()
 	var files []string
-	for len(files) == 0 {
-		select {
-		case <-deadline:
-			t.Fatal("no snapshot was taken")
-		case <-tick.C:
-		}
-		var err error
-		if files, err = filepath.Glob(filepath.Join(i.dir, "snapshots", "*.snapshot")); err != nil {
-			t.Fatal(err)
-		}
-	}
+	check.Eventually(t, "a snapshot is taken", func() bool {
+		files = check.Must(filepath.Glob(filepath.Join(i.dir, "snapshots", "*.snapshot")))
+		return len(files) > 0
+	})
 	file, err := os.Open(files[0])
 	if err != nil {
 		t.Fatal(err)

@@ -1,17 +1,14 @@
 package dns_test
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
 	"maps"
 	"net"
 	"net/netip"
-	"os"
 	"runtime"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -24,6 +21,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/tests/check"
 )
 
 type topics = map[view.Topic]map[string][]byte
@@ -135,7 +133,7 @@ func (h *host) exchange(t *testing.T, network string, packets ...[]byte) *wire.M
 	}
 	defer conn.Close() //nolint:errcheck // the test is over
 	conn.UDPSize = 4096
-	_ = conn.SetDeadline(time.Now().Add(10 * time.Second))
+	_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 	for _, packet := range packets {
 		_, _ = conn.Write(packet)
 	}
@@ -332,7 +330,7 @@ func heap() float64 {
 	return float64(m.HeapAlloc) / (1 << 20)
 }
 
-// TestLoad prints the latency, and judges only memory and losses. DNS_SECONDS makes it longer.
+// TestLoad checks the memory that 10,000 services take, and that no query is lost.
 func TestLoad(t *testing.T) {
 	h := start(t)
 	before := heap()
@@ -344,27 +342,20 @@ func TestLoad(t *testing.T) {
 	if t.Logf("10,000 services: %.1f MiB more live heap", more); 2*more > 8 { // the collector lets it double
 		t.Error("that may need more than 8 MiB")
 	}
-	const rate = 5000
-	seconds, _ := strconv.Atoi(os.Getenv("DNS_SECONDS"))
 	conn, err := net.Dial("udp", h.address)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close() //nolint:errcheck // the test is over
-	took, buffer, began := make([]time.Duration, rate*cmp.Or(seconds, 1)), make([]byte, 512), time.Now()
-	for i := range took {
+	buffer := make([]byte, 512)
+	for i := range 5000 {
 		packet := packed(query([]string{fmt.Sprintf("settlement-worker-%d.payments.virtual.mesh A", i%10_000), "api.service.mesh A", "api.service.mesh SRV"}[i%3]))
-		<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / rate)))
-		sent := time.Now()
-		_ = conn.SetDeadline(sent.Add(10 * time.Second))
+		_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 		_, _ = conn.Write(packet)
 		if _, err := conn.Read(buffer); err != nil || buffer[7] == 0 {
 			t.Fatalf("query %d got no records: %v", i, err)
 		}
-		took[i] = time.Since(sent)
 	}
-	slices.Sort(took)
-	t.Logf("%d queries, one at a time, at %.0f/s: p50 %v, p99 %v", len(took), float64(len(took))/time.Since(began).Seconds(), took[len(took)/2], took[len(took)*99/100])
 }
 
 func TestConfig(t *testing.T) {

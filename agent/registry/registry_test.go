@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -102,7 +103,7 @@ func show(r *registry.Registry) state {
 
 func until(t *testing.T, r *registry.Registry, fits func(state) bool) state {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	for {
 		changed := r.Changed()

@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -138,7 +139,7 @@ func (b *bench) run(v *view.View) (stop func()) {
 }
 
 func (b *bench) deadline() context.Context {
-	ctx, cancel := context.WithTimeout(b.t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(b.t.Context(), check.Timeout)
 	b.t.Cleanup(cancel)
 	return ctx
 }
@@ -163,14 +164,7 @@ func (b *bench) until(v *view.View, what string, fits func(*view.Snapshot) bool)
 // poll waits for what announces no change.
 func (b *bench) poll(what string, fits func() bool) {
 	b.t.Helper()
-	ctx := b.deadline()
-	for !fits() {
-		select {
-		case <-time.After(10 * time.Millisecond):
-		case <-ctx.Done():
-			b.t.Fatalf("%s: never so", what)
-		}
-	}
+	check.Eventually(b.t, what, fits)
 }
 
 func (b *bench) seen(what string, fits func(agenttest.Seen) bool) agenttest.Seen {

@@ -6,11 +6,9 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/x509"
-	"debug/buildinfo"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
 	"math/big"
 	"net"
@@ -33,12 +31,22 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 const trustDomain = "mesh.example.com"
 
-// binary is the program under test, built once.
+// binary is the path of the program under test. It exists after the first call of install.
 var binary string
+
+var installOnce = sync.OnceValue(func() error { return programs.Install(filepath.Dir(binary), programs.MeshProxy) })
+
+// install builds the program. A test has to do that: go test's cache doesn't see what TestMain reads.
+func install(t *testing.T) {
+	t.Helper()
+	check.NoError(t, installOnce())
+}
 
 func TestMain(m *testing.M) {
 	_ = os.Unsetenv("NOTIFY_SOCKET") // a service may run the tests
@@ -48,18 +56,13 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 	binary = filepath.Join(dir, "mesh-proxy")
-	out, err := exec.Command("go", "build", "-o", binary, ".").CombinedOutput()
-	code := 1
-	if err != nil {
-		fmt.Fprintf(os.Stderr, "go build: %v\n%s", err, out)
-	} else {
-		code = m.Run()
-	}
+	code := m.Run()
 	_ = os.RemoveAll(dir)
 	os.Exit(code)
 }
 
 func TestWrongFlags(t *testing.T) {
+	install(t)
 	tests := map[string][]string{
 		"flag provided but not defined: -fed": {"--fed", "x"},
 		"unexpected argument \"serve\"":       {"serve"},
@@ -87,6 +90,7 @@ func TestWrongFlags(t *testing.T) {
 }
 
 func TestVersionAndHelp(t *testing.T) {
+	install(t)
 	for flag, want := range map[string]string{"--version": "mesh-proxy ", "--help": "-drain-timeout"} {
 		out, err := exec.Command(binary, flag).CombinedOutput()
 		if err != nil || !bytes.Contains(out, []byte(want)) {
@@ -95,25 +99,10 @@ func TestVersionAndHelp(t *testing.T) {
 	}
 }
 
-// The data plane has to stay small. This is the list of modules that it links; another one needs a reason.
+// The data plane has to stay small. tests/arch has the list of the modules that it may link.
 func TestDependencies(t *testing.T) {
-	allowed := map[string]bool{
-		"github.com/beorn7/perks": true, "github.com/cespare/xxhash/v2": true, "github.com/google/renameio/v2": true,
-		"github.com/munnerz/goautoneg": true, "github.com/prometheus/client_golang": true,
-		"github.com/prometheus/client_model": true, "github.com/prometheus/common": true, "github.com/prometheus/procfs": true,
-		"golang.org/x/crypto": true, "golang.org/x/sync": true, "golang.org/x/sys": true, "google.golang.org/protobuf": true,
-	}
-	touchSources(t)
-	info, err := buildinfo.ReadFile(binary)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, dep := range info.Deps {
-		if !allowed[dep.Path] {
-			t.Errorf("mesh-proxy links %s", dep.Path)
-		}
-	}
-	out, err := exec.Command("go", "list", "-deps", "-f", "{{.ImportPath}} {{join .Imports \",\"}}", ".").Output()
+	install(t) // so that the cached result depends on the sources
+	out, err := exec.Command("go", "list", "-buildvcs=false", "-deps", "-f", "{{.ImportPath}} {{join .Imports \",\"}}", ".").Output()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -128,22 +117,6 @@ func TestDependencies(t *testing.T) {
 		}
 		if strings.HasPrefix(ours, "server") || strings.HasPrefix(ours, "agent") {
 			t.Errorf("mesh-proxy links %s", ours)
-		}
-	}
-}
-
-// touchSources makes the test's result depend on the sources that the go command reads for it.
-func touchSources(t *testing.T) {
-	t.Helper()
-	for _, dir := range []string{".", "../meshproxy", "../../proxy", "../../ca", "../../catalog", "../../intentions", "../../go.mod"} {
-		err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
-			if err == nil && !d.IsDir() {
-				_, err = os.Stat(path)
-			}
-			return err
-		})
-		if err != nil {
-			t.Fatal(err)
 		}
 	}
 }
@@ -164,13 +137,12 @@ type world struct {
 
 func newWorld(t *testing.T, app string) *world {
 	t.Helper()
+	install(t)
 	dir := t.TempDir()
 	w := &world{t: t, dir: dir, feedPath: filepath.Join(dir, "proxy.sock"), state: filepath.Join(dir, "state"), files: map[string]*os.File{}}
 	w.upstream, w.files["upstream"] = listen(t)
 	w.port, w.files["mesh"] = listen(t)
-	var spare *os.File
-	w.metrics, spare = listen(t)
-	_ = spare.Close()
+	w.metrics = ports.Address(t)
 	rootKey, err := ca.GenerateKey()
 	check.NoError(t, err)
 	template := &x509.Certificate{
@@ -299,7 +271,7 @@ func (w *world) talk() (net.Conn, error) {
 }
 
 func echo(c net.Conn) error {
-	if err := c.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		return err
 	}
 	if _, err := io.WriteString(c, "hello"); err != nil {
@@ -363,7 +335,6 @@ func TestFeedKillAndBootAlone(t *testing.T) {
 	check.NoError(t, first.Process.Kill())
 	_ = first.Wait()
 	second := w.proxy()
-	started := time.Now()
 	check.Eventually(t, "it serves again", func() bool {
 		c, err := w.talk()
 		if err == nil {
@@ -371,7 +342,6 @@ func TestFeedKillAndBootAlone(t *testing.T) {
 		}
 		return err == nil
 	})
-	t.Logf("serving %s after its start", time.Since(started))
 
 	// The agent comes back, takes over the sockets, and sends a newer plan. Connections go on.
 	w.plan.Position.Revision++

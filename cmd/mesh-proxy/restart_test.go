@@ -495,7 +495,7 @@ func TestLeftSessionsAreAnnouncedAndCut(t *testing.T) {
 	live, err := w.talk()
 	check.NoError(t, err)
 	pid := w.mustRestart()
-	check.NoError(t, live.SetDeadline(time.Now().Add(20*time.Second)))
+	check.NoError(t, live.SetDeadline(time.Now().Add(check.Timeout)))
 	if _, err := io.Copy(io.Discard, live); !errors.Is(err, syscall.ECONNRESET) {
 		t.Errorf("the session ended with %v, want a reset", err)
 	}

@@ -28,6 +28,7 @@ import (
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/ports"
 )
 
@@ -86,15 +87,14 @@ func newSite(t *testing.T) *site {
 		t.Fatal(err)
 	}
 	s.background(t, a.Run)
-	for i := 0; ; i++ {
-		status, err := exec.Command(filepath.Join(bin, "meshctl"), "check", "--verbose", "--wait", "--timeout", "1s", "--agent-socket", s.agentSocket).CombinedOutput()
+	check.Within(t, check.Timeout, "the host gets its certificate", func() string {
+		status, err := exec.Command(meshctl(t), "check", "--verbose", "--agent-socket", s.agentSocket).CombinedOutput()
 		if strings.Contains(string(status), "svc/web, ") {
-			return s
+			return ""
 		}
-		if i == 20 {
-			t.Fatalf("no certificate: %v\n%s", err, status)
-		}
-	}
+		return fmt.Sprintf("%v\n%s", err, status)
+	})
+	return s
 }
 
 func (s *site) background(t *testing.T, run func(context.Context) error) {
@@ -207,7 +207,7 @@ func unpack(t *testing.T, packed []byte) map[string][]byte {
 func TestDebugHoldsNoSecret(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
-	cmd := exec.Command(filepath.Join(bin, "meshctl"), "debug", "--out", "-", "--agent-socket", s.agentSocket)
+	cmd := exec.Command(meshctl(t), "debug", "--out", "-", "--agent-socket", s.agentSocket)
 	cmd.Env = append(os.Environ(), "MESH_ADDR=unix://"+s.adminSocket, "MESH_TOKEN="+canaryToken)
 	packed, err := cmd.Output()
 	if err != nil {
@@ -254,7 +254,7 @@ func TestDebugWithoutServer(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	out := filepath.Join(t.TempDir(), "bundle.tar.gz")
-	cmd := exec.Command(filepath.Join(bin, "meshctl"), "debug", "--out", out, "--agent-socket", s.agentSocket)
+	cmd := exec.Command(meshctl(t), "debug", "--out", out, "--agent-socket", s.agentSocket)
 	cmd.Env = []string{"MESH_ADDR=unix://" + s.dir + "/none.sock", "HOME=" + s.dir}
 	text, err := cmd.CombinedOutput()
 	if err != nil {

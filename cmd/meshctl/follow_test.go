@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
+
+	"github.com/meshd/meshd/tests/check"
 )
 
 // followed is a command that runs beside its script.
@@ -55,7 +57,7 @@ func sees(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Fatalf("usage: sees PATTERN")
 	}
 	want := regexp.MustCompile(args[0])
-	late := time.After(20 * time.Second)
+	late := time.After(check.Timeout)
 	for {
 		select {
 		case line, ok := <-following(ts).lines:

@@ -53,7 +53,7 @@ func host(ts *testscript.TestScript, neg bool, args []string) {
 	mux.HandleFunc("GET /v1/top", stream("top.json"))
 	l, err := (&net.ListenConfig{}).Listen(context.Background(), "unix", ts.MkAbs(args[0]))
 	ts.Check(err)
-	srv := &http.Server{Handler: mux, ReadHeaderTimeout: time.Second}
+	srv := &http.Server{Handler: mux, ReadHeaderTimeout: time.Minute}
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

@@ -7,7 +7,6 @@ import (
 	"net/url"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -39,7 +38,7 @@ func (p person) visit(address string, status int) {
 
 func (p person) runs(command string, exit int, want string) (said string) {
 	p.Helper()
-	cmd := exec.CommandContext(p.Context(), filepath.Join(bin, "meshctl"), strings.Fields(command)...)
+	cmd := exec.CommandContext(p.Context(), meshctl(p.T), strings.Fields(command)...)
 	out, err := cmd.StdoutPipe()
 	p.check(err)
 	cmd.Env, cmd.Stderr = p.env, cmd.Stdout

@@ -8,16 +8,29 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"sync"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // bin is the folder of the meshctl under test.
 var bin string
+
+var installOnce = sync.OnceValue(func() error { return programs.Install(bin, programs.Meshctl) })
+
+// meshctl builds the program and returns its path. A test has to do that: go test's cache
+// doesn't see what TestMain reads.
+func meshctl(t *testing.T) string {
+	t.Helper()
+	check.NoError(t, installOnce())
+	return filepath.Join(bin, "meshctl")
+}
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
@@ -29,10 +42,6 @@ func run(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // a leftover in the temporary folder
 	bin = dir
-	if out, err := exec.Command("go", "build", "-o", dir+"/", ".").CombinedOutput(); err != nil {
-		fmt.Printf("go build: %v\n%s", err, out)
-		return 1
-	}
 	return m.Run()
 }
 
@@ -41,17 +50,20 @@ func run(m *testing.M) int {
 // in $WORK/admin.token.
 func TestScripts(t *testing.T) {
 	t.Parallel()
+	runScripts(t, "testdata", startServer)
+}
+
+func runScripts(t *testing.T, dir string, setup func(*testscript.Env) error) {
+	t.Helper()
+	meshctl(t)
 	testscript.Run(t, testscript.Params{
-		Dir:                 "testdata",
+		Dir:                 dir,
 		RequireExplicitExec: true,
 		RequireUniqueNames:  true,
-		Setup:               startServer,
+		Setup:               setup,
 		Cmds:                map[string]func(*testscript.TestScript, bool, []string){"exits": exits, "follow": follow, "sees": sees, "interrupt": interrupt, "host": host},
 	})
 }
-
-// alone runs its arguments where no server or agent of this machine can be found.
-const alone = `TMPDIR=$WORK exec unshare --map-root-user --mount sh -ec 'mount -t tmpfs none /run; mount -t tmpfs none /var/lib; exec "$@"' - "$@"`
 
 func startServer(env *testscript.Env) error {
 	// The socket's path must be short.
@@ -100,7 +112,6 @@ func startServer(env *testscript.Env) error {
 	env.Values[followedKey{}] = &followed{}
 	env.Setenv("PATH", bin+string(os.PathListSeparator)+os.Getenv("PATH"))
 	env.Setenv("MESH_ADDR", "unix://"+socket)
-	env.Setenv("alone", alone)
 	env.Setenv("server", s.Address())
 	if err := setFingerprint(env, socket); err != nil {
 		return err

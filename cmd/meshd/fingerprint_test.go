@@ -13,6 +13,8 @@ import (
 
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // TestFingerprint: what the command prints is what PinnedRoots takes.
@@ -24,9 +26,7 @@ func TestFingerprint(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	bin := filepath.Join(dir, "meshd")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", bin, ".").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
-	}
+	check.NoError(t, programs.Install(dir, programs.Meshd))
 	file := filepath.Join(dir, "server.hcl")
 	data := filepath.Join(dir, "data")
 	if err := os.WriteFile(file, fmt.Appendf(nil, "trust_domain = %q\ndata_dir = %q\n", "mesh.example.com", data), 0o600); err != nil {

@@ -11,9 +11,10 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // output is what a process writes, which can be waited for.
@@ -37,15 +38,12 @@ func (o *output) String() string {
 // waitFor waits until the process has written a text.
 func (o *output) waitFor(t *testing.T, text string) {
 	t.Helper()
-	deadline, tick := time.After(20*time.Second), time.NewTicker(10*time.Millisecond)
-	defer tick.Stop()
-	for !strings.Contains(o.String(), text) {
-		select {
-		case <-deadline:
-			t.Fatalf("no %q in\n%s", text, o)
-		case <-tick.C:
+	check.Within(t, check.Timeout, "wait for "+text, func() string {
+		if got := o.String(); !strings.Contains(got, text) {
+			return "the output is:\n" + got
 		}
-	}
+		return ""
+	})
 }
 
 // TestServiceManager runs a server as systemd does: it says when it is ready, that
@@ -54,9 +52,7 @@ func TestServiceManager(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	bin := filepath.Join(dir, "meshd")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", bin, ".").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
-	}
+	check.NoError(t, programs.Install(dir, programs.Meshd))
 	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Net: "unixgram", Name: filepath.Join(dir, "notify")})
 	if err != nil {
 		t.Fatal(err)

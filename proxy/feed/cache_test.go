@@ -6,7 +6,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/meshd/meshd/ca/spiffe"
@@ -40,23 +39,6 @@ func TestADamagedCacheIsNotUsed(t *testing.T) {
 		if u.Config.Position.Revision == 9 {
 			t.Error("the damaged plan was used")
 		}
-	}
-}
-
-// If mesh-proxy runs as root once, it can still start as its own user afterwards.
-func TestRootWritesForTheOwner(t *testing.T) {
-	if os.Geteuid() != 0 {
-		return // only root can
-	}
-	const owner = 7402
-	dir := t.TempDir()
-	check.NoError(t, os.Chmod(dir, 0o700))
-	check.NoError(t, os.Chown(dir, owner, owner))
-	check.NoError(t, feed.NewDiskCache(dir).SavePlan(nil))
-	info, err := os.Stat(filepath.Join(dir, "plan"))
-	check.NoError(t, err)
-	if stat, ok := info.Sys().(*syscall.Stat_t); !ok || stat.Uid != owner {
-		t.Errorf("the plan belongs to %+v", info.Sys())
 	}
 }
 

@@ -251,7 +251,7 @@ func startProxy(t *testing.T, path, cache string) (*feed.Client, *handler, func(
 
 func (a *agent) waitStatus(t *testing.T, what string, ok func([]feed.ProxyStatus) bool) []feed.ProxyStatus {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	for {
 		changed := a.Changed()

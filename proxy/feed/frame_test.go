@@ -122,7 +122,7 @@ func TestServerRefusesSessions(t *testing.T) {
 			c, err := net.Dial("unix", a.path)
 			check.NoError(t, err)
 			defer func() { _ = c.Close() }()
-			check.NoError(t, c.SetDeadline(time.Now().Add(10*time.Second)))
+			check.NoError(t, c.SetDeadline(time.Now().Add(check.Timeout)))
 			_, err = c.Write(wire)
 			check.NoError(t, err)
 			if _, err := io.Copy(io.Discard, c); err != nil && !strings.Contains(err.Error(), "reset") {
@@ -176,7 +176,7 @@ func TestClientSurvivesDamagedFrames(t *testing.T) {
 			check.NoError(t, err)
 			_, _ = nc.Write(wire)
 			check.NoError(t, nc.CloseWrite())
-			check.NoError(t, nc.SetDeadline(time.Now().Add(10*time.Second)))
+			check.NoError(t, nc.SetDeadline(time.Now().Add(check.Timeout)))
 			if _, err := io.Copy(io.Discard, nc); err != nil && !strings.Contains(err.Error(), "reset") {
 				t.Errorf("after %q the session was not closed: %v", wire, err)
 			}

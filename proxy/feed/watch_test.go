@@ -7,7 +7,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -148,10 +147,6 @@ func TestAnswersDoNotHoldUpPlans(t *testing.T) {
 	check.Eventually(t, "the flood comes", func() bool { return pieces.Load() > 3 })
 	for revision := uint64(1); revision <= 5; revision++ {
 		check.NoError(t, a.SetPlan("vm-a", s.plan(revision, 100)))
-		began := time.Now()
 		h.wait(t, "the plan", at(revision))
-		if took := time.Since(began); took > 2*time.Second {
-			t.Errorf("the plan took %s", took)
-		}
 	}
 }

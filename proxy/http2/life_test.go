@@ -10,6 +10,7 @@ import (
 	xhttp2 "golang.org/x/net/http2"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -19,7 +20,7 @@ func wait[T any](tb testing.TB, c <-chan T) T {
 	select {
 	case v := <-c:
 		return v
-	case <-time.After(20 * time.Second):
+	case <-time.After(check.Timeout):
 		tb.Fatal("it did not happen")
 		panic("unreachable")
 	}

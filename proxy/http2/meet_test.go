@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -208,7 +209,7 @@ func TestClientsVanish(t *testing.T) {
 			_ = resp.Body.Close() // was cancelled
 			select {
 			case <-heard:
-			case <-time.After(20 * time.Second):
+			case <-time.After(check.Timeout):
 				t.Error("the application was not told within 20 s")
 			}
 		})
@@ -230,7 +231,7 @@ func TestThousandStreams(t *testing.T) {
 		case <-all:
 			_, _ = io.WriteString(w, "together")
 		case <-r.Context().Done():
-		case <-time.After(30 * time.Second):
+		case <-time.After(check.Timeout):
 			_, _ = io.WriteString(w, fmt.Sprint("alone with ", arrived.Load()))
 		}
 	})

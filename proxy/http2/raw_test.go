@@ -15,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -44,7 +45,7 @@ func dialSilent(tb testing.TB, addr string) *raw {
 		tb.Fatal(err)
 	}
 	tb.Cleanup(func() { _ = nc.Close() })
-	if err := nc.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {
+	if err := nc.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		tb.Fatal(err)
 	}
 	r := &raw{Framer: xhttp2.NewFramer(nc, nc), tb: tb, nc: nc}

@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const key = "dGhlIHNhbXBsZSBub25jZQ=="
@@ -50,7 +51,7 @@ func switching(tb testing.TB) string {
 			}
 			wg.Go(func() {
 				defer func() { _ = nc.Close() }() // the test looks at the client's end
-				_ = nc.SetDeadline(time.Now().Add(20 * time.Second))
+				_ = nc.SetDeadline(time.Now().Add(check.Timeout))
 				r := bufio.NewReader(nc)
 				req, err := http.ReadRequest(r)
 				if err != nil || req.Header.Get("Upgrade") != "websocket" {
@@ -90,7 +91,7 @@ func TestWebSocketsMeet(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() { _ = nc.Close() }() // read to its end
-			_ = nc.SetDeadline(time.Now().Add(20 * time.Second))
+			_ = nc.SetDeadline(time.Now().Add(check.Timeout))
 			_, _ = fmt.Fprintf(nc, "GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: %s\r\n\r\n", key)
 			r := bufio.NewReader(nc)
 			resp, err := http.ReadResponse(r, nil)
@@ -189,7 +190,7 @@ func TestGRPCMeets(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() { _ = cc.Close() }() // nothing to lose
-			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 			defer cancel()
 			c := healthpb.NewHealthClient(cc)
 			var wg sync.WaitGroup

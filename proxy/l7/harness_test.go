@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -65,7 +66,7 @@ func start(tb testing.TB, o options) *proxy {
 // serves waits until so many connections are served, and returns them.
 func (p *proxy) serves(tb testing.TB, n int) []*l7.ServerConn {
 	tb.Helper()
-	ctx, cancel := context.WithTimeout(tb.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(tb.Context(), check.Timeout)
 	defer cancel()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
@@ -87,7 +88,7 @@ func serveRaw(tb testing.TB, serve func(nc *net.TCPConn, r *bufio.Reader)) strin
 	return l7test.Listen(tb, func(nc net.Conn) {
 		defer func() { _ = nc.Close() }() // the test may have reset it
 		if tcp, ok := nc.(*net.TCPConn); ok {
-			_ = tcp.SetDeadline(time.Now().Add(20 * time.Second))
+			_ = tcp.SetDeadline(time.Now().Add(check.Timeout))
 			serve(tcp, bufio.NewReader(tcp))
 		}
 	})
@@ -153,7 +154,7 @@ func connect(tb testing.TB, addr string) *client {
 	if !ok {
 		tb.Fatalf("got a %T", nc)
 	}
-	if err := tcp.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	if err := tcp.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		tb.Fatal(err)
 	}
 	tb.Cleanup(func() { _ = tcp.Close() })

@@ -136,7 +136,7 @@ func (s *site) call(ctx context.Context, as *tls.Certificate, asked, sent string
 		return nil, err
 	}
 	context.AfterFunc(ctx, func() { _ = plain.Close() })
-	_ = plain.SetDeadline(time.Now().Add(20 * time.Second))
+	_ = plain.SetDeadline(time.Now().Add(check.Timeout))
 	conn := tls.Client(plain, &tls.Config{ServerName: sent, InsecureSkipVerify: true})
 	return conn, conn.Handshake()
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/proxy/sock"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // pair returns both ends of a connection; near is under test.
@@ -43,7 +44,7 @@ func pair(tb testing.TB) (near *sock.Conn, far *net.TCPConn) {
 		_ = far.Close()
 	})
 	for _, conn := range []net.Conn{near, far} {
-		if err := conn.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+		if err := conn.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 			tb.Fatal(err)
 		}
 	}

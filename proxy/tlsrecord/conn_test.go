@@ -22,6 +22,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // tcpPair returns both ends of a connection over loopback.
@@ -47,7 +48,7 @@ func tcpPair(tb testing.TB) (near, far *sock.Conn) {
 		if !ok {
 			tb.Fatal("not TCP")
 		}
-		if err := tc.SetDeadline(time.Now().Add(30 * time.Second)); err != nil {
+		if err := tc.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 			tb.Fatal(err)
 		}
 		ends[i] = sock.New(tc)
@@ -288,7 +289,7 @@ func TestReadDeadline(t *testing.T) {
 			t.Fatalf("Read is %d, %v", n, err)
 		}
 	}
-	if err := server.SetReadDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := server.SetReadDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	if n, err := server.Read(buf); string(buf[:n]) != "resumed" || err != nil {

@@ -2,16 +2,14 @@ package attest_test
 
 import (
 	"bytes"
-	"crypto/x509"
 	"encoding/base64"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -23,40 +21,26 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
-// openssl signs with another implementation than the one that verifies.
-func openssl(tb testing.TB, s attesttest.Signer, claims attesttest.Claims, flags ...string) []byte {
-	tb.Helper()
-	file := filepath.Join(tb.TempDir(), "signer.pem")
-	key := pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(s.Key)})
-	content, err := json.Marshal(claims)
-	if err := errors.Join(err, os.WriteFile(file, append(key, s.PEM()...), 0o600)); err != nil {
-		tb.Fatal(err)
-	}
-	cmd := exec.CommandContext(tb.Context(), "openssl", append(strings.Fields("cms -sign -binary -nodetach -md sha256 -outform DER"), append(flags, "-signer", file)...)...)
-	cmd.Stdin = bytes.NewReader(content)
-	out, err := cmd.Output()
-	if err != nil {
-		tb.Fatalf("openssl: %v", err)
-	}
-	return out
-}
-
-// encodings returns documents of the instance a as the clouds encode them. AWS uses
-// indefinite lengths and leaves out its certificate. Azure signs no attributes, and names a
-// signature algorithm in place of the digest.
-func encodings(tb testing.TB, c attesttest.Clouds) (aws, azure []byte) {
-	tb.Helper()
-	const sha256, sha256WithRSA = "\x60\x86\x48\x01\x65\x03\x04\x02\x01", "\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b"
-	azure = openssl(tb, c.Azure, attesttest.AzureClaims("a", ca.Challenge{}.Nonce(), time.Now()), "-noattr")
-	return openssl(tb, c.AWS, attesttest.AWSClaims("a", time.Now()), "-stream", "-nocerts"), bytes.ReplaceAll(azure, []byte(sha256), []byte(sha256WithRSA))
+// documents returns the signed identity documents of the instance a.
+func documents(c attesttest.Clouds) (aws, azure []byte) {
+	aws = check.Must(base64.StdEncoding.DecodeString(c.AWS.PKCS7(attesttest.AWSClaims("a", time.Now()))))
+	azure = check.Must(base64.StdEncoding.DecodeString(c.Azure.PKCS7(attesttest.AzureClaims("a", ca.Challenge{}.Nonce(), time.Now()))))
+	return aws, azure
 }
 
 func TestClaimsOfClouds(t *testing.T) {
 	t.Parallel()
-	c, checker := attesttest.NewClouds(), attest.New()
-	aws, azure := encodings(t, c)
+	c := attesttest.NewClouds()
+	aws, azure := documents(c)
+	checkClaims(t, c, aws, azure)
+}
+
+func checkClaims(t *testing.T, c attesttest.Clouds, aws, azure []byte) {
+	t.Helper()
+	checker := attest.New()
 	want := func(claims string) func(attest.Verified, error) {
 		return func(got attest.Verified, err error) {
 			all := catalog.Claims{}
@@ -80,25 +64,29 @@ func TestClaimsOfClouds(t *testing.T) {
 // FuzzDocument: no bytes make a check panic or hang, and none but the signed content passes.
 func FuzzDocument(f *testing.F) {
 	c, checker := attesttest.NewClouds(), attest.New()
-	aws, azure := encodings(f, c)
-	for _, seed := range [][]byte{aws, azure} {
+	aws, azure := documents(c)
+	indefinite := slices.Concat([]byte{0x30, 0x80}, aws[4:], []byte{0, 0}) // AWS uses BER's indefinite lengths
+	for _, seed := range [][]byte{aws, azure, indefinite} {
 		f.Add(seed)
 		f.Add(bytes.Replace(seed, []byte(`Id":"a"`), []byte(`Id":"b"`), 1))
 	}
 	f.Add([]byte(c.GCP.JWT(attesttest.GCPClaims("a", ca.Challenge{}.Audience(), time.Now()))))
 	// Values that reach beyond their parents: without a check, each doubles the work.
 	f.Add([]byte("\x30\x80" + strings.Repeat("\x30\x02\x30\x80", 64) + "\x05\x00\x00\x00"))
-	f.Fuzz(func(t *testing.T, data []byte) {
-		check := func(v attest.Verified, err error) {
-			if err == nil && !strings.HasSuffix(v.ID, "/a") {
-				t.Errorf("%s was never signed", v.ID)
-			}
+	f.Fuzz(func(t *testing.T, data []byte) { checkOnlySignedPasses(t, c, checker, data) })
+}
+
+func checkOnlySignedPasses(t *testing.T, c attesttest.Clouds, checker *attest.Checker, data []byte) {
+	t.Helper()
+	judge := func(v attest.Verified, err error) {
+		if err == nil && !strings.HasSuffix(v.ID, "/a") {
+			t.Errorf("%s was never signed", v.ID)
 		}
-		text := base64.StdEncoding.EncodeToString(data)
-		check(checker.AWS(*c.Rule("aws").AWS, text))
-		check(checker.Azure(*c.Rule("azure").Azure, text, ca.Challenge{}))
-		check(checker.GCP(t.Context(), *c.Rule("gcp").GCP, string(data), ca.Challenge{}))
-	})
+	}
+	text := base64.StdEncoding.EncodeToString(data)
+	judge(checker.AWS(*c.Rule("aws").AWS, text))
+	judge(checker.Azure(*c.Rule("azure").Azure, text, ca.Challenge{}))
+	judge(checker.GCP(t.Context(), *c.Rule("gcp").GCP, string(data), ca.Challenge{}))
 }
 
 // FuzzContent: whatever a cloud signs, only the rule's own account passes.

@@ -9,12 +9,12 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/audit"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // childDir is the environment variable that makes TestDiskFull run out of room.
@@ -57,7 +57,7 @@ func fillDisk(t *testing.T, dir string) {
 	l, stop := start(t, audit.Config{Dir: dir, Key: key})
 	kept := 0
 	refused := false
-	until(t, func() bool {
+	check.Eventually(t, "the log catches up with the disk", func() bool {
 		done, err := l.Reserve()
 		if refused = err != nil; refused {
 			if !errors.Is(err, audit.ErrUnavailable) || !errors.Is(err, unix.EFBIG) {
@@ -73,7 +73,7 @@ func fillDisk(t *testing.T, dir string) {
 		t.Errorf("%+v after %d", l.Stats(), kept)
 	}
 	fileLimit(t, unix.RLIM_INFINITY)
-	until(t, func() bool {
+	check.Eventually(t, "the log catches up with the disk", func() bool {
 		done, err := l.Reserve()
 		if err == nil {
 			done(request(kept))
@@ -86,12 +86,12 @@ func fillDisk(t *testing.T, dir string) {
 	// A log that is opened while the disk is full waits for room, too.
 	fileLimit(t, 8000)
 	l, stop = start(t, audit.Config{Dir: dir, Key: key})
-	until(t, func() bool { return l.Stats().Broken != nil })
+	check.Eventually(t, "the log reports the full disk", func() bool { return l.Stats().Broken != nil })
 	if _, err := l.Reserve(); !errors.Is(err, audit.ErrUnavailable) {
 		t.Error(err)
 	}
 	fileLimit(t, unix.RLIM_INFINITY)
-	until(t, func() bool { return l.Stats().Broken == nil && l.Stats().Seq > 0 })
+	check.Eventually(t, "the log recovers", func() bool { return l.Stats().Broken == nil && l.Stats().Seq > 0 })
 	stop()
 	report, err := audit.Verify(dir, key)
 	if err != nil || report.Last != uint64(kept)+4 || !report.Closed {
@@ -99,18 +99,5 @@ func fillDisk(t *testing.T, dir string) {
 	}
 	if _, err := audit.Verify(dir, ca.Secret{}); err != nil {
 		t.Error(err)
-	}
-}
-
-func until(t *testing.T, f func() bool) {
-	t.Helper()
-	deadline, tick := time.After(20*time.Second), time.NewTicker(5*time.Millisecond)
-	defer tick.Stop()
-	for !f() {
-		select {
-		case <-deadline:
-			t.Fatal("it takes too long")
-		case <-tick.C:
-		}
 	}
 }

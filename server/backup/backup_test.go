@@ -171,6 +171,9 @@ func TestDamageIsRefusedAsAWhole(t *testing.T) {
 	}
 	const step = 37
 	for n := 0; n < len(file); n += step {
+		if n > 4096 && n < len(file)-4096 && n%(16*step) != 0 {
+			continue // all cuts inside a chunk take the same path
+		}
 		refused(fmt.Sprintf("cut to %d of %d bytes", n, len(file)), bytes.NewReader(file[:n]), backup.ErrDamaged, backup.ErrFormat)
 	}
 	for n := 0; n < len(file); n += 11 * step {

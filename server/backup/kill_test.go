@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // childDir is the environment variable that makes TestKillDuringRestore restore
@@ -37,7 +38,7 @@ func open(tb testing.TB, dir string) (store.Engine, func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- e.Run(ctx) }()
-	ready, stop := context.WithTimeout(tb.Context(), 20*time.Second)
+	ready, stop := context.WithTimeout(tb.Context(), check.Timeout)
 	defer stop()
 	for {
 		if _, err = e.Barrier(ready); err == nil || !errors.Is(err, store.ErrNoLeader) {

@@ -137,7 +137,7 @@ func TestAdvertiseIsLost(t *testing.T) {
 	a.write(func(tx *state.Tx) error { return state.Peers.Put(tx, "other", peers.Peer{Name: "other"}) })
 	b.join(token, "")
 	go func() { _ = b.Lead(t.Context()) }()
-	late := time.After(20 * time.Second)
+	late := time.After(check.Timeout)
 	for s := b.state.Snapshot(); peering.Status(s, "other", time.Now()).State != peers.Connected; s = b.state.Snapshot() {
 		select {
 		case <-b.state.Changed(s):
@@ -225,7 +225,7 @@ func TestWhatAPeerSays(t *testing.T) {
 	for s := a.state.Snapshot(); state.Imports.Len(s) > 0; s = a.state.Snapshot() {
 		select {
 		case <-a.state.Changed(s):
-		case <-time.After(20 * time.Second):
+		case <-time.After(check.Timeout):
 			t.Fatal("the catalog of a former peer stays")
 		}
 	}

@@ -15,7 +15,7 @@ func TestOnlyMeshdLinksEnvoysAPI(t *testing.T) {
 	if _, err := arch.Load(os.DirFS("../..")); err != nil { // so that the cached result depends on the source
 		t.Fatal(err)
 	}
-	out, err := exec.CommandContext(t.Context(), "go", "list", "-f", `{{if eq .Name "main"}}{{.ImportPath}} {{.Deps}}{{end}}`, "../../cmd/...").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "go", "list", "-buildvcs=false", "-f", `{{if eq .Name "main"}}{{.ImportPath}} {{.Deps}}{{end}}`, "../../cmd/...").CombinedOutput()
 	if err != nil {
 		t.Fatalf("go list: %v\n%s", err, out)
 	}

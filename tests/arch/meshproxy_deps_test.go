@@ -4,7 +4,6 @@ import (
 	"debug/buildinfo"
 	"flag"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -12,7 +11,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/meshd/meshd/tests/arch"
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 var update = flag.Bool("update", false, "write imports.txt and testdata/mesh-proxy.deps from the code")
@@ -22,12 +22,7 @@ var update = flag.Bool("update", false, "write imports.txt and testdata/mesh-pro
 // decision, not an accident.
 func TestMeshProxyModules(t *testing.T) {
 	t.Parallel()
-	// go test cannot see what the compiler below reads. Loading the source
-	// here makes the cached result of this test depend on it.
-	if _, err := arch.Load(os.DirFS("../..")); err != nil {
-		t.Fatal(err)
-	}
-	modules := linked(t, "./cmd/mesh-proxy")
+	modules := linked(t, programs.MeshProxy)
 
 	for _, no := range []string{
 		"github.com/hashicorp/consul",
@@ -70,14 +65,9 @@ func TestMeshProxyModules(t *testing.T) {
 // other modules in it, sorted.
 func linked(t *testing.T, program string) []string {
 	t.Helper()
-	binary := filepath.Join(t.TempDir(), "program")
-	build := exec.CommandContext(t.Context(), "go", "build", "-trimpath", "-buildvcs=false", "-o", binary, program)
-	build.Dir = filepath.Join("..", "..")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build %s: %v\n%s", program, err, out)
-	}
-	info, err := buildinfo.ReadFile(binary)
+	dir := t.TempDir()
+	check.NoError(t, programs.Install(dir, program))
+	info, err := buildinfo.ReadFile(filepath.Join(dir, filepath.Base(program)))
 	if err != nil {
 		t.Fatal(err)
 	}

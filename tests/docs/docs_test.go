@@ -5,10 +5,7 @@ import (
 	"go/format"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path"
-	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/go-json-experiment/json/jsontext"
@@ -20,7 +17,9 @@ import (
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/resource"
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/docs"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 // decoders holds, for every kind of file that people write, the code that
@@ -72,28 +71,42 @@ func pages(t *testing.T, root fs.FS) []string {
 	return all
 }
 
-// TestSnippets parses or runs every fenced block of every page.
-//
-// One page after the other: transcripts share this machine's ports.
-func TestSnippets(t *testing.T) {
-	root := os.DirFS("../..")
-	programs := build(t, root)
-	t.Run("flags", func(t *testing.T) { checkFlags(t, root, programs) })
+func snippets(t *testing.T, root fs.FS, page string) []docs.Snippet {
+	t.Helper()
+	src, err := fs.ReadFile(root, page)
+	check.NoError(t, err)
+	all, err := docs.Snippets(page, string(src))
+	check.NoError(t, err)
+	return all
+}
+
+// TestFileSnippets parses every fenced block that shows a file.
+func TestFileSnippets(t *testing.T) {
+	t.Parallel()
+	root, decoders := os.DirFS("../.."), decoders()
 	for _, page := range pages(t, root) {
-		t.Run(page, func(t *testing.T) {
-			src, err := fs.ReadFile(root, page)
-			if err != nil {
-				t.Fatal(err)
+		for _, s := range snippets(t, root, page) {
+			switch s.Lang {
+			case "hcl", "yaml", "json":
+				if decode := decoders[s.Schema()]; decode == nil {
+					t.Errorf("%s: nothing decodes %s files", s.Where(), s.Schema())
+				} else if err := decode(s.File(), []byte(s.Text)); err != nil {
+					t.Errorf("%s: as %s: %v", s.Where(), s.Schema(), err)
+				}
+			case "go":
+				if _, err := format.Source([]byte(s.Text)); err != nil {
+					t.Errorf("%s: %v", s.Where(), err)
+				}
+			case "terraform": // tests/terraform applies them
+				if _, problems := hclsyntax.ParseConfig([]byte(s.Text), s.Where(), hcl.InitialPos); problems.HasErrors() {
+					t.Error(problems)
+				}
+			case "console", "sh": // TestSnippets checks them
+			case "text":
+			default:
+				t.Errorf("%s: unknown info string %q: hcl, terraform, yaml, json, console, sh, go or text", s.Where(), s.Lang)
 			}
-			snippets, err := docs.Snippets(page, string(src))
-			if err != nil {
-				t.Fatal(err)
-			}
-			p := checker{programs: programs, decoders: decoders()}
-			for _, s := range snippets {
-				p.check(t, s)
-			}
-		})
+		}
 	}
 }
 
@@ -116,122 +129,10 @@ func TestLinks(t *testing.T) {
 func build(t *testing.T, root fs.FS) docs.Programs {
 	t.Helper()
 	dir := t.TempDir()
-	cmd := exec.CommandContext(t.Context(), "go", "build", "-buildvcs=false", "-o", dir+string(filepath.Separator), "./cmd/...")
-	cmd.Dir = filepath.Join("..", "..")
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("build the programs: %v\n%s", err, out)
-	}
+	check.NoError(t, programs.Install(dir, programs.Meshd, programs.MeshProxy, programs.Meshctl))
 	makefile, err := fs.ReadFile(root, "Makefile")
 	if err != nil {
 		t.Fatal(err)
 	}
 	return docs.Programs{Dir: dir, Targets: docs.MakeTargets(string(makefile))}
-}
-
-// A checker checks the snippets of one page in their order.
-type checker struct {
-	programs docs.Programs
-	decoders map[docs.Schema]func(file string, src []byte) error
-	session  *docs.Session // made by the first named file or transcript
-	dev      bool          // it runs `meshd dev`
-}
-
-func (c *checker) check(t *testing.T, s docs.Snippet) {
-	t.Helper()
-	switch s.Lang {
-	case "hcl", "yaml", "json":
-		c.file(t, s)
-	case "console":
-		c.transcript(t, s)
-	case "sh":
-		c.script(t, s.Where(), s.Text)
-	case "go":
-		if _, err := format.Source([]byte(s.Text)); err != nil {
-			t.Errorf("%s: %v", s.Where(), err)
-		}
-	case "terraform": // tests/terraform applies them
-		if _, problems := hclsyntax.ParseConfig([]byte(s.Text), s.Where(), hcl.InitialPos); problems.HasErrors() {
-			t.Error(problems)
-		}
-	case "text":
-	default:
-		t.Errorf("%s: unknown info string %q: hcl, terraform, yaml, json, console, sh, go or text", s.Where(), s.Lang)
-	}
-}
-
-func (c *checker) file(t *testing.T, s docs.Snippet) {
-	t.Helper()
-	decode := c.decoders[s.Schema()]
-	if decode == nil {
-		t.Errorf("%s: nothing decodes %s files", s.Where(), s.Schema())
-		return
-	}
-	if err := decode(s.File(), []byte(s.Text)); err != nil {
-		t.Errorf("%s: as %s: %v", s.Where(), s.Schema(), err)
-	}
-	if s.Name != "" && s.Directive != docs.On && s.Schema() != docs.API && !strings.ContainsAny(s.Name, "*?") {
-		if err := c.open(t).WriteFile(s.Name, s.Text); err != nil {
-			t.Errorf("%s: %v", s.Where(), err)
-		}
-	}
-}
-
-// script checks commands without running them.
-func (c *checker) script(t *testing.T, where, script string) {
-	t.Helper()
-	syntax := exec.CommandContext(t.Context(), "bash", "-n")
-	syntax.Stdin = strings.NewReader(script)
-	if out, err := syntax.CombinedOutput(); err != nil {
-		t.Errorf("%s: %v\n%s", where, err, out)
-		return
-	}
-	commands, err := docs.Commands(script)
-	if err != nil {
-		t.Errorf("%s: %v", where, err)
-	}
-	for _, command := range commands {
-		if err := c.programs.Check(t.Context(), command); err != nil {
-			t.Errorf("%s: %v", where, err)
-		}
-	}
-}
-
-func (c *checker) transcript(t *testing.T, s docs.Snippet) {
-	t.Helper()
-	steps, err := docs.Transcript(s.Text)
-	if err != nil {
-		t.Errorf("%s: %v", s.Where(), err)
-		return
-	}
-	session := c.open(t)
-	if s.Directive == docs.Dev && !c.dev {
-		stop, err := session.StartDev(t.Context(), c.programs)
-		if err != nil {
-			t.Fatalf("%s: %v", s.Where(), err)
-		}
-		c.dev = true
-		t.Cleanup(func() {
-			if err := stop(); err != nil {
-				t.Error(err)
-			}
-		})
-	}
-	for _, step := range steps {
-		c.script(t, s.Where(), step.Command)
-		if s.Directive == docs.Parse || s.Directive == docs.On {
-			continue
-		}
-		if err := session.Run(t.Context(), step); err != nil {
-			t.Errorf("%s: step on line %d: %v", s.Where(), step.Line, err)
-		}
-	}
-}
-
-func (c *checker) open(t *testing.T) *docs.Session {
-	t.Helper()
-	if c.session == nil {
-		c.session = c.programs.NewSession(t.TempDir())
-	}
-	return c.session
 }

@@ -81,9 +81,11 @@ func fields(of reflect.Type, prefix string) []string {
 	return out
 }
 
-// checkFlags looks for each command of meshctl, and each flag of each program.
-func checkFlags(t *testing.T, root fs.FS, programs docs.Programs) {
-	t.Helper()
+// TestReferenceHasEveryFlag looks for each command of meshctl, and each flag of each program.
+func TestReferenceHasEveryFlag(t *testing.T) {
+	t.Parallel()
+	root := os.DirFS("../..")
+	programs := build(t, root)
 	dir := t.TempDir()
 	run(t, programs, "meshctl", "man", dir)
 	manuals, err := filepath.Glob(filepath.Join(dir, "meshctl-*.1"))

@@ -47,7 +47,7 @@ func Root() (string, error) {
 // trackSources lists the source directories of packages. go test records the files that a test
 // opens, so it then doesn't reuse a cached result after one of these programs has changed.
 func trackSources(root string, packages []string) error {
-	args := []string{"list", "-deps", "-f", "{{if and .Module .Module.Main}}{{.Dir}}{{end}}"}
+	args := []string{"list", "-buildvcs=false", "-deps", "-f", "{{if and .Module .Module.Main}}{{.Dir}}{{end}}"}
 	for _, pkg := range packages {
 		args = append(args, "./"+pkg)
 	}

@@ -11,14 +11,13 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/external"
 	"github.com/meshd/meshd/tests/check"
-	"github.com/meshd/meshd/tests/stores"
 )
 
-// TestConsulCalls states what the engine relies on, and what it works around. It runs on the real
+// consulCalls states what the engine relies on, and what it works around. It runs on the real
 // Consul, or else on the stand-in.
-func TestConsulCalls(t *testing.T) {
-	t.Parallel()
-	client, err := api.NewClient(&api.Config{Address: start(t, stores.Consul).urls[0]})
+func (r running) consulCalls(t *testing.T) {
+	t.Helper()
+	client, err := api.NewClient(&api.Config{Address: r.urls[0]})
 	check.NoError(t, err)
 	txn := func(want bool, ops ...*api.KVTxnOp) *api.KVTxnResponse {
 		t.Helper()
@@ -60,11 +59,11 @@ func TestConsulCalls(t *testing.T) {
 	}
 }
 
-// TestConsulJournalIsBounded: old entries go, and a reader that needed them is told so.
-func TestConsulJournalIsBounded(t *testing.T) {
-	t.Parallel()
+// boundedJournal: old entries go, and a reader that needed them is told so.
+func (r running) boundedJournal(t *testing.T) {
+	t.Helper()
 	const commits = 2600
-	endpoints := start(t, stores.Consul).endpoints(t, newPrefix())
+	endpoints := r.endpoints(t, newPrefix())
 	e := serve(t, endpoints...)
 	first := commit(t, e, store.Op{Key: "k"})
 	for range commits {

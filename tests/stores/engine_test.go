@@ -30,40 +30,34 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())                   //nolint:forbidigo // TestMain is the main of a test
 }
 
-func TestContract(t *testing.T) {
-	t.Parallel()
-	onBoth(t, func(t *testing.T, r running) {
+func (r running) contract(t *testing.T) {
+	t.Helper()
+	prefixes := map[store.Engine]string{}
+	open := func(t *testing.T, prefix string) store.Engine {
 		t.Helper()
-		prefixes := map[store.Engine]string{}
-		open := func(t *testing.T, prefix string) store.Engine {
+		e := serve(t, r.endpoints(t, prefix)...)
+		prefixes[e] = prefix
+		return e
+	}
+	storetest.Run(t, storetest.Factory{
+		Open: func(t *testing.T) store.Engine { t.Helper(); return open(t, newPrefix()) },
+		Peer: func(t *testing.T, e store.Engine) store.Engine { t.Helper(); return open(t, prefixes[e]) },
+		Reopen: func(t *testing.T, e store.Engine) store.Engine {
 			t.Helper()
-			e := serve(t, r.endpoints(t, prefix)...)
-			prefixes[e] = prefix
-			return e
-		}
-		storetest.Run(t, storetest.Factory{
-			Open: func(t *testing.T) store.Engine { t.Helper(); return open(t, newPrefix()) },
-			Peer: func(t *testing.T, e store.Engine) store.Engine { t.Helper(); return open(t, prefixes[e]) },
-			Reopen: func(t *testing.T, e store.Engine) store.Engine {
-				t.Helper()
-				check.NoError(t, e.Close())
-				return open(t, prefixes[e])
-			},
-		})
+			check.NoError(t, e.Close())
+			return open(t, prefixes[e])
+		},
 	})
 }
 
-func TestAccidents(t *testing.T) {
-	t.Parallel()
-	onBoth(t, func(t *testing.T, r running) {
-		t.Helper()
-		t.Run("a watch falls silent, and the history goes", r.lostWatch)
-		t.Run("many writers with large values", r.manyWriters)
-		t.Run("64 checked deletions", r.deletions)
-		t.Run("the leader's lease is revoked", r.revoked)
-		t.Run("two servers have one name", r.namesakes)
-		t.Run("the keys are deleted", r.wiped)
-	})
+func (r running) accidents(t *testing.T) {
+	t.Helper()
+	t.Run("a watch falls silent, and the history goes", r.lostWatch)
+	t.Run("many writers with large values", r.manyWriters)
+	t.Run("64 checked deletions", r.deletions)
+	t.Run("the leader's lease is revoked", r.revoked)
+	t.Run("two servers have one name", r.namesakes)
+	t.Run("the keys are deleted", r.wiped)
 }
 
 // deaf is an endpoint whose watch tells nothing, and doesn't fail, once it was muted.

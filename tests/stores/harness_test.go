@@ -2,15 +2,9 @@ package stores_test
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"net/http/httptest"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"strconv"
-	"syscall"
 	"testing"
 	"time"
 
@@ -19,7 +13,6 @@ import (
 	"github.com/meshd/meshd/server/store/etcdstore"
 	"github.com/meshd/meshd/server/store/external"
 	"github.com/meshd/meshd/tests/check"
-	"github.com/meshd/meshd/tests/machines"
 	"github.com/meshd/meshd/tests/stores"
 )
 
@@ -29,71 +22,31 @@ type running struct {
 	urls []string
 }
 
-func loopback() string {
-	return fmt.Sprintf("127.%d.%d.%d", 64+rand.N(128), rand.N(256), 1+rand.N(254))
+// startStandIn starts the stand-in for Consul.
+func startStandIn(t *testing.T) running {
+	t.Helper()
+	s := httptest.NewServer(newStandIn())
+	t.Cleanup(s.Close)
+	return running{stores.Consul, []string{s.URL}}
 }
 
-// launch starts a program. It is killed by the function that is returned, or with the test.
-func launch(t *testing.T, command ...string) (kill func()) {
-	t.Helper()
-	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
-	check.NoError(t, err)
-	cmd := exec.Command(command[0], command[1:]...)
-	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = log, log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := cmd.Start(); err != nil {
-		t.Fatalf("%v; run make setup", err)
+// suites returns the tests that a kind of store has to pass. Each needs a store of its own.
+func suites(kind string) map[string]func(running, *testing.T) {
+	all := map[string]func(running, *testing.T){
+		"contract": running.contract, "accidents": running.accidents, "keys without a lease": running.keysWithoutALease,
 	}
-	kill = func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
+	if kind == stores.Consul {
+		all["calls"], all["bounded journal"], all["lasting conflict"] = running.consulCalls, running.boundedJournal, running.lastingConflict
 	}
-	t.Cleanup(func() {
-		kill()
-		_ = log.Close()
-		if t.Failed() {
-			t.Log(machines.Tail(log.Name(), 5))
-		}
-	})
-	return kill
+	return all
 }
 
-// start starts a store with one member, or STOREMEMBERS.
-func start(t *testing.T, kind string, flags ...string) running {
-	t.Helper()
-	if kind == stores.Consul && !stores.HasConsul() {
-		s := httptest.NewServer(newStandIn())
-		t.Cleanup(s.Close)
-		return running{kind, []string{s.URL}}
-	}
-	members, _ := strconv.Atoi(os.Getenv("STOREMEMBERS"))
-	r, hosts := running{kind: kind}, make([]string, max(members, 1))
-	for i := range hosts {
-		hosts[i] = loopback()
-		r.urls = append(r.urls, stores.URL(kind, hosts[i]))
-	}
-	for _, host := range hosts {
-		launch(t, append(stores.Command(kind, filepath.Join(t.TempDir(), "data"), host, hosts), flags...)...)
-	}
-	for _, e := range r.endpoints(t, "ready/") {
-		eventually(t, "the store answers", func(ctx context.Context) error {
-			_, _, err := e.Grant(ctx)
-			return err
-		})
-	}
-	return r
-}
-
-// onBoth runs a test on each kind of store.
-func onBoth(t *testing.T, test func(*testing.T, running)) {
-	t.Helper()
-	for _, kind := range []string{stores.Etcd, stores.Consul} {
-		name := kind
-		if kind == stores.Consul && !stores.HasConsul() {
-			name = "consul stand-in"
-		}
+func TestConsulStandIn(t *testing.T) {
+	t.Parallel()
+	for name, suite := range suites(stores.Consul) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			test(t, start(t, kind))
+			suite(startStandIn(t), t)
 		})
 	}
 }
@@ -156,7 +109,7 @@ func commit(t *testing.T, e store.Engine, ops ...store.Op) store.Position {
 
 func eventually(t *testing.T, what string, try func(context.Context) error) {
 	t.Helper()
-	check.Within(t, time.Minute, what, func() string {
+	check.Within(t, check.Timeout, what, func() string {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		if err := try(ctx); err != nil {

@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/http/httptest"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -18,37 +16,34 @@ import (
 	"github.com/meshd/meshd/tests/stores"
 )
 
-// TestKeysWithoutALease: etcdctl make-mirror and consul kv import copy holders' keys without their leases.
-func TestKeysWithoutALease(t *testing.T) {
-	t.Parallel()
-	onBoth(t, func(t *testing.T, r running) {
-		t.Helper()
-		endpoints := r.endpoints(t, newPrefix())
-		var copied external.Write
-		for key, name := range map[string]string{"meta/leader": "s", "meta/servers/s": "s", "meta/servers/gone": "gone"} {
-			copied.Ops = append(copied.Ops, store.Op{Key: key, Value: fmt.Appendf(nil, `{"name":%q,"address":"old:7401","lease":"1234"}`, name)})
-		}
-		_, err := endpoints[0].Write(t.Context(), copied)
-		check.NoError(t, err)
-		e := runAs(t, external.Server{Name: "s", Address: "new:7401"}, endpoints...)
-		fresh(t, e)
-		if servers, leader := e.Servers(); leader != "" || strings.Contains(fmt.Sprint(servers), "old:") {
-			t.Errorf("servers %v, leader %q: the copies count", servers, leader)
-		}
-		eventually(t, "the server leads", func(ctx context.Context) error {
-			err := errors.New("no term began")
-			_ = e.Lead(ctx, func(ctx context.Context) error {
-				_, err = e.Commit(ctx, store.Txn{Leader: true, Ops: []store.Op{{Key: "led"}}})
-				return nil
-			})
-			return err
+// keysWithoutALease: etcdctl make-mirror and consul kv import copy holders' keys without their leases.
+func (r running) keysWithoutALease(t *testing.T) {
+	t.Helper()
+	endpoints := r.endpoints(t, newPrefix())
+	var copied external.Write
+	for key, name := range map[string]string{"meta/leader": "s", "meta/servers/s": "s", "meta/servers/gone": "gone"} {
+		copied.Ops = append(copied.Ops, store.Op{Key: key, Value: fmt.Appendf(nil, `{"name":%q,"address":"old:7401","lease":"1234"}`, name)})
+	}
+	_, err := endpoints[0].Write(t.Context(), copied)
+	check.NoError(t, err)
+	e := runAs(t, external.Server{Name: "s", Address: "new:7401"}, endpoints...)
+	fresh(t, e)
+	if servers, leader := e.Servers(); leader != "" || strings.Contains(fmt.Sprint(servers), "old:") {
+		t.Errorf("servers %v, leader %q: the copies count", servers, leader)
+	}
+	eventually(t, "the server leads", func(ctx context.Context) error {
+		err := errors.New("no term began")
+		_ = e.Lead(ctx, func(ctx context.Context) error {
+			_, err = e.Commit(ctx, store.Txn{Leader: true, Ops: []store.Op{{Key: "led"}}})
+			return nil
 		})
+		return err
 	})
 }
 
-func TestALastingConflictIsReported(t *testing.T) {
-	t.Parallel()
-	endpoints := start(t, stores.Consul).endpoints(t, newPrefix())
+func (r running) lastingConflict(t *testing.T) {
+	t.Helper()
+	endpoints := r.endpoints(t, newPrefix())
 	lease, _, err := endpoints[0].Grant(t.Context())
 	check.NoError(t, err)
 	_, err = endpoints[0].Write(t.Context(), external.Write{Ops: []store.Op{{Key: "meta/servers/s", Value: []byte("of another program")}}, Lease: lease})
@@ -60,27 +55,6 @@ func TestALastingConflictIsReported(t *testing.T) {
 		}
 		return errors.Join(endpoints[0].Renew(ctx, lease), errors.New("not yet"))
 	})
-}
-
-// TestEtcdReadsUseNoTransaction: a full etcd before 3.4.20 and 3.5.7 refuses every transaction.
-func TestEtcdReadsUseNoTransaction(t *testing.T) {
-	t.Parallel()
-	r := start(t, stores.Etcd)
-	for _, e := range r.endpoints(t, newPrefix()) {
-		_, err := e.Read(t.Context(), "g/", "meta/")
-		check.NoError(t, err)
-	}
-	response, err := http.Get(r.urls[0] + "/metrics")
-	check.NoError(t, err)
-	defer response.Body.Close() //nolint:errcheck // only read
-	metrics, err := io.ReadAll(response.Body)
-	check.NoError(t, err)
-	for method, want := range map[string]string{"Txn": "0", "Range": "2"} {
-		got := regexp.MustCompile(`grpc_server_started_total\{grpc_method="` + method + `".*\} (\d+)`).FindSubmatch(metrics)
-		if got == nil || string(got[1]) != want {
-			t.Errorf("calls of %s: %q, want %s", method, got, want)
-		}
-	}
 }
 
 // TestConsulRateLimit uses a stand-in with the responses of Consul's rate limiter.

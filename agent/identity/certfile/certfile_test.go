@@ -206,19 +206,20 @@ func TestRefusals(t *testing.T) {
 		"too many levels":       func(h *host) error { return os.Symlink("db", h.dir+"/db") },
 		"has no user postgress": func(h *host) error { h.files.Owner = "postgress"; return nil },
 	}
-	if os.Geteuid() == 0 { // only root can make another user's link
-		rows["db does not belong to root"] = func(h *host) error {
-			return errors.Join(os.Symlink("other", h.dir+"/db"), os.Lchown(h.dir+"/db", 65534, 65534))
-		}
-	}
 	for want, prepare := range rows {
-		h := newHost(t)
-		check(t, os.Mkdir(h.dir+"/other", 0o700), os.WriteFile(h.dir+"/other/precious", []byte("mine"), 0o600), prepare(h))
-		h.renew()
-		h.start()
-		h.awaitProblem(want)
-		if there, _ := os.ReadDir(h.dir + "/other"); len(there) != 1 || h.read("other/precious") != "mine" || h.read("reloads")+h.read("db/cert.pem") != "" {
-			t.Errorf("%s: something was written or reloaded: %v", want, there)
-		}
+		refuses(t, want, prepare)
+	}
+}
+
+// refuses checks that the keeper reports a problem, and writes nothing, on a host that prepare has changed.
+func refuses(t *testing.T, want string, prepare func(*host) error) {
+	t.Helper()
+	h := newHost(t)
+	check(t, os.Mkdir(h.dir+"/other", 0o700), os.WriteFile(h.dir+"/other/precious", []byte("mine"), 0o600), prepare(h))
+	h.renew()
+	h.start()
+	h.awaitProblem(want)
+	if there, _ := os.ReadDir(h.dir + "/other"); len(there) != 1 || h.read("other/precious") != "mine" || h.read("reloads")+h.read("db/cert.pem") != "" {
+		t.Errorf("%s: something was written or reloaded: %v", want, there)
 	}
 }

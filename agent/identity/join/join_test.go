@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestMain(m *testing.M) {
@@ -111,7 +112,7 @@ func (b *bench) token(roots ca.Hash, servers ...string) {
 }
 
 func (b *bench) join() (*join.Identity, error) {
-	ctx, cancel := context.WithTimeout(b.t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(b.t.Context(), check.Timeout)
 	defer cancel()
 	return join.Join(ctx, b.cfg)
 }
@@ -207,7 +208,7 @@ func TestLostAnswer(t *testing.T) {
 		_, err := join.Join(ctx, b.cfg)
 		done <- err
 	}()
-	until, stop := context.WithTimeout(t.Context(), 20*time.Second)
+	until, stop := context.WithTimeout(t.Context(), check.Timeout)
 	defer stop()
 	if _, ok := b.server.Until(until, func(s agenttest.Seen) bool { return len(s.Joins) >= 2 }); !ok {
 		t.Fatal("an answer to try again later was not tried again")

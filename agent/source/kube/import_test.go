@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/platform/kube/kubetest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // bridge is an Importer of a stand-in, and its host.
@@ -104,7 +105,7 @@ func (b *bridge) has(want ...string) {
 
 func (b *bridge) await(problem func(source.State) string) {
 	b.t.Helper()
-	for limit := time.After(30 * time.Second); ; {
+	for limit := time.After(check.Timeout); ; {
 		changed := b.importer.Changed()
 		text := problem(b.importer.State())
 		if text == "" {

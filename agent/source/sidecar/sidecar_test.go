@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/agent/source/sidecar"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server/attest/attesttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func describe(state source.State) string {
@@ -39,7 +40,7 @@ func follow(t *testing.T, s source.Source) func(string) {
 	t.Cleanup(func() { stop(); <-done })
 	return func(want string) {
 		t.Helper()
-		for limit := time.After(30 * time.Second); ; {
+		for limit := time.After(check.Timeout); ; {
 			changed := s.Changed()
 			if strings.Contains(describe(s.State()), want) {
 				return

@@ -1,6 +1,7 @@
 package flowstore_test
 
 import (
+	"flag"
 	"fmt"
 	"log/slog"
 	"math"
@@ -87,7 +88,9 @@ func heap() float64 {
 	return float64(m.HeapAlloc) / (1 << 20)
 }
 
-// TestADayOf500Edges measures proxy and agent together. Unless MESH_FLOWS_FULL is set, only the
+var fullDay = flag.Bool("full-day", false, "give TestADayOf500Edges traffic in every minute")
+
+// TestADayOf500Edges measures proxy and agent together. Without -full-day, only the
 // last six hours have traffic in every minute, which is more than the disk has room for.
 func TestADayOf500Edges(t *testing.T) {
 	before := heap()
@@ -102,7 +105,7 @@ func TestADayOf500Edges(t *testing.T) {
 			if h.now.Second()%30 != 0 {
 				continue
 			}
-		case os.Getenv("MESH_FLOWS_FULL") != "":
+		case *fullDay:
 			h.pass(time.Minute, 500, 600)
 		case left <= 6*time.Hour:
 			if h.pass(time.Minute, 500, 50); h.now.Minute()%6 != 0 {

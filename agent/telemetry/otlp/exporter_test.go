@@ -26,6 +26,7 @@ import (
 	"github.com/meshd/meshd/agent/telemetry/otlp"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/tracing"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/otlptest"
 )
 
@@ -84,11 +85,12 @@ func run(t *testing.T, cfg otlp.Config) (e *otlp.Exporter, stop func()) {
 
 func await(t *testing.T, e *otlp.Exporter, want string) {
 	t.Helper()
-	for end := time.Now().Add(20 * time.Second); !strings.Contains(fmt.Sprintf("%+v", e.Status()), want); <-time.After(5 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("%+v, want %s", e.Status(), want)
+	check.Within(t, check.Timeout, "a status with "+want, func() string {
+		if got := fmt.Sprintf("%+v", e.Status()); !strings.Contains(got, want) {
+			return got
 		}
-	}
+		return ""
+	})
 }
 
 func eachProtocol(t *testing.T, test func(t *testing.T, protocol string)) {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/cmd/internal/notify"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // manager listens as a service manager does, and returns its environment.
@@ -28,7 +29,7 @@ func manager(t *testing.T, name string) (*net.UnixConn, func(string) string) {
 
 func receive(t *testing.T, conn *net.UnixConn) string {
 	t.Helper()
-	if err := conn.SetReadDeadline(time.Now().Add(10 * time.Second)); err != nil {
+	if err := conn.SetReadDeadline(time.Now().Add(check.Timeout)); err != nil {
 		t.Fatal(err)
 	}
 	message := make([]byte, 4096)

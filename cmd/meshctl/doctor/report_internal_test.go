@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -29,32 +30,34 @@ func TestReportShowsProblemsFirst(t *testing.T) {
 // left won't pass by itself.
 func TestWaitingForWhatMayPass(t *testing.T) {
 	t.Parallel()
-	var out bytes.Buffer
-	a := &cli.App{Err: &out}
-	looks := 0
-	look := func() (report, error) {
-		var r report
-		r.found(diagnosis.Findings{{Code: diagnosis.CodeNodeStale, Severity: client.FactFail, Summary: "node vm-9 out of touch"}})
-		switch looks++; looks {
-		case 1:
-			return r, cli.Fail(cli.ExitUnreachable, "no server answers")
-		case 2:
-			r.add(client.FactFail, "node vm-2 is broken for 1s")
-		case 3:
-			r.add(client.FactFail, "node vm-2 is broken for 2s")
+	synctest.Test(t, func(t *testing.T) {
+		var out bytes.Buffer
+		a := &cli.App{Err: &out}
+		looks := 0
+		look := func() (report, error) {
+			var r report
+			r.found(diagnosis.Findings{{Code: diagnosis.CodeNodeStale, Severity: client.FactFail, Summary: "node vm-9 out of touch"}})
+			switch looks++; looks {
+			case 1:
+				return r, cli.Fail(cli.ExitUnreachable, "no server answers")
+			case 2:
+				r.add(client.FactFail, "node vm-2 is broken for 1s")
+			case 3:
+				r.add(client.FactFail, "node vm-2 is broken for 2s")
+			}
+			return r, nil
 		}
-		return r, nil
-	}
-	r, err := look()
-	r, err = waitUntilHealthy(t.Context(), a, time.Minute, r, err, look)
-	if err != nil || !r.Failed || looks != 4 {
-		t.Errorf("it ends after %d looks with %v, %v", looks, &r, err)
-	}
-	if got, want := out.String(), "waiting: no server answers\nwaiting: node vm-2 is broken for 1s\n"; got != want {
-		t.Errorf("it says\n%s, want\n%s", got, want)
-	}
-	denied := errors.New("no permission")
-	if _, err := waitUntilHealthy(t.Context(), a, time.Minute, report{}, denied, look); !errors.Is(err, denied) {
-		t.Errorf("what no waiting mends is %v, want %v", err, denied)
-	}
+		r, err := look()
+		r, err = waitUntilHealthy(t.Context(), a, time.Minute, r, err, look)
+		if err != nil || !r.Failed || looks != 4 {
+			t.Errorf("it ends after %d looks with %v, %v", looks, &r, err)
+		}
+		if got, want := out.String(), "waiting: no server answers\nwaiting: node vm-2 is broken for 1s\n"; got != want {
+			t.Errorf("it says\n%s, want\n%s", got, want)
+		}
+		denied := errors.New("no permission")
+		if _, err := waitUntilHealthy(t.Context(), a, time.Minute, report{}, denied, look); !errors.Is(err, denied) {
+			t.Errorf("what no waiting mends is %v, want %v", err, denied)
+		}
+	})
 }

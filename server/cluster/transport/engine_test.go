@@ -81,7 +81,7 @@ func boot(t *testing.T, key ca.ClusterKey, name, dir, address string, expect int
 
 func (n *node) write(t *testing.T, key string) store.Position {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	for {
 		at, err := n.engine.Commit(ctx, store.Txn{Ops: []store.Op{{Key: key, Value: []byte(n.id)}}})

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 const trustDomain = "mesh.example.com"
@@ -199,7 +200,7 @@ type setup struct {
 
 func listen(t *testing.T) net.Listener {
 	t.Helper()
-	return listenAt(t, "127.0.0.1:0")
+	return listenAt(t, ports.Address(t)) // some tests close the port and listen on it again
 }
 
 func listenAt(t *testing.T, address string) net.Listener {

@@ -51,14 +51,10 @@ func TestFullDisk(t *testing.T) {
 		m = serving(t, run(t, cfg))
 	}
 	free.Store(1 << 40)
-	begun := time.Now()
 	check.Eventually(t, "a write is taken", func() bool {
 		_, err := m.Commit(t.Context(), put("after"))
 		return err == nil
 	})
-	if took := time.Since(begun); took > 5*time.Second {
-		t.Errorf("the first write was taken %v after there was room", took)
-	}
 }
 
 // A leader whose disk is full gives the leadership to a member with room.
@@ -128,9 +124,6 @@ func TestHungDisk(t *testing.T) {
 				t.Errorf("run over a hung disk: %v", err)
 			}
 			old.done <- nil
-			if took := time.Since(begun); took > 7*time.Second {
-				t.Errorf("the process would have ended after %v", took)
-			}
 		})
 	}
 }

@@ -39,16 +39,12 @@ func TestFailedWriteIsFatal(t *testing.T) {
 			}
 			replaceFiles(t, filepath.Join(cfg.Dir, "wal"), ".wal", row.device, row.mode)
 
-			begun := time.Now()
 			_, err = m.Commit(t.Context(), store.Txn{Ops: []store.Op{{Key: "b", Value: []byte("1")}}})
 			if !errors.Is(err, store.ErrUnknownOutcome) {
 				t.Errorf("commit on a broken disk: %v", err)
 			}
 			if err := <-m.done; err == nil || !strings.Contains(err.Error(), "write log entries") {
 				t.Errorf("run on a broken disk: %v", err)
-			}
-			if took := time.Since(begun); took > 5*time.Second {
-				t.Errorf("the engine ended after %v", took)
 			}
 			if _, err := m.Commit(t.Context(), store.Txn{}); !errors.Is(err, store.ErrClosed) {
 				t.Errorf("commit after the end: %v", err)

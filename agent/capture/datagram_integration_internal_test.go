@@ -1,4 +1,4 @@
-//go:build linux
+//go:build integration && linux
 
 package capture
 
@@ -21,7 +21,7 @@ import (
 func TestAnswersComeFromThePortThatWasAsked(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
-		t.Skip("only root's rules may change a packet")
+		t.Fatal("this test needs root, because only root's rules may change a packet")
 	}
 	check := func(errs ...error) {
 		t.Helper()
@@ -42,7 +42,7 @@ func TestAnswersComeFromThePortThatWasAsked(t *testing.T) {
 		c, err := transparent.ListenPacket(t.Context(), "udp", netip.AddrPortFrom(a, port).String())
 		check(err)
 		t.Cleanup(func() { _ = c.Close() })
-		check(c.SetDeadline(time.Now().Add(10 * time.Second)))
+		check(c.SetDeadline(time.Now().Add(time.Minute)))
 		return c
 	}
 	for _, p := range r.Ranges {

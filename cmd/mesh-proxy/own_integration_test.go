@@ -1,3 +1,5 @@
+//go:build integration
+
 package main_test
 
 import (
@@ -20,7 +22,6 @@ import (
 func ownProxy(t *testing.T) string {
 	t.Helper()
 	const module, version = "github.com/meshd/meshd", "v0.0.1"
-	touchSources(t)
 	root, err := filepath.Abs("../..")
 	check.NoError(t, err)
 	dir := t.TempDir()
@@ -82,20 +83,20 @@ func TestOwnProxy(t *testing.T) {
 	w.plan.Inbounds[0].Protocol, w.plan.Clusters[0].Protocol = catalog.ProtocolHTTP, catalog.ProtocolHTTP
 	w.plan.Policies[0].Admission.Filters = []traffic.Filter{{Name: "max-bytes", Config: map[string]string{"limit": "5"}}}
 	w.program = filepath.Join(w.dir, "mesh-proxy")
-	install := func(from string) {
+	deploy := func(from string) {
 		program, err := os.ReadFile(from)
 		check.NoError(t, err)
 		check.NoError(t, os.WriteFile(w.program+".new", program, 0o700))
 		check.NoError(t, os.Rename(w.program+".new", w.program))
 	}
-	install(binary)
+	deploy(binary)
 	srv, _ := w.agent()
 	w.proxy("--restart-drain-timeout", "1s") // an idle connection of HTTP would keep the old process
 	w.ready(srv)
 	if got := w.post(strings.NewReader("hello")); !strings.HasPrefix(got, "503 filter-missing") {
 		t.Errorf("without the filter: %s", got)
 	}
-	install(own)
+	deploy(own)
 	for range 2 { // the second time, the example is the one that hands over
 		w.settled(srv, w.mustRestart())
 		for body, want := range map[string]string{"hello": "200 5 hello", "hello!": "413 filter-refused send at most 5 bytes"} {

@@ -1,16 +1,18 @@
+//go:build integration
+
 package xds_test
 
 import (
 	"bufio"
+	"cmp"
 	"crypto/tls"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
 	"net/textproto"
-	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -20,6 +22,11 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/tests/check"
+)
+
+var (
+	policyCount = flag.Int("policies", 30, "how many random policies TestEnvoyIsNeverMoreOpen tries")
+	policySeed  = flag.Uint64("seed", 0, "repeat a run of TestEnvoyIsNeverMoreOpen; 0 picks a random seed")
 )
 
 // dice draw policies and requests from so few words that they often meet.
@@ -173,21 +180,15 @@ func (r request) allowed(p *intentions.Policy, q intentions.Request) bool {
 }
 
 // TestEnvoyIsNeverMoreOpen compares a real Envoy with Decide. It must agree about plain requests
-// under policies of which apply doesn't warn. POLICIES and SEED make a longer or another run.
+// under policies of which apply doesn't warn.
 func TestEnvoyIsNeverMoreOpen(t *testing.T) {
 	t.Parallel()
-	policies, seed := 30, rand.Uint64()
-	if text := os.Getenv("POLICIES"); text != "" {
-		policies = check.Must(strconv.Atoi(text))
-	}
-	if text := os.Getenv("SEED"); text != "" {
-		seed = check.Must(strconv.ParseUint(text, 10, 64))
-	}
+	seed := cmp.Or(*policySeed, rand.Uint64())
 	r, d := newRig(t), dice{rand.New(rand.NewPCG(seed, 0))}
 	callers := []spiffe.ID{service("web"), service("batch"), spiffe.Service(domain, "ops", "cron"), spiffe.Service(foreign, "default", "web")}
 	certs := []*tls.Certificate{r.own.cert(callers[0]), r.own.cert(callers[1]), r.own.cert(callers[2]), r.strange.cert(callers[3])}
 	counts := map[[2]bool]int{}
-	for range policies {
+	for range *policyCount {
 		spec := d.policy(time.Now())
 		spec.Service = r.plan.Policies[0].Service
 		r.plan.Policies[0] = spec
@@ -196,7 +197,7 @@ func TestEnvoyIsNeverMoreOpen(t *testing.T) {
 		exact := !slices.ContainsFunc(spec.Intentions, func(i intentions.Intention) bool { return len(envoy.IntentionGaps(i)) > 0 })
 		compare := func(what string, got, want, same bool) {
 			if counts[[2]bool{got, want}]++; got != want && (got || same) {
-				t.Fatalf("SEED=%d: Envoy allows: %v, mesh-proxy: %v\n%s\n%s", seed, got, want, what, check.Must(json.Marshal(spec)))
+				t.Fatalf("-seed %d: Envoy allows: %v, mesh-proxy: %v\n%s\n%s", seed, got, want, what, check.Must(json.Marshal(spec)))
 			}
 		}
 		for n, source := range callers {

@@ -1,8 +1,13 @@
+//go:build integration
+
 package stores_test
 
 import (
+	"io"
+	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"testing"
 
 	"github.com/meshd/meshd/server/store"
@@ -44,4 +49,25 @@ func TestEtcdGoesBack(t *testing.T) {
 		t.Errorf("after %v: %v", at, all)
 	}
 	commit(t, e, store.Op{Key: "next"})
+}
+
+// TestEtcdReadsUseNoTransaction: a full etcd before 3.4.20 and 3.5.7 refuses every transaction.
+func TestEtcdReadsUseNoTransaction(t *testing.T) {
+	t.Parallel()
+	r := start(t, stores.Etcd)
+	for _, e := range r.endpoints(t, newPrefix()) {
+		_, err := e.Read(t.Context(), "g/", "meta/")
+		check.NoError(t, err)
+	}
+	response, err := http.Get(r.urls[0] + "/metrics")
+	check.NoError(t, err)
+	defer response.Body.Close() //nolint:errcheck // only read
+	metrics, err := io.ReadAll(response.Body)
+	check.NoError(t, err)
+	for method, want := range map[string]string{"Txn": "0", "Range": "2"} {
+		got := regexp.MustCompile(`grpc_server_started_total\{grpc_method="` + method + `".*\} (\d+)`).FindSubmatch(metrics)
+		if got == nil || string(got[1]) != want {
+			t.Errorf("calls of %s: %q, want %s", method, got, want)
+		}
+	}
 }

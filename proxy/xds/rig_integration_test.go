@@ -1,19 +1,15 @@
+//go:build integration
+
 package xds_test
 
 import (
 	"bufio"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
-	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -23,7 +19,6 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy"
@@ -35,49 +30,9 @@ import (
 )
 
 const (
-	domain   = "mesh.example.com"
-	foreign  = "other.example.com"
 	patience = 30 * time.Second
 	greeting = "hello"
 )
-
-func service(name string) spiffe.ID { return spiffe.Service(domain, "default", name) }
-
-// authority signs whatever it is asked to.
-type authority struct {
-	root *x509.Certificate
-	key  *ecdsa.PrivateKey
-}
-
-func newAuthority(name string) authority {
-	key := check.Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
-	root := &x509.Certificate{
-		Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-	}
-	return authority{check.Must(x509.ParseCertificate(check.Must(x509.CreateCertificate(rand.Reader, root, root, &key.PublicKey, key)))), key}
-}
-
-func (a authority) sign(until time.Time, ids ...string) *tls.Certificate {
-	key := check.Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
-	cert := &x509.Certificate{
-		NotBefore: a.root.NotBefore, NotAfter: until, KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
-	}
-	for _, id := range ids {
-		cert.URIs = append(cert.URIs, check.Must(url.Parse(id)))
-	}
-	der := check.Must(x509.CreateCertificate(rand.Reader, cert, a.root, &key.PublicKey, a.key))
-	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: check.Must(x509.ParseCertificate(der))}
-}
-
-func (a authority) cert(id spiffe.ID) *tls.Certificate { return a.sign(a.root.NotAfter, id.String()) }
-
-func (a authority) leaf(id spiffe.ID) *ca.Leaf {
-	c := a.cert(id)
-	key, _ := c.PrivateKey.(*ecdsa.PrivateKey)
-	return check.Must(ca.NewLeaf(ca.Chain{c.Leaf}, key))
-}
 
 // rig is a real Envoy before two applications of the service api: port web answers requests, and
 // port raw greets and then echoes. The test plays the agent's planner, and the callers.

@@ -1,3 +1,5 @@
+//go:build integration
+
 package tlsrecord_test
 
 import (
@@ -18,6 +20,7 @@ import (
 
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestOpenSSL has another implementation at the far side, with each suite, and key updates that ask for ours.
@@ -43,7 +46,7 @@ func TestOpenSSL(t *testing.T) {
 			}
 			client.Stderr = client.Stdout // it tells of updates there
 			if err := client.Start(); err != nil {
-				t.Fatalf("start openssl, which make setup installs: %v", err)
+				t.Fatalf("start openssl: %v", err)
 			}
 			defer func() { _ = client.Wait() }() // it was told to end, or is killed with the test's context
 			nc, err := l.Accept()
@@ -59,10 +62,10 @@ func TestOpenSSL(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() { _ = conn.Close() }()
-			if err := conn.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+			if err := conn.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 				t.Fatal(err)
 			}
-			stop := time.AfterFunc(20*time.Second, func() { _ = client.Process.Kill() }) // ends the wait for its output
+			stop := time.AfterFunc(check.Timeout, func() { _ = client.Process.Kill() }) // ends the wait for its output
 			defer stop.Stop()
 			if got := tls.CipherSuiteName(state.CipherSuite); got != suite {
 				t.Fatalf("the suite is %s", got)
