@@ -211,7 +211,7 @@ func (h *host) updateAddress() func(context.Context) {
 		if err != nil || now == settledAt {
 			return
 		}
-		n, err := readNetwork(ctx, h.servers())
+		n, err := readNetwork(ctx, h.identity.Servers())
 		if err != nil {
 			return
 		}

@@ -23,13 +23,13 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/dns"
-	"github.com/meshd/meshd/agent/identity/certfile"
+	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
-	"github.com/meshd/meshd/agent/identity/leaf"
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/registry"
@@ -46,16 +46,8 @@ import (
 	"github.com/meshd/meshd/server/meshpb"
 )
 
-var (
-	// ErrRunning is wrapped when another agent uses the data directory.
-	ErrRunning = errors.New("another agent runs with this data directory")
-	// ErrNode is wrapped when this host has joined under another name.
-	ErrNode = errors.New("this host has joined under another name")
-	// ErrNotConnected is wrapped when a call needs a server and there is none.
-	ErrNotConnected = errors.New("not connected to a server")
-	// errLeft ends Run after the node has left the mesh.
-	errLeft = errors.New("the node has left")
-)
+// ErrRunning is wrapped when another agent uses the data directory.
+var ErrRunning = errors.New("another agent runs with this data directory")
 
 // Agent is one host's agent.
 type Agent struct {
@@ -134,7 +126,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		return nil
 	})
 	err = g.Wait()
-	if errors.Is(context.Cause(ctx), errLeft) {
+	if errors.Is(context.Cause(ctx), identity.ErrLeft) {
 		return nil
 	}
 	return err
@@ -178,7 +170,7 @@ type host struct {
 	egress   *egressRules
 	services *source.Set
 	checks   *check.Group
-	leaves   *leaf.Manager
+	identity *identity.Manager
 	syncer   *registry.Syncer
 	feed     *feed.Server
 	xds      XDS
@@ -192,24 +184,16 @@ type host struct {
 	listed   atomic.Pointer[view.Listing] // the last one that was read
 	previews atomic.Int32                 // how many plans of capture are being made
 
-	certificates *certfile.Keeper
-	bundles      bundleCache
-
-	identity atomic.Pointer[join.Identity] // with the newest roots; nil until joined
-	leaving  sync.Mutex                    // one leave at a time
-	pulled   atomic.Bool                   // the proxies have handed over their counts at least once
-	left     atomic.Bool                   // the node leaves, or has left: it opens no new connection to a server
+	leaving sync.Mutex  // one leave at a time
+	pulled  atomic.Bool // the proxies have handed over their counts at least once
 
 	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all answer
 
 	addressChanged changes.Signal
 	remotesChanged changes.Signal // see remoteTopics
-	rootsChanged   changes.Signal // what roots returns, or the step of a rotation
-	rotation       rotation
 
 	mu          sync.Mutex
 	address     string // of the mesh port, for other hosts
-	joinError   string
 	diskError   string // why the state can't be saved
 	problems    []catalog.Problem
 	dnsProblems []catalog.Problem
@@ -234,21 +218,30 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	}
 	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims()})
 	h.checks = check.New(check.Config{Log: log, Earlier: h.loadVerdicts()})
-	h.view = view.New(view.Config{Log: log, Dir: dir, Dial: h.dial, Servers: h.servers, Hello: func() *meshpb.Hello {
-		return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(), Proxy: cfg.Proxy.program()}
-	}})
+	h.view = view.New(view.Config{
+		Log: log, Dir: dir,
+		Dial:    func(server string) (*grpc.ClientConn, error) { return h.identity.Dial(server) },
+		Servers: func() []string { return h.identity.Servers() },
+		Hello: func() *meshpb.Hello {
+			return &meshpb.Hello{Session: h.session, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel, Address: h.meshAddress(), Proxy: cfg.Proxy.program()}
+		},
+	})
+	h.identity = identity.New(identity.Config{
+		Log: log, Dir: dir, LeafDir: leaves, DataDir: cfg.DataDir, Rejoin: cfg.Join.Rejoin, View: h.view, Files: h.registry,
+		Join: join.Config{
+			Log: log, Dir: dir, TokenFile: cfg.Join.TokenFile, AwaitToken: cfg.AwaitToken, Proof: cfg.Join.proof(),
+			Node: cfg.NodeName, Servers: cfg.Servers, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel,
+		},
+		ServicesChanged: func() <-chan struct{} { return h.services.Changed() },
+		Registering:     func() bool { return !h.syncer.Status().Current },
+	})
 	h.uses = ondemand.Load(dir, log)
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
-	h.leaves = leaf.New(leaf.Config{
-		Log: log, Dir: leaves, Client: h.client, Bundle: h.roots, Outdated: h.outdated,
-		Registering: func() bool { return !h.syncer.Status().Current },
-	})
-	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.client})
-	h.certificates = h.newCertificates()
+	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})
 	h.exporter = h.newExporter()
 	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans, Want: h.want})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}
-	return h, errors.Join(h.loadServices(), h.view.Load(), h.leaves.Load())
+	return h, errors.Join(h.loadServices(), h.view.Load(), h.identity.Leaves().Load())
 }

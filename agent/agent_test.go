@@ -28,6 +28,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -492,7 +493,7 @@ func TestAnotherNodeName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := a.Run(t.Context()); !errors.Is(err, agent.ErrNode) {
+	if err := a.Run(t.Context()); !errors.Is(err, identity.ErrNode) {
 		t.Errorf("Run: %v", err)
 	}
 }

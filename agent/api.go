@@ -15,6 +15,7 @@ import (
 	strict "github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
@@ -140,7 +141,7 @@ func ownerOnly(action string, handle http.HandlerFunc) http.HandlerFunc {
 func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
 	left := Left{Node: h.cfg.NodeName, Instances: len(h.services.Definitions())}
 	switch err := h.leave(r.Context()); {
-	case errors.Is(err, ErrNotConnected):
+	case errors.Is(err, identity.ErrNotConnected):
 		reply(w, http.StatusServiceUnavailable, apiError{
 			Error: err.Error() + "; nothing has changed: try again when a server is there, or stop the agent and run on a server: " + shell.Command("meshctl node leave %s", left.Node),
 		})

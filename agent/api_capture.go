@@ -78,7 +78,7 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 		return nil
 	case h.cfg.Proxy.isEnvoy():
 		return errEnvoy
-	case h.trustDomain() == "":
+	case h.identity.TrustDomain() == "":
 		return errors.New("this host has not joined a mesh → meshctl check --local")
 	case !h.awaitProxy():
 		return errors.New("no mesh-proxy is attached → systemctl status mesh-proxy")

@@ -53,7 +53,7 @@ func (h *host) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 			refuse(w, err)
 			return
 		}
-		explained := client.Recount(client.Telling(answer.Records), h.trustDomain(), time.Now())
+		explained := client.Recount(client.Telling(answer.Records), h.identity.TrustDomain(), time.Now())
 		explained.Records = answer.Records
 		reply(w, http.StatusOK, explained)
 	})

@@ -7,7 +7,6 @@ import (
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 )
 
@@ -20,7 +19,7 @@ type arrivals map[string]time.Time
 
 // canServe reports whether the servers have sent all that a service needs for its ports.
 func (h *host) canServe(d catalog.Definition, seen *view.Snapshot) bool {
-	return h.leaves.Leaf(spiffe.Service(h.trustDomain(), d.Ref().Namespace, d.Name)) != nil && seen.Has(view.Intentions(d.Ref()))
+	return h.identity.HasCertificate(d) && seen.Has(view.Intentions(d.Ref()))
 }
 
 // arriving returns the state after the next plan. An instance arrives once, and after startPatience at the latest: then

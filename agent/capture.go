@@ -51,7 +51,7 @@ func (c Config) captureInputs(a access, services *source.Snapshot) capture.Input
 
 func (h *host) captureInputs() capture.Inputs {
 	in, seen := h.cfg.captureInputs(h.access, h.services.Snapshot()), h.view.Snapshot()
-	in.Servers = append(seen.AnnouncedServers(), h.servers()...)
+	in.Servers = append(seen.AnnouncedServers(), h.identity.Servers()...)
 	if seen.Has(view.Listed()) { // a host that has lost its view keeps the addresses that it has
 		in.Ranges, _ = seen.Directory().Ranges()
 		in.Instances = h.listing(seen).Addresses

@@ -35,9 +35,9 @@ func (c Config) validateConsul(p *catalog.Problems) {
 func (h *host) consulSources() (all []source.Source) {
 	if h.cfg.ConsulAPI != nil {
 		api := consulapi.New(*h.cfg.ConsulAPI, consulapi.Host{
-			Log: h.log, Dir: h.dir, Node: h.cfg.NodeName, Version: h.cfg.Version, View: h.view, Checks: h.checks, Leaves: h.leaves,
+			Log: h.log, Dir: h.dir, Node: h.cfg.NodeName, Version: h.cfg.Version, View: h.view, Checks: h.checks, Leaves: h.identity.Leaves(),
 			Services: func() *source.Set { return h.services }, States: h.checkStates,
-			TrustDomain: h.trustDomain, Roots: h.roots, MeshAddress: h.meshAddress, Plan: h.newestPlan,
+			TrustDomain: h.identity.TrustDomain, Roots: h.identity.Roots, MeshAddress: h.meshAddress, Plan: h.newestPlan,
 		})
 		api.Load()
 		all = append(all, api)

@@ -9,7 +9,7 @@ import (
 
 func (h *host) keepGatewayCertificates(ctx context.Context) error {
 	return gatewaycert.New(gatewaycert.Config{
-		Log: h.log, Dir: h.dir, Folder: h.cfg.GatewaysDir, Proxy: h.feed, ProxyID: h.cfg.Proxy.ID, Gateways: h.plannedGateways, Client: h.client,
+		Log: h.log, Dir: h.dir, Folder: h.cfg.GatewaysDir, Proxy: h.feed, ProxyID: h.cfg.Proxy.ID, Gateways: h.plannedGateways, Client: h.identity.Client,
 	}).Run(ctx)
 }
 

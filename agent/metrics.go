@@ -67,9 +67,9 @@ func (h *host) serveMetrics(ctx context.Context) error {
 	})
 	g.Go(func() error {
 		return h.listenMetrics(ctx, address, remote, ca.ServerConfig(ca.ServerOptions{
-			Leaf:   func(string) (*tls.Certificate, error) { return h.nodeCertificate() },
-			Bundle: h.roots, ALPN: []string{"http/1.1"},
-			Accept: func(id spiffe.ID) error { return ca.ExpectKind(h.trustDomain(), spiffe.KindNode)(id) },
+			Leaf:   func(string) (*tls.Certificate, error) { return h.identity.NodeCertificate() },
+			Bundle: h.identity.Roots, ALPN: []string{"http/1.1"},
+			Accept: func(id spiffe.ID) error { return ca.ExpectKind(h.identity.TrustDomain(), spiffe.KindNode)(id) },
 		}))
 	})
 	return g.Wait()
@@ -248,13 +248,13 @@ func (h *host) relayMetrics(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "write ?node=NAME&target=HOST:PORT", http.StatusBadRequest)
 		return
 	}
-	if h.identity.Load() == nil {
+	if h.identity.TrustDomain() == "" {
 		http.Error(w, "this host has not joined yet", http.StatusServiceUnavailable)
 		return
 	}
 	transport := &http.Transport{DisableKeepAlives: true, TLSClientConfig: ca.ClientConfig(ca.ClientOptions{
-		Leaf: h.nodeCertificate, Bundle: h.roots, ALPN: []string{"http/1.1"},
-		Accept: ca.Expect(spiffe.Node(h.trustDomain(), node)),
+		Leaf: h.identity.NodeCertificate, Bundle: h.identity.Roots, ALPN: []string{"http/1.1"},
+		Accept: ca.Expect(spiffe.Node(h.identity.TrustDomain(), node)),
 	})}
 	header := http.Header{"Accept": r.Header["Accept"], "User-Agent": r.Header["User-Agent"], scrapeTimeoutHeader: r.Header[scrapeTimeoutHeader]}
 	body, format, err := fetch(r.Context(), metricsClient(relayTimeout, transport), "https://"+target+"/metrics", header)
@@ -292,7 +292,7 @@ func (c hostCollector) Collect(out chan<- prometheus.Metric) {
 		return 0
 	}
 	gauge("info", "This host's agent; always 1.", 1, "node", h.cfg.NodeName, "version", cmp.Or(h.cfg.Version, "devel"))
-	gauge("joined", "1 once the host has an identity.", truth(h.identity.Load() != nil))
+	gauge("joined", "1 once the host has an identity.", truth(h.identity.TrustDomain() != ""))
 	h.collectCapture(out)
 	server := h.view.Status()
 	gauge("connected", "1 while connected to a server.", truth(server.Server != ""))
@@ -302,7 +302,7 @@ func (c hostCollector) Collect(out chan<- prometheus.Metric) {
 	synced := h.syncer.Status()
 	gauge("registration_current", "1 if a server has what this host registered last.", truth(synced.Current))
 	gauge("registration_refusals", "Instances of this host that the servers refuse.", float64(len(synced.Refusals)))
-	for _, leaf := range h.leaves.Status() {
+	for _, leaf := range h.identity.Leaves().Status() {
 		if !leaf.NotAfter.IsZero() {
 			gauge("certificate_expiry_timestamp_seconds", "When a certificate of this host ends.", float64(leaf.NotAfter.Unix()), "identity", leaf.ID.String())
 		}

@@ -52,13 +52,11 @@ func (h *host) parts(feed, api net.Listener) []part {
 func (h *host) joinedParts() []part {
 	// Before the first plan: a proxy that runs already would lose the keys that are not
 	// wanted yet.
-	h.updateLeaves()
+	h.identity.Want(h.services.Definitions())
 	return []part{
 		h.view.Run,
-		h.leaves.Run,
-		h.certificates.Run,
+		h.identity.Run,
 		h.keepGatewayCertificates,
-		changes.Follow(h.renewNameless(), h.services.Changed, h.leaves.Changed),
 		h.syncer.Run,
 		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.uses.Changed, h.capture.Changed, h.addressChanged.Next, h.remotesChanged.Next),
 		changes.Follow(h.watchRemotes(), h.view.Changed, h.services.Changed),
@@ -67,11 +65,7 @@ func (h *host) joinedParts() []part {
 		changes.Poll(holderInterval, h.findHolders),
 		changes.Follow(h.announceProxies(), h.feed.Changed),
 		changes.Follow(h.reportApplied, h.feed.Changed),
-		changes.Follow(h.updateRoots, h.view.Changed, h.rotation.retry.Next),
-		h.acknowledge,
 		changes.Follow(h.retryRefused(), h.view.Changed, h.syncer.Changed),
-		changes.Follow(h.showNewLeaf(), h.leaves.Changed),
-		changes.Poll(rejoinInterval, h.rejoin()),
 		changes.Poll(addressInterval, h.updateAddress()),
 		changes.Every(diskInterval, h.testDisk),
 		changes.Poll(reachInterval, h.findUnreachable),

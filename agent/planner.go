@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/source"
@@ -76,7 +77,7 @@ func (h *host) planProxy(ctx context.Context) error {
 	defer timer.Stop()
 	return changes.Follow(func(ctx context.Context) {
 		services := h.services.Snapshot()
-		p.step = h.step()
+		p.step = h.identity.Step()
 		p.makePlan(ctx, services)
 		held := p.holdBack(services)
 		arrived, waits := p.arriving(services)
@@ -84,7 +85,7 @@ func (h *host) planProxy(ctx context.Context) error {
 		failed := p.passSockets(ctx, services)
 		p.passPlan(ctx, held)
 		p.announce(arrived)
-		p.reportStep()
+		h.identity.ReportStep(p.step, identity.Proxy{Plan: p.fed, Leaves: p.leaves, Status: h.feed.Status})
 		// Users and links to programs change without a word.
 		named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
 		if failed && p.sockets.early() {
@@ -96,14 +97,14 @@ func (h *host) planProxy(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-time.After(planGap):
 		}
-	}, h.services.Changed, h.view.Changed, h.uses.Changed, h.capture.Changed, h.leaves.Changed, h.feed.Changed, h.rootsChanged.Next, h.certificates.Changed, retry.Next)(ctx)
+	}, h.services.Changed, h.view.Changed, h.uses.Changed, h.capture.Changed, h.identity.Leaves().Changed, h.feed.Changed, h.identity.RootsChanged, h.identity.FilesChanged, retry.Next)(ctx)
 }
 
 // makePlan makes a new plan if an input changed.
 func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	h := p.h
 	in := plan.Inputs{
-		TrustDomain: h.trustDomain(), Bundle: h.proxyRoots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
+		TrustDomain: h.identity.TrustDomain(), Bundle: h.identity.ProxyRoots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
 		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
 		Tracing: h.cfg.Tracing.Plan(),
 	}
@@ -209,7 +210,7 @@ func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
 
 // passKeys passes the certificates on if they changed.
 func (p *planner) passKeys(ctx context.Context) {
-	leaves := p.h.leaves.Services()
+	leaves := p.h.identity.Leaves().Services()
 	if p.leaves != nil && slices.Equal(leaves, p.leaves) {
 		return
 	}

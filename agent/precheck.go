@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 
+	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/statedir"
 )
@@ -62,14 +63,14 @@ func checkIdentity(cfg Config) error {
 	if err != nil {
 		return err
 	}
-	identity, err := join.Load(dir)
+	stored, err := join.Load(dir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, statedir.ErrCorrupt):
 		return checkProof(cfg.Join)
 	case err != nil:
 		return err
 	default:
-		return sameNode(identity, cfg)
+		return identity.CheckName(stored, cfg.NodeName, cfg.DataDir)
 	}
 }
 
@@ -80,13 +81,4 @@ func checkProof(j Join) error {
 		return nil // the platform may write the proof later, and renews it
 	}
 	return err
-}
-
-// sameNode refuses the identity of a host that has joined under another name.
-func sameNode(identity *join.Identity, cfg Config) error {
-	if identity.Node == cfg.NodeName {
-		return nil
-	}
-	return fmt.Errorf("%w: %s, and is now called %s: if it was renamed, write node_name = %q into agent.hcl; if it is a copy, remove %s to join anew",
-		ErrNode, identity.Node, cfg.NodeName, identity.Node, cfg.DataDir)
 }

@@ -200,7 +200,7 @@ func (h *host) findProblems() []catalog.Problem {
 	h.addUnreachable(&all)
 	h.addRefused(&all)
 	h.addDNS(&all)
-	h.addCertificateFiles(&all)
+	all = append(all, h.identity.Problems()...)
 	h.addDefinitions(&all)
 	h.addSources(&all)
 	h.addTelemetry(&all)
@@ -330,7 +330,7 @@ func (h *host) addRefused(all *problemList) {
 	if synced.Error != "" && h.view.Status().Server != "" {
 		all.add(catalog.ProblemRegistration, catalog.SeverityError, "", "the servers do not register what runs here: %s", synced.Error)
 	}
-	for _, l := range h.leaves.Faulty() {
+	for _, l := range h.identity.Leaves().Faulty() {
 		service := ""
 		if l.ID.Namespace != "" {
 			service = catalog.Name{Namespace: l.ID.Namespace, Name: l.ID.Name}.String()

@@ -112,7 +112,7 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 // stream, beside that of the view.
 func (h *host) answerQueries(ctx context.Context) error {
 	for ctx.Err() == nil {
-		client, changed := h.client()
+		client, changed := h.identity.Client()
 		var retry <-chan time.Time
 		if client != nil {
 			err := h.answerStream(ctx, client)

@@ -20,7 +20,6 @@ import (
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
-	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 )
 
@@ -38,7 +37,7 @@ func (h *host) updateServices(ctx context.Context) {
 	} else {
 		h.syncer.Set(registrations)
 	}
-	h.updateLeaves()
+	h.identity.Want(h.services.Definitions())
 	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics(), h.remoteTopics()), view.CA(), view.Peers()), services))
 }
 
@@ -75,15 +74,6 @@ func (h *host) updateChecks(ctx context.Context, services *source.Snapshot) {
 	h.checks.Watch(ctx, ports, udp...)
 }
 
-// updateLeaves asks for the certificates of the node and of the definitions in force.
-func (h *host) updateLeaves() {
-	ids := []spiffe.ID{h.nodeID()}
-	for _, d := range h.services.Definitions() {
-		ids = append(ids, spiffe.Service(h.trustDomain(), d.Ref().Namespace, d.Name))
-	}
-	h.leaves.Want(ids)
-}
-
 // health returns the status of an instance, which follows from its checks.
 func (h *host) health(service source.Service) catalog.InstanceStatus {
 	s := catalog.InstanceStatus{Drain: service.Drain}
@@ -105,7 +95,7 @@ func (h *host) checkStates(s source.Service) []check.State {
 
 // canCall reports whether the servers have sent all that a service needs for its upstreams.
 func (h *host) canCall(d catalog.Definition, seen *view.Snapshot) bool {
-	return h.leaves.Leaf(spiffe.Service(h.trustDomain(), d.Ref().Namespace, d.Name)) != nil &&
+	return h.identity.HasCertificate(d) &&
 		!slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return !seen.Has(view.UpstreamOf(d.Ref(), u)) })
 }
 
@@ -117,24 +107,12 @@ func (h *host) retryRefused() func(context.Context) {
 	return func(context.Context) {
 		if s := h.syncer.Status(); s.Current && !s.At.Equal(accepted) {
 			accepted = s.At
-			h.leaves.Retry()
+			h.identity.Leaves().Retry()
 		}
 		if now, _ := h.view.Snapshot().Get(view.Node(), "spec"); !bytes.Equal(now, record) {
 			record = now
 			h.syncer.Retry()
-			h.leaves.Retry()
-		}
-	}
-}
-
-// showNewLeaf returns a function that connects to the servers again when the node has a
-// new certificate.
-func (h *host) showNewLeaf() func(context.Context) {
-	shown := h.leaves.Leaf(h.nodeID())
-	return func(context.Context) {
-		if l := h.leaves.Leaf(h.nodeID()); l != nil && l != shown {
-			shown = l
-			h.view.Reconnect()
+			h.identity.Leaves().Retry()
 		}
 	}
 }

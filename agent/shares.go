@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/meshpb"
@@ -60,9 +61,9 @@ func (h *host) exchangeShares(ctx context.Context, grant *ratelimit.Grant) error
 	if err != nil {
 		return err
 	}
-	client, _ := h.client()
+	client, _ := h.identity.Client()
 	if client == nil {
-		return ErrNotConnected
+		return identity.ErrNotConnected
 	}
 	report, err := json.Marshal(usage)
 	if err != nil {

@@ -96,12 +96,12 @@ type DeniedUpstream struct {
 // status returns the state of the host.
 func (h *host) status() Status {
 	s := Status{
-		Node: h.cfg.NodeName, TrustDomain: h.trustDomain(), Version: h.cfg.Version, Session: h.session, Started: h.started, Now: time.Now(),
-		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.leaves.Status(), Proxies: h.feed.Status(), Listeners: h.listeners(),
-		ProxyProgram: h.cfg.Proxy.program(), ProxySocket: h.cfg.Proxy.Socket,
+		Node: h.cfg.NodeName, TrustDomain: h.identity.TrustDomain(), Version: h.cfg.Version, Session: h.session, Started: h.started, Now: time.Now(),
+		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.identity.Leaves().Status(), Proxies: h.feed.Status(), Listeners: h.listeners(),
+		ProxyProgram: h.cfg.Proxy.program(), ProxySocket: h.cfg.Proxy.Socket, JoinError: h.identity.JoinError(),
 	}
 	h.mu.Lock()
-	s.JoinError, s.Address, s.Broken = h.joinError, h.address, slices.Clone(h.problems)
+	s.Address, s.Broken = h.address, slices.Clone(h.problems)
 	s.Plan, s.PlanRefused, s.Problems, s.Denied = h.planned.position, h.planned.refused, slices.Clone(h.planned.problems), deniedIn(h.planned.config)
 	h.mu.Unlock()
 	if age, ok := h.view.Age(); ok {

@@ -38,7 +38,7 @@ func (h *host) serveWorkloads(ctx context.Context) error {
 	if err := os.Chmod(cfg.Socket, 0o666); err != nil { //nolint:gosec // everybody may ask; attestation decides
 		return fmt.Errorf("open the Workload API: %w", err)
 	}
-	server := workloadapi.New(cfg, h.client, h.log)
+	server := workloadapi.New(cfg, h.identity.Client, h.log)
 	if h.xds.Proxyless != nil {
 		server.Beside(func(with grpc.ServiceRegistrar) { h.xds.Proxyless(with, h.feed, server.Caller, h.log) })
 	}
@@ -51,7 +51,7 @@ func (h *host) serveWorkloads(ctx context.Context) error {
 		return changes.Follow(func(context.Context) {
 			server.Set(h.workloads())
 			timer.Reset(resolveInterval)
-		}, h.services.Changed, h.leaves.Changed, h.view.Changed, h.rootsChanged.Next, again.Next)(ctx)
+		}, h.services.Changed, h.identity.Leaves().Changed, h.view.Changed, h.identity.RootsChanged, again.Next)(ctx)
 	})
 	return g.Wait()
 }
@@ -59,10 +59,10 @@ func (h *host) serveWorkloads(ctx context.Context) error {
 // workloads returns which processes get which keys. A service that does not say which processes
 // are its own gives its key to none, and neither does one that is only borrowed.
 func (h *host) workloads() workloadapi.State {
-	if h.roots().IsZero() {
+	if h.identity.Roots().IsZero() {
 		return workloadapi.State{}
 	}
-	services, now := h.services.Snapshot(), workloadapi.State{TrustDomain: h.trustDomain()}
+	services, now := h.services.Snapshot(), workloadapi.State{TrustDomain: h.identity.TrustDomain()}
 	now.Lags = h.cfg.Containers != nil || h.cfg.Nomad != nil
 	for _, s := range services.Services {
 		d := s.Definition
@@ -70,9 +70,9 @@ func (h *host) workloads() workloadapi.State {
 		if d.Workload != (catalog.Workload{}) {
 			w.Processes, _ = h.resolve(d.Workload, services) // the plan reports the problem
 		}
-		w.Leaf = h.leaves.Leaf(w.ID)
+		w.Leaf = h.identity.Leaves().Leaf(w.ID)
 		now.Workloads = append(now.Workloads, w)
 	}
-	now.Bundles, _ = h.trusted() // after the leaves, so that the roots cover them
+	now.Bundles, _ = h.identity.Trusted() // after the leaves, so that the roots cover them
 	return now
 }

@@ -1,4 +1,4 @@
-package agent
+package identity
 
 import (
 	"context"
@@ -14,6 +14,8 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -28,7 +30,7 @@ const (
 	rotationLevel = 3
 )
 
-// rotation is the host's part in changes of the roots.
+// rotation is the host's state in a rotation of the root CA.
 type rotation struct {
 	updating sync.Mutex
 	before   *view.Snapshot // when the identity was adopted, whose roots are at least as new
@@ -53,29 +55,29 @@ func valueOf[T any](p *atomic.Pointer[T]) (value T) {
 	return value
 }
 
-// roots returns the newest roots and revoked keys, none before the host has joined.
-func (h *host) roots() ca.Bundle { return valueOf(&h.rotation.roots).all }
+// Roots returns the newest roots and revoked keys, none before the host has joined.
+func (m *Manager) Roots() ca.Bundle { return valueOf(&m.rotation.roots).all }
 
-// step returns what the servers ask for. The leaves were reviewed for it.
-func (h *host) step() ca.Step { return valueOf(&h.rotation.step) }
+// Step returns what the servers ask for. The leaves were reviewed for it.
+func (m *Manager) Step() ca.Step { return valueOf(&m.rotation.step) }
 
 // outdated reports whether peers refuse a leaf, or will once a rotation is over.
-func (h *host) outdated(l *ca.Leaf) bool {
-	lasting := valueOf(&h.rotation.roots).lasting
+func (m *Manager) outdated(l *ca.Leaf) bool {
+	lasting := valueOf(&m.rotation.roots).lasting
 	// At the leaf's own time, so that a wrong clock outdates nothing.
 	_, _, err := ca.VerifyPeer(lasting, l.Chain().DER(), l.NotAfter(), x509.ExtKeyUsageClientAuth, ca.AcceptAny)
 	return err != nil && !lasting.IsZero()
 }
 
 // updateRoots takes the newest roots, revoked keys and step that the servers sent.
-func (h *host) updateRoots(ctx context.Context) {
-	r := &h.rotation
+func (m *Manager) updateRoots(ctx context.Context) {
+	r := &m.rotation
 	r.updating.Lock()
 	defer r.updating.Unlock()
-	seen, unsaved := h.view.Snapshot(), r.unsaved.Load()
+	seen, unsaved := m.cfg.View.Snapshot(), r.unsaved.Load()
 	if seen != r.before {
 		r.before = nil
-		h.keepRoots(ctx, seen)
+		m.keepRoots(ctx, seen)
 	}
 	var step ca.Step
 	var revoked ca.Keys
@@ -84,27 +86,27 @@ func (h *host) updateRoots(ctx context.Context) {
 	}
 	if data, ok := seen.Get(view.CA(), "revoked"); ok {
 		if err := json.Unmarshal(data, &revoked); err != nil {
-			h.log.ErrorContext(ctx, "the revoked keys can't be read; those from before stay in force", slog.Any("error", err))
-			revoked = h.roots().Revoked()
+			m.cfg.Log.ErrorContext(ctx, "the revoked keys can't be read; those from before stay in force", slog.Any("error", err))
+			revoked = m.Roots().Revoked()
 		}
 	}
-	all := h.identity.Load().Bundle.Revoke(revoked...)
-	if all.Equal(h.roots()) && step == h.step() && unsaved == r.unsaved.Load() {
+	all := m.identity.Load().Bundle.Revoke(revoked...)
+	if all.Equal(m.Roots()) && step == m.Step() && unsaved == r.unsaved.Load() {
 		return
 	}
 	next := hostRoots{all, all}
-	if all.Hash(h.trustDomain()) == step.Roots {
-		next.lasting = all.Without(h.trustDomain(), step.Leaving)
+	if all.Hash(m.TrustDomain()) == step.Roots {
+		next.lasting = all.Without(m.TrustDomain(), step.Leaving)
 	}
 	r.roots.Store(&next)
-	h.leaves.Review()
+	m.leaves.Review()
 	r.step.Store(&step)
-	h.rootsChanged.Announce()
+	m.rootsChanged.Announce()
 }
 
 // keepRoots puts the roots of a view into the identity, and saves them: without them the next process
 // could not tell a server from an impostor. It ignores a set without the roots of the mesh itself.
-func (h *host) keepRoots(ctx context.Context, seen *view.Snapshot) {
+func (m *Manager) keepRoots(ctx context.Context, seen *view.Snapshot) {
 	var newest ca.Bundle
 	for domain, data := range seen.Items(view.Roots()) {
 		var root struct {
@@ -116,28 +118,36 @@ func (h *host) keepRoots(ctx context.Context, seen *view.Snapshot) {
 			b, err = ca.ParseRootsPEM([]byte(root.PEM))
 		}
 		if err != nil || !slices.Equal(b.TrustDomains(), []string{domain}) {
-			h.log.ErrorContext(ctx, "roots that a server told can't be used", slog.String("trust_domain", domain), slog.Any("error", err))
+			m.cfg.Log.ErrorContext(ctx, "roots that a server told can't be used", slog.String("trust_domain", domain), slog.Any("error", err))
 			return
 		}
 		newest = newest.Merge(b)
 	}
-	identity := *h.identity.Load()
-	if newest.Equal(identity.Bundle) && !h.rotation.unsaved.Load() || len(newest.Roots(identity.TrustDomain)) == 0 {
+	identity := *m.identity.Load()
+	if newest.Equal(identity.Bundle) && !m.rotation.unsaved.Load() || len(newest.Roots(identity.TrustDomain)) == 0 {
 		return
 	}
 	identity.Bundle = newest
-	h.identity.Store(&identity)
-	err := identity.Save(h.dir)
-	if failed := h.rotation.unsaved.Swap(err != nil); err != nil && !failed {
-		h.log.ErrorContext(ctx, "the newest roots can't be kept for a restart", slog.Any("error", err))
+	m.identity.Store(&identity)
+	err := identity.Save(m.cfg.Dir)
+	if failed := m.rotation.unsaved.Swap(err != nil); err != nil && !failed {
+		m.cfg.Log.ErrorContext(ctx, "the newest roots can't be kept for a restart", slog.Any("error", err))
 	}
 }
 
-// reportStep finds out how far the host is with its step.
-func (p *planner) reportStep() {
-	r, report := &p.h.rotation, stepReport{step: p.step.ID}
+// Proxy is what the host's proxy has been given, which decides how far a rotation step is.
+type Proxy struct {
+	// Plan is nil if the proxy has no plan that goes with Leaves.
+	Plan   *proxy.Config
+	Leaves []*ca.Leaf
+	Status func() []feed.ProxyStatus
+}
+
+// ReportStep records the host's progress with a rotation step. Run sends it to the servers.
+func (m *Manager) ReportStep(step ca.Step, p Proxy) {
+	r, report := &m.rotation, stepReport{step: step.ID}
 	if report.step != "" {
-		report.unfinished = p.unfinished()
+		report.unfinished = m.unfinished(step, p)
 	}
 	if report != valueOf(&r.report) {
 		r.report.Store(&report)
@@ -146,28 +156,27 @@ func (p *planner) reportStep() {
 }
 
 // unfinished returns the first thing that the step asks for and that is not done, or "".
-func (p *planner) unfinished() string {
-	h := p.h
-	if h.rotation.unsaved.Load() {
-		return "its agent can't write the roots to " + h.dir.Path("")
+func (m *Manager) unfinished(step ca.Step, p Proxy) string {
+	if m.rotation.unsaved.Load() {
+		return "its agent can't write the roots to " + m.cfg.Dir.Path("")
 	}
-	for _, s := range h.leaves.Status() {
-		if s.Outdated && !s.Refused && !p.step.Leaving.IsZero() {
+	for _, s := range m.leaves.Status() {
+		if s.Outdated && !s.Refused && !step.Leaving.IsZero() {
 			if s.Error == "" {
 				return "it is renewing its certificates"
 			}
 			return fmt.Sprintf("it gets no new certificate for %s: %s", s.ID.Name, s.Error)
 		}
 	}
-	if p.fed == nil || p.fed.Bundle.Hash(h.trustDomain()) != p.step.Roots || p.step.Drain && p.fed.Leaving != p.step.Leaving ||
-		!slices.Equal(p.leaves, h.leaves.Services()) {
+	if p.Plan == nil || p.Plan.Bundle.Hash(m.TrustDomain()) != step.Roots || step.Drain && p.Plan.Leaving != step.Leaving ||
+		!slices.Equal(p.Leaves, m.leaves.Services()) {
 		return "its agent has no plan for this step: run meshctl check there"
 	}
-	if !h.certificates.Current() {
+	if !m.certificates.Current() {
 		return "its certificate files are not written and reloaded: run meshctl check there"
 	}
 	proxies, connections := 0, 0
-	for _, s := range h.feed.Status() {
+	for _, s := range p.Status() {
 		switch {
 		case s.FeatureLevel < rotationLevel:
 			return "its mesh-proxy is too old: upgrade it, and run meshctl proxy restart there"
@@ -179,7 +188,7 @@ func (p *planner) unfinished() string {
 		proxies, connections = proxies+1, connections+s.Leaving
 	}
 	switch {
-	case proxies == 0 && len(p.fed.Listeners) > 0:
+	case proxies == 0 && len(p.Plan.Listeners) > 0:
 		return "its mesh-proxy does not run"
 	case connections > 0:
 		return fmt.Sprintf("connections under the leaving root are open: %d", connections)
@@ -190,13 +199,13 @@ func (p *planner) unfinished() string {
 
 // acknowledge tells the servers how far the host is with each step, and again on each new connection, until
 // ctx ends.
-func (h *host) acknowledge(ctx context.Context) error {
-	r := &h.rotation
+func (m *Manager) acknowledge(ctx context.Context) error {
+	r := &m.rotation
 	var sent, seen stepReport
 	var quiet time.Time // until when nothing unfinished is reported
 	for {
-		changed, rootsChanged := r.reported.Next(), h.rootsChanged.Next()
-		client, reconnected := h.client()
+		changed, rootsChanged := r.reported.Next(), m.rootsChanged.Next()
+		client, reconnected := m.Client()
 		report := valueOf(&r.report)
 		// A proxy is behind for a moment with every plan: that takes nothing back.
 		if report.step != seen.step || seen.unfinished == "" {

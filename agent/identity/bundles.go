@@ -1,4 +1,4 @@
-package agent
+package identity
 
 import (
 	"bytes"
@@ -11,7 +11,7 @@ import (
 	"github.com/meshd/meshd/ca/svid"
 )
 
-// bundleCache is the topic of bundles, parsed once.
+// bundleCache holds the parsed trust bundles, so that they are parsed only when they change.
 type bundleCache struct {
 	mu      sync.Mutex
 	raw     map[string][]byte
@@ -20,13 +20,13 @@ type bundleCache struct {
 	roots   ca.Bundle
 }
 
-// trusted returns what workloads and the proxy believe: the mesh and its federations. The agent
-// itself believes only h.roots. The results must not be changed.
-func (h *host) trusted() (svid.Bundles, ca.Bundle) {
-	c := &h.bundles
+// Trusted returns what workloads and the proxy trust: the mesh and its federated trust domains.
+// The agent itself trusts only Roots. Callers must not modify the results.
+func (m *Manager) Trusted() (svid.Bundles, ca.Bundle) {
+	c := &m.bundles
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	raw, own, home := maps.Collect(h.view.Snapshot().Items(view.Bundles())), h.roots(), h.trustDomain()
+	raw, own, home := maps.Collect(m.cfg.View.Snapshot().Items(view.Bundles())), m.Roots(), m.TrustDomain()
 	if maps.EqualFunc(raw, c.raw, bytes.Equal) && own.Equal(c.own) {
 		return c.bundles, c.roots
 	}
@@ -38,7 +38,7 @@ func (h *host) trusted() (svid.Bundles, ca.Bundle) {
 			roots, err = ca.NewBundle(domain, bundle.Roots...)
 		}
 		if err != nil {
-			h.log.Error("a trust domain is not trusted, because its bundle can't be read", slog.String("trust_domain", domain), slog.Any("error", err))
+			m.cfg.Log.Error("a trust domain is not trusted, because its bundle can't be read", slog.String("trust_domain", domain), slog.Any("error", err))
 			continue
 		}
 		c.bundles[domain], c.roots = bundle, c.roots.Merge(roots)
@@ -47,8 +47,8 @@ func (h *host) trusted() (svid.Bundles, ca.Bundle) {
 	return c.bundles, c.roots
 }
 
-// proxyRoots returns the roots of the proxy's plan.
-func (h *host) proxyRoots() ca.Bundle {
-	_, roots := h.trusted()
+// ProxyRoots returns the roots of the proxy's plan.
+func (m *Manager) ProxyRoots() ca.Bundle {
+	_, roots := m.Trusted()
 	return roots
 }

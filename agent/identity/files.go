@@ -1,0 +1,70 @@
+package identity
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/agent/identity/certfile"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+)
+
+// reloadSettle keeps a rotation, whose steps take milliseconds, from overtaking an application.
+const reloadSettle = 2 * time.Second
+
+// certificateFiles reads the folder of definitions and no other source: whoever can name a path
+// and a command here is root on this host.
+func (m *Manager) certificateFiles() map[string]certfile.Files {
+	all, domain := map[string]certfile.Files{}, m.TrustDomain()
+	for _, s := range m.cfg.Files.State().Services {
+		if d := s.Definition; d.Certificate != nil {
+			leaf := m.leaves.Leaf(spiffe.Service(domain, d.Ref().Namespace, d.Name)) // before the roots, which then cover it
+			all[source.Key(d)] = certfile.Files{CertificateFiles: *d.Certificate, Service: d.Ref(), Leaf: leaf, Roots: m.Roots().Roots(domain)}
+		}
+	}
+	return all
+}
+
+// nameless returns the services whose certificate file has no DNS names, sorted.
+func (m *Manager) nameless() (all []catalog.Name) {
+	for _, f := range m.certificateFiles() {
+		if f.Cert != "" && f.Leaf != nil && len(f.Leaf.Chain()[0].DNSNames) == 0 {
+			all = append(all, f.Service)
+		}
+	}
+	slices.SortFunc(all, catalog.Name.Compare)
+	return all
+}
+
+// renewNameless returns a function that replaces leaves of servers that gave no DNS names yet.
+// It asks once: an external authority may never give them.
+func (m *Manager) renewNameless() func(context.Context) {
+	var asked []catalog.Name
+	return func(context.Context) {
+		now := m.nameless()
+		for _, service := range now {
+			if !slices.Contains(asked, service) {
+				m.leaves.Renew(spiffe.Service(m.TrustDomain(), service.Namespace, service.Name))
+			}
+		}
+		asked = now
+	}
+}
+
+// Problems returns what is wrong with the certificate files of services.
+func (m *Manager) Problems() []catalog.Problem {
+	all := slices.Clone(m.certificates.Problems())
+	for _, service := range m.nameless() {
+		all = append(all, catalog.Problem{
+			Code: catalog.ProblemCertificateFiles, Severity: catalog.SeverityWarning, Service: service.String(),
+			Text: fmt.Sprintf("the certificate file of %s has no DNS names: upgrade the servers, and let the CA sign names below service.mesh and virtual.mesh", service.Short()),
+		})
+	}
+	return all
+}
+
+// FilesChanged returns a channel that is closed when the certificate files next change.
+func (m *Manager) FilesChanged() <-chan struct{} { return m.certificates.Changed() }

@@ -1,0 +1,159 @@
+// Package identity manages a host's identity in the mesh. It joins the mesh, keeps the
+// trusted roots current through CA rotations, has the certificates of the node and its
+// services renewed, and dials the servers with mutual TLS.
+package identity
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/identity/certfile"
+	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/identity/leaf"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+)
+
+var (
+	// ErrNode is wrapped when this host has joined under another name.
+	ErrNode = errors.New("this host has joined under another name")
+	// ErrNotConnected is wrapped when a call needs a server and there is none.
+	ErrNotConnected = errors.New("not connected to a server")
+	// ErrLeft is wrapped by Dial once the node is leaving the mesh.
+	ErrLeft = errors.New("the node has left")
+)
+
+// View is the agent's stream from the servers; see view.View.
+type View interface {
+	Snapshot() *view.Snapshot
+	Changed() <-chan struct{}
+	Status() view.Status
+	Connection() (*view.Connection, <-chan struct{})
+	Reconnect()
+}
+
+// Files is the directory of service definitions. Only these may ask for certificate files.
+type Files interface {
+	State() source.State
+	Changed() <-chan struct{}
+}
+
+// Config configures a Manager.
+type Config struct {
+	Log *slog.Logger
+	// Dir stores the identity, and LeafDir the certificates. DataDir is Dir as the operator wrote it.
+	Dir, LeafDir statedir.Dir
+	DataDir      string
+	// Join has the node's name, the configured servers and the credentials to join with.
+	Join join.Config
+	// Rejoin makes a deleted node attest again.
+	Rejoin bool
+	View   View
+	Files  Files
+	// ServicesChanged signals a change of the host's services.
+	ServicesChanged changes.Source
+	// Registering reports whether a registration is still on its way to the servers.
+	Registering func() bool
+}
+
+// Manager holds the identity of a host. It is safe for concurrent use.
+type Manager struct {
+	cfg          Config
+	leaves       *leaf.Manager
+	certificates *certfile.Keeper
+
+	identity  atomic.Pointer[join.Identity] // with the newest roots; nil until joined
+	joinError atomic.Pointer[string]
+	left      atomic.Bool // the node is leaving or has left, so it opens no new connection to a server
+
+	bundles      bundleCache
+	rotation     rotation
+	rootsChanged changes.Signal
+}
+
+// New returns a Manager without an identity. Call Establish, then Run.
+func New(cfg Config) *Manager {
+	m := &Manager{cfg: cfg}
+	m.leaves = leaf.New(leaf.Config{Log: cfg.Log, Dir: cfg.LeafDir, Client: m.Client, Bundle: m.Roots, Outdated: m.outdated, Registering: cfg.Registering})
+	m.certificates = certfile.New(certfile.Config{
+		Log: cfg.Log, Dir: cfg.Dir, Settle: reloadSettle, Wanted: m.certificateFiles,
+		Sources: []changes.Source{cfg.Files.Changed, m.leaves.Changed, m.RootsChanged},
+	})
+	return m
+}
+
+// Leaves returns the certificates of the node and its services. Load them before Establish.
+func (m *Manager) Leaves() *leaf.Manager { return m.leaves }
+
+// RootsChanged returns a channel that is closed when Roots or Step next changes.
+func (m *Manager) RootsChanged() <-chan struct{} { return m.rootsChanged.Next() }
+
+// Establish loads the host's identity, or joins the mesh to get one. It blocks until
+// that has succeeded or failed for good.
+func (m *Manager) Establish(ctx context.Context) error {
+	identity, err := m.loadIdentity()
+	if err != nil {
+		return err
+	}
+	take := m.leaves.Adopt
+	if identity == nil {
+		take = m.leaves.Replace
+		if identity, err = m.join(ctx); err != nil {
+			return err
+		}
+	}
+	return m.adopt(ctx, identity, take)
+}
+
+// Run keeps certificates and roots current until ctx ends. Call it after Establish.
+func (m *Manager) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	for _, run := range []func(context.Context) error{
+		m.leaves.Run,
+		m.certificates.Run,
+		changes.Follow(m.renewNameless(), m.cfg.ServicesChanged, m.leaves.Changed),
+		changes.Follow(m.updateRoots, m.cfg.View.Changed, m.rotation.retry.Next),
+		m.acknowledge,
+		changes.Follow(m.showNewLeaf(), m.leaves.Changed),
+		changes.Poll(rejoinInterval, m.rejoin()),
+	} {
+		g.Go(func() error { return run(ctx) })
+	}
+	return g.Wait()
+}
+
+// Want requests certificates for the node and these services, and for no others.
+func (m *Manager) Want(services []catalog.Definition) {
+	ids := []spiffe.ID{m.nodeID()}
+	for _, d := range services {
+		ids = append(ids, m.serviceID(d))
+	}
+	m.leaves.Want(ids)
+}
+
+// HasCertificate reports whether a service has a certificate.
+func (m *Manager) HasCertificate(d catalog.Definition) bool {
+	return m.leaves.Leaf(m.serviceID(d)) != nil
+}
+
+func (m *Manager) serviceID(d catalog.Definition) spiffe.ID {
+	return spiffe.Service(m.TrustDomain(), d.Ref().Namespace, d.Name)
+}
+
+// CheckName returns an error that wraps ErrNode unless the identity in dataDir belongs to node.
+func CheckName(identity *join.Identity, node, dataDir string) error {
+	if identity.Node == node {
+		return nil
+	}
+	return fmt.Errorf("%w: %s, and is now called %s: if it was renamed, write node_name = %q into agent.hcl; if it is a copy, remove %s to join anew",
+		ErrNode, identity.Node, node, identity.Node, dataDir)
+}

@@ -1,0 +1,244 @@
+package identity
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+const (
+	// rejoinInterval is how often the agent looks whether the servers refuse this node
+	// and there is a new join token.
+	rejoinInterval = time.Second
+	// reproveInterval is the time that a new identity has to connect, and so to end the
+	// refusal of the old one.
+	reproveInterval = time.Minute
+	// tcpTimeout is how long a server's host may take to accept a connection: its kernel
+	// does that, however busy the server is.
+	tcpTimeout = 3 * time.Second
+)
+
+// loadIdentity returns the identity on disk, nil if there is none that is still valid.
+func (m *Manager) loadIdentity() (*join.Identity, error) {
+	identity, err := join.Load(m.cfg.Dir)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, nil
+	case errors.Is(err, statedir.ErrCorrupt):
+		m.cfg.Log.Error("the kept identity is damaged: a new join token is needed, or a join rule with replace", slog.Any("error", err))
+		return nil, nil
+	case err != nil:
+		return nil, err
+	}
+	if err := CheckName(identity, m.cfg.Join.Node, m.cfg.DataDir); err != nil {
+		return nil, err
+	}
+	newest := identity.Leaf
+	if l := m.leaves.Leaf(newest.ID()); l != nil {
+		newest = l
+	}
+	if time.Now().After(newest.NotAfter()) {
+		m.cfg.Log.Error("the node's certificate is over: a new join token is needed, of meshctl token join --replace, or a join rule with replace",
+			slog.String("node", m.cfg.Join.Node), slog.Time("not_after", newest.NotAfter()))
+		return nil, nil
+	}
+	return identity, nil
+}
+
+// join gets a new identity with a join token or by node attestation.
+func (m *Manager) join(ctx context.Context) (*join.Identity, error) {
+	cfg := m.cfg.Join
+	cfg.Failed = m.setJoinError
+	identity, err := join.Join(ctx, cfg)
+	m.setJoinError(err)
+	return identity, err
+}
+
+// JoinError returns why the last attempt to join failed, or "".
+func (m *Manager) JoinError() string { return valueOf(&m.joinError) }
+
+// setJoinError puts into the status why the host has not joined.
+func (m *Manager) setJoinError(err error) {
+	if err == nil {
+		m.joinError.Store(nil)
+		return
+	}
+	m.joinError.Store(new(err.Error()))
+}
+
+// adopt makes an identity the host's, and passes its leaf to take.
+func (m *Manager) adopt(ctx context.Context, identity *join.Identity, take func(*ca.Leaf) error) error {
+	m.rotation.updating.Lock()
+	m.identity.Store(identity)
+	m.rotation.before = m.cfg.View.Snapshot()
+	m.rotation.updating.Unlock()
+	m.updateRoots(ctx)
+	return take(identity.Leaf)
+}
+
+// rejoin returns a function that joins again if the servers no longer know this node,
+// or know another machine by its name or identity, or accept none of its certificates, and
+// an operator has provided a new token. Until then the agent keeps working with what it has:
+// a deleted node uses its leaves until they expire or are revoked.
+//
+// With join.rejoin, a deleted node shows its proof again. A replaced one never does: two
+// hosts would take the name from each other for ever.
+func (m *Manager) rejoin() func(context.Context) {
+	var tried time.Time  // the modification time of the last token that failed
+	var proved time.Time // when the host last showed its proof
+	return func(ctx context.Context) {
+		status := m.cfg.View.Status()
+		switch status.Refused {
+		case meshpb.ReasonNodeUnknown, meshpb.ReasonNodeReplaced, meshpb.ReasonNodeCloned, meshpb.ReasonNodeRevoked:
+		default:
+			if !m.lockedOut(status) {
+				return
+			}
+		}
+		info, err := os.Stat(m.cfg.Join.TokenFile)
+		switch {
+		case err == nil && info.ModTime().Equal(tried):
+			return
+		case err == nil:
+			tried = info.ModTime()
+		case !errors.Is(err, fs.ErrNotExist):
+		case m.cfg.Rejoin && status.Refused == meshpb.ReasonNodeUnknown && time.Since(proved) > reproveInterval:
+			defer func() { proved = time.Now() }()
+			err = nil
+		default:
+			return
+		}
+		if err == nil {
+			var identity *join.Identity
+			if identity, err = m.join(ctx); err == nil {
+				err = m.adopt(ctx, identity, m.leaves.Replace)
+			}
+		}
+		switch {
+		case ctx.Err() != nil:
+		case err != nil:
+			m.cfg.Log.ErrorContext(ctx, "joining anew failed", slog.Any("error", err))
+		default:
+			m.cfg.Log.InfoContext(ctx, "joined anew, because the servers no longer accepted the old identity", slog.String("node", m.cfg.Join.Node))
+			m.cfg.View.Reconnect()
+			m.leaves.Retry()
+		}
+	}
+}
+
+// lockedOut reports whether the handshake with the servers fails for good: the host has missed
+// a rotation of the root, or its certificate has expired. gRPC keeps only the text of the cause.
+func (m *Manager) lockedOut(status view.Status) bool {
+	return m.leaves.Leaf(m.nodeID()) == nil || strings.Contains(status.Error, ca.ErrUntrusted.Error()) || strings.Contains(status.Error, "tls: bad certificate")
+}
+
+// TrustDomain is empty until the host has joined.
+func (m *Manager) TrustDomain() string {
+	if identity := m.identity.Load(); identity != nil {
+		return identity.TrustDomain
+	}
+	return ""
+}
+
+func (m *Manager) nodeID() spiffe.ID { return spiffe.Node(m.TrustDomain(), m.cfg.Join.Node) }
+
+// NodeCertificate returns the certificate by which servers and other hosts know this one.
+func (m *Manager) NodeCertificate() (*tls.Certificate, error) {
+	l := m.leaves.Leaf(m.nodeID())
+	if l == nil {
+		return nil, ca.ErrNoLeaf
+	}
+	return l.TLS(), nil
+}
+
+// Servers returns the configured addresses of the servers, and those that they had when
+// the host joined.
+func (m *Manager) Servers() []string {
+	all := slices.Clone(m.cfg.Join.Servers)
+	if identity := m.identity.Load(); identity != nil {
+		for _, s := range identity.Servers {
+			if !slices.Contains(all, s) {
+				all = append(all, s)
+			}
+		}
+	}
+	return all
+}
+
+// Dial returns a connection to a server, which must prove to be one of this mesh.
+func (m *Manager) Dial(server string) (*grpc.ClientConn, error) {
+	if m.left.Load() {
+		return nil, fmt.Errorf("dial %s: %w", server, ErrLeft)
+	}
+	config := ca.ClientConfig(ca.ClientOptions{
+		Leaf: m.NodeCertificate, Bundle: m.Roots, ServerName: meshpb.ServerName, ALPN: []string{"h2"},
+		Accept: ca.ExpectKind(m.TrustDomain(), spiffe.KindServer),
+	})
+	dialer := net.Dialer{Timeout: tcpTimeout}
+	return grpc.NewClient("passthrough:///"+server, grpc.WithTransportCredentials(credentials.NewTLS(config)),
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			return dialer.DialContext(ctx, "tcp", address)
+		}),
+		grpc.WithStaticStreamWindowSize(meshpb.Window), grpc.WithStaticConnWindowSize(meshpb.Window),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(meshpb.MaxMessage)))
+}
+
+// Client returns a client of the server that the view is connected to, nil while there is
+// none, and a channel that is closed when that changes.
+func (m *Manager) Client() (meshpb.MeshClient, <-chan struct{}) {
+	c, changed := m.cfg.View.Connection()
+	if c == nil {
+		return nil, changed
+	}
+	return c.Client, changed
+}
+
+// Leave tells the server that the node leaves, over a connection of its own: the
+// server ends the stream before it answers, and with it the stream's connection. No new
+// stream is opened meanwhile, because that would give the node a lease again.
+func (m *Manager) Leave(ctx context.Context) error {
+	server, _ := m.cfg.View.Connection()
+	if server == nil {
+		return ErrNotConnected
+	}
+	conn, err := m.Dial(server.Server)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	m.left.Store(true)
+	if _, err = meshpb.NewMeshClient(conn).Leave(ctx, &meshpb.LeaveRequest{}); err != nil {
+		m.left.Store(false)
+	}
+	return err
+}
+
+// showNewLeaf returns a function that connects to the servers again when the node has a
+// new certificate.
+func (m *Manager) showNewLeaf() func(context.Context) {
+	shown := m.leaves.Leaf(m.nodeID())
+	return func(context.Context) {
+		if l := m.leaves.Leaf(m.nodeID()); l != nil && l != shown {
+			shown = l
+			m.cfg.View.Reconnect()
+		}
+	}
+}
