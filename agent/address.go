@@ -227,7 +227,7 @@ func (h *host) updateAddress() func(context.Context) {
 		settledAt = now
 		if h.setAddress(ip) {
 			h.log.InfoContext(ctx, "this host has another address", slog.String("address", h.meshAddress()), slog.String("before", before))
-			h.addressChanged.Announce()
+			h.reregister.Announce()
 			h.view.Reconnect() // the first message of a stream has the address
 		}
 	}

@@ -32,6 +32,7 @@ import (
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
@@ -164,7 +165,6 @@ type host struct {
 	stop    context.CancelCauseFunc
 
 	view     *view.View
-	uses     *ondemand.Set
 	registry *registry.Registry
 	commands commands
 	egress   *egressRules
@@ -172,6 +172,8 @@ type host struct {
 	checks   *check.Group
 	identity *identity.Manager
 	syncer   *registry.Syncer
+	topics   *subscriptions
+	proxy    *proxyhost.Manager
 	feed     *feed.Server
 	xds      XDS
 	metrics  *hostMetrics
@@ -181,16 +183,13 @@ type host struct {
 
 	handover dns.Handover
 	capture  *capture.Keeper
-	listed   atomic.Pointer[view.Listing] // the last one that was read
-	previews atomic.Int32                 // how many plans of capture are being made
 
 	leaving sync.Mutex  // one leave at a time
 	pulled  atomic.Bool // the proxies have handed over their counts at least once
 
 	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all answer
 
-	addressChanged changes.Signal
-	remotesChanged changes.Signal // see remoteTopics
+	reregister changes.Signal
 
 	mu          sync.Mutex
 	address     string // of the mesh port, for other hosts
@@ -198,8 +197,6 @@ type host struct {
 	problems    []catalog.Problem
 	dnsProblems []catalog.Problem
 	unreachable []flow.Endpoint // what the proxies can't connect to
-	planned     planned
-	holders     map[string]string // the cause by listener that can't be opened
 }
 
 // newHost reads the state of the last process.
@@ -235,13 +232,19 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 		ServicesChanged: func() <-chan struct{} { return h.services.Changed() },
 		Registering:     func() bool { return !h.syncer.Status().Current },
 	})
-	h.uses = ondemand.Load(dir, log)
+	h.topics = &subscriptions{view: h.view, uses: ondemand.Load(dir, log), dns: cfg.DNS != nil}
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
+	h.topics.capture = h.capture
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})
 	h.exporter = h.newExporter()
-	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans, Want: h.want})
+	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans, Want: h.topics.want})
 	if h.metrics, err = h.newMetrics(); err != nil {
 		return nil, err
 	}
-	return h, errors.Join(h.loadServices(), h.view.Load(), h.identity.Leaves().Load())
+	if err := errors.Join(h.loadServices(), h.view.Load(), h.identity.Leaves().Load()); err != nil {
+		return nil, err
+	}
+	h.topics.services = h.services
+	h.proxy = proxyhost.New(h.proxyConfig())
+	return h, nil
 }

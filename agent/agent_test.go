@@ -29,6 +29,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/agent/identity"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
@@ -392,13 +393,13 @@ func TestUpstreamPortHeldByAnother(t *testing.T) {
 	b.upstreamAPI()
 	b.start()
 	name := fmt.Sprintf("upstream/default/web/default/api/%d", port)
-	find := func(s agent.Status) agent.ListenerStatus {
+	find := func(s agent.Status) proxyhost.ListenerStatus {
 		for _, l := range s.Listeners {
 			if l.Name == name {
 				return l
 			}
 		}
-		return agent.ListenerStatus{}
+		return proxyhost.ListenerStatus{}
 	}
 	// The holder is this very process, which the agent does not name.
 	want := fmt.Sprintf("127.0.0.1:%d is held by another process", port)
@@ -570,7 +571,7 @@ func TestPlanFollows(t *testing.T) {
 		t.Errorf("after the restart: %d sockets, %d keys, %s", len(u.Sockets), len(u.Keys), diff)
 	}
 	b.status("every listener serves", func(s agent.Status) bool {
-		return len(s.Listeners) == 2 && !slices.ContainsFunc(s.Listeners, func(l agent.ListenerStatus) bool {
+		return len(s.Listeners) == 2 && !slices.ContainsFunc(s.Listeners, func(l proxyhost.ListenerStatus) bool {
 			return l.Waiting != "" && !l.Open && !strings.Contains(l.Waiting, "another process")
 		})
 	})

@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/identity"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/shell"
@@ -155,7 +156,7 @@ func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
 // restartProxy makes a proxy of this host start its program again and hand over to it.
 func (h *host) restartProxy(w http.ResponseWriter, r *http.Request) {
 	if h.cfg.Proxy.isEnvoy() {
-		reply(w, http.StatusConflict, apiError{Error: errEnvoy.Error()})
+		reply(w, http.StatusConflict, apiError{Error: proxyhost.ErrEnvoy.Error()})
 		return
 	}
 	// The server's limits are for requests that are answered at once.

@@ -11,6 +11,7 @@ import (
 	strict "github.com/go-json-experiment/json"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
@@ -77,12 +78,12 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 	case h.capture.Status().Mode == capture.On:
 		return nil
 	case h.cfg.Proxy.isEnvoy():
-		return errEnvoy
+		return proxyhost.ErrEnvoy
 	case h.identity.TrustDomain() == "":
 		return errors.New("this host has not joined a mesh → meshctl check --local")
 	case !h.awaitProxy():
 		return errors.New("no mesh-proxy is attached → systemctl status mesh-proxy")
-	case h.olderProxy():
+	case h.proxy.OlderProxy():
 		return errors.New("an older mesh-proxy still runs: upgrade it, and let it drain → meshctl proxy status --local")
 	default:
 		return h.capture.On(ctx, trial)
@@ -91,7 +92,7 @@ func (h *host) turnCaptureOn(ctx context.Context, trial time.Duration) error {
 
 // awaitProxy reports whether a proxy is at work. It gives one the time to attach to an agent that has just started.
 func (h *host) awaitProxy() bool {
-	for late := time.After(capturePatience); ; {
+	for late := time.After(captureWait); ; {
 		changed := h.feed.Changed()
 		if slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active }) {
 			return true
@@ -107,11 +108,8 @@ func (h *host) awaitProxy() bool {
 // previewInputs has the servers tell the addresses of instances. It doesn't ask for virtual
 // addresses: the servers would begin to give them out, and a plan changes nothing.
 func (h *host) previewInputs() capture.Inputs {
-	h.previews.Add(1)
-	defer h.addressChanged.Announce()
-	defer h.previews.Add(-1)
-	h.addressChanged.Announce() // the topics are chosen anew
-	for late := time.After(capturePatience); ; {
+	defer h.topics.previewListing()()
+	for late := time.After(captureWait); ; {
 		changed := h.view.Changed()
 		if h.view.Snapshot().Has(view.Listed()) || h.view.Status().Server == "" {
 			return h.captureInputs()

@@ -70,13 +70,8 @@ func (c Config) settings() settings {
 // has keys or other secrets.
 func (h *host) debugRoutes(mux *http.ServeMux) {
 	for part, handle := range map[string]http.HandlerFunc{
-		"config": func(w http.ResponseWriter, _ *http.Request) { reply(w, http.StatusOK, h.cfg.settings()) },
-		"plan": func(w http.ResponseWriter, _ *http.Request) {
-			h.mu.Lock()
-			config := h.planned.config
-			h.mu.Unlock()
-			replyRedacted(w, config)
-		},
+		"config":           func(w http.ResponseWriter, _ *http.Request) { reply(w, http.StatusOK, h.cfg.settings()) },
+		"plan":             func(w http.ResponseWriter, _ *http.Request) { replyRedacted(w, h.proxy.State().Config) },
 		"view":             func(w http.ResponseWriter, _ *http.Request) { replyRedacted(w, h.viewContent()) },
 		"goroutines":       func(w http.ResponseWriter, _ *http.Request) { profile(w, "goroutine", 2) },
 		"heap":             func(w http.ResponseWriter, _ *http.Request) { profile(w, "heap", 0) },
@@ -136,7 +131,7 @@ type topicContent struct {
 func (h *host) viewContent() []topicContent {
 	snapshot := h.view.Snapshot()
 	all := []topicContent{}
-	for _, topic := range h.withUses(append(plan.Topics(h.services.Definitions()), h.remoteTopics()...), h.services.Snapshot()) {
+	for _, topic := range h.topics.withUses(append(plan.Topics(h.services.Definitions()), h.topics.remoteTopics()...), h.services.Snapshot()) {
 		one := topicContent{Topic: topic, Items: map[string]json.RawMessage{}}
 		for key, value := range snapshot.Items(topic) {
 			if !json.Valid(value) {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
@@ -130,7 +131,7 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer system.P
 	caller := new(procnet.Callers).Identify(proxy.Process{User: peer.UID, PID: pid})
 	for _, file := range services.Services {
 		if d := file.Definition; file.Lasting && d.Ref() == name {
-			workload, _ := h.resolve(d.Workload, services)
+			workload, _ := h.cfg.resolve(d.Workload, services)
 			if allowed = allowed || workload.Admits(caller); len(upstreams) == 0 {
 				// A UDP port would be open to other processes than the command.
 				upstreams = slices.DeleteFunc(slices.Clone(d.Upstreams), func(u catalog.Upstream) bool { return u.Protocol == catalog.ProtocolUDP })
@@ -187,13 +188,13 @@ func (h *host) awaitCommand(ctx context.Context, s source.Service) error {
 	for {
 		// A port may still be that of the command before, whose end is about to be noticed.
 		err := h.commandState(s)
-		if !errors.Is(err, errCommandLate) && (!errors.Is(err, errCommandTaken) || time.Since(began) > 2*socketRetry) {
+		if !errors.Is(err, errCommandLate) && (!errors.Is(err, errCommandTaken) || time.Since(began) > 2*proxyhost.SocketRetry) {
 			return err
 		}
 		select {
 		case <-ctx.Done():
 			return err
-		case <-time.After(planGap):
+		case <-time.After(proxyhost.PlanGap):
 		}
 	}
 }
@@ -209,24 +210,22 @@ func (h *host) commandState(s source.Service) error {
 			return fmt.Errorf("%w: %s", errCommandUser, r.Reason)
 		}
 	}
-	if !h.canCall(d, h.view.Snapshot()) {
+	if !h.proxy.CanCall(d, h.view.Snapshot()) {
 		return fmt.Errorf("%w: no server has sent the certificate and the upstreams of %s (%s) → meshctl check --local",
 			errCommandLate, d.Ref().Short(), cmp.Or(h.view.Status().Error, "no answer yet"))
 	}
-	h.mu.Lock()
-	planned := h.planned
-	h.mu.Unlock()
+	planned := h.proxy.State()
 	for _, u := range d.Upstreams {
 		name := plan.ListenerName(d.Ref(), u, "")
-		var socket ListenerStatus
-		if i := slices.IndexFunc(planned.listeners, func(l ListenerStatus) bool { return l.Name == name }); i >= 0 {
-			socket = planned.listeners[i]
+		var socket proxyhost.ListenerStatus
+		if i := slices.IndexFunc(planned.Listeners, func(l proxyhost.ListenerStatus) bool { return l.Name == name }); i >= 0 {
+			socket = planned.Listeners[i]
 		}
 		if socket.Waiting != "" {
 			return fmt.Errorf("%w: upstream %s: %s", errCommandTaken, u.Ref().Short(), socket.Waiting)
 		}
 		// It is neither open nor waiting while our proxy still has the port for another command.
-		if !socket.Open || !slices.ContainsFunc(planned.config.Listeners, func(l proxy.Listener) bool {
+		if !socket.Open || !slices.ContainsFunc(planned.Config.Listeners, func(l proxy.Listener) bool {
 			return l.Name == name && slices.ContainsFunc(l.Workloads, func(w proxy.Workload) bool { return w.Ancestor == s.Workload.Ancestor })
 		}) {
 			return fmt.Errorf("%w: upstream %s is not in the proxy's plan → meshctl check --local", errCommandLate, u.Ref().Short())

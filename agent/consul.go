@@ -6,6 +6,7 @@ import (
 
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/consul"
 	"github.com/meshd/meshd/agent/source/kube"
@@ -37,7 +38,7 @@ func (h *host) consulSources() (all []source.Source) {
 		api := consulapi.New(*h.cfg.ConsulAPI, consulapi.Host{
 			Log: h.log, Dir: h.dir, Node: h.cfg.NodeName, Version: h.cfg.Version, View: h.view, Checks: h.checks, Leaves: h.identity.Leaves(),
 			Services: func() *source.Set { return h.services }, States: h.checkStates,
-			TrustDomain: h.identity.TrustDomain, Roots: h.identity.Roots, MeshAddress: h.meshAddress, Plan: h.newestPlan,
+			TrustDomain: h.identity.TrustDomain, Roots: h.identity.Roots, MeshAddress: h.meshAddress, Plan: func() proxy.Config { return h.proxy.State().Config },
 		})
 		api.Load()
 		all = append(all, api)
@@ -48,24 +49,18 @@ func (h *host) consulSources() (all []source.Source) {
 	return all
 }
 
-func (h *host) newestPlan() proxy.Config {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.planned.config
-}
-
-// bridgeProxy implements consulsync.Proxy.
+// bridgeProxy implements consul.Proxy.
 type bridgeProxy struct{ h *host }
 
 func (b bridgeProxy) Changed() <-chan struct{} { return b.h.feed.Changed() }
 
 func (b bridgeProxy) Behind(from catalog.Name, u catalog.Upstream) ([]proxy.Cluster, error) {
-	name, config := plan.ListenerName(from, u, ""), b.h.newestPlan()
+	name, config := plan.ListenerName(from, u, ""), b.h.proxy.State().Config
 	at := slices.IndexFunc(config.Listeners, func(l proxy.Listener) bool { return l.Name == name })
 	switch {
 	case len(b.h.feed.Status()) == 0:
 		return nil, errors.New("mesh-proxy does not run on the bridge")
-	case at < 0 || !slices.ContainsFunc(b.h.listeners(), func(l ListenerStatus) bool { return l.Name == name && (l.Open || l.Held) }):
+	case at < 0 || !slices.ContainsFunc(b.h.proxy.Listeners(), func(l proxyhost.ListenerStatus) bool { return l.Name == name && (l.Open || l.Held) }):
 		return nil, errors.New("the port is not open on the bridge: see meshctl check")
 	}
 	names := []string{config.Listeners[at].Cluster}

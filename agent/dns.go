@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
@@ -55,14 +56,14 @@ func (a *Agent) KeepSockets(kept []*os.File, keep func(syscall.Conn) error) {
 // serveDNS answers on the host and in the networks of its containers, until ctx ends. An address
 // that can't be opened is a problem of the host, and is tried again.
 func (h *host) serveDNS(ctx context.Context) error {
-	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.use, Uncaptured: h.capture.Uncaptured}), all: map[dnsAddress]*dnsListener{}}
+	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.topics.use, Uncaptured: h.capture.Uncaptured}), all: map[dnsAddress]*dnsListener{}}
 	d.handover = h.handover
 	defer d.serving.Wait()
 	if err := h.metrics.registry.Register(d.server.Metrics()); err != nil {
 		return fmt.Errorf("register the metrics of DNS: %w", err)
 	}
 	var retry changes.Signal
-	timer := time.AfterFunc(socketRetry, retry.Announce)
+	timer := time.AfterFunc(proxyhost.SocketRetry, retry.Announce)
 	defer timer.Stop()
 	return changes.Follow(func(ctx context.Context) {
 		problems, again := d.update(ctx, dnsPlaces(h.cfg.DNS.WithDefaults(), h.services.Snapshot()))
@@ -99,11 +100,11 @@ func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPla
 		}
 		switch err := d.open(ctx, l, at.address); {
 		case err == nil, errors.Is(err, netns.ErrGone):
-		case time.Since(l.since) < socketRetry: // a new network gets its loopback in a moment
-			again = planGap
+		case time.Since(l.since) < proxyhost.SocketRetry: // a new network gets its loopback in a moment
+			again = proxyhost.PlanGap
 		default:
 			problems.add(catalog.ProblemDNS, catalog.SeverityError, "", "%s gets no DNS at %s: %v", place.origin, at.address, err)
-			again = cmp.Or(again, socketRetry)
+			again = cmp.Or(again, proxyhost.SocketRetry)
 		}
 	}
 	slices.SortFunc(problems, func(a, b catalog.Problem) int { return cmp.Compare(a.Text, b.Text) })

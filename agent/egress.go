@@ -48,18 +48,3 @@ func (g *egressRules) Run(ctx context.Context) error {
 		g.Publish(state)
 	}, g.view.Changed)(ctx)
 }
-
-func (h *host) callsOutside() bool {
-	return slices.ContainsFunc(h.services.Definitions(), catalog.Definition.CallsOutside)
-}
-
-// egressTopics returns the rules, and the intentions that this host enforces on calls that leave from it.
-func (h *host) egressTopics() []view.Topic {
-	all := []view.Topic{view.Egress()}
-	if h.callsOutside() {
-		for _, service := range plan.DirectEgress(plan.EgressRules(h.view.Snapshot())) {
-			all = append(all, view.Intentions(service))
-		}
-	}
-	return all
-}

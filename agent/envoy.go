@@ -11,16 +11,11 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/feed"
 )
-
-// errEnvoy is the answer to what only mesh-proxy can do.
-var errEnvoy = errors.New("this host runs Envoy, and that needs mesh-proxy")
 
 // XDS has the functions of package proxy/xds. The program passes them in, so that those who only
 // talk to an agent don't link Envoy's API.
@@ -61,18 +56,6 @@ func (h *host) serveProxy(ctx context.Context, l net.Listener) error {
 	default:
 		return h.xds.Envoy(ctx, l, h.feed, h.log)
 	}
-}
-
-// envoyGaps returns what of a plan the host's proxy doesn't do, if that is Envoy.
-func (h *host) envoyGaps(config proxy.Config) (all []plan.Problem) {
-	if !h.cfg.Proxy.isEnvoy() {
-		return nil
-	}
-	_, gaps := envoy.Reduce(config)
-	for _, gap := range gaps {
-		all = append(all, plan.Problem{Where: gap.Where, What: gap.What})
-	}
-	return all
 }
 
 // addSlowEnvoy adds an Envoy that would keep denied connections open for long. Only its command

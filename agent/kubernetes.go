@@ -9,7 +9,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 )
 
-// bridgeHost implements kubesync.Host.
+// bridgeHost implements kube.Host.
 type bridgeHost struct{ h *host }
 
 func (b bridgeHost) Earlier() source.State { return b.h.services.Earlier(kube.Name) }

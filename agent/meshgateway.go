@@ -43,7 +43,7 @@ func (h *host) announceProxies() func(context.Context) {
 	return func(context.Context) {
 		now := h.activeProxies()
 		if now != last && slices.ContainsFunc(h.services.Definitions(), func(d catalog.Definition) bool { return d.MeshGateway != nil }) {
-			h.addressChanged.Announce()
+			h.reregister.Announce()
 		}
 		last = now
 	}

@@ -320,19 +320,19 @@ func (c hostCollector) Collect(out chan<- prometheus.Metric) {
 	}
 	gauge("proxies", "Proxies that are fed.", float64(len(proxies)))
 	codes := map[catalog.ProblemCode]int{}
+	planned := h.proxy.State()
 	h.mu.Lock()
-	refused, problems := h.planned.refused, len(h.planned.problems)
 	for _, p := range h.problems {
 		codes[p.Code]++
 	}
 	h.mu.Unlock()
-	gauge("plan_refused", "1 if the newest plan is unusable, and the one before stays in force.", truth(refused != ""))
-	gauge("plan_problems", "What was left out of the plan.", float64(problems))
+	gauge("plan_refused", "1 if the newest plan is unusable, and the one before stays in force.", truth(planned.Refused != ""))
+	gauge("plan_problems", "What was left out of the plan.", float64(len(planned.Problems)))
 	for code, n := range codes {
 		gauge("problems", "What the servers are told to be broken on this host.", float64(n), "code", string(code))
 	}
 	waiting := 0
-	for _, l := range h.listeners() {
+	for _, l := range h.proxy.Listeners() {
 		if l.Waiting != "" {
 			waiting++
 		}

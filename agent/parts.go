@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/internal/changes"
 )
 
@@ -25,7 +26,7 @@ func (h *host) parts(feed, api net.Listener) []part {
 		h.services.Run,
 		h.reloadOnHangup,
 		h.checks.Run,
-		h.uses.Run,
+		h.topics.uses.Run,
 		h.capture.Run,
 		changes.Follow(h.updateCapture, h.services.Changed, h.view.Changed),
 		changes.Poll(captureInterval, h.updateCapture),
@@ -43,7 +44,9 @@ func (h *host) parts(feed, api net.Listener) []part {
 		all = append(all, h.exporter.Run)
 	}
 	if h.cfg.Proxy.Supervise {
-		all = append(all, h.superviseProxy)
+		p := h.cfg.Proxy
+		process := proxyhost.Process{Binary: p.Binary, Socket: p.Socket, ID: p.ID, StateDir: p.StateDir, Metrics: p.Metrics}
+		all = append(all, func(ctx context.Context) error { return proxyhost.Supervise(ctx, h.log, process) })
 	}
 	return all
 }
@@ -56,15 +59,11 @@ func (h *host) joinedParts() []part {
 	return []part{
 		h.view.Run,
 		h.identity.Run,
-		h.keepGatewayCertificates,
 		h.syncer.Run,
-		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.uses.Changed, h.capture.Changed, h.addressChanged.Next, h.remotesChanged.Next),
-		changes.Follow(h.watchRemotes(), h.view.Changed, h.services.Changed),
-		h.planProxy,
-		h.shareLimits,
-		changes.Poll(holderInterval, h.findHolders),
+		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.reregister.Next, h.topics.changed.Next),
+		changes.Follow(h.topics.watchRemotes(), h.view.Changed, h.services.Changed),
+		h.proxy.Run,
 		changes.Follow(h.announceProxies(), h.feed.Changed),
-		changes.Follow(h.reportApplied, h.feed.Changed),
 		changes.Follow(h.retryRefused(), h.view.Changed, h.syncer.Changed),
 		changes.Poll(addressInterval, h.updateAddress()),
 		changes.Every(diskInterval, h.testDisk),

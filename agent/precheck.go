@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/statedir"
 )
 
@@ -40,7 +41,7 @@ func Check(ctx context.Context, cfg Config) error {
 		problems = append(problems, cfg.Tracing.CheckFiles())
 	}
 	if cfg.Proxy.Supervise {
-		binary, err := proxyBinary(cfg.Proxy.Binary)
+		binary, err := proxyhost.FindBinary(cfg.Proxy.Binary)
 		if err == nil {
 			_, err = os.Stat(binary)
 		}

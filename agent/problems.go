@@ -160,8 +160,9 @@ func (l *problemList) add(code catalog.ProblemCode, severity catalog.Severity, s
 // findProblems returns what does not work on this host now.
 func (h *host) findProblems() []catalog.Problem {
 	var all problemList
+	planned := h.proxy.State()
 	h.mu.Lock()
-	diskError, planned := h.diskError, h.planned
+	diskError := h.diskError
 	h.mu.Unlock()
 	if diskError != "" {
 		all.add(catalog.ProblemDisk, catalog.SeverityError, "", "%s", diskError)
@@ -170,18 +171,18 @@ func (h *host) findProblems() []catalog.Problem {
 	if !serves && len(h.services.Definitions()) > 0 {
 		all.add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "%s", NoProxy(h.cfg.Proxy.Program))
 	}
-	if planned.refused != "" {
-		all.add(catalog.ProblemPlan, catalog.SeverityError, "", "the newest plan of the proxy can't be used, the one before stays in force: %s", planned.refused)
+	if planned.Refused != "" {
+		all.add(catalog.ProblemPlan, catalog.SeverityError, "", "the newest plan of the proxy can't be used, the one before stays in force: %s", planned.Refused)
 	}
 	if _, connected := h.view.Age(); connected { // before the first connection everything is missing
-		for _, p := range planned.problems {
+		for _, p := range planned.Problems {
 			if !p.Waiting {
 				all.add(catalog.ProblemPlan, catalog.SeverityWarning, sourceOf(p.Where), "left out of the plan: %s: %s", p.Where, p.What)
 			}
 		}
 	}
-	h.addFullView(&all, planned.problems)
-	for _, l := range h.listeners() {
+	h.addFullView(&all, planned.Problems)
+	for _, l := range h.proxy.Listeners() {
 		switch {
 		case l.Waiting == "" || l.Held:
 		case strings.HasPrefix(l.Name, "relay/"):
@@ -362,5 +363,13 @@ func (h *host) addDefinitions(all *problemList) {
 		for _, p := range f.Problems {
 			all.add(catalog.ProblemDefinition, catalog.SeverityError, service, "%s", p)
 		}
+	}
+}
+
+// addFullView tells that the parts of the plan which wait for a server do so in vain.
+func (h *host) addFullView(all *problemList, planned []plan.Problem) {
+	if h.view.Snapshot().Len() >= maxTopics && slices.ContainsFunc(planned, func(p plan.Problem) bool { return p.Waiting }) {
+		all.add(catalog.ProblemPlan, catalog.SeverityError, "",
+			"new services and upstreams don't work: a host has room for %d, where a service with ports counts twice; remove some, or move them to another host", maxTopics)
 	}
 }

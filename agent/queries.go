@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/meshpb"
@@ -59,7 +60,7 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 		return err
 	}
 	if h.cfg.Proxy.isEnvoy() { // no answer would look like no traffic
-		return errEnvoy
+		return proxyhost.ErrEnvoy
 	}
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -31,14 +31,16 @@ const verdictsFile = "checks.json"
 func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services)
-	registrations, err := registry.Registrations(h.withProxies(services.Services), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), h.announcedHealth)
+	registrations, err := registry.Registrations(h.withProxies(services.Services), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
+		return h.proxy.AnnouncedHealth(s.Definition, h.health(s))
+	})
 	if err != nil {
 		h.log.ErrorContext(ctx, "the services can't be registered", slog.Any("error", err))
 	} else {
 		h.syncer.Set(registrations)
 	}
 	h.identity.Want(h.services.Definitions())
-	h.view.Subscribe(h.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.egressTopics(), h.remoteTopics()), view.CA(), view.Peers()), services))
+	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics()), view.CA(), view.Peers()), services))
 }
 
 // updateChecks runs the checks of the definitions in force and watches their ports.
@@ -91,12 +93,6 @@ func (h *host) checkStates(s source.Service) []check.State {
 		all = append(all, check.State{Name: c.Name, Kind: "platform", Health: c.Health, Since: c.Since, Reason: c.Output, Output: c.Output})
 	}
 	return all
-}
-
-// canCall reports whether the servers have sent all that a service needs for its upstreams.
-func (h *host) canCall(d catalog.Definition, seen *view.Snapshot) bool {
-	return h.identity.HasCertificate(d) &&
-		!slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return !seen.Has(view.UpstreamOf(d.Ref(), u)) })
 }
 
 // retryRefused returns a function that repeats refused requests once their cause may be

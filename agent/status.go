@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/procnet"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
@@ -43,14 +44,14 @@ type Status struct {
 	PolicyAge *float64 `json:"policy_age_seconds"`
 	// Plan is the position of the newest plan. PlanRefused says why it is not in
 	// force, Problems what it lacks.
-	Plan         catalog.Position    `json:"plan"`
-	PlanRefused  string              `json:"plan_refused,omitempty"`
-	Problems     []plan.Problem      `json:"problems,omitempty"`
-	Instances    []Instance          `json:"instances"`
-	Registration registry.SyncStatus `json:"registration"`
-	Leaves       []leaf.Status       `json:"leaves"`
-	Proxies      []feed.ProxyStatus  `json:"proxies"`
-	Listeners    []ListenerStatus    `json:"listeners"`
+	Plan         catalog.Position           `json:"plan"`
+	PlanRefused  string                     `json:"plan_refused,omitempty"`
+	Problems     []plan.Problem             `json:"problems,omitempty"`
+	Instances    []Instance                 `json:"instances"`
+	Registration registry.SyncStatus        `json:"registration"`
+	Leaves       []leaf.Status              `json:"leaves"`
+	Proxies      []feed.ProxyStatus         `json:"proxies"`
+	Listeners    []proxyhost.ListenerStatus `json:"listeners"`
 	// Denied are the upstreams that no intention lets a service of this host call.
 	Denied []DeniedUpstream `json:"denied,omitempty"`
 	Files  []registry.File  `json:"files"`
@@ -97,13 +98,14 @@ type DeniedUpstream struct {
 func (h *host) status() Status {
 	s := Status{
 		Node: h.cfg.NodeName, TrustDomain: h.identity.TrustDomain(), Version: h.cfg.Version, Session: h.session, Started: h.started, Now: time.Now(),
-		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.identity.Leaves().Status(), Proxies: h.feed.Status(), Listeners: h.listeners(),
+		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.identity.Leaves().Status(), Proxies: h.feed.Status(), Listeners: h.proxy.Listeners(),
 		ProxyProgram: h.cfg.Proxy.program(), ProxySocket: h.cfg.Proxy.Socket, JoinError: h.identity.JoinError(),
 	}
 	h.mu.Lock()
 	s.Address, s.Broken = h.address, slices.Clone(h.problems)
-	s.Plan, s.PlanRefused, s.Problems, s.Denied = h.planned.position, h.planned.refused, slices.Clone(h.planned.problems), deniedIn(h.planned.config)
 	h.mu.Unlock()
+	planned := h.proxy.State()
+	s.Plan, s.PlanRefused, s.Problems, s.Denied = planned.Position, planned.Refused, slices.Clone(planned.Problems), deniedIn(planned.Config)
 	if age, ok := h.view.Age(); ok {
 		seconds := age.Seconds()
 		s.PolicyAge = &seconds
@@ -113,7 +115,7 @@ func (h *host) status() Status {
 	}
 	s.Files, s.FolderError = h.registry.Files()
 	services := h.services.Snapshot()
-	s.Uses = h.inUse(services)
+	s.Uses = h.topics.inUse(services)
 	s.Sources, s.Instances = services.Sources, make([]Instance, 0, len(services.Services))
 	for _, service := range services.Services {
 		d := service.Definition.WithDefaults()

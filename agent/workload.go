@@ -13,12 +13,12 @@ import (
 )
 
 // places returns where the instances run, and which processes are theirs now.
-func (h *host) places(services *source.Snapshot) map[string]plan.Place {
+func (c Config) places(services *source.Snapshot) map[string]plan.Place {
 	all := make(map[string]plan.Place, len(services.Services))
 	for _, s := range services.Services {
 		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload, Egress: s.Egress}
 		if named := s.Definition.Workload; named != (catalog.Workload{}) {
-			workload, problem := h.resolve(named, services)
+			workload, problem := c.resolve(named, services)
 			place.Workload, place.Problem = &workload, problem
 		}
 		all[source.Key(s.Definition)] = place
@@ -28,7 +28,7 @@ func (h *host) places(services *source.Snapshot) map[string]plan.Place {
 
 // resolve turns the names of a workload into what the kernel knows of processes. If a name
 // means nothing now, the result admits no process.
-func (h *host) resolve(named catalog.Workload, services *source.Snapshot) (w proxy.Workload, problem string) {
+func (c Config) resolve(named catalog.Workload, services *source.Snapshot) (w proxy.Workload, problem string) {
 	nobody := func(format string, args ...any) (proxy.Workload, string) {
 		return proxy.Workload{}, "its workload is " + fmt.Sprintf(format, args...) + ": no process can use it"
 	}
@@ -51,9 +51,9 @@ func (h *host) resolve(named catalog.Workload, services *source.Snapshot) (w pro
 	}
 	container := named.Container+named.ContainerLabel != ""
 	switch {
-	case container && h.cfg.Containers == nil:
+	case container && c.Containers == nil:
 		return nobody("a container, and agent.hcl has no block containers")
-	case named.NomadTask != "" && h.cfg.Nomad == nil:
+	case named.NomadTask != "" && c.Nomad == nil:
 		return nobody("a task of Nomad, and agent.hcl has no block nomad")
 	case container || named.NomadTask != "":
 		if w.Cgroups = services.Cgroups(named); len(w.Cgroups) == 0 {

@@ -68,7 +68,7 @@ func (h *host) workloads() workloadapi.State {
 		d := s.Definition
 		w := workloadapi.Workload{ID: spiffe.Service(now.TrustDomain, d.Ref().Namespace, d.Name), Processes: proxy.Workload{Cgroups: s.Cgroups}}
 		if d.Workload != (catalog.Workload{}) {
-			w.Processes, _ = h.resolve(d.Workload, services) // the plan reports the problem
+			w.Processes, _ = h.cfg.resolve(d.Workload, services) // the plan reports the problem
 		}
 		w.Leaf = h.identity.Leaves().Leaf(w.ID)
 		now.Workloads = append(now.Workloads, w)

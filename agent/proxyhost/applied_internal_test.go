@@ -1,4 +1,4 @@
-package agent
+package proxyhost
 
 import (
 	"encoding/json"

@@ -1,4 +1,4 @@
-package agent
+package proxyhost
 
 import (
 	"cmp"
@@ -18,35 +18,26 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
 const (
-	// planGap is the least time between two plans, so that changes in quick succession
+	// PlanGap is the least time between two plans, so that changes in quick succession
 	// make one plan.
-	planGap = 20 * time.Millisecond
-	// socketRetry is the wait before a socket that could not be opened is tried again.
-	socketRetry = time.Second
-	// startPatience is how long the first connections of a new workload wait for its
+	PlanGap = 20 * time.Millisecond
+	// SocketRetry is the wait before a socket that could not be opened is tried again.
+	SocketRetry = time.Second
+	// startTimeout is how long the first connections of a new workload wait for its
 	// certificate and its endpoints. After that, they get the reason as an answer.
-	startPatience = 5 * time.Second
+	startTimeout = 5 * time.Second
 )
-
-// planned is the result of the last plan, for status.
-type planned struct {
-	config    proxy.Config // the newest valid plan; never modified
-	position  catalog.Position
-	problems  []plan.Problem
-	refused   string // why the newest plan is not in force
-	listeners []ListenerStatus
-	arrivals  arrivals // nil before the first plan; never modified
-}
 
 // planner makes the plan of the host's proxy, and passes it on with the certificates and
 // the sockets. It belongs to the goroutine of planProxy.
 type planner struct {
-	h       *host
+	m       *Manager
 	sockets sockets
 	step    ca.Step
 	revoked revokedKeys
@@ -69,15 +60,15 @@ type planner struct {
 
 // planProxy keeps the plan, the certificates and the sockets of the host's proxy up to
 // date, until ctx ends.
-func (h *host) planProxy(ctx context.Context) error {
-	p := &planner{h: h, sockets: newSockets(h.log)}
+func (m *Manager) planProxy(ctx context.Context) error {
+	p := &planner{m: m, sockets: newSockets(m.cfg.Log)}
 	defer p.sockets.close()
-	var retry changes.Signal
-	timer := time.AfterFunc(socketRetry, retry.Announce)
+	var again changes.Signal
+	timer := time.AfterFunc(SocketRetry, again.Announce)
 	defer timer.Stop()
 	return changes.Follow(func(ctx context.Context) {
-		services := h.services.Snapshot()
-		p.step = h.identity.Step()
+		services := m.cfg.Services()
+		p.step = m.cfg.Identity.Step()
 		p.makePlan(ctx, services)
 		held := p.holdBack(services)
 		arrived, waits := p.arriving(services)
@@ -85,76 +76,71 @@ func (h *host) planProxy(ctx context.Context) error {
 		failed := p.passSockets(ctx, services)
 		p.passPlan(ctx, held)
 		p.announce(arrived)
-		h.identity.ReportStep(p.step, identity.Proxy{Plan: p.fed, Leaves: p.leaves, Status: h.feed.Status})
+		m.cfg.Identity.ReportStep(p.step, identity.Proxy{Plan: p.fed, Leaves: p.leaves, Status: m.cfg.Feed.Status})
 		// Users and links to programs change without a word.
 		named := slices.ContainsFunc(services.Definitions, func(d catalog.Definition) bool { return d.Workload.User+d.Workload.Path != "" })
 		if failed && p.sockets.early() {
-			timer.Reset(planGap)
+			timer.Reset(PlanGap)
 		} else if failed || len(held) > 0 || waits || named {
-			timer.Reset(socketRetry)
+			timer.Reset(SocketRetry)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(planGap):
-		}
-	}, h.services.Changed, h.view.Changed, h.uses.Changed, h.capture.Changed, h.identity.Leaves().Changed, h.feed.Changed, h.identity.RootsChanged, h.identity.FilesChanged, retry.Next)(ctx)
+		retry.Sleep(ctx, PlanGap)
+	}, append(slices.Clone(m.cfg.Triggers), m.cfg.Feed.Changed, again.Next)...)(ctx)
 }
 
 // makePlan makes a new plan if an input changed.
 func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
-	h := p.h
-	in := plan.Inputs{
-		TrustDomain: h.identity.TrustDomain(), Bundle: h.identity.ProxyRoots(), Zone: h.cfg.Zone, MeshListen: h.cfg.meshListen(),
-		AccessLog: h.cfg.Proxy.AccessLog, Limits: h.cfg.Proxy.Limits, Definitions: services.Definitions, View: h.view.Snapshot(),
-		Tracing: h.cfg.Tracing.Plan(),
-	}
+	m := p.m
+	in := m.cfg.Settings
+	in.TrustDomain, in.Bundle = m.cfg.Identity.TrustDomain(), m.cfg.Identity.ProxyRoots()
+	in.Definitions, in.View = services.Definitions, m.cfg.View.Snapshot()
 	in.Bundle = p.revoked.addTo(in.Bundle, in.View)
-	in.Places, in.Uses = h.places(services), h.inUse(services)
-	in.Captured, in.Listing = h.captured(), h.listing(in.View)
-	in.OlderProxy = h.olderProxy()
+	in.Places, in.Uses = m.cfg.Places(services), m.cfg.Uses(services)
+	in.Captured, in.Listing = m.captured(), m.cfg.Listing(in.View)
+	in.OlderProxy = m.OlderProxy()
 	if p.made && in.OlderProxy == p.inputs.OlderProxy && slices.Equal(in.Uses, p.inputs.Uses) && reflect.DeepEqual(in.Captured, p.inputs.Captured) &&
 		reflect.DeepEqual(in.Places, p.inputs.Places) && in.View == p.inputs.View && in.Bundle.Equal(p.inputs.Bundle) && reflect.DeepEqual(in.Definitions, p.inputs.Definitions) {
 		return
 	}
 	p.inputs = in
 	config, problems := plan.Build(in)
-	problems = append(problems, h.envoyGaps(config)...)
+	problems = append(problems, m.envoyGaps(config)...)
 	refused := ""
 	if err := config.Validate(); err != nil {
 		refused = err.Error()
 	} else {
 		p.config, p.origin, p.made = config, feed.Origin(in.View.Confirmation()), true
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	p.refuse(ctx, refused)
-	if _, connected := h.view.Age(); connected { // before the first connection everything is missing
+	if _, connected := m.cfg.View.Age(); connected { // before the first connection everything is missing
 		for _, one := range problems {
 			if !slices.Contains(p.logged, one) {
 				level := slog.LevelWarn
 				if one.Waiting {
 					level = slog.LevelInfo
 				}
-				h.log.Log(ctx, level, "left out of the plan", slog.String("where", one.Where), slog.String("what", one.What))
+				m.cfg.Log.Log(ctx, level, "left out of the plan", slog.String("where", one.Where), slog.String("what", one.What))
 			}
 		}
 		p.logged = problems
 	}
-	h.planned.position, h.planned.problems = config.Position, problems
+	m.state.Position, m.state.Problems = config.Position, problems
 }
 
-// olderProxy reports whether a proxy below feature level 4 has connections. One that only tries
+// OlderProxy reports whether a proxy below feature level 4 has connections. One that only tries
 // to take over doesn't count: it fails, and what it doesn't know goes on.
-func (h *host) olderProxy() bool {
-	return slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.FeatureLevel < captureLevel && p.State != feed.Starting })
+func (m *Manager) OlderProxy() bool {
+	return slices.ContainsFunc(m.cfg.Feed.Status(), func(p feed.ProxyStatus) bool { return p.FeatureLevel < captureLevel && p.State != feed.Starting })
 }
 
-// refuse records why the newest plan is not in force, or that it is. h.mu is held.
+// refuse records why the newest plan is not in force, or that it is. The Manager's mutex is held.
 func (p *planner) refuse(ctx context.Context, cause string) {
-	if cause != "" && cause != p.h.planned.refused {
-		p.h.log.ErrorContext(ctx, "the newest plan is unusable; the one before stays in force", slog.String("cause", cause))
+	if cause != "" && cause != p.m.state.Refused {
+		p.m.cfg.Log.ErrorContext(ctx, "the newest plan is unusable; the one before stays in force", slog.String("cause", cause))
 	}
-	p.h.planned.refused = cause
+	p.m.state.Refused = cause
 }
 
 // holdBack returns the listeners of workloads that have just started, and can't call yet.
@@ -165,17 +151,17 @@ func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
 	p.starting = map[string]time.Time{}
 	for _, s := range services.Services {
 		d := s.Definition.WithDefaults()
-		ready := s.Lasting || p.h.canCall(d, p.inputs.View)
+		ready := s.Lasting || p.m.CanCall(d, p.inputs.View)
 		var names []string
 		for _, u := range d.Upstreams {
 			names = append(names, plan.ListenerName(d.Ref(), u, s.Network.Name()))
 		}
 		if d.ForwardProxy != nil {
 			names = append(names, plan.ForwardName(d, s.Network.Name()))
-			ready = s.Lasting || ready && !slices.ContainsFunc(append(p.h.egressTopics(), view.Addresses()), func(t view.Topic) bool { return !p.inputs.View.Has(t) })
+			ready = s.Lasting || ready && !slices.ContainsFunc(append(p.m.cfg.EgressTopics(), view.Addresses()), func(t view.Topic) bool { return !p.inputs.View.Has(t) })
 		}
 		for _, name := range names {
-			if p.starting[name] = cmp.Or(p.starting[name], before[name], now.Add(startPatience)); ready {
+			if p.starting[name] = cmp.Or(p.starting[name], before[name], now.Add(startTimeout)); ready {
 				p.starting[name] = now
 			}
 		}
@@ -190,7 +176,7 @@ func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
 
 // passPlan passes the plan on, without some listeners, if that differs from the last one.
 func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
-	h, config := p.h, p.config
+	m, config := p.m, p.config
 	config.Listeners = slices.DeleteFunc(slices.Clone(config.Listeners), func(l proxy.Listener) bool { return without[l.Name] })
 	if p.step.Drain {
 		config.Leaving = p.step.Leaving
@@ -198,19 +184,19 @@ func (p *planner) passPlan(ctx context.Context, without map[string]bool) {
 	if !p.made || p.origin == p.fedOrigin && reflect.DeepEqual(&config, p.fed) {
 		return
 	}
-	err := h.feed.SetPlanFrom(h.cfg.Proxy.ID, config, p.origin)
-	h.mu.Lock()
-	defer h.mu.Unlock()
+	err := m.cfg.Feed.SetPlanFrom(m.cfg.ID, config, p.origin)
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	if err != nil {
 		p.refuse(ctx, err.Error())
 		return
 	}
-	p.fed, p.fedOrigin, h.planned.config = &config, p.origin, config
+	p.fed, p.fedOrigin, m.state.Config = &config, p.origin, config
 }
 
 // passKeys passes the certificates on if they changed.
 func (p *planner) passKeys(ctx context.Context) {
-	leaves := p.h.identity.Leaves().Services()
+	leaves := p.m.cfg.Leaves()
 	if p.leaves != nil && slices.Equal(leaves, p.leaves) {
 		return
 	}
@@ -218,16 +204,16 @@ func (p *planner) passKeys(ctx context.Context) {
 		p.fed = nil // a proxy that has answered the next plan has these keys
 	}
 	p.leaves = leaves
-	if err := p.h.feed.SetKeys(p.h.cfg.Proxy.ID, leaves); err != nil {
-		p.h.log.ErrorContext(ctx, "certificates can't be passed to the proxy", slog.Any("error", err))
+	if err := p.m.cfg.Feed.SetKeys(p.m.cfg.ID, leaves); err != nil {
+		p.m.cfg.Log.ErrorContext(ctx, "certificates can't be passed to the proxy", slog.Any("error", err))
 	}
 }
 
 // passSockets opens the listening sockets of the plan and passes them on if they
 // changed. It reports whether one can't be opened.
 func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (failed bool) {
-	h := p.h
-	if h.cfg.Proxy.isEnvoy() {
+	m := p.m
+	if m.cfg.Envoy {
 		return false // it opens its own
 	}
 	p.sockets.networks = map[string]netns.Namespace{}
@@ -238,26 +224,26 @@ func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (f
 		}
 	}
 	pids := []int{}
-	for _, s := range h.feed.Status() {
+	for _, s := range m.cfg.Feed.Status() {
 		pids = append(pids, s.PID)
 	}
 	var offered map[string]*os.File
 	if slices.ContainsFunc(p.config.Listeners, func(l proxy.Listener) bool { return p.sockets.open[l.Name] == nil }) {
 		var err error
-		if offered, err = h.feed.Sockets(h.cfg.Proxy.ID); err != nil {
-			h.log.ErrorContext(ctx, "sockets of the proxy can't be taken over", slog.Any("error", err))
+		if offered, err = m.cfg.Feed.Sockets(m.cfg.ID); err != nil {
+			m.cfg.Log.ErrorContext(ctx, "sockets of the proxy can't be taken over", slog.Any("error", err))
 		}
 	}
 	listeners, unsettled := p.servedListeners()
 	failed = p.sockets.update(ctx, listeners, offered, pids) || unsettled
 	if !maps.Equal(p.passed, p.sockets.open) {
-		if err := h.feed.SetSockets(h.cfg.Proxy.ID, p.sockets.open); err != nil {
-			h.log.ErrorContext(ctx, "sockets can't be passed to the proxy", slog.Any("error", err))
+		if err := m.cfg.Feed.SetSockets(m.cfg.ID, p.sockets.open); err != nil {
+			m.cfg.Log.ErrorContext(ctx, "sockets can't be passed to the proxy", slog.Any("error", err))
 		}
 		p.passed = maps.Clone(p.sockets.open)
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.planned.listeners = p.sockets.list()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.state.Listeners = p.sockets.list()
 	return failed
 }

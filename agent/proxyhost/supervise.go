@@ -1,4 +1,4 @@
-package agent
+package proxyhost
 
 import (
 	"context"
@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
 )
 
@@ -30,42 +31,45 @@ const (
 	superviseDrain = 8 * time.Second
 )
 
-// superviseProxy keeps mesh-proxy running until ctx ends, and then ends it.
-func (h *host) superviseProxy(ctx context.Context) error {
-	binary, err := proxyBinary(h.cfg.Proxy.Binary)
+// Process describes a mesh-proxy that the agent starts itself. The fields are those of the proxy block in agent.hcl.
+type Process struct {
+	Binary, Socket, ID, StateDir, Metrics string
+}
+
+// Supervise keeps mesh-proxy running until ctx ends, and then stops it.
+func Supervise(ctx context.Context, log *slog.Logger, cfg Process) error {
+	binary, err := FindBinary(cfg.Binary)
 	if err != nil {
 		return err
 	}
-	restart := minRestart
+	backoff := retry.Backoff{Min: minRestart, Max: maxRestart}
 	for {
-		begun := time.Now()
-		err := runProxy(ctx, binary, h.cfg.Proxy, levelOf(ctx, h.log))
+		started := time.Now()
+		err := runProxy(ctx, binary, cfg, levelOf(ctx, log))
 		if ctx.Err() != nil {
 			return nil //nolint:nilerr // it was told to end
 		}
-		if time.Since(begun) > healthyRun {
-			restart = minRestart
+		if time.Since(started) > healthyRun {
+			backoff.Reset()
 		}
-		h.log.ErrorContext(ctx, "mesh-proxy ended; starting it again", slog.Any("error", err), slog.Duration("in", restart))
-		select {
-		case <-ctx.Done():
+		restart := backoff.Next()
+		log.ErrorContext(ctx, "mesh-proxy ended; starting it again", slog.Any("error", err), slog.Duration("in", restart))
+		if !retry.Sleep(ctx, restart) {
 			return nil
-		case <-time.After(restart):
 		}
-		restart = min(2*restart, maxRestart)
 	}
 }
 
-// proxyBinary finds mesh-proxy: as configured, beside this program, or in the
+// FindBinary finds mesh-proxy: as configured, next to this program, or in the
 // PATH.
-func proxyBinary(configured string) (string, error) {
+func FindBinary(configured string) (string, error) {
 	if configured != "" {
 		return configured, nil
 	}
 	if self, err := os.Executable(); err == nil {
-		beside := filepath.Join(filepath.Dir(self), "mesh-proxy")
-		if info, err := os.Stat(beside); err == nil && info.Mode().IsRegular() {
-			return beside, nil
+		sibling := filepath.Join(filepath.Dir(self), "mesh-proxy")
+		if info, err := os.Stat(sibling); err == nil && info.Mode().IsRegular() {
+			return sibling, nil
 		}
 	}
 	found, err := exec.LookPath("mesh-proxy")
@@ -88,7 +92,7 @@ func levelOf(ctx context.Context, log *slog.Logger) slog.Level {
 // runProxy runs one process until it or ctx ends. The process has its own process
 // group, so that a terminal's Ctrl-C reaches the agent first. The kernel ends it if the
 // agent dies.
-func runProxy(ctx context.Context, binary string, cfg Proxy, level slog.Level) error {
+func runProxy(ctx context.Context, binary string, cfg Process, level slog.Level) error {
 	// The kernel sends Pdeathsig when the thread ends that started the process.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()

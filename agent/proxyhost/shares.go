@@ -1,4 +1,4 @@
-package agent
+package proxyhost
 
 import (
 	"context"
@@ -17,14 +17,14 @@ const shareTimeout = 2 * time.Second
 
 // shareLimits carries the proxy's usage of rate limits to the leader, and its shares back.
 // While that fails, the proxy keeps those that it has.
-func (h *host) shareLimits(ctx context.Context) error {
+func (m *Manager) shareLimits(ctx context.Context) error {
 	var grant ratelimit.Grant
 	for ctx.Err() == nil {
 		var due <-chan time.Time
-		applied := h.feed.Changed()
-		if h.hasRateLimits() {
-			if err := h.exchangeShares(ctx, &grant); err != nil {
-				h.log.DebugContext(ctx, "the shares of rate limits stay as they are", slog.Any("error", err))
+		applied := m.cfg.Feed.Changed()
+		if m.hasRateLimits() {
+			if err := m.exchangeShares(ctx, &grant); err != nil {
+				m.cfg.Log.DebugContext(ctx, "the shares of rate limits stay as they are", slog.Any("error", err))
 			}
 			due, applied = time.After(min(max(grant.Next, ratelimit.BusyInterval), ratelimit.IdleInterval)), nil
 		} else {
@@ -39,10 +39,10 @@ func (h *host) shareLimits(ctx context.Context) error {
 	return nil
 }
 
-func (h *host) hasRateLimits() bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, policy := range h.planned.config.Policies {
+func (m *Manager) hasRateLimits() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, policy := range m.state.Config.Policies {
 		for _, port := range policy.Traffic {
 			if len(port.RateLimits) > 0 {
 				return true
@@ -54,14 +54,14 @@ func (h *host) hasRateLimits() bool {
 
 // exchangeShares replaces the last grant. That one is sent first, for a proxy that has
 // started since.
-func (h *host) exchangeShares(ctx context.Context, grant *ratelimit.Grant) error {
+func (m *Manager) exchangeShares(ctx context.Context, grant *ratelimit.Grant) error {
 	ctx, cancel := context.WithTimeout(ctx, shareTimeout)
 	defer cancel()
-	usage, err := h.feed.Share(ctx, h.cfg.Proxy.ID, grant.Shares)
+	usage, err := m.cfg.Feed.Share(ctx, m.cfg.ID, grant.Shares)
 	if err != nil {
 		return err
 	}
-	client, _ := h.identity.Client()
+	client, _ := m.cfg.Identity.Client()
 	if client == nil {
 		return identity.ErrNotConnected
 	}
@@ -78,6 +78,6 @@ func (h *host) exchangeShares(ctx context.Context, grant *ratelimit.Grant) error
 		return err
 	}
 	*grant = next
-	_, err = h.feed.Share(ctx, h.cfg.Proxy.ID, grant.Shares)
+	_, err = m.cfg.Feed.Share(ctx, m.cfg.ID, grant.Shares)
 	return err
 }

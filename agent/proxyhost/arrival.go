@@ -1,8 +1,9 @@
-package agent
+package proxyhost
 
 import (
 	"cmp"
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/meshd/meshd/agent/source"
@@ -18,11 +19,11 @@ import (
 type arrivals map[string]time.Time
 
 // canServe reports whether the servers have sent all that a service needs for its ports.
-func (h *host) canServe(d catalog.Definition, seen *view.Snapshot) bool {
-	return h.identity.HasCertificate(d) && seen.Has(view.Intentions(d.Ref()))
+func (m *Manager) canServe(d catalog.Definition, seen *view.Snapshot) bool {
+	return m.cfg.HasCertificate(d) && seen.Has(view.Intentions(d.Ref()))
 }
 
-// arriving returns the state after the next plan. An instance arrives once, and after startPatience at the latest: then
+// arriving returns the state after the next plan. An instance arrives once, and after startTimeout at the latest: then
 // its callers get the reason as an answer. Call it before the certificates are passed on.
 func (p *planner) arriving(services *source.Snapshot) (next arrivals, waits bool) {
 	next, now := arrivals{}, time.Now()
@@ -35,7 +36,7 @@ func (p *planner) arriving(services *source.Snapshot) (next arrivals, waits bool
 		if !known {
 			since = now
 		}
-		if !since.IsZero() && (now.Sub(since) > startPatience || p.h.canServe(s.Definition, p.inputs.View)) {
+		if !since.IsZero() && (now.Sub(since) > startTimeout || p.m.canServe(s.Definition, p.inputs.View)) {
 			since = time.Time{}
 		}
 		next[key], waits = since, waits || !since.IsZero()
@@ -48,24 +49,24 @@ func (p *planner) announce(next arrivals) {
 	if p.arrivals != nil && maps.Equal(p.arrivals, next) {
 		return
 	}
-	p.h.mu.Lock()
-	p.arrivals, p.h.planned.arrivals = next, next
-	p.h.mu.Unlock()
-	p.h.addressChanged.Announce() // the instances are registered anew
+	p.m.mu.Lock()
+	p.arrivals, p.m.arrivals = next, next
+	p.m.mu.Unlock()
+	p.m.cfg.Arrived()
 }
 
-// announcedHealth returns the status of an instance for the servers.
-func (h *host) announcedHealth(service source.Service) catalog.InstanceStatus {
-	status, d := h.health(service), service.Definition
+// AnnouncedHealth returns the status to register for an instance whose checks report status. It is
+// unknown until the proxy can take calls for the instance.
+func (m *Manager) AnnouncedHealth(d catalog.Definition, status catalog.InstanceStatus) catalog.InstanceStatus {
 	if status.Health == catalog.HealthCritical || len(d.WithDefaults().Ports) == 0 {
 		return status
 	}
-	h.mu.Lock()
-	since, planned := h.planned.arrivals[source.Key(d)]
-	restarted := h.planned.arrivals == nil
-	h.mu.Unlock()
+	m.mu.Lock()
+	since, planned := m.arrivals[source.Key(d)]
+	restarted := m.arrivals == nil
+	m.mu.Unlock()
 	// After a restart of the agent, the proxy still has what is on the disk.
-	if planned && since.IsZero() || restarted && h.canServe(d, h.view.Snapshot()) {
+	if planned && since.IsZero() || restarted && m.canServe(d, m.cfg.View.Snapshot()) {
 		return status
 	}
 	status.Health = catalog.HealthUnknown
@@ -74,4 +75,10 @@ func (h *host) announcedHealth(service source.Service) catalog.InstanceStatus {
 		Output: "the host is getting the certificate and the intentions of this service",
 	})
 	return status
+}
+
+// CanCall reports whether the servers have sent all that a service needs for its upstreams.
+func (m *Manager) CanCall(d catalog.Definition, seen *view.Snapshot) bool {
+	return m.cfg.HasCertificate(d) &&
+		!slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return !seen.Has(view.UpstreamOf(d.Ref(), u)) })
 }

@@ -1,4 +1,4 @@
-package agent
+package proxyhost
 
 import (
 	"context"
@@ -22,9 +22,9 @@ import (
 const (
 	// holderInterval is how often the agent looks for the processes that have taken ports.
 	holderInterval = 3 * time.Second
-	// holderPatience is how long a port must be taken before that. A running proxy has
+	// holderDelay is how long a port must be taken before that. A running proxy has
 	// its ports, and needs a moment to connect to a new agent.
-	holderPatience = time.Second
+	holderDelay = time.Second
 )
 
 // errProxyOpens is the state of every socket on Windows until mesh-proxy has it.
@@ -154,7 +154,7 @@ func openedBy(proxies []int, address netip.AddrPort) (ours, others bool) {
 // give up the port of a workload that has ended.
 func (s *sockets) early() bool {
 	return slices.ContainsFunc(s.list(), func(l ListenerStatus) bool {
-		return !l.Open && (listen.Passable || !l.Held) && !l.inUse && time.Since(l.Since) < socketRetry
+		return !l.Open && (listen.Passable || !l.Held) && !l.inUse && time.Since(l.Since) < SocketRetry
 	})
 }
 
@@ -174,13 +174,13 @@ func (s *sockets) close() {
 }
 
 // findHolders finds the processes that have the ports of the plan.
-func (h *host) findHolders(ctx context.Context) {
-	h.mu.Lock()
-	listeners, before := h.planned.listeners, h.holders
-	h.mu.Unlock()
+func (m *Manager) findHolders(ctx context.Context) {
+	m.mu.Lock()
+	listeners, before := m.state.Listeners, m.holders
+	m.mu.Unlock()
 	holders := map[string]string{}
 	for _, l := range listeners {
-		if l.Open || l.Held || time.Since(l.Since) < holderPatience {
+		if l.Open || l.Held || time.Since(l.Since) < holderDelay {
 			continue
 		}
 		cause := l.Waiting
@@ -189,22 +189,22 @@ func (h *host) findHolders(ctx context.Context) {
 		}
 		holders[l.Name] = cause
 		if before[l.Name] != cause {
-			h.log.ErrorContext(ctx, "a listener can't be opened; it is tried again", slog.String("listener", l.Name), slog.String("cause", cause))
+			m.cfg.Log.ErrorContext(ctx, "a listener can't be opened; it is tried again", slog.String("listener", l.Name), slog.String("cause", cause))
 		}
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.holders = holders
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.holders = holders
 }
 
-// listeners returns the state of the listening sockets, with the processes that have
+// Listeners returns the state of the listening sockets, with the processes that have
 // taken ports.
-func (h *host) listeners() []ListenerStatus {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	all := slices.Clone(h.planned.listeners)
+func (m *Manager) Listeners() []ListenerStatus {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	all := slices.Clone(m.state.Listeners)
 	for i, l := range all {
-		if cause, ok := h.holders[l.Name]; ok && l.Waiting != "" {
+		if cause, ok := m.holders[l.Name]; ok && l.Waiting != "" {
 			all[i].Waiting = cause
 		}
 	}

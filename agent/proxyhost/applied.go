@@ -1,4 +1,4 @@
-package agent
+package proxyhost
 
 import (
 	"cmp"
@@ -11,9 +11,9 @@ import (
 )
 
 // reportApplied reports to the servers what the proxies run.
-func (h *host) reportApplied(context.Context) {
-	for _, a := range appliedBy(h.feed.Status()) {
-		h.view.ReportApplied(a)
+func (m *Manager) reportApplied(context.Context) {
+	for _, a := range appliedBy(m.cfg.Feed.Status()) {
+		m.cfg.View.ReportApplied(a)
 	}
 }
 

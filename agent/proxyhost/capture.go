@@ -1,0 +1,78 @@
+package proxyhost
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/feed"
+)
+
+// captureLevel is the feature level of proxies that support captured listeners.
+const captureLevel = 4
+
+// captured returns the callers that need listeners.
+func (m *Manager) captured() (all []plan.Captured) {
+	for _, r := range m.cfg.CaptureRules() {
+		for _, c := range r.Callers {
+			all = append(all, plan.Captured{Source: c.Service, Network: r.Network.Name(), Port: c.Port, Via: r.Via(), Egress: r.Egress(c)})
+		}
+	}
+	return all
+}
+
+// servedListeners returns the listeners that need a socket, and whether that may soon change by
+// itself. Connections queue while a proxy restarts. If it stays away, captured ones are refused.
+func (p *planner) servedListeners() (listeners []proxy.Listener, unsettled bool) {
+	for _, r := range p.m.cfg.CaptureRules() {
+		if _, known := p.sockets.networks[r.Network.Name()]; !known {
+			p.sockets.networks[r.Network.Name()] = r.Network
+		}
+	}
+	if len(p.inputs.Captured) == 0 || slices.ContainsFunc(p.m.cfg.Feed.Status(), func(s feed.ProxyStatus) bool { return s.State != feed.Draining }) {
+		p.proxyless = time.Time{}
+		return p.config.Listeners, false
+	}
+	if p.proxyless.IsZero() {
+		p.proxyless = time.Now()
+	}
+	if time.Since(p.proxyless) < SocketRetry {
+		return p.config.Listeners, true
+	}
+	return slices.DeleteFunc(slices.Clone(p.config.Listeners), func(l proxy.Listener) bool { return l.Via.IsValid() }), false
+}
+
+// ServesCaptured returns why the proxy does not serve exactly the captured callers yet, or nil.
+func (m *Manager) ServesCaptured() error {
+	planned := m.State()
+	missing := 0
+	for _, c := range m.captured() {
+		for _, l := range c.Listeners() {
+			if missing++; !slices.ContainsFunc(planned.Listeners, func(s ListenerStatus) bool { return s.Name == l.Name && s.Open }) {
+				return fmt.Errorf("%s can't be opened for %s → meshctl check --local", l.Address, c.Source.Short())
+			}
+		}
+	}
+	for _, l := range planned.Config.Listeners {
+		if l.Kind == proxy.ListenCaptured {
+			missing--
+		}
+	}
+	if missing != 0 || !slices.ContainsFunc(m.cfg.Feed.Status(), func(s feed.ProxyStatus) bool { return s.State == feed.Active && s.Current }) {
+		return errors.New("mesh-proxy has not taken the new plan → meshctl proxy status --local")
+	}
+	return nil
+}
+
+// LostPorts returns the ports of listeners that another process has held for a while.
+func (m *Manager) LostPorts() (lost []uint16) {
+	for _, l := range m.Listeners() {
+		if address, err := parseListen(l.Address); err == nil && l.inUse && time.Since(l.Since) > holderInterval {
+			lost = append(lost, address.Port())
+		}
+	}
+	return lost
+}

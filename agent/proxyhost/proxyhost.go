@@ -1,0 +1,124 @@
+// Package proxyhost drives the proxy of a host. It builds the plan, opens the listening
+// sockets, feeds both to the proxy along with the certificates, and reports to the servers
+// what the proxy enforces. It can also supervise the proxy's process.
+package proxyhost
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/identity"
+	"github.com/meshd/meshd/agent/ondemand"
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+// Identity is the host's identity; see identity.Manager.
+type Identity interface {
+	TrustDomain() string
+	ProxyRoots() ca.Bundle
+	Step() ca.Step
+	ReportStep(ca.Step, identity.Proxy)
+	Client() (meshpb.MeshClient, <-chan struct{})
+}
+
+// View is the agent's stream from the servers; see view.View.
+type View interface {
+	Snapshot() *view.Snapshot
+	Age() (time.Duration, bool)
+	ReportApplied(view.Applied)
+}
+
+// Config configures a Manager. Its functions are called without a lock held.
+type Config struct {
+	Log *slog.Logger
+	Dir statedir.Dir
+	// ID names the proxy on Feed. Envoy says that it is Envoy rather than mesh-proxy.
+	ID    string
+	Envoy bool
+	Feed  *feed.Server
+	// GatewaysDir holds the certificate files of gateways.
+	GatewaysDir string
+	// Settings are the inputs of the plan that come from agent.hcl.
+	Settings plan.Inputs
+
+	Identity Identity
+	View     View
+	// Leaves returns the certificates of all services.
+	Leaves         func() []*ca.Leaf
+	HasCertificate func(catalog.Definition) bool
+
+	// These return the remaining inputs of the plan; see plan.Inputs.
+	Services     func() *source.Snapshot
+	Places       func(*source.Snapshot) map[string]plan.Place
+	Uses         func(*source.Snapshot) []ondemand.Use
+	Listing      func(*view.Snapshot) *view.Listing
+	CaptureRules func() []*capture.Rules
+	// EgressTopics returns the topics that a forward proxy needs before it accepts connections.
+	EgressTopics func() []view.Topic
+	// Triggers signal that any of the above may have changed.
+	Triggers []changes.Source
+
+	// Arrived is called when AnnouncedHealth may have a different result. It must not block.
+	Arrived func()
+}
+
+// State is the outcome of the last round of planning. Callers must not modify its contents.
+type State struct {
+	// Config is the newest plan that was fed to the proxy.
+	Config proxy.Config
+	// Position and Problems belong to the newest plan. Refused says why it is not in force.
+	Position catalog.Position
+	Problems []plan.Problem
+	Refused  string
+	// Listeners doesn't name the processes that hold ports; Manager.Listeners does.
+	Listeners []ListenerStatus
+}
+
+// Manager keeps the host's proxy up to date. It is safe for concurrent use.
+type Manager struct {
+	cfg Config
+
+	mu       sync.Mutex
+	state    State
+	arrivals arrivals          // nil before the first plan; never modified
+	holders  map[string]string // by listener: why it can't be opened
+}
+
+// New returns a Manager that has no plan yet.
+func New(cfg Config) *Manager { return &Manager{cfg: cfg} }
+
+// Run drives the proxy until ctx ends. Call it once the host has an identity.
+func (m *Manager) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	for _, run := range []func(context.Context) error{
+		m.keepGatewayCertificates,
+		m.planProxy,
+		m.shareLimits,
+		changes.Poll(holderInterval, m.findHolders),
+		changes.Follow(m.reportApplied, m.cfg.Feed.Changed),
+	} {
+		g.Go(func() error { return run(ctx) })
+	}
+	return g.Wait()
+}
+
+// State returns the outcome of the last round of planning.
+func (m *Manager) State() State {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.state
+}

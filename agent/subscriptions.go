@@ -1,0 +1,172 @@
+package agent
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/ondemand"
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
+)
+
+// maxTopics is how many topics a server accepts. It ends the stream of an agent that wants more.
+const maxTopics = 4096
+
+// subscriptions decides which topics the host needs from the servers.
+type subscriptions struct {
+	view     *view.View
+	services *source.Set
+	uses     *ondemand.Set
+	capture  *capture.Keeper
+	dns      bool // the host serves DNS
+
+	listed   atomic.Pointer[view.Listing] // the last one that was read
+	previews atomic.Int32                 // how many previews of capture are in progress
+	changed  changes.Signal               // previews or remoteTopics changed
+}
+
+// virtual reports whether this host needs the virtual addresses.
+func (s *subscriptions) virtual() bool { return s.dns || s.capture.Active() || s.callsOutside() }
+
+// use notes that a service of this host calls a destination, which is subscribed to from then
+// on. A zero caller only looks it up. It does no I/O.
+func (s *subscriptions) use(caller, destination catalog.Name) error {
+	if !caller.IsZero() && !slices.ContainsFunc(s.services.Definitions(), func(d catalog.Definition) bool { return d.Ref() == caller }) {
+		return fmt.Errorf("%s is no service of this host", caller.Short())
+	}
+	if _, _, ok := s.view.Snapshot().Directory().Addresses(destination); !ok {
+		return fmt.Errorf("there is no service %s with ports", destination.Short())
+	}
+	return s.uses.Note(ondemand.Use{Source: caller, Destination: destination})
+}
+
+// inUse returns the uses of the services that run here now. The others are remembered, because
+// a container may only be restarting.
+func (s *subscriptions) inUse(services *source.Snapshot) []ondemand.Use {
+	if !s.virtual() {
+		return nil
+	}
+	here := map[catalog.Name]bool{{}: true}
+	for _, d := range services.Definitions {
+		here[d.Ref()] = true
+	}
+	return slices.DeleteFunc(s.uses.All(), func(u ondemand.Use) bool { return !here[u.Source] })
+}
+
+// withUses adds the virtual addresses and the services in use to the declared topics.
+func (s *subscriptions) withUses(declared []view.Topic, services *source.Snapshot) []view.Topic {
+	all := declared
+	if s.virtual() {
+		all = append(all, view.Addresses())
+	}
+	if s.capture.Active() || s.previews.Load() > 0 {
+		all = append(all, view.Listed())
+	}
+	for _, u := range s.inUse(services) {
+		if len(all) < maxTopics && !slices.Contains(declared, u.Topic()) {
+			all = append(all, u.Topic())
+		}
+	}
+	return fitTopics(all, s.view.Snapshot().Has)
+}
+
+// fitTopics leaves out what a server would not accept: without a stream, no deny and no
+// revocation would reach the host. What works goes on, and new upstreams are the first to wait.
+func fitTopics(all []view.Topic, held func(view.Topic) bool) []view.Topic {
+	if len(all) <= maxTopics {
+		return all
+	}
+	var ofHost, working, ofServices, upstreams []view.Topic
+	for _, t := range all {
+		switch {
+		case t.Name == "":
+			ofHost = append(ofHost, t)
+		case held(t):
+			working = append(working, t)
+		case t.Source == "":
+			ofServices = append(ofServices, t)
+		default:
+			upstreams = append(upstreams, t)
+		}
+	}
+	return slices.Concat(ofHost, working, ofServices, upstreams)[:maxTopics]
+}
+
+func (s *subscriptions) callsOutside() bool {
+	return slices.ContainsFunc(s.services.Definitions(), catalog.Definition.CallsOutside)
+}
+
+// egressTopics returns the rules, and the intentions that this host enforces on calls that leave from it.
+func (s *subscriptions) egressTopics() []view.Topic {
+	all := []view.Topic{view.Egress()}
+	if s.callsOutside() {
+		for _, service := range plan.DirectEgress(plan.EgressRules(s.view.Snapshot())) {
+			all = append(all, view.Intentions(service))
+		}
+	}
+	return all
+}
+
+// remoteTopics returns the upstreams that the service policies of local services name.
+func (s *subscriptions) remoteTopics() []view.Topic {
+	return plan.RemoteTopics(s.services.Definitions(), s.view.Snapshot())
+}
+
+// watchRemotes returns a function that announces when remoteTopics has changed.
+func (s *subscriptions) watchRemotes() func(context.Context) {
+	var known []view.Topic
+	return func(context.Context) {
+		if now := s.remoteTopics(); !slices.Equal(now, known) {
+			known = now
+			s.changed.Announce()
+		}
+	}
+}
+
+func (s *subscriptions) listing(seen *view.Snapshot) *view.Listing {
+	l := seen.Listing(s.listed.Load())
+	s.listed.Store(l)
+	return l
+}
+
+// want subscribes what a caller of the proxy waits for.
+func (s *subscriptions) want(w proxy.Want) error {
+	if !w.Address.IsValid() {
+		return s.use(w.Source, w.Service)
+	}
+	seen := s.view.Snapshot()
+	if service, virtual := seen.Directory().Service(w.Address.Addr()); virtual {
+		return s.use(w.Source, service)
+	}
+	candidates := s.listing(seen).ByAddress[w.Address].Candidates
+	if len(candidates) == 0 {
+		return fmt.Errorf("no service has the address %s", w.Address)
+	}
+	var failed []error
+	for _, p := range candidates {
+		if err := s.use(w.Source, p.Service); err != nil {
+			failed = append(failed, err)
+		}
+	}
+	if len(failed) == len(candidates) {
+		return failed[0]
+	}
+	return nil
+}
+
+// previewListing subscribes to the addresses of instances until done is called.
+func (s *subscriptions) previewListing() (done func()) {
+	s.previews.Add(1)
+	s.changed.Announce()
+	return func() {
+		s.previews.Add(-1)
+		s.changed.Announce()
+	}
+}

@@ -1,0 +1,24 @@
+package agent
+
+import (
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/proxyhost"
+	"github.com/meshd/meshd/internal/changes"
+)
+
+// This file connects the agent's packages: each function returns the Config of one. None of them gets the host itself.
+
+func (h *host) proxyConfig() proxyhost.Config {
+	cfg, leaves := h.cfg, h.identity.Leaves()
+	return proxyhost.Config{
+		Log: h.log, Dir: h.dir, ID: cfg.Proxy.ID, Envoy: cfg.Proxy.isEnvoy(), Feed: h.feed, GatewaysDir: cfg.GatewaysDir,
+		Settings: plan.Inputs{Zone: cfg.Zone, MeshListen: cfg.meshListen(), AccessLog: cfg.Proxy.AccessLog, Limits: cfg.Proxy.Limits, Tracing: cfg.Tracing.Plan()},
+		Identity: h.identity, View: h.view, Leaves: leaves.Services, HasCertificate: h.identity.HasCertificate,
+		Services: h.services.Snapshot, Places: cfg.places, Uses: h.topics.inUse, Listing: h.topics.listing,
+		CaptureRules: h.capture.Rules, EgressTopics: h.topics.egressTopics,
+		Triggers: []changes.Source{
+			h.services.Changed, h.view.Changed, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
+		},
+		Arrived: h.reregister.Announce,
+	}
+}
