@@ -36,14 +36,15 @@ import (
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/agent/telemetry/flowstore"
-	"github.com/meshd/meshd/agent/telemetry/otlp"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/tracing"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -164,28 +165,24 @@ type host struct {
 	access  access
 	stop    context.CancelCauseFunc
 
-	view     *view.View
-	registry *registry.Registry
-	commands commands
-	egress   *egressRules
-	services *source.Set
-	checks   *check.Group
-	identity *identity.Manager
-	syncer   *registry.Syncer
-	topics   *subscriptions
-	proxy    *proxyhost.Manager
-	feed     *feed.Server
-	xds      XDS
-	metrics  *hostMetrics
-	scraped  atomic.Pointer[scrapeFailures]
-	exporter *otlp.Exporter // nil if tracing is off
-	flows    *flowstore.Store
+	view      *view.View
+	registry  *registry.Registry
+	commands  commands
+	egress    *egressRules
+	services  *source.Set
+	checks    *check.Group
+	identity  *identity.Manager
+	syncer    *registry.Syncer
+	topics    *subscriptions
+	proxy     *proxyhost.Manager
+	feed      *feed.Server
+	xds       XDS
+	telemetry *telemetry.Service
 
 	handover dns.Handover
 	capture  *capture.Keeper
 
-	leaving sync.Mutex  // one leave at a time
-	pulled  atomic.Bool // the proxies have handed over their counts at least once
+	leaving sync.Mutex // one leave at a time
 
 	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all answer
 
@@ -210,7 +207,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	if err != nil {
 		return nil, err
 	}
-	if h.flows, err = flowstore.Open(dir.Path("flows"), log, h.started); err != nil {
+	flows, err := flowstore.Open(dir.Path("flows"), log, h.started)
+	if err != nil {
 		return nil, err
 	}
 	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims()})
@@ -236,15 +234,17 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
 	h.topics.capture = h.capture
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})
-	h.exporter = h.newExporter()
-	h.feed = feed.NewServer(feed.ServerConfig{Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Take: h.takeSpans, Want: h.topics.want})
-	if h.metrics, err = h.newMetrics(); err != nil {
-		return nil, err
-	}
+	h.feed = feed.NewServer(feed.ServerConfig{
+		Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Want: h.topics.want,
+		Take: func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },
+	})
 	if err := errors.Join(h.loadServices(), h.view.Load(), h.identity.Leaves().Load()); err != nil {
 		return nil, err
 	}
 	h.topics.services = h.services
 	h.proxy = proxyhost.New(h.proxyConfig())
+	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
+		return nil, err
+	}
 	return h, nil
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
@@ -76,7 +77,7 @@ func (h *host) debugRoutes(mux *http.ServeMux) {
 		"goroutines":       func(w http.ResponseWriter, _ *http.Request) { profile(w, "goroutine", 2) },
 		"heap":             func(w http.ResponseWriter, _ *http.Request) { profile(w, "heap", 0) },
 		"proxy-goroutines": h.proxyGoroutines,
-		"metrics":          h.metrics.serveMesh,
+		"metrics":          h.telemetry.ServeMeshMetrics,
 	} {
 		mux.HandleFunc("GET /v1/agent/debug/"+part, handle)
 	}
@@ -102,10 +103,10 @@ func profile(w http.ResponseWriter, name string, form int) {
 // proxyGoroutines answers with the stacks of the attached proxies.
 func (h *host) proxyGoroutines(w http.ResponseWriter, r *http.Request) {
 	if len(h.feed.Status()) == 0 {
-		refuse(w, errNoProxy)
+		refuse(w, telemetry.ErrNoProxy)
 		return
 	}
-	answers, err := h.askProxies(r.Context(), flow.Query{Want: flow.Stacks})
+	answers, err := h.telemetry.Ask(r.Context(), flow.Query{Want: flow.Stacks})
 	var text strings.Builder
 	for _, a := range answers {
 		text.WriteString(a.Stacks)
@@ -114,7 +115,7 @@ func (h *host) proxyGoroutines(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if text.Len() == 0 {
-		refuse(w, cmp.Or(err, errProxyLate))
+		refuse(w, cmp.Or(err, telemetry.ErrProxyLate))
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")

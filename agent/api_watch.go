@@ -8,7 +8,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -21,10 +23,7 @@ const (
 	localDenials = 100
 )
 
-var (
-	errStopping = errors.New("the agent is stopping")
-	errNoProxy  = errors.New("no mesh-proxy is attached to the agent")
-)
+var errStopping = errors.New("the agent is stopping")
 
 // watchRoutes are the routes of a server's API that a host can answer alone, from the
 // traffic of its own proxies. They need no token and no server. Streams end with ctx.
@@ -82,9 +81,9 @@ func (h *host) serveKept(want flow.Want, limit int) http.HandlerFunc {
 func (h *host) collect(ctx context.Context, q flow.Query) (flow.Answer, error) {
 	all := flow.Answer{Records: []flow.Record{}, Hosts: 1}
 	if len(h.feed.Status()) == 0 {
-		return all, errNoProxy
+		return all, telemetry.ErrNoProxy
 	}
-	err := h.watch(ctx, q, func(piece flow.Answer) error {
+	err := h.telemetry.Watch(ctx, q, func(piece flow.Answer) error {
 		all.Records = append(all.Records, piece.Records...)
 		all.Kept, all.Caught = all.Kept.Worse(piece.Kept), all.Caught || piece.Caught
 		return nil
@@ -126,7 +125,7 @@ func (h *host) streamAnswers(ctx context.Context, w http.ResponseWriter, r *http
 	defer watching.Wait()
 	defer cancel()
 	watching.Go(func() {
-		ended <- h.watch(ctx, q, func(piece flow.Answer) error {
+		ended <- h.telemetry.Watch(ctx, q, func(piece flow.Answer) error {
 			select {
 			case pieces <- piece:
 				return nil
@@ -178,4 +177,24 @@ func (e *eventWriter) write(text string) error {
 		return err
 	}
 	return e.control.Flush()
+}
+
+// serveFlows is GET /v1/flows for this host alone.
+func (h *host) serveFlows(w http.ResponseWriter, r *http.Request) {
+	now := time.Now()
+	window, err := flow.ParseWindow(r.URL.Query(), now)
+	if err != nil {
+		refuse(w, err)
+		return
+	}
+	q := tally.Ask(window, now)
+	table, remark, err := h.telemetry.Recall(r.Context(), q)
+	if err != nil {
+		refuse(w, err)
+		return
+	}
+	report := q.Report(table)
+	remark.AddTo(&report.Coverage, h.cfg.NodeName)
+	q.Rank(&report)
+	reply(w, http.StatusOK, report)
 }

@@ -9,8 +9,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
@@ -115,15 +113,4 @@ func (h *host) unprotected(services []source.Service) []source.Service {
 			})
 		})
 	})
-}
-
-func (h *host) collectCapture(out chan<- prometheus.Metric) {
-	s := h.capture.Status()
-	if s.Mode == capture.Off {
-		return
-	}
-	out <- prometheus.MustNewConstMetric(prometheus.NewDesc("mesh_agent_capture_callers", "Users and containers that are captured.", []string{"mode"}, nil),
-		prometheus.GaugeValue, float64(len(s.Callers)), string(s.Mode))
-	out <- prometheus.MustNewConstMetric(prometheus.NewDesc("mesh_agent_capture_repairs_total", "Changes of the table by other programs.", nil, nil),
-		prometheus.CounterValue, float64(s.Repairs))
 }

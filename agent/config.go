@@ -106,6 +106,9 @@ type Config struct {
 	Version string `json:"-"`
 }
 
+// metricsOff is the Metrics.Address that serves no metrics.
+const metricsOff = "off"
+
 // Metrics is the block metrics of agent.hcl.
 type Metrics struct {
 	// Address serves the metrics of agent and proxy. On loopback they are plain HTTP.

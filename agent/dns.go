@@ -59,7 +59,7 @@ func (h *host) serveDNS(ctx context.Context) error {
 	d := &dnsListeners{server: dns.New(dns.Host{View: h.view, Use: h.topics.use, Uncaptured: h.capture.Uncaptured}), all: map[dnsAddress]*dnsListener{}}
 	d.handover = h.handover
 	defer d.serving.Wait()
-	if err := h.metrics.registry.Register(d.server.Metrics()); err != nil {
+	if err := h.telemetry.Register(d.server.Metrics()); err != nil {
 		return fmt.Errorf("register the metrics of DNS: %w", err)
 	}
 	var retry changes.Signal

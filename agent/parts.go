@@ -21,7 +21,7 @@ func (h *host) parts(feed, api net.Listener) []part {
 	all := []part{
 		func(ctx context.Context) error { return h.serveProxy(ctx, feed) },
 		func(ctx context.Context) error { return h.serveAPI(ctx, api) },
-		h.serveMetrics,
+		h.telemetry.Run,
 		h.serveReady,
 		h.services.Run,
 		h.reloadOnHangup,
@@ -30,8 +30,6 @@ func (h *host) parts(feed, api net.Listener) []part {
 		h.capture.Run,
 		changes.Follow(h.updateCapture, h.services.Changed, h.view.Changed),
 		changes.Poll(captureInterval, h.updateCapture),
-		h.collectCounts,
-		h.saveCounts,
 		changes.Follow(h.saveVerdicts(), h.checks.Changed),
 	}
 	if h.cfg.WorkloadAPI != nil {
@@ -39,9 +37,6 @@ func (h *host) parts(feed, api net.Listener) []part {
 	}
 	if h.cfg.DNS != nil {
 		all = append(all, h.serveDNS)
-	}
-	if h.exporter != nil {
-		all = append(all, h.exporter.Run)
 	}
 	if h.cfg.Proxy.Supervise {
 		p := h.cfg.Proxy
@@ -69,6 +64,6 @@ func (h *host) joinedParts() []part {
 		changes.Every(diskInterval, h.testDisk),
 		changes.Poll(reachInterval, h.findUnreachable),
 		changes.Poll(problemInterval, h.reportProblems()),
-		h.answerQueries,
+		h.telemetry.AnswerQueries,
 	}
 }

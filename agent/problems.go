@@ -204,7 +204,7 @@ func (h *host) findProblems() []catalog.Problem {
 	all = append(all, h.identity.Problems()...)
 	h.addDefinitions(&all)
 	h.addSources(&all)
-	h.addTelemetry(&all)
+	all = append(all, h.telemetry.Problems()...)
 	h.addCapture(&all)
 	return all
 }

@@ -46,7 +46,7 @@ func (h *host) probeProxies(ctx context.Context, q flow.Query) (answers []flow.A
 		owed := len(slices.DeleteFunc(h.feed.Status(), func(p feed.ProxyStatus) bool {
 			return p.FeatureLevel < probeLevel || p.Program != ""
 		}))
-		if answers, err = h.askProxies(ctx, q); err != nil {
+		if answers, err = h.telemetry.Ask(ctx, q); err != nil {
 			return nil, err
 		}
 		for _, a := range answers {

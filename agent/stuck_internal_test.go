@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
@@ -51,6 +52,10 @@ func TestSilentProxy(t *testing.T) {
 	t.Parallel()
 	log, path, frozen := slog.New(slog.DiscardHandler), filepath.Join(t.TempDir(), "p"), make(frozenProxy)
 	h := &host{feed: feed.NewServer(feed.ServerConfig{Log: log, AllowUID: func(uint32) bool { return true }})}
+	var err error
+	if h.telemetry, err = telemetry.New(telemetry.Config{Proxies: h.feed, Collector: hostCollector{h}}); err != nil {
+		t.Fatal(err)
+	}
 	listener, err := listenLocal(t.Context(), path, -1)
 	if err != nil {
 		t.Fatal(err)

@@ -3,6 +3,8 @@ package agent
 import (
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/proxyhost"
+	"github.com/meshd/meshd/agent/telemetry"
+	"github.com/meshd/meshd/agent/telemetry/flowstore"
 	"github.com/meshd/meshd/internal/changes"
 )
 
@@ -20,5 +22,17 @@ func (h *host) proxyConfig() proxyhost.Config {
 			h.services.Changed, h.view.Changed, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
 		},
 		Arrived: h.reregister.Announce,
+	}
+}
+
+func (h *host) telemetryConfig(flows *flowstore.Store) telemetry.Config {
+	cfg, address := h.cfg, h.cfg.Metrics.Address
+	if address == metricsOff {
+		address = ""
+	}
+	return telemetry.Config{
+		Log: h.log, Node: cfg.NodeName, Zone: cfg.Zone, Version: cfg.Version, Started: h.started,
+		Address: address, ProxyMetrics: cfg.Proxy.Metrics, Tracing: cfg.Tracing, Envoy: cfg.Proxy.isEnvoy(),
+		Collector: hostCollector{h}, Flows: flows, Identity: h.identity, Proxies: h.feed, Services: h.services.Snapshot,
 	}
 }

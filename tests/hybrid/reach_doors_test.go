@@ -94,7 +94,7 @@ func (w *world) networkDoors() []*door {
 		{name: "7444, for links", Knock: secure(relay, "localhost", "mesh-link"), body: frame(`{"node":"peer","opens":true}`)},
 		{name: "port of a gateway", Knock: socket(knock.HTTP, "tcp", "*:80"), routes: []string{"GET /", "GET /admin"}},
 		{name: "7492, the ready_address", Knock: socket(knock.HTTP, "tcp", "*:7492"), routes: routesIn("agent/ready.go")},
-		{name: "7490 at metrics.address", Knock: secure(socket(knock.API, "tcp", w.vm.Address+":7490"), "localhost", "http/1.1"), routes: routesIn("agent/metrics.go")},
+		{name: "7490 at metrics.address", Knock: secure(socket(knock.API, "tcp", w.vm.Address+":7490"), "localhost", "http/1.1"), routes: routesIn("agent/telemetry/metrics.go")},
 		{name: "protected port of an application", Knock: socket(knock.HTTP, "tcp", "*:9300"), foreign: true},
 		{name: answersDoor, Knock: socket(knock.Send, "udp", w.box.listener(`udp (\*:\d+)`)), body: always("hello"), network: w.box},
 	}
@@ -120,7 +120,7 @@ func (w *world) localDoors() []*door {
 	consul = slices.DeleteFunc(consul, func(route string) bool { return route == "GET /v1/agent/service/register" }) // only says that it needs PUT
 	xds := &discoverypb.AggregatedDiscoveryService_ServiceDesc
 	all := []*door{
-		{name: "7490 on loopback", Knock: socket(knock.API, "tcp", "127.0.0.1:7490"), routes: routesIn("agent/metrics.go")},
+		{name: "7490 on loopback", Knock: socket(knock.API, "tcp", "127.0.0.1:7490"), routes: routesIn("agent/telemetry/metrics.go")},
 		{name: "7491", Knock: socket(knock.HTTP, "tcp", "127.0.0.1:7491"), routes: routesIn("cmd/meshproxy/*.go")},
 		{name: "8500, Consul's API", Knock: socket(knock.API, "tcp", "127.0.0.1:8500"), routes: consul, body: always("!")},
 		{name: "port of an upstream", Knock: socket(knock.HTTP, "tcp", "127.0.0.1:9191")},

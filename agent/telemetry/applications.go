@@ -1,7 +1,8 @@
-package agent
+package telemetry
 
 import (
 	"context"
+	"fmt"
 	"net/netip"
 	"slices"
 	"time"
@@ -9,7 +10,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/meshd/meshd/agent/telemetry/otlp"
 	"github.com/meshd/meshd/agent/telemetry/scrape"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/tracing"
@@ -25,25 +25,17 @@ type scrapeFailures struct {
 	lasting map[scrape.Target]error
 }
 
-// newExporter returns nil if tracing is off.
-func (h *host) newExporter() *otlp.Exporter {
-	if h.cfg.Tracing == nil {
-		return nil
-	}
-	return otlp.New(*h.cfg.Tracing, otlp.Host{Node: h.cfg.NodeName, Zone: h.cfg.Zone, Version: h.cfg.Version}, h.log)
-}
-
-// takeSpans also gets the last ones after tracing was turned off.
-func (h *host) takeSpans(b *tracing.Batch) tracing.Receipt {
-	if h.exporter == nil {
+// TakeSpans queues spans for export. A proxy may still send some after tracing was turned off.
+func (svc *Service) TakeSpans(b *tracing.Batch) tracing.Receipt {
+	if svc.exporter == nil {
 		return tracing.Receipt{Pause: true}
 	}
-	return h.exporter.Take(b)
+	return svc.exporter.Take(b)
 }
 
 // scrapeTargets returns the instances that have metrics of their own.
-func (h *host) scrapeTargets() (all []scrape.Target) {
-	for _, s := range h.services.Snapshot().Services {
+func (svc *Service) scrapeTargets() (all []scrape.Target) {
+	for _, s := range svc.cfg.Services().Services {
 		if s.Definition.Metrics == nil {
 			continue
 		}
@@ -60,12 +52,12 @@ func (h *host) scrapeTargets() (all []scrape.Target) {
 }
 
 // addApplications adds what the applications have answered to all, and how that went to own.
-func (h *host) addApplications(ctx context.Context, all *scrape.Exposition, own promauto.Factory, results []scrape.Result) {
+func (svc *Service) addApplications(ctx context.Context, all *scrape.Exposition, own promauto.Factory, results []scrape.Result) {
 	success := own.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "mesh_agent_app_scrape_success", Help: "1 if the metrics of an application are part of this answer.",
 	}, []string{"service", "instance"})
 	now := &scrapeFailures{at: time.Now(), last: map[scrape.Target]error{}, lasting: map[scrape.Target]error{}}
-	before := h.scraped.Load()
+	before := svc.scraped.Load()
 	// If the room runs out, it does so for the largest.
 	slices.SortStableFunc(results, func(a, b scrape.Result) int { return len(a.Text) - len(b.Text) })
 	for _, r := range results {
@@ -79,16 +71,16 @@ func (h *host) addApplications(ctx context.Context, all *scrape.Exposition, own 
 		}
 	}
 	if ctx.Err() == nil && len(results) > 0 { // a client that gives up is no fault of theirs
-		h.scraped.Store(now)
+		svc.scraped.Store(now)
 	}
 }
 
 // addExport adds the metrics of the exporter to those of one answer.
-func (h *host) addExport(own promauto.Factory) {
-	if h.exporter == nil {
+func (svc *Service) addExport(own promauto.Factory) {
+	if svc.exporter == nil {
 		return
 	}
-	s := h.exporter.Status()
+	s := svc.exporter.Status()
 	counter := func(name, help string, value uint64) {
 		own.NewCounter(prometheus.CounterOpts{Name: name, Help: help}).Add(float64(value))
 	}
@@ -98,19 +90,23 @@ func (h *host) addExport(own promauto.Factory) {
 	own.NewGauge(prometheus.GaugeOpts{Name: "mesh_agent_spans_queued", Help: "Spans that wait for the collector."}).Set(float64(s.Queued))
 }
 
-// addTelemetry adds the spans and metrics that are lost. Traffic doesn't suffer from that, so they are warnings.
-func (h *host) addTelemetry(all *problemList) {
-	if h.exporter != nil {
-		for _, text := range h.exporter.Status().Problems {
-			all.add(catalog.ProblemTelemetry, catalog.SeverityWarning, "", "%s", text)
+// Problems reports lost spans and metrics. Traffic doesn't suffer from that, so they are warnings.
+func (svc *Service) Problems() (all []catalog.Problem) {
+	warn := func(service, text string) {
+		all = append(all, catalog.Problem{Code: catalog.ProblemTelemetry, Severity: catalog.SeverityWarning, Service: service, Text: text})
+	}
+	if svc.exporter != nil {
+		for _, text := range svc.exporter.Status().Problems {
+			warn("", text)
 		}
 	}
-	if failures := h.scraped.Load(); failures != nil && len(failures.lasting) > 0 && time.Since(failures.at) < scrapeShown {
-		for _, t := range h.scrapeTargets() {
+	if failures := svc.scraped.Load(); failures != nil && len(failures.lasting) > 0 && time.Since(failures.at) < scrapeShown {
+		for _, t := range svc.scrapeTargets() {
 			if err := failures.lasting[t]; err != nil {
-				all.add(catalog.ProblemTelemetry, catalog.SeverityWarning, t.Service,
-					"the metrics of instance %s can't be read at %s: %v → check the application, and the port and path of its metrics", t.Instance, t.URL(), err)
+				warn(t.Service, fmt.Sprintf(
+					"the metrics of instance %s can't be read at %s: %v → check the application, and the port and path of its metrics", t.Instance, t.URL(), err))
 			}
 		}
 	}
+	return all
 }

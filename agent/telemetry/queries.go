@@ -1,4 +1,4 @@
-package agent
+package telemetry
 
 import (
 	"context"
@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -32,18 +32,21 @@ const (
 )
 
 var (
-	errProxyLate = errors.New("a proxy did not answer in time")
-	errCrowded   = errors.New("this host has too many queries in progress")
+	// ErrProxyLate is wrapped when a proxy misses the deadline of a query.
+	ErrProxyLate = errors.New("a proxy did not answer in time")
+	// ErrNoProxy is returned when a query needs a proxy and none is attached.
+	ErrNoProxy = errors.New("no mesh-proxy is attached to the agent")
+	errCrowded = errors.New("this host has too many queries in progress")
 )
 
-// askProxies returns the answers of all attached proxies to a query that has an end. After
+// Ask returns the answers of all attached proxies to a query that has an end. After
 // queryTimeout it returns what there is.
-func (h *host) askProxies(ctx context.Context, q flow.Query) ([]flow.Answer, error) {
+func (svc *Service) Ask(ctx context.Context, q flow.Query) ([]flow.Answer, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	var all []flow.Answer
-	err := h.feed.Ask(ctx, q, func(a flow.Answer) {
+	err := svc.cfg.Proxies.Ask(ctx, q, func(a flow.Answer) {
 		mu.Lock()
 		defer mu.Unlock()
 		all = append(all, a)
@@ -53,13 +56,13 @@ func (h *host) askProxies(ctx context.Context, q flow.Query) ([]flow.Answer, err
 	return slices.Clone(all), err
 }
 
-// watch answers a query about the traffic of this host's proxies. It blocks until the
+// Watch answers a query about the traffic of this host's proxies. It blocks until the
 // answer is complete, ctx ends, or emit fails. A slow emit never delays a proxy.
-func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
+func (svc *Service) Watch(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error {
 	if err := q.Validate(); err != nil {
 		return err
 	}
-	if h.cfg.Proxy.isEnvoy() { // no answer would look like no traffic
+	if svc.cfg.Envoy { // no answer would look like no traffic
 		return proxyhost.ErrEnvoy
 	}
 	asking, cancel := context.WithCancel(ctx)
@@ -69,7 +72,7 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 		defer cancel()
 	}
 	box := flow.NewMailbox(q)
-	if q.Lasting() && len(h.feed.Status()) == 0 { // the reader learns that the watch has begun
+	if q.Lasting() && len(svc.cfg.Proxies.Status()) == 0 { // the reader learns that the watch has begun
 		box.Put(flow.Answer{Caught: true})
 	}
 	ended := make(chan struct{})
@@ -77,15 +80,15 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 	var problem atomic.Pointer[string]
 	go func() {
 		defer close(ended)
-		asked = h.feed.Ask(asking, q, func(a flow.Answer) {
+		asked = svc.cfg.Proxies.Ask(asking, q, func(a flow.Answer) {
 			if a.Error != "" {
 				problem.Store(&a.Error)
 			}
 			if a.Sample != nil {
-				a.Sample.Node = h.cfg.NodeName
+				a.Sample.Node = svc.cfg.Node
 			}
 			for i := range a.Records {
-				a.Records[i].Node = h.cfg.NodeName
+				a.Records[i].Node = svc.cfg.Node
 			}
 			box.Put(a)
 		})
@@ -99,7 +102,7 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 		return nil
 	})
 	if errors.Is(asking.Err(), context.DeadlineExceeded) && ctx.Err() == nil {
-		err = errors.Join(err, errProxyLate)
+		err = errors.Join(err, ErrProxyLate)
 	}
 	cancel()
 	<-ended
@@ -109,19 +112,19 @@ func (h *host) watch(ctx context.Context, q flow.Query, emit func(flow.Answer) e
 	return errors.Join(err, asked)
 }
 
-// answerQueries answers the queries of the servers until ctx ends. They have their own
+// AnswerQueries answers the queries of the servers until ctx ends. They have their own
 // stream, beside that of the view.
-func (h *host) answerQueries(ctx context.Context) error {
+func (svc *Service) AnswerQueries(ctx context.Context) error {
 	for ctx.Err() == nil {
-		client, changed := h.identity.Client()
-		var retry <-chan time.Time
+		client, changed := svc.cfg.Identity.Client()
+		var again <-chan time.Time
 		if client != nil {
-			err := h.answerStream(ctx, client)
-			h.log.DebugContext(ctx, "the stream of queries ended", slog.Any("error", err))
-			retry = time.After(queryRetry/2 + rand.N(queryRetry)) //nolint:gosec // jitter
+			err := svc.answerStream(ctx, client)
+			svc.cfg.Log.DebugContext(ctx, "the stream of queries ended", slog.Any("error", err))
+			again = time.After(retry.Spread(queryRetry))
 		}
 		select {
-		case <-retry:
+		case <-again:
 		case <-changed:
 		case <-ctx.Done():
 		}
@@ -131,7 +134,7 @@ func (h *host) answerQueries(ctx context.Context) error {
 
 // queryStream is one stream of queries.
 type queryStream struct {
-	host   *host
+	owner  *Service
 	stream grpc.BidiStreamingClient[meshpb.WatchAnswer, meshpb.WatchQuery]
 	send   sync.Mutex // one answer at a time
 	slots  *fair.Pool
@@ -142,14 +145,14 @@ type queryStream struct {
 }
 
 // answerStream holds one stream until it breaks or ctx ends.
-func (h *host) answerStream(ctx context.Context, client meshpb.MeshClient) error {
+func (svc *Service) answerStream(ctx context.Context, client meshpb.MeshClient) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := client.Watch(ctx)
 	if err != nil {
 		return err
 	}
-	s := &queryStream{host: h, stream: stream, slots: fair.NewPool(maxServerQueries, queryReserve), running: map[uint64]context.CancelFunc{}}
+	s := &queryStream{owner: svc, stream: stream, slots: fair.NewPool(maxServerQueries, queryReserve), running: map[uint64]context.CancelFunc{}}
 	defer s.tasks.Wait()
 	defer cancel()
 	for {
@@ -205,9 +208,9 @@ func (s *queryStream) run(ctx context.Context, id uint64, query []byte) (err err
 	}()
 	emit := func(a flow.Answer) error { return s.answer(id, a) }
 	if q.Want == flow.Memory {
-		return s.host.answerMemory(ctx, q, emit)
+		return s.owner.answerMemory(ctx, q, emit)
 	}
-	return s.host.watch(ctx, q, emit)
+	return s.owner.Watch(ctx, q, emit)
 }
 
 // answer sends a piece. It blocks while the server doesn't read, which delays only other

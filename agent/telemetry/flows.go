@@ -1,0 +1,104 @@
+package telemetry
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+const (
+	// saveInterval is how often counts go to disk. The proxies keep theirs until then.
+	saveInterval = 30 * time.Second
+	// pullTimeout is how long a question waits for the newest counts.
+	pullTimeout = time.Second
+	// attachTimeout is how long a proxy that runs may take to find a new agent.
+	attachTimeout = 10 * time.Second
+)
+
+// collectCounts fetches what the proxies have counted, at the start of each second.
+func (svc *Service) collectCounts(ctx context.Context) error {
+	for {
+		select {
+		case <-changes.Beat(time.Second):
+			svc.pullCounts(ctx, false)
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// saveCounts keeps the counts on disk.
+func (svc *Service) saveCounts(ctx context.Context) error {
+	for failed := false; ctx.Err() == nil; {
+		retry.Sleep(ctx, saveInterval) // once more at shutdown
+		err := svc.cfg.Flows.Save(time.Now())
+		if err != nil && !failed {
+			svc.cfg.Log.WarnContext(ctx, "counts of traffic can't be saved, and stay in memory", slog.Any("error", err))
+		}
+		failed = err != nil
+	}
+	return nil
+}
+
+// pullCounts brings the memory up to this moment, or returns why it may not be.
+func (svc *Service) pullCounts(ctx context.Context, open bool) (missing string) {
+	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
+	defer cancel()
+	pull := svc.cfg.Flows.Pull()
+	pull.Open = open
+	answers, err := svc.Ask(ctx, flow.Query{Want: flow.Batches, Detail: new(tally.Detail(pull))})
+	switch {
+	case err != nil:
+		missing = err.Error()
+	case ctx.Err() != nil:
+		missing = ErrProxyLate.Error()
+	case len(answers) == 0:
+		missing = ErrNoProxy.Error()
+	}
+	for _, a := range answers {
+		var batch tally.Batch
+		switch {
+		case strings.HasPrefix(a.Error, flow.ErrQuery.Error()):
+			missing = "its mesh-proxy is of an older version, which counts no flows"
+		case a.Error != "":
+			missing = a.Error
+		case a.Detail != nil && json.Unmarshal(a.Detail, &batch) == nil:
+			svc.cfg.Flows.Add(batch)
+		}
+	}
+	if missing == "" {
+		svc.pulled.Store(true)
+	}
+	return missing
+}
+
+// Recall answers a query from this host's traffic history.
+func (svc *Service) Recall(ctx context.Context, q tally.Question) (table tally.Table, remark tally.Remark, err error) {
+	now := time.Now()
+	// After a start, the proxies may still have all that they counted without an agent.
+	if q.Until.After(q.Now.Add(-pullTimeout)) || !svc.pulled.Load() && now.Sub(svc.cfg.Started) < attachTimeout {
+		remark.Missing = svc.pullCounts(ctx, q.By == tally.ByUse || q.By == flow.ByCall || q.Observed)
+	}
+	table, remark.Inexact, err = svc.cfg.Flows.Read(q, now)
+	return table, remark, err
+}
+
+// answerMemory answers flow.Memory in one piece, so that a server has all of it or nothing.
+func (svc *Service) answerMemory(ctx context.Context, query flow.Query, emit func(flow.Answer) error) error {
+	q, err := tally.DetailOf[tally.Question](query)
+	if err != nil {
+		return err
+	}
+	table, remark, err := svc.Recall(ctx, q)
+	if err != nil {
+		return err
+	}
+	return emit(flow.Answer{Table: table.Encode(), Detail: tally.Detail(remark), Done: true})
+}

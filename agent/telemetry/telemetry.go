@@ -1,0 +1,107 @@
+// Package telemetry collects and serves what a host knows about its traffic: the Prometheus
+// endpoint, the export of spans, the traffic history, and live queries such as tap and top.
+package telemetry
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/telemetry/flowstore"
+	"github.com/meshd/meshd/agent/telemetry/otlp"
+	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/meshpb"
+)
+
+// Identity is the host's identity; see identity.Manager.
+type Identity interface {
+	TrustDomain() string
+	Roots() ca.Bundle
+	NodeCertificate() (*tls.Certificate, error)
+	Client() (meshpb.MeshClient, <-chan struct{})
+}
+
+// Proxies are the proxies that are attached to the agent; see feed.Server.
+type Proxies interface {
+	Status() []feed.ProxyStatus
+	Ask(context.Context, flow.Query, func(flow.Answer)) error
+}
+
+// Config configures a Service.
+type Config struct {
+	Log                 *slog.Logger
+	Node, Zone, Version string
+	// Started is when the agent's process started.
+	Started time.Time
+	// Address is the IP:PORT of the host's metrics; empty serves none. ProxyMetrics is where the proxy serves its own.
+	Address, ProxyMetrics string
+	// Tracing is nil if spans aren't exported.
+	Tracing *otlp.Config
+	// Envoy says that the proxy is Envoy, which can't be queried.
+	Envoy bool
+	// Collector provides the metrics about the agent's state.
+	Collector prometheus.Collector
+	// Flows stores the traffic history.
+	Flows    *flowstore.Store
+	Identity Identity
+	Proxies  Proxies
+	Services func() *source.Snapshot
+}
+
+// Service is the telemetry of one host. It is safe for concurrent use.
+type Service struct {
+	cfg      Config
+	exporter *otlp.Exporter // nil if tracing is off
+	pulled   atomic.Bool    // the proxies have handed over their counts at least once
+
+	registry *prometheus.Registry
+	client   *http.Client
+	turns    chan struct{} // responses are large; two at a time let a pair of Prometheus servers not wait for each other
+	scraped  atomic.Pointer[scrapeFailures]
+}
+
+// New returns a Service that serves nothing yet.
+func New(cfg Config) (*Service, error) {
+	svc := &Service{
+		cfg: cfg, registry: prometheus.NewRegistry(), turns: make(chan struct{}, 2),
+		client: metricsClient(scrapeTimeout, &http.Transport{Proxy: nil, MaxIdleConns: 1}),
+	}
+	if cfg.Tracing != nil {
+		svc.exporter = otlp.New(*cfg.Tracing, otlp.Host{Node: cfg.Node, Zone: cfg.Zone, Version: cfg.Version}, cfg.Log)
+	}
+	own := prometheus.WrapRegistererWithPrefix("mesh_agent_", svc.registry)
+	err := errors.Join(svc.Register(cfg.Collector), own.Register(collectors.NewGoCollector()),
+		own.Register(collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})))
+	if err != nil {
+		return nil, fmt.Errorf("register metrics: %w", err)
+	}
+	return svc, nil
+}
+
+// Register adds metrics to the host's endpoint.
+func (svc *Service) Register(c prometheus.Collector) error { return svc.registry.Register(c) }
+
+// Run serves metrics, records traffic and exports spans until ctx ends. Unlike
+// AnswerQueries, it needs no identity.
+func (svc *Service) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return svc.serveMetrics(ctx) })
+	g.Go(func() error { return svc.collectCounts(ctx) })
+	g.Go(func() error { return svc.saveCounts(ctx) })
+	if svc.exporter != nil {
+		g.Go(func() error { return svc.exporter.Run(ctx) })
+	}
+	return g.Wait()
+}
