@@ -19,7 +19,6 @@ import (
 	"log/slog"
 	"os"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -31,6 +30,7 @@ import (
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/ondemand"
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/registry"
@@ -43,7 +43,6 @@ import (
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
-	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/tracing"
 	"github.com/meshd/meshd/server/meshpb"
 )
@@ -178,22 +177,18 @@ type host struct {
 	feed      *feed.Server
 	xds       XDS
 	telemetry *telemetry.Service
+	problems  *problems.Reporter
 
 	handover dns.Handover
 	capture  *capture.Keeper
 
 	leaving sync.Mutex // one leave at a time
 
-	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all answer
-
 	reregister changes.Signal
 
-	mu          sync.Mutex
-	address     string // of the mesh port, for other hosts
-	diskError   string // why the state can't be saved
-	problems    []catalog.Problem
-	dnsProblems []catalog.Problem
-	unreachable []flow.Endpoint // what the proxies can't connect to
+	mu        sync.Mutex
+	address   string // of the mesh port, for other hosts
+	dnsErrors []catalog.Problem
 }
 
 // newHost reads the state of the last process.
@@ -246,5 +241,6 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
 		return nil, err
 	}
+	h.problems = problems.New(h.problemsConfig())
 	return h, nil
 }

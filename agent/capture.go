@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/view"
@@ -79,8 +80,9 @@ func (h *host) awaitCaptured(ctx context.Context) error {
 	}
 }
 
-// addCapture adds what is not captured or protected although it should be.
-func (h *host) addCapture(all *problemList) {
+// captureProblems returns what is not captured or protected although it should be.
+func (h *host) captureProblems() []catalog.Problem {
+	var all problems.List
 	status := h.capture.Status()
 	for _, p := range status.Problems {
 		service := ""
@@ -88,19 +90,20 @@ func (h *host) addCapture(all *problemList) {
 			service = p.Service.String()
 		}
 		if !p.Harmless {
-			all.add(catalog.ProblemCapture, catalog.SeverityError, service, "%s", p.Text)
+			all.Add(catalog.ProblemCapture, catalog.SeverityError, service, "%s", p.Text)
 		}
 	}
 	for _, d := range h.services.Definitions() {
 		if len(d.EgressPorts) > 0 && status.Mode == capture.Off {
-			all.add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
 				"egress_ports of %s has no effect, because capture is off on this host → meshctl capture on", d.Ref().Short())
 		}
 		if d.Protect && status.Mode == capture.Off {
-			all.add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
 				"%s is not protected, because capture is off on this host → meshctl capture on", d.Ref().Short())
 		}
 	}
+	return all
 }
 
 // unprotected leaves out the services whose ports are all closed.

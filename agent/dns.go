@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/netns"
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
@@ -66,23 +67,23 @@ func (h *host) serveDNS(ctx context.Context) error {
 	timer := time.AfterFunc(proxyhost.SocketRetry, retry.Announce)
 	defer timer.Stop()
 	return changes.Follow(func(ctx context.Context) {
-		problems, again := d.update(ctx, dnsPlaces(h.cfg.DNS.WithDefaults(), h.services.Snapshot()))
+		failures, again := d.update(ctx, dnsPlaces(h.cfg.DNS.WithDefaults(), h.services.Snapshot()))
 		if again > 0 {
 			timer.Reset(again)
 		}
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		for _, p := range problems {
-			if !slices.Contains(h.dnsProblems, p) {
+		for _, p := range failures {
+			if !slices.Contains(h.dnsErrors, p) {
 				h.log.ErrorContext(ctx, "an address for DNS can't be opened; it is tried again", slog.String("cause", p.Text))
 			}
 		}
-		h.dnsProblems = problems
+		h.dnsErrors = failures
 	}, h.services.Changed, retry.Next)(ctx)
 }
 
 // update opens the wanted addresses and closes the others. again is when to retry, or 0.
-func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPlace) (problems problemList, again time.Duration) {
+func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPlace) (failures problems.List, again time.Duration) {
 	for at, l := range d.all {
 		if wanted[at] == nil {
 			if delete(d.all, at); l.stop != nil {
@@ -103,12 +104,12 @@ func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPla
 		case time.Since(l.since) < proxyhost.SocketRetry: // a new network gets its loopback in a moment
 			again = proxyhost.PlanGap
 		default:
-			problems.add(catalog.ProblemDNS, catalog.SeverityError, "", "%s gets no DNS at %s: %v", place.origin, at.address, err)
+			failures.Add(catalog.ProblemDNS, catalog.SeverityError, "", "%s gets no DNS at %s: %v", place.origin, at.address, err)
 			again = cmp.Or(again, proxyhost.SocketRetry)
 		}
 	}
-	slices.SortFunc(problems, func(a, b catalog.Problem) int { return cmp.Compare(a.Text, b.Text) })
-	return problems, again
+	slices.SortFunc(failures, func(a, b catalog.Problem) int { return cmp.Compare(a.Text, b.Text) })
+	return failures, again
 }
 
 func (d *dnsListeners) open(ctx context.Context, l *dnsListener, address string) error {
@@ -158,28 +159,30 @@ func dnsPlaces(cfg dns.Config, services *source.Snapshot) map[dnsAddress]*dnsPla
 	return all
 }
 
-// addDNS adds the addresses that can't be opened, and the services of this host that have no
+// dnsProblems returns the addresses that can't be opened, and the services of this host that have no
 // virtual address although they are registered.
-func (h *host) addDNS(all *problemList) {
+func (h *host) dnsProblems() []catalog.Problem {
+	var all problems.List
 	h.mu.Lock()
-	*all = append(*all, h.dnsProblems...)
+	all = append(all, h.dnsErrors...)
 	h.mu.Unlock()
 	if connection, _ := h.view.Connection(); connection == nil || h.cfg.DNS == nil {
-		return
+		return all
 	}
 	directory := h.view.Snapshot().Directory()
 	ranges, ok := directory.Ranges()
 	if !ok {
-		all.add(catalog.ProblemDNS, catalog.SeverityError, "", "no name of the mesh resolves, because the servers send no virtual addresses: upgrade them all")
-		return
+		all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "no name of the mesh resolves, because the servers send no virtual addresses: upgrade them all")
+		return all
 	}
 	if status := h.syncer.Status(); !status.Current || len(status.Refusals) > 0 {
-		return
+		return all
 	}
 	for _, d := range h.services.Definitions() {
 		if _, _, ok := directory.Addresses(d.Ref()); !ok && len(d.Service().Ports) > 0 {
-			all.add(catalog.ProblemDNS, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemDNS, catalog.SeverityError, d.Ref().String(),
 				"%s has no virtual address, and so no name: if %s is full, set a larger virtual_addresses.ipv4 on the servers", d.Ref().Short(), ranges.IPv4)
 		}
 	}
+	return all
 }

@@ -5,15 +5,11 @@ import (
 	"errors"
 	"log/slog"
 	"net"
-	"os"
-	"strconv"
-	"strings"
 
 	"google.golang.org/grpc"
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
@@ -56,27 +52,4 @@ func (h *host) serveProxy(ctx context.Context, l net.Listener) error {
 	default:
 		return h.xds.Envoy(ctx, l, h.feed, h.log)
 	}
-}
-
-// addSlowEnvoy adds an Envoy that would keep denied connections open for long. Only its command
-// line can set that.
-func (h *host) addSlowEnvoy(all *problemList) {
-	for _, p := range h.feed.Status() {
-		if p.Program != catalog.ProgramEnvoy {
-			continue
-		}
-		line, _ := os.ReadFile("/proc/" + strconv.Itoa(p.PID) + "/cmdline") // hidden if Envoy has processes of its own
-		if drain := envoy.DrainTime(strings.Split(string(line), "\x00")); len(line) > 0 && drain > envoy.MaxDrain {
-			all.add(catalog.ProblemPlan, catalog.SeverityError, "",
-				"a deny takes %s to cut open connections → start Envoy with --drain-time-s 2 --drain-strategy immediate", catalog.Duration(drain))
-		}
-	}
-}
-
-// NoProxy says that no proxy is attached, and where to look. program is as in catalog.NodeStatus.
-func NoProxy(program string) string {
-	if program == catalog.ProgramEnvoy {
-		return "no Envoy is attached to the agent → see its log, and meshctl envoy bootstrap"
-	}
-	return "no mesh-proxy is attached to the agent → systemctl status mesh-proxy"
 }

@@ -63,11 +63,9 @@ func (c hostCollector) Collect(out chan<- prometheus.Metric) {
 	gauge("proxies", "Proxies that are fed.", float64(len(proxies)))
 	codes := map[catalog.ProblemCode]int{}
 	planned := h.proxy.State()
-	h.mu.Lock()
-	for _, p := range h.problems {
+	for _, p := range h.problems.Reported() {
 		codes[p.Code]++
 	}
-	h.mu.Unlock()
 	gauge("plan_refused", "1 if the newest plan is unusable, and the one before stays in force.", truth(planned.Refused != ""))
 	gauge("plan_problems", "What was left out of the plan.", float64(len(planned.Problems)))
 	for code, n := range codes {

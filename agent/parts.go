@@ -61,9 +61,7 @@ func (h *host) joinedParts() []part {
 		changes.Follow(h.announceProxies(), h.feed.Changed),
 		changes.Follow(h.retryRefused(), h.view.Changed, h.syncer.Changed),
 		changes.Poll(addressInterval, h.updateAddress()),
-		changes.Every(diskInterval, h.testDisk),
-		changes.Poll(reachInterval, h.findUnreachable),
-		changes.Poll(problemInterval, h.reportProblems()),
+		h.problems.Run,
 		h.telemetry.AnswerQueries,
 	}
 }

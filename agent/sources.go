@@ -1,6 +1,9 @@
 package agent
 
 import (
+	"strings"
+
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/agent/source/containers"
 	"github.com/meshd/meshd/agent/source/kube"
@@ -38,14 +41,38 @@ func (h *host) loadServices() error {
 	return err
 }
 
-// addSources adds the sources that are away, and the workloads that are not in the mesh.
-func (h *host) addSources(all *problemList) {
+// sourceProblems returns the sources that are away, and the workloads that are not in the mesh.
+func (h *host) sourceProblems() []catalog.Problem {
+	var all problems.List
 	for _, s := range h.services.Snapshot().Sources {
 		if s.Error != "" {
-			all.add(catalog.ProblemDefinition, catalog.SeverityError, "", "source %s does not answer, its instances stay: %s", s.Name, s.Error)
+			all.Add(catalog.ProblemDefinition, catalog.SeverityError, "", "source %s does not answer, its instances stay: %s", s.Name, s.Error)
 		}
 		for _, problem := range s.Problems {
-			all.add(catalog.ProblemDefinition, catalog.SeverityError, "", "%s", problem)
+			all.Add(catalog.ProblemDefinition, catalog.SeverityError, "", "%s", problem)
 		}
 	}
+	return all
+}
+
+// definitionProblems returns the files whose newest version is not in force.
+func (h *host) definitionProblems() []catalog.Problem {
+	var all problems.List
+	files, folder := h.registry.Faulty()
+	if folder != "" {
+		all.Add(catalog.ProblemDefinition, catalog.SeverityError, "", "the folder of definitions can't be read: %s", folder)
+	}
+	for _, f := range files {
+		service := ""
+		if len(f.Services) == 1 {
+			service = f.Services[0][:strings.LastIndexByte(f.Services[0], '/')]
+		}
+		for _, w := range f.Warnings {
+			all.Add(catalog.ProblemDefinition, catalog.SeverityWarning, service, "%s", w)
+		}
+		for _, p := range f.Problems {
+			all.Add(catalog.ProblemDefinition, catalog.SeverityError, service, "%s", p)
+		}
+	}
+	return all
 }

@@ -101,9 +101,7 @@ func (h *host) status() Status {
 		Server: h.view.Status(), Registration: h.syncer.Status(), Leaves: h.identity.Leaves().Status(), Proxies: h.feed.Status(), Listeners: h.proxy.Listeners(),
 		ProxyProgram: h.cfg.Proxy.program(), ProxySocket: h.cfg.Proxy.Socket, JoinError: h.identity.JoinError(),
 	}
-	h.mu.Lock()
-	s.Address, s.Broken = h.address, slices.Clone(h.problems)
-	h.mu.Unlock()
+	s.Address, s.Broken = h.meshAddress(), h.problems.Reported()
 	planned := h.proxy.State()
 	s.Plan, s.PlanRefused, s.Problems, s.Denied = planned.Position, planned.Refused, slices.Clone(planned.Problems), deniedIn(planned.Config)
 	if age, ok := h.view.Age(); ok {
@@ -129,7 +127,7 @@ func (h *host) status() Status {
 		s.Instances = append(s.Instances, i)
 	}
 	if s.TrustDomain != "" {
-		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.findProblems()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
+		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.problems.Find()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
 	}
 	s.Findings = exposed(h.unprotected(services.Services))
 	return s

@@ -2,9 +2,11 @@ package agent
 
 import (
 	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/agent/telemetry/flowstore"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 )
 
@@ -34,5 +36,21 @@ func (h *host) telemetryConfig(flows *flowstore.Store) telemetry.Config {
 		Log: h.log, Node: cfg.NodeName, Zone: cfg.Zone, Version: cfg.Version, Started: h.started,
 		Address: address, ProxyMetrics: cfg.Proxy.Metrics, Tracing: cfg.Tracing, Envoy: cfg.Proxy.isEnvoy(),
 		Collector: hostCollector{h}, Flows: flows, Identity: h.identity, Proxies: h.feed, Services: h.services.Snapshot,
+	}
+}
+
+func (h *host) problemsConfig() problems.Config {
+	cfg, workloadSocket := h.cfg, ""
+	if cfg.WorkloadAPI != nil {
+		workloadSocket = cfg.WorkloadAPI.WithDefaults().Socket
+	}
+	return problems.Config{
+		Log: h.log, Dir: h.dir, DataDir: cfg.DataDir, ServicesDir: cfg.ServicesDir, ProxyProgram: cfg.Proxy.Program, ProxyUser: cfg.Proxy.User,
+		APISocket: cfg.Socket, ProxySocket: cfg.Proxy.Socket, WorkloadSocket: workloadSocket, MaxTopics: maxTopics,
+		View: h.view, Proxies: h.feed, Planner: h.proxy, Ask: h.telemetry.Ask,
+		Definitions: h.services.Definitions, Registration: h.syncer.Status, FaultyLeaves: h.identity.Leaves().Faulty,
+		Others: []func() []catalog.Problem{
+			h.dnsProblems, h.identity.Problems, h.definitionProblems, h.sourceProblems, h.telemetry.Problems, h.captureProblems,
+		},
 	}
 }

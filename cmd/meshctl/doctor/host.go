@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/shell"
@@ -129,7 +130,7 @@ func (r *report) proxies(st agent.Status) {
 		active = true
 	}
 	if !active && st.ProxyProgram != "" {
-		r.add(client.FactFail, "%s", agent.NoProxy(st.ProxyProgram))
+		r.add(client.FactFail, "%s", problems.NoProxy(st.ProxyProgram))
 	} else if !active {
 		r.add(client.FactFail, "no mesh-proxy is attached → systemctl status mesh-proxy")
 	}

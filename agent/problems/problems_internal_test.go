@@ -1,4 +1,4 @@
-package agent
+package problems
 
 import (
 	"context"
@@ -10,18 +10,21 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
-func TestIfStuck(t *testing.T) {
+func TestWatchdog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		for _, took := range []time.Duration{stuckAge / 2, 2 * stuckAge} {
 			told := false
-			done := ifStuck(func() { told = true })
+			done := startWatchdog(func() { told = true })
 			time.Sleep(took) //nolint:forbidigo // the clock is the bubble's
 			done()
 			time.Sleep(stuckAge) //nolint:forbidigo // the clock is the bubble's
@@ -51,25 +54,26 @@ func (p frozenProxy) Watch(ctx context.Context, _ flow.Query, _ func(flow.Answer
 func TestSilentProxy(t *testing.T) {
 	t.Parallel()
 	log, path, frozen := slog.New(slog.DiscardHandler), filepath.Join(t.TempDir(), "p"), make(frozenProxy)
-	h := &host{feed: feed.NewServer(feed.ServerConfig{Log: log, AllowUID: func(uint32) bool { return true }})}
-	var err error
-	if h.telemetry, err = telemetry.New(telemetry.Config{Proxies: h.feed, Collector: hostCollector{h}}); err != nil {
+	server := feed.NewServer(feed.ServerConfig{Log: log, AllowUID: func(uint32) bool { return true }})
+	queries, err := telemetry.New(telemetry.Config{Proxies: server, Collector: prometheus.NewRegistry()})
+	if err != nil {
 		t.Fatal(err)
 	}
-	listener, err := listenLocal(t.Context(), path, -1)
+	r := New(Config{Proxies: server, Ask: queries.Ask})
+	listener, err := system.Listen(t.Context(), path, -1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	client := feed.NewClient(feed.ClientConfig{Socket: path, Proxy: "p", Log: log, Watcher: frozen, FeatureLevel: catalog.FeatureLevel})
-	attached := h.feed.Changed()
+	attached := server.Changed()
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
-	running.Go(func() { _ = h.feed.Run(t.Context(), listener) })
+	running.Go(func() { _ = server.Run(t.Context(), listener) })
 	running.Go(func() { _ = client.Run(t.Context(), frozen) })
 	<-attached
-	problems := func() (all problemList) {
-		h.findUnreachable(t.Context())
-		h.addSilentProxy(&all)
+	problems := func() (all List) {
+		r.findUnreachable(t.Context())
+		r.addSilentProxy(&all)
 		return all
 	}
 	silent := problems()
@@ -82,15 +86,16 @@ func TestSilentProxy(t *testing.T) {
 func TestProxyOfAnotherUser(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		h := &host{feed: feed.NewServer(feed.ServerConfig{Log: slog.New(slog.DiscardHandler)})}
-		problems := func() (all problemList) {
-			h.addTurnedAway(&all)
+		server := feed.NewServer(feed.ServerConfig{Log: slog.New(slog.DiscardHandler)})
+		r := New(Config{Proxies: server})
+		problems := func() (all List) {
+			r.addTurnedAway(&all)
 			return all
 		}
-		if h.feed.Admits(0); len(problems()) != 0 {
+		if server.Admits(0); len(problems()) != 0 {
 			t.Errorf("after root: %v", problems())
 		}
-		h.feed.Admits(987654)
+		server.Admits(987654)
 		if all := problems(); len(all) != 1 || !strings.Contains(all[0].Text, "user 987654") {
 			t.Errorf("after a stranger: %v", all)
 		}
@@ -120,9 +125,9 @@ func TestTakenPortStaysReported(t *testing.T) {
 	t.Parallel()
 	var ages problemAges
 	for second, cause := range []string{"in use", "in use", "in use", "in use", "held by nginx", "held by nginx"} {
-		var found problemList
-		found.add(catalog.ProblemUpstreamPort, catalog.SeverityError, "", ":80 can't be opened for a gateway: %s", cause)
-		found.add(catalog.ProblemPlan, catalog.SeverityError, "", "mesh-proxy takes no new plan: it stays at plan %d", second)
+		var found List
+		found.Add(catalog.ProblemUpstreamPort, catalog.SeverityError, "", ":80 can't be opened for a gateway: %s", cause)
+		found.Add(catalog.ProblemPlan, catalog.SeverityError, "", "mesh-proxy takes no new plan: it stays at plan %d", second)
 		got := ages.lasting(found, time.Unix(int64(second), 0))
 		if old := time.Duration(second)*time.Second >= problemAge; old && (len(got) != 1 || got[0] != found[0]) || !old && len(got) > 0 {
 			t.Errorf("after %d s: %v", second, got)

@@ -1,0 +1,230 @@
+package problems
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/agent/plan"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/balance"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// findUnreachable asks the proxies which instances they have ejected. A proxy that is too old for
+// the question doesn't answer.
+func (r *Reporter) findUnreachable(ctx context.Context) {
+	answers, err := r.probeProxies(ctx, flow.Query{Want: flow.Unreachable})
+	if err != nil {
+		return // too many queries: it is asked again
+	}
+	var all []flow.Endpoint
+	for _, a := range answers {
+		all = slices.Concat(all, a.Unreachable, a.Failing)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.unreachable = all
+}
+
+// Find returns what does not work on this host now.
+func (r *Reporter) Find() []catalog.Problem {
+	var all List
+	planned := r.cfg.Planner.State()
+	r.mu.Lock()
+	diskError := r.diskError
+	r.mu.Unlock()
+	if diskError != "" {
+		all.Add(catalog.ProblemDisk, catalog.SeverityError, "", "%s", diskError)
+	}
+	serves := slices.ContainsFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active })
+	if !serves && len(r.cfg.Definitions()) > 0 {
+		all.Add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "%s", NoProxy(r.cfg.ProxyProgram))
+	}
+	if planned.Refused != "" {
+		all.Add(catalog.ProblemPlan, catalog.SeverityError, "", "the newest plan of the proxy can't be used, the one before stays in force: %s", planned.Refused)
+	}
+	if _, connected := r.cfg.View.Age(); connected { // before the first connection everything is missing
+		for _, p := range planned.Problems {
+			if !p.Waiting {
+				all.Add(catalog.ProblemPlan, catalog.SeverityWarning, sourceOf(p.Where), "left out of the plan: %s: %s", p.Where, p.What)
+			}
+		}
+	}
+	r.addFullView(&all, planned.Problems)
+	for _, l := range r.cfg.Planner.Listeners() {
+		switch {
+		case l.Waiting == "" || l.Held:
+		case strings.HasPrefix(l.Name, "relay/"):
+			all = append(all, closedRelay(sourceOf(l.Name), l.Address, l.Waiting))
+		case l.Name == plan.MeshListener:
+			all.Add(catalog.ProblemMeshPort, catalog.SeverityDown, "", "the mesh port %s can't be opened: %s", l.Address, l.Waiting)
+		default:
+			all.Add(catalog.ProblemUpstreamPort, catalog.SeverityError, sourceOf(l.Name), "%s can't be opened for %s: %s", l.Address, cmp.Or(purposeOf(l.Name), l.Name), l.Waiting)
+		}
+	}
+	r.addStuckProxies(&all)
+	r.addSilentProxy(&all)
+	r.addTurnedAway(&all)
+	r.addSlowEnvoy(&all)
+	r.addLostSockets(&all)
+	r.addUnreachable(&all)
+	r.addRefused(&all)
+	for _, find := range r.cfg.Others {
+		all = append(all, find()...)
+	}
+	return all
+}
+
+// closedRelay is the problem of a mesh gateway that can't listen at an address.
+func closedRelay(service, address, cause string) catalog.Problem {
+	_, digits, _ := net.SplitHostPort(address)
+	port, _ := strconv.ParseUint(digits, 10, 16) // without one, the text still says it
+	return catalog.Problem{
+		Code: catalog.ProblemPeer, Severity: catalog.SeverityError, Service: service, Port: uint16(port),
+		Text: fmt.Sprintf("%s can't be opened for the mesh gateway: %s", address, cause),
+	}
+}
+
+// addStuckProxies adds the proxies that owe the answer to a plan. The text has the plan that they
+// run, so the problem only lasts for problemAge if they take none in that time.
+func (r *Reporter) addStuckProxies(all *List) {
+	for _, p := range r.cfg.Proxies.Status() {
+		if p.State == feed.Active && !p.Current && p.Refused == "" {
+			all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+				"%s takes no new plan: process %d stays at plan %d → systemctl restart %[1]s", cmp.Or(p.Program, "mesh-proxy"), p.PID, p.Applied.Revision)
+		}
+	}
+}
+
+// purposeOf says what the listener of a service is for, by its name; "" for other names.
+func purposeOf(listener string) string {
+	switch kind, _, _ := strings.Cut(listener, "/"); kind {
+	case "upstream":
+		return "an upstream"
+	case "gateway":
+		return "a gateway"
+	case "relay":
+		return "the mesh gateway"
+	case "forward":
+		return "a forward proxy"
+	case "captured":
+		return "capture"
+	default:
+		return ""
+	}
+}
+
+// sourceOf returns the service that a listener is for, by its name KIND/NAMESPACE/SERVICE/…,
+// "" if it has none.
+func sourceOf(listener string) string {
+	parts := strings.Split(listener, "/")
+	if len(parts) < 4 || purposeOf(listener) == "" {
+		return ""
+	}
+	service, err := catalog.ParseName(parts[1] + "/" + parts[2])
+	if err != nil {
+		return "" // the servers would drop a problem with such a name
+	}
+	return service.String()
+}
+
+// addUnreachable adds the instances that the servers take for healthy, but that this host
+// has ejected.
+func (r *Reporter) addUnreachable(all *List) {
+	r.mu.Lock()
+	unreachable := r.unreachable
+	r.mu.Unlock()
+	if len(unreachable) == 0 {
+		return
+	}
+	lost := r.lostNodes()
+	for _, e := range unreachable {
+		switch peer, node := catalog.CutPeer(e.Node); {
+		case peer != "" && node == "":
+			*all = append(*all, catalog.Problem{
+				Code: catalog.ProblemPeer, Severity: catalog.SeverityError, Service: e.Service.String(), Peer: peer,
+				Text: fmt.Sprintf("the mesh gateway has no link to peer %s: %s", peer, e.Cause),
+			})
+		case peer != "": // it says nothing about a service of that name here
+			all.Add(catalog.ProblemPeer, catalog.SeverityWarning, "", "%s is ejected: %s", catalog.WithPeer(peer, e.Service.Short()), e.Cause)
+		case !lost[e.Node]:
+			*all = append(*all, ejectionProblem(e))
+		}
+	}
+}
+
+func ejectionProblem(e flow.Endpoint) catalog.Problem {
+	p := catalog.Problem{Service: e.Service.String(), Node: e.Node, Instance: e.Instance, Reason: e.Reason}
+	if e.Reason == "" || e.Reason == string(balance.ConnectFailed) {
+		p.Code, p.Severity = catalog.ProblemUnreachable, catalog.SeverityError
+		p.Text = fmt.Sprintf("%s on node %s can't be reached at %s: %s", e.Service.Short(), e.Node, e.Address, cmp.Or(e.Cause, "no connection"))
+	} else {
+		p.Code, p.Severity = catalog.ProblemEjected, catalog.SeverityWarning
+		p.Text = fmt.Sprintf("%s on node %s is ejected: %s", e.Service.Short(), e.Node, e.Cause)
+	}
+	if e.Instance != "" && e.Instance != e.Service.Name {
+		p.Text += " (instance " + e.Instance + ")"
+	}
+	return p
+}
+
+// lostNodes returns the nodes, among those with upstreams of this host, whose lease the
+// servers have ended.
+func (r *Reporter) lostNodes() map[string]bool {
+	lost, snapshot := map[string]bool{}, r.cfg.View.Snapshot()
+	for _, d := range r.cfg.Definitions() {
+		for _, u := range d.Upstreams {
+			for key, data := range snapshot.Items(view.Upstream(d.Ref(), u.Ref())) {
+				node, isLease := strings.CutPrefix(key, "lease/")
+				var lease catalog.Lease
+				if isLease && json.Unmarshal(data, &lease) == nil && lease.Lost {
+					lost[node] = true
+				}
+			}
+		}
+	}
+	return lost
+}
+
+// addRefused adds refused registrations, and missing or old certificates.
+func (r *Reporter) addRefused(all *List) {
+	synced := r.cfg.Registration()
+	unregistered := map[string]bool{}
+	for _, refusal := range synced.Refusals {
+		unregistered[refusal.Service] = true
+		all.Add(catalog.ProblemRegistration, catalog.SeverityError, refusal.Service, "instance %s is not registered: %s", refusal.Instance, refusal.Reason)
+	}
+	if synced.Error != "" && r.cfg.View.Status().Server != "" {
+		all.Add(catalog.ProblemRegistration, catalog.SeverityError, "", "the servers do not register what runs here: %s", synced.Error)
+	}
+	for _, l := range r.cfg.FaultyLeaves() {
+		service := ""
+		if l.ID.Namespace != "" {
+			service = catalog.Name{Namespace: l.ID.Namespace, Name: l.ID.Name}.String()
+		}
+		switch expired := time.Now().After(l.NotAfter); {
+		case unregistered[service]:
+		case expired && service != "":
+			all.Add(catalog.ProblemCertificate, catalog.SeverityDown, service, "there is no valid certificate for %s: %s", l.ID, l.Error)
+		default:
+			all.Add(catalog.ProblemCertificate, catalog.SeverityError, service, "the certificate of %s is not renewed: %s", l.ID, l.Error)
+		}
+	}
+}
+
+// addFullView tells that the parts of the plan which wait for a server do so in vain.
+func (r *Reporter) addFullView(all *List, planned []plan.Problem) {
+	if r.cfg.View.Snapshot().Len() >= r.cfg.MaxTopics && slices.ContainsFunc(planned, func(p plan.Problem) bool { return p.Waiting }) {
+		all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+			"new services and upstreams don't work: a host has room for %d, where a service with ports counts twice; remove some, or move them to another host", r.cfg.MaxTopics)
+	}
+}

@@ -1,0 +1,223 @@
+// Package problems finds what is broken on a host, such as a taken port, a hung proxy or a
+// full disk, and reports to the servers what persists.
+package problems
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/meshd/meshd/agent/identity/leaf"
+	"github.com/meshd/meshd/agent/proxyhost"
+	"github.com/meshd/meshd/agent/registry"
+	"github.com/meshd/meshd/agent/statedir"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+const (
+	// problemInterval is how often the agent looks for problems of this host.
+	problemInterval = time.Second
+	// problemAge is how long a problem must last before it is reported, so that the restart
+	// of a proxy costs no write.
+	problemAge = 3 * time.Second
+	// diskInterval is how often the agent tests whether it can save its state, with as many
+	// bytes as a certificate has.
+	diskInterval = 30 * time.Second
+	diskFile     = "disk.test"
+	diskBytes    = 4 << 10
+	// reachInterval is how often the agent asks the proxies which instances they have ejected.
+	reachInterval = 10 * time.Second
+)
+
+// View is the agent's stream from the servers; see view.View.
+type View interface {
+	Snapshot() *view.Snapshot
+	Status() view.Status
+	Age() (time.Duration, bool)
+	ReportProblems([]byte)
+}
+
+// Proxies are the proxies that are attached to the agent; see feed.Server.
+type Proxies interface {
+	Status() []feed.ProxyStatus
+	TurnedAway() (uid uint32, at time.Time)
+}
+
+// Planner has the outcome of planning; see proxyhost.Manager.
+type Planner interface {
+	State() proxyhost.State
+	Listeners() []proxyhost.ListenerStatus
+}
+
+// Config configures a Reporter. Its functions are called without a lock held.
+type Config struct {
+	Log *slog.Logger
+	// Dir is the data directory, which is tested for writes.
+	Dir statedir.Dir
+	// These settings of agent.hcl appear in the texts of problems.
+	DataDir, ServicesDir, ProxyProgram, ProxyUser string
+	// These sockets are reported if they disappear. WorkloadSocket is empty without a Workload API.
+	APISocket, ProxySocket, WorkloadSocket string
+	// MaxTopics is how many topics a server accepts.
+	MaxTopics int
+
+	View    View
+	Proxies Proxies
+	Planner Planner
+	// Ask returns the responses of all proxies to a query.
+	Ask          func(context.Context, flow.Query) ([]flow.Answer, error)
+	Definitions  func() []catalog.Definition
+	Registration func() registry.SyncStatus
+	FaultyLeaves func() []leaf.Status
+	// Others return the problems that other parts of the agent find by themselves.
+	Others []func() []catalog.Problem
+}
+
+// Reporter watches a host for problems. It is safe for concurrent use.
+type Reporter struct {
+	cfg        Config
+	unanswered atomic.Pointer[time.Time] // when a silent proxy was asked; nil if all respond
+
+	mu          sync.Mutex
+	reported    []catalog.Problem
+	diskError   string          // why the state can't be saved
+	unreachable []flow.Endpoint // what the proxies can't connect to
+}
+
+// New returns a Reporter that has reported nothing yet.
+func New(cfg Config) *Reporter { return &Reporter{cfg: cfg} }
+
+// Run probes the disk and the proxies, and reports persistent problems, until ctx ends.
+func (r *Reporter) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return changes.Every(diskInterval, r.testDisk)(ctx) })
+	g.Go(func() error { return changes.Poll(reachInterval, r.findUnreachable)(ctx) })
+	g.Go(func() error { return changes.Poll(problemInterval, r.reportProblems())(ctx) })
+	return g.Wait()
+}
+
+// Reported returns the problems that were last sent to the servers.
+func (r *Reporter) Reported() []catalog.Problem {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.reported)
+}
+
+// List collects problems.
+type List []catalog.Problem
+
+// Add appends a problem. service is empty for a problem of the whole host.
+func (l *List) Add(code catalog.ProblemCode, severity catalog.Severity, service, format string, args ...any) {
+	*l = append(*l, catalog.Problem{Code: code, Severity: severity, Service: service, Text: fmt.Sprintf(format, args...)})
+}
+
+// reportProblems returns a function that reports the problems of this host to the servers.
+func (r *Reporter) reportProblems() func(context.Context) {
+	var ages problemAges
+	var reported []catalog.Problem
+	return func(ctx context.Context) {
+		now := time.Now()
+		done := startWatchdog(func() {
+			all := List(reported)
+			all.Add(catalog.ProblemDisk, catalog.SeverityError, "", "the agent hangs, so what it says of this host is out of date → check the file systems of %s and %s", r.cfg.ServicesDir, r.cfg.DataDir)
+			r.send(ctx, all)
+		})
+		found := r.Find()
+		done()
+		reported = ages.lasting(found, now)
+		r.send(ctx, reported)
+	}
+}
+
+// problemAges remembers since when the present problems have lasted.
+type problemAges struct {
+	since map[catalog.Problem]time.Time
+}
+
+// lasting returns those of the present problems that have lasted for problemAge.
+func (a *problemAges) lasting(found []catalog.Problem, now time.Time) []catalog.Problem {
+	before, lasting := a.since, []catalog.Problem{}
+	a.since = map[catalog.Problem]time.Time{}
+	for _, p := range found {
+		key := p
+		if p.Code == catalog.ProblemMeshPort || p.Code == catalog.ProblemUpstreamPort || p.Port != 0 {
+			// The cause changes when the holder of the port is found, but it is the same problem.
+			key.Text, _, _ = strings.Cut(p.Text, ": ")
+		}
+		first, known := before[key]
+		if !known {
+			first = now
+		}
+		a.since[key] = first
+		if now.Sub(first) >= problemAge {
+			lasting = append(lasting, p)
+		}
+	}
+	return lasting
+}
+
+// send sends the problems of this host to the servers, if they have changed.
+func (r *Reporter) send(ctx context.Context, lasting []catalog.Problem) {
+	lasting = catalog.TrimProblems(lasting)
+	r.mu.Lock()
+	same := slices.Equal(r.reported, lasting)
+	r.reported = lasting
+	r.mu.Unlock()
+	if same {
+		return
+	}
+	data, err := json.Marshal(lasting)
+	if err != nil {
+		r.cfg.Log.ErrorContext(ctx, "what is broken here can't be told to the servers", slog.Any("error", err))
+		return
+	}
+	if len(lasting) == 0 {
+		data = nil
+	}
+	r.cfg.View.ReportProblems(data)
+}
+
+// testDisk finds out whether the state of this host can be saved, before that is needed.
+func (r *Reporter) testDisk(ctx context.Context) {
+	content := make([]byte, diskBytes)
+	_, _ = rand.Read(content) // never fails; a file system may compress zeros
+	done := startWatchdog(func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.diskError = fmt.Sprintf("the agent can't write to %s: the file system has not answered for %s", r.cfg.Dir.Path(""), stuckAge)
+	})
+	err := r.cfg.Dir.Write(diskFile, content)
+	if err == nil {
+		err = r.cfg.Dir.Remove(diskFile)
+	}
+	done()
+	text := ""
+	if err != nil {
+		cause := err
+		if errno, ok := errors.AsType[syscall.Errno](err); ok {
+			cause = errno // without the name of the temporary file, which differs each time
+		}
+		text = fmt.Sprintf("the agent can't write to %s: %v; its keys, certificates and policy would not survive a restart", r.cfg.Dir.Path(""), cause)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if text != "" && r.diskError == "" {
+		r.cfg.Log.ErrorContext(ctx, "the state of this host can't be kept", slog.Any("error", err))
+	}
+	r.diskError = text
+}

@@ -1,0 +1,125 @@
+package problems
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/system"
+	"github.com/meshd/meshd/proxy/envoy"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+const (
+	// stuckAge is how long the agent's own work may take before that is a problem.
+	stuckAge = 15 * time.Second
+	// silentQueries is how many queries in a row a proxy may miss.
+	silentQueries = 3
+)
+
+// startWatchdog calls report unless done is called within stuckAge. Nothing can interrupt a call to a file
+// system that hangs. Once done returns, report isn't running.
+func startWatchdog(report func()) (done func()) {
+	reported := make(chan struct{})
+	timer := time.AfterFunc(stuckAge, func() {
+		defer close(reported)
+		report()
+	})
+	return func() {
+		if !timer.Stop() {
+			<-reported
+		}
+	}
+}
+
+// probeLevel is the first feature level whose proxies respond to every query.
+const probeLevel = 4
+
+// probeProxies is Config.Ask, and notes whether one of them stays silent. An older one may not know the query.
+func (r *Reporter) probeProxies(ctx context.Context, q flow.Query) (answers []flow.Answer, err error) {
+	asked := time.Now()
+	for range silentQueries {
+		owed := len(slices.DeleteFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool {
+			return p.FeatureLevel < probeLevel || p.Program != ""
+		}))
+		if answers, err = r.cfg.Ask(ctx, q); err != nil {
+			return nil, err
+		}
+		for _, a := range answers {
+			if a.Done {
+				owed--
+			}
+		}
+		if owed <= 0 {
+			r.unanswered.Store(nil)
+			return answers, nil
+		}
+	}
+	r.unanswered.Store(&asked)
+	return answers, nil
+}
+
+// addSilentProxy adds a proxy that hangs while no plan is due, until it is replaced.
+func (r *Reporter) addSilentProxy(all *List) {
+	asked := r.unanswered.Load()
+	if asked != nil && slices.ContainsFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool { return p.Since.Before(*asked) }) {
+		all.Add(catalog.ProblemPlan, catalog.SeverityError, "", "mesh-proxy does not answer the agent → systemctl restart mesh-proxy")
+	}
+}
+
+// addTurnedAway adds a proxy that runs as another user than proxy.user. It looks sound to
+// systemd, and goes on with the intentions that it had.
+func (r *Reporter) addTurnedAway(all *List) {
+	const retry = time.Minute // Envoy waits for up to half of it between attempts
+	if uid, at := r.cfg.Proxies.TurnedAway(); time.Since(at) < retry && len(r.cfg.Proxies.Status()) == 0 {
+		all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+			"the agent turns away a proxy of user %d, which therefore gets no changes → run it as %s, or correct proxy.user in agent.hcl", uid, r.cfg.ProxyUser)
+	}
+}
+
+// addLostSockets adds the agent's sockets that somebody has removed. Their listeners don't notice that.
+func (r *Reporter) addLostSockets(all *List) {
+	if !system.Linux {
+		return // nobody can remove a pipe, and a look at one connects to it
+	}
+	look := func(path, who string, severity catalog.Severity) {
+		if _, err := os.Lstat(path); errors.Is(err, fs.ErrNotExist) {
+			all.Add(catalog.ProblemDisk, severity, "", "the socket %s is gone: %s can't reach the agent → systemctl restart meshd-agent", path, who)
+		}
+	}
+	look(r.cfg.APISocket, "meshctl", catalog.SeverityWarning)
+	look(r.cfg.ProxySocket, "the next mesh-proxy", catalog.SeverityWarning)
+	if r.cfg.WorkloadSocket != "" {
+		look(r.cfg.WorkloadSocket, "workloads", catalog.SeverityError)
+	}
+}
+
+// addSlowEnvoy adds an Envoy that would keep denied connections open for long. Only its command
+// line can set that.
+func (r *Reporter) addSlowEnvoy(all *List) {
+	for _, p := range r.cfg.Proxies.Status() {
+		if p.Program != catalog.ProgramEnvoy {
+			continue
+		}
+		line, _ := os.ReadFile("/proc/" + strconv.Itoa(p.PID) + "/cmdline") // hidden if Envoy has processes of its own
+		if drain := envoy.DrainTime(strings.Split(string(line), "\x00")); len(line) > 0 && drain > envoy.MaxDrain {
+			all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+				"a deny takes %s to cut open connections → start Envoy with --drain-time-s 2 --drain-strategy immediate", catalog.Duration(drain))
+		}
+	}
+}
+
+// NoProxy says that no proxy is attached, and where to look. program is as in catalog.NodeStatus.
+func NoProxy(program string) string {
+	if program == catalog.ProgramEnvoy {
+		return "no Envoy is attached to the agent → see its log, and meshctl envoy bootstrap"
+	}
+	return "no mesh-proxy is attached to the agent → systemctl status mesh-proxy"
+}
