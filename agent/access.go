@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"os/user"
 	"slices"
 	"strconv"
 
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/internal/system"
 )
 
@@ -42,7 +42,7 @@ func (a access) proxy(uid uint32) bool { return a.proxyUID >= 0 && int64(uid) ==
 
 // api reports whether a process may use the local API.
 func (a access) api(c system.Peer) bool {
-	if isOwner(c) || int64(c.GID) == int64(a.gid) {
+	if localapi.IsOwner(c) || int64(c.GID) == int64(a.gid) {
 		return true
 	}
 	u, err := user.LookupId(strconv.FormatUint(uint64(c.UID), 10))
@@ -52,9 +52,6 @@ func (a access) api(c system.Peer) bool {
 	groups, err := u.GroupIds()
 	return err == nil && slices.Contains(groups, strconv.Itoa(a.gid))
 }
-
-// isOwner reports whether a process runs as root or as the agent's own user.
-func isOwner(c system.Peer) bool { return c.UID == 0 || int64(c.UID) == int64(os.Geteuid()) }
 
 // apiListener closes connections of processes that may not use the local API.
 type apiListener struct {

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strconv"
 	"time"
+
+	"github.com/meshd/meshd/internal/retry"
 )
 
 var (
@@ -176,10 +178,8 @@ func awaitAddress(ctx context.Context, log *slog.Logger, setting string, read fu
 		if !logged {
 			log.WarnContext(ctx, "waiting until this host has an address for others; see advertise", slog.Any("error", err))
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, addressInterval) {
 			return netip.Addr{}, context.Cause(ctx)
-		case <-time.After(addressInterval):
 		}
 	}
 }

@@ -29,6 +29,7 @@ import (
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/ondemand"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/procnet"
@@ -154,44 +155,48 @@ func openDir(path string) (dir statedir.Dir, unlock func(), err error) {
 	return dir, func() { _ = f.Close() }, nil
 }
 
-// host is the state that the parts of a running agent share.
+// host holds the parts of a running agent and connects them. Each part owns its state and
+// locks, and no part in another package sees the host.
 type host struct {
-	cfg     Config
-	log     *slog.Logger
-	session string // of this process
-	started time.Time
-	dir     statedir.Dir
-	access  access
-	stop    context.CancelCauseFunc
+	cfg      Config
+	log      *slog.Logger
+	session  string // of this process
+	started  time.Time
+	dir      statedir.Dir
+	access   access
+	stop     context.CancelCauseFunc
+	xds      XDS
+	handover dns.Handover
 
-	view      *view.View
-	registry  *registry.Registry
-	commands  commands
-	egress    *egressRules
-	services  *source.Set
-	checks    *check.Group
-	identity  *identity.Manager
-	syncer    *registry.Syncer
-	topics    *subscriptions
-	proxy     *proxyhost.Manager
+	// The services of this host, and their health.
+	registry *registry.Registry
+	commands localapi.Commands
+	egress   *egressRules
+	services *source.Set
+	checks   *check.Group
+
+	// The connection to the servers.
+	identity   *identity.Manager
+	view       *view.View
+	topics     *subscriptions
+	syncer     *registry.Syncer
+	reregister changes.Signal // a registration changed for another reason than its service or checks
+	leaving    sync.Mutex     // one leave at a time
+
+	// The proxy and its traffic.
 	feed      *feed.Server
-	xds       XDS
+	proxy     *proxyhost.Manager
+	capture   *capture.Keeper
 	telemetry *telemetry.Service
 	problems  *problems.Reporter
 
-	handover dns.Handover
-	capture  *capture.Keeper
-
-	leaving sync.Mutex // one leave at a time
-
-	reregister changes.Signal
-
-	mu        sync.Mutex
-	address   string // of the mesh port, for other hosts
+	mu        sync.Mutex // for the fields below; never held during a call to a part
+	address   string     // of the mesh port, for other hosts
 	dnsErrors []catalog.Problem
 }
 
-// newHost reads the state of the last process.
+// newHost builds the parts and loads the state of the last process. A function literal stands
+// for a part that is built later: nothing calls it before Run starts the parts.
 func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.CancelCauseFunc) (*host, error) {
 	h := &host{cfg: cfg, log: log, session: rand.Text(), started: time.Now(), dir: dir, stop: stop}
 	var err error

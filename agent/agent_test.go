@@ -29,6 +29,7 @@ import (
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
 	"github.com/meshd/meshd/agent/identity"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
@@ -181,13 +182,13 @@ func (b *bench) seen(what string, fits func(agenttest.Seen) bool) agenttest.Seen
 }
 
 // status waits for a status that fits, over the local API.
-func (b *bench) status(what string, fits func(agent.Status) bool) agent.Status {
+func (b *bench) status(what string, fits func(localapi.Status) bool) localapi.Status {
 	b.t.Helper()
 	ctx := b.deadline()
-	var s agent.Status
+	var s localapi.Status
 	for {
 		if code, body, err := b.call(http.MethodGet, "/v1/agent/status", ""); err == nil && code == http.StatusOK {
-			s = agent.Status{}
+			s = localapi.Status{}
 			if err := json.Unmarshal(body, &s); err != nil {
 				b.t.Fatal(err)
 			}
@@ -355,7 +356,7 @@ func TestFromTokenToPlan(t *testing.T) {
 	if _, _, err := b.call(http.MethodPut, "/v1/agent/checks/default%2Fweb%2Fweb/beat", `{"status":"passing","output":"finer"}`); err != nil {
 		t.Fatal(err)
 	}
-	s := b.status("newest output", func(s agent.Status) bool {
+	s := b.status("newest output", func(s localapi.Status) bool {
 		return len(s.Instances) == 1 && len(s.Instances[0].Checks) == 1 && s.Instances[0].Checks[0].Output == "finer" && s.PolicyAge != nil && s.Registration.Current
 	})
 	if after, _ := b.server.Seen(); after.Registers != registers.Registers {
@@ -370,7 +371,7 @@ func TestFromTokenToPlan(t *testing.T) {
 	b.stop()
 	stop()
 	stop = b.start()
-	b.status("back without servers", func(s agent.Status) bool {
+	b.status("back without servers", func(s localapi.Status) bool {
 		return len(s.Proxies) == 1 && len(s.Instances) == 1 && s.Instances[0].Health == catalog.HealthPassing && s.Server.Error != ""
 	})
 	if _, err := os.Stat(b.cfg.Join.TokenFile); !errors.Is(err, os.ErrNotExist) {
@@ -393,7 +394,7 @@ func TestUpstreamPortHeldByAnother(t *testing.T) {
 	b.upstreamAPI()
 	b.start()
 	name := fmt.Sprintf("upstream/default/web/default/api/%d", port)
-	find := func(s agent.Status) proxyhost.ListenerStatus {
+	find := func(s localapi.Status) proxyhost.ListenerStatus {
 		for _, l := range s.Listeners {
 			if l.Name == name {
 				return l
@@ -403,11 +404,11 @@ func TestUpstreamPortHeldByAnother(t *testing.T) {
 	}
 	// The holder is this very process, which the agent does not name.
 	want := fmt.Sprintf("127.0.0.1:%d is held by another process", port)
-	b.status("waiting", func(s agent.Status) bool { return find(s).Waiting == want })
+	b.status("waiting", func(s localapi.Status) bool { return find(s).Waiting == want })
 	if err := taken.Close(); err != nil {
 		t.Fatal(err)
 	}
-	b.status("open", func(s agent.Status) bool { return find(s).Open })
+	b.status("open", func(s localapi.Status) bool { return find(s).Open })
 	r, _ := b.proxy()
 	r.until(b, "the socket", func(u feed.Update) bool { return u.Sockets[name] != nil })
 }
@@ -420,7 +421,7 @@ func TestBadFilesRefusalsAndFindings(t *testing.T) {
 	b.write("services.d/bad.hcl", "service \"x\" {\n  port = \"many\"\n}\n")
 	b.server.SetRefusals(&meshpb.Refusal{Service: "default/web", Instance: "web", Reason: "vm-a may not run web"})
 	b.start()
-	s := b.status("refused", func(s agent.Status) bool { return len(s.Registration.Refusals) == 1 && len(s.Files) == 2 })
+	s := b.status("refused", func(s localapi.Status) bool { return len(s.Registration.Refusals) == 1 && len(s.Files) == 2 })
 	if got := s.Registration.Refusals[0].Reason; got != "vm-a may not run web" {
 		t.Errorf("refusal %q", got)
 	}
@@ -438,7 +439,7 @@ func TestLocalAPIRefuses(t *testing.T) {
 	b := newBench(t)
 	b.write("services.d/web.hcl", fmt.Sprintf("service \"web\" {\n  check \"beat\" { ttl = \"1h\" }\n  check \"port\" {\n    tcp = \"127.0.0.1:%d\"\n    interval = \"1h\"\n  }\n}\nservice \"other\" { id = \"web\" }\n", b.app))
 	b.start()
-	b.status("up", func(s agent.Status) bool { return len(s.Instances) == 2 })
+	b.status("up", func(s localapi.Status) bool { return len(s.Instances) == 2 })
 	rows := []struct {
 		method, path, body string
 		code               int
@@ -472,7 +473,7 @@ func TestSecondAgentIsRefused(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
 	b.start()
-	b.status("up", func(agent.Status) bool { return true })
+	b.status("up", func(localapi.Status) bool { return true })
 	second, err := agent.New(b.cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
@@ -480,14 +481,14 @@ func TestSecondAgentIsRefused(t *testing.T) {
 	if err := second.Run(t.Context()); !errors.Is(err, agent.ErrRunning) {
 		t.Errorf("the second agent: %v", err)
 	}
-	b.status("the first still runs", func(agent.Status) bool { return true })
+	b.status("the first still runs", func(localapi.Status) bool { return true })
 }
 
 func TestAnotherNodeName(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
 	stop := b.start()
-	b.status("joined", func(s agent.Status) bool { return s.TrustDomain != "" })
+	b.status("joined", func(s localapi.Status) bool { return s.TrustDomain != "" })
 	stop()
 	b.cfg.NodeName = "vm-b"
 	a, err := agent.New(b.cfg, slog.New(slog.DiscardHandler))
@@ -514,7 +515,7 @@ func TestTakesOverFromAProxyAlone(t *testing.T) {
 	r, stopProxy = b.proxy()
 	r.until(b, "the plan on disk", func(u feed.Update) bool { return u.Alone && full(u) })
 	b.start()
-	b.status("taken over", func(s agent.Status) bool {
+	b.status("taken over", func(s localapi.Status) bool {
 		return len(s.Listeners) == 2 && s.Listeners[0].Open && s.Listeners[1].Open
 	})
 	stopProxy()
@@ -526,12 +527,12 @@ func TestHangupReloads(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
 	b.start()
-	b.status("up", func(s agent.Status) bool { return s.TrustDomain != "" })
+	b.status("up", func(s localapi.Status) bool { return s.TrustDomain != "" })
 	b.write("services.d/web.hcl", "service \"web\" {}")
 	if err := syscall.Kill(os.Getpid(), syscall.SIGHUP); err != nil {
 		t.Fatal(err)
 	}
-	b.status("read", func(s agent.Status) bool { return len(s.Instances) == 1 })
+	b.status("read", func(s localapi.Status) bool { return len(s.Instances) == 1 })
 }
 
 func TestEndDeregistersNothing(t *testing.T) {
@@ -570,7 +571,7 @@ func TestPlanFollows(t *testing.T) {
 	if diff := cmp.Diff(listeners(before), listeners(u), cmpopts.EquateComparable(netip.Addr{})); diff != "" || len(u.Sockets) != 2 || len(u.Keys) != 1 {
 		t.Errorf("after the restart: %d sockets, %d keys, %s", len(u.Sockets), len(u.Keys), diff)
 	}
-	b.status("every listener serves", func(s agent.Status) bool {
+	b.status("every listener serves", func(s localapi.Status) bool {
 		return len(s.Listeners) == 2 && !slices.ContainsFunc(s.Listeners, func(l proxyhost.ListenerStatus) bool {
 			return l.Waiting != "" && !l.Open && !strings.Contains(l.Waiting, "another process")
 		})

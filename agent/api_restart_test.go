@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/proxy/feed"
 )
 
@@ -31,7 +31,7 @@ func TestRestartOverTheSocket(t *testing.T) {
 			t.Errorf("%s: %d %s %v, want %d and %q", what, got, body, err, code, text)
 		}
 	}
-	b.status("the API is there", func(agent.Status) bool { return true })
+	b.status("the API is there", func(localapi.Status) bool { return true })
 	want("no proxy", http.StatusNotFound, "no active process")
 	outcome := make(chan error, 1)
 	c := feed.NewClient(feed.ClientConfig{
@@ -41,7 +41,7 @@ func TestRestartOverTheSocket(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
 	go func() { ended <- c.Run(ctx, planless{}) }()
-	b.status("it is attached", func(s agent.Status) bool { return len(s.Proxies) == 1 })
+	b.status("it is attached", func(s localapi.Status) bool { return len(s.Proxies) == 1 })
 	outcome <- nil
 	want("done", http.StatusOK, `{"proxy":"p1","pid":42}`)
 	outcome <- errors.New("no such program")

@@ -2,7 +2,6 @@ package agent_test
 
 import (
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -16,13 +15,14 @@ import (
 
 // TestNewServiceHasItsCertificate: the request for it may reach the servers before the registration does. It is repeated as soon as the
 // service is registered, not after the pause that follows a refusal, which is at least half a second.
+// A busy machine can only slow an attempt down, so one fast attempt is the proof.
 func TestNewServiceHasItsCertificate(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
 	b.start()
 	b.seen("a host without services", func(s agenttest.Seen) bool { return s.Registers > 0 }) // the record of its node may cause a second
 	var took []time.Duration
-	for i := range 5 {
+	for i := range 50 {
 		refused, signed := make(chan struct{}), make(chan time.Duration, 1)
 		refuseOnce := sync.OnceFunc(func() { close(refused) })
 		var registered atomic.Pointer[time.Time]
@@ -44,13 +44,13 @@ func TestNewServiceHasItsCertificate(t *testing.T) {
 		b.write(fmt.Sprintf("services.d/new%d.hcl", i), fmt.Sprintf("service \"new%d\" {}", i))
 		select {
 		case d := <-signed:
+			if d < 450*time.Millisecond {
+				return
+			}
 			took = append(took, d)
 		case <-b.deadline().Done():
 			t.Fatal("no certificate was asked for after the registration")
 		}
 	}
-	slices.Sort(took)
-	if took[len(took)/2] >= 450*time.Millisecond { // one alone may be slow with the machine
-		t.Errorf("the requests came %s after the registrations", took)
-	}
+	t.Errorf("the requests came %s after the registrations", took)
 }

@@ -334,3 +334,9 @@ func (Config) ValidateJSON(raw []byte) error {
 	_, err := manifest.Limits{Refused: []string{"engines.services", "import.services"}}.Check(raw)
 	return err
 }
+
+func (c Config) validateReady(p *catalog.Problems) {
+	if at, err := netip.ParseAddrPort(c.ReadyAddress); c.ReadyAddress != "" && (err != nil || at.Port() == 0) {
+		p.Add("ready_address", "%q: write IP:PORT, such as 0.0.0.0:7492", c.ReadyAddress)
+	}
+}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -45,7 +46,7 @@ func TestLeaveWaits(t *testing.T) {
 	b.write("services.d/web.hcl", "service \"web\" {}")
 	done := b.run()
 	b.seen("registration", func(s agenttest.Seen) bool { return len(s.Registered) == 1 && s.Streams == 1 })
-	b.status("registered", func(s agent.Status) bool { return s.Registration.Current })
+	b.status("registered", func(s localapi.Status) bool { return s.Registration.Current })
 
 	held, release := make(chan struct{}), make(chan struct{})
 	hold := sync.OnceFunc(func() { close(held); <-release })
@@ -83,7 +84,7 @@ func TestLeaveOpensNoStream(t *testing.T) {
 	b := newBench(t)
 	b.write("services.d/web.hcl", "service \"web\" {}")
 	done := b.run()
-	b.status("registered", func(s agent.Status) bool { return s.Registration.Current })
+	b.status("registered", func(s localapi.Status) bool { return s.Registration.Current })
 	arrived, release := make(chan struct{}), make(chan struct{})
 	before := func(rpc string) {
 		if rpc == "Leave" {
@@ -97,7 +98,7 @@ func TestLeaveOpensNoStream(t *testing.T) {
 	go func() { left <- b.leave(ctx) }()
 	<-arrived
 	b.server.Cut()
-	b.status("tried to connect", func(s agent.Status) bool {
+	b.status("tried to connect", func(s localapi.Status) bool {
 		return strings.Contains(s.Server.Error, "the node has left") || len(b.hellos()) > 1
 	})
 	if n := len(b.hellos()); n != 1 {
@@ -111,7 +112,7 @@ func TestLeaveOpensNoStream(t *testing.T) {
 	b.seen("the node that stays connects again", func(s agenttest.Seen) bool { return len(s.Hellos) == 2 && s.Streams == 1 })
 	close(release) // the late answer, for which the server ends the streams
 	b.seen("it connects once more", func(s agenttest.Seen) bool { return s.Left == 1 && len(s.Hellos) == 3 && s.Streams == 1 })
-	b.status("registered again", func(s agent.Status) bool { return s.Server.Server != "" && s.Registration.Current })
+	b.status("registered again", func(s localapi.Status) bool { return s.Server.Server != "" && s.Registration.Current })
 	if err := b.leave(t.Context()); err != nil {
 		t.Error(err)
 	}
@@ -133,7 +134,7 @@ func TestLeaveOverTheSocket(t *testing.T) {
 	b.write("services.d/web.hcl", "service \"web\" {}")
 	done := b.run()
 	b.seen("registration", func(s agenttest.Seen) bool { return len(s.Registered) == 1 && s.Streams == 1 })
-	b.status("connected", func(s agent.Status) bool { return s.Server.Server != "" })
+	b.status("connected", func(s localapi.Status) bool { return s.Server.Server != "" })
 	code, body, err := b.call(http.MethodPost, "/v1/agent/leave", "")
 	if err != nil || code != http.StatusOK || !strings.Contains(string(body), `"instances":1`) {
 		t.Errorf("%d %s %v", code, body, err)

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
@@ -29,7 +29,7 @@ func TestOlderProxy(t *testing.T) {
 	}
 	r, stop := b.proxyAt(3)
 	r.until(b, "a plan of level 3", has(2, 1, catalog.ProtocolTCP))
-	b.status("the cause", func(s agent.Status) bool { return strings.Contains(fmt.Sprint(s.Problems), "an older mesh-proxy") })
+	b.status("the cause", func(s localapi.Status) bool { return strings.Contains(fmt.Sprint(s.Problems), "an older mesh-proxy") })
 	stop()
 	r, _ = b.proxy()
 	r.until(b, "the whole plan", has(3, 2, catalog.ProtocolUDP))

@@ -4,25 +4,28 @@ import (
 	"context"
 	"net"
 
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/internal/changes"
 )
 
-// part is something that a running agent does beside everything else. It starts with
+// part is something that a running agent does concurrently with everything else. It starts with
 // the agent, blocks until ctx ends, and then returns nil once its own goroutines have
 // ended. An error ends the agent.
 //
-// A part that is a package of its own has a method Run. A second line tells it what is
-// new: changes.Follow calls a function at once and after every change of its sources.
+// A part that is a package of its own has a Run method, and wiring.go has its Config.
+// The other lines connect packages: changes.Follow calls a function at once and after
+// every change of its sources.
 type part = func(ctx context.Context) error
 
 // parts returns what runs from the start on, also on a host that can't join yet.
-func (h *host) parts(feed, api net.Listener) []part {
+func (h *host) parts(feed, local net.Listener) []part {
+	api := localapi.New(h.apiConfig())
 	all := []part{
 		func(ctx context.Context) error { return h.serveProxy(ctx, feed) },
-		func(ctx context.Context) error { return h.serveAPI(ctx, api) },
+		func(ctx context.Context) error { return api.Run(ctx, apiListener{Listener: local, access: h.access}) },
 		h.telemetry.Run,
-		h.serveReady,
+		api.ServeReady,
 		h.services.Run,
 		h.reloadOnHangup,
 		h.checks.Run,

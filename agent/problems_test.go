@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/proxy/feed"
@@ -67,7 +68,7 @@ func TestProblemsAreTold(t *testing.T) {
 			t.Errorf("%+v, want %+v", p, row)
 		}
 	}
-	b.status("the same on the host", func(s agent.Status) bool { return len(s.Broken) >= len(rows) })
+	b.status("the same on the host", func(s localapi.Status) bool { return len(s.Broken) >= len(rows) })
 
 	// What is mended is told as well, and a new stream begins with what is left.
 	b.server.Cut()

@@ -13,8 +13,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/agenttest"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
@@ -61,7 +61,7 @@ func (b *bench) seer() flow.Record {
 			b.t.Errorf("feed client: %v", err)
 		}
 	})
-	b.status("the proxy is attached", func(s agent.Status) bool { return len(s.Proxies) == 1 })
+	b.status("the proxy is attached", func(s localapi.Status) bool { return len(s.Proxies) == 1 })
 	denial.Node = "vm-a"
 	return denial
 }
@@ -71,7 +71,7 @@ func TestWatchOverTheSocket(t *testing.T) {
 	t.Parallel()
 	b := newBench(t)
 	stop := b.start()
-	b.status("the agent has joined", func(s agent.Status) bool { return s.TrustDomain != "" && s.Server.Server != "" })
+	b.status("the agent has joined", func(s localapi.Status) bool { return s.TrustDomain != "" && s.Server.Server != "" })
 	c, err := client.New(client.Config{Address: "unix://" + b.cfg.Socket})
 	if err != nil {
 		t.Fatal(err)

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/tests/ports"
 )
@@ -27,7 +27,7 @@ func TestRestartKeepsKeys(t *testing.T) {
 		fmt.Fprintf(&many, "service \"s%d\" {\n  port = %d\n  check \"beat\" { ttl = \"1h\" }\n}\n", i, b.app)
 	}
 	b.write("services.d/many.hcl", many.String())
-	b.status("all are defined", func(s agent.Status) bool { return len(s.Instances) == 201 })
+	b.status("all are defined", func(s localapi.Status) bool { return len(s.Instances) == 201 })
 	for range 3 {
 		end()
 		stop()
@@ -45,7 +45,7 @@ func TestRestartKeepsKeys(t *testing.T) {
 		}
 		r, end = b.proxy()
 		r.until(b, "the plan", func(u feed.Update) bool { return !u.Alone && len(u.Config.Clusters) == 1 && len(u.Keys) > 0 })
-		b.status("the proxy runs it", func(s agent.Status) bool {
+		b.status("the proxy runs it", func(s localapi.Status) bool {
 			return len(s.Proxies) == 1 && !s.Proxies[0].Applied.IsZero()
 		})
 		r.mu.Lock()

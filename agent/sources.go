@@ -37,7 +37,7 @@ func (h *host) loadServices() error {
 	h.egress = &egressRules{node: h.cfg.NodeName, view: h.view}
 	h.services = source.NewSet(source.Config{Log: h.log, Dir: h.dir, Sources: h.sources(), HostClaims: h.cfg.claims()})
 	h.services.Load()
-	h.commands.update(h.services.Earlier(h.commands.Name()).Services...) // nothing else remembers them
+	h.commands.Update(h.services.Earlier(h.commands.Name()).Services...) // nothing else remembers them
 	return err
 }
 

@@ -9,7 +9,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/listen"
 )
@@ -54,7 +54,7 @@ func TestUpstreamOnAUnixSocket(t *testing.T) {
 	stop = b.start()
 	define("")
 	r.until(b, "the plan without the upstream", func(u feed.Update) bool { return len(u.Config.Listeners) == 1 && !u.Alone })
-	b.status("one listener", func(s agent.Status) bool { return len(s.Listeners) == 1 })
+	b.status("one listener", func(s localapi.Status) bool { return len(s.Listeners) == 1 })
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("the socket's file is still there: %v", err)
 	}

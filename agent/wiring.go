@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/agent/proxyhost"
@@ -52,5 +53,16 @@ func (h *host) problemsConfig() problems.Config {
 		Others: []func() []catalog.Problem{
 			h.dnsProblems, h.identity.Problems, h.definitionProblems, h.sourceProblems, h.telemetry.Problems, h.captureProblems,
 		},
+	}
+}
+
+func (h *host) apiConfig() localapi.Config {
+	return localapi.Config{
+		Log: h.log, Node: h.cfg.NodeName, Envoy: h.cfg.Proxy.isEnvoy(), ReadyAddress: h.cfg.ReadyAddress,
+		Services: h.services, View: h.view, Proxies: h.feed, Planner: h.proxy, Telemetry: h.telemetry, Capture: h.capture, Commands: &h.commands,
+		Status: h.status, TrustDomain: h.identity.TrustDomain, Registration: h.syncer.Status,
+		Settings: func() any { return h.cfg.settings() }, Topics: func() any { return h.topics.viewContent() },
+		ResolveWorkload: h.cfg.resolve, PlanCapture: h.planCapture,
+		ReportCheck: h.checks.Report, CaptureOn: h.turnCaptureOn, Leave: h.leave,
 	}
 }

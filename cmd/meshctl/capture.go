@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/agent"
 	"github.com/meshd/meshd/agent/capture"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -34,12 +35,12 @@ type capturer struct {
 	app     *cli.App
 	host    cli.Agent
 	file    string
-	request agent.CaptureOn
+	request localapi.CaptureOn
 	rules   bool
 }
 
 func captureCommand(a *cli.App) *cobra.Command {
-	c := &capturer{app: a, host: cli.Agent{Timeout: agent.CaptureTimeout}, request: agent.CaptureOn{Confirm: catalog.Duration(time.Minute)}}
+	c := &capturer{app: a, host: cli.Agent{Timeout: localapi.CaptureTimeout}, request: localapi.CaptureOn{Confirm: catalog.Duration(time.Minute)}}
 	command := func(use, short string, run func(*cobra.Command) error) *cobra.Command {
 		return &cobra.Command{Use: use, Short: short, Args: cli.NoArgs, RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := a.CheckFormat(); err != nil {

@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
@@ -269,7 +270,7 @@ func TestDebugWithoutServer(t *testing.T) {
 		t.Fatal(err)
 	}
 	files := unpack(t, packed)
-	var st agent.Status
+	var st localapi.Status
 	if err := json.Unmarshal(files["host/status.json"], &st); err != nil || st.Node != "vm-a" || st.Started.After(time.Now()) {
 		t.Errorf("%+v, %v", st, err)
 	}

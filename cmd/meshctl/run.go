@@ -16,7 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -53,7 +53,7 @@ port alone in MESH_UPSTREAM_API_PORT.`,
 			if err != nil {
 				return err
 			}
-			var granted agent.Command
+			var granted localapi.Command
 			if err := local.Send(cmd.Context(), http.MethodPost, "/v1/agent/commands", body, &granted); err != nil {
 				return err
 			}
@@ -72,7 +72,7 @@ func commandBody(a *cli.App, as string, upstreams []string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	command := agent.Command{Service: name.String()}
+	command := localapi.Command{Service: name.String()}
 	for _, text := range upstreams {
 		text, local, fixed := strings.Cut(text, "=")
 		service, port, _ := strings.Cut(text, ".")
@@ -99,7 +99,7 @@ func parsePort(text string) (uint16, error) {
 }
 
 // environment adds the addresses of a command's upstreams.
-func environment(env []string, c agent.Command) []string {
+func environment(env []string, c localapi.Command) []string {
 	set := func(name, value string) {
 		env = append(slices.DeleteFunc(env, func(pair string) bool { return strings.HasPrefix(pair, name+"=") }), name+"="+value)
 	}

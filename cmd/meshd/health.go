@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/internal/system"
 )
 
@@ -120,7 +121,7 @@ func (h health) await(ctx context.Context) (string, error) {
 	}
 }
 
-func (h health) status(ctx context.Context) (status agent.Status, err error) {
+func (h health) status(ctx context.Context) (status localapi.Status, err error) {
 	answer, err := get(ctx, h.agent, "/v1/agent/status")
 	if err == nil {
 		err = json.Unmarshal(answer, &status)

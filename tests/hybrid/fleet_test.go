@@ -17,7 +17,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
@@ -197,7 +197,7 @@ func (h *host) ask(path string, answer any) {
 	}
 }
 
-func (h *host) status() (s agent.Status) {
+func (h *host) status() (s localapi.Status) {
 	h.ask("status", &s)
 	return s
 }

@@ -93,7 +93,7 @@ func (w *world) networkDoors() []*door {
 		{name: "7444 of a mesh gateway, for calls", Knock: secure(relay, "localhost", "mesh-relay"), body: frame(`{}`)},
 		{name: "7444, for links", Knock: secure(relay, "localhost", "mesh-link"), body: frame(`{"node":"peer","opens":true}`)},
 		{name: "port of a gateway", Knock: socket(knock.HTTP, "tcp", "*:80"), routes: []string{"GET /", "GET /admin"}},
-		{name: "7492, the ready_address", Knock: socket(knock.HTTP, "tcp", "*:7492"), routes: routesIn("agent/ready.go")},
+		{name: "7492, the ready_address", Knock: socket(knock.HTTP, "tcp", "*:7492"), routes: routesIn("agent/localapi/ready.go")},
 		{name: "7490 at metrics.address", Knock: secure(socket(knock.API, "tcp", w.vm.Address+":7490"), "localhost", "http/1.1"), routes: routesIn("agent/telemetry/metrics.go")},
 		{name: "protected port of an application", Knock: socket(knock.HTTP, "tcp", "*:9300"), foreign: true},
 		{name: answersDoor, Knock: socket(knock.Send, "udp", w.box.listener(`udp (\*:\d+)`)), body: always("hello"), network: w.box},
@@ -154,7 +154,7 @@ func (w *world) localDoors() []*door {
 	}
 	for _, h := range []*host{w.vm, w.envoy} {
 		all = append(all, &door{
-			name: "agent.sock, the local API", Knock: socket(knock.API, "unix", h.Path("agent.sock")), routes: routesIn("agent/api*.go"), body: always("{}"),
+			name: "agent.sock, the local API", Knock: socket(knock.API, "unix", h.Path("agent.sock")), routes: routesIn("agent/localapi/api*.go"), body: always("{}"),
 			final: []string{"POST /v1/agent/capture/off", "POST /v1/agent/leave"}, machine: h,
 		})
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/internal/terminal"
 )
@@ -34,8 +35,8 @@ func (a *Agent) Flag(c *cobra.Command) {
 }
 
 // Status returns what the agent knows of its host.
-func (a *Agent) Status(ctx context.Context) (agent.Status, error) {
-	var st agent.Status
+func (a *Agent) Status(ctx context.Context) (localapi.Status, error) {
+	var st localapi.Status
 	return st, a.Call(ctx, http.MethodGet, "/v1/agent/status", &st)
 }
 

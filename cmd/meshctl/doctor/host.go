@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/problems"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
@@ -77,7 +77,7 @@ func toldInDetail(p catalog.Problem) bool {
 	}
 }
 
-func (r *report) servers(st agent.Status) {
+func (r *report) servers(st localapi.Status) {
 	switch {
 	case st.Server.Server != "":
 		r.add(client.FactOK, "connected to server %s (%s) for %s", st.Server.ServerID, st.Server.Server, cli.Since(st.Server.Since))
@@ -105,7 +105,7 @@ func (r *report) servers(st agent.Status) {
 	}
 }
 
-func (r *report) proxies(st agent.Status) {
+func (r *report) proxies(st localapi.Status) {
 	active := false
 	for _, p := range st.Proxies {
 		switch {
@@ -144,7 +144,7 @@ func (r *report) proxies(st agent.Status) {
 	}
 }
 
-func (r *report) leaves(st agent.Status) {
+func (r *report) leaves(st localapi.Status) {
 	for _, l := range st.Leaves {
 		left := time.Until(l.NotAfter).Round(time.Minute)
 		switch {
@@ -160,7 +160,7 @@ func (r *report) leaves(st agent.Status) {
 	}
 }
 
-func (r *report) services(st agent.Status) {
+func (r *report) services(st localapi.Status) {
 	for _, i := range st.Instances {
 		var failing []string
 		for _, c := range i.Checks {

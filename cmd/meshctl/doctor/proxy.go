@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/client"
@@ -138,7 +138,7 @@ needed where several proxies are attached to the agent.`,
 				}
 				id = ids[0]
 			}
-			var done agent.Restarted
+			var done localapi.Restarted
 			if err := host.Call(cmd.Context(), http.MethodPost, "/v1/agent/proxies/"+url.PathEscape(id)+"/restart", &done); err != nil {
 				return err
 			}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/server/client"
@@ -136,7 +136,7 @@ The node may come back, and then registers anew; to keep it out, delete it.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				before, _ := host.Status(cmd.Context()) // the next call fails in the same way
-				var left agent.Left
+				var left localapi.Left
 				if err := host.Call(cmd.Context(), http.MethodPost, "/v1/agent/leave", &left); err != nil {
 					return err
 				}

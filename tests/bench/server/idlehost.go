@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/client"
@@ -166,11 +166,11 @@ func (h *idleHost) serves(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var s agent.Status
+	var s localapi.Status
 	if err := errors.Join(json.NewDecoder(response.Body).Decode(&s), response.Body.Close()); err != nil {
 		return err
 	}
-	passing := slices.DeleteFunc(s.Instances, func(i agent.Instance) bool { return i.Health != catalog.HealthPassing })
+	passing := slices.DeleteFunc(s.Instances, func(i localapi.Instance) bool { return i.Health != catalog.HealthPassing })
 	switch {
 	case s.NotCalling() != "":
 		return errors.New(s.NotCalling())

@@ -1,4 +1,4 @@
-package agent
+package localapi
 
 import (
 	"cmp"
@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"net/netip"
 	"slices"
 	"time"
 
@@ -74,18 +73,18 @@ func (s Status) notServing() string {
 	}
 }
 
-// serveReady answers a scheduler's health check until ctx ends. A scheduler can't reach an
+// ServeReady serves a scheduler's health check until ctx ends. A scheduler can't reach an
 // application that listens only on loopback, and must not stop the old version before the
 // mesh uses the new one.
-func (h *host) serveReady(ctx context.Context) error {
-	if h.cfg.ReadyAddress == "" {
+func (api *Server) ServeReady(ctx context.Context) error {
+	if api.cfg.ReadyAddress == "" {
 		return nil
 	}
-	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", h.cfg.ReadyAddress)
+	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", api.cfg.ReadyAddress)
 	if err != nil {
 		return fmt.Errorf("ready_address: %w", err)
 	}
-	turn := make(chan struct{}, 1) // a status reads /proc: strangers get one processor at most
+	turn := make(chan struct{}, 1) // a status reads /proc: unauthenticated clients get one processor at most
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /ready", func(w http.ResponseWriter, r *http.Request) {
 		select {
@@ -94,7 +93,7 @@ func (h *host) serveReady(ctx context.Context) error {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		}
-		problem := h.status().notServing()
+		problem := api.cfg.Status().notServing()
 		<-turn
 		if problem != "" {
 			http.Error(w, problem, http.StatusServiceUnavailable)
@@ -106,10 +105,4 @@ func (h *host) serveReady(ctx context.Context) error {
 		return fmt.Errorf("ready_address: %w", err)
 	}
 	return nil
-}
-
-func (c Config) validateReady(p *catalog.Problems) {
-	if at, err := netip.ParseAddrPort(c.ReadyAddress); c.ReadyAddress != "" && (err != nil || at.Port() == 0) {
-		p.Add("ready_address", "%q: write IP:PORT, such as 0.0.0.0:7492", c.ReadyAddress)
-	}
 }

@@ -1,4 +1,4 @@
-package agent
+package localapi
 
 import (
 	"context"
@@ -17,8 +17,8 @@ import (
 const (
 	// tapHeartbeat is how often a tap without news shows that it is alive.
 	tapHeartbeat = 15 * time.Second
-	// tapPatience is how long a write to a slow reader may block before the tap ends.
-	tapPatience = 30 * time.Second
+	// tapWriteTimeout is how long a write to a slow reader may block before the tap ends.
+	tapWriteTimeout = 30 * time.Second
 	// localDenials is how many denials are listed by default.
 	localDenials = 100
 )
@@ -27,24 +27,24 @@ var errStopping = errors.New("the agent is stopping")
 
 // watchRoutes are the routes of a server's API that a host can answer alone, from the
 // traffic of its own proxies. They need no token and no server. Streams end with ctx.
-func (h *host) watchRoutes(ctx context.Context, mux *http.ServeMux) {
+func (api *Server) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 	stream := func(want flow.Want) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
 			both, cancel := context.WithCancel(r.Context())
 			defer cancel()
 			stop := context.AfterFunc(ctx, cancel)
 			defer stop()
-			h.streamAnswers(both, w, r, want) //nolint:contextcheck // the context of the request, which also ends with ctx
+			api.streamAnswers(both, w, r, want) //nolint:contextcheck // the context of the request, which also ends with ctx
 		}
 	}
 	mux.HandleFunc("GET /v1/tap", stream(flow.Records))
 	mux.HandleFunc("GET /v1/top", stream(flow.Edges))
-	mux.HandleFunc("GET /v1/flows", h.serveFlows)
-	mux.HandleFunc("GET /v1/denials", h.serveKept(flow.Denials, localDenials))
-	mux.HandleFunc("GET /v1/outside", h.serveKept(flow.Outside, flow.MaxLimit))
+	mux.HandleFunc("GET /v1/flows", api.serveFlows)
+	mux.HandleFunc("GET /v1/denials", api.serveKept(flow.Denials, localDenials))
+	mux.HandleFunc("GET /v1/outside", api.serveKept(flow.Outside, flow.MaxLimit))
 	mux.HandleFunc("GET /v1/explain/{id}", func(w http.ResponseWriter, r *http.Request) {
 		q := flow.Query{Want: flow.Find, ID: r.PathValue("id")}
-		answer, err := h.collect(r.Context(), q)
+		answer, err := api.collect(r.Context(), q)
 		if err == nil && len(answer.Records) == 0 {
 			err = client.UnknownID(q.ID, answer)
 		}
@@ -52,14 +52,14 @@ func (h *host) watchRoutes(ctx context.Context, mux *http.ServeMux) {
 			refuse(w, err)
 			return
 		}
-		explained := client.Recount(client.Telling(answer.Records), h.identity.TrustDomain(), time.Now())
+		explained := client.Recount(client.Telling(answer.Records), api.cfg.TrustDomain(), time.Now())
 		explained.Records = answer.Records
 		reply(w, http.StatusOK, explained)
 	})
 }
 
 // serveKept answers with records of the past: limit of them, unless the caller says otherwise.
-func (h *host) serveKept(want flow.Want, limit int) http.HandlerFunc {
+func (api *Server) serveKept(want flow.Want, limit int) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		q, err := flow.ParseQuery(want, r.URL.Query())
 		if q.Limit == 0 {
@@ -67,7 +67,7 @@ func (h *host) serveKept(want flow.Want, limit int) http.HandlerFunc {
 		}
 		var answer flow.Answer
 		if err == nil {
-			answer, err = h.collect(r.Context(), q)
+			answer, err = api.collect(r.Context(), q)
 		}
 		if err != nil {
 			refuse(w, err)
@@ -78,12 +78,12 @@ func (h *host) serveKept(want flow.Want, limit int) http.HandlerFunc {
 }
 
 // collect returns the whole answer to a query that has an end.
-func (h *host) collect(ctx context.Context, q flow.Query) (flow.Answer, error) {
+func (api *Server) collect(ctx context.Context, q flow.Query) (flow.Answer, error) {
 	all := flow.Answer{Records: []flow.Record{}, Hosts: 1}
-	if len(h.feed.Status()) == 0 {
+	if len(api.cfg.Proxies.Status()) == 0 {
 		return all, telemetry.ErrNoProxy
 	}
-	err := h.telemetry.Watch(ctx, q, func(piece flow.Answer) error {
+	err := api.cfg.Telemetry.Watch(ctx, q, func(piece flow.Answer) error {
 		all.Records = append(all.Records, piece.Records...)
 		all.Kept, all.Caught = all.Kept.Worse(piece.Kept), all.Caught || piece.Caught
 		return nil
@@ -106,7 +106,7 @@ func refuse(w http.ResponseWriter, err error) {
 
 // streamAnswers sends the traffic of the proxies as server-sent events, until the reader
 // disconnects or ctx ends.
-func (h *host) streamAnswers(ctx context.Context, w http.ResponseWriter, r *http.Request, want flow.Want) {
+func (api *Server) streamAnswers(ctx context.Context, w http.ResponseWriter, r *http.Request, want flow.Want) {
 	q, err := flow.ParseQuery(want, r.URL.Query())
 	if err != nil {
 		refuse(w, err)
@@ -125,7 +125,7 @@ func (h *host) streamAnswers(ctx context.Context, w http.ResponseWriter, r *http
 	defer watching.Wait()
 	defer cancel()
 	watching.Go(func() {
-		ended <- h.telemetry.Watch(ctx, q, func(piece flow.Answer) error {
+		ended <- api.cfg.Telemetry.Watch(ctx, q, func(piece flow.Answer) error {
 			select {
 			case pieces <- piece:
 				return nil
@@ -170,7 +170,7 @@ func (e *eventWriter) event(name string, data any) error {
 }
 
 func (e *eventWriter) write(text string) error {
-	if err := e.control.SetWriteDeadline(time.Now().Add(tapPatience)); err != nil {
+	if err := e.control.SetWriteDeadline(time.Now().Add(tapWriteTimeout)); err != nil {
 		return err
 	}
 	if _, err := e.out.Write([]byte(text)); err != nil {
@@ -180,7 +180,7 @@ func (e *eventWriter) write(text string) error {
 }
 
 // serveFlows is GET /v1/flows for this host alone.
-func (h *host) serveFlows(w http.ResponseWriter, r *http.Request) {
+func (api *Server) serveFlows(w http.ResponseWriter, r *http.Request) {
 	now := time.Now()
 	window, err := flow.ParseWindow(r.URL.Query(), now)
 	if err != nil {
@@ -188,13 +188,13 @@ func (h *host) serveFlows(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	q := tally.Ask(window, now)
-	table, remark, err := h.telemetry.Recall(r.Context(), q)
+	table, remark, err := api.cfg.Telemetry.Recall(r.Context(), q)
 	if err != nil {
 		refuse(w, err)
 		return
 	}
 	report := q.Report(table)
-	remark.AddTo(&report.Coverage, h.cfg.NodeName)
+	remark.AddTo(&report.Coverage, api.cfg.Node)
 	q.Rank(&report)
 	reply(w, http.StatusOK, report)
 }

@@ -1,4 +1,4 @@
-package agent
+package localapi
 
 import (
 	"cmp"
@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
@@ -39,7 +40,7 @@ const (
 	firstUserPort = 1024
 )
 
-// Command is body and answer of POST /v1/agent/commands. It makes the calling process,
+// Command is the request and response body of POST /v1/agent/commands. It makes the calling process,
 // with its descendants, an instance of a service until it ends.
 type Command struct {
 	// Service is "service" or "namespace/service".
@@ -56,22 +57,22 @@ var (
 	errCommandLate  = errors.New("not ready")
 )
 
-// commands is the source of the services of "meshctl run".
-type commands struct {
+// Commands is the source of the services that "meshctl run" creates. The zero value is ready to use.
+type Commands struct {
 	source.Latest
 	mu sync.Mutex // for changes of the state
 }
 
 // Name implements source.Source.
-func (*commands) Name() string { return "commands" }
+func (*Commands) Name() string { return "commands" }
 
 // Run implements source.Source.
-func (c *commands) Run(ctx context.Context) error {
+func (c *Commands) Run(ctx context.Context) error {
 	var again changes.Signal
 	timer := time.AfterFunc(commandInterval, again.Announce)
 	defer timer.Stop()
 	return changes.Follow(func(context.Context) {
-		if c.update(); len(c.State().Services) > 0 {
+		if c.Update(); len(c.State().Services) > 0 {
 			timer.Reset(commandInterval)
 		}
 	}, c.Changed, again.Next)(ctx)
@@ -80,8 +81,8 @@ func (c *commands) Run(ctx context.Context) error {
 // commandID is another one for a later process with the same number.
 func commandID(pid int) string { return fmt.Sprintf("run-%d-%d", pid, procnet.Began(pid)) }
 
-// update adds commands, and forgets those that have ended.
-func (c *commands) update(add ...source.Service) {
+// Update adds commands, and forgets those that have exited.
+func (c *Commands) Update(add ...source.Service) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var all []source.Service
@@ -94,20 +95,20 @@ func (c *commands) update(add ...source.Service) {
 }
 
 // runCommand answers when the upstreams of a command work.
-func (h *host) runCommand(w http.ResponseWriter, r *http.Request) {
+func (api *Server) runCommand(w http.ResponseWriter, r *http.Request) {
 	var command Command
 	var s source.Service
 	peer := callerOf(r)
 	err := strict.UnmarshalRead(http.MaxBytesReader(w, r.Body, maxReport), &command, strict.RejectUnknownMembers(true))
 	if err == nil {
-		s, err = h.defineCommand(r.Context(), command, peer)
+		s, err = api.defineCommand(r.Context(), command, peer)
 	}
 	if err == nil {
-		h.commands.update(s)
-		err = h.awaitCommand(r.Context(), s)
+		api.cfg.Commands.Update(s)
+		err = api.awaitCommand(r.Context(), s)
 	}
 	if err != nil {
-		h.log.WarnContext(r.Context(), "a command is refused", slog.String("service", command.Service), slog.Any("user", peer.UID), slog.Any("error", err))
+		api.cfg.Log.WarnContext(r.Context(), "a command is refused", slog.String("service", command.Service), slog.Any("user", peer.UID), slog.Any("error", err))
 		reply(w, errorStatus(err, http.StatusBadRequest), apiError{Error: err.Error()})
 		return
 	}
@@ -116,7 +117,7 @@ func (h *host) runCommand(w http.ResponseWriter, r *http.Request) {
 
 // defineCommand lets root be every service of the node, and others the one whose workload
 // they are.
-func (h *host) defineCommand(ctx context.Context, command Command, peer system.Peer) (s source.Service, err error) {
+func (api *Server) defineCommand(ctx context.Context, command Command, peer system.Peer) (s source.Service, err error) {
 	name, err := catalog.ParseName(command.Service)
 	pid := peer.PID
 	switch {
@@ -124,14 +125,14 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer system.P
 		return s, err
 	case procnet.Began(pid) == 0:
 		return s, errors.New("the agent does not see this process: run both in the same PID namespace")
-	case len(h.commands.State().Services) >= maxCommands:
+	case len(api.cfg.Commands.State().Services) >= maxCommands:
 		return s, fmt.Errorf("%w: %d commands run on this host already", errCommandTaken, maxCommands)
 	}
-	allowed, services, upstreams := isOwner(peer), h.services.Snapshot(), command.Upstreams
+	allowed, services, upstreams := IsOwner(peer), api.cfg.Services.Snapshot(), command.Upstreams
 	caller := new(procnet.Callers).Identify(proxy.Process{User: peer.UID, PID: pid})
 	for _, file := range services.Services {
 		if d := file.Definition; file.Lasting && d.Ref() == name {
-			workload, _ := h.cfg.resolve(d.Workload, services)
+			workload, _ := api.cfg.ResolveWorkload(d.Workload, services)
 			if allowed = allowed || workload.Admits(caller); len(upstreams) == 0 {
 				// A UDP port would be open to other processes than the command.
 				upstreams = slices.DeleteFunc(slices.Clone(d.Upstreams), func(u catalog.Upstream) bool { return u.Protocol == catalog.ProtocolUDP })
@@ -148,7 +149,7 @@ func (h *host) defineCommand(ctx context.Context, command Command, peer system.P
 	if len(upstreams) == 0 {
 		return s, fmt.Errorf("no service file of this host has upstreams of %s: name them with --upstream", name.Short())
 	}
-	if err := choosePorts(ctx, upstreams, isOwner(peer)); err != nil {
+	if err := choosePorts(ctx, upstreams, IsOwner(peer)); err != nil {
 		return s, err
 	}
 	s = source.Service{
@@ -181,40 +182,38 @@ func choosePorts(ctx context.Context, upstreams []catalog.Upstream, root bool) e
 	return nil
 }
 
-func (h *host) awaitCommand(ctx context.Context, s source.Service) error {
+func (api *Server) awaitCommand(ctx context.Context, s source.Service) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	began := time.Now()
+	started := time.Now()
 	for {
 		// A port may still be that of the command before, whose end is about to be noticed.
-		err := h.commandState(s)
-		if !errors.Is(err, errCommandLate) && (!errors.Is(err, errCommandTaken) || time.Since(began) > 2*proxyhost.SocketRetry) {
+		err := api.commandState(s)
+		if !errors.Is(err, errCommandLate) && (!errors.Is(err, errCommandTaken) || time.Since(started) > 2*proxyhost.SocketRetry) {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, proxyhost.PlanGap) {
 			return err
-		case <-time.After(proxyhost.PlanGap):
 		}
 	}
 }
 
 // commandState returns why the upstreams of a command don't work, or nil.
-func (h *host) commandState(s source.Service) error {
-	d, services := s.Definition.WithDefaults(), h.services.Snapshot()
+func (api *Server) commandState(s source.Service) error {
+	d, services := s.Definition.WithDefaults(), api.cfg.Services.Snapshot()
 	if problem := services.Problem(s.Origin); problem != "" {
 		return fmt.Errorf("%w: %s", errCommandTaken, problem)
 	}
-	for _, r := range h.syncer.Status().Refusals {
+	for _, r := range api.cfg.Registration().Refusals {
 		if r.Instance == d.ID && r.Service == d.Ref().String() {
 			return fmt.Errorf("%w: %s", errCommandUser, r.Reason)
 		}
 	}
-	if !h.proxy.CanCall(d, h.view.Snapshot()) {
+	if !api.cfg.Planner.CanCall(d, api.cfg.View.Snapshot()) {
 		return fmt.Errorf("%w: no server has sent the certificate and the upstreams of %s (%s) → meshctl check --local",
-			errCommandLate, d.Ref().Short(), cmp.Or(h.view.Status().Error, "no answer yet"))
+			errCommandLate, d.Ref().Short(), cmp.Or(api.cfg.View.Status().Error, "no answer yet"))
 	}
-	planned := h.proxy.State()
+	planned := api.cfg.Planner.State()
 	for _, u := range d.Upstreams {
 		name := plan.ListenerName(d.Ref(), u, "")
 		var socket proxyhost.ListenerStatus
@@ -231,7 +230,7 @@ func (h *host) commandState(s source.Service) error {
 			return fmt.Errorf("%w: upstream %s is not in the proxy's plan → meshctl check --local", errCommandLate, u.Ref().Short())
 		}
 	}
-	if !slices.ContainsFunc(h.feed.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active && p.Current }) {
+	if !slices.ContainsFunc(api.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active && p.Current }) {
 		return fmt.Errorf("%w: no mesh-proxy runs the newest plan → meshctl check --local", errCommandLate)
 	}
 	return nil

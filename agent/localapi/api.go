@@ -1,4 +1,4 @@
-package agent
+package localapi
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"math"
 	"net"
 	"net/http"
+	"os"
 	"strings"
 	"time"
 
@@ -42,21 +43,21 @@ type CheckReport struct {
 	Output string         `json:"output,omitempty"`
 }
 
-// Left is the answer of POST /v1/agent/leave.
+// Left is the response of POST /v1/agent/leave.
 type Left struct {
 	Node string `json:"node"`
 	// Instances is how many the node had.
 	Instances int `json:"instances"`
 }
 
-// Restarted is the answer of POST /v1/agent/proxies/{id}/restart.
+// Restarted is the response of POST /v1/agent/proxies/{id}/restart.
 type Restarted struct {
 	Proxy string `json:"proxy"`
 	// PID is the process that serves now.
 	PID int `json:"pid"`
 }
 
-// apiError is the body of every answer that is no success.
+// apiError is the body of every error response.
 type apiError struct {
 	Error string `json:"error"`
 }
@@ -72,19 +73,19 @@ func callerOf(r *http.Request) system.Peer {
 	return system.Peer{UID: math.MaxUint32}
 }
 
-// serveAPI answers on the local API's socket until ctx ends.
-func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
+// Run serves the API on l until ctx ends. The caller decides who may connect to l.
+func (api *Server) Run(ctx context.Context, l net.Listener) error {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /v1/agent/status", func(w http.ResponseWriter, _ *http.Request) {
-		reply(w, http.StatusOK, h.status())
+		reply(w, http.StatusOK, api.cfg.Status())
 	})
-	mux.HandleFunc("PUT /v1/agent/checks/{instance}/{check}", h.reportCheck)
-	mux.HandleFunc("POST /v1/agent/leave", ownerOnly("make the node leave", h.leaveMesh))
-	mux.HandleFunc("POST /v1/agent/proxies/{id}/restart", ownerOnly("restart a proxy", h.restartProxy))
-	mux.HandleFunc("POST /v1/agent/commands", h.runCommand)
-	h.debugRoutes(mux)
-	h.captureRoutes(mux)
-	h.watchRoutes(ctx, mux)
+	mux.HandleFunc("PUT /v1/agent/checks/{instance}/{check}", api.reportCheck)
+	mux.HandleFunc("POST /v1/agent/leave", ownerOnly("make the node leave", api.leaveMesh))
+	mux.HandleFunc("POST /v1/agent/proxies/{id}/restart", ownerOnly("restart a proxy", api.restartProxy))
+	mux.HandleFunc("POST /v1/agent/commands", api.runCommand)
+	api.debugRoutes(mux)
+	api.captureRoutes(mux)
+	api.watchRoutes(ctx, mux)
 	srv := &http.Server{
 		Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: 10 * time.Second,
 		IdleTimeout: time.Minute, MaxHeaderBytes: 16 << 10,
@@ -106,7 +107,7 @@ func (h *host) serveAPI(ctx context.Context, l net.Listener) error {
 			_ = srv.Close()
 		}
 	})
-	err := srv.Serve(apiListener{Listener: l, access: h.access})
+	err := srv.Serve(l)
 	if !stop() {
 		<-closed
 	}
@@ -130,7 +131,7 @@ func reply(w http.ResponseWriter, code int, body any) {
 // the group may look and report.
 func ownerOnly(action string, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if !isOwner(callerOf(r)) {
+		if !IsOwner(callerOf(r)) {
 			reply(w, http.StatusForbidden, apiError{Error: "only root and the agent's own user may " + action})
 			return
 		}
@@ -139,9 +140,9 @@ func ownerOnly(action string, handle http.HandlerFunc) http.HandlerFunc {
 }
 
 // leaveMesh takes the node out of the mesh and ends the agent.
-func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
-	left := Left{Node: h.cfg.NodeName, Instances: len(h.services.Definitions())}
-	switch err := h.leave(r.Context()); {
+func (api *Server) leaveMesh(w http.ResponseWriter, r *http.Request) {
+	left := Left{Node: api.cfg.Node, Instances: len(api.cfg.Services.Definitions())}
+	switch err := api.cfg.Leave(r.Context()); {
 	case errors.Is(err, identity.ErrNotConnected):
 		reply(w, http.StatusServiceUnavailable, apiError{
 			Error: err.Error() + "; nothing has changed: try again when a server is there, or stop the agent and run on a server: " + shell.Command("meshctl node leave %s", left.Node),
@@ -154,8 +155,8 @@ func (h *host) leaveMesh(w http.ResponseWriter, r *http.Request) {
 }
 
 // restartProxy makes a proxy of this host start its program again and hand over to it.
-func (h *host) restartProxy(w http.ResponseWriter, r *http.Request) {
-	if h.cfg.Proxy.isEnvoy() {
+func (api *Server) restartProxy(w http.ResponseWriter, r *http.Request) {
+	if api.cfg.Envoy {
 		reply(w, http.StatusConflict, apiError{Error: proxyhost.ErrEnvoy.Error()})
 		return
 	}
@@ -168,25 +169,25 @@ func (h *host) restartProxy(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), restartTimeout)
 	defer cancel()
 	id := r.PathValue("id")
-	pid, err := h.feed.Restart(ctx, id)
+	pid, err := api.cfg.Proxies.Restart(ctx, id)
 	if err != nil {
 		reply(w, errorStatus(err, http.StatusServiceUnavailable), apiError{Error: err.Error()})
 		return
 	}
-	h.log.InfoContext(r.Context(), "proxy was restarted on request", slog.String("proxy", id), slog.Int("pid", pid))
+	api.cfg.Log.InfoContext(r.Context(), "proxy was restarted on request", slog.String("proxy", id), slog.Int("pid", pid))
 	reply(w, http.StatusOK, Restarted{Proxy: id, PID: pid})
 }
 
 // reportCheck takes the result of a ttl check.
-func (h *host) reportCheck(w http.ResponseWriter, r *http.Request) {
+func (api *Server) reportCheck(w http.ResponseWriter, r *http.Request) {
 	var body CheckReport
 	if err := strict.UnmarshalRead(http.MaxBytesReader(w, r.Body, maxReport), &body, strict.RejectUnknownMembers(true)); err != nil {
 		reply(w, http.StatusBadRequest, apiError{Error: `body: write {"status": "passing", "output": "…"}: ` + err.Error()})
 		return
 	}
-	key, err := h.instance(r.PathValue("instance"))
+	key, err := api.instance(r.PathValue("instance"))
 	if err == nil {
-		err = h.checks.Report(key, r.PathValue("check"), body.Status, body.Output)
+		err = api.cfg.ReportCheck(key, r.PathValue("check"), body.Status, body.Output)
 	}
 	if err != nil {
 		reply(w, errorStatus(err, http.StatusBadRequest), apiError{Error: err.Error()})
@@ -221,9 +222,9 @@ func errorStatus(err error, otherwise int) int {
 }
 
 // instance returns the key of the instance that a name picks.
-func (h *host) instance(name string) (string, error) {
+func (api *Server) instance(name string) (string, error) {
 	var found []string
-	for _, d := range h.services.Definitions() {
+	for _, d := range api.cfg.Services.Definitions() {
 		short := d.Ref().Short() + "/" + d.InstanceID()
 		if key := source.Key(d); name == key || name == short || name == d.InstanceID() {
 			found = append(found, key)
@@ -238,3 +239,6 @@ func (h *host) instance(name string) (string, error) {
 		return "", fmt.Errorf("instance %q: %w of that name alone: write one of %s", name, errInstance, strings.Join(found, ", "))
 	}
 }
+
+// IsOwner reports whether a process runs as root or as the agent's own user.
+func IsOwner(c system.Peer) bool { return c.UID == 0 || int64(c.UID) == int64(os.Geteuid()) }

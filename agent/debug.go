@@ -1,23 +1,14 @@
 package agent
 
 import (
-	"cmp"
 	"encoding/json"
-	"errors"
-	"io"
-	"net/http"
-	"runtime/pprof"
-	"strings"
 
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/plan"
-	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/internal/redact"
 	"github.com/meshd/meshd/proxy"
-	"github.com/meshd/meshd/proxy/flow"
 )
 
 // settings are the fields of agent.hcl that a support bundle has. They are listed one by
@@ -67,61 +58,6 @@ func (c Config) settings() settings {
 	}
 }
 
-// debugRoutes serve the parts of a support bundle that only the agent knows. None of them
-// has keys or other secrets.
-func (h *host) debugRoutes(mux *http.ServeMux) {
-	for part, handle := range map[string]http.HandlerFunc{
-		"config":           func(w http.ResponseWriter, _ *http.Request) { reply(w, http.StatusOK, h.cfg.settings()) },
-		"plan":             func(w http.ResponseWriter, _ *http.Request) { replyRedacted(w, h.proxy.State().Config) },
-		"view":             func(w http.ResponseWriter, _ *http.Request) { replyRedacted(w, h.viewContent()) },
-		"goroutines":       func(w http.ResponseWriter, _ *http.Request) { profile(w, "goroutine", 2) },
-		"heap":             func(w http.ResponseWriter, _ *http.Request) { profile(w, "heap", 0) },
-		"proxy-goroutines": h.proxyGoroutines,
-		"metrics":          h.telemetry.ServeMeshMetrics,
-	} {
-		mux.HandleFunc("GET /v1/agent/debug/"+part, handle)
-	}
-}
-
-// replyRedacted answers with a value that may have the users of a gateway.
-func replyRedacted(w http.ResponseWriter, value any) {
-	data, err := json.Marshal(value)
-	if err != nil {
-		refuse(w, err)
-		return
-	}
-	reply(w, http.StatusOK, json.RawMessage(gateway.Redact(data)))
-}
-
-// profile writes one of the runtime's profiles. They have addresses, but no contents of
-// memory.
-func profile(w http.ResponseWriter, name string, form int) {
-	w.Header().Set("Content-Type", "application/octet-stream")
-	_ = pprof.Lookup(name).WriteTo(w, form) // fails only if the client is gone
-}
-
-// proxyGoroutines answers with the stacks of the attached proxies.
-func (h *host) proxyGoroutines(w http.ResponseWriter, r *http.Request) {
-	if len(h.feed.Status()) == 0 {
-		refuse(w, telemetry.ErrNoProxy)
-		return
-	}
-	answers, err := h.telemetry.Ask(r.Context(), flow.Query{Want: flow.Stacks})
-	var text strings.Builder
-	for _, a := range answers {
-		text.WriteString(a.Stacks)
-		if a.Error != "" {
-			err = errors.Join(err, errors.New(a.Error))
-		}
-	}
-	if text.Len() == 0 {
-		refuse(w, cmp.Or(err, telemetry.ErrProxyLate))
-		return
-	}
-	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	_, _ = io.WriteString(w, text.String()) // fails only if the client is gone
-}
-
 // topicContent is the content of one topic.
 type topicContent struct {
 	view.Topic
@@ -129,10 +65,10 @@ type topicContent struct {
 }
 
 // viewContent returns what the servers sent this host, by topic.
-func (h *host) viewContent() []topicContent {
-	snapshot := h.view.Snapshot()
+func (s *subscriptions) viewContent() []topicContent {
+	snapshot := s.view.Snapshot()
 	all := []topicContent{}
-	for _, topic := range h.topics.withUses(append(plan.Topics(h.services.Definitions()), h.topics.remoteTopics()...), h.services.Snapshot()) {
+	for _, topic := range s.withUses(append(plan.Topics(s.services.Definitions()), s.remoteTopics()...), s.services.Snapshot()) {
 		one := topicContent{Topic: topic, Items: map[string]json.RawMessage{}}
 		for key, value := range snapshot.Items(topic) {
 			if !json.Valid(value) {

@@ -1,11 +1,11 @@
-package agent_test
+package localapi_test
 
 import (
 	"encoding/json"
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/agent/localapi"
 )
 
 func TestNotCalling(t *testing.T) {
@@ -20,7 +20,7 @@ func TestNotCalling(t *testing.T) {
 		`"leaves": [{"id": "spiffe://mesh.test/ns/default/svc/web"}]`:             "web has no certificate",
 		`"listeners": [{"address": "127.0.0.1:9191", "waiting": "it is in use"}]`: "9191 can't be opened",
 	} {
-		var s agent.Status
+		var s localapi.Status
 		if err := json.Unmarshal([]byte(started+flaw+"}"), &s); err != nil {
 			t.Fatal(err)
 		}

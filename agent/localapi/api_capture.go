@@ -1,0 +1,64 @@
+package localapi
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"time"
+
+	strict "github.com/go-json-experiment/json"
+
+	"github.com/meshd/meshd/catalog"
+)
+
+// CaptureTimeout bounds a request about capture.
+const CaptureTimeout = time.Minute
+
+// CaptureOn is the body of POST /v1/agent/capture/on.
+type CaptureOn struct {
+	// Confirm is the time after which capture undoes itself unless it is confirmed. With 0 it lasts.
+	Confirm catalog.Duration `json:"confirm"`
+}
+
+// Validate returns the problem of the request.
+func (c CaptureOn) Validate() error {
+	if d := c.Confirm.Std(); d != 0 && (d < time.Second || d > 24*time.Hour) {
+		return errors.New("confirm: write 1s to 24h, or 0s for capture that needs no confirmation")
+	}
+	return nil
+}
+
+func (api *Server) captureRoutes(mux *http.ServeMux) {
+	answer := func(act func(context.Context) (any, error)) http.HandlerFunc {
+		return func(w http.ResponseWriter, r *http.Request) {
+			_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(CaptureTimeout)) // otherwise only the answer is lost
+			// A client that goes away must not leave half of a change.
+			if body, err := act(context.WithoutCancel(r.Context())); err != nil {
+				reply(w, http.StatusConflict, apiError{Error: err.Error()})
+			} else {
+				reply(w, http.StatusOK, body)
+			}
+		}
+	}
+	change := func(act func(context.Context) error) http.HandlerFunc {
+		return ownerOnly("turn capture on or off", answer(func(ctx context.Context) (any, error) {
+			err := act(ctx)
+			return api.cfg.Capture.Count(ctx), err
+		}))
+	}
+	mux.HandleFunc("GET /v1/agent/capture", answer(func(ctx context.Context) (any, error) { return api.cfg.Capture.Count(ctx), nil }))
+	mux.HandleFunc("GET /v1/agent/capture/plan", ownerOnly("see the connections of all users", answer(func(ctx context.Context) (any, error) {
+		return api.cfg.PlanCapture(ctx)
+	})))
+	mux.HandleFunc("POST /v1/agent/capture/confirm", change(api.cfg.Capture.Confirm))
+	mux.HandleFunc("POST /v1/agent/capture/off", change(api.cfg.Capture.Off))
+	mux.HandleFunc("POST /v1/agent/capture/on", func(w http.ResponseWriter, r *http.Request) {
+		body := CaptureOn{Confirm: catalog.Duration(time.Minute)}
+		err := strict.UnmarshalRead(http.MaxBytesReader(w, r.Body, maxReport), &body, strict.RejectUnknownMembers(true))
+		if err = errors.Join(err, body.Validate()); err != nil {
+			reply(w, http.StatusBadRequest, apiError{Error: `body: write {"confirm": "60s"}: ` + err.Error()})
+			return
+		}
+		change(func(ctx context.Context) error { return api.cfg.CaptureOn(ctx, body.Confirm.Std()) })(w, r)
+	})
+}
