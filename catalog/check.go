@@ -37,6 +37,50 @@ const (
 	CheckTTL  CheckKind = "ttl"
 )
 
+// checkType declares one kind of check. Validation, labels, the import from Consul and the
+// rule for protected ports all follow from it.
+type checkType struct {
+	kind CheckKind
+	// address returns the field with the host:port to check. It is nil for http, which has a URL, and for ttl.
+	address func(*Check) *string
+	// handshakeOnly says that the check sends nothing after the TCP and TLS handshakes. Only such a check
+	// may reach a port that another service protects.
+	handshakeOnly bool
+}
+
+// checkTypes lists all kinds of checks. Each but ttl also needs a probe in agent/check.
+func checkTypes() []checkType {
+	return []checkType{
+		{kind: CheckHTTP},
+		{kind: CheckTCP, address: func(c *Check) *string { return &c.TCP }, handshakeOnly: true},
+		{kind: CheckTTL},
+	}
+}
+
+// target returns what c has in the field of this kind, or "" if that isn't set.
+func (t checkType) target(c Check) string {
+	switch {
+	case t.address != nil:
+		return *t.address(&c)
+	case t.kind == CheckHTTP:
+		return c.HTTP
+	case t.kind == CheckTTL && c.TTL != 0:
+		return c.TTL.String()
+	default:
+		return ""
+	}
+}
+
+// CheckKindNames lists all kinds of checks for a message, such as "http, tcp and ttl".
+func CheckKindNames() string {
+	var names []string
+	for _, t := range checkTypes() {
+		names = append(names, string(t.kind))
+	}
+	last := len(names) - 1
+	return strings.Join(names[:last], ", ") + " and " + names[last]
+}
+
 // A Check is a health check of one instance, run by its agent. It has the
 // semantics of Consul's check of the same kind: it is critical until its first
 // result.
@@ -47,7 +91,7 @@ const (
 //   - ttl: the application reports; silence longer than TTL is critical.
 type Check struct {
 	Name string `json:"name"`
-	// HTTP, TCP and TTL: exactly one is set, and says the kind.
+	// Exactly one of these is set, and determines the kind.
 	HTTP string   `json:"http,omitempty"`
 	TCP  string   `json:"tcp,omitempty"`
 	TTL  Duration `json:"ttl,omitzero"`
@@ -81,34 +125,53 @@ type Check struct {
 	FailuresBeforeCritical int `json:"failures_before_critical,omitzero"`
 }
 
-// Kind returns the kind of the check; "" when not exactly one of HTTP, TCP and
-// TTL is set, which Validate reports.
-func (c Check) Kind() CheckKind {
-	kind, n := CheckKind(""), 0
-	if c.HTTP != "" {
-		kind, n = CheckHTTP, n+1
+// Kind returns the kind of the check. It is "" unless exactly one of the fields that determine
+// it is set, which Validate reports.
+func (c Check) Kind() CheckKind { return c.declaration().kind }
+
+func (c Check) declaration() checkType {
+	set := slices.DeleteFunc(checkTypes(), func(t checkType) bool { return t.target(c) == "" })
+	if len(set) != 1 {
+		return checkType{}
 	}
-	if c.TCP != "" {
-		kind, n = CheckTCP, n+1
+	return set[0]
+}
+
+// Addresses returns pointers to the fields of c that hold a host:port, by the kind that each one selects.
+func (c *Check) Addresses() map[CheckKind]*string {
+	fields := map[CheckKind]*string{}
+	for _, t := range checkTypes() {
+		if t.address != nil {
+			fields[t.kind] = t.address(c)
+		}
 	}
-	if c.TTL != 0 {
-		kind, n = CheckTTL, n+1
+	return fields
+}
+
+// RequestTarget returns where a valid check sends requests. ok is false for a check that sends
+// nothing beyond a handshake.
+func (c Check) RequestTarget() (host, port string, ok bool) {
+	t := c.declaration()
+	if t.address != nil {
+		host, port, err := net.SplitHostPort(t.target(c))
+		return host, port, err == nil && !t.handshakeOnly
 	}
-	if n != 1 {
-		return ""
+	u, err := url.Parse(c.HTTP)
+	if err != nil || c.HTTP == "" {
+		return "", "", false
 	}
-	return kind
+	return u.Hostname(), cmp.Or(u.Port(), map[string]string{"http": "80", "https": "443"}[u.Scheme]), true
 }
 
 // WithDefaults returns a copy in which every default is written out. Header is
 // shared with c.
 func (c Check) WithDefaults() Check {
-	switch c.Kind() {
-	case CheckHTTP:
-		c.Method = cmp.Or(c.Method, "GET")
-	case CheckTCP:
-	case CheckTTL:
+	kind := c.Kind()
+	if kind == CheckTTL {
 		return c
+	}
+	if kind == CheckHTTP {
+		c.Method = cmp.Or(c.Method, "GET")
 	}
 	c.Timeout = cmp.Or(c.Timeout, DefaultCheckTimeout)
 	c.SuccessBeforePassing = max(1, c.SuccessBeforePassing)
@@ -123,26 +186,26 @@ func (c Check) Validate() error {
 	if c.Name == "" || len(c.Name) > maxLabel || !printable(c.Name) || strings.Contains(c.Name, "/") {
 		p.Add("name", "%q: write 1 to %d printable characters without \"/\"", c.Name, maxLabel)
 	}
-	switch c.Kind() {
-	case CheckHTTP:
+	switch t := c.declaration(); {
+	case t.kind == CheckHTTP:
 		p.checkURL("http", c.HTTP)
 		c.refuse(&p, "an http check, whose URL decides", "tls")
 		c.validateHTTP(&p)
 		c.validateTLS(&p)
 		c.validateRuns(&p)
-	case CheckTCP:
-		p.checkTarget("tcp", c.TCP)
-		c.refuse(&p, "a tcp check", "method", "header", "body")
+	case t.address != nil:
+		p.checkTarget(string(t.kind), t.target(c))
+		c.refuse(&p, "a "+string(t.kind)+" check", "method", "header", "body")
 		c.validateTLS(&p)
 		c.validateRuns(&p)
-	case CheckTTL:
+	case t.kind == CheckTTL:
 		p.span("ttl", c.TTL, MinCheckInterval)
 		c.refuse(&p, "a ttl check, which the application reports", slices.Concat([]string{
 			"interval", "timeout", "method", "header", "body", "tls",
 			"success_before_passing", "failures_before_warning", "failures_before_critical",
 		}, tlsFields())...)
 	default:
-		p.Add("", "write exactly one of http, tcp and ttl: it says what the check does")
+		p.Add("", "write exactly one of %s: it says what the check does", CheckKindNames())
 	}
 	return p.Err()
 }
@@ -188,8 +251,8 @@ func (c Check) validateHTTP(p *Problems) {
 func tlsFields() []string { return []string{"ca_file", "tls_server_name", "tls_skip_verify"} }
 
 func (c Check) validateTLS(p *Problems) {
-	if c.TCP != "" && !c.TLS {
-		c.refuse(p, "a tcp check without tls", tlsFields()...)
+	if c.HTTP == "" && !c.TLS {
+		c.refuse(p, "a "+string(c.Kind())+" check without tls", tlsFields()...)
 		return
 	}
 	if u, err := url.Parse(c.HTTP); c.HTTP != "" && err == nil && u.Scheme != "https" {
@@ -252,7 +315,7 @@ func (p *Problems) checkURL(path, v string) {
 	}
 }
 
-// checkTarget records a problem of the host:port of a tcp check at path.
+// checkTarget records a problem of the host:port of a check at path.
 func (p *Problems) checkTarget(path, v string) {
 	host, port, err := net.SplitHostPort(v)
 	if err != nil || host == "" || port == "" || !printable(v) {

@@ -1,7 +1,9 @@
 package check
 
 import (
+	"os"
 	"reflect"
+	"strings"
 	"testing"
 
 	"github.com/meshd/meshd/catalog"
@@ -18,6 +20,21 @@ func TestEveryTargetHasAProbe(t *testing.T) {
 		reflect.ValueOf(&c).Elem().FieldByIndex(field.Index).SetString("target")
 		if kind := c.Kind(); kind != "" && probes()[kind] == nil {
 			t.Errorf("add the kind %s to probes", kind)
+		}
+	}
+}
+
+func TestEveryAddressKindIsDocumented(t *testing.T) {
+	t.Parallel()
+	for page, prefix := range map[string]string{"services.md": "| `", "labels.md": "`mesh.check."} {
+		text, err := os.ReadFile("../../docs/reference/" + page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for kind := range new(catalog.Check).Addresses() {
+			if want := prefix + string(kind) + "`"; !strings.Contains(string(text), want) {
+				t.Errorf("add a row with %s to docs/reference/%s", want, page)
+			}
 		}
 	}
 }

@@ -115,7 +115,6 @@ func (r *reader) read(value string) {
 		"tags":           func() { d.Tags = strings.Fields(strings.ReplaceAll(value, ",", " ")) },
 		"check.http":     later,
 		"check.https":    later,
-		"check.tcp":      func() { r.flag(value) },
 		"check.port":     later,
 		"check.interval": func() { r.check.Interval = r.duration(value) },
 		"check.timeout":  func() { r.check.Timeout = r.duration(value) },
@@ -124,6 +123,9 @@ func (r *reader) read(value string) {
 		"metrics":        func() { r.flag(value); r.metrics() },
 		"metrics.path":   func() { r.metrics().Path = value },
 		"metrics.port":   func() { r.metrics().Port = r.port(value) },
+	}
+	for kind := range r.check.Addresses() {
+		table["check."+string(kind)] = func() { r.flag(value) }
 	}
 	switch group, name, _ := strings.Cut(r.key, "."); {
 	case table[r.key] != nil:
@@ -185,7 +187,12 @@ func (r *reader) defaultPort(name string) {
 
 // finishCheck aims the check at the application.
 func (r *reader) finishCheck(l Labels) {
-	kinds := slices.DeleteFunc([]string{"http", "https", "tcp"}, func(kind string) bool { return l["check."+kind] == "" || l.Off("check."+kind) })
+	c, kinds := r.check, []string{"http", "https"}
+	addresses := c.Addresses()
+	for _, kind := range slices.Sorted(maps.Keys(addresses)) {
+		kinds = append(kinds, string(kind))
+	}
+	kinds = slices.DeleteFunc(kinds, func(kind string) bool { return l["check."+kind] == "" || l.Off("check."+kind) })
 	if len(kinds) == 0 {
 		return
 	}
@@ -198,15 +205,15 @@ func (r *reader) finishCheck(l Labels) {
 	if r.key = "check.port"; l[r.key] != "" {
 		port = r.port(l[r.key])
 	}
-	c, target := r.check, net.JoinHostPort(d.Address, strconv.Itoa(int(port)))
+	target := net.JoinHostPort(d.Address, strconv.Itoa(int(port)))
 	c.Name, c.Interval = kinds[0], cmp.Or(c.Interval, checkInterval)
 	switch r.key = "check." + c.Name; {
 	case len(kinds) > 1:
 		r.fail("excludes %scheck.%s: keep one of them", Prefix, kinds[1])
 	case port == 0:
 		r.fail("there is no port to check: add %sport or %scheck.port", Prefix, Prefix)
-	case c.Name == "tcp":
-		c.TCP = target
+	case addresses[catalog.CheckKind(c.Name)] != nil:
+		*addresses[catalog.CheckKind(c.Name)] = target
 	case !strings.HasPrefix(l[r.key], "/"):
 		r.fail("%q: write only the path, such as /healthz", l[r.key])
 	default:

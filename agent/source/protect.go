@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"net/url"
 	"os"
 	"reflect"
 	"slices"
@@ -47,15 +46,8 @@ func (s Service) asks(protected Service) bool {
 	d := s.Definition.WithDefaults()
 	return d.Metrics != nil && protected.hasPort(strconv.Itoa(int(d.Metrics.Port)), catalog.ProtocolTCP) ||
 		slices.ContainsFunc(d.Checks, func(c catalog.Check) bool {
-			u, err := url.Parse(c.HTTP)
-			if err != nil {
-				return false
-			}
-			port := u.Port()
-			if port == "" {
-				port = map[string]string{"http": "80", "https": "443"}[u.Scheme]
-			}
-			return protected.hasPort(port, catalog.ProtocolTCP) && IsLocal(u.Hostname())
+			host, port, sends := c.RequestTarget()
+			return sends && protected.hasPort(port, catalog.ProtocolTCP) && IsLocal(host)
 		})
 }
 

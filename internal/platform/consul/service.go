@@ -187,33 +187,44 @@ func ReadCheck(o Object, id string) Check {
 		Status: catalog.Health(o.Text("Status")), DeregisterAfter: o.Duration("DeregisterCriticalServiceAfter"),
 	}
 	k := &c.Check
-	*k = catalog.Check{Name: CheckName(c.ID), HTTP: o.Text("HTTP"), TCP: o.Text("TCP"), TTL: o.Duration("TTL")}
-	for _, kind := range []string{"GRPC", "H2PING"} {
-		if target := o.Text(kind); target != "" {
-			k.TCP, _, _ = strings.Cut(target, "/")
-			o.Change(kind, "became a tcp check: it passes if the port accepts a connection")
-		}
-	}
-	if strings.HasPrefix(k.TCP, ":") {
-		k.TCP = "localhost" + k.TCP
-	}
+	*k = catalog.Check{Name: CheckName(c.ID), HTTP: o.Text("HTTP"), TTL: o.Duration("TTL")}
+	readAddresses(o, k)
 	switch k.Kind() {
+	case "":
+		o.Drop("", "check %q: the mesh runs %s checks; a script can report to a ttl check", cmp.Or(c.Name, c.ID), catalog.CheckKindNames())
+		return c
 	case catalog.CheckTTL:
 		k.TTL = atLeastASecond(o, "TTL")
 		return c
 	case catalog.CheckHTTP:
 		readRequest(o, k)
-	case catalog.CheckTCP:
-		if k.TLS = o.Bool("TCPUseTLS"); k.TLS {
+	default:
+		if k.TLS = o.Bool(strings.ToUpper(string(k.Kind())) + "UseTLS"); k.TLS {
 			k.TLSServerName, k.TLSSkipVerify = o.Text("TLSServerName"), o.Bool("TLSSkipVerify")
 		}
-	default:
-		o.Drop("", "check %q: the mesh runs http, tcp and ttl checks; a script can report to a ttl check", cmp.Or(c.Name, c.ID))
-		return c
 	}
 	k.Interval, k.Timeout, k.SuccessBeforePassing = atLeastASecond(o, "Interval"), o.Duration("Timeout"), o.Int("SuccessBeforePassing")
 	k.FailuresBeforeWarning, k.FailuresBeforeCritical = o.Int("FailuresBeforeWarning"), o.Int("FailuresBeforeCritical")
 	return c
+}
+
+// readAddresses reads the host:port of a check. Consul names that field after the kind, as the mesh does.
+func readAddresses(o Object, k *catalog.Check) {
+	addresses := k.Addresses()
+	for _, kind := range slices.Sorted(maps.Keys(addresses)) {
+		*addresses[kind] = o.Text(strings.ToUpper(string(kind)))
+	}
+	for _, kind := range []string{"GRPC", "H2PING"} {
+		if target := o.Text(kind); target != "" && addresses[catalog.CheckKind(strings.ToLower(kind))] == nil {
+			k.TCP, _, _ = strings.Cut(target, "/")
+			o.Change(kind, "became a tcp check: it passes if the port accepts a connection")
+		}
+	}
+	for _, address := range addresses {
+		if strings.HasPrefix(*address, ":") {
+			*address = "localhost" + *address
+		}
+	}
 }
 
 func atLeastASecond(o Object, name string) catalog.Duration {
