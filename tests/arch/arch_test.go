@@ -198,6 +198,14 @@ func TestCheck(t *testing.T) {
 			},
 			want: []string{"internal/text imports catalog: shared code imports only other shared code"},
 		},
+		"platform client that imports more than the vocabulary": {
+			files: map[string]string{
+				"internal/platform/x/x.go": "// Package x calls.\npackage x\n\nimport (\n\t\"example.com/m/ca/spiffe\"\n\t\"example.com/m/catalog\"\n\t\"example.com/m/server/store\"\n)\n",
+				"docs/ARCHITECTURE.md":     withRow("| `internal/platform/x` | calls |"),
+				"tests/arch/imports.txt":   listWith("internal/platform/x: ca/spiffe catalog server/store"),
+			},
+			want: []string{"internal/platform/x imports server/store: clients of other systems import only shared code, catalog and ca"},
+		},
 		"vague folder": {
 			files: map[string]string{
 				"server/util/util.go":    "// Package util has all.\npackage util\n",

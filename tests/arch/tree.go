@@ -44,6 +44,8 @@ type Package struct {
 	Imports []string
 	// Comments are the names of the files that carry a package comment.
 	Comments []string
+	// Methods are the names of the handwritten methods of each type, for all platforms together.
+	Methods map[string]map[string]bool
 }
 
 // A File is one Go file.
@@ -53,6 +55,7 @@ type File struct {
 	Test      bool
 	Generated bool
 	Inits     []int // lines on which an init function starts
+	Nolints   []Nolint
 }
 
 // Load reads the module at the root of fsys. It fails on the first file that
@@ -147,6 +150,7 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 		Test:      strings.HasSuffix(name, "_test.go"),
 		Generated: ast.IsGenerated(f),
 		Inits:     inits(fset, f),
+		Nolints:   nolints(fset, f),
 	}
 	t.Files = append(t.Files, file)
 	if file.Test {
@@ -155,8 +159,11 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 	dir := path.Dir(name)
 	p := t.Packages[dir]
 	if p == nil {
-		p = &Package{}
+		p = &Package{Methods: map[string]map[string]bool{}}
 		t.Packages[dir] = p
+	}
+	if !file.Generated {
+		p.addMethods(f)
 	}
 	if f.Doc != nil && strings.TrimSpace(f.Doc.Text()) != "" {
 		p.Comments = append(p.Comments, path.Base(name))
@@ -185,8 +192,8 @@ func inits(fset *token.FileSet, f *ast.File) []int {
 	return lines
 }
 
-// buildable reports whether a build without tags of our own includes f on one
-// of the platforms that the tags of the standard library tell apart here.
+// buildable reports whether a build includes f on one of our platforms. The only tag of
+// our own that counts is integration.
 func buildable(f *ast.File) (bool, error) {
 	for _, group := range f.Comments {
 		if group.Pos() > f.Package {
@@ -209,15 +216,15 @@ func buildable(f *ast.File) (bool, error) {
 func onSomePlatform(expr constraint.Expr) bool {
 	for _, goos := range []string{"linux", "darwin", "freebsd", "windows"} {
 		for _, goarch := range []string{"amd64", "arm64"} {
-			for _, race := range []bool{false, true} {
+			for _, tagged := range []bool{false, true} {
 				if expr.Eval(func(tag string) bool {
 					switch tag {
 					case goos, goarch, "gc", "cgo":
 						return true
 					case "unix":
 						return goos != "windows"
-					case "race":
-						return race
+					case "race", "integration":
+						return tagged
 					default:
 						return strings.HasPrefix(tag, "go1.")
 					}
