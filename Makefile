@@ -42,6 +42,9 @@ BENCH ?= -write docs/benchmarks.md
 # bin/bench-server -help.
 BENCH_SERVER ?= -write docs/benchmarks-server.md
 
+# Flags of `make bench-guard`, such as '-base COMMIT' or '-plant 5'; see bin/bench guard -help.
+GUARD ?=
+
 # What `make cross` builds for.
 CROSS ?= windows_amd64 darwin_arm64
 
@@ -248,6 +251,11 @@ bench: build ## measure mesh-proxy beside HAProxy, Envoy, nginx (BENCH=-quick)
 	@tests/setup/tools.sh bench || [[ $$? == 3 ]] # who is missing stands in the report
 	go build $(BUILD) -o bin/bench ./tests/bench
 	exec bin/bench $(BENCH)
+
+.PHONY: bench-guard
+bench-guard: ## fail if mesh-proxy is over 3 % slower than the latest release (GUARD='-base COMMIT')
+	go build -o bin/bench ./tests/bench
+	exec bin/bench guard $(GUARD)
 
 .PHONY: bench-server
 bench-server: build $(TOOLS)/etcd ## measure the servers beside etcd and bare Raft (BENCH_SERVER=-quick)

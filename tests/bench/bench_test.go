@@ -1,3 +1,5 @@
+//go:build integration
+
 package main_test
 
 import (
@@ -15,26 +17,26 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/conformance/rig"
+	"github.com/meshd/meshd/tests/programs"
 )
 
-// programs builds the benchmark and what it measures.
-func programs(t *testing.T) (dir, bench, mesh string) {
+// install builds the benchmark and what it measures. The benchmark itself would leave
+// out a peer that isn't installed, so install fails without one.
+func install(t *testing.T, peers ...string) (dir, bench, mesh string) {
 	t.Helper()
-	dir, err := os.MkdirTemp("", "b") //nolint:usetesting // it must be short, for sockets lie in it
-	if err != nil {
-		t.Fatal(err)
+	for _, peer := range peers {
+		_, err := rig.Find(peer)
+		check.NoError(t, err)
 	}
+	dir, err := os.MkdirTemp("", "b") //nolint:usetesting // the paths of Unix sockets must be short
+	check.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	bench, mesh = filepath.Join(dir, "bench"), filepath.Join(dir, "mesh-proxy")
-	for to, from := range map[string]string{bench: ".", mesh: "../../cmd/mesh-proxy"} {
-		if out, err := exec.Command("go", "build", "-o", to, from).CombinedOutput(); err != nil {
-			t.Fatalf("go build %s: %v\n%s", from, err, out)
-		}
-	}
-	if err := os.Mkdir(filepath.Join(dir, "t"), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	return dir, bench, mesh
+	check.NoError(t, programs.Install(dir, "tests/bench", programs.MeshProxy))
+	check.NoError(t, os.Mkdir(filepath.Join(dir, "t"), 0o700))
+	return dir, filepath.Join(dir, "bench"), filepath.Join(dir, "mesh-proxy")
 }
 
 // command runs the benchmark with short windows; its temporary files are in
@@ -69,7 +71,7 @@ func left(t *testing.T, dir string) {
 
 // Everything that the benchmark measures, once, with figures that mean nothing.
 func TestEveryCase(t *testing.T) {
-	dir, bench, mesh := programs(t)
+	dir, bench, mesh := install(t, "haproxy", "nginx", "nghttpx")
 	page := filepath.Join(dir, "page.md")
 	out, err := command(dir, bench, mesh, "-rounds", "1", "-only", "plain,two-hops,tcp,h2,h2-two-hops,idle,tunnel,connect,connect-x25519", "-long", "-idle-connections", "5",
 		"-idle-for", "10ms", "-cpus", "unpinned", "-versus", mesh, "-versus-hop", bench, "-write", page).CombinedOutput()
@@ -161,7 +163,7 @@ func TestEveryCase(t *testing.T) {
 }
 
 func TestEdge(t *testing.T) {
-	dir, bench, mesh := programs(t)
+	dir, bench, mesh := install(t, "haproxy", "nginx")
 	out, err := command(dir, bench, mesh, "-rounds", "1", "-only", "edge", "-cpus", "unpinned").CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -178,7 +180,7 @@ func TestEdge(t *testing.T) {
 }
 
 func TestInterrupt(t *testing.T) {
-	dir, bench, mesh := programs(t)
+	dir, bench, mesh := install(t, "haproxy")
 	cmd := command(dir, bench, mesh, "-rounds", "1000000", "-only", "two-hops", "-peers", "mesh-proxy,haproxy")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	stderr, err := cmd.StderrPipe()
@@ -210,8 +212,8 @@ func TestInterrupt(t *testing.T) {
 
 // A contender that dies does not take the figures of the others with it.
 func TestContenderDies(t *testing.T) {
-	dir, bench, mesh := programs(t)
-	cmd := command(dir, bench, mesh, "-rounds", "6", "-only", "two-hops", "-load", "saturation", "-body", "100",
+	dir, bench, mesh := install(t)
+	cmd := command(dir, bench, mesh, "-rounds", "1000000", "-only", "two-hops", "-load", "saturation", "-body", "100",
 		"-cpus", "unpinned", "-peers", "mesh-proxy,versus", "-versus", mesh)
 	stderr, err := cmd.StderrPipe()
 	if err != nil {
@@ -223,10 +225,17 @@ func TestContenderDies(t *testing.T) {
 		t.Fatal(err)
 	}
 	var said strings.Builder
+	failures := 0
 	for lines := bufio.NewScanner(stderr); lines.Scan(); {
 		fmt.Fprintln(&said, lines.Text())
-		if strings.Contains(lines.Text(), "round 2 of") {
+		switch {
+		case strings.Contains(lines.Text(), "round 2 of"):
 			kill(t, filepath.Join(dir, "t"), "/versus/s")
+		case strings.Contains(lines.Text(), ", versus: "):
+			// By the third failure, mesh-proxy has run in at least two rounds without its rival.
+			if failures++; failures == 3 {
+				check.NoError(t, cmd.Process.Signal(os.Interrupt))
+			}
 		}
 	}
 	if err := cmd.Wait(); err == nil {
@@ -250,14 +259,14 @@ func TestContenderDies(t *testing.T) {
 	for _, s := range got.Samples {
 		count[s.Name]++
 	}
-	if count["mesh-proxy"] != 6 || count["versus"] < 2 || count["versus"] > 5 {
-		t.Errorf("samples %v, want all six of mesh-proxy and a part of versus", count)
+	if count["versus"] < 2 || count["mesh-proxy"] < count["versus"]+2 {
+		t.Errorf("samples %v, want at least two of versus, and at least two more of mesh-proxy", count)
 	}
 }
 
 // Neither a contender that does not start nor the end of the time costs the page.
 func TestPartOfARun(t *testing.T) {
-	dir, bench, mesh := programs(t)
+	dir, bench, mesh := install(t)
 	page := filepath.Join(dir, "page.md")
 	out, err := command(dir, bench, mesh, "-only", "tcp", "-peers", "mesh-proxy,versus", "-versus", "/bin/false", "-limit", "1ns", "-write", page).CombinedOutput()
 	if err == nil {
@@ -300,7 +309,7 @@ func kill(t *testing.T, texts ...string) {
 }
 
 func TestFlags(t *testing.T) {
-	dir, bench, mesh := programs(t)
+	dir, bench, mesh := install(t)
 	for want, args := range map[string][]string{
 		`"three" is none of plain, two-hops, tcp, h2, h2-two-hops, idle, mallocs`: {"-only", "three"},
 		"there are no arguments":                     {"now"},
@@ -314,5 +323,26 @@ func TestFlags(t *testing.T) {
 	out, err := exec.Command(bench, "-help").CombinedOutput()
 	if err != nil || !bytes.Contains(out, []byte("-versus")) {
 		t.Errorf("-help: %v\n%s", err, out)
+	}
+}
+
+// One sample is too few for a verdict, however the machine behaves. The run covers the rest: both builds, the overlay and the report.
+func TestGuard(t *testing.T) {
+	dir, bench, _ := install(t, "strace")
+	cmd := exec.Command(bench, "guard", "-plant", "5", "-limit", "1ns", "-json", filepath.Join(dir, "guard.json"))
+	cmd.Env = append(os.Environ(), "TMPDIR="+filepath.Join(dir, "t"))
+	out, err := cmd.CombinedOutput()
+	if cmd.ProcessState.ExitCode() != 3 || !bytes.Contains(out, []byte("INCONCLUSIVE")) || bytes.Count(out, []byte(" → ")) != 2 {
+		t.Fatalf("want an inconclusive report with system calls, and exit code 3: %v\n%s", err, out)
+	}
+	left(t, dir)
+	var samples map[string]map[string][]float64
+	check.NoError(t, json.Unmarshal(check.Must(os.ReadFile(filepath.Join(dir, "guard.json"))), &samples))
+	for _, traffic := range []string{"HTTP/1.1", "HTTP/2"} {
+		for _, name := range []string{"baseline", "control", "checkout"} {
+			if got := samples[traffic][name]; len(got) != 1 || got[0] <= 0 {
+				t.Errorf("%s, %s: samples %v, want one", traffic, name, got)
+			}
+		}
 	}
 }

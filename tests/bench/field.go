@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -17,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/bench/load"
 	"github.com/meshd/meshd/tests/conformance/rig"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // The loaded plan: what every contender is configured for, though one caller
@@ -387,13 +387,10 @@ func (f *field) reserve(n int) ([]string, error) {
 	return out, nil
 }
 
-// freePort finds a port for a child that opens it itself, soon.
+// freePort finds an address for a child that opens it itself.
 func freePort() (string, error) {
-	l, err := net.Listen("tcp4", "127.0.0.1:0")
-	if err != nil {
-		return "", err
-	}
-	return l.Addr().String(), l.Close()
+	address, err := ports.Find()
+	return address.String(), err
 }
 
 // started takes note of a process, so that it ends.

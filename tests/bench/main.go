@@ -1,7 +1,8 @@
 // Command bench measures mesh-proxy beside HAProxy, Envoy and nginx in one
 // run, on one machine, with the same work for each.
 //
-// It prints figures and never judges them. See docs/benchmarks.md.
+// It prints figures and doesn't judge them. Its subcommand guard does: it fails if the
+// checkout's mesh-proxy is slower than a pinned commit's. See docs/benchmarks.md.
 package main
 
 import (
@@ -36,6 +37,8 @@ func realMain() int {
 		err = serveHop(args[1], args[2])
 	case len(args) == 2 && args[0] == goHopCommand:
 		err = serveGoHop(args[1])
+	case len(args) > 0 && args[0] == guardCommand:
+		return runGuard(args[1:])
 	default:
 		return harness.Run("bench", func(ctx context.Context) error {
 			o, err := parse(ctx, args, os.Stderr)

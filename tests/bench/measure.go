@@ -121,6 +121,9 @@ func (o options) job(t trial, l lane) load.Job {
 	}
 	if t.Slow {
 		job.Slow = slow2
+		if !isMesh(l.name) {
+			job.Patience = time.Second // some proxies stall forever
+		}
 	}
 	return job
 }

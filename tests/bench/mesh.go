@@ -22,7 +22,7 @@ const (
 	meshName   = "mesh-proxy"
 	versusName = "versus"
 
-	startTimeout = 20 * time.Second
+	startTimeout = time.Minute
 	callerID     = "near"
 	calleeID     = "far"
 )

@@ -18,6 +18,7 @@ test  curl     curl
 test  nginx    nginx-light
 test  haproxy  haproxy
 test  tcpdump  tcpdump
+test  strace   strace
 test  wirefilter vde-wirefilter
 test  ip       iproute2
 test  ss       iproute2

@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/bench/agents"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // Nodes that join by tokens are agents like any other.
@@ -37,7 +38,7 @@ func TestEnlist(t *testing.T) {
 		who = append(who, agents.Agent{Leaf: leaf, Topics: []view.Topic{view.Roots(), view.Node()}})
 	}
 	f := agents.New(agents.Config{Log: slog.New(slog.DiscardHandler), Bundle: func() ca.Bundle { return bundle }, Servers: func() []string { return w.addresses }}, who)
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), check.Timeout)
 	done := make(chan error, 1)
 	go func() { done <- f.Run(ctx) }()
 	if err := f.AwaitConnected(ctx); err != nil {

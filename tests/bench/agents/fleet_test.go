@@ -2,6 +2,7 @@ package agents_test
 
 import (
 	"flag"
+	"fmt"
 	"runtime"
 	"runtime/metrics"
 	"slices"
@@ -12,27 +13,17 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/server/state"
 	"github.com/meshd/meshd/tests/bench/agents"
+	"github.com/meshd/meshd/tests/check"
 )
 
-// The size of the test, and whether its figures are judged: on a machine that does
-// nothing else, with -agents 1000 -scale 1 -strict.
+// The size of the test. To measure times, run it on an idle machine with -v -args -agents 1000 -scale 1.
 var (
 	fleetSize = flag.Int("agents", 100, "how many agents")
 	scale     = flag.Int("scale", 20, "the catalog has 5,000 services, 20,000 instances and 10,000 intentions, divided by this")
-	strict    = flag.Bool("strict", false, "fail if a figure is not as good as docs/benchmarks.md promises")
 )
 
-// want judges a figure.
-func want(t *testing.T, what string, got, most time.Duration) {
-	t.Helper()
-	t.Logf("%s: %s (at most %s)", what, got.Round(time.Millisecond), most)
-	if *strict && got > most {
-		t.Errorf("%s: %s, at most %s is promised", what, got, most)
-	}
-}
-
-// A change that concerns every agent reaches the last one in time, also while one of them
-// reads nothing; and all come back at once, without an election.
+// A change that concerns every agent reaches all of them, even while one reads nothing, and
+// all reconnect after their connections are cut. Times are only logged: `make bench-server` judges them.
 func TestFleet(t *testing.T) {
 	w := newWorld(t, 3)
 	nodes, services := *fleetSize, 5000 / *scale
@@ -47,8 +38,7 @@ func TestFleet(t *testing.T) {
 
 	status := func(int) catalog.Position { return w.touch(hub()) }
 	p50, p99 := w.spread(f, nodes, 20, status)
-	want(t, "the health of one instance, to the last agent, p50", p50, 200*time.Millisecond)
-	want(t, "the same, p99", p99, time.Second)
+	t.Logf("the health of one instance, to the last agent: p50 %s, p99 %s", p50, p99)
 	w.waited()
 	w50, w99 := w.spread(f, nodes, 6, func(round int) catalog.Position {
 		return w.update(func(tx *state.Tx) error {
@@ -61,23 +51,25 @@ func TestFleet(t *testing.T) {
 	w.stallOne(t, f, nodes, p99)
 	w.waited()
 
-	began := time.Now()
+	start := time.Now()
 	f.Cut()
-	took := w.synced(f, began, "cut at once")
-	want(t, "all agents cut at once, synced again", took[len(took)-1], 10*time.Second)
-	t.Logf("goroutines waited for a processor up to %s meanwhile", w.waited())
-	if now := w.term(); now != term {
-		t.Logf("%d elections", now-term)
-		if *strict {
-			t.Errorf("the term was %d, and is %d: there was an election", term, now)
-		}
-	}
+	w.synced(f, start, "cut at once")
+	t.Logf("goroutines waited for a processor up to %s meanwhile; %d elections in all", w.waited(), w.term()-term)
 	t.Logf("agents by server: %v", f.Connected())
-	for _, s := range w.servers {
-		if m := s.Metrics(); m.Streams == 0 || m.Lag != 0 || m.Waiting != 0 || m.Sent == 0 {
-			t.Errorf("when all is quiet: %+v", m)
+	check.Within(t, check.Timeout, "the servers become idle", func() string {
+		streams := 0
+		for _, s := range w.servers {
+			m := s.Metrics()
+			if m.Streams == 0 || m.Lag != 0 || m.Waiting != 0 || m.Sent == 0 {
+				return fmt.Sprintf("%+v", m)
+			}
+			streams += m.Streams
 		}
-	}
+		if streams != nodes {
+			return fmt.Sprintf("%d streams for %d agents", streams, nodes)
+		}
+		return ""
+	})
 }
 
 // stallOne has one agent read nothing during many changes.

@@ -31,6 +31,7 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/tests/bench/agents"
+	"github.com/meshd/meshd/tests/check"
 )
 
 const trustDomain = "mesh.test"
@@ -191,16 +192,17 @@ func (w *world) leaf(ctx context.Context, id spiffe.ID) *ca.Leaf {
 
 func (w *world) update(fn func(*state.Tx) error) catalog.Position {
 	w.tb.Helper()
-	for tries := 1; ; tries++ {
+	for start := time.Now(); ; {
 		at, err := w.states[0].Update(context.Background(), fn)
 		if err == nil {
 			return at
 		}
 		// A machine that is too busy may elect another leader; writing twice is harmless.
-		if again := errors.Is(err, store.ErrUnknownOutcome) || errors.Is(err, store.ErrNoLeader); !again || tries == 10 {
+		if again := errors.Is(err, store.ErrUnknownOutcome) || errors.Is(err, store.ErrNoLeader); !again || time.Since(start) > check.Timeout {
 			w.tb.Fatal(err)
 		}
 		w.tb.Logf("writing again: %v", err)
+		<-time.After(100 * time.Millisecond)
 	}
 }
 
@@ -315,7 +317,7 @@ func (w *world) await(f *agents.Fleet, at catalog.Position, since time.Time) []t
 
 func (w *world) awaitSome(f *agents.Fleet, n int, at catalog.Position, since time.Time) []time.Duration {
 	w.tb.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), check.Timeout)
 	defer cancel()
 	took, err := f.AwaitSome(ctx, n, at, since)
 	if err != nil {

@@ -51,6 +51,32 @@ func Of(values []float64) Estimate {
 	}
 }
 
+// OfRatios returns the Hodges-Lehmann estimate of positive ratios: the median of the geometric
+// means of all pairs. Like the median, it ignores outliers, but its interval is a fifth narrower.
+//
+// The interval is that of Wilcoxon's signed-rank test, in the normal approximation. It assumes
+// that the logarithms are independent and symmetric, as they are for ratios of measurements with
+// the same noise. With fewer than seven ratios, it is their whole range.
+func OfRatios(ratios []float64) Estimate {
+	var means []float64
+	for i, a := range ratios {
+		for _, b := range ratios[i:] {
+			means = append(means, math.Sqrt(a*b))
+		}
+	}
+	m := len(means)
+	if m == 0 {
+		return Estimate{}
+	}
+	slices.Sort(means)
+	n, z := float64(len(ratios)), math.Sqrt2*math.Erfinv(confidence)
+	k := max(0, int(n*(n+1)/4-z*math.Sqrt(n*(n+1)*(2*n+1)/24)-0.5))
+	return Estimate{
+		Median: (means[(m-1)/2] + means[m/2]) / 2,
+		Low:    means[k], High: means[m-1-k], Coverage: min(confidence, coverage(len(ratios), 1)), N: len(ratios),
+	}
+}
+
 // Missing stands in a table for a figure that was not measured.
 const Missing = "–"
 

@@ -83,3 +83,22 @@ func TestPairs(t *testing.T) {
 		t.Error("differences:", diff)
 	}
 }
+
+func TestOfRatios(t *testing.T) {
+	// The logarithms are 1 to 10. For ten values, Wilcoxon's table leaves out 8 of the 55 pair means at
+	// each end, and the normal approximation 7.
+	var ratios []float64
+	for i := range 10 {
+		ratios = append(ratios, math.Exp(float64(i+1)))
+	}
+	e := figure.OfRatios(ratios)
+	if math.Abs(math.Log(e.Median)-5.5)+math.Abs(math.Log(e.Low)-3)+math.Abs(math.Log(e.High)-8) > 1e-9 || e.N != 10 {
+		t.Errorf("%+v, want e^5.5 (e^3 to e^8)", e)
+	}
+	if e := figure.OfRatios([]float64{1, 1, 1, 1, 50}); e.Median != 1 || e.High != 50 || e.Coverage >= 0.95 {
+		t.Errorf("five ratios with an outlier: %+v", e)
+	}
+	if e := figure.OfRatios(nil); e != (figure.Estimate{}) {
+		t.Errorf("no ratios: %+v", e)
+	}
+}

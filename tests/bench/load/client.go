@@ -17,13 +17,8 @@ import (
 // alarmNumber is the alarm's at the poller.
 const alarmNumber = 1 << 30
 
-// patience is how long after the window an answer is waited for.
-func (c *client) patience() time.Duration {
-	if c.job.Slow > 0 {
-		return time.Second // some proxies stop for ever
-	}
-	return 10 * time.Second
-}
+// patience is how long the client waits for an overdue response.
+func (c *client) patience() time.Duration { return cmp.Or(c.job.Patience, time.Minute) }
 
 // Job is one measurement.
 type Job struct {
@@ -50,9 +45,12 @@ type Job struct {
 	// the connection, or place for a stream, that has been idle for longest. At 0
 	// each asks again as soon as it is answered.
 	Rate int `json:"rate,omitempty"`
-	// Warmup comes before the window, Window is what is measured.
+	// Warmup comes before the window, Window is what is measured. On a busy machine,
+	// the window stays open until it has seen a response, or a byte of a stream.
 	Warmup time.Duration `json:"warmup"`
 	Window time.Duration `json:"window"`
+	// Patience is how long to wait for responses after the window. Zero means one minute.
+	Patience time.Duration `json:"patience,omitempty"`
 	// Requests, if not 0, ends the window once so many were answered in it.
 	Requests int `json:"requests,omitempty"`
 	// Processes are whose cost counts, each with its descendants.
@@ -104,13 +102,14 @@ type client struct {
 	request []byte
 	buf     []byte
 	conns   []conn // of HTTP/2: its streams
-	idle    []int  // connections without a request, the longest idle first; at a rate only
+	idle    []int  // connections without a request, the longest idle first; at a rate and in a session
 	links   []*h2conn
 	touched []*h2conn // with something to write
 	places  []place   // by connection
 	fields  []hpack.HeaderField
 	ask     []byte // message of a gRPC call
 
+	session   bool // the caller decides when requests are sent
 	base      time.Time
 	schedule  schedule
 	begun     int // requests of the schedule that were sent
@@ -132,12 +131,11 @@ type reading struct {
 // Do carries a job out. It fails if an answer is not what it should be, or does
 // not come. It blocks its thread; ctx is for what it asks other than the load.
 func (j Job) Do(ctx context.Context) (out Result, err error) {
-	c := &client{job: j, buf: make([]byte, 256<<10), schedule: schedule{j.Rate}}
-	c.request = fmt.Appendf(nil, "GET %s HTTP/1.1\r\nHost: api.default.mesh\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n", j.Path)
-	c.fields, c.ask = c.head(j.Path), message(SmallLength)
-	if c.poll, err = newPoller(); err != nil {
+	c, err := newClient(j)
+	if err != nil {
 		return Result{}, err
 	}
+	c.out.Latencies = make([]time.Duration, 0, 1<<20)
 	defer func() { err = errors.Join(err, c.close()) }()
 	if c.alarm, err = newAlarm(); err != nil {
 		return Result{}, err
@@ -158,6 +156,14 @@ func (j Job) Do(ctx context.Context) (out Result, err error) {
 	return c.out, nil
 }
 
+func newClient(j Job) (c *client, err error) {
+	c = &client{job: j, buf: make([]byte, 256<<10), schedule: schedule{j.Rate}}
+	c.request = fmt.Appendf(nil, "GET %s HTTP/1.1\r\nHost: api.default.mesh\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n", j.Path)
+	c.fields, c.ask = c.head(j.Path), message(SmallLength)
+	c.poll, err = newPoller()
+	return c, err
+}
+
 func (c *client) close() error {
 	errs := []error{c.poll.close()}
 	if c.alarm.fd != 0 {
@@ -176,9 +182,8 @@ func (c *client) close() error {
 
 func (c *client) now() time.Duration { return time.Since(c.base) }
 
-// connect opens the connections and, but at a rate, sends on each.
+// connect opens the connections. Except at a rate and in a session, it sends a request on each.
 func (c *client) connect() error {
-	c.out.Latencies = make([]time.Duration, 0, 1<<20)
 	c.base = time.Now()
 	if c.job.Call != "" {
 		if err := c.connect2(); err != nil {
@@ -201,7 +206,7 @@ func (c *client) connect() error {
 			if _, err := write(fd, append([]byte(c.job.Greeting), 0)); err != nil {
 				return fmt.Errorf("ask for a stream: %w", err)
 			}
-		case c.job.Rate > 0:
+		case c.job.Rate > 0 || c.session:
 			c.idle = append(c.idle, i)
 		default:
 			if err := c.send(i, c.now()); err != nil {
@@ -235,6 +240,11 @@ func (c *client) run(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		if !c.measuring { // the window may have opened during the wait
+			if err := c.turn(ctx, c.now()); err != nil {
+				return err
+			}
+		}
 		for _, e := range events {
 			if e.Fd == alarmNumber {
 				c.alarm.quiet()
@@ -262,7 +272,7 @@ func (c *client) turn(ctx context.Context, now time.Duration) (err error) {
 			return err
 		}
 		c.measuring, c.started = true, c.now()
-	case c.measuring && c.job.Reconnect && c.out.Requests == 0: // on a busy machine, a handshake can outlast a short window
+	case c.measuring && c.out.Requests == 0 && (c.job.Path != "" || c.out.Bytes == 0): // on a busy machine, one request can outlast a short window
 	case c.measuring && (now >= c.end() || c.job.Requests > 0 && c.out.Requests >= c.job.Requests):
 		c.measuring, c.done = false, true
 		c.out.Window = c.now() - c.started
@@ -385,6 +395,10 @@ func (c *client) answered(i int) error {
 	co := &c.conns[i]
 	now := c.now()
 	c.under--
+	if c.session {
+		c.idle = append(c.idle, i)
+		return nil
+	}
 	if c.measuring {
 		c.out.Requests++
 	}

@@ -73,7 +73,7 @@ func (c *client) connect2() error {
 	}
 	c.places = make([]place, len(c.conns))
 	for i := range c.conns {
-		if c.job.Rate > 0 {
+		if c.job.Rate > 0 || c.session {
 			c.idle = append(c.idle, i)
 		} else if err := c.send(i, c.now()); err != nil {
 			return err

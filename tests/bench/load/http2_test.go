@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/bench/load"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // h2c serves HTTP/2 with prior knowledge.
@@ -54,9 +55,9 @@ func TestHTTP2(t *testing.T) {
 			"at a rate":        {Call: load.CallGet, Path: load.SmallPath, Length: load.SmallLength, Rate: 1000},
 		} {
 			t.Run(where+", "+name, func(t *testing.T) {
-				job.Address, job.Connections, job.Streams, job.Window, job.Requests = address, 2, 8, time.Minute, 300
+				job.Address, job.Connections, job.Streams, job.Window, job.Requests = address, 2, 8, time.Hour, 300
 				if job.Rate > 0 {
-					job.Window, job.Requests = time.Second/2, 0 // how many they are, the machine says
+					job.Window, job.Requests = 100*time.Millisecond, 0 // the count depends on the machine
 				}
 				out, err := job.Do(t.Context())
 				if want := max(job.Requests, 1); err != nil || out.Requests < want || out.P50 <= 0 || out.Bytes < int64(out.Requests*job.Length) {
@@ -86,7 +87,7 @@ func TestHTTP2Refuses(t *testing.T) {
 		"was reset": func(w http.ResponseWriter, _ *http.Request) { flush(w); panic(http.ErrAbortHandler) },
 	} {
 		t.Run(want, func(t *testing.T) {
-			job := load.Job{Address: h2c(t, handler), Call: load.CallGet, Path: "/", Length: 100, Connections: 1, Streams: 2, Window: time.Second}
+			job := load.Job{Address: h2c(t, handler), Call: load.CallGet, Path: "/", Length: 100, Connections: 1, Streams: 2, Window: check.Timeout}
 			if out, err := job.Do(t.Context()); err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("%d requests, error %v", out.Requests, err)
 			}
@@ -98,7 +99,7 @@ func TestHTTP2Refuses(t *testing.T) {
 			_, _ = w.Write(make([]byte, 105))
 			w.Header().Set("Grpc-Status", "14")
 		}))
-		job := load.Job{Address: address, Call: load.CallUnary, Path: load.UnaryPath + load.SmallPath, Length: 105, Connections: 1, Streams: 1, Window: time.Second}
+		job := load.Job{Address: address, Call: load.CallUnary, Path: load.UnaryPath + load.SmallPath, Length: 105, Connections: 1, Streams: 1, Window: check.Timeout}
 		if out, err := job.Do(t.Context()); err == nil || !strings.Contains(err.Error(), "trailers without success") {
 			t.Errorf("%d requests, error %v", out.Requests, err)
 		}

@@ -8,13 +8,16 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/tests/bench/load"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/conformance/rig"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // server answers every request on every connection with what answer returns,
@@ -57,6 +60,40 @@ func server(t *testing.T, answer func(n int) string) string {
 
 func ok(length int) string {
 	return fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", length, strings.Repeat("x", length))
+}
+
+// A session sends exactly the requests that it is asked for, and waits for all responses.
+func TestSession(t *testing.T) {
+	for _, reconnect := range []bool{false, true} {
+		var answered atomic.Int64
+		address := server(t, func(int) string {
+			answered.Add(1)
+			return ok(5)
+		})
+		session, err := load.Job{Address: address, Path: "/", Length: 5, Connections: 4, Reconnect: reconnect}.Open()
+		check.NoError(t, err)
+		for _, requests := range []int{1, 3, 50} {
+			check.NoError(t, session.Run(requests))
+			if got := answered.Swap(0); got != int64(requests) {
+				t.Errorf("reconnect %t: the server got %d requests, want %d", reconnect, got, requests)
+			}
+		}
+		check.NoError(t, session.Close())
+	}
+}
+
+// The first response comes long after the window should have closed.
+func TestWindowWaitsForAResponse(t *testing.T) {
+	address := server(t, func(int) string {
+		<-time.After(20 * time.Millisecond)
+		return ok(5)
+	})
+	for _, rate := range []int{0, 1000} {
+		job := load.Job{Address: address, Path: "/", Length: 5, Connections: 1, Rate: rate, Window: time.Millisecond}
+		if out, err := job.Do(t.Context()); err != nil || out.Requests == 0 {
+			t.Errorf("rate %d: %d requests, error %v", rate, out.Requests, err)
+		}
+	}
 }
 
 // At a rate every request that was due is counted, from when it was due: a
@@ -104,9 +141,9 @@ func TestStallIsNotOmitted(t *testing.T) {
 }
 
 func TestSaturationCountsWithinTheWindow(t *testing.T) {
-	answered := 0
+	var answered atomic.Int64
 	address := server(t, func(n int) string {
-		answered = n + 1
+		answered.Store(int64(n + 1))
 		return ok(1000)
 	})
 	job := load.Job{
@@ -117,8 +154,8 @@ func TestSaturationCountsWithinTheWindow(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if out.Requests < 500 || out.Requests > answered || len(out.Latencies) != out.Requests {
-		t.Errorf("%d requests and %d latencies, the server answered %d", out.Requests, len(out.Latencies), answered)
+	if out.Requests < 500 || int64(out.Requests) > answered.Load() || len(out.Latencies) != out.Requests {
+		t.Errorf("%d requests and %d latencies, the server answered %d", out.Requests, len(out.Latencies), answered.Load())
 	}
 	if out.Bytes < int64(out.Requests)*1000 {
 		t.Errorf("%d bytes with %d bodies of 1000", out.Bytes, out.Requests)
@@ -149,14 +186,7 @@ func TestWrongAnswers(t *testing.T) {
 }
 
 func TestClosedConnection(t *testing.T) {
-	l, err := net.Listen("tcp4", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	address := l.Addr().String()
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
+	address := ports.Address(t)
 	job := load.Job{Address: address, Path: "/", Length: 5, Connections: 1, Window: time.Hour}
 	if _, err := job.Do(t.Context()); err == nil || !strings.Contains(err.Error(), "connect to "+address) {
 		t.Errorf("%v, want that it can't connect", err)

@@ -3,6 +3,7 @@ package drive_test
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"path/filepath"
@@ -14,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/bench/server/bareraft"
 	"github.com/meshd/meshd/tests/bench/server/drive"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/ports"
 )
 
@@ -120,23 +122,24 @@ func startRaft(t *testing.T) ([]string, []func()) {
 	return addresses, ends
 }
 
-// eventually writes through any of the addresses until one acknowledges, and
-// returns its number.
-func eventually(t *testing.T, addresses []string, key string) (int, uint64) {
+// eventually writes a new key through each member in turn, until one acknowledges it. Every
+// attempt has its own key, because a write that timed out may still have been applied.
+func eventually(t *testing.T, addresses []string) (member int, key string, revision uint64) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	for i := 0; ; i = (i + 1) % len(addresses) {
 		w, err := drive.Target{System: drive.Raft, Addresses: addresses}.Open(i)
 		if err != nil {
 			t.Fatal(err)
 		}
-		one, stop := context.WithTimeout(ctx, time.Second)
-		revision, err := w.Write(one, key, []byte("value"), 0)
+		key = rand.Text()
+		one, stop := context.WithTimeout(ctx, 10*time.Second)
+		revision, err = w.Write(one, key, []byte("value"), 0)
 		stop()
 		w.Close()
 		if err == nil {
-			return i, revision
+			return i, key, revision
 		}
 		if ctx.Err() != nil {
 			t.Fatalf("no member wrote: %v", err)
@@ -146,34 +149,40 @@ func eventually(t *testing.T, addresses []string, key string) (int, uint64) {
 
 func TestBareRaft(t *testing.T) {
 	addresses, ends := startRaft(t)
-	leader, revision := eventually(t, addresses, "a")
-	to := drive.Target{System: drive.Raft, Addresses: addresses[leader : leader+1]}
-	w, err := to.Open(0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer w.Close()
-	if _, err := w.Write(t.Context(), "a", []byte("other"), revision+1000); !bareraft.Refused(err) {
-		t.Errorf("a wrong revision: %v", err)
-	}
-	if _, err := w.Write(t.Context(), "a", []byte("other"), revision); err != nil {
-		t.Errorf("the right revision: %v", err)
-	}
-
-	job := drive.Job{
-		Target: to, Clients: 3, Keys: 2, Bytes: 200, Prefix: "job",
-		Warmup: 50 * time.Millisecond, Window: 300 * time.Millisecond,
-	}
-	got, err := job.Do(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got.Acked == 0 || got.Failed != 0 || got.P50 <= 0 || got.P99 < got.P50 || got.Max < got.P99 {
-		t.Errorf("result %+v", got)
-	}
+	// On a busy machine, the leader can change at any time, and a window can pass without a write. Then the test starts over.
+	leader, attempt := 0, 0
+	check.Within(t, check.Timeout, "write through one leader", func() string {
+		attempt++
+		member, key, revision := eventually(t, addresses)
+		leader = member
+		to := drive.Target{System: drive.Raft, Addresses: addresses[leader : leader+1]}
+		w, err := to.Open(0)
+		check.NoError(t, err)
+		defer w.Close()
+		if _, err := w.Write(t.Context(), key, []byte("other"), revision+1000); err == nil {
+			t.Fatal("a write with a wrong revision succeeded")
+		} else if !bareraft.Refused(err) {
+			return fmt.Sprint("a wrong revision: ", err)
+		}
+		if _, err := w.Write(t.Context(), key, []byte("other"), revision); err != nil {
+			return fmt.Sprint("the right revision: ", err)
+		}
+		job := drive.Job{
+			Target: to, Clients: 3, Keys: 2, Bytes: 200, Prefix: fmt.Sprint("job", attempt),
+			Warmup: 50 * time.Millisecond, Window: 300 * time.Millisecond,
+		}
+		got, err := job.Do(t.Context())
+		if err != nil || got.Failed != 0 {
+			return fmt.Sprintf("result %+v, error %v", got, err)
+		}
+		if got.Acked == 0 || got.P50 <= 0 || got.P99 < got.P50 || got.Max < got.P99 {
+			t.Errorf("result %+v", got)
+		}
+		return ""
+	})
 
 	ends[leader]()
-	if next, _ := eventually(t, addresses, "b"); next == leader {
+	if next, _, _ := eventually(t, addresses); next == leader {
 		t.Errorf("member %d writes after its end", next)
 	}
 }
