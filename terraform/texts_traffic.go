@@ -1,5 +1,11 @@
 package terraform
 
+import (
+	"cmp"
+
+	"github.com/meshd/meshd/catalog/traffic"
+)
+
 // trafficTexts is the part of texts about routes and service policies. intention has the
 // texts of the fields that a match shares with an intention.
 func trafficTexts(intention map[string]string) map[string]string {
@@ -45,8 +51,8 @@ func trafficTexts(intention map[string]string) map[string]string {
 	add(map[string]string{
 		"set": "Headers that replace those of their names.", "add": "Headers that are added.", "remove": "The names of headers that are removed.",
 	}, rule+".request_headers", rule+".response_headers", rule+".mirror.request_headers")
-	for _, name := range []string{"methods", "path", "path_prefix", "path_regex", "headers"} {
-		all[rule+".match."+name] = intention["intention.rules."+name]
+	for name, text := range traffic.MatchDescriptions() {
+		all[rule+".match."+name] = cmp.Or(text, intention["intention.rules."+name])
 	}
 	condition := map[string]string{"name": "Its name.", "present": "It must be there."}
 	for _, name := range []string{"exact", "prefix", "suffix", "regex", "invert"} {
@@ -135,9 +141,6 @@ func ruleTexts() map[string]string {
 		"name":                   "A name for people.",
 		"ports":                  "The ports that the rule is for. By default, all.",
 		"match":                  "Conditions that must all be true. By default, everything matches.",
-		"match.hosts":            "Names such as `shop.example.com` or `*.example.com`.",
-		"match.query":            "Conditions for parameters of the query. All must be true.",
-		"match.sources":          "The callers: `web`, `ns/web`, `ns/*` or `*`.",
 		"to":                     "The destinations. By default, the service itself.",
 		"to.weight":              "Its share in proportion to the others. Required if there are several.",
 		"sticky":                 "Keeps the requests with one key at one destination. Set one field.",

@@ -1,7 +1,6 @@
 package traffic
 
 import (
-	"cmp"
 	"net/url"
 	"slices"
 	"strings"
@@ -10,96 +9,88 @@ import (
 	"github.com/meshd/meshd/intentions"
 )
 
-// A Match is conditions that must all hold. A connection can meet only Sources.
-type Match struct {
-	// Hosts are names without a port; "*.example.com" is every name below that one.
-	Hosts []string `json:"hosts,omitempty"`
-	// Path, PathPrefix and PathRegex are as in an intentions.Rule.
-	Path       string   `json:"path,omitempty"`
-	PathPrefix string   `json:"path_prefix,omitempty"`
-	PathRegex  string   `json:"path_regex,omitempty"`
-	Methods    []string `json:"methods,omitempty"`
-	// Headers and Query hold if any value of that name meets the condition; with Invert, if
-	// none does. Parameters of the query are decoded first, and their case counts.
-	Headers []intentions.HeaderMatch `json:"headers,omitempty"`
-	Query   []intentions.HeaderMatch `json:"query,omitempty"`
-	Sources Sources                  `json:"sources,omitempty"`
+// fields iterates over the conditions that m sets.
+func (m *Match) fields(yield func(*matchField) bool) {
+	for i := range matchFields {
+		if f := &matchFields[i]; f.isSet(m) && !yield(f) {
+			return
+		}
+	}
 }
 
-// needsHTTP must count every field but Sources: mismatch looks at none unless it holds.
+// needsHTTP reports whether m has a condition that only an HTTP request can meet.
 func (m *Match) needsHTTP() bool {
-	return len(m.Hosts)+len(m.Path)+len(m.PathPrefix)+len(m.PathRegex)+len(m.Methods)+len(m.Headers)+len(m.Query) > 0
+	for f := range m.fields {
+		if !f.onCaller {
+			return true
+		}
+	}
+	return false
 }
 
 // PathRule returns the conditions on the path as a rule that allows the same paths, and whether
 // there are any. Every guard against ambiguous paths is derived from it.
 func (m *Match) PathRule() (rule intentions.Rule, ok bool) {
-	rule = intentions.Rule{Action: intentions.Allow, Path: m.Path, PathPrefix: m.PathPrefix, PathRegex: m.PathRegex}
-	return rule, rule.Path != "" || rule.PathPrefix != "" || rule.PathRegex != ""
+	rule.Action = intentions.Allow
+	for f := range m.fields {
+		if f.pathRule != nil {
+			rule, ok = f.pathRule(m, rule), true
+		}
+	}
+	return rule, ok
+}
+
+// MatchLevel returns the feature level that the conditions of the rules need, or 0 if they have none.
+func MatchLevel(rules []Rule) (level int) {
+	for i := range rules {
+		for f := range rules[i].Match.fields {
+			level = max(level, f.level)
+		}
+	}
+	return level
+}
+
+// MatchDescriptions maps the JSON name of each field of Match to its description for users. The
+// description is empty for a field that means the same as in an intentions.Rule.
+func MatchDescriptions() map[string]string {
+	all := map[string]string{}
+	for _, f := range matchFields {
+		all[f.key] = f.description
+	}
+	return all
 }
 
 func (c *checker) match(at string, m *Match) {
 	rule, _ := m.PathRule()
 	rule.Methods, rule.Headers = m.Methods, m.Headers
 	c.Under(at, rule.Validate())
-	c.atMost(at+".hosts", len(m.Hosts), maxList)
-	for i, host := range m.Hosts {
-		name := strings.TrimPrefix(host, "*.")
-		if normal, err := intentions.NormalizeHost(name); err != nil || normal != name {
-			c.Add(index(at+".hosts", i), "%q: write a name in lower case and without a port, such as \"shop.example.com\" or \"*.example.com\"", host)
+	for f := range m.fields {
+		if f.validate != nil {
+			f.validate(c, at+"."+f.key, m)
 		}
 	}
-	for i, h := range m.Headers {
-		if strings.EqualFold(h.Name, "host") {
-			c.Add(index(at+".headers", i), "the host is matched by hosts = [...]: write that")
-		}
-	}
-	c.atMost(at+".query", len(m.Query), intentions.MaxHeaders)
-	for i, q := range m.Query {
-		if q.Name == "" {
-			c.Add(index(at+".query", i)+".name", "missing: write the name of a parameter")
-		}
-		q.Name = "any" // that of a parameter need not be a token
-		c.Under(index(at+".query", i), q.Validate())
-	}
-	c.sources(at+".sources", m.Sources)
 }
 
-// text returns the conditions for people.
-func (m *Match) text() string {
-	conditions := words(
-		with("from ", strings.Join(m.Sources, ","), ""), strings.Join(m.Methods, ","),
-		strings.Join(m.Hosts, ","), m.Path, with("", m.PathPrefix, "*"), with("~", m.PathRegex, ""))
-	for _, h := range m.Headers {
-		conditions = words(conditions, "["+h.String()+"]")
+// text formats the conditions for display, starting with the caller.
+func (m *Match) text() (text string) {
+	for f := range m.fields {
+		if f.onCaller {
+			text = words(f.text(m), text)
+		} else {
+			text = words(text, f.text(m))
+		}
 	}
-	for _, q := range m.Query {
-		conditions = words(conditions, "[?"+q.String()+"]")
-	}
-	return conditions
+	return text
 }
 
-// covers reports whether m is sure to match all that o does.
+// covers reports whether m is sure to match every request that o matches.
 func (m *Match) covers(o *Match) bool {
-	source := func(list []string, one string) bool {
-		return slices.Contains(list, "*") || one != "*" && Sources(list).Has(splitName(one))
+	for f := range m.fields {
+		if !f.covers(m, o) {
+			return false
+		}
 	}
-	within := func(few, many []intentions.HeaderMatch) bool {
-		return !slices.ContainsFunc(few, func(h intentions.HeaderMatch) bool { return !slices.Contains(many, h) })
-	}
-	return m.coversPaths(o) && covers(m.Methods, o.Methods, slices.Contains) && covers(m.Hosts, o.Hosts, hasHost) &&
-		covers(m.Sources, o.Sources, source) && within(m.Headers, o.Headers) && within(m.Query, o.Query)
-}
-
-func (m *Match) coversPaths(o *Match) bool {
-	switch {
-	case m.Path != "":
-		return m.Path == o.Path
-	case m.PathRegex != "":
-		return m.PathRegex == o.PathRegex
-	default:
-		return strings.HasPrefix(cmp.Or(o.Path, o.PathPrefix, "/"), m.PathPrefix)
-	}
+	return true
 }
 
 // A matcher is a Match that is ready for use. Its sources were looked at before.
@@ -136,7 +127,8 @@ func compileMatch(r *Rule) (matcher, error) {
 	return m, p.Err()
 }
 
-// mismatch names the first condition that a request fails, "" if there is none.
+// mismatch names the first condition that a request fails, or "" if it matches. Explain shows that name.
+// It runs for every request, so it doesn't use matchFields: an indirect call would move req to the heap.
 func (m *matcher) mismatch(req *Request) string {
 	switch {
 	case !m.http:

@@ -57,7 +57,7 @@ func TestPathGuards(t *testing.T) {
 				Source: spiffe.Service("test", "default", "web"), Destination: name("api"), HTTP: &intentions.HTTPRequest{Method: "GET", Path: other},
 			}).Allowed
 			if allowed != matches(other) {
-				t.Errorf("%s: the route and Match.PathRule disagree about %s", key, other)
+				t.Errorf("%s: the route and Match.PathRule disagree about %s; see pathRule in conditions.go", key, other)
 			}
 		}
 		if _, ok := s.Route.Rules[0].Match.PathRule(); ok != readsPath || router.ReadsPaths() != readsPath {

@@ -12,6 +12,7 @@ import (
 // closes the part of the plan that it is in. A "!" says that what is below a field doesn't matter.
 //
 // Whoever adds a field to a plan adds it here, after proxy/xds or Reduce has learned of it.
+// A condition in traffic.Match may stay unlisted: it is then unsupported, and RouteGaps reports it.
 var accounted = sync.OnceValue(func() map[string][]string {
 	table := map[string][]string{}
 	for line := range strings.Lines(`

@@ -79,6 +79,9 @@ func Matches(r *traffic.Rule) bool {
 func RouteGaps(rules []traffic.Rule, overrides bool) (gaps []string) {
 	for n := range rules {
 		r := &rules[n]
+		if name := unknownField(r.Match); name != "" {
+			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy doesn't support the condition %s, so it denies all calls that use this route", n, name))
+		}
 		if !Matches(r) {
 			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy can't invert a condition on the query, so it denies what meets the other conditions", n))
 		}

@@ -3,6 +3,7 @@ package state
 import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/catalog/traffic"
 )
 
 // gatewayLevel is the feature level of gateways.
@@ -11,5 +12,11 @@ const gatewayLevel = 4
 // Gateways has each gateway under the name of its service.
 var Gateways = &Table[catalog.Name, gateway.Gateway]{
 	kind: "gateway", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, gateway.Gateway],
-	level: func(gateway.Gateway) int { return gatewayLevel },
+	level: func(g gateway.Gateway) int {
+		level := gatewayLevel
+		for i := range g.Sites {
+			level = max(level, traffic.MatchLevel(g.Sites[i].Rules))
+		}
+		return level
+	},
 }

@@ -52,17 +52,8 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 	return &Table[catalog.Name, V]{
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
 		level: func(v V) int {
-			policy, _ := any(v).(traffic.ServicePolicy)
-			if len(policy.Peers()) > 0 {
-				return peeringLevel
-			}
-			if len(policy.Remotes())+len(policy.Filters) > 0 {
-				return admissionLevel
-			}
-			if len(v.RateLimits()) > 0 {
-				return rateLimitLevel
-			}
-			return TrafficLevel
+			route, _ := any(v).(traffic.Route)
+			return max(settingsLevel(v), traffic.MatchLevel(route.Rules))
 		},
 		also: func(own catalog.Name, v V) (keys []string) {
 			policy, _ := any(v).(traffic.ServicePolicy)
@@ -71,6 +62,20 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 			}
 			return keys
 		},
+	}
+}
+
+// settingsLevel returns the feature level that a spec needs, apart from the conditions of its rules.
+func settingsLevel(spec trafficSpec) int {
+	switch policy, _ := spec.(traffic.ServicePolicy); {
+	case len(policy.Peers()) > 0:
+		return peeringLevel
+	case len(policy.Remotes())+len(policy.Filters) > 0:
+		return admissionLevel
+	case len(spec.RateLimits()) > 0:
+		return rateLimitLevel
+	default:
+		return TrafficLevel
 	}
 }
 

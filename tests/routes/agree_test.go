@@ -70,6 +70,36 @@ func TestAgree(t *testing.T) {
 	t.Logf("%d requests in %d meshes agree: %v", meshes*each, meshes, seen)
 }
 
+// TestEveryConditionIsGenerated fails for a route condition that TestAgree would never exercise.
+func TestEveryConditionIsGenerated(t *testing.T) {
+	t.Parallel()
+	missing := traffic.MatchDescriptions()
+	var visit func(key string, value any)
+	visit = func(key string, value any) {
+		switch v := value.(type) {
+		case []any:
+			for _, element := range v {
+				visit(key, element)
+			}
+		case map[string]any:
+			for field, child := range v {
+				if key == "match" {
+					delete(missing, field)
+				}
+				visit(field, child)
+			}
+		}
+	}
+	for seed := range uint64(200) {
+		var mesh any
+		check.NoError(t, json.Unmarshal(check.Must(json.Marshal(reference.NewDice(seed).Mesh())), &mesh))
+		visit("", mesh)
+	}
+	for key := range missing {
+		t.Errorf("%s: generate it in reference/random.go, and evaluate it in reference/reference.go", key)
+	}
+}
+
 // write puts a mesh into the state, and into items, which stand in for the server's topic.
 func write(tx *state.Tx, m reference.Mesh, items map[string][]byte) error {
 	item := func(service, key string, v any) []byte {
@@ -81,7 +111,7 @@ func write(tx *state.Tx, m reference.Mesh, items map[string][]byte) error {
 		}
 		return raw
 	}
-	err := errors.Join(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: state.TrafficLevel}),
+	err := errors.Join(state.Clusters.Put(tx, state.Singleton{}, state.Cluster{FeatureLevel: catalog.FeatureLevel}),
 		state.Leases.Put(tx, "vm-b", catalog.Lease{}), state.Routes.PutRaw(tx, name("api"), item("api", "route", m.Route)))
 	for service, policy := range m.Policies {
 		i := intentions.Intention{Source: "web", Destination: service, Action: intentions.Allow}
