@@ -1,8 +1,9 @@
 //go:build ignore
 
-// This program writes a test that names everything which the public packages of the
-// checkout that it runs in offer: functions, types, fields and constants, each with its
-// type. Run it in a checkout of a release, and commit what it prints:
+// This program generates a test that pins the Go SDK of a release: every exported function,
+// type, field and constant, with its type. It covers the SDK's packages and, transitively,
+// every package of this module whose types they expose. Run it in a checkout of the release,
+// and commit its output:
 //
 //	go run .../tests/sdk/surface.go RELEASE >.../tests/sdk/RELEASE_test.go
 package main
@@ -15,19 +16,27 @@ import (
 	"go/importer"
 	"go/token"
 	"go/types"
+	"io"
 	"log"
 	"os"
+	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 )
 
 const module = "github.com/meshd/meshd/"
 
-var public = []string{"ca/spiffe", "catalog", "intentions", "server/client"}
+// No signature names catalog/gateway, but the client's Form for gateways returns its types as any.
+var public = []string{"ca/spiffe", "catalog", "catalog/gateway", "cmd/meshproxy", "intentions", "proxy/filter", "server/client"}
 
-// surface is the test in the making.
+// compilerName matches the names that the compiler gives to some unnamed results.
+var compilerName = regexp.MustCompile(`#\w+ `)
+
+// surface accumulates the generated test.
 type surface struct {
 	imports                map[string]bool
+	packages               []string     // to cover; grows as their types name other packages
 	uses, constants, names bytes.Buffer // names of fields in JSON
 }
 
@@ -36,9 +45,10 @@ func main() {
 		log.Fatal("usage: go run surface.go RELEASE")
 	}
 	s := &surface{imports: map[string]bool{"reflect": true, "testing": true}}
-	source := importer.ForCompiler(token.NewFileSet(), "source", nil)
-	for _, path := range public {
-		pkg, err := source.Import(module + path)
+	source := importer.ForCompiler(token.NewFileSet(), "gc", exportData)
+	s.packages = slices.Clone(public)
+	for i := 0; i < len(s.packages); i++ {
+		pkg, err := source.Import(module + s.packages[i])
 		if err != nil {
 			log.Fatal(err)
 		}
@@ -58,7 +68,7 @@ func main() {
 		}
 		out.WriteString("\n")
 	}
-	fmt.Fprintf(&out, ")\n\n// What release %s offered has the same types.\n%s\n", os.Args[1], &s.uses)
+	fmt.Fprintf(&out, ")\n\n// Everything that release %s exported still has the same type.\n%s\n", os.Args[1], &s.uses)
 	fmt.Fprintf(&out, "func Test_%s(t *testing.T) {\nt.Parallel()\ncheckConstants(t, map[string]bool{\n%s})\ncheckTags(t, []tag{\n%s})\n}\n", os.Args[1], &s.constants, &s.names)
 	text := out.Bytes()
 	for range 2 { // the first pass breaks lines that the second one formats
@@ -70,11 +80,26 @@ func main() {
 	os.Stdout.Write(text)
 }
 
+// exportData compiles a package, and opens the file that describes its types.
+func exportData(path string) (io.ReadCloser, error) {
+	list := exec.Command("go", "list", "-export", "-f", "{{.Export}}", path)
+	list.Stderr = os.Stderr
+	file, err := list.Output()
+	if err != nil {
+		return nil, fmt.Errorf("compile %s: %w", path, err)
+	}
+	return os.Open(strings.TrimSpace(string(file)))
+}
+
 func (s *surface) text(t types.Type) string {
-	return types.TypeString(t, func(p *types.Package) string {
+	text := types.TypeString(t, func(p *types.Package) string {
 		s.imports[p.Path()] = true
+		if path, ours := strings.CutPrefix(p.Path(), module); ours && !slices.Contains(s.packages, path) {
+			s.packages = append(s.packages, path)
+		}
 		return p.Name()
 	})
+	return compilerName.ReplaceAllString(text, "")
 }
 
 // function returns the type of a method expression, without the names of parameters.
@@ -131,6 +156,8 @@ func (s *surface) typeName(name string, o *types.TypeName) {
 		}
 	}
 	if types.IsInterface(o.Type()) {
+		// Users implement interfaces, so a new method breaks them too.
+		fmt.Fprintf(&s.uses, "var _ = func(v %s) %s { return v }\n", s.text(o.Type().Underlying()), name)
 		return
 	}
 	var methods []string
