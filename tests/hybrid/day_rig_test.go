@@ -19,12 +19,12 @@ import (
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/consultest"
-	"github.com/meshd/meshd/tests/fault/cluster"
 	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 const (
-	// firstRelease is the folder of the programs of tests/e2e/older.commit.
+	// firstRelease is the directory with the programs of the oldest release.
 	firstRelease = "/run/first-release"
 	// written has all that anybody writes to /etc and /var during the day.
 	written = "/run/written"
@@ -62,7 +62,7 @@ type day struct {
 // newDay makes the machines and starts their applications. None of them has seen meshd.
 func newDay(t *testing.T) *day {
 	t.Helper()
-	check.NoError(t, cluster.BuildOlder("../e2e/older.commit", firstRelease))
+	check.NoError(t, programs.Releases()[0].Install(firstRelease, programs.Meshd, programs.MeshProxy, programs.Meshctl))
 	pebble, err := exec.Command("go", "-C", "../interop/pebble", "tool", "-n", "pebble").Output()
 	check.NoError(t, err)
 	for _, dir := range []string{"/etc", "/var"} { // in the test's own mount namespace

@@ -42,11 +42,11 @@ func Main(m *testing.M, packages ...string) int {
 	})
 }
 
-// MainWithOlder is Main for a package that also takes programs of an older version,
-// from OlderPrograms: those of the commit that a file names.
-func MainWithOlder(m *testing.M, file string) int {
+// MainWithReleases is Main for a package that also runs the programs of every release.
+// See [ReleasePrograms] and [EachRelease].
+func MainWithReleases(m *testing.M) int {
 	flag.Parse()
-	return run(m, func(dir string) error { return BuildOlder(file, filepath.Join(dir, folderOlder)) })
+	return run(m, installReleases)
 }
 
 // Program returns the path of a program that was built from this tree.
@@ -57,7 +57,6 @@ const (
 	folderNormal = "normal"
 	folderFaulty = "faulty" // with the build tag fault
 	folderSkewed = "skewed" // with a clock that can be set
-	folderOlder  = "older"  // of an older version
 )
 
 // say tells what no test can: there is none yet.

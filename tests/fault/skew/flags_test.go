@@ -12,18 +12,22 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/tests/fault/cluster"
+	"github.com/meshd/meshd/tests/programs"
 )
 
-// TestFlagsStay: scripts go on working. Every command and flag of the older programs is there.
+// TestFlagsStay checks that every released command and flag still exists, so that scripts keep working.
 func TestFlagsStay(t *testing.T) {
 	t.Parallel()
-	older, newer := offered(t, cluster.OlderPrograms()), offered(t, cluster.Programs())
-	if len(older) < 500 {
-		t.Errorf("the older programs have only %d commands and flags: their help was misread", len(older))
-	}
-	for _, line := range slices.Sorted(maps.Keys(older)) {
-		if !newer[line] {
-			t.Errorf("gone: %s", line)
+	newer := offered(t, cluster.Programs())
+	for _, release := range programs.Releases() {
+		older := offered(t, cluster.ReleasePrograms(release))
+		if len(older) < 500 {
+			t.Errorf("%s has only %d commands and flags: its help was misread", release.Version, len(older))
+		}
+		for _, line := range slices.Sorted(maps.Keys(older)) {
+			if !newer[line] {
+				t.Errorf("removed since %s: %s", release.Version, line)
+			}
 		}
 	}
 }

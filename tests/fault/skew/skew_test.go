@@ -1,7 +1,6 @@
 //go:build integration
 
-// Package skew_test lets programs of this tree and of an older commit serve
-// together.
+// Package skew_test runs the programs of this tree together with those of each release.
 package skew_test
 
 import (
@@ -15,7 +14,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.MainWithOlder(m, "../../e2e/older.commit")) //nolint:forbidigo // TestMain is the main of a test
+	os.Exit(cluster.MainWithReleases(m)) //nolint:forbidigo // TestMain is the main of a test
 }
 
 // fleet is all that is upgraded, under load.
@@ -27,12 +26,16 @@ type fleet struct {
 	traffic *cluster.Traffic
 }
 
-// TestUpgrade: an older mesh is upgraded in the order that docs/operations/upgrade.md
-// gives, and taken back again, while clients write and requests pass two proxies.
-// Nothing is lost, in any mixture on the way.
+// TestUpgrade upgrades a mesh from each release in the order of docs/operations/upgrade.md,
+// and downgrades it again, while clients write and requests pass through two proxies.
+// No mix of versions loses a write or a request.
 func TestUpgrade(t *testing.T) {
+	cluster.EachRelease(t, func(older string) { upgrade(t, older, cluster.Programs()) })
+}
+
+func upgrade(t *testing.T, older, newer string) {
+	t.Helper()
 	cluster.Row(t, func(r *cluster.Run) {
-		older, newer := cluster.OlderPrograms(), cluster.Programs()
 		f := &fleet{Run: r, cluster: cluster.New(r.T, cluster.Plan{Servers: 3, Prepare: func(s *cluster.Server) { s.Programs = older }})}
 		f.mesh = f.cluster.Mesh(older)
 		f.load = f.cluster.Load(r.Random, 8, 150)
