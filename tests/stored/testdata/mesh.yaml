@@ -1,0 +1,89 @@
+# What record.sh applies. It creates the other kinds with commands. Nothing here may expire or name a URL to fetch.
+kind: namespace
+name: shop
+---
+kind: node
+name: vm-b
+services: [db, shop/*]
+labels: {rack: r12}
+addresses: [192.0.2.7]
+---
+kind: service
+namespace: shop
+name: cart
+owner: team-shop
+ports:
+  - {name: http, protocol: http, default: true}
+  - {name: admin, protocol: tcp}
+---
+kind: egress
+name: "*.example.com"
+service: example
+ports: [443]
+---
+kind: peer
+name: site-b
+trust_domain: other.test
+---
+kind: export
+namespace: shop
+name: cart
+to: [site-b]
+---
+kind: label
+name: pci
+description: may see cards
+services: [web, shop/*]
+---
+kind: jwt_provider
+name: sso
+issuer: sso
+jwks: '{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
+---
+kind: intention
+source: web
+destination: api
+action: allow
+reason: OPS-77
+---
+kind: intention
+source: label:pci
+destination: shop/cart
+rules:
+  - {action: deny, path_prefix: /admin}
+  - {action: allow, methods: [GET], jwt: {provider: sso, audiences: [shop]}}
+---
+kind: service_policy
+namespace: shop
+name: cart
+subsets: {v1: {version: v1}, v2: {version: v2}}
+timeouts: {request: 90s, per_try: 1s}
+retry: {attempts: 2, "on": [timeout]}
+rate_limit: {total: 6000/m}
+---
+kind: route
+namespace: shop
+name: cart
+rules:
+  - {match: {path: /old}, redirect: {path: /new, status: 308}}
+  - to: [{subset: v1}]
+---
+kind: rollout
+namespace: shop
+name: cart
+to: {version: v2}
+from: {version: v1}
+steps: [25, 100]
+---
+kind: gateway
+name: edge
+listeners: [{name: http, port: 80, protocol: http}]
+sites: [{name: all, hosts: ["*"], service: api}]
+---
+kind: policy
+name: deployer
+rules: [{kinds: [service, intention], namespace: shop, name: "*", verbs: [read, write]}]
+---
+kind: role
+name: watchers
+policies: [deployer, read-only]
