@@ -23,6 +23,8 @@ PROTOC_GEN_GO      := v1.36.12
 PROTOC_GEN_GO_GRPC := v1.6.2
 NFPM               := v2.48.0
 CYCLONEDX_GOMOD    := v1.9.0
+ACTIONLINT         := v1.7.12
+GALAXY_IMPORTER    := 0.4.44
 TFPLUGINDOCS       := v0.25.0
 RUFF               := 0.17.8
 MYPY               := 2.5.0
@@ -356,6 +358,41 @@ package: $(PACKAGERS) ## build deb, rpm, apk, tarballs and container images into
 	@tests/setup/tools.sh package
 	cmd/packaging/build.sh '$(VERSION)' bin/package
 
+# A release has the provider for every platform. Tests build it for this machine only.
+.PHONY: release
+release: export PROVIDER_PLATFORMS ?= linux_amd64 linux_arm64 darwin_amd64 darwin_arm64 windows_amd64
+release: ## build the tagged commit for publishing into bin/package; SIGNING_KEY names a GPG key
+	cmd/packaging/notes.sh '$(VERSION)' >/dev/null
+	@$(MAKE) --no-print-directory package
+
+.PHONY: publish
+publish: ## upload what `make release` built as a draft release on GitHub (needs gh)
+	@compgen -G 'bin/package/*_$(VERSION:v%=%)_SHA256SUMS.sig' >/dev/null || { echo 'publish: bin/package has no signed build of $(VERSION): run make release SIGNING_KEY=KEY' >&2; exit 1; }
+	cmd/packaging/notes.sh '$(VERSION)' >bin/release-notes.md
+	gh release create '$(VERSION)' --draft --verify-tag --title '$(VERSION)' --notes-file bin/release-notes.md bin/package/*
+
+.PHONY: lint-workflows
+lint-workflows: $(TOOLS)/actionlint-$(ACTIONLINT)
+	$< .github/workflows/*.yml
+
+# The importer is what Galaxy runs on an upload. It exits with 0 after a warning, so its log is checked.
+# Its own run of ansible-lint would repeat lint's.
+GALAXY := $(TOOLS)/galaxy-importer-$(GALAXY_IMPORTER)
+.PHONY: lint-galaxy
+lint-galaxy: $(GALAXY)
+	@rm -rf bin/galaxy
+	ansible/build.py 1.0.0 bin/galaxy
+	cd bin/galaxy && PATH=$(CURDIR)/$(GALAXY)/bin:$$PATH GALAXY_IMPORTER_RUN_ANSIBLE_LINT=false python -m galaxy_importer.main *.tar.gz | tee log
+	! grep -E '^(WARNING|ERROR)' bin/galaxy/log
+
+$(GALAXY):
+	@tests/setup/tools.sh lint
+	@rm -rf $@.tmp
+	python3 -m venv $@.tmp
+	$@.tmp/bin/pip install --quiet --disable-pip-version-check --no-compile galaxy-importer==$(GALAXY_IMPORTER) ansible-core==$(ANSIBLE_CORE)
+	@sed -i 's|$@.tmp|$@|g' $$(grep -lI '$@.tmp' $@.tmp/bin/*)
+	@mv $@.tmp $@
+
 .PHONY: test-packages
 test-packages: setup-fleet $(PACKAGERS) ## install, upgrade and remove the packages on a Debian with systemd (root)
 	$(SUITE) ./tests/packages
@@ -403,6 +440,7 @@ $(eval $(call tool,golangci-lint,$(GOLANGCI_LINT),github.com/golangci/golangci-l
 $(eval $(call tool,govulncheck,$(GOVULNCHECK),golang.org/x/vuln/cmd/govulncheck))
 $(eval $(call tool,protoc-gen-go,$(PROTOC_GEN_GO),google.golang.org/protobuf/cmd/protoc-gen-go))
 $(eval $(call tool,protoc-gen-go-grpc,$(PROTOC_GEN_GO_GRPC),google.golang.org/grpc/cmd/protoc-gen-go-grpc))
+$(eval $(call tool,actionlint,$(ACTIONLINT),github.com/rhysd/actionlint/cmd/actionlint))
 $(eval $(call tool,nfpm,$(NFPM),github.com/goreleaser/nfpm/v2/cmd/nfpm))
 $(eval $(call tool,tfplugindocs,$(TFPLUGINDOCS),github.com/hashicorp/terraform-plugin-docs/cmd/tfplugindocs))
 $(eval $(call tool,cyclonedx-gomod,$(CYCLONEDX_GOMOD),github.com/CycloneDX/cyclonedx-gomod/cmd/cyclonedx-gomod))

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Builds what users install, for each architecture: a deb, an rpm, an apk, a tarball
 # and a container image, with checksums and a list of what the programs are made of
-# (SBOM). The provider for Terraform and the collection for Ansible belong to it where
-# the repository has them. The same commit gives the same bytes.
+# (SBOM). It also builds the Terraform provider and the Ansible collection. The same
+# commit gives the same bytes, except for signatures.
 #
 #   build.sh VERSION DIR      VERSION as git describe prints it
 #
 # NFPM and SBOM name the programs nfpm and cyclonedx-gomod. ARCHS is "amd64 arm64".
+# PROVIDER_PLATFORMS lists the provider's platforms, such as "darwin_arm64"; the default is
+# Linux on ARCHS. provider.sh describes SIGNING_KEY.
 set -euo pipefail
 umask 022
 cd "$(dirname "$0")/../.."
@@ -35,23 +37,10 @@ build() { # build ARCH DIR PROGRAM...
 }
 
 sbom() { # sbom ARCH PROGRAM
-	local file=$out/${2##*/}_${package_version}_linux_$1.cdx.json
+	local file
+	file=$out/$(basename "$2" .exe)_${package_version}_${GOOS}_$1.cdx.json
 	"${SBOM:?}" bin -json -noserial -version "$version" -output "$file" "$2"
 	sed -i "s|\"timestamp\": \"[^\"]*\"|\"timestamp\": \"$date\"|" "$file"
-}
-
-# provider packs the provider for Terraform as a filesystem mirror: it is unpacked into
-# ~/.terraform.d/plugins.
-provider() { # provider ARCH
-	# Terraform takes no version with a "-" unless it is asked for.
-	local mirror=$stage/mirror-$1 release=${package_version/-git/+git} program
-	program=registry.terraform.io/meshd/mesh/$release/linux_$1/terraform-provider-mesh_v$release
-	mkdir -p "$mirror/${program%/*}"
-	build "$1" "$stage" ./cmd/terraform-provider-mesh
-	sbom "$1" "$stage/terraform-provider-mesh"
-	mv "$stage/terraform-provider-mesh" "$mirror/$program"
-	touch --date="@$epoch" "$mirror/$program"
-	(cd "$mirror" && TZ=UTC zip -q -X -D "$out/terraform-provider-mesh_${release}_linux_$1.zip" "$program")
 }
 
 # What all architectures share comes from a program that runs here.
@@ -71,6 +60,7 @@ cp LICENSE cmd/*/systemd/*.sysusers cmd/*/systemd/*.tmpfiles cmd/packaging/*.log
 chmod -R u=rwX,go=rX "$stage"
 find "$stage" -exec touch --date="@$epoch" {} +
 
+linux=()
 for arch in ${ARCHS:-amd64 arm64}; do
 	build "$arch" "$stage" "${programs[@]}"
 	sed "s|\${ARCH}|$arch|; s|\${PACKAGE_VERSION}|$package_version|; s|\${DATE}|$date|; s|\${STAGE}|$stage|" \
@@ -89,12 +79,16 @@ for arch in ${ARCHS:-amd64 arm64}; do
 	for program in "${programs[@]##*/}"; do
 		sbom "$arch" "$stage/$program"
 	done
-	if [[ -d cmd/terraform-provider-mesh ]]; then
-		provider "$arch"
-	fi
+	linux+=("linux_$arch")
 done
-if [[ -x ansible/build.py ]]; then
-	ansible/build.py "$package_version" "$out"
-fi
+
+mkdir -p "$stage/provider"
+for platform in ${PROVIDER_PLATFORMS:-${linux[@]}}; do
+	GOOS=${platform%_*} build "${platform#*_}" "$stage/provider/$platform" ./cmd/terraform-provider-mesh
+	GOOS=${platform%_*} sbom "${platform#*_}" "$stage/provider/$platform"/*
+done
+# Terraform skips a version with a "-" unless a configuration asks for exactly that one.
+cmd/packaging/provider.sh "${package_version/-git/+git}" "$stage/provider" "$out"
+ansible/build.py "$package_version" "$out"
 (cd "$out" && sha256sum -- * >SHA256SUMS)
 ls -l "$out"

@@ -63,6 +63,8 @@ fleet ansible-playbook   ansible-core
 fleet rpm      rpm
 fleet busybox  busybox-static
 fleet zip      zip
+fleet gpg      gpg
+fleet gpg-agent          gpg-agent
 fleet chromium chromium
 fleet npm      npm
 package zip    zip

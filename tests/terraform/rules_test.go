@@ -3,10 +3,7 @@
 package terraform_test
 
 import (
-	"archive/zip"
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -253,7 +250,7 @@ func TestPage(t *testing.T) {
 		}
 	}
 	w.env = append(w.env, "TF_CLI_CONFIG_FILE=", "PATH="+filepath.Dir(cluster.Program("meshctl"))+":"+os.Getenv("PATH"))
-	mirror(t, filepath.Join(w.dir, "terraform-provider-mesh_1.0.0_linux_"+runtime.GOARCH+".zip"))
+	packProvider(t, w.dir)
 
 	text, err := os.ReadFile(filepath.Join("../..", page))
 	if err != nil {
@@ -287,29 +284,5 @@ func TestPage(t *testing.T) {
 	}
 	if typed < 6 {
 		t.Errorf("%s has %d commands: is it marked as such?", page, typed)
-	}
-}
-
-// mirror packs the provider as its package does.
-func mirror(t *testing.T, to string) {
-	t.Helper()
-	out, err := os.Create(to)
-	if err != nil {
-		t.Fatal(err)
-	}
-	program, err := os.Open(cluster.Program("terraform-provider-mesh"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer program.Close() //nolint:errcheck // it is only read
-	z := zip.NewWriter(out)
-	header := &zip.FileHeader{Name: "registry.terraform.io/meshd/mesh/1.0.0/linux_" + runtime.GOARCH + "/terraform-provider-mesh_v1.0.0"}
-	header.SetMode(0o755)
-	entry, err := z.CreateHeader(header)
-	if err == nil {
-		_, err = io.Copy(entry, program)
-	}
-	if err := errors.Join(err, z.Close(), out.Close()); err != nil {
-		t.Fatal(err)
 	}
 }
