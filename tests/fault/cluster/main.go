@@ -43,7 +43,7 @@ func Main(m *testing.M, packages ...string) int {
 }
 
 // MainWithReleases is Main for a package that also runs the programs of every release.
-// See [ReleasePrograms] and [EachRelease].
+// See [ReleasePrograms].
 func MainWithReleases(m *testing.M) int {
 	flag.Parse()
 	return run(m, installReleases)

@@ -79,7 +79,7 @@ func keepSeed(t *testing.T, seed uint64) {
 		t.Error(err)
 		return
 	}
-	test, _, _ := strings.Cut(t.Name(), "/")
+	test, _, _ := strings.Cut(t.Name(), "/seed=")
 	if _, err := fmt.Fprintf(f, "%s %d\n", test, seed); err != nil {
 		t.Error(err)
 	}

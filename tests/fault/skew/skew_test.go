@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/tests/fault/cluster"
+	"github.com/meshd/meshd/tests/programs"
 )
 
 func TestMain(m *testing.M) {
@@ -30,12 +31,14 @@ type fleet struct {
 // and downgrades it again, while clients write and requests pass through two proxies.
 // No mix of versions loses a write or a request.
 func TestUpgrade(t *testing.T) {
-	cluster.EachRelease(t, func(older string) { upgrade(t, older, cluster.Programs()) })
+	for _, release := range programs.Releases() {
+		t.Run(release.Version, func(t *testing.T) { upgrade(t, cluster.ReleasePrograms(release), cluster.Programs()) })
+	}
 }
 
 func upgrade(t *testing.T, older, newer string) {
 	t.Helper()
-	cluster.Row(t, func(r *cluster.Run) {
+	cluster.ParallelRow(t, func(r *cluster.Run) {
 		f := &fleet{Run: r, cluster: cluster.New(r.T, cluster.Plan{Servers: 3, Prepare: func(s *cluster.Server) { s.Programs = older }})}
 		f.mesh = f.cluster.Mesh(older)
 		f.load = f.cluster.Load(r.Random, 8, 150)
