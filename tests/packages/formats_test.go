@@ -93,7 +93,7 @@ cut -d: -f1 etc/passwd etc/group`
 // lists of their components.
 func tarball(t *testing.T, dir string) {
 	t.Helper()
-	output(t, "sh", "-c", `cd "$1" && sha256sum --check --strict --quiet SHA256SUMS && test "$(wc -l <SHA256SUMS)" = "$(ls | grep -vc SHA256SUMS)"`, "sh", dir)
+	output(t, "sh", "-c", `cd "$1" && sha256sum --check --strict --quiet SHA256SUMS && test "$(wc -l <SHA256SUMS)" = "$(ls | grep -vxc SHA256SUMS)"`, "sh", dir)
 	d := machines.Boot(machines.NewNetwork(t, "").Host(t, "tarball"))
 	d.Share(t, one(t, dir, "meshd_*.tar.gz"), one(t, dir, "SHA256SUMS"))
 	typePage(t, d)
