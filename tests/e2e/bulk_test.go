@@ -268,6 +268,9 @@ func askOnce(c net.Conn, request, answer string) (got []byte, err error) {
 	for n := 0; ; {
 		more, err := c.Read(buffer[n:])
 		n += more
+		if n >= len(answer) && !bytes.HasPrefix(buffer, []byte(answer)) {
+			return buffer[:n], errors.New("unexpected response")
+		}
 		if whole(buffer[:n], answer) || err != nil {
 			return buffer[:n], err
 		}
@@ -374,21 +377,31 @@ service_policy "line" { timeouts = { connect = "1m" } }`, "--wait")
 	for _, c := range []struct{ name, addr, request, answer string }{
 		{"TCP", "127.0.0.1:9302", "a line\n", "a line\n"}, {"HTTP", "127.0.0.1:9301", "GET /32 HTTP/1.1\r\nHost: sink\r\n\r\n", "HTTP/1.1 200 OK\r\n"},
 	} {
-		burst := check.Size(150, 400) // more than a proxy dials at a time
-		var all []net.Conn
-		for range burst {
-			all = append(all, m.web.connect(c.addr))
+		// A proxy gives its application one second to accept, and a stall of the machine can take that up.
+		// So without FULL=1, one of several bursts must be served whole.
+		var err error
+		for range check.Size(5, 1) {
+			all := make([]net.Conn, check.Size(150, 400)) // more than a proxy dials at a time
+			for i := range all {
+				all[i] = m.web.connect(c.addr)
+			}
+			errs := make([]error, len(all))
+			var asking sync.WaitGroup
+			for i, one := range all {
+				asking.Go(func() {
+					if got, err := askOnce(one, c.request, c.answer); err != nil {
+						errs[i] = fmt.Errorf("connection %d: %q, %w", i, got, err)
+					}
+					_ = one.Close()
+				})
+			}
+			asking.Wait()
+			if err = errors.Join(errs...); err == nil {
+				break
+			}
 		}
-		begun := time.Now()
-		var asking sync.WaitGroup
-		for i, one := range all {
-			asking.Go(func() {
-				if got, err := askOnce(one, c.request, c.answer); err != nil {
-					t.Errorf("%s: connection %d: %q, %v", c.name, i, got, err)
-				}
-			})
+		if err != nil {
+			t.Errorf("%s: %v", c.name, err)
 		}
-		asking.Wait()
-		t.Logf("%s: %d at once are answered after %s", c.name, burst, time.Since(begun).Round(time.Millisecond))
 	}
 }

@@ -21,8 +21,10 @@ import (
 // it is, so the linker accepts all other packages from the build cache.
 const (
 	clockCall = "\n\tif mono == 0 {\n\t\treturn Time{"
-	clockCode = `; if fd, err := open("clock"); err == nil { var b [8]byte; read(fd, b[:]); closefd(fd); ` +
-		`for i, v := range b { sec += int64(v) << (8 * i) } }`
+	// Timers call Now on the system stack, where only raw system calls are allowed.
+	clockCode = `; if fd, _, e := syscall.RawSyscall(syscall.SYS_OPENAT, ^uintptr(99), uintptr(unsafe.Pointer(unsafe.StringData("clock\x00"))), 0); e == 0 { ` +
+		`var offset int64; syscall.RawSyscall(syscall.SYS_READ, fd, uintptr(unsafe.Pointer(&offset)), 8); ` +
+		`syscall.RawSyscall(syscall.SYS_CLOSE, fd, 0, 0); sec += offset }`
 )
 
 // buildSkewed links a meshd whose clock can be set.
@@ -40,7 +42,7 @@ func buildSkewed(t *testing.T, to string) {
 		return path
 	}
 	overlay := check.Must(json.Marshal(map[string]map[string]string{"Replace": {
-		original: write("time.go", strings.Replace(source, clockCall, clockCode+clockCall, 1)),
+		original: write("time.go", strings.NewReplacer(clockCall, clockCode+clockCall, `_ "unsafe"`, `"syscall"; "unsafe"`).Replace(source)),
 	}}))
 	const line = "{{if .Export}}packagefile {{.ImportPath}}={{.Export}}{{end}}"
 	packages := goCommand(t, "list", "-export", "-deps", "-f", line, meshdPackage) + "\n" +
@@ -61,7 +63,7 @@ func (s *Server) SetClock(offset time.Duration) {
 		s.T.Fatal(err)
 	}
 	defer f.Close() //nolint:errcheck // written below
-	seconds := binary.LittleEndian.AppendUint64(nil, uint64(int64(offset/time.Second)))
+	seconds := binary.NativeEndian.AppendUint64(nil, uint64(int64(offset/time.Second)))
 	if _, err := f.WriteAt(seconds, 0); err != nil { // not truncated first: the server reads it all the time
 		s.T.Fatal(err)
 	}
