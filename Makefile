@@ -164,7 +164,7 @@ test-reach: setup-fleet ## try every socket and route of docs/security.md withou
 	$(SUITE) -v -run '^TestReach$$' ./tests/hybrid
 
 .PHONY: test-day
-test-day: setup-fleet programs ## two sites with every feature on, under load, then all of it undone; DAY=10m (root)
+test-day: setup-fleet programs ## two sites with every feature on, under load, then all of it undone (root)
 	$(SUITE) -v -timeout 60m -run '^TestDay$$' ./tests/hybrid
 
 .PHONY: test-nomad
@@ -213,7 +213,7 @@ interop-windows: ## agent, proxy and meshctl for Windows in Wine, beside a Linux
 interop-stores: export ETCD := $(abspath $(TOOLS)/etcd)
 interop-stores: $(TOOLS)/etcd ## three members of a current etcd fail, and a large state moves there and back (root)
 	STOREMEMBERS=3 $(SUITE) ./tests/stores
-	AGENTS=1000 $(SUITE) -v ./tests/fault -run 'ExternalStore|Migration'
+	FULL=1 $(SUITE) -parallel 1 -v ./tests/fault -run 'ExternalStore|Migration'
 
 .PHONY: soak
 soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); nothing may grow (root)
@@ -222,9 +222,8 @@ soak: setup ## mixed load with a plan change each second, for SOAKTIME (30m); no
 
 .PHONY: soak-edges
 soak-edges: setup ## the tests of capture, DNS, gateways and peers at their full sizes; for a quiet machine (root)
-	CAPTURE_KILLS=100 CAPTURE_FIREWALLS=1 CAPTURE_CONNECTIONS=1000 DNS_SERVICES=10000 ACME_LIFETIME=1m MESH_PEERING_FULL=1 \
-		$(SUITE) -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
-	MESH_NEIGHBOURS_WINDOW=2s $(SUITE) -v -run '^TestGatewayNeighbours$$' ./tests/conformance
+	FULL=1 $(SUITE) -timeout 0 -parallel 1 -v -run '^Test(Capture|DNSMany|ACMERenewal|Peering)' ./tests/e2e
+	FULL=1 $(SUITE) -v -run '^TestGatewayNeighbours$$' ./tests/conformance
 
 .PHONY: test-docs
 test-docs: setup ## parse or run every snippet of the documentation
@@ -270,7 +269,7 @@ $(TOOLS)/etcd: $(ETCD_MODULE)/go.mod $(ETCD_MODULE)/go.sum $(ETCD_MODULE)/main.g
 	@mkdir -p $(@D)
 	go -C $(ETCD_MODULE) build -trimpath -buildvcs=false -o $(CURDIR)/$@ .
 
-LINTS := lint-go lint-windows lint-ui lint-shell lint-python lint-ansible
+LINTS := lint-go lint-windows lint-ui lint-shell lint-python lint-ansible lint-galaxy lint-workflows
 .PHONY: lint $(LINTS)
 lint: $(LINTS) ## run the linters and type checkers for Go, TypeScript, shell, Python and Ansible
 

@@ -40,7 +40,7 @@ func ownProxy(t *testing.T) string {
 	}
 	env = []string{
 		"GOPROXY=file://" + run(root, "go", "env", "GOMODCACHE") + "/cache/download", "GOMODCACHE=" + filepath.Join(dir, "modules"),
-		"GONOPROXY=" + module, "GOSUMDB=off", "GOFLAGS=-mod=mod -modcacherw -trimpath -buildvcs=false", "GOWORK=off",
+		"GONOPROXY=" + module, "GOSUMDB=off", "GOFLAGS=" + os.Getenv("GOFLAGS") + " -mod=mod -modcacherw -trimpath -buildvcs=false", "GOWORK=off",
 		"GOTOOLCHAIN=local", "PATH=" + run(root, "go", "env", "GOROOT") + "/bin:" + os.Getenv("PATH"),
 		"GIT_ALLOW_PROTOCOL=file", "GIT_CONFIG_GLOBAL=" + filepath.Join(dir, "gitconfig"), "GIT_CONFIG_NOSYSTEM=1",
 	}

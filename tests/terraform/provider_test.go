@@ -17,6 +17,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/cluster"
 )
 
@@ -348,10 +349,7 @@ func TestLeaderRestarts(t *testing.T) {
 // TestManyIntentions says what many intentions add to a plan, beside as many resources that
 // do nothing.
 func TestManyIntentions(t *testing.T) {
-	n := 200 // enough to see that it works; `INTENTIONS=2000 make test-terraform` says what it costs
-	if text := os.Getenv("INTENTIONS"); text != "" {
-		n, _ = strconv.Atoi(text)
-	}
+	n := check.Size(200, 2000)
 	c := cluster.New(t, cluster.Plan{Servers: 1})
 	request := client.ApplyRequest{}
 	for i := range n {
