@@ -43,6 +43,9 @@ type mesh struct {
 	operator *client.Client
 	tenants  map[team]*tenant
 	fences   int
+	// lastSight is the last result of sight, which it decoded from lastText.
+	lastText  []byte
+	lastSight map[string]any
 }
 
 // A tenant is a team's token and its host. The host joins, registers and follows the servers with the

@@ -4,12 +4,14 @@
 package tenancy_test
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"os"
+	"reflect"
 	"regexp"
 	"slices"
 	"strconv"
@@ -33,12 +35,18 @@ import (
 // rounds is how often each team uses every feature.
 const rounds = 4
 
+// fullSeeds is how many seeds it takes for every feature to succeed once.
+const fullSeeds = 3
+
 var (
 	observeUntil = time.Now().Add(24 * time.Hour).UTC().Format(time.RFC3339)
 	timestamps   = regexp.MustCompile(`\d{4}-\d\d-\d\dT[0-9:.]+Z`)
-	// unsteady matches the items that change with time: the number of callers, and leases.
-	unsteady = regexp.MustCompile(`(^|/)(callers$|lease/)`)
 )
+
+// unsteady reports whether an item changes with time: the number of callers, and leases.
+func unsteady(key string, _ []byte) bool {
+	return strings.HasSuffix("/"+key, "/callers") || strings.Contains("/"+key, "/lease/")
+}
 
 func drill() traffic.Drill {
 	return traffic.Drill{Fault: traffic.Fault{Status: 503, For: catalog.Duration(time.Hour)}}
@@ -49,7 +57,7 @@ func seeds(t *testing.T) (first, last uint64) {
 	t.Helper()
 	text := os.Getenv("TENANCY_SEEDS")
 	if text == "" {
-		return 1, 3
+		return 1, defaultSeeds
 	}
 	from, to, isRange := strings.Cut(text, "-")
 	if !isRange {
@@ -84,9 +92,9 @@ func TestTeamsAreIsolated(t *testing.T) {
 			r.play(rand.New(rand.NewPCG(seed, 0)))
 		})
 	}
-	// A generator whose writes are always refused tests nothing. With other seeds, that may be chance.
+	// A generator whose writes are always refused tests nothing. With other or fewer seeds, that may be chance.
 	for _, feature := range slices.Sorted(maps.Keys(succeeded)) {
-		if !succeeded[feature] && os.Getenv("TENANCY_SEEDS") == "" && !t.Failed() {
+		if !succeeded[feature] && first == 1 && last == fullSeeds && !t.Failed() {
 			t.Errorf("%s never succeeded", feature)
 		}
 	}
@@ -221,8 +229,8 @@ func (r *run) compare(aloneChanged bool) {
 		r.want = r.alone.sight(r.alone.settled())
 	}
 	seen := r.shared.settled()
-	if diff := cmp.Diff(r.want, r.shared.sight(seen)); diff != "" {
-		r.failf("team A has changed what team B sees (-alone +shared):\n%s", diff)
+	if got := r.shared.sight(seen); !reflect.DeepEqual(r.want, got) { // cmp.Diff is too slow for every step
+		r.failf("team A has changed what team B sees (-alone +shared):\n%s", cmp.Diff(r.want, got))
 	}
 	// Virtual addresses are given out in turn, so they differ between the meshes. One that B has must stay its own.
 	address, _, _ := seen.Directory().Addresses(teamB.service("api"))
@@ -237,7 +245,7 @@ func steady(seen *view.Snapshot) *view.Snapshot {
 	topics := map[view.Topic]map[string][]byte{}
 	for _, topic := range teamB.topics() {
 		topics[topic] = maps.Collect(seen.Items(topic))
-		maps.DeleteFunc(topics[topic], func(key string, _ []byte) bool { return unsteady.MatchString(key) })
+		maps.DeleteFunc(topics[topic], unsteady)
 	}
 	delete(topics, view.Addresses())
 	return view.NewSnapshot(catalog.Position{}, topics)
@@ -253,7 +261,7 @@ func (m *mesh) plan(seen *view.Snapshot) (proxy.Config, []plan.Problem) {
 }
 
 // sight returns what team B sees, as JSON values: its host's plan, the instances behind a DNS name, and the servers' decision of a call.
-func (m *mesh) sight(seen *view.Snapshot) (out map[string]any) {
+func (m *mesh) sight(seen *view.Snapshot) map[string]any {
 	config, problems := m.plan(seen)
 	instances := map[string]string{}
 	for key, item := range steady(seen).Items(view.Instances(teamB.service("api"))) {
@@ -261,9 +269,12 @@ func (m *mesh) sight(seen *view.Snapshot) (out map[string]any) {
 	}
 	access := check.Must(m.tenants[teamB].Check(m.t.Context(), client.AccessRequest{Source: "team-b/web", Destination: "team-b/api", Method: "GET", Path: "/v1/"}))
 	text := check.Must(json.Marshal(map[string]any{"plan": config, "problems": problems, "dns": instances, "allowed": access.Allowed, "reason": access.Reason}))
-	m.check(json.Unmarshal(timestamps.ReplaceAll(text, []byte("TIME")), &out))
-	withoutCallsToA(out)
-	return out
+	if !bytes.Equal(text, m.lastText) { // most steps change nothing
+		m.lastText, m.lastSight = text, nil
+		m.check(json.Unmarshal(timestamps.ReplaceAll(text, []byte("TIME")), &m.lastSight))
+		withoutCallsToA(m.lastSight)
+	}
+	return m.lastSight
 }
 
 // withoutCallsToA removes the parts of a plan that are about calls to A's services. B has asked for those, and A decides them.
