@@ -99,11 +99,19 @@ type world struct {
 	local string // of the handler behind the admin socket
 	token string
 
-	age      atomic.Int64 // how old the state may be
-	accessor string       // of token
+	age      atomic.Int64              // how old the state may be
+	accessor string                    // of token
+	clock    atomic.Pointer[time.Time] // the API's time; nil is the real one
 	mu       sync.Mutex
 	audited  []client.AuditRecord
 	reserve  atomic.Value // what Config.Reserve does, if that is more than account
+}
+
+func (w *world) now() time.Time {
+	if stopped := w.clock.Load(); stopped != nil {
+		return *stopped
+	}
+	return time.Now()
 }
 
 // account keeps what is audited.
@@ -172,7 +180,7 @@ func newWorldWith(t *testing.T, heartbeat time.Duration) *world {
 			}
 			return w.account, nil
 		},
-		Audit: w.account, Age: func() time.Duration { return time.Duration(w.age.Load()) },
+		Audit: w.account, Now: w.now, Age: func() time.Duration { return time.Duration(w.age.Load()) },
 	})
 	w.url, w.local = serve(t, w.api.Handler(false)), serve(t, w.api.Handler(true))
 	return w

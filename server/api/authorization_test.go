@@ -278,6 +278,9 @@ func TestEveryRouteIsAuthorized(t *testing.T) {
 		rows[r.Method+" "+r.Pattern] = true
 		for object, fill := range objects {
 			path := fill.Replace(r.Pattern)
+			if path == r.Pattern && object != 'S' {
+				continue // the same request for every object
+			}
 			for who, token := range tokens {
 				want := who == "admin" || allowedBy(row, who, object)
 				if who == "unknown" || who == "expired" {

@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // client returns a client of the admin socket.
@@ -27,10 +28,10 @@ func (w *world) client(t *testing.T) *client.Client {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &httptest.Server{Listener: listener, Config: &http.Server{Handler: w.api.Handler(true), ReadHeaderTimeout: time.Second}}
+	s := &httptest.Server{Listener: listener, Config: &http.Server{Handler: w.api.Handler(true), ReadHeaderTimeout: check.Timeout}}
 	s.Start()
 	t.Cleanup(s.Close)
-	c, err := client.New(client.Config{Address: "unix://" + path})
+	c, err := client.New(client.Config{Address: "unix://" + path, Timeout: check.Timeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -184,7 +185,7 @@ func (w *watching) want(lines ...string) {
 			if !strings.HasPrefix(got, want) {
 				w.t.Fatalf("event %q, want %q", got, want)
 			}
-		case <-time.After(10 * time.Second):
+		case <-time.After(check.Timeout):
 			w.t.Fatalf("no event, want %q", want)
 		}
 	}

@@ -172,20 +172,21 @@ func TestWatchFollowsPolicies(t *testing.T) {
 	}
 }
 
-// TestWatchEndsWithTheTokensTime: nobody sees more because nothing happens.
+// TestWatchEndsWithTheTokensTime checks that the token's expiry ends an idle watch without the help of a heartbeat.
 func TestWatchEndsWithTheTokensTime(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	record, secret := acl.NewToken("read-only", "short", time.Now())
-	soon := time.Now().Add(300 * time.Millisecond)
+	w := newWorldWith(t, time.Hour)
+	now := time.Now()
+	w.clock.Store(&now)
+	record, secret := acl.NewToken("read-only", "short", now)
+	soon, expired := now.Add(10*time.Millisecond), now.Add(time.Second)
 	record.Expires = &soon
 	w.update(t, func(tx *state.Tx) error { return state.Tokens.Put(tx, acl.Hash([]byte(secret)), record) })
 	events := w.events(t, "/v1/nodes?watch=true", secret)
-	if got := []string{<-events, <-events, <-events}; got[2] != "error unauthorized" {
-		t.Errorf("%q", got)
-	}
-	if late := time.Since(soon); late < 0 || late > 10*time.Second {
-		t.Errorf("it ended %v after the token", late)
+	got := []string{<-events, <-events}
+	w.clock.Store(&expired)
+	if diff := cmp.Diff([]string{"reset", "position", "error unauthorized"}, append(got, <-events)); diff != "" {
+		t.Errorf("events (-want +got):\n%s", diff)
 	}
 }
 
