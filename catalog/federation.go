@@ -30,6 +30,21 @@ type Federation struct {
 	Refresh Duration `json:"refresh,omitzero"`
 }
 
+// Descriptions returns the reference text of each field by its JSON path, in Markdown. The empty
+// path has the description of the kind.
+func (Federation) Descriptions() map[string]string {
+	return map[string]string{
+		"":            "Trusts the authorities of another SPIFFE trust domain, for the identities of that domain. Intentions decide what those may call.",
+		"name":        "The other trust domain, such as `other.example.com`.",
+		"url":         "The HTTPS URL of its bundle endpoint. Without it, `bundle` stays in force.",
+		"profile":     "How the endpoint proves itself: `https_web` or `https_spiffe`. Required with `url`.",
+		"endpoint_id": "With `https_spiffe`, the SPIFFE ID of the endpoint. A last segment `*` stands for any one.",
+		"ca_pem":      "With `https_web`, the CA of the endpoint as PEM. By default, the CAs of the server's system.",
+		"bundle":      "The roots as PEM, or a SPIFFE bundle as JSON. It is in force until the endpoint has answered.",
+		"refresh":     "How often the endpoint is asked, `1s` to `24h`. By default, as often as its bundle hints.",
+	}
+}
+
 // The profiles of bundle endpoints (SPIFFE Federation, section 5.2).
 const (
 	ProfileWeb    = "https_web"

@@ -53,68 +53,6 @@ const (
 	VerbTap   = "tap"
 )
 
-// A scope says by what the resources of a kind are told apart in rules.
-type scope uint8
-
-const (
-	scopeSingle     scope = iota // there is one
-	scopeNamed                   // by name
-	scopeNamespaced              // by namespace and name
-)
-
-// policyKind is one kind of PolicyKinds.
-type policyKind struct {
-	name  string
-	scope scope
-}
-
-// policyKinds lists what rules can be about.
-func policyKinds() []policyKind {
-	return []policyKind{
-		{"namespace", scopeNamed},
-		{"node", scopeNamed},
-		{"service", scopeNamespaced},
-		{"instance", scopeNamespaced},
-		{"intention", scopeNamespaced},
-		{"gateway", scopeNamespaced},
-		{"label", scopeNamed},
-		{"jwt_provider", scopeNamed},
-		{"set", scopeNamed},
-		{"policy", scopeNamed},
-		{"role", scopeNamed},
-		{"token", scopeNamed},
-		{"join_token", scopeNamed},
-		{"join_rule", scopeNamed},
-		{"federation", scopeNamed},
-		{"egress", scopeSingle},
-		{"peer", scopeNamed},
-		{"export", scopeNamespaced},
-		{"operator", scopeSingle},
-		{"snapshot", scopeSingle},
-		{"audit", scopeSingle},
-	}
-}
-
-// PolicyKinds returns what rules can be about.
-func PolicyKinds() []string {
-	var names []string
-	for _, k := range policyKinds() {
-		names = append(names, k.name)
-	}
-	return names
-}
-
-// ScopeOfKind tells whether rules about a kind have a namespace and a name. An
-// unknown kind, such as "*", is taken for one that has both.
-func ScopeOfKind(kind string) (namespace, name bool) {
-	for _, k := range policyKinds() {
-		if k.name == kind {
-			return k.scope == scopeNamespaced, k.scope != scopeSingle
-		}
-	}
-	return true, true
-}
-
 // Names of the built-in policies. They always exist and can't be changed.
 const (
 	PolicyAdmin    = "admin"
@@ -131,11 +69,7 @@ func BuiltinPolicies() []Policy {
 		},
 		{
 			Name: PolicyReadOnly, Description: "read all but tokens, snapshots, the audit log and others' requests (built in)",
-			Rules: []PolicyRule{
-				{Kinds: []string{"service", "instance", "intention", "gateway", "export"}, Namespace: "*", Name: "*", Verbs: []string{VerbRead}},
-				{Kinds: []string{"namespace", "node", "label", "jwt_provider", "set", "policy", "role", "join_rule", "federation", "peer"}, Name: "*", Verbs: []string{VerbRead}},
-				{Kinds: []string{"operator", "egress"}, Verbs: []string{VerbRead}},
-			},
+			Rules: readOnlyRules(),
 		},
 	}
 }

@@ -1,6 +1,5 @@
 // Package terraform is the Terraform provider of the mesh. The resources of all kinds that
-// users write come from the list in server/client: a new kind needs nothing here but the
-// texts that describe it.
+// users write come from the list in server/client, so a new kind needs nothing here.
 package terraform
 
 import (

@@ -1,10 +1,36 @@
 package terraform
 
-import "maps"
+import (
+	"maps"
+	"reflect"
+	"strings"
+	"sync"
 
-// texts describes each kind, and each attribute by its path. What is missing here fails a
-// test, so a new field of a kind needs a line.
-func texts() map[string]string {
+	"github.com/meshd/meshd/server/client"
+)
+
+// texts returns the description of each kind, and of each attribute by its path. Callers must not
+// change the map. A test fails for a missing description, so a new field needs a line.
+var texts = sync.OnceValue(func() map[string]string {
+	all := listedTexts()
+	for _, form := range client.Forms() {
+		if spec, ok := reflect.Zero(form.Type).Interface().(described); ok {
+			for path, text := range spec.Descriptions() {
+				all[strings.TrimSuffix(string(form.Kind)+"."+path, ".")] = text
+			}
+		}
+	}
+	return all
+})
+
+// described is a spec that documents itself, like catalog.Federation. Its kind needs nothing in this package.
+type described interface {
+	// Descriptions maps the path of each field to its description, and "" to that of the kind.
+	Descriptions() map[string]string
+}
+
+// listedTexts has the descriptions of the kinds whose specs have none.
+func listedTexts() map[string]string {
 	const (
 		name        = "The name: 1 to 63 of `a-z`, `0-9` and `-`, without `-` at the beginning or end."
 		description = "What it is for, for people."
@@ -72,7 +98,6 @@ func texts() map[string]string {
 	maps.Copy(all, policyTexts(all))
 	maps.Copy(all, joinRuleTexts())
 	maps.Copy(all, egressTexts())
-	maps.Copy(all, federationTexts())
 	maps.Copy(all, peerTexts())
 	maps.Copy(all, trafficTexts(all))
 	maps.Copy(all, rolloutTexts(all))

@@ -228,8 +228,8 @@ func TestRefusalNamesThePermission(t *testing.T) {
 	}
 }
 
-// TestEveryKindOfPoliciesIsAResource: what rules can be about is what requests are
-// about, and the other way round.
+// TestEveryKindOfPoliciesIsAResource checks that policies can name each resource constant, in the
+// released order. Newer kinds follow them and need no constant: tests/kinds checks those.
 func TestEveryKindOfPoliciesIsAResource(t *testing.T) {
 	t.Parallel()
 	want := []string{
@@ -240,7 +240,7 @@ func TestEveryKindOfPoliciesIsAResource(t *testing.T) {
 		string(acl.Egress), string(acl.Peer), string(acl.Export),
 		string(acl.Operator), string(acl.Snapshot), string(acl.Audit),
 	}
-	if diff := cmp.Diff(want, catalog.PolicyKinds()); diff != "" {
+	if diff := cmp.Diff(want, catalog.PolicyKinds()[:len(want)]); diff != "" {
 		t.Errorf("-resources +kinds\n%s", diff)
 	}
 }

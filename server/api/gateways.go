@@ -17,22 +17,17 @@ import (
 
 // gateways need no right on the services that they send to: the owners of those agree by an intention.
 func gateways() collection {
-	return &table[catalog.Name, gateway.Gateway]{
-		name: client.KindGateway, table: state.Gateways, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
-		keyOf:  func(g gateway.Gateway) (catalog.Name, error) { return g.Ref(), nil },
-		status: func(s *state.Snapshot, k catalog.Name) any { return client.GatewayStatus{Nodes: gatewayNodes(s, k)} },
-		touched: func(s *state.Snapshot, c state.Change) []catalog.Name {
-			if k, ok := state.Instances.Key(c); ok {
-				if _, is := state.Gateways.Get(s, k.Service); is {
-					return []catalog.Name{k.Service}
-				}
+	t := inNamespace(client.KindGateway, state.Gateways)
+	t.status = func(s *state.Snapshot, k catalog.Name) any { return client.GatewayStatus{Nodes: gatewayNodes(s, k)} }
+	t.touched = func(s *state.Snapshot, c state.Change) []catalog.Name {
+		if k, ok := state.Instances.Key(c); ok {
+			if _, is := state.Gateways.Get(s, k.Service); is {
+				return []catalog.Name{k.Service}
 			}
-			return nil
-		},
-		beforeWrite: func(tx *state.Tx, _ acl.Identity, k catalog.Name, _ gateway.Gateway) ([]string, error) {
-			return nil, exists(tx, "namespace", k.Namespace)
-		},
+		}
+		return nil
 	}
+	return t
 }
 
 func gatewayNodes(s *state.Snapshot, name catalog.Name) (nodes []string) {

@@ -12,14 +12,30 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// collections lists every kind, in the order of client.Kinds. A new kind has a row there, a
-// table in server/state, and its rules here.
+// collections lists every kind, in the order of client.Kinds. A row gives a kind its routes, watches,
+// authorization and part of the OpenAPI document. A call of byName or inNamespace is a complete row.
 func collections(trustDomain string, callers func(catalog.Name) int) []collection {
-	return []collection{
-		namespaces(), nodes(), services(), instances(callers), egresses(), peerSpecs(), serviceExports(),
-		sourceLabels(), jwtProviders(), intentionsOf(trustDomain), servicePolicies(), serviceRoutes(), rollouts(),
-		gateways(), sets(), policies(), roles(), joinRules(), federations(trustDomain),
+	others := []collection{
+		nodes(),
+		services(),
+		instances(callers),
+		egresses(),
+		peerSpecs(),
+		serviceExports(),
+		sourceLabels(),
+		jwtProviders(),
+		intentionsOf(trustDomain),
+		servicePolicies(),
+		serviceRoutes(),
+		rollouts(),
+		gateways(),
+		sets(),
+		policies(),
+		roles(),
+		joinRules(),
+		federations(trustDomain),
 	}
+	return append([]collection{namespaces(others)}, others...)
 }
 
 func nodes() collection {
@@ -47,10 +63,6 @@ func nodes() collection {
 	return t
 }
 
-func serviceKey(parts []string) (catalog.Name, error) {
-	return catalog.ParseName(parts[0] + "/" + parts[1])
-}
-
 func serviceParts(k catalog.Name) []string { return []string{k.Namespace, k.Name} }
 
 func serviceScope(k catalog.Name) acl.Request {
@@ -58,40 +70,38 @@ func serviceScope(k catalog.Name) acl.Request {
 }
 
 func services() collection {
-	return &table[catalog.Name, catalog.Service]{
-		name: client.KindService, table: state.Services, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
-		keyOf:  func(s catalog.Service) (catalog.Name, error) { return s.Ref(), nil },
-		status: func(s *state.Snapshot, k catalog.Name) any { return explain.ServiceStatus(s, k) },
-		touched: func(s *state.Snapshot, c state.Change) []catalog.Name {
-			var names []catalog.Name
-			if k, ok := state.Instances.Key(c); ok {
-				names = append(names, k.Service)
-			}
-			for _, k := range touchedInstances(s, c) {
-				names = append(names, k.Service)
-			}
-			if node, ok := state.NodeStatuses.Key(c); ok {
-				rec, _ := state.NodeStatuses.Get(s, node)
-				for _, p := range rec.Value.Problems {
-					if n, err := catalog.ParseName(p.Service); err == nil {
-						names = append(names, n)
-					}
+	t := inNamespace(client.KindService, state.Services)
+	t.status = func(s *state.Snapshot, k catalog.Name) any { return explain.ServiceStatus(s, k) }
+	t.touched = func(s *state.Snapshot, c state.Change) []catalog.Name {
+		var names []catalog.Name
+		if k, ok := state.Instances.Key(c); ok {
+			names = append(names, k.Service)
+		}
+		for _, k := range touchedInstances(s, c) {
+			names = append(names, k.Service)
+		}
+		if node, ok := state.NodeStatuses.Key(c); ok {
+			rec, _ := state.NodeStatuses.Get(s, node)
+			for _, p := range rec.Value.Problems {
+				if n, err := catalog.ParseName(p.Service); err == nil {
+					names = append(names, n)
 				}
 			}
-			return names
-		},
-		unsettled:   changesReports,
-		beforeWrite: agreesWithInstances,
-		beforeRemove: func(tx *state.Tx, k catalog.Name) error {
-			if tx.HasEgress(k, "") {
-				return &client.Error{Code: client.CodeConflict, Message: "egress rules still name service " + k.Short(), Next: "delete them first: meshctl get egresses"}
-			}
-			for i := range tx.Snapshot().InstancesOf(k) {
-				return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("service %s still has an instance on node %s", k.Short(), i.Node), Next: "remove its definition there first"}
-			}
-			return nil
-		},
+		}
+		return names
 	}
+	t.unsettled = changesReports
+	t.beforeWrite = agreesWithInstances
+	t.beforeRemove = func(tx *state.Tx, k catalog.Name) error {
+		if tx.HasEgress(k, "") {
+			return &client.Error{Code: client.CodeConflict, Message: "egress rules still name service " + k.Short(), Next: "delete them first: meshctl get egresses"}
+		}
+		for i := range tx.Snapshot().InstancesOf(k) {
+			return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("service %s still has an instance on node %s", k.Short(), i.Node), Next: "remove its definition there first"}
+		}
+		return nil
+	}
+	return t
 }
 
 // agreesWithInstances refuses another shape of a service that has instances: their hosts go

@@ -1,8 +1,8 @@
 package api
 
 import (
-	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
@@ -10,16 +10,22 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-func namespaces() collection {
+// namespaces refuses to delete a namespace that has resources of the other kinds.
+func namespaces(others []collection) collection {
+	// A refusal names one resource. The kinds that users know best come first.
+	first := []client.Kind{client.KindService, client.KindRoute, client.KindServicePolicy, client.KindRollout, client.KindGateway}
+	order := slices.Concat(first, client.Kinds())
+	others = slices.SortedFunc(slices.Values(others), func(a, b collection) int {
+		return slices.Index(order, a.kind()) - slices.Index(order, b.kind())
+	})
+
 	t := byName(client.KindNamespace, state.Namespaces, func(n catalog.Namespace) string { return n.Name })
 	t.beforeWrite = mayObserve
 	t.beforeRemove = func(tx *state.Tx, k string) error {
-		if err := cmp.Or(
-			noneIn(tx, k, client.KindService, state.Services), noneIn(tx, k, client.KindRoute, state.Routes),
-			noneIn(tx, k, client.KindServicePolicy, state.ServicePolicies), noneIn(tx, k, client.KindRollout, state.Rollouts),
-			noneIn(tx, k, client.KindGateway, state.Gateways), noneIn(tx, k, client.KindExport, state.Exports),
-		); err != nil {
-			return err
+		for _, kind := range others {
+			if err := kind.leftIn(tx, k); err != nil {
+				return err
+			}
 		}
 		for key := range state.Intentions.All(tx) {
 			if key.DestinationNamespace != k {
@@ -32,21 +38,6 @@ func namespaces() collection {
 		return nil
 	}
 	return t
-}
-
-// noneIn refuses a namespace that still has a resource of a kind.
-func noneIn[V any](tx *state.Tx, namespace string, kind client.Kind, stored *state.Table[catalog.Name, V]) error {
-	for n := range stored.All(tx) {
-		if n.Namespace != namespace {
-			continue
-		}
-		if _, still := stored.Get(tx, n); still { // not deleted in this very transaction
-			return &client.Error{
-				Code: client.CodeConflict, Message: fmt.Sprintf("namespace %s still has %s %s", namespace, kind, n), Next: "delete its " + kind.Collection() + " first",
-			}
-		}
-	}
-	return nil
 }
 
 // namespaceExists refuses a namespace that does not exist; "" means all. A mistyped one

@@ -89,19 +89,17 @@ func peerSpecs() collection {
 }
 
 func serviceExports() collection {
-	return &table[catalog.Name, peers.Export]{
-		name: client.KindExport, table: state.Exports, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
-		keyOf: func(e peers.Export) (catalog.Name, error) { return e.Ref(), nil },
-		beforeWrite: func(tx *state.Tx, _ acl.Identity, k catalog.Name, e peers.Export) ([]string, error) {
-			if _, had := state.Exports.Get(tx, k); !had && state.Exports.Pending(tx) >= peers.MaxServices {
-				return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d exports", peers.MaxServices), Next: "delete one first"}
-			}
-			if tx.HasEgress(k, "") {
-				return nil, badField("name", "%s is the service of an egress rule, which can't be exported: for one fixed host, export a service with external", k.Short())
-			}
-			return explain.ExportWarnings(tx, e), exists(tx, "namespace", k.Namespace)
-		},
+	t := inNamespace(client.KindExport, state.Exports)
+	t.beforeWrite = func(tx *state.Tx, _ acl.Identity, k catalog.Name, e peers.Export) ([]string, error) {
+		if _, had := state.Exports.Get(tx, k); !had && state.Exports.Pending(tx) >= peers.MaxServices {
+			return nil, &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("a mesh has at most %d exports", peers.MaxServices), Next: "delete one first"}
+		}
+		if tx.HasEgress(k, "") {
+			return nil, badField("name", "%s is the service of an egress rule, which can't be exported: for one fixed host, export a service with external", k.Short())
+		}
+		return explain.ExportWarnings(tx, e), nil
 	}
+	return t
 }
 
 // peerSource spells "site-b:web" as a SPIFFE ID, and leaves other sources as they are.

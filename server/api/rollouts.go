@@ -19,26 +19,21 @@ import (
 )
 
 func rollouts() collection {
-	return &table[catalog.Name, traffic.Rollout]{
-		name: client.KindRollout, table: state.Rollouts, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
-		keyOf: func(r traffic.Rollout) (catalog.Name, error) { return r.Ref(), nil },
-		status: func(s *state.Snapshot, k catalog.Name) any {
-			rec, _ := state.Progresses.Get(s, k)
-			return rec.Value.RolloutStatus
-		},
-		touched: func(_ *state.Snapshot, c state.Change) []catalog.Name {
-			if k, ok := state.Progresses.Key(c); ok {
-				return []catalog.Name{k}
-			}
-			return nil
-		},
-		beforeWrite: func(tx *state.Tx, _ acl.Identity, k catalog.Name, _ traffic.Rollout) ([]string, error) {
-			return nil, exists(tx, "namespace", k.Namespace)
-		},
-		lost: func(_ *state.Tx, k catalog.Name) []string {
-			return []string{fmt.Sprintf("%s is routed without a rollout again: to the subsets that its route and policy name, or else to all versions", k.Short())}
-		},
+	t := inNamespace(client.KindRollout, state.Rollouts)
+	t.status = func(s *state.Snapshot, k catalog.Name) any {
+		rec, _ := state.Progresses.Get(s, k)
+		return rec.Value.RolloutStatus
 	}
+	t.touched = func(_ *state.Snapshot, c state.Change) []catalog.Name {
+		if k, ok := state.Progresses.Key(c); ok {
+			return []catalog.Name{k}
+		}
+		return nil
+	}
+	t.lost = func(_ *state.Tx, k catalog.Name) []string {
+		return []string{fmt.Sprintf("%s is routed without a rollout again: to the subsets that its route and policy name, or else to all versions", k.Short())}
+	}
+	return t
 }
 
 // rolloutRoutes are those of rollouts and drills, beyond what every kind has.

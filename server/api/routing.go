@@ -15,8 +15,7 @@ import (
 
 // A trafficSpec is a route or a service policy.
 type trafficSpec interface {
-	Validate() error
-	Ref() catalog.Name
+	namespacedSpec
 	Others() []catalog.Name
 	Review(func(catalog.Name) traffic.Specs) traffic.Findings
 }
@@ -41,18 +40,16 @@ func serviceRoutes() collection {
 }
 
 func trafficKind[V trafficSpec](kind client.Kind, stored *state.Table[catalog.Name, V]) *table[catalog.Name, V] {
-	return &table[catalog.Name, V]{
-		name: kind, table: stored, key: serviceKey, parts: serviceParts, show: catalog.Name.Short, scope: serviceScope,
-		keyOf: func(v V) (catalog.Name, error) { return v.Ref(), nil },
-		beforeWrite: func(tx *state.Tx, who acl.Identity, k catalog.Name, v V) ([]string, error) {
-			for _, to := range v.Others() {
-				if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: acl.Service, Namespace: to.Namespace, Name: to.Name}); err != nil {
-					return nil, fmt.Errorf("%s %s sends requests to %s under the identity of its callers: %w", kind, k.Short(), to.Short(), err)
-				}
+	t := inNamespace(kind, stored)
+	t.beforeWrite = func(_ *state.Tx, who acl.Identity, k catalog.Name, v V) ([]string, error) {
+		for _, to := range v.Others() {
+			if err := acl.Authorize(who, acl.Request{Verb: acl.Write, Resource: acl.Service, Namespace: to.Namespace, Name: to.Name}); err != nil {
+				return nil, fmt.Errorf("%s %s sends requests to %s under the identity of its callers: %w", kind, k.Short(), to.Short(), err)
 			}
-			return nil, exists(tx, "namespace", k.Namespace)
-		},
+		}
+		return nil, nil
 	}
+	return t
 }
 
 // reviewTraffic refuses a transaction after which a route or policy names what does not

@@ -39,6 +39,8 @@ type collection interface {
 	decode(raw []byte) (resource, error)
 	// scopeOf returns what authorization sees of a resource.
 	scopeOf(client.Ref) (acl.Request, error)
+	// leftIn returns a conflict if a namespace still has a resource of the kind.
+	leftIn(tx *state.Tx, namespace string) error
 	// remove deletes the resource if its revision is the given one, and returns what that
 	// takes along.
 	remove(tx *state.Tx, ref client.Ref, revision uint64) (client.Change, []string, error)
@@ -61,8 +63,8 @@ type resource interface {
 	write(tx *state.Tx, who acl.Identity, revision uint64) (client.Change, []string, error)
 }
 
-// A table is a collection over a table of the state. See byName for kinds without a
-// namespace.
+// A table is a collection over a table of the state. Most kinds start from byName or inNamespace,
+// and set the hooks that they need.
 type table[K comparable, V interface{ Validate() error }] struct {
 	name  client.Kind
 	table *state.Table[K, V]
@@ -75,6 +77,9 @@ type table[K comparable, V interface{ Validate() error }] struct {
 	show func(K) string
 	// scope is what authorization sees of a key.
 	scope func(K) acl.Request
+	// namespace returns the namespace that a resource belongs to. It must exist for a write, and can't be
+	// deleted before the resource. Nil: the kind has none, or checks that itself.
+	namespace func(K) string
 	// status is what the mesh knows of a resource; nil: nothing.
 	status func(*state.Snapshot, K) any
 	// touched returns the resources whose status a change of another table may have
@@ -107,6 +112,25 @@ func byName[V interface{ Validate() error }](kind client.Kind, stored *state.Tab
 		keyOf: func(v V) (string, error) { return name(v), nil },
 		show:  func(name string) string { return name },
 		scope: named,
+	}
+}
+
+// A namespacedSpec is the spec of a resource that has a namespace and a name.
+type namespacedSpec interface {
+	Validate() error
+	Ref() catalog.Name
+}
+
+// inNamespace returns the table of a kind whose resources have a namespace and a name.
+func inNamespace[V namespacedSpec](kind client.Kind, stored *state.Table[catalog.Name, V]) *table[catalog.Name, V] {
+	return &table[catalog.Name, V]{
+		name: kind, table: stored,
+		key:       func(parts []string) (catalog.Name, error) { return catalog.ParseName(parts[0] + "/" + parts[1]) },
+		parts:     serviceParts,
+		keyOf:     func(v V) (catalog.Name, error) { return v.Ref(), nil },
+		show:      catalog.Name.Short,
+		scope:     serviceScope,
+		namespace: func(k catalog.Name) string { return k.Namespace },
 	}
 }
 
@@ -289,6 +313,23 @@ func (t *table[K, V]) resource(v V, raw []byte, found expressions) (resource, er
 	return &spec[K, V]{table: t, key: k, value: v, raw: bytes.Clone(raw), expressions: found}, nil
 }
 
+func (t *table[K, V]) leftIn(tx *state.Tx, namespace string) error {
+	if t.namespace == nil {
+		return nil
+	}
+	for k := range t.table.All(tx) {
+		if t.namespace(k) != namespace {
+			continue
+		}
+		if _, still := t.table.Get(tx, k); still { // not deleted in this transaction
+			return &client.Error{
+				Code: client.CodeConflict, Message: fmt.Sprintf("namespace %s still has %s %v", namespace, t.name, k), Next: "delete its " + t.name.Collection() + " first",
+			}
+		}
+	}
+	return nil
+}
+
 func (t *table[K, V]) remove(tx *state.Tx, ref client.Ref, revision uint64) (client.Change, []string, error) {
 	change := client.Change{Kind: t.name, Change: client.ChangeDeleted}
 	k, err := t.parseRef(ref)
@@ -369,10 +410,10 @@ func (s *spec[K, V]) write(tx *state.Tx, who acl.Identity, revision uint64) (cha
 			return change, nil, err
 		}
 	}
-	old, exists := s.table.table.Get(tx, s.key)
+	old, found := s.table.table.Get(tx, s.key)
 	change = s.changeOf(old)
 	switch {
-	case !exists:
+	case !found:
 		change.Change = client.ChangeCreated
 	case sameJSON(old.Raw, s.raw):
 		return change, nil, nil
@@ -392,6 +433,11 @@ func (s *spec[K, V]) write(tx *state.Tx, who acl.Identity, revision uint64) (cha
 	}
 	if s.table.beforeWrite != nil {
 		if warnings, err = s.table.beforeWrite(tx, who, s.key, s.value); err != nil {
+			return change, nil, err
+		}
+	}
+	if s.table.namespace != nil {
+		if err := exists(tx, "namespace", s.table.namespace(s.key)); err != nil {
 			return change, nil, err
 		}
 	}

@@ -92,6 +92,19 @@ func named[S any](name func(S) string) *Form {
 	return formOf([]string{"name"}, func(s S) (S, []string) { return s, []string{name(s)} })
 }
 
+// namespaced is the form of a kind whose specs have a namespace and a name, and no other defaults.
+func namespaced[S interface{ Ref() catalog.Name }](namespace func(*S) *string) *Form {
+	return formOf([]string{"name"}, func(s S) (S, []string) {
+		ref := s.Ref()
+		*namespace(&s) = ref.Namespace
+		return s, []string{ref.Namespace, ref.Name}
+	})
+}
+
+func egressForm() *Form {
+	return formOf([]string{"name"}, func(e catalog.Egress) (catalog.Egress, []string) { return e.WithDefaults(), []string{e.Name} })
+}
+
 func namespaceForm() *Form {
 	return formOf([]string{"name"}, func(n catalog.Namespace) (catalog.Namespace, []string) {
 		if o := n.Observe; o != nil {
@@ -136,17 +149,7 @@ func intentionForm() *Form {
 // servicePolicyForm writes out no setting: one that is left open is inherited, which is not
 // the same as its default.
 func servicePolicyForm() *Form {
-	f := formOf([]string{"name"}, func(p traffic.ServicePolicy) (traffic.ServicePolicy, []string) {
-		p.Namespace = p.Ref().Namespace
-		return p, []string{p.Namespace, p.Name}
-	})
+	f := namespaced(func(p *traffic.ServicePolicy) *string { return &p.Namespace })
 	f.Elements = map[string]string{"port": "ports"}
 	return f
-}
-
-func routeForm() *Form {
-	return formOf([]string{"name"}, func(r traffic.Route) (traffic.Route, []string) {
-		r.Namespace = r.Ref().Namespace
-		return r, []string{r.Namespace, r.Name}
-	})
 }

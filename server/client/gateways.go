@@ -12,10 +12,7 @@ type GatewayStatus struct {
 }
 
 func gatewayForm() *Form {
-	f := formOf([]string{"name"}, func(g gateway.Gateway) (gateway.Gateway, []string) {
-		g.Namespace = g.Ref().Namespace
-		return g, []string{g.Namespace, g.Name}
-	})
+	f := namespaced(func(g *gateway.Gateway) *string { return &g.Namespace })
 	f.Elements = map[string]string{"listener": "listeners", "site": "sites", "certificate": "certificates"}
 	return f
 }

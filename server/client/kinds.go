@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
 )
 
@@ -35,34 +37,41 @@ const (
 	KindRoute         Kind = "route"
 )
 
-// kinds lists all kinds, in the order in which apply writes them: what others refer to
-// comes first. Parts are the names of what tells the resources of a kind apart. The form
-// says how users write one, nil: they don't. Manifests, Terraform and whatever else writes
-// resources go by this list.
+// The parts of a Ref that most kinds have.
+var (
+	byName      = []string{"name"}
+	inNamespace = []string{"namespace", "name"}
+)
+
+// kinds declares the resource kinds, in the order in which apply writes them: a kind comes after those
+// that it refers to. Manifests, meshctl, export, Terraform and Ansible all derive their kinds from it.
+// To add one, see CONTRIBUTING.md.
 var kinds = []struct {
-	kind  Kind
+	kind Kind
+	// parts are the fields that identify a resource, in the order of its URL.
 	parts []string
-	form  *Form
+	// form is nil if users don't write the kind.
+	form *Form
 }{
-	{KindNamespace, []string{"name"}, namespaceForm()},
-	{KindNode, []string{"name"}, named(func(n catalog.Node) string { return n.Name })},
-	{KindService, []string{"namespace", "name"}, serviceForm()},
+	{KindNamespace, byName, namespaceForm()},
+	{KindNode, byName, named(func(n catalog.Node) string { return n.Name })},
+	{KindService, inNamespace, serviceForm()},
 	{KindInstance, []string{"namespace", "service", "node", "id"}, nil},
-	{KindEgress, []string{"name"}, formOf([]string{"name"}, func(e catalog.Egress) (catalog.Egress, []string) { return e.WithDefaults(), []string{e.Name} })},
-	{KindPeer, []string{"name"}, peerForm()},
-	{KindExport, []string{"namespace", "name"}, exportForm()},
-	{KindLabel, []string{"name"}, named(func(l intentions.Label) string { return l.Name })},
-	{KindJWTProvider, []string{"name"}, providerForm()},
+	{KindEgress, byName, egressForm()},
+	{KindPeer, byName, named(func(p peers.Peer) string { return p.Name })},
+	{KindExport, inNamespace, namespaced(func(e *peers.Export) *string { return &e.Namespace })},
+	{KindLabel, byName, named(func(l intentions.Label) string { return l.Name })},
+	{KindJWTProvider, byName, providerForm()},
 	{KindIntention, []string{"namespace", "destination", "source_namespace", "source"}, intentionForm()},
-	{KindServicePolicy, []string{"namespace", "name"}, servicePolicyForm()},
-	{KindRoute, []string{"namespace", "name"}, routeForm()},
-	{KindRollout, []string{"namespace", "name"}, rolloutForm()},
-	{KindGateway, []string{"namespace", "name"}, gatewayForm()},
-	{KindSet, []string{"name"}, nil},
-	{KindPolicy, []string{"name"}, named(func(p catalog.Policy) string { return p.Name })},
-	{KindRole, []string{"name"}, named(func(r catalog.Role) string { return r.Name })},
-	{KindJoinRule, []string{"name"}, named(func(r catalog.JoinRule) string { return r.Name })},
-	{KindFederation, []string{"name"}, named(func(f catalog.Federation) string { return f.Name })},
+	{KindServicePolicy, inNamespace, servicePolicyForm()},
+	{KindRoute, inNamespace, namespaced(func(r *traffic.Route) *string { return &r.Namespace })},
+	{KindRollout, inNamespace, rolloutForm()},
+	{KindGateway, inNamespace, gatewayForm()},
+	{KindSet, byName, nil},
+	{KindPolicy, byName, named(func(p catalog.Policy) string { return p.Name })},
+	{KindRole, byName, named(func(r catalog.Role) string { return r.Name })},
+	{KindJoinRule, byName, named(func(r catalog.JoinRule) string { return r.Name })},
+	{KindFederation, byName, named(func(f catalog.Federation) string { return f.Name })},
 }
 
 // Kinds returns all kinds, in the order in which apply writes them: what others
@@ -91,8 +100,8 @@ func (k Kind) Collection() string {
 	if stem, ok := strings.CutSuffix(string(k), "policy"); ok {
 		return stem + "policies"
 	}
-	if k == KindEgress {
-		return "egresses"
+	if strings.HasSuffix(string(k), "ss") {
+		return string(k) + "es"
 	}
 	return string(k) + "s"
 }

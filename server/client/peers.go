@@ -14,15 +14,6 @@ const (
 	KindExport Kind = "export"
 )
 
-func peerForm() *Form { return named(func(p peers.Peer) string { return p.Name }) }
-
-func exportForm() *Form {
-	return formOf([]string{"name"}, func(e peers.Export) (peers.Export, []string) {
-		e.Namespace = e.Ref().Namespace
-		return e, []string{e.Namespace, e.Name}
-	})
-}
-
 // PeerTokenRequest asks for the token with which another mesh becomes a peer.
 type PeerTokenRequest struct {
 	// TTL is an hour when 0, and at most 7 days.

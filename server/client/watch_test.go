@@ -3,13 +3,11 @@ package client_test
 import (
 	"errors"
 	"io"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -42,22 +40,6 @@ func TestReadEvents(t *testing.T) {
 		}
 		if alive == 0 && c.err != "token too long" {
 			t.Errorf("%s: no sign of life", c.name)
-		}
-	}
-}
-
-// TestKindsAreInPolicies: a rule can be about each kind, and names what its URL names.
-func TestKindsAreInPolicies(t *testing.T) {
-	t.Parallel()
-	for _, k := range client.Kinds() {
-		ruled := k
-		if k == client.KindRoute || k == client.KindServicePolicy || k == client.KindRollout {
-			ruled = client.KindService // they take the rights of their service
-		}
-		namespaced, named := catalog.ScopeOfKind(string(ruled))
-		// One egress rule can take hosts from another, so a right covers all of them.
-		if !slices.Contains(catalog.PolicyKinds(), string(ruled)) || named == (k == client.KindEgress) || namespaced != (len(k.Parts()) > 1) {
-			t.Errorf("%s: in catalog.PolicyKinds with the namespace %v", k, namespaced)
 		}
 	}
 }

@@ -79,23 +79,22 @@ func (x *Terraform) Add(r client.Resource) error {
 // Terraform creates them before it, and deletes them after it.
 func (x *Terraform) needs(kind client.Kind, tree map[string]any) []hclwrite.Tokens {
 	names := map[string]client.Kind{}
-	switch kind {
-	case client.KindService, client.KindServicePolicy, client.KindRoute, client.KindRollout, client.KindGateway, client.KindExport:
+	switch {
+	case len(kind.Parts()) == 2:
 		namespace, _ := tree["namespace"].(string)
 		names[namespace] = client.KindNamespace
-	case client.KindIntention:
+	case kind == client.KindIntention:
 		for _, end := range []string{"source", "destination"} {
 			text, _ := tree[end].(string)
 			namespace, _, _ := strings.Cut(text, "/") // those of another trust domain need none here
 			names[namespace] = client.KindNamespace
 		}
-	case client.KindRole:
+	case kind == client.KindRole:
 		policies, _ := tree["policies"].([]any)
 		for _, policy := range policies {
 			name, _ := policy.(string)
 			names[name] = client.KindPolicy
 		}
-	default: // needs nothing
 	}
 	var all []hclwrite.Tokens
 	for _, name := range slices.Sorted(maps.Keys(names)) {

@@ -5,11 +5,7 @@ import "github.com/meshd/meshd/catalog"
 const egressLevel = 4
 
 // Egresses are the rules for names outside the mesh, by their pattern.
-var Egresses = &Table[string, catalog.Egress]{
-	kind: "egress", encode: encodeName, decode: decodeName,
-	read:  named(func(e catalog.Egress) string { return e.Name }),
-	level: func(catalog.Egress) int { return egressLevel },
-}
+var Egresses = namedKind("egress", egressLevel, func(e catalog.Egress) string { return e.Name })
 
 // egressChanges counts the changes of each service's rules. All their writers write it and
 // HasEgress reads it, so two who decide by each other's rule can't both commit.

@@ -14,14 +14,8 @@ const policyLevel = 3
 
 // The tables of what intentions refer to, by name.
 var (
-	Labels = &Table[string, intentions.Label]{
-		kind: "label", encode: encodeName, decode: decodeName,
-		read: named(func(l intentions.Label) string { return l.Name }), level: func(intentions.Label) int { return policyLevel },
-	}
-	JWTProviders = &Table[string, intentions.JWTProvider]{
-		kind: "jwt-provider", encode: encodeName, decode: decodeName,
-		read: named(func(p intentions.JWTProvider) string { return p.Name }), level: func(intentions.JWTProvider) int { return policyLevel },
-	}
+	Labels       = namedKind("label", policyLevel, func(l intentions.Label) string { return l.Name })
+	JWTProviders = namedKind("jwt-provider", policyLevel, func(p intentions.JWTProvider) string { return p.Name })
 	// ProviderKeys has a record for each JWT provider with a URL.
 	ProviderKeys = byName[FetchedKeys]("jwt-provider-keys")
 )

@@ -30,11 +30,7 @@ type JWTKey struct {
 // The tables of what SPIFFE bundles hold beside the mesh's own roots.
 var (
 	// Federations, by trust domain.
-	Federations = &Table[string, catalog.Federation]{
-		kind: "federation", encode: encodeName, decode: decodeName,
-		read:  named(func(f catalog.Federation) string { return f.Name }),
-		level: func(catalog.Federation) int { return federationLevel },
-	}
+	Federations = namedKind("federation", federationLevel, func(f catalog.Federation) string { return f.Name })
 	// FetchedBundles, under the keys of Federations.
 	FetchedBundles = byName[FetchedBundle]("fetched-bundle")
 	// JWTKeys has one record, the oldest key first. To delete it revokes all JWT-SVIDs: the

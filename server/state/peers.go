@@ -85,17 +85,11 @@ type ImportKey struct {
 
 // The tables of peering.
 var (
-	Peers = &Table[string, peers.Peer]{
-		kind: "peer", encode: encodeName, decode: decodeName,
-		read: named(func(p peers.Peer) string { return p.Name }), level: func(peers.Peer) int { return peeringLevel },
-	}
+	Peers = namedKind("peer", peeringLevel, func(p peers.Peer) string { return p.Name })
 	// Pairings and PeerStreams have the keys of Peers.
 	Pairings    = byName[Pairing]("pairing")
 	PeerStreams = byName[PeerStream]("peer-stream")
-	Exports     = &Table[catalog.Name, peers.Export]{
-		kind: "export", encode: encodeService, decode: decodeService,
-		read: lenient[catalog.Name, peers.Export], level: func(peers.Export) int { return peeringLevel },
-	}
+	Exports     = namespacedKind[peers.Export]("export", peeringLevel)
 	// Imports is read through Snapshot.Import.
 	Imports = &Table[ImportKey, peers.Service]{
 		kind: "import", read: lenient[ImportKey, peers.Service],

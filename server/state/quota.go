@@ -28,7 +28,7 @@ type quota struct {
 }
 
 var (
-	tableQuotas = map[Kind]*quota{
+	tableQuotas = withDefaultQuotas(tables, map[Kind]*quota{
 		Services.kind:        {noun: "services", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Services }},
 		Instances.kind:       {noun: "instances", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Instances }},
 		Intentions.kind:      {noun: "intentions that allow", defaultLimit: 200_000, field: func(q *catalog.Quota) *int { return q.Intentions }},
@@ -37,12 +37,23 @@ var (
 		Rollouts.kind:        {noun: "rollouts", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Rollouts }},
 		Gateways.kind:        {noun: "gateways", defaultLimit: 2_000, field: func(q *catalog.Quota) *int { return q.Gateways }},
 		Exports.kind:         {noun: "exports", defaultLimit: 20_000, field: func(q *catalog.Quota) *int { return q.Exports }},
-	}
+	})
 	// regexQuota counts KiB.
 	regexQuota = &quota{noun: "MiB of compiled regular expressions", defaultLimit: 256, shift: 10, field: func(q *catalog.Quota) *int { return q.RegexMiB }}
 	// denyQuota can't be lowered, so that no setting keeps a team from shutting off access.
 	denyQuota = &quota{noun: "intentions that only deny", defaultLimit: 1_000_000, field: func(*catalog.Quota) *int { return nil }}
 )
+
+// withDefaultQuotas adds a fixed quota for each namespaced kind that has none, so that a new kind
+// doesn't let one team fill the store.
+func withDefaultQuotas(all []anyTable, quotas map[Kind]*quota) map[Kind]*quota {
+	for _, t := range all {
+		if t.needsQuota() && quotas[t.Kind()] == nil {
+			quotas[t.Kind()] = &quota{noun: t.Kind().Public() + " resources", defaultLimit: 20_000, field: func(*catalog.Quota) *int { return nil }}
+		}
+	}
+	return quotas
+}
 
 // quotaClaims has a counter for each namespace. Transactions that grow under a quota increment it, so two
 // of them can't both take the last place. Older servers ignore it, so it needs no feature level.

@@ -49,6 +49,8 @@ type Table[K comparable, V any] struct {
 	level func(V) int
 	// also gives keys of indexes that lead to the record; nil is none.
 	also func(K, V) []string
+	// hasQuota gives the table the default quota, unless tableQuotas lists its own.
+	hasQuota bool
 }
 
 // entry is what the tree of a snapshot holds.
@@ -189,11 +191,23 @@ func (t *Table[K, V]) allowLevel(tx *Tx, key K, value V) error {
 	return tx.needLevel(t.level(value), string(t.kind)+" "+t.name(key))
 }
 
-// anyTable is a Table without its types: what loading needs.
+func (t *Table[K, V]) minLevel() int {
+	if t.level == nil {
+		return 1
+	}
+	var empty V
+	return t.level(empty)
+}
+
+func (t *Table[K, V]) needsQuota() bool { return t.hasQuota }
+
+// anyTable is a Table without its type parameters.
 type anyTable interface {
 	Kind() Kind
 	load(path string, raw []byte, revision uint64) (value any, key any, also []string, err error)
 	indexes(value any) []string
+	minLevel() int
+	needsQuota() bool
 }
 
 // load decodes one stored pair. A value that can't be decoded comes back with

@@ -181,7 +181,20 @@ func byName[V any](kind Kind) *Table[string, V] {
 	return &Table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: lenient[string, V]}
 }
 
-// tables lists all tables.
+// namedKind returns the table of a resource kind that has no namespace and needs a feature level.
+func namedKind[V any](kind Kind, level int, name func(V) string) *Table[string, V] {
+	return &Table[string, V]{kind: kind, encode: encodeName, decode: decodeName, read: named(name), level: func(V) int { return level }}
+}
+
+// namespacedKind returns the table of a resource kind that is in namespaces and needs a feature level.
+// Each namespace has a quota for it: see tableQuotas.
+func namespacedKind[V any](kind Kind, level int) *Table[catalog.Name, V] {
+	return &Table[catalog.Name, V]{
+		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: func(V) int { return level }, hasQuota: true,
+	}
+}
+
+// tables lists all tables. A snapshot doesn't load the records of any other.
 var tables = []anyTable{
 	Namespaces, Nodes, Services, Instances, Intentions, InstanceStatuses, SentAlerts, Labels, JWTProviders, ProviderKeys,
 	Trusts, NodeAnswers, ServerAnswers, CADrills, CARequests, Leaves, Revocations, Keyrings,
@@ -205,6 +218,15 @@ func tableOf(kind Kind) (anyTable, int) {
 		}
 	}
 	return nil, -1
+}
+
+// LevelOf returns the feature level that every record of a table needs. It reports false for an unknown table.
+func LevelOf(kind Kind) (level int, ok bool) {
+	t, _ := tableOf(kind)
+	if t == nil {
+		return 0, false
+	}
+	return t.minLevel(), true
 }
 
 // lenient reads what a newer member may have written: unknown fields pass, as

@@ -15,7 +15,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/machines"
 )
 
@@ -77,20 +76,6 @@ func buildCollection(t *testing.T, version string) string {
 		t.Fatalf("build the collection: %v\n%s", err, out)
 	}
 	return strings.TrimSpace(string(out))
-}
-
-// TestKinds: the module that reads resources knows all kinds.
-func TestKinds(t *testing.T) {
-	t.Parallel()
-	module, err := os.ReadFile("../../ansible/plugins/modules/mesh_info.py")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, kind := range client.Kinds() {
-		if name := kind.Collection(); !strings.Contains(string(module), "      - "+name+"\n") || !strings.Contains(string(module), `"`+name+`"`) {
-			t.Errorf("mesh_info does not have %s", name)
-		}
-	}
 }
 
 // TestCollection: the same files give the same tarball, under a version that Galaxy takes.

@@ -11,6 +11,7 @@ from urllib.parse import quote
 from ansible.module_utils.basic import AnsibleModule
 
 from .api import LONG_TIMEOUT, MANY_RESOURCES, Client, MeshError, connect, getenv
+from .kinds import NAMESPACED
 
 CONNECTION_OPTIONS: dict[str, Any] = {
     "addr": {"type": "list", "elements": "str"},
@@ -129,7 +130,7 @@ def ref_of(kind: str, spec: dict[str, Any]) -> dict[str, Any]:
     """Return what names a resource in the API."""
     if kind == "intention":
         parts = split_name(wanted(kind, spec, "destination")) + split_source(wanted(kind, spec, "source"))
-    elif kind in ("service", "service_policy", "route", "rollout", "gateway", "export"):
+    elif kind in NAMESPACED:
         parts = [spec.get("namespace") or "default", wanted(kind, spec, "name")]
     else:
         parts = [wanted(kind, spec, "name")]

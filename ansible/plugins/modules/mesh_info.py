@@ -13,43 +13,14 @@ description:
   - If the token may not read this, the module fails. An empty list means that there is nothing.
 version_added: "1.0.0"
 author: The meshd authors (@meshd)
-extends_documentation_fragment: meshd.mesh.connection
+extends_documentation_fragment:
+  - meshd.mesh.connection
+  - meshd.mesh.kinds
 attributes:
   check_mode:
     description: It changes nothing.
     support: full
 options:
-  kind:
-    description:
-      - What to read.
-      - C(members) are the servers, C(roots) the roots by trust domain, and C(whoami) is the token that is used.
-    type: str
-    required: true
-    choices:
-      - namespaces
-      - nodes
-      - services
-      - instances
-      - labels
-      - gateways
-      - jwt_providers
-      - intentions
-      - service_policies
-      - routes
-      - rollouts
-      - sets
-      - policies
-      - roles
-      - join_rules
-      - egresses
-      - federations
-      - peers
-      - exports
-      - tokens
-      - members
-      - roots
-      - status
-      - whoami
   namespace:
     description: Only services, instances, service policies and routes in this namespace, and intentions for
       its services.
@@ -92,35 +63,14 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 from ansible_collections.meshd.mesh.plugins.module_utils.api import Client
+from ansible_collections.meshd.mesh.plugins.module_utils.kinds import COLLECTIONS
 from ansible_collections.meshd.mesh.plugins.module_utils.resources import CONNECTION_OPTIONS, run
-
-RESOURCES = (
-    "namespaces",
-    "nodes",
-    "services",
-    "instances",
-    "labels",
-    "gateways",
-    "jwt_providers",
-    "intentions",
-    "service_policies",
-    "routes",
-    "rollouts",
-    "sets",
-    "policies",
-    "roles",
-    "join_rules",
-    "egresses",
-    "federations",
-    "peers",
-    "exports",
-)
 
 
 def work(module: AnsibleModule, api: Client) -> dict[str, Any]:
     """Read what was asked for."""
     kind = module.params["kind"]
-    if kind in RESOURCES:
+    if kind in COLLECTIONS:
         found = api.get_all(
             "/v1/" + kind,
             namespace=module.params["namespace"] or "",
@@ -140,7 +90,7 @@ def main() -> None:
             "kind": {
                 "type": "str",
                 "required": True,
-                "choices": [*RESOURCES, "tokens", "members", "roots", "status", "whoami"],
+                "choices": [*COLLECTIONS, "tokens", "members", "roots", "status", "whoami"],
             },
             "namespace": {"type": "str"},
             "prefix": {"type": "str"},

@@ -97,6 +97,12 @@ func exportNamespace(ctx context.Context, api *client.Client, name string, to *e
 	return to.Add(client.Resource{Kind: client.KindNamespace, Spec: item.Spec})
 }
 
+// coreKinds are the kinds that an export requires of a server. An older server may lack any other kind.
+var coreKinds = []client.Kind{
+	client.KindNamespace, client.KindNode, client.KindService, client.KindLabel, client.KindJWTProvider, client.KindIntention,
+	client.KindPolicy, client.KindRole, client.KindJoinRule, client.KindFederation,
+}
+
 // exportKind adds the resources of a kind that users can write. With -n, these are only the namespace's own:
 // the team that imports them will also destroy them.
 func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client.Form, to *export.Terraform) error {
@@ -108,9 +114,8 @@ func exportKind(ctx context.Context, a *cli.App, api *client.Client, form client
 		return nil
 	}
 	sel := client.Selection{Namespace: a.Namespace}
-	newer := []client.Kind{client.KindGateway, client.KindPeer, client.KindExport, client.KindEgress}
 	found, err := api.List(ctx, form.Kind, sel)
-	if (form.Kind.IsTraffic() || slices.Contains(newer, form.Kind)) && client.CodeOf(err) == client.CodeNotFound {
+	if !slices.Contains(coreKinds, form.Kind) && client.CodeOf(err) == client.CodeNotFound {
 		return nil // older servers have none
 	}
 	if err != nil {

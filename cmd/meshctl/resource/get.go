@@ -171,7 +171,7 @@ func selectionOf(ref client.Ref) (client.Selection, func(client.Item) bool) {
 
 // watch shows what there is and then every change, until the command is interrupted.
 func watch(ctx context.Context, a *cli.App, api *client.Client, kind client.Kind, sel client.Selection, keep func(client.Item) bool) error {
-	view := views[kind]
+	view := viewOf(kind)
 	changes := a.NewChanges(view.columns, view.wide)
 	return a.Reconnect(ctx, func(up func() bool) error {
 		for event, err := range api.Watch(ctx, kind, sel) {
@@ -201,9 +201,10 @@ func watch(ctx context.Context, a *cli.App, api *client.Client, kind client.Kind
 }
 
 func showItems(a *cli.App, kind client.Kind, items []client.Item) error {
-	t := cli.Table{Columns: views[kind].columns, Wide: views[kind].wide}
+	view := viewOf(kind)
+	t := cli.Table{Columns: view.columns, Wide: view.wide}
 	for _, i := range items {
-		row, err := views[kind].row(a, i)
+		row, err := view.row(a, i)
 		if err != nil {
 			return err
 		}

@@ -147,7 +147,3 @@ func peerRow(a *cli.App, i client.Item, spec peers.Peer, st peers.Status) []stri
 		fmt.Sprintf("%d here, %d there", st.Gateways, st.PeerGateways), cmp.Or(st.Error, st.NoWay), strings.Join(spec.Direct, ","),
 	}
 }
-
-func exportRow(_ *cli.App, i client.Item, spec peers.Export, _ noStatus) []string {
-	return []string{i.Name, strings.Join(spec.To, ",")}
-}

@@ -19,9 +19,9 @@ type view struct {
 	row     func(*cli.App, client.Item) ([]string, error)
 }
 
+// views has the kinds that need other columns than those of defaultView.
 var views = map[client.Kind]view{
 	client.KindPeer:       {[]string{"NAME", "TRUST DOMAIN", "STATE", "SINCE", "ROUND TRIP", "IMPORTED", "EXPORTED", "GATEWAYS", "PROBLEM", "DIRECT"}, 9, rowOf(peerRow)},
-	client.KindExport:     {[]string{"NAME", "TO"}, 0, rowOf(exportRow)},
 	client.KindFederation: {[]string{"TRUST DOMAIN", "PROFILE", "ROOTS", "JWT KEYS", "UPDATED", "ERROR", "URL"}, 6, rowOf(federationRow)},
 
 	client.KindNamespace: {[]string{"NAME", "OBSERVED UNTIL", "REASON"}, 1, rowOf(namespaceRow)},
