@@ -81,6 +81,9 @@ func (p *process) replace() (pid int, err error) {
 		if p.respawner.systemd {
 			p.notify("MAINPID=" + strconv.Itoa(successor.Pid))
 		}
+		// Peers reconnect as soon as they hear of the drain. A connection that this process
+		// still accepted would keep it running until the handover times out.
+		p.plane.StopAccepting()
 		draining := feed.SetTo{To: feed.Draining, Open: p.plane.Left()} // reported before the answer to the caller
 		if p.cfg.handover > 0 {
 			draining.Until = time.Now().Add(p.cfg.handover)

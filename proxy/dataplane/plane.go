@@ -253,6 +253,14 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.replace(ctx, now, s, next)
 }
 
+// StopAccepting closes all listeners permanently, and returns when no more connections can be accepted. It is
+// the first step of [Plane.Drain], and may be called again.
+func (p *Plane) StopAccepting() {
+	p.shutdown.draining.Store(true)
+	p.listeners.close()
+	p.listeners.accepting.Wait() // from here on, serving and accepted only decrease
+}
+
 // Drained is how a drain ended.
 type Drained struct {
 	// Begun is how many connections were open when it began, Cut how many were cut at its end.
@@ -264,9 +272,7 @@ type Drained struct {
 // are enforced meanwhile. Afterwards, end the context of Run. Connections in the queue of a socket stay there as long as any process
 // holds the socket.
 func (p *Plane) Drain(ctx, idleGrace context.Context) Drained {
-	p.shutdown.draining.Store(true)
-	p.listeners.close()
-	p.listeners.accepting.Wait() // from here on, serving and accepted only get less
+	p.StopAccepting()
 	for _, c := range p.conns.live.all() {
 		c.retire()
 	}
