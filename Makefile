@@ -73,8 +73,8 @@ SUITE_DIRS := tests/(e2e|hybrid|fault|conformance|traffic|consultest|interop|pac
 # wait for timers, and get the CPU first. The third computes, and the last takes what is left.
 LANES = \
 	'0 test-e2e test-hybrid test-churn test-day test-reach test-traffic' \
-	'0 test-fault test-conformance test-tagged test-docs test-consultest test-ui' \
-	'5 test test-ansible test-terraform test-packages test-images' \
+	'0 test-fault test-conformance test-tagged test-consultest test-ui' \
+	'5 test test-docs test-ansible test-terraform test-packages test-images' \
 	'15 gen-check $(LINTS) cross'
 
 .PHONY: help
@@ -153,7 +153,7 @@ test-hybrid: setup-fleet ## VMs, containers and Nomad allocations in one mesh (r
 
 .PHONY: test-fault
 test-fault: setup programs ## servers, networks and disks fail while clients use them (root)
-	$(SUITE) -p 1 ./tests/fault/...
+	$(SUITE) -p 1 -parallel 3 ./tests/fault/...
 
 .PHONY: test-churn
 test-churn: setup-fleet ## containers and allocations come and go under load (root)
