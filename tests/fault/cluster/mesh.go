@@ -133,7 +133,10 @@ func (m *Mesh) client(pooled bool) *http.Client {
 	}}
 }
 
-var errStatus = errors.New("unexpected answer")
+var (
+	errStatus        = errors.New("unexpected answer")
+	errUpstreamReset = errors.New("the proxy responded with upstream-reset")
+)
 
 func call(c *http.Client, path string) error {
 	resp, err := c.Get("http://127.0.0.1:9191" + path)
@@ -144,6 +147,9 @@ func call(c *http.Client, path string) error {
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return fmt.Errorf("call api: %w", err)
+	}
+	if resp.Header.Get("Mesh-Error") == "upstream-reset" {
+		return errUpstreamReset
 	}
 	if resp.StatusCode != http.StatusOK || string(body) != "hello "+path {
 		return fmt.Errorf("%w: %s (mesh-error %s) %q", errStatus, resp.Status, resp.Header.Get("Mesh-Error"), body)
@@ -156,9 +162,9 @@ type Traffic struct {
 	stop context.CancelFunc
 	work sync.WaitGroup
 
-	// Repeat lets a request be sent once more when its connection is closed without
-	// an answer: a proxy that stops ends those on which nothing has come yet. One that
-	// comes just then is met by a reset instead of an end.
+	// Repeat allows one more attempt for a request that got no response. A proxy that stops closes its
+	// idle connections, and a request that is just being sent on one meets a reset. If that happens
+	// between the two proxies, the client's proxy reports upstream-reset.
 	Repeat atomic.Bool
 
 	mu       sync.Mutex
@@ -208,7 +214,7 @@ func (m *Mesh) Traffic(rate int) *Traffic {
 
 // unanswered reports whether the connection ended before a byte of an answer came.
 func unanswered(err error) bool {
-	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE) || errors.Is(err, errUpstreamReset)
 }
 
 // More waits until 20 more requests have completed.
