@@ -33,7 +33,7 @@ type Server struct {
 
 	Authority *Authority
 	Address   string // host:port, set by Start
-	// Lease is the one in Welcome; 2 s when zero.
+	// Lease is sent in Welcome. Zero means an hour, so that an agent on a busy machine keeps its stream.
 	Lease time.Duration
 	// Refuse, if set, may refuse a call by the name of its RPC. Set it before
 	// Start.

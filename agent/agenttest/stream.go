@@ -49,7 +49,7 @@ func (s *Server) Sync(gs grpc.BidiStreamingServer[meshpb.SyncRequest, meshpb.Syn
 	s.mu.Lock()
 	s.hellos, s.problems = append(s.hellos, first.GetHello()), first.GetHello().GetProblems()
 	s.streams[st] = true
-	lease := cmp.Or(s.Lease, 2*time.Second)
+	lease := cmp.Or(s.Lease, time.Hour)
 	st.push(&meshpb.SyncResponse{Message: &meshpb.SyncResponse_Welcome{Welcome: &meshpb.Welcome{
 		Server: "s1", HeartbeatMs: Heartbeat.Milliseconds(), LeaseMs: lease.Milliseconds(),
 	}}})

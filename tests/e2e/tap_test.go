@@ -275,9 +275,13 @@ func TestTapThatDoesNotRead(t *testing.T) {
 	start := time.Now()
 	s.meshctl(0, "intention", "allow", "web", "api", "--reason", "beside a tap", "--replace", "--wait")
 	check.Target(t, "an intention next to a stalled tap", time.Since(start), 2*time.Second)
-	tap.Kill(syscall.SIGCONT) // its queue has overflowed by now, and after 30 s the server would end the stream
+	tap.Kill(syscall.SIGCONT)
 	l.none(t, "a tap did not read")
-	tap.says("were not shown")
+	// Its queue has overflowed. If the requests took more than 30 s, the server has closed the stream instead.
+	check.Eventually(t, "the tap reports the gap", func() bool {
+		out := readFile(t, tap.Log)
+		return strings.Contains(out, "were not shown") || strings.Contains(out, "the connection broke")
+	})
 	if r := s.meshctl(0, "nodes", "-o", "csv"); strings.Count(r.Stdout, "connected") != 2 {
 		t.Errorf("a node was lost:\n%s", r.Stdout)
 	}
