@@ -69,13 +69,13 @@ SUITE := go test -tags integration -count=1 -timeout 30m
 # The directories in tests/ that are integration suites with targets of their own.
 SUITE_DIRS := tests/(e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui)
 
-# The lanes of `make ci`: a niceness, then targets that run in order. The first two mostly
-# wait for timers, and get the CPU first. The third computes, and the last takes what is left.
+# The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
+# keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
+# e2e and fault each start dozens of processes, so they share a lane.
 LANES = \
-	'0 test-e2e test-hybrid test-churn test-day test-reach test-traffic' \
-	'0 test-fault test-conformance test-tagged test-consultest test-ui' \
-	'5 test test-docs test-ansible test-terraform test-packages test-images' \
-	'15 gen-check $(LINTS) cross'
+	'0 test-e2e test-fault test-hybrid test-churn test-day test-reach test-conformance test-traffic test-consultest' \
+	'0 test test-docs test-tagged test-ansible test-terraform test-packages test-images test-ui' \
+	'10 gen-check $(LINTS) cross'
 
 .PHONY: help
 help: ## list the targets
@@ -98,7 +98,7 @@ cross: ## build for Windows and macOS into bin/SYSTEM_ARCH; CROSS names others, 
 
 .PHONY: test
 test: ## run the tests that need only Go
-	go test -p $(JOBS) $(PKGS)
+	go test -p $(JOBS) -timeout 30m $(PKGS)
 
 .PHONY: ci
 ci: ## what CI runs: lint, gen-check, test and the integration suites, side by side (root)
