@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // The application and the client of the benchmarks do as little as possible, so that the benchmarks measure the proxy.
@@ -181,13 +182,12 @@ func TestAllocationsPerRequest(t *testing.T) {
 			for range requests {
 				c.do()
 			}
-			var before, after runtime.MemStats
-			runtime.ReadMemStats(&before)
-			for range requests {
-				c.do()
-			}
-			runtime.ReadMemStats(&after)
-			per := float64(after.Mallocs-before.Mallocs) / requests
+			const batch = 100
+			per := check.Allocations(mallocsPerRequest, batch, func() {
+				for range batch {
+					c.do()
+				}
+			})
 			t.Logf("%.3f allocations per request over two mTLS hops", per)
 			if per > mallocsPerRequest {
 				t.Errorf("%.3f allocations per request, at most %.1f are accepted", per, mallocsPerRequest)

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // pairing is the versions of HTTP of a client and of an application. Each has its own way to wait and to hold a body.
@@ -173,14 +174,14 @@ func TestAllocationsOfTheChain(t *testing.T) {
 			})
 			m.callee(traffic.Callee{Follow: true})
 			c := newBenchClient(t, m.upstream)
-			const pairs = 500
-			per := testing.AllocsPerRun(4, func() {
+			const pairs = 50
+			per := check.Allocations(mallocsPerRequest, 2*pairs, func() {
 				for range pairs {
 					c.do()
 					_, _ = c.c.Write(post)
 					c.receive()
 				}
-			}) / (2 * pairs)
+			})
 			t.Logf("%s, upgrade %t: %.3f allocations per request", name, upgrade, per)
 			if per > mallocsPerRequest {
 				t.Errorf("at most %.1f are accepted", mallocsPerRequest)

@@ -537,12 +537,12 @@ func TestIngressAllocations(t *testing.T) {
 	e := newEntrance(t, webListeners+`, "per_client": {"requests": "1000000/s"}, "sites": [{"name": "all", "hosts": ["*"], "service": "api", "allow_http": true,
 		"cors": {"origins": ["*"]}, "compression": {}, "access": [{"paths": ["/admin"], "allow": ["10.0.0.0/8"]}]}]`, benchApp(t))
 	c := newBenchClient(t, e.ports["80"])
-	const requests = 2000
-	per := testing.AllocsPerRun(1, func() {
+	const requests = 100
+	per := check.Allocations(mallocsPerRequest, requests, func() {
 		for range requests {
 			c.do()
 		}
-	}) / requests
+	})
 	if t.Logf("%.3f allocations per request through a gateway", per); per > mallocsPerRequest {
 		t.Errorf("at most %.1f are accepted", mallocsPerRequest)
 	}

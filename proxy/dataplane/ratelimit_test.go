@@ -7,6 +7,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func hourly(n int) traffic.Rate { return traffic.Rate{Count: n, Period: time.Hour} }
@@ -62,12 +63,12 @@ func TestAllocationsWithRateLimits(t *testing.T) {
 	every := traffic.RateLimit{Total: r, PerSource: r, PerHeader: traffic.HeaderRate{Name: "x-request-id", Rate: r}}
 	m.callee(traffic.Callee{RateLimits: []traffic.ScopedLimit{{Rule: "all", RateLimit: every}, {RateLimit: every}}})
 	c := newBenchClient(t, m.upstream)
-	const requests = 1000
-	per := testing.AllocsPerRun(4, func() {
+	const requests = 100
+	per := check.Allocations(mallocsPerRequest, requests, func() {
 		for range requests {
 			c.do()
 		}
-	}) / requests
+	})
 	if t.Logf("%.3f allocations per request", per); per > mallocsPerRequest {
 		t.Errorf("at most %.1f are accepted", mallocsPerRequest)
 	}

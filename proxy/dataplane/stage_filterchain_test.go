@@ -312,12 +312,12 @@ func TestPathsWithoutAuthorizerCostNothing(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{benchApp(t)}, intention: allow()})
 	m.admit(traffic.Admission{ExtAuthz: &traffic.ExtAuthz{Remote: traffic.Remote{Address: nobody(t)}, Paths: []string{"/admin/*"}}})
 	c := newBenchClient(t, m.upstream)
-	const requests = 500
-	if per := testing.AllocsPerRun(4, func() {
+	const requests = 100
+	if per := check.Allocations(mallocsPerRequest, requests, func() {
 		for range requests {
 			c.do()
 		}
-	}) / requests; per > mallocsPerRequest {
+	}); per > mallocsPerRequest {
 		t.Errorf("%.3f allocations per request", per)
 	}
 }

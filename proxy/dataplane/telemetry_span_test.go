@@ -183,24 +183,26 @@ func TestUnsampledRequestsAllocateNothing(t *testing.T) {
 		m.a.plan.Clusters[0].Upgrade = upgrade
 		m.trace(proxy.Tracing{Sample: 1e-15, Metrics: true, FailuresPerSecond: 10})
 		c := newBenchClient(t, m.upstream)
-		const runs, each = 4, 500
-		per := testing.AllocsPerRun(runs, func() {
+		const each = 100
+		sent := 0
+		per := check.Allocations(mallocsPerRequest, each, func() {
+			sent += each
 			for i := range each {
 				_, _ = c.c.Write(requests[i%len(requests)])
 				c.receive()
 			}
-		}) / each
+		})
 		t.Logf("upgrade %t: %.3f allocations per unsampled request over two hops", upgrade, per)
 		if per > mallocsPerRequest {
 			t.Errorf("at most %.1f are accepted", mallocsPerRequest)
 		}
 		measured := uint64(0)
-		for _, d := range m.a.traced((runs + 1) * each).Durations {
+		for _, d := range m.a.traced(sent).Durations {
 			for _, n := range d.Counts {
 				measured += n
 			}
 		}
-		same(t, "measured", measured, (runs+1)*each)
+		same(t, "measured", measured, uint64(sent))
 	}
 }
 

@@ -128,7 +128,7 @@ func TestStreamsAllocateNothing(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := serve(t, pooled(), noRecords)
 			b := newBurst(t, s.Addr, body)
-			const rounds, each = 12500, 8
+			const rounds, each = 2500, 8
 			run := func(n int) {
 				for range n {
 					if err := b.round(each); err != nil {

@@ -5,10 +5,12 @@ import (
 	"encoding/json"
 	"log/slog"
 	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -458,6 +460,11 @@ func (w *lateWatcher) Next(ctx context.Context) (store.Batch, error) {
 // once, though what it was made with has not arrived yet.
 func TestTokenOfAMomentAgo(t *testing.T) {
 	t.Parallel()
+	synctest.Test(t, tokenOfAMomentAgo) // the server waits only a second for its state
+}
+
+func tokenOfAMomentAgo(t *testing.T) {
+	t.Helper()
 	engine := &late{Engine: store.NewMemory(), asked: make(chan struct{}), gate: make(chan struct{})}
 	log := slog.New(slog.DiscardHandler)
 	st := state.New(engine, log)
@@ -471,7 +478,13 @@ func TestTokenOfAMomentAgo(t *testing.T) {
 		}
 	})
 	<-st.Ready()
-	url := serve(t, api.New(api.Config{State: st, Log: log}).Handler(false))
+	handler := api.New(api.Config{State: st, Log: log}).Handler(false)
+	whoami := func(token string) int {
+		request, response := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/v1/whoami", nil), httptest.NewRecorder()
+		request.Header.Set("Authorization", "Bearer "+token)
+		handler.ServeHTTP(response, request)
+		return response.Code
+	}
 
 	record, secret := acl.NewToken("read-only", "elsewhere", time.Now())
 	key := state.Tokens.Path(acl.Hash([]byte(secret)))
@@ -479,14 +492,11 @@ func TestTokenOfAMomentAgo(t *testing.T) {
 		t.Fatal(err)
 	}
 	answers := make(chan int, 1)
-	go func() {
-		status, _ := call(t, http.MethodGet, url+"/v1/whoami", secret, "")
-		answers <- status
-	}()
+	go func() { answers <- whoami(secret) }()
 	<-engine.asked
-	// Strangers do not make the server ask again and again.
-	if status, body := call(t, http.MethodGet, url+"/v1/whoami", "mesht_unknown", ""); status != http.StatusUnauthorized {
-		t.Errorf("a stranger: %d %s", status, body)
+	// Unknown tokens don't make the server ask again and again.
+	if status := whoami("mesht_unknown"); status != http.StatusUnauthorized {
+		t.Errorf("an unknown token: status %d", status)
 	}
 	close(engine.gate)
 	if status := <-answers; status != http.StatusOK {

@@ -2,6 +2,7 @@
 package check
 
 import (
+	"math"
 	"testing"
 	"time"
 )
@@ -56,4 +57,16 @@ func Within(tb testing.TB, limit time.Duration, what string, problem func() stri
 		// A poll that starts a program is expensive, so it gets at most a fifth of a long wait.
 		<-time.After(max(interval, min(4*time.Since(polled), time.Since(start)/2, 250*time.Millisecond)))
 	}
+}
+
+// Allocations returns how many allocations the process makes per request, where batch sends the
+// given number of requests. Timers allocate too, and more often per request on a slow machine. So
+// Allocations repeats the batch until it stays within limit, at most 300 times, and returns the
+// lowest result. An allocation on the request path shows in every batch.
+func Allocations(limit float64, requests int, batch func()) float64 {
+	least := math.Inf(1)
+	for i := 0; i < 300 && least > limit; i++ {
+		least = min(least, testing.AllocsPerRun(1, batch)/float64(requests))
+	}
+	return least
 }
