@@ -14,7 +14,7 @@ import (
 var texts = sync.OnceValue(func() map[string]string {
 	all := listedTexts()
 	for _, form := range client.Forms() {
-		if spec, ok := reflect.Zero(form.Type).Interface().(described); ok {
+		if spec, ok := reflect.TypeAssert[described](reflect.Zero(form.Type)); ok {
 			for path, text := range spec.Descriptions() {
 				all[strings.TrimSuffix(string(form.Kind)+"."+path, ".")] = text
 			}

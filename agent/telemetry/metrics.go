@@ -181,12 +181,12 @@ func metricsClient(timeout time.Duration, transport http.RoundTripper) *http.Cli
 
 // fetch gets the metrics of a proxy or an agent, and their format.
 func fetch(ctx context.Context, client *http.Client, url string, header http.Header) (text, format string, err error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil) // #nosec G704 -- a relay target must prove a node identity by mutual TLS first
 	if err != nil {
 		return "", "", err
 	}
 	req.Header = header
-	res, err := client.Do(req)
+	res, err := client.Do(req) // #nosec G704 -- as above
 	if err != nil {
 		return "", "", err
 	}
@@ -239,5 +239,5 @@ func (svc *Service) relayMetrics(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", format)
 	w.Header().Set("X-Content-Type-Options", "nosniff")
-	_, _ = io.WriteString(w, body) // fails only if the client is gone
+	_, _ = io.WriteString(w, body) // #nosec G705 -- metrics text with nosniff; fails only if the client is gone
 }

@@ -96,7 +96,10 @@ gateway "edge" {
 intention "edge" "web" { action = "allow" }
 `
 
-func newACMEMesh(t *testing.T, short time.Duration) *acmeMesh {
+// acmeShortLifetime is the lifetime of the certificates of pebble's short profile.
+const acmeShortLifetime = time.Minute
+
+func newACMEMesh(t *testing.T) *acmeMesh {
 	t.Helper()
 	pebble, err := exec.Command("go", "-C", "../interop/pebble", "tool", "-n", "pebble").Output()
 	if err != nil {
@@ -107,7 +110,7 @@ func newACMEMesh(t *testing.T, short time.Duration) *acmeMesh {
 	own := acmeSelfSigned(t, filepath.Join(m.outside, "pebble.pem"), "IP:127.0.0.1")
 	m.writeOutside("eab.key", "\ufeff"+acmeEABKey+"=\r\n")
 	m.writeOutside("hook", acmeHook)
-	config := m.writeOutside("pebble.json", fmt.Sprintf(acmePebbleConfig, own, acmeEABKey, int(short.Seconds())))
+	config := m.writeOutside("pebble.json", fmt.Sprintf(acmePebbleConfig, own, acmeEABKey, int(acmeShortLifetime.Seconds())))
 	m.root = filepath.Join(m.outside, "root.pem")
 	m.startPebble = func() {
 		m.pebble = m.server.Start("pebble", "env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_AUTHZREUSE=0", strings.TrimSpace(string(pebble)),

@@ -21,10 +21,10 @@ import (
 // TestACMERenewalUnderLoad runs until the first certificate has expired.
 func TestACMERenewalUnderLoad(t *testing.T) {
 	t.Parallel()
-	const lifetime = time.Minute // long enough that a busy machine renews in time
+	const lifetime = acmeShortLifetime // long enough that a busy machine renews in time
 	certificates := check.Size[int64](2, 3)
 	const name = "shop.example.test"
-	m := newACMEMesh(t, lifetime)
+	m := newACMEMesh(t)
 	began := time.Now()
 	m.apply(acmeCertificate("shop", "short", `hosts = ["`+name+`"]`))
 	t.Logf("\n%sfrom apply to both gateways: %s", m.meshctl(0, "ingress", "certificates", "edge", "--wait", "50s").Stdout, time.Since(began).Round(time.Millisecond))
@@ -56,7 +56,7 @@ func TestACMERenewalUnderLoad(t *testing.T) {
 
 func TestGatewayCertificates(t *testing.T) {
 	t.Parallel()
-	m := newACMEMesh(t, time.Minute)
+	m := newACMEMesh(t)
 	file := acmeSelfSigned(t, filepath.Join(m.outside, "own.pem"), "DNS:own.example.test")
 	for _, g := range m.gateways {
 		folder := g.Path("gateways", "default", "edge")
@@ -148,7 +148,7 @@ func TestGatewayCertificates(t *testing.T) {
 
 func TestACMELeaderDiesDuringAnOrder(t *testing.T) {
 	t.Parallel()
-	m := newACMEMesh(t, time.Minute)
+	m := newACMEMesh(t)
 	for i, name := range []string{"second", "third"} {
 		config := strings.NewReplacer("/data", "/"+name, "/server.sock", "/"+name+".sock").Replace(readFile(t, m.config)) +
 			fmt.Sprintf("name = %q\nport = %d\npeer_port = %d\nretry_join = [\"%s:7401\"]\n", name, 7410+i, 7420+i, m.server.Address)
@@ -182,7 +182,7 @@ func TestACMELeaderDiesDuringAnOrder(t *testing.T) {
 func TestACMESurvivesARestore(t *testing.T) {
 	t.Parallel()
 	const name = "shop.example.test"
-	m := newACMEMesh(t, time.Minute)
+	m := newACMEMesh(t)
 	m.apply(acmeCertificate("shop", "long", `hosts = ["`+name+`"]`))
 	serial := func() string { return m.await("shop", client.CertificateValid, "").Leaf.Serial }
 	first, snapshot := serial(), m.server.Path("snapshot")

@@ -156,7 +156,7 @@ func TestKeyRotation(t *testing.T) {
 }
 
 // TestKeyRotationInExternalStore kills the leader midway, and then rotates without a server that is down.
-func TestKeyRotationInExternalStore(t *testing.T) {
+func TestKeyRotationInExternalStore(t *testing.T) { //nolint:tparallel // ParallelRow makes the subtests parallel
 	t.Parallel()
 	for _, kind := range storeKinds() {
 		t.Run(kind, func(t *testing.T) {

@@ -303,11 +303,10 @@ func (w *world) run(f *agents.Fleet) {
 }
 
 // synced waits until all agents have the newest state, and tells how long that took.
-func (w *world) synced(f *agents.Fleet, since time.Time, what string) []time.Duration {
+func (w *world) synced(f *agents.Fleet, since time.Time, what string) {
 	w.tb.Helper()
 	took := w.await(f, w.touch(hub()), since)
 	w.tb.Logf("%s and synced: p50 %s, last %s", what, agents.Percentile(took, 0.5), took[len(took)-1])
-	return took
 }
 
 func (w *world) await(f *agents.Fleet, at catalog.Position, since time.Time) []time.Duration {
