@@ -39,22 +39,17 @@ NAMESPACED = (
 %s)
 `
 
-const ansibleFragment = ansibleHeader + `"""The option that selects what mesh_info reads."""
+const ansibleFragment = ansibleHeader + `"""The choices of the option that selects what mesh_info reads."""
 
 from __future__ import annotations
 
 
 class ModuleDocFragment:
-    """The option kind."""
+    """Ansible merges these into the module's option kind."""
 
     DOCUMENTATION = r"""
 options:
   kind:
-    description:
-      - What to read.
-      - C(members) are the servers, C(roots) the roots by trust domain, and C(whoami) is the token that is used.
-    type: str
-    required: true
     choices:
 %s      - tokens
       - members

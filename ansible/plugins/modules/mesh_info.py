@@ -21,6 +21,12 @@ attributes:
     description: It changes nothing.
     support: full
 options:
+  kind:
+    description:
+      - What to read.
+      - C(members) are the servers, C(roots) the roots by trust domain, and C(whoami) is the token that is used.
+    type: str
+    required: true
   namespace:
     description: Only services, instances, service policies and routes in this namespace, and intentions for
       its services.
