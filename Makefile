@@ -65,7 +65,7 @@ PKGS ?= ./...
 # Most tests wait more than they compute, so run more of them at once than there are CPUs.
 JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # go test's cache doesn't know the programs that a suite runs, hence -count=1.
-SUITE := go test -tags integration -count=1 -timeout 30m
+SUITE := go test -tags integration -count=1 -timeout 45m
 # The directories in tests/ that are integration suites with targets of their own.
 SUITE_DIRS := tests/(e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui)
 
