@@ -111,6 +111,9 @@ func (d *appDialer) compileApp(s, before *snapshot, in proxy.Inbound, seeds [2]s
 		_, _, named := dial.SplitHost(address)
 		if named || o != nil && o.tls != nil {
 			timeout = max(timeout, dial.HostTimeout)
+		} else {
+			// The dialer applies the connect timeout, and needs room to try again if this process was stalled.
+			timeout += d.limits.HandshakeTimeout
 		}
 		app = &application{local: address, seeds: seeds, outside: o}
 		d.initPools(app, named, s.limits, in.Protocol, timeout)
@@ -188,7 +191,5 @@ func (d *appDialer) connect(ctx context.Context, app *application) (*net.TCPConn
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, d.limits.ConnectTimeout)
-	defer cancel()
-	return inside.TCP(ctx, to)
+	return d.dialer.In(ctx, inside.Network, to)
 }

@@ -69,36 +69,54 @@ func (d *Dialer) dialIP(ctx context.Context, address string) (*net.TCPConn, erro
 
 // dialWith connects to an IP address and port. It sets the dialer's timeout and keep-alive probes.
 func (d *Dialer) dialWith(ctx context.Context, dialer net.Dialer, address string) (*net.TCPConn, error) {
-	dialer.Timeout, dialer.KeepAliveConfig = d.Timeout, KeepAlive()
-	var rest time.Duration // for a second attempt
-	if dialer.Timeout > 2*firstTry {
-		dialer.Timeout, rest = firstTry, dialer.Timeout-firstTry
+	dialer.KeepAliveConfig = KeepAlive()
+	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
+		dialer.Timeout = timeout
+		nc, err := dialer.DialContext(ctx, "tcp", address)
+		if err != nil {
+			return nil, err
+		}
+		conn, ok := nc.(*net.TCPConn)
+		if !ok {
+			_ = nc.Close()
+			return nil, errors.New("connect to " + address + ": not a TCP connection")
+		}
+		return conn, nil
+	})
+}
+
+// In connects to an address in another network namespace.
+func (d *Dialer) In(ctx context.Context, network *Network, to netip.AddrPort) (*net.TCPConn, error) {
+	return d.try(ctx, func(timeout time.Duration) (*net.TCPConn, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return network.TCP(ctx, to)
+	})
+}
+
+// try spreads the Dialer's timeout over several attempts. An attempt that ran while this process got no CPU time doesn't count, so
+// the deadline of ctx should leave room for more.
+func (d *Dialer) try(ctx context.Context, attempt func(timeout time.Duration) (*net.TCPConn, error)) (conn *net.TCPConn, err error) {
+	timeout, rest := d.Timeout, time.Duration(0)
+	if timeout > 2*firstTry {
+		timeout, rest = firstTry, timeout-firstTry
 	}
-	var nc net.Conn
-	var err error
 	for range maxTries {
 		began := time.Now()
-		nc, err = dialer.DialContext(ctx, "tcp", address)
-		if timeout, ok := errors.AsType[net.Error](err); !ok || !timeout.Timeout() || ctx.Err() != nil {
+		conn, err = attempt(timeout)
+		took := time.Since(began)
+		if err == nil || took < timeout || ctx.Err() != nil {
 			break
 		}
-		// An attempt that returns late wasn't waiting all that time: this process got no CPU time, and the peer may have answered.
-		starved := time.Since(began) > dialer.Timeout+firstTry/2
+		// An attempt that returns late wasn't waiting all that time, and the peer may have responded.
+		starved := took > timeout+firstTry/2
 		if rest > 0 {
-			dialer.Timeout, rest = rest, 0
+			timeout, rest = rest, 0
 		} else if !starved {
 			break
 		}
 	}
-	if err != nil {
-		return nil, err
-	}
-	conn, ok := nc.(*net.TCPConn)
-	if !ok {
-		_ = nc.Close()
-		return nil, errors.New("connect to " + address + ": not a TCP connection")
-	}
-	return conn, nil
+	return conn, err
 }
 
 func (d *Dialer) dialHost(ctx context.Context, host, port string) (*net.TCPConn, error) {
