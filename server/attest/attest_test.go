@@ -119,6 +119,7 @@ func TestNoListOfAllocations(t *testing.T) {
 		index, body, says string
 	}{
 		{200, "", "[]", "not from Nomad"},
+		{200, "0", "[]", "shuts down"},
 		{200, "7", `[{"ID":"a"}`, "unexpected end"},
 		{200, "7", "<html>", "invalid character"},
 		{302, "7", "[]", "302"},

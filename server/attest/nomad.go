@@ -143,6 +143,8 @@ func (n Nomad) Allocations(ctx context.Context, namespace, prefix string) (byID 
 	}
 	if index = header.Get("X-Nomad-Index"); err == nil && index == "" {
 		err = errors.New("the response is not from Nomad: it has no X-Nomad-Index header")
+	} else if err == nil && index == "0" {
+		err = errors.New("the Nomad client responded without asking its servers, as it does while it shuts down")
 	}
 	if status, ok := errors.AsType[*httpfetch.StatusError](err); ok && status.Code == http.StatusForbidden {
 		err = fmt.Errorf("%w: token_file in the server's configuration must contain a token with read-job in that namespace", err)

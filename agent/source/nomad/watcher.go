@@ -109,6 +109,10 @@ func get(ctx context.Context, api source.API, path string, query url.Values, ans
 		err = fmt.Errorf("%w; the token in nomad.token_file needs read access to the agent, nodes and jobs (see docs/guide/nomad.md)", err)
 	}
 	index, _ := strconv.ParseUint(header.Get("X-Nomad-Index"), 10, 64)
+	if err == nil && query.Has("index") && header.Get("X-Nomad-Index") == "0" {
+		// Such a response is a successful, empty list, which would remove every service on the host.
+		err = errors.New("the Nomad client responded without asking its servers, as it does while it shuts down")
+	}
 	return index, err
 }
 

@@ -25,3 +25,16 @@ func TestOneAllocationFreezesNoOther(t *testing.T) {
 		t.Errorf("%v, %v", w.results, w.failed[1])
 	}
 }
+
+func TestAClientThatShutsDownRemovesNothing(t *testing.T) {
+	standIn := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("X-Nomad-Index", "0")
+		_, _ = io.WriteString(w, "[]")
+	}))
+	defer standIn.Close()
+	w := New(Config{Address: standIn.URL, NodeID: "n1"}, nil)
+	w.allocations = []allocation{{ID: "running"}}
+	if err := w.followAllocations(t.Context()); err == nil || !strings.Contains(err.Error(), "shuts down") || len(w.allocations) != 1 {
+		t.Errorf("got %v and allocations %v", err, w.allocations)
+	}
+}

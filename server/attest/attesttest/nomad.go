@@ -78,7 +78,7 @@ func (n *Nomad) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 				list = append(list, a)
 			}
 		}
-		w.Header().Set("X-Nomad-Index", strconv.Itoa(n.index))
+		w.Header().Set("X-Nomad-Index", strconv.Itoa(n.index+1))
 		_, _ = w.Write(must(json.Marshal(list)))
 	}
 }
