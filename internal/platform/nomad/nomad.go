@@ -1,5 +1,5 @@
-// Package nomad loads the credentials for Nomad's HTTP API. Agents use it to watch their Nomad
-// client's allocations, and servers use it to attest allocations.
+// Package nomad has what agents, servers and the importer share about Nomad: the credentials for its
+// HTTP API, the format of its jobs, and the job settings that meshd doesn't support.
 package nomad
 
 import (

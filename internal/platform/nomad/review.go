@@ -1,0 +1,192 @@
+package nomad
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// Severity is how a job setting affects whether the job runs unchanged.
+type Severity string
+
+const (
+	// Unsupported means that the job must be changed. The agent refuses to serve a sidecar or gateway with such a setting.
+	Unsupported Severity = "unsupported"
+	// Differs means that the job runs, but the setting has no effect or a different one.
+	Differs Severity = "differs"
+)
+
+// A Finding is a job setting that meshd doesn't support, or that behaves differently than with Consul.
+type Finding struct {
+	Severity Severity `json:"severity"`
+	Group    string   `json:"group"`
+	Service  string   `json:"service"`
+	// Setting is the name in the job file, such as "upstreams.destination_peer".
+	Setting string `json:"setting"`
+	// Text says what happens and what to do.
+	Text string `json:"text"`
+}
+
+// String returns the setting and the text.
+func (f Finding) String() string { return f.Setting + ": " + f.Text }
+
+// Target describes the agent that a job would run on. The zero value means that it is unknown.
+type Target struct {
+	// Datacenter is the agent's consul_api.datacenter.
+	Datacenter string
+}
+
+// Review lists the Connect settings of a job that are unsupported or behave differently, in the job's order.
+func (j Job) Review(t Target) (all []Finding) {
+	for _, g := range j.TaskGroups {
+		all = append(all, g.Review(t)...)
+	}
+	return all
+}
+
+// Review is like Job.Review for one group.
+func (g Group) Review(t Target) (all []Finding) {
+	services := slices.Clone(g.Services)
+	for _, task := range g.Tasks {
+		services = append(services, task.Services...)
+	}
+	for _, s := range services {
+		all = append(all, g.ReviewService(s, t)...)
+	}
+	return all
+}
+
+// ReviewService is like Job.Review for one of the group's services.
+func (g Group) ReviewService(s Service, t Target) []Finding {
+	r := &review{group: g, service: s, target: t}
+	if s.Connect.Native {
+		r.unsupported("connect.native", "Connect-native applications cannot call or be called through the mesh: use sidecar_service with upstreams instead")
+	}
+	if s.Proxied() {
+		r.placement()
+		r.sidecarTask()
+	}
+	if sidecar := s.Connect.SidecarService; sidecar != nil {
+		r.sidecar(sidecar)
+	}
+	if gateway := s.Connect.Gateway; gateway != nil {
+		r.gateway(gateway)
+	}
+	return r.findings
+}
+
+// review collects the findings for one service.
+type review struct {
+	group    Group
+	service  Service
+	target   Target
+	findings []Finding
+}
+
+func (r *review) add(severity Severity, setting, text string) {
+	r.findings = append(r.findings, Finding{Severity: severity, Group: r.group.Name, Service: r.service.Name, Setting: setting, Text: text})
+}
+
+func (r *review) unsupported(setting, format string, args ...any) {
+	r.add(Unsupported, setting, fmt.Sprintf(format, args...))
+}
+
+func (r *review) differs(setting, format string, args ...any) {
+	r.add(Differs, setting, fmt.Sprintf(format, args...))
+}
+
+func (r *review) placement() {
+	if partition := r.group.Consul.Partition; cmp.Or(partition, "default") != "default" {
+		r.unsupported("consul.partition", "admin partitions such as %q are not supported: remove the setting", partition)
+	}
+}
+
+// sidecarTask rejects overrides that would start a real Envoy, which would get no configuration.
+func (r *review) sidecarTask() {
+	task := r.service.Connect.SidecarTask
+	if task == nil {
+		return
+	}
+	const fix = "the host's proxy replaces Envoy, so remove the setting"
+	if driver := cmp.Or(task.Driver, "docker"); driver != "docker" && driver != "podman" {
+		r.unsupported("sidecar_task.driver", "driver %q would run its own proxy: %s", driver, fix)
+		return
+	}
+	if image, set := task.Config["image"]; set && image != "${meta.connect.sidecar_image}" && image != "${meta.connect.gateway_image}" {
+		r.unsupported("sidecar_task.config.image", "image %q would run its own proxy: %s", fmt.Sprint(image), fix)
+	}
+	for _, key := range []string{"command", "entrypoint"} {
+		if task.Config[key] != nil {
+			r.unsupported("sidecar_task.config."+key, "the sidecar image has no programs to run: %s", fix)
+		}
+	}
+}
+
+func (r *review) sidecar(s *SidecarService) {
+	if len(s.Tags) > 0 && !slices.Equal(s.Tags, r.service.Tags) {
+		r.differs("sidecar_service.tags", "the catalog has no separate sidecar service: move the tags that clients need to the service")
+	}
+	if len(s.Meta) > 0 && !maps.Equal(s.Meta, r.service.Meta) {
+		r.differs("sidecar_service.meta", "the catalog has no separate sidecar service: move the metadata that clients need to the service")
+	}
+	r.config("proxy.config", s.Proxy.Config, "protocol")
+	r.protocol("proxy.config.protocol", s.Proxy.Config)
+	for _, u := range s.Proxy.Upstreams {
+		r.upstream(u)
+	}
+	if t := s.Proxy.TransparentProxy; t != nil {
+		r.transparentProxy(t)
+	}
+}
+
+func (r *review) upstream(u Upstream) {
+	name := u.DestinationName
+	if u.DestinationPeer != "" {
+		r.unsupported("upstreams.destination_peer", "upstream %s is in Consul peer %q, which the mesh cannot reach: move that service first", name, u.DestinationPeer)
+	}
+	if cmp.Or(u.DestinationPartition, "default") != "default" {
+		r.unsupported("upstreams.destination_partition", "upstream %s is in admin partition %q, and partitions are not supported: remove the setting", name, u.DestinationPartition)
+	}
+	if cmp.Or(u.DestinationType, "service") != "service" {
+		r.unsupported("upstreams.destination_type", "upstream %s has type %q: call the service itself, and configure failover in its service_policy", name, u.DestinationType)
+	}
+	if u.LocalBindSocketPath != "" {
+		r.unsupported("upstreams.local_bind_socket_path", "upstream %s needs a socket in the allocation's directory, where the agent doesn't write: use local_bind_port", name)
+	}
+	switch own := r.target.Datacenter; {
+	case u.Datacenter == "" || u.Datacenter == own:
+	case own == "":
+		r.differs("upstreams.datacenter", "upstream %s works only on agents whose consul_api.datacenter is %q", name, u.Datacenter)
+	default:
+		r.unsupported("upstreams.datacenter", "upstream %s is in datacenter %q, but this agent is in %q: remove the setting to call this mesh's instances", name, u.Datacenter, own)
+	}
+	// The destination's protocol applies to every caller, and Consul requires the two to agree.
+	r.config("upstreams.config", u.Config, "protocol", "connect_timeout_ms", "limits")
+}
+
+func (r *review) protocol(setting string, config map[string]any) {
+	if p, set := config["protocol"]; set && !slices.Contains([]string{"", "tcp", "http", "http2", "grpc"}, strings.ToLower(fmt.Sprint(p))) {
+		r.unsupported(setting, "invalid protocol %q: must be tcp, http, http2 or grpc", fmt.Sprint(p))
+	}
+}
+
+// config reviews the keys of an opaque Envoy configuration, except for the supported ones.
+func (r *review) config(block string, config map[string]any, supported ...string) {
+	for _, key := range slices.Sorted(maps.Keys(config)) {
+		switch setting, name := block+"."+key, strings.ToLower(key); {
+		case slices.Contains(supported, name):
+		case strings.Contains(name, "tracing"):
+			r.differs(setting, "has no effect: configure tracing in agent.hcl")
+		case strings.Contains(name, "stats") || strings.Contains(name, "prometheus"):
+			r.differs(setting, "has no effect: scrape the host's metrics endpoint instead")
+		case strings.HasPrefix(name, "envoy_") && (strings.HasSuffix(name, "_json") || strings.HasSuffix(name, "_tpl")):
+			r.unsupported(setting, "Envoy escape hatches are not supported, because no Envoy runs: remove the setting")
+		case strings.HasSuffix(name, "timeout_ms") || name == "passive_health_check" || name == "max_inbound_connections":
+			r.differs(setting, "has no effect: configure timeouts, limits and outlier ejection in the destination's service_policy")
+		default:
+			r.differs(setting, "has no effect, because no Envoy runs")
+		}
+	}
+}
