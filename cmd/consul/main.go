@@ -1,0 +1,71 @@
+// Command consul takes the place of Consul's CLI for a Nomad client that runs Connect jobs on
+// meshd. Nomad runs "consul connect envoy -bootstrap" before each sidecar or gateway task. This
+// shim waits until the host's proxy serves the allocation, and provides the idle image that the
+// task runs instead of Envoy. Other commands go to a real consul later in the PATH.
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"syscall"
+)
+
+func main() {
+	var err error
+	if filepath.Base(os.Args[0]) == idleProgram {
+		idle()
+	} else if request, ok := parseBootstrap(os.Args[1:]); ok {
+		err = bootstrap(context.Background(), request, os.Stdout, os.Stderr)
+	} else {
+		err = runRealConsul(os.Args[1:])
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "meshd:", err)
+		os.Exit(1)
+	}
+}
+
+// idle is all that the idle image does. It ignores SIGHUP, which asks for a reload.
+func idle() {
+	signal.Ignore(syscall.SIGHUP)
+	stop := make(chan os.Signal, 1)
+	signal.Notify(stop, os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT)
+	<-stop
+}
+
+// runRealConsul replaces this process with the next consul in the PATH.
+func runRealConsul(args []string) error {
+	self, err := os.Executable()
+	if err != nil {
+		return fmt.Errorf("find this program: %w", err)
+	}
+	path := nextConsul(self, os.Getenv("PATH"))
+	if path == "" {
+		return fmt.Errorf(`%s is not Consul: it only handles "consul connect envoy -bootstrap" for Nomad; `+
+			"use meshctl, or install Consul later in the PATH", self)
+	}
+	return fmt.Errorf("run %s: %w", path, syscall.Exec(path, append([]string{"consul"}, args...), os.Environ())) //nolint:gosec // the caller's own command
+}
+
+// nextConsul returns the first consul after self in a search path, or "". Looking only after
+// self keeps two copies of the shim from running each other forever.
+func nextConsul(self, searchPath string) (next string) {
+	own, err := os.Stat(self)
+	if err != nil {
+		return ""
+	}
+	for _, dir := range filepath.SplitList(searchPath) {
+		path := filepath.Join(dir, "consul")
+		switch info, err := os.Stat(path); { //nolint:gosec // the caller's own PATH
+		case err != nil || !filepath.IsAbs(dir) || info.IsDir() || info.Mode()&0o111 == 0:
+		case os.SameFile(own, info):
+			next = ""
+		case next == "":
+			next = path
+		}
+	}
+	return next
+}
