@@ -34,6 +34,8 @@ type Instance struct {
 	External string `json:"external,omitempty"`
 	// MeshGateway is nil unless the instance is a mesh gateway.
 	MeshGateway *MeshGateway `json:"mesh_gateway,omitzero"`
+	// Listing is what discovery clients see, where that differs from the other fields. See Locate.
+	Listing Listing `json:"listing,omitzero"`
 }
 
 // An InstancePort is a named port that an instance listens on.
@@ -113,6 +115,7 @@ func (i Instance) Validate() error {
 	p.meta("meta", i.Meta)
 	p.external("external", i.External)
 	i.MeshGateway.validate(&p)
+	p.Under("listing", i.Listing.Validate())
 	return p.Err()
 }
 
