@@ -25,6 +25,7 @@ import (
 
 	"github.com/meshd/meshd/agent/capture"
 	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
@@ -202,6 +203,10 @@ type host struct {
 	telemetry *telemetry.Service
 	problems  *problems.Reporter
 
+	// Name resolution. Each is nil if it is off.
+	dns         *dns.Server
+	consulNames *consulapi.Directory
+
 	mu        sync.Mutex // guards the fields below; never held during a call to a part
 	address   string     // advertised address of the mesh port
 	dnsErrors []catalog.Problem
@@ -255,6 +260,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 		return nil, err
 	}
 	h.topics.services = h.services
+	h.dns = newDNS(h)
 	h.proxy = proxyhost.New(h.proxyConfig())
 	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
 		return nil, err

@@ -215,9 +215,7 @@ func (c Config) Validate() error {
 	if c.Tracing != nil {
 		p.Under("tracing", c.Tracing.Validate())
 	}
-	if c.DNS != nil {
-		p.Under("dns", c.DNS.Validate())
-	}
+	c.validateDNS(&p)
 	if c.Nomad != nil {
 		p.Under("nomad", c.Nomad.Validate())
 	}

@@ -43,6 +43,7 @@ func (h *host) consulSources() (all []source.Source) {
 		})
 		api.Load()
 		all = append(all, api)
+		h.consulNames = h.cfg.consulDirectory(api)
 	}
 	if bridge := h.cfg.Catalog.Consul; bridge != nil {
 		all = append(all, consul.NewExporter(*bridge, h.cfg.NodeName, bridgeProxy{h}), consul.NewImporter(*bridge, h.meshAddress))

@@ -14,6 +14,8 @@ func TestConsulConfig(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		`consul_api {}`:                                                    "<nil>",
+		`dns { consul = {} }`:                                              "add a consul_api block",
+		"consul_api {}\ndns { consul = {} }":                               "dns.consul.token_file",
 		`catalog "consul" {}`:                                              "<nil>",
 		`consul_api { address = "localhost" }`:                             "consul_api.address",
 		`consul_api { address = "192.0.2.1:8500" }`:                        "plain_text = true",

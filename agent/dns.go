@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/dns"
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/problems"
@@ -21,6 +23,7 @@ import (
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/proxy"
 )
 
 // dnsAddress is an address in the network of the host or of a container.
@@ -30,7 +33,8 @@ type dnsAddress struct{ network, address string }
 type dnsPlace struct {
 	network netns.Namespace
 	origin  string
-	callers []catalog.Name
+	// restricted are the callers that are subject to egress rules. It is empty for the host, whose queries don't identify a service.
+	callers, restricted []catalog.Name
 }
 
 // dnsListener is the state of a dnsAddress.
@@ -42,10 +46,11 @@ type dnsListener struct {
 
 // dnsListeners is the set of DNS listeners. It is owned by the serveDNS goroutine.
 type dnsListeners struct {
-	server   *dns.Server
-	handover dns.Handover
-	all      map[dnsAddress]*dnsListener
-	serving  sync.WaitGroup
+	server     *dns.Server
+	uncaptured func(netip.Addr) string
+	handover   dns.Handover
+	all        map[dnsAddress]*dnsListener
+	serving    sync.WaitGroup
 }
 
 // KeepSockets hands the agent the sockets that the previous process passed to keep. Call it before Run.
@@ -54,12 +59,55 @@ func (a *Agent) KeepSockets(kept []*os.File, keep func(syscall.Conn) error) {
 	a.handover.Adopt(kept, a.cfg.DNS)
 }
 
+// consulTokenFile returns the file with the token for Consul's names, or "" if they are off or have no token.
+func (c Config) consulTokenFile() string {
+	if c.DNS == nil || c.DNS.Consul == nil || c.ConsulAPI == nil {
+		return ""
+	}
+	return cmp.Or(c.DNS.Consul.TokenFile, c.ConsulAPI.DefaultTokenFile)
+}
+
+// validateDNS checks the dns block, and the settings that it depends on.
+func (c Config) validateDNS(p *catalog.Problems) {
+	if c.DNS == nil {
+		return
+	}
+	switch p.Under("dns", c.DNS.Validate()); {
+	case c.DNS.Consul == nil:
+	case c.ConsulAPI == nil:
+		p.Add("dns.consul", "requires the Consul API, whose catalog it serves: add a consul_api block")
+	case c.consulTokenFile() == "":
+		p.Add("dns.consul.token_file", "missing: specify a file with an API token that can read services, instances and nodes, or set consul_api.default_token_file")
+	}
+}
+
+// consulDirectory returns the catalog behind Consul's names, or nil if they are off.
+func (c Config) consulDirectory(api *consulapi.Server) *consulapi.Directory {
+	if file := c.consulTokenFile(); file != "" {
+		return consulapi.NewDirectory(api, file)
+	}
+	return nil
+}
+
+// newDNS returns the DNS server, or nil if it is off.
+func newDNS(h *host) *dns.Server {
+	if h.cfg.DNS == nil {
+		return nil
+	}
+	parts := dns.Host{
+		View: h.view, Use: h.topics.use, Captured: h.capture.Active, Reachable: h.prober.Reachable,
+		Plan: func() proxy.Config { return h.proxy.State().Config }, Root: "/",
+	}
+	if h.consulNames != nil {
+		parts.Consul, parts.Datacenter = h.consulNames, h.cfg.ConsulAPI.WithDefaults().Datacenter
+	}
+	return dns.New(*h.cfg.DNS, parts)
+}
+
 // serveDNS serves DNS on the host and in its containers' networks until ctx is done. An address that
 // can't be opened is reported as a host problem and retried.
 func (h *host) serveDNS(ctx context.Context) error {
-	server := dns.New(dns.Host{View: h.view, Use: h.topics.use, Uncaptured: h.capture.Uncaptured, Reachable: h.prober.Reachable})
-	d := &dnsListeners{server: server, all: map[dnsAddress]*dnsListener{}}
-	d.handover = h.handover
+	d := &dnsListeners{server: h.dns, uncaptured: h.capture.Uncaptured, handover: h.handover, all: map[dnsAddress]*dnsListener{}}
 	defer d.serving.Wait()
 	if err := h.telemetry.Register(d.server.Metrics()); err != nil {
 		return fmt.Errorf("register DNS metrics: %w", err)
@@ -124,7 +172,16 @@ func (d *dnsListeners) open(ctx context.Context, l *dnsListener, address string)
 	}
 	serving, stop := context.WithCancel(ctx)
 	l.stop = stop
-	d.serving.Go(func() { d.server.Serve(serving, sockets, func() []catalog.Name { return l.place.Load().callers }) })
+	place := dns.Place{
+		Container:  network.Name() != "",
+		Callers:    func() []catalog.Name { return l.place.Load().callers },
+		Restricted: func() []catalog.Name { return l.place.Load().restricted },
+		Uncaptured: d.uncaptured,
+		Dial: func(ctx context.Context, transport, recursor string) (net.Conn, error) {
+			return netns.In(l.place.Load().network, func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, transport, recursor) })
+		},
+	}
+	d.serving.Go(func() { d.server.Serve(serving, sockets, place) })
 	return nil
 }
 
@@ -144,6 +201,9 @@ func dnsPlaces(cfg dns.Config, services *source.Snapshot) map[dnsAddress]*dnsPla
 		if !slices.Contains(place.callers, d.Ref()) {
 			place.callers = append(place.callers, d.Ref())
 		}
+		if network != "" && d.CallsOutside() {
+			place.restricted = append(place.restricted, d.Ref())
+		}
 		taken[network] = taken[network] ||
 			slices.ContainsFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Port == inside.Port() }) ||
 			slices.ContainsFunc(d.Upstreams, func(u catalog.Upstream) bool { return u.LocalPort == inside.Port() })
@@ -160,13 +220,21 @@ func dnsPlaces(cfg dns.Config, services *source.Snapshot) map[dnsAddress]*dnsPla
 	return all
 }
 
-// dnsProblems returns the addresses that can't be opened, and the services of this host that have no
-// virtual address although they are registered.
+// dnsProblems returns the addresses that can't be opened, what keeps names from being forwarded or looked up, and the
+// services of this host that have no virtual address although they are registered.
 func (h *host) dnsProblems() []catalog.Problem {
 	var all problems.List
 	h.mu.Lock()
 	all = append(all, h.dnsErrors...)
 	h.mu.Unlock()
+	if h.dns != nil && h.dns.Problem() != "" {
+		all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "%s", h.dns.Problem())
+	}
+	if h.consulNames != nil {
+		if err := h.consulNames.Err(); err != nil {
+			all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "Consul's DNS names do not resolve with the token in %s: %v → meshctl token create", h.cfg.consulTokenFile(), err)
+		}
+	}
 	if connection, _ := h.view.Connection(); connection == nil || h.cfg.DNS == nil {
 		return all
 	}

@@ -33,6 +33,7 @@ type host struct {
 	online   atomic.Pointer[view.Connection]
 	used     chan catalog.Name
 	address  string
+	server   *dns.Server
 }
 
 func (h *host) Snapshot() *view.Snapshot                        { return h.snapshot.Load() }
@@ -93,27 +94,63 @@ func uncaptured(a netip.Addr) string {
 
 func start(tb testing.TB) *host {
 	tb.Helper()
+	return startWith(tb, dns.Config{}, dns.Host{}, dns.Place{})
+}
+
+// startWith adds the stand-ins for the agent to parts and place.
+func startWith(tb testing.TB, cfg dns.Config, parts dns.Host, place dns.Place) *host {
+	tb.Helper()
 	h := &host{used: make(chan catalog.Name, 1)}
 	h.set(mesh(0))
-	reachable := func(node string) bool { return node == "n2" }
-	server := dns.New(dns.Host{View: h, Uncaptured: uncaptured, Reachable: reachable, Use: func(_, destination catalog.Name) error {
+	parts.View, parts.Captured, parts.Reachable = h, func() bool { return false }, func(node string) bool { return node == "n2" }
+	parts.Use = func(_, destination catalog.Name) error {
 		select {
 		case h.used <- destination:
 		default:
 		}
 		return nil
-	}})
-	sockets, err := dns.Listen(tb.Context(), "127.0.0.1:0", dns.Handover{})
-	if err != nil {
+	}
+	place.Uncaptured, place.Callers = uncaptured, func() []catalog.Name { return []catalog.Name{name("web")} }
+	if place.Restricted == nil {
+		place.Restricted = func() []catalog.Name { return nil }
+	}
+	if err := cfg.Validate(); err != nil {
 		tb.Fatal(err)
 	}
+	h.server = dns.New(cfg, parts)
+	sockets := listen(tb)
 	h.address = sockets.TCP.Addr().String()
 	ctx, stop := context.WithCancel(context.WithoutCancel(tb.Context()))
 	var serving sync.WaitGroup
-	serving.Go(func() { server.Serve(ctx, sockets, func() []catalog.Name { return []catalog.Name{name("web")} }) })
+	serving.Go(func() { h.server.Serve(ctx, sockets, place) })
 	tb.Cleanup(serving.Wait)
 	tb.Cleanup(stop)
 	return h
+}
+
+// listen opens a loopback port. The kernel picks a free TCP port, which may be taken for UDP.
+func listen(tb testing.TB) (sockets dns.Sockets) {
+	tb.Helper()
+	var err error
+	for range 20 {
+		if sockets, err = dns.Listen(tb.Context(), "127.0.0.1:0", dns.Handover{}); err == nil {
+			return sockets
+		}
+	}
+	tb.Fatal(err)
+	return sockets
+}
+
+// expect sends each question over UDP and TCP, and compares the description of the response.
+func (h *host) expect(t *testing.T, responses map[string]string) {
+	t.Helper()
+	for question, want := range responses {
+		for _, network := range []string{"udp", "tcp"} {
+			if got := describe(h.exchange(t, network, packed(query(question)))); got != want {
+				t.Errorf("%s over %s: got %s, want %s", question, network, got, want)
+			}
+		}
+	}
 }
 
 // query takes "NAME TYPE".
@@ -134,7 +171,7 @@ func (h *host) exchange(t *testing.T, network string, packets ...[]byte) *wire.M
 		t.Fatal(err)
 	}
 	defer conn.Close() //nolint:errcheck // the test is over
-	conn.UDPSize = 4096
+	conn.UDPSize = wire.MaxMsgSize
 	_ = conn.SetDeadline(time.Now().Add(check.Timeout))
 	for _, packet := range packets {
 		_, _ = conn.Write(packet)
@@ -165,7 +202,8 @@ func TestNames(t *testing.T) {
 	t.Parallel()
 	h := start(t)
 	v6, _ := wire.ReverseAddr("fd00::f000:2")
-	for question, want := range map[string]string{
+	h.expect(t, map[string]string{
+		"api.service.consul A":                         "REFUSED",
 		"api.service.mesh A":                           "10.0.0.1, 10.0.0.2",
 		"aPi.Default.SERVICE.mesh A":                   "10.0.0.1, 10.0.0.2",
 		"api.service.mesh AAAA":                        "NOERROR, 1s",
@@ -200,17 +238,23 @@ func TestNames(t *testing.T) {
 		"1.0.0.10.in-addr.arpa PTR":                    "REFUSED",
 		"api.service.mesh.example.com A":               "REFUSED",
 		". NS":                                         "REFUSED",
-	} {
-		for _, network := range []string{"udp", "tcp"} {
-			if got := describe(h.exchange(t, network, packed(query(question)))); got != want {
-				t.Errorf("%s by %s: %s, want %s", question, network, got, want)
-			}
-		}
-	}
+	})
 	h.set(nil)
 	if got := describe(h.exchange(t, "udp", packed(query("api.virtual.mesh A")))); got != "SERVFAIL" {
 		t.Errorf("before the first server: %s", got)
 	}
+}
+
+// TestListedAddresses checks that a name leads to where the instance responds, not to its inner port on the host's address.
+func TestListedAddresses(t *testing.T) {
+	t.Parallel()
+	h, all, items := start(t), mesh(0), service(2)
+	for key, listing := range map[string]string{"instance/n1/api": `{"ports":{"http":"10.1.0.1:31000"}}`, "instance/n2/api": `{"ports":{"http":""}}`} {
+		items[key] = slices.Concat([]byte(`{"listing":`+listing+`,`), items[key][1:])
+	}
+	all[view.Instances(name("api"))] = items
+	h.set(all)
+	h.expect(t, map[string]string{"api.service.mesh A": "10.1.0.1", "api.service.mesh SRV": "1 1 31000 0a010001.addr.mesh."})
 }
 
 // TestReasons: dig shows why there is no address.
@@ -251,7 +295,7 @@ func TestFirstQueryWaits(t *testing.T) {
 func TestLargeAnswers(t *testing.T) {
 	t.Parallel()
 	h := start(t)
-	for asked, limit := range map[uint16]int{0: 512, 1: 512, 900: 900, 4096: 1232} {
+	for asked, limit := range map[uint16]int{0: 512, 1: 512, 900: 900, 4096: 4096} {
 		q := query("big.service.mesh SRV")
 		if asked > 0 {
 			q.SetEdns0(asked, false)
@@ -261,8 +305,11 @@ func TestLargeAnswers(t *testing.T) {
 			t.Errorf("with a buffer of %d: %d bytes\n%v", asked, m.Len(), m)
 		}
 	}
-	if m := h.exchange(t, "tcp", packed(query("big.service.mesh SRV"))); m.Truncated || len(m.Answer) != 200 || len(m.Extra) != 200 {
-		t.Errorf("by TCP: %d records, %d addresses", len(m.Answer), len(m.Extra))
+	for network, size := range map[string]uint16{"tcp": 512, "udp": wire.MaxMsgSize} {
+		m := h.exchange(t, network, packed(query("big.service.mesh SRV").SetEdns0(size, false)))
+		if m.Truncated || len(m.Answer) != 200 || len(m.Extra) != 201 {
+			t.Errorf("over %s: %d records, %d additional records", network, len(m.Answer), len(m.Extra))
+		}
 	}
 }
 
@@ -286,7 +333,8 @@ func badInput() map[string][]byte {
 		"REFUSED: ANY":                       packed(query("api.service.mesh ANY")),
 		"REFUSED: AXFR":                      packed(query("mesh AXFR")),
 		"REFUSED: IXFR":                      packed(new(wire.Msg).SetIxfr("mesh.", 1, "a.", "b.")),
-		"REFUSED: UPDATE":                    packed(new(wire.Msg).SetUpdate("mesh.")),
+		"NOTIMP: opcode 15":                  with(2, 15<<3),
+		"NOTIMP: UPDATE":                     packed(new(wire.Msg).SetUpdate("mesh.")),
 		"REFUSED: class CHAOS":               with(len(good)-1, 3),
 	}
 }
@@ -299,6 +347,11 @@ func TestBadInput(t *testing.T) {
 		if t.Log(what); !strings.HasPrefix(what, udp) || udp != tcp {
 			t.Errorf("%s by UDP, %s by TCP", udp, tcp)
 		}
+	}
+	unknown := query("api.virtual.mesh A").SetEdns0(1232, false)
+	unknown.Opcode = 15
+	if m := h.exchange(t, "udp", packed(unknown)); m.Rcode != wire.RcodeNotImplemented || m.Opcode != 15 || m.IsEdns0() == nil {
+		t.Errorf("an unknown opcode must be echoed, with an OPT record: %v", m)
 	}
 	future := query("api.virtual.mesh A").SetEdns0(1232, false)
 	future.IsEdns0().SetVersion(1)
@@ -368,6 +421,34 @@ func TestConfig(t *testing.T) {
 	for address, ok := range map[string]bool{"[::1]:53": true, "172.17.0.1:53": true, "0.0.0.0:53": false, "192.0.2.1:53": false, "localhost:53": false, "127.0.0.1": false} {
 		if err := (dns.Config{Addresses: []string{address}}).Validate(); (err == nil) != ok {
 			t.Errorf("%s: %v", address, err)
+		}
+	}
+	clients := func(ranges ...string) dns.Config { return dns.Config{Forward: dns.ForwardAll, ForwardClients: ranges} }
+	domains := func(all ...string) dns.Config { return dns.Config{Consul: &dns.ConsulConfig{Domains: all}} }
+	for _, row := range []struct {
+		cfg  dns.Config
+		want string
+	}{
+		{dns.Config{Recursors: []string{"10.0.0.2", "[fd00::1]:5353", "fd00::2"}}, "<nil>"},
+		{dns.Config{Recursors: []string{"dns.example.com"}}, "recursors[0]: invalid address"},
+		{dns.Config{Recursors: []string{"0.0.0.0:7453"}}, "recursors[0]: invalid address"},
+		{dns.Config{Recursors: []string{"[::ffff:127.0.0.1]:7453"}}, "own DNS address"},
+		{dns.Config{Recursors: []string{"127.0.0.1"}, Addresses: []string{"127.0.0.1:53"}}, "own DNS address"},
+		{dns.Config{Recursors: slices.Repeat([]string{"10.0.0.2"}, 5)}, "at most 4"},
+		{dns.Config{Forward: "true"}, "forward: invalid value"},
+		{dns.Config{ForwardClients: []string{"10.0.0.0/8"}}, `set forward = "all"`},
+		{clients("172.17.0.0/16", "fd00::/64"), "<nil>"},
+		{clients("10.0.0.0/7"), "open resolver"},
+		{clients("0.0.0.0/0"), "open resolver"},
+		{clients("10.0.0.1"), "CIDR range"},
+		{domains("consul", "Consul.Example.com."), "<nil>"},
+		{domains("."), "consul.domains[0]: invalid domain"},
+		{domains("a b"), "invalid domain"},
+		{domains("service.MESH"), "reserved"},
+		{dns.Config{Consul: &dns.ConsulConfig{TokenFile: "token"}}, "consul.token_file: must be an absolute"},
+	} {
+		if err := row.cfg.Validate(); !strings.Contains(fmt.Sprint(err), row.want) {
+			t.Errorf("%+v: got %v, want %q", row.cfg, err, row.want)
 		}
 	}
 }

@@ -47,7 +47,7 @@ func (s *Server) instances(q question, sel selector) answer {
 	found := s.find(q, sel.service)
 	switch {
 	case found == nil && err != nil:
-		return answer{code: wire.RcodeServerFailure}.because(wire.ExtendedErrorCodeOther, err.Error())
+		return failed(wire.ExtendedErrorCodeOther, err.Error())
 	case found == nil:
 		return unknown("the service's instances are not cached on this host and have not been received from a server yet")
 	case found.Denied != "": // not REFUSED, which makes resolvers send the name to an external server
@@ -61,10 +61,10 @@ func (s *Server) instances(q question, sel selector) answer {
 		return empty(absentTTL)
 	}
 	virtual, _, _ := q.view.Directory().Addresses(sel.service)
-	if s.host.Uncaptured(virtual) != "" {
+	if q.uncaptured(virtual) != "" {
 		virtual = netip.Addr{}
 	}
-	targets := targetsOf(found, port.Name, sel.group, virtual, s.host.Reachable)
+	targets := s.targetsOf(found, port.Name, sel.group, virtual)
 	switch {
 	case len(targets) == 0 && sel.group != "":
 		return empty(healthTTL).because(wire.ExtendedErrorCodeOther, "no usable instance has this subset or tag")
@@ -88,30 +88,39 @@ type target struct {
 // targetsOf returns, in random order, the instances of a group that a proxy would use. An external
 // destination doesn't listen on any mesh host, so it gets the virtual address. A DNS client can't fail over as a proxy
 // does, so a quarantined node counts as stale unless this host can connect to it.
-func targetsOf(found *plan.Found, port, group string, virtual netip.Addr, reachable func(node string) bool) (all []target) {
-	settings, best := found.Specs.Policy.For(port), catalog.TierStale
+func (s *Server) targetsOf(found *plan.Found, port, group string, virtual netip.Addr) (all []target) {
+	settings, best, captured := found.Specs.Policy.For(port), catalog.TierStale, s.host.Captured()
 	_, subset := settings.Subsets[group]
 	for _, e := range found.Endpoints {
 		i := e.Instance
-		e.Stale = e.Stale || e.Quarantined && !reachable(i.Node)
-		at := slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Name == port })
-		host, err := netip.ParseAddrPort(i.MeshAddress)
+		e.Stale = e.Stale || e.Quarantined && !s.host.Reachable(i.Node)
+		at := locate(i, port, captured, virtual)
 		switch {
-		case at < 0 || err != nil || e.Tier() < best || i.External != "" && !virtual.IsValid(),
+		case !at.IsValid() || e.Tier() < best,
 			subset && !slices.Contains(settings.SubsetsOf(i.Meta), group),
-			!subset && group != "" && !slices.ContainsFunc(i.Tags, func(tag string) bool { return strings.EqualFold(tag, group) }):
+			!subset && group != "" && !slices.ContainsFunc(i.ListedTags(), func(tag string) bool { return strings.EqualFold(tag, group) }):
 			continue
 		case e.Tier() > best:
 			all, best = all[:0], e.Tier()
 		}
-		address := host.Addr().Unmap()
-		if i.External != "" {
-			address = virtual
-		}
-		all = append(all, target{netip.AddrPortFrom(address, i.Ports[at].Port), uint16(max(i.Weight, 1))}) //nolint:gosec // at most catalog.MaxWeight
+		all = append(all, target{at, uint16(max(i.Weight, 1))}) //nolint:gosec // at most catalog.MaxWeight
 	}
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) //nolint:gosec // it spreads load
 	return all[:min(len(all), maxInstances)]
+}
+
+// locate returns where a port of an instance responds. The result is invalid if that isn't at an IP address.
+func locate(i catalog.Instance, port string, captured bool, virtual netip.Addr) netip.AddrPort {
+	own := slices.IndexFunc(i.Ports, func(p catalog.InstancePort) bool { return p.Name == port })
+	switch {
+	case own < 0:
+		return netip.AddrPort{}
+	case i.External != "":
+		return netip.AddrPortFrom(virtual, i.Ports[own].Port)
+	}
+	at := i.Locate(port, captured)
+	address, _ := netip.ParseAddr(at.Host)
+	return netip.AddrPortFrom(address.Unmap(), at.Port)
 }
 
 // locations answers with SRV records, and the addresses of their targets, whose names are in domain.

@@ -10,6 +10,8 @@ const (
 	headerSize = 12
 	// maxDatagram avoids fragmentation on any path (DNS Flag Day 2020). It also limits queries over TCP.
 	maxDatagram = 1232
+	// maxLocalDatagram is the largest UDP payload. It applies to clients on this host, whose responses cross no network.
+	maxLocalDatagram = 65507
 )
 
 // answer is the result of looking up a question in the zone.
@@ -20,6 +22,10 @@ type answer struct {
 	why *wire.EDNS0_EDE
 	// pending is set if the servers are about to send the missing data.
 	pending bool
+	// foreign is set if the name isn't served here, and may be forwarded. relayed is set if a recursor gave the answer.
+	foreign, relayed bool
+	// alias is the target of a CNAME record in records, if its own records are still missing.
+	alias string
 }
 
 func (a answer) because(code uint16, text string) answer {
@@ -36,7 +42,7 @@ func parse(packet []byte) (query *wire.Msg, code int) {
 	field := func(i int) uint16 { return binary.BigEndian.Uint16(packet[2*i:]) }
 	bare := &wire.Msg{MsgHdr: wire.MsgHdr{Id: field(0), Opcode: int(packet[2] >> 3 & 0xf)}}
 	if bare.Opcode != wire.OpcodeQuery {
-		return bare, wire.RcodeRefused
+		return unimplemented(packet, bare), wire.RcodeNotImplemented
 	}
 	query = &wire.Msg{}
 	// Only IXFR queries have an authority record, and they are refused below.
@@ -56,6 +62,15 @@ func parse(packet []byte) (query *wire.Msg, code int) {
 	}
 }
 
+// unimplemented returns the query to respond to for an unknown opcode, whose sections can mean anything. The response has an OPT
+// record if the query has one (RFC 8906, section 8.1.4).
+func unimplemented(packet []byte, bare *wire.Msg) *wire.Msg {
+	if m := new(wire.Msg); len(packet) <= maxDatagram && m.Unpack(packet) == nil && m.IsEdns0() != nil {
+		bare.SetEdns0(wire.MinMsgSize, false)
+	}
+	return bare
+}
+
 // plainQuestion reports whether a question is complete and has no compression pointer. There is no
 // earlier name for a pointer to refer to.
 func plainQuestion(b []byte) bool {
@@ -68,24 +83,31 @@ func plainQuestion(b []byte) bool {
 	return false
 }
 
+// client describes where a query came from.
+type client struct {
+	// stream is set for TCP, local for a client in the listener's own network, and forwarded if its other names are forwarded.
+	stream, local, forwarded bool
+}
+
 // pack returns the response, truncated to the size that the client accepts.
-func pack(query *wire.Msg, a answer, stream bool) ([]byte, error) {
+func pack(query *wire.Msg, a answer, to client) ([]byte, error) {
 	m := new(wire.Msg).SetRcode(query, a.code)
-	m.Authoritative = a.code == wire.RcodeSuccess || a.code == wire.RcodeNameError
-	// Nothing is ever forwarded, but nslookup ignores final answers without this bit.
-	m.RecursionAvailable = m.Authoritative
+	m.Authoritative = !a.relayed && (a.code == wire.RcodeSuccess || a.code == wire.RcodeNameError)
+	m.RecursionAvailable = to.forwarded || m.Authoritative // nslookup ignores final answers without this bit
 	m.Answer, m.Ns, m.Extra = a.records, a.authority, a.extra
 	size := wire.MinMsgSize
 	if asked := query.IsEdns0(); asked != nil {
-		size = min(int(asked.UDPSize()), maxDatagram)
+		if size = min(int(asked.UDPSize()), maxLocalDatagram); !to.local {
+			size = min(size, maxDatagram)
+		}
 		if opt := m.SetEdns0(maxDatagram, asked.Do()).IsEdns0(); a.why != nil {
 			opt.Option = append(opt.Option, a.why)
 		}
 	}
-	if stream {
+	if to.stream {
 		size = wire.MaxMsgSize
 	}
 	m.Truncate(size)
-	m.Truncated = len(m.Answer) < len(a.records) // not for additional records: RFC 2181, section 9
+	m.Truncated = len(m.Answer) < len(a.records) || len(m.Ns) < len(a.authority) // not for additional records: RFC 2181, section 9
 	return m.Pack()
 }

@@ -1,5 +1,5 @@
-// Package dns serves DNS for mesh names from the host's local state. It refuses queries for all other
-// names and never forwards a query, so the rest of the host's name resolution does not depend on it.
+// Package dns serves DNS for mesh names and, optionally, Consul's names from the host's local state. It forwards other names for
+// containers. For the host it does so only on request, so that by default the host's name resolution does not depend on the agent.
 package dns
 
 import (
@@ -10,15 +10,18 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	wire "github.com/miekg/dns"
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/singleflight"
 
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/proxy"
 )
 
 const (
@@ -27,7 +30,7 @@ const (
 	// maxWaiting limits such queries, and maxStreams limits TCP connections, per address.
 	maxWaiting = 256
 	maxStreams = 128
-	// streamIdle is how long a TCP client has to send its next query and read the response.
+	// streamIdle is how long a TCP client has to send its next query, and to read a response.
 	streamIdle = 10 * time.Second
 	// errorPause is the delay after an error such as "too many open files".
 	errorPause = 20 * time.Millisecond
@@ -47,28 +50,59 @@ type Host struct {
 	View View
 	// Use subscribes to a destination on behalf of caller, which may be zero. It must not block.
 	Use func(caller, destination catalog.Name) error
-	// Uncaptured returns why a virtual address is unreachable from this host, or "". Such an address is
-	// never returned to clients, because a connection to it would leave the host unencrypted.
-	Uncaptured func(netip.Addr) string
+	// Captured reports whether traffic capture is on. It must not block.
+	Captured func() bool
 	// Reachable reports whether this host can connect to a quarantined node. It must not block.
 	Reachable func(node string) bool
+	// Plan returns the newest plan of the proxy, which has the egress rules and their intentions.
+	Plan func() proxy.Config
+	// Consul and Datacenter are required if Config.Consul is set.
+	Consul     ConsulCatalog
+	Datacenter string
+	// Root is the directory that holds etc/resolv.conf. If it is empty, only Config.Recursors are used.
+	Root string
 }
 
 // Server answers DNS queries on any number of sockets. It is safe for concurrent use.
 type Server struct {
-	host    Host
-	decoded decoded
-	answers *prometheus.CounterVec
+	cfg           Config
+	host          Host
+	consulDomains []string // fully qualified and lowercase
+	decoded       decoded
+	answers       *prometheus.CounterVec
+
+	// Forwarding.
+	configured []netip.AddrPort
+	clients    []netip.Prefix
+	system     systemResolver
+	loops      loops
+	exchanges  chan struct{}
+	stranded   atomic.Bool // the host's last query found no usable recursor
 }
 
-// New returns a Server without sockets.
-func New(host Host) *Server {
-	return &Server{
-		host: host, decoded: decoded{topics: map[view.Topic]*plan.Found{}},
+// New returns a Server without sockets for a valid Config.
+func New(cfg Config, host Host) *Server {
+	s := &Server{
+		cfg: cfg.WithDefaults(), host: host, decoded: decoded{topics: map[view.Topic]*plan.Found{}},
+		system: systemResolver{root: host.Root}, loops: loops{checks: map[netip.AddrPort]*loopCheck{}}, exchanges: make(chan struct{}, maxExchanges),
 		answers: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "mesh_agent_dns_answers_total", Help: "Number of DNS responses, by response code.",
 		}, []string{"code"}),
 	}
+	for _, text := range cfg.Recursors {
+		recursor, _ := parseRecursor(text)
+		s.configured = append(s.configured, recursor)
+	}
+	for _, text := range cfg.ForwardClients {
+		clients, _ := netip.ParsePrefix(text)
+		s.clients = append(s.clients, clients)
+	}
+	if cfg.Consul != nil {
+		for _, domain := range s.cfg.Consul.Domains {
+			s.consulDomains = append(s.consulDomains, wire.CanonicalName(domain))
+		}
+	}
+	return s
 }
 
 // Metrics returns the server's metrics.
@@ -96,9 +130,22 @@ func Listen(ctx context.Context, address string, handover Handover) (Sockets, er
 	return Sockets{UDP: udp, TCP: tcp}, nil
 }
 
-// Serve answers queries until ctx is done, and then closes the sockets. callers returns the services in the sockets' network.
-func (s *Server) Serve(ctx context.Context, at Sockets, callers func() []catalog.Name) {
-	d := &boundServer{Server: s, callers: callers}
+// A Place is the network of a listener. Its functions must not block, except for Dial.
+type Place struct {
+	// Container is set unless it is the host's own network.
+	Container bool
+	// Callers returns the services in the network, and Restricted those that are subject to egress rules.
+	Callers, Restricted func() []catalog.Name
+	// Uncaptured returns why a virtual address is unreachable from the network, or "". Such an address is
+	// never returned to clients, because a connection to it would leave the host unencrypted.
+	Uncaptured func(netip.Addr) string
+	// Dial connects to recursors from the network, so that its routes and firewall apply. If it is nil, nothing is forwarded.
+	Dial Dial
+}
+
+// Serve answers queries until ctx is done, and then closes the sockets.
+func (s *Server) Serve(ctx context.Context, at Sockets, place Place) {
+	d := &boundServer{Server: s, place: place, address: addressOf(at.UDP.LocalAddr())}
 	d.tasks.Go(func() { d.serveDatagrams(ctx, at.UDP) })
 	d.tasks.Go(func() { d.accept(ctx, at.TCP) })
 	<-ctx.Done()
@@ -108,44 +155,89 @@ func (s *Server) Serve(ctx context.Context, at Sockets, callers func() []catalog
 	_ = at.UDP.Close()
 }
 
+func addressOf(a net.Addr) netip.Addr {
+	at, _ := netip.ParseAddrPort(a.String())
+	return at.Addr().Unmap()
+}
+
 // boundServer is a Server that listens on one address.
 type boundServer struct {
 	*Server
-	callers func() []catalog.Name
-	tasks   sync.WaitGroup
+	place     Place
+	address   netip.Addr
+	tasks     sync.WaitGroup
+	flights   singleflight.Group
+	preferred atomic.Pointer[preference]
 }
 
-// answer resolves the result of parse without blocking.
-func (d *boundServer) answer(query *wire.Msg, refused int) answer {
-	if refused != 0 {
-		return answer{code: refused}
+// isLocal reports whether a client is in the listener's own network. The kernel drops packets from elsewhere that claim such a source.
+func (d *boundServer) isLocal(from netip.Addr) bool { return from.IsLoopback() || from == d.address }
+
+func (d *boundServer) clientAt(from netip.Addr, stream bool) client {
+	return client{stream: stream, local: d.isLocal(from), forwarded: d.forwards(from)}
+}
+
+// answer resolves the result of parse without blocking. If the answer is incomplete, complete returns a better one.
+func (d *boundServer) answer(query *wire.Msg, rejected int, from client) answer {
+	if rejected != 0 {
+		return answer{code: rejected}
 	}
-	return d.resolve(question{Question: query.Question[0], view: d.host.View.Snapshot(), callers: d.callers()})
+	a := d.resolve(question{Question: query.Question[0], view: d.host.View.Snapshot(), callers: d.place.Callers(), uncaptured: d.place.Uncaptured})
+	a.foreign = a.foreign && from.forwarded && query.RecursionDesired
+	return a
 }
 
-// await waits for the answer to a pending query. It returns immediately if no server is connected.
-func (d *boundServer) await(ctx context.Context, query *wire.Msg) answer {
+// complete waits for the servers or the recursors, if an answer needs them. It follows one CNAME record, because stub resolvers don't.
+func (d *boundServer) complete(ctx context.Context, query *wire.Msg, a answer, from client) answer {
+	if a = d.await(ctx, query, a, from); a.alias == "" {
+		return a
+	}
+	next := query.Copy()
+	next.Question[0].Name = a.alias
+	if target := d.await(ctx, next, d.answer(next, 0, from), from); target.code == wire.RcodeSuccess && target.alias == "" {
+		a.records = append(a.records, target.records...)
+	}
+	return a
+}
+
+// await forwards a foreign query, or waits for the answer to a pending one. It doesn't wait if no server is connected.
+func (d *boundServer) await(ctx context.Context, query *wire.Msg, a answer, from client) answer {
+	if a.foreign {
+		return d.forward(ctx, query)
+	} else if !a.pending {
+		return a
+	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
+		var loaded <-chan struct{}
+		if d.host.Consul != nil {
+			loaded = d.host.Consul.Changed()
+		}
 		changed := d.host.View.Changed()
 		connection, lost := d.host.View.Connection()
-		if a := d.answer(query, 0); !a.pending || connection == nil || ctx.Err() != nil {
+		if a := d.answer(query, 0, from); !a.pending || connection == nil || ctx.Err() != nil {
 			return a
 		}
 		select {
 		case <-changed:
+		case <-loaded:
 		case <-lost:
 		case <-ctx.Done():
 		}
 	}
 }
 
-func (d *boundServer) respond(query *wire.Msg, a answer, stream bool) []byte {
-	packet, err := pack(query, a, stream)
+func (d *boundServer) respond(query *wire.Msg, a answer, to client) []byte {
+	packet, err := pack(query, a, to)
 	if err != nil {
-		a = answer{code: wire.RcodeFormatError}
-		packet, _ = pack(&wire.Msg{MsgHdr: query.MsgHdr}, a, stream) // a header alone can't fail
+		if a.relayed {
+			a = answer{code: wire.RcodeServerFailure}
+		} else {
+			a = answer{code: wire.RcodeFormatError}
+			query = &wire.Msg{MsgHdr: query.MsgHdr} // a header alone can't fail
+		}
+		packet, _ = pack(query, a, to)
 	}
 	code := wire.RcodeToString[a.code]
 	if a.code == wire.RcodeBadVers {
@@ -156,19 +248,26 @@ func (d *boundServer) respond(query *wire.Msg, a answer, stream bool) []byte {
 }
 
 func (d *boundServer) serveDatagrams(ctx context.Context, conn *net.UDPConn) {
-	buffer, waiting := make([]byte, maxDatagram+1), make(chan struct{}, maxWaiting)
+	// With separate limits, slow recursors don't affect mesh names.
+	buffer, waiting, forwarding := make([]byte, maxDatagram+1), make(chan struct{}, maxWaiting), make(chan struct{}, maxForwarding)
 	for ctx.Err() == nil {
-		n, from, err := conn.ReadFromUDPAddrPort(buffer)
+		n, source, err := conn.ReadFromUDPAddrPort(buffer)
 		if err != nil {
 			retry.Sleep(ctx, errorPause)
 			continue
 		}
-		query, refused := parse(buffer[:n])
+		query, rejected := parse(buffer[:n])
 		if query == nil {
 			continue
 		}
-		send := func(a answer) { _, _ = conn.WriteToUDPAddrPort(d.respond(query, a, false), from) } // on failure, the client retries
-		if a := d.answer(query, refused); !a.pending || !d.start(waiting, func() { send(d.await(ctx, query)) }) {
+		from := d.clientAt(source.Addr().Unmap(), false)
+		send := func(a answer) { _, _ = conn.WriteToUDPAddrPort(d.respond(query, a, from), source) } // on failure, the client retries
+		switch a := d.answer(query, rejected, from); {
+		case a.foreign:
+			if !d.start(forwarding, func() { send(d.forward(ctx, query)) }) {
+				send(busy())
+			}
+		case !a.pending && a.alias == "", !d.start(waiting, func() { send(d.complete(ctx, query, a, from)) }):
 			send(a)
 		}
 	}
@@ -203,17 +302,14 @@ func (d *boundServer) accept(ctx context.Context, listener net.Listener) {
 func (d *boundServer) serveStream(ctx context.Context, conn net.Conn) {
 	defer conn.Close() //nolint:errcheck // nothing to do about it
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	buffer := make([]byte, maxDatagram+1)
+	buffer, from := make([]byte, maxDatagram+1), d.clientAt(addressOf(conn.RemoteAddr()), true)
 	for conn.SetDeadline(time.Now().Add(streamIdle)) == nil {
-		query, refused := parse(readMessage(conn, buffer))
+		query, rejected := parse(readMessage(conn, buffer))
 		if query == nil {
 			return
 		}
-		a := d.answer(query, refused)
-		if a.pending {
-			a = d.await(ctx, query)
-		}
-		packet := d.respond(query, a, true)
+		packet := d.respond(query, d.complete(ctx, query, d.answer(query, rejected, from), from), from)
+		_ = conn.SetWriteDeadline(time.Now().Add(streamIdle))
 		if _, err := conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(packet))), packet...)); err != nil { //nolint:gosec // pack limits the length
 			return
 		}

@@ -33,12 +33,17 @@ type question struct {
 	view *view.Snapshot
 	// callers are the services in the client's network.
 	callers []catalog.Name
+	// uncaptured is Place.Uncaptured.
+	uncaptured func(netip.Addr) string
 }
 
 func (s *Server) resolve(q question) answer {
 	labels := wire.SplitDomainName(strings.ToLower(q.Name))
 	if address, ok := reversed(labels); ok {
 		return q.pointer(address)
+	}
+	if domain := s.consulDomain(q.Name); domain != "" {
+		return s.resolveConsul(q, domain)
 	}
 	n := len(labels)
 	switch {
@@ -50,18 +55,15 @@ func (s *Server) resolve(q question) answer {
 		return empty(absentTTL)
 	}
 	kind, labels := labels[n-2], labels[:n-2]
-	_, known := q.view.Directory().Ranges()
 	switch {
 	case kind != "service" && kind != "virtual" && kind != "addr":
 		return absent(forms)
 	case len(labels) == 0:
 		return empty(absentTTL)
 	case kind == "addr":
-		return q.literal(labels)
+		return q.literal(labels, forms)
 	case kind == "service" && isTarget(labels):
-		return q.literal(labels[:1])
-	case !known:
-		return unknown("no service names received from the servers yet; older servers do not send them")
+		return q.literal(labels[:1], forms)
 	default:
 		return s.named(q, kind == "virtual", labels)
 	}
@@ -69,6 +71,9 @@ func (s *Server) resolve(q question) answer {
 
 // named answers for [SELECTORS.]SERVICE[.NAMESPACE] below service.mesh or virtual.mesh.
 func (s *Server) named(q question, virtual bool, labels []string) answer {
+	if _, known := q.view.Directory().Ranges(); !known {
+		return unknown("no service names received from the servers yet; older servers do not send them")
+	}
 	sel, ok := parseSelector(labels)
 	if !ok || virtual && sel != (selector{service: sel.service, group: sel.group}) {
 		return absent(forms)
@@ -90,7 +95,7 @@ func (s *Server) named(q question, virtual bool, labels []string) answer {
 	if q.Qtype == wire.TypeAAAA {
 		address = v6
 	}
-	if why := s.host.Uncaptured(address); why != "" {
+	if why := q.uncaptured(address); why != "" {
 		return empty(healthTTL).because(wire.ExtendedErrorCodeNotSupported, why)
 	}
 	if len(q.callers) == 1 {
@@ -99,12 +104,12 @@ func (s *Server) named(q question, virtual bool, labels []string) answer {
 	return q.addresses(stableTTL, address)
 }
 
-// literal answers for the target of an SRV record, whose name encodes its address.
-func (q question) literal(labels []string) answer {
+// literal answers for the target of an SRV record, whose name encodes its address. hint explains a malformed name.
+func (q question) literal(labels []string, hint string) answer {
 	raw, err := hex.DecodeString(labels[0])
 	address, ok := netip.AddrFromSlice(raw)
 	if err != nil || !ok || len(labels) > 1 {
-		return absent(forms)
+		return absent(hint)
 	}
 	return q.addresses(stableTTL, address.Unmap())
 }
@@ -128,8 +133,10 @@ func (q question) addresses(ttl uint32, all ...netip.Addr) (a answer) {
 
 // pointer answers for the reverse name of an address.
 func (q question) pointer(address netip.Addr) answer {
-	if ranges, _ := q.view.Directory().Ranges(); !ranges.Contains(address) {
-		return outside()
+	if ranges, known := q.view.Directory().Ranges(); !ranges.Contains(address) {
+		a := outside()
+		a.foreign = known || !ranges.WithDefaults("").IPv4.Contains(address) // it is probably a virtual address
+		return a
 	}
 	_, zone, _ := strings.Cut(q.Name, ".")
 	switch name, selected, ok := q.view.Directory().Owner(address); {
@@ -189,8 +196,19 @@ func absent(why string) answer {
 	return answer{code: wire.RcodeNameError, authority: soa(apex, absentTTL)}.because(wire.ExtendedErrorCodeOther, why)
 }
 
+// outside returns the answer for a name that isn't served here, unless it is forwarded.
 func outside() answer {
-	return answer{code: wire.RcodeRefused}.because(wire.ExtendedErrorCodeNotAuthoritative, "only names in the mesh domain are served")
+	a := refused(wire.ExtendedErrorCodeNotAuthoritative, "only names in the mesh domain are served to this client: see dns.forward and dns.consul in agent.hcl")
+	a.foreign = true
+	return a
+}
+
+func refused(code uint16, why string) answer {
+	return answer{code: wire.RcodeRefused}.because(code, why)
+}
+
+func failed(code uint16, why string) answer {
+	return answer{code: wire.RcodeServerFailure}.because(code, why)
 }
 
 // unknown returns SERVFAIL rather than NXDOMAIN, which would make clients drop the addresses they have.

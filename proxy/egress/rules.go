@@ -34,17 +34,23 @@ func Compile(specs []catalog.Egress) Rules {
 	return rules
 }
 
-// Find returns the most specific rule for the host. If that rule lacks the port, Find doesn't fall
-// back to a broader one, which must not allow what the narrower one blocks. Errors can be shown to the caller.
-func (rules Rules) Find(t Target) (*Rule, error) {
-	r := rules[t.Host]
-	if r == nil && t.Addr().IsValid() {
-		return nil, fmt.Errorf("no egress rule lists the address %s; connect by hostname instead (with SOCKS5, use socks5h://)", t.Host)
-	}
-	for domain := t.Host; r == nil && domain != ""; {
+// Covering returns the most specific rule for a lowercase hostname, whatever its ports, or nil.
+func (rules Rules) Covering(host string) *Rule {
+	r := rules[host]
+	for domain := host; r == nil && domain != ""; {
 		_, domain, _ = strings.Cut(domain, ".")
 		r = rules[strings.TrimSuffix("*."+domain, ".")]
 	}
+	return r
+}
+
+// Find returns the most specific rule for the host. If that rule lacks the port, Find doesn't fall
+// back to a broader one, which must not allow what the narrower one blocks. Errors can be shown to the caller.
+func (rules Rules) Find(t Target) (*Rule, error) {
+	if rules[t.Host] == nil && t.Addr().IsValid() {
+		return nil, fmt.Errorf("no egress rule lists the address %s; connect by hostname instead (with SOCKS5, use socks5h://)", t.Host)
+	}
+	r := rules.Covering(t.Host)
 	switch _, inside := t.Service(); {
 	case r == nil || inside:
 		return nil, fmt.Errorf("no egress rule covers %s", t.Host)

@@ -305,6 +305,7 @@ systemctl daemon-reload; systemctl start meshd-agent mesh-proxy`, strings.TrimSp
 		t.Logf("%s: api.virtual.mesh is %s; without the agent two.example is %s; mesh names are back after %v", r.unit, virtual, strings.Fields(outside)[0], back)
 		d.Must("systemctl stop " + r.unit)
 	}
+	dnsLoops(c, vm, d)
 	if after := d.Must("ip -br address"); after != links {
 		t.Errorf("links before:\n%s\nand after:\n%s", links, after)
 	}

@@ -25,7 +25,7 @@ func newShipyard(t *testing.T, start func(*host) *engine) shipyard {
   engines     = [{ host = "tcp://127.0.0.1:2375" }]
   registrator = true
 }
-dns {}`)
+dns { forward = "off" }`)
 	says(t, "passing", f.server.output("meshctl instances db"))
 	return s
 }

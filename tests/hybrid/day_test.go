@@ -141,8 +141,8 @@ func (d *day) upgradeHosts() {
 }
 
 func (d *day) platformsOn() {
-	d.docker.reconfigure("containers {}\ndns {}")
-	d.nomad.reconfigure("nomad {}\ndns {}")
+	d.docker.reconfigure("containers {}\ndns { forward = \"off\" }")
+	d.nomad.reconfigure("nomad {}\ndns { forward = \"off\" }")
 	for _, service := range []string{"shop", "billing"} {
 		says(d.t, "passing", d.east.server.output("meshctl instances %s", service))
 	}

@@ -15,7 +15,7 @@ func TestEgressOfContainers(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t)
 	e := f.host("docker").docker()
-	e.join("containers {}\ndns {}")
+	e.join("containers {}\ndns { forward = \"off\" }")
 	outside := &httptest.Server{Listener: f.server.Listen(":80"), Config: &http.Server{
 		ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "outside") }),
 	}}

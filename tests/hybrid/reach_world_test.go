@@ -44,7 +44,7 @@ const (
 // worldSettings are those of the host that has everything on. Its address is the argument.
 const worldSettings = `
 containers {}
-dns {}
+dns { forward = "off" }
 workload_api {}
 consul_api {}
 ready_address = "0.0.0.0:7492"

@@ -1,0 +1,194 @@
+package consulapi
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"math"
+	"net/http"
+	"sync"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// A Directory is the catalog as one token sees it, for the agent's DNS server. Its lookups never block, and keep returning the last
+// known state while the servers are down. It is safe for concurrent use.
+type Directory struct {
+	server    *Server
+	tokenFile string
+	// wanted is closed by the first lookup. Until then, the host uses none of the servers' limited watches.
+	wanted  chan struct{}
+	want    sync.Once
+	changed changes.Signal
+
+	mu     sync.Mutex
+	mirror *mirror // nil until it is loaded
+	err    error   // what is wrong with the token
+}
+
+// NewDirectory returns a Directory that reads the catalog with the token in a file. It shares its mirror with API clients that use the same token.
+func NewDirectory(s *Server, tokenFile string) *Directory {
+	return &Directory{server: s, tokenFile: tokenFile, wanted: make(chan struct{})}
+}
+
+// Run keeps the directory up to date, from its first lookup until ctx is done.
+func (d *Directory) Run(ctx context.Context) error {
+	select {
+	case <-ctx.Done():
+	case <-d.wanted:
+	}
+	for ctx.Err() == nil {
+		_, reconnected := d.server.host.View.Connection()
+		err := d.follow(ctx)
+		if err == nil {
+			continue
+		}
+		if failureOf(err) != errNoServer { // without a server, the previous token's mirror is the best there is
+			d.set(nil, err)
+		}
+		select {
+		case <-ctx.Done():
+		case <-reconnected:
+		case <-changes.Beat(changes.IdleInterval):
+		}
+	}
+	return nil
+}
+
+// follow holds the mirror of the token that is in the file now. It returns nil when the file changes or ctx is done.
+func (d *Directory) follow(ctx context.Context) error {
+	token, err := consul.ReadToken(d.tokenFile)
+	if err != nil {
+		return err
+	}
+	key := sha256.Sum256([]byte(token))
+	who := d.server.enter(key, token)
+	if who == nil {
+		return errors.New("too many tokens are in use on this agent")
+	}
+	defer d.server.leave(key, who)
+	if err := who.confirmOrCached(ctx); err != nil {
+		return err
+	}
+	m, err := d.server.mirrorOf(&call{Request: new(http.Request).WithContext(ctx), who: who}) //nolint:contextcheck // the request carries ctx
+	if err != nil {
+		return err
+	}
+	for {
+		loading := m.any.Next()
+		if m.loaded() {
+			d.set(m, nil)
+			loading = nil
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.ended:
+			return m.cause()
+		case <-loading:
+		case <-changes.Beat(changes.IdleInterval):
+			if now, err := consul.ReadToken(d.tokenFile); now != token {
+				return err
+			}
+		}
+	}
+}
+
+// loaded reports whether the mirror has received the catalog, even if it has lost its server since.
+func (m *mirror) loaded() bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, w := range m.watches {
+		if !w.loaded {
+			return false
+		}
+	}
+	return true
+}
+
+func (d *Directory) set(m *mirror, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.mirror, d.err = m, err
+	d.changed.Announce()
+}
+
+// Changed returns a channel that is closed when a lookup that returned consul.ErrNotLoaded is worth repeating.
+func (d *Directory) Changed() <-chan struct{} { return d.changed.Next() }
+
+// Err returns why the token can't be used, or nil.
+func (d *Directory) Err() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.err
+}
+
+func (d *Directory) current() (*mirror, error) {
+	d.want.Do(func() { close(d.wanted) })
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	switch {
+	case d.err != nil:
+		return nil, d.err
+	case d.mirror == nil || d.mirror.cause() != nil:
+		return nil, consul.ErrNotLoaded
+	}
+	return d.mirror, nil
+}
+
+// Node returns the address of a node, or "" if the token sees no such node.
+func (d *Directory) Node(name string) (string, error) {
+	m, err := d.current()
+	if err != nil {
+		return "", err
+	}
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.nodes[name].address, nil
+}
+
+// Targets returns the instances of a service that have an address, and no critical check in health/service. captured has the
+// same meaning as in catalog.Instance.Locate.
+func (d *Directory) Targets(name catalog.Name, captured bool) (all []consul.Target, err error) {
+	m, err := d.current()
+	if err != nil {
+		return nil, err
+	}
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	s := m.services[name]
+	if s == nil {
+		return nil, nil
+	}
+	for _, i := range s.instances {
+		n, status, at := m.nodes[i.Node], i.checks().AggregatedStatus(), i.Locate(i.port.Name, captured)
+		if registered := i.Meta[consul.MetaAddress]; registered != "" && i.Listing.Consul == nil { // older agents send no listing
+			at = catalog.Location{Host: registered, Port: i.port.Port}
+		}
+		if i.status.Stale || i.status.Quarantined && (n.stale || m.down[i.Node]) ||
+			status != api.HealthPassing && status != api.HealthWarning || at.Host == "" || at.Closed {
+			continue
+		}
+		t := consul.Target{Location: at, Tags: i.ListedTags(), Weight: i.srvWeight(status)}
+		if n.address == at.Host && direct(i).Address == "" { // as in Consul, not for a registered address
+			t.Node = i.Node
+		}
+		all = append(all, t)
+	}
+	return all, nil
+}
+
+// srvWeight returns the weight of an instance whose checks have the given aggregated status.
+func (i *instance) srvWeight(status string) uint16 {
+	weight := max(1, i.Weight)
+	if c := i.Listing.Consul; c != nil && c.PassingWeight > 0 {
+		if weight = c.PassingWeight; status == api.HealthWarning {
+			weight = c.WarningWeight
+		}
+	}
+	return uint16(min(max(weight, 0), math.MaxUint16))
+}

@@ -1,0 +1,187 @@
+package dns
+
+import (
+	"cmp"
+	"errors"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+
+	wire "github.com/miekg/dns"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/platform/consul"
+)
+
+// ConsulCatalog is the catalog as Consul's clients on this host see it. *consulapi.Directory implements it. No method blocks.
+type ConsulCatalog interface {
+	// Targets returns the usable instances of a service, in a slice that the caller owns.
+	Targets(service catalog.Name, captured bool) ([]consul.Target, error)
+	// Node returns the address of a node, or "".
+	Node(name string) (string, error)
+	// Changed returns a channel that is closed when a lookup that returned consul.ErrNotLoaded is worth repeating.
+	Changed() <-chan struct{}
+}
+
+// consulDomain returns the longest Consul domain that contains a fully qualified name, or "".
+func (s *Server) consulDomain(name string) (found string) {
+	for _, domain := range s.consulDomains {
+		if len(domain) > len(found) && wire.IsSubDomain(domain, name) {
+			found = domain
+		}
+	}
+	return found
+}
+
+// resolveConsul answers for a name in a Consul domain.
+func (s *Server) resolveConsul(q question, domain string) answer {
+	labels := rawLabels(q.Name)
+	a := s.consulLookup(q, labels[:max(0, len(labels)-wire.CountLabel(domain))], domain)
+	for _, record := range a.authority {
+		record.Header().Name = domain
+	}
+	return a
+}
+
+func (s *Server) consulLookup(q question, labels []string, domain string) answer {
+	datacenter := consul.Label(s.host.Datacenter)
+	name, ok := parseConsulName(labels)
+	switch {
+	case len(labels) == 0 && q.Qtype == wire.TypeSOA:
+		return answer{records: soa(q.Name, absentTTL)}
+	case len(labels) == 0, len(labels) == 1 && consul.Label(labels[0]) == datacenter:
+		return empty(absentTTL)
+	case !ok:
+		return absent(consulForms)
+	case name.datacenter != "" && consul.Label(name.datacenter) != datacenter:
+		return absent("only the datacenter " + datacenter + " is served: see consul_api.datacenter in agent.hcl")
+	case name.peer != "" || cmp.Or(name.partition, "default") != "default":
+		return absent("lookups in peers and admin partitions are not supported")
+	case name.subject == "":
+		return empty(absentTTL)
+	}
+	switch name.kind {
+	case kindService:
+		return s.consulService(q, name, datacenter+"."+domain)
+	case kindVirtual:
+		service := consul.Name(name.namespace, name.subject)
+		return s.named(q, true, []string{service.Name, service.Namespace})
+	case kindNode:
+		return s.consulNode(q, consul.Label(name.subject))
+	case kindAddr:
+		return q.literal([]string{name.subject}, consulForms)
+	default:
+		return absent(name.kind + " lookups are not supported: " + consulForms)
+	}
+}
+
+func (s *Server) consulNode(q question, node string) answer {
+	host, err := s.host.Consul.Node(node)
+	switch {
+	case err != nil:
+		return unreadable(err)
+	case host == "":
+		return absent("node " + node + " does not exist, or the token for DNS may not read it")
+	default:
+		return q.hosts(stableTTL, host)
+	}
+}
+
+// consulService answers with the instances of a service. The names of SRV targets are below zone.
+func (s *Server) consulService(q question, name consulName, zone string) answer {
+	targets, err := s.host.Consul.Targets(consul.Name(name.namespace, name.subject), s.host.Captured())
+	if err != nil {
+		return unreadable(err)
+	}
+	targets = slices.DeleteFunc(targets, func(t consul.Target) bool {
+		return !isHost(t.Host) || name.tag != "" && !slices.ContainsFunc(t.Tags, func(tag string) bool { return strings.EqualFold(tag, name.tag) })
+	})
+	if len(targets) == 0 { // as in Consul, the name doesn't exist
+		a := absent("no healthy instance has this name and tag and an address outside the mesh, or the token for DNS may not read it")
+		a.authority = soa(apex, healthTTL)
+		return a
+	}
+	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] }) //nolint:gosec // it spreads load
+	if targets = targets[:min(len(targets), maxInstances)]; q.Qtype == wire.TypeSRV {
+		return q.consulLocations(targets, zone)
+	}
+	hosts := make([]string, len(targets))
+	for i, t := range targets {
+		hosts[i] = t.Host
+	}
+	return q.hosts(healthTTL, hosts...)
+}
+
+// consulLocations answers with SRV records, and the addresses of their targets.
+func (q question) consulLocations(targets []consul.Target, zone string) (a answer) {
+	ports := map[string][]uint16{}
+	for _, t := range targets {
+		name := hostName(t.Host)
+		address, err := netip.ParseAddr(t.Host)
+		if address = address.Unmap(); err == nil {
+			if name = literalName(address, kindAddr+"."+zone); t.Node != "" {
+				name = t.Node + "." + kindNode + "." + zone
+			}
+		}
+		seen := ports[name]
+		if t.Port == 0 || slices.Contains(seen, t.Port) {
+			continue
+		}
+		if ports[name] = append(seen, t.Port); len(seen) == 0 && err == nil {
+			a.extra = append(a.extra, addressRecord(name, stableTTL, address))
+		}
+		a.records = append(a.records, &wire.SRV{Hdr: header(q.Name, wire.TypeSRV, healthTTL), Priority: 1, Weight: t.Weight, Port: t.Port, Target: name})
+	}
+	if len(a.records) == 0 {
+		return empty(healthTTL)
+	}
+	return a
+}
+
+// hosts answers with the IP addresses among hosts. A name with a CNAME record can have no other records, so a hostname is used only
+// if there are no addresses.
+func (q question) hosts(ttl uint32, hosts ...string) answer {
+	var addresses []netip.Addr
+	alias := ""
+	for _, host := range hosts {
+		if address, err := netip.ParseAddr(host); err == nil {
+			addresses = append(addresses, address.Unmap())
+		} else {
+			alias = cmp.Or(alias, hostName(host))
+		}
+	}
+	if len(addresses) > 0 || alias == "" || q.Qtype != wire.TypeA && q.Qtype != wire.TypeAAAA && q.Qtype != wire.TypeCNAME {
+		return q.addresses(ttl, addresses...)
+	}
+	a := answer{records: []wire.RR{&wire.CNAME{Hdr: header(q.Name, wire.TypeCNAME, ttl), Target: alias}}}
+	if q.Qtype != wire.TypeCNAME {
+		a.alias = alias
+	}
+	return a
+}
+
+// hostName returns the fully qualified form of a registered hostname, or "" if it isn't valid.
+func hostName(host string) string {
+	if host = strings.TrimSuffix(host, "."); !catalog.IsHostName(host) {
+		return ""
+	}
+	if _, ok := wire.IsDomainName(host); !ok {
+		return ""
+	}
+	return host + "."
+}
+
+// isHost reports whether host is an IP address or a valid hostname.
+func isHost(host string) bool {
+	_, err := netip.ParseAddr(host)
+	return err == nil || hostName(host) != ""
+}
+
+// unreadable answers for an error of the ConsulCatalog. Details such as file paths are left to meshctl check, because any client can query.
+func unreadable(err error) answer {
+	if errors.Is(err, consul.ErrNotLoaded) {
+		return unknown(err.Error())
+	}
+	return failed(wire.ExtendedErrorCodeOther, "the agent cannot read the catalog with its token for DNS: run meshctl check")
+}
