@@ -27,6 +27,7 @@ import (
 	"github.com/meshd/meshd/agent/check"
 	"github.com/meshd/meshd/agent/consulapi"
 	"github.com/meshd/meshd/agent/dns"
+	"github.com/meshd/meshd/agent/expose"
 	"github.com/meshd/meshd/agent/identity"
 	"github.com/meshd/meshd/agent/identity/join"
 	"github.com/meshd/meshd/agent/localapi"
@@ -37,6 +38,7 @@ import (
 	"github.com/meshd/meshd/agent/reach"
 	"github.com/meshd/meshd/agent/registry"
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/source/nomad"
 	"github.com/meshd/meshd/agent/statedir"
 	"github.com/meshd/meshd/agent/telemetry"
 	"github.com/meshd/meshd/agent/telemetry/flowstore"
@@ -185,6 +187,9 @@ type host struct {
 	egress   *egressRules
 	services *source.Set
 	checks   *check.Group
+	nomad    *nomad.Watcher   // nil without a nomad block
+	sidecars *consulapi.Nomad // nil unless Connect jobs are supported
+	exposed  *expose.Server
 
 	// The connection to the servers.
 	identity   *identity.Manager
@@ -261,6 +266,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	}
 	h.topics.services = h.services
 	h.dns = newDNS(h)
+	h.exposed = expose.New(log, h.services)
 	h.proxy = proxyhost.New(h.proxyConfig())
 	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
 		return nil, err

@@ -27,6 +27,7 @@ func (h *host) parts(feed, local net.Listener) []part {
 		h.services.Run,
 		h.reloadOnHangup,
 		h.checks.Run,
+		h.exposed.Run,
 		h.prober.Run,
 		h.topics.uses.Run,
 		h.capture.Run,

@@ -22,7 +22,8 @@ func (h *host) sources() []source.Source {
 		all = append(all, containers.New(*h.cfg.Containers)...)
 	}
 	if h.cfg.Nomad != nil {
-		all = append(all, nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }))
+		h.nomad = nomad.New(*h.cfg.Nomad, func() nomad.Host { return h.services }, h.connectConfig())
+		all = append(all, h.nomad)
 	}
 	all = append(append(all, &h.commands, h.egress), h.consulSources()...)
 	if bridge := h.cfg.Catalog.Kubernetes; bridge != nil {

@@ -27,8 +27,7 @@ func (s *Server) self(*call) (any, error) {
 			"Datacenter": s.cfg.Datacenter, "PrimaryDatacenter": s.cfg.Datacenter, "NodeName": s.host.Node, "NodeID": nodeID(s.host.Node),
 			"Server": false, "Version": apiVersion, "Revision": "meshd " + s.host.Version,
 		},
-		// There is no xDS, so Nomad must not place jobs with Envoy here.
-		"DebugConfig": map[string]any{"ConnectEnabled": false, "GRPCPort": -1, "GRPCTLSPort": -1},
+		"DebugConfig": debugConfig(&s.host),
 		"Member":      s.member(node{name: s.host.Node, address: address}), "Meta": map[string]string{}, "Stats": map[string]any{},
 	}, nil
 }
@@ -68,6 +67,8 @@ func (s *Server) locals(c *call) (all []local) {
 		r := registered[registrationKey(d.Namespace, l.service.ID)]
 		if one.Origin == r.origin() {
 			l.service = &r.Echo
+		} else if isNomadID(l.service.ID) {
+			continue // Nomad must see only what was registered
 		} else {
 			r = registration{}
 		}
@@ -91,7 +92,7 @@ func (s *Server) locals(c *call) (all []local) {
 		}
 		all = append(all, l)
 	}
-	return all
+	return s.host.Nomad.addTo(all, c, s)
 }
 
 func (s *Server) agentServices(c *call) (any, error) {

@@ -208,7 +208,7 @@ const maintenanceTitle = "Service Maintenance Mode"
 
 // checkID returns an ID that is unique on the node. For checks registered through this API, the name is already the ID.
 func (i *instance) checkID(name string) string {
-	if i.Meta[consul.MetaID] != "" && name != listenCheck && name != reachCheck {
+	if i.Meta[consul.MetaID] != "" && name != listenCheck && name != reachCheck && !isJobCheck(i.Meta[consul.MetaID], name) {
 		return name
 	}
 	return "service:" + i.serviceID() + ":" + name

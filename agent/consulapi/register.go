@@ -32,6 +32,9 @@ func (s *Server) register(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if s.host.Nomad.claims(o) {
+		return nil, s.host.Nomad.register(c, o, replace)
+	}
 	r := readRegistration(o, c.namespace())
 	if err := o.Err(); err != nil {
 		return nil, fail(http.StatusBadRequest, "Invalid service: %v", err)
@@ -202,6 +205,9 @@ func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
 }
 
 func (s *Server) deregister(c *call) (any, error) {
+	if id := c.PathValue("id"); s.host.Nomad.has(id) {
+		return nil, s.host.Nomad.deregister(c, id)
+	}
 	var gone registration
 	err := s.editOwn(c, c.PathValue("id"), func(r *registration) { gone, *r = *r, registration{} })
 	if err == nil {
@@ -237,6 +243,9 @@ func (s *Server) registerCheck(c *call) (any, error) {
 	if c.query.Set("ns", cmp.Or(o.Text("Namespace"), c.namespace())); o.Err() != nil {
 		return nil, fail(http.StatusBadRequest, "Invalid check: %v", o.Err())
 	}
+	if s.host.Nomad.has(service) {
+		return nil, s.host.Nomad.addCheck(c, service, check)
+	}
 	return nil, s.editOwn(c, service, func(r *registration) {
 		r.removeCheck(check.ID)
 		r.Checks = append(r.Checks, check)
@@ -246,6 +255,9 @@ func (s *Server) registerCheck(c *call) (any, error) {
 
 func (s *Server) deregisterCheck(c *call) (any, error) {
 	id := c.PathValue("id")
+	if service := s.host.Nomad.ownerOfCheck(id); service != "" {
+		return nil, s.host.Nomad.removeCheck(c, service, id)
+	}
 	for _, l := range s.locals(c) {
 		if l.names[id] != "" {
 			return nil, s.editOwn(c, l.service.ID, func(r *registration) { r.removeCheck(id) })

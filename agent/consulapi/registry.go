@@ -82,6 +82,8 @@ func (s *Server) Load() {
 		kept = nil
 		s.host.Log.Error("ignoring the saved Consul API registrations; applications must register again", slog.Any("error", err))
 	}
+	// Earlier versions opened the upstreams of Nomad's sidecars on the host.
+	maps.DeleteFunc(kept, func(_ string, r registration) bool { return r.Sidecar && isNomadID(r.ID) })
 	s.set(kept)
 }
 

@@ -57,6 +57,7 @@ func (s *Server) handler() http.Handler {
 		"GET /v1/agent/connect/ca/leaf/{name}":     s.leaf,
 		"POST /v1/agent/connect/authorize":         s.authorize,
 		"GET /v1/connect/ca/roots":                 s.roots,
+		"GET /v1/meshd/proxy/{id}":                 s.host.Nomad.awaitProxy,
 		"GET /v1/catalog/nodes":                    s.catalogNodes,
 		"GET /v1/catalog/node/{node}":              s.catalogNode,
 		"GET /v1/catalog/node-services/{node}":     s.catalogNodeServices,

@@ -52,6 +52,8 @@ type Host struct {
 	MeshAddress func() string
 	// Plan returns the newest plan of the proxy.
 	Plan func() proxy.Config
+	// Nomad is nil unless the agent watches a Nomad client.
+	Nomad *Nomad
 }
 
 // Server serves the Consul API. It is also the source of the services registered through that API.
@@ -82,6 +84,7 @@ func (*Server) Name() string { return "consul_api" }
 // Run implements source.Source. It waits for its port, which a Consul agent may still be using.
 func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { s.reap(ctx) })
+	s.tasks.Go(func() { s.host.Nomad.forgetEnded(ctx) })
 	s.tasks.Go(func() {
 		for retry.Sleep(ctx, callerIdle/2) {
 			s.forgetIdle(callerIdle)

@@ -15,13 +15,18 @@ import (
 // maxPorts is the number of ports that a valid instance can have.
 const maxPorts = 64
 
+// Declared returns the mesh-wide spec of a local service that has ports, or the zero value if it is unknown.
+func Declared(name catalog.Name, seen *view.Snapshot) (service catalog.Service) {
+	if data, ok := seen.Get(view.Traffic(name), "declared"); !ok || json.Unmarshal(data, &service) != nil {
+		return catalog.Service{}
+	}
+	return service
+}
+
 // Alias returns a second name for an instance's default port, or "" if it needs none. While the default port is being renamed, each
 // instance also serves it under the service's name for it, so that callers reach old and new instances alike.
 func Alias(d catalog.Definition, seen *view.Snapshot) string {
-	var service catalog.Service
-	if data, ok := seen.Get(view.Traffic(d.Ref()), "declared"); !ok || json.Unmarshal(data, &service) != nil {
-		return ""
-	}
+	service := Declared(d.Ref(), seen)
 	defined := d.Service()
 	own, hasPorts := defined.Port("")
 	usual, expected := service.Port("")

@@ -1,6 +1,7 @@
 package registry
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -112,11 +113,12 @@ type Syncer struct {
 	wake    changes.Signal // wakes Run
 	changed changes.Signal // signals a change to status
 
-	mu      sync.Mutex
-	set     *meshpb.RegisterRequest // nil until Set is called; nothing is sent before then
-	status  SyncStatus
-	paused  bool
-	sending bool
+	mu       sync.Mutex
+	set      *meshpb.RegisterRequest // nil until Set is called; nothing is sent before then
+	status   SyncStatus
+	answered *meshpb.RegisterRequest // the latest set that a server responded to
+	paused   bool
+	sending  bool
 }
 
 // NewSyncer returns a Syncer that has nothing to send.
@@ -173,6 +175,24 @@ func (s *Syncer) Status() SyncStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.status
+}
+
+// Outcome returns why the servers rejected an instance, or whether they have yet to see it. Until a server first responds, no instance
+// is pending, because the previous process may have registered it.
+func (s *Syncer) Outcome(d catalog.Definition) (refusal string, pending bool) {
+	s.mu.Lock()
+	answered, refusals := s.answered, s.status.Refusals
+	s.mu.Unlock()
+	for _, r := range refusals {
+		if r.Service == d.Ref().String() && r.Instance == d.InstanceID() {
+			return r.Reason, false
+		}
+	}
+	id, _ := json.Marshal(d.InstanceID()) // a string always encodes
+	return "", answered != nil && !slices.ContainsFunc(answered.GetRegistrations(), func(r *meshpb.Registration) bool {
+		var i catalog.Instance // decoding is slow, so search for the ID first
+		return bytes.Contains(r.GetInstance(), id) && json.Unmarshal(r.GetInstance(), &i) == nil && i.Ref() == d.Ref() && i.ID == d.InstanceID()
+	})
 }
 
 // Changed returns a channel that is closed when Status changes. Call it before Status.
@@ -233,6 +253,7 @@ func (s *Syncer) send(ctx context.Context, client meshpb.MeshClient, set *meshpb
 				slog.String("instance", r.Instance), slog.String("reason", r.Reason))
 		}
 	}
+	s.answered = set
 	s.status = SyncStatus{
 		Current: s.set == set, At: time.Now(), Refusals: refusals,
 		Position: catalog.Position{Generation: resp.GetPosition().GetGeneration(), Revision: resp.GetPosition().GetRevision()},

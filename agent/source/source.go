@@ -62,6 +62,8 @@ type Service struct {
 	Cgroups []string `json:"cgroups,omitempty"`
 	// Checks are the results of the platform's own checks. The Set fills in Since.
 	Checks []catalog.CheckState `json:"checks,omitempty"`
+	// Exposed are the HTTP paths that clients outside the mesh may request. They require a Network.
+	Exposed []ExposedPath `json:"exposed,omitempty"`
 	// Vouched is set if the platform has just found the instance ready. Its checks pass until they first fail.
 	Vouched bool `json:"vouched,omitzero"`
 	// Drain is set if the instance receives no new traffic. It can still call other services.
@@ -76,6 +78,24 @@ type Service struct {
 	// EnforcesRole is set if the ports are registered under the server names of the instance's role. Sources don't set it; see
 	// plan.EnforcesRole.
 	EnforcesRole bool `json:"-"`
+}
+
+// ExposedPath is an HTTP path that is served without mutual TLS or intentions. Both ports are in the instance's network.
+type ExposedPath struct {
+	Path string `json:"path"`
+	// ListenerPort accepts requests on all addresses, and LocalPort receives them on loopback.
+	ListenerPort uint16 `json:"listener_port"`
+	LocalPort    uint16 `json:"local_port"`
+	// HTTP2 is set if the application expects HTTP/2 without TLS.
+	HTTP2 bool `json:"http2,omitzero"`
+}
+
+// Admission says whether the mesh has accepted an instance, regardless of its health. The zero value means that it has.
+type Admission struct {
+	// Refused is why the instance is not in the mesh. Someone must act to change that.
+	Refused string
+	// Waiting is what the instance still needs before it can call its upstreams.
+	Waiting string
 }
 
 // Key names an instance on its node: "namespace/service/id".

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 // allocation and the types below are the relevant parts of Nomad's responses.
@@ -16,43 +17,21 @@ type allocation struct {
 	ID, Name, Namespace, TaskGroup string
 	DesiredStatus, ClientStatus    string
 	CreateTime                     int64
-	Job                            struct {
-		ID, ParentID, Name string
-		Version            int
-		Meta               map[string]string
-		TaskGroups         []group
-	}
-	TaskStates         map[string]taskState
-	DeploymentStatus   struct{ Canary bool }
-	AllocatedResources struct{ Shared struct{ Ports []port } }
+	Job                            nomad.Job
+	TaskStates                     map[string]taskState
+	DeploymentStatus               struct{ Canary bool }
+	AllocatedResources             struct{ Shared struct{ Ports []port } }
+
+	// node is the client as it was when the allocation was first seen. Only allocations with Connect services have it.
+	node *clientNode
 }
 
-type group struct {
-	Name     string
-	Meta     map[string]string
-	Networks []struct{ Mode string }
-	Services []service
-	Tasks    []task
-}
-
-type task struct {
-	Name, Driver string
-	Meta         map[string]string
-	Services     []service
-	Lifecycle    struct{ Hook string }
-}
-
-type service struct {
-	Name, Provider, PortLabel, TaskName string
-	Tags, CanaryTags                    []string
-	Meta, CanaryMeta                    map[string]string
-	Checks                              []struct{ Name string }
-}
-
-type port struct {
-	Label, HostIP string
-	Value, To     int
-}
+type (
+	group   = nomad.Group
+	task    = nomad.Task
+	service = nomad.Service
+	port    = nomad.Port
+)
 
 type taskState struct {
 	State  string

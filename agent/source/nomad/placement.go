@@ -25,6 +25,8 @@ type placement struct {
 	cfg        Config
 	containers map[string]source.Group // by name
 	results    map[string]checkResult
+	connect    Connect
+	registered map[string]bool // the result of connect.Registered
 }
 
 // addTo adds the tasks and services to state, and reports whether any is waiting for its network.
@@ -35,6 +37,9 @@ func (p placement) addTo(state *source.State) (waits bool) {
 		state.Groups = append(state.Groups, g)
 	}
 	for _, m := range p.members() {
+		if _, served := p.registered[p.serviceID(m.service)]; served {
+			continue // addProxies applies its labels
+		}
 		origin := fmt.Sprintf("allocation %s of job %s", p.short(), p.job())
 		network, err := p.network(m)
 		if errors.Is(err, netns.ErrGone) {
@@ -71,7 +76,7 @@ func (p placement) runs(m member) bool {
 	return !p.stopping(m) && slices.ContainsFunc(p.tasks(m), func(t task) bool { return p.TaskStates[t.Name].State == "running" })
 }
 
-func (t task) inContainer() bool { return t.Driver == "docker" || t.Driver == "podman" }
+func inContainer(t task) bool { return t.Driver == "docker" || t.Driver == "podman" }
 
 func (p placement) container(t task) source.Group {
 	return p.containers[strings.ReplaceAll(t.Name, "/", "_")+"-"+p.ID]
@@ -79,7 +84,7 @@ func (p placement) container(t task) source.Group {
 
 // cgroups returns the cgroups that a task's processes can be in, under both cgroup v1 and v2.
 func (p placement) cgroups(t task) []string {
-	if t.inContainer() {
+	if inContainer(t) {
 		return p.container(t).Cgroups
 	}
 	name, parent := p.ID+"."+t.Name, strings.Trim(p.cfg.CgroupParent, "/")
@@ -100,7 +105,7 @@ func (p placement) network(m member) (netns.Namespace, error) {
 	var last netns.Namespace
 	for _, t := range p.tasks(m) {
 		c := p.container(t)
-		if t.inContainer() && c.Container == "" {
+		if inContainer(t) && c.Container == "" {
 			return last, netns.ErrGone
 		}
 		found[c.Network.Name()], last = c.Network, c.Network

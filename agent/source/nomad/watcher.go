@@ -43,7 +43,9 @@ type Watcher struct {
 	source.Latest
 	cfg     Config
 	host    func() Host
+	connect Connect
 	changed changes.Signal
+	proxies proxyList
 
 	mu          sync.Mutex
 	allocations []allocation                      // nil until Nomad has responded
@@ -52,7 +54,9 @@ type Watcher struct {
 }
 
 // New returns a Watcher for a valid configuration. Only Run calls host.
-func New(cfg Config, host func() Host) *Watcher { return &Watcher{cfg: cfg, host: host} }
+func New(cfg Config, host func() Host, connect Connect) *Watcher {
+	return &Watcher{cfg: cfg, host: host, connect: connect}
+}
 
 // Name implements source.Source.
 func (*Watcher) Name() string { return "nomad" }
@@ -80,6 +84,7 @@ func (w *Watcher) Run(ctx context.Context) error {
 				again.Reset(networkInterval)
 			}
 		}, w.changed.Next, w.host().Changed),
+		w.followConnect,
 	} {
 		g.Go(func() error { return run(ctx) })
 	}
@@ -131,11 +136,13 @@ func (w *Watcher) followAllocations(ctx context.Context) error {
 			query := url.Values{"index": {strconv.FormatUint(index, 10)}, "wait": {blockFor.String()}}
 			index, err = get(ctx, api, "/v1/node/"+url.PathEscape(node)+"/allocations", query, &all)
 		}
+		if all = append([]allocation{}, slices.DeleteFunc(all, allocation.ended)...); err == nil {
+			err = w.addNode(ctx, api, node, all)
+		}
 		if api.Transport.CloseIdleConnections(); err != nil {
 			return err
 		}
 		index = max(index, 1)
-		all = append([]allocation{}, slices.DeleteFunc(all, allocation.ended)...)
 		slices.SortFunc(all, func(a, b allocation) int { return cmp.Compare(a.ID, b.ID) })
 		if first {
 			w.readChecks(ctx, all) // otherwise an agent restart would make instances critical
@@ -222,10 +229,15 @@ func (w *Watcher) publish() (soon bool) {
 			containers[g.Container] = g
 		}
 	}
+	var report connectReport
+	registered := w.connect.registered()
 	for _, a := range w.allocations {
-		p := placement{allocation: a, cfg: w.cfg, containers: containers, results: w.results[a.ID]}
-		soon = p.addTo(&state) && time.Since(time.Unix(0, a.CreateTime)) < networkTimeout || soon
+		p := placement{allocation: a, cfg: w.cfg, containers: containers, results: w.results[a.ID], connect: w.connect, registered: registered}
+		waits := p.addTo(&state)
+		waits = p.addProxies(&state, &report) || waits
+		soon = waits && time.Since(time.Unix(0, a.CreateTime)) < networkTimeout || soon
 	}
+	w.proxies.set(report)
 	w.Publish(state)
 	return soon
 }

@@ -6,6 +6,8 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 func TestOneAllocationFreezesNoOther(t *testing.T) {
@@ -18,9 +20,9 @@ func TestOneAllocationFreezesNoOther(t *testing.T) {
 	defer standIn.Close()
 	all := []allocation{{ID: "broken"}, {ID: "sick"}}
 	for i := range all {
-		all[i].Job.TaskGroups = []group{{Services: []service{{Provider: "nomad", Tags: []string{"mesh.enable"}, Checks: []struct{ Name string }{{}}}}}}
+		all[i].Job.TaskGroups = []group{{Services: []service{{Provider: "nomad", Tags: []string{"mesh.enable"}, Checks: []nomad.Check{{}}}}}}
 	}
-	w := New(Config{Address: standIn.URL}, nil)
+	w := New(Config{Address: standIn.URL}, nil, Connect{})
 	if w.readChecks(t.Context(), all); w.results["sick"]["1"].Status != "failure" || w.failed[1] == nil {
 		t.Errorf("%v, %v", w.results, w.failed[1])
 	}

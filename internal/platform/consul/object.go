@@ -2,6 +2,7 @@ package consul
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"math"
@@ -260,6 +261,15 @@ func (o Object) Duration(name string) catalog.Duration {
 
 // Anew returns the object as the root of a new document, with no fields marked as read.
 func (o Object) Anew() Object { return NewObject(o.fields) }
+
+// Decode stores the object in a type of Consul's API, as encoding/json would. It marks no fields as read.
+func (o Object) Decode(into any) error {
+	data, err := json.Marshal(o.fields)
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(data, into)
+}
 
 // Equal reports whether both objects have identical fields.
 func (o Object) Equal(other Object) bool { return reflect.DeepEqual(o.fields, other.fields) }

@@ -8,10 +8,10 @@ import (
 // Job is the part of a Nomad job that matters to the mesh. It and the types below decode both the jobs that Nomad's API returns and the
 // output of "nomad job run -output". Variables such as ${NOMAD_ALLOC_ID} are not interpolated.
 type Job struct {
-	ID, ParentID, Name, Namespace, Type string
-	Version                             int
-	Meta                                map[string]string
-	TaskGroups                          []Group
+	ID, ParentID, Name, Namespace, Region, Type string
+	Version                                     int
+	Meta                                        map[string]string
+	TaskGroups                                  []Group
 }
 
 // Group is a task group.

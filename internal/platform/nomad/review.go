@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 )
@@ -17,6 +18,9 @@ const (
 	// Differs means that the job runs, but the setting has no effect or a different one.
 	Differs Severity = "differs"
 )
+
+// SettingNative is the Setting of the finding for a Connect-native service.
+const SettingNative = "connect.native"
 
 // A Finding is a job setting that meshd doesn't support, or that behaves differently than with Consul.
 type Finding struct {
@@ -62,11 +66,12 @@ func (g Group) Review(t Target) (all []Finding) {
 func (g Group) ReviewService(s Service, t Target) []Finding {
 	r := &review{group: g, service: s, target: t}
 	if s.Connect.Native {
-		r.unsupported("connect.native", "Connect-native applications cannot call or be called through the mesh: use sidecar_service with upstreams instead")
+		r.unsupported(SettingNative, "Connect-native applications cannot call or be called through the mesh: use sidecar_service with upstreams instead")
 	}
 	if s.Proxied() {
 		r.placement()
 		r.sidecarTask()
+		r.checks()
 	}
 	if sidecar := s.Connect.SidecarService; sidecar != nil {
 		r.sidecar(sidecar)
@@ -103,6 +108,12 @@ func (r *review) placement() {
 	}
 }
 
+func (r *review) checks() {
+	if address := r.service.Address; address != "" && len(r.service.Checks) > 0 {
+		r.differs("service.address", "checks connect to the allocation instead of %s", address)
+	}
+}
+
 // sidecarTask rejects overrides that would start a real Envoy, which would get no configuration.
 func (r *review) sidecarTask() {
 	task := r.service.Connect.SidecarTask
@@ -131,6 +142,9 @@ func (r *review) sidecar(s *SidecarService) {
 	if len(s.Meta) > 0 && !maps.Equal(s.Meta, r.service.Meta) {
 		r.differs("sidecar_service.meta", "the catalog has no separate sidecar service: move the metadata that clients need to the service")
 	}
+	if address := s.Proxy.LocalServiceAddress; !parseAddress(address).IsLoopback() {
+		r.unsupported("proxy.local_service_address", "%q is not a loopback address: have the application listen on 127.0.0.1, and remove the setting", address)
+	}
 	r.config("proxy.config", s.Proxy.Config, "protocol")
 	r.protocol("proxy.config.protocol", s.Proxy.Config)
 	for _, u := range s.Proxy.Upstreams {
@@ -154,6 +168,9 @@ func (r *review) upstream(u Upstream) {
 	}
 	if u.LocalBindSocketPath != "" {
 		r.unsupported("upstreams.local_bind_socket_path", "upstream %s needs a socket in the allocation's directory, where the agent doesn't write: use local_bind_port", name)
+	}
+	if ip, _ := netip.ParseAddr(u.LocalBindAddress); ip.IsUnspecified() {
+		r.differs("upstreams.local_bind_address", "upstream %s listens on %s instead of %s, so only the group's tasks can use it", name, u.Address(), ip)
 	}
 	switch own := r.target.Datacenter; {
 	case u.Datacenter == "" || u.Datacenter == own:
