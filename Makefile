@@ -69,7 +69,7 @@ JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # go test's cache doesn't know the programs that a suite runs, hence -count=1.
 SUITE := go test -tags integration -count=1 -timeout 60m
 # The directories in tests/ that are integration suites with targets of their own.
-SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|databases)
+SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|databases|nomad)
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
@@ -181,6 +181,10 @@ test-day: setup-fleet programs ## two sites with every feature on, under load, t
 test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
 	nomad version
 	$(SUITE) -v -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
+
+.PHONY: interop-nomad
+interop-nomad: setup-fleet ## unchanged Connect jobs on a real Nomad; needs nomad and the CNI plugins (root)
+	$(SUITE) -v ./tests/nomad
 
 .PHONY: fault
 fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
