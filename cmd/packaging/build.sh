@@ -69,6 +69,7 @@ for arch in ${ARCHS:-amd64 arm64}; do
 	else
 		build "$arch" "$stage" "${programs[@]}"
 	fi
+	build "$arch" "$stage/nomad" ./cmd/consul
 	sed "s|\${ARCH}|$arch|; s|\${PACKAGE_VERSION}|$package_version|; s|\${DATE}|$date|; s|\${STAGE}|$stage|" \
 		cmd/packaging/nfpm.yaml >"$stage/nfpm.yaml"
 	for kind in ${ONLY:-deb rpm apk}; do
@@ -78,7 +79,7 @@ for arch in ${ARCHS:-amd64 arm64}; do
 
 	name=meshd_${package_version}_linux_$arch
 	mkdir -p "$stage/$name"
-	cp -r "$stage"/{meshd,mesh-proxy,meshctl} "$stage"/common/* LICENSE "$stage/$name/"
+	cp -r "$stage"/{meshd,mesh-proxy,meshctl,nomad} "$stage"/common/* LICENSE "$stage/$name/"
 	cp cmd/*/systemd/*.{service,sysusers,tmpfiles} "$stage/$name/units/" # for programs in /usr/local/bin
 	chmod -R u=rwX,go=rX "$stage/$name"
 	tar --sort=name --mtime="@$epoch" --owner=0 --group=0 --numeric-owner -C "$stage" -c "$name" | gzip -n >"$out/$name.tar.gz"

@@ -23,6 +23,8 @@ contents:
   - { src: "${STAGE}/meshd", dst: /usr/bin/meshd }
   - { src: "${STAGE}/mesh-proxy", dst: /usr/bin/mesh-proxy }
   - { src: "${STAGE}/meshctl", dst: /usr/bin/meshctl }
+  # Outside the PATH, so that it hides a real consul only from Nomad.
+  - { src: "${STAGE}/nomad/consul", dst: /usr/lib/meshd/nomad/consul }
   - { src: "${STAGE}/common/man/", dst: /usr/share/man/man1/, type: tree }
   - { src: "${STAGE}/common/meshctl.bash", dst: /usr/share/bash-completion/completions/meshctl }
   - { src: "${STAGE}/common/meshctl.fish", dst: /usr/share/fish/vendor_completions.d/meshctl.fish }
