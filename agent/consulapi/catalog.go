@@ -93,7 +93,7 @@ func (s *Server) catalogServices(c *call) (any, error) {
 	if c.query.Get("filter") == "" { // every client keeps this query open, and it is rendered on every change
 		rows = func(l listing) (rows []*catalogRow) {
 			for _, i := range l.instances {
-				rows = append(rows, &catalogRow{ServiceName: i.name(), ServiceTags: i.Tags})
+				rows = append(rows, &catalogRow{ServiceName: i.name(), ServiceTags: i.ListedTags()})
 			}
 			return rows
 		}

@@ -140,10 +140,30 @@ func (i *instance) serviceID() string {
 // A serviceView converts an instance to a Consul service with the address that clients should use. It returns nil if there is no such address.
 type serviceView func(*instance) *api.AgentService
 
-// direct is the serviceView that lists the application's own port.
+// direct is the serviceView that lists where the application responds without the mesh. The port is 0 if only the mesh can reach it.
+// An address that the application registered itself is listed as it is.
 func direct(i *instance) *api.AgentService {
+	s := ownPorts(i)
+	if len(i.Listing.Ports) == 0 || s.Address != "" {
+		return s
+	}
+	at := i.Locate(i.port.Name, true)
+	if node, _ := splitAddress(i.MeshAddress); at.Host != node {
+		s.Address = at.Host
+	}
+	s.Port = int(at.Port)
+	for n, p := range s.Ports {
+		if s.Ports[n].Port = 0; i.Locate(p.Name, true).Host == at.Host {
+			s.Ports[n].Port = int(i.Locate(p.Name, true).Port)
+		}
+	}
+	return s
+}
+
+// ownPorts returns the instance with the ports that the application listens on in its own network.
+func ownPorts(i *instance) *api.AgentService {
 	s := &api.AgentService{
-		ID: i.serviceID(), Service: i.name(), Tags: append([]string{}, i.Tags...), Meta: map[string]string{},
+		ID: i.serviceID(), Service: i.name(), Tags: append([]string{}, i.ListedTags()...), Meta: map[string]string{},
 		Address: cmp.Or(i.Meta[consul.MetaAddress], i.External), Port: int(i.port.Port),
 		Weights: api.AgentWeights{Passing: max(1, i.Weight), Warning: max(1, i.Weight)}, CreateIndex: i.created, ModifyIndex: i.modified,
 		Proxy: &api.AgentServiceConnectProxyConfig{}, Connect: &api.AgentServiceConnect{Native: i.Meta[consul.MetaNative] != ""},
@@ -166,7 +186,7 @@ func direct(i *instance) *api.AgentService {
 
 // throughMesh is the serviceView that lists the mutual TLS port.
 func throughMesh(i *instance) *api.AgentService {
-	s := direct(i)
+	s := ownPorts(i)
 	switch {
 	case s.Port == 0:
 		return nil
@@ -183,7 +203,7 @@ func throughMesh(i *instance) *api.AgentService {
 // checks returns the instance's checks, with a critical one for each reason that the mesh would not use it.
 // The result is never empty, because Traefik and Fabio detect new instances by their checks.
 func (i *instance) checks() (all api.HealthChecks) {
-	id, name, tags := i.serviceID(), i.name(), append([]string{}, i.Tags...)
+	id, name, tags := i.serviceID(), i.name(), append([]string{}, i.ListedTags()...)
 	add := func(checkID, title string, health catalog.Health, output string) {
 		all = append(all, &api.HealthCheck{
 			Node: i.Node, CheckID: checkID, Name: title, Status: statusOf(health), Output: output,

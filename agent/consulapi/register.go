@@ -92,7 +92,7 @@ func readRegistration(o consul.Object, namespace string) registration {
 	for _, p := range d.Ports {
 		r.Echo.Ports = append(r.Echo.Ports, api.ServicePort{Name: p.Name, Port: int(p.Port), Default: p.Default})
 	}
-	d.Meta = maps.Collect(maps.All(d.Meta))
+	d.Tags, d.Meta = catalog.FitTags(d.Tags), maps.Collect(maps.All(d.Meta))
 	maps.DeleteFunc(d.Meta, func(key, _ string) bool { return strings.HasPrefix(key, consul.MetaPrefix) })
 	if d.Meta[consul.MetaID] = r.ID; r.Name != d.Name {
 		d.Meta[consul.MetaName] = r.Name
@@ -169,7 +169,7 @@ func (s *Server) settle(c *call, r registration, present bool) {
 	for backoff.Wait(ctx) {
 		item, err := servers.Get(ctx, ref)
 		var got catalog.Instance
-		if !present && err != nil || present && json.Unmarshal(item.Spec, &got) == nil && slices.Equal(got.Tags, want.Tags) && maps.Equal(got.Meta, want.Meta) &&
+		if !present && err != nil || present && json.Unmarshal(item.Spec, &got) == nil && slices.Equal(got.ListedTags(), r.Echo.Tags) && maps.Equal(got.Meta, want.Meta) &&
 			slices.EqualFunc(withoutAlias(got.Ports), want.Ports, func(a, b catalog.InstancePort) bool { return a.Port == b.Port }) {
 			break
 		}

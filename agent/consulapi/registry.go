@@ -29,6 +29,10 @@ const (
 	maxRegistrations  = 1024
 	// minDeregisterAfter matches Consul's minimum.
 	minDeregisterAfter = time.Minute
+	// noKVProblem is reported for at least noKVAge after a KV request that the agent couldn't forward. Nomad's templates retry every minute.
+	noKVAge     = 2 * time.Minute
+	noKVProblem = "a client on this host uses Consul's KV store or sessions, which meshd doesn't have, so Nomad templates that read a key hang: " +
+		"set consul_api.kv in agent.hcl to forward these requests to Consul's servers, or move the keys to Nomad variables (nomadVar)"
 )
 
 // A registration is a service that was registered through the API.
@@ -48,6 +52,9 @@ func (r *registration) origin() string { return fmt.Sprintf("Consul registration
 
 func (r *registration) source() source.Service {
 	s := source.Service{Definition: r.Definition, Origin: r.origin(), Drain: r.Maintenance != ""}
+	if !slices.Equal(r.Echo.Tags, r.Definition.Tags) {
+		s.Listing.Tags = r.Echo.Tags
+	}
 	for _, c := range r.Checks {
 		s.Definition.Checks = append(s.Definition.Checks, c.Check)
 	}
@@ -107,6 +114,9 @@ func (s *Server) publish() {
 	for _, key := range slices.Sorted(maps.Keys(s.registrations)) {
 		r := s.registrations[key]
 		state.Services = append(state.Services, r.source())
+	}
+	if !s.wantedKV.IsZero() && time.Since(s.wantedKV) < noKVAge {
+		state.Problems = []string{noKVProblem}
 	}
 	s.Publish(state)
 }
@@ -178,7 +188,7 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 			}
 		}
 	}
-	if err := r.source().Definition.Validate(); err != nil {
+	if err := errors.Join(r.source().Definition.Validate(), r.source().Listing.Validate()); err != nil {
 		return fail(http.StatusBadRequest, "Invalid service: %v", err)
 	}
 	own := r.Definition.Claims()

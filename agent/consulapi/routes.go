@@ -113,6 +113,12 @@ func wholeNames(next http.Handler, prefixes []string) http.Handler {
 func (s *Server) kv() http.Handler {
 	if s.cfg.KV == nil {
 		return s.answer(func(*call) (any, error) {
+			s.mu.Lock()
+			s.wantedKV = time.Now()
+			s.mu.Unlock()
+			if len(s.State().Problems) == 0 {
+				s.publish()
+			}
 			return nil, fail(http.StatusNotImplemented, "meshd has no KV store or sessions: set consul_api.kv in agent.hcl to forward these requests to Consul")
 		})
 	}

@@ -68,6 +68,7 @@ type Server struct {
 
 	mu            sync.Mutex
 	stopped       bool
+	wantedKV      time.Time               // when a KV request last failed for lack of consul_api.kv
 	callers       map[[32]byte]*caller    // by the hash of their token
 	registrations map[string]registration // by Consul ID; replaced, never modified
 	certificates  map[string]version      // of the roots and of each leaf
@@ -88,6 +89,9 @@ func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() {
 		for retry.Sleep(ctx, callerIdle/2) {
 			s.forgetIdle(callerIdle)
+			if state := s.State(); len(state.Problems) > 0 && state.Error == "" {
+				s.publish() // the problem may have expired
+			}
 		}
 	})
 	for again := true; again; again = retry.Sleep(ctx, time.Second) {

@@ -71,7 +71,7 @@ type Service struct {
 	// Published maps the ports in Network to the host:port at which the platform publishes them. An empty or unspecified
 	// host stands for the node's address.
 	Published map[uint16]string `json:"published,omitempty"`
-	// Listing is registered with the instance. Sources set only its tags, metadata and Consul fields; see package listing.
+	// Listing is registered with the instance. Sources set only its tags.
 	Listing catalog.Listing `json:"listing,omitzero"`
 	// Alias, if not empty, is a second name to register for the default port. Sources don't set it; see plan.Alias.
 	Alias string `json:"-"`
@@ -108,8 +108,7 @@ type Group struct {
 	Labels    map[string]string `json:"labels,omitempty"`
 	NomadTask string            `json:"nomad_task,omitempty"`
 	Network   netns.Namespace   `json:"network,omitzero"`
-	// Address is the container's own IP address, if it has one. Published is as in Service.
-	Address   string            `json:"address,omitempty"`
+	// Published is as in Service.
 	Published map[uint16]string `json:"published,omitempty"`
 	// Cgroups are as in proxy.Workload.
 	Cgroups []string `json:"cgroups"`

@@ -198,11 +198,15 @@ func TestTokensAndBadInput(t *testing.T) {
 		{"admin", "GET /v1/catalog/services?filter=" + strings.Repeat("(", 40), "400"},
 		{"admin", "DELETE /v1/catalog/services", "405"},
 		{"admin", "GET /v1/kv/config", "501"},
+		{"admin", register + `{"Name": "web", "Tags": ["a", "` + strings.Repeat("t", 900) + `"]}`, "200"},
+		{"admin", "GET /v1/catalog/services?consistent", strings.Repeat("t", 900)},
 	} {
 		if got, _ := ct.Call(t, h.API, tokens[c[0]], c[1]); len(c[2]) == 3 && got[:3] != c[2] || !strings.Contains(got, c[2]) {
 			t.Errorf("%s: %s\n got %s\nwant %s", c[0], c[1], got, c[2])
 		}
 	}
+
+	h.Await(t, "move the keys to Nomad variables")
 
 	// A query that waits learns at once what was taken from its token.
 	c := ct.SDK(t, h.API, web.Secret)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"slices"
 	"strconv"
@@ -41,6 +42,20 @@ type inspection struct {
 		StopSignal   string
 		StopTimeout  int
 	}
+	NetworkSettings struct {
+		Ports map[string][]struct{ HostIP, HostPort string }
+	}
+}
+
+// published returns the first host address of each published TCP port.
+func (i *inspection) published() map[uint16]string {
+	all := map[uint16]string{}
+	for name, bindings := range i.NetworkSettings.Ports {
+		if port, err := strconv.ParseUint(strings.TrimSuffix(name, "/tcp"), 10, 16); err == nil && len(bindings) > 0 {
+			all[uint16(port)] = net.JoinHostPort(bindings[0].HostIP, bindings[0].HostPort)
+		}
+	}
+	return all
 }
 
 // container is a running container.
@@ -58,7 +73,7 @@ func (c *container) locate() (runs bool) {
 	if pid <= 0 || c.ID == "" || !slices.Contains([]string{"running", "paused", "stopping"}, c.State.Status) {
 		return false
 	}
-	c.group = source.Group{Container: strings.TrimPrefix(c.Name, "/"), Labels: c.Config.Labels}
+	c.group = source.Group{Container: strings.TrimPrefix(c.Name, "/"), Labels: c.Config.Labels, Published: c.published()}
 	c.group.Network, c.lost = netns.At(procnet.Path(pid, "ns/net"))
 	for _, group := range procnet.Cgroups(pid) {
 		if before, after, ok := strings.Cut(group, c.ID); ok {
@@ -90,7 +105,7 @@ func (c *container) mounted() bool {
 func (c *container) define(cfg Config, engine Engine) {
 	base := source.Service{
 		Definition: catalog.Definition{Name: c.defaultName(), ID: c.group.Container},
-		Origin:     "container " + c.group.Container, Network: c.group.Network, Cgroups: c.group.Cgroups, Checks: c.health(),
+		Origin:     "container " + c.group.Container, Network: c.group.Network, Cgroups: c.group.Cgroups, Checks: c.health(), Published: c.group.Published,
 		// "docker compose run" starts another command with the labels of a service.
 		Drain: c.State.Status != "running" || strings.EqualFold(c.Config.Labels[composeOneOff], "true"),
 	}

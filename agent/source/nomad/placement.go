@@ -155,6 +155,7 @@ func (p placement) service(m member, s source.Service) (source.Service, error) {
 			s.Workload.Cgroups = append(s.Workload.Cgroups, p.cgroups(t)...)
 		}
 	}
+	s.Published = p.published(p.tasks(m))
 	s.Drain, s.Checks = p.stopping(m), p.checks(m, expand)
 	return labels.Apply(s, ports)
 }
