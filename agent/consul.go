@@ -11,6 +11,7 @@ import (
 	"github.com/meshd/meshd/agent/source/consul"
 	"github.com/meshd/meshd/agent/source/kube"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -27,6 +28,9 @@ func (c Config) validateConsul(p *catalog.Problems) {
 	}
 	if bridge := c.Catalog.Consul; bridge != nil {
 		p.Under("catalog.consul", bridge.Validate())
+		if bridge.Connect != nil && (c.Proxy.isEnvoy() || !system.Linux) {
+			p.Add("catalog.consul.connect", "requires mesh-proxy on Linux")
+		}
 		if c.ConsulAPI != nil && bridge.URL().Host == c.ConsulAPI.WithDefaults().Address {
 			p.Add("catalog.consul.address", "must be different from consul_api.address")
 		}
@@ -47,7 +51,15 @@ func (h *host) consulSources() (all []source.Source) {
 		h.consulNames = h.cfg.consulDirectory(api)
 	}
 	if bridge := h.cfg.Catalog.Consul; bridge != nil {
-		all = append(all, consul.NewExporter(*bridge, h.cfg.NodeName, bridgeProxy{h}), consul.NewImporter(*bridge, h.meshAddress))
+		cfg := *bridge
+		if cfg.Connect != nil {
+			cfg.Connect = &consul.Connect{Socket: h.cfg.Proxy.Socket + ".consul"}
+		}
+		importer := consul.NewImporter(cfg, h.meshAddress)
+		all = append(all, consul.NewExporter(cfg, h.cfg.NodeName, bridgeProxy{h}), importer)
+		if cfg.Connect != nil {
+			all = append(all, consul.NewRelay(cfg, importer, h.relayHost(cfg.Connect.Socket)))
+		}
 	}
 	return all
 }

@@ -164,6 +164,8 @@ type Outside struct {
 	Authority string `json:"authority"`
 	// TLS, if not nil, protects the connection.
 	TLS *OutsideTLS `json:"tls,omitempty"`
+	// Relay, if not nil, is used instead of Local. Local is then the sidecar's port, which rejects a proxy that predates this field.
+	Relay *Relay `json:"relay,omitempty"`
 }
 
 // OutsideTLS holds the TLS settings for an external destination.

@@ -18,6 +18,8 @@ type Place struct {
 	Workload *proxy.Workload `json:"workload,omitempty"`
 	// Egress is set if the instance is an egress gateway for the hosts in egress rules.
 	Egress bool `json:"egress,omitzero"`
+	// Relay, if not nil, is how the proxy reaches an external instance.
+	Relay *proxy.Relay `json:"relay,omitempty"`
 	// Problem explains why Workload matches no process, if that is due to a mistake.
 	Problem string `json:"problem,omitempty"`
 }
@@ -38,6 +40,9 @@ func (b *builder) inbound(d catalog.Definition) {
 		b.inbounds[name] = proxy.Inbound{
 			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
 			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network, Egress: b.place(d).Egress,
+		}
+		if o := b.inbounds[name].Outside; o != nil {
+			o.Relay = b.place(d).Relay
 		}
 		b.roleInbound(d, b.inbounds[name])
 		for _, seed := range b.inbounds[name].Seeds() {

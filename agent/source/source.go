@@ -58,6 +58,8 @@ type Service struct {
 	Network netns.Namespace `json:"network,omitzero"`
 	// Workload, if not nil, distinguishes the instance's processes from others in the host's network.
 	Workload *proxy.Workload `json:"workload,omitempty"`
+	// Relay, if not nil, is how the proxy reaches an external instance.
+	Relay *proxy.Relay `json:"relay,omitempty"`
 	// Cgroups are the cgroups of the instance's container or tasks, in any network. Their processes may obtain its keys.
 	Cgroups []string `json:"cgroups,omitempty"`
 	// Checks are the results of the platform's own checks. The Set fills in Since.

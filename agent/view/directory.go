@@ -122,6 +122,20 @@ func (d *Directory) Selectors(service catalog.Name) []string {
 	return d.selectors[service]
 }
 
+// Services returns the sorted services of a namespace.
+func (d *Directory) Services(namespace string) (all []catalog.Name) {
+	if d == nil {
+		return nil
+	}
+	for key := range d.items {
+		if service, selector, ok := parseOwner(key); ok && key != itemRanges && selector == "" && service.Namespace == namespace {
+			all = append(all, service)
+		}
+	}
+	slices.SortFunc(all, catalog.Name.Compare)
+	return all
+}
+
 // HasNamespace reports whether a service of the namespace has an address.
 func (d *Directory) HasNamespace(namespace string) bool {
 	if d == nil {

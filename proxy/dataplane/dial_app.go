@@ -35,6 +35,7 @@ type appKey struct {
 	protocol  catalog.Protocol
 	authority string           // of a destination outside the mesh
 	tls       proxy.OutsideTLS // zero for a plain connection
+	relay     proxy.Relay
 	limits    proxy.Limits
 }
 
@@ -77,7 +78,11 @@ func (a *application) renew(now time.Time) {
 	}
 }
 
-func (a *application) retire() { a.pools.Load().retire() }
+func (a *application) retire() {
+	if a.pools.Load().retire(); a.outside != nil && a.outside.relay != nil {
+		a.outside.relay.retire()
+	}
+}
 
 // renewNamed renews the pools of all applications and outside hosts.
 func (s *snapshot) renewNamed(now time.Time) {
@@ -95,6 +100,9 @@ func keyOfApp(in proxy.Inbound, limits proxy.Limits) appKey {
 	key := appKey{local: in.Local, network: in.Network, protocol: in.Protocol.OrAuto(), limits: limits}
 	if in.Outside != nil {
 		key.authority = in.Outside.Authority
+		if in.Outside.Relay != nil {
+			key.relay = *in.Outside.Relay
+		}
 		if in.Outside.TLS != nil {
 			key.tls = *in.Outside.TLS
 		}

@@ -15,6 +15,9 @@ var errNotLoopback = errors.New("preserve_caller_address requires an application
 // dialSession connects a TCP session to an inbound's target. link is the socket on which the session arrived, and greeting is sent
 // first. The connection implements stream. If the caller's address can't be preserved, the reason is recorded in c.cause.
 func (d *appDialer) dialSession(ctx context.Context, c *connection, in *inboundRoute, link net.Conn, greeting []byte) (net.Conn, error) {
+	if o := in.app.outside; o != nil && o.relay != nil {
+		return o.relay.dial(ctx, c.source, "")
+	}
 	if !in.PreserveCallerAddress {
 		return d.dial(ctx, in.app, 0, greeting)
 	}

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/proxy"
@@ -30,6 +31,7 @@ type outside struct {
 	http      bool        // it is declared to be HTTP/1
 	tls       *tls.Config // nil: plain
 	roots     *rootsFile  // nil: the system roots
+	relay     *relay      // nil: the proxy connects directly
 
 	mu      sync.Mutex
 	failing string // why the last handshake failed; "" if it did not
@@ -43,6 +45,9 @@ func newOutside(in proxy.Inbound) *outside {
 		return nil
 	}
 	o := &outside{local: in.Local, authority: []byte(in.Outside.Authority), http: in.Protocol == catalog.ProtocolHTTP}
+	if in.Outside.Relay != nil {
+		o.relay = &relay{Relay: *in.Outside.Relay, callers: map[spiffe.ID]*application{}}
+	}
 	if in.Outside.TLS == nil {
 		return o
 	}
@@ -55,7 +60,9 @@ func newOutside(in proxy.Inbound) *outside {
 
 // prepare changes a request for a destination outside the mesh: it gets the authority of the destination, and doesn't name the caller.
 func (o *outside) prepare(r *l7.Head) {
-	r.Authority = o.authority
+	if o.relay == nil { // a sidecar passes the caller's authority on
+		r.Authority = o.authority
+	}
 	r.Fields = slices.DeleteFunc(r.Fields, func(f http1.Field) bool { return f.ID == http1.ForwardedClientCert })
 }
 

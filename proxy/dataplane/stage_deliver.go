@@ -50,8 +50,10 @@ func (s *deliverStage) forward() l7.Response {
 		r.mirrored = true
 		r.ex.Request.Fields.Add(bytesOf(l7.FieldMirror), bytesOf("1"))
 	}
-	if r.in.app.outside != nil {
-		r.in.app.outside.prepare(&r.ex.Request)
+	if o := r.in.app.outside; o != nil {
+		if o.prepare(&r.ex.Request); o.relay != nil {
+			r.in = o.relay.routeFor(&r.plane.appDialer, r.in, r.conn.source)
+		}
 	}
 	var up l7.Upstream
 	up, r.blocking = r.in.upstream(r.version)

@@ -24,6 +24,8 @@ type Config struct {
 	consul.Connection
 	Import Import `json:"import,omitzero"`
 	Export Export `json:"export,omitzero"`
+	// Connect is nil unless the bridge exchanges calls with Consul's sidecars.
+	Connect *Connect `json:"connect,omitzero"`
 }
 
 // Import selects the Consul services to import into the mesh.

@@ -52,12 +52,17 @@ type Importer struct {
 	services  map[string]*followed                   // by Consul name; nil until Consul has listed them
 	protocols map[string]map[string]catalog.Protocol // by the kind and name of the config entry
 	failures  map[*api.QueryOptions]error            // by query
+	// Consul's names by mesh name, from its catalog and its intentions; nil until read.
+	listed, intended map[string][]string
 }
 
 type followed struct {
 	stop    context.CancelFunc
 	known   bool
 	entries []*api.ServiceEntry
+	// connect stays set once a sidecar was seen, because sidecars are deregistered before their applications.
+	connect, sidecarsKnown bool
+	sidecars               []*api.ServiceEntry
 }
 
 // NewImporter returns an Importer for a valid Config. address returns the address of the host's mesh port.
@@ -99,7 +104,22 @@ func (i *Importer) Run(ctx context.Context) error {
 				return client.Health().Service(name, "", false, q)
 			}, func(entries []*api.ServiceEntry) { f.entries, f.known = entries, true })
 		})
+		if f.sidecarsKnown = i.cfg.Connect == nil; !f.sidecarsKnown {
+			queries.Go(func() {
+				follow(ctx, i, func(q *api.QueryOptions) ([]*api.ServiceEntry, *api.QueryMeta, error) {
+					q.Filter = i.cfg.Import.Filter
+					return client.Health().Connect(name, "", false, q)
+				}, func(all []*api.ServiceEntry) {
+					f.sidecars, f.sidecarsKnown, f.connect = all, true, f.connect || slices.ContainsFunc(all, foreign)
+				})
+			})
+		}
 		return f
+	}
+	if i.cfg.Connect != nil {
+		queries.Go(func() {
+			follow(ctx, i, client.Connect().Intentions, func(all []*api.Intention) { i.intended = byLabel(namesIn(all)) })
+		})
 	}
 	queries.Go(func() {
 		follow(ctx, i, client.Catalog().Services, func(names map[string][]string) { i.list(names, start) })
@@ -124,6 +144,7 @@ func protocolsOf(entries []map[string]any) map[string]catalog.Protocol {
 // list starts watching new services and stops watching those that are gone.
 func (i *Importer) list(names map[string][]string, start func(name string) *followed) {
 	before := i.services
+	i.listed = byLabel(slices.Collect(maps.Keys(names)))
 	i.services = map[string]*followed{}
 	for name := range names {
 		if f := before[name]; f != nil {
@@ -206,12 +227,20 @@ func (i *Importer) publish() {
 	names := map[string]string{} // by label
 	for _, name := range slices.Sorted(maps.Keys(i.services)) {
 		f, label := i.services[name], consul.Label(name)
-		whole = whole && f.known
+		whole = whole && f.known && f.sidecarsKnown
 		if i.services[label] != nil {
 			names[label] = label
 		}
 		if names[label] = cmp.Or(names[label], name); names[label] == name {
-			i.add(&state, name, f.entries)
+			before := len(state.Services)
+			if f.connect {
+				i.addSidecars(&state, name, f)
+			} else if f.sidecarsKnown {
+				i.add(&state, name, f.entries)
+			}
+			if i.cfg.Connect != nil && len(state.Services) == before {
+				i.addCaller(&state, name, f)
+			}
 		} else if !strings.EqualFold(names[label], name) { // Consul treats names that differ only in case as one service
 			state.Problems = append(state.Problems, fmt.Sprintf("Consul service %q: %q also maps to the mesh name %s: exclude one of them", name, names[label], label))
 		}
@@ -228,8 +257,12 @@ func (i *Importer) publish() {
 	}
 }
 
+func (i *Importer) protocol(name string) catalog.Protocol {
+	return cmp.Or(i.cfg.Import.Protocols[name], i.protocols[api.ServiceDefaults][name], i.protocols[api.ProxyDefaults][api.ProxyConfigGlobal], catalog.ProtocolTCP)
+}
+
 func (i *Importer) add(state *source.State, name string, entries []*api.ServiceEntry) {
-	protocol := cmp.Or(i.cfg.Import.Protocols[name], i.protocols[api.ServiceDefaults][name], i.protocols[api.ProxyDefaults][api.ProxyConfigGlobal], catalog.ProtocolTCP)
+	protocol := i.protocol(name)
 	own, _, _ := net.SplitHostPort(i.address())
 	scale := weightScale(entries)
 	for _, e := range entries {
