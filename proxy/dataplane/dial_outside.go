@@ -31,7 +31,7 @@ type outside struct {
 	http      bool        // it is declared to be HTTP/1
 	tls       *tls.Config // nil: plain
 	roots     *rootsFile  // nil: the system roots
-	relay     *relay      // nil: the proxy connects directly
+	relay     *agentRelay // nil: the proxy connects directly
 
 	mu      sync.Mutex
 	failing string // why the last handshake failed; "" if it did not
@@ -46,7 +46,7 @@ func newOutside(in proxy.Inbound) *outside {
 	}
 	o := &outside{local: in.Local, authority: []byte(in.Outside.Authority), http: in.Protocol == catalog.ProtocolHTTP}
 	if in.Outside.Relay != nil {
-		o.relay = &relay{Relay: *in.Outside.Relay, callers: map[spiffe.ID]*application{}}
+		o.relay = &agentRelay{Relay: *in.Outside.Relay, callers: map[spiffe.ID]*application{}}
 	}
 	if in.Outside.TLS == nil {
 		return o

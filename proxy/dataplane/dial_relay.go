@@ -17,8 +17,8 @@ import (
 
 const relayTimeout = 5 * time.Second
 
-// relay is a destination behind the agent. Each connection has one caller's identity, so callers never share a pool.
-type relay struct {
+// agentRelay is a destination behind the agent. Each connection has one caller's identity, so callers never share a pool.
+type agentRelay struct {
 	proxy.Relay
 
 	mu      sync.Mutex
@@ -27,7 +27,7 @@ type relay struct {
 }
 
 // routeFor returns a copy of in that uses the caller's own pools.
-func (r *relay) routeFor(d *appDialer, in *inboundRoute, caller spiffe.ID) *inboundRoute {
+func (r *agentRelay) routeFor(d *appDialer, in *inboundRoute, caller spiffe.ID) *inboundRoute {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	to := *in
@@ -46,7 +46,7 @@ func (r *relay) routeFor(d *appDialer, in *inboundRoute, caller spiffe.ID) *inbo
 	return &to
 }
 
-func (r *relay) retire() {
+func (r *agentRelay) retire() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.retired = true
@@ -56,7 +56,7 @@ func (r *relay) retire() {
 }
 
 // dial returns once the agent has connected, so that the caller can safely retry a failure elsewhere. The connection implements stream.
-func (r *relay) dial(ctx context.Context, caller spiffe.ID, alpn string) (net.Conn, error) {
+func (r *agentRelay) dial(ctx context.Context, caller spiffe.ID, alpn string) (net.Conn, error) {
 	nc, err := new(net.Dialer).DialContext(ctx, "unix", r.Socket)
 	if err != nil {
 		return nil, err
