@@ -209,7 +209,7 @@ interop-otel: ## the OpenTelemetry Collector and Python's SDK; HAPROXY names ver
 
 .PHONY: interop-consul
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
-	$(SUITE) -v -p 1 ./tests/consultest ./tests/interop/consul
+	$(SUITE) -v -p 1 ./tests/consultest ./tests/interop/consul ./tests/interop/sidecars
 
 .PHONY: interop-kubernetes
 interop-kubernetes: export KUBERNETES ?= $(abspath $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)/bin)
