@@ -45,6 +45,8 @@ type JoinRule struct {
 	// ForgetAfter makes the nodes that join from now on ephemeral: the servers forget a node once it has been stale
 	// for this long, or as soon as its host shuts down. Zero keeps nodes until they are deleted.
 	ForgetAfter Duration `json:"forget_after,omitzero"`
+	// Login, if not nil, makes the rule issue API tokens instead of admitting nodes. Only Name, Nomad and Match apply to such a rule.
+	Login *WorkloadLogin `json:"login,omitempty"`
 }
 
 // A JWTProof attests a node with a JSON Web Token signed by a trusted issuer.
@@ -78,6 +80,11 @@ const (
 func (r JoinRule) Validate() error {
 	var p Problems
 	p.label("name", r.Name)
+	if r.Login != nil {
+		r.validateLogin(&p)
+		r.validateMatch(&p)
+		return p.Err()
+	}
 	r.validateProof(&p)
 	if r.ForgetAfter < 0 {
 		p.Add("forget_after", "%s is negative: specify a duration such as \"30m\"", r.ForgetAfter)
@@ -85,18 +92,7 @@ func (r JoinRule) Validate() error {
 	if r.Takeover && r.Replace {
 		p.Add("takeover", "can't be combined with replace, which lets a host take over any name, even one that is in use: remove one of them")
 	}
-	p.atMost(maxMatches, "match", len(r.Match), "claims")
-	for _, claim := range slices.Sorted(maps.Keys(r.Match)) {
-		switch value := r.Match[claim]; {
-		case claim == "":
-			p.Add("match", "claim names must not be empty")
-		case strings.Trim(value, "*") == "":
-			p.Add("match."+claim, "%q matches every value: specify an exact value, or a partial value with \"*\"", value)
-		case strings.Count(value, "*") > 1:
-			p.Add("match."+claim, "%q: only one \"*\" is allowed", value)
-		}
-	}
-	anyValue := func(string) (string, error) { return "x", nil }
+	r.validateMatch(&p)
 	if _, err := expand(r.Node, anyValue, CheckLabel); err != nil {
 		p.Add("node", "%v", err)
 	}
@@ -113,6 +109,23 @@ func (r JoinRule) Validate() error {
 	}
 	return p.Err()
 }
+
+func (r JoinRule) validateMatch(p *Problems) {
+	p.atMost(maxMatches, "match", len(r.Match), "claims")
+	for _, claim := range slices.Sorted(maps.Keys(r.Match)) {
+		switch value := r.Match[claim]; {
+		case claim == "":
+			p.Add("match", "claim names must not be empty")
+		case strings.Trim(value, "*") == "":
+			p.Add("match."+claim, "%q matches every value: specify an exact value, or a partial value with \"*\"", value)
+		case strings.Count(value, "*") > 1:
+			p.Add("match."+claim, "%q: only one \"*\" is allowed", value)
+		}
+	}
+}
+
+// anyValue stands in for a claim's value when a template is validated.
+func anyValue(string) (string, error) { return "x", nil }
 
 func (j JWTProof) validate() error {
 	var p Problems
@@ -184,12 +197,9 @@ func (r JoinRule) Admit(claims Claims, node string) (Node, error) {
 		}
 		claims["host"] = hosts
 	}
-	for _, claim := range slices.Sorted(maps.Keys(r.Match)) {
-		fit := r.matching(claim, claims[claim])
-		if len(fit) == 0 {
-			return Node{}, fmt.Errorf("claim %s is %s, expected %q", claim, shown(claims[claim]), r.Match[claim])
-		}
-		claims[claim] = fit
+	claims, err := r.matched(claims)
+	if err != nil {
+		return Node{}, err
 	}
 	if r.X509 == nil || len(claims["host"]) < 2 {
 		return r.record(claims)
@@ -210,6 +220,19 @@ func (r JoinRule) Admit(claims Claims, node string) (Node, error) {
 	return first, problem
 }
 
+// matched returns a copy of the claims without the values that the rule doesn't match, or an error if that leaves a claim without any.
+func (r JoinRule) matched(claims Claims) (Claims, error) {
+	claims = maps.Clone(claims)
+	for _, claim := range slices.Sorted(maps.Keys(r.Match)) {
+		fit := r.matching(claim, claims[claim])
+		if len(fit) == 0 {
+			return nil, fmt.Errorf("claim %s is %s, expected %q", claim, shown(claims[claim]), r.Match[claim])
+		}
+		claims[claim] = fit
+	}
+	return claims, nil
+}
+
 // matching returns the values of a claim that match the rule.
 func (r JoinRule) matching(claim string, values []string) []string {
 	want, has := r.Match[claim]
@@ -222,26 +245,28 @@ func (r JoinRule) matching(claim string, values []string) []string {
 	return slices.DeleteFunc(slices.Clone(values), func(v string) bool { return !like(want, v) })
 }
 
+// forName returns the value of a claim for use in a template.
+func (c Claims) forName(claim string) (string, error) {
+	values := c[claim]
+	if len(values) != 1 {
+		return "", fmt.Errorf("claim %s is %s, but must have exactly one value", claim, shown(values))
+	}
+	// A value must not become a pattern or escape its namespace.
+	if strings.Trim(values[0], labelBytes) != "" {
+		return "", fmt.Errorf("claim %s is %q, but may contain only a-z, 0-9 and \"-\" when used in a name", claim, values[0])
+	}
+	return values[0], nil
+}
+
 // record builds the node record by substituting the claims into the rule's templates.
 func (r JoinRule) record(claims Claims) (Node, error) {
-	value := func(claim string) (string, error) {
-		values := claims[claim]
-		if len(values) != 1 {
-			return "", fmt.Errorf("claim %s is %s, but must have exactly one value", claim, shown(values))
-		}
-		// A value must not become a pattern or escape its namespace.
-		if strings.Trim(values[0], labelBytes) != "" {
-			return "", fmt.Errorf("claim %s is %q, but may contain only a-z, 0-9 and \"-\" when used in a name", claim, values[0])
-		}
-		return values[0], nil
-	}
 	var n Node
 	var err error
-	if n.Name, err = expand(r.Node, value, CheckLabel); err != nil {
+	if n.Name, err = expand(r.Node, claims.forName, CheckLabel); err != nil {
 		return Node{}, fmt.Errorf("node: %w", err)
 	}
 	for _, s := range r.services() {
-		one, err := expand(s, value, CheckPattern)
+		one, err := expand(s, claims.forName, CheckPattern)
 		if err != nil {
 			return Node{}, fmt.Errorf("services: %w", err)
 		}

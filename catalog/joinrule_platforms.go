@@ -10,7 +10,8 @@ import (
 // A NomadProof attests a node with the workload identity of a running Nomad allocation.
 type NomadProof struct {
 	// Cluster names a nomad entry in the server configuration. The address and token are stored there, out of
-	// reach of users who can read or write join rules.
+	// reach of users who can read or write join rules. In a rule with Login, it can be empty, which means the Nomad agent
+	// at 127.0.0.1:4646 on each server's host.
 	Cluster string `json:"cluster"`
 	// Audience is the value that the aud claim must contain.
 	Audience string `json:"audience"`
@@ -79,16 +80,21 @@ type AzureProof struct {
 // maxOwners bounds the accounts, projects or subscriptions of a rule.
 const maxOwners = 256
 
-// validateProof validates the rule's attestation method.
-func (r JoinRule) validateProof(p *Problems) {
+// proofs counts the rule's attestation methods.
+func (r JoinRule) proofs() int {
 	proofs := 0
 	for _, set := range []bool{r.JWT != nil, r.X509 != nil, r.Nomad != nil, r.AWS != nil, r.GCP != nil, r.Azure != nil, r.Kubernetes != nil, r.ECS != nil} {
 		if set {
 			proofs++
 		}
 	}
+	return proofs
+}
+
+// validateProof validates the rule's attestation method.
+func (r JoinRule) validateProof(p *Problems) {
 	switch {
-	case proofs != 1:
+	case r.proofs() != 1:
 		p.Add("", "specify exactly one attestation method: jwt, x509, nomad, kubernetes, ecs, aws, gcp or azure")
 		return
 	case r.JWT != nil:

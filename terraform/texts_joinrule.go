@@ -15,19 +15,22 @@ func joinRuleTexts() map[string]string {
 		"join_rule.x509":         "Requires a certificate issued by another CA, along with its private key.",
 		"join_rule.x509.ca_pem":  "The CA's PEM-encoded root certificates.",
 		"join_rule.match":        "A map of claims to their required values. A value can contain one `*` wildcard. Required with `jwt`, `nomad`, `kubernetes` and `ecs`.",
-		"join_rule.node":         "The node name to assign to the host. `{claim}` is replaced with the value of that claim.",
+		"join_rule.node":         "The node name to assign to the host. `{claim}` is replaced with the value of that claim. Required unless `login` is set.",
 		"join_rule.services":     "The services that the host is allowed to run, in the same format as in `mesh_node`. Supports `{claim}` placeholders. Defaults to none.",
 		"join_rule.replace":      "Whether a host can take over the name of an existing node.",
 		"join_rule.namespace":    "The namespace for all entries in `services`, where `*` then matches every service in that namespace. Supports `{claim}` placeholders.",
 
 		"join_rule.nomad":          "Requires the workload identity of a running Nomad allocation.",
-		"join_rule.nomad.cluster":  "The name of a `nomad` entry in `server.hcl`.",
+		"join_rule.nomad.cluster":  "The name of a `nomad` entry in `server.hcl`. With `login`, it defaults to the Nomad agent on each server's host.",
 		"join_rule.nomad.audience": "The `aud` value in the task's `identity` block, such as `mesh`.",
 		"join_rule.nomad.issuer":   "Nomad's `oidc_issuer` setting. If omitted, the issuer is not checked.",
 		"join_rule.takeover":       "Whether a recreated host can take over the name of a stale node that this rule created. The old host's certificates are revoked. Conflicts with `replace`.",
 		"join_rule.forget_after":   "Makes the nodes that join ephemeral. A node is forgotten after it has been stale for this long, such as `30m`, or as soon as its host shuts down. By default, nodes are kept until you delete them.",
 
 		"join_rule.nomad.keep_node": "Whether to keep the node after the allocation stops. By default, the node is deleted, and `node` must contain `{nomad_allocation_id}`.",
+
+		"join_rule.login":            "Makes the rule issue API tokens to Nomad's services and tasks instead of admitting nodes. Requires `nomad`. The rule's name is the auth method that Nomad logs in to.",
+		"join_rule.login.namespaces": "The namespaces in which a token can read the catalog and write its own service. Supports `{claim}` placeholders.",
 
 		"join_rule.kubernetes":          "Requires the projected service account token of a running pod. `match` must include `namespace`, and `node` must contain `{pod_uid}`.",
 		"join_rule.kubernetes.cluster":  "The name of a `kubernetes` entry in `server.hcl`.",

@@ -14,8 +14,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/hashicorp/consul/api"
-
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
@@ -38,6 +36,7 @@ const (
 type caller struct {
 	host   *Host
 	token  ca.Secret
+	key    [32]byte // in Server.callers
 	rights atomic.Pointer[rights]
 	asking sync.Mutex
 	failed time.Time // when the servers last failed to respond; guarded by asking
@@ -63,11 +62,10 @@ func (s *Server) authenticated(h handler) handler {
 		if err != nil {
 			return nil, err
 		}
-		key := sha256.Sum256([]byte(token))
-		if c.who = s.enter(key, token); c.who == nil {
+		if c.who = s.enter(token); c.who == nil {
 			return nil, fail(http.StatusTooManyRequests, "too many tokens in use on this agent (the limit is %d)", maxCallers)
 		}
-		defer s.leave(key, c.who)
+		defer s.leave(c.who)
 		if err := c.who.confirmOrCached(c.Context()); err != nil {
 			return nil, err
 		}
@@ -96,15 +94,16 @@ func (s *Server) tokenOf(c *call) (string, error) {
 	return consul.ReadToken(s.cfg.DefaultTokenFile)
 }
 
-func (s *Server) enter(key [32]byte, token string) *caller {
+func (s *Server) enter(token string) *caller {
+	key := sha256.Sum256([]byte(token))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.callers[key]
 	if c == nil {
-		if len(s.callers) >= maxCallers {
+		if !hasRoom(s.callers) {
 			return nil
 		}
-		c = &caller{host: &s.host, token: ca.NewSecret([]byte(token))}
+		c = &caller{host: &s.host, token: ca.NewSecret([]byte(token)), key: key}
 		s.callers[key] = c
 	}
 	c.active++
@@ -112,12 +111,13 @@ func (s *Server) enter(key [32]byte, token string) *caller {
 }
 
 // leave ends a request. It forgets an invalid token, so that invalid tokens don't use up slots.
-func (s *Server) leave(key [32]byte, c *caller) {
+func (s *Server) leave(c *caller) {
+	c.releaseConnections()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if c.active, c.used = c.active-1, time.Now(); c.active == 0 && c.rights.Load() == nil {
 		c.end(errToken)
-		delete(s.callers, key)
+		delete(s.callers, c.key)
 	}
 }
 
@@ -178,6 +178,7 @@ func (c *caller) confirm(ctx context.Context, since time.Time, wait time.Duratio
 	switch r.Whoami, err = servers.Whoami(ctx); {
 	case err == nil && r.Token != nil:
 		c.rights.Store(r)
+		c.releaseConnections()
 		return nil
 	case err == nil || client.CodeOf(err) == client.CodeUnauthorized:
 		c.rights.Store(nil)
@@ -253,12 +254,5 @@ func (*Server) tokenSelf(c *call) (any, error) {
 	if r == nil {
 		return nil, errToken
 	}
-	token := api.ACLToken{AccessorID: r.Token.Accessor, Description: r.Token.Description, CreateTime: r.Token.Created, ExpirationTime: r.Token.Expires}
-	for _, name := range r.Token.Policies {
-		token.Policies = append(token.Policies, &api.ACLLink{Name: name})
-	}
-	for _, name := range r.Token.Roles {
-		token.Roles = append(token.Roles, &api.ACLLink{Name: name})
-	}
-	return token, nil
+	return consulToken(*r.Token), nil
 }

@@ -28,7 +28,7 @@ func query[T any](s *Server, c *call, rows func(listing) []T, shape func(listing
 	if err != nil {
 		return nil, err
 	}
-	return s.read(c, func(l listing) any {
+	return readCatalog(s, c, func(l listing) any {
 		kept := []T{}
 		for _, row := range rows(l) {
 			if match(row) {
@@ -196,7 +196,7 @@ func (s *Server) healthChecks(c *call) (any, error) {
 const memberAlive, memberFailed = 1, 4
 
 func (s *Server) members(c *call) (any, error) {
-	return s.read(c, func(l listing) any {
+	return readCatalog(s, c, func(l listing) any {
 		rows := []api.AgentMember{}
 		for _, name := range l.nodeNames() {
 			rows = append(rows, s.member(l.nodes[name]))

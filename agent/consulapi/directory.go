@@ -2,7 +2,6 @@ package consulapi
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"math"
 	"net/http"
@@ -65,12 +64,11 @@ func (d *Directory) follow(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	key := sha256.Sum256([]byte(token))
-	who := d.server.enter(key, token)
+	who := d.server.enter(token)
 	if who == nil {
 		return errors.New("too many tokens are in use on this agent")
 	}
-	defer d.server.leave(key, who)
+	defer d.server.leave(who)
 	if err := who.confirmOrCached(ctx); err != nil {
 		return err
 	}

@@ -32,12 +32,14 @@ func (s *Server) handler() http.Handler {
 		"GET /v1/status/peers":           s.peers,
 		"GET /v1/catalog/datacenters":    func(*call) (any, error) { return []string{s.cfg.Datacenter}, nil },
 		"GET /v1/agent/connect/ca/roots": s.roots,
+		"POST /v1/acl/login":             workloadLogins{s}.login,
 	} {
 		mux.Handle(pattern, s.answer(h))
 	}
 	var named []string // path prefixes that are followed by a name or an ID
 	for pattern, h := range map[string]handler{
 		"GET /v1/acl/token/self":                   s.tokenSelf,
+		"POST /v1/acl/logout":                      workloadLogins{s}.logout,
 		"GET /v1/agent/self":                       s.self,
 		"GET /v1/agent/members":                    s.members,
 		"GET /v1/agent/services":                   s.agentServices,

@@ -70,13 +70,14 @@ type Server struct {
 	stopped       bool
 	wantedKV      time.Time               // when a KV request last failed for lack of consul_api.kv
 	callers       map[[32]byte]*caller    // by the hash of their token
+	lenders       map[string]*caller      // by namespace; see readCatalog
 	registrations map[string]registration // by Consul ID; replaced, never modified
 	certificates  map[string]version      // of the roots and of each leaf
 }
 
 // New returns a Server for a valid Config.
 func New(cfg Config, host Host) *Server {
-	return &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, certificates: map[string]version{}}
+	return &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
 }
 
 // Name implements source.Source.

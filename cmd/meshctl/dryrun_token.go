@@ -62,6 +62,8 @@ func checkChangeable(t client.Token) error {
 		return cli.Fail(cli.ExitConflict, "token %s has expired\n  → create a new token", t.Accessor)
 	case t.User != "":
 		return cli.Fail(cli.ExitConflict, "token %s belongs to an OIDC login, so it can only be deleted", t.Accessor)
+	case t.Workload != nil:
+		return cli.Fail(cli.ExitConflict, "token %s belongs to a Nomad workload, so it can only be deleted", t.Accessor)
 	}
 	return nil
 }

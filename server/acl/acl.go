@@ -58,6 +58,8 @@ type Identity struct {
 	Name string
 	// User is the person behind a token, as named by the OIDC provider.
 	User string
+	// Workload indicates that the token belongs to a Nomad workload.
+	Workload bool
 	// Rights are the token's permissions; nil means none. Local callers have all permissions regardless.
 	Rights *Rights
 	// Guest lets an anonymous caller read with its Rights.
@@ -113,7 +115,7 @@ const (
 	Health     Resource = "health"   // liveness and readiness checks
 	Roots      Resource = "ca-roots" // the public roots
 	Join       Resource = "join"     // exchange a join token for a node certificate
-	Login      Resource = "login"    // exchange an OIDC login for a token
+	Login      Resource = "login"    // exchange an OIDC login or a workload identity for a token
 	Namespace  Resource = "namespace"
 	Node       Resource = "node"
 	Service    Resource = "service"

@@ -55,6 +55,8 @@ type Token struct {
 	// any of its Groups.
 	User   string   `json:"user,omitempty"`
 	Groups []string `json:"groups,omitempty"`
+	// Workload is the Nomad workload that obtained the token by logging in. It determines the permissions of such a token.
+	Workload *Workload `json:"workload,omitempty"`
 	// CreatedBy is the token's creator, formatted by Identity.String. It is empty for the first token.
 	CreatedBy string `json:"created_by,omitempty"`
 	// Parent is the accessor of the token or login that created it. Read it with ParentAccessor.
@@ -94,6 +96,9 @@ func (t Token) Identity(now time.Time, book *Book) Identity {
 	who := Identity{Subject: Bearer, Name: t.Accessor, Rights: book.Rights(t.Policies, t.Roles), Title: t.Description}
 	if t.User != "" {
 		who.User, who.Rights = t.User, book.Rights(book.PoliciesOf(t.Groups...), nil)
+	}
+	if t.Workload != nil {
+		who.Workload, who.Rights = true, t.Workload.rights(book)
 	}
 	if t.Expires != nil {
 		who.Expires = *t.Expires

@@ -22,6 +22,7 @@ import (
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
+	"github.com/meshd/meshd/server/attest"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/flowhistory"
 	"github.com/meshd/meshd/server/oidc"
@@ -76,6 +77,8 @@ type Config struct {
 	Ask func(ctx context.Context, q flow.Query, emit func(flow.Answer) error) error
 	// OIDC is the identity provider for user logins, or nil.
 	OIDC *oidc.Provider
+	// Nomad lists the clusters that join rules can name for workload logins. It may be nil.
+	Nomad attest.Nomads
 	// Flows holds the traffic history, and Timeline the history of other events.
 	Flows    *flowhistory.Memory
 	Timeline *timeline.Timeline
@@ -118,6 +121,7 @@ type API struct {
 	watches *fair.Pool
 	writes  *fair.Pool
 	teams   teams
+	proofs  *attest.Checker
 	lookup  atomic.Int64  // time of the last lookup of an unknown token; see newer
 	ending  chan struct{} // closed by EndWatches
 	end     sync.Once
@@ -149,7 +153,7 @@ func New(cfg Config) *API {
 	}
 	cfg.Heartbeat = cmp.Or(cfg.Heartbeat, defaultHeartbeat)
 	return &API{
-		cfg: cfg, kinds: collections(cfg.Info.TrustDomain, cfg.CountCallers),
+		cfg: cfg, kinds: collections(cfg.Info.TrustDomain, cfg.CountCallers), proofs: attest.New(),
 		watches: fair.NewPool(maxWatches, adminReserve), writes: fair.NewPool(maxWrites, adminReserve), ending: make(chan struct{}),
 	}
 }

@@ -232,6 +232,10 @@ func roles() collection {
 func joinRules() collection {
 	t := byName(client.KindJoinRule, state.JoinRules, func(r catalog.JoinRule) string { return r.Name })
 	t.beforeWrite = func(tx *state.Tx, who acl.Identity, _ string, r catalog.JoinRule) ([]string, error) {
+		if r.Login != nil {
+			state.JoinRuleSponsors.Delete(tx, r.Name)
+			return nil, mayAllowLogins(who, r)
+		}
 		return unknownNamespaceWarnings(tx, r.Patterns()), sponsorRule(tx, who, r)
 	}
 	t.beforeRemove = func(tx *state.Tx, k string) error {

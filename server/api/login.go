@@ -123,7 +123,7 @@ func forgetLogins(tx *state.Tx, next acl.Token) {
 }
 
 func (a *API) logout(c *call) (any, error) {
-	if c.who.User == "" {
+	if c.who.User == "" && !c.who.Workload {
 		return nil, &client.Error{
 			Code: client.CodeConflict, Message: c.who.Describe() + " is not a login session",
 			Next: "use meshctl context delete to remove a saved token, or meshctl token delete to revoke it",

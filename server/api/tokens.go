@@ -50,7 +50,7 @@ func (a *API) show(r state.Reader, accessor string) (out client.Token, rec acl.T
 func describeToken(t acl.Token, now time.Time) client.Token {
 	return client.Token{
 		Accessor: t.Accessor, Description: t.Description, Policies: t.Policies, Roles: t.Roles, Created: t.Created, Expires: t.Expires,
-		CreatedBy: t.CreatedBy, Rotated: t.Rotated, Expired: t.Expired(now), User: t.User, Groups: t.Groups,
+		CreatedBy: t.CreatedBy, Rotated: t.Rotated, Expired: t.Expired(now), User: t.User, Groups: t.Groups, Workload: describeWorkload(t.Workload),
 	}
 }
 
@@ -248,6 +248,8 @@ func changeable(t acl.Token, now time.Time) error {
 		return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("token %s has expired", t.Label()), Next: "create a new token"}
 	case t.User != "":
 		return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("token %s is a user's login session", t.Label()), Next: "it can only be deleted"}
+	case t.Workload != nil:
+		return &client.Error{Code: client.CodeConflict, Message: fmt.Sprintf("token %s belongs to a Nomad workload", t.Label()), Next: "it can only be deleted"}
 	default:
 		return nil
 	}

@@ -31,6 +31,8 @@ const (
 	fresh = 5 * time.Minute
 	// maxLife limits token lifetimes, because a long-lived token is just another static secret.
 	maxLife = 24 * time.Hour
+	// anyLife is the limit that also accepts a token that never expires.
+	anyLife time.Duration = -1
 )
 
 // ErrIssuerUnavailable is wrapped when the issuer's keys or a workload's status on its platform

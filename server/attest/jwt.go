@@ -123,11 +123,11 @@ func (c *Checker) read(rule catalog.JWTProof, token string, payload []byte, long
 		return Verified{}, fmt.Errorf("the token's issuer is %q, expected %q", registered.Issuer, rule.Issuer)
 	case !slices.Contains([]string(registered.Audience), rule.Audience):
 		return Verified{}, fmt.Errorf("the token's audience is %q, expected %q", []string(registered.Audience), rule.Audience)
-	case registered.Expiry == nil:
+	case registered.Expiry == nil && longest != anyLife:
 		return Verified{}, errors.New("the token never expires: use one that expires within minutes")
-	case now.After(registered.Expiry.Time().Add(leeway)):
+	case registered.Expiry != nil && now.After(registered.Expiry.Time().Add(leeway)):
 		return Verified{}, fmt.Errorf("the token expired at %s", registered.Expiry.Time().UTC().Format(time.RFC3339))
-	case registered.Expiry.Time().Sub(now) > longest:
+	case longest != anyLife && registered.Expiry.Time().Sub(now) > longest:
 		return Verified{}, fmt.Errorf("the token is valid until %s: use one that expires within %s", registered.Expiry.Time().UTC().Format(time.RFC3339), longest)
 	case registered.NotBefore != nil && now.Add(leeway).Before(registered.NotBefore.Time()),
 		registered.IssuedAt != nil && now.Add(leeway).Before(registered.IssuedAt.Time()):

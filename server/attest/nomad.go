@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/httpfetch"
@@ -81,6 +82,14 @@ func (all Nomads) Named(name string) (Nomad, error) {
 	return all[i], nil
 }
 
+// ForLogin is like Named, but the empty name means the Nomad agent on this server's host, without ACLs or TLS.
+func (all Nomads) ForLogin(name string) (Nomad, error) {
+	if name == "" {
+		return Nomad{Name: "on this host", Address: "http://127.0.0.1:4646"}, nil
+	}
+	return all.Named(name)
+}
+
 // An Allocation is an entry in Nomad's allocation list.
 type Allocation struct {
 	ID, NodeID, NodeName, TaskGroup string
@@ -102,11 +111,25 @@ func (c *Checker) Nomad(ctx context.Context, rule catalog.NomadProof, clusters N
 	if err != nil {
 		return Verified{}, err
 	}
+	return c.nomad(ctx, rule, cluster, token, maxLife)
+}
+
+// NomadLogin is like Nomad, for a rule that issues tokens. It accepts identities of any lifetime, because they are already configured for
+// Consul, and are useless once their allocation has stopped.
+func (c *Checker) NomadLogin(ctx context.Context, rule catalog.NomadProof, clusters Nomads, token string) (Verified, error) {
+	cluster, err := clusters.ForLogin(rule.Cluster)
+	if err != nil {
+		return Verified{}, err
+	}
+	return c.nomad(ctx, rule, cluster, token, anyLife)
+}
+
+func (c *Checker) nomad(ctx context.Context, rule catalog.NomadProof, cluster Nomad, token string, longest time.Duration) (Verified, error) {
 	payload, err := c.payload(ctx, source{nomad: cluster}, token)
 	if err != nil {
 		return Verified{}, err
 	}
-	v, err := c.read(catalog.JWTProof{Audience: rule.Audience, Issuer: rule.Issuer}, token, payload, maxLife)
+	v, err := c.read(catalog.JWTProof{Audience: rule.Audience, Issuer: rule.Issuer}, token, payload, longest)
 	if err != nil {
 		return Verified{}, err
 	}

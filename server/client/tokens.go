@@ -23,6 +23,8 @@ type Token struct {
 	// name one of its Groups.
 	User   string   `json:"user,omitempty"`
 	Groups []string `json:"groups,omitempty"`
+	// Workload is the Nomad workload that obtained the token by logging in. Such a token has no policies or roles.
+	Workload *Workload `json:"workload,omitempty"`
 	// CreatedBy identifies the creator, such as "token:9f3a66f01b77c2d4". It is absent for the bootstrap token.
 	CreatedBy string `json:"created_by,omitempty"`
 	// Rotated is when the secret was last rotated, if ever.

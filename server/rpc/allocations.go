@@ -31,10 +31,11 @@ type retirer struct {
 
 // followAllocations drains the node of a stopping allocation and deletes it once the allocation has stopped, until ctx is done. The leader
 // does this because an agent that was killed, or whose identity was copied, would not leave on its own. Pods and tasks count as
-// allocations. It also forgets ephemeral nodes.
+// allocations. It also forgets ephemeral nodes, and deletes the tokens of allocations that have ended.
 func (s *retirer) followAllocations(ctx context.Context) error {
 	var group errgroup.Group
 	group.Go(func() error { s.forgetNodes(ctx); return nil })
+	group.Go(func() error { s.followWorkloadTokens(ctx); return nil })
 	for _, cluster := range s.config.Kubernetes {
 		group.Go(func() error { s.followPods(ctx, cluster); return nil })
 	}

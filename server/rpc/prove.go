@@ -44,6 +44,9 @@ func (s *joiner) prove(ctx context.Context, n joinRequest) (*proved, error) {
 	if !ok || record.Err != nil {
 		return nil, refuse(codes.Unauthenticated, meshpb.ReasonProof, "there is no join rule %.63q: see meshctl get join_rules", name)
 	}
+	if rule.Login != nil {
+		return nil, refuseProof(n, "the rule issues tokens to Nomad workloads and admits no nodes: use a rule without a login block")
+	}
 	pins := s.pins()
 	shown, err := s.verify(ctx, rule, n, pins[0])
 	for _, pin := range pins[1:] { // these proofs are bound to the roots, and the host may have the roots from before a rotation

@@ -28,7 +28,7 @@ func (a Allocation) Platform() (name, what string) {
 
 // joinRuleLevel is the feature level of a join rule.
 func joinRuleLevel(r catalog.JoinRule) int {
-	if r.Takeover || r.ForgetAfter != 0 {
+	if r.Takeover || r.ForgetAfter != 0 || r.Login != nil {
 		return 5
 	}
 	if r.Kubernetes != nil || r.ECS != nil {

@@ -34,6 +34,17 @@ var (
 	RevokedProofs = byName[RevokedProof]("revoked-proof")
 )
 
+func tokens() *Table[string, acl.Token] {
+	t := byName[acl.Token]("token")
+	t.level = func(token acl.Token) int {
+		if token.Workload != nil {
+			return 5
+		}
+		return 1
+	}
+	return t
+}
+
 func joinTokens() *Table[string, acl.JoinToken] {
 	t := byName[acl.JoinToken]("join-token")
 	t.also = func(hash string, token acl.JoinToken) []string {

@@ -111,7 +111,7 @@ var (
 	// Leases, by node.
 	Leases = byName[catalog.Lease]("lease")
 	// Tokens, by acl.Hash of their secret.
-	Tokens = byName[acl.Token]("token")
+	Tokens = tokens()
 	// JoinTokens, by acl.Hash of their secret.
 	JoinTokens = joinTokens()
 	// Authorities holds the first builtin CA of a cluster, under "builtin"; see

@@ -61,6 +61,9 @@ func (r renamer) walk(key, spec any) {
 	case *catalog.JoinRule:
 		r.name(TargetNamespace, &v.Namespace)
 		r.services(v.Services)
+		if v.Login != nil {
+			r.names(TargetNamespace, v.Login.Namespaces)
+		}
 	case *catalog.Policy:
 		for i := range v.Rules {
 			r.name(TargetNamespace, &v.Rules[i].Namespace)

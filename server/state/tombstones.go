@@ -224,6 +224,9 @@ func dropAliases(spec any) {
 		if v.Services = slices.DeleteFunc(v.Services, isAlias); isAlias(v.Namespace) {
 			v.Services = nil
 		}
+		if v.Login != nil {
+			v.Login.Namespaces = slices.DeleteFunc(v.Login.Namespaces, isAlias)
+		}
 	case *catalog.Policy:
 		v.Rules = slices.DeleteFunc(v.Rules, func(r catalog.PolicyRule) bool { return isAlias(r.Namespace) })
 	case *catalog.Role:

@@ -210,6 +210,9 @@ func roleRow(_ *cli.App, i client.Item, spec catalog.Role, _ noStatus) []string 
 }
 
 func joinRuleRow(_ *cli.App, i client.Item, spec catalog.JoinRule, _ noStatus) []string {
+	if spec.Login != nil {
+		return []string{i.Name, "(login)", ""}
+	}
 	return []string{i.Name, spec.Node, strings.Join(spec.Services, ",")}
 }
 

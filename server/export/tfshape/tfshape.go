@@ -61,6 +61,9 @@ func Of(f client.Form) []Attribute {
 	for i := range all {
 		a := &all[i]
 		a.Identity = slices.Contains(parts, a.Name)
+		if f.Kind == client.KindJoinRule && a.Name == "node" {
+			a.Required = false // a rule with a login block has none
+		}
 		for _, list := range f.Elements {
 			if a.Name == list {
 				a.name("name")

@@ -1,0 +1,28 @@
+package acl
+
+import "github.com/meshd/meshd/catalog"
+
+// A Workload is the Nomad service or task that obtained a token by logging in. The token is deleted when the allocation ends.
+type Workload struct {
+	// Rule is the join rule that issued the token, and Cluster is that rule's nomad.cluster.
+	Rule    string `json:"rule"`
+	Cluster string `json:"cluster,omitempty"`
+	// NomadNamespace and Allocation identify the allocation.
+	NomadNamespace string `json:"nomad_namespace"`
+	Allocation     string `json:"allocation"`
+	// Service is the service's name in the mesh, or empty for a task's token.
+	Service string `json:"service,omitempty"`
+	Task    string `json:"task,omitempty"`
+	// Namespaces are the mesh namespaces that the rule granted.
+	Namespaces []string `json:"namespaces"`
+}
+
+// SameIdentity reports whether both tokens were issued for the same workload identity. A nil Workload equals no other.
+func (w *Workload) SameIdentity(o *Workload) bool {
+	return w != nil && o != nil && w.Cluster == o.Cluster && w.Allocation == o.Allocation && w.Service == o.Service && w.Task == o.Task
+}
+
+func (w *Workload) rights(book *Book) *Rights {
+	policy := catalog.Policy{Name: "join_rule/" + w.Rule, Rules: catalog.WorkloadRules(w.Namespaces, w.Service)}
+	return &Rights{book: book, parts: []*compiled{compile(policy)}}
+}
