@@ -37,8 +37,8 @@ type Mesh struct {
 	dir, config string
 }
 
-// NewMesh starts one.
-func NewMesh(t *testing.T) *Mesh {
+// NewMesh starts one. settings are added to its server.hcl.
+func NewMesh(t *testing.T, settings ...string) *Mesh {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "m") //nolint:usetesting // the paths of sockets must be short
 	Check(t, err)
@@ -52,7 +52,7 @@ func NewMesh(t *testing.T) *Mesh {
 		advertise = %[2]q
 		port = %d
 		peer_port = %d
-	`, dir, IP(), Port(), Port()))}
+	`, dir, IP(), Port(), Port())+strings.Join(settings, "\n"))}
 	m.Admin, err = client.New(client.Config{Address: "unix://" + dir + "/admin"})
 	Check(t, err)
 	m.Start(t)
