@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/netguard"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/retry"
@@ -48,7 +49,7 @@ func (r *Relay) credentials(ctx context.Context, service string) (c credentials,
 	c.roots, c.trustDomain = x509.NewCertPool(), roots.TrustDomain
 	for _, root := range roots.Roots {
 		if root != nil {
-			c.roots.AppendCertsFromPEM([]byte(root.RootCertPEM))
+			credential.AddRoots(c.roots, []byte(root.RootCertPEM))
 		}
 	}
 	leaf, _, err := r.client.Agent().ConnectCALeaf(service, q)
@@ -57,7 +58,7 @@ func (r *Relay) credentials(ctx context.Context, service string) (c credentials,
 	}
 	_, rest, _ := strings.Cut(leaf.ServiceURI, "/dc/")
 	c.datacenter, _, _ = strings.Cut(rest, "/")
-	c.leaf, err = tls.X509KeyPair([]byte(leaf.CertPEM), []byte(leaf.PrivateKeyPEM))
+	c.leaf, err = credential.ParseKeyPair([]byte(leaf.CertPEM), []byte(leaf.PrivateKeyPEM))
 	return c, err
 }
 
