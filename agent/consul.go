@@ -58,7 +58,7 @@ func (h *host) consulSources() (all []source.Source) {
 		importer := consul.NewImporter(cfg, h.meshAddress)
 		all = append(all, consul.NewExporter(cfg, h.cfg.NodeName, bridgeProxy{h}), importer)
 		if cfg.Connect != nil {
-			all = append(all, consul.NewRelay(cfg, importer, h.relayHost(cfg.Connect.Socket)))
+			all = append(all, consul.NewRelay(cfg, importer, relayHost(h, cfg.Connect.Socket)))
 		}
 	}
 	return all

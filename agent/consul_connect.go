@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"net"
+	"slices"
 
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/agent/plan"
@@ -18,7 +20,7 @@ import (
 )
 
 // relayHost connects the bridge's relay to this host.
-func (h *host) relayHost(socket string) consul.Host {
+func relayHost(h *host, socket string) consul.Host {
 	identity := func(n catalog.Name) spiffe.ID { return spiffe.Service(h.identity.TrustDomain(), n.Namespace, n.Name) }
 	return consul.Host{
 		Log: h.log, Node: h.cfg.NodeName, Identity: identity, Changed: h.view.Changed,
@@ -28,13 +30,18 @@ func (h *host) relayHost(socket string) consul.Host {
 		},
 		Instances: func() (all []catalog.Instance, known bool) {
 			seen := h.view.Snapshot()
-			for _, topic := range h.relayTopics() {
+			for _, topic := range relayTopics(h) {
 				use, _ := catalog.SelectEndpoints(plan.Lookup(seen, topic).Endpoints)
 				for _, e := range use {
 					all = append(all, e.Instance)
 				}
 			}
 			return all, seen.Directory() != nil
+		},
+		Revoked: func(chain []*x509.Certificate) bool {
+			return slices.ContainsFunc(chain, func(c *x509.Certificate) bool {
+				return h.identity.Roots().IsRevokedIn(h.identity.TrustDomain(), ca.KeyOf(c))
+			})
 		},
 		TLS: func(caller, service catalog.Name, serverName, alpn string) *tls.Config {
 			return ca.ClientConfig(ca.ClientOptions{
@@ -51,7 +58,7 @@ func (h *host) relayHost(socket string) consul.Host {
 }
 
 // relayTopics returns the topics of the services that the bridge offers to Consul's sidecars. It is empty on other hosts.
-func (h *host) relayTopics() (all []view.Topic) {
+func relayTopics(h *host) (all []view.Topic) {
 	bridge := h.cfg.Catalog.Consul
 	if bridge == nil || bridge.Connect == nil {
 		return nil
@@ -63,7 +70,7 @@ func (h *host) relayTopics() (all []view.Topic) {
 }
 
 // watchRelayTopics returns a function that updates the subscriptions when the mesh's services change.
-func (h *host) watchRelayTopics() func(context.Context) {
+func watchRelayTopics(h *host) func(context.Context) {
 	var known *view.Directory
 	return func(context.Context) {
 		if now, bridge := h.view.Snapshot().Directory(), h.cfg.Catalog.Consul; now != known && bridge != nil && bridge.Connect != nil {

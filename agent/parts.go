@@ -62,7 +62,7 @@ func (h *host) joinedParts() []part {
 		h.syncer.Run,
 		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.reregister.Next, h.topics.changed.Next),
 		changes.Follow(h.topics.watchRemotes(), h.view.Changed, h.services.Changed),
-		changes.Follow(h.watchRelayTopics(), h.view.Changed),
+		changes.Follow(watchRelayTopics(h), h.view.Changed),
 		h.proxy.Run,
 		changes.Follow(h.announceProxies(), h.feed.Changed),
 		changes.Follow(h.retryRefused(), h.view.Changed, h.syncer.Changed),

@@ -41,7 +41,7 @@ func (h *host) updateServices(ctx context.Context) {
 		h.syncer.Set(registrations)
 	}
 	h.identity.Want(h.services.Definitions())
-	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), h.relayTopics(), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services))
+	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services))
 }
 
 // markCaptured marks the services' listings if the node's record lists this host's address.

@@ -41,8 +41,9 @@ func (b *builder) inbound(d catalog.Definition) {
 			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
 			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network, Egress: b.place(d).Egress,
 		}
-		if o := b.inbounds[name].Outside; o != nil {
-			o.Relay = b.place(d).Relay
+		if in, relay := b.inbounds[name], b.place(d).Relay; in.Outside != nil && relay != nil {
+			in.Local, in.Outside.Relay = relay.Address, relay // never the application's own port
+			b.inbounds[name] = in
 		}
 		b.roleInbound(d, b.inbounds[name])
 		for _, seed := range b.inbounds[name].Seeds() {

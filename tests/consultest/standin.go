@@ -80,7 +80,7 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 	fixed := func(text string) func(*http.Request) any {
 		return func(*http.Request) any { return json.RawMessage(text) }
 	}
-	return map[string]func(*http.Request) any{
+	all := map[string]func(*http.Request) any{
 		"GET /v1/agent/self":       fixed(`{"DebugConfig": {"ACLsEnabled": true, "ACLResolverSettings": {"ACLDefaultPolicy": "deny"}}}`),
 		"GET /v1/acl/{list}":       fixed(`[]`),
 		"GET /v1/session/list":     fixed(`[]`),
@@ -117,7 +117,10 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 		"PUT /v1/agent/service/register": func(r *http.Request) any {
 			in := body[api.AgentServiceRegistration](r)
 			id := cmp.Or(in.ID, in.Name)
-			s.services[id] = &api.AgentService{ID: id, Service: in.Name, Address: in.Address, Port: in.Port, Tags: in.Tags, Meta: in.Meta}
+			s.services[id] = &api.AgentService{ID: id, Service: in.Name, Address: in.Address, Port: in.Port, Tags: in.Tags, Meta: in.Meta, Kind: in.Kind, Proxy: in.Proxy}
+			if in.Weights != nil {
+				s.services[id].Weights = *in.Weights
+			}
 			s.checks["service:"+id] = &api.HealthCheck{Node: node.Node, CheckID: "service:" + id, ServiceID: id, Status: in.Check.Status}
 			return nil
 		},
@@ -132,4 +135,6 @@ func (s *standIn) routes() map[string]func(*http.Request) any {
 			return nil
 		},
 	}
+	maps.Copy(all, s.connectRoutes(node))
+	return all
 }

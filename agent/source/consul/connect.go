@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -35,6 +36,9 @@ const minPort, maxPort = 17000, 18999
 // maxRelayed limits the open connections of one listener.
 const maxRelayed = 4096
 
+// maxRequests keeps the connections of a Relay and an Importer together below the 200 that a Consul agent accepts from one address.
+const maxRequests = 32
+
 // Connect is the connect block, which makes the bridge exchange calls with Consul's sidecars.
 type Connect struct {
 	// Socket is where the proxy reaches the Relay. The agent sets it.
@@ -53,6 +57,8 @@ type Host struct {
 	Identity  func(catalog.Name) spiffe.ID
 	// TLS returns the configuration for calling a mesh instance as caller.
 	TLS func(caller, service catalog.Name, serverName, alpn string) *tls.Config
+	// Revoked reports whether the mesh has revoked a key in an instance's certificate chain.
+	Revoked func([]*x509.Certificate) bool
 }
 
 // Relay carries calls between the mesh and Consul's sidecars under the caller's own identity (ADR 0056). It is a source only to
@@ -68,6 +74,9 @@ type Relay struct {
 	running   sync.WaitGroup
 	ports     map[string]*exposed // by Consul service ID; used only by reconcile
 	lastPort  int
+
+	credentials memo[string, credentials] // by service
+	decisions   memo[api.AgentAuthorizeParams, api.AgentAuthorize]
 }
 
 // target is the default port of a mesh instance. name is its service's name in Consul.
@@ -86,6 +95,7 @@ type exposed struct {
 // NewRelay returns a Relay for a valid Config with a Connect block.
 func NewRelay(cfg Config, importer *Importer, host Host) *Relay {
 	r := &Relay{cfg: cfg, host: host, importer: importer, transport: cfg.Transport(), ports: map[string]*exposed{}}
+	r.transport.MaxConnsPerHost = maxRequests
 	r.Publish(source.State{})
 	return r
 }
@@ -168,7 +178,7 @@ func (r *Relay) reconcile(ctx context.Context, periodic bool) (problems []string
 			continue
 		}
 		id := prefix + in.Service + ":" + in.Node + ":" + in.ID
-		want, err := r.expose(ctx, id, address, in, present[id])
+		want, err := r.expose(ctx, id, address, in, present)
 		if wanted[id] = want != nil; want != nil && !registered(present[id], want) {
 			err = r.client.Agent().ServiceRegisterOpts(want, api.ServiceRegisterOpts{}.WithContext(call))
 		}
@@ -201,13 +211,13 @@ func registered(got *api.AgentService, want *api.AgentServiceRegistration) bool 
 
 var consulMetaKey = regexp.MustCompile(`^[A-Za-z0-9_-]+$`)
 
-// expose opens an instance's port and returns its registration, or nil if it isn't for Consul. earlier may be nil.
-func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Instance, earlier *api.AgentService) (*api.AgentServiceRegistration, error) {
+// expose opens an instance's port and returns its registration, or nil if it isn't for Consul. present are the Consul agent's services.
+func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Instance, present map[string]*api.AgentService) (*api.AgentServiceRegistration, error) {
 	at := slices.IndexFunc(in.Ports, func(p catalog.InstancePort) bool { return p.Default && p.Protocol != catalog.ProtocolUDP })
 	if at < 0 {
 		return nil, nil
 	}
-	name, err := r.importer.consulName(in.Ref())
+	name, err := r.importer.consulName(in.Ref(), in.Meta[consul.MetaName])
 	if err != nil || !r.cfg.Import.wants(name) {
 		return nil, err
 	}
@@ -219,7 +229,7 @@ func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Insta
 	}
 	e := r.ports[id]
 	if e == nil {
-		if e, err = r.listen(ctx, address, earlier); err != nil {
+		if e, err = r.listen(ctx, address, present[id], present); err != nil {
 			return nil, err
 		}
 		e.to.Store(to)
@@ -243,9 +253,16 @@ func (r *Relay) expose(ctx context.Context, id, address string, in catalog.Insta
 	}, nil
 }
 
-// listen opens a free port, preferring the one from before a restart.
-func (r *Relay) listen(ctx context.Context, address string, earlier *api.AgentService) (_ *exposed, err error) {
+// listen opens a free port, preferring the one from before a restart. It skips the ports of other registrations, to which
+// Consul's callers would send calls for another service.
+func (r *Relay) listen(ctx context.Context, address string, earlier *api.AgentService, present map[string]*api.AgentService) (_ *exposed, err error) {
 	const count = maxPort - minPort + 1
+	taken := map[int]bool{}
+	for _, s := range present {
+		if s != nil && s != earlier {
+			taken[s.Port] = true
+		}
+	}
 	for try := range count + 1 {
 		e := &exposed{}
 		if try == 0 && earlier != nil {
@@ -253,26 +270,34 @@ func (r *Relay) listen(ctx context.Context, address string, earlier *api.AgentSe
 		} else {
 			e.port, r.lastPort = minPort+r.lastPort, (r.lastPort+1)%count
 		}
+		if taken[e.port] {
+			continue
+		}
 		if e.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(address, strconv.Itoa(e.port))); err == nil {
 			return e, nil
 		}
 	}
-	return nil, fmt.Errorf("no free port from %d to %d: %w", minPort, maxPort, errors.Unwrap(err))
+	return nil, fmt.Errorf("no free port from %d to %d: %w", minPort, maxPort, cmp.Or(errors.Unwrap(err), errors.New("all are registered")))
 }
 
-// post calls an endpoint whose method in Consul's SDK takes no context.
-func (r *Relay) post(ctx context.Context, path string, body []byte, out any) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://consul"+path, bytes.NewReader(body))
+// readDecision asks Consul's intentions about a connection. The SDK's method for this takes no context.
+func (r *Relay) readDecision(ctx context.Context, call api.AgentAuthorizeParams) (decision api.AgentAuthorize, err error) {
+	body, err := json.Marshal(call)
 	if err != nil {
-		return err
+		return decision, err
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://consul/v1/agent/connect/authorize", bytes.NewReader(body))
+	if err != nil {
+		return decision, err
 	}
 	resp, err := r.transport.RoundTrip(req)
 	if err != nil {
-		return err
+		return decision, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // only read
 	if resp.StatusCode != http.StatusOK {
-		return errors.New(resp.Status)
+		return decision, errors.New(resp.Status)
 	}
-	return json.NewDecoder(resp.Body).Decode(out)
+	err = json.NewDecoder(resp.Body).Decode(&decision)
+	return decision, err
 }

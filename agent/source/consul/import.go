@@ -54,6 +54,7 @@ type Importer struct {
 	failures  map[*api.QueryOptions]error            // by query
 	// Consul's names by mesh name, from its catalog and its intentions; nil until read.
 	listed, intended map[string][]string
+	callers          map[string]caller // by mesh name
 }
 
 type followed struct {
@@ -69,7 +70,7 @@ type followed struct {
 func NewImporter(cfg Config, address func() string) *Importer {
 	return &Importer{
 		cfg: cfg, address: address, blocking: make(chan struct{}, maxBlocking),
-		protocols: map[string]map[string]catalog.Protocol{}, failures: map[*api.QueryOptions]error{},
+		protocols: map[string]map[string]catalog.Protocol{}, failures: map[*api.QueryOptions]error{}, callers: map[string]caller{},
 	}
 }
 
@@ -118,7 +119,8 @@ func (i *Importer) Run(ctx context.Context) error {
 	}
 	if i.cfg.Connect != nil {
 		queries.Go(func() {
-			follow(ctx, i, client.Connect().Intentions, func(all []*api.Intention) { i.intended = byLabel(namesIn(all)) })
+			follow(ctx, i, func(q *api.QueryOptions) ([]*api.Intention, *api.QueryMeta, error) { return readIntentions(client, q) },
+				func(all []*api.Intention) { i.intended = byLabel(namesIn(all)) })
 		})
 	}
 	queries.Go(func() {
@@ -223,7 +225,7 @@ func (i *Importer) publish() {
 	for _, err := range i.failures {
 		state.Error = max(state.Error, err.Error())
 	}
-	whole := i.services != nil && len(i.protocols) == 2
+	whole := i.services != nil && len(i.protocols) == 2 && (i.cfg.Connect == nil || i.intended != nil)
 	names := map[string]string{} // by label
 	for _, name := range slices.Sorted(maps.Keys(i.services)) {
 		f, label := i.services[name], consul.Label(name)
@@ -232,19 +234,19 @@ func (i *Importer) publish() {
 			names[label] = label
 		}
 		if names[label] = cmp.Or(names[label], name); names[label] == name {
-			before := len(state.Services)
 			if f.connect {
 				i.addSidecars(&state, name, f)
 			} else if f.sidecarsKnown {
 				i.add(&state, name, f.entries)
 			}
-			if i.cfg.Connect != nil && len(state.Services) == before {
-				i.addCaller(&state, name, f)
+			if i.cfg.Connect != nil && (slices.ContainsFunc(f.entries, foreign) || slices.ContainsFunc(f.sidecars, foreign)) {
+				i.callers[label] = caller{name, time.Now()}
 			}
 		} else if !strings.EqualFold(names[label], name) { // Consul treats names that differ only in case as one service
 			state.Problems = append(state.Problems, fmt.Sprintf("Consul service %q: %q also maps to the mesh name %s: exclude one of them", name, names[label], label))
 		}
 	}
+	i.addCallers(&state)
 	if n := len(state.Services); n > maxImported {
 		state.Services = state.Services[:maxImported]
 		state.Problems = append(state.Problems, fmt.Sprintf("Consul has %d instances, but one host can import at most %d: split them across hosts with import.services", n, maxImported))
@@ -272,6 +274,9 @@ func (i *Importer) add(state *source.State, name string, entries []*api.ServiceE
 		}
 		s := translate(e, consul.Name(i.cfg.Import.Namespace, name))
 		s.Definition.Weight = max(1, int(math.Round(float64(e.Service.Weights.Passing)*scale)))
+		if i.cfg.Connect != nil {
+			listApplication(&s, e)
+		}
 		consul.SetProtocol(&s.Definition, protocol)
 		for _, p := range s.Definition.WithDefaults().Ports {
 			if p.Default {

@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -29,7 +30,35 @@ const (
 	setupTimeout = 4 * time.Second
 	// recheck is how often open connections from Consul are authorized again, and the registrations are repaired.
 	recheck = 5 * time.Second
+	// fresh is how long connections share a response from Consul's agent.
+	fresh = time.Second
 )
+
+// memo shares each response for at most the duration fresh, so that the load on Consul doesn't grow with the number of connections.
+type memo[K comparable, V any] struct {
+	mu      sync.Mutex
+	since   time.Time
+	results map[K]func() (V, error)
+}
+
+// get blocks for at most setupTimeout. fetch outlives ctx, because other connections may wait for it.
+func (m *memo[K, V]) get(ctx context.Context, key K, fetch func(context.Context, K) (V, error)) (V, error) {
+	m.mu.Lock()
+	if time.Since(m.since) >= fresh {
+		m.since, m.results = time.Now(), map[K]func() (V, error){}
+	}
+	result := m.results[key]
+	if result == nil {
+		result = sync.OnceValues(func() (V, error) {
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), setupTimeout)
+			defer cancel()
+			return fetch(ctx, key)
+		})
+		m.results[key] = result
+	}
+	m.mu.Unlock()
+	return result()
+}
 
 // credentials are a service's Connect certificate and the roots of Consul's CA.
 type credentials struct {
@@ -39,8 +68,8 @@ type credentials struct {
 	datacenter  string
 }
 
-// credentials reads from the Consul agent's cache for each connection, so it follows CA rotations.
-func (r *Relay) credentials(ctx context.Context, service string) (c credentials, err error) {
+// readCredentials reads from the Consul agent, which renews certificates and follows CA rotations.
+func (r *Relay) readCredentials(ctx context.Context, service string) (c credentials, err error) {
 	q := new(api.QueryOptions).WithContext(ctx)
 	roots, _, err := r.client.Agent().ConnectCARoots(q)
 	if err != nil {
@@ -108,11 +137,11 @@ func (r *Relay) dialSidecar(ctx context.Context, request proxy.RelayRequest) (ne
 	if request.Caller != r.host.Identity(caller) {
 		return nil, fmt.Errorf("%s has no identity in Consul: it is not a service of this mesh", request.Caller)
 	}
-	name, err := r.importer.consulName(caller)
+	name, err := r.importer.consulName(caller, "")
 	if err != nil {
 		return nil, err
 	}
-	c, err := r.credentials(ctx, name)
+	c, err := r.credentials.get(ctx, name, r.readCredentials)
 	if err != nil {
 		return nil, err
 	}
@@ -140,7 +169,7 @@ func (r *Relay) toMesh(ctx context.Context, nc net.Conn, to target) {
 	conn := tls.Server(nc, &tls.Config{
 		MinVersion: tls.VersionTLS12, ClientAuth: tls.RequireAnyClientCert, SessionTicketsDisabled: true,
 		GetCertificate: func(*tls.ClientHelloInfo) (_ *tls.Certificate, err error) {
-			c, err = r.credentials(setup, to.name)
+			c, err = r.credentials.get(setup, to.name, r.readCredentials)
 			return &c.leaf, err
 		},
 	})
@@ -158,7 +187,8 @@ func (r *Relay) toMesh(ctx context.Context, nc net.Conn, to target) {
 	defer stop()
 	r.running.Go(func() {
 		for retry.Sleep(ctx, recheck) {
-			if errors.Is(r.authorize(ctx, chain[0], to.name), errDenied) { // an outage of Consul closes nothing
+			// An outage of Consul closes nothing.
+			if r.host.Revoked(instance.ConnectionState().PeerCertificates) || errors.Is(r.authorize(ctx, chain[0], to.name), errDenied) {
 				stop()
 			}
 		}
@@ -166,13 +196,16 @@ func (r *Relay) toMesh(ctx context.Context, nc net.Conn, to target) {
 	splice(ctx, conn, instance)
 }
 
-func (r *Relay) dialInstance(ctx context.Context, c credentials, chain []*x509.Certificate, to target) (net.Conn, error) {
+func (r *Relay) dialInstance(ctx context.Context, c credentials, chain []*x509.Certificate, to target) (*tls.Conn, error) {
 	name, err := c.verify(chain, x509.ExtKeyUsageClientAuth)
 	if err != nil {
 		return nil, err
 	}
+	if !r.cfg.Import.wants(name) { // this host may have the identity for a service of its own
+		return nil, fmt.Errorf("the caller %q is not imported: add it to import.services", name)
+	}
 	caller := consul.Name(r.cfg.Import.Namespace, name)
-	if known, err := r.importer.consulName(caller); err != nil {
+	if known, err := r.importer.consulName(caller, ""); err != nil {
 		return nil, err
 	} else if known != name {
 		return nil, fmt.Errorf("the mesh name %s belongs to the Consul service %q, not %q", caller.Short(), known, name)
@@ -180,20 +213,16 @@ func (r *Relay) dialInstance(ctx context.Context, c credentials, chain []*x509.C
 	if err := r.authorize(ctx, chain[0], to.name); err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
-	return (&tls.Dialer{Config: r.host.TLS(caller, to.service, to.serverName, to.alpn)}).DialContext(ctx, "tcp", to.address)
+	nc, err := (&tls.Dialer{Config: r.host.TLS(caller, to.service, to.serverName, to.alpn)}).DialContext(ctx, "tcp", to.address)
+	conn, _ := nc.(*tls.Conn) // nil after an error
+	return conn, err
 }
 
 var errDenied = errors.New("denied by Consul's intentions")
 
 func (r *Relay) authorize(ctx context.Context, caller *x509.Certificate, service string) error {
-	ctx, cancel := context.WithTimeout(ctx, setupTimeout)
-	defer cancel()
-	body, err := json.Marshal(api.AgentAuthorizeParams{Target: service, ClientCertURI: caller.URIs[0].String(), ClientCertSerial: caller.SerialNumber.Text(16)})
+	decision, err := r.decisions.get(ctx, api.AgentAuthorizeParams{Target: service, ClientCertURI: caller.URIs[0].String()}, r.readDecision)
 	if err != nil {
-		return err
-	}
-	var decision api.AgentAuthorize
-	if err := r.post(ctx, "/v1/agent/connect/authorize", body, &decision); err != nil {
 		return fmt.Errorf("check Consul's intentions: %w", err)
 	}
 	if !decision.Authorized {
@@ -202,16 +231,19 @@ func (r *Relay) authorize(ctx context.Context, caller *x509.Certificate, service
 	return nil
 }
 
-// splice copies in both directions, passing on half-closes, until both end, either fails or ctx is done. It closes both connections.
+// splice copies in both directions, passing on half-closes, until both end. If either fails or ctx is done, it resets both, so that
+// a truncated stream doesn't look complete. It closes both connections.
 func splice(ctx context.Context, a, b net.Conn) {
 	_ = a.SetDeadline(time.Time{})
-	closeBoth := func() { _, _ = a.Close(), b.Close() }
-	defer closeBoth()
-	defer context.AfterFunc(ctx, closeBoth)()
+	defer func() { _, _ = a.Close(), b.Close() }()
+	abort := func() { reset(a); reset(b) }
+	defer context.AfterFunc(ctx, abort)()
 	pass := func(to, from net.Conn) {
 		_, err := io.Copy(to, from)
-		if half, ok := to.(interface{ CloseWrite() error }); err != nil || !ok || half.CloseWrite() != nil {
-			closeBoth()
+		if half, ok := to.(interface{ CloseWrite() error }); err == nil && ok {
+			_ = half.CloseWrite() // if the connection is gone, the other direction ends too
+		} else {
+			abort()
 		}
 	}
 	done := make(chan struct{})
@@ -221,4 +253,15 @@ func splice(ctx context.Context, a, b net.Conn) {
 	}()
 	pass(b, a)
 	<-done
+}
+
+// reset closes a connection without TLS's close_notify and, if it is TCP, with a reset.
+func reset(nc net.Conn) {
+	if secure, ok := nc.(*tls.Conn); ok {
+		nc = secure.NetConn()
+	}
+	if tcp, ok := nc.(*net.TCPConn); ok {
+		_ = tcp.SetLinger(0)
+	}
+	_ = nc.Close()
 }

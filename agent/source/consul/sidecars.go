@@ -2,11 +2,13 @@ package consul
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"net"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/hashicorp/consul/api"
 
@@ -35,10 +37,12 @@ func (i *Importer) addSidecars(state *source.State, name string, f *followed) {
 		address := net.JoinHostPort(d.External, fmt.Sprint(e.Service.Port))
 		s.Relay = &proxy.Relay{Socket: i.cfg.Connect.Socket, Address: address, Service: name}
 		d.Weight, d.Checks = max(1, int(float64(e.Service.Weights.Passing)*scale)), []catalog.Check{i.cfg.Import.reachable(address)}
+		unreachable := isLoopback(d.External) && !isLoopback(own)
+		listApplication(&s, f.application(e))
 		consul.SetProtocol(d, i.protocol(name))
 		if err := d.Validate(); err != nil {
 			state.Problems = append(state.Problems, s.Origin+": "+strings.ReplaceAll(err.Error(), "\n", "; "))
-		} else if isLoopback(d.External) && !isLoopback(own) {
+		} else if unreachable {
 			state.Problems = append(state.Problems, s.Origin+": its loopback address would point to the bridge host: register it with an address that other hosts can reach")
 		} else {
 			state.Services = append(state.Services, s)
@@ -46,18 +50,63 @@ func (i *Importer) addSidecars(state *source.State, name string, f *followed) {
 	}
 }
 
-// addCaller gives this host the mesh identity of a Consul service that has no imported instance, but may make calls.
-func (i *Importer) addCaller(state *source.State, name string, f *followed) {
-	ref := consul.Name(i.cfg.Import.Namespace, name)
-	d := catalog.Definition{Namespace: ref.Namespace, Name: ref.Name, ID: importedPrefix + "caller"}
-	if slices.ContainsFunc(f.entries, foreign) && d.Validate() == nil {
-		state.Services = append(state.Services, source.Service{Definition: d, Origin: fmt.Sprintf("Consul service %q", name), Guest: true})
+// application returns the entry of the application behind a sidecar, or else the sidecar's.
+func (f *followed) application(sidecar *api.ServiceEntry) *api.ServiceEntry {
+	for _, e := range f.entries {
+		if proxy := sidecar.Service.Proxy; foreign(e) && proxy != nil && e.Node.Node == sidecar.Node.Node && e.Service.ID == proxy.DestinationServiceID {
+			return e
+		}
+	}
+	return sidecar
+}
+
+// listApplication shows an application's own address and tags to the catalog's clients, such as Traefik on a client that has moved.
+func listApplication(s *source.Service, app *api.ServiceEntry) {
+	if d := translate(app, s.Definition.Ref()).Definition; d.Port != 0 {
+		s.Definition.External, s.Definition.Port = d.External, d.Port
+	}
+	if l := (catalog.Listing{Tags: app.Service.Tags}); !slices.Equal(l.Tags, s.Definition.Tags) && l.Validate() == nil {
+		s.Listing = l
 	}
 }
 
+// callerLinger is how long the bridge keeps the identity of a service that has left Consul's catalog. Nomad deregisters
+// an allocation before it stops, and the allocation makes calls until then.
+const callerLinger = 5 * time.Minute
+
+// addCallers gives this host the mesh identities of the Consul services that have no imported instance, but may make calls.
+func (i *Importer) addCallers(state *source.State) {
+	present := map[catalog.Name]bool{}
+	for _, s := range state.Services {
+		present[s.Definition.Ref()] = true
+	}
+	maps.DeleteFunc(i.callers, func(_ string, c caller) bool { return time.Since(c.seen) > callerLinger })
+	for _, label := range slices.Sorted(maps.Keys(i.callers)) {
+		ref := consul.Name(i.cfg.Import.Namespace, label)
+		if d := (catalog.Definition{Namespace: ref.Namespace, Name: ref.Name, ID: importedPrefix + "caller"}); !present[ref] && d.Validate() == nil {
+			state.Services = append(state.Services, source.Service{Definition: d, Origin: fmt.Sprintf("Consul service %q", i.callers[label].name), Guest: true})
+		}
+	}
+}
+
+// caller is a service that was in Consul's catalog recently.
+type caller struct {
+	name string
+	seen time.Time
+}
+
+// readIntentions fails if the token can't read them all, because a hidden one could deny a name that the bridge doesn't know.
+func readIntentions(client *api.Client, q *api.QueryOptions) ([]*api.Intention, *api.QueryMeta, error) {
+	all, meta, err := client.Connect().Intentions(q)
+	if err == nil && meta.ResultsFilteredByACLs {
+		err = errors.New(`the token cannot read all intentions: add service_prefix "" { intentions = "read" } to its policy`)
+	}
+	return all, meta, err
+}
+
 // consulName returns the name that Consul's catalog and intentions use for a mesh service. A guess could evade a deny intention,
-// so it fails if there are several.
-func (i *Importer) consulName(service catalog.Name) (string, error) {
+// so it fails if there are several. If Consul has none, it returns spelling, which may be empty, or else the mesh name.
+func (i *Importer) consulName(service catalog.Name, spelling string) (string, error) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if service != consul.Name(i.cfg.Import.Namespace, service.Name) {
@@ -74,7 +123,10 @@ func (i *Importer) consulName(service catalog.Name) (string, error) {
 	if len(names) > 1 {
 		return "", fmt.Errorf("the Consul names %q all map to %s: rename all but one", names, service.Short())
 	}
-	return cmp.Or(strings.Join(names, ""), service.Name), nil
+	if spelling != "" && consul.Label(spelling) != service.Name {
+		spelling = ""
+	}
+	return cmp.Or(strings.Join(names, ""), i.callers[service.Name].name, spelling, service.Name), nil
 }
 
 // byLabel groups Consul's names by their mesh name.

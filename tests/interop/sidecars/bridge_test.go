@@ -93,6 +93,20 @@ func TestBridgeToSidecars(t *testing.T) {
 	bridge.Start(t)
 	verify()
 	ct.Eventually(t, "new", func() string { return ct.Get(fromEnvoy) }) // the port survived the restart
+
+	_, err = c.Connect().CASetConfig(&api.CAConfig{Provider: "consul", Config: map[string]any{"PrivateKey": ct.NewKeyPEM()}}, nil)
+	ct.Check(t, err)
+	for _, service := range []string{"old", "new"} {
+		ct.Eventually(t, "2", func() string { // the new root is cross-signed
+			verify()
+			leaf, _, err := c.Agent().ConnectCALeaf(service, nil)
+			ct.Check(t, err)
+			return fmt.Sprint(strings.Count(leaf.CertPEM, "BEGIN"))
+		})
+	}
+	bridge.Kill() // closes the pooled connections
+	bridge.Start(t)
+	verify()
 }
 
 // startEnvoy runs the sidecar of the service "envoy", and returns its upstream to "new". A static configuration stands in for
