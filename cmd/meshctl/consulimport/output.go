@@ -132,6 +132,7 @@ func (r *Result) reportText(v Verdict) []byte {
 		rows[n.Effect] = append(rows[n.Effect], []string{n.Where, cmp.Or(n.Field, "-"), n.Text})
 	}
 	table("Different decisions", []string{"source", "destination", "request", "Consul", "mesh"}, rows[""])
+	table("Move order", []string{"step", "services that move together", "why"}, r.orderRows())
 	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])
 	table("Changed", []string{"where", "field", "how"}, rows[Changed])
 	return append(out, "\nFor the defaults that differ in every import, see docs/guide/consul.md.\n"...)

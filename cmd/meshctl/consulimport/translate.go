@@ -55,6 +55,8 @@ type Result struct {
 	// Definitions contains valid service definitions, keyed by node.
 	Definitions map[string][]catalog.Definition
 	Notes       []Note
+	// Order lists the services that can't move to the mesh independently.
+	Order []Group
 
 	rules    ruleSet
 	services []catalog.Name
@@ -117,6 +119,9 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		t.report(d)
 	}
 	t.reportNames()
+	if contested != nil {
+		t.Order = t.moveOrder()
+	}
 	return t, errors.Join(problems...)
 }
 
