@@ -150,6 +150,7 @@ socket       = "%[1]s/agent.sock"
 group        = "root"
 join { token_file = "%[1]s/join.token" }
 proxy {
+  state_dir = "%[1]s/proxy"
   socket    = "%[1]s/proxy.sock"
   supervise = true
   user      = "root"
