@@ -28,12 +28,13 @@ import (
 type consulImport struct {
 	*cli.App
 	address, datacenter, files, out, verify, defaultPolicy string
+	jobs                                                   jobSources
 }
 
 func importCommand(a *cli.App) *cobra.Command {
 	i := consulImport{App: a}
 	c := &cobra.Command{
-		Use: "consul", Short: "Convert Consul services, intentions, routes and ACL policies", Args: cli.NoArgs,
+		Use: "consul", Short: "Convert Consul's configuration, and check Nomad jobs", Args: cli.NoArgs,
 		Long: `Convert the configuration of a running Consul cluster, or a directory of Consul
 configuration files. Neither Consul nor the mesh is modified.
 
@@ -42,11 +43,20 @@ that was changed or dropped. --verify evaluates every pair of services against
 both Consul's intentions and the manifests. It lists the pairs whose decisions
 differ, and exits with code 3 if there are any.
 
+--jobs and --nomad report whether each Nomad job runs unchanged, what it needs,
+or why it must be changed. With --out, the verdicts are part of the report.
+Without it, Consul isn't read, and the command exits with code 3 if a job is
+unsupported or cannot be evaluated.
+
 The command reads the same environment variables as the consul CLI:
 CONSUL_HTTP_ADDR, CONSUL_HTTP_SSL, CONSUL_HTTP_TOKEN, CONSUL_HTTP_TOKEN_FILE,
-CONSUL_CACERT, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and CONSUL_TLS_SERVER_NAME.`,
-		Example: "  meshctl import consul --http-addr 127.0.0.1:8500 --out imported\n  meshctl import consul --files /etc/consul.d --verify imported",
-		RunE:    func(cmd *cobra.Command, _ []string) error { return i.run(cmd.Context()) },
+CONSUL_CACERT, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and CONSUL_TLS_SERVER_NAME.
+For jobs, it reads NOMAD_ADDR, NOMAD_TOKEN, NOMAD_NAMESPACE, NOMAD_REGION,
+NOMAD_CACERT, NOMAD_CLIENT_CERT, NOMAD_CLIENT_KEY, NOMAD_TLS_SERVER_NAME and
+NOMAD_VAR_name.`,
+		Example: "  meshctl import consul --http-addr 127.0.0.1:8500 --out imported\n  meshctl import consul --files /etc/consul.d --verify imported\n" +
+			"  meshctl import consul --jobs jobs --var-file prod.vars\n  meshctl import consul --nomad",
+		RunE: func(cmd *cobra.Command, _ []string) error { return i.run(cmd.Context()) },
 	}
 	f := c.Flags()
 	f.StringVar(&i.address, "http-addr", "", "address of Consul's API")
@@ -55,13 +65,21 @@ CONSUL_CACERT, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and CONSUL_TLS_SERVER_NAME.
 	f.StringVar(&i.out, "out", "", "new or empty directory for the output")
 	f.StringVar(&i.verify, "verify", "", "directory of manifests, or from an earlier --out, to compare with Consul")
 	f.StringVar(&i.defaultPolicy, "default-policy", "", "Consul's default intention policy, allow or deny, if its files don't specify one")
+	i.jobs.flags(f)
 	return cli.Group(&cobra.Command{Use: "import", Short: "Convert configuration from another service mesh"}, a.Writes(c))
 }
 
 func (i *consulImport) run(ctx context.Context) error {
+	onlyJobs := i.jobs.given() && i.out == ""
 	switch {
-	case (i.out == "") == (i.verify == ""):
-		return cli.Usage("specify either --out DIR to convert, or --verify DIR to compare")
+	case i.jobs.given() && i.verify != "":
+		return cli.Usage("--verify cannot be combined with --jobs or --nomad")
+	case len(i.jobs.varFiles) > 0 && len(i.jobs.paths) == 0:
+		return cli.Usage("--var-file applies only to job files: add --jobs PATH")
+	case onlyJobs && i.address+i.files+i.defaultPolicy != "":
+		return cli.Usage("add --out DIR to convert Consul's configuration, or omit Consul's flags to check only the jobs")
+	case !onlyJobs && (i.out == "") == (i.verify == ""):
+		return cli.Usage("specify either --out DIR to convert, or --verify DIR to compare; to check Nomad jobs, use --jobs PATH or --nomad")
 	case i.files != "" && i.address+i.datacenter != "":
 		return cli.Usage("--files cannot be combined with --http-addr or --datacenter")
 	case i.defaultPolicy != "" && i.defaultPolicy != consulimport.Allow && i.defaultPolicy != consulimport.Deny:
@@ -70,6 +88,13 @@ func (i *consulImport) run(ctx context.Context) error {
 	if err := i.CheckFormat(); err != nil {
 		return err
 	}
+	jobs, err := i.readJobs(ctx)
+	if err != nil {
+		return err
+	}
+	if onlyJobs {
+		return i.checkJobs(jobs)
+	}
 	done := i.Progress("Reading the Consul configuration")
 	in, err := i.read(ctx)
 	done()
@@ -77,7 +102,7 @@ func (i *consulImport) run(ctx context.Context) error {
 		return err
 	}
 	defer i.Progress("Converting the configuration and comparing intentions")()
-	in.DefaultPolicy = intentions.Action(i.defaultPolicy)
+	in.DefaultPolicy, in.Jobs = intentions.Action(i.defaultPolicy), jobs
 	result, err := consulimport.Translate(in)
 	if err != nil {
 		return cli.Usage("%v", err)
@@ -150,7 +175,15 @@ func (i *consulImport) write(ctx context.Context, result *consulimport.Result) e
 	text := fmt.Sprintf("resources: %d in %s\nhosts:     %d in %s\nreport:    %d dropped, %d changed in %s\n%s\n",
 		len(result.Resources), filepath.Join(i.out, consulimport.ManifestsFolder), len(result.Definitions), filepath.Join(i.out, consulimport.HostsFolder),
 		count[consulimport.Dropped], count[consulimport.Changed], filepath.Join(i.out, consulimport.ReportFile), verdictLine(verdict))
-	return i.ShowText(text, table, map[string]any{"notes": append([]consulimport.Note{}, result.Notes...), "verdict": verdict})
+	value := map[string]any{"notes": append([]consulimport.Note{}, result.Notes...), "verdict": verdict}
+	if len(result.Jobs) > 0 {
+		jobs, _, err := i.describeJobs(result.Jobs)
+		if err != nil {
+			return err
+		}
+		text, value["jobs"] = text+"\n"+jobs, result.Jobs
+	}
+	return i.ShowText(text, table, value)
 }
 
 // writeDirectory writes all files to an empty directory, or none of them, because a partial set of intentions could allow more than the full set.

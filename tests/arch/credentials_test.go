@@ -84,6 +84,7 @@ func TestOneCredentialReader(t *testing.T) {
 		"ca/clusterkey.go ReadClusterKeys":             "opens the file to check its mode, and passes it to credential.Read",
 		"agent/registry/privileged.go checkPrivileged": "service definitions",
 		"cmd/meshctl/cli/context.go readContexts":      "meshctl's own file",
+		"cmd/meshctl/nomadjob/job.go readFile":         "job files",
 		"cmd/meshctl/snapshot.go":                      "snapshots",
 		"server/backup/keeper.go":                      "snapshots",
 		"server/keyring/ring.go readCopy":              "the server's own record of key IDs",

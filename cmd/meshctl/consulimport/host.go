@@ -20,6 +20,9 @@ type host struct {
 	// services and checks come from the agent's configuration. registered are the services that came through its API.
 	services, checks, registered []consul.Object
 	instances                    []*instance
+	// nomadServices are the services of Nomad's own agent.
+	nomadServices []string
+	nomadClient   bool
 }
 
 type instance struct {
@@ -71,15 +74,16 @@ func (t *translator) readHosts() {
 	byName := map[string]*host{}
 	for _, folder := range slices.Sorted(maps.Keys(t.hosts)) {
 		h := t.hosts[folder]
-		if t.readHost(h); len(h.instances) == 0 {
+		if t.readHost(h); len(h.instances) == 0 && !h.runsNomad() {
 			continue
 		}
 		name := t.label("node", cmp.Or(h.name, hostOf(folder), "host"))
-		if h.name == "" {
+		if h.name == "" && len(h.instances) > 0 {
 			h.instances[0].from.Change("", "no file in its directory sets node_name, so the node is named %s", name)
 		}
 		if same := byName[name]; same != nil {
 			h.instances = append(same.instances, h.instances...)
+			h.nomadServices, h.nomadClient = append(same.nomadServices, h.nomadServices...), h.nomadClient || same.nomadClient
 		}
 		byName[name] = h
 	}
@@ -105,6 +109,8 @@ func (t *translator) readHost(h *host) {
 		switch kind := api.ServiceKind(o.Text("Kind")); {
 		case o.Text("Service") == "consul":
 			o.Skip(o.Keys()...)
+		case strings.HasPrefix(o.Text("ID"), nomadPrefix):
+			t.readScheduled(h, o)
 		case kind == api.ServiceKindConnectProxy:
 			proxies = append(proxies, o)
 		case kind != api.ServiceKindTypical:
@@ -152,7 +158,7 @@ func (t *translator) writeServices() {
 	protocols, specs := map[catalog.Name]catalog.Protocol{}, map[catalog.Name]catalog.Service{}
 	protocolOf := func(name catalog.Name, own catalog.Protocol) catalog.Protocol {
 		if protocols[name] == "" {
-			if protocols[name] = cmp.Or(own, t.protocol(name), catalog.ProtocolTCP); t.needHTTP[name] && !protocols[name].HTTP() {
+			if protocols[name] = cmp.Or(own, t.scheduledProtocols[name], t.protocol(name), catalog.ProtocolTCP); t.needHTTP[name] && !protocols[name].HTTP() {
 				protocols[name] = catalog.ProtocolHTTP
 				t.Notes = append(t.Notes, Note{Where: "service " + name.Short(), Effect: Changed, Text: "has HTTP rules, but no config entry declares an HTTP protocol, so its protocol was set to http"})
 			}
@@ -179,13 +185,14 @@ func (t *translator) writeServices() {
 			taken.add(d)
 			specs[d.Ref()], t.Definitions[name], node.Services = spec, append(t.Definitions[name], d), append(node.Services, d.Ref().Short())
 		}
+		t.allowScheduled(t.hosts[name], &node)
 		slices.Sort(node.Services)
 		node.Services = slices.Compact(node.Services)
 		t.emit("node", catalog.Name{Name: name}, node)
 	}
 	for _, name := range sortedNames(t.named) {
 		spec, known := specs[name]
-		if !known && (t.called[name] || t.needHTTP[name] || t.lookup(api.ServiceDefaults, name).Has("Protocol")) {
+		if !known && (t.called[name] || t.needHTTP[name] || t.scheduled[name] && t.protocol(name) != "" || t.lookup(api.ServiceDefaults, name).Has("Protocol")) {
 			spec, known = catalog.Definition{Namespace: ownNamespace(name), Name: name.Name, Port: 1, Protocol: protocolOf(name, "")}.Service(), true
 		}
 		if known {

@@ -22,6 +22,7 @@ import (
 	"github.com/hashicorp/hcl/hcl/parser"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -38,9 +39,13 @@ var ErrPartial = errors.New("the token cannot read the entire configuration: use
 type Input struct {
 	// DefaultPolicy applies when no intention matches. If it is empty, the documents must specify it.
 	DefaultPolicy intentions.Action
+	// Jobs are the Nomad jobs to judge.
+	Jobs []nomadjob.Job
 
-	documents []document
-	notes     []Note
+	// datacenter is the name of the datacenter that was read, if it is known.
+	datacenter string
+	documents  []document
+	notes      []Note
 }
 
 // A document is a config entry, an agent's configuration, a service, a policy or a role.
@@ -129,7 +134,7 @@ func Fetch(ctx context.Context, from consul.Connection) (*Input, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := fetcher{&Input{}, client, len(from.Token.Reveal()) == 0 && from.TokenFile == ""}
+	f := fetcher{&Input{datacenter: from.Datacenter}, client, len(from.Token.Reveal()) == 0 && from.TokenFile == ""}
 	for _, step := range []func(context.Context) error{f.agent, f.entries, f.nodes, f.acls} {
 		if err := step(ctx); err != nil {
 			return nil, err
@@ -162,6 +167,7 @@ func (f fetcher) agent(ctx context.Context) error {
 	if err := f.get(ctx, "/v1/agent/self", &self); err != nil {
 		return err
 	}
+	f.datacenter = cmp.Or(f.datacenter, consul.NewObject(self).Object("Config").Text("Datacenter"))
 	config := consul.NewObject(self).Object("DebugConfig")
 	if slices.Contains(config.Keys(), "ACLsEnabled") {
 		policy := cmp.Or(config.Object("ACLResolverSettings").Text("ACLDefaultPolicy"), config.Text("ACLDefaultPolicy"), "unknown")
@@ -224,7 +230,7 @@ func (f fetcher) nodes(ctx context.Context) error {
 		f.add("node/"+n.Node, object{"node_name": n.Node, "node_meta": n.Meta, "services": lists[i].Services})
 	}
 	for _, c := range checks {
-		if c.CheckID != "serfHealth" && !strings.HasSuffix(c.ServiceID, "-sidecar-proxy") {
+		if c.CheckID != "serfHealth" && !strings.HasSuffix(c.ServiceID, "-sidecar-proxy") && !strings.HasPrefix(c.ServiceID, nomadPrefix) {
 			f.notes = append(f.notes, Note{Where: "node/" + c.Node, Field: "check " + c.CheckID, Effect: Dropped, Text: "the catalog does not include check definitions: import the host's configuration files with --files"})
 		}
 	}

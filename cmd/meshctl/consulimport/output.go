@@ -131,6 +131,14 @@ func (r *Result) reportText(v Verdict) []byte {
 	for _, n := range r.Notes {
 		rows[n.Effect] = append(rows[n.Effect], []string{n.Where, cmp.Or(n.Field, "-"), n.Text})
 	}
+	for _, j := range r.Jobs {
+		rows["jobs"] = append(rows["jobs"], []string{j.Name(), string(j.Outcome), cmp.Or(strings.Join(j.Reasons, ", "), "-"), j.Where})
+		for _, f := range j.Findings {
+			rows["findings"] = append(rows["findings"], []string{j.Name(), string(f.Severity), cmp.Or(f.In, "-"), cmp.Or(f.Setting, "-"), f.Text})
+		}
+	}
+	table("Nomad jobs", []string{"job", "verdict", "reason", "source"}, rows["jobs"])
+	table("Findings in Nomad jobs", []string{"job", "finding", "in", "setting", "details"}, rows["findings"])
 	table("Different decisions", []string{"source", "destination", "request", "Consul", "mesh"}, rows[""])
 	table("Move order", []string{"step", "services that move together", "why"}, r.orderRows())
 	table("Dropped", []string{"where", "field", "why"}, rows[Dropped])

@@ -12,8 +12,10 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/nomad"
 )
 
 // An entryKind is a kind of config entry. For kinds that aren't translated, dropped is the reason.
@@ -57,6 +59,8 @@ type Result struct {
 	Notes       []Note
 	// Order lists the services that can't move to the mesh independently.
 	Order []Group
+	// Jobs are the verdicts for the Nomad jobs in the input.
+	Jobs []nomadjob.Verdict
 
 	rules    ruleSet
 	services []catalog.Name
@@ -78,6 +82,9 @@ type translator struct {
 	instances        map[catalog.Name][]placement // by service
 	splits           map[splitStep][]share        // memoizes split
 	knownNames       map[string]knownNames        // memoizes known
+	// scheduled is the set of services that Nomad jobs run, and scheduledProtocols are the protocols that their sidecars specify.
+	scheduled          map[catalog.Name]bool
+	scheduledProtocols map[catalog.Name]catalog.Protocol
 }
 
 // Translate converts a Consul configuration deterministically. The error lists every problem that Consul would also reject, with its file.
@@ -85,6 +92,7 @@ func Translate(in *Input) (*Result, error) {
 	// Use two passes, because names can be assigned only after all of them are known.
 	first, _ := translate(in, nil)
 	t, err := translate(in, first.spellings)
+	t.Jobs = nomadjob.Judge(in.Jobs, nomad.Target{Datacenter: in.datacenter})
 	return &t.Result, err
 }
 
@@ -95,6 +103,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 		entries: map[string]map[catalog.Name]consul.Object{}, hosts: map[string]*host{}, defaults: map[string]map[string]bool{},
 		called: map[catalog.Name]bool{}, needHTTP: map[catalog.Name]bool{},
 		instances: map[catalog.Name][]placement{}, splits: map[splitStep][]share{}, knownNames: map[string]knownNames{},
+		scheduled: map[catalog.Name]bool{}, scheduledProtocols: map[catalog.Name]catalog.Protocol{},
 	}
 	for _, d := range in.documents {
 		d.Object = d.Anew()
@@ -103,6 +112,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	}
 	problems := []error{t.defaultPolicy(in.DefaultPolicy)}
 	t.jwtProviders()
+	t.readJobs(in.Jobs)
 	t.readHosts()  // before subsets, which mark instances
 	t.traffic()    // before services, because it determines which ones need HTTP
 	t.intentions() // likewise
@@ -181,6 +191,8 @@ func (t *translator) sort(d document) {
 	switch {
 	case d.Has("apiVersion"):
 		d.Drop("", "Kubernetes resources are not read: use --http-addr to import from the running Consul cluster")
+	case d.Has("Job", "TaskGroups"):
+		d.Drop("", "this is a Nomad job: check it with --jobs")
 	case d.Has("AccessorID", "SecretID"):
 		d.Drop("", "tokens are not imported: see meshctl token create")
 	case d.Has("Kind") && !d.Has("Port"):

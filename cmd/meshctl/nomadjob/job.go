@@ -1,0 +1,198 @@
+// Package nomadjob reads Nomad jobs from job files or from a running Nomad, and judges whether each of them runs unchanged once
+// meshd replaces Consul. It runs no Nomad code, and reports the parts of a job file that it cannot evaluate instead of guessing.
+package nomadjob
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/internal/credential"
+	"github.com/meshd/meshd/internal/platform/nomad"
+)
+
+// maxJSON is the size limit of a file, and of a response from Nomad.
+const maxJSON = 64 << 20
+
+// A Job is a Nomad job and its source. A file that cannot be parsed yields a Job without an ID.
+type Job struct {
+	nomad.Job
+	// Where is the path of the file, or "Nomad".
+	Where string
+
+	extra extra
+	gaps  []gap
+}
+
+// ServiceNames returns the names of the job's Consul services. It omits names that depend on where the job runs.
+func (job Job) ServiceNames() (names []string) {
+	for _, g := range job.TaskGroups {
+		for _, s := range slices.Concat(g.Services, taskServices(g)) {
+			if s.Provider != "nomad" {
+				names = append(names, s.Name)
+			}
+		}
+	}
+	return slices.DeleteFunc(names, func(name string) bool { return strings.Contains(name, "$") })
+}
+
+func taskServices(g nomad.Group) (all []nomad.Service) {
+	for _, t := range g.Tasks {
+		all = append(all, t.Services...)
+	}
+	return all
+}
+
+// nameServices gives services Nomad's default name, and expands the variables in names that are the same for every allocation.
+func (job Job) nameServices() {
+	name := func(services []nomad.Service, group, task string) {
+		own := cmp.Or(job.Name, job.ID)
+		base := strings.TrimSuffix(own+"-"+group+"-"+task, "-")
+		expand := strings.NewReplacer("${BASE}", base, "${JOB}", own, "${TASKGROUP}", group, "${TASK}", task,
+			"${NOMAD_JOB_NAME}", own, "${NOMAD_JOB_ID}", job.ID, "${NOMAD_GROUP_NAME}", group, "${NOMAD_TASK_NAME}", task, "${NOMAD_NAMESPACE}", job.Namespace)
+		for i, s := range services {
+			services[i].Name = expand.Replace(cmp.Or(s.Name, base))
+		}
+	}
+	for _, g := range job.TaskGroups {
+		name(g.Services, g.Name, "")
+		for _, t := range g.Tasks {
+			name(t.Services, g.Name, t.Name)
+		}
+	}
+}
+
+// extra has the parts of a job that only the verdict needs. Its groups and tasks line up with the job's.
+type extra struct {
+	TaskGroups []struct {
+		Services []serviceIdentity
+		Tasks    []struct {
+			Services   []serviceIdentity
+			Identities []struct{ Name string }
+			Artifacts  []struct{ GetterSource string }
+		}
+	}
+}
+
+type serviceIdentity struct{ Identity *struct{} }
+
+// ReadFiles reads a job file, or all job files in a directory tree. A file that cannot be parsed is not an error, so that
+// one template among hundreds of jobs doesn't hide the others: its verdict is Unknown.
+func ReadFiles(root string, variables Variables) ([]Job, error) {
+	info, err := os.Stat(root)
+	if err != nil {
+		return nil, err
+	}
+	var jobs []Job
+	read := func(path string) {
+		if data, err := readFile(path); err != nil {
+			jobs = append(jobs, unreadable(path, err))
+		} else {
+			jobs = append(jobs, Parse(path, data, variables)...)
+		}
+	}
+	if info.IsDir() {
+		err = fs.WalkDir(os.DirFS(root), ".", func(path string, entry fs.DirEntry, err error) error {
+			switch name := strings.ToLower(filepath.Base(path)); {
+			case err != nil:
+				return err
+			case path != "." && strings.HasPrefix(name, ".") && entry.IsDir():
+				return fs.SkipDir
+			case strings.HasPrefix(name, ".") || entry.IsDir():
+			case strings.Contains(name, ".nomad") || strings.Contains(name, ".hcl") || filepath.Ext(name) == ".json":
+				read(filepath.Join(root, path))
+			}
+			return nil
+		})
+	} else {
+		read(root)
+	}
+	if err == nil && len(jobs) == 0 {
+		err = fmt.Errorf("no Nomad jobs found in %s: specify a job file, or a directory with .nomad, .hcl or .json files", root)
+	}
+	return jobs, err
+}
+
+func readFile(path string) ([]byte, error) {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxJSON {
+		return nil, cmp.Or(err, fmt.Errorf("%s must be a regular file of at most %d MiB", path, maxJSON>>20))
+	}
+	data, err := os.ReadFile(path) //nolint:gosec // the user supplies the path
+	return credential.Decode(data), err
+}
+
+func unreadable(where string, err error) Job {
+	return Job{Where: where, gaps: []gap{{text: err.Error(), decisive: true}}}
+}
+
+// Parse returns the jobs in an HCL or JSON file. Other valid files, such as variable files and volume specifications, have none.
+// The function file() in an HCL file reads from disk.
+func Parse(path string, data []byte, variables Variables) []Job {
+	if text := bytes.TrimSpace(data); bytes.HasPrefix(text, []byte("{")) || json.Valid(text) {
+		return parseJSONFile(path, text)
+	}
+	file, err := parseHCL(path, data)
+	if err != nil {
+		return []Job{unreadable(path, fmt.Errorf("%w: if the file is a template or HCL1, check the submitted job with --nomad instead", err))}
+	}
+	var jobs []Job
+	for _, b := range file.Blocks {
+		if b.Type != "job" {
+			continue
+		}
+		e := newEvaluator(file, filepath.Dir(path), variables)
+		o := e.job(b)
+		job := Job{Where: path, gaps: e.gaps}
+		if err := cmp.Or(decode("job", o, reflect.ValueOf(&job.Job).Elem()), decode("job", o, reflect.ValueOf(&job.extra).Elem())); err != nil {
+			job = unreadable(path, fmt.Errorf("%w: if the file is a template, check the submitted job with --nomad instead", err))
+		} else if job.ID == "" {
+			job = unreadable(path, errors.New("the job has no name"))
+		}
+		job.nameServices()
+		jobs = append(jobs, job)
+	}
+	return jobs
+}
+
+// parseJSONFile reads the output of "nomad job run -output" or "nomad job inspect", a job without that envelope, or a list of these.
+func parseJSONFile(path string, data []byte) (jobs []Job) {
+	var documents []json.RawMessage
+	if json.Unmarshal(data, &documents) != nil {
+		if !json.Valid(data) {
+			return []Job{unreadable(path, errors.New("invalid JSON"))}
+		}
+		documents = []json.RawMessage{data}
+	}
+	for _, document := range documents {
+		var top struct{ Job, TaskGroups json.RawMessage }
+		if json.Unmarshal(document, &top) != nil || top.TaskGroups == nil && !bytes.HasPrefix(top.Job, []byte("{")) {
+			continue
+		}
+		if top.TaskGroups == nil {
+			document = top.Job
+		}
+		jobs = append(jobs, parseJSON(path, document))
+	}
+	return jobs
+}
+
+func parseJSON(where string, data []byte) Job {
+	job := Job{Where: where}
+	if err := cmp.Or(json.Unmarshal(data, &job.Job), json.Unmarshal(data, &job.extra)); err != nil {
+		return unreadable(where, fmt.Errorf("invalid job: %w", err))
+	}
+	if job.ID = cmp.Or(job.ID, job.Name); job.ID == "" || len(job.TaskGroups) == 0 {
+		return unreadable(where, errors.New("the job has no ID or no TaskGroups: "+useJSON))
+	}
+	job.Namespace = cmp.Or(job.Namespace, "default")
+	job.nameServices()
+	return job
+}

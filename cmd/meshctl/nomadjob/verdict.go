@@ -1,0 +1,118 @@
+package nomadjob
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/meshd/meshd/internal/platform/nomad"
+)
+
+// An Outcome says whether a job runs unchanged.
+type Outcome string
+
+// The outcomes, from best to worst.
+const (
+	// Unchanged means that the job runs as it is on a Nomad client that is prepared for Connect jobs.
+	Unchanged Outcome = "unchanged"
+	// NeedsSetup means that the job runs as it is once the agent has an optional feature enabled.
+	NeedsSetup Outcome = "needs-setup"
+	// Unknown means that a part of the job that matters could not be evaluated.
+	Unknown Outcome = "unknown"
+	// Unsupported means that the job must be changed.
+	Unsupported Outcome = "unsupported"
+)
+
+// The severities that the importer adds to those of the agent's review.
+const (
+	// Needs marks a feature of the agent that the job depends on. The finding's Setting names it.
+	Needs nomad.Severity = "needs"
+	// Unevaluated marks a part of the job that could not be evaluated.
+	Unevaluated nomad.Severity = "not-evaluated"
+)
+
+// A Verdict is the result of judging one job. It contains no values from the job's environment or templates, which could be secrets.
+type Verdict struct {
+	// Job and Namespace are empty for a file that could not be parsed.
+	Job       string  `json:"job"`
+	Namespace string  `json:"namespace"`
+	Where     string  `json:"where"`
+	Outcome   Outcome `json:"verdict"`
+	// Reasons are the settings of the findings that determine the outcome.
+	Reasons  []string  `json:"reasons"`
+	Findings []Finding `json:"findings"`
+}
+
+// A Finding is something that the user should know about a job.
+type Finding struct {
+	Severity nomad.Severity `json:"severity"`
+	// In is the part of the job, such as "service api" or "task web".
+	In      string `json:"in,omitempty"`
+	Setting string `json:"setting,omitempty"`
+	Text    string `json:"text"`
+}
+
+// Name returns the job's name as NAMESPACE/JOB or, in the default namespace, as JOB. For a file that could not be parsed, it returns the path.
+func (v Verdict) Name() string {
+	if v.Namespace != "" && v.Namespace != "default" {
+		return v.Namespace + "/" + v.Job
+	}
+	return cmp.Or(v.Job, v.Where)
+}
+
+// Runs reports whether the job is known to run without a change to its file.
+func (v Verdict) Runs() bool { return v.Outcome == Unchanged || v.Outcome == NeedsSetup }
+
+// Judge returns the verdicts of jobs, sorted by name. Connect settings are judged by the function that the agent uses.
+func Judge(jobs []Job, target nomad.Target) []Verdict {
+	verdicts := []Verdict{}
+	for _, job := range jobs {
+		verdicts = append(verdicts, job.judge(target))
+	}
+	slices.SortStableFunc(verdicts, func(a, b Verdict) int { return cmp.Compare(a.Name(), b.Name()) })
+	return verdicts
+}
+
+type judge struct {
+	target   nomad.Target
+	findings []Finding
+	// incomplete is set if a part of the job that could change the outcome is unknown.
+	incomplete bool
+}
+
+func (j *judge) add(severity nomad.Severity, in, setting, text string) {
+	if f := (Finding{severity, in, setting, text}); !slices.Contains(j.findings, f) {
+		j.findings = append(j.findings, f)
+	}
+}
+
+func (job Job) judge(target nomad.Target) Verdict {
+	j := &judge{target: target, findings: []Finding{}}
+	for _, f := range job.Review(target) {
+		j.add(f.Severity, "service "+f.Service, f.Setting, f.Text)
+	}
+	j.uses(job)
+	for _, g := range job.gaps {
+		if j.incomplete = j.incomplete || g.decisive; !g.decisive {
+			g.text += " (it was not searched for Consul's DNS names)"
+		}
+		j.add(Unevaluated, "", "", g.text)
+	}
+	v := Verdict{Job: job.ID, Namespace: job.Namespace, Where: job.Where, Outcome: Unchanged, Reasons: []string{}, Findings: j.findings}
+	settings := func(severity nomad.Severity) (all []string) {
+		for _, f := range j.findings {
+			if f.Severity == severity && !slices.Contains(all, f.Setting) {
+				all = append(all, f.Setting)
+			}
+		}
+		return all
+	}
+	switch unsupported, needed := settings(nomad.Unsupported), settings(Needs); {
+	case len(unsupported) > 0:
+		v.Outcome, v.Reasons = Unsupported, unsupported
+	case j.incomplete:
+		v.Outcome = Unknown
+	case len(needed) > 0:
+		v.Outcome, v.Reasons = NeedsSetup, needed
+	}
+	return v
+}
