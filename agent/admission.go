@@ -35,5 +35,8 @@ func (h *host) admission(s source.Service) source.Admission {
 			return source.Admission{Waiting: fmt.Sprintf("cannot listen on %s for upstream %s: %s", l.Address, u.Ref().Short(), l.Waiting)}
 		}
 	}
+	if s.Transparent != nil {
+		return h.transparent.admission(s)
+	}
 	return source.Admission{}
 }

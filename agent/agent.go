@@ -115,6 +115,7 @@ func (a *Agent) Run(ctx context.Context) error {
 
 	g, ctx := errgroup.WithContext(ctx)
 	h.updateChecks(ctx, h.services.Snapshot()) // must precede the first save, which would otherwise lose the previous process's results
+	h.transparent.Load(ctx)
 	start := func(parts []part) {
 		for _, run := range parts {
 			g.Go(func() error { return run(ctx) })
@@ -202,11 +203,12 @@ type host struct {
 	prober     *reach.Prober
 
 	// The proxy and its traffic.
-	feed      *feed.Server
-	proxy     *proxyhost.Manager
-	capture   *capture.Manager
-	telemetry *telemetry.Service
-	problems  *problems.Reporter
+	feed        *feed.Server
+	proxy       *proxyhost.Manager
+	capture     *capture.Manager
+	transparent *transparentProxy
+	telemetry   *telemetry.Service
+	problems    *problems.Reporter
 
 	// Name resolution. Each is nil if it is off.
 	dns         *dns.Server
@@ -254,7 +256,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	})
 	h.topics = &subscriptions{view: h.view, uses: ondemand.Load(dir, log), dns: cfg.DNS != nil}
 	h.capture = capture.Open(capture.Agent{Log: log, Dir: dir, Inputs: h.captureInputs, Await: h.awaitCaptured})
-	h.topics.capture = h.capture
+	h.transparent = newTransparentProxy(h)
+	h.topics.capture, h.topics.transparent = h.capture, h.transparent.Allocations
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})
 	h.departure, h.prober = h.newDeparture(), reach.New(h.view)
 	h.feed = feed.NewServer(feed.ServerConfig{

@@ -91,7 +91,7 @@ func (h *host) awaitCaptured(ctx context.Context) error {
 func (h *host) captureProblems() []catalog.Problem {
 	var all problems.List
 	status := h.capture.Status()
-	for _, p := range status.Problems {
+	for _, p := range slices.Concat(status.Problems, h.transparent.Problems()) {
 		service := ""
 		if !p.Service.IsZero() {
 			service = p.Service.String()
@@ -100,7 +100,11 @@ func (h *host) captureProblems() []catalog.Problem {
 			all.Add(catalog.ProblemCapture, catalog.SeverityError, service, "%s", p.Text)
 		}
 	}
-	for _, d := range h.services.Definitions() {
+	for _, s := range h.services.Snapshot().Services {
+		d := s.Definition
+		if s.Transparent != nil {
+			continue
+		}
 		if len(d.EgressPorts) > 0 && status.Mode == capture.Off {
 			all.Add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
 				"egress_ports has no effect for %s because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
@@ -122,6 +126,9 @@ func (h *host) unprotected(services []source.Service) []source.Service {
 	closed := h.capture.Status().Protected
 	return slices.DeleteFunc(slices.Clone(services), func(s source.Service) bool {
 		return !slices.ContainsFunc(s.Definition.WithDefaults().Ports, func(port catalog.DefinitionPort) bool {
+			if s.Transparent != nil && port.Protocol != catalog.ProtocolUDP {
+				return !s.Definition.Protect && slices.Contains(s.Transparent.OpenPorts, port.Port)
+			}
 			return !slices.ContainsFunc(closed, func(p capture.PortStatus) bool {
 				return p.Network.Name() == s.Network.Name() && p.Port == port.Port && p.Permissive.Before(time.Now())
 			})

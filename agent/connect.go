@@ -14,14 +14,15 @@ func (h *host) connectConfig() nomad.Connect {
 		return nomad.Connect{}
 	}
 	h.sidecars = consulapi.NewNomad(consulapi.NomadHost{
-		Log: h.log, Dir: h.dir, Admission: h.admission, States: h.healthStates,
+		Log: h.log, Dir: h.dir, Admission: h.admission, States: h.healthStates, DNS: h.cfg.allocationDNS(),
 		Services:    func() *source.Snapshot { return h.services.Snapshot() },
 		Allocations: func() consulapi.Allocations { return h.nomad },
 	})
 	h.sidecars.Load()
 	return nomad.Connect{
 		Datacenter: h.cfg.ConsulAPI.WithDefaults().Datacenter, Registered: h.sidecars.Registered, RegisteredChanged: h.sidecars.Changed,
-		Declared: func(name catalog.Name) catalog.Service { return plan.Declared(name, h.view.Snapshot()) }, DeclaredChanged: h.view.Changed,
+		ServesDNS: h.cfg.allocationDNS().IsValid(),
+		Declared:  func(name catalog.Name) catalog.Service { return plan.Declared(name, h.view.Snapshot()) }, DeclaredChanged: h.view.Changed,
 	}
 }
 

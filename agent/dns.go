@@ -47,7 +47,7 @@ type dnsListener struct {
 // dnsListeners is the set of DNS listeners. It is owned by the serveDNS goroutine.
 type dnsListeners struct {
 	server     *dns.Server
-	uncaptured func(netip.Addr) string
+	uncaptured func(netns.Namespace, netip.Addr) string
 	handover   dns.Handover
 	all        map[dnsAddress]*dnsListener
 	serving    sync.WaitGroup
@@ -107,7 +107,7 @@ func newDNS(h *host) *dns.Server {
 // serveDNS serves DNS on the host and in its containers' networks until ctx is done. An address that
 // can't be opened is reported as a host problem and retried.
 func (h *host) serveDNS(ctx context.Context) error {
-	d := &dnsListeners{server: h.dns, uncaptured: h.capture.Uncaptured, handover: h.handover, all: map[dnsAddress]*dnsListener{}}
+	d := &dnsListeners{server: h.dns, uncaptured: h.transparent.uncaptured, handover: h.handover, all: map[dnsAddress]*dnsListener{}}
 	defer d.serving.Wait()
 	if err := h.telemetry.Register(d.server.Metrics()); err != nil {
 		return fmt.Errorf("register DNS metrics: %w", err)
@@ -176,7 +176,7 @@ func (d *dnsListeners) open(ctx context.Context, l *dnsListener, address string)
 		Container:  network.Name() != "",
 		Callers:    func() []catalog.Name { return l.place.Load().callers },
 		Restricted: func() []catalog.Name { return l.place.Load().restricted },
-		Uncaptured: d.uncaptured,
+		Uncaptured: func(a netip.Addr) string { return d.uncaptured(network, a) },
 		Dial: func(ctx context.Context, transport, recursor string) (net.Conn, error) {
 			return netns.In(l.place.Load().network, func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, transport, recursor) })
 		},

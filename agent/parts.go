@@ -33,6 +33,8 @@ func (h *host) parts(feed, local net.Listener) []part {
 		h.capture.Run,
 		changes.Follow(h.updateCapture, h.services.Changed, h.view.Changed),
 		changes.PollWhile(captureInterval, 0, h.pollCapture, h.capture.Changed),
+		changes.Follow(h.transparent.follow, h.services.Changed, h.view.Changed),
+		changes.PollWhile(captureInterval, 0, h.transparent.Update, h.transparent.Changed),
 		changes.Follow(h.saveVerdicts(), h.checks.Changed),
 	}
 	if h.cfg.WorkloadAPI != nil {
@@ -60,7 +62,7 @@ func (h *host) joinedParts() []part {
 		h.view.Run,
 		h.identity.Run,
 		h.syncer.Run,
-		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.reregister.Next, h.topics.changed.Next),
+		changes.Follow(h.updateServices, h.egress.moved.Next, h.services.Changed, h.checks.Changed, h.topics.uses.Changed, h.capture.Changed, h.transparent.Changed, h.reregister.Next, h.topics.changed.Next),
 		changes.Follow(h.topics.watchRemotes(), h.view.Changed, h.services.Changed),
 		changes.Follow(watchRelayTopics(h), h.view.Changed),
 		h.proxy.Run,

@@ -21,11 +21,12 @@ const maxTopics = 4096
 
 // subscriptions decides which topics the host needs from the servers.
 type subscriptions struct {
-	view     *view.View
-	services *source.Set
-	uses     *ondemand.Set
-	capture  *capture.Manager
-	dns      bool // the host serves DNS
+	view        *view.View
+	services    *source.Set
+	uses        *ondemand.Set
+	capture     *capture.Manager
+	transparent *capture.Allocations
+	dns         bool // the host serves DNS
 
 	listed   atomic.Pointer[view.Listing] // the last one that was read
 	previews atomic.Int32                 // number of capture previews in progress
@@ -33,7 +34,9 @@ type subscriptions struct {
 }
 
 // virtual reports whether this host needs the virtual addresses.
-func (s *subscriptions) virtual() bool { return s.dns || s.capture.Active() || s.callsOutside() }
+func (s *subscriptions) virtual() bool {
+	return s.dns || s.capture.Active() || s.transparent.Active() || s.callsOutside()
+}
 
 // use records that a local service calls destination, which subscribes the host to it. A zero caller
 // means a lookup only. It does no I/O.

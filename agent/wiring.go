@@ -22,9 +22,10 @@ func (h *host) proxyConfig() proxyhost.Config {
 		Identity: h.identity, View: h.view, Leaves: leaves.Services, HasCertificate: h.identity.HasCertificate,
 		Services: func() *source.Snapshot { return withRoles(h.services.Snapshot(), h.checks) },
 		Places:   cfg.places, Uses: h.topics.inUse, Listing: h.topics.listing,
-		CaptureRules: h.capture.Rules, EgressTopics: h.topics.egressTopics,
+		CaptureRules: h.transparent.captureRules, EgressTopics: h.topics.egressTopics,
 		Triggers: []changes.Source{
 			h.services.Changed, h.checks.Changed, h.view.Changed, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
+			h.transparent.Changed,
 		},
 		Arrived: h.reregister.Announce,
 	}

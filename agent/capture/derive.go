@@ -47,7 +47,9 @@ type derivation struct {
 	facts    *facts
 	excluded map[uint16]string // reason for exclusion, by port
 	networks map[string]*Rules
-	problems []Problem
+	// transparent has the networks that belong to Allocations instead. Their callers have ports.
+	transparent map[string]*Rules
+	problems    []Problem
 	// unprotected maps port numbers to the indexes in Services of the services without protect.
 	unprotected map[uint16][]int
 }
@@ -91,6 +93,7 @@ func derive(ctx context.Context, in Inputs, f *facts) *derivation {
 		d.protect(s)
 		d.preserve(s)
 	}
+	d.separateTransparent()
 	for _, name := range slices.Sorted(maps.Keys(d.networks)) {
 		d.settle(d.networks[name])
 	}

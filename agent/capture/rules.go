@@ -30,6 +30,9 @@ type Rules struct {
 	Trusted           []uint32       `json:"trusted,omitempty"`
 	ExcludedUsers     []uint32       `json:"excluded_users,omitempty"`
 	ExcludedAddresses []netip.Prefix `json:"excluded_addresses,omitempty"`
+	// TCP connections to BypassPorts or BypassAddresses are not captured. Unlike ExcludedAddresses, they affect nothing else.
+	BypassPorts     []uint16       `json:"-"`
+	BypassAddresses []netip.Prefix `json:"-"`
 	// OneWay omits the rules for UDP replies. Newer kernels don't let rules modify packets in a network
 	// owned by a user namespace, such as a rootless container's.
 	OneWay bool `json:"-"`

@@ -112,6 +112,8 @@ func (s *script) capture() {
 
 func (s *script) streams() {
 	s.rule("meta skuid %s accept", list(s.ExcludedUsers))
+	s.rule("tcp dport %s accept", list(s.BypassPorts))
+	s.addresses("%s daddr %s accept", s.BypassAddresses)
 	for _, c := range s.Callers {
 		s.rule("%smeta l4proto tcp redirect to :%d comment %q", c.expression(), c.Port, c.Service.Short())
 	}

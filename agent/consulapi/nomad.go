@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"maps"
 	"net/http"
+	"net/netip"
 	"reflect"
 	"slices"
 	"strings"
@@ -46,6 +47,9 @@ func debugConfig(h *Host) map[string]any {
 	if h.Nomad != nil {
 		// Nomad reads the second port if it uses HTTPS for this API.
 		config["ConnectEnabled"], config["GRPCPort"], config["GRPCTLSPort"] = true, grpcPort, grpcPort
+		if dns := h.Nomad.host.DNS; dns.IsValid() {
+			config["DNSPort"], config["DNSAddrs"] = dns.Port(), []string{"tcp://" + dns.String(), "udp://" + dns.String()}
+		}
 	}
 	return config
 }
@@ -66,6 +70,8 @@ type NomadHost struct {
 	Admission   func(source.Service) source.Admission
 	// States returns the states of all of an instance's checks.
 	States func(source.Service) []check.State
+	// DNS, if valid, is what Nomad passes to the CNI plugin as the name server of transparent_proxy allocations.
+	DNS netip.AddrPort
 }
 
 // Nomad holds the registrations that Nomad makes for Connect sidecars and gateways. They never define an instance, which comes from the

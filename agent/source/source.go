@@ -66,6 +66,8 @@ type Service struct {
 	Checks []catalog.CheckState `json:"checks,omitempty"`
 	// Exposed are the HTTP paths that clients outside the mesh may request. They require a Network.
 	Exposed []ExposedPath `json:"exposed,omitempty"`
+	// Transparent, if not nil, captures the connections from Network, which must not be the host's.
+	Transparent *Transparent `json:"transparent,omitempty"`
 	// Vouched is set if the platform has just found the instance ready. Its checks pass until they first fail.
 	Vouched bool `json:"vouched,omitzero"`
 	// Drain is set if the instance receives no new traffic. It can still call other services.

@@ -31,6 +31,7 @@ func Setup() error {
 	}
 	// The containers have no libc.
 	return errors.Join(os.Setenv("CGO_ENABLED", "0"), InstallNomad(Bin), programs.Install(shimDir, "cmd/consul"),
+		programs.Install(shimDir+"/cni", "cmd/consul-cni"),
 		programs.Install(Bin, programs.Meshd, programs.MeshProxy, programs.Meshctl, "tests/hybrid/app"))
 }
 

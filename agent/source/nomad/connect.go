@@ -179,6 +179,9 @@ func (p placement) connectService(c *connected) (source.Service, error) {
 		if err := p.sidecar(c, sidecar.Proxy, &s); err != nil {
 			return s, err
 		}
+		if err := p.transparent(c, sidecar.Proxy.TransparentProxy, &s); err != nil {
+			return s, err
+		}
 	}
 	checks, err := p.connectChecks(c)
 	if err != nil {

@@ -16,6 +16,8 @@ import (
 type Connect struct {
 	// Datacenter is the name that the agent's Consul API reports.
 	Datacenter string
+	// ServesDNS is set if the agent can be the name server of transparent_proxy allocations.
+	ServesDNS bool
 	// Registered returns the IDs of the Connect services that Nomad has registered with this agent. The value is false once Nomad has
 	// deregistered the service. Other Connect services may belong to a real Consul agent, and are left alone.
 	Registered        func() map[string]bool

@@ -29,6 +29,8 @@ func TestReview(t *testing.T) {
 		{proxy(`"Config": {"envoy_public_listener_json": "{}"}`), "", "unsupported proxy.config.envoy_public_listener_json"},
 		{proxy(`"Config": {"envoy_prometheus_bind_addr": ":9102", "new": 1}`), "", "differs proxy.config.envoy_prometheus_bind_addr, differs proxy.config.new"},
 		{proxy(`"LocalServiceAddress": "169.254.1.1"`), "", "unsupported proxy.local_service_address"},
+		{proxy(`"TransparentProxy": {"NoDNS": true}`), "", ""},
+		{proxy(`"TransparentProxy": {"UID": "7"}`), "", "differs transparent_proxy.uid"},
 		{upstream(`"Config": {"envoy_cluster_json": "{}"}`), "", "unsupported upstreams.config.envoy_cluster_json"},
 		{upstream(`"DestinationPeer": "east"`), "", "unsupported upstreams.destination_peer"},
 		{upstream(`"DestinationPartition": "east"`), "", "unsupported upstreams.destination_partition"},

@@ -1,5 +1,7 @@
 package nomad
 
-func (r *review) transparentProxy(*TransparentProxy) {
-	r.unsupported("proxy.transparent_proxy", "transparent proxying is not supported: declare upstreams instead")
+func (r *review) transparentProxy(t *TransparentProxy) {
+	if t.UID != "" {
+		r.differs("transparent_proxy.uid", "has no effect, because no Envoy runs: to keep a user's connections out of the mesh, list it in exclude_uids")
+	}
 }
