@@ -75,7 +75,7 @@ SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|intero
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, so that both finish together.
-SHORT := $(addprefix test-,terraform motion tagged databases packages conformance ui day churn reach hybrid images traffic consultest)
+SHORT := $(addprefix test-,terraform motion tagged nomad databases packages conformance ui day churn reach hybrid images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
@@ -119,14 +119,16 @@ ci: ## what CI runs: lint, gen-check, test and the integration suites, side by s
 .PHONY: check
 check: ci race bench-guard ## everything that a change must pass: ci, race and bench-guard (root)
 
-.PHONY: setup setup-fleet setup-ci
+.PHONY: setup setup-fleet setup-nomad setup-ci
 setup: ## install the programs that the integration suites run (root)
 	@tests/setup/tools.sh test
 setup-fleet:
 	@tests/setup/tools.sh test fleet
+setup-nomad:
+	@tests/setup/tools.sh test fleet nomad
 # Lanes must not install the same thing at once, so this installs all that they share.
 setup-ci:
-	@tests/setup/tools.sh test fleet patroni lint gen
+	@tests/setup/tools.sh test fleet nomad patroni lint gen
 	@$(MAKE) --no-print-directory $(ANSIBLE) $(NODE_MODULES)
 
 # Compiles what several lanes need, so that they don't all compile it at once.
@@ -158,7 +160,7 @@ test-e2e: setup ## the real programs with real clients, in network namespaces (r
 	$(SUITE) -parallel $(JOBS) ./tests/e2e
 
 .PHONY: test-hybrid
-test-hybrid: setup-fleet ## VMs, containers and Nomad allocations in one mesh (root)
+test-hybrid: setup-nomad ## VMs, containers and Nomad allocations in one mesh (root)
 	$(SUITE) -skip '^Test(Day|Fleet|JobFiles|Reach)' ./tests/hybrid/...
 
 .PHONY: test-fault
@@ -166,25 +168,26 @@ test-fault: setup programs ## servers, networks and disks fail while clients use
 	$(SUITE) -p 1 -parallel 3 ./tests/fault/...
 
 .PHONY: test-churn
-test-churn: setup-fleet ## containers and allocations come and go under load (root)
+test-churn: setup-nomad ## containers and allocations come and go under load (root)
 	$(SUITE) -v -run '^TestFleet' ./tests/hybrid
 
 .PHONY: test-reach
-test-reach: setup-fleet ## try every socket and route of docs/security.md without authorization (root)
+test-reach: setup-nomad ## try every socket and route of docs/security.md without authorization (root)
 	$(SUITE) -v -run '^TestReach$$' ./tests/hybrid
 
 .PHONY: test-day
-test-day: setup-fleet programs ## two sites with every feature on, under load, then all of it undone (root)
+test-day: setup-nomad programs ## two sites with every feature on, under load, then all of it undone (root)
 	$(SUITE) -v -run '^TestDay$$' ./tests/hybrid
 
 .PHONY: test-nomad
-test-nomad: ## the job files and the hybrid tests on a real Nomad; needs nomad and the CNI plugins (root)
-	nomad version
-	$(SUITE) -v -parallel 1 -run '^Test(JobFiles|Hybrid|FleetRedeploy|FleetNomadAway)$$' ./tests/hybrid
+test-nomad: setup-nomad ## unchanged Connect jobs on a real Nomad (root)
+	$(SUITE) -skip '^Test(Full|Bench)' ./tests/nomad
 
 .PHONY: interop-nomad
-interop-nomad: setup-fleet ## unchanged Connect jobs on a real Nomad; needs nomad and the CNI plugins (root)
-	$(SUITE) -v ./tests/nomad
+interop-nomad: setup-nomad ## the long tests on a real Nomad, with Consul, Traefik and Patroni (root)
+	@tests/setup/tools.sh consul patroni
+	$(SUITE) -v -parallel 1 -run '^TestFull' ./tests/nomad
+	$(SUITE) -v -run '^TestJobFiles$$' ./tests/hybrid
 
 .PHONY: fault
 fault: setup ## break servers, networks and disks; FAULTRUNS=20, FAULTTIME=10m, FAULT=TestName (root)
@@ -266,6 +269,10 @@ bench: build ## compare mesh-proxy with its latest release, HAProxy and Envoy (B
 	@tests/setup/tools.sh bench || [[ $$? == 3 ]] # the report lists what is missing
 	go build $(BUILD) -o bin/bench ./tests/bench
 	exec bin/bench $(BENCH)
+
+.PHONY: bench-nomad
+bench-nomad: setup-nomad ## memory and start time of 20 Connect allocations, next to 20 with Envoy (root)
+	$(SUITE) -v -run '^TestBenchFootprint$$' ./tests/nomad
 
 .PHONY: bench-guard
 bench-guard: ## fail if mesh-proxy is over 3 % slower than the published figures (GUARD='-base COMMIT')

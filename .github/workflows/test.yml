@@ -44,4 +44,7 @@ jobs:
         with:
           terraform_version: 1.11.4
           terraform_wrapper: false
+      - uses: hashicorp/setup-nomad@v1.0.0
+        with:
+          version: 1.11.3
       - run: sudo env "PATH=$PATH" make ci

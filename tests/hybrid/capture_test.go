@@ -83,7 +83,7 @@ func TestCapturedAllocation(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t)
 	h := f.host("nomad")
-	scheduler := h.scheduler()
+	scheduler := h.nomad("")
 	h.join("nomad {}\ndns { forward = \"off\" }")
 	scheduler.run(job{name: "billing", count: 1, args: []string{"-name", "captured-task"}, tags: []string{"mesh.port=8080", "mesh.protect=true"}})
 	says(t, "port 8080/tcp", h.output("meshctl capture on --confirm 0s --agent-socket agent.sock"))

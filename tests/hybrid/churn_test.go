@@ -212,7 +212,7 @@ func TestFleetRedeploy(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t)
 	vm, client := f.caller(), f.host("nomad")
-	scheduler := client.scheduler()
+	scheduler := client.nomad("")
 	client.join("nomad {}")
 	scheduler.run(apiJob("api", "v1", 4))
 	becomes(t, "4", vm.count)
@@ -231,7 +231,7 @@ func TestFleetNomadAway(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t)
 	vm, client := f.caller(), f.host("nomad")
-	scheduler := client.scheduler()
+	scheduler := client.nomad("")
 	connect := func() (cut func()) {
 		return client.relay("127.0.0.1:4700", func() (net.Conn, error) { return client.Dial("127.0.0.1:4646") }, func(*http.Request) {})
 	}

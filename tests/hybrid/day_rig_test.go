@@ -48,7 +48,7 @@ type day struct {
 	edge        *host   // of east: its ingress, egress and mesh gateway, and the bridge to Consul
 	store, gate *host   // of west: a VM, and the mesh gateway
 
-	scheduler  scheduler
+	scheduler  *nomad
 	shop, cron *machines.Host // the networks of a container and of an allocation that live all day
 
 	outside *host // the customers, the ACME CA, a supplier, and the applications that are still in Consul
@@ -90,7 +90,7 @@ func newDay(t *testing.T) *day {
 	d.outside.Start("crm", "app", "serve", "-name", "crm", "-address", d.outside.Address)
 	d.docker.must("docker run -d --name shop -l mesh.port=8080 -l mesh.protocol=http -l mesh.protect=true -l mesh.upstream.billing=9191 " +
 		"-l mesh.egress_ports=80 app:1 app serve -name shop -next 9191")
-	d.scheduler = d.nomad.scheduler()
+	d.scheduler = d.nomad.nomad("")
 	d.scheduler.run(job{name: "cron", count: 1, args: []string{"-name", "cron"}, tags: []string{"mesh.enable=true"}})
 	d.scheduler.run(billing(0))
 	d.shop, d.cron = d.networkOf("shop"), d.networkOf("cron")

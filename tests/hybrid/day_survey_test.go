@@ -13,8 +13,9 @@ import (
 )
 
 // surveyNetwork prints what a network namespace has, each line with its kind. It leaves out what the kernel changes by
-// itself: counters, addresses on the link, and the names that it gives to sockets.
-const surveyNetwork = `
+// itself: counters, addresses on the link, and the names that it gives to sockets. It also leaves out the links and rules
+// of Nomad's CNI plugins, which a redeploy replaces.
+const surveyNetwork = `{
 nft -s list ruleset | sed 's/^/nftables: /'
 for family in -4 -6; do
 	ip $family rule | sed 's/^/rule: /'
@@ -27,14 +28,16 @@ ss -Hlntux | awk '{ sub(/^@[0-9a-f]+$/, "@", $5); print "socket:", $1, $5 }'
 for pid in $(ip netns pids "$0"); do
 	[ "$(ps -o sid= -p $pid)" -eq $$ ] || ps -o comm= -p $pid
 done | sort -u | sed 's/^/process: /'
+} | grep -v -e veth -e CNI- -e '172\.26\.64\.[0-9]* .*accept'
 `
 
 // surveyFolder prints the files of a machine, but those that its operator wrote, and the state folders.
-const surveyFolder = `find . -mindepth 1 \( -path ./agent -o -path ./proxy -o -path ./data -o -path ./services.d \) -prune -o \
+const surveyFolder = `find . -mindepth 1 \( -path ./agent -o -path ./proxy -o -path ./data -o -path ./services.d -o -path ./nomad-server \) -prune -o \
 	! -name '*.hcl' ! -name '*.log' ! -name cluster.key ! -name peer.token ! -name consul.token -printf 'file: %p\n'`
 
-// surveyShared does so for the folders that all machines share here, but for those of Docker and of the test.
-const surveyShared = `find /run -mindepth 1 \( -path /run/netns -o -path /run/programs -o -path /run/overlay -o -path /run/containerd -o -path /run/docker \) \
+// surveyShared does so for the folders that all machines share here, but for those of Docker, Nomad and the test.
+const surveyShared = `find /run -mindepth 1 \( -path /run/netns -o -path /run/programs -o -path /run/overlay -o -path /run/containerd -o -path /run/docker \
+	-o -path '/run/n.*' -o -path '*/var/lib/cni' \) \
 	-prune -o -printf 'file: %p\n'`
 
 // survey returns a line for each thing that a machine, the lasting container or the lasting allocation has.

@@ -1,7 +1,7 @@
 //go:build integration
 
-// Package hybrid_test runs VMs, containers of a real engine and allocations of Nomad in one
-// mesh. If there is no program "nomad" in the PATH, a stand-in plays its API.
+// Package hybrid_test runs VMs, containers of a real engine and allocations of a real Nomad
+// in one mesh.
 package hybrid_test
 
 import (
@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/nomadrig"
 	"github.com/meshd/meshd/tests/programs"
 )
 
@@ -35,7 +36,8 @@ func TestMain(m *testing.M) {
 	err := machines.IsolateProcesses()
 	if err == nil {
 		// The containers have no libc.
-		err = errors.Join(os.Setenv("CGO_ENABLED", "0"), programs.Install(bin, programs.Meshd, programs.MeshProxy, programs.Meshctl, "tests/hybrid/app"))
+		err = errors.Join(os.Setenv("CGO_ENABLED", "0"), nomadrig.InstallNomad(bin),
+			programs.Install(bin, programs.Meshd, programs.MeshProxy, programs.Meshctl, "tests/hybrid/app"))
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "tests/hybrid:", err)

@@ -50,7 +50,7 @@ service "ledger" {
 	docker.join("containers {}")
 	docker.must("docker run -d --name shop -l %s app:1 app serve -name container -next 9191", strings.Join(relaying("billing"), " -l "))
 	client := f.host("nomad")
-	scheduler := client.scheduler()
+	scheduler := client.nomad("")
 	client.join("nomad {}")
 	scheduler.run(job{name: "billing", count: 1, args: []string{"-name", "allocation", "-next", "9191"}, tags: relaying("ledger")})
 	for _, service := range []string{"shop", "billing", "ledger"} { // so that a reset means "denied"

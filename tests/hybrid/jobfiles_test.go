@@ -22,8 +22,8 @@ const clientsRule = `join_rule "nomad-clients" {
   replace  = true
 }`
 
-// TestJobFiles runs the files of the folder nomad on a real Nomad with ACLs and Docker. No
-// stand-in can: see "make test-nomad".
+// TestJobFiles runs the files of the folder nomad on a real Nomad with ACLs and Docker.
+// It takes too long for CI: see "make interop-nomad".
 func TestJobFiles(t *testing.T) {
 	files, err := filepath.Abs("../../nomad")
 	check.NoError(t, err)

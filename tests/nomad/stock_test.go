@@ -141,7 +141,7 @@ func underLoad(t *testing.T, c *nomadrig.Cluster, client *nomadrig.Host, what st
 }
 
 func TestFullRoutineOperations(t *testing.T) {
-	c := nomadrig.New(t, "")
+	c := nomadrig.NewWithACLs(t, "")
 	one := c.Client("one", "", "")
 	c.Client("two", "", "")
 	c.Must("nomad operator scheduler set-config -scheduler-algorithm=spread && meshctl intention allow web api")

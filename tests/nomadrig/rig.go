@@ -3,6 +3,7 @@
 package nomadrig
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -22,6 +23,8 @@ const (
 	Bin = "/run/bin"
 	// shimDir has the shim, which only Nomad runs.
 	shimDir = "/run/shim"
+
+	enableACLs = "acl { enabled = true }\n"
 )
 
 // Setup isolates the test process and builds the programs. Call it first in TestMain.
@@ -35,21 +38,32 @@ func Setup() error {
 		programs.Install(Bin, programs.Meshd, programs.MeshProxy, programs.Meshctl, "tests/hybrid/app"))
 }
 
-// InstallNomad links Nomad into dir, from the PATH or from bin/tools. It also hides the
-// machine's CNI state, so the caller must be isolated.
+// InstallNomad links Nomad into dir. It also hides the machine's CNI state, so the caller must be isolated.
 func InstallNomad(dir string) error {
-	root, err := programs.Root()
+	nomad, err := Program("nomad")
 	if err != nil {
 		return err
 	}
-	nomad, err := exec.LookPath("nomad")
-	if err != nil {
-		if nomad, err = exec.LookPath(filepath.Join(root, "bin/tools/nomad/bin/nomad")); err != nil {
-			return fmt.Errorf("find Nomad, which must be in the PATH or in bin/tools/nomad: %w", err)
-		}
-	}
 	return errors.Join(os.MkdirAll(dir, 0o755), os.Symlink(nomad, filepath.Join(dir, "nomad")),
 		os.MkdirAll("/var/lib/cni", 0o755), syscall.Mount("tmpfs", "/var/lib/cni", "tmpfs", 0, ""))
+}
+
+// Program returns the path of nomad, consul or traefik. It tries the environment variable of that
+// name in uppercase, then the copy that tests/setup installs, and then the PATH.
+func Program(name string) (string, error) {
+	root, err := programs.Root()
+	if err != nil {
+		return "", err
+	}
+	variable, program := strings.ToUpper(name), name
+	if installed, _ := filepath.Glob(filepath.Join(root, "bin", "tools", name+"-[0-9]*", "bin", name)); len(installed) > 0 {
+		program = installed[len(installed)-1]
+	}
+	path, err := exec.LookPath(cmp.Or(os.Getenv(variable), program))
+	if err != nil {
+		return "", fmt.Errorf("%w: run the test with make, or set %s", err, variable)
+	}
+	return filepath.Abs(path)
 }
 
 // Cluster is a host with both servers, and the network for its clients.
@@ -57,6 +71,8 @@ type Cluster struct {
 	// Host runs the servers. Its meshctl and nomad commands are configured for them.
 	*Host
 	network *machines.Network
+	// acls reports whether Nomad enforces ACLs.
+	acls bool
 }
 
 // Host is a machine of the cluster.
@@ -127,7 +143,31 @@ advertise        = "%[2]s"
   ]
 }`, 0o600, "policy.hcl"))
 	c.WaitFor(`"kid"`, "curl -s 127.0.0.1:4646/.well-known/jwks.json")
+	c.logOnFailure(`meshctl instances; for job in $(nomad job status | awk 'NR > 1 { print $1 }'); do
+		nomad job allocs -t '{{range .}}{{.Name}} {{.ClientStatus}} on {{.NodeName}}:{{range $task, $state := .TaskStates}}
+  {{$task}}: {{range .Events}}{{.DisplayMessage}}; {{end}}{{end}}
+{{end}}' "$job"; done`)
 	return c
+}
+
+// NewWithACLs is New with Nomad's ACLs enabled. The server's host has a management token in NOMAD_TOKEN,
+// and the agents of its clients get a token with the documented policy.
+func NewWithACLs(t *testing.T, nomadHCL string) *Cluster {
+	t.Helper()
+	c := New(t, enableACLs+nomadHCL)
+	c.acls = true
+	c.Env = append(c.Env, "NOMAD_TOKEN="+c.Must("nomad acl bootstrap -t '{{.SecretID}}'"))
+	c.Must("nomad acl policy apply mesh-agent %s/nomad/agent.policy.hcl", check.Must(programs.Root()))
+	return c
+}
+
+// logOnFailure logs a script's output if the test fails, while the daemons that have started so far still run.
+func (h *Host) logOnFailure(script string) {
+	h.T.Cleanup(func() {
+		if h.T.Failed() {
+			h.T.Logf("state of %s:\n%s", h.Name, h.Output(script))
+		}
+	})
 }
 
 // NewHost adds a machine that runs nothing yet.
@@ -143,7 +183,7 @@ func (c *Cluster) Join(h *Host, agentHCL string) {
 	h.T.Helper()
 	h.Write(c.Must("meshctl token join --node %s --services '*'", h.Name), 0o600, "join.token")
 	h.Must("mkdir -p services.d")
-	h.Agent = h.Start("agent", "meshd", "agent", "--config", h.Write(fmt.Sprintf(`
+	h.Write(fmt.Sprintf(`
 node_name    = "%[2]s"
 data_dir     = "%[1]s/agent"
 services_dir = "%[1]s/services.d"
@@ -156,7 +196,14 @@ proxy {
   supervise = true
   user      = "root"
 }
-%[3]s`, h.Dir, h.Name, agentHCL), 0o600, "agent.hcl"))
+%[3]s`, h.Dir, h.Name, agentHCL), 0o600, "agent.hcl")
+	h.StartAgent()
+}
+
+// StartAgent starts the agent of a host that has joined, for example after the test has stopped it.
+func (h *Host) StartAgent() {
+	h.T.Helper()
+	h.Agent = h.Start("agent", "meshd", "agent", "--config", h.Path("agent.hcl"))
 	h.WaitFor("trust_domain", "curl -s --unix-socket agent.sock agent/v1/agent/status")
 }
 
@@ -167,7 +214,12 @@ func (c *Cluster) Client(name, agentHCL, nomadHCL string) *Host {
 	h := c.NewHost(c.T, name)
 	h.startDocker()
 	token := h.Write(c.Must("meshctl token create --policy nomad-clients"), 0o600, "consul.token")
-	c.Join(h, fmt.Sprintf("containers {}\nnomad {}\nconsul_api { default_token_file = %q }\n%s", token, agentHCL))
+	var nomadToken string
+	if c.acls {
+		nomadHCL = enableACLs + nomadHCL
+		nomadToken = fmt.Sprintf("token_file = %q", h.Write(c.Must("nomad acl token create -policy mesh-agent -t '{{.SecretID}}'"), 0o600, "nomad.token"))
+	}
+	c.Join(h, fmt.Sprintf("containers {}\nnomad { %s }\nconsul_api { default_token_file = %q }\n%s", nomadToken, token, agentHCL))
 	h.WaitFor("DebugConfig", "curl -s 127.0.0.1:8500/v1/agent/self")
 	h.startNomad(fmt.Sprintf(`client {
   enabled           = true
@@ -194,12 +246,13 @@ plugin "docker" {
 }
 %s`, c.Address, shimDir, nomadHCL))
 	c.WaitFor("ready", fmt.Sprintf("nomad node status | grep -w %s", name))
+	h.logOnFailure("meshctl check --local --agent-socket agent.sock; find nomad-data/alloc -name '*.stderr.0' -size +0 -exec tail -v -n 5 {} +")
 	return h
 }
 
 func (h *Host) startNomad(settings string) {
-	dir := h.Must("d=$(mktemp -d /run/n.XXXX); chmod 711 $d; echo $d") // short enough for sockets
-	config := h.Write(fmt.Sprintf(`
+	dir := h.Must("d=$(mktemp -d /run/n.XXXX); chmod 711 $d; ln -sfn $d nomad-data; echo $d") // short enough for sockets
+	h.Write(fmt.Sprintf(`
 name                 = "%[3]s"
 data_dir             = "%[1]s"
 disable_update_check = true
@@ -209,7 +262,12 @@ advertise {
   serf = "%[2]s"
 }
 %[4]s`, dir, h.Address, h.Name, settings), 0o600, "nomad.hcl")
-	h.Nomad = h.Start("nomad", "sh", "-c", `PATH=$0:$PATH exec nomad agent -config "$1"`, h.Path("shim"), config)
+	h.StartNomad()
+}
+
+// StartNomad starts the host's Nomad with its existing nomad.hcl and data, for example after the test has stopped it.
+func (h *Host) StartNomad() {
+	h.Nomad = h.Start("nomad", "sh", "-c", `PATH=$0:$PATH exec nomad agent -config nomad.hcl`, h.Path("shim"))
 }
 
 func (h *Host) startDocker() {

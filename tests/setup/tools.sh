@@ -3,7 +3,7 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, patroni, databases, package, bench, windows, gen, lint (see the table)
+#   tools.sh [--check] SET...      a set: test, fleet, nomad, consul, patroni, databases, package, bench, windows, gen, lint (see the table)
 #
 # Exit status: 0 all there, 3 something is missing and was not installed,
 # 1 the installation failed, 2 wrong usage.
@@ -67,6 +67,9 @@ fleet gpg      gpg
 fleet gpg-agent          gpg-agent
 fleet chromium chromium
 fleet npm      npm
+nomad cni      containernetworking-plugins
+nomad iptables iptables
+nomad busybox  busybox-static
 patroni patroni            patroni
 patroni python3:etcd       python3-etcd
 patroni python3:pip        python3-pip
@@ -92,11 +95,12 @@ lint  python3:ensurepip  python3-venv
 '
 
 # nginx, haproxy and ip live in sbin, which a user's PATH often leaves out; initdb
-# lives in no PATH at all.
+# and the CNI plugins are in no PATH at all.
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
 has() {
 	case $1 in
 	initdb) compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null ;;
+	cni) [[ -x /opt/cni/bin/bridge || -x /usr/lib/cni/bridge ]] ;;
 	python3:*) /usr/bin/python3 -c "import ${1#python3:}" >/dev/null 2>&1 ;;
 	*) command -v "$1" >/dev/null 2>&1 ;;
 	esac
@@ -158,6 +162,13 @@ install_others() {
 	if [[ " $* " == *' fleet '* ]]; then
 		install_tofu
 	fi
+	if [[ " $* " == *' nomad '* ]]; then
+		install_conda nomad 1.11.3
+	fi
+	if [[ " $* " == *' consul '* ]]; then
+		install_consul
+		install_conda traefik 3.7.1
+	fi
 	if [[ " $* " == *' patroni '* ]]; then
 		install_drivers
 	fi
@@ -213,17 +224,13 @@ install_envoy() {
 # 2.6, and conda-forge has none. So it unpacks Debian 13's package with all its libraries, which
 # leaves the system's packages alone. If that fails, the benchmark uses the older version.
 install_haproxy3() {
-	local to mirror='' keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+	local to
 	to=$(cd "$(dirname "$0")/../.." && pwd)/bin/tools/haproxy-3
 	if [[ -x $to/haproxy || $(haproxy -v 2>/dev/null) == 'HAProxy version '[3-9].* ]]; then
 		return 0
 	fi
-	if command -v apt-get >/dev/null && [[ -f $keyring ]]; then
-		# shellcheck disable=SC2016 # apt expands it
-		mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-	fi
 	rm -rf "$to.part"
-	if [[ -n $mirror ]] && unpack_haproxy3 "$to.part" "deb [signed-by=$keyring] $mirror trixie main" </dev/null >&2; then
+	if unpack_debian "$to.part" trixie haproxy </dev/null >&2 && launch_haproxy3 "$to.part" >&2; then
 		rm -rf "$to"
 		mv "$to.part" "$to"
 	else
@@ -232,23 +239,32 @@ install_haproxy3() {
 	fi
 }
 
-# unpack_haproxy3 DIR SOURCE unpacks the package haproxy from an apt source into DIR/root, and
-# writes the launcher DIR/haproxy. With an empty package database, apt downloads every dependency.
-unpack_haproxy3() {
-	local dir=$1 deb loaders
+# unpack_debian DIR RELEASE PACKAGE unpacks a package of another Debian release into DIR/root, from
+# this machine's mirror. With an empty package database, apt downloads every dependency.
+unpack_debian() {
+	local dir=$1 deb mirror keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 	local apt=(apt-get -q -y -o Acquire::Retries=3 -o APT::Sandbox::User=root
 		-o "Dir::Etc::SourceList=$dir/apt/sources.list" -o "Dir::Etc::SourceParts=$dir/apt/none"
 		-o "Dir::State=$dir/apt" -o "Dir::State::status=$dir/apt/status" -o "Dir::Cache=$dir/apt" -o Debug::NoLocking=true)
-	echo "setup: downloading HAProxy 3"
+	command -v apt-get >/dev/null && [[ -f $keyring ]] || return
+	# shellcheck disable=SC2016 # apt expands it
+	mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+	[[ -n $mirror ]] || return
+	echo "setup: downloading $3 from Debian $2"
 	mkdir -p "$dir"/apt/{none,lists/partial,archives/partial} || return
-	echo "$2" >"$dir/apt/sources.list"
+	echo "deb [signed-by=$keyring] $mirror $2 main" >"$dir/apt/sources.list"
 	: >"$dir/apt/status"
 	"${apt[@]}" update || return
-	"${apt[@]}" install --download-only --no-install-recommends haproxy || return
+	"${apt[@]}" install --download-only --no-install-recommends "$3" || return
 	for deb in "$dir"/apt/archives/*.deb; do
 		dpkg-deb --extract "$deb" "$dir/root" || return
 	done
 	rm -rf "$dir/apt"
+}
+
+# launch_haproxy3 DIR writes the launcher DIR/haproxy, which uses the libraries in DIR/root.
+launch_haproxy3() {
+	local dir=$1 loaders
 	loaders=("$dir"/root/usr/lib/*-linux-gnu/ld-linux*.so.*)
 	cat >"$dir/haproxy" <<-EOF
 		#!/bin/sh
@@ -274,6 +290,40 @@ install_tofu() {
 	fi
 	echo "setup: installing OpenTofu $version" >&2
 	micromamba create -y -q -p "$to" -c conda-forge "opentofu=$version" </dev/null >&2
+}
+
+# install_conda NAME VERSION puts conda-forge's build of a program into bin/tools, unless the
+# program is in the PATH, or the variable of its name in uppercase is set.
+install_conda() {
+	local to variable=${1^^}
+	to=$(cd "$(dirname "$0")/../.." && pwd)/bin/tools/$1-$2
+	if [[ -x $to/bin/$1 || -n ${!variable:-} ]] || type -P "$1" >/dev/null; then
+		return 0
+	fi
+	if ! command -v micromamba >/dev/null; then
+		echo "setup: missing: $1; install micromamba, or put $1 $2 or later in the PATH" >&2
+		return 3
+	fi
+	echo "setup: installing $1 $2" >&2
+	micromamba create -y -q --always-copy -p "$to" -c conda-forge "$1=$2" </dev/null >&2
+}
+
+# install_consul puts Consul into bin/tools, unless it is in the PATH or CONSUL is set. Debian 11
+# is the last release that has it, and conda-forge has none.
+install_consul() {
+	local to
+	to=$(cd "$(dirname "$0")/../.." && pwd)/bin/tools/consul-1.8.7
+	if [[ -x $to/bin/consul || -n ${CONSUL:-} ]] || type -P consul >/dev/null; then
+		return 0
+	fi
+	rm -rf "$to"
+	if ! unpack_debian "$to" bullseye consul </dev/null >&2; then
+		echo "setup: missing: consul; put Consul 1.8 or later in the PATH" >&2
+		return 3
+	fi
+	mkdir "$to/bin"
+	mv "$to/root/usr/bin/consul" "$to/bin/"
+	rm -rf "$to/root"
 }
 
 # install_drivers puts current database drivers for Debian's Python into bin/tools. The tests
@@ -316,9 +366,9 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | patroni | databases | package | bench | windows | gen | lint) sets+=("$set") ;;
+		test | fleet | nomad | consul | patroni | databases | package | bench | windows | gen | lint) sets+=("$set") ;;
 		*)
-			echo "usage: ${0##*/} [--check] test|fleet|patroni|databases|package|bench|windows|gen|lint..." >&2
+			echo "usage: ${0##*/} [--check] test|fleet|nomad|consul|patroni|databases|package|bench|windows|gen|lint..." >&2
 			return 2
 			;;
 		esac
