@@ -185,7 +185,8 @@ func TestChecksFollowTheMesh(t *testing.T) {
 	}{
 		{[]check.State{up, script}, source.Admission{}, "passing warning passing"},
 		{[]check.State{down("up"), script}, source.Admission{}, "critical warning passing"},
-		{[]check.State{up, script, down("listening")}, source.Admission{}, "critical critical critical"},
+		{[]check.State{up, script, down("from a label")}, source.Admission{}, "critical critical critical"},
+		{[]check.State{up, script, {Kind: check.KindListen, Health: catalog.HealthCritical}}, source.Admission{}, "passing warning passing"},
 		{[]check.State{up, script}, source.Admission{Refused: "no"}, "critical critical critical"},
 		{[]check.State{up, script}, source.Admission{Waiting: "the agent has just restarted"}, "passing warning passing"},
 	} {

@@ -108,7 +108,10 @@ func (n *Nomad) locals(r nomadRegistration) (all []local) {
 	}
 	results := map[string]check.State{}
 	for _, state := range states {
-		if slices.ContainsFunc(r.Checks, func(own nomadCheck) bool { return names[own.ID] == state.Name }) && state.Kind != check.KindListen {
+		if state.Kind == check.KindListen {
+			continue // a service that is only a client needs a port too, and Consul ignores whether it is open
+		}
+		if slices.ContainsFunc(r.Checks, func(own nomadCheck) bool { return names[own.ID] == state.Name }) {
 			results[state.Name] = state
 		} else if !state.Health.Usable() && problem == "" {
 			problem = fmt.Sprintf("check %q is critical: %s", state.Name, cmp.Or(state.Output, state.Reason))
