@@ -192,6 +192,8 @@ type host struct {
 	sidecars *consulapi.Nomad // nil unless Connect jobs are supported
 	exposed  *expose.Server
 
+	deployments *nomad.Deployments // nil without a nomad block
+
 	// The connection to the servers.
 	identity   *identity.Manager
 	view       *view.View
@@ -274,6 +276,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	if h.telemetry, err = telemetry.New(h.telemetryConfig(flows)); err != nil {
 		return nil, err
 	}
+	h.deployments = newDeployments(h)
 	h.problems = problems.New(h.problemsConfig())
 	return h, nil
 }

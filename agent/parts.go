@@ -46,6 +46,9 @@ func (h *host) parts(feed, local net.Listener) []part {
 	if h.consulNames != nil {
 		all = append(all, h.consulNames.Run)
 	}
+	if h.deployments != nil {
+		all = append(all, h.deployments.Run)
+	}
 	if h.cfg.Proxy.Supervise {
 		p := h.cfg.Proxy
 		process := proxyhost.Process{Binary: p.Binary, Socket: p.Socket, ID: p.ID, StateDir: p.StateDir, Metrics: p.Metrics}

@@ -55,7 +55,7 @@ func (h *host) problemsConfig() problems.Config {
 		Definitions: h.services.Definitions, Registration: h.syncer.Status, FaultyLeaves: h.identity.Leaves().Faulty,
 		Others: []func() []catalog.Problem{
 			h.dnsProblems, h.identity.Problems, h.definitionProblems, h.sourceProblems, h.telemetry.Problems, h.captureProblems,
-			h.connectProblems, h.exposed.Problems,
+			h.connectProblems, h.exposed.Problems, deploymentProblems(h.deployments),
 		},
 		Triggers: []changes.Source{h.proxy.Planned, h.syncer.Changed, h.registry.Changed},
 	}

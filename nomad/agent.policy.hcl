@@ -1,8 +1,15 @@
-# A read-only Nomad ACL policy for meshd agents.
+# A Nomad ACL policy for meshd agents. It doesn't allow submitting, changing or stopping jobs.
 
-# Read allocations, their jobs and their checks. Only allocations in these namespaces join the mesh.
 namespace "*" {
-  capabilities = ["read-job"]
+  capabilities = [
+    # Read allocations, their jobs and their checks. Only allocations in these namespaces join the mesh.
+    "read-job",
+    # Pause a deployment until its new instances are ready in the mesh, and fail it if they aren't.
+    "pause-deployment",
+    "set-alloc-health-deployment",
+    # Optional: roll back bad releases that have no canary. Any client could then revert any job.
+    # "revert-job",
+  ]
 }
 
 # List a client's allocations.

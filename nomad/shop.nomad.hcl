@@ -31,7 +31,8 @@ job "shop" {
       canary       = 1
       max_parallel = 2
       auto_promote = true
-      # Nomad can't check a port on loopback. Give the application enough time to start.
+      # The agent holds the deployment until the mesh's check passes, and fails it otherwise.
+      auto_revert      = true
       min_healthy_time = "5s"
     }
 

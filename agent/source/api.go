@@ -1,6 +1,7 @@
 package source
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -18,9 +19,10 @@ const maxAnswer = 256 << 20
 var (
 	ErrNotFound  = errors.New("404 Not Found")
 	ErrForbidden = errors.New("403 Forbidden")
+	ErrServer    = errors.New("500 Internal Server Error")
 )
 
-// API is a read-only client for a platform's HTTP API. It sends only GET requests and does not follow
+// API is a client for a platform's HTTP API. Only Post changes anything. It does not follow
 // redirects. The same cause always produces the same error text, so that each failure is logged once.
 type API struct {
 	Transport *http.Transport
@@ -31,7 +33,24 @@ type API struct {
 
 // Open sends a request and returns the response if its status is 200. The caller must close the body.
 func (a API) Open(ctx context.Context, path string, query url.Values) (*http.Response, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, a.URL+path, http.NoBody)
+	return a.send(ctx, http.MethodGet, path, query, http.NoBody)
+}
+
+// Post sends body as JSON, and discards the response.
+func (a API) Post(ctx context.Context, path string, query url.Values, body any) error {
+	data, err := json.Marshal(body)
+	if err != nil {
+		return err
+	}
+	resp, err := a.send(ctx, http.MethodPost, path, query, bytes.NewReader(data))
+	if err != nil {
+		return err
+	}
+	return resp.Body.Close()
+}
+
+func (a API) send(ctx context.Context, method, path string, query url.Values, body io.Reader) (*http.Response, error) {
+	req, err := http.NewRequestWithContext(ctx, method, a.URL+path, body)
 	if err != nil {
 		return nil, err
 	}
@@ -49,10 +68,12 @@ func (a API) Open(ctx context.Context, path string, query url.Values) (*http.Res
 		err = ErrNotFound
 	case http.StatusForbidden:
 		err = ErrForbidden
+	case http.StatusInternalServerError:
+		err = ErrServer
 	default:
 		err = errors.New(resp.Status)
 	}
-	return nil, fmt.Errorf("GET %s: %w: %q", path, err, strings.TrimSpace(string(text)))
+	return nil, fmt.Errorf("%s %s: %w: %q", method, path, err, strings.TrimSpace(string(text)))
 }
 
 // Get sends a request and decodes the JSON response into answer, unless answer is nil.

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/internal/platform/nomad"
@@ -19,7 +20,8 @@ type allocation struct {
 	CreateTime                     int64
 	Job                            nomad.Job
 	TaskStates                     map[string]taskState
-	DeploymentStatus               struct{ Canary bool }
+	DeploymentID                   string
+	DeploymentStatus               deploymentStatus
 	AllocatedResources             struct{ Shared struct{ Ports []port } }
 
 	// node is the client as it was when the allocation was first seen. Only allocations with Connect services have it.
@@ -33,9 +35,15 @@ type (
 	port    = nomad.Port
 )
 
+type deploymentStatus struct {
+	Canary  bool
+	Healthy *bool // nil until Nomad has decided
+}
+
 type taskState struct {
-	State  string
-	Events []struct{ Type string }
+	State     string
+	StartedAt time.Time
+	Events    []struct{ Type string }
 }
 
 type checkResult struct{ Service, Task, Check, Status string }

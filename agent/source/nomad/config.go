@@ -1,5 +1,5 @@
-// Package nomad discovers services from the allocations on one Nomad client. It only reads from
-// Nomad's HTTP API.
+// Package nomad discovers services from the allocations on one Nomad client. It also pauses and fails
+// the deployments whose new instances aren't ready in the mesh.
 package nomad
 
 import (

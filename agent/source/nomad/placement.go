@@ -40,7 +40,7 @@ func (p placement) addTo(state *source.State) (waits bool) {
 		if _, served := p.registered[p.serviceID(m.service)]; served {
 			continue // addProxies applies its labels
 		}
-		origin := fmt.Sprintf("allocation %s of job %s", p.short(), p.job())
+		origin := p.origin()
 		network, err := p.network(m)
 		if errors.Is(err, netns.ErrGone) {
 			if waits = p.ClientStatus == "pending"; !p.runs(m) {

@@ -22,7 +22,15 @@ type Group struct {
 	Services      []Service
 	Tasks         []Task
 	ShutdownDelay time.Duration
+	Update        Update
 	Consul        struct{ Namespace, Partition, Cluster string }
+}
+
+// Update is a group's update block. It is zero for a group without deployments.
+type Update struct {
+	HealthCheck                     string
+	MinHealthyTime, HealthyDeadline time.Duration
+	AutoRevert                      bool
 }
 
 // Network is a group's network block.
