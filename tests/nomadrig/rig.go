@@ -78,8 +78,8 @@ type Cluster struct {
 // Host is a machine of the cluster.
 type Host struct {
 	*machines.Host
-	// Agent and Nomad are the daemons, if the host runs them.
-	Agent, Nomad *machines.Process
+	// Server, Agent and Nomad are the daemons, if the host runs them.
+	Server, Agent, Nomad *machines.Process
 }
 
 // Must runs a shell script that must succeed, and returns its output.
@@ -127,7 +127,7 @@ consul {
 ` + nomadHCL)
 	c.Must("meshctl operator keygen cluster.key")
 	c.Env = append(c.Env, "MESH_ADDR=unix://"+c.Path("server.sock"))
-	c.Start("server", "meshd", "server", "--config", c.Write(fmt.Sprintf(`
+	c.Server = c.Start("server", "meshd", "server", "--config", c.Write(fmt.Sprintf(`
 trust_domain     = "mesh.example.com"
 cluster_key_file = "%[1]s/cluster.key"
 data_dir         = "%[1]s/data"
