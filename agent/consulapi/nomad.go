@@ -35,6 +35,9 @@ const (
 	// placementTimeout is how long a registration waits for the agent to learn of its allocation. Nomad's client learns of it at the
 	// same time, and gives up on a request after 5 s.
 	placementTimeout = 2 * time.Second
+	// restartDrain is how long an instance keeps draining after Nomad registers it again. For a restart in place, Nomad does that just
+	// before it kills the tasks, and the allocation shows the restart only a moment later.
+	restartDrain = 2 * time.Second
 	// maxNomadChecks limits the checks of one registration. While Nomad updates a service, it has both the old and the new ones.
 	maxNomadChecks = 128
 	// grpcPort is Consul's default port for xDS. Nomad places Connect jobs only where it is reported, but only Envoy would use it.
@@ -94,6 +97,8 @@ type nomadRegistration struct {
 	Checks []nomadCheck
 	// Deregistered is set from when Nomad removes the service until its allocation ends.
 	Deregistered bool `json:",omitempty"`
+	// drainUntil is set when Nomad registers a deregistered service again.
+	drainUntil time.Time
 }
 
 type nomadCheck struct {
@@ -118,11 +123,11 @@ func (n *Nomad) Load() {
 	n.all.Store(&kept)
 }
 
-// Registered returns the service IDs that Nomad has registered. The value is false if it has since deregistered the service.
+// Registered returns the service IDs that Nomad has registered. The value is false while the service must drain.
 func (n *Nomad) Registered() map[string]bool {
 	ids := map[string]bool{}
 	for id, r := range n.registrations() {
-		ids[id] = !r.Deregistered
+		ids[id] = !r.Deregistered && !time.Now().Before(r.drainUntil)
 	}
 	return ids
 }
@@ -307,7 +312,10 @@ func (n *Nomad) register(c *call, o consul.Object, replaceChecks bool) error {
 	}
 	return n.edit(func(all map[string]nomadRegistration) error {
 		old := all[sent.ID]
-		r.Checks, r.Deregistered = nil, false
+		if r.Checks, r.Deregistered = nil, false; old.Deregistered {
+			r.drainUntil = time.Now().Add(restartDrain)
+			time.AfterFunc(restartDrain, n.changed.Announce)
+		}
 		for _, one := range append(api.AgentServiceChecks{sent.Check}, sent.Checks...) {
 			if one != nil && one.CheckID != "" {
 				r.putCheck(nomadCheck{ID: one.CheckID, Name: one.Name, Script: one.TTL != ""})

@@ -164,6 +164,8 @@ func TestDeregistrationDrainsUntilTheAllocationEnds(t *testing.T) {
 		h.call("team", s.deregisterCheck, "_nomad-check-1", "", http.StatusOK)
 		expect(map[string]bool{apiID: false}, 0)
 		h.call("team", s.register, "", apiRegistration, http.StatusOK) // the tasks restart in place
+		expect(map[string]bool{apiID: false}, 2)
+		<-n.Changed()
 		expect(map[string]bool{apiID: true}, 2)
 		synctest.Wait()
 		h.proxies = h.proxies[1:]
