@@ -25,6 +25,7 @@ contents:
   - { src: "${STAGE}/meshctl", dst: /usr/bin/meshctl }
   # Outside the PATH, so that it hides a real consul only from Nomad.
   - { src: "${STAGE}/nomad/consul", dst: /usr/lib/meshd/nomad/consul }
+  - { src: "${STAGE}/nomad/cni/consul-cni", dst: /usr/lib/meshd/nomad/cni/consul-cni }
   - { src: "${STAGE}/common/man/", dst: /usr/share/man/man1/, type: tree }
   - { src: "${STAGE}/common/meshctl.bash", dst: /usr/share/bash-completion/completions/meshctl }
   - { src: "${STAGE}/common/meshctl.fish", dst: /usr/share/fish/vendor_completions.d/meshctl.fish }

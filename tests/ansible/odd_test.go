@@ -150,5 +150,20 @@ func TestJoiningAgain(t *testing.T) {
 	if out, err := f.try("ansible-playbook --inventory lost.yml site.yml -e mesh_check_timeout=5s"); err == nil || !strings.Contains(out, "revoked") {
 		t.Fatalf("with a revoked host: %v\n%s", err, out)
 	}
-	f.play("--inventory lost.yml site.yml -e mesh_node_replace=true")
+
+	// The host returns as a Nomad client. A stand-in plays Nomad's unit, so the health check would fail.
+	one.Must(`mkdir /etc/nomad.d && echo 'client { cni_path = "/usr/lib/cni" }' >/etc/nomad.d/client.hcl &&
+printf '[Service]\nExecStart=/bin/sleep 1h\n' >/etc/systemd/system/nomad.service && systemctl start nomad`)
+	f.play("--inventory lost.yml site.yml --skip-tags servers -e mesh_node_replace=true -e mesh_nomad_client=true -e mesh_check=false")
+	check.Within(t, check.Timeout, "the agent serves Consul's API with its token", func() string {
+		if out, _ := one.Try("curl -sS 127.0.0.1:8500/v1/catalog/nodes && meshctl get node one -o json"); !strings.Contains(out, `"*"`) ||
+			!strings.Contains(out, `"Node":"one"`) || !strings.Contains(out, `"connected"`) {
+			return out
+		}
+		return ""
+	})
+	const hasShim = `grep -q PATH=/usr/lib/meshd/nomad: /proc/$(systemctl show --value --property MainPID nomad)/environ`
+	one.Must(hasShim + ` && grep '"/usr/lib/meshd/nomad/cni:/usr/lib/cni"' /etc/nomad.d/zz-meshd.hcl`)
+	f.must("ansible --inventory lost.yml one -m include_role -a 'name=meshd.mesh.agent tasks_from=nomad' -e mesh_nomad_client=false")
+	one.Must("! " + hasShim + " && systemctl is-active nomad && test ! -e /etc/nomad.d/zz-meshd.hcl")
 }

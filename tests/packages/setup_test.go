@@ -42,7 +42,9 @@ func setup(t *testing.T, dir string) {
 	refused(t, srv, "meshd init --undo", "the only server")
 	refused(t, b, "meshd service add web --port 8081", "meshctl nodes allow vm-b web")
 
-	b.Must("meshd service remove api && meshd join --undo")
+	nomadClient(t, srv, b)
+
+	b.Must("meshd service remove api && meshd join --undo && rm /etc/meshd/consul-api.token")
 	sameInventory(t, b, before["vm-b"])
 	refused(t, b, lines["vm-b"], "all changes were undone") // the token is used up
 	sameInventory(t, b, before["vm-b"])
@@ -54,6 +56,26 @@ func setup(t *testing.T, dir string) {
 	srv.Must("meshd init --undo --force")
 	sameInventory(t, a, before["vm-a"])
 	sameInventory(t, srv, before["srv"])
+}
+
+// nomadClient prepares a host that has joined for Connect jobs. A stand-in plays Nomad's unit.
+func nomadClient(t *testing.T, srv, d *machines.Debian) {
+	t.Helper()
+	const join = "meshd join --nomad </dev/null"
+	refused(t, d, join, "consul-api.token is missing")
+	d.Write(srv.Must("meshctl token create --policy read-only 2>/dev/null"), 0o600, "share", "consul-api.token")
+	d.Must(`install -m 600 /mnt/consul-api.token /etc/meshd/ && ` + join)
+	unchanged(t, d, join)
+	check.Within(t, check.Timeout, "the agent serves Consul's API", func() string {
+		if out, _ := d.Try("curl -sS 127.0.0.1:8500/v1/catalog/services"); !strings.Contains(out, `"api"`) {
+			return out
+		}
+		return ""
+	})
+	d.Must("systemctl show --property CapabilityBoundingSet meshd-agent | grep cap_sys_admin && test -x /usr/lib/meshd/nomad/cni/consul-cni")
+	if out, _ := d.Try("systemd-run --quiet --wait --pipe --collect --unit=nomad sh -c 'command -v consul; consul'"); !strings.HasPrefix(out, "/usr/lib/meshd/nomad/consul\n") {
+		t.Errorf("Nomad's unit doesn't find the shim: %s", out)
+	}
 }
 
 // unpackaged removes the package from d, and makes it a server and a host from the tarball.
@@ -144,7 +166,7 @@ func typeStep(t *testing.T, d *machines.Debian, step docs.Step) (printed string)
 
 // inventory lists the files, accounts and units that a setup command could affect.
 func inventory(d *machines.Debian) string {
-	return d.Must(`{ find /etc/mesh* /etc/systemd/system /usr/local/bin /var/lib/mesh* /var/log/mesh* /run/meshd -printf '%p %m %u\n' 2>/dev/null
+	return d.Must(`{ find /etc/mesh* /etc/nomad.d /etc/systemd/system /usr/local/bin /var/lib/mesh* /var/log/mesh* /run/meshd -printf '%p %m %u\n' 2>/dev/null
 cat /etc/passwd /etc/group; systemctl list-units --plain --no-legend 'mesh*'; } | sort`)
 }
 

@@ -30,6 +30,8 @@ type HostOptions struct {
 	NodeName  string
 	Advertise string
 	Zone      string
+	// Nomad also prepares the machine's Nomad client for Connect jobs.
+	Nomad bool
 }
 
 // localHost is the host that a plan sets up.
@@ -37,6 +39,8 @@ type localHost struct {
 	config agent.Config
 	// text is the agent.hcl to write, or empty if there is nothing to write.
 	text string
+	// newDropIn is set if the plan changes the agent's unit.
+	newDropIn bool
 	// identity is nil until the host has joined.
 	identity *join.Identity
 	// status is nil unless the agent is responding.
@@ -82,6 +86,11 @@ func (m Machine) Join(ctx context.Context, o HostOptions, token func(required bo
 	}
 	if err := p.chooseToken(&h, token); err != nil {
 		return nil, err
+	}
+	if o.Nomad {
+		if err := p.prepareNomad(&h); err != nil {
+			return nil, err
+		}
 	}
 	first := !p.journal.has(Host) && h.identity == nil
 	if err := p.installHost(ctx, h); err != nil {
@@ -212,7 +221,7 @@ func (p *Plan) installHost(ctx context.Context, h localHost) error {
 		p.claim(entry{Kind: kindStarted, Name: drainUnit})
 	}
 	p.start(proxyUnit, units[proxyUnit], false)
-	p.start(agentUnit, units[agentUnit], h.text != "" || !h.newToken.IsZero())
+	p.start(agentUnit, units[agentUnit], h.text != "" || h.newDropIn || !h.newToken.IsZero())
 	return nil
 }
 

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/internal/shell"
@@ -158,12 +159,15 @@ func (u *undo) removeFile(e entry) step {
 	if e.Name == keyFile && u.keepsKey() {
 		return step{}
 	}
+	if e.Name == nomadDropIn {
+		u.notef(restartNomad)
+	}
 	u.gone[e.Name] = true
 	return step{text: "delete " + e.Name, do: func(ctx context.Context) error {
 		if err := os.Remove(m.path(e.Name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
-		if filepath.Dir(e.Name) == unitDir {
+		if strings.HasPrefix(e.Name, unitDir) {
 			return m.run("systemctl", "daemon-reload")(ctx)
 		}
 		return nil
@@ -185,7 +189,7 @@ func (u *undo) keepsKey() bool {
 
 func (u *undo) removeDir(e entry) (step, error) {
 	m := u.machine
-	if m.hasPackage() && e.Name != programDir {
+	if m.hasPackage() && (strings.HasPrefix(e.Name, configDir) || e.Name == stateDir) {
 		u.notef("Keeping %s, because the installed package needs it.", e.Name)
 		return step{}, nil
 	}

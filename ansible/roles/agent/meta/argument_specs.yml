@@ -49,6 +49,12 @@ argument_specs:
       mesh_agent_settings:
         type: dict
         description: Additional settings for agent.hcl, such as C(zone). If this is not set, the role never removes existing settings.
+      mesh_nomad_client:
+        type: bool
+        description: >-
+          Prepares the host's Nomad client to run Consul Connect jobs, and restarts Nomad if its settings change. Also creates the
+          Consul API's default token unless its file exists, and makes C(*) the default of C(mesh_node_services).
+          C(false) removes Nomad's settings. If this is not set, the role leaves Nomad alone.
       mesh_check:
         type: bool
         default: true

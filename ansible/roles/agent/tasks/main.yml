@@ -9,6 +9,13 @@
 - name: Check that the host can use its node name
   ansible.builtin.import_tasks: name.yml
 
+- name: Allow a Nomad client to run any job's services, unless they are already restricted
+  ansible.builtin.set_fact:
+    mesh_node_services: ["*"]
+  when:
+    - mesh_nomad_client | default(false, true) | bool and mesh_node_services is not defined
+    - mesh_services is defined or mesh__record.spec.services | default([]) | length == 0
+
 - name: Fail if the node would not be allowed to run its services
   ansible.builtin.fail:
     msg: >-
@@ -114,8 +121,12 @@
       loop:
         - {file: containers.conf, blocks: [containers, nomad]}
         - {file: capture.conf, blocks: [capture]}
-      when: item.blocks | select('in', mesh__agent_settings) | list | length > 0
+      when: mesh_nomad_client | default(false, true) | bool or item.blocks | select('in', mesh__agent_settings) | list | length > 0
       register: mesh__privilege
+
+    - name: Prepare the Nomad client
+      ansible.builtin.include_tasks: nomad.yml
+      when: mesh_nomad_client | default(none) is not none
 
     - name: Start mesh-proxy and the agent
       ansible.builtin.systemd:

@@ -1,5 +1,7 @@
 ---
-mesh__agent_settings: "{{ mesh_agent_settings | default({}, true) }}"
+mesh__agent_settings: >-
+  {{ mesh__nomad_settings | combine(mesh_agent_settings | default({}, true), recursive=true)
+  if mesh_nomad_client | default(false, true) | bool else mesh_agent_settings | default({}, true) }}
 mesh__name: "{{ mesh__agent_settings.node_name | default(mesh_node_name, true) }}"
 mesh__config_settings: "{{ {'node_name': mesh__name} | combine(mesh__agent_settings) }}"
 mesh__token: "{{ mesh__agent_settings.join.token_file | default('/etc/meshd/join.token', true) }}"
@@ -42,3 +44,11 @@ mesh__joins: >-
 # A node can be ephemeral, or open to a takeover, only if the join creates it. In that case, the role updates the node afterward.
 mesh__join_first: "{{ (mesh__has_credential or mesh_node_forget_after | length > 0) and not (mesh__is_node and mesh__joined) }}"
 mesh__updates_after_join: "{{ mesh__join_first and mesh__answer.item is defined }}"
+
+mesh__nomad_settings:
+  containers: {}
+  nomad: {}
+  consul_api: {default_token_file: /etc/meshd/consul-api.token}
+  dns: {addresses: ["127.0.0.1:7453", "127.0.0.1:8600"], consul: {}}
+mesh__consul_token: "{{ mesh__agent_settings.consul_api.default_token_file | default('', true) }}"
+mesh__nomad_files: [/etc/nomad.d/zz-meshd.hcl, /etc/systemd/system/nomad.service.d/meshd.conf]

@@ -1,0 +1,139 @@
+//go:build linux
+
+package setup
+
+import (
+	"fmt"
+	"path/filepath"
+	"regexp"
+
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/internal/credential"
+)
+
+// The Ansible role writes the same settings for Nomad, in roles/agent/tasks/nomad.yml.
+const (
+	// shimDir has the programs that Nomad runs instead of Consul's.
+	shimDir = "/usr/lib/meshd/nomad"
+
+	consulTokenFile = configDir + "/consul-api.token"
+	nomadTokenFile  = configDir + "/nomad.token"
+
+	agentDropIn     = unitDir + "/" + agentUnit + ".d/nomad.conf"
+	agentDropInText = "# The agent opens sockets in the networks of allocations, and maintains their transparent_proxy rules.\n" +
+		"[Service]\nCapabilityBoundingSet=CAP_SYS_ADMIN CAP_NET_ADMIN\nRestrictNamespaces=net\n"
+
+	nomadDropIn     = unitDir + "/nomad.service.d/meshd.conf"
+	nomadDropInText = "# Nomad runs meshd's consul shim for Connect jobs.\n" +
+		"[Service]\nEnvironment=PATH=" + shimDir + ":/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n"
+
+	// nomadFile is named to sort last, because Nomad's later files override earlier ones.
+	nomadFile = "/etc/nomad.d/zz-meshd.hcl"
+	nomadText = `# Written by meshd join --nomad. Run it again after you change cni_path in another file.
+client {
+  cni_path = "` + shimDir + `/cni:%s"
+  meta {
+    "connect.sidecar_image" = "localhost/meshd-idle:1"
+    "connect.gateway_image" = "localhost/meshd-idle:1"
+  }
+}
+`
+
+	restartNomad = "Restart Nomad to apply its new settings: sudo systemctl restart nomad"
+)
+
+// prepareNomad plans everything that a Nomad client needs for Connect jobs. It doesn't restart
+// Nomad, because that stops the client's tasks unless Nomad's unit has KillMode=process.
+func (p *Plan) prepareNomad(h *localHost) error {
+	m := p.machine
+	if !m.exists(shimDir + "/consul") {
+		return fmt.Errorf("%s/consul is missing; nothing was changed: install the package, or copy the tarball's nomad directory to %s", shimDir, filepath.Dir(shimDir))
+	}
+	if err := p.addNomadBlocks(h); err != nil {
+		return err
+	}
+	cniPath, err := m.cniPath()
+	if err != nil {
+		return err
+	}
+	if err := p.dirs(filepath.Dir(agentDropIn), filepath.Dir(nomadDropIn), filepath.Dir(nomadFile)); err != nil {
+		return err
+	}
+	h.newDropIn = p.update(agentDropIn, agentDropInText)
+	newPath := p.update(nomadDropIn, nomadDropInText)
+	if h.newDropIn || newPath {
+		p.steps = append(p.steps, step{text: "reload systemd", do: m.run("systemctl", "daemon-reload")})
+	}
+	if p.update(nomadFile, fmt.Sprintf(nomadText, cniPath)) || newPath {
+		p.notef(restartNomad)
+	}
+	return nil
+}
+
+// update plans to write a file, unless it is current or somebody else's. It reports whether the file will change.
+func (p *Plan) update(name, text string) bool {
+	if sumOf(p.machine.path(name)) == sum([]byte(text)) {
+		return false
+	}
+	if p.machine.exists(name) && !p.wrote(name) {
+		p.notef("Keeping %s, because it was edited or written by something else.", name)
+		return false
+	}
+	p.file(name, []byte(text), 0o644, "")
+	return true
+}
+
+// addNomadBlocks adds the blocks for Connect jobs that agent.hcl lacks. It never edits a file that the user wrote.
+func (p *Plan) addNomadBlocks(h *localHost) error {
+	m, blocks := p.machine, ""
+	if h.config.Containers == nil {
+		blocks += "containers {}\n"
+	}
+	if h.config.Nomad == nil && m.exists(nomadTokenFile) {
+		blocks += fmt.Sprintf("nomad { token_file = %q }\n", nomadTokenFile)
+	} else if h.config.Nomad == nil {
+		blocks += "nomad {}\n"
+	}
+	if h.config.ConsulAPI == nil {
+		if !m.exists(consulTokenFile) {
+			return fmt.Errorf("%s is missing; nothing was changed: save the API token for Nomad's Consul requests there, with mode 0600; "+
+				"see https://github.com/meshd/meshd/blob/main/docs/reference/nomad-connect.md#set-up-a-client", consulTokenFile)
+		}
+		blocks += fmt.Sprintf("consul_api { default_token_file = %q }\n", consulTokenFile)
+		if h.config.DNS == nil {
+			blocks += "dns {\n  addresses = [\"127.0.0.1:7453\", \"127.0.0.1:8600\"]\n  consul {}\n}\n"
+		}
+	}
+	if blocks == "" {
+		return nil
+	}
+	if h.text == "" {
+		text, err := credential.ReadFile(m.path(agentFile))
+		if err != nil || !p.wrote(agentFile) {
+			return fmt.Errorf("%s lacks settings for Nomad, and meshd join doesn't edit a file that it didn't write; nothing was changed: add these lines, and restart the agent:\n%s", agentFile, blocks)
+		}
+		h.text = string(text)
+	}
+	h.text += blocks
+	return manifest.DecodeConfig(agentFile, []byte(blocks), &h.config)
+}
+
+// cniPath returns the cni_path in Nomad's own configuration files, or its default.
+func (m Machine) cniPath() (string, error) {
+	dir, path := filepath.Dir(nomadFile), "/opt/cni/bin"
+	setting := regexp.MustCompile(`(?m)^(?:[^#/\n]|/[^/\n])*?\bcni_path"?\s*[=:]\s*"([^"\n]+)"`)
+	names, err := m.list(dir)
+	for _, name := range names {
+		if ext := filepath.Ext(name); ext != ".hcl" && ext != ".json" || name == filepath.Base(nomadFile) {
+			continue
+		}
+		text, err := credential.ReadFile(m.path(filepath.Join(dir, name)))
+		if err != nil {
+			return "", fmt.Errorf("read Nomad's configuration: %w", err)
+		}
+		if match := setting.FindSubmatch(text); match != nil {
+			path = string(match[1])
+		}
+	}
+	return path, err
+}

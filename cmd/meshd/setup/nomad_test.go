@@ -1,0 +1,98 @@
+//go:build linux
+
+package setup_test
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/catalog/manifest"
+	"github.com/meshd/meshd/cmd/meshd/setup"
+	"github.com/meshd/meshd/tests/check"
+)
+
+func (s *standIn) joinNomad() (*setup.Plan, error) {
+	return s.Join(s.t.Context(), setup.HostOptions{Nomad: true}, s.token(nil))
+}
+
+func (s *standIn) read(name string) string { return string(check.Must(os.ReadFile(s.Root + name))) }
+
+func newNomadClient(t *testing.T) *standIn {
+	t.Helper()
+	s := newStandIn(t)
+	s.installPackage()
+	s.write("/usr/lib/meshd/nomad/consul", "shim")
+	s.write("/etc/meshd/consul-api.token", "token")
+	return s
+}
+
+func TestNomadClient(t *testing.T) {
+	t.Parallel()
+	for name, joined := range map[string]bool{"new host": false, "host that has joined": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newNomadClient(t)
+			s.write("/etc/meshd/nomad.token", "token")
+			before := s.snapshot()
+			if joined {
+				s.apply(commands()[setup.Host](s))
+			}
+			if got := s.apply(s.joinNomad()).Changes; slices.Contains(got, "restart meshd-agent.service") != joined {
+				t.Errorf("changes: %q", got)
+			}
+			var config agent.Config
+			check.NoError(t, manifest.DecodeConfig("agent.hcl", []byte(s.read("/etc/meshd/agent.hcl")), &config))
+			check.NoError(t, config.WithDefaults().Validate())
+			if config.NodeName != "vm" || config.Containers == nil || config.Nomad.TokenFile == "" || config.ConsulAPI == nil || config.DNS.Consul == nil {
+				t.Errorf("agent.hcl:\n%s", s.read("/etc/meshd/agent.hcl"))
+			}
+			if again := s.apply(s.joinNomad()); again.Changed {
+				t.Errorf("the second run changes %q", again.Changes)
+			}
+			if notes := s.apply(s.Undo(t.Context(), setup.Host, false)).Notes; !strings.Contains(strings.Join(notes, "\n"), "Restart Nomad") {
+				t.Errorf("notes of the undo: %q", notes)
+			}
+			s.same("after the undo", before)
+		})
+	}
+}
+
+func TestNomadKeepsItsCNIPath(t *testing.T) {
+	t.Parallel()
+	s := newNomadClient(t)
+	for _, row := range []struct{ file, text, want string }{
+		{"a.hcl", "client {\n # cni_path = \"/old\"\n // cni_path = \"/old\"\n}", "/opt/cni/bin"},
+		{"b.hcl", "client {\n  cni_path = \"/usr/lib/cni:/srv/cni\"\n}", "/usr/lib/cni:/srv/cni"},
+		{"c.json", `{"data_dir": "/opt/nomad", "client": {"cni_path": "/json"}}`, "/json"},
+		{"d.hcl.bak", `client { cni_path = "/backup" }`, "/json"},
+	} {
+		s.write("/etc/nomad.d/"+row.file, row.text)
+		s.apply(s.joinNomad())
+		if got := s.read("/etc/nomad.d/zz-meshd.hcl"); !strings.Contains(got, `"/usr/lib/meshd/nomad/cni:`+row.want+`"`) {
+			t.Errorf("with %s, want %s in:\n%s", row.file, row.want, got)
+		}
+	}
+	s.write("/etc/nomad.d/zz-meshd.hcl", "# edited")
+	if got := s.apply(s.joinNomad()); got.Changed {
+		t.Errorf("with an edited file, the command changes %q", got.Changes)
+	}
+}
+
+func TestNomadRefusals(t *testing.T) {
+	t.Parallel()
+	for want, prepare := range map[string]func(*standIn){
+		"install the package":         func(s *standIn) { check.NoError(s.t, os.RemoveAll(s.Root+"/usr/lib/meshd")) },
+		"consul-api.token is missing": func(s *standIn) { check.NoError(s.t, os.Remove(s.Root+"/etc/meshd/consul-api.token")) },
+		"agent:\nnomad {}\n":          func(s *standIn) { s.write("/etc/meshd/agent.hcl", "containers {}\nconsul_api {}\n") },
+	} {
+		s := newNomadClient(t)
+		prepare(s)
+		before := s.snapshot()
+		_, err := s.joinNomad()
+		wantError(t, err, want)
+		s.same("after the refusal", before)
+	}
+}
