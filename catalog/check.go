@@ -29,13 +29,14 @@ const (
 	maxCheckSpan = Duration(24 * time.Hour)
 )
 
-// A CheckKind is the type of a health check: http, tcp, grpc, command or ttl.
+// A CheckKind is the type of a health check: http, tcp, udp, grpc, command or ttl.
 type CheckKind string
 
 // The kinds of checks.
 const (
 	CheckHTTP    CheckKind = "http"
 	CheckTCP     CheckKind = "tcp"
+	CheckUDP     CheckKind = "udp"
 	CheckGRPC    CheckKind = "grpc"
 	CheckCommand CheckKind = "command"
 	CheckTTL     CheckKind = "ttl"
@@ -47,7 +48,7 @@ type checkType struct {
 	kind CheckKind
 	// address returns the field with the host:port to check. It is nil for http, which has a URL, and for command and ttl.
 	address func(*Check) *string
-	// handshakeOnly is true if the check sends nothing after the TCP and TLS handshakes. Only such a check may reach a port that
+	// handshakeOnly is true if the check sends no data, apart from a TLS handshake. Only such a check may reach a port that
 	// another service protects.
 	handshakeOnly bool
 }
@@ -57,6 +58,7 @@ func checkTypes() []checkType {
 	return []checkType{
 		{kind: CheckHTTP},
 		{kind: CheckTCP, address: func(c *Check) *string { return &c.TCP }, handshakeOnly: true},
+		{kind: CheckUDP, address: func(c *Check) *string { return &c.UDP }, handshakeOnly: true},
 		{kind: CheckGRPC, address: func(c *Check) *string { return &c.GRPC }},
 		{kind: CheckCommand},
 		{kind: CheckTTL},
@@ -79,7 +81,7 @@ func (t checkType) target(c Check) string {
 	}
 }
 
-// CheckKindNames lists all kinds of checks for a message, such as "http, tcp, grpc, command and ttl".
+// CheckKindNames lists all kinds of checks for a message, such as "http, tcp, udp, grpc, command and ttl".
 func CheckKindNames() string {
 	var names []string
 	for _, t := range checkTypes() {
@@ -94,7 +96,8 @@ func CheckKindNames() string {
 //
 // An http check sends a request to a URL: 2xx is passing, 429 is warning, and anything else is critical.
 // Redirects are not followed. A tcp check connects to host:port, and is passing if the connection is
-// accepted. A grpc check calls grpc.health.v1.Health/Check at host:port, and is passing if the status is SERVING.
+// accepted. A udp check sends an empty datagram to host:port, and is passing unless it is rejected.
+// A grpc check calls grpc.health.v1.Health/Check at host:port, and is passing if the status is SERVING.
 // A command check runs a program: exit code 0 is passing, 1 is warning, and anything else is critical. A ttl
 // check is updated by the application, and becomes critical if no update arrives within TTL.
 type Check struct {
@@ -105,6 +108,7 @@ type Check struct {
 	// Exactly one of these is set, and determines the kind.
 	HTTP string `json:"http,omitempty"`
 	TCP  string `json:"tcp,omitempty"`
+	UDP  string `json:"udp,omitempty"`
 	GRPC string `json:"grpc,omitempty"`
 	// Command is the absolute path of a program, followed by its arguments. No shell is involved. The agent
 	// accepts it only from a service file that is owned by root.
@@ -235,6 +239,9 @@ func (c Check) Validate() error {
 func (c Check) validateAddress(p *Problems, t checkType) {
 	what := "a " + string(t.kind) + " check"
 	c.refuse(p, what, "method", "header", "body", "user")
+	if t.kind == CheckUDP {
+		c.refuse(p, what, "tls")
+	}
 	if t.kind != CheckGRPC {
 		c.refuse(p, what, "grpc_service")
 	} else if len(c.GRPCService) > maxGRPCService || !printable(c.GRPCService) {

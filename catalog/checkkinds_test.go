@@ -20,6 +20,8 @@ func TestGRPCAndCommandChecks(t *testing.T) {
 		{catalog.Check{GRPC: "localhost:1/a.B"}, "put the service name in grpc_service"},
 		{catalog.Check{GRPC: "localhost:1", TLSSkipVerify: true}, "a grpc check without tls"},
 		{catalog.Check{GRPC: "localhost:1", User: "a"}, "user: has no effect"},
+		{catalog.Check{UDP: "localhost:1"}, "<nil>"},
+		{catalog.Check{UDP: "localhost:1", TLS: true}, "tls: has no effect on a udp check"},
 		{catalog.Check{HTTP: "http://localhost/", GRPCService: "a.B"}, "grpc_service: has no effect"},
 		{catalog.Check{Command: program, User: "nobody"}, "<nil>"},
 		{catalog.Check{Command: program}, "user: missing"},

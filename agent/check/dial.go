@@ -33,8 +33,13 @@ func (d *dialer) in(network netns.Namespace) *dialer {
 	}}
 }
 
-// connect resolves the host once, fails if any of its addresses is forbidden, and otherwise tries exactly those addresses in order.
+// connect opens a TCP connection.
 func (d *dialer) connect(ctx context.Context, target string) (net.Conn, error) {
+	return d.open(ctx, "tcp", target)
+}
+
+// open resolves the host once, fails if any of its addresses is forbidden, and otherwise tries exactly those addresses in order.
+func (d *dialer) open(ctx context.Context, network, target string) (net.Conn, error) {
 	host, port, err := net.SplitHostPort(target)
 	if err != nil {
 		return nil, fmt.Errorf("target %q: %w", target, err)
@@ -45,7 +50,7 @@ func (d *dialer) connect(ctx context.Context, target string) (net.Conn, error) {
 	}
 	var conn net.Conn
 	for _, addr := range addrs {
-		conn, err = d.dial(ctx, "tcp", net.JoinHostPort(addr.String(), port))
+		conn, err = d.dial(ctx, network, net.JoinHostPort(addr.String(), port))
 		if err == nil {
 			return conn, nil
 		}

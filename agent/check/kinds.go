@@ -18,6 +18,7 @@ func probes() map[catalog.CheckKind]probe {
 	return map[catalog.CheckKind]probe{
 		catalog.CheckHTTP:    probeHTTP,
 		catalog.CheckTCP:     probeTCP,
+		catalog.CheckUDP:     probeUDP,
 		catalog.CheckGRPC:    probeGRPC,
 		catalog.CheckCommand: probeCommand,
 	}

@@ -164,29 +164,18 @@ func (d *Directory) Targets(name catalog.Name, captured bool) (all []consul.Targ
 	}
 	for _, i := range s.instances {
 		n, status, at := m.nodes[i.Node], i.checks().AggregatedStatus(), i.Locate(i.port.Name, captured)
-		if registered := i.Meta[consul.MetaAddress]; registered != "" && i.Listing.Consul == nil { // older agents send no listing
+		if registered := i.Meta[consul.MetaAddress]; registered != "" {
 			at = catalog.Location{Host: registered, Port: i.port.Port}
 		}
 		if i.status.Stale || i.status.Quarantined && (n.stale || m.down[i.Node]) ||
-			status != api.HealthPassing && status != api.HealthWarning || at.Host == "" || at.Closed {
+			status != api.HealthPassing && status != api.HealthWarning || at.Host == "" {
 			continue
 		}
-		t := consul.Target{Location: at, Tags: i.ListedTags(), Weight: i.srvWeight(status)}
+		t := consul.Target{Location: at, Tags: i.ListedTags(), Weight: uint16(min(max(i.Weight, 1), math.MaxUint16))}
 		if n.address == at.Host && direct(i).Address == "" { // as in Consul, not for a registered address
 			t.Node = i.Node
 		}
 		all = append(all, t)
 	}
 	return all, nil
-}
-
-// srvWeight returns the weight of an instance whose checks have the given aggregated status.
-func (i *instance) srvWeight(status string) uint16 {
-	weight := max(1, i.Weight)
-	if c := i.Listing.Consul; c != nil && c.PassingWeight > 0 {
-		if weight = c.PassingWeight; status == api.HealthWarning {
-			weight = c.WarningWeight
-		}
-	}
-	return uint16(min(max(weight, 0), math.MaxUint16))
 }

@@ -92,7 +92,7 @@ func readRegistration(o consul.Object, namespace string) registration {
 	for _, p := range d.Ports {
 		r.Echo.Ports = append(r.Echo.Ports, api.ServicePort{Name: p.Name, Port: int(p.Port), Default: p.Default})
 	}
-	d.Tags, d.Meta = catalog.FitTags(d.Tags), maps.Collect(maps.All(d.Meta))
+	d.Tags, d.Meta = consul.FitTags(d.Tags), maps.Collect(maps.All(d.Meta))
 	maps.DeleteFunc(d.Meta, func(key, _ string) bool { return strings.HasPrefix(key, consul.MetaPrefix) })
 	if d.Meta[consul.MetaID] = r.ID; r.Name != d.Name {
 		d.Meta[consul.MetaName] = r.Name

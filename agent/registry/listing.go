@@ -25,6 +25,9 @@ func listing(s source.Service, meshAddress string) catalog.Listing {
 			l.Ports[p.Name] = net.JoinHostPort(d.Address, strconv.Itoa(int(p.Port)))
 		}
 	}
+	if len(l.Ports) == 0 {
+		l.Ports = nil // so that an empty listing is omitted
+	}
 	return l
 }
 

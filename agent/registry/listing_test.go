@@ -21,7 +21,7 @@ func TestListedAddress(t *testing.T) {
 		if err := json.Unmarshal(all[0].GetInstance(), &i); err != nil {
 			t.Fatal(err)
 		}
-		if got := i.Locate("", false); got != (catalog.Location{Host: want, Port: 8080}) || i.Validate() != nil {
+		if got := i.Locate(catalog.DefaultPort, false); got != (catalog.Location{Host: want, Port: 8080}) || i.Validate() != nil {
 			t.Errorf("address %q: got %+v (%v), want %s:8080", address, got, i.Validate(), want)
 		}
 	}

@@ -201,7 +201,7 @@ func ReadCheck(o Object, id string) Check {
 	readAddresses(o, k)
 	switch k.Kind() {
 	case "":
-		o.Drop("", "check %q: only HTTP, TCP, gRPC and TTL checks are supported, and script checks from an agent's configuration files", cmp.Or(c.Name, c.ID))
+		o.Drop("", "check %q: only HTTP, TCP, UDP, gRPC and TTL checks are supported, and script checks from an agent's configuration files", cmp.Or(c.Name, c.ID))
 		return c
 	case catalog.CheckTTL:
 		k.TTL = atLeastASecond(o, "TTL")
