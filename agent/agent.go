@@ -215,6 +215,8 @@ type host struct {
 	// Name resolution. Each is nil if it is off.
 	dns         *dns.Server
 	consulNames *consulapi.Directory
+	// nodeChecks is nil without a consul_api block.
+	nodeChecks *consulapi.NodeChecks
 
 	mu        sync.Mutex // guards the fields below; never held during a call to a part
 	address   string     // advertised address of the mesh port

@@ -44,11 +44,11 @@ func (h *host) consulSources() (all []source.Source) {
 			Log: h.log, Dir: h.dir, Node: h.cfg.NodeName, Version: h.cfg.Version, View: h.view, Checks: h.checks, Leaves: h.identity.Leaves(),
 			Services: func() *source.Set { return h.services }, States: h.healthStates,
 			TrustDomain: h.identity.TrustDomain, Roots: h.identity.Roots, MeshAddress: h.meshAddress, Plan: func() proxy.Config { return h.proxy.State().Config },
-			Nomad: h.sidecars,
+			Nomad: h.sidecars, Captured: func() bool { return h.capture.Active() }, Reregister: h.reregister.Announce,
 		})
 		api.Load()
 		all = append(all, api)
-		h.consulNames = h.cfg.consulDirectory(api)
+		h.consulNames, h.nodeChecks = h.cfg.consulDirectory(api), api.NodeChecks
 	}
 	if bridge := h.cfg.Catalog.Consul; bridge != nil {
 		cfg := *bridge

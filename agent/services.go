@@ -32,8 +32,9 @@ func (h *host) updateServices(ctx context.Context) {
 	services := h.services.Snapshot()
 	h.updateChecks(ctx, services)
 	services = withRoles(services, h.checks)
-	registrations, err := registry.Registrations(h.markCaptured(h.proxy.AnnouncedPorts(h.withProxies(services.Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
-		return h.proxy.AnnouncedHealth(s.Definition, h.health(s))
+	nodeChecks := h.nodeChecks.States()
+	registrations, err := registry.Registrations(h.withListings(h.proxy.AnnouncedPorts(h.withProxies(services.Services))), h.cfg.NodeName, h.cfg.Zone, h.meshAddress(), func(s source.Service) catalog.InstanceStatus {
+		return h.proxy.AnnouncedHealth(s.Definition, registeredStatus(h.health(s), nodeChecks))
 	})
 	if err != nil {
 		h.log.ErrorContext(ctx, "cannot register services", slog.Any("error", err))
@@ -42,21 +43,6 @@ func (h *host) updateServices(ctx context.Context) {
 	}
 	h.identity.Want(h.services.Definitions())
 	h.view.Subscribe(h.topics.withUses(append(slices.Concat(plan.Topics(services.Definitions), h.topics.egressTopics(), h.topics.remoteTopics(), relayTopics(h), plan.DepartedTopics(services.DepartedServices())), view.CA(), view.Peers()), services))
-}
-
-// markCaptured marks the services' listings if the node's record lists this host's address.
-func (h *host) markCaptured(services []source.Service) []source.Service {
-	var node catalog.Node
-	record, _ := h.view.Snapshot().Get(view.Node(), "spec")
-	own, err := netip.ParseAddrPort(h.meshAddress())
-	if err != nil || json.Unmarshal(record, &node) != nil || !slices.Contains(node.IPs(), own.Addr()) {
-		return services
-	}
-	services = slices.Clone(services)
-	for i := range services {
-		services[i].Listing.Captured = true
-	}
-	return services
 }
 
 // updateChecks runs the checks of the current definitions and watches their ports.

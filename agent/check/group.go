@@ -251,6 +251,22 @@ func (g *Group) Report(instance, name string, health catalog.Health, output stri
 	return nil
 }
 
+// Assume gives a check that has no result yet a passing or warning status. It ignores other values. For a TTL check, it starts the TTL.
+func (g *Group) Assume(instance, name string, health catalog.Health) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	e := g.entries[entryKey{instance: instance, check: name}]
+	if e == nil || !health.Usable() || !e.tracker.state.Ran.IsZero() {
+		return
+	}
+	e.reported, e.tracker.state.Health, e.tracker.state.Reason = time.Now(), health, ""
+	if e.check.Kind() == catalog.CheckTTL {
+		e.tracker.state.Ran = e.reported // it counts as the first update
+	}
+	e.report.Announce()
+	g.changed.Announce()
+}
+
 // observe records a result. g.mu is held.
 func (g *Group) observe(instance string, e *entry, r result) {
 	before := e.tracker.state.Health

@@ -35,6 +35,8 @@ const (
 	connectTimeout  = 250 * time.Millisecond
 	// maxProbed is roughly the number of instances above which listing all sockets is cheaper than probing each one.
 	maxProbed = 128
+	// maxListAge is the longest that probes replace a full list, which alone shows the addresses that sockets are bound to.
+	maxListAge = time.Minute
 )
 
 // table identifies one of the kernel's socket tables.
@@ -53,6 +55,9 @@ type ports struct {
 	listens, answers, ended, never string
 	// found is the address found in the last scan, if any.
 	found netip.AddrPort
+	// loopback holds the ports that listened only on loopback when the application was last found, and scanned is when that was.
+	loopback []uint16
+	scanned  time.Time
 	// state is passing while the application is listening or accepts connections, and critical otherwise.
 	state State
 }
@@ -252,7 +257,10 @@ func (g *Group) stillListen(watched []*ports, probe *procnet.Probe) bool {
 	found := make([]netip.AddrPort, len(watched))
 	g.mu.Lock()
 	for i, p := range watched {
-		found[i] = p.found
+		// The list is repeated at growing intervals, because an application that has just started may still be opening sockets.
+		if time.Since(p.scanned) < min(p.scanned.Sub(p.state.Since), maxListAge) {
+			found[i] = p.found
+		}
 	}
 	g.mu.Unlock()
 	return !slices.Contains(found, netip.AddrPort{}) && probe.AllListen(found)
@@ -274,6 +282,9 @@ func (g *Group) compare(watched []*ports, sockets []procnet.Socket, confirmed bo
 			p.found = p.addresses[i]
 		}
 		listens := p.found.IsValid()
+		if listens && p.findLoopback(listening) {
+			g.changed.Announce()
+		}
 		passing := p.state.Health == catalog.HealthPassing
 		switch {
 		case listens && (!passing || !p.listed()):
@@ -294,6 +305,28 @@ func (g *Group) compare(watched []*ports, sockets []procnet.Socket, confirmed bo
 		}
 	}
 	return missing
+}
+
+// findLoopback updates p.loopback, and reports whether it has changed.
+func (p *ports) findLoopback(listening procnet.Index) (changed bool) {
+	before := p.loopback
+	p.loopback, p.scanned = nil, time.Now()
+	for _, a := range p.addresses {
+		if listening.OnlyLoopback(a.Port()) {
+			p.loopback = append(p.loopback, a.Port())
+		}
+	}
+	return !slices.Equal(before, p.loopback)
+}
+
+// Loopback returns the watched ports of an instance that listen only on loopback. The result must not be modified.
+func (g *Group) Loopback(instance string) []uint16 {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if p := g.ports[instance]; p != nil {
+		return p.loopback
+	}
+	return nil
 }
 
 // connectUnseen connects to applications that were never seen listening, as a proxy would. An

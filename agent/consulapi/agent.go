@@ -53,26 +53,28 @@ type local struct {
 
 // locals returns the local instances that the caller may read.
 func (s *Server) locals(c *call) (all []local) {
-	registered := s.registered()
+	registered := map[string]registration{} // by origin
+	for key, r := range s.registered() {
+		registered[originOf(key)] = r
+	}
 	for _, one := range s.host.Services().Snapshot().Services {
 		d := one.Definition.WithDefaults()
 		if d.Namespace != c.namespace() || !c.who.may(catalog.VerbRead, client.KindInstance, d.Ref()) {
 			continue
 		}
-		i := &instance{Instance: d.Instance(s.host.Node, "")}
-		if at := slices.IndexFunc(d.Ports, func(p catalog.DefinitionPort) bool { return p.Default }); at >= 0 {
-			i.port = i.Ports[at]
+		r, spec := registered[one.Origin], d.Instance(s.host.Node, s.host.MeshAddress())
+		l := local{service: &r.Echo, ref: d.Ref(), key: source.Key(d), names: map[string]string{}}
+		i := localInstance(spec)
+		if r.ID == "" {
+			if isNomadID(i.serviceID()) {
+				continue // Nomad must see only what was registered
+			}
+			one.Loopback = s.host.Checks.Loopback(l.key)
+			i.Listing = one.Listed(s.host.MeshAddress())
+			l.service = direct(i, s.host.viewer(c))
+			l.service.Proxy = nil
 		}
-		l := local{service: direct(i), ref: d.Ref(), key: source.Key(d), names: map[string]string{}}
-		r := registered[registrationKey(d.Namespace, l.service.ID)]
-		if one.Origin == r.origin() {
-			l.service = &r.Echo
-		} else if isNomadID(l.service.ID) {
-			continue // Nomad must see only what was registered
-		} else {
-			r = registration{}
-		}
-		l.service.Datacenter, l.service.Proxy = s.cfg.Datacenter, nil
+		l.service.Datacenter = s.cfg.Datacenter
 		add := func(h api.HealthCheck) {
 			h.Node, h.ServiceID, h.ServiceName, h.ServiceTags = s.host.Node, l.service.ID, l.service.Service, l.service.Tags
 			l.checks = append(l.checks, &h)
@@ -80,7 +82,7 @@ func (s *Server) locals(c *call) (all []local) {
 		for _, state := range s.host.States(one) {
 			h := api.HealthCheck{CheckID: i.checkID(state.Name), Name: state.Name, Status: statusOf(state.Health), Output: state.Output, Type: string(state.Kind)}
 			if own, ok := r.check(state); ok {
-				h.CheckID, h.Name, h.Notes = own.ID, cmp.Or(own.Name, "Service '"+r.Name+"' check"), own.Notes
+				h.CheckID, h.Name, h.Notes, h.Type = own.ID, checkTitle(own.Name, r.Name), own.Notes, own.Listed().Type
 			} else if r.ID != "" {
 				continue // Nomad would keep trying to remove checks that it didn't register
 			}
@@ -115,7 +117,7 @@ func (s *Server) agentChecks(c *call) (any, error) {
 		return nil, err
 	}
 	all := map[string]*api.HealthCheck{}
-	for _, l := range s.locals(c) {
+	for _, l := range append(s.locals(c), local{checks: s.NodeChecks.visible(c)}) {
 		for _, one := range l.checks {
 			if match(one) {
 				all[one.CheckID] = one
@@ -128,6 +130,10 @@ func (s *Server) agentChecks(c *call) (any, error) {
 func unknownService(id string) error { return fail(http.StatusNotFound, "Unknown service ID %q", id) }
 
 func unknownCheck(id string) error { return fail(http.StatusNotFound, "Unknown check ID %q", id) }
+
+func notTTL(id string) error {
+	return fail(http.StatusBadRequest, "check %q: %v", id, check.ErrNotTTL)
+}
 
 // agentService blocks on a hash of the content, not on an index.
 func (s *Server) agentService(c *call) (any, error) {
@@ -166,7 +172,7 @@ func (s *Server) agentHealth(c *call) (any, error) {
 	var all api.HealthChecks
 	for _, l := range s.locals(c) {
 		if l.service.ID == c.PathValue("id") || l.ref == c.service() {
-			checks := append(api.HealthChecks{}, l.checks...)
+			checks := append(append(api.HealthChecks{}, l.checks...), s.NodeChecks.visible(c)...)
 			rows, all = append(rows, api.AgentServiceChecksInfo{AggregatedStatus: checks.AggregatedStatus(), Service: l.service, Checks: checks}), append(all, checks...)
 		}
 	}
@@ -209,12 +215,18 @@ func (s *Server) report(c *call, health catalog.Health, output string) error {
 			found = append(found, l)
 		}
 	}
+	if own, ok := s.NodeChecks.find(id); ok && (len(found) != 1 || found[0].names[id] == "") {
+		return s.NodeChecks.report(c, own, health, output)
+	}
 	if len(found) != 1 {
 		return unknownCheck(id)
 	}
 	l := found[0]
 	if err := c.who.owns(l.ref); err != nil {
 		return err
+	}
+	if slices.ContainsFunc(s.registered()[registrationKey(c.namespace(), l.service.ID)].Checks, func(own consul.Check) bool { return own.ID == id && own.Type != "" }) {
+		return notTTL(id)
 	}
 	if err := s.host.Checks.Report(l.key, cmp.Or(l.names[id], consul.CheckName(id)), health, output); err != nil {
 		return fail(http.StatusBadRequest, "%v", err)

@@ -148,6 +148,7 @@ func (s *Server) look(c *call, m *mirror, last reading, tolerance time.Duration,
 	}
 	l := m.list(c, s.cfg.Datacenter)
 	m.mu.RUnlock()
+	l.viewer = s.host.viewer(c)
 	l.sort(c.query.Get("near"), s.host.Node)
 	now.body, err = json.Marshal(render(l))
 	return now, err

@@ -71,11 +71,12 @@ type catalogRow struct {
 func catalogRows(c *call, show serviceView) func(listing) []*catalogRow {
 	return func(l listing) (rows []*catalogRow) {
 		for _, i := range l.instances {
-			if s, n := show(i), l.node(i.Node); c.tagged(s) {
+			if s, n := show(i, l.viewer), l.node(i.Node); c.tagged(s) {
 				rows = append(rows, &catalogRow{
 					ID: n.ID, Node: n.Node, Address: n.Address, Datacenter: n.Datacenter, TaggedAddresses: n.TaggedAddresses, NodeMeta: n.Meta,
 					ServiceKind: s.Kind, ServiceID: s.ID, ServiceName: s.Service, ServiceAddress: s.Address, ServiceTags: s.Tags,
 					ServiceWeights: s.Weights, ServiceMeta: s.Meta, ServicePort: s.Port, ServiceProxy: s.Proxy, ServiceConnect: s.Connect,
+					ServiceTaggedAddresses: s.TaggedAddresses, ServiceSocketPath: s.SocketPath, ServiceEnableTagOverride: s.EnableTagOverride,
 					Namespace: s.Namespace, CreateIndex: s.CreateIndex, ModifyIndex: s.ModifyIndex,
 				})
 			}
@@ -122,7 +123,7 @@ func (s *Server) catalogNodes(c *call) (any, error) {
 
 func serviceRows(l listing) (rows []*api.AgentService) {
 	for _, i := range l.instances {
-		rows = append(rows, direct(i))
+		rows = append(rows, direct(i, l.viewer))
 	}
 	return rows
 }
@@ -157,8 +158,8 @@ func (s *Server) healthService(show serviceView) handler {
 		}
 		return query(s, c, func(l listing) (rows []*api.ServiceEntry) {
 			for _, i := range l.instances {
-				checks := append(api.HealthChecks{nodeCheck(i.Node, i.status.Stale || i.status.Quarantined && l.nodes[i.Node].stale)}, i.checks()...)
-				if service := show(i); c.tagged(service) && (!passing || checks.AggregatedStatus() == api.HealthPassing) {
+				checks := slices.Concat(api.HealthChecks{nodeCheck(i.Node, i.status.Stale || i.status.Quarantined && l.nodes[i.Node].stale)}, i.nodeChecks(), i.checks())
+				if service := show(i, l.viewer); c.tagged(service) && (!passing || checks.AggregatedStatus() == api.HealthPassing) {
 					rows = append(rows, &api.ServiceEntry{Node: l.node(i.Node), Service: service, Checks: checks})
 				}
 			}
@@ -185,7 +186,10 @@ func (s *Server) healthChecks(c *call) (any, error) {
 				rows = append(rows, nodeCheck(name, l.nodes[name].stale))
 			}
 		}
-		for _, i := range l.instances {
+		for n, i := range l.instances {
+			if c.service().IsZero() && (n == 0 || l.instances[n-1].Node != i.Node) { // each of a node's instances carries its checks
+				rows = append(rows, i.nodeChecks()...)
+			}
 			rows = append(rows, i.checks()...)
 		}
 		return slices.DeleteFunc(rows, func(row *api.HealthCheck) bool { return state != api.HealthAny && row.Status != state })

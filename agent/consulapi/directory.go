@@ -1,6 +1,7 @@
 package consulapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -163,19 +164,25 @@ func (d *Directory) Targets(name catalog.Name, captured bool) (all []consul.Targ
 		return nil, nil
 	}
 	for _, i := range s.instances {
-		n, status, at := m.nodes[i.Node], i.checks().AggregatedStatus(), i.Locate(i.port.Name, captured)
-		if registered := i.Meta[consul.MetaAddress]; registered != "" {
-			at = catalog.Location{Host: registered, Port: i.port.Port}
-		}
-		if i.status.Stale || i.status.Quarantined && (n.stale || m.down[i.Node]) ||
-			status != api.HealthPassing && status != api.HealthWarning || at.Host == "" {
+		n, status := m.nodes[i.Node], append(i.checks(), i.nodeChecks()...).AggregatedStatus()
+		if i.status.Stale || i.status.Quarantined && (n.stale || m.down[i.Node]) || status != api.HealthPassing && status != api.HealthWarning {
 			continue
 		}
-		t := consul.Target{Location: at, Tags: i.ListedTags(), Weight: uint16(min(max(i.Weight, 1), math.MaxUint16))}
-		if n.address == at.Host && direct(i).Address == "" { // as in Consul, not for a registered address
+		listed := direct(i, viewer{captured: captured})
+		node, _ := splitAddress(cmp.Or(i.MeshAddress, n.address))
+		t := consul.Target{Tags: i.ListedTags(), Weight: toUint16(listed.Weights.Passing)}
+		if t.Host, t.Port = cmp.Or(listed.Address, node), toUint16(listed.Port); status == api.HealthWarning {
+			t.Weight = toUint16(listed.Weights.Warning)
+		}
+		if listed.Address == "" && n.address == t.Host { // as in Consul, not for a registered address
 			t.Node = i.Node
 		}
-		all = append(all, t)
+		// As in Consul, a registration needs no port. Any other instance without one doesn't respond outside the mesh.
+		if t.Host != "" && !consul.Forbidden(t.Host) && (t.Port != 0 || len(i.Ports) == 0 && i.listed.ID != "") {
+			all = append(all, t)
+		}
 	}
 	return all, nil
 }
+
+func toUint16(n int) uint16 { return uint16(min(max(n, 0), math.MaxUint16)) }

@@ -19,6 +19,7 @@ import (
 // A listing is the part of a mirror that a request selects. It can be used without the mirror's lock.
 type listing struct {
 	datacenter string
+	viewer     viewer
 	instances  []*instance
 	nodes      map[string]node
 	order      func(node, other string) int
@@ -120,7 +121,7 @@ func nodeCheck(name string, stale bool) *api.HealthCheck {
 
 // name returns the service name as originally registered, unless that name maps to a different service.
 func (i *instance) name() string {
-	if name := i.Meta[consul.MetaName]; name != "" && consul.Label(name) == i.Service {
+	if name := cmp.Or(i.listed.Name, i.Meta[consul.MetaName]); name != "" && consul.Label(name) == i.Service {
 		return name
 	}
 	return i.Service
@@ -128,76 +129,13 @@ func (i *instance) name() string {
 
 // serviceID returns an ID that is unique on the node. The mesh's ID is unique only within a service.
 func (i *instance) serviceID() string {
-	if id := i.Meta[consul.MetaID]; id != "" {
+	if id := cmp.Or(i.listed.ID, i.Meta[consul.MetaID]); id != "" {
 		return id
 	}
 	if strings.HasPrefix(i.ID, i.Service) {
 		return i.ID
 	}
 	return i.Service + ":" + i.ID
-}
-
-// A serviceView converts an instance to a Consul service with the address that clients should use. It returns nil if there is no such address.
-type serviceView func(*instance) *api.AgentService
-
-// direct is the serviceView that lists where the application responds without the mesh. The port is 0 if only the mesh can reach it.
-// An address that the application registered itself is listed as it is.
-func direct(i *instance) *api.AgentService {
-	s := ownPorts(i)
-	if len(i.Listing.Ports) == 0 || s.Address != "" {
-		return s
-	}
-	at := i.Locate(i.port.Name, true)
-	if node, _ := splitAddress(i.MeshAddress); at.Host != node {
-		s.Address = at.Host
-	}
-	s.Port = int(at.Port)
-	for n, p := range s.Ports {
-		if s.Ports[n].Port = 0; i.Locate(p.Name, true).Host == at.Host {
-			s.Ports[n].Port = int(i.Locate(p.Name, true).Port)
-		}
-	}
-	return s
-}
-
-// ownPorts returns the instance with the ports that the application listens on in its own network.
-func ownPorts(i *instance) *api.AgentService {
-	s := &api.AgentService{
-		ID: i.serviceID(), Service: i.name(), Tags: append([]string{}, i.ListedTags()...), Meta: map[string]string{},
-		Address: cmp.Or(i.Meta[consul.MetaAddress], i.External), Port: int(i.port.Port),
-		Weights: api.AgentWeights{Passing: max(1, i.Weight), Warning: max(1, i.Weight)}, CreateIndex: i.created, ModifyIndex: i.modified,
-		Proxy: &api.AgentServiceConnectProxyConfig{}, Connect: &api.AgentServiceConnect{Native: i.Meta[consul.MetaNative] != ""},
-	}
-	for key, value := range i.Meta {
-		if !strings.HasPrefix(key, consul.MetaPrefix) {
-			s.Meta[key] = value
-		}
-	}
-	if i.Namespace != catalog.DefaultNamespace {
-		s.Namespace = i.Namespace
-	}
-	for _, p := range i.Ports {
-		if len(i.Ports) > 1 {
-			s.Ports = append(s.Ports, api.ServicePort{Name: p.Name, Port: int(p.Port), Default: p.Name == i.port.Name})
-		}
-	}
-	return s
-}
-
-// throughMesh is the serviceView that lists the mutual TLS port.
-func throughMesh(i *instance) *api.AgentService {
-	s := ownPorts(i)
-	switch {
-	case s.Port == 0:
-		return nil
-	case s.Connect.Native:
-		return s
-	}
-	s.Proxy.DestinationServiceName, s.Proxy.DestinationServiceID, s.Proxy.LocalServicePort = s.Service, s.ID, s.Port
-	s.Kind, s.ID, s.Service, s.Ports = api.ServiceKindConnectProxy, s.ID+"-sidecar-proxy", s.Service+"-sidecar-proxy", nil
-	s.Address, s.Port = splitAddress(i.MeshAddress)
-	s.Meta["mesh-server-name"] = i.port.ServerName
-	return s
 }
 
 // checks returns the instance's checks, with a critical one for each reason that the mesh would not use it.
@@ -211,8 +149,14 @@ func (i *instance) checks() (all api.HealthChecks) {
 		})
 	}
 	for _, c := range i.status.Checks {
-		add(i.checkID(c.Name), c.Name, c.Health, c.Output)
+		if own, registered := i.listed.Checks[c.Name]; registered {
+			add(own.ID, checkTitle(own.Name, name), c.Health, c.Output)
+			all[len(all)-1].Notes, all[len(all)-1].Type = own.Notes, own.Type
+		} else if !strings.HasPrefix(c.Name, nodeCheckPrefix) {
+			add(i.checkID(c.Name), c.Name, c.Health, c.Output)
+		}
 	}
+	unchecked := len(all) == 0
 	if i.status.Drain {
 		add(api.ServiceMaintPrefix+id, maintenanceTitle, catalog.HealthCritical, "")
 	}
@@ -220,15 +164,20 @@ func (i *instance) checks() (all api.HealthChecks) {
 		add("mesh:"+id, "mesh", catalog.HealthCritical, i.status.Down)
 	} else if len(i.status.Checks) == 0 {
 		add("mesh:"+id, "mesh", i.status.Health, "")
+	} else if unchecked { // any failure is the node's
+		add("mesh:"+id, "mesh", catalog.HealthPassing, "")
 	}
 	return all
 }
 
+// checkTitle returns a registered check's name, or Consul's default.
+func checkTitle(name, service string) string { return cmp.Or(name, "Service '"+service+"' check") }
+
 const maintenanceTitle = "Service Maintenance Mode"
 
-// checkID returns an ID that is unique on the node. For checks registered through this API, the name is already the ID.
+// checkID returns an ID that is unique on the node. For checks that an older agent registered through this API, the name is already the ID.
 func (i *instance) checkID(name string) string {
-	if i.Meta[consul.MetaID] != "" && name != listenCheck && name != reachCheck && !isJobCheck(i.Meta[consul.MetaID], name) {
+	if i.listed.ID == "" && i.Meta[consul.MetaID] != "" && name != listenCheck && name != reachCheck {
 		return name
 	}
 	return "service:" + i.serviceID() + ":" + name

@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/fair"
+	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/server/client"
 )
@@ -61,6 +62,7 @@ type instance struct {
 	item              client.Item
 	status            client.InstanceStatus
 	port              catalog.InstancePort // the default one
+	listed            consul.Listed
 	created, modified uint64
 }
 
@@ -253,7 +255,7 @@ func (m *mirror) applyInstances(ctx context.Context, servers *client.Client, b b
 	fresh := map[string]*instance{}
 	for key, item := range b.items {
 		if i := (&instance{item: item}); json.Unmarshal(item.Spec, &i.Instance) == nil && json.Unmarshal(item.Status, &i.status) == nil {
-			i.Ports = withoutAlias(i.Ports)
+			i.Ports, i.listed = withoutAlias(i.Ports), consul.ListedOf(i.Listing)
 			fresh[key] = i
 		}
 	}

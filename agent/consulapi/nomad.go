@@ -220,11 +220,6 @@ func (r *nomadRegistration) putCheck(c nomadCheck) {
 
 func isNomadID(id string) bool { return strings.HasPrefix(id, nomad.ServicePrefix) }
 
-// isJobCheck reports whether a check's name comes from a Connect job. Unlike a check ID, such a name isn't unique on the node.
-func isJobCheck(serviceID, name string) bool {
-	return isNomadID(serviceID) && !strings.HasPrefix(name, nomad.CheckPrefix)
-}
-
 // has reports whether an ID belongs to a registered Connect service or to its sidecar.
 func (n *Nomad) has(id string) bool {
 	_, _, ok := findRegistration(n.registrations(), id)
@@ -338,7 +333,7 @@ func (n *Nomad) deregister(c *call, id string) error {
 
 func (n *Nomad) addCheck(c *call, service string, one consul.Check) error {
 	return n.editOwn(c, service, func(r *nomadRegistration) {
-		r.putCheck(nomadCheck{ID: one.ID, Name: one.Name, Script: one.Check.TTL != 0})
+		r.putCheck(nomadCheck{ID: one.ID, Name: one.Name, Script: one.Check.TTL != 0 && one.Type == ""})
 	})
 }
 

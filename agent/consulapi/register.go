@@ -7,12 +7,10 @@ import (
 	"log/slog"
 	"maps"
 	"net/http"
-	"net/netip"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
@@ -42,7 +40,13 @@ func (s *Server) register(c *call) (any, error) {
 	if err := s.mayActAs(c, r.Definition.Ref()); err != nil {
 		return nil, err
 	}
-	if err := adoptPorts(c, &r.Definition); err != nil {
+	if err := adoptPorts(c, &r.Definition, r.defaultProtocol()); err != nil {
+		return nil, err
+	}
+	if err := r.validate(); err != nil {
+		return nil, err
+	}
+	if err := takeCheckIDs(s, c, r.key(), r.Checks...); err != nil {
 		return nil, err
 	}
 	if err := s.edit(c.Context(), r.key(), func(old *registration) error {
@@ -75,52 +79,9 @@ func (s *Server) logChanges(c *call, o consul.Object, id string) {
 	}
 }
 
-func readRegistration(o consul.Object, namespace string) registration {
-	r := registration{Service: consul.ReadService(o, func(own, name string) catalog.Name { return consul.Name(cmp.Or(own, namespace), name) })}
-	d, weights, tagged := &r.Definition, o.Object("Weights"), o.Object("TaggedAddresses")
-	r.Echo = api.AgentService{
-		ID: r.ID, Service: r.Name, Namespace: d.Namespace, Address: r.Address, Port: int(o.Port("Port")), Tags: append([]string{}, o.Texts("Tags")...),
-		Meta: maps.Collect(maps.All(d.Meta)), EnableTagOverride: o.Bool("EnableTagOverride"), Weights: api.AgentWeights{Passing: 1, Warning: 1},
-		TaggedAddresses: map[string]api.ServiceAddress{},
-	}
-	if weights.Exists() {
-		r.Echo.Weights = api.AgentWeights{Passing: weights.Int("Passing"), Warning: weights.Int("Warning")}
-	}
-	for _, name := range tagged.Keys() {
-		r.Echo.TaggedAddresses[name] = api.ServiceAddress{Address: tagged.Object(name).Text("Address"), Port: tagged.Object(name).Int("Port")}
-	}
-	for _, p := range d.Ports {
-		r.Echo.Ports = append(r.Echo.Ports, api.ServicePort{Name: p.Name, Port: int(p.Port), Default: p.Default})
-	}
-	d.Tags, d.Meta = consul.FitTags(d.Tags), maps.Collect(maps.All(d.Meta))
-	maps.DeleteFunc(d.Meta, func(key, _ string) bool { return strings.HasPrefix(key, consul.MetaPrefix) })
-	if d.Meta[consul.MetaID] = r.ID; r.Name != d.Name {
-		d.Meta[consul.MetaName] = r.Name
-	}
-	if r.Address != "" {
-		d.Meta[consul.MetaAddress] = r.Address
-	}
-	if r.Native {
-		d.Meta[consul.MetaNative], r.Echo.Connect = "true", &api.AgentServiceConnect{Native: true}
-	}
-	if o.Has("Kind") {
-		o.Fail("Kind", "proxies and gateways cannot be registered: the host's proxy serves the upstreams in Connect.SidecarService")
-	}
-	if ip, _ := netip.ParseAddr(d.Address); ip.Unmap().IsLinkLocalUnicast() {
-		o.Fail("Address", "must not be a link-local address: specify the application's own address")
-	}
-	for _, u := range d.Upstreams {
-		// A token grants no access to the host's files or network.
-		if ip, _ := netip.ParseAddr(cmp.Or(u.LocalAddress, catalog.DefaultAddress)); u.LocalSocket != "" || !ip.IsLoopback() || u.LocalPort < 1024 {
-			o.Fail("Connect", "upstream %s: must use a loopback address and a LocalBindPort of 1024 or higher; define other upstreams in a file in services.d", u.Service)
-		}
-	}
-	return r
-}
-
 // adoptPorts copies the protocols from the central service, as Consul does from service-defaults, unless the
-// registration specifies one.
-func adoptPorts(c *call, d *catalog.Definition) error {
+// registration specifies one. fallback applies if neither does.
+func adoptPorts(c *call, d *catalog.Definition, fallback catalog.Protocol) error {
 	servers, _, err := c.who.client()
 	if err != nil {
 		return err
@@ -131,7 +92,7 @@ func adoptPorts(c *call, d *catalog.Definition) error {
 	if len(d.Ports) > 0 {
 		written = d.Ports[0].Protocol // a registration has one protocol for all ports
 	}
-	consul.SetProtocol(d, cmp.Or(written, catalog.ProtocolTCP))
+	consul.SetProtocol(d, cmp.Or(written, fallback))
 	at := slices.IndexFunc(list.Items, func(item client.Item) bool { return serviceOf(item) == d.Ref() })
 	if err != nil || at < 0 {
 		return err
@@ -149,7 +110,7 @@ func adoptPorts(c *call, d *catalog.Definition) error {
 		if !known && (own.Default || len(d.Ports) == 1) {
 			p = usual // the default port is being renamed
 		}
-		d.Ports[i].Protocol = cmp.Or(written, p.Protocol, catalog.ProtocolTCP)
+		d.Ports[i].Protocol = cmp.Or(written, p.Protocol, fallback)
 	}
 	return nil
 }
@@ -163,14 +124,14 @@ func (s *Server) settle(c *call, r registration, present bool) {
 	if err != nil {
 		return
 	}
-	want := r.Definition.Instance(s.host.Node, "")
+	want, listed := r.Definition.Instance(s.host.Node, ""), consul.ListedOf(r.listing())
 	ref := client.Ref{Kind: client.KindInstance, Parts: []string{want.Ref().Namespace, want.Service, want.Node, want.ID}}
 	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
 	for backoff.Wait(ctx) {
 		item, err := servers.Get(ctx, ref)
 		var got catalog.Instance
 		if !present && err != nil || present && json.Unmarshal(item.Spec, &got) == nil && slices.Equal(got.ListedTags(), r.Echo.Tags) && maps.Equal(got.Meta, want.Meta) &&
-			slices.EqualFunc(withoutAlias(got.Ports), want.Ports, func(a, b catalog.InstancePort) bool { return a.Port == b.Port }) {
+			reflect.DeepEqual(consul.ListedOf(got.Listing), listed) && slices.EqualFunc(withoutAlias(got.Ports), want.Ports, func(a, b catalog.InstancePort) bool { return a.Port == b.Port }) {
 			break
 		}
 	}
@@ -233,18 +194,24 @@ func (s *Server) registerCheck(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	check, service := consul.ReadCheck(o, o.Text("Name")), o.Text("ServiceID")
+	check, service := consul.ReadRegisteredCheck(o, o.Text("Name")), o.Text("ServiceID")
 	if check.Name == "" {
 		o.Fail("Name", "missing: specify the check name")
-	}
-	if service == "" {
-		o.Fail("ServiceID", "missing: meshd supports service checks only, not node checks")
 	}
 	if c.query.Set("ns", cmp.Or(o.Text("Namespace"), c.namespace())); o.Err() != nil {
 		return nil, fail(http.StatusBadRequest, "Invalid check: %v", o.Err())
 	}
 	if s.host.Nomad.has(service) {
 		return nil, s.host.Nomad.addCheck(c, service, check)
+	}
+	if service == "" {
+		return nil, s.NodeChecks.replace(c, check.ID, check)
+	}
+	key := registrationKey(c.namespace(), service)
+	if r, exists := s.registered()[key]; exists && c.who.owns(r.Definition.Ref()) == nil {
+		if err := takeCheckIDs(s, c, key, check); err != nil {
+			return nil, err
+		}
 	}
 	return nil, s.editOwn(c, service, func(r *registration) {
 		r.removeCheck(check.ID)
@@ -263,5 +230,31 @@ func (s *Server) deregisterCheck(c *call) (any, error) {
 			return nil, s.editOwn(c, l.service.ID, func(r *registration) { r.removeCheck(id) })
 		}
 	}
+	if _, ok := s.NodeChecks.find(id); ok {
+		return nil, s.NodeChecks.replace(c, id)
+	}
 	return nil, unknownCheck(id)
+}
+
+// takeCheckIDs removes checks with the same IDs from the caller's other services in the namespace of the registration key, because
+// Consul moves a check to the service that registered it last. admit rejects the IDs of services that the caller doesn't own.
+func takeCheckIDs(s *Server, c *call, key string, checks ...consul.Check) error {
+	for otherKey, other := range s.registered() {
+		ref := other.Definition.Ref()
+		if otherKey == key || !strings.HasPrefix(key, registrationKey(ref.Namespace, "")) ||
+			!slices.ContainsFunc(checks, func(one consul.Check) bool { return other.hasCheck(one.ID) }) {
+			continue
+		}
+		if err := s.edit(c.Context(), otherKey, func(r *registration) error {
+			for _, one := range checks {
+				if r.ID != "" && c.who.owns(r.Definition.Ref()) == nil {
+					r.removeCheck(one.ID)
+				}
+			}
+			return nil
+		}); err != nil {
+			return err
+		}
+	}
+	return nil
 }

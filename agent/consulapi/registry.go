@@ -27,6 +27,8 @@ const (
 	// registrationsFile persists registrations across reboots, as Consul does.
 	registrationsFile = "consul-api.json"
 	maxRegistrations  = 1024
+	// maxChecks limits the checks of one registration, because their status must fit in one store transaction.
+	maxChecks = 512
 	// minDeregisterAfter matches Consul's minimum.
 	minDeregisterAfter = time.Minute
 	// noKVProblem is reported for at least noKVAge after a KV request that the agent couldn't forward. Nomad's templates retry every minute.
@@ -42,28 +44,40 @@ type registration struct {
 	Echo api.AgentService
 	// Maintenance, if not empty, is the reason that the instance is draining.
 	Maintenance string `json:",omitempty"`
+	// Unserved explains the parts that Consul accepts, but that have no effect here.
+	Unserved []string `json:",omitempty"`
 }
 
 func registrationKey(namespace, id string) string { return namespace + "/" + id }
 
 func (r *registration) key() string { return registrationKey(r.Definition.Ref().Namespace, r.ID) }
 
-func (r *registration) origin() string { return fmt.Sprintf("Consul registration %q", r.key()) }
+func originOf(key string) string { return fmt.Sprintf("Consul registration %q", key) }
+
+func (r *registration) origin() string { return originOf(r.key()) }
 
 func (r *registration) source() source.Service {
-	s := source.Service{Definition: r.Definition, Origin: r.origin(), Drain: r.Maintenance != ""}
-	if !slices.Equal(r.Echo.Tags, r.Definition.Tags) {
-		s.Listing.Tags = r.Echo.Tags
-	}
+	s := source.Service{Definition: r.Definition, Origin: r.origin(), Drain: r.Maintenance != "", Listing: r.listing()}
 	for _, c := range r.Checks {
-		s.Definition.Checks = append(s.Definition.Checks, c.Check)
+		s.Definition.Checks = append(s.Definition.Checks, c.Runs())
 	}
 	return s
 }
 
+// validate rejects a registration that the servers would not store. Its checks were validated when they were read.
+func (r *registration) validate() error {
+	if len(r.Checks) > maxChecks {
+		return fail(http.StatusBadRequest, "Invalid service: too many checks (the limit is %d)", maxChecks)
+	}
+	if err := errors.Join(r.Definition.Validate(), r.listing().Validate()); err != nil {
+		return fail(http.StatusBadRequest, "Invalid service: %v", err)
+	}
+	return nil
+}
+
 func (r *registration) check(state check.State) (consul.Check, bool) {
 	for _, c := range r.Checks {
-		if c.Check.Name == state.Name && c.Check.Kind() == state.Kind {
+		if c.Check.Name == state.Name && c.Runs().Kind() == state.Kind {
 			return c, true
 		}
 	}
@@ -91,6 +105,7 @@ func (s *Server) Load() {
 	}
 	// Earlier versions opened the upstreams of Nomad's sidecars on the host.
 	maps.DeleteFunc(kept, func(_ string, r registration) bool { return r.Sidecar && isNomadID(r.ID) })
+	s.NodeChecks.load()
 	s.set(kept)
 }
 
@@ -114,9 +129,12 @@ func (s *Server) publish() {
 	for _, key := range slices.Sorted(maps.Keys(s.registrations)) {
 		r := s.registrations[key]
 		state.Services = append(state.Services, r.source())
+		for _, text := range r.Unserved {
+			state.Problems = append(state.Problems, r.origin()+" is listed, but "+text)
+		}
 	}
 	if !s.wantedKV.IsZero() && time.Since(s.wantedKV) < noKVAge {
-		state.Problems = []string{noKVProblem}
+		state.Problems = append(state.Problems, noKVProblem)
 	}
 	s.Publish(state)
 }
@@ -149,8 +167,8 @@ func (s *Server) edit(ctx context.Context, key string, change func(*registration
 		return errors.Join(err, undone)
 	}
 	for _, c := range r.Checks {
-		if c.Status.Usable() && !old.hasCheck(c.ID) {
-			_ = s.host.Checks.Report(source.Key(r.Definition), c.Check.Name, c.Status, "") // only TTL checks accept a status
+		if !old.hasCheck(c.ID) {
+			s.host.Checks.Assume(source.Key(r.Definition), c.Check.Name, c.Status)
 		}
 	}
 	return nil
@@ -179,17 +197,14 @@ func (s *Server) admit(r registration, others map[string]registration) error {
 		return fail(http.StatusTooManyRequests, "too many services are registered on this agent (%d)", len(others))
 	}
 	for _, c := range r.Checks {
-		if c.Check.Kind() == "" {
-			return fail(http.StatusBadRequest, "Invalid check %q: set one of HTTP, TCP, GRPC or TTL; script checks are allowed only as command checks in service files", c.ID)
-		}
 		for _, other := range others {
 			if other.hasCheck(c.ID) && other.Definition.Namespace == r.Definition.Namespace {
 				return fail(http.StatusBadRequest, "Invalid check %q: another service has a check with this ID", c.ID)
 			}
 		}
 	}
-	if err := errors.Join(r.source().Definition.Validate(), r.source().Listing.Validate()); err != nil {
-		return fail(http.StatusBadRequest, "Invalid service: %v", err)
+	if err := r.validate(); err != nil {
+		return err
 	}
 	own := r.Definition.Claims()
 	for _, other := range s.host.Services().Snapshot().Services {
@@ -214,7 +229,8 @@ func (s *Server) inForce(r registration) bool {
 		_, own := r.check(state)
 		return !own
 	})
-	return got.Origin == want.Origin && got.Drain == want.Drain && reflect.DeepEqual(got.Definition, want.Definition) && len(running) == len(r.Checks)
+	return got.Origin == want.Origin && got.Drain == want.Drain && reflect.DeepEqual(got.Definition, want.Definition) &&
+		reflect.DeepEqual(got.Listing, want.Listing) && len(running) == len(r.Checks)
 }
 
 // await waits for the rest of the agent to apply a change, because clients update a check right after registering it.

@@ -118,7 +118,7 @@ func (s *Server) kv() http.Handler {
 			s.mu.Lock()
 			s.wantedKV = time.Now()
 			s.mu.Unlock()
-			if len(s.State().Problems) == 0 {
+			if !slices.Contains(s.State().Problems, noKVProblem) {
 				s.publish()
 			}
 			return nil, fail(http.StatusNotImplemented, "meshd has no KV store or sessions: set consul_api.kv in agent.hcl to forward these requests to Consul")

@@ -52,6 +52,10 @@ type Host struct {
 	MeshAddress func() string
 	// Plan returns the newest plan of the proxy.
 	Plan func() proxy.Config
+	// Captured reports whether the host captures traffic.
+	Captured func() bool
+	// Reregister is called when the result of NodeChecks.States has changed.
+	Reregister func()
 	// Nomad is nil unless the agent watches a Nomad client.
 	Nomad *Nomad
 }
@@ -59,6 +63,8 @@ type Host struct {
 // Server serves the Consul API. It is also the source of the services registered through that API.
 type Server struct {
 	source.Latest
+	NodeChecks *NodeChecks
+
 	cfg   Config
 	host  Host
 	clock clock
@@ -77,7 +83,9 @@ type Server struct {
 
 // New returns a Server for a valid Config.
 func New(cfg Config, host Host) *Server {
-	return &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
+	s := &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
+	s.NodeChecks = &NodeChecks{host: &s.host}
+	return s
 }
 
 // Name implements source.Source.
@@ -86,6 +94,8 @@ func (*Server) Name() string { return "consul_api" }
 // Run implements source.Source. It waits for its port, which a Consul agent may still be using.
 func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { s.reap(ctx) })
+	s.tasks.Go(func() { s.NodeChecks.run(ctx) })
+	s.tasks.Go(func() { reportChecks(ctx, s) })
 	s.tasks.Go(func() { s.host.Nomad.forgetEnded(ctx) })
 	s.tasks.Go(func() {
 		for retry.Sleep(ctx, callerIdle/2) {

@@ -1,6 +1,7 @@
 package dns
 
 import (
+	"cmp"
 	"maps"
 	"math/rand/v2"
 	"net/netip"
@@ -120,6 +121,13 @@ func locate(i catalog.Instance, port string, captured bool, virtual netip.Addr) 
 	}
 	at := i.Locate(port, captured)
 	address, _ := netip.ParseAddr(at.Host)
+	if node, _ := netip.ParseAddrPort(i.MeshAddress); address.IsLoopback() && address != node.Addr() {
+		// These names also identify the hosts of a service, so an application on the host's loopback keeps its node's address.
+		if _, err := netip.ParseAddr(cmp.Or(i.Binding, catalog.DefaultAddress)); err != nil {
+			return netip.AddrPort{}
+		}
+		address = node.Addr()
+	}
 	return netip.AddrPortFrom(address.Unmap(), at.Port)
 }
 

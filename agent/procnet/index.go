@@ -19,6 +19,16 @@ func NewIndex(sockets []Socket) Index {
 	return x
 }
 
+// OnlyLoopback reports whether a port has sockets, and all of them are bound to loopback addresses.
+func (x Index) OnlyLoopback(port uint16) bool {
+	for at := x.first[port]; at != 0; at = x.next[at-1] {
+		if !x.sockets[at-1].Address.Addr().IsLoopback() {
+			return false
+		}
+	}
+	return x.first[port] != 0
+}
+
 // Covers reports whether one of the sockets covers the address.
 func (x Index) Covers(address netip.AddrPort) bool {
 	for at := x.first[address.Port()]; at != 0; at = x.next[at-1] {

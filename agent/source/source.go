@@ -72,11 +72,13 @@ type Service struct {
 	Vouched bool `json:"vouched,omitzero"`
 	// Drain is set if the instance receives no new traffic. It can still call other services.
 	Drain bool `json:"drain,omitzero"`
-	// Published maps the ports in Network to the host:port at which the platform publishes them. An empty or unspecified
-	// host stands for the node's address.
-	Published map[uint16]string `json:"published,omitempty"`
-	// Listing is registered with the instance. Sources set only its tags.
+	// Published maps the application's ports, by PortKey, to the host:port at which the platform publishes them. An empty or
+	// unspecified host stands for the node's address.
+	Published map[string]string `json:"published,omitempty"`
+	// Listing is registered with the instance. Sources set only Tags and Consul; see Listed.
 	Listing catalog.Listing `json:"listing,omitzero"`
+	// Loopback lists the ports that listen only on loopback. Sources don't set it.
+	Loopback []uint16 `json:"-"`
 	// Alias, if not empty, is a second name to register for the default port. Sources don't set it; see plan.Alias.
 	Alias string `json:"-"`
 	// EnforcesRole is set if the ports are registered under the server names of the instance's role. Sources don't set it; see
@@ -112,8 +114,10 @@ type Group struct {
 	Labels    map[string]string `json:"labels,omitempty"`
 	NomadTask string            `json:"nomad_task,omitempty"`
 	Network   netns.Namespace   `json:"network,omitzero"`
+	// Address is a container's own IP address, if it has one.
+	Address string `json:"address,omitempty"`
 	// Published is as in Service.
-	Published map[uint16]string `json:"published,omitempty"`
+	Published map[string]string `json:"published,omitempty"`
 	// Cgroups are as in proxy.Workload.
 	Cgroups []string `json:"cgroups"`
 }

@@ -77,9 +77,9 @@ func TestBlockingQueries(t *testing.T) {
 	// Of several ports, clients get the default one.
 	a.Define(t, "service \"two\" {\n ports = [{ name = \"admin\", port = %d }, { name = \"http\", port = %d, default = true }]\n}", ct.App(t, ""), ct.App(t, "http"))
 	ct.Eventually(t, "two=passing", healthOf(reader, "two", nil))
-	rows, _, err := reader.Catalog().Service("two", "", nil)
+	rows, _, err := ct.SDK(t, a.API, token).Catalog().Service("two", "", &api.QueryOptions{RequireConsistent: true})
 	ct.Check(t, err)
-	has(t, ct.Get(fmt.Sprint("127.0.0.1:", rows[0].ServicePort))+" "+rows[0].Address, "http "+ct.IP())
+	has(t, ct.Get(fmt.Sprint(rows[0].ServiceAddress, ":", rows[0].ServicePort))+" "+rows[0].Address, "http "+ct.IP())
 }
 
 func TestOutages(t *testing.T) {
@@ -183,12 +183,11 @@ func TestTokensAndBadInput(t *testing.T) {
 		{"admin", "PUT /v1/agent/service/deregister/kept", "not registered through this API"},
 		{"admin", "PUT /v1/agent/check/pass/beat", "200"},
 		{"admin", register + `{"Name": "x", "Namespace": "typo"}`, "400"},
-		{"admin", register + `{"Name": "web", "Port": 70000}`, "400 Invalid service: Port"},
-		{"admin", register + `{"Name": "web", "Kind": "mesh-gateway"}`, "400 Invalid service: Kind"},
+		{"admin", register + `{"Name": "web", "Port": "http"}`, "400 Invalid service: Port"},
+		{"admin", register + `{"Name": "web", "Tags": ["` + strings.Repeat("t", 140<<10) + `"]}`, "shorten them"},
 		{"admin", register + `{"Name": "web", "Check": {"Args": ["true"], "Interval": "1s"}}`, "script checks are allowed only as command checks in service files"},
 		{"admin", register + `null`, "400"},
 		{"admin", register + `{"Name":`, "400 Request decode failed"},
-		{"admin", upstream(`"LocalBindSocketPath": "` + h.Dir + `/s"`), "define other upstreams in a file in services.d"},
 		{"admin", upstream(`"LocalBindAddress": "` + strings.Replace(h.API, ":", `", "LocalBindPort": `, 1)), "is already used by the Consul API"},
 		{"admin", "GET /v1/agent/service/web", `"Tags":["a"]`},
 		{"admin", "GET /v1/catalog/services?wait=5", "400 Invalid wait time"},
@@ -200,12 +199,17 @@ func TestTokensAndBadInput(t *testing.T) {
 		{"admin", "GET /v1/kv/config", "501"},
 		{"admin", register + `{"Name": "web", "Tags": ["a", "` + strings.Repeat("t", 900) + `"]}`, "200"},
 		{"admin", "GET /v1/catalog/services?consistent", strings.Repeat("t", 900)},
+		{"admin", upstream(`"LocalBindSocketPath": "` + h.Dir + `/s"`), "200"},
 	} {
 		if got, _ := ct.Call(t, h.API, tokens[c[0]], c[1]); len(c[2]) == 3 && got[:3] != c[2] || !strings.Contains(got, c[2]) {
 			t.Errorf("%s: %s\n got %s\nwant %s", c[0], c[1], got, c[2])
 		}
 	}
 
+	h.Await(t, "its upstream db is not open")
+	if _, err := os.Stat(h.Dir + "/s"); err == nil {
+		t.Error("a registration created a socket on the host")
+	}
 	h.Await(t, "move the keys to Nomad variables")
 
 	// A query that waits learns at once what was taken from its token.

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"strconv"
@@ -43,19 +45,31 @@ type inspection struct {
 		StopTimeout  int
 	}
 	NetworkSettings struct {
-		Ports map[string][]struct{ HostIP, HostPort string }
+		Ports    map[string][]struct{ HostIP, HostPort string }
+		Networks map[string]struct{ IPAddress string }
 	}
 }
 
-// published returns the first host address of each published TCP port.
-func (i *inspection) published() map[uint16]string {
-	all := map[uint16]string{}
-	for name, bindings := range i.NetworkSettings.Ports {
-		if port, err := strconv.ParseUint(strings.TrimSuffix(name, "/tcp"), 10, 16); err == nil && len(bindings) > 0 {
-			all[uint16(port)] = net.JoinHostPort(bindings[0].HostIP, bindings[0].HostPort)
+// published returns one host address for each published port. It prefers an address that other hosts can reach.
+func (i *inspection) published() map[string]string {
+	all := map[string]string{}
+	for key, bindings := range i.NetworkSettings.Ports {
+		for _, b := range bindings {
+			all[key] = net.JoinHostPort(b.HostIP, b.HostPort)
+			if ip, _ := netip.ParseAddr(b.HostIP); !ip.IsLoopback() {
+				break
+			}
 		}
 	}
 	return all
+}
+
+// address returns the container's IP address in the first of its networks, or "".
+func (i *inspection) address() (address string) {
+	for _, name := range slices.Sorted(maps.Keys(i.NetworkSettings.Networks)) {
+		address = cmp.Or(address, i.NetworkSettings.Networks[name].IPAddress)
+	}
+	return address
 }
 
 // container is a running container.
@@ -73,7 +87,7 @@ func (c *container) locate() (runs bool) {
 	if pid <= 0 || c.ID == "" || !slices.Contains([]string{"running", "paused", "stopping"}, c.State.Status) {
 		return false
 	}
-	c.group = source.Group{Container: strings.TrimPrefix(c.Name, "/"), Labels: c.Config.Labels, Published: c.published()}
+	c.group = source.Group{Container: strings.TrimPrefix(c.Name, "/"), Labels: c.Config.Labels, Address: c.address(), Published: c.published()}
 	c.group.Network, c.lost = netns.At(procnet.Path(pid, "ns/net"))
 	for _, group := range procnet.Cgroups(pid) {
 		if before, after, ok := strings.Cut(group, c.ID); ok {

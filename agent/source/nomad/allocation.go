@@ -22,9 +22,10 @@ type allocation struct {
 	TaskStates                     map[string]taskState
 	DeploymentID                   string
 	DeploymentStatus               deploymentStatus
+	NetworkStatus                  struct{ Address, AddressIPv6 string }
 	AllocatedResources             struct{ Shared struct{ Ports []port } }
 
-	// node is the client as it was when the allocation was first seen. Only allocations with Connect services have it.
+	// node is the client as it was when the allocation was first seen. Only allocations that need its variables have it.
 	node *clientNode
 }
 
@@ -62,6 +63,11 @@ func (a allocation) group() group {
 		}
 	}
 	return group{}
+}
+
+// hasAddress reports whether one of the allocation's mesh services sets its address, which can refer to the node.
+func (a allocation) hasAddress() bool {
+	return slices.ContainsFunc(a.members(), func(m member) bool { return m.Address != "" })
 }
 
 // checked reports whether Nomad runs checks for any of the allocation's mesh services.

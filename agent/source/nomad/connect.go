@@ -202,6 +202,7 @@ func (p placement) connectService(c *connected) (source.Service, error) {
 	}
 	d.Checks = append(d.Checks, checks...)
 	adoptPort(d, p.connect.Declared(name))
+	p.listConnected(c, &s)
 	var problems []string
 	for _, e := range catalog.FieldErrors(d.Validate()) {
 		problems = append(problems, e.Field+": "+e.Problem)
@@ -212,23 +213,15 @@ func (p placement) connectService(c *connected) (source.Service, error) {
 	return s, nil
 }
 
-// describeConnected sets what Consul's clients see of the instance.
+// describeConnected sets the instance's tags, metadata and weight.
 func (p placement) describeConnected(c *connected, d *catalog.Definition) {
 	p.describe(d, c.member, p.interpolate)
 	maps.DeleteFunc(d.Meta, func(key, _ string) bool { return strings.HasPrefix(key, consul.MetaPrefix) })
-	for _, tag := range c.Tags {
-		if tag = p.interpolate(tag); tag != "" && !strings.HasPrefix(tag, source.Prefix) && !slices.Contains(d.Tags, tag) {
-			c.warn("service.tags: %.40q is omitted, because it exceeds the catalog's limits", tag)
-		}
+	markers := map[string]string{consul.MetaID: c.proxy.ID}
+	if name := p.interpolate(c.Name); name != d.Name {
+		markers[consul.MetaName] = name
 	}
-	for _, key := range slices.Sorted(maps.Keys(c.Meta)) {
-		if _, kept := d.Meta[key]; !kept && !strings.HasPrefix(key, source.Prefix) {
-			c.warn("service.meta: %.40q is omitted, because it is reserved or exceeds the catalog's limits", key)
-		}
-	}
-	if d.Meta[consul.MetaID] = c.proxy.ID; p.interpolate(c.Name) != d.Name {
-		d.Meta[consul.MetaName] = p.interpolate(c.Name)
-	}
+	d.Meta = consul.FitMeta(markers, d.Meta)
 	if d.Weight = min(max(c.Weights.Passing, 0), catalog.MaxWeight); d.Weight < c.Weights.Passing {
 		c.warn("service.weights: reduced from %d to the maximum weight of %d", c.Weights.Passing, d.Weight)
 	}

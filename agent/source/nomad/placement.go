@@ -155,9 +155,13 @@ func (p placement) service(m member, s source.Service) (source.Service, error) {
 			s.Workload.Cgroups = append(s.Workload.Cgroups, p.cgroups(t)...)
 		}
 	}
-	s.Published = p.published(p.tasks(m))
 	s.Drain, s.Checks = p.stopping(m), p.checks(m, expand)
-	return labels.Apply(s, ports)
+	if tags := listedTags(m, expand); !slices.Equal(tags, d.Tags) {
+		s.Listing.Tags = tags
+	}
+	s, err := labels.Apply(s, ports)
+	s.Published = p.published(m, s.Definition)
+	return s, err
 }
 
 // describe sets the instance's tags and metadata, which subsets can select on. It skips any that are

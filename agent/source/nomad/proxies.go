@@ -136,7 +136,8 @@ func (w *Watcher) addNode(ctx context.Context, api source.API, id string, all []
 	var current *clientNode
 	for i := range all {
 		a := &all[i]
-		if a.node = nodes[a.ID]; a.node != nil || !w.connect.enabled() || !slices.ContainsFunc(a.group().Services, service.Proxied) {
+		connects := w.connect.enabled() && slices.ContainsFunc(a.group().Services, service.Proxied)
+		if a.node = nodes[a.ID]; a.node != nil || !connects && !a.hasAddress() {
 			continue
 		}
 		if current == nil {

@@ -243,6 +243,16 @@ func (o Object) Number(name string, limit float64) float64 {
 // Int reads a count.
 func (o Object) Int(name string) int { return int(o.Number(name, math.MaxInt32)) }
 
+// Integer reads a whole number of either sign.
+func (o Object) Integer(name string) int {
+	text := cmp.Or(o.Text(name), "0")
+	n, err := strconv.Atoi(text)
+	if err != nil {
+		o.Fail(name, "invalid value %q: must be a whole number", text)
+	}
+	return n
+}
+
 // Port reads the number of a port.
 func (o Object) Port(name string) uint16 { return uint16(o.Number(name, math.MaxUint16)) }
 
@@ -257,6 +267,15 @@ func (o Object) Duration(name string) catalog.Duration {
 		o.Fail(name, "invalid value %q: expected a duration such as \"10s\"", text)
 	}
 	return catalog.Duration(d)
+}
+
+// Without returns the object without some fields, in the same document.
+func (o Object) Without(names ...string) Object {
+	o.fields = maps.Clone(o.fields)
+	for _, name := range names {
+		delete(o.fields, o.spelling(name))
+	}
+	return o
 }
 
 // Anew returns the object as the root of a new document, with no fields marked as read.

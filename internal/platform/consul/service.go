@@ -38,6 +38,14 @@ type Check struct {
 	DeregisterAfter catalog.Duration
 	// Check has no Kind if the mesh can't run it.
 	Check catalog.Check
+
+	// Type is the original type of a registered check that is stored as a TTL check. One of the next three fields is then set.
+	Type  string `json:",omitempty"`
+	Alias *Alias `json:",omitempty"`
+	// Broken is why a check that Consul accepts can never pass.
+	Broken string `json:",omitempty"`
+	// UDP is separate from Check, because an older agent that loads the registration doesn't know UDP checks.
+	UDP *catalog.Check `json:",omitempty"`
 }
 
 // ReadService converts a service from an agent configuration file, a registration request or the catalog.
@@ -283,19 +291,4 @@ func moveCredentials(k *catalog.Check) {
 		}
 	}
 	k.Header["Authorization"] = []string{basic}
-}
-
-// FitTags returns the tags that an instance of the mesh can have.
-func FitTags(tags []string) []string {
-	d := catalog.Definition{Name: "x", Tags: tags}
-	if d.Validate() == nil {
-		return tags
-	}
-	d.Tags = nil
-	for _, tag := range tags {
-		if d.Tags = append(d.Tags, tag); d.Validate() != nil {
-			d.Tags = d.Tags[:len(d.Tags)-1]
-		}
-	}
-	return d.Tags
 }

@@ -70,7 +70,8 @@ type Template struct {
 type Service struct {
 	Name, Provider, PortLabel, TaskName, Address, AddressMode string
 	Tags, CanaryTags                                          []string
-	Meta, CanaryMeta                                          map[string]string
+	Meta, CanaryMeta, TaggedAddresses                         map[string]string
+	EnableTagOverride                                         bool
 	Weights                                                   struct{ Passing, Warning int }
 	Checks                                                    []Check
 	Connect                                                   Connect

@@ -15,10 +15,8 @@ import (
 
 // TestSameDNSAnswers registers the same services in the mesh and in a Consul, and sends both the same queries.
 func TestSameDNSAnswers(t *testing.T) {
-	m, http, port, ours := ct.NewMesh(t), ct.Port(), ct.Port(), ct.At(ct.Port())
-	// These settings work in every version since 1.8.
-	ct.Start(t, "consul", "agent", "-dev", "-node", "c1", "-bind", ct.IP(), "-client", ct.IP(), "-hcl", fmt.Sprintf(
-		"disable_update_check = true\nports { http = %d, dns = %d, server = %d, serf_lan = %d, serf_wan = -1, grpc = -1 }", http, port, ct.Port(), ct.Port()))
+	m, port, ours := ct.NewMesh(t), ct.Port(), ct.At(ct.Port())
+	http := plainConsul(t, int(port))
 	token := m.Token(t, "admin").Secret
 	h := m.Join(t, "c1", fmt.Sprintf("default_token_file = %q", ct.File(t, "token", token)), fmt.Sprintf("dns {\n addresses = [%q]\n forward = \"off\"\n consul {}\n}", ours), "*")
 	app, err := net.Listen("tcp", ct.At(ct.Port()))
@@ -29,13 +27,13 @@ func TestSameDNSAnswers(t *testing.T) {
 	passing := ttl(api.HealthPassing)
 	for _, r := range []*api.AgentServiceRegistration{
 		{Name: "web", ID: "web-1", Address: "127.0.0.1", Port: ct.App(t, ""), Tags: []string{"Primary", "v1.2"}, Check: passing},
-		{Name: "web", ID: "web-2", Address: "127.0.0.1", Port: ct.App(t, ""), Weights: &api.AgentWeights{Passing: 2, Warning: 2}, Check: ttl(api.HealthWarning)},
+		{Name: "web", ID: "web-2", Address: "127.0.0.1", Port: ct.App(t, ""), Weights: &api.AgentWeights{Passing: 9, Warning: 2}, Check: ttl(api.HealthWarning)},
 		{Name: "web", ID: "web-3", Address: "127.0.0.1", Port: ct.App(t, ""), Tags: []string{"down"}, Check: ttl(api.HealthCritical)},
 		{Name: "Billing_API", Address: "127.0.0.1", Port: ct.App(t, ""), Check: passing},
 		{Name: "node", Address: ct.IP(), Port: open.Port, Check: passing},
 		{Name: "named", Address: "localhost", Port: ct.App(t, ""), Check: passing},
 	} {
-		for _, address := range []string{ct.At(http), h.API} {
+		for _, address := range []string{http, h.API} {
 			ct.Eventually(t, "<nil>", func() string { return fmt.Sprint(ct.SDK(t, address, "").Agent().ServiceRegister(r)) })
 		}
 	}

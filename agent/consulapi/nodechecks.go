@@ -1,0 +1,214 @@
+package consulapi
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/agent/check"
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/changes"
+	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/server/client"
+)
+
+const (
+	// nodeChecksFile persists the node checks and their results.
+	nodeChecksFile = "consul-api-node.json"
+	maxNodeChecks  = 64
+	// nodeKey is the node's name in its check.Group.
+	nodeKey = "node"
+	// nodeCheckPrefix marks a node check in an instance's status. The instance's own checks can't have a slash in their names.
+	nodeCheckPrefix = "node/"
+)
+
+// NodeChecks runs the checks that were registered without a service. As in Consul, they count toward the health of every instance on
+// the node. It is safe for concurrent use.
+type NodeChecks struct {
+	host  *Host
+	group *check.Group
+
+	mu     sync.Mutex
+	checks []consul.Check // replaced, never modified
+}
+
+// savedNodeChecks is the content of nodeChecksFile.
+type savedNodeChecks struct {
+	Checks []consul.Check
+	States map[string][]check.State
+}
+
+// load restores the previous process's node checks. Call it first.
+func (n *NodeChecks) load() {
+	var kept savedNodeChecks
+	data, err := n.host.Dir.Read(nodeChecksFile)
+	if err == nil {
+		err = json.Unmarshal(data, &kept)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		kept = savedNodeChecks{}
+		n.host.Log.Error("ignoring the saved node checks; they must be registered again", slog.Any("error", err))
+	}
+	n.group = check.New(check.Config{Log: n.host.Log, Earlier: kept.States, Dial: n.dial})
+	n.apply(kept.Checks)
+}
+
+// dial refuses the ports that services protect, because the kernel lets the agent through.
+func (n *NodeChecks) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	host, port := splitAddress(address)
+	target := source.Service{Definition: catalog.Definition{External: host, Port: uint16(port), Protocol: catalog.Protocol(network)}} //nolint:gosec // a port
+	for _, one := range n.host.Services().Snapshot().Services {
+		if target.LeadsTo(one) != 0 {
+			return nil, fmt.Errorf("port %d is protected by service %s", port, one.Definition.Ref().Short())
+		}
+	}
+	return new(net.Dialer).DialContext(ctx, network, address)
+}
+
+// apply starts running the given checks. n.mu is held.
+func (n *NodeChecks) apply(checks []consul.Check) {
+	var runs []catalog.Check
+	for _, c := range checks {
+		runs = append(runs, c.Runs())
+	}
+	n.checks = checks
+	n.group.Set(map[string][]catalog.Check{nodeKey: runs})
+}
+
+// save writes the given checks and the current results to disk. n.mu is held.
+func (n *NodeChecks) save(checks []consul.Check) error {
+	data, err := json.Marshal(savedNodeChecks{checks, n.group.All()})
+	if err != nil {
+		return err
+	}
+	return n.host.Dir.Write(nodeChecksFile, data)
+}
+
+// run runs the checks, and saves and announces their results, until ctx is done.
+func (n *NodeChecks) run(ctx context.Context) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	running.Go(func() { _ = n.group.Run(ctx) })
+	_ = changes.Follow(func(ctx context.Context) {
+		n.host.Reregister()
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		if len(n.checks) == 0 {
+			return
+		}
+		if err := n.save(n.checks); err != nil {
+			n.host.Log.ErrorContext(ctx, "cannot save the results of node checks to disk", slog.Any("error", err))
+		}
+	}, n.group.Changed)(ctx)
+}
+
+// all returns the checks and their states, in the same order.
+func (n *NodeChecks) all() ([]consul.Check, []check.State) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if len(n.checks) == 0 {
+		return nil, nil
+	}
+	return n.checks, n.group.States(nodeKey)
+}
+
+// States returns the states to add to the status of each instance. A nil NodeChecks has none.
+func (n *NodeChecks) States() (all []catalog.CheckState) {
+	if n == nil {
+		return nil
+	}
+	checks, states := n.all()
+	for i, state := range states {
+		state.Name = fmt.Sprintf("%s%.128s", nodeCheckPrefix, checks[i].ID)
+		all = append(all, state.CheckState())
+	}
+	return all
+}
+
+// visible returns the checks if the caller may read the node or change them.
+func (n *NodeChecks) visible(c *call) (all api.HealthChecks) {
+	if !c.who.may(catalog.VerbRead, client.KindNode, catalog.Name{Name: n.host.Node}) && mayFailNode(c) != nil {
+		return nil
+	}
+	checks, states := n.all()
+	for i, own := range checks {
+		all = append(all, &api.HealthCheck{
+			Node: n.host.Node, CheckID: own.ID, Name: own.Name, Notes: own.Notes, Type: own.Listed().Type, ServiceTags: []string{},
+			Status: statusOf(states[i].Health), Output: states[i].Output,
+		})
+	}
+	return all
+}
+
+// mayFailNode checks the permission to change node checks, which can take every instance on the node out of service.
+func mayFailNode(c *call) error {
+	if c.who.may(catalog.VerbWrite, client.KindInstance, catalog.Name{Namespace: "*", Name: "*"}) {
+		return nil
+	}
+	return denied("a node check affects every instance on the node, so the token needs write access to all instances: add a ServiceID to check one service")
+}
+
+func (n *NodeChecks) find(id string) (consul.Check, bool) {
+	checks, _ := n.all()
+	at := slices.IndexFunc(checks, func(c consul.Check) bool { return c.ID == id })
+	if at < 0 {
+		return consul.Check{}, false
+	}
+	return checks[at], true
+}
+
+// replace removes the check with an ID, and adds the given checks.
+func (n *NodeChecks) replace(c *call, id string, add ...consul.Check) error {
+	if err := mayFailNode(c); err != nil {
+		return err
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	checks := append(slices.DeleteFunc(slices.Clone(n.checks), func(c consul.Check) bool { return c.ID == id }), add...)
+	if len(checks) > maxNodeChecks {
+		return fail(http.StatusBadRequest, "Invalid check: too many node checks (the limit is %d)", maxNodeChecks)
+	}
+	if err := n.save(checks); err != nil {
+		return err
+	}
+	n.apply(checks)
+	for _, one := range add {
+		n.group.Assume(nodeKey, one.Check.Name, one.Status)
+	}
+	return nil
+}
+
+// report records the result of a TTL check.
+func (n *NodeChecks) report(c *call, own consul.Check, health catalog.Health, output string) error {
+	if err := mayFailNode(c); err != nil {
+		return err
+	}
+	if own.Type != "" {
+		return notTTL(own.ID)
+	}
+	if err := n.group.Report(nodeKey, own.Check.Name, health, output); err != nil {
+		return fail(http.StatusBadRequest, "%v", err)
+	}
+	return nil
+}
+
+// nodeChecks returns the node checks in the instance's status.
+func (i *instance) nodeChecks() (all api.HealthChecks) {
+	for _, c := range i.status.Checks {
+		if id, is := strings.CutPrefix(c.Name, nodeCheckPrefix); is {
+			all = append(all, &api.HealthCheck{Node: i.Node, CheckID: id, Name: id, Status: statusOf(c.Health), Output: c.Output, ServiceTags: []string{}})
+		}
+	}
+	return all
+}

@@ -1,0 +1,41 @@
+package agent
+
+import (
+	"encoding/json"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/agent/source"
+	"github.com/meshd/meshd/agent/view"
+	"github.com/meshd/meshd/catalog"
+)
+
+// maxStatusOutput limits the output of all of an instance's checks together, because its status must fit in one store transaction.
+const maxStatusOutput = 32 << 10
+
+// withListings adds what the services' listings depend on: which ports listen only on loopback, and whether the node's record lists
+// this host's address.
+func (h *host) withListings(services []source.Service) []source.Service {
+	var node catalog.Node
+	record, _ := h.view.Snapshot().Get(view.Node(), "spec")
+	own, err := netip.ParseAddrPort(h.meshAddress())
+	captured := err == nil && json.Unmarshal(record, &node) == nil && slices.Contains(node.IPs(), own.Addr())
+	services = slices.Clone(services)
+	for i, s := range services {
+		services[i].Listing.Captured, services[i].Loopback = captured, h.checks.Loopback(source.Key(s.Definition))
+	}
+	return services
+}
+
+// registeredStatus returns an instance's status as it is sent to the servers, with the checks of its node.
+func registeredStatus(status catalog.InstanceStatus, nodeChecks []catalog.CheckState) catalog.InstanceStatus {
+	status.Checks = slices.Concat(status.Checks, nodeChecks)
+	status.Health = catalog.WorstHealth(status.Checks)
+	for i, c := range status.Checks {
+		if limit := maxStatusOutput / len(status.Checks); len(c.Output) > limit {
+			status.Checks[i].Output = strings.ToValidUTF8(c.Output[:limit], "")
+		}
+	}
+	return status
+}
