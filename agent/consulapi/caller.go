@@ -32,6 +32,8 @@ const (
 	maxCallers, maxMirrors = 1024, 32
 )
 
+var errTooManyTokens = fail(http.StatusTooManyRequests, "too many tokens in use on this agent (the limit is %d)", maxCallers)
+
 // A caller represents all requests made with one token. Requests to the servers on its behalf use that token.
 type caller struct {
 	host   *Host
@@ -63,7 +65,7 @@ func (s *Server) authenticated(h handler) handler {
 			return nil, err
 		}
 		if c.who = s.enter(token); c.who == nil {
-			return nil, fail(http.StatusTooManyRequests, "too many tokens in use on this agent (the limit is %d)", maxCallers)
+			return nil, errTooManyTokens
 		}
 		defer s.leave(c.who)
 		if err := c.who.confirmOrCached(c.Context()); err != nil {
@@ -73,12 +75,17 @@ func (s *Server) authenticated(h handler) handler {
 	}
 }
 
-func (s *Server) tokenOf(c *call) (string, error) {
+// sentToken returns the token in the request, or "".
+func (c *call) sentToken() string {
 	scheme, bearer, _ := strings.Cut(c.Header.Get("Authorization"), " ")
 	if !strings.EqualFold(scheme, "Bearer") {
 		bearer = ""
 	}
-	token := strings.TrimSpace(cmp.Or(c.query.Get("token"), c.Header.Get(consul.TokenHeader), bearer))
+	return strings.TrimSpace(cmp.Or(c.query.Get("token"), c.Header.Get(consul.TokenHeader), bearer))
+}
+
+func (s *Server) tokenOf(c *call) (string, error) {
+	token := c.sentToken()
 	host := (&url.URL{Host: c.Host}).Hostname()
 	switch _, notIP := netip.ParseAddr(host); {
 	case strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }):
@@ -95,6 +102,7 @@ func (s *Server) tokenOf(c *call) (string, error) {
 }
 
 func (s *Server) enter(token string) *caller {
+	token, _ = splitToken(token)
 	key := sha256.Sum256([]byte(token))
 	s.mu.Lock()
 	defer s.mu.Unlock()

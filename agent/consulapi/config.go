@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"net/netip"
 
+	"github.com/meshd/meshd/agent/consulkv"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
@@ -21,8 +22,8 @@ type Config struct {
 	KeyFile         string `json:"key_file,omitempty"`
 	// PlainText allows HTTP on an address that is not loopback.
 	PlainText bool `json:"plain_text,omitzero"`
-	// KV, if not nil, is the Consul agent to which KV and session requests are forwarded.
-	KV *consul.Connection `json:"kv,omitzero"`
+	// KV, if not nil, is the Consul cluster to which KV and session requests are forwarded.
+	KV *consulkv.Config `json:"kv,omitzero"`
 }
 
 // WithDefaults returns a copy with all defaults.
@@ -44,13 +45,7 @@ func (c Config) Validate() error {
 	consul.CheckFile(&p, "default_token_file", c.DefaultTokenFile)
 	consul.CheckKeyPair(&p, c.CertificateFile, c.KeyFile)
 	if c.KV != nil {
-		p.Under("kv", c.KV.Validate())
-		if c.KV.TokenFile != "" {
-			p.Add("kv.token_file", "is not allowed because it would grant its permissions to every caller: remove it; each request is forwarded with its own token")
-		}
-		if c.KV.URL().Host == c.Address {
-			p.Add("kv.address", "points to this API itself: specify the address of a Consul agent")
-		}
+		p.Under("kv", c.KV.Validate(c.Address))
 	}
 	return p.Err()
 }

@@ -36,8 +36,8 @@ func (l workloadLogins) login(c *call) (any, error) {
 		issued, err := l.exchange(c.Context(), req)
 		if err == nil {
 			token := consulToken(issued.Token)
-			token.SecretID = issued.Secret
-			return token, nil
+			token.SecretID, err = l.s.kv.addConsulToken(c.Context(), req, issued)
+			return token, err
 		}
 		outage := errors.Is(err, errNoServer) || slices.Contains([]client.Code{client.CodeUnreachable, client.CodeUnavailable, client.CodeUnknown}, client.CodeOf(err))
 		if !outage || !backoff.Wait(wait) {
@@ -54,7 +54,15 @@ func (l workloadLogins) exchange(ctx context.Context, req client.WorkloadLogin) 
 	return client.LogInWorkload(ctx, client.Config{Address: connection.Server, Roots: l.s.host.Roots(), Timeout: timeout}, req)
 }
 
+// logout deletes both parts of a token. The servers may already have deleted their part, because the allocation has ended.
 func (l workloadLogins) logout(c *call) (any, error) {
+	if _, forConsul := splitToken(c.sentToken()); forConsul != "" && l.s.kv.consul != nil {
+		defer l.s.kv.consul.Logout(context.WithoutCancel(c.Context()), forConsul)
+	}
+	return l.s.authenticated(l.revoke)(c)
+}
+
+func (l workloadLogins) revoke(c *call) (any, error) {
 	if c.who.workload() == nil {
 		return nil, denied("the token was not created by a login")
 	}

@@ -31,10 +31,6 @@ const (
 	maxChecks = 512
 	// minDeregisterAfter matches Consul's minimum.
 	minDeregisterAfter = time.Minute
-	// noKVProblem is reported for at least noKVAge after a KV request that the agent couldn't forward. Nomad's templates retry every minute.
-	noKVAge     = 2 * time.Minute
-	noKVProblem = "a client on this host uses Consul's KV store or sessions, which meshd doesn't have, so Nomad templates that read a key hang: " +
-		"set consul_api.kv in agent.hcl to forward these requests to Consul's servers, or move the keys to Nomad variables (nomadVar)"
 )
 
 // A registration is a service that was registered through the API.
@@ -107,6 +103,9 @@ func (s *Server) Load() {
 	maps.DeleteFunc(kept, func(_ string, r registration) bool { return r.Sidecar && isNomadID(r.ID) })
 	s.NodeChecks.load()
 	s.set(kept)
+	if s.kv.consul != nil {
+		s.kv.consul.Load()
+	}
 }
 
 func (s *Server) registered() map[string]registration {
@@ -133,9 +132,7 @@ func (s *Server) publish() {
 			state.Problems = append(state.Problems, r.origin()+" is listed, but "+text)
 		}
 	}
-	if !s.wantedKV.IsZero() && time.Since(s.wantedKV) < noKVAge {
-		state.Problems = append(state.Problems, noKVProblem)
-	}
+	state.Problems = append(state.Problems, s.kv.problems()...)
 	s.Publish(state)
 }
 

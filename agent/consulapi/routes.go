@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/httputil"
 	"net/url"
 	"slices"
 	"strings"
@@ -33,13 +32,13 @@ func (s *Server) handler() http.Handler {
 		"GET /v1/catalog/datacenters":    func(*call) (any, error) { return []string{s.cfg.Datacenter}, nil },
 		"GET /v1/agent/connect/ca/roots": s.roots,
 		"POST /v1/acl/login":             workloadLogins{s}.login,
+		"POST /v1/acl/logout":            workloadLogins{s}.logout, // checks the token itself
 	} {
 		mux.Handle(pattern, s.answer(h))
 	}
 	var named []string // path prefixes that are followed by a name or an ID
 	for pattern, h := range map[string]handler{
 		"GET /v1/acl/token/self":                   s.tokenSelf,
-		"POST /v1/acl/logout":                      workloadLogins{s}.logout,
 		"GET /v1/agent/self":                       s.self,
 		"GET /v1/agent/members":                    s.members,
 		"GET /v1/agent/services":                   s.agentServices,
@@ -88,9 +87,8 @@ func (s *Server) handler() http.Handler {
 	for _, path := range []string{"config", "config/", "connect/intentions", "connect/intentions/", "acl/", "query", "query/", "event/", "operator/", "catalog/register", "catalog/deregister", "agent/maintenance"} {
 		mux.Handle("/v1/"+path, absent)
 	}
-	kv := s.kv()
 	for _, path := range []string{"kv/", "session/", "txn"} {
-		mux.Handle("/v1/"+path, kv)
+		mux.Handle("/v1/"+path, s.kv)
 	}
 	return wholeNames(mux, named)
 }
@@ -108,35 +106,6 @@ func wholeNames(next http.Handler, prefixes []string) http.Handler {
 			}
 		}
 		next.ServeHTTP(w, req)
-	})
-}
-
-// kv forwards requests unchanged. The default token belongs to the mesh and is never forwarded.
-func (s *Server) kv() http.Handler {
-	if s.cfg.KV == nil {
-		return s.answer(func(*call) (any, error) {
-			s.mu.Lock()
-			s.wantedKV = time.Now()
-			s.mu.Unlock()
-			if !slices.Contains(s.State().Problems, noKVProblem) {
-				s.publish()
-			}
-			return nil, fail(http.StatusNotImplemented, "meshd has no KV store or sessions: set consul_api.kv in agent.hcl to forward these requests to Consul")
-		})
-	}
-	const via = "1.1 meshd"
-	forward := &httputil.ReverseProxy{
-		Transport: s.cfg.KV.Transport(), Rewrite: func(r *httputil.ProxyRequest) { r.Out.Header.Set("Via", via) },
-		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
-			http.Error(w, "the Consul agent in consul_api.kv is not responding: "+err.Error(), http.StatusBadGateway)
-		},
-	}
-	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		if req.Header.Get("Via") == via {
-			http.Error(w, "consul_api.kv.address points to a meshd agent: specify the address of a Consul agent", http.StatusLoopDetected)
-			return
-		}
-		forward.ServeHTTP(w, req)
 	})
 }
 

@@ -68,13 +68,13 @@ type Server struct {
 	cfg   Config
 	host  Host
 	clock clock
+	kv    *keyValue
 	tasks sync.WaitGroup
 
 	writing sync.Mutex // serializes changes to the registrations
 
 	mu            sync.Mutex
 	stopped       bool
-	wantedKV      time.Time               // when a KV request last failed for lack of consul_api.kv
 	callers       map[[32]byte]*caller    // by the hash of their token
 	lenders       map[string]*caller      // by namespace; see readCatalog
 	registrations map[string]registration // by Consul ID; replaced, never modified
@@ -85,6 +85,7 @@ type Server struct {
 func New(cfg Config, host Host) *Server {
 	s := &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
 	s.NodeChecks = &NodeChecks{host: &s.host}
+	s.kv = newKeyValue(s)
 	return s
 }
 
@@ -96,9 +97,12 @@ func (s *Server) Run(ctx context.Context) error {
 	s.tasks.Go(func() { s.reap(ctx) })
 	s.tasks.Go(func() { s.NodeChecks.run(ctx) })
 	s.tasks.Go(func() { reportChecks(ctx, s) })
+	if s.kv.consul != nil {
+		s.tasks.Go(func() { s.kv.consul.Run(ctx) })
+	}
 	s.tasks.Go(func() { s.host.Nomad.forgetEnded(ctx) })
 	s.tasks.Go(func() {
-		for retry.Sleep(ctx, callerIdle/2) {
+		for retry.Sleep(ctx, problemAge/4) {
 			s.forgetIdle(callerIdle)
 			if state := s.State(); len(state.Problems) > 0 && state.Error == "" {
 				s.publish() // the problem may have expired

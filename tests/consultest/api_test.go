@@ -210,7 +210,10 @@ func TestTokensAndBadInput(t *testing.T) {
 	if _, err := os.Stat(h.Dir + "/s"); err == nil {
 		t.Error("a registration created a socket on the host")
 	}
-	h.Await(t, "move the keys to Nomad variables")
+	ct.Eventually(t, "true", func() string {
+		out, _ := m.Ctl("check")
+		return fmt.Sprint(strings.Contains(out, "set consul_api.kv") && strings.Contains(out, "move the keys to Nomad variables"))
+	})
 
 	// A query that waits learns at once what was taken from its token.
 	c := ct.SDK(t, h.API, web.Secret)
