@@ -214,6 +214,10 @@ interop-otel: ## the OpenTelemetry Collector and Python's SDK; HAPROXY names ver
 interop-consul: ## import and API beside a real Consul; needs consul, envoy, traefik, and a prometheus with consul_sd
 	$(SUITE) -v -p 1 ./tests/consultest ./tests/interop/consul ./tests/interop/sidecars
 
+.PHONY: interop-consul-kv
+interop-consul-kv: ## keys and locks with only Consul's servers; needs consul, nomad, traefik, and Patroni with python3-consul (root)
+	$(SUITE) -v ./tests/interop/kv
+
 .PHONY: interop-kubernetes
 interop-kubernetes: export KUBERNETES ?= $(abspath $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)/bin)
 interop-kubernetes: setup ## pods and the bridge on a real API server; KUBERNETES=FOLDER with its programs, or micromamba (root)

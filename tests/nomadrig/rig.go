@@ -115,14 +115,13 @@ func New(t *testing.T, nomadHCL string) *Cluster {
 	t.Helper()
 	c := &Cluster{network: machines.NewNetwork(t, Bin)}
 	c.Host = c.NewHost(t, "server")
+	if !strings.Contains(nomadHCL, "consul {") { // Nomad ignores a second block
+		nomadHCL += "\nconsul {\n" + standalone + "}"
+	}
 	c.startNomad(`server {
   enabled           = true
   bootstrap_expect  = 1
   min_heartbeat_ttl = "60s"
-}
-consul {
-  auto_advertise   = false
-  server_auto_join = false
 }
 ` + nomadHCL)
 	c.Must("meshctl operator keygen cluster.key")
