@@ -31,5 +31,5 @@ func (h *host) connectProblems() []catalog.Problem {
 	if h.nomad == nil {
 		return nil
 	}
-	return h.nomad.ConnectProblems()
+	return append(h.nomad.ConnectProblems(), h.linkProblems()...)
 }

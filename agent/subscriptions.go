@@ -117,9 +117,14 @@ func (s *subscriptions) egressTopics() []view.Topic {
 	return all
 }
 
-// remoteTopics returns the topics for upstreams named in the service policies of local services.
+// remoteTopics returns the topics for the services named in the service policies of local services, and in gateway jobs.
 func (s *subscriptions) remoteTopics() []view.Topic {
-	return plan.RemoteTopics(s.services.Definitions(), s.view.Snapshot())
+	services, seen := s.services.Snapshot(), s.view.Snapshot()
+	all := plan.RemoteTopics(services.Definitions, seen)
+	for _, one := range services.Services {
+		all = append(all, plan.GatewayJobTopics(one, seen)...)
+	}
+	return all
 }
 
 // watchRemotes returns a function that announces when remoteTopics has changed.

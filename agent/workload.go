@@ -16,7 +16,7 @@ import (
 func (c Config) places(services *source.Snapshot) map[string]plan.Place {
 	all := make(map[string]plan.Place, len(services.Services))
 	for _, s := range services.Services {
-		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload, Egress: s.Egress, Relay: s.Relay}
+		place := plan.Place{Network: s.Network.Name(), Workload: s.Workload, Egress: s.Egress, Relay: s.Relay, Ingress: s.Ingress}
 		if named := s.Definition.Workload; named != (catalog.Workload{}) {
 			workload, problem := c.resolve(named, services)
 			place.Workload, place.Problem = &workload, problem

@@ -45,12 +45,18 @@ func (b *builder) gateway(d catalog.Definition) {
 		}
 		b.gateways[name.String()] = g
 		for _, u := range g.Spec.Upstreams() {
-			c := b.clusters[b.clusterFrom(r.about(u.Ref()), name, u.Ref(), u)]
-			c.Limits.Connections, c.Limits.Requests = cmp.Or(c.Limits.Connections, gatewayLimit), cmp.Or(c.Limits.Requests, gatewayLimit)
-			b.clusters[c.Name], g.Clusters = c, append(g.Clusters, c.Name)
+			g.Clusters = append(g.Clusters, b.withGatewayLimit(b.clusterFrom(r.about(u.Ref()), name, u.Ref(), u)))
 			b.gateways[name.String()] = g
 		}
 	}
+}
+
+// withGatewayLimit applies gatewayLimit to a cluster, and returns its name.
+func (b *builder) withGatewayLimit(name string) string {
+	c := b.clusters[name]
+	c.Limits.Connections, c.Limits.Requests = cmp.Or(c.Limits.Connections, gatewayLimit), cmp.Or(c.Limits.Requests, gatewayLimit)
+	b.clusters[name] = c
+	return name
 }
 
 func readGateway(data []byte, into *gateway.Gateway) error {
@@ -76,29 +82,36 @@ func (b *builder) gatewayListeners(definitions []catalog.Definition) {
 			continue
 		}
 		done[d.Ref()] = true
-		for _, spec := range g.Spec.Listeners {
-			l := proxy.Listener{Name: proxy.GatewayListener(d.Ref(), spec.Port), Kind: proxy.ListenGateway, Address: join(d.Gateway.Address, spec.Port), Source: g.Source}
-			if other := b.holderOf(l.Address); other != "" {
-				b.problem(l.Name, "%s is already used by %s: choose another port for listener %q", l.Address, other, spec.Name)
-				continue
-			}
-			b.listeners[l.Name] = l
-		}
+		b.listenFor(g, d.Gateway.Address, "")
 	}
 }
 
-// holderOf describes what the plan already has listening at an address in the host's network, or returns "".
-func (b *builder) holderOf(address string) string {
-	if sharePort(address, b.in.MeshListen) {
+// listenFor adds those of a gateway's listeners whose ports are free.
+func (b *builder) listenFor(g proxy.Gateway, address, network string) {
+	for _, spec := range g.Spec.Listeners {
+		l := proxy.Listener{
+			Name: proxy.GatewayListener(g.Spec.Ref(), spec.Port), Kind: proxy.ListenGateway, Address: join(address, spec.Port), Source: g.Source, Network: network,
+		}
+		if other := b.holderOf(l.Address, network); other != "" {
+			b.problem(l.Name, "%s is already used by %s: choose another port for listener %q", l.Address, other, spec.Name)
+			continue
+		}
+		b.listeners[l.Name] = l
+	}
+}
+
+// holderOf describes what the plan already has listening at an address in a network, or returns "".
+func (b *builder) holderOf(address, network string) string {
+	if network == "" && sharePort(address, b.in.MeshListen) {
 		return "the mesh port"
 	}
 	for _, l := range sorted(b.listeners) {
-		if l.Network == "" && sharePort(address, l.Address) {
+		if l.Network == network && sharePort(address, l.Address) {
 			return l.Name
 		}
 	}
 	for _, in := range sorted(b.inbounds) {
-		if in.Network == "" && in.Outside == nil && sharePort(address, in.Local) {
+		if in.Network == network && in.Outside == nil && sharePort(address, in.Local) {
 			return "the application of " + in.Service.Name
 		}
 	}

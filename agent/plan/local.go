@@ -5,6 +5,7 @@ import (
 	"net"
 	"strconv"
 
+	"github.com/meshd/meshd/agent/source"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 )
@@ -20,6 +21,8 @@ type Place struct {
 	Egress bool `json:"egress,omitzero"`
 	// Relay, if not nil, is how the proxy reaches an external instance.
 	Relay *proxy.Relay `json:"relay,omitempty"`
+	// Ingress, if not nil, is the ingress gateway that the instance runs.
+	Ingress *source.Ingress `json:"ingress,omitempty"`
 	// Problem explains why Workload matches no process, if that is due to a mistake.
 	Problem string `json:"problem,omitempty"`
 }
@@ -37,16 +40,19 @@ func (b *builder) inbound(d catalog.Definition) {
 	ref := d.Ref()
 	for _, p := range d.Ports {
 		name := proxy.ServerName(p.Name, d.ID, ref.Name, ref.Namespace)
-		b.inbounds[name] = proxy.Inbound{
+		in := proxy.Inbound{
 			ServerName: name, Service: b.identity(ref), Instance: d.ID, Port: p.Name, Protocol: p.Protocol,
 			Local: join(d.Host(), p.Port), Outside: outside(d, p.Port), Delivery: p.Delivery, Network: b.place(d).Network, Egress: b.place(d).Egress,
 		}
-		if in, relay := b.inbounds[name], b.place(d).Relay; in.Outside != nil && relay != nil {
+		if relay := b.place(d).Relay; in.Outside != nil && relay != nil {
 			in.Local, in.Outside.Relay = relay.Address, relay // never the application's own port
-			b.inbounds[name] = in
 		}
-		b.roleInbound(d, b.inbounds[name])
-		for _, seed := range b.inbounds[name].Seeds() {
+		if !b.originateTLS(d, p.Port, &in) {
+			continue
+		}
+		b.inbounds[name] = in
+		b.roleInbound(d, in)
+		for _, seed := range in.Seeds() {
 			b.listeners[seed.Name] = seed
 		}
 	}

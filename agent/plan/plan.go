@@ -114,6 +114,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 		}
 	}
 	b.captured()
+	ingresses := b.ingresses(definitions)
 	for _, name := range slices.SortedFunc(maps.Keys(b.policies), catalog.Name.Compare) {
 		b.remotes(name)
 	}
@@ -123,6 +124,7 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	}
 	b.gatewayListeners(definitions)
 	others, exports := b.peering(definitions)
+	b.ingressListeners(ingresses)
 	config := proxy.Config{
 		Peers: others, Exports: exports,
 		Position: in.View.Position(), Bundle: in.Bundle, TrustDomain: in.TrustDomain, Zone: in.Zone, AccessLog: in.AccessLog, Limits: in.Limits,

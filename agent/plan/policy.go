@@ -36,9 +36,10 @@ func (b *builder) policy(ref catalog.Name) proxy.Policy {
 	}
 	var err error
 	if p.Admission, err = admission(b.in.View, ref); err != nil {
-		b.problem(where, "denying all traffic: cannot parse ext_authz or filters; this agent may be older than the servers: %v", err)
+		b.problem(where, "denying all traffic: cannot parse ext_authz, filters or tls_origination; this agent may be older than the servers: %v", err)
 		return closed
 	}
+	p.Admission.TLSOrigination = nil // it is in the inbounds
 	for key, data := range b.in.View.Items(topic) {
 		if key == itemFacts || key == itemAdmission {
 			continue

@@ -18,7 +18,9 @@ func (m *Manager) plannedGateways() (names []catalog.Name, planned bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, g := range m.state.Config.Gateways {
-		names = append(names, g.Spec.Ref())
+		if g.Spec.Name == g.Source.Name { // otherwise, it is a job's, and the servers don't know it
+			names = append(names, g.Spec.Ref())
+		}
 	}
 	return names, m.state.Config.TrustDomain != ""
 }

@@ -172,6 +172,9 @@ func (p *planner) holdBack(services *source.Snapshot) map[string]bool {
 			ready = s.Lasting || ready && !slices.ContainsFunc(append(p.m.cfg.EgressTopics(), view.Addresses()), func(t view.Topic) bool { return !p.inputs.View.Has(t) })
 			hold(plan.ForwardName(d, s.Network.Name()), ready)
 		}
+		for _, name := range plan.IngressListeners(s.Ingress) {
+			hold(name, ready && plan.HasGatewayJobTopics(s, p.inputs.View))
+		}
 		for _, u := range d.Upstreams {
 			name := plan.ListenerName(d.Ref(), u, s.Network.Name())
 			if u.Protocol == catalog.ProtocolUDP && (repointed[name] || before[name].After(now)) {

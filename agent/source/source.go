@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/proxy"
 )
@@ -68,6 +69,10 @@ type Service struct {
 	Exposed []ExposedPath `json:"exposed,omitempty"`
 	// Transparent, if not nil, captures the connections from Network, which must not be the host's.
 	Transparent *Transparent `json:"transparent,omitempty"`
+	// Ingress, if not nil, makes the instance an ingress gateway that its platform configures.
+	Ingress *Ingress `json:"ingress,omitempty"`
+	// TLSLinks are the services that the instance, a terminating gateway, requires to be called with TLS.
+	TLSLinks []catalog.Name `json:"tls_links,omitempty"`
 	// Vouched is set if the platform has just found the instance ready. Its checks pass until they first fail.
 	Vouched bool `json:"vouched,omitzero"`
 	// Drain is set if the instance receives no new traffic. It can still call other services.
@@ -94,6 +99,18 @@ type ExposedPath struct {
 	LocalPort    uint16 `json:"local_port"`
 	// HTTP2 is set if the application expects HTTP/2 without TLS.
 	HTTP2 bool `json:"http2,omitzero"`
+}
+
+// Ingress is an ingress gateway that listens in its instance's network, and calls with its instance's identity.
+type Ingress struct {
+	// Spec is valid, and has a name that no other instance on the host uses.
+	Spec gateway.Gateway `json:"spec"`
+	// Wildcard names the listeners that also serve the other HTTP services in the namespace, each at NAME.ingress.*.
+	Wildcard []string `json:"wildcard,omitempty"`
+	// Address is the IP address to listen on, or empty for all.
+	Address string `json:"address,omitempty"`
+	// Created is when the instance was created, in Unix nanoseconds. If two instances need the same port, the older one keeps it.
+	Created int64 `json:"created"`
 }
 
 // Admission says whether the mesh has accepted an instance, regardless of its health. The zero value means that it has.

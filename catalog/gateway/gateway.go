@@ -99,6 +99,10 @@ type Site struct {
 // AnyHost in a site's hosts matches every host that no other site matches.
 const AnyHost = "*"
 
+// AnyIngressDomain is a host suffix that stands for Consul's default host pattern: "api" + AnyIngressDomain matches api.ingress.*,
+// unless another host or wildcard does. It is a name in a reserved domain, so that a proxy that predates it still accepts the spec.
+const AnyIngressDomain = ".ingress.invalid"
+
 // On reports whether the site is served on a listener.
 func (s *Site) On(l *Listener) bool {
 	return slices.Contains(s.Listeners, l.Name) || len(s.Listeners) == 0 && l.Protocol.IsHTTP()

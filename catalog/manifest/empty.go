@@ -30,7 +30,7 @@ func LimitsOf(kind string) Limits {
 		return Limits{Warned: []string{"rules.ports", "rules.match", "match.*", "to.subset", "fault.percent", "mirror.percent", "rate_limit", "rate_limit.*"}}
 	case "service_policy":
 		return Limits{
-			Refused: []string{"ext_authz", "filters", "rate_limit_service"},
+			Refused: []string{"ext_authz", "filters", "rate_limit_service", "tls_origination"},
 			Warned:  []string{"subsets.*", "default_subset", "rate_limit", "rate_limit.*"},
 		}
 	case "egress":

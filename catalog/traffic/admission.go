@@ -24,15 +24,19 @@ const (
 type Admission struct {
 	ExtAuthz *ExtAuthz `json:"ext_authz,omitempty"`
 	Filters  []Filter  `json:"filters,omitempty"`
+	// TLSOrigination must not be skipped either. Agents apply it to the service's inbounds, so proxies never receive it here.
+	TLSOrigination *catalog.ExternalTLS `json:"tls_origination,omitempty"`
 }
 
 // Admission returns the policy's admission checks.
 func (p ServicePolicy) Admission() Admission {
-	return Admission{ExtAuthz: p.ExtAuthz, Filters: p.Filters}
+	return Admission{ExtAuthz: p.ExtAuthz, Filters: p.Filters, TLSOrigination: p.TLSOrigination}
 }
 
 // IsZero reports whether there are no checks.
-func (a Admission) IsZero() bool { return a.ExtAuthz == nil && len(a.Filters) == 0 }
+func (a Admission) IsZero() bool {
+	return a.ExtAuthz == nil && len(a.Filters) == 0 && a.TLSOrigination == nil
+}
 
 // For returns the checks that apply to one port.
 func (a Admission) For(port string) Admission {
@@ -162,6 +166,11 @@ func (c *checker) admission(a Admission) {
 		c.portNames("ext_authz.ports", z.Ports)
 		c.pathPatterns("ext_authz.paths", z.Paths)
 		c.pathPatterns("ext_authz.except_paths", z.ExceptPaths)
+	}
+	if a.TLSOrigination != nil { // the rules are those of an external service's tls block
+		for _, f := range catalog.FieldErrors(catalog.Definition{Name: "any", External: "any", Port: 1, TLS: a.TLSOrigination}.Validate()) {
+			c.Add("tls_origination"+strings.TrimPrefix(f.Field, "tls"), "%s", f.Problem)
+		}
 	}
 	c.atMost("filters", len(a.Filters), maxList)
 	for i, f := range a.Filters {

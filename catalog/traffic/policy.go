@@ -34,6 +34,8 @@ type ServicePolicy struct {
 	ExtAuthz         *ExtAuthz         `json:"ext_authz,omitempty"`
 	RateLimitService *RateLimitService `json:"rate_limit_service,omitempty"`
 	Filters          []Filter          `json:"filters,omitempty"`
+	// TLSOrigination, if set, makes the service's own proxies connect to its instances with TLS.
+	TLSOrigination *catalog.ExternalTLS `json:"tls_origination,omitempty"`
 }
 
 // PortSettings overrides the settings of a ServicePolicy for one port.

@@ -43,9 +43,10 @@ type Listener struct {
 	// Balancers are the addresses that send a PROXY protocol header.
 	Balancers gateway.AddressSet
 
-	gateway *Gateway
-	trusted gateway.AddressSet
-	sites   map[string]*Site // by host; wildcards are stored without the "*"
+	gateway  *Gateway
+	trusted  gateway.AddressSet
+	sites    map[string]*Site // by host; wildcards are stored without the "*"
+	prefixed map[string]*Site // by what precedes gateway.AnyIngressDomain
 }
 
 // A Site is a virtual host: the routes and settings for a set of hostnames.
@@ -82,12 +83,16 @@ func New(spec gateway.Gateway, issuers map[string]intentions.Issuer, before *Gat
 		g.Sites = append(g.Sites, s)
 	}
 	for _, of := range spec.Listeners {
-		l := &Listener{Listener: of, Balancers: of.ProxyProtocolFrom.Set(), gateway: g, trusted: of.TrustedProxies.Set(), sites: map[string]*Site{}}
+		l := &Listener{Listener: of, Balancers: of.ProxyProtocolFrom.Set(), gateway: g, trusted: of.TrustedProxies.Set(), sites: map[string]*Site{}, prefixed: map[string]*Site{}}
 		for _, s := range g.Sites {
 			for _, host := range s.Names() {
-				if s.On(&of) {
-					l.sites[strings.TrimPrefix(host, "*")] = s
+				if !s.On(&of) {
+					continue
 				}
+				if name, ok := strings.CutSuffix(host, gateway.AnyIngressDomain); ok {
+					l.prefixed[name] = s
+				}
+				l.sites[strings.TrimPrefix(host, "*")] = s
 			}
 		}
 		g.Listeners = append(g.Listeners, l)
@@ -139,15 +144,18 @@ func (s *Site) compileRules(own catalog.Name, others []traffic.Other) (err error
 
 // Site returns the site for a lowercase host, or nil.
 func (l *Listener) Site(host string) *Site {
-	for host != "" {
-		if s := l.sites[host]; s != nil {
+	for rest := host; rest != ""; {
+		if s := l.sites[rest]; s != nil {
 			return s
 		}
-		dot := strings.IndexByte(host[1:], '.')
+		dot := strings.IndexByte(rest[1:], '.')
 		if dot < 0 {
 			break
 		}
-		host = host[1+dot:]
+		rest = rest[1+dot:]
+	}
+	if name, _, ok := strings.Cut(host, ".ingress."); ok && l.prefixed[name] != nil {
+		return l.prefixed[name]
 	}
 	return l.sites[""]
 }

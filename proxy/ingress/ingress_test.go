@@ -89,3 +89,22 @@ func TestErrorWithoutID(t *testing.T) {
 		t.Errorf("%d fields, and a body of %d bytes", len(got.Fields), got.Length)
 	}
 }
+
+func TestAnyIngressDomain(t *testing.T) {
+	t.Parallel()
+	spec := gateway.Gateway{Name: "edge", Listeners: []gateway.Listener{{Protocol: gateway.HTTP}}}
+	for name, host := range map[string]string{"api": "api" + gateway.AnyIngressDomain, "shop": "*.example.com", "rest": gateway.AnyHost} {
+		spec.Sites = append(spec.Sites, gateway.Site{Name: name, Hosts: []string{host}, Service: name})
+	}
+	g, err := ingress.New(spec, nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for host, want := range map[string]string{
+		"api.ingress.consul": "api", "api.ingress.dc1.consul": "api", "api.ingress.example.com": "shop", "api.ingress": "rest", "my.api.ingress.consul": "rest", "": "rest",
+	} {
+		if got := g.Listeners[0].Site(host).Name; got != want {
+			t.Errorf("%q: got site %s, want %s", host, got, want)
+		}
+	}
+}

@@ -14,6 +14,9 @@ const TrafficLevel = 2
 // rateLimitLevel is the feature level of the rate_limit field.
 const rateLimitLevel = 3
 
+// originationLevel is the feature level of tls_origination.
+const originationLevel = 5
+
 // admissionLevel is the feature level of ext_authz, rate_limit_service and filters.
 const admissionLevel = 4
 
@@ -70,6 +73,8 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 // settingsLevel returns the feature level that a spec needs, apart from the conditions of its rules.
 func settingsLevel(spec trafficSpec) int {
 	switch policy, _ := spec.(traffic.ServicePolicy); {
+	case policy.TLSOrigination != nil:
+		return originationLevel
 	case len(policy.Roles) > 0:
 		return roleLevel
 	case len(policy.Peers()) > 0:

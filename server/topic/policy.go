@@ -3,6 +3,7 @@ package topic
 import (
 	"bytes"
 	"encoding/json"
+	"slices"
 	"log/slog"
 	"sync"
 	"time"
@@ -70,7 +71,7 @@ const itemAdmission = "admission"
 
 func (t *policySets) putAdmission(destination catalog.Name, put func(string, []byte, uint64)) {
 	rec, _ := state.ServicePolicies.Get(t.snapshot, destination)
-	if rec.Err != nil && (bytes.Contains(rec.Raw, []byte(`"ext_authz"`)) || bytes.Contains(rec.Raw, []byte(`"filters"`))) {
+	if rec.Err != nil && slices.ContainsFunc([]string{`"ext_authz"`, `"filters"`, `"tls_origination"`}, func(key string) bool { return bytes.Contains(rec.Raw, []byte(key)) }) {
 		put(itemAdmission, unreadable, rec.Revision)
 	} else if a := rec.Value.Admission(); !a.IsZero() {
 		put(t.derived(t.intentions[destination], itemAdmission, a))

@@ -183,6 +183,9 @@ func (p placement) connectService(c *connected) (source.Service, error) {
 			return s, err
 		}
 	}
+	if err := p.gateway(c, &s); err != nil {
+		return s, err
+	}
 	checks, err := p.connectChecks(c)
 	if err != nil {
 		return s, err

@@ -34,8 +34,8 @@ func entryKinds() []entryKind {
 		{api.ServiceSplitter, ""},
 		{api.ServiceRouter, ""},
 		{api.ServiceIntentions, ""},
-		{api.TerminatingGateway, `define each of its services on a host with external = "HOST", or use catalog "consul" to sync them into the mesh`},
-		{api.IngressGateway, gateway},
+		{api.TerminatingGateway, ""},
+		{api.IngressGateway, "a Nomad gateway job needs no entry; otherwise, create an ingress gateway as described in docs/guide/ingress.md"},
 		{api.APIGateway, gateway},
 		{api.HTTPRoute, gateway},
 		{api.TCPRoute, gateway},
@@ -116,6 +116,7 @@ func translate(in *Input, contested map[string]map[string]bool) (*translator, er
 	t.readHosts()  // before subsets, which mark instances
 	t.traffic()    // before services, because it determines which ones need HTTP
 	t.intentions() // likewise
+	t.links()      // after traffic, because it adds to the service policies
 	t.writeServices()
 	t.acls() // last, because a prefix with exceptions expands to the known names
 	t.services = sortedNames(t.named)

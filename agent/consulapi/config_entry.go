@@ -1,0 +1,90 @@
+package consulapi
+
+import (
+	"cmp"
+	"encoding/json"
+	"net/http"
+	"strings"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/platform/consul"
+	"github.com/meshd/meshd/internal/platform/nomad"
+	"github.com/meshd/meshd/server/client"
+)
+
+// putConfig responds to the configuration entry that Nomad's servers write when a gateway job is submitted. Agents configure the gateway
+// from the job, so only a link's TLS settings are stored. An error makes "nomad job run" fail with its text.
+func putConfig(c *call) (any, error) {
+	o, err := c.body()
+	if err != nil {
+		return nil, err
+	}
+	var entry struct {
+		Kind, Name, Namespace string
+		nomad.IngressGateway
+		nomad.TerminatingGateway
+	}
+	var g nomad.Gateway
+	switch kind := o.Text("Kind"); kind {
+	case api.IngressGateway:
+		g.Ingress = &entry.IngressGateway
+	case api.TerminatingGateway:
+		g.Terminating = &entry.TerminatingGateway
+	default:
+		return nil, fail(http.StatusNotImplemented, "this is a meshd agent, which accepts only the entries of Nomad's gateway jobs: convert the %q entry with meshctl import consul", kind)
+	}
+	if err := o.Decode(&entry); err != nil {
+		return nil, fail(http.StatusBadRequest, "Request decode failed: %v", err)
+	}
+	if entry.Name == "" || c.query.Has("cas") {
+		return nil, fail(http.StatusBadRequest, "Invalid config entry: specify a Name, and don't use ?cas")
+	}
+	var unsupported []string
+	for _, f := range g.Review() {
+		if f.Severity == nomad.Unsupported {
+			unsupported = append(unsupported, f.String())
+		}
+	}
+	if len(unsupported) > 0 {
+		return nil, fail(http.StatusBadRequest, "meshd cannot run gateway %q: %s", entry.Name, strings.Join(unsupported, "; "))
+	}
+	for _, link := range entry.Services {
+		if g.Terminating != nil && link.UsesTLS() {
+			if err := storeLink(c, consul.Name(cmp.Or(entry.Namespace, c.namespace()), link.Name), link.SNI); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return true, nil
+}
+
+// storeLink makes the mesh call a service with TLS, with the caller's permissions. It doesn't add the setting to an existing service
+// policy, because the next apply of that policy's file would silently remove it again.
+func storeLink(c *call, service catalog.Name, serverName string) error {
+	servers, _, err := c.who.client()
+	if err != nil {
+		return err
+	}
+	ref := client.Ref{Kind: client.KindServicePolicy, Parts: []string{service.Namespace, service.Name}}
+	item, err := servers.Get(c.Context(), ref)
+	if client.CodeOf(err) == client.CodeNotFound {
+		spec, _ := json.Marshal(traffic.ServicePolicy{Namespace: service.Namespace, Name: service.Name, TLSOrigination: &catalog.ExternalTLS{ServerName: serverName}}) // strings always encode
+		_, err = servers.Put(c.Context(), ref, spec, 0)
+		return err
+	}
+	var policy traffic.ServicePolicy
+	if err = cmp.Or(err, json.Unmarshal(item.Spec, &policy)); err != nil {
+		return err
+	}
+	if tls := policy.TLSOrigination; tls == nil || serverName != "" && tls.ServerName != serverName {
+		return fail(http.StatusBadRequest, "terminating.service.ca_file: %s already has a service_policy, which must match the link: set tls_origination { server_name = %q } in it",
+			service.Short(), serverName)
+	}
+	return nil
+}
+
+// deleteConfig responds to the removal of a gateway's entry. A link's TLS settings stay, because its callers can still reach the service.
+func deleteConfig(*call) (any, error) { return true, nil }
