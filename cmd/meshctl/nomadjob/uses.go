@@ -19,6 +19,7 @@ const (
 	needLogin      = "join_rule.login"
 	needNamespaces = "nomad.namespaces"
 	needAPI        = "consul_api.address"
+	needTLS        = "service_policy.tls_origination"
 )
 
 var (
@@ -82,6 +83,13 @@ func (j *judge) service(s nomad.Service) {
 	in := "service " + s.Name
 	if sidecar := s.Connect.SidecarService; sidecar != nil && sidecar.Proxy.TransparentProxy != nil && !sidecar.Proxy.TransparentProxy.NoDNS {
 		j.add(Needs, in, needDNS, "transparent_proxy resolves .virtual.consul names: enable Consul's DNS names on the agent")
+	}
+	if gateway := s.Connect.Gateway; gateway != nil && gateway.Terminating != nil {
+		for _, link := range gateway.Terminating.Services {
+			if link.CAFile != "" {
+				j.add(Needs, in, needTLS, fmt.Sprintf("calls %s with TLS: while Nomad's servers use Consul, set tls_origination in that service's service_policy", link.Name))
+			}
+		}
 	}
 	if slices.ContainsFunc(slices.Concat(s.Tags, s.CanaryTags), func(tag string) bool { return strings.EqualFold(tag, "traefik.consulcatalog.connect=true") }) {
 		j.add(nomad.Unsupported, in, "traefik.consulcatalog.connect", "Traefik's connectAware mode cannot call the mesh: remove the tag, and give Traefik an upstream or use an ingress gateway")
