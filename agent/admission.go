@@ -38,5 +38,5 @@ func (h *host) admission(s source.Service) source.Admission {
 	if s.Transparent != nil {
 		return h.transparent.admission(s)
 	}
-	return h.gatewayAdmission(s, listeners)
+	return gatewayAdmission(s, h.view.Snapshot(), listeners, h.proxy.State().Problems)
 }

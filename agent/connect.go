@@ -31,5 +31,5 @@ func (h *host) connectProblems() []catalog.Problem {
 	if h.nomad == nil {
 		return nil
 	}
-	return append(h.nomad.ConnectProblems(), h.linkProblems()...)
+	return append(h.nomad.ConnectProblems(), linkProblems(h.services.Snapshot().Services, h.view.Snapshot())...)
 }

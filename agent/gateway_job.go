@@ -14,14 +14,14 @@ import (
 )
 
 // gatewayAdmission is the part of admission that applies to Nomad's gateway jobs.
-func (h *host) gatewayAdmission(s source.Service, listeners []proxyhost.ListenerStatus) source.Admission {
-	if !plan.HasGatewayJobTopics(s, h.view.Snapshot()) {
+func gatewayAdmission(s source.Service, seen *view.Snapshot, listeners []proxyhost.ListenerStatus, omitted []plan.Problem) source.Admission {
+	if !plan.HasGatewayJobTopics(s, seen) {
 		return source.Admission{Waiting: "the servers have not sent the gateway's services yet"}
 	}
 	for _, name := range plan.IngressListeners(s.Ingress) {
 		at := slices.IndexFunc(listeners, func(l proxyhost.ListenerStatus) bool { return l.Name == name })
 		if at < 0 { // the allocation that this one replaces may still have the port
-			omitted, why := h.proxy.State().Problems, ""
+			why := ""
 			if i := slices.IndexFunc(omitted, func(p plan.Problem) bool { return p.Where == name }); i >= 0 {
 				why = omitted[i].What
 			}
@@ -31,7 +31,7 @@ func (h *host) gatewayAdmission(s source.Service, listeners []proxyhost.Listener
 			return source.Admission{Waiting: fmt.Sprintf("cannot listen on %s: %s", l.Address, l.Waiting)}
 		}
 	}
-	return source.Admission{Refused: plaintextLink(s, h.view.Snapshot())}
+	return source.Admission{Refused: plaintextLink(s, seen)}
 }
 
 // plaintextLink describes a link of a terminating gateway that asks for TLS but doesn't have it, or returns "".
@@ -46,10 +46,10 @@ func plaintextLink(s source.Service, seen *view.Snapshot) string {
 }
 
 // linkProblems reports the terminating gateways whose links have lost their TLS settings.
-func (h *host) linkProblems() []catalog.Problem {
+func linkProblems(services []source.Service, seen *view.Snapshot) []catalog.Problem {
 	var all problems.List
-	for _, s := range h.services.Snapshot().Services {
-		if text := plaintextLink(s, h.view.Snapshot()); text != "" {
+	for _, s := range services {
+		if text := plaintextLink(s, seen); text != "" {
 			all.Add(catalog.ProblemDefinition, catalog.SeverityError, s.Definition.Ref().String(), "%s: %s", s.Origin, text)
 		}
 	}

@@ -28,7 +28,7 @@ intentions.Intention    Source Destination Action Rules Ports Reason Expires! JW
 intentions.Rule         Action Methods Path PathPrefix PathRegex Headers Upgrades JWT!
 intentions.HeaderMatch  Name Present Exact Prefix Suffix Regex Invert
 traffic.Callee          Follow OverrideFrom MaxConnectionAge RateLimits! RateLimitService
-traffic.Admission       ExtAuthz Filters! TLSOrigination
+traffic.Admission       ExtAuthz Filters! TLSOrigination!
 traffic.ExtAuthz        Remote Ports Paths ExceptPaths Context
 traffic.Remote          Service Port Address Timeout
 traffic.RateLimitService Remote Ports Domain Descriptors

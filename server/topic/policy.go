@@ -3,8 +3,8 @@ package topic
 import (
 	"bytes"
 	"encoding/json"
-	"slices"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 

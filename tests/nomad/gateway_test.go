@@ -51,11 +51,11 @@ func gatewayCluster(t *testing.T) *nomadrig.Cluster {
 	t.Helper()
 	c := nomadrig.New(t, "")
 	serve := func(address string) *httptest.Server {
-		s := &httptest.Server{Listener: c.Listen(address), Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { //nolint:gosec // a test
+		s := &httptest.Server{Listener: c.Listen(address), Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.TLS != nil {
-				_, _ = fmt.Fprintf(w, "TLS to %s, ", r.TLS.ServerName) //nolint:gosec // likewise
+				_, _ = fmt.Fprintf(w, "TLS to %s, ", r.TLS.ServerName)
 			}
-			_, _ = fmt.Fprintf(w, "team=%s proto=%s", r.Header.Get("X-Team"), r.Header.Get("X-Forwarded-Proto")) //nolint:gosec // likewise
+			_, _ = fmt.Fprintf(w, "team=%s proto=%s", r.Header.Get("X-Team"), r.Header.Get("X-Forwarded-Proto"))
 		})}}
 		t.Cleanup(s.Close)
 		return s

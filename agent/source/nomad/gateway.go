@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/meshd/meshd/agent/source"
-	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/platform/consul"
 )
 
@@ -17,10 +16,6 @@ func (p placement) gateway(c *connected, s *source.Service) (err error) {
 	case g == nil:
 	case g.Ingress != nil:
 		s.Ingress, err = p.ingress(c)
-		// Load balancers and DNS clients find the gateway at the service's port.
-		if at, ok := p.servicePort(c); ok {
-			s.Listing.Consul = &catalog.ConsulListing{Address: at.HostIP, Port: at.Value}
-		}
 	case g.Terminating != nil:
 		for _, link := range g.Terminating.Services {
 			if link.UsesTLS() { // plain services are in their Consul namespace, whatever their job's is

@@ -88,6 +88,13 @@ func listedTags(m member, expand func(string) string) (all []string) {
 // listConnected sets what Consul's clients see of a Connect service whose definition is complete.
 func (p placement) listConnected(c *connected, s *source.Service) {
 	s.Published = p.published(c.member, s.Definition)
+	if t := s.Transparent; t != nil {
+		for _, port := range s.Definition.WithDefaults().Ports {
+			if !slices.Contains(t.OpenPorts, port.Port) { // the CNI plugin closes it
+				delete(s.Published, source.PortKey(port.Port, catalog.ProtocolTCP))
+			}
+		}
+	}
 	l := consul.Listed{
 		ID: c.proxy.ID, Name: p.interpolate(c.Name), Weights: api.AgentWeights(c.Weights), EnableTagOverride: c.EnableTagOverride,
 		Meta: map[string]string{}, TaggedAddresses: map[string]api.ServiceAddress{},
