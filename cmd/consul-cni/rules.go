@@ -17,7 +17,8 @@ import (
 const table = "inet meshd_guard"
 
 // dnsChains redirects queries for one name server to a port on loopback. Other name servers must stay reachable, because the agent
-// forwards queries from this network. It does so only for clients with a loopback address.
+// forwards queries from this network. It does so only for clients with a loopback address. While the agent restarts, a query gets no
+// ICMP error, so the resolver retries it instead of failing at once.
 const dnsChains = `chain dns {
 type nat hook output priority -120; policy accept;
 ip daddr %[1]s meta l4proto { tcp, udp } th dport 53 redirect to :%[2]d
@@ -25,6 +26,10 @@ ip daddr %[1]s meta l4proto { tcp, udp } th dport 53 redirect to :%[2]d
 chain dns_source {
 type nat hook postrouting priority 80; policy accept;
 ip daddr 127.0.0.1 ct original ip daddr %[1]s snat ip to 127.0.0.1
+}
+chain dns_closed {
+type filter hook output priority filter; policy accept;
+icmp type destination-unreachable ct original ip daddr %[1]s drop
 }
 `
 

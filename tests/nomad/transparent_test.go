@@ -161,6 +161,8 @@ func TestTransparentProxy(t *testing.T) {
 	expect("[api]", inJob("web", "0", callAPI))
 	client.Agent.Kill(syscall.SIGKILL)
 	expect(refused, direct(api+":8080"))
+	// An ICMP error for the first query would fail the second write, and a resolver would give up.
+	client.Must(`nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=early-web)")" bash -ec 'exec >/dev/udp/203.0.113.53/53; echo; echo'`)
 	startAgent()
 	client.WaitFor("[api]", inJob("web", "0", callAPI))
 	c.Must("meshctl intention deny web api --replace")
