@@ -210,7 +210,9 @@ func (s *Server) members(c *call) (any, error) {
 }
 
 func (s *Server) member(n node) api.AgentMember {
-	m := api.AgentMember{Name: n.name, Addr: n.address, Status: memberAlive, Tags: map[string]string{"dc": s.cfg.Datacenter, "role": "node", "id": nodeID(n.name)}}
+	// Without a build, Nomad logs that this Consul is too old for tls_skip_verify.
+	tags := map[string]string{"dc": s.cfg.Datacenter, "role": "node", "id": nodeID(n.name), "build": apiVersion + ":meshd"}
+	m := api.AgentMember{Name: n.name, Addr: n.address, Status: memberAlive, Tags: tags}
 	if n.stale {
 		m.Status = memberFailed
 	}
