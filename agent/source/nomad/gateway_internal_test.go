@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/meshd/meshd/internal/platform/consul"
 )
 
 func TestGatewayTranslation(t *testing.T) {
@@ -24,7 +26,8 @@ func TestGatewayTranslation(t *testing.T) {
 		got := strings.Join(state.Problems, "")
 		for _, s := range state.Services {
 			if got = fmt.Sprint("links ", s.TLSLinks); s.Ingress != nil {
-				got = fmt.Sprintf("%s %s/%s %v %s:%d", s.Ingress.Spec.Ref(), s.Network.Name(), s.Ingress.Address, s.Ingress.Spec.Services(), s.Listing.Consul.Address, s.Listing.Consul.Port)
+				listed := consul.ListedOf(s.Listing)
+				got = fmt.Sprintf("%s %s/%s %v %s:%d", s.Ingress.Spec.Ref(), s.Network.Name(), s.Ingress.Address, s.Ingress.Spec.Services(), listed.Address, listed.Port)
 			}
 		}
 		if err != nil || !strings.Contains(got, row.want) {

@@ -34,7 +34,7 @@ func TestAClientThatShutsDownRemovesNothing(t *testing.T) {
 		_, _ = io.WriteString(w, "[]")
 	}))
 	defer standIn.Close()
-	w := New(Config{Address: standIn.URL, NodeID: "n1"}, nil)
+	w := New(Config{Address: standIn.URL, NodeID: "n1"}, nil, Connect{})
 	w.allocations = []allocation{{ID: "running"}}
 	if err := w.followAllocations(t.Context()); err == nil || !strings.Contains(err.Error(), "shuts down") || len(w.allocations) != 1 {
 		t.Errorf("got %v and allocations %v", err, w.allocations)
