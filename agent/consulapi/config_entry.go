@@ -3,12 +3,15 @@ package consulapi
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/internal/platform/consul"
 	"github.com/meshd/meshd/internal/platform/nomad"
@@ -48,6 +51,9 @@ func putConfig(c *call) (any, error) {
 			unsupported = append(unsupported, f.String())
 		}
 	}
+	if g.Ingress != nil && len(unsupported) == 0 {
+		unsupported = protocolMismatches(c, g.Ingress, consul.Name(cmp.Or(entry.Namespace, c.namespace()), entry.Name))
+	}
 	if len(unsupported) > 0 {
 		return nil, fail(http.StatusBadRequest, "meshd cannot run gateway %q: %s", entry.Name, strings.Join(unsupported, "; "))
 	}
@@ -59,6 +65,30 @@ func putConfig(c *call) (any, error) {
 		}
 	}
 	return true, nil
+}
+
+// protocolMismatches describes the TCP services behind a gateway's HTTP listeners, which Consul rejects too. It skips a service that
+// doesn't exist yet or can't be read. The gateway's agent reports those once it runs.
+func protocolMismatches(c *call, g *nomad.IngressGateway, name catalog.Name) (all []string) {
+	spec, _ := g.Spec(name)
+	for _, to := range spec.Services() {
+		if !slices.ContainsFunc(spec.Sites, func(s gateway.Site) bool { return s.Service == to.String() && len(s.Hosts) > 0 }) {
+			continue
+		}
+		servers, _, err := c.who.client()
+		if err != nil {
+			return all
+		}
+		var service catalog.Service
+		item, err := servers.Get(c.Context(), client.Ref{Kind: client.KindService, Parts: []string{to.Namespace, to.Name}})
+		if err != nil || json.Unmarshal(item.Spec, &service) != nil {
+			continue
+		}
+		if port, _ := service.Port(""); port.Protocol.Opaque() {
+			all = append(all, fmt.Sprintf("ingress.listener.protocol: %s is not an HTTP service: set the protocol in its service resource, or use a tcp listener", to.Short()))
+		}
+	}
+	return all
 }
 
 // storeLink makes the mesh call a service with TLS, with the caller's permissions. It doesn't add the setting to an existing service

@@ -7,8 +7,11 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/nomadrig"
@@ -111,6 +114,9 @@ func TestGatewayJobs(t *testing.T) {
 	if len(doors) != 2 {
 		t.Fatalf("door's addresses: %v", doors)
 	}
+	for gateway, want := range map[string][]string{"door": slices.Sorted(slices.Values(doors)), "edge": {client.Address + ":7100"}} {
+		check.Within(t, check.Timeout, gateway+" is listed at its port", func() string { return cmp.Diff(want, healthyAddresses(c.Host, gateway)) })
+	}
 	expect("[403]", curl("api.ingress.consul", doors[0]))
 	c.Must("meshctl intention allow door api && meshctl intention allow door legacy")
 	for _, door := range doors {
@@ -146,9 +152,10 @@ func TestGatewayJobs(t *testing.T) {
 	// What can't work fails at submission.
 	c.Must("meshctl apply -f %s", c.Write(`service_policy "legacy" { balance = "random" }`, 0o600, "legacy.hcl"))
 	for want, gateway := range map[string]string{
-		"ingress.tls":                   ingressBlock("tls { enabled = true }\n", gatewayListener(7000, "tcp", `name = "api"`)),
-		"terminating.service.cert_file": "terminating {\nservice {\nname = \"db\"\nca_file = \"a\"\ncert_file = \"b\"\nkey_file = \"c\"\n}\n}",
-		"already has a service_policy":  "terminating {\nservice {\nname = \"legacy\"\nca_file = \"/etc/ssl/cert.pem\"\n}\n}",
+		"ingress.tls":                    ingressBlock("tls { enabled = true }\n", gatewayListener(7000, "tcp", `name = "api"`)),
+		"terminating.service.cert_file":  "terminating {\nservice {\nname = \"db\"\nca_file = \"a\"\ncert_file = \"b\"\nkey_file = \"c\"\n}\n}",
+		"partner is not an HTTP service": ingressBlock(gatewayListener(7000, "http", `name = "api"`, `name = "partner"`)),
+		"already has a service_policy":   "terminating {\nservice {\nname = \"legacy\"\nca_file = \"/etc/ssl/cert.pem\"\n}\n}",
 	} {
 		expect(want, "nomad job run -detach "+c.Write(gatewayJob("bad", gatewayNetwork("bridge", ""), gateway), 0o600, "bad.hcl"))
 	}
@@ -176,10 +183,28 @@ func TestFullGatewayUpdates(t *testing.T) {
 		served(release)
 	}
 	client.Agent.Stop(t, check.Timeout)
-	client.Start("agent", "meshd", "agent", "--config", client.Path("agent.hcl"))
+	client.StartAgent()
 	served("v3")
 	for mode, port := range ports {
 		c.Must("nomad job stop -detach %s", mode)
 		c.WaitFor("[7]", fmt.Sprintf(`curl -s -m 1 %s:%d; echo "[$?]"`, client.Address, port))
 	}
+}
+
+// TestFullGatewayProtocol puts an HTTP listener in front of a service that starts later, and lacks its service-defaults at first.
+func TestFullGatewayProtocol(t *testing.T) {
+	c := gatewayCluster(t)
+	client := c.Client("one", "", "")
+	c.Must("meshctl intention allow door shop")
+	door := gatewayJob("door", gatewayNetwork("bridge", "static = 7100"), ingressBlock(gatewayListener(7100, "http", `name = "shop"`)))
+	c.Submit(door)
+	c.Submit(strings.ReplaceAll(stockAPI(1, "v1", ""), `"api"`, `"shop"`))
+	c.WaitForDeployment("shop", 0, "successful")
+	c.WaitFor("requests for shop fail, because it is not an HTTP service", "meshctl check")
+	c.WaitFor("shop is not an HTTP service", "nomad job run -detach "+c.Write(door, 0o600, "door.hcl"))
+
+	c.Write(`{"Kind": "service-defaults", "Name": "shop", "Protocol": "http"}`, 0o600, "consul", "shop.json")
+	c.Must("meshctl import consul --files consul --default-policy deny --out imported && meshctl apply -f imported/mesh")
+	c.WaitFor("v1", "curl -s -H 'Host: shop.ingress.consul' "+client.Address+":7100")
+	c.Submit(door)
 }

@@ -19,6 +19,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
+	"github.com/hashicorp/consul/api"
 
 	"github.com/meshd/meshd/cmd/meshctl/nomadjob"
 	"github.com/meshd/meshd/internal/platform/nomad"
@@ -192,21 +193,26 @@ func inSubtest(t *testing.T, h *nomadrig.Host) *nomadrig.Host {
 	return &nomadrig.Host{Host: &machine}
 }
 
+// healthyAddresses returns the sorted addresses of a service's healthy instances, as Consul's clients on h read them.
+func healthyAddresses(h *nomadrig.Host, service string) (all []string) {
+	var entries []api.ServiceEntry
+	_ = json.Unmarshal([]byte(h.Output("curl -s '127.0.0.1:8500/v1/health/service/"+service+"?passing'")), &entries) // an error lists nothing
+	for _, e := range entries {
+		if e.Service.Address == "" {
+			e.Service.Address = e.Node.Address
+		}
+		all = append(all, fmt.Sprintf("%s:%d", e.Service.Address, e.Service.Port))
+	}
+	slices.Sort(all)
+	return all
+}
+
 // call waits for the job's deployment to succeed, and then for its call.
 func (s *jobSite) call(t *testing.T, job publicJob) {
 	t.Helper()
 	(&nomadrig.Cluster{Host: inSubtest(t, s.Host)}).WaitForDeployment(job.name, 0, "successful")
 	check.Within(t, check.Timeout, job.call, func() string {
-		var entries []struct {
-			Service struct {
-				Address string
-				Port    int
-			}
-		}
-		listed := "unlisted.invalid"
-		if json.Unmarshal([]byte(s.client.Output("curl -s '127.0.0.1:8500/v1/health/service/"+job.name+"?passing'")), &entries) == nil && len(entries) > 0 {
-			listed = fmt.Sprintf("%s:%d", entries[0].Service.Address, entries[0].Service.Port)
-		}
+		listed := append(healthyAddresses(s.client, job.name), "unlisted.invalid")[0]
 		script := fmt.Sprintf(`get() { curl -sS -m 10 "$@"; }; CLIENT=%s LISTED=%s MESH=127.0.0.1:%d; %s`, s.client.Address, listed, s.upstreams[job.name], job.call)
 		if got := s.vm.Output(script); got != job.want {
 			return fmt.Sprintf("got %q, want %q; listed at %s", got, job.want, listed)
