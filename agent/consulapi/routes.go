@@ -32,6 +32,7 @@ func (s *Server) handler() http.Handler {
 		"GET /v1/catalog/datacenters":    func(*call) (any, error) { return []string{s.cfg.Datacenter}, nil },
 		"GET /v1/agent/connect/ca/roots": s.roots,
 		"POST /v1/acl/login":             workloadLogins{s}.login,
+		"POST /v1/acl/logout":            workloadLogins{s}.logout, // checks the token itself
 	} {
 		mux.Handle(pattern, s.answer(h))
 	}
