@@ -165,7 +165,7 @@ func TestFullRestarts(t *testing.T) {
 	}
 
 	underLoad(t, c, client, "restart in place", func() {
-		for _, alloc := range strings.Fields(c.Must(`nomad job allocs -t '{{range .}}{{.ID}} {{end}}' api`)) {
+		for alloc := range strings.FieldsSeq(c.Must(`nomad job allocs -t '{{range .}}{{.ID}} {{end}}' api`)) {
 			c.Must("nomad alloc restart %s", alloc)
 			c.WaitFor("running 1", `nomad alloc status -t '{{with .TaskStates.app}}{{.State}} {{.Restarts}}{{end}}' `+alloc)
 			c.WaitFor("passing", "meshctl instances api | grep "+alloc[:8])
