@@ -37,6 +37,7 @@ var errTooManyTokens = fail(http.StatusTooManyRequests, "too many tokens in use 
 // A caller represents all requests made with one token. Requests to the servers on its behalf use that token.
 type caller struct {
 	host   *Host
+	saved  *savedRights
 	token  ca.Secret
 	key    [32]byte // in Server.callers
 	rights atomic.Pointer[rights]
@@ -111,7 +112,8 @@ func (s *Server) enter(token string) *caller {
 		if !hasRoom(s.callers) {
 			return nil
 		}
-		c = &caller{host: &s.host, token: ca.NewSecret([]byte(token)), key: key}
+		c = &caller{host: &s.host, saved: s.saved, token: ca.NewSecret([]byte(token)), key: key}
+		c.rights.Store(s.saved.get(key))
 		s.callers[key] = c
 	}
 	c.active++
@@ -138,6 +140,7 @@ func (s *Server) forgetIdle(idle time.Duration) {
 			delete(s.callers, key)
 		}
 	}
+	s.saved.retain(s.callers, idle)
 }
 
 // end stops the caller's background work. Server.mu must be held.
@@ -186,15 +189,22 @@ func (c *caller) confirm(ctx context.Context, since time.Time, wait time.Duratio
 	switch r.Whoami, err = servers.Whoami(ctx); {
 	case err == nil && r.Token != nil:
 		c.rights.Store(r)
+		c.saved.put(c.key, r.Whoami)
 		c.releaseConnections()
 		return nil
 	case err == nil || client.CodeOf(err) == client.CodeUnauthorized:
-		c.rights.Store(nil)
+		c.invalidate()
 		return errToken
 	default:
 		c.failed = time.Now()
 		return err
 	}
+}
+
+// invalidate forgets the rights of a token that the servers no longer accept.
+func (c *caller) invalidate() {
+	c.rights.Store(nil)
+	c.saved.put(c.key, client.Whoami{})
 }
 
 // confirmOrCached is like confirm, but falls back to the cached rights while no server responds, because

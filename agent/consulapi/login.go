@@ -74,7 +74,7 @@ func (l workloadLogins) revoke(c *call) (any, error) {
 		return nil, err
 	}
 	c.who.asking.Lock() // a confirmation in progress must not restore the rights
-	c.who.rights.Store(nil)
+	c.who.invalidate()
 	c.who.asking.Unlock()
 	l.s.mu.Lock()
 	defer l.s.mu.Unlock()

@@ -146,7 +146,7 @@ func (m *mirror) follow(ctx context.Context, kind client.Kind, apply applier) {
 		}
 		switch client.CodeOf(err) {
 		case client.CodeUnauthorized:
-			m.who.rights.Store(nil)
+			m.who.invalidate()
 			m.stop(errToken)
 		case client.CodePermission: // as in Consul, resources that the token can't read appear not to exist
 			m.mark(kind, apply(ctx, servers, batch{reset: true}))

@@ -102,6 +102,7 @@ func (s *Server) Load() {
 	// Earlier versions opened the upstreams of Nomad's sidecars on the host.
 	maps.DeleteFunc(kept, func(_ string, r registration) bool { return r.Sidecar && isNomadID(r.ID) })
 	s.NodeChecks.load()
+	s.saved.load()
 	s.set(kept)
 	if s.kv.consul != nil {
 		s.kv.consul.Load()

@@ -69,6 +69,7 @@ type Server struct {
 	host  Host
 	clock clock
 	kv    *keyValue
+	saved *savedRights
 	tasks sync.WaitGroup
 
 	writing sync.Mutex // serializes changes to the registrations
@@ -84,7 +85,7 @@ type Server struct {
 // New returns a Server for a valid Config.
 func New(cfg Config, host Host) *Server {
 	s := &Server{cfg: cfg.WithDefaults(), host: host, callers: map[[32]byte]*caller{}, lenders: map[string]*caller{}, certificates: map[string]version{}}
-	s.NodeChecks = &NodeChecks{host: &s.host}
+	s.NodeChecks, s.saved = &NodeChecks{host: &s.host}, &savedRights{host: &s.host}
 	s.kv = newKeyValue(s)
 	return s
 }

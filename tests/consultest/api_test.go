@@ -119,6 +119,21 @@ func TestOutages(t *testing.T) {
 	ct.Check(t, c.Agent().UpdateTTL("service:web/1", "", api.HealthCritical))
 	m.Start(t)
 	has(t, <-waiting, "[web/1=critical] higher=true")
+
+	// Tokens in use keep working if the agent restarts during an outage, unless it knew that they were deleted.
+	deleted, unused := m.Token(t, "admin"), m.Token(t, "admin")
+	update := func(c *api.Client) string { return fmt.Sprint(c.Agent().UpdateTTL("service:web/1", "", api.HealthPassing)) }
+	has(t, update(ct.SDK(t, h.API, deleted.Secret)), "<nil>")
+	if out, err := m.Ctl("token", "delete", deleted.Token.Accessor); err != nil {
+		t.Fatal(err, out)
+	}
+	ct.Eventually(t, "Unexpected response code: 403 (ACL not found)", func() string { return update(ct.SDK(t, h.API, deleted.Secret)) })
+	m.Kill()
+	h.Kill()
+	h.Process = ct.Start(t, "meshd", "agent", "--config", h.Config)
+	ct.Eventually(t, "<nil>", func() string { return update(c) })
+	has(t, update(ct.SDK(t, h.API, deleted.Secret)), "500 (No cluster leader")
+	has(t, update(ct.SDK(t, h.API, unused.Secret)), "500 (No cluster leader")
 }
 
 const policies = `
