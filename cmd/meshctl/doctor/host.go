@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -44,11 +45,11 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 		}
 	}
 	for _, p := range st.Broken {
-		if !alreadyReported(p) {
+		if !alreadyReported(st, p) {
 			r.add(diagnosis.Mark(p), "%s", p.Text)
 		}
 	}
-	r.recent(st.Recent)
+	r.recent(st)
 	for _, f := range st.Findings {
 		r.add(client.FactWarn, "%s", f)
 	}
@@ -57,13 +58,13 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 
 // recent adds problems that may be transient. They aren't failures yet, but --wait must wait for the outcome, because every
 // problem is recent after an agent restart.
-func (r *report) recent(problems []catalog.Problem) {
-	for _, p := range problems {
+func (r *report) recent(st localapi.Status) {
+	for _, p := range st.Recent {
 		switch p.Code {
 		case catalog.ProblemPlan, catalog.ProblemUnreachable, catalog.ProblemEjected, catalog.ProblemPeer:
 			// These occur intermittently even on a healthy host.
 		default:
-			if !alreadyReported(p) && diagnosis.Mark(p) == client.FactFail {
+			if !alreadyReported(st, p) && diagnosis.Mark(p) == client.FactFail {
 				r.add(client.FactWarn, "%s", p.Text)
 				r.transient = append(r.transient, p.Text)
 			}
@@ -72,10 +73,20 @@ func (r *report) recent(problems []catalog.Problem) {
 }
 
 // alreadyReported reports whether another part of the agent's status already describes the problem.
-func alreadyReported(p catalog.Problem) bool {
+func alreadyReported(st localapi.Status, p catalog.Problem) bool {
 	switch p.Code {
-	case catalog.ProblemProxyDown, catalog.ProblemMeshPort, catalog.ProblemUpstreamPort, catalog.ProblemRegistration, catalog.ProblemDefinition, catalog.ProblemCertificate:
+	case catalog.ProblemProxyDown, catalog.ProblemMeshPort, catalog.ProblemUpstreamPort, catalog.ProblemRegistration, catalog.ProblemCertificate:
 		return true
+	case catalog.ProblemDefinition:
+		// The problems of sources name no service. Those of Connect jobs and exposed paths do, and appear nowhere else.
+		for _, f := range st.Files {
+			for _, text := range slices.Concat(f.Warnings, f.Problems) {
+				if catalog.TrimProblems([]catalog.Problem{{Code: p.Code, Text: text}})[0].Text == p.Text {
+					return true
+				}
+			}
+		}
+		return p.Service == ""
 	default:
 		return p.Code == catalog.ProblemPlan && p.Severity == catalog.SeverityWarning
 	}

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/agent/localapi"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -101,7 +102,7 @@ func begins(r report, want []string) bool {
 func TestHostHidesNoProblem(t *testing.T) {
 	t.Parallel()
 	for _, code := range []catalog.ProblemCode{catalog.ProblemPlan, catalog.ProblemTelemetry, "of_a_newer_agent"} {
-		if alreadyReported(catalog.Problem{Code: code, Severity: catalog.SeverityError}) {
+		if alreadyReported(localapi.Status{}, catalog.Problem{Code: code, Severity: catalog.SeverityError}) {
 			t.Errorf("%s is left out", code)
 		}
 	}
