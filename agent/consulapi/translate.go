@@ -90,9 +90,12 @@ func readEcho(o consul.Object, s consul.Service) api.AgentService {
 	if s.Native {
 		e.Connect = &api.AgentServiceConnect{Native: true}
 	}
-	if proxy := o.Object("Proxy"); proxy.Exists() && e.Kind != api.ServiceKindTypical {
-		if err := proxy.Decode(&e.Proxy); err != nil {
-			o.Fail("Proxy", "%v", err)
+	if e.Kind != api.ServiceKindTypical {
+		e.Proxy = &api.AgentServiceConnectProxyConfig{}
+		if proxy := o.Object("Proxy"); proxy.Exists() {
+			if err := proxy.Decode(e.Proxy); err != nil {
+				o.Fail("Proxy", "%v", err)
+			}
 		}
 	}
 	return e

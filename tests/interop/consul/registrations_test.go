@@ -84,6 +84,9 @@ func TestSameRegistrations(t *testing.T) {
 			t.Fatalf("%s: Consul responds %q, and the mesh %q", r.Title, consul, mesh)
 		}
 		same(r.Title, func(address, token string) any { return read(t, address, token, r) })
+		if strings.HasPrefix(r.Title, "upstream") { // Consul's servers reject an invalid sidecar, which holds up the agent's other updates
+			both("PUT /v1/agent/service/deregister/" + url.PathEscape(r.ID))
+		}
 	}
 
 	for _, fields := range []string{
@@ -95,6 +98,7 @@ func TestSameRegistrations(t *testing.T) {
 		}
 	}
 
+	clients := map[string]*api.Client{theirs: ct.SDK(t, theirs, ""), ours: ct.SDK(t, ours, token)} // Consul limits a client's connections
 	for _, request := range []string{
 		`service/register {"Name": "a", "Check": {"CheckID": "shared", "TTL": "1h"}}`,
 		`service/register {"Name": "b", "Check": {"CheckID": "shared", "TTL": "1h"}}`,
@@ -111,7 +115,7 @@ func TestSameRegistrations(t *testing.T) {
 			t.Fatalf("%.80s: Consul responds %q, and the mesh %q", request, consul, mesh)
 		}
 		same(fmt.Sprintf("%.80s", request), func(address, token string) any {
-			entries, _, err := ct.SDK(t, address, token).Health().Service("a", "", false, nil)
+			entries, _, err := clients[address].Health().Service("a", "", false, nil)
 			ct.Check(t, err)
 			local, _ := ct.Call(t, address, token, "GET /v1/agent/health/service/id/a?format=text")
 			statuses := map[string]string{"agent/health": local}
