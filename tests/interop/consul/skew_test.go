@@ -1,0 +1,87 @@
+//go:build integration
+
+package consul_test
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
+	ct "github.com/meshd/meshd/tests/consultest"
+	"github.com/meshd/meshd/tests/programs"
+)
+
+// TestListingsInMixedMesh runs a current agent and one of 0.2.0, the last release without listings, while the server is upgraded from
+// 0.2.0 and downgraded again. Listings have no feature level, so every mix must work: see ADR 0054.
+func TestListingsInMixedMesh(t *testing.T) {
+	releases, dir, current := programs.Releases(), t.TempDir(), os.Getenv("PATH")
+	release := releases[slices.IndexFunc(releases, func(r programs.Release) bool { return r.Version == "v0.2.0" })]
+	ct.Check(t, release.Install(dir, programs.Meshd, programs.MeshProxy, programs.Meshctl))
+	old := dir + ":" + current
+
+	t.Setenv("PATH", old)
+	m := ct.NewMesh(t)
+	token, older := m.Token(t, "admin").Secret, m.Join(t, "old", "", "", "*")
+	t.Setenv("PATH", current)
+	newer := m.Join(t, "new", "", "", "*")
+
+	tag, port := strings.Repeat("x", 1000), ct.App(t, "hello")
+	bodies := []string{fmt.Sprintf(`{"Name": "api", "Port": %d, "Tags": ["v1", %q]}`, port, tag)}
+	for _, r := range ct.Registrations(t) {
+		bodies = append(bodies, r.Body)
+	}
+	for _, body := range bodies {
+		if got, _ := ct.Call(t, newer.API, token, "PUT /v1/agent/service/register "+body); got != "200 " {
+			t.Fatalf("%.100s: %s", body, got)
+		}
+	}
+	upstream := ct.Port()
+	older.Define(t, "service \"web\" {\nport = %d\nupstream \"api\" { local_port = %d }\n}\n", ct.App(t, "web"), upstream)
+	_, err := m.Ctl("intention", "allow", "web", "api")
+	ct.Check(t, err)
+
+	for _, server := range []struct{ name, path string }{{"old", ""}, {"upgraded", current}, {"downgraded", old}} {
+		if server.path != "" {
+			m.Kill()
+			t.Setenv("PATH", server.path)
+			m.Start(t)
+		}
+		for _, row := range []struct {
+			host          *ct.Host
+			service, want string
+		}{{newer, "api", tag}, {newer, "web", `"Node":"old"`}, {older, "api", `"Tags":["v1"]`}} {
+			check.Within(t, check.Timeout, server.name+" server: "+row.service+" is listed", func() string {
+				if got, _ := ct.Call(t, row.host.API, token, "GET /v1/health/service/"+row.service+"?passing"); !strings.Contains(got, row.want) {
+					return got
+				}
+				return ""
+			})
+		}
+		ct.Eventually(t, "hello", func() string { return ct.Get("127.0.0.1:" + fmt.Sprint(upstream)) })
+
+		// An agent that kept registering would keep the store's revision moving.
+		check.Within(t, check.Timeout, server.name+" server: all instances are stored, and the store is idle", func() string {
+			before, err := m.Admin.List(t.Context(), client.KindInstance, client.Selection{})
+			ct.Check(t, err)
+			<-time.After(3 * time.Second)
+			after, err := m.Admin.List(t.Context(), client.KindInstance, client.Selection{})
+			ct.Check(t, err)
+			if before.Position != after.Position || len(after.Items) != len(bodies)+1 {
+				return fmt.Sprintf("%d of %d instances, position %v to %v", len(after.Items), len(bodies)+1, before.Position, after.Position)
+			}
+			return ""
+		})
+		for _, log := range []string{m.Log, older.Log, newer.Log} {
+			for line := range strings.Lines(string(check.Must(os.ReadFile(log)))) {
+				if strings.Contains(line, "level=ERROR") && !strings.Contains(line, " is listed, but ") { // some registrations ask for too much
+					t.Errorf("%s server: %.500s", server.name, line)
+				}
+			}
+		}
+	}
+}
