@@ -18,7 +18,7 @@ func newDeployments(h *host) *nomad.Deployments {
 		return nil
 	}
 	return nomad.NewDeployments(h.nomad, nomad.Mesh{
-		Log: h.log, Dir: h.dir, Admission: h.admission,
+		Log: h.log, Dir: h.dir, Admission: h.admission, Rejections: h.sidecars.Rejections,
 		Available: func() bool {
 			connection, _ := h.view.Connection()
 			return connection != nil && h.syncer.Status().Error == "" &&

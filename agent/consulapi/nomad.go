@@ -85,6 +85,9 @@ type Nomad struct {
 	changed changes.Signal
 	writing sync.Mutex                                   // serializes changes
 	all     atomic.Pointer[map[string]nomadRegistration] // by service ID; replaced, never modified
+
+	rejecting  sync.Mutex
+	rejections []nomadsource.Rejection // oldest first; replaced, never modified
 }
 
 // A nomadRegistration has all that is needed to respond to Nomad's client, even while Nomad's servers are unavailable.

@@ -280,3 +280,26 @@ func TestConnectJobsNeedANomadBlock(t *testing.T) {
 		t.Errorf("without one, GRPCPort is %v, and the host has %v", got, h.server.State().Services)
 	}
 }
+
+func TestRejectionsAreRemembered(t *testing.T) {
+	const allocation = "12345678-0000-0000-0000-000000000000"
+	const id = "_nomad-task-" + allocation + "-group-g-db-tcp"
+	h := newStandInHost(t)
+	n, db := h.server.host.Nomad, catalog.Name{Namespace: catalog.DefaultNamespace, Name: "db"}
+	for _, id := range []string{id, id, "not-from-nomad"} {
+		h.call("team", h.server.register, "", `{"ID": "`+id+`", "Name": "db", "Port": "http"}`, http.StatusBadRequest)
+	}
+	n.noteResult(id, db, errNoServer) // says nothing about the registration
+	if all := n.Rejections(); len(all) != 1 || all[0].Allocation != allocation || all[0].Service != db || !strings.HasPrefix(all[0].Reason, "Invalid service") {
+		t.Errorf("got %+v", all)
+	}
+	if n.noteResult(id, db, nil); len(n.Rejections()) > 0 {
+		t.Errorf("after a success, got %+v", n.Rejections())
+	}
+	for i := range maxRejections + 1 {
+		n.noteResult("_nomad-task-"+strings.Repeat("x", i%30), catalog.Name{Name: strings.Repeat("x", i/30)}, denied("no"))
+	}
+	if got := len(n.Rejections()); got != maxRejections {
+		t.Errorf("got %d rejections, want %d", got, maxRejections)
+	}
+}

@@ -34,20 +34,27 @@ func (s *Server) register(c *call) (any, error) {
 		return nil, s.host.Nomad.register(c, o, replace)
 	}
 	r := readRegistration(o, c.namespace())
+	err = addRegistration(s, c, o, r, replace)
+	s.host.Nomad.noteResult(r.ID, r.Definition.Ref(), err)
+	return nil, err
+}
+
+// addRegistration authorizes and applies the registration r, which was read from o.
+func addRegistration(s *Server, c *call, o consul.Object, r registration, replace bool) error {
 	if err := o.Err(); err != nil {
-		return nil, fail(http.StatusBadRequest, "Invalid service: %v", err)
+		return fail(http.StatusBadRequest, "Invalid service: %v", err)
 	}
 	if err := s.mayActAs(c, r.Definition.Ref()); err != nil {
-		return nil, err
+		return err
 	}
 	if err := adoptPorts(c, &r.Definition, r.defaultProtocol()); err != nil {
-		return nil, err
+		return err
 	}
 	if err := r.validate(); err != nil {
-		return nil, err
+		return err
 	}
 	if err := takeCheckIDs(s, c, r.key(), r.Checks...); err != nil {
-		return nil, err
+		return err
 	}
 	if err := s.edit(c.Context(), r.key(), func(old *registration) error {
 		if err := c.who.owns(old.Definition.Ref()); old.ID != "" && err != nil {
@@ -62,11 +69,11 @@ func (s *Server) register(c *call) (any, error) {
 		*old = r
 		return nil
 	}); err != nil {
-		return nil, err
+		return err
 	}
 	s.logChanges(c, o, r.ID)
 	s.settle(c, r, true)
-	return nil, nil
+	return nil
 }
 
 func (s *Server) logChanges(c *call, o consul.Object, id string) {

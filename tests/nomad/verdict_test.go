@@ -285,9 +285,15 @@ func TestFullVerdictShapes(t *testing.T) {
 	c.Must("meshctl apply -f %s", c.Write(`node "one" { services = ["caller", "rolling", "label", "moved"] }`, 0o600, "node.hcl"))
 	refused := []verdictJob{{name: "consul", service: `port = "http"`}, {name: "connect", service: connectService}, {name: "native", service: nativeService}}
 	for _, j := range refused {
-		c.Submit(j.hcl(patiently+failAtOnce, serveV1))
+		c.Submit(j.hcl(patiently+failAtOnce+"healthy_deadline = \"30s\"\n", serveV1)) // Connect tasks don't start, so Nomad waits that long
 	}
 	for _, j := range refused {
 		c.WaitForDeployment(j.name, 0, "failed")
 	}
+	c.client.WaitFor("rejected the registration of consul: Permission denied: node one is not allowed to run consul", checkLocally)
+
+	t.Log("the host's check reports a setting of a Connect job that has no effect")
+	moved.service = strings.Replace(connectService, "sidecar_service {}", "sidecar_service {\nproxy {\nconfig { made_up = 1 }\n}\n}", 1)
+	c.Submit(moved.hcl(atOnce, serveV1))
+	c.client.WaitFor("made_up", checkLocally)
 }

@@ -43,6 +43,8 @@ type Mesh struct {
 	Admission func(source.Service) source.Admission
 	// Failing describes a failing check that the agent runs for an instance, or returns "".
 	Failing func(source.Service) string
+	// Rejections returns the registrations that the Consul API has rejected.
+	Rejections func() []Rejection
 }
 
 // Deployments makes Nomad's deployments follow the mesh's verdict on this client's allocations. It pauses a deployment while a new

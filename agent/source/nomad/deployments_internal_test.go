@@ -79,6 +79,7 @@ func (r *release) mesh() Mesh {
 	return Mesh{
 		Log: slog.New(slog.DiscardHandler), Dir: r.dir, Available: func() bool { return !r.outage },
 		Admission: func(source.Service) source.Admission { return r.admission }, Failing: func(source.Service) string { return r.failing },
+		Rejections: func() []Rejection { return nil },
 	}
 }
 
@@ -359,6 +360,33 @@ func TestWhatCounts(t *testing.T) {
 		o, member := r.mesh().observe(r.allocation, services, []Proxy{{ID: r.allocation.serviceID(sidecar), Allocation: r.allocation.ID, Origin: connect}})
 		if got := strings.TrimSpace(o.refused + " " + o.unready); got != row.want || member != (row.want != "") {
 			t.Errorf("%s: got %q, %t", name, got, member)
+		}
+	}
+}
+
+func TestRejectedRegistrations(t *testing.T) {
+	const own = "12345678-9"
+	instance := source.Service{Definition: catalog.Definition{Name: "api", Meta: map[string]string{consul.MetaID: nomad.ServicePrefix + own}}}
+	for name, row := range map[string]struct {
+		allocation, service, provider string
+		instances                     []source.Service
+		counts                        bool
+	}{
+		"no instance":      {allocation: own, service: "api", counts: true},
+		"has an instance":  {allocation: own, service: "api", instances: []source.Service{instance}},
+		"other allocation": {allocation: "87654321-9", service: "api"},
+		"other service":    {allocation: own, service: "web"},
+		"Nomad's provider": {allocation: own, service: "api", provider: "nomad"},
+	} {
+		r := newRelease(t, canary())
+		r.allocation.Job.TaskGroups[0].Services = []service{{Name: "api", Provider: row.provider}}
+		m := r.mesh()
+		m.Rejections = func() []Rejection {
+			return []Rejection{{row.allocation, consul.Name(catalog.DefaultNamespace, row.service), "denied"}}
+		}
+		o, member := m.observe(r.allocation, &source.Snapshot{Services: row.instances}, nil)
+		if strings.HasSuffix(o.refused, "api: denied") != row.counts || member != (row.counts || row.instances != nil) {
+			t.Errorf("%s: got %q, %t", name, o.refused, member)
 		}
 	}
 }

@@ -48,15 +48,36 @@ func (a allocation) origin() string { return "allocation " + a.short() + " of jo
 // registered reports whether Nomad registered an instance through the Consul API for one of the allocation's services. The ID alone
 // is no proof, because any client can choose it.
 func (a allocation) registered(d catalog.Definition) bool {
-	if !strings.HasPrefix(d.Meta[consul.MetaID], nomad.ServicePrefix+a.ID) {
-		return false
-	}
+	return strings.HasPrefix(d.Meta[consul.MetaID], nomad.ServicePrefix+a.ID) && a.declares(d.Ref())
+}
+
+// declares reports whether the allocation has a service that Nomad registers in Consul under this name.
+func (a allocation) declares(name catalog.Name) bool {
 	g := a.group()
 	return slices.ContainsFunc(append([]task{{Services: g.Services}}, g.Tasks...), func(t task) bool {
 		return slices.ContainsFunc(t.Services, func(s service) bool {
-			return consul.Name(cmp.Or(g.Consul.Namespace, catalog.DefaultNamespace), a.interpolate(a.expander(t.Name, nil)(s.Name))) == d.Ref()
+			return s.Provider != "nomad" &&
+				consul.Name(cmp.Or(g.Consul.Namespace, catalog.DefaultNamespace), a.interpolate(a.expander(t.Name, nil)(s.Name))) == name
 		})
 	})
+}
+
+// A Rejection is a registration with an allocation's ID that the Consul API rejected.
+type Rejection struct {
+	Allocation string
+	Service    catalog.Name
+	Reason     string
+}
+
+// rejected returns why one of the allocation's Consul services has no instance, or "". present lists the services that have one.
+// Rejections of those don't count, because any client can send a bad registration with the allocation's ID.
+func (m Mesh) rejected(a allocation, present []catalog.Name) string {
+	for _, r := range m.Rejections() {
+		if r.Allocation == a.ID && a.declares(r.Service) && !slices.Contains(present, r.Service) {
+			return "the Consul API rejected the registration of " + r.Service.Short() + ": " + r.Reason
+		}
+	}
+	return ""
 }
 
 // observe returns the mesh's view of an allocation, and whether the allocation uses the mesh at all.
@@ -72,6 +93,7 @@ func (m Mesh) observe(a allocation, services *source.Snapshot, proxies []Proxy) 
 			connect[p.Origin], o.refused = g.Services[at], cmp.Or(o.refused, services.Problem(p.Origin))
 		}
 	}
+	var present []catalog.Name
 	for _, s := range services.Services {
 		block, proxied := connect[s.Origin]
 		d, native := s.Definition, s.Origin == a.origin()
@@ -79,7 +101,7 @@ func (m Mesh) observe(a allocation, services *source.Snapshot, proxies []Proxy) 
 			continue
 		}
 		admission := m.Admission(s)
-		member, o.refused = true, cmp.Or(o.refused, admission.Refused)
+		present, o.refused = append(present, d.Ref()), cmp.Or(o.refused, admission.Refused)
 		if !native && (!proxied || len(block.Checks) > 0) {
 			continue // Nomad polls its checks through the Consul API
 		}
@@ -89,5 +111,6 @@ func (m Mesh) observe(a allocation, services *source.Snapshot, proxies []Proxy) 
 			o.unready = cmp.Or(o.unready, m.Failing(s))
 		}
 	}
-	return o, member || o.refused != ""
+	o.refused = cmp.Or(o.refused, m.rejected(a, present))
+	return o, len(present) > 0 || o.refused != ""
 }
