@@ -184,8 +184,8 @@ test-nomad: setup-nomad ## unchanged Connect jobs on a real Nomad (root)
 	$(SUITE) -skip '^Test(Full|Bench)' ./tests/nomad
 
 .PHONY: interop-nomad
-interop-nomad: setup-nomad ## the long tests on a real Nomad, with Consul, Traefik and Patroni (root)
-	@tests/setup/tools.sh consul patroni
+interop-nomad: setup-nomad ## the long tests on a real Nomad, with Consul, Traefik, Prometheus and Patroni (root)
+	@tests/setup/tools.sh consul prometheus patroni
 	$(SUITE) -v -parallel 1 -run '^TestFull' ./tests/nomad
 	$(SUITE) -v -run '^TestJobFiles$$' ./tests/hybrid
 
@@ -215,7 +215,8 @@ interop-consul: ## import and API beside a real Consul; needs consul, envoy, tra
 	$(SUITE) -v -p 1 ./tests/consultest ./tests/interop/consul ./tests/interop/sidecars
 
 .PHONY: interop-consul-kv
-interop-consul-kv: ## keys and locks with only Consul's servers; needs consul, nomad, traefik, and Patroni with python3-consul (root)
+interop-consul-kv: setup-nomad ## keys and locks with only Consul's servers: Nomad, Patroni, Traefik and the Go SDK (root)
+	@tests/setup/tools.sh consul patroni
 	$(SUITE) -v ./tests/interop/kv
 
 .PHONY: interop-kubernetes

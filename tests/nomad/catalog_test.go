@@ -128,7 +128,6 @@ func TestFullCatalogClients(t *testing.T) {
 scrape_configs:
 - job_name: catalog
   scrape_interval: 1s
-  fallback_scrape_protocol: PrometheusText0.0.4
   consul_sd_configs: [{server: "127.0.0.1:8500", refresh_interval: 1s}]
   relabel_configs: [{source_labels: [__meta_consul_service], target_label: service}]
 `, 0o600, "prometheus.yml"))

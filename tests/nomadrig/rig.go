@@ -48,8 +48,8 @@ func InstallNomad(dir string) error {
 		os.MkdirAll("/var/lib/cni", 0o755), syscall.Mount("tmpfs", "/var/lib/cni", "tmpfs", 0, ""))
 }
 
-// Program returns the path of nomad, consul or traefik. It tries the environment variable of that
-// name in uppercase, then the copy that tests/setup installs, and then the PATH.
+// Program returns the path of nomad, consul, traefik or prometheus. It tries the environment variable
+// of that name in uppercase, then the copy that tests/setup installs, and then the PATH.
 func Program(name string) (string, error) {
 	root, err := programs.Root()
 	if err != nil {

@@ -3,7 +3,7 @@
 # machine lacks. As root on Debian or Ubuntu it installs them; otherwise it
 # says what is missing and how to get it.
 #
-#   tools.sh [--check] SET...      a set: test, fleet, nomad, consul, patroni, databases, package, bench, windows, gen, lint (see the table)
+#   tools.sh [--check] SET...      a set: test, fleet, nomad, consul, prometheus, patroni, databases, package, bench, windows, gen, lint (see the table)
 #
 # Exit status: 0 all there, 3 something is missing and was not installed,
 # 1 the installation failed, 2 wrong usage.
@@ -70,6 +70,7 @@ fleet npm      npm
 nomad cni      containernetworking-plugins
 nomad iptables iptables
 nomad busybox  busybox-static
+consul python3:consul      python3-consul
 patroni patroni            patroni
 patroni python3:etcd       python3-etcd
 patroni python3:pip        python3-pip
@@ -168,6 +169,9 @@ install_others() {
 	if [[ " $* " == *' consul '* ]]; then
 		install_consul
 		install_conda traefik 3.7.1
+	fi
+	if [[ " $* " == *' prometheus '* ]]; then
+		install_conda prometheus 2.34.0 --ignore-path # Debian's is built without consul_sd
 	fi
 	if [[ " $* " == *' patroni '* ]]; then
 		install_drivers
@@ -292,16 +296,16 @@ install_tofu() {
 	micromamba create -y -q -p "$to" -c conda-forge "opentofu=$version" </dev/null >&2
 }
 
-# install_conda NAME VERSION puts conda-forge's build of a program into bin/tools, unless the
-# program is in the PATH, or the variable of its name in uppercase is set.
+# install_conda NAME VERSION [--ignore-path] puts conda-forge's build of a program into bin/tools,
+# unless the program is in the PATH, or the variable of its name in uppercase is set.
 install_conda() {
 	local to variable=${1^^}
 	to=$(cd "$(dirname "$0")/../.." && pwd)/bin/tools/$1-$2
-	if [[ -x $to/bin/$1 || -n ${!variable:-} ]] || type -P "$1" >/dev/null; then
+	if [[ -x $to/bin/$1 || -n ${!variable:-} ]] || { [[ -z ${3:-} ]] && type -P "$1" >/dev/null; }; then
 		return 0
 	fi
 	if ! command -v micromamba >/dev/null; then
-		echo "setup: missing: $1; install micromamba, or put $1 $2 or later in the PATH" >&2
+		echo "setup: missing: $1; install micromamba, or set $variable to the path of $1 $2 or later" >&2
 		return 3
 	fi
 	echo "setup: installing $1 $2" >&2
@@ -366,9 +370,9 @@ main() {
 	for set in "$@"; do
 		case $set in
 		--check) check=yes ;;
-		test | fleet | nomad | consul | patroni | databases | package | bench | windows | gen | lint) sets+=("$set") ;;
+		test | fleet | nomad | consul | prometheus | patroni | databases | package | bench | windows | gen | lint) sets+=("$set") ;;
 		*)
-			echo "usage: ${0##*/} [--check] test|fleet|nomad|consul|patroni|databases|package|bench|windows|gen|lint..." >&2
+			echo "usage: ${0##*/} [--check] test|fleet|nomad|consul|prometheus|patroni|databases|package|bench|windows|gen|lint..." >&2
 			return 2
 			;;
 		esac

@@ -79,8 +79,8 @@ func TestTraefik(t *testing.T) {
 	c.put("traefik/http/routers/shop/rule", "PathPrefix(`/`)")
 	c.put("traefik/http/routers/shop/service", "shop")
 	c.put("traefik/http/services/shop/loadbalancer/servers/0/url", "http://127.0.0.1:8080")
-	h.Start("traefik", "traefik", "--global.checknewversion=false", "--entrypoints.web.address=127.0.0.1:8000", "--providers.consul.endpoints=127.0.0.1:8500",
-		"--providers.consul.token="+c.token("traefik", `key_prefix "traefik" { policy = "read" }`))
+	h.Start("traefik", check.Must(nomadrig.Program("traefik")), "--global.checknewversion=false", "--entrypoints.web.address=127.0.0.1:8000",
+		"--providers.consul.endpoints=127.0.0.1:8500", "--providers.consul.token="+c.token("traefik", `key_prefix "traefik" { policy = "read" }`))
 	h.WaitFor("shop", "curl -s 127.0.0.1:8000")
 	c.put("traefik/http/routers/shop/rule", "PathPrefix(`/other`)")
 	h.WaitFor("404 page not found", "curl -s 127.0.0.1:8000")

@@ -42,7 +42,7 @@ type consulServer struct {
 }
 
 func (s *consulServer) start() {
-	s.process = s.Start("consul", "consul", "agent", "-config-file", "consul.hcl")
+	s.process = s.Start("consul", check.Must(nomadrig.Program("consul")), "agent", "-config-file", "consul.hcl")
 }
 
 func newCluster(t *testing.T) *cluster {
