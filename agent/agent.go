@@ -96,7 +96,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	if err := CheckWriters(a.cfg.ServicesDir); err != nil {
 		return err
 	}
-	h, err := newHost(a.cfg, a.log, dir, stop)
+	h, err := newHost(a.cfg, a.log, dir, stop) //nolint:contextcheck // consulkv uses a context only as a signal that it has changed servers
 	if err != nil {
 		return err
 	}
