@@ -17,6 +17,9 @@ import (
 func TestSnippets(t *testing.T) {
 	root := os.DirFS("../..")
 	programs := build(t, root)
+	if programs.NewSession(t.TempDir()).ReachesMesh(t.Context(), programs) {
+		t.Fatal("a meshd server runs on this machine, and the transcripts would change its intentions: stop it first")
+	}
 	for _, page := range pages(t, root) {
 		t.Run(page, func(t *testing.T) {
 			c := checker{programs: programs}

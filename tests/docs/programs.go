@@ -171,6 +171,11 @@ func (s *Session) command(ctx context.Context, name string, args ...string) *exe
 	return cmd
 }
 
+// ReachesMesh reports whether meshctl finds a server without any flags.
+func (s *Session) ReachesMesh(ctx context.Context, p Programs) bool {
+	return s.command(ctx, filepath.Join(p.Dir, "meshctl"), "get", "nodes").Run() == nil
+}
+
 // StartDev starts `meshd dev` in the session and waits until meshctl reaches
 // it. The function returned stops it and reports what went wrong, if it did
 // not stop as it should.
@@ -200,7 +205,7 @@ func (s *Session) StartDev(ctx context.Context, p Programs) (stop func() error, 
 	again := time.NewTicker(100 * time.Millisecond)
 	defer again.Stop()
 	for {
-		if s.command(ctx, filepath.Join(p.Dir, "meshctl"), "get", "nodes").Run() == nil {
+		if s.ReachesMesh(ctx, p) {
 			return stop, nil
 		}
 		select {
