@@ -7,9 +7,11 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/meshd/meshd/agent/localapi"
+	"github.com/meshd/meshd/agent/proxyhost"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/listen"
 )
@@ -52,6 +54,9 @@ func TestUpstreamOnAUnixSocket(t *testing.T) {
 		t.Errorf("the agent took the path away when it ended: %v", err)
 	}
 	stop = b.start()
+	b.status("the socket taken over", func(s localapi.Status) bool { // the agent unlinks only sockets that it holds
+		return slices.ContainsFunc(s.Listeners, func(l proxyhost.ListenerStatus) bool { return l.Name == name && l.Open })
+	})
 	define("")
 	r.until(b, "the plan without the upstream", func(u feed.Update) bool { return len(u.Config.Listeners) == 1 && !u.Alone })
 	b.status("one listener", func(s localapi.Status) bool { return len(s.Listeners) == 1 })
