@@ -84,12 +84,13 @@ func (m *measured) sample(t *testing.T) footprint {
 	return footprint{private: private(t, pid), descriptors: len(fds), goroutines: int(value(t, m.metrics(), m.prefix+"go_goroutines"))}
 }
 
-// private is the memory of a process that it shares with nobody, in KiB.
+// private returns the anonymous memory of a process in KiB. Private_Clean would add the pages of its executable
+// whenever no parallel test runs the same program.
 func private(t *testing.T, pid int) int {
 	t.Helper()
 	sum := 0
 	for line := range strings.Lines(readFile(t, fmt.Sprintf("/proc/%d/smaps_rollup", pid))) {
-		if fields := strings.Fields(line); strings.HasPrefix(line, "Private_") && len(fields) == 3 {
+		if fields := strings.Fields(line); strings.HasPrefix(line, "Anonymous:") && len(fields) == 3 {
 			n, err := strconv.Atoi(fields[1])
 			if err != nil {
 				t.Fatal(err)

@@ -10,8 +10,7 @@ import (
 	"strconv"
 )
 
-// PrivateMemory returns how many bytes would be free if the process and all
-// that descend from it were not there.
+// PrivateMemory returns the bytes of anonymous memory of a process and its descendants.
 func PrivateMemory(pid int) (uint64, error) {
 	pids, err := Family(pid)
 	if err != nil {
@@ -58,7 +57,8 @@ func Family(pid int) ([]int, error) {
 	return out, nil
 }
 
-// privateOf returns the bytes of Private_Clean and Private_Dirty.
+// privateOf returns the bytes of anonymous memory. Private_Clean would add the pages of the executable
+// whenever no parallel test runs the same program.
 func privateOf(pid int) (uint64, error) {
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/smaps_rollup", pid))
 	if err != nil {
@@ -67,9 +67,7 @@ func privateOf(pid int) (uint64, error) {
 	var sum uint64
 	for line := range bytes.Lines(data) {
 		name, value, _ := bytes.Cut(line, []byte(":"))
-		switch string(name) {
-		case "Private_Clean", "Private_Dirty", "Private_Hugetlb":
-		default:
+		if string(name) != "Anonymous" {
 			continue
 		}
 		kib, err := strconv.ParseUint(string(bytes.TrimSuffix(bytes.TrimSpace(value), []byte(" kB"))), 10, 64)
