@@ -122,7 +122,9 @@ func TestOutages(t *testing.T) {
 
 	// Tokens in use keep working if the agent restarts during an outage, unless it knew that they were deleted.
 	deleted, unused := m.Token(t, "admin"), m.Token(t, "admin")
-	update := func(c *api.Client) string { return fmt.Sprint(c.Agent().UpdateTTL("service:web/1", "", api.HealthPassing)) }
+	update := func(c *api.Client) string {
+		return fmt.Sprint(c.Agent().UpdateTTL("service:web/1", "", api.HealthPassing))
+	}
 	has(t, update(ct.SDK(t, h.API, deleted.Secret)), "<nil>")
 	if out, err := m.Ctl("token", "delete", deleted.Token.Accessor); err != nil {
 		t.Fatal(err, out)

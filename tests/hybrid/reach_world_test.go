@@ -326,6 +326,7 @@ func (*world) rights() map[string]func(*visitor) bool {
 		"none":            only(),
 
 		"clients with an API token":                    only("API token"),
+		"Nomad workloads that have logged in":          only(), // tests/consultest has such a client
 		"hosts with a join token or node attestation":  only("join token"),
 		"clients with a peering token or key":          only("peering token"),
 		"servers with the cluster key":                 only("cluster key"),
