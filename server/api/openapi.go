@@ -13,6 +13,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
 )
@@ -199,7 +200,8 @@ func (s *schemas) named(t reflect.Type) object {
 	if name == "" {
 		return s.fields(t)
 	}
-	if other, taken := s.types[name]; taken && other != t {
+	// Generated clients depend on released names, and catalog.Role had its name first.
+	if other, taken := s.types[name]; taken && other != t || t == reflect.TypeFor[traffic.Role]() {
 		name = t.String()
 	}
 	if _, done := s.types[name]; !done {

@@ -47,6 +47,9 @@ func TestOpenAPIHasEveryRoute(t *testing.T) {
 	if doc.OpenAPI != "3.1.0" {
 		t.Errorf("version %q", doc.OpenAPI)
 	}
+	if role := doc.Components.Schemas["Role"].Properties; role["policies"] == nil {
+		t.Errorf("the released schema Role now describes another type: %s", role)
+	}
 	routes, ids := 0, map[string]bool{}
 	for _, r := range w.api.Routes() {
 		routes++
