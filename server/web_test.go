@@ -106,7 +106,7 @@ func TestWebStrangers(t *testing.T) {
 			}
 		}
 	}
-	expect(server.UI{}, 200, "GET /ui", "GET /ui/", "GET /ui/app.js")
+	expect(server.UI{}, 200, "GET /ui", "GET /ui/", "GET /ui/app.js", "GET /ui/licenses.txt")
 	expect(server.UI{}, 404, "GET /", "GET /ui/other")
 	expect(server.UI{}, 401, "GET /v1/whoami", "GET /v1/services", "GET /v1/search?q=a")
 	expect(server.UI{AnonymousPolicy: "mistyped"}, 401, "GET /v1/services")

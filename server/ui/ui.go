@@ -32,6 +32,8 @@ var files = map[string]struct{ name, media string }{
 	Path + "app.js":   {"app.js", "text/javascript; charset=utf-8"},
 	Path + "app.css":  {"app.css", "text/css; charset=utf-8"},
 	Path + "icon.svg": {"icon.svg", "image/svg+xml"},
+
+	Path + "licenses.txt": {"licenses.txt", "text/plain; charset=utf-8"},
 }
 
 // Serves reports whether a request is for Handler. Such requests need no token.

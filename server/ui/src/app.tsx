@@ -1,4 +1,5 @@
-// The frame around the screens.
+// The application shell: navigation, routing and connection status.
+import { Boxes, History, LayoutDashboard, type LucideIcon, Rocket, SearchIcon, ShieldCheck, Workflow } from "lucide-preact";
 import { render } from "preact";
 import { useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asError, behind, goneSince, request } from "./api";
@@ -22,15 +23,24 @@ import { Time } from "./screens/time";
 import { fullName, logOut, resume, session } from "./session";
 import { Store, useStore } from "./store";
 
-// The keys appear in URLs, so renaming one breaks bookmarks.
-const screens = Object.entries({
-  now: "Overview",
-  service: "Services",
-  edge: "Service map",
-  time: "History",
-  rollout: "Rollouts",
-  policy: "Intentions",
-});
+interface MenuItem {
+  /** The page's name in URLs. Renaming it breaks bookmarks. */
+  screen: string;
+  title: string;
+  Icon: LucideIcon;
+  shortcut?: string;
+  /** The heading of the menu section that starts with this item. */
+  section?: string;
+}
+
+const menu: MenuItem[] = [
+  { screen: "now", title: "Overview", Icon: LayoutDashboard, shortcut: "1" },
+  { screen: "service", title: "Services", Icon: Boxes, shortcut: "2", section: "Observe" },
+  { screen: "edge", title: "Service map", Icon: Workflow, shortcut: "3" },
+  { screen: "time", title: "History", Icon: History, shortcut: "4" },
+  { screen: "rollout", title: "Rollouts", Icon: Rocket, shortcut: "5", section: "Control" },
+  { screen: "policy", title: "Intentions", Icon: ShieldCheck, shortcut: "6" },
+];
 
 function choose({ screen, params: { name, src, dst, id = "" } }: typeof route.value) {
   switch (screen) {
@@ -109,6 +119,7 @@ const Help = ({ close }: { close: () => void }) => (
       set={(to) => theme.set(to)}
     />
     <p class="quiet">Times are shown in {Intl.DateTimeFormat().resolvedOptions().timeZone}.</p>
+    <a href="licenses.txt">Open source licenses</a>
   </Dialog>
 );
 
@@ -120,30 +131,37 @@ function Frame({ who }: { who: Whoami }) {
   const close = () => open(undefined);
   const pause = () => paused.set(!paused.value);
   useKeys({
-    ...Object.fromEntries(screens.map(([screen], i) => [i + 1, () => location.assign(link(screen))])),
+    ...Object.fromEntries(menu.filter((item) => item.shortcut).map((item) => [item.shortcut, () => location.assign(link(item.screen))])),
     "/": () => open("search"),
     "?": () => open("help"),
     p: pause,
   });
   const { name, src, dst, id } = place.params;
   return (
-    <>
-      <header class="bar">
-        <span class="brand" title={`server ${who.server}`}>
-          <img src="icon.svg" alt="meshd" />
-          {who.trust_domain}
-        </span>
+    <div class="shell">
+      <header class="sidebar">
+        <div class="brand" title={`${who.trust_domain}, server ${who.server}`}>
+          <img src="icon.svg" alt="" />
+          <div>
+            <strong>meshd</strong>
+            <p class="quiet small cut">{who.trust_domain}</p>
+          </div>
+        </div>
+        <Button onClick={() => open("search")}>
+          <SearchIcon /> Search <kbd>/</kbd>
+        </Button>
         <nav aria-label="Main">
-          {screens.map(([screen, title]) => (
-            <a key={screen} href={link(screen)} aria-current={screen === place.screen ? "page" : undefined}>
-              {title}
-            </a>
+          {menu.map(({ screen, title, Icon, section }) => (
+            <>
+              {section && <p>{section}</p>}
+              <a href={link(screen)} aria-current={screen === place.screen ? "page" : undefined}>
+                <Icon />
+                {title}
+              </a>
+            </>
           ))}
         </nav>
-        <div class="tools">
-          <Button onClick={() => open("search")}>
-            Search <kbd>/</kbd>
-          </Button>
+        <div class="account">
           <Button look="plain" onClick={pause}>
             <Mark tone={gone ? "fail" : halted || stale ? "warn" : "ok"} />
             {halted ? "Paused" : gone ? "Offline" : "Live"}
@@ -188,7 +206,7 @@ function Frame({ who }: { who: Whoami }) {
       </aside>
       {dialog === "search" && <Search close={close} />}
       {dialog === "help" && <Help close={close} />}
-    </>
+    </div>
   );
 }
 

@@ -47,6 +47,28 @@ export const Panel = ({ title, tools, children }: { title: string; tools?: Compo
   </section>
 );
 
+interface StatProps extends Children {
+  label: string;
+  value?: string | number;
+  tone?: Tone;
+  href?: string;
+}
+
+/** A tile with one headline number and a note below it. Put tiles in an element with the class "stats". */
+export function Stat({ label, value = none, tone, href, children }: StatProps) {
+  const Tile = href ? "a" : "div";
+  return (
+    <Tile class="panel stat" href={href}>
+      <span class="quiet">{label}</span>
+      <strong>{value}</strong>
+      <span class="quiet small">
+        {tone && <Mark tone={tone} />}
+        {children || "\u00a0"}
+      </span>
+    </Tile>
+  );
+}
+
 interface ButtonProps extends Children {
   onClick?: () => void;
   look?: "primary" | "danger" | "plain";
