@@ -86,7 +86,7 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: run
-run: build ## run the whole mesh on this machine, with two demo applications
+run: build ## run the whole mesh on this machine, with a demo shop
 	exec bin/meshd dev --demo
 
 .PHONY: build

@@ -48,7 +48,7 @@ func devCommand() *cobra.Command {
 		Long: `Run a single-host mesh with a server, an agent and mesh-proxy, all on the loopback
 address. meshctl connects to it without any configuration. Add service definitions to
 the services directory, then create intentions to allow traffic between the services.`,
-		Example: `  # Try the mesh with two sample applications
+		Example: `  # Try the mesh with sample applications
   meshd dev --demo
 
   # Keep state between runs and load your own services
@@ -66,7 +66,7 @@ the services directory, then create intentions to allow traffic between the serv
 	f := c.Flags()
 	f.StringVar(&d.data, "data", "", "directory for all state (default: a temporary directory that is deleted on exit)")
 	f.StringVar(&d.services, "services", "", "directory of service definitions (default: services.d in the data directory)")
-	f.BoolVar(&d.demo, "demo", false, "run two sample applications and show the traffic between them")
+	f.BoolVar(&d.demo, "demo", false, "run two sample applications, and then a small shop with live traffic")
 	f.StringVar(&d.level, "log-level", "error", "log level: debug, info, warn or error")
 	return c
 }
@@ -122,11 +122,6 @@ func (d *dev) directories() (cleanup func() error, err error) {
 	}
 	if err = os.MkdirAll(d.services, 0o700); err != nil {
 		return cleanup, err
-	}
-	if d.demo {
-		if err = writeDemo(d.services); err != nil {
-			return cleanup, err
-		}
 	}
 	d.socket, err = socketPath()
 	return cleanup, err
@@ -205,6 +200,12 @@ func (d *dev) join(ctx context.Context, address string) error {
 		},
 		Metrics: agent.Metrics{Address: metrics.String()},
 	}
+	sample := &demo{out: d.out, api: api, services: d.services}
+	if d.demo {
+		if err := sample.define(ctx); err != nil {
+			return err
+		}
+	}
 	a, err := agent.New(config, d.log)
 	if err != nil {
 		return err
@@ -221,7 +222,8 @@ func (d *dev) join(ctx context.Context, address string) error {
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return gateway.Run(ctx) })
 	if d.demo {
-		g.Go(func() error { return (&demo{out: d.out, api: api}).run(ctx) })
+		sample.ui = gateway.Link()
+		g.Go(func() error { return sample.run(ctx) })
 	}
 	return g.Wait()
 }

@@ -54,7 +54,7 @@ func main() {
 func run(ctx context.Context, args []string) int {
 	root := &cobra.Command{
 		Use: "meshd", Short: "Run a service mesh for VMs, Nomad jobs and containers",
-		Example: `  # Try a single-host mesh with two sample applications
+		Example: `  # Try a single-host mesh with sample applications
   meshd dev --demo
 
   # Set up the first server of a mesh under systemd

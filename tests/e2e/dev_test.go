@@ -15,8 +15,8 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// TestDevDemo is what `make run` runs: one command, from denied to allowed, and
-// nothing left behind.
+// TestDevDemo is what `make run` runs: one command, from denied to allowed to a
+// shop, and nothing left behind.
 func TestDevDemo(t *testing.T) {
 	t.Parallel()
 	// A machine of its own, for a server may run on this one.
@@ -27,6 +27,10 @@ func TestDevDemo(t *testing.T) {
 	temp := h.Path("tmp")
 	if err := os.Mkdir(temp, 0o700); err != nil {
 		t.Fatal(err)
+	}
+	// The demo must avoid its preferred ports if they are in use.
+	for _, port := range []string{"8480", "9480", "9481", "9484"} {
+		h.Listen("127.0.0.1:" + port)
 	}
 	dev := h.Start("dev", "nsenter", within("env", "TMPDIR="+temp, filepath.Join(bin, "meshd"), "dev", "--demo")...)
 	saw := func(text string) {
@@ -47,6 +51,14 @@ func TestDevDemo(t *testing.T) {
 	}
 	h.answers("200", link[1]+"/ui/")
 	h.answers("200", "--oauth2-bearer", link[2], link[1]+"/v1/services")
+	saw("The shop is open at http://127.0.0.1:9482/products")
+	saw("See it in the web UI: " + link[0])
+	// Together, these requests reach every service of the shop.
+	h.answers("200", "http://127.0.0.1:9482/products")
+	h.answers("200", "-X", "POST", "http://127.0.0.1:9482/checkout")
+	check.Eventually(t, "the shop's customers cause a denied call", func() bool {
+		return strings.Contains(h.Run("nsenter", within(filepath.Join(bin, "meshctl"), "denials")...).Stdout, "recommendations")
+	})
 	// meshctl finds it with no setting.
 	if r := h.Run("nsenter", within(filepath.Join(bin, "meshctl"), "intention", "deny", "web", "api", "--replace", "--wait")...); r.Code != 0 {
 		t.Errorf("meshctl without settings: %d %s%s", r.Code, r.Stdout, r.Stderr)
