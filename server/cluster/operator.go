@@ -148,7 +148,24 @@ func (c *Cluster) Remove(ctx context.Context, name string) (client.Member, error
 	if !ok {
 		return client.Member{}, c.explain(fmt.Errorf("%w: %s", raftstore.ErrUnknownServer, name))
 	}
-	return memberOf(server), c.change(ctx, memberChange{Remove: server.ID})
+	err := c.change(ctx, memberChange{Remove: server.ID})
+	if client.CodeOf(err) == client.CodeUnknown && c.confirmRemoval(ctx, server.ID) {
+		err = nil
+	}
+	return memberOf(server), err
+}
+
+// confirmRemoval reports whether a removal whose response was lost has been committed. A server stops as soon as it learns of its
+// removal, which can cut off the response if that server made the request or was the leader.
+func (c *Cluster) confirmRemoval(ctx context.Context, id string) bool {
+	if id == c.ID {
+		return c.Engine.Stats().Removed
+	}
+	if _, err := c.State.Fresh(ctx); err != nil {
+		return false
+	}
+	_, listed := c.named(id)
+	return !listed
 }
 
 // change has the leader apply a change. Its errors come from explain.

@@ -23,6 +23,7 @@ type cluster struct {
 	members    []*member
 	transports []*raft.InmemTransport
 	cut        map[string]bool // addresses that can't forward or be forwarded to
+	loseReply  func() bool     // if set, is called after each forwarded request
 }
 
 // forward hands requests to a member's Engine without a network.
@@ -35,12 +36,16 @@ func (c *cluster) forward(from string) func(context.Context, string, string, []b
 				to = m
 			}
 		}
-		cut := c.cut[from] || c.cut[address]
+		cut, loseReply := c.cut[from] || c.cut[address], c.loseReply
 		c.mu.Unlock()
 		if to == nil || cut {
 			return nil, fmt.Errorf("dial %s: %w", address, store.ErrNoLeader)
 		}
-		return to.Serve(ctx, slices.Clone(request))
+		reply, err := to.Serve(ctx, slices.Clone(request))
+		if loseReply != nil && loseReply() {
+			return nil, errors.New("connection lost")
+		}
+		return reply, err
 	}
 }
 

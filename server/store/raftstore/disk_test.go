@@ -118,6 +118,9 @@ func TestHungDisk(t *testing.T) {
 					t.Errorf("a write through the member that is back: %v", err)
 				}
 				c.agree(t)
+				if !old.Member() {
+					t.Errorf("nominating a successor corrupted the server list: %q", list(old))
+				}
 				return
 			}
 			if err := <-old.done; !errors.Is(err, raftdisk.ErrDiskHung) {

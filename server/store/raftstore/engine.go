@@ -63,6 +63,7 @@ type Engine struct {
 
 	campaigning atomic.Bool   // a call to Lead is in progress
 	wasMember   atomic.Bool   // this member was on a committed list of servers
+	removed     atomic.Bool   // a later committed list omits this member
 	epoch       atomic.Uint64 // epoch of the claim under which Lead's function is running, or 0
 	logs        raft.LogStore // set before raft
 	applied     atomic.Uint64 // index of the newest entry that is part of the state

@@ -54,3 +54,6 @@ func NewTransport(inner raft.Transport) (outer raft.Transport, stop func()) {
 	t := newTransport(inner, func() error { return nil })
 	return t, func() { _ = t.close() }
 }
+
+// CommitRemoval acts as if a member had seen its own removal committed.
+func CommitRemoval(e *Engine) { e.removed.Store(true) }

@@ -56,13 +56,13 @@ func configuration(members []Member) raft.Configuration {
 	return c
 }
 
-// servers returns this member's latest server list. Raft uses that list even before it is committed.
+// servers returns a copy of this member's latest server list. Raft uses that list even before it is committed.
 func servers(r *raft.Raft) []raft.Server {
 	f := r.GetConfiguration() // does not wait for Raft's main loop
 	if f.Error() != nil {
 		return nil
 	}
-	return f.Configuration().Servers
+	return slices.Clone(f.Configuration().Servers) // Raft shares the slice between callers
 }
 
 func (e *Engine) isSelf(s raft.Server) bool { return s.ID == raft.ServerID(e.cfg.ID) }
@@ -187,6 +187,7 @@ func (e *Engine) serversCommitted(list []raft.Server) {
 	case e.isOn(list):
 		e.wasMember.Store(true)
 	case r != nil && e.wasMember.Load() && !e.isOn(servers(r)):
+		e.removed.Store(true)
 		e.fail(fmt.Errorf("%w: %q is no longer in the server list", ErrRemoved, e.cfg.ID))
 	}
 	e.changed.Announce()
@@ -263,11 +264,17 @@ func (e *Engine) removeSelf(ctx context.Context) error {
 		return fmt.Errorf("%w yet other than the server being removed", store.ErrNoLeader)
 	}, func(id, address string) error {
 		reply, err := e.cfg.Forward(ctx, id, address, append([]byte{askRemove}, e.cfg.ID...))
-		if err != nil {
+		switch {
+		case err == nil:
+			_, err = decodeReply(reply)
+			return err
+		case e.removed.Load(): // the commit overtook the reply, and shut down this server's connections
+			return nil
+		case errors.Is(err, store.ErrNoLeader):
 			return fmt.Errorf("remove the former leader: %w", err)
+		default:
+			return fmt.Errorf("%w: remove the former leader: %w", store.ErrUnknownOutcome, err)
 		}
-		_, err = decodeReply(reply)
-		return err
 	})
 }
 

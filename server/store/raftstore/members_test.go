@@ -273,3 +273,22 @@ func TestIdentify(t *testing.T) {
 		}
 	}
 }
+
+// A leader that removes itself can see the commit, and shut down, before its successor's reply arrives.
+func TestRemovalOvertakesItsReply(t *testing.T) {
+	t.Parallel()
+	c := newClusterOf(t, 2, calm)
+	leader := c.members[1]
+	c.elect(t, leader)
+	c.mu.Lock()
+	c.loseReply = func() bool {
+		if len(c.members[0].Servers()) > 1 {
+			return false
+		}
+		raftstore.CommitRemoval(leader.Engine) // Raft's last message to a removed member is best effort
+		return true
+	}
+	c.mu.Unlock()
+	check.NoError(t, leader.Remove(t.Context(), leader.cfg.ID))
+	expectList(t, c.members[0], "server-0 voter leader")
+}

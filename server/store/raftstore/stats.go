@@ -21,6 +21,8 @@ type Stats struct {
 	// write is stalled.
 	RoomBytes          uint64
 	DiskFull, DiskHung bool
+	// Removed is true once this member has seen its own removal committed.
+	Removed bool
 }
 
 // snapshotStats counts saved states for Stats.
@@ -35,7 +37,7 @@ func (e *Engine) Stats() Stats {
 	return Stats{
 		SnapshotsSaved: e.snapshots.saved.Load(), SnapshotsInstalled: e.snapshots.installed.Load(), SnapshotBytes: e.snapshots.bytes.Load(),
 		RoomBytes: e.disk.FreeBytes(), DiskFull: e.disk.CheckRoom() != nil, DiskHung: e.writes.Stalled() != nil,
-		Leading: r.State() == raft.Leader, Term: r.CurrentTerm(),
+		Leading: r.State() == raft.Leader, Term: r.CurrentTerm(), Removed: e.removed.Load(),
 		Last: r.LastIndex(), Committed: r.CommitIndex(), Applied: r.AppliedIndex(),
 	}
 }
