@@ -41,13 +41,20 @@ func (s *subscriptions) virtual() bool {
 // use records that a local service calls destination, which subscribes the host to it. A zero caller
 // means a lookup only. It does no I/O.
 func (s *subscriptions) use(caller, destination catalog.Name) error {
+	return s.useIn("", caller, destination)
+}
+
+// useIn is like use, for a destination in a peer mesh, or in this mesh if peer is empty.
+func (s *subscriptions) useIn(peer string, caller, destination catalog.Name) error {
 	if !caller.IsZero() && !slices.ContainsFunc(s.services.Definitions(), func(d catalog.Definition) bool { return d.Ref() == caller }) {
 		return fmt.Errorf("%s is not a service on this host", caller.Short())
 	}
-	if _, _, ok := s.view.Snapshot().Directory().Addresses(destination); !ok {
+	if _, _, ok := s.view.Snapshot().Directory().AddressesIn(peer, destination); !ok && peer != "" {
+		return fmt.Errorf("no peer mesh named %s exports %s to this mesh", peer, destination.Short())
+	} else if !ok {
 		return fmt.Errorf("service %s does not exist or has no ports", destination.Short())
 	}
-	return s.uses.Note(ondemand.Use{Source: caller, Destination: destination})
+	return s.uses.Note(ondemand.Use{Source: caller, Destination: destination, Peer: peer})
 }
 
 // inUse returns the uses by services that currently run on this host. Other uses stay recorded,
@@ -147,11 +154,11 @@ func (s *subscriptions) listing(seen *view.Snapshot) *view.Listing {
 // want subscribes to the destination that a caller of the proxy is waiting for.
 func (s *subscriptions) want(w proxy.Want) error {
 	if !w.Address.IsValid() {
-		return s.use(w.Source, w.Service)
+		return s.useIn(w.Peer, w.Source, w.Service)
 	}
 	seen := s.view.Snapshot()
-	if service, virtual := seen.Directory().Service(w.Address.Addr()); virtual {
-		return s.use(w.Source, service)
+	if owner, virtual := seen.Directory().Owner(w.Address.Addr()); virtual {
+		return s.useIn(owner.Peer, w.Source, owner.Service)
 	}
 	candidates := s.listing(seen).ByAddress[w.Address].Candidates
 	if len(candidates) == 0 {

@@ -24,6 +24,9 @@ type Destination struct {
 	Instance bool `json:"instance,omitzero"`
 	// Selector, if set, is the label that selects the cluster when it precedes the service's name. Instance is then set, too.
 	Selector string `json:"selector,omitempty"`
+	// Peer is the peer mesh that has the cluster's service, if any. Instance is then set, too, so that an older proxy doesn't mistake
+	// the service for a local one of the same name.
+	Peer string `json:"peer,omitempty"`
 }
 
 // Want notifies the agent that a local service is calling another service, identified by either
@@ -32,6 +35,8 @@ type Want struct {
 	Source  catalog.Name   `json:"source"`
 	Service catalog.Name   `json:"service,omitzero"`
 	Address netip.AddrPort `json:"address,omitzero"`
+	// Peer is the peer mesh that has Service, or empty for this mesh.
+	Peer string `json:"peer,omitempty"`
 }
 
 // destinations checks a listener whose callers pick the destination.

@@ -58,7 +58,7 @@ func siteTexts() map[string]string {
 	return map[string]string{
 		"hosts":                   "The hostnames to serve, such as `shop.example.com` or `*.example.com`. Use `*` to match any other hostname.",
 		"listeners":               "The names of the listeners that serve the site. Defaults to all `http` and `https` listeners.",
-		"service":                 "The service that receives any request not routed elsewhere by a rule.",
+		"service":                 "The service that receives any request not routed elsewhere by a rule. Use `PEER:SERVICE` for a service in a peer mesh.",
 		"port":                    "The name of the service's port. If omitted, the default port is used.",
 		"rules":                   "Routing rules. The first matching rule selects the service, and that service's own route is applied next.",
 		"access":                  "Access restrictions. A request must satisfy every restriction that applies to its path.",

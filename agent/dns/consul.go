@@ -47,6 +47,9 @@ func (s *Server) resolveConsul(q question, domain string) answer {
 func (s *Server) consulLookup(q question, labels []string, domain string) answer {
 	datacenter := consul.Label(s.host.Datacenter)
 	name, ok := parseConsulName(labels)
+	if name.kind == kindVirtual && name.peer == "" && name.datacenter != datacenter && q.view.Directory().HasPeer(name.datacenter) {
+		name.peer, name.datacenter = name.datacenter, "" // Consul's short form, SERVICE.virtual.PEER
+	}
 	switch {
 	case len(labels) == 0 && q.Qtype == wire.TypeSOA:
 		return answer{records: soa(q.Name, absentTTL)}
@@ -56,8 +59,8 @@ func (s *Server) consulLookup(q question, labels []string, domain string) answer
 		return absent(consulForms)
 	case name.datacenter != "" && consul.Label(name.datacenter) != datacenter:
 		return absent("only the datacenter " + datacenter + " is served: see consul_api.datacenter in agent.hcl")
-	case name.peer != "" || cmp.Or(name.partition, "default") != "default":
-		return absent("lookups in peers and admin partitions are not supported")
+	case name.peer != "" && name.kind != kindVirtual || cmp.Or(name.partition, "default") != "default":
+		return absent("admin partitions are not supported, and peers support only virtual lookups")
 	case name.subject == "":
 		return empty(absentTTL)
 	}
@@ -66,6 +69,9 @@ func (s *Server) consulLookup(q question, labels []string, domain string) answer
 		return s.consulService(q, name, datacenter+"."+domain)
 	case kindVirtual:
 		service := consul.Name(name.namespace, name.subject)
+		if name.peer != "" {
+			return q.imported(name.peer, service)
+		}
 		return s.named(q, true, []string{service.Name, service.Namespace})
 	case kindNode:
 		return s.consulNode(q, consul.Label(name.subject))

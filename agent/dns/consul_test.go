@@ -92,6 +92,8 @@ func TestConsulNames(t *testing.T) {
 		"0a010002.addr.dc1.consul A":                        "10.1.0.2",
 		"api.virtual.consul A":                              "240.0.0.1",
 		"cart.virtual.shop.ns.consul AAAA":                  "fd00::f000:2",
+		"api.virtual.site-b.consul A":                       "240.0.2.1",
+		"cart.virtual.shop.ns.site-b.peer.consul A":         "240.0.2.2",
 		"unused.virtual.consul A":                           "NOERROR, 1s",
 		"typo.virtual.consul A":                             "NXDOMAIN, 5s",
 		"typo.service.consul A":                             "NXDOMAIN, 1s",

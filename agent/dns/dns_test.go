@@ -73,6 +73,7 @@ func mesh(more int) topics {
 	for i, s := range []string{"api", "shop/cart", "vault", "unused", "big", "declared"} {
 		addresses[name(s).String()] = fmt.Appendf(nil, `"240.0.0.%d"`, i+1)
 	}
+	addresses["site-b:default/api"], addresses["site-b:shop/cart"] = []byte(`"240.0.2.1"`), []byte(`"240.0.2.2"`)
 	addresses["shop/cart/primary"] = []byte(`"240.0.1.1"`)
 	for i := range more {
 		addresses[fmt.Sprint("payments/settlement-worker-", i)] = fmt.Appendf(nil, `"241.100.%d.%d"`, i/250, i%250+1)
@@ -225,6 +226,15 @@ func TestNames(t *testing.T) {
 		"cart.shop.virtual.mesh AAAA":                  "fd00::f000:2",
 		"cart.shop.virtual.mesh HTTPS":                 "NOERROR, 60s",
 		"new.api.default.virtual.mesh A":               "NXDOMAIN, 5s",
+		"api.virtual.site-b.mesh A":                    "240.0.2.1",
+		"cart.shop.virtual.site-b.mesh A":              "240.0.2.2",
+		"2.2.0.240.in-addr.arpa PTR":                   "cart.shop.virtual.site-b.mesh.",
+		"shop.virtual.site-b.mesh A":                   "NOERROR, 5s",
+		"virtual.site-b.mesh A":                        "NOERROR, 5s",
+		"site-b.mesh A":                                "NOERROR, 5s",
+		"vault.virtual.site-b.mesh A":                  "NXDOMAIN, 5s",
+		"api.virtual.site-c.mesh A":                    "NXDOMAIN, 5s",
+		"api.service.site-b.mesh A":                    "NXDOMAIN, 5s",
 		"primary.cart.shop.virtual.mesh A":             "240.0.1.1",
 		"_tcp.cart.shop.virtual.mesh A":                "NXDOMAIN, 5s",
 		"1.1.0.240.in-addr.arpa PTR":                   "primary.cart.shop.virtual.mesh.",

@@ -16,6 +16,8 @@ const (
 	apex = "mesh."
 	// forms is the hint returned for a malformed name.
 	forms = "expected SERVICE[.NAMESPACE].virtual.mesh or SERVICE[.NAMESPACE].service.mesh"
+	// noNames explains a failed lookup on a host without the directory.
+	noNames = "no service names received from the servers yet; older servers do not send them"
 )
 
 // TTLs, in seconds.
@@ -57,7 +59,7 @@ func (s *Server) resolve(q question) answer {
 	kind, labels := labels[n-2], labels[:n-2]
 	switch {
 	case kind != "service" && kind != "virtual" && kind != "addr":
-		return absent(forms)
+		return q.inPeer(kind, labels)
 	case len(labels) == 0:
 		return empty(absentTTL)
 	case kind == "addr":
@@ -72,7 +74,7 @@ func (s *Server) resolve(q question) answer {
 // named answers for [SELECTORS.]SERVICE[.NAMESPACE] below service.mesh or virtual.mesh.
 func (s *Server) named(q question, virtual bool, labels []string) answer {
 	if _, known := q.view.Directory().Ranges(); !known {
-		return unknown("no service names received from the servers yet; older servers do not send them")
+		return unknown(noNames)
 	}
 	sel, ok := parseSelector(labels)
 	if !ok || virtual && sel != (selector{service: sel.service, group: sel.group}) {
@@ -91,17 +93,23 @@ func (s *Server) named(q question, virtual bool, labels []string) answer {
 	if !ok {
 		return absent("service " + sel.service.String() + " has no subset, role or instance with this name; instances have names only if the service policy declares a role")
 	}
+	a, usable := q.virtual(v4, v6)
+	if usable && len(q.callers) == 1 {
+		_ = s.host.Use(q.callers[0], sel.service) // only a prefetch: the connection subscribes again
+	}
+	return a
+}
+
+// virtual answers with the virtual address of the requested family, and reports whether the client can connect to it.
+func (q question) virtual(v4, v6 netip.Addr) (a answer, usable bool) {
 	address := v4
 	if q.Qtype == wire.TypeAAAA {
 		address = v6
 	}
 	if why := q.uncaptured(address); why != "" {
-		return empty(healthTTL).because(wire.ExtendedErrorCodeNotSupported, why)
+		return empty(healthTTL).because(wire.ExtendedErrorCodeNotSupported, why), false
 	}
-	if len(q.callers) == 1 {
-		_ = s.host.Use(q.callers[0], sel.service) // only a prefetch: the connection subscribes again
-	}
-	return q.addresses(stableTTL, address)
+	return q.addresses(stableTTL, address), true
 }
 
 // literal answers for the target of an SRV record, whose name encodes its address. hint explains a malformed name.
@@ -139,16 +147,14 @@ func (q question) pointer(address netip.Addr) answer {
 		return a
 	}
 	_, zone, _ := strings.Cut(q.Name, ".")
-	switch name, selected, ok := q.view.Directory().Owner(address); {
+	switch owner, ok := q.view.Directory().Owner(address); {
 	case !ok:
 		return answer{code: wire.RcodeNameError, authority: soa(zone, absentTTL)}
 	case q.Qtype != wire.TypePTR:
 		return answer{authority: soa(zone, absentTTL)}
 	default:
-		target := name.Name + "." + name.Namespace + ".virtual." + apex
-		if selected != "" {
-			target = selected + "." + target
-		}
+		labels := []string{owner.Selector, owner.Service.Name, owner.Service.Namespace, kindVirtual, owner.Peer, apex}
+		target := strings.Join(slices.DeleteFunc(labels, func(label string) bool { return label == "" }), ".")
 		return answer{records: []wire.RR{&wire.PTR{Hdr: header(q.Name, wire.TypePTR, stableTTL), Ptr: target}}}
 	}
 }

@@ -45,6 +45,13 @@ type Use struct {
 	// Source is zero for a DNS query, which doesn't identify the client.
 	Source      catalog.Name `json:"source,omitzero"`
 	Destination catalog.Name `json:"destination"`
+	// Peer is the peer mesh that exports the destination, or empty for this mesh.
+	Peer string `json:"peer,omitempty"`
+}
+
+// Upstream returns the upstream that would declare the use.
+func (u Use) Upstream() catalog.Upstream {
+	return catalog.Upstream{Service: catalog.WithPeer(u.Peer, u.Destination.String())}
 }
 
 // Topic returns the topic that has the destination's instances.
@@ -52,7 +59,7 @@ func (u Use) Topic() view.Topic {
 	if u.Source.IsZero() {
 		return view.Instances(u.Destination)
 	}
-	return view.Upstream(u.Source, u.Destination)
+	return view.UpstreamOf(u.Source, u.Upstream())
 }
 
 // Set holds a host's on-demand upstreams. It is safe for concurrent use.
@@ -155,7 +162,9 @@ func (s *Set) All() []Use {
 	s.mu.Lock()
 	all := slices.Collect(maps.Keys(s.last))
 	s.mu.Unlock()
-	slices.SortFunc(all, func(a, b Use) int { return cmp.Or(a.Source.Compare(b.Source), a.Destination.Compare(b.Destination)) })
+	slices.SortFunc(all, func(a, b Use) int {
+		return cmp.Or(a.Source.Compare(b.Source), a.Destination.Compare(b.Destination), cmp.Compare(a.Peer, b.Peer))
+	})
 	return all
 }
 

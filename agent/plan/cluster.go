@@ -16,7 +16,7 @@ import (
 // that its route sends to, and returns its name.
 func (b *builder) cluster(source, destination catalog.Name, u catalog.Upstream) string {
 	if u.Peer() != "" {
-		return b.imported(source, u)
+		return b.imported(records{view: b.in.View, topic: view.UpstreamOf(source, u)}, source, u)
 	}
 	return b.clusterFrom(records{view: b.in.View, topic: view.Upstream(source, destination)}, source, destination, u)
 }

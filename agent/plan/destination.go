@@ -1,11 +1,13 @@
 package plan
 
 import (
+	"encoding/json"
 	"net/netip"
 	"slices"
 
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/peers"
 	"github.com/meshd/meshd/proxy"
 )
 
@@ -16,7 +18,7 @@ const httpPort = 80
 // limited to those whose topics have arrived.
 func (b *builder) known(source catalog.Name) (all []catalog.Name) {
 	for _, u := range b.in.Uses {
-		if u.Source != source {
+		if u.Source != source || u.Peer != "" {
 			continue
 		}
 		if _, _, exists := b.in.View.Directory().Addresses(u.Destination); exists {
@@ -25,7 +27,7 @@ func (b *builder) known(source catalog.Name) (all []catalog.Name) {
 	}
 	for _, d := range b.in.Definitions {
 		for _, u := range d.Upstreams {
-			if d.Ref() == source {
+			if d.Ref() == source && u.Peer() == "" {
 				all = append(all, u.Ref())
 			}
 		}
@@ -34,25 +36,80 @@ func (b *builder) known(source catalog.Name) (all []catalog.Name) {
 	return slices.DeleteFunc(slices.Compact(all), func(n catalog.Name) bool { return !b.in.View.Has(view.Upstream(source, n)) })
 }
 
+// knownImports is like known, for the services of peer meshes, as PEER:NAMESPACE/SERVICE.
+func (b *builder) knownImports(source catalog.Name) (all []string) {
+	add := func(u catalog.Upstream) {
+		if _, _, exists := b.in.View.Directory().AddressesIn(u.Peer(), u.Ref()); exists && b.in.View.Has(view.UpstreamOf(source, u)) {
+			all = append(all, catalog.WithPeer(u.Peer(), u.Ref().String()))
+		}
+	}
+	for _, u := range b.in.Uses {
+		if u.Source == source && u.Peer != "" {
+			add(u.Upstream())
+		}
+	}
+	for _, d := range b.in.Definitions {
+		for _, u := range d.Upstreams {
+			if d.Ref() == source && u.Peer() != "" {
+				add(u)
+			}
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
 // destinations returns the TCP or the UDP ports that a source can call by name or by virtual
 // address, and adds their clusters.
 func (b *builder) destinations(source catalog.Name, datagrams bool) (all []proxy.Destination) {
 	for _, service := range b.known(source) {
-		var addresses []netip.Addr
-		if v4, v6, ok := b.in.View.Directory().Addresses(service); ok {
-			addresses = []netip.Addr{v4, v6}
-		}
-		r := records{view: b.in.View, topic: view.Upstream(source, service)}
-		ports := slices.DeleteFunc(slices.Clone(b.specs(r).Service.Ports), func(p catalog.ServicePort) bool {
-			return (p.Protocol == catalog.ProtocolUDP) != datagrams
-		})
-		numbers := b.numbers(r, ports)
-		if len(ports) == 0 { // no port number matches, so callers fail immediately
-			ports = []catalog.ServicePort{{}}
-		}
-		for _, p := range ports {
-			all = append(all, proxy.Destination{Cluster: b.cluster(source, service, catalog.Upstream{Port: p.Name}), Addresses: addresses, Ports: numbers[p.Name]})
+		all = append(all, b.destinationsOf(source, catalog.Upstream{Service: service.String()}, datagrams)...)
+	}
+	for _, service := range b.knownImports(source) {
+		all = append(all, b.destinationsOf(source, catalog.Upstream{Service: service}, datagrams)...)
+	}
+	return all
+}
+
+// destinationsOf is like destinations, for the service of one upstream.
+func (b *builder) destinationsOf(source catalog.Name, u catalog.Upstream, datagrams bool) (all []proxy.Destination) {
+	var addresses []netip.Addr
+	peer, service := u.Peer(), u.Ref()
+	if v4, v6, ok := b.in.View.Directory().AddressesIn(peer, service); ok {
+		addresses = []netip.Addr{v4, v6}
+	}
+	r := records{view: b.in.View, topic: view.UpstreamOf(source, u)}
+	ports := slices.DeleteFunc(slices.Clone(b.specs(r).Service.Ports), func(p catalog.ServicePort) bool {
+		return (p.Protocol == catalog.ProtocolUDP) != datagrams
+	})
+	numbers := b.numbers(r, ports)
+	if len(ports) == 0 { // no port number matches, so callers fail immediately
+		ports = []catalog.ServicePort{{}}
+	}
+	for _, p := range ports {
+		u.Port = p.Name
+		all = append(all, proxy.Destination{Cluster: b.cluster(source, service, u), Addresses: addresses, Ports: numbers[p.Name], Instance: peer != "", Peer: peer})
+		if peer == "" {
 			all = append(all, b.selectedDestinations(source, service, p.Name, numbers[p.Name])...)
+		}
+	}
+	return all
+}
+
+// instancePorts returns the ports of all instances of a local or imported service. Parse errors are reported when the clusters are built.
+func instancePorts(r records) (all []catalog.InstancePort) {
+	for _, e := range new(builder).instances("", r) {
+		all = append(all, e.Instance.Ports...)
+	}
+	var shared peers.Service
+	if data, ok := r.get("import"); !ok || json.Unmarshal(data, &shared) != nil {
+		return all
+	}
+	for _, i := range shared.Instances {
+		for _, p := range i.Ports {
+			if p.Number != 0 {
+				all = append(all, catalog.InstancePort{Name: p.Name, Port: p.Number})
+			}
 		}
 	}
 	return all
@@ -71,17 +128,14 @@ func (b *builder) numbers(r records, ports []catalog.ServicePort) map[string][]u
 		return map[string][]uint16{usual: {proxy.AnyPort}}
 	}
 	names, secondary := map[uint16][]string{}, map[uint16]bool{}
-	quiet := builder{} // parse errors are reported when the clusters are built
-	for _, e := range quiet.instances("", r) {
-		for _, p := range e.Instance.Ports {
-			if !slices.ContainsFunc(ports, func(o catalog.ServicePort) bool { return o.Name == p.Name }) {
-				continue
-			}
-			if !slices.Contains(names[p.Port], p.Name) {
-				names[p.Port] = append(names[p.Port], p.Name)
-			}
-			secondary[p.Port] = secondary[p.Port] || !p.Default && !p.Alias
+	for _, p := range instancePorts(r) {
+		if !slices.ContainsFunc(ports, func(o catalog.ServicePort) bool { return o.Name == p.Name }) {
+			continue
 		}
+		if !slices.Contains(names[p.Port], p.Name) {
+			names[p.Port] = append(names[p.Port], p.Name)
+		}
+		secondary[p.Port] = secondary[p.Port] || !p.Default && !p.Alias
 	}
 	if names[httpPort] == nil && slices.ContainsFunc(ports, func(p catalog.ServicePort) bool { return p.Default }) {
 		names[httpPort] = []string{usual}

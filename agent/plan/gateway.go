@@ -45,10 +45,18 @@ func (b *builder) gateway(d catalog.Definition) {
 		}
 		b.gateways[name.String()] = g
 		for _, u := range g.Spec.Upstreams() {
-			g.Clusters = append(g.Clusters, b.withGatewayLimit(b.clusterFrom(r.about(u.Ref()), name, u.Ref(), u)))
+			g.Clusters = append(g.Clusters, b.withGatewayLimit(b.gatewayCluster(r, name, u)))
 			b.gateways[name.String()] = g
 		}
 	}
+}
+
+// gatewayCluster adds the cluster for one of a gateway's upstreams from the gateway's topic, and returns its name.
+func (b *builder) gatewayCluster(r records, source catalog.Name, u catalog.Upstream) string {
+	if u.Peer() != "" {
+		return b.imported(r.inPeer(u.Peer(), u.Ref()), source, u)
+	}
+	return b.clusterFrom(r.about(u.Ref()), source, u.Ref(), u)
 }
 
 // withGatewayLimit applies gatewayLimit to a cluster, and returns its name.

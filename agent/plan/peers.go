@@ -27,8 +27,7 @@ func (b *builder) routeTo(peer string) (r peers.Route, ok bool) {
 }
 
 // imported adds the cluster for an upstream in a peer mesh, and returns its name.
-func (b *builder) imported(source catalog.Name, u catalog.Upstream) string {
-	r := records{view: b.in.View, topic: view.UpstreamOf(source, u)}
+func (b *builder) imported(r records, source catalog.Name, u catalog.Upstream) string {
 	port := b.specs(r).PortName(u.Port)
 	name := proxy.ClusterName(source, u.Ref(), port) + "@" + u.Peer()
 	c, done := b.clusters[name]
@@ -57,8 +56,7 @@ func (b *builder) peerFailover(c *proxy.Cluster, r records, destination catalog.
 	settings.Ejection.Backoff = cmp.Or(settings.Ejection.Backoff, peerBackoff())
 	known := b.specs(r).Service.Name != ""
 	for _, peer := range settings.PeerFailover.Peers {
-		r.prefix = "peer/" + peer + "/" + destination.String() + "/"
-		far := b.peerCluster(c.Name+">"+peer, r, peer, destination, c.Port, *settings)
+		far := b.peerCluster(c.Name+">"+peer, r.inPeer(peer, destination), peer, destination, c.Port, *settings)
 		if !known && len(far.Endpoints) > 0 { // the service has never run in this mesh
 			c.Protocol, known = far.Protocol, true
 		}

@@ -26,6 +26,12 @@ func (r records) about(service catalog.Name) records {
 	return r
 }
 
+// inPeer returns the records for a peer mesh's service that the topic's own service sends calls to.
+func (r records) inPeer(peer string, service catalog.Name) records {
+	r.prefix = "peer/" + peer + "/" + service.String() + "/"
+	return r
+}
+
 // specs reads the service, its policy and its route, once for each plan.
 func (b *builder) specs(r records) traffic.Specs {
 	s, done := b.read[r]

@@ -23,8 +23,8 @@ func Addresses() Topic { return Topic{Kind: "addresses"} }
 // host may call it.
 func Instances(service catalog.Name) Topic { return Topic{Kind: "instances", Name: service.String()} }
 
-// Directory holds the virtual addresses of all services that have ports, and of their subsets. It is immutable, and
-// snapshots share it until it changes. A nil Directory is empty.
+// Directory holds the virtual addresses of all services that have ports, of their subsets, and of imported services. It is
+// immutable, and snapshots share it until it changes. A nil Directory is empty.
 type Directory struct {
 	ranges catalog.VirtualRanges
 	items  map[string][]byte
@@ -33,6 +33,7 @@ type Directory struct {
 	services   map[[4]byte]string // the keys of items
 	selectors  map[catalog.Name][]string
 	namespaces map[string]bool
+	peers      map[string]bool
 }
 
 // Directory returns the content of the Addresses topic.
@@ -70,12 +71,21 @@ func (d *Directory) Addresses(service catalog.Name) (v4, v6 netip.Addr, ok bool)
 
 // SelectedAddresses returns the virtual addresses of a subset or an instance of a service, or of the whole service if selector is empty.
 func (d *Directory) SelectedAddresses(service catalog.Name, selector string) (v4, v6 netip.Addr, ok bool) {
-	if d == nil {
-		return v4, v6, false
-	}
 	key := service.String()
 	if selector != "" {
 		key += "/" + selector
+	}
+	return d.addresses(key)
+}
+
+// AddressesIn returns the virtual addresses of a service in a peer mesh, or in this mesh if peer is empty.
+func (d *Directory) AddressesIn(peer string, service catalog.Name) (v4, v6 netip.Addr, ok bool) {
+	return d.addresses(catalog.WithPeer(peer, service.String()))
+}
+
+func (d *Directory) addresses(key string) (v4, v6 netip.Addr, ok bool) {
+	if d == nil {
+		return v4, v6, false
 	}
 	if v4, ok = d.address(key); !ok {
 		return netip.Addr{}, v6, false
@@ -88,29 +98,33 @@ func (d *Directory) address(key string) (netip.Addr, bool) {
 	return a, err == nil && d.ranges.IPv4.Contains(a)
 }
 
-// Service returns the service that a virtual address of either family leads to.
-func (d *Directory) Service(address netip.Addr) (catalog.Name, bool) {
-	service, _, ok := d.Owner(address)
-	return service, ok
+// An Owner is what a virtual address leads to.
+type Owner struct {
+	Service catalog.Name
+	// Selector names one of the service's subsets or instances. It is empty for the whole service.
+	Selector string
+	// Peer is the peer mesh that exports the service. It is empty for this mesh.
+	Peer string
 }
 
-// Owner is like Service, but also returns the selector of an address that belongs to a subset or an instance.
-func (d *Directory) Owner(address netip.Addr) (service catalog.Name, selector string, ok bool) {
+// Owner returns what a virtual address of either family leads to.
+func (d *Directory) Owner(address netip.Addr) (Owner, bool) {
 	if d == nil || !d.ranges.Contains(address) {
-		return catalog.Name{}, "", false
+		return Owner{}, false
 	}
 	d.index.Do(d.makeIndex)
 	return parseOwner(d.services[d.ranges.To4(address).As4()])
 }
 
-// parseOwner parses the key of an item: NAMESPACE/SERVICE[/SELECTOR].
-func parseOwner(key string) (service catalog.Name, selector string, ok bool) {
-	if strings.Count(key, "/") == 2 {
+// parseOwner parses the key of an item: [PEER:]NAMESPACE/SERVICE[/SELECTOR].
+func parseOwner(key string) (o Owner, ok bool) {
+	if o.Peer, key = catalog.CutPeer(key); strings.Count(key, "/") == 2 {
 		last := strings.LastIndexByte(key, '/')
-		key, selector = key[:last], key[last+1:]
+		key, o.Selector = key[:last], key[last+1:]
 	}
-	service, err := catalog.ParseName(key)
-	return service, selector, err == nil
+	var err error
+	o.Service, err = catalog.ParseName(key)
+	return o, err == nil
 }
 
 // Selectors returns the sorted names of a service's subsets and instances that have virtual addresses. The caller must not modify them.
@@ -128,15 +142,15 @@ func (d *Directory) Services(namespace string) (all []catalog.Name) {
 		return nil
 	}
 	for key := range d.items {
-		if service, selector, ok := parseOwner(key); ok && key != itemRanges && selector == "" && service.Namespace == namespace {
-			all = append(all, service)
+		if o, ok := parseOwner(key); ok && key != itemRanges && o == (Owner{Service: o.Service}) && o.Service.Namespace == namespace {
+			all = append(all, o.Service)
 		}
 	}
 	slices.SortFunc(all, catalog.Name.Compare)
 	return all
 }
 
-// HasNamespace reports whether a service of the namespace has an address.
+// HasNamespace reports whether a service of the namespace has an address. A peer mesh's namespace is PEER:NAMESPACE.
 func (d *Directory) HasNamespace(namespace string) bool {
 	if d == nil {
 		return false
@@ -145,15 +159,26 @@ func (d *Directory) HasNamespace(namespace string) bool {
 	return d.namespaces[namespace]
 }
 
+// HasPeer reports whether a service of the peer mesh has an address.
+func (d *Directory) HasPeer(peer string) bool {
+	if d == nil {
+		return false
+	}
+	d.index.Do(d.makeIndex)
+	return d.peers[peer]
+}
+
 func (d *Directory) makeIndex() {
 	d.services, d.namespaces = make(map[[4]byte]string, len(d.items)), map[string]bool{}
-	d.selectors = map[catalog.Name][]string{}
+	d.selectors, d.peers = map[catalog.Name][]string{}, map[string]bool{}
 	for key := range d.items {
 		if a, ok := d.address(key); ok {
 			namespace, _, _ := strings.Cut(key, "/")
 			d.services[a.As4()], d.namespaces[namespace] = key, true
-			if service, selector, ok := parseOwner(key); ok && selector != "" {
-				d.selectors[service] = append(d.selectors[service], selector)
+			if o, ok := parseOwner(key); ok && o.Selector != "" {
+				d.selectors[o.Service] = append(d.selectors[o.Service], o.Selector)
+			} else if o.Peer != "" {
+				d.peers[o.Peer] = true
 			}
 		}
 	}

@@ -25,8 +25,8 @@ func TestDirectoryOutlivesAnEmptyTopic(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got, _ := now.Directory().Service(netip.MustParseAddr("fd00::f000:1")); got.Name != step.want {
-			t.Errorf("step %d: %q, want %q", i, got.Name, step.want)
+		if got, _ := now.Directory().Owner(netip.MustParseAddr("fd00::f000:1")); got.Service.Name != step.want {
+			t.Errorf("step %d: %q, want %q", i, got.Service.Name, step.want)
 		}
 	}
 }

@@ -230,10 +230,12 @@ func (g Gateway) Upstreams() (all []catalog.Upstream) {
 	return all
 }
 
-// Services returns the names of the services in Upstreams, sorted.
+// Services returns the names of this mesh's services in Upstreams, sorted.
 func (g Gateway) Services() (names []catalog.Name) {
 	for _, u := range g.Upstreams() {
-		names = append(names, u.Ref())
+		if u.Peer() == "" {
+			names = append(names, u.Ref())
+		}
 	}
 	slices.SortFunc(names, catalog.Name.Compare)
 	return slices.Compact(names)

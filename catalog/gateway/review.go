@@ -18,7 +18,7 @@ func (g Gateway) Review(lookup func(catalog.Name) traffic.Specs) []*catalog.Fiel
 			own.Protocol = catalog.ProtocolHTTP
 		}
 		// The site is reviewed as the route of a service with that one port.
-		found := traffic.Route{Namespace: g.Namespace, Name: g.Name, Rules: s.AllRules()}.Review(func(name catalog.Name) traffic.Specs {
+		found := traffic.Route{Namespace: g.Namespace, Name: g.Name, Rules: withoutPeers(s.AllRules())}.Review(func(name catalog.Name) traffic.Specs {
 			if name == g.Ref() {
 				return traffic.Specs{Service: catalog.Service{Name: g.Name, Ports: []catalog.ServicePort{own}}}
 			}

@@ -219,7 +219,8 @@ func (c *checker) rules(at string, own catalog.Name, s *Site, http bool) {
 		}
 	}
 	if s.Service != "" {
-		_, err := catalog.ParseName(s.Service)
+		_, service := catalog.CutPeer(s.Service)
+		_, err := catalog.ParseName(service)
 		c.Under(at+".service", err)
 		c.Under(at+".port", catalog.CheckLabel(cmp.Or(s.Port, catalog.DefaultPort)))
 		backend(at+".service", traffic.Backend{Service: s.Service})
@@ -238,7 +239,7 @@ func (c *checker) rules(at string, own catalog.Name, s *Site, http bool) {
 		for _, d := range r.To {
 			backend(at+".to", d.Backend)
 		}
-		if r.Mirror != nil {
+		if c.peerBackends(at, r); r.Mirror != nil {
 			backend(at+".mirror", r.Mirror.Backend)
 		}
 		if len(r.Ports)+len(r.Match.Sources) > 0 || r.Fault != nil || r.RateLimit != nil {

@@ -41,6 +41,9 @@ type Instance struct {
 type Port struct {
 	Name    string   `json:"name"`
 	Subsets []string `json:"subsets,omitempty"`
+	// Number is the application's port number, with which callers of a virtual address select the port. It is shared only if the
+	// service has several ports.
+	Number uint16 `json:"number,omitzero"`
 }
 
 // MayAllow reports whether intentions might allow any call from source.

@@ -138,7 +138,7 @@ func (c *routeCompiler) ingressGateway(spec proxy.Gateway) (g *ingressGateway, e
 		if err != nil {
 			return nil, err
 		}
-		plain[traffic.Target{Service: u.Ref(), Port: u.Port}] = &ingressBackend{upstreamRoute: route}
+		plain[traffic.Target{Service: ingress.BackendName(u), Port: u.Port}] = &ingressBackend{upstreamRoute: route}
 	}
 	for _, of := range g.edge.Sites {
 		site := ingressSite{choices: make([]*ingressBackend, len(of.Router.Choices)), targets: make([]*ingressBackend, len(of.Router.Targets))}

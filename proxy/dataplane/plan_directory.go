@@ -39,13 +39,14 @@ var (
 type target struct {
 	service  catalog.Name
 	selector string // a subset or an instance of service; empty for the whole service
+	peer     string // the peer mesh that has service; empty for this mesh
 	port     uint16
 	address  netip.AddrPort
 }
 
 // anyPort returns the target without the number of its port.
 func (t target) anyPort() target {
-	return target{service: t.service, selector: t.selector, address: netip.AddrPortFrom(t.address.Addr(), proxy.AnyPort)}
+	return target{service: t.service, selector: t.selector, peer: t.peer, address: netip.AddrPortFrom(t.address.Addr(), proxy.AnyPort)}
 }
 
 // directory holds the destinations of a listener whose callers choose their own.
@@ -76,7 +77,7 @@ func (d *directory) has(service catalog.Name) bool {
 // namedTarget returns the target for a mesh name.
 func namedTarget(t egress.Target) target {
 	service, selector := t.Selection()
-	return target{service: service, selector: selector, port: t.Port}
+	return target{service: service, selector: selector, peer: t.Peer(), port: t.Port}
 }
 
 func (d *directory) add(t target, ports []uint16, key string) {
@@ -115,9 +116,9 @@ func (c *routeCompiler) directory(l proxy.Listener) error {
 		for _, address := range to.Addresses {
 			names = append(names, target{address: netip.AddrPortFrom(address, proxy.AnyPort)})
 		}
-		named := !to.Instance || to.Selector != ""
+		named := !to.Instance || to.Selector != "" || to.Peer != ""
 		if named {
-			names = append(names, target{service: route.destination, selector: to.Selector})
+			names = append(names, target{service: route.destination, selector: to.Selector, peer: to.Peer})
 		}
 		for _, t := range names {
 			if _, known := d.routes[t]; !known && named {
@@ -189,7 +190,7 @@ func (o *onDemand) awaitFirst(ctx context.Context, listener string, t target) (s
 }
 
 func (d *directory) want(t target) proxy.Want {
-	return proxy.Want{Source: flow.Service(d.source), Service: t.service, Address: t.address}
+	return proxy.Want{Source: flow.Service(d.source), Service: t.service, Address: t.address, Peer: t.peer}
 }
 
 // keepCached keeps the agent from evicting a destination in favor of new ones. It does not block.

@@ -74,14 +74,11 @@ func (t Target) Service() (service catalog.Name, inside bool) {
 // Selection returns the service that a mesh name refers to, or the zero Name. For a name such as primary.db.default.virtual.mesh,
 // it also returns the first label, which selects a subset or an instance.
 func (t Target) Selection() (service catalog.Name, selector string) {
-	rest, ok := strings.CutSuffix(t.Host, ".service.mesh")
-	if !ok {
-		rest, ok = strings.CutSuffix(t.Host, ".virtual.mesh")
-	}
+	rest, peer, ok := t.cutZone()
 	if !ok {
 		return catalog.Name{}, ""
 	}
-	if strings.Count(rest, ".") == 2 {
+	if peer == "" && strings.Count(rest, ".") == 2 {
 		selector, rest, _ = strings.Cut(rest, ".")
 	}
 	if name, namespace, dotted := strings.Cut(rest, "."); dotted {
@@ -89,6 +86,29 @@ func (t Target) Selection() (service catalog.Name, selector string) {
 	}
 	service, _ = catalog.ParseName(rest)
 	return service, selector
+}
+
+// Peer returns the peer mesh in a name such as api.virtual.site-b.mesh, or "".
+func (t Target) Peer() string {
+	_, peer, _ := t.cutZone()
+	return peer
+}
+
+// cutZone removes service.mesh, virtual.mesh or virtual.PEER.mesh from the end of the host.
+func (t Target) cutZone() (rest, peer string, ok bool) {
+	rest, ok = strings.CutSuffix(t.Host, ".mesh")
+	dot := strings.LastIndexByte(rest, '.')
+	if !ok || dot < 0 {
+		return "", "", false
+	}
+	rest, last := rest[:dot], rest[dot+1:]
+	if last == "service" || last == "virtual" {
+		return rest, "", true
+	}
+	if rest, ok = strings.CutSuffix(rest, ".virtual"); !ok || catalog.CheckPeer(last) != nil {
+		return "", "", false
+	}
+	return rest, last, true
 }
 
 // Preamble returns the bytes that tell an egress gateway the target of a TCP session, encoded

@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
 )
@@ -89,6 +90,12 @@ func (t *transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 		warn("no host runs it yet: define a service %q with a gateway {} block on a host", own.Name)
 	}
 	// The remaining warnings reveal information about services and their intentions.
+	for _, u := range g.Imports() {
+		why := peering.Denial(t.tx.Snapshot(), own, state.ImportKey{Peer: u.Peer(), Service: u.Ref()})
+		if why != "" && t.call.may(acl.Read, acl.Service, serviceScope(u.Ref())) {
+			warn("requests for %s will be denied: %s", u.Service, why)
+		}
+	}
 	services := g.Services()
 	if slices.ContainsFunc(services, func(n catalog.Name) bool {
 		return !t.call.may(acl.Read, acl.Service, serviceScope(n)) || !t.call.may(acl.Read, acl.Intention, serviceScope(n))

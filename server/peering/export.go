@@ -86,13 +86,18 @@ func Route(s *state.Snapshot, peer string) (peers.Route, bool) {
 	return r, pairing.Value.Paired()
 }
 
-// instances omits what a peer doesn't need: tags, meta, checks and application ports.
+// instances omits what a peer doesn't need: tags, meta, checks, and the port number of a service with one port.
 func instances(s *state.Snapshot, service catalog.Name, policy traffic.ServicePolicy) (all []peers.Instance) {
 	registered := endpoints(s, service)
+	spec, _ := state.Services.Get(s, service)
 	for n, e := range policy.Roles.Resolve(registered) {
 		i := peers.Instance{Node: e.Instance.Node, ID: exportedID(registered[n].Instance), Address: e.Instance.MeshAddress, Weight: e.Instance.Weight, Tier: e.Tier()}
 		for _, p := range e.Instance.Ports {
-			i.Ports = append(i.Ports, peers.Port{Name: p.Name, Subsets: policy.For(p.Name).SubsetsOf(e.Instance.Meta)})
+			port := peers.Port{Name: p.Name, Subsets: policy.For(p.Name).SubsetsOf(e.Instance.Meta)}
+			if max(len(spec.Value.Ports), len(e.Instance.Ports)) > 1 && !p.Alias {
+				port.Number = p.Port
+			}
+			i.Ports = append(i.Ports, port)
 		}
 		if len(i.Ports) > 0 && i.Validate() == nil { // otherwise the peer would reject the whole service
 			all = append(all, i)

@@ -9,11 +9,17 @@ import (
 // gatewayLevel is the feature level of gateways.
 const gatewayLevel = 4
 
+// peerSiteLevel is the feature level of a gateway that sends to a peer mesh.
+const peerSiteLevel = 5
+
 // Gateways holds the ingress gateways, by service name.
 var Gateways = &Table[catalog.Name, gateway.Gateway]{
 	kind: "gateway", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, gateway.Gateway],
 	level: func(g gateway.Gateway) int {
 		level := gatewayLevel
+		if len(g.Imports()) > 0 {
+			level = peerSiteLevel
+		}
 		for i := range g.Sites {
 			level = max(level, traffic.MatchLevel(g.Sites[i].Rules))
 		}

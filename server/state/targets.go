@@ -161,11 +161,21 @@ func (r renamer) servicePolicy(p *traffic.ServicePolicy) {
 	}
 }
 
+// backend visits the peer mesh in "site-b:ns/web", whose namespace isn't this mesh's, or else the namespace.
+func (r renamer) backend(name *string) {
+	peer, service := catalog.CutPeer(*name)
+	if to := peer; peer == "" {
+		r.service(name)
+	} else if r.name(TargetPeer, &to); to != peer {
+		*name = catalog.WithPeer(to, service)
+	}
+}
+
 func (r renamer) site(s *gateway.Site) {
-	r.service(&s.Service)
+	r.backend(&s.Service)
 	for _, rule := range s.Rules {
 		for i := range rule.To {
-			r.service(&rule.To[i].Service)
+			r.backend(&rule.To[i].Service)
 		}
 		if rule.Mirror != nil {
 			r.service(&rule.Mirror.Service)

@@ -44,9 +44,10 @@ type AddressPool struct {
 
 // VirtualAddress records the owner of a virtual address.
 type VirtualAddress struct {
-	// Service is zero if Selection is set. An older server then treats the address as taken, and never as the whole service's.
+	// Service is zero if Selection or Import is set. An older server then treats the address as taken, and never as the whole service's.
 	Service   catalog.Name `json:"service,omitzero"`
 	Selection AddressOwner `json:"selection,omitzero"`
+	Import    AddressOwner `json:"import,omitzero"`
 	// Released is when the address went from in use to merely reserved for the service. It is zero while the address is in use.
 	Released time.Time `json:"released,omitzero"`
 }
@@ -55,27 +56,33 @@ type VirtualAddress struct {
 type AddressOwner struct {
 	Service  catalog.Name `json:"service"`
 	Selector string       `json:"selector,omitempty"`
+	// Peer is the peer mesh that exports the service, or empty for this mesh. It excludes Selector.
+	Peer string `json:"peer,omitempty"`
 }
 
-// String returns "NAMESPACE/SERVICE[/SELECTOR]".
+// String returns "[PEER:]NAMESPACE/SERVICE[/SELECTOR]".
 func (o AddressOwner) String() string {
 	if o.Selector == "" {
-		return o.Service.String()
+		return catalog.WithPeer(o.Peer, o.Service.String())
 	}
 	return o.Service.String() + "/" + o.Selector
 }
 
 // Record returns the record of an address that is in use by o.
 func (o AddressOwner) Record() VirtualAddress {
-	if o.Selector == "" {
+	switch {
+	case o.Peer != "":
+		return VirtualAddress{Import: o}
+	case o.Selector != "":
+		return VirtualAddress{Selection: o}
+	default:
 		return VirtualAddress{Service: o.Service}
 	}
-	return VirtualAddress{Selection: o}
 }
 
 // Owner returns what the address leads to. It is zero for an unreadable record.
 func (a VirtualAddress) Owner() AddressOwner {
-	return cmp.Or(a.Selection, AddressOwner{Service: a.Service})
+	return cmp.Or(a.Import, a.Selection, AddressOwner{Service: a.Service})
 }
 
 // serviceLevel returns 4 for a service with a UDP port, which older agents can't read.

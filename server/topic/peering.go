@@ -2,6 +2,7 @@ package topic
 
 import (
 	"maps"
+	"slices"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -136,5 +137,12 @@ func alternatesOf(in routing, name catalog.Name) []state.ImportKey {
 // gatewayBackends returns the services that receive an ingress gateway's requests.
 func gatewayBackends(in routing, gateway catalog.Name) []state.ImportKey {
 	reach := reachOf(in, gateway)
-	return withPeers(in, reach, reach...)
+	all := withPeers(in, reach, reach...)
+	rec, _ := state.Gateways.Get(in(gateway), gateway)
+	for _, u := range rec.Value.Imports() {
+		if key := (state.ImportKey{Peer: u.Peer(), Service: u.Ref()}); !slices.Contains(all, key) {
+			all = append(all, key)
+		}
+	}
+	return all
 }

@@ -16,6 +16,10 @@ import (
 // Hold is how long an address stays reserved for its service after its last use.
 const Hold = 72 * time.Hour
 
+// maxPerPeer limits the addresses of one peer mesh's services, including the reserved ones. No quota of this mesh bounds how many
+// services another mesh creates and deletes.
+const maxPerPeer = 4096
+
 // ledger is the complete record of a cluster's virtual addresses.
 type ledger struct {
 	cluster   string
@@ -82,15 +86,16 @@ func (l *ledger) assign(owners []state.AddressOwner, now time.Time) (without []c
 			continue
 		}
 		address, ok := held[owner]
-		// Subsets and instances must not use up a small range, or its reserve, before the services that come later.
-		fits := owner.Selector == "" || len(l.addresses) < shares.size/3
-		if !ok && !exhausted && fits && (unsure || shares.take(owner.Service.Namespace)) {
+		// Subsets, instances and imports must not use up a small range, or its reserve, before the services that come later.
+		essential := owner.Selector == "" && owner.Peer == ""
+		fits := essential || len(l.addresses) < shares.size/3
+		if !ok && !exhausted && fits && shares.admits(owner, unsure) {
 			address, ok = l.free(owner, unsure)
 			exhausted = !ok
 		}
 		if ok {
 			l.addresses[address] = owner.Record()
-		} else if owner.Selector == "" {
+		} else if essential {
 			without = append(without, owner.Service)
 		}
 	}
@@ -102,14 +107,20 @@ func (l *ledger) assign(owners []state.AddressOwner, now time.Time) (without []c
 type addressShares struct {
 	size, used int
 	held       map[string]int
+	imported   map[string]int  // by peer mesh
 	churning   map[string]bool // the namespaces that hold released addresses
 }
 
 func (l *ledger) shares() *addressShares {
 	const usable, withoutHeadroom = 3, 4 // quarters of the range, and fifths of those
-	s := &addressShares{size: usable << (30 - l.pool.Ranges.IPv4.Bits()) * withoutHeadroom / 5, held: map[string]int{}, churning: map[string]bool{}}
+	s := &addressShares{size: usable << (30 - l.pool.Ranges.IPv4.Bits()) * withoutHeadroom / 5, held: map[string]int{}, imported: map[string]int{}, churning: map[string]bool{}}
 	for address, a := range l.addresses {
-		if l.pool.Ranges.IPv4.Contains(address) {
+		switch {
+		case !l.pool.Ranges.IPv4.Contains(address):
+		case a.Import.Peer != "":
+			s.used++
+			s.imported[a.Import.Peer]++
+		default:
 			namespace := a.Owner().Service.Namespace
 			s.used++
 			s.held[namespace]++
@@ -117,6 +128,15 @@ func (l *ledger) shares() *addressShares {
 		}
 	}
 	return s
+}
+
+// admits counts another address for owner, unless its namespace or peer mesh has its share. Namespaces have no shares of the reserve.
+func (s *addressShares) admits(owner state.AddressOwner, reserve bool) bool {
+	if owner.Peer == "" {
+		return reserve || s.take(owner.Service.Namespace)
+	}
+	s.imported[owner.Peer]++
+	return s.imported[owner.Peer] <= maxPerPeer
 }
 
 // take counts another address of a namespace, unless the rest is needed for other namespaces.

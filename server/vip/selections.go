@@ -7,8 +7,8 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// selections returns the parts of services that get addresses of their own, in a stable order: every subset and role, and the
-// instances of services with roles. Other services' instances get none, because most of them are replaced with every deployment.
+// selections returns what gets an address in addition to this mesh's services, in a stable order: every subset and role, the instances of
+// services with roles, and imported services. Other services' instances get none, because most are replaced with every deployment.
 // followsInstances reports whether the result depends on instances.
 func selections(s *state.Snapshot) (all []state.AddressOwner, followsInstances bool) {
 	for name, policy := range state.ServicePolicies.All(s) {
@@ -19,6 +19,11 @@ func selections(s *state.Snapshot) (all []state.AddressOwner, followsInstances b
 		}
 		for _, selector := range slices.Compact(selectors) {
 			all = append(all, state.AddressOwner{Service: name, Selector: selector})
+		}
+	}
+	for key, rec := range state.Imports.All(s) {
+		if len(rec.Value.Spec.Ports) > 0 {
+			all = append(all, state.AddressOwner{Service: key.Service, Peer: key.Peer})
 		}
 	}
 	return all, followsInstances

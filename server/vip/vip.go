@@ -1,5 +1,5 @@
-// Package vip assigns a virtual IP address to each service that has ports, and to its subsets. An address is not reassigned
-// until 72 hours after its last use. docs/adr/0020-dns-and-virtual-addresses.md explains how this survives a restore.
+// Package vip assigns a virtual IP address to each service that has ports, to its subsets, and to imported services. An address is not
+// reassigned until 72 hours after its last use. docs/adr/0020-dns-and-virtual-addresses.md explains how this survives a restore.
 package vip
 
 import (
@@ -56,7 +56,7 @@ func (a *allocator) await(ctx context.Context, s *state.Snapshot) {
 	sweep := time.After(sweepInterval)
 	changed := a.state.ChangedIn(s, state.Services.Kind(), state.ImplicitServices.Kind(), state.WantedRanges.Kind(), state.VirtualAddresses.Kind())
 	for { // instances change often, and rarely need a round
-		seen, kinds := a.state.Snapshot(), []state.Kind{state.ServicePolicies.Kind()}
+		seen, kinds := a.state.Snapshot(), []state.Kind{state.ServicePolicies.Kind(), state.Imports.Kind()}
 		selected, followsInstances := selections(seen)
 		if !slices.Equal(selected, a.selected) {
 			return
@@ -107,7 +107,7 @@ func (a *allocator) round(ctx context.Context) error {
 	return a.write(ctx, s, l)
 }
 
-// owners returns everything that needs an address: first the services, and then those of the selections that belong to them.
+// owners returns everything that needs an address: first the services, and then their selections and the imported services.
 func owners(s *state.Snapshot, selected []state.AddressOwner) (all []state.AddressOwner) {
 	var services []catalog.Name
 	for name, rec := range state.Services.All(s) {
@@ -120,7 +120,7 @@ func owners(s *state.Snapshot, selected []state.AddressOwner) (all []state.Addre
 		all, addressed[name] = append(all, state.AddressOwner{Service: name}), true
 	}
 	for _, owner := range selected {
-		if addressed[owner.Service] {
+		if addressed[owner.Service] || owner.Peer != "" {
 			all = append(all, owner)
 		}
 	}

@@ -298,6 +298,7 @@ func TestPeeringDirect(t *testing.T) {
 	b.apply(`peer "a" { direct = ["10.77.0.0/24"] }`)
 	peerOpen(a, b)
 	b.calls()
+	peerByName(t, a, b)
 	g := a.addGateway(`wan_address = "10.77.0.14:7444"`)
 	b.addGateway("")
 	b.shows("1 local, 1 remote", "peers")

@@ -21,6 +21,9 @@ func gatewayRow(a *cli.App, i client.Item, spec gateway.Gateway, status client.G
 	for _, name := range spec.Services() {
 		services = append(services, name.Short())
 	}
+	for _, u := range spec.Imports() {
+		services = append(services, u.Service)
+	}
 	list := func(words []string) string { return excerpt(a, strings.Join(words, ",")) }
 	return []string{i.Name, list(listeners), list(hosts), list(services), list(status.Nodes), strconv.FormatUint(i.Revision, 10)}
 }
