@@ -8,7 +8,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/signal"
 	"path/filepath"
 	"syscall"
 )
@@ -26,14 +25,6 @@ func main() {
 		fmt.Fprintln(os.Stderr, "meshd:", err)
 		os.Exit(1)
 	}
-}
-
-// idle is all that the idle image does. It ignores SIGHUP, which asks for a reload.
-func idle() {
-	signal.Ignore(syscall.SIGHUP)
-	stop := make(chan os.Signal, 1)
-	signal.Notify(stop, os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT)
-	<-stop
 }
 
 // runRealConsul replaces this process with the next consul in the PATH.
