@@ -69,7 +69,7 @@ JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # go test's cache doesn't know the programs that a suite runs, hence -count=1.
 SUITE := go test -tags integration -count=1 -timeout 60m
 # The directories in tests/ that are integration suites with targets of their own.
-SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|databases|nomad)
+SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|incidents|databases|nomad)
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
@@ -452,6 +452,13 @@ test-images test-terraform test-ansible test-traffic test-consultest test-ui tes
 .PHONY: motion
 motion: setup-fleet ## test-motion on three servers for SOAKTIME (root)
 	FULL=1 FAULTTIME=$(SOAKTIME) $(SUITE) -v -timeout 0 ./tests/motion
+
+# Each incident has its own mesh, which mostly waits.
+.PHONY: incidents soak-alerts
+incidents: setup ## break the demo shop; the top alert must name the cause in 30 s; INCIDENT=NAME runs one (root)
+	FULL=1 $(SUITE) -v -parallel 12 -run '^TestIncidents$$/$(INCIDENT)' ./tests/incidents
+soak-alerts: setup ## bursty traffic and rolling deploys in the demo shop for SOAKTIME; any alert fails it (root)
+	SOAKTIME='$(SOAKTIME)' $(SUITE) -v -timeout 0 -run '^TestHealthy$$' ./tests/incidents
 
 .PHONY: test-databases databases
 test-databases: ## PostgreSQL with Patroni through a switchover, as the guide sets it up (root)

@@ -11,9 +11,6 @@ import (
 	"time"
 )
 
-// Gateway is the name of the shop's ingress gateway.
-const Gateway = "edge"
-
 // GatewayDefinition is the service file that runs the gateway on a host's loopback address.
 const GatewayDefinition = `service "edge" {
   gateway { address = "127.0.0.1" }
