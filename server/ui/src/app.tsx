@@ -1,5 +1,5 @@
 // The application shell: navigation, routing and connection status.
-import { Boxes, History, LayoutDashboard, type LucideIcon, Rocket, SearchIcon, ShieldCheck, Workflow } from "lucide-preact";
+import { Bell, Boxes, History, LayoutDashboard, type LucideIcon, Rocket, SearchIcon, ShieldCheck, Workflow } from "lucide-preact";
 import { render } from "preact";
 import { useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asError, behind, goneSince, request } from "./api";
@@ -11,17 +11,19 @@ import { Receipt, receipt } from "./parts/change";
 import { Search } from "./parts/search";
 import { paused, useQuery } from "./query";
 import { link, route } from "./route";
+import { AlertBadge, Alerts } from "./screens/alerts";
 import { Edge, Request } from "./screens/edge";
-import { Edges } from "./screens/edges";
 import { Login } from "./screens/login";
-import { Now } from "./screens/now";
+import { ServiceMap } from "./screens/map";
+import { Overview } from "./screens/overview";
 import { Policy } from "./screens/policy";
 import { OneRollout, Rollouts } from "./screens/rollout";
 import { OneService } from "./screens/service";
 import { Services } from "./screens/services";
 import { Time } from "./screens/time";
 import { fullName, logOut, resume, session } from "./session";
-import { Store, useStore } from "./store";
+import { useStore } from "./store";
+import { theme } from "./theme";
 
 interface MenuItem {
   /** The page's name in URLs. Renaming it breaks bookmarks. */
@@ -35,6 +37,7 @@ interface MenuItem {
 
 const menu: MenuItem[] = [
   { screen: "now", title: "Overview", Icon: LayoutDashboard, shortcut: "1" },
+  { screen: "alerts", title: "Alerts", Icon: Bell, shortcut: "a" },
   { screen: "service", title: "Services", Icon: Boxes, shortcut: "2", section: "Observe" },
   { screen: "edge", title: "Service map", Icon: Workflow, shortcut: "3" },
   { screen: "time", title: "History", Icon: History, shortcut: "4" },
@@ -45,11 +48,13 @@ const menu: MenuItem[] = [
 function choose({ screen, params: { name, src, dst, id = "" } }: typeof route.value) {
   switch (screen) {
     case "now":
-      return <Now />;
+      return <Overview />;
+    case "alerts":
+      return <Alerts />;
     case "service":
       return name ? <OneService name={fullName(name)} /> : <Services />;
     case "edge":
-      return src && dst ? <Edge src={fullName(src)} dst={fullName(dst)} /> : <Edges />;
+      return src && dst ? <Edge src={fullName(src)} dst={fullName(dst)} /> : <ServiceMap />;
     case "request":
       return <Request id={id} />;
     case "time":
@@ -84,15 +89,10 @@ function Screen(place: typeof route.value) {
   );
 }
 
-const theme = new Store("");
-theme.listeners.add(() => {
-  document.documentElement.dataset.theme = theme.value;
-  localStorage.setItem("theme", theme.value);
-});
-
 const keys = {
   "/": "Search",
   "1 to 6": "Switch pages",
+  a: "Show alerts",
   "j, k": "Select the next or previous row",
   Enter: "Open the selected row",
   p: "Pause or resume updates",
@@ -157,6 +157,7 @@ function Frame({ who }: { who: Whoami }) {
               <a href={link(screen)} aria-current={screen === place.screen ? "page" : undefined}>
                 <Icon />
                 {title}
+                {screen === "alerts" && <AlertBadge />}
               </a>
             </>
           ))}
@@ -216,7 +217,6 @@ function App() {
   return <main>{state ? <Login why={state.error} /> : <p class="empty loading">Loading…</p>}</main>;
 }
 
-theme.set(localStorage.getItem("theme") ?? "system");
 session.listeners.add(() => receipt.set(undefined));
 void resume();
 render(<App />, document.getElementById("app") ?? document.body);

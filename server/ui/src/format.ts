@@ -15,6 +15,15 @@ export const number = (n: number) => (n > 0 && n < 0.01 ? "<0.01" : compact.form
 export const count = (n: number, noun: string, plural = `${noun}s`) => `${whole.format(n)} ${n === 1 ? noun : plural}`;
 export const dependencies = (n: number) => count(n, "dependency", "dependencies");
 export const perSecond = (n: number) => `${number(n)}/s`;
+export const percentage = (n: number) => `${number(n)}%`;
+export function bytes(n: number): string {
+  const power = Math.max(
+    0,
+    [1, 1e3, 1e6, 1e9, 1e12].findLastIndex((size) => n >= size * 0.9995),
+  );
+  return `${number(n / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+}
+export const bytesPerSecond = (n: number) => `${bytes(n)}/s`;
 export const latency = (ms?: number) => (!ms ? none : ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
 
 /** Only none is 0%, and only all is 100%. */
@@ -39,9 +48,20 @@ export function clock(at: string | number): string {
 export const iso = (ms: number) => new Date(ms).toISOString().replace(/\.\d+/, "");
 
 export const calls = (f: Flow) => f.requests + f.sessions;
+export const transferred = (f: Flow) => (f.bytes_sent ?? 0) + (f.bytes_received ?? 0);
+export const isTCP = (f?: Flow) => !!f && !f.requests && !!(f.sessions || f.tcp_open || transferred(f));
+/** The p99 latency of requests, or the p99 response time of TCP sessions. */
+export const p99 = (f?: Flow) => f?.p99_ms ?? f?.tcp_response_p99_ms;
+/** The call rate. For a connection pool, which is busy without opening sessions, it is the number of open sessions instead. */
+export const throughput = (f: Flow) => (isTCP(f) && f.tcp_open && f.rate < 1 ? `${number(f.tcp_open)} open` : perSecond(f.rate));
+
+const severities: Tone[] = ["fail", "warn", "ok", "idle"];
+export const bySeverity = (a: Tone, b: Tone) => severities.indexOf(a) - severities.indexOf(b);
+export const worstTone = (...tones: Tone[]) => severities.find((tone) => tones.includes(tone)) ?? "idle";
+export const isUnhealthy = (tone: Tone) => tone === "fail" || tone === "warn";
 
 export function flowTone(f?: Flow): Tone {
-  if (!f || !calls(f)) return "idle";
+  if (!f || !calls(f)) return isTCP(f) ? "ok" : "idle";
   if (f.errors / calls(f) >= 0.05) return "fail";
   return f.errors / calls(f) >= 0.001 || f.denied || f.limited ? "warn" : "ok";
 }

@@ -22,6 +22,10 @@ export interface Alert {
   service?: string;
   source?: string;
   since?: string;
+  node?: string;
+  /** For a symptom, the ID of the root cause's alert, and the call chain between the two. */
+  caused_by?: string;
+  path?: string;
 }
 
 export interface Resource<Spec = unknown> {
@@ -174,7 +178,13 @@ export interface Flow extends Call {
   limited: number;
   rate: number;
   p50_ms?: number;
+  p95_ms?: number;
   p99_ms?: number;
+  tcp_open?: number;
+  bytes_sent?: number;
+  bytes_received?: number;
+  tcp_response_p50_ms?: number;
+  tcp_response_p99_ms?: number;
   last?: string;
 }
 
@@ -187,6 +197,7 @@ export interface Coverage {
 export interface Report extends Coverage {
   since: string;
   until: string;
+  step?: string;
   flows: Flow[];
   total: number;
 }

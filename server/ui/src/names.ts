@@ -9,6 +9,8 @@ export const partsOfID = (id: string) => /^spiffe:\/\/([^/]+)\/ns\/([^/]+)\/svc\
 /** Returns the peer, the namespace and the name, or nothing. */
 export const partsAtPeer = (name = "") => /^([a-z0-9-]+):([a-z0-9-]+)\/([a-z0-9-]+)$/.exec(name)?.slice(1) ?? [];
 
+export const isService = (name = "") => /^[a-z0-9-]+\/[a-z0-9-]+$/.test(name);
+
 export const peerOf = (name?: string) => partsAtPeer(name)[0];
 
 /** Wildcards, labels and other identities stay as they are. */

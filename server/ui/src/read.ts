@@ -25,6 +25,9 @@ export async function belongingTo<I extends Item>(collection: string, service: s
   return (await list<I>(collection, { namespace, prefix })).filter((i) => serviceOf(i) === service);
 }
 
+/** The agent marks a mesh gateway's instance with this metadata key. */
+export const isMeshGateway = (i: Instance) => i.spec.meta?.["mesh-proxy"] !== undefined;
+
 export const instancesOf = (service: string) => belongingTo<Instance>("instances", service);
 
 const atProxies = ({ src, dst, ...rest }: Parameters): Parameters => ({

@@ -1,20 +1,9 @@
 // The screens for gateways and peers. Fixed answers stand in for the server, so no mesh has to start.
 import assert from "node:assert/strict";
 import type { Locator, Page } from "playwright-core";
-import type { Denial, Explanation, Gateway, GatewayCertificate, Instance, Item, Service, Whoami } from "../src/model";
-import { browse, home, open, panel, sees } from "./browser";
-
-const who: Whoami = {
-  subject: "anonymous",
-  server: "s1",
-  trust_domain: "mesh.example.com",
-  peers: { "site-b": "b.example.com" },
-  rules: [{ kinds: ["*"], namespace: "*", name: "*", verbs: ["read"] }],
-};
-
-function item<Spec, Status>(kind: string, name: string, spec: Spec, status: Status): Item<Spec, Status> {
-  return { kind, name, ref: { parts: ["default", name] }, revision: 1, spec, status };
-}
+import type { Denial, Explanation, Gateway, GatewayCertificate, Instance, Service } from "../src/model";
+import { browse, panel, sees } from "./browser";
+import { item, reader, serve, show } from "./canned";
 
 const service = (name: string, spec: Service["spec"] = {}): Service => item("service", name, spec, { instances: 1, healthy: 1 });
 const instance = (name: string, meta = {}): Instance => item("instance", name, { id: name, node: "vm-1", meta }, { health: "passing" });
@@ -36,7 +25,7 @@ const explained = (record: Omit<Denial, "time">): Explanation => ({
 
 /** By the path below /v1/. Any other path has an empty list. */
 const answers: Record<string, unknown> = {
-  whoami: who,
+  whoami: reader,
   flows: { since: "2030-01-01T00:00:00Z", until: "2030-01-01T00:05:00Z", flows: [], total: 0 },
   "services/default/api": service("api", { ports: [{ name: "http" }] }),
   "services/default/cron": service("cron"),
@@ -50,13 +39,6 @@ const answers: Record<string, unknown> = {
   "explain/turned-away": explained({ verdict: "refused", source: "edge", destination: "edge" }),
   "explain/no-rule": explained({ verdict: "denied", source: "api" }),
 };
-
-/** Goes by way of an empty screen, so that nothing of the screen before can satisfy a check. */
-async function show(page: Page, address: string) {
-  await open(page, "nowhere");
-  await sees(page, "Page not found");
-  await open(page, address);
-}
 
 const row = (within: Locator, name: RegExp) => within.getByRole("row", { name }).waitFor();
 
@@ -111,10 +93,6 @@ async function gatewayCertificates(page: Page) {
 }
 
 await browse(async (page) => {
-  await page.route("**/*", (route) => {
-    const { pathname } = new URL(route.request().url());
-    if (pathname.startsWith("/v1/")) return route.fulfill({ json: answers[pathname.slice("/v1/".length)] ?? { items: [] } });
-    return route.fulfill({ path: `dist/${pathname.slice(new URL(home).pathname.length) || "index.html"}` });
-  });
+  await serve(page, (path) => answers[path]);
   for (const part of [peersWithoutAnswer, lastCalled, meshGateway, refusedRequests, gatewayCertificates]) await part(page);
 });

@@ -73,7 +73,7 @@ export async function inspect(page: Page, name: string): Promise<void> {
     if (spills) complaints.push(`${name} is wider than ${size.width} px`);
     for (const colorScheme of env("MESH_UI_SHOTS") ? schemes : []) {
       await page.emulateMedia({ colorScheme });
-      await page.screenshot({ path: `${env("MESH_UI_SHOTS")}/${name}-${size.width}-${colorScheme}.jpg`, fullPage: !dialog });
+      await page.screenshot({ path: `${env("MESH_UI_SHOTS")}/${name}-${size.width}-${colorScheme}.png`, fullPage: !dialog });
     }
     if (!scheme) continue;
     await page.emulateMedia({ colorScheme: scheme });

@@ -1,7 +1,7 @@
 // The page on the large mesh of TestScale.
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
-import { browse, button, env, home, inspect, logIn, open, panel, sees } from "./browser";
+import { browse, button, env, home, logIn, open, panel, sees } from "./browser";
 
 const hub = "team-00/svc-0000";
 const live = ["now?", "service?", `service?name=${hub}`, "edge?q=team-00/*"];
@@ -13,7 +13,7 @@ async function firstPaint(page: Page) {
   const devtools = await page.context().newCDPSession(page);
   await devtools.send("Network.clearBrowserCache");
   await page.reload();
-  await page.locator(".alerts > li").first().waitFor();
+  await page.locator(".top-alerts > li").first().waitFor();
   const { paint, rows, bytes } = await page.evaluate(async () => {
     const rows = performance.now();
     const paint = await new Promise<number>((done) =>
@@ -35,19 +35,34 @@ async function firstPaint(page: Page) {
 }
 
 async function bounded(page: Page) {
-  const views = [...live, "edge?healthy=1", "time?", "policy?view=suggest"];
+  const views = [...live, "alerts?", `edge?q=${hub}`, "edge?healthy=1", "time?", "policy?view=suggest"];
   for (const [i, view] of views.entries()) {
     const began = performance.now();
     await open(page, `${view}&last=15m`);
     const elements = await page.locator("*").count();
     console.log(`${view}: complete after ${(performance.now() - began).toFixed()} ms, ${elements} elements`);
-    assert.ok(elements < 1000);
+    assert.ok(elements < (view.startsWith("edge") ? 2000 : 1000)); // the map also draws up to 80 nodes and 230 edges
     assert.deepEqual(await page.getByRole("alert").allInnerTexts(), []);
     if (view === "service?") await sees(page, "2,000 services");
     if (view === "edge?healthy=1") await sees(page, "10,000 dependencies");
-    if (view.includes(hub)) await sees(panel(page, "Callers"), "1–12 of 2000");
-    if (env("MESH_UI_SHOTS")) await inspect(page, `large-${i}`);
+    if (view.includes(`name=${hub}`)) await sees(panel(page, "Callers"), "1–12 of 2000");
+    if (env("MESH_UI_SHOTS")) await page.screenshot({ path: `${env("MESH_UI_SHOTS")}/large-${i}.png` });
   }
+}
+
+/** Drills down from the folded map to one service. */
+async function foldedMap(page: Page) {
+  await open(page, "edge?last=15m");
+  await sees(page, "2,000 services · grouped by namespace");
+  assert.equal(await page.locator(".map-node").count(), 20);
+  await page.getByTitle("Namespace team-07/*").click();
+  await button(page, "Expand").click();
+  await panel(page, "Focus on team-07/*")
+    .getByTitle(/^Service team-07/)
+    .first()
+    .click();
+  await button(page, "Focus").click();
+  await sees(page, /^Focus on team-07\/svc-/);
 }
 
 async function keyboard(page: Page) {
@@ -86,5 +101,5 @@ async function memory(page: Page) {
 }
 
 await browse(async (page) => {
-  for (const part of [firstPaint, bounded, keyboard, memory]) await part(page);
+  for (const part of [firstPaint, bounded, foldedMap, keyboard, memory]) await part(page);
 });

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import "./graph";
 import { diff, gapsOf, shifts } from "../src/compare";
 import { dependencies, importTone, percent, rolloutState, serviceTone, short } from "../src/format";
 import { type Grant, grants, outlasts } from "../src/grant";

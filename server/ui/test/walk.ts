@@ -21,6 +21,7 @@ async function login(page: Page) {
 }
 
 async function faults(page: Page) {
+  await page.keyboard.press("a");
   const planted = [
     ["slow version", /api: version v2 is slow/, /^meshctl flows --by instance .*--dst api$/],
     ["dead instance", /service db: 1 of 2/, /^meshctl instances db/],
@@ -32,18 +33,30 @@ async function faults(page: Page) {
       const began = performance.now();
       await stage(fault);
       const shown = await page.locator(".alerts > li", { hasText: summary }).locator("pre").innerText();
-      console.log(`The overview shows "${fault}" after ${((performance.now() - began) / 1000).toFixed(1)} s: ${shown}`);
+      console.log(`The alerts page shows "${fault}" after ${((performance.now() - began) / 1000).toFixed(1)} s: ${shown}`);
       assert.match(shown, command);
     }),
   );
   for (const command of await page.locator(".alerts pre").allInnerTexts()) {
     if (!command.includes(" allow ")) assert.notEqual(shell(command), "");
   }
-  await inspect(page, "now");
+  await inspect(page, "alerts");
+}
+
+async function overview(page: Page) {
+  await open(page, "now");
+  await sees(panel(page, "Alerts"), "service db: 1 of 2");
+  for (const name of [/^Connected hosts 5/, /^Servers 3/, /^Services 5/]) await page.getByRole("link", { name }).waitFor();
+  await page.getByRole("img", { name: /^Call rate: calls peaks at [1-9]/ }).waitFor();
+  await panel(page, "Busiest services").getByRole("row", { name: /api/ }).locator(".sparkline .area").waitFor();
+  await inspect(page, "overview");
 }
 
 async function allowAndUndo(page: Page) {
-  await button(page, "Allow for 2 h…").click();
+  await open(page, "edge");
+  await page.getByTitle("batch/reports → api").click();
+  await inspect(page, "map");
+  await button(panel(page, "Selection"), "Allow for 2 h…").click();
   await sees(page, /block 0 and newly allow 1 of/);
   await inspect(page, "allow");
   await page.getByLabel("Reason").fill("OPS-77");
@@ -144,8 +157,7 @@ async function service(page: Page) {
   await open(page, "service?name=apj");
   await sees(page, "did you mean api?");
   await open(page, "edge?q=default/*&healthy=1");
-  assert.equal(await page.locator(".picture path").count(), 4);
-  await inspect(page, "edges");
+  assert.equal(await page.locator(".map-edges [marker-end]").count(), 4);
 }
 
 async function rollout(page: Page) {
@@ -154,9 +166,9 @@ async function rollout(page: Page) {
   );
   await open(page, "rollout");
   await page.getByRole("link", { name: "api", exact: true }).click();
-  await panel(page, "Weights")
-    .getByRole("row", { name: /version=v2 25% 100%/ })
-    .waitFor();
+  await sees(panel(page, "Weights"), /version=v225% of trafficSuccess100%/);
+  await sees(panel(page, "Old version"), "75% of traffic");
+  await page.getByRole("img", { name: /^Call rate: old peaks at [1-9].*new peaks at [1-9]/ }).waitFor();
   await inspect(page, "rollout");
   for (const [verb, state] of Object.entries({ Pause: "paused at 25%", Resume: "running at 25%", Promote: "running at 50%" })) {
     await button(page, `${verb}…`).click();
@@ -271,6 +283,7 @@ await browse(async (page) => {
   for (const part of [
     login,
     faults,
+    overview,
     allowAndUndo,
     existingIntention,
     service,

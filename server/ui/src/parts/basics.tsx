@@ -4,7 +4,7 @@ import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hook
 import { type ApiError, now } from "../api";
 import { count, duration, edgeName, none, short } from "../format";
 import type { Call, Coverage, Tone } from "../model";
-import { peerOf } from "../names";
+import { isService, peerOf } from "../names";
 import type { Query } from "../query";
 import { link, setParams, useParams } from "../route";
 
@@ -68,6 +68,18 @@ export function Stat({ label, value = none, tone, href, children }: StatProps) {
     </Tile>
   );
 }
+
+/** A row of labeled numbers. */
+export const Metrics = ({ of }: { of: Record<string, string | number> }) => (
+  <dl class="metrics">
+    {Object.entries(of).map(([label, value]) => (
+      <div key={label}>
+        <dt>{label}</dt>
+        <dd>{value}</dd>
+      </div>
+    ))}
+  </dl>
+);
 
 interface ButtonProps extends Children {
   onClick?: () => void;
@@ -139,8 +151,6 @@ export const Ago = ({ at }: { at?: string }) => (
     {at ? `${duration(now() - Date.parse(at))} ago` : none}
   </time>
 );
-
-export const isService = (name = "") => /^[a-z0-9-]+\/[a-z0-9-]+$/.test(name);
 
 /** A peer's service has no screen of its own, so it leads to its edges. */
 export function ServiceLink({ name }: { name?: string }) {

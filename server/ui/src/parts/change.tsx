@@ -3,11 +3,12 @@ import { ApiError, request, withQuery } from "../api";
 import { diff } from "../compare";
 import { callName, count, edgeName, number } from "../format";
 import type { Change, Impact, Intention, Result } from "../model";
+import { isService } from "../names";
 import { useAction, useQuery } from "../query";
 import { exported, named } from "../read";
 import { fullName } from "../session";
 import { Store, useStore } from "../store";
-import { Ago, Button, Empty, Gaps, isService, Loaded, Problem, Table, usePage } from "./basics";
+import { Ago, Button, Empty, Gaps, Loaded, Problem, Table, usePage } from "./basics";
 
 const hcl = async (spec?: Intention) => (spec && (await exported([{ kind: "intention", spec }])).hcl) ?? "";
 const lines = async (before?: Intention, after?: Intention) => diff(...(await Promise.all([hcl(before), hcl(after)])));

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks";
 import { ApiError, now, request } from "../api";
 import { count, edgeName, gist, ruleGist } from "../format";
 import type { Intention, Item, Resource } from "../model";
-import { peerOf } from "../names";
+import { isService, peerOf } from "../names";
 import {
   Button,
   Choice,
@@ -13,7 +13,6 @@ import {
   Form,
   Gaps,
   Heading,
-  isService,
   Loaded,
   Opener,
   Panel,

@@ -1,11 +1,11 @@
 // Canary releases: traffic weights, per-version metrics, guards and controls.
 import { useState } from "preact/hooks";
 import { request } from "../api";
+import { VersionCharts } from "../charts/versions";
 import { clock, count, latency, number, pairs, percent, rolloutState, short } from "../format";
-import type { Rollout, Tone } from "../model";
-import { Ago, Button, Form, Heading, Loaded, Mark, Opener, Panel, Problem, ServiceLink, Table } from "../parts/basics";
+import type { Figures, Rollout, Tone } from "../model";
+import { Ago, Button, Form, Heading, Loaded, Mark, Metrics, Opener, Panel, Problem, ServiceLink, Table } from "../parts/basics";
 import { Code, CopyAs } from "../parts/copy";
-import { Traffic } from "../parts/traffic";
 import { useAction, useQuery, useSteady } from "../query";
 import { item, list, path, serviceOf } from "../read";
 import { link } from "../route";
@@ -95,8 +95,7 @@ export function OneRollout({ name }: { name: string }) {
         {r && <CopyAs name={`rollout ${r.name}`} resources={[r]} />}
         {r && may("write", "service", name) && <Steering rollout={r} />}
       </Heading>
-      <Loaded query={query}>{(rollout) => <Progress {...rollout} />}</Loaded>
-      {r && <Traffic title="Calls to both versions" of={{ dst: name }} />}
+      <Loaded query={query}>{(rollout) => <Progress rollout={rollout} />}</Loaded>
     </>
   );
 }
@@ -170,12 +169,29 @@ function Confirm(props: { route: string; at?: number; text: string; effect: stri
   );
 }
 
-function Progress({ spec, status: s }: Rollout) {
+const Version = ({ age, name, weight, of }: { age: "Old" | "New"; name?: string; weight: number; of: Figures }) => (
+  <section class={`version stack ${age === "New" ? "blue" : "gray"}`} aria-label={`${age} version`}>
+    <div class="spread">
+      <h3>
+        {age} version <span class="quiet">{name}</span>
+      </h3>
+      <span class="badge">{number(weight)}% of traffic</span>
+    </div>
+    <Metrics
+      of={{
+        Success: percent(of.requests - of.errors, of.requests),
+        p50: latency(of.p50_ms),
+        p99: latency(of.p99_ms),
+        Requests: number(of.requests),
+        "Healthy instances": of.instances ?? 0,
+      }}
+    />
+  </section>
+);
+
+function Progress({ rollout }: { rollout: Rollout }) {
+  const { spec, status: s } = rollout;
   const share = s.percent ?? 0;
-  const versions = [
-    { name: pairs(spec.to), look: "strong", weight: share, ...s.new },
-    { name: s.from?.map(pairs).join("; ") || "the old version", look: "soft", weight: 100 - share, ...s.old },
-  ];
   return (
     <>
       <Panel title="Weights">
@@ -183,31 +199,21 @@ function Progress({ spec, status: s }: Rollout) {
           <p class="verdict">
             <State of={s.state} /> at {share}%
           </p>
-          <div class="weights soft" role="img" aria-label={`${share}% of traffic goes to the new version`}>
-            <div class="strong" style={{ width: `${share}%` }} />
+          <div class="weights blue" role="img" aria-label={`${share}% of traffic goes to the new version`}>
+            <div class="gray" style={{ width: `${100 - share}%` }} />
           </div>
           <p class="quiet">
             {s.reason && `${s.reason} · `}since {clock(s.since)}
             {s.step > 0 &&
               ` · step ${s.step} of ${s.steps}, monitored for ${s.watched.replace(/\.\d+/, "")}${spec.every ? ` of ${spec.every}` : ""} with ${count(s.requests, "request")}`}
           </p>
+          <div class="halves">
+            <Version age="Old" name={s.from?.map(pairs).join("; ")} weight={100 - share} of={s.old} />
+            <Version age="New" name={pairs(spec.to)} weight={share} of={s.new} />
+          </div>
         </div>
-        <Table heads={["Version", "#Weight", "#Success", "#p50", "#p99", "#Requests", "#Healthy"]} rows={versions} empty="">
-          {(v) => (
-            <tr>
-              <td class="wide">
-                <span class={`key ${v.look}`}>{v.name}</span>
-              </td>
-              <td class="n">{number(v.weight)}%</td>
-              <td class={`n ${v.errors ? "fail" : ""}`}>{percent(v.requests - v.errors, v.requests)}</td>
-              <td class="n">{latency(v.p50_ms)}</td>
-              <td class="n">{latency(v.p99_ms)}</td>
-              <td class="n">{number(v.requests)}</td>
-              <td class="n">{v.instances ?? 0}</td>
-            </tr>
-          )}
-        </Table>
       </Panel>
+      <VersionCharts rollout={rollout} />
       <div class="halves">
         <Panel title="Guards">
           <Table heads={["Guard", "Result", "Details"]} rows={s.guards ?? []} empty="No guards have been evaluated yet.">

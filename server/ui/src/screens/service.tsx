@@ -1,29 +1,36 @@
 // The page for one service: callers on the left, upstreams on the right, and its instances.
 import { anyAge, request, withQuery } from "../api";
 import {
+  bytes,
   calls,
   count,
   flowTone,
   gist,
   healthText,
   instanceState,
+  isTCP,
   latency,
   none,
+  number,
+  p99,
   pairs,
   percent,
   perSecond,
   serviceTone,
   short,
+  throughput,
+  transferred,
   worstFirst,
 } from "../format";
 import type { Egress, Flow, Gateway, GatewayCertificate, Instance, Intention, Item, Service } from "../model";
-import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Table } from "../parts/basics";
+import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import { Changes, Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
-import { belongingTo, events, flows, instancesOf, item, list } from "../read";
+import { belongingTo, events, flows, instancesOf, isMeshGateway, item, list } from "../read";
 import { link } from "../route";
 import { fullName, may, session } from "../session";
+import { sumFlows } from "../sums";
 
 const ofKind = async <I extends Item>(kind: string, name: string) => (may("read", kind, name) ? belongingTo<I>(`${kind}s`, name) : []);
 
@@ -35,7 +42,7 @@ async function borders(name: string) {
     may("read", "egress") ? list<Egress>("egresses") : [],
     session.value?.who?.peers ? ofKind<Instance>("instance", name) : [],
   ]);
-  const toPeers = instances.some((i) => i.spec.meta?.["mesh-proxy"] !== undefined); // the agent marks mesh gateways so
+  const toPeers = instances.some(isMeshGateway);
   return { gateway: gateways[0], toPeers, all: [...gateways, ...exports, ...rules.filter((r) => fullName(r.spec.service) === name)] };
 }
 
@@ -54,17 +61,24 @@ function describe({ spec, status }: Service, gateway?: Gateway, toPeers?: boolea
 export function OneService({ name }: { name: string }) {
   const { since, picker } = useWindow();
   const query = useQuery(5, item<Service>, "services", name);
-  const changes = useQuery(10, events, { service: name, since: "1h", limit: 6 });
+  const changes = useQuery(10, events, { service: name, since: "1h", limit: 4 });
   const { gateway, toPeers, all = [] } = useQuery(10, borders, name).data ?? {};
   return (
     <>
       <Heading title={short(name)} note={query.data && describe(query.data, gateway, toPeers)}>
         {query.data && <CopyAs name={`service ${short(name)}`} resources={[query.data]} />}
+        <a href={link("edge", { q: short(name) })}>Show on map</a>
         {picker}
       </Heading>
       <Loaded query={query}>
         {(service) => (
           <>
+            {!!service.spec.ports?.length && <Headline name={name} service={service} />}
+            {service.spec.ports?.length ? (
+              <Traffic title="Inbound calls" of={{ dst: name }} />
+            ) : (
+              <Traffic title="Outbound calls" of={{ src: name }} />
+            )}
             <div class="neighbours" key={since}>
               <Neighbours name={name} side="source" empty={gateway && "Clients outside the mesh."} />
               <div class="hub">
@@ -76,11 +90,6 @@ export function OneService({ name }: { name: string }) {
               </div>
               <Neighbours name={name} side="destination" />
             </div>
-            {service.spec.ports?.length ? (
-              <Traffic title="Inbound calls" of={{ dst: name }} />
-            ) : (
-              <Traffic title="Outbound calls" of={{ src: name }} />
-            )}
             <Panel title="Instances">
               {service.status.egress ? (
                 <Empty>External services have no instances.</Empty>
@@ -94,7 +103,7 @@ export function OneService({ name }: { name: string }) {
               ))}
             </Panel>
             {gateway && <Certificates name={name} />}
-            <div class="with-sidebar">
+            <div class="halves">
               <Configuration name={name} borders={all} />
               <Panel title="Recent changes">
                 <Loaded query={changes}>{(timeline) => <Changes events={timeline.events} />}</Loaded>
@@ -104,6 +113,38 @@ export function OneService({ name }: { name: string }) {
         )}
       </Loaded>
     </>
+  );
+}
+
+/** The service's inbound traffic in a few numbers. A database or other TCP service has sessions and bytes instead of requests. */
+function Headline({ name, service }: { name: string; service: Service }) {
+  const { since, every } = useWindow();
+  const report = useQuery(every, flows, { by: "service", dst: name, since }).data;
+  const f = report && sumFlows(report.flows);
+  const tcp = isTCP(f) || service.spec.ports?.every((p) => p.protocol === "tcp");
+  return (
+    <div class="stats">
+      {tcp ? (
+        <>
+          <Stat label="Open sessions" value={f && number(f.tcp_open ?? 0)}>
+            {f && `${count(f.sessions, "session")} in the last ${since}`}
+          </Stat>
+          <Stat label="Transferred" value={f && bytes(transferred(f))}>
+            {f && `${bytes(f.bytes_sent ?? 0)} in, ${bytes(f.bytes_received ?? 0)} out`}
+          </Stat>
+        </>
+      ) : (
+        <Stat label="Average call rate" value={f && perSecond(f.rate)}>
+          {f && `${count(calls(f), "call")} in the last ${since}`}
+        </Stat>
+      )}
+      <Stat label="Error rate" value={f && percent(f.errors, calls(f))} tone={f && flowTone(f)}>
+        {f && `${number(f.errors)} failed, ${number(f.denied)} denied`}
+      </Stat>
+      <Stat label={tcp ? "p99 response time" : "p99 latency"} value={latency(p99(f))}>
+        p50 {latency(f?.p50_ms ?? f?.tcp_response_p50_ms)}
+      </Stat>
+    </div>
   );
 }
 
@@ -141,7 +182,20 @@ function Instances({ name, called }: { name: string; called: boolean }) {
   const today = useQuery(60, flows, { by: "instance", dst: name, since: "24h" }).data?.flows;
   const well = (i: Instance) => Number(instanceState(i)[0] === "ok");
   const { rows } = useSteady(query.data?.toSorted((a, b) => well(a) - well(b)) ?? [], (i) => i.name);
-  const heads = ["Instance", "State", "Version", "Zone", "#Rate", "#Errors", "#p50", "#p99", "#Ejected by", "#Last call"];
+  const roles = query.data?.some((i) => i.spec.meta?.role);
+  const heads = [
+    "Instance",
+    "State",
+    ...(roles ? ["Role"] : []),
+    "Version",
+    "Zone",
+    "#Rate",
+    "#Errors",
+    "#p50",
+    "#p99",
+    "#Ejected by",
+    "#Last call",
+  ];
   return (
     <Loaded query={query}>
       {() => (
@@ -163,12 +217,13 @@ function Instances({ name, called }: { name: string; called: boolean }) {
                   <Mark tone={tone} />
                   {state}
                 </td>
+                {roles && <td>{spec.meta?.role ? <span class="badge">{spec.meta.role}</span> : none}</td>}
                 <td class="cut">{spec.meta?.version ?? none}</td>
                 <td>{spec.zone ?? none}</td>
-                <td class="n">{flow ? perSecond(flow.rate) : none}</td>
+                <td class="n">{flow ? throughput(flow) : none}</td>
                 <td class={`n ${flow?.errors ? "fail" : "quiet"}`}>{flow ? percent(flow.errors, calls(flow)) : none}</td>
-                <td class="n">{latency(flow?.p50_ms)}</td>
-                <td class="n">{latency(flow?.p99_ms)}</td>
+                <td class="n">{latency(flow?.p50_ms ?? flow?.tcp_response_p50_ms)}</td>
+                <td class="n">{latency(p99(flow))}</td>
                 <td class="n">
                   {status.ejected ? `${Object.keys(status.ejected.by).length} of ${count(status.ejected.callers, "caller")}` : none}
                 </td>

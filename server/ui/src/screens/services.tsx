@@ -1,6 +1,6 @@
 // All services, the worst first.
-import { count, flowTone, healthText, serviceTone, worstFirst } from "../format";
-import type { Service, Tone } from "../model";
+import { bySeverity, count, flowTone, healthText, isUnhealthy, serviceTone, worstFirst, worstTone } from "../format";
+import type { Service } from "../model";
 import { Filter, Gaps, Heading, Loaded, Mark, Panel, Problem, Rank, ServiceLink, Switch, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
 import { PeerServices, Peers } from "../parts/peers";
@@ -9,8 +9,6 @@ import { useQuery, useSteady } from "../query";
 import { flows, list, serviceOf } from "../read";
 import { useParams } from "../route";
 import { may, session } from "../session";
-
-const gravity: Tone[] = ["fail", "warn", "ok", "idle"];
 
 export function Services() {
   const { q = "", unhealthy } = useParams();
@@ -36,10 +34,10 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
   const ranked = (ready.data ?? [])
     .map((service) => {
       const flow = byName.get(serviceOf(service));
-      return { service, flow, grade: Math.min(gravity.indexOf(serviceTone(service)), gravity.indexOf(flowTone(flow))) };
+      return { service, flow, tone: worstTone(serviceTone(service), flowTone(flow)) };
     })
-    .filter((r) => r.service.name.includes(part) && (!unhealthy || r.grade < gravity.indexOf("ok")))
-    .sort((a, b) => a.grade - b.grade || worstFirst(a.flow, b.flow));
+    .filter((r) => r.service.name.includes(part) && (!unhealthy || isUnhealthy(r.tone)))
+    .sort((a, b) => bySeverity(a.tone, b.tone) || worstFirst(a.flow, b.flow));
   const { rows, rank } = useSteady(ranked, (r) => r.service.name);
   const empty = services.data?.length
     ? "No matching services."
@@ -51,10 +49,10 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
         <Loaded query={ready}>
           {() => (
             <Table heads={["Service", "#Healthy", ...figureHeads, "#Definition"]} rows={rows} size={40} parameter="page" empty={empty}>
-              {({ key, gone, row: { service, flow, grade } }) => (
+              {({ key, gone, row: { service, flow, tone } }) => (
                 <tr key={key} class={gone ? "over" : undefined}>
                   <td class="wide">
-                    <Mark tone={gone ? "idle" : (gravity[grade] ?? "idle")} />
+                    <Mark tone={gone ? "idle" : tone} />
                     <ServiceLink name={serviceOf(service)} />
                   </td>
                   <td class="n">{!gone && healthText(service)}</td>

@@ -1,11 +1,12 @@
 // The history page: traffic and changes on one timeline, with a comparison before and after the selected time.
 import { useState } from "preact/hooks";
 import { now } from "../api";
+import { TrafficCharts } from "../charts/traffic";
 import { gapsOf, shifts } from "../compare";
 import { calls, clock, count, dependencies, duration, iso, latency, none, percent, perSecond } from "../format";
 import type { Flow, Timeline } from "../model";
 import { Button, EdgeLink, Filter, Gaps, Heading, Loaded, Panel, Table } from "../parts/basics";
-import { Charts, useWindow } from "../parts/traffic";
+import { useWindow } from "../parts/traffic";
 import { useQuery, useSettled } from "../query";
 import { edgesOf, events, flows } from "../read";
 import { setParams, useParams } from "../route";
@@ -56,21 +57,23 @@ export function Time() {
         }
       >
         <div class="timeline">
-          <div class="window" style={{ left: `${x(at - span)}%`, right: `${100 - x(at)}%` }} />
-          <div class="window after" style={{ left: `${x(at)}%`, right: `${100 - x(at + span)}%` }} />
-          <div class="above">
-            <Loaded query={traffic}>{(report) => <Charts report={report} axis={[since, until]} />}</Loaded>
+          <div>
+            <div class="window" style={{ left: `${x(at - span)}%`, right: `${100 - x(at)}%` }} />
+            <div class="window after" style={{ left: `${x(at)}%`, right: `${100 - x(at + span)}%` }} />
+            <div class="above">
+              <Loaded query={traffic}>{(report) => <TrafficCharts report={report} range={[since, until]} />}</Loaded>
+            </div>
+            <input
+              type="range"
+              aria-label="Point in time"
+              aria-valuetext={clock(at)}
+              max={notches}
+              value={Math.round((x(at) * notches) / 100)}
+              onInput={(e) => drag(moment(e.currentTarget))}
+              onChange={(e) => choose(moment(e.currentTarget))}
+            />
+            <Loaded query={all}>{(timeline) => <Lanes timeline={timeline} x={x} only={kind} />}</Loaded>
           </div>
-          <input
-            type="range"
-            aria-label="Point in time"
-            aria-valuetext={clock(at)}
-            max={notches}
-            value={Math.round((x(at) * notches) / 100)}
-            onInput={(e) => drag(moment(e.currentTarget))}
-            onChange={(e) => choose(moment(e.currentTarget))}
-          />
-          <Loaded query={all}>{(timeline) => <Lanes timeline={timeline} x={x} only={kind} />}</Loaded>
         </div>
       </Panel>
       <div class="halves">

@@ -8,3 +8,8 @@ import "testing"
 func TestBorders(t *testing.T) {
 	runScript(t, "borders", "SERVER=127.0.0.1")
 }
+
+// TestVisuals checks the service map, charts and nested alerts against canned responses.
+func TestVisuals(t *testing.T) {
+	runScript(t, "visuals", "SERVER=127.0.0.1")
+}

@@ -1,0 +1,70 @@
+// Panning and zooming with the mouse, touch and the keyboard.
+import { select } from "d3-selection";
+import { type D3ZoomEvent, zoom, zoomIdentity } from "d3-zoom";
+import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
+
+type Box = Record<"left" | "right" | "top" | "bottom", number>;
+
+const margin = 24;
+const arrows: Record<string, [number, number]> = { ArrowLeft: [80, 0], ArrowRight: [-80, 0], ArrowUp: [0, 80], ArrowDown: [0, -80] };
+
+/** Moves the element in `scene` within the element in `frame`. It fits the content whenever `layout` or the frame's size changes. */
+export function useViewport(content: Box, layout: unknown) {
+  const frame = useRef<HTMLDivElement>(null);
+  const scene = useRef<HTMLDivElement>(null);
+  const box = useRef(content);
+  box.current = content;
+
+  const controls = useMemo(() => {
+    let scale = 1;
+    const behavior = zoom<HTMLDivElement, unknown>()
+      .scaleExtent([0.1, 2.5])
+      .clickDistance(4)
+      .on("zoom", ({ transform: { x, y, k } }: D3ZoomEvent<HTMLDivElement, unknown>) => {
+        scale = k;
+        scene.current?.style.setProperty("transform", `translate(${x}px, ${y}px) scale(${k})`);
+      });
+    const zoomBy = (factor: number) => frame.current && behavior.scaleBy(select(frame.current), factor);
+    const panBy = (x: number, y: number) => frame.current && behavior.translateBy(select(frame.current), x / scale, y / scale);
+    const fit = () => {
+      if (!frame.current) return;
+      const { clientWidth: width, clientHeight: height } = frame.current;
+      const { left, right, top, bottom } = box.current;
+      const largest = Math.max(1.15, width / 1400);
+      const k = Math.max(0.1, Math.min(largest, (width - 2 * margin) / (right - left), (height - 2 * margin) / (bottom - top)));
+      behavior.transform(
+        select(frame.current),
+        zoomIdentity.translate((width - k * (left + right)) / 2, (height - k * (top + bottom)) / 2).scale(k),
+      );
+    };
+    const onKeyDown = (e: KeyboardEvent) => {
+      if (e.ctrlKey || e.metaKey || e.altKey) return;
+      const arrow = arrows[e.key];
+      if (arrow) panBy(...arrow);
+      else if (e.key === "+" || e.key === "=") zoomBy(1.25);
+      else if (e.key === "-") zoomBy(0.8);
+      else if (e.key === "0") fit();
+      else return;
+      e.preventDefault();
+    };
+    // The frame doesn't scroll, so the browser can't reveal an element that gets the keyboard focus.
+    const onFocusIn = ({ target }: FocusEvent) => {
+      if (!frame.current || !(target instanceof Element) || !target.matches(":focus-visible")) return;
+      const [inner, outer] = [target.getBoundingClientRect(), frame.current.getBoundingClientRect()];
+      const shift = (low: keyof Box, high: keyof Box) => Math.max(0, outer[low] - inner[low]) + Math.min(0, outer[high] - inner[high]);
+      panBy(shift("left", "right"), shift("top", "bottom"));
+    };
+    return { behavior, zoomBy, fit, handlers: { onKeyDown, onFocusIn } };
+  }, []);
+
+  useLayoutEffect(() => {
+    if (!frame.current) return;
+    select(frame.current).call(controls.behavior).on("dblclick.zoom", null);
+    controls.fit();
+    const observer = new ResizeObserver(controls.fit);
+    observer.observe(frame.current);
+    return () => observer.disconnect();
+  }, [layout]);
+
+  return { frame, scene, ...controls };
+}

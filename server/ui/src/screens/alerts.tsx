@@ -1,0 +1,190 @@
+// Active alerts. Each root cause comes with its remedy, and its symptoms are nested below it.
+import { useLayoutEffect } from "preact/hooks";
+import { now, request } from "../api";
+import { clock, count, duration, short, worstTone } from "../format";
+import type { Alert } from "../model";
+import { Allow } from "../parts/allow";
+import { Ago, EdgeLink, Heading, Loaded, Mark, Panel, Rank, ServiceLink, usePage } from "../parts/basics";
+import { Code } from "../parts/copy";
+import { type Query, useQuery, useSteady } from "../query";
+import { link, route } from "../route";
+import { fullName } from "../session";
+import { Store, useStore } from "../store";
+import { type Incident, incidents } from "../sums";
+
+const load = async () => (await request<{ alerts: Alert[] | null }>("alerts")).alerts ?? [];
+const latest = new Store<Query<Alert[]>>({});
+const pageSize = 20;
+
+/** The menu's alert count. It also polls for the pages, so that they always agree with it. */
+export function AlertBadge() {
+  const query = useQuery(["now", "alerts"].includes(useStore(route).screen) ? 1 : 5, load);
+  useLayoutEffect(() => {
+    latest.set(query);
+    return () => latest.set({}); // the next user may not be allowed to see these alerts
+  }, [query.data, query.error]);
+  const { data, tone } = useAlerts();
+  return data?.length ? <span class={`badge ${tone}`}>{data.length}</span> : null;
+}
+
+/** The root causes. `omitted` is the server's note about alerts beyond its limit. */
+export function useAlerts() {
+  const { data: all, error } = useStore(latest);
+  if (!all) return { error };
+  const omitted = all.find((a) => a.code === "more");
+  const data = incidents(all.filter((a) => a !== omitted));
+  const failing = data.filter((a) => a.severity === "fail").length;
+  const summary = `${count(failing, "failure")}, ${count(data.length - failing, "warning")}`;
+  return { data, error, omitted, summary, tone: worstTone(error ? "idle" : "ok", ...data.map((a) => a.severity)) };
+}
+
+const NoAlerts = ({ stale }: { stale: boolean }) => (
+  <div class="calm">
+    <h3>
+      <Mark tone={stale ? "idle" : "ok"} />
+      {stale ? "Status unknown" : "No active alerts"}
+    </h3>
+    <p class="quiet">
+      {stale ? "There were no alerts when the server last responded." : "No problems were detected in the resources you have access to."}
+    </p>
+  </div>
+);
+
+/** The most important alerts, for the overview. */
+export function TopAlerts() {
+  const query = useAlerts();
+  return (
+    <Panel title="Alerts" tools={<a href={link("alerts")}>All alerts</a>}>
+      <Loaded query={query}>
+        {(all) =>
+          all.length ? (
+            <ol class="rows top-alerts">
+              {all.slice(0, 5).map((a) => (
+                <li key={a.id}>
+                  <Mark tone={a.severity} />
+                  <a class="text" href={link("alerts")}>
+                    {a.summary}
+                  </a>
+                  <p class="quiet small">
+                    {a.since && <Ago at={a.since} />}
+                    {a.symptoms.length > 0 && ` · ${count(a.symptoms.length, "symptom")}`}
+                  </p>
+                </li>
+              ))}
+            </ol>
+          ) : (
+            <NoAlerts stale={!!query.error} />
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}
+
+export function Alerts() {
+  const query = useAlerts();
+  const steady = useSteady(query.data ?? [], (a) => a.id);
+  // An alert that turns out to be a symptom moves under its cause. It hasn't been resolved.
+  const nested = new Set(query.data?.flatMap((a) => a.symptoms.map((s) => s.id)));
+  const listed = steady.rows.filter((r) => !nested.has(r.key));
+  const { rows, pager } = usePage(listed, pageSize, "page");
+  const later = new Set(listed.slice(pageSize).map((r) => r.key));
+  const buried = query.data?.slice(0, pageSize).filter((a) => later.has(a.id)).length;
+  return (
+    <>
+      <Heading title="Alerts" note={[query.summary, query.omitted?.summary].filter(Boolean).join("; ")} />
+      <Panel
+        title="Root causes"
+        tools={
+          <>
+            {!!buried && <strong class="fail">{count(buried, "high-priority alert")} on later pages</strong>}
+            <Rank rank={steady.rank} />
+          </>
+        }
+      >
+        <Loaded query={query}>
+          {() =>
+            rows.length ? (
+              <ol class="rows alerts">
+                {rows.map(({ key, row, gone }) => (
+                  <Entry key={key} alert={row} over={gone} />
+                ))}
+              </ol>
+            ) : (
+              <NoAlerts stale={!!query.error} />
+            )
+          }
+        </Loaded>
+        {pager}
+      </Panel>
+    </>
+  );
+}
+
+function Symptoms({ of }: { of: Alert[] }) {
+  const { rows, pager } = usePage(of, 5);
+  return (
+    <details class="symptoms" open>
+      <summary>{count(of.length, "symptom")}</summary>
+      <ul>
+        {rows.map((s) => (
+          <li key={s.id}>
+            <Mark tone={s.severity} />
+            {s.service ? (
+              <a class="text" href={link("service", { name: s.service })}>
+                {s.summary}
+              </a>
+            ) : (
+              s.summary
+            )}
+            {s.path && <p class="quiet small">{s.path}</p>}
+          </li>
+        ))}
+      </ul>
+      {pager}
+    </details>
+  );
+}
+
+function Entry({ alert: a, over }: { alert: Incident; over: boolean }) {
+  const call = a.source && a.service ? { source: fullName(a.source), destination: a.service } : undefined;
+  return (
+    <li class={over ? "over" : undefined}>
+      <div class="spread">
+        <h3>
+          <Mark tone={over ? "ok" : a.severity} />
+          {a.summary}
+        </h3>
+        <span class="quiet small">
+          {over ? "resolved" : a.since && `since ${clock(a.since)} · ${duration(now() - Date.parse(a.since))}`}
+        </span>
+      </div>
+      <dl>
+        {a.cause && (
+          <>
+            <dt>Cause</dt>
+            <dd>{a.cause}</dd>
+          </>
+        )}
+        {a.remedy && a.remedy !== a.command && (
+          <>
+            <dt>Remedy</dt>
+            <dd>{a.remedy}</dd>
+          </>
+        )}
+      </dl>
+      {a.command && <Code text={a.command} />}
+      {a.service && (
+        <div class="tools">
+          {call && a.code === "denied" && <Allow call={call} disabled={over} />}
+          {call ? <EdgeLink of={call} /> : <ServiceLink name={a.service} />}
+          {a.code.startsWith("rollout") && <a href={link("rollout", { name: a.service })}>Rollout</a>}
+          <a href={link("time", { service: a.service, at: a.since })}>What changed?</a>
+          <a href={link("edge", { q: short(a.service) })}>Show on map</a>
+        </div>
+      )}
+      {a.node && !a.service && <a href={link("host", { name: a.node })}>Host {a.node}</a>}
+      {!over && a.symptoms.length > 0 && <Symptoms of={a.symptoms} />}
+    </li>
+  );
+}

@@ -1,0 +1,213 @@
+// The service map page: the call graph, and the same dependencies as a table.
+import { useMemo, useRef, useState } from "preact/hooks";
+import { count, dependencies, edgeName, flowTone, isUnhealthy, short, worstFirst } from "../format";
+import { Canvas } from "../map/canvas";
+import { applyScope, buildGraph, chooseScope, type Graph, matches, type NodeKind, type Scope } from "../map/graph";
+import { Layout } from "../map/layout";
+import { Legend } from "../map/symbols";
+import type { Egress, Instance, Service } from "../model";
+import { Ago, Button, EdgeLink, Empty, Filter, Gaps, Heading, Loaded, Mark, Panel, Rank, Switch, Table } from "../parts/basics";
+import { Figures, figureHeads, useWindow } from "../parts/traffic";
+import { useQuery, useSteady } from "../query";
+import { edgesOf, flows, isMeshGateway, list, serviceOf } from "../read";
+import { link, useParams } from "../route";
+import { fullName, may } from "../session";
+
+const maxFlows = 20_000;
+
+async function load(since: string, focus: string) {
+  const params = { since, sort: "errors", limit: maxFlows };
+  const [all, services] = await Promise.all([flows(params), list<Service>("services")]);
+  const report = focus && all.total > all.flows.length ? await edgesOf(focus, params) : all;
+  return { report, services };
+}
+
+/** Finds the gateways and external services. This lists every instance, so it is polled rarely. */
+async function loadBorders() {
+  const [gateways, rules, instances] = await Promise.all([
+    may("read", "gateway") ? list("gateways") : [],
+    may("read", "egress") ? list<Egress>("egresses") : [],
+    may("read", "instance") ? list<Instance>("instances") : [],
+  ]);
+  const kinds = new Map<string, NodeKind>(rules.map((r) => [fullName(r.spec.service), "egress"]));
+  for (const i of instances) {
+    if (i.spec.external) kinds.set(serviceOf(i), "egress");
+    if (isMeshGateway(i)) kinds.set(serviceOf(i), "mesh-gateway");
+  }
+  for (const g of gateways) kinds.set(serviceOf(g), "gateway");
+  return kinds;
+}
+
+export function ServiceMap() {
+  const { q = "", healthy } = useParams();
+  const { since, every, picker } = useWindow();
+  const focus = fullName(q);
+  const { data, error } = useQuery(2 * every, load, since, focus);
+  const borders = useQuery(60, loadBorders).data;
+  const mesh = useMemo(() => data && { ...data, graph: buildGraph(data.report.flows, data.services, borders) }, [data, borders]);
+  return (
+    <>
+      <Heading title="Service map" note="Click for details, drag to pan, and scroll to zoom.">
+        <Filter fields={{ q: "service or namespace/*" }} verb="Find" />
+        {picker}
+      </Heading>
+      <Loaded query={{ data: mesh, error }}>
+        {({ graph, report }) => (
+          <>
+            <MapPanel whole={graph} focus={focus} />
+            {report.total > report.flows.length && (
+              <p class="notice">Showing the least healthy of {dependencies(report.total)}. Find a service or namespace to see others.</p>
+            )}
+            <Gaps of={report} />
+            <Dependencies key={healthy} graph={graph} focus={focus} healthy={!!healthy} />
+          </>
+        )}
+      </Loaded>
+      <Panel title="Explain a call between two services">
+        <div class="pad">
+          <Filter fields={{ src: "Source service", dst: "Destination service" }} verb="Explain" />
+        </div>
+      </Panel>
+    </>
+  );
+}
+
+function arrange(whole: Graph, focus: string) {
+  const scope = chooseScope(whole, focus);
+  const first = applyScope(whole, scope);
+  return { scope, first, layout: new Layout(first) };
+}
+
+/** Keeps one layout across refreshes, until the user asks for a new one or the graph has more than doubled. */
+function useArrangement(whole: Graph, focus: string) {
+  const kept = useRef<ReturnType<typeof arrange>>();
+  const [requests, setRequests] = useState(0);
+  const arrangement = useMemo(() => {
+    kept.current ??= arrange(whole, focus);
+    let scoped = applyScope(whole, kept.current.scope);
+    const { nodes, edges } = kept.current.first;
+    if (Math.max(scoped.nodes.length, kept.current.layout.size) > 2 * nodes.length || scoped.edges.length > 2 * edges.length) {
+      kept.current = arrange(whole, focus);
+      scoped = kept.current.first;
+    }
+    const { layout, scope, first } = kept.current;
+    layout.extend(scoped);
+    const drawn = layout.drawable(scoped.edges);
+    const known = new Set([...first.nodes, ...first.edges].map((item) => item.id));
+    const grown = [...scoped.nodes, ...drawn].some((item) => !known.has(item.id));
+    return { layout, scope, scoped, grown, graph: { nodes: scoped.nodes, edges: drawn } };
+  }, [whole, requests]);
+  const rearrange = () => {
+    kept.current = undefined;
+    setRequests(requests + 1);
+  };
+  return { ...arrangement, rearrange };
+}
+
+function describe({ nodes, edges }: Graph, { focus, hops, folding }: Scope, drawn: number): string {
+  return [
+    count(
+      nodes.reduce((n, node) => n + (node.members?.length ?? 1), 0),
+      "service",
+    ),
+    folding ? "grouped by namespace" : dependencies(edges.length),
+    focus && Number.isFinite(hops) && `up to ${count(hops, "hop")} away`,
+    drawn < edges.length && `showing the ${drawn} least healthy or busiest of ${count(edges.length, "arrow")}`,
+  ]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+function MapPanel({ whole, focus }: { whole: Graph; focus: string }) {
+  const { graph, scoped, layout, scope, grown, rearrange } = useArrangement(whole, focus);
+  return (
+    <Panel
+      title={focus ? `Focus on ${short(focus)}` : "All services"}
+      tools={
+        <>
+          {grown && <span class="badge">New services or dependencies</span>}
+          <span class="quiet">{describe(scoped, scope, graph.edges.length)}</span>
+          {focus && <a href={link("edge")}>Show all</a>}
+          <Button look="plain" onClick={rearrange}>
+            Rearrange
+          </Button>
+        </>
+      }
+    >
+      {graph.nodes.length ? (
+        <>
+          <Canvas graph={graph} layout={layout} focus={focus} />
+          <Legend kinds={new Set(graph.nodes.map((n) => n.kind))} />
+        </>
+      ) : (
+        <NoMatch whole={whole} focus={focus} />
+      )}
+    </Panel>
+  );
+}
+
+function NoMatch({ whole, focus }: { whole: Graph; focus: string }) {
+  if (!focus) return <Empty>There are no services yet. They appear here as soon as a host registers them.</Empty>;
+  const similar = whole.nodes.filter((n) => n.id.includes(short(focus).toLowerCase())).slice(0, 12);
+  return (
+    <>
+      <Empty>
+        No service is named {short(focus)}. {similar.length > 0 && "Did you mean one of these?"}
+      </Empty>
+      <ul class="rows">
+        {similar.map(({ id }) => (
+          <li key={id}>
+            <a href={link("edge", { q: short(id) })}>{short(id)}</a>
+          </li>
+        ))}
+      </ul>
+    </>
+  );
+}
+
+function Dependencies({ graph, focus, healthy }: { graph: Graph; focus: string; healthy: boolean }) {
+  const { since } = useWindow();
+  const all = useMemo(
+    () =>
+      graph.edges
+        .filter((e) => !focus || matches(focus, e.from) || matches(focus, e.to))
+        .map((e) => e.flow)
+        .sort(worstFirst),
+    [graph, focus],
+  );
+  const { rows, rank } = useSteady(
+    all.filter((f) => healthy || isUnhealthy(flowTone(f))),
+    edgeName,
+  );
+  return (
+    <Panel
+      title={healthy ? dependencies(all.length) : "Unhealthy dependencies"}
+      tools={
+        <>
+          <Switch parameter="healthy">Include healthy</Switch>
+          <Rank rank={rank} />
+        </>
+      }
+    >
+      <Table
+        heads={["Dependency", ...figureHeads, "#Last used"]}
+        rows={rows}
+        parameter="page"
+        empty={all.length ? `No problems found in ${dependencies(all.length)}.` : `No calls in the last ${since}.`}
+      >
+        {({ key, row, gone }) => (
+          <tr key={key}>
+            <td class="wide">
+              <Mark tone={gone ? "idle" : flowTone(row)} />
+              <EdgeLink of={row} />
+            </td>
+            <Figures of={gone ? undefined : row} />
+            <td class="n">
+              <Ago at={gone ? undefined : row.last} />
+            </td>
+          </tr>
+        )}
+      </Table>
+    </Panel>
+  );
+}

@@ -1,0 +1,34 @@
+// Grouping and adding up what the API returns.
+import type { Alert, Flow } from "./model";
+
+export function groupBy<T, K>(items: T[], keyOf: (item: T) => K): Map<K, [T, ...T[]]> {
+  const groups = new Map<K, [T, ...T[]]>();
+  for (const item of items) {
+    const key = keyOf(item);
+    const group = groups.get(key);
+    if (group) group.push(item);
+    else groups.set(key, [item]);
+  }
+  return groups;
+}
+
+const additive = ["requests", "sessions", "errors", "denied", "limited", "rate", "tcp_open", "bytes_sent", "bytes_received"] as const;
+
+/** Adds up flows. The sum of several flows has no percentiles, because they can't be derived from the parts. */
+export function sumFlows(flows: Flow[]): Flow {
+  if (flows[0] && flows.length === 1) return flows[0];
+  const sum: Flow = { requests: 0, sessions: 0, errors: 0, denied: 0, limited: 0, rate: 0 };
+  for (const field of additive) sum[field] = flows.reduce((n, f) => n + (f[field] ?? 0), 0);
+  return sum;
+}
+
+export interface Incident extends Alert {
+  symptoms: Alert[];
+}
+
+/** Nests symptoms under their root cause, in the server's order. A symptom whose cause the user can't see stands on its own. */
+export function incidents(alerts: Alert[]): Incident[] {
+  const roots = new Set(alerts.filter((a) => !a.caused_by).map((a) => a.id));
+  const groups = groupBy(alerts, (a) => (a.caused_by && roots.has(a.caused_by) ? a.caused_by : undefined));
+  return groups.get(undefined)?.map((a) => ({ ...a, symptoms: groups.get(a.id) ?? [] })) ?? [];
+}
