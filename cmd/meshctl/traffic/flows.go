@@ -91,6 +91,9 @@ func windowCommand(a *cli.App, w *flow.Window, since string, c *cobra.Command) *
 	var p period
 	c.Args = cli.NoArgs
 	c.RunE = func(cmd *cobra.Command, _ []string) error {
+		if w.By == flow.ByInstance {
+			w.Step = 0 // the table has one row per instance, not a time series
+		}
 		report, err := f.report(cmd.Context(), a, *w, p)
 		if err != nil {
 			return err

@@ -84,7 +84,7 @@ func Ask(w flow.Window, now time.Time) Question {
 	length := w.Until.Sub(w.Since)
 	first, last := resolution(now.Sub(w.Since), length), resolution(now.Sub(w.Until), length)
 	step := time.Duration(0)
-	if w.By == flow.ByTime || w.By == ByEjection {
+	if w.By == flow.ByTime || w.By == ByEjection || w.By == flow.ByInstance && w.Step > 0 {
 		step = max(cmp.Or(w.Step.Std(), (length/60).Truncate(time.Second)), length/maxSteps, first)
 		step = (step + first - 1).Truncate(first)
 		first = step // keeps steps aligned as the window moves

@@ -121,7 +121,7 @@ func (q Question) Report(t Table) flow.Report {
 		t = t.cuts()
 	}
 	t = t.once(q.By)
-	for at := q.Since; q.Step > 0 && at.Before(r.Until); at = at.Add(q.Step.Std()) {
+	for at := q.Since; q.Step > 0 && q.By != flow.ByInstance && at.Before(r.Until); at = at.Add(q.Step.Std()) {
 		t.Add(&Key{Time: at.Unix()}, &Value{})
 	}
 	ended := map[Key]bool{}

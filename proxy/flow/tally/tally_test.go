@@ -8,6 +8,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
@@ -67,6 +68,19 @@ func TestEachCallCountsOnce(t *testing.T) {
 		if got := tally.Ask(flow.Window{}, time.Now()).Report(table).Flows; len(got) != 1 || !cmp.Equal(got[0].Counts, row.want) {
 			t.Errorf("%s: %+v", name, got)
 		}
+	}
+}
+
+func TestInstancesHaveSeriesOnRequest(t *testing.T) {
+	now := time.Unix(6000, 0)
+	w := flow.Window{By: flow.ByInstance, Since: now.Add(-time.Minute)}
+	if step := tally.Ask(w, now).Step; step != 0 {
+		t.Errorf("the default step is %v, want none", step)
+	}
+	w.Step = catalog.Duration(10 * time.Second)
+	table := tally.Table{{Side: tally.Attempt, Time: 5950, Instance: "api"}: {Counts: flow.Counts{Requests: 30}}}
+	if got := tally.Ask(w, now).Report(table).Flows; len(got) != 1 || got[0].Rate != 3 || got[0].Time.Unix() != 5950 {
+		t.Errorf("got %+v, want one step with 3 requests per second", got)
 	}
 }
 
