@@ -449,6 +449,10 @@ test-consultest: ## Consul's API, the catalog bridge and the import
 test-images test-terraform test-ansible test-traffic test-consultest test-ui test-motion: test-%: setup-fleet
 	$(SUITE) ./tests/$*
 
+.PHONY: screenshots
+screenshots: build $(NODE_MODULES) ## retake docs/images from the demo shop, in six minutes (needs Chromium and the Inter font)
+	cd server/ui && PATH="$(CURDIR)/bin:$$PATH" CHROMIUM="$$(command -v "$${CHROMIUM:-chromium}")" npm run --silent screenshots
+
 .PHONY: motion
 motion: setup-fleet ## test-motion on three servers for SOAKTIME (root)
 	FULL=1 FAULTTIME=$(SOAKTIME) $(SUITE) -v -timeout 0 ./tests/motion
