@@ -18,7 +18,7 @@ const (
 	clientHeadTimeout = 10 * time.Second
 	// clientWriteTimeout is how long the upstream may go without reading.
 	clientWriteTimeout = 5 * time.Minute
-	// defaultStreams is the stream limit until the remote side announces its own. RFC 9113 section
+	// defaultStreams is a pool's stream limit until the remote side announces its own. RFC 9113 section
 	// 6.5.2 recommends at least 100. Streams above the actual limit are refused.
 	defaultStreams = 100
 )
@@ -59,7 +59,7 @@ type openStream struct {
 
 func newClientConn(p *Pool, nc net.Conn) *clientConn {
 	now := sock.Nanotime()
-	uc := &clientConn{pool: p, nextID: 1, most: min(p.cfg.HTTP2.Streams, defaultStreams), idleSince: now, lastHeard: now}
+	uc := &clientConn{pool: p, nextID: 1, idleSince: now, lastHeard: now}
 	uc.nc = sock.NewDeadlineConn(nc)
 	if uc.callsProxy = p.cfg.PingAfter > 0; !uc.callsProxy {
 		uc.nagle.detected = &p.usesNagle
@@ -134,6 +134,8 @@ func (uc *clientConn) newID(x *clientStream) (uint32, error) {
 	case uc.retiring || uc.nextID > lastStream:
 		uc.retiring = true
 		return 0, errUnprocessed
+	case (!uc.hasSettings || uc.active > uc.most) && uc.atStreamLimit():
+		return 0, errUnprocessed
 	case x.ex.Upgrade == "":
 	case !uc.hasSettings:
 		uc.waitForSettings = append(uc.waitForSettings, x)
@@ -142,6 +144,14 @@ func (uc *clientConn) newID(x *clientStream) (uint32, error) {
 		return 0, errNoConnect
 	}
 	return uc.nextID, nil
+}
+
+// atStreamLimit reports whether another stream would exceed the remote side's limit, which may have dropped since the stream was
+// assigned. Once we have acknowledged the limit, exceeding it is a protocol error, for which some servers close the connection.
+func (uc *clientConn) atStreamLimit() bool {
+	uc.mu.Lock()
+	defer uc.mu.Unlock()
+	return int64(len(uc.streams)) >= int64(uc.peer.maxStreams)
 }
 
 // closedError returns the error for a request that was not sent because the connection closed.
@@ -277,6 +287,7 @@ func (uc *clientConn) onSettings() {
 	p.mu.Lock()
 	uc.hasSettings, uc.connects = true, connects
 	uc.most = int(min(most, uint32(p.cfg.HTTP2.Streams))) //nolint:gosec // a limit
+	p.initialStreams = max(1, min(uc.most, defaultStreams))
 	waiting := uc.waitForSettings
 	uc.waitForSettings = nil
 	p.mu.Unlock()

@@ -54,6 +54,8 @@ type Pool struct {
 	queue   []*clientStream // exchanges waiting for a connection or a stream, oldest first
 	timer   *time.Timer     // fails exchanges that wait too long; nil until needed
 	closed  bool
+	// initialStreams is a new connection's stream limit until its SETTINGS arrive. It follows the endpoint's last announcement.
+	initialStreams int
 }
 
 // NewPool returns an empty Pool. It panics if cfg.Dial is nil.
@@ -72,7 +74,7 @@ func NewPool(cfg PoolConfig) *Pool {
 	}
 	cfg.HTTP2 = cfg.HTTP2.WithDefaults()
 	cfg.HTTP2.Window = max(cfg.HTTP2.Window, min(cfg.HTTP2.Streams*streamWindow, maxWindow))
-	return &Pool{cfg: cfg}
+	return &Pool{cfg: cfg, initialStreams: min(cfg.HTTP2.Streams, defaultStreams)}
 }
 
 // Forward returns the endpoint's pending response; see [l7.Response].
@@ -246,6 +248,7 @@ func (p *Pool) dial() {
 	uc := newClientConn(p, nc)
 	p.mu.Lock()
 	p.dialing = false
+	uc.most = p.initialStreams
 	p.conns = append(p.conns, uc)
 	p.unlockAndAssign()
 	uc.serve()

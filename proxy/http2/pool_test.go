@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -392,4 +393,36 @@ func TestPoolUploads(t *testing.T) {
 			t.Errorf("active %v: early response: %+v, the body's reason is %v", active, g, why)
 		}
 	}
+}
+
+// A burst reaches a server that allows few streams, before the pool knows its limit. Each refusal uses up one of a request's attempts.
+func TestPoolLearnsStreamLimit(t *testing.T) {
+	t.Parallel()
+	const limit, requests = 2, 30
+	var arrived atomic.Int32
+	all := make(chan struct{})
+	release := sync.OnceFunc(func() { close(all) })
+	app := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if arrived.Add(1) == requests {
+			release()
+		}
+		<-all
+		_, _ = io.WriteString(w, "ok")
+	})
+	server := httptest.NewUnstartedServer(app)
+	server.Config.HTTP2, server.Config.Protocols = &http.HTTP2Config{MaxConcurrentStreams: limit}, new(http.Protocols)
+	server.Config.Protocols.SetUnencryptedHTTP2(true)
+	server.Start()
+	t.Cleanup(server.Close)
+	pool := newPool(t, server.Listener.Addr().String(), func(c *http2.PoolConfig) { c.ConnectTimeout = time.Minute })
+	var wg sync.WaitGroup
+	for range requests {
+		wg.Go(func() {
+			defer release()
+			if g := pull(pool.Forward(newExchange("POST /", nil)), false); g.Body != "ok" {
+				t.Errorf("got %+v", g)
+			}
+		})
+	}
+	wg.Wait()
 }
