@@ -493,3 +493,15 @@ func TestTimeouts(t *testing.T) {
 		check.Eventually(t, "the unused connection to be closed", func() bool { return p.pool.Idle() == 0 })
 	})
 }
+
+// TestBinaryProtocol sends the first bytes of protocols whose clients then wait, without ever sending a line break.
+func TestBinaryProtocol(t *testing.T) {
+	p := start(t, options{upstream: echoUpstream(t), server: func(c *l7.ServerConfig) { c.HeadTimeout = time.Hour }})
+	for name, first := range map[string]string{"PostgreSQL": "\x00\x00\x00\x08\x04\xd2\x16\x2f", "TLS": "\x16\x03\x01", "MQTT": "\x10\x0c\x00\x04MQTT"} {
+		c := connect(t, p.Addr)
+		c.send("%s", first)
+		if resp, body := c.response("GET"); resp.StatusCode != 400 || !strings.Contains(body, "binary protocol") {
+			t.Errorf("%s: got %d %q", name, resp.StatusCode, body)
+		}
+	}
+}

@@ -71,6 +71,9 @@ func (r *serverRequest) readHead() error {
 			buf.R += n
 			return nil
 		}
+		if startsBinary(buf.Unread()) { // don't wait for the end of a line that will never come
+			err = &http1.Error{Status: 400, Reason: "the port expects plain HTTP, but the client uses TLS or another binary protocol"}
+		}
 		if errors.Is(err, http1.ErrShort) && buf.W == len(buf.B) && !buf.Grow(cfg.Limits.HeadBytes) {
 			err = &http1.Error{Status: 431, Reason: "headers exceed the size limit", Limit: http1.LimitHeadBytes}
 		}
@@ -90,6 +93,9 @@ func (r *serverRequest) readHead() error {
 		}
 	}
 }
+
+// startsBinary reports whether b starts with a control character other than white space.
+func startsBinary(b []byte) bool { return len(b) > 0 && (b[0] < '\t' || '\r' < b[0] && b[0] < ' ') }
 
 // refuse sends an error response when there is no valid request, and closes the connection.
 func (r *serverRequest) refuse(err *Error) error {
