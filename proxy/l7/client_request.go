@@ -121,6 +121,9 @@ func (r *clientRequest) Head(w Waker) (*ResponseHead, error) {
 		if err == nil {
 			return &r.head, nil
 		}
+		if r.closedOnReuse(err) {
+			r.pool.serverExpires.Store(true)
+		}
 		if !r.safeToRetry(err) {
 			return nil, r.fail(err)
 		}
@@ -144,12 +147,13 @@ func (r *clientRequest) connect(reuse bool) error {
 		conn := r.pool.popPrivate(r.ex.owner())
 		if conn != nil {
 			r.login = true
-		} else if conn = r.pool.pop(); conn == nil {
+		} else if conn = r.popIdle(); conn == nil {
 			break
 		}
 		if sent, err := r.sendOnIdle(conn); sent || err != nil {
 			return err
 		}
+		r.pool.serverExpires.Store(true)
 		conn.Close()
 	}
 	conn, err := r.dial()
@@ -339,12 +343,12 @@ func (r *clientRequest) appendHead(out []byte) []byte {
 
 // safeToRetry reports whether this is the one case in which a retry is safe: a reused connection closed
 // before the first response byte, and the request is idempotent and has no body.
-func (r *clientRequest) safeToRetry(err error) bool {
+func (r *clientRequest) safeToRetry(err error) bool { return r.closedOnReuse(err) && r.repeatable() }
+
+// closedOnReuse reports whether err means that the server closed a reused connection before the first response byte.
+func (r *clientRequest) closedOnReuse(err error) bool {
 	_, refused := errors.AsType[*http1.Error](err)
-	// An upgrade's Body is the data after the switch, none of which has been read yet.
-	noBody := r.ex.Body == nil || r.ex.Upgrade != "" && len(r.ex.UpgradeBody) == 0
-	return r.reused && noBody && r.body.buf.W == 0 && http1.Repeatable(r.ex.Request.Method) &&
-		r.cancelReason() == None && !refused && !errors.Is(err, os.ErrDeadlineExceeded)
+	return r.reused && r.body.buf.W == 0 && r.cancelReason() == None && !refused && !errors.Is(err, os.ErrDeadlineExceeded)
 }
 
 // readHead reads one head into r.head.
@@ -385,6 +389,7 @@ func (r *clientRequest) readHead() error {
 // interpret turns the parsed head into r.head.
 func (r *clientRequest) interpret() error {
 	p := &r.parser
+	r.noteKeepAlive()
 	framing := p.BodyFor(r.ex.Request.Method)
 	r.head = ResponseHead{
 		Status: p.Status, Reason: p.Reason, Length: p.Length, NoBody: framing == http1.NoBody && p.Status != 101, Fields: p.EndToEnd(),

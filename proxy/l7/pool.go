@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/meshd/meshd/proxy/sock"
@@ -14,6 +15,8 @@ import (
 type Pool struct {
 	cfg      PoolConfig
 	requests sync.Pool // of *clientRequest
+	// serverExpires is set once the endpoint has announced a keep-alive timeout, or closed a connection that was in the pool.
+	serverExpires atomic.Bool
 
 	mu     sync.Mutex
 	idle   []idleConn  // most recently used last
@@ -69,27 +72,25 @@ func (p *Pool) CloseIdle() {
 	}
 }
 
-// pop returns the most recently used shared connection, or nil. The endpoint may have closed it.
-func (p *Pool) pop() *sock.DeadlineConn { return p.take(nil) }
-
-// popPrivate is like pop, but returns the connection reserved for owner, which may be nil.
+// popPrivate returns the connection reserved for owner, or nil. owner may be nil.
 func (p *Pool) popPrivate(owner *ServerConn) *sock.DeadlineConn {
 	if owner == nil || !owner.owns.Load() {
 		return nil
 	}
-	return p.take(owner)
+	return p.take(owner).DeadlineConn
 }
 
-func (p *Pool) take(owner *ServerConn) *sock.DeadlineConn {
+// take removes and returns owner's most recently used connection, or the zero value. The endpoint may have closed it.
+func (p *Pool) take(owner *ServerConn) idleConn {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for i, c := range slices.Backward(p.idle) {
 		if c.owner == owner {
 			p.idle = slices.Delete(p.idle, i, i+1)
-			return c.DeadlineConn
+			return c
 		}
 	}
-	return nil
+	return idleConn{}
 }
 
 // push keeps c for a later exchange of owner, or of any client if owner is nil. since is when c was last
