@@ -3,15 +3,17 @@ package server
 import (
 	"context"
 	"encoding/json"
+	"iter"
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
-	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acme"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/client"
@@ -36,15 +38,21 @@ const ownAlerts = `{"alerts":true}`
 
 func newAlerts(m *member) *alerts {
 	a := &alerts{m: m, notifier: alert.NewNotifier(m.config.Alerts, m.config.TrustDomain, m.log)}
-	hosts := func() int { return state.Leases.Len(m.state.Snapshot()) }
-	a.monitor = alert.NewMonitor(a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers, alert.Paced(a.inTraffic, hosts), alert.Paced(a.inDenials, hosts))
+	a.monitor = alert.NewMonitor(alert.Analyze(alert.Mesh{
+		TrustDomain: m.config.TrustDomain,
+		State:       func() *state.Snapshot { return m.state.Snapshot() },
+		Hosts:       func() alert.Hosts { return m.agents.Load() },
+		Events: func(matches func(*client.TimelineEvent) bool) []client.TimelineEvent {
+			return m.timeline.List(math.MaxInt, matches).Events
+		},
+		Used: func(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] { return m.flows.Served(since) },
+	}, a.inState, a.ofServers, a.ofFleet, a.own, a.ofPeers))
 	return a
 }
 
 func (a *alerts) inState(_ context.Context, now time.Time) []client.Alert {
 	s := a.m.state.Snapshot()
 	return slices.Concat(
-		alert.InState(s, now),
 		explain.PolicyAlerts(s, now),
 		explain.ReferenceAlerts(s),
 		explain.RoleAlerts(s),
@@ -101,35 +109,6 @@ func (a *alerts) ofPeers(ctx context.Context, _ time.Time) []client.Alert {
 	}
 	group.Wait()
 	return slices.Concat(found...)
-}
-
-func (a *alerts) inTraffic(ctx context.Context, now time.Time) []client.Alert {
-	var flows [3][]flow.Flow
-	var unseen [3][]client.Alert
-	var group sync.WaitGroup
-	for i, window := range []flow.Window{
-		{By: flow.ByService, Since: now.Add(-alert.TrafficWindow)},
-		{By: flow.ByInstance, Since: now.Add(-alert.TrafficWindow)},
-		{By: flow.ByInstance, Since: now.Add(-alert.RecentWindow)},
-	} {
-		group.Go(func() {
-			report, err := a.m.flows.Report(ctx, window)
-			unseen[i] = alert.InSilence(report.Silent, err)
-			flows[i] = slices.DeleteFunc(report.Flows, func(f flow.Flow) bool { return f.Destination.TrustDomain != a.m.config.TrustDomain })
-		})
-	}
-	group.Wait()
-	return append(slices.Concat(unseen[:]...), alert.InTraffic(a.m.state.Snapshot(), flows[0], flows[1], flows[2])...)
-}
-
-func (a *alerts) inDenials(ctx context.Context, now time.Time) (all []client.Alert) {
-	q := flow.Query{Want: flow.Denials, Since: now.Add(-alert.DenialWindow), Limit: flow.MaxLimit}
-	err := a.m.agents.Load().Ask(ctx, q, func(answer flow.Answer) error {
-		answer.Records = slices.DeleteFunc(answer.Records, func(r flow.Record) bool { return r.Destination.TrustDomain != a.m.config.TrustDomain })
-		all = alert.InDenials(a.m.state.Snapshot(), a.m.config.TrustDomain, answer.Records, now)
-		return nil
-	})
-	return append(all, alert.InSilence(nil, err)...)
 }
 
 // lead sends all alerts.

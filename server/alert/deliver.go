@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -28,6 +29,10 @@ const (
 	repeatAfter, lapseAfter = time.Minute, 5 * time.Minute
 	// maxLines limits the length of chat messages.
 	maxLines = 20
+	// maxSymptomLines limits the symptoms of one cause in a chat message.
+	maxSymptomLines = 5
+	// maxRetryAfter limits how long a receiver can pause its notifications.
+	maxRetryAfter = 15 * time.Minute
 )
 
 // A target is a Receiver and its position in the configuration.
@@ -117,20 +122,55 @@ func (t target) deliver(ctx context.Context, n client.Notice) error {
 		return failed.Err
 	}
 	if _ = resp.Body.Close(); resp.StatusCode/100 != 2 {
-		return fmt.Errorf("%s responded with %s", req.URL.Host, resp.Status)
+		err = fmt.Errorf("%s responded with %s", req.URL.Host, resp.Status)
+		if wait := retryAfter(resp.Header, time.Now()); wait > 0 {
+			return &retryLaterError{fmt.Errorf("%w, and asked to wait %s", err, wait), time.Now().Add(wait)}
+		}
 	}
-	return nil
+	return err
+}
+
+// A retryLaterError is a failed delivery that must not be retried before a certain time.
+type retryLaterError struct {
+	error
+	at time.Time
+}
+
+// retryAfter returns the delay that a response asks for in seconds or as a date (RFC 9110, section 10.2.3), up to maxRetryAfter.
+func retryAfter(h http.Header, now time.Time) time.Duration {
+	value := h.Get("Retry-After")
+	if seconds, err := strconv.ParseUint(value, 10, 32); err == nil || errors.Is(err, strconv.ErrRange) {
+		return min(time.Duration(seconds)*time.Second, maxRetryAfter)
+	}
+	date, err := http.ParseTime(value)
+	if err != nil {
+		return 0
+	}
+	if sent, err := http.ParseTime(h.Get("Date")); err == nil { // the receiver's clock may differ
+		now = sent
+	}
+	return min(max(date.Sub(now).Round(time.Second), 0), maxRetryAfter)
 }
 
 // textOf formats a notice as text. It escapes markup, because Slack and similar tools would treat "<!channel>" in check output as a command.
 func textOf(n client.Notice) string {
 	var lines []string
+	spare := maxLines - len(n.Firing) - len(n.Resolved) - len(n.Events)
 	for _, a := range n.Firing {
 		line := strings.ToUpper(a.Severity) + " " + diagnosis.Line(a)
 		if !strings.Contains(line, a.Command) {
 			line += ": " + a.Command
 		}
 		lines = append(lines, line)
+		// Symptoms get only the lines that no other cause needs.
+		symptoms := symptomsOf(a)
+		n := min(len(symptoms), maxSymptomLines, max(spare-1, 0))
+		for _, symptom := range symptoms[:n] {
+			lines = append(lines, "↳ "+diagnosis.SymptomLine(symptom))
+		}
+		if spare -= n; n > 0 && n < len(symptoms) {
+			lines, spare = append(lines, fmt.Sprintf("↳ and %d more symptoms", len(symptoms)-n)), spare-1
+		}
 	}
 	for _, a := range n.Resolved {
 		lines = append(lines, "RESOLVED "+a.Summary)
@@ -166,6 +206,9 @@ func forAlertmanager(n client.Notice, now time.Time) (all []postableAlert) {
 			StartsAt:    slices.MinFunc([]time.Time{a.Since, now}, time.Time.Compare), EndsAt: now, // a host's clock may be ahead
 		}
 		maps.DeleteFunc(p.Labels, func(_, value string) bool { return value == "" })
+		if a.CausedBy != "" { // not labels, which would make it a new alert when its cause is found
+			p.Annotations["caused_by"], p.Annotations["path"] = a.CausedBy, a.Path
+		}
 		if a.Severity == client.FactFail {
 			p.Labels["severity"] = "critical"
 		}

@@ -1,52 +1,208 @@
 package alert
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"slices"
-	"strings"
+	"sync"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/state"
 )
 
 const (
-	// cachePerHost is how long findings are cached, per host. Querying a host costs about half a millisecond, so an open UI uses 5% of a CPU.
+	// cachePerHost is how long the hosts' responses are cached, per host, so that an open UI uses a fixed share of a CPU.
 	cachePerHost = 10 * time.Millisecond
 	// maxCacheTime caps the caching time, so that no traffic is missed.
 	maxCacheTime = TrafficWindow / 2
 	// manyLate is the number of late host responses that indicates an overloaded server. If only a few are late, those hosts will get their
 	// own alerts.
 	manyLate = 10
+	// maxFailures limits the records of failed calls, which only supply the reasons for the counted errors.
+	maxFailures = 1000
+	// maxSuspects limits the services whose open requests are queried. Every host receives the list.
+	maxSuspects = 50
+	// historyBudget is the number of instances times the number of steps in a query for a baseline.
+	historyBudget = 6000
 )
 
-// Paced wraps a source that queries every host, caching its findings for longer as the number of hosts grows. Use the result in only one
-// Monitor.
-func Paced(source Source, hosts func() int) Source {
-	var found []client.Alert
-	var asked time.Time
-	return func(ctx context.Context, now time.Time) []client.Alert {
-		if now.Sub(asked) >= min(time.Duration(hosts())*cachePerHost, maxCacheTime) {
-			found, asked = source(ctx, now), now
+// The reasons why a host's traffic is missing that suggest that the host or its proxy has just failed. Other versions send the same texts.
+const (
+	hostLate  = "no answer"
+	proxyLate = "a proxy did not respond in time"
+)
+
+// Hosts queries the agents of all servers; see rpc.Server.
+type Hosts interface {
+	Recall(context.Context, tally.Question) (rpc.Recalled, error)
+	Ask(context.Context, flow.Query, func(flow.Answer) error) error
+}
+
+// cacheTime returns how long the responses of so many hosts are reused.
+func cacheTime(hosts int) time.Duration { return min(time.Duration(hosts)*cachePerHost, maxCacheTime) }
+
+// A survey is the hosts' account of recent traffic.
+type survey struct {
+	// start is the start of the first step of edges.
+	start time.Time
+	edges rpc.Recalled
+	// attempts and recent hold the calls to each instance during TrafficWindow and RecentWindow.
+	attempts, recent tally.Table
+	// denials and failures are sorted newest first.
+	denials, failures []flow.Record
+	usual             baselines
+	err               error
+}
+
+// A period is a part of the hosts' traffic history, with its cached baselines.
+type period struct {
+	since, until, refresh time.Duration
+	maxSteps              int
+
+	fetched   time.Time
+	hosts     int // that responded
+	baselines baselines
+}
+
+// A surveyor queries the hosts. Baselines come from the hosts' history as well, so a server has nothing to lose in a restart.
+type surveyor struct {
+	periods []period
+	usual   baselines
+	hosts   int // that responded to the last survey
+}
+
+func newSurveyor() *surveyor {
+	// Each period overlaps the next by its refresh interval, so that no traffic falls between them.
+	return &surveyor{periods: []period{
+		{since: flow.CountsKept, until: 30 * time.Minute, refresh: 30 * time.Minute, maxSteps: 24},
+		{since: time.Hour, until: 3 * time.Minute, refresh: 2 * time.Minute, maxSteps: 60},
+		{since: 5 * time.Minute, until: TrafficWindow * 2 / 3, refresh: stepLength, maxSteps: 30},
+	}}
+}
+
+// edgesOverTime returns the question for a time series of all edges.
+func edgesOverTime(since, until, now time.Time, step time.Duration) tally.Question {
+	q := tally.Ask(flow.Window{By: flow.ByTime, Since: since, Until: until, Step: catalog.Duration(step)}, now) // aligns the steps
+	q.By, q.TCP = flow.ByEdge, true
+	return q
+}
+
+func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, now time.Time) *survey {
+	q := tally.Ask(flow.Window{By: flow.ByEdge}, now)
+	q.Since, q.Step, q.TCP = q.Until.Add(-TrafficWindow), catalog.Duration(stepLength), true // the last step ends now
+	out := &survey{start: q.Since}
+	attempts := func(window time.Duration) (tally.Table, error) {
+		got, err := hosts.Recall(ctx, tally.Ask(flow.Window{By: flow.ByInstance, Since: now.Add(-window)}, now))
+		return got.Table, err
+	}
+	records := func(q flow.Query) (all []flow.Record, err error) {
+		err = hosts.Ask(ctx, q, func(a flow.Answer) error {
+			all = append(all, a.Records...)
+			return nil
+		})
+		return all, err
+	}
+	var errs [5]error
+	var group sync.WaitGroup
+	group.Go(func() { out.edges, errs[0] = hosts.Recall(ctx, q) })
+	group.Go(func() { out.attempts, errs[1] = attempts(TrafficWindow) })
+	group.Go(func() { out.recent, errs[2] = attempts(RecentWindow) })
+	group.Go(func() {
+		out.denials, errs[3] = records(flow.Query{Want: flow.Denials, Since: now.Add(-DenialWindow), Limit: flow.MaxLimit})
+	})
+	group.Go(func() {
+		out.failures, errs[4] = records(flow.Query{Want: flow.Denials, Failed: true, Since: q.Since, Limit: maxFailures})
+	})
+	v.refreshBaselines(ctx, hosts, s, now)
+	group.Wait()
+	v.hosts, out.usual, out.err = len(out.edges.Answered), v.usual, cmp.Or(errs[:]...)
+	return out
+}
+
+func (v *surveyor) refreshBaselines(ctx context.Context, hosts Hosts, s *state.Snapshot, now time.Time) {
+	var group sync.WaitGroup
+	changed := false
+	for i := range v.periods {
+		p := &v.periods[i]
+		wait := 10 * cacheTime(v.hosts)
+		if p.hosts >= v.hosts-v.hosts/10 { // otherwise it is incomplete, as when agents were still reconnecting
+			wait = max(wait, p.refresh)
 		}
-		return found
+		if now.Sub(p.fetched) < wait {
+			continue
+		}
+		p.fetched, changed = now, true
+		q := edgesOverTime(now.Add(-p.since), now.Add(-p.until), now, p.since/time.Duration(p.maxSteps))
+		if n := historyBudget / max(state.Instances.Len(s), 1); n < 2 {
+			q.Step = 0
+		} else {
+			q.Step *= catalog.Duration((p.maxSteps + n - 1) / n)
+		}
+		group.Go(func() {
+			if got, err := hosts.Recall(ctx, q); err == nil { // otherwise, the last baselines remain
+				p.hosts, p.baselines = len(got.Answered), learnBaselines(got.Table)
+			}
+		})
+	}
+	if group.Wait(); changed {
+		v.usual = mergeBaselines(v.periods[0].baselines, v.periods[1].baselines, v.periods[2].baselines)
 	}
 }
 
-// InSilence reports failed host queries, so that they aren't mistaken for a healthy mesh. silent comes from flow.Coverage.
-func InSilence(silent []string, err error) []client.Alert {
+// openRequests returns the pairs with requests from or to the services that have been in progress for over a second.
+func openRequests(ctx context.Context, hosts Hosts, services []catalog.Name) map[pair]bool {
+	if len(services) == 0 {
+		return nil
+	}
+	now, open := time.Now(), map[pair]bool{}
+	q := tally.Ask(flow.Window{By: flow.ByCall, Since: now.Add(-RecentWindow)}, now)
+	q.Services = services[:min(len(services), maxSuspects)]
+	got, _ := hosts.Recall(ctx, q) // on error, it still has the hosts that responded
+	for k, v := range got.Table {
+		if k.Side == tally.Received && k.Method != "" && k.Upgrade == "" && v.Calls() == 0 {
+			open[pair{k.Source, k.Destination}] = true
+		}
+	}
+	return open
+}
+
+// silent reports whether a node or its proxy failed to respond, which is the first sign of its failure.
+func (v *survey) silent(node string) bool {
+	remark, answered := v.edges.Answered[node]
+	return v.err == nil && (remark.Missing == proxyLate || !answered && cmp.Or(v.edges.Failed[node], hostLate) == hostLate)
+}
+
+// complete reports whether all of a node's traffic was counted.
+func (v *survey) complete(node string) bool {
+	remark, answered := v.edges.Answered[node]
+	return answered && remark.Missing == "" && !v.edges.Table.Full()
+}
+
+// gaps reports failed queries, so that they aren't mistaken for a healthy mesh.
+func (v *survey) gaps() (f diagnosis.Findings) {
 	a := client.Alert{Code: "traffic_unseen", Severity: client.FactWarn, Summary: "traffic alerts may be missing", Command: "meshctl flows --by service --since 30s"}
-	late := slices.DeleteFunc(slices.Clone(silent), func(host string) bool { return !strings.HasSuffix(host, ": no answer") })
+	late := 0
+	for _, why := range v.edges.Failed {
+		if why == hostLate {
+			late++
+		}
+	}
 	switch {
-	case err != nil:
-		a.Cause = err.Error()
-	case len(late) >= manyLate:
-		a.Cause, a.Remedy = fmt.Sprintf("%d connected hosts did not respond in time", len(late)), "check the server load and the network"
+	case v.err != nil:
+		a.Cause = v.err.Error()
+	case late >= manyLate:
+		a.Cause, a.Remedy = fmt.Sprintf("%d connected hosts did not respond in time", late), "check the server load and the network"
+	case v.edges.Table.Full():
+		a.Cause = "too many pairs of services are active to evaluate them all"
 	default:
 		return nil
 	}
-	var f diagnosis.Findings
 	f.Add(a)
 	return f
 }

@@ -1,7 +1,7 @@
 // Package alert detects problems in the mesh and notifies operators.
 //
-// The functions whose names start with In are pure, and each examines one data source. A Monitor ranks their findings and
-// tracks when each was first seen. A Notifier sends changes to webhooks and Alertmanager.
+// Analyze finds problems in the state and the traffic, and groups symptoms under their root cause. A Monitor ranks the alerts and
+// tracks when each was first seen. A Notifier sends changes to webhooks and Alertmanager. See DESIGN.md.
 package alert
 
 import (
@@ -16,6 +16,7 @@ import (
 
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 const (
@@ -62,15 +63,20 @@ func (m *Monitor) Alerts(ctx context.Context) []client.Alert {
 	return m.alerts
 }
 
-func (m *Monitor) look(ctx context.Context, now time.Time) (all []client.Alert) {
-	found := make([][]client.Alert, len(m.sources))
+// collect runs the sources concurrently.
+func collect(ctx context.Context, sources []Source, now time.Time) []client.Alert {
+	found := make([][]client.Alert, len(sources))
 	var group sync.WaitGroup
-	for i, source := range m.sources {
+	for i, source := range sources {
 		group.Go(func() { found[i] = source(ctx, now) })
 	}
 	group.Wait()
+	return slices.Concat(found...)
+}
+
+func (m *Monitor) look(ctx context.Context, now time.Time) (all []client.Alert) {
 	before, seen := m.seen, map[string]span{}
-	for _, a := range slices.Concat(found...) {
+	for _, a := range collect(ctx, m.sources, now) {
 		if _, twice := seen[a.ID]; twice || a.Code == "" {
 			continue
 		}
@@ -80,8 +86,7 @@ func (m *Monitor) look(ctx context.Context, now time.Time) (all []client.Alert) 
 	}
 	maps.DeleteFunc(before, func(_ string, s span) bool { return now.Sub(s.last) > forgetAfter })
 	maps.Copy(before, seen)
-	slices.SortFunc(all, compare)
-	return all // not truncated, because each reader and receiver filters first
+	return diagnosis.Ranked(all) // not truncated, because each reader and receiver filters first
 }
 
 // complete reduces each text field, which may include host-supplied text, to one line, and ensures that the alert has a next step.
@@ -100,16 +105,4 @@ func complete(a client.Alert) client.Alert {
 		a.Command = "meshctl members -o wide"
 	}
 	return a
-}
-
-// compare sorts failures before warnings, and then causes before their likely effects: servers, nodes, services.
-func compare(a, b client.Alert) int {
-	rank := func(a client.Alert) int {
-		depth := slices.Index([]bool{a.Node == "" && a.Service == "", a.Service == "", true}, true)
-		if a.Severity != client.FactFail {
-			depth += 3
-		}
-		return depth
-	}
-	return cmp.Or(cmp.Compare(rank(a), rank(b)), a.Since.Compare(b.Since), cmp.Compare(a.ID, b.ID))
 }

@@ -2,6 +2,7 @@ package alert
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 // maxEvents limits the events queued for a webhook. The oldest events of the namespace with the most are dropped first.
@@ -131,9 +133,7 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memo
 	tick := time.NewTicker(min(max(n.holdTime/3, freshFor), 10*time.Second))
 	defer tick.Stop()
 	for ctx.Err() == nil {
-		open := steady.step(slices.DeleteFunc(slices.Clone(m.Alerts(ctx)), func(a client.Alert) bool {
-			return !o.wants(a.Code, a.Severity) || a.ID == o.failureID()
-		}), time.Now())
+		open := steady.step(o.selected(m.Alerts(ctx)), time.Now())
 		notice := o.changes(told, open)
 		changed := len(notice.Firing)+len(notice.Resolved) > 0
 		if o.alertmanager && (changed || time.Since(repeated) >= repeatAfter) {
@@ -141,7 +141,7 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memo
 		}
 		if n.send(ctx, o, notice) {
 			if told, repeated = open, time.Now(); changed && memory != nil {
-				if err := memory.Remember(ctx, o.key(), told); err != nil {
+				if err := memory.Remember(ctx, o.key(), withoutSymptoms(told)); err != nil {
 					n.log.WarnContext(ctx, "cannot record the delivered alerts; the next leader may send them again", slog.Any("error", err))
 				}
 			}
@@ -152,6 +152,41 @@ func (n *Notifier) serve(ctx context.Context, o *outbox, m *Monitor, memory Memo
 		case <-ctx.Done():
 		}
 	}
+}
+
+// maxSymptoms limits the symptoms that are sent inside their cause.
+const maxSymptoms = 100
+
+// selected returns the alerts that the receiver wants. A webhook gets one alert per incident, with the symptoms inside. An Alertmanager
+// gets every alert, because it routes them to teams by their labels.
+func (o *outbox) selected(all []client.Alert) (out []client.Alert) {
+	all = slices.DeleteFunc(slices.Clone(all), func(a client.Alert) bool { return slices.Contains(o.Ignore, a.Code) || a.ID == o.failureID() })
+	for _, incident := range diagnosis.Incidents(all) {
+		cause := incident.Cause
+		if cause.Severity = incident.Severity(); o.alertmanager {
+			out = append(out, incident.Symptoms...)
+		} else if n := min(len(incident.Symptoms), maxSymptoms); n > 0 {
+			cause.Symptoms = new(incident.Symptoms[:n])
+		}
+		out = append(out, cause)
+	}
+	return slices.DeleteFunc(out, func(a client.Alert) bool { return !o.wants(a.Code, a.Severity) })
+}
+
+func symptomsOf(a client.Alert) []client.Alert {
+	if a.Symptoms == nil {
+		return nil
+	}
+	return *a.Symptoms
+}
+
+// withoutSymptoms returns a copy of the alerts that is small enough to store.
+func withoutSymptoms(all []client.Alert) []client.Alert {
+	all = slices.Clone(all)
+	for i := range all {
+		all[i].Symptoms = nil
+	}
+	return all
 }
 
 // changes returns the changes that the receiver hasn't been sent yet. For an Alertmanager, a different severity makes a different alert.
@@ -172,6 +207,10 @@ func (o *outbox) changes(told, open []client.Alert) client.Notice {
 // send delivers a notice along with any queued events, and reports whether anything was delivered.
 func (n *Notifier) send(ctx context.Context, o *outbox, notice client.Notice) bool {
 	o.mu.Lock()
+	if limited, ok := errors.AsType[*retryLaterError](o.failure); ok && time.Now().Before(limited.at) {
+		o.mu.Unlock()
+		return false
+	}
 	notice.TrustDomain, notice.Events, o.events = n.trustDomain, o.events, nil
 	o.mu.Unlock()
 	var err error
@@ -234,6 +273,11 @@ func (d *damper) step(alerts []client.Alert, now time.Time) (open []client.Alert
 			}
 		}
 		w.Alert, w.last = a, now
+		for _, symptom := range symptomsOf(a) {
+			if sent := d.watched[symptom.ID]; sent != nil && sent.open { // before its cause was known; it must not look resolved
+				sent.last = now
+			}
+		}
 	}
 	maps.DeleteFunc(d.watched, func(_ string, w *watched) bool { return now.Sub(w.last) > d.holdTime })
 	var due []*watched
@@ -244,12 +288,12 @@ func (d *damper) step(alerts []client.Alert, now time.Time) (open []client.Alert
 			due = append(due, w)
 		}
 	}
-	slices.SortFunc(due, func(a, b *watched) int { return compare(a.Alert, b.Alert) })
+	slices.SortFunc(due, func(a, b *watched) int { return diagnosis.Compare(a.Alert, b.Alert) })
 	fit, due := admit(open, due, d.teamOfNode)
 	for _, w := range fit {
 		w.open, open = true, append(open, w.Alert)
 	}
-	slices.SortFunc(open, compare)
+	slices.SortFunc(open, diagnosis.Compare)
 	if len(due) > 0 {
 		open = append(open, client.Alert{
 			ID: overflowID, Code: overflowID, Severity: due[0].Severity, Since: due[0].Since,

@@ -3,6 +3,7 @@ package alert
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -141,5 +143,62 @@ func TestConfig(t *testing.T) {
 		if got := fmt.Sprint(Config{Webhooks: []Receiver{r}}.Validate()); !strings.Contains(got, want) {
 			t.Errorf("%+v: %s, want %s", r, got, want)
 		}
+	}
+}
+
+func TestSymptomsAreSentInsideTheirCause(t *testing.T) {
+	all := []client.Alert{
+		{ID: "c", Code: "denied", Severity: client.FactWarn, Summary: "denied"},
+		{ID: "s", Code: "errors", Severity: client.FactFail, Summary: "web fails", CausedBy: "c", Path: "a/db → a/web"},
+	}
+	for want, to := range map[string]target{
+		"\nFAIL denied\n↳ web fails (a/db → a/web)": {Receiver: Receiver{Severity: client.FactFail}},
+		"\nFAIL web fails":              {Receiver: Receiver{Ignore: []string{"denied"}}},
+		"\nWARN denied":                 {Receiver: Receiver{Ignore: []string{"errors"}}},
+		"\nFAIL web fails\nFAIL denied": {alertmanager: true},
+	} {
+		if got := textOf(client.Notice{Firing: (&outbox{target: to}).selected(all)}); got != want {
+			t.Errorf("%+v: got %q, want %q", to, got, want)
+		}
+	}
+	o, now := new(outbox), time.Now()
+	d := newDamper(0, nil, now, nil)
+	told := d.step(o.selected(all[1:]), now)
+	n := o.changes(told, d.step(o.selected(all), now.Add(time.Minute)))
+	if body, _ := json.Marshal(n); len(n.Resolved) > 0 || !strings.Contains(string(body), `"symptoms":[{"id":"s"`) {
+		t.Errorf("when the cause is found later, the webhook gets %s", body)
+	}
+}
+
+func TestRetryAfter(t *testing.T) {
+	now := time.Unix(1e9, 0).UTC()
+	for value, want := range map[string]time.Duration{
+		"": 0, "soon": 0, "-1": 0, "30": 30 * time.Second, "99999999999999999999": maxRetryAfter,
+		now.Add(time.Minute).Format(http.TimeFormat): time.Minute, now.Add(-time.Minute).Format(http.TimeFormat): 0,
+	} {
+		if got := retryAfter(http.Header{"Retry-After": {value}}, now); got != want {
+			t.Errorf("%q: got %s, want %s", value, got, want)
+		}
+	}
+	var requests atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if requests.Add(1) == 1 {
+			w.Header().Set("Retry-After", "600")
+			w.WriteHeader(http.StatusTooManyRequests)
+		}
+	}))
+	defer server.Close()
+	n := NewNotifier(Config{Webhooks: []Receiver{{URL: server.URL}}}, "mesh.test", slog.New(slog.DiscardHandler))
+	o := n.outboxes[0]
+	for range 3 {
+		n.Event(client.TimelineEvent{Summary: "rolled back"})
+		n.send(t.Context(), o, client.Notice{})
+	}
+	limited, ok := errors.AsType[*retryLaterError](o.failure)
+	if !ok || requests.Load() != 1 || len(o.events) != 3 {
+		t.Fatalf("%d requests and %d queued events after %v", requests.Load(), len(o.events), o.failure)
+	}
+	if limited.at = now; !n.send(t.Context(), o, client.Notice{}) {
+		t.Errorf("nothing is delivered after the wait: %v", o.failure)
 	}
 }

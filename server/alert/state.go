@@ -16,8 +16,11 @@ import (
 	"github.com/meshd/meshd/server/state"
 )
 
-// InState returns alerts about nodes, services, and intentions.
-func InState(s *state.Snapshot, now time.Time) []client.Alert {
+// An instance may be unhealthy for restartTime, or for startTime after its registration, before its service counts as degraded.
+const restartTime, startTime = 10 * time.Second, 20 * time.Second
+
+// inState returns findings about nodes, services, and intentions.
+func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) (all []finding) {
 	var f diagnosis.Findings
 	for name := range state.Nodes.All(s) {
 		node := explain.NodeStatus(s, name)
@@ -30,23 +33,117 @@ func InState(s *state.Snapshot, now time.Time) []client.Alert {
 			continue
 		}
 		status := explain.ServiceStatus(s, name)
-		a := diagnosis.Service(service.Value.WithDefaults(), status)[0]
+		found := diagnosis.Service(service.Value.WithDefaults(), status)
+		// Differences between instances are normal during a deploy, unless they break calls.
+		f = append(f, slices.DeleteFunc(found[1:], func(a client.Alert) bool { return a.Severity != client.FactFail })...)
+		a := found[0]
 		if status.Instances == 0 {
 			a.Remedy = "start the service, or delete it: " + shell.Command("meshctl delete service %s", name.Short())
 		}
 		// Drained instances are intentional, so they alone don't raise an alert.
-		if drained := explainHealth(s, name, &a); status.Healthy == 0 || status.Healthy+drained < status.Instances {
-			f = append(f, a)
+		if drained := explainHealth(s, name, &a); a.Code != "" && (status.Healthy == 0 || status.Healthy+drained < status.Instances) {
+			one := finding{Alert: a, explains: []condition{is(serviceDown, a.Service)}, dueTo: healthCauses(s, name, g.byName[a.Service])}
+			if status.Healthy == 0 {
+				one.explains = append(one.explains, is(serviceGone, a.Service))
+			} else if deploying(s, name, changes, now) {
+				one.certainty = pending
+			}
+			all = append(all, one)
 		}
-		f = append(f, ejections(s, name, status.Problems)...)
 	}
 	for key, one := range state.Intentions.All(s) {
 		for _, a := range diagnosis.Intention(key.String(), one.Value) {
-			a.Service, a.Command = key.DestinationNamespace+"/"+key.Destination, "meshctl intention list"
+			a.Service, a.Command = destinationOf(key), "meshctl intention list"
 			f = append(f, a)
 		}
 	}
-	return f
+	return append(all, facts(s, f)...)
+}
+
+// facts converts alerts that need no further evidence to findings.
+func facts(s *state.Snapshot, alerts []client.Alert) (all []finding) {
+	for _, a := range alerts {
+		f := finding{Alert: a}
+		switch a.Code {
+		case "":
+			continue
+		case diagnosis.CodeNodeStale, "node_left", string(catalog.ProblemProxyDown), string(catalog.ProblemMeshPort):
+			f.explains = []condition{is(nodeDown, a.Node)}
+		case "nodes_held":
+			for node, lease := range state.Leases.All(s) {
+				if !lease.Value.Quarantined.IsZero() {
+					f.explains = append(f.explains, is(nodeDown, node))
+				}
+			}
+		case string(catalog.ProblemPlan):
+			if f.dueTo = []condition{is(nodeDown, a.Node)}; strings.Contains(a.Summary, "is not responding") {
+				f.explains, f.dueTo = f.dueTo, nil
+			}
+		case string(catalog.ProblemCertificate):
+			f.explains = []condition{is(cannotCall, a.Service), {noCertificate, a.Service, a.Node}}
+		case string(catalog.ProblemUpstreamPort):
+			f.explains = []condition{is(cannotCall, a.Service)}
+		case "role_conflict", diagnosis.CodeServiceChanging:
+			f.explains = []condition{is(serviceDown, a.Service)}
+		case "drill", "authorizer":
+			f.explains = []condition{is(misrouted, a.Service)}
+		case "denied":
+			f.explains = []condition{{callsDenied, a.Source, a.Service}}
+		}
+		all = append(all, f)
+	}
+	return all
+}
+
+// healthCauses returns what may have made a service's instances unhealthy, or nil if one of them failed by itself. traffic may be nil.
+func healthCauses(s *state.Snapshot, name catalog.Name, traffic *service) (all []condition) {
+	var dependencies []condition
+	if traffic != nil {
+		for _, e := range traffic.dependencies {
+			if seen := e.seen.sum(wholeWindow().lately()); 2*seen.failed() > seen.calls && 2*e.usual.failed() < e.usual.calls && e.usual.tolerated.errors == 0 {
+				dependencies = append(dependencies, e.is(callsFail))
+			}
+		}
+	}
+	for key := range s.InstancesOf(name) {
+		switch status := explain.InstanceStatus(s, key); {
+		case status.Drain:
+		case status.Stale || status.Down != "":
+			all = append(all, is(nodeDown, key.Node), condition{noCertificate, name.String(), key.Node})
+		case status.Health.Usable():
+		case len(dependencies) == 0 || slices.ContainsFunc(status.Checks, hasExited):
+			return nil
+		default: // its health check may test a dependency
+			all = append(all, dependencies...)
+		}
+	}
+	return all
+}
+
+// hasExited reports whether a check found no process behind the port.
+func hasExited(c catalog.CheckState) bool {
+	return !c.Health.Usable() && (strings.Contains(c.Output, "listen") || strings.Contains(c.Output, "connection refused"))
+}
+
+// deploying reports whether all of a service's unhealthy instances may just be starting or restarting.
+func deploying(s *state.Snapshot, name catalog.Name, changes changeLog, now time.Time) bool {
+	registered := map[string]bool{}
+	for _, e := range changes[name.String()] {
+		registered[e.Node] = registered[e.Node] || deploys(e) && now.Sub(e.Time) < startTime
+	}
+	for key := range s.InstancesOf(name) {
+		switch status := explain.InstanceStatus(s, key); {
+		case status.Drain:
+		case status.Stale || status.Down != "":
+			return false
+		case status.Health.Usable() || registered[key.Node]:
+		case len(status.Checks) == 0 || slices.ContainsFunc(status.Checks, func(c catalog.CheckState) bool {
+			return !c.Health.Usable() && now.Sub(c.Since).Abs() >= restartTime
+		}):
+			return false
+		}
+	}
+	return true
 }
 
 func aboutAnother(p catalog.Problem) bool {
@@ -83,30 +180,6 @@ func explainHealth(s *state.Snapshot, service catalog.Name, a *client.Alert) (dr
 		a.Cause = "all instances are drained"
 	}
 	return drained
-}
-
-// ejections returns an alert for each instance that callers have ejected although the catalog lists it as healthy.
-func ejections(s *state.Snapshot, service catalog.Name, problems []client.HostProblem) (f diagnosis.Findings) {
-	if len(problems) == 0 {
-		return nil
-	}
-	for key := range s.InstancesOf(service) {
-		by := slices.DeleteFunc(slices.Clone(problems), func(p client.HostProblem) bool { return !p.Ejects(service, key.Node, key.ID) })
-		if status := explain.InstanceStatus(s, key); len(by) == 0 || status.Stale || status.Down != "" || !status.Health.Usable() {
-			continue
-		}
-		who := by[0].On
-		if len(by) > 1 {
-			who += fmt.Sprintf(" and %d more", len(by)-1)
-		}
-		cause, remedy, _ := strings.Cut(by[0].Text, " → ")
-		f.Add(client.Alert{
-			Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: service.String(), Node: key.Node,
-			Summary: fmt.Sprintf("service %s: callers on %s have ejected instance %s on %s", service.Short(), who, key.ID, key.Node),
-			Cause:   cause, Remedy: remedy, Command: shell.Command("meshctl instances %s -o wide", service.Short()),
-		}, key.ID)
-	}
-	return f
 }
 
 // InShares reports rate limits that reject requests although they are not exhausted.

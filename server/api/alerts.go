@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/meshd/meshd/internal/fair"
@@ -27,22 +28,41 @@ const maxAlerts = 2000
 // alerts responds from this server's local state, because alerts matter most when there is no leader.
 func (a *API) alerts(c *call) (any, error) {
 	out := client.Alerts{Alerts: []client.Alert{}}
+	grouped := false
 	for _, one := range a.cfg.Alerts.Alerts(c.Context()) {
-		if c.seesAlert(one) {
+		if grouped = grouped || one.CausedBy != ""; c.seesAlert(one) {
+			one.Path = c.visiblePath(one.Path)
 			out.Alerts = append(out.Alerts, one)
 		}
+	}
+	if grouped { // neither a reference nor the order may reveal a hidden alert
+		out.Alerts = diagnosis.Ranked(out.Alerts)
 	}
 	listed, rest := fair.Keep(out.Alerts, maxAlerts, func(one client.Alert) [2]string {
 		return [2]string{fair.Namespace(cmp.Or(one.Source, one.Service)), one.Severity}
 	})
 	if len(rest) > 0 {
-		worst := rest[0]
+		if grouped {
+			listed = diagnosis.Ranked(listed) // a cause may be among the rest
+		}
+		worst := slices.MinFunc(rest, func(a, b client.Alert) int { return cmp.Compare(a.Severity, b.Severity) })
 		out.Alerts = append(listed, client.Alert{
 			ID: "more", Code: "more", Severity: worst.Severity, Since: worst.Since,
 			Summary: fmt.Sprintf("%d more alerts are not listed", len(rest)), Cause: "most severe: " + worst.Summary, Command: "meshctl check --all",
 		})
 	}
 	return out, nil
+}
+
+// visiblePath replaces the services in a symptom's path that the caller may not read.
+func (c *call) visiblePath(path string) string {
+	services := strings.Split(path, diagnosis.PathArrow)
+	for i, service := range services {
+		if service != "" && !c.seesAlert(client.Alert{Service: service}) {
+			services[i] = diagnosis.PathGap
+		}
+	}
+	return strings.Join(slices.Compact(services), diagnosis.PathArrow)
 }
 
 // seesAlert reports whether the caller may read something that the alert is about.
@@ -54,7 +74,7 @@ func (c *call) seesAlert(a client.Alert) bool {
 	switch {
 	case a.Code == explain.CodeReference:
 		return c.seesReference(a)
-	case a.Code == diagnosis.CodeIntention:
+	case a.Code == diagnosis.CodeIntention, a.Code == diagnosis.CodeIntentionExpiring:
 		return reads(acl.Intention, a.Service)
 	case a.Service == "" && a.Node == "":
 		return c.may(acl.Read, acl.Operator, acl.Request{})

@@ -45,3 +45,17 @@ func TestAlertsAreScoped(t *testing.T) {
 		}
 	}
 }
+
+func TestHiddenCausesStayHidden(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.alerts.worse = []client.Alert{
+		{ID: "errors/other/db", Service: "other/db"},
+		{ID: "orphan", Service: "shop/web", CausedBy: "errors/other/db", Path: "other/db → shop/web"},
+		{ID: "symptom", Service: "shop/web", CausedBy: "service", Path: "shop/cart → other/a → other/b → shop/web"},
+	}
+	_, body := call(t, http.MethodGet, w.url+"/v1/alerts", w.team(t)["shop"], "")
+	if strings.Contains(body, "other/") || strings.Count(body, "caused_by") != 1 || !strings.Contains(body, "orphan") || !strings.Contains(body, "shop/cart → … → shop/web") {
+		t.Errorf("the team sees %s", body)
+	}
+}

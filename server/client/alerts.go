@@ -27,11 +27,17 @@ type Alert struct {
 	Server  string `json:"server,omitempty"`
 	// Since is when it was first seen.
 	Since time.Time `json:"since,omitzero"`
+	// CausedBy is the ID of the root cause if this alert is a symptom. Path lists the services from the cause to the symptom, such as
+	// "default/db → default/orders → default/web". Services that the caller may not read appear as "…".
+	CausedBy string `json:"caused_by,omitempty"`
+	Path     string `json:"path,omitempty"`
+	// Symptoms is set only in a Notice. The pointer keeps an Alert comparable.
+	Symptoms *[]Alert `json:"symptoms,omitempty"`
 }
 
 // Alerts is the response to GET /v1/alerts.
 type Alerts struct {
-	// Alerts is sorted with the most severe first.
+	// Alerts is sorted with the most severe incident first. Each root cause is followed by its symptoms.
 	Alerts []Alert `json:"alerts"`
 }
 

@@ -18,8 +18,9 @@ import (
 
 // Alert codes that other packages check for.
 const (
-	CodeNodeStale = "node_stale"
-	CodeIntention = "intention"
+	CodeNodeStale         = "node_stale"
+	CodeIntention         = "intention"
+	CodeIntentionExpiring = "intention_expiring"
 )
 
 // Findings is a list of check results: alerts, and passed checks with the severity client.FactOK.
@@ -170,9 +171,10 @@ func Service(spec catalog.Service, s client.ServiceStatus) (f Findings) {
 	name, note := spec.Ref().Short(), ""
 	a := client.Alert{Severity: client.FactOK, Service: spec.Ref().String()}
 	var on []string
+	listed := map[string]bool{}
 	for _, p := range s.Problems {
-		if p.Severity != catalog.SeverityWarning && !slices.Contains(on, p.On) {
-			on = append(on, p.On)
+		if p.Severity != catalog.SeverityWarning && !listed[p.On] {
+			on, listed[p.On] = append(on, p.On), true
 		}
 	}
 	if len(on) > 0 {

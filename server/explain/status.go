@@ -147,11 +147,15 @@ func reported(s *state.Snapshot, node string) catalog.NodeStatus {
 
 // problemsOf lists a service's problems, most severe first, as reported by the hosts that run it, should run it, or call it.
 func problemsOf(s *state.Snapshot, service catalog.Name) (all []client.HostProblem) {
+	visited := map[string]bool{}
 	add := func(node string) {
+		if visited[node] {
+			return
+		}
+		visited[node] = true
 		for _, p := range reported(s, node).Problems {
-			one := client.HostProblem{On: node, Problem: p}
-			if p.Concerns(service) && !slices.Contains(all, one) {
-				all = append(all, one)
+			if p.Concerns(service) {
+				all = append(all, client.HostProblem{On: node, Problem: p})
 			}
 		}
 	}

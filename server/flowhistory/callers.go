@@ -3,8 +3,10 @@ package flowhistory
 import (
 	"context"
 	"fmt"
+	"iter"
 	"time"
 
+	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
@@ -55,4 +57,25 @@ func (m *Memory) ReportAllowed(ctx context.Context, w flow.Window) (flow.Report,
 	}
 	policy, _ := m.cfg.State.Snapshot().Policy(m.cfg.TrustDomain, service) // nil allows no source
 	return m.ReportTo(ctx, Reader{Call: func(c *flow.Call) bool { return policy.MayAllow(c.Source) }}, w)
+}
+
+// Served yields the source and destination of the calls that were served since a time, or are still open. It doesn't query the hosts, so
+// the last minute may be missing.
+func (m *Memory) Served(since time.Time) iter.Seq2[spiffe.ID, spiffe.ID] {
+	var pairs []pair
+	m.ledger.each(nil, func(p pair, a *account) {
+		for e, use := range a.entries {
+			if e.outcome == served && use.Last >= since.Unix() {
+				pairs = append(pairs, p)
+				return
+			}
+		}
+	})
+	return func(yield func(source, destination spiffe.ID) bool) {
+		for _, p := range pairs {
+			if !yield(p.source, p.destination) {
+				return
+			}
+		}
+	}
 }

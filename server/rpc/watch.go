@@ -509,5 +509,5 @@ func (s *querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQ
 }
 
 // timedOut is the reason reported for a host that didn't respond in time. It must not be reworded:
-// servers of different versions exchange it, and alert.InSilence matches on it.
+// servers of different versions exchange it, and package alert matches on it.
 const timedOut = "no answer"

@@ -2,7 +2,9 @@ package doctor
 
 import (
 	"context"
+	"fmt"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -10,15 +12,17 @@ import (
 	"github.com/meshd/meshd/cmd/meshctl/cli"
 	"github.com/meshd/meshd/internal/terminal"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
 )
 
 // AlertsCommand returns the alerts command.
 func AlertsCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "alerts", Aliases: []string{"alert"}, Short: "Show active alerts with their causes and remedies", Args: cli.NoArgs,
-		Long: `Show active alerts, most severe first. Alerts cover everything that "meshctl check
---all" finds, plus denied calls, failing or slow services, certificates, and
-rollouts. You see only alerts for resources that your token can read.
+		Long: `Show active alerts, most severe first. Each root cause is listed once, with its
+symptoms below it. Alerts cover servers, hosts, denied calls, failing or slow
+services, certificates, and rollouts. You see only alerts for resources that your
+token can read.
 
 The exit code is 3 if any alert is a failure rather than a warning.`,
 		Example: `  meshctl alerts
@@ -44,22 +48,40 @@ func showAlerts(ctx context.Context, a *cli.App) error {
 	if err != nil {
 		return err
 	}
-	var text strings.Builder
-	table, well := cli.Table{Columns: []string{"SEVERITY", "CODE", "FOR", "SUMMARY", "COMMAND"}}, true
+	table, well := cli.Table{Columns: []string{"SEVERITY", "CODE", "FOR", "SUMMARY", "COMMAND", "CAUSED BY"}}, true
 	for _, one := range all.Alerts {
 		well = well && one.Severity != client.FactFail
-		table.Add(one.ID, one.Severity, one.Code, a.Age(one.Since), one.Summary, one.Command)
-		text.WriteString(cli.FactLine(client.Fact{Mark: one.Severity, Text: one.Summary + " (" + one.Code + ", " + a.Age(one.Since) + ")"}))
-		for _, line := range [][2]string{{"why: ", one.Cause}, {"fix: ", one.Remedy}, {"run: ", one.Command}} {
+		table.Add(one.ID, one.Severity, one.Code, a.Age(one.Since), one.Summary, one.Command, one.CausedBy)
+	}
+	return cli.Verdict(well, a.ShowText(alertsText(all.Alerts, a.Age), table, all.Alerts))
+}
+
+// maxSymptoms limits the symptoms that the text lists under one cause.
+const maxSymptoms = 10
+
+// alertsText formats each root cause with its remedy and its symptoms.
+func alertsText(alerts []client.Alert, age func(time.Time) string) string {
+	if len(alerts) == 0 {
+		return cli.FactLine(client.Fact{Mark: client.FactOK, Text: "no active alerts"})
+	}
+	var text strings.Builder
+	for _, incident := range diagnosis.Incidents(alerts) {
+		one := incident.Cause
+		text.WriteString(cli.FactLine(client.Fact{Mark: incident.Severity(), Text: one.Summary + " (" + one.Code + ", " + age(one.Since) + ")"}))
+		lines := [][2]string{{"why: ", one.Cause}, {"fix: ", one.Remedy}, {"run: ", one.Command}}
+		for _, symptom := range incident.Symptoms[:min(len(incident.Symptoms), maxSymptoms)] {
+			lines = append(lines, [2]string{"↳ ", diagnosis.SymptomLine(symptom)})
+		}
+		if more := len(incident.Symptoms) - maxSymptoms; more > 0 {
+			lines = append(lines, [2]string{"↳ ", fmt.Sprintf("and %d more symptoms, which the JSON output lists", more)})
+		}
+		for _, line := range lines {
 			if line[1] != "" {
 				text.WriteString("     " + line[0] + terminal.Line(line[1]) + "\n")
 			}
 		}
 	}
-	if len(all.Alerts) == 0 {
-		text.WriteString(cli.FactLine(client.Fact{Mark: client.FactOK, Text: "no active alerts"}))
-	}
-	return cli.Verdict(well, a.ShowText(text.String(), table, all.Alerts))
+	return text.String()
 }
 
 func testAlerts(ctx context.Context, a *cli.App) error {

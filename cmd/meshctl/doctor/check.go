@@ -33,8 +33,8 @@ exit code is 3 if a check fails.
 On a host with an agent, this command checks that host and needs no token or server.
 It checks the whole mesh instead if you use --all, if no agent is running, or if a
 flag, environment variable, or context specifies a server. With a team's token, it
-checks only the resources that the token can read. Certificate, key, and peering
-failures appear as warnings; see "meshctl alerts" for details.
+checks only the resources that the token can read. Active alerts are included, but
+those about traffic, certificates, keys, and peering don't affect the exit code.
 
 With --wait, the checks repeat until they pass or --timeout expires. The command
 does not wait for unreachable nodes.`,

@@ -66,24 +66,40 @@ func meshReport(ctx context.Context, api *client.Client) (report, error) {
 		return r, err
 	}
 	r.rules(rules.Items)
-	ctx, cancel := context.WithTimeout(ctx, 3*time.Second) // alerts wait for unresponsive hosts, which the report already lists
-	defer cancel()
-	if alerts, err := api.Alerts(ctx); err == nil { // older servers don't support alerts
-		r.addAlertWarnings(alerts.Alerts)
-	}
+	r.addAlerts(activeAlerts(ctx, api))
 	return r, nil
 }
 
-// addAlertWarnings adds warnings for certificate, key, authorizer, peer and reference problems that only alerts detect, so that the
-// report never looks clean while they cause clients to fail. They don't affect the exit code, which scripts wait on.
-func (r *report) addAlertWarnings(alerts []client.Alert) {
-	codes := []string{"gateway_certificate", "ca_expiring", "jwt_keys", "authorizer", "federation", "peer", "reference"}
-	for _, a := range alerts {
-		listed := a.Code == string(catalog.ProblemPeer) && a.Node != "" // already listed among its node's problems
-		if slices.Contains(codes, a.Code) && !listed {
-			r.add(client.FactWarn, "%s → meshctl alerts", a.Summary)
+// activeAlerts returns the servers' alerts, or a warning that they are unknown.
+func activeAlerts(ctx context.Context, api *client.Client) []client.Alert {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // alerts wait for unresponsive hosts
+	defer cancel()
+	all, err := api.Alerts(ctx)
+	if err != nil && client.CodeOf(err) != client.CodeNotFound { // older servers don't support alerts
+		return []client.Alert{{Severity: client.FactWarn, Summary: "cannot read the active alerts: " + err.Error()}}
+	}
+	return all.Alerts
+}
+
+// addAlerts makes the report agree with the alerts: it lists every root cause first, and marks its own findings that are symptoms.
+// Alerts don't affect the exit code, which scripts wait on, so they are warnings in a report that passes.
+func (r *report) addAlerts(alerts []client.Alert) {
+	var causes []client.Fact
+	for _, incident := range diagnosis.Incidents(alerts) {
+		fact := client.Fact{Mark: client.FactWarn, Text: incident.Cause.Summary + " → meshctl alerts"}
+		if i, ok := r.byID[incident.Cause.ID]; ok {
+			fact, r.Facts[i] = r.Facts[i], client.Fact{}
+		} else if r.Failed {
+			fact.Mark = incident.Severity()
+		}
+		causes = append(causes, fact)
+		for _, symptom := range incident.Symptoms {
+			if i, ok := r.byID[symptom.ID]; ok {
+				r.Facts[i].Text += " (a symptom of " + incident.Cause.ID + ")"
+			}
 		}
 	}
+	r.Facts, r.byID = slices.DeleteFunc(append(causes, r.Facts...), func(f client.Fact) bool { return f.Mark == "" }), nil
 }
 
 // rules reports probable mistakes in intentions.
@@ -152,7 +168,11 @@ func nodeReport(ctx context.Context, api *client.Client, name string) (report, e
 	if len(proxies) == 0 && node.State == "connected" && !told {
 		r.add(client.FactFail, "no proxy has reported its status → on that host, run meshctl check or systemctl status mesh-proxy")
 	}
-	return r, r.instancesOn(ctx, api, name)
+	if err := r.instancesOn(ctx, api, name); err != nil {
+		return r, err
+	}
+	r.addAlerts(slices.DeleteFunc(activeAlerts(ctx, api), func(a client.Alert) bool { return a.Node != name }))
+	return r, nil
 }
 
 // aboutNode adds the problems that hosts have reported about the named node.

@@ -69,20 +69,20 @@ func TestRulesInCheck(t *testing.T) {
 func TestAlertsInCheck(t *testing.T) {
 	t.Parallel()
 	var r report
-	r.addAlertWarnings([]client.Alert{
-		{Code: "gateway_certificate", Severity: client.FactFail, Summary: "gateway edge: certificate shop is missing"},
-		{Code: "jwt_keys", Severity: client.FactWarn, Summary: "the keys of jwt_provider corp can't be fetched"},
-		{Code: "gateway_certificate", Severity: client.FactWarn, Summary: "gateway edge has no certificate for example.org"},
-		{Code: "service_down", Severity: client.FactFail, Summary: "the check finds this by itself"},
-		{Code: "peer", Severity: client.FactFail, Node: "vm-a", Summary: "the check has this among the problems of the node"},
-	})
-	want := []string{
-		client.FactWarn + " gateway edge: certificate shop is missing → meshctl alerts",
-		client.FactWarn + " the keys of jwt_provider corp can't be fetched → meshctl alerts",
-		client.FactWarn + " gateway edge has no certificate for example.org → meshctl alerts",
-	}
-	if !begins(r, want) || r.Failed {
+	slow := client.Alert{ID: "latency/api", Code: "latency", Severity: client.FactFail, Summary: "api is slow"}
+	if r.addAlerts([]client.Alert{slow}); !begins(r, []string{"warn api is slow → meshctl alerts"}) || r.Failed {
 		t.Errorf("check says\n%s", &r)
+	}
+	node := client.Alert{ID: "node_stale/b", Code: "node_stale", Severity: client.FactFail, Summary: "node b is unreachable"}
+	down := client.Alert{ID: "service_down/db", Code: "service_down", Severity: client.FactFail, Summary: "db is down", CausedBy: node.ID, Path: "a/x → a/db"}
+	r = report{}
+	r.found([]client.Alert{down, node})
+	if r.addAlerts([]client.Alert{node, down, slow}); !begins(r, []string{"fail node b is unreachable", "fail api is slow", "fail db is down (a symptom of node_stale/b)"}) {
+		t.Errorf("check says\n%s", &r)
+	}
+	const want = " ✗ node b is unreachable (node_stale, 1m)\n     ↳ db is down (a/x → a/db)\n ✗ api is slow (latency, 1m)\n"
+	if got := alertsText([]client.Alert{node, down, slow}, func(time.Time) string { return "1m" }); got != want {
+		t.Errorf("alerts says\n%s", got)
 	}
 }
 

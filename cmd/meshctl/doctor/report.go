@@ -16,7 +16,8 @@ type report struct {
 	Facts  []client.Fact `json:"facts"`
 	Failed bool          `json:"failed"`
 
-	transient []string // messages of failures that may be transient
+	transient []string       // messages of failures that may be transient
+	byID      map[string]int // the indexes of the facts that are also alerts
 }
 
 func (r *report) add(mark, format string, args ...any) {
@@ -30,7 +31,13 @@ func (r *report) add(mark, format string, args ...any) {
 
 // found adds findings. An unreachable node isn't treated as a transient failure.
 func (r *report) found(all diagnosis.Findings) {
+	if r.byID == nil {
+		r.byID = map[string]int{}
+	}
 	for _, f := range all {
+		if f.Code != "" {
+			r.byID[f.ID] = len(r.Facts)
+		}
 		waiting := len(r.transient)
 		if r.add(f.Severity, "%s", diagnosis.Line(f)); f.Code == diagnosis.CodeNodeStale {
 			r.transient = r.transient[:waiting]

@@ -175,6 +175,11 @@ func (f *intentionFlags) intention(action intentions.Action, source, destination
 // merge combines the intention from the flags with the stored one, and reports whether nothing is left to do. Without --add or
 // --replace, it won't modify an existing intention, which the user may not know about.
 func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intention) (done bool, err error) {
+	if f.add && f.life > 0 && next.Action == intentions.Allow && old.Action != intentions.Deny && f.ports == nil && next.JWT == nil && !f.observe {
+		old.Expires, old.Reason = next.Expires, cmp.Or(next.Reason, old.Reason) // without new rules, --add only moves the expiry
+		*next = old
+		return false, nil
+	}
 	asked := *next // what --replace would write
 	if !f.replace {
 		next.Reason = cmp.Or(next.Reason, old.Reason)

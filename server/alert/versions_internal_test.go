@@ -26,7 +26,7 @@ func TestSlow(t *testing.T) {
 		"slower, but quick":           {map[int]uint64{1: 900}, map[int]uint64{9: 900}, false},
 		"a path that is slow on both": {map[int]uint64{2: 60, 900: 40}, map[int]uint64{2: 40, 900: 60}, false},
 	} {
-		got := slow(catalog.Name{Namespace: "default", Name: "api"}, map[string]flow.Counts{"version 1": counts(row.v1), "version 2": counts(row.v2)}, nil)
+		_, got := slow(catalog.Name{Namespace: "default", Name: "api"}, map[string]flow.Counts{"version 1": counts(row.v1), "version 2": counts(row.v2)}, nil)
 		if len(got) > 0 != row.slow || row.slow && got[0].Summary != "service api: version 2 is slow" {
 			t.Errorf("%s: %+v", name, got)
 		}
@@ -35,15 +35,15 @@ func TestSlow(t *testing.T) {
 		return map[string]flow.Counts{"version 1": counts(map[int]uint64{2: 900}), "version 2": counts(v2)}
 	}
 	whole := with(map[int]uint64{2: 800, 300: 12})
-	if got := slow(catalog.Name{}, whole, with(map[int]uint64{300: 12})); len(got) != 1 {
+	if _, got := slow(catalog.Name{}, whole, with(map[int]uint64{300: 12})); len(got) != 1 {
 		t.Errorf("it has just turned slow: %+v", got)
 	}
 	for calls, want := range map[uint64]int{2: 0, 3: 1} {
-		if got := slow(catalog.Name{}, with(map[int]uint64{2: 800, 300: calls}), with(nil)); len(got) != want {
+		if _, got := slow(catalog.Name{}, with(map[int]uint64{2: 800, 300: calls}), with(nil)); len(got) != want {
 			t.Errorf("it is avoided after %d slow calls: %+v", calls, got)
 		}
 	}
-	if got := slow(catalog.Name{}, whole, with(map[int]uint64{2: 100, 300: 12})); len(got) != 0 {
+	if _, got := slow(catalog.Name{}, whole, with(map[int]uint64{2: 100, 300: 12})); len(got) != 0 {
 		t.Errorf("it has paused once: %+v", got)
 	}
 }

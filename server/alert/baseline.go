@@ -1,0 +1,120 @@
+package alert
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+const (
+	// leastForBaseline is the number of past calls that a comparison needs.
+	leastForBaseline = 15
+	// Calls are far slower than usual if half of them take latencyFactor times the usual median, and latencyMargin longer. The same applies
+	// if tailShare of them take latencyFactor times the usual 99th percentile, and tailMargin longer.
+	latencyFactor, latencyMargin = 4, 100 * time.Millisecond
+	tailShare, tailMargin        = 0.1, 500 * time.Millisecond
+	// Errors are far above the usual if there are leastUnusual of them, which are unusualShare of the calls and errorFactor times as
+	// frequent as before.
+	leastUnusual, unusualShare, errorFactor = 10, 0.01, 10
+)
+
+// A pair is a caller and its dependency.
+type pair struct{ from, to spiffe.ID }
+
+// A baseline is the usual traffic of a pair.
+type baseline struct {
+	sample
+	// tolerated is the traffic of the periods in which calls failed, while the caller still served all of its own.
+	tolerated sample
+}
+
+func (b *baseline) known() bool { return b.latency.Count() >= leastForBaseline }
+
+// slowMedian is the latency above which a median is far above the usual. The 90th percentile allows for a shift between cheap and
+// expensive calls.
+func (b *baseline) slowMedian() time.Duration {
+	median := b.latency.Quantile(0.5)
+	return max(latencyFactor*median, median+latencyMargin, 2*b.latency.Quantile(0.9))
+}
+
+func (b *baseline) slowTail() time.Duration {
+	tail := b.latency.Quantile(0.99)
+	return max(latencyFactor*tail, tail+tailMargin)
+}
+
+// farSlower reports whether a sample's latency is far above the baseline.
+func (b *baseline) farSlower(s *sample) bool {
+	n := s.latency.Count()
+	return b.known() && (ratio(s.slowerThan(b.slowMedian()), n) >= 0.5 || ratio(s.slowerThan(b.slowTail()), n) >= tailShare)
+}
+
+// farMore reports whether bad of all calls is far more than the usual number in the baseline.
+func (b *baseline) farMore(bad, all, usual uint64) bool {
+	return b.calls >= leastForBaseline && ratio(bad, all) >= max(unusualShare, errorFactor*ratio(usual+1, b.calls))
+}
+
+// learn adds a later period, unless it was an incident, which must not become the norm while it lasts.
+func (b *baseline) learn(s *sample) {
+	if !b.farSlower(s) && (s.failed() < leastForMedian || !b.farMore(s.failed(), s.calls, b.failed())) {
+		b.add(s)
+	}
+}
+
+type baselines map[pair]*baseline
+
+// at returns the value of a key, and creates it if necessary.
+func at[K comparable, V any](m map[K]*V, key K) *V {
+	if m[key] == nil {
+		m[key] = new(V)
+	}
+	return m[key]
+}
+
+// learnBaselines summarizes a time series of edges.
+func learnBaselines(table tally.Table) baselines {
+	periods, tcp := map[int64]map[pair]*sides{}, map[pair]bool{}
+	for k, v := range table {
+		if periods[k.Time] == nil {
+			periods[k.Time] = map[pair]*sides{}
+		}
+		p := pair{k.Source, k.Destination}
+		at(periods[k.Time], p).addRow(k.Side, v)
+		tcp[p] = tcp[p] || v.Sessions > 0
+	}
+	all := baselines{}
+	for _, start := range slices.Sorted(maps.Keys(periods)) {
+		inbound := map[spiffe.ID]*sample{}
+		for p, both := range periods[start] {
+			s := both.experienced(tcp[p])
+			at(inbound, p.to).add(&sample{calls: s.calls, errors: s.errors})
+		}
+		for p, both := range periods[start] {
+			s, b := both.experienced(tcp[p]), at(all, p)
+			if b.learn(&s); tolerates(at(inbound, p.from), &s) {
+				b.tolerated.add(&sample{calls: s.calls, errors: s.failed()})
+			}
+		}
+	}
+	return all
+}
+
+// tolerates reports whether a service served its inbound calls although its outbound calls failed.
+func tolerates(inbound, outbound *sample) bool {
+	return inbound.calls >= leastForMedian && outbound.failed() >= leastForMedian && 10*inbound.errors < min(outbound.failed(), inbound.calls)
+}
+
+// mergeBaselines combines the baselines of several periods, oldest first. Only the newest says what callers tolerate.
+func mergeBaselines(periods ...baselines) baselines {
+	all := baselines{}
+	for _, period := range periods {
+		for p, b := range period {
+			sum := at(all, p)
+			sum.learn(&b.sample)
+			sum.tolerated = b.tolerated
+		}
+	}
+	return all
+}

@@ -1,0 +1,164 @@
+package alert
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+)
+
+// A condition is something that can be wrong in the mesh. Findings refer to each other only through conditions.
+type condition struct {
+	kind conditionKind
+	// of names a node or a service. other is the second node, service or instance, if the kind has one.
+	of, other string
+}
+
+type conditionKind uint8
+
+const (
+	nodeDown      conditionKind = iota // the node's proxy carries no traffic
+	nodeCutOff                         // the node can't connect to some other node
+	linkBlocked                        // the node can't connect to the other
+	linkSlow                           // the network delays the service's calls to the other
+	serviceDown                        // instances of the service can't accept calls
+	serviceGone                        // the service has no healthy instances
+	serviceFails                       // calls to the service fail
+	serviceSlow                        // calls to the service are slow
+	versionSlow                        // some instances of the service are slower than the rest
+	instanceFails                      // callers have ejected the service's instance on the node
+	rateLimited                        // the service's rate limit rejects calls
+	misrouted                          // a drill, a route or a service policy breaks calls to the service
+	noCertificate                      // the service has no valid certificate on the node
+	cannotCall                         // the service's host can't forward its calls
+	callsDenied                        // the service's calls to the other are denied
+	callsOverflow                      // the service's calls to the other exceed a circuit breaker limit
+	callsFail                          // the service's calls to the other fail, for any reason
+	callsSlow                          // the service's calls to the other are slow, for any reason
+	undiagnosed                        // the finding with this ID is waiting for evidence
+)
+
+func is(kind conditionKind, of string) condition { return condition{kind: kind, of: of} }
+
+// certainty is how much evidence a finding has.
+type certainty uint8
+
+const (
+	// confirmed findings are alerts.
+	confirmed certainty = iota
+	// minor findings are below the thresholds. They become alerts only as the root cause of a confirmed finding.
+	minor
+	// pending findings are too new to judge, because their own cause may not be known yet. Their symptoms wait with them.
+	pending
+)
+
+// A finding is a possible alert, with its place in the graph of causes. One without a code only connects others.
+type finding struct {
+	client.Alert
+	certainty certainty
+	// explains lists the conditions that the finding accounts for.
+	explains []condition
+	// dueTo lists the conditions that the evidence points to, most likely first.
+	dueTo []condition
+	// overdue findings have lasted too long to wait for a pending cause.
+	overdue bool
+	// lingers is set if the evidence can outlast the problem.
+	lingers bool
+	// implied findings hold only if nothing else explains them. They are never listed as symptoms.
+	implied bool
+}
+
+// maxPath limits the services in a symptom's path.
+const maxPath = 16
+
+// correlate groups findings under their root causes, and returns those that are alerts. It also returns the IDs of all symptoms,
+// including those that aren't alerts. wasSymptom reports the findings that were symptoms a moment ago. They can't be root causes yet,
+// because their evidence may have outlasted their cause.
+func correlate(findings []finding, wasSymptom func(id string) bool) (alerts []client.Alert, symptoms []string) {
+	g := newCauseGraph(findings)
+	shown := make([]bool, len(findings))
+	for i, f := range findings {
+		root := &findings[g.root[i]]
+		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && (!root.lingers || !wasSymptom(root.ID)) {
+			shown[g.root[i]] = true
+		}
+	}
+	for i, f := range findings {
+		switch r := g.root[i]; {
+		case !shown[r] || f.Code == "":
+		case r == i:
+			alerts = append(alerts, f.Alert)
+		default:
+			if symptoms = append(symptoms, f.ID); f.certainty == confirmed && !f.implied {
+				f.CausedBy, f.Path = findings[r].ID, g.path(i)
+				alerts = append(alerts, f.Alert)
+			}
+		}
+	}
+	return alerts, symptoms
+}
+
+// A causeGraph is a forest in which each finding points to its direct cause. Findings are identified by their index.
+type causeGraph struct {
+	findings    []finding
+	explainedBy map[condition]int
+	// A root is its own parent.
+	parent, root []int
+}
+
+// The values of causeGraph.root before it is known.
+const unvisited, visiting = -1, -2
+
+func newCauseGraph(findings []finding) *causeGraph {
+	g := &causeGraph{findings, map[condition]int{}, make([]int, len(findings)), slices.Repeat([]int{unvisited}, len(findings))}
+	for i, f := range findings {
+		for _, c := range f.explains {
+			if j, ok := g.explainedBy[c]; !ok || cmp.Or(cmp.Compare(f.certainty, findings[j].certainty), cmp.Compare(f.ID, findings[j].ID)) < 0 {
+				g.explainedBy[c] = i
+			}
+		}
+	}
+	for i := range findings {
+		g.resolve(i)
+	}
+	return g
+}
+
+// resolve finds the parent and the root of a finding. It skips a cause that would close a cycle, and one that leads to no alert unless
+// it is worth waiting for.
+func (g *causeGraph) resolve(i int) {
+	if g.root[i] != unvisited {
+		return
+	}
+	g.root[i] = visiting
+	for _, c := range g.findings[i].dueTo {
+		if j, ok := g.explainedBy[c]; ok && g.root[j] != visiting {
+			g.resolve(j)
+			if root := &g.findings[g.root[j]]; root.Code != "" || root.certainty == pending && !g.findings[i].overdue {
+				g.parent[i], g.root[i] = j, g.root[j]
+				return
+			}
+		}
+	}
+	g.parent[i], g.root[i] = i, i
+}
+
+// path lists the services from a finding's root cause to the finding.
+func (g *causeGraph) path(i int) string {
+	var services []string
+	for ; len(services) < maxPath; i = g.parent[i] {
+		if s := g.findings[i].Service; s != "" && !slices.Contains(services, s) {
+			services = append(services, s)
+		}
+		if g.parent[i] == i {
+			break
+		}
+	}
+	if len(services) == maxPath {
+		services = append(services, diagnosis.PathGap)
+	}
+	slices.Reverse(services)
+	return strings.Join(services, diagnosis.PathArrow)
+}

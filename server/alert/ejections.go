@@ -1,0 +1,105 @@
+package alert
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+// reportLag is how long a host may keep reporting an ejection after the instance has recovered.
+const reportLag = 15 * time.Second
+
+// justConnected reports whether a node may have been down when the evidence about it was collected.
+func (in *inference) justConnected(node string) bool {
+	lease, _ := state.Leases.Get(in.state, node)
+	return in.now.Sub(lease.Value.Since).Abs() < reportLag
+}
+
+// ejections reports each instance that callers have ejected although the catalog lists it as healthy.
+func (in *inference) ejections() {
+	reports := map[catalog.InstanceKey][]client.HostProblem{}
+	var services []catalog.Name
+	for node, status := range state.NodeStatuses.All(in.state) {
+		if lease, ok := state.Leases.Get(in.state, node); !ok || lease.Value.Lost {
+			continue
+		}
+		for _, p := range status.Value.Problems {
+			if name, err := catalog.ParseName(p.Service); err == nil && aboutAnother(p) {
+				key := catalog.InstanceKey{Service: name, Node: p.Node, ID: p.Instance}
+				reports[key], services = append(reports[key], client.HostProblem{On: node, Problem: p}), append(services, name)
+			}
+		}
+	}
+	slices.SortFunc(services, catalog.Name.Compare)
+	for _, name := range slices.Compact(services) {
+		for key := range in.state.InstancesOf(name) {
+			// Older agents name only the node.
+			if by := slices.Concat(reports[key], reports[catalog.InstanceKey{Service: name, Node: key.Node}]); len(by) > 0 {
+				in.ejection(key, by)
+			}
+		}
+	}
+}
+
+func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) {
+	status := explain.InstanceStatus(in.state, key)
+	if status.Stale || status.Down != "" || !status.Health.Usable() {
+		return
+	}
+	slices.SortStableFunc(by, func(a, b client.HostProblem) int { return a.Severity.Compare(b.Severity) })
+	who, name := by[0].On, key.Service.String()
+	if len(by) > 1 {
+		who += fmt.Sprintf(" and %d more", len(by)-1)
+	}
+	cause, remedy, _ := strings.Cut(by[0].Text, " → ")
+	f := finding{lingers: true, explains: []condition{{instanceFails, name, key.Node}}, Alert: identified(client.Alert{
+		Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: name, Node: key.Node,
+		Summary: fmt.Sprintf("service %s: callers on %s have ejected instance %s on %s", key.Service.Short(), who, key.ID, key.Node),
+		Cause:   cause, Remedy: remedy, Command: shell.Command("meshctl instances %s -o wide", key.Service.Short()),
+	}, key.ID)}
+	if in.justConnected(key.Node) || in.justConnected(by[0].On) ||
+		slices.ContainsFunc(status.Checks, func(c catalog.CheckState) bool { return in.now.Sub(c.Since).Abs() < reportLag }) {
+		f.certainty = pending // it has just started
+	}
+	f.dueTo = []condition{is(nodeDown, key.Node)}
+	for _, p := range by {
+		if _, detail, _ := strings.Cut(p.Text, ": "); p.Code == catalog.ProblemUnreachable && isNetworkError(detail) {
+			detail, _, _ = strings.Cut(detail, " (instance ") // the node's readers may not see the service
+			in.network.block(link{p.On, key.Node}, blockage{f.certainty, detail})
+			in.network.blockedFrom[key.Node] = append(in.network.blockedFrom[key.Node], p.On)
+			f.dueTo = append(f.dueTo, condition{linkBlocked, p.On, key.Node})
+		}
+	}
+	switch s := in.graph.byName[name]; {
+	case by[0].Code == catalog.ProblemUnreachable && len(f.dueTo) == 1:
+		f.explains = append(f.explains, is(serviceDown, name))
+	case by[0].Code == catalog.ProblemEjected && s != nil:
+		in.diagnoseEjection(&f, s, key, by[0].On)
+	}
+	in.found = append(in.found, f)
+}
+
+// diagnoseEjection looks for what else may have made an instance fail its requests.
+func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.InstanceKey, reporter string) {
+	f.dueTo = append(f.dueTo, condition{linkBlocked, reporter, key.Node})
+	own := s.attempts[key]
+	if own == nil || own.Errors == 0 { // it gets no traffic that could show more
+		f.dueTo = append(f.dueTo, is(nodeCutOff, key.Node))
+		return
+	}
+	if e := s.failingDependency(wholeWindow(), own.Errors); e != nil {
+		f.dueTo = append(f.dueTo, is(nodeCutOff, key.Node), e.is(callsFail))
+	}
+	// If the ejection has ended the errors, they must not keep it waiting.
+	if len(s.inbound.failing()) >= confirmSteps || s.inbound.sum(wholeWindow()[confirmSteps:]).errors == 0 {
+		f.dueTo = append(f.dueTo, is(serviceFails, s.key))
+	}
+}

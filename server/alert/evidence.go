@@ -1,0 +1,236 @@
+package alert
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// A mechanism is the way in which an edge's calls go wrong. It decides where the cause can be.
+type mechanism uint8
+
+const (
+	byApplication mechanism = iota // the destination responds with errors, or slowly
+	byTimeout                      // the destination is too slow for the caller
+	byImpatience                   // the caller gives up, although the destination is as fast as usual
+	byConnection                   // the proxies can't deliver the calls
+	byLoss                         // the calls never arrive at the destination's proxy
+	byNetwork                      // the time is spent between the proxies
+	byLimit                        // a circuit breaker rejects the calls
+	byPolicy                       // a route, a service policy or a drill makes the proxies fail or delay the calls
+)
+
+// leastReasons is the number of records that establishes a reason even for far more errors, because the records are a sample.
+const leastReasons = 50
+
+// reason returns a typical record of the proxies' own errors, or nil if they account for few of the edge's errors.
+func (e *edge) reason() *flow.Record {
+	var most []*flow.Record
+	var all uint64
+	for _, reason := range slices.Sorted(maps.Keys(e.reasons)) {
+		if all += uint64(len(e.reasons[reason])); len(e.reasons[reason]) > len(most) {
+			most = e.reasons[reason]
+		}
+	}
+	if all == 0 || all < min(e.seen.sum(e.seen.failing().lately()).errors/2, leastReasons) {
+		return nil
+	}
+	return most[0]
+}
+
+// failsBy returns the mechanism of the edge's errors.
+func (e *edge) failsBy() mechanism {
+	r := e.seen.failing()
+	seen, reason := e.seen.sum(r.lately()), ""
+	if record := e.reason(); record != nil {
+		reason = record.Reason
+	}
+	var attempts flow.Counts
+	for _, c := range e.attempts {
+		attempts.Add(*c)
+	}
+	switch reason {
+	case "overload":
+		return byLimit
+	case "injected", "no-route", "protocol-mismatch", "authz-unavailable", "filter-failed", "filter-missing":
+		return byPolicy
+	case "", "timeout", "client-gone":
+	default:
+		return byConnection
+	}
+	all := e.seen.sum(r).errors
+	switch {
+	case 2*seen.injected > seen.errors:
+		return byPolicy
+	case reason == "" && 2*(attempts.Errors+attempts.Abandoned) < all && 2*e.served.sum(r).errors < all:
+		return byConnection
+	case reason == "" && (2*attempts.Abandoned < all || attempts.Errors > attempts.Abandoned):
+		return byApplication
+	case 2*seen.slowerThan(max(2*e.usual.latency.Quantile(0.9), slowMargin)) < seen.errors:
+		return byImpatience
+	case e.lost():
+		return byLoss
+	default:
+		return byTimeout
+	}
+}
+
+// lost reports whether the destination's proxies have seen nothing of the calls that failed or hang.
+func (e *edge) lost() bool {
+	last := wholeWindow()[:confirmSteps-1]
+	seen, served := e.seen.sum(last), e.served.sum(last)
+	if e.tcp && seen.errors == 0 {
+		return seen.sent > 0 && served.sent+served.calls+seen.received == 0
+	}
+	return !e.open && seen.errors > 0 && 4*served.errors < seen.errors && served.calls+seen.errors/2 < seen.calls
+}
+
+// stalled reports whether the destination has stopped completing the caller's calls. The caller may also have stopped making them.
+func (e *edge) stalled() bool {
+	return e.usual.known() && e.served.sum(wholeWindow()[:confirmSteps-1]).latency.Count() == 0
+}
+
+// unanswered returns the steps in which a client that usually gets TCP responses sent data and received none.
+func (e *edge) unanswered() (r streak) {
+	for i := steps - 1; i >= 0 && e.usual.known() && e.seen[i].received == 0 && e.seen[i].failed() == 0; i-- {
+		if e.seen[i].sent > 0 {
+			r = append(r, i)
+		}
+	}
+	return r
+}
+
+// hung reports whether calls are waiting for a destination that completes none. An idle stream looks the same, so this can explain a
+// caller's problem, but isn't one in itself.
+func (e *edge) hung() bool { return e.stalled() && (e.open || len(e.unanswered()) > 0) }
+
+// slowness returns the steps in which the edge was slower than usual, and whether it was so by far.
+func (e *edge) slowness() (r streak, far bool) {
+	if !e.usual.known() {
+		return nil, false
+	}
+	var young streak
+	for _, by := range []struct {
+		limit time.Duration
+		share float64
+		least uint64
+	}{{e.usual.slowMedian(), 0.5, leastForBaseline}, {e.usual.slowTail(), tailShare, leastForTail}} {
+		r = e.seen.slowerThan(by.limit, by.share)
+		if len(r) >= confirmSteps {
+			sum := e.seen.sum(r.span())
+			if n := sum.slowerThan(by.limit); n >= leastCalls && ratio(n, sum.latency.Count()) >= by.share && e.usual.latency.Count() >= by.least {
+				return r, true
+			}
+		}
+		if len(r) > len(young) {
+			young = r
+		}
+	}
+	switch {
+	case e.hung():
+		return wholeWindow().lately(), false
+	case len(young) > 0:
+		return young, false
+	default:
+		return e.seen.slowerThan(2*e.usual.latency.Quantile(0.9), tailShare), false
+	}
+}
+
+// delay returns the time that the edge's calls took beyond the usual, in total.
+func (e *edge) delay(during streak) float64 {
+	s := e.seen.sum(during)
+	return (s.mean() - e.usual.mean()).Seconds() * float64(s.latency.Count())
+}
+
+// slowBy returns the mechanism of the edge's slowness.
+func (e *edge) slowBy(r streak) mechanism {
+	seen, served := e.seen.sum(r.lately()), e.served.sum(r.lately())
+	switch {
+	case ratio(seen.injected, seen.calls) >= tailShare:
+		return byPolicy
+	case e.lost():
+		return byLoss
+	case e.hung() || served.latency.Count() == 0 || served.errors > seen.errors: // the last means that retries take the time
+		return byApplication
+	case seen.mean()-served.mean() > max((seen.mean()-e.usual.mean())*2/3, slowMargin):
+		return byNetwork
+	default:
+		return byApplication
+	}
+}
+
+// failingDependency returns the dependency whose failures best account for so many of the service's errors, or nil if none does.
+func (s *service) failingDependency(during streak, errors uint64) (cause *edge) {
+	var most, total float64
+	for _, e := range s.dependencies {
+		if n := e.harmfulFailures(during, errors); n > 0 && e.to != s {
+			if total += n; n > most {
+				cause, most = e, n
+			}
+		}
+	}
+	if 2*total < float64(errors) {
+		return nil
+	}
+	return cause
+}
+
+// harmfulFailures estimates how many of the edge's failed calls can have caused errors in the caller.
+func (e *edge) harmfulFailures(during streak, callerErrors uint64) float64 {
+	seen := e.seen.sum(during)
+	failed := float64(seen.failed())
+	if failed == 0 || 2*seen.errors > seen.failed() && e.failsBy() == byImpatience && e.reason() == nil {
+		return 0 // the caller canceled them because its own client had left
+	}
+	tolerated := sample{calls: e.usual.tolerated.calls, errors: e.usual.tolerated.errors}
+	// The step before the caller's first error doesn't count, because errors take time to spread.
+	for i := range max(steps-len(e.from.inbound.failing().span())-1, 0) {
+		if tolerates(&e.from.inbound[i], &e.seen[i]) {
+			tolerated.add(&sample{calls: e.seen[i].calls, errors: e.seen[i].failed()})
+		}
+	}
+	// Calls that have always failed are suspect only if they match the caller's errors one to one.
+	if usual := ratio(e.usual.failed(), e.usual.calls); usual > 0.9 && (failed > 1.2*float64(callerErrors) || failed < 0.8*float64(callerErrors)) {
+		return 0
+	}
+	if tolerated.errors >= leastCalls {
+		failed -= ratio(tolerated.errors, tolerated.calls) * float64(seen.calls)
+	}
+	return failed
+}
+
+// slowDependency returns the dependency that best accounts for so many seconds of delay in the service, or nil if none does.
+func (s *service) slowDependency(during streak, delay float64) (cause *edge) {
+	var most, total float64
+	for _, e := range s.dependencies {
+		if d := e.delay(during); e.to != s && d > 0 {
+			if total += d; d > most {
+				cause, most = e, d
+			}
+		}
+	}
+	if delay > 0 && 3*total >= delay {
+		return cause
+	}
+	// Calls that hang or can't connect have no latency.
+	if i := slices.IndexFunc(s.dependencies, func(e *edge) bool {
+		return e.to != s && (e.hung() || len(e.seen.failing()) > 0 && e.failsBy() == byConnection && e.usual.tolerated.errors == 0)
+	}); i >= 0 {
+		return s.dependencies[i]
+	}
+	// A dependency behind a full connection pool completes few calls, while many wait in the caller.
+	if cause != nil && cause.usual.farSlower(cause.seen.sum(during)) && 20*total >= delay {
+		return cause
+	}
+	return nil
+}
+
+// mayBeWaiting reports whether a dependency has gone quiet, although the service's traffic should have led to calls.
+func (s *service) mayBeWaiting() bool {
+	inbound := s.inbound.sum(wholeWindow()[:confirmSteps-1])
+	return slices.ContainsFunc(s.dependencies, func(e *edge) bool {
+		return e.stalled() && ratio(e.usual.latency.Count(), s.usual.calls)*float64(inbound.calls) >= leastForMedian
+	})
+}

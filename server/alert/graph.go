@@ -1,0 +1,152 @@
+package alert
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+)
+
+// A callGraph is a survey arranged by service. Its lists are sorted, so that every server reaches the same conclusions.
+type callGraph struct {
+	services []*service
+	byName   map[string]*service
+}
+
+// A service is a vertex of the call graph.
+type service struct {
+	name catalog.Name
+	// key is "namespace/name", or the SPIFFE ID of a service in another mesh.
+	key                   string
+	local                 bool
+	callers, dependencies []*edge
+	// inbound and usual are the sums over callers.
+	inbound series
+	usual   baseline
+	// attempts and recent are the calls to each instance during TrafficWindow and RecentWindow.
+	attempts, recent map[catalog.InstanceKey]*flow.Counts
+}
+
+// An edge is the traffic from one service to another.
+type edge struct {
+	pair     pair
+	from, to *service
+	tcp      bool
+	// seen is the caller's view, and served the destination's.
+	seen, served series
+	usual        *baseline
+	// attempts holds the calls to each of the destination's nodes.
+	attempts map[string]*flow.Counts
+	// reasons holds the proxies' own errors, by their mesh-error code.
+	reasons map[string][]*flow.Record
+	// open is set if the destination has requests that are over a second old. It is known only for suspects.
+	open bool
+}
+
+func (e *edge) is(kind conditionKind) condition { return condition{kind, e.from.key, e.to.key} }
+
+func newCallGraph(v *survey, trustDomain string) *callGraph {
+	g := &callGraph{byName: map[string]*service{}}
+	edges, rows := map[pair]*edge{}, map[pair]*[steps]sides{}
+	for p := range v.usual { // an edge whose calls all hang has no rows
+		at(edges, p)
+	}
+	for k, row := range v.edges.Table {
+		if i := tally.Time(k.Time).Sub(v.start) / stepLength; i >= 0 && i < steps {
+			p := pair{k.Source, k.Destination}
+			at(rows, p)[i].addRow(k.Side, row)
+			e := at(edges, p)
+			e.tcp = e.tcp || row.Sessions > 0 || !row.TCP.Empty()
+		}
+	}
+	maps.DeleteFunc(edges, func(p pair, _ *edge) bool { return p.to.IsZero() })
+	for _, p := range slices.SortedFunc(maps.Keys(edges), func(a, b pair) int {
+		return tally.Compare(flow.Call{Source: a.from, Destination: a.to}, flow.Call{Source: b.from, Destination: b.to})
+	}) {
+		e := edges[p]
+		e.pair, e.from, e.to = p, g.service(p.from, trustDomain), g.service(p.to, trustDomain)
+		e.from.dependencies, e.to.callers = append(e.from.dependencies, e), append(e.to.callers, e)
+		e.attempts, e.reasons = map[string]*flow.Counts{}, map[string][]*flow.Record{}
+		if e.usual = v.usual[p]; e.usual == nil {
+			e.usual = &baseline{}
+		}
+		e.to.usual.add(&e.usual.sample)
+		for i, both := range at(rows, p) {
+			e.seen[i], e.served[i] = both.experienced(e.tcp), both.destination
+			e.to.inbound[i].add(&e.seen[i])
+		}
+	}
+	addDetails(edges, v)
+	return g
+}
+
+func (g *callGraph) service(id spiffe.ID, trustDomain string) *service {
+	name, local := flow.Service(id), id.TrustDomain == trustDomain && id.Kind == spiffe.KindService
+	key := name.String()
+	if !local {
+		key = id.String()
+	}
+	if g.byName[key] == nil {
+		s := &service{name: name, key: key, local: local, attempts: map[catalog.InstanceKey]*flow.Counts{}, recent: map[catalog.InstanceKey]*flow.Counts{}}
+		g.byName[key], g.services = s, append(g.services, s)
+	}
+	return g.byName[key]
+}
+
+// addDetails adds the attempts and the reasons for failures to the edges.
+func addDetails(edges map[pair]*edge, v *survey) {
+	for k, row := range v.attempts {
+		if e := edges[pair{k.Source, k.Destination}]; e != nil {
+			at(e.attempts, k.Node).Add(row.Counts)
+			at(e.to.attempts, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
+		}
+	}
+	for k, row := range v.recent {
+		if e := edges[pair{k.Source, k.Destination}]; e != nil {
+			at(e.to.recent, catalog.InstanceKey{Service: e.to.name, Node: k.Node, ID: k.Instance}).Add(row.Counts)
+		}
+	}
+	for i := range v.failures {
+		r := &v.failures[i]
+		e := edges[pair{r.Source, r.Destination}]
+		if e == nil || r.Verdict != flow.Failed {
+			continue
+		}
+		// Failures from before the current errors belong to another incident.
+		since := v.start.Add(TrafficWindow - time.Duration(len(e.seen.failing().lately().span()))*stepLength)
+		if !r.Time.Add(time.Duration(r.DurationMS * float64(time.Millisecond))).Before(since) {
+			e.reasons[r.Reason] = append(e.reasons[r.Reason], r)
+		}
+	}
+}
+
+// suspects returns the services whose calls may be hanging in a dependency, where they aren't counted until they end.
+func (g *callGraph) suspects() (all []catalog.Name) {
+	for _, s := range g.services {
+		troubled := slices.ContainsFunc(s.callers, func(e *edge) bool { r, _ := e.slowness(); return len(r) > 1 || len(e.seen.failing()) > 1 })
+		if !troubled {
+			continue
+		}
+		for queue := []*service{s}; len(queue) > 0 && len(all) < maxSuspects; queue = queue[1:] {
+			for _, e := range slices.Concat(queue[0].dependencies, queue[0].callers) {
+				if e.stalled() && !slices.Contains(all, e.to.name) {
+					all, queue = append(all, e.to.name), append(queue, e.to)
+				}
+			}
+		}
+	}
+	return all
+}
+
+// markOpen records the result of openRequests.
+func (g *callGraph) markOpen(open map[pair]bool) {
+	for _, s := range g.services {
+		for _, e := range s.callers {
+			e.open = open[e.pair]
+		}
+	}
+}

@@ -1,0 +1,321 @@
+package alert
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/internal/shell"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/state"
+)
+
+// An inference derives findings from the traffic. It does no I/O.
+type inference struct {
+	state   *state.Snapshot
+	survey  *survey
+	graph   *callGraph
+	changes changeLog
+	now     time.Time
+	// earlier holds the start of each finding of the previous inference, which may be before the window.
+	earlier map[string]time.Time
+
+	network network
+	found   []finding
+}
+
+func (in *inference) run() []finding {
+	in.network = newNetwork()
+	in.ejections()
+	for _, s := range in.graph.services {
+		if _, known := state.Services.Get(in.state, s.name); known && s.local {
+			in.errors(s)
+			in.latency(s)
+			in.slowVersion(s)
+			in.rateLimit(s)
+		}
+	}
+	in.blockedPorts()
+	in.slowLinks()
+	for node, lease := range state.Leases.All(in.state) {
+		if !lease.Value.Lost && in.survey.silent(node) {
+			in.found = append(in.found, finding{certainty: pending, explains: []condition{is(nodeDown, node)}})
+		}
+	}
+	return in.found
+}
+
+// newFinding returns a finding about a problem that showed in the steps r.
+func (in *inference) newFinding(a client.Alert, r streak, aboveThreshold bool, explains ...condition) finding {
+	a = identified(a)
+	if a.Since = in.earlier[a.ID]; len(r.span()) < steps && len(r) > 0 && (a.Since.IsZero() || len(r) <= confirmSteps) {
+		a.Since = in.survey.start.Add(time.Duration(r[len(r)-1]) * stepLength)
+	}
+	return finding{Alert: a, certainty: r.certainty(aboveThreshold), overdue: len(r) >= overdueSteps, lingers: true, explains: explains}
+}
+
+func identified(a client.Alert, which ...string) client.Alert {
+	var f diagnosis.Findings
+	f.Add(a, which...)
+	return f[0]
+}
+
+// connect records what a condition of an edge is due to, so that the caller's findings can lead to it.
+func (in *inference) connect(e *edge, kind conditionKind, dueTo ...condition) {
+	in.found = append(in.found, finding{Alert: client.Alert{Service: e.to.key}, explains: []condition{e.is(kind)}, dueTo: dueTo})
+}
+
+func frequent(some, all uint64) bool { return some >= leastCalls && ratio(some, all) >= warnShare }
+
+// A verdict is the diagnosis of an edge. Its texts name no other service, which the alert's reader may not be allowed to see.
+type verdict struct {
+	cause, command string
+	dueTo          []condition
+	// unclear is set if the evidence points away from the service. The finding then waits for a cause until it is overdue.
+	unclear bool
+}
+
+func (in *inference) addWithVerdict(f finding, v verdict) {
+	if f.Cause, f.Command, f.dueTo = v.cause, v.command, v.dueTo; v.unclear {
+		wait := is(undiagnosed, f.ID)
+		f.dueTo = append(slices.Clip(f.dueTo), wait)
+		in.found = append(in.found, finding{certainty: pending, explains: []condition{wait}})
+	}
+	in.found = append(in.found, f)
+}
+
+// errors reports a service whose calls fail. Each caller is diagnosed separately, and the one with the most errors decides the cause.
+func (in *inference) errors(s *service) {
+	r := s.inbound.failing()
+	sum := s.inbound.sum(r.span())
+	unusual := sum.errors >= leastUnusual && s.usual.farMore(sum.errors, sum.calls, s.usual.errors)
+	f := in.newFinding(client.Alert{Code: "errors", Severity: client.FactWarn, Service: s.key}, r, unusual || frequent(sum.errors, sum.calls), is(serviceFails, s.key))
+	var own, main verdict
+	if len(r) > 0 {
+		own = in.applicationErrors(s, r, f.Since)
+	}
+	var most uint64
+	for _, e := range s.callers {
+		switch seen := e.seen.sum(wholeWindow().lately()); {
+		case seen.denied > max(seen.errors, seen.limited):
+			in.connect(e, callsFail, e.is(callsDenied))
+		case seen.limited > seen.errors:
+			in.connect(e, callsFail, is(rateLimited, s.key))
+		case len(e.seen.failing()) > 0:
+			v := in.diagnoseErrors(e, own, f.Since)
+			in.connect(e, callsFail, append(slices.Clip(v.dueTo), is(serviceFails, s.key))...)
+			if n := e.seen.sum(r.lately()).errors; n > most {
+				main, most = v, n
+			}
+		}
+	}
+	if most == 0 {
+		return
+	}
+	f.Summary = fmt.Sprintf("service %s: %.0f%% of its calls fail", s.name.Short(), max(1, 100*ratio(sum.errors, sum.calls)))
+	if unusual && !frequent(sum.errors, sum.calls) {
+		f.Summary += fmt.Sprintf(", up from %.2f%%", 100*ratio(s.usual.errors, s.usual.calls))
+	}
+	if ratio(sum.errors, sum.calls) >= failShare {
+		f.Severity = client.FactFail
+	}
+	in.addWithVerdict(f, main)
+}
+
+func callsTo(s *service) string {
+	return shell.Command("meshctl flows --since 5m --dst %s", s.name.Short())
+}
+
+func callsFrom(s *service) string {
+	return shell.Command("meshctl flows --since 5m --src %s", s.name.Short())
+}
+
+// applicationErrors diagnoses the errors that a service's own instances return.
+func (in *inference) applicationErrors(s *service, r streak, since time.Time) verdict {
+	sum := s.inbound.sum(r.lately())
+	if e := s.failingDependency(r.lately(), sum.errors); e != nil {
+		return verdict{"its calls to a dependency fail", callsFrom(s), []condition{e.is(callsFail)}, true}
+	}
+	// An application that gives up on a call without canceling it leaves no failed call behind.
+	if s.usual.known() && 2*sum.slowerThan(s.usual.slowMedian()) >= sum.errors {
+		e := s.slowDependency(r.lately(), s.usual.slowMedian().Seconds()*float64(sum.errors))
+		if e != nil && (e.tcp || e.hung() || e.seen.sum(r.lately()).latency.Quantile(0.9) > sum.latency.Quantile(1)) {
+			return waitsFor(e)
+		}
+	}
+	v := verdict{cause: worst(groupsOf(in.state, s.attempts)), command: callsTo(s), dueTo: []condition{is(cannotCall, s.key)}}
+	if v.cause == "" {
+		v.cause = "its instances respond with errors"
+	}
+	v.cause += in.changes.mention(s, since)
+	for _, e := range s.dependencies {
+		if e.stalled() { // a client that backs off after a failed connection fails without making calls
+			v.dueTo = append(v.dueTo, is(serviceGone, e.to.key))
+			if e.tcp && e.seen.sum(wholeWindow()).failed() > 0 {
+				v.dueTo = append(v.dueTo, e.is(callsFail))
+			}
+		}
+	}
+	return v
+}
+
+func waitsFor(e *edge) verdict {
+	return verdict{"it is waiting for a dependency", callsFrom(e.from), []condition{e.is(callsSlow), e.is(callsFail)}, true}
+}
+
+// diagnoseErrors explains an edge's errors. own is the verdict if they come from the application.
+func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdict {
+	s := e.to
+	v := verdict{cause: "the calls do not reach any instance", command: shell.Command("meshctl denials --failed --dst %s", s.name.Short()), unclear: true}
+	reason := ""
+	if record := e.reason(); record != nil {
+		reason, v.cause = record.Reason, "the proxies report "+record.Reason
+	}
+	switch e.failsBy() {
+	case byLimit:
+		in.limit(e)
+		v.dueTo = []condition{e.is(callsOverflow)}
+	case byPolicy:
+		in.blameChange(s, since, e.seen.failing(), "fail", v.cause)
+		v.dueTo = []condition{is(misrouted, s.key)}
+	case byImpatience:
+		if v.cause = "its callers time out, although it is no slower than usual"; reason == "timeout" {
+			in.blameChange(s, since, e.seen.failing(), "time out", "the service is no slower than usual")
+		}
+		v.dueTo = []condition{is(misrouted, s.key), is(misrouted, e.from.key)}
+		v.dueTo = append(append(v.dueTo, own.dueTo...), is(serviceFails, e.from.key)) // a failing caller cancels its other calls
+	case byTimeout:
+		v.cause, v.command = "it does not respond before its callers time out", callsTo(s)
+		v.dueTo = []condition{e.is(callsSlow)}
+		if r := e.seen.failing().lately(); !e.usual.known() { // there is no latency finding to lead on
+			if slow := s.slowDependency(r, e.delay(r)); slow != nil {
+				return waitsFor(slow)
+			}
+		}
+	case byLoss:
+		v.dueTo = in.lostCalls(e, e.seen.failing())
+	case byConnection:
+		v.dueTo = append(in.unreachable(e, in.failingNodes(e)), is(serviceDown, s.key), is(cannotCall, e.from.key))
+		switch {
+		case reason == "no-healthy-instance":
+			in.blameChange(s, since, e.seen.failing(), "fail", "no healthy instance matches them", is(serviceDown, s.key))
+			v.dueTo = append(v.dueTo, is(misrouted, s.key))
+		case reason == "connect-failed" && e.lost() && isNetworkError(e.reason().Cause):
+			v.dueTo = append(in.lostCalls(e, e.seen.failing()), v.dueTo...)
+		}
+	default:
+		return own
+	}
+	return v
+}
+
+// limit reports a circuit breaker that rejects an edge's calls. It is a symptom if the calls pile up because they are slow.
+func (in *inference) limit(e *edge) {
+	r, record := e.seen.failing(), e.reason()
+	sum := e.seen.sum(r.span())
+	a := client.Alert{
+		Code: "limit_reached", Severity: client.FactWarn, Service: e.to.key, Source: e.from.key,
+		Summary: fmt.Sprintf("%.0f%% of the calls from %s to %s exceed a circuit breaker limit", 100*ratio(sum.errors, sum.calls), e.from.name.Short(), e.to.name.Short()),
+		Cause:   record.Cause, Remedy: "raise the limits of the upstream in the caller's service definition, or reduce the load",
+		Command: shell.Command("meshctl denials --failed --dst %s", e.to.name.Short()),
+	}
+	if ratio(sum.errors, sum.calls) >= failShare {
+		a.Severity = client.FactFail
+	}
+	f := in.newFinding(a, r, frequent(sum.errors, sum.calls), e.is(callsOverflow))
+	if e.stalled() {
+		f.dueTo = in.unreachable(e, in.failingNodes(e))
+	}
+	if e.hung() || e.usual.farSlower(e.seen.sum(r.lately())) {
+		f.dueTo = append(f.dueTo, e.is(callsSlow))
+	}
+	in.found = append(in.found, f)
+}
+
+func (in *inference) rateLimit(s *service) {
+	r := s.inbound.streak(0, func(s *sample) (uint64, uint64) { return s.limited, s.calls })
+	if len(r) == 0 {
+		return
+	}
+	sum := s.inbound.sum(r.span())
+	f := in.newFinding(client.Alert{
+		Code: "rate_limited", Severity: client.FactWarn, Service: s.key,
+		Summary: fmt.Sprintf("service %s: %.0f%% of its calls exceed its rate limit", s.name.Short(), 100*ratio(sum.limited, sum.calls)),
+		Remedy:  "reduce the caller's request rate, or raise the limit", Command: shell.Command("meshctl denials --dst %s", s.name.Short()),
+	}, r, frequent(sum.limited, sum.calls), is(rateLimited, s.key))
+	f.Cause = fmt.Sprintf("%d of %d calls were rejected", sum.limited, sum.calls) + in.changes.mention(s, f.Since)
+	in.found = append(in.found, f)
+}
+
+// latency reports a service that is far slower than its own past. Callers are compared separately, because each has its own mix of calls.
+func (in *inference) latency(s *service) {
+	var main finding
+	var mainVerdict verdict
+	var most float64
+	for _, e := range s.callers {
+		r, far := e.slowness()
+		if len(r) == 0 {
+			continue
+		}
+		f := in.newFinding(client.Alert{Code: "latency", Severity: client.FactWarn, Service: s.key}, r, far, is(serviceSlow, s.key))
+		v := in.diagnoseLatency(e, r, far, f.Since)
+		in.connect(e, callsSlow, append(slices.Clip(v.dueTo), is(serviceSlow, s.key))...)
+		delay := e.delay(r.lately())
+		if e.hung() {
+			delay, f.overdue = TrafficWindow.Seconds(), e.open // then the calls are known to have arrived
+		}
+		if main.Code == "" || f.certainty == confirmed && main.certainty != confirmed || (f.certainty == confirmed) == (main.certainty == confirmed) && delay > most {
+			f.Summary = latencySummary(e, r)
+			main, mainVerdict, most = f, v, delay
+		}
+	}
+	if main.Code != "" {
+		in.addWithVerdict(main, mainVerdict)
+	}
+}
+
+func latencySummary(e *edge, r streak) string {
+	if e.hung() {
+		return "service " + e.to.name.Short() + " has stopped responding"
+	}
+	seen, name, q := e.seen.sum(r.lately()), "median", 0.5
+	if seen.latency.Quantile(q) < latencyFactor*e.usual.latency.Quantile(q) {
+		name, q = "95th percentile", 0.95
+	}
+	return fmt.Sprintf("service %s is slow: its %s latency is %s, up from %s", e.to.name.Short(), name,
+		seen.latency.Quantile(q).Round(time.Millisecond), e.usual.latency.Quantile(q).Round(100*time.Microsecond))
+}
+
+func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Time) verdict {
+	s := e.to
+	v := verdict{command: shell.Command("meshctl flows --by instance --since 5m --dst %s", s.name.Short()), unclear: true}
+	switch e.slowBy(r) {
+	case byPolicy:
+		v.cause, v.dueTo = "the proxies inject a delay", []condition{is(misrouted, s.key)}
+		in.blameChange(s, since, r, "slow down", v.cause)
+	case byLoss:
+		v.cause, v.dueTo = "the calls do not reach any instance", in.lostCalls(e, r)
+	case byNetwork:
+		v.cause, v.dueTo = "the time is spent between the proxies", append(in.unreachable(e, in.failingNodes(e)), e.is(linkSlow))
+		in.network.delayed = append(in.network.delayed, delayedEdge{e, r, far})
+	default:
+		if slow := s.slowDependency(r.lately(), e.delay(r.lately())); slow != nil {
+			return waitsFor(slow)
+		}
+		v.cause, v.dueTo = "the time is spent in the service, or in something that it calls outside the mesh", []condition{is(versionSlow, s.key)}
+		if v.unclear = s.mayBeWaiting(); v.unclear {
+			v.cause, v.command = "either it hangs, or its calls to a dependency do", callsFrom(s)
+			for _, quiet := range s.dependencies {
+				if quiet.stalled() {
+					v.dueTo = append(append(v.dueTo, in.unreachable(quiet, in.nodesOf(quiet.to))...), is(serviceGone, quiet.to.key))
+				}
+			}
+		}
+		if seen := e.seen.sum(r.lately()); e.hung() || 2*seen.errors > seen.calls {
+			v.dueTo = append(v.dueTo, is(serviceDown, s.key))
+		}
+		v.cause += in.changes.mention(s, since)
+	}
+	return v
+}

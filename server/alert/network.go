@@ -1,0 +1,217 @@
+package alert
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// maxNodes limits the nodes that are considered on each side of an edge, so that the work doesn't grow with their product.
+const maxNodes = 8
+
+// A link is the network path from one node to another's mesh port. from is empty if the caller's node is unknown.
+type link struct{ from, to string }
+
+// network collects the evidence about the paths between nodes.
+type network struct {
+	blocked map[link]blockage
+	delayed []delayedEdge
+	// blockedFrom lists the nodes that report that they can't connect to each node.
+	blockedFrom map[string][]string
+	nodes       map[*service][]string // the results of nodesOf
+}
+
+type blockage struct {
+	certainty certainty
+	detail    string
+}
+
+type delayedEdge struct {
+	*edge
+	streak streak
+	far    bool
+}
+
+func newNetwork() network {
+	return network{blocked: map[link]blockage{}, blockedFrom: map[string][]string{}, nodes: map[*service][]string{}}
+}
+
+func (n *network) block(l link, b blockage) {
+	if known, ok := n.blocked[l]; !ok || b.certainty < known.certainty {
+		n.blocked[l] = b
+	}
+}
+
+// isNetworkError reports whether a proxy's description of a failed connection means that it didn't reach the other proxy.
+func isNetworkError(text string) bool {
+	return slices.ContainsFunc([]string{
+		"i/o timeout", "timed out", "deadline exceeded", "connection refused", "no route to host", "network is unreachable", "not permitted",
+	}, func(sign string) bool { return strings.Contains(text, sign) })
+}
+
+// nodesOf returns the sorted nodes that run a service.
+func (in *inference) nodesOf(s *service) []string {
+	nodes, known := in.network.nodes[s]
+	if !known && s.local {
+		for key := range in.state.InstancesOf(s.name) {
+			nodes = append(nodes, key.Node)
+		}
+		slices.Sort(nodes)
+		nodes = slices.Compact(nodes)
+		in.network.nodes[s] = nodes
+	}
+	return nodes
+}
+
+// failingNodes returns the nodes on which an edge's attempts fail, worst first. If none stands out, it returns all nodes of the destination.
+func (in *inference) failingNodes(e *edge) []string {
+	failures := func(node string) uint64 { return e.attempts[node].Errors + e.attempts[node].Abandoned }
+	nodes := slices.SortedFunc(maps.Keys(e.attempts), func(a, b string) int { return cmp.Or(cmp.Compare(failures(b), failures(a)), cmp.Compare(a, b)) })
+	if len(nodes) == 0 || failures(nodes[0]) == 0 {
+		return in.nodesOf(e.to)
+	}
+	most := failures(nodes[0])
+	return slices.DeleteFunc(nodes, func(node string) bool { return 4*failures(node) < most })
+}
+
+// unreachable returns the conditions that would keep an edge's calls from reaching the nodes. A blocked link counts only if it starts at
+// one of the caller's nodes.
+func (in *inference) unreachable(e *edge, nodes []string) (all []condition) {
+	for _, node := range nodes[:min(len(nodes), maxNodes)] {
+		all = append(all, is(nodeDown, node))
+		if i := slices.IndexFunc(in.network.blockedFrom[node], func(from string) bool {
+			_, runs := slices.BinarySearch(in.nodesOf(e.from), from)
+			return runs
+		}); i >= 0 {
+			all = append(all, condition{linkBlocked, in.network.blockedFrom[node][i], node})
+		}
+	}
+	return all
+}
+
+// lostCalls returns what may keep an edge's calls from arriving. If the destination's proxies are all up, it is the network. Callers
+// report that only after a new connection fails, which can take 20 seconds if they have open ones.
+func (in *inference) lostCalls(e *edge, r streak) []condition {
+	nodes, from := in.failingNodes(e), ""
+	all := in.unreachable(e, nodes)
+	if callers := in.nodesOf(e.from); len(callers) == 1 {
+		from = callers[0]
+	} else if record := e.reason(); record != nil {
+		from = record.Node
+	}
+	unsure := func(node string) bool { return !in.survey.complete(node) || in.justConnected(node) }
+	// If any call arrives, the others may just be late.
+	if len(nodes) == 0 || nodes[0] == from || !e.stalled() || slices.ContainsFunc(in.nodesOf(e.to), unsure) {
+		return append(all, is(serviceDown, e.to.key))
+	}
+	in.network.block(link{from, nodes[0]}, blockage{r.certainty(false), "calls are sent, but never arrive"})
+	return append(all, condition{linkBlocked, from, nodes[0]})
+}
+
+// blockedPorts reports each blocked link under the node that has the most of them, so that one firewall rule makes one alert.
+func (in *inference) blockedPorts() {
+	blocked, count := in.network.blocked, map[string]int{}
+	up := func(l link) bool { return !in.survey.silent(l.to) }
+	for l := range blocked {
+		if up(l) && l.from != "" {
+			count[l.from]++
+			count[l.to]++
+		}
+	}
+	groups := map[string][]link{}
+	for _, l := range slices.SortedFunc(maps.Keys(blocked), func(a, b link) int { return cmp.Or(cmp.Compare(b.from, a.from), cmp.Compare(a.to, b.to)) }) {
+		node := l.to
+		if _, mutual := blocked[link{l.to, l.from}]; up(l) && (count[l.from] > count[l.to] || mutual && count[l.from] == count[l.to] && l.from < l.to) {
+			node = l.from
+		}
+		groups[node] = append(groups[node], l)
+	}
+	for _, node := range slices.Sorted(maps.Keys(groups)) {
+		in.blockedPort(node, groups[node])
+	}
+}
+
+func (in *inference) blockedPort(node string, links []link) {
+	f := finding{certainty: pending, lingers: true, implied: true}
+	var from, to []string
+	for _, l := range links {
+		f.certainty = min(f.certainty, in.network.blocked[l].certainty)
+		f.explains = append(f.explains, condition{linkBlocked, l.from, l.to}, is(nodeCutOff, l.from))
+		f.dueTo = append(f.dueTo, is(nodeDown, l.to))
+		if l.to != node {
+			to = append(to, l.to)
+		} else if l.from != "" {
+			from = append(from, l.from)
+		}
+	}
+	status, _ := state.NodeStatuses.Get(in.state, links[0].to)
+	port := "the mesh port"
+	if _, number, err := net.SplitHostPort(status.Value.Address); err == nil {
+		port = "port " + number
+	}
+	summary := fmt.Sprintf("%s on node %s is unreachable from %s", port, node, cmp.Or(someOf(from), "some of its callers"))
+	if len(to) > 0 && len(from) > 0 {
+		summary = fmt.Sprintf("%s is unreachable between node %s and %s", port, node, someOf(slices.Concat(from, to)))
+	} else if len(to) > 0 {
+		summary = fmt.Sprintf("node %s cannot reach %s on %s", node, port, someOf(to))
+	}
+	f.Alert = identified(client.Alert{
+		Code: "port_blocked", Severity: client.FactFail, Node: node, Summary: summary,
+		Cause:  "the hosts are up, so a firewall or the network is probably blocking the traffic (" + in.network.blocked[links[0]].detail + ")",
+		Remedy: "allow TCP connections to " + port + " between these hosts",
+	})
+	in.found = append(in.found, f)
+}
+
+// someOf lists the first few of the names. It modifies them.
+func someOf(names []string) string {
+	const listed = 3
+	slices.Sort(names)
+	if names = slices.Compact(names); len(names) > listed {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:listed], ", "), len(names)-listed)
+	}
+	return strings.Join(names, ", ")
+}
+
+// slowLinks reports each edge that loses time between the proxies under the node that the most such edges share.
+func (in *inference) slowLinks() {
+	ends, count := make([][]string, len(in.network.delayed)), map[string]int{}
+	for i, e := range in.network.delayed {
+		ends[i] = slices.DeleteFunc(slices.Clone(in.nodesOf(e.to)), func(node string) bool {
+			return !e.tcp && (e.attempts[node] == nil || e.attempts[node].Latency.Quantile(0.99) < slowMargin)
+		})
+		if callers := in.nodesOf(e.from); len(callers) <= maxNodes {
+			ends[i] = append(ends[i], callers...)
+		}
+		for _, node := range ends[i] {
+			count[node]++
+		}
+	}
+	index := map[string]int{}
+	for i, e := range in.network.delayed {
+		if len(ends[i]) == 0 {
+			continue
+		}
+		node := slices.MaxFunc(ends[i], func(a, b string) int { return cmp.Compare(count[a], count[b]) })
+		if j, ok := index[node]; ok {
+			f := &in.found[j]
+			f.explains, f.certainty = append(f.explains, e.is(linkSlow)), min(f.certainty, e.streak.certainty(e.far))
+			continue
+		}
+		transit := e.seen.sum(e.streak.lately()).mean() - e.served.sum(e.streak.lately()).mean()
+		f := in.newFinding(client.Alert{
+			Code: "network_slow", Severity: client.FactWarn, Node: node, Summary: "the network to or from node " + node + " is slow",
+			Cause:  fmt.Sprintf("calls spend %s between the proxies", transit.Round(time.Millisecond)),
+			Remedy: "check for packet loss and delay, and whether the hosts are short of CPU",
+		}, e.streak, e.far, e.is(linkSlow))
+		f.dueTo, f.implied = in.unreachable(e.edge, in.failingNodes(e.edge)), true
+		index[node], in.found = len(in.found), append(in.found, f)
+	}
+}

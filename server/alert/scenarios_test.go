@@ -1,0 +1,150 @@
+package alert_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/state"
+)
+
+// A script maps seconds to events. Traffic starts at -60, and the incident at 0.
+type script map[int]func(*simulation)
+
+func set(service string, f fault) func(*simulation) {
+	return func(s *simulation) { s.faults[service] = f }
+}
+
+func both(a, b func(*simulation)) func(*simulation) { return func(s *simulation) { a(s); b(s) } }
+
+func rate(n int) func(*simulation) { return func(s *simulation) { s.rate = n } }
+
+func reroute(service string) func(*simulation) { return func(s *simulation) { s.changeRoute(service) } }
+
+func unhealthy(service, output string) func(*simulation) {
+	return both(set(service, fault{reason: "no-healthy-instance"}), func(s *simulation) { s.setHealth(service, catalog.HealthCritical, output) })
+}
+
+var (
+	dropped = fault{reason: "connect-failed", cause: "i/o timeout", transit: time.Second}
+	slow    = fault{delay: time.Second}
+	failing = fault{failEvery: 2}
+	denied  = fault{reason: "denied"}
+)
+
+const chain = "db → orders → web"
+
+var scenarios = map[string]struct {
+	script script
+	// causes lists the IDs of the root causes, and path is the path of one of the symptoms. Both omit the namespace.
+	causes, path string
+}{
+	"bursts and pauses":  {script: script{0: rate(60), 5: rate(0), 25: rate(30), 30: rate(1)}},
+	"a spike of errors":  {script: script{0: set("db", fault{failEvery: 1}), 4: set("db", fault{})}},
+	"a spike of latency": {script: script{0: set("db", slow), 4: set("db", fault{})}},
+	"always slow":        {script: script{-60: set("db", slow)}},
+	"slower, but fast":   {script: script{0: set("db", fault{delay: 30 * time.Millisecond})}},
+	"usual errors":       {script: script{-60: both(rate(50), set("db", fault{failEvery: 40}))}},
+
+	"unusual errors":     {script{-60: rate(50), 0: set("db", fault{failEvery: 40})}, "errors/db", chain},
+	"failing dependency": {script{0: set("db", failing), 50: set("db", fault{})}, "errors/db", chain},
+	"slow dependency":    {script{0: set("db", slow), 50: set("db", fault{})}, "latency/db", chain},
+	"little traffic":     {script{-60: rate(1), 0: set("db", slow)}, "latency/db", chain},
+	"slow in the middle": {script{0: set("orders", slow)}, "latency/orders", "orders → web"},
+	"slow over TCP":      {script{0: set("cache", slow)}, "latency/cache", "cache → search"},
+	"hung dependency":    {script{0: set("db", fault{hangs: true}), 50: set("db", fault{})}, "latency/db", chain},
+	"hung in the middle": {script{0: set("orders", fault{hangs: true})}, "latency/orders", "orders → web"},
+	"hung over TCP":      {script{0: set("cache", fault{hangs: true})}, "latency/cache", "cache → search"},
+	"slow network":       {script{0: set("db", fault{transit: time.Second})}, "network_slow/vm-db", chain},
+	"rate limit":         {script{0: set("db", fault{reason: "rate-limited"})}, "rate_limited/db", chain},
+	"circuit breaker":    {script{0: set("db", fault{reason: "overload"})}, "limit_reached/orders/db", chain},
+	"denied": {
+		script{0: set("db", denied), 50: both(set("db", fault{}), func(s *simulation) { s.allow("orders", "db", 0) })}, "denied/orders/db", chain,
+	},
+	"dead host with a late lease": {script{
+		0:  both(set("db", dropped), func(s *simulation) { s.silent["db"] = true }),
+		5:  func(s *simulation) { s.reportUnreachable("orders", "db") },
+		18: func(s *simulation) { put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Lost: true}) },
+	}, "node_stale/vm-db", chain},
+	"blocked port": {
+		script{0: set("db", dropped), 14: func(s *simulation) { s.reportUnreachable("orders", "db") }}, "port_blocked/vm-db", chain,
+	},
+	"blocked open connections": {script{0: set("db", fault{reason: "timeout", transit: time.Second})}, "port_blocked/vm-db", chain},
+	"blocked outbound": {script{
+		0: both(set("orders", dropped), set("ads", dropped)),
+	}, "port_blocked/vm-web", "orders"},
+	"crash with a late check": {script{
+		0:  set("db", fault{reason: "upstream-reset"}),
+		15: unhealthy("db", "connection refused"),
+		50: both(set("db", fault{}), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") }),
+	}, "service_down/db", chain},
+	"route to nowhere":  {script{0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
+	"timeout too short": {script{0: both(reroute("db"), set("db", fault{reason: "timeout", transit: time.Millisecond}))}, "change/db", chain},
+
+	"harmless change and errors": {script{0: both(reroute("db"), set("db", failing))}, "errors/db", chain},
+	"harmless change and crash":  {script{0: both(reroute("db"), unhealthy("db", "connection refused"))}, "service_down/db", chain},
+	"two incidents":              {script{0: both(set("db", slow), set("search", failing))}, "errors/search latency/db", chain},
+	"two in one chain":           {script{0: both(set("db", slow), set("web", failing))}, "errors/web latency/db", chain},
+	"two crashes": {
+		script{0: unhealthy("db", "connection refused"), 9: unhealthy("orders", "connection refused")}, "service_down/db service_down/orders", "orders → web",
+	},
+	"an old denial":        {script{-60: set("ads", denied), 0: set("web", fault{failEvery: 1})}, "denied/web/ads errors/web", ""},
+	"a tolerated failure":  {script{-30: set("ads", failing), 0: set("web", failing)}, "errors/ads errors/web", ""},
+	"expiring":             {script{0: func(s *simulation) { s.allow("web", "orders", 5*time.Minute) }}, "intention_expiring/orders/web→orders", ""},
+	"expiring, used daily": {script{0: func(s *simulation) { s.allow("cron", "db", 5*time.Minute) }}, "intention_expiring/db/cron→db", ""},
+	"expiring, but unused": {script: script{0: func(s *simulation) { s.allow("web", "db", 5*time.Minute) }}},
+	"expiring, but new":    {script: script{0: func(s *simulation) { s.allow("web", "orders", 2*time.Hour) }}},
+	"expiring, but covered": {script: script{0: func(s *simulation) {
+		s.allow("web", "orders", 5*time.Minute)
+		s.allow("*", "orders", 0)
+	}}},
+}
+
+func rootCauses(alerts []client.Alert) (ids []string) {
+	for _, a := range alerts {
+		if a.CausedBy == "" {
+			ids = append(ids, strings.NewReplacer("default/", "", " ", "").Replace(a.ID))
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// No second may show a wrong root cause. The right ones must show from second 30 until the repair at 50, if there is one, even on a server
+// that has just started.
+func TestScenarios(t *testing.T) {
+	for name, scenario := range scenarios {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s, want := newSimulation(t), strings.Fields(scenario.causes)
+				running, repaired := s.monitor(), scenario.script[50] != nil
+				for second := -60; second <= 75; second++ {
+					if event := scenario.script[second]; event != nil {
+						event(s)
+					}
+					if s.tick(); second < 0 {
+						continue
+					}
+					alerts := running.Alerts(t.Context())
+					if second == 12 || second == 49 {
+						alerts = s.monitor().Alerts(t.Context())
+					}
+					got, due := rootCauses(alerts), second >= 30 && (second < 50 || !repaired)
+					hasPath := slices.ContainsFunc(alerts, func(a client.Alert) bool { return strings.ReplaceAll(a.Path, "default/", "") == scenario.path })
+					switch {
+					case slices.ContainsFunc(got, func(id string) bool { return !slices.Contains(want, id) }), due && !slices.Equal(got, want):
+						t.Fatalf("second %d: got the causes %q, want %q\n%+v", second, got, want, alerts)
+					case due && scenario.path != "" && !hasPath:
+						t.Fatalf("second %d: no symptom has the path %s\n%+v", second, scenario.path, alerts)
+					case repaired && second == 75 && len(alerts) > 0:
+						t.Fatalf("alerts remain after the repair: %+v", alerts)
+					}
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,234 @@
+package alert_test
+
+import (
+	"cmp"
+	"context"
+	"iter"
+	"log/slog"
+	"maps"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/flow/tally"
+	"github.com/meshd/meshd/server/alert"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/rpc"
+	"github.com/meshd/meshd/server/state"
+	"github.com/meshd/meshd/server/store"
+	"github.com/meshd/meshd/tests/check"
+)
+
+const trustDomain = "mesh.test"
+
+func id(service string) spiffe.ID {
+	return spiffe.Service(trustDomain, catalog.DefaultNamespace, service)
+}
+
+// A simulation has a real state, and stand-ins for the hosts; tests/incidents uses real ones. Each service runs on the node vm-SERVICE:
+//
+//	edge → web → orders → db
+//	       web → ads, whose failures web ignores
+//	edge → search → cache, over TCP
+type simulation struct {
+	t      *testing.T
+	state  *state.State
+	faults map[string]fault
+	// rate is the number of calls per second on each edge.
+	rate    int
+	silent  map[string]bool
+	events  []client.TimelineEvent
+	rows    tally.Table
+	records []flow.Record
+	calls   map[string]int
+}
+
+var dependencies = map[string][]string{
+	"edge": {"web", "search"}, "web": {"ads", "orders"}, "orders": {"db"}, "search": {"cache"}, "db": nil, "ads": nil, "cache": nil,
+}
+
+// A fault is what happens to the calls to a service.
+type fault struct {
+	delay, transit time.Duration
+	// failEvery makes the application fail one of so many calls.
+	failEvery int
+	// reason and cause are the error of the caller's proxy, which ends the call after transit.
+	reason, cause string
+	// hangs means that calls never end, and that the calling application gives up after two seconds.
+	hangs bool
+}
+
+// newSimulation must be called in a synctest bubble.
+func newSimulation(t *testing.T) *simulation {
+	t.Helper()
+	s := &simulation{
+		t: t, state: state.New(store.NewMemory(), slog.New(slog.DiscardHandler)), rate: 4,
+		faults: map[string]fault{}, silent: map[string]bool{}, rows: tally.Table{}, calls: map[string]int{},
+	}
+	go s.state.Run(t.Context()) //nolint:errcheck // it ends with the test
+	for name := range dependencies {
+		d, node := catalog.Definition{Name: name, ID: name, Namespace: catalog.DefaultNamespace, Port: 80}, "vm-"+name
+		instance := d.Instance(node, "192.0.2.1:7443")
+		put(s, state.Nodes, node, catalog.Node{Name: node})
+		put(s, state.Leases, node, catalog.Lease{Server: "s1"})
+		put(s, state.NodeStatuses, node, catalog.NodeStatus{Address: instance.MeshAddress})
+		put(s, state.Services, d.Ref(), d.Service())
+		put(s, state.Instances, instance.Key(), instance)
+		s.setHealth(name, catalog.HealthPassing, "")
+	}
+	return s
+}
+
+func put[K comparable, V any](s *simulation, table *state.Table[K, V], key K, value V) {
+	_, err := s.state.Update(s.t.Context(), func(tx *state.Tx) error { return table.Put(tx, key, value) })
+	check.NoError(s.t, err)
+}
+
+func (s *simulation) setHealth(service string, health catalog.Health, output string) {
+	put(s, state.InstanceStatuses, catalog.InstanceKey{Service: flow.Service(id(service)), Node: "vm-" + service, ID: service},
+		catalog.InstanceStatus{Health: health, Checks: []catalog.CheckState{{Name: "alive", Health: health, Output: output, Since: time.Now()}}})
+}
+
+// reportUnreachable has the caller's host report that it can't connect to a service.
+func (s *simulation) reportUnreachable(from, to string) {
+	put(s, state.NodeStatuses, "vm-"+from, catalog.NodeStatus{Problems: []catalog.Problem{{
+		Code: catalog.ProblemUnreachable, Severity: catalog.SeverityError, Service: "default/" + to, Node: "vm-" + to, Instance: to,
+		Text: to + " is unreachable at 192.0.2.1:7443: i/o timeout",
+	}}})
+}
+
+func (s *simulation) changeRoute(service string) {
+	s.events = append(s.events, client.TimelineEvent{Time: time.Now(), Kind: client.TimelineApply, Resource: client.KindRoute, Service: "default/" + service, Revision: 77})
+}
+
+// allow writes an intention, which expires unless life is 0.
+func (s *simulation) allow(from, to string, life time.Duration) {
+	one := intentions.Intention{Source: from, Destination: to, Action: intentions.Allow}
+	if life > 0 {
+		one.Expires = new(time.Now().Add(life))
+	}
+	put(s, state.Intentions, check.Must(one.Key()), one)
+	s.events = append(s.events, client.TimelineEvent{
+		Time: time.Now(), Kind: client.TimelineApply, Resource: client.KindIntention, Service: "default/" + to, Revision: s.state.Snapshot().Position().Revision,
+	})
+}
+
+// tick simulates one second.
+func (s *simulation) tick() {
+	<-time.After(time.Second)
+	for range s.rate {
+		for _, to := range dependencies["edge"] {
+			s.call("edge", to)
+		}
+	}
+}
+
+func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
+	f := s.faults[to]
+	switch {
+	case f.hangs && to == "cache":
+		s.count(from, to, 0, tally.Value{TCP: flow.TCPCounts{Sent: 9}}, tally.Sent, tally.Received)
+		return 2 * time.Second, true
+	case f.hangs:
+		s.count(from, to, 0, tally.Value{}, tally.Received)
+		return 2 * time.Second, true
+	case f.reason != "":
+		s.reject(from, to, f)
+		return f.transit, true
+	}
+	s.calls[to]++
+	took, failed = 2*time.Millisecond+f.delay, f.failEvery > 0 && s.calls[to]%f.failEvery == 0
+	for _, next := range dependencies[to] {
+		d, bad := s.call(to, next)
+		took, failed = took+d, failed || bad && next != "ads"
+	}
+	s.count(from, to, took, outcome(to, took, failed), tally.Received)
+	took += f.transit
+	s.count(from, to, took, outcome(to, took, failed), tally.Sent, tally.Attempt)
+	return took, failed
+}
+
+func outcome(to string, took time.Duration, failed bool) (v tally.Value) {
+	if to == "cache" {
+		v.TCP.Sent, v.TCP.Received = 9, 9
+		v.TCP.ResponseTimes.Observe(took, 1)
+		return v
+	}
+	if v.Requests = 1; failed {
+		v.Errors = 1
+	}
+	v.Latency.Observe(took, 1)
+	return v
+}
+
+func (s *simulation) reject(from, to string, f fault) {
+	r := flow.Record{Time: time.Now(), Node: "vm-" + from, Source: id(from), Destination: id(to), Verdict: flow.Failed, Reason: f.reason, Cause: f.cause}
+	v, sides := outcome(to, f.transit, true), []tally.Side{tally.Unsent}
+	switch f.reason {
+	case "denied":
+		r.Verdict, v.Counts = flow.Denied, flow.Counts{Requests: 1, Denied: 1}
+	case "rate-limited":
+		r.Verdict, v.Counts = flow.Limited, flow.Counts{Requests: 1, Limited: 1}
+	case "connect-failed":
+		sides = append(sides, tally.Attempt)
+	case "timeout":
+		sides = []tally.Side{tally.Sent, tally.Attempt}
+	}
+	s.count(from, to, f.transit, v, sides...)
+	s.records = append(s.records, r)
+}
+
+// count records a call at the time when it ends, as a proxy does.
+func (s *simulation) count(from, to string, took time.Duration, v tally.Value, sides ...tally.Side) {
+	for _, side := range sides {
+		k := tally.Key{Call: flow.Call{Source: id(from), Destination: id(to)}, Side: side, Time: time.Now().Add(took).Unix()}
+		if side == tally.Attempt {
+			k.Node, k.Instance = "vm-"+to, to
+		} else if v.TCP.Empty() {
+			k.Method = "GET"
+		}
+		s.rows.Add(&k, &v)
+	}
+}
+
+func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, error) {
+	out := rpc.Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}}
+	for name := range dependencies {
+		if !s.silent[name] {
+			out.Answered["vm-"+name] = tally.Remark{}
+		}
+	}
+	selected, since, until := check.Must(q.Selector()), q.Since.Unix(), q.Until.Unix()
+	for k, v := range s.rows {
+		if k.Time >= since && k.Time < until && !s.silent[k.Own().Name] && selected(&k, v) {
+			k.Time -= (k.Time - since) % cmp.Or(int64(q.Step.Std().Seconds()), until)
+			out.Table.Add(&k, v)
+		}
+	}
+	return out, nil
+}
+
+func (s *simulation) Ask(_ context.Context, q flow.Query, emit func(flow.Answer) error) error {
+	var a flow.Answer
+	for _, r := range slices.Backward(s.records) {
+		if !r.Time.Before(q.Since) && (q.Failed || r.Verdict != flow.Failed) {
+			a.Records = append(a.Records, r)
+		}
+	}
+	return emit(a)
+}
+
+// monitor returns the monitor of a server that has just started.
+func (s *simulation) monitor() *alert.Monitor {
+	return alert.NewMonitor(alert.Analyze(alert.Mesh{
+		TrustDomain: trustDomain, State: s.state.Snapshot, Hosts: func() alert.Hosts { return s },
+		Events: func(func(*client.TimelineEvent) bool) []client.TimelineEvent { return s.events },
+		Used: func(time.Time) iter.Seq2[spiffe.ID, spiffe.ID] {
+			return maps.All(map[spiffe.ID]spiffe.ID{id("cron"): id("db")})
+		},
+	}))
+}
