@@ -67,13 +67,15 @@ func (svc *Service) awaitActivity(ctx context.Context, changed <-chan struct{}) 
 
 // saveCounts periodically writes the counts to disk.
 func (svc *Service) saveCounts(ctx context.Context) error {
-	for failed := false; ctx.Err() == nil; {
-		retry.Sleep(ctx, saveInterval) // returns early at shutdown, for a final save
+	for failed := false; retry.Sleep(ctx, saveInterval); {
 		err := svc.cfg.Flows.Save(time.Now())
 		if err != nil && !failed {
 			svc.cfg.Log.WarnContext(ctx, "cannot save traffic history; keeping it in memory", slog.Any("error", err))
 		}
 		failed = err != nil
+	}
+	if err := svc.cfg.Flows.Close(time.Now()); err != nil {
+		svc.cfg.Log.WarnContext(ctx, "cannot save traffic history at shutdown", slog.Any("error", err))
 	}
 	return nil
 }

@@ -53,7 +53,7 @@ func Open(path string, log *slog.Logger, now time.Time) (*Store, error) {
 		i := slices.IndexFunc(s.tiers, func(t *tier) bool { return t.durable && t.file(start) == e.Name() })
 		if info, err := e.Info(); err == nil && i >= 0 {
 			s.tiers[i].buckets[start] = &bucket{disk: blocks(int(info.Size()))}
-		} else if strings.HasPrefix(e.Name(), ".") { // left over from a write interrupted by a crash
+		} else if strings.HasPrefix(e.Name(), ".") { // recentFile, or left over from a write interrupted by a crash
 			s.expired = append(s.expired, e.Name())
 		}
 	}
@@ -71,6 +71,7 @@ func Open(path string, log *slog.Logger, now time.Time) (*Store, error) {
 		}
 		end = min(newest+t.step, now.Unix()+1)
 	}
+	s.restoreRecent()
 	return s, nil
 }
 

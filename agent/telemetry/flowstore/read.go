@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 )
 
@@ -53,6 +54,41 @@ func (c *cover) stepOf(at int64) int64 {
 	return at - (at-c.since)%c.step
 }
 
+// blur returns the resolution of a row in seconds if it is too coarse for the window or its steps, and 0 otherwise.
+func (c *cover) blur(p piece, v *tally.Value) int64 {
+	crossesSteps := c.stepOf(v.First) != c.stepOf(v.Last)
+	switch {
+	case p.wide && (crossesSteps || v.First < c.since || v.Last >= c.until && !c.open):
+		return p.step
+	case crossesSteps && v.Last > p.start+p.step: // a long batch from while the agent was down
+		return v.Last + 1 - v.First
+	default:
+		return 0
+	}
+}
+
+// spread divides a row among the steps that it overlaps, and drops the share outside the window.
+func (c *cover) spread(k *tally.Key, v *tally.Value, add func(*tally.Key, *tally.Value)) {
+	if c.open {
+		v.Last = min(v.Last, c.until-1)
+	}
+	if v.First < c.since {
+		v.TakeBefore(c.since)
+	}
+	for v.First <= v.Last && v.First < c.until {
+		end := c.until
+		if c.step > 0 {
+			end = min(end, c.stepOf(v.First)+c.step)
+		}
+		add(k, new(v.TakeBefore(end)))
+	}
+}
+
+// showsRates reports whether a query is about traffic volume. The others ask whether something happened, which rounding must not hide.
+func showsRates(q tally.Question) bool {
+	return !q.Observed && q.By != tally.ByUse && q.By != tally.ByEjection && q.By != flow.ByCut
+}
+
 // Read answers a query that arrived at now. Times in the query and the result are on the requester's clock. For inexact, see tally.Remark.
 func (s *Store) Read(q tally.Question, now time.Time) (sum tally.Table, inexact string, err error) {
 	selected, err := q.Selector()
@@ -70,20 +106,25 @@ func (s *Store) Read(q tally.Question, now time.Time) (sum tally.Table, inexact 
 	s.mu.Unlock()
 
 	sum = tally.Table{}
+	add := func(k *tally.Key, v *tally.Value) {
+		if c.step > 0 {
+			k.Time = c.stepOf(v.First) - skew
+		}
+		v.First, v.Last = v.First-skew, v.Last-skew
+		sum.Add(k, v)
+	}
 	var widest int64
 	for _, p := range c.pieces {
 		err := s.scan(p, func(k *tally.Key, v *tally.Value) {
 			if v.Last < c.since || v.First >= c.until || !selected(k, v) {
 				return
 			}
-			if p.wide && (v.First < c.since || v.Last >= c.until && !c.open || c.stepOf(v.First) != c.stepOf(v.Last)) {
-				widest = max(widest, p.step)
+			length := c.blur(p, v)
+			if widest = max(widest, length); length > 0 && showsRates(q) {
+				c.spread(k, v, add)
+			} else {
+				add(k, v)
 			}
-			if c.step > 0 {
-				k.Time = c.stepOf(v.First) - skew
-			}
-			v.First, v.Last = v.First-skew, v.Last-skew
-			sum.Add(k, v)
 		})
 		if err != nil {
 			inexact = "cannot read its traffic history for " + tally.Time(p.start-skew).Format(time.RFC3339)

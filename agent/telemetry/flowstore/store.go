@@ -31,7 +31,7 @@ type tier struct {
 	budget     int // in bytes
 	durable    bool
 
-	from    int64 // older counts were dropped or predate a restart
+	from    int64 // older counts were dropped or predate a crash
 	buckets map[int64]*bucket
 }
 

@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+
 	"github.com/meshd/meshd/agent/telemetry/flowstore"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
@@ -225,5 +227,72 @@ func TestAClockThatWasWrong(t *testing.T) {
 	h.pass(time.Second, 1, 5)
 	if n, _ := h.last(10 * time.Second); n != 5 {
 		t.Errorf("%d requests", n)
+	}
+}
+
+// recentReports returns the reports of several views for the last 20 seconds and 2 minutes.
+func (h *host) recentReports() (all []flow.Report) {
+	for _, by := range []flow.View{flow.ByTime, flow.ByEdge, flow.ByCall} {
+		for _, ago := range []time.Duration{20 * time.Second, 2 * time.Minute} {
+			q := tally.Ask(flow.Window{By: by, Since: h.now.Add(-ago)}, h.now)
+			table, inexact, err := h.Read(q, h.now)
+			h.must(err)
+			report := q.Report(table)
+			q.Rank(&report)
+			tally.Remark{Inexact: inexact}.AddTo(&report.Coverage, "vm-a")
+			all = append(all, report)
+		}
+	}
+	return all
+}
+
+func TestRestartKeepsTheResolution(t *testing.T) {
+	h := newHost(t)
+	for i := range 215 {
+		h.pass(time.Second, 1, i%17)
+	}
+	want := h.recentReports()
+	h.must(h.Close(h.now))
+	h.restart()
+	h.pass(0, 0, 0) // the proxy delivers its batches again
+	if diff := cmp.Diff(want, h.recentReports()); diff != "" {
+		t.Error(diff)
+	}
+}
+
+func TestCrashCausesNoSpikes(t *testing.T) {
+	h := newHost(t)
+	for i := range 215 {
+		switch h.pass(time.Second, 1, 5); i {
+		case 100: // the file from this restart must not be loaded again after the crash
+			h.must(h.Close(h.now))
+			h.restart()
+		case 200:
+			h.must(h.Save(h.now))
+		case 207:
+			h.restart()
+		}
+	}
+	for _, report := range h.recentReports() {
+		if len(report.Inexact) != 1 || len(report.Flows) == 0 {
+			t.Errorf("want flows that are marked as approximate: %+v", report)
+		}
+		for _, f := range report.Flows {
+			if f.Rate != 5 || f.Latency.Count() != f.Requests {
+				t.Errorf("since %s, step %s: rate %v, and %d latencies for %d requests", report.Since, f.Time, f.Rate, f.Latency.Count(), f.Requests)
+			}
+		}
+	}
+}
+
+func TestLongBatchesCauseNoSpikes(t *testing.T) {
+	h := newHost(t)
+	for range 5 {
+		h.pass(24*time.Second, 1, 24*5)
+	}
+	for _, f := range h.recentReports()[1].Flows {
+		if f.Rate != 5 {
+			t.Errorf("step %s: rate %v, want 5", f.Time, f.Rate)
+		}
 	}
 }

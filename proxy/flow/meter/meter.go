@@ -39,6 +39,7 @@ type Meter struct {
 	createdAt time.Time // creation time of current
 	lastCut   time.Time
 	paused    bool // the counters were empty when Pause was last called
+	unpolled  bool // Tick has cut a batch since the last Pull
 	seq       uint64
 	backlog   []tally.Batch
 	adopted   map[string]tally.Batch // by file: its last batch
@@ -60,6 +61,7 @@ func (m *Meter) Edge(link Link) *Edge { return m.current.Load().edge(link) }
 func (m *Meter) Pull(p tally.Pull, now time.Time) []tally.Batch {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.unpolled = false
 	m.inherit(p.Saved)
 	m.backlog = slices.DeleteFunc(m.backlog, p.Saved.Has)
 	if m.waiting() < 2*maxBacklog { // a reconnected agent gets everything in one pull
@@ -72,7 +74,13 @@ func (m *Meter) Pull(p tally.Pull, now time.Time) []tally.Batch {
 func (m *Meter) Tick(now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if size := m.waiting(); size < maxBacklog && now.Sub(m.lastCut) >= unpolledInterval<<(8*size/maxBacklog) {
+	size := m.waiting()
+	interval := unpolledInterval << (8 * size / maxBacklog)
+	if m.unpolled && interval == unpolledInterval {
+		interval = 0 // keep the one-second resolution while there is plenty of room
+	}
+	if size < maxBacklog && now.Sub(m.lastCut) >= interval {
+		m.unpolled = true
 		m.cut(now)
 	}
 }
