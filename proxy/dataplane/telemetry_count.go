@@ -104,6 +104,7 @@ func (f *flowCounter) countRequest(direction flow.Direction, rec *l7.Record, r *
 	}
 	counter.Detours(r.attempts-1, r.injected)
 	counter.Request(rec.Duration)
+	r.edge.Outcomes.Count(o.Decision, o.Class, rec.Duration)
 }
 
 // classifyOutcome completes the outcome of a request that one of the two proxies has ended.
@@ -140,6 +141,8 @@ func (f *flowCounter) countAttempt(r *request) {
 	case try.reason != l7.None && o.Decision != flow.Failed: // refused on purpose, or left by the client in its body
 	case try.status >= 500 || serverFault(try.code):
 		o.Class = 5
+	case try.status >= 400 || try.code > 0:
+		o.Class = 4
 	}
 	end := try.answered
 	if end.IsZero() {

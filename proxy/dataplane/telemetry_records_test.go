@@ -221,7 +221,7 @@ func TestWatchTCP(t *testing.T) {
 func wantEdge(t *testing.T, w *watcher, want flow.Edge) {
 	t.Helper()
 	check.Eventually(t, "a sample is there", func() bool { return w.all().Sample != nil })
-	if diff := cmp.Diff([]flow.Edge{want}, w.all().Sample.Edges, cmpopts.IgnoreFields(flow.Edge{}, "ResponseTimes")); diff != "" {
+	if diff := cmp.Diff([]flow.Edge{want}, w.all().Sample.Edges, cmpopts.IgnoreFields(flow.Edge{}, "ResponseTimes", "Outcomes")); diff != "" {
 		t.Errorf("edges (-want +got):\n%s", diff)
 	}
 }

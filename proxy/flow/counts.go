@@ -13,6 +13,8 @@ type Counts struct {
 	Sessions uint64 `json:"sessions"`
 	// Errors counts calls that got a 5xx, an equivalent gRPC status, or no response.
 	Errors uint64 `json:"errors"`
+	// ClientErrors counts requests that got a 4xx or an equivalent gRPC status, unless they were denied or rate limited.
+	ClientErrors uint64 `json:"client_errors,omitempty"`
 	// Denied counts calls rejected by policy, and Limited counts rate-limited calls. Neither counts as an error.
 	Denied  uint64 `json:"denied"`
 	Limited uint64 `json:"limited"`
@@ -36,6 +38,7 @@ func (c *Counts) Add(o Counts) {
 	c.Requests += o.Requests
 	c.Sessions += o.Sessions
 	c.Errors += o.Errors
+	c.ClientErrors += o.ClientErrors
 	c.Denied += o.Denied
 	c.Limited += o.Limited
 	c.Observed += o.Observed
@@ -72,6 +75,15 @@ func Bin(d time.Duration) int {
 func binStart(bin int) time.Duration {
 	shift := max(bin>>binBits-1, 0)
 	return time.Duration(bin-shift<<binBits) << (shift + unitBits)
+}
+
+// binBounds returns the upper bounds of all bins, in seconds.
+func binBounds() []float64 {
+	bounds := make([]float64, Bins)
+	for i := range bounds {
+		bounds[i] = binStart(i + 1).Seconds()
+	}
+	return bounds
 }
 
 // Observe counts a duration n times.

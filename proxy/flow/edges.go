@@ -49,4 +49,17 @@ type Edge struct {
 	ResponseTimes []uint64 `json:"tcp_response_times,omitempty"`
 	// Ejected lists the instances that the caller's proxy has currently ejected.
 	Ejected []Endpoint `json:"ejected,omitempty"`
+	// Outcomes is nil for older proxies.
+	Outcomes *EdgeOutcomes `json:"outcomes,omitempty"`
+}
+
+// EdgeOutcomes classifies an edge's traffic the way the traffic history does, so that live and historical figures agree.
+type EdgeOutcomes struct {
+	// Errors, Denied and Limited count requests as Counts does, regardless of which proxy ended them.
+	Errors  uint64 `json:"errors,omitempty"`
+	Denied  uint64 `json:"denied,omitempty"`
+	Limited uint64 `json:"limited,omitempty"`
+	// Latency and ResponseTimes hold a count for each Bin, without trailing zeros. Latency excludes rejected requests.
+	Latency       []uint64 `json:"latency,omitempty"`
+	ResponseTimes []uint64 `json:"tcp_response_times,omitempty"`
 }

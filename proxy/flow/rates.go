@@ -9,9 +9,9 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 )
 
-// RateTable converts counter samples to rates. It counts each request once, at the destination's proxy; the caller's proxy
-// contributes only the requests that it did not forward. Without a sample from the destination's proxy, the table uses the
-// caller's samples. It is not safe for concurrent use. The zero value is ready to use.
+// RateTable converts counter samples to rates. Like the traffic history, it counts each request once, as its caller saw it after all
+// retries. If the callers' samples are incomplete or come from older proxies, it uses the destination's samples, plus the requests
+// that callers did not forward. It is not safe for concurrent use. The zero value is ready to use.
 type RateTable struct {
 	processes map[string]*process
 }
@@ -83,13 +83,24 @@ type pair struct{ source, destination spiffe.ID }
 
 // rates holds one side's per-second rates for a service pair.
 type rates struct {
-	seen                     bool
-	requests, failed         float64
-	unsent                   float64 // requests that this side denied or did not forward
-	denied, limited          float64
-	sessions, sent, received float64
-	open                     int64
-	durations, responseTimes []float64
+	seen                      bool
+	requests, failed          float64
+	unsent                    float64 // requests that this side denied or did not forward
+	denied, limited           float64 // by this side
+	endedDenied, endedLimited float64 // by either side
+	sessions, sent, received  float64
+	open                      int64
+	durations, responseTimes  histogram
+}
+
+// histogram holds the rate of durations in each Prometheus bucket, and in each of the much narrower bins of a Sketch.
+type histogram struct {
+	buckets, bins []float64
+	coarse        bool // bins is incomplete, because an older proxy contributed
+}
+
+func (h *histogram) add(o histogram) {
+	h.buckets, h.bins, h.coarse = addBuckets(h.buckets, o.buckets), addBuckets(h.bins, o.bins), h.coarse || o.coarse
 }
 
 // newRates returns the rates between two samples.
@@ -124,7 +135,15 @@ func newRates(now, before *Edge, seconds float64) rates {
 		}
 		return out
 	}
-	r.durations, r.responseTimes = buckets(now.Durations, before.Durations), buckets(now.ResponseTimes, before.ResponseTimes)
+	r.durations.buckets, r.responseTimes.buckets = buckets(now.Durations, before.Durations), buckets(now.ResponseTimes, before.ResponseTimes)
+	if now.Outcomes == nil {
+		r.durations.coarse, r.responseTimes.coarse = len(now.Durations) > 0, len(now.ResponseTimes) > 0
+		return r
+	}
+	is, was := now.Outcomes, cmp.Or(before.Outcomes, &EdgeOutcomes{})
+	r.durations.bins, r.responseTimes.bins = buckets(is.Latency, was.Latency), buckets(is.ResponseTimes, was.ResponseTimes)
+	r.endedDenied, r.endedLimited = rate(is.Denied, was.Denied), rate(is.Limited, was.Limited)
+	r.failed = rate(is.Errors, was.Errors) + r.endedDenied + r.endedLimited
 	return r
 }
 
@@ -135,11 +154,14 @@ func (r *rates) add(o rates) {
 	r.unsent += o.unsent
 	r.denied += o.denied
 	r.limited += o.limited
+	r.endedDenied += o.endedDenied
+	r.endedLimited += o.endedLimited
 	r.sessions += o.sessions
 	r.sent += o.sent
 	r.received += o.received
 	r.open += o.open
-	r.durations, r.responseTimes = addBuckets(r.durations, o.durations), addBuckets(r.responseTimes, o.responseTimes)
+	r.durations.add(o.durations)
+	r.responseTimes.add(o.responseTimes)
 }
 
 func addBuckets(sum, more []float64) []float64 {
@@ -157,29 +179,55 @@ type sides struct{ caller, callee rates }
 
 // once returns the rates of the pair, with each request counted once.
 func (s *sides) once() rates {
-	if !s.callee.seen {
-		return s.caller
+	sum := s.caller
+	if s.callee.seen {
+		sum = s.callee
+		sum.denied += s.caller.denied
+		sum.limited += s.caller.limited
+		sum.requests += s.caller.unsent
+		sum.failed += s.caller.unsent
 	}
-	sum := s.callee
-	sum.denied += s.caller.denied
-	sum.limited += s.caller.limited
-	sum.requests += s.caller.unsent
-	sum.failed += s.caller.unsent
-	if sum.responseTimes == nil { // an older proxy doesn't measure them
+	if s.callersComplete() {
+		sum.requests, sum.failed, sum.durations = s.caller.requests, s.caller.failed, s.caller.durations
+		sum.denied, sum.limited = max(sum.denied, s.caller.endedDenied), s.caller.endedLimited
+	}
+	if sum.responseTimes.buckets == nil { // an older proxy doesn't measure them
 		sum.responseTimes = s.caller.responseTimes
 	}
 	return sum
+}
+
+// callersComplete reports whether the callers' samples account for the requests that the destination served. The margin allows for
+// proxies that take their samples at different times.
+func (s *sides) callersComplete() bool {
+	sent, served := s.caller.requests-s.caller.unsent, s.callee.requests-s.callee.failed
+	return s.caller.requests > 0 && !s.caller.durations.coarse && served <= 1.1*sent+1
+}
+
+// current returns the processes that have rates. It omits a process whose last sample predates the whole interval of another one on its
+// host: that process has exited, and its traffic would be counted twice.
+func (t *RateTable) current() (all []*process) {
+	newest := map[string]time.Time{}
+	for _, p := range t.processes {
+		if p.before.Time.After(newest[p.now.Node]) {
+			newest[p.now.Node] = p.before.Time
+		}
+	}
+	for _, p := range t.processes {
+		if !p.before.Time.IsZero() && p.now.Time.After(newest[p.now.Node]) {
+			all = append(all, p)
+		}
+	}
+	return all
 }
 
 // Rows returns the rows, busiest first, grouped by source and destination if byPair is set, and by destination otherwise.
 func (t *RateTable) Rows(byPair bool) []Row {
 	var bounds, responseBounds []float64
 	pairs := map[pair]*sides{}
-	for _, p := range t.processes {
-		if !p.before.Time.IsZero() {
-			bounds = p.now.Bounds
-			p.add(pairs)
-		}
+	for _, p := range t.current() {
+		bounds = p.now.Bounds
+		p.add(pairs)
 		if p.now.ResponseBounds != nil {
 			responseBounds = p.now.ResponseBounds
 		}
@@ -239,13 +287,18 @@ func (r *rates) row(key pair, bounds, responseBounds []float64) Row {
 	if r.requests > 0 {
 		row.Success = new(max(0, 1-r.failed/r.requests))
 	}
-	row.P50, row.P95, row.P99 = percentiles(bounds, r.durations)
-	row.ResponseP50, row.ResponseP95, row.ResponseP99 = percentiles(responseBounds, r.responseTimes)
+	row.P50, row.P95, row.P99 = r.durations.percentiles(bounds)
+	row.ResponseP50, row.ResponseP95, row.ResponseP99 = r.responseTimes.percentiles(responseBounds)
 	return row
 }
 
-// percentiles returns a histogram's percentiles in milliseconds, or nil if it is empty.
-func percentiles(bounds, counts []float64) (p50, p95, p99 *float64) {
+// percentiles returns a histogram's percentiles in milliseconds, or nil if it is empty. bounds describes its buckets.
+func (h *histogram) percentiles(bounds []float64) (p50, p95, p99 *float64) {
+	counts := h.buckets
+	if !h.coarse {
+		bounds, counts = binBounds(), make([]float64, Bins+1)
+		copy(counts, h.bins)
+	}
 	ms := func(q float64) *float64 {
 		if v, ok := Quantile(q, bounds, counts); ok {
 			return new(v * 1000)

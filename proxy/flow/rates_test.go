@@ -129,3 +129,59 @@ func TestRateTableResponseTimes(t *testing.T) {
 		}
 	}
 }
+
+// steady returns an edge after n requests that each took the given time, of which failed got a 5xx status.
+func steady(direction flow.Direction, n, failed uint64, took time.Duration) flow.Edge {
+	return flow.Edge{
+		Direction: direction, Source: service("default", "web"), Destination: service("default", "api"),
+		Requests: [flow.Classes]uint64{2: n - failed, 5: failed}, Durations: []uint64{0, n, 0, 0},
+		Outcomes: &flow.EdgeOutcomes{Errors: failed, Latency: append(make([]uint64, flow.Bin(took)), n)},
+	}
+}
+
+func TestRateTablePrefersCallers(t *testing.T) {
+	caller := steady(flow.Outbound, 100, 0, 90*time.Millisecond)
+	older := caller
+	older.Outcomes = nil
+	for name, row := range map[string]struct {
+		caller             flow.Edge
+		received, failed   uint64
+		rate, success, p50 float64
+	}{
+		"retries hide errors":          {caller, 200, 100, 100, 1, 90},
+		"a destination doesn't report": {caller, 50, 0, 100, 1, 90},
+		"a caller doesn't report":      {caller, 200, 0, 200, 1, 11},
+		"the caller's proxy is older":  {older, 200, 100, 200, 0.5, 11},
+	} {
+		var b flow.RateTable
+		for _, s := range []flow.Sample{
+			sample("vm-a", 1), sample("vm-a", 2, row.caller),
+			sample("vm-b", 1), sample("vm-b", 2, steady(flow.Inbound, row.received, row.failed, 11*time.Millisecond)),
+		} {
+			b.Add(s, s.Time)
+		}
+		if got := b.Rows(true)[0]; got.Requests != row.rate || *got.Success != row.success || math.Abs(*got.P50-row.p50) > row.p50/8 {
+			t.Errorf("%s: %v requests per second, success %v, p50 %v ms", name, got.Requests, *got.Success, *got.P50)
+		}
+	}
+}
+
+func TestRateTableAcrossAProxyRestart(t *testing.T) {
+	var b flow.RateTable
+	add := func(session string, second int, requests uint64) {
+		s := sample("vm-a", second, steady(flow.Outbound, requests, 0, time.Millisecond))
+		s.Session = session
+		b.Add(s, s.Time)
+	}
+	add("old", 10, 0)
+	add("new", 11, 0)
+	add("old", 12, 120)
+	add("new", 13, 80)
+	if got := b.Rows(true)[0].Requests; got != 100 {
+		t.Errorf("while the old process drains: %v requests per second, want 100", got)
+	}
+	add("new", 15, 280)
+	if got := b.Rows(true)[0].Requests; got != 100 {
+		t.Errorf("after it has exited: %v requests per second, want 100", got)
+	}
+}

@@ -32,6 +32,7 @@ type Edge struct {
 	Denied                   prometheus.Counter
 	Open                     atomic.Int64 // TCP sessions
 	ResponseTimes            ResponseTimes
+	Outcomes                 Outcomes
 
 	labels [3]string
 	grpc   [GRPCStatuses + 1]atomic.Pointer[counter] // created lazily, since most edges have none
@@ -148,6 +149,10 @@ func (e *Edge) Read(out *flow.Edge) {
 	out.Sessions, out.Open, out.Limited = valueOf(e.Sessions), e.Open.Load(), e.limited.Load()
 	out.Sent, out.Received = valueOf(e.BytesSent), valueOf(e.BytesReceived)
 	out.ResponseTimes = e.ResponseTimes.counts()
+	out.Outcomes = &flow.EdgeOutcomes{
+		Errors: e.Outcomes.errors.Load(), Denied: e.Outcomes.denied.Load(), Limited: e.Outcomes.limited.Load(),
+		Latency: e.Outcomes.latency.counts(), ResponseTimes: e.ResponseTimes.sketch.counts(),
+	}
 	var m dto.Metric
 	if histogram, ok := e.Duration.(prometheus.Metric); ok {
 		_ = histogram.Write(&m) // a histogram never fails

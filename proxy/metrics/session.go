@@ -22,6 +22,7 @@ var responseBounds = [...]time.Duration{
 type ResponseTimes struct {
 	buckets [len(responseBounds) + 1]atomic.Uint64 // the last one is for overflow
 	micros  atomic.Int64                           // the sum; in nanoseconds, a large pool could overflow it within months
+	sketch  sketch                                 // for samples only
 }
 
 // Observe counts a response.
@@ -31,6 +32,7 @@ func (h *ResponseTimes) Observe(took time.Duration) {
 		i++
 	}
 	h.buckets[i].Add(1)
+	h.sketch.observe(took)
 	h.micros.Add(took.Round(time.Microsecond).Microseconds())
 }
 

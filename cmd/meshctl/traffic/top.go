@@ -40,14 +40,14 @@ func TopCommand(a *cli.App) *cobra.Command {
 --edges: requests per second, success rate, latency, denials, and TCP connections.
 Ejected instances are listed below the table, with the callers and the reason.
 
-Each request is counted once, by the destination's proxy. Requests that never
-arrive, because the caller's proxy denied them or found no healthy instance, are
-counted on the caller's side.
+Each request is counted once, with the result that its caller saw after all
+retries. If some callers don't report, for example because they are in a peer
+mesh, the destination's counts are used instead.
 
 SUCCESS excludes requests that were denied or rate limited, or that received a 5xx
 status or no response. LIMITED/S appears while a rate limit is rejecting requests.
 Latency runs from the first byte of the request to the last byte of the response,
-interpolated from the buckets of mesh_request_duration_seconds. With -o json, each
+excludes rejected requests, and is accurate to within 12.5%. With -o json, each
 interval is one line.
 
 While there is TCP traffic, the table also shows byte rates and the response time

@@ -33,6 +33,9 @@ type Question struct {
 	TCP bool `json:"tcp,omitempty"`
 	// Cuts adds the rows of flow.ByCut to those of another view.
 	Cuts bool `json:"cuts,omitempty"`
+	// ClientErrors keeps the rows of class 4 separate in every view, because the encoding has no field for their count. Older servers
+	// don't set it, and wouldn't merge the rows.
+	ClientErrors bool `json:"client_errors,omitempty"`
 }
 
 // Remark holds a host's caveats about its response.
@@ -96,7 +99,7 @@ func Ask(w flow.Window, now time.Time) Question {
 	if outside {
 		w.Until = w.Since
 	}
-	return Question{Window: w, Now: now}
+	return Question{Window: w, Now: now, ClientErrors: true}
 }
 
 // Query returns the query that carries the question.
@@ -141,7 +144,10 @@ func (q Question) Selector() (func(*Key, *Value) bool, error) {
 		case q.Services != nil && !named[flow.Service(k.Destination)] && (!named[flow.Service(k.Source)] || k.Source.TrustDomain != k.Destination.TrustDomain):
 			return false
 		}
-		project(q.By, k, v)
+		class := k.Class
+		if project(q.By, k, v); q.ClientErrors && class == 4 {
+			k.Class = class
+		}
 		return true
 	}, nil
 }

@@ -94,6 +94,13 @@ func (t Table) once(by flow.View) Table {
 	}
 	out := Table{}
 	for k, v := range t {
+		if k.Class == 4 {
+			v = new(*v)
+			v.ClientErrors = v.Requests - min(v.Denied+v.Limited, v.Requests)
+		}
+		if by != flow.ByCall {
+			k.Class = 0
+		}
 		if k.Side == Sent || k.Side == Received {
 			if v = pairs[pairOf(&k)].share(by, k.Side, *v); v == nil {
 				continue

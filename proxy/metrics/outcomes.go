@@ -1,0 +1,47 @@
+package metrics
+
+import (
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// Outcomes holds the request counters of flow.EdgeOutcomes. They aren't exported to Prometheus, where each bin would be a time series.
+type Outcomes struct {
+	errors, denied, limited atomic.Uint64
+	latency                 sketch
+}
+
+// Count counts a request. class is its status / 100, or 0 if it got no response.
+func (o *Outcomes) Count(decision flow.Verdict, class uint8, took time.Duration) {
+	switch decision {
+	case flow.Denied, flow.Refused:
+		o.denied.Add(1)
+	case flow.Limited:
+		o.limited.Add(1)
+	default:
+		o.latency.observe(took)
+		if class == 0 || class == 5 {
+			o.errors.Add(1)
+		}
+	}
+}
+
+// sketch is a flow.Sketch that is safe for concurrent use.
+type sketch [flow.Bins]atomic.Uint64
+
+func (s *sketch) observe(took time.Duration) { s[flow.Bin(took)].Add(1) }
+
+// counts returns the count of each bin, without trailing zeros.
+func (s *sketch) counts() []uint64 {
+	var all [flow.Bins]uint64
+	var used []uint64
+	for i := range s {
+		if all[i] = s[i].Load(); all[i] > 0 {
+			used = all[:i+1]
+		}
+	}
+	return slices.Clone(used)
+}
