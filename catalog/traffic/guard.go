@@ -14,19 +14,21 @@ type Guard struct {
 	// Quantile is the latency quantile to check, with latency in seconds. If it is 0, the metric is the fraction of attempts that fail.
 	Quantile       float64
 	Factor, Offset float64
+	// ClientErrors makes the metric the fraction of attempts that get a 4xx response.
+	ClientErrors bool
 }
 
-var guardPattern = regexp.MustCompile(`^(?:errors|p([1-9]\d(?:\.\d{1,2})?))<(old[+*])?(\d{1,9}(?:\.\d{1,9})?)(%|ms|s|m)?$`)
+var guardPattern = regexp.MustCompile(`^(?:errors|4xx|p([1-9]\d(?:\.\d{1,2})?))<(old[+*])?(\d{1,9}(?:\.\d{1,9})?)(%|ms|s|m)?$`)
 
-// ParseGuard reads "errors<1%", "p99<300ms", "errors<old+0.5%", "p95<old+20ms" or "p50<old*1.5".
+// ParseGuard reads "errors<1%", "p99<300ms", "errors<old+0.5%", "4xx<old+5%", "p95<old+20ms" or "p50<old*1.5".
 func ParseGuard(text string) (Guard, error) {
 	m := guardPattern.FindStringSubmatch(strings.ReplaceAll(text, " ", ""))
 	if m == nil {
-		return Guard{}, fmt.Errorf("invalid guard %q: specify a single threshold, such as \"errors<1%%\", \"p99<300ms\", \"errors<old+0.5%%\" or \"p95<old*1.5\"", text)
+		return Guard{}, fmt.Errorf("invalid guard %q: specify a single threshold, such as \"errors<1%%\", \"p99<300ms\", \"4xx<old+5%%\" or \"p95<old*1.5\"", text)
 	}
 	percentile, _ := strconv.ParseFloat(m[1], 64) // 0 for errors
 	number, _ := strconv.ParseFloat(m[3], 64)     // already validated by the pattern
-	g, relation, unit := Guard{Quantile: percentile / 100}, m[2], m[4]
+	g, relation, unit := Guard{Quantile: percentile / 100, ClientErrors: strings.HasPrefix(m[0], "4xx")}, m[2], m[4]
 	if relation == "old+" {
 		g.Factor = 1
 	}

@@ -54,6 +54,8 @@ type Figures struct {
 	Errors    uint64  `json:"errors"`
 	P50       float64 `json:"p50_ms"`
 	P99       float64 `json:"p99_ms"`
+	// ClientErrors counts 4xx responses, which aren't included in Errors.
+	ClientErrors uint64 `json:"client_errors,omitzero"`
 }
 
 // A Verdict is the outcome of evaluating one guard.

@@ -83,6 +83,8 @@ func (m *Machine) Review(specs traffic.Specs, instances []Instance) traffic.Find
 	for i, text := range m.Spec.Guards {
 		if g, _ := traffic.ParseGuard(text); g.Quantile > 0 && OnlyTCP(specs.Service) {
 			wrong.Add(fmt.Sprintf("guards[%d]", i), "the service is declared as tcp, and latency is not measured for connections: remove %q", text)
+		} else if g.ClientErrors && OnlyTCP(specs.Service) {
+			wrong.Add(fmt.Sprintf("guards[%d]", i), "the service is declared as tcp, and connections have no status code: remove %q", text)
 		}
 	}
 	for i, name := range m.Except {

@@ -23,6 +23,8 @@ const (
 	worseFactor = 1.5
 	// minLatencyDelta is the smallest latency difference between versions that counts. Anything less comes from host placement.
 	minLatencyDelta = time.Millisecond
+	// builtinGuard catches a version that rejects most of the requests that the old one accepts, such as a build without its routes.
+	builtinGuard = "4xx<old+50%"
 )
 
 // A Window holds the request statistics of the old and new versions over the same period.
@@ -52,10 +54,12 @@ func (m *Machine) judge(windows []Window) {
 		m.Baseline = shown.Old
 	}
 	for i, w := range slices.Backward(windows) {
+		var verdicts []traffic.Verdict
 		if w.Old.Calls < minOldAttempts || m.Percent == 100 {
 			w.Old = m.Baseline
+		} else if v, failed := m.checkBuiltin(w); failed {
+			verdicts = append(verdicts, v)
 		}
-		var verdicts []traffic.Verdict
 		for _, text := range m.Spec.Guards {
 			verdicts = append(verdicts, w.verdict(text, m.Requests >= m.least()))
 		}
@@ -67,6 +71,19 @@ func (m *Machine) judge(windows []Window) {
 			return
 		}
 	}
+}
+
+// checkBuiltin evaluates builtinGuard, unless the spec has its own guard for 4xx responses. Clients can cause those at any time, so w
+// must cover the same period for both versions.
+func (m *Machine) checkBuiltin(w Window) (v traffic.Verdict, failed bool) {
+	for _, text := range m.Spec.Guards {
+		if g, _ := traffic.ParseGuard(text); g.ClientErrors {
+			return v, false
+		}
+	}
+	v = w.verdict(builtinGuard, m.Requests >= m.least())
+	v.Text += "; this guard applies unless the rollout has its own 4xx guard"
+	return v, v.Result == traffic.Fail
 }
 
 func (w Window) verdict(text string, enough bool) traffic.Verdict {
@@ -114,7 +131,9 @@ func (w Window) errors(g traffic.Guard) trial {
 	t := trial{old: sample{float64(w.Old.Errors), float64(w.Old.Calls)}, new: sample{float64(w.New.Errors), float64(w.New.Calls)}}
 	// Clients may cancel for their own reasons. If they do so more often on the new version, that version is hanging.
 	old, fresh := sample{float64(w.Old.Abandoned), t.old.of}, sample{float64(w.New.Abandoned), t.new.of}
-	if fresh.rate() > worseFactor*old.rate() && fresh.exceeds(old) {
+	if g.ClientErrors {
+		t.old.bad, t.new.bad = float64(w.Old.ClientErrors), float64(w.New.ClientErrors)
+	} else if fresh.rate() > worseFactor*old.rate() && fresh.exceeds(old) {
 		t.old.bad, t.new.bad, t.text = t.old.bad+old.bad, t.new.bad+fresh.bad, ", including requests that clients canceled"
 	}
 	t.allowed = g.Factor*t.old.rate() + g.Offset
@@ -174,7 +193,10 @@ func (s sample) exceeds(o sample) bool {
 }
 
 func figures(t state.Tally) traffic.Figures {
-	return traffic.Figures{Requests: t.Calls, Errors: t.Errors, P50: milliseconds(t.Latency.Quantile(0.5)), P99: milliseconds(t.Latency.Quantile(0.99))}
+	return traffic.Figures{
+		Requests: t.Calls, Errors: t.Errors, ClientErrors: t.ClientErrors,
+		P50: milliseconds(t.Latency.Quantile(0.5)), P99: milliseconds(t.Latency.Quantile(0.99)),
+	}
 }
 
 func milliseconds(d time.Duration) float64 { return math.Round(d.Seconds()*1e4) / 10 }
@@ -184,6 +206,7 @@ func plus(t state.Tally, c flow.Counts) state.Tally {
 	calls := c.Calls() - min(c.Denied+c.Limited, c.Calls())
 	t.Calls, t.Errors, t.Latency.Counts = t.Calls+calls, t.Errors+min(c.Errors, calls), slices.Clone(t.Latency.Counts)
 	t.Abandoned = min(t.Abandoned+c.Abandoned, t.Calls-t.Errors)
+	t.ClientErrors += min(c.ClientErrors, calls)
 	t.Latency.Add(c.Latency)
 	return t
 }

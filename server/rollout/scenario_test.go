@@ -27,8 +27,9 @@ var update = flag.Bool("update", false, "rewrite the outputs in testdata")
 
 // conduct is how a version answers.
 type conduct struct {
-	errors  float64
-	latency time.Duration
+	errors       float64
+	latency      time.Duration
+	clientErrors float64
 }
 
 // A world is a service with simulated callers. testdata/scenarios.txtar lists its commands.
@@ -70,7 +71,9 @@ func (w *world) do(line string) (out []string) {
 				rollout.Instance{Meta: map[string]string{"version": version}, Healthy: how != "down", Stale: how == "stale", Ejected: how == "ejected"})
 		}
 	case "old", "new":
-		w.conducts[command] = conduct{check.Must(strconv.ParseFloat(strings.TrimSuffix(args[0], "%"), 64)), check.Must(time.ParseDuration(args[1]))}
+		percent := func(text string) float64 { return check.Must(strconv.ParseFloat(strings.TrimSuffix(text, "%"), 64)) }
+		args = append(args, "0%")
+		w.conducts[command] = conduct{percent(args[0]), check.Must(time.ParseDuration(args[1])), percent(args[2])}
 	case "rate":
 		w.rate = check.Must(strconv.Atoi(rest))
 	case "silent":
@@ -124,6 +127,8 @@ func (w *world) tick(elapsed time.Duration) {
 		}
 		if to.Calls++; 100*w.dice.Float64() < c.errors {
 			to.Errors++
+		} else if c.clientErrors > 0 && 100*w.dice.Float64() < c.clientErrors {
+			to.ClientErrors++
 		}
 		if c.latency > 0 {
 			to.Latency.Observe(time.Duration(float64(c.latency)*(1-w.dice.Float64()/4)), 1)
@@ -140,7 +145,7 @@ func (w *world) tick(elapsed time.Duration) {
 
 func (w *world) last(seconds int) (sum rollout.Window) {
 	add := func(to *state.Tally, t state.Tally) {
-		to.Calls, to.Errors = to.Calls+t.Calls, to.Errors+t.Errors
+		to.Calls, to.Errors, to.ClientErrors = to.Calls+t.Calls, to.Errors+t.Errors, to.ClientErrors+t.ClientErrors
 		to.Latency.Add(t.Latency)
 	}
 	for _, s := range w.seconds[len(w.seconds)-seconds:] {

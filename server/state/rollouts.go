@@ -53,6 +53,8 @@ type Drill struct {
 type Tally struct {
 	Calls  uint64 `json:"calls"`
 	Errors uint64 `json:"errors"`
+	// ClientErrors counts 4xx responses.
+	ClientErrors uint64 `json:"client_errors,omitzero"`
 	// Abandoned counts the calls that clients canceled before a response arrived.
 	Abandoned uint64      `json:"abandoned,omitzero"`
 	Latency   flow.Sketch `json:"latency"`
