@@ -53,12 +53,23 @@ func (h *host) status() localapi.Status {
 			i.Identity = spiffe.Service(s.TrustDomain, d.Namespace, d.Name)
 		}
 		s.Instances = append(s.Instances, i)
+		if d.Gateway != nil {
+			s.Gateway = true
+			s.GatewayDrained = s.GatewayDrained || h.health(service).Drain || drainedIn(h.view.Snapshot(), i)
+		}
 	}
 	if s.TrustDomain != "" {
 		s.Recent = slices.DeleteFunc(catalog.TrimProblems(h.problems.Find()), func(p catalog.Problem) bool { return slices.Contains(s.Broken, p) })
 	}
 	s.Findings = exposed(h.unprotected(services.Services))
 	return s
+}
+
+// drainedIn reports whether an operator has drained an instance or its node.
+func drainedIn(s *view.Snapshot, i localapi.Instance) bool {
+	_, node := s.Get(view.Node(), "drained")
+	_, instance := s.Get(view.Node(), "drained/"+i.Service+"/"+i.ID)
+	return node || instance
 }
 
 // deniedIn returns the denied upstreams in a plan, without duplicates.

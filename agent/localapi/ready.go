@@ -71,7 +71,9 @@ func (s Status) notServing() string {
 		return "the agent or mesh-proxy is not ready"
 	case slices.ContainsFunc(s.Instances, func(i Instance) bool { return i.Health == catalog.HealthCritical }):
 		return "an instance is critical"
-	case !s.Registration.Current:
+	case s.GatewayDrained:
+		return "the gateway is drained"
+	case !s.Registration.Current && !s.Gateway: // a server outage must not take every gateway out of its load balancer
 		return "the latest instance state has not reached the servers"
 	default:
 		return ""
@@ -80,7 +82,7 @@ func (s Status) notServing() string {
 
 // ServeReady serves a scheduler's health check until ctx ends. A scheduler can't reach an
 // application that listens only on loopback, and must not stop the old version before the
-// mesh uses the new one.
+// mesh uses the new one. A load balancer in front of an ingress gateway uses the same check.
 func (api *Server) ServeReady(ctx context.Context) error {
 	if api.cfg.ReadyAddress == "" {
 		return nil

@@ -1758,6 +1758,7 @@ func (x *Subscribe) GetTopics() []*Topic {
 //	instances     ns/service   -            as upstream, if any service of the node may call it
 //	node          -            -            spec: catalog.Node, the caller's own;
 //	                                        drain and drain/ns/service/id: {"close_sessions_within": "…"}
+//	                                        drained and drained/ns/service/id: {}, for every drain
 //	intentions    ns/service   -            KEY: intentions.Intention, all that apply to the
 //	                                        destination; it must be registered on the node
 //	upstream      ns/service   ns/service   service: catalog.Service; denied: {"reason": "…"};
