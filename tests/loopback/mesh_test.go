@@ -17,12 +17,14 @@ import (
 type mesh struct {
 	t   *testing.T
 	dir string
+	// restart has a function for each process, such as "server" or "vm-a-agent", that stops it with a signal and starts it again.
+	restart map[string]func(syscall.Signal)
 }
 
 // startMesh starts a server and waits until it responds.
 func startMesh(t *testing.T) mesh {
 	t.Helper()
-	m := mesh{t, t.TempDir()}
+	m := mesh{t, t.TempDir(), map[string]func(syscall.Signal){}}
 	check.NoError(t, programs.Install(m.path("bin"), programs.Meshd, programs.MeshProxy, programs.Meshctl))
 	m.start("server", "meshd", "server", "--config", m.write("server.hcl", fmt.Sprintf(`
 		trust_domain = "mesh.test"
@@ -43,10 +45,11 @@ func startMesh(t *testing.T) mesh {
 	return m
 }
 
-// addHost starts an agent and its proxy for one service. body is the content of the service's block.
-func (m mesh) addHost(node, service, body string) {
+// addHost starts an agent and its proxy for one service. body is the content of the service's block. It returns the
+// URLs of the proxy's metrics and the agent's readiness endpoint.
+func (m mesh) addHost(node, service, body string) (metricsURL, readyURL string) {
 	m.t.Helper()
-	dir, metrics := m.path(node), ports.Address(m.t)
+	dir, metrics, ready := m.path(node), ports.Address(m.t), ports.Address(m.t)
 	m.write(node+"/services.d/service.hcl", fmt.Sprintf("service %q {\n%s\n}\n", service, body))
 	token := m.write(node+"/join.token", m.meshctl("token", "join", "--node", node, "--services", service))
 	m.start(node+"-agent", "meshd", "agent", "--config", m.write(node+"/agent.hcl", fmt.Sprintf(`
@@ -55,6 +58,7 @@ func (m mesh) addHost(node, service, body string) {
 		data_dir     = %q
 		services_dir = %q
 		socket       = %q
+		ready_address = %q
 		join { token_file = %q }
 		metrics { address = "off" }
 		proxy {
@@ -63,8 +67,9 @@ func (m mesh) addHost(node, service, body string) {
 			mesh_port    = %d
 			metrics      = %q
 		}
-	`, node, dir+"/agent", dir+"/services.d", dir+"/agent.sock", token, dir+"/feed.sock", ports.Free(m.t), metrics)))
+	`, node, dir+"/agent", dir+"/services.d", dir+"/agent.sock", ready, token, dir+"/feed.sock", ports.Free(m.t), metrics)))
 	m.start(node+"-proxy", "mesh-proxy", "--feed", dir+"/feed.sock", "--state", dir+"/proxy", "--metrics", metrics)
+	return "http://" + metrics + "/metrics", "http://" + ready + "/ready"
 }
 
 // meshctl runs a command that must succeed, and returns its standard output.
@@ -95,9 +100,18 @@ func (m mesh) command(program string, args ...string) *exec.Cmd {
 func (m mesh) start(name, program string, args ...string) {
 	m.t.Helper()
 	log := check.Must(os.Create(m.path(name + ".log")))
-	cmd := m.command(program, args...)
-	cmd.Stdout, cmd.Stderr = log, log
-	check.NoError(m.t, cmd.Start())
+	var cmd *exec.Cmd
+	launch := func() {
+		cmd = m.command(program, args...)
+		cmd.Stdout, cmd.Stderr = log, log
+		check.NoError(m.t, cmd.Start())
+	}
+	launch()
+	m.restart[name] = func(signal syscall.Signal) {
+		check.NoError(m.t, cmd.Process.Signal(signal))
+		_ = cmd.Wait() // it reports the signal
+		launch()
+	}
 	m.t.Cleanup(func() {
 		_ = cmd.Wait() // the end of the test's context kills it
 		if cmd.ProcessState.Exited() {
