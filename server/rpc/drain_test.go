@@ -79,7 +79,7 @@ func TestDeletedNodeTakesItsDrainsAlong(t *testing.T) {
 	c.until(func(s *state.Snapshot) bool { return state.NodeDrains.Len(s)+state.InstanceDrains.Len(s) == 0 })
 }
 
-// A drain that closes sessions is the only kind that the drained host has to know about.
+// A host learns about its own drains, and which of them close sessions.
 func TestClosingDrainIsSentToItsNode(t *testing.T) {
 	t.Parallel()
 	c := start(t, rpc.Config{})
@@ -92,11 +92,11 @@ func TestClosingDrainIsSentToItsNode(t *testing.T) {
 	b.reach(c.update(func(tx *state.Tx) error {
 		return errors.Join(state.InstanceDrains.Put(tx, key, closing), state.NodeDrains.Put(tx, "vm-c", closing), state.NodeDrains.Put(tx, "vm-b", state.Drain{}))
 	}))
-	if held := b.held["node"]; len(held) != 2 || held["drain/default/api/one"] != `{"close_sessions_within":"1m"}` {
+	if held := b.held["node"]; len(held) != 4 || held["drained/default/api/one"] != "{}" || held["drain/default/api/one"] != `{"close_sessions_within":"1m"}` {
 		t.Errorf("after the drain: %v", held)
 	}
 	b.reach(c.update(func(tx *state.Tx) error { state.InstanceDrains.Delete(tx, key); return nil }))
-	if held := b.held["node"]; len(held) != 1 {
+	if held := b.held["node"]; len(held) != 2 || held["drained"] != "{}" {
 		t.Errorf("after the undrain: %v", held)
 	}
 }
