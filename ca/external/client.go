@@ -51,9 +51,10 @@ type StatusError struct {
 
 func (r *StatusError) Error() string { return fmt.Sprintf("HTTP status %d: %s", r.Status, r.Message) }
 
-// Is matches ca.ErrUnavailable if the CA is overloaded, sealed or failing.
+// Is matches ca.ErrUnavailable if the CA is overloaded, sealed or failing, or is a Vault standby that lags behind (412).
 func (r *StatusError) Is(target error) bool {
-	return target == ca.ErrUnavailable && (r.Status >= http.StatusInternalServerError || r.Status == http.StatusTooManyRequests)
+	return target == ca.ErrUnavailable &&
+		(r.Status >= http.StatusInternalServerError || r.Status == http.StatusTooManyRequests || r.Status == http.StatusPreconditionFailed)
 }
 
 // Status returns the HTTP status of a StatusError in err, or 0.

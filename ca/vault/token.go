@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/external"
 	"github.com/meshd/meshd/ca/pemfile"
+	"github.com/meshd/meshd/internal/retry"
 )
 
 // Vault's "default" policy allows both paths.
@@ -114,6 +115,9 @@ func (b *Backend) login(ctx context.Context) error {
 	return err
 }
 
+// A standby responds with 412 until it has replicated a new token. These bound the backoff while waiting for that.
+const firstStandbyPause, lastStandbyPause = 50 * time.Millisecond, 400 * time.Millisecond
+
 func (b *Backend) callAs(ctx context.Context, token, path string, in, out any) error {
 	header := http.Header{"X-Vault-Request": {"true"}}
 	if token != "" {
@@ -122,5 +126,10 @@ func (b *Backend) callAs(ctx context.Context, token, path string, in, out any) e
 	if b.config.Namespace != "" {
 		header.Set("X-Vault-Namespace", b.config.Namespace)
 	}
-	return b.client.Call(ctx, path, header, in, out)
+	for pause := firstStandbyPause; ; pause *= 2 {
+		err := b.client.Call(ctx, path, header, in, out)
+		if external.Status(err) != http.StatusPreconditionFailed || pause > lastStandbyPause || !retry.Sleep(ctx, pause) {
+			return err
+		}
+	}
 }

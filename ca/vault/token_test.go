@@ -45,3 +45,24 @@ func TestARefusedSecretIDIsSentOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestLaggingStandby(t *testing.T) {
+	var behind atomic.Int32
+	standIn := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if behind.Add(-1) >= 0 {
+			w.WriteHeader(http.StatusPreconditionFailed)
+		}
+		_, _ = io.WriteString(w, "{}")
+	}))
+	defer standIn.Close()
+	file := filepath.Join(t.TempDir(), "token")
+	if err := os.WriteFile(file, []byte("t"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for requests, want := range map[int32]error{2: nil, 100: ca.ErrUnavailable} {
+		behind.Store(requests)
+		if err := vault.New(vault.Config{Address: standIn.URL, TokenFile: file}).Check(t.Context()); !errors.Is(err, want) {
+			t.Errorf("behind for %d requests: %v, want %v", requests, err, want)
+		}
+	}
+}
