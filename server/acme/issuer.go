@@ -37,6 +37,8 @@ type Issuer struct {
 	// EABKeyID and EABKeyFile bind the account to an existing account at the CA (RFC 8555, section 7.3.4).
 	EABKeyID   string `json:"eab_key_id,omitempty"`
 	EABKeyFile string `json:"eab_key_file,omitempty"`
+	// ShareAccount uses one account for all gateways, which can then order certificates for each other's names.
+	ShareAccount bool `json:"share_account,omitzero"`
 	// Gateways lists the gateways that may use the issuer, with the same patterns as a node's services.
 	Gateways []string `json:"gateways"`
 	// Domains, if set, restricts orders to these domains and their subdomains.
@@ -133,6 +135,9 @@ func (all Issuers) permit(gateway catalog.Name, spec tlscert.ACME) (Issuer, erro
 		return i, fmt.Errorf("issuer %s does not allow gateway %s: add it to the issuer's gateways in server.hcl", i.Name, gateway.Short())
 	case spec.Challenge == tlscert.DNS01 && i.DNSHook == "":
 		return i, fmt.Errorf("issuer %s cannot solve %s challenges: set its dns_hook in server.hcl", i.Name, tlscert.DNS01)
+	case len(spec.Hosts) > maxNewProfileHosts && i.isLetsEncrypt() && (spec.Profile == "tlsserver" || spec.Profile == "shortlived"):
+		return i, fmt.Errorf("issuer %s allows %d hosts with the %s profile, but the certificate has %d: split it into several certificates",
+			i.Name, maxNewProfileHosts, spec.Profile, len(spec.Hosts))
 	}
 	for _, host := range spec.Hosts {
 		if !i.covers(host) {
@@ -141,6 +146,11 @@ func (all Issuers) permit(gateway catalog.Name, spec tlscert.ACME) (Issuer, erro
 	}
 	return i, nil
 }
+
+// maxNewProfileHosts is the limit of Let's Encrypt's tlsserver and shortlived profiles. An ACME directory doesn't publish it.
+const maxNewProfileHosts = 25
+
+func (i Issuer) isLetsEncrypt() bool { return strings.Contains(i.Directory, ".api.letsencrypt.org/") }
 
 func (i Issuer) covers(host string) bool {
 	return len(i.Domains) == 0 || slices.ContainsFunc(i.Domains, func(domain string) bool { return strings.HasSuffix("."+host, "."+domain) })

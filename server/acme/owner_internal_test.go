@@ -75,3 +75,35 @@ func TestGatewaysShareOnlyExternalAccounts(t *testing.T) {
 		}
 	})
 }
+
+func TestSharedAccountCanBeTurnedOff(t *testing.T) {
+	t.Parallel()
+	withManager(t, func(t *testing.T, m *Manager) {
+		t.Helper()
+		for _, share := range []bool{true, false} {
+			issuer := Issuer{Name: "open", ShareAccount: share}
+			a, _ := m.accountOf(issuer, catalog.Name{Namespace: "default", Name: "a"})
+			b, _ := m.accountOf(issuer, catalog.Name{Namespace: "default", Name: "b"})
+			_, err := m.cfg.State.Update(t.Context(), func(tx *state.Tx) error { return state.ACMEAccounts.Put(tx, a, state.ACMEAccount{URL: "registered"}) })
+			if err != nil || (a == b) != share {
+				t.Errorf("share_account = %v: accounts %s and %s, %v", share, a, b, err)
+			}
+		}
+	})
+}
+
+func TestProfileLimitsHosts(t *testing.T) {
+	t.Parallel()
+	const letsEncrypt = "https://acme-v02.api.letsencrypt.org/directory" // permit does no I/O
+	for _, row := range []struct {
+		directory, profile string
+		hosts              int
+		ok                 bool
+	}{{letsEncrypt, "shortlived", 25, true}, {letsEncrypt, "tlsserver", 26, false}, {letsEncrypt, "", 100, true}, {"https://ca.test/", "tlsserver", 26, true}} {
+		issuers := Issuers{{Directory: row.directory, Gateways: []string{"edge"}}}
+		_, err := issuers.permit(catalog.Name{Namespace: "default", Name: "edge"}, tlscert.ACME{Profile: row.profile, Hosts: make([]string, row.hosts)})
+		if (err == nil) != row.ok {
+			t.Errorf("%+v: %v", row, err)
+		}
+	}
+}

@@ -123,11 +123,14 @@ func (m *Manager) login(ctx context.Context, s *session, gateway catalog.Name, m
 	return account, err
 }
 
-// accountOf gives each gateway its own account, because a CA doesn't revalidate a name that the account has already validated. Only an
-// external account is shared, even after its binding is removed from the configuration.
+// accountOf gives each gateway its own account, because a CA doesn't revalidate a name that the account has already validated. An
+// external account is always shared, even after its binding is removed from the configuration.
 func (m *Manager) accountOf(i Issuer, gateway catalog.Name) (name string, owner catalog.Name) {
 	if shared, _ := state.ACMEAccounts.Get(m.cfg.State.Snapshot(), i.account()); i.EABKeyID != "" || shared.Value.URL != "" {
 		return i.account(), catalog.Name{}
+	}
+	if i.ShareAccount { // under its own name, so that turning the setting off separates the gateways again
+		return i.account() + ".shared", catalog.Name{}
 	}
 	return i.account() + "." + tlscert.Hash(gateway), gateway
 }
