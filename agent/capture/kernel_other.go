@@ -15,7 +15,7 @@ func generation() (uint32, error) { return 0, system.NeedsLinux("capture") }
 func memoryFile(string) (*os.File, error) { return nil, system.NeedsLinux("capture") }
 func (Rules) checkRanges() error          { return system.NeedsLinux("capture") }
 func (Rules) addRoutes() error            { return system.NeedsLinux("capture") }
-func (Rules) routed() bool                { return false }
+func (Rules) repairRoutes() error         { return system.NeedsLinux("capture") }
 func removeRoutes() error                 { return nil }
 func cgroupFolder(string) string          { return "" }
 func cgroupID(string) uint64              { return 0 }

@@ -40,10 +40,8 @@ func (n *network) keep(ctx context.Context, want *Rules, trial time.Duration) (r
 		repaired = !intact
 	}
 	if intact && n.rules == want {
-		if n.generation = before; want.routed() {
-			return false, nil
-		}
-		return false, want.addRoutes()
+		n.generation = before
+		return false, want.repairRoutes()
 	}
 	if err := n.moveRoutes(want); err != nil {
 		return false, err

@@ -76,7 +76,8 @@ func TestApplicationSeesTheCaller(t *testing.T) {
 	before := len(check.Must(ownRules()))
 	r.Preserved = r.Preserved[1:]
 	check.NoError(t, r.addRoutes())
-	if after := len(check.Must(ownRules())); after != before-2 || !r.routed() {
+	_, wanted := r.routing()
+	if after := len(check.Must(ownRules())); after != before-2 || after != len(wanted) {
 		t.Errorf("removing one port left %d of %d routing rules", after, before)
 	}
 	check.NoError(t, removeRoutes())

@@ -58,12 +58,19 @@ func ipNet(p netip.Prefix) *net.IPNet {
 	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }
 
-func (r Rules) addRoutes() error {
-	routes, rules := r.routing()
+func addMissing(routes []netlink.Route) error {
 	for _, route := range routes {
 		if err := netlink.RouteAdd(&route); err != nil && !errors.Is(err, unix.EEXIST) {
 			return fmt.Errorf("add the route for %s to table %d: %w", route.Dst, route.Table, err)
 		}
+	}
+	return nil
+}
+
+func (r Rules) addRoutes() error {
+	routes, rules := r.routing()
+	if err := addMissing(routes); err != nil {
+		return err
 	}
 	for _, rule := range rules {
 		if err := netlink.RuleAdd(rule); err != nil && !errors.Is(err, unix.EEXIST) {
@@ -73,16 +80,14 @@ func (r Rules) addRoutes() error {
 	return r.pruneSwapRules()
 }
 
-// routed reports whether the routes are in effect. It avoids listing routes, because a router can have a million.
-func (r Rules) routed() bool {
-	_, want := r.routing()
-	if have, _ := ownRules(); len(have) < len(want) {
-		return false
+// repairRoutes restores the routes and rules that another program, such as systemd-networkd, has removed. It tries to add each route
+// instead of listing them, because a router can have a million.
+func (r Rules) repairRoutes() error {
+	routes, rules := r.routing()
+	if have, _ := ownRules(); len(have) != len(rules) {
+		return r.addRoutes()
 	}
-	return !slices.ContainsFunc(r.Via(), func(a netip.Addr) bool {
-		found, _ := netlink.RouteGet(a.AsSlice())
-		return len(found) == 0 || found[0].LinkIndex != loopbackLink
-	})
+	return addMissing(routes)
 }
 
 func ownRules() ([]netlink.Rule, error) {
