@@ -18,7 +18,7 @@ import (
 )
 
 // schemaURL names the version of OpenTelemetry's semantic conventions that this file follows.
-const schemaURL = "https://opentelemetry.io/schemas/1.44.0"
+const schemaURL = "https://opentelemetry.io/schemas/1.45.0"
 
 type attributes []*commonpb.KeyValue
 

@@ -89,9 +89,35 @@ func word(text, ends string) (first, rest string) {
 	return text, ""
 }
 
+// cutQuoted splits text after the quoted string that it starts with. The string's content stays escaped.
+func cutQuoted(text string) (content, rest string, ok bool) {
+	if !strings.HasPrefix(text, `"`) {
+		return "", "", false
+	}
+	for end := 1; end < len(text); end++ {
+		switch text[end] {
+		case '\\':
+			end++
+		case '"':
+			return text[1:end], strings.TrimLeft(text[end+1:], blank), true
+		}
+	}
+	return "", "", false
+}
+
+// cutName is like word, but also accepts the quoted UTF-8 names of Prometheus 3. It replaces their special characters with
+// underscores, as client libraries do for older scrapers.
+func cutName(text, ends string) (name, rest string, quoted bool) {
+	if name, rest, quoted = cutQuoted(strings.TrimLeft(text, blank)); quoted {
+		return model.EscapeName(name, model.UnderscoreEscaping), rest, true
+	}
+	name, rest = word(text, ends)
+	return name, rest, false
+}
+
 func (p *parser) comment(line string) {
 	keyword, rest := word(line, blank)
-	name, rest := word(rest, blank)
+	name, rest, _ := cutName(rest, blank)
 	switch m := p.metas[name]; {
 	case keyword == "HELP":
 		p.metas[name] = meta{help: rest, kind: m.kind}
@@ -108,7 +134,7 @@ var (
 // read parses NAME[{LABELS}] VALUE [TIME] [# EXEMPLAR]. The timestamp is dropped, because the two formats use different units.
 func (s *sample) read(line string) (err error) {
 	s.name, line = word(line, blank+"{")
-	if s.labels = s.labels[:0]; !model.LegacyValidation.IsValidMetricName(s.name) {
+	if s.labels = s.labels[:0]; s.name != "" && !model.LegacyValidation.IsValidMetricName(s.name) {
 		return errSample
 	}
 	if rest, ok := strings.CutPrefix(line, "{"); ok {
@@ -118,7 +144,7 @@ func (s *sample) read(line string) (err error) {
 	}
 	line, s.exemplar, _ = strings.Cut(line, "#")
 	value, time := word(line, blank)
-	if s.value, err = strconv.ParseFloat(value, 64); err != nil || strings.Trim(time, blank+"0123456789.+-eE") != "" {
+	if s.value, err = strconv.ParseFloat(value, 64); err != nil || s.name == "" || strings.Trim(time, blank+"0123456789.+-eE") != "" {
 		return errSample
 	}
 	return nil
@@ -126,29 +152,31 @@ func (s *sample) read(line string) (err error) {
 
 // readLabels parses the labels and returns the text after the closing brace.
 func (s *sample) readLabels(text string) (string, error) {
+	anyQuoted := false
 	for len(s.labels) <= maxLabels {
-		name, rest := word(text, blank+"=}")
-		if name == "" && strings.HasPrefix(rest, "}") {
+		name, rest, quoted := cutName(text, blank+"=}")
+		rest, hasValue := strings.CutPrefix(rest, "=")
+		switch {
+		case !hasValue && name == "" && strings.HasPrefix(rest, "}"):
 			return rest[1:], nil
+		case !hasValue && quoted && s.name == "": // a quoted metric name is inside the braces
+			s.name, text = name, strings.TrimPrefix(rest, ",")
+			continue
+		case quoted:
+			name, anyQuoted = strings.ReplaceAll(name, ":", "_"), true
 		}
-		equals, rest := word(rest, blank+`"`)
-		if equals != "=" || !strings.HasPrefix(rest, `"`) || !model.LegacyValidation.IsValidLabelName(name) {
+		value, rest, ok := cutQuoted(strings.TrimLeft(rest, blank))
+		if !hasValue || !ok || !model.LegacyValidation.IsValidLabelName(name) {
 			return "", errLabels
+		}
+		if anyQuoted && s.has(name) { // such as "a.b" and a_b
+			name += "_" + strconv.Itoa(len(s.labels))
 		}
 		if s.has(name) {
 			return "", errors.New("has a duplicate label")
 		}
-		end := 1
-		for ; end < len(rest) && rest[end] != '"'; end++ {
-			if rest[end] == '\\' {
-				end++
-			}
-		}
-		if end >= len(rest) {
-			return "", errLabels
-		}
-		s.labels = append(s.labels, label{name, escape(rest[1:end], true)})
-		text = strings.TrimPrefix(strings.TrimLeft(rest[end+1:], blank), ",")
+		s.labels = append(s.labels, label{name, escape(value, true)})
+		text = strings.TrimPrefix(rest, ",")
 	}
 	return "", fmt.Errorf("has more than %d labels", maxLabels)
 }
