@@ -27,15 +27,19 @@ type Config struct {
 	ClientID string `json:"client_id"`
 	// ClientSecretFile is read for each login. A public client has none.
 	ClientSecretFile string `json:"client_secret_file,omitempty"`
+	// DeviceClientID is a separate client for the device flow, which many providers don't allow for a web application's client.
+	DeviceClientID         string `json:"device_client_id,omitempty"`
+	DeviceClientSecretFile string `json:"device_client_secret_file,omitempty"`
 	// TLSCAFile contains the roots for the provider's TLS certificates. The default is the system roots.
 	TLSCAFile string `json:"tls_ca_file,omitempty"`
-	// Scopes are requested in addition to openid. The default is email and profile, plus groups if the provider lists it.
+	// Scopes are requested in addition to openid. The default is email and profile, plus groups if the provider accepts it.
 	Scopes []string `json:"scopes,omitempty"`
 	// UserClaim is the claim that names the user. The default is email, or sub if email is missing or marked as unverified.
 	UserClaim string `json:"user_claim,omitempty"`
 	// GroupsClaim defaults to groups. A dot selects a field of a nested object.
 	GroupsClaim string `json:"groups_claim,omitempty"`
-	// RedirectURIs are the addresses of the web UI. meshctl's loopback address is always allowed.
+	// RedirectURIs are the addresses of the web UI. meshctl's loopback address is always allowed. If it is listed with the host
+	// localhost, that name is sent to the provider instead of 127.0.0.1.
 	RedirectURIs []string         `json:"redirect_uris,omitempty"`
 	TokenTTL     catalog.Duration `json:"token_ttl,omitzero"`
 }
@@ -49,14 +53,17 @@ func (c *Config) Validate() error {
 	if c.ClientID == "" {
 		p.Add("client_id", "missing: register a client with the provider")
 	}
-	for _, file := range [][2]string{{"client_secret_file", c.ClientSecretFile}, {"tls_ca_file", c.TLSCAFile}} {
+	if c.DeviceClientID == "" && c.DeviceClientSecretFile != "" {
+		p.Add("device_client_id", "missing: device_client_secret_file requires it")
+	}
+	for _, file := range [][2]string{{"client_secret_file", c.ClientSecretFile}, {"device_client_secret_file", c.DeviceClientSecretFile}, {"tls_ca_file", c.TLSCAFile}} {
 		if file[1] != "" && !filepath.IsAbs(file[1]) {
 			p.Add(file[0], "must be an absolute file path")
 		}
 	}
 	for i, uri := range c.RedirectURIs {
-		if !isHTTPS(uri) {
-			p.Add(fmt.Sprintf("redirect_uris[%d]", i), "%q is not a URL such as https://mesh.example.com:7400/ui/; meshctl's redirect URI does not need to be listed", uri)
+		if !isHTTPS(uri) && !loopback.MatchString(uri) {
+			p.Add(fmt.Sprintf("redirect_uris[%d]", i), "%q is not a URL such as https://mesh.example.com:7400/ui/ or http://localhost:7409/callback", uri)
 		}
 	}
 	if ttl := c.TokenTTL.Std(); ttl != 0 && (ttl < minTTL || ttl > maxTTL) {
@@ -70,20 +77,26 @@ func (c *Config) CheckFiles() error {
 	if c == nil {
 		return nil
 	}
-	_, noSecret := c.secret()
+	_, _, noSecret := c.credentials(browserFlow)
+	if noSecret == nil {
+		_, _, noSecret = c.credentials(deviceFlow)
+	}
 	_, noRoots := c.roots()
 	return errors.Join(noSecret, noRoots)
 }
 
-func (c *Config) secret() (string, error) {
-	if c.ClientSecretFile == "" {
-		return "", nil
+// credentials returns the client to use for a flow. A public client has no secret.
+func (c *Config) credentials(f flow) (id, secret string, err error) {
+	id, file, field := c.ClientID, c.ClientSecretFile, "client_secret_file"
+	if f == deviceFlow && c.DeviceClientID != "" {
+		id, file, field = c.DeviceClientID, c.DeviceClientSecretFile, "device_client_secret_file"
 	}
-	secret, err := pemfile.Secret(c.ClientSecretFile)
-	if err != nil {
-		return "", fmt.Errorf("oidc.client_secret_file: %w", err)
+	if file != "" {
+		if secret, err = pemfile.Secret(file); err != nil {
+			return "", "", fmt.Errorf("oidc.%s: %w", field, err)
+		}
 	}
-	return secret, nil
+	return id, secret, nil
 }
 
 // roots returns PEM, or nothing for the system's roots.

@@ -1,17 +1,15 @@
 package oidc
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
-	"net/url"
-	"slices"
 	"strings"
 	"time"
 
@@ -57,7 +55,7 @@ func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
 		credential.AddRoots(trust.RootCAs, roots)
 	}
 	e := &endpoints{roots: roots, fetched: time.Now(), transport: httpfetch.Transport{TLS: trust}}
-	if err := e.call(ctx, strings.TrimSuffix(p.config.Issuer, "/")+discoveryPath, "", nil, e); err != nil {
+	if err := e.get(ctx, strings.TrimSuffix(p.config.Issuer, "/")+discoveryPath, "", e); err != nil {
 		return nil, unavailable(err)
 	}
 	if e.Issuer != p.config.Issuer {
@@ -72,74 +70,64 @@ func (p *Provider) discover(ctx context.Context) (*endpoints, error) {
 	return e, nil
 }
 
-var errUnauthorized = errors.New("HTTP status 401")
-
-// refusal is an OAuth error response (RFC 6749, section 5.2).
+// refusal is an unsuccessful response, which may be an OAuth error (RFC 6749, section 5.2).
 type refusal struct {
 	Code        string `json:"error"`
 	Description string `json:"error_description"`
+	status      int
 }
 
 func (r *refusal) Error() string {
+	if r.Code == "" {
+		return fmt.Sprintf("HTTP status %d", r.status)
+	}
 	return fmt.Sprintf("the provider returned %.300q", strings.TrimSuffix(r.Code+": "+r.Description, ": "))
 }
 
-// post sends a form, authenticated as the registered OAuth client.
-func (p *Provider) post(ctx context.Context, e *endpoints, address string, form url.Values, out any) error {
-	secret, err := p.config.secret()
-	if err != nil {
-		return err
-	}
-	form.Set("client_id", p.config.ClientID)
-	authorization := ""
-	switch {
-	case secret == "":
-	case slices.Contains(e.AuthMethods, "client_secret_post") && !slices.Contains(e.AuthMethods, "client_secret_basic"):
-		form.Set("client_secret", secret)
-	default: // both parts are escaped: RFC 6749, section 2.3.1
-		authorization = "Basic " + base64.StdEncoding.EncodeToString([]byte(url.QueryEscape(p.config.ClientID)+":"+url.QueryEscape(secret)))
-		// Okta treats a client ID sent alongside the header as a second set of credentials. Other providers need it to start the device
-		// flow.
-		if address == e.Token {
-			form.Del("client_id")
-		}
-	}
-	return e.call(ctx, address, authorization, form, out)
+// refusalIn returns the refusal that err wraps, or an empty one.
+func refusalIn(err error) *refusal {
+	r, _ := errors.AsType[*refusal](err)
+	return cmp.Or(r, &refusal{})
 }
 
-// call sends a POST with form, or a GET if there is no form. It doesn't follow redirects.
-func (e *endpoints) call(ctx context.Context, address, authorization string, form url.Values, out any) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+// send makes a request with limits on its time and size, and returns the response body. Any status but 200 is a refusal, so
+// credentials never follow a redirect.
+func (e *endpoints) send(req *http.Request) ([]byte, error) {
+	if !isHTTPS(req.URL.String()) {
+		return nil, errors.New("the endpoint is not an https:// URL")
+	}
+	ctx, cancel := context.WithTimeout(req.Context(), callTimeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, strings.NewReader(form.Encode()))
-	if err != nil || !isHTTPS(address) {
-		return fmt.Errorf("its endpoint %.200q is not an https:// URL", address)
-	}
 	req.Header.Set("Accept", "application/json")
-	if form != nil {
-		req.Method = http.MethodPost
-		req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	}
-	if authorization != "" {
-		req.Header.Set("Authorization", authorization)
-	}
-	resp, err := e.transport.RoundTrip(req)
+	resp, err := e.transport.RoundTrip(req.WithContext(ctx))
 	if err != nil {
-		return fmt.Errorf("%s: %w", address, err)
+		return nil, err
 	}
 	defer resp.Body.Close() //nolint:errcheck // it was only read
-	answer := json.NewDecoder(io.LimitReader(resp.Body, maxAnswer))
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
 	if resp.StatusCode != http.StatusOK {
-		if refused := new(refusal); answer.Decode(refused) == nil && refused.Code != "" {
-			return fmt.Errorf("%s: %w", address, refused)
-		}
-		if resp.StatusCode == http.StatusUnauthorized {
-			return fmt.Errorf("%s: %w", address, errUnauthorized)
-		}
-		return fmt.Errorf("%s: HTTP status %d", address, resp.StatusCode)
+		refused := &refusal{status: resp.StatusCode}
+		_ = json.Unmarshal(body, refused) // otherwise, the status is all that is known
+		return nil, refused
 	}
-	if err := answer.Decode(out); err != nil {
-		return fmt.Errorf("%s: read the response: %w", address, err)
+	return body, err
+}
+
+// get fetches a JSON document. accessToken may be empty.
+func (e *endpoints) get(ctx context.Context, address, accessToken string, out any) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+	if err != nil {
+		return fmt.Errorf("its endpoint %.200q is not an https:// URL", address)
+	}
+	if accessToken != "" {
+		req.Header.Set("Authorization", "Bearer "+accessToken)
+	}
+	body, err := e.send(req)
+	if err != nil {
+		return fmt.Errorf("%.200s: %w", address, err)
+	}
+	if err := json.Unmarshal(body, out); err != nil {
+		return fmt.Errorf("%.200s: read the response: %w", address, err)
 	}
 	return nil
 }

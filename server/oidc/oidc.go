@@ -10,12 +10,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/url"
 	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/oauth2"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/attest"
@@ -32,8 +33,10 @@ var (
 	// pkce matches a valid verifier or challenge (RFC 7636, section 4).
 	pkce = regexp.MustCompile(`^[A-Za-z0-9._~-]{43,128}$`)
 	// loopback is where meshctl listens, on any port (RFC 8252, section 7.3).
-	loopback = regexp.MustCompile(`^http://127\.0\.0\.1:[0-9]{1,5}/callback$`)
+	loopback = regexp.MustCompile(`^http://(127\.0\.0\.1|localhost):[0-9]{1,5}/callback$`)
 )
+
+const separateClient = "; some providers require a separate client for the device flow (oidc.device_client_id)"
 
 // Provider is a client for one OpenID Connect provider. It is safe for concurrent use.
 type Provider struct {
@@ -57,85 +60,72 @@ func (p *Provider) Issuer() string { return p.config.Issuer }
 // TokenTTL returns how long a login lasts.
 func (p *Provider) TokenTTL() time.Duration { return cmp.Or(p.config.TokenTTL.Std(), defaultTTL) }
 
-// begin returns the parameters that both flows start with.
-func (p *Provider) begin(ctx context.Context, start client.LoginStart) (*endpoints, url.Values, error) {
+// begin validates the start of a login, and returns the client for it.
+func (p *Provider) begin(ctx context.Context, f flow, start client.LoginStart) (*oauthClient, error) {
 	if !pkce.MatchString(start.CodeChallenge) {
-		return nil, nil, invalid("code_challenge", "must be the SHA-256 of the verifier in base64url, without padding")
+		return nil, invalid("code_challenge", "must be the SHA-256 of the verifier in base64url, without padding")
 	}
-	e, err := p.discover(ctx)
-	if err != nil {
-		return nil, nil, err
-	}
-	scopes := p.config.Scopes
-	if scopes == nil {
-		if scopes = []string{"email", "profile"}; slices.Contains(e.Scopes, "groups") {
-			scopes = append(scopes, "groups")
-		}
-	}
-	if !slices.Contains(scopes, "openid") {
-		scopes = append([]string{"openid"}, scopes...)
-	}
-	return e, url.Values{
-		"client_id": {p.config.ClientID}, "scope": {strings.Join(scopes, " ")},
-		"code_challenge": {start.CodeChallenge}, "code_challenge_method": {"S256"},
-	}, nil
+	return p.newClient(ctx, f)
 }
 
-func (p *Provider) checkRedirect(uri string) error {
-	if loopback.MatchString(uri) || slices.Contains(p.config.RedirectURIs, uri) {
-		return nil
+// redirect validates a redirect URI, and returns it as it is registered with the provider. Entra ID accepts http:// only for localhost.
+func (p *Provider) redirect(uri string) (string, error) {
+	const numeric, named = "http://127.0.0.1:", "http://localhost:"
+	if !loopback.MatchString(uri) && !slices.Contains(p.config.RedirectURIs, uri) {
+		return "", invalid("redirect_uri", fmt.Sprintf("%.200q is not allowed: add it to oidc.redirect_uris in server.hcl, and register it with the provider", uri))
 	}
-	return invalid("redirect_uri", fmt.Sprintf("%.200q is not allowed: add it to oidc.redirect_uris in server.hcl, and register it with the provider", uri))
+	rest, isNumeric := strings.CutPrefix(uri, numeric)
+	if isNumeric && slices.ContainsFunc(p.config.RedirectURIs, func(listed string) bool { return strings.HasPrefix(listed, named) }) {
+		return named + rest, nil
+	}
+	return uri, nil
 }
 
 // Start starts a browser login, and returns the URL to open.
 func (p *Provider) Start(ctx context.Context, start client.LoginStart) (client.LoginPrompt, error) {
-	if err := p.checkRedirect(start.RedirectURI); err != nil {
+	redirect, err := p.redirect(start.RedirectURI)
+	if err != nil {
 		return client.LoginPrompt{}, err
 	}
 	if start.State == "" {
 		return client.LoginPrompt{}, invalid("state", "missing: send a random string, and verify it when the browser is redirected back")
 	}
-	e, query, err := p.begin(ctx, start)
+	c, err := p.begin(ctx, browserFlow, start)
 	if err != nil {
 		return client.LoginPrompt{}, err
 	}
-	query.Set("response_type", "code")
-	query.Set("redirect_uri", start.RedirectURI)
-	query.Set("state", start.State)
-	query.Set("nonce", start.CodeChallenge) // binds the code to the verifier even at a provider that ignores PKCE
-	separator := "?"
-	if strings.Contains(e.Authorization, "?") {
-		separator = "&"
-	}
-	return client.LoginPrompt{URL: e.Authorization + separator + query.Encode()}, nil
+	c.RedirectURL = redirect
+	return client.LoginPrompt{URL: c.authorizationURL(ctx, start.State, start.CodeChallenge)}, nil
 }
 
 // StartDevice starts a device login, and returns a code for the user to confirm on another device.
 func (p *Provider) StartDevice(ctx context.Context, start client.LoginStart) (client.LoginPrompt, error) {
 	const otherwise = "enable the device flow for the client, or use meshctl login --oidc --device=false and forward its port with ssh -L"
-	e, form, err := p.begin(ctx, start)
+	c, err := p.begin(ctx, deviceFlow, start)
 	if err != nil {
 		return client.LoginPrompt{}, err
 	}
-	if e.Device == "" {
+	if c.provider.Device == "" {
 		return client.LoginPrompt{}, &client.Error{Code: client.CodeNotFound, Message: "the OIDC provider does not support the device flow", Next: otherwise}
 	}
-	var answer struct {
-		client.LoginPrompt
-		URI       string `json:"verification_uri"`
-		Complete  string `json:"verification_uri_complete"`
-		GoogleURI string `json:"verification_url"`
-	}
-	if err := p.post(ctx, e, e.Device, form, &answer); err != nil {
+	resp, err := c.authorizeDevice(ctx, start.CodeChallenge)
+	if err != nil {
 		failure := unavailable(err)
-		if r, ok := errors.AsType[*refusal](err); ok && r.Code != "invalid_client" {
-			failure.Next = otherwise
+		switch refusalIn(err).Code {
+		case "":
+		case "invalid_scope":
+			failure.Message += "; oidc.scopes must list only scopes that the client has"
+		case "invalid_client":
+			failure.Message += separateClient
+		default:
+			failure.Message, failure.Next = failure.Message+separateClient, otherwise
 		}
 		return client.LoginPrompt{}, failure
 	}
-	prompt := answer.LoginPrompt
-	prompt.URL, prompt.Interval = cmp.Or(answer.Complete, answer.URI, answer.GoogleURI), cmp.Or(prompt.Interval, 5)
+	prompt := client.LoginPrompt{
+		URL: cmp.Or(resp.VerificationURIComplete, resp.VerificationURI), UserCode: resp.UserCode, DeviceCode: resp.DeviceCode,
+		Interval: cmp.Or(int(resp.Interval), 5), ExpiresIn: int(max(time.Until(resp.Expiry), 0).Round(time.Second).Seconds()),
+	}
 	if !isHTTPS(prompt.URL) || prompt.DeviceCode == "" || catalog.CheckDescription(prompt.UserCode) != nil {
 		return client.LoginPrompt{}, unavailable(errors.New("its device authorization response must contain a device code, a user code and an https:// verification URL"))
 	}
@@ -143,40 +133,43 @@ func (p *Provider) StartDevice(ctx context.Context, start client.LoginStart) (cl
 }
 
 // Finish redeems a code, and returns the user who logged in.
-func (p *Provider) Finish(ctx context.Context, grant client.LoginGrant) (Person, error) {
-	var form url.Values
-	var nonce string
+func (p *Provider) Finish(ctx context.Context, grant client.LoginGrant) (_ Person, err error) {
+	f, nonce, redirect := deviceFlow, "", ""
 	switch {
 	case !pkce.MatchString(grant.CodeVerifier):
 		return Person{}, invalid("code_verifier", "must be the verifier (43 to 128 characters) for the challenge that started the login")
 	case (grant.Code == "") == (grant.DeviceCode == ""):
 		return Person{}, invalid("code", "send either code or device_code")
-	case grant.Code == "":
-		form = url.Values{"grant_type": {"urn:ietf:params:oauth:grant-type:device_code"}, "device_code": {grant.DeviceCode}}
-	default:
-		if err := p.checkRedirect(grant.RedirectURI); err != nil {
+	case grant.Code != "":
+		if redirect, err = p.redirect(grant.RedirectURI); err != nil {
 			return Person{}, err
 		}
-		form = url.Values{"grant_type": {"authorization_code"}, "code": {grant.Code}, "redirect_uri": {grant.RedirectURI}}
-		nonce = client.CodeChallenge(grant.CodeVerifier)
+		f, nonce = browserFlow, client.CodeChallenge(grant.CodeVerifier)
 	}
-	form.Set("code_verifier", grant.CodeVerifier)
-	e, err := p.discover(ctx)
+	c, err := p.newClient(ctx, f)
 	if err != nil {
 		return Person{}, err
 	}
-	var answer tokens
-	if err = p.post(ctx, e, e.Token, form, &answer); err == nil {
-		return p.identify(ctx, e, answer, nonce)
+	c.RedirectURL = redirect
+	token, err := authenticated(ctx, c, oauth2.AuthStyleInHeader, func(ctx context.Context) (*oauth2.Token, error) {
+		if f == deviceFlow {
+			return c.pollDevice(ctx, grant.DeviceCode, grant.CodeVerifier)
+		}
+		return c.Exchange(ctx, grant.Code, oauth2.VerifierOption(grant.CodeVerifier))
+	})
+	if err == nil {
+		return p.identify(ctx, c, token, nonce)
 	}
-	if r, ok := errors.AsType[*refusal](err); ok {
-		switch r.Code {
-		case "authorization_pending":
-			return Person{}, ErrPending
-		case "slow_down":
-			return Person{}, ErrSlowDown
-		case "invalid_grant", "access_denied", "expired_token", "authorization_declined":
-			return Person{}, refused("%v", r)
+	switch r := refusalIn(err); r.Code {
+	case "authorization_pending":
+		return Person{}, ErrPending
+	case "slow_down":
+		return Person{}, ErrSlowDown
+	case "invalid_grant", "access_denied", "expired_token", "authorization_declined":
+		return Person{}, refused("%v", r)
+	case "invalid_client":
+		if f == deviceFlow {
+			err = fmt.Errorf("%w%s", err, separateClient)
 		}
 	}
 	return Person{}, unavailable(err)

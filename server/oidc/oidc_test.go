@@ -1,8 +1,10 @@
 package oidc_test
 
 import (
+	"errors"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -11,6 +13,7 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/server/oidc/oidctest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 func TestMistakesInTheConfiguration(t *testing.T) {
@@ -113,6 +116,55 @@ func TestUnverifiedEmailGrantsNothing(t *testing.T) {
 		person, err := p.Finish(t.Context(), client.LoginGrant{DeviceCode: prompt.DeviceCode, CodeVerifier: verifier})
 		if granted := len(person.Groups) > 0; granted != row.granted || !granted && (err == nil || !strings.Contains(err.Error(), "email_verified")) {
 			t.Errorf("%+v: groups %q, error %v", row, person.Groups, err)
+		}
+	}
+}
+
+func TestKindsOfClients(t *testing.T) {
+	provider := check.Must(oidctest.Start(t.TempDir()))
+	defer provider.Close()
+	visit := func(address string) http.Header {
+		page := httptest.NewRecorder()
+		provider.ServeHTTP(page, httptest.NewRequest(http.MethodGet, address, nil))
+		return page.Header()
+	}
+	var audience any
+	provider.Issue(func(c attesttest.Claims) string {
+		audience = c["aud"]
+		return provider.Signer.JWT(c)
+	})
+	verifier := strings.Repeat("v", 43)
+	start := client.LoginStart{CodeChallenge: client.CodeChallenge(verifier), State: "s", RedirectURI: "http://127.0.0.1:7409/callback"}
+	for name, row := range map[string]struct {
+		edit               func(*oidc.Config)
+		host, deviceClient string
+	}{
+		"client_secret_post":     {func(c *oidc.Config) { c.ClientID = oidctest.PostClient }, "127.0.0.1", oidctest.PostClient},
+		"a public device client": {func(c *oidc.Config) { c.DeviceClientID = oidctest.PublicClient }, "127.0.0.1", oidctest.PublicClient},
+		"a device client with a secret": {
+			func(c *oidc.Config) {
+				c.DeviceClientID, c.DeviceClientSecretFile = oidctest.PostClient, c.ClientSecretFile
+			}, "127.0.0.1", oidctest.PostClient,
+		},
+		"localhost": {func(c *oidc.Config) { c.RedirectURIs = []string{"http://localhost:7409/callback"} }, "localhost", "meshd"},
+	} {
+		config := *provider.Config
+		row.edit(&config)
+		check.NoError(t, config.Validate())
+		p := oidc.New(&config)
+		back := check.Must(url.Parse(visit(check.Must(p.Start(t.Context(), start)).URL).Get("Location")))
+		_, err := p.Finish(t.Context(), client.LoginGrant{Code: back.Query().Get("code"), CodeVerifier: verifier, RedirectURI: start.RedirectURI})
+		if err != nil || back.Hostname() != row.host || audience != config.ClientID {
+			t.Errorf("%s: browser login as client %v, redirected to %s: %v", name, audience, back, err)
+		}
+		prompt := check.Must(p.StartDevice(t.Context(), start))
+		grant := client.LoginGrant{DeviceCode: prompt.DeviceCode, CodeVerifier: verifier}
+		if _, err := p.Finish(t.Context(), grant); !errors.Is(err, oidc.ErrPending) {
+			t.Errorf("%s: before the user confirms: %v", name, err)
+		}
+		visit(prompt.URL)
+		if _, err := p.Finish(t.Context(), grant); err != nil || audience != row.deviceClient {
+			t.Errorf("%s: device login as client %v: %v", name, audience, err)
 		}
 	}
 }

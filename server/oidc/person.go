@@ -5,7 +5,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"net/http"
 	"slices"
+	"strings"
+
+	"golang.org/x/oauth2"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/attest"
@@ -18,15 +22,14 @@ type Person struct {
 	Groups        []string
 }
 
-type tokens struct {
-	ID     string `json:"id_token"`
-	Access string `json:"access_token"`
-}
+const googleIssuer = "https://accounts.google.com"
 
 // identify verifies the ID token (OpenID Connect Core, section 3.1.3.7). The device flow has no nonce.
-func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce string) (Person, error) {
-	rule := catalog.JWTProof{Issuer: p.config.Issuer, Audience: p.config.ClientID, JWKSURL: e.Keys, CAPEM: string(e.roots)}
-	claims, err := p.checker.IDToken(ctx, rule, t.ID)
+func (p *Provider) identify(ctx context.Context, c *oauthClient, t *oauth2.Token, nonce string) (Person, error) {
+	e := c.provider
+	idToken, _ := t.Extra("id_token").(string) // a missing token is rejected as invalid
+	rule := catalog.JWTProof{Issuer: p.config.Issuer, Audience: c.ClientID, JWKSURL: e.Keys, CAPEM: string(e.roots)}
+	claims, err := p.checker.IDToken(ctx, rule, idToken)
 	switch {
 	case errors.Is(err, attest.ErrIssuerUnavailable):
 		return Person{}, unavailable(err)
@@ -34,14 +37,14 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 		return Person{}, refused("invalid ID token: %.300s", err)
 	case nonce != "" && single(claims, "nonce") != nonce:
 		return Person{}, refused("the ID token belongs to a different login: its nonce does not match")
-	case (len(claims["aud"]) > 1 || claims["azp"] != nil) && single(claims, "azp") != p.config.ClientID:
+	case (len(claims["aud"]) > 1 || claims["azp"] != nil) && single(claims, "azp") != c.ClientID:
 		return Person{}, refused("the ID token was issued to another client: azp is %q", single(claims, "azp"))
 	case single(claims, "sub") == "":
 		return Person{}, refused("the ID token has no subject")
 	}
 	person := Person{Name: p.name(claims), Subject: single(claims, "sub"), Groups: p.groups(claims)}
 	if (person.Name == "" || person.Groups == nil) && e.UserInfo != "" { // many providers keep their ID tokens small
-		more, err := e.userInfo(ctx, t.Access, person)
+		more, err := e.userInfo(ctx, t.AccessToken, person)
 		if err != nil {
 			return Person{}, err
 		}
@@ -71,9 +74,8 @@ func (p *Provider) identify(ctx context.Context, e *endpoints, t tokens, nonce s
 // outage is still an error, so that a user gets the same name at every login.
 func (e *endpoints) userInfo(ctx context.Context, accessToken string, known Person) (catalog.Claims, error) {
 	var raw json.RawMessage
-	if err := e.call(ctx, e.UserInfo, "Bearer "+accessToken, nil, &raw); err != nil {
-		r, _ := errors.AsType[*refusal](err)
-		if known.Groups != nil && (errors.Is(err, errUnauthorized) || r != nil && r.Code == "invalid_token") {
+	if err := e.get(ctx, e.UserInfo, accessToken, &raw); err != nil {
+		if r := refusalIn(err); known.Groups != nil && (r.status == http.StatusUnauthorized && r.Code == "" || r.Code == "invalid_token") {
 			return catalog.Claims{}, nil
 		}
 		return nil, unavailable(err)
@@ -92,11 +94,30 @@ func (p *Provider) name(claims catalog.Claims) string {
 // groups returns the values that grant permissions. An address that users can type in themselves
 // counts only if the provider states that it has verified it.
 func (p *Provider) groups(claims catalog.Claims) []string {
+	if p.config.GroupsClaim == "" && p.config.Issuer == googleIssuer {
+		return googleGroups(claims)
+	}
 	claim := cmp.Or(p.config.GroupsClaim, "groups")
 	if verified, _ := attest.Verification(claims, claim); !verified && slices.Contains(attest.VerifiableClaims(), claim) {
 		return nil
 	}
 	return claims[claim]
+}
+
+// googleGroups returns the user's address and Workspace domain, because Google sends no groups. It ignores a personal account with an
+// address that Google doesn't host, because such an account stays verified after its owner has lost the mailbox.
+func googleGroups(claims catalog.Claims) []string {
+	email, domain := single(claims, "email"), single(claims, "hd")
+	switch verified, _ := attest.Verification(claims, "email"); {
+	case !verified || email == "":
+		return nil
+	case domain != "":
+		return []string{email, domain}
+	case strings.HasSuffix(email, "@gmail.com"):
+		return []string{email}
+	default:
+		return nil
+	}
 }
 
 // single returns a claim if it is a single short, printable string.

@@ -12,6 +12,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -25,6 +26,13 @@ import (
 const (
 	User  = "ada@example.com"
 	Group = "Platform Team"
+)
+
+// Clients in addition to the one in Config, which must use client_secret_basic.
+const (
+	PublicClient = "public"
+	// PostClient has the same secret, but must use client_secret_post.
+	PostClient = "post"
 )
 
 const clientSecret = "a secret+with/signs"
@@ -83,12 +91,22 @@ func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	defer s.mu.Unlock()
 	_ = r.ParseForm()
 	base, code := "https://"+r.Host, rand.Text()
+	if strings.Contains(r.Form.Get("scope"), "groups") { // like Keycloak, it advertises a scope that its clients don't have
+		if back := r.Form.Get("redirect_uri"); back != "" {
+			w.Header().Set("Location", back+"?error=invalid_scope")
+			w.WriteHeader(http.StatusFound)
+		} else {
+			http.Error(w, `{"error": "invalid_scope"}`, http.StatusBadRequest)
+		}
+		return
+	}
 	var answer object
 	switch r.URL.Path {
 	case "/.well-known/openid-configuration":
 		answer = object{
 			"issuer": base, "authorization_endpoint": base + "/authorize", "token_endpoint": base + "/token", "jwks_uri": base + "/keys",
 			"device_authorization_endpoint": base + "/device", "userinfo_endpoint": base + "/userinfo",
+			"scopes_supported": []string{"groups"}, "token_endpoint_auth_methods_supported": []string{"client_secret_basic", "client_secret_post"},
 		}
 	case "/keys":
 		_ = json.Unmarshal([]byte(s.Signer.JWKS()), &answer) // our own JSON
@@ -122,10 +140,16 @@ func (s *StandIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (s *StandIn) redeem(r *http.Request, issuer string) object {
 	code := r.Form.Get("code") + r.Form.Get("device_code")
 	begun := s.grants[code]
-	switch _, secret, _ := r.BasicAuth(); {
-	case secret != url.QueryEscape(clientSecret):
+	id, secret, basic := r.BasicAuth()
+	valid := id == "meshd" && secret == url.QueryEscape(clientSecret)
+	if !basic {
+		id, secret = r.Form.Get("client_id"), r.Form.Get("client_secret")
+		valid = id == PublicClient && secret == "" || id == PostClient && secret == clientSecret
+	}
+	switch {
+	case !valid:
 		return object{"error": "invalid_client"}
-	case r.Form.Has("client_id"): // as strict providers do
+	case basic && r.Form.Has("client_id"): // as strict providers do
 		return object{"error": "invalid_request", "error_description": "the client is named twice"}
 	case begun.Get("code_challenge") != client.CodeChallenge(r.Form.Get("code_verifier")), begun.Get("redirect_uri") != r.Form.Get("redirect_uri"):
 		return object{"error": "invalid_grant"}
@@ -134,7 +158,7 @@ func (s *StandIn) redeem(r *http.Request, issuer string) object {
 	}
 	delete(s.grants, code)
 	return object{"access_token": rand.Text(), "id_token": s.issue(object{
-		"iss": issuer, "aud": "meshd", "sub": "u-1", "exp": time.Now().Add(time.Hour).Unix(), "nonce": begun.Get("nonce"),
+		"iss": issuer, "aud": id, "sub": "u-1", "exp": time.Now().Add(time.Hour).Unix(), "nonce": begun.Get("nonce"),
 		"email": User, "email_verified": true, "groups": []string{Group, "everyone"},
 	})}
 }

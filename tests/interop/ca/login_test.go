@@ -23,7 +23,10 @@ import (
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/oidc"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/programs"
 )
+
+const clientSecret = "a secret+with/signs"
 
 var (
 	formAction  = regexp.MustCompile(`<form[^>]* action="([^"]+)"`)
@@ -44,7 +47,7 @@ func browse(t *testing.T, address, roots string) {
 		if action == nil {
 			return
 		}
-		form := url.Values{"login": {"ada"}, "password": {"any"}}
+		form := url.Values{"login": {"ada"}, "username": {"ada"}, "password": {"any"}}
 		for _, field := range hiddenField.FindAllStringSubmatch(page, -1) {
 			form.Set(field[1], html.UnescapeString(field[2]))
 		}
@@ -55,37 +58,44 @@ func browse(t *testing.T, address, roots string) {
 
 // TestLogin runs meshctl login against oidc-provider of npm, which has the groups in userinfo only.
 func TestLogin(t *testing.T) {
-	meshctl := built("meshctl")
-	run(t, "go", "build", "-o", meshctl, "../../../cmd/meshctl")
 	run(t, "cp", "-r", "node", built(""))
 	run(t, "npm", "ci", "--ignore-scripts", "--no-audit", "--prefix", built("node"))
-	pki, issuer := catest.NewPKI(t, catest.Options{Edit: func(_, c *x509.Certificate) {
-		c.IsCA, c.KeyUsage, c.IPAddresses = false, x509.KeyUsageDigitalSignature, []net.IP{net.IPv4(127, 0, 0, 1)}
-	}}), freeAddress()
+	pki, issuer := loopbackPKI(t), freeAddress()
 	daemon(t, issuer, "node", built("node/provider.mjs"), portOf(issuer), pki.Intermediate.CertFile, pki.Intermediate.KeyFile)
-	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
-	t.Setenv("BROWSER", "true")
-	for id, secret := range map[string]string{"public": "", "confidential": write(t, []byte("a secret+with/signs"))} {
-		address, admin, roots := mesh(t, server.Config{OIDC: &oidc.Config{
-			Issuer: "https://" + issuer, ClientID: id, ClientSecretFile: secret, TLSCAFile: pki.Root.CertFile,
-		}})
-		check.Must(admin.Put(t.Context(), client.Ref{Kind: client.KindRole, Parts: []string{"ops"}}, []byte(`{"name":"ops","policies":["admin"],"groups":["platform"]}`), 0))
-		for _, flow := range []string{"--callback-port=0", "--device"} {
-			cmd := exec.CommandContext(t.Context(), meshctl, "login", address, "--ca-cert", roots, "--oidc", flow)
-			for lines := bufio.NewScanner(check.Must(check.Must(cmd.StderrPipe()), cmd.Start())); lines.Scan(); {
-				if line := strings.TrimSpace(lines.Text()); strings.HasPrefix(line, "https://"+issuer+"/") {
-					browse(t, line, pki.Root.CertFile)
-				} else if line != "" {
-					t.Logf("%s %s: %s", id, flow, line)
-				}
-			}
-			if err := cmd.Wait(); err != nil {
-				t.Fatal(err)
+	for id, secret := range map[string]string{"public": "", "confidential": write(t, []byte(clientSecret))} {
+		logIn(t, oidc.Config{Issuer: "https://" + issuer, ClientID: id, ClientSecretFile: secret, TLSCAFile: pki.Root.CertFile}, "0")
+	}
+}
+
+// loopbackPKI returns a PKI whose intermediate is a TLS certificate for 127.0.0.1.
+func loopbackPKI(t *testing.T) *catest.PKI {
+	t.Helper()
+	return catest.NewPKI(t, catest.Options{Edit: func(_, c *x509.Certificate) {
+		c.IsCA, c.KeyUsage, c.IPAddresses = false, x509.KeyUsageDigitalSignature, []net.IP{net.IPv4(127, 0, 0, 1)}
+	}})
+}
+
+// logIn starts a server, and logs in to it as ada with the browser flow and with the device flow.
+func logIn(t *testing.T, config oidc.Config, callbackPort string) {
+	t.Helper()
+	check.NoError(t, programs.Install(built(""), programs.Meshctl))
+	meshctl := built("meshctl")
+	address, admin, roots := mesh(t, server.Config{OIDC: &config})
+	check.Must(admin.Put(t.Context(), client.Ref{Kind: client.KindRole, Parts: []string{"ops"}}, []byte(`{"name":"ops","policies":["admin"],"groups":["platform"]}`), 0))
+	for _, flow := range []string{"--callback-port=" + callbackPort, "--device"} {
+		home := "XDG_CONFIG_HOME=" + t.TempDir()
+		cmd := exec.CommandContext(t.Context(), "env", home, "BROWSER=true", meshctl, "login", address, "--ca-cert", roots, "--oidc", flow)
+		for lines := bufio.NewScanner(check.Must(check.Must(cmd.StderrPipe()), cmd.Start())); lines.Scan(); {
+			if line := strings.TrimSpace(lines.Text()); strings.HasPrefix(line, config.Issuer+"/") {
+				browse(t, line, config.TLSCAFile)
+			} else if line != "" {
+				t.Logf("%s %s: %s", config.ClientID, flow, line)
 			}
 		}
-		if out := run(t, meshctl, "--context", "mesh", "whoami"); !strings.Contains(out, "ada@example.com") {
+		check.NoError(t, cmd.Wait())
+		if out := run(t, "env", home, meshctl, "--context", "mesh", "whoami"); !strings.Contains(out, "ada@example.com") {
 			t.Errorf("whoami:\n%s", out)
 		}
-		t.Log(run(t, meshctl, "--context", "mesh", "audit", "list", "--who", "ada@example.com"))
+		run(t, "env", home, meshctl, "--context", "mesh", "audit", "list", "--who", "ada@example.com")
 	}
 }

@@ -1,7 +1,7 @@
 //go:build integration
 
-// Package ca_test runs the mesh's authorities and its login against other people's programs: step-ca, Vault, six TLS stacks and an
-// OpenID provider. It needs cargo, a JDK, node, npm, openssl, gnutls-cli and vault on the PATH.
+// Package ca_test runs the mesh's authorities and its login against other people's programs: step-ca, Vault, six TLS stacks and two
+// OpenID providers. It needs cargo, a JDK, mvn, node, npm, openssl, gnutls-cli and vault on the PATH.
 package ca_test
 
 import (
