@@ -28,10 +28,9 @@ func TestUnacknowledgedLinkIsReplacedEarly(t *testing.T) {
 	m.warm(t)
 	lost := newest.Load()
 	t.Cleanup(func() { _ = lost.Close() })
-	// The filter makes the relay's own socket drop packets before TCP sees them.
-	dropAll := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
+	// No packet has this TTL, so the relay's own socket drops them all. Unlike a socket filter, this needs no privileges.
 	check.NoError(t, check.Must(lost.SyscallConn()).Control(func(fd uintptr) {
-		check.NoError(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &dropAll))
+		check.NoError(t, unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_MINTTL, 255))
 	}))
 	m.session(t, "none of this is lost")
 	same(t, "links", m.links.Load(), 2)
