@@ -20,6 +20,8 @@ const (
 	memberID     = "mesh-id="
 )
 
+func isBaggage(name []byte) bool { return http1.EqualFold(name, fieldBaggage) }
+
 // inheritedContext is the deadline, route override and retry state that outbound calls inherit from the inbound request that caused them.
 type inheritedContext struct {
 	id       uint64 // 0: nothing
@@ -84,7 +86,7 @@ func (s *baggageStage) forward() l7.Response {
 			h.override = string(r.ex.Mesh.Route)
 		}
 	}
-	if !h.retries && h.deadline.IsZero() && h.override == "" {
+	if !h.retries && h.deadline.IsZero() && h.override == "" || r.ex.Request.Signs(isBaggage) {
 		return s.pass()
 	}
 	h.id = max(random(), 1)
@@ -168,9 +170,10 @@ func (r *request) addID(id uint64) {
 	r.ex.Request.Fields.Add(bytesOf(fieldBaggage), r.scratch[from:])
 }
 
-// takeID removes the member from the request, and returns its number; 0 if there is none.
+// takeID removes the member from the request unless the header is signed, and returns its number; 0 if there is none.
 func (r *request) takeID() (id uint64) {
 	fields := &r.ex.Request.Fields
+	var checked, signed bool
 	for i := len(*fields) - 1; i >= 0; i-- {
 		f := &(*fields)[i]
 		if len(f.Name) != len(fieldBaggage) || !http1.EqualFold(f.Name, fieldBaggage) || !strings.Contains(view(f.Value), memberID) {
@@ -178,6 +181,12 @@ func (r *request) takeID() (id uint64) {
 		}
 		from := len(r.scratch)
 		r.scratch, id = cutID(r.scratch, view(f.Value), id)
+		if !checked {
+			checked, signed = true, r.ex.Request.Signs(isBaggage)
+		}
+		if signed {
+			continue
+		}
 		if f.Value = r.scratch[from:]; len(f.Value) == 0 {
 			*fields = slices.Delete(*fields, i, i+1)
 		}

@@ -20,7 +20,9 @@ func (s *spanStage) forward() l7.Response {
 	}
 	rec.attempts++
 	rec.id, rec.to, rec.began = tracing.NewSpanID(), r.routing.to, r.routing.now
-	r.scratch = r.tracer.sampler.Inject(&r.ex.Request.Fields, r.scratch, &r.trace.Context, rec.id)
+	if !rec.signed {
+		r.scratch = r.tracer.sampler.Inject(&r.ex.Request.Fields, r.scratch, &r.trace.Context, rec.id)
+	}
 	s.Response = s.pass()
 	return s
 }

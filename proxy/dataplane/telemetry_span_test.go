@@ -214,3 +214,26 @@ func BenchmarkTraced(b *testing.B) {
 		c.do()
 	}
 }
+
+func TestSignedHeadersArriveUnchanged(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		const baggage = "a=1, mesh-id=1f"
+		m := p.mesh(t, "", func(w http.ResponseWriter, r *http.Request) {
+			_, _ = fmt.Fprint(w, r.Header.Get("Traceparent") == sampledParent, r.Header.Get("Baggage") == baggage)
+		})
+		m.trace(proxy.Tracing{})
+		rows := [][4]string{
+			{"GET /", "Authorization", "AWS4-HMAC-SHA256 Credential=x, SignedHeaders=baggage;host;traceparent, Signature=0", "true true"},
+			{"GET /", "Authorization", "AWS4-HMAC-SHA256 Credential=x, SignedHeaders=host, Signature=0", "false false"},
+			{"GET /", "Signature-Input", `sig=("@method" "traceparent");keyid="a"`, "true false"},
+			{"GET /", "Signature", `keyId="a",headers="date baggage"`, "false true"},
+			{"GET /?X-Amz-SignedHeaders=host%3Btraceparent&baggage", "Accept", "*/*", "true false"},
+		}
+		for _, row := range rows {
+			m.do(row[0], nil, row[1], row[2], "Traceparent", sampledParent, "Baggage", baggage).want(t, 200, row[3])
+		}
+		if n := len(m.a.traced(len(rows)).Spans); n != len(rows) {
+			t.Errorf("%d spans, want %d", n, len(rows))
+		}
+	})
+}

@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -70,8 +71,9 @@ type trace struct {
 
 // recording is the state of a request that is being traced.
 type recording struct {
-	state string
-	id    tracing.SpanID // that was passed on last
+	signed bool // a signature covers the trace headers, so they must not change
+	state  string
+	id     tracing.SpanID // that was passed on last
 	// enclosing is the span above those of the attempts. It exists from the second attempt on.
 	enclosing    tracing.SpanID
 	attempts     int
@@ -86,7 +88,11 @@ func (r *request) beginTrace(t *tracer) {
 	r.tracer, r.trace.ex, r.trace.Context = t, r.ex, t.sampler.Extract(*fields)
 	id, sampled := t.sampler.Sample(&r.trace.Context, r.conn.direction == flow.Outbound)
 	if sampled && r.plane.telemetry.outbox.Admit() {
-		r.trace.recorded = &recording{state: t.sampler.Join(fields, &r.trace.Context, id)}
+		signed := r.ex.Request.Signs(tracing.IsHeader)
+		if signed {
+			fields = new(slices.Clone(*fields))
+		}
+		r.trace.recorded = &recording{signed: signed, state: t.sampler.Join(fields, &r.trace.Context, id)}
 		r.needs |= withSpans
 	}
 }

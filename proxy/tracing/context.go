@@ -218,6 +218,9 @@ func readHex(dst, text []byte) bool {
 	return err == nil
 }
 
+// IsHeader reports whether Join or Inject may change the named header.
+func IsHeader(name []byte) bool { return fieldOf(name) != noField || http1.EqualFold(name, nameState) }
+
 // Inject makes a recorded span the request's parent. It writes both the configured and the received formats, because a header that kept the
 // old parent would make later spans siblings of this span instead of children. The values are appended to buf.
 func (s *Sampler) Inject(fields *http1.Fields, buf []byte, c *Context, span SpanID) []byte {
