@@ -6,7 +6,7 @@ import (
 )
 
 // OpaquePath is the value of HTTPRequest.Path when Opaque is true for the path. No real path contains "?". An intention with
-// path conditions denies it with ReasonPath, unless a rule for all paths matches first.
+// path conditions denies it with ReasonPath, unless a rule for all paths matches first, or it has readings and all are allowed.
 const OpaquePath = "/?"
 
 // Opaque reports whether ReadPath rejects a path only because of double encoding, encoded control bytes, or encoded invalid
@@ -30,6 +30,55 @@ func Opaque(path string) bool {
 	}
 	_, _, err := ReadPath(path)
 	return err != nil
+}
+
+// ReadAnyPath is like ReadPath, but returns OpaquePath instead of an error for an opaque path. If that path is merely
+// double-encoded, as in "/job/release%252F1.2", it also returns the readings of applications that decode it up to twice.
+func ReadAnyPath(path string) (first string, readings *Readings, err error) {
+	if first, readings, err = ReadPath(path); err != nil && Opaque(path) {
+		return OpaquePath, readDoubleEncoded(path), nil
+	}
+	return first, readings, err
+}
+
+// readDoubleEncoded returns the readings of an opaque path, or nil if they can't all be listed.
+func readDoubleEncoded(path string) *Readings {
+	if _, err := scanPath(path, false); err != nil || len(path) > maxSeveral {
+		return nil
+	}
+	outer := string(spell(path, true))
+	inner, ok := removeLayer(outer)
+	if !ok {
+		return nil
+	}
+	// These remove parts of a path, so the result would depend on what an application does between its two decodings.
+	if plain := decode(inner, true); strings.Contains(plain, "..") || strings.Contains(plain, ";") || strings.HasPrefix(dropDots(plain), "//") {
+		return nil
+	}
+	between, _ := removeLayer(decode(outer, true))
+	readings := &Readings{}
+	for _, text := range slices.Compact([]string{outer, inner, between}) {
+		some, err := readAll(path, text)
+		if readings.all = append(readings.all, some...); err != nil || len(readings.all) > maxReadings {
+			return nil
+		}
+	}
+	return readings
+}
+
+// removeLayer turns each "%25XX" in a result of spell into "%XX". It returns false if the result is invalid or still double-encoded.
+func removeLayer(text string) (string, bool) {
+	b := make([]byte, 0, len(text))
+	for i := 0; i < len(text); i++ {
+		if b = append(b, text[i]); encodedAt(text, i) == '%' && i+4 < len(text) && isHex(text[i+3]) && isHex(text[i+4]) {
+			i += 2
+		}
+	}
+	if _, err := scanPath(string(b), false); err != nil {
+		return "", false
+	}
+	text = string(spell(string(b), true))
+	return text, !encodedTwice(text)
 }
 
 // encodedAt returns the byte that is percent-encoded at path[i], or 0 if there is none.

@@ -62,10 +62,10 @@ func loosenFold(path string) string {
 }
 
 // Has reports whether any interpretation of a path is in the set, ignoring case and a trailing slash. Exceptions get no such
-// leniency, and match only as written. path and readings are the results of ReadPath, or path is OpaquePath.
+// leniency, and match only as written. path and readings are the results of ReadAnyPath.
 func (s *PathSet) Has(path string, readings *Readings) bool {
 	switch {
-	case path == OpaquePath, len(s.paths)+len(s.except) == 0:
+	case path == OpaquePath && readings == nil, len(s.paths)+len(s.except) == 0:
 		return true
 	case readings == nil:
 		return s.has(reading{path: path, literal: path})

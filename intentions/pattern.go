@@ -16,9 +16,10 @@ import (
 // boundaries. These are matched without package regexp, at a sixth of the cost. Other expressions and non-ASCII input fall back
 // to regexp.
 type pattern struct {
-	re   *regexp.Regexp
-	row  []run
-	runs bool // row is equivalent to re for ASCII input
+	re     *regexp.Regexp
+	groups int // capture groups in the expression; re may have another before them
+	row    []run
+	runs   bool // row is equivalent to re for ASCII input
 }
 
 // A run matches consecutive bytes from one set.
@@ -66,6 +67,7 @@ func compileRegex(text string) (*pattern, error) {
 		return nil, err
 	}
 	p := newPattern(parsed.Tree.Simplify(), re)
+	p.groups = parsed.Tree.MaxCap()
 	known = weak.Make(p)
 	patterns.Store(text, known)
 	runtime.AddCleanup(p, func(text string) { patterns.CompareAndDelete(text, known) }, text)
@@ -80,6 +82,19 @@ func CompileRegex(expression string) (func(string) bool, error) {
 		return nil, err
 	}
 	return p.match, nil
+}
+
+// CompileRegexGroups is like CompileRegex, but its function returns the start and end offset of each capture group, or nil if
+// the string doesn't match. Both offsets are -1 for a group that isn't part of the match.
+func CompileRegexGroups(expression string) (func(string) []int, error) {
+	p, err := compileRegex(expression)
+	if err != nil {
+		return nil, err
+	}
+	return func(text string) []int {
+		offsets := p.re.FindStringSubmatchIndex(text)
+		return offsets[max(0, len(offsets)-2*p.groups):]
+	}, nil
 }
 
 // match reports whether text matches as a whole.

@@ -27,10 +27,12 @@ type Request struct {
 // An HTTPRequest contains the parts of an HTTP request that rules match on.
 type HTTPRequest struct {
 	Method string
-	// Path and Readings are the results of ReadPath. Readings can be nil if the caller forwards only paths
+	// Path and Readings are the results of ReadAnyPath. Readings can be nil if the caller forwards only paths
 	// returned by NormalizePath or NormalizeTarget.
 	Path     string
 	Readings *Readings
+	// Query is the raw query string, without "?". It is read only to find a token.
+	Query string
 	// Headers should be a LookalikeLookup. If it is nil, the request has no headers.
 	Headers HeaderLookup
 	// Bearer can be nil, in which case each condition verifies the token again.
@@ -202,6 +204,10 @@ func (p *Policy) Decide(r Request) Decision {
 // decideReadings calls decideOne for each reading of a path. The returned request has the denied reading, or else the first one.
 func (p *Policy) decideReadings(r Request) (Request, Decision) {
 	first, d := p.decideEach(r, r.HTTP.Readings.all)
+	if !d.Allowed && r.HTTP.Path == OpaquePath && d.Token == jwt.None {
+		_, d = p.decideOne(&r) // reject it like any other opaque path
+		return r, d
+	}
 	if d.Allowed || r.HTTP.Readings.slashes == 0 {
 		return first, d
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/x509"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -34,6 +35,9 @@ type JWTProvider struct {
 	// Header is the header that contains the token. The "Bearer" prefix is required in "authorization", and
 	// optional in other headers.
 	Header string `json:"header,omitempty"`
+	// Cookie and Query name a cookie and a query parameter that can also contain the token. Neither is read by default.
+	Cookie string `json:"cookie,omitempty"`
+	Query  string `json:"query,omitempty"`
 }
 
 const (
@@ -80,7 +84,16 @@ func (j JWTProvider) Validate() error {
 	if !isToken(j.Header) || j.Header == "cookie" || strings.HasPrefix(j.Header, "mesh-") {
 		p.Add("header", "%q cannot be used for tokens: choose a header such as \"x-user-token\", or omit the field to use Authorization", j.Header)
 	}
+	checkParameterName(&p, "cookie", j.Cookie)
+	checkParameterName(&p, "query", j.Query)
 	return p.Err()
+}
+
+func checkParameterName(p *catalog.Problems, at, name string) {
+	const maxName = 128
+	if len(name) > maxName || slices.ContainsFunc([]byte(name), func(c byte) bool { return !unreserved(c) }) {
+		p.Add(at, "invalid name %q: must have at most %d letters, digits, dots, hyphens and underscores", name, maxName)
+	}
 }
 
 func (j JWTProvider) validateURL(p *catalog.Problems) {
@@ -108,12 +121,14 @@ type Issuer struct {
 	Keys      []jwt.Key        `json:"keys,omitempty"`
 	ClockSkew catalog.Duration `json:"clock_skew,omitzero"`
 	Header    string           `json:"header,omitempty"`
+	Cookie    string           `json:"cookie,omitempty"`
+	Query     string           `json:"query,omitempty"`
 }
 
 // Resolve returns the provider's Issuer, with the inline keys if there are any and the fetched keys otherwise.
 func (j JWTProvider) Resolve(fetched []jwt.Key) Issuer {
 	j = j.WithDefaults()
-	out := Issuer{Issuer: j.Issuer, Keys: fetched, ClockSkew: *j.ClockSkew, Header: j.Header}
+	out := Issuer{Issuer: j.Issuer, Keys: fetched, ClockSkew: *j.ClockSkew, Header: j.Header, Cookie: j.Cookie, Query: j.Query}
 	if j.JWKS != "" {
 		out.Keys, _ = jwt.ParseKeys([]byte(j.JWKS)) // without keys, no token is accepted
 	}

@@ -22,6 +22,20 @@ type Readings struct {
 	slashes int
 }
 
+// Primary returns the form of a path that routes match and rewrite. That is the path that was returned along with r,
+// except for an OpaquePath with readings. r may be nil.
+func (r *Readings) Primary(path string) string {
+	if r == nil {
+		return path
+	}
+	return r.all[0].path
+}
+
+// Any reports whether test is true for any reading, either as rules see it or literally. It is false if r is nil.
+func (r *Readings) Any(test func(path string) bool) bool {
+	return r != nil && slices.ContainsFunc(r.all, func(one reading) bool { return test(one.path) || one.literal != one.path && test(one.literal) })
+}
+
 // A reading is one application's interpretation of a path.
 type reading struct {
 	// path is what rules are matched against. Repeated and encoded slashes become one slash and "." segments are removed, because

@@ -1,7 +1,6 @@
 package intentions
 
 import (
-	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -109,8 +108,8 @@ func (i Intention) Providers() (names []string) {
 
 // An issuer is a compiled Issuer.
 type issuer struct {
-	header   string
-	verifier *jwt.Verifier
+	locations tokenLocations
+	verifier  *jwt.Verifier
 }
 
 // A tokenMatch is a compiled JWTMatch.
@@ -127,7 +126,7 @@ func (c *compiler) token(spec *JWTMatch) (*tokenMatch, error) {
 	}
 	if _, ok := c.issuers[spec.Provider]; !ok {
 		of := c.facts.Issuers[spec.Provider]
-		c.issuers[spec.Provider] = issuer{cmp.Or(of.Header, fieldAuthorization), jwt.NewVerifier(of.Issuer, of.Keys, of.ClockSkew.Std())}
+		c.issuers[spec.Provider] = issuer{tokenLocations{cmp.Or(of.Header, fieldAuthorization), of.Cookie, of.Query}, jwt.NewVerifier(of.Issuer, of.Keys, of.ClockSkew.Std())}
 	}
 	m := &tokenMatch{issuer: c.issuers[spec.Provider], spec: spec}
 	for _, claim := range spec.Claims {
@@ -148,7 +147,7 @@ func (m *tokenMatch) check(r *Request, action Action) jwt.Problem {
 	case r.HTTP.AnyToken:
 		return jwt.None
 	}
-	claims, problem := r.HTTP.Bearer.verify(m.issuer, r.HTTP.Headers, r.Now)
+	claims, problem := r.HTTP.Bearer.verify(m.issuer, r.HTTP, r.Now)
 	if problem != jwt.None {
 		return problem
 	}
@@ -163,26 +162,10 @@ func (m *tokenMatch) check(r *Request, action Action) jwt.Problem {
 	return jwt.None
 }
 
-func (i issuer) verify(headers HeaderLookup, now time.Time, cache *jwt.Cache) (jwt.Claims, jwt.Problem) {
-	if headers == nil {
-		return nil, jwt.Missing
-	}
-	// The application might read a different token from the one that was verified.
-	_, several := headers.HeaderValue(i.header, 1)
-	if others, ok := headers.(LookalikeLookup); ok && !several {
-		_, several = others.Lookalike(i.header, 0)
-	}
-	if several {
-		return nil, jwt.Several
-	}
-	token, _ := headers.HeaderValue(i.header, 0)
-	if scheme, rest, _ := bytes.Cut(token, []byte(" ")); equalFold(scheme, "bearer") {
-		token = bytes.TrimLeft(rest, " ")
-	} else if i.header == fieldAuthorization {
-		token = nil
-	}
-	if len(token) == 0 {
-		return nil, jwt.Missing
+func (i issuer) verify(h *HTTPRequest, now time.Time, cache *jwt.Cache) (jwt.Claims, jwt.Problem) {
+	token, problem := i.locations.find(h)
+	if problem != jwt.None {
+		return nil, problem
 	}
 	return i.verifier.Verify(token, now, cache)
 }
@@ -216,14 +199,14 @@ func (b *Bearer) Reset() {
 	}
 }
 
-func (b *Bearer) verify(of issuer, headers HeaderLookup, now time.Time) (jwt.Claims, jwt.Problem) {
+func (b *Bearer) verify(of issuer, h *HTTPRequest, now time.Time) (jwt.Claims, jwt.Problem) {
 	if b == nil {
-		return of.verify(headers, now, nil)
+		return of.verify(h, now, nil)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, r := range b.results {
-		if r.issuer.header == of.header && r.issuer.verifier.Equal(of.verifier) {
+		if r.issuer.locations == of.locations && r.issuer.verifier.Equal(of.verifier) {
 			return r.claims, r.problem
 		}
 	}
@@ -233,7 +216,7 @@ func (b *Bearer) verify(of issuer, headers HeaderLookup, now time.Time) (jwt.Cla
 	case maxResults:
 		b.results = slices.Delete(b.results, 0, 1)
 	}
-	claims, problem := of.verify(headers, b.at, b.Cache)
+	claims, problem := of.verify(h, b.at, b.Cache)
 	b.results = append(b.results, tokenResult{of, claims, problem})
 	return claims, problem
 }

@@ -44,6 +44,8 @@ func policyTexts(known map[string]string) map[string]string {
 		"jwt_provider.refresh":    "How often to fetch the keys. Defaults to `10s`.",
 		"jwt_provider.key_grace":  "How long a key remains valid after it is removed from `jwks_url`. Defaults to `5m`.",
 		"jwt_provider.clock_skew": "The clock skew to tolerate when checking a token's timestamps. Defaults to `1m`.",
+		"jwt_provider.cookie":     "The name of a cookie that can contain the token, in addition to the header.",
+		"jwt_provider.query":      "The name of a query parameter that can contain the token, in addition to the header.",
 		"jwt_provider.header":     "The request header that contains the token. Defaults to `authorization`.",
 	}
 	for _, at := range []string{"intention.jwt.", "intention.rules.jwt."} {

@@ -15,10 +15,20 @@ const policyLevel = 3
 // The tables for the resources that intentions refer to, by name.
 var (
 	Labels       = namedKind("label", policyLevel, func(l intentions.Label) string { return l.Name })
-	JWTProviders = namedKind("jwt-provider", policyLevel, func(p intentions.JWTProvider) string { return p.Name })
+	JWTProviders = &Table[string, intentions.JWTProvider]{
+		kind: "jwt-provider", encode: encodeName, decode: decodeName, read: named(func(p intentions.JWTProvider) string { return p.Name }), level: providerLevel,
+	}
 	// ProviderKeys has a record for each JWT provider with a URL.
 	ProviderKeys = byName[FetchedKeys]("jwt-provider-keys")
 )
+
+func providerLevel(p intentions.JWTProvider) int {
+	const tokenLocationLevel = 5
+	if p.Cookie != "" || p.Query != "" {
+		return tokenLocationLevel
+	}
+	return policyLevel
+}
 
 // FetchedKeys is the key set fetched from a JWT provider's URL. It is written only when it changes.
 type FetchedKeys struct {

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"net/netip"
 	"net/url"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -178,13 +179,23 @@ func (e *Exporter) redact(query string) string {
 			slices.ContainsFunc([]string{"signature", "credential", "token", "key", "secret", "pass", "auth", "session", "jwt"},
 				func(word string) bool { return strings.Contains(name, word) }) ||
 			slices.ContainsFunc(e.cfg.RedactQuery, func(listed string) bool { return listed == "*" || strings.EqualFold(listed, name) })
-		if secret && hasValue {
+		if secret = secret || containsJWT(parameter); secret && hasValue && !containsJWT(written) {
 			parameters[i] = written + "=REDACTED"
 		} else if secret && parameter != "" {
 			parameters[i] = "REDACTED"
 		}
 	}
 	return strings.Join(parameters, "&")
+}
+
+// jwtStart matches the start of a JSON object in base64.
+var jwtStart = regexp.MustCompile(`e(?:yJ|yA|wo|w0|wk)[\w-]{12}`)
+
+// containsJWT reports whether a query parameter appears to contain a JWT. The name isn't enough, because a JWT provider
+// can use any parameter, and a caller's host doesn't know the destination's providers.
+func containsJWT(parameter string) bool {
+	plain, _ := url.QueryUnescape(parameter)
+	return jwtStart.MatchString(parameter) || jwtStart.MatchString(plain)
 }
 
 func unixNano(t int64) uint64 { return uint64(max(t, 0)) }

@@ -30,6 +30,8 @@ import (
 	"github.com/meshd/meshd/tests/otlptest"
 )
 
+const someJWT = "%65yJhbGciOiJFZERTQSJ9.e30.c2ln"
+
 func batch(spans int) *tracing.Batch {
 	call := tracing.Call{
 		Source: spiffe.Service("m", "shop", "web"), Destination: spiffe.Service("m", "shop", "api"), Port: 9191,
@@ -37,7 +39,7 @@ func batch(spans int) *tracing.Batch {
 	}
 	span := &tracing.Span{
 		Call: call, Trace: tracing.TraceID{1}, ID: tracing.SpanID{2}, Authority: "a:9191", Path: "/v1/x", Resends: 1, Rule: 1, Peer: "[::1]:7443",
-		Query: "a=1&X-Amz-Signature=s&X-Amz-Credential=s&X-Amz-Security-Token=s&AWSAccessKeyId=s&Signature=s&%73ig=s&X-Goog-Signature=s&Mail=s",
+		Query: "a=1&X-Amz-Signature=s&X-Amz-Credential=s&X-Amz-Security-Token=s&AWSAccessKeyId=s&Signature=s&%73ig=s&X-Goog-Signature=s&Mail=s&t=" + someJWT,
 	}
 	return &tracing.Batch{Spans: slices.Repeat([]*tracing.Span{span}, spans), Durations: []tracing.Durations{{Call: call, Counts: [15]uint64{1, 2}}}}
 }
@@ -119,7 +121,7 @@ func TestExport(t *testing.T) {
 		if diff := cmp.Diff(map[string]string{
 			"service.name": "web", "service.namespace": "shop", "service.instance.id": "mesh-proxy@vm-a", "host.name": "vm-a", "team": "x",
 			"http.request.method": "GET", "http.response.status_code": "503", "error.type": "503", "http.request.resend_count": "1",
-			"url.full":   "http://a:9191/v1/x?" + strings.ReplaceAll(batch(1).Spans[0].Query, "=s", "=REDACTED"),
+			"url.full":   "http://a:9191/v1/x?" + strings.NewReplacer("=s", "=REDACTED", someJWT, "REDACTED").Replace(batch(1).Spans[0].Query),
 			"url.scheme": "http", "url.template": "/v1/*", "server.address": "api", "server.port": "9191",
 			"network.peer.address": "::1", "network.peer.port": "7443", "network.protocol.version": "1.1",
 			"mesh.source": "shop/web", "mesh.destination": "shop/api", "mesh.rule": "0", "mesh.delivered": "false", "mesh.trust_domain": "m",
