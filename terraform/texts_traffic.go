@@ -52,7 +52,8 @@ func trafficTexts(intention map[string]string) map[string]string {
 		"jwt_claim": "The bearer token claim to use as the key. The token is not verified.", "source": "Whether to use the calling service and its host as the key.",
 	}, policy+".hash_on", port+".hash_on", rule+".hash_on", rule+".sticky")
 	add(map[string]string{
-		"host": "The new host.", "path": "The new path.", "path_prefix": "The replacement for the part of the path matched by `match.path_prefix`.",
+		"host": "The new host.", "path": "The new path. `$1` to `$9` insert the capture groups of `match.path_regex`.",
+		"path_prefix": "The replacement for the part of the path matched by `match.path_prefix`.",
 	}, rule+".rewrite", rule+".redirect")
 	add(map[string]string{
 		"set": "The headers to set, replacing any existing values.", "add": "The headers to add.", "remove": "The names of the headers to remove.",

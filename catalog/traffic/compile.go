@@ -44,6 +44,7 @@ type Action struct {
 	FaultEnd time.Time
 
 	match     matcher
+	template  *pathTemplate // nil unless the rule uses capture groups
 	sticky    Key
 	failover  []*Choice
 	overrides map[string]*Choice // by subset
@@ -95,6 +96,7 @@ func (c *compiler) action(i int, rule *Rule) {
 	var err error
 	a.match, err = compileMatch(rule)
 	c.Under(index("rules", i)+".match", err)
+	a.template = compileTemplate(rule)
 	own := false
 	for _, d := range rule.destinations() {
 		if weight := d.weight(); weight > 0 {
@@ -164,8 +166,11 @@ func (a *Action) Injects(now time.Time, random uint64) bool {
 }
 
 // AppendPath appends the path of a request that matched the rule, rewritten by w. raw is the path as received, and normal is Request.Path.
+// It appends nothing if capture groups would make the new path unsafe. The request must then be rejected.
 func (a *Action) AppendPath(dst []byte, w *Rewrite, raw, normal string) []byte {
 	switch {
+	case a.template != nil:
+		return a.template.expand(dst, raw, normal)
 	case w.Path != "":
 		return append(dst, w.Path...)
 	case w.PathPrefix == "":

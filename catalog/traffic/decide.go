@@ -136,13 +136,27 @@ func (r *Router) Outcomes(req *Request, health Health) ([]*Choice, Reason) {
 // choice or the request has none.
 func (r *Router) Hash(c *Choice, req *Request) (uint64, bool) { return c.hashOn.hash(req, r.source) }
 
-// ReadsPaths reports whether any rule matches on or rewrites paths. If so, an intentions.OpaquePath must be rejected.
+// ReadsPaths reports whether any rule matches on or rewrites paths. See RoutesOpaque.
 func (r *Router) ReadsPaths() bool {
 	changes := func(w *Rewrite) bool { return w != nil && (w.Path != "" || w.PathPrefix != "") }
 	return slices.ContainsFunc(r.Actions, func(a *Action) bool {
 		rule, ok := a.Match.PathRule()
 		return ok && rule.PathPrefix != "/" || changes(a.Rewrite) || a.Redirect != nil && changes(&a.Redirect.Rewrite)
 	})
+}
+
+// RoutesOpaque reports whether an intentions.OpaquePath with these readings, which may be nil, can be routed: no rule's outcome
+// may depend on how often the path is decoded. Otherwise, the request must be rejected.
+func (r *Router) RoutesOpaque(readings *intentions.Readings) bool {
+	if readings == nil {
+		return !r.ReadsPaths()
+	}
+	return !slices.ContainsFunc(r.Actions, func(a *Action) bool { return readings.Any(a.match.hasPath) && !a.Contains(readings) })
+}
+
+// Contains reports whether every reading of a path meets the rule's path condition.
+func (a *Action) Contains(readings *intentions.Readings) bool {
+	return !readings.Any(func(path string) bool { return !a.match.hasPath(path) })
 }
 
 func (r *Router) match(req *Request) *Action {

@@ -40,9 +40,12 @@ func (m *Match) PathRule() (rule intentions.Rule, ok bool) {
 	return rule, ok
 }
 
-// MatchLevel returns the feature level that the conditions of the rules need, or 0 if they have none.
+// MatchLevel returns the feature level that the conditions of the rules and their capture groups need, or 0 if they have none.
 func MatchLevel(rules []Rule) (level int) {
 	for i := range rules {
+		if rules[i].UsesGroups() {
+			level = max(level, groupsLevel)
+		}
 		for f := range rules[i].Match.fields {
 			level = max(level, f.level)
 		}
@@ -137,7 +140,7 @@ func (m *matcher) mismatch(req *Request) string {
 		return "protocol"
 	case len(m.Methods) > 0 && !slices.Contains(m.Methods, req.Method):
 		return "method"
-	case m.Path != "" && req.Path != m.Path, !strings.HasPrefix(req.Path, m.PathPrefix), m.pathRegex != nil && !m.pathRegex(req.Path):
+	case !m.hasPath(req.Path):
 		return "path"
 	case len(m.Hosts) > 0 && !hasHost(m.Hosts, req.Host):
 		return "host"
@@ -153,6 +156,10 @@ func (m *matcher) mismatch(req *Request) string {
 		}
 	}
 	return ""
+}
+
+func (m *matcher) hasPath(path string) bool {
+	return (m.Path == "" || path == m.Path) && strings.HasPrefix(path, m.PathPrefix) && (m.pathRegex == nil || m.pathRegex(path))
 }
 
 func hasHost(patterns []string, host string) bool {

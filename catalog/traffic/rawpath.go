@@ -1,6 +1,7 @@
 package traffic
 
 import (
+	"cmp"
 	"strconv"
 	"strings"
 )
@@ -13,6 +14,17 @@ func cutByte(path string) (byte, string) {
 		}
 	}
 	return path[0], path[1:]
+}
+
+// plainPath percent-decodes a path and merges its repeated slashes.
+func plainPath(path string) string {
+	plain := make([]byte, 0, len(path))
+	for c, last := byte(0), byte(0); path != ""; last = c {
+		if c, path = cutByte(path); c != '/' || last != '/' {
+			plain = append(plain, c)
+		}
+	}
+	return string(plain)
 }
 
 // cutPathPrefix is strings.CutPrefix for a prefix that the path may spell with other encodings, or with more slashes.
@@ -30,14 +42,16 @@ func cutPathPrefix(path, prefix string) (rest string, ok bool) {
 	return path, prefix == ""
 }
 
-// hasDotDotSegment reports whether any path segment starts with two dots, however the dots and slashes are encoded.
+// hasDotDotSegment reports whether any path segment is "..", with or without parameters, however the dots and slashes are encoded.
 func hasDotDotSegment(path string) bool {
 	for c := byte('/'); path != ""; c, path = cutByte(path) {
 		if c != '/' {
 			continue
 		}
-		if _, ok := cutPathPrefix(path, ".."); ok {
-			return true
+		if rest, ok := cutPathPrefix(path, ".."); ok {
+			if next, _ := cutByte(cmp.Or(rest, "/")); next == '/' || next == ';' {
+				return true
+			}
 		}
 	}
 	return false

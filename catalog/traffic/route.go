@@ -127,7 +127,8 @@ func (d Destination) weight() int {
 // A Rewrite changes the host or path of a request.
 type Rewrite struct {
 	Host string `json:"host,omitempty"`
-	// Path replaces the whole path. PathPrefix replaces only the part that Match.PathPrefix matched.
+	// Path replaces the whole path. In it, $1 to $9 stand for the capture groups of Match.PathRegex.
+	// PathPrefix replaces only the part that Match.PathPrefix matched.
 	Path       string `json:"path,omitempty"`
 	PathPrefix string `json:"path_prefix,omitempty"`
 }
@@ -142,6 +143,20 @@ type Redirect struct {
 
 // Code returns the response's status code.
 func (r *Redirect) Code() int { return cmp.Or(r.Status, 302) }
+
+// Authority returns the host and port to redirect a request to. If the scheme changes, the old scheme's default port is dropped.
+func (r *Redirect) Authority(scheme, authority string) string {
+	switch {
+	case r.Host != "":
+		return r.Host
+	case scheme == "http" && r.Scheme == "https":
+		return strings.TrimSuffix(authority, ":80")
+	case scheme == "https" && r.Scheme == "http":
+		return strings.TrimSuffix(authority, ":443")
+	default:
+		return authority
+	}
+}
 
 // A HeaderChange modifies headers, applying Remove, Set and Add in that order. Names are case-insensitive.
 type HeaderChange struct {

@@ -26,6 +26,7 @@ func checkWritten(raw []byte) error {
 func (c *checker) written(at, parent, name string, value any) {
 	switch v := value.(type) {
 	case map[string]any:
+		c.groupReferences(at, v)
 		for _, key := range slices.Sorted(maps.Keys(v)) {
 			c.written(strings.TrimPrefix(at+"."+key, "."), name, key, v[key])
 		}
@@ -41,6 +42,25 @@ func (c *checker) written(at, parent, name string, value any) {
 			c.Add(at, "must be at least 1, because the first attempt counts: use 1 to disable retries")
 		} else if v == 0 && slices.Contains([]string{"retry_budget", "limits", "ejection"}, parent) {
 			c.Add(at, "must be at least 1; omit the field to use the default")
+		}
+	}
+}
+
+// groupReferences rejects a rule whose new path refers to a capture group that its expression lacks. Validate can't do this,
+// because it also runs on stored rules, in which such a reference is literal text.
+func (c *checker) groupReferences(at string, rule map[string]any) {
+	text := func(object, field string) string {
+		fields, _ := rule[object].(map[string]any)
+		s, _ := fields[field].(string)
+		return s
+	}
+	for _, action := range []string{"rewrite", "redirect"} {
+		expression, highest := text("match", "path_regex"), highestGroup(text(action, "path"))
+		if expression == "" || highest == 0 {
+			continue
+		}
+		if groups := countGroups(expression); groups >= 0 && highest > groups {
+			c.Add(at+"."+action+".path", "the regular expression has no capture group for $%d: put parentheses around the part to keep, or write a literal dollar sign as %%24", highest)
 		}
 	}
 }

@@ -82,6 +82,9 @@ func RouteGaps(rules []traffic.Rule, overrides bool) (gaps []string) {
 		if name := unknownField(r.Match); name != "" {
 			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy doesn't support the %s condition, so it denies all calls that use this route", n, name))
 		}
+		if r.UsesGroups() {
+			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy can't check that capture groups produce a safe path, so it denies all requests that match this rule", n))
+		}
 		if !Matches(r) {
 			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy can't invert a query condition, so it denies all requests that match the other conditions", n))
 		}

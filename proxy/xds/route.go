@@ -67,7 +67,7 @@ func (u *upstream) routes(name string) *routepb.RouteConfiguration {
 // routesOf returns an action's routes, starting with those for retryable requests.
 func (u *upstream) routesOf(a *traffic.Action) (all []*routepb.Route) {
 	match := u.match(&a.Match)
-	if !envoy.Matches(a.Rule) || u.proxyless && !grpcSupports(a.Rule) {
+	if !envoy.Matches(a.Rule) || a.UsesGroups() || u.proxyless && !grpcSupports(a.Rule) {
 		return []*routepb.Route{refuse(match, l7.Denied, "a rule in this route requires mesh-proxy")}
 	}
 	route := &routepb.Route{Name: a.Name, Match: match}
