@@ -85,6 +85,7 @@ func siteTexts() map[string]string {
 		"compression":             "Compresses responses with gzip.",
 		"compression.types":       "The media types to compress. Defaults to text, JSON, JavaScript, XML and WebAssembly.",
 		"compression.min_bytes":   "The minimum `Content-Length` of a response to compress, in bytes. Defaults to 1024.",
+		"max_body_bytes":          "The maximum size of a request body, in bytes. Larger requests receive a 413. By default, there is no limit.",
 		"grpc_web":                "Translates gRPC-Web to gRPC.",
 		"send_proxy_protocol":     "Whether to send a PROXY protocol version 2 header at the start of each TCP connection.",
 	}

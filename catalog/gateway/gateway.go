@@ -90,6 +90,8 @@ type Site struct {
 	HSTS        *HSTS        `json:"hsts,omitempty"`
 	CORS        *CORS        `json:"cors,omitempty"`
 	Compression *Compression `json:"compression,omitempty"`
+	// MaxBodyBytes limits the size of a request body. 0 means no limit.
+	MaxBodyBytes int64 `json:"max_body_bytes,omitzero"`
 	// GRPCWeb translates gRPC-Web to gRPC.
 	GRPCWeb bool `json:"grpc_web,omitzero"`
 	// SendProxyProtocol starts each TCP connection with a PROXY protocol version 2 header.

@@ -176,6 +176,14 @@ func (c *checker) site(g *Gateway, i int) {
 		c.access(index(at+".access", n), &s.Access[n], http)
 	}
 	c.needs(at+".send_proxy_protocol", s.SendProxyProtocol, !http, "a tcp, tls or passthrough listener (HTTP uses X-Forwarded-For)")
+	c.httpFeatures(at, s, http)
+}
+
+func (c *checker) httpFeatures(at string, s *Site, http bool) {
+	c.needs(at+".max_body_bytes", s.MaxBodyBytes != 0, http, "an HTTP listener")
+	if s.MaxBodyBytes < 0 {
+		c.Add(at+".max_body_bytes", "%d is negative: specify a number of bytes, or omit the field for no limit", s.MaxBodyBytes)
+	}
 	if !http && (s.AllowHTTP || s.GRPCWeb || s.HSTS != nil || s.CORS != nil || s.Compression != nil) {
 		c.Add(at, "has no HTTP listener: remove allow_http, hsts, cors, compression and grpc_web")
 	}

@@ -24,7 +24,8 @@ type Entry struct {
 	Request             *l7.Record // of kind http
 	GRPCStatus          string
 	TraceID             string
-	Sent, Received      int64 // bytes; Sent is from source to destination
+	RequestID           []byte // at an ingress gateway
+	Sent, Received      int64  // bytes; Sent is from source to destination
 	Duration            time.Duration
 	Decision            intentions.Decision // Rule is -1 if no rule decided
 	Observed            intentions.Observation
@@ -92,6 +93,7 @@ func (e *Entry) append(b []byte, now time.Time) []byte {
 	if e.Request != nil {
 		b = appendMember(b, "error_id", e.Request.ErrorID)
 		b = appendMember(b, "trace_id", e.TraceID)
+		b = appendMember(b, "request_id", e.RequestID)
 	}
 	return append(e.appendRouting(b), "}\n"...)
 }

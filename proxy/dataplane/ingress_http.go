@@ -4,6 +4,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http1"
@@ -95,8 +96,10 @@ func (in *ingressRequest) forward() *ingress.Refusal {
 		return nil
 	}
 	if action.Rewrite != nil {
-		r.filter.rewrite(action)
-		if err := head.CutSlashes(0); err != nil && !r.opaque { // the service's route reads the new path; an opaque one is never changed
+		if !r.filter.rewrite(action) {
+			return &ingress.Refusal{Error: *unsafeRewrite(), Cause: ingress.AmbiguousPath}
+		}
+		if err := head.CutSlashes(0); err != nil { // the service's route reads the new path
 			return &ingress.Refusal{Error: l7.Error{Reason: l7.BadRequest, Err: err}, Cause: ingress.AmbiguousPath}
 		}
 	}
@@ -119,8 +122,8 @@ func (in *ingressRequest) call(to *ingressBackend) l7.Response {
 	if err := r.plane.pressure.shed(); err != nil {
 		return r.fail(err)
 	}
-	if r.opaque && route.router.ReadsPaths() {
-		return r.fail(r.ex.Request.RefuseOpaque("the route has path-based rules"))
+	if head := &r.ex.Request; head.PolicyPath == intentions.OpaquePath && !route.router.RoutesOpaque(head.Readings) {
+		return r.fail(head.RefuseOpaque("the route has path-based rules"))
 	}
 	// This version is used for a port with no declared protocol. A browser's use of HTTP/2 says nothing about the application.
 	if in.edge.NeedsHTTP2() {
@@ -145,6 +148,11 @@ func (in *ingressRequest) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		}
 	}
 	head, err := in.r.Head(w)
+	if broken(err) {
+		if refusal := in.edge.Oversized(); refusal != nil { // the upstream knows only that the body failed
+			return nil, in.refused(refusal)
+		}
+	}
 	if err != nil || !final(head) {
 		return head, err
 	}

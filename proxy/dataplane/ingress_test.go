@@ -78,7 +78,7 @@ func (e *entrance) must(err error) {
 // configure applies a spec, and returns how much that has cut.
 func (e *entrance) configure(spec string) int {
 	e.t.Helper()
-	g := proxy.Gateway{Source: service("web"), Issuers: map[string]intentions.Issuer{"sso": {Issuer: jwttest.Issuer, Keys: []jwt.Key{ssoKey.Key()}}}}
+	g := proxy.Gateway{Source: service("web"), Issuers: map[string]intentions.Issuer{"sso": {Issuer: jwttest.Issuer, Keys: []jwt.Key{ssoKey.Key()}, Cookie: "t", Query: "t"}}}
 	d := json.NewDecoder(strings.NewReader(`{"name": "web", "certificates": [{"name": "a", "cert_file": "a.pem"}], ` + spec + `}`))
 	d.DisallowUnknownFields()
 	e.must(d.Decode(&g.Spec))

@@ -112,6 +112,7 @@ func (p *Plane) begin(c *connection, ex *l7.Exchange, v httpVersion) *request {
 		Method:   view(ex.Request.Method),
 		Path:     ex.Request.PolicyPath,
 		Readings: ex.Request.Readings,
+		Query:    view(ex.Request.RawQuery),
 		Headers:  &r.headers,
 		Bearer:   &r.bearer,
 	}

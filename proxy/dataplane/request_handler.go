@@ -105,7 +105,7 @@ func (h outboundHandler) route(c *connection, ex *l7.Exchange) l7.Response {
 	if err := h.p.pressure.shed(); err != nil {
 		return r.refuse(err)
 	}
-	if r.opaque && route.router.ReadsPaths() {
+	if r.opaque && !route.router.RoutesOpaque(ex.Request.Readings) {
 		return r.refuse(ex.Request.RefuseOpaque("the route has path-based rules"))
 	}
 	r.routing.route = route

@@ -70,12 +70,12 @@ func (s *filterStage) forward() (response l7.Response) {
 	r := s.r
 	head, action := &r.ex.Request, r.routing.to.Action
 	edits := &r.routing.route.edits[action.ID]
-	if action.Redirect != nil {
+	switch {
+	case action.Redirect != nil:
 		response = s.redirect(action)
-	} else {
-		if action.Rewrite != nil {
-			s.rewrite(action)
-		}
+	case action.Rewrite != nil && !s.rewrite(action):
+		response = r.fail(unsafeRewrite())
+	default:
 		head.Fields = edits.request.apply(head.Fields[:0], head.Fields)
 		response = s.pass()
 	}
@@ -86,14 +86,23 @@ func (s *filterStage) forward() (response l7.Response) {
 	return s
 }
 
-func (s *filterStage) rewrite(action *traffic.Action) {
+func unsafeRewrite() *l7.Error {
+	return &l7.Error{Reason: l7.BadRequest, Detail: "the rule's capture groups would produce an ambiguous path"}
+}
+
+// rewrite returns false if the request must be rejected with unsafeRewrite.
+func (s *filterStage) rewrite(action *traffic.Action) bool {
 	r := s.r
 	head, from := &r.ex.Request, len(r.scratch)
-	r.scratch = action.AppendPath(r.scratch, action.Rewrite, view(head.Path), head.PolicyPath)
+	r.scratch = action.AppendPath(r.scratch, action.Rewrite, view(head.Path), head.RoutePath())
+	if len(r.scratch) == from {
+		return false
+	}
 	head.Path = r.scratch[from:]
 	if host := action.Rewrite.Host; host != "" {
 		head.Authority = bytesOf(host)
 	}
+	return true
 }
 
 func (s *filterStage) redirect(action *traffic.Action) l7.Response {
@@ -101,8 +110,11 @@ func (s *filterStage) redirect(action *traffic.Action) l7.Response {
 	head, from := &r.ex.Request, len(r.scratch)
 	// Always include a host. Otherwise a path that starts with two slashes would be parsed as one.
 	b := append(append(r.scratch, cmp.Or(to.Scheme, view(head.Scheme))...), "://"...)
-	b = append(b, cmp.Or(to.Host, view(head.Authority))...)
-	b = action.AppendPath(b, &to.Rewrite, view(head.Path), head.PolicyPath)
+	b = append(b, to.Authority(view(head.Scheme), view(head.Authority))...)
+	pathStart := len(b)
+	if b = action.AppendPath(b, &to.Rewrite, view(head.Path), head.RoutePath()); len(b) == pathStart {
+		return r.fail(unsafeRewrite())
+	}
 	if head.HasQuery {
 		b = append(append(b, '?'), head.RawQuery...)
 	}

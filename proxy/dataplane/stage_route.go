@@ -166,7 +166,7 @@ func (s *routeStage) forward() l7.Response {
 	r.headers.set(r.ex)
 	w.now = time.Now()
 	w.asked = traffic.Request{
-		Method: view(head.Method), Host: view(head.Authority), Path: head.PolicyPath, Query: view(head.RawQuery), Headers: &r.headers,
+		Method: view(head.Method), Host: view(head.Authority), Path: head.RoutePath(), Query: view(head.RawQuery), Headers: &r.headers,
 	}
 	if w.route.needs&withRules != 0 {
 		w.asked.Random = random()

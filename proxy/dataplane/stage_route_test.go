@@ -219,7 +219,7 @@ func TestOpaquePathsPassWhereNoRuleReadsThem(t *testing.T) {
 			`{"match": {"path": "/b"}}`:                                          false,
 		} {
 			m.route(`"rules": [` + rule + `]`)
-			for _, path := range []string{"/caf%E9", "/a%252Fb", "/a%0Ab"} {
+			for _, path := range []string{"/caf%E9", "/a%252F..%252Fb", "/a%0Ab"} {
 				if got := m.do("GET "+path, nil); passes {
 					got.want(t, 200, path)
 				} else {

@@ -142,6 +142,9 @@ func (t *telemetry) logRequest(direction flow.Direction, rec *l7.Record, r *requ
 		e.Observed = r.observed
 		e.Destination, e.Decision, e.Peer = r.target, r.decision, r.clientText()
 		e.TraceID = r.traceID()
+		if r.ingress.inUse() {
+			e.RequestID = r.ingress.edge.ID
+		}
 		if r.grpc {
 			e.GRPCStatus = metrics.GRPCStatus(r.status)
 		}

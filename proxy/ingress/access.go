@@ -36,7 +36,8 @@ func decide(p *intentions.Policy, r *intentions.HTTPRequest, now time.Time) inte
 // access is a compiled gateway.Access.
 type access struct {
 	name        string
-	free        *intentions.Policy // allows the paths that are exempt; nil if there are none
+	free        *intentions.Policy    // allows the paths that are exempt; nil if there are none
+	rewritten   []*intentions.PathSet // its paths after each of Site.groupRewrites
 	allow, deny gateway.AddressSet
 	rate        traffic.Rate
 	users       *users
@@ -48,6 +49,9 @@ func (s *Site) compileAccess(g, before *Gateway, issuers map[string]intentions.I
 		a := access{name: "access[" + strconv.Itoa(i) + "] of site " + s.Name, allow: of.Allow.Set(), deny: of.Deny.Set(), rate: of.Rate}
 		if len(of.Paths)+len(of.Except) > 0 {
 			if a.free, err = compilePolicy(nil, exemptPaths(&of)...); err != nil {
+				return err
+			}
+			if a.rewritten, err = s.compileTargets(&of); err != nil {
 				return err
 			}
 		}
@@ -82,8 +86,9 @@ func exemptPaths(a *gateway.Access) (rules []intentions.Rule) {
 	return rules
 }
 
-func (s *Site) readsPaths() bool {
-	return s.Router.ReadsPaths() || slices.ContainsFunc(s.access, func(a access) bool { return a.free != nil })
+// acceptsOpaque reports whether the site's rules can be applied to an intentions.OpaquePath.
+func (s *Site) acceptsOpaque(readings *intentions.Readings) bool {
+	return s.Router.RoutesOpaque(readings) && (readings != nil || !slices.ContainsFunc(s.access, func(a access) bool { return a.free != nil }))
 }
 
 // bypassesAccessRule reports whether a rewrite makes path identical to another path that an access rule may cover. If /api
@@ -103,28 +108,37 @@ func (s *Site) bypassesAccessRule(rule *traffic.Action, path string) bool {
 	return slices.ContainsFunc(s.Access, func(a gateway.Access) bool { return slices.ContainsFunc(a.Paths, below) })
 }
 
-// isFor reports whether a applies to any interpretation of the request's path. r is nil for a TCP session.
-func (a *access) isFor(r *intentions.HTTPRequest) bool {
-	if a.free == nil {
+// isFor reports whether a applies to any interpretation of the request's path, or of its rewritten forms. p is nil for a TCP session.
+func (a *access) isFor(p *paths) bool {
+	if a.free == nil || p == nil || !isFree(a.free, p.original) {
 		return true
 	}
-	d := decide(a.free, r, time.Time{})
-	return !d.Allowed || d.Slashes > 0
+	return slices.ContainsFunc(p.targets, func(t target) bool {
+		return !isFree(a.free, t.path) || a.rewritten[t.rewrite] != nil && a.rewritten[t.rewrite].Has(t.path.Path, t.path.Readings)
+	})
+}
+
+func isFree(free *intentions.Policy, r *intentions.HTTPRequest) bool {
+	d := decide(free, r, time.Time{})
+	return d.Allowed && d.Slashes == 0
 }
 
 func (a *access) denies(client netip.Addr) bool {
 	return a.deny.Has(client) || len(a.allow) > 0 && !a.allow.Has(client)
 }
 
-// admit checks the address lists and rate limits.
-func (s *Site) admit(g *Gateway, client netip.Addr, key clientKey, r *intentions.HTTPRequest) *Refusal {
+// admit checks the address lists and, unless the gateway responds to the request as a CORS preflight, the rate limits.
+func (s *Site) admit(g *Gateway, client netip.Addr, key clientKey, p *paths, preflight bool) *Refusal {
 	for i := range s.access {
 		a := &s.access[i]
-		if !a.isFor(r) {
+		if !a.isFor(p) {
 			continue
 		}
 		if a.denies(client) {
 			return refuse(Address, l7.Denied, a.name+" does not allow the client's address")
+		}
+		if preflight {
+			continue
 		}
 		if wait := g.rates.spend(allowance{key, a.name, a.rate}, ifAllowed); wait > 0 {
 			return tooMany(Rate, wait, "exceeded the rate limit in "+a.name)
@@ -133,15 +147,8 @@ func (s *Site) admit(g *Gateway, client netip.Addr, key clientKey, r *intentions
 	return nil
 }
 
-func (l *Listener) denies(host string, client netip.Addr, r *intentions.HTTPRequest) bool {
-	if s := l.Site(host); s != nil {
-		for i := range s.access {
-			if a := &s.access[i]; a.denies(client) && a.isFor(r) {
-				return true
-			}
-		}
-	}
-	return false
+func (s *Site) denies(client netip.Addr, p *paths) bool {
+	return slices.ContainsFunc(s.access, func(a access) bool { return a.denies(client) && a.isFor(p) })
 }
 
 // AdmitSession returns the site for a TCP session, and the cause if the client is rejected.
@@ -150,7 +157,7 @@ func (l *Listener) AdmitSession(p *Peer, serverName string) (*Site, Cause) {
 	if s == nil {
 		return nil, NoSite
 	}
-	if refusal := s.admit(l.gateway, p.Address.Addr(), p.key, nil); refusal != nil {
+	if refusal := s.admit(l.gateway, p.Address.Addr(), p.key, nil, false); refusal != nil {
 		return s, refusal.Cause
 	}
 	return s, ""
@@ -158,12 +165,14 @@ func (l *Listener) AdmitSession(p *Peer, serverName string) (*Site, Cause) {
 
 // BarsSession reports whether the address lists now reject a session that an earlier spec admitted.
 func (l *Listener) BarsSession(p *Peer, serverName string) bool {
-	return l.denies(serverName, p.Address.Addr(), nil)
+	s := l.Site(serverName)
+	return s != nil && s.denies(p.Address.Addr(), nil)
 }
 
 // Bars is like BarsSession, but for a request. Any goroutine may call it after Admit.
 func (l *Listener) Bars(r *Request) bool {
-	return l.denies(r.Host, r.Client, &intentions.HTTPRequest{Path: r.asked.Path, Readings: r.asked.Readings})
+	s := l.Site(r.Host)
+	return s != nil && s.denies(r.Client, new(s.pathsOf(r.paths.raw, &intentions.HTTPRequest{Path: r.asked.Path, Readings: r.asked.Readings})))
 }
 
 // checkToken validates the bearer token. Its refusals follow RFC 6750, section 3.

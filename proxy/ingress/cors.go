@@ -61,16 +61,19 @@ func matchesOrigin(pattern, origin string) bool {
 	return sameScheme && below && labels != "" && strings.Trim(labels, "abcdefghijklmnopqrstuvwxyz0123456789-.") == ""
 }
 
-// preflight responds to the request if it is a CORS preflight.
-func (r *Request) preflight() (l7.Response, *Refusal) {
+func isPreflight(head *l7.Head) bool {
+	if string(head.Method) != "OPTIONS" {
+		return false
+	}
+	_, hasMethod := head.Fields.Value(corsPrefix+"Request-Method", 0)
+	_, hasOrigin := head.Fields.Value("Origin", 0)
+	return hasMethod && hasOrigin
+}
+
+// respondToPreflight returns either a response or a refusal, so a request that poses as a preflight never reaches the application.
+func (r *Request) respondToPreflight() (l7.Response, *Refusal) {
 	c, head := r.Site.cors, &r.ex.Request
-	if c == nil || string(head.Method) != "OPTIONS" {
-		return nil, nil
-	}
-	methods, asks := head.Fields.Value(corsPrefix+"Request-Method", 0)
-	if !asks {
-		return nil, nil
-	}
+	methods, _ := head.Fields.Value(corsPrefix+"Request-Method", 0)
 	if r.origin == nil {
 		return nil, refuse(Origin, l7.Denied, "the origin is not listed in cors.origins")
 	}

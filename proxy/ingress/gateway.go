@@ -57,12 +57,13 @@ type Site struct {
 	// Router is compiled from gateway.Site.AllRules. Its last action means "not found", and its targets keep their ports as written.
 	Router *traffic.Router
 
-	confined  []*intentions.Policy // by Action.ID: allows the rule's paths; nil allows all
-	access    []access
-	httpsOnly bool
-	httpsPort string // suffix to append to a host, such as ":8443"
-	hsts      []byte
-	cors      *cors
+	confined      []*intentions.Policy // by Action.ID: allows the rule's paths; nil allows all
+	groupRewrites []*traffic.Action    // see paths
+	access        []access
+	httpsOnly     bool
+	httpsPort     string // suffix to append to a host, such as ":8443"
+	hsts          []byte
+	cors          *cors
 }
 
 // New compiles a valid spec. If before is not nil, the new gateway inherits its per-client state.
@@ -140,6 +141,7 @@ func (s *Site) compileRules(own catalog.Name, others []traffic.Other) (err error
 	if s.Router, err = traffic.Compile(own, "", traffic.Plan{Source: own, Rules: s.AllRules(), Others: others}); err != nil {
 		return err
 	}
+	s.groupRewrites = s.findGroupRewrites()
 	s.confined = make([]*intentions.Policy, len(s.Router.Actions))
 	for i, a := range s.Router.Actions {
 		if rule, ok := a.Match.PathRule(); ok {

@@ -22,6 +22,7 @@ const (
 	Origin         Cause = "origin"
 	Password       Cause = "password"
 	Token          Cause = "token"
+	BodySize       Cause = "body-size"
 	Rate           Cause = "rate"
 	Concurrent     Cause = "concurrent"
 	Connections    Cause = "connections"

@@ -32,6 +32,8 @@ type progress struct {
 	Host string
 	// Site is nil if no site matches the host.
 	Site *Site
+	// ID is the X-Request-Id, truncated for logging. Route sets it.
+	ID []byte
 
 	ex             *l7.Exchange
 	gateway        *Gateway
@@ -39,6 +41,9 @@ type progress struct {
 	clientText     []byte
 	counted        bool
 	asked          intentions.HTTPRequest
+	paths          paths
+	preflight      bool         // a CORS preflight that the gateway responds to
+	limited        *limitedBody // nil unless the body is counted as it arrives
 	routed         traffic.Request
 	user, password []byte
 	origin         []byte // the allowed CORS origin
@@ -62,10 +67,12 @@ func (r *Request) Begin(l *Listener, p *Peer, ex *l7.Exchange) {
 		r.Host = r.Host[:colon]
 	}
 	if r.Site = l.Site(r.Host); r.Site != nil && r.Site.cors != nil {
-		r.origin = r.Site.cors.allowed(head.Fields)
+		r.origin, r.preflight = r.Site.cors.allowed(head.Fields), isPreflight(head)
 	}
 	r.bearer.Cache = &r.gateway.tokens
-	r.asked = intentions.HTTPRequest{Method: view(head.Method), Path: head.PolicyPath, Readings: head.Readings, Headers: (*headers)(ex), Bearer: &r.bearer}
+	r.asked = intentions.HTTPRequest{
+		Method: view(head.Method), Path: head.PolicyPath, Readings: head.Readings, Query: view(head.RawQuery), Headers: (*headers)(ex), Bearer: &r.bearer,
+	}
 }
 
 // Admit returns the gateway's own response, a refusal, or neither if the request may proceed. It does not block.
@@ -82,14 +89,15 @@ func (r *Request) Admit() (l7.Response, *Refusal) {
 	if r.Site.httpsOnly && !r.secure() { // redirect before prompting for a password
 		return r.toHTTPS(), nil
 	}
-	if r.asked.Path == intentions.OpaquePath && r.Site.readsPaths() {
+	if r.asked.Path == intentions.OpaquePath && !r.Site.acceptsOpaque(r.asked.Readings) {
 		return nil, &Refusal{*r.ex.Request.RefuseOpaque("site " + r.Site.Name + " has path-based rules"), AmbiguousPath}
 	}
-	if refusal := r.Site.admit(r.gateway, r.Client, r.key, &r.asked); refusal != nil {
+	r.paths = r.Site.pathsOf(view(r.ex.Request.Path), &r.asked)
+	if refusal := r.Site.admit(r.gateway, r.Client, r.key, &r.paths, r.preflight); refusal != nil {
 		return nil, refusal
 	}
-	if response, refusal := r.preflight(); response != nil || refusal != nil { // preflights never carry credentials
-		return response, refusal
+	if r.preflight { // preflights never carry credentials
+		return r.respondToPreflight()
 	}
 	return nil, r.authenticate()
 }
@@ -101,7 +109,11 @@ func (r *Request) count() *Refusal {
 	if g.exempt.Has(r.Client) {
 		return nil
 	}
-	if wait := g.rates.spend(allowance{r.key, "requests", g.limits.Requests}, ifAllowed); wait > 0 {
+	limit := allowance{r.key, "requests", g.limits.Requests}
+	if r.preflight { // a separate, larger allowance: a page can read the 429 of a request, but not of its preflight
+		limit.of, limit.rate.Count = "preflights", 10*limit.rate.Count
+	}
+	if wait := g.rates.spend(limit, ifAllowed); wait > 0 {
 		return tooMany(Rate, wait, "exceeded the gateway's per_client.requests limit")
 	}
 	if r.counted = g.requests.take(r.key, g.limits.Concurrent); !r.counted {
@@ -113,9 +125,9 @@ func (r *Request) count() *Refusal {
 func (r *Request) authenticate() (refusal *Refusal) {
 	for i := 0; i < len(r.Site.access) && refusal == nil; i++ {
 		switch a := &r.Site.access[i]; {
-		case a.token != nil && a.isFor(&r.asked):
+		case a.token != nil && a.isFor(&r.paths):
 			refusal = r.checkToken(a)
-		case a.users != nil && a.isFor(&r.asked):
+		case a.users != nil && a.isFor(&r.paths):
 			refusal = r.checkPassword(a)
 		}
 	}
@@ -148,7 +160,8 @@ func (r *Request) join(parts ...string) []byte {
 func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
 	s, head := r.Site, &r.ex.Request
 	r.setTrustedHeaders()
-	r.routed = traffic.Request{Method: r.asked.Method, Host: r.Host, Path: r.asked.Path, Query: view(head.RawQuery), Headers: r.asked.Headers}
+	r.setID()
+	r.routed = traffic.Request{Method: r.asked.Method, Host: r.Host, Path: head.RoutePath(), Query: view(head.RawQuery), Headers: r.asked.Headers}
 	if len(s.Rules) > 0 {
 		r.routed.Random = rand.Uint64() //nolint:gosec // used only to split traffic
 	}
@@ -157,13 +170,16 @@ func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
 		return nil, refuse(NoRule, l7.NoRoute, "no rule in site "+s.Name+" matches")
 	}
 	// A rule for /public/ must not expose /public/../admin.
-	if paths := s.confined[choice.Action.ID]; paths != nil && head.Readings != nil {
-		if d := decide(paths, &r.asked, time.Time{}); !d.Allowed || head.CutSlashes(d.Slashes) != nil {
+	if confined := s.confined[choice.Action.ID]; confined != nil && head.Readings != nil && !choice.Action.Contains(head.Readings) {
+		if d := decide(confined, &r.asked, time.Time{}); !d.Allowed || head.CutSlashes(d.Slashes) != nil {
 			return nil, refuse(AmbiguousPath, l7.BadRequest, "the path is ambiguous and could resolve to a location outside the matched rule")
 		}
 	}
-	if s.bypassesAccessRule(choice.Action, r.asked.Path) {
+	if s.bypassesAccessRule(choice.Action, r.routed.Path) {
 		return nil, refuse(AmbiguousPath, l7.BadRequest, "the rewrite could produce a path that an access rule protects")
+	}
+	if refusal := r.limitBody(); refusal != nil {
+		return nil, refusal
 	}
 	r.acceptsGzip = s.Compression != nil && acceptsGzip(head.Fields)
 	if s.GRPCWeb && r.ex.IsGRPC() && r.ex.Upgrade == "" {

@@ -56,10 +56,9 @@ func (ex *Exchange) Normalize(host, xfcc []byte) *Error {
 func (h *Head) normalizeTarget(host []byte, conn *ConnInfo) *Error {
 	var err error
 	if h.PolicyPath, h.Readings, err = intentions.ReadPath(view(h.Path)); err != nil {
-		if !conn.OpaquePaths || !intentions.Opaque(view(h.Path)) {
+		if !conn.OpaquePaths || h.CutSlashes(0) != nil {
 			return ambiguous(err)
 		}
-		h.PolicyPath = intentions.OpaquePath
 	}
 	if len(host) == 0 {
 		if conn.Authority == "" {
@@ -92,6 +91,9 @@ func (h *Head) RefuseOpaque(why string) *Error {
 	return e
 }
 
+// RoutePath returns the form of the path that routes match and rewrite.
+func (h *Head) RoutePath() string { return h.Readings.Primary(h.PolicyPath) }
+
 // portOf returns the colon and the port at the end of a valid host, if any.
 func portOf(host []byte) []byte {
 	if i := bytes.LastIndexByte(host, ':'); i >= 0 && bytes.IndexByte(host[i:], ']') < 0 {
@@ -103,7 +105,7 @@ func portOf(host []byte) []byte {
 // CutSlashes removes n leading slashes from the path, as required by intentions.Decision.Slashes. Rules then match against the shorter path.
 func (h *Head) CutSlashes(n int) error {
 	path := h.Path[n:]
-	policyPath, readings, err := intentions.ReadPath(view(path))
+	policyPath, readings, err := intentions.ReadAnyPath(view(path))
 	if err == nil {
 		h.Path, h.PolicyPath, h.Readings = path, policyPath, readings
 	}

@@ -40,13 +40,11 @@ func (a *API) question(c *call) (*explain.Question, error) {
 		p.Add("path", "specify both a method and a path, or neither")
 	case req.Path != "":
 		q.Path, q.Query, _ = strings.Cut(req.Path, "?")
-		first, readings, err := intentions.ReadPath(q.Path)
-		if intentions.Opaque(q.Path) {
-			first = intentions.OpaquePath
-		} else if err != nil {
+		first, readings, err := intentions.ReadAnyPath(q.Path)
+		if err != nil {
 			p.Add("path", "a proxy would reject this path with status 400: %v", err)
 		}
-		q.HTTP = &intentions.HTTPRequest{Method: req.Method, Path: first, Readings: readings, Headers: explain.Headers(req.Headers), Bearer: &intentions.Bearer{}}
+		q.HTTP = &intentions.HTTPRequest{Method: req.Method, Path: first, Readings: readings, Query: q.Query, Headers: explain.Headers(req.Headers), Bearer: &intentions.Bearer{}}
 	case len(req.Headers) > 0:
 		p.Add("headers", "headers require a method and a path")
 	}
@@ -62,7 +60,7 @@ func (a *API) question(c *call) (*explain.Question, error) {
 	if err := namespaceExists(q.State, q.Destination.Namespace); err != nil && q.Peer == "" {
 		return nil, err
 	}
-	if err := q.CheckOpaque(); err != nil {
+	if err := cmp.Or(q.CheckOpaque(), q.CheckRewrite()); err != nil {
 		return nil, invalid("request", err)
 	}
 	if q.Source.TrustDomain != q.TrustDomain {

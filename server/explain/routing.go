@@ -53,7 +53,7 @@ func (q *Question) routing() *routing {
 	if h := q.HTTP; h != nil && carriesRequests(port.Protocol) {
 		host, _ := h.Headers.HeaderValue("host", 0)
 		override, _ := h.Headers.HeaderValue(traffic.OverrideHeader, 0)
-		r.request = traffic.Request{Method: h.Method, Path: h.Path, Query: q.Query, Headers: h.Headers, Override: string(override)}
+		r.request = traffic.Request{Method: h.Method, Path: h.Readings.Primary(h.Path), Query: q.Query, Headers: h.Headers, Override: string(override)}
 		r.request.Host, _ = intentions.NormalizeHost(string(host)) // an invalid host matches no rule
 	}
 	for _, t := range router.Targets {
@@ -68,9 +68,23 @@ func (q *Question) CheckOpaque() error {
 		return nil
 	}
 	var p catalog.Problems
-	if r := q.routing(); r != nil && r.ReadsPaths() || !q.Decide().Allowed {
+	if r := q.routing(); r != nil && !r.RoutesOpaque(q.HTTP.Readings) || !q.Decide().Allowed {
 		_, _, err := intentions.ReadPath(q.Path)
 		p.Add("path", "%v: this path requires an intention that allows all paths, and is rejected with status 400 if an intention or route has path rules", err)
+	}
+	return p.Err()
+}
+
+// CheckRewrite rejects a Question about a path that the caller's proxy would refuse to rewrite or redirect.
+func (q *Question) CheckRewrite() error {
+	r := q.routing()
+	if r == nil || q.HTTP == nil {
+		return nil
+	}
+	var p catalog.Problems
+	choice, _ := r.Decide(&r.request, r)
+	if a := choice.Action; a.UsesGroups() && len(a.AppendPath(nil, a.Rewrite, q.Path, r.request.Path)) == 0 {
+		p.Add("path", "a proxy would reject this path with status 400: the capture groups of the route's rules[%d] would produce an ambiguous path", a.Index)
 	}
 	return p.Err()
 }
@@ -215,7 +229,7 @@ func (e *explanation) location(a *traffic.Action, r *routing) string {
 	if e.Query != "" {
 		to += "?" + e.Query
 	}
-	return cmp.Or(a.Redirect.Scheme, "http") + "://" + cmp.Or(a.Redirect.Host, string(host), "HOST") + to
+	return cmp.Or(a.Redirect.Scheme, "http") + "://" + cmp.Or(a.Redirect.Authority("http", string(host)), "HOST") + to
 }
 
 // forwarded returns the Question for the request as it arrives at a target.
@@ -229,11 +243,8 @@ func (q *Question) forwarded(a *traffic.Action, t traffic.Target) *Question {
 	there.HTTP = &h
 	headers, _ := h.Headers.(Headers)
 	if a.Rewrite != nil {
-		there.Path = string(a.AppendPath(nil, a.Rewrite, q.Path, h.Path))
-		h.Path, h.Readings, _ = intentions.ReadPath(there.Path) // an unparsable path is denied
-		if intentions.Opaque(there.Path) {
-			h.Path = intentions.OpaquePath
-		}
+		there.Path = string(a.AppendPath(nil, a.Rewrite, q.Path, h.Readings.Primary(h.Path)))
+		h.Path, h.Readings, _ = intentions.ReadAnyPath(there.Path) // an unparsable path is denied
 		if a.Rewrite.Host != "" {
 			headers = headers.changed(&traffic.HeaderChange{Set: map[string]string{"host": a.Rewrite.Host}})
 		}

@@ -12,6 +12,9 @@ const gatewayLevel = 4
 // peerSiteLevel is the feature level of a gateway that sends to a peer mesh.
 const peerSiteLevel = 5
 
+// bodyLimitLevel is the feature level of a site's limit on request bodies.
+const bodyLimitLevel = 5
+
 // Gateways holds the ingress gateways, by service name.
 var Gateways = &Table[catalog.Name, gateway.Gateway]{
 	kind: "gateway", encode: encodeService, decode: decodeService, read: lenient[catalog.Name, gateway.Gateway],
@@ -22,6 +25,9 @@ var Gateways = &Table[catalog.Name, gateway.Gateway]{
 		}
 		for i := range g.Sites {
 			level = max(level, traffic.MatchLevel(g.Sites[i].Rules))
+			if g.Sites[i].MaxBodyBytes != 0 {
+				level = max(level, bodyLimitLevel)
+			}
 		}
 		return level
 	},
