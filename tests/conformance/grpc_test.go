@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/tests/conformance/rig"
 	"github.com/meshd/meshd/tests/ports"
@@ -43,7 +44,7 @@ type proxies struct {
 }
 
 // pair starts two proxies before one application.
-func pair(t *testing.T, address string, protocol catalog.Protocol) *proxies {
+func pair(t *testing.T, address string, protocol catalog.Protocol, sites ...gateway.Site) *proxies {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "mesh-c-") //nolint:usetesting // it must be short, for sockets lie in it
 	if err != nil {
@@ -60,7 +61,7 @@ func pair(t *testing.T, address string, protocol catalog.Protocol) *proxies {
 		t.Fatal(err)
 	}
 	p, err := rig.NewPair(t.Context(), rig.Config{
-		Proxy: meshProxy, Dir: dir, Authority: authority, Source: source, Gateway: gatewayLimits(),
+		Proxy: meshProxy, Dir: dir, Authority: authority, Source: source, Gateway: gatewayLimits(), Sites: sites,
 		Apps: []rig.App{{
 			Name: "app", Address: address, Protocol: protocol,
 			Intentions: []intentions.Intention{{Source: "web", Destination: "app", Action: intentions.Allow}},

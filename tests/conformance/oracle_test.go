@@ -127,12 +127,16 @@ func rules() []intentions.Intention {
 // server must see nothing else, however it reads the path that it was sent.
 func permitted(method, path string) error {
 	lower := strings.ToLower(path)
-	for _, part := range []string{"\\", "%5c", "%00", "%252e", "%252f", "%255c", "\x00", "smuggled"} {
+	for _, part := range []string{"\\", "%5c", "%00", "%255c", "\x00", "smuggled"} {
 		if strings.Contains(lower, part) {
 			return fmt.Errorf("%q has %q", path, part)
 		}
 	}
-	for _, seen := range readings(path) {
+	all := readings(path)
+	if strings.Contains(path, "%25") { // some applications decode twice
+		all = append(all, readings(strings.ReplaceAll(path, "%25", "%"))...)
+	}
+	for _, seen := range all {
 		if err := permittedAs(method, seen); err != nil {
 			return fmt.Errorf("%q may be read so: %w", path, err)
 		}

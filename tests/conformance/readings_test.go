@@ -40,7 +40,7 @@ func paths() []vector {
 	}
 	for _, p := range []string{ // they arrive as they came
 		"/ok//x", "/ok/a/../x", "/ok/./x", "/ok/%78", "/%6f%6b/x", "/ok/x;a=b", "/ok/.../x", "/ok/x..", "/ok/..x", "/ok/%20x", "/ok/%c3%a9", "/ok/a%3fb", "/ok/a%23b",
-		"/ok/x?%2e%2e/", "/ok/x?", "/ok/x?a?b", "/ok/", "/ok/x/.", "/ok/x/y/..", "/ok/%2525", "/ok/100%25", "/ok/a%2520b",
+		"/ok/x?%2e%2e/", "/ok/x?", "/ok/x?a?b", "/ok/", "/ok/x/.", "/ok/x/y/..", "/ok/%2525", "/ok/100%25", "/ok/a%2520b", "/ok/release%252F1.2",
 		"/ok/@scope%2fname", "/ok/projects/a%2Fb/files/c%2Fd.txt", "/ok/queues/%2F/jobs", "/ok/bucket//a/b/../c?X-Amz-Signature=x%2Fy", "/ok/thumb/https://a.example/b.png",
 	} {
 		out = append(out, passed("GET "+p, 0, "path "+p, get(p))...)

@@ -26,6 +26,7 @@ func (p *Pair) planGateway(caller *proxy.Config, sockets map[string]*os.File) er
 		Listeners: []gateway.Listener{{Name: "http", Port: 80, Protocol: gateway.HTTP}, {Name: "https", Port: 443, Protocol: gateway.HTTPS}},
 		Sites:     []gateway.Site{{Name: "all", Hosts: []string{gateway.AnyHost}, Service: p.cfg.Apps[0].Name, AllowHTTP: true}},
 	}
+	spec.Sites = append(spec.Sites, p.cfg.Sites...)
 	caller.Gateways = []proxy.Gateway{{Spec: spec, Source: p.cfg.Source, Clusters: []string{caller.Clusters[0].Name}}}
 	for i, address := range []*string{&p.HTTP, &p.HTTPS} { // at free ports, whatever the spec says
 		l, err := p.listen(caller, proxy.Listener{Name: proxy.GatewayListener(spec.Ref(), spec.Listeners[i].Port), Kind: proxy.ListenGateway, Source: p.cfg.Source})

@@ -62,6 +62,8 @@ type Config struct {
 	Apps   []App
 	// Gateway, if not nil, makes the caller a gateway too, with these limits.
 	Gateway *gateway.PerClient
+	// Sites are additional sites of the gateway. They must route to the first application.
+	Sites []gateway.Site
 	// Args are further arguments of both proxies.
 	Args []string
 	// Log, if not nil, gets every line that a proxy writes to its log, from
