@@ -22,8 +22,12 @@ func rateOf(r traffic.Rate) rate {
 
 func (r rate) limits() bool { return r.burst > 0 }
 
-// capacity returns the bucket size for a share.
-func (r rate) capacity(share float64) float64 { return max(1, share*r.burst) }
+// capacity returns the bucket size for a share. It rounds up, because a fraction of a token admits nothing: three hosts
+// would admit only three requests of "5/m". The sustained rate doesn't depend on it.
+func (r rate) capacity(share float64) float64 {
+	const roundingError = 1e-9
+	return max(1, math.Ceil(share*r.burst-roundingError))
+}
 
 // advance returns the bucket size for a share that is only a guess. It sustains the full rate until the leader
 // responds, so that traffic within the limit is not rejected just because it all goes to one host.

@@ -187,6 +187,24 @@ func TestSharesNeverExceedTheLimit(t *testing.T) {
 	f.want("afterwards", 300, 900)
 }
 
+func TestCountIsTheBurstSize(t *testing.T) {
+	for _, hosts := range []int{1, 3} {
+		for _, count := range []int{1, 2, 5, 20, 30} {
+			r := traffic.Rate{Count: count, Period: time.Hour}
+			for _, spec := range []traffic.RateLimit{{Total: r}, {PerSource: r}, {PerHeader: traffic.HeaderRate{Name: "x", Rate: r}}} {
+				f, admitted := newFleet(t, hosts, spec), 0
+				f.run(4)
+				for f.admit(f.hosts[admitted%hosts], 1, "ann") {
+					admitted++
+				}
+				if admitted < count || admitted >= count+hosts {
+					t.Errorf("%+v on %d hosts: the first rejection came after %d requests", spec, hosts, admitted)
+				}
+			}
+		}
+	}
+}
+
 func TestKeysAreApart(t *testing.T) {
 	hourly := func(n int) traffic.Rate { return traffic.Rate{Count: n, Period: time.Hour} }
 	f := newFleet(t, 1, traffic.RateLimit{PerSource: hourly(8), PerHeader: traffic.HeaderRate{Name: "x", Rate: hourly(5)}})
