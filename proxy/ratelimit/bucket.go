@@ -48,6 +48,7 @@ type bucket struct {
 	filled                  time.Duration // since Limiter.epoch
 	demand                  float64
 	asked                   uint32 // requests since demand was last measured
+	skipped                 uint8  // see earlyGrants
 	granted                 bool   // the share follows the demand
 }
 
@@ -57,7 +58,11 @@ func newBucket(r rate, share float64, now time.Duration) bucket {
 
 func (b *bucket) fill(r rate, now time.Duration) {
 	if now > b.filled { // requests read the clock before they get the lock
-		b.tokens = min(b.capacity, b.tokens+float64(now-b.filled)*1e-9*b.share*r.perSecond)
+		if issued := float64(now-b.filled) * 1e-9 * r.perSecond; b.tokens > b.capacity {
+			b.tokens = max(b.capacity, b.tokens-issued) // see resize
+		} else {
+			b.tokens = min(b.capacity, b.tokens+issued*b.share)
+		}
 		b.filled = now
 	}
 }
@@ -73,20 +78,22 @@ func (b *bucket) ask(r rate, now time.Duration) time.Duration {
 	return time.Duration(seconds*1e9) + 1
 }
 
-// resize changes the share from now on.
+// resize changes the share from now on. Tokens don't move with a share, so dropping those above the new capacity would destroy
+// most of the burst of a limit such as "100/h". Instead, they drain as fast as all other hosts together can gain tokens.
 func (b *bucket) resize(r rate, share float64, now time.Duration) {
 	b.fill(r, now)
 	if b.share, b.capacity = share, r.advance(share); b.granted {
 		b.capacity = r.capacity(share)
+	} else {
+		b.tokens = min(b.tokens, b.capacity)
 	}
-	b.tokens = min(b.tokens, b.capacity)
 }
 
 // settle is like resize, for a share that was a guess until now. The bucket gains the part of its burst that the guess left to other hosts.
 func (b *bucket) settle(r rate, share float64, now time.Duration) {
 	before := b.capacity
 	b.resize(r, share, now)
-	b.tokens += max(0, b.capacity-before)
+	b.tokens = min(b.capacity, b.tokens+max(0, b.capacity-before))
 }
 
 func (b *bucket) measure(r rate, elapsed time.Duration, smoothing float64) {

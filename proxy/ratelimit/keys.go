@@ -11,6 +11,9 @@ const (
 	ways = 8
 	// maxSlots bounds the keys of one rate on one host, at 56 bytes each.
 	maxSlots = 16384
+	// earlyGrants is how many of a new key's shares can predate the other hosts' reports. The first host to report a key
+	// seems to be its only one, and would take the part of the burst that the others have already spent.
+	earlyGrants = uint8(IdleInterval/BusyInterval) + 1
 )
 
 // keyed has a bucket for each source, or for each value of a header. It is a set-associative cache that grows up to maxSlots.
@@ -103,10 +106,13 @@ func (k *keyed) grant(s Share, now time.Duration) {
 			b.resize(k.rate, k.guess, now)
 		case b.granted:
 			b.resize(k.rate, share, now)
+		case b.skipped < earlyGrants && k.rate.advance(k.guess) < k.rate.burst:
+			b.skipped++
 		default:
 			b.granted = true
 			b.settle(k.rate, share, now)
 		}
+		b.tokens = min(b.tokens, b.capacity) // unlike with a total, the hosts that gained the share also gained its tokens
 	}
 }
 

@@ -205,6 +205,30 @@ func TestCountIsTheBurstSize(t *testing.T) {
 	}
 }
 
+func TestBurstSurvivesMovingShares(t *testing.T) {
+	f, admitted := newFleet(t, 3, traffic.RateLimit{Total: traffic.Rate{Count: 30, Period: time.Hour}}), 0
+	f.run(4)
+	for i := range 45 { // each request moves the shares
+		if f.admit(f.hosts[i%3], 1, "ann") {
+			admitted++
+		}
+		f.run(1)
+	}
+	if admitted != 30 {
+		t.Errorf("%d requests were admitted, want 30", admitted)
+	}
+}
+
+func TestNewKeyGetsOneBurst(t *testing.T) {
+	for _, load := range [][]float64{{100, 100, 100}, {100}} {
+		f := newFleet(t, 3, traffic.RateLimit{PerSource: traffic.Rate{Count: 30, Period: time.Hour}})
+		f.run(4)
+		if admitted, _ := f.run(4, load...); 4*admitted != 30 {
+			t.Errorf("on %d hosts, %v requests were admitted, want 30", len(load), 4*admitted)
+		}
+	}
+}
+
 func TestKeysAreApart(t *testing.T) {
 	hourly := func(n int) traffic.Rate { return traffic.Rate{Count: n, Period: time.Hour} }
 	f := newFleet(t, 1, traffic.RateLimit{PerSource: hourly(8), PerHeader: traffic.HeaderRate{Name: "x", Rate: hourly(5)}})
