@@ -109,7 +109,8 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		}
 	}
 	r.try.noteError(failure, r.grpc)
-	r.try.undelivered = !r.try.call.Sent()
+	// A pool reconnects only for a request that is safe to repeat, so another instance can take it if that fails.
+	r.try.undelivered = !r.try.call.Sent() || failure.Reason == l7.ConnectFailed
 	r.try.local = r.try.local || r.isCanceled()
 	return nil, failure
 }

@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -305,4 +306,34 @@ func TestRetryAfterInterimResponses(t *testing.T) {
 func TestMaxStreamIsNoReasonToWait(t *testing.T) {
 	m := pairing{}.mesh(t, retryRules+`, "timeouts": {"max_stream": "1h"}`, answers(503, "Retry-After", "120"))
 	m.do("GET /", nil).want(t, 503, "")
+}
+
+// TestAddressReused: a host disappears without closing its connections, and another host takes its address. A GET fails on the pooled
+// connection, and then can't reconnect.
+func TestAddressReused(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, `"settings": {`+inTurn+`}`, repeats, repeats)
+		var replaced atomic.Bool
+		m.a.plan.Clusters[0].Endpoints[0].Address = serveTCP(t, func(near *net.TCPConn) {
+			defer func() { _ = near.Close() }()
+			far, err := net.Dial("tcp", m.port)
+			if err != nil {
+				return
+			}
+			defer func() { _ = far.Close() }()
+			go func() { _, _ = io.Copy(near, far) }()
+			for buf := make([]byte, 4096); ; {
+				n, err := near.Read(buf)
+				if err != nil || replaced.Load() {
+					return
+				}
+				_, _ = far.Write(buf[:n])
+			}
+		})
+		m.a.apply()
+		for i := range 8 {
+			replaced.Store(i >= 4)
+			m.do("GET /", nil).want(t, 200, "")
+		}
+	})
 }
