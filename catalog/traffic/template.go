@@ -104,7 +104,7 @@ func (t *pathTemplate) expand(dst []byte, raw, normal string) []byte {
 	for i := 0; i < len(t.text) && len(dst)-from <= maxPath; i++ {
 		part := t.text[i : i+1]
 		if n := groupAt(t.text, i); n > 0 {
-			part = values[n-1]
+			part = values[n-1] //nolint:gosec // groupAt returns at most 9
 			i++
 		}
 		if len(dst) > from && dst[len(dst)-1] == '/' {

@@ -92,7 +92,7 @@ func probes() []probe {
 	}
 	add("GET /page.txt|", "If-Match: $etag", "Range: bytes=5-|If-Range: $etag", "Origin: https://other.test", "Origin: null")
 	add("GET /page.txt|Accept-Encoding: ", "br", "identity", "*", "gzip;q=0", "br, gzip; q=0.0", "gzip;q=0.5")
-	for _, target := range strings.Fields("/folder /folder?a=b /missing /empty.txt /zipped/page.txt /no-content") {
+	for target := range strings.FieldsSeq("/folder /folder?a=b /missing /empty.txt /zipped/page.txt /no-content") {
 		add("GET "+target, "", "|Accept-Encoding: gzip")
 	}
 	add("GET /echo/|Host: $host", ":80", ":443", ":8443")
