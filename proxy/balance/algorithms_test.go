@@ -130,16 +130,21 @@ func TestProportionalZones(t *testing.T) {
 	}
 }
 
-func TestRetryAfterKeepsRequestsAway(t *testing.T) {
-	p := picker(instances(2)...)
-	p.Report(0, balance.Outcome{Result: balance.Failure, Now: clock(0), RetryAfter: time.Hour})
-	for _, at := range []time.Duration{time.Second, 299 * time.Second, 301 * time.Second} {
-		picked := false
-		for range 1000 {
-			picked = picked || p.pick(balance.Request{Now: clock(at)}) == 0
+func TestOnlyAnInstanceThatThrottlesEverybodyLosesItsShare(t *testing.T) {
+	for every, keeps := range map[int]bool{1: false, 2: true, 10: true} {
+		p, picked := picker(instances(3)...), 0
+		for n := range 3000 {
+			o := balance.Outcome{Now: clock(time.Duration(n) * time.Millisecond), Latency: time.Millisecond}
+			i := p.pick(balance.Request{Now: o.Now})
+			if i == 0 {
+				if picked++; picked%every == 0 {
+					o.Result = balance.Throttled
+				}
+			}
+			p.Report(i, o)
 		}
-		if picked != (at > 300*time.Second) {
-			t.Errorf("after %v it is picked: %v", at, picked)
+		if keeps && picked < 800 || !keeps && picked > 50 {
+			t.Errorf("an instance that throttles 1 in %d requests got %d of 3000", every, picked)
 		}
 	}
 }

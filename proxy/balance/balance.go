@@ -96,10 +96,11 @@ type Result uint8
 
 // The results.
 const (
-	Success  Result = iota // the application responded without an error
-	Failure                // the application responded with 5xx, 429, or the gRPC equivalent
-	NoAnswer               // a timeout or a broken connection
-	Refused                // the endpoint's proxy can't connect to the application
+	Success   Result = iota // the application responded without an error
+	Failure                 // the application responded with 5xx or the gRPC equivalent
+	NoAnswer                // a timeout or a broken connection
+	Refused                 // the endpoint's proxy can't connect to the application
+	Throttled               // the application responded with 429 or the gRPC equivalent, which may concern only one user
 )
 
 // Outcome is the end of one attempt.
@@ -108,8 +109,6 @@ type Outcome struct {
 	Now    time.Time
 	// Latency is the time from the pick to the head of the response, or to the failure.
 	Latency time.Duration
-	// RetryAfter is how long a Failure asks callers to back off, or 0 if unspecified.
-	RetryAfter time.Duration
 }
 
 func (o *Outcome) began() int64 { return o.Now.UnixNano() - int64(o.Latency) }

@@ -82,7 +82,10 @@ func (p *Pool) Report(index int, o Outcome) Change {
 	case o.Result != NoAnswer && s.failures.Load() != 0:
 		s.failures.Store(0)
 	}
-	s.latency.observe(&o)
+	// A single 429 says nothing about the endpoint's health or speed. A recheck always needs its result.
+	if o.Result != Throttled || s.answers.consecutive.Load() > 0 || s.latency.bar.Load() != 0 {
+		s.latency.observe(&o)
+	}
 	if o.Result == Success {
 		s.answers.succeed(&o)
 		return Change{}
@@ -96,7 +99,7 @@ func (p *Pool) probed(s *State, o *Outcome) Change {
 		return Change{}
 	}
 	reason, cause := s.Cause()
-	if o.Result == Success || o.Result == Failure && (reason == ConnectFailed || p.cfg.Ejection.Disabled) {
+	if o.Result == Success || o.Result != NoAnswer && (reason == ConnectFailed || p.cfg.Ejection.Disabled) {
 		return s.restore(o.Now)
 	}
 	return s.eject(o.Now, reason, cause, p.cfg.Ejection)
@@ -108,7 +111,7 @@ func (p *Pool) evaluate(i int, o *Outcome) Change {
 	consecutive, since := s.answers.fail(o.Now)
 	requests, failures := s.answers.window.sum(o.Now.Unix())
 	byRun := consecutive*o.failureWeight() >= cfg.Failures
-	byRate := requests >= cfg.MinRequests && (requests-failures)*100 < requests*cfg.SuccessPercent
+	byRate := o.Result != Throttled && requests >= cfg.MinRequests && (requests-failures)*100 < requests*cfg.SuccessPercent
 	if cfg.Disabled || !byRun && !byRate || !p.mayEject(t) {
 		return Change{}
 	}

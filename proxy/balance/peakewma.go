@@ -17,7 +17,6 @@ const (
 	peakRetention = .75
 	// failurePenalty is the least latency that a failure counts as. Failures are fast, and would attract requests otherwise.
 	failurePenalty = 5 * time.Second
-	maxRetryAfter  = 300 * time.Second
 	// An endpoint counts as slower than another if its latency exceeds slowerFactor times the other's plus slowerSlack. Smaller
 	// differences are noise, and would override the weights.
 	slowerFactor = 2
@@ -34,7 +33,7 @@ const (
 type latency struct {
 	estimate     atomic.Int64 // nanoseconds; 0 if there is none
 	measured     atomic.Int64 // unix nanoseconds
-	avoidUntil   atomic.Int64 // unix nanoseconds: the last failure, plus its Retry-After
+	failed       atomic.Int64 // unix nanoseconds: the last failure
 	bar          atomic.Int64 // during a recheck, the latency above which it is still slow; otherwise 0
 	probeBackoff atomic.Int32
 	passes       atomic.Int32 // turns that it lost since the last recheck
@@ -42,11 +41,10 @@ type latency struct {
 
 func (l *latency) observe(o *Outcome) {
 	now, sample, failed := o.Now.UnixNano(), int64(max(o.Latency, 1)), o.Result != Success
-	newFailure := failed && o.began() >= min(l.avoidUntil.Load(), now) // requests that fail together are one failure
+	newFailure := failed && o.began() >= min(l.failed.Load(), now) // requests that fail together are one failure
 	if failed {
-		pause := min(o.RetryAfter, maxRetryAfter)
-		sample = max(sample, int64(failurePenalty), int64(pause))
-		l.avoidUntil.Store(now + int64(pause))
+		sample = max(sample, int64(failurePenalty))
+		l.failed.Store(now)
 	}
 	age, bar := now-l.measured.Swap(now), l.bar.Load()
 	if probeBackoff := l.probeBackoff.Load(); newFailure || bar != 0 && sample > bar {
@@ -82,27 +80,17 @@ func (l *latency) against(other *latency, now int64) (ratio float64, bar int64) 
 	own, base := l.estimate.Load(), cmp.Or(other.estimate.Load(), int64(unknownLatency))
 	bar = slowerFactor*base + int64(slowerSlack)
 	if own > bar {
-		if faded := float64(own) * decay(now-max(l.measured.Load(), l.avoidedUntil(now))); faded > float64(bar) {
+		if faded := float64(own) * decay(now-l.measured.Load()); faded > float64(bar) {
 			return faded / float64(base), bar
 		}
 	}
 	return 1, bar
 }
 
-func (l *latency) avoidedUntil(now int64) int64 {
-	if until := l.avoidUntil.Load(); until-now <= int64(maxRetryAfter+time.Minute) {
-		return until
-	}
-	return 0 // the clock was set back
-}
-
 // recheck records that a slow endpoint lost its turn, and reports whether it should get the request anyway. With decay alone, one
 // failure would cost a 1 ms endpoint all its traffic for over a minute, and a broken endpoint would never fail often enough to be
 // ejected.
-func (l *latency) recheck(bar, now int64) bool {
-	if l.avoidedUntil(now) > now {
-		return false
-	}
+func (l *latency) recheck(bar int64) bool {
 	wait := int32(1) << (l.probeBackoff.Load() / backoffStep) / 4
 	if l.bar.Load() != 0 { // the last one has no outcome yet, and may never get one
 		wait = maxPasses
@@ -127,7 +115,7 @@ func (p *Pool) cheaper(a, b int, now int64) int {
 	cost := func(i int, ratio float64) float64 {
 		return ratio * ratio * float64(p.state(i).Outstanding()+1) / float64(p.current(i, now))
 	}
-	if cost(a, ratioA) <= cost(b, ratioB) || ratioA > 1 && la.recheck(bar, now) {
+	if cost(a, ratioA) <= cost(b, ratioB) || ratioA > 1 && la.recheck(bar) {
 		return a
 	}
 	return b

@@ -147,8 +147,10 @@ func (a *attempt) result() (balance.Result, bool) {
 		return balance.Refused, a.far && a.retryableElsewhere() && a.reason != l7.Overload
 	case a.reason != l7.None:
 		return balance.NoAnswer, a.reason == l7.Timeout || a.reason == l7.UpstreamReset || a.reason == l7.UpstreamProtocol
-	case a.status >= 500 || a.status == 429 || serverFault(a.code) || a.code == resourceExhausted:
+	case a.status >= 500 || serverFault(a.code):
 		return balance.Failure, true
+	case a.status == 429 || a.code == resourceExhausted:
+		return balance.Throttled, true
 	default:
 		return balance.Success, true
 	}

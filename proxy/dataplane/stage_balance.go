@@ -91,9 +91,12 @@ func (s *balanceStage) Next(limit int, w l7.Waker) ([]byte, error) {
 func (s *balanceStage) report(now time.Time) {
 	s.reported = true
 	if result, ok := s.r.try.result(); ok && !s.r.externalDeadlineHit(now) && !s.r.failedOutside(result) {
-		o := balance.Outcome{Result: result, Now: now, Latency: s.latency, RetryAfter: max(s.r.try.pushback, 0)}
-		s.from.report(s.index, o)
+		o := balance.Outcome{Result: result, Now: now, Latency: s.latency}
 		s.r.routing.to.failover.note(s.r.routing.to, o)
+		if result == balance.Throttled && s.r.routing.hash != 0 {
+			o.Result = balance.Success // one instance gets all of a throttled user's requests, so it can't be compared with the others
+		}
+		s.from.report(s.index, o)
 	}
 }
 

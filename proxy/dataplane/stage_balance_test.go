@@ -79,3 +79,36 @@ func TestANewInstanceStartsSlowly(t *testing.T) {
 		t.Errorf("an instance that is new gets %.3f of the requests, want some, and at most %.3f", fresh, most)
 	}
 }
+
+func TestRetryAfterConcernsOnlyItsRequest(t *testing.T) {
+	for _, status := range []int{429, 503} {
+		var s script
+		m := pairing{}.mesh(t, "", s.app("a"), s.app("b"))
+		s.play(answers(status, "Retry-After", "300"))
+		m.do("GET /", nil).want(t, status, "")
+		first := s.play()
+		for n := 0; s.play() != first; n++ {
+			if m.do("GET /", nil).want(t, 200, ""); n == 2000 {
+				t.Fatalf("after one %d, instance %s gets no requests", status, first)
+			}
+		}
+	}
+}
+
+func TestAThrottledUserEjectsNoInstance(t *testing.T) {
+	var s script
+	m := pairing{}.mesh(t, `"settings": {"balance": "maglev", "hash_on": {"header": "x-user"}}`, s.app("a"), s.app("b"))
+	instanceOf := func(user string, status int) string {
+		s.play(answers(status))
+		m.do("GET /", nil, "X-User", user).want(t, status, "")
+		return s.play()
+	}
+	home, other := instanceOf("ann", 200), "b"
+	for instanceOf(other, 200) == home {
+		other += "b"
+	}
+	for range 40 {
+		same(t, "the throttled user's instance", instanceOf("ann", 429), home)
+		instanceOf(other, 200)
+	}
+}
