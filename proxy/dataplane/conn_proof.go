@@ -171,6 +171,9 @@ func dialedUnder(conn net.Conn) *dialedConn {
 	return d
 }
 
+// ReportsReady implements l7.ReadyReporter. It is part of the link protocol, which Envoy and older proxies don't negotiate.
+func (d *dialedConn) ReportsReady() bool { return d.auth != nil && d.auth.link != nil }
+
 // Close closes the connection.
 func (d *dialedConn) Close() error {
 	d.set.remove(d)

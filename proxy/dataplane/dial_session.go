@@ -60,7 +60,7 @@ func (f *upstreamSide) admit(context.Context) Reason {
 
 func (f *upstreamSide) dial(ctx context.Context) Reason {
 	alpn := alpnTCP
-	if len(f.to.endpoints) > 1 || len(f.route.targets) > 1 { // a receipt costs a round trip
+	if f.hasAlternative() { // a receipt costs a round trip
 		alpn = alpnReceipt
 	}
 	for {

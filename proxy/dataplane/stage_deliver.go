@@ -57,8 +57,17 @@ func (s *deliverStage) forward() l7.Response {
 	}
 	var up l7.Upstream
 	up, r.blocking = r.in.upstream(r.version)
+	if r.ex.Mesh.Ready && r.blocking {
+		r.ex.Mesh.Ready, r.ex.ReportReady = false, true
+	}
 	s.send(up)
 	return s
+}
+
+// readyNow returns the response to l7.FieldReady, for a request that can't wait for a connection to the application.
+func (r *request) readyNow() *l7.ResponseHead {
+	r.ex.Mesh.Ready = false
+	return &l7.ResponseHead{Status: l7.StatusReady, NoBody: true}
 }
 
 // withCause adds the reason that an external host is unreachable, as a tunnel rejection does. The default advice applies only to instances.
@@ -71,6 +80,9 @@ func withCause(err error) error {
 
 // Head implements l7.Response.
 func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
+	if s.r.ex.Mesh.Ready { // the port has just changed to HTTP/2, whose pool doesn't report it
+		return s.r.readyNow(), nil
+	}
 	head, err := s.Response.Head(w)
 	if pending(err) {
 		return nil, err

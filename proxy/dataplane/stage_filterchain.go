@@ -29,6 +29,8 @@ func (s *filtersStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	case w != nil:
 		return nil, l7.ErrPending
 	case s.Response != nil:
+	case r.ex.Mesh.Ready: // a filter may read the body before there is a connection
+		return r.readyNow(), nil
 	case r.ex.ExpectContinue: // a filter may read the body before the application can ask for it
 		r.ex.ExpectContinue, s.proceed = false, l7.ResponseHead{Status: 100, NoBody: true}
 		return &s.proceed, nil

@@ -78,7 +78,7 @@ func breaks(_ http.ResponseWriter, r *http.Request) {
 
 func TestUndeliveredGoesElsewhere(t *testing.T) {
 	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
-		for _, size := range []int{0, 10, 20_000, l7.MaxReplay} {
+		for _, size := range []int{0, 10, 20_000, l7.MaxReplay, l7.MaxReplay + 1, 1 << 20} {
 			var s script
 			m := p.mesh(t, `"settings": {`+inTurn+`}`, nil, nil, nil, nil, s.app("e"))
 			text := textOf(size)
@@ -97,6 +97,37 @@ func TestUndeliveredGoesElsewhere(t *testing.T) {
 			same(t, "some were retried", m.a.metric("mesh_retries_total", "reason", "undelivered") > 0, true)
 		}
 	})
+}
+
+// TestLargeBodyWaitsForAConnection: the first instance fails slowly, which leaves plenty of time to send too much.
+func TestLargeBodyWaitsForAConnection(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, `"settings": {"default_subset": "a", "failover": [{"subset": "b"}]}`, nil, func(w http.ResponseWriter, r *http.Request) {
+			same(t, "the application's "+l7.FieldReady, r.Header.Get(l7.FieldReady), "")
+			repeats(w, r)
+		})
+		slow := &m.b.plan.Inbounds[0]
+		slow.Local = serveTCP(t, func(c *net.TCPConn) {
+			_ = c.SetReadDeadline(time.Now().Add(100 * time.Millisecond))
+			_, _ = io.Copy(io.Discard, c)
+			_ = c.Close()
+		})
+		slow.Outside = &proxy.Outside{Authority: "example.com", TLS: &proxy.OutsideTLS{ServerName: "example.com"}}
+		m.b.apply()
+		text := textOf(1 << 20)
+		m.do("POST /", strings.NewReader(text)).want(t, 200, text)
+		m.do("POST /", io.MultiReader(strings.NewReader(text))).want(t, 200, text)
+		m.do("POST /", strings.NewReader(text), "Expect", "100-continue").want(t, 200, text)
+	})
+}
+
+func TestClientsDontSeeTheReadyResponse(t *testing.T) {
+	m := pairing{}.mesh(t, "", answers(204), answers(204))
+	c := dial(t, m.upstream)
+	_, _ = fmt.Fprintf(c, "POST / HTTP/1.1\r\nHost: api\r\nMesh-Ready: 1\r\nConnection: close\r\nContent-Length: 300000\r\n\r\n%s", textOf(300_000))
+	response, _ := io.ReadAll(c)
+	line, _, _ := strings.Cut(string(response), "\r\n")
+	same(t, "first line", line, "HTTP/1.1 204 No Content")
 }
 
 // TestRetryInMidBody: the first attempt ends while it waits for more of the body. The subset that was drawn is dead, but not yet ejected.

@@ -100,6 +100,11 @@ func (w *routeState) pick(session bool) (*endpoint, int) {
 	return e, i
 }
 
+// hasAlternative reports whether there may be a second instance to try.
+func (w *routeState) hasAlternative() bool {
+	return len(w.to.endpoints) > 1 || len(w.route.targets) > 1
+}
+
 // untried reports whether an instance is left that is not ejected.
 func (w *routeState) untried() bool {
 	for i, e := range w.to.endpoints {

@@ -52,6 +52,9 @@ type clientRequest struct {
 	lastPart  atomic.Bool   // it has read the end of the body
 	sentLast  atomic.Bool   // it has sent the end of the body
 
+	ready       chan bool // one token, see endReadyWait; nil unless the request has FieldReady
+	awaitsReady bool      // the token is yet to be sent
+
 	mu         sync.Mutex
 	cancelled  Reason
 	cancelDial context.CancelFunc // nil unless a dial is running
@@ -74,6 +77,7 @@ func (r *clientRequest) start(ex *Exchange) {
 	r.body.responseIdle, r.body.streamIdle = ex.IdleLimits(&r.pool.cfg)
 	r.reused, r.begun, r.unsent, r.sent, r.early, r.failed = false, false, false, false, nil, nil
 	r.final, r.keep, r.sending, r.wrote, r.dialed = false, false, false, false, Dialing{}
+	r.ready, r.awaitsReady = nil, false
 	r.login = usesConnectionAuth(ex.Request.Fields)
 	if r.lastPart.Load() { // sentLast implies lastPart, and most requests set neither
 		r.lastPart.Store(false)
@@ -115,9 +119,17 @@ func (r *clientRequest) Head(w Waker) (*ResponseHead, error) {
 		if err := r.connect(true); err != nil {
 			return nil, r.fail(err)
 		}
+		if r.ex.ReportReady && r.wrote {
+			r.head = ResponseHead{Status: StatusReady, NoBody: true}
+			return &r.head, nil
+		}
 	}
 	for {
 		err := r.readHead()
+		if err == nil && r.awaitsReady && r.head.Status == StatusReady {
+			r.endReadyWait(true)
+			continue
+		}
 		if err == nil {
 			return &r.head, nil
 		}
@@ -270,9 +282,8 @@ func (r *clientRequest) use(conn *sock.DeadlineConn, reused bool) bool {
 // come. Even if the write fails, there may be a response that explains the failure.
 func (r *clientRequest) send() {
 	ex, w := r.ex, &r.writer
-	head := r.appendHead(w.begin())
 	if ex.Body == nil || ex.Upgrade != "" {
-		err := w.writeHead(head)
+		err := w.writeHead(r.appendHead(w.begin()))
 		r.sent = err == nil
 		r.unsent = err != nil && w.sent == 0
 		r.wrote = r.wrote || !r.unsent
@@ -280,6 +291,10 @@ func (r *clientRequest) send() {
 	}
 	r.unsent = false
 	view, err := ex.Body.Next(bufferSize, DontWait{})
+	if !isEOF(err) && r.needsReady() {
+		r.ready, r.awaitsReady = make(chan bool, 1), true
+	}
+	head := r.appendHead(w.begin())
 	switch {
 	case isEOF(err):
 		r.sent = w.writePart(head, view, true, ex.Body.Trailers()) == nil
@@ -334,6 +349,9 @@ func (r *clientRequest) appendHead(out []byte) []byte {
 	default:
 		r.writer.chunked = true
 		out = append(out, http1.LineChunked...)
+	}
+	if r.awaitsReady {
+		out = append(out, lineReady...)
 	}
 	if ex.ExpectContinue {
 		out = append(out, http1.LineExpect...)
@@ -483,7 +501,12 @@ func (r *clientRequest) check() error {
 func (r *clientRequest) runSendBody() {
 	defer func() { r.sendEnded <- struct{}{} }()
 	body, w := r.ex.Body, &r.writer
-	for {
+	for ready := r.ready == nil; ; {
+		if !ready && w.bytes > MaxReplay {
+			if ready = r.awaitReady(); !ready {
+				return
+			}
+		}
 		view, err := body.Next(largeSize, nil)
 		last := isEOF(err)
 		if err != nil && !last {
@@ -517,6 +540,7 @@ func (r *clientRequest) stopSending(complete bool) {
 		return
 	}
 	r.sending = false
+	r.endReadyWait(false)
 	if complete && r.lastPart.Load() {
 		select {
 		case <-r.sendEnded:

@@ -121,6 +121,9 @@ type Exchange struct {
 	UpgradeBody []byte
 	// ExpectContinue is set if the client waits for a 100 response before sending its body.
 	ExpectContinue bool
+	// AwaitReady makes a [Pool] keep the body replayable until the upstream has sent [StatusReady]. ReportReady makes a Pool
+	// return that response once it has a connection. The handler may set them.
+	AwaitReady, ReportReady bool
 	// HTTPS is set if the target of an HTTP/1 request was an absolute https URL.
 	HTTPS bool
 	// Deadline, if not zero, ends the exchange with [Timeout]. The handler may set it.

@@ -15,6 +15,8 @@ const (
 	FieldMirror = "mesh-mirror"
 	// FieldRetry marks a request that may be retried on failure, and thereby requests FieldRetried.
 	FieldRetry = "mesh-retry"
+	// FieldReady requests a [StatusReady] response once the destination's proxy has a connection to the application.
+	FieldReady = "mesh-ready"
 	// FieldSource tells an application which service is calling. No proxy reads it.
 	FieldSource = "mesh-source"
 
@@ -31,7 +33,7 @@ const (
 // MeshFields holds the fields that [Exchange.Normalize] removed from a request. The handler decides whether to trust the client.
 type MeshFields struct {
 	Timeout, Route, Rule []byte
-	Mirror, Retry        bool
+	Mirror, Retry, Ready bool
 	// Count is how many fields there were, unknown ones included.
 	Count int
 }
@@ -49,6 +51,8 @@ func (m *MeshFields) take(f *http1.Field) {
 		m.Mirror = true
 	case http1.EqualFold(f.Name, FieldRetry):
 		m.Retry = true
+	case http1.EqualFold(f.Name, FieldReady):
+		m.Ready = true
 	case http1.EqualFold(f.Name, FieldSource):
 		m.Count-- // a gateway merely passes on the value that it received
 	}

@@ -114,6 +114,9 @@ func (c anyConn) CloseWrite() error {
 // TLS reports whether the connection is encrypted.
 func (c *DeadlineConn) TLS() bool { return c.tls }
 
+// Underlying returns the wrapped connection or, if that uses TLS, the connection underneath.
+func (c *DeadlineConn) Underlying() net.Conn { return c.under }
+
 // CopyLimit returns the size up to which concatenating parts for Write is cheaper than passing them to Writev.
 func (c *DeadlineConn) CopyLimit() int {
 	switch c.conn.(type) {
