@@ -18,7 +18,7 @@ func rolloutTexts(route map[string]string) map[string]string {
 		"rollout.sticky":       "Sends requests with the same key to the same version. Applies only where the matching route rule has no sticky key of its own.",
 		"rollout.except":       "The names of the route rules to exclude from the rollout.",
 	}
-	for _, field := range []string{"header", "cookie", "jwt_claim", "source"} {
+	for _, field := range []string{"header", "cookie", "jwt_claim", "source", "path", "query", "ttl"} {
 		all["rollout.sticky."+field] = route["route.rules.sticky."+field]
 	}
 	return all

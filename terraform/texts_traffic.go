@@ -49,7 +49,10 @@ func trafficTexts(intention map[string]string) map[string]string {
 	}, policy+".failover", port+".failover", rule+".to", rule+".mirror")
 	add(map[string]string{
 		"header": "The name of the header to use as the key.", "cookie": "The name of the cookie to use as the key.",
-		"jwt_claim": "The bearer token claim to use as the key. The token is not verified.", "source": "Whether to use the calling service and its host as the key.",
+		"jwt_claim": "The bearer token claim to use as the key. The token is not verified.",
+		"source":    "Whether to use the calling service and its host as the key. At an ingress gateway, the key is the client's IP address.",
+		"path":      "Whether to use the request's path, without the query, as the key.", "query": "The name of the query parameter to use as the key.",
+		"ttl": "Makes the proxy set `cookie`, with this lifetime. With `0s`, the cookie lasts until the browser closes. Allowed only in `hash_on`.",
 	}, policy+".hash_on", port+".hash_on", rule+".hash_on", rule+".sticky")
 	add(map[string]string{
 		"host": "The new host.", "path": "The new path. `$1` to `$9` insert the capture groups of `match.path_regex`.",
@@ -112,7 +115,7 @@ func settingTexts() map[string]string {
 		"ejection.max_percent":         "The maximum percentage of a subset that can be ejected. Defaults to 50.",
 		"ejection.backoff":             "The initial and maximum ejection time. Defaults to `1s..5m`.",
 		"balance":                      "The load balancing algorithm: `peak_ewma` (the default for HTTP), `least_request`, `round_robin`, `random`, `ring_hash` or `maglev`.",
-		"hash_on":                      "The hash key for `ring_hash` and `maglev`. Set exactly one field.",
+		"hash_on":                      "The hash key for `ring_hash` and `maglev`. Set exactly one field, apart from `ttl`.",
 		"zones":                        "The zone-aware routing mode: `proportional` (the default), `prefer` or `off`.",
 		"slow_start":                   "How long a new instance takes to ramp up to its full share of traffic. Defaults to `10s`.",
 		"max_connection_age":           "The age after which a connection is closed once it becomes idle. Defaults to `1h` for HTTP and is disabled for TCP.",

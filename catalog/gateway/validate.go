@@ -254,9 +254,6 @@ func (c *checker) rules(at string, own catalog.Name, s *Site, http bool) {
 			c.Add(at, "ports, match.sources, fault and rate_limit belong in the service's route, which applies after this rule; for per-client rate limits, use access")
 			r.Fault, r.RateLimit = nil, nil
 		}
-		if r.Sticky.Source || r.HashOn.Source {
-			c.Add(at, `every request has the ingress gateway as its source: use header = "x-real-ip" for the client's address`)
-		}
 	}
 	c.Under(at, traffic.Route{Name: "site", Rules: rules}.Validate())
 }

@@ -110,6 +110,10 @@ func (c *compiler) action(i int, rule *Rule) {
 	if len(a.Split) == 0 {
 		c.Add(index("rules", i)+".to", "at least one weight must be greater than 0")
 	}
+	// Every destination must set the cookie. Otherwise, clients would be assigned again until they all had one that does.
+	if len(a.Split) > 1 && !slices.ContainsFunc(a.Split, func(c *Choice) bool { return c.hashOn.TTL == nil || c.hashOn.Cookie != a.Split[0].hashOn.Cookie }) {
+		a.sticky = a.sticky.orAffinity(a.Split[0].hashOn)
+	}
 	if rule.Mirror != nil {
 		a.MirrorTo = c.choice(a, rule.Mirror.Backend)
 	}

@@ -2,6 +2,7 @@ package traffic
 
 import (
 	"math"
+	"net/netip"
 	"slices"
 	"strings"
 	"unsafe"
@@ -17,7 +18,7 @@ const MaxWeight = 1_000_000
 
 // A Request contains the request attributes that a Router matches on. The Router does not retain it.
 type Request struct {
-	// Method is empty for TCP and UDP traffic, which sets only Random.
+	// Method is empty for TCP and UDP traffic, which sets only Random and Client.
 	Method string
 	// Host is in lower case, and may have a port.
 	Host string
@@ -29,6 +30,10 @@ type Request struct {
 	Override string
 	// Random is a uniformly distributed value that selects the destination of a request that is not sticky.
 	Random uint64
+	// NewKey is the random Affinity.Key for a client without a cookie. With 0, the client gets none.
+	NewKey uint64
+	// Client is the client's address at an ingress gateway, and otherwise zero.
+	Client netip.Addr
 }
 
 func (r *Request) header(name string, i int) (string, bool) {

@@ -4,17 +4,50 @@ import (
 	"encoding/base64"
 	"strings"
 	"unsafe"
+
+	"github.com/meshd/meshd/catalog"
 )
 
 // A Key selects the request attribute that identifies a user, for sticky routing and consistent hashing. At
-// most one field is set.
+// most one field is set, apart from TTL.
 type Key struct {
 	Header string `json:"header,omitempty"`
 	Cookie string `json:"cookie,omitempty"`
 	// JWTClaim is a top-level string or number claim in the bearer token. The token is not verified.
 	JWTClaim string `json:"jwt_claim,omitempty"`
-	// Source is the calling service on its host.
+	// Source is the calling service on its host or, at an ingress gateway, the client's IP address.
 	Source bool `json:"source,omitzero"`
+	// Path is the normalized path, without the query.
+	Path bool `json:"path,omitzero"`
+	// Query is the name of a query parameter.
+	Query string `json:"query,omitempty"`
+	// TTL, if not nil, makes the proxy set Cookie, with this lifetime. With 0, it lasts until the browser closes.
+	TTL *catalog.Duration `json:"ttl,omitempty"`
+}
+
+// affinityLevel is the feature level of Key.Path, Key.Query and Key.TTL.
+const affinityLevel = 5
+
+// Level returns the feature level that the key needs, or 0 if every level supports it.
+func (k Key) Level() int {
+	if k.Path || k.Query != "" || k.TTL != nil {
+		return affinityLevel
+	}
+	return 0
+}
+
+// Describe returns the key as a phrase, such as "the x-user header". It returns "" for the zero Key.
+func (k Key) Describe() string {
+	switch {
+	case k.Source:
+		return "the caller and its host or, at an ingress gateway, the client's address"
+	case k.Path:
+		return "the path"
+	case k.TTL != nil:
+		return "the " + k.Cookie + " cookie, which the proxy sets"
+	default:
+		return with("the ", k.Header, " header") + with("the ", k.Cookie, " cookie") + with("the ", k.JWTClaim, " claim") + with("the ", k.Query, " query parameter")
+	}
 }
 
 // folded returns the key in the form that hash needs.
@@ -29,10 +62,20 @@ func (k *Key) hash(req *Request, source uint64) (uint64, bool) {
 	switch {
 	case k.Header != "":
 		value, _ = req.header(k.Header, 0)
+	case k.TTL != nil:
+		a, _ := k.affinity(req)
+		return a.Key, a.Key != 0
 	case k.Cookie != "":
 		value = cookie(req, k.Cookie)
 	case k.JWTClaim != "":
 		return hashClaim(req, k.JWTClaim)
+	case k.Path:
+		value = req.Path
+	case k.Query != "":
+		value = parameter(req.Query, k.Query)
+	case k.Source && req.Client.IsValid():
+		address := req.Client.As16()
+		return hash(view(address[:])), true
 	default:
 		return source, k.Source
 	}
@@ -67,6 +110,16 @@ func cookie(req *Request, name string) string {
 			}
 		}
 	}
+}
+
+// parameter returns the decoded value of the first query parameter with a name.
+func parameter(query, name string) string {
+	for pair := range strings.SplitSeq(query, "&") {
+		if key, value, _ := strings.Cut(pair, "="); unescape(key) == name {
+			return unescape(value)
+		}
+	}
+	return ""
 }
 
 // maxClaims is how many bytes of a token's claims are searched.

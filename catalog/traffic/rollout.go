@@ -84,7 +84,7 @@ func (r Rollout) Validate() error {
 		}
 	}
 	c.between("min_requests", r.MinRequests, 1, maxCount)
-	c.key("sticky", r.Sticky)
+	c.stickyKey("sticky", r.Sticky)
 	c.atMost("except", len(r.Except), maxList)
 	for i, name := range r.Except {
 		c.Under(index("except", i), catalog.CheckLabel(name))

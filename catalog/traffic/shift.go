@@ -160,7 +160,7 @@ func (c *compiler) fork(a *Action, b Backend, standby bool) *fork {
 		return c.choice(a, Backend{Service: b.Service, Port: b.Port, Subset: target.Subset + suffix})
 	}
 	f := &fork{old: side(SuffixOld), new: side(SuffixNew), any: side(SuffixAny), percent: s.Percent, seed: hash(target.Service.String() + "@" + s.To.String())}
-	f.sticky = cmp.Or(a.sticky, s.Sticky.folded(), f.old.hashOn)
+	f.sticky = cmp.Or(a.Sticky.folded(), s.Sticky.folded(), f.old.hashOn).orAffinity(f.old.hashOn)
 	return f
 }
 

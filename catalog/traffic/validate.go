@@ -5,6 +5,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
+	"unicode"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -151,12 +153,31 @@ func (c *checker) backend(at string, b Backend, another bool) {
 }
 
 func (c *checker) key(at string, k Key) {
-	if count(k.Header != "", k.Cookie != "", k.JWTClaim != "", k.Source) > 1 {
-		c.Add(at, "header, cookie, jwt_claim and source are mutually exclusive: keep only one")
+	if count(k.Header != "", k.Cookie != "", k.JWTClaim != "", k.Source, k.Path, k.Query != "") > 1 {
+		c.Add(at, "header, cookie, jwt_claim, source, path and query are mutually exclusive: keep only one")
 	}
 	if name := k.Header + k.Cookie; name != "" && !isToken(name) {
 		c.Add(at, "invalid header or cookie name %q: use a name such as \"x-user\"", name)
 	}
+	if strings.ContainsFunc(k.Query, func(r rune) bool { return unicode.IsControl(r) || strings.ContainsRune("?&=", r) }) {
+		c.Add(at+".query", "invalid parameter name %q: use only the name, such as \"room\"", k.Query)
+	}
+	switch {
+	case k.TTL == nil:
+	case k.Cookie == "":
+		c.Add(at+".ttl", "applies only to cookies: name the cookie that the proxy should set, such as cookie = \"route\"")
+	case *k.TTL != 0 && k.TTL.Std() < time.Second:
+		c.Add(at+".ttl", "%s is too short: use at least \"1s\", or \"0s\" for a cookie that lasts until the browser closes", *k.TTL)
+	}
+}
+
+// stickyKey checks a key that selects a version.
+func (c *checker) stickyKey(at string, k Key) {
+	if k.TTL != nil {
+		c.Add(at+".ttl", "is not supported here: set the cookie in hash_on instead, which also keeps each client on one version")
+		return
+	}
+	c.key(at, k)
 }
 
 func (c *checker) optionalLabel(at, v string) {

@@ -44,7 +44,7 @@ func (c *checker) rule(at string, r *Rule) {
 		c.Under(index(at+"ports", i), catalog.CheckLabel(port))
 	}
 	c.match(at+"match", &r.Match)
-	c.key(at+"sticky", r.Sticky)
+	c.stickyKey(at+"sticky", r.Sticky)
 	c.settings(at, r.settings())
 	if r.Timeouts.Connect != nil {
 		c.Add(at+"timeouts.connect", "cannot be set per rule, because all rules share connections: set it in the service_policy")

@@ -80,6 +80,8 @@ type Request struct {
 	Tried []int
 	// Hash is the hash of the request's key, for RingHash and Maglev. If it is 0, they behave like LeastRequest.
 	Hash uint64
+	// Pinned is the Pool.ID of the candidate that takes precedence over the owner of Hash while it is usable, or 0.
+	Pinned uint64
 	// Session is set for a TCP connection, to which neither latency nor Config.Cap applies.
 	Session bool
 }

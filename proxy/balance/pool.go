@@ -14,6 +14,7 @@ type Pool struct {
 	candidates []Candidate // sorted by tier, those of the caller's zone first
 	place      []int       // the caller's index of each
 	sorted     []int       // the reverse of place
+	ids        []uint64    // of candidates; nil unless the algorithm hashes
 	tiers      []tier
 	// better returns whichever of two candidates should get the request. It is nil if the algorithm doesn't compare.
 	better func(p *Pool, a, b int, now int64) int
@@ -41,6 +42,11 @@ func NewPool(candidates []Candidate, cfg Config) *Pool {
 		startAtMedian(candidates)
 	}
 	p.arrange(candidates, zones)
+	if cfg.Algorithm == RingHash || cfg.Algorithm == Maglev {
+		for _, c := range p.candidates {
+			p.ids = append(p.ids, Hash(c.Name))
+		}
+	}
 	for i := range p.tiers {
 		for _, g := range []*group{&p.tiers[i].near, &p.tiers[i].far} {
 			if g.size() > 0 {
@@ -97,7 +103,7 @@ func (p *Pool) tierOf(i int) *tier {
 //
 // Pick returns an ejected candidate in two cases only: to probe one whose back-off has ended, or because all that are left are ejected.
 func (p *Pool) Pick(r Request) int {
-	s := search{Pool: p, tried: r.Tried, hash: r.Hash, session: r.Session, now: r.Now.UnixNano()}
+	s := search{Pool: p, tried: r.Tried, hash: r.Hash, pinned: r.Pinned, session: r.Session, now: r.Now.UnixNano()}
 	for _, s.all = range [...]bool{false, true} {
 		for i := range p.tiers {
 			if at := s.inTier(&p.tiers[i]); at >= 0 {
@@ -112,7 +118,7 @@ func (p *Pool) Pick(r Request) int {
 type search struct {
 	*Pool
 	tried        []int
-	hash         uint64
+	hash, pinned uint64
 	now          int64
 	session      bool
 	all          bool // ejected candidates are included

@@ -14,6 +14,7 @@ type chain struct {
 
 	route      routeStage
 	filter     filterStage
+	affinity   affinityStage
 	mirror     mirrorStage
 	deadline   deadlineStage
 	caps       breakerStage
@@ -36,6 +37,7 @@ func newRequest(p *Plane) *request {
 	r.outbound = r.compose(
 		step{&r.route, always},          // first: rules match the request as received, and all later stages get their settings from the rule
 		step{&r.filter, withRules},      // above retry: a header is added once
+		step{&r.affinity, withAffinity}, // above retry: the cookie names the instance that finally responded
 		step{&r.mirror, withRules},      // below filter: the copy looks like the original; above retry: it is sent once
 		step{&r.deadline, withTimeouts}, // above retry: it covers all attempts and the pauses between them
 		step{&r.caps, always},           // above retry: a request keeps its place under the cap while it backs off
@@ -78,6 +80,7 @@ const (
 	withLimitService needs = 16
 	withFilters      needs = 32
 	withBaggage      needs = 64
+	withAffinity     needs = 128
 )
 
 // step pairs a stage with the condition under which it runs.

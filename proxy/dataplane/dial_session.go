@@ -25,6 +25,9 @@ type upstreamSide struct {
 // connect opens the upstream side of a TCP session. Call done when the session is over.
 func (m *meshDialer) connect(ctx context.Context, c *connection, route *upstreamRoute) (server stream, done func(), reason Reason) {
 	f := &upstreamSide{dialer: m, conn: c, routeState: routeState{route: route, now: time.Now(), asked: traffic.Request{Random: random()}}}
+	if c.ingress != nil {
+		f.asked.Client = c.ingress.peer.Address.Addr()
+	}
 	for _, step := range [...]func(context.Context) Reason{
 		f.choose, // first: the others need the destination
 		f.admit,  // before a connection is made: the limits exist to protect the instances

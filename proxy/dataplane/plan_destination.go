@@ -128,6 +128,9 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		if t := choice.Timeouts; cmp.Or(t.Request, t.PerTry, t.MaxStream) != 0 || d.idle != 0 {
 			route.needs |= withTimeouts
 		}
+		if _, key := choice.Keys(); key.TTL != nil {
+			route.needs |= withAffinity
+		}
 		for _, v := range []httpVersion{v1, v2} {
 			route.blocks[v] = route.blocks[v] || choice != choice.Action.MirrorTo && (!d.shares(v) || d.cluster.Upgrade || d.mixed)
 		}

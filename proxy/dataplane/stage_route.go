@@ -21,12 +21,13 @@ const maxRefusals = 8
 
 // routeState tracks the routing of one request or TCP session: its current destination, and the instances that were already tried.
 type routeState struct {
-	route *upstreamRoute
-	asked traffic.Request
-	now   time.Time // when the attempt began
-	to    *destination
-	why   traffic.Reason
-	hash  uint64
+	route  *upstreamRoute
+	asked  traffic.Request
+	now    time.Time // when the attempt began
+	to     *destination
+	why    traffic.Reason
+	hash   uint64
+	pinned uint64 // the instance that the affinity cookie names
 
 	tried   []int // instances of to
 	refused []int // tried instances that didn't receive the request
@@ -57,11 +58,12 @@ func (w *routeState) decide() bool {
 	if slices.Contains(w.spent, to.Target) {
 		return false
 	}
-	w.to, w.why, w.hash = to, why, 0
+	w.to, w.why, w.hash, w.pinned = to, why, 0, 0
 	w.tried, w.refused, w.costly = w.tried[:0], w.refused[:0], 0
 	if choice.Balance.Hashes() {
 		if hash, ok := w.route.router.Hash(choice, &w.asked); ok {
-			w.hash = max(hash, 1)
+			affinity, _ := choice.Affinity(&w.asked)
+			w.hash, w.pinned = max(hash, 1), affinity.Instance
 		}
 	}
 	if why == traffic.BySpill || why == traffic.ByFailover || to.Choice != choice {
@@ -93,7 +95,7 @@ func (w *routeState) pick(session bool) (*endpoint, int) {
 			w.tried = w.tried[:len(w.refused)]
 		}
 	}
-	e, i := w.to.pick(balance.Request{Now: w.now, Tried: w.tried, Hash: w.hash, Session: session})
+	e, i := w.to.pick(balance.Request{Now: w.now, Tried: w.tried, Hash: w.hash, Pinned: w.pinned, Session: session})
 	if e != nil {
 		w.tried = append(w.tried, i)
 	}
@@ -175,6 +177,12 @@ func (s *routeStage) forward() l7.Response {
 	}
 	if w.route.needs&withRules != 0 {
 		w.asked.Random = random()
+	}
+	if r.ingress.inUse() {
+		w.asked.Client, w.asked.NewKey = r.ingress.edge.Client, r.ingress.edge.NewKey()
+	}
+	if w.route.needs&withAffinity != 0 && w.asked.NewKey == 0 {
+		w.asked.NewKey = random()
 	}
 	stripped := r.ex.Mesh.Count
 	if w.route.cluster.Traffic.Override {

@@ -13,6 +13,8 @@ import (
 // that an application could treat as that name, and n separators give 2^n spellings.
 const maxSeparators = 4
 
+const cookieGap = "Envoy only hashes the affinity cookie and doesn't renew it, so some clients move when instances are added"
+
 // Sees reports whether Envoy's policy sees a header as mesh-proxy's does. Envoy adds, changes or
 // removes some before it decides.
 func Sees(header string) bool {
@@ -93,6 +95,9 @@ func RouteGaps(rules []traffic.Rule, overrides bool) (gaps []string) {
 		) {
 			gaps = append(gaps, fmt.Sprintf("rules[%d]: Envoy ignores this %s setting", n, field))
 		}
+		if r.HashOn.TTL != nil {
+			gaps = append(gaps, fmt.Sprintf("rules[%d]: %s", n, cookieGap))
+		}
 	}
 	if overrides {
 		gaps = append(gaps, "Envoy ignores override_from")
@@ -104,6 +109,9 @@ func RouteGaps(rules []traffic.Rule, overrides bool) (gaps []string) {
 func SettingsGaps(s traffic.Settings) (gaps []string) {
 	for _, field := range named(field{"peer_failover", s.PeerFailover != nil}, field{"this hash_on setting", !hashes(s.HashOn)}) {
 		gaps = append(gaps, "Envoy ignores "+field)
+	}
+	if s.HashOn.TTL != nil {
+		gaps = append(gaps, cookieGap)
 	}
 	return gaps
 }

@@ -164,6 +164,7 @@ func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
 	r.routed = traffic.Request{Method: r.asked.Method, Host: r.Host, Path: head.RoutePath(), Query: view(head.RawQuery), Headers: r.asked.Headers}
 	if len(s.Rules) > 0 {
 		r.routed.Random = rand.Uint64() //nolint:gosec // used only to split traffic
+		r.routed.Client, r.routed.NewKey = r.Client, r.routed.Random
 	}
 	choice, _ := s.Router.Decide(&r.routed, health)
 	if choice.Action.Index < 0 {
@@ -187,6 +188,9 @@ func (r *Request) Route(health traffic.Health) (*traffic.Choice, *Refusal) {
 	}
 	return choice, nil
 }
+
+// NewKey returns the traffic.Request.NewKey that the site's rules used, or 0. The service's route must use the same one.
+func (r *Request) NewKey() uint64 { return r.routed.NewKey }
 
 // NeedsHTTP2 reports whether the routed request is gRPC. Any other request can use HTTP/1.1, regardless of the client's protocol.
 func (r *Request) NeedsHTTP2() bool {

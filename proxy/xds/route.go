@@ -209,7 +209,18 @@ func hashPolicy(k traffic.Key) []*routepb.RouteAction_HashPolicy {
 	case k.Header != "":
 		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_Header_{Header: &routepb.RouteAction_HashPolicy_Header{HeaderName: k.Header}}}}
 	case k.Cookie != "":
-		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_Cookie_{Cookie: &routepb.RouteAction_HashPolicy_Cookie{Name: k.Cookie}}}}
+		cookie := &routepb.RouteAction_HashPolicy_Cookie{Name: k.Cookie}
+		if k.TTL != nil {
+			cookie.Ttl, cookie.Path = durationpb.New(k.TTL.Std()), "/"
+		}
+		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_Cookie_{Cookie: cookie}}}
+	case k.Path:
+		withoutQuery := &matcherpb.RegexMatchAndSubstitute{Pattern: &matcherpb.RegexMatcher{Regex: `\?.*`}}
+		path := &routepb.RouteAction_HashPolicy_Header{HeaderName: ":path", RegexRewrite: withoutQuery}
+		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_Header_{Header: path}}}
+	case k.Query != "":
+		parameter := &routepb.RouteAction_HashPolicy_QueryParameter{Name: k.Query}
+		return []*routepb.RouteAction_HashPolicy{{PolicySpecifier: &routepb.RouteAction_HashPolicy_QueryParameter_{QueryParameter: parameter}}}
 	default:
 		return nil
 	}

@@ -145,6 +145,7 @@ func (e *explanation) addRouting(r *routing) *Question {
 		}
 	}
 	e.addWays(r)
+	e.addHashKeys(r, shares)
 	for _, c := range a.Split {
 		if !c.Usable(r) && !a.Strict && why != traffic.ByOverride && !slices.Contains(choices, c) {
 			e.fact(client.FactWarn, "%s is skipped: %s", targetText(r.Targets[c.Target]), e.whyEmpty(r.Targets[c.Target]))
@@ -194,6 +195,27 @@ func (e *explanation) addWays(r *routing) {
 		}
 		if text := settingsText(w, r.request.Method); i == len(ways)-1 || text != settingsText(ways[i+1], r.request.Method) {
 			e.fact(client.FactOK, "%s", text)
+		}
+	}
+}
+
+// addHashKeys explains which key selects the instance, and warns if the call doesn't have it.
+func (e *explanation) addHashKeys(r *routing, shares []traffic.Share) {
+	var seen []string
+	for _, c := range shares {
+		_, key := c.Keys()
+		text := key.Describe()
+		if text == "" || slices.Contains(seen, text) {
+			continue
+		}
+		seen = append(seen, text)
+		switch _, has := r.Hash(c.Choice, &r.request); {
+		case !has && !e.servesHTTP():
+			e.fact(client.FactWarn, "no affinity: the hash key is %s, but the port does not use HTTP", text)
+		case !has && key.TTL == nil && e.HTTP != nil:
+			e.fact(client.FactWarn, "no affinity: this request lacks %s", text)
+		default:
+			e.fact(client.FactOK, "the instance is selected by %s", text)
 		}
 	}
 }

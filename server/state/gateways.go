@@ -24,7 +24,7 @@ var Gateways = &Table[catalog.Name, gateway.Gateway]{
 			level = peerSiteLevel
 		}
 		for i := range g.Sites {
-			level = max(level, traffic.MatchLevel(g.Sites[i].Rules))
+			level = max(level, traffic.MatchLevel(g.Sites[i].Rules), siteKeysLevel(g.Sites[i].Rules))
 			if g.Sites[i].MaxBodyBytes != 0 {
 				level = max(level, bodyLimitLevel)
 			}

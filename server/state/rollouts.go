@@ -62,7 +62,8 @@ type Tally struct {
 
 func rolloutTable[V any](kind Kind) *Table[catalog.Name, V] {
 	return &Table[catalog.Name, V]{
-		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V], level: func(V) int { return rolloutLevel },
+		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
+		level: func(v V) int { return max(rolloutLevel, hashKeysLevel(v)) },
 	}
 }
 

@@ -58,7 +58,7 @@ func trafficTable[V trafficSpec](kind Kind) *Table[catalog.Name, V] {
 		kind: kind, encode: encodeService, decode: decodeService, read: lenient[catalog.Name, V],
 		level: func(v V) int {
 			route, _ := any(v).(traffic.Route)
-			return max(settingsLevel(v), traffic.MatchLevel(route.Rules))
+			return max(settingsLevel(v), hashKeysLevel(v), traffic.MatchLevel(route.Rules))
 		},
 		also: func(own catalog.Name, v V) (keys []string) {
 			policy, _ := any(v).(traffic.ServicePolicy)

@@ -128,15 +128,28 @@ func balance(o consul.Object, s *traffic.Settings) {
 		case field == "header":
 			s.HashOn.Header = value
 		case field == "cookie":
-			s.HashOn.Cookie = value
+			s.HashOn.Cookie, s.HashOn.TTL = value, cookieTTL(policy.Object("CookieConfig"))
+		case field == "query_parameter":
+			s.HashOn.Query = value
 		case policy.Bool("SourceIP"):
 			s.HashOn.Source = true
 		default:
-			policy.Drop("", "the mesh can hash only on a header, a cookie or the caller")
+			policy.Drop("", "the mesh can hash only on a header, a cookie, a query parameter or the caller")
 		}
 	}
 	if s.Balance.Hashes() && s.HashOn == (traffic.Key{}) {
 		s.Balance = traffic.Random
 		o.Change("Policy", "changed to random, because there is no key to hash on")
 	}
+}
+
+// cookieTTL returns the lifetime of a generated cookie, or nil if the proxy doesn't generate one.
+func cookieTTL(config consul.Object) *catalog.Duration {
+	if path := config.Text("Path"); path != "" && path != "/" {
+		config.Change("Path", "the cookie applies to all paths")
+	}
+	if ttl := config.Duration("TTL"); config.Bool("Session") || ttl != 0 {
+		return &ttl
+	}
+	return nil
 }

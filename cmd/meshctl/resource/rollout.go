@@ -121,7 +121,7 @@ if the rollout completes, 3 if it rolls back, 7 if another rollout replaces it, 
 	flags.StringSliceVar(&f.Guards, "guard", nil, `conditions that the new version must meet, such as "errors<1%,p99<300ms,p50<old*1.5" (default "errors<1%")`)
 	flags.IntVar(&f.MinRequests, "min-requests", 0, "minimum number of requests to the new version in each step (default 50)")
 	cli.DurationVar(c, &f.ReadyWithin, "ready-within", "how long to wait for the new version's first healthy instance (default 10s)")
-	flags.StringVar(&f.sticky, "sticky", "", "pin each user to one version by header=NAME, cookie=NAME, jwt_claim=NAME, or source")
+	flags.StringVar(&f.sticky, "sticky", "", "pin each user to one version by header=NAME, cookie=NAME, jwt_claim=NAME, query=NAME, path, or source")
 	flags.StringSliceVar(&f.Except, "except", nil, "names of route rules to exclude from the rollout")
 	f.flags(c)
 	return c
@@ -147,9 +147,12 @@ func (f *rolloutFlags) read(ctx context.Context, api *client.Client, service cat
 		f.Guards[i] = strings.TrimSpace(text)
 	}
 	kind, name, _ := strings.Cut(f.sticky, "=")
-	f.Sticky = map[string]traffic.Key{"header": {Header: name}, "cookie": {Cookie: name}, "jwt_claim": {JWTClaim: name}, "source": {Source: name == ""}}[kind]
+	f.Sticky = map[string]traffic.Key{
+		"header": {Header: name}, "cookie": {Cookie: name}, "jwt_claim": {JWTClaim: name}, "source": {Source: name == ""},
+		"query": {Query: name}, "path": {Path: name == ""},
+	}[kind]
 	if f.sticky != "" && f.Sticky == (traffic.Key{}) {
-		return cli.Usage("invalid --sticky %q: must be header=NAME, cookie=NAME, jwt_claim=NAME, or source", f.sticky)
+		return cli.Usage("invalid --sticky %q: must be header=NAME, cookie=NAME, jwt_claim=NAME, query=NAME, path, or source", f.sticky)
 	}
 	if f.To, err = readVersion(ctx, api, service, "--to", f.to); err != nil {
 		return err

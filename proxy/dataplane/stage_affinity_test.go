@@ -1,0 +1,100 @@
+package dataplane_test
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/meshd/meshd/tests/l7test"
+)
+
+const byCookie = `"balance": "ring_hash", "hash_on": {"cookie": "route", "ttl": "1h"}`
+
+// visitor is a client that keeps one cookie.
+type visitor struct{ cookie, instance string }
+
+// visit sends a request, and reports whether it reached a different instance than the last one.
+func (v *visitor) visit(m *routed, s *script) (moved bool) {
+	got := m.do("GET /", nil, "Cookie", v.cookie)
+	got.want(m.t, 200, "")
+	before, set := v.instance, got.header.Get("Set-Cookie")
+	if v.instance = s.play(); set != "" {
+		v.cookie, _, _ = strings.Cut(set, ";")
+	}
+	same(m.t, "the cookie is set", set != "", v.instance != before)
+	return v.instance != before
+}
+
+func TestAffinityWhileInstancesChange(t *testing.T) {
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		var s script
+		m := p.mesh(t, `"settings": {`+byCookie+`}`, s.app("a"), s.app("b"), s.app("c"), nil)
+		all, visitors := m.a.plan.Clusters[0].Endpoints, make([]visitor, 60)
+		for _, step := range []struct {
+			from, to int
+			leaves   string
+		}{{0, 2, ""}, {0, 3, "none"}, {1, 4, "a"}, {0, 4, "none"}} {
+			m.a.plan.Clusters = slices.Clone(m.a.plan.Clusters)
+			m.a.plan.Clusters[0].Endpoints = all[step.from:step.to]
+			m.a.apply()
+			for i := range visitors {
+				want := visitors[i].instance == step.leaves
+				same(t, fmt.Sprint("moved at ", step), visitors[i].visit(m, &s), want)
+			}
+			same(t, "spread", slices.ContainsFunc(visitors, func(v visitor) bool { return v.instance != visitors[0].instance }), true)
+		}
+	})
+}
+
+func TestAffinityAcrossASplit(t *testing.T) {
+	var s script
+	m := pairing{}.mesh(t, "", s.app("a"), s.app("b"))
+	for _, sticky := range []string{"", `"sticky": {"cookie": "route"},`} {
+		m.route(`"settings": {` + byCookie + `}, "rules": [{` + sticky + `"to": [{"subset": "a", "weight": 1}, {"subset": "b", "weight": 1}]}]`)
+		used := map[string]bool{}
+		for range 40 {
+			var v visitor
+			v.visit(m, &s)
+			same(t, "moved", v.visit(m, &s), false)
+			used[v.instance] = true
+		}
+		same(t, "versions", len(used), 2)
+	}
+}
+
+func TestAffinityKeepsTheApplicationsCookie(t *testing.T) {
+	var s script
+	m := pairing{}.mesh(t, `"settings": {`+byCookie+`}`, s.app("a"))
+	s.play(answers(200, "Set-Cookie", "route=mine"), answers(200, "Set-Cookie", "session=1"))
+	same(t, "the same name", fmt.Sprint(m.do("GET /", nil).header["Set-Cookie"]), "[route=mine]")
+	same(t, "another name", len(m.do("GET /", nil).header["Set-Cookie"]), 2)
+	same(t, "a foreign value", m.do("GET /", nil, "Cookie", "route=mine").header.Get("Set-Cookie"), "")
+}
+
+func TestAffinityAtAGateway(t *testing.T) {
+	var s script
+	e := newEntrance(t, shopSite(""), serveHTTP(t, s.app("a")), serveHTTP(t, s.app("b")))
+	e.route("")
+	const split = `, "to": [{"service": "api", "subset": "a", "weight": 1}, {"service": "api", "subset": "b", "weight": 1}]`
+	browser := e.browser(1, 0)
+	for _, rule := range []string{byCookie + split, `"sticky": {"source": true}` + split, `"balance": "maglev", "hash_on": {"source": true}`} {
+		e.configure(shopSite(`, "rules": [{` + rule + `}]`))
+		used := map[string]bool{}
+		for client := range 40 {
+			var cookies []*http.Cookie
+			for range 2 {
+				req := e.request(fmt.Sprint("GET http://shop.example.com/|X-Forwarded-Proto: https|X-Forwarded-For: 192.0.2.", client), nil)
+				for _, c := range cookies {
+					same(t, "secure", c.Secure, true)
+					req.AddCookie(c)
+				}
+				resp, _ := l7test.Do(t, browser, req)
+				cookies = resp.Cookies()
+			}
+			used[s.play()] = true
+		}
+		same(t, rule, fmt.Sprint(used), "map[aa:true bb:true]")
+	}
+}
