@@ -2,8 +2,10 @@ package catalog
 
 import (
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -27,6 +29,10 @@ type Egress struct {
 	// Gateways are the nodes that act as egress gateways for all calls to Service. If none of the service's
 	// rules lists any, calls leave directly from the caller's host.
 	Gateways []string `json:"gateways,omitempty"`
+	// Proxy, if set, is the URL of the parent proxy through which calls leave, such as "http://proxy.example.com:3128".
+	Proxy string `json:"proxy,omitempty"`
+	// ProxyCredentialsFile is a file with lines of the form "HOST:PORT USER:PASSWORD", on the hosts where calls leave.
+	ProxyCredentialsFile string `json:"proxy_credentials_file,omitempty"`
 }
 
 // EgressTLS configures TLS origination: the proxy encrypts the application's plaintext traffic.
@@ -139,7 +145,34 @@ func (e Egress) Validate() error {
 	for i, node := range e.Gateways {
 		p.label(fmt.Sprintf("gateways[%d]", i), node)
 	}
+	e.validateProxy(&p)
 	return p.Err()
+}
+
+// ProxyAddress returns the host and port in Proxy. The port is 0 if Proxy is empty or invalid.
+func (e Egress) ProxyAddress() (host string, port uint16) {
+	address, isHTTP := strings.CutPrefix(strings.ToLower(e.Proxy), "http://")
+	host, digits, _ := net.SplitHostPort(strings.TrimSuffix(address, "/"))
+	number, err := strconv.ParseUint(digits, 10, 16)
+	if !isHTTP || err != nil || strings.Contains(host, "*") || CheckEgressName(host) != nil {
+		return "", 0
+	}
+	return host, uint16(number)
+}
+
+// validateProxy never quotes the values, which may contain a password.
+func (e Egress) validateProxy(p *Problems) {
+	switch _, port := e.ProxyAddress(); {
+	case strings.Contains(e.Proxy, "@"):
+		p.Add("proxy", "must not contain credentials, because every host can read egress rules: use proxy_credentials_file instead")
+	case e.Proxy != "" && port == 0:
+		p.Add("proxy", `invalid URL: expected http://HOST:PORT, such as "http://proxy.example.com:3128"`)
+	case e.ProxyCredentialsFile == "":
+	case e.Proxy == "":
+		p.Add("proxy_credentials_file", "has no effect without proxy")
+	case !strings.HasPrefix(e.ProxyCredentialsFile, "/"):
+		p.Add("proxy_credentials_file", "is relative: use an absolute path")
+	}
 }
 
 // EgressGateways returns the gateways of each service that the rules name.

@@ -12,5 +12,8 @@ func egressTexts() map[string]string {
 		"egress.tls.ca_file": "The path to a file of root certificates on the hosts where calls leave the mesh. Defaults to the system's root certificates.",
 		"egress.addresses":   "The private IP ranges and individual addresses that the external hosts are allowed to resolve to.",
 		"egress.gateways":    "The nodes that act as egress gateways for all calls to the service. If none are set, calls leave the mesh from the caller's host.",
+
+		"egress.proxy":                  "The URL of a parent proxy to send the calls through, such as `http://proxy.example.com:3128`. It must not contain credentials.",
+		"egress.proxy_credentials_file": "The path to a file with a `HOST:PORT USER:PASSWORD` line for the parent proxy, on the hosts where calls leave the mesh.",
 	}
 }

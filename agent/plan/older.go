@@ -2,6 +2,7 @@ package plan
 
 import (
 	"slices"
+	"strings"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
@@ -41,5 +42,19 @@ func (b *builder) withoutCallerAddress(c *proxy.Config) {
 			b.problem(in.ServerName, "the running mesh-proxy is too old for preserve_caller_address: upgrade it → meshctl proxy status --local")
 		}
 		return in.PreserveCallerAddress
+	})
+}
+
+// withoutParentProxies omits the egress rules that have a parent proxy, which an older proxy would bypass. It also omits the wildcards
+// that would take over their hosts.
+func (b *builder) withoutParentProxies(c *proxy.Config) {
+	proxied := slices.DeleteFunc(slices.Clone(c.Egress), func(e catalog.Egress) bool { return e.Proxy == "" })
+	c.Egress = slices.DeleteFunc(c.Egress, func(e catalog.Egress) bool {
+		suffix, wildcard := strings.CutPrefix(e.Name, "*")
+		omit := e.Proxy != "" || wildcard && slices.ContainsFunc(proxied, func(p catalog.Egress) bool { return strings.HasSuffix(p.Name, suffix) })
+		if omit {
+			b.problem("egress "+e.Name, "the running mesh-proxy is too old to use a parent proxy: upgrade it")
+		}
+		return omit
 	})
 }

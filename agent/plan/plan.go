@@ -51,6 +51,8 @@ type Inputs struct {
 	OlderProxy bool
 	// NoCallerAddress is set if the proxy that accepts connections doesn't support preserve_caller_address.
 	NoCallerAddress bool
+	// NoParentProxy is set if that proxy doesn't support the proxy field of egress rules.
+	NoParentProxy bool
 	// Places describe where the instances run, keyed by "namespace/service/id".
 	Places map[string]Place
 }
@@ -136,6 +138,9 @@ func Build(in Inputs) (proxy.Config, []Problem) {
 	}
 	if in.OlderProxy {
 		b.withoutLevel4(&config)
+	}
+	if in.NoParentProxy {
+		b.withoutParentProxies(&config)
 	}
 	if in.NoCallerAddress {
 		b.withoutCallerAddress(&config)

@@ -104,6 +104,7 @@ func (p *planner) makePlan(ctx context.Context, services *source.Snapshot) {
 	in.OlderProxy = m.OlderProxy()
 	// A draining proxy doesn't count, because it accepts no connections.
 	in.NoCallerAddress = slices.ContainsFunc(m.cfg.Feed.Status(), func(s feed.ProxyStatus) bool { return s.FeatureLevel < callerAddressLevel && s.State == feed.Active })
+	in.NoParentProxy = in.NoCallerAddress // they have the same feature level
 	var departed []catalog.Name
 	if !m.cfg.Envoy { // Envoy drains a removed instance's connections by itself
 		departed = services.DepartedServices()

@@ -19,7 +19,7 @@ import (
 
 const statusMisdirected = 421
 
-var errSilent = errors.New(`the client sent no data; if the server speaks first, set protocol = "tcp" in the egress rule`)
+var errSilent = errors.New(`the client sent no data; if the server speaks first, set protocol = "tcp" in an egress rule for the exact hostname`)
 
 // forwarder serves a client that specifies its own destinations. A connTable entry has a single destination, so the forwarder
 // replaces the entry whenever the client switches. Only the goroutine that reads from the client uses it.
@@ -126,39 +126,6 @@ func (f *forwarder) serveExplicitProxy() {
 	if f.port = tunnel.Port; rule == nil || rule.Protocol == catalog.ProtocolTCP || !f.serveIfHTTP(tunnel.Target) {
 		f.forwardTraffic(to, tunnel.Target, nil)
 	}
-}
-
-// serveTransparent routes by the host name that the client sends. If there is none, a rule must list the original destination address.
-func (f *forwarder) serveTransparent(t egress.Target) {
-	var hello []byte
-	if rule, _ := f.plane.plan.current().egressState.rules.Find(t); rule == nil || rule.Protocol != catalog.ProtocolTCP {
-		if f.serveIfHTTP(t) {
-			return
-		}
-		var err error
-		if hello, t, err = f.readHello(t); err != nil {
-			f.plane.telemetry.refuseOutside(f.ctx, f.take(forwardTarget{outside: true}, t.String()), ReasonDenied, err)
-			reset(f.client)
-			return
-		}
-	}
-	if to, _, reason := f.check(t); reason == "" {
-		f.forwardTraffic(to, t, hello)
-	} else {
-		reset(f.client)
-	}
-}
-
-// readHello returns the ClientHello and the external host it names, falling back to meant.
-func (f *forwarder) readHello(meant egress.Target) ([]byte, egress.Target, error) {
-	_ = f.client.SetReadDeadline(time.Now().Add(helloTimeout))
-	hello, name, err := egress.ReadHello(f.client)
-	_ = f.client.SetReadDeadline(time.Time{})
-	named, nameless := egress.NewTarget(name, meant.Port)
-	if _, inside := named.Service(); nameless != nil || inside {
-		named = meant
-	}
-	return hello, named, err
 }
 
 // identityRevoked reports whether the client of a direct egress call has lost the right to act as its service. No other proxy is on the

@@ -19,6 +19,7 @@ import (
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/egress"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
@@ -27,11 +28,12 @@ import (
 // outside is an external destination that is the target of an inbound.
 type outside struct {
 	local     string
-	authority []byte      // of requests
-	http      bool        // it is declared to be HTTP/1
-	tls       *tls.Config // nil: plain
-	roots     *rootsFile  // nil: the system roots
-	relay     *agentRelay // nil: the proxy connects directly
+	authority []byte         // of requests
+	http      bool           // it is declared to be HTTP/1
+	tls       *tls.Config    // nil: plain
+	roots     *rootsFile     // nil: the system roots
+	relay     *agentRelay    // nil: the proxy connects directly
+	parent    *egress.Parent // nil unless requests are addressed to a parent proxy
 
 	mu      sync.Mutex
 	failing string // why the last handshake failed; "" if it did not

@@ -79,20 +79,24 @@ func (d *destination) shares(v httpVersion) bool {
 	}
 }
 
-// upstream returns the application's pool for requests received over version v, and whether its responses block (HTTP/1). The
-// proxy uses the application's declared HTTP version, or the caller's version if none is declared.
+// upstream returns the application's pool for requests received over version v, and whether its responses block (HTTP/1).
 func (in *inboundRoute) upstream(v httpVersion) (up l7.Upstream, blocks bool) {
-	switch in.Protocol.OrAuto() {
-	case catalog.ProtocolHTTP:
-		v = v1
-	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
-		v = v2
-	default:
-	}
-	if v == v2 {
+	if in.appVersion(v) == v2 {
 		return in.app.pools.Load().http2, false
 	}
 	return in.app.pools.Load().http1, true
+}
+
+// appVersion returns the application's declared HTTP version, or the caller's version if none is declared.
+func (in *inboundRoute) appVersion(caller httpVersion) httpVersion {
+	switch in.Protocol.OrAuto() {
+	case catalog.ProtocolHTTP:
+		return v1
+	case catalog.ProtocolHTTP2, catalog.ProtocolGRPC:
+		return v2
+	default:
+		return caller
+	}
 }
 
 // servers serve the connections of one direction, by version of HTTP.

@@ -44,6 +44,8 @@ type egressState struct {
 type egressKey struct {
 	egress.Target
 	tls bool
+	// proxied is set for connections that carry requests to a parent proxy, as opposed to a tunnel through it.
+	proxied bool
 }
 
 // directName is the key in snapshot.inbounds of a service whose calls leave from the caller's host.
@@ -136,10 +138,16 @@ func (d *egressDialer) exit(e *egressState, rule *egress.Rule, key egressKey) *a
 		e.roots[own.path] = cmp.Or(e.roots[own.path], own)
 		app.outside.roots = e.roots[own.path]
 	}
+	if key.proxied {
+		app.outside.parent = rule.Parent
+	}
 	app.connect = func(ctx context.Context) (*net.TCPConn, error) {
 		addresses, err := d.addresses(ctx, rule, to)
 		if l7.Resolved(ctx); err != nil {
 			return nil, err
+		}
+		if rule.Parent != nil {
+			return d.dialParent(ctx, rule.Parent, addresses, to, !key.proxied)
 		}
 		return d.dialer.First(ctx, to.Host, strconv.Itoa(int(to.Port)), addresses)
 	}
@@ -149,17 +157,17 @@ func (d *egressDialer) exit(e *egressState, rule *egress.Rule, key egressKey) *a
 }
 
 // addresses resolves and checks the addresses to dial. Each connection uses exactly the addresses checked for it, which prevents
-// DNS rebinding.
+// DNS rebinding. A parent proxy resolves the host itself, so the addresses are the parent proxy's.
 func (d *egressDialer) addresses(ctx context.Context, rule *egress.Rule, t egress.Target) ([]netip.Addr, error) {
 	ctx, cancel := context.WithTimeout(ctx, dial.HostTimeout)
 	defer cancel()
+	if rule.Parent != nil {
+		return d.parentAddresses(ctx, rule, t)
+	}
 	own, err := d.own.Addresses()
 	found := []netip.Addr{t.Addr()}
-	if name := t.Host; err == nil && !t.Addr().IsValid() {
-		if strings.Contains(name, ".") || name != rule.Name {
-			name += "." // a search domain would make it a name of another rule
-		}
-		found, err = d.dialer.Addresses(ctx, name)
+	if err == nil && !t.Addr().IsValid() {
+		found, err = d.dialer.Addresses(ctx, rule.QueryName(t.Host))
 	}
 	if err != nil {
 		return nil, err
@@ -176,7 +184,9 @@ func (r *request) toOutside(in *inboundRoute) l7.Response {
 	}
 	r.outside = r.ex.Request.Authority
 	to := *in
-	to.app = r.plane.egressDialer.exit(in.egressState, rule, egressKey{t, rule.TLS != nil || t.Port == egress.PortHTTPS})
+	key := egressKey{Target: t, tls: rule.TLS != nil || t.Port == egress.PortHTTPS}
+	key.proxied = rule.Parent != nil && !key.tls && !r.needsTunnel(in)
+	to.app = r.plane.egressDialer.exit(in.egressState, rule, key)
 	return r.toApp(&to)
 }
 
@@ -245,7 +255,7 @@ func (p *Plane) spliceOutside(ctx context.Context, c *connection, in *inboundRou
 	_ = client.SetReadDeadline(time.Time{})
 	reason, far := ReasonDenied, net.Conn(nil)
 	if err == nil {
-		far, err = p.appDialer.dial(ctx, p.egressDialer.exit(in.egressState, rule, egressKey{t, rule.TLS != nil && hello == nil}), 0, hello)
+		far, err = p.appDialer.dial(ctx, p.egressDialer.exit(in.egressState, rule, egressKey{Target: t, tls: rule.TLS != nil && hello == nil}), 0, hello)
 		reason = dialReason(err)
 	}
 	if err != nil {

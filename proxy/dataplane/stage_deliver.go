@@ -54,6 +54,12 @@ func (s *deliverStage) forward() l7.Response {
 		if o.prepare(&r.ex.Request); o.relay != nil {
 			r.in = o.relay.routeFor(&r.plane.appDialer, r.in, r.conn.source)
 		}
+		if o.parent != nil {
+			if err := r.addressToParent(o.parent); err != nil {
+				r.ex.Undelivered = true
+				return r.fail(err)
+			}
+		}
 	}
 	var up l7.Upstream
 	up, r.blocking = r.in.upstream(r.version)
@@ -96,6 +102,11 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 			err = withCause(err)
 		}
 		return nil, err
+	}
+	if r.in.Egress {
+		if err := r.in.app.outside.parentError(head); err != nil {
+			return nil, err
+		}
 	}
 	if _, marked := head.Fields.Known(http1.MeshHeader); marked { // the caller would assume that this proxy set it
 		all := len(head.Fields)

@@ -35,12 +35,13 @@ var errAddress = errors.New("no usable address")
 
 // host is the cached lookup state of a hostname. Dialer.mu guards it.
 type host struct {
-	addresses []netip.Addr  // of the last answer, sorted
-	answered  time.Time     // when that came
-	tried     time.Time     // when the last lookup ended
-	err       error         // of the last lookup
-	running   chan struct{} // closed when the current lookup ends; nil if none is running
-	first     int           // the address that the last caller got first
+	addresses []netip.Addr    // of the last answer, sorted
+	answered  time.Time       // when that came
+	tried     time.Time       // when the last lookup ended
+	err       error           // of the last lookup
+	running   chan struct{}   // closed when the current lookup ends; nil if none is running
+	first     int             // the address that the last caller got first
+	former    []formerAddress // oldest first
 }
 
 // Addresses returns a host's addresses, rotating their order on each call. It waits for a lookup only if there is no recent result.
@@ -48,27 +49,9 @@ type host struct {
 func (d *Dialer) Addresses(ctx context.Context, name string) ([]netip.Addr, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	h := d.hosts[name]
-	if h == nil {
-		if d.hosts == nil || len(d.hosts) >= maxHosts {
-			d.hosts = map[string]*host{}
-		}
-		h = &host{}
-		d.hosts[name] = h
-	}
-	now := time.Now()
-	age := now.Sub(h.answered)
-	if h.running == nil && age >= freshTime && now.Sub(h.tried) >= retryTime {
-		h.running = make(chan struct{})
-		d.tasks.Go(func() { d.lookup(name, h) }) //nolint:contextcheck // the next caller needs the answer, too
-	}
-	if running := h.running; running != nil && (len(h.addresses) == 0 || age >= staleTime) {
-		d.mu.Unlock()
-		select {
-		case <-running:
-		case <-ctx.Done():
-		}
-		d.mu.Lock()
+	h := d.refresh(name, freshTime, retryTime) //nolint:contextcheck // the next caller needs the answer, too
+	if len(h.addresses) == 0 || time.Since(h.answered) >= staleTime {
+		d.await(ctx, h)
 	}
 	switch {
 	case len(h.addresses) > 0:
@@ -78,6 +61,36 @@ func (d *Dialer) Addresses(ctx context.Context, name string) ([]netip.Addr, erro
 		return nil, h.err
 	default:
 		return nil, fmt.Errorf("look up %s: %w", name, ctx.Err())
+	}
+}
+
+// refresh returns the state of a name. It starts a lookup if the last result is maxAge old, and the last lookup ended at least pause ago.
+// d.mu must be held.
+func (d *Dialer) refresh(name string, maxAge, pause time.Duration) *host {
+	h := d.hosts[name]
+	if h == nil {
+		if d.hosts == nil || len(d.hosts) >= maxHosts {
+			d.hosts = map[string]*host{}
+		}
+		h = &host{}
+		d.hosts[name] = h
+	}
+	if now := time.Now(); h.running == nil && now.Sub(h.answered) >= maxAge && now.Sub(h.tried) >= pause {
+		h.running = make(chan struct{})
+		d.tasks.Go(func() { d.lookup(name, h) })
+	}
+	return h
+}
+
+// await waits for a host's lookup, if one is running. d.mu must be held, and is released meanwhile.
+func (d *Dialer) await(ctx context.Context, h *host) {
+	if running := h.running; running != nil {
+		d.mu.Unlock()
+		defer d.mu.Lock()
+		select {
+		case <-running:
+		case <-ctx.Done():
+		}
 	}
 }
 
@@ -115,6 +128,7 @@ func (d *Dialer) lookup(name string, h *host) {
 	} else if failed {
 		d.Log.Info("external destination is resolving again", slog.String("host", name))
 	}
+	h.remember(found)
 	h.addresses, h.answered = found, h.tried
 }
 

@@ -15,6 +15,8 @@ type Rule struct {
 	Destination catalog.Name
 	// Direct is set if calls leave from the caller's host rather than through an egress gateway.
 	Direct bool
+	// Parent is nil unless calls go through a parent proxy.
+	Parent *Parent
 	listed []netip.Prefix
 }
 
@@ -28,6 +30,9 @@ func Compile(specs []catalog.Egress) Rules {
 		r := &Rule{Egress: e.WithDefaults(), Destination: e.Ref(), Direct: len(gateways[e.Ref()]) == 0, listed: e.Ranges()}
 		if a, err := netip.ParseAddr(e.Name); err == nil {
 			r.listed = append(r.listed, netip.PrefixFrom(a, a.BitLen()))
+		}
+		if host, port := e.ProxyAddress(); port != 0 {
+			r.Parent = &Parent{Target: Target{host, port}, file: e.ProxyCredentialsFile}
 		}
 		rules[e.Name] = r
 	}
@@ -59,6 +64,30 @@ func (rules Rules) Find(t Target) (*Rule, error) {
 	default:
 		return r, nil
 	}
+}
+
+// NamedTCP returns the TCP rules for a port that name a single host, sorted by name. others reports whether the port also has rules
+// that match only if the client sends a hostname.
+func (rules Rules) NamedTCP(port uint16) (named []*Rule, others bool) {
+	for _, r := range rules {
+		switch {
+		case !slices.Contains(r.Ports, port):
+		case r.Protocol != catalog.ProtocolTCP || strings.HasPrefix(r.Name, "*"):
+			others = true
+		case catalog.IsHostName(r.Name):
+			named = append(named, r)
+		}
+	}
+	slices.SortFunc(named, func(a, b *Rule) int { return strings.Compare(a.Name, b.Name) })
+	return named, others
+}
+
+// QueryName returns the name to resolve for a host that the rule covers.
+func (r *Rule) QueryName(host string) string {
+	if strings.Contains(host, ".") || host != r.Name {
+		return host + "." // a search domain would make it a name of another rule
+	}
+	return host
 }
 
 // CheckServerName returns an error unless the TLS server name matches the target's host. A

@@ -158,8 +158,8 @@ func (e *exact) address() (Target, error) {
 	return NewTarget(host, port)
 }
 
-// connect reads the rest of a CONNECT head. The headers aren't forwarded, so only the request line matters.
-func (e *exact) connect(head []byte) (Target, error) {
+// firstLine reads the rest of an HTTP head, and returns its first line. It returns false if the head is incomplete or too large.
+func (e *exact) firstLine(head []byte) (string, bool) {
 	end := []byte("\r\n\r\n")
 	for !bytes.HasSuffix(head, end) {
 		seen := len(end) - 1
@@ -167,10 +167,19 @@ func (e *exact) connect(head []byte) (Target, error) {
 			seen--
 		}
 		if head = append(head, e.take(len(end)-seen)...); e.err != nil || len(head) > maxHead {
-			return Target{}, errors.New("the CONNECT request headers are incomplete or larger than 8 KiB")
+			return "", false
 		}
 	}
 	line, _, _ := strings.Cut(string(head), "\r\n")
+	return line, true
+}
+
+// connect reads the rest of a CONNECT head. The headers aren't forwarded, so only the request line matters.
+func (e *exact) connect(head []byte) (Target, error) {
+	line, ok := e.firstLine(head)
+	if !ok {
+		return Target{}, errors.New("the CONNECT request headers are incomplete or larger than 8 KiB")
+	}
 	rest, ok := strings.CutPrefix(line, connectMethod)
 	authority, version, _ := strings.Cut(rest, " ")
 	if !ok || version != "HTTP/1.1" && version != "HTTP/1.0" {

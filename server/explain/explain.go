@@ -218,6 +218,11 @@ func (e *explanation) addDestination(routed bool) {
 	if port, ok := svc.Port(e.Port); ok {
 		e.addDifferences(st, port.Name, routed)
 	}
+	for host, rule := range state.Egresses.All(e.State) {
+		if rule.Value.Proxy != "" && rule.Value.Ref() == e.Destination {
+			e.fact(client.FactOK, "calls to %s go through the parent proxy %s", host, rule.Value.Proxy)
+		}
+	}
 	switch hosts := e.State.DirectEgress(e.Destination); {
 	case hosts != nil:
 		e.fact(client.FactOK, "service %s is outside the mesh, reached from the caller's host: %s", name, strings.Join(hosts, ", "))
