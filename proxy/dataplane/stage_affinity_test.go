@@ -91,7 +91,7 @@ func TestAffinityAtAGateway(t *testing.T) {
 					req.AddCookie(c)
 				}
 				resp, _ := l7test.Do(t, browser, req)
-				cookies = resp.Cookies()
+				cookies = (&http.Response{Header: resp.Header}).Cookies()
 			}
 			used[s.play()] = true
 		}
