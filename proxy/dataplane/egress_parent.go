@@ -60,7 +60,7 @@ func (r *request) needsTunnel(in *inboundRoute) bool {
 func (r *request) addressToParent(parent *egress.Parent) *l7.Error {
 	authorization, err := parent.Authorization()
 	if err != nil {
-		return &l7.Error{Reason: l7.ConnectFailed, Detail: err.Error(), Err: err}
+		return &l7.Error{Reason: l7.ConnectFailed, Advice: err.Error(), Err: err}
 	}
 	head, from := &r.ex.Request, len(r.scratch)
 	r.scratch = append(append(append(r.scratch, "http://"...), head.Authority...), head.Path...)
@@ -80,5 +80,5 @@ func (o *outside) parentError(head *l7.ResponseHead) *l7.Error {
 		return nil
 	}
 	err := o.parent.Refusal(head.Status)
-	return &l7.Error{Reason: l7.UpstreamProtocol, Detail: err.Error(), Err: err}
+	return &l7.Error{Reason: l7.UpstreamProtocol, Advice: err.Error(), Err: err}
 }

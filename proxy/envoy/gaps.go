@@ -13,7 +13,7 @@ import (
 // that an application could treat as that name, and n separators give 2^n spellings.
 const maxSeparators = 4
 
-const cookieGap = "Envoy only hashes the affinity cookie and doesn't renew it, so some clients move when instances are added"
+const cookieGap = "Envoy only hashes the affinity cookie, so a client can move after its first request, and when instances are added"
 
 // Sees reports whether Envoy's policy sees a header as mesh-proxy's does. Envoy adds, changes or
 // removes some before it decides.

@@ -77,7 +77,7 @@ func (r *errorResponse) set(ex *Exchange, err *Error) {
 
 	text := append(r.text[:0], err.Reason.String()...)
 	text = append(text, ": "...)
-	text = append(text, err.Reason.Advice()...)
+	text = append(text, cmp.Or(err.Advice, err.Reason.Advice())...)
 	if err.Reason == Denied { // the advice is a command
 		text = append(append(text, " id:"...), r.id[:]...)
 	}

@@ -119,6 +119,8 @@ type Error struct {
 	GRPC int
 	// Challenge, if not empty, is the response's WWW-Authenticate value.
 	Challenge string
+	// Advice, if not empty, overrides the reason's advice in the response body.
+	Advice string
 	// Detail, if not empty, follows the advice in the response body. It must not contain secrets or other clients' data.
 	Detail string
 	// RetryAfter, if not 0, tells the client how long to wait.

@@ -144,7 +144,7 @@ func TestEgressCaptured(t *testing.T) {
 	captureServe(out.host, ":8080", "api")
 	out.define("api.hcl", apiDefinition)
 	r.meshctl(0, "apply", "-f", r.server.Write(fmt.Sprintf("node \"vm-out\" {\n services = [\"pay\", \"api\"]\n addresses = [%q]\n}\n", out.Address), 0o644, "node.hcl"))
-	r.rule(egressPublic, "mail", egressMail)
+	r.rule("smtp.example.com", "mail", egressMail)
 	r.gateways = `"vm-out"`
 	r.rule("pay.example.com", "pay", "")
 
@@ -182,6 +182,20 @@ func TestEgressCaptured(t *testing.T) {
 	r.listed(`web +a.example.com:443 +store +passed`)
 	r.listed(`web +example.org:443 .*denied`)
 	r.listed(`web +` + r.world.Address + `:443 .*denied`)
+
+	// The rule for the hostname applies until there is one for the address.
+	greet := func() string {
+		conn := c.connect(egressPublic + ":25")
+		defer func() { _ = conn.Close() }()
+		_ = conn.SetDeadline(time.Now().Add(check.Timeout))
+		line, _ := bufio.NewReader(conn).ReadString('\n')
+		return line
+	}
+	captureSays(t, "220 ready", greet)
+	r.listed(`web +smtp.example.com:25 +mail +passed`)
+	r.gateways = ""
+	r.rule(egressPublic, "mail", egressMail)
+	r.until(`web +`+egressPublic+`:25 +mail +passed`, func() string { return greet() + r.meshctl(0, "egress", "observe").Stdout })
 
 	conn := c.connect(egressPublic + ":25")
 	_ = conn.SetDeadline(time.Now().Add(check.Timeout))
