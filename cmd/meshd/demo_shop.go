@@ -50,19 +50,19 @@ func (d *demo) runShop(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	definitions := "# The demo shop. This file is deleted when the demo stops.\n" + shop.GatewayDefinition
+	definitions := []byte("# The demo shop. This file is deleted when the demo stops.\n" + shop.GatewayDefinition)
 	instances := make([]*shop.Instance, len(demoShop))
 	for i, spec := range demoShop {
 		if instances[i], err = host.Place(ctx, spec); err != nil {
 			return err
 		}
-		definitions += instances[i].Definition()
+		definitions = append(definitions, instances[i].Definition()...)
 	}
 	if _, err := d.apply(ctx, shop.Manifest(port)+demoSplit); err != nil {
 		return err
 	}
 	file := filepath.Join(d.services, "demo-shop.hcl")
-	if err := os.WriteFile(file, []byte(definitions), 0o600); err != nil {
+	if err := os.WriteFile(file, definitions, 0o600); err != nil {
 		return err
 	}
 	d.say("Starting a shop with a gateway, eight services and a stand-in for an external bank")

@@ -17,7 +17,7 @@ var grpcProtocol = protocol{name: "grpc", check: "%s", serve: serveGRPC, connect
 
 // serveGRPC serves unary methods. All of them take and return google.protobuf.Empty, so they need no generated code.
 func serveGRPC(ctx context.Context, l net.Listener, handlers map[string]handler) error {
-	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error { //nolint:contextcheck // each call has its own context
 		method, _ := grpc.MethodFromServerStream(stream)
 		handle, ok := handlers[method]
 		if !ok {
