@@ -63,7 +63,9 @@ var incidents = []incident{
 		name:    "rate-limit",
 		prepare: func(m *mesh) { m.apply(`service_policy "payments" { rate_limit = { total = "20/4s" } }`) },
 		start: func(m *mesh) {
-			m.hosts[gatewayHost].Start("sale", "curl", "-s", "-X", "POST", "--rate", "15/s", "http://127.0.0.1/checkout?order=[1-9999]")
+			for range 5 { // each curl waits for its responses, so a single one might not reach the limit
+				m.hosts[gatewayHost].Start("sale", "curl", "-s", "-X", "POST", "--rate", "2/s", "http://127.0.0.1/checkout?order=[1-9999]")
+			}
 		},
 		want: cause{code: "rate_limited", service: "payments"},
 	},

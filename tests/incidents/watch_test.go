@@ -4,10 +4,7 @@ package incidents_test
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
-	"net"
-	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -23,32 +20,10 @@ type cause struct {
 	mentions string
 }
 
-func (c cause) matches(a alert) bool {
+func (c cause) matches(a client.Alert) bool {
 	same := func(want, got string) bool { return want == "" || want == strings.TrimPrefix(got, "default/") }
 	return same(c.code, a.Code) && same(c.service, a.Service) && same(c.source, a.Source) && same(c.node, a.Node) &&
 		strings.Contains(a.Summary+"\n"+a.Cause, c.mentions)
-}
-
-type alert struct {
-	client.Alert
-	CausedBy string `json:"caused_by"`
-}
-
-func (m *mesh) alerts(ctx context.Context) ([]alert, error) {
-	c := http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: func(context.Context, string, string) (net.Conn, error) {
-		return (&net.Dialer{}).DialContext(ctx, "unix", m.server.Path("admin.sock"))
-	}}}
-	resp, err := c.Get("http://localhost/v1/alerts")
-	if err != nil {
-		return nil, err
-	}
-	defer resp.Body.Close() //nolint:errcheck // only read
-	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("get the alerts: %s", resp.Status)
-	}
-	var list struct{ Alerts []alert }
-	err = json.NewDecoder(resp.Body).Decode(&list)
-	return list.Alerts, err
 }
 
 // A watcher polls the alerts every second, and logs each change. It fails the test for any top-level alert that isn't expected.
@@ -59,7 +34,7 @@ type watcher struct {
 	// expected is nil while the shop is healthy. start is when it was set, or when watching started.
 	expected *cause
 	start    time.Time
-	active   []alert
+	active   []client.Alert
 	verdict  verdict
 }
 
@@ -78,7 +53,7 @@ func (m *mesh) watch() *watcher {
 	w := &watcher{m: m, start: time.Now()}
 	background(m.t, func(ctx context.Context) {
 		for tick := time.Tick(time.Second); ; <-tick {
-			alerts, err := m.alerts(ctx)
+			list, err := m.api.Alerts(ctx)
 			if ctx.Err() != nil {
 				return
 			}
@@ -86,7 +61,7 @@ func (m *mesh) watch() *watcher {
 				m.t.Errorf("poll the alerts: %v", err)
 				continue
 			}
-			w.judge(alerts)
+			w.judge(list.Alerts)
 		}
 	})
 	return w
@@ -104,23 +79,23 @@ func (w *watcher) result() verdict {
 	return w.verdict
 }
 
-func (w *watcher) judge(alerts []alert) {
+func (w *watcher) judge(alerts []client.Alert) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	elapsed, v := time.Since(w.start), &w.verdict
-	right := func(a alert) bool { return w.expected != nil && a.CausedBy == "" && w.expected.matches(a) }
+	right := func(a client.Alert) bool { return w.expected != nil && a.CausedBy == "" && w.expected.matches(a) }
 	v.active, v.named = len(alerts), len(alerts) > 0 && right(alerts[0])
 	if v.named && v.detected == 0 {
 		v.detected = elapsed
 	}
 	for _, a := range alerts {
-		if slices.ContainsFunc(w.active, func(old alert) bool { return old.ID == a.ID && old.CausedBy == a.CausedBy }) {
+		if slices.ContainsFunc(w.active, func(old client.Alert) bool { return old.ID == a.ID && old.CausedBy == a.CausedBy }) {
 			continue
 		}
 		switch {
 		case right(a):
 			w.m.t.Logf("%3.0fs cause    %s: %s (%s)", elapsed.Seconds(), a.ID, a.Summary, a.Cause)
-		case slices.ContainsFunc(alerts, func(parent alert) bool { return parent.ID == a.CausedBy }):
+		case slices.ContainsFunc(alerts, func(parent client.Alert) bool { return parent.ID == a.CausedBy }):
 			w.m.t.Logf("%3.0fs symptom  %s, caused by %s", elapsed.Seconds(), a.ID, a.CausedBy)
 		default:
 			w.m.t.Errorf("%3.0fs WRONG    %s: %s (%s)", elapsed.Seconds(), a.ID, a.Summary, a.Cause)
@@ -128,7 +103,7 @@ func (w *watcher) judge(alerts []alert) {
 		}
 	}
 	for _, old := range w.active {
-		if !slices.ContainsFunc(alerts, func(a alert) bool { return a.ID == old.ID }) {
+		if !slices.ContainsFunc(alerts, func(a client.Alert) bool { return a.ID == old.ID }) {
 			w.m.t.Logf("%3.0fs resolved %s", elapsed.Seconds(), old.ID)
 		}
 	}
