@@ -58,7 +58,8 @@ func (b *baseline) farMore(bad, all, usual uint64) bool {
 
 // learn adds a later period, unless it was an incident, which must not become the norm while it lasts.
 func (b *baseline) learn(s *sample) {
-	if !b.farSlower(s) && (s.failed() < leastForMedian || !b.farMore(s.failed(), s.calls, b.failed())) {
+	unusual := func(bad, usual uint64) bool { return bad >= leastForMedian && b.farMore(bad, s.calls, usual) }
+	if !b.farSlower(s) && !unusual(s.failed(), b.failed()) && !unusual(s.clientErrors, b.clientErrors) {
 		b.add(s)
 	}
 }
@@ -81,7 +82,7 @@ func learnBaselines(table tally.Table) baselines {
 			periods[k.Time] = map[pair]*sides{}
 		}
 		p := pair{k.Source, k.Destination}
-		at(periods[k.Time], p).addRow(k.Side, v)
+		at(periods[k.Time], p).addRow(&k, v)
 		tcp[p] = tcp[p] || v.Sessions > 0
 	}
 	all := baselines{}

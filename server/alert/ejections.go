@@ -51,9 +51,6 @@ func (in *inference) ejections() {
 
 func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) {
 	status := explain.InstanceStatus(in.state, key)
-	if status.Stale || status.Down != "" || !status.Health.Usable() {
-		return
-	}
 	slices.SortStableFunc(by, func(a, b client.HostProblem) int { return a.Severity.Compare(b.Severity) })
 	who, name := by[0].On, key.Service.String()
 	if len(by) > 1 {
@@ -70,6 +67,11 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 		f.certainty = pending // it has just started
 	}
 	f.dueTo = []condition{is(nodeDown, key.Node)}
+	// The catalog has its own alert for an unhealthy instance. The finding is kept so that it counts as a symptom after the recovery.
+	unhealthy := status.Stale || status.Down != "" || !status.Health.Usable()
+	if unhealthy {
+		f.certainty, f.explains = minor, nil
+	}
 	for _, p := range by {
 		if _, detail, _ := strings.Cut(p.Text, ": "); p.Code == catalog.ProblemUnreachable && isNetworkError(detail) {
 			detail, _, _ = strings.Cut(detail, " (instance ") // the node's readers may not see the service
@@ -79,6 +81,8 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 		}
 	}
 	switch s := in.graph.byName[name]; {
+	case unhealthy:
+		f.dueTo = append(f.dueTo, is(serviceDown, name))
 	case by[0].Code == catalog.ProblemUnreachable && len(f.dueTo) == 1:
 		f.explains = append(f.explains, is(serviceDown, name))
 	case by[0].Code == catalog.ProblemEjected && s != nil:

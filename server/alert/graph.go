@@ -58,7 +58,7 @@ func newCallGraph(v *survey, trustDomain string) *callGraph {
 	for k, row := range v.edges.Table {
 		if i := tally.Time(k.Time).Sub(v.start) / stepLength; i >= 0 && i < steps {
 			p := pair{k.Source, k.Destination}
-			at(rows, p)[i].addRow(k.Side, row)
+			at(rows, p)[i].addRow(&k, row)
 			e := at(edges, p)
 			e.tcp = e.tcp || row.Sessions > 0 || !row.TCP.Empty()
 		}

@@ -29,7 +29,8 @@ func (in *inference) run() []finding {
 	in.network = newNetwork()
 	in.ejections()
 	for _, s := range in.graph.services {
-		if _, known := state.Services.Get(in.state, s.name); known && s.local {
+		// A service that has a baseline but no record was deregistered while it still had callers.
+		if _, known := state.Services.Get(in.state, s.name); s.local && (known || s.usual.known()) {
 			in.errors(s)
 			in.latency(s)
 			in.slowVersion(s)
@@ -137,6 +138,12 @@ func (in *inference) applicationErrors(s *service, r streak, since time.Time) ve
 	if e := s.failingDependency(r.lately(), sum.errors); e != nil {
 		return verdict{"its calls to a dependency fail", callsFrom(s), []condition{e.is(callsFail)}, true}
 	}
+	for _, e := range s.dependencies {
+		if seen := e.seen.sum(r.lately()); 2*seen.clientErrors >= sum.errors && e.usual.farMore(seen.clientErrors, seen.calls, e.usual.clientErrors) {
+			in.clientErrors(e, r, since)
+			return verdict{"its calls to a dependency fail", callsFrom(s), []condition{is(serviceRejects, e.to.key)}, true}
+		}
+	}
 	// An application that gives up on a call without canceling it leaves no failed call behind.
 	if s.usual.known() && 2*sum.slowerThan(s.usual.slowMedian()) >= sum.errors {
 		e := s.slowDependency(r.lately(), s.usual.slowMedian().Seconds()*float64(sum.errors))
@@ -149,6 +156,9 @@ func (in *inference) applicationErrors(s *service, r streak, since time.Time) ve
 		v.cause = "its instances respond with errors"
 	}
 	v.cause += in.changes.mention(s, since)
+	if slices.ContainsFunc(s.dependencies, func(e *edge) bool { return e.tcp }) {
+		v.cause += "; the mesh can't see errors inside its TCP sessions, so check those dependencies too"
+	}
 	for _, e := range s.dependencies {
 		if e.stalled() { // a client that backs off after a failed connection fails without making calls
 			v.dueTo = append(v.dueTo, is(serviceGone, e.to.key))
@@ -158,6 +168,21 @@ func (in *inference) applicationErrors(s *service, r streak, since time.Time) ve
 		}
 	}
 	return v
+}
+
+// clientErrors reports a dependency's unusual 4xx responses. They are an alert only if they make a caller fail.
+func (in *inference) clientErrors(e *edge, r streak, since time.Time) {
+	if !e.to.local {
+		return
+	}
+	seen := e.seen.sum(r.lately())
+	f := in.newFinding(client.Alert{
+		Code: "errors", Severity: client.FactWarn, Service: e.to.key, Command: callsTo(e.to),
+		Summary: fmt.Sprintf("service %s responds with 4xx to %.0f%% of a caller's requests", e.to.name.Short(), 100*ratio(seen.clientErrors, seen.calls)),
+		Cause:   "either the service or the caller's requests have changed" + in.changes.mention(e.to, since),
+	}, r, false, is(serviceRejects, e.to.key))
+	f.ID += "/4xx"
+	in.found = append(in.found, f)
 }
 
 func waitsFor(e *edge) verdict {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -118,7 +119,11 @@ func (in *inference) lostCalls(e *edge, r streak) []condition {
 // blockedPorts reports each blocked link under the node that has the most of them, so that one firewall rule makes one alert.
 func (in *inference) blockedPorts() {
 	blocked, count := in.network.blocked, map[string]int{}
-	up := func(l link) bool { return !in.survey.silent(l.to) }
+	up := func(l link) bool {
+		status, _ := state.NodeStatuses.Get(in.state, l.to)
+		_, down := status.Value.Down(catalog.Name{})
+		return !down && !in.survey.silent(l.to)
+	}
 	for l := range blocked {
 		if up(l) && l.from != "" {
 			count[l.from]++

@@ -52,6 +52,8 @@ var scenarios = map[string]struct {
 
 	"unusual errors":     {script{-60: rate(50), 0: set("db", fault{failEvery: 40})}, "errors/db", chain},
 	"failing dependency": {script{0: set("db", failing), 50: set("db", fault{})}, "errors/db", chain},
+	"404 to everything":  {script{0: set("db", fault{notFound: true})}, "errors/db/4xx", chain},
+	"harmless 404s":      {script: script{0: set("ads", fault{notFound: true})}},
 	"slow dependency":    {script{0: set("db", slow), 50: set("db", fault{})}, "latency/db", chain},
 	"little traffic":     {script{-60: rate(1), 0: set("db", slow)}, "latency/db", chain},
 	"slow in the middle": {script{0: set("orders", slow)}, "latency/orders", "orders → web"},
@@ -70,6 +72,15 @@ var scenarios = map[string]struct {
 		5:  func(s *simulation) { s.reportUnreachable("orders", "db") },
 		18: func(s *simulation) { put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Lost: true}) },
 	}, "node_stale/vm-db", chain},
+	"dead proxy with late reports": {script{
+		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
+		4: func(s *simulation) {
+			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no"}}})
+			s.reportUnreachable("orders", "db")
+		},
+		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
+		61: func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) },
+	}, "proxy_down/vm-db/811c9dc5", chain},
 	"blocked port": {
 		script{0: set("db", dropped), 14: func(s *simulation) { s.reportUnreachable("orders", "db") }}, "port_blocked/vm-db", chain,
 	},

@@ -20,15 +20,20 @@ const (
 type sample struct {
 	// calls counts requests and sessions. The other counts are subsets of it.
 	calls, errors, denied, limited, injected uint64
+	// clientErrors counts the 4xx responses of the application.
+	clientErrors uint64
 	// latency holds the durations of requests, and the response times inside TCP sessions.
 	latency flow.Sketch
 	// sent and received are the bytes inside TCP sessions.
 	sent, received uint64
 }
 
-func (s *sample) addRow(side tally.Side, v *tally.Value) {
-	s.add(&sample{v.Calls(), v.Errors, v.Denied, v.Limited, v.Injected, v.TCP.ResponseTimes, v.TCP.Sent, v.TCP.Received})
-	if side != tally.Unsent { // it says nothing about the destination's speed
+func (s *sample) addRow(k *tally.Key, v *tally.Value) {
+	s.add(&sample{v.Calls(), v.Errors, v.Denied, v.Limited, v.Injected, 0, v.TCP.ResponseTimes, v.TCP.Sent, v.TCP.Received})
+	if k.Class == 4 {
+		s.clientErrors += v.Requests - min(v.Denied+v.Limited, v.Requests)
+	}
+	if k.Side != tally.Unsent { // it says nothing about the destination's speed
 		s.latency.Add(v.Latency)
 	}
 }
@@ -39,6 +44,7 @@ func (s *sample) add(o *sample) {
 	s.denied += o.denied
 	s.limited += o.limited
 	s.injected += o.injected
+	s.clientErrors += o.clientErrors
 	s.sent += o.sent
 	s.received += o.received
 	s.latency.Add(o.latency)
@@ -70,11 +76,11 @@ func ratio(some, all uint64) float64 { return float64(some) / float64(max(all, 1
 // sides is a sample as each of the two proxies counted it.
 type sides struct{ caller, destination sample }
 
-func (s *sides) addRow(side tally.Side, v *tally.Value) {
-	if side == tally.Received {
-		s.destination.addRow(side, v)
+func (s *sides) addRow(k *tally.Key, v *tally.Value) {
+	if k.Side == tally.Received {
+		s.destination.addRow(k, v)
 	} else {
-		s.caller.addRow(side, v)
+		s.caller.addRow(k, v)
 	}
 }
 

@@ -42,7 +42,7 @@ type simulation struct {
 	rate    int
 	silent  map[string]bool
 	events  []client.TimelineEvent
-	rows    tally.Table
+	rows    map[int64]tally.Table // by second
 	records []flow.Record
 	calls   map[string]int
 }
@@ -60,6 +60,8 @@ type fault struct {
 	reason, cause string
 	// hangs means that calls never end, and that the calling application gives up after two seconds.
 	hangs bool
+	// notFound makes the application respond with 404.
+	notFound bool
 }
 
 // newSimulation must be called in a synctest bubble.
@@ -67,7 +69,7 @@ func newSimulation(t *testing.T) *simulation {
 	t.Helper()
 	s := &simulation{
 		t: t, state: state.New(store.NewMemory(), slog.New(slog.DiscardHandler)), rate: 4,
-		faults: map[string]fault{}, silent: map[string]bool{}, rows: tally.Table{}, calls: map[string]int{},
+		faults: map[string]fault{}, silent: map[string]bool{}, rows: map[int64]tally.Table{}, calls: map[string]int{},
 	}
 	go s.state.Run(t.Context()) //nolint:errcheck // it ends with the test
 	for name := range dependencies {
@@ -149,7 +151,7 @@ func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 	s.count(from, to, took, outcome(to, took, failed), tally.Received)
 	took += f.transit
 	s.count(from, to, took, outcome(to, took, failed), tally.Sent, tally.Attempt)
-	return took, failed
+	return took, failed || f.notFound
 }
 
 func outcome(to string, took time.Duration, failed bool) (v tally.Value) {
@@ -191,7 +193,13 @@ func (s *simulation) count(from, to string, took time.Duration, v tally.Value, s
 		} else if v.TCP.Empty() {
 			k.Method = "GET"
 		}
-		s.rows.Add(&k, &v)
+		if s.faults[to].notFound {
+			k.Class = 4
+		}
+		if s.rows[k.Time] == nil {
+			s.rows[k.Time] = tally.Table{}
+		}
+		s.rows[k.Time].Add(&k, &v)
 	}
 }
 
@@ -203,10 +211,15 @@ func (s *simulation) Recall(_ context.Context, q tally.Question) (rpc.Recalled, 
 		}
 	}
 	selected, since, until := check.Must(q.Selector()), q.Since.Unix(), q.Until.Unix()
-	for k, v := range s.rows {
-		if k.Time >= since && k.Time < until && !s.silent[k.Own().Name] && selected(&k, v) {
-			k.Time -= (k.Time - since) % cmp.Or(int64(q.Step.Std().Seconds()), until)
-			out.Table.Add(&k, v)
+	for second, rows := range s.rows {
+		if second < since || second >= until {
+			continue
+		}
+		for k, v := range rows {
+			if !s.silent[k.Own().Name] && selected(&k, v) {
+				k.Time -= (k.Time - since) % cmp.Or(int64(q.Step.Std().Seconds()), until)
+				out.Table.Add(&k, v)
+			}
 		}
 	}
 	return out, nil
