@@ -73,7 +73,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 		f.certainty, f.explains = minor, nil
 	}
 	for _, p := range by {
-		if _, detail, _ := strings.Cut(p.Text, ": "); p.Code == catalog.ProblemUnreachable && isNetworkError(detail) {
+		if _, detail, _ := strings.Cut(p.Text, ": "); p.Code == catalog.ProblemUnreachable && p.On != key.Node && isNetworkError(detail) {
 			detail, _, _ = strings.Cut(detail, " (instance ") // the node's readers may not see the service
 			in.network.block(link{p.On, key.Node}, blockage{f.certainty, detail})
 			in.network.blockedFrom[key.Node] = append(in.network.blockedFrom[key.Node], p.On)

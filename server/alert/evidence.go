@@ -25,6 +25,9 @@ const (
 // leastReasons is the number of records that establishes a reason even for far more errors, because the records are a sample.
 const leastReasons = 50
 
+// patientTime is how long a caller must have waited for its timeout to count against the destination, however slow that usually is.
+const patientTime = time.Second
+
 // reason returns a typical record of the proxies' own errors, or nil if they account for few of the edge's errors.
 func (e *edge) reason() *flow.Record {
 	var most []*flow.Record
@@ -68,7 +71,7 @@ func (e *edge) failsBy() mechanism {
 		return byConnection
 	case reason == "" && (2*attempts.Abandoned < all || attempts.Errors > attempts.Abandoned):
 		return byApplication
-	case 2*seen.slowerThan(max(2*e.usual.latency.Quantile(0.9), slowMargin)) < seen.errors:
+	case 2*seen.slowerThan(min(max(2*e.usual.latency.Quantile(0.9), slowMargin), patientTime)) < seen.errors:
 		return byImpatience
 	case e.lost():
 		return byLoss

@@ -109,17 +109,21 @@ func (v *surveyor) survey(ctx context.Context, hosts Hosts, s *state.Snapshot, n
 		return all, err
 	}
 	var errs [5]error
-	var group sync.WaitGroup
-	group.Go(func() { out.edges, errs[0] = hosts.Recall(ctx, q) })
-	group.Go(func() { out.attempts, errs[1] = attempts(TrafficWindow) })
-	group.Go(func() { out.recent, errs[2] = attempts(RecentWindow) })
+	var counts, group sync.WaitGroup
+	counts.Go(func() { out.edges, errs[0] = hosts.Recall(ctx, q) })
+	counts.Go(func() { out.attempts, errs[1] = attempts(TrafficWindow) })
+	counts.Go(func() { out.recent, errs[2] = attempts(RecentWindow) })
 	group.Go(func() {
 		out.denials, errs[3] = records(flow.Query{Want: flow.Denials, Since: now.Add(-DenialWindow), Limit: flow.MaxLimit})
 	})
 	group.Go(func() {
 		out.failures, errs[4] = records(flow.Query{Want: flow.Denials, Failed: true, Since: q.Since, Limit: maxFailures})
 	})
-	v.refreshBaselines(ctx, hosts, s, now)
+	if cacheTime(state.Leases.Len(s)) > freshFor {
+		counts.Wait() // with many hosts, the baselines would make the recent counts miss their deadline
+	}
+	v.refreshBaselines(ctx, hosts, s, time.Now())
+	counts.Wait()
 	group.Wait()
 	v.hosts, out.usual, out.err = len(out.edges.Answered), v.usual, cmp.Or(errs[:]...)
 	return out

@@ -213,11 +213,15 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 	case byTimeout:
 		v.cause, v.command = "it does not respond before its callers time out", callsTo(s)
 		v.dueTo = []condition{e.is(callsSlow)}
-		if r := e.seen.failing().lately(); !e.usual.known() { // there is no latency finding to lead on
-			if slow := s.slowDependency(r, e.delay(r)); slow != nil {
-				return waitsFor(slow)
-			}
+		// Without a baseline, or with a slow one, there is no latency finding to lead on.
+		r := e.seen.failing().lately()
+		if slow := s.slowDependency(r, e.delay(r)); slow != nil {
+			v = waitsFor(slow)
+		} else if _, far := e.slowness(); !far && reason == "timeout" && e.usual.latency.Quantile(0.9) >= e.seen.sum(r).latency.Quantile(0.9) {
+			in.blameChange(s, since, e.seen.failing(), "time out", "the service is no slower than usual")
+			v.dueTo = append(v.dueTo, is(misrouted, s.key))
 		}
+		v.dueTo = append(v.dueTo, own.dueTo...)
 	case byLoss:
 		v.dueTo = in.lostCalls(e, e.seen.failing())
 	case byConnection:

@@ -23,7 +23,7 @@ const (
 	// freshFor is how long the result of a scan is cached.
 	freshFor = time.Second
 	// lookTimeout limits a scan. Each source has its own shorter timeout.
-	lookTimeout = 5 * time.Second
+	lookTimeout = 8 * time.Second
 	// forgetAfter is how long an alert may be inactive and still keep its start time.
 	forgetAfter = time.Minute
 	// maxText limits the length of each text field in an alert.

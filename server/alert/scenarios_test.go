@@ -81,6 +81,9 @@ var scenarios = map[string]struct {
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 		61: func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) },
 	}, "proxy_down/vm-db/811c9dc5", chain},
+	"timeouts of a service that is always slow": {script{
+		-60: set("orders", fault{delay: 1500 * time.Millisecond, cancelAfter: 2 * time.Second}), 0: set("db", slow),
+	}, "latency/db", chain},
 	"blocked port": {
 		script{0: set("db", dropped), 14: func(s *simulation) { s.reportUnreachable("orders", "db") }}, "port_blocked/vm-db", chain,
 	},

@@ -60,6 +60,8 @@ type fault struct {
 	reason, cause string
 	// hangs means that calls never end, and that the calling application gives up after two seconds.
 	hangs bool
+	// cancelAfter is the timeout of the calling application.
+	cancelAfter time.Duration
 	// notFound makes the application respond with 404.
 	notFound bool
 }
@@ -147,6 +149,13 @@ func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 	for _, next := range dependencies[to] {
 		d, bad := s.call(to, next)
 		took, failed = took+d, failed || bad && next != "ads"
+	}
+	if f.cancelAfter > 0 && took > f.cancelAfter {
+		v := outcome(to, f.cancelAfter, true)
+		s.count(from, to, f.cancelAfter, v, tally.Sent, tally.Received)
+		v.Errors, v.Abandoned = 0, 1
+		s.count(from, to, f.cancelAfter, v, tally.Attempt)
+		return f.cancelAfter, true
 	}
 	s.count(from, to, took, outcome(to, took, failed), tally.Received)
 	took += f.transit
