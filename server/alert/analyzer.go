@@ -56,7 +56,7 @@ func (a *analyzer) scan(ctx context.Context, now time.Time) []client.Alert {
 	others := collect(ctx, a.others, now)
 	group.Wait()
 	s := a.mesh.State() // after the survey, so that causes are at least as recent as their symptoms
-	findings := slices.Concat(inState(s, a.graph, a.changes, now), facts(s, others), a.inferred)
+	findings := slices.Concat(inState(s, a.graph, a.changes, time.Now()), facts(s, others), a.inferred)
 
 	maps.DeleteFunc(a.symptoms, func(_ string, last time.Time) bool { return now.Sub(last) > recoveryTime })
 	alerts, symptoms := correlate(findings, func(id string) bool { return !a.symptoms[id].IsZero() })

@@ -70,7 +70,7 @@ func (in *inference) blameChange(s *service, since time.Time, r streak, effect, 
 	}
 	f := in.newFinding(client.Alert{
 		Code: "change", Severity: client.FactWarn, Service: s.key, Cause: cause,
-		Summary: fmt.Sprintf("service %s: a change to its %s (revision %d) made calls %s", s.name.Short(), e.Resource, e.Revision, effect),
+		Summary: fmt.Sprintf("service %s: a change to its route or service policy (revision %d) made calls %s", s.name.Short(), e.Revision, effect),
 		Remedy:  "if this is not intended, undo the change", Command: shell.Command("meshctl route undo %s", strconv.FormatUint(e.Revision, 10)),
 	}, r, false, is(misrouted, s.key))
 	f.Since, f.dueTo = e.Time, unless

@@ -43,6 +43,13 @@ func (e *edge) reason() *flow.Record {
 	return most[0]
 }
 
+func (e *edge) allAttempts() (sum flow.Counts) {
+	for _, c := range e.attempts {
+		sum.Add(*c)
+	}
+	return sum
+}
+
 // failsBy returns the mechanism of the edge's errors.
 func (e *edge) failsBy() mechanism {
 	r := e.seen.failing()
@@ -50,10 +57,7 @@ func (e *edge) failsBy() mechanism {
 	if record := e.reason(); record != nil {
 		reason = record.Reason
 	}
-	var attempts flow.Counts
-	for _, c := range e.attempts {
-		attempts.Add(*c)
-	}
+	attempts := e.allAttempts()
 	switch reason {
 	case "overload":
 		return byLimit

@@ -327,7 +327,10 @@ func (in *inference) diagnoseLatency(e *edge, r streak, far bool, since time.Tim
 		v.cause, v.dueTo = "the calls do not reach any instance", in.lostCalls(e, r)
 	case byNetwork:
 		v.cause, v.dueTo = "the time is spent between the proxies", append(in.unreachable(e, in.failingNodes(e)), e.is(linkSlow))
-		in.network.delayed = append(in.network.delayed, delayedEdge{e, r, far})
+		// Attempts that never arrive also take time, but they point to a blocked port or a dead host.
+		if all := e.allAttempts(); all.Errors+all.Abandoned < e.served.sum(wholeWindow()).errors+leastForMedian {
+			in.network.delayed = append(in.network.delayed, delayedEdge{e, r, far})
+		}
 	default:
 		if slow := s.slowDependency(r.lately(), e.delay(r.lately())); slow != nil {
 			return waitsFor(slow)

@@ -86,8 +86,12 @@ func (in *inference) failingNodes(e *edge) []string {
 // one of the caller's nodes.
 func (in *inference) unreachable(e *edge, nodes []string) (all []condition) {
 	for _, node := range nodes[:min(len(nodes), maxNodes)] {
-		all = append(all, is(nodeDown, node))
-		if i := slices.IndexFunc(in.network.blockedFrom[node], func(from string) bool {
+		all = append(all, is(nodeDown, node), condition{linkBlocked, "", node})
+		if callers := in.nodesOf(e.from); len(callers) <= maxNodes { // includes links that only another edge's lost calls imply
+			for _, from := range callers {
+				all = append(all, condition{linkBlocked, from, node})
+			}
+		} else if i := slices.IndexFunc(in.network.blockedFrom[node], func(from string) bool {
 			_, runs := slices.BinarySearch(in.nodesOf(e.from), from)
 			return runs
 		}); i >= 0 {

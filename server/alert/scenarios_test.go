@@ -25,8 +25,8 @@ func rate(n int) func(*simulation) { return func(s *simulation) { s.rate = n } }
 
 func reroute(service string) func(*simulation) { return func(s *simulation) { s.changeRoute(service) } }
 
-func unhealthy(service, output string) func(*simulation) {
-	return both(set(service, fault{reason: "no-healthy-instance"}), func(s *simulation) { s.setHealth(service, catalog.HealthCritical, output) })
+func crash(service string) func(*simulation) {
+	return both(set(service, fault{reason: "no-healthy-instance"}), func(s *simulation) { s.setHealth(service, catalog.HealthCritical, "connection refused") })
 }
 
 var (
@@ -93,18 +93,22 @@ var scenarios = map[string]struct {
 	}, "port_blocked/vm-web", "orders"},
 	"crash with a late check": {script{
 		0:  set("db", fault{reason: "upstream-reset"}),
-		15: unhealthy("db", "connection refused"),
+		15: crash("db"),
 		50: both(set("db", fault{}), func(s *simulation) { s.setHealth("db", catalog.HealthPassing, "") }),
 	}, "service_down/db", chain},
 	"route to nowhere":  {script{0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
 	"timeout too short": {script{0: both(reroute("db"), set("db", fault{reason: "timeout", transit: time.Millisecond}))}, "change/db", chain},
 
 	"harmless change and errors": {script{0: both(reroute("db"), set("db", failing))}, "errors/db", chain},
-	"harmless change and crash":  {script{0: both(reroute("db"), unhealthy("db", "connection refused"))}, "service_down/db", chain},
-	"two incidents":              {script{0: both(set("db", slow), set("search", failing))}, "errors/search latency/db", chain},
-	"two in one chain":           {script{0: both(set("db", slow), set("web", failing))}, "errors/web latency/db", chain},
+	"harmless change and crash":  {script{0: both(reroute("db"), crash("db"))}, "service_down/db", chain},
+	"change to a caller":         {script{0: both(reroute("orders"), set("db", failing))}, "errors/db", chain},
+	"blocked port with retries": {script{0: func(s *simulation) { s.faults["db"] = fault{transit: time.Second, retried: true} }, 18: func(s *simulation) {
+		s.reportUnreachable("orders", "db")
+	}}, "port_blocked/vm-db", chain},
+	"two incidents":    {script{0: both(set("db", slow), set("search", failing))}, "errors/search latency/db", chain},
+	"two in one chain": {script{0: both(set("db", slow), set("web", failing))}, "errors/web latency/db", chain},
 	"two crashes": {
-		script{0: unhealthy("db", "connection refused"), 9: unhealthy("orders", "connection refused")}, "service_down/db service_down/orders", "orders → web",
+		script{0: crash("db"), 9: crash("orders")}, "service_down/db service_down/orders", "orders → web",
 	},
 	"an old denial":        {script{-60: set("ads", denied), 0: set("web", fault{failEvery: 1})}, "denied/web/ads errors/web", ""},
 	"a tolerated failure":  {script{-30: set("ads", failing), 0: set("web", failing)}, "errors/ads errors/web", ""},

@@ -60,6 +60,8 @@ type fault struct {
 	reason, cause string
 	// hangs means that calls never end, and that the calling application gives up after two seconds.
 	hangs bool
+	// retried means that transit is spent on a first attempt that can't connect.
+	retried bool
 	// cancelAfter is the timeout of the calling application.
 	cancelAfter time.Duration
 	// notFound makes the application respond with 404.
@@ -158,7 +160,9 @@ func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 		return f.cancelAfter, true
 	}
 	s.count(from, to, took, outcome(to, took, failed), tally.Received)
-	took += f.transit
+	if took += f.transit; f.retried {
+		s.count(from, to, f.transit, outcome(to, f.transit, true), tally.Attempt)
+	}
 	s.count(from, to, took, outcome(to, took, failed), tally.Sent, tally.Attempt)
 	return took, failed || f.notFound
 }

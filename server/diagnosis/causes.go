@@ -8,8 +8,12 @@ import (
 	"github.com/meshd/meshd/server/client"
 )
 
-// PathArrow separates the services in a symptom's path, and PathGap replaces those that are omitted.
-const PathArrow, PathGap = " → ", "…"
+const (
+	// PathArrow separates the services in a symptom's path.
+	PathArrow = " → "
+	// PathGap replaces the services that a path omits.
+	PathGap = "…"
+)
 
 // Compare sorts failures before warnings, and then by subject: servers, nodes, services.
 func Compare(a, b client.Alert) int {
