@@ -146,8 +146,8 @@ func (f *figures) sample(phase string, second int64) {
 	check.Eventually(f.t, "both proxies send a sample", func() bool {
 		ctx, cancel := context.WithTimeout(f.t.Context(), 2*time.Second)
 		defer cancel()
-		for answer := range f.api.Top(ctx, flow.Query{Want: flow.Edges, Interval: catalog.Duration(time.Second)}) {
-			if s := answer.Sample; s != nil {
+		for answer, err := range f.api.Top(ctx, flow.Query{Want: flow.Edges, Interval: catalog.Duration(time.Second)}) {
+			if s := answer.Sample; err == nil && s != nil {
 				seen[s.Node] = true
 				s.Node, s.Time = s.Node+phase, time.Unix(second, 0)
 				f.top.Add(*s, s.Time)
