@@ -232,7 +232,7 @@ func (h *host) dnsProblems() []catalog.Problem {
 	}
 	if h.consulNames != nil {
 		if err := h.consulNames.Err(); err != nil {
-			all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "Consul's DNS names do not resolve with the token in %s: %v → meshctl token create", h.cfg.consulTokenFile(), err)
+			all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "Consul's DNS names do not resolve with the token in %s: %v → save the output of meshctl token create --policy read-only in that file", h.cfg.consulTokenFile(), err)
 		}
 	}
 	if connection, _ := h.view.Connection(); connection == nil || h.cfg.DNS == nil {

@@ -96,7 +96,7 @@ func TestWatchOverTheSocket(t *testing.T) {
 		t.Fatal(err)
 	}
 	if e.Verdict != "DENIED by policy" || e.Works || len(e.Facts) != 4 || e.Facts[3].Text != "no intention allows web to call api" ||
-		!cmp.Equal(e.Next, []string{`meshctl intention allow web api --http "GET /v1"`}) {
+		!cmp.Equal(e.Next, []string{"meshctl explain web api GET /v1"}) {
 		t.Errorf("explained: %+v", e)
 	}
 	if _, err := c.ExplainID(t.Context(), "000000"); client.CodeOf(err) != client.CodeNotFound || !strings.Contains(err.Error(), "last 1024") {

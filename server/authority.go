@@ -209,7 +209,7 @@ func (m *member) newPKI(own *leaf) pki.PKI {
 		// Hosts would not trust servers restored from an earlier snapshot.
 		Switched: func(ctx context.Context) {
 			if err := m.extraSnapshot(ctx); err != nil && ctx.Err() == nil {
-				m.log.ErrorContext(ctx, "no snapshot contains the new root certificate: run meshctl snapshot save", slog.Any("error", err))
+				m.log.ErrorContext(ctx, "no snapshot contains the new root certificate: run meshctl snapshot save FILE", slog.Any("error", err))
 			}
 		},
 	}

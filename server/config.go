@@ -248,7 +248,7 @@ func (c Config) validateCluster(p *catalog.Problems) {
 		p.Add("non_voter", "a non-voting server cannot bootstrap a cluster: remove bootstrap_expect")
 	}
 	if len(c.RetryJoin) > 0 && c.ClusterKeyFile == "" {
-		p.Add("cluster_key_file", "missing: servers authenticate each other with a shared cluster key; generate it once with meshctl operator keygen")
+		p.Add("cluster_key_file", "missing: servers authenticate each other with a shared cluster key; generate it once with meshctl operator keygen FILE")
 	}
 	if c.NonVoter && len(c.RetryJoin) == 0 {
 		p.Add("retry_join", "missing: a non-voting server must join an existing cluster")

@@ -75,7 +75,7 @@ func ensureClusterKey(config Config) (made bool, err error) {
 	_, err = ca.ReadClusterKeys(path)
 	if err == nil || config.ClusterKeyFile != "" {
 		if errors.Is(err, fs.ErrNotExist) {
-			return false, fmt.Errorf("%w; generate it with meshctl operator keygen, or copy it from another server", err)
+			return false, fmt.Errorf("%w; generate it with meshctl operator keygen FILE, or copy it from another server", err)
 		}
 		return false, unusableKey(path, err)
 	}

@@ -161,7 +161,7 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	case errors.Is(err, backup.ErrForeign):
 		return client.Restored{}, &client.Error{Code: client.CodeConflict, Message: err.Error(), Next: "nothing was changed; restore the snapshot to the cluster it came from; if it predates a key rotation, add the old key at the top of this server's cluster_key_file"}
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, backup.ErrDamaged):
-		return client.Restored{}, &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "nothing was changed; examine the file with meshctl snapshot inspect"}
+		return client.Restored{}, &client.Error{Code: client.CodeInvalid, Message: err.Error(), Next: "nothing was changed; examine the file with meshctl snapshot inspect FILE"}
 	case err != nil:
 		return client.Restored{}, err
 	}

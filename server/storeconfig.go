@@ -60,7 +60,7 @@ func (s Stores) all(yield func(string, *Store) bool) {
 
 func (c Config) validateStores(p *catalog.Problems) {
 	if c.Store != (Stores{}) && c.ClusterKeyFile == "" && len(c.RetryJoin) == 0 {
-		p.Add("cluster_key_file", "missing: all servers that share a store need the same cluster key; use the cluster.key file in data_dir if it exists, or generate a key with meshctl operator keygen")
+		p.Add("cluster_key_file", "missing: all servers that share a store need the same cluster key; use the cluster.key file in data_dir if it exists, or generate a key with meshctl operator keygen FILE")
 	}
 	for kind, s := range c.Store.all {
 		add := func(field, format string, args ...any) { p.Add("store."+kind+"."+field, format, args...) }

@@ -159,7 +159,7 @@ func withoutAlias(ports []catalog.InstancePort) []catalog.InstancePort {
 func (s *Server) editOwn(c *call, id string, change func(*registration)) error {
 	return s.edit(c.Context(), registrationKey(c.namespace(), id), func(r *registration) error {
 		if r.ID == "" && slices.ContainsFunc(s.locals(c), func(l local) bool { return l.service.ID == id }) {
-			return fail(http.StatusBadRequest, "%q was not registered through this API: change its file, container or job, or use meshctl drain", id)
+			return fail(http.StatusBadRequest, "%q was not registered through this API: change its file, container or job, or use meshctl drain NODE", id)
 		}
 		if r.ID == "" || !c.who.may(catalog.VerbRead, client.KindInstance, r.Definition.Ref()) {
 			return unknownService(id)

@@ -43,7 +43,7 @@ func refuse(match *routepb.RouteMatch, reason l7.Reason, detail string) *routepb
 func (u *upstream) refusal() (*routepb.Route, bool) {
 	switch {
 	case u.called.Denied != "":
-		return refuse(everything(), l7.Denied, u.called.Denied+"; run: meshctl explain"), true
+		return refuse(everything(), l7.Denied, u.called.Denied+"; run: meshctl explain SOURCE DESTINATION"), true
 	case !u.proxyless && u.leaves[u.source] == nil:
 		return refuse(everything(), l7.NoLeaf, l7.NoLeaf.Advice()), true
 	default:

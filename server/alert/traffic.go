@@ -73,12 +73,12 @@ func denied(s *state.Snapshot, r flow.Record, d intentions.Decision, trustDomain
 		from, a.Source = cmp.Or(state.NameAtPeer(s, r.Source), r.Source.String()), r.Source.String()
 	}
 	a.Summary = "calls from " + from + " to " + to + " are denied"
-	a.Remedy, a.Command = "if these calls are expected, allow them", shell.Command("meshctl intention allow %s %s", from, to)
+	a.Remedy, a.Command = "if these calls are expected, allow them", explain.AllowCommand(s, from, to)
 	switch d.Reason {
 	case intentions.ReasonNoIntention:
 		a.Cause = "no intention allows them"
 	case intentions.ReasonExpired:
-		a.Cause = "their intention has expired"
+		a.Cause, a.Command = "their intention has expired", explain.RestoreCommand(s, d.Key.In(trustDomain), from, to)
 	default: // an intention denies the calls, so don't suggest replacing it without review
 		a.Cause, a.Remedy, a.Command = "their intention does not allow them", "check which calls are denied, and by which rule", shell.Command("meshctl denials --src %s --dst %s", from, to)
 	}

@@ -9,9 +9,9 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/gateway"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/peering"
 	"github.com/meshd/meshd/server/shape"
 	"github.com/meshd/meshd/server/state"
@@ -108,7 +108,7 @@ func (t *transaction) reviewGateway(g gateway.Gateway, policyOf func(catalog.Nam
 	for _, to := range services {
 		if policy := policyOf(to); policy != nil && !policy.MayAllow(spiffe.Service(t.api.cfg.Info.TrustDomain, own.Namespace, own.Name)) {
 			warn("no intention allows it to call %s: run %s",
-				to.Short(), shell.Command("meshctl intention allow %s %s", own.Short(), to.Short()))
+				to.Short(), explain.AllowCommand(t.tx.Peek(), own.Short(), to.Short()))
 		}
 	}
 	return nil

@@ -174,7 +174,7 @@ func (t *transaction) nameIntention(key intentions.Key) string {
 // checkSwitchToObserve rejects switching an enforced intention to observe mode if that could allow calls that it denies, which users
 // would not expect.
 func (t *transaction) checkSwitchToObserve(key intentions.Key, old intentions.Intention, all map[intentions.Key]intentions.Intention) error {
-	const instead = "keep it enforced and test the change alongside it, with observe = { … } or meshctl intention allow|deny --observe"
+	const instead = "keep it enforced and test the change alongside it, with observe = { … } or meshctl intention allow SRC DST --observe"
 	now := t.api.cfg.Now()
 	var openers []string
 	if live(old, now) && (old.Action != intentions.Allow || len(old.Ports) > 0 || old.JWT != nil) {
@@ -266,7 +266,7 @@ func (t *transaction) enforce(key intentions.Key, others []intentions.Key) error
 				return &client.Error{
 					Code:    client.CodeConflict,
 					Message: fmt.Sprintf("intention %s was evaluated in observe mode together with %s: enforcing it alone may affect calls that observe mode did not report; nothing was changed", key, t.nameIntention(other)),
-					Next:    shell.Command("meshctl intention enforce %s --all", key.DestinationString()) + " # or retry with --alone",
+					Next:    shell.Command("meshctl intention enforce --all %s", key.DestinationString()) + " # or retry with --alone",
 				}
 			}
 		}

@@ -126,7 +126,7 @@ func (a *API) logout(c *call) (any, error) {
 	if c.who.User == "" && !c.who.Workload {
 		return nil, &client.Error{
 			Code: client.CodeConflict, Message: c.who.Describe() + " is not a login session",
-			Next: "use meshctl context delete to remove a saved token, or meshctl token delete to revoke it",
+			Next: "use meshctl context delete NAME to remove a saved token, or meshctl token delete ACCESSOR to revoke it",
 		}
 	}
 	var out client.Token

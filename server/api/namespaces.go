@@ -70,7 +70,7 @@ func exists(tx state.Reader, field, namespace string) error {
 	e := notFound(client.KindNamespace, namespace, namespaceNames(tx))
 	e.Fields = []client.Field{{Field: field, Problem: "refers to a namespace that does not exist"}}
 	if e.Next == "" {
-		e.Next = fmt.Sprintf("create it by running meshctl apply -f on a file that contains: namespace %q {}", namespace)
+		e.Next = fmt.Sprintf("create it by running meshctl apply -f FILE on a file that contains: namespace %q {}", namespace)
 	}
 	return e
 }

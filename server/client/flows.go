@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/internal/terminal"
@@ -128,12 +129,7 @@ func Recount(r flow.Record, trustDomain string, now time.Time) Explanation {
 		if across {
 			e.Next = append(e.Next, "meshctl peers # the peer mesh must export the service and have an intention that allows the call")
 		} else if !r.Source.IsZero() && !r.Destination.IsZero() {
-			next := shell.Command("meshctl explain %s %s", source, destination)
-			// Don't suggest widening an intention because of an invalid JWT.
-			if flag, ok := httpFlag(r); ok && !strings.HasPrefix(r.Decision, "jwt-") {
-				next = shell.Command("meshctl intention allow %s %s", source, destination) + flag
-			}
-			e.Next = append(e.Next, next)
+			e.Next = append(e.Next, deniedNext(r, source, destination))
 		}
 	case flow.Refused:
 		if r.Direction == flow.Outbound {
@@ -168,18 +164,17 @@ func age(d time.Duration) string {
 	return d.Round(time.Second).String()
 }
 
-// httpFlag returns the flag that allows exactly the record's request. ok is false if there is no such flag, or if the request isn't fully
-// known.
-func httpFlag(r flow.Record) (flag string, ok bool) {
-	if r.Kind != flow.HTTP {
-		return "", true
+// deniedNext returns the next step for a denied call. A record doesn't include the stored intentions, which determine the command that
+// would allow the call, so it refers to the servers.
+func deniedNext(r flow.Record, source, destination string) string {
+	next := shell.Command("meshctl explain %s %s", source, destination)
+	if r.Kind == flow.HTTP && strings.HasPrefix(r.Path, "/") && len(r.Path) < flow.MaxPath && len(r.Method) < flow.MaxMethod {
+		next = shell.Command("meshctl explain %s %s %s %s", source, destination, r.Method, r.Path)
 	}
-	path, readings, err := intentions.ReadPath(r.Path)
-	if err != nil || len(r.Path) >= flow.MaxPath || len(r.Method) >= flow.MaxMethod {
-		return "", false
+	if r.Port != "" && r.Port != catalog.DefaultPort {
+		next += " --port " + shell.Quote(r.Port)
 	}
-	rule, ok := intentions.RuleFor(&intentions.HTTPRequest{Method: r.Method, Path: path, Readings: readings})
-	return HTTPFlag(rule), ok
+	return next
 }
 
 // deniedText describes the denying intention, using the information in the proxy's record.

@@ -9,7 +9,6 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -85,7 +84,7 @@ func (q *Question) unreachable(r traffic.Remote, method string) string {
 		Method: "POST", Path: method, Headers: Headers{"host": {service.Name}, "content-type": {"application/grpc"}, "te": {"trailers"}},
 	}
 	if !call.mayCall(service) {
-		return lacksIntention(q.Destination, service)
+		return lacksIntention(q.State, q.Destination, service)
 	}
 	why := "it has no healthy instance"
 	arrivals := call.arrivals()
@@ -157,8 +156,8 @@ func runs(s *state.Snapshot, service catalog.Name) bool {
 	return false
 }
 
-func lacksIntention(from, to catalog.Name) string {
-	return "no intention allows " + from.Short() + " to call " + to.Short() + ": " + shell.Command("meshctl intention allow %s %s", from.Short(), to.Short())
+func lacksIntention(r state.Reader, from, to catalog.Name) string {
+	return "no intention allows " + from.Short() + " to call " + to.Short() + ": " + AllowCommand(r, from.Short(), to.Short())
 }
 
 // warnOfRemotes warns about remote servers in a service's policy that the service may not call once the transaction commits.
@@ -166,7 +165,7 @@ func warnOfRemotes(p *catalog.Problems, tx *state.Tx, service catalog.Name) {
 	from := intentions.Key{SourceNamespace: service.Namespace, Source: service.Name}
 	for _, to := range state.Specs(tx.Peek())(service).Policy.WithAsked(nil) {
 		if !admits(tx, labelsTo(tx, to), from, to) {
-			p.Add("", "%s", lacksIntention(service, to))
+			p.Add("", "%s", lacksIntention(tx.Peek(), service, to))
 		}
 	}
 }

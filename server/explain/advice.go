@@ -71,9 +71,11 @@ func (q *Question) allowCommand(access client.Access) string {
 		switch {
 		case old.Mode == intentions.ModeObserve:
 			return byHand + ": it is in observe mode"
-		case access.Reason == string(intentions.ReasonRule):
+		case q.expired(old) && conditional(old):
+			return cmp.Or(q.renewal(key, old), byHand+": it has expired, and its conditions would not allow this request")
+		case access.Reason == string(intentions.ReasonRule) && len(old.Rules) > 0:
 			return fmt.Sprintf("%s: rule %d denies the request, so an allow rule must come before it", byHand, access.Rule+1)
-		case access.Reason == string(intentions.ReasonPort):
+		case access.Reason == string(intentions.ReasonPort) && len(old.Ports) > 0:
 			return fmt.Sprintf("%s: it covers only port %s", byHand, strings.Join(old.Ports, ", "))
 		case len(want.Rules) > 0 && len(old.Rules) > 0:
 			cmd += " --add"
@@ -83,8 +85,8 @@ func (q *Question) allowCommand(access client.Access) string {
 		default:
 			cmd += " --replace"
 		}
-	} else if wider := (intentions.Intention{}); access.Intention != nil && json.Unmarshal(access.Intention.Spec, &wider) == nil && wider.JWT != nil {
-		return "edit intention " + access.Intention.Name + " manually: a separate intention for these two services would bypass its JWT requirement"
+	} else if wider := (intentions.Intention{}); access.Intention != nil && json.Unmarshal(access.Intention.Spec, &wider) == nil && q.hides(wider) != "" {
+		return "edit intention " + access.Intention.Name + " manually: a separate intention for these two services would " + q.hides(wider)
 	}
 	if len(old.Rules) == 0 && len(want.Ports) > 0 {
 		cmd += " --port " + shell.Quote(strings.Join(want.Ports, ","))

@@ -69,7 +69,7 @@ func (q *Question) decideAcross() (a client.Access, decided bool) {
 		source, _ := q.caller()
 		if a.Text = peering.Denial(q.State, source, state.ImportKey{Peer: q.Peer, Service: q.Destination}); a.Text == "" {
 			a.Allowed, a.Reason = true, string(intentions.ReasonAction)
-			a.Text = fmt.Sprintf("an intention in %s allows %s; run meshctl explain in that mesh to check its rules, ports and expiration", q.Peer, q.source())
+			a.Text = fmt.Sprintf("an intention in %s allows %s; run meshctl explain SOURCE DESTINATION in that mesh to check its rules, ports and expiration", q.Peer, q.source())
 		}
 	} else if peer := q.sourcePeer(); peer != "" && !state.Exported(q.State, q.Destination, peer) {
 		a.Text = notExported(q.Destination, peer)

@@ -8,7 +8,6 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -128,7 +127,7 @@ func TrafficWarnings(tx *state.Tx, service catalog.Name, others []catalog.Name) 
 		}
 		if len(lacking) > 0 {
 			p.Add("", "no intention allows %s to call %s, so those requests will not be routed to it: %s",
-				strings.Join(lacking, ", "), other.Short(), shell.Command("meshctl intention allow %s %s", lacking[0], other.Short()))
+				strings.Join(lacking, ", "), other.Short(), AllowCommand(tx.Peek(), lacking[0], other.Short()))
 		}
 	}
 	return catalog.FieldErrors(p.Err())

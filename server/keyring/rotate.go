@@ -66,7 +66,7 @@ func (o Rotator) Rotate(ctx context.Context, req client.RotateKeyRequest) (clien
 func checkRotation(record state.Keyring, req client.RotateKeyRequest, reports []report) error {
 	switch {
 	case record.IsRetired(req.Key) || req.Key == record.Retiring:
-		return conflict("create a new key with meshctl operator keygen", "key %s was replaced and cannot be reactivated", req.Key)
+		return conflict("create a new key with meshctl operator keygen FILE", "key %s was replaced and cannot be reactivated", req.Key)
 	case record.Retiring != "":
 		return conflict("to wait for it to finish, run "+shell.Command("meshctl operator key rotate %s", record.Active), "the rotation to key %s is still in progress", record.Active)
 	}
@@ -165,7 +165,7 @@ func (o Rotator) step(ctx context.Context, s *state.Snapshot) (done bool, err er
 // key.
 func (o Rotator) retire(ctx context.Context, record state.Keyring) error {
 	if err := o.Snapshot(ctx); err != nil && ctx.Err() == nil {
-		o.Log.ErrorContext(ctx, "failed to take a snapshot with the new cluster key; run meshctl snapshot save", slog.Any("error", err))
+		o.Log.ErrorContext(ctx, "failed to take a snapshot with the new cluster key; run meshctl snapshot save FILE", slog.Any("error", err))
 	}
 	next := record.Retire(state.RetiredKey{ID: record.Retiring, At: time.Now().UTC()})
 	next.Serial, next.Retiring = record.Serial+1, ""

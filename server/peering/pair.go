@@ -135,7 +135,7 @@ func (m *Manager) Join(ctx context.Context, name, text string) error {
 		err = fmt.Errorf("it does not start with %q", tokenPrefix)
 	}
 	if err = cmp.Or(err, peers.Peer{Name: "any", Servers: token.Servers}.Validate()); err != nil {
-		return refusal(client.CodeInvalid, "copy the entire output of meshctl peer token from the other mesh", "invalid peering token: %v", err)
+		return refusal(client.CodeInvalid, "copy the entire output of meshctl peer token NAME from the other mesh", "invalid peering token: %v", err)
 	}
 	if own, _ := m.pairingFor(serverName(token.Roots)); own != "" {
 		return refusal(client.CodeConflict, "use it in the other mesh", "this token was created by this mesh")
@@ -163,7 +163,7 @@ func (m *Manager) Join(ctx context.Context, name, text string) error {
 	} else if errors.Is(err, errRefused) {
 		return refusal(client.CodeConflict, "", "%s", describe(err))
 	}
-	return refusal(client.CodeConflict, "this mesh's servers must be able to reach the addresses in the token; see meshctl peer token --advertise", "%s", describe(err))
+	return refusal(client.CodeConflict, "this mesh's servers must be able to reach the addresses in the token; to change them, run meshctl peer remove NAME and meshctl peer token NAME --advertise ADDRESS in the other mesh", "%s", describe(err))
 }
 
 // abandon removes what a failed Join has created.

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca/provider"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/pki/rotation"
 	"github.com/meshd/meshd/server/state"
@@ -49,13 +50,14 @@ func (p PKI) Status(s *state.Snapshot) (client.CAStatus, error) {
 		add(*t.Other, "leaving")
 	}
 	if want := p.Factory.Config.Provider; want != "" && want != t.Signer.Provider && t.Signer.Provider != provider.Offline && !t.Rotation.Running() {
-		out.Notes = append(out.Notes, fmt.Sprintf("server.hcl on %s specifies the provider %s, but the current provider is %s: run meshctl ca rotate to switch", p.Server, want, t.Signer.Provider))
+		out.Notes = append(out.Notes, fmt.Sprintf("server.hcl on %s specifies the provider %s, but the current provider is %s: to switch, run %s", p.Server, want, t.Signer.Provider,
+			shell.Command("meshctl ca rotate --provider %s", want)))
 	}
 	if note := leftBehind(s); note != "" && t.Rotation.Running() && !t.Rotation.Aborted {
 		out.Notes = append(out.Notes, note)
 	}
 	if state.CARequests.Len(s) > 0 {
-		out.Notes = append(out.Notes, "the request from meshctl ca csr is pending: complete it with meshctl ca rotate --certificate")
+		out.Notes = append(out.Notes, "the request from meshctl ca csr is pending: complete it with meshctl ca rotate --certificate FILE")
 	}
 	for key, rec := range state.Revocations.All(s) {
 		if leaf, ok := state.Leaves.Get(s, key); ok || key.Key.IsZero() {

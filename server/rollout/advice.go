@@ -23,7 +23,7 @@ const (
 func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 	add := func(service catalog.Name, a client.Alert) {
 		a.ID, a.Service, a.Severity = a.Code+"/"+service.String(), service.String(), client.FactWarn
-		a.Command = shell.Command("meshctl "+a.Command+" %s", service.Short())
+		a.Command = shell.Command(a.Command, service.Short())
 		all = append(all, a)
 	}
 	for service, rec := range state.Progresses.All(s) {
@@ -33,18 +33,18 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 		case p.State == traffic.Held && age >= heldAlert:
 			add(service, client.Alert{
 				Code: "rollout_held", Summary: fmt.Sprintf("%s is on hold at %v%%", about, p.Percent), Cause: p.Reason, Since: p.Since,
-				Remedy: "fix the cause, or promote or undo the rollout", Command: "rollout status",
+				Remedy: "fix the cause, or promote or undo the rollout", Command: "meshctl rollout status %s",
 			})
 		case p.State == traffic.Returned && age < returnedAlert && len(p.Log) > 0 && p.Log[len(p.Log)-1].By == "":
 			add(service, client.Alert{
 				Code: "rollout_returned", Summary: about + " was rolled back", Cause: p.Reason, Since: p.Since,
-				Remedy: "fix the new version and resume the rollout, or roll out a different version", Command: "rollout status",
+				Remedy: "fix the new version and resume the rollout, or roll out a different version", Command: "meshctl rollout status %s",
 			})
 		case p.State.Over():
 			if serving, idle := idleness(p, Instances(s, service)); idle > serving {
 				add(service, client.Alert{
 					Code: "rollout_outdated", Summary: fmt.Sprintf("%s sends traffic to %d instances while %d instances of other versions are idle", about, serving, idle),
-					Cause: "a version was deployed without a rollout", Remedy: "roll out that version, or delete the rollout", Command: "rollout status",
+					Cause: "a version was deployed without a rollout", Remedy: "roll out that version, or delete the rollout", Command: "meshctl rollout status %s",
 				})
 			}
 		}
@@ -54,7 +54,7 @@ func Alerts(s *state.Snapshot, now time.Time) (all []client.Alert) {
 			d := rec.Value[0]
 			add(service, client.Alert{
 				Code: "drill", Summary: fmt.Sprintf("a fault drill is injecting %q into calls to %s", d.Fault, service.Short()), Cause: d.By + " started it", Since: d.Begun,
-				Remedy: "wait until " + d.End.Format(time.RFC3339) + ", or stop it", Command: "drill stop",
+				Remedy: "wait until " + d.End.Format(time.RFC3339) + ", or stop it", Command: "meshctl drill stop %s",
 			})
 		}
 	}

@@ -315,7 +315,7 @@ func (s *joiner) tokenOf(tx *state.Tx, n joinRequest) (acl.JoinToken, error) {
 	record, ok := state.JoinTokens.Get(tx, n.token)
 	if !ok || record.Err != nil || record.Value.Machine != "" { // a machine's name is not a secret
 		return acl.JoinToken{}, refuse(codes.Unauthenticated, meshpb.ReasonTokenUnknown,
-			"unknown join token: it was revoked, its node or creator was removed, or it is from another cluster; create a new one with meshctl token join")
+			"unknown join token: it was revoked, its node or creator was removed, or it is from another cluster; create a new one with meshctl token join --node NAME")
 	}
 	return record.Value, usable(record.Value, n)
 }

@@ -232,7 +232,7 @@ func logOut(ctx context.Context, a *App, api *client.Client) error {
 	}
 	who, err := api.Whoami(ctx)
 	if err == nil && (who.Token == nil || who.Token.User == "") {
-		return Fail(ExitConflict, "context %s does not use an OIDC login\n  → remove it with meshctl context delete, or revoke its token with meshctl token delete", a.ContextName)
+		return Fail(ExitConflict, "context %s does not use an OIDC login\n  → remove it with meshctl context delete NAME, or revoke its token with meshctl token delete ACCESSOR", a.ContextName)
 	}
 	return err
 }

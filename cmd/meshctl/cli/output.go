@@ -170,7 +170,7 @@ func (a *App) Note(format string, args ...any) {
 // Warn prints warnings from a server.
 func (a *App) Warn(warnings []string) {
 	for _, w := range warnings {
-		a.Note("warning: %s", w)
+		a.Note("warning: %s", a.Suggestion(w))
 	}
 }
 

@@ -53,7 +53,7 @@ func showAlerts(ctx context.Context, a *cli.App) error {
 		well = well && one.Severity != client.FactFail
 		table.Add(one.ID, one.Severity, one.Code, a.Age(one.Since), one.Summary, one.Command, one.CausedBy)
 	}
-	return cli.Verdict(well, a.ShowText(alertsText(all.Alerts, a.Age), table, all.Alerts))
+	return cli.Verdict(well, a.ShowText(a.Suggestion(alertsText(all.Alerts, a.Age)), table, all.Alerts))
 }
 
 // maxSymptoms limits the symptoms that the text lists under one cause.

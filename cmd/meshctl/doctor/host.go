@@ -31,7 +31,7 @@ func hostReport(ctx context.Context, host cli.Agent) (report, error) {
 		return r, nil
 	}
 	if st.TrustDomain == "" {
-		r.add(client.FactFail, "node %s has not joined: %s → on a server, run %s", st.Node, cmp.Or(st.JoinError, "-"), shell.Command("meshctl token join --node %s", st.Node))
+		r.add(client.FactFail, "node %s has not joined: %s → on a server, run %s and save the token in the agent's token file", st.Node, cmp.Or(st.JoinError, "-"), shell.Command("meshctl token join --node %s", st.Node))
 		return r, nil
 	}
 	r.add(client.FactOK, "node %s in %s, mesh address %s", st.Node, st.TrustDomain, cmp.Or(st.Address, "-"))

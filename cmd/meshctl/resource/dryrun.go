@@ -334,7 +334,7 @@ func previewPeerJoin(ctx context.Context, a *cli.App, api *client.Client, name, 
 	text, ok := strings.CutPrefix(text, "peer.")
 	token, err := ca.ParseJoinToken(text)
 	if !ok || err != nil {
-		return cli.Usage("--token-file does not contain a valid peering token: copy the complete output of meshctl peers token from the other mesh")
+		return cli.Usage("--token-file does not contain a valid peering token: copy the complete output of meshctl peers token NAME from the other mesh")
 	}
 	status, err := peerStatus(ctx, api, peers.Peer{Name: name})
 	if err != nil {

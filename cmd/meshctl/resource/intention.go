@@ -73,7 +73,10 @@ comma-separated list or *. PATH is /exact, /prefix/*, or ~regular-expression.
 If the intention already exists with different settings, the command shows the
 difference, changes nothing, and exits with code 7. Use --replace to overwrite it,
 or --add to add rules. With --add, the ports, expiry, and reason stay the same
-unless you specify new values. If nothing differs, the command prints "unchanged".`,
+unless you specify new values. If nothing differs, the command prints "unchanged".
+
+To renew an expired intention, repeat the command that created it. Without --for,
+it no longer expires.`,
 		Example: fmt.Sprintf("  meshctl intention %s web api\n  meshctl intention %s web api --http \"GET,HEAD /v1/*\" --for 2h --reason OPS-77", action, action),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := cli.NotEmpty(cmd, "port", "for"); err != nil && f.observe { // without --observe, only warn: scripts pass empty values
@@ -125,6 +128,9 @@ func (f *intentionFlags) write(ctx context.Context, a *cli.App, action intention
 		}
 		if !done && !f.observe && old.Observe != nil {
 			a.Note("the observed change is still pending, and will replace this intention when you enforce it")
+		}
+		if expired(old) && next.Expires == nil {
+			a.Note("the intention had expired, and will now have no expiry; use --for and --replace to make it temporary")
 		}
 		if done {
 			return f.wait.unchanged(ctx, a, api, keyServices(key), item)
@@ -183,7 +189,9 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 	asked := *next // what --replace would write
 	if !f.replace {
 		next.Reason = cmp.Or(next.Reason, old.Reason)
-		next.Expires = cmp.Or(next.Expires, old.Expires)
+		if !expired(old) {
+			next.Expires = cmp.Or(next.Expires, old.Expires)
+		}
 	}
 	if f.add {
 		if len(next.Rules) == 0 {
@@ -191,6 +199,9 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 		}
 		if len(old.Rules) == 0 {
 			return false, cli.Fail(cli.ExitConflict, "cannot add rules to intention %s → %s, which applies %s to every request: use --replace to replace it with rules", old.Source, old.Destination, old.Action)
+		}
+		if expired(old) && next.Expires == nil {
+			return false, cli.Fail(cli.ExitConflict, "intention %s → %s has expired, so added rules would have no effect: use --for to renew all of its rules, or --replace instead of --add", old.Source, old.Destination)
 		}
 		fresh := slices.DeleteFunc(next.Rules, func(r intentions.Rule) bool {
 			return slices.ContainsFunc(old.Rules, func(o intentions.Rule) bool { return reflect.DeepEqual(o, r) })
@@ -209,7 +220,10 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 	if equalIntentions(*next, old) {
 		return true, nil
 	}
-	if f.replace {
+	renewed := old
+	renewed.Expires = next.Expires
+	renewed.Reason = next.Reason
+	if f.replace || expired(old) && equalIntentions(*next, renewed) {
 		return false, nil
 	}
 	hint := "--replace to replace it"
@@ -219,6 +233,8 @@ func (f *intentionFlags) merge(next *intentions.Intention, old intentions.Intent
 	return false, cli.Fail(cli.ExitConflict, "intention %s → %s already exists with different settings; nothing was changed\n  - %s\n  + %s\n  → retry with %s",
 		old.Source, old.Destination, describe(old), describe(asked), hint)
 }
+
+func expired(i intentions.Intention) bool { return i.Expires != nil && !time.Now().Before(*i.Expires) }
 
 // describe returns a complete one-line description of an intention.
 func describe(i intentions.Intention) string {

@@ -57,12 +57,21 @@ func (f *intentionFlags) combine(next *intentions.Intention, old intentions.Inte
 	}
 	if err == nil && equalIntentions(*next, enforced) {
 		err = cli.Fail(cli.ExitConflict, "intention %s → %s is already enforced with these settings, so there is nothing to observe\n"+
-			"  → to see which calls depend on it, observe a different action or different rules: meshctl intention allow|deny --observe", old.Source, old.Destination)
+			"  → to see which calls depend on it, observe a different action or different rules: %s", old.Source, old.Destination, observeOpposite(old))
 	}
 	trial := &intentions.Trial{Action: next.Action, Rules: next.Rules, Ports: next.Ports, JWT: next.JWT}
 	*next = old
 	next.Observe, next.Reason = trial, reason
 	return done && reason == old.Reason, err
+}
+
+// observeOpposite returns the command that shows which calls depend on an intention.
+func observeOpposite(i intentions.Intention) string {
+	action := intentions.Deny
+	if i.Action == intentions.Deny {
+		action = intentions.Allow
+	}
+	return shell.Command("meshctl intention %s %s %s --observe --replace", string(action), i.Source, i.Destination)
 }
 
 func observeCommand(a *cli.App) *cobra.Command {

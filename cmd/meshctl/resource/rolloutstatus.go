@@ -136,7 +136,8 @@ func (f *follower) status(ctx context.Context, a *cli.App, api *client.Client, s
 	case errors.Is(err, errWaitTimeout):
 		return cli.Fail(cli.ExitUnknown, "timed out after %s: the rollout is %s at %v%% (%s) and continues in the background", f.limit, r.State, r.Percent, r.Reason)
 	case ctx.Err() != nil:
-		return cli.Fail(cli.ExitInterrupted, "the rollout continues in the background; to roll it back, run: %s", shell.Command("meshctl rollout rollback %s", service.Short()))
+		a.Note("the rollout continues in the background; to roll it back, run: %s", shell.Command("meshctl rollout rollback %s", service.Short()))
+		return cli.Fail(cli.ExitInterrupted, "interrupted")
 	case err != nil:
 		return err
 	case !r.To.Equal(to):

@@ -170,7 +170,7 @@ func showExplanation(a *cli.App, e client.Explanation) error {
 		b.WriteString(cli.FactLine(f))
 	}
 	for _, n := range e.Next {
-		terminal.Fprintf(&b, "   next: %s\n", n)
+		terminal.Fprintf(&b, "   next: %s\n", a.Suggestion(n))
 	}
 	t := cli.FactTable(e.Facts)
 	t.Names = []string{e.Verdict}

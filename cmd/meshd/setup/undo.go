@@ -293,7 +293,7 @@ func (u *undo) leaveCluster(ctx context.Context) (step, error) {
 		return step{}, fmt.Errorf("this is the only server that can run the mesh %s; nothing was changed: to stop it anyway and keep its state in %s, add --force", status.TrustDomain, s.dataDir())
 	case !others && !u.force:
 		return step{}, fmt.Errorf("this is the only server that can run the mesh %s, whose CA, intentions and cluster key can't be recreated; nothing was changed: "+
-			"to keep a copy, run meshctl snapshot save and copy %s; to delete the mesh, along with its audit log and scheduled snapshots, add --force", status.TrustDomain, keyFile)
+			"to keep a copy, run meshctl snapshot save FILE and copy %s; to delete the mesh, along with its audit log and scheduled snapshots, add --force", status.TrustDomain, keyFile)
 	case !others:
 		u.deletesMesh = true
 		return step{}, nil
