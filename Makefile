@@ -69,7 +69,7 @@ JOBS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # go test's cache doesn't know the programs that a suite runs, hence -count=1.
 SUITE := go test -tags integration -count=1 -timeout 60m
 # The directories in tests/ that are integration suites with targets of their own.
-SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|incidents|databases|nomad)
+SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|interop|packages|images|terraform|ansible|ui|motion|incidents|databases|nomad|remedies)
 
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
@@ -471,6 +471,10 @@ test-databases: ## PostgreSQL with Patroni through a switchover, as the guide se
 databases: programs ## every recipe of the database guide through a failover, and long sessions; needs micromamba (root)
 	@tests/setup/tools.sh test patroni databases
 	$(SUITE) -v -parallel $(if $(FULL),1,2) ./tests/databases
+
+.PHONY: remedies
+remedies: setup ## follow the advice of every alert and error, including the slow scenarios (root)
+	$(SUITE) -parallel 12 ./tests/remedies
 
 .PHONY: clean
 clean: ## remove what was built, the tools too
