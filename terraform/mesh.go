@@ -123,7 +123,7 @@ func (m *mesh) client(refused *client.Client) (*client.Client, error) {
 	} else if !strings.HasPrefix(s.address, "unix://") {
 		return nil, errors.New("no CA roots to verify the servers with: set ca_pem or ca_file in the provider configuration, or set MESH_CACERT; to print the roots, run meshctl ca roots")
 	}
-	api, err := client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots})
+	api, err := client.New(client.Config{Address: s.address, Token: ca.NewSecret([]byte(token)), Roots: roots, UserAgent: "terraform-provider-mesh"})
 	if err != nil {
 		return nil, err
 	}

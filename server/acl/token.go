@@ -55,6 +55,8 @@ type Token struct {
 	// any of its Groups.
 	User   string   `json:"user,omitempty"`
 	Groups []string `json:"groups,omitempty"`
+	// DisplayName is the name in the user's profile at the identity provider. Unlike User, it isn't verified or unique.
+	DisplayName string `json:"display_name,omitempty"`
 	// Workload is the Nomad workload that obtained the token by logging in. It determines the permissions of such a token.
 	Workload *Workload `json:"workload,omitempty"`
 	// CreatedBy is the token's creator, formatted by Identity.String. It is empty for the first token.
@@ -67,6 +69,8 @@ type Token struct {
 	Rotated *time.Time `json:"rotated,omitempty"`
 	// Superseded marks a rotated token's old secret, which is valid until Expires.
 	Superseded bool `json:"superseded,omitempty"`
+	// ManagedBy is the provisioning tool that created or updated the token, if any. It has no effect on permissions.
+	ManagedBy string `json:"managed_by,omitempty"`
 }
 
 // Expired reports whether the token has expired.

@@ -21,6 +21,7 @@ const maxPage = 1000
 // A selection filters a list or a watch.
 type selection struct {
 	namespace, prefix string
+	node              string // only for instances
 	labels            []label
 	// may reports whether the caller may read an item. Nil allows everything.
 	may func(acl.Request) bool
@@ -40,7 +41,7 @@ type listQuery struct {
 }
 
 // listParameters are the valid parameters for a collection. Others are rejected, so that a mistyped filter doesn't list everything.
-var listParameters = []string{"continue", "label", "limit", "max_stale", "namespace", "prefix", "stale", "watch"}
+var listParameters = []string{"continue", "label", "limit", "max_stale", "namespace", "node", "prefix", "stale", "watch"}
 
 // checkNames reports unknown query parameters.
 func checkNames(p *catalog.Problems, q url.Values, known []string) {
@@ -62,6 +63,9 @@ func parseListQuery(k collection, q url.Values) (listQuery, error) {
 	checkNames(&p, q, listParameters)
 	if out.namespace != "" && len(k.kind().Parts()) == 1 {
 		p.Add("namespace", "%s are not namespaced", k.kind().Collection())
+	}
+	if out.node = q.Get("node"); out.node != "" && k.kind() != client.KindInstance {
+		p.Add("node", "only instances can be filtered by node")
 	}
 	for _, text := range q["label"] {
 		name, value, hasValue := strings.Cut(text, "=")

@@ -23,6 +23,11 @@ import (
 // client returns a client of the admin socket.
 func (w *world) client(t *testing.T) *client.Client {
 	t.Helper()
+	return w.clientAs(t, "")
+}
+
+func (w *world) clientAs(t *testing.T, userAgent string) *client.Client {
+	t.Helper()
 	path := filepath.Join(t.TempDir(), "s")
 	listener, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", path)
 	if err != nil {
@@ -31,7 +36,7 @@ func (w *world) client(t *testing.T) *client.Client {
 	s := &httptest.Server{Listener: listener, Config: &http.Server{Handler: w.api.Handler(true), ReadHeaderTimeout: check.Timeout}}
 	s.Start()
 	t.Cleanup(s.Close)
-	c, err := client.New(client.Config{Address: "unix://" + path, Timeout: check.Timeout})
+	c, err := client.New(client.Config{Address: "unix://" + path, Timeout: check.Timeout, UserAgent: userAgent})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -305,4 +310,16 @@ func TestWatchSaysThatItLives(t *testing.T) {
 		}
 		seen += string(buf[:n])
 	}
+}
+
+func TestListInstancesOnNode(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.instances(t, "vm-a/one", "vm-ab/one", "vm-b/vm-a")
+	var list client.List
+	w.do(t, http.MethodGet, "/v1/instances?node=vm-a", "", http.StatusOK, &list)
+	if len(list.Items) != 1 || list.Items[0].Name != "api/vm-a/one" {
+		t.Errorf("got %+v, want only api/vm-a/one", list.Items)
+	}
+	w.do(t, http.MethodGet, "/v1/services?node=vm-a", "", http.StatusBadRequest, nil)
 }

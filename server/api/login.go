@@ -75,6 +75,7 @@ func (a *API) admitPerson(c *call, person oidc.Person) (any, error) {
 	}
 	t, secret := acl.NewToken("", person.Name, a.cfg.Now())
 	t.User, t.CreatedBy, t.Expires = person.Name, c.who.String(), new(t.Created.Add(a.cfg.OIDC.TokenTTL()))
+	t.DisplayName = person.DisplayName
 	t.Groups = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(person.Groups))), func(group string) bool {
 		return len(s.Access().PoliciesOf(group)) == 0
 	})

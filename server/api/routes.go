@@ -379,6 +379,9 @@ func listParametersOf(k collection) []parameter {
 	if len(k.kind().Parts()) > 1 {
 		out = append(out, parameter{"namespace", "Filter by namespace", text})
 	}
+	if k.kind() == client.KindInstance {
+		out = append(out, parameter{"node", "Filter by node", text})
+	}
 	if k.labeled() {
 		out = append(out, parameter{"label", "Filter by NAME=VALUE, or by NAME to match any value. Can be repeated", texts})
 	}

@@ -96,6 +96,7 @@ func (t *transaction) join(set string, r client.Ref, name string) error {
 				shell.Command("meshctl delete set %s", rec.Value.Set)),
 		}
 	}
+	t.forgetManager(r)
 	return state.SetMembers.Put(t.tx, m, state.Membership{Set: set})
 }
 

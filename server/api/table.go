@@ -273,7 +273,7 @@ func (t *table[K, V]) selected(sel selection, k K, v V) bool {
 		return false
 	}
 	parts := t.parts(k)
-	if sel.namespace != "" && parts[0] != sel.namespace {
+	if sel.namespace != "" && parts[0] != sel.namespace || sel.node != "" && parts[2] != sel.node {
 		return false
 	}
 	if !strings.HasPrefix(parts[min(1, len(t.name.Parts())-1)], sel.prefix) {

@@ -51,6 +51,7 @@ func describeToken(t acl.Token, now time.Time) client.Token {
 	return client.Token{
 		Accessor: t.Accessor, Description: t.Description, Policies: t.Policies, Roles: t.Roles, Created: t.Created, Expires: t.Expires,
 		CreatedBy: t.CreatedBy, Rotated: t.Rotated, Expired: t.Expired(now), User: t.User, Groups: t.Groups, Workload: describeWorkload(t.Workload),
+		DisplayName: t.DisplayName, ManagedBy: t.ManagedBy,
 	}
 }
 
@@ -117,7 +118,7 @@ func (a *API) createToken(c *call) (any, error) {
 		return nil, err
 	}
 	t.Policies, t.Roles, t.CreatedBy = req.Policies, req.Roles, c.who.String()
-	t.Parent, t.Generated = c.accessor(), req.Secret == ""
+	t.Parent, t.Generated, t.ManagedBy = c.accessor(), req.Secret == "", toolOf(c)
 	if err := t.Validate(); err != nil {
 		return nil, invalid("token", err)
 	}
@@ -205,6 +206,7 @@ func (a *API) updateToken(c *call) (any, error) {
 		}
 		was := t
 		t.Description, t.Policies, t.Roles = req.Description, req.Policies, req.Roles
+		t.ManagedBy = cmp.Or(toolOf(c), t.ManagedBy)
 		if err := t.Validate(); err != nil {
 			return invalid("token", err)
 		}

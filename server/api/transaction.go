@@ -110,8 +110,9 @@ func (t *transaction) put(r resource, demand precondition) error {
 	for _, field := range empty {
 		warnings = append(warnings, fmt.Sprintf("%s %s: %v", change.Kind, change.Name, field))
 	}
+	change.ManagedBy = t.managedBy(r.ref())
 	t.add(r, change, warnings...)
-	return nil
+	return t.recordManager(r.ref())
 }
 
 // remove deletes a resource if it has the given revision.
@@ -122,6 +123,8 @@ func (t *transaction) remove(k collection, ref client.Ref, revision uint64) erro
 			t.removed = map[int]acl.Request{}
 		}
 		t.removed[len(t.written)], _ = k.scopeOf(ref) // remove already parsed the same name
+		change.ManagedBy = t.managedBy(ref)
+		t.forgetManager(ref)
 		t.add(nil, change, warnings...)
 	}
 	return err

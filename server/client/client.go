@@ -39,6 +39,8 @@ type Config struct {
 	Roots ca.Bundle
 	// Timeout limits each call, except for calls that wait. Zero means 10 s.
 	Timeout time.Duration
+	// UserAgent identifies the calling program to the servers. It is optional.
+	UserAgent string
 }
 
 const (
@@ -56,6 +58,7 @@ type Client struct {
 	leader  *leaderSearch // nil unless there are several targets
 	token   ca.Secret
 	timeout time.Duration
+	program string // Config.UserAgent
 }
 
 // New returns a Client, which connects on first use.
@@ -64,7 +67,7 @@ func New(cfg Config) (*Client, error) {
 	if path, ok := strings.CutPrefix(cfg.Address, "unix://"); ok {
 		transport := newTransport(timeout)
 		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return system.Dial(ctx, path) }
-		return &Client{http: newHTTP(transport), base: "http://meshd", token: cfg.Token, timeout: timeout}, nil
+		return &Client{http: newHTTP(transport), base: "http://meshd", token: cfg.Token, timeout: timeout, program: cfg.UserAgent}, nil
 	}
 	t, err := parseTargets(cfg.Address)
 	if err != nil {
@@ -74,7 +77,7 @@ func New(cfg Config) (*Client, error) {
 		return nil, fmt.Errorf("address %s: no CA certificate to verify the server with: set MESH_CACERT to the root certificates (meshctl ca roots prints them)", cfg.Address)
 	}
 	c := overTLS(t, timeout, serverTLS(cfg.Roots))
-	c.token = cfg.Token
+	c.token, c.program = cfg.Token, cfg.UserAgent
 	return c, nil
 }
 
@@ -377,7 +380,7 @@ func (c *Client) send(ctx context.Context, method, path, contentType string, bod
 	if err != nil {
 		return nil, fmt.Errorf("%s %s: %w", method, path, err)
 	}
-	req.Header.Set("User-Agent", userAgent)
+	req.Header.Set("User-Agent", cmp.Or(c.program, userAgent))
 	if contentType != "" {
 		req.Header.Set("Content-Type", contentType)
 	}

@@ -23,6 +23,8 @@ type Token struct {
 	// name one of its Groups.
 	User   string   `json:"user,omitempty"`
 	Groups []string `json:"groups,omitempty"`
+	// DisplayName is the name in the user's profile at the identity provider. Unlike User, it isn't verified or unique.
+	DisplayName string `json:"display_name,omitempty"`
 	// Workload is the Nomad workload that obtained the token by logging in. Such a token has no policies or roles.
 	Workload *Workload `json:"workload,omitempty"`
 	// CreatedBy identifies the creator, such as "token:9f3a66f01b77c2d4". It is absent for the bootstrap token.
@@ -33,6 +35,8 @@ type Token struct {
 	OldSecretUntil *time.Time `json:"old_secret_until,omitempty"`
 	// Expired reports whether the token has expired. Expired tokens are deleted after a week.
 	Expired bool `json:"expired,omitempty"`
+	// ManagedBy is "terraform" if Terraform created or updated the token.
+	ManagedBy string `json:"managed_by,omitempty"`
 }
 
 // Tokens lists tokens in the order of their accessors.

@@ -159,6 +159,9 @@ type Change struct {
 	Revision uint64          `json:"revision,omitempty"`
 	Before   json.RawMessage `json:"before,omitempty"`
 	After    json.RawMessage `json:"after,omitempty"`
+	// ManagedBy is set only in a dry run. It is "set:NAME" if the existing resource belongs to a set, and "terraform" for an
+	// intention, route or rollout that Terraform has written.
+	ManagedBy string `json:"managed_by,omitempty"`
 }
 
 // Result is the outcome of a write.

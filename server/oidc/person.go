@@ -19,7 +19,9 @@ import (
 type Person struct {
 	// Name is for display, and grants no permissions. Subject is the provider's permanent ID for the user.
 	Name, Subject string
-	Groups        []string
+	// DisplayName is the full name or username, if the ID token has one. Users can often edit it, so it must not identify them.
+	DisplayName string
+	Groups      []string
 }
 
 const googleIssuer = "https://accounts.google.com"
@@ -43,6 +45,7 @@ func (p *Provider) identify(ctx context.Context, c *oauthClient, t *oauth2.Token
 		return Person{}, refused("the ID token has no subject")
 	}
 	person := Person{Name: p.name(claims), Subject: single(claims, "sub"), Groups: p.groups(claims)}
+	person.DisplayName = cmp.Or(single(claims, "name"), single(claims, "preferred_username"))
 	if (person.Name == "" || person.Groups == nil) && e.UserInfo != "" { // many providers keep their ID tokens small
 		more, err := e.userInfo(ctx, t.AccessToken, person)
 		if err != nil {

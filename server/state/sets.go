@@ -38,6 +38,11 @@ type Membership struct {
 	Set string `json:"set"`
 }
 
+// Manager records that a provisioning tool manages a resource, and will revert changes made by other means.
+type Manager struct {
+	Tool string `json:"tool"`
+}
+
 const indexSet = "\x00set"
 
 // MembersOf yields the members of a set in the order of their kinds and names.

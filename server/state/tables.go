@@ -135,6 +135,8 @@ var (
 			return []string{joinPath(indexSet, append([]string{v.Set}, encodeMember(m)...)...)}
 		},
 	}
+	// Managers maps resources to the provisioning tool that wrote them. It needs no feature level, because it is only used for warnings.
+	Managers = &Table[Member, Manager]{kind: "manager", encode: encodeMember, decode: decodeMember, read: lenient[Member, Manager]}
 	// NodeDrains holds the nodes that an operator has drained. See also
 	// Snapshot.Drained.
 	NodeDrains = byName[Drain]("node-drain")
@@ -205,7 +207,7 @@ var tables = []anyTable{
 	RevokedSecrets, RevokedProofs, ForgottenNodes, ForgetTimers,
 	WantedRanges, AddressPools, VirtualAddresses,
 	Rollouts, Progresses, Shifts, Drills, Injections,
-	Sets, SetMembers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
+	Sets, SetMembers, Managers, NodeDrains, InstanceDrains, IntentionEdits, Servers,
 	Policies, Roles, JoinRules, JoinRuleSponsors, ServicePolicies, Routes, Gateways, RouteStatuses, TrafficEdits, HoldbackEnds,
 }
 

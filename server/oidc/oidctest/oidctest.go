@@ -159,6 +159,6 @@ func (s *StandIn) redeem(r *http.Request, issuer string) object {
 	delete(s.grants, code)
 	return object{"access_token": rand.Text(), "id_token": s.issue(object{
 		"iss": issuer, "aud": id, "sub": "u-1", "exp": time.Now().Add(time.Hour).Unix(), "nonce": begun.Get("nonce"),
-		"email": User, "email_verified": true, "groups": []string{Group, "everyone"},
+		"email": User, "email_verified": true, "name": "Ada Lovelace", "groups": []string{Group, "everyone"},
 	})}
 }
