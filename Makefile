@@ -453,6 +453,10 @@ test-images test-terraform test-ansible test-traffic test-consultest test-ui tes
 screenshots: build $(NODE_MODULES) ## retake docs/images from the demo shop, in six minutes (needs Chromium and the Inter font)
 	cd server/ui && PATH="$(CURDIR)/bin:$$PATH" CHROMIUM="$$(command -v "$${CHROMIUM:-chromium}")" npm run --silent screenshots
 
+.PHONY: ui-forms
+ui-forms: setup-fleet $(NODE_MODULES) ## the web UI's forms, with accessibility checks, root rotation and restricted users (root)
+	FULL=1 $(SUITE) -run TestForms ./tests/ui
+
 .PHONY: motion
 motion: setup-fleet ## test-motion on three servers for SOAKTIME (root)
 	FULL=1 FAULTTIME=$(SOAKTIME) $(SUITE) -v -timeout 0 ./tests/motion

@@ -183,7 +183,12 @@ proxy { socket = "%[1]s/proxy.sock" }
 
 func (m *mesh) join(h *machines.Host, services string) {
 	m.t.Helper()
-	h.Write(m.meshctl("token", "join", "--node", h.Name, "--services", "*"), 0o600, "join.token")
+	m.joinWithToken(h, m.meshctl("token", "join", "--node", h.Name, "--services", "*"), services)
+}
+
+func (m *mesh) joinWithToken(h *machines.Host, token, services string) {
+	m.t.Helper()
+	h.Write(token, 0o600, "join.token")
 	h.Write(services, 0o644, "services.d", "services.hcl")
 	h.Start("agent", "meshd", "agent", "--config", h.Write(fmt.Sprintf(agentConfig, h.Dir, m.addresses(), h.Name, h.Address, "eu-1a"), 0o600, "agent.hcl"))
 	h.Start("proxy", "mesh-proxy", "--feed", h.Path("proxy.sock"), "--state", h.Path("proxy"))

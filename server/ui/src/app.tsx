@@ -1,5 +1,20 @@
 // The application shell: navigation, routing and connection status.
-import { Bell, Boxes, History, LayoutDashboard, type LucideIcon, Rocket, SearchIcon, ShieldCheck, Workflow } from "lucide-preact";
+import {
+  Bell,
+  Boxes,
+  FileBadge,
+  History,
+  KeyRound,
+  LayoutDashboard,
+  type LucideIcon,
+  Network,
+  Rocket,
+  SearchIcon,
+  Server,
+  ShieldCheck,
+  Split,
+  Workflow,
+} from "lucide-preact";
 import { render } from "preact";
 import { useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asError, behind, goneSince, request } from "./api";
@@ -12,18 +27,24 @@ import { Search } from "./parts/search";
 import { paused, useQuery } from "./query";
 import { link, route } from "./route";
 import { AlertBadge, Alerts } from "./screens/alerts";
+import { Certificates } from "./screens/certificates";
 import { Edge, Request } from "./screens/edge";
+import { Hosts, OneHost } from "./screens/hosts";
 import { Login } from "./screens/login";
 import { ServiceMap } from "./screens/map";
 import { Overview } from "./screens/overview";
 import { Policy } from "./screens/policy";
 import { OneRollout, Rollouts } from "./screens/rollout";
+import { Routes } from "./screens/routes";
+import { Servers } from "./screens/servers";
 import { OneService } from "./screens/service";
 import { Services } from "./screens/services";
 import { Time } from "./screens/time";
+import { Tokens } from "./screens/tokens";
 import { fullName, logOut, resume, session } from "./session";
 import { useStore } from "./store";
 import { theme } from "./theme";
+import { userName } from "./users";
 
 interface MenuItem {
   /** The page's name in URLs. Renaming it breaks bookmarks. */
@@ -43,6 +64,11 @@ const menu: MenuItem[] = [
   { screen: "time", title: "History", Icon: History, shortcut: "4" },
   { screen: "rollout", title: "Rollouts", Icon: Rocket, shortcut: "5", section: "Control" },
   { screen: "policy", title: "Intentions", Icon: ShieldCheck, shortcut: "6" },
+  { screen: "route", title: "Routes", Icon: Split },
+  { screen: "host", title: "Hosts", Icon: Server, section: "Infrastructure" },
+  { screen: "server", title: "Servers", Icon: Network },
+  { screen: "certificates", title: "Certificates", Icon: FileBadge },
+  { screen: "token", title: "Tokens", Icon: KeyRound },
 ];
 
 function choose({ screen, params: { name, src, dst, id = "" } }: typeof route.value) {
@@ -63,6 +89,16 @@ function choose({ screen, params: { name, src, dst, id = "" } }: typeof route.va
       return name ? <OneRollout name={fullName(name)} /> : <Rollouts />;
     case "policy":
       return <Policy />;
+    case "route":
+      return <Routes />;
+    case "host":
+      return name ? <OneHost name={name} /> : <Hosts />;
+    case "server":
+      return <Servers />;
+    case "certificates":
+      return <Certificates />;
+    case "token":
+      return <Tokens />;
     default:
       return <Heading title="Page not found" note="Choose a page from the menu, or press / to search." />;
   }
@@ -170,8 +206,8 @@ function Frame({ who }: { who: Whoami }) {
           <Button look="plain" onClick={() => open("help")}>
             Help
           </Button>
-          <span class="who quiet cut">
-            {who.subject === "anonymous" ? "read-only" : (who.token?.description ?? who.token?.accessor ?? "local admin")}
+          <span class="who quiet cut" title={who.token?.user ?? userName(who)}>
+            {userName(who)}
           </span>
           {who.subject === "anonymous" ? (
             <Button look="primary" onClick={() => session.set({})}>

@@ -1,11 +1,12 @@
 // The bodies of the HTTP API, as far as the page reads them. server/client has the originals.
+import type { Token } from "./users";
 
 export interface Whoami {
   subject: string;
   server: string;
   trust_domain: string;
   peers?: Record<string, string>;
-  token?: { accessor: string; description?: string };
+  token?: Token;
   rules: { kinds: string[]; namespace?: string; name?: string; verbs: string[] }[];
 }
 
@@ -84,6 +85,12 @@ export interface Import {
   stale: number;
 }
 
+export interface HeaderMatch extends Partial<Record<"exact" | "prefix" | "suffix" | "regex", string>> {
+  name: string;
+  present?: boolean;
+  invert?: boolean;
+}
+
 export interface Rule {
   action: "allow" | "deny";
   methods?: string[];
@@ -91,7 +98,7 @@ export interface Rule {
   path_prefix?: string;
   path_regex?: string;
   upgrades?: string[];
-  headers?: unknown[];
+  headers?: HeaderMatch[];
   jwt?: unknown;
 }
 
@@ -144,6 +151,8 @@ export interface Denial extends Call {
 }
 
 export interface Change {
+  kind: string;
+  managed_by?: string;
   name: string;
   change: string;
   revision?: number;

@@ -30,3 +30,12 @@ export function identity(name: string, mesh?: Mesh): string {
   const domain = mesh?.peers?.[peer];
   return domain ? `spiffe://${domain}/ns/${namespace}/svc/${service}` : name;
 }
+
+/** Splits either side of an intention into the namespace, name and trust domain that the API's URLs use. */
+export function intentionSide(text: string): [namespace: string, name: string, trustDomain?: string] {
+  if (text.startsWith("label:")) return ["label:", text.slice("label:".length)];
+  const id = /^spiffe:\/\/([^/]+)\/(?:ns\/([^/]+)\/svc\/([^/]+)|\*)$/.exec(text);
+  if (id) return [id[2] ?? "*", id[3] ?? "*", id[1]];
+  const [, peer, namespace, name = ""] = /^([^:/]+:)?(?:([^/]*)\/)?(.*)$/.exec(text) ?? [];
+  return [namespace ?? (name === "*" ? "*" : "default"), name, peer];
+}

@@ -113,9 +113,12 @@ async function finishOIDC(answer: URLSearchParams): Promise<Login> {
   return { secret, oidc: true };
 }
 
-/** Whether to offer something for a service. The server decides; this only spares people a refusal. */
-export function may(verb: "read" | "write" | "tap", kind: string, service?: string): boolean {
-  const [namespace, name] = service?.split("/") ?? [];
+/**
+ * Reports whether to offer an action on "namespace/name", on "name" for a kind without namespaces, or on any resource of the kind.
+ * The server still enforces permissions.
+ */
+export function may(verb: "read" | "write" | "tap", kind: string, resource?: string): boolean {
+  const [name, namespace] = resource?.split("/").reverse() ?? [];
   const covers = (pattern = "", text?: string) =>
     text === undefined || (pattern.endsWith("*") ? text.startsWith(pattern.slice(0, -1)) : pattern === text);
   const includes = (v: string) => v === verb || (v === "write" && verb === "read");

@@ -1,11 +1,15 @@
 import assert from "node:assert/strict";
+import { execSync } from "node:child_process";
 import { test } from "node:test";
 import "./graph";
+import { meshctl } from "../src/commands";
 import { diff, gapsOf, shifts } from "../src/compare";
+import { failureTolerance, type Server } from "../src/fleet";
 import { dependencies, importTone, percent, rolloutState, serviceTone, short } from "../src/format";
+import { intentionDraft, intentionSpec, rolloutDraft, rolloutSpec } from "../src/forms/drafts";
 import { type Grant, grants, outlasts } from "../src/grant";
 import type { Flow, Import, Intention, Rule, Service } from "../src/model";
-import { identity, spell } from "../src/names";
+import { identity, intentionSide, spell } from "../src/names";
 
 const pair = { source: "default/web", destination: "default/api" };
 const expires = "2030-01-01T02:00:00Z";
@@ -140,4 +144,59 @@ test("passing checks don't make a service healthy whose calls fail, or whose hos
   const tones = [0, 1, 50].map((errors) => importTone(imported, { requests: 100, sessions: 0, errors } as Flow));
   assert.deepEqual([importTone(imported), ...tones], ["ok", "ok", "warn", "fail"]);
   assert.equal(serviceTone({ status: { instances: 1, healthy: 1, problems: [{ on: "gw", text: "no link" }] } } as Service), "warn");
+});
+
+test("an intention survives the form, including fields from a newer version", () => {
+  const headers = [
+    { name: "a", present: true, invert: true },
+    { name: "b", regex: " x ", future: 1 },
+  ];
+  const rules = [
+    { action: "deny" as const, methods: ["GET", "PUT"], path_regex: "/a b", headers, jwt: { provider: "p" } },
+    { action: "allow" as const },
+  ];
+  const spec = { source: "label:pci", destination: "*", rules, ports: ["a", "b"], expires: "2001-02-03T04:05:06.7+01:00", future: [1] };
+  assert.deepEqual(JSON.parse(JSON.stringify(intentionSpec(intentionDraft(spec), 0))), spec);
+  assert.equal(intentionSpec({ ...intentionDraft(spec), expires: "8h" }, 0).expires, "1970-01-01T08:00:00Z");
+});
+
+test("a new rollout keeps the previous settings, but not the previous versions", () => {
+  const kept = { steps: [0.5, 100], every: "1m", guards: ["p99<1s"], min_requests: 7, sticky: { source: true } };
+  const draft = rolloutDraft({ to: { version: "v2" }, from: { version: "v1" }, ...kept });
+  assert.deepEqual(rolloutSpec("shop/api", { ...draft, to: "v3, build = a=b" }), {
+    spec: { namespace: "shop", name: "api", to: { version: "v3", build: "a=b" }, ...kept },
+    command: undefined,
+  });
+});
+
+test("every form of an intention's source has a URL", () => {
+  const sources = {
+    web: "default web",
+    "*": "* *",
+    "shop/*": "shop *",
+    "label:pci": "label: pci",
+    "site-b:web": "default web site-b:",
+    "site-b:*": "* * site-b:",
+    "spiffe://b.example/*": "* * b.example",
+    "spiffe://b.example/ns/shop/svc/web": "shop web b.example",
+  };
+  for (const [source, want] of Object.entries(sources)) assert.equal(intentionSide(source).join(" ").trim(), want);
+});
+
+test("a shell passes each value of a command as one argument", () => {
+  for (const reason of ["*", "it's", "$HOME `date`", "a;b", "~", "a\\b"]) {
+    const command = meshctl(["drain"], { reason, wait: false, services: [] });
+    assert.equal(String(execSync(`meshctl() { printf '%s|' "$@"; }; ${command}`)), `drain|--reason|${reason}|`);
+  }
+});
+
+test("failure tolerance counts the reachable voters", () => {
+  const up: Server = { name: "s", voter: true, leader: false, version: "", started: "", agents: 0, position: { revision: 1 } };
+  const [down, learner, external] = [
+    { ...up, problem: "timeout" },
+    { ...up, voter: false },
+    { ...up, voter: false, store: "etcd" },
+  ];
+  const clusters = [[up], [up, up, up], [up, up, down, learner], [up, down, down], [external, external, external]];
+  assert.deepEqual(clusters.map(failureTolerance), [0, 1, 0, -1, 2]);
 });

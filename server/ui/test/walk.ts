@@ -254,7 +254,7 @@ async function outageAndRights(page: Page) {
   await button(page, "Log out").click();
   await open(page, "service?name=db"); // the address outlasts the way to the provider
   await button(page, "Log in with single sign-on").click();
-  await sees(page, "ada@example.com");
+  await sees(page, "Ada Lovelace");
   await sees(panel(page, "Instances"), "Permission denied.");
   await inspect(page, "forbidden");
 

@@ -1,24 +1,18 @@
 import { useState } from "preact/hooks";
-import { now, orNull, request, withQuery } from "../api";
+import { now, request } from "../api";
 import { callName, clock, edgeName, gist, iso } from "../format";
 import { type Grant, grants, outlasts } from "../grant";
-import type { Access, Call, Intention, Item, Result } from "../model";
-import { partsAtPeer, partsOfID, peerOf } from "../names";
+import type { Access, Call } from "../model";
+import { peerOf } from "../names";
 import { useAction, useQuery } from "../query";
-import { denials, path } from "../read";
-import { identityOf, may } from "../session";
+import { denials } from "../read";
+import { may } from "../session";
+import { compareAndSet, dryRun, intentionPath, storedIntention } from "../write";
 import { Button, Form, Loaded, Opener, Problem } from "./basics";
-import { announce, Difference, Effects } from "./change";
+import { announce, Difference, Effects, Managed } from "./change";
 import { CopyAs } from "./copy";
 
 type Pair = Call & { source: string; destination: string };
-
-function intentionPath({ source, destination }: Pair): string {
-  const peer = peerOf(source);
-  const [domain, namespace, name] = peer ? partsAtPeer(source) : partsOfID(source);
-  const trust_domain = peer ? `${peer}:` : domain;
-  return withQuery(path("intentions", destination, trust_domain ? `${namespace}/${name}` : source), { trust_domain });
-}
 
 async function decide({ source, destination }: Pair, { port, method, path, upgrade }: Call) {
   const call = { source, destination, port, method, path };
@@ -36,22 +30,16 @@ async function meant(asked: Pair) {
   return decided.find((d) => !d.access.allowed) ?? decided[0] ?? decide(asked, asked);
 }
 
-/** The intention of a peer's service may name its SPIFFE ID. One more in the other spelling would not overrule it. */
-async function stored(pair: Pair) {
-  for (const source of new Set([pair.source, identityOf(pair.source)])) {
-    const address = intentionPath({ ...pair, source });
-    const own = await orNull(request<Item<Intention>>(address));
-    if (own) return { own, address };
-  }
-  return { address: intentionPath(pair) };
-}
-
 /** Reads the newest state, never a stale one. The intention comes first, so that its revision covers the decision. */
 async function situation(asked: Pair) {
-  const { own, address } = await stored(asked);
+  const own = await storedIntention(asked);
+  const address = intentionPath(own?.spec ?? asked);
   const { call, access } = await meant(asked);
   const expires = iso(now() + 2 * 3_600_000);
-  return { call, own, address, access, expires, ways: grants({ call, access, own: own?.spec, now: now(), expires }) };
+  const ways = grants({ call, access, own: own?.spec, now: now(), expires });
+  const spec = ways.at(-1)?.spec;
+  const manager = own && spec && (await dryRun("apply", { resources: [{ kind: "intention", spec }] })).changes[0]?.managed_by;
+  return { call, own, address, access, expires, ways, manager };
 }
 
 export function Allow({ call, disabled }: { call: Pair; disabled?: boolean }) {
@@ -67,7 +55,16 @@ const Prepare = ({ call, close }: { call: Pair; close: () => void }) => (
   <Loaded query={useQuery(0, situation, call)}>{(s) => <Decide {...s} close={close} />}</Loaded>
 );
 
-function Decide({ call, own, address, access, expires, ways, close }: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
+function Decide({
+  call,
+  own,
+  address,
+  access,
+  expires,
+  ways,
+  manager,
+  close,
+}: Awaited<ReturnType<typeof situation>> & { close: () => void }) {
   const [way, choose] = useState(ways[0]);
   const { run, busy, error } = useAction();
   if (!way) {
@@ -81,12 +78,7 @@ function Decide({ call, own, address, access, expires, ways, close }: Awaited<Re
   const lasting = outlasts(way, expires);
   const save = async (reason?: string) => {
     const body = { ...way.spec, reason: [way.spec.reason, reason].filter(Boolean).join("; ") || undefined };
-    // With the revision, the server refuses if the intention is no longer the one that was shown.
-    const result = await request<Result>(withQuery(address, { revision: own?.revision ?? 0 }), {
-      method: "PUT",
-      body,
-      writes: true,
-    });
+    const result = await compareAndSet(address, own, body);
     await announce(`Allowed ${edgeName(call)} ${end(way)}.`, result);
     close();
   };
@@ -113,6 +105,11 @@ function Decide({ call, own, address, access, expires, ways, close }: Awaited<Re
       {way.scope === "all" && !way.destroys && access.intention && access.intention.name !== own?.name && (
         <p class="notice warn">
           While this exception is active, intention {access.intention.name} and its deny rules will not apply to these two services.
+        </p>
+      )}
+      {manager && (
+        <p class="notice warn">
+          <Managed what="this intention" by={manager} />
         </p>
       )}
       <Difference before={own?.spec} after={way.spec} />

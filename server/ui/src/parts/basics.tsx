@@ -109,7 +109,7 @@ export function Problem({ error }: { error?: ApiError }) {
   return (
     <p class={`notice ${error.forbidden ? "" : "fail"}`} role="alert">
       {error.forbidden && <strong>Permission denied. </strong>}
-      {error.message}
+      {error.message.replace(/^permission denied: t/, "T")}
       {error.next && `\n${error.next}`}
     </p>
   );

@@ -1,20 +1,32 @@
-// Previewing, applying and undoing changes to intentions.
+// Previewing, applying and undoing changes.
 import { ApiError, request, withQuery } from "../api";
 import { diff } from "../compare";
 import { callName, count, edgeName, number } from "../format";
 import type { Change, Impact, Intention, Result } from "../model";
-import { isService } from "../names";
+import { intentionSide, isService } from "../names";
 import { useAction, useQuery } from "../query";
 import { exported, named } from "../read";
-import { fullName } from "../session";
+import { fullName, may } from "../session";
 import { Store, useStore } from "../store";
+import { dryRun } from "../write";
 import { Ago, Button, Empty, Gaps, Loaded, Problem, Table, usePage } from "./basics";
 
-const hcl = async (spec?: Intention) => (spec && (await exported([{ kind: "intention", spec }])).hcl) ?? "";
-const lines = async (before?: Intention, after?: Intention) => diff(...(await Promise.all([hcl(before), hcl(after)])));
+const hcl = async (kind: string, spec: unknown) => (spec ? ((await exported([{ kind, spec }])).hcl ?? "") : "");
+const lines = async (kind: string, before: unknown, after: unknown) => diff(...(await Promise.all([hcl(kind, before), hcl(kind, after)])));
 
-export const Difference = ({ before, after }: Pick<Change, "before" | "after">) => (
-  <Loaded query={useQuery(0, lines, before, after)}>
+/** Explains that a tool will revert a manual change. by is "terraform" or "set:NAME". */
+export const Managed = ({ what, by }: { what: string; by: string }) => (
+  <>
+    <strong>
+      {by === "terraform" ? "Terraform" : by.replace("set:", "The set ")} manages {what}.
+    </strong>{" "}
+    The next <code>{by === "terraform" ? "terraform apply" : "meshctl apply"}</code> will revert this change unless you also update the
+    source files.
+  </>
+);
+
+export const Difference = ({ kind = "intention", before, after }: { kind?: string; before?: unknown; after?: unknown }) => (
+  <Loaded query={useQuery(0, lines, kind, before, after)}>
     {(all) => (
       <pre class="diff">
         {all.map(([sign, line]) => (
@@ -33,7 +45,21 @@ interface PlanRequest {
 const plan = (body: PlanRequest) => request<Impact>("intentions/plan", { body });
 
 /** Which recorded calls a change would break or open. */
-export const Effects = ({ of }: { of: PlanRequest }) => (
+export function Effects({ of }: { of: PlanRequest }) {
+  const destinations = [...of.intentions, ...(of.delete ?? [])].map((i) => intentionSide(i.destination).slice(0, 2).join("/"));
+  return (
+    <>
+      {!destinations.every((name) => may("tap", "service", name)) && (
+        <p class="notice warn">
+          This change may affect calls that you can't preview, because you don't have the <code>tap</code> permission on the destination.
+        </p>
+      )}
+      {destinations.some((name) => may("tap", "service", isService(name) ? name : undefined)) && <AffectedCalls of={of} />}
+    </>
+  );
+}
+
+const AffectedCalls = ({ of }: { of: PlanRequest }) => (
   <Loaded query={useQuery(0, plan, of)}>
     {(impact) => (
       <div class="effects">
@@ -72,22 +98,38 @@ export const Effects = ({ of }: { of: PlanRequest }) => (
 
 const real = (r: Result) => r.changes.filter((c) => c.change !== "unchanged");
 
-export const receipt = new Store<{ text: string; undo?: number } | undefined>(undefined);
+interface Confirmation {
+  text: string;
+  undo?: { kind: string; revision: number };
+}
 
-/** Confirms a write, and reports whether the source and destination proxies have applied it. */
+export const receipt = new Store<Confirmation | undefined>(undefined);
+
+/** Confirms a write, and shows the server's warnings about it. */
+export function notify(text: string, { warnings = [] }: { warnings?: string[] }, undo?: Confirmation["undo"]): void {
+  receipt.set({ text: [text, ...warnings.slice(0, 3)].join(" "), undo });
+}
+
+/** Confirms a write to a resource, and reports whether the affected proxies have applied it. */
 export async function announce(text: string, result: Result, undoable = true): Promise<void> {
   const changes = real(result);
+  const { kind = "", revision = result.position.revision } = changes[0] ?? {};
   const specs = changes.flatMap((c) => c.after ?? c.before ?? []);
-  const services = [...new Set(specs.flatMap((i) => [fullName(i.source), fullName(i.destination)]))];
+  const names = kind === "intention" ? specs.flatMap((i) => [i.source, i.destination]) : changes.map((c) => c.name);
+  const services = [...new Set(names.map(fullName))];
   let reach = "";
   if (services.length && services.length <= 20 && services.every(isService)) {
-    const path = services.reduce((p, service) => withQuery(p, { service }), withQuery("rollout", { ...result.position, wait: "5s" }));
+    const parameter = kind === "intention" ? "service" : "callers_of";
+    const path = services.reduce(
+      (p, name) => withQuery(p, { [parameter]: name }),
+      withQuery("rollout", { ...result.position, wait: "5s" }),
+    );
     reach = await request<{ done: boolean }>(path).then(
       ({ done }) => (done ? "All proxies have applied the change." : "Some proxies have not applied the change yet."),
       () => "", // it is written, which is what the receipt is for
     );
   }
-  receipt.set({ text: [text, reach, ...(result.warnings ?? []).slice(0, 3)].join(" "), undo: undoable ? changes[0]?.revision : undefined });
+  notify(`${text} ${reach}`, result, undoable && ["intention", "route"].includes(kind) ? { kind, revision } : undefined);
 }
 
 export function Receipt() {
@@ -95,10 +137,10 @@ export function Receipt() {
   return <div role="status">{last && <LastChange key={last} {...last} />}</div>;
 }
 
-function LastChange({ text, undo: revision }: { text: string; undo?: number }) {
+function LastChange({ text, undo: target }: Confirmation) {
+  const { kind, revision } = target ?? {};
   const { run, busy, error } = useAction();
-  const undo = async () =>
-    announce("Change undone.", await request<Result>("intentions/undo", { body: { revision }, writes: true }), false);
+  const undo = async () => announce("Change undone.", await request<Result>(`${kind}s/undo`, { body: { revision }, writes: true }), false);
   return (
     <div class="receipt">
       <p>{text}</p>
@@ -114,8 +156,6 @@ function LastChange({ text, undo: revision }: { text: string; undo?: number }) {
     </div>
   );
 }
-
-const dryRun = (path: string, body: object) => request<Result>(path, { body: { ...body, dry_run: true } });
 
 /** Shows what a write would do, and does it if the same still holds. */
 export function Review({ path, body, verb, close }: { path: string; body: object; verb: string; close: () => void }) {
@@ -143,6 +183,14 @@ export function Review({ path, body, verb, close }: { path: string; body: object
       {({ warnings }) =>
         changes.length ? (
           <>
+            {[...new Set(changes.flatMap((c) => c.managed_by ?? []))].map((by) => (
+              <p key={by} class="notice warn">
+                <Managed
+                  by={by}
+                  what={changes.length > 1 ? `${changes.filter((c) => c.managed_by === by).length} of these intentions` : "this intention"}
+                />
+              </p>
+            ))}
             {rows.map((c) => (
               <Difference key={c.name} before={c.before} after={c.after} />
             ))}

@@ -28,8 +28,26 @@ export function Code({ text }: { text: string }) {
   );
 }
 
+const formatNames = { meshctl: "meshctl", hcl: "HCL", terraform: "Terraform" };
+
+/** The same change in several formats. */
+export type Texts = Partial<Record<string, string>>;
+
+export function Formats({ title, texts }: { title?: string; texts: Texts }) {
+  const [format, setFormat] = useState("meshctl");
+  const options = Object.entries(formatNames).filter(([key]) => texts[key]);
+  return (
+    <div class="formats">
+      <div class="tools">
+        {title && <span class="quiet">{options.length > 1 ? title : `${title} meshctl`}</span>}
+        {options.length > 1 && <Choice label="Format" options={Object.fromEntries(options)} value={format} set={setFormat} />}
+      </div>
+      <Code text={texts[format] ?? ""} />
+    </div>
+  );
+}
+
 export function Exported({ resources }: { resources: Resource[] }) {
-  const [form, setForm] = useState("meshctl");
   const specs = resources.map(({ kind, spec }) => ({ kind, spec })); // a status changes all the time
   const query = useQuery(
     0,
@@ -37,12 +55,7 @@ export function Exported({ resources }: { resources: Resource[] }) {
     specs,
     resources.every((r) => "revision" in r),
   );
-  return (
-    <>
-      <Choice label="Format" options={{ meshctl: "meshctl", hcl: "HCL", terraform: "Terraform" }} value={form} set={setForm} />
-      <Loaded query={query}>{(texts) => <Code text={texts[form] ?? ""} />}</Loaded>
-    </>
-  );
+  return <Loaded query={query}>{(texts) => <Formats texts={texts} />}</Loaded>;
 }
 
 export const CopyAs = ({ name, resources }: { name: string; resources: Resource[] }) => (

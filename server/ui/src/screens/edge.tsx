@@ -1,6 +1,7 @@
 // The page for one dependency: its request path, recent denials and intention history.
 import { anyAge, orNull, request, withQuery } from "../api";
 import { callName, clock, count, edgeName, gist, instanceState, none, number, short } from "../format";
+import { EditIntention } from "../forms/intention";
 import type { Call, Explanation, Instance, Service, Tone, Transaction } from "../model";
 import { peerOf } from "../names";
 import { Allow } from "../parts/allow";
@@ -151,7 +152,8 @@ function Stages({ of, dst, instances, elsewhere }: { of: Explanation; dst: strin
               {access.intention.name}: {gist(access.intention.spec)}
               {access.rule >= 0 && `. Rule ${access.rule + 1} applies.`}
             </p>
-            <CopyAs name={`intention ${access.intention.name}`} resources={[access.intention]} />
+            <CopyAs name={`intention ${access.intention.name}`} resources={[access.intention]} />{" "}
+            <EditIntention key={access.intention.name} pair={access.intention.spec} />
           </>
         ) : (
           <p>{access.text}</p>

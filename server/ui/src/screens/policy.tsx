@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks";
 import { ApiError, now, request } from "../api";
 import { count, edgeName, gist, ruleGist } from "../format";
+import { DeleteIntention, EditIntention, NewIntention } from "../forms/intention";
 import type { Intention, Item, Resource } from "../model";
 import { isService, peerOf } from "../names";
 import {
@@ -46,6 +47,7 @@ export function Policy() {
           value={view}
           set={(to) => setParams({ view: to, page: undefined })}
         />
+        <NewIntention />
       </Heading>
       {view === "suggest" ? <Suggest /> : view === "plan" ? <Plan /> : <Existing />}
     </>
@@ -53,16 +55,18 @@ export function Policy() {
 }
 
 const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: string }) => (
-  <Table heads={["Intention", "Action", "Rules and reason", "#Definition"]} rows={rows} size={25} parameter="page" empty={empty}>
+  <Table heads={["Intention", "Decision", "Rules and reason", "#Actions"]} rows={rows} size={25} parameter="page" empty={empty}>
     {(r) => {
       const pair = named(r.spec);
+      const [decision, ...conditions] = gist(r.spec).split(" · ");
       return (
-        <tr key={edgeName(pair)}>
+        <tr key={edgeName(r.spec)}>
           <td class="wide">
             {(isService(pair.source) || peerOf(pair.source)) && isService(pair.destination) ? <EdgeLink of={pair} /> : edgeName(pair)}
           </td>
           <td>
-            {gist(r.spec)}
+            <span class={`badge ${{ allow: "ok", deny: "fail", rules: "" }[r.spec.action ?? "rules"]}`}>{decision}</span>{" "}
+            {conditions.join(" · ")}
             {Date.parse(r.spec.expires ?? "") <= now() && <span class="warn"> · expired</span>}
           </td>
           <td class="wide">
@@ -75,13 +79,20 @@ const Intentions = ({ rows, empty }: { rows: Resource<Intention>[]; empty: strin
             <p class="quiet">{r.spec.reason}</p>
           </td>
           <td class="n">
-            <CopyAs name={`intention ${edgeName(pair)}`} resources={[r]} />
+            <div class="row-actions">
+              {"revision" in r && <EditIntention pair={r.spec} />}
+              {"revision" in r && <DeleteIntention pair={r.spec} />}
+              <CopyAs name={`intention ${edgeName(pair)}`} resources={[r]} />
+            </div>
           </td>
         </tr>
       );
     }}
   </Table>
 );
+
+const mentions = ({ name, spec }: Item<Intention>, text: string) =>
+  [name, spec.reason, ...(spec.rules ?? []).map((r) => r.path ?? r.path_prefix)].some((field) => field?.toLowerCase().includes(text));
 
 function Existing() {
   const { q = "", temporary } = useParams();
@@ -91,7 +102,7 @@ function Existing() {
       title="Current intentions"
       tools={
         <>
-          <Filter fields={{ q: "Name contains" }} />
+          <Filter fields={{ q: "Service, path or reason" }} />
           <Switch parameter="temporary">Temporary only</Switch>
         </>
       }
@@ -99,7 +110,7 @@ function Existing() {
       <Loaded query={query}>
         {(all) => (
           <Intentions
-            rows={all.filter((i) => i.name.includes(q.toLowerCase()) && (!temporary || i.spec.expires))}
+            rows={all.filter((i) => mentions(i, q.toLowerCase()) && (!temporary || i.spec.expires))}
             empty={
               all.length
                 ? "No matching intentions."

@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 import { request } from "../api";
 import { VersionCharts } from "../charts/versions";
 import { clock, count, latency, number, pairs, percent, rolloutState, short } from "../format";
+import { StartRollout } from "../forms/rollout";
 import type { Figures, Rollout, Tone } from "../model";
 import { Ago, Button, Form, Heading, Loaded, Mark, Metrics, Opener, Panel, Problem, ServiceLink, Table } from "../parts/basics";
 import { Code, CopyAs } from "../parts/copy";
@@ -37,7 +38,9 @@ export function Rollouts() {
       <Heading
         title="Rollouts"
         note="A rollout is a canary release. It shifts traffic to a new version in steps and rolls back automatically if a guard fails."
-      />
+      >
+        <StartRollout />
+      </Heading>
       <Panel title="All rollouts">
         <Loaded query={query}>
           {() => (

@@ -22,9 +22,13 @@ import {
   transferred,
   worstFirst,
 } from "../format";
+import { EditIntention, NewIntention } from "../forms/intention";
+import { StartRollout } from "../forms/rollout";
+import { EditWeights } from "../forms/weights";
 import type { Egress, Flow, Gateway, GatewayCertificate, Instance, Intention, Item, Service } from "../model";
 import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
+import type { Route } from "../parts/split";
 import { Changes, Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
 import { belongingTo, events, flows, instancesOf, isMeshGateway, item, list } from "../read";
@@ -68,6 +72,7 @@ export function OneService({ name }: { name: string }) {
       <Heading title={short(name)} note={query.data && describe(query.data, gateway, toPeers)}>
         {query.data && <CopyAs name={`service ${short(name)}`} resources={[query.data]} />}
         <a href={link("edge", { q: short(name) })}>Show on map</a>
+        {!!query.data?.spec.ports?.length && !query.data.status.egress && <StartRollout service={name} />}
         {picker}
       </Heading>
       <Loaded query={query}>
@@ -309,7 +314,15 @@ function Configuration({ name, borders }: { name: string; borders: Item[] }) {
     ...(intentions.data ?? []).map((i) => ({ i, says: gist(i.spec) })),
   ];
   return (
-    <Panel title="Configuration" tools={<a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>}>
+    <Panel
+      title="Configuration"
+      tools={
+        <>
+          <a href={link("policy", { view: "suggest", dst: name })}>Suggest intentions</a>
+          <NewIntention destination={short(name)} />
+        </>
+      }
+    >
       <Loaded<unknown> query={rows.length ? { data: rows, error: own.error } : intentions}>
         {() => (
           <Table
@@ -324,7 +337,11 @@ function Configuration({ name, borders }: { name: string; borders: Item[] }) {
                   {i.kind === "rollout" ? <a href={link("rollout", { name })}>{i.name}</a> : i.name} <span class="quiet">{says}</span>
                 </td>
                 <td class="n">
-                  <CopyAs name={`${i.kind} ${i.name}`} resources={[i]} />
+                  <div class="row-actions">
+                    {i.kind === "intention" && <EditIntention pair={i.spec as Intention} />}
+                    {i.kind === "route" && <EditWeights route={i as Route} />}
+                    <CopyAs name={`${i.kind} ${i.name}`} resources={[i]} />
+                  </div>
                 </td>
               </tr>
             )}

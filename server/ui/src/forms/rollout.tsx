@@ -1,0 +1,114 @@
+// Starting a rollout.
+import { useState } from "preact/hooks";
+import { ApiError, request } from "../api";
+import { count, pairs, short } from "../format";
+import type { Rollout, Service } from "../model";
+import { Opener } from "../parts/basics";
+import { useQuery } from "../query";
+import { list, path, serviceOf } from "../read";
+import { link } from "../route";
+import { fullName, may } from "../session";
+import { latest } from "../write";
+import { ActionForm } from "./action";
+import { hasMetadata, healthyInstances } from "./capacity";
+import { rolloutDraft, rolloutSpec } from "./drafts";
+import { Acknowledge, Kept, Text, useDraft } from "./fields";
+import { ResourceForm, Snapshot } from "./resource";
+
+export function StartRollout({ service }: { service?: string }) {
+  if (!may("write", "service", service)) return null;
+  return (
+    <Opener look={service ? undefined : "primary"} text="Start rollout…" title="Start a rollout">
+      {(close) => <Wizard preselected={service} close={close} />}
+    </Opener>
+  );
+}
+
+function Wizard({ preselected, close }: { preselected?: string; close: () => void }) {
+  const [service, choose] = useState(preselected);
+  if (!service) return <ChooseService choose={choose} />;
+  const done = () => {
+    close();
+    location.assign(link("rollout", { name: service }));
+  };
+  return (
+    <Snapshot load={() => latest<Rollout>(path("rollouts", service))}>
+      {(stored, reload) => <Fields service={service} stored={stored} reload={reload} done={done} />}
+    </Snapshot>
+  );
+}
+
+function ChooseService({ choose }: { choose: (service: string) => void }) {
+  const [name, setName] = useState("");
+  const services = useQuery(0, list<Service>, "services").data?.filter(
+    (s) => s.spec.ports?.length && may("write", "service", serviceOf(s)),
+  );
+  return (
+    <ActionForm verb="Next" submit={async () => choose(serviceOf(await request(path("services", fullName(name.trim())))))}>
+      <Text
+        label="Service"
+        hint="The service to release a new version of"
+        required
+        suggestions={services?.map((s) => s.name)}
+        value={name}
+        set={setName}
+      />
+    </ActionForm>
+  );
+}
+
+function Fields({ service, stored, ...outcome }: { service: string; stored: Rollout | null; reload: () => void; done: () => void }) {
+  const [draft, bind] = useDraft(rolloutDraft(stored?.spec));
+  const instances = useQuery(5, healthyInstances, service).data;
+  const running = instances?.flatMap((i) => i.spec.meta?.version ?? []) ?? [];
+  const versions = [...new Set(running)].sort();
+  const summary = versions.slice(0, 5).map((v) => `${v} (${count(running.filter((other) => other === v).length, "instance")})`);
+  const propose = () => {
+    const { spec, command } = rolloutSpec(service, draft);
+    const sorted = (version: object) => Object.entries(version).sort().join();
+    if (stored && sorted(stored.spec.to) === sorted(spec.to)) {
+      const next = "Enter another version. To retry after a rollback, select Resume on the rollout's page.";
+      throw new ApiError("invalid", `${short(service)} already has a rollout to ${pairs(spec.to)}.`, next);
+    }
+    const impact = (
+      <>
+        {instances?.some((i) => hasMetadata(i, spec.to)) === false && (
+          <Acknowledge>
+            No healthy instance has {pairs(spec.to)}, so the rollout rolls back unless one starts in time. Start it anyway.
+          </Acknowledge>
+        )}
+        {stored && !["done", "returned"].includes(stored.status.state) && (
+          <Acknowledge>Abandon the rollout to {pairs(stored.spec.to)}, which is still in progress.</Acknowledge>
+        )}
+      </>
+    );
+    return { kind: "rollout", address: path("rollouts", service), stored, spec, command, impact };
+  };
+  return (
+    <ResourceForm verb="Start rollout" propose={propose} {...outcome}>
+      <p>
+        Shift the traffic of <strong>{short(service)}</strong> to a new version in steps.{" "}
+        {summary.length > 0 && `Running now: ${summary.join(", ")}.`}
+      </p>
+      <Text
+        label="New version"
+        hint="A version such as v2, or other instance metadata as KEY=VALUE"
+        required
+        suggestions={versions}
+        {...bind("to")}
+      />
+      <div class="fields">
+        <Text label="Steps" hint="Traffic percentages, ending at 100" required pattern=" *(\d+(\.\d+)?%?([, ]+|$))+" {...bind("steps")} />
+        <Text label="Step duration" hint="Such as 30s, 10m or 1h" required {...bind("every")} />
+        <Text label="Minimum requests" hint="To the new version, in each step" required pattern="[1-9]\d*" {...bind("minRequests")} />
+      </div>
+      <Text
+        label="Guards"
+        hint="Violating a guard triggers an automatic rollback. For example: errors<1%, p99<300ms"
+        placeholder="The default guards, which watch the error rate"
+        {...bind("guards")}
+      />
+      <Kept fields={draft.kept} />
+    </ResourceForm>
+  );
+}

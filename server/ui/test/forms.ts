@@ -1,0 +1,369 @@
+// The daily tasks, done through the forms on the mesh of TestForms.
+import assert from "node:assert/strict";
+import { mkdtempSync, writeFileSync } from "node:fs";
+import { setTimeout } from "node:timers/promises";
+import type { Locator, Page } from "playwright-core";
+import { browse, button, env, home, inspect, inspected, loaded, logIn, open, panel, sees, shell } from "./browser";
+
+/** A full run adds the accessibility checks, root rotation and restricted users. */
+const full = !!env("FULL");
+const stage = async (act: string) => (await fetch(`${env("STAGE")}?do=${encodeURIComponent(act)}`)).text();
+/** Calls api from web. Version v1 responds with 201, and v2 with 202. */
+const call = async (method = "GET", path = "/v1/orders") => (await stage(`${method} 9001${path}`)).slice(0, 3);
+const versions = async () => [...new Set(await Promise.all(Array.from({ length: 20 }, () => call())))].sort().join();
+
+async function eventually(read: () => Promise<string>, want: string) {
+  for (const deadline = Date.now() + 30_000; ; await setTimeout(100)) {
+    const got = await read();
+    if (got === want || Date.now() > deadline) return assert.equal(got, want);
+  }
+}
+
+const json = (command: string) => JSON.parse(shell(`meshctl ${command} -o json`));
+
+/** Returns a stored spec, without the defaults that some tools spell out. */
+function spec(resource: string) {
+  return JSON.parse(JSON.stringify(json(resource)[0].spec).replaceAll('"default/', '"'), (key, value) =>
+    (key === "namespace" && value === "default") || (key === "mode" && value === "enforce") ? undefined : value,
+  );
+}
+
+function apply(hcl: string, flags = "") {
+  writeFileSync(`${env("WORK")}/mesh.hcl`, hcl);
+  shell(`meshctl apply -f ${env("WORK")}/mesh.hcl ${flags}`);
+}
+
+function terraform(configuration: string) {
+  const dir = mkdtempSync(`${env("WORK")}/terraform-`);
+  writeFileSync(`${dir}/cli.tfrc`, `provider_installation {\n dev_overrides { "meshd/mesh" = "${env("PROVIDER")}" }\n}\n`);
+  writeFileSync(`${dir}/main.tf`, `terraform {\n required_providers { mesh = { source = "meshd/mesh" } }\n}\n${configuration}`);
+  const variable = /variable "(\w+)"/.exec(configuration)?.[1];
+  const secret = variable ? `-var ${variable}=${crypto.randomUUID()}` : "";
+  shell(`cd ${dir} && CHECKPOINT_DISABLE=1 TF_CLI_CONFIG_FILE=cli.tfrc ${env("TERRAFORM") || "terraform"} apply -auto-approve ${secret}`);
+}
+
+const dialog = (page: Page) => page.getByRole("dialog");
+const field = (within: Page | Locator, label: string) => within.getByLabel(label, { exact: true });
+const rule = (page: Page, n: number) => page.getByRole("group", { name: `Rule ${n}` });
+const row = (within: Page | Locator, name: RegExp) => within.getByRole("row", { name });
+
+async function fill(within: Page | Locator, values: Record<string, string>) {
+  for (const [label, value] of Object.entries(values)) await field(within, label).fill(value);
+}
+
+async function shown(page: Page, format?: string) {
+  if (format) await button(page, format).click();
+  return dialog(page).locator(".formats pre").innerText();
+}
+
+async function submit(page: Page, verb: string) {
+  await button(page, verb).click();
+  await dialog(page).waitFor({ state: "detached" });
+}
+
+const tools = { meshctl: shell, HCL: apply, Terraform: terraform };
+
+/** Saves the form and checks its effect. Each equivalent must then produce the same resource from the same starting point. */
+async function saveAndCompare(page: Page, verb: string, resource: string, check: () => Promise<void>, reset: () => void) {
+  const texts: Record<string, string> = {};
+  for (const format of Object.keys(tools)) texts[format] = await shown(page, format);
+  await submit(page, verb);
+  const saved = spec(resource);
+  await check();
+  await button(page, "Dismiss").click();
+  for (const [format, run] of Object.entries(tools)) {
+    reset();
+    run(texts[format] ?? "");
+    assert.deepEqual(spec(resource), saved, `${format} differs from the form:\n${texts[format]}`);
+  }
+}
+
+const webToAPI = "intention get web api";
+// biome-ignore lint/suspicious/noTemplateCurlyInString: shells and HCL must not expand it either
+const awkward = 'it\'s "$(date)" ${HOME} %{x} <b>';
+
+async function createIntention(page: Page) {
+  await eventually(call, "403");
+  await open(page, "policy");
+  await button(page, "New intention…").press("Enter");
+  await field(page, "Source").and(page.locator(":focus")).waitFor();
+  for (const keys of ["w e b Tab", "a p i Tab", "ArrowDown ArrowDown"]) for (const key of keys.split(" ")) await page.keyboard.press(key);
+  await fill(page, { Methods: "get, post", Path: "v1/", Reason: awkward });
+  await page.keyboard.press("Enter");
+  await sees(page.getByRole("alert"), /^Rule 1, path_prefix/);
+  await fill(page, { Path: "/v1/" });
+  await page.keyboard.press("Enter");
+  await sees(page, /block 0 and newly allow 1 of/);
+  const check = async () => {
+    await eventually(versions, "201,202");
+    assert.match([await call("GET"), await call("POST"), await call("PUT")].join(), /^20.,20.,403$/);
+    assert.equal(spec(webToAPI).reason, awkward);
+  };
+  await saveAndCompare(page, "Create intention", webToAPI, check, () => shell("meshctl intention delete web api"));
+}
+
+async function editIntention(page: Page) {
+  const before = spec(webToAPI);
+  await button(page, "Edit… web → api").click();
+  await fill(page, { Methods: "GET", Reason: "OPS-77" });
+  await button(page, "Review").click();
+  await row(dialog(page), /blocked web → api POST \/v1\/orders/).waitFor();
+  if (full) await inspect(page, "intention-review");
+  await button(page, "Save intention").click();
+  await dialog(page).locator("input:invalid:focus").waitFor();
+  assert.deepEqual(spec(webToAPI), before);
+  await page.getByLabel("Terraform manages this intention").check();
+  const check = () => eventually(() => call("POST"), "403");
+  await saveAndCompare(page, "Save intention", webToAPI, check, () => shell("meshctl intention deny web api --replace"));
+}
+
+async function concurrentEdit(page: Page) {
+  await button(page, "Edit… web → api").click();
+  await fill(page, { Reason: "mine" });
+  await button(page, "Review").click();
+  await page.getByLabel("Terraform manages").check();
+  apply(
+    `intention "web" "api" {
+      rules   = [{ action = "allow", path_prefix = "/v1/", upgrades = ["tcp"], headers = [{ name = "x-debug", present = true, invert = true }] }]
+      observe = { action = "deny" }
+      expires = "2099-01-01T00:00:00Z"
+    }`,
+    "--set shop",
+  );
+  const theirs = spec(webToAPI);
+  await button(page, "Save intention").click();
+  await sees(page, "was changed after you opened it");
+  assert.deepEqual(spec(webToAPI), theirs);
+
+  await button(page, "Load the latest version").click();
+  await button(page, "Add rule").click();
+  await field(rule(page, 2), "Action").selectOption("Deny");
+  await fill(rule(page, 2), { Path: "/v1/admin" });
+  await button(rule(page, 2), "Move up").click();
+  if (full) await inspect(page, "intention-edit");
+  await button(page, "Review").click();
+  await page.getByLabel("The set shop manages this intention").check();
+  await submit(page, "Save intention");
+  assert.deepEqual(spec(webToAPI), { ...theirs, rules: [{ action: "deny", path_prefix: "/v1/admin" }, ...theirs.rules] });
+  await eventually(() => call("GET", "/v1/admin"), "403");
+
+  await button(page, "New intention…").click();
+  await fill(page, { Source: "default/web", Destination: "api" });
+  await button(page, "Review").click();
+  await sees(page, "This intention already exists");
+  await page.keyboard.press("Escape");
+}
+
+async function deleteIntention(page: Page) {
+  await button(page, "Delete… web → api").click();
+  await row(dialog(page), /blocked web → api GET \/v1\/orders/).waitFor();
+  const command = await shown(page);
+  await page.getByLabel("The set shop manages").check();
+  await submit(page, "Delete intention");
+  await eventually(call, "403");
+  await button(page, "Undo").click();
+  await sees(page, "Change undone");
+  await eventually(versions, "201,202");
+  shell(command);
+  assert.throws(() => spec(webToAPI), { status: 4 });
+  await button(page, "Dismiss").click();
+  shell("meshctl intention allow web api --wait");
+}
+
+async function drain(page: Page) {
+  await open(page, "host");
+  await page.getByRole("link", { name: "vm-2" }).click();
+  await button(page, "Drain…").click();
+  await fill(page, { Reason: "Kernel upgrade" });
+  const command = await shown(page);
+  await submit(page, "Drain host");
+  await eventually(versions, "202");
+  assert.match(shell(command), /unchanged/);
+  await button(page, "Dismiss").click();
+  await row(panel(page, "Instances"), /api.*drained v1/).waitFor();
+  if (full) await inspect(page, "host");
+
+  await open(page, "host?name=vm-3");
+  await button(page, "Drain…").click();
+  await sees(page, "No other host has a healthy instance of api");
+  await open(page, "host?name=vm-2");
+  await button(page, "Undrain…").click();
+  await submit(page, "Undrain host");
+  await eventually(versions, "201,202");
+  await button(page, "Dismiss").click();
+}
+
+async function weights(page: Page) {
+  const reset = () =>
+    apply(`service_policy "api" {
+        subsets = { v1 = { version = "v1" }, v2 = { version = "v2" }, v3 = { version = "v3" } }
+      }
+      route "api" {
+        override_from = ["web"]
+        rules = [
+          { name = "beta", match = { path_prefix = "/beta/" }, to = [{ subset = "v2" }] },
+          { to = [{ subset = "v1", weight = 70 }, { subset = "v2", weight = 30 }, { subset = "v3", weight = 0 }], timeouts = { request = "3s" } },
+        ]
+      }`);
+  reset();
+  const want = spec("get route api");
+  [want.rules[1].to[0].weight, want.rules[1].to[1].weight] = [100, 0];
+  await open(page, "route?q=/Beta/");
+  await button(page, "Change weights… api").click();
+  await sees(page, "api v3 no healthy instances");
+  await page.getByLabel("api v1 1 healthy instance").fill("100");
+  if (full) await inspect(page, "weights");
+  await page.getByLabel("api v2").fill("0");
+  await button(page, "Review").click();
+  const check = async () => {
+    assert.deepEqual(spec("get route api"), want);
+    await eventually(versions, "201");
+    await button(page, "Undo").click();
+    await sees(page, "Change undone");
+    await eventually(versions, "201,202");
+  };
+  await saveAndCompare(page, "Save weights", "get route api", check, reset);
+}
+
+async function rollout(page: Page) {
+  await eventually(versions, "201");
+  await open(page, "rollout");
+  await button(page, "Start rollout…").click();
+  await fill(page, { Service: "api" });
+  await page.keyboard.press("Enter");
+  await sees(page, "v2 (1 instance)");
+  await fill(dialog(page), { "New version": "v3", Steps: "50%, 100%", "Step duration": "1h", Guards: "errors<1%, p99<10s" });
+  await button(page, "Review").click();
+  await sees(page, "No healthy instance has version=v3");
+  await button(page, "Back").click();
+  await fill(page, { "New version": "v2" });
+  await button(page, "Review").click();
+  const check = async () => {
+    await sees(page, "running at 50%");
+    await eventually(versions, "201,202");
+  };
+  await saveAndCompare(page, "Start rollout", "get rollout api", check, () => shell("meshctl delete rollout api"));
+}
+
+async function addHost(page: Page) {
+  await open(page, "host");
+  await button(page, "Add a host…").click();
+  await fill(page, { "Host name": "vm-4", "Allowed services": "cron, batch/*" });
+  shell(await shown(page));
+  await button(page, "Create join token").click();
+  await sees(page, "Waiting for vm-4");
+  const [first, second] = json("token join list --node vm-4").map(settings);
+  assert.deepEqual(first, second);
+  await stage(`join ${await dialog(page).locator("pre").last().innerText()}`);
+  await sees(page, "vm-4 has joined the mesh");
+  await submit(page, "Done");
+  await row(page, /vm-4.*connected/).waitFor();
+  if (full) await inspect(page, "hosts");
+
+  shell("meshctl token join --node vm-5");
+  await open(page, "token");
+  await button(page, "Revoke… the join token for vm-5").click();
+  await submit(page, "Revoke token");
+  assert.doesNotMatch(shell("meshctl token join list"), /vm-5/);
+}
+
+/** The properties of a token that its creator chooses. */
+function settings({ description, policies, roles, services, created = "", expires = "" }: Record<string, string>) {
+  return { description, policies, roles, services, minutes: Math.round((Date.parse(expires) - Date.parse(created)) / 60_000) };
+}
+
+async function tokens(page: Page) {
+  const status = (secret: string) =>
+    page.evaluate(async (s) => (await fetch("/v1/services", { headers: { Authorization: `Bearer ${s}` } })).status, secret);
+  const stored = () => json("token list").filter((t: { description?: string }) => t.description === awkward);
+  await open(page, "token");
+  await button(page, "New token…").click();
+  await fill(page, { Name: awkward });
+  await page.getByRole("checkbox", { name: /^read-only/ }).check();
+  const [command, configuration] = [await shown(page), await shown(page, "Terraform")];
+  if (full) await inspect(page, "token-new");
+  await button(page, "Create token").click();
+  await sees(page, "can't be shown again");
+  const secret = await dialog(page).locator("pre").innerText();
+  await submit(page, "Done");
+  assert.equal(await status(secret), 200);
+  const [created] = stored().map(settings);
+  await button(page, `Revoke… ${awkward}`).click();
+  await submit(page, "Revoke token");
+  assert.equal(await status(secret), 401);
+
+  shell(command);
+  terraform(configuration);
+  assert.deepEqual(stored().map(settings), [created, created]);
+  await page.reload();
+  await row(page, /terraform/)
+    .getByRole("button")
+    .click();
+  await sees(page, "Terraform manages this token");
+  shell(await shown(page));
+  assert.equal(stored().length, 1);
+}
+
+async function serversAndRotation(page: Page) {
+  await open(page, "server");
+  await sees(panel(page, "s1"), "leader");
+  await sees(page, "One failure would block changes");
+  await open(page, "certificates");
+  const old = json("ca status").roots[0].fingerprint;
+  await sees(page, old);
+  await button(page, "Rotate root…").click();
+  await button(page, "Rehearse").click();
+  await sees(page, "The rehearsal passed");
+  await submit(page, "Start rotation");
+  await eventually(async () => String(json("ca status").roots[0].fingerprint !== old), "true");
+  await sees(page, json("ca status").roots[0].fingerprint);
+  if (full) await inspect(page, "certificates");
+  await eventually(versions, "201,202");
+}
+
+/** Restricted users are offered only what they may do, and the pages send no request that the server denies. */
+async function restrictedUsers(page: Page) {
+  apply(`policy "batch" {
+    rules = [
+      { kinds = ["service", "instance", "intention"], namespace = "batch", name = "*", verbs = ["write"] },
+      { kinds = ["node"], name = "vm-1", verbs = ["write"] },
+    ]
+  }
+  intention "batch/reports" "api" { action = "allow" }`);
+  const denied: string[] = [];
+  page.on("response", (r) => r.status() === 403 && denied.push(r.url()));
+  for (const [policy, want] of Object.entries({ "read-only": [], batch: ["Drain…", "Start rollout…", "New intention…"] })) {
+    await open(page, "nowhere");
+    await button(page, "Log out").click();
+    await logIn(page, shell(`meshctl token create --policy ${policy}`).trim());
+    await sees(page, `${policy} token`);
+    const offered = [];
+    for (const address of ["host", "host?name=vm-1", "server", "certificates", "token", "route", "rollout", "policy"]) {
+      await open(page, "nowhere");
+      await sees(page, "Page not found");
+      await open(page, address);
+      await page.getByText("Page not found").waitFor({ state: "detached" });
+      await loaded(page);
+      offered.push(...(await page.getByRole("button", { name: /^(?!Copy as).*…/ }).allInnerTexts()));
+    }
+    assert.deepEqual(offered, want);
+  }
+  await button(page, "New intention…").click();
+  await fill(page, { Source: "*", Destination: "batch/*" });
+  await button(page, "Review").click();
+  await sees(page, "calls that you can't preview");
+  await submit(page, "Create intention");
+  assert.equal(spec("intention get '*' 'batch/*'").action, "allow");
+  assert.deepEqual(denied, []);
+}
+
+await browse(async (page) => {
+  await page.goto(`${home}#/policy`);
+  await logIn(page, env("TOKEN"));
+  await sees(page, "bootstrap");
+  await loaded(page);
+  const intentions = [createIntention, editIntention, concurrentEdit, deleteIntention];
+  const extras = full ? [serversAndRotation, restrictedUsers] : [];
+  for (const task of [...intentions, drain, weights, rollout, addHost, tokens, ...extras]) await task(page);
+  if (full) console.log(`axe-core: ${inspected.faults} violations in ${inspected.views} views, light and dark`);
+});
