@@ -224,6 +224,7 @@ export interface Impact
 
 export interface Figures {
   instances?: number;
+  client_errors?: number;
   requests: number;
   errors: number;
   p50_ms: number;

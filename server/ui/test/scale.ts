@@ -1,7 +1,7 @@
 // The page on the large mesh of TestScale.
 import assert from "node:assert/strict";
-import type { Page } from "playwright-core";
-import { browse, button, env, home, logIn, open, panel, sees } from "./browser";
+import type { Page, Request } from "playwright-core";
+import { browse, button, env, home, loaded, logIn, open, panel, sees } from "./browser";
 
 const hub = "team-00/svc-0000";
 const live = ["now?", "service?", `service?name=${hub}`, "edge?q=team-00/*"];
@@ -41,7 +41,7 @@ async function bounded(page: Page) {
     await open(page, `${view}&last=15m`);
     const elements = await page.locator("*").count();
     console.log(`${view}: complete after ${(performance.now() - began).toFixed()} ms, ${elements} elements`);
-    assert.ok(elements < (view.startsWith("edge") ? 2000 : 1000)); // the map also draws up to 80 nodes and 230 edges
+    assert.ok(elements < (view.startsWith("edge") ? 1500 : 1000)); // the map also draws about 200 edges
     assert.deepEqual(await page.getByRole("alert").allInnerTexts(), []);
     if (view === "service?") await sees(page, "2,000 services");
     if (view === "edge?healthy=1") await sees(page, "10,000 dependencies");
@@ -80,14 +80,22 @@ async function memory(page: Page) {
   const devtools = await page.context().newCDPSession(page);
   let answers = 0;
   page.on("requestfinished", () => answers++);
+  // A refresh in progress holds a second copy of the data, so the heap is measured with updates paused and no request in flight.
+  const pending = new Set<Request>();
+  page.on("request", (r) => pending.add(r));
+  page.on("requestfinished", (r) => pending.delete(r));
+  page.on("requestfailed", (r) => pending.delete(r));
   const after = async (ms: number) => {
-    await page.waitForTimeout(ms);
+    await Promise.all([page.waitForTimeout(ms), page.waitForRequest(/flows/)]);
+    await page.keyboard.press("p");
+    await sees(page, /^Paused$/);
+    for (const request of pending) await (await request.response())?.finished();
+    await loaded(page);
     await devtools.send("HeapProfiler.collectGarbage");
-    return {
-      mib: (await devtools.send("Runtime.getHeapUsage")).usedSize / 2 ** 20,
-      answers,
-      ...(await devtools.send("Memory.getDOMCounters")),
-    };
+    const mib = (await devtools.send("Runtime.getHeapUsage")).usedSize / 2 ** 20;
+    const { nodes } = await devtools.send("Memory.getDOMCounters");
+    await page.keyboard.press("p");
+    return { mib, nodes, answers };
   };
   const each = (Number(env("MESH_UI_SOAK") || 8) * 1000) / live.length;
   for (const view of live) {

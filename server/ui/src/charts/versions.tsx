@@ -13,7 +13,7 @@ import { TrafficCharts } from "./traffic";
 
 async function load(dst: string, since: string) {
   const [total, instances] = await Promise.all([flows({ by: "time", dst, since }), may("read", "instance", dst) ? instancesOf(dst) : []]);
-  return { total, instances, byInstance: (await flows({ by: "instance", dst, since, step: total.step })).flows };
+  return { total, instances, byInstance: await flows({ by: "instance", dst, since, step: total.step }) };
 }
 
 export function VersionCharts({ rollout }: { rollout: Rollout }) {
@@ -34,9 +34,10 @@ export function VersionCharts({ rollout }: { rollout: Rollout }) {
       <div class="charts">
         <Loaded query={query}>
           {({ total, instances, byInstance }) => {
-            if (!instances.length) return <TrafficCharts report={total} changes={changes} />;
-            const steps = stepsOf(total);
-            const versions = versionSteps(steps, byInstance, instances, rollout);
+            // An older server ignores the step.
+            if (!instances.length || !byInstance.step) return <TrafficCharts report={total} changes={changes} />;
+            const steps = stepsOf(total).filter((s) => s.time >= Date.parse(byInstance.since));
+            const versions = versionSteps(steps, byInstance.flows, instances, rollout);
             const axis = { changes, times: steps.map(endOf) };
             const both = (value: (f: Flow) => number | undefined): Series[] => [
               { name: "old", color: "gray", values: versions.old.map(value) },

@@ -80,7 +80,7 @@ export function Canvas({ graph, layout, focus }: { graph: Graph; layout: Layout;
     selection && layout.center("to" in selection ? selection.to : selection.id).x > bounds.left + 0.62 * (bounds.right - bounds.left);
 
   return (
-    <div class={`map ${layout.compact ? "compact" : ""}`}>
+    <div class={`map ${layout.compact ? "compact" : ""} ${graph.edges.length > 3 * graph.nodes.length ? "dense" : ""}`}>
       <div
         ref={frame}
         class="map-frame"

@@ -8,7 +8,7 @@ import { Button, EdgeLink, edgeLink, Mark, Metrics, usePage } from "../parts/bas
 import { useWindow } from "../parts/traffic";
 import { useQuery } from "../query";
 import { flows } from "../read";
-import { link, setParams } from "../route";
+import { link, setParams, useParams } from "../route";
 import { type Graph, type MapEdge, type MapNode, overflow } from "./graph";
 import { nodeKinds } from "./symbols";
 
@@ -85,6 +85,7 @@ function Inbound({ name, estimate }: { name: string; estimate: Flow }) {
 }
 
 function NodeDetails({ node: { id, kind, service, flow, members }, graph }: { node: MapNode; graph: Graph }) {
+  const { q } = useParams();
   const callers = graph.edges.filter((e) => e.to === id);
   const { rows, pager } = usePage(members ?? [], pageSize);
   return (
@@ -95,7 +96,7 @@ function NodeDetails({ node: { id, kind, service, flow, members }, graph }: { no
       </p>
       {flow && (callers.length ? <Inbound name={id} estimate={flow} /> : <FlowMetrics of={flow} />)}
       <div class="tools">
-        {id !== overflow && (
+        {id !== overflow && short(id) !== q && (
           <Button look="primary" onClick={() => location.assign(focusOn(id))}>
             {members ? "Expand" : "Focus"}
           </Button>

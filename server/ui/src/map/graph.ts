@@ -123,6 +123,14 @@ export function chooseScope(graph: Graph, focus: string): Scope {
   const namespaces = groupBy(ranked, (n) => n.namespace);
   const focused = ranked.filter((n) => matches(focus, n.id));
   let kept = focused.length <= maxUnfolded / 2 ? focused : focused.slice(0, maxKept);
+  // A service with thousands of callers usually has few upstreams, or the other way around.
+  for (const [near, far] of [
+    ["from", "to"],
+    ["to", "from"],
+  ] as const) {
+    const side = new Set(graph.edges.filter((e) => e[near] === focus).map((e) => e[far]));
+    if (side.size <= maxKept) kept = [...kept, ...ranked.filter((n) => side.has(n.id))];
+  }
   // A handful of groups would say little, so the services that most need attention stay visible.
   if (namespaces.size < 4) kept = [...kept, ...ranked.slice(0, maxKept)];
   return {

@@ -6,8 +6,6 @@ import type { Graph, MapEdge } from "./graph";
 import { layers } from "./layers";
 
 const maxEdges = 200;
-/** Above this many edges, routing all of them around the nodes takes too long and spreads the map too far. */
-const maxRouted = 130;
 /** How many edges may appear beyond maxEdges because they became unhealthy after the layout. */
 const spareEdges = 30;
 
@@ -57,14 +55,14 @@ export class Layout {
   constructor(graph: Graph) {
     this.compact = graph.nodes.length > 20 || graph.edges.length > 36;
     const longest = Math.min(24, Math.max(10, ...graph.nodes.map((n) => n.label.length)));
-    this.node = this.compact ? { width: 52 + 8.5 * longest, height: 38 } : { width: 22 + 8.5 * longest, height: 92 };
-    this.gap = this.compact ? { x: 64, y: 8 } : { x: 88, y: 44 };
+    this.node = this.compact ? { width: 52 + 8.5 * longest, height: 38 } : { width: 28 + 8.5 * longest, height: 92 };
+    this.gap = this.compact ? { x: 64, y: 8 } : { x: 108, y: 56 };
 
     // Sorting by name makes the result independent of traffic, so a reload draws the same map.
     const edges = graph.edges.toSorted(worstEdgeFirst).slice(0, maxEdges).sort(byID);
     for (const e of edges) this.waypoints.set(e.id, []);
     const links = edges.filter((e) => e.from !== e.to);
-    const routed = links.length > Math.min(maxRouted, 3 * graph.nodes.length) ? backbone(links) : links;
+    const routed = graph.nodes.some((n) => n.members) && links.length > 2 * graph.nodes.length ? backbone(links) : links;
     for (const [edge, points] of layers(routed, { node: this.node, gap: this.gap })) {
       const [from, to] = [points.shift(), points.pop()];
       if (from && to) this.centers.set(edge.from, from).set(edge.to, to);

@@ -5,7 +5,8 @@ import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 
 type Box = Record<"left" | "right" | "top" | "bottom", number>;
 
-const margin = 24;
+/** The vertical margin keeps the content clear of the zoom buttons. */
+const margin = { x: 24, y: 42 };
 const arrows: Record<string, [number, number]> = { ArrowLeft: [80, 0], ArrowRight: [-80, 0], ArrowUp: [0, 80], ArrowDown: [0, -80] };
 
 /** Moves the element in `scene` within the element in `frame`. It fits the content whenever `layout` or the frame's size changes. */
@@ -31,7 +32,7 @@ export function useViewport(content: Box, layout: unknown) {
       const { clientWidth: width, clientHeight: height } = frame.current;
       const { left, right, top, bottom } = box.current;
       const largest = Math.max(1.15, width / 1400);
-      const k = Math.max(0.1, Math.min(largest, (width - 2 * margin) / (right - left), (height - 2 * margin) / (bottom - top)));
+      const k = Math.max(0.1, Math.min(largest, (width - 2 * margin.x) / (right - left), (height - 2 * margin.y) / (bottom - top)));
       behavior.transform(
         select(frame.current),
         zoomIdentity.translate((width - k * (left + right)) / 2, (height - k * (top + bottom)) / 2).scale(k),

@@ -75,7 +75,8 @@ export function ServiceMap() {
 function arrange(whole: Graph, focus: string) {
   const scope = chooseScope(whole, focus);
   const first = applyScope(whole, scope);
-  return { scope, first, layout: new Layout(first) };
+  const known = new Set([...first.nodes, ...first.edges].map((item) => item.id));
+  return { scope, known, nodes: first.nodes.length, edges: first.edges.length, layout: new Layout(first) };
 }
 
 /** Keeps one layout across refreshes, until the user asks for a new one or the graph has more than doubled. */
@@ -85,15 +86,14 @@ function useArrangement(whole: Graph, focus: string) {
   const arrangement = useMemo(() => {
     kept.current ??= arrange(whole, focus);
     let scoped = applyScope(whole, kept.current.scope);
-    const { nodes, edges } = kept.current.first;
-    if (Math.max(scoped.nodes.length, kept.current.layout.size) > 2 * nodes.length || scoped.edges.length > 2 * edges.length) {
+    const { nodes, edges } = kept.current;
+    if (Math.max(scoped.nodes.length, kept.current.layout.size) > 2 * nodes || scoped.edges.length > 2 * edges) {
       kept.current = arrange(whole, focus);
-      scoped = kept.current.first;
+      scoped = applyScope(whole, kept.current.scope);
     }
-    const { layout, scope, first } = kept.current;
+    const { layout, scope, known } = kept.current;
     layout.extend(scoped);
     const drawn = layout.drawable(scoped.edges);
-    const known = new Set([...first.nodes, ...first.edges].map((item) => item.id));
     const grown = [...scoped.nodes, ...drawn].some((item) => !known.has(item.id));
     return { layout, scope, scoped, grown, graph: { nodes: scoped.nodes, edges: drawn } };
   }, [whole, requests]);

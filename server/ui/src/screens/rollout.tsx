@@ -176,13 +176,14 @@ const Version = ({ age, name, weight, of }: { age: "Old" | "New"; name?: string;
   <section class={`version stack ${age === "New" ? "blue" : "gray"}`} aria-label={`${age} version`}>
     <div class="spread">
       <h3>
-        {age} version <span class="quiet">{name}</span>
+        {age} <span class="quiet">{name || "version"}</span>
       </h3>
       <span class="badge">{number(weight)}% of traffic</span>
     </div>
     <Metrics
       of={{
         Success: percent(of.requests - of.errors, of.requests),
+        "4xx": percent(of.client_errors ?? 0, of.requests),
         p50: latency(of.p50_ms),
         p99: latency(of.p99_ms),
         Requests: number(of.requests),
