@@ -280,6 +280,7 @@ async function noLeader(page: Page) {
 }
 
 await browse(async (page) => {
+  page.setDefaultTimeout(60_000); // some alerts wait up to 30 seconds for a problem to persist
   for (const part of [
     login,
     faults,
