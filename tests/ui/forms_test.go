@@ -40,7 +40,7 @@ func TestForms(t *testing.T) {
 	call := caller(front)
 	stage := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		if token, ok := strings.CutPrefix(req.FormValue("do"), "join "); ok {
-			m.joinWithToken(spare, token, `service "cron" {}`)
+			m.joinWithToken(spare, token, `service "cron" {}`) //nolint:contextcheck // the agent outlives the request
 		} else {
 			_, _ = fmt.Fprint(w, call(req.FormValue("do")))
 		}
