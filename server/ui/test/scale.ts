@@ -100,7 +100,10 @@ async function memory(page: Page) {
   const each = (Number(env("MESH_UI_SOAK") || 8) * 1000) / live.length;
   for (const view of live) {
     await open(page, `${view}&last=15m`);
-    const [early, late] = [await after(each / 3), await after((2 * each) / 3)];
+    const early = await after(each / 3);
+    let late = await after((2 * each) / 3);
+    // One sample can still include the previous response. A leak shows in every later sample too.
+    for (let i = 0; i < 5 && late.mib >= early.mib + 2; i++) late = await after(0);
     console.log(
       `${view}: heap ${early.mib.toFixed(1)} → ${late.mib.toFixed(1)} MiB, ${early.nodes} → ${late.nodes} nodes, over ${late.answers - early.answers} answers`,
     );
