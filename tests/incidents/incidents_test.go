@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -83,6 +84,34 @@ var incidents = []incident{
 		start:  func(m *mesh) { m.instances("inventory")[0].kill() },
 		want:   cause{code: "service_down", service: "inventory"},
 		repair: func(m *mesh) { m.instances("inventory")[0].start() },
+	},
+	{
+		name:   "deep-errors",
+		start:  func(m *mesh) { m.setFault("inventory", shop.Fault{ErrorRate: 0.4}) },
+		want:   cause{code: "errors", service: "inventory"},
+		repair: func(m *mesh) { m.setFault("inventory", shop.Fault{}) },
+	},
+	{
+		name:   "dead-proxy",
+		start:  func(m *mesh) { m.hosts["data-1"].proxy.Kill(syscall.SIGKILL) },
+		want:   cause{code: "proxy_down", node: "data-1"},
+		repair: func(m *mesh) { m.hosts["data-1"].startProxy() },
+	},
+	{
+		name:   "short-timeout",
+		start:  func(m *mesh) { m.apply(`service_policy "catalog" { timeouts = { request = "2ms" } }`) },
+		want:   cause{code: "change", service: "catalog"},
+		repair: func(m *mesh) { m.meshctl("delete", "service_policy", "catalog") },
+	},
+	{
+		// The rule is on the caller's host, rejects instead of dropping, and cuts open TCP sessions.
+		name: "egress-reject",
+		start: func(m *mesh) {
+			m.hosts["app-1"].sh(`nft 'add table ip fw; add chain ip fw out { type filter hook output priority 0; }'
+				nft add rule ip fw out ip daddr ` + m.hosts["data-1"].Address + ` tcp dport 7443 reject with tcp reset`)
+		},
+		want:   cause{code: "port_blocked", node: "data-1", mentions: "app-1"},
+		repair: func(m *mesh) { m.hosts["app-1"].sh("nft delete table ip fw") },
 	},
 }
 
