@@ -1,9 +1,7 @@
 package oidc
 
 import (
-	"bytes"
 	"context"
-	"io"
 	"net/http"
 	"net/url"
 	"slices"
@@ -117,7 +115,7 @@ func (c *oauthClient) pollDevice(ctx context.Context, code, verifier string) (*o
 // authenticated makes a call with each authentication method until the provider accepts the client. A provider may advertise two, but
 // allow each client only one. oauth2.AuthStyleAutoDetect retries after any error, which would send each pending poll twice.
 func authenticated[T any](ctx context.Context, c *oauthClient, preferred oauth2.AuthStyle, call func(context.Context) (T, error)) (out T, err error) {
-	ctx = context.WithValue(ctx, oauth2.HTTPClient, &http.Client{Transport: c.transport(ctx)})
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, c.provider.httpClient(ctx, c.addCredentials))
 	for _, c.Endpoint.AuthStyle = range c.authStyles(preferred) {
 		out, err = call(ctx)
 		r := refusalIn(err)
@@ -143,20 +141,9 @@ func (c *oauthClient) authStyles(preferred oauth2.AuthStyle) []oauth2.AuthStyle 
 	}
 }
 
-type roundTripper func(*http.Request) (*http.Response, error)
-
-func (f roundTripper) RoundTrip(req *http.Request) (*http.Response, error) { return f(req) }
-
-// transport routes oauth2's requests through endpoints.send. It adds the context and the credentials, which DeviceAuth omits.
-func (c *oauthClient) transport(ctx context.Context) roundTripper {
-	return func(req *http.Request) (*http.Response, error) {
-		if req = req.Clone(ctx); c.Endpoint.AuthStyle == oauth2.AuthStyleInHeader {
-			req.SetBasicAuth(url.QueryEscape(c.ClientID), url.QueryEscape(c.ClientSecret)) // RFC 6749, section 2.3.1
-		}
-		body, err := c.provider.send(req)
-		if err != nil {
-			return nil, err
-		}
-		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(bytes.NewReader(body))}, nil
+// addCredentials adds the client's credentials to a request, because oauth2's DeviceAuth omits them.
+func (c *oauthClient) addCredentials(req *http.Request) {
+	if c.Endpoint.AuthStyle == oauth2.AuthStyleInHeader {
+		req.SetBasicAuth(url.QueryEscape(c.ClientID), url.QueryEscape(c.ClientSecret)) // RFC 6749, section 2.3.1
 	}
 }

@@ -1,6 +1,7 @@
 package oidc
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -111,6 +112,23 @@ func (e *endpoints) send(req *http.Request) ([]byte, error) {
 		return nil, refused
 	}
 	return body, err
+}
+
+type roundTripper func(*http.Request) (*http.Response, error)
+
+func (f roundTripper) RoundTrip(req *http.Request) (*http.Response, error) { return f(req) }
+
+// httpClient returns a client for package oauth2 whose requests get ctx, and pass through prepare and send.
+func (e *endpoints) httpClient(ctx context.Context, prepare func(*http.Request)) *http.Client {
+	return &http.Client{Transport: roundTripper(func(req *http.Request) (*http.Response, error) {
+		req = req.Clone(ctx)
+		prepare(req)
+		body, err := e.send(req)
+		if err != nil {
+			return nil, err
+		}
+		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(bytes.NewReader(body))}, nil
+	})}
 }
 
 // get fetches a JSON document. accessToken may be empty.
