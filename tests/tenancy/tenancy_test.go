@@ -234,8 +234,8 @@ func (r *run) compare(aloneChanged bool) {
 	}
 	// Virtual addresses are given out in turn, so they differ between the meshes. One that B has must stay its own.
 	address, _, _ := seen.Directory().Addresses(teamB.service("api"))
-	if owner, _ := seen.Directory().Service(address); owner != teamB.service("api") || r.address.IsValid() && address != r.address {
-		r.failf("the virtual address of team-b/api was %s, and is now %s, which leads to %s", r.address, address, owner)
+	if owner, _ := seen.Directory().Owner(address); owner.Service != teamB.service("api") || r.address.IsValid() && address != r.address {
+		r.failf("the virtual address of team-b/api was %s, and is now %s, which leads to %s", r.address, address, owner.Service)
 	}
 	r.address = address
 }
