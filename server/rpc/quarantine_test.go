@@ -9,7 +9,8 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
-	"github.com/meshd/meshd/server/alert"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -160,9 +161,11 @@ func TestRestartAndReboot(t *testing.T) {
 		if !shutDown() || state.Instances.Len(s)+state.Leases.Len(s) != 0 || state.Nodes.Len(s) != 1 {
 			t.Errorf("after a shutdown: %d instances, %d leases, %d nodes", state.Instances.Len(s), state.Leases.Len(s), state.Nodes.Len(s))
 		}
-		for _, a := range alert.InState(s, time.Now()) {
-			if a.Node != "" {
-				t.Errorf("a shutdown raised an alert: %+v", a)
+		for name := range state.Nodes.All(s) {
+			for _, a := range diagnosis.Node(name, explain.NodeStatus(s, name), time.Now()) {
+				if a.Code != "" {
+					t.Errorf("a shutdown raised an alert: %+v", a)
+				}
 			}
 		}
 
