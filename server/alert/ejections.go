@@ -74,6 +74,9 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 	}
 	for _, p := range by {
 		if _, detail, _ := strings.Cut(p.Text, ": "); p.Code == catalog.ProblemUnreachable && p.On != key.Node && isNetworkError(detail) {
+			if in.justConnected(key.Node) { // the report may date from when the node was down
+				continue
+			}
 			detail, _, _ = strings.Cut(detail, " (instance ") // the node's readers may not see the service
 			in.network.block(link{p.On, key.Node}, blockage{f.certainty, detail})
 			in.network.blockedFrom[key.Node] = append(in.network.blockedFrom[key.Node], p.On)
@@ -83,7 +86,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 	switch s := in.graph.byName[name]; {
 	case unhealthy:
 		f.dueTo = append(f.dueTo, is(serviceDown, name))
-	case by[0].Code == catalog.ProblemUnreachable && len(f.dueTo) == 1:
+	case by[0].Code == catalog.ProblemUnreachable && len(f.dueTo) == 1 && !in.justConnected(key.Node):
 		f.explains = append(f.explains, is(serviceDown, name))
 	case by[0].Code == catalog.ProblemEjected && s != nil:
 		in.diagnoseEjection(&f, s, key, by[0].On)

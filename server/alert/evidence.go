@@ -94,6 +94,12 @@ func (e *edge) lost() bool {
 	return !e.open && seen.errors > 0 && 4*served.errors < seen.errors && served.calls+seen.errors/2 < seen.calls
 }
 
+// unsent reports whether the caller's proxy has nowhere to send the calls. Their latency then says nothing about the destination or the network.
+func (e *edge) unsent() bool {
+	record := e.reason()
+	return record != nil && (record.Reason == "no-healthy-instance" || record.Reason == "no-route") && e.lost()
+}
+
 // stalled reports whether the destination has stopped completing the caller's calls. The caller may also have stopped making them.
 func (e *edge) stalled() bool {
 	return e.usual.known() && e.served.sum(wholeWindow()[:confirmSteps-1]).latency.Count() == 0
@@ -115,7 +121,7 @@ func (e *edge) hung() bool { return e.stalled() && (e.open || len(e.unanswered()
 
 // slowness returns the steps in which the edge was slower than usual, and whether it was so by far.
 func (e *edge) slowness() (r streak, far bool) {
-	if !e.usual.known() {
+	if !e.usual.known() || e.unsent() {
 		return nil, false
 	}
 	var young streak

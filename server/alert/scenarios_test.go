@@ -99,6 +99,8 @@ var scenarios = map[string]struct {
 	"route to nowhere":  {script{0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
 	"timeout too short": {script{0: both(reroute("db"), set("db", fault{reason: "timeout", transit: time.Millisecond}))}, "change/db", chain},
 
+	"route to nowhere after a spike": {script{-3: set("db", slow), 0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
+
 	"harmless change and errors": {script{0: both(reroute("db"), set("db", failing))}, "errors/db", chain},
 	"harmless change and crash":  {script{0: both(reroute("db"), crash("db"))}, "service_down/db", chain},
 	"change to a caller":         {script{0: both(reroute("orders"), set("db", failing))}, "errors/db", chain},
