@@ -2,7 +2,7 @@ package terraform
 
 // egressTexts returns the descriptions for egress rules.
 func egressTexts() map[string]string {
-	return map[string]string{
+	return map[string]string{ //nolint:gosec // descriptions, not credentials
 		"egress":             "Manages an egress rule, which assigns a service name to hosts outside the mesh so that intentions can allow calls to them.",
 		"egress.name":        "The external host: a hostname, a wildcard such as `*.example.com`, `*`, or an IP address. The most specific rule applies.",
 		"egress.service":     "The service name to use in intentions. The servers create this service automatically.",

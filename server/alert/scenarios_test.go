@@ -69,14 +69,26 @@ var scenarios = map[string]struct {
 	},
 	"dead host with a late lease": {script{
 		0:  both(set("db", dropped), func(s *simulation) { s.silent["db"] = true }),
-		5:  func(s *simulation) { s.reportUnreachable("orders", "db") },
+		5:  (*simulation).reportUnreachable,
 		18: func(s *simulation) { put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Lost: true}) },
+	}, "node_stale/vm-db", chain},
+	"host returns before its callers notice": {script{
+		0:  both(set("db", dropped), func(s *simulation) { s.silent["db"] = true }),
+		5:  (*simulation).reportUnreachable,
+		10: func(s *simulation) { put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Lost: true}) },
+		20: func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) },
+		50: func(s *simulation) {
+			s.silent["db"] = false
+			put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Since: time.Now()})
+			s.reportUnreachable()
+		},
+		54: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) }),
 	}, "node_stale/vm-db", chain},
 	"dead proxy with late reports": {script{
 		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
 		4: func(s *simulation) {
 			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no"}}})
-			s.reportUnreachable("orders", "db")
+			s.reportUnreachable()
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 		61: func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) },
@@ -85,7 +97,7 @@ var scenarios = map[string]struct {
 		-60: set("orders", fault{delay: 1500 * time.Millisecond, cancelAfter: 2 * time.Second}), 0: set("db", slow),
 	}, "latency/db", chain},
 	"blocked port": {
-		script{0: set("db", dropped), 14: func(s *simulation) { s.reportUnreachable("orders", "db") }}, "port_blocked/vm-db", chain,
+		script{0: set("db", dropped), 14: (*simulation).reportUnreachable}, "port_blocked/vm-db", chain,
 	},
 	"blocked open connections": {script{0: set("db", fault{reason: "timeout", transit: time.Second})}, "port_blocked/vm-db", chain},
 	"blocked outbound": {script{
@@ -105,7 +117,7 @@ var scenarios = map[string]struct {
 	"harmless change and crash":  {script{0: both(reroute("db"), crash("db"))}, "service_down/db", chain},
 	"change to a caller":         {script{0: both(reroute("orders"), set("db", failing))}, "errors/db", chain},
 	"blocked port with retries": {script{0: func(s *simulation) { s.faults["db"] = fault{transit: time.Second, retried: true} }, 18: func(s *simulation) {
-		s.reportUnreachable("orders", "db")
+		s.reportUnreachable()
 	}}, "port_blocked/vm-db", chain},
 	"two incidents":    {script{0: both(set("db", slow), set("search", failing))}, "errors/search latency/db", chain},
 	"two in one chain": {script{0: both(set("db", slow), set("web", failing))}, "errors/web latency/db", chain},

@@ -99,8 +99,9 @@ func (s *simulation) setHealth(service string, health catalog.Health, output str
 		catalog.InstanceStatus{Health: health, Checks: []catalog.CheckState{{Name: "alive", Health: health, Output: output, Since: time.Now()}}})
 }
 
-// reportUnreachable has the caller's host report that it can't connect to a service.
-func (s *simulation) reportUnreachable(from, to string) {
+// reportUnreachable has the host of orders report that it can't connect to db.
+func (s *simulation) reportUnreachable() {
+	const from, to = "orders", "db"
 	put(s, state.NodeStatuses, "vm-"+from, catalog.NodeStatus{Problems: []catalog.Problem{{
 		Code: catalog.ProblemUnreachable, Severity: catalog.SeverityError, Service: "default/" + to, Node: "vm-" + to, Instance: to,
 		Text: to + " is unreachable at 192.0.2.1:7443: i/o timeout",
