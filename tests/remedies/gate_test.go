@@ -46,7 +46,7 @@ func TestEverySuggestionHasAScenario(t *testing.T) {
 	for _, s := range inventory() {
 		open[s.String()] = true
 	}
-	for _, dir := range []string{"testdata", "testdata/slow", "testdata/root"} {
+	for _, dir := range []string{"testdata", "testdata/*"} {
 		for _, name := range check.Must(filepath.Glob(dir + "/*.txtar")) {
 			script, _, _ := strings.Cut(string(check.Must(os.ReadFile(name))), "\n-- ")
 			if regexp.MustCompile(`(?m)^(\[|skip\b|stop\b)`).MatchString(script) {
