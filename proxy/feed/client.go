@@ -304,6 +304,7 @@ func (c *Client) readSession(ctx context.Context, events chan<- event) error {
 		return fmt.Errorf("connect to the agent: %w", err)
 	}
 	conn := newConn(uc)
+	conn.readLimit = maxPlanFrame
 	defer conn.close()
 	stop := context.AfterFunc(ctx, func() { _ = uc.SetReadDeadline(time.Now()) })
 	defer stop()
@@ -329,7 +330,7 @@ func (c *Client) attached(ctx context.Context, conn *conn) {
 	hello := Hello{
 		Proxy: c.cfg.Proxy, Session: c.session, PID: os.Getpid(), Version: c.cfg.Version, FeatureLevel: c.cfg.FeatureLevel,
 		State: c.now(), Parts: map[string]string{}, Keys: map[string]string{}, Applied: c.config.Position,
-		Watches: true, Restarts: true, Certificates: c.certificates,
+		Watches: true, Restarts: true, LargeParts: true, Certificates: c.certificates,
 	}
 	for key, p := range c.parts {
 		hello.Parts[key] = p.Hash

@@ -17,19 +17,21 @@ const writeTimeout = 30 * time.Second
 type conn struct {
 	uc net.Conn
 	br *bufio.Reader
+	// readLimit is the size of the largest frame that read accepts.
+	readLimit int64
 	// received are descriptors that arrived before the frame that they belong to. Only the reader touches them.
 	received []*os.File
 }
 
 func newConn(uc net.Conn) *conn {
-	c := &conn{uc: uc}
+	c := &conn{uc: uc, readLimit: MaxFrame}
 	c.br = bufio.NewReaderSize(c.reader(), 64<<10)
 	return c
 }
 
 // read returns the next frame and its descriptors, which the caller owns. Only "sockets" frames have any.
 func (c *conn) read() (Frame, []*os.File, error) {
-	f, err := ReadFrame(c.br)
+	f, err := readFrame(c.br, c.readLimit)
 	if err != nil {
 		return Frame{}, nil, err
 	}

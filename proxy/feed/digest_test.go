@@ -10,14 +10,14 @@ import (
 	"github.com/meshd/meshd/tests/check"
 )
 
-// relay passes frames between a proxy and its agent, and lets the test change those of the agent.
+// relay passes frames between a proxy and its agent, and lets the test change them.
 func relay(t *testing.T, agent string, change func(*feed.Frame)) (path string) {
 	t.Helper()
 	path = socketPath(t)
 	l, err := net.Listen("unix", path)
 	check.NoError(t, err)
 	t.Cleanup(func() { _ = l.Close() })
-	pass := func(from, to net.Conn, change func(*feed.Frame)) {
+	pass := func(from, to net.Conn) {
 		defer func() { _ = to.Close() }()
 		for {
 			f, err := feed.ReadFrame(from)
@@ -39,8 +39,8 @@ func relay(t *testing.T, agent string, change func(*feed.Frame)) (path string) {
 			_ = down.Close()
 			return
 		}
-		go pass(down, up, func(*feed.Frame) {})
-		pass(up, down, change)
+		go pass(down, up)
+		pass(up, down)
 	}()
 	return path
 }

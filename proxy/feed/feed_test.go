@@ -383,11 +383,28 @@ func TestAPlanLargerThanAFrame(t *testing.T) {
 	if len(u.Config.Clusters) != 100 || len(u.Config.Clusters[99].Endpoints) != 600 {
 		t.Errorf("got %d clusters", len(u.Config.Clusters))
 	}
-	huge := c
-	huge.Clusters[0].Denied = strings.Repeat("x", feed.MaxFrame)
-	if err := a.SetPlan("vm-a", huge); err == nil {
-		t.Error("SetPlan took a part that fits no frame")
+}
+
+// One large part must not freeze a host's configuration. An older proxy can't read it, but keeps its session.
+func TestPartLargerThanAFrame(t *testing.T) {
+	s, a := newSigner(t), startAgent(t, socketPath(t))
+	large := s.plan(1, 1)
+	large.Clusters[0].Denied = strings.Repeat("x", feed.MaxFrame)
+	check.NoError(t, a.SetPlan("vm-a", large))
+	_, current, _ := startProxy(t, a.path, "")
+	if got := len(current.wait(t, "the large plan", at(1)).Config.Clusters[0].Denied); got != feed.MaxFrame {
+		t.Errorf("got %d bytes, want %d", got, feed.MaxFrame)
 	}
+	_, older, _ := startProxy(t, relay(t, a.path, func(f *feed.Frame) {
+		if f.Hello != nil {
+			f.Hello.LargeParts = false
+		}
+	}), "")
+	a.waitStatus(t, "the older proxy's refusal", func(all []feed.ProxyStatus) bool {
+		return len(all) == 2 && strings.Contains(all[0].Refused+all[1].Refused, "newer mesh-proxy")
+	})
+	check.NoError(t, a.SetPlan("vm-a", s.plan(2, 1)))
+	older.wait(t, "a smaller plan", at(2))
 }
 
 func TestTwoProcessesOfOneProxy(t *testing.T) {

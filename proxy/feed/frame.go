@@ -21,8 +21,11 @@ const (
 	MaxFrame = 4 << 20
 	// maxPayload is how much content the sender puts into one frame. It leaves room below MaxFrame for what JSON adds.
 	maxPayload = 1 << 20
-	// maxPart is the longest JSON of one part that can be sent.
-	maxPart = MaxFrame - maxPayload
+	// maxPlanFrame replaces MaxFrame for plans to a proxy with Hello.LargeParts. A part can't be split, and one of them holds all of a
+	// service's intentions.
+	maxPlanFrame = maxPart + maxPayload
+	// maxPart is the longest JSON of one part that can be sent, and maxSmallPart the longest that every proxy accepts.
+	maxPart, maxSmallPart = 128 << 20, MaxFrame - maxPayload
 	// maxDescriptors is how many descriptors the sender puts on one frame; Linux allows 253 (SCM_MAX_FD).
 	maxDescriptors = 64
 	// headerSize is the length before a frame's JSON.
@@ -91,6 +94,8 @@ type Hello struct {
 	// still checks them.
 	Watches  bool `json:"watches,omitempty"`
 	Restarts bool `json:"restarts,omitempty"`
+	// LargeParts advertises that the proxy accepts plan frames above MaxFrame.
+	LargeParts bool `json:"large_parts,omitempty"`
 }
 
 // Applied is the response to a plan, or to the keys and sockets that go with it.
@@ -192,8 +197,12 @@ func AppendFrame(dst []byte, f Frame) ([]byte, error) {
 	if err != nil {
 		return dst, fmt.Errorf("%w: encode JSON: %w", ErrFrame, err)
 	}
-	if len(data) > MaxFrame {
-		return dst, fmt.Errorf("%w: too large to send (%d bytes, maximum %d)", ErrFrame, len(data), MaxFrame)
+	limit := MaxFrame
+	if f.Plan != nil {
+		limit = maxPlanFrame
+	}
+	if len(data) > limit {
+		return dst, fmt.Errorf("%w: too large to send (%d bytes, maximum %d)", ErrFrame, len(data), limit)
 	}
 	dst = binary.BigEndian.AppendUint32(dst, uint32(len(data))) //nolint:gosec // bounded above
 	return append(dst, data...), nil
@@ -201,7 +210,9 @@ func AppendFrame(dst []byte, f Frame) ([]byte, error) {
 
 // ReadFrame reads one frame. It returns io.EOF at a clean end between frames; errors about content wrap ErrFrame. It allocates memory
 // only as bytes arrive.
-func ReadFrame(r io.Reader) (Frame, error) {
+func ReadFrame(r io.Reader) (Frame, error) { return readFrame(r, MaxFrame) }
+
+func readFrame(r io.Reader, limit int64) (Frame, error) {
 	var header [headerSize]byte
 	if n, err := io.ReadFull(r, header[:]); err != nil {
 		if n == 0 && errors.Is(err, io.EOF) {
@@ -210,8 +221,8 @@ func ReadFrame(r io.Reader) (Frame, error) {
 		return Frame{}, fmt.Errorf("read a frame's length: %w", err)
 	}
 	length := int64(binary.BigEndian.Uint32(header[:]))
-	if length > MaxFrame {
-		return Frame{}, fmt.Errorf("%w: too large (%d bytes, maximum %d)", ErrFrame, length, MaxFrame)
+	if length > limit {
+		return Frame{}, fmt.Errorf("%w: too large (%d bytes, maximum %d)", ErrFrame, length, limit)
 	}
 	var data bytes.Buffer
 	if _, err := io.CopyN(&data, r, length); err != nil {

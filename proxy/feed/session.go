@@ -30,6 +30,7 @@ type session struct {
 
 	status      ProxyStatus
 	stateWanted State
+	largeParts  bool // as in Hello
 	// parts are the hashes of the parts that the process has; next are those that it will have if it accepts the plan that was sent.
 	parts, next map[string]string
 	nextOrigin  Origin // of the plan that was sent
@@ -129,7 +130,7 @@ func (s *Server) admit(c *conn) (*session, error) {
 	}
 	sess := &session{
 		conn: c, dirty: make(chan struct{}, 1), stateWanted: h.State, certificatesSent: h.Certificates, certificatesServed: h.Certificates,
-		parts: maps.Clone(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{},
+		parts: maps.Clone(h.Parts), keys: map[spiffe.ID]string{}, sockets: map[string]uint64{}, largeParts: h.LargeParts,
 		status: ProxyStatus{
 			Proxy: cmp.Or(s.cfg.Proxy, h.Proxy), Session: h.Session, PID: h.PID, UID: uid, Version: h.Version, FeatureLevel: h.FeatureLevel,
 			State: h.State, Since: time.Now(), Applied: h.Applied,
@@ -322,9 +323,16 @@ func (s *Server) nextFrame(sess *session) (Frame, []*os.File, error) {
 	return w.surplus(sess), nil, nil
 }
 
-// startPlan makes the frames of the newest plan, returns the first, and queues the others.
+// startPlan makes the frames of the newest plan, returns the first, and queues the others. If the process couldn't read them, it
+// records a refusal and returns the zero Frame.
 func (s *Server) startPlan(sess *session, w *wanted) Frame {
 	put, drop := proxy.Diff(sess.parts, w.parts)
+	if i := slices.IndexFunc(put, func(p proxy.Part) bool { return len(p.JSON) > maxSmallPart }); i >= 0 && !sess.largeParts {
+		sess.answered, sess.status.RefusedPosition = w.planSeq, w.position
+		sess.status.Refused = fmt.Sprintf("part %s exceeds %d MiB, which requires a newer mesh-proxy", put[i].Key(), maxSmallPart>>20)
+		s.announce()
+		return Frame{}
+	}
 	sess.sent, sess.nextOrigin = w.planSeq, w.origin
 	sess.next = make(map[string]string, len(w.parts))
 	for _, p := range w.parts {
