@@ -79,6 +79,9 @@ func TestOutsideByTLS(t *testing.T) {
 			t.Errorf("%s: %d %q", name, got.status, got.body)
 		}
 	}
+	if got := speak(&proxy.Outside{Authority: "x", TLS: &proxy.OutsideTLS{ServerName: "saas.localhost"}}); !strings.Contains(got.body, "x509") {
+		t.Errorf("the error doesn't say that the certificate is untrusted: %q", got.body)
+	}
 	// A TLS port does not understand plain HTTP, and there is no fallback.
 	if got := speak(&proxy.Outside{Authority: "saas.localhost"}); got.status != http.StatusBadRequest || strings.Contains(got.body, "xfcc") {
 		t.Errorf("plain: %d %q", got.status, got.body)

@@ -1,6 +1,8 @@
 package dataplane
 
 import (
+	"crypto/tls"
+	"errors"
 	"slices"
 	"time"
 
@@ -76,7 +78,8 @@ func (r *request) readyNow() *l7.ResponseHead {
 	return &l7.ResponseHead{Status: l7.StatusReady, NoBody: true}
 }
 
-// withCause adds the reason that an external host is unreachable, as a tunnel rejection does. The default advice applies only to instances.
+// withCause adds the reason that an external host is unreachable, as a tunnel rejection does. The default advice applies only to instances
+// that are down.
 func withCause(err error) error {
 	if e := l7.AsError(err); e.Reason == l7.ConnectFailed && e.Err != nil {
 		return &l7.Error{Reason: e.Reason, Err: e.Err, Detail: cut(e.Err.Error(), flow.MaxCause)}
@@ -98,7 +101,8 @@ func (s *deliverStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 		r.try.answered = time.Now()
 	}
 	if err != nil {
-		if r.ex.Undelivered = !r.try.call.Sent(); r.in.Egress {
+		r.ex.Undelivered = !r.try.call.Sent()
+		if _, untrusted := errors.AsType[*tls.CertificateVerificationError](err); untrusted || r.in.Egress {
 			err = withCause(err)
 		}
 		return nil, err
