@@ -1,4 +1,5 @@
 // Grouping and adding up what the API returns.
+import { worstTone } from "./format";
 import type { Alert, Flow } from "./model";
 
 export function groupBy<T, K>(items: T[], keyOf: (item: T) => K): Map<K, [T, ...T[]]> {
@@ -30,5 +31,9 @@ export interface Incident extends Alert {
 export function incidents(alerts: Alert[]): Incident[] {
   const roots = new Set(alerts.filter((a) => !a.caused_by).map((a) => a.id));
   const groups = groupBy(alerts, (a) => (a.caused_by && roots.has(a.caused_by) ? a.caused_by : undefined));
-  return groups.get(undefined)?.map((a) => ({ ...a, symptoms: groups.get(a.id) ?? [] })) ?? [];
+  return (groups.get(undefined) ?? []).map((a) => {
+    const symptoms: Alert[] = groups.get(a.id) ?? [];
+    // As in meshctl and webhooks, a cause is as severe as its worst symptom.
+    return { ...a, symptoms, severity: worstTone(a.severity, ...symptoms.map((s) => s.severity)) };
+  });
 }

@@ -58,6 +58,12 @@ test("a symptom whose cause is hidden is still listed", () => {
   );
 });
 
+test("a cause is as severe as its worst symptom", () => {
+  const cause: Alert = { id: "a", code: "denied", severity: "warn", summary: "a" };
+  assert.equal(incidents([cause])[0]?.severity, "warn");
+  assert.equal(incidents([cause, { ...cause, id: "b", caused_by: "a", severity: "fail" }])[0]?.severity, "fail");
+});
+
 test("a version has the calls of all its instances and the p99 of the slowest", () => {
   const time = "2030-01-01T00:00:00Z";
   const instances = ["v1", "v1", "v2", "v0"].map(
