@@ -38,6 +38,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/server/meshpb"
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/ports"
 )
 
@@ -167,7 +168,7 @@ func (b *bench) start() (stop func()) {
 }
 
 func (b *bench) deadline() context.Context {
-	ctx, cancel := context.WithTimeout(b.t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(b.t.Context(), check.Timeout)
 	b.t.Cleanup(cancel)
 	return ctx
 }

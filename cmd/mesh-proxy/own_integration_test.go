@@ -86,7 +86,7 @@ func TestOwnProxy(t *testing.T) {
 	deploy := func(from string) {
 		program, err := os.ReadFile(from)
 		check.NoError(t, err)
-		check.NoError(t, os.WriteFile(w.program+".new", program, 0o700))
+		check.NoError(t, check.WriteProgram(w.program+".new", program))
 		check.NoError(t, os.Rename(w.program+".new", w.program))
 	}
 	deploy(binary)

@@ -20,7 +20,7 @@ func releasedReadsNoPolicyMoreOpenly(t *testing.T, release programs.Release, pro
 	t.Helper()
 	w := newWorld(t, echoApp(t))
 	w.program = filepath.Join(w.dir, "mesh-proxy")
-	check.NoError(t, os.WriteFile(w.program, program, 0o700))
+	check.NoError(t, check.WriteProgram(w.program, program))
 	srv, _ := w.agent()
 	w.proxy()
 	one := func(source string, action intentions.Action, mode intentions.Mode) []intentions.Intention {

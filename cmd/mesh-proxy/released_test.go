@@ -36,14 +36,14 @@ func hotRestartAcrossVersions(t *testing.T, release programs.Release, old []byte
 	check.NoError(t, err)
 	w := newWorld(t, echoApp(t))
 	w.program = filepath.Join(w.dir, "mesh-proxy")
-	check.NoError(t, os.WriteFile(w.program, old, 0o700))
+	check.NoError(t, check.WriteProgram(w.program, old))
 	srv, _ := w.agent()
 	w.proxy()
 	w.ready(srv)
 	session, err := w.talk()
 	check.NoError(t, err)
 	for i, program := range [][]byte{today, old, today} {
-		check.NoError(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, program, 0o700)))
+		check.NoError(t, errors.Join(os.Remove(w.program), check.WriteProgram(w.program, program)))
 		pid := w.mustRestart()
 		check.Eventually(t, "the new process is active", func() bool {
 			for _, s := range srv.Status() {

@@ -332,13 +332,13 @@ func TestSuccessorFails(t *testing.T) {
 			w := newWorld(t, echoApp(t))
 			w.program = filepath.Join(w.dir, "mesh-proxy")
 			data, err := os.ReadFile(binary)
-			check.NoError(t, errors.Join(err, os.WriteFile(w.program, data, 0o700)))
+			check.NoError(t, errors.Join(err, check.WriteProgram(w.program, data)))
 			srv, _ := w.agent()
 			w.proxy()
 			w.ready(srv)
 			old, err := w.talk()
 			check.NoError(t, err)
-			check.NoError(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, []byte(script), 0o700)))
+			check.NoError(t, errors.Join(os.Remove(w.program), check.WriteProgram(w.program, []byte(script))))
 			if pid, problem := w.restart(); pid != 0 || !strings.Contains(problem, "new process exited") && !strings.Contains(problem, "start "+w.program) {
 				t.Errorf("process %d: %q", pid, problem)
 			}
@@ -349,7 +349,7 @@ func TestSuccessorFails(t *testing.T) {
 				t.Errorf("status %+v", s)
 			}
 			// And it can still be replaced.
-			check.NoError(t, errors.Join(os.Remove(w.program), os.WriteFile(w.program, data, 0o700)))
+			check.NoError(t, errors.Join(os.Remove(w.program), check.WriteProgram(w.program, data)))
 			w.mustRestart()
 			check.NoError(t, echo(old))
 		})

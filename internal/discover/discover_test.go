@@ -113,8 +113,8 @@ func TestCloudTagsRecipe(t *testing.T) {
 	const standIn = `#!/bin/sh
 [ "$*" = 'ec2 describe-instances --filters Name=tag:meshd,Values=server Name=instance-state-name,Values=running ` +
 		`--query Reservations[].Instances[].PrivateIpAddress --output text' ] && printf '10.0.0.11\t10.0.0.12\n'`
-	check.NoError(t, os.WriteFile(filepath.Join(dir, "aws"), []byte(standIn), 0o700))
-	check.NoError(t, os.WriteFile(filepath.Join(dir, "find-servers"), []byte(recipe), 0o700))
+	check.NoError(t, check.WriteProgram(filepath.Join(dir, "aws"), []byte(standIn)))
+	check.NoError(t, check.WriteProgram(filepath.Join(dir, "find-servers"), []byte(recipe)))
 	t.Setenv("PATH", dir)
 	f := discover.New([]string{"exec=" + filepath.Join(dir, "find-servers")}, nil)
 	problems := f.Refresh(t.Context(), nil, 7400)

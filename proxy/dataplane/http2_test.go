@@ -7,7 +7,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
@@ -48,7 +47,7 @@ func clientOf(tb testing.TB, two bool) *http.Client {
 	tb.Helper()
 	transport := &http.Transport{DisableCompression: true, Protocols: protocols(two)}
 	tb.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport, Timeout: 20 * time.Second}
+	return &http.Client{Transport: transport, Timeout: check.Timeout}
 }
 
 // tells answers with a description of the request.

@@ -48,7 +48,7 @@ func client(tb testing.TB) *http.Client {
 	tb.Helper()
 	transport := &http.Transport{DisableCompression: true}
 	tb.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport, Timeout: 20 * time.Second}
+	return &http.Client{Transport: transport, Timeout: check.Timeout}
 }
 
 type answer struct {

@@ -140,7 +140,7 @@ func TestNearSideVerifiesTheService(t *testing.T) {
 			m.a.plan.Clusters[0].Endpoints[0].Address = l.Addr().String()
 			m.a.apply()
 			if c, err := net.Dial("tcp", m.upstream); err == nil {
-				_ = c.SetDeadline(time.Now().Add(20 * time.Second))
+				_ = c.SetDeadline(time.Now().Add(check.Timeout))
 				_, wrote := io.WriteString(c, "secret")
 				_, read := io.Copy(io.Discard, c)
 				// The kernel reports a reset once, to whichever call comes next.

@@ -31,6 +31,7 @@ import (
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/proxy/filter"
+	"github.com/meshd/meshd/tests/check"
 )
 
 var logs = flag.Bool("logs", false, "show what the data planes log, at debug level")
@@ -336,7 +337,7 @@ func dial(tb testing.TB, address string) *net.TCPConn {
 		tb.Fatal(err)
 	}
 	tb.Cleanup(func() { _ = c.Close() })
-	if err := c.SetDeadline(time.Now().Add(20 * time.Second)); err != nil {
+	if err := c.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		tb.Fatal(err)
 	}
 	return c
@@ -348,7 +349,7 @@ func wantRefused(tb testing.TB, address string) {
 	c, err := net.Dial("tcp", address)
 	if err == nil {
 		defer func() { _ = c.Close() }()
-		_ = c.SetDeadline(time.Now().Add(20 * time.Second))
+		_ = c.SetDeadline(time.Now().Add(check.Timeout))
 		var n int64
 		if n, err = io.Copy(io.Discard, c); n > 0 {
 			tb.Errorf("%d bytes came back", n)

@@ -12,7 +12,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -230,7 +229,7 @@ func TestGRPCStream(t *testing.T) {
 		w.Header().Set(http.TrailerPrefix+"Grpc-Status", "0")
 	})
 	m := newMesh(t, options{protocol: catalog.ProtocolGRPC, apps: []string{app}, intention: allow()})
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), check.Timeout)
 	defer cancel()
 	up, write := io.Pipe()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+m.upstream+"/pkg.Service/Chat", up)

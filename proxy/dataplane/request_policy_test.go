@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/intentions/jwt"
 	"github.com/meshd/meshd/intentions/jwt/jwttest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestTokensOfGRPC: each call on one connection is decided by its own token, and one that runs ends with its key.
@@ -41,7 +42,7 @@ func TestTokensOfGRPC(t *testing.T) {
 	}
 	defer func() { _ = conn.Close() }()
 	invoke := func(method string, tokens ...string) codes.Code {
-		ctx := metadata.NewOutgoingContext(soon(t, 20*time.Second), metadata.MD{"authorization": tokens})
+		ctx := metadata.NewOutgoingContext(soon(t, check.Timeout), metadata.MD{"authorization": tokens})
 		return status.Code(conn.Invoke(ctx, "/pkg.Service/"+method, &emptypb.Empty{}, &emptypb.Empty{}))
 	}
 	token := func(by jwttest.Signer, scope string) string {

@@ -174,7 +174,7 @@ func TestOnlyMembersReachOnlyExports(t *testing.T) {
 func TestBurstAndRemoval(t *testing.T) {
 	t.Parallel()
 	var b *site
-	conns := make([]net.Conn, 40)
+	conns := make([]net.Conn, burstSize)
 	// The delay uses up most of a link's timeout, and a busy machine can use up the rest. Every attempt starts without links.
 	check.Retry(t, "the whole burst is served", func() error {
 		var a *site

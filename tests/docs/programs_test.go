@@ -14,6 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/spf13/cobra"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/docs"
 )
 
@@ -83,7 +84,7 @@ func standIns(t *testing.T, extra string) docs.Programs {
 	dir := t.TempDir()
 	for _, name := range []string{"meshctl", "meshd", "mesh-proxy"} {
 		script := fmt.Sprintf("#!/bin/sh\nexec env DOCS_TEST_PROGRAM=%s %s '%s' \"$@\"\n", name, extra, self)
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(script), 0o755); err != nil {
+		if err := check.WriteProgram(filepath.Join(dir, name), []byte(script)); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -152,7 +152,7 @@ func acmeOutside(t *testing.T) string {
 func (m *acmeMesh) writeOutside(name, content string) string {
 	m.t.Helper()
 	path := filepath.Join(m.outside, name)
-	if err := os.WriteFile(path, []byte(content), 0o700); err != nil {
+	if err := check.WriteProgram(path, []byte(content)); err != nil {
 		m.t.Fatal(err)
 	}
 	return path

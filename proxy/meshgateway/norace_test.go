@@ -1,0 +1,5 @@
+//go:build !race
+
+package meshgateway_test
+
+const burstSize = 40
