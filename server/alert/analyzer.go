@@ -31,7 +31,10 @@ type Mesh struct {
 // Analyze returns a Source that finds problems in the mesh's state and traffic, adds the alerts of other sources, and groups them all under
 // their root causes. Use the result in only one Monitor.
 func Analyze(mesh Mesh, others ...Source) Source {
-	return (&analyzer{mesh: mesh, others: others, surveyor: newSurveyor(), symptoms: map[string]time.Time{}}).scan
+	return (&analyzer{
+		mesh: mesh, others: others, surveyor: newSurveyor(),
+		symptoms: map[string]time.Time{}, outages: outageLog{lastDown: map[string]time.Time{}}, flapping: flapDamper{},
+	}).scan
 }
 
 type analyzer struct {
@@ -46,6 +49,8 @@ type analyzer struct {
 	inferred []finding
 
 	symptoms map[string]time.Time // when each finding was last a symptom
+	outages  outageLog
+	flapping flapDamper
 }
 
 func (a *analyzer) scan(ctx context.Context, now time.Time) []client.Alert {
@@ -63,7 +68,7 @@ func (a *analyzer) scan(ctx context.Context, now time.Time) []client.Alert {
 	for _, id := range symptoms {
 		a.symptoms[id] = now
 	}
-	return alerts
+	return a.flapping.hold(alerts, now)
 }
 
 func (a *analyzer) survey(ctx context.Context, now time.Time) {
@@ -74,7 +79,8 @@ func (a *analyzer) survey(ctx context.Context, now time.Time) {
 		return e.Kind == client.TimelineApply && now.Sub(e.Time) < 4*maxNotice || deploys(*e) && now.Sub(e.Time) < time.Hour
 	}))
 	s := a.mesh.State()
-	in := inference{state: s, survey: v, graph: a.graph, changes: a.changes, now: now, earlier: map[string]time.Time{}}
+	a.outages.update(s, now)
+	in := inference{state: s, survey: v, graph: a.graph, changes: a.changes, outages: &a.outages, now: now, earlier: map[string]time.Time{}}
 	if now.Sub(a.surveyed) < forgetAfter {
 		for _, f := range a.inferred {
 			in.earlier[f.ID] = f.Since

@@ -36,8 +36,13 @@ func (b *baseline) known() bool { return b.latency.Count() >= leastForBaseline }
 // slowMedian is the latency above which a median is far above the usual. The 90th percentile allows for a shift between cheap and
 // expensive calls.
 func (b *baseline) slowMedian() time.Duration {
+	return max(b.shiftedMedian(), 2*b.latency.Quantile(0.9))
+}
+
+// shiftedMedian is slowMedian without regard to the tail.
+func (b *baseline) shiftedMedian() time.Duration {
 	median := b.latency.Quantile(0.5)
-	return max(latencyFactor*median, median+latencyMargin, 2*b.latency.Quantile(0.9))
+	return max(latencyFactor*median, median+latencyMargin)
 }
 
 func (b *baseline) slowTail() time.Duration {

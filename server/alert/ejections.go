@@ -32,6 +32,9 @@ func (in *inference) ejections() {
 			continue
 		}
 		for _, p := range status.Value.Problems {
+			if p.Code == catalog.ProblemUnreachable && in.outages.explains(link{node, p.Node}, in.now) {
+				continue
+			}
 			if name, err := catalog.ParseName(p.Service); err == nil && aboutAnother(p) {
 				key := catalog.InstanceKey{Service: name, Node: p.Node, ID: p.Instance}
 				reports[key], services = append(reports[key], client.HostProblem{On: node, Problem: p}), append(services, name)

@@ -146,9 +146,14 @@ func (e *edge) slowness() (r streak, far bool) {
 		return wholeWindow().lately(), false
 	case len(young) > 0:
 		return young, false
-	default:
-		return e.seen.slowerThan(2*e.usual.latency.Quantile(0.9), tailShare), false
 	}
+	if r = e.seen.slowerThan(2*e.usual.latency.Quantile(0.9), tailShare); len(r) < confirmSteps {
+		// A baseline with a long tail hides a shift of the median, which can still explain a slow caller.
+		if shifted := e.seen.slowerThan(e.usual.shiftedMedian(), 0.5); len(shifted) > len(r) {
+			r = shifted
+		}
+	}
+	return r, false
 }
 
 // delay returns the time that the edge's calls took beyond the usual, in total.

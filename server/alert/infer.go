@@ -17,6 +17,7 @@ type inference struct {
 	survey  *survey
 	graph   *callGraph
 	changes changeLog
+	outages *outageLog
 	now     time.Time
 	// earlier holds the start of each finding of the previous inference, which may be before the window.
 	earlier map[string]time.Time

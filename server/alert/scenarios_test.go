@@ -61,6 +61,8 @@ var scenarios = map[string]struct {
 	"hung dependency":    {script{0: set("db", fault{hangs: true}), 50: set("db", fault{})}, "latency/db", chain},
 	"hung in the middle": {script{0: set("orders", fault{hangs: true})}, "latency/orders", "orders → web"},
 	"hung over TCP":      {script{0: set("cache", fault{hangs: true})}, "latency/cache", "cache → search"},
+	"noisy baseline":     {script{-60: set("orders", fault{batch: time.Second}), 0: set("db", slow)}, "latency/db", chain},
+	"removed service":    {script{0: (*simulation).deregister}, "service_empty/db", chain},
 	"slow network":       {script{0: set("db", fault{transit: time.Second})}, "network_slow/vm-db", chain},
 	"rate limit":         {script{0: set("db", fault{reason: "rate-limited"})}, "rate_limited/db", chain},
 	"circuit breaker":    {script{0: set("db", fault{reason: "overload"})}, "limit_reached/orders/db", chain},
@@ -84,14 +86,13 @@ var scenarios = map[string]struct {
 		},
 		54: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) }),
 	}, "node_stale/vm-db", chain},
-	"dead proxy with late reports": {script{
+	"dead proxy whose ejection outlasts it": {script{
 		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
 		4: func(s *simulation) {
 			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no"}}})
 			s.reportUnreachable()
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
-		61: func(s *simulation) { put(s, state.NodeStatuses, "vm-orders", catalog.NodeStatus{}) },
 	}, "proxy_down/vm-db/811c9dc5", chain},
 	"timeouts of a service that is always slow": {script{
 		-60: set("orders", fault{delay: 1500 * time.Millisecond, cancelAfter: 2 * time.Second}), 0: set("db", slow),
@@ -111,6 +112,9 @@ var scenarios = map[string]struct {
 	"route to nowhere":  {script{0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
 	"timeout too short": {script{0: both(reroute("db"), set("db", fault{reason: "timeout", transit: time.Millisecond}))}, "change/db", chain},
 
+	"intermittent errors": {script{
+		-20: set("ads", failing), 2: set("ads", fault{}), 14: set("ads", failing), 52: set("ads", fault{}), 66: set("ads", failing),
+	}, "errors/ads", ""},
 	"route to nowhere after a spike": {script{-3: set("db", slow), 0: both(reroute("db"), set("db", fault{reason: "no-healthy-instance"}))}, "change/db", chain},
 
 	"harmless change and errors": {script{0: both(reroute("db"), set("db", failing))}, "errors/db", chain},

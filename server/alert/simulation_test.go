@@ -66,6 +66,8 @@ type fault struct {
 	cancelAfter time.Duration
 	// notFound makes the application respond with 404.
 	notFound bool
+	// batch is the duration of extra calls, one for every four, that no inbound call waits for.
+	batch time.Duration
 }
 
 // newSimulation must be called in a synctest bubble.
@@ -108,6 +110,24 @@ func (s *simulation) reportUnreachable() {
 	}}})
 }
 
+// deregister removes db. The hosts of orders and search, which have it as an upstream, report that.
+func (s *simulation) deregister() {
+	name := flow.Service(id("db"))
+	_, err := s.state.Update(s.t.Context(), func(tx *state.Tx) error {
+		state.Instances.Delete(tx, catalog.InstanceKey{Service: name, Node: "vm-db", ID: "db"})
+		state.Services.Delete(tx, name)
+		return nil
+	})
+	check.NoError(s.t, err)
+	s.faults["db"] = fault{reason: "no-healthy-instance"}
+	for _, from := range []string{"orders", "search"} {
+		put(s, state.NodeStatuses, "vm-"+from, catalog.NodeStatus{Problems: []catalog.Problem{{
+			Code: catalog.ProblemPlan, Severity: catalog.SeverityWarning, Service: "default/" + from,
+			Text: "omitted from the proxy configuration: default/" + from + ">default/db:default: service default/db has no instances: it was removed",
+		}}})
+	}
+}
+
 func (s *simulation) changeRoute(service string) {
 	s.events = append(s.events, client.TimelineEvent{Time: time.Now(), Kind: client.TimelineApply, Resource: client.KindRoute, Service: "default/" + service, Revision: 77})
 }
@@ -147,7 +167,9 @@ func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 		s.reject(from, to, f)
 		return f.transit, true
 	}
-	s.calls[to]++
+	if s.calls[to]++; f.batch > 0 && s.calls[to]%4 == 0 {
+		s.count(from, to, f.batch, outcome(to, f.batch, false), tally.Sent, tally.Attempt, tally.Received)
+	}
 	took, failed = 2*time.Millisecond+f.delay, f.failEvery > 0 && s.calls[to]%f.failEvery == 0
 	for _, next := range dependencies[to] {
 		d, bad := s.call(to, next)

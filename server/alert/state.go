@@ -57,7 +57,7 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 			f = append(f, a)
 		}
 	}
-	return append(all, facts(s, f)...)
+	return append(all, withMissingUpstreams(s, facts(s, f))...)
 }
 
 // facts converts alerts that need no further evidence to findings.

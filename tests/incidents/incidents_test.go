@@ -113,6 +113,36 @@ var incidents = []incident{
 		want:   cause{code: "port_blocked", node: "data-1", mentions: "app-1"},
 		repair: func(m *mesh) { m.hosts["app-1"].sh("nft delete table ip fw") },
 	},
+	{
+		name:   "removed",
+		start:  func(m *mesh) { m.remove(m.instances("inventory")[0]) },
+		want:   cause{code: "service_empty service_down", service: "inventory"}, // the replacement starts out unhealthy
+		repair: func(m *mesh) { m.deploy(m.hosts["app-2"], shop.Spec{Service: "inventory"}) },
+	},
+	{
+		name:   "drained",
+		start:  func(m *mesh) { m.meshctl("drain", "data-1") },
+		want:   cause{code: "service_down", service: "store", mentions: "drained"},
+		repair: func(m *mesh) { m.meshctl("undrain", "data-1") },
+	},
+	{
+		name:   "expired",
+		start:  func(m *mesh) { m.meshctl("intention", "allow", "cart", "store", "--for", "10s") },
+		want:   cause{code: "intention_expiring denied", service: "store", mentions: "cart"},
+		repair: func(m *mesh) { m.meshctl("intention", "allow", "cart", "store") },
+	},
+	{
+		name:   "slow-bank",
+		start:  func(m *mesh) { m.setFault("bank", shop.Fault{Delay: time.Second}) },
+		want:   cause{code: "latency", service: "bank"},
+		repair: func(m *mesh) { m.setFault("bank", shop.Fault{}) },
+	},
+	{
+		name:   "frozen-proxy",
+		start:  func(m *mesh) { m.hosts["data-1"].proxy.Kill(syscall.SIGSTOP) },
+		want:   cause{code: "plan proxy_down", node: "data-1"},
+		repair: func(m *mesh) { m.hosts["data-1"].proxy.Kill(syscall.SIGCONT) },
+	},
 }
 
 const (

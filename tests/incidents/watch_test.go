@@ -15,13 +15,16 @@ import (
 
 // A cause describes the alert that an incident should raise. Empty fields match anything.
 type cause struct {
+	// code may list several codes, separated by spaces, if the alert changes as the incident unfolds.
 	code, service, source, node string
 	// mentions must appear in the alert's summary or explanation.
 	mentions string
 }
 
 func (c cause) matches(a client.Alert) bool {
-	same := func(want, got string) bool { return want == "" || want == strings.TrimPrefix(got, "default/") }
+	same := func(want, got string) bool {
+		return want == "" || slices.Contains(strings.Fields(want), strings.TrimPrefix(got, "default/"))
+	}
 	return same(c.code, a.Code) && same(c.service, a.Service) && same(c.source, a.Source) && same(c.node, a.Node) &&
 		strings.Contains(a.Summary+"\n"+a.Cause, c.mentions)
 }
