@@ -100,3 +100,7 @@ func OnePath(path string, readings *Readings) (string, bool) {
 	}
 	return path, !slices.ContainsFunc(readings.all, func(r reading) bool { return r.path != path })
 }
+
+// LoosePath returns a normalized path as a lenient application interprets it: decoded, and without segment parameters. It allocates
+// only if the path contains "%" or ";".
+func LoosePath(path string) string { return loosen(path) }

@@ -23,6 +23,8 @@ type Router struct {
 
 	service catalog.Name
 	source  uint64 // the hash of Key.Source
+
+	lenient []lenientRule // see OtherLimits
 }
 
 // A Target is a group of instances on one service port: a subset, or all instances if Subset is empty.
@@ -80,6 +82,7 @@ func Compile(service catalog.Name, port string, plan Plan) (*Router, error) {
 	if err := c.Err(); err != nil {
 		return nil, err
 	}
+	c.router.lenient = compileLenient(c.router.Actions)
 	return c.router, nil
 }
 

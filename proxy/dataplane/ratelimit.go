@@ -1,6 +1,7 @@
 package dataplane
 
 import (
+	"bytes"
 	"slices"
 	"time"
 
@@ -83,8 +84,15 @@ func (l *rateLimits) admitRequest(r *request, in *inboundRoute) *l7.Error {
 	if r.ex.Mesh.Mirror { // a mirrored request must not consume quota
 		return nil
 	}
-	refusal, ok := ratelimit.Admit(in.limits.rules[string(r.ex.Mesh.Rule)], in.limits.port,
-		&ratelimit.Request{Now: r.routing.now, Source: r.conn.sourceKey, Headers: &r.headers})
+	req := ratelimit.Request{Now: r.routing.now, Source: r.conn.sourceKey, Headers: &r.headers}
+	refusal, ok := ratelimit.Admit(in.limits.rules[string(r.ex.Mesh.Rule)], in.limits.port, &req)
+	others := r.ex.Mesh.OtherRules
+	for i, name := range others {
+		same := func(other []byte) bool { return bytes.Equal(other, name) }
+		if ok && !same(r.ex.Mesh.Rule) && !slices.ContainsFunc(others[:i], same) { // a repeated name must not use up a shared limit
+			refusal, ok = ratelimit.Admit(in.limits.rules[string(name)], nil, &req)
+		}
+	}
 	if ok {
 		return nil
 	}
@@ -96,14 +104,23 @@ func (l *rateLimits) count(c *connection, in *inboundRoute, r ratelimit.Refusal)
 	l.refused.WithLabelValues(l.metrics.SourceLabel(c.source), in.destination.String(), r.Scope, r.Kind.String()).Inc()
 }
 
-// nameRule tells the destination's proxy which rule's limit an attempt counts against. That proxy can't match the rule itself, because
-// the rule may have modified the request. The limit doesn't apply after a failover to another service.
-func (r *request) nameRule() {
-	fields, to := &r.ex.Request.Fields, r.routing.to
-	if to.cluster.Service == r.routing.route.cluster.Service {
-		fields.Set(bytesOf(l7.FieldRule), bytesOf(to.Action.Name))
-	} else {
-		*fields = slices.DeleteFunc(*fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldRule) })
+// nameRules tells the destination's proxy which rules' limits an attempt counts against. That proxy can't match the rules itself, because
+// a rule may have modified the request. The limits don't apply after a failover to another service.
+func (r *request) nameRules() {
+	head, w := &r.ex.Request, &r.routing
+	if r.attempts > 1 {
+		head.Fields = slices.DeleteFunc(head.Fields, func(f http1.Field) bool { return http1.EqualFold(f.Name, l7.FieldRule) })
+	}
+	if w.to.cluster.Service != w.route.cluster.Service {
+		return
+	}
+	if w.route.router.LimitsPaths() {
+		for _, other := range w.route.router.OtherLimits(&w.asked, head.Readings, w.to.Action) {
+			head.Fields.Add(bytesOf(l7.FieldRule), bytesOf(other.Name))
+		}
+	}
+	if w.to.Action.RateLimit != nil { // last, because an older proxy reads only the last field
+		head.Fields.Add(bytesOf(l7.FieldRule), bytesOf(w.to.Action.Name))
 	}
 }
 

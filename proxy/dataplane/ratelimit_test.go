@@ -1,7 +1,9 @@
 package dataplane_test
 
 import (
+	"net/http"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -46,6 +48,51 @@ func TestRateLimits(t *testing.T) {
 	})
 }
 
+func TestRateLimitOfOtherSpellings(t *testing.T) {
+	const limit = `"rate_limit": {"total": "9/s"}`
+	eachPairing(t, func(t *testing.T, p pairing) { //nolint:thelper // it is the test
+		m := p.mesh(t, `"rules": [{"match": {"path_prefix": "/api/Free/"}}, {"match": {"path_regex": ".*[.]css"}},
+			{"name": "search", "match": {"path": "/search", "methods": ["GET"]}, `+limit+`},
+			{"name": "verb", "match": {"path": "/a:b"}, `+limit+`},
+			{"name": "item", "match": {"path_regex": "/item/[0-9]+"}, `+limit+`},
+			{"name": "api", "match": {"path_prefix": "/api/"}, `+limit+`}]`,
+			func(w http.ResponseWriter, r *http.Request) { says(r.RequestURI+" "+r.Header.Get("Mesh-Rule"))(w, r) })
+		usual := map[string]string{"search": "/search", "verb": "/a:b", "item": "/item/1", "api": "/api/a"}
+		var limits traffic.Callee
+		for rule := range usual {
+			once := traffic.RateLimit{PerHeader: traffic.HeaderRate{Name: "X-User", Rate: hourly(1)}}
+			limits.RateLimits = append(limits.RateLimits, traffic.ScopedLimit{Rule: rule, RateLimit: once})
+		}
+		m.callee(limits)
+		status := map[bool]int{false: 200, true: 429}
+		for counted, requests := range map[string][]string{
+			"search": {
+				"GET /x/../search", "GET /x/%2e%2e/search", "GET /x%2F..%2Fsearch", "GET //search", "GET //host/search", "GET /./%73earch",
+				"GET /search/x/..", "GET /search;a", "GET /search;.css", "GET /SEARCH", "GET /search/", "GET /x/../Search/;a", "GET /%2553earch",
+			},
+			"verb":       {"GET /a%3Ab"},
+			"item":       {"GET /x/../item/2", "GET /ITEM/2", "GET /item/2/", "GET /item;a/2"},
+			"api":        {"GET /api/Free/../a", "GET /API/a", "GET /api", "GET /api/a/../b", "GET /api/../x"},
+			"api search": {"GET /api/../search"},
+			"": {
+				"GET /x/../y", "GET /a%2Fb", "GET /job/a%252Fb", "GET //x//y;z", "GET /Searches", "GET /search/x", "GET /apiary",
+				"GET /api/Free/a%20b", "GET /api/Free/a/../b", "POST /x/../search",
+			},
+		} {
+			for _, request := range requests { // each is its own user, with one token for each rule
+				_, path, _ := strings.Cut(request, " ")
+				same(t, "the application saw", m.do(request, nil, "x-user", request).body, path+" ")
+				for rule, next := range usual {
+					same(t, next+" after "+request, m.do("GET "+next, nil, "x-user", request).status, status[strings.Contains(counted, rule)])
+				}
+				same(t, request+" over the limits", m.do(request, nil, "x-user", request).status, status[counted != ""])
+			}
+		}
+		m.do("GET /search", nil, "x-user", "ann").want(t, 200, "/search")
+		m.do("GET /api/../search", nil, "x-user", "ann").want(t, 429, "rate-limited")
+	})
+}
+
 func TestRateLimitOfConnections(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
 	m.callee(traffic.Callee{RateLimits: []traffic.ScopedLimit{{RateLimit: traffic.RateLimit{Total: hourly(1)}}}})
@@ -58,7 +105,7 @@ func TestRateLimitOfConnections(t *testing.T) {
 
 func TestAllocationsWithRateLimits(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{benchApp(t)}, intention: allow()})
-	m.route(`"rules": [{"name": "all", "rate_limit": {"total": "9/s"}}]`)
+	m.route(`"rules": [{"name": "search", "match": {"path": "/Search"}, "rate_limit": {"total": "9/s"}}, {"name": "all", "rate_limit": {"total": "9/s"}}]`)
 	r := traffic.Rate{Count: 1e8, Period: time.Second}
 	every := traffic.RateLimit{Total: r, PerSource: r, PerHeader: traffic.HeaderRate{Name: "x-request-id", Rate: r}}
 	m.callee(traffic.Callee{RateLimits: []traffic.ScopedLimit{{Rule: "all", RateLimit: every}, {RateLimit: every}}})

@@ -9,7 +9,7 @@ const (
 	FieldTimeout = "mesh-timeout"
 	// FieldRoute picks subsets for one request: "api=v2, billing=canary".
 	FieldRoute = "mesh-route"
-	// FieldRule names the route rule whose rate limit the request counts against.
+	// FieldRule names the route rule whose rate limit the request counts against. It is repeated if there are several.
 	FieldRule = "mesh-rule"
 	// FieldMirror marks a copy of a request, whose response is dropped.
 	FieldMirror = "mesh-mirror"
@@ -34,6 +34,8 @@ const (
 type MeshFields struct {
 	Timeout, Route, Rule []byte
 	Mirror, Retry, Ready bool
+	// OtherRules holds the values of FieldRule before the last one, which is Rule.
+	OtherRules [][]byte
 	// Count is how many fields there were, unknown ones included.
 	Count int
 }
@@ -46,6 +48,9 @@ func (m *MeshFields) take(f *http1.Field) {
 	case http1.EqualFold(f.Name, FieldRoute):
 		m.Route = f.Value
 	case http1.EqualFold(f.Name, FieldRule):
+		if len(m.Rule) > 0 {
+			m.OtherRules = append(m.OtherRules, m.Rule)
+		}
 		m.Rule = f.Value
 	case http1.EqualFold(f.Name, FieldMirror):
 		m.Mirror = true
