@@ -44,6 +44,7 @@ type accessLine struct {
 	Intention     string    `json:"intention"`
 	Rule          *int      `json:"rule"`
 	ErrorID       string    `json:"error_id"`
+	RequestID     string    `json:"request_id"`
 	RouteRule     *int      `json:"route_rule"`
 	RoutedBy      string    `json:"routed_by"`
 	Subset        string    `json:"subset"`

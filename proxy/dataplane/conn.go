@@ -91,7 +91,7 @@ type connection struct {
 	sniffed  *sniffedConn  // while its protocol is not known
 	requests *request      // the requests in progress; their heads may be read while mu is held
 	inbound  *inboundRoute // inbound: as of the last review
-	left     time.Time     // inbound: when the instance left the plan
+	left     time.Time     // when its instance, or its gateway listener or site, left the plan
 	admitted bool          // inbound: the policy has been checked
 	isHTTP   bool          // inbound: the policy is checked for each request
 	shared   bool          // HTTP/2: many requests run at a time, and each can be cut alone
@@ -261,7 +261,7 @@ func (c *connection) review(now time.Time, s *snapshot) (reason Reason, streams 
 	if c.direction == flow.Inbound {
 		reason, streams = c.reviewInbound(now, s)
 	} else if c.ingress != nil {
-		reason, streams = c.reviewIngress(s)
+		reason, streams = c.reviewIngress(now, s)
 	} else {
 		reason = c.reviewOutbound(s)
 	}

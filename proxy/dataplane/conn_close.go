@@ -125,7 +125,7 @@ func (c *connection) drainWindow(now time.Time, s *snapshot) (w closeWindow) {
 // inbound too, but has no peer. c.mu must be held.
 func (c *connection) fromMeshLocked() bool { return c.admitted && c.peer != nil && c.inbound != nil }
 
-// lingerWindow returns the window before a connection to a removed instance reaches proxy.LingerTime. c.mu must be held.
+// lingerWindow returns the window before a connection to a removed instance, listener or site reaches proxy.LingerTime. c.mu must be held.
 func (c *connection) lingerWindow(now time.Time) closeWindow {
 	if c.left.IsZero() {
 		return closeWindow{}

@@ -122,6 +122,9 @@ func (f *flowCounter) requestCut(rec *l7.Record, r *request) flow.Cut {
 	cut := c.cutOf(rec.Err)
 	if r.cut { // only its stream was canceled; no review can reach the request anymore
 		cut = flow.Cut{Reason: string(ReasonPolicyChanged), By: c.direction.Party(), ReportedBy: c.direction.Party()}
+		if r.ingress.inUse() && r.ingress.overdue {
+			cut.Reason = string(ReasonRemoved)
+		}
 	}
 	if !r.mirrored {
 		f.countCut(meter.Link{Source: rec.Source, Destination: r.target, Instance: rec.Endpoint}, cut)

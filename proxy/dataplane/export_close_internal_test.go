@@ -54,3 +54,23 @@ func SimulateClose(window time.Duration, position float64, activity func(at time
 		at += wait
 	}
 }
+
+// BackdateRemovals moves the removals that gateway connections and streams have recorded into the past. Unlike a Sweep at a later time,
+// it doesn't age certificates or idle timeouts.
+func BackdateRemovals(p *Plane, by time.Duration) {
+	backdate := func(left *time.Time) {
+		if !left.IsZero() {
+			*left = left.Add(-by)
+		}
+	}
+	for _, c := range p.conns.live.all() {
+		c.mu.Lock()
+		backdate(&c.left)
+		for r := c.requests; r != nil; r = r.after {
+			if r.passed.Load() {
+				backdate(&r.ingress.left)
+			}
+		}
+		c.mu.Unlock()
+	}
+}

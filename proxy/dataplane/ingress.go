@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog/gateway"
+	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/certstore"
 	"github.com/meshd/meshd/proxy/detect"
 	"github.com/meshd/meshd/proxy/flow"
@@ -43,6 +44,8 @@ type ingressConn struct {
 	servers  servers
 	// sslRequest is set if the client is a PostgreSQL client that asked for TLS before its handshake.
 	sslRequest bool
+	// site is the site that admitted a TCP session. Reviews may read it once connection.cluster is set.
+	site *ingress.Site
 }
 
 // serveIngress serves one connection to a gateway.
@@ -237,6 +240,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client strea
 		p.ingress.refuseClient(ctx, c, l, site, cause, nil)
 		return
 	}
+	in.site = site
 	route := l.of.sites[site.ID].choices[0].upstreamRoute
 	if c.follow(route); route.cluster.Denied != "" {
 		c.observeDenied(route, nil)
@@ -273,16 +277,19 @@ func (c *connection) ingressListener(s *snapshot) *ingressListener {
 }
 
 // reviewIngress is review for an ingress gateway client: address lists apply to open connections. The destination enforces intentions.
-func (c *connection) reviewIngress(s *snapshot) (reason Reason, streams int) {
+func (c *connection) reviewIngress(now time.Time, s *snapshot) (reason Reason, streams int) {
 	l := c.ingressListener(s)
+	overdue, streams := c.reviewRemoval(now, l)
 	switch {
 	case s.denied[c.cluster]:
 		return ReasonPolicyChanged, 0
 	case c.http == nil && c.holderLostRole(s):
 		return ReasonRoleLost, 0
+	case overdue:
+		return ReasonRemoved, 0
 	case l == nil:
 		c.drainLocked()
-		return "", 0
+		return "", streams
 	case c.cluster != "" && l.BarsSession(&c.ingress.peer, c.serverName):
 		return ReasonPolicyChanged, 0
 	}
@@ -298,4 +305,37 @@ func (c *connection) reviewIngress(s *snapshot) (reason Reason, streams int) {
 		streams++
 	}
 	return "", streams
+}
+
+// reviewRemoval reports whether a connection has outlived its listener or its site by proxy.LingerTime. Normally, lingerWindow closes it
+// before that. HTTP/2 streams are canceled individually and counted, because their connection may also serve other sites. l may be nil.
+// c.mu must be held.
+func (c *connection) reviewRemoval(now time.Time, l *ingressListener) (overdue bool, streams int) {
+	removed := l == nil || c.cluster != "" && !l.Serves(c.serverName, c.ingress.site)
+	for r := c.requests; r != nil; r = r.after {
+		if !r.passed.Load() || r.cut {
+			continue
+		}
+		in := r.ingress
+		switch gone := l == nil || !l.Serves(in.edge.Host, in.edge.Site); {
+		case c.shared && trackRemoval(&in.left, gone, now):
+			r.Cancel(abortReason(ReasonRemoved))
+			r.cut, in.overdue = true, true
+			streams++
+		case !c.shared && gone:
+			removed = true
+			retire(c.http) // a later request for another site must not inherit the deadline
+		}
+	}
+	return trackRemoval(&c.left, removed, now), streams
+}
+
+// trackRemoval sets or clears the time of a removal, and reports whether proxy.LingerTime has passed since then.
+func trackRemoval(since *time.Time, removed bool, now time.Time) (overdue bool) {
+	if !removed {
+		*since = time.Time{}
+	} else if since.IsZero() {
+		*since = now
+	}
+	return removed && now.Sub(*since) >= proxy.LingerTime
 }

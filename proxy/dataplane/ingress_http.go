@@ -29,6 +29,10 @@ type ingressRequest struct {
 	} // of the service's own rule
 	deferred   bool // password verification is deferred to Head
 	unadmitted bool // the gateway did not admit it
+
+	// These are for HTTP/2 streams, and connection.mu guards them.
+	left    time.Time // when the site left the plan
+	overdue bool      // the stream was canceled for that reason
 }
 
 // Handle implements l7.Handler.
@@ -210,6 +214,7 @@ func (in *ingressRequest) end() {
 	clear(in.head.Fields)
 	in.head = l7.ResponseHead{Fields: in.head.Fields[:0]}
 	in.listener, in.edit, in.inner, in.deferred, in.unadmitted = nil, nil, nil, false, false
+	in.left, in.overdue = time.Time{}, false
 }
 
 // externalDeadlineHit reports whether an attempt hit a deadline set by an external client. That must not count against the instance, or

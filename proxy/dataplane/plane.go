@@ -142,7 +142,7 @@ func (p *Plane) ReopenAccessLog() { p.telemetry.access.Reopen() }
 // Apply applies a complete plan, or returns an error and changes nothing. keys holds all of the process's leaf certificates.
 // sockets holds the listening sockets by listener name; Apply duplicates them. Once it returns, the plan governs new connections and
 // requests, and existing ones that it denies are closed. A listener without a socket waits for one. A listener that was removed is
-// closed, but its connections continue unless they are denied.
+// closed, but its connections continue unless they are denied. An ingress gateway's continue for up to proxy.LingerTime.
 func (p *Plane) Apply(ctx context.Context, plan proxy.Config, keys []*ca.Leaf, sockets map[string]*os.File) (Applied, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -170,3 +170,10 @@ func (l *Listener) Site(host string) *Site {
 	}
 	return l.sites[""]
 }
+
+// Serves reports whether the listener still serves a host with a site from an earlier spec. A site with another name counts if it has the
+// same destinations, so that a rename doesn't close sessions.
+func (l *Listener) Serves(host string, was *Site) bool {
+	s := l.Site(host)
+	return s != nil && (s.Name == was.Name || slices.Equal(s.Router.Targets, was.Router.Targets))
+}
