@@ -3,6 +3,7 @@ package consulapi
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net/http"
 	"slices"
 	"time"
@@ -32,7 +33,7 @@ func (l workloadLogins) login(c *call) (any, error) {
 	wait, cancel := context.WithTimeout(c.Context(), loginWait)
 	defer cancel()
 	backoff := retry.Backoff{Min: 100 * time.Millisecond, Max: 4 * time.Second, Jitter: retry.Spread}
-	for {
+	for first := true; ; first = false {
 		issued, err := l.exchange(c.Context(), req)
 		if err == nil {
 			token := consulToken(issued.Token)
@@ -40,6 +41,9 @@ func (l workloadLogins) login(c *call) (any, error) {
 			return token, err
 		}
 		outage := errors.Is(err, errNoServer) || slices.Contains([]client.Code{client.CodeUnreachable, client.CodeUnavailable, client.CodeUnknown}, client.CodeOf(err))
+		if outage && first { // Nomad usually times out before it gets the error
+			l.s.host.Log.WarnContext(wait, "cannot log in a Nomad workload; retrying", slog.Any("error", err))
+		}
 		if !outage || !backoff.Wait(wait) {
 			return nil, err
 		}
@@ -138,7 +142,7 @@ func readCatalog(s *Server, c *call, render func(listing) any) (any, error) {
 		return s.read(c, render)
 	}
 	if !slices.Contains(w.Namespaces, c.namespace()) {
-		return nil, denied("the token cannot read namespace %s: add it to login.namespaces in join rule %s", c.namespace(), w.Rule)
+		return nil, denied("the token cannot read namespace %s: add it to login.namespaces in join rule %s, then replace the allocation to get a new token", c.namespace(), w.Rule)
 	}
 	for {
 		lender := workloadLogins{s}.borrow(c.namespace(), own)

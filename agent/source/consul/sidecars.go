@@ -99,7 +99,7 @@ type caller struct {
 func readIntentions(client *api.Client, q *api.QueryOptions) ([]*api.Intention, *api.QueryMeta, error) {
 	all, meta, err := client.Connect().Intentions(q)
 	if err == nil && meta.ResultsFilteredByACLs {
-		err = errors.New(`the token cannot read all intentions: add service_prefix "" { intentions = "read" } to its policy`)
+		err = errors.New(`the token cannot read all intentions: add service_prefix "" { policy = "read", intentions = "read" } to its policy`)
 	}
 	return all, meta, err
 }

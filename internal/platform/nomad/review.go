@@ -201,7 +201,7 @@ func (r *review) config(block string, config map[string]any, supported ...string
 		case strings.HasPrefix(name, "envoy_") && (strings.HasSuffix(name, "_json") || strings.HasSuffix(name, "_tpl")):
 			r.unsupported(setting, "Envoy escape hatches are not supported, because no Envoy runs: remove the setting")
 		case strings.HasSuffix(name, "timeout_ms") || name == "passive_health_check" || name == "max_inbound_connections":
-			r.differs(setting, "has no effect: configure timeouts, limits and outlier ejection in the destination's service_policy")
+			r.differs(setting, "has no effect: remove it, and configure timeouts, limits and outlier ejection in the destination's service_policy")
 		default:
 			r.differs(setting, "has no effect, because no Envoy runs")
 		}

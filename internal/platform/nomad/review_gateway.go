@@ -36,7 +36,7 @@ func (r *review) gateway(g *Gateway) {
 		r.unsupported("gateway.mesh", "Consul's mesh gateways are not supported: remove the job, and connect meshes with peering")
 	}
 	if t := g.Proxy.ConnectTimeout; t != 0 && t != defaultConnectTimeout {
-		r.differs("gateway.proxy.connect_timeout", "has no effect: set timeouts.connect in the destination's service_policy")
+		r.differs("gateway.proxy.connect_timeout", "has no effect: remove it, and set timeouts.connect in the destination's service_policy")
 	}
 	if g.Proxy.EnvoyDNSDiscoveryType != "" {
 		r.differs("gateway.proxy.envoy_dns_discovery_type", "has no effect, because no Envoy runs")
@@ -85,7 +85,7 @@ func (r *review) ingressService(s IngressService) {
 	const block = "ingress.listener.service"
 	r.listenerTLS(block+".tls", s.TLS)
 	if s.MaxConnections+s.MaxPendingRequests+s.MaxConcurrentRequests > 0 {
-		r.differs(block, "max_connections, max_pending_requests and max_concurrent_requests of %s have no effect: set limits in its service_policy", s.Name)
+		r.differs(block, "max_connections, max_pending_requests and max_concurrent_requests of %s have no effect: remove them, and set limits in its service_policy", s.Name)
 	}
 	if s.Name == anyService && len(s.Hosts) > 0 {
 		r.unsupported(block+".hosts", "the wildcard service cannot have hosts: list the services by name")
@@ -119,7 +119,7 @@ func (r *review) terminating(g *TerminatingGateway) {
 			r.unsupported("terminating.service.ca_file", "the wildcard service cannot use TLS: list the services by name")
 		case !slices.Contains(systemRoots, s.CAFile):
 			r.unsupported("terminating.service.ca_file", "the mesh cannot read %q in the gateway's container: "+
-				"copy it to the hosts that register %s, set tls_origination.ca_file in its service_policy, and remove the link", s.CAFile, s.Name)
+				"copy it to the hosts that register %s, set tls_origination.ca_file and server_name in its service_policy, and remove the link", s.CAFile, s.Name)
 		case s.SNI == "":
 			r.differs("terminating.service.sni", "is not set, so the certificate of %s must be valid for each instance's address", s.Name)
 		}
