@@ -142,7 +142,10 @@ func (c *capturer) change(cmd *cobra.Command, path string, body []byte) error {
 }
 
 func (c *capturer) off(cmd *cobra.Command) error {
-	if err := c.change(cmd, "/off", nil); err == nil || cli.ExitCode(err) != cli.ExitUnreachable {
+	switch err := c.change(cmd, "/off", nil); {
+	case err == nil && !c.app.DryRun:
+		return capture.RemoveLeftover(cmd.Context()) // an agent without CAP_NET_ADMIN can't see it
+	case cli.ExitCode(err) != cli.ExitUnreachable:
 		return err
 	}
 	cfg, err := c.configOrDefaults()
