@@ -51,6 +51,10 @@ func (m *Manager) ServesCaptured() error {
 	missing := 0
 	for _, c := range m.captured() {
 		for _, l := range c.Listeners() {
+			// Report the cause here: a failed attempt removes the listener, so meshctl check no longer shows it.
+			if i := slices.IndexFunc(planned.Listeners, func(s ListenerStatus) bool { return s.Name == l.Name && s.Waiting != "" }); i >= 0 {
+				return fmt.Errorf("cannot listen on %s for %s: %s → to use other ports, set capture.first_port in agent.hcl", l.Address, c.Source.Short(), planned.Listeners[i].Waiting)
+			}
 			if missing++; !slices.ContainsFunc(planned.Listeners, func(s ListenerStatus) bool { return s.Name == l.Name && s.Open }) {
 				return fmt.Errorf("cannot listen on %s for %s → meshctl check --local", l.Address, c.Source.Short())
 			}

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
 
@@ -87,7 +88,7 @@ func (l *Log) Read(ctx context.Context, q client.AuditQuery) ([]client.AuditReco
 		for line := range backward(file, &err) {
 			r, bad := parse(line)
 			if bad != nil {
-				return nil, fmt.Errorf("read the audit log: %s: %w; see meshctl audit verify", file.Name(), bad)
+				return nil, fmt.Errorf("read the audit log: %s: %w; on that server, run %s", file.Name(), bad, shell.Command("meshctl audit verify %s", l.config.Dir))
 			}
 			if r.Seq <= q.After || !q.Since.IsZero() && r.Time.Before(q.Since) || q.After == 0 && len(found) == limit || ctx.Err() != nil {
 				return oldest(), ctx.Err()

@@ -91,6 +91,8 @@ func (f *sessionFlags) timedOut(ref client.Ref, status *client.DrainStatus, limi
 	switch {
 	case status.Incomplete != "":
 		return cli.Fail(cli.ExitUnknown, "cannot confirm that all sessions have closed: %s; the drain stays in effect", status.Incomplete)
+	case !status.Drained:
+		return cli.Fail(cli.ExitUnknown, "sessions are still open after %s, because the drain was removed in the meantime", limit)
 	case f.close:
 		return cli.Fail(cli.ExitUnknown, "sessions are still open after %s; the drain stays in effect, and the proxy will close them\n  → meshctl proxy status", limit)
 	}

@@ -153,7 +153,8 @@ func followDrill(ctx context.Context, a *cli.App, api *client.Client, service ca
 	if err != nil {
 		return fmt.Errorf("cannot stop the drill, so it will run until its scheduled end: %w", err)
 	}
-	return cli.Fail(cli.ExitInterrupted, "drill stopped; view the report with: %s", shell.Command("meshctl drill report %s", service.Short()))
+	a.Note("drill stopped; view the report with: %s", shell.Command("meshctl drill report %s", service.Short()))
+	return cli.Fail(cli.ExitInterrupted, "interrupted")
 }
 
 // showDrills compares the first drill in all with the minute before it, and with the second drill.
