@@ -2,7 +2,6 @@ package agent
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"net"
 
@@ -20,7 +19,7 @@ type XDS struct {
 	Proxyless func(grpc.ServiceRegistrar, *feed.Server, func(context.Context) (spiffe.ID, error), *slog.Logger)
 }
 
-// UseXDS enables the agent to serve Envoy and proxyless gRPC clients. Call it before Run.
+// UseXDS enables the agent to serve Envoy and proxyless gRPC clients. Call it before Run. It is required if proxy.program is envoy.
 func (a *Agent) UseXDS(x XDS) { a.xds = x }
 
 func (p Proxy) isEnvoy() bool { return p.Program == catalog.ProgramEnvoy }
@@ -44,12 +43,8 @@ func (p Proxy) program() string {
 
 // serveProxy serves the proxy's socket until ctx is done, using the configured proxy's protocol.
 func (h *host) serveProxy(ctx context.Context, l net.Listener) error {
-	switch {
-	case !h.cfg.Proxy.isEnvoy():
-		return h.feed.Run(ctx, l)
-	case h.xds.Envoy == nil:
-		return errors.Join(errors.New("proxy.program: this command does not support Envoy: run meshd agent"), l.Close())
-	default:
+	if h.cfg.Proxy.isEnvoy() {
 		return h.xds.Envoy(ctx, l, h.feed, h.log)
 	}
+	return h.feed.Run(ctx, l)
 }
