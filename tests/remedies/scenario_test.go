@@ -85,7 +85,9 @@ func runScenarios(t *testing.T, p testscript.Params) {
 		}
 		return nil
 	}
-	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){}
+	if p.Cmds == nil {
+		p.Cmds = map[string]func(*testscript.TestScript, bool, []string){}
+	}
 	for name, step := range steps() {
 		p.Cmds[name] = func(ts *testscript.TestScript, negated bool, args []string) {
 			s, ok := ts.Value(scenarioKey{}).(*scenario)
