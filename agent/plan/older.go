@@ -13,7 +13,7 @@ import (
 func (b *builder) withoutLevel4(c *proxy.Config) {
 	leaveOut := func(name string, unknown bool) bool {
 		if unknown {
-			b.problem(name, "an older mesh-proxy is still running: upgrade it and wait for it to drain → meshctl proxy status --local")
+			b.problem(name, "an older mesh-proxy is still running: upgrade it, run meshctl proxy restart, and wait for the old process to drain → meshctl proxy status --local")
 		}
 		return unknown
 	}
@@ -39,7 +39,7 @@ func (b *builder) withoutLevel4(c *proxy.Config) {
 func (b *builder) withoutCallerAddress(c *proxy.Config) {
 	c.Inbounds = slices.DeleteFunc(c.Inbounds, func(in proxy.Inbound) bool {
 		if in.PreserveCallerAddress {
-			b.problem(in.ServerName, "the running mesh-proxy is too old for preserve_caller_address: upgrade it → meshctl proxy status --local")
+			b.problem(in.ServerName, "the running mesh-proxy is too old for preserve_caller_address → upgrade it and run meshctl proxy restart")
 		}
 		return in.PreserveCallerAddress
 	})
@@ -53,7 +53,7 @@ func (b *builder) withoutParentProxies(c *proxy.Config) {
 		suffix, wildcard := strings.CutPrefix(e.Name, "*")
 		omit := e.Proxy != "" || wildcard && slices.ContainsFunc(proxied, func(p catalog.Egress) bool { return strings.HasSuffix(p.Name, suffix) })
 		if omit {
-			b.problem("egress "+e.Name, "the running mesh-proxy is too old to use a parent proxy: upgrade it")
+			b.problem("egress "+e.Name, "the running mesh-proxy is too old to use a parent proxy → upgrade it and run meshctl proxy restart")
 		}
 		return omit
 	})

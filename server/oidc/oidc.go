@@ -100,7 +100,7 @@ func (p *Provider) Start(ctx context.Context, start client.LoginStart) (client.L
 
 // StartDevice starts a device login, and returns a code for the user to confirm on another device.
 func (p *Provider) StartDevice(ctx context.Context, start client.LoginStart) (client.LoginPrompt, error) {
-	const otherwise = "enable the device flow for the client, or use meshctl login --oidc --device=false and forward its port with ssh -L"
+	const otherwise = "enable the device flow for the client, or repeat the login with --oidc --device=false and forward its callback port with ssh -L"
 	c, err := p.begin(ctx, deviceFlow, start)
 	if err != nil {
 		return client.LoginPrompt{}, err
