@@ -166,7 +166,7 @@ func TestIngressSites(t *testing.T) {
 		{"GET /a?b", "^200", `saw HTTP/1.1 shop.example.com /a\?b`, "^X-Forwarded-Proto: https$", "^Mesh-Source: .*web$", "Security: max-age=31536000; includeSub", "!Allow-Origin"},
 		{"GET /|X-Forwarded-For: forged|X_Real.IP: forged|Forwarded: forged|Mesh-Source: forged|X-Forwarded-User: forged|X-Original-URL: forged|Mesh-Mirror: 1", "!forged|mirror", "^X-Real-IP: 127.0.0.1$"},
 		{"GET http://SHOP.example.com.:80//a?b", "^301", `^Location: https://shop.example.com//a\?b$`, "!Strict-"},
-		{"GET /|Traceparent: forged|X-B3-Sampled: forged", "!forged"},
+		{"GET /|Traceparent: forged|X-B3-Sampled: forged|Uber-Trace-Id: forged", "!forged"},
 		{"GET http://a.example.com/public/|Traceparent: kept", "kept"},
 		{"POST http://shop.example.com/", "^308"},
 		{"GET http://shop.example.com/|X-Forwarded-Proto: https|X-Forwarded-For: 10.6.6.6, 192.0.2.7:80|X-Forwarded-For: 127.0.0.1", "^200", "^X-Forwarded-For: 192.0.2.7, 127.0.0.1$"},

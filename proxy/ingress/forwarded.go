@@ -106,7 +106,7 @@ func (l *Listener) DropTraces(head *l7.Head) {
 		head.Fields = slices.DeleteFunc(head.Fields, func(f http1.Field) bool {
 			name := f.Name
 			return http1.EqualFold(name, "traceparent") || http1.EqualFold(name, "tracestate") || http1.EqualFold(name, "b3") ||
-				http1.EqualFold(name[:min(len(name), len("x-b3-"))], "x-b3-")
+				http1.EqualFold(name[:min(len(name), len("x-b3-"))], "x-b3-") || http1.EqualFold(name, "uber-trace-id")
 		})
 	}
 }
