@@ -477,7 +477,8 @@ databases: programs ## every recipe of the database guide through a failover, an
 	$(SUITE) -v -parallel $(if $(FULL),1,2) ./tests/databases
 
 .PHONY: remedies
-remedies: setup ## follow the advice of every alert and error, including the slow scenarios (root)
+remedies: setup-nomad programs ## follow the advice of every alert and error, including the slow scenarios (root)
+	@tests/setup/tools.sh consul
 	$(SUITE) -parallel 12 ./tests/remedies
 
 .PHONY: clean
