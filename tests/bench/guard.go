@@ -18,7 +18,7 @@ import (
 const (
 	guardCommand = "guard"
 	// guardBase is the commit that the published figures were measured on. Move it whenever docs/benchmarks.md is regenerated.
-	guardBase = "bd5f986d24f9a9e93211dd65a5076056d8e1dae9"
+	guardBase = "8d8237dd4135d24387d7961a1724964f735b11c8"
 	// exitInconclusive is the guard's exit code when the machine was too noisy for a verdict.
 	exitInconclusive = 3
 )
