@@ -144,7 +144,11 @@ func (c *capturer) change(cmd *cobra.Command, path string, body []byte) error {
 func (c *capturer) off(cmd *cobra.Command) error {
 	switch err := c.change(cmd, "/off", nil); {
 	case err == nil && !c.app.DryRun:
-		return capture.RemoveLeftover(cmd.Context()) // an agent without CAP_NET_ADMIN can't see it
+		// An agent without CAP_NET_ADMIN can't see leftover rules. But if the socket is another agent's, the rules here may be in use.
+		if c.isConfiguredAgent() {
+			return capture.RemoveLeftover(cmd.Context())
+		}
+		return nil
 	case cli.ExitCode(err) != cli.ExitUnreachable:
 		return err
 	}
@@ -162,6 +166,12 @@ func (c *capturer) off(cmd *cobra.Command) error {
 		return err
 	}
 	return c.show(capture.Status{Mode: capture.Off})
+}
+
+// isConfiguredAgent reports whether --agent-socket and --config refer to the same agent.
+func (c *capturer) isConfiguredAgent() bool {
+	cfg, err := c.config()
+	return err == nil && cfg.WithDefaults().Socket == c.host.Socket
 }
 
 func (c *capturer) restore(cmd *cobra.Command) error {
