@@ -64,6 +64,7 @@ func (b *baseline) farMore(bad, all, usual uint64) bool {
 // learn adds a later period, unless it was an incident, which must not become the norm while it lasts.
 func (b *baseline) learn(s *sample) {
 	unusual := func(bad, usual uint64) bool { return bad >= leastForMedian && b.farMore(bad, s.calls, usual) }
+	// A long tail hides a slowdown from farSlower. If nearly all calls are slow, it is more than a different mix of calls.
 	shifted := b.known() && ratio(s.slowerThan(b.shiftedMedian()), s.latency.Count()) >= 0.9
 	if !b.farSlower(s) && !shifted && !unusual(s.failed(), b.failed()) && !unusual(s.clientErrors, b.clientErrors) {
 		b.add(s)
