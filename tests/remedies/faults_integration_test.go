@@ -41,21 +41,10 @@ import (
 // TestFaultScenarios runs the scenarios that inject faults with the steps in this file.
 func TestFaultScenarios(t *testing.T) {
 	t.Parallel()
-	cmds := map[string]func(*testscript.TestScript, bool, []string){}
-	for name, fault := range map[string]step{
+	runScenarios(t, testscript.Params{Dir: "testdata/faults"}, map[string]step{
 		"pidfile": {1, (*scenario).writePIDFiles}, "recursor": {1, (*scenario).emptyRecursor}, "etcd-relay": {1, (*scenario).stallingRelay},
 		"wrong-digest": {2, (*scenario).wrongDigest}, "exhaust-leaves": {1, (*scenario).exhaustLeaves},
-	} {
-		cmds[name] = func(ts *testscript.TestScript, negated bool, args []string) {
-			s, ok := ts.Value(scenarioKey{}).(*scenario)
-			if !ok || negated || len(args) < fault.minArgs {
-				ts.Fatalf("invalid use of %s", name)
-			}
-			s.TestScript = ts
-			fault.run(s, args)
-		}
-	}
-	runScenarios(t, testscript.Params{Dir: "testdata/faults", Cmds: cmds})
+	})
 }
 
 // writePIDFiles writes NAME.pid, so that a shell command can signal a program: pidfile NAME...

@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -56,7 +57,7 @@ type scenario struct {
 
 type scenarioKey struct{}
 
-func runScenarios(t *testing.T, p testscript.Params) {
+func runScenarios(t *testing.T, p testscript.Params, extra ...map[string]step) {
 	t.Helper()
 	bin, library := install(t), string(check.Must(os.ReadFile("testdata/library.sh")))
 	p.ContinueOnError = *keepGoing
@@ -85,10 +86,12 @@ func runScenarios(t *testing.T, p testscript.Params) {
 		}
 		return nil
 	}
-	if p.Cmds == nil {
-		p.Cmds = map[string]func(*testscript.TestScript, bool, []string){}
+	all := steps()
+	for _, more := range extra {
+		maps.Copy(all, more)
 	}
-	for name, step := range steps() {
+	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){}
+	for name, step := range all {
 		p.Cmds[name] = func(ts *testscript.TestScript, negated bool, args []string) {
 			s, ok := ts.Value(scenarioKey{}).(*scenario)
 			if !ok || negated || len(args) < step.minArgs {

@@ -27,7 +27,7 @@ func TestSlowScenarios(t *testing.T) {
 func TestRootScenarios(t *testing.T) {
 	t.Parallel()
 	if *isolated != "" {
-		runScenarios(t, testscript.Params{Files: []string{*isolated}, Cmds: externalCommands(t)})
+		runScenarios(t, testscript.Params{Files: []string{*isolated}}, externalSteps())
 		return
 	}
 	const enter = `mount -t tmpfs -o mode=0755 tmpfs /run && mount -t tmpfs -o mode=0755 tmpfs /var/lib && ip link set lo up && "$0" "$@"`
