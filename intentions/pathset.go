@@ -55,7 +55,7 @@ func NewPathSet(paths, except []string) (*PathSet, error) {
 // loosenFold returns a path as a lenient, case-insensitive application would interpret it. It uppercases first, because some
 // applications fold "ſ" and "ı" that way.
 func loosenFold(path string) string {
-	if path = loosen(path); strings.ContainsFunc(path, func(r rune) bool { return r >= utf8.RuneSelf }) {
+	if path = LoosePath(path); strings.ContainsFunc(path, func(r rune) bool { return r >= utf8.RuneSelf }) {
 		path = strings.ToUpper(path)
 	}
 	return strings.ToLower(path)
@@ -100,7 +100,3 @@ func OnePath(path string, readings *Readings) (string, bool) {
 	}
 	return path, !slices.ContainsFunc(readings.all, func(r reading) bool { return r.path != path })
 }
-
-// LoosePath returns a normalized path as a lenient application interprets it: decoded, and without segment parameters. It allocates
-// only if the path contains "%" or ";".
-func LoosePath(path string) string { return loosen(path) }

@@ -257,7 +257,7 @@ type loosePath struct {
 
 func (l *loosePath) of(path string) string {
 	if !l.done {
-		l.text, l.done = loosen(path), true
+		l.text, l.done = LoosePath(path), true
 	}
 	return l.text
 }
@@ -273,11 +273,12 @@ func looseText(text string) string {
 	if strings.Contains(text, ";") || strings.Contains(text, "%3B") {
 		return ""
 	}
-	return loosen(text)
+	return LoosePath(text)
 }
 
-// loosen returns the loose form of a normalized path, with each percent-encoding decoded once and segment parameters removed.
-func loosen(path string) string {
+// LoosePath returns the loose form of a normalized path, with each percent-encoding decoded once and segment parameters removed.
+// It allocates only if the path contains "%" or ";".
+func LoosePath(path string) string {
 	if !isLoose(path) {
 		return path
 	}
