@@ -5,10 +5,10 @@ import (
 	"syscall"
 )
 
-// WriteProgram writes an executable file. Unlike os.WriteFile, it is safe while other goroutines start processes: a child that inherited
-// the open file would make the program fail to start with ETXTBSY.
+// WriteProgram writes an executable file that only its owner can access. Unlike os.WriteFile, it is safe while other goroutines start
+// processes: a child that inherited the open file would make the program fail to start with ETXTBSY.
 func WriteProgram(path string, content []byte) error {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
-	return os.WriteFile(path, content, 0o755)
+	return os.WriteFile(path, content, 0o700)
 }
