@@ -102,13 +102,13 @@ func Err(name string) error {
 		return nil
 	}
 	said := fmt.Sprintf("failpoint %s, hit %d: %s", name, hit, a.action)
-	if a.action == actionPanic {
-		panic(said)
-	}
 	if hit == a.at {
-		_, _ = os.Stderr.WriteString(said + "\n") // a suite counts the points that were reached
+		// Suites look for this line. A panic's own message is lost if a deferred call makes the process exit first.
+		_, _ = os.Stderr.WriteString(said + "\n")
 	}
 	switch a.action {
+	case actionPanic:
+		panic(said)
 	case actionExit:
 		_ = syscall.Kill(syscall.Getpid(), syscall.SIGKILL) // nothing may run after it
 		select {}
