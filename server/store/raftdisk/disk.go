@@ -206,7 +206,25 @@ func (d *Disk) verify() error {
 	if last == 0 && len(snapshots) == 0 {
 		return d.undoBootstrap()
 	}
+	if last > 0 && len(snapshots) > 0 {
+		return d.finishInstall(snapshots[0], first, last)
+	}
 	return nil
+}
+
+// finishInstall deletes a log that ends before the snapshot or contradicts it. A crash leaves such a log if it interrupts the installation of a
+// leader's snapshot, and the leader's next entries could never be appended to it.
+func (d *Disk) finishInstall(snapshot *raft.SnapshotMeta, first, last uint64) error {
+	if last >= snapshot.Index {
+		var entry raft.Log
+		if err := d.Log.GetLog(max(first, snapshot.Index), &entry); err != nil {
+			return err
+		}
+		if entry.Term == snapshot.Term || entry.Index > snapshot.Index && entry.Term > snapshot.Term {
+			return nil
+		}
+	}
+	return d.Log.DeleteRange(first, last)
 }
 
 func (d *Disk) verifySnapshot(id string) (err error) {

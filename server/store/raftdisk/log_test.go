@@ -8,7 +8,9 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftdisk"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // open opens a state directory that no other process uses.
@@ -59,5 +61,40 @@ func TestFoundingInterrupted(t *testing.T) {
 		if err := errors.Join(d.Log.SetUint64([]byte("CurrentTerm"), 1), d.Close()); err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+// A server can crash after it saves a leader's snapshot, but before it deletes the log that the snapshot replaces.
+func TestInstallInterrupted(t *testing.T) {
+	t.Parallel()
+	const index, term = 10, 3 // of the snapshot
+	for name, row := range map[string]struct{ first, last, term, next uint64 }{
+		"shorter log":      {1, 5, 2, 11},
+		"conflicting log":  {1, 15, 2, 11},
+		"conflicting tail": {11, 15, 2, 11},
+		"matching log":     {1, 15, 3, 16},
+		"later entries":    {11, 15, 4, 16},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dir := filepath.Join(t.TempDir(), "store")
+			d, err := open(dir)
+			check.NoError(t, err)
+			for i := row.first; i <= row.last; i++ {
+				check.NoError(t, d.Log.StoreLog(&raft.Log{Index: i, Term: row.term}))
+			}
+			sink, err := d.Snapshots.Create(raft.SnapshotVersionMax, index, term, raft.Configuration{}, 0, nil)
+			check.NoError(t, err)
+			_, err = store.NewKeyspace().Save().WriteTo(sink)
+			check.NoError(t, errors.Join(err, sink.Close(), d.Close()))
+
+			d, err = open(dir)
+			check.NoError(t, err)
+			check.NoError(t, d.Log.StoreLog(&raft.Log{Index: row.next, Term: 4}))
+			for i := uint64(index + 1); i <= row.next; i++ {
+				check.NoError(t, d.Log.GetLog(i, &raft.Log{}))
+			}
+			check.NoError(t, d.Close())
+		})
 	}
 }

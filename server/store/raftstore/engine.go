@@ -215,10 +215,11 @@ func (e *Engine) raftConfig(logger hclog.Logger) *raft.Config {
 }
 
 func (e *Engine) start(d *raftdisk.Disk, t *transport, logger hclog.Logger) (*raft.Raft, error) {
-	logs, err := raft.NewLogCache(512, d.Log)
+	cache, err := raft.NewLogCache(512, d.Log)
 	if err != nil {
 		return nil, err
 	}
+	logs := &compactedLog{LogCache: cache}
 	e.logs = logs
 	cfg := e.raftConfig(logger)
 	if e.cfg.Transport == nil {
@@ -246,6 +247,8 @@ func (e *Engine) start(d *raftdisk.Disk, t *transport, logger hclog.Logger) (*ra
 	e.raft, e.transport, e.disk, e.lastLed = r, t, d, time.Now()
 	e.changed.Announce()
 	e.mu.Unlock()
+	logs.raft.Store(r)
+	go t.relay(logs)
 	close(e.opened)
 	return r, nil
 }

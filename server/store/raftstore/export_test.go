@@ -52,6 +52,8 @@ func NewLogger(log *slog.Logger) hclog.Logger { return newLogger(log) }
 // NewTransport returns a transport as Raft sees it.
 func NewTransport(inner raft.Transport) (outer raft.Transport, stop func()) {
 	t := newTransport(inner, func() error { return nil })
+	cache, _ := raft.NewLogCache(1, raft.NewInmemStore()) // fails only without capacity
+	go t.relay(&compactedLog{LogCache: cache})
 	return t, func() { _ = t.close() }
 }
 

@@ -20,6 +20,7 @@ var errOtherMember = errors.New("a different member responded at this address")
 //   - accepts responses only from the member that was asked (checkResponder);
 //   - remembers when each member responded last, and how long its log was;
 //   - corrects what a leader says about committed entries (clampCommitIndex, splitCommitted);
+//   - keeps snapshots from replacing entries that this member already has (installSnapshot, compactedLog.skipCompacted);
 //   - can pass this member a request of its own (startElection).
 type transport struct {
 	raft.Transport
@@ -39,39 +40,62 @@ type response struct {
 	lastIndex uint64 // of its log
 }
 
-// newTransport wraps inner until close.
+// newTransport wraps inner until close. Raft receives no requests until relay runs.
 func newTransport(inner raft.Transport, stalled func() error) *transport {
-	t := &transport{
+	return &transport{
 		Transport: inner, stalled: stalled,
 		rpcs: make(chan raft.RPC), done: make(chan struct{}), responses: map[raft.ServerID]response{},
 	}
-	go t.relay()
-	return t
 }
 
 // relay passes requests of other members to Raft.
-func (t *transport) relay() {
+func (t *transport) relay(log *compactedLog) {
 	in := t.Transport.Consumer()
 	for {
 		select {
 		case rpc := <-in:
-			rpc = clampCommitIndex(rpc)
-			if before, ok := t.splitCommitted(rpc); ok && !t.pass(before) || !t.pass(rpc) {
-				return
+			if snapshot, ok := rpc.Command.(*raft.InstallSnapshotRequest); ok {
+				t.installSnapshot(rpc, snapshot, log)
+				continue
 			}
+			rpc = clampCommitIndex(rpc)
+			if before, ok := t.splitCommitted(rpc); ok {
+				t.pass(log.skipCompacted(before))
+			}
+			t.pass(log.skipCompacted(rpc))
 		case <-t.done:
 			return
 		}
 	}
 }
 
-// pass gives a request to Raft. It returns false if the transport is closed.
-func (t *transport) pass(rpc raft.RPC) bool {
+// pass gives a request to Raft, unless the transport is closed.
+func (t *transport) pass(rpc raft.RPC) {
 	select {
 	case t.rpcs <- rpc:
-		return true
 	case <-t.done:
-		return false
+	}
+}
+
+// installSnapshot passes a snapshot to Raft only if this member lacks its last entry, and otherwise just acknowledges it (figure 13 of the Raft
+// paper, step 6). Raft (v1.8.0) would roll the state back, and delete later entries that it has acknowledged.
+func (t *transport) installSnapshot(rpc raft.RPC, snapshot *raft.InstallSnapshotRequest, log *compactedLog) {
+	// An empty append makes Raft finish earlier requests, check the leader's term, and compare the entry.
+	reply := make(chan raft.RPCResponse, 1)
+	t.pass(raft.RPC{RespChan: reply, Command: &raft.AppendEntriesRequest{
+		RPCHeader: snapshot.RPCHeader, Term: snapshot.Term,
+		PrevLogEntry: snapshot.LastLogIndex, PrevLogTerm: snapshot.LastLogTerm, LeaderCommitIndex: snapshot.LastLogIndex,
+	}})
+	select {
+	case got := <-reply:
+		probe, ok := got.Response.(*raft.AppendEntriesResponse)
+		if !ok || probe.Term != snapshot.Term || log.applied() < snapshot.LastLogIndex {
+			t.pass(rpc)
+			return
+		}
+		_, err := io.Copy(io.Discard, rpc.Reader)
+		rpc.Respond(&raft.InstallSnapshotResponse{RPCHeader: probe.RPCHeader, Term: probe.Term, Success: err == nil}, err)
+	case <-t.done:
 	}
 }
 
