@@ -141,6 +141,9 @@ func (in *inference) applicationErrors(s *service, r streak, since time.Time) ve
 	}
 	for _, e := range s.dependencies {
 		if seen := e.seen.sum(r.lately()); 2*seen.clientErrors >= sum.errors && e.usual.farMore(seen.clientErrors, seen.calls, e.usual.clientErrors) {
+			if e.usual.known() && 2*seen.slowerThan(e.usual.slowMedian()) >= seen.clientErrors {
+				return waitsFor(e) // gRPC calls that the caller gives up on count as 4xx
+			}
 			in.clientErrors(e, r, since)
 			return verdict{"its calls to a dependency fail", callsFrom(s), []condition{is(serviceRejects, e.to.key)}, true}
 		}

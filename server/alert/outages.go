@@ -3,6 +3,7 @@ package alert
 import (
 	"cmp"
 	"maps"
+	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -28,6 +29,9 @@ func (o *outageLog) update(s *state.Snapshot, now time.Time) {
 			o.lastDown[node] = now
 		}
 		for _, p := range status.Value.Problems {
+			if p.Code == catalog.ProblemPlan && isHung(p.Text) {
+				o.lastDown[node] = now
+			}
 			if l := (link{node, p.Node}); p.Code == catalog.ProblemUnreachable {
 				reported[l] = cmp.Or(o.reported[l], now)
 			}
@@ -42,3 +46,6 @@ func (o *outageLog) explains(l link, now time.Time) bool {
 	since, isReported := o.reported[l]
 	return wasDown && isReported && last.Before(now) && since.Sub(last) < reportLag
 }
+
+// isHung reports whether the text of a plan problem describes a hung proxy, which has no problem code of its own.
+func isHung(text string) bool { return strings.Contains(text, "is not responding") }

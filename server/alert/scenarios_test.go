@@ -94,6 +94,19 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "proxy_down/vm-db/811c9dc5", chain},
+	"frozen proxy whose ejection outlasts it": {script{
+		0: set("db", dropped),
+		4: func(s *simulation) {
+			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{
+				{Code: catalog.ProblemPlan, Severity: catalog.SeverityError, Text: "mesh-proxy is not responding to the agent"},
+			}})
+			s.reportUnreachable()
+		},
+		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
+	}, "plan/vm-db/88a0e70a", chain},
+	"canceled gRPC calls": {script{
+		-60: set("orders", fault{grpc: true, cancelAfter: 500 * time.Millisecond}), 0: set("db", slow),
+	}, "latency/db", chain},
 	"timeouts of a service that is always slow": {script{
 		-60: set("orders", fault{delay: 1500 * time.Millisecond, cancelAfter: 2 * time.Second}), 0: set("db", slow),
 	}, "latency/db", chain},

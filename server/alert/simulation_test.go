@@ -53,6 +53,8 @@ var dependencies = map[string][]string{
 
 // A fault is what happens to the calls to a service.
 type fault struct {
+	// grpc makes canceled calls count as 4xx instead of as errors.
+	grpc bool
 	delay, transit time.Duration
 	// failEvery makes the application fail one of so many calls.
 	failEvery int
@@ -176,7 +178,7 @@ func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 		took, failed = took+d, failed || bad && next != "ads"
 	}
 	if f.cancelAfter > 0 && took > f.cancelAfter {
-		v := outcome(to, f.cancelAfter, true)
+		v := outcome(to, f.cancelAfter, !f.grpc)
 		s.count(from, to, f.cancelAfter, v, tally.Sent, tally.Received)
 		v.Errors, v.Abandoned = 0, 1
 		s.count(from, to, f.cancelAfter, v, tally.Attempt)
@@ -229,7 +231,7 @@ func (s *simulation) count(from, to string, took time.Duration, v tally.Value, s
 		} else if v.TCP.Empty() {
 			k.Method = "GET"
 		}
-		if s.faults[to].notFound {
+		if f := s.faults[to]; f.notFound || f.grpc && took == f.cancelAfter {
 			k.Class = 4
 		}
 		if s.rows[k.Time] == nil {

@@ -76,7 +76,7 @@ func facts(s *state.Snapshot, alerts []client.Alert) (all []finding) {
 				}
 			}
 		case string(catalog.ProblemPlan):
-			if f.dueTo = []condition{is(nodeDown, a.Node)}; strings.Contains(a.Summary, "is not responding") {
+			if f.dueTo = []condition{is(nodeDown, a.Node)}; isHung(a.Summary) {
 				f.explains, f.dueTo = f.dueTo, nil
 			}
 		case string(catalog.ProblemCertificate):
