@@ -127,9 +127,9 @@ var incidents = []incident{
 	},
 	{
 		name:   "expired",
-		start:  func(m *mesh) { m.meshctl("intention", "allow", "cart", "store", "--for", "10s") },
+		start:  func(m *mesh) { m.meshctl("intention", "allow", "cart", "store", "--for", "10s", "--replace") },
 		want:   cause{code: "intention_expiring denied", service: "store", mentions: "cart"},
-		repair: func(m *mesh) { m.meshctl("intention", "allow", "cart", "store") },
+		repair: func(m *mesh) { m.meshctl("intention", "allow", "cart", "store", "--replace") },
 	},
 	{
 		name:   "slow-bank",
@@ -142,6 +142,31 @@ var incidents = []incident{
 		start:  func(m *mesh) { m.hosts["data-1"].proxy.Kill(syscall.SIGSTOP) },
 		want:   cause{code: "plan proxy_down", node: "data-1"},
 		repair: func(m *mesh) { m.hosts["data-1"].proxy.Kill(syscall.SIGCONT) },
+	},
+	{
+		name:   "explicit-deny",
+		start:  func(m *mesh) { m.meshctl("intention", "deny", "checkout", "payments", "--replace") },
+		want:   cause{code: "denied", source: "checkout", service: "payments"},
+		repair: func(m *mesh) { m.meshctl("intention", "allow", "checkout", "payments", "--replace") },
+	},
+	{
+		name:   "dead-data-host",
+		start:  func(m *mesh) { m.powerOff("data-1") },
+		want:   cause{code: "node_stale", node: "data-1"},
+		repair: func(m *mesh) { m.powerOn("data-1") },
+	},
+	{
+		name:   "bank-errors",
+		start:  func(m *mesh) { m.setFault("bank", shop.Fault{ErrorRate: 0.8}) },
+		want:   cause{code: "errors", service: "bank"},
+		repair: func(m *mesh) { m.setFault("bank", shop.Fault{}) },
+	},
+	{
+		// The delay is longer than any caller waits.
+		name:   "stuck-catalog",
+		start:  func(m *mesh) { m.setFault("catalog", shop.Fault{Delay: 20 * time.Second}) },
+		want:   cause{code: "latency errors", service: "catalog"},
+		repair: func(m *mesh) { m.setFault("catalog", shop.Fault{}) },
 	},
 }
 
