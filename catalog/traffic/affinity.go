@@ -16,8 +16,8 @@ const (
 	renewalsPerTTL = 10
 )
 
-// An Affinity is the content of the cookie that the proxy sets for a Key with a TTL (ADR 0064). Proxies of all versions must agree
-// on its format.
+// An Affinity is the content of the cookie that the proxy sets for a Key with a TTL, or next to a session cookie (ADR 0064). Proxies of
+// all versions must agree on its format.
 type Affinity struct {
 	// Key is random. It selects the version, and the instance if Instance is unavailable.
 	Key uint64
@@ -26,10 +26,13 @@ type Affinity struct {
 	issued   int64 // Unix seconds
 }
 
+// SetsCookie reports whether the proxy may add a cookie to responses.
+func (c *Choice) SetsCookie() bool { return c.hashOn.TTL != nil || c.hashOn.isSession() }
+
 // Affinity returns the affinity of a request, which is new if the request has no cookie. It returns false if the proxy doesn't
 // manage the cookie.
 func (c *Choice) Affinity(req *Request) (Affinity, bool) {
-	if c.hashOn.TTL == nil {
+	if !c.SetsCookie() {
 		return Affinity{}, false
 	}
 	return c.hashOn.affinity(req)
@@ -37,12 +40,16 @@ func (c *Choice) Affinity(req *Request) (Affinity, bool) {
 
 // affinity reads the cookie. A value that the proxy didn't set is only hashed, because it may be an application's session ID.
 func (k *Key) affinity(req *Request) (a Affinity, managed bool) {
-	value := cookie(req, k.Cookie)
+	value := cookie(req, "", k.Cookie)
 	if value == "" {
 		return Affinity{Key: req.NewKey}, req.NewKey != 0
 	}
+	encoded := value
+	if k.TTL == nil {
+		encoded = cookie(req, companionPrefix, k.Cookie)
+	}
 	var numbers [3]uint64
-	digits, managed := strings.CutPrefix(value, affinityPrefix)
+	digits, managed := strings.CutPrefix(encoded, affinityPrefix)
 	managed = managed && len(digits) == len(numbers)*affinityDigits
 	for i := 0; managed && i < len(numbers); i++ {
 		n, err := strconv.ParseUint(digits[i*affinityDigits:][:affinityDigits], 16, 64)
@@ -58,17 +65,15 @@ func (k *Key) affinity(req *Request) (a Affinity, managed bool) {
 // to date, or if the proxy doesn't manage it.
 func (c *Choice) AppendCookie(dst []byte, req *Request, instance uint64, now time.Time, https bool) []byte {
 	a, managed := c.Affinity(req)
-	if !managed {
+	if !managed || c.hashOn.TTL == nil {
 		return dst
 	}
 	ttl := int64(c.hashOn.TTL.Std() / time.Second)
 	if a.Instance == instance && (ttl == 0 || now.Unix()-a.issued < ttl/renewalsPerTTL) {
 		return dst
 	}
-	dst = append(append(dst, c.hashOn.Cookie...), "="+affinityPrefix...)
-	for _, n := range [...]uint64{a.Key, instance, uint64(now.Unix())} { //nolint:gosec // it is after 1970
-		dst = hex.AppendEncode(dst, binary.BigEndian.AppendUint64(make([]byte, 0, 8), n))
-	}
+	a.Instance = instance
+	dst = a.appendTo(append(dst, c.hashOn.Cookie...), now)
 	if dst = append(dst, "; Path=/; HttpOnly"...); ttl > 0 {
 		dst = strconv.AppendInt(append(dst, "; Max-Age="...), ttl, 10)
 	}
@@ -76,6 +81,15 @@ func (c *Choice) AppendCookie(dst []byte, req *Request, instance uint64, now tim
 		dst = append(dst, "; Secure; SameSite=None"...)
 	}
 	return dst
+}
+
+// appendTo appends "=" and the encoded affinity to a cookie's name.
+func (a Affinity) appendTo(name []byte, now time.Time) []byte {
+	name = append(name, "="+affinityPrefix...)
+	for _, n := range [...]uint64{a.Key, a.Instance, uint64(now.Unix())} { //nolint:gosec // it is after 1970
+		name = hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), n))
+	}
+	return name
 }
 
 // orAffinity returns the sticky key for destinations that hash on hashOn. A client can stay with its instance only if it also stays

@@ -128,7 +128,7 @@ func (c *routeCompiler) route(source spiffe.ID, cl *proxy.Cluster) (*upstreamRou
 		if t := choice.Timeouts; cmp.Or(t.Request, t.PerTry, t.MaxStream) != 0 || d.idle != 0 {
 			route.needs |= withTimeouts
 		}
-		if _, key := choice.Keys(); key.TTL != nil {
+		if choice.SetsCookie() {
 			route.needs |= withAffinity
 		}
 		for _, v := range []httpVersion{v1, v2} {

@@ -29,8 +29,14 @@ func (s *affinityStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	if err != nil || !final(head) || !r.try.headed || r.try.far {
 		return head, err
 	}
-	s.cookie = to.AppendCookie(s.cookie[:0], &r.routing.asked, to.pool.ID(r.balancing.index), r.try.answered, string(r.ex.Request.Scheme) == "https")
-	if _, key := to.Keys(); len(s.cookie) == 0 || setsCookie(head.Fields, key.Cookie) {
+	_, key := to.Keys()
+	instance := to.pool.ID(r.balancing.index)
+	if set, ok := lastSetCookie(head.Fields, key.Cookie); ok {
+		s.cookie = to.AppendCompanion(s.cookie[:0], &r.routing.asked, instance, r.try.answered, set)
+	} else {
+		s.cookie = to.AppendCookie(s.cookie[:0], &r.routing.asked, instance, r.try.answered, string(r.ex.Request.Scheme) == "https")
+	}
+	if len(s.cookie) == 0 {
 		return head, nil
 	}
 	fields := append(s.head.Fields[:0], head.Fields...)
@@ -40,11 +46,14 @@ func (s *affinityStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	return &s.head, nil
 }
 
-func setsCookie(fields http1.Fields, name string) bool {
-	return slices.ContainsFunc(fields, func(f http1.Field) bool {
-		set, _, _ := strings.Cut(view(f.Value), "=")
-		return set == name && http1.EqualFold(f.Name, fieldSetCookie)
-	})
+// lastSetCookie returns the value and attributes that a response gives a cookie. A login may delete the old session first.
+func lastSetCookie(fields http1.Fields, name string) (string, bool) {
+	for _, f := range slices.Backward(fields) {
+		if cookie, set, _ := strings.Cut(view(f.Value), "="); cookie == name && http1.EqualFold(f.Name, fieldSetCookie) {
+			return set, true
+		}
+	}
+	return "", false
 }
 
 // Close implements l7.Response.

@@ -73,6 +73,42 @@ func TestAffinityKeepsTheApplicationsCookie(t *testing.T) {
 	same(t, "a foreign value", m.do("GET /", nil, "Cookie", "route=mine").header.Get("Set-Cookie"), "")
 }
 
+func TestAffinityFollowsASessionCookie(t *testing.T) {
+	var s script
+	m := pairing{}.mesh(t, "", s.app("a"), s.app("b"))
+	const attributes = "; Path=/shop; Max-Age=60"
+	// respond makes the application set a cookie, and returns the companion that the proxy adds.
+	respond := func(sent, set string) string {
+		s.play(answers(200, "Set-Cookie", set+attributes))
+		all := m.do("GET /", nil, "Cookie", sent).header["Set-Cookie"]
+		same(t, "the application's cookie", all[0], set+attributes)
+		companion, copied := strings.CutSuffix(strings.Join(all[1:], ""), attributes)
+		same(t, "the attributes are copied", copied, len(all) == 2)
+		return companion
+	}
+	for name, rules := range map[string]string{
+		"JSESSIONID":  "",
+		"connect.sid": `{"sticky": {"cookie": "connect.sid"}, "to": [{"subset": "a", "weight": 1}, {"subset": "b", "weight": 1}]}`,
+	} {
+		m.route(`"settings": {"balance": "maglev", "hash_on": {"cookie": "` + name + `"}}, "rules": [` + rules + `]`)
+		used := map[string]bool{}
+		for i := range 40 {
+			var cookies, instances string
+			for _, id := range []string{"=guest", "=user", "=user"} { // a visit, a login that changes the ID, and a renewal
+				session := fmt.Sprint(name, id, i)
+				cookies = session + "; " + respond(cookies, session)
+				instances += s.play()
+			}
+			same(t, "an ordinary response", m.do("GET /", nil, "Cookie", cookies).header.Get("Set-Cookie"), "")
+			used[instances+s.play()] = true
+		}
+		same(t, name, fmt.Sprint(used), "map[aaaa:true bbbb:true]")
+		same(t, "a renewal without a companion", respond(name+"=old", name+"=old"), "")
+	}
+	m.route(`"settings": {"balance": "maglev", "hash_on": {"cookie": "tenant"}}`)
+	same(t, "a cookie that clients share", respond("", "tenant=acme"), "")
+}
+
 func TestAffinityAtAGateway(t *testing.T) {
 	var s script
 	e := newEntrance(t, shopSite(""), serveHTTP(t, s.app("a")), serveHTTP(t, s.app("b")))
