@@ -120,7 +120,7 @@ func (p *Plan) addNomadBlocks(h *localHost) error {
 
 // cniPath returns the cni_path in Nomad's own configuration files, or its default.
 func (m Machine) cniPath() (string, error) {
-	dir, path := filepath.Dir(nomadFile), "/opt/cni/bin"
+	dir, path := filepath.Dir(nomadFile), "/opt/cni/bin:/usr/libexec/cni"
 	setting := regexp.MustCompile(`(?m)^(?:[^#/\n]|/[^/\n])*?\bcni_path"?\s*[=:]\s*"([^"\n]+)"`)
 	names, err := m.list(dir)
 	for _, name := range names {

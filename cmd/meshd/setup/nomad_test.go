@@ -64,7 +64,7 @@ func TestNomadKeepsItsCNIPath(t *testing.T) {
 	t.Parallel()
 	s := newNomadClient(t)
 	for _, row := range []struct{ file, text, want string }{
-		{"a.hcl", "client {\n # cni_path = \"/old\"\n // cni_path = \"/old\"\n}", "/opt/cni/bin"},
+		{"a.hcl", "client {\n # cni_path = \"/old\"\n // cni_path = \"/old\"\n}", "/opt/cni/bin:/usr/libexec/cni"},
 		{"b.hcl", "client {\n  cni_path = \"/usr/lib/cni:/srv/cni\"\n}", "/usr/lib/cni:/srv/cni"},
 		{"c.json", `{"data_dir": "/opt/nomad", "client": {"cni_path": "/json"}}`, "/json"},
 		{"d.hcl.bak", `client { cni_path = "/backup" }`, "/json"},
