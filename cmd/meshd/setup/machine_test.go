@@ -49,6 +49,8 @@ type standIn struct {
 	daemons map[string]*http.Server
 	// failAt, if positive, counts down to a tool that fails.
 	failAt int
+	// noAdminSocket makes the server run without opening its admin socket, as it does until it has joined a cluster.
+	noAdminSocket bool
 	// rejected makes the agent exit instead of joining.
 	rejected bool
 	busy     string // an address that is in use
@@ -179,6 +181,9 @@ func (s *standIn) start(unit string) {
 		return
 	case "meshd-server.service":
 		s.write("/var/lib/meshd/server/store/log", "")
+		if s.noAdminSocket {
+			return
+		}
 		socket = "/var/lib/meshd/server/admin.sock"
 		reply("GET /v1/status", func() any {
 			return client.Status{Server: "vm", TrustDomain: "vm.mesh", Nodes: 1, Members: []client.Member{{Name: "vm", Address: "192.0.2.1:7401", Voter: true}, {Name: "replica", Voter: s.clustered}}}

@@ -57,9 +57,24 @@ func (m Machine) hasServerState(dataDir string) bool {
 
 func (s localServer) dataDir() string { return cmp.Or(s.config.DataDir, server.DefaultDataDir) }
 
+func (s localServer) adminSocket() string {
+	return cmp.Or(s.config.AdminSocket, filepath.Join(s.dataDir(), "admin.sock"))
+}
+
 // admin returns a client for the server's admin socket.
 func (m Machine) admin(s localServer) (*client.Client, error) {
-	return client.New(client.Config{Address: "unix://" + m.path(cmp.Or(s.config.AdminSocket, filepath.Join(s.dataDir(), "admin.sock")))})
+	return client.New(client.Config{Address: "unix://" + m.path(s.adminSocket())})
+}
+
+// adminError strips the client's advice from a connection error. That advice is about MESH_ADDR, which setup commands ignore.
+func adminError(err error) error {
+	e, ok := errors.AsType[*client.Error](err)
+	if !ok || e.Code != client.CodeUnreachable {
+		return err
+	}
+	stripped := *e
+	stripped.Next = ""
+	return &stripped
 }
 
 // configureServer returns the existing configuration if it agrees with the options, or else a new one. join is the server to join, if any.
@@ -154,13 +169,17 @@ func (p *Plan) handOver(ctx context.Context, name string) error {
 
 // awaitServer waits until the local server has joined a cluster and, if it is expected to vote, has become a voter.
 func (m Machine) awaitServer(ctx context.Context, s localServer, api *client.Client) (status client.Status, err error) {
+	notJoined := errors.New("it has not joined the cluster yet; see journalctl --unit meshd-server")
 	err = m.await(ctx, "the server", func(ctx context.Context) (err error) {
 		if status, err = api.Status(ctx); err != nil {
-			return cmp.Or(m.stopped(ctx, serverUnit), err)
+			if len(s.config.RetryJoin) > 0 && !m.exists(s.adminSocket()) { // a server opens the socket only after it has joined
+				err = notJoined
+			}
+			return cmp.Or(m.stopped(ctx, serverUnit), adminError(err))
 		}
 		at := slices.IndexFunc(status.Members, func(member client.Member) bool { return member.Name == status.Server })
 		if at < 0 {
-			return errors.New("it has not joined the cluster yet; see journalctl --unit meshd-server")
+			return notJoined
 		}
 		if self := status.Members[at]; !self.Voter && self.Store == "" && !s.config.NonVoter && len(status.Members) <= cluster.MaxVoters {
 			return errors.New("it has joined the cluster, and becomes a voter once it has caught up")

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/cmd/meshd/setup"
@@ -257,4 +259,14 @@ func TestRefusals(t *testing.T) {
 			s.same("after the refusal", before)
 		})
 	}
+}
+
+func TestJoinServerReportsThatItHasNotJoined(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newStandIn(t)
+		s.noAdminSocket, s.Timeout = true, time.Second
+		_, err := check.Must(commands()[setup.JoinedServer](s)).Apply(t.Context())
+		wantError(t, err, "it has not joined the cluster yet")
+	})
 }

@@ -282,6 +282,7 @@ func (u *undo) leaveCluster(ctx context.Context) (step, error) {
 	}
 	defer api.CloseIdleConnections()
 	status, err := api.Status(ctx)
+	err = adminError(err)
 	// Non-voters can't carry on by themselves.
 	others := slices.ContainsFunc(status.Members, func(s client.Member) bool { return s.Name != status.Server && (s.Voter || s.Store != "") })
 	switch {
@@ -303,7 +304,7 @@ func (u *undo) leaveCluster(ctx context.Context) (step, error) {
 	return step{text: "remove server " + status.Server + " from the cluster", do: func(ctx context.Context) error {
 		defer api.CloseIdleConnections()
 		_, err := api.RemoveServer(ctx, status.Server)
-		return u.unlessForced(err, shell.Command("sudo meshctl operator raft remove %s", status.Server))
+		return u.unlessForced(adminError(err), shell.Command("sudo meshctl operator raft remove %s", status.Server))
 	}}, nil
 }
 

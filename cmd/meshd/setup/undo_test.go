@@ -114,3 +114,13 @@ func TestForcedUndoReportsTheCleanup(t *testing.T) {
 	check.Must(s.Exec(t.Context(), "systemctl", "stop", "meshd-server.service"))
 	wantNote(t, s.apply(s.Undo(t.Context(), setup.FirstServer, true)), cleanup+"NAME")
 }
+
+func TestUndoOfStoppedServerOmitsClientAdvice(t *testing.T) {
+	t.Parallel()
+	s := newStandIn(t)
+	s.apply(commands()[setup.FirstServer](s))
+	check.Must(s.exec(t.Context(), "systemctl", "stop", "meshd-server.service"))
+	_, err := s.Undo(t.Context(), setup.FirstServer, false)
+	wantError(t, err, "no such file or directory; nothing was changed: start the server")
+	wantNote(t, s.apply(s.Undo(t.Context(), setup.FirstServer, true)), "no such file or directory. Run this on a remaining server")
+}
