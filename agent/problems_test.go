@@ -77,6 +77,18 @@ func TestProblemsAreTold(t *testing.T) {
 	b.complaint(catalog.ProblemRegistration, false)
 }
 
+func TestStoppedProxyIsReportedWithoutServices(t *testing.T) {
+	t.Parallel()
+	b := newBench(t)
+	b.start()
+	_, stop := b.proxy()
+	b.seen("the proxy's report", func(s agenttest.Seen) bool { return s.Applied["p1"] != nil })
+	stop()
+	b.complaint(catalog.ProblemProxyDown, false)
+	b.proxy()
+	b.complaint(catalog.ProblemProxyDown, true)
+}
+
 // TestFullDiskIsTold: an agent that can't keep its state says so before a restart needs it.
 func TestFullDiskIsTold(t *testing.T) {
 	t.Parallel()

@@ -48,7 +48,8 @@ func (r *Reporter) Find() []catalog.Problem {
 		all.Add(catalog.ProblemDisk, catalog.SeverityError, "", "%s", diskError)
 	}
 	serves := slices.ContainsFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active })
-	if !serves && len(r.cfg.Definitions()) > 0 {
+	// A host without services needs no proxy. But the servers keep a proxy's last report, so they must learn that it has stopped.
+	if !serves && (len(r.cfg.Definitions()) > 0 || r.cfg.View.HasReportedProxy()) {
 		all.Add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "%s", NoProxy(r.cfg.ProxyProgram))
 	}
 	if planned.Refused != "" {

@@ -47,6 +47,7 @@ type View interface {
 	Snapshot() *view.Snapshot
 	Status() view.Status
 	Age() (time.Duration, bool)
+	HasReportedProxy() bool
 	ReportProblems([]byte)
 }
 

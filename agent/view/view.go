@@ -171,6 +171,13 @@ func (v *View) ReportApplied(a Applied) {
 	v.outgoing.Announce()
 }
 
+// HasReportedProxy reports whether ReportApplied has been called.
+func (v *View) HasReportedProxy() bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return len(v.applied) > 0
+}
+
 // ReportProblems sends the servers this host's problems, as a JSON list of catalog.Problem. The latest list is resent on every new stream.
 func (v *View) ReportProblems(problems []byte) {
 	v.mu.Lock()
