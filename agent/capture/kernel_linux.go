@@ -59,8 +59,9 @@ func generation() (uint32, error) {
 	const at = nl.SizeofNfgenmsg + unix.SizeofNlAttr // NFTA_GEN_ID is the first attribute
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return 0, fmt.Errorf("%w: capture requires CAP_NET_ADMIN; copy /etc/meshd/examples/capture.conf to /etc/systemd/system/meshd-agent.service.d/, "+
-			"then run: systemctl daemon-reload; systemctl restart meshd-agent", err)
+		return 0, fmt.Errorf("%w: capture requires CAP_NET_ADMIN; to grant it, run: "+
+			"install -D -m 644 -t /etc/systemd/system/meshd-agent.service.d /etc/meshd/examples/capture.conf && "+
+			"systemctl daemon-reload && systemctl restart meshd-agent", err)
 	case err != nil:
 		return 0, fmt.Errorf("this kernel does not support nftables: %w", err)
 	case len(answer) == 0 || len(answer[0]) < at+4:

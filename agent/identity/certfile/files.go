@@ -64,7 +64,7 @@ func (f Files) write() (changed bool, err error) {
 	}
 	switch {
 	case errors.Is(err, syscall.EROFS):
-		err = fmt.Errorf("%w; to write outside /etc/meshd and /run, add the directory to ReadWritePaths in meshd-agent.service", err)
+		err = fmt.Errorf("%w; to write outside /etc/meshd and /run, create the directory, add it to ReadWritePaths in meshd-agent.service, and restart the agent", err)
 	case errors.Is(err, syscall.EPERM):
 		err = fmt.Errorf("%w; the owner setting requires the agent to have CAP_CHOWN", err)
 	}
