@@ -119,10 +119,15 @@ func (d *Debian) Try(script string) (string, error) {
 func (d *Debian) run(script string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)
 	defer cancel()
-	out, err := exec.CommandContext(ctx, "nsenter", "--target", d.pid, "--all", "--", "env", "-i",
-		"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "NO_COLOR=1",
-		"sh", "-c", "cd && "+script).CombinedOutput()
+	out, err := d.Shell(ctx, script).CombinedOutput()
 	return strings.TrimSpace(string(out)), err
+}
+
+// Shell returns a command that runs a shell script as root, in root's home directory.
+func (d *Debian) Shell(ctx context.Context, script string) *exec.Cmd {
+	return exec.CommandContext(ctx, "nsenter", "--target", d.pid, "--all", "--", "env", "-i",
+		"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "NO_COLOR=1",
+		"sh", "-c", "cd && "+script)
 }
 
 // Must runs a script that succeeds.

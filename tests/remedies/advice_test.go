@@ -60,7 +60,7 @@ func (s *scenario) also(args []string) {
 func (s *scenario) follow(args []string) {
 	line := s.suggested(args)
 	s.Logf("$ %s", line)
-	if unit, ok := strings.CutPrefix(line, "systemctl restart "); ok {
+	if unit, ok := strings.CutPrefix(line, "systemctl restart "); ok && s.remote == nil {
 		s.restartUnit(unit)
 	} else if r := s.execute([]string{line}); r.code != 0 && (!r.reported() || !readOnly.MatchString(line)) || strings.Contains(r.output, ": unchanged") {
 		s.Fatalf("%s: exit code %d:\n%s", line, r.code, r.output)

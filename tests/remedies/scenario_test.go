@@ -53,6 +53,7 @@ type scenario struct {
 	machines map[string]*machine
 	apps     sync.Map // port to appBehavior
 	pending  *advice
+	remote   func(context.Context, string) *exec.Cmd // if set, runs shell commands on another machine
 }
 
 type scenarioKey struct{}
@@ -173,6 +174,9 @@ func shellLine(args []string) string {
 
 func (s *scenario) command(ctx context.Context, line string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, "sh", "-c", s.library+line)
+	if s.remote != nil {
+		cmd = s.remote(ctx, line)
+	}
 	cmd.Dir = s.MkAbs(".")
 	for _, name := range []string{"PATH", "HOME", "TMPDIR", "MESH_ADDR", "MESH_NAMESPACE", "TOKEN", "BROWSER", "agent", "sockets", "s1", "p5", "p6"} {
 		if value := s.Getenv(name); value != "" {
