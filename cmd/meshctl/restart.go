@@ -106,7 +106,7 @@ func systemctl(a *cli.App) func(context.Context, ...string) error {
 }
 
 func (r *restarter) run(ctx context.Context) error {
-	before, err := r.api.Status(ctx)
+	before, err := r.status(ctx)
 	if cli.ExitCode(err) == cli.ExitUnreachable {
 		if r.systemctl(ctx, "is-active", "--quiet", serverUnit) == nil {
 			return fmt.Errorf("the server on this machine is running, but did not report the cluster's status: %w", err)
@@ -136,6 +136,21 @@ func (r *restarter) run(ctx context.Context) error {
 	}
 	r.app.Note("%s is back, and all servers are healthy", name)
 	return nil
+}
+
+// status returns the local server's status. A consistent read fails without a quorum or the external store, so status falls
+// back to a stale read, but only if there is an obstacle to report: an unexplained failure must not lead to a restart.
+func (r *restarter) status(ctx context.Context) (client.Status, error) {
+	status, err := r.api.Status(ctx)
+	if cli.ExitCode(err) != cli.ExitUnreachable {
+		return status, err
+	}
+	if stale, err := r.api.Stale(func(time.Duration) {}).Status(ctx); err == nil {
+		if found, err := r.api.Members(ctx); err == nil && obstacle(found.Members, stale.Server) != "" {
+			return stale, nil
+		}
+	}
+	return status, err
 }
 
 // prepareRestart waits until the server named self can be restarted safely. If it leads other voters, it transfers leadership first.
@@ -229,7 +244,7 @@ func (r *restarter) until(ctx context.Context, look func() (awaited string, err 
 func obstacle(members []client.Member, self string) string {
 	if i := slices.IndexFunc(members, func(m client.Member) bool { return m.Name == self && m.Store != "" }); i >= 0 {
 		if members[i].Contact > 0 {
-			return members[i].Store + " is not responding, and a server can't start without it\n  → meshctl check"
+			return members[i].Store + " is not responding, and a server can't start without it\n  → bring the store back first; for details, run meshctl check"
 		}
 		return ""
 	}
