@@ -345,7 +345,7 @@ func (p *Problems) address(path, v string) {
 	}
 	a, err := netip.ParseAddr(v)
 	switch {
-	case err != nil:
+	case err != nil || strings.ContainsAny(a.Zone(), "/ []"): // ParseAddr accepts any zone, but the proxy doesn't
 		p.Add(path, "invalid IP address %q: use an address such as %q", v, DefaultAddress)
 	case a.IsUnspecified() || a.IsMulticast():
 		p.Add(path, "%q is not an address that can be connected to: use a specific unicast address, such as %q", v, DefaultAddress)
