@@ -122,6 +122,8 @@ func (api *Server) defineCommand(ctx context.Context, command Command, peer syst
 	switch {
 	case err != nil:
 		return s, err
+	case api.cfg.Envoy: // it can't restrict a port to the command's processes
+		return s, proxyhost.ErrEnvoy
 	case procnet.Began(pid) == 0:
 		return s, errors.New("the agent cannot see this process: run both in the same PID namespace")
 	case len(api.cfg.Commands.State().Services) >= maxCommands:
