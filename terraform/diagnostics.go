@@ -35,11 +35,12 @@ func failure(tried string, err error) diag.Diagnostics {
 	return all
 }
 
-// Hints for when Terraform doesn't know that one resource depends on another.
+// Hints for when Terraform doesn't know that one resource depends on another. It orders deletions by the
+// dependencies in its state, which an apply records.
 const (
 	createFirst  = "if this configuration creates it, reference that resource or add it to depends_on so that Terraform creates it first"
-	deleteFirst  = "if this run also deletes the dependent resources, run it again; add a reference or depends_on so that Terraform deletes them first"
-	destroyFirst = "nothing was deleted; if this configuration also manages the resources that use it, add a reference or depends_on so that Terraform deletes them first"
+	deleteFirst  = "if this run also deletes the dependent resources, run it again; to prevent this, add a reference or depends_on and apply that change, so that Terraform deletes them first"
+	destroyFirst = "nothing was deleted; if this configuration also manages the resources that use it, add a reference or depends_on and apply that change, so that Terraform deletes them first"
 )
 
 // hinted adds a hint to an error with this code.

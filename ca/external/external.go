@@ -98,7 +98,8 @@ func (a *Authority) unusable(order Order, err error) error {
 	advice := a.Backend.Advice()
 	switch {
 	case errors.Is(err, ca.ErrUntrusted):
-		advice = "the CA must return the full chain up to the root certificate in root_file; if it has a new root, update root_file and run meshctl ca rotate"
+		advice = "the CA must return the full chain up to the root certificate in root_file; if it has a new root, update root_file and run meshctl ca rotate; " +
+			"signing resumes after the hold period, so once API clients trust the new root, run meshctl ca rotate --hold 0s"
 	case errors.Is(err, ca.ErrExpired), errors.Is(err, ca.ErrNotYetValid):
 		advice = "check the CA's clock and the validity period of its intermediate certificate"
 	}

@@ -95,7 +95,8 @@ func (f Factory) openExternal(state State) (*Authority, error) {
 		a.note("the CA limits certificates to %gh, but leaf_ttl is %gh: traffic will fail sooner during an outage of the servers or the CA", a.can.MaxTTL.Hours(), want.Hours())
 	}
 	if !r.Findings.Backdates {
-		a.note("the CA does not backdate certificates by 5m, so hosts with slow clocks will reject new certificates: in Vault, set not_before_duration=5m")
+		a.note("the CA does not backdate certificates by 5m, so hosts with slow clocks will reject new certificates: " +
+			"in Vault, set not_before_duration=5m on the role; the leader checks again every hour and when it restarts")
 	}
 	return a, nil
 }

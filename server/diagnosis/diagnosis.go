@@ -114,8 +114,8 @@ func withExpiry(a client.Alert, n client.NodeStatus) client.Alert {
 	}
 	a.Cause = "its node certificate expired at " + n.CertificateExpired.UTC().Format(time.RFC3339) + ", so its host must join again"
 	a.Command = shell.Command("meshctl token join --node %s --replace", a.Node)
-	a.Remedy = "a host that uses a join rule does that by itself; for any other, run " + a.Command + " and save the output in the agent's token file; if the host is gone, run " +
-		shell.Command("meshctl delete node %s", a.Node)
+	a.Remedy = "an agent with a join rule rejoins automatically; otherwise, run " + a.Command + " and save the output in the agent's token file; " +
+		"start the agent if it isn't running; if the host is gone, run " + shell.Command("meshctl delete node %s", a.Node)
 	return a
 }
 

@@ -50,7 +50,11 @@ func (c Config) noToken(err error) error {
 	if c.Previous == nil || time.Now().Before(c.Previous.NotAfter()) {
 		return err
 	}
-	return fmt.Errorf("%w: %s", ErrNoToken, c.Expired(c.Previous.NotAfter(), ""))
+	text := c.Expired(c.Previous.NotAfter(), "")
+	if !c.AwaitToken {
+		text += "; then start the agent again"
+	}
+	return fmt.Errorf("%w: %s", ErrNoToken, text)
 }
 
 // sleepUnlessToken waits for d, or until an operator provides a join token. It reports false if ctx ended first.
