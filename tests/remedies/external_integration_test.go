@@ -27,10 +27,10 @@ import (
 	"github.com/meshd/meshd/tests/programs"
 )
 
-// TestExternalScenarios runs the scenarios that need an older release, a cloud or an identity provider.
+// TestExternalScenarios runs the scenarios that need an older release, Terraform, a CA, a cloud or an identity provider.
 func TestExternalScenarios(t *testing.T) {
 	t.Parallel()
-	runScenarios(t, testscript.Params{Dir: "testdata/external"}, externalSteps())
+	runScenarios(t, testscript.Params{Dir: "testdata/external"}, externalSteps(), thirdPartySteps(t))
 }
 
 func externalSteps() map[string]step {
