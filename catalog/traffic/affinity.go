@@ -40,13 +40,13 @@ func (c *Choice) Affinity(req *Request) (Affinity, bool) {
 
 // affinity reads the cookie. A value that the proxy didn't set is only hashed, because it may be an application's session ID.
 func (k *Key) affinity(req *Request) (a Affinity, managed bool) {
-	value := cookie(req, "", k.Cookie)
+	value := cookie(req, k.Cookie)
 	if value == "" {
 		return Affinity{Key: req.NewKey}, req.NewKey != 0
 	}
 	encoded := value
 	if k.TTL == nil {
-		encoded = cookie(req, companionPrefix, k.Cookie)
+		encoded = k.companion(req)
 	}
 	var numbers [3]uint64
 	digits, managed := strings.CutPrefix(encoded, affinityPrefix)

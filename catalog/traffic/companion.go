@@ -5,8 +5,18 @@ import (
 	"time"
 )
 
-// companionPrefix precedes the name of a session cookie in the name of its companion, which holds the session's Affinity (ADR 0064).
-const companionPrefix = "mesh-"
+// A session cookie's companion holds the session's Affinity (ADR 0064). Its name extends the session cookie's at both ends, because some
+// applications match cookie names by prefix or suffix.
+const companionPrefix, companionSuffix = "mesh-", "-route"
+
+// companion returns the value of the companion of the key's cookie.
+func (k *Key) companion(req *Request) string {
+	return cookie(req, view(k.appendCompanionName(make([]byte, 0, 128))))
+}
+
+func (k *Key) appendCompanionName(dst []byte) []byte {
+	return append(append(append(dst, companionPrefix...), k.Cookie...), companionSuffix...)
+}
 
 // isSession reports whether the key is an application's session cookie, judging by its name. Other cookies, such as a tenant's name, may be
 // shared by clients that must all reach one instance, so they are only hashed.
@@ -28,11 +38,11 @@ func (c *Choice) AppendCompanion(dst []byte, req *Request, instance uint64, now 
 	}
 	a, managed := c.hashOn.affinity(req)
 	value, _, _ := strings.Cut(set, ";")
-	if value != cookie(req, "", c.hashOn.Cookie) {
+	if value != cookie(req, c.hashOn.Cookie) {
 		a.Instance = instance
 	} else if !managed { // a renewal must not change the instance, because another service may share the cookie
 		return dst
 	}
-	dst = a.appendTo(append(append(dst, companionPrefix...), c.hashOn.Cookie...), now)
+	dst = a.appendTo(c.hashOn.appendCompanionName(dst), now)
 	return append(dst, set[len(value):]...)
 }

@@ -66,7 +66,7 @@ func (k *Key) hash(req *Request, source uint64) (uint64, bool) {
 		a, _ := k.affinity(req)
 		return a.Key, a.Key != 0
 	case k.Cookie != "":
-		value = cookie(req, "", k.Cookie)
+		value = cookie(req, k.Cookie)
 	case k.JWTClaim != "":
 		return hashClaim(req, k.JWTClaim)
 	case k.Path:
@@ -98,15 +98,14 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// cookie returns the value of the first cookie that is named prefix+name.
-func cookie(req *Request, prefix, name string) string {
+func cookie(req *Request, name string) string {
 	for i := 0; ; i++ {
 		line, ok := req.header("cookie", i)
 		if !ok {
 			return ""
 		}
 		for pair := range strings.SplitSeq(line, ";") {
-			if key, value, _ := strings.Cut(strings.TrimSpace(pair), "="); strings.HasPrefix(key, prefix) && key[len(prefix):] == name {
+			if key, value, _ := strings.Cut(strings.TrimSpace(pair), "="); key == name {
 				return value
 			}
 		}

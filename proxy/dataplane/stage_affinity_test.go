@@ -98,6 +98,7 @@ func TestAffinityFollowsASessionCookie(t *testing.T) {
 				session := fmt.Sprint(name, id, i)
 				cookies = session + "; " + respond(cookies, session)
 				instances += s.play()
+				same(t, "matches of a loose parser", strings.Count(cookies, name+"="), 1)
 			}
 			same(t, "an ordinary response", m.do("GET /", nil, "Cookie", cookies).header.Get("Set-Cookie"), "")
 			used[instances+s.play()] = true
