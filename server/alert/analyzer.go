@@ -63,8 +63,11 @@ func (a *analyzer) scan(ctx context.Context, now time.Time) []client.Alert {
 	s := a.mesh.State() // after the survey, so that causes are at least as recent as their symptoms
 	findings := slices.Concat(inState(s, a.graph, a.changes, time.Now()), facts(s, others), a.inferred)
 
-	maps.DeleteFunc(a.symptoms, func(_ string, last time.Time) bool { return now.Sub(last) > recoveryTime })
-	alerts, symptoms := correlate(findings, func(id string) bool { return !a.symptoms[id].IsZero() })
+	maps.DeleteFunc(a.symptoms, func(_ string, last time.Time) bool { return now.Sub(last) > maxEjection })
+	alerts, symptoms := correlate(findings, func(f *finding) bool {
+		last, was := a.symptoms[f.ID]
+		return was && (f.residual || now.Sub(last) <= recoveryTime)
+	})
 	for _, id := range symptoms {
 		a.symptoms[id] = now
 	}

@@ -67,6 +67,8 @@ type finding struct {
 	overdue bool
 	// lingers is set if the evidence can outlast the problem.
 	lingers bool
+	// residual is set for an ejection whose service no longer fails. It can outlast its cause by the whole backoff.
+	residual bool
 	// implied findings hold only if nothing else explains them. They are never listed as symptoms.
 	implied bool
 }
@@ -77,12 +79,12 @@ const maxPath = 16
 // correlate groups findings under their root causes, and returns those that are alerts. It also returns the IDs of all symptoms,
 // including those that aren't alerts. wasSymptom reports the findings that were symptoms a moment ago. They can't be root causes yet,
 // because their evidence may have outlasted their cause.
-func correlate(findings []finding, wasSymptom func(id string) bool) (alerts []client.Alert, symptoms []string) {
+func correlate(findings []finding, wasSymptom func(*finding) bool) (alerts []client.Alert, symptoms []string) {
 	g := newCauseGraph(findings)
 	shown := make([]bool, len(findings))
 	for i, f := range findings {
 		root := &findings[g.root[i]]
-		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && (!root.lingers || !wasSymptom(root.ID)) {
+		if f.Code != "" && f.certainty == confirmed && root.Code != "" && (root.certainty != pending || f.overdue) && (!root.lingers || !wasSymptom(root)) {
 			shown[g.root[i]] = true
 		}
 	}

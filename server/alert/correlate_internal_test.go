@@ -27,7 +27,7 @@ func TestCorrelate(t *testing.T) {
 		"leftovers are no cause":      {[]finding{fails("a", confirmed, "recovering"), fails("recovering", confirmed, "")}, ""},
 	} {
 		var got []string
-		alerts, _ := correlate(c.findings, func(id string) bool { return id == "recovering" })
+		alerts, _ := correlate(c.findings, func(f *finding) bool { return f.ID == "recovering" })
 		for _, a := range alerts {
 			got = append(got, a.ID+"["+a.Path+"]")
 		}

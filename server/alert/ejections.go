@@ -100,6 +100,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 // diagnoseEjection looks for what else may have made an instance fail its requests.
 func (in *inference) diagnoseEjection(f *finding, s *service, key catalog.InstanceKey, reporter string) {
 	f.dueTo = append(f.dueTo, condition{linkBlocked, reporter, key.Node})
+	f.residual = len(s.inbound.failing()) < confirmSteps
 	own := s.attempts[key]
 	if own == nil || own.Errors == 0 { // it gets no traffic that could show more
 		f.dueTo = append(f.dueTo, is(nodeCutOff, key.Node))

@@ -104,6 +104,15 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "plan/vm-db/88a0e70a", chain},
+	"failing dependency whose ejection outlasts it": {script{
+		0: set("db", failing),
+		20: func(s *simulation) {
+			put(s, state.NodeStatuses, "vm-web", catalog.NodeStatus{Problems: []catalog.Problem{{
+				Code: catalog.ProblemEjected, Severity: catalog.SeverityWarning, Service: "default/orders", Node: "vm-orders", Instance: "orders",
+			}}})
+		},
+		50: set("db", fault{}),
+	}, "errors/db", chain},
 	"canceled gRPC calls": {script{
 		-60: set("orders", fault{grpc: true, cancelAfter: 500 * time.Millisecond}), 0: set("db", slow),
 	}, "latency/db", chain},
