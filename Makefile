@@ -429,7 +429,7 @@ test-ansible: export SBOM := $(abspath $(TOOLS)/cyclonedx-gomod-$(CYCLONEDX_GOMO
 test-ansible: export ANSIBLE := $(abspath $(ANSIBLE))
 
 # Terraform, or the OpenTofu that setup-fleet installs instead.
-test-terraform docs-terraform test-motion motion: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
+test-terraform docs-terraform test-motion motion remedies: export TERRAFORM ?= $(firstword $(shell type -P terraform || ls -d $(CURDIR)/$(TOOLS)/opentofu-*/bin/tofu 2>/dev/null) terraform)
 test-terraform docs-terraform: $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS)
 test-terraform docs-terraform: export TFPLUGINDOCS := $(abspath $(TOOLS)/tfplugindocs-$(TFPLUGINDOCS))
 
@@ -478,7 +478,7 @@ databases: programs ## every recipe of the database guide through a failover, an
 
 .PHONY: remedies
 remedies: setup-nomad programs ## follow the advice of every alert and error, including the slow scenarios (root)
-	@tests/setup/tools.sh consul
+	@tests/setup/tools.sh consul windows
 	$(SUITE) -parallel 12 ./tests/remedies
 
 .PHONY: clean
