@@ -54,7 +54,7 @@ var dependencies = map[string][]string{
 // A fault is what happens to the calls to a service.
 type fault struct {
 	// grpc makes canceled calls count as 4xx instead of as errors.
-	grpc bool
+	grpc           bool
 	delay, transit time.Duration
 	// failEvery makes the application fail one of so many calls.
 	failEvery int
