@@ -97,6 +97,7 @@ func (d *departure) drain(ctx context.Context) error {
 	d.servers = slices.Clone(d.view.Snapshot().AnnouncedServers())
 	rand.Shuffle(len(d.servers), func(i, j int) { d.servers[i], d.servers[j] = d.servers[j], d.servers[i] }) //nolint:gosec // it spreads load
 	d.draining.Store(true)
+	d.view.RetryNow() // after an outage, the backoff can be longer than announceTimeout
 	d.reregister()
 	err := d.awaitCallers(ctx)
 	d.drained = ctx.Err() == nil

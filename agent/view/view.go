@@ -104,6 +104,7 @@ type View struct {
 	changed      changes.Signal // a newer snapshot
 	outgoing     changes.Signal // something to send: topics, applied or problems
 	reconnection changes.Signal // another connection, or none
+	retryNow     chan struct{}  // see RetryNow
 
 	savedDirectory *Directory // used only by Load, and then by the keep goroutine
 
@@ -131,7 +132,18 @@ type View struct {
 
 // New returns an empty, disconnected View.
 func New(cfg Config) *View {
-	return &View{cfg: cfg, snapshot: &Snapshot{}, applied: map[string]Applied{}, failures: map[string]string{}, since: time.Now()}
+	return &View{
+		cfg: cfg, snapshot: &Snapshot{}, applied: map[string]Applied{}, failures: map[string]string{}, since: time.Now(),
+		retryNow: make(chan struct{}, 1),
+	}
+}
+
+// RetryNow skips the current or next backoff between connection attempts, and resets the ones after it.
+func (v *View) RetryNow() {
+	select {
+	case v.retryNow <- struct{}{}:
+	default:
+	}
 }
 
 // Snapshot returns the current content. It never returns nil.
@@ -232,7 +244,12 @@ func (v *View) Run(ctx context.Context) error {
 		}
 		switch {
 		case server == "" || again && !first:
-			backoff.Wait(ctx)
+			select {
+			case <-time.After(backoff.Next()):
+			case <-v.retryNow:
+				backoff.Reset()
+			case <-ctx.Done():
+			}
 		case !first:
 			retry.Sleep(ctx, retry.FullJitter(maxPause))
 		}
