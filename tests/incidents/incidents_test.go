@@ -168,6 +168,31 @@ var incidents = []incident{
 		want:   cause{code: "latency errors", service: "catalog"},
 		repair: func(m *mesh) { m.setFault("catalog", shop.Fault{}) },
 	},
+	{
+		name:   "denied-gateway",
+		start:  func(m *mesh) { m.meshctl("intention", "delete", "edge", "storefront") },
+		want:   cause{code: "denied", source: "edge", service: "storefront"},
+		repair: func(m *mesh) { m.meshctl("intention", "allow", "edge", "storefront") },
+	},
+	{
+		// Both instances fail, so neither is an outlier.
+		name:   "cart-errors",
+		start:  func(m *mesh) { m.setFault("cart", shop.Fault{ErrorRate: 1}) },
+		want:   cause{code: "errors", service: "cart"},
+		repair: func(m *mesh) { m.setFault("cart", shop.Fault{}) },
+	},
+	{
+		name:   "dead-app-proxy",
+		start:  func(m *mesh) { m.hosts["app-1"].proxy.Kill(syscall.SIGKILL) },
+		want:   cause{code: "proxy_down", node: "app-1"},
+		repair: func(m *mesh) { m.hosts["app-1"].startProxy() },
+	},
+	{
+		name:   "slow-payments",
+		start:  func(m *mesh) { m.setFault("payments", shop.Fault{Delay: 700 * time.Millisecond}) },
+		want:   cause{code: "latency", service: "payments"},
+		repair: func(m *mesh) { m.setFault("payments", shop.Fault{}) },
+	},
 }
 
 const (
