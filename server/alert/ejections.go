@@ -32,7 +32,7 @@ func (in *inference) ejections() {
 			continue
 		}
 		for _, p := range status.Value.Problems {
-			if p.Code == catalog.ProblemUnreachable && isNetworkError(p.Text) && in.outages.explains(link{node, p.Node}, in.now) {
+			if p.Code == catalog.ProblemUnreachable && fitsOutage(p.Text) && in.outages.explains(link{node, p.Node}, in.now) {
 				continue
 			}
 			if name, err := catalog.ParseName(p.Service); err == nil && aboutAnother(p) {

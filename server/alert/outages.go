@@ -47,5 +47,16 @@ func (o *outageLog) explains(l link, now time.Time) bool {
 	return wasDown && isReported && last.Before(now) && since.Sub(last) < reportLag
 }
 
+// justReturned reports whether a node is up again, but was down during TrafficWindow.
+func (o *outageLog) justReturned(node string, now time.Time) bool {
+	last := o.lastDown[node]
+	return last.Before(now) && now.Sub(last) < TrafficWindow
+}
+
+// fitsOutage reports whether an outage can cause a connection error. A dying proxy also resets its open connections.
+func fitsOutage(text string) bool {
+	return isNetworkError(text) || strings.Contains(text, "connection reset") || strings.Contains(text, "broken pipe") || strings.Contains(text, "EOF")
+}
+
 // isHung reports whether the text of a plan problem describes a hung proxy, which has no problem code of its own.
 func isHung(text string) bool { return strings.Contains(text, "is not responding") }

@@ -94,6 +94,14 @@ var scenarios = map[string]struct {
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
 	}, "proxy_down/vm-db/811c9dc5", chain},
+	"dead proxy that reset its connections": {script{
+		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
+		4: func(s *simulation) {
+			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no"}}})
+			s.reportUnreachableWith("read: connection reset by peer")
+		},
+		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
+	}, "proxy_down/vm-db/811c9dc5", chain},
 	"frozen proxy whose ejection outlasts it": {script{
 		0: set("db", dropped),
 		4: func(s *simulation) {

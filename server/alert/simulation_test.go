@@ -104,11 +104,13 @@ func (s *simulation) setHealth(service string, health catalog.Health, output str
 }
 
 // reportUnreachable has the host of orders report that it can't connect to db.
-func (s *simulation) reportUnreachable() {
+func (s *simulation) reportUnreachable() { s.reportUnreachableWith("i/o timeout") }
+
+func (s *simulation) reportUnreachableWith(cause string) {
 	const from, to = "orders", "db"
 	put(s, state.NodeStatuses, "vm-"+from, catalog.NodeStatus{Problems: []catalog.Problem{{
 		Code: catalog.ProblemUnreachable, Severity: catalog.SeverityError, Service: "default/" + to, Node: "vm-" + to, Instance: to,
-		Text: to + " is unreachable at 192.0.2.1:7443: i/o timeout",
+		Text: to + " is unreachable at 192.0.2.1:7443: " + cause,
 	}}})
 }
 

@@ -138,7 +138,8 @@ func (in *inference) slowVersion(s *service) {
 		return
 	}
 	latency, alerts := slow(s.name, groupsOf(in.state, s.attempts), groupsOf(in.state, s.recent))
-	if len(alerts) == 0 {
+	// The instances that kept serving during an outage would look slow next to one that has only seen the recovery.
+	if len(alerts) == 0 || slices.ContainsFunc(in.nodesOf(s), func(node string) bool { return in.outages.justReturned(node, in.now) }) {
 		return
 	}
 	var r streak
