@@ -31,7 +31,7 @@ func (k *Key) isSession() bool {
 }
 
 // AppendCompanion appends the Set-Cookie value that pins a session to the instance that started it. set is what follows "NAME=" in the
-// instance's Set-Cookie header for the session cookie. The companion copies its attributes, so that clients send and delete both together.
+// instance's Set-Cookie header for the session cookie. The companion copies its attributes, so that clients send both together.
 func (c *Choice) AppendCompanion(dst []byte, req *Request, instance uint64, now time.Time, set string) []byte {
 	if !c.hashOn.isSession() {
 		return dst

@@ -3,6 +3,7 @@ package dataplane
 import (
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
@@ -32,6 +33,10 @@ func (s *affinityStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	_, key := to.Keys()
 	instance := to.pool.ID(r.balancing.index)
 	if set, ok := lastSetCookie(head.Fields, key.Cookie); ok {
+		// A companion is ignored without its session. Deleting it too would make curl 7.88 keep the session cookie in its jar.
+		if deletesCookie(set, r.try.answered) {
+			return head, nil
+		}
 		s.cookie = to.AppendCompanion(s.cookie[:0], &r.routing.asked, instance, r.try.answered, set)
 	} else {
 		s.cookie = to.AppendCookie(s.cookie[:0], &r.routing.asked, instance, r.try.answered, string(r.ex.Request.Scheme) == "https")
@@ -54,6 +59,21 @@ func lastSetCookie(fields http1.Fields, name string) (string, bool) {
 		}
 	}
 	return "", false
+}
+
+// deletesCookie reports whether a cookie's attributes make it expire immediately.
+func deletesCookie(set string, now time.Time) (expired bool) {
+	_, attributes, _ := strings.Cut(set, ";")
+	for attribute := range strings.SplitSeq(attributes, ";") {
+		switch name, value, _ := strings.Cut(strings.TrimSpace(attribute), "="); {
+		case strings.EqualFold(name, "Max-Age"): // it overrides Expires
+			return value == "0" || strings.HasPrefix(value, "-")
+		case strings.EqualFold(name, "Expires"):
+			at, err := time.Parse(time.RFC1123, strings.ReplaceAll(value, "-", " "))
+			expired = err == nil && at.Before(now)
+		}
+	}
+	return expired
 }
 
 // Close implements l7.Response.

@@ -104,6 +104,10 @@ func TestAffinityFollowsASessionCookie(t *testing.T) {
 			used[instances+s.play()] = true
 		}
 		same(t, name, fmt.Sprint(used), "map[aaaa:true bbbb:true]")
+		for _, logout := range []string{name + "=; Max-Age=0", name + "=deleted; expires=Thu, 01-Jan-1970 00:00:01 GMT"} {
+			s.play(answers(200, "Set-Cookie", logout))
+			same(t, "a logout", strings.Join(m.do("GET /", nil, "Cookie", name+"=old").header["Set-Cookie"], "|"), logout)
+		}
 		same(t, "a renewal without a companion", respond(name+"=old", name+"=old"), "")
 	}
 	m.route(`"settings": {"balance": "maglev", "hash_on": {"cookie": "tenant"}}`)
