@@ -1,11 +1,16 @@
 package dataplane_test
 
 import (
+	"bufio"
+	"bytes"
 	"io"
 	"net"
 	"net/http"
 	"testing"
 	"time"
+
+	xhttp2 "golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dataplane"
@@ -88,6 +93,48 @@ func TestLimitOfRequests(t *testing.T) {
 				t.Fatalf("%s: got %d %s with nothing under way", limit, got.status, got.header.Get("Mesh-Error"))
 			}
 		}
+	}
+}
+
+// A canceled request frees its slots before the client's next request is read. Otherwise, a rapid reset flood could fill the
+// circuit breaker, and a client that stays within the limit could be rejected.
+func TestCanceledRequestsFreeTheirSlots(t *testing.T) {
+	for protocol, app := range map[catalog.Protocol]string{catalog.ProtocolHTTP: serveHTTP(t, tells), catalog.ProtocolHTTP2: serveHTTP2(t, tells)} {
+		t.Run(string(protocol), func(t *testing.T) {
+			m := newMesh(t, options{protocol: protocol, apps: []string{app}, intention: allow()})
+			m.a.plan.Clusters[0].Limits.Requests = 1
+			m.a.apply()
+			conn := dial(t, m.upstream)
+			out := bufio.NewWriter(conn)
+			frames := xhttp2.NewFramer(out, conn)
+			frames.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
+			check.Must(out.WriteString(xhttp2.ClientPreface))
+			check.NoError(t, frames.WriteSettings())
+			var head bytes.Buffer
+			for name, value := range map[string]string{":method": "POST", ":scheme": "http", ":path": "/", ":authority": "api"} {
+				check.NoError(t, hpack.NewEncoder(&head).WriteField(hpack.HeaderField{Name: name, Value: value}))
+			}
+			// The last two requests stay open, so the second one exceeds the limit.
+			const admitted, rejected = 41, 43
+			for id := uint32(1); id <= rejected; id += 2 {
+				check.NoError(t, frames.WriteHeaders(xhttp2.HeadersFrameParam{StreamID: id, BlockFragment: head.Bytes(), EndHeaders: true}))
+				if id < admitted {
+					check.NoError(t, frames.WriteRSTStream(id, xhttp2.ErrCodeCancel))
+				}
+			}
+			check.NoError(t, frames.WriteData(admitted, true, nil))
+			check.NoError(t, frames.WriteData(rejected, true, nil))
+			check.NoError(t, out.Flush())
+			status := map[uint32]string{}
+			for status[admitted] == "" || status[rejected] == "" {
+				if f, ok := check.Must(frames.ReadFrame()).(*xhttp2.MetaHeadersFrame); ok {
+					status[f.StreamID] += f.PseudoValue("status")
+				}
+			}
+			if n := m.a.metric("mesh_overflow_total"); n != 1 || status[admitted] != "200" || status[rejected] != "503" {
+				t.Errorf("got %s and %s with %v overflows, want 200 and 503 with 1", status[admitted], status[rejected], n)
+			}
+		})
 	}
 }
 

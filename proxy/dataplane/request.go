@@ -41,6 +41,7 @@ type request struct {
 	chain
 	plane   *Plane
 	routing routeState // inbound: only its time
+	slots   slots
 	local   localResponse
 	trace   trace
 	ingress *ingressRequest // nil until it is first used at a gateway
@@ -64,7 +65,6 @@ type progress struct {
 	in       *inboundRoute // nil towards the mesh
 	needs    needs
 	tracer   *tracer // nil if tracing is off
-	load     *load   // the cluster load that it counts toward
 	parent   inheritedContext
 	times    times
 	try      attempt
@@ -280,14 +280,16 @@ func (r *request) Cancel(reason l7.Reason) {
 	if r.awaited != nil {
 		r.awaited.Cancel(reason)
 	}
+	if reason != l7.None {
+		r.slots.releaseInstance()
+		r.slots.releaseCluster()
+	}
 }
 
 // Close implements l7.Response.
 func (r *request) Close() {
 	r.response.Close()
-	if r.load != nil {
-		r.load.requests.Add(-1)
-	}
+	r.slots.releaseCluster()
 	r.end()
 	r.ex = nil
 }

@@ -56,6 +56,7 @@ func (s *balanceStage) pick() *l7.Error {
 		return &l7.Error{Reason: l7.NoHealthyInstance, Err: errNoEndpoint}
 	}
 	s.from, s.reported, s.waited, r.try.zone = to.balancer, false, false, to.zones[s.index]
+	r.slots.instance.Store(s.from.endpoints[s.index].state)
 	return nil
 }
 
@@ -104,6 +105,6 @@ func (s *balanceStage) report(now time.Time) {
 func (s *balanceStage) Close() {
 	s.link.Close()
 	s.r.plane.telemetry.flows.countAttempt(s.r)
-	s.from.endpoints[s.index].state.End()
+	s.r.slots.releaseInstance()
 	s.from = nil
 }

@@ -1,10 +1,13 @@
 package dataplane
 
 import (
+	"sync/atomic"
+
+	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/l7"
 )
 
-// breakerStage counts a request against its destination's circuit breaker limits until the request is closed.
+// breakerStage counts a request against its destination's circuit breaker limits until the request is canceled or closed.
 type breakerStage struct{ link }
 
 func (s *breakerStage) forward() l7.Response {
@@ -12,7 +15,7 @@ func (s *breakerStage) forward() l7.Response {
 	if over := to.breaker.takeRequest(to.shares(s.r.version)); over != "" {
 		return s.r.fail(to.overflowed(over))
 	}
-	s.r.load = to.breaker.load
+	s.r.slots.cluster.Store(to.breaker.load)
 	return s.pass()
 }
 
@@ -20,4 +23,23 @@ func (s *breakerStage) forward() l7.Response {
 func (d *destination) overflowed(limit string) *l7.Error {
 	d.overflow(limit)
 	return &l7.Error{Reason: l7.Overload, Detail: "the upstream's limit on " + limit}
+}
+
+// slots holds the in-flight counters that a request has incremented. Cancel releases them, on any goroutine, because Close can come
+// much later: an HTTP/2 stream is closed by its connection's writer, while the reader keeps accepting requests.
+type slots struct {
+	cluster  atomic.Pointer[load]
+	instance atomic.Pointer[balance.State] // of the current attempt
+}
+
+func (s *slots) releaseCluster() {
+	if l := s.cluster.Swap(nil); l != nil {
+		l.requests.Add(-1)
+	}
+}
+
+func (s *slots) releaseInstance() {
+	if state := s.instance.Swap(nil); state != nil {
+		state.End()
+	}
 }
