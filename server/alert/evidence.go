@@ -91,7 +91,14 @@ func (e *edge) lost() bool {
 	if e.tcp && seen.errors == 0 {
 		return seen.sent > 0 && served.sent+served.calls+seen.received == 0
 	}
-	return !e.open && seen.errors > 0 && 4*served.errors < seen.errors && served.calls+seen.errors/2 < seen.calls
+	missing := func(failed, arrived uint64) bool {
+		return !e.open && failed > 0 && 4*arrived < failed && served.calls+failed/2 < seen.calls
+	}
+	if missing(seen.errors, served.errors) {
+		return true
+	}
+	// gRPC calls that the caller cancels count as 4xx.
+	return seen.clientErrors > 0 && missing(seen.errors+min(seen.clientErrors, e.allAttempts().Abandoned), served.errors+served.clientErrors)
 }
 
 // unsent reports whether the caller's proxy has nowhere to send the calls. Their latency then says nothing about the destination or the network.

@@ -34,6 +34,8 @@ var (
 	slow    = fault{delay: time.Second}
 	failing = fault{failEvery: 2}
 	denied  = fault{reason: "denied"}
+	// Calls on an open connection to an unreachable host.
+	lostGRPC = fault{grpc: true, unseen: true, cancelAfter: 5 * time.Second}
 )
 
 const chain = "db → orders → web"
@@ -74,6 +76,11 @@ var scenarios = map[string]struct {
 		5:  (*simulation).reportUnreachable,
 		18: func(s *simulation) { put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Lost: true}) },
 	}, "node_stale/vm-db", chain},
+	"dead host with gRPC callers": {script{
+		0:  both(set("db", lostGRPC), func(s *simulation) { s.silent["db"] = true }),
+		10: func(s *simulation) { put(s, state.Leases, "vm-db", catalog.Lease{Server: "s1", Lost: true}) },
+	}, "node_stale/vm-db", chain},
+	"blocked port with gRPC callers": {script{0: set("db", lostGRPC)}, "port_blocked/vm-db", chain},
 	"host returns before its callers notice": {script{
 		0:  both(set("db", dropped), func(s *simulation) { s.silent["db"] = true }),
 		5:  (*simulation).reportUnreachable,

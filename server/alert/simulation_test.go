@@ -66,6 +66,8 @@ type fault struct {
 	retried bool
 	// cancelAfter is the timeout of the calling application.
 	cancelAfter time.Duration
+	// unseen means that calls never arrive, and are canceled after cancelAfter.
+	unseen bool
 	// notFound makes the application respond with 404.
 	notFound bool
 	// batch is the duration of extra calls, one for every four, that no inbound call waits for.
@@ -179,9 +181,12 @@ func (s *simulation) call(from, to string) (took time.Duration, failed bool) {
 		d, bad := s.call(to, next)
 		took, failed = took+d, failed || bad && next != "ads"
 	}
-	if f.cancelAfter > 0 && took > f.cancelAfter {
+	if f.unseen || f.cancelAfter > 0 && took > f.cancelAfter {
 		v := outcome(to, f.cancelAfter, !f.grpc)
-		s.count(from, to, f.cancelAfter, v, tally.Sent, tally.Received)
+		s.count(from, to, f.cancelAfter, v, tally.Sent)
+		if !f.unseen {
+			s.count(from, to, f.cancelAfter, v, tally.Received)
+		}
 		v.Errors, v.Abandoned = 0, 1
 		s.count(from, to, f.cancelAfter, v, tally.Attempt)
 		return f.cancelAfter, true
