@@ -1,8 +1,7 @@
 //go:build integration
 
 // Package fault_test breaks clusters of real servers, and the networks and machines
-// that they run on. Each test is a row of the fault matrix in
-// docs/design/reliability.md.
+// that they run on.
 package fault_test
 
 import (

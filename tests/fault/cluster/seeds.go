@@ -16,7 +16,7 @@ import (
 // run first the next time, and stay as long as they are of use.
 const seedsFile = "seeds"
 
-// Run is one run of a row of the fault matrix.
+// Run is one run of a fault test.
 type Run struct {
 	*testing.T
 	// Random decides what the row does.
