@@ -1,5 +1,5 @@
 // How components read from the server, and write to it.
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useMemo, useState } from "preact/hooks";
 import { type ApiError, asError } from "./api";
 import { Store, useStore } from "./store";
 
@@ -73,8 +73,8 @@ const maxGone = 20;
  * Keeps rows where they first appeared, so that nothing moves under the pointer. New ones go to the
  * end, and those that have gone keep their place. rank is set if the order is outdated.
  */
-export function useSteady<T>(ranked: T[], id: (row: T) => string) {
-  const kept = useRef(new Map<string, T>()).current;
+export function useSteady<T>(ranked: T[], id: (row: T) => string, order = "") {
+  const kept = useMemo(() => new Map<string, T>(), [order]); // a new order discards the old positions
   const [, redraw] = useState({});
   const present = new Set(ranked.map(id));
   for (const row of ranked) kept.set(id(row), row);

@@ -74,6 +74,24 @@ async function keyboard(page: Page) {
   assert.deepEqual(await page.locator("button:enabled:focus").allInnerTexts(), ["Next"]);
 }
 
+/** Sorting covers all pages, survives a reload, and can be turned off again. */
+async function sorting(page: Page) {
+  await open(page, "service?page=3&last=15m");
+  const first = page.locator("tbody tr").first();
+  await button(page, "Service").click();
+  await sees(first, hub);
+  await button(page, "Service").press("Enter");
+  await sees(first, "svc-1999");
+  await page.reload();
+  await sees(first, "svc-1999");
+  await sees(page.locator("th[aria-sort=descending]"), "Service");
+  await button(page, "Service").click();
+  assert.doesNotMatch(page.url(), /sort=/);
+  await button(page, "Rate").click();
+  await sees(page.locator("th[aria-sort=descending]"), "Rate");
+  await sees(first, hub); // every service calls it
+}
+
 /** Stays on each live screen, with timers that run 12 times as fast, and compares the heap after the first third with that at the end. */
 async function memory(page: Page) {
   await page.evaluate("{ const real = setTimeout; window.setTimeout = (f, ms) => real(f, ms === 15000 ? ms : ms / 12); }"); // but a request's deadline
@@ -112,5 +130,5 @@ async function memory(page: Page) {
 }
 
 await browse(async (page) => {
-  for (const part of [firstPaint, bounded, foldedMap, keyboard, memory]) await part(page);
+  for (const part of [firstPaint, bounded, foldedMap, keyboard, sorting, memory]) await part(page);
 });

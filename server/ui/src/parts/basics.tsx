@@ -7,6 +7,7 @@ import type { Call, Coverage, Tone } from "../model";
 import { isService, peerOf } from "../names";
 import type { Query } from "../query";
 import { link, setParams, useParams } from "../route";
+import type { Sorting } from "../sort";
 
 export interface Children {
   children?: ComponentChildren;
@@ -191,10 +192,27 @@ interface TableProps<T> {
   empty: string;
   size?: number;
   parameter?: string;
+  sorting?: Sorting;
   children: (row: T) => ComponentChildren;
 }
 
-export function Table<T>({ heads, rows: all, empty, size = 12, parameter, children }: TableProps<T>) {
+function ColumnHead({ head, sorting }: { head: string; sorting?: Sorting }) {
+  const sort = sorting?.(head);
+  const text = head.replace("#", "");
+  return (
+    <th class={head.startsWith("#") ? "n" : undefined} aria-sort={sort?.order}>
+      {sort ? (
+        <button type="button" title={`Sort by ${text.toLowerCase()}`} onClick={sort.toggle}>
+          {text}
+        </button>
+      ) : (
+        text
+      )}
+    </th>
+  );
+}
+
+export function Table<T>({ heads, rows: all, empty, size = 12, parameter, sorting, children }: TableProps<T>) {
   const { rows, pager } = usePage(all, size, parameter);
   if (!all.length) return <Empty>{empty}</Empty>;
   return (
@@ -205,9 +223,7 @@ export function Table<T>({ heads, rows: all, empty, size = 12, parameter, childr
           <thead>
             <tr>
               {heads.map((head) => (
-                <th key={head} class={head.startsWith("#") ? "n" : undefined}>
-                  {head.replace("#", "")}
-                </th>
+                <ColumnHead key={head} head={head} sorting={sorting} />
               ))}
             </tr>
           </thead>

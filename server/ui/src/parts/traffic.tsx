@@ -7,6 +7,7 @@ import { isService } from "../names";
 import { useQuery } from "../query";
 import { events, flows } from "../read";
 import { link, setParams, useParams } from "../route";
+import type { SortKeys } from "../sort";
 import { Ago, Choice, Empty, Gaps, Loaded, Panel } from "./basics";
 
 const minutes = new Map([
@@ -28,6 +29,20 @@ export function useWindow(usual = "5m") {
 }
 
 export const figureHeads = ["#Rate", "#Errors", "#p99", "#Denied"];
+
+/** The sort keys for the columns in figureHeads. */
+export function figureKeys<T>(flowOf: (row: T) => Flow | undefined): SortKeys<T> {
+  const by = (value: (f: Flow) => number | undefined) => (row: T) => {
+    const flow = flowOf(row);
+    return flow && value(flow);
+  };
+  return {
+    "#Rate": by((f) => f.rate),
+    "#Errors": by((f) => (calls(f) ? f.errors / calls(f) : undefined)),
+    "#p99": by(p99),
+    "#Denied": by((f) => f.denied + (f.limited ?? 0)),
+  };
+}
 
 export const Figures = ({ of }: { of?: Flow }) => (
   <>

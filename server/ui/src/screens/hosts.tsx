@@ -7,10 +7,11 @@ import type { Instance } from "../model";
 import { HostLink, Leaves, Requires, Status, Tags } from "../parts/admin";
 import { Ago, EdgeLink, Filter, Heading, Loaded, Panel, Rank, ServiceLink, Stat, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
-import { useQuery, useSteady } from "../query";
+import { useQuery } from "../query";
 import { item, list, named, path, serviceOf } from "../read";
 import { useParams } from "../route";
 import { may } from "../session";
+import { useSorted } from "../sort";
 
 const quarantinedHosts = async () => (may("read", "operator") ? (await members()).held : undefined);
 const labelsOf = (host: Host) => Object.entries(host.spec.labels ?? {}).map((pair) => pair.join("="));
@@ -33,9 +34,16 @@ function HostList() {
   const hosts = (query.data ?? []).map((host) => ({ ...host, state: hostState(host, quarantined) }));
   type Row = (typeof hosts)[number];
   const severity = (h: Row) => ["fail", "warn", "ok", "idle"].indexOf(h.state[0]);
-  const { rows, rank } = useSteady(
+  const { rows, rank, sorting } = useSorted(
     hosts.toSorted((a, b) => severity(a) - severity(b) || a.name.localeCompare(b.name, "en", { numeric: true })),
     (h) => h.name,
+    {
+      Host: (h) => h.name,
+      State: (h) => h.state[1],
+      Address: (h) => h.status.address,
+      Version: (h) => h.status.version,
+      "#Instances": (h) => h.status.instances,
+    },
   );
   const searchable = (h: Row) => [
     h.name,
@@ -75,6 +83,7 @@ function HostList() {
             <Table
               heads={["Host", "State", "Address", "Version", "Labels and problems", "#Instances", "#Since"]}
               rows={rows.filter(({ row }) => searchable(row).join(" ").toLowerCase().includes(q.toLowerCase()))}
+              sorting={sorting}
               size={25}
               parameter="page"
               empty={hosts.length ? "No matching hosts." : "No hosts have joined yet."}

@@ -5,13 +5,14 @@ import { Canvas } from "../map/canvas";
 import { applyScope, buildGraph, chooseScope, type Graph, matches, type NodeKind, type Scope } from "../map/graph";
 import { Layout } from "../map/layout";
 import { Legend } from "../map/symbols";
-import type { Egress, Instance, Service } from "../model";
+import type { Egress, Flow, Instance, Service } from "../model";
 import { Ago, Button, EdgeLink, Empty, Filter, Gaps, Heading, Loaded, Mark, Panel, Rank, Switch, Table } from "../parts/basics";
-import { Figures, figureHeads, useWindow } from "../parts/traffic";
-import { useQuery, useSteady } from "../query";
+import { Figures, figureHeads, figureKeys, useWindow } from "../parts/traffic";
+import { useQuery } from "../query";
 import { edgesOf, flows, isMeshGateway, list, serviceOf } from "../read";
 import { link, useParams } from "../route";
 import { fullName, may } from "../session";
+import { useSorted } from "../sort";
 
 const maxFlows = 20_000;
 
@@ -175,9 +176,10 @@ function Dependencies({ graph, focus, healthy }: { graph: Graph; focus: string; 
         .sort(worstFirst),
     [graph, focus],
   );
-  const { rows, rank } = useSteady(
+  const { rows, rank, sorting } = useSorted(
     all.filter((f) => healthy || isUnhealthy(flowTone(f))),
     edgeName,
+    { Dependency: edgeName, ...figureKeys<Flow>((f) => f) },
   );
   return (
     <Panel
@@ -192,6 +194,7 @@ function Dependencies({ graph, focus, healthy }: { graph: Graph; focus: string; 
       <Table
         heads={["Dependency", ...figureHeads, "#Last used"]}
         rows={rows}
+        sorting={sorting}
         parameter="page"
         empty={all.length ? `No problems found in ${dependencies(all.length)}.` : `No calls in the last ${since}.`}
       >

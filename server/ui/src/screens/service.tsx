@@ -29,11 +29,12 @@ import type { Egress, Flow, Gateway, GatewayCertificate, Instance, Intention, It
 import { Ago, Empty, edgeLink, Heading, Loaded, Mark, Opener, Panel, Rank, Stat, Table } from "../parts/basics";
 import { Code, CopyAs, Exported } from "../parts/copy";
 import type { Route } from "../parts/split";
-import { Changes, Figures, figureHeads, Traffic, useWindow } from "../parts/traffic";
+import { Changes, Figures, figureHeads, figureKeys, Traffic, useWindow } from "../parts/traffic";
 import { useQuery, useSteady } from "../query";
 import { belongingTo, events, flows, instancesOf, isMeshGateway, item, list } from "../read";
 import { link } from "../route";
 import { fullName, may, session } from "../session";
+import { useSorted } from "../sort";
 import { sumFlows } from "../sums";
 
 const ofKind = async <I extends Item>(kind: string, name: string) => (may("read", kind, name) ? belongingTo<I>(`${kind}s`, name) : []);
@@ -157,12 +158,23 @@ function Neighbours({ name, side, empty }: { name: string; side: "source" | "des
   const { since, every } = useWindow();
   const [title, filter, parameter] = side === "source" ? ["Callers", "dst", "callers"] : ["Upstreams", "src", "callees"];
   const query = useQuery(every, flows, { [filter]: name, since });
-  const { rows, rank } = useSteady(query.data?.flows.toSorted(worstFirst) ?? [], (f) => f[side] ?? "");
+  const { rows, rank, sorting } = useSorted(
+    query.data?.flows.toSorted(worstFirst) ?? [],
+    (f) => f[side] ?? "",
+    { Service: (f) => short(f[side] ?? ""), ...figureKeys<Flow>((f) => f) },
+    parameter,
+  );
   return (
     <Panel title={title} tools={<Rank rank={rank} />}>
       <Loaded query={query}>
         {() => (
-          <Table heads={["Service", ...figureHeads]} rows={rows} parameter={parameter} empty={empty ?? `No calls in the last ${since}.`}>
+          <Table
+            heads={["Service", ...figureHeads]}
+            rows={rows}
+            sorting={sorting}
+            parameter={parameter}
+            empty={empty ?? `No calls in the last ${since}.`}
+          >
             {({ key, row, gone }) => (
               <tr key={key}>
                 <td class="wide">

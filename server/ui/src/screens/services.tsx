@@ -1,21 +1,22 @@
 // All services, the worst first.
-import { bySeverity, count, flowTone, healthText, isUnhealthy, serviceTone, worstFirst, worstTone } from "../format";
-import type { Service } from "../model";
+import { bySeverity, count, flowTone, healthText, isUnhealthy, serviceTone, short, worstFirst, worstTone } from "../format";
+import type { Flow, Service } from "../model";
 import { Filter, Gaps, Heading, Loaded, Mark, Panel, Problem, Rank, ServiceLink, Switch, Table } from "../parts/basics";
 import { CopyAs } from "../parts/copy";
 import { PeerServices, Peers } from "../parts/peers";
-import { Figures, figureHeads, useWindow } from "../parts/traffic";
-import { useQuery, useSteady } from "../query";
+import { Figures, figureHeads, figureKeys, useWindow } from "../parts/traffic";
+import { useQuery } from "../query";
 import { flows, list, serviceOf } from "../read";
 import { useParams } from "../route";
 import { may, session } from "../session";
+import { useSorted } from "../sort";
 
 export function Services() {
   const { q = "", unhealthy } = useParams();
   const { since, picker } = useWindow();
   return (
     <>
-      <Heading title="Services" note="Sorted by health, then by error rate.">
+      <Heading title="Services" note="Unhealthy services come first, unless you sort by a column.">
         <Filter fields={{ q: "Name contains" }} />
         <Switch parameter="unhealthy">Unhealthy only</Switch>
         {picker}
@@ -38,7 +39,10 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
     })
     .filter((r) => r.service.name.includes(part) && (!unhealthy || isUnhealthy(r.tone)))
     .sort((a, b) => bySeverity(a.tone, b.tone) || worstFirst(a.flow, b.flow));
-  const { rows, rank } = useSteady(ranked, (r) => r.service.name);
+  const { rows, rank, sorting } = useSorted(ranked, (r) => r.service.name, {
+    Service: (r) => short(serviceOf(r.service)),
+    ...figureKeys((r: { flow?: Flow }) => r.flow),
+  });
   const empty = services.data?.length
     ? "No matching services."
     : "There are no services yet. To add one, create a service file in the services.d directory on its host.";
@@ -48,7 +52,14 @@ function Ranking({ part, unhealthy }: { part: string; unhealthy: boolean }) {
       <Panel title={ready.data ? count(ranked.length, "service") : "Services"} tools={<Rank rank={rank} />}>
         <Loaded query={ready}>
           {() => (
-            <Table heads={["Service", "#Healthy", ...figureHeads, "#Definition"]} rows={rows} size={40} parameter="page" empty={empty}>
+            <Table
+              heads={["Service", "#Healthy", ...figureHeads, "#Definition"]}
+              rows={rows}
+              sorting={sorting}
+              size={40}
+              parameter="page"
+              empty={empty}
+            >
               {({ key, gone, row: { service, flow, tone } }) => (
                 <tr key={key} class={gone ? "over" : undefined}>
                   <td class="wide">
