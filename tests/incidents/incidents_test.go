@@ -33,11 +33,8 @@ var incidents = []incident{
 		repair: func(m *mesh) { m.powerOn("app-2") },
 	},
 	{
-		name: "firewall",
-		start: func(m *mesh) {
-			m.hosts["app-1"].sh(`nft 'add table ip fw; add chain ip fw in { type filter hook input priority 0; }'
-				nft add rule ip fw in ip saddr ` + m.hosts["front-1"].Address + ` tcp dport 7443 drop`)
-		},
+		name:   "firewall",
+		start:  func(m *mesh) { m.blockMeshPort("front-1", "app-1") },
 		want:   cause{code: "port_blocked", node: "app-1", mentions: "front-1"},
 		repair: func(m *mesh) { m.hosts["app-1"].sh("nft delete table ip fw") },
 	},
@@ -193,6 +190,37 @@ var incidents = []incident{
 		want:   cause{code: "latency", service: "payments"},
 		repair: func(m *mesh) { m.setFault("payments", shop.Fault{}) },
 	},
+	{
+		// The gRPC calls to payments have no other instance to go to.
+		name:   "grpc-firewall",
+		start:  func(m *mesh) { m.blockMeshPort("app-1", "app-2") },
+		want:   cause{code: "port_blocked", node: "app-2", mentions: "app-1"},
+		repair: func(m *mesh) { m.hosts["app-2"].sh("nft delete table ip fw") },
+	},
+	{
+		name:   "stuck-payments",
+		start:  func(m *mesh) { m.setFault("payments", shop.Fault{Delay: 20 * time.Second}) },
+		want:   cause{code: "latency errors", service: "payments"},
+		repair: func(m *mesh) { m.setFault("payments", shop.Fault{}) },
+	},
+	{
+		name:   "crashed-payments",
+		start:  func(m *mesh) { m.instances("payments")[0].kill() },
+		want:   cause{code: "service_down", service: "payments"},
+		repair: func(m *mesh) { m.instances("payments")[0].start() },
+	},
+	{
+		name:   "dead-checkout-host",
+		start:  func(m *mesh) { m.powerOff("app-1") },
+		want:   cause{code: "node_stale", node: "app-1"},
+		repair: func(m *mesh) { m.powerOn("app-1") },
+	},
+}
+
+// blockMeshPort adds a firewall rule on the destination host that drops mesh traffic from the source host.
+func (m *mesh) blockMeshPort(from, to string) {
+	m.hosts[to].sh(`nft 'add table ip fw; add chain ip fw in { type filter hook input priority 0; }'
+		nft add rule ip fw in ip saddr ` + m.hosts[from].Address + ` tcp dport 7443 drop`)
 }
 
 const (
