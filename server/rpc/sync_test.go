@@ -403,6 +403,8 @@ func TestPropagation(t *testing.T) {
 		}
 	}
 	check("nothing reported", rpc.Propagation{Proxies: 1}, rpc.Propagation{Proxies: 1})
+	// A first report that is newer than the agent's first batch would start a resync, during which nothing counts as applied.
+	report(a, catalog.Position{Generation: at.Generation, Revision: 1}, catalog.Position{}, "", 0)
 	report(a, catalog.Position{Generation: at.Generation, Revision: at.Revision - 1}, catalog.Position{}, "", 0)
 	check("an older one", rpc.Propagation{Proxies: 1}, rpc.Propagation{Proxies: 1})
 	report(a, at, catalog.Position{}, "", 3)
