@@ -110,6 +110,13 @@ func (a *Admission) Changed() <-chan struct{} {
 	return a.changed
 }
 
+// ActiveKey returns the ID of the key that this server presents first.
+func (a *Admission) ActiveKey() string {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.present[0].keyID
+}
+
 // Admits reports whether the other side of an established connection proved a key that is still accepted.
 func (a *Admission) Admits(cs tls.ConnectionState) bool {
 	return len(cs.PeerCertificates) > 0 && a.verifyKey(cs.PeerCertificates) == nil

@@ -356,25 +356,8 @@ func issue(t *testing.T, key ca.ClusterKey, id spiffe.ID) *tls.Certificate {
 // one that has lost its state.
 func TestRaftStreamSaysWho(t *testing.T) {
 	a, b := pair(t, setup{}, setup{})
-	for _, h := range []*host{a, b} {
-		transport := h.Transport()
-		closer, ok := transport.(raft.WithClose)
-		if !ok {
-			t.Fatal("Raft can't close its transport")
-		}
-		t.Cleanup(func() { _ = closer.Close() })
-	}
-	go func() {
-		for {
-			select {
-			case rpc := <-b.Transport().Consumer():
-				rpc.Respond(&raft.RequestPreVoteResponse{Term: 7, Granted: true}, nil)
-			case <-t.Context().Done():
-				return
-			}
-		}
-	}()
-	voter, ok := a.Transport().(raft.WithPreVote)
+	b.respondToRaft(t, &raft.RequestPreVoteResponse{Term: 7, Granted: true})
+	voter, ok := a.raft(t).(raft.WithPreVote)
 	if !ok {
 		t.Fatal("the transport has no pre-vote")
 	}

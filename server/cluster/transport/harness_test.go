@@ -10,6 +10,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
 
 	"github.com/meshd/meshd/ca"
@@ -179,6 +180,7 @@ type host struct {
 	*transport.Peer
 	id, address string
 	key         ca.ClusterKey
+	admission   *ca.Admission
 	cluster     *stand
 	logs        *logs
 	stop        func()
@@ -232,7 +234,7 @@ func start(t *testing.T, w *world, s setup) *host {
 	if err != nil {
 		t.Fatal(err)
 	}
-	h := &host{key: s.key, id: s.name + "." + s.instance, address: s.advertise, logs: newLogs()}
+	h := &host{key: s.key, admission: admission, id: s.name + "." + s.instance, address: s.advertise, logs: newLogs()}
 	h.cluster = w.stand(h.id)
 	h.cluster.in, h.cluster.reading = s.state, s.reading
 	h.Peer, err = transport.New(transport.Config{
@@ -271,6 +273,33 @@ func complete(l transport.Local) transport.Local {
 func (h *host) awaitMember(t *testing.T) {
 	t.Helper()
 	check.Eventually(t, h.id+" is a member; it waits for "+h.logs.Waiting(), func() bool { return h.cluster.Member() && h.logs.Waiting() == "" })
+}
+
+// raft returns the Raft transport, and closes it when the test ends.
+func (h *host) raft(t *testing.T) raft.Transport {
+	t.Helper()
+	closer, ok := h.Transport().(raft.WithClose)
+	if !ok {
+		t.Fatal("Raft can't close its transport")
+	}
+	t.Cleanup(func() { _ = closer.Close() })
+	return h.Transport()
+}
+
+// respondToRaft gives every Raft RPC the same response until the test ends.
+func (h *host) respondToRaft(t *testing.T, response any) {
+	t.Helper()
+	rpcs := h.raft(t).Consumer()
+	go func() {
+		for {
+			select {
+			case rpc := <-rpcs:
+				rpc.Respond(response, nil)
+			case <-t.Context().Done():
+				return
+			}
+		}
+	}()
 }
 
 // logs keeps the log of a server.

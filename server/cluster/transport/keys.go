@@ -20,7 +20,7 @@ var errKeyRetired = errors.New("its cluster key was retired during the handshake
 // followKeys closes every connection whose cluster key no longer admits a server, until ctx is done.
 //
 // Whenever the keys change, new calls move to new connections, which authenticate with the new key. No forwarded write is therefore in
-// flight on an old connection by the time the old key is retired. Raft retries on its own.
+// flight on an old connection by the time the old key is retired. For Raft's connections, see raftTransport.client.
 func (p *Peer) followKeys(ctx context.Context, l *listener) {
 	admission := p.cfg.Admission
 	for {

@@ -1,20 +1,13 @@
 package transport
 
 import (
-	"context"
-	"errors"
-	"fmt"
 	"io"
 	"net"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
-
-	"github.com/meshd/meshd/ca"
-	"github.com/meshd/meshd/server/store/raftstore"
 )
 
 const (
@@ -27,24 +20,68 @@ const (
 	raftPool = 3
 )
 
-// raftTransport adds the server ID to the address, because Raft's own transport passes only the address to raftStreams and pools
-// connections by address.
-type raftTransport struct{ *raft.NetworkTransport }
+// raftTransport carries Raft's RPCs. It adds the server ID to the address, because Raft's own transport passes only the address to
+// raftStreams and pools connections by address.
+type raftTransport struct {
+	*raft.NetworkTransport // serves inbound RPCs
+	streams                *raftStreams
+
+	mu       sync.Mutex
+	outbound *raft.NetworkTransport // nil until the first RPC
+	key      string                 // the cluster key that was active when outbound was created
+}
 
 func newTransport(s *raftStreams) raft.Transport {
-	return raftTransport{raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream:          s,
+	return &raftTransport{NetworkTransport: newNetworkTransport(s), streams: s}
+}
+
+func newNetworkTransport(streams raft.StreamLayer) *raft.NetworkTransport {
+	return raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+		Stream:          streams,
 		MaxPool:         raftPool,
 		MaxRPCsInFlight: raft.DefaultMaxRPCsInFlight,
 		Timeout:         raftTimeout,
 		Logger:          hclog.NewNullLogger(), // the calls return their errors, and Raft logs them
-	})}
+	})
+}
+
+// client returns the transport for an outbound RPC. Each active cluster key gets its own connection pool.
+//
+// During a rotation, heartbeats therefore reconnect when the new key is activated, and the replication pipeline when the old key is
+// retired. Each renews the leader's lease while the other reconnects, which can take longer than the lease on a slow link.
+func (t *raftTransport) client() *raft.NetworkTransport {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.IsShutdown() {
+		return t.NetworkTransport // its RPCs fail, because the streams are closed
+	}
+	if key := t.streams.admission.ActiveKey(); key != t.key {
+		t.drain()
+		t.outbound, t.key = newNetworkTransport(dialOnly{t.streams, make(chan struct{})}), key
+	}
+	return t.outbound
+}
+
+// drain closes the idle outbound connections. Those in use are closed when their RPC or pipeline finishes.
+func (t *raftTransport) drain() {
+	if t.outbound != nil {
+		_ = t.outbound.Close() // it never fails
+		t.outbound.CloseStreams()
+	}
+}
+
+// Close implements raft.WithClose.
+func (t *raftTransport) Close() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	defer t.drain()
+	return t.NetworkTransport.Close()
 }
 
 var (
-	_ raft.Transport   = raftTransport{}
-	_ raft.WithPreVote = raftTransport{}
-	_ raft.WithClose   = raftTransport{}
+	_ raft.Transport   = (*raftTransport)(nil)
+	_ raft.WithPreVote = (*raftTransport)(nil)
+	_ raft.WithClose   = (*raftTransport)(nil)
 )
 
 // withID returns an address for raftStreams.Dial.
@@ -53,193 +90,51 @@ func withID(id raft.ServerID, target raft.ServerAddress) raft.ServerAddress {
 }
 
 // AppendEntriesPipeline implements raft.Transport.
-func (t raftTransport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
-	return t.NetworkTransport.AppendEntriesPipeline(id, withID(id, target))
+func (t *raftTransport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
+	return t.client().AppendEntriesPipeline(id, withID(id, target))
 }
 
 // AppendEntries implements raft.Transport.
-func (t raftTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
-	return t.NetworkTransport.AppendEntries(id, withID(id, target), args, resp)
+func (t *raftTransport) AppendEntries(id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	return t.client().AppendEntries(id, withID(id, target), args, resp)
 }
 
 // RequestVote implements raft.Transport.
-func (t raftTransport) RequestVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
-	return t.NetworkTransport.RequestVote(id, withID(id, target), args, resp)
+func (t *raftTransport) RequestVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+	return t.client().RequestVote(id, withID(id, target), args, resp)
 }
 
 // RequestPreVote implements raft.WithPreVote.
-func (t raftTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
-	return t.NetworkTransport.RequestPreVote(id, withID(id, target), args, resp)
+func (t *raftTransport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
+	return t.client().RequestPreVote(id, withID(id, target), args, resp)
 }
 
 // InstallSnapshot implements raft.Transport.
-func (t raftTransport) InstallSnapshot(
+func (t *raftTransport) InstallSnapshot(
 	id raft.ServerID, target raft.ServerAddress, args *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
 ) error {
-	return t.NetworkTransport.InstallSnapshot(id, withID(id, target), args, resp, data)
+	return t.client().InstallSnapshot(id, withID(id, target), args, resp, data)
 }
 
 // TimeoutNow implements raft.Transport.
-func (t raftTransport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
-	return t.NetworkTransport.TimeoutNow(id, withID(id, target), args, resp)
+func (t *raftTransport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
+	return t.client().TimeoutNow(id, withID(id, target), args, resp)
 }
 
-// raftStreams is a raft.StreamLayer: the listener delivers accepted connections to it, and it
-// opens others. Closing it closes all of them.
-type raftStreams struct {
-	admission *ca.Admission
-	address   streamAddr
-	moved     func(id string) string // the address that a server reported for itself, or ""
-	accepted  chan net.Conn
-
-	mu     sync.Mutex
-	open   map[*raftStream]struct{}
-	ctx    context.Context //nolint:containedctx // lets Close cancel dials, since Dial takes no context
-	cancel context.CancelFunc
-}
-
-func newRaftStreams(admission *ca.Admission, advertise string, moved func(id string) string) *raftStreams {
-	ctx, cancel := context.WithCancel(context.Background())
-	return &raftStreams{
-		admission: admission, address: streamAddr(advertise), moved: moved, accepted: make(chan net.Conn),
-		open: map[*raftStream]struct{}{}, ctx: ctx, cancel: cancel,
-	}
-}
-
-// raftStream is a connection in raftStreams.open.
-type raftStream struct {
-	net.Conn
-	of *raftStreams
-}
-
-// Close implements net.Conn.
-func (s *raftStream) Close() error {
-	s.of.mu.Lock()
-	delete(s.of.open, s)
-	s.of.mu.Unlock()
-	return s.Conn.Close()
-}
-
-// add registers an open connection. After Close, it closes conn instead.
-func (s *raftStreams) add(conn net.Conn) (*raftStream, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.ctx.Err() != nil {
-		_ = conn.Close() // too late
-		return nil, net.ErrClosed
-	}
-	added := &raftStream{Conn: conn, of: s}
-	s.open[added] = struct{}{}
-	return added, nil
-}
-
-// deliver passes an inbound connection to Raft, and reports whether Raft accepted it before ctx was done. Raft accepts no connections
-// until it has a transport.
-func (s *raftStreams) deliver(ctx context.Context, conn net.Conn) bool {
-	added, err := s.add(conn)
-	if err != nil {
-		return false
-	}
-	select {
-	case s.accepted <- added:
-		return true
-	case <-s.ctx.Done():
-	case <-ctx.Done():
-		_ = added.Close() // not accepted
-	}
-	return false
+// dialOnly is a raft.StreamLayer that accepts no connections. Closing it leaves the underlying streams open.
+type dialOnly struct {
+	raft.StreamLayer
+	closed chan struct{}
 }
 
 // Accept implements net.Listener.
-func (s *raftStreams) Accept() (net.Conn, error) {
-	select {
-	case conn := <-s.accepted:
-		return conn, nil
-	case <-s.ctx.Done():
-		return nil, net.ErrClosed
-	}
+func (d dialOnly) Accept() (net.Conn, error) {
+	<-d.closed
+	return nil, net.ErrClosed
 }
 
-// Dial implements raft.StreamLayer. The target comes from withID. The timeout is ignored, because it is meant for exchanges and dialing has
-// its own. A server's recently self-reported address takes precedence over the one in the cluster's list. Otherwise, servers that had all
-// moved could never agree on a new list.
-func (s *raftStreams) Dial(target raft.ServerAddress, _ time.Duration) (net.Conn, error) {
-	id, address, ok := strings.Cut(string(target), "@")
-	if !ok {
-		return nil, fmt.Errorf("connect to %q: the target has no server ID", target)
-	}
-	if now := s.moved(id); now != "" && now != address {
-		if conn, err := s.dial(id, now); err == nil {
-			return conn, nil
-		}
-	}
-	return s.dial(id, address)
+// Close implements net.Listener. Raft calls it once.
+func (d dialOnly) Close() error {
+	close(d.closed)
+	return nil
 }
-
-func (s *raftStreams) dial(id, address string) (net.Conn, error) {
-	conn, err := dial(s.ctx, s.admission, raftstore.Name(id), address, ca.ALPNRaft)
-	if err != nil {
-		return nil, fmt.Errorf("connect to server %s at %s: %w", id, address, err)
-	}
-	added, err := s.add(conn)
-	if err != nil {
-		return nil, err
-	}
-	if err = added.checkGreeting(id); err == nil && !s.admission.Admits(conn.ConnectionState()) {
-		err = errKeyRetired
-	}
-	if err != nil {
-		_ = added.Close() // unusable
-		return nil, fmt.Errorf("connect to server %s at %s: %w", id, address, err)
-	}
-	return added, nil
-}
-
-// checkGreeting returns an error if a server other than id accepted the connection.
-func (s *raftStream) checkGreeting(id string) error {
-	_ = s.SetReadDeadline(time.Now().Add(dialTimeout)) // a closed connection fails below
-	found, err := readGreeting(s)
-	if err != nil {
-		return dialError(context.Background(), err)
-	}
-	if found != id {
-		return fmt.Errorf("%w: %s; the server lost its state, or is using another server's address", ErrOtherServer, found)
-	}
-	return s.SetReadDeadline(time.Time{})
-}
-
-// Close implements net.Listener.
-func (s *raftStreams) Close() error {
-	s.mu.Lock()
-	s.cancel()
-	open := s.open
-	s.open = map[*raftStream]struct{}{}
-	s.mu.Unlock()
-	var errs []error
-	for conn := range open {
-		if err := closeAbruptly(conn.Conn); err != nil && !errors.Is(err, net.ErrClosed) {
-			errs = append(errs, err)
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// closeAbruptly closes a connection without sending a TLS close_notify, which would block if the remote side is dead.
-func closeAbruptly(conn net.Conn) error {
-	if secure, ok := conn.(interface{ NetConn() net.Conn }); ok {
-		return secure.NetConn().Close()
-	}
-	return conn.Close()
-}
-
-// Addr implements net.Listener: it is the address that other servers dial.
-func (s *raftStreams) Addr() net.Addr { return s.address }
-
-// streamAddr is a host:port, which other servers resolve.
-type streamAddr string
-
-// Network implements net.Addr.
-func (streamAddr) Network() string { return "tcp" }
-
-// String implements net.Addr.
-func (a streamAddr) String() string { return string(a) }
