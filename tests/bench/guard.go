@@ -18,7 +18,7 @@ import (
 const (
 	guardCommand = "guard"
 	// guardBase is the commit that the published figures were measured on. Move it whenever docs/benchmarks.md is regenerated.
-	guardBase = "8d8237dd4135d24387d7961a1724964f735b11c8"
+	guardBase = "a4568abf1457d093df23a8b615c7ed894578c147"
 	// exitInconclusive is the guard's exit code when the machine was too noisy for a verdict.
 	exitInconclusive = 3
 )
