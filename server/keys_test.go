@@ -95,6 +95,19 @@ func dialWith(t *testing.T, address string, key, other testKey) (*tls.Conn, erro
 	return conn, err
 }
 
+// whenAvailable repeats a call for as long as the cluster reports that it is unavailable, and returns the first other result. On an
+// overloaded machine, an election can happen at any time.
+func whenAvailable(t *testing.T, call func() (any, error)) (err error) {
+	t.Helper()
+	check.Retry(t, "the cluster is available", func() error {
+		if _, err = call(); client.CodeOf(err) == client.CodeUnavailable {
+			return err
+		}
+		return nil
+	})
+	return err
+}
+
 func TestClusterKeyRotation(t *testing.T) {
 	t.Parallel()
 	c, old, next := newTrio(t), newTestKey(t), newTestKey(t)
@@ -136,7 +149,8 @@ func TestClusterKeyRotation(t *testing.T) {
 	if _, err := io.Copy(io.Discard, established); errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Error("a connection of the retired key stays open")
 	}
-	if _, err := api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: old.id}); client.CodeOf(err) != client.CodeConflict {
+	err = whenAvailable(t, func() (any, error) { return api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: old.id}) })
+	if client.CodeOf(err) != client.CodeConflict {
 		t.Errorf("back to the retired key: %v", err)
 	}
 
@@ -150,10 +164,13 @@ func TestClusterKeyRotation(t *testing.T) {
 
 	// Only the server that restores needs the snapshot's key.
 	placeKeys(t, c.dirs[1], next)
-	if _, err := c.running[1].sdk(t).RestoreSnapshot(t.Context(), strings.NewReader(snapshot)); client.CodeOf(err) != client.CodeConflict {
+	restore := func(through *client.Client) error {
+		return whenAvailable(t, func() (any, error) { return through.RestoreSnapshot(t.Context(), strings.NewReader(snapshot)) })
+	}
+	if err := restore(c.running[1].sdk(t)); client.CodeOf(err) != client.CodeConflict {
 		t.Errorf("a restore without the snapshot's key: %v", err)
 	}
-	if _, err := api.RestoreSnapshot(t.Context(), strings.NewReader(snapshot)); err != nil {
+	if err := restore(api); err != nil {
 		t.Fatal(err)
 	}
 	c.running[2].awaitKeys(t, next, old)
