@@ -14,6 +14,10 @@ import (
 type Problem struct {
 	// Code is the machine-readable type. Newer agents can send codes that are not listed below.
 	Code ProblemCode `json:"code"`
+	// Kind distinguishes the problems that share a Code. Agents up to 0.3.0 don't send it.
+	Kind ProblemKind `json:"kind,omitempty"`
+	// Subject distinguishes the problems that share a Kind, for example by naming a file, a listener or an upstream.
+	Subject string `json:"subject,omitempty"`
 	// Severity is how serious the problem is. Unknown values are treated as errors.
 	Severity Severity `json:"severity"`
 	// Service is the affected service as "namespace/name", or empty if the whole host is affected.
@@ -27,12 +31,16 @@ type Problem struct {
 	// Peer is the peer mesh that a mesh gateway cannot connect to. Port is the port that it cannot open.
 	Peer string `json:"peer,omitempty"`
 	Port uint16 `json:"port,omitzero"`
-	// Text describes the problem and its fix in one sentence. It does not change while the problem lasts.
+	// Text describes the problem and its fix in one sentence, as "SUMMARY[: CAUSE][ → REMEDY]". It does not change while the problem
+	// lasts, but its wording can change between releases.
 	Text string `json:"text"`
 }
 
 // ProblemCode is the machine-readable type of a Problem.
 type ProblemCode string
+
+// ProblemKind is a machine-readable subtype of a ProblemCode, such as "proxy-hung". It is a DNS label. New releases can add kinds.
+type ProblemKind string
 
 // Problem codes.
 const (
@@ -94,6 +102,8 @@ const (
 	maxProblems    = 16
 	maxProblemText = 400
 	maxProblemName = 63
+	// maxProblemSubject fits any "namespace/name".
+	maxProblemSubject = 127
 )
 
 // TrimProblems sanitizes the problems that an agent reported. It drops malformed ones, sorts the rest by severity, and
@@ -117,6 +127,10 @@ func TrimProblems(all []Problem) []Problem {
 		if p.Severity != SeverityDown && p.Severity != SeverityWarning {
 			p.Severity = SeverityError
 		}
+		if CheckLabel(string(p.Kind)) != nil {
+			p.Kind, p.Subject = "", ""
+		}
+		p.Subject = oneLine(p.Subject, maxProblemSubject)
 		p.Instance, p.Reason = oneLine(p.Instance, maxProblemName), oneLine(p.Reason, maxProblemName)
 		p.Peer, p.Text = oneLine(p.Peer, maxProblemName), oneLine(p.Text, maxProblemText)
 		if !slices.Contains(out, p) {

@@ -37,6 +37,8 @@ type Answer struct {
 	// Done marks the end of the response. Error explains why it is incomplete.
 	Done  bool   `json:"done,omitempty"`
 	Error string `json:"error,omitempty"`
+	// ErrorCode classifies Error.
+	ErrorCode ErrorCode `json:"error_code,omitempty"`
 }
 
 // Endpoint is an ejected instance.
@@ -49,6 +51,8 @@ type Endpoint struct {
 	Reason   string `json:"reason,omitempty"`
 	// Cause describes the last failure that counted toward the ejection.
 	Cause string `json:"cause,omitempty"`
+	// Failure classifies Cause if Reason is "connect-failed".
+	Failure Failure `json:"failure,omitempty"`
 }
 
 // MaxRecords is the maximum number of records in a chunk.

@@ -106,6 +106,8 @@ type Record struct {
 	Reason string `json:"reason,omitempty"`
 	// Cause explains Reason.
 	Cause string `json:"cause,omitempty"`
+	// Failure classifies Cause if Reason is "connect-failed".
+	Failure Failure `json:"failure,omitempty"`
 	// Decision is the reason for the authorization decision, Intention is the deciding intention, and Rule is the index of the matching rule.
 	Decision  string `json:"decision,omitempty"`
 	Intention string `json:"intention,omitempty"`
@@ -148,7 +150,7 @@ func (r *Record) Bound() {
 	for text, limit := range map[*string]int{
 		(*string)(&r.Kind): 8, (*string)(&r.Direction): 8, (*string)(&r.Verdict): 8, &r.Port: 63, &r.Endpoint: MaxHost, &r.Peer: MaxHost,
 		&r.Method: MaxMethod, &r.Authority: MaxHost, &r.Path: MaxPath, &r.Upgrade: MaxMethod, &r.Reason: MaxHost, &r.Cause: MaxCause, &r.Decision: MaxHost,
-		&r.Intention: 2 * MaxCause, &r.ErrorID: 6, &r.TraceID: traceDigits,
+		&r.Intention: 2 * MaxCause, &r.ErrorID: 6, &r.TraceID: traceDigits, (*string)(&r.Failure): 16,
 		&r.Observed.Would: 8, &r.Observed.Intention: 2 * MaxCause, &r.Observed.Reason: MaxHost, &r.Observed.Version: MaxHost,
 	} {
 		if len(*text) > limit {

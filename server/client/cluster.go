@@ -46,6 +46,8 @@ type Member struct {
 	Strangers []string `json:"strangers,omitempty"`
 	// Broken lists problems that don't stop the server from serving, such as a failed snapshot or a full disk.
 	Broken []string `json:"broken,omitempty"`
+	// BrokenKinds maps the entries of Broken to their machine-readable kinds. Servers up to 0.3.0 don't send it.
+	BrokenKinds map[string]string `json:"broken_kinds,omitempty"`
 	// Problem is why the server didn't report its status.
 	Problem string `json:"problem,omitempty"`
 }

@@ -170,7 +170,9 @@ type Result struct {
 	Changes  []Change         `json:"changes"`
 	// Warnings describe things that are valid but probably unintended, such as an intention for an unregistered service.
 	Warnings []string `json:"warnings,omitempty"`
-	DryRun   bool     `json:"dry_run,omitempty"`
+	// WarningCodes maps the warnings that have a machine-readable code to that code.
+	WarningCodes map[string]string `json:"warning_codes,omitempty"`
+	DryRun       bool              `json:"dry_run,omitempty"`
 }
 
 // ApplyRequest lists writes to apply atomically.
@@ -307,6 +309,8 @@ type JoinToken struct {
 	NodeRevoked bool `json:"node_revoked,omitempty"`
 	// Warnings describe the token's limitations.
 	Warnings []string `json:"warnings,omitempty"`
+	// WarningCodes maps the warnings that have a machine-readable code to that code.
+	WarningCodes map[string]string `json:"warning_codes,omitempty"`
 }
 
 // Rollout reports the progress of a change across the affected proxies.

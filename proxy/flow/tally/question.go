@@ -42,6 +42,8 @@ type Question struct {
 type Remark struct {
 	// Missing is why the newest counts may be missing.
 	Missing string `json:"missing,omitempty"`
+	// MissingCode classifies Missing.
+	MissingCode flow.ErrorCode `json:"missing_code,omitempty"`
 	// Inexact describes how the counted window differs from the requested one.
 	Inexact string `json:"inexact,omitempty"`
 }

@@ -1,0 +1,25 @@
+package flow
+
+// A Failure is the machine-readable cause of a failed connection. Proxies up to 0.3.0 don't send it.
+type Failure string
+
+// Connection failures. Treat unknown values as FailureOther.
+const (
+	FailureRefused     Failure = "refused"
+	FailureTimeout     Failure = "timeout"
+	FailureUnreachable Failure = "unreachable" // there is no route, or a local firewall rejected the packets
+	FailureReset       Failure = "reset"       // the other side reset or closed the connection
+	FailureTLS         Failure = "tls"
+	FailureOther       Failure = "other"
+)
+
+// An ErrorCode is the machine-readable cause of a failed query. Agents and proxies up to 0.3.0 don't send it.
+type ErrorCode string
+
+// Error codes. Treat unknown values as ErrorOther.
+const (
+	// ErrorInvalidQuery corresponds to ErrQuery. If the sender validated the query, the responder is too old for it.
+	ErrorInvalidQuery ErrorCode = "invalid_query"
+	ErrorProxyTimeout ErrorCode = "proxy_timeout"
+	ErrorOther        ErrorCode = "other"
+)
