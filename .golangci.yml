@@ -144,6 +144,8 @@ linters:
     generated: strict
     rules:
       - { path: '^(cmd|tests/bench)/', linters: [forbidigo], text: "only (cmd/ prints|main exits)" }
+      # tests/arch checks that tests sleep only under testing/synctest.
+      - { path: '(_test\.go$|^tests/)', linters: [forbidigo], text: 'time\.Sleep' }
       - { path: '(_test\.go|^tests/.*\.go)$', linters: [gosec, noctx] }
 issues:
   max-issues-per-linter: 0

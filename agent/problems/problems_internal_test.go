@@ -25,9 +25,9 @@ func TestWatchdog(t *testing.T) {
 		for _, took := range []time.Duration{stuckAge / 2, 2 * stuckAge} {
 			told := false
 			done := startWatchdog(func() { told = true })
-			time.Sleep(took) //nolint:forbidigo // the clock is the bubble's
+			time.Sleep(took)
 			done()
-			time.Sleep(stuckAge) //nolint:forbidigo // the clock is the bubble's
+			time.Sleep(stuckAge)
 			if told != (took > stuckAge) {
 				t.Errorf("after %s: told is %t", took, told)
 			}
@@ -99,7 +99,7 @@ func TestProxyOfAnotherUser(t *testing.T) {
 		if all := problems(); len(all) != 1 || !strings.Contains(all[0].Text, "user 987654") {
 			t.Errorf("after a stranger: %v", all)
 		}
-		time.Sleep(time.Minute) //nolint:forbidigo // the clock is the bubble's
+		time.Sleep(time.Minute)
 		if all := problems(); len(all) != 0 {
 			t.Errorf("when it has given up: %v", all)
 		}

@@ -76,11 +76,11 @@ func TestAddressesFollowTheName(t *testing.T) {
 		want("192.0.2.1")
 		set("192.0.2.2")
 		want("192.0.2.1")
-		time.Sleep(5 * time.Second) //nolint:forbidigo // the clock is the bubble's
+		time.Sleep(5 * time.Second)
 		want("192.0.2.1")
 		want("192.0.2.2")
 		set()
-		time.Sleep(time.Hour) //nolint:forbidigo // the clock is the bubble's
+		time.Sleep(time.Hour)
 		want("192.0.2.2")
 	})
 }

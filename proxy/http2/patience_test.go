@@ -54,7 +54,7 @@ func (p *pausing) Read(b []byte) (int, error) {
 	if n > 0 || !errors.Is(err, io.EOF) {
 		return n, err
 	}
-	time.Sleep(p.pause) //nolint:forbidigo // the clock is the test's own
+	time.Sleep(p.pause)
 	p.pause = 0
 	return p.rest.Read(b)
 }

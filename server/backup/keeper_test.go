@@ -141,7 +141,7 @@ func TestRunTakesOnTime(t *testing.T) {
 		go func() { done <- k.Run(ctx) }()
 		expect := func(after time.Duration, taken, failed int) {
 			t.Helper()
-			time.Sleep(time.Until(begun.Add(after))) //nolint:forbidigo // the clock of the bubble
+			time.Sleep(time.Until(begun.Add(after)))
 			synctest.Wait()
 			if s := k.Stats(); s.Taken != taken || s.Failed != failed {
 				t.Errorf("after %s: %+v, want %d taken, %d failed", after, s, taken, failed)
@@ -169,7 +169,7 @@ func TestRunTakesOnTime(t *testing.T) {
 		again := backup.NewKeeper(dir, always(backup.Schedule{Interval: time.Hour}), never, e, cluster, slog.New(slog.DiscardHandler))
 		ctx, cancel = context.WithCancel(t.Context())
 		go func() { done <- again.Run(ctx) }()
-		time.Sleep(time.Minute) //nolint:forbidigo // the clock of the bubble
+		time.Sleep(time.Minute)
 		synctest.Wait()
 		if s := again.Stats(); s.Taken != 0 || s.Kept != 4 || s.Last.IsZero() {
 			t.Errorf("the next leader: %+v", s)

@@ -6,6 +6,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/fstest"
 
@@ -14,12 +15,17 @@ import (
 	"github.com/meshd/meshd/tests/arch"
 )
 
+// loadCheckout parses this repository once for all tests, which must not modify the result.
+var loadCheckout = sync.OnceValues(func() (*arch.Tree, error) {
+	return arch.Load(os.DirFS("../.."))
+})
+
 // TestImports holds the code to docs/ARCHITECTURE.md, to the list of imports, and to
 // the rules of shape.
 func TestImports(t *testing.T) {
 	t.Parallel()
 	if *update {
-		tree, err := arch.Load(os.DirFS("../.."))
+		tree, err := loadCheckout()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -226,6 +232,16 @@ func TestCheck(t *testing.T) {
 		"init in a test": {
 			files: map[string]string{"server/store/store_test.go": "package store_test\n\nfunc init() {}\n"},
 			want:  []string{"server/store/store_test.go:3: func init hides an order: use an explicit table or call"},
+		},
+		"sleep on the real clock": {
+			files: map[string]string{"agent/agent_test.go": "package agent_test\n\nfunc f() { time.Sleep(1) }\n"},
+			want:  []string{"agent/agent_test.go:3: time.Sleep on the real clock: wait for an event, or use testing/synctest"},
+		},
+		"sleep on a fake clock": {
+			files: map[string]string{
+				"agent/agent_test.go":   "package agent_test\n\nimport \"testing/synctest\"\n\nfunc f() { time.Sleep(1) }\n",
+				"tests/sim/sim_test.go": "package sim_test\n\nfunc f() { time.Sleep(1) }\n",
+			},
 		},
 		"method named init": {
 			files: map[string]string{"server/store/store.go": "// Package store keeps.\npackage store\n\ntype s struct{}\n\nfunc (s) init() {}\n"},

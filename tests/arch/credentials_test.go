@@ -5,18 +5,15 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
-	"os"
 	"regexp"
 	"strings"
 	"testing"
-
-	"github.com/meshd/meshd/tests/arch"
 )
 
 // eachDeclaration calls visit for every top-level declaration of the product's handwritten code.
 func eachDeclaration(t *testing.T, visit func(file string, decl ast.Decl, fset *token.FileSet)) {
 	t.Helper()
-	tree, err := arch.Load(os.DirFS("../.."))
+	tree, err := loadCheckout()
 	if err != nil {
 		t.Fatal(err)
 	}

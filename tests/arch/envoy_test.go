@@ -1,18 +1,15 @@
 package arch_test
 
 import (
-	"os"
 	"os/exec"
 	"strings"
 	"testing"
-
-	"github.com/meshd/meshd/tests/arch"
 )
 
 // TestOnlyMeshdLinksEnvoysAPI: it is larger than most of the other programs.
 func TestOnlyMeshdLinksEnvoysAPI(t *testing.T) {
 	t.Parallel()
-	if _, err := arch.Load(os.DirFS("../..")); err != nil { // so that the cached result depends on the source
+	if _, err := loadCheckout(); err != nil { // so that the cached result depends on the source
 		t.Fatal(err)
 	}
 	out, err := exec.CommandContext(t.Context(), "go", "list", "-buildvcs=false", "-f", `{{if eq .Name "main"}}{{.ImportPath}} {{.Deps}}{{end}}`, "../../cmd/...").CombinedOutput()

@@ -5,13 +5,10 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/meshd/meshd/tests/arch"
 )
 
 // TestOnlyOnePackageCompilesExpressions requires that all code outside internal/regex compiles only
@@ -27,7 +24,7 @@ func TestOnlyOnePackageCompilesExpressions(t *testing.T) {
 		`"regexp/syntax"`:                 {"Parse"},
 		`"github.com/hashicorp/go-bexpr"`: {"CreateEvaluator", "CreateFilter"},
 	}
-	tree, err := arch.Load(os.DirFS("../.."))
+	tree, err := loadCheckout()
 	if err != nil {
 		t.Fatal(err)
 	}

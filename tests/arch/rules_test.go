@@ -14,7 +14,7 @@ import (
 
 func TestStructsDoNotGrow(t *testing.T) {
 	t.Parallel()
-	tree, err := arch.Load(os.DirFS("../.."))
+	tree, err := loadCheckout()
 	check.NoError(t, err)
 	list, err := os.ReadFile("structs.txt")
 	check.NoError(t, err)
@@ -63,7 +63,7 @@ func TestLargeStructs(t *testing.T) {
 
 func TestNolintNamesEnabledLinters(t *testing.T) {
 	t.Parallel()
-	tree, err := arch.Load(os.DirFS("../.."))
+	tree, err := loadCheckout()
 	check.NoError(t, err)
 	config, err := os.ReadFile("../../.golangci.yml")
 	check.NoError(t, err)

@@ -55,6 +55,7 @@ type File struct {
 	Test      bool
 	Generated bool
 	Inits     []int // lines on which an init function starts
+	Sleeps    []int // lines that use time.Sleep on the real clock
 	Nolints   []Nolint
 }
 
@@ -150,6 +151,7 @@ func (t *Tree) add(fsys fs.FS, name string) error {
 		Test:      strings.HasSuffix(name, "_test.go"),
 		Generated: ast.IsGenerated(f),
 		Inits:     inits(fset, f),
+		Sleeps:    realClockSleeps(name, fset, f),
 		Nolints:   nolints(fset, f),
 	}
 	t.Files = append(t.Files, file)
