@@ -101,11 +101,11 @@ func (a *Agent) Run(ctx context.Context) error {
 		return err
 	}
 	h.handover, h.xds = a.handover, a.xds
-	feedListener, err := listenLocal(ctx, a.cfg.Proxy.Socket, h.access.gid)
+	feedListener, err := a.cfg.listen(ctx, a.cfg.Proxy.Socket, h.access.gid)
 	if err != nil {
 		return fmt.Errorf("open the proxy control socket: %w", err)
 	}
-	apiListener, err := listenLocal(ctx, a.cfg.Socket, h.access.gid)
+	apiListener, err := a.cfg.listen(ctx, a.cfg.Socket, h.access.gid)
 	if err != nil {
 		_ = feedListener.Close()
 		return fmt.Errorf("open the local API: %w", err)
@@ -239,8 +239,8 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	if err != nil {
 		return nil, err
 	}
-	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims()})
-	h.checks = check.New(check.Config{Log: log, Earlier: h.loadVerdicts()})
+	h.registry = registry.New(registry.Config{Log: log, Folder: cfg.ServicesDir, Dir: dir, HostClaims: cfg.claims(), PollOnly: cfg.Machine != nil})
+	h.checks = check.New(checksOn(cfg.Machine, check.Config{Log: log, Earlier: h.loadVerdicts()}))
 	h.view = view.New(view.Config{
 		Log: log, Dir: dir,
 		Dial:    func(server string) (*grpc.ClientConn, error) { return h.identity.Dial(server) },
@@ -253,7 +253,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 		Log: log, Dir: dir, LeafDir: leaves, DataDir: cfg.DataDir, Rejoin: cfg.Join.Rejoin, View: h.view, Files: h.registry,
 		Join: join.Config{
 			Log: log, Dir: dir, TokenFile: cfg.Join.TokenFile, AwaitToken: cfg.AwaitToken, Proof: cfg.Join.proof(),
-			Node: cfg.NodeName, Servers: cfg.Servers, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel,
+			Node: cfg.NodeName, Servers: cfg.Servers, Dialer: cfg.Machine, Version: cfg.Version, FeatureLevel: catalog.FeatureLevel,
 		},
 		ServicesChanged: func() <-chan struct{} { return h.services.Changed() },
 		Registering:     func() bool { return !h.syncer.Status().Current },
@@ -263,7 +263,7 @@ func newHost(cfg Config, log *slog.Logger, dir statedir.Dir, stop context.Cancel
 	h.transparent = newTransparentProxy(h)
 	h.topics.capture, h.topics.transparent = h.capture, h.transparent.Allocations
 	h.syncer = registry.NewSyncer(registry.SyncConfig{Log: log, Session: h.session, Client: h.identity.Client})
-	h.departure, h.prober = h.newDeparture(), reach.New(h.view)
+	h.departure, h.prober = h.newDeparture(), reach.New(h.view, cfg.Machine)
 	h.feed = feed.NewServer(feed.ServerConfig{
 		Log: log, Proxy: cfg.Proxy.ID, AllowUID: h.access.proxy, Identify: new(procnet.Callers).Identify, Want: h.topics.want,
 		Take: func(b *tracing.Batch) tracing.Receipt { return h.telemetry.TakeSpans(b) },

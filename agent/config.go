@@ -103,6 +103,8 @@ type Config struct {
 	AwaitToken bool `json:"-"`
 	// Sidecar, if not nil, is the pod or task that the agent runs in.
 	Sidecar source.Source `json:"-"`
+	// Machine, if not nil, is the simulated host that the agent runs on.
+	Machine Machine `json:"-"`
 	// Version is the binary's version, reported to the servers and in the status.
 	Version string `json:"-"`
 }

@@ -25,7 +25,6 @@ func (h *host) parts(feed, local net.Listener) []part {
 		h.telemetry.Run,
 		api.ServeReady,
 		h.services.Run,
-		h.reloadOnHangup,
 		h.checks.Run,
 		h.exposed.Run,
 		h.prober.Run,
@@ -36,6 +35,9 @@ func (h *host) parts(feed, local net.Listener) []part {
 		changes.Follow(h.transparent.follow, h.services.Changed, h.view.Changed),
 		changes.PollWhile(captureInterval, 0, h.transparent.Update, h.transparent.Changed),
 		changes.Follow(h.saveVerdicts(), h.checks.Changed),
+	}
+	if h.cfg.Machine == nil {
+		all = append(all, h.reloadOnHangup)
 	}
 	if h.cfg.WorkloadAPI != nil {
 		all = append(all, h.serveWorkloads)
@@ -61,7 +63,7 @@ func (h *host) parts(feed, local net.Listener) []part {
 func (h *host) joinedParts() []part {
 	// This must precede the first plan, or an already running proxy would lose the keys that haven't been requested yet.
 	h.identity.Want(h.services.Definitions())
-	return []part{
+	all := []part{
 		h.view.Run,
 		h.identity.Run,
 		h.syncer.Run,
@@ -71,8 +73,11 @@ func (h *host) joinedParts() []part {
 		h.proxy.Run,
 		changes.Follow(h.announceProxies(), h.feed.Changed),
 		changes.Follow(h.retryRefused(), h.view.Changed, h.syncer.Changed),
-		h.watchAddress,
 		h.problems.Run,
 		h.telemetry.AnswerQueries,
 	}
+	if h.cfg.Machine == nil {
+		all = append(all, h.watchAddress)
+	}
+	return all
 }

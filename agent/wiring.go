@@ -27,7 +27,8 @@ func (h *host) proxyConfig() proxyhost.Config {
 			h.services.Changed, h.checks.Changed, h.view.Changed, h.topics.uses.Changed, h.capture.Changed, leaves.Changed, h.identity.RootsChanged, h.identity.FilesChanged,
 			h.transparent.Changed,
 		},
-		Arrived: h.reregister.Announce,
+		NoSockets: cfg.Machine != nil,
+		Arrived:   h.reregister.Announce,
 	}
 }
 

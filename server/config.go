@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/internal/discover"
 	"github.com/meshd/meshd/internal/redact"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/acme"
 	"github.com/meshd/meshd/server/alert"
 	"github.com/meshd/meshd/server/attest"
@@ -107,6 +108,10 @@ type Config struct {
 	// PeerListener, if set, is used instead of Bind and PeerPort, and closed by Run. A server
 	// with a Listener and no PeerListener does not listen for others, so none can join it.
 	PeerListener net.Listener `json:"-"`
+	// PeerDialer, if set, connects to the other servers instead of TCP.
+	PeerDialer system.Dialer `json:"-"`
+	// ListenAdmin, if set, is called instead of creating AdminSocket. Every client of its listener has admin access.
+	ListenAdmin func() (net.Listener, error) `json:"-"`
 }
 
 func (c Config) alone() bool { return c.Listener != nil && c.PeerListener == nil }

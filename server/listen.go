@@ -176,9 +176,17 @@ type adminListener struct {
 	log *slog.Logger
 }
 
+func (c Config) openAdminSocket(log *slog.Logger) (net.Listener, error) {
+	if c.ListenAdmin != nil {
+		return c.ListenAdmin()
+	}
+
+	return listenAdmin(c.AdminSocket, log)
+}
+
 // listenAdmin creates the admin socket, replacing any stale one. No other process can be serving it, because this one holds the lock on the
 // state directory.
-func listenAdmin(path string, log *slog.Logger) (*adminListener, error) {
+func listenAdmin(path string, log *slog.Logger) (net.Listener, error) {
 	if info, err := os.Lstat(path); err == nil {
 		if info.Mode().Type() != os.ModeSocket {
 			return nil, fmt.Errorf("listen on the admin socket: %s exists and is not a socket; remove it or set admin_socket", path)

@@ -266,7 +266,7 @@ func (m *member) serve(ctx context.Context, inner net.Listener) error {
 	agents := rpc.New(agentConfig, m.state, m.authority, m.log)
 	m.flows = m.newFlows(agents)
 	m.agents.Store(agents)
-	admin, err := listenAdmin(m.config.AdminSocket, m.log)
+	admin, err := m.config.openAdminSocket(m.log)
 	if err != nil {
 		return err
 	}

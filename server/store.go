@@ -109,7 +109,7 @@ func (m *member) openNetwork(ctx context.Context, api net.Addr) (*cluster.Networ
 		return nil, fmt.Errorf("listen for other servers: %w", err)
 	}
 	return &cluster.Network{
-		Admission: m.keys.Admission(), Listener: listener, Advertise: net.JoinHostPort(host, port),
+		Admission: m.keys.Admission(), Listener: listener, Dialer: m.config.PeerDialer, Advertise: net.JoinHostPort(host, port),
 		Expect: m.config.BootstrapExpect, Join: m.config.RetryJoin,
 	}, nil
 }

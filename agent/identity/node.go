@@ -118,10 +118,12 @@ func (m *Manager) Dial(server string) (*grpc.ClientConn, error) {
 		Leaf: m.NodeCertificate, Bundle: m.Roots, ServerName: meshpb.ServerName, ALPN: []string{"h2"},
 		Accept: ca.ExpectKind(m.TrustDomain(), spiffe.KindServer),
 	})
-	dialer := net.Dialer{Timeout: tcpTimeout}
 	return grpc.NewClient("passthrough:///"+server, grpc.WithTransportCredentials(credentials.NewTLS(config)),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			return dialer.DialContext(ctx, "tcp", address)
+			ctx, cancel := context.WithTimeout(ctx, tcpTimeout)
+			defer cancel()
+
+			return m.cfg.Join.DialServer(ctx, address)
 		}),
 		grpc.WithStaticStreamWindowSize(meshpb.Window), grpc.WithStaticConnWindowSize(meshpb.Window),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(meshpb.MaxMessage)))

@@ -232,8 +232,8 @@ func (p *planner) passKeys(ctx context.Context) {
 // reports whether any couldn't be opened.
 func (p *planner) passSockets(ctx context.Context, services *source.Snapshot) (failed bool) {
 	m := p.m
-	if m.cfg.Envoy {
-		return false // Envoy opens its own sockets
+	if m.cfg.NoSockets || m.cfg.Envoy { // Envoy opens its own sockets
+		return false
 	}
 	p.sockets.networks = map[string]netns.Namespace{}
 	for _, s := range services.Services {

@@ -50,6 +50,8 @@ type Config struct {
 	ID    string
 	Envoy bool
 	Feed  *feed.Server
+	// NoSockets is set on a simulated host, whose proxy carries no traffic and needs no listening sockets.
+	NoSockets bool
 	// GatewaysDir holds the certificate files of gateways.
 	GatewaysDir string
 	// Settings are the inputs of the plan that come from agent.hcl.

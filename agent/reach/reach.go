@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/internal/netguard"
 	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/internal/system"
 )
 
 // Interval is the pause between two rounds of probes.
@@ -32,12 +33,22 @@ const (
 // Probe connects to the address of each node, and calls report with each result as soon as it is known. report is called concurrently,
 // and not at all for a probe that ctx cuts short.
 func Probe(ctx context.Context, addresses map[string]string, report func(node string, reachable bool)) {
-	dialer := net.Dialer{Timeout: dialTimeout, Control: netguard.Control}
+	probe(ctx, nil, addresses, report)
+}
+
+func probe(ctx context.Context, dialer system.Dialer, addresses map[string]string, report func(node string, reachable bool)) {
+	if dialer == nil {
+		dialer = &net.Dialer{Control: netguard.Control}
+	}
+
 	var group errgroup.Group
 	group.SetLimit(maxDials)
 	for node, address := range addresses {
 		group.Go(func() error {
-			conn, err := dialer.DialContext(ctx, "tcp", address)
+			dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
+			defer cancel()
+
+			conn, err := dialer.DialContext(dialCtx, "tcp", address)
 			if err == nil {
 				_ = conn.Close() // nothing was sent
 			}
@@ -59,14 +70,17 @@ type View interface {
 
 // Prober probes the quarantined nodes in a host's view, and reports the results to the servers. It is safe for concurrent use.
 type Prober struct {
-	view View
+	view   View
+	dialer system.Dialer
 
 	mu        sync.Mutex
 	reachable map[string]bool
 }
 
-// New returns a Prober that has no results yet.
-func New(v View) *Prober { return &Prober{view: v, reachable: map[string]bool{}} }
+// New returns a Prober that has no results yet. If dialer is nil, it probes over TCP.
+func New(v View, dialer system.Dialer) *Prober {
+	return &Prober{view: v, dialer: dialer, reachable: map[string]bool{}}
+}
 
 // Reachable reports whether the last probe of a quarantined node succeeded. It doesn't block.
 func (p *Prober) Reachable(node string) bool {
@@ -96,7 +110,7 @@ func (p *Prober) Run(ctx context.Context) error {
 
 // round probes each node once, and forgets the nodes that are no longer quarantined.
 func (p *Prober) round(ctx context.Context, addresses map[string]string) {
-	Probe(ctx, addresses, func(node string, reachable bool) {
+	probe(ctx, p.dialer, addresses, func(node string, reachable bool) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.reachable[node] = reachable

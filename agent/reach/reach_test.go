@@ -51,7 +51,7 @@ func TestProber(t *testing.T) {
 
 	var v standInView
 	v.snapshot.Store(view.NewSnapshot(catalog.Position{}, map[view.Topic]map[string][]byte{{Kind: "upstream"}: items}))
-	p := reach.New(&v)
+	p := reach.New(&v, nil)
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()

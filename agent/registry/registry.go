@@ -53,6 +53,8 @@ type Config struct {
 	Dir statedir.Dir
 	// Poll is how often the directory is read in the absence of notifications; 5 s if zero.
 	Poll time.Duration
+	// PollOnly turns file notifications off.
+	PollOnly bool
 	// HostClaims are the ports and sockets that the agent and proxy use. New definitions can't claim them.
 	HostClaims []catalog.Claim
 }
@@ -195,10 +197,7 @@ func (r *Registry) Reload() { r.reload.Announce() }
 
 // Run watches the directory until ctx is done, and returns nil. Call it only once.
 func (r *Registry) Run(ctx context.Context) error {
-	watcher, err := newFolderWatcher(r.cfg.Folder)
-	if err != nil {
-		r.cfg.Log.WarnContext(ctx, "file notifications are unavailable; falling back to polling", slog.Any("error", err))
-	}
+	watcher := r.startWatcher(ctx)
 	defer watcher.close()
 	timer := time.NewTimer(debounce)
 	defer timer.Stop()
@@ -230,6 +229,20 @@ func (r *Registry) Run(ctx context.Context) error {
 		r.mu.Unlock()
 		timer.Reset(min(next, changes.UntilBeat(r.cfg.Poll)))
 	}
+}
+
+// startWatcher subscribes to file notifications. It returns nil, a watcher without events, if they are off or unavailable.
+func (r *Registry) startWatcher(ctx context.Context) *folderWatcher {
+	if r.cfg.PollOnly {
+		return nil
+	}
+
+	watcher, err := newFolderWatcher(r.cfg.Folder)
+	if err != nil {
+		r.cfg.Log.WarnContext(ctx, "file notifications are unavailable; falling back to polling", slog.Any("error", err))
+	}
+
+	return watcher
 }
 
 // scan reads the directory and applies the versions that are new and have settled. It returns the time

@@ -9,6 +9,10 @@ import (
 
 // PeerOf returns the process at the other end of a Unix socket (SO_PEERCRED, unix(7)).
 func PeerOf(c net.Conn) (Peer, error) {
+	if simulated, ok := c.(CredentialConn); ok {
+		return simulated.PeerCredentials(), nil
+	}
+
 	socket, ok := c.(*net.UnixConn)
 	if !ok {
 		return Peer{}, errors.New("not a Unix socket")

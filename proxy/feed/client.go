@@ -67,6 +67,8 @@ type Result struct {
 type ClientConfig struct {
 	// Socket is the path of the agent's feed. Required.
 	Socket string
+	// Dialer, if set, reaches Socket on a simulated host, where the client opens no listening sockets.
+	Dialer system.Dialer
 	// Proxy is the ID of this proxy. Required.
 	Proxy string
 	// Version and FeatureLevel are reported to the agent.
@@ -299,7 +301,7 @@ func (c *Client) connect(ctx context.Context, events chan<- event) error {
 }
 
 func (c *Client) readSession(ctx context.Context, events chan<- event) error {
-	uc, err := system.Dial(ctx, c.cfg.Socket)
+	uc, err := system.DialWith(ctx, c.cfg.Dialer, c.cfg.Socket)
 	if err != nil {
 		return fmt.Errorf("connect to the agent: %w", err)
 	}

@@ -44,6 +44,10 @@ func (c *Client) takeSockets(s *Sockets, files []*os.File) {
 
 // openMissing opens the sockets that the plan needs and that are not there, and reports whether it opened any.
 func (c *Client) openMissing(ctx context.Context, cfg proxy.Config) bool {
+	if c.cfg.Dialer != nil {
+		return false
+	}
+
 	opened := false
 	for _, l := range cfg.Listeners {
 		if s, ok := c.sockets[l.Name]; ok && !listen.Passable && !listen.BoundTo(s.file, l.Address) { // no agent replaces it

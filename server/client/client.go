@@ -66,7 +66,9 @@ func New(cfg Config) (*Client, error) {
 	timeout := cmp.Or(cfg.Timeout, defaultTimeout)
 	if path, ok := strings.CutPrefix(cfg.Address, "unix://"); ok {
 		transport := newTransport(timeout)
-		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return system.Dial(ctx, path) }
+		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return system.DialWith(ctx, intercept.Dialer(ctx), path)
+		}
 		return &Client{http: newHTTP(transport), base: "http://meshd", token: cfg.Token, timeout: timeout, program: cfg.UserAgent}, nil
 	}
 	t, err := parseTargets(cfg.Address)

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/cluster/transport"
 	"github.com/meshd/meshd/server/rpc"
 	"github.com/meshd/meshd/server/state"
@@ -58,6 +59,7 @@ type Config struct {
 type Network struct {
 	Admission *ca.Admission
 	Listener  net.Listener
+	Dialer    system.Dialer
 	Advertise string
 	Expect    int
 	Join      []string
@@ -107,7 +109,10 @@ func (c Config) Connect(id string, log *slog.Logger) (*transport.Peer, error) {
 	if n == nil {
 		return nil, nil
 	}
-	p, err := transport.New(transport.Config{Admission: n.Admission, ID: id, Listener: n.Listener, Advertise: n.Advertise, Dir: c.Dir, Expect: n.Expect, Join: n.Join}, log)
+	p, err := transport.New(transport.Config{
+		Admission: n.Admission, ID: id, Listener: n.Listener, Dialer: n.Dialer,
+		Advertise: n.Advertise, Dir: c.Dir, Expect: n.Expect, Join: n.Join,
+	}, log)
 	if err != nil {
 		return nil, fmt.Errorf("connect to other servers: %w", err)
 	}

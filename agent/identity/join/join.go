@@ -18,6 +18,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"net"
 	"os"
 	"slices"
 	"sync/atomic"
@@ -33,6 +34,7 @@ import (
 	"github.com/meshd/meshd/internal/credential"
 	"github.com/meshd/meshd/internal/discover"
 	"github.com/meshd/meshd/internal/retry"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/meshpb"
 )
 
@@ -157,6 +159,8 @@ type Config struct {
 	Node string
 	// Servers are tried before those that the token names. Each is host:port, an SRV name or exec=COMMAND.
 	Servers []string
+	// Dialer connects to the servers. Nil means TCP.
+	Dialer system.Dialer
 	// Discovery is set by WithDiscovery.
 	Discovery    *discover.Finder
 	Version      string
@@ -167,6 +171,16 @@ type Config struct {
 	Rejoin bool
 	// Failed, if not nil, is called after each failed attempt.
 	Failed func(error)
+}
+
+// DialServer opens a connection to a server, without TLS. It ignores HTTPS_PROXY, which is meant for web traffic.
+func (c Config) DialServer(ctx context.Context, address string) (net.Conn, error) {
+	dialer := c.Dialer
+	if dialer == nil {
+		dialer = new(net.Dialer)
+	}
+
+	return dialer.DialContext(ctx, "tcp", address)
 }
 
 // impostor returns the error for a server whose roots differ from those that the host expects.
@@ -376,8 +390,7 @@ func ask(ctx context.Context, cfg Config, token ca.JoinToken, key *ecdsa.Private
 		presented.Store(new(ca.Chain(cs.PeerCertificates)))
 		return err
 	}
-	// Ignore HTTPS_PROXY: it is meant for web traffic, and the servers aren't reachable through it.
-	conn, err := grpc.NewClient("passthrough:///"+server, grpc.WithNoProxy(), grpc.WithTransportCredentials(credentials.NewTLS(config)))
+	conn, err := grpc.NewClient("passthrough:///"+server, grpc.WithContextDialer(cfg.DialServer), grpc.WithTransportCredentials(credentials.NewTLS(config)))
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrUnreachable, err)
 	}

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/system"
 )
 
 const (
@@ -26,10 +27,9 @@ const (
 )
 
 // dial opens a connection to the server called name at address; "" means any server.
-func dial(ctx context.Context, admission *ca.Admission, name, address, alpn string) (*tls.Conn, error) {
+func dial(ctx context.Context, dialer system.Dialer, admission *ca.Admission, name, address, alpn string) (*tls.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
-	dialer := net.Dialer{KeepAlive: -1} // tuneConnection sets it
 	conn, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, dialError(ctx, err)

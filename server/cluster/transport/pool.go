@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
@@ -36,6 +37,7 @@ const (
 
 // pool keeps one gRPC connection per server.
 type pool struct {
+	dialer    system.Dialer
 	admission *ca.Admission
 
 	mu          sync.Mutex
@@ -44,8 +46,8 @@ type pool struct {
 	closed      bool
 }
 
-func newPool(admission *ca.Admission) *pool {
-	return &pool{admission: admission, connections: map[Member]*connection{}, draining: map[*connection]struct{}{}}
+func newPool(dialer system.Dialer, admission *ca.Admission) *pool {
+	return &pool{dialer: dialer, admission: admission, connections: map[Member]*connection{}, draining: map[*connection]struct{}{}}
 }
 
 // connection is a connection to one server, which gRPC reestablishes when it breaks.
@@ -71,7 +73,7 @@ func (p *pool) get(to Member) (*connection, error) {
 	name := raftstore.Name(to.ID)
 	conn, err := grpc.NewClient("passthrough:///"+to.Address,
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			conn, err := dial(ctx, p.admission, name, address, ca.ALPNPeer)
+			conn, err := dial(ctx, p.dialer, p.admission, name, address, ca.ALPNPeer)
 			if err == nil {
 				if c.dialed.Store(conn); !p.admission.Admits(conn.ConnectionState()) {
 					_, err = closeAbruptly(conn), errKeyRetired

@@ -12,12 +12,14 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/store/raftstore"
 )
 
 // raftStreams is a raft.StreamLayer: the listener delivers accepted connections to it, and it
 // opens others. Closing it closes all of them.
 type raftStreams struct {
+	dialer    system.Dialer
 	admission *ca.Admission
 	address   streamAddr
 	moved     func(id string) string // the address that a server reported for itself, or ""
@@ -29,10 +31,10 @@ type raftStreams struct {
 	cancel context.CancelFunc
 }
 
-func newRaftStreams(admission *ca.Admission, advertise string, moved func(id string) string) *raftStreams {
+func newRaftStreams(dialer system.Dialer, admission *ca.Admission, advertise string, moved func(id string) string) *raftStreams {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &raftStreams{
-		admission: admission, address: streamAddr(advertise), moved: moved, accepted: make(chan net.Conn),
+		dialer: dialer, admission: admission, address: streamAddr(advertise), moved: moved, accepted: make(chan net.Conn),
 		open: map[*raftStream]struct{}{}, ctx: ctx, cancel: cancel,
 	}
 }
@@ -108,7 +110,7 @@ func (s *raftStreams) Dial(target raft.ServerAddress, _ time.Duration) (net.Conn
 }
 
 func (s *raftStreams) dial(id, address string) (net.Conn, error) {
-	conn, err := dial(s.ctx, s.admission, raftstore.Name(id), address, ca.ALPNRaft)
+	conn, err := dial(s.ctx, s.dialer, s.admission, raftstore.Name(id), address, ca.ALPNRaft)
 	if err != nil {
 		return nil, fmt.Errorf("connect to server %s at %s: %w", id, address, err)
 	}

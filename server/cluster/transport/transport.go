@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/meshd/meshd/ca"
+	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/server/meshpb"
 	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/server/tlsmux"
@@ -65,7 +66,7 @@ type Cluster interface {
 	Removed()
 }
 
-// Config identifies this server and sets how it discovers the others. All fields except Join, Expect and Resolver are required.
+// Config identifies this server and sets how it discovers the others. All fields except Join, Expect, Resolver and Dialer are required.
 type Config struct {
 	// Admission mutually authenticates this server and the others.
 	Admission *ca.Admission
@@ -86,6 +87,8 @@ type Config struct {
 	Join []string
 	// Resolver resolves the names in Join. Nil means net.DefaultResolver.
 	Resolver *net.Resolver
+	// Dialer connects to the other servers. Nil means TCP.
+	Dialer system.Dialer
 }
 
 // Local contains the handlers for requests from other servers. All are required, and they are called concurrently.
@@ -127,8 +130,13 @@ func New(cfg Config, log *slog.Logger) (*Peer, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, fmt.Errorf("configure the cluster transport: %w", err)
 	}
-	p := &Peer{cfg: cfg, log: log, pool: newPool(cfg.Admission), known: newKnownPeers(), strangers: newStrangers()}
-	p.streams = newRaftStreams(cfg.Admission, cfg.Advertise, func(id string) string { return p.known.addressOf(id, time.Now()) })
+
+	if cfg.Dialer == nil {
+		cfg.Dialer = &net.Dialer{KeepAlive: -1} // tuneConnection sets it
+	}
+
+	p := &Peer{cfg: cfg, log: log, pool: newPool(cfg.Dialer, cfg.Admission), known: newKnownPeers(), strangers: newStrangers()}
+	p.streams = newRaftStreams(cfg.Dialer, cfg.Admission, cfg.Advertise, func(id string) string { return p.known.addressOf(id, time.Now()) })
 	p.transport = sync.OnceValue(func() raft.Transport { return newTransport(p.streams) })
 	return p, nil
 }
