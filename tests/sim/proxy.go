@@ -1,0 +1,84 @@
+package sim
+
+import (
+	"context"
+	"sync/atomic"
+
+	"github.com/meshd/meshd/agent"
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/feed"
+	"github.com/meshd/meshd/proxy/flow"
+)
+
+// Proxy is a stand-in for mesh-proxy. It uses mesh-proxy's feed client and disk cache, but carries no traffic.
+type Proxy struct {
+	// OnApply, if set, is called with every plan, from the proxy's goroutine. Set it before the host starts.
+	OnApply func(*Plan)
+
+	host    *Host
+	process *process
+	plan    atomic.Pointer[Plan]
+}
+
+// Plan returns what the proxy is enforcing. The plan is empty if the proxy isn't running or hasn't received one.
+func (p *Proxy) Plan() *Plan {
+	plan := p.plan.Load()
+	if plan == nil {
+		return &Plan{}
+	}
+
+	return plan
+}
+
+func (p *Proxy) start() {
+	host := p.host
+	handler := feedHandler{p}
+	feedClient := feed.NewClient(feed.ClientConfig{
+		Socket:       host.config.Proxy.Socket,
+		Dialer:       host.Net,
+		Proxy:        host.config.Proxy.ID,
+		FeatureLevel: catalog.FeatureLevel,
+		Log:          host.mesh.history.logger(host.String() + " proxy"),
+		Watcher:      handler,
+		Cache:        feed.NewDiskCache(host.config.Proxy.StateDir),
+	})
+
+	p.process = startProcess(func(ctx context.Context) {
+		host.machine.openPort(agent.DefaultMeshPort)
+		defer host.machine.closePort(agent.DefaultMeshPort)
+		defer p.plan.Store(nil)
+
+		if err := feedClient.Run(ctx, handler); err != nil {
+			host.mesh.t.Errorf("the proxy of %s exited: %v", host, err)
+		}
+	})
+}
+
+// feedHandler implements feed.Handler and feed.Watcher.
+type feedHandler struct{ proxy *Proxy }
+
+func (h feedHandler) Apply(_ context.Context, update feed.Update) (feed.Result, error) {
+	if err := update.Config.Validate(); err != nil {
+		return feed.Result{}, err
+	}
+
+	plan := &Plan{Config: update.Config, Leaves: update.Keys}
+	h.proxy.plan.Store(plan)
+
+	if h.proxy.OnApply != nil {
+		h.proxy.OnApply(plan)
+	}
+
+	return feed.Result{}, nil
+}
+
+func (feedHandler) SetState(feed.State) {}
+
+// Watch responds like an idle proxy.
+func (feedHandler) Watch(ctx context.Context, query flow.Query, _ func(flow.Answer) error) error {
+	if query.Want == flow.Activity {
+		<-ctx.Done()
+	}
+
+	return nil
+}
