@@ -163,8 +163,13 @@ func portKey(port uint16) string { return strconv.Itoa(int(port)) }
 
 // socketError wraps an error as package net does.
 func socketError(op string, address net.Addr, err error) error {
+	call := op
+	if op == "dial" {
+		call = "connect"
+	}
+
 	if errno, ok := errors.AsType[syscall.Errno](err); ok {
-		err = os.NewSyscallError(op, errno)
+		err = os.NewSyscallError(call, errno)
 	}
 
 	return &net.OpError{Op: op, Net: address.Network(), Addr: address, Err: err}
