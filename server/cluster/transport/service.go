@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -45,7 +44,7 @@ type service struct {
 	cluster   Cluster
 	promises  *promises
 	stopping  <-chan struct{}
-	admitting sync.Mutex // held while the leader adds a server
+	admitting chan struct{} // a semaphore, held while the leader adds a server
 }
 
 // caller returns the name of the calling server.
@@ -206,8 +205,13 @@ func (s *service) Join(ctx context.Context, r *meshpb.PeerJoinRequest) (*meshpb.
 
 // admit adds a server as a member, or updates its address. It runs only on the leader. A new member has no vote until it has caught up.
 func (s *service) admit(ctx context.Context, joining Member) (*meshpb.PeerJoinResponse, error) {
-	s.admitting.Lock()
-	defer s.admitting.Unlock()
+	select {
+	case s.admitting <- struct{}{}:
+		defer func() { <-s.admitting }()
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+
 	refuse := func(format string, args ...any) (*meshpb.PeerJoinResponse, error) {
 		return &meshpb.PeerJoinResponse{Refused: fmt.Sprintf(format, args...), Leader: s.peer.cfg.ID}, nil
 	}

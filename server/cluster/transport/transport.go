@@ -186,7 +186,10 @@ func (p *Peer) Run(ctx context.Context, cluster Cluster, local Local) error {
 	if !p.running.CompareAndSwap(nil, &running{cluster: cluster, local: local}) {
 		return errors.New("the cluster transport is already running")
 	}
-	svc := &service{questions: questions{local: local}, peer: p, cluster: cluster, promises: d, stopping: ctx.Done()}
+	svc := &service{
+		questions: questions{local: local}, peer: p, cluster: cluster, promises: d, stopping: ctx.Done(),
+		admitting: make(chan struct{}, 1),
+	}
 	return p.serve(ctx, svc, func(ctx context.Context) error { return p.newJoiner(cluster, svc).run(ctx, p.pool.prune) })
 }
 
