@@ -137,8 +137,8 @@ func answer(question []byte, ports []int) []byte {
 // TestFoundingByDNS finds the servers by an SRV name, which appears while they
 // already look for it.
 func TestFoundingByDNS(t *testing.T) {
-	w, key := newWorld(), ca.GenerateClusterKey()
-	all, addresses := listeners(t, 3)
+	w, key := newLoopbackWorld(), ca.GenerateClusterKey()
+	all, addresses := w.listeners(t, 3)
 	ports := make(chan []int, 1)
 	ports <- nil
 	set := func(p []int) { <-ports; ports <- p }

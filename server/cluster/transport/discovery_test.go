@@ -12,8 +12,8 @@ import (
 // TestFoundingByProgram bootstraps servers that share a port and learn each other's IP addresses from a program.
 func TestFoundingByProgram(t *testing.T) {
 	t.Parallel()
-	w, key := newWorld(), ca.GenerateClusterKey()
-	_, port, _ := net.SplitHostPort(listen(t).Addr().String())
+	w, key := newLoopbackWorld(), ca.GenerateClusterKey()
+	_, port, _ := net.SplitHostPort(w.listen(t).Addr().String())
 	var hosts []*host
 	for i := 2; i <= 4; i++ {
 		hosts = append(hosts, start(t, w, setup{

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/hashicorp/raft"
 	"go.uber.org/goleak"
@@ -18,7 +20,7 @@ import (
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/tests/check"
-	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/testutil/simnet"
 )
 
 const trustDomain = "mesh.example.com"
@@ -28,6 +30,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // world is what the stand-ins of the store share: each cluster that was founded,
 // and who is in it. It replaces Raft, which tells its members itself.
 type world struct {
+	*sockets
+
 	mu       sync.Mutex
 	clusters []*founded
 	stands   map[string]*stand
@@ -38,7 +42,23 @@ type founded struct {
 	leader  string
 }
 
-func newWorld() *world { return &world{stands: map[string]*stand{}} }
+// newWorld returns a world with a simulated network. Call it in a synctest bubble.
+func newWorld(t *testing.T) *world {
+	t.Helper()
+
+	// After the servers have stopped, let all timeouts expire. synctest reports any remaining goroutine as a leak.
+	t.Cleanup(func() {
+		time.Sleep(time.Minute)
+		synctest.Wait()
+	})
+
+	return newWorldOn(&sockets{simulated: simnet.New()})
+}
+
+// newLoopbackWorld returns a world with real sockets.
+func newLoopbackWorld() *world { return newWorldOn(&sockets{}) }
+
+func newWorldOn(s *sockets) *world { return &world{sockets: s, stands: map[string]*stand{}} }
 
 // stand is one server's part of a world: a peer.Cluster.
 type stand struct {
@@ -191,7 +211,8 @@ type setup struct {
 	key            ca.ClusterKey
 	expect         int
 	join           []string
-	listener       net.Listener // nil: a new one
+	listener       net.Listener   // nil: a new one
+	gate           *gatedListener // if set, wraps the listener
 	advertise      string
 	dir            string // "": a new one
 	local          transport.Local
@@ -200,26 +221,15 @@ type setup struct {
 	reading        chan struct{} // closed when it has read that
 }
 
-func listen(t *testing.T) net.Listener {
-	t.Helper()
-	return listenAt(t, ports.Address(t)) // some tests close the port and listen on it again
-}
-
-func listenAt(t *testing.T, address string) net.Listener {
-	t.Helper()
-	var lc net.ListenConfig
-	l, err := lc.Listen(t.Context(), "tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return l
-}
-
 // start runs a server until the test ends or stop is called.
 func start(t *testing.T, w *world, s setup) *host {
 	t.Helper()
 	if s.listener == nil {
-		s.listener = listen(t)
+		s.listener = w.listen(t)
+	}
+	if s.gate != nil {
+		s.gate.Listener = s.listener
+		s.listener = s.gate
 	}
 	if s.dir == "" {
 		s.dir = t.TempDir()
@@ -239,6 +249,7 @@ func start(t *testing.T, w *world, s setup) *host {
 	h.cluster.in, h.cluster.reading = s.state, s.reading
 	h.Peer, err = transport.New(transport.Config{
 		Admission: admission, ID: h.id, Listener: s.listener, Advertise: s.advertise, Dir: s.dir, Expect: s.expect, Join: s.join, Resolver: s.resolver,
+		Dialer: w.dialer(),
 	}, slog.New(h.logs))
 	if err != nil {
 		t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"net"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -48,60 +49,68 @@ func lined(t *testing.T) (a, b *host, entered, finish chan struct{}) {
 }
 
 func TestLineAnswersEachCaller(t *testing.T) {
-	a, b, entered, _ := lined(t)
-	ctx, giveUp := context.WithCancel(t.Context())
-	hung := make(chan error, 1)
-	go func() {
-		_, err := b.Forward(ctx, a.id, a.address, []byte("hang"))
-		hung <- err
-	}()
-	<-entered
-	var callers sync.WaitGroup
-	for i := range 200 {
-		callers.Go(func() { // together more than a message takes, and one too large for the line
-			request := bytes.Repeat([]byte{byte(i)}, 1+i*i*i/30)
-			if reply, err := b.Forward(t.Context(), a.id, a.address, request); err != nil || !bytes.Equal(reply, request) {
-				t.Errorf("caller %d: %d bytes, %v", i, len(reply), err)
-			}
-		})
-	}
-	callers.Wait()
-	if _, err := b.Forward(t.Context(), a.id, a.address, []byte("follower")); !errors.Is(err, store.ErrNoLeader) {
-		t.Errorf("to one that does not lead: %v", err)
-	}
-	if _, err := b.Forward(t.Context(), a.id, a.address, []byte("doubt")); err == nil || errors.Is(err, store.ErrNoLeader) {
-		t.Errorf("an unknown outcome: %v", err)
-	}
-	giveUp()
-	if err := <-hung; !errors.Is(err, context.Canceled) || errors.Is(err, store.ErrNoLeader) {
-		t.Errorf("given up after it was sent: %v", err)
-	}
-	if !b.HasLine(transport.Member{ID: a.id, Address: a.address}) {
-		t.Error("the line has not survived")
-	}
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		a, b, entered, _ := lined(t)
+		ctx, giveUp := context.WithCancel(t.Context())
+		hung := make(chan error, 1)
+		go func() {
+			_, err := b.Forward(ctx, a.id, a.address, []byte("hang"))
+			hung <- err
+		}()
+		<-entered
+		var callers sync.WaitGroup
+		for i := range 200 {
+			callers.Go(func() { // together more than a message takes, and one too large for the line
+				request := bytes.Repeat([]byte{byte(i)}, 1+i*i*i/30)
+				if reply, err := b.Forward(t.Context(), a.id, a.address, request); err != nil || !bytes.Equal(reply, request) {
+					t.Errorf("caller %d: %d bytes, %v", i, len(reply), err)
+				}
+			})
+		}
+		callers.Wait()
+		if _, err := b.Forward(t.Context(), a.id, a.address, []byte("follower")); !errors.Is(err, store.ErrNoLeader) {
+			t.Errorf("to one that does not lead: %v", err)
+		}
+		if _, err := b.Forward(t.Context(), a.id, a.address, []byte("doubt")); err == nil || errors.Is(err, store.ErrNoLeader) {
+			t.Errorf("an unknown outcome: %v", err)
+		}
+		giveUp()
+		if err := <-hung; !errors.Is(err, context.Canceled) || errors.Is(err, store.ErrNoLeader) {
+			t.Errorf("given up after it was sent: %v", err)
+		}
+		if !b.HasLine(transport.Member{ID: a.id, Address: a.address}) {
+			t.Error("the line has not survived")
+		}
+	})
 }
 
 // A leader that stops answers what it has been sent. If it can't in time, the outcome is unknown.
 func TestLineEnds(t *testing.T) {
-	for _, inTime := range []bool{true, false} {
-		a, b, entered, finish := lined(t)
-		answered := make(chan error, 1)
-		go func() {
-			_, err := b.Forward(t.Context(), a.id, a.address, []byte("hang"))
-			answered <- err
-		}()
-		<-entered
-		var stopping sync.WaitGroup
-		stopping.Go(a.stop)
-		check.Eventually(t, "the line takes no more", func() bool { return !b.HasLine(transport.Member{ID: a.id, Address: a.address}) })
-		if inTime {
-			close(finish)
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		for _, inTime := range []bool{true, false} {
+			a, b, entered, finish := lined(t)
+			answered := make(chan error, 1)
+			go func() {
+				_, err := b.Forward(t.Context(), a.id, a.address, []byte("hang"))
+				answered <- err
+			}()
+			<-entered
+			var stopping sync.WaitGroup
+			stopping.Go(a.stop)
+			check.Eventually(t, "the line takes no more", func() bool { return !b.HasLine(transport.Member{ID: a.id, Address: a.address}) })
+			if inTime {
+				close(finish)
+			}
+			if err := <-answered; inTime != (err == nil) || errors.Is(err, store.ErrNoLeader) {
+				t.Errorf("finished in time: %v: %v", inTime, err)
+			}
+			stopping.Wait()
 		}
-		if err := <-answered; inTime != (err == nil) || errors.Is(err, store.ErrNoLeader) {
-			t.Errorf("finished in time: %v: %v", inTime, err)
-		}
-		stopping.Wait()
-	}
+	})
 }
 
 // older is a stand-in for a server that has only the call Forward.
