@@ -97,7 +97,7 @@ func (h *host) captureProblems() []catalog.Problem {
 			service = p.Service.String()
 		}
 		if !p.Harmless {
-			all.Add(catalog.ProblemCapture, catalog.SeverityError, service, "%s", p.Text)
+			all.Add(catalog.ProblemCapture, "incomplete", catalog.SeverityError, service, "%s", p.Text)
 		}
 	}
 	for _, s := range h.services.Snapshot().Services {
@@ -106,15 +106,15 @@ func (h *host) captureProblems() []catalog.Problem {
 			continue
 		}
 		if len(d.EgressPorts) > 0 && status.Mode == capture.Off {
-			all.Add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemCapture, "egress-ports-ignored", catalog.SeverityError, d.Ref().String(),
 				"egress_ports has no effect for %s because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
 		}
 		if d.PreservesCallerAddress() && status.Mode == capture.Off {
-			all.Add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemCapture, "caller-address-lost", catalog.SeverityError, d.Ref().String(),
 				"%s rejects remote callers because preserve_caller_address requires traffic capture, which is off on this host → meshctl capture on", d.Ref().Short())
 		}
 		if d.Protect && status.Mode == capture.Off {
-			all.Add(catalog.ProblemCapture, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemCapture, "unprotected", catalog.SeverityError, d.Ref().String(),
 				"%s is not protected because traffic capture is off on this host → meshctl capture on", d.Ref().Short())
 		}
 	}

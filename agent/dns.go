@@ -153,7 +153,8 @@ func (d *dnsListeners) update(ctx context.Context, wanted map[dnsAddress]*dnsPla
 		case time.Since(l.since) < proxyhost.SocketRetry: // a new network's loopback interface takes a moment to come up
 			again = proxyhost.PlanGap
 		default:
-			failures.Add(catalog.ProblemDNS, catalog.SeverityError, "", "cannot serve DNS for %s at %s: %v", place.origin, at.address, err)
+			failures.AddAbout(place.origin, catalog.ProblemDNS, "listen-failed", catalog.SeverityError, "",
+				"cannot serve DNS for %s at %s: %v", place.origin, at.address, err)
 			again = cmp.Or(again, proxyhost.SocketRetry)
 		}
 	}
@@ -228,11 +229,12 @@ func (h *host) dnsProblems() []catalog.Problem {
 	all = append(all, h.dnsErrors...)
 	h.mu.Unlock()
 	if h.dns != nil && h.dns.Problem() != "" {
-		all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "%s", h.dns.Problem())
+		all.Add(catalog.ProblemDNS, "server-failed", catalog.SeverityError, "", "%s", h.dns.Problem())
 	}
 	if h.consulNames != nil {
 		if err := h.consulNames.Err(); err != nil {
-			all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "Consul's DNS names do not resolve with the token in %s: %v → save the output of meshctl token create --policy read-only in that file", h.cfg.consulTokenFile(), err)
+			all.Add(catalog.ProblemDNS, "consul-token", catalog.SeverityError, "",
+				"Consul's DNS names do not resolve with the token in %s: %v → save the output of meshctl token create --policy read-only in that file", h.cfg.consulTokenFile(), err)
 		}
 	}
 	if connection, _ := h.view.Connection(); connection == nil || h.cfg.DNS == nil {
@@ -241,7 +243,8 @@ func (h *host) dnsProblems() []catalog.Problem {
 	directory := h.view.Snapshot().Directory()
 	ranges, ok := directory.Ranges()
 	if !ok {
-		all.Add(catalog.ProblemDNS, catalog.SeverityError, "", "mesh names do not resolve because the servers are not sending virtual addresses: upgrade all servers")
+		all.Add(catalog.ProblemDNS, "servers-outdated", catalog.SeverityError, "",
+			"mesh names do not resolve because the servers are not sending virtual addresses: upgrade all servers")
 		return all
 	}
 	if status := h.syncer.Status(); !status.Current || len(status.Refusals) > 0 {
@@ -249,7 +252,7 @@ func (h *host) dnsProblems() []catalog.Problem {
 	}
 	for _, d := range h.services.Definitions() {
 		if _, _, ok := directory.Addresses(d.Ref()); !ok && len(d.Service().Ports) > 0 {
-			all.Add(catalog.ProblemDNS, catalog.SeverityError, d.Ref().String(),
+			all.Add(catalog.ProblemDNS, "no-address", catalog.SeverityError, d.Ref().String(),
 				"%s has no virtual address and therefore no DNS name: if %s is exhausted, set a larger virtual_addresses.ipv4 range on the servers", d.Ref().Short(), ranges.IPv4)
 		}
 	}

@@ -50,7 +50,8 @@ func linkProblems(services []source.Service, seen *view.Snapshot) []catalog.Prob
 	var all problems.List
 	for _, s := range services {
 		if text := plaintextLink(s, seen); text != "" {
-			all.Add(catalog.ProblemDefinition, catalog.SeverityError, s.Definition.Ref().String(), "%s: %s", s.Origin, text)
+			all.AddAbout(s.Origin, catalog.ProblemDefinition, "plaintext-link", catalog.SeverityError, s.Definition.Ref().String(),
+				"%s: %s", s.Origin, text)
 		}
 	}
 	return all

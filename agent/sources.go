@@ -47,10 +47,11 @@ func (h *host) sourceProblems() []catalog.Problem {
 	var all problems.List
 	for _, s := range h.services.Snapshot().Sources {
 		if s.Error != "" {
-			all.Add(catalog.ProblemDefinition, catalog.SeverityError, "", "source %s is not responding, so its last known instances remain registered: %s", s.Name, s.Error)
+			all.AddAbout(s.Name, catalog.ProblemDefinition, "source-down", catalog.SeverityError, "",
+				"source %s is not responding, so its last known instances remain registered: %s", s.Name, s.Error)
 		}
 		for _, problem := range s.Problems {
-			all.Add(catalog.ProblemDefinition, catalog.SeverityError, "", "%s", problem)
+			all.AddAbout(s.Name, catalog.ProblemDefinition, "workload-rejected", catalog.SeverityError, "", "%s", problem)
 		}
 	}
 	return all
@@ -61,7 +62,8 @@ func (h *host) definitionProblems() []catalog.Problem {
 	var all problems.List
 	files, folder := h.registry.Faulty()
 	if folder != "" {
-		all.Add(catalog.ProblemDefinition, catalog.SeverityError, "", "cannot read the services directory: %s", folder)
+		all.Add(catalog.ProblemDefinition, "directory-unreadable", catalog.SeverityError, "",
+			"cannot read the services directory: %s", folder)
 	}
 	for _, f := range files {
 		service := ""
@@ -69,10 +71,10 @@ func (h *host) definitionProblems() []catalog.Problem {
 			service = f.Services[0][:strings.LastIndexByte(f.Services[0], '/')]
 		}
 		for _, w := range f.Warnings {
-			all.Add(catalog.ProblemDefinition, catalog.SeverityWarning, service, "%s", w)
+			all.AddAbout(f.Name, catalog.ProblemDefinition, "file-warning", catalog.SeverityWarning, service, "%s", w)
 		}
 		for _, p := range f.Problems {
-			all.Add(catalog.ProblemDefinition, catalog.SeverityError, service, "%s", p)
+			all.AddAbout(f.Name, catalog.ProblemDefinition, "file-rejected", catalog.SeverityError, service, "%s", p)
 		}
 	}
 	return all

@@ -142,7 +142,8 @@ func (a *alerts) leaderless(ctx context.Context) diagnosis.Findings {
 	if self < 0 || slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader }) {
 		return nil
 	}
-	members[self].Broken = a.m.broken()
+	problems := a.m.broken()
+	members[self].Broken, members[self].BrokenKinds = problems.Texts, problems.Kinds
 	return diagnosis.Servers("", members[self:self+1])
 }
 

@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"net"
@@ -21,6 +20,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/internal/system"
+	"github.com/meshd/meshd/server/cluster"
 )
 
 const (
@@ -239,16 +239,15 @@ func (l *leaf) report(ctx context.Context, err error) bool {
 	return err == nil
 }
 
-// broken returns the certificate's problems, for member.broken. A nil leaf has none.
-func (l *leaf) broken() (out []string) {
+// addProblems adds the certificate's problems, for member.broken. A nil leaf has none.
+func (l *leaf) addProblems(out *cluster.Problems) {
 	if l == nil {
-		return nil
+		return
 	}
 	if err := l.failure.Load(); err != nil {
-		out = append(out, fmt.Sprintf("its CA is failing: %v → run meshctl ca status to see when the first certificate expires", *err))
+		out.Add("ca", "its CA is failing: %v → run meshctl ca status to see when the first certificate expires", *err)
 	}
 	if p := l.now.Load(); p != nil && p.unnamed != nil {
-		out = append(out, fmt.Sprintf("its certificate is missing names listed in server.hcl: %v → allow the names in the CA, or remove them", p.unnamed))
+		out.Add("certificate-names", "its certificate is missing names listed in server.hcl: %v → allow the names in the CA, or remove them", p.unnamed)
 	}
-	return out
 }

@@ -135,24 +135,24 @@ func (m *member) countAgents() int {
 
 // broken returns this running server's problems and their remedies. They also appear in the log and metrics, but operators may not notice them
 // there in time.
-func (m *member) broken() []string {
-	var out []string
+func (m *member) broken() cluster.Problems {
+	var out cluster.Problems
 	for _, r := range m.rosters {
-		out = append(out, r.Broken()...)
+		r.AddProblems(&out)
 	}
-	if _, err := m.engine.Lost(); err != nil && len(out) == 0 {
-		out = append(out, fmt.Sprintf("it cannot switch to the store that the state was migrated to: %v → check the server log", err))
+	if _, err := m.engine.Lost(); err != nil && len(out.Texts) == 0 {
+		out.Add("migration", "it cannot switch to the store that the state was migrated to: %v → check the server log", err)
 	}
-	out = append(out, m.own.Load().broken()...)
+	m.own.Load().addProblems(&out)
 	takes := m.leading() && m.live.now().Snapshots.schedule().Interval > 0
 	if err := m.keeper.Stats().Broken; err != nil && takes {
-		out = append(out, fmt.Sprintf("it cannot take snapshots: %v → check snapshots.dir in its server.hcl", err))
+		out.Add("snapshots", "it cannot take snapshots: %v → check snapshots.dir in its server.hcl", err)
 	}
 	if err := m.keys.Problem(); err != nil {
-		out = append(out, fmt.Sprintf("it would fail to restart: %v → fix its cluster_key_file", err))
+		out.Add("cluster-key", "it would fail to restart: %v → fix its cluster_key_file", err)
 	}
 	if err := m.audit.Stats().Broken; err != nil {
-		out = append(out, fmt.Sprintf("it is rejecting changes because the audit log can't be written: %v → check its disk", err))
+		out.Add("audit-log", "it is rejecting changes because the audit log can't be written: %v → check its disk", err)
 	}
 	return out
 }

@@ -3,7 +3,6 @@ package terraform
 import (
 	"context"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -12,6 +11,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/export/tfshape"
 )
@@ -75,7 +75,9 @@ func (f *joinTokenFields) create(ctx context.Context, m *mesh, request client.Jo
 	}
 	f.Token, f.Accessor, f.Expires = types.StringValue(made.Token), types.StringValue(made.Accessor), types.StringValue(made.Expires.UTC().Format(time.RFC3339))
 	// Every run creates a single-use token, so it's normal that the host has already joined.
-	return warnings(slices.DeleteFunc(made.Warnings, func(text string) bool { return strings.Contains(text, "has already joined") }))
+	return warnings(slices.DeleteFunc(made.Warnings, func(text string) bool {
+		return causes.WarningCode(made.WarningCodes, text) == causes.WarningNodeJoined
+	}))
 }
 
 // A joinToken is the ephemeral mesh_join_token resource. Terraform never stores its token.

@@ -15,15 +15,13 @@ import (
 	"github.com/meshd/meshd/agent/netns"
 	"github.com/meshd/meshd/agent/procnet"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/changes"
 )
 
 // KindListen is the kind of the implicit check that reports whether an application is listening on an
 // instance's ports. It never appears in a definition.
 const KindListen catalog.CheckKind = "listen"
-
-// listenName is the name of the KindListen check.
-const listenName = "listening"
 
 const (
 	// scanInterval is how often the listening sockets are read: often enough that all callers learn within
@@ -50,9 +48,6 @@ type ports struct {
 	instance  string
 	addresses []netip.AddrPort
 	table
-	// The possible outputs of state: the application is listening, accepts connections although the kernel
-	// doesn't list it, has exited, or was never seen.
-	listens, answers, ended, never string
 	// found is the address found in the last scan, if any.
 	found netip.AddrPort
 	// loopback holds the ports that listened only on loopback when the application was last found, and scanned is when that was.
@@ -63,14 +58,36 @@ type ports struct {
 }
 
 // seen reports whether the application has ever been listening or accepted a connection.
-func (p *ports) seen() bool { return p.state.Output != p.never }
+func (p *ports) seen() bool { return p.state.Phase != causes.NeverListened }
 
 // listed reports whether the kernel lists, or has listed, the application. Only then can its exit be detected.
-func (p *ports) listed() bool { return p.state.Output != p.answers }
+func (p *ports) listed() bool { return p.state.Phase != causes.Unlisted }
 
-func (p *ports) set(health catalog.Health, output string) {
+func (p *ports) set(phase causes.ListenPhase) {
 	now := time.Now()
-	p.state.Health, p.state.Since, p.state.Ran = health, now, now
+	p.state.Since, p.state.Ran = now, now
+	p.describe(phase)
+}
+
+// describe sets the phase, and the health and output that follow from it.
+func (p *ports) describe(phase causes.ListenPhase) {
+	addresses := p.state.Addresses
+	health, output := catalog.HealthPassing, ""
+
+	switch {
+	case phase == causes.Listening:
+		output = "listening on " + addresses
+	case phase == causes.Unlisted && p.udp:
+		output = "UDP address " + addresses + " is not on this host, so only a health check can verify that it is listening"
+	case phase == causes.Unlisted:
+		output = "accepting connections on " + addresses
+	case phase == causes.StoppedListening:
+		health, output = catalog.HealthCritical, "no longer listening on "+addresses
+	default:
+		health, output = catalog.HealthCritical, "not listening on "+addresses+" yet"
+	}
+
+	p.state.Phase, p.state.Health = phase, health
 	p.state.Reason, p.state.Output = output, output
 }
 
@@ -119,26 +136,20 @@ func (g *Group) newPorts(instance string, addresses []netip.AddrPort, udp bool) 
 	text := strings.Join(texts, ", ")
 	p := &ports{
 		instance: instance, addresses: slices.Clone(addresses), table: table{network: g.networks[instance], udp: udp},
-		listens: "listening on " + text, answers: "accepting connections on " + text,
-		ended: "no longer listening on " + text, never: "not listening on " + text + " yet",
+		state: State{Name: causes.ListenCheck, Kind: KindListen, Since: time.Now(), Addresses: text},
 	}
-	if udp {
-		p.answers = "UDP address " + text + " is not on this host, so only a health check can verify that it is listening"
-	}
-	p.state = State{Name: listenName, Kind: KindListen, Health: catalog.HealthCritical, Since: time.Now(), Reason: p.never, Output: p.never}
-	// The output doubles as the saved state, so the wording of releases up to 0.2.0 is recognized too.
-	outputs := map[string]string{
-		p.listens: p.listens, "listens at " + text: p.listens,
-		p.answers: p.answers, "takes connections at " + text: p.answers,
-		"UDP at " + text + " is not on this host, so only a check can tell whether it listens": p.answers,
-		p.ended: p.ended, "nobody listens at " + text + " any more": p.ended,
-	}
-	for _, s := range g.earlier[instance] {
-		if output, ok := outputs[s.Output]; ok && s.Kind == KindListen {
-			p.state = s
-			p.state.Reason, p.state.Output = output, output
+	p.describe(causes.NeverListened)
+
+	for _, saved := range g.earlier[instance] {
+		if saved.Phase == "" {
+			saved.Phase, saved.Addresses = causes.SavedListenPhase(saved.Output, text), text
+		}
+		if saved.Kind == KindListen && saved.Addresses == text && saved.Phase != causes.NeverListened {
+			p.state = saved
+			p.describe(saved.Phase)
 		}
 	}
+
 	return p
 }
 
@@ -291,14 +302,14 @@ func (g *Group) compare(watched []*ports, sockets []procnet.Socket, confirmed bo
 			if p.seen() && !passing {
 				g.log.Info("application is listening again", slog.String("instance", instance))
 			}
-			p.set(catalog.HealthPassing, p.listens)
+			p.set(causes.Listening)
 			if !passing {
 				g.changed.Announce()
 			}
 		case listens || !passing || !p.listed():
 		case confirmed:
 			g.log.Warn("application stopped listening", slog.String("instance", instance), slog.Any("addresses", p.addresses))
-			p.set(catalog.HealthCritical, p.ended)
+			p.set(causes.StoppedListening)
 			g.changed.Announce()
 		default:
 			missing = true
@@ -344,7 +355,7 @@ func (g *Group) connectUnseen(ctx context.Context) {
 		}
 		if p.udp { // UDP can't be dialed, and a remote port, which is never listed, must not stay critical forever
 			if !slices.ContainsFunc(p.addresses, onThisHost) {
-				p.set(catalog.HealthPassing, p.answers)
+				p.set(causes.Unlisted)
 				g.changed.Announce()
 			}
 			continue
@@ -359,7 +370,7 @@ func (g *Group) connectUnseen(ctx context.Context) {
 				g.mu.Lock()
 				defer g.mu.Unlock()
 				if !p.seen() {
-					p.set(catalog.HealthPassing, p.answers)
+					p.set(causes.Unlisted)
 					g.changed.Announce()
 				}
 			})

@@ -6,6 +6,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 )
 
 // MaxOutput is the most output kept for a check, in bytes. It matches Consul's limit.
@@ -26,6 +27,9 @@ type State struct {
 	// Output and Ran are the output and time of the latest run. They are zero before the first run.
 	Output string    `json:"output,omitempty"`
 	Ran    time.Time `json:"ran,omitzero"`
+	// Phase is what a KindListen check knows about Addresses. Both let it continue after a restart of the agent.
+	Phase     causes.ListenPhase `json:"phase,omitempty"`
+	Addresses string             `json:"addresses,omitempty"`
 }
 
 // CheckState returns the state that is sent to the servers: the status and its reason.

@@ -103,6 +103,7 @@ func (s *Server) Run(ctx context.Context) error {
 			} else if timer.Reset(retryPause); !owners[at].Drain { // the network of a stopping instance disappears first
 				problems = append(problems, catalog.Problem{
 					Code: catalog.ProblemDefinition, Severity: catalog.SeverityError, Service: owners[at].Definition.Ref().String(),
+					Kind: "expose-failed", Subject: fmt.Sprint(at.number),
 					Text: fmt.Sprintf("%s: cannot expose %s on port %d: %v", owners[at].Origin, paths[at][0].Path, at.number, err),
 				})
 			}

@@ -59,7 +59,7 @@ func (m *Manager) Problems() []catalog.Problem {
 	all := slices.Clone(m.certificates.Problems())
 	for _, service := range m.withoutDNSNames() {
 		all = append(all, catalog.Problem{
-			Code: catalog.ProblemCertificateFiles, Severity: catalog.SeverityWarning, Service: service.String(),
+			Code: catalog.ProblemCertificateFiles, Kind: "no-dns-names", Severity: catalog.SeverityWarning, Service: service.String(),
 			Text: fmt.Sprintf("the certificate file for %s has no DNS names: upgrade the servers, and allow the CA to sign names under service.mesh and virtual.mesh", service.Short()),
 		})
 	}

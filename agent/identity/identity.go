@@ -76,6 +76,7 @@ type Manager struct {
 	lapsed    atomic.Pointer[join.Identity] // the saved identity, if its certificate had expired when the agent started
 	joinError atomic.Pointer[string]
 	left      atomic.Bool // the node is leaving or has left, so it opens no new connection to a server
+	untrusted atomic.Bool // the last handshake with a server failed because this host doesn't trust its root
 
 	bundles      bundleCache
 	rotation     rotation

@@ -170,9 +170,12 @@ func (m *Manager) logExpiry(ctx context.Context, at time.Time) {
 }
 
 // lockedOut reports whether the handshake with the servers is failing permanently, because the host missed a
-// root rotation or its certificate has expired. gRPC preserves only the text of the cause.
+// root rotation or its certificate has expired.
 func (m *Manager) lockedOut(status view.Status) bool {
-	return m.leaves.Leaf(m.nodeID()) == nil || strings.Contains(status.Error, ca.ErrUntrusted.Error()) || strings.Contains(status.Error, "tls: bad certificate")
+	untrusted := status.Error != "" && m.untrusted.Load()
+	rejected := strings.Contains(status.Error, "tls: bad certificate") // gRPC preserves only the text of the server's alert
+
+	return m.leaves.Leaf(m.nodeID()) == nil || untrusted || rejected
 }
 
 // lastLeaf returns the host's latest node certificate, even if it has expired, or nil if the host has never joined.

@@ -79,9 +79,9 @@ func (b *builder) port(r records, source, destination catalog.Name, port string)
 	case !b.in.View.Has(r.topic):
 		b.waiting(name, "waiting for the servers to send %s", destination)
 	case specs.Service.Name == "":
-		b.problem(name, "service %s does not exist: it has not been registered", destination)
+		b.problems = append(b.problems, missingUpstream(name, destination, "service %s does not exist: it has not been registered"))
 	case absent && specs.Route.Name == "" && len(specs.Policy.Others())+len(specs.Policy.Peers()) == 0: // otherwise, its calls may go elsewhere
-		b.problem(name, "service %s has no instances: it was removed after its last one stopped", destination)
+		b.problems = append(b.problems, missingUpstream(name, destination, "service %s has no instances: it was removed after its last one stopped"))
 	case !ok:
 		b.problem(name, "service %s has no port %q; available ports: %s", destination, port, portNames(specs.Service))
 	default:

@@ -64,6 +64,8 @@ type Problem struct {
 	What  string `json:"what"`
 	// Waiting is set if the definition is new and the problem will clear when a server responds.
 	Waiting bool `json:"waiting,omitempty"`
+	// Missing is the upstream that is not registered, if that is the problem.
+	Missing catalog.Name `json:"-"`
 }
 
 // Topics returns the topics that a host with these definitions needs, sorted.
@@ -174,6 +176,11 @@ type builder struct {
 
 func (b *builder) problem(where, format string, args ...any) {
 	b.problems = append(b.problems, Problem{Where: where, What: fmt.Sprintf(format, args...)})
+}
+
+// missingUpstream returns the problem for an upstream that is not registered. format has one verb, for its name.
+func missingUpstream(where string, upstream catalog.Name, format string) Problem {
+	return Problem{Where: where, What: fmt.Sprintf(format, upstream), Missing: upstream}
 }
 
 func (b *builder) waiting(where, format string, args ...any) {

@@ -14,6 +14,7 @@ import (
 	"github.com/meshd/meshd/agent/plan"
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/feed"
 	"github.com/meshd/meshd/proxy/flow"
@@ -45,20 +46,21 @@ func (r *Reporter) Find() []catalog.Problem {
 	diskError := r.diskError
 	r.mu.Unlock()
 	if diskError != "" {
-		all.Add(catalog.ProblemDisk, catalog.SeverityError, "", "%s", diskError)
+		all.Add(catalog.ProblemDisk, "unwritable", catalog.SeverityError, "", "%s", diskError)
 	}
 	serves := slices.ContainsFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool { return p.State == feed.Active })
 	// A host without services needs no proxy. But the servers keep a proxy's last report, so they must learn that it has stopped.
 	if !serves && (len(r.cfg.Definitions()) > 0 || r.cfg.View.HasReportedProxy()) {
-		all.Add(catalog.ProblemProxyDown, catalog.SeverityDown, "", "%s", NoProxy(r.cfg.ProxyProgram))
+		all.Add(catalog.ProblemProxyDown, "detached", catalog.SeverityDown, "", "%s", NoProxy(r.cfg.ProxyProgram))
 	}
 	if planned.Refused != "" {
-		all.Add(catalog.ProblemPlan, catalog.SeverityError, "", "the latest proxy configuration is invalid, so the previous one remains in effect: %s", planned.Refused)
+		all.Add(catalog.ProblemPlan, "invalid", catalog.SeverityError, "",
+			"the latest proxy configuration is invalid, so the previous one remains in effect: %s", planned.Refused)
 	}
 	if _, connected := r.cfg.View.Age(); connected { // before the first connection everything is missing
 		for _, p := range planned.Problems {
 			if !p.Waiting {
-				all.Add(catalog.ProblemPlan, catalog.SeverityWarning, sourceOf(p.Where), "omitted from the proxy configuration: %s: %s", p.Where, p.What)
+				all = append(all, omitted(p))
 			}
 		}
 	}
@@ -69,9 +71,11 @@ func (r *Reporter) Find() []catalog.Problem {
 		case strings.HasPrefix(l.Name, "relay/"):
 			all = append(all, closedRelay(sourceOf(l.Name), l.Address, l.Waiting))
 		case l.Name == plan.MeshListener:
-			all.Add(catalog.ProblemMeshPort, catalog.SeverityDown, "", "cannot listen on the mesh port %s: %s", l.Address, l.Waiting)
+			all.Add(catalog.ProblemMeshPort, "listen-failed", catalog.SeverityDown, "",
+				"cannot listen on the mesh port %s: %s", l.Address, l.Waiting)
 		default:
-			all.Add(catalog.ProblemUpstreamPort, catalog.SeverityError, sourceOf(l.Name), "cannot listen on %s for %s: %s", l.Address, cmp.Or(purposeOf(l.Name), l.Name), l.Waiting)
+			all.AddAbout(l.Name, catalog.ProblemUpstreamPort, "listen-failed", catalog.SeverityError, sourceOf(l.Name),
+				"cannot listen on %s for %s: %s", l.Address, cmp.Or(purposeOf(l.Name), l.Name), l.Waiting)
 		}
 	}
 	r.addStuckProxies(&all)
@@ -87,12 +91,26 @@ func (r *Reporter) Find() []catalog.Problem {
 	return all
 }
 
+// omitted returns the problem for something that was left out of the plan.
+func omitted(p plan.Problem) catalog.Problem {
+	problem := catalog.Problem{
+		Code: catalog.ProblemPlan, Kind: "omitted", Subject: p.Where, Severity: catalog.SeverityWarning, Service: sourceOf(p.Where),
+		Text: fmt.Sprintf("omitted from the proxy configuration: %s: %s", p.Where, p.What),
+	}
+	if !p.Missing.IsZero() {
+		problem.Kind, problem.Subject = causes.UpstreamMissing, p.Missing.String()
+	}
+
+	return problem
+}
+
 // closedRelay returns the problem for a mesh gateway that can't listen on an address.
 func closedRelay(service, address, cause string) catalog.Problem {
 	_, digits, _ := net.SplitHostPort(address)
 	port, _ := strconv.ParseUint(digits, 10, 16) // on failure, the text still includes the address
 	return catalog.Problem{
 		Code: catalog.ProblemPeer, Severity: catalog.SeverityError, Service: service, Port: uint16(port),
+		Kind: "listen-failed", Subject: address,
 		Text: fmt.Sprintf("cannot listen on %s for the mesh gateway: %s", address, cause),
 	}
 }
@@ -102,7 +120,7 @@ func closedRelay(service, address, cause string) catalog.Problem {
 func (r *Reporter) addStuckProxies(all *List) {
 	for _, p := range r.cfg.Proxies.Status() {
 		if p.State == feed.Active && !p.Current && p.Refused == "" {
-			all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+			all.Add(catalog.ProblemPlan, "proxy-stuck", catalog.SeverityError, "",
 				"%s is not applying new configurations: process %d is stuck at revision %d → systemctl restart %[1]s", cmp.Or(p.Program, "mesh-proxy"), p.PID, p.Applied.Revision)
 		}
 	}
@@ -153,10 +171,12 @@ func (r *Reporter) addUnreachable(all *List) {
 		case peer != "" && node == "":
 			*all = append(*all, catalog.Problem{
 				Code: catalog.ProblemPeer, Severity: catalog.SeverityError, Service: e.Service.String(), Peer: peer,
+				Kind: "disconnected", Subject: peer,
 				Text: fmt.Sprintf("the mesh gateway has no connection to peer mesh %s: %s", peer, e.Cause),
 			})
 		case peer != "": // unrelated to any service of the same name in this mesh
-			all.Add(catalog.ProblemPeer, catalog.SeverityWarning, "", "%s is ejected: %s", catalog.WithPeer(peer, e.Service.Short()), e.Cause)
+			all.AddAbout(catalog.WithPeer(peer, e.Service.String()), catalog.ProblemPeer, "ejected", catalog.SeverityWarning, "",
+				"%s is ejected: %s", catalog.WithPeer(peer, e.Service.Short()), e.Cause)
 		case !lost[e.Node]:
 			*all = append(*all, ejectionProblem(e))
 		}
@@ -167,9 +187,11 @@ func ejectionProblem(e flow.Endpoint) catalog.Problem {
 	p := catalog.Problem{Service: e.Service.String(), Node: e.Node, Instance: e.Instance, Reason: e.Reason}
 	if e.Reason == "" || e.Reason == string(balance.ConnectFailed) {
 		p.Code, p.Severity = catalog.ProblemUnreachable, catalog.SeverityError
+		p.Kind = catalog.ProblemKind(causes.Failure(e.Failure, e.Cause))
 		p.Text = fmt.Sprintf("%s on node %s is unreachable at %s: %s", e.Service.Short(), e.Node, e.Address, cmp.Or(e.Cause, "no connection"))
 	} else {
 		p.Code, p.Severity = catalog.ProblemEjected, catalog.SeverityWarning
+		p.Kind = "requests-failed"
 		p.Text = fmt.Sprintf("%s on node %s is ejected: %s", e.Service.Short(), e.Node, e.Cause)
 	}
 	if e.Instance != "" && e.Instance != e.Service.Name {
@@ -201,10 +223,12 @@ func (r *Reporter) addRefused(all *List) {
 	unregistered := map[string]bool{}
 	for _, refusal := range synced.Refusals {
 		unregistered[refusal.Service] = true
-		all.Add(catalog.ProblemRegistration, catalog.SeverityError, refusal.Service, "instance %s is not registered: %s", refusal.Instance, refusal.Reason)
+		all.AddAbout(refusal.Instance, catalog.ProblemRegistration, "rejected", catalog.SeverityError, refusal.Service,
+			"instance %s is not registered: %s", refusal.Instance, refusal.Reason)
 	}
 	if synced.Error != "" && r.cfg.View.Status().Server != "" {
-		all.Add(catalog.ProblemRegistration, catalog.SeverityError, "", "cannot register this host's services with the servers: %s", synced.Error)
+		all.Add(catalog.ProblemRegistration, "sync-failed", catalog.SeverityError, "",
+			"cannot register this host's services with the servers: %s", synced.Error)
 	}
 	for _, l := range r.cfg.FaultyLeaves() {
 		service := ""
@@ -214,9 +238,11 @@ func (r *Reporter) addRefused(all *List) {
 		switch expired := time.Now().After(l.NotAfter); {
 		case unregistered[service]:
 		case expired && service != "":
-			all.Add(catalog.ProblemCertificate, catalog.SeverityDown, service, "no valid certificate for %s: %s", l.ID, l.Error)
+			all.Add(catalog.ProblemCertificate, "missing", catalog.SeverityDown, service,
+				"no valid certificate for %s: %s", l.ID, l.Error)
 		default:
-			all.Add(catalog.ProblemCertificate, catalog.SeverityError, service, "cannot renew the certificate for %s: %s", l.ID, l.Error)
+			all.Add(catalog.ProblemCertificate, "renewal-failed", catalog.SeverityError, service,
+				"cannot renew the certificate for %s: %s", l.ID, l.Error)
 		}
 	}
 }
@@ -224,7 +250,7 @@ func (r *Reporter) addRefused(all *List) {
 // addFullView adds a problem if parts of the plan are waiting for topics that won't arrive because the topic limit has been reached.
 func (r *Reporter) addFullView(all *List, planned []plan.Problem) {
 	if r.cfg.View.Snapshot().Len() >= r.cfg.MaxTopics && slices.ContainsFunc(planned, func(p plan.Problem) bool { return p.Waiting }) {
-		all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+		all.Add(catalog.ProblemPlan, "topic-limit", catalog.SeverityError, "",
 			"cannot add more services or upstreams: the limit is %d per host, and a service with ports counts twice; remove some or move them to another host", r.cfg.MaxTopics)
 	}
 }

@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -130,8 +129,17 @@ func (r *Reporter) Reported() []catalog.Problem {
 type List []catalog.Problem
 
 // Add appends a problem. service is empty for a problem of the whole host.
-func (l *List) Add(code catalog.ProblemCode, severity catalog.Severity, service, format string, args ...any) {
-	*l = append(*l, catalog.Problem{Code: code, Severity: severity, Service: service, Text: fmt.Sprintf(format, args...)})
+func (l *List) Add(code catalog.ProblemCode, kind catalog.ProblemKind, severity catalog.Severity, service, format string, args ...any) {
+	l.AddAbout("", code, kind, severity, service, format, args...)
+}
+
+// AddAbout is like Add, for a kind of problem that needs a subject because it can occur more than once.
+func (l *List) AddAbout(
+	subject string, code catalog.ProblemCode, kind catalog.ProblemKind, severity catalog.Severity, service, format string, args ...any,
+) {
+	*l = append(*l, catalog.Problem{
+		Code: code, Kind: kind, Subject: subject, Severity: severity, Service: service, Text: fmt.Sprintf(format, args...),
+	})
 }
 
 // reportProblems returns a function that reports the problems of this host to the servers, and returns whether it found any.
@@ -142,7 +150,8 @@ func (r *Reporter) reportProblems() func(context.Context) bool {
 		now := time.Now()
 		done := startWatchdog(func() {
 			all := List(reported)
-			all.Add(catalog.ProblemDisk, catalog.SeverityError, "", "the agent is hung, so this host's status is out of date → check the file systems that contain %s and %s", r.cfg.ServicesDir, r.cfg.DataDir)
+			all.Add(catalog.ProblemDisk, "agent-hung", catalog.SeverityError, "",
+				"the agent is hung, so this host's status is out of date → check the file systems that contain %s and %s", r.cfg.ServicesDir, r.cfg.DataDir)
 			r.send(ctx, all)
 		})
 		found := r.Find()
@@ -166,7 +175,7 @@ func (a *problemAges) lasting(found []catalog.Problem, now time.Time) []catalog.
 		key := p
 		if p.Code == catalog.ProblemMeshPort || p.Code == catalog.ProblemUpstreamPort || p.Port != 0 {
 			// The cause changes when the holder of the port is found, but it is the same problem.
-			key.Text, _, _ = strings.Cut(p.Text, ": ")
+			key.Text = ""
 		}
 		first, known := before[key]
 		if !known {

@@ -126,8 +126,10 @@ func TestTakenPortStaysReported(t *testing.T) {
 	var ages problemAges
 	for second, cause := range []string{"in use", "in use", "in use", "in use", "held by nginx", "held by nginx"} {
 		var found List
-		found.Add(catalog.ProblemUpstreamPort, catalog.SeverityError, "", "cannot listen on :80 for an ingress gateway: %s", cause)
-		found.Add(catalog.ProblemPlan, catalog.SeverityError, "", "mesh-proxy is not applying new configurations: it is stuck at revision %d", second)
+		found.Add(catalog.ProblemUpstreamPort, "listen-failed", catalog.SeverityError, "",
+			"cannot listen on :80 for an ingress gateway: %s", cause)
+		found.Add(catalog.ProblemPlan, "proxy-stuck", catalog.SeverityError, "",
+			"mesh-proxy is not applying new configurations: it is stuck at revision %d", second)
 		got := ages.lasting(found, time.Unix(int64(second), 0))
 		if old := time.Duration(second)*time.Second >= problemAge; old && (len(got) != 1 || got[0] != found[0]) || !old && len(got) > 0 {
 			t.Errorf("after %d s: %v", second, got)

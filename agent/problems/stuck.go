@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/system"
 	"github.com/meshd/meshd/proxy/envoy"
 	"github.com/meshd/meshd/proxy/feed"
@@ -71,7 +72,8 @@ func (r *Reporter) probeProxies(ctx context.Context, q flow.Query) (answers []fl
 func (r *Reporter) addSilentProxy(all *List) {
 	asked := r.unanswered.Load()
 	if asked != nil && slices.ContainsFunc(r.cfg.Proxies.Status(), func(p feed.ProxyStatus) bool { return p.Since.Before(*asked) }) {
-		all.Add(catalog.ProblemPlan, catalog.SeverityError, "", "mesh-proxy is not responding to the agent → systemctl restart mesh-proxy")
+		all.Add(catalog.ProblemPlan, causes.ProxyHung, catalog.SeverityError, "",
+			"mesh-proxy is not responding to the agent → systemctl restart mesh-proxy")
 	}
 }
 
@@ -80,7 +82,7 @@ func (r *Reporter) addSilentProxy(all *List) {
 func (r *Reporter) addRejectedProxy(all *List) {
 	const retry = time.Minute // Envoy waits up to half this long between attempts
 	if uid, at := r.cfg.Proxies.TurnedAway(); time.Since(at) < retry && len(r.cfg.Proxies.Status()) == 0 {
-		all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+		all.Add(catalog.ProblemPlan, "proxy-rejected", catalog.SeverityError, "",
 			"the agent rejected a proxy running as user %d, so that proxy receives no updates → run it as %s, or fix proxy.user in agent.hcl", uid, r.cfg.ProxyUser)
 	}
 }
@@ -92,7 +94,8 @@ func (r *Reporter) addLostSockets(all *List) {
 	}
 	look := func(path, who string, severity catalog.Severity) {
 		if _, err := os.Lstat(path); errors.Is(err, fs.ErrNotExist) {
-			all.Add(catalog.ProblemDisk, severity, "", "the socket %s is missing, so %s cannot reach the agent → systemctl restart meshd-agent", path, who)
+			all.AddAbout(path, catalog.ProblemDisk, "socket-missing", severity, "",
+				"the socket %s is missing, so %s cannot reach the agent → systemctl restart meshd-agent", path, who)
 		}
 	}
 	look(r.cfg.APISocket, "meshctl", catalog.SeverityWarning)
@@ -111,7 +114,7 @@ func (r *Reporter) addSlowEnvoy(all *List) {
 		}
 		line, _ := os.ReadFile("/proc/" + strconv.Itoa(p.PID) + "/cmdline") // not visible if Envoy is in a separate PID namespace
 		if drain := envoy.DrainTime(strings.Split(string(line), "\x00")); len(line) > 0 && drain > envoy.MaxDrain {
-			all.Add(catalog.ProblemPlan, catalog.SeverityError, "",
+			all.Add(catalog.ProblemPlan, "slow-drain", catalog.SeverityError, "",
 				"Envoy takes %s to close existing connections that are no longer allowed → start Envoy with --drain-time-s 2 --drain-strategy immediate", catalog.Duration(drain))
 		}
 	}

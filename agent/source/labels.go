@@ -71,7 +71,7 @@ func (l Labels) Apply(s Service, ports map[string]uint16) (Service, error) {
 			field, _, _ := strings.Cut(e.Field, ".")
 			r.key = cmp.Or(r.labels[field], strings.Replace(e.Field, "checks[0]", "check", 1))
 			for field, label := range r.labels {
-				e.Problem = strings.ReplaceAll(e.Problem, "by "+field, "by "+Prefix+label)
+				e.Problem = strings.ReplaceAll(e.Problem, field, Prefix+label)
 			}
 			r.fail("%s", e.Problem)
 		}

@@ -93,18 +93,20 @@ func (svc *Service) addExport(own promauto.Factory) {
 
 // Problems reports lost spans and metrics. These are warnings, because traffic is not affected.
 func (svc *Service) Problems() (all []catalog.Problem) {
-	warn := func(service, text string) {
-		all = append(all, catalog.Problem{Code: catalog.ProblemTelemetry, Severity: catalog.SeverityWarning, Service: service, Text: text})
+	warn := func(kind catalog.ProblemKind, service, subject, text string) {
+		all = append(all, catalog.Problem{
+			Code: catalog.ProblemTelemetry, Kind: kind, Subject: subject, Severity: catalog.SeverityWarning, Service: service, Text: text,
+		})
 	}
 	if svc.exporter != nil {
 		for _, text := range svc.exporter.Status().Problems {
-			warn("", text)
+			warn("export-failed", "", "", text)
 		}
 	}
 	if failures := svc.scraped.Load(); failures != nil && len(failures.lasting) > 0 && time.Since(failures.at) < scrapeReportWindow {
 		for _, t := range svc.scrapeTargets() {
 			if err := failures.lasting[t]; err != nil {
-				warn(t.Service, fmt.Sprintf(
+				warn("scrape-failed", t.Service, t.Instance, fmt.Sprintf(
 					"cannot scrape metrics from instance %s at %s: %v → check the application and its metrics port and path", t.Instance, t.URL(), err))
 			}
 		}

@@ -5,10 +5,10 @@ import (
 	"encoding/json"
 	"errors"
 	"log/slog"
-	"strings"
 	"sync"
 	"time"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/changes"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
@@ -35,7 +35,7 @@ func (svc *Service) collectCounts(ctx context.Context) error {
 			return nil
 		}
 		changed := svc.cfg.Proxies.Changed()
-		svc.pullCounts(ctx, tally.Pull{})
+		_, _ = svc.pullCounts(ctx, tally.Pull{}) // the next pull gets what this one misses
 		if left--; left > 0 {
 			continue
 		}
@@ -82,7 +82,7 @@ func (svc *Service) saveCounts(ctx context.Context) error {
 
 // pullCounts brings the traffic history up to date. If it may be incomplete, pullCounts returns the reason. want holds the optional parts
 // of the request, and sessions has each proxy's open sessions if they were requested.
-func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (sessions [][]byte, missing string) {
+func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (sessions [][]byte, missing error) {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()
 	pull := svc.cfg.Flows.Pull()
@@ -90,26 +90,26 @@ func (svc *Service) pullCounts(ctx context.Context, want tally.Pull) (sessions [
 	answers, err := svc.Ask(ctx, flow.Query{Want: flow.Batches, Detail: new(tally.Detail(pull))})
 	switch {
 	case err != nil:
-		missing = err.Error()
+		missing = err
 	case ctx.Err() != nil:
-		missing = ErrProxyLate.Error()
+		missing = ErrProxyLate
 	case len(answers) == 0:
-		missing = ErrNoProxy.Error()
+		missing = ErrNoProxy
 	}
 	for _, a := range answers {
 		var batch tally.Batch
 		switch {
-		case strings.HasPrefix(a.Error, flow.ErrQuery.Error()):
-			missing = "its mesh-proxy is too old to record flows"
+		case causes.QueryCode(a.ErrorCode, a.Error) == flow.ErrorInvalidQuery:
+			missing = errors.New("its mesh-proxy is too old to record flows")
 		case a.Error != "":
-			missing = a.Error
+			missing = causes.AnswerError(&a)
 		case a.Detail != nil && json.Unmarshal(a.Detail, &batch) == nil:
 			svc.cfg.Flows.Add(batch)
 		case a.TCPTable != nil:
 			sessions = append(sessions, a.TCPTable)
 		}
 	}
-	if missing == "" {
+	if missing == nil {
 		svc.pulled.Store(true)
 	}
 	return sessions, missing
@@ -122,14 +122,19 @@ func (svc *Service) Recall(ctx context.Context, q tally.Question) (table tally.T
 	// Just after startup, the proxies may still hold counts from while the agent was down.
 	if q.Until.After(q.Now.Add(-pullTimeout)) || !svc.pulled.Load() && now.Sub(svc.cfg.Started) < attachTimeout {
 		want := tally.Pull{Open: q.By == tally.ByUse || q.By == flow.ByCall || q.Observed, Sessions: q.WantsOpenSessions()}
-		sessions, remark.Missing = svc.pullCounts(ctx, want)
+
+		var missing error
+		sessions, missing = svc.pullCounts(ctx, want)
+		if missing != nil {
+			remark.Missing, remark.MissingCode = missing.Error(), causes.OfQuery(missing)
+		}
 	}
 	if table, remark.Inexact, err = svc.cfg.Flows.Read(q, now); err != nil {
 		return table, remark, err
 	}
 	for _, open := range sessions {
 		if err := q.AddOpenSessions(table, open); err != nil {
-			remark.Missing = err.Error()
+			remark.Missing, remark.MissingCode = err.Error(), flow.ErrorOther
 		}
 	}
 	return table, remark, nil

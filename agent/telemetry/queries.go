@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/meshd/meshd/agent/proxyhost"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/internal/retry"
 	"github.com/meshd/meshd/proxy/flow"
@@ -32,7 +33,7 @@ const (
 
 var (
 	// ErrProxyLate is wrapped when a proxy misses the deadline of a query.
-	ErrProxyLate = errors.New("a proxy did not respond in time")
+	ErrProxyLate = causes.ErrProxyTimeout
 	// ErrNoProxy is returned when a query needs a proxy and none is attached.
 	ErrNoProxy        = errors.New("mesh-proxy is not connected to the agent")
 	errTooManyQueries = errors.New("this host has too many queries in progress")
@@ -75,7 +76,7 @@ func (svc *Service) Watch(ctx context.Context, q flow.Query, emit func(flow.Answ
 	}
 	ended := make(chan struct{})
 	var asked error
-	var problem atomic.Pointer[string]
+	var problem atomic.Pointer[error]
 	var answered atomic.Bool
 	go func() {
 		defer close(ended)
@@ -84,7 +85,7 @@ func (svc *Service) Watch(ctx context.Context, q flow.Query, emit func(flow.Answ
 				answered.Store(true)
 			}
 			if a.Error != "" {
-				problem.Store(&a.Error)
+				problem.Store(new(causes.AnswerError(&a)))
 			}
 			if a.Sample != nil {
 				a.Sample.Node = svc.cfg.Node
@@ -108,8 +109,9 @@ func (svc *Service) Watch(ctx context.Context, q flow.Query, emit func(flow.Answ
 	}
 	cancel()
 	<-ended
-	if text := problem.Load(); text != nil && ctx.Err() == nil {
-		err = errors.Join(err, errors.New(*text))
+	proxyErr := problem.Load()
+	if proxyErr != nil && ctx.Err() == nil {
+		err = errors.Join(err, *proxyErr)
 	}
 	if err = errors.Join(err, asked); err == nil && q.Want == flow.Sessions && !answered.Load() {
 		return ErrNoProxy // a proxy can have open sessions without being attached
@@ -186,7 +188,7 @@ func (s *queryStream) receive(ctx context.Context, m *meshpb.WatchQuery) {
 		defer cancel()
 		last := flow.Answer{Done: true}
 		if err := s.run(ctx, id, m.GetQuery()); err != nil {
-			last.Error = err.Error()
+			last.Error, last.ErrorCode = err.Error(), causes.OfQuery(err)
 		}
 		_ = s.answer(id, last) // fails only if the stream has ended
 		s.mu.Lock()

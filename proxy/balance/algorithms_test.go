@@ -1,6 +1,7 @@
 package balance_test
 
 import (
+	"errors"
 	"math"
 	"slices"
 	"strconv"
@@ -214,7 +215,7 @@ func TestAConnectTimeoutEjectsASilentEndpoint(t *testing.T) {
 	silent, lively := new(balance.State), new(balance.State)
 	lively.Connected(clock(time.Second/2), true)
 	for _, s := range []*balance.State{silent, lively} {
-		s.ConnectFailed(clock(time.Second), time.Second, "timeout", balance.Ejection{})
+		s.ConnectFailed(clock(time.Second), time.Second, errors.New("timeout"), balance.Ejection{})
 	}
 	if !silent.Ejected() || lively.Ejected() {
 		t.Errorf("ejected: the silent one %v, the one that lost a packet %v", silent.Ejected(), lively.Ejected())

@@ -1,6 +1,7 @@
 package balance_test
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -31,7 +32,7 @@ func (p pool) pick(r balance.Request) int {
 func (p pool) peek(tried []int) int { return p.pick(balance.Request{Now: time.Now(), Tried: tried}) }
 
 func refuse(s *balance.State, now time.Time) (backoff time.Duration, ejected bool) {
-	backoff = s.ConnectFailed(now, 0, "down", balance.Ejection{}).Backoff
+	backoff = s.ConnectFailed(now, 0, errors.New("down"), balance.Ejection{}).Backoff
 	return backoff, backoff > 0
 }
 

@@ -72,12 +72,12 @@ type ejection struct {
 	probing bool
 	backoff time.Duration // of the last ejection
 	reason  Reason
-	cause   string
+	cause   error
 }
 
 // ConnectFailed notes that the endpoint could not be connected to, how long the attempt took, and why it failed. The fifth failure in a
 // row ejects it, and so does the failure of a probe. Failures of an endpoint that is ejected and not being probed are ignored.
-func (s *State) ConnectFailed(now time.Time, took time.Duration, cause string, cfg Ejection) Change {
+func (s *State) ConnectFailed(now time.Time, took time.Duration, cause error, cfg Ejection) Change {
 	s.refused.Store(false)
 	if took >= hangToEject && max(s.connected.Load(), s.answers.succeeded.Load()) < now.Add(-took).UnixNano() {
 		s.failures.Store(failuresToEject)
@@ -85,7 +85,7 @@ func (s *State) ConnectFailed(now time.Time, took time.Duration, cause string, c
 	return s.unreachable(now, cause, cfg.withDefaults())
 }
 
-func (s *State) unreachable(now time.Time, cause string, cfg Ejection) Change {
+func (s *State) unreachable(now time.Time, cause error, cfg Ejection) Change {
 	// Reset the latency, so that requests that died with the endpoint don't divert the attempts needed to eject it. Those are safe to retry.
 	s.latency.forget()
 	if !s.Ejected() && s.failures.Add(1) < failuresToEject {
@@ -112,7 +112,7 @@ func (s *State) Connected(now time.Time, session bool) Change {
 }
 
 // eject ejects the endpoint, unless it is already ejected and not being probed.
-func (e *ejection) eject(now time.Time, reason Reason, cause string, cfg Ejection) Change {
+func (e *ejection) eject(now time.Time, reason Reason, cause error, cfg Ejection) Change {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	switch {
@@ -147,8 +147,8 @@ func (s *State) restore(now time.Time) Change {
 	return Change{Returned: true}
 }
 
-// Cause returns the reason for the endpoint's last ejection, as a code and as text.
-func (e *ejection) Cause() (Reason, string) {
+// Cause returns the reason for the endpoint's last ejection, and the error behind it. Both are zero if it was never ejected.
+func (e *ejection) Cause() (Reason, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.reason, e.cause

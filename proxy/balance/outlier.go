@@ -1,6 +1,7 @@
 package balance
 
 import (
+	"errors"
 	"math"
 	"math/bits"
 	"sync/atomic"
@@ -16,6 +17,14 @@ const (
 	// significance is how unlikely a suspect's failures must be for an endpoint that is as good as the others: e^-20, or 2 in a billion.
 	// If all endpoints fail half of their requests, five consecutive failures are routine.
 	significance = 20
+)
+
+// The causes of ejections that are based on responses.
+var (
+	errAppRefuses    = errors.New("its application is not accepting connections")
+	errFailedInARow  = errors.New("it failed several requests in a row while other instances succeeded")
+	errHighErrorRate = errors.New("its error rate is much higher than the error rate of other instances")
+	errNoResponses   = errors.New("its requests time out or are reset while other instances succeed")
 )
 
 // answers is the part of a State that records request outcomes. Times are in Unix nanoseconds.
@@ -76,7 +85,7 @@ func (p *Pool) Report(index int, o Outcome) Change {
 	switch {
 	case o.Result == Refused:
 		s.refused.Store(true)
-		return s.unreachable(o.Now, "its application is not accepting connections", p.cfg.Ejection)
+		return s.unreachable(o.Now, errAppRefuses, p.cfg.Ejection)
 	case s.Ejected():
 		return p.probed(s, &o)
 	case o.Result != NoAnswer && s.failures.Load() != 0:
@@ -115,16 +124,16 @@ func (p *Pool) evaluate(i int, o *Outcome) Change {
 	if cfg.Disabled || !byRun && !byRate || !p.mayEject(t) {
 		return Change{}
 	}
-	reason, cause := ConsecutiveFailures, "it failed several requests in a row while other instances succeeded"
+	reason, cause := ConsecutiveFailures, errFailedInARow
 	switch rate, known := p.failureRate(t, i, since, o); {
 	case byRun && known >= min(cfg.Failures-1, recentResponses) && cfg.worse(consecutive, consecutive, rate):
 	case byRate && cfg.worse(failures, requests, max(rate, .5/float64(known+1))): // a small sample without failures proves little
-		reason, cause = SuccessRate, "its error rate is much higher than the error rate of other instances"
+		reason, cause = SuccessRate, errHighErrorRate
 	default:
 		return Change{}
 	}
 	if o.Result == NoAnswer {
-		cause = "its requests time out or are reset while other instances succeed"
+		cause = errNoResponses
 	}
 	p.ejecting.Lock()
 	defer p.ejecting.Unlock()

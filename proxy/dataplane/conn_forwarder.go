@@ -224,6 +224,7 @@ func (f *forwarder) check(t egress.Target) (to forwardTarget, rule *egress.Rule,
 		} else if _, err := p.egressDialer.addresses(f.ctx, rule, t); err != nil {
 			c := f.take(to, t.String())
 			reason, c.cause, c.target, c.port = dialReason(err), err.Error(), in.Service, in.Port
+			c.dialErr = err
 		}
 	}
 	if reason != "" {

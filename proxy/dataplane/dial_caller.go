@@ -23,7 +23,7 @@ func (d *appDialer) dialSession(ctx context.Context, c *connection, in *inboundR
 	}
 	tc, err := d.connectAs(ctx, in, addrPort(link.RemoteAddr()).Addr(), addrPort(link.LocalAddr()).Addr())
 	if err != nil {
-		c.cause = err.Error()
+		c.cause, c.dialErr = err.Error(), err
 		return nil, err
 	}
 	return sock.New(tc), nil // no greeting: the port can't also have proxy_protocol

@@ -70,7 +70,7 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	}
 	if err != nil {
 		if !isLocalFailure(err) {
-			m.telemetry.endpointChanged(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), causeOf(err), b.ejection))
+			m.telemetry.endpointChanged(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), err, b.ejection))
 		}
 		return nil, err
 	}

@@ -277,7 +277,8 @@ func dialReason(err error) Reason {
 
 // refuseOutside is refuse for a cause that no intention explains.
 func (t *telemetry) refuseOutside(ctx context.Context, c *connection, reason Reason, cause error) {
-	if c.cause = cause.Error(); reason == ReasonDenied {
+	c.cause, c.dialErr = cause.Error(), cause
+	if reason == ReasonDenied {
 		c.withdraw()
 	}
 	t.refuse(ctx, c, reason)

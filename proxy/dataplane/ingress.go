@@ -258,7 +258,7 @@ func (p *Plane) serveIngressTCP(ctx context.Context, c *connection, client strea
 	}
 	if in.sslRequest && in.protocol == gateway.Passthrough {
 		if err := replaySSLRequest(server, p.ingress.timeout); err != nil {
-			c.cause = err.Error()
+			c.cause, c.dialErr = err.Error(), err
 			p.telemetry.refuse(ctx, c, ReasonConnect)
 			reset(server)
 			reset(client)

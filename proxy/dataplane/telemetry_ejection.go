@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/flow"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
@@ -39,10 +40,15 @@ func (s *snapshot) ejected() (out []*endpoint) {
 
 func (e *endpoint) describe() flow.Endpoint {
 	reason, cause := e.state.Cause()
-	return flow.Endpoint{
+	ejected := flow.Endpoint{
 		Service: flow.Service(e.key.service), Node: e.key.Node, Instance: e.key.Instance, Address: e.key.address,
-		Reason: string(reason), Cause: cut(cause, flow.MaxCause),
+		Reason: string(reason), Cause: cut(causeOf(cause), flow.MaxCause),
 	}
+	if reason == balance.ConnectFailed {
+		ejected.Failure = causes.OfConnection(cause)
+	}
+
+	return ejected
 }
 
 // outages reports the peers that this host's mesh gateway has no link to.
@@ -133,7 +139,7 @@ func (t *telemetry) endpointChanged(ctx context.Context, e *endpoint, change bal
 	t.flows.countEjection(e, string(reason))
 	t.metrics.Ejections.WithLabelValues(e.labels()...).Inc()
 	log.LogAttrs(ctx, slog.LevelWarn, "endpoint ejected", slog.Duration("backoff", change.Backoff), slog.String("reason", string(reason)),
-		slog.String("error", cause))
+		slog.String("error", causeOf(cause)))
 	var all []*endpoint
 	for _, other := range t.plan.current().endpoints {
 		if other.key.Cluster == e.key.Cluster && other.key.source == e.key.source {

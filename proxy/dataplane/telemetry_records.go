@@ -16,6 +16,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/accesslog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/l7"
@@ -184,6 +185,16 @@ func (t *telemetry) logConnection(c *connection, sent, received int64, reason Re
 	}
 }
 
+// requestFailure classifies the error of a request that couldn't connect.
+func requestFailure(err error) flow.Failure {
+	// A detail means that the proxy knows a better explanation than the socket's error, such as a mesh gateway in between.
+	if e, ok := errors.AsType[*l7.Error](err); ok && e.Detail != "" {
+		return flow.FailureOther
+	}
+
+	return causes.OfConnection(err)
+}
+
 // recordRequest records a request that failed, or that may be watched. r is nil if it was refused before the handler was called.
 func (t *telemetry) recordRequest(direction flow.Direction, of *l7.Record, r *request) {
 	seen := flow.Seen{
@@ -215,6 +226,9 @@ func (t *telemetry) recordRequest(direction flow.Direction, of *l7.Record, r *re
 		}
 		if far, ok := errors.AsType[*remoteProxyError](of.Err); ok {
 			rec.Reason, rec.Cause = far.reason, far.Error()
+		}
+		if rec.Reason == string(ReasonConnect) {
+			rec.Failure = requestFailure(of.Err)
 		}
 		if r == nil {
 			t.complete(&rec, nil, nil)
@@ -319,6 +333,9 @@ func (t *telemetry) recordSession(c *connection, verdict flow.Verdict, reason Re
 		rec := newRecord(flow.TCP, &seen, c.started, time.Since(c.started))
 		rec.Endpoint, rec.Sent, rec.Received, rec.Reason, rec.Opened = c.endpoint, sent, received, string(reason), opened
 		rec.Authority, rec.Cause = cut(c.outside, flow.MaxHost), cut(c.cause, flow.MaxCause)
+		if reason == ReasonConnect && c.cause != "" {
+			rec.Failure = causes.OfConnection(c.dialErr)
+		}
 		if route := c.routeOf(t.plan.current()); route != nil && reason == ReasonDenied {
 			rec.Cause = cut(c.denial(route), flow.MaxCause)
 		}

@@ -34,7 +34,10 @@ func TestUnreachableInstancesAreKnown(t *testing.T) {
 	})
 	got := unreachable()
 	if len(got) != 1 || got[0].Service.Name != "api" || got[0].Node != "vm-b" || got[0].Address != d.address || got[0].Cause != "connect: connection refused" {
-		t.Errorf("%+v", got)
+		t.Fatalf("%+v", got)
+	}
+	if got[0].Failure != flow.FailureRefused {
+		t.Errorf("the failure is %q, want refused", got[0].Failure)
 	}
 	d.open()
 	check.Eventually(t, "it is back", func() bool {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
 )
 
@@ -142,7 +143,8 @@ func (c *Client) query(ctx context.Context, q *Query) {
 		return
 	}
 	if c.cfg.Watcher == nil || len(c.answering) >= maxQueries {
-		c.write(ctx, Frame{Answer: &Answer{ID: q.ID, Answer: flow.Answer{Done: true, Error: "this proxy cannot answer queries right now"}}})
+		busy := flow.Answer{Done: true, Error: "this proxy cannot answer queries right now", ErrorCode: flow.ErrorOther}
+		c.write(ctx, Frame{Answer: &Answer{ID: q.ID, Answer: busy}})
 		return
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -159,7 +161,7 @@ func (c *Client) query(ctx context.Context, q *Query) {
 		}
 		last := flow.Answer{Done: true}
 		if err := c.cfg.Watcher.Watch(ctx, q.Query, emit); err != nil {
-			last.Error = err.Error()
+			last.Error, last.ErrorCode = err.Error(), causes.OfQuery(err)
 		}
 		_ = emit(last) // it fails if the query was canceled
 	})

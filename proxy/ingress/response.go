@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/http1"
 	"github.com/meshd/meshd/proxy/l7"
 )
@@ -168,11 +169,7 @@ func (r *Request) Trailers(from l7.Body) http1.Fields {
 // headers are stripped from trailers in transit, so only the message identifies the source.
 func (r *Request) hideMeshTrailers(trailers http1.Fields) http1.Fields {
 	message, _ := trailers.Value("grpc-message", 0)
-	name, advice, found := strings.Cut(view(message), ": ")
-	if !found {
-		return trailers
-	}
-	if reason := l7.ParseReason(name); reason.String() != name || !strings.HasPrefix(advice, reason.Advice()) {
+	if !strings.HasSuffix(view(message), l7.TrailerMark) && !causes.IsOldProxyTrailer(view(message)) {
 		return trailers
 	}
 	status, _ := trailers.Value("grpc-status", 0)

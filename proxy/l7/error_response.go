@@ -177,6 +177,9 @@ func (r *errorResponse) setGRPC(code int, reason Reason, text []byte) {
 	r.body = nil
 }
 
+// TrailerMark ends a grpc-message trailer that a proxy wrote. Unlike the mesh's own trailers, it is not stripped in transit.
+const TrailerMark = " [mesh-error]"
+
 // ErrorTrailers returns the trailers that tell a gRPC client why a response was cut short.
 // They are valid as long as ex is. For other clients, ok is false.
 func (ex *Exchange) ErrorTrailers(err *Error) (trailers http1.Fields, ok bool) {
@@ -187,6 +190,12 @@ func (ex *Exchange) ErrorTrailers(err *Error) (trailers http1.Fields, ok bool) {
 	if ex.isPublic() {
 		return r.head.Fields[1:], true
 	}
+
+	if !err.Reason.Verbatim() {
+		message := &r.fields[2]
+		message.Value = append(message.Value, TrailerMark...)
+	}
+
 	return r.fields[1:5], true // all but the content type
 }
 

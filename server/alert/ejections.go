@@ -3,7 +3,6 @@ package alert
 import (
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -32,7 +31,7 @@ func (in *inference) ejections() {
 			continue
 		}
 		for _, p := range status.Value.Problems {
-			if p.Code == catalog.ProblemUnreachable && fitsOutage(p.Text) && in.outages.explains(link{node, p.Node}, in.now) {
+			if fitsOutage(connectFailure(p)) && in.outages.explains(link{node, p.Node}, in.now) {
 				continue
 			}
 			if name, err := catalog.ParseName(p.Service); err == nil && aboutAnother(p) {
@@ -59,7 +58,7 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 	if len(by) > 1 {
 		who += fmt.Sprintf(" and %d more", len(by)-1)
 	}
-	cause, remedy, _ := strings.Cut(by[0].Text, " → ")
+	cause, remedy := diagnosis.SplitRemedy(by[0].Text)
 	f := finding{lingers: true, explains: []condition{{instanceFails, name, key.Node}}, Alert: identified(client.Alert{
 		Code: string(by[0].Code), Severity: diagnosis.Mark(by[0].Problem), Service: name, Node: key.Node,
 		Summary: fmt.Sprintf("service %s: callers on %s have ejected instance %s on %s", key.Service.Short(), who, key.ID, key.Node),
@@ -76,11 +75,11 @@ func (in *inference) ejection(key catalog.InstanceKey, by []client.HostProblem) 
 		f.certainty, f.explains = minor, nil
 	}
 	for _, p := range by {
-		if _, detail, _ := strings.Cut(p.Text, ": "); p.Code == catalog.ProblemUnreachable && p.On != key.Node && isNetworkError(detail) {
+		detail := networkError(connectFailure(p.Problem))
+		if detail != "" && p.On != key.Node {
 			if in.justConnected(key.Node) { // the report may date from when the node was down
 				continue
 			}
-			detail, _, _ = strings.Cut(detail, " (instance ") // the node's readers may not see the service
 			in.network.block(link{p.On, key.Node}, blockage{f.certainty, detail})
 			in.network.blockedFrom[key.Node] = append(in.network.blockedFrom[key.Node], p.On)
 			f.dueTo = append(f.dueTo, condition{linkBlocked, p.On, key.Node})

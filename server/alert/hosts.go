@@ -32,12 +32,6 @@ const (
 	historyBudget = 6000
 )
 
-// The reasons why a host's traffic is missing that suggest that the host or its proxy has just failed. Other versions send the same texts.
-const (
-	hostLate  = "no answer"
-	proxyLate = "a proxy did not respond in time"
-)
-
 // Hosts queries the agents of all servers; see rpc.Server.
 type Hosts interface {
 	Recall(context.Context, tally.Question) (rpc.Recalled, error)
@@ -179,7 +173,9 @@ func openRequests(ctx context.Context, hosts Hosts, services []catalog.Name) map
 // silent reports whether a node or its proxy failed to respond, which is the first sign of its failure.
 func (v *survey) silent(node string) bool {
 	remark, answered := v.edges.Answered[node]
-	return v.err == nil && (remark.Missing == proxyLate || !answered && cmp.Or(v.edges.Failed[node], hostLate) == hostLate)
+	hostSilent := !answered && (v.edges.Late[node] || v.edges.Failed[node] == "")
+
+	return v.err == nil && (hostSilent || remark.MissingCode == flow.ErrorProxyTimeout)
 }
 
 // complete reports whether all of a node's traffic was counted.
@@ -191,12 +187,7 @@ func (v *survey) complete(node string) bool {
 // gaps reports failed queries, so that they aren't mistaken for a healthy mesh.
 func (v *survey) gaps() (f diagnosis.Findings) {
 	a := client.Alert{Code: "traffic_unseen", Severity: client.FactWarn, Summary: "traffic alerts may be missing", Command: "meshctl flows --by service --since 30s"}
-	late := 0
-	for _, why := range v.edges.Failed {
-		if why == hostLate {
-			late++
-		}
-	}
+	late := len(v.edges.Late)
 	switch {
 	case v.err != nil:
 		a.Cause = v.err.Error()

@@ -20,13 +20,16 @@ func TestManyHostsAreAskedLessOften(t *testing.T) {
 func TestSilenceIsNoHealth(t *testing.T) {
 	for _, c := range []struct {
 		hosts int
-		why   string
+		late  bool
 		err   error
 		want  int
-	}{{1, "no answer", nil, 0}, {10, "its agent is too old", nil, 0}, {10, "no answer", nil, 1}, {0, "", context.DeadlineExceeded, 1}} {
-		v := survey{edges: rpc.Recalled{Failed: map[string]string{}}, err: c.err}
+	}{{1, true, nil, 0}, {10, false, nil, 0}, {10, true, nil, 1}, {0, false, context.DeadlineExceeded, 1}} {
+		v := survey{edges: rpc.Recalled{Failed: map[string]string{}, Late: map[string]bool{}}, err: c.err}
 		for i := range c.hosts {
-			v.edges.Failed[strconv.Itoa(i)] = c.why
+			v.edges.Failed[strconv.Itoa(i)] = "failed"
+			if c.late {
+				v.edges.Late[strconv.Itoa(i)] = true
+			}
 		}
 		if got := v.gaps(); len(got) != c.want {
 			t.Errorf("%+v: %v", c, got)

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/diagnosis"
@@ -234,7 +235,7 @@ func (in *inference) diagnoseErrors(e *edge, own verdict, since time.Time) verdi
 		case reason == "no-healthy-instance":
 			in.blameChange(s, since, e.seen.failing(), "fail", "no healthy instance matches them", is(serviceDown, s.key))
 			v.dueTo = append(v.dueTo, is(misrouted, s.key))
-		case reason == "connect-failed" && e.lost() && isNetworkError(e.reason().Cause):
+		case reason == "connect-failed" && e.lost() && networkError(causes.Failure(e.reason().Failure, e.reason().Cause)) != "":
 			v.dueTo = append(in.lostCalls(e, e.seen.failing()), v.dueTo...)
 		}
 	default:

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -50,11 +51,18 @@ func (n *network) block(l link, b blockage) {
 	}
 }
 
-// isNetworkError reports whether a proxy's description of a failed connection means that it didn't reach the other proxy.
-func isNetworkError(text string) bool {
-	return slices.ContainsFunc([]string{
-		"i/o timeout", "timed out", "deadline exceeded", "connection refused", "no route to host", "network is unreachable", "not permitted",
-	}, func(sign string) bool { return strings.Contains(text, sign) })
+// networkError describes a connection that didn't reach the other proxy. It returns "" for any other failure.
+func networkError(failure flow.Failure) string {
+	switch failure {
+	case flow.FailureRefused:
+		return "connection refused"
+	case flow.FailureTimeout:
+		return "i/o timeout"
+	case flow.FailureUnreachable:
+		return "no route to host, or rejected by a firewall"
+	default:
+		return ""
+	}
 }
 
 // nodesOf returns the sorted nodes that run a service.

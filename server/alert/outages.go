@@ -3,10 +3,11 @@ package alert
 import (
 	"cmp"
 	"maps"
-	"strings"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
+	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/state"
 )
 
@@ -29,7 +30,7 @@ func (o *outageLog) update(s *state.Snapshot, now time.Time) {
 			o.lastDown[node] = now
 		}
 		for _, p := range status.Value.Problems {
-			if p.Code == catalog.ProblemPlan && isHung(p.Text) {
+			if p.Code == catalog.ProblemPlan && causes.Problem(p).Kind == causes.ProxyHung {
 				o.lastDown[node] = now
 			}
 			if l := (link{node, p.Node}); p.Code == catalog.ProblemUnreachable {
@@ -54,9 +55,6 @@ func (o *outageLog) justReturned(node string, now time.Time) bool {
 }
 
 // fitsOutage reports whether an outage can cause a connection error. A dying proxy also resets its open connections.
-func fitsOutage(text string) bool {
-	return isNetworkError(text) || strings.Contains(text, "connection reset") || strings.Contains(text, "broken pipe") || strings.Contains(text, "EOF")
+func fitsOutage(failure flow.Failure) bool {
+	return networkError(failure) != "" || failure == flow.FailureReset
 }
-
-// isHung reports whether the text of a plan problem describes a hung proxy, which has no problem code of its own.
-func isHung(text string) bool { return strings.Contains(text, "is not responding") }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/server/state"
 )
@@ -96,35 +97,35 @@ var scenarios = map[string]struct {
 	"dead proxy whose ejection outlasts it": {script{
 		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
 		4: func(s *simulation) {
-			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no"}}})
+			s.report("vm-db", catalog.Problem{Code: catalog.ProblemProxyDown, Kind: "detached", Severity: catalog.SeverityDown, Text: "no"})
 			s.reportUnreachable()
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
-	}, "proxy_down/vm-db/811c9dc5", chain},
+	}, "proxy_down/vm-db/detached", chain},
 	"dead proxy that reset its connections": {script{
 		0: set("db", fault{reason: "connect-failed", cause: "connection refused"}),
 		4: func(s *simulation) {
-			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{{Code: catalog.ProblemProxyDown, Severity: catalog.SeverityDown, Text: "no"}}})
+			s.report("vm-db", catalog.Problem{Code: catalog.ProblemProxyDown, Kind: "detached", Severity: catalog.SeverityDown, Text: "no"})
 			s.reportUnreachableWith("read: connection reset by peer")
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
-	}, "proxy_down/vm-db/811c9dc5", chain},
+	}, "proxy_down/vm-db/detached", chain},
 	"frozen proxy whose ejection outlasts it": {script{
 		0: set("db", dropped),
 		4: func(s *simulation) {
-			put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{Problems: []catalog.Problem{
-				{Code: catalog.ProblemPlan, Severity: catalog.SeverityError, Text: "mesh-proxy is not responding to the agent"},
-			}})
+			s.report("vm-db", catalog.Problem{
+				Code: catalog.ProblemPlan, Kind: causes.ProxyHung, Severity: catalog.SeverityError, Text: "mesh-proxy is not responding to the agent",
+			})
 			s.reportUnreachable()
 		},
 		50: both(set("db", fault{}), func(s *simulation) { put(s, state.NodeStatuses, "vm-db", catalog.NodeStatus{}) }),
-	}, "plan/vm-db/88a0e70a", chain},
+	}, "plan/vm-db/proxy-hung", chain},
 	"failing dependency whose ejection outlasts it": {script{
 		0: set("db", failing),
 		20: func(s *simulation) {
-			put(s, state.NodeStatuses, "vm-web", catalog.NodeStatus{Problems: []catalog.Problem{{
+			s.report("vm-web", catalog.Problem{
 				Code: catalog.ProblemEjected, Severity: catalog.SeverityWarning, Service: "default/orders", Node: "vm-orders", Instance: "orders",
-			}}})
+			})
 		},
 		50: set("db", fault{}),
 	}, "errors/db", chain},

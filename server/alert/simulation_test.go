@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/intentions"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
 	"github.com/meshd/meshd/server/alert"
@@ -45,6 +46,10 @@ type simulation struct {
 	rows    map[int64]tally.Table // by second
 	records []flow.Record
 	calls   map[string]int
+	// reworded, if not empty, replaces the text of everything that hosts report.
+	reworded string
+	// untyped makes hosts send only text, like those of 0.3.0.
+	untyped bool
 }
 
 var dependencies = map[string][]string{
@@ -100,9 +105,29 @@ func put[K comparable, V any](s *simulation, table *state.Table[K, V], key K, va
 	check.NoError(s.t, err)
 }
 
+// report replaces a node's problems with one problem.
+func (s *simulation) report(node string, p catalog.Problem) {
+	p.Text = cmp.Or(s.reworded, p.Text)
+	if s.untyped && p.Code != catalog.ProblemProxyDown { // whose ID would be a fingerprint
+		p.Kind, p.Subject = "", ""
+	}
+
+	put(s, state.NodeStatuses, node, catalog.NodeStatus{Problems: []catalog.Problem{p}})
+}
+
+// failures holds the class that a proxy sends with each cause.
+var failures = map[string]flow.Failure{
+	"i/o timeout": flow.FailureTimeout, "connection refused": flow.FailureRefused, "read: connection reset by peer": flow.FailureReset,
+}
+
 func (s *simulation) setHealth(service string, health catalog.Health, output string) {
+	name := "alive"
+	if s.reworded != "" && output == "connection refused" { // only the implicit check reports an exit without quoting the kernel
+		name, output = causes.ListenCheck, s.reworded
+	}
+
 	put(s, state.InstanceStatuses, catalog.InstanceKey{Service: flow.Service(id(service)), Node: "vm-" + service, ID: service},
-		catalog.InstanceStatus{Health: health, Checks: []catalog.CheckState{{Name: "alive", Health: health, Output: output, Since: time.Now()}}})
+		catalog.InstanceStatus{Health: health, Checks: []catalog.CheckState{{Name: name, Health: health, Output: output, Since: time.Now()}}})
 }
 
 // reportUnreachable has the host of orders report that it can't connect to db.
@@ -110,10 +135,11 @@ func (s *simulation) reportUnreachable() { s.reportUnreachableWith("i/o timeout"
 
 func (s *simulation) reportUnreachableWith(cause string) {
 	const from, to = "orders", "db"
-	put(s, state.NodeStatuses, "vm-"+from, catalog.NodeStatus{Problems: []catalog.Problem{{
+	s.report("vm-"+from, catalog.Problem{
 		Code: catalog.ProblemUnreachable, Severity: catalog.SeverityError, Service: "default/" + to, Node: "vm-" + to, Instance: to,
+		Kind: catalog.ProblemKind(cmp.Or(failures[cause], flow.FailureOther)),
 		Text: to + " is unreachable at 192.0.2.1:7443: " + cause,
-	}}})
+	})
 }
 
 // deregister removes db. The hosts of orders and search, which have it as an upstream, report that.
@@ -127,10 +153,11 @@ func (s *simulation) deregister() {
 	check.NoError(s.t, err)
 	s.faults["db"] = fault{reason: "no-healthy-instance"}
 	for _, from := range []string{"orders", "search"} {
-		put(s, state.NodeStatuses, "vm-"+from, catalog.NodeStatus{Problems: []catalog.Problem{{
+		s.report("vm-"+from, catalog.Problem{
 			Code: catalog.ProblemPlan, Severity: catalog.SeverityWarning, Service: "default/" + from,
+			Kind: causes.UpstreamMissing, Subject: name.String(),
 			Text: "omitted from the proxy configuration: default/" + from + ">default/db:default: service default/db has no instances: it was removed",
-		}}})
+		})
 	}
 }
 
@@ -214,6 +241,10 @@ func outcome(to string, took time.Duration, failed bool) (v tally.Value) {
 
 func (s *simulation) reject(from, to string, f fault) {
 	r := flow.Record{Time: time.Now(), Node: "vm-" + from, Source: id(from), Destination: id(to), Verdict: flow.Failed, Reason: f.reason, Cause: f.cause}
+	if !s.untyped {
+		r.Cause, r.Failure = cmp.Or(s.reworded, f.cause), cmp.Or(failures[f.cause], flow.FailureOther)
+	}
+
 	v, sides := outcome(to, f.transit, true), []tally.Side{tally.Unsent}
 	switch f.reason {
 	case "denied":

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/server/client"
@@ -22,10 +23,16 @@ const restartTime, startTime = 10 * time.Second, 20 * time.Second
 // inState returns findings about nodes, services, and intentions.
 func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) (all []finding) {
 	var f diagnosis.Findings
+	var ofHosts []finding
+	missing := map[catalog.Name]bool{}
+
 	for name := range state.Nodes.All(s) {
 		node := explain.NodeStatus(s, name)
 		// Every caller reports the same instance, and an unreachable node's last report may be outdated.
-		node.Problems = slices.DeleteFunc(slices.Clone(node.Problems), func(p catalog.Problem) bool { return aboutAnother(p) || node.State == "stale" })
+		own := slices.DeleteFunc(slices.Clone(node.Problems), func(p catalog.Problem) bool { return aboutAnother(p) || node.State == "stale" })
+		ofHosts = append(ofHosts, hostFindings(s, name, own, missing)...)
+
+		node.Problems = nil
 		f = append(f, diagnosis.Node(name, node, now)...)
 	}
 	for name, service := range state.Services.All(s) {
@@ -57,42 +64,44 @@ func inState(s *state.Snapshot, g *callGraph, changes changeLog, now time.Time) 
 			f = append(f, a)
 		}
 	}
-	return append(all, withMissingUpstreams(s, facts(s, f))...)
+	return slices.Concat(all, facts(s, f), ofHosts, missingUpstreams(s, missing))
 }
 
 // facts converts alerts that need no further evidence to findings.
 func facts(s *state.Snapshot, alerts []client.Alert) (all []finding) {
 	for _, a := range alerts {
-		f := finding{Alert: a}
-		switch a.Code {
-		case "":
-			continue
-		case diagnosis.CodeNodeStale, "node_left", string(catalog.ProblemProxyDown), string(catalog.ProblemMeshPort):
-			f.explains = []condition{is(nodeDown, a.Node)}
-		case "nodes_held":
-			for node, lease := range state.Leases.All(s) {
-				if !lease.Value.Quarantined.IsZero() {
-					f.explains = append(f.explains, is(nodeDown, node))
-				}
-			}
-		case string(catalog.ProblemPlan):
-			if f.dueTo = []condition{is(nodeDown, a.Node)}; isHung(a.Summary) {
-				f.explains, f.dueTo = f.dueTo, nil
-			}
-		case string(catalog.ProblemCertificate):
-			f.explains = []condition{is(cannotCall, a.Service), {noCertificate, a.Service, a.Node}}
-		case string(catalog.ProblemUpstreamPort):
-			f.explains = []condition{is(cannotCall, a.Service)}
-		case "role_conflict", diagnosis.CodeServiceChanging:
-			f.explains = []condition{is(serviceDown, a.Service)}
-		case "drill", "authorizer":
-			f.explains = []condition{is(misrouted, a.Service)}
-		case "denied":
-			f.explains = []condition{{callsDenied, a.Source, a.Service}}
+		if a.Code != "" {
+			all = append(all, fact(s, a))
 		}
-		all = append(all, f)
 	}
 	return all
+}
+
+func fact(s *state.Snapshot, a client.Alert) finding {
+	f := finding{Alert: a}
+	switch a.Code {
+	case diagnosis.CodeNodeStale, "node_left", string(catalog.ProblemProxyDown), string(catalog.ProblemMeshPort):
+		f.explains = []condition{is(nodeDown, a.Node)}
+	case "nodes_held":
+		for node, lease := range state.Leases.All(s) {
+			if !lease.Value.Quarantined.IsZero() {
+				f.explains = append(f.explains, is(nodeDown, node))
+			}
+		}
+	case string(catalog.ProblemPlan):
+		f.dueTo = []condition{is(nodeDown, a.Node)}
+	case string(catalog.ProblemCertificate):
+		f.explains = []condition{is(cannotCall, a.Service), {noCertificate, a.Service, a.Node}}
+	case string(catalog.ProblemUpstreamPort):
+		f.explains = []condition{is(cannotCall, a.Service)}
+	case "role_conflict", diagnosis.CodeServiceChanging:
+		f.explains = []condition{is(serviceDown, a.Service)}
+	case "drill", "authorizer":
+		f.explains = []condition{is(misrouted, a.Service)}
+	case "denied":
+		f.explains = []condition{{callsDenied, a.Source, a.Service}}
+	}
+	return f
 }
 
 // healthCauses returns what may have made a service's instances unhealthy, or nil if one of them failed by itself. traffic may be nil.
@@ -120,9 +129,9 @@ func healthCauses(s *state.Snapshot, name catalog.Name, traffic *service) (all [
 	return all
 }
 
-// hasExited reports whether a check found no process behind the port.
+// hasExited reports whether a check found no process behind the port. Other checks, including commands, quote the operating system's error.
 func hasExited(c catalog.CheckState) bool {
-	return !c.Health.Usable() && (strings.Contains(c.Output, "listen") || strings.Contains(c.Output, "connection refused"))
+	return !c.Health.Usable() && (c.Name == causes.ListenCheck || strings.Contains(c.Output, "connection refused"))
 }
 
 // deploying reports whether all of a service's unhealthy instances may just be starting or restarting.

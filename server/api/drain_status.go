@@ -74,11 +74,7 @@ func missingSessions(node string, response *flow.Answer) string {
 		return "the agent on " + node + " is not connected to a reachable, up-to-date server"
 	}
 	for _, entry := range response.Silent {
-		switch problem, ok := strings.CutPrefix(entry, node+": "); {
-		case !ok: // another server, which the node isn't connected to
-		case strings.Contains(problem, flow.ErrQuery.Error()):
-			return "the agent or proxy on " + node + " is too old to report or close sessions"
-		default:
+		if strings.HasPrefix(entry, node+": ") { // the other entries are servers that the node isn't connected to
 			return entry
 		}
 	}

@@ -43,7 +43,7 @@ func TestDrainStatus(t *testing.T) {
 		t.Errorf("instance: %+v", got)
 	}
 	for want, got := range map[string]client.DrainStatus{
-		"not connected": status(node, 0), "no answer": status(node, 1, "vm-a: no answer"), "too old": status(node, 1, "vm-a: invalid query: unknown query type"),
+		"not connected": status(node, 0), "no answer": status(node, 1, "vm-a: no answer"), "too old": status(node, 1, "vm-a: its agent or proxy is too old"),
 	} {
 		if !strings.Contains(got.Incomplete, want) {
 			t.Errorf("incomplete is %q, want %q", got.Incomplete, want)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -63,8 +64,11 @@ func (a *API) createJoinToken(c *call) (any, error) {
 		c.detail += fmt.Sprintf(", reusable %d times until %s, for services %s", rec.MaxUses, rec.Expires.Format(time.RFC3339), someOf(rec.Services))
 	}
 	s := a.cfg.State.Snapshot()
+	warnings, codes := joinWarnings(s, req)
+
 	return client.JoinToken{
-		Token: text, Expires: rec.Expires, Accessor: rec.Accessor, NodeRevoked: state.NodeRevoked(s, req.Node), Warnings: joinWarnings(s, req),
+		Token: text, Expires: rec.Expires, Accessor: rec.Accessor, NodeRevoked: state.NodeRevoked(s, req.Node),
+		Warnings: warnings, WarningCodes: codes,
 	}, nil
 }
 
@@ -82,12 +86,11 @@ func newJoinToken(req client.JoinTokenRequest, now time.Time) (acl.JoinToken, []
 	return t, secret, err
 }
 
-// joinWarnings returns warnings about what the token will not do.
-func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) []string {
+// joinWarnings returns warnings about what the token will not do, and their codes.
+func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) (warnings []string, codes map[string]string) {
 	if req.Reusable() {
-		return unknownNamespaceWarnings(s, req.Services)
+		return unknownNamespaceWarnings(s, req.Services), nil
 	}
-	var warnings []string
 	switch _, joined := state.NodeStatuses.Get(s, req.Node); {
 	case state.NodeRevoked(s, req.Node) && req.Replace:
 		warnings = append(warnings, fmt.Sprintf("node %s is revoked: this token allows a host to join under that name again, so keep it away from the revoked host", req.Node))
@@ -97,6 +100,7 @@ func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) []string {
 		warnings = append(warnings, fmt.Sprintf("node %s was forgotten, but its host may still be running: it can't rejoin once another host has used this token", req.Node))
 	case joined && !req.Replace:
 		warnings = append(warnings, fmt.Sprintf("node %s has already joined: no other host can join with this token unless it is created with --replace", req.Node))
+		codes = map[string]string{warnings[0]: causes.WarningNodeJoined}
 	}
 	node, exists := state.Nodes.Get(s, req.Node)
 	switch {
@@ -106,7 +110,7 @@ func joinWarnings(s *state.Snapshot, req client.JoinTokenRequest) []string {
 		warnings = append(warnings, fmt.Sprintf("node %s already exists and is allowed to run %s: the token's services are ignored; apply the node resource to change them",
 			req.Node, cmp.Or(strings.Join(node.Value.Services, ", "), "nothing")))
 	}
-	return append(warnings, unknownNamespaceWarnings(s, req.Services)...)
+	return append(warnings, unknownNamespaceWarnings(s, req.Services)...), codes
 }
 
 // joinTokens lists the join tokens that the caller may see.

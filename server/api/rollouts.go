@@ -10,6 +10,7 @@ import (
 
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/acl"
 	"github.com/meshd/meshd/server/client"
@@ -148,7 +149,7 @@ func (t *transaction) followRollouts() error {
 				return err
 			}
 		case c.After != nil && m.State == traffic.Returned:
-			t.warn(c, "to: "+m.StaysReturned())
+			t.warnRolledBack(c, "to: "+m.StaysReturned())
 		}
 	}
 	return nil
@@ -157,6 +158,17 @@ func (t *transaction) followRollouts() error {
 // warn adds a "FIELD: PROBLEM" warning, in the format that meshctl uses to locate the file.
 func (t *transaction) warn(about client.Change, text string) {
 	t.result.Warnings = append(t.result.Warnings, fmt.Sprintf("%s %s: %s", about.Kind, about.Name, text))
+}
+
+// warnRolledBack is like warn, for the warning that a rollout stays rolled back.
+func (t *transaction) warnRolledBack(about client.Change, text string) {
+	t.warn(about, text)
+
+	if t.result.WarningCodes == nil {
+		t.result.WarningCodes = map[string]string{}
+	}
+	added := t.result.Warnings[len(t.result.Warnings)-1]
+	t.result.WarningCodes[added] = causes.WarningRolledBack
 }
 
 func (t *transaction) applyRollout(c client.Change, service catalog.Name) error {
@@ -178,7 +190,11 @@ func (t *transaction) applyRollout(c client.Change, service catalog.Name) error 
 		return refusal
 	}
 	for _, f := range append(found.Warnings, explain.TrafficWarnings(t.tx, service, nil)...) {
-		t.warn(c, f.Error())
+		if f.Problem == m.StaysReturned() {
+			t.warnRolledBack(c, f.Error())
+		} else {
+			t.warn(c, f.Error())
+		}
 	}
 	return rollout.Save(t.tx, m)
 }

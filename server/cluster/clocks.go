@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"fmt"
 	"slices"
 	"time"
 
@@ -27,7 +26,9 @@ func addClocks(members []client.Member, clocks []time.Time) {
 		if apart < 0 {
 			side = "behind"
 		}
-		members[i].Broken = append(slices.Clip(members[i].Broken),
-			fmt.Sprintf("its clock is %s %s the clock on %s → synchronize the servers' clocks with NTP", apart.Abs().Round(time.Minute), side, reference))
+		problems := Problems{members[i].Broken, members[i].BrokenKinds}
+		problems.Add("clock",
+			"its clock is %s %s the clock on %s → synchronize the servers' clocks with NTP", apart.Abs().Round(time.Minute), side, reference)
+		members[i].Broken, members[i].BrokenKinds = problems.Texts, problems.Kinds
 	}
 }

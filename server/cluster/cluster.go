@@ -49,7 +49,7 @@ type Config struct {
 
 	// Agents returns the number of agents connected to this server, and Broken returns this server's problems.
 	Agents func() int
-	Broken func() []string
+	Broken func() Problems
 	// Ask and Fleet handle requests that other servers send through the rpc.Peer functions of the same name.
 	Ask   func(ctx context.Context, query []byte, emit func(answer []byte) error) error
 	Fleet func(ctx context.Context, request []byte) (reply []byte, err error)
@@ -229,12 +229,16 @@ func reach(by *transport.Peer, other transport.Server) rpc.Peer {
 func (c *Cluster) status() transport.Status {
 	out, stats := c.config.status(c.State.Snapshot().Position(), c.Contact()), c.Engine.Stats()
 	out.Applied = stats.Applied
+
+	problems := Problems{out.Broken, out.BrokenKinds}
 	if stats.DiskFull {
-		out.Broken = append(out.Broken, fmt.Sprintf("changes are rejected because its disk is full: %s has %d MiB left → free up disk space", c.config.Dir, stats.RoomBytes>>20))
+		problems.Add("disk-full", "changes are rejected because its disk is full: %s has %d MiB left → free up disk space", c.config.Dir, stats.RoomBytes>>20)
 	}
 	if stats.DiskHung {
-		out.Broken = append(out.Broken, fmt.Sprintf("its disk is not responding: %s → check the disk", c.config.Dir))
+		problems.Add("disk-hung", "its disk is not responding: %s → check the disk", c.config.Dir)
 	}
+	out.Broken, out.BrokenKinds = problems.Texts, problems.Kinds
+
 	if c.peer != nil {
 		out.Strangers = c.peer.Strangers()
 	}

@@ -83,6 +83,7 @@ func addStatus(m *client.Member, answer transport.Answer[transport.Status], lead
 	s := answer.Value
 	m.Version, m.FeatureLevel, m.Started, m.Agents, m.Applied = s.Version, s.FeatureLevel, s.Started, s.Agents, s.Applied
 	m.Position, m.Strangers, m.Broken = catalog.Position{Generation: s.Generation, Revision: s.Revision}, s.Strangers, s.Broken
+	m.BrokenKinds = s.BrokenKinds
 	m.Contact = catalog.Duration((time.Duration(s.ContactMS) * time.Millisecond).Truncate(time.Second))
 	switch {
 	case s.Hash == "" || s.HashAt != leader.HashAt:

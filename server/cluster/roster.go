@@ -135,24 +135,28 @@ func (r *Roster) status() transport.Status {
 
 // status returns the part of a server's status that is common to all stores.
 func (c Config) status(at catalog.Position, contact time.Duration) transport.Status {
+	problems := c.Broken()
+
 	return transport.Status{
-		Version: c.Version, FeatureLevel: catalog.FeatureLevel, Started: c.Started, Now: time.Now(), Agents: c.Agents(), Broken: c.Broken(),
+		Version: c.Version, FeatureLevel: catalog.FeatureLevel, Started: c.Started, Now: time.Now(), Agents: c.Agents(),
+		Broken: problems.Texts, BrokenKinds: problems.Kinds,
 		Generation: at.Generation, Revision: at.Revision, ContactMS: contact.Milliseconds(),
 	}
 }
 
-// Broken returns the store's problems, with remedies.
-func (r *Roster) Broken() []string {
+// AddProblems adds the store's problems, with remedies.
+func (r *Roster) AddProblems(out *Problems) {
 	if err := r.engine.Problem(); err != nil {
-		return []string{fmt.Sprintf("%v → check %s and the store block in server.hcl", err, r.kind)}
+		out.Add("store", "%v → check %s and the store block in server.hcl", err, r.kind)
+		return
 	}
 	if r.engine.Full() != nil {
-		return []string{fmt.Sprintf("changes are rejected because %s is out of space: it has raised its NOSPACE alarm → compact and defragment it, then run etcdctl alarm disarm", r.kind)}
+		out.Add("store-full", "changes are rejected because %s is out of space: it has raised its NOSPACE alarm → compact and defragment it, then run etcdctl alarm disarm", r.kind)
+		return
 	}
 	if err := r.engine.Unregistered(); err != nil {
-		return []string{fmt.Sprintf("it is not registered in %s, so it cannot become the leader and other servers cannot find it: %v", r.kind, err)}
+		out.Add("unregistered", "it is not registered in %s, so it cannot become the leader and other servers cannot find it: %v", r.kind, err)
 	}
-	return nil
 }
 
 // Transfer always fails, because leadership can't be transferred with an external store.

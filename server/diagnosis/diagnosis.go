@@ -5,7 +5,6 @@ package diagnosis
 import (
 	"cmp"
 	"fmt"
-	"hash/fnv"
 	"slices"
 	"strings"
 	"time"
@@ -49,21 +48,6 @@ func (f *Findings) Add(a client.Alert, which ...string) {
 	*f = append(*f, a)
 }
 
-// addText adds an alert from a string of the form "what: why → remedy". Only the words of "what" go into the ID, because causes and numbers
-// change while a problem lasts.
-func (f *Findings) addText(a client.Alert, subject, text string, which ...string) {
-	text, remedy, _ := strings.Cut(text, " → ")
-	text, a.Cause, _ = strings.Cut(text, ": ")
-	a.Summary, a.Remedy = subject+": "+text, remedy
-	h := fnv.New32a()
-	for _, word := range strings.FieldsFunc(text, func(r rune) bool { return r < 'A' }) {
-		if len(word) > 2 { // a shorter word may be a unit
-			_, _ = h.Write([]byte(word)) // never fails
-		}
-	}
-	f.Add(a, append(which, fmt.Sprintf("%08x", h.Sum32()))...)
-}
-
 // Mark returns the severity of a host's problem.
 func Mark(p catalog.Problem) string {
 	if p.Severity == catalog.SeverityWarning {
@@ -100,10 +84,7 @@ func Node(name string, n client.NodeStatus, now time.Time) (f Findings) {
 		a.Code, a.Summary, a.Command = "node_never_joined", "node "+name+" has never joined", shell.Command("meshctl token join --node %s", name)
 		f.Add(a)
 	}
-	for _, p := range n.Problems {
-		f.addText(client.Alert{Code: string(p.Code), Severity: Mark(p), Node: name, Service: p.Service}, "node "+name, p.Text, p.Node, p.Instance)
-	}
-	return f
+	return append(f, Problems(name, n.Problems)...)
 }
 
 // withExpiry changes the cause and remedy of an alert about an absent node if its certificate has expired, because starting the host is then

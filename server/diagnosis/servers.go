@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -14,7 +15,11 @@ func Servers(asked string, members []client.Member) (f Findings) {
 	led := slices.ContainsFunc(members, func(m client.Member) bool { return m.Leader })
 	for _, m := range members {
 		for _, text := range m.Broken {
-			f.addText(client.Alert{Code: "server_broken", Severity: client.FactFail, Server: m.Name}, "server "+m.Name, text)
+			kind, ok := m.BrokenKinds[text]
+			if !ok {
+				kind = causes.Fingerprint(text)
+			}
+			f.addProblem(client.Alert{Code: "server_broken", Severity: client.FactFail, Server: m.Name}, "server "+m.Name, text, kind)
 		}
 		if m.Store != "" {
 			f.onStore(m)

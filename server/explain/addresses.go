@@ -30,15 +30,18 @@ func addressProblems(s *state.Snapshot, node string) (all []catalog.Problem) {
 }
 
 func addressProblem(s *state.Snapshot, node string, a netip.Addr) (catalog.Problem, bool) {
-	problem := func(severity catalog.Severity, format string, args ...any) (catalog.Problem, bool) {
-		return catalog.Problem{Code: catalog.ProblemCapture, Severity: severity, Text: fmt.Sprintf(format, args...)}, true
+	problem := func(kind catalog.ProblemKind, severity catalog.Severity, format string, args ...any) (catalog.Problem, bool) {
+		return catalog.Problem{
+			Code: catalog.ProblemCapture, Kind: kind, Subject: a.String(), Severity: severity, Text: fmt.Sprintf(format, args...),
+		}, true
 	}
 	if s.IsVirtual(a) {
-		return problem(catalog.SeverityError, "its address %s is ignored: it is in the virtual address range → remove it from the node's addresses", a)
+		return problem("address-virtual", catalog.SeverityError,
+			"its address %s is ignored: it is in the virtual address range → remove it from the node's addresses", a)
 	}
 	for other := range s.NodesListing(a) {
 		if other != node {
-			return problem(catalog.SeverityError,
+			return problem("address-shared", catalog.SeverityError,
 				"captured calls to its address %s are denied: node %s also lists it → remove it from the addresses of the node that doesn't own it", a, other)
 		}
 	}
@@ -53,7 +56,7 @@ func addressProblem(s *state.Snapshot, node string, a netip.Addr) (catalog.Probl
 	if advertiser == "" {
 		return catalog.Problem{}, false
 	}
-	return problem(catalog.SeverityWarning,
+	return problem("address-foreign", catalog.SeverityWarning,
 		"its address %s may belong to another machine: node %s advertises it → remove it from the addresses of %s, or fix advertise on %[2]s", a, advertiser, node)
 }
 
@@ -76,7 +79,7 @@ func sharedPorts(s *state.Snapshot, node string) (all []catalog.Problem) {
 			effect = "they are different applications, so captured calls to the node's addresses are denied when the destination is ambiguous"
 		}
 		all = append(all, catalog.Problem{
-			Code: catalog.ProblemCapture, Severity: catalog.SeverityWarning,
+			Code: catalog.ProblemCapture, Kind: "port-shared", Subject: fmt.Sprint(port), Severity: catalog.SeverityWarning,
 			Text: fmt.Sprintf("%s share port %d: %s → call them by name, or give each its own port", sharerNames(sharers), port, effect),
 		})
 	}

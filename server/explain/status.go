@@ -54,7 +54,7 @@ func clones(node string, lease catalog.Lease, now time.Time) (all []catalog.Prob
 	for _, r := range lease.Rivals {
 		if now.Sub(r.Seen) < cloneShown {
 			all = append(all, catalog.Problem{
-				Code: catalog.ProblemClone, Severity: catalog.SeverityError,
+				Code: catalog.ProblemClone, Kind: "rejected", Subject: r.Address, Severity: catalog.SeverityError,
 				Text: fmt.Sprintf("another host at %s was rejected for using the identity of %s, possibly from a cloned disk → give that host its own node_name and join token",
 					cmp.Or(r.Address, "an unknown address"), node),
 			})

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -26,7 +25,7 @@ const (
 	// maxReport is the size limit for a report's JSON.
 	maxReport = 64 << 10
 	// reportBytes is an upper bound on the size of a node's status.
-	reportBytes = 15 << 10
+	reportBytes = 19 << 10
 )
 
 // problemReports buffers agents' reports of host problems until they are written. Only each node's latest report is kept.
@@ -125,10 +124,12 @@ func (r *problemReports) writeProblems(ctx context.Context, all map[string]probl
 				if !held || !known || status.Err != nil || lease.Value.Session != report.session {
 					continue
 				}
-				status.Value.Problems = readProblems(report.problems)
-				if raw, err := json.Marshal(status.Value); err == nil && bytes.Equal(raw, status.Raw) {
+				problems := readProblems(report.problems)
+				if slices.Equal(problems, status.Value.Problems) {
 					continue
 				}
+
+				status.Value.Problems = problems
 				if err := state.NodeStatuses.Put(tx, node, status.Value); err != nil {
 					return fmt.Errorf("status of node %s: %w", node, err)
 				}

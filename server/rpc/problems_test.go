@@ -1,7 +1,10 @@
 package rpc_test
 
 import (
+	"bytes"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -102,6 +105,37 @@ func TestManyProblemsAtOnce(t *testing.T) {
 		}
 		for _, s := range streams {
 			s.hangUp()
+		}
+	})
+}
+
+// Kinds and subjects are validated, reach the other servers, and add no field to the stored record.
+func TestProblemKinds(t *testing.T) {
+	t.Parallel()
+	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
+		sent := []catalog.Problem{
+			{Code: "unreachable", Severity: "error", Kind: "timeout", Reason: "connect-failed"},
+			{Code: "plan", Severity: "error", Kind: "omitted", Subject: "a\t" + strings.Repeat("b", 500)},
+			{Code: "disk", Severity: "error", Kind: "Not a kind", Subject: "x", Reason: "a\tb\tc"},
+		}
+		want := []catalog.Problem{
+			sent[0],
+			{Code: "plan", Severity: "error", Kind: "omitted", Subject: "a " + strings.Repeat("b", 122) + "…"},
+			{Code: "disk", Severity: "error", Reason: "a b c"},
+		}
+
+		_, err := c.servers["s1"].tryPipe(as(t.Context(), c.nodes(1)[0]), &meshpb.Hello{Session: "a", Problems: encode(t, sent)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		wait(time.Second)
+
+		status, _ := state.NodeStatuses.Get(c.servers["s2"].state.Snapshot(), "vm-0")
+		if !slices.Equal(status.Value.Problems, want) {
+			t.Error(cmp.Diff(want, status.Value.Problems))
+		}
+		if bytes.Contains(status.Raw, []byte(`"kind"`)) || bytes.Contains(status.Raw, []byte(`"subject"`)) {
+			t.Errorf("the record has fields that 0.3.0 doesn't know: %s", status.Raw)
 		}
 	})
 }

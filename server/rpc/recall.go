@@ -5,11 +5,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/flow/tally"
@@ -34,6 +34,8 @@ type Recalled struct {
 	// Answered holds the hosts that responded, and Failed the reason for each queried host that didn't.
 	Answered map[string]tally.Remark `json:"answered"`
 	Failed   map[string]string       `json:"failed"`
+	// Late holds the hosts in Failed that timed out.
+	Late map[string]bool `json:"late"`
 	// Spared lists the connected hosts that the query doesn't apply to.
 	Spared []string `json:"spared"`
 }
@@ -76,13 +78,18 @@ func (s *querier) Recall(ctx context.Context, q tally.Question) (Recalled, error
 	for _, a := range answers {
 		var one Recalled
 		if json.Unmarshal(a.Detail, &one) == nil && scanTables(&a, all.Table.Add) == nil {
-			maps.Copy(all.Answered, one.Answered)
+			for node, remark := range one.Answered {
+				remark.MissingCode = causes.QueryCode(remark.MissingCode, remark.Missing)
+				all.Answered[node] = remark
+			}
+			maps.Copy(all.Late, causes.LateHosts(one.Late, one.Failed))
 			maps.Copy(all.Failed, one.Failed)
 			all.Spared = append(all.Spared, one.Spared...)
 		}
 	}
 	for node := range all.Answered {
 		delete(all.Failed, node) // it has moved to another server
+		delete(all.Late, node)
 	}
 	return all, ctx.Err()
 }
@@ -127,7 +134,9 @@ func (s *querier) recallLocal(ctx context.Context, q tally.Question) (Recalled, 
 	if err != nil {
 		return Recalled{}, err
 	}
-	r := &recollection{by: q.By, sum: Recalled{Table: tally.Table{}, Answered: map[string]tally.Remark{}, Failed: map[string]string{}}}
+	r := &recollection{by: q.By, sum: Recalled{
+		Table: tally.Table{}, Answered: map[string]tally.Remark{}, Failed: map[string]string{}, Late: map[string]bool{},
+	}}
 	a.recollection = r
 	whom := flow.Query{}
 	if isRecent(q) {
@@ -158,7 +167,7 @@ func (s *querier) recallLocal(ctx context.Context, q tally.Question) (Recalled, 
 		if _, answered := r.sum.Answered[node]; !nodes[node] {
 			r.sum.Spared = append(r.sum.Spared, node)
 		} else if !answered && r.sum.Failed[node] == "" {
-			r.sum.Failed[node] = timedOut
+			r.sum.Failed[node], r.sum.Late[node] = timedOut, true
 		}
 	}
 	return r.sum, preemption(ctx)
@@ -177,7 +186,8 @@ func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 	}
 	var remark tally.Remark
 	if json.Unmarshal(piece.Detail, &remark) != nil {
-		if r.sum.Failed[node] = short(piece.Error); strings.HasPrefix(piece.Error, flow.ErrQuery.Error()) {
+		r.sum.Failed[node] = short(piece.Error)
+		if causes.QueryCode(piece.ErrorCode, piece.Error) == flow.ErrorInvalidQuery {
 			r.sum.Failed[node] = "its agent is too old to record traffic history"
 		}
 		return
@@ -199,9 +209,11 @@ func (s *querier) recollect(snapshot *state.Snapshot, node string, a *pendingQue
 		r.sum.Table.Add(k, v)
 	})
 	if err != nil {
-		remark.Missing = err.Error()
+		remark.Missing, remark.MissingCode = err.Error(), flow.ErrorOther
 	}
-	r.sum.Answered[node] = tally.Remark{Missing: short(remark.Missing), Inexact: short(remark.Inexact)}
+	r.sum.Answered[node] = tally.Remark{
+		Missing: short(remark.Missing), MissingCode: causes.QueryCode(remark.MissingCode, remark.Missing), Inexact: short(remark.Inexact),
+	}
 }
 
 // speaksFor returns a function that reports whether a node may report on behalf of a service's proxy.

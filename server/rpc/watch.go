@@ -18,6 +18,7 @@ import (
 
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/fair"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/acl"
@@ -448,7 +449,7 @@ func (w *watchers) answered(one *watcher, a *pendingQuery, piece flow.Answer) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if piece.Error != "" {
-		a.problems[one.caller.node] = short(piece.Error)
+		a.problems[one.caller.node] = describeFailure(a.query, &piece)
 		if a.reported && a.query.Lasting() { // as when the host preempts a tap, which must not look like no traffic
 			a.putHosts()
 		}
@@ -508,6 +509,14 @@ func (s *querier) filterAnswer(snapshot *state.Snapshot, w *watcher, a *pendingQ
 	return refused
 }
 
-// timedOut is the reason reported for a host that didn't respond in time. It must not be reworded:
-// servers of different versions exchange it, and package alert matches on it.
+// timedOut is the reason reported for a host that didn't respond in time. Servers up to 0.3.0 match on this text.
 const timedOut = "no answer"
+
+// describeFailure explains why a host failed to answer a query.
+func describeFailure(q flow.Query, piece *flow.Answer) string {
+	if q.Want == flow.Sessions && causes.QueryCode(piece.ErrorCode, piece.Error) == flow.ErrorInvalidQuery {
+		return "its agent or proxy is too old to report or close sessions"
+	}
+
+	return short(piece.Error)
+}

@@ -123,7 +123,12 @@ func forbidden(name, dep string) string {
 			return "clients of other systems import only shared code, catalog and ca"
 		}
 		return ""
-	case within(name, "internal") && (!within(dep, "internal") || within(dep, "internal/platform")):
+	case name == "internal/causes":
+		if dep != "ca" && dep != "catalog" && dep != "proxy/flow" {
+			return "causes imports only the packages whose errors and reports it classifies"
+		}
+		return ""
+	case within(name, "internal") && (!within(dep, "internal") || within(dep, "internal/platform") || dep == "internal/causes"):
 		return "shared code imports only other shared code"
 	case within(name, "agent") && within(dep, "server") && dep != "server/meshpb" && dep != "server/client":
 		return "agent and server meet only through server/meshpb and server/client"

@@ -197,7 +197,10 @@ func (m *Manager) fail(ctx context.Context, key string, i instance, files Files,
 	if text != i.problem.Text {
 		m.cfg.Log.ErrorContext(ctx, "cannot install or reload certificate files; retrying", slog.String("problem", text), slog.String("output", output))
 	}
-	i.problem = catalog.Problem{Code: catalog.ProblemCertificateFiles, Severity: catalog.SeverityError, Service: files.Service.String(), Text: text}
+	i.problem = catalog.Problem{
+		Code: catalog.ProblemCertificateFiles, Kind: "install-failed",
+		Severity: catalog.SeverityError, Service: files.Service.String(), Text: text,
+	}
 	i.backoff = retry.Double(i.backoff, minBackoff, maxBackoff)
 	i.reloading, i.failed, i.retryAt = false, files.digest(), time.Now().Add(i.backoff)
 	m.set(key, i)

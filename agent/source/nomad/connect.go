@@ -80,7 +80,8 @@ func (p placement) addProxies(state *source.State, report *connectReport) (waits
 // reportOnce adds a problem with a job, unless another of its allocations already has.
 func (p placement) reportOnce(report *connectReport, severity catalog.Severity, name catalog.Name, text string) {
 	problem := catalog.Problem{
-		Code: catalog.ProblemDefinition, Severity: severity, Service: name.String(), Text: fmt.Sprintf("service %s in job %s: %s", name.Name, p.job(), text),
+		Code: catalog.ProblemDefinition, Kind: "connect-job", Subject: p.job(), Severity: severity, Service: name.String(),
+		Text: fmt.Sprintf("service %s in job %s: %s", name.Name, p.job(), text),
 	}
 	if !slices.Contains(report.problems, problem) {
 		report.problems = append(report.problems, problem)

@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -304,20 +305,26 @@ func (d *Deployments) probe(ctx context.Context, t *tracked, now time.Time) {
 }
 
 func (d *Deployments) publish() {
-	texts := map[string]bool{}
+	var all []catalog.Problem
+	warn := func(kind catalog.ProblemKind, subject, text string) {
+		all = append(all, catalog.Problem{
+			Code: catalog.ProblemDeployment, Kind: kind, Subject: subject, Severity: catalog.SeverityWarning, Text: text,
+		})
+	}
+
 	for _, t := range d.tracked {
 		if t.note != "" {
-			texts[t.note] = true
+			warn("unhealthy", t.ID, t.note)
 		}
 		if t.member && d.permissions[t.Namespace].denied {
-			texts[fmt.Sprintf("cannot stop unhealthy releases in Nomad namespace %s: the token in nomad.token_file lacks the pause-deployment or "+
-				"set-alloc-health-deployment capability: apply the current nomad/agent.policy.hcl", t.Namespace)] = true
+			warn("permission-denied", t.Namespace,
+				fmt.Sprintf("cannot stop unhealthy releases in Nomad namespace %s: the token in nomad.token_file lacks the pause-deployment or "+
+					"set-alloc-health-deployment capability: apply the current nomad/agent.policy.hcl", t.Namespace))
 		}
 	}
-	var all []catalog.Problem
-	for _, text := range slices.Sorted(maps.Keys(texts)) {
-		all = append(all, catalog.Problem{Code: catalog.ProblemDeployment, Severity: catalog.SeverityWarning, Text: text})
-	}
+
+	slices.SortFunc(all, func(a, b catalog.Problem) int { return strings.Compare(a.Text, b.Text) })
+	all = slices.Compact(all)
 	d.problems.Store(&all)
 }
 

@@ -62,9 +62,21 @@ def find(api: Client, ref: dict[str, Any]) -> dict[str, Any]:
         return api.call("GET", path_of(ref))
     except MeshError as err:
         # An unknown kind is also "not_found".
-        if err.code == "not_found" and not str(err).startswith("no route"):
+        if err.code == "not_found" and knows_kind(api, ref["kind"]):
             return {}
         raise
+
+
+def knows_kind(api: Client, kind: str) -> bool:
+    """Report whether the servers support a kind of resource, which they do if it has a collection."""
+    try:
+        api.call("GET", path_of({"kind": kind, "parts": []}) + "?limit=1")
+    except MeshError as err:
+        if err.code == "not_found":
+            return False
+        if err.code != "permission":
+            raise
+    return True
 
 
 def check_namespace(module: AnsibleModule, kind: str, spec: dict[str, Any]) -> None:

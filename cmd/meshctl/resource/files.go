@@ -28,7 +28,7 @@ service files instead, treating the files in each directory as one host's.`,
 		Example: `  meshctl validate -f mesh.hcl
   meshctl validate --services -f /etc/meshd/services.d`,
 		RunE: func(*cobra.Command, []string) error {
-			what, listed, check := "resources", isManifest, func(name string, data []byte) (int, error) {
+			what, listed, check := "resource", isManifest, func(name string, data []byte) (int, error) {
 				resources, err := manifest.Load(name, data, Kinds())
 				for _, r := range resources {
 					a.Warn(r.Warnings)
@@ -36,14 +36,16 @@ service files instead, treating the files in each directory as one host's.`,
 				return len(resources), err
 			}
 			if services {
-				what, listed, check = "service definitions", manifest.ShouldRead, definitionCheck(a)
+				what, listed, check = "service definition", manifest.ShouldRead, definitionCheck(a)
 			}
 			n, err := eachFile(a, paths, listed, check)
 			if err != nil {
 				return err
 			}
-			if what += " are"; n == 1 {
-				what = strings.TrimSuffix(what, "s are") + " is"
+			if n == 1 {
+				what += " is"
+			} else {
+				what += "s are"
 			}
 			_, err = fmt.Fprintf(a.Out, "%d %s valid\n", n, what)
 			return err

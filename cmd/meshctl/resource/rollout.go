@@ -3,6 +3,7 @@ package resource
 import (
 	"context"
 	"encoding/json"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/catalog/traffic"
 	"github.com/meshd/meshd/cmd/meshctl/cli"
+	"github.com/meshd/meshd/internal/causes"
 	"github.com/meshd/meshd/internal/shell"
 	"github.com/meshd/meshd/server/client"
 )
@@ -211,7 +213,10 @@ func (f *rolloutFlags) start(ctx context.Context, a *cli.App, api *client.Client
 		return err
 	}
 	again := before.State == traffic.Returned && before.To.Equal(f.To)
-	result.Warnings = slices.DeleteFunc(result.Warnings, func(w string) bool { return again && strings.Contains(w, "meshctl rollout resume") })
+	result.Warnings = slices.DeleteFunc(result.Warnings, func(warning string) bool {
+		return again && causes.WarningCode(result.WarningCodes, warning) == causes.WarningRolledBack
+	})
+	maps.DeleteFunc(result.WarningCodes, func(warning, _ string) bool { return !slices.Contains(result.Warnings, warning) })
 	if a.DryRun {
 		if again {
 			a.Note("the rollout was rolled back, so this command would restart it")

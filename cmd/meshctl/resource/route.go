@@ -136,8 +136,12 @@ func applyFiles(ctx context.Context, api *client.Client, req client.ApplyRequest
 		}
 	}
 	result, err := api.Apply(ctx, req)
-	for i := range result.Warnings {
+	for i, original := range result.Warnings {
 		locate(&result.Warnings[i])
+		if code, ok := result.WarningCodes[original]; ok {
+			delete(result.WarningCodes, original)
+			result.WarningCodes[result.Warnings[i]] = code
+		}
 	}
 	if e, ok := errors.AsType[*client.Error](err); ok {
 		for i := range e.Fields {

@@ -17,6 +17,8 @@ export class ApiError extends Error {
     readonly code: string,
     message: string,
     readonly next = "",
+    /** The invalid fields, each as "FIELD: PROBLEM". The message includes them. */
+    readonly fields: string[] = [],
   ) {
     super(message);
   }
@@ -75,7 +77,8 @@ export async function request<T>(path: string, { body, method, secret = token.va
   note(response.headers);
   if (response.ok) return answer;
   const { code = "internal", message = `HTTP status ${response.status}`, next, fields = [] } = answer.error ?? {};
-  const error = new ApiError(code, [message, ...fields.map((f) => (f.field ? `${f.field}: ${f.problem}` : f.problem))].join("\n"), next);
+  const problems = fields.map((f) => (f.field ? `${f.field}: ${f.problem}` : f.problem));
+  const error = new ApiError(code, [message, ...problems].join("\n"), next, problems);
   if (code === "unauthorized" && secret && secret === token.value) rejected.set(error);
   throw error;
 }

@@ -255,7 +255,7 @@ async function outageAndRights(page: Page) {
   await open(page, "service?name=db"); // the address outlasts the way to the provider
   await button(page, "Log in with single sign-on").click();
   await sees(page, "Ada Lovelace");
-  await sees(panel(page, "Instances"), "Permission denied.");
+  await sees(panel(page, "Instances"), "Permission denied");
   await inspect(page, "forbidden");
 
   const [ended] = await Promise.all([page.waitForResponse(/logout/), button(page, "Log out").click()]);

@@ -50,9 +50,8 @@ async function equivalentOf({ kind, stored, spec, command }: Proposal): Promise<
 
 /** Removes the API's wrapping from a validation error, and numbers rules as the form does. */
 function forForm(e: unknown): never {
-  const { code, message, next } = asError(e);
-  const text = message
-    .replace(/^.*apply request.*\n/, "")
+  const { code, message, next, fields } = asError(e);
+  const text = (code === "invalid" && fields.length ? fields.join("\n") : message)
     .replace(/^resources\[0\](\.|: )/gm, "")
     .replace(/^rules\[(\d+)\](\.)?/gm, (_, index, field) => `Rule ${Number(index) + 1}${field ? ", " : ""}`);
   throw new ApiError(code, text, next);

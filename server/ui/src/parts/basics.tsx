@@ -109,8 +109,7 @@ export function Problem({ error }: { error?: ApiError }) {
   if (error.code === "unauthorized") return <Empty>Log in to see this.</Empty>;
   return (
     <p class={`notice ${error.forbidden ? "" : "fail"}`} role="alert">
-      {error.forbidden && <strong>Permission denied. </strong>}
-      {error.message.replace(/^permission denied: t/, "T")}
+      {error.forbidden ? error.message.charAt(0).toUpperCase() + error.message.slice(1) : error.message}
       {error.next && `\n${error.next}`}
     </p>
   );

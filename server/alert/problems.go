@@ -1,0 +1,66 @@
+package alert
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/internal/causes"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/diagnosis"
+	"github.com/meshd/meshd/server/explain"
+	"github.com/meshd/meshd/server/state"
+)
+
+// hostFindings returns the findings for a node's own problems. It adds the upstreams that the node reports as missing to missing.
+func hostFindings(s *state.Snapshot, node string, problems []catalog.Problem, missing map[catalog.Name]bool) (all []finding) {
+	for i, alert := range diagnosis.Problems(node, problems) {
+		f := fact(s, alert)
+		problem := causes.Problem(problems[i])
+
+		switch {
+		case problem.Code != catalog.ProblemPlan:
+		case problem.Kind == causes.ProxyHung:
+			f.explains, f.dueTo = []condition{is(nodeDown, node)}, nil
+		case problem.Kind == causes.UpstreamMissing:
+			if upstream, err := catalog.ParseName(problem.Subject); err == nil {
+				f.dueTo = append(f.dueTo, is(serviceGone, upstream.String()))
+				f.lingers = true
+				missing[upstream] = true
+			}
+		}
+
+		all = append(all, f)
+	}
+
+	return all
+}
+
+// missingUpstreams gives the hosts' reports of a missing upstream a common cause. Otherwise, removing one service would raise an alert
+// for each host that calls it.
+func missingUpstreams(s *state.Snapshot, missing map[catalog.Name]bool) (all []finding) {
+	for _, name := range slices.SortedFunc(maps.Keys(missing), catalog.Name.Compare) {
+		if explain.ServiceStatus(s, name).Instances > 0 {
+			continue
+		}
+
+		service := name.String()
+		alert := identified(client.Alert{
+			Code: "service_empty", Severity: client.FactWarn, Service: service, Summary: "service " + name.Short() + " has no instances",
+			Cause: "it is not registered, but other services have it as an upstream", Remedy: "start the service, or remove those upstreams",
+		})
+		all = append(all, finding{Alert: alert, certainty: minor, explains: []condition{is(serviceGone, service), is(serviceDown, service)}})
+	}
+
+	return all
+}
+
+// connectFailure returns why a host can't connect to an instance, or "" for any other problem.
+func connectFailure(p catalog.Problem) flow.Failure {
+	if p.Code != catalog.ProblemUnreachable {
+		return ""
+	}
+
+	return flow.Failure(causes.Problem(p).Kind)
+}
