@@ -18,6 +18,7 @@ func Releases() []Release {
 	return []Release{
 		{Version: "v0.1.0", Commit: "bcc48266d0127341c84110492900e6cf45bfc885"},
 		{Version: "v0.2.0", Commit: "67555692d7475e1f46c5700f75f81e6c4feb5fa0"},
+		{Version: "v0.3.0", Commit: "a6db0d5e7d420963a436d1c3197d93cde513059f"},
 	}
 }
 

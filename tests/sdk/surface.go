@@ -53,7 +53,8 @@ func main() {
 			log.Fatal(err)
 		}
 		for _, name := range pkg.Scope().Names() {
-			if o := pkg.Scope().Lookup(name); o.Exported() {
+			o := pkg.Scope().Lookup(name)
+			if s.reachable(o) {
 				s.object(o)
 			}
 		}
@@ -78,6 +79,15 @@ func main() {
 		}
 	}
 	os.Stdout.Write(text)
+}
+
+// reachable reports whether users can depend on an object. They can't import an internal package,
+// so they reach only those of its types that the SDK exposes.
+func (s *surface) reachable(o types.Object) bool {
+	if !strings.Contains(o.Pkg().Path(), "/internal/") {
+		return o.Exported()
+	}
+	return regexp.MustCompile(`\b` + o.Pkg().Name() + `\.` + o.Name() + `\b`).Match(s.uses.Bytes())
 }
 
 // exportData compiles a package, and opens the file that describes its types.

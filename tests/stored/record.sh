@@ -4,7 +4,7 @@
 #
 #   record.sh PROGRAMS testdata/VERSION.tar.gz
 #
-# If the release has a new kind, add one to testdata/mesh.yaml first.
+# If the release has a new kind or feature level, use it here or in testdata/mesh.yaml first.
 set -euo pipefail
 programs=$(realpath "${1:?usage: record.sh PROGRAMS ARCHIVE}") archive=$(realpath -m "${2:?usage: record.sh PROGRAMS ARCHIVE}")
 if [[ ${3:-} != --isolated ]]; then
@@ -44,13 +44,20 @@ server_pid=$!
 meshctl apply --set base -f "$manifest"
 jq -n --arg pem "$(other ca roots)" '[
 	{kind: "federation", name: "partner.test", bundle: $pem},
-	{kind: "join_rule", name: "fleet", x509: {ca_pem: $pem}, match: {dns: "*.example.com"}, node: "{host}", services: ["web"]}
+	{kind: "join_rule", name: "fleet", x509: {ca_pem: $pem}, match: {dns: "*.example.com"}, node: "{host}", services: ["web"],
+		takeover: true, forget_after: "30m"}
 ]' >trust.json
 meshctl apply -f trust.json
 meshctl peer token site-b >peer.token
 other peer join site-a --token-file peer.token
 meshctl token create --role watchers --description ci >expected/ci.token
 meshctl token join --node vm-unused --services web >/dev/null
+meshctl token join --name-prefix web- --services web --max-uses 500 --ttl 30d --forget-after 30m --takeover >/dev/null
+
+# After a rotation, the stored secrets need the second key, and the audit log needs both.
+meshctl operator keygen new.key
+cat new.key >>server/cluster.key
+await meshctl operator key rotate
 
 # A host on which web calls api. The proxy's metrics endpoint stands in for api.
 meshctl token join --node vm-a --services web,api >join.token
@@ -84,7 +91,7 @@ proxy_pid=$!
 await curl --silent --show-error --fail --noproxy '*' http://127.0.0.1:9191/metrics
 
 # What the release itself reports is what later versions must report.
-for kind in $(meshctl --help | sed -n 's/^  get .*resources: //p' | tr -d ,); do
+for kind in $(meshctl __complete get '' 2>/dev/null | grep -o '^[a-z_]*'); do
 	[[ $kind == members ]] || curl --silent --show-error --fail --unix-socket server/admin.sock "http://mesh/v1/$kind" >"expected/$kind.json"
 done
 meshctl ca roots >expected/roots.pem

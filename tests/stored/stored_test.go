@@ -33,30 +33,47 @@ import (
 	"github.com/meshd/meshd/server/audit"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/programs"
 )
 
-// kindsOf lists, for each recorded release, what its client.Kinds returned.
-var kindsOf = map[string][]client.Kind{
-	"v0.2.0": {
-		"namespace", "node", "service", "instance", "egress", "peer", "export", "label", "jwt_provider", "intention",
-		"service_policy", "route", "rollout", "gateway", "set", "policy", "role", "join_rule", "federation",
-	},
+// recording describes the archive of a release.
+type recording struct {
+	kinds []client.Kind // what the release's client.Kinds returned
+	level int           // the cluster's feature level
+}
+
+var recordings = map[string]recording{
+	"v0.2.0": {kinds: kindsSinceLevel4, level: 4},
+	"v0.3.0": {kinds: kindsSinceLevel4, level: 5},
+}
+
+var kindsSinceLevel4 = []client.Kind{
+	"namespace", "node", "service", "instance", "egress", "peer", "export", "label", "jwt_provider", "intention",
+	"service_policy", "route", "rollout", "gateway", "set", "policy", "role", "join_rule", "federation",
 }
 
 func TestReleasedState(t *testing.T) {
-	for version, kinds := range kindsOf {
+	if _, ok := recordings[programs.Latest().Version]; !ok {
+		t.Errorf("%s has no archive: run record.sh", programs.Latest().Version)
+	}
+
+	for version, recorded := range recordings {
 		t.Run(version, func(t *testing.T) {
+			t.Parallel()
 			dir := extract(t, filepath.Join("testdata", version+".tar.gz"))
 			key := filepath.Join(dir, "server", "cluster.key")
 			t.Run("data directory", func(t *testing.T) {
-				checkServer(t, serve(t, filepath.Join(dir, "server"), key), dir, kinds)
+				api := serve(t, filepath.Join(dir, "server"), key)
+				checkServer(t, api, dir, recorded.kinds)
+				checkLevel(t, api, recorded.level)
 			})
 			t.Run("audit log", func(t *testing.T) { checkAudit(t, dir, key) })
 			t.Run("snapshot", func(t *testing.T) {
 				api := serve(t, filepath.Join(dir, "new"), key)
 				_, err := api.RestoreSnapshot(t.Context(), bytes.NewReader(read(t, dir, "snapshot")))
 				check.NoError(t, err)
-				checkServer(t, api, dir, kinds)
+				checkServer(t, api, dir, recorded.kinds)
+				checkLevel(t, api, recorded.level)
 			})
 			t.Run("agent", func(t *testing.T) { checkAgent(t, dir) })
 			t.Run("proxy", func(t *testing.T) { checkProxy(t, dir) })
@@ -119,16 +136,30 @@ func checkServer(t *testing.T, api testServer, dir string, kinds []client.Kind) 
 	})
 }
 
+// checkLevel checks that opening the state didn't raise its feature level, which would prevent a downgrade.
+func checkLevel(t *testing.T, api testServer, want int) {
+	t.Helper()
+	status, err := api.Status(t.Context())
+	check.NoError(t, err)
+	if status.FeatureLevel != want {
+		t.Errorf("the feature level is %d, want %d", status.FeatureLevel, want)
+	}
+}
+
 // checkAudit verifies the release's records and those that this version appended, as one signed chain.
 func checkAudit(t *testing.T, dir, keyFile string) {
 	t.Helper()
 	var before audit.Report
 	check.NoError(t, json.Unmarshal(read(t, dir, "expected", "audit.json"), &before))
-	clusterKey, err := ca.ReadClusterKey(keyFile)
+
+	clusterKeys, err := ca.ReadClusterKeys(keyFile)
 	check.NoError(t, err)
-	key, err := audit.Key(clusterKey)
-	check.NoError(t, err)
-	after, err := audit.Verify(filepath.Join(dir, "server", "audit"), key)
+	var keys []ca.Secret
+	for _, clusterKey := range clusterKeys {
+		keys = append(keys, check.Must(audit.Key(clusterKey)))
+	}
+
+	after, err := audit.Verify(filepath.Join(dir, "server", "audit"), keys...)
 	if err != nil || !after.Signed || !after.From.Equal(before.From) || after.Last < before.Last {
 		t.Errorf("audit log: %+v, %v; the release reported %+v", after, err, before)
 	}

@@ -18,13 +18,18 @@ import (
 // TestFlagsStay checks that every released command and flag still exists, so that scripts keep working.
 func TestFlagsStay(t *testing.T) {
 	t.Parallel()
+	currentHelp := map[string]string{} // most commands are in every release
 	for _, release := range programs.Releases() {
 		older := offered(t, cluster.ReleasePrograms(release))
 		n := len(older)
 		for _, command := range slices.Sorted(maps.Keys(older)) {
 			n += len(older[command])
 			// Ask for each command by name, because the overview doesn't list all of them.
-			text := help(t, cluster.Programs(), command)
+			text, ok := currentHelp[command]
+			if !ok {
+				text = help(t, cluster.Programs(), command)
+				currentHelp[command] = text
+			}
 			if !describes(text, command) {
 				t.Errorf("removed since %s: %s", release.Version, command)
 				continue
@@ -36,6 +41,7 @@ func TestFlagsStay(t *testing.T) {
 				}
 			}
 		}
+		t.Logf("%s has %d commands and flags", release.Version, n)
 		if n < 500 {
 			t.Errorf("%s has only %d commands and flags: its help was misread", release.Version, n)
 		}
@@ -45,7 +51,7 @@ func TestFlagsStay(t *testing.T) {
 var (
 	flagLine    = regexp.MustCompile(`(?m)^\s+(?:-\w, )?(--?[a-z0-9][a-z0-9-]+)`)
 	aliasLine   = regexp.MustCompile(`\nAliases:\n  (.*)`)
-	subcommands = regexp.MustCompile(`Available Commands:\n((?:  .*\n)+)`)
+	commandLine = regexp.MustCompile(`(?m)^  ([a-z][a-z0-9-]*) `)
 )
 
 // describes reports whether a help text is for the given command, by its name or by an alias.
@@ -72,17 +78,30 @@ func offered(t *testing.T, dir string) map[string][]string {
 		command := queue[0]
 		text := help(t, dir, command)
 		all[command] = flagsIn(text)
-		below := subcommands.FindStringSubmatch(text)
-		if below == nil {
-			continue
-		}
-		for line := range strings.Lines(below[1]) {
-			if sub := strings.Fields(line)[0]; sub != "help" {
-				queue = append(queue, command+" "+sub)
-			}
+		for _, name := range subcommandsIn(text) {
+			queue = append(queue, command+" "+name)
 		}
 	}
 	return all
+}
+
+// subcommandsIn returns the commands that a help text lists, under one heading or in groups.
+func subcommandsIn(text string) []string {
+	_, usage, _ := strings.Cut(text, "Usage:\n")
+
+	var names []string
+	for section := range strings.SplitSeq(usage, "\n\n") {
+		heading, body, _ := strings.Cut(section, "\n")
+		if strings.HasPrefix(heading, " ") || heading == "Examples:" || !strings.HasSuffix(heading, ":") {
+			continue
+		}
+		for _, match := range commandLine.FindAllStringSubmatch(body, -1) {
+			if match[1] != "help" {
+				names = append(names, match[1])
+			}
+		}
+	}
+	return names
 }
 
 // help returns the help text of a command, such as "meshctl ca rotate", from the binaries in dir.

@@ -1,6 +1,7 @@
 # What record.sh applies. It creates the other kinds with commands. Nothing here may expire or name a URL to fetch.
 kind: namespace
 name: shop
+quota: {services: 50, gateways: 0}
 ---
 kind: node
 name: vm-b
@@ -20,6 +21,7 @@ kind: egress
 name: "*.example.com"
 service: example
 ports: [443]
+proxy: http://127.0.0.1:3128
 ---
 kind: peer
 name: site-b
@@ -38,6 +40,7 @@ services: [web, shop/*]
 kind: jwt_provider
 name: sso
 issuer: sso
+cookie: session
 jwks: '{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
 ---
 kind: intention
@@ -60,12 +63,22 @@ subsets: {v1: {version: v1}, v2: {version: v2}}
 timeouts: {request: 90s, per_try: 1s}
 retry: {attempts: 2, "on": [timeout]}
 rate_limit: {total: 6000/m}
+balance: maglev
+hash_on: {cookie: affinity, ttl: 1h}
+tls_origination: {server_name: cart.example.com}
+---
+kind: service_policy
+name: db
+default_subset: primary
+roles: [{name: primary, exclusive: true}, {name: replica, keep_sessions: true}]
 ---
 kind: route
 namespace: shop
 name: cart
 rules:
   - {match: {path: /old}, redirect: {path: /new, status: 308}}
+  - {match: {path_regex: "/items/([0-9]+)"}, rewrite: {path: /v2/$1}, balance: maglev, hash_on: {path: true}}
+  - {match: {path: /search}, balance: maglev, hash_on: {query: q}}
   - to: [{subset: v1}]
 ---
 kind: rollout
@@ -78,7 +91,14 @@ steps: [25, 100]
 kind: gateway
 name: edge
 listeners: [{name: http, port: 80, protocol: http}]
-sites: [{name: all, hosts: ["*"], service: api}]
+sites:
+  - {name: remote, hosts: [remote.example.com], service: "site-b:api"}
+  - {name: all, hosts: ["*"], service: api, max_body_bytes: 1000000, rules: [{balance: maglev, hash_on: {source: true}}]}
+---
+kind: join_rule
+name: nomad-workloads
+nomad: {cluster: prod, audience: consul.io}
+login: {namespaces: [default]}
 ---
 kind: policy
 name: deployer
