@@ -53,7 +53,8 @@ func writeProxies(out *strings.Builder, proxy *page) {
 			r.title, proxy.cell(r.table, r.row, mesh), proxy.compareCPU(haproxy), proxy.compareCPU(proxy.cell(r.table, r.row, "÷ Envoy")))
 	}
 	added := func(what, name string) string { return proxy.cell("Latency", steady+" | added "+what, name) }
-	fmt.Fprintf(out, "\nAt 1,000 requests per second, the two hops add %s ms to the median latency and %s ms to the p99 (HAProxy: %s and %s ms). An idle mesh-proxy uses %s of memory.\n",
+	fmt.Fprintf(out, "\nAt 1,000 requests per second, the two hops add %s ms to the median latency and %s ms to the p99 (HAProxy: %s and %s ms). "+
+		"An idle mesh-proxy uses %s of private memory, not counting the pages of its binary.\n",
 		added("median", mesh), added("p99", mesh), added("median", "HAProxy"), added("p99", "HAProxy"), proxy.cell("Memory", mesh, "caller's proxy"))
 }
 
