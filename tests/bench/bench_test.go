@@ -187,11 +187,12 @@ func TestContenderFails(t *testing.T) {
 func TestFlags(t *testing.T) {
 	dir, bench, mesh := install(t)
 	for want, args := range map[string][]string{
-		`"three" is none of http1, `:  {"-only", "three"},
-		`unexpected argument "now"`:   {"now"},
-		"/nowhere is neither a file ": {"-only", "http1", "-base", "/nowhere"},
-		"must be positive; see -help": {"-limit", "-1s"},
-		`invalid -cpus "some"`:        {"-cpus", "some"},
+		`"three" is none of http1, `:   {"-only", "three"},
+		`unexpected argument "now"`:    {"now"},
+		"/nowhere is neither a file ":  {"-only", "http1", "-base", "/nowhere"},
+		"must be positive; see -help":  {"-limit", "-1s"},
+		"-update needs -only outliers": {"-update", "page.md"},
+		`invalid -cpus "some"`:         {"-cpus", "some"},
 	} {
 		if out, err := command(dir, bench, mesh, args...).CombinedOutput(); err == nil || !bytes.Contains(out, []byte(want)) {
 			t.Errorf("%q: error %v, no %q in\n%s", args, err, want, out)

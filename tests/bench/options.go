@@ -35,6 +35,8 @@ type options struct {
 	idleFor, troubledFor time.Duration
 	files                harness.Files
 	verbose              bool
+	// update is a page in which to replace only the table of slow and failing instances.
+	update string
 
 	// isolated is set if the benchmark runs in its own network and mount namespaces.
 	isolated bool
@@ -75,6 +77,7 @@ func parse(args []string, out io.Writer) (o options, err error) {
 	fs.IntVar(&o.rate, "rps", 1000, "requests per second to slow or failing instances")
 	fs.DurationVar(&o.troubledFor, "outlier-window", 3*time.Second, "length of one measurement with slow or failing instances")
 	o.files.AddFlags(fs, "bin/bench.json", "docs/benchmarks.md")
+	fs.StringVar(&o.update, "update", "", "with -only outliers, replace only that table in this `file`")
 	fs.BoolVar(&o.verbose, "v", false, "print the configurations too")
 	smoke := map[string]string{"limit": "1ns", "idle-for": "10ms", "idle-connections": "5", "outlier-window": "100ms", "rps": "100", "cpus": string(unpinned)}
 	if err := harness.Parse(fs, args, &o.smoke, smoke); err != nil {
@@ -85,6 +88,8 @@ func parse(args []string, out io.Writer) (o options, err error) {
 		return o, fmt.Errorf("unexpected argument %q; use -only to choose rows", fs.Arg(0))
 	case o.limit < 0 || o.rate < 1 || o.idleConns < 1 || o.idleFor <= 0 || o.troubledFor <= 0:
 		return o, errors.New("counts and durations must be positive; see -help")
+	case o.update != "" && !slices.Equal(o.only, []string{outliersRow}):
+		return o, errors.New("-update needs -only outliers; use -write to regenerate the whole page")
 	case o.setting != pinned && o.setting != unpinned:
 		return o, fmt.Errorf("invalid -cpus %q: must be %s or %s", *cpus, pinned, unpinned)
 	case o.setting == pinned && runtime.NumCPU() < 2:

@@ -28,6 +28,8 @@ const (
 	reaction   = 2 * time.Second
 
 	roundRobinName = "round-robin"
+	// envoy30sName is Envoy with its own base ejection time, which keeps a failing instance out for the whole measurement.
+	envoy30sName = "Envoy-30s"
 )
 
 // A trouble is what goes wrong with a service. Its text takes the number of instances.
@@ -60,14 +62,20 @@ func (b *bench) outliers(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
+	names := []string{meshName}
+	if f.options.takes(roundRobinName) {
+		names = append(names, roundRobinName)
+	}
+	if f.options.takes(envoyName) {
+		names = append(names, envoyName, envoy30sName)
+	}
+
 	for _, c := range []struct {
 		trouble   trouble
 		instances int
 	}{{oneSlow, 3}, {oneSlow, 2}, {oneFails, 3}, {oneFails, 2}, {allFail, 3}} {
-		for _, name := range []string{meshName, roundRobinName, envoyName} {
-			if name != meshName && !f.options.takes(name) {
-				continue
-			}
+		for _, name := range names {
 			// Each measurement has new proxies, which remember nothing.
 			own, err := f.annex()
 			if err != nil {
@@ -97,8 +105,9 @@ func (f *field) outlier(ctx context.Context, name string, t trouble, instances i
 		apps[i] = app.Listener.Addr().String()
 	}
 	counter := "mesh_ejections_total{"
-	if name == envoyName {
-		counter, err = "envoy_cluster_outlier_detection_ejections_enforced_total{", f.envoyDefaults(apps)
+	if name == envoyName || name == envoy30sName {
+		counter = "envoy_cluster_outlier_detection_ejections_enforced_total{"
+		err = f.envoyWithEjection(name, apps)
 	} else {
 		err = f.meshPair(ctx, name, f.options.mesh.proxy, func(plan *proxy.Config) { serveBy(plan, apps, name == roundRobinName) })
 	}
@@ -152,15 +161,40 @@ func serveBy(plan *proxy.Config, apps []string, roundRobin bool) {
 	}
 }
 
-// envoyDefaults is one hop with Envoy's default balancer, and outlier detection with its defaults.
-func (f *field) envoyDefaults(apps []string) error {
+// envoyOutlierDetection returns the settings that proxy/xds gives Envoy for the default service policy.
+// Envoy's own defaults eject at most 10% of a cluster, which is none of three instances.
+func envoyOutlierDetection() node {
+	ejection := traffic.Defaults().Ejection
+	return node{
+		"consecutive_5xx":                     ejection.Failures,
+		"enforcing_consecutive_5xx":           100,
+		"enforcing_success_rate":              0,
+		"split_external_local_origin_errors":  true,
+		"consecutive_local_origin_failure":    ejection.Failures,
+		"enforcing_local_origin_success_rate": 0,
+		"max_ejection_percent":                ejection.MaxPercent,
+		"interval":                            "1s",
+		"base_ejection_time":                  fmt.Sprintf("%gs", ejection.Backoff.Min.Seconds()),
+		"max_ejection_time":                   fmt.Sprintf("%gs", ejection.Backoff.Max.Seconds()),
+	}
+}
+
+// envoyWithEjection starts one hop with least-request load balancing and outlier detection.
+func (f *field) envoyWithEjection(name string, apps []string) error {
 	addresses, err := f.reserve(1)
 	if err != nil {
 		return err
 	}
+
+	detection := envoyOutlierDetection()
+	if name == envoy30sName {
+		detection["base_ejection_time"] = "30s"
+	}
 	cluster := envoyCluster("api", apps, nil)
-	delete(cluster, "lb_policy")
-	cluster["outlier_detection"] = node{}
+	cluster["outlier_detection"] = detection
+	// By default, Envoy delays an ejection that follows another change of health within a second.
+	cluster["common_lb_config"] = node{"update_merge_window": "0s"}
+
 	p, err := f.envoy(callerID, []node{envoyListener("api", addresses, node{"filters": []node{envoyManager("api", nil)}})}, []node{cluster})
 	f.lanes = append(f.lanes, lane{address: addresses[0], parts: []part{p}})
 	return err
@@ -222,9 +256,13 @@ func (r *report) outlierTable() harness.Table {
 	out := harness.Table{
 		Title: "Slow and failing instances",
 		Intro: fmt.Sprintf("The client sends %d requests/s, without retries, to instances that normally respond in %s. The measurement starts two seconds into the failure and lasts %s. "+
-			"mesh-proxy uses its defaults, and %s is mesh-proxy with that load balancer. Envoy runs as one hop with its default load balancer and an empty `outlier_detection`. "+
+			"mesh-proxy uses its defaults, and %s is mesh-proxy with that load balancer. "+
+			"Envoy runs as one hop with the settings that meshd gives it: least-request load balancing, and ejection of up to half of the instances. "+
+			"The benchmark also sets its `update_merge_window` to 0, so that ejections take effect immediately. "+
+			"Like mesh-proxy, it first ejects an instance for one second, and then risks a few requests to find out whether it has recovered. "+
+			"%s keeps Envoy's default of 30 seconds, which outlasts the measurement. "+
 			"Latency covers successful requests, and ejections include failed probes.",
-			r.options.rate, serviceTime, r.options.troubledFor, roundRobinName),
+			r.options.rate, serviceTime, r.options.troubledFor, roundRobinName, envoy30sName),
 		Columns: []string{"failure", "proxy", "success rate", "traffic to the bad instance", "p99, ms", "÷ p99 of healthy instances", "ejections"},
 	}
 	for _, o := range r.Outliers {

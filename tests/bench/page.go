@@ -46,6 +46,7 @@ func (r *report) page() harness.Page {
 			"```\n\n" +
 			"The benchmark needs an idle machine with two CPUs. System calls, packet loss and the idle host also need root. " +
 			"Use `-help` to list all flags and rows, including some that this page leaves out. Every sample is saved in `bin/bench.json`.\n" +
+			"To regenerate only the table of slow and failing instances, run `make bench BENCH='-only outliers -peers round-robin,Envoy -update docs/benchmarks.md'`.\n" +
 			"After regenerating this page, run `go test ./tests/bench/headline -update` to update the README.\n\n" + guardNote,
 	}
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -121,5 +122,31 @@ func (r *report) write(w io.Writer) error {
 	if err := harness.WriteText(w, lines, append([]harness.Table{r.detailTable()}, r.tables()...)); err != nil {
 		return err
 	}
-	return r.options.files.Write(r, r.page())
+	return errors.Join(r.options.files.Write(r, r.page()), r.updatePage())
+}
+
+// updatePage replaces the table of slow and failing instances in the page that -update names, if any.
+func (r *report) updatePage() error {
+	path := r.options.update
+	if path == "" {
+		return nil
+	}
+	if len(r.Failed) > 0 || len(r.options.absent) > 0 {
+		return fmt.Errorf("%s was not updated because measurements are missing", path)
+	}
+
+	page, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+
+	// The top of the page describes another run.
+	table := r.outlierTable()
+	table.Intro += fmt.Sprintf("\n\nThis table was measured separately, on %s: %s.", r.Date, strings.Join(r.facts(), "; "))
+
+	updated, err := table.ReplaceIn(string(page))
+	if err != nil {
+		return fmt.Errorf("update %s: %w", path, err)
+	}
+	return os.WriteFile(path, []byte(updated), 0o644)
 }

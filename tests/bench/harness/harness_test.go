@@ -61,3 +61,24 @@ func TestReport(t *testing.T) {
 		t.Errorf("page (-want +got):\n%s", diff)
 	}
 }
+
+func TestReplaceTable(t *testing.T) {
+	table := func(title, cell string) harness.Table {
+		return harness.Table{Title: title, Columns: []string{"result"}, Rows: [][]string{{cell}}}
+	}
+	page := harness.Page{Tables: []harness.Table{table("A", "1"), table("B", "2"), table("C", "3")}}
+	before := string(page.Markdown())
+
+	page.Tables[1] = table("B", "4")
+	got, err := page.Tables[1].ReplaceIn(before)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(string(page.Markdown()), got); diff != "" {
+		t.Errorf("page (-want +got):\n%s", diff)
+	}
+
+	if _, err := table("D", "5").ReplaceIn(before); err == nil {
+		t.Error("replaced a section that doesn't exist")
+	}
+}

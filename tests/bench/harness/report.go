@@ -20,6 +20,34 @@ type Table struct {
 	Rows         [][]string
 }
 
+// markdown returns the table as a section of a page.
+func (t Table) markdown() string {
+	var out strings.Builder
+	fmt.Fprintf(&out, "\n## %s\n\n", t.Title)
+	if t.Intro != "" {
+		fmt.Fprintf(&out, "%s\n\n", t.Intro)
+	}
+	fmt.Fprintf(&out, "| %s |\n|%s\n", strings.Join(t.Columns, " | "), strings.Repeat("---|", len(t.Columns)))
+	for _, row := range t.Rows {
+		fmt.Fprintf(&out, "| %s |\n", strings.Join(row, " | "))
+	}
+	return out.String()
+}
+
+// ReplaceIn returns a Markdown page in which the table replaces the section with the same title.
+func (t Table) ReplaceIn(page string) (string, error) {
+	before, section, ok := strings.Cut(page, "\n## "+t.Title+"\n")
+	if !ok {
+		return "", fmt.Errorf("the page has no section %q", t.Title)
+	}
+
+	end := strings.Index(section, "\n## ")
+	if end < 0 {
+		end = len(section)
+	}
+	return before + t.markdown() + section[end:], nil
+}
+
 // WriteText writes lines and then tables for a terminal.
 func WriteText(w io.Writer, lines []string, tables []Table) error {
 	var out bytes.Buffer
@@ -69,14 +97,7 @@ func (p Page) Markdown() []byte {
 		if len(t.Rows) == 0 {
 			continue
 		}
-		fmt.Fprintf(&out, "\n## %s\n\n", t.Title)
-		if t.Intro != "" {
-			fmt.Fprintf(&out, "%s\n\n", t.Intro)
-		}
-		fmt.Fprintf(&out, "| %s |\n|%s\n", strings.Join(t.Columns, " | "), strings.Repeat("---|", len(t.Columns)))
-		for _, row := range t.Rows {
-			fmt.Fprintf(&out, "| %s |\n", strings.Join(row, " | "))
-		}
+		out.WriteString(t.markdown())
 	}
 	out.WriteString("\n## Method\n\n")
 	for _, note := range p.Method {
