@@ -5,12 +5,9 @@ import (
 	"fmt"
 	"math"
 	"net/http"
-	"net/http/httptest"
-	"net/netip"
 	"regexp"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -18,7 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/check"
-	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
 const (
@@ -45,34 +42,45 @@ type figures struct {
 // TestFiguresAgree compares top, the traffic history that flows and the web UI read, and Prometheus, across restarts of every process.
 // It compares counts instead of rates, so that the machine's speed doesn't matter.
 func TestFiguresAgree(t *testing.T) {
-	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	m := meshtest.Start(t, meshtest.Config{})
+	m.Join("vm-b", meshtest.HostConfig{}).RunService("api", func(w http.ResponseWriter, r *http.Request) {
 		<-time.After(serviceTime)
 		w.WriteHeader(check.Must(strconv.Atoi(r.URL.Path[1:])))
-	}))
-	t.Cleanup(app.Close)
-	m, upstream := startMesh(t), ports.Free(t)
+	})
+	check.Eventually(t, "api is healthy", func() bool { return strings.Contains(m.Meshctl("get", "instances"), "passing") })
+	m.MeshctlWait("intention", "allow", "web", "api")
+
+	setting, ready := readinessEndpoint(t)
+	caller := m.Join("vm-a", meshtest.HostConfig{AgentHCL: setting})
+	url := caller.DefineCaller("web", "api") + "/"
+	m.AwaitOutput("web", "get", "instances")
+
 	f := figures{
-		t: t, api: check.Must(client.New(client.Config{Address: "unix://" + m.path("admin.sock")})), prometheus: map[float64]float64{},
-		http: &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: check.Timeout},
+		t:          t,
+		api:        m.Servers[0].API,
+		http:       caller.Client(&http.Transport{DisableKeepAlives: true}),
+		metricsURL: caller.MetricsURL,
+		prometheus: map[float64]float64{},
 	}
-	m.addHost("vm-b", "api", fmt.Sprintf("port = %d\nprotocol = \"http\"", netip.MustParseAddrPort(app.Listener.Addr().String()).Port()))
-	check.Eventually(t, "api is healthy", func() bool { return strings.Contains(m.meshctl("get", "instances"), "passing") })
-	m.meshctl("intention", "allow", "web", "api", "--wait", "--timeout", check.Timeout.String())
-	var ready string
-	f.metricsURL, ready = m.addHost("vm-a", "web", fmt.Sprintf(`upstream "api" { local_port = %d }`, upstream))
 	measure := func(phase string) {
-		check.Eventually(t, "web can call", func() bool { return get(f.http, ready) == "200 [] " })
-		f.measure(phase, fmt.Sprintf("http://127.0.0.1:%d/", upstream))
+		meshtest.AwaitResponse(t, f.http, ready, "200 [] ")
+		f.measure(phase, url)
 	}
 
 	measure("start")
-	for _, step := range []struct {
-		process string
-		signal  syscall.Signal
-	}{{"vm-a-agent", syscall.SIGTERM}, {"vm-a-proxy", syscall.SIGTERM}, {"server", syscall.SIGTERM}, {"vm-a-agent", syscall.SIGKILL}} {
-		m.restart[step.process](step.signal)
-		measure(fmt.Sprint(step.process, " ", step.signal))
-	}
+
+	caller.Agent.Restart()
+	measure("agent restart")
+
+	caller.Proxy.Restart()
+	measure("proxy restart")
+
+	m.Servers[0].Restart()
+	measure("server restart")
+
+	caller.Agent.Kill()
+	caller.Agent.Start()
+	measure("agent crash")
 }
 
 // measure makes some calls, and waits until all sources agree about every call so far.
@@ -81,7 +89,7 @@ func (f *figures) measure(phase, url string) {
 	before, all := f.scrape(), math.Inf(1)
 	for i := range 20 {
 		status := []string{"200", "404"}[i%2]
-		check.Eventually(f.t, "api responds", func() bool { return get(f.http, url+status) == status+" [] " })
+		check.Eventually(f.t, "api responds", func() bool { return meshtest.Get(f.http, url+status) == status+" [] " })
 		f.served++
 	}
 	// A proxy counts a request just after it sends the response, and updates the histogram last.
@@ -164,7 +172,7 @@ func (f *figures) sample(phase string, second int64) {
 func (f *figures) scrape() map[float64]float64 {
 	var page string
 	check.Eventually(f.t, "the proxy serves metrics", func() bool {
-		page = get(f.http, f.metricsURL)
+		page = meshtest.Get(f.http, f.metricsURL)
 		return strings.HasPrefix(page, "200")
 	})
 	buckets := map[float64]float64{}

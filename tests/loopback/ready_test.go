@@ -8,14 +8,27 @@ import (
 
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/testutil/meshtest"
 )
 
+// readinessEndpoint returns the setting that enables an agent's readiness endpoint, and the endpoint's URL.
+func readinessEndpoint(t *testing.T) (setting, url string) {
+	t.Helper()
+	address := ports.Address(t)
+	return fmt.Sprintf("ready_address = %q", address), "http://" + address + "/ready"
+}
+
 func TestDrainedGatewayFailsReadinessAndKeepsServing(t *testing.T) {
-	m, port := startMesh(t), ports.Free(t)
-	_, ready := m.addHost("vm-a", "edge", "id = \"one\"\ngateway { address = \"127.0.0.1\" }")
-	m.addHost("vm-b", "web", fmt.Sprintf("port = %d\nprotocol = \"tcp\"", startApplication(t, "web")))
-	check.Eventually(t, "both services are registered", func() bool { return strings.Count(m.meshctl("services", "-o", "csv"), "\n") == 3 })
-	m.meshctl("apply", "-f", m.write("edge.hcl", fmt.Sprintf(`
+	m := meshtest.Start(t, meshtest.Config{})
+	setting, ready := readinessEndpoint(t)
+	edge := m.Join("vm-a", meshtest.HostConfig{AgentHCL: setting})
+	edge.DefineService("edge", "id = \"one\"\ngateway { address = \"127.0.0.1\" }")
+	web := m.Join("vm-b", meshtest.HostConfig{})
+	web.DefineService("web", fmt.Sprintf("port = %d\nprotocol = \"tcp\"", web.Serve(meshtest.Respond("web"))))
+	check.Eventually(t, "both services are registered", func() bool { return strings.Count(m.Meshctl("services", "-o", "csv"), "\n") == 3 })
+
+	port := ports.Free(t)
+	m.Apply(fmt.Sprintf(`
 		gateway "edge" {
 			listeners = [{ name = "shop", port = %d, protocol = "tcp" }]
 			site "shop" {
@@ -24,23 +37,15 @@ func TestDrainedGatewayFailsReadinessAndKeepsServing(t *testing.T) {
 			}
 		}
 		intention "edge" "web" { action = "allow" }
-	`, port)))
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: check.Timeout}
-	await := func(url, want string) {
-		t.Helper()
-		check.Within(t, check.Timeout, want, func() string {
-			if got := get(client, url); got != want {
-				return got
-			}
-			return ""
-		})
-	}
-	await(ready, "200 [] ")
+	`, port))
+
+	client := edge.Client(&http.Transport{DisableKeepAlives: true})
+	meshtest.AwaitResponse(t, client, ready, "200 [] ")
 	for _, target := range []string{"vm-a", "instance/edge/vm-a/one"} {
-		m.meshctl("drain", target)
-		await(ready, "503 [] the gateway is drained\n")
-		await(fmt.Sprintf("http://127.0.0.1:%d/", port), "200 [] web")
-		m.meshctl("undrain", target)
-		await(ready, "200 [] ")
+		m.Meshctl("drain", target)
+		meshtest.AwaitResponse(t, client, ready, "503 [] the gateway is drained\n")
+		meshtest.AwaitResponse(t, client, fmt.Sprintf("http://127.0.0.1:%d/", port), "200 [] web")
+		m.Meshctl("undrain", target)
+		meshtest.AwaitResponse(t, client, ready, "200 [] ")
 	}
 }

@@ -32,8 +32,16 @@ type Host struct {
 	// Cgroups leaves its programs the machine's /sys, with the control groups. Otherwise
 	// they get one that shows the host's interfaces.
 	Cgroups bool
+	// CleanEnv keeps its programs from inheriting the test's environment, except for PATH.
+	CleanEnv bool
 
 	network *Network
+}
+
+// Loopback returns a host that shares the test's own network, and so doesn't need root. The caller must set Dir.
+func Loopback(t *testing.T, name string) *Host {
+	t.Helper()
+	return &Host{T: t, Name: name, Address: "127.0.0.1"}
 }
 
 // Path returns a path in the host's folder.
@@ -61,18 +69,29 @@ func (h *Host) Write(content string, mode os.FileMode, parts ...string) string {
 
 // Command prepares a command inside the host's namespace.
 func (h *Host) Command(ctx context.Context, name string, args ...string) *exec.Cmd {
-	if !strings.Contains(name, "/") {
+	if h.network != nil && !strings.Contains(name, "/") {
 		own := filepath.Join(h.network.bin, name)
 		if _, err := os.Stat(own); err == nil {
 			name = own
 		}
 	}
-	cmd := exec.CommandContext(ctx, "ip", append([]string{"netns", "exec", h.Namespace, name}, args...)...)
-	if h.Cgroups {
+
+	var cmd *exec.Cmd
+	switch {
+	case h.Namespace == "":
+		cmd = exec.CommandContext(ctx, name, args...)
+	case h.Cgroups:
 		cmd = exec.CommandContext(ctx, "nsenter", append([]string{"--net=/run/netns/" + h.Namespace, name}, args...)...)
+	default:
+		cmd = exec.CommandContext(ctx, "ip", append([]string{"netns", "exec", h.Namespace, name}, args...)...)
+	}
+
+	inherited := os.Environ()
+	if h.CleanEnv {
+		inherited = []string{"PATH=" + os.Getenv("PATH")}
 	}
 	cmd.Dir = h.Dir
-	cmd.Env = append(append(os.Environ(), "HOME="+h.Dir, "NO_COLOR=1"), h.Env...)
+	cmd.Env = append(append(inherited, "HOME="+h.Dir, "NO_COLOR=1"), h.Env...)
 	return cmd
 }
 
@@ -104,6 +123,11 @@ func (h *Host) Run(name string, args ...string) Result {
 // that f opens belong to it.
 func (h *Host) Inside(f func()) {
 	h.T.Helper()
+	if h.Namespace == "" {
+		f()
+		return
+	}
+
 	var err error
 	done := make(chan struct{})
 	go func() {

@@ -1,0 +1,127 @@
+package meshtest
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/programs"
+)
+
+const proxyStateDir = "proxy"
+
+// agentHCL has only settings that every release accepts.
+const agentHCL = `
+node_name    = %[1]q
+data_dir     = "%[2]s/agent"
+services_dir = "%[2]s/services.d"
+socket       = "%[2]s/agent.sock"
+advertise    = %[3]q
+servers      = %[4]s
+join { token_file = "%[2]s/join.token" }
+metrics { address = "off" }
+proxy {
+  socket       = "%[2]s/feed.sock"
+  mesh_address = %[3]q
+  mesh_port    = %[5]d
+  metrics      = %[6]q
+}
+`
+
+// HostConfig describes a host. The zero value runs the checkout.
+type HostConfig struct {
+	// Agent and Proxy are the releases to start with.
+	Agent, Proxy programs.Release
+	// AgentHCL is appended to the agent's configuration file.
+	AgentHCL string
+}
+
+// Host is a machine with an agent and a proxy.
+type Host struct {
+	Machine      *machines.Host
+	Agent, Proxy *Process
+	// MetricsURL is the proxy's Prometheus endpoint. Fetch it with [Host.Client].
+	MetricsURL string
+}
+
+// Join starts a host that may run any service in the default namespace, and waits until the servers know its proxy.
+func (m *Mesh) Join(name string, config HostConfig) *Host {
+	m.t.Helper()
+
+	machine := m.addMachine(name)
+	metrics := ports.Address(m.t)
+	m.configureAgent(machine, metrics, config.AgentHCL)
+
+	host := &Host{Machine: machine, MetricsURL: "http://" + metrics + "/metrics"}
+	host.Agent = &Process{
+		machine: machine,
+		name:    "agent",
+		program: programs.Meshd,
+		args:    []string{"agent", "--config", machine.Path("agent.hcl")},
+		probe:   func() error { return probeSocket(machine.Path("agent.sock")) },
+	}
+	host.Proxy = &Process{
+		machine: machine,
+		name:    "proxy",
+		program: programs.MeshProxy,
+		args:    []string{"--feed", machine.Path("feed.sock"), "--state", machine.Path(proxyStateDir), "--metrics", metrics},
+		probe:   host.probeProxy,
+	}
+
+	host.Agent.install(config.Agent)
+	host.Proxy.install(config.Proxy)
+	host.Agent.Start()
+	host.Proxy.Start()
+
+	host.Agent.await("reports its proxy", func() error { return m.findProxy(name) })
+	return host
+}
+
+func (m *Mesh) configureAgent(machine *machines.Host, proxyMetrics, extraHCL string) {
+	m.t.Helper()
+
+	// An election can interrupt the request, and an unused token is harmless.
+	request := client.JoinTokenRequest{Node: machine.Name, Services: []string{"*"}}
+	check.Retry(m.t, "a join token is created", func() error {
+		token, err := m.runningServers()[0].API.JoinToken(m.t.Context(), request)
+		if err == nil {
+			machine.Write(token.Token, 0o600, "join.token")
+		}
+		return err
+	})
+
+	var servers []string
+	for _, server := range m.Servers {
+		servers = append(servers, server.address(server.port))
+	}
+
+	config := fmt.Sprintf(agentHCL, machine.Name, machine.Dir, machine.Address, hclList(servers), ports.Free(m.t), proxyMetrics)
+	machine.Write(config+extraHCL+"\n", 0o600, "agent.hcl")
+	check.NoError(m.t, os.Mkdir(machine.Path("services.d"), 0o700))
+}
+
+func (m *Mesh) findProxy(node string) error {
+	status, err := m.runningServers()[0].API.Status(m.t.Context())
+	if err != nil {
+		return err
+	}
+
+	for _, proxy := range status.Proxies {
+		if proxy.Node == node && proxy.Connected {
+			return nil
+		}
+	}
+	return fmt.Errorf("the servers list only %+v", status.Proxies)
+}
+
+func (h *Host) probeProxy() error {
+	response, err := h.Client(&http.Transport{DisableKeepAlives: true}).Get(h.MetricsURL)
+	if err != nil {
+		return err
+	}
+	return response.Body.Close()
+}

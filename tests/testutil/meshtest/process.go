@@ -1,0 +1,119 @@
+package meshtest
+
+import (
+	"os"
+	"path"
+	"syscall"
+
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/programs"
+)
+
+// Process is a server, agent or proxy. It keeps its state and its log across restarts.
+// The test fails if it exits without being stopped or killed.
+type Process struct {
+	machine *machines.Host
+	name    string
+	program string
+	args    []string
+	// probe returns nil once the process serves its local endpoint.
+	probe func() error
+
+	running *machines.Process // nil while stopped
+}
+
+// Start starts a stopped process, and waits until it responds locally. It doesn't wait for the rest
+// of the mesh, so it also works during an outage.
+func (p *Process) Start() {
+	p.machine.T.Helper()
+	p.launch()
+	p.await("starts", p.probe)
+}
+
+// Stop sends SIGTERM, and waits for the process to exit.
+func (p *Process) Stop() {
+	p.machine.T.Helper()
+	p.requireRunning()
+	p.running.Stop(p.machine.T, check.Timeout)
+	p.running = nil
+}
+
+// Kill sends SIGKILL, and waits for the process to exit.
+func (p *Process) Kill() {
+	p.machine.T.Helper()
+	p.requireRunning()
+	p.running.Kill(syscall.SIGKILL)
+	p.running = nil
+}
+
+// Restart stops the process and starts it again.
+func (p *Process) Restart() {
+	p.machine.T.Helper()
+	p.Stop()
+	p.Start()
+}
+
+// Upgrade switches the running process to a newer or older release, as the upgrade guide describes:
+// a proxy does a hot restart, and a server or agent is restarted.
+func (p *Process) Upgrade(release programs.Release) {
+	t := p.machine.T
+	t.Helper()
+
+	p.install(release)
+	if p.program != programs.MeshProxy {
+		p.Restart()
+		return
+	}
+
+	result := p.machine.Run(p.executable(), "--restart", "--state", p.machine.Path(proxyStateDir))
+	if result.Code != 0 {
+		t.Fatalf("hot restart on %s: exit code %d: %s", p.machine.Name, result.Code, result.Stderr)
+	}
+}
+
+// executable is the same path for every release, because a hot restart runs that path again.
+func (p *Process) executable() string { return p.machine.Path(path.Base(p.program)) }
+
+func (p *Process) install(release programs.Release) {
+	t := p.machine.T
+	t.Helper()
+
+	source := binary(t, release, p.program)
+	check.NoError(t, os.RemoveAll(p.executable()))
+	check.NoError(t, os.Link(source, p.executable()))
+}
+
+func (p *Process) launch() {
+	t := p.machine.T
+	t.Helper()
+
+	if p.running != nil {
+		t.Fatalf("%s is already running", p.running.Name)
+	}
+	started := p.machine.Start(p.name, p.executable(), p.args...)
+	p.running = started
+
+	// This runs just before the cleanup that kills the process, and prints its log if the test failed.
+	t.Cleanup(func() {
+		if p.running == started && !started.Running() {
+			t.Errorf("%s exited unexpectedly: %v", started.Name, started.Err())
+		}
+	})
+}
+
+// await polls until probe succeeds. It gives up immediately if the process exits.
+func (p *Process) await(what string, probe func() error) {
+	p.machine.T.Helper()
+	check.Retry(p.machine.T, p.machine.Name+" "+p.name+" "+what, func() error {
+		p.requireRunning()
+		return probe()
+	})
+}
+
+func (p *Process) requireRunning() {
+	p.machine.T.Helper()
+	if p.running == nil || !p.running.Running() {
+		p.machine.T.Fatalf("%s %s isn't running", p.machine.Name, p.name)
+	}
+}

@@ -1,0 +1,145 @@
+package meshtest
+
+import (
+	"encoding/json"
+	"fmt"
+	"net"
+	"path/filepath"
+	"slices"
+
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/machines"
+	"github.com/meshd/meshd/tests/ports"
+	"github.com/meshd/meshd/tests/programs"
+)
+
+// serverHCL has only settings that every release accepts.
+const serverHCL = `
+trust_domain     = "mesh.test"
+name             = %[1]q
+data_dir         = "%[2]s/data"
+admin_socket     = "%[2]s/admin.sock"
+bind             = %[3]q
+advertise        = %[3]q
+port             = %[4]d
+peer_port        = %[5]d
+cluster_key_file = %[6]q
+`
+
+// Server is a meshd server on its own machine.
+type Server struct {
+	*Process
+	Machine *machines.Host
+	// API is a client of the admin socket, so partitions don't affect its connection.
+	API *client.Client
+
+	port, peerPort uint16
+}
+
+// AwaitCluster waits until every running server is a voter, and serves reads that need a quorum.
+// Call it between the steps of a rolling restart.
+func (m *Mesh) AwaitCluster() {
+	m.t.Helper()
+	for _, server := range m.runningServers() {
+		server.await("is part of the cluster", server.probeCluster)
+	}
+}
+
+func (m *Mesh) runningServers() []*Server {
+	m.t.Helper()
+
+	running := slices.DeleteFunc(slices.Clone(m.Servers), func(s *Server) bool { return s.running == nil })
+	if len(running) == 0 {
+		m.t.Fatal("meshtest: no server is running")
+	}
+	return running
+}
+
+func (m *Mesh) startServers(config Config) {
+	m.t.Helper()
+
+	releases := make([]programs.Release, config.Servers)
+	copy(releases, config.ServerReleases)
+	for i, release := range releases {
+		m.Servers = append(m.Servers, m.newServer(fmt.Sprint("s", i+1), release))
+	}
+
+	keyFile := filepath.Join(m.dir, "cluster.key")
+	keygen := m.Servers[0].meshctl("operator", "keygen", keyFile)
+	if keygen.Code != 0 {
+		m.t.Fatalf("generate the cluster key: %s", keygen.Stderr)
+	}
+
+	for _, server := range m.Servers {
+		server.configure(keyFile, m.Servers)
+		server.launch()
+	}
+	m.AwaitCluster()
+}
+
+func (m *Mesh) newServer(name string, release programs.Release) *Server {
+	m.t.Helper()
+
+	machine := m.addMachine(name)
+	server := &Server{Machine: machine, port: ports.Free(m.t), peerPort: ports.Free(m.t)}
+	server.Process = &Process{
+		machine: machine,
+		name:    "server",
+		program: programs.Meshd,
+		args:    []string{"server", "--config", machine.Path("server.hcl")},
+		probe:   func() error { return probeSocket(machine.Path("admin.sock")) },
+	}
+	server.install(release)
+
+	server.API = check.Must(client.New(client.Config{Address: server.adminAddress(), Timeout: check.Timeout}))
+	m.t.Cleanup(server.API.CloseIdleConnections)
+	return server
+}
+
+func (s *Server) configure(keyFile string, cluster []*Server) {
+	var peers []string
+	for _, other := range cluster {
+		if other != s {
+			peers = append(peers, other.address(other.peerPort))
+		}
+	}
+
+	config := fmt.Sprintf(serverHCL, s.Machine.Name, s.Machine.Dir, s.Machine.Address, s.port, s.peerPort, keyFile)
+	if len(peers) > 0 {
+		config += fmt.Sprintf("bootstrap_expect = %d\nretry_join = %s\n", len(cluster), hclList(peers))
+	}
+	s.Machine.Write(config, 0o600, "server.hcl")
+}
+
+func (s *Server) probeCluster() error {
+	ctx := s.Machine.T.Context()
+	if _, err := s.API.List(ctx, client.KindNamespace, client.Selection{}); err != nil {
+		return err
+	}
+
+	status, err := s.API.Status(ctx)
+	if err != nil {
+		return err
+	}
+	for _, member := range status.Members {
+		if member.Name == s.Machine.Name && member.Voter && member.Version == status.Version {
+			return nil
+		}
+	}
+	return fmt.Errorf("not listed as a voter with version %s: %+v", status.Version, status.Members)
+}
+
+func (s *Server) address(port uint16) string { return fmt.Sprint(s.Machine.Address, ":", port) }
+
+func (s *Server) adminAddress() string { return "unix://" + s.Machine.Path("admin.sock") }
+
+func probeSocket(path string) error {
+	conn, err := net.Dial("unix", path)
+	if err != nil {
+		return err
+	}
+	return conn.Close()
+}
+
+func hclList(values []string) string { return string(check.Must(json.Marshal(values))) }
