@@ -1,0 +1,203 @@
+package state
+
+import (
+	"flag"
+	"fmt"
+	"maps"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/tests/check"
+)
+
+const (
+	schemaFile   = "testdata/released-schema.txt"
+	schemaHeader = "# The tables and fields of the latest release, which has feature level %d"
+)
+
+var recordRelease = flag.Bool("record-release", false, "rewrite "+schemaFile+"; use it only on the commit of a release")
+
+// advisoryFields lists the new fields that need no feature level, each with the reason that a released
+// server can safely ignore or drop it. A field that affects access or routing never belongs here.
+var advisoryFields = map[string]string{
+	"node-status.problems.kind":              problemDetail,
+	"node-status.problems.subject":           problemDetail,
+	"forgotten-node.status.problems.kind":    problemDetail,
+	"forgotten-node.status.problems.subject": problemDetail,
+}
+
+const problemDetail = "agents report it on their own, and older servers use the problem's code and text instead"
+
+// TestNewFieldsAreGated checks that the servers can't store anything that the latest release doesn't
+// know without raising the feature level. Otherwise, a downgrade would silently ignore it.
+func TestNewFieldsAreGated(t *testing.T) {
+	t.Parallel()
+
+	var fields []storedField
+	for _, table := range tables {
+		fields = append(fields, table.(interface{ fields() []storedField }).fields()...)
+	}
+
+	if *recordRelease {
+		text := fmt.Sprintf(schemaHeader+"\n%s\n", catalog.FeatureLevel, strings.Join(pathsOf(fields), "\n"))
+		check.NoError(t, os.WriteFile(schemaFile, []byte(text), 0o644))
+	}
+
+	header, paths, _ := strings.Cut(string(check.Must(os.ReadFile(schemaFile))), "\n")
+	rules := schemaRules{released: strings.Fields(paths), currentLevel: catalog.FeatureLevel, advisory: advisoryFields}
+	_, err := fmt.Sscanf(header, schemaHeader, &rules.releasedLevel)
+	check.NoError(t, err)
+
+	violations := rules.check(fields)
+	for _, path := range slices.Sorted(maps.Keys(violations)) {
+		t.Errorf("%s: %s (the latest release has level %d; see CONTRIBUTING.md)", path, violations[path], rules.releasedLevel)
+	}
+}
+
+func TestSchemaRulesCatchMistakes(t *testing.T) {
+	t.Parallel()
+
+	type rule struct {
+		Gated   time.Time `json:"gated,omitzero"`
+		Ungated bool      `json:"ungated,omitzero"`
+	}
+	type record struct {
+		Name   string             `json:"name"`
+		Rules  map[string][]*rule `json:"rules"`
+		Always string             `json:"always"`
+		Future int                `json:"future,omitzero"`
+		Hint   string             `json:"hint,omitempty"`
+	}
+	records := byName[record]("record")
+	records.level = func(r record) int {
+		if r.Future != 0 {
+			return 7
+		}
+		for _, rules := range r.Rules {
+			if !rules[0].Gated.IsZero() {
+				return 6
+			}
+		}
+		return 5
+	}
+
+	type grant struct {
+		Hint string `json:"hint,omitempty"`
+	}
+	noName := func(grant) string { return "" }
+
+	rules := schemaRules{
+		released:      []string{"record", "record.name", "record.rules", "record.gone", "grant"},
+		releasedLevel: 5,
+		currentLevel:  6,
+		advisory:      map[string]string{"record.hint": "only displayed", "grant.hint": "only displayed"},
+	}
+	got := rules.check(slices.Concat(
+		records.fields(),
+		namedKind("grant", 1, noName).fields(),
+		namedKind("gated-kind", 6, noName).fields(),
+		byName[string]("ungated-kind").fields(),
+	))
+
+	want := map[string]violation{
+		"record.rules.ungated": notGated,
+		"record.always":        alwaysWritten,
+		"record.future":        levelTooHigh,
+		"record.gone":          fieldRemoved,
+		"grant.hint":           notIgnorable,
+		"ungated-kind":         notGated,
+	}
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Errorf("violations (-want +got):\n%s", diff)
+	}
+}
+
+type violation string
+
+const (
+	notGated      violation = "is new, so its table's level function must return a new feature level when it is set"
+	alwaysWritten violation = "is new, but is written even when it is unset: add omitzero to its tag"
+	levelTooHigh  violation = "needs a level that this build doesn't support: raise catalog.FeatureLevel"
+	notIgnorable  violation = "can't be advisory, because its table rejects unknown fields"
+	fieldRemoved  violation = "was released, so it can't be removed or renamed"
+)
+
+// schemaRules compares stored fields with those of a release.
+type schemaRules struct {
+	released                    []string
+	releasedLevel, currentLevel int
+	advisory                    map[string]string
+}
+
+// check returns the violations by path.
+func (r schemaRules) check(fields []storedField) map[string]violation {
+	violations := map[string]violation{}
+
+	current := pathsOf(fields)
+	for _, path := range r.released {
+		if !slices.Contains(current, path) {
+			violations[path] = fieldRemoved
+		}
+	}
+
+	for _, field := range fields {
+		switch {
+		case slices.Contains(r.released, field.path):
+		case !field.optional && slices.Contains(r.released, field.parent):
+			violations[field.path] = alwaysWritten
+		case r.advisory[field.path] != "":
+			if field.strict {
+				violations[field.path] = notIgnorable
+			}
+		case field.level() <= r.releasedLevel:
+			violations[field.path] = notGated
+		case field.level() > r.currentLevel:
+			violations[field.path] = levelTooHigh
+		}
+	}
+	return violations
+}
+
+// storedField is a table, or a JSON field at any depth of its records.
+type storedField struct {
+	path, parent string
+	optional     bool // omitted when unset
+	strict       bool // its table rejects unknown fields
+	// level returns the feature level of a record in which only this field is set.
+	level func() int
+}
+
+func (t *Table[K, V]) fields() []storedField {
+	var key K
+	_, err := t.read(key, []byte(`{"unknown_field": true}`))
+
+	fields := []storedField{{path: string(t.kind), level: t.minLevel}}
+	for _, field := range jsonFields(reflect.TypeFor[V](), string(t.kind), nil) {
+		level := func() int {
+			if t.level == nil {
+				return 1
+			}
+			var record V
+			setField(reflect.ValueOf(&record).Elem(), field.index)
+			return t.level(record)
+		}
+		fields = append(fields, storedField{field.path, field.parent, field.optional, err != nil, level})
+	}
+	return fields
+}
+
+func pathsOf(fields []storedField) []string {
+	var paths []string
+	for _, field := range fields {
+		paths = append(paths, field.path)
+	}
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}
