@@ -1,0 +1,169 @@
+package sim_test
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/meshd/meshd/catalog"
+	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/sim"
+)
+
+// TestExpectedFailures lists the rules that meshd doesn't follow yet. Each scenario returns how its rule was broken, and fails the test in
+// the usual way if its setup goes wrong. A scenario that returns nil fails too, so that a fix has to update this list.
+func TestExpectedFailures(t *testing.T) {
+	t.Parallel()
+
+	for rule, scenario := range map[string]func(*world) error{
+		"a primary keeps its role without the servers":     primaryLosesServers,
+		"calls work when hosts boot before the servers":    orderlySiteShutdown,
+		"applying a pruned node again readmits its host":   undoPrune,
+		"a deny is not confirmed while a host is rejected": denyAfterPrune,
+		"a restore keeps a host that the snapshot admits":  restoreAfterScaleOut,
+		"a rejected clone loses when the original reboots": cloneAndReboot,
+		"an unrelated write causes no new plan":            unrelatedWrite,
+	} {
+		t.Run(rule, func(t *testing.T) {
+			t.Parallel()
+
+			sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+				err := scenario(newWorld(t, mesh, 0, len(mainServices)))
+				if err == nil {
+					t.Fatal("this rule holds now: turn its scenario into a regular test")
+				}
+
+				t.Logf("expected failure: %v", err)
+			})
+		})
+	}
+}
+
+// settleTime is longer than a node's lease, and than a reconnection after a short outage.
+const settleTime = 30 * time.Second
+
+func primaryLosesServers(w *world) error {
+	api, db := w.hostOf("api"), w.hostOf("db")
+	db.DefineService("db", `
+		port     = 8003
+		protocol = "tcp"
+		check "primary" {
+			tcp      = "127.0.0.1:8003"
+			interval = "1s"
+			role     = "primary"
+		}`)
+	w.apply(client.Resource{
+		Kind: client.KindServicePolicy,
+		Spec: []byte(`{"name": "db", "default_subset": "primary", "roles": [{"name": "primary", "exclusive": true}]}`),
+	})
+
+	hasPrimary := func() error {
+		for _, endpoint := range api.Proxy.Plan().Endpoints(apiToDB) {
+			if endpoint.In("primary") {
+				return nil
+			}
+		}
+
+		return errors.New("the caller has no primary")
+	}
+	check.NoError(w.t, sim.Await(settleTime, hasPrimary))
+
+	w.cutOff(db.Host)
+	time.Sleep(settleTime)
+
+	return hasPrimary()
+}
+
+func orderlySiteShutdown(w *world) error {
+	web, api := w.hostOf("web"), w.hostOf("api")
+	api.Shutdown()
+	web.Shutdown()
+	w.StopServers()
+
+	api.Start()
+	web.Start()
+
+	return sim.Await(settleTime, func() error { return web.Call(webToAPI, api.Host) })
+}
+
+// pruneFleet prunes the nodes of all hosts, and returns their resources.
+func pruneFleet(w *world) []client.Resource {
+	var nodes []client.Resource
+
+	for _, n := range w.nodes[:len(mainServices)] {
+		nodes = append(nodes, resource(client.KindNode, n.spec()))
+		n.host.registered = false
+	}
+
+	w.applySet(nodes...)
+	w.applySet()
+	time.Sleep(time.Second)
+
+	return nodes
+}
+
+func undoPrune(w *world) error {
+	w.applySet(pruneFleet(w)...)
+	return sim.Await(settleTime, w.checkServers)
+}
+
+func denyAfterPrune(w *world) error {
+	pruneFleet(w)
+
+	confirmed := w.confirmDeny(webToAPI, w.deny(webToAPI))
+	if confirmed && w.hostOf("api").Proxy.Plan().Allows(webToAPI) {
+		return errors.New("the deny was confirmed, but the destination allows the call")
+	}
+
+	return nil
+}
+
+func restoreAfterScaleOut(w *world) error {
+	request := client.JoinTokenRequest{NamePrefix: "vm-", Services: mainServices, MaxUses: 10, TTL: catalog.Duration(time.Hour)}
+	token := send(w, (*client.Client).JoinToken, request).Token
+	w.saveSnapshot()
+
+	added := w.nodes[len(mainServices)]
+	added.host = w.boot(added, token)
+	w.converge()
+
+	w.restore(len(w.snapshots) - 1)
+
+	return sim.Await(settleTime, w.checkPlans)
+}
+
+func cloneAndReboot(w *world) error {
+	web, api := w.hostOf("web"), w.hostOf("api")
+	api.PowerOff()
+	clone := api.Clone()
+	w.converge()
+
+	clone.StartApp(appPorts["api"])
+	clone.Start()
+	time.Sleep(10 * time.Second)
+	check.NoError(w.t, web.Call(webToAPI, api.Host))
+
+	api.Shutdown()
+	time.Sleep(settleTime)
+	api.Start()
+	time.Sleep(settleTime)
+
+	return web.Call(webToAPI, api.Host)
+}
+
+func unrelatedWrite(w *world) error {
+	time.Sleep(settleTime)
+
+	proxy := w.hostOf("db").Proxy
+	before := proxy.Plan()
+
+	w.deny(webToAPI)
+	time.Sleep(10 * time.Second)
+
+	if proxy.Plan() != before {
+		return errors.New("the proxy received a new plan")
+	}
+
+	return nil
+}
