@@ -106,7 +106,8 @@ func (s *leaseGuard) livenessOf(ctx context.Context, lease catalog.Lease, node s
 	}
 	peers := s.config.peers()
 	i := slices.IndexFunc(peers, func(p Peer) bool { return p.Name == lease.Server })
-	if i < 0 || !s.config.alive(lease.Server) {
+	// Only the leader knows which servers are down. A follower has to try.
+	if i < 0 || s.config.leads() && !s.config.alive(lease.Server) {
 		return livenessUnknown
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxMissed*s.config.Heartbeat+fleetTimeout)
