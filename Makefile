@@ -61,6 +61,9 @@ SOAKTIME ?= 30m
 FAULTRUNS ?= 1
 FAULTTIME ?=
 FAULT     ?= .
+# The first seed of `make sim`, and how many it runs.
+SEED  ?= 1
+SEEDS ?= 50
 # What `make test`, `make race` and `make lint` look at.
 PKGS ?= ./...
 
@@ -75,11 +78,11 @@ SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|intero
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
 # longest first, go to whichever lane is free, so that both finish together.
-SHORT := $(addprefix test-,terraform motion tagged nomad databases packages conformance ui day churn reach hybrid images traffic consultest)
+SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
-	'10 gen-check $(LINTS) cross-check'
+	'10 prebuild-race gen-check $(LINTS) cross-check'
 
 .PHONY: help
 help: ## list the targets
@@ -111,7 +114,7 @@ test: ## run the tests that need only Go
 	go test -p $(JOBS) -timeout 30m $(PKGS)
 
 .PHONY: ci
-ci: ## what CI runs: lint, gen-check, test and the integration suites, side by side (root)
+ci: ## what CI runs: lint, gen-check, test, test-race and the integration suites, side by side (root)
 	@[[ $$(id -u) == 0 ]] || { echo "make ci: the integration suites need root; make test and make lint don't" >&2; exit 1; }
 	@tests/setup/lanes.sh '0 setup-ci' '0 prebuild'
 	@tests/setup/lanes.sh $(LANES)
@@ -252,10 +255,24 @@ test-docs: setup ## parse or run every snippet of the documentation
 	$(SUITE) ./tests/docs/...
 
 # The programs that tests run are built without cgo, so they come from the cache.
+RACE := CGO_ENABLED=1 go test -race -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
 .PHONY: race
 race: setup programs ## every package but the suites under the race detector (root)
 	packages=$$(go list -tags integration $(PKGS) | grep -v -E '/($(SUITE_DIRS)|tests/(bench|arch))(/|$$)'); \
-	CGO_ENABLED=1 go test -tags integration -race -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m $$packages
+	$(RACE) -tags integration $$packages
+
+# The proxy without its Envoy translator, which takes minutes to compile, and the simulation.
+RACE_IN_CI = $$(go list ./proxy/... ./tests/sim | grep -v /proxy/xds)
+.PHONY: test-race prebuild-race
+test-race: ## the proxy and the simulation under the race detector (needs gcc)
+	$(RACE) -short $(RACE_IN_CI)
+prebuild-race:
+	CGO_ENABLED=1 $(FAST) go list -race -test -export -f '' $(RACE_IN_CI) >/dev/null
+
+.PHONY: sim
+sim: ## random failures and operations in a simulated mesh; SEEDS=50, from SEED=1
+	@mkdir -p bin/sim
+	GOGC=400 go test -count=1 -timeout 0 -v -artifacts -outputdir "$$PWD/bin/sim" -run '^TestSeeds$$' ./tests/sim -seed $(SEED) -seeds $(SEEDS) -rounds 4
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (20s), one at a time

@@ -1,0 +1,110 @@
+name: Nightly
+
+# The checks that take too long for every change.
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: nightly
+
+jobs:
+  vuln:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          check-latest: true
+      - run: make vuln
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false # it would contain a stale copy of the corpus
+      # Each run continues from the previous run's corpus. Cache entries are immutable, so each needs a new key.
+      - uses: actions/cache/restore@v4
+        with:
+          path: ~/.cache/go-build/fuzz
+          key: fuzz-${{ github.run_id }}-${{ github.run_attempt }}
+          restore-keys: fuzz-
+      - run: make fuzz FUZZTIME=60s
+      - if: always()
+        uses: actions/cache/save@v4
+        with:
+          path: ~/.cache/go-build/fuzz
+          key: fuzz-${{ github.run_id }}-${{ github.run_attempt }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-inputs
+          path: "**/testdata/fuzz"
+
+  sim:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+      - name: Run 500 new seeds
+        run: make sim SEEDS=500 SEED=$((GITHUB_RUN_NUMBER * 500))
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: sim-logs
+          path: bin/sim
+
+  # One machine for each target, because several of them need an idle one.
+  suites:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - race
+          - fault
+          - motion
+          - soak
+          - soak-alerts
+          - incidents
+          - remedies
+          - databases
+          - ui-forms
+          - interop-nomad
+          - interop-consul-kv
+          - interop-stores
+          - interop-kubernetes
+          - interop-windows
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false # root has its own cache
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: sudo env "PATH=$PATH" make ${{ matrix.target }} FAULTRUNS=3
