@@ -18,7 +18,12 @@ import (
 // newPool returns a pool that is closed when the test ends.
 func newPool(tb testing.TB, addr string, change func(*http2.PoolConfig)) *http2.Pool {
 	tb.Helper()
-	cfg := http2.PoolConfig{PoolConfig: l7.PoolConfig{Dial: l7test.Dial(addr)}}
+	return newPoolWithDialer(tb, l7test.Dial(addr), change)
+}
+
+func newPoolWithDialer(tb testing.TB, dial l7test.Dialer, change func(*http2.PoolConfig)) *http2.Pool {
+	tb.Helper()
+	cfg := http2.PoolConfig{PoolConfig: l7.PoolConfig{Dial: dial}}
 	if change != nil {
 		change(&cfg)
 	}

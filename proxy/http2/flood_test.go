@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	xhttp2 "golang.org/x/net/http2"
@@ -296,16 +297,16 @@ func TestTimes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := serve(t, l7test.Handler(echoHead), c.change)
-			r := dialSilent(t, s.Addr)
-			if !c.silent {
-				r.bytes(xhttp2.ClientPreface)
-				r.check(r.WriteSettings())
-			}
-			c.send(r)
-			if problem := c.check(r, s.NextEnd(t)); problem != "" {
-				t.Error(problem)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				s, r := serveInMemory(t, l7test.Handler(echoHead), c.change)
+				if !c.silent {
+					r.sendPreface()
+				}
+				c.send(r)
+				if problem := c.check(r, s.NextEnd(t)); problem != "" {
+					t.Error(problem)
+				}
+			})
 		})
 	}
 }
@@ -321,9 +322,9 @@ func wantErr(got, want error) string {
 // exchange only.
 func TestSilence(t *testing.T) {
 	t.Parallel()
-	served := func(t *testing.T) *serving {
+	served := func(t *testing.T) (*serving, *raw) {
 		t.Helper()
-		return serve(t, l7test.Handler(func(ex *l7.Exchange) l7.Response {
+		return serveInMemory(t, l7test.Handler(func(ex *l7.Exchange) l7.Response {
 			if string(ex.Request.Path) == "/hang" {
 				return &hanging{}
 			}
@@ -334,43 +335,49 @@ func TestSilence(t *testing.T) {
 	}
 	t.Run("no byte of a body", func(t *testing.T) {
 		t.Parallel()
-		s := served(t)
-		r := dialRaw(t, s.Addr)
-		r.request(1, false, "POST", "/hang")
-		if got := r.outcome(1); got.status != "408" {
-			t.Errorf("got %+v", got)
-		}
-		if rec := s.Next(t); rec.Reason != l7.RequestTimeout {
-			t.Errorf("record %+v", rec)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			s, r := served(t)
+			r.sendPreface()
+			r.request(1, false, "POST", "/hang")
+			if got := r.outcome(1); got.status != "408" {
+				t.Errorf("got %+v", got)
+			}
+			if rec := s.Next(t); rec.Reason != l7.RequestTimeout {
+				t.Errorf("record %+v", rec)
+			}
+		})
 	})
 	t.Run("slower than a body may be", func(t *testing.T) {
 		t.Parallel()
-		s := served(t)
-		r := dialRaw(t, s.Addr)
-		r.request(1, false, "POST", "/", "content-length: 100000")
-		r.data(1, false, "a")
-		if got := r.outcome(1); got.reset != xhttp2.ErrCodeCancel {
-			t.Errorf("got %+v", got)
-		}
-		if rec := s.Next(t); rec.Reason != l7.RequestTimeout {
-			t.Errorf("record %+v", rec)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			s, r := served(t)
+			r.sendPreface()
+			r.request(1, false, "POST", "/", "content-length: 100000")
+			r.data(1, false, "a")
+			if got := r.outcome(1); got.reset != xhttp2.ErrCodeCancel {
+				t.Errorf("got %+v", got)
+			}
+			if rec := s.Next(t); rec.Reason != l7.RequestTimeout {
+				t.Errorf("record %+v", rec)
+			}
+		})
 	})
 	t.Run("no window", func(t *testing.T) {
 		t.Parallel()
-		s := served(t)
-		r := dialRaw(t, s.Addr, xhttp2.Setting{ID: xhttp2.SettingInitialWindowSize, Val: 0})
-		r.request(1, false, "POST", "/")
-		r.data(1, true, "abc")
-		if got := r.outcome(1); got.reset != xhttp2.ErrCodeCancel || got.body != "" {
-			t.Errorf("got %+v", got)
-		}
-		if rec := s.Next(t); rec.Reason != l7.ClientGone || !errors.Is(rec.Err, http2.ErrStalled) {
-			t.Errorf("record %+v", rec)
-		}
-		if n := s.count.Stalled.Load(); n != 1 {
-			t.Errorf("the counter says %d", n)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			s, r := served(t)
+			r.sendPreface(xhttp2.Setting{ID: xhttp2.SettingInitialWindowSize, Val: 0})
+			r.request(1, false, "POST", "/")
+			r.data(1, true, "abc")
+			if got := r.outcome(1); got.reset != xhttp2.ErrCodeCancel || got.body != "" {
+				t.Errorf("got %+v", got)
+			}
+			if rec := s.Next(t); rec.Reason != l7.ClientGone || !errors.Is(rec.Err, http2.ErrStalled) {
+				t.Errorf("record %+v", rec)
+			}
+			if n := s.count.Stalled.Load(); n != 1 {
+				t.Errorf("the counter says %d", n)
+			}
+		})
 	})
 }

@@ -32,12 +32,23 @@ type rawPeer struct {
 // both sides, until serve returns.
 func serveFrames(tb testing.TB, settings []xhttp2.Setting, serve func(p *rawPeer)) string {
 	tb.Helper()
-	return l7test.Listen(tb, func(nc net.Conn) {
+	return l7test.Listen(tb, frameHandler(tb, settings, serve))
+}
+
+// serveFramesInMemory is serveFrames for tests under synctest.
+func serveFramesInMemory(tb testing.TB, settings []xhttp2.Setting, serve func(p *rawPeer)) l7test.Dialer {
+	tb.Helper()
+	return l7test.ListenInMemory(tb, frameHandler(tb, settings, serve))
+}
+
+func frameHandler(tb testing.TB, settings []xhttp2.Setting, serve func(p *rawPeer)) func(net.Conn) {
+	tb.Helper()
+	return func(nc net.Conn) {
 		defer func() { _ = nc.Close() }() // the test may have closed it
 		if p := newRawPeer(tb, nc, settings); p != nil {
 			serve(p)
 		}
-	})
+	}
 }
 
 func newRawPeer(tb testing.TB, nc net.Conn, settings []xhttp2.Setting) *rawPeer {

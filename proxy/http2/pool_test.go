@@ -11,12 +11,14 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	xhttp2 "golang.org/x/net/http2"
 
 	"github.com/meshd/meshd/proxy/http2"
 	"github.com/meshd/meshd/proxy/l7"
+	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/tests/l7test"
 )
 
@@ -89,43 +91,45 @@ func TestPoolGrows(t *testing.T) {
 // Who waits for too long, or as one of too many, is told.
 func TestPoolPatience(t *testing.T) {
 	t.Parallel()
-	settings := []xhttp2.Setting{{ID: xhttp2.SettingMaxConcurrentStreams, Val: 1}}
-	asked := make(chan struct{}, 1)
-	addr := serveFrames(t, settings, func(p *rawPeer) {
-		for r := p.request(); r != nil; r = p.request() {
-			if r.PseudoValue("path") == "/hold" {
-				asked <- struct{}{}
-				continue
+	synctest.Test(t, func(t *testing.T) {
+		settings := []xhttp2.Setting{{ID: xhttp2.SettingMaxConcurrentStreams, Val: 1}}
+		asked := make(chan struct{}, 1)
+		dial := serveFramesInMemory(t, settings, func(p *rawPeer) {
+			for r := p.request(); r != nil; r = p.request() {
+				if r.PseudoValue("path") == "/hold" {
+					asked <- struct{}{}
+					continue
+				}
+				p.answer(r.StreamID, "ok")
 			}
-			p.answer(r.StreamID, "ok")
+		})
+		pool := newPoolWithDialer(t, dial, func(c *http2.PoolConfig) { c.MaxConns, c.MaxWaiting, c.ConnectTimeout = 1, 1, 2*time.Second })
+		if g := pull(pool.Forward(newExchange("GET /", nil)), false); g.Body != "ok" {
+			t.Fatalf("%+v", g)
+		}
+		holds := pool.Forward(newExchange("GET /hold", nil))
+		if _, err := holds.Head(l7.DontWait{}); !errors.Is(err, l7.ErrPending) {
+			t.Fatal(err)
+		}
+		<-asked
+		waits := pool.Forward(newExchange("GET /", nil))
+		if _, err := waits.Head(l7.DontWait{}); !errors.Is(err, l7.ErrPending) {
+			t.Fatal(err)
+		}
+		if g := pull(pool.Forward(newExchange("GET /", nil)), true); g.Reason != l7.Overload {
+			t.Errorf("one of too many: %+v", g)
+		}
+		if g := pull(waits, false); g.Reason != l7.Overload {
+			t.Errorf("one that waits too long: %+v", g)
+		}
+		holds.Cancel(l7.ClientGone)
+		if g := pull(holds, false); g.Reason != l7.ClientGone {
+			t.Errorf("the one that held the stream: %+v", g)
+		}
+		if g := pull(pool.Forward(newExchange("GET /", nil)), true); g.Body != "ok" {
+			t.Errorf("after it: %+v", g)
 		}
 	})
-	pool := newPool(t, addr, func(c *http2.PoolConfig) { c.MaxConns, c.MaxWaiting, c.ConnectTimeout = 1, 1, 2*time.Second })
-	if g := pull(pool.Forward(newExchange("GET /", nil)), false); g.Body != "ok" {
-		t.Fatalf("%+v", g)
-	}
-	holds := pool.Forward(newExchange("GET /hold", nil))
-	if _, err := holds.Head(l7.DontWait{}); !errors.Is(err, l7.ErrPending) {
-		t.Fatal(err)
-	}
-	<-asked
-	waits := pool.Forward(newExchange("GET /", nil))
-	if _, err := waits.Head(l7.DontWait{}); !errors.Is(err, l7.ErrPending) {
-		t.Fatal(err)
-	}
-	if g := pull(pool.Forward(newExchange("GET /", nil)), true); g.Reason != l7.Overload {
-		t.Errorf("one of too many: %+v", g)
-	}
-	if g := pull(waits, false); g.Reason != l7.Overload {
-		t.Errorf("one that waits too long: %+v", g)
-	}
-	holds.Cancel(l7.ClientGone)
-	if g := pull(holds, false); g.Reason != l7.ClientGone {
-		t.Errorf("the one that held the stream: %+v", g)
-	}
-	if g := pull(pool.Forward(newExchange("GET /", nil)), true); g.Body != "ok" {
-		t.Errorf("after it: %+v", g)
-	}
 }
 
 func TestPoolDialFails(t *testing.T) {
@@ -201,39 +205,41 @@ func TestPoolIdle(t *testing.T) {
 	for _, by := range []string{"time", "CloseIdle"} {
 		t.Run(by, func(t *testing.T) {
 			t.Parallel()
-			ended := make(chan xhttp2.ErrCode, 1)
-			addr := serveFrames(t, nil, func(p *rawPeer) {
-				r := p.request()
-				if r == nil {
-					return
+			synctest.Test(t, func(t *testing.T) {
+				ended := make(chan xhttp2.ErrCode, 1)
+				dial := serveFramesInMemory(t, nil, func(p *rawPeer) {
+					r := p.request()
+					if r == nil {
+						return
+					}
+					p.answer(r.StreamID, "ok")
+					if f, ok := p.next(xhttp2.FrameGoAway).(*xhttp2.GoAwayFrame); ok {
+						ended <- f.ErrCode
+					} else {
+						ended <- xhttp2.ErrCodeInternal
+					}
+				})
+				pool := newPoolWithDialer(t, dial, func(c *http2.PoolConfig) {
+					if by == "time" {
+						c.IdleTimeout = 100 * time.Millisecond
+					}
+				})
+				if g := pull(pool.Forward(newExchange("GET /", nil)), false); g.Body != "ok" {
+					t.Fatalf("%+v", g)
 				}
-				p.answer(r.StreamID, "ok")
-				if f, ok := p.next(xhttp2.FrameGoAway).(*xhttp2.GoAwayFrame); ok {
-					ended <- f.ErrCode
-				} else {
-					ended <- xhttp2.ErrCodeInternal
+				if by == "CloseIdle" {
+					if n := pool.Idle(); n != 1 {
+						t.Errorf("%d idle connections, want 1", n)
+					}
+					pool.CloseIdle()
+				}
+				if code := <-ended; code != xhttp2.ErrCodeNo {
+					t.Errorf("ended with %v", code)
+				}
+				if n := pool.Idle(); n != 0 {
+					t.Errorf("%d idle connections, want none", n)
 				}
 			})
-			pool := newPool(t, addr, func(c *http2.PoolConfig) {
-				if by == "time" {
-					c.IdleTimeout = 100 * time.Millisecond
-				}
-			})
-			if g := pull(pool.Forward(newExchange("GET /", nil)), false); g.Body != "ok" {
-				t.Fatalf("%+v", g)
-			}
-			if by == "CloseIdle" {
-				if n := pool.Idle(); n != 1 {
-					t.Errorf("%d idle connections, want 1", n)
-				}
-				pool.CloseIdle()
-			}
-			if code := <-ended; code != xhttp2.ErrCodeNo {
-				t.Errorf("ended with %v", code)
-			}
-			if n := pool.Idle(); n != 0 {
-				t.Errorf("%d idle connections, want none", n)
-			}
 		})
 	}
 }
@@ -241,21 +247,23 @@ func TestPoolIdle(t *testing.T) {
 // A silent connection with streams is asked, and given up if it does not answer.
 func TestPoolKeepAlive(t *testing.T) {
 	t.Parallel()
-	pinged := make(chan struct{}, 1)
-	addr := serveFrames(t, nil, func(p *rawPeer) {
-		if p.request() == nil {
-			return
+	synctest.Test(t, func(t *testing.T) {
+		pinged := make(chan struct{}, 1)
+		dial := serveFramesInMemory(t, nil, func(p *rawPeer) {
+			if p.request() == nil {
+				return
+			}
+			if p.next(xhttp2.FramePing) != nil {
+				pinged <- struct{}{}
+			}
+			p.next(xhttp2.FrameGoAway)
+		})
+		pool := newPoolWithDialer(t, dial, func(c *http2.PoolConfig) { c.PingAfter, c.PingTimeout = 500*time.Millisecond, 500*time.Millisecond })
+		if g := pull(pool.Forward(newExchange("POST /", nil)), false); g.Reason != l7.UpstreamReset {
+			t.Errorf("got %+v", g)
 		}
-		if p.next(xhttp2.FramePing) != nil {
-			pinged <- struct{}{}
-		}
-		p.next(xhttp2.FrameGoAway)
+		<-pinged
 	})
-	pool := newPool(t, addr, func(c *http2.PoolConfig) { c.PingAfter, c.PingTimeout = 500*time.Millisecond, 500*time.Millisecond })
-	if g := pull(pool.Forward(newExchange("POST /", nil)), false); g.Reason != l7.UpstreamReset {
-		t.Errorf("got %+v", g)
-	}
-	<-pinged
 }
 
 // What ends an exchange from our side resets its stream, and leaves the others alone.
@@ -280,45 +288,50 @@ func TestPoolAborts(t *testing.T) {
 			}
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				reset, there := make(chan xhttp2.ErrCode, 1), make(chan struct{})
-				addr := serveFrames(t, nil, func(p *rawPeer) {
-					if p.request() == nil {
-						return
+				synctest.Test(t, func(t *testing.T) {
+					// Deadlines need a positive sock.Nanotime, but the fake clock starts before its epoch.
+					time.Sleep(time.Until(sock.TimeOf(1)))
+
+					reset, there := make(chan xhttp2.ErrCode, 1), make(chan struct{})
+					dial := serveFramesInMemory(t, nil, func(p *rawPeer) {
+						if p.request() == nil {
+							return
+						}
+						close(there)
+						if f, ok := p.next(xhttp2.FrameRSTStream).(*xhttp2.RSTStreamFrame); ok {
+							reset <- f.ErrCode
+						} else {
+							close(reset)
+						}
+						if r := p.request(); r != nil {
+							p.answer(r.StreamID, "still here")
+							p.next(xhttp2.FrameGoAway)
+						}
+					})
+					ex := newExchange("GET /", nil)
+					pool := newPoolWithDialer(t, dial, func(cfg *http2.PoolConfig) {
+						if c.change != nil {
+							c.change(ex, cfg)
+						}
+					})
+					resp := pool.Forward(ex)
+					if _, err := resp.Head(l7.DontWait{}); !errors.Is(err, l7.ErrPending) && c.want != l7.RequestTimeout {
+						t.Fatal(err)
 					}
-					close(there)
-					if f, ok := p.next(xhttp2.FrameRSTStream).(*xhttp2.RSTStreamFrame); ok {
-						reset <- f.ErrCode
-					} else {
-						close(reset)
+					<-there
+					if c.act != nil {
+						c.act(resp)
 					}
-					if r := p.request(); r != nil {
-						p.answer(r.StreamID, "still here")
-						p.next(xhttp2.FrameGoAway)
+					if g := pull(resp, active); g.Reason != c.want {
+						t.Errorf("got %+v, want %v", g, c.want)
+					}
+					if code, ok := <-reset; !ok || code != xhttp2.ErrCodeCancel {
+						t.Errorf("reset with %v, %v", code, ok)
+					}
+					if g := pull(pool.Forward(newExchange("GET /", nil)), active); g.Body != "still here" {
+						t.Errorf("its neighbour: %+v", g)
 					}
 				})
-				ex := newExchange("GET /", nil)
-				pool := newPool(t, addr, func(cfg *http2.PoolConfig) {
-					if c.change != nil {
-						c.change(ex, cfg)
-					}
-				})
-				resp := pool.Forward(ex)
-				if _, err := resp.Head(l7.DontWait{}); !errors.Is(err, l7.ErrPending) && c.want != l7.RequestTimeout {
-					t.Fatal(err)
-				}
-				<-there
-				if c.act != nil {
-					c.act(resp)
-				}
-				if g := pull(resp, active); g.Reason != c.want {
-					t.Errorf("got %+v, want %v", g, c.want)
-				}
-				if code, ok := <-reset; !ok || code != xhttp2.ErrCodeCancel {
-					t.Errorf("reset with %v, %v", code, ok)
-				}
-				if g := pull(pool.Forward(newExchange("GET /", nil)), active); g.Body != "still here" {
-					t.Errorf("its neighbour: %+v", g)
-				}
 			})
 		}
 	}

@@ -32,9 +32,14 @@ type raw struct {
 func dialRaw(tb testing.TB, addr string, settings ...xhttp2.Setting) *raw {
 	tb.Helper()
 	r := dialSilent(tb, addr)
+	r.sendPreface(settings...)
+	return r
+}
+
+func (r *raw) sendPreface(settings ...xhttp2.Setting) {
+	r.tb.Helper()
 	r.bytes(xhttp2.ClientPreface)
 	r.check(r.WriteSettings(settings...))
-	return r
 }
 
 // dialSilent connects.
@@ -45,6 +50,11 @@ func dialSilent(tb testing.TB, addr string) *raw {
 		tb.Fatal(err)
 	}
 	tb.Cleanup(func() { _ = nc.Close() })
+	return newRaw(tb, nc)
+}
+
+func newRaw(tb testing.TB, nc net.Conn) *raw {
+	tb.Helper()
 	if err := nc.SetDeadline(time.Now().Add(check.Timeout)); err != nil {
 		tb.Fatal(err)
 	}

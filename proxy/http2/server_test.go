@@ -24,16 +24,28 @@ type serving struct {
 
 func serve(tb testing.TB, h l7.Handler, change func(*http2.ServerConfig)) *serving {
 	tb.Helper()
+	s, newConn := newServing(h, change)
+	s.Start(tb, newConn)
+	return s
+}
+
+// serveInMemory is serve for tests under synctest. It also returns a client that has sent nothing yet.
+func serveInMemory(tb testing.TB, h l7.Handler, change func(*http2.ServerConfig)) (*serving, *raw) {
+	tb.Helper()
+	s, newConn := newServing(h, change)
+	return s, newRaw(tb, s.StartInMemory(tb, newConn))
+}
+
+func newServing(h l7.Handler, change func(*http2.ServerConfig)) (*serving, func(net.Conn) (*http2.ServerConn, error)) {
 	s := &serving{Server: l7test.NewServer[*http2.ServerConn]()}
 	cfg := http2.ServerConfig{Counters: &s.count, ServerConfig: l7.ServerConfig{Handler: h, Sink: s.Sink}}
 	if change != nil {
 		change(&cfg)
 	}
 	srv := http2.NewServer(cfg)
-	s.Start(tb, func(nc net.Conn) (*http2.ServerConn, error) {
+	return s, func(nc net.Conn) (*http2.ServerConn, error) {
 		return srv.NewConn(nc, l7.ConnInfo{ForwardedClientCert: "By=a;URI=b"}), nil
-	})
-	return s
+	}
 }
 
 // noRecords is for tests with many exchanges.

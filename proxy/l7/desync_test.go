@@ -11,7 +11,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -38,8 +37,6 @@ func newDesync(tb testing.TB) *desync {
 	})
 	d.proxy = start(tb, options{
 		upstream: upstream,
-		// A vector that is a proper beginning must not hold the test up.
-		server: func(c *l7.ServerConfig) { c.HeadTimeout, c.StreamIdle = 200*time.Millisecond, 200*time.Millisecond },
 		handler: func(p *proxy) l7.Handler {
 			return l7test.Handler(func(ex *l7.Exchange) l7.Response {
 				target := string(ex.Request.Path)

@@ -13,15 +13,17 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/l7test"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 func TestOwnErrors(t *testing.T) {
-	deadPort := func(t *testing.T) string { return l7test.DeadPort(t) } //nolint:thelper // a row
+	deadPort := func(t *testing.T) string { return ports.Address(t) } //nolint:thelper // a row
 	answer := func(text string) func(t *testing.T) string {
 		return func(t *testing.T) string {
 			t.Helper()
@@ -437,13 +439,15 @@ func TestTimeouts(t *testing.T) {
 		}
 	})
 	t.Run("slow head", func(t *testing.T) {
-		p := start(t, options{upstream: hang(t), server: func(c *l7.ServerConfig) { c.HeadTimeout = 500 * time.Millisecond }})
-		c := connect(t, p.Addr)
-		c.send("GET / HTTP/1.1\r\nHost:")
-		if resp, _ := c.response("GET"); resp.StatusCode != 408 {
-			t.Errorf("got %d", resp.StatusCode)
-		}
-		c.ended()
+		synctest.Test(t, func(t *testing.T) {
+			unreached := func(net.Conn) { t.Error("an incomplete request was forwarded") }
+			c := connectInMemory(t, unreached, func(c *l7.ServerConfig) { c.HeadTimeout = 500 * time.Millisecond })
+			c.send("GET / HTTP/1.1\r\nHost:")
+			if resp, _ := c.response("GET"); resp.StatusCode != 408 {
+				t.Errorf("got %d", resp.StatusCode)
+			}
+			c.ended()
+		})
 	})
 	t.Run("slow body", func(t *testing.T) {
 		p := start(t, options{upstream: hang(t), server: func(c *l7.ServerConfig) { c.StreamIdle = 500 * time.Millisecond }})

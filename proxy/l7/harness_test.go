@@ -37,7 +37,25 @@ type options struct {
 // start runs a proxy until the test ends.
 func start(tb testing.TB, o options) *proxy {
 	tb.Helper()
-	pool := l7.PoolConfig{Dial: l7test.Dial(o.upstream)}
+	p, newConn := newProxy(tb, l7test.Dial(o.upstream), o)
+	p.Start(tb, newConn)
+	return p
+}
+
+// connectInMemory starts a proxy in front of app and connects to it, for tests under synctest.
+func connectInMemory(tb testing.TB, app func(net.Conn), configure func(*l7.ServerConfig)) *conversation {
+	tb.Helper()
+
+	p, newConn := newProxy(tb, l7test.ListenInMemory(tb, app), options{server: configure})
+	nc := p.StartInMemory(tb, newConn)
+	check.NoError(tb, nc.SetDeadline(time.Now().Add(check.Timeout)))
+
+	return &conversation{tb, nc, bufio.NewReader(nc)}
+}
+
+func newProxy(tb testing.TB, dial l7test.Dialer, o options) (*proxy, func(net.Conn) (*l7.ServerConn, error)) {
+	tb.Helper()
+	pool := l7.PoolConfig{Dial: dial}
 	if o.pool != nil {
 		o.pool(&pool)
 	}
@@ -51,7 +69,7 @@ func start(tb testing.TB, o options) *proxy {
 		o.server(&cfg)
 	}
 	srv := l7.NewServer(cfg)
-	p.Start(tb, func(nc net.Conn) (*l7.ServerConn, error) {
+	return p, func(nc net.Conn) (*l7.ServerConn, error) {
 		if o.wrap != nil {
 			var err error
 			if nc, err = o.wrap(nc); err != nil {
@@ -59,8 +77,7 @@ func start(tb testing.TB, o options) *proxy {
 			}
 		}
 		return srv.NewConn(nc, o.info), nil
-	})
-	return p
+	}
 }
 
 // serves waits until so many connections are served, and returns them.
@@ -139,9 +156,15 @@ func readHead(r *bufio.Reader) (string, error) {
 
 // client is a raw connection to a proxy.
 type client struct {
-	tb testing.TB
 	*net.TCPConn
-	r *bufio.Reader
+	conversation
+}
+
+// conversation sends requests and reads responses on any kind of connection.
+type conversation struct {
+	tb testing.TB
+	w  io.Writer
+	r  *bufio.Reader
 }
 
 func connect(tb testing.TB, addr string) *client {
@@ -158,18 +181,18 @@ func connect(tb testing.TB, addr string) *client {
 		tb.Fatal(err)
 	}
 	tb.Cleanup(func() { _ = tcp.Close() })
-	return &client{tb, tcp, bufio.NewReader(tcp)}
+	return &client{tcp, conversation{tb, tcp, bufio.NewReader(tcp)}}
 }
 
-func (c *client) send(format string, args ...any) {
+func (c *conversation) send(format string, args ...any) {
 	c.tb.Helper()
-	if _, err := fmt.Fprintf(c.TCPConn, format, args...); err != nil {
+	if _, err := fmt.Fprintf(c.w, format, args...); err != nil {
 		c.tb.Fatal(err)
 	}
 }
 
 // response reads one response, body included.
-func (c *client) response(method string) (l7test.Response, string) {
+func (c *conversation) response(method string) (l7test.Response, string) {
 	c.tb.Helper()
 	resp, err := http.ReadResponse(c.r, &http.Request{Method: method}) //nolint:bodyclose // l7test does
 	if err != nil {
@@ -182,7 +205,7 @@ func (c *client) response(method string) (l7test.Response, string) {
 func say(w io.Writer, format string, args ...any) { _, _ = fmt.Fprintf(w, format, args...) }
 
 // ended requires the connection's orderly end.
-func (c *client) ended() {
+func (c *conversation) ended() {
 	c.tb.Helper()
 	if b, err := c.r.ReadByte(); !errors.Is(err, io.EOF) {
 		c.tb.Fatalf("got byte %q, %v; want the end of the connection", b, err)

@@ -7,29 +7,42 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/proxy/l7"
-	"github.com/meshd/meshd/tests/l7test"
 )
 
 // TestBlankLineBehindBody: what old clients send behind a body begins no request.
 func TestBlankLineBehindBody(t *testing.T) {
-	upstream := l7test.App(t, func(w http.ResponseWriter, r *http.Request) { _, _ = io.Copy(w, r.Body) })
-	p := start(t, options{upstream: upstream, server: func(cfg *l7.ServerConfig) {
-		cfg.HeadTimeout, cfg.IdleTimeout = 50*time.Millisecond, 300*time.Millisecond
-	}})
-	c := connect(t, p.Addr)
-	const request = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
-	for _, behind := range []string{"\r\n" + request + "\r\n", "\r\n"} {
-		c.send("%s%s", request, behind)
-		for range strings.Count(request+behind, "hi") {
-			if resp, body := c.response("POST"); resp.StatusCode != 200 || body != "hi" {
-				t.Fatalf("got %d %q", resp.StatusCode, body)
+	echo := func(nc net.Conn) {
+		reader := bufio.NewReader(nc)
+		for {
+			request, err := http.ReadRequest(reader)
+			if err != nil {
+				return
 			}
+
+			body, _ := io.ReadAll(request.Body) // the client checks it
+			say(nc, "HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
 		}
 	}
-	c.ended() // idle, and no 408 to a request that nobody began
+
+	synctest.Test(t, func(t *testing.T) {
+		c := connectInMemory(t, echo, func(cfg *l7.ServerConfig) {
+			cfg.HeadTimeout, cfg.IdleTimeout = 50*time.Millisecond, 300*time.Millisecond
+		})
+		const request = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
+		for _, behind := range []string{"\r\n" + request + "\r\n", "\r\n"} {
+			c.send("%s%s", request, behind)
+			for range strings.Count(request+behind, "hi") {
+				if resp, body := c.response("POST"); resp.StatusCode != 200 || body != "hi" {
+					t.Fatalf("got %d %q", resp.StatusCode, body)
+				}
+			}
+		}
+		c.ended() // idle, and no 408 to a request that nobody began
+	})
 }
 
 // TestAnswersThatClientsTake: an application's answer is forwarded if a client would

@@ -148,14 +148,31 @@ func TestWriteToResetPeer(t *testing.T) {
 	}
 }
 
+// expireDuringWrite sets a short write deadline on near once its write has started, however late
+// that is. The channel receives the number of bytes that were read from far to detect the start.
+func expireDuringWrite(t *testing.T, near, far net.Conn) <-chan int64 {
+	t.Helper()
+
+	consumed := make(chan int64, 1)
+	go func() {
+		n, readErr := io.CopyN(io.Discard, far, 10)
+		deadlineErr := near.SetWriteDeadline(time.Now().Add(50 * time.Millisecond))
+		if err := errors.Join(readErr, deadlineErr); err != nil {
+			t.Error(err)
+		}
+
+		consumed <- n
+	}()
+
+	return consumed
+}
+
 // TestWriteDeadline counts what left before a peer that reads nothing made the
 // write wait for too long.
 func TestWriteDeadline(t *testing.T) {
 	near, far := pair(t)
 	block := make([]byte, 64<<20)
-	if err := near.SetWriteDeadline(time.Now().Add(500 * time.Millisecond)); err != nil {
-		t.Fatal(err)
-	}
+	consumed := expireDuringWrite(t, near, far)
 	n, err := near.Write(block)
 	if n == 0 || n == len(block) || !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("Write is %d, %v", n, err)
@@ -163,8 +180,9 @@ func TestWriteDeadline(t *testing.T) {
 	if err := near.CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := io.Copy(io.Discard, far); err != nil || got != int64(n) {
-		t.Errorf("the peer got %d bytes, %v; Write said %d", got, err, n)
+	first := <-consumed
+	if rest, err := io.Copy(io.Discard, far); err != nil || first+rest != int64(n) {
+		t.Errorf("the peer got %d bytes, %v; Write said %d", first+rest, err, n)
 	}
 }
 
@@ -249,9 +267,7 @@ func TestWritev(t *testing.T) {
 func TestWritevBreaks(t *testing.T) {
 	near, far := pair(t)
 	block := make([]byte, 32<<20)
-	if err := near.SetWriteDeadline(time.Now().Add(500 * time.Millisecond)); err != nil {
-		t.Fatal(err)
-	}
+	consumed := expireDuringWrite(t, near, far)
 	n, err := near.Writev(block[:10], block, block)
 	if n < 10 || n >= int64(2*len(block)) || !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("Writev is %d, %v", n, err)
@@ -259,8 +275,9 @@ func TestWritevBreaks(t *testing.T) {
 	if err := near.CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := io.Copy(io.Discard, far); err != nil || got != n {
-		t.Errorf("the peer got %d bytes, %v; Writev said %d", got, err, n)
+	first := <-consumed
+	if rest, err := io.Copy(io.Discard, far); err != nil || first+rest != n {
+		t.Errorf("the peer got %d bytes, %v; Writev said %d", first+rest, err, n)
 	}
 }
 

@@ -30,7 +30,7 @@ func Forward(up l7.Upstream) Handler {
 }
 
 // Dial returns a Dial for the configuration of a pool.
-func Dial(addr string) func(context.Context) (net.Conn, error) {
+func Dial(addr string) Dialer {
 	return func(ctx context.Context) (net.Conn, error) {
 		var d net.Dialer
 		return d.DialContext(ctx, "tcp", addr)
@@ -42,6 +42,12 @@ func Dial(addr string) func(context.Context) (net.Conn, error) {
 func Listen(tb testing.TB, serve func(nc net.Conn)) (addr string) {
 	tb.Helper()
 	ln := listen(tb)
+	acceptAll(tb, ln, serve)
+	return ln.Addr().String()
+}
+
+func acceptAll(tb testing.TB, ln net.Listener, serve func(nc net.Conn)) {
+	tb.Helper()
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for {
@@ -58,17 +64,6 @@ func Listen(tb testing.TB, serve func(nc net.Conn)) (addr string) {
 		}
 		wg.Wait()
 	})
-	return ln.Addr().String()
-}
-
-// DeadPort returns an address on loopback where nothing listens.
-func DeadPort(tb testing.TB) (addr string) {
-	tb.Helper()
-	ln := listen(tb)
-	if err := ln.Close(); err != nil {
-		tb.Fatal(err)
-	}
-	return ln.Addr().String()
 }
 
 func listen(tb testing.TB) net.Listener {
@@ -181,25 +176,27 @@ func NewServer[C Conn]() *Server[C] {
 func (s *Server[C]) Start(tb testing.TB, newConn func(nc net.Conn) (C, error)) {
 	tb.Helper()
 	ctx, cancel := context.WithCancel(context.WithoutCancel(tb.Context()))
-	s.Addr = Listen(tb, func(nc net.Conn) {
-		c, err := newConn(nc)
-		if err != nil {
-			_ = nc.Close() // the test made it fail
-			return
-		}
-		s.mu.Lock()
-		s.conns = append(s.conns, c)
-		s.mu.Unlock()
-		err = c.Serve(ctx)
-		s.mu.Lock()
-		s.conns = slices.DeleteFunc(s.conns, func(other C) bool { return other == c })
-		s.mu.Unlock()
-		select {
-		case s.Ended <- err:
-		default: // tests that look at it have few connections
-		}
-	})
+	s.Addr = Listen(tb, func(nc net.Conn) { s.serve(ctx, nc, newConn) })
 	tb.Cleanup(cancel) // before Listen waits
+}
+
+func (s *Server[C]) serve(ctx context.Context, nc net.Conn, newConn func(nc net.Conn) (C, error)) {
+	c, err := newConn(nc)
+	if err != nil {
+		_ = nc.Close() // the test made it fail
+		return
+	}
+	s.mu.Lock()
+	s.conns = append(s.conns, c)
+	s.mu.Unlock()
+	err = c.Serve(ctx)
+	s.mu.Lock()
+	s.conns = slices.DeleteFunc(s.conns, func(other C) bool { return other == c })
+	s.mu.Unlock()
+	select {
+	case s.Ended <- err:
+	default: // tests that look at it have few connections
+	}
 }
 
 // Conns returns the connections that are being served, the newest last.
