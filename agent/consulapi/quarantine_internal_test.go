@@ -11,18 +11,18 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 func TestUnreachableQuarantinedNodesAreCritical(t *testing.T) {
 	t.Parallel()
-	up := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
-	defer func() { _ = up.Close() }()
-	down := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
-	check.NoError(t, down.Close())
+	listener := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
+	defer func() { _ = listener.Close() }()
+	up, down := listener.Addr().String(), ports.Address(t)
 	api := &service{instances: map[string]*instance{}}
-	for node, at := range map[string]net.Listener{"up": up, "down": down, "connected": down} {
+	for node, at := range map[string]string{"up": up, "down": down, "connected": down} {
 		api.instances[node] = &instance{
-			Instance: catalog.Instance{Node: node, MeshAddress: at.Addr().String()}, status: client.InstanceStatus{Quarantined: node != "connected"},
+			Instance: catalog.Instance{Node: node, MeshAddress: at}, status: client.InstanceStatus{Quarantined: node != "connected"},
 		}
 	}
 	m := &mirror{clock: new(clock), services: map[catalog.Name]*service{{Namespace: "default", Name: "api"}: api}}

@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/agent/view"
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // standInView is a view whose snapshot the test sets.
@@ -35,14 +36,13 @@ func (v *standInView) await(t *testing.T, want map[string]bool) {
 
 func TestProber(t *testing.T) {
 	t.Parallel()
-	up := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
-	defer func() { _ = up.Close() }()
-	down := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
-	check.NoError(t, down.Close())
+	listener := check.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))
+	defer func() { _ = listener.Close() }()
+	up, down := listener.Addr().String(), ports.Address(t)
 	items := map[string][]byte{}
-	add := func(prefix, node, lease string, at net.Listener) {
+	add := func(prefix, node, lease string, at string) {
 		items[prefix+"lease/"+node] = []byte(lease)
-		items[prefix+"instance/"+node+"/api"] = fmt.Appendf(nil, `{"node":%q,"mesh_address":%q}`, node, at.Addr())
+		items[prefix+"instance/"+node+"/api"] = fmt.Appendf(nil, `{"node":%q,"mesh_address":%q}`, node, at)
 	}
 	const quarantined = `{"quarantined":"2030-01-01T00:00:00Z"}`
 	add("", "up", quarantined, up)

@@ -18,6 +18,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // linkMesh is a mesh for TCP whose links pass through a relay, which counts them and can break them.
@@ -237,9 +238,7 @@ func TestReceiptOnAKeptLinkAllowsFailover(t *testing.T) {
 		m.session(t, "warm")
 		return m.a.plane.Left() == 0 && dataplane.IdleLinks(m.a.plane) >= 2
 	})
-	gone := check.Must(net.Listen("tcp", "127.0.0.1:0"))
-	check.NoError(t, gone.Close())
-	m.b.plan.Inbounds[0].Local = gone.Addr().String()
+	m.b.plan.Inbounds[0].Local = ports.Address(t)
 	m.b.apply()
 	for range 20 {
 		m.session(t, "served by the other instance")

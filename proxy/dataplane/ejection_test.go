@@ -12,6 +12,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // ok answers 200.
@@ -29,14 +30,7 @@ type door struct {
 
 func newDoor(t *testing.T, to string) *door {
 	t.Helper()
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	d := &door{t: t, address: ln.Addr().String(), to: to}
-	if err := ln.Close(); err != nil {
-		t.Fatal(err)
-	}
+	d := &door{t: t, address: ports.Address(t), to: to}
 	t.Cleanup(d.shut)
 	return d
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // serveHTTP runs an application.
@@ -280,13 +281,8 @@ func TestHTTPErrorsOfOurOwn(t *testing.T) {
 func TestHTTPPassesOverADeadEndpoint(t *testing.T) {
 	app := serveHTTP(t, func(w http.ResponseWriter, r *http.Request) { _, _ = io.Copy(w, r.Body) })
 	m := newMesh(t, options{protocol: catalog.ProtocolHTTP, apps: []string{app}, intention: allow()})
-	closed, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	dead := m.a.plan.Clusters[0].Endpoints[0]
-	dead.Instance, dead.Address = "api-dead", closed.Addr().String()
-	_ = closed.Close()
+	dead.Instance, dead.Address = "api-dead", ports.Address(t)
 	m.a.plan.Clusters[0].Endpoints = append(m.a.plan.Clusters[0].Endpoints, dead)
 	m.a.apply()
 	c := client(t)

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/proxy/dataplane"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 func TestTCPAllowed(t *testing.T) {
@@ -324,12 +325,7 @@ func TestEachInstanceIsReachedByItsName(t *testing.T) {
 func TestADeadEndpointIsPassedOver(t *testing.T) {
 	m := newMesh(t, options{protocol: catalog.ProtocolTCP, apps: []string{serveTCP(t, echo)}, intention: allow()})
 	dead := m.a.plan.Clusters[0].Endpoints[0]
-	closed, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	dead.Instance, dead.Address = "api-dead", closed.Addr().String()
-	_ = closed.Close()
+	dead.Instance, dead.Address = "api-dead", ports.Address(t)
 	m.a.plan.Clusters[0].Endpoints = append(m.a.plan.Clusters[0].Endpoints, dead)
 	m.a.apply()
 	for range 20 {

@@ -1,7 +1,6 @@
 package client_test
 
 import (
-	"context"
 	"crypto/tls"
 	"encoding/json"
 	"net"
@@ -16,6 +15,7 @@ import (
 	"github.com/meshd/meshd/ca/builtin"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/tests/ports"
 )
 
 // servers makes listeners whose certificates are of one mesh.
@@ -70,23 +70,13 @@ func (s *servers) start(t *testing.T, status int, body any) (address string, cal
 	return server.Listener.Addr().String(), calls
 }
 
-func closedPort(t *testing.T) string {
-	t.Helper()
-	l, err := (&net.ListenConfig{}).Listen(context.Background(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close() //nolint:errcheck // nothing listens from here on
-	return l.Addr().String()
-}
-
 func TestSeveralServers(t *testing.T) {
 	t.Parallel()
 	s := newServers(t)
 	failure := func(code client.Code) any {
 		return map[string]any{"error": client.Error{Code: code, Message: "as the test wants it"}}
 	}
-	dead := closedPort(t)
+	dead := ports.Address(t)
 	leaderless, asked := s.start(t, http.StatusServiceUnavailable, failure(client.CodeUnavailable))
 	full, _ := s.start(t, http.StatusInsufficientStorage, failure(client.CodeDiskFull))
 	good, answered := s.start(t, http.StatusOK, client.Status{Server: "good"})
@@ -114,7 +104,7 @@ func TestSeveralServers(t *testing.T) {
 		t.Errorf("an unknown outcome: %v, %d and %d calls", err, unsureAsked.Load(), answered.Load())
 	}
 
-	if c, err = client.New(client.Config{Address: dead + "," + closedPort(t), Roots: s.roots}); err != nil {
+	if c, err = client.New(client.Config{Address: dead + "," + ports.Address(t), Roots: s.roots}); err != nil {
 		t.Fatal(err)
 	}
 	_, err = c.Status(t.Context())
@@ -141,7 +131,7 @@ func TestServerThatShakesNoHands(t *testing.T) {
 		}
 	}()
 	good, _ := s.start(t, http.StatusOK, client.Released{})
-	for address, want := range map[string]client.Code{good: "", closedPort(t): client.CodeUnreachable} {
+	for address, want := range map[string]client.Code{good: "", ports.Address(t): client.CodeUnreachable} {
 		c, err := client.New(client.Config{Address: waiting.Addr().String() + "," + address, Roots: s.roots})
 		if err != nil {
 			t.Fatal(err)
