@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/fault/history"
 )
 
@@ -44,7 +46,6 @@ func revised(o history.Op, revision uint64) history.Op {
 }
 
 func TestCheck(t *testing.T) {
-	t.Parallel()
 	const conflict, missing, unknown = history.Conflict, history.Missing, history.Unknown
 	for _, c := range []struct {
 		name  string
@@ -90,8 +91,7 @@ func TestCheck(t *testing.T) {
 		{"one revision, one value", []history.Op{at(0, 0, 1, revised(write("", "a"), 7)), at(0, 2, 3, revised(read("a"), 7))}, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			t.Parallel()
-			err := history.Check(c.ops, 5*time.Second)
+			err := checkWithinCPUTime(t, c.ops, 5*time.Second)
 			switch {
 			case c.wrong == "" && err != nil:
 				t.Errorf("%v; want no complaint", err)
@@ -105,13 +105,12 @@ func TestCheck(t *testing.T) {
 // TestCheckAtLength: histories of a key that was real, with many unknown outcomes,
 // are decided quickly; and so is that one acknowledged write was lost.
 func TestCheckAtLength(t *testing.T) {
-	t.Parallel()
 	for seed := range uint64(5) {
 		ops := simulate(seed, 1500, -1)
-		if err := history.Check(ops, 20*time.Second); err != nil {
+		if err := checkWithinCPUTime(t, ops, 20*time.Second); err != nil {
 			t.Errorf("seed %d: %v", seed, err)
 		}
-		if err := history.Check(simulate(seed, 1500, 700), 20*time.Second); !errors.Is(err, history.ErrViolation) {
+		if err := checkWithinCPUTime(t, simulate(seed, 1500, 700), 20*time.Second); !errors.Is(err, history.ErrViolation) {
 			t.Errorf("seed %d: a lost write is found to be %v", seed, err)
 		}
 	}
@@ -120,7 +119,6 @@ func TestCheckAtLength(t *testing.T) {
 // TestCheckWithoutAnswers: that most clients got no answer makes no history hard to
 // decide, as long as what was seen needs no more than what was acknowledged.
 func TestCheckWithoutAnswers(t *testing.T) {
-	t.Parallel()
 	var ops []history.Op
 	value := ""
 	for i := range 40 {
@@ -130,7 +128,7 @@ func TestCheckWithoutAnswers(t *testing.T) {
 		ops = append(ops, at(0, from+1, from+4, write(value, next)), at(2, from+5, from+6, read(next)), at(0, from+7, from+8, remove(next)))
 		value = ""
 	}
-	if err := history.Check(ops, 10*time.Second); err != nil {
+	if err := checkWithinCPUTime(t, ops, 10*time.Second); err != nil {
 		t.Error(err)
 	}
 	ops = append(ops, at(2, 500, 501, read("v3")))
@@ -142,13 +140,12 @@ func TestCheckWithoutAnswers(t *testing.T) {
 // TestCheckWithQueuedReads checks a history in which many reads wait at a frozen server.
 // The first order that the search tries is wrong, which shows only after all of them.
 func TestCheckWithQueuedReads(t *testing.T) {
-	t.Parallel()
 	ops := []history.Op{at(0, 0, 1, write("", "a")), at(0, 2, 200, write("a", "b"))}
 	for i := range 40 {
 		ops = append(ops, at(2+i, 10+i, 300+i, read("b")))
 	}
 	ops = append(ops, at(1, 100, 110, read("a")))
-	if err := history.Check(ops, time.Minute); err != nil {
+	if err := checkWithinCPUTime(t, ops, time.Minute); err != nil {
 		t.Error(err)
 	}
 	// Reads that overlap can also have seen the same value at different times.
@@ -156,7 +153,7 @@ func TestCheckWithQueuedReads(t *testing.T) {
 		at(0, 0, 1, over("on")), at(0, 4, 5, over("off")), at(0, 10, 11, over("on")),
 		at(1, 2, 8, read("on")), at(2, 6, 12, read("on")),
 	}
-	if err := history.Check(ops, time.Minute); err != nil {
+	if err := checkWithinCPUTime(t, ops, time.Minute); err != nil {
 		t.Error(err)
 	}
 }
@@ -197,4 +194,30 @@ func simulate(seed uint64, n, lose int) []history.Op {
 		ops = append(ops, o)
 	}
 	return ops
+}
+
+// checkWithinCPUTime calls history.Check, and fails the test if that uses more CPU time than
+// budget. Unlike elapsed time, CPU time doesn't grow while the process waits for a processor.
+// It is measured for the whole process, so callers must not be parallel tests.
+func checkWithinCPUTime(t *testing.T, ops []history.Op, budget time.Duration) error {
+	t.Helper()
+
+	before := cpuTime(t)
+	err := history.Check(ops, check.Timeout)
+
+	used := cpuTime(t) - before
+	if used > budget {
+		t.Errorf("checking %d operations used %s of CPU time, want at most %s", len(ops), used, budget)
+	}
+
+	return err
+}
+
+func cpuTime(t *testing.T) time.Duration {
+	t.Helper()
+
+	var usage syscall.Rusage
+	check.NoError(t, syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
