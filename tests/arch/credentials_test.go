@@ -6,6 +6,7 @@ import (
 	"go/token"
 	"go/types"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -51,7 +52,7 @@ var (
 // rawCredentialRead returns the call by which a declaration seems to read a credential without package credential.
 func rawCredentialRead(decl ast.Decl) string {
 	var parse, read string
-	var named bool
+	var names []string
 	ast.Inspect(decl, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.CallExpr:
@@ -61,13 +62,13 @@ func rawCredentialRead(decl ast.Decl) string {
 				read = call
 			}
 		case *ast.Ident:
-			named = named || credentialName.MatchString(n.Name)
+			names = append(names, n.Name)
 		case *ast.BasicLit:
-			named = named || credentialName.MatchString(n.Value)
+			names = append(names, n.Value)
 		}
 		return true
 	})
-	if parse == "" && named {
+	if parse == "" && read != "" && slices.ContainsFunc(names, credentialName.MatchString) {
 		return read
 	}
 	return parse

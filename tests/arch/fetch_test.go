@@ -7,8 +7,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-
-	"github.com/meshd/meshd/tests/arch"
 )
 
 // TestServersFetchThroughTheGuard fails for a new HTTP transport in the servers. Only one that
@@ -24,7 +22,7 @@ func TestServersFetchThroughTheGuard(t *testing.T) {
 	}
 	unguarded := regexp.MustCompile(`http\.(Transport\{|DefaultTransport|DefaultClient|Get\(|Post\(|Head\()`)
 	root := os.DirFS("../..")
-	tree, err := arch.Load(root)
+	tree, err := loadCheckout()
 	if err != nil {
 		t.Fatal(err)
 	}

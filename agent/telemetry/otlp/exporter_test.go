@@ -206,8 +206,15 @@ func TestLongOutage(t *testing.T) {
 			{time.Minute, 0, tracing.Receipt{Pause: true}},
 			{2 * time.Hour, 0, tracing.Receipt{}},
 		} {
-			<-time.After(step.after)
-			if got := e.Take(batch(step.spans)); got != step.want {
+			time.Sleep(step.after)
+
+			// Every retry encodes its spans again, so leave out the query, which is slow to redact.
+			spans := batch(step.spans)
+			for _, span := range spans.Spans {
+				span.Query = ""
+			}
+
+			if got := e.Take(spans); got != step.want {
 				t.Errorf("step %d: %+v, want %+v", i, got, step.want)
 			}
 		}

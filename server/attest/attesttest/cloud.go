@@ -1,9 +1,11 @@
 package attesttest
 
 import (
+	"crypto/rsa"
 	"io"
 	"net/http"
 	"net/url"
+	"sync"
 	"time"
 
 	"github.com/meshd/meshd/catalog"
@@ -19,11 +21,23 @@ const (
 // Clouds fakes the signers and metadata services of three cloud providers.
 type Clouds struct{ AWS, GCP, Azure, AzureCA Signer }
 
-// NewClouds returns clouds with new keys.
+// cloudKeys are generated once, because RSA key generation is slow.
+var cloudKeys = sync.OnceValue(func() [4]*rsa.PrivateKey {
+	return [...]*rsa.PrivateKey{generateKey(), generateKey(), generateKey(), generateKey()}
+})
+
+// NewClouds returns clouds with new certificates. All calls share the same keys, so use
+// [NewSigner] for an untrusted signer.
 func NewClouds() Clouds {
-	c := Clouds{AWS: NewSigner("AWS stand-in", nil), GCP: NewSigner("GCP stand-in", nil), AzureCA: NewSigner("Azure stand-in", nil)}
-	c.Azure = NewSigner("westeurope.metadata.azure.com", &c.AzureCA)
-	return c
+	keys := cloudKeys()
+	azureCA := signerWithKey(keys[0], "Azure stand-in", nil)
+
+	return Clouds{
+		AWS:     signerWithKey(keys[1], "AWS stand-in", nil),
+		GCP:     signerWithKey(keys[2], "GCP stand-in", nil),
+		Azure:   signerWithKey(keys[3], "westeurope.metadata.azure.com", &azureCA),
+		AzureCA: azureCA,
+	}
 }
 
 // Rule returns a join rule, named after cloud, that admits an instance as the node CLOUD-ID.

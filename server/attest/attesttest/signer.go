@@ -39,7 +39,13 @@ type Signer struct {
 
 // NewSigner returns a signer certified by issuer, or a self-signed one if issuer is nil.
 func NewSigner(name string, issuer *Signer) Signer {
-	s := Signer{Key: must(rsa.GenerateKey(rand.Reader, 2048)), KeyID: name, Digest: pkcs7.OIDDigestAlgorithmSHA256, Cert: &x509.Certificate{
+	return signerWithKey(generateKey(), name, issuer)
+}
+
+func generateKey() *rsa.PrivateKey { return must(rsa.GenerateKey(rand.Reader, 2048)) }
+
+func signerWithKey(key *rsa.PrivateKey, name string, issuer *Signer) Signer {
+	s := Signer{Key: key, KeyID: name, Digest: pkcs7.OIDDigestAlgorithmSHA256, Cert: &x509.Certificate{
 		Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(0, 1, 0),
 		IsCA: issuer == nil, BasicConstraintsValid: true,
 	}}
