@@ -258,7 +258,7 @@ func (t suite) refused() {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
+	rsaKey, err := sharedRSAKey()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -311,7 +311,12 @@ func (t suite) canceled() {
 }
 
 func (t suite) concurrent() {
-	const workers, each = 8, 125
+	const workers = 8
+	each := 125
+	if testing.Short() {
+		each = 10
+	}
+
 	authority := t.open(t.T, Options{})
 	req := request(t.T, service)
 	serials := make([][]*big.Int, workers)
@@ -423,3 +428,8 @@ func sanIsCritical(c *x509.Certificate) bool {
 		return e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 17}) && e.Critical
 	})
 }
+
+// sharedRSAKey is generated once, because that is slow and every authority only has to reject it.
+var sharedRSAKey = sync.OnceValues(func() (*rsa.PrivateKey, error) {
+	return rsa.GenerateKey(rand.Reader, 2048)
+})

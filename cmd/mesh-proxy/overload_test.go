@@ -9,6 +9,10 @@ import (
 )
 
 func TestSessionsFillTheMemory(t *testing.T) {
+	if testing.Short() {
+		t.Skip("filling the memory takes many TLS handshakes")
+	}
+
 	w := newWorld(t, echoApp(t))
 	w.agent()
 	w.proxy("--memory-limit", "32MiB", "--log-level", "info")

@@ -50,6 +50,7 @@ func install(t *testing.T) {
 
 func TestMain(m *testing.M) {
 	_ = os.Unsetenv("NOTIFY_SOCKET") // a service may run the tests
+	_ = os.Unsetenv("GOGC")          // make sets it, and the memory tests need the proxy's default
 	dir, err := os.MkdirTemp("", "mesh-proxy-test")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -114,7 +114,11 @@ func TestFourHopsDoNotMultiply(t *testing.T) {
 			}
 			return true
 		})
-	const requests = 4000
+	requests := int64(4000)
+	if testing.Short() {
+		requests = 400
+	}
+
 	began := time.Now()
 	var clients sync.WaitGroup
 	for range 2 {
@@ -129,7 +133,7 @@ func TestFourHopsDoNotMultiply(t *testing.T) {
 		same(t, "requests above the leaf", h.calls[i].Load(), requests)
 	}
 	leaf, floor := h.calls[3].Load(), 100*int64(1+time.Since(began)/(9*time.Second))
-	t.Logf("the leaf got %.3f times the requests", float64(leaf)/requests)
+	t.Logf("the leaf got %.3f times the requests", float64(leaf)/float64(requests))
 	if leaf <= requests || leaf > requests*12/10+floor {
 		t.Errorf("the leaf got %d of %d requests", leaf, requests)
 	}

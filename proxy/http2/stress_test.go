@@ -84,7 +84,12 @@ func TestManyAtOnce(t *testing.T) {
 			near := serve(t, l7test.Forward(up), func(c *http2.ServerConfig) { c.Bounds.Resets = 1 << 20 })
 			c := l7test.Client(t, 2)
 			var wg sync.WaitGroup
-			const workers, each = 24, 60
+			const workers = 24
+			each := 60
+			if testing.Short() {
+				each = 15
+			}
+
 			for worker := range workers {
 				wg.Go(func() {
 					rnd := rand.New(rand.NewPCG(1, uint64(worker)))

@@ -16,6 +16,11 @@ import (
 // TestEarlyAnswersAndTheNextRequest: an application that refuses uploads before it has read them keeps its connection. Whoever
 // sends the next request must neither find a connection that is about to close nor be read as the rest of a body.
 func TestEarlyAnswersAndTheNextRequest(t *testing.T) {
+	requests := 150
+	if testing.Short() {
+		requests = 30
+	}
+
 	wrong := make(chan error, 1)
 	upstream := serveRaw(t, func(c *net.TCPConn, r *bufio.Reader) {
 		for {
@@ -42,7 +47,7 @@ func TestEarlyAnswersAndTheNextRequest(t *testing.T) {
 	client := l7test.Client(t, 1)
 	for _, size := range []int{60 << 10, 300 << 10, 2 << 20} {
 		body := bytes.Repeat([]byte("x"), size)
-		for i := range 150 {
+		for i := range requests {
 			resp, got := l7test.Do(t, client, l7test.NewRequest(t, "POST", "http://"+near.Addr+"/", bytes.NewReader(body)))
 			if resp.StatusCode != 413 || got != "no\n" {
 				t.Fatalf("%d bytes, request %d: got %d %q", size, i, resp.StatusCode, got)

@@ -124,7 +124,11 @@ func TestRefused(t *testing.T) {
 // TestDeadPooledConnections has a server that closes every connection after a
 // response without saying so: the next request on it must not notice.
 func TestDeadPooledConnections(t *testing.T) {
-	const n = 10_000
+	n := 10_000
+	if testing.Short() {
+		n = 1000
+	}
+
 	upstream := serveRaw(t, func(nc *net.TCPConn, r *bufio.Reader) {
 		for range 2 {
 			if _, err := readHead(r); err != nil {

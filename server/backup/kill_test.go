@@ -88,7 +88,11 @@ func TestKillDuringRestore(t *testing.T) {
 		child(t, dir)
 		return
 	}
-	const kills = 10
+	kills := 10
+	if testing.Short() {
+		kills = 2
+	}
+
 	dir := t.TempDir()
 	c := cluster()
 	if err := ca.WriteClusterKey(filepath.Join(dir, "key"), c.Key); err != nil {

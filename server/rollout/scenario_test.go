@@ -186,7 +186,11 @@ func TestScenarios(t *testing.T) {
 // TestChance: noise returns no version that is as good as the old one, and lets no bad one through.
 func TestChance(t *testing.T) {
 	t.Parallel()
-	const rounds = 40
+	rounds := 40
+	if testing.Short() {
+		rounds = 8
+	}
+
 	for _, c := range []struct {
 		old, fresh string
 		want       traffic.Phase

@@ -101,7 +101,12 @@ func TestRecallAsksAHostThatJustConnected(t *testing.T) {
 // 500 edges from disk. Hosts do that at the same time, so all wait for one reading.
 func TestAnHourOf100Hosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const hosts, edges, minutes = 100, 500, 60
+		const hosts, minutes = 100, 60
+		edges := 500
+		if testing.Short() {
+			edges = 50
+		}
+
 		since := time.Now().Add(-minutes * time.Minute).Truncate(time.Minute)
 		store, err := flowstore.Open(t.TempDir()+"/flows", slog.New(slog.DiscardHandler), since)
 		if err != nil {

@@ -32,7 +32,13 @@ var (
 
 func TestScenarios(t *testing.T) {
 	t.Parallel()
-	runScenarios(t, testscript.Params{Dir: "testdata"})
+
+	params := testscript.Params{Dir: "testdata"}
+	if testing.Short() { // a sample, because scenarios run real processes
+		params = testscript.Params{Files: []string{"testdata/calls.txtar", "testdata/intentions.txtar"}}
+	}
+
+	runScenarios(t, params)
 }
 
 // install returns the directory of the programs under test.

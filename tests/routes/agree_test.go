@@ -37,7 +37,12 @@ func name(service string) catalog.Name { return check.Must(catalog.ParseName(ser
 // tests/e2e does the same with real programs, less often.
 func TestAgree(t *testing.T) {
 	const each = 4
-	meshes := check.Must(strconv.ParseUint(cmp.Or(os.Getenv("ROUTES"), "1000"), 10, 64))
+	defaultMeshes := "1000"
+	if testing.Short() {
+		defaultMeshes = "250"
+	}
+
+	meshes := check.Must(strconv.ParseUint(cmp.Or(os.Getenv("ROUTES"), defaultMeshes), 10, 64))
 	st := state.New(store.NewMemory(), slog.New(slog.DiscardHandler))
 	var running sync.WaitGroup
 	running.Go(func() { _ = st.Run(t.Context()) })

@@ -191,11 +191,17 @@ func changes() (all [][2]string) {
 
 // TestChanges makes each change in each order, and loses no request on the way.
 func TestChanges(t *testing.T) {
+	// Without FULL=1, each change runs in a sample of the orders.
+	stride := 2
+	if testing.Short() {
+		stride = 4
+	}
+
 	m := newMesh(t)
 	for n, c := range changes() {
 		for write, order := range map[int]string{-1: "implicit", 0: "service first", 1: "service between", 2: "service last"} {
 			for i, step := range []func(*fleet, int, string){(*fleet).edit, (*fleet).replace} {
-				if check.Full() || (n+write+i)%2 == 0 {
+				if check.Full() || (n+write+i)%stride == 0 {
 					t.Run(fmt.Sprintf("%s to %s, %s, %s", c[0], c[1], order, []string{"edited", "replaced"}[i]), func(t *testing.T) {
 						m.newFleet(t, c[0], false).change(c[0], c[1], write, step)
 					})

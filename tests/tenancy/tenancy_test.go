@@ -56,6 +56,9 @@ func drill() traffic.Drill {
 func seeds(t *testing.T) (first, last uint64) {
 	t.Helper()
 	text := os.Getenv("TENANCY_SEEDS")
+	if text == "" && testing.Short() {
+		return 1, 1
+	}
 	if text == "" {
 		return 1, defaultSeeds
 	}

@@ -95,6 +95,10 @@ var fullDay = flag.Bool("full-day", false, "give TestADayOf500Edges traffic in e
 // TestADayOf500Edges measures proxy and agent together. Without -full-day, only the
 // last six hours have traffic in every minute, which is more than the disk has room for.
 func TestADayOf500Edges(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the capacity limits can only be measured at full size")
+	}
+
 	before := heap()
 	h := newHost(t)
 	var memory, disk float64

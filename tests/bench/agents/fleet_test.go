@@ -27,6 +27,10 @@ var (
 func TestFleet(t *testing.T) {
 	w := newWorld(t, 3)
 	nodes, services := *fleetSize, 5000 / *scale
+	if testing.Short() {
+		services /= 4
+	}
+
 	w.populate(nodes, services)
 	heap := memory()
 	f := w.fleet(nodes, services)
@@ -80,7 +84,13 @@ func (w *world) stallOne(t *testing.T, f *agents.Fleet, nodes int, before time.D
 	heap := memory()
 	p50, p99 := w.spread(f, nodes-1, 20, func(int) catalog.Position { return w.touch(hub()) })
 	t.Logf("while one agent does not read: p50 %s, p99 %s (before: p99 %s)", p50, p99, before)
-	for range 500 {
+
+	changes := 500
+	if testing.Short() {
+		changes = 50
+	}
+
+	for range changes {
 		w.touch(hub())
 	}
 	w.awaitSome(f, nodes-1, w.touch(hub()), time.Now())
