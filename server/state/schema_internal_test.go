@@ -42,7 +42,11 @@ func TestNewFieldsAreGated(t *testing.T) {
 
 	var fields []storedField
 	for _, table := range tables {
-		fields = append(fields, table.(interface{ fields() []storedField }).fields()...)
+		described, ok := table.(interface{ fields() []storedField })
+		if !ok {
+			t.Fatalf("%s isn't a Table", table.Kind())
+		}
+		fields = append(fields, described.fields()...)
 	}
 
 	if *recordRelease {

@@ -53,6 +53,8 @@ var kindsSinceLevel4 = []client.Kind{
 }
 
 func TestReleasedState(t *testing.T) {
+	t.Parallel()
+
 	if _, ok := recordings[programs.Latest().Version]; !ok {
 		t.Errorf("%s has no archive: run record.sh", programs.Latest().Version)
 	}
