@@ -124,3 +124,20 @@ func TestJoin(t *testing.T) {
 		}
 	})
 }
+
+// The leader adds one server at a time, while the other requests wait.
+func TestSimultaneousJoins(t *testing.T) {
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		w, key := newWorld(t), ca.GenerateClusterKey()
+		leader := start(t, w, setup{name: "srv-1", key: key, expect: 1})
+		leader.awaitMember(t)
+
+		for _, name := range []string{"srv-2", "srv-3", "srv-4"} {
+			start(t, w, setup{name: name, key: key, join: []string{leader.address}})
+		}
+
+		check.Eventually(t, "all servers are members", func() bool { return len(leader.cluster.Servers()) == 4 })
+	})
+}
