@@ -12,7 +12,12 @@ import (
 // A follower may have in its state what the leader knows to be committed and has not
 // applied yet. Who read it there does not read, through the leader, what was before.
 func TestBarrierCoversWhatIsCommitted(t *testing.T) {
-	c := newClusterOf(t, 3, calm)
+	// HoldApply blocks the leader on a mutex, which would stop a fake clock. Long timeouts rule out elections instead.
+	c := bootstrap(t, 3, func(cfg *raftstore.Config) {
+		cfg.HeartbeatTimeout = check.Timeout
+		cfg.ElectionTimeout = check.Timeout
+		cfg.LeaderLease = check.Timeout
+	})
 	leader, follower := c.pick(t, true), c.pick(t, false)
 	if _, err := leader.Commit(t.Context(), put("before")); err != nil {
 		t.Fatal(err)

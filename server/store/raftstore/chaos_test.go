@@ -8,9 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
-
-	"github.com/hashicorp/raft"
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
@@ -41,9 +40,14 @@ func (r *register) note(e event) {
 	r.events = append(r.events, e)
 }
 
+// pause separates a client's calls. The fake clock would never advance while a client repeats a call that fails immediately.
+func pause() { time.Sleep(rand.N(30 * latency)) }
+
 // use writes and reads until ctx ends.
 func (r *register) use(ctx context.Context, client int, member func() *raftstore.Engine) {
 	for n := 0; ctx.Err() == nil; n++ {
+		pause()
+
 		call, stop := context.WithTimeout(ctx, time.Second)
 		e, m := event{write: n%2 == 0, begun: r.clock.Add(1)}, member()
 		var err error
@@ -136,45 +140,49 @@ func (r *register) check(t *testing.T) (writes, reads, unknown int) {
 // all of them: what was acknowledged is kept, reads are linearizable on every
 // member, there is one reign at a time, and all states are equal in the end.
 func TestChaos(t *testing.T) {
-	const span = 8 * time.Second
-	c := newCluster(t, 5)
-	ctx, stop := context.WithTimeout(t.Context(), span)
-	defer stop()
-	var (
-		clients sync.WaitGroup
-		clock   atomic.Int64
-		claims  sync.Map // epochs, by the position of their first write
-	)
-	registers := []*register{{key: "a", clock: &clock}, {key: "b", clock: &clock}}
-	for i := range 6 {
-		clients.Go(func() {
-			registers[i%2].use(ctx, i, func() *raftstore.Engine { return c.member(rand.IntN(5)).Engine })
+	t.Parallel()
+
+	synctest.Test(t, func(t *testing.T) {
+		const span = 8 * time.Second
+		c := newCluster(t, 5)
+		ctx, stop := context.WithTimeout(t.Context(), span)
+		defer stop()
+		var (
+			clients sync.WaitGroup
+			clock   atomic.Int64
+			claims  sync.Map // epochs, by the position of their first write
+		)
+		registers := []*register{{key: "a", clock: &clock}, {key: "b", clock: &clock}}
+		for i := range 6 {
+			clients.Go(func() {
+				registers[i%2].use(ctx, i, func() *raftstore.Engine { return c.member(rand.IntN(5)).Engine })
+			})
+		}
+		for i := range 5 {
+			clients.Go(func() { c.reign(ctx, t, i, &claims) })
+		}
+		seed := rand.Uint64()
+		t.Logf("seed %d", seed)
+		c.harm(ctx, t, rand.New(rand.NewPCG(seed, 0)))
+		clients.Wait()
+		for i := range 5 {
+			c.connect(i)
+		}
+		writes, reads, unknown := 0, 0, 0
+		for _, r := range registers {
+			w, d, u := r.check(t)
+			writes, reads, unknown = writes+w, reads+d, unknown+u
+		}
+		t.Logf("%d writes, %d reads, %d unknown outcomes", writes, reads, unknown)
+		if writes < 50 || reads < 50 {
+			t.Error("too few calls succeeded")
+		}
+		check.Eventually(t, "the cluster recovers from the last fault", func() bool {
+			_, err := c.member(0).Commit(t.Context(), put("end"))
+			return err == nil
 		})
-	}
-	for i := range 5 {
-		clients.Go(func() { c.reign(ctx, t, i, &claims) })
-	}
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
-	c.harm(ctx, t, rand.New(rand.NewPCG(seed, 0)))
-	clients.Wait()
-	for i := range 5 {
-		c.connect(i)
-	}
-	writes, reads, unknown := 0, 0, 0
-	for _, r := range registers {
-		w, d, u := r.check(t)
-		writes, reads, unknown = writes+w, reads+d, unknown+u
-	}
-	t.Logf("%d writes, %d reads, %d unknown outcomes", writes, reads, unknown)
-	if writes < 50 || reads < 50 {
-		t.Error("too few calls succeeded")
-	}
-	check.Eventually(t, "a write succeeds", func() bool {
-		_, err := c.member(0).Commit(t.Context(), put("end"))
-		return err == nil
+		c.agree(t)
 	})
-	c.agree(t)
 }
 
 func (c *cluster) member(i int) *member {
@@ -187,9 +195,13 @@ func (c *cluster) member(i int) *member {
 func (c *cluster) reign(ctx context.Context, t *testing.T, i int, claims *sync.Map) {
 	t.Helper()
 	for ctx.Err() == nil {
+		pause()
+
 		m := c.member(i)
 		err := m.Lead(ctx, func(reign context.Context) error {
 			for reign.Err() == nil {
+				pause()
+
 				p, err := m.Commit(reign, store.Txn{Leader: true, Ops: []store.Op{{Key: "leader", Value: []byte(m.cfg.ID)}}})
 				if err != nil {
 					return nil //nolint:nilerr // the reign is over, or about to be
@@ -212,6 +224,12 @@ func (c *cluster) harm(ctx context.Context, t *testing.T, dice *rand.Rand) {
 	tick := time.NewTicker(700 * time.Millisecond)
 	defer tick.Stop()
 	for {
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return
+		}
+
 		i := dice.IntN(5)
 		switch dice.IntN(4) {
 		case 0:
@@ -226,11 +244,6 @@ func (c *cluster) harm(ctx context.Context, t *testing.T, dice *rand.Rand) {
 				c.connect(j)
 			}
 		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return
-		}
 	}
 }
 
@@ -243,10 +256,10 @@ func (c *cluster) restart(t *testing.T, i int) {
 	}
 	old.done <- nil
 	cfg := old.cfg
-	_, transport := raft.NewInmemTransport(c.transports[i].LocalAddr())
+	transport := newDelayedTransport(cfg, c.transports[i].LocalAddr())
 	cfg.Transport = transport
 	c.mu.Lock()
-	c.transports[i] = transport
+	c.transports[i] = transport.InmemTransport
 	c.mu.Unlock()
 	c.connect(i)
 	m := run(t, cfg)

@@ -5,16 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/meshd/meshd/server/store"
 	"github.com/meshd/meshd/server/store/raftstore"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // cluster is some members on one in-process network.
@@ -29,6 +30,8 @@ type cluster struct {
 // forward hands requests to a member's Engine without a network.
 func (c *cluster) forward(from string) func(context.Context, string, string, []byte) ([]byte, error) {
 	return func(ctx context.Context, id, address string, request []byte) ([]byte, error) {
+		time.Sleep(latency)
+
 		c.mu.Lock()
 		var to *member
 		for _, m := range c.members {
@@ -49,7 +52,7 @@ func (c *cluster) forward(from string) func(context.Context, string, string, []b
 	}
 }
 
-// newCluster founds a cluster of n members.
+// newCluster bootstraps a cluster of n members. Call it in a synctest bubble.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
 	return newClusterOf(t, n, func(*raftstore.Config) {})
@@ -57,11 +60,20 @@ func newCluster(t *testing.T, n int) *cluster {
 
 func newClusterOf(t *testing.T, n int, edit func(*raftstore.Config)) *cluster {
 	t.Helper()
+
+	// Let the RPCs to stopped members time out, or synctest would report them as leaks.
+	t.Cleanup(func() { time.Sleep(time.Minute) })
+
+	return bootstrap(t, n, edit)
+}
+
+// bootstrap is like newClusterOf, but also works on the real clock.
+func bootstrap(t *testing.T, n int, edit func(*raftstore.Config)) *cluster {
+	t.Helper()
 	c := &cluster{cut: map[string]bool{}}
 	var all []raftstore.Member
 	for i := range n {
 		cfg := small(filepath.Join(t.TempDir(), "state"))
-		cfg.CommitInterval = time.Millisecond
 		edit(&cfg)
 		m := c.start(t, cfg, fmt.Sprintf("server-%d", i))
 		all = append(all, raftstore.Member{ID: m.cfg.ID, Address: string(m.cfg.Transport.LocalAddr())})
@@ -78,10 +90,10 @@ func newClusterOf(t *testing.T, n int, edit func(*raftstore.Config)) *cluster {
 // start runs one more member, which belongs to no cluster yet.
 func (c *cluster) start(t *testing.T, cfg raftstore.Config, id string) *member {
 	t.Helper()
-	address, transport := raft.NewInmemTransport("")
-	cfg.ID, cfg.Transport, cfg.Forward = id, transport, c.forward(string(address))
+	transport := newDelayedTransport(cfg, "")
+	cfg.ID, cfg.Transport, cfg.Forward = id, transport, c.forward(string(transport.LocalAddr()))
 	c.mu.Lock()
-	c.transports = append(c.transports, transport)
+	c.transports = append(c.transports, transport.InmemTransport)
 	c.mu.Unlock()
 	c.connect(len(c.transports) - 1)
 	m := run(t, cfg)
@@ -139,105 +151,94 @@ func leaderWrite(ctx context.Context, m *member, key string) (store.Position, er
 	return m.Commit(ctx, store.Txn{Leader: true, Ops: []store.Op{{Key: key, Value: []byte(m.cfg.ID)}}})
 }
 
-// next waits for a reign in which a write succeeds.
+// next waits for the next leader, and writes a key through it.
 func (c *cluster) next(t *testing.T, reigns <-chan reign, key string) (reign, store.Position) {
 	t.Helper()
-	for {
-		select {
-		case r := <-reigns:
-			p, err := leaderWrite(t.Context(), c.members[r.member], key)
-			if err == nil {
-				return r, p
-			}
-			t.Logf("reign of %d ended before its write: %v", r.member, err)
-		case <-time.After(time.Minute):
-			t.Fatal("nobody leads")
-		}
-	}
+
+	check.Eventually(t, "a leader is elected", func() bool { return len(reigns) > 0 })
+	elected := <-reigns
+
+	position, err := leaderWrite(t.Context(), c.members[elected.member], key)
+	check.NoError(t, err)
+
+	return elected, position
 }
 
 // A leader that is cut off stops leading, another one takes over, nothing that
 // was acknowledged is lost, and the old leader's writes do not get in.
 func TestFailover(t *testing.T) {
-	c := newCluster(t, 3)
-	reigns := c.campaign(t)
-	first, p1 := c.next(t, reigns, "first")
-	old := c.members[first.member]
-	for i, m := range c.members {
-		if i == first.member {
-			continue
-		}
-		if _, err := leaderWrite(t.Context(), m, "x"); !errors.Is(err, store.ErrNotLeader) {
-			t.Errorf("a leader-only commit on a follower: %v", err)
-		}
-		if p, err := m.Barrier(t.Context()); err != nil || !p.Covers(p1) {
-			t.Errorf("barrier on a follower: %v, %v", p, err)
-		}
-		follow(t, m, p1)
-	}
+	t.Parallel()
 
-	c.isolate(first.member)
-	cut := time.Now()
-	if p, err := leaderWrite(t.Context(), old, "lost"); err == nil {
-		t.Errorf("a leader without a majority acknowledged a write at %v", p)
-	}
-	select {
-	case <-first.ctx.Done():
-	case <-time.After(time.Minute):
-		t.Fatal("the isolated leader still leads")
-	}
-	second, p2 := c.next(t, reigns, "second")
-	t.Logf("the next leader wrote %v after the cut", time.Since(cut))
-	if second.member == first.member || !p2.Covers(p1) || p2 == p1 {
-		t.Fatalf("member %d led to %v, then %d to %v", first.member, p1, second.member, p2)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 3)
+		reigns := c.campaign(t)
+		first, p1 := c.next(t, reigns, "first")
+		old := c.members[first.member]
+		for i, m := range c.members {
+			if i == first.member {
+				continue
+			}
+			if _, err := leaderWrite(t.Context(), m, "x"); !errors.Is(err, store.ErrNotLeader) {
+				t.Errorf("a leader-only commit on a follower: %v", err)
+			}
+			if p, err := m.Barrier(t.Context()); err != nil || !p.Covers(p1) {
+				t.Errorf("barrier on a follower: %v, %v", p, err)
+			}
+			follow(t, m, p1)
+		}
 
-	c.connect(first.member)
-	p3, err := leaderWrite(t.Context(), c.members[second.member], "third")
-	for errors.Is(err, store.ErrNotLeader) || errors.Is(err, store.ErrNoLeader) {
-		// The member that returns may have caused another election.
-		second, p3 = c.next(t, reigns, "third")
-		err = nil
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	for i, m := range c.members {
-		follow(t, m, p3)
-		snapshot, err := m.List(t.Context(), "")
+		c.isolate(first.member)
+		cut := time.Now()
+		if p, err := leaderWrite(t.Context(), old, "lost"); err == nil {
+			t.Errorf("a leader without a majority acknowledged a write at %v", p)
+		}
+		select {
+		case <-first.ctx.Done():
+		case <-time.After(time.Minute):
+			t.Fatal("the isolated leader still leads")
+		}
+		second, p2 := c.next(t, reigns, "second")
+		t.Logf("the next leader wrote %v after the cut", time.Since(cut))
+		if second.member == first.member || !p2.Covers(p1) || p2 == p1 {
+			t.Fatalf("member %d led to %v, then %d to %v", first.member, p1, second.member, p2)
+		}
+
+		c.connect(first.member)
+		p3, err := leaderWrite(t.Context(), c.members[second.member], "third")
 		if err != nil {
 			t.Fatal(err)
 		}
-		keys := ""
-		for _, p := range snapshot.Pairs {
-			keys += p.Key + " "
+		for i, m := range c.members {
+			follow(t, m, p3)
+			snapshot, err := m.List(t.Context(), "")
+			if err != nil {
+				t.Fatal(err)
+			}
+			keys := ""
+			for _, p := range snapshot.Pairs {
+				keys += p.Key + " "
+			}
+			if keys != "first second third " {
+				t.Errorf("member %d has %s", i, keys)
+			}
 		}
-		if keys != "first second third " {
-			t.Errorf("member %d has %s", i, keys)
-		}
-	}
-	c.agree(t)
+		c.agree(t)
+	})
 }
 
 // agree waits until all members have the same state. A claim to the leadership
 // may still be on its way to some.
 func (c *cluster) agree(t *testing.T) {
 	t.Helper()
-	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
-	defer stop()
-	for {
+
+	check.Eventually(t, "all members have the same state", func() bool {
 		hashes := map[[32]byte]bool{}
 		for _, m := range c.members {
 			hashes[m.State().Hash()] = true
 		}
-		if len(hashes) == 1 {
-			return
-		}
-		if ctx.Err() != nil {
-			t.Fatalf("the members have %d different states", len(hashes))
-		}
-		runtime.Gosched()
-	}
+
+		return len(hashes) == 1
+	})
 }
 
 // follow waits until m has p.

@@ -2,15 +2,14 @@ package raftstore_test
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/meshd/meshd/server/store"
-	"github.com/meshd/meshd/server/store/raftstore"
 	"github.com/meshd/meshd/server/store/storetest"
+	"github.com/meshd/meshd/tests/check"
 )
 
 // TestSuiteOfThree runs the suite on the leader and on a follower of three
@@ -40,9 +39,10 @@ func TestSuiteOfThree(t *testing.T) {
 				return nil, nil
 			}
 			storetest.Run(t, storetest.Factory{
+				FakeClock: true,
 				Open: func(t *testing.T) store.Engine {
 					t.Helper()
-					c := newClusterOf(t, 3, calm)
+					c := newCluster(t, 3)
 					for _, m := range c.members {
 						clusters.Store(store.Engine(m.Engine), c)
 					}
@@ -67,11 +67,6 @@ func TestSuiteOfThree(t *testing.T) {
 			})
 		})
 	}
-}
-
-// calm makes elections by time-out unlikely on a busy machine.
-func calm(cfg *raftstore.Config) {
-	cfg.HeartbeatTimeout, cfg.ElectionTimeout, cfg.LeaderLease = time.Second, time.Second, time.Second
 }
 
 // pick returns the member that leads, or one that does not.
@@ -115,24 +110,16 @@ func (m *member) closed() bool {
 	}
 }
 
-// elect hands the leadership to m.
+// elect transfers leadership to m.
 func (c *cluster) elect(t *testing.T, m *member) {
 	t.Helper()
-	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
-	defer stop()
-	for !m.Leading() {
-		if now := c.pick(t, true); now != m {
-			if err := now.Transfer(ctx, m.cfg.ID); err != nil && !errors.Is(err, store.ErrNoLeader) {
-				t.Logf("transfer to %s: %v", m.cfg.ID, err)
-			}
-		}
-		select {
-		case <-m.Changed():
-		case <-time.After(20 * time.Millisecond):
-		case <-ctx.Done():
-			t.Fatalf("%s does not lead", m.cfg.ID)
-		}
+
+	leader := c.pick(t, true)
+	if leader != m {
+		check.NoError(t, leader.Transfer(t.Context(), m.cfg.ID))
 	}
+
+	check.Eventually(t, m.cfg.ID+" is the leader", m.Leading)
 }
 
 // index returns which member m is.

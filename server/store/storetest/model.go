@@ -22,7 +22,9 @@ func (s suite) model(t *testing.T) {
 	if s.Peer != nil {
 		engines[1] = s.Peer(t, e)
 	}
-	rapid.Check(t, func(rt *rapid.T) {
+
+	// Given a *testing.T, rapid calls its Deadline method, which panics under synctest.
+	rapid.Check(struct{ testing.TB }{t}, func(rt *rapid.T) {
 		ctx, stop := context.WithTimeout(t.Context(), waitTimeout)
 		defer stop()
 		m := &history{ctx: ctx, engines: engines, want: map[string]modelled{}}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -28,39 +29,52 @@ type Factory struct {
 	// Reopen closes e and opens the same data again, as after a restart. Nil for engines that
 	// store nothing.
 	Reopen func(t *testing.T, e store.Engine) store.Engine
+	// FakeClock runs each test in a testing/synctest bubble, where a busy machine can't cause an election. The engine must not use real sockets.
+	FakeClock bool
 }
 
 // Run tests the engines that f makes.
 func Run(t *testing.T, f Factory) {
 	t.Helper()
 	s := suite{Factory: f}
-	t.Run("transactions are all or nothing", s.transactions)
-	t.Run("conflicts tell the key", s.conflicts)
-	t.Run("limits", s.limits)
-	t.Run("keys", s.keys)
-	t.Run("caller keeps its slices", s.ownership)
-	t.Run("prefixes are isolated", s.prefixes)
-	t.Run("compare-and-set under concurrency", s.counter)
-	t.Run("batches are atomic", s.atomicBatches)
-	t.Run("batches coalesce and lose no deletion", s.coalescing)
-	t.Run("a deletion reaches a watcher that has the key", s.deletions)
-	t.Run("watch resumes", s.resumption)
-	t.Run("watch resets", s.resets)
-	t.Run("watch waits", s.waiting)
-	t.Run("stage", s.stage)
-	t.Run("stage is exclusive", s.stageLost)
-	t.Run("activate misses no write", s.activateConflict)
-	t.Run("replace", s.replace)
-	t.Run("cancelled contexts", s.cancelled)
-	t.Run("close wakes waiters", s.closing)
-	t.Run("lead", s.lead)
-	t.Run("lead is fenced", s.fencing)
-	t.Run("restart keeps everything", s.restart)
-	t.Run("members agree", s.members)
-	t.Run("random histories equal a map", s.model)
+	s.run(t, "transactions are all or nothing", s.transactions)
+	s.run(t, "conflicts tell the key", s.conflicts)
+	s.run(t, "limits", s.limits)
+	s.run(t, "keys", s.keys)
+	s.run(t, "caller keeps its slices", s.ownership)
+	s.run(t, "prefixes are isolated", s.prefixes)
+	s.run(t, "compare-and-set under concurrency", s.counter)
+	s.run(t, "batches are atomic", s.atomicBatches)
+	s.run(t, "batches coalesce and lose no deletion", s.coalescing)
+	s.run(t, "a deletion reaches a watcher that has the key", s.deletions)
+	s.run(t, "watch resumes", s.resumption)
+	s.run(t, "watch resets", s.resets)
+	s.run(t, "watch waits", s.waiting)
+	s.run(t, "stage", s.stage)
+	s.run(t, "stage is exclusive", s.stageLost)
+	s.run(t, "activate misses no write", s.activateConflict)
+	s.run(t, "replace", s.replace)
+	s.run(t, "cancelled contexts", s.cancelled)
+	s.run(t, "close wakes waiters", s.closing)
+	s.run(t, "lead", s.lead)
+	s.run(t, "lead is fenced", s.fencing)
+	s.run(t, "restart keeps everything", s.restart)
+	s.run(t, "members agree", s.members)
+	s.run(t, "random histories equal a map", s.model)
 }
 
 type suite struct{ Factory }
+
+func (s suite) run(t *testing.T, name string, test func(*testing.T)) {
+	t.Helper()
+
+	if !s.FakeClock {
+		t.Run(name, test)
+		return
+	}
+
+	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
+}
 
 func (s suite) elect(t *testing.T, e store.Engine) {
 	t.Helper()

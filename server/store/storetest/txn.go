@@ -80,18 +80,16 @@ func (s suite) conflicts(t *testing.T) {
 			store.ConflictError{Position: at},
 		},
 	} {
-		t.Run(row.name, func(t *testing.T) {
-			for _, ops := range [][]store.Op{nil, {put("a", "3"), put("new", "3"), del("b")}} {
-				row.txn.Ops = ops
-				_, err := e.Commit(short(t), row.txn)
-				var got *store.ConflictError
-				if !errors.Is(err, store.ErrConflict) || !errors.As(err, &got) || *got != row.want {
-					t.Fatalf("with %d operations: %v, want %v", len(ops), err, &row.want)
-				}
-				state, _ := list(t, e, "")
-				expect(t, "after the conflict", state, contents{"a": "2"})
+		for _, ops := range [][]store.Op{nil, {put("a", "3"), put("new", "3"), del("b")}} {
+			row.txn.Ops = ops
+			_, err := e.Commit(short(t), row.txn)
+			var got *store.ConflictError
+			if !errors.Is(err, store.ErrConflict) || !errors.As(err, &got) || *got != row.want {
+				t.Fatalf("%s, with %d operations: %v, want %v", row.name, len(ops), err, &row.want)
 			}
-		})
+			state, _ := list(t, e, "")
+			expect(t, row.name+": after the conflict", state, contents{"a": "2"})
+		}
 	}
 }
 
@@ -127,16 +125,14 @@ func (s suite) limits(t *testing.T) {
 		{"key written twice", store.Txn{Ops: []store.Op{put("a", "x"), del("a")}}, store.ErrInvalid},
 		{"key checked twice", store.Txn{Checks: []store.Check{{Key: "a"}, {Key: "a"}}}, store.ErrInvalid},
 	} {
-		t.Run(row.name, func(t *testing.T) {
-			before, _ := list(t, e, "")
-			if _, err := e.Commit(short(t), row.txn); !errors.Is(err, row.want) {
-				t.Fatalf("commit: %v, want %v", err, row.want)
-			}
-			if row.want != nil {
-				after, _ := list(t, e, "")
-				expect(t, "after a refusal", after, before)
-			}
-		})
+		before, _ := list(t, e, "")
+		if _, err := e.Commit(short(t), row.txn); !errors.Is(err, row.want) {
+			t.Fatalf("%s: %v, want %v", row.name, err, row.want)
+		}
+		if row.want != nil {
+			after, _ := list(t, e, "")
+			expect(t, row.name+": after a refusal", after, before)
+		}
 	}
 }
 
@@ -231,7 +227,6 @@ func (s suite) counter(t *testing.T) {
 		acked atomic.Int64
 		seen  sync.Map
 	)
-	var unknown atomic.Int64 // commits that an election interrupted, as happens on a busy machine
 	read := func(e store.Engine) (int64, uint64, error) {
 		if _, err := e.Barrier(short(t)); err != nil {
 			return 0, 0, err
@@ -259,7 +254,6 @@ func (s suite) counter(t *testing.T) {
 				})
 				switch {
 				case errors.Is(err, store.ErrConflict):
-				case errors.Is(err, store.ErrUnknownOutcome) && unknown.Add(1) <= writers*steps:
 				case err != nil:
 					t.Errorf("commit: %v", err)
 					return
@@ -274,7 +268,7 @@ func (s suite) counter(t *testing.T) {
 		})
 	}
 	group.Wait()
-	if n, _, err := read(e); err != nil || n < writers*steps || n > writers*steps+unknown.Load() {
-		t.Fatalf("%d increments and %d with an unknown outcome gave %d, %v", writers*steps, unknown.Load(), n, err)
+	if n, _, err := read(e); err != nil || n != writers*steps {
+		t.Fatalf("%d increments gave %d, %v", writers*steps, n, err)
 	}
 }
