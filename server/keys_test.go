@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"bytes"
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/meshd/meshd/ca"
@@ -17,6 +19,7 @@ import (
 	"github.com/meshd/meshd/server/audit"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/sim"
 )
 
 // testKey is a cluster key with its ID, and its line in a key file.
@@ -59,11 +62,10 @@ func (i *instance) sdk(t *testing.T) *client.Client {
 }
 
 // awaitKeys waits until no rotation runs, and the keys have the wanted states and secrets.
-func (i *instance) awaitKeys(t *testing.T, active testKey, retired ...testKey) {
+func awaitKeys(ctx context.Context, t *testing.T, api *client.Client, active testKey, retired ...testKey) {
 	t.Helper()
-	api := i.sdk(t)
 	check.Eventually(t, "key "+active.id+" has all secrets", func() bool {
-		status, err := api.ClusterKeys(t.Context())
+		status, err := api.ClusterKeys(ctx)
 		ok := err == nil && !status.Rotating && status.Active == active.id && len(status.Keys) == len(retired)+1
 		for n := 0; ok && n < len(retired); n++ {
 			ok = status.Keys[n].ID == retired[n].id && status.Keys[n].State == client.KeyRetired && status.Keys[n].Secrets == 0
@@ -76,7 +78,7 @@ func (i *instance) awaitKeys(t *testing.T, active testKey, retired ...testKey) {
 }
 
 // dialWith connects to the port of servers as one that proves only the given key, and accepts both.
-func dialWith(t *testing.T, address string, key, other testKey) (*tls.Conn, error) {
+func dialWith(t *testing.T, s *sim.Server, key, other testKey) (*tls.Conn, error) {
 	t.Helper()
 	a, err := ca.NewAdmission(key.ClusterKey, trustDomain, "server-9")
 	if err == nil {
@@ -85,116 +87,172 @@ func dialWith(t *testing.T, address string, key, other testKey) (*tls.Conn, erro
 	if err != nil {
 		t.Fatal(err)
 	}
-	conn, err := tls.Dial("tcp", address, a.ClientConfig("", ca.ALPNRaft))
-	if err != nil {
-		return nil, err
-	}
+
+	raw, err := s.Net.DialContext(t.Context(), "tcp", fmt.Sprintf("127.0.0.1:%d", server.DefaultPeerPort))
+	check.NoError(t, err)
+
+	conn := tls.Client(raw, a.ClientConfig("", ca.ALPNRaft))
 	t.Cleanup(func() { _ = conn.Close() })
 	_ = conn.SetDeadline(time.Now().Add(time.Minute))
 	_, err = conn.Read(make([]byte, 1)) // the greeting, or the refusal
 	return conn, err
 }
 
-// whenAvailable repeats a call for as long as the cluster reports that it is unavailable, and returns the first other result. On an
-// overloaded machine, an election can happen at any time.
-func whenAvailable(t *testing.T, call func() (any, error)) (err error) {
+// placeKeysOnAll replaces the key file of every server.
+func placeKeysOnAll(t *testing.T, mesh *sim.Mesh, keys ...testKey) {
 	t.Helper()
-	check.Retry(t, "the cluster is available", func() error {
-		if _, err = call(); client.CodeOf(err) == client.CodeUnavailable {
-			return err
-		}
-		return nil
-	})
-	return err
+
+	for _, s := range mesh.Servers {
+		placeKeys(t, s.Config.DataDir, keys...)
+	}
 }
 
 func TestClusterKeyRotation(t *testing.T) {
 	t.Parallel()
-	c, old, next := newTrio(t), newTestKey(t), newTestKey(t)
-	c.key = ""
-	for i, dir := range c.dirs {
-		placeKeys(t, dir, old)
-		c.start(t, i)
-	}
-	for i := range c.dirs {
-		c.await(t, i)
-	}
-	first := c.running[0]
-	api, snapshot := first.sdk(t), first.snapshot(t)
-	refused := func(want string) {
-		t.Helper()
-		check.Eventually(t, "a refusal that says "+want, func() bool {
-			_, err := api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: next.id})
-			return client.CodeOf(err) == client.CodeConflict && strings.Contains(err.Error(), want)
-		})
-	}
-	placeKeys(t, c.dirs[0], old, next)
-	placeKeys(t, c.dirs[1], next, old)
-	refused("server server-2 has it, but it is not listed after the active key; server server-3 doesn't have it")
-	placeKeys(t, c.dirs[1], old, next)
-	c.running[2].stop()
-	refused("server server-3 is unreachable")
 
-	established, err := dialWith(t, c.peers[0], old, next)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for range 2 { // repeating it is safe
-		check.Eventually(t, "the rotation starts", func() bool {
-			_, err := api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: next.id, SkipServers: []string{"server-3"}})
-			return err == nil
-		})
-	}
-	first.awaitKeys(t, next, old)
-	if _, err := io.Copy(io.Discard, established); errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Error("a connection of the retired key stays open")
-	}
-	err = whenAvailable(t, func() (any, error) { return api.RotateClusterKey(t.Context(), client.RotateKeyRequest{Key: old.id}) })
-	if client.CodeOf(err) != client.CodeConflict {
-		t.Errorf("back to the retired key: %v", err)
-	}
+	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+		old, next := newTestKey(t), newTestKey(t)
+		mesh.AddServers(3)
+		placeKeysOnAll(t, mesh, old)
+		mesh.StartServers()
 
-	// The server that was down learns why it is refused, and rejoins without a restart.
-	c.start(t, 2)
-	check.Eventually(t, "the log names the new key", func() bool {
-		return strings.Contains(c.logs[2].String(), "it uses key "+next.id+", and this server uses "+old.id)
-	})
-	placeKeys(t, c.dirs[2], old, next)
-	c.await(t, 2)
+		ctx, servers := mesh.Context(), mesh.Servers
+		api := servers[0].API
+		snapshot := saveSnapshot(t, adminHTTP(servers[0]))
 
-	// Only the server that restores needs the snapshot's key.
-	placeKeys(t, c.dirs[1], next)
-	restore := func(through *client.Client) error {
-		return whenAvailable(t, func() (any, error) { return through.RestoreSnapshot(t.Context(), strings.NewReader(snapshot)) })
-	}
-	if err := restore(c.running[1].sdk(t)); client.CodeOf(err) != client.CodeConflict {
-		t.Errorf("a restore without the snapshot's key: %v", err)
-	}
-	if err := restore(api); err != nil {
-		t.Fatal(err)
-	}
-	c.running[2].awaitKeys(t, next, old)
-	oldAudit, _ := audit.Key(old.ClusterKey)
-	nextAudit, _ := audit.Key(next.ClusterKey)
-	for i, dir := range c.dirs {
-		c.running[i].stop()
-		if i == 0 { // it must not fall back to the first key in its file
-			if err := os.WriteFile(filepath.Join(dir, "keyring.json"), nil, 0o600); err != nil {
-				t.Fatal(err)
+		refused := func(want string) {
+			t.Helper()
+
+			_, err := api.RotateClusterKey(ctx, client.RotateKeyRequest{Key: next.id})
+			if client.CodeOf(err) != client.CodeConflict || !strings.Contains(err.Error(), want) {
+				t.Fatalf("rotate: %v, want a conflict that says %q", err, want)
 			}
 		}
-		c.start(t, i)
-		c.await(t, i)
-		if _, err := dialWith(t, c.peers[i], old, next); err == nil {
-			t.Errorf("server %d admits the retired key", i+1)
+		placeKeys(t, servers[0].Config.DataDir, old, next)
+		placeKeys(t, servers[1].Config.DataDir, next, old)
+		refused("server server-2 has it, but it is not listed after the active key; server server-3 doesn't have it")
+		placeKeys(t, servers[1].Config.DataDir, old, next)
+		servers[2].Stop()
+		refused("server server-3 is unreachable")
+
+		established, err := dialWith(t, servers[0], old, next)
+		if err != nil {
+			t.Fatal(err)
 		}
-		if _, err := dialWith(t, c.peers[i], next, old); err != nil {
-			t.Errorf("server %d refuses the active key: %v", i+1, err)
+		for range 2 { // repeating it is safe
+			_, err := api.RotateClusterKey(ctx, client.RotateKeyRequest{Key: next.id, SkipServers: []string{"server-3"}})
+			check.NoError(t, err)
 		}
-		if _, err := audit.Verify(filepath.Join(dir, "audit"), oldAudit, nextAudit); err != nil {
-			t.Error(err)
+		awaitKeys(ctx, t, api, next, old)
+		if _, err := io.Copy(io.Discard, established); errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Error("a connection of the retired key stays open")
 		}
+		_, err = api.RotateClusterKey(ctx, client.RotateKeyRequest{Key: old.id})
+		if client.CodeOf(err) != client.CodeConflict {
+			t.Errorf("back to the retired key: %v", err)
+		}
+
+		// The server that was down learns why it is refused, and rejoins without a restart.
+		servers[2].Start()
+		check.Eventually(t, "the log names the new key", func() bool {
+			return strings.Contains(servers[2].Log(), "it uses key "+next.id+", and this server uses "+old.id)
+		})
+		placeKeys(t, servers[2].Config.DataDir, old, next)
+		servers[2].AwaitStarted()
+
+		// Only the server that restores needs the snapshot's key.
+		placeKeys(t, servers[1].Config.DataDir, next)
+		if _, err := servers[1].API.RestoreSnapshot(ctx, strings.NewReader(snapshot)); client.CodeOf(err) != client.CodeConflict {
+			t.Errorf("a restore without the snapshot's key: %v", err)
+		}
+		if _, err := api.RestoreSnapshot(ctx, strings.NewReader(snapshot)); err != nil {
+			t.Fatal(err)
+		}
+		awaitKeys(ctx, t, servers[2].API, next, old)
+		oldAudit, _ := audit.Key(old.ClusterKey)
+		nextAudit, _ := audit.Key(next.ClusterKey)
+		for i := range servers {
+			dir := servers[i].Config.DataDir
+			servers[i].Stop()
+			if i == 0 { // it must not fall back to the first key in its file
+				if err := os.WriteFile(filepath.Join(dir, "keyring.json"), nil, 0o600); err != nil {
+					t.Fatal(err)
+				}
+			}
+			servers[i].Start()
+			servers[i].AwaitStarted()
+			if _, err := dialWith(t, servers[i], old, next); err == nil {
+				t.Errorf("server %d admits the retired key", i+1)
+			}
+			if _, err := dialWith(t, servers[i], next, old); err != nil {
+				t.Errorf("server %d refuses the active key: %v", i+1, err)
+			}
+			if _, err := audit.Verify(filepath.Join(dir, "audit"), oldAudit, nextAudit); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+}
+
+// Retiring a key closes its connections, and the first response on a new one takes four round trips. If the leader had to replace all of
+// them at once, it would be close to losing its 250 ms lease with a 55 ms round trip, and would lose it with 70 ms.
+func TestKeyRotationCausesNoElection(t *testing.T) {
+	t.Parallel()
+
+	for _, roundTrip := range []time.Duration{55 * time.Millisecond, 70 * time.Millisecond} {
+		t.Run(roundTrip.String(), func(t *testing.T) { rotateWithoutElection(t, roundTrip) })
 	}
+}
+
+// rotateWithoutElection rotates the cluster key once through each server.
+func rotateWithoutElection(t *testing.T, roundTrip time.Duration) {
+	t.Helper()
+
+	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+		active := newTestKey(t)
+		mesh.Network.SetLatency(roundTrip / 2)
+		mesh.AddServers(3)
+		placeKeysOnAll(t, mesh, active)
+		mesh.StartServers()
+
+		before := countElections(mesh)
+		if before == 0 {
+			t.Fatal("the first election wasn't counted")
+		}
+
+		var retired []testKey
+		for _, through := range mesh.Servers {
+			next := newTestKey(t)
+			placeKeysOnAll(t, mesh, active, next)
+
+			_, err := through.API.RotateClusterKey(mesh.Context(), client.RotateKeyRequest{Key: next.id})
+			check.NoError(t, err)
+
+			retired = append(retired, active)
+			active = next
+			awaitKeys(mesh.Context(), t, through.API, active, retired...)
+
+			// A lost lease would lead to an election within this time.
+			time.Sleep(3 * time.Second)
+			synctest.Wait()
+			putNode(t, through, "after-"+through.Config.Name)
+		}
+
+		elections := countElections(mesh) - before
+		if elections != 0 {
+			t.Errorf("%d key rotations caused %d elections, want none", len(retired), elections)
+		}
+	})
+}
+
+// countElections returns how many elections the servers have won.
+func countElections(mesh *sim.Mesh) int {
+	count := 0
+	for _, s := range mesh.Servers {
+		count += strings.Count(s.Log(), "this server is now the Raft leader")
+	}
+
+	return count
 }
 
 func TestRestoreAcrossKeysOnNewServers(t *testing.T) {
@@ -212,7 +270,7 @@ func TestRestoreAcrossKeysOnNewServers(t *testing.T) {
 		t.Fatal(err)
 	}
 	during := lost.snapshot(t)
-	lost.awaitKeys(t, next, old)
+	awaitKeys(t.Context(), t, lost.sdk(t), next, old)
 	after := lost.snapshot(t)
 	lost.stop()
 
@@ -224,7 +282,7 @@ func TestRestoreAcrossKeysOnNewServers(t *testing.T) {
 		if _, err := fresh.sdk(t).RestoreSnapshot(t.Context(), strings.NewReader(row.snapshot)); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		fresh.awaitKeys(t, next, old)
+		awaitKeys(t.Context(), t, fresh.sdk(t), next, old)
 		fresh.stop()
 		placeKeys(t, fresh.dir, next)
 		if again := mustRun(t, server.Config{DataDir: fresh.dir}); !again.roots(t).Equal(roots) {

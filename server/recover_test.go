@@ -11,90 +11,88 @@ import (
 	"testing"
 
 	"github.com/meshd/meshd/server"
+	"github.com/meshd/meshd/tests/sim"
 )
 
 // TestRecover loses two of three servers for ever: the third becomes the cluster,
 // with all that it has, and the others come back empty.
 func TestRecover(t *testing.T) {
 	t.Parallel()
-	c := newTrio(t)
-	for i := range c.dirs {
-		c.start(t, i)
-	}
-	for i := range c.dirs {
-		c.await(t, i)
-	}
-	if code := call(t, c.running[0].local(), http.MethodPut, "http://x/v1/nodes/kept", "", `{"name":"kept"}`, nil); code != http.StatusOK {
-		t.Fatalf("write: %d", code)
-	}
-	if _, err := server.Inspect(t.Context(), c.config(1)); err == nil {
-		t.Error("the state of a running server was read")
-	}
-	for i := range c.dirs {
-		c.running[i].stop()
-	}
-	kept, found := c.newest(t)
-	if len(found.Members) != 3 || found.Last == 0 || found.Term == 0 {
-		t.Errorf("the stopped server: %+v", found)
-	}
-	if err := found.Recover(); err != nil {
-		t.Fatal(err)
-	}
-	config := c.config(kept)
-	if found, err := server.Inspect(t.Context(), config); err != nil || len(found.Members) != 1 {
-		t.Fatalf("after the recovery: %+v, %v", found, err)
-	}
-	everywhere := config
-	everywhere.Bind, everywhere.Advertise = "", ""
-	found, err := server.Inspect(t.Context(), everywhere)
-	if host, _, splitErr := net.SplitHostPort(found.Address); err != nil || splitErr != nil || net.ParseIP(host) == nil {
-		t.Errorf("a server that listens everywhere is at %q, %v", found.Address, err)
-	}
-	c.start(t, kept)
-	c.await(t, kept)
-	get := func(i int) int {
-		return call(t, c.running[i].local(), http.MethodGet, "http://x/v1/nodes/kept", "", "", nil)
-	}
-	if code := get(kept); code != http.StatusOK {
-		t.Errorf("what was written before: %d", code)
-	}
-	for i := range c.dirs {
-		if i == kept {
-			continue
+
+	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+		servers := startCluster(mesh)
+
+		putNode(t, servers[0], "kept")
+
+		if _, err := server.Inspect(t.Context(), servers[1].Config); err == nil {
+			t.Error("the state of a running server was read")
 		}
-		if err := os.RemoveAll(filepath.Join(c.dirs[i], "store")); err != nil {
+
+		mesh.StopServers()
+
+		kept, found := newestServer(t, servers)
+		if len(found.Members) != 3 || found.Last == 0 || found.Term == 0 {
+			t.Errorf("the stopped server: %+v", found)
+		}
+		if err := found.Recover(); err != nil {
 			t.Fatal(err)
 		}
-		c.start(t, i)
-		c.await(t, i)
-		if code := get(i); code != http.StatusOK {
-			t.Errorf("through server %d, which came back empty: %d", i+1, code)
+		config := servers[kept].Config
+		if found, err := server.Inspect(t.Context(), config); err != nil || len(found.Members) != 1 {
+			t.Fatalf("after the recovery: %+v, %v", found, err)
 		}
-	}
-	var members struct {
-		Members []struct{ Name string }
-	}
-	if code := call(t, c.running[kept].local(), http.MethodGet, "http://x/v1/status", "", "", &members); code != http.StatusOK {
-		t.Fatalf("status: %d", code)
-	}
-	var names []string
-	for _, m := range members.Members {
-		names = append(names, m.Name)
-	}
-	if slices.Sort(names); !slices.Equal(names, []string{"server-1", "server-2", "server-3"}) {
-		t.Errorf("members: %v", names)
-	}
-	config.DataDir = privateDir(t)
-	if _, err := server.Inspect(t.Context(), config); !errors.Is(err, server.ErrNoState) {
-		t.Errorf("an empty directory: %v", err)
-	}
+		everywhere := config
+		everywhere.Bind, everywhere.Advertise = "", ""
+		found, err := server.Inspect(t.Context(), everywhere)
+		if host, _, splitErr := net.SplitHostPort(found.Address); err != nil || splitErr != nil || net.ParseIP(host) == nil {
+			t.Errorf("a server that listens everywhere is at %q, %v", found.Address, err)
+		}
+		servers[kept].Start()
+		servers[kept].AwaitStarted()
+		get := func(i int) int {
+			return call(t, adminHTTP(servers[i]), http.MethodGet, "http://x/v1/nodes/kept", "", "", nil)
+		}
+		if code := get(kept); code != http.StatusOK {
+			t.Errorf("what was written before: %d", code)
+		}
+		for i := range servers {
+			if i == kept {
+				continue
+			}
+			if err := os.RemoveAll(filepath.Join(servers[i].Config.DataDir, "store")); err != nil {
+				t.Fatal(err)
+			}
+			servers[i].Start()
+			servers[i].AwaitStarted()
+			if code := get(i); code != http.StatusOK {
+				t.Errorf("through server %d, which came back empty: %d", i+1, code)
+			}
+		}
+		var members struct {
+			Members []struct{ Name string }
+		}
+		if code := call(t, adminHTTP(servers[kept]), http.MethodGet, "http://x/v1/status", "", "", &members); code != http.StatusOK {
+			t.Fatalf("status: %d", code)
+		}
+		var names []string
+		for _, m := range members.Members {
+			names = append(names, m.Name)
+		}
+		if slices.Sort(names); !slices.Equal(names, []string{"server-1", "server-2", "server-3"}) {
+			t.Errorf("members: %v", names)
+		}
+		config.DataDir = privateDir(t)
+		if _, err := server.Inspect(t.Context(), config); !errors.Is(err, server.ErrNoState) {
+			t.Errorf("an empty directory: %v", err)
+		}
+	})
 }
 
-// newest returns the stopped server that has all that any of them has.
-func (c *trio) newest(t *testing.T) (which int, best server.Recovery) {
+// newestServer returns the stopped server that has all that any of them has.
+func newestServer(t *testing.T, servers []*sim.Server) (which int, best server.Recovery) {
 	t.Helper()
-	for i := range c.dirs {
-		found, err := server.Inspect(t.Context(), c.config(i))
+	for i := range servers {
+		found, err := server.Inspect(t.Context(), servers[i].Config)
 		if err != nil {
 			t.Fatal(err)
 		}

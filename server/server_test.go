@@ -460,11 +460,16 @@ func TestSnapshotRestore(t *testing.T) {
 
 func (i *instance) snapshot(tb testing.TB) string {
 	tb.Helper()
+	return saveSnapshot(tb, i.local())
+}
+
+func saveSnapshot(tb testing.TB, admin *http.Client) string {
+	tb.Helper()
 	req, err := http.NewRequestWithContext(tb.Context(), http.MethodGet, "http://x/v1/snapshot", nil)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	res, err := i.local().Do(req)
+	res, err := admin.Do(req)
 	if err != nil {
 		tb.Fatal(err)
 	}

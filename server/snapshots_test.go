@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/server/backup"
 	"github.com/meshd/meshd/server/client"
 	"github.com/meshd/meshd/tests/check"
+	"github.com/meshd/meshd/tests/sim"
 )
 
 // The server that leads takes a snapshot by itself, encrypted under its own key,
@@ -55,48 +56,40 @@ func TestScheduledSnapshot(t *testing.T) {
 // that it is.
 func TestSnapshotOfACluster(t *testing.T) {
 	t.Parallel()
-	c := newTrio(t)
-	for i := range c.dirs {
-		c.start(t, i)
-	}
-	for i := range c.dirs {
-		c.await(t, i)
-	}
-	node := func(method string, through int, name, body string) int {
-		return call(t, c.running[through].local(), method, "http://x/v1/nodes/"+name, "", body, nil)
-	}
-	check.Eventually(t, "a write", func() bool { return node(http.MethodPut, 0, "vm-a", `{"name":"vm-a"}`) == http.StatusOK })
-	for through := range c.dirs {
-		snapshot := c.running[through].snapshot(t)
-		other := (through + 1) % len(c.dirs)
-		check.Eventually(t, "a deletion", func() bool {
-			code := node(http.MethodDelete, other, "vm-a", "")
-			return code == http.StatusOK || code == http.StatusNotFound
-		})
-		var done client.Restored
-		if code := call(t, c.running[other].local(), http.MethodPut, "http://x/v1/snapshot", "", snapshot, &done); code != http.StatusOK {
-			t.Fatalf("saved by server %d, restored by %d: status %d", through+1, other+1, code)
-		}
-		if !slices.Contains(done.Changes, client.RecordChange{Kind: "node", Added: 1}) {
-			t.Errorf("%+v", done)
-		}
-		for i := range c.dirs {
-			var read int
-			check.Eventually(t, "the server has a leader", func() bool { // a busy machine causes elections
-				read = node(http.MethodGet, i, "vm-a", "")
-				return read != http.StatusServiceUnavailable
-			})
-			if read != http.StatusOK {
-				t.Errorf("server %d, after a restore by %d: status %d", i+1, other+1, read)
+
+	sim.Run(t, func(t *testing.T, mesh *sim.Mesh) {
+		servers := startCluster(mesh)
+
+		putNode(t, servers[0], "vm-a")
+
+		for through := range servers {
+			snapshot := saveSnapshot(t, adminHTTP(servers[through]))
+			other := (through + 1) % len(servers)
+
+			deleted := call(t, adminHTTP(servers[other]), http.MethodDelete, "http://x/v1/nodes/vm-a", "", "", nil)
+			if deleted != http.StatusOK {
+				t.Fatalf("delete through %s: status %d", servers[other], deleted)
 			}
-			var members struct {
-				Members []client.Member `json:"members"`
+
+			var done client.Restored
+			if code := call(t, adminHTTP(servers[other]), http.MethodPut, "http://x/v1/snapshot", "", snapshot, &done); code != http.StatusOK {
+				t.Fatalf("saved by server %d, restored by %d: status %d", through+1, other+1, code)
 			}
-			if code := call(t, c.running[i].local(), http.MethodGet, "http://x/v1/status", "", "", &members); code != http.StatusOK || len(members.Members) != 3 {
-				t.Errorf("server %d, after a restore by %d: status %d, %d members", i+1, other+1, code, len(members.Members))
+			if !slices.Contains(done.Changes, client.RecordChange{Kind: "node", Added: 1}) {
+				t.Errorf("%+v", done)
+			}
+			for i := range servers {
+				expectNode(t, servers[i], "vm-a")
+
+				var members struct {
+					Members []client.Member `json:"members"`
+				}
+				if code := call(t, adminHTTP(servers[i]), http.MethodGet, "http://x/v1/status", "", "", &members); code != http.StatusOK || len(members.Members) != 3 {
+					t.Errorf("server %d, after a restore by %d: status %d, %d members", i+1, other+1, code, len(members.Members))
+				}
 			}
 		}
-	}
+	})
 }
 
 // A server shows the certificate of the CA that a restore has brought as soon as it
