@@ -200,7 +200,10 @@ func TestKeyRotationCausesNoElection(t *testing.T) {
 	t.Parallel()
 
 	for _, roundTrip := range []time.Duration{55 * time.Millisecond, 70 * time.Millisecond} {
-		t.Run(roundTrip.String(), func(t *testing.T) { rotateWithoutElection(t, roundTrip) })
+		t.Run(roundTrip.String(), func(t *testing.T) {
+			t.Parallel()
+			rotateWithoutElection(t, roundTrip)
+		})
 	}
 }
 

@@ -1,3 +1,4 @@
+//nolint:thelper // the suite's methods are tests, not helpers
 package storetest
 
 import (
