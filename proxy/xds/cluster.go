@@ -209,6 +209,8 @@ func (u *upstream) cluster(name string, c *proxy.Cluster, choice *traffic.Choice
 	out.ConnectTimeout = durationpb.New(choice.Timeouts.Connect.Std() + handshakeTimeout)
 	out.UpstreamConnectionOptions = &clusterpb.UpstreamConnectionOptions{TcpKeepalive: keepalive()}
 	out.OutlierDetection = ejection(settings.Ejection)
+	// By default, Envoy batches health changes for a second, so an instance that fails again right after its ejection ends keeps its traffic.
+	out.CommonLbConfig = &clusterpb.Cluster_CommonLbConfig{UpdateMergeWindow: durationpb.New(0)}
 	caps.MaxConnections, caps.MaxPendingRequests = count(cmp.Or(c.Limits.Connections, defaultCap)), count(cmp.Or(c.Limits.Pending, defaultCap))
 	caps.RetryBudget = &clusterpb.CircuitBreakers_Thresholds_RetryBudget{
 		BudgetPercent: &typepb.Percent{Value: min(100, float64(settings.RetryBudget.Percent))}, MinRetryConcurrency: count(settings.RetryBudget.MinPerSecond),

@@ -257,8 +257,7 @@ func (r *report) outlierTable() harness.Table {
 		Title: "Slow and failing instances",
 		Intro: fmt.Sprintf("The client sends %d requests/s, without retries, to instances that normally respond in %s. The measurement starts two seconds into the failure and lasts %s. "+
 			"mesh-proxy uses its defaults, and %s is mesh-proxy with that load balancer. "+
-			"Envoy runs as one hop with the settings that meshd gives it: least-request load balancing, and ejection of up to half of the instances. "+
-			"The benchmark also sets its `update_merge_window` to 0, so that ejections take effect immediately. "+
+			"Envoy runs as one hop with the settings that meshd gives it: least-request load balancing, and immediate ejection of up to half of the instances. "+
 			"Like mesh-proxy, it first ejects an instance for one second, and then risks a few requests to find out whether it has recovered. "+
 			"%s keeps Envoy's default of 30 seconds, which outlasts the measurement. "+
 			"Latency covers successful requests, and ejections include failed probes.",
