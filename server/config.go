@@ -110,6 +110,8 @@ type Config struct {
 	PeerListener net.Listener `json:"-"`
 	// PeerDialer, if set, connects to the other servers instead of TCP.
 	PeerDialer system.Dialer `json:"-"`
+	// LogSegmentBytes, if set, is the size of the Raft log's preallocated files. Small ones make a server cheaper to start in tests.
+	LogSegmentBytes int `json:"-"`
 	// ListenAdmin, if set, is called instead of creating AdminSocket. Every client of its listener has admin access.
 	ListenAdmin func() (net.Listener, error) `json:"-"`
 }

@@ -35,10 +35,12 @@ const (
 	ageInterval = 100 * time.Millisecond
 )
 
-// Config describes this server. All fields except Network are required.
+// Config describes this server. All fields except Network and SegmentBytes are required.
 type Config struct {
 	// Dir is the state directory of the store, Name the name of this server.
 	Dir, Name string
+	// SegmentBytes is as in raftstore.Config.
+	SegmentBytes int
 	// Version is the binary's version, and Started is when the process started.
 	Version string
 	Started time.Time
@@ -89,7 +91,10 @@ func New(config Config, newState func(store.Engine) *state.State, log *slog.Logg
 		return nil, fmt.Errorf("open the store: %w", err)
 	}
 	c := &Cluster{ID: id, config: config, log: log, syncs: newSyncHistogram()}
-	engine := raftstore.Config{Dir: config.Dir, ID: id, ObserveSync: func(took time.Duration) { c.syncs.Observe(took.Seconds()) }}
+	engine := raftstore.Config{
+		Dir: config.Dir, ID: id, SegmentBytes: config.SegmentBytes,
+		ObserveSync: func(took time.Duration) { c.syncs.Observe(took.Seconds()) },
+	}
 	if c.peer, err = config.Connect(id, log); err != nil {
 		return nil, err
 	}

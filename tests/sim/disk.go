@@ -14,7 +14,7 @@ import (
 
 // hasRoom reports whether dir is writable and large enough for several meshes. In a container, /dev/shm often has only 64 MiB.
 func hasRoom(dir string) bool {
-	const needed = 4 << 30
+	const needed = 1 << 30
 
 	var stats unix.Statfs_t
 	if unix.Access(dir, unix.W_OK) != nil || unix.Statfs(dir, &stats) != nil {

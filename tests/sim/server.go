@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/server"
 	"github.com/meshd/meshd/server/client"
+	"github.com/meshd/meshd/server/store/raftdisk"
 	"github.com/meshd/meshd/tests/check"
 	"github.com/meshd/meshd/tests/testutil/simnet"
 )
@@ -51,6 +52,7 @@ func (m *Mesh) AddServers(count int) {
 			Advertise:       ip,
 			BootstrapExpect: count,
 			RetryJoin:       ips,
+			LogSegmentBytes: raftdisk.MinSegment,
 		}
 		check.NoError(m.t, ca.WriteClusterKey(config.ClusterKeyFile, key))
 
