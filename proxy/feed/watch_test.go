@@ -75,7 +75,7 @@ func TestAskOnce(t *testing.T) {
 
 	h = heard{}
 	check.NoError(t, a.Ask(t.Context(), flow.Query{Want: flow.Denials}, h.take))
-	if diff := cmp.Diff([]flow.Answer{{Done: true, Error: "why not"}}, h.all()); diff != "" {
+	if diff := cmp.Diff([]flow.Answer{{Done: true, Error: "why not", ErrorCode: flow.ErrorOther}}, h.all()); diff != "" {
 		t.Error(diff)
 	}
 	if err := a.Ask(t.Context(), flow.Query{Want: "nonsense"}, h.take); !errors.Is(err, flow.ErrQuery) {
