@@ -25,7 +25,7 @@ const (
 	// maxReport is the size limit for a report's JSON.
 	maxReport = 64 << 10
 	// reportBytes is an upper bound on the size of a node's status.
-	reportBytes = 19 << 10
+	reportBytes = 20 << 10
 )
 
 // problemReports buffers agents' reports of host problems until they are written. Only each node's latest report is kept.

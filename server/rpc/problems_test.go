@@ -1,7 +1,6 @@
 package rpc_test
 
 import (
-	"bytes"
 	"fmt"
 	"slices"
 	"strings"
@@ -109,7 +108,7 @@ func TestManyProblemsAtOnce(t *testing.T) {
 	})
 }
 
-// Kinds and subjects are validated, reach the other servers, and add no field to the stored record.
+// Kinds and subjects are validated, reach the other servers, and don't raise the feature level.
 func TestProblemKinds(t *testing.T) {
 	t.Parallel()
 	cluster3(t, func(t *testing.T, c *several) { //nolint:thelper // the body of the test
@@ -124,6 +123,8 @@ func TestProblemKinds(t *testing.T) {
 			{Code: "disk", Severity: "error", Reason: "a b c"},
 		}
 
+		levelBefore := c.servers["s2"].state.Snapshot().FeatureLevel()
+
 		_, err := c.servers["s1"].tryPipe(as(t.Context(), c.nodes(1)[0]), &meshpb.Hello{Session: "a", Problems: encode(t, sent)})
 		if err != nil {
 			t.Fatal(err)
@@ -134,8 +135,10 @@ func TestProblemKinds(t *testing.T) {
 		if !slices.Equal(status.Value.Problems, want) {
 			t.Error(cmp.Diff(want, status.Value.Problems))
 		}
-		if bytes.Contains(status.Raw, []byte(`"kind"`)) || bytes.Contains(status.Raw, []byte(`"subject"`)) {
-			t.Errorf("the record has fields that 0.3.0 doesn't know: %s", status.Raw)
+
+		levelAfter := c.servers["s2"].state.Snapshot().FeatureLevel()
+		if levelAfter != levelBefore {
+			t.Errorf("the report raised the feature level from %d to %d", levelBefore, levelAfter)
 		}
 	})
 }

@@ -42,8 +42,6 @@ type Table[K comparable, V any] struct {
 	encode func(K) []string
 	decode func([]string) (K, error)
 	read   func(K, []byte) (V, error)
-	// stored, if not nil, converts a value to the form that is written. read reverses it.
-	stored func(V) V
 	// level is the feature level that a cluster must have before a record of
 	// this value may be written; nil is level 1.
 	level func(V) int
@@ -111,10 +109,6 @@ func (t *Table[K, V]) Pending(tx *Tx) int { return t.Len(tx) + tx.tables[t.kind]
 
 // Put writes value, encoded as JSON. It is for system-generated records; use PutRaw for user-written specs.
 func (t *Table[K, V]) Put(tx *Tx, key K, value V) error {
-	if t.stored != nil {
-		value = t.stored(value)
-	}
-
 	raw, err := json.Marshal(value)
 	if err != nil {
 		return fmt.Errorf("encode %s %s: %w", t.kind, t.name(key), err)

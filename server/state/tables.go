@@ -98,7 +98,7 @@ var (
 	}
 	// NodeStatuses holds the status that each agent reports, by node. See also Snapshot.TroubledBy.
 	NodeStatuses = &Table[string, catalog.NodeStatus]{
-		kind: "node-status", encode: encodeName, decode: decodeName, read: readNodeStatus, stored: storedNodeStatus,
+		kind: "node-status", encode: encodeName, decode: decodeName, read: lenient[string, catalog.NodeStatus],
 		also: func(node string, st catalog.NodeStatus) (keys []string) {
 			for _, p := range st.Problems {
 				if n, err := catalog.ParseName(p.Service); err == nil {
