@@ -81,7 +81,7 @@ SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|intero
 SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
-	'0 test-long test-docs test-ansible $(SHORT)' \
+	'0 test test-docs test-ansible $(SHORT)' \
 	'10 prebuild-race gen-check $(LINTS) cross-check'
 
 .PHONY: help
@@ -114,17 +114,15 @@ LONGEST := ./proxy/dataplane ./server ./tests/remedies ./tests/loopback ./cmd/me
 # With the default GOGC, the linker and the tests spend much of their time collecting small heaps.
 UNIT = GOGC=400 go test -p $$((2 * $(JOBS))) -parallel $(JOBS) -timeout 30m $(if $(filter ./...,$(PKGS)),$(LONGEST)) $(PKGS)
 
-.PHONY: test test-long
-test: ## run the tests that need only Go
-	$(UNIT) -short
-test-long: ## the same, with the randomized and stress tests at the size that CI runs
-	$(UNIT)
+.PHONY: test
+test: ## run the tests that need only Go; LONG=1 runs the randomized and stress tests at full size
+	$(UNIT) $(if $(LONG),,-short)
 
 .PHONY: ci
-ci: ## what CI runs: lint, gen-check, test-long, test-race and the integration suites, side by side (root)
+ci: ## what CI runs: lint, gen-check, test, test-race and the integration suites, side by side (root)
 	@[[ $$(id -u) == 0 ]] || { echo "make ci: the integration suites need root; make test and make lint don't" >&2; exit 1; }
 	@tests/setup/lanes.sh '0 setup-ci' '0 prebuild'
-	@tests/setup/lanes.sh $(LANES)
+	@LONG=1 tests/setup/lanes.sh $(LANES)
 
 .PHONY: check
 check: ci race bench-guard ## everything that a change must pass: ci, race and bench-guard (root)

@@ -14,6 +14,7 @@ set -euo pipefail
 # whole Python: the command python3 may be python3-minimal's, without a library.
 # python3:NAME is a module of Debian's Python.)
 table='
+test  gcc      build-essential
 test  curl     curl
 test  nginx    nginx-light
 test  haproxy  haproxy
