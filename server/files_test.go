@@ -102,6 +102,7 @@ func damagedStart(t *testing.T, dir, method string) string {
 	t.Helper()
 	config := server.Config{TrustDomain: trustDomain, DataDir: dir, AdminSocket: filepath.Join(filepath.Dir(dir), "a.sock")}
 	config.Listener, config.PeerListener = listen(t), listen(t)
+	config.LogSegmentBytes = logSegmentBytes
 	log := &buffer{}
 	s, err := server.New(config, slog.New(slog.NewTextHandler(log, nil)))
 	if err != nil {

@@ -28,6 +28,9 @@ import (
 
 const trustDomain = "mesh.test"
 
+// logSegmentBytes is small because a server reads a whole segment of its Raft log at every start.
+const logSegmentBytes = 2 << 20
+
 // instance is a running server.
 type instance struct {
 	*server.Server
@@ -40,6 +43,7 @@ type instance struct {
 func run(tb testing.TB, config server.Config) (*instance, error) {
 	tb.Helper()
 	config.Listener = listen(tb)
+	config.LogSegmentBytes = logSegmentBytes
 	if config.TrustDomain == "" {
 		config.TrustDomain = trustDomain
 	}

@@ -59,7 +59,7 @@ func TestPage(t *testing.T) {
 	wantLines(t, readme,
 		"| HTTP/1.1 request at full load | 30.0 µs | 25–25% less | **50–50% more** |\n",
 		"| gRPC unary call at full load | 30.0 µs | 50–50% less | ",
-		"add 0.20 ms to the median latency", "uses 5.0 MiB of memory",
+		"add 0.20 ms to the median latency", "uses 5.0 MiB of private memory",
 	)
 }
 

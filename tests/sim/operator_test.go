@@ -61,7 +61,7 @@ func send[Request, Response any](
 
 // position returns the store's position, from a linearizable read.
 func (w *world) position() catalog.Position {
-	list := func(api *client.Client, ctx context.Context, kind client.Kind) (client.List, error) { //nolint:revive // the shape of a method
+	list := func(api *client.Client, ctx context.Context, kind client.Kind) (client.List, error) {
 		return api.List(ctx, kind, client.Selection{})
 	}
 
@@ -173,7 +173,7 @@ type snapshot struct {
 func (w *world) saveSnapshot() {
 	w.Logf("save snapshot %d", len(w.snapshots))
 
-	save := func(api *client.Client, ctx context.Context, _ any) ([]byte, error) { //nolint:revive // the shape of a method
+	save := func(api *client.Client, ctx context.Context, _ any) ([]byte, error) {
 		var buffer bytes.Buffer
 		_, err := api.SaveSnapshot(ctx, &buffer)
 
@@ -204,7 +204,7 @@ func (w *world) restore(index int) {
 		member.registered = false
 	}
 
-	restore := func(api *client.Client, ctx context.Context, data []byte) (client.Restored, error) { //nolint:revive // the shape of a method
+	restore := func(api *client.Client, ctx context.Context, data []byte) (client.Restored, error) {
 		return api.RestoreSnapshot(ctx, bytes.NewReader(data))
 	}
 

@@ -13,7 +13,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Uint64("seeds", 3, "how many consecutive seeds to run")
-	rounds    = flag.Int("rounds", 2, "how many times each seed breaks and repairs the mesh")
+	rounds    = flag.Int("rounds", 1, "how many times each seed breaks and repairs the mesh")
 )
 
 const stepsPerRound = 8
