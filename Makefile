@@ -266,11 +266,12 @@ race: setup programs ## every package but the suites under the race detector (ro
 	packages=$$(go list -tags integration $(PKGS) | grep -v -E '/($(SUITE_DIRS)|tests/(bench|arch))(/|$$)'); \
 	$(RACE) -tags integration $$packages
 
-# The proxy without its Envoy translator, which takes minutes to compile, and the simulation.
-RACE_IN_CI = $$(go list ./proxy/... ./tests/sim | grep -v /proxy/xds)
+# The simulation and the proxy's concurrent packages. The codecs have no goroutines, dataplane's
+# tests use the balancer concurrently, and xds runs in the agent and takes minutes to compile.
+RACE_IN_CI = $$(go list ./tests/sim ./proxy/... | grep -v -E '/proxy/(hpack|http1|balance|xds)$$')
 .PHONY: test-race prebuild-race
 test-race: ## the proxy and the simulation under the race detector (needs gcc)
-	$(RACE) -short $(RACE_IN_CI)
+	GOGC=400 $(RACE) -short $(RACE_IN_CI)
 prebuild-race:
 	CGO_ENABLED=1 $(FAST) go list -race -test -export -f '' $(RACE_IN_CI) >/dev/null
 
