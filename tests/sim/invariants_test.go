@@ -108,7 +108,7 @@ func (w *world) checkServers() error {
 	return nil
 }
 
-// checkTrust requires a member to trust exactly the servers' roots, and no certificate of a revoked host.
+// checkTrust requires a member to trust exactly the servers' roots, and no revoked certificate.
 func (w *world) checkTrust(member *host) error {
 	roots, err := w.Servers[0].API.Roots(w.Context())
 	if err != nil {
@@ -118,6 +118,12 @@ func (w *world) checkTrust(member *host) error {
 	plan := member.Proxy.Plan()
 	if !plan.Bundle.SameRoots(roots) {
 		return fmt.Errorf("%s and the servers trust different roots", member)
+	}
+
+	for _, leaf := range w.revokedLeaves {
+		if plan.Verify(leaf) == nil {
+			return fmt.Errorf("%s accepts a revoked certificate of %s", member, leaf.ID())
+		}
 	}
 
 	for _, outsider := range w.outsiders {

@@ -77,6 +77,8 @@ func (w *world) revokeLeaf(n *node) {
 	// The servers forget the certificates of a retired root, which an unreachable host may still have.
 	request := client.RevokeRequest{Serial: leaf.Chain()[0].SerialNumber.Text(16)}
 	send(w, (*client.Client).Revoke, request, client.CodeNotFound)
+
+	w.revokedLeaves = append(w.revokedLeaves, leaf)
 }
 
 func (w *world) deleteNode(n *node) {

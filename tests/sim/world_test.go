@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/intentions"
 	"github.com/meshd/meshd/tests/sim"
 )
@@ -39,6 +40,8 @@ type world struct {
 	outsiders  []*host
 	intentions map[sim.Route]intentions.Action
 	snapshots  []snapshot
+	// revokedLeaves are the certificates that were revoked individually.
+	revokedLeaves []*ca.Leaf
 	// generations lists the store's generations so far. Each restore adds one.
 	generations []string
 }
