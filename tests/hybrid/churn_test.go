@@ -32,7 +32,8 @@ func TestFleetChurn(t *testing.T) {
 	t.Parallel()
 	s := newShipyard(t, docker)
 	s.must("meshctl check --local --wait --agent-socket agent.sock") // the proxy has begun
-	before := [2]int{descriptors(t, s.agent).all, descriptors(t, s.proxy).all}
+	// Both processes will keep two descriptors of the mesh port, and the proxy will open its access log.
+	limits := [2]int{descriptors(t, s.agent).other + 2, descriptors(t, s.proxy).other + 3}
 	started, journal := 0, s.Write("", 0o600, "journal")
 	start := func() string {
 		started++
@@ -65,13 +66,13 @@ func TestFleetChurn(t *testing.T) {
 	s.clear()
 	for i, p := range []*machines.Process{s.agent, s.proxy} {
 		check.Within(t, patience, p.Name+" holds nothing of containers", func() string {
-			// Idle connections to the engine, and the access log, may have come since.
-			if held := descriptors(t, p); held.foreign > 0 || held.all > before[i]+3 {
-				return fmt.Sprintf("%+v, and %d before the first", held, before[i])
+			held := descriptors(t, p)
+			if held.foreign > 0 || held.transient > maxTransient || held.other > limits[i] {
+				return fmt.Sprintf("%+v, want at most %d transient and %d other descriptors", held, maxTransient, limits[i])
 			}
 			return ""
 		})
-		t.Logf("%s: %d descriptors before, %+v after", p.Name, before[i], descriptors(t, p))
+		t.Logf("%s: descriptors: %+v, with a limit of %d others", p.Name, descriptors(t, p), limits[i])
 	}
 	// The mesh port stays open for the connections of departed services (ADR 0040).
 	if left := s.status(); len(left.Instances) > 0 || len(left.Listeners) != 1 || left.Listeners[0].Name != "mesh" {
@@ -116,7 +117,24 @@ func (s shipyard) judge(requests []request, deaths map[string]death) {
 	s.T.Logf("%d containers killed, %d requests; lost with them: %d that the application had read, %d in its socket", len(deaths), len(requests), inside, unread)
 }
 
-type held struct{ all, foreign int }
+type held struct{ foreign, transient, other int }
+
+// maxTransient allows for the engine's event stream, two idle connections to it, and the subscription to address changes.
+const maxTransient = 4
+
+// isTransient reports whether a socket is one that the agent opens and closes as it goes, so that a baseline may or may not include it.
+func isTransient(socket int) bool {
+	remote, _ := unix.Getpeername(socket)
+
+	switch address := remote.(type) {
+	case *unix.SockaddrNetlink:
+		return true
+	case *unix.SockaddrInet4:
+		return address.Port == 2375 // the engine; see newShipyard
+	default:
+		return false
+	}
+}
 
 // descriptors counts those of a process. Foreign ones keep another network alive.
 func descriptors(t *testing.T, p *machines.Process) (h held) {
@@ -131,15 +149,23 @@ func descriptors(t *testing.T, p *machines.Process) (h held) {
 	for _, e := range entries {
 		target, _ := os.Readlink(dir + "fd/" + e.Name())
 		number, _ := strconv.Atoi(e.Name())
+		transient := false
 		if socket, err := unix.PidfdGetfd(process, number, 0); err == nil {
+			transient = isTransient(socket)
 			if network, err := unix.IoctlRetInt(socket, unix.SIOCGSKNS); err == nil {
 				target, _ = os.Readlink(fmt.Sprint("/proc/self/fd/", network))
 				_ = unix.Close(network)
 			}
 			_ = unix.Close(socket)
 		}
-		if h.all++; strings.HasPrefix(target, "net:") && target != own {
+
+		switch {
+		case strings.HasPrefix(target, "net:") && target != own:
 			h.foreign++
+		case transient:
+			h.transient++
+		default:
+			h.other++
 		}
 	}
 	return h
