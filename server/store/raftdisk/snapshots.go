@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -71,6 +72,9 @@ func (s Snapshots) Create(version raft.SnapshotVersion, index, term uint64, memb
 	if err != nil {
 		return nil, err
 	}
+
+	s.awaitUnusedName(term, index)
+
 	sink, err := s.FileSnapshotStore.Create(version, index, term, members, membersIndex, trans)
 	if err != nil {
 		return nil, err
@@ -79,6 +83,16 @@ func (s Snapshots) Create(version raft.SnapshotVersion, index, term uint64, memb
 		return nil, errors.Join(fmt.Errorf("create snapshot %s: %w", sink.ID(), err), sink.Cancel())
 	}
 	return sealedSink{SnapshotSink: sink, dir: filepath.Join(s.dir, sink.ID()+".tmp")}, nil
+}
+
+// awaitUnusedName keeps a snapshot from getting the name of an existing one, which would be a fatal error. Raft names a snapshot after its
+// term, its index and the current millisecond, and can save the same snapshot twice in a row.
+func (s Snapshots) awaitUnusedName(term, index uint64) {
+	name := fmt.Sprintf("%d-%d-%d", term, index, time.Now().UnixMilli())
+
+	if _, err := os.Stat(filepath.Join(s.dir, name)); err == nil {
+		<-time.After(time.Millisecond)
+	}
 }
 
 type sealedSink struct {
