@@ -77,14 +77,12 @@ SUITE_DIRS := tests/(docs|e2e|hybrid|fault|conformance|traffic|consultest|intero
 # The lanes of `make ci`: a niceness, then targets that run in order. Two lanes of tests
 # keep two CPUs busy, and linters and cross-compilers get whatever time they leave.
 # e2e and fault each start dozens of processes, so they share a lane. The shorter suites,
-# longest first, go to whichever lane is free, so that both finish together. The linters
-# that use only one CPU have their own lane, so that they don't run alone at the end.
+# longest first, go to whichever lane is free, so that both finish together.
 SHORT := $(addprefix test-,terraform motion tagged race nomad databases packages conformance ui day churn reach hybrid images traffic consultest)
 LANES = \
 	'0 test-e2e test-fault $(SHORT)' \
 	'0 test test-docs test-ansible $(SHORT)' \
-	'10 prebuild-race gen-check lint-go lint-windows cross-check' \
-	'10 $(filter-out lint-go lint-windows,$(LINTS))'
+	'10 prebuild-race gen-check $(LINTS) cross-check'
 
 .PHONY: help
 help: ## list the targets
