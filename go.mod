@@ -2,7 +2,11 @@ module github.com/meshd/meshd
 
 go 1.26.0
 
-ignore ./server/ui/node_modules
+// Installers create and remove directories in these while other go commands run.
+ignore (
+	./bin
+	./server/ui/node_modules
+)
 
 require (
 	github.com/Microsoft/go-winio v0.6.2
