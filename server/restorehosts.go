@@ -24,10 +24,54 @@ func (c *restoreCheck) keepSuccessor(pair store.Pair) {
 	}
 }
 
+// dropReplaced leaves out the records that would readmit a replaced host when keepSuccessor has no record to keep instead, for example
+// because the node has since been deleted.
+func (c *restoreCheck) dropReplaced(pair store.Pair) {
+	if !c.same || c.following[pair.Key] {
+		return
+	}
+
+	kind, name, _ := strings.Cut(pair.Key, "/")
+
+	switch state.Kind(kind) {
+	case state.NodeIdentities.Kind():
+		host, _ := state.NodeIdentities.Read(name, pair.Value)
+		if c.wasReplaced(name, host) {
+			c.dropped[pair.Key] = true
+			c.dropped[state.NodeStatuses.Path(name)] = true
+		}
+	case state.ForgottenNodes.Kind():
+		tombstone, _ := state.ForgottenNodes.Read(name, pair.Value)
+		c.dropped[pair.Key] = c.wasReplaced(name, tombstone.Identity)
+	default:
+	}
+}
+
+// wasReplaced reports whether a later host has joined under a host's node name. It relies on the later host's certificate records, which
+// survive deletions and restores until they expire.
+func (c *restoreCheck) wasReplaced(name string, host state.NodeIdentity) bool {
+	current, _ := state.HostOf(c.now, name)
+	if current.Since.Equal(host.Since) {
+		return false // a server with a fast clock may have admitted its predecessor
+	}
+
+	for _, leaf := range c.now.LeavesOf(name) {
+		if leaf.Value.Joined.After(host.Since) {
+			return true
+		}
+	}
+
+	return false
+}
+
 // rewrite implements backup.Policy.Rewrite. It relies on a node's identity record coming before the node's record in key order.
 func (c *restoreCheck) rewrite(pairs iter.Seq2[store.Pair, error]) iter.Seq2[store.Pair, error] {
 	return func(yield func(store.Pair, error) bool) {
 		for pair, err := range state.Carry(pairs) {
+			if err == nil && c.dropped[pair.Key] {
+				continue
+			}
+
 			name, isNode := strings.CutPrefix(pair.Key, string(state.Nodes.Kind())+"/")
 			if err == nil && isNode && c.following[state.NodeIdentities.Path(name)] {
 				pair.Value, err = c.narrowed(name, pair.Value)

@@ -147,7 +147,7 @@ func (s snapshots) Import(ctx context.Context, r io.Reader) (client.Restored, er
 	if err != nil {
 		return client.Restored{}, fmt.Errorf("restore: %w", err)
 	}
-	seen := &restoreCheck{authority: s.authority, now: now, following: map[string]bool{}}
+	seen := &restoreCheck{authority: s.authority, now: now, following: map[string]bool{}, dropped: map[string]bool{}}
 	seen.keepRollouts(catalog.DefaultNamespace)
 	done, err := backup.Restore(ctx, r, s.engine, s.cluster(), backup.Policy{
 		Header: keys.Header,
@@ -191,6 +191,8 @@ type restoreCheck struct {
 	// following holds the keys of current records that are kept based on what check has seen: the snapshot's namespaces, nodes, federations,
 	// and issuers.
 	following map[string]bool
+	// dropped holds the keys of the snapshot's records that are not restored.
+	dropped map[string]bool
 }
 
 // keep implements backup.Policy.Keep. A restore doesn't change the set of servers. Nor does it undo a rotation or revocation in the same
@@ -249,6 +251,7 @@ func (c *restoreCheck) keepRollouts(namespace string) {
 // check implements backup.Policy.Check.
 func (c *restoreCheck) check(pair store.Pair) error {
 	c.keepSuccessor(pair)
+	c.dropReplaced(pair)
 	c.keepRevoked(pair)
 	if namespace, ok := strings.CutPrefix(pair.Key, string(state.Namespaces.Kind())+"/"); ok {
 		c.keepRollouts(namespace)

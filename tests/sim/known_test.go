@@ -22,7 +22,6 @@ func TestExpectedFailures(t *testing.T) {
 		"applying a pruned node again readmits its host":   undoPrune,
 		"a deny is not confirmed while a host is rejected": denyAfterPrune,
 		"a restore keeps a host that the snapshot admits":  restoreAfterScaleOut,
-		"a restore never readmits a replaced host":         restoreAfterReplaceAndDelete,
 		"a rejected clone loses when the original reboots": cloneAndReboot,
 		"an unrelated write causes no new plan":            unrelatedWrite,
 	} {
@@ -132,24 +131,6 @@ func restoreAfterScaleOut(w *world) error {
 	w.restore(len(w.snapshots) - 1)
 
 	return sim.Await(settleTime, w.checkPlans)
-}
-
-// Deleting a node also deletes the only record that its first host was replaced.
-func restoreAfterReplaceAndDelete(w *world) error {
-	n := w.nodes[0]
-	replaced := n.host
-	n.host = nil // this scenario reports the violation instead of the host's monitor
-
-	w.join(n)
-	w.deleteNode(n)
-	w.restore(0)
-	time.Sleep(settleTime)
-
-	if replaced.Proxy.Plan().Position.Generation == w.position().Generation {
-		return errors.New("the replaced host is receiving plans again")
-	}
-
-	return nil
 }
 
 func cloneAndReboot(w *world) error {
