@@ -13,11 +13,11 @@ export CGO_ENABLED := 0
 # Programs, tests, linters and tools use the same flags, so each package is compiled once.
 # Tests skip vet, because lint includes its checks. Skipping DWARF shortens every compile:
 # stack traces and profiles don't need it, and a debugger builds its own binary.
-export GOFLAGS := -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false
+export GOFLAGS := -trimpath -buildvcs=false -vet=off -gcflags=all=-dwarf=false $(TOOLEXEC)
 # For commands that only compile or analyze: trade memory for time.
 FAST := GOGC=400 GOMEMLIMIT=4GiB
 # For code that is compiled only to be checked, and never runs: skip the optimizer.
-UNOPTIMIZED := GOFLAGS="-trimpath -buildvcs=false '-gcflags=all=-N -l -dwarf=false'"
+UNOPTIMIZED := GOFLAGS="-trimpath -buildvcs=false '-gcflags=all=-N -l -dwarf=false' $(TOOLEXEC)"
 
 GOLANGCI_LINT      := v2.15.0
 GOVULNCHECK        := v1.9.0
@@ -119,6 +119,9 @@ test: ## run the tests that need only Go; LONG=1 runs the randomized and stress 
 	$(UNIT) $(if $(LONG),,-short)
 
 .PHONY: ci
+# CI keeps every CPU busy, and a single-threaded compiler needs a sixth less CPU time.
+# -toolexec also reaches the builds that tests start, but not the programs under test.
+ci: export TOOLEXEC := '-toolexec=env GOMAXPROCS=1 GOGC=400'
 ci: ## what CI runs: lint, gen-check, test, test-race and the integration suites, side by side (root)
 	@[[ $$(id -u) == 0 ]] || { echo "make ci: the integration suites need root; make test and make lint don't" >&2; exit 1; }
 	@tests/setup/lanes.sh '0 setup-ci' '0 prebuild'
@@ -140,8 +143,10 @@ setup-ci:
 	@$(MAKE) --no-print-directory $(ANSIBLE) $(NODE_MODULES)
 
 # Compiles what several lanes need, so that they don't all compile it at once.
-.PHONY: prebuild programs
-prebuild: build programs
+.PHONY: prebuild prebuild-tests programs
+prebuild: build
+	@tests/setup/lanes.sh '0 programs' '0 prebuild-tests'
+prebuild-tests:
 	$(FAST) go list -tags integration -test -export -f '' ./... >/dev/null
 # Some suites have no network, so they can't download the modules of older releases and of pebble.
 programs:
@@ -260,7 +265,9 @@ test-docs: setup ## parse or run every snippet of the documentation
 	$(SUITE) ./tests/docs/...
 
 # The programs that tests run are built without cgo, so they come from the cache.
-RACE := CGO_ENABLED=1 go test -race -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
+# Envoy's generated API is huge and rarely runs, so it isn't optimized.
+RACE_FLAGS := -race '-gcflags=github.com/envoyproxy/...=-N -l -dwarf=false'
+RACE := CGO_ENABLED=1 go test $(RACE_FLAGS) -p $(JOBS) -exec 'env CGO_ENABLED=0' -timeout 30m
 .PHONY: race
 race: setup programs ## every package but the suites under the race detector (root)
 	packages=$$(go list -tags integration $(PKGS) | grep -v -E '/($(SUITE_DIRS)|tests/(bench|arch))(/|$$)'); \
@@ -273,7 +280,7 @@ RACE_IN_CI = $$(go list ./tests/sim ./proxy/... | grep -v -E '/proxy/(hpack|http
 test-race: ## the proxy and the simulation under the race detector (needs gcc)
 	GOGC=400 $(RACE) -short $(RACE_IN_CI)
 prebuild-race:
-	CGO_ENABLED=1 $(FAST) go list -race -test -export -f '' $(RACE_IN_CI) >/dev/null
+	CGO_ENABLED=1 $(FAST) go list $(RACE_FLAGS) -test -export -f '' $(RACE_IN_CI) >/dev/null
 
 .PHONY: sim
 sim: ## random failures and operations in a simulated mesh; SEEDS=50, from SEED=1
@@ -318,7 +325,8 @@ $(TOOLS)/etcd: $(ETCD_MODULE)/go.mod $(ETCD_MODULE)/go.sum $(ETCD_MODULE)/main.g
 	@mkdir -p $(@D)
 	go -C $(ETCD_MODULE) build -trimpath -buildvcs=false -o $(CURDIR)/$@ .
 
-LINTS := lint-go lint-windows lint-ui lint-shell lint-python lint-ansible lint-galaxy lint-workflows
+# The single-threaded linters come early, so that they don't leave a CPU idle at the end of CI.
+LINTS := lint-ui lint-shell lint-python lint-ansible lint-galaxy lint-workflows lint-go lint-windows
 .PHONY: lint $(LINTS)
 lint: $(LINTS) ## run the linters and type checkers for Go, TypeScript, shell, Python and Ansible
 
@@ -430,7 +438,7 @@ GALAXY := $(TOOLS)/galaxy-importer-$(GALAXY_IMPORTER)
 lint-galaxy: $(GALAXY)
 	@rm -rf bin/galaxy
 	ansible/build.py 1.0.0 bin/galaxy
-	cd bin/galaxy && PATH=$(CURDIR)/$(GALAXY)/bin:$$PATH GALAXY_IMPORTER_RUN_ANSIBLE_LINT=false python -m galaxy_importer.main *.tar.gz | tee log
+	cd bin/galaxy && PATH=$(CURDIR)/$(GALAXY)/bin:$$PATH PYTHONDONTWRITEBYTECODE= GALAXY_IMPORTER_RUN_ANSIBLE_LINT=false python -m galaxy_importer.main *.tar.gz | tee log
 	! grep -E '^(WARNING|ERROR)' bin/galaxy/log
 
 $(GALAXY):

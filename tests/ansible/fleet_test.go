@@ -47,6 +47,7 @@ collections_path = %[1]s/collections
 collections_on_ansible_version_mismatch = ignore
 interpreter_python = /usr/bin/python3
 gathering = smart
+internal_poll_interval = 0.01
 [ssh_connection]
 pipelining = True
 control_path_dir = %[2]s
@@ -80,8 +81,8 @@ func (f *fleet) boot(names ...string) {
 	for _, name := range names {
 		d := machines.Boot(f.network.Host(f.t, name))
 		d.Write(string(key), 0o600, "share", "authorized_keys")
-		// Without lists of packages and an index of manuals, apt and dpkg take a tenth of the time.
-		d.Must(`rm -rf /var/lib/apt/lists/* /var/lib/man-db/auto-update
+		// apt is much faster without package lists.
+		d.Must(`rm -rf /var/lib/apt/lists/*
 install -D -m 0600 /mnt/authorized_keys /root/.ssh/authorized_keys && ssh-keygen -A &&
 printf 'UseDNS no\nMaxStartups 50\n' >/etc/ssh/sshd_config.d/test.conf && systemctl start ssh`)
 		f.hosts[name] = d

@@ -219,7 +219,9 @@ func (f *fleet) load(t *testing.T) func() {
 	var work sync.WaitGroup
 	var requests, writes int
 	var slowest time.Duration
-	pause := time.Tick(20 * time.Millisecond) // shared by both loops, to leave the CPU to the upgrade
+	// Both loops are paced, to leave the CPU to the upgrade.
+	nextRequest := time.Tick(40 * time.Millisecond)
+	nextWrite := time.Tick(100 * time.Millisecond)
 	work.Go(func() {
 		web := &http.Client{Timeout: check.Timeout, Transport: &http.Transport{
 			DialContext: func(_ context.Context, _, address string) (net.Conn, error) { return f.hosts["vm-1"].Dial(address) },
@@ -234,7 +236,7 @@ func (f *fleet) load(t *testing.T) func() {
 				t.Errorf("request %d was lost: %s", requests, resp.Status)
 			}
 			_ = resp.Body.Close()
-			<-pause
+			<-nextRequest
 		}
 	})
 	api := f.api()
@@ -249,7 +251,7 @@ func (f *fleet) load(t *testing.T) func() {
 				t.Errorf("write %d was refused: %v", writes, err)
 			}
 			slowest = max(slowest, time.Since(begun))
-			<-pause
+			<-nextWrite
 			begun = time.Now()
 		}
 	})

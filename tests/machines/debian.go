@@ -106,6 +106,9 @@ exec unshare --cgroup --mount --pid --uts --ipc --fork --kill-child sh -c "$@"`,
 		}
 		return ""
 	})
+
+	d.Must("rm -f /var/lib/man-db/auto-update") // otherwise, dpkg reindexes all man pages for each package
+
 	return d
 }
 

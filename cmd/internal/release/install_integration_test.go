@@ -43,7 +43,8 @@ func TestInstall(t *testing.T) {
 		cmd := exec.CommandContext(t.Context(), name, args...)
 		cmd.Dir = repository
 		// The repository is here, whatever the module's name says: nobody asks example.com.
-		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw", "GOPRIVATE=example.com", "GOTOOLCHAIN=local", "GOBIN="+bin, "GOMODCACHE="+filepath.Join(bin, "mod"),
+		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw "+os.Getenv("GOFLAGS"),
+			"GOPRIVATE=example.com", "GOTOOLCHAIN=local", "GOBIN="+bin, "GOMODCACHE="+filepath.Join(bin, "mod"),
 			"GIT_CONFIG_COUNT=4", "GIT_CONFIG_KEY_0=url.file://"+repository+".insteadOf", "GIT_CONFIG_VALUE_0=https://example.com/program",
 			"GIT_CONFIG_KEY_1=user.name", "GIT_CONFIG_VALUE_1=test", "GIT_CONFIG_KEY_2=user.email", "GIT_CONFIG_VALUE_2=test@example.com",
 			"GIT_CONFIG_KEY_3=init.defaultBranch", "GIT_CONFIG_VALUE_3=main",
