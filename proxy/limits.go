@@ -74,8 +74,8 @@ func (t Timeout) Or(def time.Duration) time.Duration {
 type HTTP2Limits struct {
 	// Streams is how many requests may be in progress.
 	Streams int `json:"streams,omitzero"`
-	// StreamWindow is how many bytes of a stream are buffered at most. Each begins
-	// with 64 KiB, and gets more while its reader keeps up.
+	// StreamWindow is how many bytes of a stream are buffered at most. Each gets
+	// 64 KiB, and more on a distant path or while its reader keeps up.
 	StreamWindow int `json:"stream_window,omitzero"`
 	// Window is how many bytes of all streams are buffered. With less than 64 KiB
 	// for each of Streams, streams that are not read can block the others.
@@ -106,7 +106,7 @@ func (l Limits) Validate() error {
 		{"http2.streams", h.Streams, 1, 10_000},
 		// A peer may send 65,535 bytes before it knows of a window (RFC 9113,
 		// section 6.9.2).
-		{"http2.stream_window", h.StreamWindow, 64 << 10, 4 << 20},
+		{"http2.stream_window", h.StreamWindow, 64 << 10, 64 << 20},
 		{"http2.window", h.Window, 64 << 10, 1 << 30},
 		{"http2.resets", h.Resets, 1, 1_000_000},
 		{"http2.control", h.Control, 100, 1_000_000},

@@ -80,7 +80,7 @@ func settingTexts() map[string]string {
 		"timeouts":                     "Timeouts, specified as durations such as `2s`. A value of `0s` disables the timeout.",
 		"timeouts.request":             "The overall timeout across all attempts, until the response completes or starts streaming. Disabled by default.",
 		"timeouts.per_try":             "The timeout for each attempt. Disabled by default.",
-		"timeouts.idle":                "How long a request can go without data in either direction. Defaults to `1h` until the response starts.",
+		"timeouts.idle":                "How long a request can go without data in either direction. Off by default.",
 		"timeouts.max_stream":          "The maximum total duration of a request, including streaming. Disabled by default.",
 		"timeouts.connect":             "The timeout for establishing a connection. Defaults to `1s`. Valid only in a service policy.",
 		"retry":                        "Controls retries of requests that have already reached the application.",

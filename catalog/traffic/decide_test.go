@@ -112,7 +112,7 @@ func TestCallersOnlyTighten(t *testing.T) {
 		c := compile(t, s, func(p *traffic.Plan) {
 			p.Timeouts, p.Retry.Attempts = catalog.Timeouts{Request: 2 * second, PerTry: 9 * second, MaxStream: 7 * second}, attempts
 		}).Choices[0]
-		if c.Retries.Attempts != want || c.Timeouts != (catalog.Timeouts{Request: 2 * second, PerTry: second, Idle: 3600 * second, MaxStream: 7 * second, Connect: second}) {
+		if c.Retries.Attempts != want || c.Timeouts != (catalog.Timeouts{Request: 2 * second, PerTry: second, MaxStream: 7 * second, Connect: second}) {
 			t.Errorf("with %d attempts: %+v", attempts, c)
 		}
 		for n := range 1000 {

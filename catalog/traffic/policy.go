@@ -179,7 +179,7 @@ func (r *Range) UnmarshalText(text []byte) error {
 func Defaults() Settings {
 	d := func(v time.Duration) *catalog.Duration { return new(catalog.Duration(v)) }
 	return Settings{
-		Timeouts:    Timeouts{Request: d(0), PerTry: d(0), Idle: d(time.Hour), MaxStream: d(0), Connect: d(time.Second)},
+		Timeouts:    Timeouts{Request: d(0), PerTry: d(0), Idle: d(0), MaxStream: d(0), Connect: d(time.Second)},
 		Retry:       Retry{Attempts: 3, Backoff: Range{25 * time.Millisecond, 250 * time.Millisecond}},
 		RetryBudget: RetryBudget{Percent: 20, MinPerSecond: 10},
 		Ejection: Ejection{

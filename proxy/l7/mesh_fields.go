@@ -17,6 +17,8 @@ const (
 	FieldRetry = "mesh-retry"
 	// FieldReady requests a [StatusReady] response once the destination's proxy has a connection to the application.
 	FieldReady = "mesh-ready"
+	// FieldWait marks a request that has no other instance to go to, and should wait if the application's accept queue is full.
+	FieldWait = "mesh-wait"
 	// FieldSource tells an application which service is calling. No proxy reads it.
 	FieldSource = "mesh-source"
 
@@ -32,8 +34,8 @@ const (
 
 // MeshFields holds the fields that [Exchange.Normalize] removed from a request. The handler decides whether to trust the client.
 type MeshFields struct {
-	Timeout, Route, Rule []byte
-	Mirror, Retry, Ready bool
+	Timeout, Route, Rule       []byte
+	Mirror, Retry, Ready, Wait bool
 	// OtherRules holds the values of FieldRule before the last one, which is Rule.
 	OtherRules [][]byte
 	// Count is how many fields there were, unknown ones included.
@@ -58,6 +60,8 @@ func (m *MeshFields) take(f *http1.Field) {
 		m.Retry = true
 	case http1.EqualFold(f.Name, FieldReady):
 		m.Ready = true
+	case http1.EqualFold(f.Name, FieldWait):
+		m.Wait = true
 	case http1.EqualFold(f.Name, FieldSource):
 		m.Count-- // a gateway merely passes on the value that it received
 	}
