@@ -87,6 +87,11 @@ func shareChecks(p *proxy.Policy, alias, own string) {
 	}
 	forAlias, hasAlias := p.Traffic[alias]
 	forOwn, hasOwn := p.Traffic[own]
+	for _, rules := range [][]traffic.Rule{forAlias.Rules, forOwn.Rules} {
+		for i := range rules {
+			rules[i].Ports = alsoFor(alsoFor(rules[i].Ports, alias, own), own, alias)
+		}
+	}
 	if hasAlias || hasOwn {
 		p.Traffic[alias], p.Traffic[own] = mergeCallee(forAlias, forOwn), mergeCallee(forOwn, forAlias)
 	}
@@ -101,6 +106,9 @@ func mergeCallee(c, other traffic.Callee) traffic.Callee {
 	}
 	if s := cmp.Or(c.RateLimitService, other.RateLimitService); s != nil {
 		c.RateLimitService = new(*s)
+	}
+	if c.Rules == nil {
+		c.Rules = other.Rules
 	}
 	c.Follow, c.MaxConnectionAge = c.Follow || other.Follow, cmp.Or(c.MaxConnectionAge, other.MaxConnectionAge)
 	return c

@@ -132,6 +132,7 @@ func (b *builder) instance(source catalog.Name, p view.ListedPort) string {
 		Denied: whole.Denied, Observed: whole.Observed, Limits: whole.Limits,
 		Traffic: traffic.Plan{Settings: traffic.Settings{Timeouts: whole.Traffic.Settings.Timeouts, Retry: whole.Traffic.Settings.Retry}},
 	}
+	c.Traffic.Unrouted = hasRuleLimits(whole.Traffic)
 	var e catalog.Endpoint
 	data, _ := b.in.View.Get(view.Upstream(source, p.Service), "instance/"+p.Node+"/"+p.ID)
 	if c.Denied == "" && json.Unmarshal(data, &e.Instance) == nil && e.Instance.Validate() == nil {

@@ -102,3 +102,8 @@ func (b *builder) callee(d catalog.Definition) {
 		b.policies[d.Ref()] = p
 	}
 }
+
+// hasRuleLimits reports whether any rule of a plan's route has a rate limit.
+func hasRuleLimits(p traffic.Plan) bool {
+	return len(traffic.Route{Rules: p.Rules}.RateLimits()) > 0
+}

@@ -39,6 +39,8 @@ type Plan struct {
 	Overlay
 	// Override is true if the route's OverrideFrom matches Source.
 	Override bool `json:"override,omitzero"`
+	// Unrouted is true if these calls bypass a route that has rate limits.
+	Unrouted bool `json:"unrouted,omitzero"`
 	// Others are the other services and ports that Rules and Settings name.
 	Others []Other `json:"others,omitempty"`
 	// Timeouts and Retry are the caller's own bounds.
@@ -144,6 +146,8 @@ type Callee struct {
 	// MaxConnectionAge is nil for the default.
 	MaxConnectionAge *catalog.Duration `json:"max_connection_age,omitempty"`
 	RateLimits       []ScopedLimit     `json:"rate_limits,omitempty"`
+	// Rules are the route's rules, reduced to what CompileLimits needs. They are omitted unless a limit depends on them.
+	Rules []Rule `json:"rules,omitempty"`
 	// RateLimitService is nil unless one applies to this port.
 	RateLimitService *RateLimitService `json:"rate_limit_service,omitempty"`
 }
@@ -153,6 +157,7 @@ func (s Specs) Callee(port string) (Callee, bool) {
 	settings := s.Policy.For(port)
 	c := Callee{Follow: settings.Deadline == DeadlineFollow, OverrideFrom: s.Route.OverrideFrom, MaxConnectionAge: settings.MaxConnectionAge}
 	c.RateLimits = s.rateLimits(port)
+	c.Rules = s.limitRules()
 	if service := s.Policy.RateLimitService; service != nil && service.Ports.Has(port) {
 		c.RateLimitService = new(*service)
 	}

@@ -53,7 +53,12 @@ func (r *Router) LimitsPaths() bool { return r.lenient != nil }
 
 // OtherLimits returns the rules, other than the one that a request matched, whose rate limits it counts against because an application
 // could resolve its path to one of theirs. readings may be nil. It allocates only for a result, or if the path contains "%" or ";".
-func (r *Router) OtherLimits(req *Request, readings *intentions.Readings, matched *Action) (others []*Action) {
+func (r *Router) OtherLimits(req *Request, readings *intentions.Readings, matched *Action) []*Action {
+	return otherLimits(r.lenient, req, readings, matched, func(*Rule) bool { return true })
+}
+
+// otherLimits implements OtherLimits for the rules that apply to the caller.
+func otherLimits(rules []lenientRule, req *Request, readings *intentions.Readings, matched *Action, applies func(*Rule) bool) (others []*Action) {
 	count := func(l *lenientRule) {
 		if l.RateLimit != nil && l.ID != matched.ID && !slices.Contains(others, l.Action) {
 			others = append(others, l.Action)
@@ -62,8 +67,8 @@ func (r *Router) OtherLimits(req *Request, readings *intentions.Readings, matche
 	// scan stops at the first exact match, so an earlier rule still exempts its paths from a later rule's limit.
 	scan := func(path string, decoded bool) {
 		routed := !decoded && path == req.Path // Decide has already found its exact match
-		for i := range r.lenient {
-			l := &r.lenient[i]
+		for i := range rules {
+			l := &rules[i]
 			if routed && l.ID == matched.ID {
 				return
 			}
@@ -72,7 +77,7 @@ func (r *Router) OtherLimits(req *Request, readings *intentions.Readings, matche
 				m = &l.decoded
 			}
 			exact := !routed && m.hasPath(path)
-			if (exact || l.RateLimit != nil && l.resembles(path)) && l.anyPath.mismatch(req) == "" {
+			if (exact || l.RateLimit != nil && l.resembles(path)) && applies(l.Rule) && l.anyPath.mismatch(req) == "" {
 				if count(l); exact {
 					return
 				}

@@ -27,7 +27,7 @@ intentions.Peer         TrustDomain Exported
 intentions.Intention    Source Destination Action Rules Ports Reason Expires! JWT! Mode Observe!
 intentions.Rule         Action Methods Path PathPrefix PathRegex Headers Upgrades JWT!
 intentions.HeaderMatch  Name Present Exact Prefix Suffix Regex Invert
-traffic.Callee          Follow OverrideFrom MaxConnectionAge RateLimits! RateLimitService
+traffic.Callee          Follow OverrideFrom MaxConnectionAge RateLimits! Rules! RateLimitService
 traffic.Admission       ExtAuthz Filters! TLSOrigination!
 traffic.ExtAuthz        Remote Ports Paths ExceptPaths Context
 traffic.Remote          Service Port Address Timeout
@@ -36,7 +36,7 @@ traffic.Descriptor      Entries
 traffic.DescriptorEntry Key Value Header From
 proxy.Cluster           Name Service! Port Protocol Upgrade Denied Observed! ZoneWeight Limits! Endpoints Traffic SubsetZoneWeights Callers ZoneCallers Failover RoleHolders
 proxy.Endpoint          Instance Node Address ServerName Tier Zone Weight Subsets Relayed Protocol
-traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Others Timeouts! Retry!
+traffic.Plan            Source! Node Settings Rules RouteStatus! Overlay Override Unrouted Others Timeouts! Retry!
 traffic.Overlay         Shift! Drill!
 traffic.Other           Service! Port Default Settings Overlay
 traffic.Settings        Subsets DefaultSubset Failover Timeouts! Retry! RetryBudget! Limits! Ejection! RateLimit! PeerFailover! Balance HashOn! Zones SlowStart MaxConnectionAge Deadline
