@@ -119,6 +119,7 @@ type conn struct {
 	resetUpTo      uint32 // we may have reset streams up to this ID without the remote side knowing yet
 	lastAccepted   uint32 // last stream ID in the remote side's GOAWAY
 	controlAllowed int    // remaining budget of non-data frames; see [Limits.Control]
+	windowOwed     int64  // flow-control credit that was used, and that the remote side has yet to return
 }
 
 // peerSettings holds the settings that the remote side announced.

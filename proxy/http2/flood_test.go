@@ -255,6 +255,43 @@ func TestUnreadAnswers(t *testing.T) {
 	}
 }
 
+// A client that reads a large backlog in small pieces returns its window in as many frames. Further frames are a flood.
+func TestWindowUpdatesForReceivedData(t *testing.T) {
+	t.Parallel()
+	const backlog, piece = 4 << 20, 512
+
+	s := serve(t, l7test.Handler(func(*l7.Exchange) l7.Response {
+		return &answer{head: l7.ResponseHead{Status: 200, Length: -1}, body: &endless{}}
+	}), nil)
+	r := dialRaw(t, s.Addr, xhttp2.Setting{ID: xhttp2.SettingInitialWindowSize, Val: backlog})
+	r.check(r.WriteWindowUpdate(0, backlog))
+	r.request(1, true, "GET", "/")
+
+	receive := func(size int) {
+		for size > 0 {
+			frame, err := r.ReadFrame()
+			r.check(err)
+			if data, ok := frame.(*xhttp2.DataFrame); ok {
+				size -= len(data.Data())
+			}
+		}
+	}
+
+	receive(backlog)
+	for range backlog / piece {
+		r.check(r.WriteWindowUpdate(0, piece))
+	}
+	r.check(r.WriteWindowUpdate(1, piece))
+	receive(piece)
+
+	for range 4 * backlog / piece {
+		_ = r.WriteWindowUpdate(0, piece) // the server closes the connection at some point
+	}
+	if err := s.NextEnd(t); !errors.Is(err, http2.ErrControl) {
+		t.Errorf("Serve returned %v, want %v", err, http2.ErrControl)
+	}
+}
+
 // endless is a body without end.
 type endless struct{ b [16 << 10]byte }
 

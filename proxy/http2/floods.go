@@ -82,6 +82,19 @@ func (c *conn) countControlLocked() error {
 	return nil
 }
 
+// countWindowUpdate counts a WINDOW_UPDATE frame, unless it returns a useful amount of credit for data that was sent. A client with a
+// wide window and a small read buffer sends thousands of those while it catches up. c.mu must be held.
+func (c *conn) countWindowUpdate(increment int64) error {
+	const minUseful = 256
+
+	if increment < minUseful || increment > c.windowOwed {
+		return c.countControlLocked()
+	}
+
+	c.windowOwed -= increment
+	return nil
+}
+
 // countControlReply counts a non-data frame whose n-byte reply was queued in c.control. c.mu must be held.
 func (c *conn) countControlReply(n int) error {
 	c.wakeWriter()

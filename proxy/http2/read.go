@@ -397,7 +397,7 @@ func (c *conn) handleWindowUpdate(h frameHeader, p []byte) error {
 			return errWindow
 		}
 		c.growSendWindow(n)
-		return c.countControlLocked()
+		return c.countWindowUpdate(n)
 	case h.stream > c.highestID:
 		c.mu.Unlock()
 		return errIdle
@@ -416,7 +416,7 @@ func (c *conn) handleWindowUpdate(h frameHeader, p []byte) error {
 		return c.resetMalformed(s, h.stream, code)
 	}
 	defer c.mu.Unlock()
-	return c.countControlLocked()
+	return c.countWindowUpdate(n)
 }
 
 // growSendWindow grows the connection's window, and enqueues the streams that were waiting for it. c.mu must be held.

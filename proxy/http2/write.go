@@ -262,6 +262,7 @@ func (c *conn) useWindow(s *stream, n int) {
 	s.sendWindow -= int64(n)
 	c.sendWindow -= int64(n)
 	c.allowControl(controlPerData)
+	c.windowOwed += 2 * int64(n) // for the stream, and for the connection
 }
 
 // continueLater requeues a stream that still has data: behind all others, or once its window opens.
