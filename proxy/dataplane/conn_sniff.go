@@ -336,9 +336,33 @@ func (s *sniffedConn) closeServer() {
 	s.conn.follow(s.route) // the session may have been for another service
 }
 
+// awaitRedial reports whether to dial again after a failure, and waits until then. On a port that has served HTTP, the dial was only
+// a probe. The silent client is probably in a connection pool, and doesn't need the upstream yet.
+func (s *sniffedConn) awaitRedial(ctx context.Context, failure Reason) bool {
+	if failure != ReasonConnect || s.route.memory.is() != portHTTP {
+		return false
+	}
+
+	select {
+	case <-time.After(probeInterval):
+		return true
+	case <-s.settled:
+		return false
+	case <-ctx.Done():
+		return false
+	}
+}
+
 // openServer dials the upstream and forwards its data, unless the client sends HTTP first.
 func (s *sniffedConn) openServer(ctx context.Context, session *session) {
 	server, done, reason := s.plane.meshDialer.connect(ctx, s.conn, s.route)
+	for reason != "" && s.awaitRedial(ctx, reason) {
+		route := s.conn.routeOf(s.plane.plan.current())
+		if route == nil || route.source != s.route.source || route.cluster.Name != s.route.cluster.Name {
+			break
+		}
+		server, done, reason = s.plane.meshDialer.connect(ctx, s.conn, route)
+	}
 	if reason != "" {
 		s.reason = reason
 		close(s.ready)

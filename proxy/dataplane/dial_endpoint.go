@@ -70,10 +70,12 @@ func (m *meshDialer) dialEndpoint(ctx context.Context, e *endpoint, alpn string)
 	}
 	if err != nil {
 		if !isLocalFailure(err) {
+			e.history.record(err)
 			m.telemetry.endpointChanged(ctx, e, e.state.ConnectFailed(time.Now(), time.Since(began), err, b.ejection))
 		}
 		return nil, err
 	}
+	e.history.record(nil)
 	m.telemetry.endpointChanged(ctx, e, e.state.Connected(time.Now(), alpn == alpnTCP || alpn == alpnReceipt || alpn == alpnUDP))
 	return conn, nil
 }

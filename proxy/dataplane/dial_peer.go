@@ -45,7 +45,7 @@ func (m *meshDialer) dialMesh(ctx context.Context, e *endpoint, alpn string) (st
 	relays := via != nil && len(via.Gateways) > 0
 	if !e.key.relayed && (!relays || time.Now().UnixNano() > e.viaGatewayUntil.Load()) {
 		var conn stream
-		tc, err := e.dialer.TCP(ctx, e.key.address)
+		tc, err := e.currentDialer().TCP(ctx, e.key.address)
 		if err == nil {
 			conn, err = m.secure(ctx, tc, e, alpn)
 		}

@@ -85,6 +85,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 		}
 		e.state.End()
 		f.conn.telemetry.endpointFailed(ctx, e, err)
+		f.noteDialError(e, err)
 		how := missUnreachable
 		if errors.Is(err, errAppUnavailable) {
 			how = missRefused
@@ -96,7 +97,7 @@ func (f *upstreamSide) dial(ctx context.Context) Reason {
 		case errors.Is(err, ca.ErrNoLeaf):
 			f.conn.endpoint = "" // no instance is to blame
 			return ReasonNoLeaf  // it is our certificate, so another endpoint would not help
-		case ctx.Err() != nil || !f.tryNextInstance(how, true):
+		case ctx.Err() != nil || !f.tryNextInstance(how, true) && !f.awaitOutage(ctx):
 			f.conn.cause = certificateCause(e, err)
 			return ReasonConnect
 		}

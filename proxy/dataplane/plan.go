@@ -160,6 +160,8 @@ type endpoint struct {
 	expires atomic.Int64
 	// viaGatewayUntil is the time until which mesh gateways are used instead of the endpoint's address, in Unix nanoseconds.
 	viaGatewayUntil atomic.Int64
+
+	history dialHistory
 }
 
 // newSnapshot returns a snapshot with only limits and servers. It reuses both from before, if that is non-nil and has the same limits.

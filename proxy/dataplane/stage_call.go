@@ -95,12 +95,15 @@ func (s *callStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 	}
 	failure := l7.AsError(err)
 	switch {
+	case errors.Is(err, errOverflow) && isTimeout(err) && r.try.endpoint.history.timedOut.Load():
+		r.routing.noteDialError(r.try.endpoint, err) // it queued behind attempts that timed out
 	case errors.Is(err, errOverflow):
 		failure, r.try.local = r.routing.to.overflowed(capPending), true
 	case errors.Is(err, ca.ErrNoLeaf):
 		failure, r.try.local = &l7.Error{Reason: l7.NoLeaf, Detail: certificateCause(r.try.endpoint, err), Err: err}, true
 		r.ex.Record.Endpoint = "" // no instance is to blame
 	case failure.Reason == l7.ConnectFailed:
+		r.routing.noteDialError(r.try.endpoint, err)
 		r.plane.telemetry.endpointFailed(context.Background(), r.try.endpoint, err)
 		if cause := certificateCause(r.try.endpoint, err); cause != "" && !r.try.endpoint.key.relayed {
 			failure = &l7.Error{Reason: l7.ConnectFailed, Detail: cause, Err: failure.Err}

@@ -39,6 +39,7 @@ type retryState struct {
 	delivered int  // attempts that may have reached an application
 	continued bool // the client has received a 100 Continue
 	pause     *pause
+	outageErr error // set while the request waits for an outage to end; what it fails with otherwise
 
 	held     *l7.ResponseHead // until the start of its body shows whether it is a failure
 	hold     *hold            // set while waiting for a gRPC body
@@ -89,6 +90,11 @@ func (s *retryStage) Head(w l7.Waker) (*l7.ResponseHead, error) {
 
 // resume begins the next attempt after its back-off, if none runs.
 func (s *retryStage) resume(w l7.Waker) error {
+	if s.outageErr != nil {
+		if err := s.awaitOutage(w); err != nil {
+			return err
+		}
+	}
 	if s.pause != nil {
 		if err := s.pause.wait(w); err != nil {
 			return err
@@ -208,7 +214,11 @@ func (s *retryStage) tryNextInstance() (why string) {
 	case try.reason == l7.Overload && !w.to.breaker.mayRetry(w.now):
 		return whyBudget
 	case !w.tryNextInstance(try.miss(), s.delivered == 0 && try.reason != l7.Overload):
-		return whyInstances
+		if try.reason != l7.ConnectFailed || try.miss() == missOther || !s.mayAwaitOutage() {
+			return whyInstances
+		}
+		s.outageErr = &l7.Error{Reason: l7.ConnectFailed, Err: w.outage.cause}
+		return ""
 	default:
 		s.r.covered = w.to.Retries.Covers(&w.asked)
 		return ""

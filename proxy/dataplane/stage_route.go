@@ -33,6 +33,8 @@ type routeState struct {
 	refused []int // tried instances that didn't receive the request
 	costly  int   // see maxRefusals
 	spent   []int // targets whose instances have all refused
+
+	outage *outageWait // nil unless a connection attempt has timed out
 }
 
 // reset drops every reference, but keeps the memory.
