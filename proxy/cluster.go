@@ -50,6 +50,9 @@ type Cluster struct {
 	// RoleHolders lists, by role, the instances ("NODE/ID") whose TCP sessions for that role may stay open. Roles that keep their
 	// sessions are omitted.
 	RoleHolders map[string][]string `json:"role_holders,omitempty"`
+	// StandbyNodes lists the nodes that aren't stale, and have an instance that is missing from Endpoints, for example because it is
+	// draining. Open connections to these nodes survive a network outage, unlike connections to a removed node.
+	StandbyNodes []string `json:"standby_nodes,omitempty"`
 }
 
 // ClusterName returns the name of the cluster by which a source reaches a port.

@@ -33,6 +33,8 @@ type Config struct {
 	Policies  []Policy   `json:"policies,omitempty"`
 	// Drains lists the local instances whose sessions the proxy must close.
 	Drains []Drain `json:"drains,omitempty"`
+	// StaleCallers lists the certificate keys of callers whose nodes are stale. Their connections are reset sooner if they go silent.
+	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
 	// Egress has the rules for names outside the mesh.
 	Egress []catalog.Egress `json:"egress,omitempty"`
 	// AccessLog is the target of the access log: the absolute path of a file, or

@@ -29,6 +29,9 @@ type Limits struct {
 	// IdleTimeout is how long TCP sessions, WebSockets, gRPC streams, and responses
 	// that have begun may be silent.
 	IdleTimeout Timeout `json:"idle_timeout,omitzero"`
+	// UnreachableTimeout is how long another proxy or an external host may fail to acknowledge anything before its connections are
+	// reset. The default is to wait as long as plain TCP would. It also applies to open connections.
+	UnreachableTimeout catalog.Duration `json:"unreachable_timeout,omitzero"`
 	// HTTP2 holds the limits specific to HTTP/2.
 	HTTP2 HTTP2Limits `json:"http2,omitzero"`
 }
@@ -124,6 +127,10 @@ func (l Limits) Validate() error {
 		if one.value != 0 && one.value != NoTimeout && one.value < Timeout(time.Second) {
 			p.Add(one.field, "%s is out of range: must be at least 1s, 0s for no limit, or omitted to use the default", catalog.Duration(one.value))
 		}
+	}
+	unreachable := l.UnreachableTimeout.Std()
+	if unreachable != 0 && (unreachable < 5*time.Second || unreachable > 24*time.Hour) {
+		p.Add("unreachable_timeout", "%s is out of range: must be between 5s and 24h, or omitted to use the default", l.UnreachableTimeout)
 	}
 	if l.HeadBytes != 0 && l.LineBytes > l.HeadBytes {
 		p.Add("line_bytes", "%d must not exceed head_bytes (%d), which covers all header lines", l.LineBytes, l.HeadBytes)

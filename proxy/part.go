@@ -70,6 +70,8 @@ type planPart struct {
 	Leaving     ca.Hash          `json:"leaving,omitzero"`
 	Peers       []Peer           `json:"peers,omitempty"`
 	Drains      []Drain          `json:"drains,omitempty"`
+
+	StaleCallers []ca.Hash `json:"stale_callers,omitempty"`
 	// Callees holds the Traffic of each Policy. In the policy's own part, it would make an older proxy deny everything.
 	Callees map[catalog.Name]map[string]traffic.Callee `json:"callees,omitempty"`
 	// Observing is here for the same reason.
@@ -95,6 +97,7 @@ func Split(c Config) ([]Part, error) {
 		Callees: map[catalog.Name]map[string]traffic.Callee{}, Tracing: c.Tracing,
 	}
 	head.Leaving, head.Peers, head.Drains = c.Leaving, c.Peers, c.Drains
+	head.StaleCallers = c.StaleCallers
 	head.Observing = map[catalog.Name]observing{}
 	add(PartBundle, "", c.Bundle)
 	if revoked := c.Bundle.Revoked(); len(revoked) > 0 {
@@ -181,6 +184,7 @@ func Assemble(parts []Part) (Config, error) {
 		return Config{}, err
 	}
 	c.Leaving, c.Peers, c.Drains = head.Leaving, head.Peers, head.Drains
+	c.StaleCallers = head.StaleCallers
 	for i, p := range c.Policies {
 		c.Policies[i].Traffic = head.Callees[p.Service]
 		if o, ok := head.Observing[p.Service]; ok {

@@ -235,22 +235,6 @@ func (c *connection) drainLocked() {
 	c.drained = true
 }
 
-// lost reports whether the remote end of either side has disappeared.
-func (c *connection) lost() bool {
-	c.mu.Lock()
-	sides := c.sides
-	c.mu.Unlock()
-	for _, side := range sides {
-		if side == nil {
-			continue
-		}
-		if tcp, ok := under(side).(interface{ Unanswered() time.Duration }); ok && tcp.Unanswered() > lostAfter {
-			return true
-		}
-	}
-	return false
-}
-
 // review returns the reason to close the connection under snapshot s, or "". On HTTP/2, it cancels individual requests instead,
 // and returns their number.
 func (c *connection) review(now time.Time, s *snapshot) (reason Reason, streams int) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -68,6 +69,7 @@ type peerAuth struct {
 	telemetry   *telemetry
 	conn        *tlsrecord.Conn
 	link        *meshlink.Link // nil if the other proxy doesn't support frames
+	liveness    *liveness.Link
 	opened      time.Time
 	trustEpoch  uint64 // of the snapshot in effect before the handshake
 	multiplexed bool   // it is a shared link, so its connections must not read, write or reset it
@@ -77,12 +79,15 @@ type peerAuth struct {
 }
 
 // newPeerAuth returns the state after a handshake that started under the snapshot before, and in which this side presented own.
-func newPeerAuth(t *telemetry, conn *tlsrecord.Conn, cs *tls.ConnectionState, role meshlink.Role, own *ca.Leaf, before *snapshot) (*peerAuth, error) {
+func newPeerAuth(t *telemetry, conn *tlsrecord.Conn, cs *tls.ConnectionState, role meshlink.Role, own *ca.Leaf, before *snapshot,
+	watched *liveness.Link,
+) (*peerAuth, error) {
 	usage := x509.ExtKeyUsageClientAuth
 	if role == meshlink.Caller {
 		usage = x509.ExtKeyUsageServerAuth
 	}
 	a := &peerAuth{telemetry: t, conn: conn, opened: time.Now(), trustEpoch: before.trustEpoch, newest: newPeerProof(cs.PeerCertificates, own, usage)}
+	a.liveness = watched
 	a.multiplexed = cs.NegotiatedProtocol == alpnSharedHTTP1
 	alpn, frames := carriedProtocol(cs.NegotiatedProtocol)
 	if !frames {
@@ -90,6 +95,9 @@ func newPeerAuth(t *telemetry, conn *tlsrecord.Conn, cs *tls.ConnectionState, ro
 	}
 	var err error
 	a.link, err = meshlink.New(conn, cs, meshlink.Config{Role: role, Sessions: alpn == alpnTCP, Trust: a})
+	if err == nil {
+		a.link.PromiseQuickAcks()
+	}
 	return a, err
 }
 
@@ -139,7 +147,7 @@ func (a *peerAuth) ProofRejected(err error) {
 // offerRenewal starts proving this side's certificate if s has a valid one that the other proxy hasn't accepted yet. It reports
 // whether it did.
 func (a *peerAuth) offerRenewal(now time.Time, s *snapshot) bool {
-	if !a.renewable() {
+	if !a.renewable() || a.liveness.Silent() { // TCP gives up much sooner on a link with unacknowledged data
 		return false
 	}
 	own := a.proof().own

@@ -10,6 +10,7 @@ import (
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/meshlink"
 	"github.com/meshd/meshd/proxy/ratelimit"
 	"github.com/meshd/meshd/proxy/sock"
@@ -44,7 +45,7 @@ type inboundLink struct {
 }
 
 // authenticate fills in l after a handshake that started under the snapshot begun.
-func (l *inboundLink) authenticate(t *telemetry, conn *tlsrecord.Conn, cs *tls.ConnectionState, begun *snapshot) (err error) {
+func (l *inboundLink) authenticate(t *telemetry, monitor *liveness.Monitor, conn *tlsrecord.Conn, cs *tls.ConnectionState, begun *snapshot) (err error) {
 	if l.source, err = ca.PeerID(*cs); err != nil {
 		return err
 	}
@@ -55,7 +56,7 @@ func (l *inboundLink) authenticate(t *telemetry, conn *tlsrecord.Conn, cs *tls.C
 			own = cmp.Or(own, in.leaf)
 		}
 	}
-	l.auth, err = newPeerAuth(t, conn, cs, meshlink.Destination, own, begun)
+	l.auth, err = newPeerAuth(t, conn, cs, meshlink.Destination, own, begun, monitor.Watch(l.socket))
 	return err
 }
 

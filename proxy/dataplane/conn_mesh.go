@@ -29,7 +29,7 @@ func (p *Plane) serveMesh(ctx context.Context, nc *sock.Conn, listener string, d
 	conn, cs, err := p.meshPort.handshake(ctx, nc, p.meshPort.tls)
 	l := &inboundLink{socket: nc, listener: listener}
 	if err == nil {
-		err = l.authenticate(&p.telemetry, conn, &cs, begun)
+		err = l.authenticate(&p.telemetry, p.liveness, conn, &cs, begun)
 	}
 	if err != nil {
 		p.telemetry.refuseHandshake(ctx, nc, accepted, err, cs.ServerName)

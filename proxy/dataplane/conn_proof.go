@@ -9,6 +9,7 @@ import (
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/ca/spiffe"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
 )
 
@@ -161,13 +162,18 @@ type dialedConn struct {
 	set  *set[*dialedConn]
 	auth *peerAuth // nil for an external host
 
+	liveness   *liveness.Link
+	endpoint   *endpoint // nil for an external host
+	viaGateway bool      // the TCP connection ends at a mesh gateway
+	datagrams  bool      // it is a UDP link
+
 	handshake time.Duration // how long the TLS handshake took, which is at least a round trip
 	idle      atomic.Bool   // it is a kept link in its pool
 }
 
-// dialedUnder returns the dialedConn underneath a connection that dialEndpoint returned.
+// dialedUnder returns the dialedConn underneath a connection that dialEndpoint returned, or nil if conn has none.
 func dialedUnder(conn net.Conn) *dialedConn {
-	d, _ := under(conn).(*dialedConn) // always true
+	d, _ := under(conn).(*dialedConn)
 	return d
 }
 
@@ -177,5 +183,6 @@ func (d *dialedConn) ReportsReady() bool { return d.auth != nil && d.auth.link !
 // Close closes the connection.
 func (d *dialedConn) Close() error {
 	d.set.remove(d)
+	d.liveness.Close()
 	return d.Conn.Close()
 }

@@ -83,8 +83,6 @@ func (l *sharedLink) review(now time.Time, s *snapshot, rootsChanged bool, known
 	switch proof := l.auth.proof(); {
 	case proof.expired(now):
 		return ReasonExpired
-	case l.socket.Unanswered() > lostAfter:
-		return ReasonLost
 	default:
 		return proof.review(now, s, rootsChanged, known)
 	}

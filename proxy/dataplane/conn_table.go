@@ -80,20 +80,6 @@ func (t *connTable) reviewDialed(now time.Time, s *snapshot, rootsChanged bool, 
 	}
 }
 
-// resetLostConns resets connections whose remote side disappeared while data was in flight.
-func (t *connTable) resetLostConns(ctx context.Context) {
-	for _, c := range t.live.all() {
-		if c.lost() {
-			c.abort(ctx, ReasonLost)
-		}
-	}
-	for _, d := range slices.Concat(t.dialed.all(), t.external.all()) {
-		if d.Unanswered() > lostAfter {
-			d.cut(ReasonLost)
-		}
-	}
-}
-
 // abortAll closes all connections at shutdown, and returns their number.
 func (t *connTable) abortAll(ctx context.Context) (cut int) {
 	for _, c := range t.live.all() {

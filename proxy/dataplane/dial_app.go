@@ -13,6 +13,7 @@ import (
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/sock"
 )
@@ -24,6 +25,7 @@ type appDialer struct {
 	dialer   *dial.Dialer
 	http2    *http2.Counters
 	external *set[*dialedConn] // see connTable
+	liveness *liveness.Monitor
 
 	networks networks
 }
@@ -151,6 +153,7 @@ func (d *appDialer) dial(ctx context.Context, app *application, v httpVersion, g
 		return sock.New(tc), nil
 	}
 	nc := &dialedConn{Conn: sock.New(tc), set: d.external} // to notice a host that is gone
+	nc.liveness = d.liveness.WatchDialed(nc.Conn, liveness.Path{Destination: tc.RemoteAddr().String()})
 	d.external.add(nc)
 	if o.tls == nil {
 		return nc, nil

@@ -15,6 +15,7 @@ import (
 	"github.com/meshd/meshd/proxy/balance"
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/meshlink"
@@ -36,6 +37,7 @@ type meshDialer struct {
 	plan      *activePlan
 	telemetry *telemetry
 	dialed    *set[*dialedConn] // see connTable
+	liveness  *liveness.Monitor
 
 	relays peerrelay.Caller
 }
@@ -108,7 +110,11 @@ func (m *meshDialer) newEndpoint(s *snapshot, key endpointKey, port string) *end
 	if e.dialer = m.dialer; key.connect != m.dialer.Timeout {
 		e.dialer = &dial.Dialer{Log: m.log, Timeout: key.connect}
 	}
-	e.pools = newPools(m.http2, s.limits, key.protocol, key.upgrade, key.connect+m.limits.HandshakeTimeout+key.extraTimeout(), m.newSharedPool(s, e),
+	limits := s.limits
+	if key.relayed { // the nearest gateway acknowledges everything, so only a PING reveals a silent path
+		limits.PingAfter = liveness.MinAckTimeout
+	}
+	e.pools = newPools(m.http2, limits, key.protocol, key.upgrade, key.connect+m.limits.HandshakeTimeout+key.extraTimeout(), m.newSharedPool(s, e),
 		func(ctx context.Context, v httpVersion) (net.Conn, error) {
 			alpn := alpnHTTP1
 			if v == v2 {
@@ -120,9 +126,8 @@ func (m *meshDialer) newEndpoint(s *snapshot, key endpointKey, port string) *end
 }
 
 // secure runs the TLS handshake with an endpoint. The remote side must present the endpoint's service identity and negotiate alpn.
-func (m *meshDialer) secure(ctx context.Context, tc *net.TCPConn, e *endpoint, alpn string) (stream, error) {
+func (m *meshDialer) secure(ctx context.Context, d *dialedConn, e *endpoint, alpn string) (stream, error) {
 	before, began := m.plan.current(), time.Now()
-	d := &dialedConn{Conn: sock.New(tc), set: m.dialed}
 	offered := offeredProtocols(alpn)
 	l7.BeginTLS(ctx)
 	limited, cancel := context.WithTimeout(ctx, m.limits.HandshakeTimeout)
@@ -139,7 +144,7 @@ func (m *meshDialer) secure(ctx context.Context, tc *net.TCPConn, e *endpoint, a
 	}
 	if err == nil {
 		d.handshake = time.Since(began)
-		d.auth, err = newPeerAuth(m.telemetry, conn, &cs, meshlink.Caller, cmp.Or(before.leaves[e.key.source], e.leaf), before)
+		d.auth, err = newPeerAuth(m.telemetry, conn, &cs, meshlink.Caller, cmp.Or(before.leaves[e.key.source], e.leaf), before, d.liveness)
 	}
 	opened, receipt := stream(conn), cs.NegotiatedProtocol == alpnReceipt
 	if err == nil && cs.NegotiatedProtocol == alpnLinkTCP {

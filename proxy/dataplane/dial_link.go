@@ -105,7 +105,7 @@ func (e *endpoint) retire() {
 // before anything is read from the client. In that case, or if there is no idle link, it returns errNoKeptLink.
 func (m *meshDialer) reuseLink(ctx context.Context, e *endpoint) (stream, error) {
 	d := e.links.take()
-	for ; d != nil && !d.auth.reusable(time.Now(), m.plan.current(), maxLinkAge); d = e.links.take() {
+	for ; d != nil && (d.Suspect() || !d.auth.reusable(time.Now(), m.plan.current(), maxLinkAge)); d = e.links.take() {
 		_ = d.Close()
 	}
 	if d == nil {

@@ -47,7 +47,7 @@ func (m *meshDialer) dialMesh(ctx context.Context, e *endpoint, alpn string) (st
 		var conn stream
 		tc, err := e.currentDialer().TCP(ctx, e.key.address)
 		if err == nil {
-			conn, err = m.secure(ctx, tc, e, alpn)
+			conn, err = m.secure(ctx, m.newDialedLink(tc, e, alpn, false), e, alpn)
 		}
 		if err == nil || !relays || isLocalFailure(err) || errors.Is(err, errAppUnavailable) {
 			return conn, err
@@ -64,5 +64,5 @@ func (m *meshDialer) dialMesh(ctx context.Context, e *endpoint, alpn string) (st
 		e.viaGatewayUntil.Store(0)
 		return nil, err
 	}
-	return m.secure(ctx, tc, e, alpn)
+	return m.secure(ctx, m.newDialedLink(tc, e, alpn, true), e, alpn)
 }

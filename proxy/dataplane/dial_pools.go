@@ -8,6 +8,7 @@ import (
 	"github.com/meshd/meshd/catalog"
 	"github.com/meshd/meshd/proxy/flow"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/l7"
 	"github.com/meshd/meshd/proxy/multiplex"
 )
@@ -39,6 +40,7 @@ func newPools(counters *http2.Counters, limits Limits, protocol catalog.Protocol
 	if protocol == catalog.ProtocolHTTP2 || protocol == catalog.ProtocolGRPC || protocol == catalog.ProtocolAuto || upgrade {
 		ps.http2 = http2.NewPool(http2.PoolConfig{
 			PoolConfig: config(v2), PingAfter: limits.PingAfter, HTTP2: limits.upstream(), HTTP1: upgrade, Counters: counters,
+			PingTimeout: liveness.MinAckTimeout,
 		})
 	}
 	return ps

@@ -20,6 +20,9 @@ type sharedConn struct {
 // PathStats implements multiplex.Conn.
 func (c sharedConn) PathStats() (sock.PathStats, bool) { return c.socket.PathStats() }
 
+// Suspect reports whether the link must get no new requests; see sock.Suspect.
+func (c sharedConn) Suspect() bool { return sock.Suspect(c.NetConn()) }
+
 // newSharedPool returns the pool that shares a link among an endpoint's HTTP/1.1 requests (ADR 0048). It returns nil for an endpoint in
 // a peer mesh, because a mesh gateway hides the loss and latency on the rest of the path.
 func (m *meshDialer) newSharedPool(s *snapshot, e *endpoint) *multiplex.Pool {

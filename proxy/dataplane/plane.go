@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/proxy/dial"
 	"github.com/meshd/meshd/proxy/filterchain"
 	"github.com/meshd/meshd/proxy/http2"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/l7"
 	peerrelay "github.com/meshd/meshd/proxy/meshgateway"
 	"github.com/meshd/meshd/proxy/metrics"
@@ -26,10 +27,6 @@ const (
 	// sweepInterval is how often live connections are checked for changes that no plan update signals: expired intentions, expired
 	// certificates and idle timeouts.
 	sweepInterval = time.Second
-	// lostAfter is how long a peer may leave data unacknowledged; see sock.Conn.Unanswered. It is checked every lostEvery sweeps.
-	// Keep-alive finds the lost peer of a silent connection in about the same time.
-	lostAfter = 20 * time.Second
-	lostEvery = 5
 )
 
 // ErrStopped is returned by Apply after Run has ended.
@@ -52,6 +49,7 @@ type Plane struct {
 	pressure  memoryPressure
 	shutdown  shutdownPhase
 	activity  *activity
+	liveness  *liveness.Monitor
 
 	// These parts accept and admit traffic.
 	listeners   listeners
@@ -99,6 +97,7 @@ type Applied struct {
 func New(cfg Config) *Plane {
 	p := &Plane{log: cfg.Log, limits: cfg.Limits.withDefaults(), lateCalls: lateCallWindow, activity: newActivity()}
 	p.dialer = &dial.Dialer{Log: p.log, Timeout: p.limits.ConnectTimeout}
+	p.liveness = liveness.NewMonitor(liveness.Connect)
 	p.telemetry = newTelemetry(cfg, &p.plan)
 	t := &p.telemetry
 	newLimitMetrics(cfg.Registerer, &p.http2)
@@ -119,8 +118,9 @@ func New(cfg Config) *Plane {
 
 	p.meshDialer = meshDialer{
 		log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, plan: &p.plan, telemetry: t, dialed: &p.conns.dialed,
+		liveness: p.liveness,
 	}
-	p.appDialer = appDialer{log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, external: &p.conns.external}
+	p.appDialer = appDialer{log: p.log, limits: &p.limits, dialer: p.dialer, http2: &p.http2, external: &p.conns.external, liveness: p.liveness}
 	p.egressDialer = egressDialer{
 		plan: &p.plan, appDialer: &p.appDialer,
 		dialer: &dial.Dialer{Log: slog.New(slog.DiscardHandler), Timeout: dial.HostTimeout, Unchecked: true},
@@ -213,6 +213,7 @@ func (p *Plane) Run(ctx context.Context) error {
 	p.tasks.Wait()
 	p.splicer.pipes.Trim()
 	p.telemetry.flows.close(ctx)
+	p.liveness.Wait()
 	p.dialer.Wait()
 	p.egressDialer.dialer.Wait()
 	p.appDialer.networks.update(nil, nil)
@@ -232,9 +233,8 @@ func (p *Plane) sweep(ctx context.Context, now time.Time) {
 	p.telemetry.warnOfLimits(ctx, now)
 	s.renewNamed(now)
 	p.listeners.checkCrowded(s.limits.Connections)
-	if p.sweeps.Add(1)%lostEvery == 0 {
-		p.conns.resetLostConns(ctx)
-	}
+	p.conns.resetLostConns(ctx, now, s)
+	p.sweeps.Add(1)
 	if aged := s.ageDepartures(now, p.lateCalls); !aged && !s.pendingOverdue(now) && !s.stale(now) {
 		return
 	}

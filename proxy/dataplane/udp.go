@@ -168,7 +168,7 @@ func (l *datagramLink) write() {
 	count := l.counter(l.conn.direction == flow.Outbound, &l.written)
 	err := l.queue.Pour(func(frames datagram.Frames) error {
 		n, bytes := frames.Count()
-		_ = l.peer.SetWriteDeadline(time.Now().Add(lostAfter)) // Write fails, too
+		_ = l.peer.SetWriteDeadline(time.Now().Add(flowIdle)) // by then, the remote side has forgotten every flow
 		if _, err := l.peer.Write(frames); err != nil {
 			l.udp.drop(l.conn.direction, ReasonReset, n)
 			return err

@@ -59,6 +59,8 @@ type relayFlow struct {
 type uplinkKey struct {
 	route    string
 	endpoint *endpoint
+	// replaced is the link itself once it gets no new flows, and nil before that.
+	replaced *uplink
 }
 
 type refusal struct {
@@ -207,11 +209,22 @@ func (r *relay) place(ctx context.Context, s *snapshot, f *relayFlow) (*datagram
 		r.record(ctx, w, key, reason)
 		return nil, reason
 	}
-	if l := r.link(ctx, w, key, index); l != f.link {
-		f.link, f.before = l, f.link
+	if !f.link.leadsTo(key, w.to.endpoints[index]) {
+		f.link, f.before = r.link(ctx, w, key, index), f.link
 	}
 	f.plan = s.replaced
 	return f.link.queue, ""
+}
+
+// leadsTo reports whether l, which may be nil, is an open link of a route to an endpoint.
+func (l *uplink) leadsTo(route string, e *endpoint) bool {
+	return l != nil && l.key.route == route && l.key.endpoint == e && !l.queue.Closed()
+}
+
+// suspect reports whether the link must get no new flows.
+func (l *uplink) suspect() bool {
+	auth := l.conn.auth()
+	return auth != nil && auth.liveness.Suspect()
 }
 
 // lastResort reports whether the link's flows should stay on it although its instance is gone, because route, which may be nil, has
@@ -250,7 +263,7 @@ func (r *relay) choose(w *routeState, key string, last *uplink) (int, Reason) {
 	if w.route.cluster.Denied != "" {
 		return 0, ReasonDenied
 	}
-	if i := w.stay(last); i >= 0 && r.refusal(uplinkKey{key, w.to.endpoints[i]}, w.now) == "" {
+	if i := w.stay(last); i >= 0 && r.refusal(uplinkKey{route: key, endpoint: w.to.endpoints[i]}, w.now) == "" {
 		return i, ""
 	}
 	for w.decide(); ; {
@@ -267,7 +280,7 @@ func (r *relay) choose(w *routeState, key string, last *uplink) (int, Reason) {
 			return 0, ReasonNoInstance
 		}
 		e.state.End() // a flow has no end to wait for
-		if reason := r.refusal(uplinkKey{key, e}, w.now); reason == "" || !w.tryNextInstance(missRefused, true) {
+		if reason := r.refusal(uplinkKey{route: key, endpoint: e}, w.now); reason == "" || !w.tryNextInstance(missRefused, true) {
 			return i, reason
 		}
 	}
@@ -317,10 +330,19 @@ func (r *relay) newConnection(w *routeState, key string) *connection {
 
 // link returns the link to an instance of w.to. A new link queues datagrams while it is being opened.
 func (r *relay) link(ctx context.Context, w *routeState, route string, index int) *uplink {
-	p, key := r.plane, uplinkKey{route, w.to.endpoints[index]}
-	if l := r.links[key]; l != nil && !l.queue.Closed() {
-		return l
+	p, key := r.plane, uplinkKey{route: route, endpoint: w.to.endpoints[index]}
+
+	current := r.links[key]
+	if current != nil && !current.queue.Closed() {
+		if !current.suspect() {
+			return current
+		}
+
+		// Its flows stay, because a new link would change the sender's address that the application sees.
+		current.key.replaced = current
+		r.links[current.key] = current
 	}
+
 	c := r.newConnection(w, route)
 	w.credit(&c.subject)
 	c.endpoint, c.zone, c.subset, c.port = key.endpoint.key.Instance, w.to.zones[index], w.to.subset, w.to.cluster.Port

@@ -11,7 +11,8 @@ func (r *relay) followRenewals(s *snapshot) {
 	r.followed = s.replaced
 	moved := map[uplinkKey]*uplink{}
 	for key, l := range r.links {
-		next := uplinkKey{key.route, s.renewedEndpoint(key.endpoint)}
+		next := key
+		next.endpoint = s.renewedEndpoint(key.endpoint)
 		if next.endpoint != nil && r.links[next] == nil && moved[next] == nil && l.conn.auth().renewable() {
 			delete(r.links, key)
 			l.key, moved[next] = next, l

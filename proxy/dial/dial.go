@@ -178,7 +178,8 @@ func (d *Dialer) First(ctx context.Context, host, port string, addresses []netip
 	return nil, fmt.Errorf("connect to %s: %w", host, errors.Join(failed...))
 }
 
-// KeepAlive returns settings that detect a dead remote side within 25 s, since a half-open connection must be gone after 30 s.
+// KeepAlive returns the keepalive settings of a proxy's connections. Frequent probes keep firewall state alive, and reveal a silent or
+// rebooted host. The count is the most that Linux allows, so that an outage doesn't make the kernel close an idle connection.
 func KeepAlive() net.KeepAliveConfig {
-	return net.KeepAliveConfig{Enable: true, Idle: 10 * time.Second, Interval: 5 * time.Second, Count: 3}
+	return net.KeepAliveConfig{Enable: true, Idle: 10 * time.Second, Interval: 5 * time.Second, Count: 127}
 }

@@ -1,7 +1,6 @@
 package http2
 
 import (
-	"errors"
 	"io"
 	"maps"
 	"net"
@@ -22,8 +21,6 @@ const (
 	// 6.5.2 recommends at least 100. Streams above the actual limit are refused.
 	defaultStreams = 100
 )
-
-var errNoPong = errors.New("the upstream stopped responding to PING")
 
 // clientConn is one of a Pool's connections.
 type clientConn struct {
@@ -47,6 +44,8 @@ type clientConn struct {
 	lastHeard   int64 // when something was last received
 	received    int64 // bytes received on the open streams as of the last tick
 	openStreams []openStream
+	pingedFor   uint32       // the newest stream when onTick last sent a PING
+	wasSuspect  bool         // as of the last tick
 	pinged      atomic.Int64 // when the outstanding PING was sent, or 0
 }
 
@@ -66,6 +65,9 @@ func newClientConn(p *Pool, nc net.Conn) *clientConn {
 	}
 	uc.isClient, uc.lostReason, uc.malformedReason = true, l7.UpstreamReset, l7.UpstreamProtocol
 	uc.writeTimeout, uc.headTimeout = clientWriteTimeout, clientHeadTimeout
+	if uc.callsProxy { // an outage must not end its streams; see suspect
+		uc.writeTimeout, uc.headTimeout = 0, 0
+	}
 	uc.listLimits = hpack.Limits{ListSize: uint32(p.cfg.Limits.HeadBytes), Fields: p.cfg.Limits.Fields + 1} //nolint:gosec // a limit
 	if p.cfg.HTTP1 {
 		uc.listLimits = meshLimits(uc.listLimits)
@@ -343,14 +345,8 @@ func (uc *clientConn) onTick(now int64) (int64, error) {
 	clear(uc.openStreams)
 	uc.openStreams = uc.openStreams[:0]
 
-	cfg, pinged := &uc.pool.cfg, uc.pinged.Load()
-	switch {
-	case cfg.PingAfter <= 0:
-	case pinged != 0 && now-pinged > int64(cfg.PingTimeout):
-		return 0, errNoPong
-	case pinged == 0 && now-uc.lastHeard > int64(cfg.PingAfter):
-		uc.sendPing(now)
-	}
+	uc.checkLiveness(now)
+
 	return 0, nil
 }
 
@@ -376,12 +372,4 @@ func (uc *clientConn) tickIdle(now int64) (next int64, idle bool, err error) {
 	uc.control = appendGoAway(uc.control, 0, NoError, "")
 	uc.wakeWriter()
 	return 0, true, io.EOF
-}
-
-// sendPing checks that the remote side is still alive.
-func (uc *clientConn) sendPing(now int64) {
-	uc.pinged.Store(now)
-	uc.mu.Lock()
-	defer uc.mu.Unlock()
-	uc.ping(uint64(now)) //nolint:gosec // any number will do
 }

@@ -27,9 +27,6 @@ func (f *floodCounters) check(c *conn, now int64) error {
 	}
 	late := now - int64(c.headTimeout)
 	if c.headTimeout > 0 && (!c.gotSettings && c.began < late || c.headers.id != 0 && c.headers.since < late) {
-		if c.callsProxy { // its host or the network has failed, and the application is not to blame
-			return ErrHeadTimeout
-		}
 		return &ConnError{ProtocolError, ErrHeadTimeout}
 	}
 	return nil

@@ -18,11 +18,12 @@ type PoolConfig struct {
 	// limits how long an exchange waits for a stream when all connections are full. MaxIdle is not used.
 	l7.PoolConfig
 
-	// PingAfter is how long a connection with streams may be silent before a PING is sent. A connection that has
+	// PingAfter is how long a connection may be silent after its newest request before a PING is sent. A connection that has
 	// been idle this long is pinged along with its next request. The default is 15 s. Use it only for other
 	// proxies: gRPC servers close connections that ping more often than every 5 minutes.
 	PingAfter time.Duration
-	// PingTimeout is how long to wait for the acknowledgment. The default is 5 s.
+	// PingTimeout is how long a PING may go unanswered before the connection gets no new exchanges. Those in progress continue. The
+	// default is 5 s.
 	PingTimeout time.Duration
 	// MaxConns limits the number of connections. The default is 16. A new one is opened when the existing ones have reached their stream limits.
 	MaxConns int
@@ -141,7 +142,7 @@ func (p *Pool) assign(x *clientStream) {
 // first lets later connections go idle, and lets many streams share a write.
 func (p *Pool) connWithRoom() *clientConn {
 	for _, uc := range p.conns {
-		if !uc.full() {
+		if !uc.full() && !uc.suspect() {
 			return uc
 		}
 	}
@@ -195,7 +196,7 @@ func (p *Pool) unlockAndAssign() {
 func (p *Pool) grow() {
 	switch {
 	case len(p.queue) == 0 || p.dialing:
-	case len(p.conns) < p.cfg.MaxConns:
+	case len(p.conns) < p.cfg.MaxConns || p.retireSuspect():
 		p.dialing = true
 		go p.dial()
 	case p.cfg.ConnectTimeout <= 0:
@@ -234,6 +235,7 @@ func (p *Pool) dial() {
 	cancel()
 	p.noteDialed()
 	if err != nil {
+		p.assignQueued() // a suspect connection may have recovered
 		p.mu.Lock()
 		p.dialing = false
 		failed := p.queue

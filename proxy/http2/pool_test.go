@@ -244,7 +244,7 @@ func TestPoolIdle(t *testing.T) {
 	}
 }
 
-// A silent connection with streams is asked, and given up if it does not answer.
+// A silent connection with streams is pinged, but its streams continue even if it doesn't respond.
 func TestPoolKeepAlive(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -256,10 +256,12 @@ func TestPoolKeepAlive(t *testing.T) {
 			if p.next(xhttp2.FramePing) != nil {
 				pinged <- struct{}{}
 			}
+			time.Sleep(5 * time.Second)
+			p.answer(1, "ok")
 			p.next(xhttp2.FrameGoAway)
 		})
 		pool := newPoolWithDialer(t, dial, func(c *http2.PoolConfig) { c.PingAfter, c.PingTimeout = 500*time.Millisecond, 500*time.Millisecond })
-		if g := pull(pool.Forward(newExchange("POST /", nil)), false); g.Reason != l7.UpstreamReset {
+		if g := pull(pool.Forward(newExchange("POST /", nil)), false); g.Body != "ok" {
 			t.Errorf("got %+v", g)
 		}
 		<-pinged

@@ -18,6 +18,11 @@ const safeIdle = 900 * time.Millisecond
 // handshake is expensive, and other proxies keep idle connections longer than we do.
 func (r *clientRequest) popIdle() *sock.DeadlineConn {
 	c := r.pool.take(nil)
+	for c.DeadlineConn != nil && sock.Suspect(c.Socket()) {
+		c.Close()
+		c = r.pool.take(nil)
+	}
+
 	if c.DeadlineConn == nil || !r.pool.serverExpires.Load() || c.TLS() || r.repeatable() || sock.Nanotime()-c.since < int64(safeIdle) {
 		return c.DeadlineConn
 	}

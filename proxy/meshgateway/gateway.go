@@ -17,6 +17,7 @@ import (
 	"github.com/meshd/meshd/ca/spiffe"
 	"github.com/meshd/meshd/proxy"
 	"github.com/meshd/meshd/proxy/dial"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -27,21 +28,19 @@ const (
 	linkTimeout  = 3 * time.Second
 	// OpenTimeout is how long a connection waits for a link while the peer mesh's gateways are responsive.
 	OpenTimeout = 2 * linkTimeout
-	// lostAfter is how long a gateway may be silent before the connections through it are closed. The proxies
-	// at each end can't detect the loss, because their own TCP connections are healthy.
-	lostAfter = 10 * time.Second
 )
 
 // Gateway is the component that lets a proxy act as a mesh gateway. It is idle unless the plan has a proxy.Link. Its methods are safe
 // for concurrent use.
 type Gateway struct {
-	log     *slog.Logger
-	near    *dial.Dialer
-	far     *dial.Dialer
-	metrics meters
-	plan    atomic.Pointer[plan]
-	changed chan struct{}
-	tasks   sync.WaitGroup
+	log      *slog.Logger
+	near     *dial.Dialer
+	far      *dial.Dialer
+	metrics  meters
+	liveness *liveness.Monitor
+	plan     atomic.Pointer[plan]
+	changed  chan struct{}
+	tasks    sync.WaitGroup
 
 	mu       sync.Mutex       // also guards each peer, dialer and link
 	peers    map[string]*peer // by trust domain
@@ -55,11 +54,14 @@ type plan struct {
 	leaf        func(spiffe.ID) (*tls.Certificate, error)
 	targets     map[Target]exported
 	links       int // limit per peer mesh
+
+	unreachableTimeout time.Duration
 }
 
 type exported struct {
 	address string
 	to      []string
+	stale   bool
 }
 
 // peer is the run-time state of a proxy.Peer.
@@ -85,6 +87,7 @@ type peer struct {
 func New(log *slog.Logger, registerer prometheus.Registerer, near *dial.Dialer) *Gateway {
 	g := &Gateway{log: log, near: near, far: &dial.Dialer{Log: log, Timeout: linkTimeout}, changed: make(chan struct{}, 1), peers: map[string]*peer{}}
 	g.plan.Store(&plan{})
+	g.liveness = liveness.NewMonitor(liveness.Connect)
 	g.metrics = newMeters(registerer)
 	return g
 }
@@ -92,9 +95,10 @@ func New(log *slog.Logger, registerer prometheus.Registerer, near *dial.Dialer) 
 // Apply activates a valid plan, and closes whatever it no longer allows. The connection limit is divided among the peer meshes.
 func (g *Gateway) Apply(cfg proxy.Config, leaf func(spiffe.ID) (*tls.Certificate, error), connections int) {
 	next := &plan{trustDomain: cfg.TrustDomain, bundle: cfg.Bundle, leaf: leaf, targets: map[Target]exported{}, links: connections / max(len(cfg.Peers), 1)}
+	next.unreachableTimeout = cfg.Limits.UnreachableTimeout.Std()
 	for _, e := range cfg.Exports {
 		for _, at := range e.Endpoints {
-			next.targets[Target{cfg.TrustDomain, at.Node, at.ServerName}] = exported{at.Address, e.To}
+			next.targets[Target{cfg.TrustDomain, at.Node, at.ServerName}] = exported{address: at.Address, to: e.To, stale: at.Tier > 0}
 		}
 	}
 	g.mu.Lock()
@@ -159,6 +163,7 @@ func (g *Gateway) wake() {
 
 // Run keeps links open until ctx ends.
 func (g *Gateway) Run(ctx context.Context) {
+	defer g.liveness.Wait()
 	defer g.far.Wait()
 	defer g.tasks.Wait()
 	var swept time.Time
@@ -196,13 +201,12 @@ func (g *Gateway) sweep(ctx context.Context, p *peer, now time.Time) {
 			heard[l.node] = l.heard
 		}
 	}
-	for l := range p.links {
-		if heard[l.node].After(l.suspect) {
-			l.suspect = time.Time{}
-		}
-	}
 	p.cut(func(l *link) bool {
-		return !l.suspect.IsZero() && now.Sub(l.suspect) > lostAfter-linkTimeout || l.socket.Unanswered() > lostAfter || !l.busy && now.After(l.until)
+		if l.busy {
+			return l.lost(now, g.plan.Load(), heard)
+		}
+
+		return now.After(l.until)
 	})
 	g.metrics.gateways.WithLabelValues(p.name).Set(float64(len(heard)))
 	g.metrics.open.WithLabelValues(p.name).Set(float64(busy))
@@ -304,7 +308,7 @@ func (g *Gateway) relay(ctx context.Context, p *peer, socket *sock.Conn, conn *t
 	}
 	g.metrics.connections.WithLabelValues(p.name, "outbound", string(outcome)).Inc()
 	if send(conn, message{Result: outcome}) == nil && outcome == carried {
-		l.splice(socket)
+		l.splice(socket, Target{})
 	}
 }
 

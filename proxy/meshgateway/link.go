@@ -7,12 +7,12 @@ import (
 	"crypto/x509"
 	"errors"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"time"
 
 	"github.com/meshd/meshd/ca"
 	"github.com/meshd/meshd/proxy/detect"
+	"github.com/meshd/meshd/proxy/internal/liveness"
 	"github.com/meshd/meshd/proxy/sock"
 	"github.com/meshd/meshd/proxy/tlsrecord"
 )
@@ -46,7 +46,10 @@ type link struct {
 	busy    bool
 	counted bool // counted among its dialer's spare links
 	heard   time.Time
-	suspect time.Time // when an idle link to the same node timed out
+
+	liveness     *liveness.Link
+	inner        *innerConn // nil until the link forwards a connection
+	missingSince time.Time  // see gatewayDown
 }
 
 // run serves the link. It returns nil if the link was used, or closed by this side.
@@ -58,7 +61,7 @@ func (l *link) run(ctx context.Context, cs tls.ConnectionState) (err error) {
 	if err := l.enter(cs.PeerCertificates); err != nil {
 		return err
 	}
-	defer func() { l.leave(errors.Is(err, os.ErrDeadlineExceeded)) }()
+	defer l.leave()
 	if l.dialer == nil {
 		err = send(l.conn, message{Node: l.peer.node})
 	}
@@ -83,26 +86,21 @@ func (l *link) enter(chain ca.Chain) error {
 		return errRefused
 	}
 	l.key, l.until, l.roots = ca.KeyOf(chain[0]), chain[0].NotAfter, plan.bundle.Hash(p.theirs.TrustDomain)
+	l.liveness = g.liveness.Watch(l.socket)
 	p.links[l], l.heard, p.heard = struct{}{}, time.Now(), time.Now()
 	g.mu.Unlock()
 	_, _, err := ca.VerifyPeer(plan.bundle, chain.DER(), time.Now(), x509.ExtKeyUsageClientAuth, ca.Expect(p.theirs))
 	if err != nil {
-		l.leave(false)
+		l.leave()
 	}
 	return err
 }
 
-func (l *link) leave(timedOut bool) {
+func (l *link) leave() {
 	l.gateway.mu.Lock()
 	defer l.gateway.mu.Unlock()
-	if delete(l.peer.links, l); !timedOut {
-		return
-	}
-	for other := range l.peer.links {
-		if other.node == l.node && other.suspect.IsZero() {
-			other.suspect = time.Now()
-		}
-	}
+
+	delete(l.peer.links, l)
 }
 
 // alive records a message from the other end, and reports whether the link is still needed.
@@ -226,12 +224,17 @@ func (l *link) deliver(ctx context.Context, target Target) {
 		count(notExported)
 	} else if _, err := conn.Write(hello); err == nil {
 		count(carried)
-		l.splice(sock.New(conn))
+		l.splice(sock.New(conn), target)
 	}
 }
 
-// splice copies between the link and a connection inside this mesh, until both directions have ended.
-func (l *link) splice(inner *sock.Conn) {
+// splice copies between the link and a connection inside this mesh, until both directions have ended. target is zero if inner
+// leads to the caller.
+func (l *link) splice(inner *sock.Conn, target Target) {
+	l.gateway.mu.Lock()
+	l.inner = &innerConn{liveness: l.gateway.liveness.Watch(inner), address: inner.RemoteAddr().String(), target: target}
+	l.gateway.mu.Unlock()
+
 	_, _ = inner.SetDeadline(time.Time{}), l.conn.SetDeadline(time.Time{})
 	ended := make(chan struct{}, 2)
 	run := func(dst, src stream, way string) {
@@ -240,8 +243,6 @@ func (l *link) splice(inner *sock.Conn) {
 	}
 	go run(l.conn, inner, "sent")
 	go run(inner, l.conn, "received")
-	tick := time.NewTicker(lostAfter / 2)
-	defer tick.Stop()
 	for left, canceled := 2, l.canceled; left > 0; {
 		select {
 		case <-ended:
@@ -249,10 +250,6 @@ func (l *link) splice(inner *sock.Conn) {
 		case <-canceled:
 			canceled = nil
 			reset(inner)
-		case <-tick.C:
-			if inner.Unanswered() > lostAfter {
-				l.cancel()
-			}
 		}
 	}
 }

@@ -42,8 +42,9 @@ const (
 	frameVerdict   = 0x13
 
 	// A receiver ignores unknown kinds from firstOptional on, so they can be added without a new ALPN protocol.
-	firstOptional = 0x80
-	frameCut      = 0x80
+	firstOptional  = 0x80
+	frameCut       = 0x80
+	frameQuickAcks = 0x81
 )
 
 const (
@@ -119,6 +120,9 @@ func (h *frameHandler) HandleFrame(frame []byte) error {
 		return l.receiveRenewal(frame)
 	case kind == frameCut:
 		l.receiveCut(frame[1:])
+		return nil
+	case kind == frameQuickAcks:
+		l.receiveQuickAcks(frame[1:])
 		return nil
 	case kind >= firstOptional:
 		return nil

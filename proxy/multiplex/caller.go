@@ -21,7 +21,10 @@ const (
 	idleInterval = 15 * time.Second
 )
 
-var errRefused = errors.New("the remote proxy refused a channel")
+var (
+	errRefused = errors.New("the remote proxy refused a channel")
+	errSuspect = errors.New("the remote host stopped acknowledging data")
+)
 
 // callerSide is the state that a link has only at the caller. The link's lock guards it.
 type callerSide struct {
@@ -50,6 +53,11 @@ func (s *callerSide) take() *Channel {
 	l := s.link
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	if sock.Suspect(l.conn) {
+		l.leave(errSuspect)
+	}
+
 	for last := len(s.idle) - 1; last >= 0; last-- {
 		c := s.idle[last]
 		s.idle[last] = nil

@@ -6,7 +6,6 @@ import (
 	"net/netip"
 	"slices"
 	"syscall"
-	"time"
 	"unsafe"
 
 	"golang.org/x/sys/windows"
@@ -111,9 +110,6 @@ func Exhausted(err error) bool {
 
 // QuickAck does nothing.
 func (*Conn) QuickAck() {}
-
-// Unanswered returns 0, because Windows itself gives up after five retransmissions.
-func (*Conn) Unanswered() time.Duration { return 0 }
 
 // Unacknowledged returns false, because the information isn't available.
 func (*Conn) Unacknowledged() bool { return false }

@@ -2,7 +2,6 @@ package sock
 
 import (
 	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -15,18 +14,6 @@ func (c *Conn) QuickAck() {
 
 func setQuickAck(fd uintptr) {
 	_ = syscall.SetsockoptInt(int(fd), syscall.IPPROTO_TCP, syscall.TCP_QUICKACK, 1) // other sockets have no such option
-}
-
-// Unanswered returns how long the remote side has failed to acknowledge retransmitted data or zero-window probes. It is
-// 0 for a remote side that is merely slow, which still answers probes, and for non-TCP sockets.
-//
-// Keepalive doesn't detect this, because it is suspended while data is in flight. TCP_USER_TIMEOUT
-// would, but it also disconnects a responsive remote side whose window is full.
-func (c *Conn) Unanswered() time.Duration {
-	if info := c.tcpInfo(); info.Unacked > 0 && info.Retransmits > 2 || info.Probes > 2 {
-		return time.Duration(info.Last_ack_recv) * time.Millisecond
-	}
-	return 0
 }
 
 // Unacknowledged reports whether the remote side has yet to acknowledge data that was sent.

@@ -109,6 +109,17 @@ func (c *Conn) TryPostFrame(frame []byte) {
 	_, _ = c.out.postLocked(c.t, frame) // the next write returns any error
 }
 
+// QueueFrame sends a frame along with the next write, which saves a packet. It drops a frame with an invalid size.
+func (c *Conn) QueueFrame(frame []byte) {
+	o := &c.out
+	o.mu.Lock()
+	defer o.mu.Unlock()
+
+	if checkFrame(frame) == nil && o.err == nil {
+		o.unsent = append(o.unsent, o.record(typeFrame, frame)...)
+	}
+}
+
 // post appends frame, unless it is nil, to the unsent records, and sends as much of them as fits.
 func (o *output) post(t Transport, frame []byte) (sent bool, err error) {
 	o.mu.Lock()

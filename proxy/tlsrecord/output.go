@@ -41,7 +41,7 @@ type output struct {
 	mu         sync.Mutex // guards the fields below, and writes to the connection
 	keys       trafficKeys
 	renewAfter uint64 // records
-	unsent     []byte // records from PostFrame that didn't fit in the socket; they must precede any later record
+	unsent     []byte // frames that were queued, or didn't fit in the socket; they must precede any later record
 	err        error  // the final write error
 }
 
@@ -49,10 +49,6 @@ type output struct {
 func (o *output) write(t Transport, parts [3][]byte) (written int64, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.unsent != nil && o.err == nil {
-		_, o.err = t.Write(o.unsent)
-		o.unsent = nil
-	}
 	left := len(parts[0]) + len(parts[1]) + len(parts[2])
 	for left > 0 && o.err == nil {
 		if o.updateKey(t); o.err != nil {
@@ -72,7 +68,7 @@ func (o *output) write(t Transport, parts [3][]byte) (written int64, err error) 
 			b.W += o.keys.seal(b.B[b.W:], n, typeData)
 			filled, left = filled+n, left-n
 		}
-		n, err := t.Write(b.B[:b.W])
+		n, err := o.writeAfterUnsent(t, b.B[:b.W])
 		if err != nil {
 			o.err = err
 			filled = contentSize(b.B[:n])
@@ -81,6 +77,19 @@ func (o *output) write(t Transport, parts [3][]byte) (written int64, err error) 
 		b.Release()
 	}
 	return written, o.err
+}
+
+// writeAfterUnsent writes any unsent frames and then records, in one call. It returns how much of records was written. o.mu must be held.
+func (o *output) writeAfterUnsent(t Transport, records []byte) (int, error) {
+	if o.unsent == nil {
+		return t.Write(records)
+	}
+
+	ahead := len(o.unsent)
+	n, err := t.Write(append(o.unsent, records...))
+	o.unsent = nil
+
+	return max(n-ahead, 0), err
 }
 
 // take moves bytes from the front of parts to p, and returns how many.

@@ -180,7 +180,7 @@ func unlessOff(d time.Duration) *durationpb.Duration {
 	return durationpb.New(d)
 }
 
-// keepalive detects a dead remote side within 25 s, as mesh-proxy does.
+// keepalive returns mesh-proxy's settings, with which an idle connection survives an outage of ten minutes.
 func keepalive() *corepb.TcpKeepalive {
-	return &corepb.TcpKeepalive{KeepaliveTime: count(10), KeepaliveInterval: count(5), KeepaliveProbes: count(3)}
+	return &corepb.TcpKeepalive{KeepaliveTime: count(10), KeepaliveInterval: count(5), KeepaliveProbes: count(127)}
 }

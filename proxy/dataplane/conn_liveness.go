@@ -1,0 +1,123 @@
+package dataplane
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/meshd/meshd/proxy"
+	"github.com/meshd/meshd/proxy/flow"
+	"github.com/meshd/meshd/proxy/internal/liveness"
+)
+
+// resetLostConns applies the rule of package liveness to the connections with other proxies and external hosts. Connections with
+// applications and the clients of ingress gateways are left to the kernel.
+func (t *connTable) resetLostConns(ctx context.Context, now time.Time, s *snapshot) {
+	nodes := nodeStates{config: &s.config}
+
+	// Sessions come first, so that each is closed with a reason before its link is.
+	for _, c := range t.live.all() {
+		if c.lost(now, &nodes) {
+			c.abort(ctx, ReasonLost)
+		}
+	}
+
+	for _, d := range slices.Concat(t.dialed.all(), t.external.all()) {
+		if nodes.dialedLost(now, d) {
+			d.cut(ReasonLost)
+		}
+	}
+
+	for _, l := range t.sharedLinks.all() {
+		if nodes.acceptedLost(now, l.auth) {
+			l.auth.announceCut(ReasonLost)
+			reset(l.socket)
+		}
+	}
+}
+
+// lost reports whether a link that the connection depends on is lost.
+func (c *connection) lost(now time.Time, nodes *nodeStates) bool {
+	c.mu.Lock()
+	peer, server := c.peer, c.sides[1]
+	c.mu.Unlock()
+
+	if c.direction == flow.Inbound && peer != nil && nodes.acceptedLost(now, peer) {
+		return true
+	}
+
+	dialed := dialedUnder(server)
+
+	return dialed != nil && nodes.dialedLost(now, dialed)
+}
+
+// nodeStates looks up which remote nodes a plan considers stale or removed. It builds its index only if a link is silent.
+type nodeStates struct {
+	config   *proxy.Config
+	clusters map[string]bool
+	up       map[string]bool // by node; false if it is stale
+}
+
+func (n *nodeStates) acceptedLost(now time.Time, auth *peerAuth) bool {
+	if !auth.liveness.Check(now) {
+		return false
+	}
+
+	return auth.liveness.Lost(now, liveness.Policy{
+		Timeout:  n.config.Limits.UnreachableTimeout.Std(),
+		NodeDown: slices.Contains(n.config.StaleCallers, auth.proof().key),
+	})
+}
+
+func (n *nodeStates) dialedLost(now time.Time, d *dialedConn) bool {
+	if !d.liveness.Check(now) {
+		return false
+	}
+
+	address := d.RemoteAddr().String()
+
+	return d.liveness.Lost(now, liveness.Policy{
+		Timeout:   n.config.Limits.UnreachableTimeout.Std(),
+		NodeDown:  d.endpoint != nil && n.nextHopDown(d, address),
+		Address:   address,
+		Datagrams: d.datagrams,
+	})
+}
+
+// nextHopDown reports whether the node at the other end of a link's TCP connection is stale or removed.
+func (n *nodeStates) nextHopDown(d *dialedConn, address string) bool {
+	key := &d.endpoint.key
+	if d.viaGateway {
+		peer := n.config.Peer(key.service.TrustDomain)
+		return peer == nil || !slices.Contains(peer.Gateways, address)
+	}
+
+	if n.up == nil {
+		n.buildIndex()
+	}
+
+	if up, ok := n.up[key.Node]; ok {
+		return !up
+	}
+
+	return n.clusters[key.Cluster] // without the cluster, the node's absence means nothing
+}
+
+func (n *nodeStates) buildIndex() {
+	n.clusters, n.up = map[string]bool{}, map[string]bool{}
+
+	for i := range n.config.Clusters {
+		cluster := &n.config.Clusters[i]
+		n.clusters[cluster.Name] = true
+
+		for _, endpoint := range cluster.Endpoints {
+			// A cluster for one selected instance has no tiers, so any cluster that calls the node stale prevails.
+			up, seen := n.up[endpoint.Node]
+			n.up[endpoint.Node] = endpoint.Tier == 0 && (up || !seen)
+		}
+
+		for _, node := range cluster.StandbyNodes {
+			n.up[node] = true
+		}
+	}
+}

@@ -1,0 +1,34 @@
+package sock
+
+import (
+	"net"
+	"time"
+)
+
+// AckState describes what a TCP connection is waiting for. The zero value means nothing.
+type AckState struct {
+	// Queued is set while written data is unsent or unacknowledged.
+	Queued bool
+	// Retransmits counts consecutive retransmission timeouts.
+	Retransmits int
+	// Probes counts consecutive keepalive or zero-window probes without a response.
+	Probes int
+	// SinceAck and SinceData are the times since an acknowledgment and data last arrived.
+	SinceAck, SinceData time.Duration
+	// RTT is the smoothed round-trip time.
+	RTT time.Duration
+}
+
+// SetKeepAlive configures the keepalive probes of a TCP socket. It does nothing for other sockets.
+func (c *Conn) SetKeepAlive(config net.KeepAliveConfig) {
+	if tcp, ok := c.Stream.(*net.TCPConn); ok {
+		_ = tcp.SetKeepAliveConfig(config) // it fails only for a closed connection
+	}
+}
+
+// Suspect reports whether the owner of conn wants it to get no new work, because the remote side may be unreachable. An owner that
+// tracks this gives its connections a Suspect method, which must not block.
+func Suspect(conn net.Conn) bool {
+	watched, ok := conn.(interface{ Suspect() bool })
+	return ok && watched.Suspect()
+}
